@@ -5,6 +5,7 @@
 //! author's signature, because other peers repeat it. It is stored before it is sent.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
 
 use serde::{Deserialize, Serialize};
 
@@ -199,7 +200,7 @@ pub enum SpaceMessage {
         /// How much the sender needs.
         want: SpaceNeed,
     },
-    /// The reply with a donation.
+    /// The reply with a donation. For [`SpaceNeed::Address`], also the reply of a peer that does not own the address.
     SpaceGranted {
         /// The token of the request.
         token: u64,
@@ -225,4 +226,6 @@ pub enum SpaceNeed {
         /// Number of addresses that the sender owns.
         owned: u64,
     },
+    /// A container waits for exactly this address.
+    Address(IpAddr),
 }

@@ -124,8 +124,8 @@ pub struct RequestId(pub u64);
 pub enum Request {
     /// An address for `key`: the one that it has, or any free one.
     Allocate { key: AttachmentKey, port: Option<PortPlan> },
-    /// This address for `key`.
-    Claim { key: AttachmentKey, address: IpAddr },
+    /// This address for `key`. If another peer owns it, that peer is asked to donate it.
+    Claim { key: AttachmentKey, address: IpAddr, port: Option<PortPlan> },
     /// Frees the address of `key`, if it has one.
     Free {
         key: AttachmentKey,
@@ -210,8 +210,13 @@ pub enum ClaimConflict {
     Reserved(Cidr),
     #[error("{0} has it")]
     Held(AttachmentKey),
-    #[error("peer {0} owns it: claim it there")]
-    Foreign(PeerName),
+    #[error("it is in use on peer {0}: `weave ps` there shows the container")]
+    Denied(PeerName),
+    #[error(
+        "{0} single addresses have moved between peers, which is the limit: choose one that this node owns (`weave report \
+         -f /ipam/entries`)"
+    )]
+    TooManyMoved(usize),
     #[error("it has {0} already")]
     HasAnother(IpAddr),
 }

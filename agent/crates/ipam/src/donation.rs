@@ -49,6 +49,7 @@ pub(crate) fn block_to_donate(space: &Space, want: SpaceNeed, now: Instant) -> O
     match want {
         SpaceNeed::Share => space.spare_block(half, now),
         SpaceNeed::Leftover => space.spare_block(half, now).or_else(|| space.oldest().map(Cidr::host)),
+        SpaceNeed::Address(address) => space.available(address).is_ok().then(|| Cidr::host(address)),
         SpaceNeed::Balance { owned } => {
             let busy = space.taken() * 2 > space.owned();
             let excess = space.owned().saturating_sub(u128::from(owned)) / 2;
@@ -172,7 +173,7 @@ impl SpaceRequester {
             State::Requested { want: SpaceNeed::Share | SpaceNeed::Leftover, .. } | State::Pausing { .. } => {
                 return RequestAction::Wait;
             }
-            State::Requested { want: SpaceNeed::Balance { .. }, .. } | State::Idle => {}
+            State::Requested { .. } | State::Idle => {}
         }
         if !self.leftovers {
             let generous =
@@ -244,13 +245,10 @@ impl SpaceRequester {
 
     fn rule_out(&mut self, donor: PeerName, want: SpaceNeed, now: Instant) {
         self.state = State::Idle;
-        match want {
-            SpaceNeed::Share | SpaceNeed::Leftover => {
-                self.tried.insert(donor);
-            }
-            SpaceNeed::Balance { .. } => {
-                self.balance_denied.insert(donor, now + BALANCE_RETRY);
-            }
+        if matches!(want, SpaceNeed::Balance { .. }) {
+            self.balance_denied.insert(donor, now + BALANCE_RETRY);
+        } else {
+            self.tried.insert(donor);
         }
     }
 }

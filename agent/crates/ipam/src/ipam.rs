@@ -1,5 +1,6 @@
 //! The allocator: joins the ring, the election, removals and allocations.
 
+mod claims;
 mod messages;
 mod requests;
 
@@ -50,6 +51,8 @@ pub struct Ipam {
     allocations: Allocations,
     pending: PendingQueue,
     space_requester: SpaceRequester,
+    /// The open requests to other peers for claimed addresses.
+    claim_requests: BTreeMap<IpAddr, claims::ClaimRequest>,
     /// The token of each peer's last request that got addresses. If the request arrives again, it gets no more.
     granted: BTreeMap<PeerName, u64>,
     peers: BTreeMap<PeerName, ReachablePeer>,
@@ -99,6 +102,7 @@ impl Ipam {
             allocations: Allocations::new(range),
             pending: PendingQueue::default(),
             space_requester: SpaceRequester::default(),
+            claim_requests: BTreeMap::new(),
             granted: BTreeMap::new(),
             peers: BTreeMap::new(),
             rejections: RejectionCounts::default(),
@@ -365,6 +369,7 @@ impl Ipam {
             (election, "the election continues"),
             (reclaim, "a removal continues"),
             (self.space_requester.deadline(), "a donor is asked"),
+            (self.claim_deadline(now), "the owner of a claimed address is asked again"),
             (quarantine, "a quarantine ends"),
         ];
         reasons.into_iter().filter_map(|(deadline, reason)| Some((deadline?, reason))).min()

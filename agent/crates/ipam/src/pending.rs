@@ -22,12 +22,17 @@ pub(crate) enum Operation {
     /// Any address for `key`.
     Allocate { key: AttachmentKey, port: Option<PortPlan> },
     /// This address for `key`.
-    Claim { key: AttachmentKey, address: IpAddr },
+    Claim { key: AttachmentKey, address: IpAddr, port: Option<PortPlan> },
     /// The removal of a peer.
     Remove { peer: PeerName },
 }
 
 impl Operation {
+    /// Returns the address of a claim.
+    pub(crate) const fn claimed(&self) -> Option<IpAddr> {
+        if let Self::Claim { address, .. } = self { Some(*address) } else { None }
+    }
+
     /// Returns the key that waits for an address.
     pub(crate) const fn key(&self) -> Option<&AttachmentKey> {
         match self {

@@ -82,7 +82,7 @@ impl Ipam {
         let waiting_for = self.waiting_for(&waiting.operation, now);
         match &waiting.operation {
             Operation::Allocate { key, .. } => format!("address for {key}: {waiting_for}"),
-            Operation::Claim { key, address } => format!("{CLAIM}{address} for {key}: {waiting_for}"),
+            Operation::Claim { key, address, .. } => format!("{CLAIM}{address} for {key}: {waiting_for}"),
             Operation::Remove { peer } => format!("removal of {peer}: {waiting_for}"),
         }
     }

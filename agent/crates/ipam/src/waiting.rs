@@ -42,6 +42,8 @@ pub enum WaitingFor {
     Ring,
     /// The answer of a donor.
     Donor(PeerName),
+    /// The owner of a claimed address is out of reach.
+    Owner(PeerName),
     /// All reachable donors have denied.
     Space {
         /// The owners out of reach.
@@ -87,6 +89,10 @@ impl fmt::Display for WaitingFor {
             ),
             Self::Ring => f.write_str("waiting for a peer that owns addresses: connect to one"),
             Self::Donor(peer) => write!(f, "waiting for {peer} to give free addresses"),
+            Self::Owner(peer) => write!(
+                f,
+                "{peer} owns the address and cannot be reached: reconnect it, or run `weave rmpeer` if it is gone for good"
+            ),
             Self::Space { unreachable } if unreachable.is_empty() => {
                 f.write_str("every address of the range is taken: free some, or use a larger --ipalloc-range")
             }

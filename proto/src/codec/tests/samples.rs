@@ -39,6 +39,7 @@ pub(super) fn pinned() -> Vec<(&'static str, Message)> {
         ("ipam_electing", Message::Ipam(Box::new(electing()))),
         ("directed", Message::Directed(directed(request(SpaceNeed::Balance { owned: 300 })))),
         ("directed_share", Message::Directed(directed(request(SpaceNeed::Share)))),
+        ("directed_address", Message::Directed(directed(request(SpaceNeed::Address([10, 32, 0, 9].into()))))),
         ("directed_leftover", Message::Directed(directed(request(SpaceNeed::Leftover)))),
         ("directed_granted", Message::Directed(directed(granted))),
         ("directed_denied", Message::Directed(directed(SpaceMessage::SpaceDenied { token: 7 }))),
@@ -369,6 +370,7 @@ fn any_directed() -> impl Strategy<Value = SpaceMessage> {
     let want = prop_oneof![
         Just(SpaceNeed::Share),
         Just(SpaceNeed::Leftover),
+        any::<[u8; 4]>().prop_map(|address| SpaceNeed::Address(address.into())),
         any::<u64>().prop_map(|owned| SpaceNeed::Balance { owned }),
     ];
     prop_oneof![

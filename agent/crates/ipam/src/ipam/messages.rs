@@ -61,6 +61,7 @@ impl Ipam {
             }
             SpaceMessage::SpaceDenied { token } => {
                 self.space_requester.on_denied(from, token, now);
+                self.on_claim_denied(from, token);
                 Ok(())
             }
         };
@@ -182,6 +183,10 @@ impl Ipam {
 
     /// Gives addresses to `from`, once per token. Returns false if the request must be denied.
     fn answer_space_request(&mut self, from: PeerName, token: u64, want: SpaceNeed, now: Instant) -> bool {
+        if let SpaceNeed::Address(address) = want {
+            // If this peer is not the owner, its state tells the sender who is. This also answers a repeated request.
+            return !self.allocations.space().owns(address) || self.grant_space(from, want, now);
+        }
         let is_granted = self.granted.get(&from) == Some(&token) || self.grant_space(from, want, now);
         if is_granted {
             self.granted.insert(from, token);

@@ -10,13 +10,10 @@ use weave_proto::peer::SpaceMessage;
 
 use super::{Ipam, Phase};
 use crate::allocations;
-use crate::api::{
-    Allocation, Answer, ClaimConflict, Notice, Output, PortPlan, Request, RequestError, RequestId,
-};
+use crate::api::{Allocation, Answer, Notice, Output, PortPlan, Request, RequestError, RequestId};
 use crate::donation::{DonorView, RequestAction, SpaceRequester};
 use crate::pending::{Operation, PendingRequest};
 use crate::reclaim::ReclaimView;
-use crate::space::Unavailable;
 use crate::waiting::WaitingFor;
 
 impl Ipam {
@@ -24,7 +21,9 @@ impl Ipam {
     pub fn handle_request(&mut self, id: RequestId, request: Request, now: Instant) {
         match request {
             Request::Allocate { key, port } => self.pending.push(id, Operation::Allocate { key, port }, now),
-            Request::Claim { key, address } => self.pending.push(id, Operation::Claim { key, address }, now),
+            Request::Claim { key, address, port } => {
+                self.pending.push(id, Operation::Claim { key, address, port }, now);
+            }
             Request::Free { key, generation } => {
                 let selects = |allocation: &Allocation| {
                     allocation.key == key && generation.is_none_or(|last| allocation.generation <= last)
@@ -84,12 +83,7 @@ impl Ipam {
         if self.founded().is_none_or(|founded| founded.reclaim.is_questioned(now)) {
             return;
         }
-        for waiting in self.pending.take(|waiting| matches!(waiting.operation, Operation::Claim { .. })) {
-            if let Operation::Claim { key, address } = waiting.operation {
-                let result = self.claim(key, address);
-                self.reply(waiting.request, result);
-            }
-        }
+        self.process_claims(now);
         while self.pending.wants_address()
             && let Some(address) = self.allocations.space().next_free(now)
         {
@@ -99,19 +93,18 @@ impl Ipam {
     }
 
     /// Answers requests of keys that have an address already. This works before the first split, too.
-    fn answer_existing(&mut self) {
+    pub(super) fn answer_existing(&mut self) {
         let allocations = &self.allocations;
         let known = |waiting: &PendingRequest| match &waiting.operation {
             Operation::Allocate { key, .. } => allocations.get(key).is_some(),
-            Operation::Claim { key, address } => {
+            Operation::Claim { key, address, .. } => {
                 allocations.get(key).is_some_and(|found| found.address == *address)
             }
             Operation::Remove { .. } => false,
         };
         for waiting in self.pending.take(known) {
             let (key, port) = match waiting.operation {
-                Operation::Allocate { key, port } => (key, port),
-                Operation::Claim { key, .. } => (key, None),
+                Operation::Allocate { key, port } | Operation::Claim { key, port, .. } => (key, port),
                 Operation::Remove { .. } => continue,
             };
             if let Some(allocation) = self.allocations.renew(&key, port) {
@@ -130,28 +123,8 @@ impl Ipam {
         }
     }
 
-    fn allocate(&mut self, key: AttachmentKey, address: IpAddr, port: Option<PortPlan>) -> Answer {
+    pub(super) fn allocate(&mut self, key: AttachmentKey, address: IpAddr, port: Option<PortPlan>) -> Answer {
         Answer::Allocated { allocation: self.allocations.allocate(key, address, port), fresh: true }
-    }
-
-    fn claim(&mut self, key: AttachmentKey, address: IpAddr) -> Result<Answer, RequestError> {
-        let range = self.config.universe;
-        let reason = match self.allocations.get(&key) {
-            Some(found) => ClaimConflict::HasAnother(found.address),
-            None if !range.contains(address) => ClaimConflict::Outside(range),
-            None => match self.allocations.space().available(address) {
-                Ok(()) => return Ok(self.allocate(key, address, None)),
-                Err(Unavailable::Reserved) => ClaimConflict::Reserved(range),
-                Err(Unavailable::Taken) => ClaimConflict::Held(
-                    self.allocations.holder(address).cloned().unwrap_or_else(|| key.clone()),
-                ),
-                Err(Unavailable::Foreign) => {
-                    let owner = self.founded().and_then(|founded| founded.ring.owner_of(address));
-                    ClaimConflict::Foreign(owner.unwrap_or(self.config.me))
-                }
-            },
-        };
-        Err(RequestError::Conflict { key, address, reason })
     }
 
     /// Asks other peers for addresses if this peer needs some.
@@ -202,7 +175,10 @@ impl Ipam {
         match (&self.phase, pending) {
             (Phase::Electing(_), _) => RequestError::NotReady { object, waiting_for },
             (Phase::Founded(_), Operation::Remove { .. }) => RequestError::TimedOut { object, waiting_for },
-            (Phase::Founded(_), Operation::Allocate { .. } | Operation::Claim { .. }) => {
+            (Phase::Founded(_), Operation::Claim { address, .. }) => {
+                RequestError::TimedOut { object: format!("the claim of {address} for {object}"), waiting_for }
+            }
+            (Phase::Founded(_), Operation::Allocate { .. }) => {
                 if self.space_requester.pending_donor().is_some() {
                     RequestError::TimedOut { object: format!("an address for {object}"), waiting_for }
                 } else {
@@ -216,7 +192,12 @@ impl Ipam {
     pub(crate) fn waiting_for(&self, pending: &Operation, now: Instant) -> WaitingFor {
         match pending {
             Operation::Remove { peer } => self.waiting_for_removal(*peer, now),
-            Operation::Allocate { .. } | Operation::Claim { .. } => self.waiting_for_address(),
+            Operation::Allocate { .. } => self.waiting_for_address(),
+            Operation::Claim { address, .. } => match self.owner_of(*address) {
+                Some(owner) if self.reaches(owner) => WaitingFor::Donor(owner),
+                Some(owner) => WaitingFor::Owner(owner),
+                None => self.waiting_for_address(),
+            },
         }
     }
 

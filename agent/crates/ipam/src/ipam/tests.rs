@@ -1,5 +1,6 @@
 //! Tests the allocator in small meshes that deliver every message at once.
 
+mod claims;
 mod hostile;
 
 use std::net::IpAddr;
@@ -261,33 +262,6 @@ fn repeated_waiting_request_gets_one_address() {
 }
 
 #[test]
-fn claim_gets_the_requested_address_or_an_error() {
-    let now = start();
-    let mut mesh = Mesh::founders(2, now);
-    mesh.deliver_all(now);
-    let ipam = &mut mesh.peers[0];
-    let claim = |container: &str, address: &str| Request::Claim {
-        key: key(container),
-        address: address.parse().unwrap(),
-    };
-
-    let taken = reply_to(ipam, claim("a", "10.32.0.77"), now);
-    assert!(matches!(taken, Ok(Answer::Allocated { fresh: true, .. })), "{taken:?}");
-    let again = reply_to(ipam, claim("a", "10.32.0.77"), now);
-    assert!(matches!(again, Ok(Answer::Allocated { fresh: false, .. })), "{again:?}");
-    for (container, address, reason) in [
-        ("b", "10.32.0.77", "a/eth0 has it"),
-        ("a", "10.32.0.78", "it has 10.32.0.77 already"),
-        ("b", "10.32.0.0", "are reserved"),
-        ("b", "192.0.2.1", "it is not in 10.32.0.0/20"),
-        ("b", "10.32.15.1", "peer 02:00:00:00:00:02 owns it"),
-    ] {
-        let error = reply_to(ipam, claim(container, address), now).unwrap_err().to_string();
-        assert!(error.contains(reason), "{error}");
-    }
-}
-
-#[test]
 fn restart_restores_allocations_from_the_store() {
     let now = start();
     let mut before = alone(1, now);
@@ -414,7 +388,7 @@ fn status_lists_shares_entries_and_pending_requests() {
     assert_eq!(status.allocations[0].container, "pod");
     let mut waiting = peer(9, Mode::Observer, now);
     waiting.handle_request(RequestId(1), add("pod"), now);
-    let claim = Request::Claim { key: key("other"), address: "10.32.0.9".parse().unwrap() };
+    let claim = Request::Claim { key: key("other"), address: "10.32.0.9".parse().unwrap(), port: None };
     waiting.handle_request(RequestId(2), claim, now);
     let pending = waiting.status(now).pending;
     assert!(pending[0].starts_with("address for pod/eth0: waiting for"), "{pending:?}");

@@ -15,6 +15,8 @@ pub(crate) enum Transition {
     Pass(u64),
     /// A machine allocates an address.
     Allocate(usize),
+    /// A machine claims the address at this offset in the range.
+    Claim(usize, u8),
     /// A machine frees its oldest address.
     Free(usize),
     /// A machine frees all but its oldest address.
@@ -50,6 +52,7 @@ impl Transition {
             Self::Allocate(index) => {
                 world.allocate(index % count);
             }
+            Self::Claim(index, offset) => world.claim(index % count, offset),
             Self::Free(index) => {
                 if let Some(key) = pods(world, index % count).into_iter().next() {
                     world.request(index % count, Request::Free { key, generation: None });
@@ -107,6 +110,8 @@ pub(crate) fn normal_events() -> BoxedStrategy<Transition> {
     prop_oneof![
         6 => (1_u64..4000).prop_map(Transition::Pass),
         5 => any::<usize>().prop_map(Transition::Allocate),
+        // Few addresses, so that machines compete for them.
+        2 => (any::<usize>(), 1_u8..4).prop_map(|(index, offset)| Transition::Claim(index, offset)),
         2 => any::<usize>().prop_map(Transition::Free),
         1 => any::<usize>().prop_map(Transition::KeepOldest),
         2 => any::<u8>().prop_map(Transition::Split),

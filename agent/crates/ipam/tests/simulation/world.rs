@@ -11,6 +11,7 @@ use rand::{Rng, SeedableRng};
 use weave_ipam::{
     Allocation, Answer, Config, Ipam, Mode, Output, ReachablePeer, Request, RequestError, RequestId,
 };
+use weave_proto::addr::{address_at, position};
 use weave_proto::local::cni::AttachmentKey;
 use weave_proto::peer::SpaceMessage;
 use weave_proto::peer::ipam::IpamState;
@@ -212,9 +213,20 @@ impl World {
 
     /// Requests an address for a new key.
     pub(crate) fn allocate(&mut self, index: usize) -> RequestId {
-        self.counter += 1;
-        let key = AttachmentKey { container: format!("c{}", self.counter), interface: "eth0".to_owned() };
+        let key = self.new_key();
         self.request(index, Request::Allocate { key, port: None })
+    }
+
+    /// Requests the address at this offset in the range for a new key.
+    pub(crate) fn claim(&mut self, index: usize, offset: u8) {
+        let (key, first) = (self.new_key(), self.universe.first());
+        let address = address_at(position(first) + u128::from(offset), first);
+        self.request(index, Request::Claim { key, address, port: None });
+    }
+
+    fn new_key(&mut self) -> AttachmentKey {
+        self.counter += 1;
+        AttachmentKey { container: format!("c{}", self.counter), interface: "eth0".to_owned() }
     }
 
     /// Lets time pass.
