@@ -66,6 +66,28 @@ pub(crate) struct Conf {
     pub(crate) unsupported_setting: Option<CniError>,
     /// The error for a request of the runtime that weave does not support. Only ADD returns it.
     pub(crate) unsupported_request: Option<CniError>,
+    /// The addresses that the runtime requests by the capability `ips`.
+    pub(crate) ips: Vec<String>,
+}
+
+impl Conf {
+    /// Returns the address that the runtime requests by the capability `ips`, or else by `argument`, the value of `IP` in
+    /// CNI_ARGS (CONVENTIONS.md of CNI). A prefix length is ignored.
+    ///
+    /// # Errors
+    /// Returns code 7 for an invalid address, and for more than one.
+    pub(crate) fn requested_address(&self, argument: Option<&str>) -> Result<Option<IpAddr>, CniError> {
+        let text = match (self.ips.as_slice(), argument) {
+            ([], None) => return Ok(None),
+            ([], Some(argument)) => argument.to_owned(),
+            (ips, _) => ips.join(","),
+        };
+        let with_prefix = text.split_once('/').filter(|(_, prefix)| prefix.parse::<u8>().is_ok());
+        with_prefix.map_or(text.as_str(), |(address, _)| address).parse().map(Some).map_err(|_| {
+            invalid(format!("cannot use the requested address {text:?}"))
+                .with_details("request one address, such as 10.32.0.9")
+        })
+    }
 }
 
 /// A JSON object of the configuration, and its place for error messages: empty, or `ipam.`.
@@ -194,6 +216,7 @@ pub(crate) fn parse(input: &[u8]) -> Result<Conf, CniError> {
             mtu: section.take("mtu")?.filter(|&mtu: &u32| mtu != 0),
             subnet: ipam.subnet.as_deref().map(|text| cidr("ipam.subnet", text)).transpose()?,
             routes: ipam.routes.map(routes).transpose()?,
+            address: None,
         },
         gateway: ipam.gateway,
         delegate,
@@ -203,6 +226,7 @@ pub(crate) fn parse(input: &[u8]) -> Result<Conf, CniError> {
         valid: valid.unwrap_or_default().into_iter().map(Into::into).collect(),
         unsupported_setting: unsupported_setting(&mut section)?,
         unsupported_request: unsupported_request(&runtime_config),
+        ips: Section { path: "runtimeConfig.", object: runtime_config }.take("ips")?.unwrap_or_default(),
         prev_result: section.take("prevResult")?,
     })
 }
@@ -246,11 +270,10 @@ fn unsupported_setting(section: &mut Section) -> Result<Option<CniError>, CniErr
     })
 }
 
-/// Returns the error if the runtime requests an address or a MAC address for the pod.
+/// Returns the error if the runtime requests a MAC address or a range for the pod.
 fn unsupported_request(runtime_config: &Map<String, Value>) -> Option<CniError> {
-    let (key, value) =
-        ["ips", "mac", "ipranges"].into_iter().find_map(|key| runtime_config.get_key_value(key))?;
-    let remedy = "remove the capability: the agent chooses addresses";
+    let (key, value) = ["mac", "ipranges"].into_iter().find_map(|key| runtime_config.get_key_value(key))?;
+    let remedy = "remove the capability: the agent chooses MAC addresses and ranges";
     Some(unsupported(&format!("runtimeConfig.{key}"), value, remedy))
 }
 

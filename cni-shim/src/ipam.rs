@@ -43,7 +43,11 @@ fn add(environment: &Environment, conf: &Conf) -> Result<serde_json::Value, CniE
         netns: environment.netns.clone(),
         begun: now(),
         pod: environment.pod(),
-        settings: Settings { subnet: conf.settings.subnet, ..Settings::default() },
+        settings: Settings {
+            subnet: conf.settings.subnet,
+            address: conf.requested_address(environment.arg("IP"))?,
+            ..Settings::default()
+        },
     };
     let addresses = match request_or_refuse(&conf.run_dir, Call::Allocate(call), &[])? {
         Answer::Allocated(allocated) => allocated.addresses,

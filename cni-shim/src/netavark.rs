@@ -89,7 +89,7 @@ fn read_input<T: for<'a> Deserialize<'a>>() -> Result<T, CniError> {
     })
 }
 
-/// Checks a new network, and returns it without podman's DNS server.
+/// Checks a new network, and returns it without podman's DNS server and IPAM. That IPAM would refuse `podman run --ip`.
 fn create(mut network: Map<String, Value>) -> Result<Value, CniError> {
     conf(&network)?;
     for (key, value) in &network {
@@ -103,6 +103,7 @@ fn create(mut network: Map<String, Value>) -> Result<Value, CniError> {
         }
     }
     network.insert("dns_enabled".to_owned(), json!(false));
+    network.insert("ipam_options".to_owned(), json!({ "driver": "none" }));
     Ok(Value::Object(network))
 }
 
@@ -111,18 +112,18 @@ fn is_unset(value: &Value) -> bool {
 }
 
 fn unsupported(what: &str) -> CniError {
-    CniError::new(ErrorCode::UnsupportedField, format!("weave does not support {what}"))
-        .with_details("leave it out; all networks share the range of the agents, which choose the addresses")
+    CniError::new(ErrorCode::UnsupportedField, format!("weave does not support {what}")).with_details(
+        "leave it out; all networks share the range of the agents, which choose the MAC addresses",
+    )
 }
 
 fn setup(container: &Container, netns: String) -> Result<Value, CniError> {
     let environment = environment(container, Verb::Add, netns);
     let NetworkOptions { static_ips, static_mac, .. } = &container.network_options;
-    let fixed = static_ips.iter().flatten().chain(static_mac).find(|text| !text.is_empty());
-    if let Some(address) = fixed.filter(|_| !environment.key.is_own_mac(static_mac.as_deref())) {
-        return Err(unsupported(&format!("a container with the fixed address {address}")));
+    if let Some(mac) = static_mac.as_ref().filter(|mac| !mac.is_empty() && !environment.key.is_own_mac(mac)) {
+        return Err(unsupported(&format!("a container with the fixed MAC address {mac}")));
     }
-    let conf = conf(&container.network)?;
+    let conf = Conf { ips: static_ips.clone().unwrap_or_default(), ..conf(&container.network)? };
     let result = verbs::run(&environment, &conf, &[])?.unwrap_or_default();
     if let Err(error) = publish_ports(container, &environment, &result) {
         // netavark calls no teardown after a failed setup.

@@ -61,15 +61,10 @@ fn refuse_unsupported(environment: &Environment, conf: &Conf) -> Result<(), CniE
     if let Some(error) = conf.unsupported_setting.as_ref().or(conf.unsupported_request.as_ref()) {
         return Err(error.clone());
     }
-    if environment.key.is_own_mac(environment.arg("MAC")) {
-        return Ok(());
-    }
-    for name in ["IP", "MAC"] {
-        if let Some(value) = environment.arg(name) {
-            let msg = format!("unsupported field CNI_ARGS {name} with value {value:?}");
-            let remedy = "leave it out: the agent chooses addresses";
-            return Err(CniError::new(ErrorCode::UnsupportedField, msg).with_details(remedy));
-        }
+    if let Some(mac) = environment.arg("MAC").filter(|mac| !environment.key.is_own_mac(mac)) {
+        let msg = format!("unsupported field CNI_ARGS MAC with value {mac:?}");
+        let remedy = "leave it out: the agent chooses MAC addresses";
+        return Err(CniError::new(ErrorCode::UnsupportedField, msg).with_details(remedy));
     }
     Ok(())
 }
@@ -106,11 +101,13 @@ fn add_call(
 ) -> Result<Add, CniError> {
     let mut settings = conf.settings.clone();
     if let Some(lease) = lease {
-        // The other IPAM plugin decides about the range, and may decide about the routes.
+        // The other IPAM plugin decides about the address and the range, and may decide about the routes.
         settings.subnet = None;
         if !lease.routes.is_empty() {
             settings.routes = Some(routes("route of the IPAM plugin", &lease.routes)?);
         }
+    } else {
+        settings.address = conf.requested_address(environment.arg("IP"))?;
     }
     Ok(Add {
         key: environment.key.clone(),

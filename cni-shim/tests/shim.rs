@@ -201,15 +201,12 @@ fn unsupported_settings_are_errors_and_unknown_keys_are_ignored() {
     for (key, value, text) in [
         ("isGateway", json!(true), "isGateway with value true"),
         ("ipMasq", json!(true), "ipMasq with value true"),
-        ("runtimeConfig", json!({ "ips": ["10.32.0.9/12"] }), "runtimeConfig.ips"),
         ("runtimeConfig", json!({ "mac": "02:00:00:00:00:01" }), "runtimeConfig.mac"),
         ("runtimeConfig", json!({ "IPRanges": [[{ "subnet": "10.32.0.0/12" }]] }), "runtimeConfig.ipranges"),
     ] {
         assert_error(&weave_net(&env("ADD"), &with(good.clone(), key, value)), 2, text);
     }
-    for (name, text) in [("IP", "IP=10.32.0.9"), ("MAC", "MAC=02:00:00:00:00:01")] {
-        assert_error(&weave_net(&env_with("ADD", "CNI_ARGS", text), &good), 2, name);
-    }
+    assert_error(&weave_net(&env_with("ADD", "CNI_ARGS", "MAC=02:00:00:00:00:01"), &good), 2, "MAC");
     // These are accepted. The next check refuses the namespace, which is the node's own.
     for (key, value) in [
         ("isGateway", json!(false)),

@@ -6,6 +6,7 @@
 //! A container can be named in several ways. So the MAC address of its interface decides whether it is attached.
 
 use std::io::ErrorKind;
+use std::net::IpAddr;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -17,6 +18,7 @@ use weave_cni::netns::PodNetns;
 use weave_proto::local::cni::{Add, AttachmentKey, Call, CniError, Del, ErrorCode, Settings, mac_to_text};
 use weave_proto::local::status::AllocationStatus;
 
+use super::address::AddressArg;
 use super::args::JsonArgs;
 use super::client::AgentClient;
 use super::{CommandError, Exit, Terminal};
@@ -33,10 +35,11 @@ const NETWORK: &str = "weave-attach";
 
 /// `weave attach` and `weave detach`.
 #[derive(Debug, Clone, PartialEq, Eq, Args)]
+#[command(allow_missing_positional = true)]
 pub struct ContainerArgs {
-    /// Addresses, which Weave Net accepted here.
-    #[arg(value_name = "ADDRESS", hide = true)]
-    pub addresses: Vec<String>,
+    /// The container's address, such as 10.44.0.9. By default, the agent chooses one
+    #[arg(value_name = "ADDRESS")]
+    pub address: Option<AddressArg>,
 
     /// The container: a name of `ip netns`, the path of a network namespace, a process ID, or the name or ID of a
     /// container of podman or Docker
@@ -61,6 +64,7 @@ The address is freed when the container ends. A restarted container must be atta
 pub(super) const ATTACH_EXAMPLES: &str = "\
 Examples:
   weave attach web                      a container of podman or Docker
+  weave attach 10.44.0.9 web            with any free address of the range
   ip netns add blue && weave attach blue
   weave attach 4711                     the network namespace of a process";
 
@@ -80,7 +84,7 @@ pub(super) fn attach(
     run_dir: &Path,
     terminal: &mut Terminal<'_>,
 ) -> Result<(), CommandError> {
-    refuse_addresses(args)?;
+    let wanted = AddressArg::resolve(args.address, agent)?;
     let [allocations, lost] = allocations(agent)?;
     let container = find(&args.container)?;
     let netns = PodNetns::open(&container.netns.to_string_lossy()).map_err(CniError::from)?;
@@ -90,9 +94,10 @@ pub(super) fn attach(
             // The address belongs to another peer now, so the interface has no connectivity.
             let lost = attachment(&lost, &netns).filter(|lost| lost.interface == ATTACHED_INTERFACE);
             lost.map_or(Ok(()), |lost| del(run_dir, lost, &netns))?;
-            add(agent, run_dir, &container, &netns)?
+            add(agent, run_dir, &container, &netns, wanted)?
         }
     };
+    check_address(&args.container, &attachment, wanted)?;
     print(&attachment, args.output, terminal)
 }
 
@@ -101,6 +106,7 @@ fn add(
     run_dir: &Path,
     container: &Container,
     netns: &PodNetns,
+    address: Option<IpAddr>,
 ) -> Result<AllocationStatus, CommandError> {
     let add = Add {
         key: AttachmentKey { container: container.id.clone(), interface: ATTACHED_INTERFACE.to_owned() },
@@ -108,7 +114,7 @@ fn add(
         netns: container.netns.to_string_lossy().into_owned(),
         begun: now(),
         pod: None,
-        settings: Settings::default(),
+        settings: Settings { address, ..Settings::default() },
         given: None,
     };
     request_or_refuse(run_dir, Call::Add(add), &netns.descriptors())?;
@@ -123,7 +129,7 @@ pub(super) fn detach(
     run_dir: &Path,
     terminal: &mut Terminal<'_>,
 ) -> Result<(), CommandError> {
-    refuse_addresses(args)?;
+    let wanted = AddressArg::resolve(args.address, agent)?;
     let mut allocations = allocations(agent)?.concat();
     // A container runtime detaches what it has attached.
     allocations.retain(|one| one.interface == ATTACHED_INTERFACE);
@@ -133,6 +139,7 @@ pub(super) fn detach(
         let name = &args.container;
         failed(format!("`weave attach` has not attached {name}: it has no interface {ATTACHED_INTERFACE}"))
     })?;
+    check_address(&args.container, attachment, wanted)?;
     del(run_dir, attachment, &netns)?;
     print(attachment, args.output, terminal)
 }
@@ -155,11 +162,15 @@ fn failed(message: impl Into<String>) -> CommandError {
     CommandError::Message(Exit::Failed, message.into())
 }
 
-fn refuse_addresses(args: &ContainerArgs) -> Result<(), CommandError> {
-    let Some(address) = args.addresses.first() else { return Ok(()) };
-    let message =
-        format!("cannot use {address:?}: name one container and no address; the agent chooses addresses");
-    Err(CommandError::Message(Exit::Usage, message))
+/// Returns an error if the operator has named another address than that of the container.
+fn check_address(
+    name: &str,
+    attachment: &AllocationStatus,
+    wanted: Option<IpAddr>,
+) -> Result<(), CommandError> {
+    let address = attachment.address;
+    let Some(wanted) = wanted.filter(|wanted| *wanted != address) else { return Ok(()) };
+    Err(failed(format!("{name} has the address {address}, not {wanted}: `weave detach {name}` removes it")))
 }
 
 /// Returns the containers with an address, and those that lost theirs to another peer.

@@ -6,6 +6,7 @@
 //! Results go to standard output, and errors to standard error. If the reader closes the pipe (`weave status | head -1`),
 //! that is not an error.
 
+mod address;
 mod args;
 mod attach;
 mod bundle;

@@ -188,7 +188,8 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
     ) -> Result<PodPort, CniError> {
         let key = &plan.add.key;
         let Some(given) = &plan.add.given else {
-            let allocation = self.addresses.allocate(key.clone(), Some(port.clone())).await?;
+            let allocation =
+                self.addresses.allocate(key.clone(), plan.add.settings.address, Some(port.clone())).await?;
             created.generation = Some(allocation.generation);
             return Ok(port.at(allocation.address));
         };

@@ -47,7 +47,12 @@ impl FakeAllocator {
 }
 
 impl AddressAllocator for FakeAllocator {
-    async fn allocate(&self, key: AttachmentKey, port: Option<PortPlan>) -> Result<Allocation, AddressError> {
+    async fn allocate(
+        &self,
+        key: AttachmentKey,
+        address: Option<IpAddr>,
+        port: Option<PortPlan>,
+    ) -> Result<Allocation, AddressError> {
         let mut state = self.state();
         if let Some(error) = &state.error {
             return Err(AddressError::Later(error.clone()));
@@ -55,7 +60,7 @@ impl AddressAllocator for FakeAllocator {
         let (address, generation) = match state.allocations.get(&key) {
             Some(existing) => (existing.address, existing.generation),
             None => {
-                let address = state.next;
+                let address = address.unwrap_or(state.next);
                 state.next = address_at(position(address) + 1, address);
                 state.generation += 1;
                 (address, state.generation)

@@ -35,7 +35,7 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
         }
         let (network, begun) = (allocate.network.clone(), allocate.begun.clone());
         self.records.put(&Record { key: key.clone(), network, begun, port: None })?;
-        let allocation = match self.addresses.allocate(key.clone(), None).await {
+        let allocation = match self.addresses.allocate(key.clone(), allocate.settings.address, None).await {
             Ok(allocation) => shim.check_connected().map(|()| allocation),
             Err(error) => Err(error.into()),
         };

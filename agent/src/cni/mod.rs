@@ -56,10 +56,12 @@ pub const ATTACHED_INTERFACE: &str = "ethwe";
 /// Assigns addresses to attachments. All changes are on the disk before a method returns.
 pub trait AddressAllocator: Send + Sync + 'static {
     /// Assigns an address and stores `port` with it. If the attachment already has an address, that address stays, and
-    /// `port` replaces the stored one. Waits a limited time for an address of another peer.
+    /// `port` replaces the stored one. Waits a limited time for an address of another peer. With `address`, assigns that
+    /// one or fails.
     fn allocate(
         &self,
         key: AttachmentKey,
+        address: Option<IpAddr>,
         port: Option<PortPlan>,
     ) -> impl Future<Output = Result<Allocation, AddressError>> + Send;
 

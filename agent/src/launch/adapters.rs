@@ -1,5 +1,6 @@
 //! Connects the CNI plugin and the command line to the event loop and to the node's network.
 
+use std::net::IpAddr;
 use std::time::Duration;
 
 use tokio::sync::watch;
@@ -73,12 +74,21 @@ fn unexpected(answer: &Answer) -> AddressError {
 }
 
 impl cni::AddressAllocator for AllocatorAdapter {
-    async fn allocate(&self, key: AttachmentKey, port: Option<PortPlan>) -> Result<Allocation, AddressError> {
+    async fn allocate(
+        &self,
+        key: AttachmentKey,
+        address: Option<IpAddr>,
+        port: Option<PortPlan>,
+    ) -> Result<Allocation, AddressError> {
         let mut is_member = self.is_member.clone();
         if timeout(MEMBERSHIP_TIMEOUT, is_member.wait_for(|is_member| *is_member)).await.is_err() {
             return Err(AddressError::Later(kube::UNREGISTERED.to_owned()));
         }
-        let answer = self.request(Request::Allocate { key, port }).await?;
+        let request = match address {
+            Some(address) => Request::Claim { key, address, port },
+            None => Request::Allocate { key, port },
+        };
+        let answer = self.request(request).await?;
         if let Answer::Allocated { allocation, .. } = answer {
             Ok(allocation)
         } else {

@@ -24,6 +24,7 @@ fn settings_for_the_agent_are_parsed() {
         "ipam": { "subnet": "10.32.0.0/12", "routes": [{ "dst": "10.1.1.1/8", "gw": "10.32.0.1" }] },
     }));
     let expected = Settings {
+        address: None,
         bridge: Some("weave".to_owned()),
         hairpin: Some(true),
         mtu: Some(1400),
@@ -105,7 +106,7 @@ fn runtime_config_is_read_in_upper_and_lower_case() {
     }
     for name in ["ips", "Ips", "IPS"] {
         let conf = parsed(&json!({ "name": "w", "runtimeConfig": { name: ["10.32.0.9/12"] } }));
-        assert!(conf.unsupported_request.unwrap().msg.contains("runtimeConfig.ips"));
+        assert_eq!(conf.requested_address(None), Ok(Some([10, 32, 0, 9].into())));
     }
 }
 
@@ -121,4 +122,14 @@ fn version_constants_match_the_list() {
     assert_eq!(Version::CHECK.text(), "0.4.0");
     assert_eq!(Version::FAMILY_IMPLIED.text(), "1.0.0");
     assert_eq!(Version::GC.text(), "1.1.0");
+}
+
+#[test]
+fn runtime_can_request_exactly_one_address() {
+    let conf = parsed(&json!({ "name": "w" }));
+    assert_eq!(conf.requested_address(None), Ok(None));
+    assert_eq!(conf.requested_address(Some("10.32.0.9")), Ok(Some([10, 32, 0, 9].into())));
+    for text in ["web", "10.32.0.9/x", "10.32.0.9/12,10.32.0.10/12"] {
+        assert!(conf.requested_address(Some(text)).unwrap_err().msg.contains(text));
+    }
 }

@@ -26,6 +26,7 @@ fn network_keeps_its_settings_but_gets_no_dns_server() {
     let Value::Object(input) = network.clone() else { unreachable!() };
     let mut expected = network;
     expected["dns_enabled"] = json!(false);
+    expected["ipam_options"]["driver"] = json!("none");
     assert_eq!(create(input.clone()).unwrap(), expected);
     for (key, value) in [
         ("ipv6_enabled", json!(true)),

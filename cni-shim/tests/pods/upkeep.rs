@@ -129,7 +129,7 @@ fn agent_frees_addresses_of_vanished_pods_at_its_start() {
     let (running, deleted) = (Netns::new(), Netns::new());
     node.cni("ADD", "running", &running.path(), &conf).result();
     node.cni("ADD", "deleted", &deleted.path(), &conf).result();
-    block_on(node.agent.addresses().allocate(AttachmentKey::expose(), None)).unwrap();
+    block_on(node.agent.addresses().allocate(AttachmentKey::expose(), None, None)).unwrap();
     node.stop();
     deleted.delete();
     eventually("the kernel removes the link with its namespace", || node.pod_links().len() == 1);

@@ -79,10 +79,10 @@ impl AttachmentKey {
     }
 
     /// Returns true if `mac` is the address of the pod's interface. podman requests the addresses of the last ADD for
-    /// `podman network reload`. The agent may then choose a new IP address.
+    /// `podman network reload`.
     #[must_use]
-    pub fn is_own_mac(&self, mac: Option<&str>) -> bool {
-        mac.and_then(mac_from_text) == Some(self.pod_mac())
+    pub fn is_own_mac(&self, mac: &str) -> bool {
+        mac_from_text(mac) == Some(self.pod_mac())
     }
 
     /// Returns the MAC address of the host interface. It is always the same, locally administered and unicast.
@@ -217,6 +217,9 @@ pub struct Settings {
     pub subnet: Option<Cidr>,
     /// Routes instead of a default route. An empty list means no routes.
     pub routes: Option<Vec<Route>>,
+    /// The address that the operator has chosen. With `None`, the agent chooses one.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub address: Option<IpAddr>,
 }
 
 /// A route in the pod.

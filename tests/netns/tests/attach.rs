@@ -56,7 +56,6 @@ fn attached_namespaces_reach_each_other_until_they_are_detached_or_end() {
         expect_error(a, &["attach", &agent], 1, "is the node's own")?;
         expect_error(a, &["attach", "4194305"], 1, "no network namespace, process or container \"4194305\"")?;
         expect_error(a, &["attach", "/run/netns/none"], 1, "cannot open the network namespace")?;
-        expect_error(a, &["attach", "10.32.5.1/12", name], 2, "the agent chooses addresses")?;
         ensure!(address(a, &["detach", name])? == near, "another address was detached");
         expect_error(a, &["detach", name], 1, "has not attached")?;
         ensure!(!named.has_link("ethwe")?, "the interface is left");
@@ -71,6 +70,39 @@ fn attached_namespaces_reach_each_other_until_they_are_detached_or_end() {
         address(a, &["detach", name])?;
         a.stop_agent()?;
         expect_error(a, &["attach", name], 3, "is it running?")
+    });
+}
+
+#[test]
+fn fixed_address_follows_a_container_to_every_node() {
+    const FIXED: &str = "10.44.3.9";
+    run_in_lab(|lab| {
+        let hosts = lab.mesh(&["a", "b", "c"])?;
+        let client = hosts[0].pod("client")?;
+        let notations = [FIXED, "ip:10.44.3.9/12", "10.44.3.9/12"];
+        for ((host, next), notation) in hosts.iter().zip(hosts.iter().cycle().skip(1)).zip(notations) {
+            let (server, rival) = (host.bare_pod("server")?, next.bare_pod("rival")?);
+            let fixed = address(host, &["attach", notation, server.name()])?;
+            ensure!(fixed.to_string() == FIXED, "{fixed}");
+            eventually(TIMEOUT, "the address is reached", || ping(client.ns(), fixed))?;
+            expect_error(next, &["attach", FIXED, rival.name()], 1, "it is in use on peer")?;
+            ensure!(!rival.has_link("ethwe")?, "the refused container has an interface");
+            for command in ["attach", "detach"] {
+                expect_error(host, &[command, "10.44.3.8", server.name()], 1, "not 10.44.3.8")?;
+            }
+            address(host, &["detach", notation, server.name()])?;
+        }
+        let (host, other) = (&hosts[0], hosts[0].bare_pod("other")?);
+        for (notation, code, text) in [
+            ("192.0.2.1", 1, "it is not in 10.32.0.0/12"),
+            (&client.address().to_string(), 1, "has it"),
+            ("10.44.3.9/24", 2, "cannot use the subnet 10.44.3.0/24"),
+            ("net:10.44.3.0/24", 2, "cannot use the subnet 10.44.3.0/24"),
+            ("10.44.3.9/33", 2, "write an address"),
+        ] {
+            expect_error(host, &["attach", notation, other.name()], code, text)?;
+        }
+        address(host, &["attach", "net:default", other.name()]).map(drop)
     });
 }
 

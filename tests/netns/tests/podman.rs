@@ -13,6 +13,8 @@ use weave_netns::probe::{self, Server};
 use weave_netns::{Host, Podman, eventually, run_in_lab};
 
 const TIMEOUT: Duration = Duration::from_secs(15);
+/// An address that the operator chooses.
+const CHOSEN: Ipv4Addr = Ipv4Addr::new(10, 33, 4, 5);
 
 #[test]
 fn podman_containers_reach_each_other_and_free_their_addresses() {
@@ -49,7 +51,7 @@ fn podman_5_uses_the_same_network_through_netavark() {
         use_containers(&hosts, &podmans)?;
         let fixed = podmans[0].container("fixed", &format!("{NETWORK}:mac=02:00:00:00:00:01"), &[]);
         let error = format!("{:#}", fixed.err().context("a fixed MAC address was accepted")?);
-        ensure!(error.contains("the fixed address 02:00:00:00:00:01"), "{error}");
+        ensure!(error.contains("the fixed MAC address 02:00:00:00:00:01"), "{error}");
         wait_addresses(&hosts[0], &[])
     });
 }
@@ -63,10 +65,12 @@ fn use_containers(hosts: &[Arc<Host>], podmans: &[Podman]) -> Result<()> {
     let (one, two) = (&hosts[0], &hosts[1]);
     let links = one.links()?;
     let id = podmans[0].container("left", NETWORK, &["--publish", &format!("8080:{}", probe::PORT)])?;
-    podmans[1].container("right", NETWORK, &[])?;
+    podmans[1].container("right", NETWORK, &["--ip", &CHOSEN.to_string()])?;
+    let before = podmans[0].address("left")?;
     // Operators do this after another program has deleted the rules of published ports.
     podmans[0].run(&["network", "reload", "left"])?;
     let (left, right) = (podmans[0].address("left")?, podmans[1].address("right")?);
+    ensure!((left, right) == (before, CHOSEN), "{left} and {right} instead of {before} and {CHOSEN}");
     wait_addresses(one, &[(&id, left)])?;
     eventually(TIMEOUT, "containers reach each other", || {
         podmans[0].exec("left", &["ping", "-c1", "-W1", &right.to_string()])?;

@@ -33,6 +33,7 @@ fn only_settings_that_contradict_the_node_are_errors() {
     let settings = Settings::default();
     assert_eq!(check_settings(&settings, &bridge()), Ok(()));
     let all = Settings {
+        address: None,
         bridge: Some("weave".to_owned()),
         hairpin: Some(true),
         mtu: Some(9000),

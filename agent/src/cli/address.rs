@@ -1,0 +1,61 @@
+//! Parses the address of `weave attach`, `detach`, `expose` and `hide`.
+
+use std::net::IpAddr;
+use std::str::FromStr;
+
+use weave_proto::Cidr;
+
+use super::client::AgentClient;
+use super::{CommandError, Exit};
+
+/// An address in the notation of Weave Net: `[ip:]ADDRESS[/PREFIX]`, `net:CIDR` or `net:default`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct AddressArg {
+    /// `None` if the agent chooses the address.
+    address: Option<IpAddr>,
+    subnet: Option<Cidr>,
+}
+
+impl FromStr for AddressArg {
+    type Err = &'static str;
+
+    fn from_str(text: &str) -> Result<Self, Self::Err> {
+        Self::parse(text).ok_or("write an address, such as 10.44.0.9 or ip:10.44.0.9/12, or net:default")
+    }
+}
+
+impl AddressArg {
+    fn parse(text: &str) -> Option<Self> {
+        if let Some(subnet) = text.strip_prefix("net:") {
+            let subnet = if subnet == "default" { None } else { Some(subnet.parse().ok()?) };
+            return Some(Self { address: None, subnet });
+        }
+        let text = text.strip_prefix("ip:").unwrap_or(text);
+        let Some((address, prefix)) = text.split_once('/') else {
+            return Some(Self { address: Some(text.parse().ok()?), subnet: None });
+        };
+        let address = address.parse().ok()?;
+        Some(Self { address: Some(address), subnet: Some(Cidr::containing(address, prefix.parse().ok()?)?) })
+    }
+
+    /// Returns the address that the operator has chosen, if any.
+    ///
+    /// # Errors
+    /// Returns an error for another subnet than the agents' range. In Weave Net, subnets isolated containers. Here they do
+    /// not, and the operator must notice that.
+    pub(super) fn resolve(arg: Option<Self>, agent: &AgentClient) -> Result<Option<IpAddr>, CommandError> {
+        let Some(Self { address, subnet }) = arg else { return Ok(None) };
+        let Some(subnet) = subnet else { return Ok(address) };
+        match agent.status()?.ipam.map(|ipam| ipam.range) {
+            Some(range) if range == subnet => Ok(address),
+            Some(range) => Err(CommandError::Message(
+                Exit::Usage,
+                format!(
+                    "cannot use the subnet {subnet}: all containers are in {range} and reach each other. Write an address \
+                     of that range without a prefix length"
+                ),
+            )),
+            None => Err(CommandError::Message(Exit::NotReady, "the agent is still starting".to_owned())),
+        }
+    }
+}
