@@ -15,11 +15,11 @@ mod client;
 mod cni_files;
 mod examine;
 mod expose;
-mod hide;
 pub mod logging;
 mod netavark;
 mod policy;
 mod reset;
+mod secret_args;
 mod status;
 #[cfg(test)]
 mod tests;
@@ -171,7 +171,7 @@ impl CommandError {
 
 /// Runs the command of this process.
 pub fn run(backend: &impl Backend) -> ExitCode {
-    hide::secrets();
+    secret_args::hide();
     let (mut out, mut err) = (io::stdout(), io::stderr());
     let shows_progress = err.is_terminal();
     let extra = std::env::var_os("EXTRA_ARGS").unwrap_or_default();

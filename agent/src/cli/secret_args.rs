@@ -10,7 +10,7 @@ const SECRETS: [(&str, &str); 2] = [("--token", "WEAVE_TOKEN"), ("--password", "
 
 /// Executes this program again, with the secrets of its command line in environment variables. Only root and the
 /// agent's own user can read those. Returns if the command line has no secrets, or if the execution fails.
-pub(super) fn secrets() {
+pub(super) fn hide() {
     let (words, variables) = split(std::env::args_os().collect());
     if variables.is_empty() {
         return;
