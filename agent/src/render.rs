@@ -278,7 +278,11 @@ fn node_summary(node: &NodeStatus, out: &mut String) {
     };
     line("Service", "node");
     line("Bridge", if node.bridge.is_empty() { "none yet" } else { &node.bridge });
-    line("Address", &node.address.map_or_else(|| "none yet".to_owned(), |address| address.to_string()));
+    let hidden = if node.hidden { " (hidden from containers until `weave expose`)" } else { "" };
+    line(
+        "Address",
+        &node.address.map_or_else(|| "none yet".to_owned(), |address| format!("{address}{hidden}")),
+    );
     line("MTU", &node.mtu.map_or_else(|| "not known yet".to_owned(), |mtu| mtu.to_string()));
     line("Pods", &node.pods.to_string());
     if let Some(PolicyStatus { policies, pods, denied, .. }) = &node.policies {

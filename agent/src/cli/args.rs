@@ -85,13 +85,13 @@ pub enum Action {
     #[command(long_about = attach::DETACH, allow_missing_positional = true)]
     Detach(ContainerArgs),
 
-    /// Print this node's own address in the network
+    /// Let containers reach this node, and print its address in the network
     #[command(long_about = expose::EXPOSE, after_long_help = expose::EXPOSE_EXAMPLES)]
-    Expose(JsonArgs),
+    Expose(expose::ExposeArgs),
 
-    /// Explain how to keep containers away from this node
+    /// Close this node's address in the network to containers
     #[command(long_about = expose::HIDE)]
-    Hide,
+    Hide(expose::ExposeArgs),
 
     /// Connect to further peers
     #[command(long_about = CONNECT, after_long_help = CONNECT_EXAMPLES)]

@@ -109,6 +109,11 @@ impl Control for FakeAgent {
         Ok("weave launch --token weave-join-b25seQ".to_owned())
     }
 
+    async fn set_hidden(&self, is_hidden: bool) -> Result<(), Failure> {
+        self.change(|status| status.node.hidden = is_hidden);
+        Ok(())
+    }
+
     async fn policies(&self) -> Result<serde_json::Value, Failure> {
         self.policies.clone().ok_or_else(|| Failure::new(FailureCode::NotReady, "no policies"))
     }

@@ -49,6 +49,9 @@ pub trait Control: Send + Sync + 'static {
     /// node. If there are none, the agent finds them.
     fn token(&self, addresses: Vec<Target>) -> impl Future<Output = Result<String, Failure>> + Send;
 
+    /// Closes the node's own address to containers, or opens it.
+    fn set_hidden(&self, is_hidden: bool) -> impl Future<Output = Result<(), Failure>> + Send;
+
     /// Returns the objects on which network policies depend.
     fn policies(&self) -> impl Future<Output = Result<serde_json::Value, Failure>> + Send;
 

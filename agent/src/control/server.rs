@@ -242,6 +242,8 @@ async fn handle_request<C: Control>(
             Request::Forget { peers } => forget(control, &peers, &status).await,
             Request::RmPeer { peer } => remove(control, &peer, &status).await,
             Request::Token { addresses } => control.token(parse_targets(&addresses)?).await,
+            Request::Hide {} => control.set_hidden(true).await.map(|()| "the node is hidden".to_owned()),
+            Request::Expose {} => control.set_hidden(false).await.map(|()| "the node is exposed".to_owned()),
             Request::Query(query) => ask_peers(control, query, stream).await,
             Request::Shutdown {} => control.shutdown().await.map(|()| "the agent is stopping".to_owned()),
         }

@@ -51,11 +51,15 @@ pub enum Set {
     AgentPorts,
     /// The agent's TCP ports for status and metrics.
     HttpPorts,
+    /// The node's own address in the overlay, after `weave hide`.
+    Hidden,
+    /// The other nodes' addresses in the overlay, which still reach a hidden one. Empty unless the node is hidden.
+    Nodes,
 }
 
 impl Set {
     /// All sets.
-    pub const ALL: [Self; 13] = [
+    pub const ALL: [Self; 15] = [
         Self::Frames,
         Self::Pods,
         Self::PortMacs,
@@ -69,6 +73,8 @@ impl Set {
         Self::Receivers,
         Self::AgentPorts,
         Self::HttpPorts,
+        Self::Hidden,
+        Self::Nodes,
     ];
 
     /// The sets whose elements count the packets from peers. The keys start with the peer's MAC address.
@@ -91,6 +97,8 @@ impl Set {
             Self::Receivers => "receivers",
             Self::AgentPorts => "agent_ports",
             Self::HttpPorts => "http_ports",
+            Self::Hidden => "hidden",
+            Self::Nodes => "nodes",
         }
     }
 
@@ -106,7 +114,7 @@ impl Set {
             Self::PortMacs => (vec![Device, Mac], None),
             Self::Ports => (vec![Device], None),
             Self::Peers4 => (vec![Ipv4], Some(8192)),
-            Self::ExternalPods => (vec![Ipv4], None),
+            Self::ExternalPods | Self::Hidden | Self::Nodes => (vec![Ipv4], None),
             Self::Peers6 => (vec![Ipv6], None),
             Self::Sources => (vec![Mac, Ipv4], None),
             Self::Blocks => (vec![Raw(Layer::Link, 6, 8), address], Some(1024)),
@@ -135,7 +143,9 @@ impl Set {
             | Self::ExternalPods
             | Self::Origins
             | Self::AgentPorts
-            | Self::HttpPorts => Family::Inet,
+            | Self::HttpPorts
+            | Self::Hidden
+            | Self::Nodes => Family::Inet,
         }
     }
 }
@@ -210,6 +220,10 @@ pub enum Element {
     AgentPort(u16),
     /// A TCP port of the agent for status or metrics.
     HttpPort(u16),
+    /// The node's own address in the overlay, which is closed to pods.
+    Hidden(Ipv4Addr),
+    /// Another node's address in the overlay.
+    Node(Ipv4Addr),
 }
 
 impl Element {
@@ -249,6 +263,8 @@ impl Element {
             Self::Receiver(_) => Set::Receivers,
             Self::AgentPort(_) => Set::AgentPorts,
             Self::HttpPort(_) => Set::HttpPorts,
+            Self::Hidden(_) => Set::Hidden,
+            Self::Node(_) => Set::Nodes,
         }
     }
 
@@ -266,7 +282,10 @@ impl Element {
             }
             Self::PortMac { port, mac } => [name(port), mac_field(*mac)].concat(),
             Self::Port { port } => name(port),
-            Self::Peer4(address) | Self::ExternalPod(address) => address.octets().to_vec(),
+            Self::Peer4(address)
+            | Self::ExternalPod(address)
+            | Self::Hidden(address)
+            | Self::Node(address) => address.octets().to_vec(),
             Self::Peer6(address) => address.octets().to_vec(),
             Self::Block { mac, first } => [&mac.0[..], &IPV4, &first.octets()].concat(),
             Self::Receiver(mac) => mac.0.to_vec(),

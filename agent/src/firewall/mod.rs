@@ -102,6 +102,7 @@ pub fn desired(spec: &NodeSpec) -> Ruleset {
         .chain(external_pods)
         .chain(peer_elements(spec))
         .chain(spec.vxlan_from.iter().copied().map(Element::peer))
+        .chain(hiding_elements(spec))
         .chain(fixed_elements(&inputs));
     for element in elements {
         sets.entry(element.set()).or_default().insert(element);
@@ -113,6 +114,14 @@ pub fn desired(spec: &NodeSpec) -> Ruleset {
         }
     }
     Ruleset { inputs, sets }
+}
+
+/// Returns the elements that close a hidden node's address to pods. Other nodes need it for `weave check` and `weave trace`.
+fn hiding_elements(spec: &NodeSpec) -> Vec<Element> {
+    let ipv4 = |address| if let IpAddr::V4(address) = address { Some(address) } else { None };
+    let Some(own) = spec.address.filter(|_| spec.options.is_hidden).and_then(ipv4) else { return Vec::new() };
+    let nodes = spec.peers.iter().filter_map(|peer| ipv4(peer.overlay)).map(Element::Node);
+    nodes.chain([Element::Hidden(own)]).collect()
 }
 
 /// Returns the elements that do not depend on pods and peers.

@@ -183,11 +183,13 @@ pub enum DropReason {
     ToLoopback,
     /// A pod sent to a port of the agents, or would have replied to one.
     PodToAgent,
+    /// A pod connected to the node's own address after `weave hide`.
+    ToHiddenNode,
 }
 
 impl DropReason {
     /// All reasons, those of the guard first.
-    pub const ALL: [Self; 14] = [
+    pub const ALL: [Self; 15] = [
         Self::ForgedAddress,
         Self::ForgedMac,
         Self::ForgedArp,
@@ -202,6 +204,7 @@ impl DropReason {
         Self::NotUnicast,
         Self::ToLoopback,
         Self::PodToAgent,
+        Self::ToHiddenNode,
     ];
 
     /// Returns the counter's name.
@@ -222,6 +225,7 @@ impl DropReason {
             Self::NotUnicast => "not_unicast",
             Self::ToLoopback => "to_loopback",
             Self::PodToAgent => "pod_to_agent",
+            Self::ToHiddenNode => "to_hidden_node",
         }
     }
 
@@ -236,6 +240,7 @@ impl DropReason {
                 | Self::NotUnicast
                 | Self::ToLoopback
                 | Self::PodToAgent
+                | Self::ToHiddenNode
         );
         if is_routed { Family::Inet } else { Family::Bridge }
     }
@@ -311,7 +316,7 @@ impl SkeletonInputs {
         base("prerouting", BaseHook::filter(Hook::Prerouting, RAW), rules)
     }
 
-    /// Drops packets from pods to the agent of this node.
+    /// Drops packets from pods to the agent of this node, and to a hidden node's address.
     fn to_agent(&self) -> Chain {
         let mut rules = vec![count_and_drop(agent_port(rule()), DropReason::PodToAgent)];
         if !self.http_ports.is_empty() {
@@ -319,6 +324,8 @@ impl SkeletonInputs {
             let http = rule().ipv4().equals(loopback, value).tcp().within([PORT], Set::HttpPorts.name());
             rules.push(count_and_drop(http, DropReason::PodToAgent));
         }
+        let to_hidden = rule().ipv4().within([DESTINATION], Set::Hidden.name());
+        rules.push(count_and_drop(to_hidden.outside([SOURCE], Set::Nodes.name()), DropReason::ToHiddenNode));
         chain("to_agent", rules)
     }
 

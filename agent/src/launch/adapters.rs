@@ -13,6 +13,7 @@ use weave_proto::peer::Query;
 use weave_proto::{Cidr, PeerName};
 use weave_topology::Target;
 
+use super::hidden::HiddenSetting;
 use super::trust::Inviter;
 use crate::cni::{self, AddressError};
 use crate::control::Control;
@@ -50,6 +51,8 @@ pub(super) struct ControlAdapter {
     pub(super) event_loop: EventLoopHandle,
     pub(super) policies: PolicyHandle,
     pub(super) inviter: Inviter,
+    pub(super) hidden: HiddenSetting,
+    pub(super) status: StatusReceiver,
 }
 
 impl AllocatorAdapter {
@@ -174,6 +177,14 @@ impl Control for ControlAdapter {
     async fn token(&self, addresses: Vec<Target>) -> Result<String, Failure> {
         let command = self.inviter.command(addresses);
         command.map_err(|error| Failure::new(FailureCode::NotReady, format!("{error:#}")))
+    }
+
+    async fn set_hidden(&self, is_hidden: bool) -> Result<(), Failure> {
+        let failed = |message: String| Failure::new(FailureCode::Internal, message);
+        self.hidden.set(is_hidden).map_err(|error| failed(format!("{error:#}")))?;
+        let mut status = self.status.clone();
+        let applied = status.wait_for(|status| status.node.hidden == is_hidden).await;
+        applied.map(drop).map_err(|_| failed(EventLoopError::Stopping.to_string()))
     }
 
     async fn policies(&self) -> Result<serde_json::Value, Failure> {

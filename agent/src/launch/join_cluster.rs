@@ -114,6 +114,10 @@ impl Control for NotJoined {
         Err(Self::failure())
     }
 
+    async fn set_hidden(&self, _: bool) -> Result<(), Failure> {
+        Err(Self::failure())
+    }
+
     async fn policies(&self) -> Result<serde_json::Value, Failure> {
         Err(Self::failure())
     }

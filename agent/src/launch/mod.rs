@@ -10,6 +10,7 @@
 //! Tasks can be cancelled at any `await`: whatever a caller was promised is on the disk by then.
 
 mod adapters;
+mod hidden;
 mod join_cluster;
 mod lost_pods;
 mod node_sync;

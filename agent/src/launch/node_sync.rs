@@ -47,6 +47,8 @@ pub(super) struct NodeSync {
     pub(super) has_tun: bool,
     /// The operator's settings for the host.
     pub(super) options: HostOptions,
+    /// Whether the operator has hidden the node. `options` has the value that was applied last.
+    pub(super) hidden: watch::Receiver<bool>,
     /// The router's snapshots.
     pub(super) snapshots: watch::Receiver<Option<NodeSnapshot>>,
     /// The node's part of the status.
@@ -71,6 +73,7 @@ impl NodeSync {
                     Ok(()) => self.apply().await,
                     Err(_) => return,
                 },
+                Ok(()) = self.hidden.changed() => self.apply().await,
                 changed = health.changed() => if changed.is_err() { return },
                 // The node's address can arrive later, without a change of health.
                 changed = bridge.changed() => if changed.is_err() { return },
@@ -88,6 +91,7 @@ impl NodeSync {
     }
 
     async fn apply(&mut self) {
+        self.options.is_hidden = *self.hidden.borrow_and_update();
         let snapshot = self.snapshots.borrow_and_update().clone();
         if let Some(snapshot) = snapshot {
             let spec = self.spec(snapshot);
@@ -146,6 +150,8 @@ impl NodeSync {
             bridge: net::names::BRIDGE.to_owned(),
             bridge_mac: bridge.as_ref().map(|bridge| bridge.bridge_mac.to_string()),
             address: bridge.as_ref().and_then(|bridge| bridge.address),
+            // The reconciler has applied the newest spec before it has read the counters.
+            hidden: self.options.is_hidden,
             mtu: bridge.map(|bridge| bridge.mtu),
             // The event loop counts the pods.
             pods: 0,

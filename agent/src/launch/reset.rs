@@ -14,7 +14,7 @@ use crate::store;
 const DATA: [&str; 1] = ["cni"];
 
 /// The agent's files in the data directory, except the store.
-const FILES: [&str; 2] = [kube::SECRET_COPY, policy::SAVED_FILE];
+const FILES: [&str; 3] = [kube::SECRET_COPY, policy::SAVED_FILE, super::hidden::FILE];
 
 /// Removes everything, also after failures. Returns the outcome for each object.
 pub(super) fn reset(paths: &ResetPaths) -> Vec<ResetItem> {

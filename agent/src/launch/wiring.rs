@@ -16,6 +16,7 @@ use weave_router::{NodeSnapshot, Router};
 use weave_topology::Direction;
 
 use super::adapters::{AllocatorAdapter, ControlAdapter, NodeAdapter};
+use super::hidden::HiddenSetting;
 use super::node_sync::NodeSync;
 use super::trust::Inviter;
 use super::{Agent, EXECUTOR, NODE_SYNC, TaskExit, lost_pods};
@@ -70,6 +71,7 @@ pub(super) struct Wiring {
     /// The receiver is created together with the sender, so that it misses no snapshot.
     snapshots: (watch::Sender<Option<NodeSnapshot>>, watch::Receiver<Option<NodeSnapshot>>),
     node_status: watch::Sender<NodeStatus>,
+    hidden: HiddenSetting,
     notes: Notes,
     /// The new pods of other nodes.
     pod_addresses: (mpsc::Sender<PodAddress>, Option<mpsc::Receiver<PodAddress>>),
@@ -142,6 +144,7 @@ impl Wiring {
             inbox: Some(Inbox { inputs: requests, events: event_queue, reports: report_queue }),
             snapshots: watch::channel(None),
             node_status,
+            hidden: HiddenSetting::load(&settings.paths.data_dir),
             notes,
             pod_addresses: (pod_addresses, Some(announced)),
             policies: PolicyHandle::default(),
@@ -301,7 +304,9 @@ impl Wiring {
                 forward_accept: settings.node.forward_accept,
                 control_port: self.port,
                 http_ports: settings.watch.ports(),
+                is_hidden: false,
             },
+            hidden: self.hidden.subscribe(),
             snapshots: self.snapshots.1.clone(),
             status: self.node_status.clone(),
             inputs: self.inputs.clone(),
@@ -328,8 +333,14 @@ impl Wiring {
         inviter: Inviter,
     ) -> Result<()> {
         let (event_loop, policies) = (self.event_loop.clone(), self.policies.clone());
-        let adapter = ControlAdapter { event_loop, policies: policies.clone(), inviter };
-        let status = self.status.clone();
+        let (status, hidden) = (self.status.clone(), self.hidden.clone());
+        let adapter = ControlAdapter {
+            event_loop,
+            policies: policies.clone(),
+            inviter,
+            hidden,
+            status: status.clone(),
+        };
         self.spawn("the operators' socket", async move {
             control.serve(status, adapter).await;
             bail!("it has ended")

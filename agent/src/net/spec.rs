@@ -71,6 +71,8 @@ pub struct HostOptions {
     pub control_port: u16,
     /// The TCP ports for status and metrics. They are closed to pods on loopback addresses.
     pub http_ports: BTreeSet<u16>,
+    /// Whether the node's own address in the overlay is closed to pods (`weave hide`).
+    pub is_hidden: bool,
 }
 
 /// What to do when another firewall drops forwarded packets.
@@ -90,6 +92,7 @@ impl Default for HostOptions {
             forward_accept: ForwardAccept::Auto,
             control_port: DEFAULT_PORT,
             http_ports: BTreeSet::new(),
+            is_hidden: false,
         }
     }
 }

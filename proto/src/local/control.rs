@@ -53,6 +53,10 @@ pub enum Request {
         #[serde(default)]
         addresses: Vec<String>,
     },
+    /// Closes the node's own address to containers, also after a restart.
+    Hide {},
+    /// Opens it again.
+    Expose {},
     /// Returns the objects on which network policies depend.
     Policies {},
     /// Sends a query to each of these peers. The answer has a line per peer, in the order in which they answer, and then

@@ -170,6 +170,9 @@ pub struct NodeStatus {
     pub bridge_mac: Option<String>,
     /// The node's own address in the overlay, once it has one.
     pub address: Option<IpAddr>,
+    /// Whether that address is closed to containers (`weave hide`).
+    #[serde(default)]
+    pub hidden: bool,
     /// The largest packet that a pod can send, in bytes.
     pub mtu: Option<u32>,
     /// Number of attached pods.

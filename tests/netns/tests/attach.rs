@@ -107,7 +107,7 @@ fn fixed_address_follows_a_container_to_every_node() {
 }
 
 #[test]
-fn exposed_address_leads_to_the_node_and_to_the_containers() {
+fn containers_reach_the_node_unless_it_is_hidden() {
     run_in_lab(|lab| {
         let hosts = lab.mesh(&["a", "b"])?;
         let (a, b) = (&hosts[0], &hosts[1]);
@@ -121,14 +121,22 @@ fn exposed_address_leads_to_the_node_and_to_the_containers() {
         outside.ip(&format!("route add 10.32.0.0/12 via {}", a.address()))?;
         ping(outside, near.address()).and_then(|()| ping(outside, far.address()))?;
 
-        let refusal = a.try_weave(&["hide"])?;
-        ensure!(refusal.code == Some(1), "{refusal:?}");
-        let rule = refusal.stderr.split('`').nth(1).context("`weave hide` names no command")?;
-        node.run(rule)?;
+        expect_error(a, &["hide", "10.44.3.9"], 2, "this node has one address")?;
+        ensure!(address(a, &["hide"])? == exposed, "another address was hidden");
         for pod in [&near, &far] {
             ensure!(ping(pod.ns(), exposed).is_err(), "{} still reaches the node", pod.name());
             ping(&node, pod.address())?;
         }
-        ping(near.ns(), far.address())
+        ping(near.ns(), far.address())?;
+        let checked = b.weave(&["check"])?;
+        ensure!(!checked.contains("drops connections"), "{checked}");
+
+        a.stop_agent()?;
+        a.relaunch()?;
+        a.wait_ready()?;
+        ensure!(ping(near.ns(), exposed).is_err(), "the restart has exposed the node");
+        ensure!(a.weave(&["status"])?.contains("hidden from containers"), "the status does not show it");
+        address(a, &["expose", "net:default"])?;
+        ping(near.ns(), exposed)
     });
 }
