@@ -60,7 +60,7 @@ pub use netlink::route::ChangeRequest;
 pub use node::{BridgeState, NodeHealth, NodeNetwork, NodeSettings};
 pub use spec::{ForwardAccept, HostOptions, NodeSpec, PeerSpec};
 
-pub(crate) use netlink::{Reply, attributes, errno, read_u32};
+pub(crate) use netlink::{Reply, attributes, errno, read_u32, split};
 pub(crate) use pods::Pods;
 pub(crate) use vxlan_usage::VxlanUsage;
 pub(crate) use watch::UnderlayWatch;

@@ -103,6 +103,7 @@ impl Responder {
                 to_json(&found.into_iter().flat_map(|(_, allocations)| allocations).collect::<Vec<_>>())
             }
             Query::Send(packet) => to_json(&self.tracer.send(from, packet).await?),
+            Query::Watch { source, content } => to_json(&self.tracer.watch(source, content).await?),
             Query::Unknown => Err(Failure::new(
                 FailureCode::Unsupported,
                 format!(

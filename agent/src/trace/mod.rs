@@ -2,11 +2,15 @@
 //!
 //! A packet of a pod takes the path of the pod's own packets ([`NodeNetwork::send_as_pod`]): it passes all firewalls and network
 //! policies. The pod gets the answer, and ignores it, because it has not asked. The agent sees the answer on the pod's port.
+//!
+//! If there is no answer, [`firewalls`] finds the rule that drops the packet.
 
+mod firewalls;
 mod packet;
 #[cfg(test)]
 mod tests;
 
+use std::hash::{BuildHasher as _, RandomState};
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, SocketAddrV4};
 use std::os::fd::{AsFd, OwnedFd};
@@ -19,12 +23,12 @@ use rustix::net::{AddressFamily, Protocol, RecvFlags, SendFlags, SocketFlags, So
 use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
 use tokio::sync::Mutex;
-use tokio::task::block_in_place;
+use tokio::task::{block_in_place, spawn_blocking};
 use tokio::time::{Instant, sleep_until, timeout};
 use weave_proto::PeerName;
 use weave_proto::local::control::{Failure, FailureCode};
 use weave_proto::local::status::Status;
-use weave_proto::peer::trace::{PacketContent, TraceAnswer, TracePacket, TraceReport};
+use weave_proto::peer::trace::{FirewallReport, PacketContent, TraceAnswer, TracePacket, TraceReport};
 
 use self::packet::TestPacket;
 use crate::StatusReceiver;
@@ -54,6 +58,10 @@ pub struct Tracer {
     node: NodeNetwork,
     /// When the next packet of a pod may be sent. Locked until it is answered.
     next: Arc<Mutex<Instant>>,
+    /// Derives source ports from the numbers of flows. A member must not choose the port of a pod's real connection.
+    ports: RandomState,
+    /// Locked while the firewalls are watched.
+    watching: Arc<Mutex<()>>,
 }
 
 /// Where a test packet starts.
@@ -69,14 +77,39 @@ impl Tracer {
     /// Creates the tracer. It does nothing until a query arrives.
     #[must_use]
     pub fn new(status: StatusReceiver, node: NodeNetwork) -> Self {
-        Self { status, node, next: Arc::new(Mutex::new(Instant::now())) }
+        Self {
+            status,
+            node,
+            next: Arc::new(Mutex::new(Instant::now())),
+            ports: RandomState::new(),
+            watching: Arc::default(),
+        }
+    }
+
+    /// Reports what this node's firewalls do with a test packet in the next seconds.
+    pub(crate) async fn watch(
+        &self,
+        source: SocketAddrV4,
+        content: PacketContent,
+    ) -> Result<FirewallReport, Failure> {
+        let turn = Arc::clone(&self.watching).lock_owned().await;
+        // A cancelled query does not end the watch. So a member cannot make this node change its tables more often.
+        let watched = spawn_blocking(move || {
+            let _turn = turn;
+            firewalls::watch(source, content)
+        });
+        watched.await.map_err(io::Error::other).flatten().map_err(|error| {
+            Failure::new(FailureCode::Internal, format!("its agent cannot watch the firewalls: {error}"))
+        })
     }
 
     /// Sends a packet for `asker`, and waits for the answer.
     pub(crate) async fn send(&self, asker: PeerName, request: TracePacket) -> Result<TraceReport, Failure> {
         let sender = sender(&self.status.borrow().clone(), asker, &request)?;
         let (Sender::Node(address) | Sender::Pod(address, _)) = sender;
-        let port = FIRST_SOURCE_PORT | u16::from_ne_bytes(random()?);
+        let flow = request.flow.map_or_else(|| random().map(u64::from_ne_bytes), Ok)?;
+        let [high, low, ..] = self.ports.hash_one((flow, address, request.to)).to_be_bytes();
+        let port = FIRST_SOURCE_PORT | u16::from_be_bytes([high, low]);
         let packet =
             TestPacket { source: SocketAddrV4::new(address, port), to: request.to, content: request.content };
         let failed = |error: io::Error| {
@@ -103,6 +136,7 @@ impl Tracer {
                 round_trip_us: round_trip.and_then(|time: Duration| u64::try_from(time.as_micros()).ok()),
                 device: mtu::output_device(next.into()),
                 translated,
+                source: Some(packet.source),
             })
         })
     }

@@ -3,7 +3,10 @@
 use std::net::{Ipv4Addr, SocketAddrV4};
 
 use etherparse::icmpv4::DestUnreachableHeader;
-use etherparse::{Icmpv4Type, Ipv4HeaderSlice, NetSlice, PacketBuilder, SlicedPacket, TransportSlice};
+use etherparse::{
+    Icmpv4Type, IpHeaders, Ipv4Extensions, Ipv4Header, Ipv4HeaderSlice, NetSlice, PacketBuilder,
+    SlicedPacket, TransportSlice,
+};
 use weave_proto::peer::trace::{PacketContent, TraceAnswer};
 
 /// The usual number of hops that a packet may take.
@@ -23,8 +26,16 @@ pub(super) struct TestPacket {
 impl TestPacket {
     /// Returns the IPv4 packet.
     pub(super) fn encode(&self) -> Vec<u8> {
-        let header = PacketBuilder::ipv4(self.source.ip().octets(), self.to.octets(), TTL);
         let port = self.source.port();
+        let ip = Ipv4Header {
+            source: self.source.ip().octets(),
+            destination: self.to.octets(),
+            time_to_live: TTL,
+            // Identifies the packet after its addresses and ports were translated.
+            identification: port,
+            ..Ipv4Header::default()
+        };
+        let header = PacketBuilder::ip(IpHeaders::Ipv4(ip, Ipv4Extensions::default()));
         let mut packet = Vec::new();
         let written = match self.content {
             PacketContent::Ping => header.icmpv4_echo_request(port, 1).write(&mut packet, b"weave trace"),
@@ -106,7 +117,7 @@ mod tests {
         TestPacket { source: SocketAddrV4::new(POD, 40_000), to: OTHER, content }
     }
 
-    fn from(source: Ipv4Addr) -> etherparse::PacketBuilderStep<etherparse::IpHeaders> {
+    fn from(source: Ipv4Addr) -> etherparse::PacketBuilderStep<IpHeaders> {
         PacketBuilder::ipv4(source.octets(), POD.octets(), 60)
     }
 

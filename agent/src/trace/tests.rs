@@ -18,7 +18,7 @@ fn other_members_can_test_only_the_way_to_pods() {
     let status = status();
     let (own, other) = (status.name, peer(2));
     let sender_for = |asker, from, to, content| {
-        sender(&status, asker, &TracePacket { from, to, content }).map_err(|failure| failure.code)
+        sender(&status, asker, &TracePacket { from, to, content, flow: None }).map_err(|failure| failure.code)
     };
     let pod = Ok(Sender::Pod(POD, "vethwe1".to_owned()));
     let node = Ok(Sender::Node(Ipv4Addr::new(10, 32, 0, 1)));
@@ -34,6 +34,6 @@ fn other_members_can_test_only_the_way_to_pods() {
 #[test]
 fn packets_come_only_from_pods_of_this_node() {
     let status = status();
-    let request = TracePacket { from: Some(OTHER_POD), to: POD, content: PacketContent::Ping };
+    let request = TracePacket { from: Some(OTHER_POD), to: POD, content: PacketContent::Ping, flow: None };
     assert_eq!(sender(&status, status.name, &request).unwrap_err().code, FailureCode::NotFound);
 }

@@ -17,11 +17,12 @@
 //! answers.
 
 use std::collections::BTreeSet;
+use std::net::SocketAddrV4;
 
 use serde::{Deserialize, Serialize};
 
 use super::Unicast;
-use super::trace::TracePacket;
+use super::trace::{PacketContent, TracePacket};
 use crate::PeerName;
 use crate::local::control::{Failure, FailureCode};
 
@@ -112,6 +113,14 @@ pub enum Query {
     },
     /// Requests to send a packet, and to report the answer ([`TraceReport`](super::trace::TraceReport)).
     Send(TracePacket),
+    /// Requests to watch the node's firewalls for two seconds, while a test packet is sent again
+    /// ([`FirewallReport`](super::trace::FirewallReport)).
+    Watch {
+        /// The source that the packet's sender has reported.
+        source: SocketAddrV4,
+        /// The packet's content.
+        content: PacketContent,
+    },
     /// A query of a later version.
     #[serde(other)]
     Unknown,
@@ -127,7 +136,7 @@ impl Query {
             Self::Log {} => 1024 * 1024,
             // A finding takes up to 230 bytes.
             Self::Check { .. } => 256 * 1024,
-            Self::Find { .. } => 16 * 1024,
+            Self::Find { .. } | Self::Watch { .. } => 16 * 1024,
             Self::Probe {} | Self::Send(_) => 1024,
         }
     }

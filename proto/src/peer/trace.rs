@@ -1,7 +1,7 @@
 //! Test packets of `weave trace`: what an agent is asked to send, and what came back.
 //!
-//! These are the content of [`Query::Send`](super::Query::Send) and its answer. Later versions only add fields, with
-//! `#[serde(default)]`.
+//! These are the content of [`Query::Send`](super::Query::Send) and [`Query::Watch`](super::Query::Watch), and their answers.
+//! Later versions only add fields, with `#[serde(default)]`.
 
 use std::net::{Ipv4Addr, SocketAddrV4};
 
@@ -17,6 +17,10 @@ pub struct TracePacket {
     pub to: Ipv4Addr,
     /// The content.
     pub content: PacketContent,
+    /// Packets with the same number have the same source port, so a Service sends them to the same pod. With `None`, the
+    /// port is random.
+    #[serde(default)]
+    pub flow: Option<u64>,
 }
 
 /// What a [`TracePacket`] contains.
@@ -42,6 +46,9 @@ pub struct TraceReport {
     pub device: Option<String>,
     /// The address and port to which the node has translated the destination, such as a pod behind a Service.
     pub translated: Option<SocketAddrV4>,
+    /// The source of the packet. For pings, the port is their identifier.
+    #[serde(default)]
+    pub source: Option<SocketAddrV4>,
 }
 
 /// The answer to a [`TracePacket`].
@@ -56,4 +63,43 @@ pub enum TraceAnswer {
     Rejected(Ipv4Addr),
     /// There was no answer in time.
     Missing,
+}
+
+/// What a node's firewalls did with a [`TracePacket`] and with the reply to it.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct FirewallReport {
+    /// What happened to the packet.
+    pub packet: PacketOutcome,
+    /// What happened to the reply.
+    pub reply: PacketOutcome,
+    /// The packet's destination after all translations. Pings have port 0. `None` if the packet was not seen.
+    pub destination: Option<SocketAddrV4>,
+}
+
+/// What happened to a packet on one node. If it was sent several times, the greatest outcome counts.
+#[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum PacketOutcome {
+    /// It did not arrive.
+    #[default]
+    Unseen,
+    /// It arrived and did not leave, but nftables did not drop it.
+    Lost,
+    /// It passed all firewalls.
+    Passed,
+    /// nftables dropped or rejected it.
+    Dropped(FirewallRule),
+}
+
+/// A rule of nftables or iptables-nft, or the policy of a chain.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct FirewallRule {
+    /// The table's family, such as `inet`.
+    pub family: String,
+    /// The table's name.
+    pub table: String,
+    /// The chain's name.
+    pub chain: String,
+    /// The number that `nft --handle list` shows. `None` for the chain's policy.
+    pub handle: Option<u64>,
 }

@@ -3,10 +3,10 @@
 use std::net::SocketAddrV4;
 use std::time::Duration;
 
-use anyhow::{Result, ensure};
-use weave_netns::probe::PORT;
+use anyhow::{Context as _, Result, ensure};
+use weave_netns::probe::{Flow, PORT};
 use weave_netns::rules::{Service, kube_proxy};
-use weave_netns::{Host, eventually, run_in_lab};
+use weave_netns::{Host, Pair, PathKind, eventually, run_in_lab};
 
 const TIMEOUT: Duration = Duration::from_secs(15);
 
@@ -18,6 +18,13 @@ fn trace(host: &Host, from: &str, to: &str, code: i32, words: &[&str]) -> Result
     ensure!(finished.code == Some(code), "exit status {:?}:\n{output}", finished.code);
     ensure!(output.lines().any(has_all), "no line has {words:?}:\n{output}");
     Ok(output)
+}
+
+/// Returns another program's table with a rule for forwarded packets.
+fn firewall(rule: &str) -> String {
+    format!(
+        "table inet other {{ chain passing {{ type filter hook forward priority 0; counter; {rule}; }}; }}"
+    )
 }
 
 #[test]
@@ -61,18 +68,10 @@ fn trace_names_each_step_and_the_place_of_the_loss() {
         trace(a, "lab/web", "10.96.0.10:80", 0, &["service", &translated])?;
         trace(b, "lab/far", "lab/web:81", 1, &["FAILED", "answer", "refused"])?;
 
-        // The packet passes the firewall for forwarded packets on the way, and the one in front of the pod.
-        a.ns()?.nft(
-            "table inet other { chain forward { type filter hook forward priority 0; tcp dport 7000 drop; }; }",
-        )?;
-        trace(a, "lab/web", &port(&"lab/far"), 1, &["FAILED", "answer", "not answered"])?;
-        trace(
-            a,
-            "lab/web",
-            "10.96.0.10:80",
-            1,
-            &["next", "the address of a Service, trace one of its pods"],
-        )?;
+        // The pod behind the Service is known even if the packet never leaves the node.
+        a.ns()?.nft(&firewall("tcp dport 7000 drop"))?;
+        let output = trace(a, "lab/web", "10.96.0.10:80", 1, &["FAILED", "firewall", "a drops the packet"])?;
+        ensure!(output.contains(&translated), "{output}");
         a.ns()?.nft("delete table inet other")?;
         far.ns().ip("link set eth0 down")?;
         trace(c, "lab/web", "lab/far", 1, &["FAILED", "receiver", "no answer to a ping"])?;
@@ -86,5 +85,47 @@ fn trace_names_each_step_and_the_place_of_the_loss() {
         fails("lab/nothing", "lab/web", "no pod, container or node \"lab/nothing\"")?;
         fails("192.0.2.7", "lab/web", "no packet can start there")?;
         fails("lab/web", "lab/far:http", "the port \"http\" is invalid")
+    });
+}
+
+#[test]
+fn trace_names_the_firewall_rule_that_drops_a_packet() {
+    run_in_lab(|lab| {
+        // The packet must be recognised after it has passed the agents' own tunnel.
+        let pair = Pair::new(lab, PathKind::Sleeve)?;
+        let (a, b) = (&pair.hosts[0], &pair.hosts[1]);
+        let (first, last) = (a.ns()?, b.ns()?);
+        let (from, to) = (pair.one.address().to_string(), pair.other.service().to_string());
+        let fails = |to: &str, host: &Host, text: &str| {
+            trace(a, &from, to, 1, &["FAILED", "firewall", &format!("{} drops {text}", host.name())])
+        };
+
+        last.nft(&firewall("tcp dport 7000 reject with tcp reset"))?;
+        let output = fails(&to, b, "the packet by the rule with handle 3 in chain inet other passing")?;
+        let rules = last.run(output.split('`').nth(1).context("no command is named")?)?;
+        ensure!(rules.contains("reject with tcp reset # handle 3"), "{rules}");
+        last.nft("delete table inet other")?;
+
+        first.run("iptables-nft -A FORWARD -p udp --sport 7000 -j DROP")?;
+        fails(&format!("{to}/udp"), a, "the reply by the rule with handle")?;
+
+        last.run("iptables-nft -A INPUT ! -p icmp -j ACCEPT")?;
+        last.run("iptables-nft -P INPUT DROP")?;
+        fails(b.name(), b, "the packet by the policy of chain ip filter INPUT")?;
+        last.run("iptables-nft -P INPUT ACCEPT")?;
+
+        last.run("iptables-legacy -A FORWARD -p tcp --dport 7000 -j DROP")?;
+        fails(&to, b, "the packet, but not by a rule of nftables")?;
+        last.run("iptables-legacy -F FORWARD")?;
+
+        // Another program traces packets that are dropped. They are not the test's.
+        first.nft(&firewall("udp dport 7000 meta nftrace set 1 drop"))?;
+        let _traced = Flow::udp(pair.one.ns(), pair.other.service(), Duration::from_millis(100))?;
+        pair.other.ns().run("iptables-nft -A INPUT -p tcp -j DROP")?;
+        trace(a, &from, &to, 1, &["next", "no firewall of the nodes drops it"])?;
+        for node in [first, last] {
+            ensure!(!node.run("nft list tables")?.contains("weave_trace"), "the temporary table is left");
+        }
+        Ok(())
     });
 }

@@ -18,6 +18,8 @@ const DELETE_SET: u16 = kind::SUBSYSTEM | 11;
 const DELETE_ELEMENTS: u16 = kind::SUBSYSTEM | 14;
 /// `NFTA_SET_ID`. The kernel requires a number although it finds sets by name.
 const SET_ID: u16 = 10;
+/// `NFT_TABLE_F_OWNER`.
+const TABLE_OWNER: u32 = 2;
 const RULE_TABLE: u16 = 1;
 const RULE_CHAIN: u16 = 2;
 const RULE_HANDLE: u16 = 3;
@@ -75,6 +77,20 @@ impl Batch {
             );
         }
         rules.iter().for_each(|object| self.create(object));
+    }
+
+    /// Creates a table that belongs to the sending socket (Linux 5.12). The kernel deletes it when the socket is closed, also
+    /// after a crash. Its sets are empty.
+    pub fn create_owned_table(&mut self, table: &Table) {
+        let mut message = Message::new(kind::TABLE, REQUEST | CREATE, table.family.number());
+        message.text(1, table.name);
+        message.number(2, TABLE_OWNER);
+        self.0.push(message.finish());
+        table
+            .objects()
+            .iter()
+            .filter(|object| object.kind != kind::TABLE)
+            .for_each(|object| self.create(object));
     }
 
     /// Inserts a rule at the start of a chain.

@@ -222,6 +222,10 @@ pub enum Expression {
     Comment(String),
     /// Exempts the packet from connection tracking.
     Untrack,
+    /// Matches at most this number of packets per second.
+    Limit(u64),
+    /// Makes the kernel report the packet's way through all later chains ([`crate::TraceEvent`]).
+    Trace,
     /// Translates the source address of the connection.
     SourceNat(Ipv4Addr),
     /// Translates the source address to that of the output device.
@@ -280,6 +284,8 @@ impl Expression {
                 data.bytes(3, &comment);
             }),
             Self::Untrack => list.nest(1, |item| item.text(1, "notrack")),
+            Self::Limit(rate) => limit(list, *rate),
+            Self::Trace => trace(list),
             Self::SourceNat(address) => source_nat(list, *address),
             Self::Masquerade => element(list, "masq", |data| data.number(1, FULLY_RANDOM)),
             Self::Verdict(verdict) => element(list, "immediate", |data| {
@@ -339,6 +345,22 @@ fn load(list: &mut Message, field: &Field, to: Register) {
             data.nest(5, |data| data.bytes(1, &vec![0; mask.len()]));
         });
     }
+}
+
+fn limit(list: &mut Message, per_second: u64) {
+    element(list, "limit", |data| {
+        data.bytes(1, &per_second.to_be_bytes());
+        data.bytes(2, &1_u64.to_be_bytes());
+    });
+}
+
+fn trace(list: &mut Message) {
+    value(list, Register::FIRST, &[1]);
+    element(list, "meta", |data| {
+        // `NFT_META_NFTRACE`
+        data.number(2, 12);
+        data.number(3, Register::FIRST.number());
+    });
 }
 
 fn source_nat(list: &mut Message, address: Ipv4Addr) {
@@ -466,6 +488,12 @@ impl Rule {
     #[must_use]
     pub fn untrack(self) -> Self {
         self.with(Expression::Untrack)
+    }
+
+    /// Makes the kernel report the way of at most `per_second` packets per second.
+    #[must_use]
+    pub fn trace(self, per_second: u64) -> Self {
+        self.with(Expression::Limit(per_second)).with(Expression::Trace)
     }
 
     /// Applies the map's verdict for the field, if there is one.

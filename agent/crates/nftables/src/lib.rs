@@ -26,6 +26,7 @@ mod message;
 mod object;
 mod set;
 mod table;
+mod trace;
 
 pub use batch::{Batch, describe};
 pub use expression::{Expression, Field, Layer, Register, Rule, Verdict};
@@ -33,6 +34,7 @@ pub use message::{Message, attributes};
 pub use object::{Object, difference, kind};
 pub use set::{Count, Element, KeyField, Set};
 pub use table::{BaseHook, Chain, Family, Hook, HookType, SetId, Table};
+pub use trace::TraceEvent;
 
 #[cfg(test)]
 mod tests;

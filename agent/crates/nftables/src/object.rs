@@ -63,6 +63,17 @@ impl Object {
         })
     }
 
+    /// Returns nft's name for the table's family.
+    pub(crate) const fn family_name(&self) -> &'static str {
+        match self.family {
+            1 => "inet",
+            2 => "ip",
+            5 => "netdev",
+            7 => "bridge",
+            _ => "other",
+        }
+    }
+
     /// Returns whether `found`, as the kernel lists it, is this object. It may have more attributes.
     #[must_use]
     pub fn is_covered_by(&self, found: &Self) -> bool {
@@ -80,13 +91,7 @@ impl std::fmt::Display for Object {
             kind::ELEMENTS => "elements of set",
             _ => "counter",
         };
-        let family = match self.family {
-            1 => "inet",
-            2 => "ip",
-            7 => "bridge",
-            _ => "other",
-        };
-        write!(f, "{what} {family} {}", self.text(1))?;
+        write!(f, "{what} {} {}", self.family_name(), self.text(1))?;
         if self.kind == kind::TABLE { Ok(()) } else { write!(f, " {}", self.name()) }
     }
 }

@@ -1,9 +1,10 @@
 //! `weave trace`: follows a packet from a pod or node to its destination, and says where it is lost.
 //!
 //! [`ends`] finds the nodes of both ends. Their agents then send test packets ([`Query::Send`]): one from end to end, and one over
-//! each part. [`steps`] says what the answers mean.
+//! each part. If the first is not answered, [`firewalls`] finds the rule that drops it. [`steps`] says what the answers mean.
 
 mod ends;
+mod firewalls;
 mod steps;
 #[cfg(test)]
 mod tests;
@@ -26,13 +27,14 @@ use super::args::JsonArgs;
 use super::client::{AgentClient, ClientError};
 use super::policy::PortArg;
 use super::{CommandError, Exit, Terminal};
+use crate::check::random;
 
 pub(super) const LONG_ABOUT: &str = "\
 Follow a packet, and say where it is lost and why.
 
 The agents send real packets: one from end to end, as if it came from the pod, and one over each part of the path. The packet from end to \
 end passes all firewalls and network policies. With a port, it requests a TCP connection, which ends at once, or is an empty UDP datagram. \
-Without a port, it is a ping.
+Without a port, it is a ping. If it is not answered, the command names the firewall rule that drops it or its reply.
 
 A trace starts at a pod, container or node of any node. For a Service, use its address (kubectl get service). The exit status is 0 if the \
 packet was answered, and otherwise 1.";
@@ -142,16 +144,21 @@ fn collect(
         return Err(CommandError::Message(Exit::Usage, message));
     };
     let send = |peer, from: Option<Ipv4Addr>, to, content| {
-        ask::<TraceReport>(agent, peer, Query::Send(TracePacket { from, to, content }))
+        ask::<TraceReport>(agent, peer, Query::Send(TracePacket { from, to, content, flow: None }))
     };
     let pod = (from.kind == EndKind::Pod).then_some(from.address);
-    let whole = send(sender, pod, to.address, content).map_err(|failure| {
+    let flow = Some(u64::from_ne_bytes(random().map_err(ClientError::Refused)?));
+    let packet = TracePacket { from: pod, to: to.address, content, flow };
+    let whole: TraceReport = ask(agent, sender, Query::Send(packet)).map_err(|failure| {
         let message = format!("{}: {}", from.node, failure.message);
         ClientError::Refused(Failure { message, ..failure })
     })?;
+    let firewalls = firewalls::watch(agent, status, sender, packet, &whole);
     // Behind a Service, the packet goes to a pod.
-    let service = whole.translated.map(|_| SocketAddrV4::new(to.address, port_of(content)));
-    let (to, content) = match whole.translated {
+    let named = SocketAddrV4::new(to.address, port_of(content));
+    let translated = firewalls.destination().filter(|seen| *seen != named).or(whole.translated);
+    let service = translated.map(|_| named);
+    let (to, content) = match translated {
         Some(pod) => (ends::with_address(status, *pod.ip()), with_port(content, pod.port())),
         None => (to, content),
     };
@@ -171,7 +178,7 @@ fn collect(
     let (from_pod, to_pod) = (ping_of(&from), ping_of(&to));
     // Without Kubernetes, there are no policies.
     let policies = agent.policies().ok().and_then(|cluster| verdict(&cluster, &from, &to, content));
-    Ok(Evidence { from, to, content, service, whole, from_pod, method, between, to_pod, policies })
+    Ok(Evidence { from, to, content, service, whole, from_pod, method, between, to_pod, policies, firewalls })
 }
 
 const fn port_of(content: PacketContent) -> u16 {

@@ -9,6 +9,7 @@ use weave_proto::local::status::MethodStatus;
 use weave_proto::peer::trace::{PacketContent, TraceAnswer, TraceReport};
 
 use super::ends::{EndKind, TraceEnd};
+use super::firewalls::{self, Firewalls};
 use crate::render::{self, Table};
 
 /// What is known about the path of a packet.
@@ -32,6 +33,7 @@ pub(super) struct Evidence {
     pub(super) to_pod: Option<Result<TraceReport, Failure>>,
     /// The network policies' decision. `None` if there are no policies.
     pub(super) policies: Option<Policies>,
+    pub(super) firewalls: Firewalls,
 }
 
 /// The decision of the network policies.
@@ -104,18 +106,23 @@ pub(super) fn steps(evidence: &Evidence) -> Vec<TraceStep> {
                     `weave doctor` on its node examines the node";
     let from_pod = evidence.from_pod.as_ref();
     let to_pod = evidence.to_pod.as_ref();
+    let [first_firewall, last_firewall, reply_firewall] = evidence.firewalls.steps(&from.node, &to.node);
+    let is_routed = first_firewall.as_ref().is_none_or(|step| step.result != StepResult::Failed);
     let found = [
         from_pod.map(|report| evidence.part("sender", described(from), report, pod_help)),
         evidence.service.map(|service| fact("service", format!("{service} is translated to {}", to.address))),
-        evidence.policies.as_ref().map(|it| policies(it, to)),
-        Some(fact("route", route(evidence))),
+        evidence.policies.as_ref().map(policies),
+        first_firewall,
+        is_routed.then(|| fact("route", route(evidence))),
         evidence.between.as_ref().map(|report| {
             let method = evidence.method.as_ref().map_or_else(|| "unknown".to_owned(), by);
             let text = format!("{} -> {} by {method}", from.node, to.node);
             let help = format!("`weave check {}` tests all paths of this node", to.node);
             evidence.part("path", text, report, &help)
         }),
+        last_firewall,
         to_pod.map(|report| evidence.part("receiver", described(to), report, pod_help)),
+        reply_firewall,
         Some(answer(evidence)),
     ];
     found.into_iter().flatten().collect()
@@ -134,14 +141,13 @@ fn described(end: &TraceEnd) -> String {
     }
 }
 
-fn policies(policies: &Policies, to: &TraceEnd) -> TraceStep {
+fn policies(policies: &Policies) -> TraceStep {
     let Policies { is_allowed, egress, ingress } = policies;
     let text = format!("egress: {egress}; ingress: {ingress}");
     if *is_allowed {
         return fact("policy", text);
     }
-    let help = "change the policy that the text names, or add one that allows the connection";
-    let next = help.to_owned() + service_hint(to);
+    let next = "change the policy that the text names, or add one that allows the connection".to_owned();
     TraceStep { result: StepResult::Failed, step: "policy", text, round_trip_us: None, next: Some(next) }
 }
 
@@ -169,7 +175,7 @@ fn by(method: &MethodStatus) -> String {
 
 /// Returns the step for the packet from end to end.
 fn answer(evidence: &Evidence) -> TraceStep {
-    let Evidence { from, to, content, whole, .. } = evidence;
+    let Evidence { to, content, whole, .. } = evidence;
     let packet = match content {
         PacketContent::Ping => "ping".to_owned(),
         PacketContent::Tcp(port) => format!("TCP {port}"),
@@ -182,7 +188,7 @@ fn answer(evidence: &Evidence) -> TraceStep {
                 "check that a program in {} listens on this port, and not only on 127.0.0.1",
                 to.name
             );
-            (format!("{packet} is refused, because nothing listens there"), Some(next))
+            (format!("{packet} is refused"), Some(next))
         }
         TraceAnswer::Rejected(by) => (format!("{packet} is rejected by {by}"), Some(rejection(by, evidence))),
         TraceAnswer::Missing if matches!(content, PacketContent::Udp(_)) => {
@@ -190,30 +196,26 @@ fn answer(evidence: &Evidence) -> TraceStep {
                 "many UDP programs ignore an empty datagram; trace without the port, or try their own client";
             (format!("{packet} is not answered"), Some(next.to_owned()))
         }
-        TraceAnswer::Missing => {
-            let next = format!(
-                "if all steps above are ok, a firewall drops it: see `weave status` and `weave doctor` on {}{}{}",
-                from.node,
-                if to.node.is_empty() || to.node == from.node {
-                    String::new()
-                } else {
-                    format!(" and {}", to.node)
-                },
-                service_hint(to)
-            );
-            (format!("{packet} is not answered"), Some(next))
-        }
+        TraceAnswer::Missing => (format!("{packet} is not answered"), Some(silence(evidence))),
     };
     let result = if next.is_none() { StepResult::Ok } else { StepResult::Failed };
     TraceStep { result, step: "answer", text, round_trip_us: whole.round_trip_us, next }
 }
 
-/// Returns a hint for an address outside the overlay. It may be that of a Service: if the packet is dropped on the first node, the kernel
-/// does not tell to which pod it was translated.
-const fn service_hint(to: &TraceEnd) -> &'static str {
-    match to.kind {
-        EndKind::Outside => "; if this is the address of a Service, trace one of its pods instead",
-        EndKind::Pod | EndKind::Node => "",
+/// Returns what helps if no step explains a missing answer.
+fn silence(Evidence { from, to, firewalls, .. }: &Evidence) -> String {
+    match (firewalls.have_passed(), to.kind) {
+        (true, EndKind::Outside) => format!(
+            "no firewall on {} drops it: look at {} and at the network in between. If that is a Service, check the port and \
+             that kube-proxy runs",
+            from.node, to.address
+        ),
+        (true, EndKind::Pod | EndKind::Node) => {
+            format!("no firewall of the nodes drops it: look inside {}", to.name)
+        }
+        (false, _) => {
+            format!("run `weave check {}`, and `weave doctor` on the nodes of both ends", from.node)
+        }
     }
 }
 
@@ -238,8 +240,10 @@ pub(super) fn text(steps: &[TraceStep], is_answered: bool) -> String {
         table.row([result, step.step, &step.text, &time].map(str::to_owned));
     }
     let mut out = format!("{table}\n");
-    let Some(lost) = steps.iter().find(|step| step.result == StepResult::Failed).filter(|_| !is_answered)
-    else {
+    let failed = steps.iter().filter(|step| step.result == StepResult::Failed);
+    // Policies and firewalls are judged by the packet itself. Other steps are judged by pings.
+    let cause = failed.min_by_key(|step| !["policy", firewalls::STEP].contains(&step.step));
+    let Some(lost) = cause.filter(|_| !is_answered) else {
         return out + "The packet arrives, and the answer comes back.\n";
     };
     let _ = writeln!(out, "The packet is lost or refused at the step \"{}\".", lost.step);

@@ -1,4 +1,4 @@
-use weave_proto::peer::trace::TraceAnswer;
+use weave_proto::peer::trace::{FirewallReport, FirewallRule, PacketOutcome, TraceAnswer};
 
 use super::*;
 use crate::render::tests::{peer, sample};
@@ -9,6 +9,7 @@ fn report(answer: TraceAnswer) -> TraceReport {
         round_trip_us: (answer != TraceAnswer::Missing).then_some(1_234),
         device: Some("weave-vxlan".to_owned()),
         translated: None,
+        source: None,
     }
 }
 
@@ -35,6 +36,7 @@ fn evidence(whole: TraceAnswer) -> Evidence {
         between: accepted(),
         to_pod: accepted(),
         policies: None,
+        firewalls: firewalls::Firewalls::default(),
     }
 }
 
@@ -77,6 +79,15 @@ fn first_failed_step_is_the_place_of_the_loss() {
     assert!(printed(&refused).contains("listens on this port"), "{}", printed(&refused));
     refused.whole = report(TraceAnswer::Rejected(Ipv4Addr::new(10, 0, 0, 2)));
     assert!(printed(&refused).contains("rejected by 10.0.0.2"), "{}", printed(&refused));
+}
+
+#[test]
+fn names_from_another_node_cannot_change_the_suggested_command() {
+    let mut lost = evidence(TraceAnswer::Missing);
+    let [family, table, chain] = ["ip", "filter", "x;reboot"].map(str::to_owned);
+    let packet = PacketOutcome::Dropped(FirewallRule { family, table, chain, handle: None });
+    lost.firewalls.last = Some(Ok(FirewallReport { packet, ..FirewallReport::default() }));
+    assert!(printed(&lost).contains("`nft --handle list ruleset` on node2"), "{}", printed(&lost));
 }
 
 #[test]

@@ -1,0 +1,164 @@
+//! Has both nodes watch their firewalls while a lost packet is sent again, and says what they saw.
+
+use std::net::SocketAddrV4;
+use std::thread;
+use std::time::Duration;
+
+use weave_proto::PeerName;
+use weave_proto::local::control::Failure;
+use weave_proto::local::status::Status;
+use weave_proto::peer::Query;
+use weave_proto::peer::trace::{
+    FirewallReport, FirewallRule, PacketOutcome, TraceAnswer, TracePacket, TraceReport,
+};
+
+use super::steps::{StepResult, TraceStep};
+use super::{ask, ends};
+use crate::cli::client::AgentClient;
+use crate::firewall::elements::{POLICY_TABLE, TABLE};
+
+/// The name of the steps of this module.
+pub(super) const STEP: &str = "firewall";
+
+/// The pause before each repetition of the packet. An agent accepts eight queries per second from one peer.
+const REPEAT_INTERVAL: Duration = Duration::from_millis(300);
+
+/// A node's report, or why it has none. `None` if the node was not asked.
+type Watched = Option<Result<FirewallReport, Failure>>;
+
+/// What the firewalls on the path did.
+#[derive(Debug, Default)]
+pub(super) struct Firewalls {
+    /// The sender's node.
+    pub(super) first: Watched,
+    /// The receiver's node, if it is another one.
+    pub(super) last: Watched,
+}
+
+/// Repeats a packet while the nodes watch. `sent` is the report of the first attempt. Does nothing if that was answered.
+pub(super) fn watch(
+    agent: &AgentClient,
+    status: &Status,
+    sender: PeerName,
+    packet: TracePacket,
+    sent: &TraceReport,
+) -> Firewalls {
+    let Some(source) = sent.source.filter(|_| sent.answer != TraceAnswer::Accepted) else {
+        return Firewalls::default();
+    };
+    let destination = sent.translated.map_or(packet.to, |pod| *pod.ip());
+    let receiver = ends::with_address(status, destination).peer.filter(|peer| *peer != sender);
+    let [first, last] = thread::scope(|scope| {
+        let start =
+            |peer| scope.spawn(move || ask(agent, peer, Query::Watch { source, content: packet.content }));
+        let watches = [Some(start(sender)), receiver.map(start)];
+        thread::sleep(REPEAT_INTERVAL);
+        while !watches.iter().flatten().all(|watch| watch.is_finished()) {
+            if let Err(failure) = ask::<TraceReport>(agent, sender, Query::Send(packet)) {
+                return [Some(Err(failure)), None];
+            }
+            thread::sleep(REPEAT_INTERVAL);
+        }
+        watches.map(|watch| watch?.join().ok())
+    });
+    let mut firewalls = Firewalls { first, last };
+    // A Service may have sent the repetitions to a pod on a third node.
+    if firewalls.destination().is_some_and(|seen| *seen.ip() != destination) {
+        firewalls.last = None;
+    }
+    firewalls
+}
+
+fn report(watched: &Watched) -> Option<&FirewallReport> {
+    watched.as_ref()?.as_ref().ok()
+}
+
+fn has_passed(watched: &Watched) -> bool {
+    report(watched).is_some_and(|report| report.packet == PacketOutcome::Passed)
+}
+
+impl Firewalls {
+    /// Returns the packet's destination after the first node's translations.
+    pub(super) fn destination(&self) -> Option<SocketAddrV4> {
+        report(&self.first)?.destination
+    }
+
+    /// Returns whether the packet has passed all nodes that were asked.
+    pub(super) fn have_passed(&self) -> bool {
+        has_passed(&self.first) && (self.last.is_none() || has_passed(&self.last))
+    }
+
+    /// Returns the steps on the first node, on the last node, and of the reply. None follows the loss.
+    pub(super) fn steps(&self, first: &str, last: &str) -> [Option<TraceStep>; 3] {
+        let reply = |watched, node| loss(node, "the reply", &report(watched)?.reply);
+        let mut steps = [
+            packet_step(&self.first, first),
+            packet_step(&self.last, last),
+            reply(&self.last, last).or_else(|| reply(&self.first, first)),
+        ];
+        let is_before_loss = |step: &&mut Option<TraceStep>| {
+            step.as_ref().is_none_or(|step| step.result != StepResult::Failed)
+        };
+        steps.iter_mut().skip_while(is_before_loss).skip(1).for_each(|step| *step = None);
+        steps
+    }
+}
+
+fn step(result: StepResult, text: String, next: Option<String>) -> TraceStep {
+    TraceStep { result, step: STEP, text, round_trip_us: None, next }
+}
+
+fn packet_step(watched: &Watched, node: &str) -> Option<TraceStep> {
+    let (result, text) = match watched.as_ref()?.as_ref().map(|report| &report.packet) {
+        Err(failure) => (StepResult::Unclear, format!("{node}: not tested, {}", failure.message)),
+        Ok(PacketOutcome::Unseen) => (StepResult::Unclear, format!("{node} does not see the packet")),
+        Ok(PacketOutcome::Passed) => (StepResult::Ok, format!("{node} lets the packet pass")),
+        Ok(outcome) => return loss(node, "the packet", outcome),
+    };
+    Some(step(result, text, None))
+}
+
+/// Returns the step for a packet that ends on this node. `what` names the packet.
+fn loss(node: &str, what: &str, outcome: &PacketOutcome) -> Option<TraceStep> {
+    let (text, next) = match outcome {
+        PacketOutcome::Unseen | PacketOutcome::Passed => return None,
+        PacketOutcome::Lost => (
+            format!("{node} drops {what}, but not by a rule of nftables"),
+            format!(
+                "on {node}, see `weave doctor`, the rules in `iptables-legacy-save`, and the routes in `ip route`"
+            ),
+        ),
+        PacketOutcome::Dropped(rule) if rule.table == POLICY_TABLE => (
+            format!("{node} drops {what} by the network policies"),
+            format!("`weave status policy` on {node} shows the policies and what they deny"),
+        ),
+        PacketOutcome::Dropped(rule) if rule.table == TABLE => (
+            format!("{node} drops {what} by the agent's own {}", rule_name(rule)),
+            format!("`weave status` on {node} has the reason in the line Drops"),
+        ),
+        PacketOutcome::Dropped(rule) => (
+            format!("{node} drops {what} by the {}", rule_name(rule)),
+            format!("let that firewall accept it. `{}` on {node} shows the rules", list_command(rule)),
+        ),
+    };
+    Some(step(StepResult::Failed, text, Some(next)))
+}
+
+fn rule_name(FirewallRule { family, table, chain, handle }: &FirewallRule) -> String {
+    let rule =
+        handle.map_or_else(|| "policy of".to_owned(), |handle| format!("rule with handle {handle} in"));
+    format!("{rule} chain {family} {table} {chain}")
+}
+
+/// Returns the command that lists a rule's chain. The names come from another machine, and the operator may run it as root.
+fn list_command(FirewallRule { family, table, chain, .. }: &FirewallRule) -> String {
+    let is_plain = |name: &&String| {
+        !name.starts_with('-')
+            && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"_-./".contains(&byte))
+    };
+    if [family, table, chain].iter().all(is_plain) {
+        format!("nft --handle list chain {family} {table} {chain}")
+    } else {
+        "nft --handle list ruleset".to_owned()
+    }
+}

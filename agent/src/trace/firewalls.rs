@@ -1,0 +1,185 @@
+//! Finds the firewall rule that drops a test packet or the reply to it.
+//!
+//! A temporary table marks both packets (`meta nftrace set 1`). The kernel then reports each nftables rule that they match,
+//! whichever program has added it:
+//!
+//! ```text
+//!   prerouting, output ──> the chains of all programs ──> left, delivered
+//!   mark the packet        may translate or drop it       see it last, so it has passed
+//! ```
+//! Routes and iptables-legacy send no reports. A packet that they drop is marked, but never reaches the last chains.
+//!
+//! The table belongs to a socket, so the kernel deletes it even if the agent is killed.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::net::{Ipv4Addr, SocketAddrV4};
+use std::time::{Duration, Instant};
+
+use netlink_sys::Socket;
+use netlink_sys::protocols::NETLINK_NETFILTER;
+use rustix::io::Errno;
+use rustix::net::{RecvFlags, sockopt};
+use weave_nftables::{BaseHook, Batch, Chain, Family, Field, Hook, Layer, Rule, Table, TraceEvent};
+use weave_proto::peer::trace::{FirewallReport, FirewallRule, PacketContent, PacketOutcome};
+
+use super::packet::TestPacket;
+use crate::net::{Netlink, split};
+
+const TABLE: &str = "weave_trace";
+/// The chains that mark packets. A reply to a masqueraded packet gets its real destination only before `forward` and `input`.
+const MARKING_CHAINS: [(&str, Hook); 4] = [
+    ("prerouting", Hook::Prerouting),
+    ("output", Hook::Output),
+    ("forward", Hook::Forward),
+    ("input", Hook::Input),
+];
+/// The chains that a packet reaches after all others.
+const LAST_CHAINS: [(&str, Hook); 2] = [("left", Hook::Postrouting), ("delivered", Hook::Input)];
+/// The priority of the last chains, and negated that of the first. Other programs use -450 to 300.
+const OUTER_PRIORITY: i32 = 10_000;
+
+/// How long the firewalls are watched. In this time, the packet is sent two or three times.
+const WATCH_TIME: Duration = Duration::from_secs(2);
+/// The most packets per second that each rule marks. A member could name a busy connection.
+const MAX_TRACED_RATE: u64 = 10;
+/// Larger than one report.
+const REPORT_BUFFER: usize = 8192;
+
+/// Positions in an IPv4 header without options (RFC 791), and in the headers that follow it. The identification follows the
+/// total length.
+const TOTAL_LENGTH: u8 = 2;
+const PROTOCOL: u8 = 9;
+const DESTINATION: u8 = 16;
+const DESTINATION_PORT: u8 = 22;
+const TCP_SEQUENCE: u8 = 24;
+const ECHO_IDENTIFIER: u8 = 24;
+
+/// Watches the firewalls for [`WATCH_TIME`]. Blocks the thread.
+///
+/// # Errors
+/// Returns an error if the kernel refuses the table, or if reports were lost.
+pub(super) fn watch(source: SocketAddrV4, content: PacketContent) -> io::Result<FirewallReport> {
+    let mut observer = Observer::new(source, content);
+    let mut reports = Socket::new(NETLINK_NETFILTER)?;
+    reports.bind_auto()?;
+    reports.add_membership(TraceEvent::GROUP)?;
+    let owner = Netlink::open(NETLINK_NETFILTER)?;
+    let mut batch = Batch::new();
+    batch.create_owned_table(&observer.table());
+    owner.transaction(&batch.finish())?;
+
+    let (end, mut buffer) = (Instant::now() + WATCH_TIME, [0; REPORT_BUFFER]);
+    let mut is_complete = true;
+    while let Some(left) = end.checked_duration_since(Instant::now()).filter(|left| !left.is_zero()) {
+        sockopt::set_socket_timeout(&reports, sockopt::Timeout::Recv, Some(left))?;
+        match rustix::net::recv(&reports, &mut buffer[..], RecvFlags::empty()) {
+            Ok((length, _)) => split(&buffer[..length], &mut |header, payload| {
+                if let Some(event) = TraceEvent::decode(header.kind, payload) {
+                    observer.handle_event(event);
+                }
+            }),
+            Err(Errno::AGAIN | Errno::INTR) => {}
+            Err(Errno::NOBUFS) => is_complete = false,
+            Err(error) => return Err(error.into()),
+        }
+    }
+    if is_complete {
+        Ok(observer.report)
+    } else {
+        Err(io::Error::other("the kernel reports too many traced packets"))
+    }
+}
+
+/// Bytes of an IPv4 packet by which it is recognised, each with its position.
+struct Pattern(Vec<(u8, Vec<u8>)>);
+
+impl Pattern {
+    fn marking_rule(&self) -> Rule {
+        let compare = |rule: Rule, (at, bytes): &(u8, Vec<u8>)| {
+            let length = u32::try_from(bytes.len()).unwrap_or_default();
+            rule.equals(Field::payload(Layer::Network, (*at).into(), length), bytes)
+        };
+        self.0.iter().fold(Rule::new(), compare).trace(MAX_TRACED_RATE)
+    }
+
+    fn matches(&self, headers: &[u8]) -> bool {
+        self.0
+            .iter()
+            .all(|(at, bytes)| headers.get(usize::from(*at)..).is_some_and(|rest| rest.starts_with(bytes)))
+    }
+}
+
+/// Turns the kernel's reports into a [`FirewallReport`]. Ignores packets that other programs trace.
+struct Observer {
+    packet: Pattern,
+    reply: Pattern,
+    has_ports: bool,
+    /// The newest headers of the test packets and replies, by the kernel's number for the packet.
+    headers: BTreeMap<u32, Vec<u8>>,
+    report: FirewallReport,
+}
+
+impl Observer {
+    fn new(source: SocketAddrV4, content: PacketContent) -> Self {
+        let sent = TestPacket { source, to: Ipv4Addr::UNSPECIFIED, content }.encode();
+        let as_sent = |at: u8, length| (at, sent.iter().skip(at.into()).take(length).copied().collect());
+        // Address translation changes none of these fields.
+        let mut packet = vec![as_sent(TOTAL_LENGTH, 4), as_sent(PROTOCOL, 1)];
+        packet.extend(matches!(content, PacketContent::Tcp(_)).then(|| as_sent(TCP_SEQUENCE, 4)));
+        let has_ports = content != PacketContent::Ping;
+        let reply = vec![
+            (DESTINATION, source.ip().octets().to_vec()),
+            as_sent(PROTOCOL, 1),
+            (
+                if has_ports { DESTINATION_PORT } else { ECHO_IDENTIFIER },
+                source.port().to_be_bytes().to_vec(),
+            ),
+        ];
+        let (packet, reply) = (Pattern(packet), Pattern(reply));
+        Self { packet, reply, has_ports, headers: BTreeMap::new(), report: FirewallReport::default() }
+    }
+
+    fn table(&self) -> Table {
+        let chain = |(name, hook): (&'static str, Hook), priority, rules| Chain {
+            name: name.into(),
+            hook: Some(BaseHook::filter(hook, priority)),
+            rules,
+        };
+        let rules = vec![self.packet.marking_rule(), self.reply.marking_rule()];
+        let marking = MARKING_CHAINS.map(|place| chain(place, -OUTER_PRIORITY, rules.clone()));
+        let last = LAST_CHAINS.map(|place| chain(place, OUTER_PRIORITY, Vec::new()));
+        let chains = marking.into_iter().chain(last).collect();
+        Table { family: Family::Ipv4, name: TABLE, counters: Vec::new(), sets: Vec::new(), chains }
+    }
+
+    fn handle_event(&mut self, event: TraceEvent) {
+        let TraceEvent { id, family, table, chain, rule, is_dropped, headers } = event;
+        if self.packet.matches(&headers) || self.reply.matches(&headers) {
+            self.headers.insert(id, headers);
+        } else if !headers.is_empty() {
+            // The kernel has given the number to another packet.
+            self.headers.remove(&id);
+        }
+        let Some(headers) = self.headers.get(&id) else { return };
+        let outcome = if is_dropped {
+            PacketOutcome::Dropped(FirewallRule { family: family.to_owned(), table, chain, handle: rule })
+        } else if table == TABLE && LAST_CHAINS.iter().any(|(last, _)| *last == chain) {
+            PacketOutcome::Passed
+        } else {
+            PacketOutcome::Lost
+        };
+        if !self.packet.matches(headers) {
+            self.report.reply = outcome.max(std::mem::take(&mut self.report.reply));
+        } else if outcome >= self.report.packet {
+            self.report.destination = self.destination(headers);
+            self.report.packet = outcome;
+        }
+    }
+
+    fn destination(&self, headers: &[u8]) -> Option<SocketAddrV4> {
+        let address: [u8; 4] = *headers.get(DESTINATION.into()..)?.first_chunk()?;
+        let port = u16::from_be_bytes(*headers.get(DESTINATION_PORT.into()..)?.first_chunk()?);
+        Some(SocketAddrV4::new(address.into(), if self.has_ports { port } else { 0 }))
+    }
+}
