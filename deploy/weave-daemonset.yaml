@@ -48,6 +48,10 @@ rules:
   - apiGroups: [""]
     resources: [nodes/status]
     verbs: [patch]
+  # To find Services by name for `weave trace`, and to check that the API server's address is not in the range of pods.
+  - apiGroups: [""]
+    resources: [services]
+    verbs: [get]
   # To check that pods and Services do not share addresses.
   - apiGroups: [networking.k8s.io]
     resources: [servicecidrs]
@@ -104,11 +108,6 @@ metadata:
   labels:
     name: weave-net
 rules:
-  # To check that the API server's address is not in the range of pods.
-  - apiGroups: [""]
-    resources: [services]
-    resourceNames: [kubernetes]
-    verbs: [get]
   # Events of Nodes are in this namespace.
   - apiGroups: [""]
     resources: [events]

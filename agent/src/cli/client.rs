@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use weave_policy::ClusterState;
 use weave_proto::local::control::{
-    Answer, Done, Failure, MAX_ANSWER, MAX_REQUEST, PeerAnswer, PeerQuery, Request,
+    Answer, Done, Failure, MAX_ANSWER, MAX_REQUEST, PeerAnswer, PeerQuery, Request, ServiceAddress,
 };
 use weave_proto::local::status::Status;
 
@@ -81,6 +81,13 @@ impl AgentClient {
         serde_json::from_value(cluster).map_err(malformed)
     }
 
+    /// Requests the address and ports of a Service.
+    pub(crate) fn service(&self, namespace: &str, name: &str) -> Result<ServiceAddress, ClientError> {
+        let answer =
+            self.request(&Request::Service { namespace: namespace.to_owned(), name: name.to_owned() })?;
+        if let Answer::Service(service) = answer { Ok(service) } else { Err(self.unexpected(&answer)) }
+    }
+
     /// Executes a request in the agent. Returns what it did.
     pub(crate) fn execute(&self, request: &Request) -> Result<Done, ClientError> {
         let answer = self.request(request)?;
@@ -99,7 +106,8 @@ impl AgentClient {
             match self.read(&mut answers)? {
                 Answer::Peer(answer) => on_answer(answer),
                 Answer::Done(_) => return Ok(()),
-                other @ (Answer::Status(_) | Answer::Policies(_) | Answer::Failed(_)) => {
+                other
+                @ (Answer::Status(_) | Answer::Policies(_) | Answer::Service(_) | Answer::Failed(_)) => {
                     return Err(self.unexpected(&other));
                 }
             }
@@ -115,6 +123,7 @@ impl AgentClient {
         let kind = match answer {
             Answer::Status(_) => "a status",
             Answer::Policies(_) => "policies",
+            Answer::Service(_) => "a Service",
             Answer::Peer(_) => "an answer of another peer",
             Answer::Done(_) => "a confirmation",
             Answer::Failed(_) => "a failure",

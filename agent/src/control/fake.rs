@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use tokio::sync::{oneshot, watch};
 use weave_proto::PeerName;
-use weave_proto::local::control::{Failure, FailureCode};
+use weave_proto::local::control::{Failure, FailureCode, ServiceAddress};
 use weave_proto::local::status::{Status, TargetStatus};
 use weave_proto::peer::Query;
 use weave_proto::peer::check::CheckReport;
@@ -116,6 +116,10 @@ impl Control for FakeAgent {
 
     async fn policies(&self) -> Result<serde_json::Value, Failure> {
         self.policies.clone().ok_or_else(|| Failure::new(FailureCode::NotReady, "no policies"))
+    }
+
+    async fn service(&self, _: &str, _: &str) -> Result<ServiceAddress, Failure> {
+        Err(Failure::new(FailureCode::NotFound, "no Services"))
     }
 
     async fn ask(&self, peer: PeerName, query: &Query, _: Duration) -> Result<serde_json::Value, Failure> {

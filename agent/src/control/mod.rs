@@ -22,7 +22,7 @@ use std::future::Future;
 use std::time::Duration;
 
 use weave_proto::PeerName;
-use weave_proto::local::control::Failure;
+use weave_proto::local::control::{Failure, ServiceAddress};
 use weave_proto::peer::Query;
 
 use crate::config::Target;
@@ -54,6 +54,13 @@ pub trait Control: Send + Sync + 'static {
 
     /// Returns the objects on which network policies depend.
     fn policies(&self) -> impl Future<Output = Result<serde_json::Value, Failure>> + Send;
+
+    /// Asks the API server of Kubernetes for a Service.
+    fn service(
+        &self,
+        namespace: &str,
+        name: &str,
+    ) -> impl Future<Output = Result<ServiceAddress, Failure>> + Send;
 
     /// Asks a peer, possibly this one.
     fn ask(

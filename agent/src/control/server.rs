@@ -238,6 +238,9 @@ async fn handle_request<C: Control>(
         match request {
             Request::Status {} => return Ok(Answer::Status(Box::new(Status::clone(&status)))),
             Request::Policies {} => return control.policies().await.map(Answer::Policies),
+            Request::Service { namespace, name } => {
+                return control.service(&namespace, &name).await.map(Answer::Service);
+            }
             Request::Connect { peers, replace } => connect(control, &peers, replace).await,
             Request::Forget { peers } => forget(control, &peers, &status).await,
             Request::RmPeer { peer } => remove(control, &peer, &status).await,

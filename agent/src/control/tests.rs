@@ -49,7 +49,11 @@ fn request(server: &TestServer, line: &str) -> Answer {
 fn done(answer: Answer) -> String {
     match answer {
         Answer::Done(Done { message }) => message,
-        other @ (Answer::Status(_) | Answer::Policies(_) | Answer::Peer(_) | Answer::Failed(_)) => {
+        other @ (Answer::Status(_)
+        | Answer::Policies(_)
+        | Answer::Service(_)
+        | Answer::Peer(_)
+        | Answer::Failed(_)) => {
             panic!("{other:?}")
         }
     }
@@ -58,7 +62,11 @@ fn done(answer: Answer) -> String {
 fn failed(answer: Answer) -> (FailureCode, String) {
     match answer {
         Answer::Failed(failure) => (failure.code, failure.message),
-        other @ (Answer::Status(_) | Answer::Policies(_) | Answer::Peer(_) | Answer::Done(_)) => {
+        other @ (Answer::Status(_)
+        | Answer::Policies(_)
+        | Answer::Service(_)
+        | Answer::Peer(_)
+        | Answer::Done(_)) => {
             panic!("{other:?}")
         }
     }
@@ -85,7 +93,9 @@ fn query_returns_one_line_per_peer_in_any_order() {
         .filter_map(|line| match serde_json::from_str(line).unwrap() {
             Answer::Peer(answer) => Some((answer.peer, answer.result.map_err(|failure| failure.code))),
             Answer::Done(_) => None,
-            other @ (Answer::Status(_) | Answer::Policies(_) | Answer::Failed(_)) => panic!("{other:?}"),
+            other @ (Answer::Status(_) | Answer::Policies(_) | Answer::Service(_) | Answer::Failed(_)) => {
+                panic!("{other:?}")
+            }
         })
         .collect();
     assert!(answers.lines().last().unwrap().starts_with("{\"done\":"), "{answers}");

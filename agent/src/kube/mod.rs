@@ -20,7 +20,7 @@
 //! | pods, namespaces | list, watch | what network policies select: [`policies`] |
 //! | networkpolicies (networking.k8s.io) | list, watch | [`policies`] |
 //! | clusternetworkpolicies (policy.networking.k8s.io) | list, watch | the same, if the cluster has these objects |
-//! | services `kubernetes` in `default` | get | check that the range does not contain its address: [`service_range`] |
+//! | services | get | [`service_lookup`]; check that the range does not contain the address of `kubernetes`: [`service_range`] |
 //! | servicecidrs (networking.k8s.io) | list | the same for all Services, if the cluster has these objects |
 //! | secret `weave-net-secret`, own namespace | get, list, watch, patch | [`secret`] |
 //! | configmap `weave-net-universe`, own namespace | get, list, watch, patch | [`universe`] |
@@ -38,6 +38,7 @@ mod problems;
 mod reclaim;
 mod report;
 mod secret;
+mod service_lookup;
 mod service_range;
 mod tasks;
 mod universe;
@@ -64,6 +65,7 @@ pub use context::{AgentContext, OTHER_NETWORK};
 pub use join::JoinResult;
 pub use secret::FILE as SECRET_COPY;
 pub(crate) use secret::{random as random_secret, write as write_secret};
+pub(crate) use service_lookup::find_service;
 pub use tasks::{RemovedForGood, UNREGISTERED};
 
 /// The connection of this agent to its cluster.

@@ -8,7 +8,7 @@ use tokio::time::timeout;
 use weave_ipam::{Allocation, Answer, PortPlan, Request, RequestError};
 use weave_policy::Compiler;
 use weave_proto::local::cni::{AttachmentKey, PodPort};
-use weave_proto::local::control::{Failure, FailureCode};
+use weave_proto::local::control::{Failure, FailureCode, ServiceAddress};
 use weave_proto::peer::Query;
 use weave_proto::{Cidr, PeerName};
 use weave_topology::Target;
@@ -16,6 +16,7 @@ use weave_topology::Target;
 use super::hidden::HiddenSetting;
 use super::trust::Inviter;
 use crate::cni::{self, AddressError};
+use crate::config::KubernetesSettings;
 use crate::control::Control;
 use crate::event_loop::{EventLoopError, EventLoopHandle, StatusReceiver};
 use crate::kube;
@@ -51,6 +52,7 @@ pub(super) struct ControlAdapter {
     pub(super) event_loop: EventLoopHandle,
     pub(super) policies: PolicyHandle,
     pub(super) inviter: Inviter,
+    pub(super) kubernetes: KubernetesSettings,
     pub(super) hidden: HiddenSetting,
     pub(super) status: StatusReceiver,
 }
@@ -193,6 +195,10 @@ impl Control for ControlAdapter {
             Failure::new(FailureCode::NotReady, message)
         })?;
         serde_json::to_value(cluster).map_err(|error| Failure::new(FailureCode::Internal, error.to_string()))
+    }
+
+    async fn service(&self, namespace: &str, name: &str) -> Result<ServiceAddress, Failure> {
+        kube::find_service(&self.kubernetes, namespace, name).await
     }
 
     async fn ask(

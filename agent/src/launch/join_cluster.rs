@@ -6,7 +6,7 @@ use std::time::Duration;
 use anyhow::{Result, bail};
 use tokio::sync::watch;
 use weave_proto::PeerName;
-use weave_proto::local::control::{Failure, FailureCode};
+use weave_proto::local::control::{Failure, FailureCode, ServiceAddress};
 use weave_proto::local::status::Status;
 use weave_proto::peer::Query;
 use weave_proto::peer::ipam::{Founding, IpamPhase};
@@ -119,6 +119,10 @@ impl Control for NotJoined {
     }
 
     async fn policies(&self) -> Result<serde_json::Value, Failure> {
+        Err(Self::failure())
+    }
+
+    async fn service(&self, _: &str, _: &str) -> Result<ServiceAddress, Failure> {
         Err(Self::failure())
     }
 

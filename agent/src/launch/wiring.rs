@@ -338,6 +338,7 @@ impl Wiring {
             event_loop,
             policies: policies.clone(),
             inviter,
+            kubernetes: settings.kubernetes.clone(),
             hidden,
             status: status.clone(),
         };

@@ -6,6 +6,7 @@
 //!                          or   {"failed":{"code":"invalid","message":"..."}}
 //! ```
 
+use std::net::Ipv4Addr;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
@@ -13,6 +14,7 @@ use serde::{Deserialize, Serialize};
 use super::status::Status;
 use crate::PeerName;
 use crate::peer::Query;
+use crate::peer::trace::PacketContent;
 
 /// File name of the socket in the agent's run directory.
 pub const SOCKET: &str = "weave.sock";
@@ -59,6 +61,13 @@ pub enum Request {
     Expose {},
     /// Returns the objects on which network policies depend.
     Policies {},
+    /// Returns the address and ports of a Service of Kubernetes.
+    Service {
+        /// The Service's namespace.
+        namespace: String,
+        /// The Service's name.
+        name: String,
+    },
     /// Sends a query to each of these peers. The answer has a line per peer, in the order in which they answer, and then
     /// [`Answer::Done`]. If the client closes the connection, the peers stop their work.
     Query(PeerQuery),
@@ -97,12 +106,23 @@ pub enum Answer {
     Status(Box<Status>),
     /// The pods, namespaces, nodes and policies that the agent knows: a `ClusterState` of the crate `weave-policy`.
     Policies(serde_json::Value),
+    /// The requested Service.
+    Service(ServiceAddress),
     /// A peer has answered a query, or not.
     Peer(PeerAnswer),
     /// The request succeeded.
     Done(Done),
     /// The request failed, and nothing was changed.
     Failed(Failure),
+}
+
+/// Where pods reach a Service.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ServiceAddress {
+    /// Its cluster IP.
+    pub address: Ipv4Addr,
+    /// Its TCP and UDP ports.
+    pub ports: Vec<PacketContent>,
 }
 
 /// The result of a query to one peer.

@@ -3,6 +3,7 @@
 //! These are the content of [`Query::Send`](super::Query::Send) and [`Query::Watch`](super::Query::Watch), and their answers.
 //! Later versions only add fields, with `#[serde(default)]`.
 
+use std::fmt;
 use std::net::{Ipv4Addr, SocketAddrV4};
 
 use serde::{Deserialize, Serialize};
@@ -33,6 +34,16 @@ pub enum PacketContent {
     Tcp(u16),
     /// An empty UDP datagram to this port.
     Udp(u16),
+}
+
+impl fmt::Display for PacketContent {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Ping => f.write_str("ping"),
+            Self::Tcp(port) => write!(f, "TCP {port}"),
+            Self::Udp(port) => write!(f, "UDP {port}"),
+        }
+    }
 }
 
 /// What happened to a [`TracePacket`].

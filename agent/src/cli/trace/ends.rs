@@ -1,4 +1,4 @@
-//! Finds the pods, containers, nodes and addresses that the operator names.
+//! Finds the pods, containers, nodes, Services and addresses that the operator names.
 
 use std::net::{IpAddr, Ipv4Addr};
 
@@ -6,8 +6,9 @@ use weave_proto::PeerName;
 use weave_proto::local::control::PeerQuery;
 use weave_proto::local::status::{AllocationStatus, Status};
 use weave_proto::peer::Query;
+use weave_proto::peer::trace::PacketContent;
 
-use super::TIMEOUT;
+use super::{Destination, TIMEOUT};
 use crate::cli::check::names;
 use crate::cli::client::AgentClient;
 use crate::cli::{CommandError, Exit};
@@ -36,6 +37,31 @@ pub(super) enum EndKind {
     Node,
     /// Something outside the mesh, or a Service.
     Outside,
+}
+
+/// Finds the destination, and returns it with the packet to send there.
+pub(super) fn find_destination(
+    agent: &AgentClient,
+    status: &Status,
+    to: &Destination,
+) -> Result<(TraceEnd, PacketContent), CommandError> {
+    let is_label = |text: &&str| {
+        !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'-')
+    };
+    // The cluster's domain may follow.
+    let [name, namespace, "svc", ..] = to.name.split('.').take_while(is_label).collect::<Vec<_>>()[..] else {
+        return Ok((find(agent, status, &to.name)?, to.content()));
+    };
+    let service = agent.service(namespace, name)?;
+    // Services answer no pings, and many ignore an empty datagram.
+    let ports = service.ports.iter().copied().filter(|port| to.port.is_none() || *port == to.content());
+    let Some(content) = ports.min_by_key(|port| !matches!(port, PacketContent::Tcp(_))) else {
+        let ports: Vec<_> = service.ports.iter().map(ToString::to_string).collect();
+        let ports =
+            if ports.is_empty() { "SCTP, which cannot be traced".to_owned() } else { ports.join(", ") };
+        return Err(usage(format!("the Service {namespace}/{name} has only these ports: {ports}")));
+    };
+    Ok((with_address(status, service.address), content))
 }
 
 /// Finds an end by its name or address.
@@ -70,7 +96,7 @@ pub(super) fn find(agent: &AgentClient, status: &Status, name: &str) -> Result<T
     let Some(end) = found.pop() else {
         return Err(usage(format!(
             "there is no pod, container or node {name:?}: write a pod as NAMESPACE/NAME; for a pod with hostNetwork, write its \
-             node, and for a Service its address (kubectl get service)"
+             node, and for a Service NAME.NAMESPACE.svc"
         )));
     };
     if let Some(other) = found.pop() {

@@ -36,13 +36,13 @@ The agents send real packets: one from end to end, as if it came from the pod, a
 end passes all firewalls and network policies. With a port, it requests a TCP connection, which ends at once, or is an empty UDP datagram. \
 Without a port, it is a ping. If it is not answered, the command names the firewall rule that drops it or its reply.
 
-A trace starts at a pod, container or node of any node. For a Service, use its address (kubectl get service). The exit status is 0 if the \
+A trace starts at a pod, container or node of any node. The exit status is 0 if the \
 packet was answered, and otherwise 1.";
 
 pub(super) const EXAMPLES: &str = "\
 Examples:
   weave trace shop/web shop/db:5432
-  weave trace shop/web 10.96.0.10:53/UDP        a Service
+  weave trace shop/web db.shop.svc              the Service db in shop, at its first TCP port
   weave trace a1b2c3 192.0.2.7:443              from a container to an address outside
   weave trace node1 node2";
 
@@ -53,7 +53,7 @@ pub struct TraceArgs {
     #[arg(value_name = "FROM")]
     pub from: String,
 
-    /// Its destination: the same, or any IPv4 address. The port is PORT or PORT/UDP
+    /// Its destination: the same, a Service (NAME.NAMESPACE.svc), or any IPv4 address. The port is PORT or PORT/UDP
     #[arg(value_name = "TO[:PORT]")]
     pub to: Destination,
 
@@ -112,9 +112,9 @@ pub(super) fn run(
 ) -> Result<(), CommandError> {
     let status = agent.status()?;
     let from = ends::find(agent, &status, &args.from)?;
-    let to = ends::find(agent, &status, &args.to.name)?;
+    let (to, content) = ends::find_destination(agent, &status, &args.to)?;
     terminal.progress("sending test packets");
-    let evidence = collect(agent, &status, from, to, args.to.content());
+    let evidence = collect(agent, &status, from, to, content);
     terminal.progress("");
     let evidence = evidence?;
     let steps = steps::steps(&evidence);

@@ -176,27 +176,24 @@ fn by(method: &MethodStatus) -> String {
 /// Returns the step for the packet from end to end.
 fn answer(evidence: &Evidence) -> TraceStep {
     let Evidence { to, content, whole, .. } = evidence;
-    let packet = match content {
-        PacketContent::Ping => "ping".to_owned(),
-        PacketContent::Tcp(port) => format!("TCP {port}"),
-        PacketContent::Udp(port) => format!("UDP {port}"),
-    };
     let (text, next) = match whole.answer {
-        TraceAnswer::Accepted => (format!("{packet} is answered"), None),
+        TraceAnswer::Accepted => (format!("{content} is answered"), None),
         TraceAnswer::Refused => {
             let next = format!(
                 "check that a program in {} listens on this port, and not only on 127.0.0.1",
                 to.name
             );
-            (format!("{packet} is refused"), Some(next))
+            (format!("{content} is refused"), Some(next))
         }
-        TraceAnswer::Rejected(by) => (format!("{packet} is rejected by {by}"), Some(rejection(by, evidence))),
+        TraceAnswer::Rejected(by) => {
+            (format!("{content} is rejected by {by}"), Some(rejection(by, evidence)))
+        }
         TraceAnswer::Missing if matches!(content, PacketContent::Udp(_)) => {
             let next =
                 "many UDP programs ignore an empty datagram; trace without the port, or try their own client";
-            (format!("{packet} is not answered"), Some(next.to_owned()))
+            (format!("{content} is not answered"), Some(next.to_owned()))
         }
-        TraceAnswer::Missing => (format!("{packet} is not answered"), Some(silence(evidence))),
+        TraceAnswer::Missing => (format!("{content} is not answered"), Some(silence(evidence))),
     };
     let result = if next.is_none() { StepResult::Ok } else { StepResult::Failed };
     TraceStep { result, step: "answer", text, round_trip_us: whole.round_trip_us, next }

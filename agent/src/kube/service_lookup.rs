@@ -1,0 +1,47 @@
+//! Finds a Service by its name, for `weave trace`. It does not use the cluster's DNS, which may be what is broken.
+
+use k8s_openapi::api::core::v1::{Service, ServicePort};
+use kube::Api;
+use weave_proto::local::control::{Failure, FailureCode, ServiceAddress};
+use weave_proto::peer::trace::PacketContent;
+
+use super::api;
+use crate::config::KubernetesSettings;
+
+/// Asks the API server for the address and ports of a Service.
+///
+/// # Errors
+/// Returns an error outside of Kubernetes, if the request fails, and if the Service does not exist or has no IPv4 address.
+pub(crate) async fn find_service(
+    settings: &KubernetesSettings,
+    namespace: &str,
+    name: &str,
+) -> Result<ServiceAddress, Failure> {
+    let not_found = |reason: &str| {
+        Failure::new(FailureCode::NotFound, format!("cannot use the Service {namespace}/{name}: {reason}"))
+    };
+    let failed = |error: &dyn std::error::Error| Failure::new(FailureCode::Internal, error.to_string());
+    let server = settings.api_server().filter(|_| settings.kubernetes);
+    let server = server.ok_or_else(|| not_found("this agent runs outside of Kubernetes"))?;
+    let client = api::connect(&server, &settings.service_account).map_err(|error| failed(&error))?;
+    let services: Api<Service> = Api::namespaced(client, namespace);
+    let service =
+        api::request("read the Service", services.get_opt(name)).await.map_err(|error| failed(&error))?;
+    let spec = service.and_then(|service| service.spec);
+    let spec = spec.ok_or_else(|| not_found("it does not exist; `kubectl get services -A` lists all"))?;
+    let address =
+        spec.cluster_ips.iter().flatten().chain(&spec.cluster_ip).find_map(|text| text.parse().ok());
+    let address =
+        address.ok_or_else(|| not_found("it has no IPv4 address of its own; name one of its pods"))?;
+    Ok(ServiceAddress { address, ports: spec.ports.iter().flatten().filter_map(port).collect() })
+}
+
+/// Returns a port. `None` for SCTP.
+fn port(port: &ServicePort) -> Option<PacketContent> {
+    let number = port.port.try_into().ok()?;
+    match port.protocol.as_deref() {
+        None | Some("TCP") => Some(PacketContent::Tcp(number)),
+        Some("UDP") => Some(PacketContent::Udp(number)),
+        Some(_) => None,
+    }
+}
