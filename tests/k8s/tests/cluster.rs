@@ -25,6 +25,7 @@ fn one_apply_makes_all_nodes_ready_and_pods_and_services_work() {
         check_all_pods_reach_each_other(&cluster, &pods)?;
         check_service(&cluster, &pods)?;
         check_pod_reaches_itself_through_its_service(&cluster)?;
+        check_trace_to_services(&cluster)?;
         check_host_ports(&cluster)?;
         check_exec_and_logs(&cluster, &pods)?;
         check_network_policies(&cluster, &pods)
@@ -259,6 +260,27 @@ fn check_pod_reaches_itself_through_its_service(cluster: &Cluster) -> Result<()>
         ensure!(shown == "alone", "{shown} responded");
         Ok(())
     })
+}
+
+/// Checks `weave trace` with kube-proxy's real rules, and with the rights of the agent's pod.
+fn check_trace_to_services(cluster: &Cluster) -> Result<()> {
+    cluster.kubectl().run(&["create", "service", "clusterip", "empty", "--tcp=80"])?;
+    for (to, text) in [
+        ("web.default.svc", "The packet arrives"),
+        ("alone.default.svc.cluster.local:80", "The packet arrives"),
+        ("web.default.svc:81", "has only these ports: TCP 80"),
+        ("none.default.svc", "it does not exist"),
+        ("empty.default.svc", "the Service has no ready pod"),
+    ] {
+        eventually(CLUSTER_TIMEOUT, "the trace has the result", || {
+            let output = cluster
+                .weave("node1", &["trace", "default/alone", to])
+                .unwrap_or_else(|error| format!("{error:#}"));
+            ensure!(output.contains(text), "{to}: {output}");
+            Ok(())
+        })?;
+    }
+    Ok(())
 }
 
 /// Isolates all pods, then allows clients by pod, by namespace and by address. Nodes always reach their own pods.

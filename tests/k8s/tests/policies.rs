@@ -111,6 +111,8 @@ fn check_trace(cluster: &Agents, from: &str, result: &str) -> Result<()> {
         let is_found = |line: &str| [result, step, text].iter().all(|word| line.contains(word));
         ensure!(output.lines().any(is_found), "no line has {result} {step}:\n{output}");
     }
+    let is_dropped = output.contains("drops the packet by the network policies");
+    ensure!(is_dropped == (result == "FAILED"), "the kernel decides differently:\n{output}");
     Ok(())
 }
 

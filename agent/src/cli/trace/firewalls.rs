@@ -136,6 +136,10 @@ fn loss(node: &str, what: &str, outcome: &PacketOutcome) -> Option<TraceStep> {
             format!("{node} drops {what} by the agent's own {}", rule_name(rule)),
             format!("`weave status` on {node} has the reason in the line Drops"),
         ),
+        PacketOutcome::Dropped(rule) if rule.table == "kube-proxy" || rule.chain == "KUBE-SERVICES" => (
+            format!("{node} drops {what} by kube-proxy's {}", rule_name(rule)),
+            "usually, the Service has no ready pod for this port: see `kubectl describe service`".to_owned(),
+        ),
         PacketOutcome::Dropped(rule) => (
             format!("{node} drops {what} by the {}", rule_name(rule)),
             format!("let that firewall accept it. `{}` on {node} shows the rules", list_command(rule)),
