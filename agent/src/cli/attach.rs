@@ -5,11 +5,12 @@
 //!
 //! A container can be named in several ways. So the MAC address of its interface decides whether it is attached.
 
-use std::io::ErrorKind;
+use std::io::{self, ErrorKind};
 use std::net::IpAddr;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
-use std::process::Command;
+use std::process::{Command, Output, Stdio};
+use std::time::{Duration, Instant};
 
 use clap::Args;
 use clap::builder::NonEmptyStringValueParser;
@@ -29,6 +30,11 @@ const NAMED_NAMESPACES: &str = "/run/netns";
 
 /// The programs that know containers. Both have the same command for it.
 const RUNTIMES: [&str; 2] = ["podman", "docker"];
+
+/// Time limit for their answer. Docker's client waits without end for a daemon that hangs.
+const INSPECT_TIMEOUT: Duration = Duration::from_secs(15);
+/// Time between two checks whether they have answered.
+const INSPECT_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// The network's name in requests. A container runtime that cleans up its own networks keeps attachments to others.
 const NETWORK: &str = "weave-attach";
@@ -226,7 +232,7 @@ fn inspect(name: &str, runtimes: &[&str]) -> Result<Container, CommandError> {
             command.env_remove(remote);
         }
         command.env("DOCKER_CONTEXT", "default");
-        let output = match command.output() {
+        let output = match output_within(command, INSPECT_TIMEOUT) {
             Ok(output) => output,
             Err(error) if error.kind() == ErrorKind::NotFound => continue,
             Err(error) => {
@@ -253,6 +259,22 @@ fn inspect(name: &str, runtimes: &[&str]) -> Result<Container, CommandError> {
     }
     let errors = errors.concat();
     Err(failed(format!("there is no network namespace, process or container {name:?}{errors}")))
+}
+
+/// Runs a program whose output fits into a pipe. Kills it after `limit`.
+fn output_within(mut command: Command, limit: Duration) -> io::Result<Output> {
+    let mut child = command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn()?;
+    let started = Instant::now();
+    while child.try_wait()?.is_none() {
+        if started.elapsed() > limit {
+            child.kill()?;
+            child.wait()?;
+            let message = format!("no answer within {limit:?}; name the container's process ID instead");
+            return Err(io::Error::new(ErrorKind::TimedOut, message));
+        }
+        std::thread::sleep(INSPECT_POLL_INTERVAL);
+    }
+    child.wait_with_output()
 }
 
 #[cfg(test)]

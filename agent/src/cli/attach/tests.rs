@@ -30,3 +30,10 @@ fn second_runtime_is_asked_if_the_first_does_not_know_the_container() {
     );
     assert!(error(&[&stopped]).starts_with("the container web is not running"));
 }
+
+#[test]
+fn runtime_that_hangs_is_given_up() {
+    let mut command = Command::new("sleep");
+    command.arg("60");
+    assert_eq!(output_within(command, Duration::from_millis(50)).unwrap_err().kind(), ErrorKind::TimedOut);
+}
