@@ -58,7 +58,7 @@ ONLY ?=
 
 test-netns: tools ## run the tests in network namespaces, one after the other (root)
 	tests/netns/fetch-nft.sh
-	tests/netns/fetch-podman.sh
+	tests/netns/fetch-runtimes.sh
 	tests/netns/fetch-prometheus.sh
 	cargo build $(LOCKED) --workspace --bins --tests
 ifdef HAVE_NEXTEST

@@ -3,14 +3,13 @@
 use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
 
-use anyhow::{Context as _, Result, ensure};
+use anyhow::{Context as _, Result};
 
 use crate::cni::NETWORK;
 use crate::command;
 use crate::containerd::IMAGE;
 use crate::host::Host;
 use crate::ns::Netns;
-use crate::settings::Settings;
 use crate::userland::Userland;
 
 /// podman on one node. Its containers end when it is dropped.
@@ -29,22 +28,22 @@ impl Podman {
             host.cni_bin_dir(),
             host.cni_conf_dir()
         );
-        Self::start(host, image, &network, None)
+        Self::start(host, image, &network, Userland::start(host)?)
     }
 
     /// Configures podman 5 on a node, and loads the image.
     pub fn with_netavark(host: &Host, image: &Path) -> Result<Self> {
-        let usr = Settings::read()?.cache.join("weave-podman-trixie/root/usr");
-        ensure!(usr.is_dir(), "{} is missing: run tests/netns/fetch-podman.sh", usr.display());
         let network = format!(
             "network_backend = \"netavark\"\nnetavark_plugin_dirs = [{:?}]\nnetwork_config_dir = {:?}",
             host.netavark_dir(),
             host.folder().join("networks")
         );
-        Self::start(host, image, &network, Some(&usr))
+        let userland = Userland::start(host)?;
+        userland.replace_usr("runtimes")?;
+        Self::start(host, image, &network, userland)
     }
 
-    fn start(host: &Host, image: &Path, network: &str, usr: Option<&Path>) -> Result<Self> {
+    fn start(host: &Host, image: &Path, network: &str, userland: Userland) -> Result<Self> {
         let config = host.folder().join("containers.conf");
         std::fs::write(&config, configuration(network)).context("writing podman's configuration")?;
         let storage = host.folder().join("storage.conf");
@@ -54,8 +53,7 @@ impl Podman {
             host.folder().join("containers")
         );
         std::fs::write(&storage, text).context("writing podman's storage configuration")?;
-        let podman = Self { config, storage, userland: Userland::start(host)? };
-        usr.map_or(Ok(()), |usr| podman.userland.replace_usr(usr))?;
+        let podman = Self { config, storage, userland };
         podman.run(&["load", "--quiet", "--input", &image.display().to_string()])?;
         Ok(podman)
     }

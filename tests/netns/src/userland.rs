@@ -6,7 +6,7 @@
 //! standard input, so it also ends if the test is killed.
 
 use std::io::{BufRead as _, BufReader};
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,6 +19,7 @@ use crate::cgroup;
 use crate::command;
 use crate::host::Host;
 use crate::ns::Netns;
+use crate::settings::Settings;
 use crate::wait::eventually;
 
 /// The script of the first process. It reads its process id from the machine's /proc before it mounts its own, and prints
@@ -87,9 +88,11 @@ impl Userland {
         command::succeed(command, "")
     }
 
-    /// Replaces the machine's `/usr` by another folder, for all programs that start later.
-    pub fn replace_usr(&self, folder: &Path) -> Result<()> {
-        self.run("mount", &["--bind", &folder.display().to_string(), "/usr"]).map(drop)
+    /// Replaces the machine's `/usr` by the one that `fetch-NAME.sh` has downloaded, for all programs that start later.
+    pub fn replace_usr(&self, name: &str) -> Result<()> {
+        let usr = Settings::read()?.cache.join(format!("weave-{name}-trixie/root/usr"));
+        ensure!(usr.is_dir(), "{} is missing: run tests/netns/fetch-{name}.sh", usr.display());
+        self.run("mount", &["--bind", &usr.display().to_string(), "/usr"]).map(drop)
     }
 
     /// Converts a path inside the mount namespace to one that the machine can open. Resolves symbolic links first, because

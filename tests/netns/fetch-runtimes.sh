@@ -1,20 +1,20 @@
 #!/usr/bin/env bash
-# Downloads podman 5 of Debian 13, with everything that it needs, into a cache folder outside the clone. Does nothing if
-# it is there already. Takes some seconds and 70 MB.
+# Downloads podman 5 and Docker of Debian 13, with all that they need, into a cache folder outside the clone. Does nothing if
+# they are there already. Takes some seconds and 140 MB.
 #
-# usage: fetch-podman.sh [FOLDER]     default: ${XDG_CACHE_HOME:-$HOME/.cache}/weave-podman-trixie
+# usage: fetch-runtimes.sh [FOLDER]     default: ${XDG_CACHE_HOME:-$HOME/.cache}/weave-runtimes-trixie
 #
 # Creates FOLDER/root/usr. The tests mount it over /usr in their own mount namespace.
 set -euo pipefail
 export PATH="$PATH:/usr/sbin:/sbin" LC_ALL=C DEBIAN_FRONTEND=noninteractive
 . "$(dirname "${BASH_SOURCE[0]}")/debian.sh"
 
-cache=${1:-${XDG_CACHE_HOME:-${HOME:-/root}/.cache}/weave-podman-trixie}
+cache=${1:-${XDG_CACHE_HOME:-${HOME:-/root}/.cache}/weave-runtimes-trixie}
 mkdir -p "$cache"
 exec 9> "$cache.lock"
 flock 9
 [ -e "$cache/complete" ] && exit
-unpack trixie "$cache" podman runc containernetworking-plugins iptables coreutils
+unpack trixie "$cache" podman docker.io docker-cli runc containernetworking-plugins iptables coreutils
 # Debian's package creates these links when it is installed.
 for name in iptables ip6tables; do ln -s xtables-nft-multi "$cache/root/usr/sbin/$name"; done
 touch "$cache/complete"
