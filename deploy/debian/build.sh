@@ -31,6 +31,8 @@ sed 's#=\(.*\)/usr/local/bin/#=\1/usr/bin/#' "$here/../weave.service" | file usr
 file usr/share/weave/weave.env < "$here/weave.env"
 gzip -9n < "$here/../../CHANGELOG.md" | file usr/share/doc/weave/changelog.gz
 file usr/share/doc/weave/copyright < "$here/copyright"
+# `make release` writes this file.
+[ ! -e "$binaries/LICENSES.txt" ] || gzip -9n < "$binaries/LICENSES.txt" | file usr/share/doc/weave/LICENSES.txt.gz
 
 libc=$(readelf -V "$root/usr/bin/weave" | grep -oE 'GLIBC_[0-9.]+' | sort -uV | tail -1)
 file DEBIAN/control << EOF

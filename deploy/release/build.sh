@@ -57,10 +57,12 @@ unpack() {
 # Runs a program of the image, which must find its libraries there.
 run() { "qemu-$machine" -L "$work/$machine/image" "$work/$machine/image/$1" "${@:2}"; }
 
+deploy/release/licences.sh > "$work/LICENSES.txt"
 for machine in aarch64 x86_64; do
     architecture=$(sed 's/x86_64/amd64/; s/aarch64/arm64/' <<< "$machine")
     binaries=$work/$machine/weave-$version
     deploy/release/binaries.sh "$machine" "$binaries"
+    cp "$work/LICENSES.txt" "$binaries/"
     package=$new/weave_${version}_$architecture.deb
     deploy/debian/build.sh "$binaries" "$package" "$version" "$machine"
     glibc=$(dpkg-deb --field "$package" Depends | sed 's/^libc6 (>= \([0-9.]*\)).*/\1/')
@@ -69,6 +71,10 @@ for machine in aarch64 x86_64; do
 
     unpack "$machine" "$work/$machine/system"
     deploy/image/root.sh "$binaries" "$work/$machine/image" "$machine" "$work/$machine/system"
+    # The licences of the programs and of the Debian packages.
+    install -D -m 644 -t "$work/$machine/image/usr/share/doc/weave" "$work/LICENSES.txt"
+    install -D -m 644 -t "$work/$machine/image/usr/share/common-licenses" /usr/share/common-licenses/{GPL-2,GPL-3,LGPL-2.1}
+    (cd "$work/$machine/system" && cp --parents usr/share/doc/*/copyright ../image/)
     run usr/bin/weave version
     CNI_COMMAND=VERSION run usr/bin/weave-net < /dev/null
     for variant in nft legacy; do run "usr/sbin/iptables-$variant-restore" --version; done

@@ -8,11 +8,9 @@ export LC_ALL=C
 version=$1 debian=$2
 cd "$(dirname "${BASH_SOURCE[0]}")/../.."
 
-# Prints the name, version, licence and checksum of each crate. Procedural macros run only during the build.
+# Prints the name, version, licence and checksum of each crate.
 crates() {
-    cargo tree --locked -p weave-agent -p weave-cni --edges normal,no-proc-macro --prefix none --no-dedupe \
-        --target x86_64-unknown-linux-gnu --target aarch64-unknown-linux-gnu --format '{p}|{l}' |
-        sed -nE 's/^([^ ]+) v([^ |]+)[^|]*\|(.*)$/\1|\2|\3/p' | sort -u |
+    deploy/release/crates.sh |
         awk -F '[|"]' 'FILENAME != "-" { if (/^name/) name = $2; if (/^version/) version = $2
                                          if (/^checksum/) sum[name, version] = $2; next }
                        { print $1 "|" $2 "|" $3 "|" sum[$1, $2] }' Cargo.lock -
