@@ -336,13 +336,14 @@ pub(crate) fn variables() -> BTreeSet<String> {
     names.chain(["EXTRA_ARGS", "WEAVE_PEERS"].map(str::to_owned)).collect()
 }
 
-/// Appends the words of EXTRA_ARGS to `weave launch --kubernetes`, as Weave Net's manifests expect.
-pub(crate) fn with_extra(mut words: Vec<OsString>, extra: &str) -> Vec<OsString> {
+/// Appends the words of EXTRA_ARGS to `weave launch --kubernetes`, as Weave Net's manifests expect. Quotes work as in a shell.
+/// Otherwise a part of a password would become a peer's name, and get into the log. `None` if a quote is not closed.
+pub(crate) fn with_extra(mut words: Vec<OsString>, extra: &str) -> Option<Vec<OsString>> {
     let has = |wanted: &str| words.iter().skip(1).any(|word| word == wanted);
     if has("launch") && has("--kubernetes") {
-        words.extend(extra.split_whitespace().map(OsString::from));
+        words.extend(shlex::split(extra)?.into_iter().map(OsString::from));
     }
-    words
+    Some(words)
 }
 
 /// Returns the options that were set, for the log. Secrets are left out.

@@ -175,7 +175,10 @@ pub fn run(backend: &impl Backend) -> ExitCode {
     let (mut out, mut err) = (io::stdout(), io::stderr());
     let shows_progress = err.is_terminal();
     let extra = std::env::var_os("EXTRA_ARGS").unwrap_or_default();
-    let words = args::with_extra(std::env::args_os().collect(), &extra.to_string_lossy());
+    let Some(words) = args::with_extra(std::env::args_os().collect(), &extra.to_string_lossy()) else {
+        let _ = writeln!(err, "weave: EXTRA_ARGS has a quote that is not closed: write it as for a shell");
+        return Exit::Usage.into();
+    };
     let is_interactive = out.is_terminal();
     let exit = run_on(
         words,

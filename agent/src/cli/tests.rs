@@ -519,13 +519,16 @@ fn completions_name_the_commands() {
 #[test]
 fn extra_args_apply_only_to_launch_with_kubernetes() {
     let args = |line: &str| line.split(' ').map(Into::into).collect::<Vec<OsString>>();
-    let extra = |line: &str| args::with_extra(args(line), " --log-level=debug  --conn-limit=9 ");
+    let extra = |line: &str| args::with_extra(args(line), " --log-level=debug  --conn-limit=9 ").unwrap();
     assert_eq!(
         extra("weave launch --kubernetes"),
         args("weave launch --kubernetes --log-level=debug --conn-limit=9")
     );
     assert_eq!(extra("weave launch"), args("weave launch"));
     assert_eq!(extra("weave status"), args("weave status"));
+    let last = |extra| args::with_extra(args("weave launch --kubernetes"), extra)?.pop();
+    assert_eq!(last("--password 'two words'"), Some("two words".into()));
+    assert_eq!(last("--password 'two words"), None);
 }
 
 #[test]
