@@ -20,7 +20,7 @@ impl FromStr for AddressArg {
     type Err = &'static str;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
-        Self::parse(text).ok_or("write an address, such as 10.44.0.9 or ip:10.44.0.9/12, or net:default")
+        Self::parse(text).ok_or("write an address, such as 10.47.250.9 or ip:10.47.250.9/12, or net:default")
     }
 }
 

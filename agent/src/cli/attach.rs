@@ -43,7 +43,7 @@ const NETWORK: &str = "weave-attach";
 #[derive(Debug, Clone, PartialEq, Eq, Args)]
 #[command(allow_missing_positional = true)]
 pub struct ContainerArgs {
-    /// The container's address, such as 10.44.0.9. By default, the agent chooses one
+    /// The container's address, such as 10.47.250.9. By default, the agent chooses one
     #[arg(value_name = "ADDRESS")]
     pub address: Option<AddressArg>,
 
@@ -70,7 +70,7 @@ The address is freed when the container ends. A restarted container must be atta
 pub(super) const ATTACH_EXAMPLES: &str = "\
 Examples:
   weave attach web                      a container of podman or Docker
-  weave attach 10.44.0.9 web            with any free address of the range
+  weave attach 10.47.250.9 web          with any free address of the range
   ip netns add blue && weave attach blue
   weave attach 4711                     the network namespace of a process";
 

@@ -123,7 +123,7 @@ fn fixed_address_follows_a_container_to_every_node() {
             let fixed = address(host, &["attach", notation, server.name()])?;
             ensure!(fixed.to_string() == FIXED, "{fixed}");
             eventually(TIMEOUT, "the address is reached", || ping(client.ns(), fixed))?;
-            expect_error(next, &["attach", FIXED, rival.name()], 1, "it is in use on peer")?;
+            expect_error(next, &["attach", FIXED, rival.name()], 1, "keeps it, usually for a container")?;
             ensure!(!rival.has_link("ethwe")?, "the refused container has an interface");
             for command in ["attach", "detach"] {
                 expect_error(host, &[command, "10.44.3.8", server.name()], 1, "not 10.44.3.8")?;

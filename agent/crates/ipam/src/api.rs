@@ -210,7 +210,7 @@ pub enum ClaimConflict {
     Reserved(Cidr),
     #[error("{0} has it")]
     Held(AttachmentKey),
-    #[error("it is in use on peer {0}: `weave ps` there shows the container")]
+    #[error("its owner {0} keeps it, usually for a container: see `weave ps` there")]
     Denied(PeerName),
     #[error(
         "{0} single addresses have moved between peers, which is the limit: choose one that this node owns (`weave report \

@@ -5,9 +5,9 @@
 //! address that was freed first is next.
 //!
 //! **Quarantine.** A freed address is not used again for [`QUARANTINE`]. In this time caches, connections and packets for
-//! its last holder expire. The quarantine ends early only if neither this peer nor a donor has any other address. The list
-//! keeps the last [`MIN_FREED_HISTORY`] freed addresses for longer than that, so the address that was freed first is used
-//! first.
+//! its last holder expire. The quarantine ends early only if neither this peer nor a donor has any other address, or if the
+//! operator requests this address. The list keeps the last [`MIN_FREED_HISTORY`] freed addresses for longer than that, so the
+//! address that was freed first is used first.
 //!
 //! **Reserved addresses** are never allocated: the network and broadcast addresses of an IPv4 range, and the
 //! subnet-router anycast address of an IPv6 range (RFC 4291 section 2.6.1). The ring contains them.

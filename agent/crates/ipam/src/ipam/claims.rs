@@ -25,7 +25,7 @@ use crate::donation::DONOR_TIMEOUT;
 use crate::pending::{Operation, PendingRequest};
 use crate::space::Unavailable;
 
-/// The most donations of single addresses in the ring. Each splits a range into up to 20 routes on every node. The ring
+/// The most single addresses that were donated. Each splits a range into up to 20 routes on every node. The ring
 /// must also keep room for donations to new nodes.
 pub(super) const MAX_MOVED_ADDRESSES: usize = 1024;
 
@@ -77,10 +77,17 @@ impl Ipam {
                 Some(ClaimConflict::Held(self.allocations.holder(address).unwrap_or(key).clone()))
             }
             Unavailable::Foreign => {
-                let moved = self.ring()?.donations().filter(|donation| donation.block.len() == 1).count();
-                (moved >= MAX_MOVED_ADDRESSES).then_some(ClaimConflict::TooManyMoved(moved))
+                (!self.may_move(address)).then_some(ClaimConflict::TooManyMoved(MAX_MOVED_ADDRESSES))
             }
         }
+    }
+
+    /// Returns whether the ring has room for this single address. One that has moved before adds no routes.
+    pub(super) fn may_move(&self, address: IpAddr) -> bool {
+        let blocks = self.ring().into_iter().flat_map(|ring| ring.donations()).map(|donation| donation.block);
+        let moved: BTreeSet<IpAddr> =
+            blocks.filter(|block| block.len() == 1).map(|block| block.first()).collect();
+        moved.len() < MAX_MOVED_ADDRESSES || moved.contains(&address)
     }
 
     /// Sends a request to the owner of an address, unless it may still reply to the last one.

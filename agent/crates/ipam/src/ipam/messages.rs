@@ -185,7 +185,8 @@ impl Ipam {
     fn answer_space_request(&mut self, from: PeerName, token: u64, want: SpaceNeed, now: Instant) -> bool {
         if let SpaceNeed::Address(address) = want {
             // If this peer is not the owner, its state tells the sender who is. This also answers a repeated request.
-            return !self.allocations.space().owns(address) || self.grant_space(from, want, now);
+            return !self.allocations.space().owns(address)
+                || (self.may_move(address) && self.grant_space(from, want, now));
         }
         let is_granted = self.granted.get(&from) == Some(&token) || self.grant_space(from, want, now);
         if is_granted {

@@ -39,7 +39,7 @@ fn claimed_address_moves_between_peers_only_while_it_is_free() {
     claim_in(&mut mesh, 0, now).unwrap();
     assert!(mesh.peers.iter().all(|peer| peer.owner_of(FOREIGN.parse().unwrap()) == Some(name(1))));
     let error = claim_in(&mut mesh, 1, now).unwrap_err().to_string();
-    assert!(error.contains("in use on peer 02:00:00:00:00:01"), "{error}");
+    assert!(error.contains("its owner 02:00:00:00:00:01 keeps it"), "{error}");
 
     reply_to(&mut mesh.peers[0], Request::Free { key: key("a"), generation: None }, now).unwrap();
     claim_in(&mut mesh, 1, now).unwrap();
@@ -96,6 +96,13 @@ fn claims_cannot_fill_the_ring() {
 
     assert!(error.contains("which is the limit"), "{error}");
     reply_to(ipam, claim("a", "10.32.0.77"), now).unwrap();
+    ipam.handle_request(RequestId(1), claim("b", &first.to_string()), now);
+    assert_eq!(directed(ipam).unwrap().0, name(3), "an address that has moved can move again");
+
+    // A member may ignore the limit.
+    let (universe, want) = (ipam.universe_id().unwrap(), SpaceNeed::Address([10, 32, 0, 78].into()));
+    ipam.handle_directed(name(2), SpaceMessage::SpaceRequest { token: 7, universe, want }, now).unwrap();
+    assert_eq!(directed(ipam), Some((name(2), SpaceMessage::SpaceDenied { token: 7 })));
 }
 
 fn founded(now: Instant) -> Mesh {
