@@ -43,8 +43,8 @@ pub(super) const HIDE: &str = "\
 Close this node's own address in the network to containers, and print the address. It stays closed after restarts, until \
 `weave expose`. Existing connections continue.
 
-Containers keep their network. This node still reaches them, and other nodes still reach this one. The command does not \
-close the node's other addresses: use the node's firewall for those.";
+Containers keep their network. This node still reaches them, and other nodes still reach this one. The command is no \
+firewall: published ports and the node's other addresses stay open, and containers of other networks are not affected.";
 
 /// Sends the request to expose or to hide the node, and prints the node's address.
 pub(super) fn run(

@@ -185,8 +185,14 @@ impl Control for ControlAdapter {
         let failed = |message: String| Failure::new(FailureCode::Internal, message);
         self.hidden.set(is_hidden).map_err(|error| failed(format!("{error:#}")))?;
         let mut status = self.status.clone();
-        let applied = status.wait_for(|status| status.node.hidden == is_hidden).await;
-        applied.map(drop).map_err(|_| failed(EventLoopError::Stopping.to_string()))
+        let reported = status.wait_for(|status| status.node.hidden == is_hidden).await;
+        let status = reported.map_err(|_| failed(EventLoopError::Stopping.to_string()))?;
+        match status.node.problems.first() {
+            Some(problem) if is_hidden => {
+                Err(failed(format!("the setting is saved, but may have no effect yet: {problem}")))
+            }
+            Some(_) | None => Ok(()),
+        }
     }
 
     async fn policies(&self) -> Result<serde_json::Value, Failure> {

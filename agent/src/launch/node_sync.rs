@@ -142,15 +142,15 @@ impl NodeSync {
     /// Updates the node's part of the status. `received` has the bytes that peers have sent by VXLAN, and `damaged` is the
     /// number of packets with a wrong checksum.
     async fn report(&self, received: &BTreeMap<PeerName, u64>, damaged: u64) {
+        // The reconciler applies the newest spec before it answers. So the health includes that spec.
+        let drops = self.node.counters().await.unwrap_or_default();
         let health = self.node.health();
         let bridge = self.node.bridge();
-        let drops = self.node.counters().await.unwrap_or_default();
         let drops = drops.iter().map(|(drop, count)| (drop.name(), count.packets));
         let status = NodeStatus {
             bridge: net::names::BRIDGE.to_owned(),
             bridge_mac: bridge.as_ref().map(|bridge| bridge.bridge_mac.to_string()),
             address: bridge.as_ref().and_then(|bridge| bridge.address),
-            // The reconciler has applied the newest spec before it has read the counters.
             hidden: self.options.is_hidden,
             mtu: bridge.map(|bridge| bridge.mtu),
             // The event loop counts the pods.
