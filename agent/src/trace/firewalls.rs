@@ -39,7 +39,7 @@ const LAST_CHAINS: [(&str, Hook); 2] = [("left", Hook::Postrouting), ("delivered
 /// The priority of the last chains, and negated that of the first. Other programs use -450 to 300.
 const OUTER_PRIORITY: i32 = 10_000;
 
-/// How long the firewalls are watched. In this time, the packet is sent two or three times.
+/// How long the firewalls are watched. In this time, the packet is sent at least twice.
 const WATCH_TIME: Duration = Duration::from_secs(2);
 /// The most packets per second that each rule marks. A member could name a busy connection.
 const MAX_TRACED_RATE: u64 = 10;

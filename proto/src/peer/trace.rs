@@ -18,8 +18,8 @@ pub struct TracePacket {
     pub to: Ipv4Addr,
     /// The content.
     pub content: PacketContent,
-    /// Packets with the same number have the same source port, so a Service sends them to the same pod. With `None`, the
-    /// port is random.
+    /// Packets with the same number have the same source port, by which nodes recognise them. With `None`, the port is
+    /// random.
     #[serde(default)]
     pub flow: Option<u64>,
 }

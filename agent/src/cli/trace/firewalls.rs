@@ -5,20 +5,20 @@ use std::thread;
 use std::time::Duration;
 
 use weave_proto::PeerName;
-use weave_proto::local::control::Failure;
+use weave_proto::local::control::{Failure, FailureCode};
 use weave_proto::local::status::Status;
 use weave_proto::peer::Query;
 use weave_proto::peer::trace::{
     FirewallReport, FirewallRule, PacketOutcome, TraceAnswer, TracePacket, TraceReport,
 };
 
-use super::steps::{StepResult, TraceStep};
+use super::steps::{LossProof, StepResult, TraceStep};
 use super::{ask, ends};
 use crate::cli::client::AgentClient;
 use crate::firewall::elements::{POLICY_TABLE, TABLE};
 
-/// The name of the steps of this module.
-pub(super) const STEP: &str = "firewall";
+/// The chains in which kube-proxy rejects packets, in its mode iptables.
+const SERVICE_CHAINS: [&str; 2] = ["KUBE-SERVICES", "KUBE-EXTERNAL-SERVICES"];
 
 /// The pause before each repetition of the packet. An agent accepts eight queries per second from one peer.
 const REPEAT_INTERVAL: Duration = Duration::from_millis(300);
@@ -48,14 +48,16 @@ pub(super) fn watch(
     };
     let destination = sent.translated.map_or(packet.to, |pod| *pod.ip());
     let receiver = ends::with_address(status, destination).peer.filter(|peer| *peer != sender);
+    let mut is_answered = false;
     let [first, last] = thread::scope(|scope| {
         let start =
             |peer| scope.spawn(move || ask(agent, peer, Query::Watch { source, content: packet.content }));
         let watches = [Some(start(sender)), receiver.map(start)];
         thread::sleep(REPEAT_INTERVAL);
         while !watches.iter().flatten().all(|watch| watch.is_finished()) {
-            if let Err(failure) = ask::<TraceReport>(agent, sender, Query::Send(packet)) {
-                return [Some(Err(failure)), None];
+            match ask::<TraceReport>(agent, sender, Query::Send(packet)) {
+                Ok(repeated) => is_answered |= repeated.answer == TraceAnswer::Accepted,
+                Err(failure) => return [Some(Err(failure)), None],
             }
             thread::sleep(REPEAT_INTERVAL);
         }
@@ -65,6 +67,12 @@ pub(super) fn watch(
     // A Service may have sent the repetitions to a pod on a third node.
     if firewalls.destination().is_some_and(|seen| *seen.ip() != destination) {
         firewalls.last = None;
+    }
+    if is_answered && firewalls.have_passed() {
+        // The reports may be about the packet that was answered.
+        let message =
+            "a repetition was answered. The fault comes and goes, or only some pods of the Service have it";
+        return Firewalls { first: Some(Err(Failure::new(FailureCode::Other, message))), last: None };
     }
     firewalls
 }
@@ -88,7 +96,15 @@ impl Firewalls {
         has_passed(&self.first) && (self.last.is_none() || has_passed(&self.last))
     }
 
-    /// Returns the steps on the first node, on the last node, and of the reply. None follows the loss.
+    /// Returns whether a node has seen a reply.
+    pub(super) fn have_seen_reply(&self) -> bool {
+        [&self.first, &self.last]
+            .into_iter()
+            .filter_map(report)
+            .any(|report| report.reply != PacketOutcome::Unseen)
+    }
+
+    /// Returns the steps on the first node, on the last node, and of the reply. Steps after the loss are `None`.
     pub(super) fn steps(&self, first: &str, last: &str) -> [Option<TraceStep>; 3] {
         let reply = |watched, node| loss(node, "the reply", &report(watched)?.reply);
         let mut steps = [
@@ -105,7 +121,7 @@ impl Firewalls {
 }
 
 fn step(result: StepResult, text: String, next: Option<String>) -> TraceStep {
-    TraceStep { result, step: STEP, text, round_trip_us: None, next }
+    TraceStep { result, step: "firewall", text, round_trip_us: None, next, proof: LossProof::Silence }
 }
 
 fn packet_step(watched: &Watched, node: &str) -> Option<TraceStep> {
@@ -136,16 +152,22 @@ fn loss(node: &str, what: &str, outcome: &PacketOutcome) -> Option<TraceStep> {
             format!("{node} drops {what} by the agent's own {}", rule_name(rule)),
             format!("`weave status` on {node} has the reason in the line Drops"),
         ),
-        PacketOutcome::Dropped(rule) if rule.table == "kube-proxy" || rule.chain == "KUBE-SERVICES" => (
-            format!("{node} drops {what} by kube-proxy's {}", rule_name(rule)),
-            "usually, the Service has no ready pod for this port: see `kubectl describe service`".to_owned(),
-        ),
+        PacketOutcome::Dropped(rule)
+            if rule.table == "kube-proxy" || SERVICE_CHAINS.contains(&&*rule.chain) =>
+        {
+            (
+                format!("{node} drops {what} by kube-proxy's {}", rule_name(rule)),
+                "usually, the Service has no ready pod for this port: see `kubectl describe service`"
+                    .to_owned(),
+            )
+        }
         PacketOutcome::Dropped(rule) => (
             format!("{node} drops {what} by the {}", rule_name(rule)),
             format!("let that firewall accept it. `{}` on {node} shows the rules", list_command(rule)),
         ),
     };
-    Some(step(StepResult::Failed, text, Some(next)))
+    let proof = if *outcome == PacketOutcome::Lost { LossProof::Silence } else { LossProof::Rule };
+    Some(TraceStep { proof, ..step(StepResult::Failed, text, Some(next)) })
 }
 
 fn rule_name(FirewallRule { family, table, chain, handle }: &FirewallRule) -> String {

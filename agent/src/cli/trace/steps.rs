@@ -9,7 +9,7 @@ use weave_proto::local::status::MethodStatus;
 use weave_proto::peer::trace::{PacketContent, TraceAnswer, TraceReport};
 
 use super::ends::{EndKind, TraceEnd};
-use super::firewalls::{self, Firewalls};
+use super::firewalls::Firewalls;
 use crate::render::{self, Table};
 
 /// What is known about the path of a packet.
@@ -56,6 +56,19 @@ pub(super) struct TraceStep {
     pub(super) round_trip_us: Option<u64>,
     /// What helps.
     pub(super) next: Option<String>,
+    #[serde(skip)]
+    pub(super) proof: LossProof,
+}
+
+/// How a step shows a loss, the most exact first. Of several failed steps, the most exact one is named as the cause.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum LossProof {
+    /// A policy or a firewall has a rule against the packet.
+    Rule,
+    /// A ping over this part of the path is lost, too.
+    Ping,
+    /// The packet is gone for an unknown reason.
+    Silence,
 }
 
 /// The result of a step.
@@ -95,7 +108,7 @@ impl Evidence {
         };
         let next = (result == StepResult::Failed).then(|| next.to_owned());
         let round_trip_us = report.as_ref().ok().and_then(|report| report.round_trip_us);
-        TraceStep { result, step, text: text + &reason, round_trip_us, next }
+        TraceStep { result, step, text: text + &reason, round_trip_us, next, proof: LossProof::Ping }
     }
 }
 
@@ -129,7 +142,7 @@ pub(super) fn steps(evidence: &Evidence) -> Vec<TraceStep> {
 }
 
 fn fact(step: &'static str, text: String) -> TraceStep {
-    TraceStep { result: StepResult::Ok, step, text, round_trip_us: None, next: None }
+    TraceStep { result: StepResult::Ok, step, text, round_trip_us: None, next: None, proof: LossProof::Rule }
 }
 
 fn described(end: &TraceEnd) -> String {
@@ -148,7 +161,7 @@ fn policies(policies: &Policies) -> TraceStep {
         return fact("policy", text);
     }
     let next = "change the policy that the text names, or add one that allows the connection".to_owned();
-    TraceStep { result: StepResult::Failed, step: "policy", text, round_trip_us: None, next: Some(next) }
+    TraceStep { result: StepResult::Failed, next: Some(next), ..fact("policy", text) }
 }
 
 fn route(evidence: &Evidence) -> String {
@@ -196,12 +209,19 @@ fn answer(evidence: &Evidence) -> TraceStep {
         TraceAnswer::Missing => (format!("{content} is not answered"), Some(silence(evidence))),
     };
     let result = if next.is_none() { StepResult::Ok } else { StepResult::Failed };
-    TraceStep { result, step: "answer", text, round_trip_us: whole.round_trip_us, next }
+    TraceStep {
+        result,
+        step: "answer",
+        text,
+        round_trip_us: whole.round_trip_us,
+        next,
+        proof: LossProof::Silence,
+    }
 }
 
 /// Returns what helps if no step explains a missing answer.
 fn silence(Evidence { from, to, firewalls, .. }: &Evidence) -> String {
-    match (firewalls.have_passed(), to.kind) {
+    match (firewalls.have_passed() && !firewalls.have_seen_reply(), to.kind) {
         (true, EndKind::Outside) => format!(
             "no firewall on {} drops it: look at {} and at the network in between. If that is a Service, check the port and \
              that kube-proxy runs",
@@ -238,9 +258,7 @@ pub(super) fn text(steps: &[TraceStep], is_answered: bool) -> String {
     }
     let mut out = format!("{table}\n");
     let failed = steps.iter().filter(|step| step.result == StepResult::Failed);
-    // Policies and firewalls are judged by the packet itself. Other steps are judged by pings.
-    let cause = failed.min_by_key(|step| !["policy", firewalls::STEP].contains(&step.step));
-    let Some(lost) = cause.filter(|_| !is_answered) else {
+    let Some(lost) = failed.min_by_key(|step| step.proof).filter(|_| !is_answered) else {
         return out + "The packet arrives, and the answer comes back.\n";
     };
     let _ = writeln!(out, "The packet is lost or refused at the step \"{}\".", lost.step);

@@ -82,6 +82,19 @@ fn first_failed_step_is_the_place_of_the_loss() {
 }
 
 #[test]
+fn firewalls_that_explain_nothing_are_not_the_cause() {
+    let seen = |packet, reply| Some(Ok(FirewallReport { packet, reply, destination: None }));
+    let mut lost = evidence(TraceAnswer::Missing);
+    lost.firewalls.first = seen(PacketOutcome::Passed, PacketOutcome::Unseen);
+    lost.firewalls.last = seen(PacketOutcome::Passed, PacketOutcome::Passed);
+    assert!(printed(&lost).contains("next: run `weave check node1`"), "{}", printed(&lost));
+    lost.firewalls.first = seen(PacketOutcome::Lost, PacketOutcome::Unseen);
+    assert!(printed(&lost).contains("at the step \"firewall\""), "{}", printed(&lost));
+    lost.between = Some(Ok(report(TraceAnswer::Missing)));
+    assert!(printed(&lost).contains("at the step \"path\""), "{}", printed(&lost));
+}
+
+#[test]
 fn names_from_another_node_cannot_change_the_suggested_command() {
     let mut lost = evidence(TraceAnswer::Missing);
     let [family, table, chain] = ["ip", "filter", "x;reboot"].map(str::to_owned);
