@@ -70,7 +70,14 @@ pub(crate) fn connection(number: u8, state: ConnectionState, info: &str) -> Conn
 }
 
 fn share(number: u8, addresses: u64, active: Option<u64>, reachable: bool) -> ShareStatus {
-    ShareStatus { peer: peer(number), nickname: Some(nickname(number)), addresses, active, reachable }
+    ShareStatus {
+        peer: peer(number),
+        nickname: Some(nickname(number)),
+        addresses,
+        active,
+        free: None,
+        reachable,
+    }
 }
 
 fn allocation(container: &str, address: &str, mac: Option<&str>, pod: Option<&str>) -> AllocationStatus {

@@ -479,6 +479,10 @@ pub struct ShareStatus {
     pub addresses: u64,
     /// Number of these addresses in use. It is known only for this peer.
     pub active: Option<u64>,
+    /// Number of these addresses that are free. Another peer reports it only after it has changed by more than an eighth, or
+    /// to or from zero. `None` if the owner is unreachable or removed.
+    #[serde(default)]
+    pub free: Option<u64>,
     /// Whether the mesh has a route to the owner.
     pub reachable: bool,
 }

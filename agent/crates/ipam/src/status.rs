@@ -56,6 +56,14 @@ impl Ipam {
 
     /// Lists this peer first, then the others by name.
     fn share_statuses(&self) -> Vec<ShareStatus> {
+        let donors = self.donors();
+        let free = |peer| {
+            if peer == self.name() {
+                Some(count(self.space().free()))
+            } else {
+                donors.get(&peer).map(|donor| donor.free)
+            }
+        };
         let mut shares: Vec<ShareStatus> = self
             .ranges()
             .into_iter()
@@ -64,6 +72,7 @@ impl Ipam {
                 nickname: None,
                 addresses: count(spans.iter().map(|span| span.len()).sum()),
                 active: (peer == self.name()).then(|| self.allocations().len() as u64),
+                free: free(peer),
                 reachable: self.reaches(peer),
             })
             .collect();

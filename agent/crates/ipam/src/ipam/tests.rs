@@ -373,6 +373,22 @@ fn free_hint_is_sent_after_a_large_change() {
 }
 
 #[test]
+fn share_has_free_count_only_while_owner_is_reachable() {
+    let now = start();
+    let mut mesh = Mesh::founders(2, now);
+    mesh.deliver_all(now);
+    let ipam = &mut mesh.peers[0];
+
+    ipam.handle_peers([(name(2), ReachablePeer { free: 7 })].into(), now);
+    let shares = ipam.status(now).shares;
+    assert_eq!(shares[0].free, Some(shares[0].addresses - 1), "one address is reserved");
+    assert_eq!(shares[1].free, Some(7));
+
+    ipam.handle_peers([].into(), now);
+    assert_eq!(ipam.status(now).shares[1].free, None);
+}
+
+#[test]
 fn status_lists_shares_entries_and_pending_requests() {
     let now = start();
     let mut mesh = Mesh::founders(2, now);
