@@ -29,6 +29,7 @@
 //! Without root privileges, tests are skipped; with `CI=true` they fail.
 
 pub mod agent;
+pub mod browser;
 pub mod capture;
 pub mod cgroup;
 pub mod cni;
