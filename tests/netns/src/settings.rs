@@ -17,6 +17,8 @@ pub struct Settings {
     pub unattended: bool,
     /// `KEEP=1`: the demonstration's nodes remain.
     pub keep: bool,
+    /// `WEAVE_UPDATE_DOCS=1`: tests write the screenshots in the documentation.
+    pub update_docs: bool,
     /// `WEAVE_TEST_SEED`: the seed of random numbers.
     pub seed: Option<u64>,
     /// `XDG_CACHE_HOME` or `HOME`: the folder of programs that were downloaded for tests.
@@ -35,6 +37,7 @@ impl Settings {
             scratch: variable("WEAVE_LAB_DIR").map_or_else(std::env::temp_dir, PathBuf::from),
             unattended: variable("CI").is_some_and(|value| value == "true" || value == "1"),
             keep: variable("KEEP").is_some_and(|value| value == "1"),
+            update_docs: variable("WEAVE_UPDATE_DOCS").is_some(),
             seed: variable("WEAVE_TEST_SEED")
                 .map(|value| {
                     value.parse().with_context(|| format!("WEAVE_TEST_SEED={value} is not a number"))

@@ -1,39 +1,168 @@
-//! The agent's web page in a real browser.
+//! The agent's web page in a real browser. With `WEAVE_UPDATE_DOCS=1`, the tests write the screenshots in docs/.
 
+use std::path::Path;
 use std::time::Duration;
 
-use anyhow::ensure;
-use weave_netns::{command, eventually, run_in_lab};
+use anyhow::{Result, ensure};
+use weave_netns::browser::Browser;
+use weave_netns::pair::PASSWORD;
+use weave_netns::settings::Settings;
+use weave_netns::{Host, run_in_lab};
 
+/// How long the agents may take to select a path on a busy machine.
 const TIMEOUT: Duration = Duration::from_secs(30);
+const ORIGIN: &str = "http://127.0.0.1:6784/";
 
-/// Chromium without its own network traffic. The tests run as root, where its sandbox does not work.
-const BROWSER: &str = "chromium --headless --no-sandbox --disable-gpu --disable-quic --no-first-run --disable-sync \
-    --disable-background-networking --disable-component-update --virtual-time-budget=3000 --window-size=1300,1100";
+/// Passes each report through the function `changeReport` before the page receives it.
+const INTERCEPT: &str = "{ const real = fetch;
+    fetch = async (...request) => Response.json(changeReport(await (await real(...request)).json())); }";
+
+/// True if the page fits the window's width, and all labels are inside their picture and do not overlap.
+const IS_READABLE: &str = "document.documentElement.scrollWidth <= innerWidth &&
+    [...document.querySelectorAll('svg[role=img]')].every((svg) => {
+        const frame = svg.getBoundingClientRect();
+        const labels = [...svg.querySelectorAll('text')].map((text) => text.getBoundingClientRect());
+        const overlap = (a, b) => a.left < b.right && b.left < a.right && a.top < b.bottom && b.top < a.bottom;
+        return labels.every((a) => a.height >= 11 && a.left >= frame.left && a.right <= frame.right &&
+            labels.every((b) => a === b || !overlap(a, b)));
+    })";
 
 #[test]
-fn browser_shows_peers_and_details() {
+fn page_follows_three_real_agents() {
     run_in_lab(|lab| {
-        let hosts = lab.mesh(&["one", "two", "three"])?;
-        let (one, two) = (&hosts[0], &hosts[1]);
-        let said = one.weave(&["ui"])?;
-        ensure!(said.starts_with("Open http://127.0.0.1:6784/ui "), "{said}");
-        let peer = two.status(&[])?["name"].as_str().unwrap_or_default().to_owned();
-        let url = format!("http://127.0.0.1:6784/ui#{peer}");
-        let folder = one.folder().join("browser");
-        let browse = |what: &str| {
-            let mut browser = command::line(BROWSER);
-            browser.arg(format!("--user-data-dir={}", folder.display())).args([what, &url]);
-            one.ns()?.succeed(browser, "")
-        };
-        eventually(TIMEOUT, "the page shows the peers", || {
-            let dom = browse("--dump-dom")?;
-            let page = dom.split("<script>").next().unwrap_or_default();
-            for text in ["1 warning", "<td>fastest method</td>", "<dt>Overlay address</dt>", &peer] {
-                ensure!(page.contains(text), "{text:?} is missing in {page}");
-            }
-            ensure!(!page.contains("does not answer"), "{page}");
-            Ok(())
-        })
+        let hosts = lab.mesh_with(&["node1", "node2", "node3"], |options| {
+            options.range("10.32.0.0/27").flags(&[PASSWORD, "--trusted-subnets=172.30.0.0/24"])
+        })?;
+        let mut page = open(&hosts[0])?;
+        page.wait_text("#map", &["node2", "node3", "fastdp", "unencrypted"])?;
+        page.wait_text("#health", &["No problems"])?;
+        check_keyboard(&mut page)?;
+
+        let owners = [0, 0, 1, 1, 1, 1, 1, 1, 2, 2, 2].into_iter().enumerate();
+        let _pods: Vec<_> =
+            owners.map(|(pod, host)| hosts[host].pod(&format!("pod{pod}"))).collect::<Result<_>>()?;
+        hosts[2].ns()?.nft(
+            "table inet block { chain input { type filter hook input priority -10; udp dport 6784 drop; }; }",
+        )?;
+        page.wait_text("#map .slow", &["node3", "sleeve"])?;
+        page.wait_text("#trouble", &["slower path", "node3"])?;
+        // Each node uses one address itself. The first and the last address of the range are not free either.
+        page.wait_true("/node1 3 of.*node2 [78] of/.test(document.querySelector('#shares').textContent)")?;
+        // The focus stays on node3, whose row has moved to the top.
+        page.wait_text("#peers tr:first-child :focus", &["node3"])?;
+        page.press(&["Enter"])?;
+        page.wait_text("#detail", &["Not fastdp", "Not relay node2"])?;
+        check_accessibility_tree(&mut page)?;
+        check_layout(&mut page, "light", "ui.png")?;
+
+        page.click("#map .fast rect")?;
+        page.wait_text("#detail h2", &["node2"])?;
+        hosts[2].stop_agent()?;
+        page.wait_text("#map .down", &["node3", "unreachable"])?;
+        hosts[0].stop_agent()?;
+        page.wait_text("#health", &["The agent does not answer"])?;
+        hosts[0].relaunch()?;
+        page.wait_text("body:not(.stale) #health", &["warning"])?;
+
+        let requests = page.requests();
+        ensure!(!requests.is_empty() && requests.iter().all(|url| url.starts_with(ORIGIN)), "{requests:?}");
+        Ok(())
     });
+}
+
+#[test]
+fn report_enlarged_to_300_peers_stays_readable() {
+    run_in_lab(|lab| {
+        let hosts =
+            lab.mesh_with(&["node1", "node2"], |options| options.range("10.32.0.0/16").flag(PASSWORD))?;
+        hosts[0].wait_path_alive(&hosts[1], "sleeve", TIMEOUT)?;
+        let mut page = open(&hosts[0])?;
+        page.evaluate(include_str!("ui/enlarge.js"))?;
+        page.evaluate(INTERCEPT)?;
+        page.wait_true("document.querySelectorAll('#map [data-peer]').length === 299")?;
+        page.wait_text("#peers tr", &["ams-77", "unreachable"])?;
+        page.wait_text("#legend", &["291 direct", "4 fallback", "2 relayed", "2 unreachable"])?;
+        check_layout(&mut page, "dark", "ui-300.png")?;
+
+        page.press(&["Tab", "Tab", "c", "-", "2", "3", "8", "Tab", "Enter"])?;
+        page.wait_true("document.querySelectorAll('#peers tr').length === 1")?;
+        page.wait_text("#detail", &["nyc-238", "via nyc-250"])?;
+        check_drops(&mut page)
+    });
+}
+
+/// Opens the page that `weave ui` names.
+fn open(host: &Host) -> Result<Browser> {
+    let (url, output) = (format!("{ORIGIN}ui"), host.weave(&["ui"])?);
+    ensure!(output.starts_with(&format!("Open {url} ")), "{output}");
+    let mut page = Browser::open(host, &url)?;
+    page.emulate(1360, 900, "light")?;
+    page.wait_text("#node", &[host.name()])?;
+    Ok(page)
+}
+
+/// Opens and closes the details of node3, and leaves the focus on its row.
+fn check_keyboard(page: &mut Browser) -> Result<()> {
+    page.press(&["Tab", "Tab", "Tab"])?;
+    page.wait_text("#peers :focus", &["node2"])?;
+    page.press(&["ArrowDown", "Enter"])?;
+    page.wait_text("#detail:focus h2", &["node3"])?;
+    page.press(&["Escape"])?;
+    page.wait_text("#detail h2", &["this node"])?;
+    page.wait_text("#peers :focus", &["node3"])
+}
+
+fn check_accessibility_tree(page: &mut Browser) -> Result<()> {
+    let tree = page.accessibility_tree()?;
+    for start in [
+        "status: ",
+        "image: Paths from node1",
+        "image: 3 shares of 10.32.0.0/27",
+        "searchbox: Find",
+        "rowheader: node3",
+        "cell: fallback",
+        "cell: sleeve, encrypted",
+        "region: node3",
+        "heading: Dropped packets",
+    ] {
+        ensure!(tree.iter().any(|node| node.starts_with(start)), "{start:?} is missing in {tree:#?}");
+    }
+    for unnamed in ["button: ", "image: ", "table: ", "checkbox: "] {
+        ensure!(!tree.iter().any(|node| node == unnamed), "{unnamed:?} has no name in {tree:#?}");
+    }
+    Ok(())
+}
+
+/// Checks the page on a phone and on a desktop, and updates the desktop's screenshot if that is requested.
+fn check_layout(page: &mut Browser, scheme: &str, screenshot: &str) -> Result<()> {
+    for width in [375, 1360] {
+        page.emulate(width, 900, scheme)?;
+        page.wait_true(IS_READABLE)?;
+    }
+    let is_dark = page.evaluate("getComputedStyle(document.body).backgroundColor.match(/\\d+/)[0] < 128")?;
+    ensure!(is_dark == (scheme == "dark"), "the background is not {scheme}");
+    if Settings::read()?.update_docs {
+        let height = serde_json::from_value(page.evaluate("document.body.scrollHeight")?)?;
+        page.emulate(1360, height, scheme)?;
+        page.save_screenshot(&Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs").join(screenshot))?;
+    }
+    Ok(())
+}
+
+/// Raises every counter of the real agent. The page must explain each, and show an unknown reason as plain text.
+fn check_drops(page: &mut Browser) -> Result<()> {
+    page.evaluate(
+        "changeReport = (report) => {
+            for (const { drops } of [report.node, report.tunnels]) for (const reason in drops) drops[reason] += 5;
+            report.node.drops['<b>new</b>'] = 1;
+            return report;
+        }",
+    )?;
+    page.wait_text("#drops", &["forged_address", "relay loop", "<b>new</b>"])?;
+    page.wait_true("document.querySelectorAll('#drops .cause:empty').length === 1")?;
+    let marked = page
+        .evaluate("[...document.querySelectorAll('#drops .warning th')].map((th) => th.innerText)")?
+        .to_string();
+    ensure!(marked.contains("forged_address") && !marked.contains("unknown session"), "{marked}");
+    Ok(())
 }
