@@ -26,6 +26,7 @@
 
 mod files;
 mod kube_proxy;
+mod managers;
 mod network;
 mod settings;
 #[cfg(test)]
@@ -148,7 +149,7 @@ pub fn examine(node: &Node) -> Vec<Finding> {
         files::cni,
         network::leftovers,
         kube_proxy::check,
-        files::network_managers,
+        managers::network_managers,
         files::connections,
         files::disk,
     ];

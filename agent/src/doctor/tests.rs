@@ -47,7 +47,7 @@ fn assert_fixed(node: &Node, check: fn(&Node) -> Vec<Finding>, severity: Severit
 fn fix_makes_network_manager_ignore_the_devices() {
     let (_dir, node) =
         node(&[("run/NetworkManager/pid", ""), ("etc/NetworkManager/NetworkManager.conf", "[main]\n")]);
-    assert_fixed(&node, files::network_managers, Severity::Warning, "NetworkManager");
+    assert_fixed(&node, managers::network_managers, Severity::Warning, "NetworkManager");
 }
 
 #[test]
@@ -57,7 +57,7 @@ fn fix_makes_networkd_ignore_the_devices() {
         ("usr/lib/systemd/network/10-all.network", "[Match]\nName=*\n\n[Network]\nDHCP=yes\n"),
     ];
     let (_dir, node) = node(&files);
-    assert_fixed(&node, files::network_managers, Severity::Warning, "10-all.network");
+    assert_fixed(&node, managers::network_managers, Severity::Warning, "10-all.network");
 }
 
 #[test]
@@ -70,7 +70,7 @@ fn networkd_files_for_other_devices_are_no_fault() {
         ("usr/lib/systemd/network/30-all.network", "[Match]\nType=ether\n"),
     ];
     let (_dir, node) = node(&files);
-    assert_eq!(files::network_managers(&node)[0].severity, Severity::Ok);
+    assert_eq!(managers::network_managers(&node)[0].severity, Severity::Ok);
 }
 
 #[test]
