@@ -12,6 +12,7 @@ use crate::check::outcome::MTU_TOLERANCE;
 use crate::config::DEFAULT_PORT;
 use crate::firewall::foreign::{self, ForeignChain};
 use crate::legacy;
+use crate::net::overlap::{self, Overlap, OverlappingRoute};
 use crate::net::{self, NetError, Netlink, names};
 
 /// The agent's ports: control, VXLAN and encrypted packets.
@@ -49,12 +50,23 @@ pub(super) fn ports(node: &Node) -> Vec<Finding> {
 
 pub(super) fn range(node: &Node) -> Vec<Finding> {
     const CHECK: &str = "range";
-    if node.status.is_some() {
-        return vec![Finding::ok(CHECK, format!("pods have addresses of {}", node.range))];
-    }
-    match net::overlap::find(node.range) {
-        Ok(None) => vec![Finding::ok(CHECK, format!("no route overlaps {}, the range of pods", node.range))],
-        Ok(Some(overlap)) => vec![Finding::problem(CHECK, overlap.to_string(), "")],
+    let judge = |route: &OverlappingRoute| {
+        let Overlap { destination, device, table, .. } = &route.overlap;
+        let device = device.as_ref().map(|device| format!(" dev {device}")).unwrap_or_default();
+        let remedy = format!(
+            "if the node does not need the route, run `ip route delete {destination}{device} table {table}`"
+        );
+        match (&node.status, route.diverts_pods) {
+            (None, _) => Finding::problem(CHECK, route.overlap.to_string(), remedy),
+            (Some(_), true) => Finding::problem(CHECK, route.to_string(), remedy),
+            (Some(_), false) => Finding::warning(CHECK, route.to_string(), remedy),
+        }
+    };
+    match overlap::overlapping_routes(node.range) {
+        Ok(routes) if routes.is_empty() => {
+            vec![Finding::ok(CHECK, format!("no route overlaps {}, the range of pods", node.range))]
+        }
+        Ok(routes) => routes.iter().map(judge).collect(),
         Err(error) => vec![Finding::warning(CHECK, error.to_string(), "")],
     }
 }

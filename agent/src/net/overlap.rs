@@ -42,10 +42,10 @@ pub struct Overlap {
 
 /// A route of another program that overlaps the universe, and its effect on this node.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct OverlappingRoute {
-    pub(super) overlap: Overlap,
+pub(crate) struct OverlappingRoute {
+    pub(crate) overlap: Overlap,
     /// Whether the kernel uses this route for packets to pods.
-    diverts_pods: bool,
+    pub(crate) diverts_pods: bool,
 }
 
 impl fmt::Display for OverlappingRoute {
@@ -82,7 +82,7 @@ pub fn find(universe: Cidr) -> Result<Option<Overlap>, NetError> {
 }
 
 /// Returns all such routes with their effects.
-pub(super) fn overlapping_routes(universe: Cidr) -> Result<Vec<OverlappingRoute>, NetError> {
+pub(crate) fn overlapping_routes(universe: Cidr) -> Result<Vec<OverlappingRoute>, NetError> {
     let route = Netlink::open_route()?;
     let overlaps = overlaps(&route, universe)?;
     let links = observe::links(&route)?;

@@ -60,8 +60,7 @@ fn doctor_finds_what_prevents_a_start() {
         ensure_mended(&host, "ports")?;
 
         node.ip("route add 10.40.0.0/16 dev eth0")?;
-        advice(&host, "range", "10.40.0.0/16 on device eth0")?;
-        node.ip("route del 10.40.0.0/16")?;
+        node.run(&advice(&host, "range", "10.40.0.0/16 on device eth0")?[0])?;
         ensure_mended(&host, "range")?;
 
         node.ip("link add flannel.1 type bridge")?;
@@ -231,5 +230,18 @@ fn devices_have_fixed_mac_addresses_which_udev_keeps() {
             ensure!(found.trim() == SET, "{device}: {found}");
         }
         Ok(())
+    });
+}
+
+#[test]
+fn doctor_finds_a_route_that_diverts_packets_of_pods() {
+    run_in_lab(|lab| {
+        let pair = Pair::new(lab, PathKind::Fastdp)?;
+        let (host, address) = (&pair.hosts[0], pair.other.address());
+        host.ns()?.ip(&format!("route add {address} dev {UPLINK}"))?;
+        ensure!(probe::ping(pair.one.ns(), address).is_err(), "the route has no effect");
+        host.ns()?.run(&advice(host, "range", "takes packets for pods")?[0])?;
+        ensure_mended(host, "range")?;
+        pair.wait_reachable("the route is gone")
     });
 }
