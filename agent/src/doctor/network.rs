@@ -144,7 +144,9 @@ pub(super) fn iptables(_: &Node) -> Vec<Finding> {
     let can_drop = |chains: &[ForeignChain]| chains.iter().any(ForeignChain::can_drop);
     if can_drop(&legacy) && can_drop(&new) && !foreign::legacy_accepts_all() {
         let text = "both iptables-legacy and iptables-nft have rules for forwarded packets, and a packet must pass both";
-        let remedy = "use one of them for all programs: `update-alternatives --config iptables`";
+        let remedy = "select iptables-nft with `update-alternatives --config iptables`, and restart the programs that write \
+                      rules. When iptables-nft has all rules that you need, remove the old ones: \
+                      `iptables-legacy -P FORWARD ACCEPT`, `iptables-legacy -F FORWARD`";
         return vec![Finding::warning(CHECK, text, remedy)];
     }
     vec![Finding::ok(

@@ -74,8 +74,6 @@ fn doctor_finds_what_prevents_a_start() {
         // The agent adds such rules itself.
         node.run("iptables-legacy -A FORWARD -i weave -m comment --comment weave-forward-accept -j ACCEPT")?;
         ensure_mended(&host, "iptables")?;
-        node.run("iptables-legacy -A FORWARD -s 192.0.2.1 -j DROP")?;
-        advice(&host, "iptables", "both")?;
 
         let other = host.cni_conf_dir().join("05-other.conflist");
         std::fs::write(&other, "{}")?;
@@ -243,5 +241,22 @@ fn doctor_finds_a_route_that_diverts_packets_of_pods() {
         host.ns()?.run(&advice(host, "range", "takes packets for pods")?[0])?;
         ensure_mended(host, "range")?;
         pair.wait_reachable("the route is gone")
+    });
+}
+
+#[test]
+fn doctor_finds_forgotten_rules_of_iptables_legacy() {
+    run_in_lab(|lab| {
+        let host = lab.single_node()?;
+        let (node, pod) = (host.ns()?, host.pod("pod")?);
+        node.run(&format!("iptables-nft -A FORWARD -d {OUTSIDE} -j ACCEPT"))?;
+        node.run(&format!("iptables-legacy -A FORWARD -d {OUTSIDE} -j DROP"))?;
+        ensure!(probe::ping(pod.ns(), OUTSIDE.parse::<Ipv4Addr>()?).is_err(), "the rule has no effect");
+        // The first command selects the machine's iptables for later rules.
+        for command in &advice(&host, "iptables", "both")?[1..] {
+            node.run(command)?;
+        }
+        ensure_mended(&host, "iptables")?;
+        probe::ping(pod.ns(), OUTSIDE.parse::<Ipv4Addr>()?)
     });
 }
