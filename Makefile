@@ -60,6 +60,7 @@ test-netns: tools ## run the tests in network namespaces, one after the other (r
 	tests/netns/fetch-nft.sh
 	tests/netns/fetch-runtimes.sh
 	tests/netns/fetch-prometheus.sh
+	tests/netns/fetch-system.sh
 	cargo build $(LOCKED) --workspace --bins --tests
 ifdef HAVE_NEXTEST
 	cargo nextest run $(LOCKED) --workspace --profile netns $(ONLY)

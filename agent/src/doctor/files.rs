@@ -53,7 +53,8 @@ pub(super) fn tun(node: &Node) -> Vec<Finding> {
         Ok(_) => vec![Finding::ok(CHECK, "encrypted tunnels can be used")],
         Err(error) => {
             let text = format!("encrypted tunnels cannot be used: cannot open {}: {error}", path.display());
-            let remedy = "run `modprobe tun`. A container needs the host's directory /dev/net";
+            let remedy = "run `modprobe tun`. If the file is still missing, run `mkdir -p /dev/net && mknod /dev/net/tun c 10 200`. \
+                          A container needs the host's directory /dev/net";
             vec![Finding::warning(CHECK, text, remedy)]
         }
     }
@@ -133,7 +134,11 @@ pub(super) fn disk(node: &Node) -> Vec<Finding> {
     if state.f_flag.contains(StatVfsMountFlags::RDONLY) {
         let text =
             format!("the disk of {} is read-only, so no address can be given out", directory.display());
-        return vec![Finding::problem(CHECK, text, "find the disk's fault in the kernel's log: `dmesg`")];
+        let remedy = format!(
+            "look for a fault of the disk in `dmesg`. If there is none, run `mount -o remount,rw \"$(findmnt -no TARGET -T '{}')\"`",
+            existing.display()
+        );
+        return vec![Finding::problem(CHECK, text, remedy)];
     }
     if free < MIN_FREE_BYTES {
         let text = format!("only {text}. If it is full, no address can be given out");

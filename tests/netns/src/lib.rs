@@ -55,6 +55,7 @@ pub mod reorder;
 pub mod rng;
 pub mod rules;
 pub mod settings;
+pub mod system;
 pub mod userland;
 pub mod wait;
 

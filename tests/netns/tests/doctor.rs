@@ -6,20 +6,42 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use serde_json::Value;
+use weave_netns::command::Finished;
 use weave_netns::faulty_card::FaultyCard;
 use weave_netns::host::UPLINK;
 use weave_netns::lab::OUTSIDE;
+use weave_netns::system::System;
+use weave_netns::wait::eventually_true;
 use weave_netns::{AgentOptions, Host, Lab, Pair, PathKind, eventually, probe, run_in_lab};
 
 const TIMEOUT: Duration = Duration::from_secs(30);
 /// The agent reports dropped packets after half a minute, and reads the counters every ten seconds.
 const DROPS_TIMEOUT: Duration = Duration::from_secs(90);
 
+/// Starts the agent of a [`System`].
+const LAUNCH: &str = "weave launch --open-to-anyone";
+
+/// A place where `weave doctor --json` can run.
+trait Node {
+    fn examine(&self) -> Result<Finished>;
+}
+
+impl Node for Arc<Host> {
+    fn examine(&self) -> Result<Finished> {
+        let [data, bin, conf] = self.folder_flags();
+        self.try_weave(&["doctor", "--json", &data, &bin, &conf])
+    }
+}
+
+impl Node for System {
+    fn examine(&self) -> Result<Finished> {
+        self.try_run("weave doctor --json")
+    }
+}
+
 /// Returns the findings of a check that are no `ok`.
-fn faults(host: &Host, check: &str) -> Result<Vec<Value>> {
-    let folders = host.folder_flags();
-    let folders = folders.each_ref().map(String::as_str);
-    let done = host.try_weave(&[&["doctor", "--json"], &folders[..]].concat())?;
+fn faults(host: &impl Node, check: &str) -> Result<Vec<Value>> {
+    let done = host.examine()?;
     let found: Vec<Value> = serde_json::from_str(&done.stdout).with_context(|| done.output())?;
     let of_check: Vec<_> = found.into_iter().filter(|finding| finding["check"] == check).collect();
     ensure!(!of_check.is_empty(), "there is no check {check}");
@@ -28,7 +50,7 @@ fn faults(host: &Host, check: &str) -> Result<Vec<Value>> {
 }
 
 /// Expects one fault whose text contains `word`. Returns the commands of its remedy.
-fn advice(host: &Host, check: &str, word: &str) -> Result<Vec<String>> {
+fn advice(host: &impl Node, check: &str, word: &str) -> Result<Vec<String>> {
     let mut found = faults(host, check)?;
     found.retain(|finding| finding["text"].to_string().contains(word));
     ensure!(found.len() == 1, "{check}: {:?}", faults(host, check)?);
@@ -36,7 +58,7 @@ fn advice(host: &Host, check: &str, word: &str) -> Result<Vec<String>> {
     Ok(remedy.split('`').skip(1).step_by(2).map(str::to_owned).collect())
 }
 
-fn ensure_mended(host: &Host, check: &str) -> Result<()> {
+fn ensure_mended(host: &impl Node, check: &str) -> Result<()> {
     let found = faults(host, check)?;
     ensure!(found.is_empty(), "{check}: {found:?}");
     Ok(())
@@ -258,5 +280,40 @@ fn doctor_finds_forgotten_rules_of_iptables_legacy() {
         }
         ensure_mended(&host, "iptables")?;
         probe::ping(pod.ns(), OUTSIDE.parse::<Ipv4Addr>()?)
+    });
+}
+
+#[test]
+fn doctor_finds_a_missing_tun_device() {
+    run_in_lab(|lab| {
+        let system = System::start(lab.host("one")?)?;
+        system.run("rm -r /dev/net")?;
+        // The first command loads the module, which the machine has.
+        system.run(&advice(&system, "tun", "cannot open")?[1])?;
+        ensure_mended(&system, "tun")
+    });
+}
+
+#[test]
+fn doctor_finds_a_read_only_and_a_full_disk() {
+    run_in_lab(|lab| {
+        let system = System::start(lab.host("one")?)?;
+        let data = system.host.data_dir().display().to_string();
+        let ensure_no_start = |reason: &str| {
+            system.spawn(LAUNCH)?;
+            eventually_true(TIMEOUT, reason, || system.host.log().contains(reason))
+        };
+        system.run(&format!("mount -t tmpfs -o ro,size=40m tmpfs {data}"))?;
+        ensure_no_start("Read-only file system")?;
+        system.run(&advice(&system, "disk", "read-only")?[1])?;
+        ensure_mended(&system, "disk")?;
+
+        system.run(&format!("fallocate -l 40m {data}/unneeded"))?;
+        ensure_no_start("No space left")?;
+        advice(&system, "disk", "only 0 MiB")?;
+        system.run(&format!("rm {data}/unneeded"))?;
+        ensure_mended(&system, "disk")?;
+        system.spawn(LAUNCH)?;
+        system.host.wait_ready()
     });
 }

@@ -1,0 +1,18 @@
+#!/usr/bin/env bash
+# Downloads udev, systemd-networkd and NetworkManager of Debian 13 into a cache folder outside the clone. Does nothing if
+# they are there already. Takes some seconds and 150 MB.
+#
+# usage: fetch-system.sh [FOLDER]     default: ${XDG_CACHE_HOME:-$HOME/.cache}/weave-system-trixie
+#
+# Creates FOLDER/root/usr. The tests mount it over /usr in their own mount namespace.
+set -euo pipefail
+export PATH="$PATH:/usr/sbin:/sbin" LC_ALL=C DEBIAN_FRONTEND=noninteractive
+. "$(dirname "${BASH_SOURCE[0]}")/debian.sh"
+
+cache=${1:-${XDG_CACHE_HOME:-${HOME:-/root}/.cache}/weave-system-trixie}
+mkdir -p "$cache"
+exec 9> "$cache.lock"
+flock 9
+[ -e "$cache/complete" ] && exit
+unpack trixie "$cache" udev systemd network-manager dbus libfaketime bash coreutils mount util-linux
+touch "$cache/complete"
