@@ -317,3 +317,47 @@ fn doctor_finds_a_read_only_and_a_full_disk() {
         system.host.wait_ready()
     });
 }
+
+/// Runs `weave doctor --fix` and the other commands of the advice.
+fn fix(system: &System, check: &str, word: &str) -> Result<()> {
+    let commands = advice(system, check, word)?;
+    ensure!(commands[0] == "weave doctor --fix", "{commands:?}");
+    // The exit status also depends on the other checks.
+    let done = system.try_run(&commands[0])?;
+    ensure_mended(system, check).with_context(|| done.output())?;
+    system.run(&commands[1..].join("\n")).map(drop)
+}
+
+/// Lets a network manager take a pod's port, and applies the advice. `show` prints the state of a device.
+fn taken_by(lab: &Lab, daemon: &str, show: &str, managed: &str) -> Result<()> {
+    let system = System::start(lab.single_node()?)?;
+    let pod = system.host.pod("pod")?;
+    system.run(r"printf '[Match]\nName=!eth0 lo\n' > /etc/systemd/network/10-all.network")?;
+    // Without a writable /sys, neither program waits for udev.
+    system.run("mount -o remount,bind,ro /sys; dbus-daemon --system")?;
+    system.spawn(&format!("PATH=$PATH:/usr/lib/systemd {daemon}"))?;
+    let wait_state = |state: &str| {
+        eventually(TIMEOUT, state, || {
+            let shown = system.run(&format!("{show} {}", pod.host_interface()?))?;
+            ensure!(shown.contains(state), "{shown}");
+            Ok(())
+        })
+    };
+    wait_state(managed)?;
+    fix(&system, "network managers", daemon)?;
+    wait_state("unmanaged")?;
+    eventually(TIMEOUT, "the pod has its network", || {
+        pod.call(&system.host, "CHECK")?;
+        probe::ping(pod.ns(), OUTSIDE.parse::<Ipv4Addr>()?)
+    })
+}
+
+#[test]
+fn fix_takes_the_devices_away_from_networkd() {
+    run_in_lab(|lab| taken_by(lab, "systemd-networkd", "networkctl list", "configur"));
+}
+
+#[test]
+fn fix_takes_the_devices_away_from_network_manager() {
+    run_in_lab(|lab| taken_by(lab, "NetworkManager", "nmcli -g GENERAL.STATE device show", "(connect"));
+}
