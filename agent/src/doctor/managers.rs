@@ -1,23 +1,30 @@
 //! The checks of programs that configure network devices, and may change those of the agent.
 
+use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
 
 use super::files::read;
 use super::{Finding, Fix, Node};
-use crate::net;
+use crate::net::names::{BRIDGE, TUN, VXLAN};
 
-/// The devices of the agent, as patterns of NetworkManager and systemd-networkd.
+/// The devices of the agent, as patterns of NetworkManager and systemd.
 const DEVICES: [&str; 2] = ["weave*", "vethwe*"];
 
-/// Where both programs look for files, the most important directory first.
+/// Where these programs look for files, the most important directory first.
 const CONFIGURATION: [&str; 3] = ["etc", "run", "usr/lib"];
+
+/// Returns the result of a check in a container. `None` on the host.
+fn skip_in_container(check: &'static str, node: &Node) -> Option<Finding> {
+    // The agent's image has no such file, and sees only a few directories of the host.
+    let is_container = !node.root.join("etc/os-release").exists();
+    is_container.then(|| Finding::ok(check, "not checked: a container does not see the host's configuration"))
+}
 
 pub(super) fn network_managers(node: &Node) -> Vec<Finding> {
     const CHECK: &str = "network managers";
-    // The agent's image has no such file, and sees only a few directories of the host.
-    if !node.root.join("etc/os-release").exists() {
-        return vec![Finding::ok(CHECK, "not checked: a container does not see the host's configuration")];
+    if let Some(skipped) = skip_in_container(CHECK, node) {
+        return vec![skipped];
     }
     let found: Vec<_> = [network_manager(&node.root), networkd(&node.root)].into_iter().flatten().collect();
     if found.is_empty() { vec![Finding::ok(CHECK, "none changes the agent's devices")] } else { found }
@@ -55,61 +62,150 @@ fn networkd(root: &Path) -> Option<Finding> {
     if !root.join("run/systemd/netif").exists() {
         return None;
     }
-    let mut files: Vec<_> = CONFIGURATION
-        .iter()
-        .flat_map(|directory| files_in(&root.join(directory).join("systemd/network"), "network"))
-        .collect();
-    // The first file by name that matches a device decides. A file hides those with the same name in later directories.
+    let is_unmanaged =
+        |file: &SystemdFile| matches!(file.link_setting("Unmanaged"), Some("yes" | "true" | "on" | "1"));
+    let file = SystemdFile::find_applied(root, "network").into_iter().find(|file| !is_unmanaged(file))?;
+    let text = format!("systemd-networkd configures the agent's devices by {}", file.path.display());
+    let fix = Fix {
+        path: root.join("etc/systemd/network/00-weave.network"),
+        content: format!("[Match]\nName={}\n\n[Link]\nUnmanaged=yes\n", DEVICES.join(" ")),
+        reload: Some("networkctl reload"),
+    };
+    Some(file.warn("network managers", text, fix))
+}
+
+/// Looks for a `.link` file by which udev changes new devices of the agent. `MACAddressPolicy` alone is harmless, because
+/// udev keeps an address that was set at creation.
+pub(super) fn udev(node: &Node) -> Vec<Finding> {
+    const CHECK: &str = "udev";
+    if let Some(skipped) = skip_in_container(CHECK, node) {
+        return vec![skipped];
+    }
+    for file in SystemdFile::find_applied(&node.root, "link") {
+        // These policies take precedence over the fixed values.
+        let keeps_mac = file.link_setting("MACAddressPolicy").is_some_and(|policy| policy != "none");
+        let keeps_name = file.link_setting("NamePolicy").is_some_and(|policy| policy.contains("keep"));
+        let settings = [("MACAddress", keeps_mac), ("Name", keeps_name), ("MTUBytes", false)];
+        let changes: Vec<_> = settings
+            .into_iter()
+            .filter(|(_, is_kept)| !is_kept)
+            .filter_map(|(key, _)| Some(format!("{key}={}", file.link_setting(key)?)))
+            .collect();
+        if changes.is_empty() {
+            continue;
+        }
+        let text = format!(
+            "udev sets {} for the agent's devices by {}. Pods may lose packets or fail the CNI check until they are created again",
+            changes.join(", "),
+            file.path.display()
+        );
+        let fix = Fix {
+            path: node.root.join("etc/systemd/network/00-weave.link"),
+            content: format!(
+                "[Match]\nOriginalName={}\n\n[Link]\nMACAddressPolicy=none\n",
+                DEVICES.join(" ")
+            ),
+            reload: Some("udevadm control --reload"),
+        };
+        return vec![file.warn(CHECK, text, fix)];
+    }
+    vec![Finding::ok(CHECK, "no .link file changes the MAC address, name or MTU of the agent's devices")]
+}
+
+/// Name, kind and type of one device per kind, as systemd sees them. The driver has the name of the kind.
+const SAMPLES: [[&str; 3]; 4] = [
+    ["vethwe0", "veth", "ether"],
+    [BRIDGE, "bridge", "bridge"],
+    [VXLAN, "vxlan", "vxlan"],
+    [TUN, "tun", "none"],
+];
+
+/// A `.network` or `.link` file.
+#[derive(Clone)]
+struct SystemdFile {
+    path: PathBuf,
+    /// Its content, followed by that of its drop-in files.
+    text: String,
+}
+
+impl SystemdFile {
+    /// Returns the files that apply to the agent's devices: for each device, the first one that matches.
+    fn find_applied(root: &Path, extension: &str) -> Vec<Self> {
+        let load = |path: PathBuf| {
+            let drop_ins = systemd_files(root, &format!("{}.d", path.file_name()?.display()), "conf");
+            let texts: Vec<_> = [&path].into_iter().chain(&drop_ins).filter_map(|it| read(it)).collect();
+            Some(Self { path, text: texts.join("\n") })
+        };
+        let files: Vec<_> = systemd_files(root, "", extension).into_iter().filter_map(load).collect();
+        SAMPLES
+            .into_iter()
+            .filter_map(|device| files.iter().find(|file| file.matches(device)))
+            .cloned()
+            .collect()
+    }
+
+    /// Returns the values of each key in the sections with this header.
+    fn settings(&self, header: &str) -> BTreeMap<&str, Vec<&str>> {
+        let (mut settings, mut section) = (BTreeMap::<_, Vec<_>>::new(), "");
+        for line in self.text.lines().map(str::trim).filter(|line| !line.starts_with(['#', ';'])) {
+            if line.starts_with('[') {
+                section = line;
+            }
+            match line.split_once('=').filter(|_| section == header) {
+                Some((key, "")) => drop(settings.remove(key.trim())),
+                Some((key, value)) => settings.entry(key.trim()).or_default().push(value.trim()),
+                None => {}
+            }
+        }
+        settings
+    }
+
+    fn link_setting(&self, key: &str) -> Option<&str> {
+        self.settings("[Link]").get(key)?.last().copied()
+    }
+
+    fn matches(&self, [name, kind, device_type]: [&str; 3]) -> bool {
+        let conditions = self.settings("[Match]");
+        let holds = |(key, lists): (&str, Vec<&str>)| {
+            let value = match key {
+                "Name" | "OriginalName" => name,
+                "Kind" | "Driver" => kind,
+                "Type" => device_type,
+                // Other conditions usually select hardware.
+                _ => return false,
+            };
+            let has_value = |list: &&str| {
+                list.trim_start_matches('!').split_whitespace().any(|pattern| {
+                    pattern.strip_suffix('*').map_or(pattern == value, |prefix| value.starts_with(prefix))
+                })
+            };
+            let (excluded, included): (Vec<_>, Vec<_>) =
+                lists.into_iter().partition(|list| list.starts_with('!'));
+            !excluded.iter().any(has_value) && (included.is_empty() || included.iter().any(has_value))
+        };
+        !conditions.is_empty() && conditions.into_iter().all(holds)
+    }
+
+    /// Returns a warning about this file. It has the fix only if systemd reads the new file first.
+    fn warn(&self, check: &'static str, text: String, fix: Fix) -> Finding {
+        let reload = fix.reload.unwrap_or_default();
+        if fix.path.file_name() < self.path.file_name() {
+            return Finding::warning(check, text, format!("run `weave doctor --fix`, then `{reload}`"))
+                .fixed_by(fix);
+        }
+        let remedy =
+            format!("exclude {} in the file's section [Match], then run `{reload}`", DEVICES.join(" and "));
+        Finding::warning(check, text, remedy)
+    }
+}
+
+/// Returns files below `systemd/network`, sorted by name. A file hides those with the same name in later directories.
+fn systemd_files(root: &Path, subdirectory: &str, extension: &str) -> Vec<PathBuf> {
+    let directories = CONFIGURATION.map(|it| root.join(it).join("systemd/network").join(subdirectory));
+    let mut files: Vec<_> = directories.iter().flat_map(|it| files_in(it, extension)).collect();
     files.sort_by_key(|file| file.file_name().map(ToOwned::to_owned));
     files.dedup_by_key(|file| file.file_name().map(ToOwned::to_owned));
-    let matching = files.into_iter().find_map(|file| {
-        let text = read(&file)?;
-        matches_ours(&text).then_some((file, text))
-    });
-    let (file, text) = matching?;
-    if text.lines().any(|line| line.trim() == "Unmanaged=yes") {
-        return None;
-    }
-    let path = root.join("etc/systemd/network/00-weave.network");
-    let content = format!("[Match]\nName={}\n\n[Link]\nUnmanaged=yes\n", DEVICES.join(" "));
-    let text = format!("systemd-networkd configures the agent's devices by {}", file.display());
-    let remedy = "run `weave doctor --fix`, then `networkctl reload`";
-    Some(Finding::warning("network managers", text, remedy).fixed_by(Fix {
-        path,
-        content,
-        reload: Some("networkctl reload"),
-    }))
-}
-
-/// Returns true if a file of systemd-networkd applies to a port of a pod or to the bridge.
-fn matches_ours(text: &str) -> bool {
-    let section = text.lines().map(str::trim).skip_while(|line| *line != "[Match]").skip(1);
-    let conditions: Vec<_> =
-        section.take_while(|line| !line.starts_with('[')).filter_map(|line| line.split_once('=')).collect();
-    // A veth device is an Ethernet device for systemd. No other condition matches the agent's devices.
-    let can_match = |(key, value): &(&str, &str)| match *key {
-        "Name" => true,
-        "Type" => value.split_whitespace().any(|kind| kind == "ether"),
-        "Kind" => value.split_whitespace().any(|kind| kind == "veth" || kind == "bridge"),
-        _ => false,
-    };
-    if conditions.is_empty() || !conditions.iter().all(can_match) {
-        return false;
-    }
-    let Some((_, names)) = conditions.iter().find(|(key, _)| *key == "Name") else { return true };
-    if let Some(excluded) = names.strip_prefix('!') {
-        return !matches_name(excluded);
-    }
-    matches_name(names)
-}
-
-fn matches_name(patterns: &str) -> bool {
-    patterns.split_whitespace().any(|pattern| match pattern.strip_suffix('*') {
-        Some(prefix) => DEVICES
-            .iter()
-            .any(|device| device.starts_with(prefix) || prefix.starts_with(&device[..device.len() - 1])),
-        None => pattern == net::names::BRIDGE,
-    })
+    files
 }
 
 fn files_in(directory: &Path, extension: &str) -> Vec<PathBuf> {

@@ -15,12 +15,11 @@
 //! | `cni` | a missing plugin, and another network's file that the container runtime uses instead |
 //! | `leftovers` | devices and rules of networks that ran here before |
 //! | `kube-proxy` | settings that hide pods' addresses |
-//! | `network managers` | programs that may change the agent's devices |
+//! | `network managers`, `udev` | programs that may change the agent's devices |
 //! | `connections`, `disk` | a full connection table, and a full disk |
 //!
 //! There is no check of the clock: certificates of peers do not expire (`agent/src/peer/tls.rs`), and the agent reports a failed
-//! TLS connection to the API server. There is none of udev's MAC addresses either: the agent sets those of its devices at
-//! creation, and udev keeps them.
+//! TLS connection to the API server.
 //!
 //! A check changes nothing. Some findings have a [`Fix`], which is safe while pods are connected.
 
@@ -150,6 +149,7 @@ pub fn examine(node: &Node) -> Vec<Finding> {
         network::leftovers,
         kube_proxy::check,
         managers::network_managers,
+        managers::udev,
         files::connections,
         files::disk,
     ];

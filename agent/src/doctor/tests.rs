@@ -137,3 +137,24 @@ fn settings_of_kube_proxy_that_hide_pods_are_problems() {
         assert_eq!(worst(settings), Severity::Problem);
     }
 }
+
+#[test]
+fn drop_in_of_a_link_file_counts_for_udev() {
+    let default = "[Match]\n#Path=pci-*\nDriver=e1000\nDriver=veth\n[Link]\nNamePolicy=keep\nName=lan\n";
+    let (_dir, node) = node(&[("usr/lib/systemd/network/99-default.link", default)]);
+    assert_eq!(managers::udev(&node)[0].severity, Severity::Ok);
+    write(
+        &node.root,
+        "etc/systemd/network/99-default.link.d/own.conf",
+        "[Link]\nNamePolicy=\nMTUBytes=1300\n",
+    );
+    assert_fixed(&node, managers::udev, Severity::Warning, "Name=lan, MTUBytes=1300");
+}
+
+#[test]
+fn no_fix_is_offered_that_systemd_would_ignore() {
+    let (_dir, node) =
+        node(&[("etc/systemd/network/00-all.link", "[Match]\nKind=vxlan\n[Link]\nName=lan\n")]);
+    let found = managers::udev(&node);
+    assert_eq!((found[0].severity, &found[0].fix), (Severity::Warning, &None));
+}

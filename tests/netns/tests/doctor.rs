@@ -242,9 +242,12 @@ fn devices_have_fixed_mac_addresses_which_udev_keeps() {
         // NET_ADDR_SET in linux/netdevice.h: udev's MACAddressPolicy ignores such devices.
         const SET: &str = "3";
         let label = hosts[0].label();
-        for (namespace, device) in
-            [(label.as_str(), "weave"), (&label, "weave-vx"), (pod.ns().name(), "eth0")]
-        {
+        for (namespace, device) in [
+            (label.as_str(), "weave"),
+            (&label, pod.host_interface()?.as_str()),
+            (&label, "weave-vx"),
+            (pod.ns().name(), "eth0"),
+        ] {
             let file = format!("/sys/class/net/{device}/addr_assign_type");
             let found = pod.ns().run(&format!("ip netns exec {namespace} cat {file}"))?;
             ensure!(found.trim() == SET, "{device}: {found}");
@@ -360,4 +363,32 @@ fn fix_takes_the_devices_away_from_networkd() {
 #[test]
 fn fix_takes_the_devices_away_from_network_manager() {
     run_in_lab(|lab| taken_by(lab, "NetworkManager", "nmcli -g GENERAL.STATE device show", "(connect"));
+}
+
+#[test]
+fn fix_keeps_udev_from_changing_mac_addresses() {
+    run_in_lab(|lab| {
+        let system = System::start(lab.single_node()?)?;
+        system.spawn("/usr/lib/systemd/systemd-udevd")?;
+        let configure = |setting: &str| {
+            let file = format!(r"[Match]\nOriginalName=*\n[Link]\nMACAddress=02:11:11:11:11:11\n{setting}\n");
+            system.run(&format!("printf '{file}' > /etc/systemd/network/10-all.link"))?;
+            eventually(TIMEOUT, "udev runs", || system.run("udevadm control --reload"))
+        };
+        let check_new_pod = || {
+            let pod = system.host.pod("pod")?;
+            system.run(&format!("udevadm wait --timeout=30 /sys/class/net/{}", pod.host_interface()?))?;
+            pod.call(&system.host, "CHECK").map(drop)
+        };
+        for policy in ["persistent", "random"] {
+            configure(&format!("MACAddressPolicy={policy}"))?;
+            check_new_pod()?;
+            ensure_mended(&system, "udev")?;
+        }
+        configure("MACAddressPolicy=none")?;
+        let checked = format!("{:?}", check_new_pod());
+        ensure!(checked.contains("02:11:11:11:11:11"), "{checked}");
+        fix(&system, "udev", "10-all.link")?;
+        check_new_pod()
+    });
 }
