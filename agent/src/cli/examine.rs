@@ -4,14 +4,23 @@ use std::path::{Path, PathBuf};
 
 use clap::Args;
 use weave_proto::Cidr;
+use weave_proto::local::control::{PeerAnswer, PeerQuery};
+use weave_proto::local::status::Status;
+use weave_proto::peer::Query;
 
 use super::args::{CniDirs, JsonArgs};
 use super::client::{AgentClient, ClientError};
 use super::{Backend, CommandError, Exit, Terminal};
 use crate::config::{DEFAULT_DATA_DIR, DEFAULT_RANGE};
-use crate::doctor::{Finding, Node, Severity};
+use crate::doctor::{Finding, Node, PeerClock, Severity};
+use crate::event_loop::status_publisher::unix_time;
 use crate::legacy::LegacyPaths;
 use crate::render;
+
+/// How many peers are asked for their time. With this node, they have a majority against two wrong clocks.
+const CLOCK_PEERS: u32 = 4;
+/// Seconds for the answer of a peer. It needs one round trip, and the operator waits.
+const CLOCK_TIMEOUT: u32 = 3;
 
 /// `weave doctor`.
 #[derive(Debug, Clone, PartialEq, Eq, Args)]
@@ -67,7 +76,8 @@ pub(super) fn run(
     };
     let range = status.as_ref().and_then(|it| Some(it.ipam.as_ref()?.range)).unwrap_or(ipalloc_range);
     let paths = LegacyPaths { data_dir, bin_dir: cni.bin_dir, conf_dir: cni.conf_dir };
-    let node = Node { root: Path::new("/").to_owned(), proc_sys, paths, range, status };
+    let clocks = status.as_ref().map(|status| read_clocks(agent, status)).unwrap_or_default();
+    let node = Node { root: Path::new("/").to_owned(), proc_sys, paths, range, status, clocks };
     let mut findings = backend.examine(&node);
     if fix && repair(&findings, terminal) {
         findings = backend.examine(&node);
@@ -79,6 +89,23 @@ pub(super) fn run(
     }
     let is_problem = |finding: &Finding| finding.severity == Severity::Problem;
     if findings.iter().any(is_problem) { Err(CommandError::Printed(Exit::Failed)) } else { Ok(()) }
+}
+
+/// Asks a few peers for their time. Returns the answers.
+fn read_clocks(agent: &AgentClient, status: &Status) -> Vec<PeerClock> {
+    let others = || status.router.peers.iter().filter(|peer| peer.reachable && peer.name != status.name);
+    let peers = others().take(CLOCK_PEERS as usize).map(|peer| peer.name).collect();
+    let query = PeerQuery { peers, query: Query::Clock {}, timeout: CLOCK_TIMEOUT, parallel: CLOCK_PEERS };
+    let (start, mut clocks) = (unix_time(), Vec::new());
+    // An older agent refuses the query. The other checks must still run.
+    let _refused = agent.ask(query, |PeerAnswer { peer, result }| {
+        if let Some(time) = result.ok().and_then(|time| time.as_u64())
+            && let Some(peer) = others().find(|it| it.name == peer)
+        {
+            clocks.push(PeerClock { nickname: peer.nickname.to_string(), time, asked: start..=unix_time() });
+        }
+    });
+    clocks
 }
 
 /// Applies the fixes, and reports each on standard error. Returns whether there were any.

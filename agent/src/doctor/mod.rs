@@ -12,17 +12,16 @@
 //! | `iptables` | rules in both variants of iptables |
 //! | `mtu` | large packets that the network between the nodes loses |
 //! | `kernel settings` | settings of the operator that stop packets of pods, or the agent's start |
+//! | `clock` | a clock that differs from those of other nodes |
 //! | `cni` | a missing plugin, and another network's file that the container runtime uses instead |
 //! | `leftovers` | devices and rules of networks that ran here before |
 //! | `kube-proxy` | settings that hide pods' addresses |
 //! | `network managers`, `udev` | programs that may change the agent's devices |
 //! | `connections`, `disk` | a full connection table, and a full disk |
 //!
-//! There is no check of the clock: certificates of peers do not expire (`agent/src/peer/tls.rs`), and the agent reports a failed
-//! TLS connection to the API server.
-//!
 //! A check changes nothing. Some findings have a [`Fix`], which is safe while pods are connected.
 
+mod clock;
 mod files;
 mod kube_proxy;
 mod managers;
@@ -38,6 +37,7 @@ use serde::Serialize;
 use weave_proto::Cidr;
 use weave_proto::local::status::{self, Status};
 
+pub use self::clock::PeerClock;
 use crate::legacy::LegacyPaths;
 
 /// The node to examine.
@@ -53,6 +53,8 @@ pub struct Node {
     pub range: Cidr,
     /// The agent's status. `None` if it is not running.
     pub status: Option<Status>,
+    /// The clocks of the peers that have answered.
+    pub clocks: Vec<PeerClock>,
 }
 
 /// How bad a finding is.
@@ -145,6 +147,7 @@ pub fn examine(node: &Node) -> Vec<Finding> {
         network::iptables,
         network::mtu,
         settings::check,
+        clock::check,
         files::cni,
         network::leftovers,
         kube_proxy::check,

@@ -22,7 +22,17 @@ fn node(files: &[(&str, &str)]) -> (TempDir, Node) {
     let paths = LegacyPaths { data_dir: in_root("data"), bin_dir: in_root("bin"), conf_dir: in_root("conf") };
     // As in Kubernetes, where /proc/sys is read-only.
     let proc_sys = in_root("host/proc/sys");
-    (dir, Node { root, proc_sys, paths, range: "10.32.0.0/12".parse().unwrap(), status: Some(sample()) })
+    (
+        dir,
+        Node {
+            root,
+            proc_sys,
+            paths,
+            range: "10.32.0.0/12".parse().unwrap(),
+            status: Some(sample()),
+            clocks: Vec::new(),
+        },
+    )
 }
 
 fn write(root: &Path, path: &str, text: &str) {
@@ -157,4 +167,17 @@ fn no_fix_is_offered_that_systemd_would_ignore() {
         node(&[("etc/systemd/network/00-all.link", "[Match]\nKind=vxlan\n[Link]\nName=lan\n")]);
     let found = managers::udev(&node);
     assert_eq!((found[0].severity, &found[0].fix), (Severity::Warning, &None));
+}
+
+#[test]
+fn only_clocks_outside_of_the_round_trip_differ() {
+    let (_dir, mut node) = node(&[]);
+    let mut check = |times: [u64; 2]| {
+        node.clocks = times.map(|time| PeerClock { nickname: "b".to_owned(), time, asked: 100..=110 }).into();
+        clock::check(&node).remove(0)
+    };
+    assert_eq!(check([100 - clock::TOLERANCE, 110 + clock::TOLERANCE]).severity, Severity::Ok);
+    assert!(check([40, 130]).text.contains("60 s ahead of b, 20 s behind b"));
+    assert!(check([40, 40]).remedy.unwrap().contains("on this node"));
+    assert!(check([105, u64::MAX]).remedy.unwrap().ends_with("on the named nodes"));
 }

@@ -29,6 +29,7 @@ use weave_router::{QueryId, QueryResult};
 
 use crate::check::Checker;
 use crate::cli::logging;
+use crate::event_loop::status_publisher::unix_time;
 use crate::event_loop::{EventLoopHandle, StatusReceiver};
 use crate::render;
 use crate::task::{self, Task};
@@ -95,6 +96,7 @@ impl Responder {
         match query {
             Query::Status {} => to_json(&own_status(&self.status.borrow())),
             Query::Log {} => to_json(&logging::recent_lines()),
+            Query::Clock {} => to_json(&unix_time()),
             Query::Check { peers, only } => to_json(&self.checker.check(peers, &only).await?),
             Query::Probe {} => to_json(&self.checker.open_port(from)?),
             Query::Find { container } => {

@@ -95,6 +95,8 @@ pub enum Query {
     Status {},
     /// Requests the newest lines of the agent's log, as a list of texts.
     Log {},
+    /// Requests the time of the node's clock, in seconds since 1970.
+    Clock {},
     /// Requests a test of the paths from the answering peer to others ([`CheckReport`](super::check::CheckReport)).
     Check {
         /// All peers.
@@ -134,6 +136,7 @@ impl Query {
             Self::Status {} | Self::Unknown => 4 * 1024 * 1024,
             // The agent keeps 256 KiB. JSON needs up to two bytes for one.
             Self::Log {} => 1024 * 1024,
+            Self::Clock {} => 1024,
             // A finding takes up to 230 bytes.
             Self::Check { .. } => 256 * 1024,
             Self::Find { .. } | Self::Watch { .. } => 16 * 1024,

@@ -13,7 +13,7 @@ use crate::userland::Userland;
 /// Creates the files. udev also receives events of the machine's disks, so it keeps only the rules for `.link` files.
 const INSTALL: &str = "mount -t sysfs sysfs /sys
 for folder in /etc /dev; do mount -t tmpfs -o mode=755 tmpfs $folder; done
-mkdir -p /dev/net /etc/systemd/network /etc/udev/rules.d /run/dbus /run/systemd
+mkdir -p /dev/net /dev/shm /etc/systemd/network /etc/udev/rules.d /run/dbus /run/systemd
 mknod -m 666 /dev/null c 1 3
 mknod -m 666 /dev/urandom c 1 9
 mknod /dev/net/tun c 10 200

@@ -392,3 +392,26 @@ fn fix_keeps_udev_from_changing_mac_addresses() {
         check_new_pod()
     });
 }
+
+#[test]
+fn doctor_finds_a_wrong_clock_from_both_sides() {
+    run_in_lab(|lab| {
+        let (right, wrong) = (lab.single_node()?, System::start(lab.host("wrong")?)?);
+        wrong.run(
+            "echo +1h > /etc/faketimerc; echo /usr/lib/*/faketime/libfaketimeMT.so.1 > /etc/ld.so.preload",
+        )?;
+        let settings = "FAKETIME_DONT_FAKE_MONOTONIC=1 FAKETIME_NO_CACHE=1";
+        wrong.spawn(&format!("{settings} {LAUNCH} --nickname=wrong {}", right.address()))?;
+        eventually(TIMEOUT, "both nodes find the difference", || {
+            advice(&right, "clock", "s behind wrong")?;
+            advice(&wrong, "clock", &format!("s ahead of {}", right.name()))
+        })?;
+        // This replaces NTP, which would set the machine's clock.
+        wrong.run("echo +0 > /etc/new; mv /etc/new /etc/faketimerc")?;
+        eventually(TIMEOUT, "the clocks agree", || {
+            let shown = right.examine()?.stdout;
+            ensure!(shown.contains("it agrees with wrong"), "{shown}");
+            ensure_mended(&wrong, "clock")
+        })
+    });
+}

@@ -1,0 +1,52 @@
+//! Compares this node's clock with those of a few peers.
+
+use std::ops::RangeInclusive;
+
+use super::{Finding, Node};
+
+const CHECK: &str = "clock";
+/// The largest accepted difference, in seconds. Clocks are read in whole seconds, and NTP keeps them much closer.
+pub(super) const TOLERANCE: u64 = 2;
+
+/// A reading of a peer's clock. Times are seconds since 1970.
+#[derive(Debug)]
+pub struct PeerClock {
+    /// The peer's host name.
+    pub nickname: String,
+    /// The time that the peer reported.
+    pub time: u64,
+    /// This node's time from the query to the answer. A slow answer thus does not count as a difference.
+    pub asked: RangeInclusive<u64>,
+}
+
+impl PeerClock {
+    /// Describes how this node's clock differs from the peer's. `None` if they agree.
+    fn difference(&self) -> Option<String> {
+        let ahead = (self.asked.start().saturating_sub(self.time), "ahead of");
+        let behind = (self.time.saturating_sub(*self.asked.end()), "behind");
+        let (seconds, direction) = ahead.max(behind);
+        (seconds > TOLERANCE).then(|| format!("{seconds} s {direction} {}", self.nickname))
+    }
+}
+
+pub(super) fn check(node: &Node) -> Vec<Finding> {
+    if node.clocks.is_empty() {
+        return vec![Finding::ok(CHECK, "not checked: no other node has reported its time")];
+    }
+    let differences: Vec<_> = node.clocks.iter().filter_map(PeerClock::difference).collect();
+    if differences.is_empty() {
+        let names: Vec<_> = node.clocks.iter().map(|clock| clock.nickname.as_str()).collect();
+        return vec![Finding::ok(CHECK, format!("it agrees with {}", names.join(", ")))];
+    }
+    let text = format!(
+        "this node is {}. Logs cannot be compared, and certificates and tokens of Kubernetes may be refused",
+        differences.join(", ")
+    );
+    let is_in_majority = differences.len() * 2 <= node.clocks.len();
+    let place = if is_in_majority {
+        "the named nodes"
+    } else {
+        "this node, and if that does not help, on the named ones"
+    };
+    vec![Finding::warning(CHECK, text, format!("run `timedatectl set-ntp true` on {place}"))]
+}
