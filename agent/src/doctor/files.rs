@@ -7,44 +7,6 @@ use rustix::fs::StatVfsMountFlags;
 
 use super::{Finding, Fix, Node};
 use crate::cni::conflist;
-use crate::net;
-
-/// The oldest supported version of Linux.
-const OLDEST_KERNEL: (u32, u32) = (5, 15);
-
-pub(super) fn kernel(node: &Node) -> Vec<Finding> {
-    const CHECK: &str = "kernel";
-    let release = read(&node.root.join("proc/sys/kernel/osrelease")).unwrap_or_default();
-    let mut numbers = release.split(['.', '-']).map_while(|number| number.parse().ok());
-    let version = (numbers.next().unwrap_or_default(), numbers.next().unwrap_or_default());
-    let mut found = Vec::new();
-    if version < OLDEST_KERNEL {
-        let (major, minor) = OLDEST_KERNEL;
-        let text = format!(
-            "Linux {release} is older than {major}.{minor}, so the agent's firewall rules may be refused"
-        );
-        let remedy =
-            format!("use Linux {major}.{minor} or newer. A newer version of the distribution may have it");
-        found.push(Finding::warning(CHECK, text, remedy));
-    }
-    // A running agent reports a missing device itself.
-    let missing = if node.status.is_some() { Ok(Vec::new()) } else { net::missing_devices() };
-    match missing {
-        Ok(missing) => found.extend(missing.into_iter().map(|kind| {
-            let text = format!("Linux {release} has no devices of the kind {kind}");
-            let remedy = format!(
-                "run `modprobe {kind}`. If the module does not exist, install the distribution's package with further \
-                 modules (Ubuntu: linux-modules-extra)"
-            );
-            Finding::problem(CHECK, text, remedy)
-        })),
-        Err(error) => found.push(Finding::warning(CHECK, error.to_string(), "run this command as root")),
-    }
-    if found.is_empty() {
-        found.push(Finding::ok(CHECK, format!("Linux {release}")));
-    }
-    found
-}
 
 pub(super) fn tun(node: &Node) -> Vec<Finding> {
     const CHECK: &str = "tun";

@@ -6,7 +6,7 @@
 //! | check | finds |
 //! |---|---|
 //! | `agent` | what the running agent reports itself |
-//! | `kernel`, `tun` | an old kernel, and missing kinds of devices |
+//! | `kernel`, `tun` | an old kernel, and missing modules |
 //! | `ports`, `range` | another program's UDP port, and a route that overlaps the range of pods |
 //! | `firewall` | firewalls that keep other nodes away from the agent's ports |
 //! | `iptables` | rules in both variants of iptables |
@@ -23,6 +23,7 @@
 
 mod clock;
 mod files;
+mod kernel;
 mod kube_proxy;
 mod managers;
 mod network;
@@ -139,7 +140,8 @@ impl Finding {
 pub fn examine(node: &Node) -> Vec<Finding> {
     let checks = [
         agent,
-        files::kernel,
+        kernel::version,
+        kernel::features,
         files::tun,
         network::ports,
         network::range,

@@ -114,9 +114,9 @@ fn agents_ports_are_reserved_in_addition_to_others() {
 #[test]
 fn old_kernel_causes_a_warning() {
     let (_dir, node) = node(&[("proc/sys/kernel/osrelease", "5.4.0-150-generic\n")]);
-    assert_eq!(files::kernel(&node)[0].severity, Severity::Warning);
+    assert_eq!(kernel::version(&node)[0].severity, Severity::Warning);
     write(&node.root, "proc/sys/kernel/osrelease", "5.15.0\n");
-    assert_eq!(files::kernel(&node)[0].severity, Severity::Ok);
+    assert_eq!(kernel::version(&node)[0].severity, Severity::Ok);
 }
 
 #[test]

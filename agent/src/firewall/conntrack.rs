@@ -26,6 +26,7 @@ const CONNTRACK: u16 = 1 << 8;
 const CHANGE: u16 = CONNTRACK;
 const GET: u16 = CONNTRACK | 1;
 const DELETE: u16 = CONNTRACK | 2;
+const GET_STATISTICS: u16 = CONNTRACK | 5;
 const AF_INET: u8 = 2;
 const TUPLE_ORIGINAL: u16 = 1;
 const TUPLE_REPLY: u16 = 2;
@@ -98,6 +99,11 @@ fn change(netfilter: &Netlink, requests: &[Vec<u8>], expected: Errno) -> io::Res
         }
     }
     Ok(failed)
+}
+
+/// Sends a request without an effect. It fails if the kernel cannot list connections by netlink.
+pub(crate) fn probe(netfilter: &Netlink) -> io::Result<()> {
+    netfilter.get(&Message::new(GET_STATISTICS, NLM_F_REQUEST | NLM_F_ACK, AF_INET).finish()).map(drop)
 }
 
 /// Returns the address and port to which the destination of a connection was translated. `None` if it was not translated, or the

@@ -75,6 +75,7 @@ fn doctor_finds_what_prevents_a_start() {
         for check in ["kernel", "ports", "range", "firewall", "iptables", "cni", "leftovers"] {
             ensure_mended(&host, check)?;
         }
+        ensure!(node.run("nft list tables")?.is_empty(), "a check has left a table");
 
         let taken = node.enter(|| UdpSocket::bind(("0.0.0.0", 6784)))??;
         advice(&host, "ports", "6784")?;

@@ -1,0 +1,107 @@
+//! The checks of the kernel's version and features.
+//!
+//! A feature is tested by a request that changes nothing. The kernel loads modules for it as it does for the agent.
+
+use std::io;
+use std::net::Ipv4Addr;
+
+use netlink_sys::protocols::NETLINK_NETFILTER;
+use weave_nftables::{BaseHook, Batch, Chain, Element, Family, Field, Hook, Rule, Table};
+
+use super::files::read;
+use super::{Finding, Node, Severity};
+use crate::firewall::conntrack;
+use crate::net::{self, Netlink};
+
+const CHECK: &str = "kernel";
+/// The oldest supported version of Linux.
+const OLDEST_KERNEL: (u32, u32) = (5, 15);
+
+pub(super) fn version(node: &Node) -> Vec<Finding> {
+    let release = read(&node.root.join("proc/sys/kernel/osrelease")).unwrap_or_default();
+    let mut numbers = release.split(['.', '-']).map_while(|number| number.parse().ok());
+    if (numbers.next().unwrap_or_default(), numbers.next().unwrap_or_default()) >= OLDEST_KERNEL {
+        return vec![Finding::ok(CHECK, format!("Linux {release}"))];
+    }
+    let (major, minor) = OLDEST_KERNEL;
+    let text = format!(
+        "Linux {release} is older than {major}.{minor}, so the agent's firewall rules may be refused"
+    );
+    let remedy =
+        format!("use Linux {major}.{minor} or newer. A newer version of the distribution may have it");
+    vec![Finding::warning(CHECK, text, remedy)]
+}
+
+pub(super) fn features(_: &Node) -> Vec<Finding> {
+    let devices = match net::missing_devices() {
+        Ok(devices) => devices,
+        Err(error) => return vec![Finding::warning(CHECK, error.to_string(), "run this command as root")],
+    };
+    let mut found: Vec<_> = devices
+        .into_iter()
+        .map(|kind| missing(kind, format!("there are no {kind} devices, so no pod gets a network")))
+        .collect();
+    let in_inet = |rule| try_chain(Family::Inet, None, rule);
+    let filter = Some(BaseHook::filter(Hook::Prerouting, 0));
+    let nat = Some(BaseHook::nat(Hook::Postrouting, 0));
+    let accept = || Rule::new().accept();
+    let from_port = Rule::new().equals(Field::INPUT_NAME, net::names::PORT_PREFIX);
+    let load = |field| in_inet(Rule::new().equals(field, [0; 4]));
+    // The agent writes its tables in one transaction, so it needs all of these.
+    let required = [
+        ("nf_tables", "filter packets (family inet)", try_chain(Family::Inet, filter, accept())),
+        ("nf_tables", "guard the pods' ports (family bridge)", try_chain(Family::Bridge, filter, accept())),
+        ("nft_meta_bridge", "recognize the pods' ports", try_chain(Family::Bridge, None, from_port)),
+        ("nft_fib_inet", "recognize VXLAN packets for this node", load(Field::DESTINATION_TYPE)),
+        ("nft_ct", "track connections", load(Field::CONNECTION_STATE)),
+        ("nft_chain_nat", "translate addresses", try_chain(Family::Inet, nat, accept())),
+        (
+            "nft_nat",
+            "translate the addresses of clients",
+            in_inet(Rule::new().source_nat(Ipv4Addr::LOCALHOST)),
+        ),
+        ("nft_masq", "masquerade packets to other networks", in_inet(Rule::new().masquerade())),
+    ];
+    found.extend(required.into_iter().filter(|(.., result)| result.is_err()).map(|(module, purpose, _)| {
+        missing(module, format!("nftables cannot {purpose}, so no pod gets a network"))
+    }));
+    let optional = [
+        (
+            "nf_conntrack_netlink",
+            "connections cannot be listed, so they survive the removal of their pod and a network policy that forbids them",
+            Netlink::open(NETLINK_NETFILTER).and_then(|netfilter| conntrack::probe(&netfilter)),
+        ),
+        (
+            "nft_compat xt_comment",
+            "the agent cannot add rules to iptables, so the rules of Docker or ufw may drop packets of pods",
+            try_chain(Family::Ipv4, None, Rule::new().iptables_accept(CHECK)),
+        ),
+    ];
+    found.extend(optional.into_iter().filter(|(.., result)| result.is_err()).map(|(modules, loss, _)| {
+        Finding { severity: Severity::Warning, ..missing(modules, loss.to_owned()) }
+    }));
+    if found.is_empty() {
+        vec![Finding::ok(CHECK, "it has the devices and firewall features that the agent uses")]
+    } else {
+        found
+    }
+}
+
+fn missing(modules: &str, text: String) -> Finding {
+    let remedy = format!(
+        "run `modprobe -a {modules}`. If that does not help, install further modules (Ubuntu: linux-modules-extra) or another kernel"
+    );
+    Finding::problem(CHECK, text, remedy)
+}
+
+/// Lets the kernel check a chain with one rule, as `nft --check` does.
+fn try_chain(family: Family, hook: Option<BaseHook>, rule: Rule) -> io::Result<()> {
+    let chains = vec![Chain { name: "probe".into(), hook, rules: vec![rule] }];
+    let table = Table { family, name: "weave-doctor", counters: Vec::new(), sets: Vec::new(), chains };
+    let mut batch = Batch::new();
+    batch.extend_table(&table, |_| std::iter::empty::<&Element>());
+    let mut messages = batch.finish();
+    // The kernel answers a transaction without its end message, and then undoes it.
+    messages.pop();
+    Netlink::open(NETLINK_NETFILTER)?.transaction(&messages)
+}
