@@ -131,12 +131,12 @@ impl Node {
         Ok(())
     }
 
-    /// Restarts kube-proxy. With `iptables`, its iptables reports that version.
-    pub fn restart_proxy(&self, iptables: Option<&str>) -> Result<()> {
+    /// Restarts kube-proxy with further options. With `iptables`, its iptables reports that version.
+    pub fn restart_proxy(&self, iptables: Option<&str>, options: &[(&str, &str)]) -> Result<()> {
         let mut running = self.lock();
         let running = running.as_mut().context("the node is off")?;
         running.proxy.take().context("no kube-proxy")?.stop(&running.userland, "TERM")?;
-        running.proxy = Some(self.proxy(&running.userland, iptables)?);
+        running.proxy = Some(self.proxy(&running.userland, iptables, options)?);
         Ok(())
     }
 
@@ -194,7 +194,7 @@ impl Node {
         userland.run("bash", &["-c", PREPARE_NODE, "prepare", &disk, &plugins, &group, &machine])?;
         let containerd = self.containerd(&userland)?;
         let kubelet = Some(self.kubelet(&userland)?);
-        let proxy = Some(self.proxy(&userland, None)?);
+        let proxy = Some(self.proxy(&userland, None, &[])?);
         *self.lock() = Some(Running { kubelet, proxy, containerd, userland });
         Ok(())
     }
@@ -267,7 +267,7 @@ impl Node {
         Daemon::start(userland, self.host.folder(), "kubelet", &program("kubelet")?, &arguments)
     }
 
-    fn proxy(&self, userland: &Userland, iptables: Option<&str>) -> Result<Daemon> {
+    fn proxy(&self, userland: &Userland, iptables: Option<&str>, options: &[(&str, &str)]) -> Result<Daemon> {
         let folder = format!("/run/iptables-{}", iptables.unwrap_or_default());
         userland.run("bash", &["-c", IPTABLES_WRAPPER, "wrap", &folder, iptables.unwrap_or_default()])?;
         let mut arguments = vec![format!("PATH={folder}:{SYSTEM_PATH}"), path_text(&program("kube-proxy")?)];
@@ -279,6 +279,7 @@ impl Node {
             ("conntrack-max-per-core", "0"),
             ("hostname-override", self.name()),
         ]));
+        arguments.extend(flags(options));
         Daemon::start(userland, self.host.folder(), "kube-proxy", Path::new("/usr/bin/env"), &arguments)
     }
 

@@ -35,7 +35,7 @@ fn services_work_for_pods_nodes_and_external_clients() {
         for random_fully in [true, false] {
             // kube-proxy omits the flag if iptables is too old.
             let version = if random_fully { None } else { Some("1.6.1") };
-            cluster.nodes().iter().try_for_each(|node| node.restart_proxy(version))?;
+            cluster.nodes().iter().try_for_each(|node| node.restart_proxy(version, &[]))?;
             eventually(CLUSTER_TIMEOUT, &format!("Services work; --random-fully: {random_fully}"), || {
                 let rules = cluster.node("node1")?.run("iptables-save", &["-t", "nat"])?;
                 ensure!(rules.contains("--random-fully") == random_fully, "{rules}");
@@ -43,6 +43,7 @@ fn services_work_for_pods_nodes_and_external_clients() {
             })
             .with_context(|| cluster.diagnosis())?;
         }
+        check_doctor(&cluster, &client)?;
         check_dns_service(&cluster)?;
         check_ingress_proxy(&cluster)?;
         check_bandwidth_annotations(&cluster)?;
@@ -95,6 +96,27 @@ fn check_services(cluster: &Cluster, pods: &[(&str, &str)]) -> Result<()> {
     let seen = http_get_from_host(external, &service, 80, "clientip")
         .context("from an external client to a Service")?;
     ensure!(seen != own, "an external client is not masqueraded");
+    Ok(())
+}
+
+/// Checks that `weave doctor` reports kube-proxy exactly while it hides the address of the pod `client`.
+fn check_doctor(cluster: &Cluster, client: &str) -> Result<()> {
+    let service = cluster.service_address("server")?;
+    for (options, finding) in [
+        (&[("masquerade-all", "true")][..], "kube-proxy: masqueradeAll hides"),
+        (&[("cluster-cidr", "10.244.0.0/16")], "kube-proxy: clusterCIDR is 10.244.0.0/16"),
+        (&[], "kube-proxy: its settings suit"),
+    ] {
+        cluster.node("node2")?.restart_proxy(None, options)?;
+        eventually(CLUSTER_TIMEOUT, finding, || {
+            let seen = cluster.source_address("client", &service, 80)?;
+            ensure!((seen == client) == options.is_empty(), "the Service sees {client} as {seen}");
+            // With a problem, the command fails, and the error has its output.
+            let shown = cluster.weave("node2", &["doctor"]).unwrap_or_else(|error| format!("{error:#}"));
+            ensure!(shown.contains(finding) && shown.contains("kernel: it has the devices"), "{shown}");
+            Ok(())
+        })?;
+    }
     Ok(())
 }
 
