@@ -61,6 +61,7 @@ test-netns: tools ## run the tests in network namespaces, one after the other (r
 	tests/netns/fetch-runtimes.sh
 	tests/netns/fetch-prometheus.sh
 	tests/netns/fetch-system.sh
+	tests/netns/fetch-kernel.sh
 	cargo build $(LOCKED) --workspace --bins --tests
 ifdef HAVE_NEXTEST
 	cargo nextest run $(LOCKED) --workspace --profile netns $(ONLY)

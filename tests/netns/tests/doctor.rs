@@ -416,3 +416,35 @@ fn doctor_finds_a_wrong_clock_from_both_sides() {
         })
     });
 }
+
+/// Loads only the modules that the advice names. So the test also fails if the agent needs one that no check knows.
+#[test]
+#[cfg(target_arch = "x86_64")]
+fn agent_starts_with_the_modules_that_doctor_names() {
+    use weave_netns::command;
+    const RUN: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/run-in-vm.sh");
+    const SCRIPT: &str = "weave doctor | tee advice
+        grep -o 'modprobe [^`]*' advice | sh
+        echo ADVICE APPLIED
+        weave doctor
+        weave launch --open-to-anyone --machine-id=vm --nickname=vm &
+        for second in $(seq 60); do weave status > /dev/null && break; sleep 1; done
+        weave status";
+    run_in_lab(|lab| {
+        let (cache, binaries) = (&lab.settings().cache, &lab.settings().binaries);
+        let arguments = [cache.join("weave-kernel-trixie"), binaries.join("weave"), lab.scratch().join("vm")];
+        let shown = command::succeed(command::words(RUN, arguments), SCRIPT)?;
+        let (before, after) = shown.split_once("ADVICE APPLIED").with_context(|| shown.clone())?;
+        for loss in [
+            "no vxlan devices",
+            "family bridge",
+            "cannot be listed",
+            "add rules to iptables",
+            "tunnels cannot",
+        ] {
+            ensure!(before.contains(loss), "{loss}: {before}");
+        }
+        ensure!(!after.contains("modprobe") && after.contains("Ready: yes"), "{after}");
+        Ok(())
+    });
+}
