@@ -448,3 +448,18 @@ fn agent_starts_with_the_modules_that_doctor_names() {
         Ok(())
     });
 }
+
+#[test]
+fn fix_turns_forwarding_on() {
+    run_in_lab(|lab| {
+        let system = System::start(lab.single_node()?)?;
+        let pod = system.host.pod("pod")?;
+        let outside: Ipv4Addr = OUTSIDE.parse()?;
+        system.host.ns()?.sysctl(&format!("net.ipv4.conf.{UPLINK}.forwarding"), "0")?;
+        advice(&system, "kernel settings", UPLINK)?;
+        ensure!(probe::ping(pod.ns(), outside).is_err(), "the kernel still forwards packets");
+        let shown = system.try_run("weave doctor --fix")?.output();
+        ensure!(shown.contains("kernel settings: they suit"), "{shown}");
+        probe::ping(pod.ns(), outside)
+    });
+}
