@@ -65,6 +65,15 @@ pub(super) fn features(_: &Node) -> Vec<Finding> {
     found.extend(required.into_iter().filter(|(.., result)| result.is_err()).map(|(module, purpose, _)| {
         missing(module, format!("nftables cannot {purpose}, so no pod gets a network"))
     }));
+    found.extend(missing_optional_features());
+    if found.is_empty() {
+        found.push(Finding::ok(CHECK, "it has the devices and firewall features that the agent uses"));
+    }
+    found
+}
+
+/// Returns a warning for each missing feature without which pods still get a network.
+fn missing_optional_features() -> impl Iterator<Item = Finding> {
     let optional = [
         (
             "nf_conntrack_netlink",
@@ -76,15 +85,16 @@ pub(super) fn features(_: &Node) -> Vec<Finding> {
             "the agent cannot add rules to iptables, so the rules of Docker or ufw may drop packets of pods",
             try_chain(Family::Ipv4, None, Rule::new().iptables_accept(CHECK)),
         ),
+        (
+            "nft_limit",
+            "`weave trace` cannot name the firewall rule that drops a packet",
+            try_chain(Family::Ipv4, None, Rule::new().trace(1)),
+        ),
     ];
-    found.extend(optional.into_iter().filter(|(.., result)| result.is_err()).map(|(modules, loss, _)| {
-        Finding { severity: Severity::Warning, ..missing(modules, loss.to_owned()) }
-    }));
-    if found.is_empty() {
-        vec![Finding::ok(CHECK, "it has the devices and firewall features that the agent uses")]
-    } else {
-        found
-    }
+    optional.into_iter().filter(|(.., result)| result.is_err()).map(|(modules, loss, _)| Finding {
+        severity: Severity::Warning,
+        ..missing(modules, loss.to_owned())
+    })
 }
 
 fn missing(modules: &str, text: String) -> Finding {
