@@ -8,6 +8,7 @@ use serde_json::json;
 use weave_k8s::Cluster;
 use weave_k8s::cluster::{self, CLUSTER_TIMEOUT, container};
 use weave_k8s::http_client::{HTTP_PORT, http_get_from_host};
+use weave_netns::command::ChildGuard;
 use weave_netns::fingerprint::difference;
 use weave_netns::run_in_lab;
 use weave_netns::wait::eventually;
@@ -21,6 +22,7 @@ fn one_apply_makes_all_nodes_ready_and_pods_and_services_work() {
     run_in_lab(|lab| {
         let cluster = Cluster::start(lab)?;
         check_logs_and_status(&cluster)?;
+        check_page_through_port_forward(&cluster)?;
         let pods = create_web(&cluster)?;
         check_all_pods_reach_each_other(&cluster, &pods)?;
         check_service(&cluster, &pods)?;
@@ -211,6 +213,21 @@ fn check_logs_and_status(cluster: &Cluster) -> Result<()> {
         );
     }
     ensure!(cluster.weave("node1", &["status", "ipam"])?.contains("of total"), "no shares");
+    Ok(())
+}
+
+/// Runs the command that `weave ui` prints, and requests the page and its data.
+fn check_page_through_port_forward(cluster: &Cluster) -> Result<()> {
+    let printed = cluster.weave("node1", &["ui"])?;
+    let (_, line) = printed.split_once("kubectl ").context("no command is printed")?;
+    let line = line.replace("POD", cluster::name(&cluster.agents()?[0]));
+    let kubectl = cluster.kubectl();
+    let _forward =
+        ChildGuard(kubectl.netns().start(kubectl.command(&line.split_whitespace().collect::<Vec<_>>()))?);
+    for path in ["ui", "report"] {
+        let get = format!("curl -fsS -m 5 http://127.0.0.1:6784/{path}");
+        eventually(CLUSTER_TIMEOUT, "the port is forwarded", || kubectl.netns().run(&get))?;
+    }
     Ok(())
 }
 
