@@ -152,7 +152,8 @@ impl Driver {
         for vtep in &self.table.vteps {
             let (peer, transport) = (vtep.peer, Transport::Direct(Method::FastDp));
             let device = usize::from(vtep.underlay.is_ipv6());
-            events.push(match &ready[device] {
+            let Some(ready) = &ready[device] else { continue };
+            events.push(match ready {
                 Ok(()) => {
                     let largest = self.underlay.max_packet(vtep.underlay) + SLEEVE_EXTRA_OVERHEAD;
                     TransportEvent::Up { peer, transport, max_packet: largest }
@@ -176,11 +177,12 @@ impl Driver {
         events
     }
 
-    /// Returns whether the VXLAN devices for IPv4 and IPv6 can be probed. A device without peers is not checked.
-    fn ready(&mut self) -> [std::io::Result<()>; 2] {
+    /// Returns whether the VXLAN devices for IPv4 and IPv6 can be probed. `None` for a device without peers, and for one that
+    /// is being created.
+    fn ready(&mut self) -> [Option<std::io::Result<()>>; 2] {
         [false, true].map(|six| {
-            let vtep = self.table.vteps.iter().find(|vtep| vtep.underlay.is_ipv6() == six);
-            vtep.map_or(Ok(()), |vtep| prober(&mut self.probers, vtep.underlay).ensure())
+            let vtep = self.table.vteps.iter().find(|vtep| vtep.underlay.is_ipv6() == six)?;
+            prober(&mut self.probers, vtep.underlay).readiness(Instant::now())
         })
     }
 

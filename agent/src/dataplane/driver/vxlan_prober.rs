@@ -10,6 +10,7 @@
 
 use std::io;
 use std::os::fd::OwnedFd;
+use std::time::{Duration, Instant};
 
 use etherparse::{EtherType, Ethernet2Header};
 use tokio::io::unix::AsyncFd;
@@ -22,11 +23,17 @@ use crate::net::names::{Mac, PROBE_ETHERTYPE, probe_mac};
 /// Number of bytes that are read of a frame. The padding behind the probe packet is ignored.
 const READ_LEN: usize = 128;
 
+/// How long the reconciler may take to create the device. It learns of the first peer at the same time as the driver, and
+/// needs some hundred milliseconds on a busy node.
+const CREATION_TIMEOUT: Duration = Duration::from_secs(3);
+
 /// Sends and receives probes on one VXLAN device.
 pub(super) struct VxlanProber {
     device: &'static str,
     own: PeerName,
     open: Option<Open>,
+    /// When a peer first needed the device.
+    needed_since: Option<Instant>,
 }
 
 /// A packet socket, bound to the device with this interface index.
@@ -44,14 +51,24 @@ pub(super) struct ReceivedProbe {
 
 impl VxlanProber {
     pub(super) const fn new(device: &'static str, own: PeerName) -> Self {
-        Self { device, own, open: None }
+        Self { device, own, open: None, needed_since: None }
+    }
+
+    /// Returns whether probes can be sent. `None` while the device may still be created: an error would move the packets of a
+    /// new node to a slower method, which also ends with the agent.
+    pub(super) fn readiness(&mut self, now: Instant) -> Option<io::Result<()>> {
+        let is_early = now < *self.needed_since.get_or_insert(now) + CREATION_TIMEOUT;
+        match self.ensure() {
+            Err(error) if is_early && error.raw_os_error() == Some(libc::ENODEV) => None,
+            result => Some(result),
+        }
     }
 
     /// Opens the socket, or opens it again if the device was replaced. Needs a tokio runtime.
     ///
     /// # Errors
     /// Returns an error if the device does not exist or CAP_NET_RAW is missing.
-    pub(super) fn ensure(&mut self) -> io::Result<()> {
+    fn ensure(&mut self) -> io::Result<()> {
         let index = sys::link_index(self.device)?;
         if self.open.as_ref().is_none_or(|open| open.index != index) {
             self.open = None;
@@ -108,5 +125,19 @@ impl VxlanProber {
         let from = PeerName::from_bits(header.source);
         Some(ReceivedProbe { from, packet: ProbePacket::parse(content)? })
             .filter(|probe| probe.from != self.own)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn missing_device_is_an_error_only_after_its_creation_time() {
+        let mut prober = VxlanProber::new("weave-missing", PeerName::from_bits([2, 0, 0, 0, 0, 1]));
+        let start = Instant::now();
+        assert!(prober.readiness(start).is_none());
+        assert!(prober.readiness(start + CREATION_TIMEOUT / 2).is_none());
+        assert!(prober.readiness(start + CREATION_TIMEOUT).unwrap().is_err());
     }
 }
