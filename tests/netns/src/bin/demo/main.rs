@@ -6,7 +6,7 @@ mod matrix;
 
 use std::process::ExitCode;
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
 use weave_netns::lab::{Lab, error_chain};
@@ -19,6 +19,8 @@ const NODES: usize = 3;
 const PODS: [&str; 2] = ["red", "blue"];
 /// The lab's name with `KEEP=1`.
 const KEPT_LAB: &str = "wvdemo";
+/// How long new nodes may take to select `fastdp`, also on a busy machine.
+const FASTDP_TIMEOUT: Duration = Duration::from_secs(30);
 
 fn main() -> ExitCode {
     match run() {
@@ -63,6 +65,7 @@ fn show(lab: &Lab) -> Result<Vec<ServingPod>> {
     let mut pods = attach_pods(&hosts)?;
     heading("Every pod reaches every other: ping, then TCP");
     matrix::wait_connected(&pods)?;
+    wait_for_fastdp(&hosts)?;
     heading(&format!("{}: weave status", hosts[0].name()));
     for topic in [&["status"][..], &["status", "connections"], &["status", "ipam"]] {
         println!("$ weave {}\n{}", topic.join(" "), hosts[0].weave(topic)?.trim_end());
@@ -110,6 +113,17 @@ fn attach_pods_of(host: &Arc<Host>) -> Result<Vec<ServingPod>> {
             Ok(pod)
         })
         .collect()
+}
+
+/// Waits until the kernels carry all packets. If `sleeve` replies first, two new nodes use it for some seconds, and it
+/// needs their agents.
+fn wait_for_fastdp(hosts: &[Arc<Host>]) -> Result<()> {
+    for host in hosts {
+        for other in hosts.iter().filter(|other| other.name() != host.name()) {
+            host.wait_path_alive(other, "fastdp", FASTDP_TIMEOUT)?;
+        }
+    }
+    Ok(())
 }
 
 fn kill_an_agent(host: &Host, pods: &[ServingPod]) -> Result<()> {
