@@ -13,6 +13,8 @@ const SECRETS: [(&str, &str); 2] = [("--token", "WEAVE_TOKEN"), ("--password", "
 pub(super) fn hide() {
     let (words, variables) = split(std::env::args_os().collect());
     if variables.is_empty() {
+        // After the second execution, `ps` and `top` would call the process "exe".
+        let _unnamed = rustix::thread::set_name(c"weave");
         return;
     }
     let mut words = words.into_iter();

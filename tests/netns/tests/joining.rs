@@ -40,6 +40,8 @@ fn nodes_join_one_mesh_by_token_in_any_order() {
             command.contains("launch") && !command.contains("weave-join"),
             "other users can read {command:?}"
         );
+        let name = std::fs::read_to_string(format!("/proc/{}/comm", early.pid()?))?;
+        ensure!(name == "weave\n", "`ps` shows the agent as {name:?}");
         first.relaunch()?;
         later.launch(&AgentOptions::joining(&token))?;
         for host in [&first, &early, &later] {
