@@ -41,6 +41,8 @@ pub enum Set {
     /// MAC address of each peer and the first address of each whole block ([`super::block_mask`]) in its ranges. These
     /// addresses are also in [`Set::Sources`], but the lookup here is faster.
     Blocks,
+    /// MAC address of each peer. The elements count the VXLAN packets that are not in [`Set::Sources`].
+    Senders,
     /// Addresses of this node's external pods.
     ExternalPods,
     /// A map from the agent's devices to the chains for packets that arrive by them.
@@ -59,7 +61,7 @@ pub enum Set {
 
 impl Set {
     /// All sets.
-    pub const ALL: [Self; 15] = [
+    pub const ALL: [Self; 16] = [
         Self::Frames,
         Self::Pods,
         Self::PortMacs,
@@ -68,6 +70,7 @@ impl Set {
         Self::Peers6,
         Self::Sources,
         Self::Blocks,
+        Self::Senders,
         Self::ExternalPods,
         Self::Origins,
         Self::Receivers,
@@ -78,7 +81,7 @@ impl Set {
     ];
 
     /// The sets whose elements count the packets from peers. The keys start with the peer's MAC address.
-    pub const COUNTED: [Self; 2] = [Self::Blocks, Self::Sources];
+    pub const COUNTED: [Self; 3] = [Self::Blocks, Self::Sources, Self::Senders];
 
     /// Returns the set's name in the kernel.
     #[must_use]
@@ -92,6 +95,7 @@ impl Set {
             Self::Peers6 => "peers6",
             Self::Sources => "sources",
             Self::Blocks => "blocks",
+            Self::Senders => "senders",
             Self::ExternalPods => "guests",
             Self::Origins => "origins",
             Self::Receivers => "receivers",
@@ -118,6 +122,7 @@ impl Set {
             Self::Peers6 => (vec![Ipv6], None),
             Self::Sources => (vec![Mac, Ipv4], None),
             Self::Blocks => (vec![Raw(Layer::Link, 6, 8), address], Some(1024)),
+            Self::Senders => (vec![Mac], None),
             Self::Origins => (vec![Device], Some(3)),
             Self::Receivers => (vec![Mac], Some(2)),
             Self::AgentPorts | Self::HttpPorts => (vec![Port], Some(8)),
@@ -140,6 +145,7 @@ impl Set {
             | Self::Peers6
             | Self::Sources
             | Self::Blocks
+            | Self::Senders
             | Self::ExternalPods
             | Self::Origins
             | Self::AgentPorts
@@ -205,6 +211,8 @@ pub enum Element {
         /// The block's first address.
         first: Ipv4Addr,
     },
+    /// The MAC address of a peer's VXLAN device.
+    Sender(Mac),
     /// The address of an external pod of this node.
     ExternalPod(Ipv4Addr),
     /// The chain for packets that arrive by a device.
@@ -258,6 +266,7 @@ impl Element {
             Self::Peer6(_) => Set::Peers6,
             Self::Source { .. } => Set::Sources,
             Self::Block { .. } => Set::Blocks,
+            Self::Sender(_) => Set::Senders,
             Self::ExternalPod(_) => Set::ExternalPods,
             Self::Origin { .. } => Set::Origins,
             Self::Receiver(_) => Set::Receivers,
@@ -288,7 +297,7 @@ impl Element {
             | Self::Node(address) => address.octets().to_vec(),
             Self::Peer6(address) => address.octets().to_vec(),
             Self::Block { mac, first } => [&mac.0[..], &IPV4, &first.octets()].concat(),
-            Self::Receiver(mac) => mac.0.to_vec(),
+            Self::Receiver(mac) | Self::Sender(mac) => mac.0.to_vec(),
             Self::AgentPort(port) | Self::HttpPort(port) => port.to_be_bytes().to_vec(),
             Self::Source { mac, first, last } => {
                 let field = |address: &Ipv4Addr| [mac_field(*mac), address.octets().to_vec()].concat();

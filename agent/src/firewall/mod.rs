@@ -39,7 +39,7 @@ use weave_proto::{AddressRange, Cidr};
 
 pub use elements::{Element, FAMILIES, Family, Set};
 pub use observe::Counters;
-pub(crate) use received::ReceivedBytes;
+pub(crate) use received::VxlanTraffic;
 pub(crate) use render::device;
 pub use render::{DropReason, SkeletonInputs};
 pub use weave_nftables::{Count, Element as RawElement};
@@ -172,7 +172,7 @@ fn peer_elements(spec: &NodeSpec) -> impl Iterator<Item = Element> + '_ {
             .into_iter()
             .filter_map(move |range| Element::source(mac, range))
             .chain(blocks.into_iter().map(move |first| Element::Block { mac, first }))
-            .chain(std::iter::once(Element::peer(underlay)))
+            .chain([Element::peer(underlay), Element::Sender(mac)])
     })
 }
 

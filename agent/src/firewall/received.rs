@@ -1,29 +1,30 @@
-//! Adds up the bytes of pods' packets that each peer has sent to this node by VXLAN.
+//! Adds up the packets that each peer has sent to this node by VXLAN: the accepted and the dropped ones.
 //!
-//! The kernel counts them for each element of [`Set::COUNTED`]. It looks up each packet in these sets anyway, and a packet
+//! The kernel counts them for each element of [`Set::COUNTED`]. It looks up accepted packets there anyway, and a packet
 //! matches only one element. If another peer gets the addresses, the element is replaced and its count is lost. So the sums
 //! are kept here. Otherwise a sum would decrease, and Prometheus would take the rest for new traffic.
 
 use std::collections::BTreeMap;
 
-use weave_nftables::SetId;
+use weave_nftables::{Count, SetId};
 use weave_proto::PeerName;
+use weave_proto::local::status::PeerTraffic;
 
 use super::elements::TABLE;
-use super::{RawElement, Set, observe};
+use super::{DropReason, RawElement, Set, observe};
 use crate::net::{NetError, Netlink};
 
 /// The sums by peer.
 #[derive(Debug, Default)]
-pub(crate) struct ReceivedBytes {
+pub(crate) struct VxlanTraffic {
     /// The last count of each element. `None` before the first call.
-    last: Option<BTreeMap<(Set, Vec<u8>), u64>>,
-    sums: BTreeMap<PeerName, u64>,
+    last: Option<BTreeMap<(Set, Vec<u8>), Count>>,
+    sums: BTreeMap<PeerName, PeerTraffic>,
 }
 
-impl ReceivedBytes {
+impl VxlanTraffic {
     /// Reads the kernel's counts, and returns the sums.
-    pub(crate) fn read(&mut self, netfilter: &Netlink) -> Result<BTreeMap<PeerName, u64>, NetError> {
+    pub(crate) fn read(&mut self, netfilter: &Netlink) -> Result<BTreeMap<PeerName, PeerTraffic>, NetError> {
         let mut elements = Vec::new();
         for set in Set::COUNTED {
             let id = SetId { family: set.family(), table: TABLE, set: set.name() };
@@ -41,25 +42,36 @@ impl ReceivedBytes {
         let (mut last, mut sums) = (BTreeMap::new(), BTreeMap::new());
         for (set, element) in elements {
             let Some(&mac) = element.key.first_chunk() else { continue };
-            let bytes = element.count.unwrap_or_default().bytes;
+            let count = element.count.unwrap_or_default();
             let peer = PeerName::from_bits(mac);
-            let sum = sums.entry(peer).or_insert_with(|| self.sums.get(&peer).copied().unwrap_or(0));
+            let sum = sums.entry(peer).or_insert_with(|| self.sums.remove(&peer).unwrap_or_default());
             let key = (set, element.key);
-            // A new element starts at 0, also if it has the key of an earlier one.
             if let Some(before) = &before {
-                *sum += before.get(&key).and_then(|&last| bytes.checked_sub(last)).unwrap_or(bytes);
+                add(sum, set, before.get(&key).and_then(|&last| increase(last, count)).unwrap_or(count));
             }
-            last.insert(key, bytes);
+            last.insert(key, count);
         }
         self.last = Some(last);
         self.sums = sums;
     }
 }
 
+/// Returns what an element has counted between two readings. `None` if it was replaced by one with the same key.
+fn increase(last: Count, now: Count) -> Option<Count> {
+    Some(Count { packets: now.packets.checked_sub(last.packets)?, bytes: now.bytes.checked_sub(last.bytes)? })
+}
+
+fn add(sum: &mut PeerTraffic, set: Set, count: Count) {
+    if set != Set::Senders {
+        sum.received_packets += count.packets;
+        sum.received_bytes += count.bytes;
+    } else if count.packets > 0 {
+        *sum.drops.entry(DropReason::ForgedSource.name().to_owned()).or_default() += count.packets;
+    }
+}
+
 #[cfg(test)]
 mod tests {
-    use weave_nftables::Count;
-
     use super::*;
 
     const PEERS: [PeerName; 2] =
@@ -73,10 +85,10 @@ mod tests {
 
     #[test]
     fn sums_never_decrease_when_elements_are_replaced() {
-        let mut received = ReceivedBytes::default();
+        let mut received = VxlanTraffic::default();
         let mut sums = |elements: Vec<_>| {
             received.update(elements);
-            PEERS.map(|peer| received.sums.get(&peer).copied())
+            PEERS.map(|peer| received.sums.get(&peer).map(|sum| sum.received_bytes))
         };
         assert_eq!(sums(vec![element(0, 0, 100)]), [Some(0), None], "counted before the agent's start");
         assert_eq!(sums(vec![element(0, 0, 150), element(0, 16, 10)]), [Some(60), None]);

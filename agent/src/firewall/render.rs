@@ -441,16 +441,19 @@ impl SkeletonInputs {
 
 /// Returns the chains for packets from the bridge, from VXLAN devices, and for VXLAN packets themselves.
 fn by_origin() -> [Chain; 3] {
-    let from_peer = rule()
-        .equals(Field::INPUT_TYPE, ETHERNET.to_ne_bytes())
-        .equals(FRAME_TYPE, IP)
-        .within([FRAME_FROM, SOURCE], Set::Sources.name());
+    let frame = || rule().equals(Field::INPUT_TYPE, ETHERNET.to_ne_bytes());
+    let from_tunnel = vec![
+        frame().equals(FRAME_TYPE, IP).within([FRAME_FROM, SOURCE], Set::Sources.name()).accept(),
+        // The lookup counts the packet for its peer.
+        count_and_drop(frame().within([FRAME_FROM], Set::Senders.name()), DropReason::ForgedSource),
+        count_and_drop(rule(), DropReason::ForgedSource),
+    ];
     [
         chain(
             "from_bridge",
             vec![count_and_drop(rule().differs(Field::PACKET_TYPE, [0]), DropReason::NotUnicast)],
         ),
-        chain("from_tunnel", vec![from_peer.accept(), count_and_drop(rule(), DropReason::ForgedSource)]),
+        chain("from_tunnel", from_tunnel),
         chain(
             "vxlan_in",
             vec![

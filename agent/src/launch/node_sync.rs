@@ -8,7 +8,7 @@ use std::time::Duration;
 use tokio::sync::{mpsc, watch};
 use weave_overlay::{ForwardingTable, Vtep};
 use weave_proto::PeerName;
-use weave_proto::local::status::NodeStatus;
+use weave_proto::local::status::{NodeStatus, PeerTraffic};
 use weave_router::NodeSnapshot;
 
 use crate::cni::records::external_ports;
@@ -80,7 +80,7 @@ impl NodeSync {
                 () = async { drop(shutdown.wait_for(|stops| *stops).await) } => return self.hand_over().await,
                 // In a large mesh this takes milliseconds, in which no pod is attached.
                 _ = interval.tick() => {
-                    if let Ok(newest) = self.node.received_bytes().await {
+                    if let Ok(newest) = self.node.vxlan_traffic().await {
                         received = newest;
                     }
                     damaged = damaged_packets::count();
@@ -139,9 +139,9 @@ impl NodeSync {
         self.presence.as_ref()?.check().err().map(|gone| gone.to_string())
     }
 
-    /// Updates the node's part of the status. `received` has the bytes that peers have sent by VXLAN, and `damaged` is the
+    /// Updates the node's part of the status. `received` counts what peers have sent by VXLAN, and `damaged` is the
     /// number of packets with a wrong checksum.
-    async fn report(&self, received: &BTreeMap<PeerName, u64>, damaged: u64) {
+    async fn report(&self, received: &BTreeMap<PeerName, PeerTraffic>, damaged: u64) {
         // The reconciler applies the newest spec before it answers. So the health includes that spec.
         let drops = self.node.counters().await.unwrap_or_default();
         let health = self.node.health();
@@ -168,7 +168,7 @@ impl NodeSync {
                 .chain([(BAD_CHECKSUM, damaged)])
                 .map(|(name, count)| (name.to_owned(), count))
                 .collect(),
-            vxlan_received_bytes: received.clone(),
+            vxlan_peers: received.clone(),
         };
         let changed = self.status.send_if_modified(|old| {
             let differs = *old != status;

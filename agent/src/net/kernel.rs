@@ -8,6 +8,7 @@ use netlink_sys::protocols::NETLINK_NETFILTER;
 use rustix::io::Errno;
 use weave_proto::PeerName;
 use weave_proto::local::cni::PodPort;
+use weave_proto::local::status::PeerTraffic;
 
 use super::desired::{DesiredState, PortPod};
 use super::error::Problem;
@@ -19,7 +20,7 @@ use super::plan::{self, Step};
 use super::sysctl::Sysctls;
 use super::{NetError, Netlink};
 use crate::firewall::foreign::{self, ForeignChain};
-use crate::firewall::{self, Change, Counters, RawElement, ReceivedBytes, Set, conntrack, elements};
+use crate::firewall::{self, Change, Counters, RawElement, Set, VxlanTraffic, conntrack, elements};
 
 /// Access to the network namespace in which it was opened.
 pub(super) struct Kernel {
@@ -29,7 +30,7 @@ pub(super) struct Kernel {
     indices: Indices,
     /// The values of the counters when their tables were last replaced.
     earlier_counters: Counters,
-    received: ReceivedBytes,
+    received: VxlanTraffic,
 }
 
 impl Kernel {
@@ -42,7 +43,7 @@ impl Kernel {
             sysctls,
             indices: Indices::new(),
             earlier_counters: Counters::new(),
-            received: ReceivedBytes::default(),
+            received: VxlanTraffic::default(),
         })
     }
 
@@ -80,8 +81,8 @@ impl Kernel {
         Ok(counters)
     }
 
-    /// Returns the bytes of packets that were received by VXLAN, by peer.
-    pub(super) fn received_bytes(&mut self) -> Result<BTreeMap<PeerName, u64>, NetError> {
+    /// Returns the counts of the packets that were received by VXLAN, by peer.
+    pub(super) fn vxlan_traffic(&mut self) -> Result<BTreeMap<PeerName, PeerTraffic>, NetError> {
         self.received.read(&self.netfilter)
     }
 

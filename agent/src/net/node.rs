@@ -8,6 +8,7 @@ use std::sync::Arc;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::Instant;
 use weave_proto::local::cni::PodPort;
+use weave_proto::local::status::PeerTraffic;
 use weave_proto::{Cidr, PeerName};
 
 use super::names::Mac;
@@ -143,12 +144,12 @@ impl NodeNetwork {
         self.request(|reply| Request::Counters { reply }).await?
     }
 
-    /// Returns the bytes of pods' packets that were received by VXLAN, by peer.
+    /// Returns the counts of the packets that were received by VXLAN, by peer.
     ///
     /// # Errors
     /// Returns an error if the kernel's state cannot be read.
-    pub async fn received_bytes(&self) -> Result<BTreeMap<PeerName, u64>, NetError> {
-        self.request(|reply| Request::ReceivedBytes { reply }).await?
+    pub async fn vxlan_traffic(&self) -> Result<BTreeMap<PeerName, PeerTraffic>, NetError> {
+        self.request(|reply| Request::VxlanTraffic { reply }).await?
     }
 
     /// Sends an IPv4 packet as if it came from a pod of this node. The pod gets the answer. Returns the time at which the packet

@@ -174,7 +174,7 @@ pub(crate) fn sample() -> Status {
         problems: vec![],
         repairs: [("route".to_owned(), 2), ("firewall".to_owned(), 1)].into(),
         drops: [("source".to_owned(), 12), ("arp".to_owned(), 0)].into(),
-        vxlan_received_bytes: BTreeMap::new(),
+        vxlan_peers: BTreeMap::new(),
         policies: Some(PolicyStatus {
             policies: 3,
             pods: 1,

@@ -3,6 +3,7 @@
 //! The agent publishes a new one after each batch of work. The command line tool, the HTTP server and the metrics use no
 //! other source, so their values agree. Later versions only add fields, and readers ignore unknown ones.
 
+mod counters;
 mod problem;
 #[cfg(test)]
 mod tests;
@@ -16,6 +17,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::peer::{SUPPORTED_VERSIONS, UniverseId, WireVersion};
 use crate::{AddressRange, Cidr, Nickname, PeerName, PeerUid};
+pub use counters::{PeerTraffic, SessionStatus, TunnelStatus};
 pub use problem::{Problem, ProblemKind, Severity};
 
 /// The status of an agent at one moment.
@@ -186,9 +188,9 @@ pub struct NodeStatus {
     pub repairs: BTreeMap<String, u64>,
     /// Number of dropped packets, by reason.
     pub drops: BTreeMap<String, u64>,
-    /// Bytes of pods' packets that were received by VXLAN, by peer. Packets have no VXLAN header any more.
+    /// The packets that arrived by VXLAN, by peer.
     #[serde(default)]
-    pub vxlan_received_bytes: BTreeMap<PeerName, u64>,
+    pub vxlan_peers: BTreeMap<PeerName, PeerTraffic>,
     /// The network policies. `None` if the agent does not enforce them.
     #[serde(default)]
     pub policies: Option<PolicyStatus>,
@@ -222,46 +224,6 @@ pub struct DeniedPackets {
     pub port: u16,
     /// Number of packets.
     pub packets: u64,
-}
-
-/// Counters of the tunnels in user space, since they were started.
-#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
-#[cfg_attr(test, derive(schemars::JsonSchema))]
-pub struct TunnelStatus {
-    /// Bytes of sent datagrams: packets, probes and relayed frames.
-    pub sent_bytes: u64,
-    /// Bytes of all received datagrams.
-    pub received_bytes: u64,
-    /// Number of authentic records received. A record contains a part of a packet, or several small packets.
-    pub opened_records: u64,
-    /// Number of records forwarded for other peers.
-    pub relayed_frames: u64,
-    /// Number of dropped packets or records, by reason. All reasons are present.
-    pub drops: BTreeMap<String, u64>,
-    /// How often the kernel did not support a fast path, by kind.
-    pub fallbacks: BTreeMap<String, u64>,
-}
-
-impl TunnelStatus {
-    /// The reason for records of a session that the agent does not have. Some are normal when agents start, because one of two
-    /// peers has a new session first.
-    pub const UNKNOWN_SESSION: &str = "unknown session";
-}
-
-/// Counters of the session with a peer, since it began.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
-#[cfg_attr(test, derive(schemars::JsonSchema))]
-pub struct SessionStatus {
-    /// Number of records with pods' packets that were encrypted for the peer.
-    pub sealed_records: u64,
-    /// Number of authentic records from the peer, including probes.
-    pub opened_records: u64,
-    /// Bytes of the decrypted records with pods' packets from the peer.
-    #[serde(default)]
-    pub received_bytes: u64,
-    /// How often the keys for packets to the peer were replaced.
-    #[serde(default)]
-    pub rekeys: u64,
 }
 
 /// A connection or a connection attempt.

@@ -1,7 +1,8 @@
-//! A real Prometheus reads the metrics of two agents, and checks the dashboard and the alerts in `deploy`.
+//! A real Prometheus reads the metrics of agents, and checks the dashboard and the alerts in `deploy`.
 
 use std::collections::BTreeSet;
 use std::fs;
+use std::net::{Ipv4Addr, UdpSocket};
 use std::path::Path;
 use std::time::Duration;
 
@@ -11,7 +12,8 @@ use weave_netns::command::{self, ChildGuard};
 use weave_netns::ns::Netns;
 use weave_netns::{Host, Lab, eventually, probe, run_in_lab};
 
-const TIMEOUT: Duration = Duration::from_secs(15);
+/// The agents read their counters every 10 seconds.
+const TIMEOUT: Duration = Duration::from_secs(30);
 const DEPLOY: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../deploy");
 /// Metrics that have no samples here, because only Kubernetes has network policies.
 const OF_POLICIES: [&str; 2] = ["weave_policy_", "weavenpc_"];
@@ -96,6 +98,50 @@ fn metrics_of_alerts(alerts: &str) -> BTreeSet<&str> {
     words.filter(|word| word.starts_with("weave_") || word.starts_with("weavenpc_")).collect()
 }
 
+/// Sends one packet from a node with a source address that the receiver's node owns.
+fn send_with_foreign_source(host: &Host, to: Ipv4Addr) -> Result<()> {
+    let (node, source) = (host.ns()?, Ipv4Addr::from_bits(to.to_bits() + 100));
+    node.ip(&format!("address replace {source}/32 dev lo"))?;
+    node.enter(|| UdpSocket::bind((source, 0))?.send_to(b"forged", (to, 9)))??;
+    Ok(())
+}
+
+#[test]
+fn packets_and_drops_are_counted_for_their_peer() {
+    run_in_lab(|lab| {
+        let hosts = lab.mesh_with(&["a", "b", "c"], |options| options.flag("--metrics-addr=0.0.0.0:6782"))?;
+        let (a, b, c) = (&hosts[0], &hosts[1], &hosts[2]);
+        lab.add_rules(
+            "no_vxlan",
+            &format!("ip saddr {0} udp dport 6784 drop\nip daddr {0} udp dport 6784 drop", c.address()),
+        )?;
+        let prometheus = Prometheus::start(lab, &lab.settings().cache.join("weave-prometheus"), &[a, b, c])?;
+        let expect =
+            |expression: &str| eventually(TIMEOUT, "the value", || prometheus.expect_series(expression));
+        let (server, clients) = (a.pod("server")?, [b.pod("client")?, c.pod("client")?]);
+        for (host, method) in [(b, "fastdp"), (c, "sleeve")] {
+            host.wait_path_alive(a, method, TIMEOUT)?;
+            a.wait_path_alive(host, method, TIMEOUT)?;
+        }
+        expect("weave_peer_reachable{instance='a', nickname='c', method='sleeve'}")?;
+        let cases = [(b, 3, "vxlan", "forged_source"), (c, 5, "tunnel", "foreign source")];
+        for ((host, packets, ..), client) in cases.into_iter().zip(&clients) {
+            for _ in 0..packets {
+                probe::ping(client.ns(), server.address())?;
+            }
+            send_with_foreign_source(host, server.address())?;
+        }
+        for (host, packets, transport, reason) in cases {
+            let labels = format!("instance='a', nickname='{}', transport='{transport}'", host.name());
+            expect(&format!("weave_peer_received_packets_total{{{labels}}} == {packets}"))?;
+            expect(&format!("weave_peer_dropped_packets_total{{{labels}, reason='{reason}'}} == 1"))?;
+        }
+        // The totals contain the drops of the peers.
+        expect("weave_dropped_packets_total{instance='a', reason='forged_source'} == 1")?;
+        expect("weave_tunnel_drops_total{instance='a', reason='foreign source'} == 1")
+    });
+}
+
 #[test]
 fn dashboard_and_alerts_work_with_a_real_prometheus() {
     run_in_lab(|lab| {
@@ -115,6 +161,9 @@ fn dashboard_and_alerts_work_with_a_real_prometheus() {
         let prometheus = Prometheus::start(lab, &programs, &[&hosts[0], &hosts[1]])?;
         let (one, other) = (hosts[0].pod("one")?, hosts[1].pod("other")?);
         eventually(TIMEOUT, "the pods connect", || probe::ping(one.ns(), other.address()))?;
+
+        // The graph of drops by peer needs a dropped packet.
+        send_with_foreign_source(&hosts[1], one.address())?;
 
         let dashboard = fs::read(Path::new(DEPLOY).join("grafana-dashboard.json"))?;
         let mut expressions = expressions(&serde_json::from_slice(&dashboard)?);

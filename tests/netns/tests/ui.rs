@@ -7,7 +7,7 @@ use anyhow::{Result, ensure};
 use weave_netns::browser::Browser;
 use weave_netns::pair::PASSWORD;
 use weave_netns::settings::Settings;
-use weave_netns::{Host, run_in_lab};
+use weave_netns::{Host, eventually, probe, run_in_lab};
 
 /// How long the agents may take to select a path on a busy machine.
 const TIMEOUT: Duration = Duration::from_secs(30);
@@ -39,8 +39,9 @@ fn page_follows_three_real_agents() {
         check_keyboard(&mut page)?;
 
         let owners = [0, 0, 1, 1, 1, 1, 1, 1, 2, 2, 2].into_iter().enumerate();
-        let _pods: Vec<_> =
+        let pods: Vec<_> =
             owners.map(|(pod, host)| hosts[host].pod(&format!("pod{pod}"))).collect::<Result<_>>()?;
+        eventually(TIMEOUT, "a pod of node3 reaches node1", || probe::ping(pods[8].ns(), pods[0].address()))?;
         hosts[2].ns()?.nft(
             "table inet block { chain input { type filter hook input priority -10; udp dport 6784 drop; }; }",
         )?;
@@ -52,6 +53,7 @@ fn page_follows_three_real_agents() {
         page.wait_text("#peers tr:first-child :focus", &["node3"])?;
         page.press(&["Enter"])?;
         page.wait_text("#detail", &["Not fastdp", "Not relay node2"])?;
+        page.wait_true("/Received[1-9]/.test(document.querySelector('#detail').textContent)")?;
         check_accessibility_tree(&mut page)?;
         check_layout(&mut page, "light", "ui.png")?;
 

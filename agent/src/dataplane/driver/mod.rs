@@ -512,7 +512,8 @@ impl Driver {
             Some((peer, engine.session_status(session)?))
         };
         let sessions = self.sessions.peers().into_iter().filter_map(of).collect();
-        let counted = DataplaneStats { tunnels: stats::tunnel_status(&engine.counters()), sessions };
+        let tunnels = stats::tunnel_status(&engine.counters(), &engine.peer_counters());
+        let counted = DataplaneStats { tunnels, sessions };
         if let Some(report) = self.stats_reporter.next_report(counted, now) {
             self.emit(DriverEvent::Stats(Box::new(report)));
         }

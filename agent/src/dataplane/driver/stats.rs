@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use weave_proto::PeerName;
-use weave_proto::local::status::{SessionStatus, TunnelStatus};
+use weave_proto::local::status::{PeerTraffic, SessionStatus, TunnelStatus};
 
 use crate::dataplane::sleeve::CountersSnapshot;
 
@@ -50,37 +50,58 @@ impl StatsReporter {
 }
 
 /// Returns the engine's counters by the names in the status document.
-pub(super) fn tunnel_status(count: &CountersSnapshot) -> TunnelStatus {
-    let by_name =
-        |counts: &[(&str, u64)]| counts.iter().map(|&(name, count)| (name.to_owned(), count)).collect();
+pub(super) fn tunnel_status(
+    count: &CountersSnapshot,
+    peers: &BTreeMap<PeerName, CountersSnapshot>,
+) -> TunnelStatus {
+    // Most peers of a large mesh use only VXLAN.
+    let has_counts = |(_, traffic): &(_, PeerTraffic)| *traffic != PeerTraffic::default();
     TunnelStatus {
         sent_bytes: count.bytes_sent,
         received_bytes: count.bytes_received,
         opened_records: count.records_opened,
         relayed_frames: count.relayed,
-        drops: by_name(&[
-            ("forged", count.forged),
-            ("replayed", count.replayed),
-            (TunnelStatus::UNKNOWN_SESSION, count.unknown_records),
-            ("malformed", count.malformed),
-            ("foreign source", count.foreign_source),
-            ("congestion", count.congestion_drops),
-            ("no session", count.no_route),
-            ("not sendable", count.not_taken),
-            ("too long", count.too_long_sent),
-            ("key used up", count.exhausted),
-            ("send failed", count.send_failures),
-            ("quic queue full", count.quic_queue_full),
-            ("device refused", count.device_write_failures),
-            ("relay refused", count.relay_refused),
-            ("relay without a way", count.relay_no_way),
-            ("relay loop", count.relay_loops),
-        ]),
-        fallbacks: by_name(&[
+        drops: by_name(drops(count)),
+        peers: peers.iter().map(|(&peer, count)| (peer, traffic(count))).filter(has_counts).collect(),
+        fallbacks: by_name([
             ("sent one by one", count.unsegmented_batches),
             ("cut for the device", count.device_splits),
         ]),
     }
+}
+
+fn traffic(count: &CountersSnapshot) -> PeerTraffic {
+    PeerTraffic {
+        received_packets: count.packets_opened,
+        received_bytes: count.packet_bytes_opened,
+        drops: by_name(drops(count).filter(|&(_, count)| count > 0)),
+    }
+}
+
+fn drops(count: &CountersSnapshot) -> impl Iterator<Item = (&'static str, u64)> {
+    [
+        ("forged", count.forged),
+        ("replayed", count.replayed),
+        (TunnelStatus::UNKNOWN_SESSION, count.unknown_records),
+        ("malformed", count.malformed),
+        ("foreign source", count.foreign_source),
+        ("congestion", count.congestion_drops),
+        ("no session", count.no_route),
+        ("not sendable", count.not_taken),
+        ("too long", count.too_long_sent),
+        ("key used up", count.exhausted),
+        ("send failed", count.send_failures),
+        ("quic queue full", count.quic_queue_full),
+        ("device refused", count.device_write_failures),
+        ("relay refused", count.relay_refused),
+        ("relay without a route", count.relay_no_route),
+        ("relay loop", count.relay_loops),
+    ]
+    .into_iter()
+}
+
+fn by_name(counts: impl IntoIterator<Item = (&'static str, u64)>) -> BTreeMap<String, u64> {
+    counts.into_iter().map(|(name, count)| (name.to_owned(), count)).collect()
 }
 
 #[cfg(test)]
@@ -93,7 +114,7 @@ mod tests {
         let at = |millis| start + Duration::from_millis(millis);
         let mut count = CountersSnapshot::default();
         let counted = |count: &CountersSnapshot| DataplaneStats {
-            tunnels: tunnel_status(count),
+            tunnels: tunnel_status(count, &BTreeMap::new()),
             ..DataplaneStats::default()
         };
         assert!(reporter.next_report(counted(&count), at(0)).is_some());

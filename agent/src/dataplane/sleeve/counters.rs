@@ -1,10 +1,18 @@
 //! Counts the engine's packets, records, errors and drops.
+//!
+//! Each peer has its own [`Counters`], and the engine has one more for events without a known peer. An event is counted in
+//! exactly one of them. The totals are added up when they are read.
 
+use std::collections::BTreeMap;
+use std::ops::Add;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+
+use weave_proto::PeerName;
 
 macro_rules! counters {
     ($($(#[$doc:meta])+ $name:ident,)+) => {
-        /// The engine's counters, all since it was started.
+        /// The counters of one peer, or those of events without a known peer.
         #[derive(Debug, Default)]
         pub struct Counters {
             $($(#[$doc])+ pub(super) $name: Counter,)+
@@ -23,6 +31,14 @@ macro_rules! counters {
                 CountersSnapshot { $($name: self.$name.now(),)+ }
             }
         }
+
+        impl Add for CountersSnapshot {
+            type Output = Self;
+
+            fn add(self, other: Self) -> Self {
+                Self { $($name: self.$name + other.$name,)+ }
+            }
+        }
     };
 }
 
@@ -39,7 +55,7 @@ counters! {
     batches_sent,
     /// Bytes of UDP payload sent.
     bytes_sent,
-    /// Failed sends.
+    /// Records that could not be sent.
     send_failures,
     /// Batches that were sent record by record, because the kernel or the device could not segment them.
     unsegmented_batches,
@@ -51,6 +67,10 @@ counters! {
     records_opened,
     /// Bytes of UDP payload received.
     bytes_received,
+    /// Authentic packets with a source address of their peer. A GSO packet counts as one.
+    packets_opened,
+    /// Bytes of the decrypted records with packets.
+    packet_bytes_opened,
     /// Packets to an address without an owner, or whose owner has no session.
     no_route,
     /// Packets from the device that cannot be sent: malformed, or too long for the path.
@@ -72,13 +92,53 @@ counters! {
     /// Relay frames that are malformed, have no session, or do not come from the session's peer.
     relay_refused,
     /// Relay frames to a peer without a route.
-    relay_no_way,
+    relay_no_route,
     /// Relay frames without hops left, or whose route leads back.
     relay_loops,
-    /// Batches dropped because the queue of a QUIC connection was full.
+    /// Records dropped because the queue of a QUIC connection was full.
     quic_queue_full,
     /// Packets dropped because of a congestion mark that they cannot carry (RFC 6040).
     congestion_drops,
+}
+
+impl Counters {
+    /// Returns the number of records that a transport has refused.
+    pub(super) fn unsent(&self) -> u64 {
+        self.too_long_sent.now() + self.send_failures.now() + self.quic_queue_full.now()
+    }
+}
+
+/// The counters of all peers. They last longer than sessions.
+#[derive(Default)]
+pub(super) struct PeerCounters {
+    peers: BTreeMap<PeerName, Arc<Counters>>,
+    /// The sum of the peers that are gone.
+    former: CountersSnapshot,
+}
+
+impl PeerCounters {
+    /// Returns the counters of a peer. They are kept while a clone of the result exists.
+    pub(super) fn of(&mut self, peer: PeerName) -> Arc<Counters> {
+        Arc::clone(self.peers.entry(peer).or_default())
+    }
+
+    /// Forgets the peers that no session and no table refers to. Their counts stay in the total.
+    pub(super) fn forget_unused(&mut self) {
+        self.peers.retain(|_, count| {
+            let Some(unused) = Arc::get_mut(count) else { return true };
+            self.former = self.former + unused.snapshot();
+            false
+        });
+    }
+
+    pub(super) fn by_peer(&self) -> impl Iterator<Item = (PeerName, CountersSnapshot)> {
+        self.peers.iter().map(|(&peer, count)| (peer, count.snapshot()))
+    }
+
+    /// Returns the sum of all present and former peers.
+    pub(super) fn total(&self) -> CountersSnapshot {
+        self.by_peer().fold(self.former, |sum, (_, count)| sum + count)
+    }
 }
 
 /// One counter.
@@ -100,5 +160,22 @@ impl Counter {
     pub(super) fn now(&self) -> u64 {
         let Self(value) = self;
         value.load(Ordering::Relaxed)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn total_keeps_the_counts_of_a_forgotten_peer() {
+        let mut counters = PeerCounters::default();
+        let in_table = counters.of(PeerName::from_bits([2, 0, 0, 0, 0, 1]));
+        counters.forget_unused();
+        in_table.forged.add(3);
+        assert_eq!((counters.by_peer().count(), counters.total().forged), (1, 3));
+        drop(in_table);
+        counters.forget_unused();
+        assert_eq!((counters.by_peer().count(), counters.total().forged), (0, 3));
     }
 }

@@ -13,10 +13,10 @@ use weave_sleeve::prefix_table::PrefixTable;
 use weave_sleeve::relay::{MAX_HOPS, RelayHeader};
 use weave_sleeve::session::{Output, SealEpoch, Session, SessionConfig};
 
-use super::counters::Counters;
+use super::counters::PeerCounters;
 use super::endpoint::{Egress, Endpoint, EndpointWriter, NextHop, SendVia};
 use super::socket::Socket;
-use super::table::{ReceiveKeys, ReceiveSession, RelayRoute, SendRoute, SharedSessionState, Table};
+use super::table::{PeerSlot, ReceiveKeys, ReceiveSession, RelayRoute, SendRoute, SharedSessionState, Table};
 
 /// How to reach a peer.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -54,6 +54,7 @@ pub(super) struct EngineState {
     name: PeerName,
     peers: BTreeMap<PeerName, PeerConfig>,
     sessions: BTreeMap<u32, SessionState>,
+    pub(super) counters: PeerCounters,
     prober: Encapsulator,
     changed: bool,
 }
@@ -92,7 +93,14 @@ struct ResolvedEgress {
 impl EngineState {
     pub(super) fn new(name: PeerName) -> Self {
         let (peers, sessions) = (BTreeMap::new(), BTreeMap::new());
-        Self { name, peers, sessions, prober: Encapsulator::new(), changed: false }
+        Self {
+            name,
+            peers,
+            sessions,
+            counters: PeerCounters::default(),
+            prober: Encapsulator::new(),
+            changed: false,
+        }
     }
 
     pub(super) fn set_peers(&mut self, peers: Vec<PeerConfig>) {
@@ -111,7 +119,7 @@ impl EngineState {
             remote,
             seal: None,
             open: Vec::new(),
-            status: Arc::default(),
+            status: Arc::new(SharedSessionState { count: self.counters.of(peer), ..Default::default() }),
             probes: 0,
             sealed_before: 0,
         };
@@ -125,6 +133,7 @@ impl EngineState {
     }
 
     pub(super) fn on_tick(&mut self, now: Instant) -> Option<Instant> {
+        self.counters.forget_unused();
         for session in self.sessions.values_mut() {
             let busiest = session.seal.iter().flat_map(|seal| &seal.keys).map(|key| key.used()).max();
             session.protocol.handle_sealed(busiest.unwrap_or(0), now);
@@ -160,7 +169,7 @@ impl EngineState {
     }
 
     /// Sends a probe. Returns true if it was sent.
-    pub(super) fn probe(&mut self, probe: ProbeRequest<'_>, socket: &Socket, count: &Counters) -> bool {
+    pub(super) fn probe(&mut self, probe: ProbeRequest<'_>, socket: &Socket) -> bool {
         let ProbeRequest { session: index, egress, content, len } = probe;
         let Some(session) = self.sessions.get(&index) else { return false };
         let Some(key) = session.seal.as_ref().and_then(|seal| seal.keys.first()) else { return false };
@@ -171,9 +180,12 @@ impl EngineState {
         let relay_header = relay_header.as_ref().map_or(&[][..], |relay_header| relay_header);
         let confirmed = session.status.opened.load(Ordering::Relaxed);
         let params = SendParams { key, confirmed, datagram_len: len, relay_header };
+        let count = &*session.status.count;
+        let unsent_before = count.unsent();
         let mut out = EndpointWriter { socket, endpoint: &endpoint, count };
-        let sent = self.prober.push_probe(content, len, &params, &mut out).is_ok();
-        if let Some(session) = self.sessions.get_mut(&index).filter(|_| sent) {
+        let sealed = self.prober.push_probe(content, len, &params, &mut out).is_ok();
+        let sent = sealed && count.unsent() == unsent_before;
+        if let Some(session) = self.sessions.get_mut(&index).filter(|_| sealed) {
             session.probes += 1;
         }
         sent
@@ -198,7 +210,6 @@ impl EngineState {
         Some(SessionStatus {
             sealed_records: session.sealed_records(),
             opened_records: session.status.received.load(Ordering::Relaxed),
-            received_bytes: session.status.received_bytes.load(Ordering::Relaxed),
             // Each new key begins an epoch. The first one has the number 0.
             rekeys: session.protocol.sending_epoch(),
         })
@@ -215,7 +226,9 @@ impl EngineState {
     }
 
     #[expect(clippy::cast_possible_truncation, reason = "there are fewer than 2^32 peers")]
-    fn table(&self) -> Table {
+    fn table(&mut self) -> Table {
+        let counters: Vec<_> = self.peers.keys().map(|&peer| self.counters.of(peer)).collect();
+        let peer_slot = |(peer, count)| PeerSlot { route: self.send_route(peer), count };
         let slots = || self.peers.values().zip(0_u32..);
         let prefixes = slots().flat_map(|(peer, slot)| peer.ranges.iter().map(move |&range| (range, slot)));
         let slot_of = |name: PeerName| self.peers.keys().position(|&peer| peer == name).map(|at| at as u32);
@@ -229,7 +242,7 @@ impl EngineState {
         };
         Table {
             ranges: PrefixTable::new(prefixes),
-            peers: self.peers.values().map(|peer| self.send_route(peer)).collect(),
+            peers: self.peers.values().zip(counters).map(peer_slot).collect(),
             sessions: self.sessions.iter().map(opening).collect(),
             forwards: self
                 .peers

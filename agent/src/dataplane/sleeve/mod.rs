@@ -44,6 +44,7 @@ mod socket;
 mod table;
 mod worker;
 
+use std::collections::BTreeMap;
 use std::io;
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -173,11 +174,7 @@ impl Engine {
     /// session or the transport does not exist, or the datagram exceeds the known path MTU.
     pub fn probe(&self, session: u32, egress: &Egress, content: &[u8], len: usize) -> bool {
         let Some(Worker { socket, .. }) = self.workers.first() else { return false };
-        let count = &self.shared.count;
-        let refused = || count.too_long_sent.now() + count.send_failures.now() + count.quic_queue_full.now();
-        let before = refused();
-        let probe = ProbeRequest { session, egress, content, len };
-        self.shared.state().probe(probe, socket, count) && refused() == before
+        self.shared.state().probe(ProbeRequest { session, egress, content, len }, socket)
     }
 
     /// Uses a QUIC connection with `peer` as a transport. The returned task receives records until it is dropped or the
@@ -213,10 +210,16 @@ impl Engine {
         self.shared.state().relayed(session)
     }
 
-    /// Returns the present counters.
+    /// Returns the totals since the engine was started.
     #[must_use]
     pub fn counters(&self) -> CountersSnapshot {
-        self.shared.count.snapshot()
+        self.shared.count.snapshot() + self.shared.state().counters.total()
+    }
+
+    /// Returns each peer's part of [`Self::counters`].
+    #[must_use]
+    pub fn peer_counters(&self) -> BTreeMap<PeerName, CountersSnapshot> {
+        self.shared.state().counters.by_peer().collect()
     }
 
     /// Stops the threads and waits for them. The device persists.

@@ -10,7 +10,6 @@ use weave_sleeve::encapsulate::{EncapsulateError, Encapsulator, SendParams};
 use weave_sleeve::segment::TunPacket;
 use weave_sleeve::vnet::VNET_LEN;
 
-use super::counters::Counters;
 use super::endpoint::EndpointWriter;
 use super::shared::{Shared, Worker};
 use super::snapshot::SnapshotReader;
@@ -78,19 +77,19 @@ impl Outbound {
         let Ok(packet) = TunPacket::parse(frame) else { return count.not_taken.one() };
         let table = Arc::clone(self.table.value());
         let owner = table.ranges.lookup(packet.inner.destination(packet.bytes));
-        let route = owner.and_then(|slot| table.peers.get(slot as usize)?.as_ref());
-        let Some(route) = route else { return count.no_route.one() };
+        let Some(peer) = owner.and_then(|slot| table.peers.get(slot as usize)) else {
+            return count.no_route.one();
+        };
+        let Some(route) = &peer.route else { return peer.count.no_route.one() };
         if !self.route.as_ref().is_some_and(|current| Arc::ptr_eq(current, route)) {
             self.flush();
             self.route = Some(Arc::clone(route));
         }
-        let Some((params, mut out)) = on(route, self.queue, &self.socket, &self.shared.count) else {
-            return;
-        };
+        let Some((params, mut out)) = on(route, self.queue, &self.socket) else { return };
         match self.encapsulator.push(packet, &params, &mut out) {
             Ok(()) => {}
-            Err(EncapsulateError::Segment(_)) => self.shared.count.not_taken.one(),
-            Err(EncapsulateError::Exhausted(_)) => self.shared.count.exhausted.one(),
+            Err(EncapsulateError::Segment(_)) => peer.count.not_taken.one(),
+            Err(EncapsulateError::Exhausted(_)) => peer.count.exhausted.one(),
         }
     }
 
@@ -99,11 +98,9 @@ impl Outbound {
         if self.encapsulator.is_empty() {
             return;
         }
-        let Some((params, mut out)) = on(route, self.queue, &self.socket, &self.shared.count) else {
-            return;
-        };
+        let Some((params, mut out)) = on(route, self.queue, &self.socket) else { return };
         if self.encapsulator.flush(&params, &mut out).is_err() {
-            self.shared.count.exhausted.one();
+            route.status.count.exhausted.one();
         }
     }
 }
@@ -115,14 +112,13 @@ fn on<'a>(
     route: &'a SendRoute,
     queue: usize,
     socket: &'a Socket,
-    count: &'a Counters,
 ) -> Option<(SendParams<'a>, EndpointWriter<'a>)> {
     let keys = &route.seal.keys;
     let at = queue % keys.len().max(1);
     let key = keys.get(at)?;
     let confirmed = route.status.opened.load(Ordering::Relaxed);
     let relay_header = route.relay_headers.get(at).map_or(&[][..], |relay_header| relay_header);
-    let out = EndpointWriter { socket, endpoint: &route.endpoint, count };
+    let out = EndpointWriter { socket, endpoint: &route.endpoint, count: &route.status.count };
     Some((
         SendParams {
             key,

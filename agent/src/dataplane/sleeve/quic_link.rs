@@ -53,8 +53,9 @@ impl QuicLink {
     pub(super) fn send(&self, batch: &Batch<'_>, count: &Counters) {
         let Batch { datagrams, segment, .. } = *batch;
         let Self(link) = self;
+        let records_from = |at: usize| (datagrams.len() - at).div_ceil(segment) as u64;
         if link.connection.datagram_send_buffer_space() < datagrams.len() {
-            return count.quic_queue_full.one();
+            return count.quic_queue_full.add(records_from(0));
         }
         let whole = Bytes::copy_from_slice(datagrams);
         let mut at = 0;
@@ -63,7 +64,7 @@ impl QuicLink {
             match link.connection.send_datagram(whole.slice(at..end)) {
                 Ok(()) => {}
                 Err(SendDatagramError::TooLarge) => count.too_long_sent.one(),
-                Err(_) => return count.send_failures.one(),
+                Err(_) => return count.send_failures.add(records_from(at)),
             }
             at = end;
         }

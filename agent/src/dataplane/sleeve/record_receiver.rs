@@ -7,7 +7,6 @@ use std::net::IpAddr;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, PoisonError};
 
-use weave_proto::PeerName;
 use weave_sleeve::decapsulate::{Coalescing, Decapsulator, Opened, PacketSink, Record};
 use weave_sleeve::ecn::Ecn;
 use weave_sleeve::encapsulate::Batch;
@@ -55,17 +54,20 @@ pub(super) struct DeliveredCounts {
 }
 
 /// A relay frame from a peer with a session.
-struct AcceptedFrame {
+struct AcceptedFrame<'t> {
     header: RelayHeader,
-    previous_hop: PeerName,
+    previous_hop: &'t ReceiveSession,
 }
 
 /// Writes the packets of one peer to the device.
 struct DeviceWriter<'a> {
     tun: &'a Queue,
+    /// The engine's counters, not the peer's. The first written packet can be the last one of another peer.
     count: &'a Counters,
     table: &'a Table,
     slot: u32,
+    /// Number of packets with a source address of the peer.
+    accepted: u64,
     /// Disabled for the types of GSO packets that the device refuses.
     coalescing: &'a mut Coalescing,
     delivered: &'a mut DeliveredCounts,
@@ -74,7 +76,9 @@ struct DeviceWriter<'a> {
 impl PacketSink for DeviceWriter<'_> {
     #[inline]
     fn accepts_source(&mut self, source: IpAddr) -> bool {
-        self.table.ranges.lookup(source) == Some(self.slot)
+        let is_of_peer = self.table.ranges.lookup(source) == Some(self.slot);
+        self.accepted += u64::from(is_of_peer);
+        is_of_peer
     }
 
     #[inline]
@@ -129,6 +133,7 @@ pub(super) fn refuse_gso(tun: &Queue, count: &Counters, frame: &mut [u8]) -> Coa
         count,
         table: &table,
         slot: 0,
+        accepted: 0,
         coalescing: &mut coalescing,
         delivered: &mut delivered,
     }
@@ -183,8 +188,15 @@ impl RecordReceiver {
         let table = Arc::clone(self.table.value());
         // The slot is not used here, because the packet's source address is already checked.
         let (count, coalescing, delivered) = (&self.shared.count, &mut self.coalescing, &mut self.delivered);
-        let mut device =
-            DeviceWriter { tun: &self.tun, count, table: &table, slot: u32::MAX, coalescing, delivered };
+        let mut device = DeviceWriter {
+            tun: &self.tun,
+            count,
+            table: &table,
+            slot: u32::MAX,
+            accepted: 0,
+            coalescing,
+            delivered,
+        };
         self.decapsulator.flush(&mut device);
     }
 
@@ -216,7 +228,7 @@ impl RecordReceiver {
             match accepted {
                 None => self.shared.count.relay_refused.add(frames),
                 Some(frame) if frame.header.to == self.shared.name => {
-                    let meta = RecvMeta { source: RecordSource::Relay(frame.previous_hop), ..*meta };
+                    let meta = RecvMeta { source: RecordSource::Relay(frame.previous_hop.peer), ..*meta };
                     let records = run.chunks(segment).filter_map(|frame| frame.get(RELAY_LEN..));
                     self.receive_records(table, records, &meta);
                 }
@@ -226,12 +238,12 @@ impl RecordReceiver {
     }
 
     /// Forwards frames with the same next hop.
-    fn forward(&self, table: &Table, run: &mut [u8], frame: &AcceptedFrame, meta: &RecvMeta) {
+    fn forward(&self, table: &Table, run: &mut [u8], frame: &AcceptedFrame<'_>, meta: &RecvMeta) {
         let AcceptedFrame { header, previous_hop } = frame;
-        let count = &self.shared.count;
+        let count = &previous_hop.status.count;
         let frames = run.len().div_ceil(meta.segment) as u64;
-        let Some(forward) = table.forward(header.to) else { return count.relay_no_way.add(frames) };
-        let back = forward.next == *previous_hop || forward.next == header.from;
+        let Some(forward) = table.forward(header.to) else { return count.relay_no_route.add(frames) };
+        let back = forward.next == previous_hop.peer || forward.next == header.from;
         let sent_on = |frame: &mut [u8]| RelayHeader::forward_in_place(frame, forward.receiver).is_ok();
         if back || !run.chunks_mut(meta.segment).all(sent_on) {
             return count.relay_loops.add(frames);
@@ -240,7 +252,7 @@ impl RecordReceiver {
         forward.status.relayed.fetch_add(frames, Ordering::Relaxed);
         let ecn = Ecn::of(meta.traffic_class);
         let batch = Batch { datagrams: run, segment: meta.segment, ecn };
-        forward.endpoint.send(&self.socket, &[batch], count);
+        forward.endpoint.send(&self.socket, &[batch], &forward.status.count);
     }
 
     /// Decrypts records.
@@ -270,7 +282,7 @@ impl RecordReceiver {
         meta: &RecvMeta,
         records: &mut std::iter::Peekable<impl Iterator<Item = &'r [u8]>>,
     ) {
-        let count = &self.shared.count;
+        let count = &*session.status.count;
         let Some(Ok(first)) = records.peek().map(|record| Header::parse(record)) else { return };
         let queue = session.keys(first.epoch).and_then(|keys| keys.queues.get(usize::from(first.queue)));
         let Some(queue) = queue else {
@@ -278,9 +290,10 @@ impl RecordReceiver {
             records.next();
             return;
         };
-        let (coalescing, delivered) = (&mut self.coalescing, &mut self.delivered);
+        let Self { tun, shared, coalescing, delivered, .. } = self;
+        let slot = session.slot;
         let mut device =
-            DeviceWriter { tun: &self.tun, count, table, slot: session.slot, coalescing, delivered };
+            DeviceWriter { tun, count: &shared.count, table, slot, accepted: 0, coalescing, delivered };
         let mut window = queue.window.lock().unwrap_or_else(PoisonError::into_inner);
         let newest_before = window.next_counter();
         let outer = Ecn::of(meta.traffic_class);
@@ -299,7 +312,7 @@ impl RecordReceiver {
             }
             match self.decapsulator.open(&record, &queue.key, &mut device) {
                 Ok(Opened::Packets) => bytes += record.bytes.len().saturating_sub(OVERHEAD),
-                Ok(Opened::Probe(plain)) => self.shared.emit(Event::Probe {
+                Ok(Opened::Probe(plain)) => shared.emit(Event::Probe {
                     peer: session.peer,
                     session: session.index,
                     from: meta.source,
@@ -320,14 +333,15 @@ impl RecordReceiver {
         self.decapsulator.end_batch(&mut device);
         drop(window);
         count.records_opened.add(opened);
+        count.packets_opened.add(device.accepted);
+        count.packet_bytes_opened.add(bytes as u64);
         self.decapsulator.set_coalescing(self.coalescing);
         let leads = newest.is_some_and(|newest| newest >= newest_before);
         if let Some(confirmed) = confirmed {
             session.status.received.fetch_add(opened, Ordering::Relaxed);
-            session.status.received_bytes.fetch_add(bytes as u64, Ordering::Relaxed);
             self.update_session(session, &first, confirmed, leads.then_some(meta.source));
         }
-        publish_refusals(&mut self.decapsulator, &self.shared.count);
+        publish_refusals(&mut self.decapsulator, count);
     }
 
     /// Reports a new epoch, a new confirmation or a new address of the peer. Most batches have none.
@@ -354,16 +368,20 @@ impl RecordReceiver {
     }
 }
 
-/// Returns the peer that sent a relay frame. `None` if the frame names no session, or does not come from the address or
-/// connection of the session's peer.
-fn previous_hop(table: &Table, relay: &RelayHeader, source: &RecordSource) -> Option<PeerName> {
+/// Returns the session with the peer that sent a relay frame. `None` if the frame names no session, or does not come from
+/// the address or connection of the session's peer.
+fn previous_hop<'t>(
+    table: &'t Table,
+    relay: &RelayHeader,
+    source: &RecordSource,
+) -> Option<&'t ReceiveSession> {
     let session = table.session(relay.receiver)?;
     let there = match source {
         RecordSource::Udp(from) => session.remote == *from,
         RecordSource::Quic(peer) => session.peer == *peer,
         RecordSource::Relay(_) => false,
     };
-    there.then_some(session.peer)
+    there.then_some(session)
 }
 
 /// Returns the length of the first datagrams of a run for which `holds` returns true, in bytes.

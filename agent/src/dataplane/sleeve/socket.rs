@@ -9,7 +9,7 @@ use rustix::net::{AddressFamily, SocketFlags, SocketType};
 use weave_sleeve::encapsulate::Batch;
 use weave_sleeve::header::QUEUE_OFFSET;
 
-use super::counters::Counters;
+use super::counters::{Counter, Counters};
 use crate::dataplane::sys;
 use crate::dataplane::sys::udp::{self, ReceiveBuffers};
 
@@ -114,7 +114,7 @@ impl Socket {
                     if !single && self.is_gso_error(&error) {
                         self.send_unsegmented(to, first, count);
                     } else {
-                        count_failure(&error, count);
+                        failures(&error, count).add(first.datagrams.len().div_ceil(first.segment) as u64);
                     }
                     rest = behind;
                 }
@@ -127,7 +127,7 @@ impl Socket {
         for datagram in batch.datagrams.chunks(batch.segment) {
             match self.send_blocking(to, &[Batch { datagrams: datagram, ..*batch }]) {
                 Ok(_) => count.bytes_sent.add(datagram.len() as u64),
-                Err(error) => count_failure(&error, count),
+                Err(error) => failures(&error, count).one(),
             }
         }
     }
@@ -182,12 +182,9 @@ impl Socket {
     }
 }
 
-fn count_failure(error: &io::Error, count: &Counters) {
-    if error.raw_os_error() == Some(libc::EMSGSIZE) {
-        count.too_long_sent.one();
-    } else {
-        count.send_failures.one();
-    }
+/// Returns the counter of the records that are lost by this error.
+fn failures<'c>(error: &io::Error, count: &'c Counters) -> &'c Counter {
+    if error.raw_os_error() == Some(libc::EMSGSIZE) { &count.too_long_sent } else { &count.send_failures }
 }
 
 impl AsFd for Socket {

@@ -11,6 +11,7 @@ use weave_sleeve::relay::RELAY_LEN;
 use weave_sleeve::replay::ReplayWindow;
 use weave_sleeve::session::{OpenEpoch, SealEpoch};
 
+use super::counters::Counters;
 use super::endpoint::Endpoint;
 
 /// The tables of all packet threads.
@@ -18,13 +19,19 @@ use super::endpoint::Endpoint;
 pub(super) struct Table {
     /// Maps the addresses of pods to their peer, as an index into `peers`.
     pub(super) ranges: PrefixTable<u32>,
-    /// The routes of packets to the peers, sorted by the peers' names. `None` if a peer has no session. Its packets are
-    /// dropped and counted.
-    pub(super) peers: Vec<Option<Arc<SendRoute>>>,
+    /// Sorted by the peers' names.
+    pub(super) peers: Vec<PeerSlot>,
     /// Sorted by index.
     pub(super) sessions: Vec<ReceiveSession>,
     /// Where to forward relay frames to, sorted by the name of their receiver.
     pub(super) forwards: Vec<(PeerName, RelayRoute)>,
+}
+
+/// A peer as the destination of packets.
+pub(super) struct PeerSlot {
+    /// `None` if the peer has no session. Its packets are dropped and counted.
+    pub(super) route: Option<Arc<SendRoute>>,
+    pub(super) count: Arc<Counters>,
 }
 
 /// The next hop of relay frames to a peer.
@@ -85,10 +92,10 @@ pub(super) struct SharedSessionState {
     pub(super) ever_confirmed: AtomicBool,
     /// Number of authentic records received.
     pub(super) received: AtomicU64,
-    /// Bytes of the decrypted records with packets.
-    pub(super) received_bytes: AtomicU64,
     /// Number of relay frames forwarded to the peer.
     pub(super) relayed: AtomicU64,
+    /// The peer's counters, which all its sessions share.
+    pub(super) count: Arc<Counters>,
 }
 
 impl ReceiveKeys {

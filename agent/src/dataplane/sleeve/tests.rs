@@ -276,6 +276,24 @@ fn packet_with_foreign_source_address_is_dropped() {
 }
 
 #[test]
+fn counters_of_a_peer_last_longer_than_its_sessions() {
+    let Some(lab) = Lab::new("counters") else { return };
+    let (a, b) = two_ends(&lab);
+    let (from, to) = (udp(&lab, Side::A), udp(&lab, Side::B));
+    assert!(crosses(&from, &to, b"first"));
+    for (end, side) in [(&a, Side::A), (&b, Side::B)] {
+        end.engine.close_session(1);
+        end.engine.on_tick(Instant::now());
+        end.open(&lab, side, 2, &[8; 32]);
+    }
+    from.send_to(b"lost", (inner(Side::B), 7000)).unwrap();
+    eventually("the drop is counted for B", || a.engine.peer_counters()[&name(Side::B)].no_route == 1);
+    a.engine.set_peers(vec![peer_of(Side::A, 2, RECORD_LEN)]);
+    assert!(crosses(&from, &to, b"second"));
+    eventually("both packets are counted", || b.engine.peer_counters()[&name(Side::A)].packets_opened == 2);
+}
+
+#[test]
 fn invalid_records_are_dropped_and_counted() {
     let Some(lab) = Lab::new("noise") else { return };
     let (_a, b) = two_ends(&lab);
@@ -287,6 +305,8 @@ fn invalid_records_are_dropped_and_counted() {
     forged.resize(100, 0xaa);
     stranger.send_to(&forged, (lab.outer(Side::B), PORT)).unwrap();
     eventually("a forged record is counted", || b.engine.counters().forged == 1);
+    let of_peer = b.engine.peer_counters()[&name(Side::A)];
+    assert_eq!((of_peer.forged, of_peer.unknown_records), (1, 0), "only the session names a peer");
     assert!(b.events.try_recv().is_err(), "a forged record does not change the peer's address");
 }
 

@@ -5,8 +5,8 @@ use std::fmt;
 
 use prometheus_client::metrics::counter::ConstCounter;
 use weave_proto::local::status::{
-    CLAIM, ConnectionState, DataEncryption, IpamStatus, MethodStatus, NodeStatus, PeerStatus, PolicyStatus,
-    ProblemKind, RouterStatus, ShareStatus, Status, TunnelStatus,
+    CLAIM, ConnectionState, DataEncryption, IpamStatus, MethodStatus, NodeStatus, PeerStatus, PeerTraffic,
+    PolicyStatus, ProblemKind, RouterStatus, ShareStatus, Status, TunnelStatus,
 };
 
 use super::process::Process;
@@ -92,20 +92,31 @@ impl Writer<'_> {
         let round_trips = peers()
             .filter_map(|(peer, labels)| Some((labels, float(peer.method.as_ref()?.round_trip_us?) / 1e6)));
         self.gauges(&table::PEER_ROUND_TRIP, round_trips)?;
-        let received = peers().flat_map(|(peer, [name, nickname])| {
-            let by_vxlan = status.node.vxlan_received_bytes.get(&peer.name).copied();
-            let session = peer.method.as_ref().and_then(|method| method.session);
-            let by_tunnel = session.map(|session| session.received_bytes).filter(|&bytes| bytes > 0);
-            [("vxlan", by_vxlan), ("tunnel", by_tunnel)]
+        let traffic = peers().flat_map(|(peer, [name, nickname])| {
+            let by_tunnel = status.tunnels.as_ref().and_then(|tunnels| tunnels.peers.get(&peer.name));
+            [("vxlan", status.node.vxlan_peers.get(&peer.name)), ("tunnel", by_tunnel)]
                 .into_iter()
-                .filter_map(move |(transport, bytes)| Some(([name, nickname, transport], bytes?)))
+                .filter_map(move |(transport, traffic)| Some(([name, nickname, transport], traffic?)))
         });
-        self.counters(&table::PEER_RECEIVED, received)?;
+        self.traffic(&traffic.collect::<Vec<_>>())?;
         let rekeys = peers().filter_map(|(peer, labels)| {
             let method = peer.method.as_ref().filter(|method| method.encrypted)?;
             Some((labels, method.session?.rekeys))
         });
         self.counters(&table::PEER_REKEYS, rekeys)
+    }
+
+    /// Writes counters by peer, nickname and transport.
+    fn traffic(&mut self, traffic: &[([&str; 3], &PeerTraffic)]) -> fmt::Result {
+        self.counters(&table::PEER_BYTES, traffic.iter().map(|&(labels, it)| (labels, it.received_bytes)))?;
+        self.counters(
+            &table::PEER_PACKETS,
+            traffic.iter().map(|&(labels, it)| (labels, it.received_packets)),
+        )?;
+        let drops = traffic.iter().flat_map(|&([name, nickname, transport], it)| {
+            it.drops.iter().map(move |(reason, &count)| ([name, nickname, transport, reason.as_str()], count))
+        });
+        self.counters(&table::PEER_DROPS, drops)
     }
 
     fn addresses(&mut self, ipam: &IpamStatus) -> fmt::Result {

@@ -65,8 +65,12 @@ metrics! {
          `unused` if the peer has no addresses for pods.";
     PEER_ROUND_TRIP = Weave Gauge "weave_peer_round_trip_seconds" ["peer", "nickname"]
         "Smoothed round trip time of the probes on the path that carries the packets.";
-    PEER_RECEIVED = Weave Counter "weave_peer_received_bytes" ["peer", "nickname", "transport"]
+    PEER_BYTES = Weave Counter "weave_peer_received_bytes" ["peer", "nickname", "transport"]
         "Bytes of pods' packets from the peer, without the headers of VXLAN or of the tunnel.";
+    PEER_PACKETS = Weave Counter "weave_peer_received_packets" ["peer", "nickname", "transport"]
+        "Number of pods' packets from the peer. Segments that were joined on arrival (GRO) count as one.";
+    PEER_DROPS = Weave Counter "weave_peer_dropped_packets" ["peer", "nickname", "transport", "reason"]
+        "Number of packets and records from or to the peer that this node dropped. A series begins with its first drop.";
     PEER_REKEYS = Weave Counter "weave_peer_rekeys" ["peer", "nickname"]
         "Number of new keys for packets to the peer since the session began. Only for encrypted paths.";
 

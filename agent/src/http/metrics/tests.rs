@@ -2,7 +2,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use weave_proto::codec::Kind as Message;
-use weave_proto::local::status::{ConnectionState, SessionStatus, TunnelStatus};
+use weave_proto::local::status::{ConnectionState, PeerTraffic, SessionStatus, TunnelStatus};
 
 use super::table::Origin;
 use super::*;
@@ -26,10 +26,15 @@ fn complete() -> Status {
     let mut status = sample();
     let mut method = connection(2, ConnectionState::Established, "").method.unwrap();
     (method.name, method.encrypted, method.round_trip_us) = ("sleeve".to_owned(), true, Some(1500));
-    method.session =
-        Some(SessionStatus { sealed_records: 9, opened_records: 9, received_bytes: 700, rekeys: 2 });
+    method.session = Some(SessionStatus { sealed_records: 9, opened_records: 9, rekeys: 2 });
     status.router.peers[1].method = Some(method);
-    status.node.vxlan_received_bytes = [(peer(2), 4000), (peer(3), 0)].into();
+    let traffic = |received_packets, reason: &str| PeerTraffic {
+        received_packets,
+        received_bytes: received_packets * 100,
+        drops: [(reason.to_owned(), 3)].into(),
+    };
+    status.node.vxlan_peers =
+        [(peer(2), traffic(40, "forged_source")), (peer(3), PeerTraffic::default())].into();
     status.tunnels = Some(TunnelStatus {
         sent_bytes: 1,
         received_bytes: 2,
@@ -37,6 +42,7 @@ fn complete() -> Status {
         relayed_frames: 4,
         drops: [("forged".to_owned(), 5), ("replayed".to_owned(), 0)].into(),
         fallbacks: [("cut for the device".to_owned(), 6)].into(),
+        peers: [(peer(2), traffic(7, "forged"))].into(),
     });
     status
 }
@@ -73,6 +79,11 @@ weave_peer_round_trip_seconds{peer="7a:3f:00:00:00:02",nickname="node2"} 0.0015
 weave_peer_received_bytes_total{peer="7a:3f:00:00:00:02",nickname="node2",transport="vxlan"} 4000
 weave_peer_received_bytes_total{peer="7a:3f:00:00:00:02",nickname="node2",transport="tunnel"} 700
 weave_peer_received_bytes_total{peer="7a:3f:00:00:00:03",nickname="node3",transport="vxlan"} 0
+weave_peer_received_packets_total{peer="7a:3f:00:00:00:02",nickname="node2",transport="vxlan"} 40
+weave_peer_received_packets_total{peer="7a:3f:00:00:00:02",nickname="node2",transport="tunnel"} 7
+weave_peer_received_packets_total{peer="7a:3f:00:00:00:03",nickname="node3",transport="vxlan"} 0
+weave_peer_dropped_packets_total{peer="7a:3f:00:00:00:02",nickname="node2",transport="vxlan",reason="forged_source"} 3
+weave_peer_dropped_packets_total{peer="7a:3f:00:00:00:02",nickname="node2",transport="tunnel",reason="forged"} 3
 weave_peer_rekeys_total{peer="7a:3f:00:00:00:02",nickname="node2"} 2
 weave_refused_messages_total{reason="update for a range I own"} 1
 weave_ips{state="local-used"} 3.0

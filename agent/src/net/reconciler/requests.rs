@@ -10,6 +10,7 @@ use tokio::sync::oneshot;
 use tokio::time::Instant;
 use weave_proto::PeerName;
 use weave_proto::local::cni::PodPort;
+use weave_proto::local::status::PeerTraffic;
 
 use super::Reconciler;
 use crate::firewall::Counters;
@@ -25,7 +26,7 @@ pub(in crate::net) enum Request {
     Detach(DetachRequest),
     Check { pod: PodPort, reply: ReplySender },
     Counters { reply: oneshot::Sender<Result<Counters, NetError>> },
-    ReceivedBytes { reply: oneshot::Sender<Result<BTreeMap<PeerName, u64>, NetError>> },
+    VxlanTraffic { reply: oneshot::Sender<Result<BTreeMap<PeerName, PeerTraffic>, NetError>> },
     SendAsPod { pod: Ipv4Addr, packet: Vec<u8>, reply: oneshot::Sender<Result<Instant, NetError>> },
     WaitApplied { reply: ReplySender },
 }
@@ -69,7 +70,7 @@ impl Reconciler {
                 Request::Detach(request) => detach.push(request),
                 Request::Check { pod, reply } => send(reply, self.check_pod(&pod)),
                 Request::Counters { reply } => send(reply, self.kernel.counters()),
-                Request::ReceivedBytes { reply } => send(reply, self.kernel.received_bytes()),
+                Request::VxlanTraffic { reply } => send(reply, self.kernel.vxlan_traffic()),
                 Request::SendAsPod { pod, packet, reply } => {
                     send(reply, self.send_as_pod(pod, &packet));
                 }

@@ -1,5 +1,7 @@
 use std::collections::BTreeMap;
 
+use weave_proto::local::status::PeerTraffic;
+
 use super::lab::*;
 use crate::dataplane::sys;
 use crate::net::PeerSpec;
@@ -10,7 +12,7 @@ fn pods_and_nodes_of_two_hosts_reach_each_other() {
     let Some(_lab) = lab() else { return };
     let pair = pair();
     // The sums count from the first call.
-    block_on(pair.one.1.received_bytes()).unwrap();
+    block_on(pair.one.1.vxlan_traffic()).unwrap();
     for netfilter in [false, true] {
         bridge_netfilter(&pair.one.0, netfilter);
         bridge_netfilter(&pair.two.0, netfilter);
@@ -27,8 +29,10 @@ fn pods_and_nodes_of_two_hosts_reach_each_other() {
     counters.remove(&crate::firewall::DropReason::PodIpv6);
     assert!(counters.values().all(|count| count.packets == 0), "{counters:?}");
     // Each round has four packets from the other node, with 84 bytes each.
-    let received = block_on(pair.one.1.received_bytes()).unwrap();
-    assert_eq!(received, BTreeMap::from([(route_to(2).peer, 2 * 4 * 84)]));
+    let received = block_on(pair.one.1.vxlan_traffic()).unwrap();
+    let expected =
+        PeerTraffic { received_packets: 2 * 4, received_bytes: 2 * 4 * 84, drops: BTreeMap::new() };
+    assert_eq!(received, BTreeMap::from([(route_to(2).peer, expected)]));
 }
 
 #[test]

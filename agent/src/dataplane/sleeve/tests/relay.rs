@@ -94,7 +94,7 @@ fn tcp_stream_passes_through_a_relay() {
     bulk_to(&lab, Side::C, 8 << 20);
     let [sent, passed, got] = [&a, &b, &c].map(|end| end.engine.counters());
     assert_eq!(passed.device_writes + passed.records_opened, 0, "{passed:?}");
-    assert_eq!(passed.relay_refused + passed.relay_no_way + passed.relay_loops, 0, "{passed:?}");
+    assert_eq!(passed.relay_refused + passed.relay_no_route + passed.relay_loops, 0, "{passed:?}");
     assert!(passed.relayed >= (8 << 20) / RECORD_LEN as u64, "{passed:?}");
     assert!(passed.batches_sent * 4 < passed.relayed, "records are forwarded in batches: {passed:?}");
     let by_session: u64 = [A_TO_B, B_TO_C].iter().filter_map(|&session| b.engine.relayed(session)).sum();
@@ -104,6 +104,8 @@ fn tcp_stream_passes_through_a_relay() {
     );
     assert_eq!(got.forged + got.replayed + got.unknown_records, 0, "{got:?}");
     assert_eq!(sent.relay_refused, 0, "{sent:?}");
+    let from = |side| c.engine.peer_counters()[&name(side)].packets_opened;
+    assert!(from(Side::A) > 0 && from(Side::B) == 0, "packets count for their sender, not for the relay");
 }
 
 #[test]
@@ -208,10 +210,15 @@ fn invalid_relay_frames_are_dropped_and_counted() {
     sends(&at_a, &frame(RelayHeader { from: name(Side::C), ..to_c }));
     eventually("a frame to its source is dropped", || count().relay_loops == 3);
     sends(&at_a, &frame(from_a_to(PeerName::from_bits([2, 0, 0, 0, 0, 8]))));
-    eventually("a frame to an unknown peer is dropped", || count().relay_no_way == 1);
+    eventually("a frame to an unknown peer is dropped", || count().relay_no_route == 1);
     sends(&at_a, &frame(from_a_to(name(Side::B))));
     eventually("an invalid record to this node is dropped", || count().unknown_records == 1);
     assert_eq!(count().relayed, 0);
+    let previous_hop = b.engine.peer_counters()[&name(Side::A)];
+    assert_eq!(
+        (previous_hop.relay_loops, previous_hop.relay_no_route, previous_hop.relay_refused),
+        (3, 1, 0)
+    );
     at_c.set_nonblocking(true).unwrap();
     assert!(at_c.recv(&mut [0; 200]).is_err(), "no frame was forwarded");
 }

@@ -1,0 +1,59 @@
+//! The counters of tunnels, sessions and peers in the status document.
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+
+use crate::PeerName;
+
+/// Counters of the tunnels in user space, since they were started.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+pub struct TunnelStatus {
+    /// Bytes of sent datagrams: packets, probes and relayed frames.
+    pub sent_bytes: u64,
+    /// Bytes of all received datagrams.
+    pub received_bytes: u64,
+    /// Number of authentic records received. A record contains a part of a packet, or several small packets.
+    pub opened_records: u64,
+    /// Number of records forwarded for other peers.
+    pub relayed_frames: u64,
+    /// Number of dropped packets or records, by reason. All reasons are present.
+    pub drops: BTreeMap<String, u64>,
+    /// How often the kernel did not support a fast path, by kind.
+    pub fallbacks: BTreeMap<String, u64>,
+    /// The counters by peer. Peers without packets and drops are left out.
+    #[serde(default)]
+    pub peers: BTreeMap<PeerName, PeerTraffic>,
+}
+
+impl TunnelStatus {
+    /// The reason for records of a session that the agent does not have. Some are normal when agents start, because one of two
+    /// peers has a new session first.
+    pub const UNKNOWN_SESSION: &str = "unknown session";
+}
+
+/// Counters of the session with a peer, since it began.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+pub struct SessionStatus {
+    /// Number of records with pods' packets that were encrypted for the peer.
+    pub sealed_records: u64,
+    /// Number of authentic records from the peer, including probes.
+    pub opened_records: u64,
+    /// How often the keys for packets to the peer were replaced.
+    #[serde(default)]
+    pub rekeys: u64,
+}
+
+/// Counters of one peer and one transport. They start at 0 with the agent, and when a forgotten peer returns.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+pub struct PeerTraffic {
+    /// Number of pods' packets from the peer. Segments that were joined on arrival (GRO) count as one.
+    pub received_packets: u64,
+    /// Bytes of pods' packets from the peer, without the headers of VXLAN or of the tunnel.
+    pub received_bytes: u64,
+    /// Number of dropped packets or records from and to the peer, by reason. Only reasons that have occurred are present.
+    pub drops: BTreeMap<String, u64>,
+}
