@@ -283,6 +283,10 @@ fn node_summary(node: &NodeStatus, out: &mut String) {
         "Address",
         &node.address.map_or_else(|| "none yet".to_owned(), |address| format!("{address}{hidden}")),
     );
+    if !node.extra_addresses.is_empty() {
+        let addresses: Vec<_> = node.extra_addresses.iter().map(IpAddr::to_string).collect();
+        line("ExtraAddresses", &addresses.join(", "));
+    }
     line("MTU", &node.mtu.map_or_else(|| "not known yet".to_owned(), |mtu| mtu.to_string()));
     line("Pods", &node.pods.to_string());
     if let Some(PolicyStatus { policies, pods, denied, .. }) = &node.policies {
@@ -456,7 +460,8 @@ pub fn ps(status: &Status, wanted: &[String]) -> String {
             let mac = allocation.mac.clone().or(own).unwrap_or_else(|| "-".to_owned());
             let pod = allocation.pod.clone().unwrap_or_default();
             // Name the interface only if the container has several.
-            let interface = if allocations.len() > 1 { allocation.interface.as_str() } else { "" };
+            let has_several = allocations.len() > 1 && container != EXPOSE;
+            let interface = if has_several { allocation.interface.as_str() } else { "" };
             let name = format!("{pod} {interface}").trim().to_owned();
             table.row([short.clone(), mac, with_prefix(status, allocation.address), name]);
         }

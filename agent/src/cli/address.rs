@@ -1,12 +1,13 @@
-//! Parses the address of `weave attach`, `detach`, `expose` and `hide`.
+//! Parses and prints the addresses of `weave attach`, `detach`, `expose` and `hide`.
 
 use std::net::IpAddr;
 use std::str::FromStr;
 
 use weave_proto::Cidr;
 
+use super::args::JsonArgs;
 use super::client::AgentClient;
-use super::{CommandError, Exit};
+use super::{CommandError, Exit, Terminal};
 
 /// An address in the notation of Weave Net: `[ip:]ADDRESS[/PREFIX]`, `net:CIDR` or `net:default`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -38,13 +39,24 @@ impl AddressArg {
         Some(Self { address: Some(address), subnet: Some(Cidr::containing(address, prefix.parse().ok()?)?) })
     }
 
-    /// Returns the address that the operator has chosen, if any.
+    /// Returns the addresses that the operator has chosen, each once. `None` stands for the agent's choice.
     ///
     /// # Errors
     /// Returns an error for another subnet than the agents' range. In Weave Net, subnets isolated containers. Here they do
-    /// not, and the operator must notice that.
-    pub(super) fn resolve(arg: Option<Self>, agent: &AgentClient) -> Result<Option<IpAddr>, CommandError> {
-        let Some(Self { address, subnet }) = arg else { return Ok(None) };
+    /// not (docs/adr/0015), and the operator must notice that.
+    pub(super) fn resolve(args: &[Self], agent: &AgentClient) -> Result<Vec<Option<IpAddr>>, CommandError> {
+        let mut addresses = Vec::new();
+        for arg in args {
+            let address = arg.check_subnet(agent)?;
+            if !addresses.contains(&address) {
+                addresses.push(address);
+            }
+        }
+        Ok(addresses)
+    }
+
+    fn check_subnet(self, agent: &AgentClient) -> Result<Option<IpAddr>, CommandError> {
+        let Self { address, subnet } = self;
         let Some(subnet) = subnet else { return Ok(address) };
         match agent.status()?.ipam.map(|ipam| ipam.range) {
             Some(range) if range == subnet => Ok(address),
@@ -58,4 +70,20 @@ impl AddressArg {
             None => Err(CommandError::Message(Exit::NotReady, "the agent is still starting".to_owned())),
         }
     }
+}
+
+/// Prints addresses in one line, as Weave Net does. With `--json`, prints the details of each in a line of its own.
+pub(super) fn print(
+    addresses: impl IntoIterator<Item = (IpAddr, impl serde::Serialize)>,
+    output: JsonArgs,
+    terminal: &mut Terminal<'_>,
+) -> Result<(), CommandError> {
+    let mut texts = Vec::new();
+    for (address, details) in addresses {
+        texts.push(if output.json { serde_json::to_string(&details)? } else { address.to_string() });
+    }
+    if !texts.is_empty() {
+        writeln!(terminal.out, "{}", texts.join(if output.json { "\n" } else { " " }))?;
+    }
+    Ok(())
 }

@@ -526,7 +526,7 @@ Examples:
 
 const PS: &str = "\
 List the containers of this node that have an address, with ID, MAC address, IP addresses and pod. \
-The row `weave:expose` is the node's own address on the bridge.";
+The rows `weave:expose` are the node's addresses on the bridge.";
 
 const CONNECT: &str = "\
 Connect to further peers. The agent keeps trying until `weave forget`, also after a restart with --resume. One peer is \

@@ -1,7 +1,8 @@
 //! `weave attach` and `weave detach`: connect containers that no container runtime connects by itself.
 //!
 //! The command opens the container's network namespace, and sends the agent the same requests as the CNI plugin. The new
-//! interface is [`ATTACHED_INTERFACE`]. The container keeps its other interfaces and its default route.
+//! interface is [`ATTACHED_INTERFACE`]. The container keeps its other interfaces and its default route. Each further
+//! address has its own interface, because the guard accepts one address per port.
 //!
 //! A container can be named in several ways. So the MAC address of its interface decides whether it is attached.
 
@@ -19,11 +20,11 @@ use weave_cni::netns::PodNetns;
 use weave_proto::local::cni::{Add, AttachmentKey, Call, CniError, Del, ErrorCode, Settings, mac_to_text};
 use weave_proto::local::status::AllocationStatus;
 
-use super::address::AddressArg;
+use super::address::{self, AddressArg};
 use super::args::JsonArgs;
 use super::client::AgentClient;
 use super::{CommandError, Exit, Terminal};
-use crate::cni::ATTACHED_INTERFACE;
+use crate::cni::{ATTACHED_INTERFACE, is_attached_interface};
 
 /// The directory in which `ip netns` keeps its network namespaces.
 const NAMED_NAMESPACES: &str = "/run/netns";
@@ -43,9 +44,9 @@ const NETWORK: &str = "weave-attach";
 #[derive(Debug, Clone, PartialEq, Eq, Args)]
 #[command(allow_missing_positional = true)]
 pub struct ContainerArgs {
-    /// The container's address, such as 10.47.250.9. By default, the agent chooses one
+    /// Addresses of the container, such as 10.47.250.9. By default, `attach` lets the agent choose one, and `detach` removes all
     #[arg(value_name = "ADDRESS")]
-    pub address: Option<AddressArg>,
+    pub addresses: Vec<AddressArg>,
 
     /// The container: a name of `ip netns`, the path of a network namespace, a process ID, or the name or ID of a
     /// container of podman or Docker
@@ -63,7 +64,7 @@ of weave yet: those of Docker, and network namespaces that you created yourself.
 
 A container with other networks keeps its default route, and reaches only the range of weave through the new interface. \
 A container without any gets a default route, too. If the container is attached already, the command changes nothing and \
-prints its address.
+prints its address. An ADDRESS that it does not have yet is added, with the interface `ethwe1`, `ethwe2` and so on.
 
 The address is freed when the container ends. A restarted container must be attached again.";
 
@@ -75,7 +76,8 @@ Examples:
   weave attach 4711                     the network namespace of a process";
 
 pub(super) const DETACH: &str = "\
-Remove the interface that `weave attach` created, and print the address that is free now.";
+Remove the interfaces that `weave attach` created, and print the addresses that are free now. With an ADDRESS, the container \
+keeps its other addresses.";
 
 /// A container that the operator has named.
 struct Container {
@@ -90,43 +92,25 @@ pub(super) fn attach(
     run_dir: &Path,
     terminal: &mut Terminal<'_>,
 ) -> Result<(), CommandError> {
-    let wanted = AddressArg::resolve(args.address, agent)?;
-    let [allocations, lost] = allocations(agent)?;
-    let container = find(&args.container)?;
-    let netns = PodNetns::open(&container.netns.to_string_lossy()).map_err(CniError::from)?;
-    let attachment = match attachment(&allocations, &netns) {
-        Some(attachment) => attachment.clone(),
-        None => {
-            // The address belongs to another peer now, so the interface has no connectivity.
-            let lost = attachment(&lost, &netns).filter(|lost| lost.interface == ATTACHED_INTERFACE);
-            lost.map_or(Ok(()), |lost| del(run_dir, lost, &netns))?;
-            add(agent, run_dir, &container, &netns, wanted)?
+    let mut wanted = AddressArg::resolve(&args.addresses, agent)?;
+    if wanted.is_empty() {
+        wanted.push(None);
+    }
+    let mut container = Attachments::open(agent, &args.container, run_dir)?;
+    container.dead.iter().try_for_each(|dead| container.del(dead))?;
+    let before = container.present.len();
+    let mut attached = Vec::new();
+    for &address in &wanted {
+        match container.find(address, &wanted).cloned().map_or_else(|| container.add(agent, address), Ok) {
+            Ok(attachment) => attached.push(attachment),
+            Err(error) => {
+                // Attach all or none. The first error is the one that explains the failure.
+                container.present.iter().skip(before).for_each(|new| drop(container.del(new)));
+                return Err(error);
+            }
         }
-    };
-    check_address(&args.container, &attachment, wanted)?;
-    print(&attachment, args.output, terminal)
-}
-
-fn add(
-    agent: &AgentClient,
-    run_dir: &Path,
-    container: &Container,
-    netns: &PodNetns,
-    address: Option<IpAddr>,
-) -> Result<AllocationStatus, CommandError> {
-    let add = Add {
-        key: AttachmentKey { container: container.id.clone(), interface: ATTACHED_INTERFACE.to_owned() },
-        network: NETWORK.to_owned(),
-        netns: container.netns.to_string_lossy().into_owned(),
-        begun: now(),
-        pod: None,
-        settings: Settings { address, ..Settings::default() },
-        given: None,
-    };
-    request_or_refuse(run_dir, Call::Add(add), &netns.descriptors())?;
-    let [allocations, _] = allocations(agent)?;
-    let attachment = attachment(&allocations, netns).cloned();
-    attachment.ok_or_else(|| failed("the agent does not list the new address"))
+    }
+    address::print(attached.iter().map(|one| (one.address, one)), args.output, terminal)
 }
 
 pub(super) fn detach(
@@ -135,26 +119,109 @@ pub(super) fn detach(
     run_dir: &Path,
     terminal: &mut Terminal<'_>,
 ) -> Result<(), CommandError> {
-    let wanted = AddressArg::resolve(args.address, agent)?;
-    let mut allocations = allocations(agent)?.concat();
+    let (wanted, name) = (AddressArg::resolve(&args.addresses, agent)?, &args.container);
+    let mut container = Attachments::open(agent, name, run_dir)?;
     // A container runtime detaches what it has attached.
-    allocations.retain(|one| one.interface == ATTACHED_INTERFACE);
-    let container = find(&args.container)?;
-    let netns = PodNetns::open(&container.netns.to_string_lossy()).map_err(CniError::from)?;
-    let attachment = attachment(&allocations, &netns).ok_or_else(|| {
-        let name = &args.container;
-        failed(format!("`weave attach` has not attached {name}: it has no interface {ATTACHED_INTERFACE}"))
-    })?;
-    check_address(&args.container, attachment, wanted)?;
-    del(run_dir, attachment, &netns)?;
-    print(attachment, args.output, terminal)
+    container.present.retain(|one| is_attached_interface(&one.interface));
+    container.present.append(&mut container.dead);
+    if container.present.is_empty() {
+        return Err(failed(format!(
+            "`weave attach` has not attached {name}: it has no interface {ATTACHED_INTERFACE}"
+        )));
+    }
+    let present: Vec<_> = container.present.iter().map(|one| one.address.to_string()).collect();
+    let has = format!("{name} has {}", present.join(" and "));
+    if let Some(other) = wanted.iter().flatten().find(|&&it| container.find(Some(it), &[]).is_none()) {
+        return Err(failed(format!("{has}, not {other}")));
+    }
+    if wanted.contains(&None) && present.len() > wanted.len() {
+        return Err(failed(format!("{has}: name the address instead of net:default")));
+    }
+    let detached: Vec<_> = if wanted.is_empty() {
+        container.present.iter().collect()
+    } else {
+        wanted.iter().filter_map(|&address| container.find(address, &wanted)).collect()
+    };
+    detached.iter().try_for_each(|one| container.del(one))?;
+    address::print(detached.iter().map(|one| (one.address, one)), args.output, terminal)
 }
 
-fn del(run_dir: &Path, attachment: &AllocationStatus, netns: &PodNetns) -> Result<(), CommandError> {
-    let AllocationStatus { container, interface, .. } = attachment.clone();
-    let key = AttachmentKey { container, interface };
-    let del = Del { key, network: NETWORK.to_owned(), begun: now() };
-    Ok(perform(run_dir, Call::Del(del), &netns.descriptors())?)
+/// The interfaces by which one container is attached to the network.
+struct Attachments<'a> {
+    run_dir: &'a Path,
+    container: Container,
+    netns: PodNetns,
+    /// The interfaces with an address of this node, also those of a container runtime.
+    present: Vec<AllocationStatus>,
+    /// The interfaces of `weave attach` that have lost their address to another peer, or ended with a restart of the container.
+    dead: Vec<AllocationStatus>,
+}
+
+impl<'a> Attachments<'a> {
+    fn open(agent: &AgentClient, name: &str, run_dir: &'a Path) -> Result<Self, CommandError> {
+        let [allocations, mut dead] = allocations(agent)?;
+        let mut container = find(name)?;
+        let netns = PodNetns::open(&container.netns.to_string_lossy()).map_err(CniError::from)?;
+        let (present, others): (Vec<_>, Vec<_>) =
+            allocations.into_iter().partition(|one| is_inside(one, &netns));
+        dead.retain(|one| is_inside(one, &netns));
+        dead.extend(others.into_iter().filter(|one| one.container == container.id));
+        dead.retain(|one| is_attached_interface(&one.interface));
+        // The operator may have named the container in another way before.
+        if let Some(first) = present.first() {
+            container.id.clone_from(&first.container);
+        }
+        Ok(Self { run_dir, container, netns, present, dead })
+    }
+
+    /// Returns the interface with this address. For `None`, returns the first one whose address is not among `named`.
+    fn find(&self, address: Option<IpAddr>, named: &[Option<IpAddr>]) -> Option<&AllocationStatus> {
+        self.present.iter().find(|one| match address {
+            Some(address) => one.address == address,
+            None => !named.contains(&Some(one.address)),
+        })
+    }
+
+    fn add(
+        &mut self,
+        agent: &AgentClient,
+        address: Option<IpAddr>,
+    ) -> Result<AllocationStatus, CommandError> {
+        // Network policies would not apply to a further address of a pod.
+        if let Some(other) = self.present.iter().find(|one| !is_attached_interface(&one.interface)) {
+            let address = other.address;
+            return Err(failed(format!(
+                "the container has {address} from its runtime: choose its address there"
+            )));
+        }
+        let (mut interface, mut number) = (ATTACHED_INTERFACE.to_owned(), 0);
+        while self.present.iter().any(|one| one.interface == interface) {
+            number += 1;
+            interface = format!("{ATTACHED_INTERFACE}{number}");
+        }
+        let add = Add {
+            key: AttachmentKey { container: self.container.id.clone(), interface: interface.clone() },
+            network: NETWORK.to_owned(),
+            netns: self.container.netns.to_string_lossy().into_owned(),
+            begun: now(),
+            pod: None,
+            settings: Settings { address, ..Settings::default() },
+            given: None,
+        };
+        request_or_refuse(self.run_dir, Call::Add(add), &self.netns.descriptors())?;
+        let [allocations, _] = allocations(agent)?;
+        let new =
+            allocations.into_iter().find(|one| one.interface == interface && is_inside(one, &self.netns));
+        self.present.extend(new.clone());
+        new.ok_or_else(|| failed("the agent does not list the new address"))
+    }
+
+    fn del(&self, attachment: &AllocationStatus) -> Result<(), CommandError> {
+        let AllocationStatus { container, interface, .. } = attachment.clone();
+        let key = AttachmentKey { container, interface };
+        let del = Del { key, network: NETWORK.to_owned(), begun: now() };
+        Ok(perform(self.run_dir, Call::Del(del), &self.netns.descriptors())?)
+    }
 }
 
 impl From<CniError> for CommandError {
@@ -168,36 +235,16 @@ fn failed(message: impl Into<String>) -> CommandError {
     CommandError::Message(Exit::Failed, message.into())
 }
 
-/// Returns an error if the operator has named another address than that of the container.
-fn check_address(
-    name: &str,
-    attachment: &AllocationStatus,
-    wanted: Option<IpAddr>,
-) -> Result<(), CommandError> {
-    let address = attachment.address;
-    let Some(wanted) = wanted.filter(|wanted| *wanted != address) else { return Ok(()) };
-    Err(failed(format!("{name} has the address {address}, not {wanted}: `weave detach {name}` removes it")))
-}
-
 /// Returns the containers with an address, and those that lost theirs to another peer.
 fn allocations(agent: &AgentClient) -> Result<[Vec<AllocationStatus>; 2], CommandError> {
     Ok(agent.status()?.ipam.map(|ipam| [ipam.allocations, ipam.lost]).unwrap_or_default())
 }
 
-/// Returns the attachment of a network namespace. `None` if it has none.
-fn attachment<'a>(allocations: &'a [AllocationStatus], netns: &PodNetns) -> Option<&'a AllocationStatus> {
+/// Returns whether the interface of an allocation is in this network namespace.
+fn is_inside(allocation: &AllocationStatus, netns: &PodNetns) -> bool {
     // An interface that cannot be read is not the agent's.
-    let mac = |one: &AllocationStatus| netns.mac(&one.interface).ok().flatten().map(mac_to_text);
-    allocations.iter().find(|one| one.mac.is_some() && mac(one) == one.mac)
-}
-
-fn print(
-    attachment: &AllocationStatus,
-    output: JsonArgs,
-    terminal: &mut Terminal<'_>,
-) -> Result<(), CommandError> {
-    let text = if output.json { serde_json::to_string(attachment)? } else { attachment.address.to_string() };
-    Ok(writeln!(terminal.out, "{text}")?)
+    allocation.mac.is_some()
+        && netns.mac(&allocation.interface).ok().flatten().map(mac_to_text) == allocation.mac
 }
 
 fn find(name: &str) -> Result<Container, CommandError> {

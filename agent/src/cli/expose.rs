@@ -1,26 +1,27 @@
-//! `weave expose` and `weave hide`: open and close the node's own address in the network.
+//! `weave expose` and `weave hide`: open and close the node's own address in the network, and add and remove extra ones.
 //!
-//! In Weave Net a node had such an address only after `weave expose`. Here it always has one, because it is the gateway of
+//! In Weave Net a node had an address only after `weave expose`. Here it always has one, because it is the gateway of
 //! the node's containers. So `weave hide` closes it by a firewall rule.
 
 use std::net::IpAddr;
 use std::time::Instant;
 
 use serde_json::json;
+use weave_proto::local::cni::AttachmentKey;
 use weave_proto::local::control::Request;
 use weave_proto::local::status::{NodeStatus, Status};
 
-use super::address::AddressArg;
+use super::address::{self, AddressArg};
 use super::args::JsonArgs;
 use super::client::{AgentClient, ClientError};
 use super::{CommandError, Exit, POLL_INTERVAL, START_TIMEOUT, Terminal};
 
 /// `weave expose` and `weave hide`.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, clap::Args)]
+#[derive(Debug, Clone, PartialEq, Eq, clap::Args)]
 pub struct ExposeArgs {
-    /// The address that scripts for Weave Net name here. It must be the node's own.
-    #[arg(value_name = "ADDRESS", hide = true)]
-    pub address: Option<AddressArg>,
+    /// Extra addresses of this node, such as 10.47.250.1. `net:default` is the node's own address
+    #[arg(value_name = "ADDRESS")]
+    pub addresses: Vec<AddressArg>,
 
     /// How to print.
     #[command(flatten)]
@@ -31,46 +32,96 @@ pub(super) const EXPOSE: &str = "\
 Let containers on all nodes reach this node by its own address in the network, and print the address. A node is exposed \
 from the start, until `weave hide`. The command waits up to 10 seconds for an agent that is starting.
 
+With an ADDRESS, give the node this extra address instead. It can be any free address of the range. It stays after \
+restarts, until `weave hide`. This is not possible in Kubernetes.
+
 Hosts without weave can reach the containers through this node: give them a route to the range by one of this node's \
 other addresses.";
 
 pub(super) const EXPOSE_EXAMPLES: &str = "\
 Examples:
   ip=$(weave expose)
+  weave expose 10.47.250.1                           an address that can move to another node later
   host9# ip route add 10.32.0.0/12 via 192.0.2.1     on a host without weave; 192.0.2.1 is this node";
 
 pub(super) const HIDE: &str = "\
 Close this node's own address in the network to containers, and print the address. It stays closed after restarts, until \
 `weave expose`. Existing connections continue.
 
+The node's extra addresses are removed and printed, too. Their connections end. With an ADDRESS, only that one is closed \
+or removed.
+
 Containers keep their network. This node still reaches them, and other nodes still reach this one. The command is no \
 firewall: published ports and the node's other addresses stay open, and containers of other networks are not affected.";
 
-/// Sends the request to expose or to hide the node, and prints the node's address.
-pub(super) fn run(
+pub(super) fn expose(
     agent: &AgentClient,
-    request: &Request,
-    args: ExposeArgs,
+    args: &ExposeArgs,
     terminal: &mut Terminal<'_>,
 ) -> Result<(), CommandError> {
-    let address = wait_for_address(agent)?;
-    if let Some(other) = AddressArg::resolve(args.address, agent)?.filter(|named| *named != address) {
-        let message = format!(
-            "cannot use {other}: this node has one address, {address}, which is the gateway of its containers. Leave the \
-             address out"
-        );
-        return Err(CommandError::Message(Exit::Usage, message));
+    let (own, extra) = wait_for_addresses(agent)?;
+    let named = named(agent, args, own)?.unwrap_or_else(|| vec![own]);
+    let mut added = Vec::new();
+    for &address in named.iter().filter(|&address| *address != own) {
+        if !extra.contains(&address) {
+            added.push(address);
+        }
+        if let Err(error) = agent.execute(&Request::AddAddress { address }) {
+            // Add all or none. The first error is the one that explains the failure.
+            added.into_iter().for_each(|address| drop(agent.execute(&Request::RemoveAddress { address })));
+            return Err(error.into());
+        }
     }
-    agent.execute(request)?;
-    let text = if args.output.json { json!({ "address": address }).to_string() } else { address.to_string() };
-    Ok(writeln!(terminal.out, "{text}")?)
+    if named.contains(&own) {
+        agent.execute(&Request::Expose {})?;
+    }
+    print(named, args, terminal)
 }
 
-fn wait_for_address(agent: &AgentClient) -> Result<IpAddr, CommandError> {
+pub(super) fn hide(
+    agent: &AgentClient,
+    args: &ExposeArgs,
+    terminal: &mut Terminal<'_>,
+) -> Result<(), CommandError> {
+    let (own, extra) = wait_for_addresses(agent)?;
+    let all = [vec![own], extra].concat();
+    let named = named(agent, args, own)?.unwrap_or_else(|| all.clone());
+    let (present, absent): (Vec<_>, Vec<_>) = named.into_iter().partition(|address| all.contains(address));
+    // No error, because scripts for Weave Net repeat the command.
+    for address in absent {
+        writeln!(terminal.err, "weave: this node does not have {address}; `weave ps` lists its addresses")?;
+    }
+    let request =
+        |address| if address == own { Request::Hide {} } else { Request::RemoveAddress { address } };
+    // After an error, still close the other addresses.
+    let results: Vec<_> = present.iter().map(|&address| agent.execute(&request(address))).collect();
+    results.into_iter().try_for_each(|result| result.map(drop))?;
+    print(present, args, terminal)
+}
+
+/// Returns the addresses on the command line. `None` if there are none.
+fn named(agent: &AgentClient, args: &ExposeArgs, own: IpAddr) -> Result<Option<Vec<IpAddr>>, CommandError> {
+    let named = AddressArg::resolve(&args.addresses, agent)?;
+    Ok((!named.is_empty()).then(|| named.into_iter().map(|address| address.unwrap_or(own)).collect()))
+}
+
+fn print(addresses: Vec<IpAddr>, args: &ExposeArgs, terminal: &mut Terminal<'_>) -> Result<(), CommandError> {
+    let with_details = addresses.into_iter().map(|address| (address, json!({ "address": address })));
+    address::print(with_details, args.output, terminal)
+}
+
+/// Returns the node's own address and its extra ones.
+fn wait_for_addresses(agent: &AgentClient) -> Result<(IpAddr, Vec<IpAddr>), CommandError> {
     let started = Instant::now();
     loop {
         let error = match agent.status() {
-            Ok(Status { node: NodeStatus { address: Some(address), .. }, .. }) => return Ok(address),
+            Ok(Status { node: NodeStatus { address: Some(own), .. }, ipam, .. }) => {
+                // The allocator also knows addresses that the kernel does not have yet.
+                let node = AttachmentKey::expose().container;
+                let allocations = ipam.iter().flat_map(|ipam| &ipam.allocations);
+                let extra = allocations.filter(|one| one.container == node && one.address != own);
+                return Ok((own, extra.map(|one| one.address).collect()));
+            }
             Ok(status) => {
                 let reason = status.waiting_for.join("; ");
                 CommandError::Message(Exit::NotReady, format!("this node has no address yet: {reason}"))

@@ -18,7 +18,7 @@ use weave_proto::local::cni::{AttachmentKey, BootTime, CniError, Gc};
 use super::del::DetachRequest;
 use super::link::{FoundLink, links_with_alias};
 use super::records::Record;
-use super::{ATTACHED_INTERFACE, AddressAllocator, Cni, PortManager};
+use super::{AddressAllocator, Cni, PortManager, is_attached_interface};
 
 /// Attachments that are removed at the same time.
 const MAX_PARALLEL: usize = 16;
@@ -92,7 +92,7 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
     /// Frees the addresses of containers that `weave attach` has attached and that are gone.
     pub(super) async fn free_ended_containers(&self) {
         // This fails while the agent stops. Its next start frees the addresses.
-        let Ok(containers) = self.pods(|key| key.interface == ATTACHED_INTERFACE).await else { return };
+        let Ok(containers) = self.pods(|key| is_attached_interface(&key.interface)).await else { return };
         let ended = containers.into_iter().filter(|(_, link)| link.is_none()).map(|(key, _)| key);
         // The link of a container that is attached again at this moment is newer than the boot, so it stays.
         let boot = BootTime { boot: self.boot.clone(), nanoseconds: 0 };

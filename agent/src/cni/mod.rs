@@ -53,6 +53,13 @@ pub(crate) mod unrecorded;
 /// The interface that `weave attach` creates in a container, as in Weave Net.
 pub const ATTACHED_INTERFACE: &str = "ethwe";
 
+/// Returns whether `weave attach` has created an interface. Further addresses of a container have `ethwe1`, `ethwe2`, ….
+#[must_use]
+pub fn is_attached_interface(name: &str) -> bool {
+    name.strip_prefix(ATTACHED_INTERFACE)
+        .is_some_and(|number| number.bytes().all(|byte| byte.is_ascii_digit()))
+}
+
 /// Assigns addresses to attachments. All changes are on the disk before a method returns.
 pub trait AddressAllocator: Send + Sync + 'static {
     /// Assigns an address and stores `port` with it. If the attachment already has an address, that address stays, and

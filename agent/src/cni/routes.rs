@@ -11,7 +11,11 @@
 //! So a reply leaves by the interface on which the request arrived. The firewall rules of each port accept only its own
 //! source address. As on any host with several addresses, a UDP server must reply from the address that received the
 //! request (`IP_PKTINFO`).
+//!
+//! A further interface of `weave attach` also gets *standby* routes: those of the earlier ones, with a higher metric. So the
+//! container keeps its network if the first address is detached.
 
+use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 use netlink_packet_route::route::{
@@ -24,6 +28,7 @@ use weave_proto::Cidr;
 use weave_proto::addr::family_bits;
 use weave_proto::local::cni::Route;
 
+use super::is_attached_interface;
 use super::plan::{additional_routes, default_destination};
 use super::pod::{PodPlan, family};
 use crate::net::{ChangeRequest, NetError, Netlink, errno};
@@ -75,7 +80,13 @@ pub(super) fn plan(plan: &PodPlan, index: u32, existing: Vec<FoundRoute>) -> Rou
         let changes = routes.map(|route| create(route, message(index, route))).collect();
         return RoutePlan { changes, main_table: plan.routes.clone() };
     }
-    let main_table = additional_routes(&plan.routes, plan.subnet, gateway, &others);
+    let needs_standby = |other: &&Route| other.gw == Some(gateway) && is_attached_interface(name);
+    let standby: BTreeSet<Cidr> = others.iter().filter(needs_standby).map(|other| other.dst).collect();
+    let main_table = if standby.is_empty() {
+        additional_routes(&plan.routes, plan.subnet, gateway, &others)
+    } else {
+        Vec::new()
+    };
     // No route leads to the gateway itself. With this flag the kernel accepts it nevertheless.
     let on_link = |route: &Route| {
         let mut message = message(index, route);
@@ -83,6 +94,12 @@ pub(super) fn plan(plan: &PodPlan, index: u32, existing: Vec<FoundRoute>) -> Rou
         message
     };
     let mut changes: Vec<_> = main_table.iter().map(|route| create(route, on_link(route))).collect();
+    for route in standby.into_iter().map(|dst| Route { dst, gw: Some(gateway) }) {
+        let mut message = on_link(&route);
+        // A later interface has a higher index.
+        message.attributes.push(RouteAttribute::Priority(index));
+        changes.push(create(&route, message));
+    }
     let default = Route { dst: default_destination(gateway), gw: Some(gateway) };
     let mut own_table = on_link(&default);
     own_table.header.table = RouteHeader::RT_TABLE_UNSPEC;

@@ -17,7 +17,10 @@ const WEAVE_NET_VARIABLES: &[(&[&str], Option<&str>)] = &[
         ],
         None,
     ),
-    (&["WEAVE_EXPOSE_IP"], Some("the node's address on the bridge is taken from its own range")),
+    (
+        &["WEAVE_EXPOSE_IP"],
+        Some("the agent chooses the node's address; outside of Kubernetes, `weave expose ADDRESS` adds one"),
+    ),
     (&["WEAVE_STATUS_ADDR"], Some("use WEAVE_HTTP_ADDR for the status and WEAVE_METRICS_ADDR for metrics")),
     (&["WEAVE_NO_BRIDGED_FASTDP"], Some("use WEAVE_NO_FASTDP to switch VXLAN off")),
     (&["WEAVE_PORT"], Some("use --port")),

@@ -1,5 +1,6 @@
 //! An agent in memory, for tests of the control socket, the HTTP server and the command line.
 
+use std::net::IpAddr;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -111,6 +112,11 @@ impl Control for FakeAgent {
 
     async fn set_hidden(&self, is_hidden: bool) -> Result<(), Failure> {
         self.change(|status| status.node.hidden = is_hidden);
+        Ok(())
+    }
+
+    async fn set_extra_address(&self, address: IpAddr, is_wanted: bool) -> Result<(), Failure> {
+        self.record(format!("extra address {address} {is_wanted}")).await;
         Ok(())
     }
 

@@ -19,6 +19,7 @@ mod server;
 mod tests;
 
 use std::future::Future;
+use std::net::IpAddr;
 use std::time::Duration;
 
 use weave_proto::PeerName;
@@ -51,6 +52,13 @@ pub trait Control: Send + Sync + 'static {
 
     /// Closes the node's own address to containers, or opens it.
     fn set_hidden(&self, is_hidden: bool) -> impl Future<Output = Result<(), Failure>> + Send;
+
+    /// Adds an extra address to the node, or removes it.
+    fn set_extra_address(
+        &self,
+        address: IpAddr,
+        is_wanted: bool,
+    ) -> impl Future<Output = Result<(), Failure>> + Send;
 
     /// Returns the objects on which network policies depend.
     fn policies(&self) -> impl Future<Output = Result<serde_json::Value, Failure>> + Send;

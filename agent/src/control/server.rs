@@ -247,6 +247,12 @@ async fn handle_request<C: Control>(
             Request::Token { addresses } => control.token(parse_targets(&addresses)?).await,
             Request::Hide {} => control.set_hidden(true).await.map(|()| "the node is hidden".to_owned()),
             Request::Expose {} => control.set_hidden(false).await.map(|()| "the node is exposed".to_owned()),
+            Request::AddAddress { address } => {
+                control.set_extra_address(address, true).await.map(|()| format!("added {address}"))
+            }
+            Request::RemoveAddress { address } => {
+                control.set_extra_address(address, false).await.map(|()| format!("removed {address}"))
+            }
             Request::Query(query) => ask_peers(control, query, stream).await,
             Request::Shutdown {} => control.shutdown().await.map(|()| "the agent is stopping".to_owned()),
         }

@@ -156,7 +156,7 @@ impl Executor {
             Output::Close { link, refusal } => self.peers.close(link, refusal),
             Output::Publish(view) => {
                 command(DriverCommand::Table(view.table.clone()));
-                self.view.send_replace(Some(view));
+                self.view.send_replace(Some(*view));
             }
             Output::Probe(probe) => command(DriverCommand::Probe(probe)),
             Output::Offer { link, peer, offer } => command(DriverCommand::Offer { link, peer, offer }),

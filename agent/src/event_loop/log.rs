@@ -1,5 +1,6 @@
 //! Logs the router's notices.
 
+use weave_proto::local::cni::AttachmentKey;
 use weave_router::Notice;
 use weave_topology::Notice as Mesh;
 
@@ -27,6 +28,13 @@ pub(super) fn notice(notice: &Notice) {
 
 /// Logs the pods whose addresses now belong to another node.
 pub(super) fn lost(allocations: &[weave_ipam::Allocation]) {
+    for extra in allocations.iter().filter(|one| one.key == AttachmentKey::extra(one.address)) {
+        tracing::error!(
+            target: "weave_ipam",
+            address = %extra.address,
+            "node lost an extra address, because this peer was removed from the mesh: add it again with `weave expose`"
+        );
+    }
     // `weave status` shows the node's own address.
     for allocation in allocations.iter().filter(|allocation| !allocation.key.is_reserved()) {
         let pod = allocation.port.as_ref().and_then(|port| port.pod.as_deref()).unwrap_or("no pod known");

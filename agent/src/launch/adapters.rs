@@ -15,7 +15,7 @@ use weave_topology::Target;
 
 use super::hidden::HiddenSetting;
 use super::trust::Inviter;
-use crate::cni::{self, AddressError};
+use crate::cni::{self, AddressAllocator as _, AddressError};
 use crate::config::KubernetesSettings;
 use crate::control::Control;
 use crate::event_loop::{EventLoopError, EventLoopHandle, StatusReceiver};
@@ -51,6 +51,7 @@ pub(super) struct NodeAdapter {
 pub(super) struct ControlAdapter {
     pub(super) event_loop: EventLoopHandle,
     pub(super) policies: PolicyHandle,
+    pub(super) addresses: AllocatorAdapter,
     pub(super) inviter: Inviter,
     pub(super) kubernetes: KubernetesSettings,
     pub(super) hidden: HiddenSetting,
@@ -193,6 +194,31 @@ impl Control for ControlAdapter {
             }
             Some(_) | None => Ok(()),
         }
+    }
+
+    async fn set_extra_address(&self, address: IpAddr, is_wanted: bool) -> Result<(), Failure> {
+        if is_wanted && self.kubernetes.kubernetes {
+            let message = format!(
+                "cannot add {address} to a Node of Kubernetes: network policies for nodes would not apply to it. Use a Service"
+            );
+            return Err(Failure::new(FailureCode::Refused, message));
+        }
+        let key = AttachmentKey::extra(address);
+        let stored = if is_wanted {
+            self.addresses.allocate(key, Some(address), None).await.map(drop)
+        } else {
+            self.addresses.free(key, None).await
+        };
+        stored.map_err(|error| match error {
+            AddressError::Later(message) => Failure::new(FailureCode::NotReady, message),
+            AddressError::Failed(message) => Failure::new(FailureCode::Refused, message),
+        })?;
+        let mut status = self.status.clone();
+        let applied =
+            status.wait_for(|status| status.node.extra_addresses.contains(&address) == is_wanted).await;
+        applied
+            .map(drop)
+            .map_err(|_| Failure::new(FailureCode::Internal, EventLoopError::Stopping.to_string()))
     }
 
     async fn policies(&self) -> Result<serde_json::Value, Failure> {

@@ -1,5 +1,6 @@
 //! Joins a Kubernetes cluster. Until then, status, metrics and the command line say what the agent waits for.
 
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -115,6 +116,10 @@ impl Control for NotJoined {
     }
 
     async fn set_hidden(&self, _: bool) -> Result<(), Failure> {
+        Err(Self::failure())
+    }
+
+    async fn set_extra_address(&self, _: IpAddr, _: bool) -> Result<(), Failure> {
         Err(Self::failure())
     }
 

@@ -124,6 +124,7 @@ impl NodeSync {
             bridge_mac: self.bridge_mac,
             universe: view.universe,
             address: view.address,
+            extra_addresses: view.extra_addresses,
             own_ranges: view.own_ranges,
             mtu,
             peers: peers(&view.table),
@@ -152,6 +153,7 @@ impl NodeSync {
             bridge_mac: bridge.as_ref().map(|bridge| bridge.bridge_mac.to_string()),
             address: bridge.as_ref().and_then(|bridge| bridge.address),
             hidden: self.options.is_hidden,
+            extra_addresses: bridge.as_ref().map(|bridge| bridge.extra_addresses.clone()).unwrap_or_default(),
             mtu: bridge.map(|bridge| bridge.mtu),
             // The event loop counts the pods.
             pods: 0,

@@ -334,7 +334,13 @@ impl Wiring {
     ) -> Result<()> {
         let (event_loop, policies) = (self.event_loop.clone(), self.policies.clone());
         let (status, hidden) = (self.status.clone(), self.hidden.clone());
+        let addresses = AllocatorAdapter {
+            event_loop: self.event_loop.clone(),
+            status: self.status.clone(),
+            is_member: self.is_member.subscribe(),
+        };
         let adapter = ControlAdapter {
+            addresses: addresses.clone(),
             event_loop,
             policies: policies.clone(),
             inviter,
@@ -346,11 +352,6 @@ impl Wiring {
             control.serve(status, adapter).await;
             bail!("it has ended")
         });
-        let addresses = AllocatorAdapter {
-            event_loop: self.event_loop.clone(),
-            status: self.status.clone(),
-            is_member: self.is_member.subscribe(),
-        };
         let ports = NodeAdapter { node, policies, universe: settings.ipam.range };
         let paths =
             Paths { run_dir: settings.paths.run_dir.clone(), data_dir: settings.paths.data_dir.clone() };

@@ -47,7 +47,7 @@ const MAX_NAME_LEN: usize = 15;
 pub struct DesiredState {
     /// Links, by name.
     pub links: BTreeMap<&'static str, Link>,
-    /// The node's own address on each link that carries it.
+    /// The node's own address on each link, and its extra addresses on the bridge.
     pub addresses: BTreeSet<(&'static str, IpAddr)>,
     /// Addresses outside this range are not removed from the agent's links.
     pub universe: Cidr,
@@ -202,8 +202,8 @@ pub fn desired(spec: &NodeSpec) -> Result<DesiredState, NetError> {
     let (spec, skipped) = usable(spec);
     let spec = &spec;
     let links = links(spec);
-    let addresses =
-        spec.address.iter().flat_map(|&address| links.keys().map(move |&link| (link, address))).collect();
+    let own = spec.address.iter().flat_map(|&address| links.keys().map(move |&link| (link, address)));
+    let addresses = own.chain(spec.extra_addresses.iter().map(|&address| (BRIDGE, address))).collect();
     let mut neighbours = BTreeMap::new();
     let mut tunnels = BTreeMap::new();
     for peer in &spec.peers {

@@ -42,6 +42,8 @@ pub struct BridgeState {
     pub bridge_mac: Mac,
     /// The bridge's address. `None` until the node has one.
     pub address: Option<std::net::IpAddr>,
+    /// The extra addresses that the bridge has now, in ascending order.
+    pub extra_addresses: Vec<std::net::IpAddr>,
     /// The MTU of pods.
     pub mtu: u32,
     /// The range that the peers share.

@@ -107,7 +107,7 @@ struct Reconciler {
     is_applied: bool,
     repairs: u64,
     problems: Vec<Problem>,
-    /// Addresses of pods that are gone. Their connections are still to be deleted.
+    /// Addresses of pods that are gone, and removed extra addresses. Their connections are still to be deleted.
     released_addresses: BTreeSet<IpAddr>,
     overlapping_routes: Vec<OverlappingRoute>,
     /// Whether a route may have changed since the last search for overlapping ones.
@@ -188,6 +188,9 @@ impl Reconciler {
         let after: BTreeSet<IpAddr> = self.pods.current().iter().map(|pod| pod.address).collect();
         let released = before.iter().map(|pod| pod.address).filter(|address| !after.contains(address));
         self.released_addresses.extend(released);
+        let extra_before = self.spec.iter().flat_map(|spec| &spec.extra_addresses);
+        self.released_addresses
+            .extend(extra_before.filter(|address| !spec.extra_addresses.contains(address)));
         self.spec = Some(spec);
         self.is_applied = false;
         self.reconcile();
@@ -313,11 +316,17 @@ impl Reconciler {
     }
 
     fn publish_bridge(&self, desired: &DesiredState, observed: &ObservedState) {
+        let own = desired.firewall.inputs.address;
+        let on_bridge =
+            observed.addresses.iter().filter(|found| found.link == BRIDGE).map(|found| found.address);
+        let extra: BTreeSet<_> =
+            on_bridge.filter(|&it| desired.universe.contains(it) && Some(it) != own).collect();
         let bridge = desired.links.get(BRIDGE).zip(observed.links.get(BRIDGE));
         let bridge = bridge.map(|(desired_link, found)| BridgeState {
             bridge_index: found.index,
             bridge_mac: desired_link.mac,
-            address: desired.firewall.inputs.address,
+            address: own,
+            extra_addresses: extra.into_iter().collect(),
             mtu: desired_link.mtu,
             universe: desired.universe,
         });

@@ -21,6 +21,8 @@ pub struct NodeSpec {
     /// The node's own address in the overlay. Without it there are no routes to other peers, because these need a
     /// source address.
     pub address: Option<IpAddr>,
+    /// More addresses of the node, from its own ranges. No route has them as its source.
+    pub extra_addresses: Vec<IpAddr>,
     /// The ranges that this peer owns.
     pub own_ranges: Vec<Cidr>,
     /// The other peers.

@@ -168,19 +168,18 @@ pub(crate) fn sample() -> Status {
         bridge: "weave".to_owned(),
         bridge_mac: Some("02:77:65:61:76:65".to_owned()),
         address: Some("10.32.0.1".parse().unwrap()),
-        hidden: false,
         mtu: Some(1450),
         pods: 2,
         problems: vec![],
         repairs: [("route".to_owned(), 2), ("firewall".to_owned(), 1)].into(),
         drops: [("source".to_owned(), 12), ("arp".to_owned(), 0)].into(),
-        vxlan_peers: BTreeMap::new(),
         policies: Some(PolicyStatus {
             policies: 3,
             pods: 1,
             errors: 0,
             denied: vec![denied("NetworkPolicy shop/db", 5432)],
         }),
+        ..NodeStatus::default()
     };
     with_problems(status)
 }

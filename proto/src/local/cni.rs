@@ -52,6 +52,12 @@ impl AttachmentKey {
         Self { container: "weave:expose".to_owned(), interface: "weave".to_owned() }
     }
 
+    /// Returns the key of an extra address of the node (`weave expose ADDRESS`).
+    #[must_use]
+    pub fn extra(address: IpAddr) -> Self {
+        Self { interface: format!("weave-{address}"), ..Self::expose() }
+    }
+
     /// Returns whether the address belongs to the agent, not to a container.
     #[must_use]
     pub fn is_reserved(&self) -> bool {

@@ -6,7 +6,7 @@
 //!                          or   {"failed":{"code":"invalid","message":"..."}}
 //! ```
 
-use std::net::Ipv4Addr;
+use std::net::{IpAddr, Ipv4Addr};
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
@@ -59,6 +59,16 @@ pub enum Request {
     Hide {},
     /// Opens it again.
     Expose {},
+    /// Gives the node an extra address of the range, also after a restart.
+    AddAddress {
+        /// A free address, or one that was added before.
+        address: IpAddr,
+    },
+    /// Frees an extra address of the node.
+    RemoveAddress {
+        /// Nothing changes if it is not an extra address of the node.
+        address: IpAddr,
+    },
     /// Returns the objects on which network policies depend.
     Policies {},
     /// Returns the address and ports of a Service of Kubernetes.

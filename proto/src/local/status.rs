@@ -175,6 +175,9 @@ pub struct NodeStatus {
     /// Whether that address is closed to containers (`weave hide`).
     #[serde(default)]
     pub hidden: bool,
+    /// The addresses that `weave expose ADDRESS` has added, in ascending order.
+    #[serde(default)]
+    pub extra_addresses: Vec<IpAddr>,
     /// The largest packet that a pod can send, in bytes.
     pub mtu: Option<u32>,
     /// Number of attached pods.

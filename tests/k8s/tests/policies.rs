@@ -73,6 +73,8 @@ fn policies_decide_who_reaches_a_pod() {
         probe::ask_tcp(&node, server.service()).context("the node must reach its own pod")?;
         check_trace(&cluster, "far", "ok")?;
         check_trace(&cluster, "stranger", "FAILED")?;
+        let exposed = cluster.hosts[0].try_weave(&["expose", "10.44.3.9"])?;
+        ensure!(exposed.stderr.contains("policies for nodes would not apply"), "{exposed:?}");
 
         cluster.hosts[0].kill_agent()?;
         cluster.hosts[0].relaunch()?;

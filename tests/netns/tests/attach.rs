@@ -10,7 +10,7 @@ use weave_netns::command::{self, ChildGuard};
 use weave_netns::containerd::{IMAGE, image};
 use weave_netns::lab::OUTSIDE;
 use weave_netns::ns::Netns;
-use weave_netns::probe::ping;
+use weave_netns::probe::{Server, ping, reach};
 use weave_netns::userland::Userland;
 use weave_netns::{Host, eventually, run_in_lab};
 
@@ -36,7 +36,7 @@ fn attached_namespaces_reach_each_other_until_they_are_detached_or_end() {
         let hosts = lab.mesh(&["a", "b"])?;
         let (a, b) = (&hosts[0], &hosts[1]);
         let ended = a.bare_pod("ended")?;
-        address(a, &["attach", ended.name()])?;
+        a.weave(&["attach", "net:default", "10.44.3.7", ended.name()])?;
         drop(ended);
 
         let named = a.bare_pod("named")?;
@@ -56,6 +56,7 @@ fn attached_namespaces_reach_each_other_until_they_are_detached_or_end() {
         let pod = b.pod("pod")?;
         ensure!(address(b, &["attach", pod.container()])? == pod.address(), "the pod got a second address");
         expect_error(b, &["detach", pod.container()], 1, "has not attached")?;
+        expect_error(b, &["attach", "10.44.3.9", pod.container()], 1, "from its runtime")?;
 
         let agent = a.pid()?.to_string();
         expect_error(a, &["attach", &agent], 1, "is the node's own")?;
@@ -103,7 +104,13 @@ fn docker_container_is_attached_and_keeps_its_own_network() {
         for address in [&far.address().to_string(), OUTSIDE] {
             run(&format!("docker exec web ping -c1 -W5 {address}"))?;
         }
+        run(&format!("{weave} attach 10.44.3.9 web"))?;
+        run(&format!("{weave} detach {web} web"))?;
+        let route = run(&format!("docker exec web busybox ip route get {}", far.address()))?;
+        ensure!(route.contains("src 10.44.3.9"), "the second address does not replace the first: {route}");
         run("docker restart --time 0 web")?;
+        // The agent may not have noticed yet that the interface with this address is gone.
+        run(&format!("{weave} attach 10.44.3.9 web"))?;
         let web = attach()?;
         eventually(TIMEOUT, "the restarted container is reached", || ping(far.ns(), web))?;
         run("docker rm --force web")?;
@@ -125,9 +132,7 @@ fn fixed_address_follows_a_container_to_every_node() {
             eventually(TIMEOUT, "the address is reached", || ping(client.ns(), fixed))?;
             expect_error(next, &["attach", FIXED, rival.name()], 1, "keeps it, usually for a container")?;
             ensure!(!rival.has_link("ethwe")?, "the refused container has an interface");
-            for command in ["attach", "detach"] {
-                expect_error(host, &[command, "10.44.3.8", server.name()], 1, "not 10.44.3.8")?;
-            }
+            expect_error(host, &["detach", "10.44.3.8", server.name()], 1, "not 10.44.3.8")?;
             address(host, &["detach", notation, server.name()])?;
         }
         let (host, other) = (&hosts[0], hosts[0].bare_pod("other")?);
@@ -141,6 +146,70 @@ fn fixed_address_follows_a_container_to_every_node() {
             expect_error(host, &["attach", notation, other.name()], code, text)?;
         }
         address(host, &["attach", "net:default", other.name()]).map(drop)
+    });
+}
+
+#[test]
+fn container_keeps_its_network_while_addresses_come_and_go() {
+    run_in_lab(|lab| {
+        let hosts = lab.mesh(&["a", "b"])?;
+        let (host, web, far) = (&hosts[0], hosts[0].bare_pod("web")?, hosts[1].pod("far")?);
+        web.sysctl("net.ipv4.conf.all.rp_filter", "1")?;
+        let _server = Server::start(far.ns(), "far", 8000)?;
+        let expect_addresses = |addresses: &[&str]| {
+            eventually(TIMEOUT, "all addresses are reached, and the oldest is the source", || {
+                addresses.iter().try_for_each(|address| ping(far.ns(), address.parse::<Ipv4Addr>()?))?;
+                let source = reach(&web, (far.address(), 8000).into(), "far")?.client.ip();
+                ensure!(source.to_string() == addresses[0], "{source}");
+                ping(&web, OUTSIDE.parse::<Ipv4Addr>()?)
+            })
+        };
+        let [one, two, three] = ["10.33.0.9", "10.44.0.9", "10.44.0.10"];
+        expect_error(host, &["attach", one, "192.0.2.1", web.name()], 1, "cannot use 192.0.2.1")?;
+        ensure!(!web.has_link("ethwe")?, "the failed command has attached an address");
+        for _ in 0..2 {
+            let printed = host.weave(&["attach", one, two, one, web.name()])?;
+            ensure!(printed == format!("{one} {two}\n"), "{printed}");
+        }
+        expect_error(host, &["detach", one, three, web.name()], 1, "not 10.44.0.10")?;
+        expect_error(host, &["detach", "net:default", web.name()], 1, "name the address")?;
+        expect_addresses(&[one, two])?;
+        host.weave(&["detach", one, web.name()])?;
+        host.weave(&["attach", three, web.name()])?;
+        expect_addresses(&[two, three])?;
+        host.weave(&["detach", web.name()])?;
+        ensure!(!web.ip("rule")?.contains("10."), "a routing rule is left");
+        host.wait_allocations(&BTreeMap::new(), TIMEOUT)
+    });
+}
+
+#[test]
+fn extra_address_of_a_node_survives_a_reboot_and_moves() {
+    const EXTRA: &str = "10.44.3.9";
+    run_in_lab(|lab| {
+        let hosts = lab.mesh(&["a", "b"])?;
+        let (a, b, client) = (&hosts[0], &hosts[1], hosts[1].pod("client")?);
+        let extra: Ipv4Addr = EXTRA.parse()?;
+        let has_address = |host: &Host| Ok::<_, anyhow::Error>(host.ns()?.ip("address")?.contains(EXTRA));
+        expect_error(a, &["expose", EXTRA, &client.address().to_string()], 1, "keeps it")?;
+        ensure!(!has_address(a)?, "the failed command has added an address");
+        for _ in 0..2 {
+            ensure!(address(a, &["expose", EXTRA])? == extra && has_address(a)?, "the address is missing");
+        }
+        expect_error(b, &["expose", EXTRA], 1, "keeps it")?;
+        a.power_off()?;
+        a.power_on()?;
+        a.relaunch()?;
+        a.wait_connected(&[b])?;
+        let own = address(a, &["hide", "net:default"])?;
+        eventually(TIMEOUT, "the extra address is reached", || ping(client.ns(), extra))?;
+        for command in ["status", "ps"] {
+            ensure!(a.weave(&[command])?.contains(EXTRA), "`weave {command}` does not show the address");
+        }
+        ensure!(a.weave(&["hide"])? == format!("{own} {EXTRA}\n") && !has_address(a)?, "the address is left");
+        expect_error(a, &["hide", EXTRA], 0, "does not have")?;
+        address(b, &["expose", "ip:10.44.3.9/12"])?;
+        ping(client.ns(), extra)
     });
 }
 
@@ -159,7 +228,6 @@ fn containers_reach_the_node_unless_it_is_hidden() {
         outside.ip(&format!("route add 10.32.0.0/12 via {}", a.address()))?;
         ping(outside, near.address()).and_then(|()| ping(outside, far.address()))?;
 
-        expect_error(a, &["hide", "10.44.3.9"], 2, "this node has one address")?;
         ensure!(address(a, &["hide"])? == exposed, "another address was hidden");
         for pod in [&near, &far] {
             ensure!(ping(pod.ns(), exposed).is_err(), "{} still reaches the node", pod.name());

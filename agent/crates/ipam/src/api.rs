@@ -175,8 +175,8 @@ pub enum RequestError {
     NoSpace { object: String, waiting_for: WaitingFor },
     #[error("{object} took too long: {waiting_for}")]
     TimedOut { object: String, waiting_for: WaitingFor },
-    #[error("{key} cannot have {address}: {reason}")]
-    Conflict { key: AttachmentKey, address: IpAddr, reason: ClaimConflict },
+    #[error("cannot use {address}: {reason}")]
+    Conflict { address: IpAddr, reason: ClaimConflict },
     /// The peer to remove is in reach.
     #[error(
         "{0} is alive and connected: run `weave reset` there first; if its node is no longer yours, change the secret first"
@@ -217,7 +217,7 @@ pub enum ClaimConflict {
          -f /ipam/entries`)"
     )]
     TooManyMoved(usize),
-    #[error("it has {0} already")]
+    #[error("the interface has {0} already")]
     HasAnother(IpAddr),
 }
 

@@ -59,7 +59,7 @@ pub enum Output {
     /// Answer a request.
     Reply { request: RequestId, result: Result<Answer, RequestError> },
     /// Configure the kernel and the data plane for this state.
-    Publish(NodeSnapshot),
+    Publish(Box<NodeSnapshot>),
     /// Send a probe. Pass the reply to [`Router::handle_probe_reply`](crate::Router::handle_probe_reply).
     Probe(Probe),
     /// Inform the data plane how to send encrypted records to this neighbour with the keys of the link.

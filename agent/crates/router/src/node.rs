@@ -17,6 +17,8 @@ pub struct NodeSnapshot {
     pub universe: Cidr,
     /// The node's own address, once it has one.
     pub address: Option<IpAddr>,
+    /// The addresses that the operator has added to the node, in ascending order.
+    pub extra_addresses: Vec<IpAddr>,
     /// The ranges that this peer owns, in aligned blocks and ascending order.
     pub own_ranges: Vec<Cidr>,
     /// The routes to the other peers.

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Instant;
 
 use weave_overlay::PeerInfo;
+use weave_proto::local::cni::AttachmentKey;
 use weave_proto::peer::{Features, Message};
 use weave_proto::{AddressRange, Cidr, PeerName};
 use weave_topology::SavedPeer;
@@ -107,19 +108,25 @@ impl Router {
     }
 
     fn publish_snapshot(&mut self) {
+        let reserved = self.ipam.allocations().filter(|allocation| allocation.key.is_reserved());
+        let extra = reserved.filter(|allocation| allocation.key == AttachmentKey::extra(allocation.address));
+        let mut extra_addresses: Vec<_> = extra.map(|allocation| allocation.address).collect();
+        extra_addresses.sort_unstable();
         let new = NodeSnapshot {
             universe: self.universe,
             address: self.expose.address(),
+            extra_addresses,
             own_ranges: to_cidrs(self.ipam.ranges().get(&self.me)),
             table: self.overlay.table(),
             pods: self.ipam.allocations().filter_map(|allocation| allocation.port.clone()).collect(),
         };
         // Ignore changes of the pods: ADD and DEL configure the kernel themselves.
         let is_same = |old: &NodeSnapshot| {
-            (old.address, &old.own_ranges, &old.table) == (new.address, &new.own_ranges, &new.table)
+            (old.address, &old.extra_addresses, &old.own_ranges, &old.table)
+                == (new.address, &new.extra_addresses, &new.own_ranges, &new.table)
         };
         if !self.snapshot.as_ref().is_some_and(is_same) {
-            self.outputs.push_back(Output::Publish(new.clone()));
+            self.outputs.push_back(Output::Publish(Box::new(new.clone())));
             self.snapshot = Some(new);
         }
     }

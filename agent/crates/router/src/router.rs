@@ -511,7 +511,10 @@ impl Router {
                 };
                 self.state_changed = true;
             }
-            From::Reply { request, result } => self.outputs.push_back(Output::Reply { request, result }),
+            From::Reply { request, result } => {
+                self.state_changed |= result.as_ref().is_ok_and(changes_node_addresses);
+                self.outputs.push_back(Output::Reply { request, result });
+            }
             From::RangesChanged => self.state_changed = true,
             From::Lost(allocations) => self.outputs.push_back(Output::Lost(allocations)),
             From::FreeHint(free) => {
@@ -524,5 +527,13 @@ impl Router {
 
     pub(crate) fn persist(&mut self, op: StoreOp) {
         self.outputs.push_back(Output::Persist(vec![op]));
+    }
+}
+
+fn changes_node_addresses(answer: &Answer) -> bool {
+    match answer {
+        Answer::Allocated { allocation, .. } => allocation.key.is_reserved(),
+        Answer::Freed(allocations) => allocations.iter().any(|allocation| allocation.key.is_reserved()),
+        Answer::Found(_) | Answer::Removed { .. } => false,
     }
 }

@@ -13,6 +13,7 @@ pub(crate) fn spec() -> NodeSpec {
         bridge_mac: BRIDGE_MAC,
         universe: "10.32.0.0/12".parse().unwrap(),
         address: Some(IpAddr::from([10, 33, 0, 1])),
+        extra_addresses: Vec::new(),
         own_ranges: vec!["10.33.0.0/16".parse().unwrap()],
         peers: vec![
             PeerSpec {

@@ -22,6 +22,7 @@ fn spec() -> NodeSpec {
         bridge_mac: BRIDGE_MAC,
         universe: cidr("10.32.0.0/12"),
         address: Some(ip("10.33.0.1")),
+        extra_addresses: Vec::new(),
         own_ranges: vec![cidr("10.33.0.0/16")],
         peers: vec![PeerSpec {
             peer: name(2),

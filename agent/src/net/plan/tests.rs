@@ -41,6 +41,7 @@ fn wanted() -> DesiredState {
         bridge_mac: BRIDGE_MAC,
         universe: cidr("10.32.0.0/12"),
         address: Some(ip("10.33.0.1")),
+        extra_addresses: Vec::new(),
         own_ranges: vec![cidr("10.33.0.0/16")],
         peers: vec![peer(2)],
         vxlan_from: Vec::new(),

@@ -191,6 +191,7 @@ pub(crate) fn spec(number: u8) -> NodeSpec {
         bridge_mac: BRIDGE_MAC,
         universe: cidr(UNIVERSE),
         address: Some(ip(&format!("10.{}.0.1", 32 + number))),
+        extra_addresses: Vec::new(),
         own_ranges: vec![cidr(&format!("10.{}.0.0/16", 32 + number))],
         peers: Vec::new(),
         vxlan_from: Vec::new(),

@@ -186,7 +186,7 @@ impl World {
                 agent.router.answer(from, id, Ok(format!("node{at} answers {text}")), self.now);
             }
             Output::QueryAnswered { result, .. } => agent.query_results.push(result),
-            Output::Publish(snapshot) => agent.snapshot = Some(snapshot),
+            Output::Publish(snapshot) => agent.snapshot = Some(*snapshot),
             Output::Rejoin
             | Output::QueryEnded { .. }
             | Output::Resolve(_)

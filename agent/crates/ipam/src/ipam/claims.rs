@@ -50,7 +50,7 @@ impl Ipam {
                 foreign.insert(address);
             } else if !self.pending.take(|waiting| waiting.request == request).is_empty() {
                 let result = match conflict {
-                    Some(reason) => Err(RequestError::Conflict { key, address, reason }),
+                    Some(reason) => Err(RequestError::Conflict { address, reason }),
                     None => Ok(self.allocate(key, address, port)),
                 };
                 self.reply(request, result);
@@ -109,10 +109,8 @@ impl Ipam {
         let denied = self.claim_requests.iter().find(|(_, sent)| (sent.owner, sent.token) == (from, token));
         let Some((&address, _)) = denied else { return };
         for waiting in self.pending.take(|waiting| waiting.operation.claimed() == Some(address)) {
-            if let Operation::Claim { key, .. } = waiting.operation {
-                let reason = ClaimConflict::Denied(from);
-                self.reply(waiting.request, Err(RequestError::Conflict { key, address, reason }));
-            }
+            let reason = ClaimConflict::Denied(from);
+            self.reply(waiting.request, Err(RequestError::Conflict { address, reason }));
         }
     }
 

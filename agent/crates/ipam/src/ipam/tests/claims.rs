@@ -22,7 +22,7 @@ fn claim_gets_the_requested_address_or_an_error() {
     assert!(matches!(again, Ok(Answer::Allocated { fresh: false, .. })), "{again:?}");
     for (container, address, reason) in [
         ("b", "10.32.0.77", "a/eth0 has it"),
-        ("a", "10.32.0.78", "it has 10.32.0.77 already"),
+        ("a", "10.32.0.78", "the interface has 10.32.0.77 already"),
         ("b", "10.32.0.0", "are reserved"),
         ("b", "192.0.2.1", "it is not in 10.32.0.0/20"),
     ] {
