@@ -29,3 +29,13 @@ unpack() {
     for package in "$apt"/archives/*.deb; do dpkg-deb -x "$package" "$folder/root"; done
     rm -rf "$apt"
 }
+
+# Usage: open_cache NAME [FOLDER]
+# Sets `cache` to FOLDER, or to NAME in the user's cache folder, and locks it. Ends the script if the file `complete` is there.
+open_cache() {
+    cache=${2:-${XDG_CACHE_HOME:-${HOME:-/root}/.cache}/$1}
+    mkdir -p "$cache"
+    exec 9> "$cache.lock"
+    flock 9
+    [ ! -e "$cache/complete" ] || exit 0
+}

@@ -10,11 +10,7 @@ export PATH="$PATH:/usr/sbin:/sbin" LC_ALL=C DEBIAN_FRONTEND=noninteractive
 . "$(dirname "${BASH_SOURCE[0]}")/debian.sh"
 
 [ "$(uname -m)" = x86_64 ] || exit 0
-cache=${1:-${XDG_CACHE_HOME:-${HOME:-/root}/.cache}/weave-kernel-trixie}
-mkdir -p "$cache"
-exec 9> "$cache.lock"
-flock 9
-[ -e "$cache/complete" ] && exit
+open_cache weave-kernel-trixie "$@"
 unpack trixie "$cache" qemu-system-x86 linux-image-cloud-amd64
 mkdir "$cache/initrd"
 cd "$cache/root/usr"

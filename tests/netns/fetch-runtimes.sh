@@ -9,11 +9,7 @@ set -euo pipefail
 export PATH="$PATH:/usr/sbin:/sbin" LC_ALL=C DEBIAN_FRONTEND=noninteractive
 . "$(dirname "${BASH_SOURCE[0]}")/debian.sh"
 
-cache=${1:-${XDG_CACHE_HOME:-${HOME:-/root}/.cache}/weave-runtimes-trixie}
-mkdir -p "$cache"
-exec 9> "$cache.lock"
-flock 9
-[ -e "$cache/complete" ] && exit
+open_cache weave-runtimes-trixie "$@"
 unpack trixie "$cache" podman docker.io docker-cli runc containernetworking-plugins iptables coreutils
 # Debian's package creates these links when it is installed.
 for name in iptables ip6tables; do ln -s xtables-nft-multi "$cache/root/usr/sbin/$name"; done

@@ -9,10 +9,6 @@ set -euo pipefail
 export PATH="$PATH:/usr/sbin:/sbin" LC_ALL=C DEBIAN_FRONTEND=noninteractive
 . "$(dirname "${BASH_SOURCE[0]}")/debian.sh"
 
-cache=${1:-${XDG_CACHE_HOME:-${HOME:-/root}/.cache}/weave-system-trixie}
-mkdir -p "$cache"
-exec 9> "$cache.lock"
-flock 9
-[ -e "$cache/complete" ] && exit
+open_cache weave-system-trixie "$@"
 unpack trixie "$cache" udev systemd network-manager dbus libfaketime bash coreutils mount util-linux
 touch "$cache/complete"
