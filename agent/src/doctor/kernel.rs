@@ -35,7 +35,7 @@ pub(super) fn version(node: &Node) -> Vec<Finding> {
 pub(super) fn features(_: &Node) -> Vec<Finding> {
     let devices = match net::missing_devices() {
         Ok(devices) => devices,
-        Err(error) => return vec![Finding::warning(CHECK, error.to_string(), "run this command as root")],
+        Err(error) => return vec![Finding::unchecked(CHECK, error.to_string())],
     };
     let mut found: Vec<_> = devices
         .into_iter()

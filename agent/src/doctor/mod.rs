@@ -130,16 +130,21 @@ impl Finding {
         Self { severity: Severity::Problem, ..Self::warning(check, text, remedy) }
     }
 
+    /// Creates the finding of a check that could not run.
+    fn unchecked(check: &'static str, error: String) -> Self {
+        let is_root = rustix::process::geteuid().is_root();
+        Self::warning(check, error, if is_root { "" } else { "run this command as root" })
+    }
+
     fn fixed_by(self, fix: Fix) -> Self {
         Self { fix: Some(fix), ..self }
     }
 }
 
-/// Runs all checks. Each returns at least one finding.
+/// Runs all checks. A fault that two of them find is listed once.
 #[must_use]
 pub fn examine(node: &Node) -> Vec<Finding> {
     let checks = [
-        agent,
         kernel::version,
         kernel::features,
         files::tun,
@@ -158,7 +163,11 @@ pub fn examine(node: &Node) -> Vec<Finding> {
         files::connections,
         files::disk,
     ];
-    checks.iter().flat_map(|check| check(node)).collect()
+    let of_node: Vec<_> = checks.iter().flat_map(|check| check(node)).collect();
+    // The agent warns of some faults, too, but without the command that repairs them.
+    let mut of_agent = agent(node);
+    of_agent.retain(|reported| of_node.iter().all(|found| found.text != reported.text));
+    [of_agent, of_node].concat()
 }
 
 fn agent(node: &Node) -> Vec<Finding> {

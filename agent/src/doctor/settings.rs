@@ -17,7 +17,7 @@ const RESERVED_PORTS: &str = "net/ipv4/ip_local_reserved_ports";
 pub(super) fn check(node: &Node) -> Vec<Finding> {
     let uplink = match mtu::underlay(&[]) {
         Ok(underlay) => underlay.device,
-        Err(error) => return vec![Finding::warning(CHECK, error.to_string(), "run this command as root")],
+        Err(error) => return vec![Finding::unchecked(CHECK, error.to_string())],
     };
     let found: Vec<_> =
         [uplink.and_then(|device| forwarding(node, &device)), ports(node)].into_iter().flatten().collect();

@@ -264,6 +264,11 @@ fn doctor_finds_a_route_that_diverts_packets_of_pods() {
         let (host, address) = (&pair.hosts[0], pair.other.address());
         host.ns()?.ip(&format!("route add {address} dev {UPLINK}"))?;
         ensure!(probe::ping(pair.one.ns(), address).is_err(), "the route has no effect");
+        eventually_true(TIMEOUT, "the agent warns", || {
+            host.weave(&["report"]).is_ok_and(|report| report.contains("takes packets"))
+        })?;
+        let found = host.examine()?.stdout;
+        ensure!(found.matches("takes packets").count() == 1, "the route is not listed once: {found}");
         host.ns()?.run(&advice(host, "range", "takes packets for pods")?[0])?;
         ensure_mended(host, "range")?;
         pair.wait_reachable("the route is gone")
