@@ -24,6 +24,7 @@ mod wire;
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr};
 use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
 
 use futures_util::stream::{FuturesOrdered, StreamExt};
 use tokio::time::Instant;
@@ -98,7 +99,7 @@ impl Checker {
     /// Tests the paths to `peers`. If `only` is not empty, one end of each path must be in it.
     pub(crate) async fn check(
         &self,
-        mut peers: BTreeSet<PeerName>,
+        peers: BTreeSet<PeerName>,
         only: &BTreeSet<PeerName>,
     ) -> Result<CheckReport, Failure> {
         let Ok(_guard) = self.running.try_lock() else {
@@ -106,11 +107,9 @@ impl Checker {
             return Err(Failure::new(FailureCode::Refused, message));
         };
         let status = self.status.borrow().clone();
-        let own = status.name;
-        if !only.is_empty() && !only.contains(&own) {
-            peers.retain(|peer| only.contains(peer));
-        }
-        let targets: Vec<Target> = schedule::order(own, &peers).map(|peer| target(&status, peer)).collect();
+        let tests = schedule::tests(status.name, &peers, only);
+        let (targets, delays): (Vec<_>, Vec<_>) =
+            tests.map(|(peer, delay)| (target(&status, peer), delay)).unzip();
         let source = Source {
             address: own_address(&status)?,
             mtu: status.node.mtu.unwrap_or(ping::SMALL),
@@ -124,7 +123,7 @@ impl Checker {
                 format!("its agent cannot watch the network devices: {error}"),
             )
         })?;
-        let (outcomes, readable) = self.test_all(&source, &targets, watch.as_ref()).await;
+        let (outcomes, readable) = self.test_all(&source, &targets, delays, watch.as_ref()).await;
         let findings = targets.iter().zip(outcomes).enumerate().flat_map(|(number, (target, outcome))| {
             let is_readable = target.must_encrypt() && readable.contains(&number);
             let readable = is_readable.then(|| {
@@ -140,16 +139,17 @@ impl Checker {
         Ok(CheckReport { tested, encrypted, findings: findings.collect() })
     }
 
-    /// Tests all paths. Returns the outcomes in order, and the numbers of the tests whose packets were readable.
+    /// Tests each path after its delay. Returns the outcomes in order, and the numbers of the tests whose packets were readable.
     async fn test_all(
         &self,
         source: &Source,
         targets: &[Target],
+        delays: Vec<Duration>,
         watch: Option<&WireWatch>,
     ) -> (Vec<Outcome>, BTreeSet<usize>) {
         let begun = Instant::now().max(*self.next_test());
-        let tests = targets.iter().enumerate().map(|(number, target)| async move {
-            tokio::time::sleep_until(begun + schedule::delay(number)).await;
+        let tests = targets.iter().zip(delays).enumerate().map(|(number, (target, delay))| async move {
+            tokio::time::sleep_until(begun + delay).await;
             *self.next_test() = Instant::now() + schedule::INTERVAL;
             self.test(source, target, number).await
         });

@@ -25,9 +25,22 @@ pub(super) const REPLY_TIMEOUT: Duration = Duration::from_secs(3);
 const TEST_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Returns the peers except `own`, in the order in which this peer tests them.
-pub(super) fn order(own: PeerName, peers: &BTreeSet<PeerName>) -> impl Iterator<Item = PeerName> {
+fn order(own: PeerName, peers: &BTreeSet<PeerName>) -> impl Iterator<Item = PeerName> {
     let after = peers.range((Bound::Excluded(own), Bound::Unbounded));
     after.chain(peers.range(..own)).copied()
+}
+
+/// Returns the peers that `own` tests, and when each test begins. If `only` is not empty, one end of each path is in it.
+///
+/// A test has the same time as in a check of all paths. Otherwise all agents would test a node of `only` at once, and it
+/// would refuse most of their queries.
+pub(super) fn tests(
+    own: PeerName,
+    peers: &BTreeSet<PeerName>,
+    only: &BTreeSet<PeerName>,
+) -> impl Iterator<Item = (PeerName, Duration)> {
+    let tests_all = only.is_empty() || only.contains(&own);
+    order(own, peers).zip((0..).map(delay)).filter(move |(peer, _)| tests_all || only.contains(peer))
 }
 
 /// Returns when the test with this number begins.

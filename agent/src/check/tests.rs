@@ -1,5 +1,4 @@
 use std::sync::Arc;
-use std::time::Duration;
 
 use tokio::sync::{mpsc, watch};
 use weave_proto::AddressRange;
@@ -14,12 +13,9 @@ fn check_of_500_nodes_ends_within_35_seconds_and_tests_each_node_once_at_a_time(
     let number =
         |number: u16| PeerName::from_bits([2, 0, 0, 0, number.to_be_bytes()[0], number.to_be_bytes()[1]]);
     let peers: BTreeSet<PeerName> = (0..500).map(number).collect();
-    let orders: Vec<Vec<PeerName>> =
-        peers.iter().map(|&own| schedule::order(own, &peers).collect()).collect();
-    assert!(orders.iter().all(|order| order.len() == 499));
-    for test in [0, 1, 250, 498] {
-        let tested: BTreeSet<PeerName> = orders.iter().map(|order| order[test]).collect();
-        assert_eq!(tested, peers, "at the same time, all agents test different peers");
+    for (only, paths) in [(BTreeSet::new(), 500 * 499), (BTreeSet::from([number(7)]), 2 * 499)] {
+        let tests: BTreeSet<_> = peers.iter().flat_map(|&own| schedule::tests(own, &peers, &only)).collect();
+        assert_eq!(tests.len(), paths, "no two agents test a peer at the same time");
     }
     assert_eq!(schedule::delay(20), Duration::from_secs(1), "20 tests per second");
     assert!(schedule::longest_check(500) <= Duration::from_secs(35));
