@@ -13,12 +13,12 @@ use clap_complete::Shell;
 use super::attach::{self, ContainerArgs};
 use super::check::{self, CheckArgs};
 use super::examine::{self, DoctorArgs};
-use super::expose;
 use super::netavark::NetavarkArgs;
 use super::policy::PolicyAction;
 use super::reset::{self, ResetArgs};
 use super::trace::{self, TraceArgs};
 use super::ui::UiArgs;
+use super::{expose, service_settings};
 use crate::config::{DEFAULT_DATA_DIR, DEFAULT_RUN_DIR, Settings, Target};
 
 /// The whole command line.
@@ -313,9 +313,14 @@ pub struct CniDirs {
 /// Returns the parser of the command line. It ignores empty environment variables, because manifests often pass on empty ones.
 #[must_use]
 pub fn command() -> Command {
-    let command = with_usable_variables(CommandLine::command());
-    // Help does not depend on the terminal in which the tests run.
-    if cfg!(test) { command.term_width(100) } else { command }
+    let command = CommandLine::command();
+    // Help does not depend on the terminal and the machine on which the tests run.
+    with_usable_variables(if cfg!(test) {
+        command.term_width(100)
+    } else {
+        let settings = std::fs::read_to_string(service_settings::FILE).unwrap_or_default();
+        service_settings::as_defaults(command, &settings)
+    })
 }
 
 fn with_usable_variables(command: Command) -> Command {

@@ -20,6 +20,7 @@ mod netavark;
 mod policy;
 mod reset;
 mod secret_args;
+mod service_settings;
 mod status;
 #[cfg(test)]
 mod tests;
