@@ -132,6 +132,7 @@ fn text(findings: &[Finding]) -> String {
     let mut out = String::new();
     for finding in sorted {
         let label = match finding.severity {
+            Severity::Skipped => "skipped",
             Severity::Ok => "ok",
             Severity::Warning => "warning",
             Severity::Problem => "problem",

@@ -31,7 +31,7 @@ impl PeerClock {
 
 pub(super) fn check(node: &Node) -> Vec<Finding> {
     if node.clocks.is_empty() {
-        return vec![Finding::ok(CHECK, "not checked: no other node has reported its time")];
+        return vec![Finding::skipped(CHECK, "no other node has reported its time")];
     }
     let differences: Vec<_> = node.clocks.iter().filter_map(PeerClock::difference).collect();
     if differences.is_empty() {

@@ -21,8 +21,8 @@ pub(super) fn check(node: &Node) -> Vec<Finding> {
     match configuration() {
         Ok(configuration) => judge(&configuration, node.range),
         Err(error) => {
-            let text = format!("not checked: its configuration cannot be read on 127.0.0.1:{PORT} ({error})");
-            vec![Finding::ok(CHECK, text)]
+            let text = format!("its configuration cannot be read on 127.0.0.1:{PORT} ({error})");
+            vec![Finding::skipped(CHECK, text)]
         }
     }
 }

@@ -18,7 +18,7 @@ const CONFIGURATION: [&str; 3] = ["etc", "run", "usr/lib"];
 fn skip_in_container(check: &'static str, node: &Node) -> Option<Finding> {
     // The agent's image has no such file, and sees only a few directories of the host.
     let is_container = !node.root.join("etc/os-release").exists();
-    is_container.then(|| Finding::ok(check, "not checked: a container does not see the host's configuration"))
+    is_container.then(|| Finding::skipped(check, "a container does not see the host's configuration"))
 }
 
 pub(super) fn network_managers(node: &Node) -> Vec<Finding> {

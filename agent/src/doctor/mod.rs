@@ -62,6 +62,8 @@ pub struct Node {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Severity {
+    /// The check cannot run here or now.
+    Skipped,
     /// The check found no fault.
     Ok,
     /// It may disturb pods, or a feature is missing.
@@ -118,6 +120,10 @@ impl Finding {
         Self { check, severity: Severity::Ok, text: text.into(), remedy: None, fix: None }
     }
 
+    fn skipped(check: &'static str, reason: impl Into<String>) -> Self {
+        Self { severity: Severity::Skipped, ..Self::ok(check, reason) }
+    }
+
     fn warning(check: &'static str, text: impl Into<String>, remedy: impl Into<String>) -> Self {
         Self {
             severity: Severity::Warning,
@@ -130,7 +136,7 @@ impl Finding {
         Self { severity: Severity::Problem, ..Self::warning(check, text, remedy) }
     }
 
-    /// Creates the finding of a check that could not run.
+    /// Creates the finding of a check that failed with an error.
     fn unchecked(check: &'static str, error: String) -> Self {
         let is_root = rustix::process::geteuid().is_root();
         Self::warning(check, error, if is_root { "" } else { "run this command as root" })

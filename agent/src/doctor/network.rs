@@ -159,10 +159,13 @@ pub(super) fn iptables(_: &Node) -> Vec<Finding> {
 pub(super) fn mtu(node: &Node) -> Vec<Finding> {
     const CHECK: &str = "mtu";
     let Some((status, mtu)) = node.status.as_ref().and_then(|status| Some((status, status.node.mtu?))) else {
-        return vec![Finding::ok(CHECK, "not checked: only a running agent knows what the network carries")];
+        return vec![Finding::skipped(CHECK, "only a running agent knows what the network carries")];
     };
     let paths =
         || status.router.peers.iter().filter_map(|peer| Some((&peer.nickname, peer.method.as_ref()?)));
+    if paths().all(|(_, path)| path.round_trip_us.is_none()) {
+        return vec![Finding::skipped(CHECK, "no other node has answered a probe")];
+    }
     let small = paths()
         .filter(|(_, path)| ["fastdp", "sleeve"].contains(&path.name.as_str()))
         .filter_map(|(name, path)| Some((path.mtu?, name)))
