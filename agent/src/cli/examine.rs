@@ -69,15 +69,16 @@ pub(super) fn run(
     terminal: &mut Terminal<'_>,
 ) -> Result<(), CommandError> {
     let DoctorArgs { fix, ipalloc_range, data_dir, proc_sys, cni, output } = args;
-    let status = match agent.status() {
-        Ok(status) => Some(status),
-        Err(ClientError::NotRunning(_)) => None,
-        Err(error) => return Err(error.into()),
+    let (status, agent_error) = match agent.status() {
+        Ok(status) => (Some(status), None),
+        Err(ClientError::NotRunning(_)) => (None, None),
+        Err(error @ ClientError::NotPermitted(_)) => return Err(error.into()),
+        Err(error) => (None, Some(error.to_string())),
     };
     let range = status.as_ref().and_then(|it| Some(it.ipam.as_ref()?.range)).unwrap_or(ipalloc_range);
     let paths = LegacyPaths { data_dir, bin_dir: cni.bin_dir, conf_dir: cni.conf_dir };
     let clocks = status.as_ref().map(|status| read_clocks(agent, status)).unwrap_or_default();
-    let node = Node { root: Path::new("/").to_owned(), proc_sys, paths, range, status, clocks };
+    let node = Node { root: Path::new("/").to_owned(), proc_sys, paths, range, status, agent_error, clocks };
     let mut findings = backend.examine(&node);
     if fix && repair(&findings, terminal) {
         findings = backend.examine(&node);

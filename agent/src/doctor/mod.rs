@@ -52,8 +52,10 @@ pub struct Node {
     pub paths: LegacyPaths,
     /// The range of pods.
     pub range: Cidr,
-    /// The agent's status. `None` if it is not running.
+    /// The agent's status. `None` if it is not running or does not answer.
     pub status: Option<Status>,
+    /// Why a running agent has sent no status.
+    pub agent_error: Option<String>,
     /// The clocks of the peers that have answered.
     pub clocks: Vec<PeerClock>,
 }
@@ -178,6 +180,9 @@ pub fn examine(node: &Node) -> Vec<Finding> {
 
 fn agent(node: &Node) -> Vec<Finding> {
     const CHECK: &str = "agent";
+    if let Some(error) = &node.agent_error {
+        return vec![Finding::problem(CHECK, error, "read its log, and restart it. Pods keep their network")];
+    }
     let Some(status) = &node.status else {
         let text = "the agent is not running, so nothing is known about other nodes";
         return vec![Finding::warning(CHECK, text, "start it with `weave launch`")];

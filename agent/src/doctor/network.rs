@@ -20,7 +20,7 @@ pub(super) const PORTS: RangeInclusive<u16> = DEFAULT_PORT..=DEFAULT_PORT + 2;
 
 pub(super) fn ports(node: &Node) -> Vec<Finding> {
     const CHECK: &str = "ports";
-    if node.status.is_some() {
+    if node.status.is_some() || node.agent_error.is_some() {
         return vec![Finding::ok(CHECK, "the agent uses them")];
     }
     let links = match net::link_names() {

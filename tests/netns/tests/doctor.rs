@@ -1,6 +1,7 @@
 //! `weave doctor` finds faults of a node, and its advice repairs them.
 
 use std::net::{Ipv4Addr, UdpSocket};
+use std::os::unix::net::UnixListener;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -103,6 +104,18 @@ fn doctor_finds_what_prevents_a_start() {
         advice(&host, "cni", "05-other.conflist")?;
         std::fs::remove_file(other)?;
         ensure_mended(&host, "cni")
+    });
+}
+
+#[test]
+fn doctor_examines_a_node_whose_agent_sends_no_answer() {
+    run_in_lab(|lab| {
+        let host = lab.host("one")?;
+        std::fs::create_dir_all(host.run_dir())?;
+        let socket = UnixListener::bind(host.run_dir().join("weave.sock"))?;
+        std::thread::spawn(move || socket.incoming().take(2).for_each(drop));
+        advice(&host, "agent", "the agent at")?;
+        ensure_mended(&host, "range")
     });
 }
 
