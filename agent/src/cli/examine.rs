@@ -11,7 +11,7 @@ use weave_proto::peer::Query;
 use super::args::{CniDirs, JsonArgs};
 use super::client::{AgentClient, ClientError};
 use super::{Backend, CommandError, Exit, Terminal};
-use crate::config::{DEFAULT_DATA_DIR, DEFAULT_RANGE};
+use crate::config::{DEFAULT_DATA_DIR, DEFAULT_PORT, DEFAULT_RANGE};
 use crate::doctor::{Finding, Node, PeerClock, Severity};
 use crate::event_loop::status_publisher::unix_time;
 use crate::legacy::LegacyPaths;
@@ -32,6 +32,10 @@ pub struct DoctorArgs {
     /// The range of pods, if the agent is not running
     #[arg(long, value_name = "CIDR", env = "IPALLOC_RANGE", default_value = DEFAULT_RANGE)]
     pub ipalloc_range: Cidr,
+
+    /// The port for connections between agents, if the agent is not running
+    #[arg(long, value_name = "PORT", default_value_t = DEFAULT_PORT)]
+    pub port: u16,
 
     /// Where the agent keeps its state
     #[arg(long, value_name = "DIR", env = "WEAVE_DATA_DIR", default_value = DEFAULT_DATA_DIR)]
@@ -68,7 +72,7 @@ pub(super) fn run(
     backend: &impl Backend,
     terminal: &mut Terminal<'_>,
 ) -> Result<(), CommandError> {
-    let DoctorArgs { fix, ipalloc_range, data_dir, proc_sys, cni, output } = args;
+    let DoctorArgs { fix, ipalloc_range, port, data_dir, proc_sys, cni, output } = args;
     let (status, agent_error) = match agent.status() {
         Ok(status) => (Some(status), None),
         Err(ClientError::NotRunning(_)) => (None, None),
@@ -76,9 +80,19 @@ pub(super) fn run(
         Err(error) => (None, Some(error.to_string())),
     };
     let range = status.as_ref().and_then(|it| Some(it.ipam.as_ref()?.range)).unwrap_or(ipalloc_range);
+    let control_port = status.as_ref().map_or(port, |status| status.router.port);
     let paths = LegacyPaths { data_dir, bin_dir: cni.bin_dir, conf_dir: cni.conf_dir };
     let clocks = status.as_ref().map(|status| read_clocks(agent, status)).unwrap_or_default();
-    let node = Node { root: Path::new("/").to_owned(), proc_sys, paths, range, status, agent_error, clocks };
+    let node = Node {
+        root: Path::new("/").to_owned(),
+        proc_sys,
+        paths,
+        range,
+        control_port,
+        status,
+        agent_error,
+        clocks,
+    };
     let mut findings = backend.examine(&node);
     if fix && repair(&findings, terminal) {
         findings = backend.examine(&node);

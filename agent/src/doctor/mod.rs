@@ -32,6 +32,7 @@ mod settings;
 mod tests;
 
 use std::io::{self, Write as _};
+use std::ops::RangeInclusive;
 use std::path::PathBuf;
 
 use serde::Serialize;
@@ -39,7 +40,10 @@ use weave_proto::Cidr;
 use weave_proto::local::status::{self, Status};
 
 pub use self::clock::PeerClock;
+use crate::config::DEFAULT_PORT;
+use crate::dataplane::sleeve;
 use crate::legacy::LegacyPaths;
+use crate::net::names::VXLAN_PORT;
 
 /// The node to examine.
 #[derive(Debug)]
@@ -52,12 +56,30 @@ pub struct Node {
     pub paths: LegacyPaths,
     /// The range of pods.
     pub range: Cidr,
+    /// The UDP port for links between agents.
+    pub control_port: u16,
     /// The agent's status. `None` if it is not running or does not answer.
     pub status: Option<Status>,
     /// Why a running agent has sent no status.
     pub agent_error: Option<String>,
     /// The clocks of the peers that have answered.
     pub clocks: Vec<PeerClock>,
+}
+
+impl Node {
+    /// Returns the agent's UDP ports: control, VXLAN and encrypted packets.
+    fn ports(&self) -> Vec<RangeInclusive<u16>> {
+        match self.control_port {
+            DEFAULT_PORT => vec![DEFAULT_PORT..=sleeve::PORT],
+            other => vec![other..=other, VXLAN_PORT..=sleeve::PORT],
+        }
+    }
+
+    /// Returns [`Self::ports`] in the kernel's notation, such as `7000,6784-6785`.
+    fn port_list(&self) -> String {
+        let text = |(first, last)| if first == last { format!("{first}") } else { format!("{first}-{last}") };
+        self.ports().into_iter().map(RangeInclusive::into_inner).map(text).collect::<Vec<_>>().join(",")
+    }
 }
 
 /// How bad a finding is.

@@ -2,21 +2,16 @@
 
 use std::io::ErrorKind;
 use std::net::{Ipv4Addr, UdpSocket};
-use std::ops::RangeInclusive;
 
 use netlink_sys::protocols::NETLINK_NETFILTER;
 use weave_proto::local::status::ProblemKind;
 
 use super::{Finding, Node};
 use crate::check::outcome::MTU_TOLERANCE;
-use crate::config::DEFAULT_PORT;
 use crate::firewall::foreign::{self, ForeignChain};
 use crate::legacy;
 use crate::net::overlap::{self, Overlap, OverlappingRoute};
 use crate::net::{self, NetError, Netlink, names};
-
-/// The agent's ports: control, VXLAN and encrypted packets.
-pub(super) const PORTS: RangeInclusive<u16> = DEFAULT_PORT..=DEFAULT_PORT + 2;
 
 pub(super) fn ports(node: &Node) -> Vec<Finding> {
     const CHECK: &str = "ports";
@@ -33,11 +28,11 @@ pub(super) fn ports(node: &Node) -> Vec<Finding> {
     };
     // The agent's own VXLAN device stays when the agent stops, and keeps its port.
     let is_own = |port: u16| port == names::VXLAN_PORT && links.iter().any(|it| it == names::VXLAN);
-    let taken = PORTS.filter(|&port| !is_own(port) && is_taken(port));
+    let taken = node.ports().into_iter().flatten().filter(|&port| !is_own(port) && is_taken(port));
     let found: Vec<_> = taken
         .map(|port| {
             let text = format!("another program uses UDP port {port}, which the agent needs");
-            let other_port = if port == DEFAULT_PORT { ", or choose another port with --port" } else { "" };
+            let other_port = if port == node.control_port { ", or choose another port with --port" } else { "" };
             let remedy = format!(
                 "`ss --udp --listening --processes 'sport = :{port}'` shows the program, and `ip -d link show type vxlan` a \
                  device of the kernel. Stop it{other_port}"
@@ -45,7 +40,11 @@ pub(super) fn ports(node: &Node) -> Vec<Finding> {
             Finding::problem(CHECK, text, remedy)
         })
         .collect();
-    if found.is_empty() { vec![Finding::ok(CHECK, "UDP 6783 to 6785 are free")] } else { found }
+    if found.is_empty() {
+        vec![Finding::ok(CHECK, format!("UDP {} are free", node.port_list()))]
+    } else {
+        found
+    }
 }
 
 pub(super) fn range(node: &Node) -> Vec<Finding> {
@@ -93,9 +92,10 @@ pub(super) fn firewall(node: &Node) -> Vec<Finding> {
     };
     let dropping: Vec<_> = chains.iter().filter(|chain| chain.drops_by_default()).collect();
     let names = dropping.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ");
-    let commands: Vec<_> =
-        dropping.iter().map(|chain| format!("`{}`", chain.accept_command(&PORTS))).collect();
-    let commands = commands.join(", ");
+    let commands =
+        dropping.iter().flat_map(|chain| node.ports().into_iter().map(|ports| chain.accept_command(&ports)));
+    let commands = commands.map(|command| format!("`{command}`")).collect::<Vec<_>>().join(", ");
+    let ports = node.port_list();
     let misses_packets = node
         .status
         .as_ref()
@@ -112,7 +112,7 @@ pub(super) fn firewall(node: &Node) -> Vec<Finding> {
             };
             let text = format!("packets between this node and others are lost{suspects}");
             let remedy =
-                "let UDP 6783 to 6785 pass between the nodes, and run `weave doctor` on the other nodes";
+                format!("let UDP {ports} pass between the nodes, and run `weave doctor` on the other nodes");
             vec![Finding::warning(CHECK, text, remedy)]
         }
         (Some(true), false) => {
@@ -127,7 +127,7 @@ pub(super) fn firewall(node: &Node) -> Vec<Finding> {
         }
         (None, false) => {
             let text = format!("this node's firewall drops packets that no rule accepts: {names}");
-            let remedy = format!("if no rule accepts UDP 6783 to 6785 from other nodes, add one: {commands}");
+            let remedy = format!("if no rule accepts UDP {ports} from other nodes, add one: {commands}");
             vec![Finding::warning(CHECK, text, remedy)]
         }
     }

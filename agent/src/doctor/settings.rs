@@ -6,7 +6,6 @@
 use std::path::PathBuf;
 
 use super::files::read;
-use super::network::PORTS;
 use super::{Finding, Fix, Node};
 use crate::net::mtu;
 
@@ -64,10 +63,10 @@ pub(super) fn ports(node: &Node) -> Option<Finding> {
                 && last.parse::<u16>().is_ok_and(|last| port <= last)
         })
     };
-    if !PORTS.clone().any(|port| given_out.contains(&port) && !is_reserved(port)) {
+    if !node.ports().into_iter().flatten().any(|port| given_out.contains(&port) && !is_reserved(port)) {
         return None;
     }
-    let own = format!("{}-{}", PORTS.start(), PORTS.end());
+    let own = node.port_list();
     let value = if reserved.is_empty() { own } else { format!("{reserved},{own}") };
     let text = format!(
         "any program may get one of the agent's ports, because the kernel gives out {} to {}. Then the agent cannot start",

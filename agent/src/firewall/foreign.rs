@@ -107,15 +107,15 @@ impl ForeignChain {
     pub(crate) fn accept_command(&self, ports: &RangeInclusive<u16>) -> String {
         let Self { family, table, chain, .. } = self;
         let (first, last) = (ports.start(), ports.end());
+        // nft refuses a range of one port.
+        let ports = if first == last { first.to_string() } else { format!("{first}-{last}") };
         if self.is_iptables() {
             let program = if self.is_legacy() { LEGACY } else { "iptables" };
-            format!("{program} -I {chain} -p udp --dport {first}:{last} -j ACCEPT")
+            format!("{program} -I {chain} -p udp --dport {} -j ACCEPT", ports.replace('-', ":"))
         } else if table == FIREWALLD {
-            format!(
-                "firewall-cmd --add-port={first}-{last}/udp && firewall-cmd --permanent --add-port={first}-{last}/udp"
-            )
+            format!("firewall-cmd --add-port={ports}/udp && firewall-cmd --permanent --add-port={ports}/udp")
         } else {
-            format!("nft insert rule {family} {table} {chain} udp dport {first}-{last} accept")
+            format!("nft insert rule {family} {table} {chain} udp dport {ports} accept")
         }
     }
 

@@ -82,6 +82,10 @@ fn doctor_finds_what_prevents_a_start() {
         advice(&host, "ports", "6784")?;
         drop(taken);
         ensure_mended(&host, "ports")?;
+        let _taken = node.enter(|| UdpSocket::bind(("0.0.0.0", 6783)))??;
+        advice(&host, "ports", "6783")?;
+        let with_other_port = host.try_weave(&["doctor", "--port=7000"])?.stdout;
+        ensure!(with_other_port.contains("UDP 7000,6784-6785 are free"), "{with_other_port}");
 
         node.ip("route add 10.40.0.0/16 dev eth0")?;
         node.run(&advice(&host, "range", "10.40.0.0/16 on device eth0")?[0])?;
