@@ -59,7 +59,7 @@ fn network_manager(root: &Path) -> Option<Finding> {
 }
 
 fn networkd(root: &Path) -> Option<Finding> {
-    if !root.join("run/systemd/netif").exists() {
+    if !root.join("run/systemd/netif/state").exists() {
         return None;
     }
     let is_unmanaged =

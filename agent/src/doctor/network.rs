@@ -4,7 +4,7 @@ use std::io::ErrorKind;
 use std::net::{Ipv4Addr, UdpSocket};
 
 use netlink_sys::protocols::NETLINK_NETFILTER;
-use weave_proto::local::status::ProblemKind;
+use weave_proto::local::status::{ProblemKind, Status};
 
 use super::{Finding, Node};
 use crate::check::outcome::MTU_TOLERANCE;
@@ -119,11 +119,12 @@ pub(super) fn firewall(node: &Node) -> Vec<Finding> {
             let text = format!(
                 "packets between this node and others are lost, and this node's firewall may drop them: {names}"
             );
-            vec![Finding::problem(
-                CHECK,
-                text,
-                format!("accept the agent's ports, also after a reboot: {commands}"),
-            )]
+            let remedy = format!("accept the agent's ports, and save the rule for the next boot: {commands}");
+            // If the ports are open to one node, the other nodes may only be switched off.
+            if node.status.as_ref().is_some_and(has_unblocked_path) {
+                return vec![Finding::warning(CHECK, text, format!("if all nodes run, {remedy}"))];
+            }
+            vec![Finding::problem(CHECK, text, remedy)]
         }
         (None, false) => {
             let text = format!("this node's firewall drops packets that no rule accepts: {names}");
@@ -131,6 +132,13 @@ pub(super) fn firewall(node: &Node) -> Vec<Finding> {
             vec![Finding::warning(CHECK, text, remedy)]
         }
     }
+}
+
+/// Returns whether the fastest method works with any peer.
+fn has_unblocked_path(status: &Status) -> bool {
+    let peers = status.router.peers.iter().filter(|peer| peer.reachable);
+    let mut paths = peers.filter_map(|peer| peer.method.as_ref());
+    paths.any(|path| path.round_trip_us.is_some() && path.via.is_none() && path.blocked.is_empty())
 }
 
 pub(super) fn iptables(_: &Node) -> Vec<Finding> {
@@ -221,15 +229,12 @@ pub(super) fn leftovers(node: &Node) -> Vec<Finding> {
         let text = format!("{network} has {} devices on this node, such as {first}", devices.len());
         let commands: Vec<_> = devices.iter().map(|device| format!("`ip link delete {device}`")).collect();
         let remedy = format!(
-            "if no pod uses {network} any more, remove its files from {}, and its devices: {}",
+            "if no pod uses {network} any more, remove its files from {}, and its devices: {}. A reboot also removes its \
+             firewall rules",
             node.paths.conf_dir.display(),
             commands.join(", ")
         );
         found.push(Finding::warning(CHECK, text, remedy));
     }
-    if found.is_empty() {
-        vec![Finding::ok(CHECK, "no other network has left devices or rules")]
-    } else {
-        found
-    }
+    if found.is_empty() { vec![Finding::ok(CHECK, "no other network has left devices")] } else { found }
 }

@@ -110,7 +110,7 @@ impl ForeignChain {
         // nft refuses a range of one port.
         let ports = if first == last { first.to_string() } else { format!("{first}-{last}") };
         if self.is_iptables() {
-            let program = if self.is_legacy() { LEGACY } else { "iptables" };
+            let program = if self.is_legacy() { LEGACY } else { "iptables-nft" };
             format!("{program} -I {chain} -p udp --dport {} -j ACCEPT", ports.replace('-', ":"))
         } else if table == FIREWALLD {
             format!("firewall-cmd --add-port={ports}/udp && firewall-cmd --permanent --add-port={ports}/udp")

@@ -107,6 +107,13 @@ fn doctor_finds_what_prevents_a_start() {
         std::fs::write(&other, "{}")?;
         advice(&host, "cni", "05-other.conflist")?;
         std::fs::remove_file(other)?;
+        std::fs::remove_file(host.cni_conf_dir().join("10-weave.conflist"))?;
+        ensure!(advice(&host, "cni", "10-weave.conflist is missing")? == commands, "other advice");
+        for plugin in ["loopback", "portmap", "bandwidth"] {
+            std::fs::remove_file(host.cni_bin_dir().join(plugin))?;
+            advice(&host, "cni", plugin)?;
+        }
+        host.setup_cni()?;
         ensure_mended(&host, "cni")
     });
 }
@@ -142,6 +149,23 @@ fn doctor_finds_the_firewall_that_blocks_the_fast_path() {
 fn doctor_finds_the_firewall_of_iptables_legacy() {
     run_in_lab(|lab| {
         blocked_by(lab, "iptables-legacy", "iptables-legacy filter INPUT (policy drop)").map(drop)
+    });
+}
+
+#[test]
+fn open_firewall_is_no_problem_if_a_node_is_off() {
+    run_in_lab(|lab| {
+        let hosts = lab.mesh(&["a", "b", "c"])?;
+        let (host, node) = (&hosts[0], hosts[0].ns()?);
+        let has_severity = |severity: &str| {
+            faults(host, "firewall").is_ok_and(|found| found.iter().any(|it| it["severity"] == severity))
+        };
+        node.nft("table inet other { chain in { type filter hook input priority 0; policy drop; }; }")?;
+        eventually_true(TIMEOUT, "the closed firewall is a problem", || has_severity("problem"))?;
+        node.run(&advice(host, "firewall", "inet other in")?[0])?;
+        eventually(TIMEOUT, "the advice opens it", || ensure_mended(host, "firewall"))?;
+        hosts[2].power_off()?;
+        eventually_true(TIMEOUT, "the firewall is only a suspect", || has_severity("warning"))
     });
 }
 

@@ -137,7 +137,11 @@ fn reset_shows_and_removes_only_leftovers_of_weave_net() {
         let after = snapshot(&host)?;
         ensure!(after == with_leftovers, "--dry-run has changed {}", difference(&with_leftovers, &after));
 
+        let [data, bin, conf] = host.folder_flags();
+        let doctor = || host.try_weave(&["doctor", &data, &bin, &conf]).map(|finished| finished.stdout);
+        ensure!(doctor()?.contains("run `weave reset --weave-net`"), "doctor does not advise the reset");
         let removed = reset_weave_net(&host, &[])?;
+        ensure!(doctor()?.contains("ok       leftovers:"), "doctor still finds leftovers");
         let after = snapshot(&host)?;
         ensure!(after == before, "{}\n{removed}", difference(&before, &after));
         ensure!(shown.lines().count() == removed.lines().count(), "{shown}{removed}");
