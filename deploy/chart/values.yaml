@@ -25,7 +25,7 @@ apiServer:
 # More settings of the agent by their variables, for example {WEAVE_MTU: "1400"}. docs/configuration.md lists them.
 env: {}
 
-# The container runtime's folders on the nodes. k3s, for example, has others.
+# The container runtime's folders on the nodes.
 cni:
   binDir: /opt/cni/bin
   confDir: /etc/cni/net.d
