@@ -466,7 +466,7 @@ fn doctor_finds_a_wrong_clock_from_both_sides() {
 /// Loads only the modules that the advice names. So the test also fails if the agent needs one that no check knows.
 #[test]
 #[cfg(target_arch = "x86_64")]
-fn agent_starts_with_the_modules_that_doctor_names() {
+fn advice_mends_missing_modules_and_a_full_connection_table() {
     use weave_netns::command;
     const RUN: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/run-in-vm.sh");
     const SCRIPT: &str = "weave doctor | tee advice
@@ -475,7 +475,15 @@ fn agent_starts_with_the_modules_that_doctor_names() {
         weave doctor
         weave launch --open-to-anyone --machine-id=vm --nickname=vm &
         for second in $(seq 60); do weave status > /dev/null && break; sleep 1; done
-        weave status";
+        weave status
+        nc -ll -p 80 -e cat &
+        until netstat -ltn | grep -q ':80 '; do sleep 1; done
+        for connection in $(seq 10); do sleep 240 | nc 127.0.0.1 80 & done
+        until [ $(netstat -tn | grep -c ESTABLISHED) -ge 20 ]; do sleep 1; done
+        sysctl -w net.netfilter.nf_conntrack_max=9
+        ping -c 1 -W 1 127.0.0.1 || echo TABLE IS FULL
+        weave doctor | grep -o 'sysctl -w net.netfilter[^`]*' | sh
+        ping -c 1 -W 10 127.0.0.1 && echo TABLE HAS ROOM";
     run_in_lab(|lab| {
         let (cache, binaries) = (&lab.settings().cache, &lab.settings().binaries);
         let arguments = [cache.join("weave-kernel-trixie"), binaries.join("weave"), lab.scratch().join("vm")];
@@ -491,6 +499,7 @@ fn agent_starts_with_the_modules_that_doctor_names() {
             ensure!(before.contains(loss), "{loss}: {before}");
         }
         ensure!(!after.contains("modprobe") && after.contains("Ready: yes"), "{after}");
+        ensure!(after.contains("TABLE IS FULL") && after.contains("TABLE HAS ROOM"), "{after}");
         Ok(())
     });
 }
