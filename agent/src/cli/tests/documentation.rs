@@ -36,6 +36,14 @@ fn documented_examples_match_the_output() {
     }
 }
 
+#[test]
+fn pages_say_which_commands_are_illustrations() {
+    for (page, text) in pages() {
+        assert!(!text.contains("```text") || text.contains("are illustrations"), "{page}");
+        assert!(!text.contains("```sh") || page.ends_with("README.md"), "no test runs the blocks of {page}");
+    }
+}
+
 /// Returns the manifests on a page: its first block in YAML.
 pub(super) fn manifests_in(page: &str) -> String {
     let block = page.lines().skip_while(|line| *line != "```yaml").skip(1).take_while(|line| *line != "```");
