@@ -206,7 +206,10 @@ impl Planner<'_> {
                 self.observed.sysctls.get(key).is_some_and(|found| found != desired.value(all_reverse_path))
             };
             if is_wrong {
-                self.push(step);
+                // A TUN device that is set up with IPv6 enabled sends a router solicitation, which counts as a drop.
+                let sets_up = |other: &Step| matches!(other, Step::AdjustLink { name, .. } if Some(*name) == step.link());
+                let steps = &mut self.plan.steps;
+                steps.insert(steps.iter().position(sets_up).unwrap_or(steps.len()), step);
             }
         }
     }

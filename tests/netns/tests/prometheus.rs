@@ -136,6 +136,8 @@ fn packets_and_drops_are_counted_for_their_peer() {
             expect(&format!("weave_peer_received_packets_total{{{labels}}} == {packets}"))?;
             expect(&format!("weave_peer_dropped_packets_total{{{labels}, reason='{reason}'}} == 1"))?;
         }
+        expect("sum(weave_tunnel_drops_total{reason='no session'}) == 0")
+            .context("a healthy start drops packets")?;
         // The totals contain the drops of the peers.
         expect("weave_dropped_packets_total{instance='a', reason='forged_source'} == 1")?;
         expect("weave_tunnel_drops_total{instance='a', reason='foreign source'} == 1")

@@ -377,3 +377,13 @@ fn a_kernel_without_ipv6_needs_no_ipv6_settings() {
     observed.links.remove(VXLAN);
     assert!(!steps(&desired, &observed).iter().any(|step| step.contains("ipv6")));
 }
+
+#[test]
+fn ipv6_is_disabled_before_a_link_is_set_up() {
+    let desired = wanted();
+    let mut observed = satisfied(&desired);
+    observed.links.get_mut(BRIDGE).unwrap().up = false;
+    *observed.sysctls.get_mut("net/ipv6/conf/weave/disable_ipv6").unwrap() = "0".to_owned();
+    let steps = plan(&desired, &observed).steps;
+    assert!(matches!(steps[..], [Step::Sysctl { .. }, Step::AdjustLink { .. }]), "{steps:?}");
+}
