@@ -3,7 +3,7 @@
 //! A caller that got an answer sees its change in the next status. All other changes are published at a limited rate. So is the
 //! list of peers, because it takes time for each of them. If they have very many links, several updates read them.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
@@ -174,7 +174,9 @@ impl StatusPublisher {
     /// Returns the status without the list of peers.
     fn document(&mut self, router: &Router, now: Instant) -> Status {
         let mut node = self.node.borrow_and_update().clone();
-        node.pods = router.ipam().allocations().filter(|allocation| allocation.port.is_some()).count() as u64;
+        let attached = router.ipam().allocations().filter(|allocation| allocation.port.is_some());
+        node.pods =
+            attached.map(|allocation| &allocation.key.container).collect::<BTreeSet<_>>().len() as u64;
         let notes = self.notes.borrow_and_update();
         let ipam = router.ipam_status(now);
         let mut waiting_for = Vec::new();

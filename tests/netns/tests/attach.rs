@@ -174,6 +174,7 @@ fn container_keeps_its_network_while_addresses_come_and_go() {
         expect_error(host, &["detach", one, three, web.name()], 1, "not 10.44.0.10")?;
         expect_error(host, &["detach", "net:default", web.name()], 1, "name the address")?;
         expect_addresses(&[one, two])?;
+        ensure!(host.weave(&["status"])?.contains("Pods: 1\n"), "the container is not counted once");
         host.weave(&["detach", one, web.name()])?;
         host.weave(&["attach", three, web.name()])?;
         expect_addresses(&[two, three])?;
