@@ -111,6 +111,7 @@ fn docker_container_is_attached_and_keeps_its_own_network() {
         run("docker restart --time 0 web")?;
         // The agent may not have noticed yet that the interface with this address is gone.
         run(&format!("{weave} attach 10.44.3.9 web"))?;
+        run("docker restart --time 0 web")?;
         let web = attach()?;
         eventually(TIMEOUT, "the restarted container is reached", || ping(far.ns(), web))?;
         run("docker rm --force web")?;
@@ -210,7 +211,10 @@ fn extra_address_of_a_node_survives_a_reboot_and_moves() {
         ensure!(a.weave(&["hide"])? == format!("{own} {EXTRA}\n") && !has_address(a)?, "the address is left");
         expect_error(a, &["hide", EXTRA], 0, "does not have")?;
         address(b, &["expose", "ip:10.44.3.9/12"])?;
-        ping(client.ns(), extra)
+        ping(client.ns(), extra)?;
+        ensure!(address(b, &["hide", EXTRA])? == extra && !has_address(b)?, "the named address is left");
+        ensure!(!b.weave(&["status"])?.contains("hidden"), "the node's own address is closed, too");
+        Ok(())
     });
 }
 

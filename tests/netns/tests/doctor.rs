@@ -77,6 +77,12 @@ fn doctor_finds_what_prevents_a_start() {
             ensure_mended(&host, check)?;
         }
         ensure!(node.run("nft list tables")?.is_empty(), "a check has left a table");
+        for check in ["mtu", "clock", "kube-proxy"] {
+            ensure!(
+                faults(&host, check)?.iter().any(|it| it["severity"] == "skipped"),
+                "{check} is not skipped"
+            );
+        }
 
         let taken = node.enter(|| UdpSocket::bind(("0.0.0.0", 6784)))??;
         advice(&host, "ports", "6784")?;
