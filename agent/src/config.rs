@@ -462,7 +462,7 @@ fn parse_range(text: &str) -> Result<Cidr, String> {
     Ok(range)
 }
 
-fn parse_port(text: &str) -> Result<NonZeroU16, String> {
+pub(crate) fn parse_port(text: &str) -> Result<NonZeroU16, String> {
     match text.parse::<NonZeroU16>() {
         Ok(port) if [VXLAN_PORT, sleeve::PORT].contains(&port.get()) => {
             Err(format!("packets of pods use UDP {port}: choose another port, such as {DEFAULT_PORT}"))

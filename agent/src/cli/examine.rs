@@ -11,7 +11,7 @@ use weave_proto::peer::Query;
 use super::args::{CniDirs, JsonArgs};
 use super::client::{AgentClient, ClientError};
 use super::{Backend, CommandError, Exit, Terminal};
-use crate::config::{DEFAULT_DATA_DIR, DEFAULT_PORT, DEFAULT_RANGE};
+use crate::config::{DEFAULT_DATA_DIR, DEFAULT_PORT, DEFAULT_RANGE, parse_port};
 use crate::doctor::{Finding, Node, PeerClock, Severity};
 use crate::event_loop::status_publisher::unix_time;
 use crate::legacy::LegacyPaths;
@@ -34,7 +34,8 @@ pub struct DoctorArgs {
     pub ipalloc_range: Cidr,
 
     /// The port for connections between agents, if the agent is not running
-    #[arg(long, value_name = "PORT", default_value_t = DEFAULT_PORT)]
+    #[arg(long, value_name = "PORT", default_value_t = DEFAULT_PORT,
+          value_parser = |text: &str| parse_port(text).map(u16::from))]
     pub port: u16,
 
     /// Where the agent keeps its state

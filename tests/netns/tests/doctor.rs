@@ -92,6 +92,7 @@ fn doctor_finds_what_prevents_a_start() {
         advice(&host, "ports", "6783")?;
         let with_other_port = host.try_weave(&["doctor", "--port=7000"])?.stdout;
         ensure!(with_other_port.contains("UDP 7000,6784-6785 are free"), "{with_other_port}");
+        ensure!(host.try_weave(&["doctor", "--port=6784"])?.code == Some(2), "the port of VXLAN is accepted");
 
         node.ip("route add 10.40.0.0/16 dev eth0")?;
         node.run(&advice(&host, "range", "10.40.0.0/16 on device eth0")?[0])?;
