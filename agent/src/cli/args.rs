@@ -384,7 +384,16 @@ pub(crate) fn variable_note(error: &clap::Error) -> Option<String> {
     let flag = flag.split(' ').next()?.strip_prefix("--")?;
     let command = command();
     let arguments = command.get_arguments().chain(command.get_subcommands().flat_map(Command::get_arguments));
-    let name = arguments.filter(|arg| arg.get_long() == Some(flag)).find_map(Arg::get_env)?;
+    let options: Vec<_> = arguments.filter(|arg| arg.get_long() == Some(flag)).collect();
+    let name = options.iter().find_map(|arg| arg.get_env())?;
+    // Only a default from the unit's settings can be invalid.
+    if options.iter().flat_map(|arg| arg.get_default_values()).any(|default| default == value) {
+        return Some(format!(
+            "the value comes from {} in {}",
+            name.to_string_lossy(),
+            service_settings::FILE
+        ));
+    }
     let is_from_there = std::env::var_os(name).is_some_and(|found| found.to_string_lossy() == *value);
     is_from_there.then(|| format!("the value comes from the environment variable {}", name.to_string_lossy()))
 }

@@ -119,6 +119,10 @@ fn install_and_start(node: &SystemdNode) -> Result<()> {
     node.run("test $(stat -c %a /etc/weave/weave.env) = 600").context("others can read the token")?;
     node.run("systemctl enable --now weave")?;
     eventually(TIMEOUT, "the agent is ready", || node.ensure_ready())?;
+    let refused = node.run(
+        "echo IPALLOC_RANGE=junk >> /etc/weave/weave.env; weave doctor 2>&1 || true; sed -i /=junk/d /etc/weave/weave.env",
+    )?;
+    ensure!(refused.contains("IPALLOC_RANGE in /etc/weave/weave.env"), "the file is not named: {refused}");
     let examined = node.run("weave doctor || true")?;
     ensure!(examined.contains("ok       cni:"), "doctor does not find the package's plugin: {examined}");
     node.run("cmp /usr/bin/weave-net /usr/lib/cni/weave-net && grep portmap /etc/cni/net.d/10-weave.conflist")
