@@ -97,7 +97,7 @@ pub(super) fn attach(
         wanted.push(None);
     }
     let mut container = Attachments::open(agent, &args.container, run_dir)?;
-    container.dead.iter().try_for_each(|dead| container.del(dead))?;
+    container.stale.iter().try_for_each(|stale| container.del(stale))?;
     let before = container.present.len();
     let mut attached = Vec::new();
     for &address in &wanted {
@@ -123,7 +123,7 @@ pub(super) fn detach(
     let mut container = Attachments::open(agent, name, run_dir)?;
     // A container runtime detaches what it has attached.
     container.present.retain(|one| is_attached_interface(&one.interface));
-    container.present.append(&mut container.dead);
+    container.present.append(&mut container.stale);
     if container.present.is_empty() {
         return Err(failed(format!(
             "`weave attach` has not attached {name}: it has no interface {ATTACHED_INTERFACE}"
@@ -154,24 +154,24 @@ struct Attachments<'a> {
     /// The interfaces with an address of this node, also those of a container runtime.
     present: Vec<AllocationStatus>,
     /// The interfaces of `weave attach` that have lost their address to another peer, or ended with a restart of the container.
-    dead: Vec<AllocationStatus>,
+    stale: Vec<AllocationStatus>,
 }
 
 impl<'a> Attachments<'a> {
     fn open(agent: &AgentClient, name: &str, run_dir: &'a Path) -> Result<Self, CommandError> {
-        let [allocations, mut dead] = allocations(agent)?;
+        let [allocations, mut stale] = allocations(agent)?;
         let mut container = find(name)?;
         let netns = PodNetns::open(&container.netns.to_string_lossy()).map_err(CniError::from)?;
         let (present, others): (Vec<_>, Vec<_>) =
             allocations.into_iter().partition(|one| is_inside(one, &netns));
-        dead.retain(|one| is_inside(one, &netns));
-        dead.extend(others.into_iter().filter(|one| one.container == container.id));
-        dead.retain(|one| is_attached_interface(&one.interface));
+        stale.retain(|one| is_inside(one, &netns));
+        stale.extend(others.into_iter().filter(|one| one.container == container.id));
+        stale.retain(|one| is_attached_interface(&one.interface));
         // The operator may have named the container in another way before.
         if let Some(first) = present.first() {
             container.id.clone_from(&first.container);
         }
-        Ok(Self { run_dir, container, netns, present, dead })
+        Ok(Self { run_dir, container, netns, present, stale })
     }
 
     /// Returns the interface with this address. For `None`, returns the first one whose address is not among `named`.

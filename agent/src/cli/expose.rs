@@ -33,7 +33,7 @@ Let containers on all nodes reach this node by its own address in the network, a
 from the start, until `weave hide`. The command waits up to 10 seconds for an agent that is starting.
 
 With an ADDRESS, give the node this extra address instead. It can be any free address of the range. It stays after \
-restarts, until `weave hide`. This is not possible in Kubernetes.
+restarts, until `weave hide`. Nodes of Kubernetes cannot have extra addresses.
 
 Hosts without weave can reach the containers through this node: give them a route to the range by one of this node's \
 other addresses.";
@@ -60,7 +60,7 @@ pub(super) fn expose(
     terminal: &mut Terminal<'_>,
 ) -> Result<(), CommandError> {
     let (own, extra) = wait_for_addresses(agent)?;
-    let named = named(agent, args, own)?.unwrap_or_else(|| vec![own]);
+    let named = named_addresses(agent, args, own)?.unwrap_or_else(|| vec![own]);
     let mut added = Vec::new();
     for &address in named.iter().filter(|&address| *address != own) {
         if !extra.contains(&address) {
@@ -85,7 +85,7 @@ pub(super) fn hide(
 ) -> Result<(), CommandError> {
     let (own, extra) = wait_for_addresses(agent)?;
     let all = [vec![own], extra].concat();
-    let named = named(agent, args, own)?.unwrap_or_else(|| all.clone());
+    let named = named_addresses(agent, args, own)?.unwrap_or_else(|| all.clone());
     let (present, absent): (Vec<_>, Vec<_>) = named.into_iter().partition(|address| all.contains(address));
     // No error, because scripts for Weave Net repeat the command.
     for address in absent {
@@ -100,7 +100,11 @@ pub(super) fn hide(
 }
 
 /// Returns the addresses on the command line. `None` if there are none.
-fn named(agent: &AgentClient, args: &ExposeArgs, own: IpAddr) -> Result<Option<Vec<IpAddr>>, CommandError> {
+fn named_addresses(
+    agent: &AgentClient,
+    args: &ExposeArgs,
+    own: IpAddr,
+) -> Result<Option<Vec<IpAddr>>, CommandError> {
     let named = AddressArg::resolve(&args.addresses, agent)?;
     Ok((!named.is_empty()).then(|| named.into_iter().map(|address| address.unwrap_or(own)).collect()))
 }

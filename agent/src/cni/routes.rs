@@ -12,8 +12,8 @@
 //! source address. As on any host with several addresses, a UDP server must reply from the address that received the
 //! request (`IP_PKTINFO`).
 //!
-//! A further interface of `weave attach` also gets *standby* routes: those of the earlier ones, with a higher metric. So the
-//! container keeps its network if the first address is detached.
+//! A further interface of `weave attach` also gets *standby* routes: copies of the routes through the same gateway, with a
+//! higher metric. So the container keeps its network if the first address is detached.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;

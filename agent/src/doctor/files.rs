@@ -87,7 +87,7 @@ pub(super) fn disk(node: &Node) -> Vec<Finding> {
         Ok(state) => state,
         Err(error) => {
             let text = format!("cannot examine the disk of {}: {error}", existing.display());
-            return vec![Finding::unchecked(CHECK, text)];
+            return vec![Finding::from_error(CHECK, text)];
         }
     };
     let free = state.f_bavail * state.f_frsize;

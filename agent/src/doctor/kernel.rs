@@ -35,7 +35,7 @@ pub(super) fn version(node: &Node) -> Vec<Finding> {
 pub(super) fn features(_: &Node) -> Vec<Finding> {
     let devices = match net::missing_devices() {
         Ok(devices) => devices,
-        Err(error) => return vec![Finding::unchecked(CHECK, error.to_string())],
+        Err(error) => return vec![Finding::from_error(CHECK, error.to_string())],
     };
     let mut found: Vec<_> = devices
         .into_iter()

@@ -161,7 +161,7 @@ impl Finding {
     }
 
     /// Creates the finding of a check that failed with an error.
-    fn unchecked(check: &'static str, error: String) -> Self {
+    fn from_error(check: &'static str, error: String) -> Self {
         let is_root = rustix::process::geteuid().is_root();
         Self::warning(check, error, if is_root { "" } else { "run this command as root" })
     }

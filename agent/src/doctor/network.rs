@@ -20,7 +20,7 @@ pub(super) fn ports(node: &Node) -> Vec<Finding> {
     }
     let links = match net::link_names() {
         Ok(links) => links,
-        Err(error) => return vec![Finding::unchecked(CHECK, error.to_string())],
+        Err(error) => return vec![Finding::from_error(CHECK, error.to_string())],
     };
     let is_taken = |port: u16| {
         let bound = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, port));
@@ -66,7 +66,7 @@ pub(super) fn range(node: &Node) -> Vec<Finding> {
             vec![Finding::ok(CHECK, format!("no route overlaps {}, the range of pods", node.range))]
         }
         Ok(routes) => routes.iter().map(judge).collect(),
-        Err(error) => vec![Finding::unchecked(CHECK, error.to_string())],
+        Err(error) => vec![Finding::from_error(CHECK, error.to_string())],
     }
 }
 
@@ -88,7 +88,7 @@ pub(super) fn firewall(node: &Node) -> Vec<Finding> {
     const CHECK: &str = "firewall";
     let chains = match open_netfilter().and_then(|it| foreign::input_chains(&it)) {
         Ok(chains) => chains,
-        Err(error) => return vec![Finding::unchecked(CHECK, error.to_string())],
+        Err(error) => return vec![Finding::from_error(CHECK, error.to_string())],
     };
     let dropping: Vec<_> = chains.iter().filter(|chain| chain.drops_by_default()).collect();
     let names = dropping.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ");
@@ -145,7 +145,7 @@ pub(super) fn iptables(_: &Node) -> Vec<Finding> {
     const CHECK: &str = "iptables";
     let chains = match open_netfilter().and_then(|it| foreign::forward_chains(&it)) {
         Ok(chains) => chains,
-        Err(error) => return vec![Finding::unchecked(CHECK, error.to_string())],
+        Err(error) => return vec![Finding::from_error(CHECK, error.to_string())],
     };
     let (legacy, new): (Vec<_>, Vec<_>) =
         chains.into_iter().filter(ForeignChain::is_iptables).partition(ForeignChain::is_legacy);
@@ -213,7 +213,7 @@ pub(super) fn leftovers(node: &Node) -> Vec<Finding> {
         }
         Err(error) => {
             let text = format!("cannot look for what Weave Net left: {error}");
-            found.push(Finding::unchecked(CHECK, text));
+            found.push(Finding::from_error(CHECK, text));
         }
     }
     let links = net::link_names().unwrap_or_default();

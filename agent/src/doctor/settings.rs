@@ -16,7 +16,7 @@ const RESERVED_PORTS: &str = "net/ipv4/ip_local_reserved_ports";
 pub(super) fn check(node: &Node) -> Vec<Finding> {
     let uplink = match mtu::underlay(&[]) {
         Ok(underlay) => underlay.device,
-        Err(error) => return vec![Finding::unchecked(CHECK, error.to_string())],
+        Err(error) => return vec![Finding::from_error(CHECK, error.to_string())],
     };
     let found: Vec<_> =
         [uplink.and_then(|device| forwarding(node, &device)), ports(node)].into_iter().flatten().collect();

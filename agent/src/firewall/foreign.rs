@@ -107,7 +107,6 @@ impl ForeignChain {
     pub(crate) fn accept_command(&self, ports: &RangeInclusive<u16>) -> String {
         let Self { family, table, chain, .. } = self;
         let (first, last) = (ports.start(), ports.end());
-        // nft refuses a range of one port.
         let ports = if first == last { first.to_string() } else { format!("{first}-{last}") };
         if self.is_iptables() {
             let program = if self.is_legacy() { LEGACY } else { "iptables-nft" };

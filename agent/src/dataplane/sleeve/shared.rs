@@ -76,7 +76,7 @@ pub(super) struct Shared {
     pub(super) name: PeerName,
     pub(super) table: Arc<SnapshotCell<Table>>,
     pub(super) state: Mutex<EngineState>,
-    /// Counts the events without a known peer.
+    /// Counts the events without a known peer, and the reads and writes of the device.
     pub(super) count: Counters,
     pub(super) wake: OwnedFd,
     pub(super) stopping: AtomicBool,
