@@ -3,7 +3,7 @@
 //! | code on a page | check |
 //! |---|---|
 //! | block `console` | the command runs against a fake agent, and the page has its output |
-//! | block `sh` in README.md | `tests/netns/tests/readme.rs` runs it on real nodes |
+//! | block `sh` in README.md | `tests/netns/tests/operator/readme.rs` runs it on real nodes |
 //! | other blocks, code in a sentence | illustrations. Each `weave` command and each target of `make` must exist |
 
 use std::collections::BTreeSet;

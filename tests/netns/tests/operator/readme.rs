@@ -117,5 +117,5 @@ fn follow(lab: &Lab, page: &str) -> Result<()> {
 
 #[test]
 fn commands_of_the_readme_install_update_and_remove_weave() {
-    run_in_lab(|lab| follow(lab, include_str!("../../../README.md")));
+    run_in_lab(|lab| follow(lab, include_str!("../../../../README.md")));
 }

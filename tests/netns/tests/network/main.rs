@@ -1,0 +1,21 @@
+//! Packets between pods: the mesh, its paths and tunnels, the guard, and networks that fail.
+
+mod addresses;
+mod drift;
+mod ecn;
+mod encryption;
+mod firewalls;
+mod guard;
+mod idle;
+mod impaired_networks;
+mod lab;
+mod mesh;
+mod mtu;
+mod multihomed;
+mod nft_versions;
+mod path_switching;
+mod quic;
+mod relay;
+mod scale;
+mod traffic;
+mod tunnels;

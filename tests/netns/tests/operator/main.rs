@@ -1,0 +1,13 @@
+//! What an operator does: installs, updates, examines, monitors and removes weave.
+
+mod check;
+mod doctor;
+mod joining;
+mod prometheus;
+mod readme;
+mod robustness;
+mod systemd;
+mod trace;
+mod ui;
+mod upkeep;
+mod weave_net_cleanup;
