@@ -126,13 +126,17 @@ fn send_and_count(
     }
 }
 
+/// Adds the matches for the probe's packet to a rule.
+///
+/// This must not be a closure. rustc lets two calls of a closure share one `Rule::new()`, which the first call frees
+/// (rust-lang/rust#155241).
+fn match_probe(rule: Rule) -> Rule {
+    let protocol = Field::payload(Layer::Network, 9, 1);
+    rule.ipv4().equals(protocol, [PROTOCOL]).equals(Field::IPV4_DESTINATION, DESTINATION.octets())
+}
+
 /// Returns the transaction that creates the table.
 fn table() -> Vec<Vec<u8>> {
-    let probe = |rule: Rule| {
-        let (protocol, destination) =
-            (Field::payload(Layer::Network, 9, 1), Field::payload(Layer::Network, 16, 4));
-        rule.ipv4().equals(protocol, [PROTOCOL]).equals(destination, DESTINATION.octets())
-    };
     let chain = |name, hook, rule| Chain {
         name: Cow::Borrowed(name),
         hook: Some(BaseHook::filter(hook, PRIORITY)),
@@ -145,9 +149,9 @@ fn table() -> Vec<Vec<u8>> {
         counters: vec!["early", "late"],
         sets: Vec::new(),
         chains: vec![
-            chain("output", Hook::Output, probe(Rule::new()).untrack()),
-            chain("forward", Hook::Forward, probe(Rule::new()).count("early")),
-            chain("postrouting", Hook::Postrouting, probe(from_bridge).count("late").drop()),
+            chain("output", Hook::Output, match_probe(Rule::new()).untrack()),
+            chain("forward", Hook::Forward, match_probe(Rule::new()).count("early")),
+            chain("postrouting", Hook::Postrouting, match_probe(from_bridge).count("late").drop()),
         ],
     };
     let mut batch = Batch::new();
