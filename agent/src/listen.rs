@@ -41,9 +41,7 @@ mod tests {
     #[test]
     #[expect(unsafe_code, reason = "a new network namespace for this thread alone")]
     fn wildcard_accepts_ipv4_even_if_bindv6only_is_set() {
-        if !rustix::process::geteuid().is_root() {
-            return println!("skipped: this test needs root");
-        }
+        assert!(rustix::process::geteuid().is_root(), "this test needs root");
         let test = || {
             // SAFETY: no file descriptors are shared or closed by it.
             unsafe { rustix::thread::unshare_unsafe(rustix::thread::UnshareFlags::NEWNET) }.unwrap();

@@ -11,23 +11,18 @@ use std::net::TcpListener;
 use serde_json::{Value, json};
 use support::lab::{GATEWAY, Netns, Node, PLUGINS, environment, is_installed, reaches, sh};
 use support::libcni::Runtime;
-use support::{is_root, skip};
+use support::require_root;
 use weave_agent::cni::conflist::{ChainedPlugin, Conflist, StandardPlugin};
 use weave_agent::cni::{Paths, records};
 
 /// The CNI versions with chains that the reference plugins of Debian support.
 const CHAINED: [&str; 4] = ["0.3.0", "0.3.1", "0.4.0", "1.0.0"];
 
-/// Returns whether the test has root rights and these plugins.
-fn has_plugins(plugins: &[&str]) -> bool {
-    if !is_root() {
-        return false;
-    }
+/// Fails the test unless it has root rights and these plugins.
+fn require_plugins(plugins: &[&str]) {
+    require_root();
     let missing: Vec<_> = plugins.iter().filter(|plugin| !is_installed(plugin)).collect();
-    if !missing.is_empty() {
-        skip(&format!("it needs {missing:?} in {PLUGINS}"));
-    }
-    missing.is_empty()
+    assert!(missing.is_empty(), "this test needs {missing:?} in {PLUGINS}: run `make tools`");
 }
 
 /// Returns the agent's network configuration in another version.
@@ -47,9 +42,7 @@ fn single(version: &str, plugin: &Value) -> Value {
 
 #[test]
 fn portmap_and_bandwidth_work_after_the_shim() {
-    if !has_plugins(&["portmap", "bandwidth"]) {
-        return;
-    }
+    require_plugins(&["portmap", "bandwidth"]);
     let node = Node::new();
     // Another host, from which the test connects to the host port.
     let outside = Netns::new();
@@ -106,9 +99,7 @@ fn receive_through_host_port(pod: &Netns, outside: &Netns) -> String {
 
 #[test]
 fn del_cleans_up_after_a_later_plugin_has_failed() {
-    if !has_plugins(&["portmap"]) {
-        return;
-    }
+    require_plugins(&["portmap"]);
     let node = Node::new();
     let runtime = Runtime::new(&node, conflist("1.0.0"));
     let pod = Netns::new();
@@ -123,9 +114,7 @@ fn del_cleans_up_after_a_later_plugin_has_failed() {
 
 #[test]
 fn check_reports_only_changes_that_interrupt_the_network() {
-    if !has_plugins(&["tuning", "sbr"]) {
-        return;
-    }
+    require_plugins(&["tuning", "sbr"]);
     let node = Node::new();
     let check_after = |plugin: Value| {
         let list =
@@ -149,9 +138,7 @@ fn check_reports_only_changes_that_interrupt_the_network() {
 
 #[test]
 fn shim_appends_to_the_result_of_an_earlier_plugin() {
-    if !has_plugins(&[]) {
-        return;
-    }
+    require_plugins(&[]);
     let node = Node::new();
     for version in CHAINED {
         let mut previous = json!({
@@ -214,9 +201,7 @@ impl HostLocal {
 
 #[test]
 fn host_local_can_assign_the_address() {
-    if !has_plugins(&["host-local"]) {
-        return;
-    }
+    require_plugins(&["host-local"]);
     let lab = HostLocal::new();
     let node = &lab.node;
     for version in CHAINED {
@@ -245,9 +230,7 @@ fn host_local_can_assign_the_address() {
 
 #[test]
 fn failed_add_releases_the_address_of_host_local() {
-    if !has_plugins(&["host-local"]) {
-        return;
-    }
+    require_plugins(&["host-local"]);
     let mut lab = HostLocal::new();
     let pod = Netns::new();
     lab.node.agent.ports().fail_with(Some("nft is gone"));
@@ -280,9 +263,7 @@ fn failed_add_releases_the_address_of_host_local() {
 
 #[test]
 fn weave_ipam_assigns_addresses_for_ptp_and_bridge() {
-    if !has_plugins(&["ptp", "bridge"]) {
-        return;
-    }
+    require_plugins(&["ptp", "bridge"]);
     let node = Node::new();
     for version in ["0.2.0", "0.3.1", "0.4.0", "1.0.0"] {
         for plugin in [
@@ -306,9 +287,7 @@ fn weave_ipam_assigns_addresses_for_ptp_and_bridge() {
 
 #[test]
 fn gc_and_status_work_with_version_1_1_0() {
-    if !has_plugins(&[]) {
-        return;
-    }
+    require_plugins(&[]);
     let node = Node::new();
     let runtime = Runtime::new(&node, single("1.1.0", &json!({ "type": "weave-net" })));
     runtime.status().unwrap();
@@ -326,9 +305,7 @@ fn gc_and_status_work_with_version_1_1_0() {
 
 #[test]
 fn error_of_another_ipam_plugin_names_the_plugin() {
-    if !has_plugins(&[]) {
-        return;
-    }
+    require_plugins(&[]);
     let node = Node::new();
     let script = |name: &str, text: &str| {
         let path = node.folder.join(name);

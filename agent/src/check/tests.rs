@@ -192,9 +192,7 @@ async fn test_port_serves_one_connection_of_the_asking_node_with_the_token() {
 #[test]
 #[expect(unsafe_code, reason = "a new network namespace for this thread alone")]
 fn readable_packet_is_found_on_outer_devices_only() {
-    if !rustix::process::geteuid().is_root() {
-        return println!("skipped: this test needs root");
-    }
+    assert!(rustix::process::geteuid().is_root(), "this test needs root");
     let test = || {
         // SAFETY: no file descriptors are shared or closed by it.
         unsafe { rustix::thread::unshare_unsafe(rustix::thread::UnshareFlags::NEWNET) }.unwrap();

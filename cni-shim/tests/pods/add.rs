@@ -4,9 +4,7 @@ use super::*;
 
 #[test]
 fn two_pods_of_a_node_reach_each_other() {
-    if !is_root() {
-        return;
-    }
+    require_root();
     let node = Node::new();
     let (one, two) = (Netns::new(), Netns::new());
     let conf = node.conf("1.0.0");
@@ -22,9 +20,7 @@ fn two_pods_of_a_node_reach_each_other() {
 
 #[test]
 fn every_cni_version_can_add_check_and_delete() {
-    if !is_root() {
-        return;
-    }
+    require_root();
     let node = Node::new();
     for version in VERSIONS {
         let pod = Netns::new();
@@ -46,9 +42,7 @@ fn every_cni_version_can_add_check_and_delete() {
 
 #[test]
 fn add_configures_both_ends_of_the_link() {
-    if !is_root() {
-        return;
-    }
+    require_root();
     let node = Node::new();
     let pod = Netns::new();
     let path = pod.path();
@@ -88,9 +82,7 @@ fn add_configures_both_ends_of_the_link() {
 
 #[test]
 fn pods_can_have_ipv6_addresses() {
-    if !is_root() {
-        return;
-    }
+    require_root();
     let mut node = Node::with_range("fd00:32::/64", "fd00:32::1", "fd00:32::2");
     node.start();
     for version in VERSIONS {
@@ -117,9 +109,7 @@ fn pods_can_have_ipv6_addresses() {
 
 #[test]
 fn mac_addresses_are_stable_and_set_at_creation() {
-    if !is_root() {
-        return;
-    }
+    require_root();
     let node = Node::new();
     let macs: Vec<_> = (0..2)
         .map(|_| {
@@ -141,9 +131,7 @@ fn mac_addresses_are_stable_and_set_at_creation() {
 
 #[test]
 fn settings_of_the_configuration_are_applied_or_refused() {
-    if !is_root() {
-        return;
-    }
+    require_root();
     let node = Node::new();
     let add = |conf: &Value| {
         let pod = Netns::new();
@@ -177,9 +165,7 @@ fn settings_of_the_configuration_are_applied_or_refused() {
 
 #[test]
 fn existing_interface_is_an_error_and_stays_unchanged() {
-    if !is_root() {
-        return;
-    }
+    require_root();
     let node = Node::new();
     let conf = node.conf("1.0.0");
     let other = Netns::new();
@@ -205,9 +191,7 @@ fn existing_interface_is_an_error_and_stays_unchanged() {
 
 #[test]
 fn add_succeeds_if_only_an_old_record_exists() {
-    if !is_root() {
-        return;
-    }
+    require_root();
     let node = Node::new();
     let conf = node.conf("1.0.0");
     let gone = Netns::new();
@@ -224,9 +208,7 @@ fn add_succeeds_if_only_an_old_record_exists() {
 
 #[test]
 fn add_uses_the_next_name_if_the_first_is_taken() {
-    if !is_root() {
-        return;
-    }
+    require_root();
     let node = Node::new();
     let conf = node.conf("1.0.0");
     let taken = key("pod").host_interface(0);
@@ -249,9 +231,7 @@ fn add_uses_the_next_name_if_the_first_is_taken() {
 
 #[test]
 fn failed_add_leaves_nothing_behind() {
-    if !is_root() {
-        return;
-    }
+    require_root();
     let node = Node::new();
     let conf = node.conf("1.0.0");
     let fails = |code: u64, text: &str, pod: &Netns| {
@@ -277,9 +257,7 @@ fn failed_add_leaves_nothing_behind() {
 
 #[test]
 fn add_is_undone_if_the_shim_disconnects() {
-    if !is_root() {
-        return;
-    }
+    require_root();
     let node = Node::new();
     let pod = Netns::new();
     // The runtime kills the shim when its own request times out.
@@ -305,9 +283,7 @@ fn add_is_undone_if_the_shim_disconnects() {
 
 #[test]
 fn fifty_pods_can_be_added_at_once() {
-    if !is_root() {
-        return;
-    }
+    require_root();
     let node = Node::new();
     let pods: Vec<_> = (0..50).map(|number| (format!("pod{number}"), Netns::new())).collect();
     let conf = node.conf("1.0.0");

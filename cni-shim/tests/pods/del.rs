@@ -4,9 +4,7 @@ use super::*;
 
 #[test]
 fn del_works_without_the_namespace() {
-    if !is_root() {
-        return;
-    }
+    require_root();
     let node = Node::new();
     let conf = node.conf("1.0.0");
     let pod = Netns::new();
@@ -31,9 +29,7 @@ fn del_works_without_the_namespace() {
 
 #[test]
 fn del_works_if_the_link_or_the_record_is_missing() {
-    if !is_root() {
-        return;
-    }
+    require_root();
     let node = Node::new();
     let conf = node.conf("1.0.0");
     let pod = Netns::new();
@@ -61,9 +57,7 @@ fn del_works_if_the_link_or_the_record_is_missing() {
 
 #[test]
 fn del_while_the_agent_is_down_is_completed_at_its_start() {
-    if !is_root() {
-        return;
-    }
+    require_root();
     let mut node = Node::new();
     let conf = node.conf("1.0.0");
     let (one, two) = (Netns::new(), Netns::new());
@@ -83,9 +77,7 @@ fn del_while_the_agent_is_down_is_completed_at_its_start() {
 
 #[test]
 fn pods_can_be_deleted_while_the_agent_is_down() {
-    if !is_root() {
-        return;
-    }
+    require_root();
     let mut node = Node::new();
     let conf_dir = node.folder.join("net.d");
     let paths = Paths { run_dir: node.folder.path().into(), data_dir: node.folder.path().into() };
@@ -106,9 +98,7 @@ fn pods_can_be_deleted_while_the_agent_is_down() {
 
 #[test]
 fn shim_does_not_remove_interfaces_of_other_programs() {
-    if !is_root() {
-        return;
-    }
+    require_root();
     let node = Node::without_agent();
     let pod = Netns::new();
     pod.ip("link add eth0 type bridge");
@@ -118,9 +108,7 @@ fn shim_does_not_remove_interfaces_of_other_programs() {
 
 #[test]
 fn pending_del_is_performed_when_it_appears() {
-    if !is_root() {
-        return;
-    }
+    require_root();
     let node = Node::new();
     let pod = Netns::new();
     node.cni("ADD", "pod", &pod.path(), &node.conf("1.0.0")).result();
@@ -136,9 +124,7 @@ fn pending_del_is_performed_when_it_appears() {
 
 #[test]
 fn pending_del_is_performed_before_the_next_add() {
-    if !is_root() {
-        return;
-    }
+    require_root();
     let mut node = Node::new();
     let conf = node.conf("1.0.0");
     let (old, new) = (Netns::new(), Netns::new());
@@ -153,9 +139,7 @@ fn pending_del_is_performed_before_the_next_add() {
 
 #[test]
 fn older_del_does_not_remove_a_newer_attachment() {
-    if !is_root() {
-        return;
-    }
+    require_root();
     let node = Node::new();
     let conf = node.conf("1.0.0");
     let pod = Netns::new();

@@ -4,9 +4,7 @@ use super::*;
 
 #[test]
 fn invalid_request_gets_an_error() {
-    if !is_root() {
-        return;
-    }
+    require_root();
     let node = Node::new();
     let socket = node.folder.join("cni.sock");
     let request =
@@ -63,9 +61,7 @@ fn invalid_request_gets_an_error() {
 
 #[test]
 fn socket_is_private_and_a_new_agent_replaces_it() {
-    if !is_root() {
-        return;
-    }
+    require_root();
     let mut node = Node::new();
     let socket = node.folder.join("cni.sock");
     let mode = std::os::unix::fs::PermissionsExt::mode(&std::fs::metadata(&socket).unwrap().permissions());
@@ -78,9 +74,7 @@ fn socket_is_private_and_a_new_agent_replaces_it() {
 
 #[test]
 fn running_requests_finish_when_the_agent_stops() {
-    if !is_root() {
-        return;
-    }
+    require_root();
     let mut node = Node::new();
     let pods: Vec<_> = (0..8).map(|_| Netns::new()).collect();
     let conf = node.conf("1.0.0");

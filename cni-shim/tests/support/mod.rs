@@ -133,18 +133,7 @@ pub fn eventually(what: &str, mut condition: impl FnMut() -> bool) {
     }
 }
 
-/// Returns whether the test can create namespaces. In CI it must.
-pub fn is_root() -> bool {
-    let is_root = rustix::process::geteuid().is_root();
-    if !is_root {
-        skip("it needs root");
-    }
-    is_root
-}
-
-/// Reports that the running test is skipped, which is an error in CI.
-pub fn skip(reason: &str) {
-    let test = std::thread::current().name().unwrap_or_default().to_owned();
-    assert!(std::env::var_os("CI").is_none_or(|ci| ci != "true"), "CI must not skip {test}: {reason}");
-    eprintln!("skipped {test}: {reason}");
+/// Fails the test unless it can create namespaces.
+pub fn require_root() {
+    assert!(rustix::process::geteuid().is_root(), "this test needs root");
 }

@@ -1,4 +1,4 @@
-//! Tests the engine in network namespaces. Needs root. Without root, the tests are skipped, except in CI.
+//! Tests the engine in network namespaces. Needs root.
 
 use std::io::{Read as _, Write as _};
 use std::net::{Ipv4Addr, TcpListener, TcpStream, UdpSocket};
@@ -122,7 +122,7 @@ fn bulk_to(lab: &Lab, far: Side, len: usize) {
 
 #[test]
 fn tcp_stream_uses_gso_packets() {
-    let Some(lab) = Lab::new("bulk") else { return };
+    let lab = Lab::new("bulk");
     let (a, b) = two_ends(&lab);
     bulk(&lab, 16 << 20);
     let (sent, got) = (a.engine.counters(), b.engine.counters());
@@ -134,7 +134,7 @@ fn tcp_stream_uses_gso_packets() {
 
 #[test]
 fn several_queues_do_not_corrupt_a_stream() {
-    let Some(lab) = Lab::new("queues") else { return };
+    let lab = Lab::new("queues");
     let (_a, b) = (End::start(&lab, Side::A, 4), End::start(&lab, Side::B, 4));
     bulk(&lab, 4 << 20);
     assert_eq!(b.engine.counters().forged, 0);
@@ -143,7 +143,7 @@ fn several_queues_do_not_corrupt_a_stream() {
 #[test]
 fn batches_are_sent_one_by_one_if_the_kernel_refuses_gso() {
     for (error, disables_gso) in [(libc::EIO, true), (libc::EINVAL, true), (libc::EMSGSIZE, false)] {
-        let Some(lab) = Lab::new(&format!("e{error}")) else { return };
+        let lab = Lab::new(&format!("e{error}"));
         let (a, b) = two_ends(&lab);
         let socket = &a.engine.workers[0].socket;
         socket.fault.store(error, Ordering::Relaxed);
@@ -156,7 +156,7 @@ fn batches_are_sent_one_by_one_if_the_kernel_refuses_gso() {
 
 #[test]
 fn lower_path_mtu_is_noticed_and_respected() {
-    let Some(lab) = Lab::new("emsgsize") else { return };
+    let lab = Lab::new("emsgsize");
     let (a, b) = two_ends(&lab);
     let (from, to) = (udp(&lab, Side::A), udp(&lab, Side::B));
     assert!(crosses(&from, &to, &[1; 1300]));
@@ -171,7 +171,7 @@ fn lower_path_mtu_is_noticed_and_respected() {
 
 #[test]
 fn gso_packet_is_segmented_if_the_kernel_refuses_it() {
-    let Some(lab) = Lab::new("einval") else { return };
+    let lab = Lab::new("einval");
     let tun = lab.inside(Side::A, || Tun::open("weave-tun", 1).unwrap());
     lab.run(Side::A, "ip link set weave-tun up");
     lab.run(Side::A, "ip addr add 10.32.0.1/32 dev weave-tun");
@@ -202,7 +202,7 @@ fn gso_packet_is_segmented_if_the_kernel_refuses_it() {
 
 #[test]
 fn records_follow_a_peer_to_its_new_address() {
-    let Some(lab) = Lab::new("roam") else { return };
+    let lab = Lab::new("roam");
     let (a, _b) = two_ends(&lab);
     let (from, to) = (udp(&lab, Side::A), udp(&lab, Side::B));
     assert!(crosses(&from, &to, b"before"));
@@ -220,7 +220,7 @@ fn records_follow_a_peer_to_its_new_address() {
 
 #[test]
 fn change_of_session_loses_no_packet() {
-    let Some(lab) = Lab::new("sessions") else { return };
+    let lab = Lab::new("sessions");
     let (a, b) = two_ends(&lab);
     let (from, to) = (udp(&lab, Side::A), udp(&lab, Side::B));
     assert!(crosses(&from, &to, b"first"));
@@ -239,7 +239,7 @@ fn change_of_session_loses_no_packet() {
 
 #[test]
 fn change_of_epoch_loses_no_packet() {
-    let Some(lab) = Lab::new("epochs") else { return };
+    let lab = Lab::new("epochs");
     let (a, b) = two_ends(&lab);
     let (from, to) = (udp(&lab, Side::A), udp(&lab, Side::B));
     let mut now = Instant::now();
@@ -267,7 +267,7 @@ fn change_of_epoch_loses_no_packet() {
 
 #[test]
 fn packet_with_foreign_source_address_is_dropped() {
-    let Some(lab) = Lab::new("source") else { return };
+    let lab = Lab::new("source");
     let (_a, b) = two_ends(&lab);
     lab.run(Side::A, "ip addr add 10.99.0.1/32 dev lo");
     let forger = lab.inside(Side::A, || UdpSocket::bind("10.99.0.1:7000").unwrap());
@@ -277,7 +277,7 @@ fn packet_with_foreign_source_address_is_dropped() {
 
 #[test]
 fn counters_of_a_peer_last_longer_than_its_sessions() {
-    let Some(lab) = Lab::new("counters") else { return };
+    let lab = Lab::new("counters");
     let (a, b) = two_ends(&lab);
     let (from, to) = (udp(&lab, Side::A), udp(&lab, Side::B));
     assert!(crosses(&from, &to, b"first"));
@@ -295,7 +295,7 @@ fn counters_of_a_peer_last_longer_than_its_sessions() {
 
 #[test]
 fn invalid_records_are_dropped_and_counted() {
-    let Some(lab) = Lab::new("noise") else { return };
+    let lab = Lab::new("noise");
     let (_a, b) = two_ends(&lab);
     let stranger = lab.inside(Side::A, || UdpSocket::bind((lab.outer(Side::A), 0)).unwrap());
     stranger.send_to(&[0x10; 100], (lab.outer(Side::B), PORT)).unwrap();
@@ -312,7 +312,7 @@ fn invalid_records_are_dropped_and_counted() {
 
 #[test]
 fn replayed_and_changed_records_are_dropped_and_counted() {
-    let Some(lab) = Lab::new("replay") else { return };
+    let lab = Lab::new("replay");
     let (a, b) = two_ends(&lab);
     // A sends its records to a socket of the test instead of to B's engine.
     let between = lab.inside(Side::B, || UdpSocket::bind((lab.outer(Side::B), 0)).unwrap());
@@ -353,7 +353,7 @@ fn replayed_and_changed_records_are_dropped_and_counted() {
 
 #[test]
 fn udp_works_without_gso_on_the_device() {
-    let Some(lab) = Lab::new("nouso") else { return };
+    let lab = Lab::new("nouso");
     let (_a, b) = two_ends(&lab);
     // Old kernels create the device without this feature.
     lab.run(Side::A, "ethtool -K weave-tun tx-udp-segmentation off");
@@ -368,7 +368,7 @@ fn udp_works_without_gso_on_the_device() {
 
 #[test]
 fn received_probe_reports_its_length() {
-    let Some(lab) = Lab::new("probe") else { return };
+    let lab = Lab::new("probe");
     let (a, b) = two_ends(&lab);
     assert!(a.engine.probe(1, &Egress::Udp, b"are you there", 1400));
     let Ok(Event::Probe { peer, len, content, .. }) = b.events.recv_timeout(Duration::from_secs(5)) else {
@@ -382,7 +382,7 @@ fn received_probe_reports_its_length() {
 
 #[test]
 fn device_persists_and_its_removal_is_reported() {
-    let Some(lab) = Lab::new("device") else { return };
+    let lab = Lab::new("device");
     let end = End::start(&lab, Side::A, 2);
     lab.run(Side::A, "ip link del weave-tun");
     assert_eq!(end.events.recv_timeout(Duration::from_secs(5)), Ok(Event::DeviceLost));

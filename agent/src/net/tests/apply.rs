@@ -2,7 +2,7 @@ use super::lab::*;
 
 #[test]
 fn an_empty_host_gets_the_complete_network() {
-    let Some(_lab) = lab() else { return };
+    let _lab = lab();
     let host = Host::new("a");
     let node = host.node();
     let mut desired = spec(1);
@@ -58,7 +58,7 @@ fn an_empty_host_gets_the_complete_network() {
 
 #[test]
 fn a_node_without_an_address_has_no_routes_to_pods() {
-    let Some(_lab) = lab() else { return };
+    let _lab = lab();
     let host = Host::new("a");
     let node = host.node();
     let mut desired = spec(1);
@@ -73,7 +73,7 @@ fn a_node_without_an_address_has_no_routes_to_pods() {
 
 #[test]
 fn a_restart_with_the_same_spec_changes_nothing() {
-    let Some(_lab) = lab() else { return };
+    let _lab = lab();
     let host = Host::new("a");
     let node = host.node();
     let mut desired = spec(1);
@@ -96,7 +96,7 @@ fn a_restart_with_the_same_spec_changes_nothing() {
 
 #[test]
 fn objects_of_removed_peers_are_removed() {
-    let Some(_lab) = lab() else { return };
+    let _lab = lab();
     let host = Host::new("a");
     let node = host.node();
     let mut desired = spec(1);
@@ -112,7 +112,7 @@ fn objects_of_removed_peers_are_removed() {
 
 #[test]
 fn a_split_range_has_routes_for_all_addresses() {
-    let Some(_lab) = lab() else { return };
+    let _lab = lab();
     let host = Host::new("a");
     let node = host.node();
     let mut desired = spec(1);
@@ -132,7 +132,7 @@ fn a_split_range_has_routes_for_all_addresses() {
 
 #[test]
 fn a_peer_with_an_ipv6_underlay_gets_a_device_of_its_own() {
-    let Some(_lab) = lab() else { return };
+    let _lab = lab();
     let host = Host::new("a");
     let node = host.node();
     let mut desired = spec(1);
@@ -149,7 +149,7 @@ fn a_peer_with_an_ipv6_underlay_gets_a_device_of_its_own() {
 
 #[test]
 fn conflicting_objects_of_other_programs_are_reported_and_kept() {
-    let Some(_lab) = lab() else { return };
+    let _lab = lab();
     let host = Host::new("a");
     host.run("ip link add up0 type veth peer name up1");
     host.run("ip link set up0 up");
@@ -173,7 +173,7 @@ fn conflicting_objects_of_other_programs_are_reported_and_kept() {
 
 #[test]
 fn a_used_udp_port_is_reported_once_with_the_remedy() {
-    let Some(_lab) = lab() else { return };
+    let _lab = lab();
     let host = Host::new("a");
     // The device of Weave Net.
     host.run("ip link add vxlan-6784 type vxlan external dstport 6784");
@@ -192,7 +192,7 @@ fn a_used_udp_port_is_reported_once_with_the_remedy() {
 
 #[test]
 fn an_invalid_peer_does_not_affect_others() {
-    let Some(_lab) = lab() else { return };
+    let _lab = lab();
     let host = Host::new("a");
     let node = host.node();
     let mut desired = spec(1);

@@ -29,7 +29,7 @@ fn host_with_two_pods(prepare: impl FnOnce(&Host), desired: NodeSpec) -> (Host, 
 
 #[test]
 fn without_other_firewalls_nothing_is_probed_or_touched() {
-    let Some(_lab) = lab() else { return };
+    let _lab = lab();
     let (host, node, one, _two) = host_with_two_pods(|_| {}, spec(1));
     assert!(one.ping("10.33.0.3"));
     assert_eq!(node.health().foreign_firewall, None);
@@ -38,7 +38,7 @@ fn without_other_firewalls_nothing_is_probed_or_touched() {
 
 #[test]
 fn accept_rules_are_added_to_a_dropping_forward_chain_and_removed_by_reset() {
-    let Some(_lab) = lab() else { return };
+    let _lab = lab();
     for iptables in ["iptables-nft", "iptables-legacy"] {
         let (host, node, one, _two) =
             host_with_two_pods(|host| drop(host.run(&format!("{iptables} -P FORWARD DROP"))), spec(1));
@@ -65,7 +65,7 @@ fn accept_rules_are_added_to_a_dropping_forward_chain_and_removed_by_reset() {
 
 #[test]
 fn a_forward_chain_that_starts_to_drop_is_noticed_within_two_seconds() {
-    let Some(_lab) = lab() else { return };
+    let _lab = lab();
     for iptables in ["iptables-nft", "iptables-legacy"] {
         // The table exists before the policy changes.
         let prepare = |host: &Host| drop(host.run(&format!("{iptables} -S FORWARD")));
@@ -81,7 +81,7 @@ fn a_forward_chain_that_starts_to_drop_is_noticed_within_two_seconds() {
 
 #[test]
 fn accept_rules_work_next_to_rules_that_iptables_cannot_read() {
-    let Some(_lab) = lab() else { return };
+    let _lab = lab();
     let prepare = |host: &Host| {
         host.run("iptables-nft -P FORWARD DROP");
         host.run("nft add rule ip filter FORWARD ct state established accept");
@@ -99,7 +99,7 @@ fn accept_rules_work_next_to_rules_that_iptables_cannot_read() {
 
 #[test]
 fn with_forward_accept_never_the_agent_only_warns() {
-    let Some(_lab) = lab() else { return };
+    let _lab = lab();
     let mut desired = spec(1);
     desired.options.forward_accept = ForwardAccept::Never;
     let (host, node, one, _two) =
@@ -112,7 +112,7 @@ fn with_forward_accept_never_the_agent_only_warns() {
 
 #[test]
 fn the_warning_about_firewalld_has_the_remedy() {
-    let Some(_lab) = lab() else { return };
+    let _lab = lab();
     let (host, node, one, _two) =
         host_with_two_pods(|host| drop(host.shell(&format!("nft -f - <<'end'\n{FIREWALLD}\nend"))), spec(1));
     let warning = node.health().foreign_firewall.unwrap();

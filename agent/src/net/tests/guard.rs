@@ -43,7 +43,7 @@ fn assert_stopped(two: &TwoPods, reason: DropReason, attack: impl Fn() -> bool) 
 
 #[test]
 fn a_forged_source_address_is_dropped() {
-    let Some(_lab) = lab() else { return };
+    let _lab = lab();
     let two = two_pods();
     two.attacker.run("ip address add 10.33.0.99/32 dev eth0");
     assert_stopped(&two, ForgedAddress, || two.attacker.succeeds("ping -c 1 -W 1 -I 10.33.0.99 10.33.0.3"));
@@ -59,7 +59,7 @@ fn a_forged_source_address_is_dropped() {
 
 #[test]
 fn a_forged_mac_is_dropped() {
-    let Some(_lab) = lab() else { return };
+    let _lab = lab();
     let two = two_pods();
     two.attacker.run("ip link set eth0 address 5e:00:0a:21:00:03");
     two.attacker.run("ip neigh replace 10.33.0.1 lladdr 02:77:65:61:76:65 dev eth0 nud permanent");
@@ -69,7 +69,7 @@ fn a_forged_mac_is_dropped() {
 
 #[test]
 fn forged_arp_is_dropped_and_valid_arp_is_answered() {
-    let Some(_lab) = lab() else { return };
+    let _lab = lab();
     let two = two_pods();
     two.attacker.run("ip neigh del 10.33.0.1 dev eth0");
     assert!(two.attacker.ping("10.33.0.3"), "the pod's own ARP for its gateway");
@@ -84,7 +84,7 @@ fn forged_arp_is_dropped_and_valid_arp_is_answered() {
 
 #[test]
 fn frames_to_a_neighbour_are_dropped() {
-    let Some(_lab) = lab() else { return };
+    let _lab = lab();
     let two = two_pods();
     two.attacker.run("ip route add 10.33.0.3 dev eth0");
     two.attacker.run("ip neigh replace 10.33.0.3 lladdr 5e:00:0a:21:00:03 dev eth0 nud permanent");
@@ -93,7 +93,7 @@ fn frames_to_a_neighbour_are_dropped() {
 
 #[test]
 fn multicast_broadcast_and_ipv6_do_not_reach_neighbours() {
-    let Some(_lab) = lab() else { return };
+    let _lab = lab();
     let two = two_pods();
     two.attacker.run("ip route add multicast 224.0.0.0/4 dev eth0");
     assert_stopped(&two, Multicast, || two.attacker.ping("224.0.0.1"));
@@ -106,7 +106,7 @@ fn multicast_broadcast_and_ipv6_do_not_reach_neighbours() {
 
 #[test]
 fn frames_from_an_unknown_port_are_dropped() {
-    let Some(_lab) = lab() else { return };
+    let _lab = lab();
     let two = two_pods();
     let stranger = Host::new("s");
     // Another program's device on the bridge, also with the name of a pod's port.
@@ -130,7 +130,7 @@ fn frames_from_an_unknown_port_are_dropped() {
 
 #[test]
 fn a_broadcast_from_a_foreign_port_does_not_reach_the_node() {
-    let Some(_lab) = lab() else { return };
+    let _lab = lab();
     let two = two_pods();
     let stranger = Host::new("s");
     two.host.run(&format!("ip link add stray0 type veth peer name eth0 netns {}", stranger.namespace));
@@ -145,7 +145,7 @@ fn a_broadcast_from_a_foreign_port_does_not_reach_the_node() {
 
 #[test]
 fn a_detached_pod_is_removed_completely() {
-    let Some(_lab) = lab() else { return };
+    let _lab = lab();
     let two = two_pods();
     block_on(two.node.detach("vethwetwo".to_owned())).unwrap();
     assert!(!two.victim.ping("10.33.0.1"));
@@ -159,7 +159,7 @@ fn a_detached_pod_is_removed_completely() {
 
 #[test]
 fn a_check_names_what_a_port_lacks() {
-    let Some(_lab) = lab() else { return };
+    let _lab = lab();
     let two = two_pods();
     let one = port("vethweone", "10.33.0.2");
     let check = || block_on(two.node.check(one.clone()));
@@ -190,7 +190,7 @@ fn a_check_names_what_a_port_lacks() {
 
 #[test]
 fn packets_to_a_pod_pass_the_bridge_only_without_its_route() {
-    let Some(_lab) = lab() else { return };
+    let _lab = lab();
     let TwoPods { host, node, attacker, victim: _victim } = two_pods();
     let passed = || -> u64 {
         let shown = host.run("cat /sys/class/net/weave/statistics/tx_packets");
@@ -207,7 +207,7 @@ fn packets_to_a_pod_pass_the_bridge_only_without_its_route() {
 
 #[test]
 fn connections_of_a_removed_pod_are_deleted() {
-    let Some(_lab) = lab() else { return };
+    let _lab = lab();
     let two = two_pods();
     two.host
         .shell("nft add table ip track; nft add chain ip track f '{ type filter hook forward priority 0; }'");
@@ -226,7 +226,7 @@ fn connections_of_a_removed_pod_are_deleted() {
 
 #[test]
 fn a_failed_attach_is_undone_and_names_the_reason() {
-    let Some(_lab) = lab() else { return };
+    let _lab = lab();
     let host = Host::new("a");
     let node = host.node();
     let early = block_on(node.attach(port("vethweone", "10.33.0.2"))).unwrap_err();
@@ -247,7 +247,7 @@ fn a_failed_attach_is_undone_and_names_the_reason() {
 
 #[test]
 fn a_pod_is_attached_although_tables_and_bridge_were_deleted() {
-    let Some(_lab) = lab() else { return };
+    let _lab = lab();
     let host = Host::new("a");
     let node = host.node();
     apply(&node, spec(1));
@@ -261,7 +261,7 @@ fn a_pod_is_attached_although_tables_and_bridge_were_deleted() {
 
 #[test]
 fn a_hundred_and_ten_pods_are_attached_at_once() {
-    let Some(_lab) = lab() else { return };
+    let _lab = lab();
     let host = Host::new("a");
     let node = host.node();
     apply(&node, spec(1));

@@ -9,7 +9,7 @@ const WAKES: u64 = 4;
 
 #[test]
 fn an_idle_reconciler_uses_little_processor_time() {
-    let Some(_lab) = lab() else { return };
+    let _lab = lab();
     let (host, _other) = two_hosts();
     let node = host.node();
     let mut desired = spec(1);

@@ -21,15 +21,10 @@ pub(crate) const UNIVERSE: &str = "10.32.0.0/12";
 static ONE_TEST_AT_A_TIME: Mutex<()> = Mutex::new(());
 static NUMBER: AtomicU32 = AtomicU32::new(0);
 
-/// Waits until no other test uses namespaces. `None` if the test cannot run here.
-pub(crate) fn lab() -> Option<MutexGuard<'static, ()>> {
-    if rustix::process::geteuid().is_root() && Command::new("ip").arg("-V").output().is_ok() {
-        return Some(ONE_TEST_AT_A_TIME.lock().unwrap_or_else(PoisonError::into_inner));
-    }
-    let ci = std::env::vars().any(|(name, value)| name == "CI" && value == "true");
-    assert!(!ci, "this test needs root and iproute2, and CI must not skip it");
-    println!("skipped: this test needs root and iproute2");
-    None
+/// Waits until no other test uses namespaces. Panics without root.
+pub(crate) fn lab() -> MutexGuard<'static, ()> {
+    assert!(rustix::process::geteuid().is_root(), "this test needs root");
+    ONE_TEST_AT_A_TIME.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// A network namespace. Dropping it deletes the namespace.

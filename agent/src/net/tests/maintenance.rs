@@ -6,7 +6,7 @@ use crate::net::{NodeSpec, mtu, overlap, own, reset};
 
 #[test]
 fn reset_removes_everything() {
-    let Some(_lab) = lab() else { return };
+    let _lab = lab();
     let (host, _other) = two_hosts();
     let before = without_settings(&host.snapshot());
     let node = host.node();
@@ -40,7 +40,7 @@ fn without_settings(snapshot: &str) -> String {
 
 #[test]
 fn an_overlapping_route_is_named_with_its_device() {
-    let Some(_lab) = lab() else { return };
+    let _lab = lab();
     let (host, _other) = two_hosts();
     let find = || host.inside(|| overlap::find(cidr(UNIVERSE))).unwrap();
     assert_eq!(find(), None, "the default route does not count");
@@ -71,7 +71,7 @@ fn an_overlapping_route_is_named_with_its_device() {
 
 #[test]
 fn the_smallest_underlay_mtu_decides() {
-    let Some(_lab) = lab() else { return };
+    let _lab = lab();
     let (host, _other) = two_hosts();
     let underlay = |peers: Vec<&str>| {
         let peers: Vec<_> = peers.into_iter().map(ip).collect();
@@ -97,7 +97,7 @@ fn the_smallest_underlay_mtu_decides() {
 
 #[test]
 fn a_bridge_with_pods_keeps_its_mac_address() {
-    let Some(_lab) = lab() else { return };
+    let _lab = lab();
     let host = Host::new("a");
     let bridge_mac = || host.inside(|| own::bridge_mac().unwrap());
     let old = Mac(name(1).mac());
@@ -117,7 +117,7 @@ fn a_bridge_with_pods_keeps_its_mac_address() {
 
 #[test]
 fn older_connections_of_pods_to_agents_are_cut() {
-    let Some(_lab) = lab() else { return };
+    let _lab = lab();
     let host = Host::new("a");
     let node = host.node();
     apply(&node, spec(1));

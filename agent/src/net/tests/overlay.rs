@@ -9,7 +9,7 @@ use crate::net::names::{PROBE_ETHERTYPE, VXLAN};
 
 #[test]
 fn pods_and_nodes_of_two_hosts_reach_each_other() {
-    let Some(_lab) = lab() else { return };
+    let _lab = lab();
     let pair = pair();
     // The sums count from the first call.
     block_on(pair.one.1.vxlan_traffic()).unwrap();
@@ -37,7 +37,7 @@ fn pods_and_nodes_of_two_hosts_reach_each_other() {
 
 #[test]
 fn pods_of_one_host_reach_each_other_without_redirects() {
-    let Some(_lab) = lab() else { return };
+    let _lab = lab();
     let pair = pair();
     let second = pod(&pair.one.0, &pair.one.1, &port("vethwetwo", "10.33.0.3"));
     for netfilter in [false, true] {
@@ -50,7 +50,7 @@ fn pods_of_one_host_reach_each_other_without_redirects() {
 
 #[test]
 fn pods_keep_their_connections_while_the_agent_restarts() {
-    let Some(_lab) = lab() else { return };
+    let _lab = lab();
     let Pair { one: (host, node, inside), two: (other, other_node, _other_inside) } = pair();
     drop(node);
     drop(other_node);
@@ -66,7 +66,7 @@ fn pods_keep_their_connections_while_the_agent_restarts() {
 
 #[test]
 fn without_route_or_vxlan_device_no_packet_leaves_by_the_uplink() {
-    let Some(_lab) = lab() else { return };
+    let _lab = lab();
     let Pair { one: (host, node, inside), two: (other, _other_node, _) } = pair();
     // Without the agent nothing is repaired.
     drop(node);
@@ -88,7 +88,7 @@ fn without_route_or_vxlan_device_no_packet_leaves_by_the_uplink() {
 
 #[test]
 fn packets_from_outside_enter_the_overlay_with_the_nodes_address() {
-    let Some(_lab) = lab() else { return };
+    let _lab = lab();
     let Pair { one: (host, _node, _inside), two: (_other, _other_node, other_inside) } = pair();
     let seen = Capture::start(&other_inside, "eth0", "icmp");
     // A client outside the overlay sends to a pod of the second host through the first.
@@ -104,7 +104,7 @@ fn packets_from_outside_enter_the_overlay_with_the_nodes_address() {
 
 #[test]
 fn clients_keep_their_address_towards_local_pods_if_configured() {
-    let Some(_lab) = lab() else { return };
+    let _lab = lab();
     for (keep, source) in [(true, "172.30.0.1"), (false, "10.33.0.1")] {
         let host = Host::new("a");
         let node = host.node();
@@ -122,7 +122,7 @@ fn clients_keep_their_address_towards_local_pods_if_configured() {
 
 #[test]
 fn forged_vxlan_packets_are_dropped_and_counted() {
-    let Some(_lab) = lab() else { return };
+    let _lab = lab();
     let Pair { one: (host, node, inside), two: (other, other_node, other_inside) } = pair();
     // The other host uses a range that the first does not accept from it.
     let moved = port("vethwetwo", "10.40.0.9");
@@ -171,7 +171,7 @@ fn send_probe(to: u8) {
 
 #[test]
 fn vxlan_packets_are_accepted_only_from_announced_addresses() {
-    let Some(_lab) = lab() else { return };
+    let _lab = lab();
     let Pair { one: (_host, node, inside), two: (other, _other_node, _other_inside) } = pair();
     other.run("ip address add 192.168.77.9/24 dev up0");
     let mut desired = spec(1);
@@ -188,7 +188,7 @@ fn vxlan_packets_are_accepted_only_from_announced_addresses() {
 
 #[test]
 fn packets_of_the_overlays_mtu_are_not_fragmented() {
-    let Some(_lab) = lab() else { return };
+    let _lab = lab();
     let pair = pair();
     let fragments = Capture::start(&pair.two.0, "up0", "ip[6:2] & 0x3fff != 0");
     assert!(pair.one.2.succeeds("ping -c 1 -W 1 -M do -s 1422 10.34.0.2"));

@@ -63,7 +63,7 @@ const DAMAGE: [&str; 46] = [
 
 #[test]
 fn deleted_tables_are_restored_because_of_the_kernels_notification() {
-    let Some(_lab) = lab() else { return };
+    let _lab = lab();
     let (host, _other) = two_hosts();
     let node = host.node();
     apply(&node, spec(1));
@@ -84,7 +84,7 @@ fn deleted_tables_are_restored_because_of_the_kernels_notification() {
 
 #[test]
 fn deleted_or_changed_objects_are_restored() {
-    let Some(_lab) = lab() else { return };
+    let _lab = lab();
     let (host, other) = two_hosts();
     let node = host.node();
     let mut desired = spec(1);
@@ -134,7 +134,7 @@ fn without_numbers(snapshot: &str) -> String {
 
 #[test]
 fn changes_of_other_programs_objects_cause_no_repair() {
-    let Some(_lab) = lab() else { return };
+    let _lab = lab();
     let host = Host::new("a");
     let node = host.node();
     apply(&node, spec(1));
@@ -152,7 +152,7 @@ fn changes_of_other_programs_objects_cause_no_repair() {
 
 #[test]
 fn a_port_is_configured_when_its_interface_appears() {
-    let Some(_lab) = lab() else { return };
+    let _lab = lab();
     let host = Host::new("a");
     let node = host.node();
     let mut desired = spec(1);
@@ -169,7 +169,7 @@ fn a_port_is_configured_when_its_interface_appears() {
 #[test]
 fn pods_deleted_while_observing_cause_no_steps() {
     const PODS: u8 = 100;
-    let Some(_lab) = lab() else { return };
+    let _lab = lab();
     let host = Host::new("a");
     let node = host.node();
     let mut desired = spec(1);
@@ -198,7 +198,7 @@ fn pods_deleted_while_observing_cause_no_steps() {
 
 #[test]
 fn detaching_a_pod_removes_its_problems() {
-    let Some(_lab) = lab() else { return };
+    let _lab = lab();
     let host = Host::new("a");
     let node = host.node();
     let mut desired = spec(1);
@@ -216,7 +216,7 @@ fn detaching_a_pod_removes_its_problems() {
 
 #[test]
 fn a_strict_reverse_path_check_for_all_links_is_overridden() {
-    let Some(_lab) = lab() else { return };
+    let _lab = lab();
     let host = Host::new("a");
     let node = host.node();
     host.run("sysctl -qw net.ipv4.conf.all.rp_filter=0");

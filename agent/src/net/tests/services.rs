@@ -33,7 +33,7 @@ fn services(host: &Host, backend: &str) {
 
 #[test]
 fn services_work_on_and_between_nodes_with_and_without_bridge_netfilter() {
-    let Some(_lab) = lab() else { return };
+    let _lab = lab();
     let Pair { one: (host, node, inside), two: (other, _other_node, other_inside) } = pair();
     let neighbour = pod(&host, &node, &port("vethwetwo", "10.33.0.3"));
     services(&host, "10.33.0.2");
@@ -68,7 +68,7 @@ fn services_work_on_and_between_nodes_with_and_without_bridge_netfilter() {
 
 #[test]
 fn pods_and_neighbours_cannot_reach_the_nodes_loopback_addresses() {
-    let Some(_lab) = lab() else { return };
+    let _lab = lab();
     let Pair { one: (host, node, inside), two: (neighbour, _other_node, _other_inside) } = pair();
     // kube-proxy sets this, too. Then all links route loopback addresses.
     host.run("sysctl -qw net.ipv4.conf.all.route_localnet=1");
@@ -88,7 +88,7 @@ fn pods_and_neighbours_cannot_reach_the_nodes_loopback_addresses() {
 
 #[test]
 fn a_pods_connection_to_the_outside_has_the_nodes_address() {
-    let Some(_lab) = lab() else { return };
+    let _lab = lab();
     let Pair { one: (host, node, inside), two: (other, _other_node, _other_inside) } = pair();
     let server = Server::start(&other, 8081, "from");
     assert_eq!(ask(&inside, "192.168.77.2:8081"), Some("from 192.168.77.1".to_owned()));
@@ -102,7 +102,7 @@ fn a_pods_connection_to_the_outside_has_the_nodes_address() {
 
 #[test]
 fn pods_can_reply_to_port_6783_except_of_peers() {
-    let Some(_lab) = lab() else { return };
+    let _lab = lab();
     let (host, client) = two_hosts();
     let node = host.node();
     apply(&node, spec(1));

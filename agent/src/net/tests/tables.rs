@@ -34,7 +34,7 @@ fn description(object: &Object) -> (String, Vec<(u16, Vec<u8>)>) {
 
 #[test]
 fn tables_are_identical_to_those_of_the_golden_file() {
-    let Some(_lab) = lab() else { return };
+    let _lab = lab();
     for universe in ["10.32.0.0/12", "10.0.0.0/8"] {
         let golden = firewall::render::tests::GOLDEN.replace("10.32.0.0/12", universe);
         let mask = if universe.ends_with("/8") { "0xffff0000" } else { "0xfffff000" };

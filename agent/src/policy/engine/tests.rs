@@ -88,7 +88,7 @@ fn port() -> PodPort {
 
 #[test]
 fn last_change_is_saved_when_the_agent_ends() {
-    let Some(_lab) = lab() else { return };
+    let _lab = lab();
     let dir = tempfile::tempdir().unwrap();
     let task = Task::start(dir.path());
     task.list_policies();
@@ -105,7 +105,7 @@ fn last_change_is_saved_when_the_agent_ends() {
 
 #[test]
 fn kernel_keeps_its_rules_until_policies_and_pods_are_known() {
-    let Some(_lab) = lab() else { return };
+    let _lab = lab();
     let dir = tempfile::tempdir().unwrap();
     let task = Task::start(dir.path());
     task.host.run("nft add table inet weave_policy");
@@ -118,7 +118,7 @@ fn kernel_keeps_its_rules_until_policies_and_pods_are_known() {
 
 #[test]
 fn new_pod_has_rules_when_its_add_is_answered() {
-    let Some(_lab) = lab() else { return };
+    let _lab = lab();
     let dir = tempfile::tempdir().unwrap();
     let task = Task::start(dir.path());
     task.runtime.block_on(task.handle.list(Vec::new()));
@@ -134,7 +134,7 @@ fn new_pod_has_rules_when_its_add_is_answered() {
 
 #[test]
 fn announced_address_is_known_after_a_restart() {
-    let Some(_lab) = lab() else { return };
+    let _lab = lab();
     let dir = tempfile::tempdir().unwrap();
     let task = Task::start(dir.path());
     task.list_policies();

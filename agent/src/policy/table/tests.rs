@@ -82,7 +82,7 @@ fn isolated() -> Ruleset {
 
 #[test]
 fn denied_connections_fail_and_are_listed() {
-    let Some(_lab) = lab() else { return };
+    let _lab = lab();
     let network = network();
     let mut table = network.table();
     let servers = [80, 81].map(|port| Server::start(&network.server, port, "server"));
@@ -123,7 +123,7 @@ fn denied_connections_fail_and_are_listed() {
 
 #[test]
 fn denied_packets_are_dropped_when_their_list_is_full() {
-    let Some(_lab) = lab() else { return };
+    let _lab = lab();
     let network = network();
     let mut table = network.table();
     table.apply(&isolated()).unwrap();
@@ -141,7 +141,7 @@ fn denied_packets_are_dropped_when_their_list_is_full() {
 
 #[test]
 fn a_forbidden_connection_stops_until_it_is_allowed_again() {
-    let Some(_lab) = lab() else { return };
+    let _lab = lab();
     let network = network();
     let mut table = network.table();
     let listener = network.server.inside(|| TcpListener::bind("0.0.0.0:80")).unwrap();
@@ -193,7 +193,7 @@ fn a_forbidden_connection_stops_until_it_is_allowed_again() {
 
 #[test]
 fn a_restart_changes_nothing_and_changes_of_others_are_repaired() {
-    let Some(_lab) = lab() else { return };
+    let _lab = lab();
     let network = network();
     network.table().apply(&only_port_80()).unwrap();
     let before = network.list();
@@ -221,7 +221,7 @@ fn a_restart_changes_nothing_and_changes_of_others_are_repaired() {
 
 #[test]
 fn reset_removes_the_table() {
-    let Some(_lab) = lab() else { return };
+    let _lab = lab();
     let network = network();
     network.table().apply(&isolated()).unwrap();
     let report = network.router.inside(crate::net::reset::reset).unwrap();
@@ -231,7 +231,7 @@ fn reset_removes_the_table() {
 
 #[test]
 fn nft_lists_the_table_as_in_the_golden_file() {
-    let Some(_lab) = lab() else { return };
+    let _lab = lab();
     let network = network();
     let ports = [(Protocol::Tcp, 80, 90), (Protocol::Udp, 53, 53)];
     let first = Ipv4Addr::new(192, 0, 2, 0);

@@ -78,12 +78,8 @@ fn each_commit_makes_one_sync() {
     let trace = dir.path().join("trace");
     let mut strace = Command::new("strace");
     strace.args(["-f", "-e", "trace=fdatasync,fsync,write", "-o"]).arg(&trace);
-    if Command::new("strace").arg("-V").stdout(Stdio::null()).status().is_err() {
-        assert!(std::env::var_os("CI").is_none(), "strace is needed in CI");
-        println!("skipped: there is no strace");
-        return;
-    }
-    let mut child = as_child(strace.arg(std::env::current_exe().unwrap()), &dir).spawn().unwrap();
+    let mut child =
+        as_child(strace.arg(std::env::current_exe().unwrap()), &dir).spawn().expect("this test needs strace");
     let lines = BufReader::new(child.stdout.take().unwrap()).lines();
     lines.map(Result::unwrap).filter(|line| line.starts_with("committed")).take(COMMITS).for_each(drop);
     // The pipe is closed, so the child's next output ends it.

@@ -35,33 +35,29 @@ pub(super) struct Lab {
 }
 
 impl Lab {
-    /// Creates A and B. Returns `None` without root.
-    pub(super) fn new(test: &str) -> Option<Self> {
-        let lab = Self::with(test, &[Side::A, Side::B])?;
+    /// Creates A and B.
+    pub(super) fn new(test: &str) -> Self {
+        let lab = Self::with(test, &[Side::A, Side::B]);
         lab.join((Side::A, "veth0"), (Side::B, "veth0"));
-        Some(lab)
+        lab
     }
 
     /// Creates A, B and C in a row. A and C can reach only B.
-    pub(super) fn row(test: &str) -> Option<Self> {
-        let lab = Self::with(test, &[Side::A, Side::B, Side::C])?;
+    pub(super) fn row(test: &str) -> Self {
+        let lab = Self::with(test, &[Side::A, Side::B, Side::C]);
         lab.join((Side::A, "veth0"), (Side::B, "veth0"));
         lab.join((Side::C, "veth0"), (Side::B, "veth1"));
-        Some(lab)
+        lab
     }
 
-    fn with(test: &str, sides: &'static [Side]) -> Option<Self> {
-        if !rustix::process::geteuid().is_root() {
-            assert!(std::env::var_os("CI").is_none(), "CI must run this as root");
-            println!("skipped: needs root");
-            return None;
-        }
+    fn with(test: &str, sides: &'static [Side]) -> Self {
+        assert!(rustix::process::geteuid().is_root(), "this test needs root");
         let lab = Self { name: format!("sl-{}-{test}", std::process::id()), sides };
         for &side in sides {
             shell(&format!("ip netns add {}", lab.namespace(side)));
             lab.run(side, "ip link set lo up");
         }
-        Some(lab)
+        lab
     }
 
     /// Connects two sides, with addresses from the first one's network.

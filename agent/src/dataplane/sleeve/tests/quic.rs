@@ -95,7 +95,7 @@ fn has_large_mtu(link: &QuicLink) -> bool {
 
 #[test]
 fn tcp_stream_works_if_only_the_control_port_is_open() {
-    let Some(lab) = Lab::new("quic") else { return };
+    let lab = Lab::new("quic");
     let runtime = runtime();
     for side in [Side::A, Side::B] {
         lab.run(side, "nft add table ip closed");
@@ -119,7 +119,7 @@ fn tcp_stream_works_if_only_the_control_port_is_open() {
 
 #[test]
 fn change_of_transport_loses_no_packet() {
-    let Some(lab) = Lab::new("qswitch") else { return };
+    let lab = Lab::new("qswitch");
     let runtime = runtime();
     let ([a, b], [link, _], _tasks) = connected(&lab, &runtime);
     let (from, to) = (udp(&lab, Side::A), udp(&lab, Side::B));
@@ -134,7 +134,7 @@ fn change_of_transport_loses_no_packet() {
 
 #[test]
 fn probe_over_quic_reports_its_transport() {
-    let Some(lab) = Lab::new("qprobe") else { return };
+    let lab = Lab::new("qprobe");
     let runtime = runtime();
     let ([a, b], [link, _], _tasks) = connected(&lab, &runtime);
     assert!(a.end.engine.probe(1, &Egress::Quic(link.clone()), b"by quic", 800));
@@ -151,7 +151,7 @@ fn probe_over_quic_reports_its_transport() {
 
 #[test]
 fn lower_mtu_of_a_quic_connection_is_respected_and_reported() {
-    let Some(lab) = Lab::new("qmtu") else { return };
+    let lab = Lab::new("qmtu");
     let runtime = runtime();
     let ([a, b], links, _tasks) = connected(&lab, &runtime);
     for (end, side, link) in [(&a, Side::A, &links[0]), (&b, Side::B, &links[1])] {
@@ -185,7 +185,7 @@ fn lower_mtu_of_a_quic_connection_is_respected_and_reported() {
 
 #[test]
 fn end_of_a_quic_connection_is_reported() {
-    let Some(lab) = Lab::new("qlost") else { return };
+    let lab = Lab::new("qlost");
     let runtime = runtime();
     let ([_a, b], [link, _], _tasks) = connected(&lab, &runtime);
     link.close("a test is over");

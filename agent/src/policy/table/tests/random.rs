@@ -162,7 +162,7 @@ fn normalized(host: &Host) -> Vec<serde_json::Value> {
 
 #[test]
 fn random_changes_have_the_same_result_as_a_new_table() {
-    let Some(_lab) = lab() else { return };
+    let _lab = lab();
     let network = network();
     for host in HOSTS.skip(1) {
         network.client.run(&format!("ip address add 10.1.0.{host}/24 dev eth0"));
