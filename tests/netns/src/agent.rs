@@ -36,6 +36,8 @@ pub struct AgentOptions {
     pub chooses_secret: bool,
     /// Other flags.
     pub flags: Vec<String>,
+    /// A program with arguments that runs the agent, such as valgrind.
+    pub wrapper: Vec<String>,
 }
 
 impl AgentOptions {
@@ -147,6 +149,7 @@ impl AgentProcess {
         let log = log.with_context(|| format!("opening {}", node.log_file.display()))?;
         let mut command = command::line(&format!("ip netns exec {}", node.namespace.name()));
         command
+            .args(&options.wrapper)
             .arg(&node.program)
             .args(options.arguments(node)?)
             .args(node.log_level.iter().map(|level| format!("--log-level={level}")))

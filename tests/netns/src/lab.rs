@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use anyhow::{Context as _, Result};
+use anyhow::{Context as _, Result, ensure};
 
 use crate::agent::AgentOptions;
 use crate::host::{Host, HostOptions};
@@ -241,16 +241,14 @@ pub fn others<'a>(hosts: &'a [Arc<Host>], one: &Host) -> Vec<&'a Host> {
     hosts.iter().map(Arc::as_ref).filter(|host| host.name() != one.name()).collect()
 }
 
-/// Runs a test in a lab of its own. Prints a diagnosis if it fails. Without root privileges, the test is skipped.
+/// Runs a test in a lab of its own. Prints a diagnosis if it fails.
 ///
 /// # Panics
-/// Panics if the test fails or leaves anything behind.
-#[expect(clippy::panic, clippy::print_stderr, reason = "the test runner expects panics and output")]
+/// Panics without root privileges, and if the test fails or leaves anything behind.
+#[expect(clippy::panic, reason = "the test runner expects panics")]
 pub fn run_in_lab(test: impl FnOnce(&Lab) -> Result<()>) {
-    match attempt(test) {
-        Ok(Outcome::Passed) => {}
-        Ok(Outcome::Skipped(reason)) => eprintln!("skipped: {reason}"),
-        Err(error) => panic!("{}", error_chain(&error)),
+    if let Err(error) = attempt(test) {
+        panic!("{}", error_chain(&error));
     }
 }
 
@@ -260,24 +258,15 @@ pub fn error_chain(error: &anyhow::Error) -> String {
     error.chain().map(ToString::to_string).collect::<Vec<_>>().join("\n  because: ")
 }
 
-enum Outcome {
-    Passed,
-    Skipped(&'static str),
-}
-
 #[expect(clippy::print_stderr, reason = "prints why a test failed")]
-fn attempt(test: impl FnOnce(&Lab) -> Result<()>) -> Result<Outcome> {
-    let settings = Settings::read()?;
-    if !rustix::process::geteuid().is_root() {
-        anyhow::ensure!(!settings.unattended, "namespace tests need root, and CI=true forbids to skip them");
-        return Ok(Outcome::Skipped("namespace tests need root: run `sudo -E make test`"));
-    }
-    let mut lab = Lab::new(&settings)?;
+fn attempt(test: impl FnOnce(&Lab) -> Result<()>) -> Result<()> {
+    ensure!(rustix::process::geteuid().is_root(), "this test needs root: run `sudo -E make test`");
+    let mut lab = Lab::new(&Settings::read()?)?;
     let result = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| test(&lab)))
         .unwrap_or_else(|_| Err(anyhow::anyhow!("the test panicked; its message is above")));
     if result.is_err() {
         eprintln!("{}", lab.diagnosis());
     }
     let removed = lab.tear_down();
-    result.and(removed).map(|()| Outcome::Passed)
+    result.and(removed)
 }

@@ -26,7 +26,7 @@
 //! **Errors.** A function fails if a command fails, if a tool or a privilege is missing, or if a condition does not hold in
 //! time. The error contains the command's output or the last observed state.
 //!
-//! Without root privileges, tests are skipped; with `CI=true` they fail.
+//! Without root privileges, the tests fail.
 
 pub mod agent;
 pub mod browser;
@@ -41,6 +41,7 @@ pub mod host;
 pub mod lab;
 pub mod leak;
 pub mod measure;
+pub mod netfilter;
 pub mod ns;
 pub mod packet;
 pub mod pair;

@@ -7,14 +7,12 @@ use anyhow::{Context as _, Result, ensure};
 /// The settings of a run.
 #[derive(Debug, Clone)]
 pub struct Settings {
-    /// `WEAVE_BIN_DIR`: the folder of the binaries under test. Default: cargo's folder of this program.
+    /// `WEAVE_BIN_DIR`: the folder of the binaries under test. Default: that of `make build`.
     pub binaries: PathBuf,
     /// `CNI_PLUGINS`: the folder of the standard CNI plugins. Default: Debian's.
     pub plugins: PathBuf,
     /// `WEAVE_LAB_DIR`: the folder of the nodes' files. Default: the system's folder for temporary files.
     pub scratch: PathBuf,
-    /// `CI=true`: tests that cannot run fail instead of being skipped.
-    pub unattended: bool,
     /// `KEEP=1`: the demonstration's nodes remain.
     pub keep: bool,
     /// `WEAVE_UPDATE_DOCS=1`: tests write the screenshots in the documentation.
@@ -32,10 +30,9 @@ impl Settings {
     pub fn read() -> Result<Self> {
         let program = std::env::current_exe().context("finding the folder of this program")?;
         Ok(Self {
-            binaries: variable("WEAVE_BIN_DIR").map_or_else(|| cargo_folder(&program), PathBuf::from),
+            binaries: variable("WEAVE_BIN_DIR").map_or_else(|| release_folder(&program), PathBuf::from),
             plugins: variable("CNI_PLUGINS").map_or_else(|| PathBuf::from("/usr/lib/cni"), PathBuf::from),
             scratch: variable("WEAVE_LAB_DIR").map_or_else(std::env::temp_dir, PathBuf::from),
-            unattended: variable("CI").is_some_and(|value| value == "true" || value == "1"),
             keep: variable("KEEP").is_some_and(|value| value == "1"),
             update_docs: variable("WEAVE_UPDATE_DOCS").is_some(),
             seed: variable("WEAVE_TEST_SEED")
@@ -59,7 +56,7 @@ impl Settings {
         let path = self.binaries.join(name);
         ensure!(
             path.is_file(),
-            "{} is missing: run `cargo build -p weave-agent -p weave-cni` first, or set WEAVE_BIN_DIR",
+            "{} is missing: run `make build` first, or set WEAVE_BIN_DIR",
             path.display()
         );
         Ok(path)
@@ -72,8 +69,9 @@ fn variable(name: &str) -> Option<String> {
     std::env::var(name).ok().filter(|value| !value.is_empty())
 }
 
-/// Returns the folder of cargo's binaries. Tests are in its subfolder `deps`.
-fn cargo_folder(program: &Path) -> PathBuf {
+/// Returns the folder of the release build, next to the profile's folder of this program. Tests are in its subfolder `deps`.
+fn release_folder(program: &Path) -> PathBuf {
     let folder = program.parent().unwrap_or_else(|| Path::new("."));
-    if folder.ends_with("deps") { folder.parent().unwrap_or(folder) } else { folder }.to_path_buf()
+    if folder.ends_with("deps") { folder.parent().unwrap_or(folder) } else { folder }
+        .with_file_name("release")
 }

@@ -17,7 +17,7 @@ const MAX_MEMORY_KIB: u64 = 96 * 1024;
 const MAX_IDLE_LOAD: f64 = 0.05;
 
 #[test]
-fn nodes_that_start_together_connect_and_become_idle() {
+fn timed_nodes_that_start_together_connect_and_become_idle() {
     run_in_lab(|lab| {
         let names: Vec<String> = (0..NODES).map(|number| format!("n{number}")).collect();
         let hosts: Vec<_> = names.iter().map(|name| lab.host(name)).collect::<Result<_>>()?;

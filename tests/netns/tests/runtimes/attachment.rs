@@ -25,7 +25,7 @@ const FULL_NODE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The test has three attempts, because the machine may be busy with other work.
 #[test]
-fn node_attaches_110_pods_in_three_seconds() {
+fn timed_node_attaches_110_pods_in_three_seconds() {
     run_in_lab(|lab| {
         let host = lab.single_node()?;
         let mut best = Duration::MAX;

@@ -9,6 +9,7 @@ use std::time::Instant;
 use anyhow::{Context as _, Result, ensure};
 use weave_netns::Lab;
 use weave_netns::measure;
+use weave_netns::netfilter;
 use weave_netns::ns::Netns;
 use weave_netns::settings::Settings;
 use weave_policy::{
@@ -17,7 +18,6 @@ use weave_policy::{
 
 use crate::dataplane::{PERIOD, WeaveNetwork};
 use crate::rows::{Goal, Row};
-use crate::tables;
 
 const NAMESPACES: u32 = 100;
 const PODS: u32 = 100;
@@ -60,13 +60,13 @@ pub(crate) fn measure(settings: &Settings, rounds: usize) -> Result<Vec<Row>> {
 
 /// Returns the duration of complete loads and of single changes, in milliseconds. Each ends with the kernel's reply.
 fn measure_changes(cluster: &ClusterState, rounds: usize) -> Result<(Vec<f64>, Vec<f64>)> {
-    let socket = tables::open()?;
+    let socket = netfilter::open()?;
     let (mut loads, mut changes) = (Vec::new(), Vec::new());
     for round in 0..rounds {
         let start = Instant::now();
         let mut compiler = compiler(cluster.clone());
         let mut applied = compiler.ruleset().clone();
-        tables::send(&socket, &nftables::replacement(&applied))?;
+        netfilter::send(&socket, &nftables::replacement(&applied))?;
         loads.push(milliseconds(start));
         for change in changes_of(cluster, round)? {
             let start = Instant::now();
@@ -75,7 +75,7 @@ fn measure_changes(cluster: &ClusterState, rounds: usize) -> Result<(Vec<f64>, V
             ensure!(*ruleset != applied, "the change has no effect");
             let messages =
                 nftables::difference(&applied, ruleset).context("the kinds of sets have changed")?;
-            tables::send(&socket, &messages)?;
+            netfilter::send(&socket, &messages)?;
             changes.push(milliseconds(start));
             applied = compiler.ruleset().clone();
         }
@@ -115,7 +115,7 @@ fn load(node: &Netns, cluster: &ClusterState, measured: &[Ipv4Addr]) -> Result<(
     let mut compiler = Compiler::new(cluster);
     compiler.set_attached(attached);
     let messages = nftables::replacement(compiler.ruleset());
-    node.enter(|| tables::send(&tables::open()?, &messages))?
+    node.enter(|| netfilter::send(&netfilter::open()?, &messages))?
 }
 
 /// Returns a new label of a pod, another rule of a policy, and then what was before.

@@ -3,10 +3,9 @@
 use std::os::fd::OwnedFd;
 use std::time::Instant;
 
-use anyhow::{Context as _, Result, ensure};
-use rustix::net::netlink::{self, SocketAddrNetlink};
-use rustix::net::{AddressFamily, RecvFlags, SendFlags, SocketFlags, SocketType, sockopt};
+use anyhow::Result;
 use weave_netns::Lab;
+use weave_netns::netfilter::{open, send};
 use weave_netns::settings::Settings;
 use weave_nftables::{Batch, Element, Family, KeyField, Set, SetId, Table};
 
@@ -18,8 +17,6 @@ const ELEMENTS: u32 = 10_000;
 const LOAD_MS: f64 = 50.0;
 /// The budget of a change of one element, in milliseconds.
 const CHANGE_MS: f64 = 1.0;
-/// The size of the send buffer, in bytes. The large change is one datagram.
-const SEND_BUFFER: usize = 4 * 1024 * 1024;
 const SET: SetId<'_> = SetId { family: Family::Inet, table: "bench", set: "members" };
 
 pub(crate) fn measure(settings: &Settings, rounds: usize) -> Result<Vec<Row>> {
@@ -53,15 +50,6 @@ fn measure_changes(rounds: usize) -> Result<(Vec<f64>, Vec<f64>)> {
     Ok((loads, changes))
 }
 
-pub(crate) fn open() -> Result<OwnedFd> {
-    let (family, kind) = (AddressFamily::NETLINK, SocketType::RAW);
-    let socket = rustix::net::socket_with(family, kind, SocketFlags::CLOEXEC, Some(netlink::NETFILTER))
-        .context("opening a netfilter socket")?;
-    sockopt::set_socket_send_buffer_size_force(&socket, SEND_BUFFER).context("enlarging the send buffer")?;
-    rustix::net::connect(&socket, &SocketAddrNetlink::new(0, 0)).context("connecting to the kernel")?;
-    Ok(socket)
-}
-
 /// Sends one transaction, and returns the time until the kernel's reply, in milliseconds.
 fn time_batch(socket: &OwnedFd, change: impl FnOnce(&mut Batch)) -> Result<f64> {
     let start = Instant::now();
@@ -69,14 +57,4 @@ fn time_batch(socket: &OwnedFd, change: impl FnOnce(&mut Batch)) -> Result<f64> 
     change(&mut batch);
     send(socket, &batch.finish())?;
     Ok(start.elapsed().as_secs_f64() * 1e3)
-}
-
-/// Sends a transaction, and waits for the kernel's reply.
-pub(crate) fn send(socket: &OwnedFd, messages: &[Vec<u8>]) -> Result<()> {
-    rustix::net::send(socket, &messages.concat(), SendFlags::empty()).context("sending")?;
-    let mut reply = [0; 4096];
-    let (length, _) = rustix::net::recv(socket, &mut reply[..], RecvFlags::empty()).context("receiving")?;
-    // An acknowledgement is an NLMSG_ERROR message whose error number is 0.
-    ensure!(length >= 20 && reply[16..20] == [0; 4], "the kernel refused the change: {:?}", &reply[..length]);
-    Ok(())
 }
