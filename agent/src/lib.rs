@@ -22,6 +22,7 @@
 //! | `doctor` | checks of the node that also work without the agent |
 //! | `legacy` | what Weave Net left on the node |
 //! | `recorder` | counts and measures events for the metrics |
+//! | `text` | decodes the files and values that operators write |
 //! | `task`, `listen` | helpers for tasks and listening sockets |
 
 pub mod check;
@@ -48,6 +49,7 @@ mod recorder;
 pub mod render;
 pub mod store;
 pub mod task;
+mod text;
 pub mod trace;
 
 /// Receives the newest status document. The event loop publishes it.

@@ -222,7 +222,7 @@ impl Joiner<'_> {
             None => {
                 let now = Instant::now();
                 let since = *self.secret_empty_since.get_or_insert(now);
-                let text = match std::fs::read_to_string(copy) {
+                let text = match secret::read_copy(copy) {
                     Ok(text) => text,
                     Err(_) => {
                         if let Some(reason) = secret::reason_to_wait(nodes, &self.cluster.node, since, now) {

@@ -44,7 +44,7 @@ impl Cluster {
                     .err()
                     .map(|error| format!("cannot write the cluster secret to {}: {error}", copy.display())),
             ),
-            Ok(None) => match std::fs::read_to_string(copy) {
+            Ok(None) => match secret::read_copy(copy) {
                 Ok(text) => Reaction::Fill(secret::content(&text)),
                 Err(error) => Reaction::Keep(Some(format!(
                     "cannot read the cluster secret from {}: {error}",

@@ -18,6 +18,7 @@ use serde_json::{Value, json};
 use super::nodes::{self, Nodes};
 use super::universe::some_of;
 use crate::peer::Secrets;
+use crate::text::{self, MAX_SETTINGS_MIB};
 
 pub(super) const NAME: &str = "weave-net-secret";
 const KEY: &str = "secrets";
@@ -31,7 +32,7 @@ pub(super) const HOLDER_WAIT: Duration = Duration::from_secs(30);
 pub(super) fn read(object: &Secret) -> Result<Option<String>, String> {
     let origin = format!("the key {KEY} of the Secret {NAME}");
     let Some(value) = object.data.as_ref().and_then(|data| data.get(KEY)) else { return Ok(None) };
-    let text = String::from_utf8(value.0.clone()).map_err(|_| format!("{origin} is not text"))?;
+    let text = text::decode(value.0.clone()).map_err(|error| format!("cannot read {origin}: {error}"))?;
     Secrets::from_lines(&text, &origin).map_err(|error| error.to_string())?;
     Ok(Some(text))
 }
@@ -53,6 +54,11 @@ pub(super) fn reason_to_wait(nodes: &Nodes, own: &str, since: Instant, now: Inst
     let holders = nodes::in_a_universe(nodes, own);
     (!holders.is_empty() && now < since + HOLDER_WAIT)
         .then(|| format!("waiting for the agent of {} to fill the Secret {NAME} again", some_of(&holders)))
+}
+
+/// Returns the text of the copy.
+pub(super) fn read_copy(path: &Path) -> io::Result<String> {
+    text::read_file(path, MAX_SETTINGS_MIB)
 }
 
 /// Replaces the copy in one step. Only root can read it.
@@ -88,6 +94,14 @@ mod tests {
         let long = "hunter2".repeat(1000);
         assert!(!read(&with(Some(&long))).unwrap_err().contains("hunter2"));
         assert_eq!(read(&with(Some("old\nnew\n"))), Ok(Some("old\nnew\n".to_owned())));
+    }
+
+    #[test]
+    fn secret_from_a_file_in_any_encoding_is_read() {
+        for bytes in text::tests::encodings("sesame\n") {
+            let data = Some([(KEY.to_owned(), k8s_openapi::ByteString(bytes))].into());
+            assert_eq!(text::trim(&read(&Secret { data, ..Secret::default() }).unwrap().unwrap()), "sesame");
+        }
     }
 
     #[test]

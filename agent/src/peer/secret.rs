@@ -12,6 +12,9 @@
 //! If there are several secrets, the first one signs, and all are trusted. So an operator can replace a secret without an
 //! outage, in three rounds over all nodes: `old, new`, then `new, old`, then `new`.
 //!
+//! **Byte order marks.** A mark before a secret is a part of it in the keys of existing meshes, so it stays when this peer
+//! signs. Each secret is trusted both with and without a mark. So peers connect however their files were saved.
+//!
 //! **Attacks from outside.** A host that can reach the UDP port receives a certificate that the authority has signed. It
 //! can then guess secrets offline and check them against the signature. With Argon2id each guess costs about 50 ms and
 //! 19 MiB. That is enough for a random secret, but not for a word, so weak secrets cause a warning.
@@ -22,6 +25,8 @@ use std::fmt;
 use std::path::{Path, PathBuf};
 
 use argon2::{Algorithm, Argon2, Block, Params, Version};
+
+use crate::text::{self, BOM, MAX_SETTINGS_MIB, trim};
 
 /// The salt. It is fixed, because nodes that have never met must derive the same key. It separates this use of a secret
 /// from others. A change would change the authority of every cluster.
@@ -38,7 +43,7 @@ const ARGON2_LANES: u32 = 1;
 /// Blocks that are never written take no memory.
 const RESERVED_BLOCKS: usize = 33 * 1024;
 
-/// Maximum number of secrets. A replacement needs two, and each costs 50 ms at every start.
+/// Maximum number of secrets. A replacement needs two, and each costs 100 ms at every start.
 const MAX_SECRETS: usize = 8;
 /// Maximum length of a secret in bytes. A longer line means that the file is a wrong one.
 const MAX_SECRET_LEN: usize = 1024;
@@ -100,6 +105,8 @@ pub struct Secrets {
     texts: Vec<String>,
     origin: String,
     public: bool,
+    /// Whether a byte order mark precedes a comment or an empty line. Older agents use such a line as a secret.
+    has_marked_comment: bool,
 }
 
 impl Secrets {
@@ -109,7 +116,7 @@ impl Secrets {
     /// # Errors
     /// Returns an error if the file cannot be read or has no usable secret.
     pub fn from_file(path: &Path) -> Result<Self, SecretError> {
-        let text = std::fs::read_to_string(path)
+        let text = text::read_file(path, MAX_SETTINGS_MIB)
             .map_err(|error| SecretError::Unreadable { path: path.to_owned(), error })?;
         Self::from_lines(&text, &format!("the secret file {}", path.display()))
     }
@@ -120,9 +127,14 @@ impl Secrets {
     /// Returns an error if there is no usable secret.
     pub fn from_lines(text: &str, origin: &str) -> Result<Self, SecretError> {
         let mut texts: Vec<String> = Vec::new();
+        let (mut seen, mut has_marked_comment) = (BTreeSet::new(), false);
         for (index, line) in text.lines().enumerate() {
             let line = line.trim();
-            if line.is_empty() || line.starts_with('#') || texts.iter().any(|known| known == line) {
+            if trim(line).is_empty() || trim(line).starts_with('#') {
+                has_marked_comment |= line.starts_with(BOM);
+                continue;
+            }
+            if !seen.insert(line) {
                 continue;
             }
             if line.len() > MAX_SECRET_LEN {
@@ -137,14 +149,15 @@ impl Secrets {
         match texts.len() {
             0 => Err(SecretError::Empty { origin: origin.to_owned() }),
             count if count > MAX_SECRETS => Err(SecretError::TooMany { origin: origin.to_owned(), count }),
-            _ => Ok(Self { texts, origin: origin.to_owned(), public: false }),
+            _ => Ok(Self { texts, origin: origin.to_owned(), public: false, has_marked_comment }),
         }
     }
 
     /// Returns the well-known secret of a mesh without a secret.
     #[must_use]
     pub fn public() -> Self {
-        Self { texts: vec![PUBLIC_SECRET.to_owned()], origin: "no secret".to_owned(), public: true }
+        let texts = vec![PUBLIC_SECRET.to_owned()];
+        Self { texts, origin: "no secret".to_owned(), public: true, has_marked_comment: false }
     }
 
     /// Returns true if this is the well-known secret.
@@ -156,7 +169,7 @@ impl Secrets {
     /// Returns true if both have a secret in common.
     #[must_use]
     pub fn overlaps(&self, other: &Self) -> bool {
-        self.texts.iter().any(|text| other.texts.contains(text))
+        self.texts.iter().any(|text| other.texts.iter().any(|other| trim(other) == trim(text)))
     }
 
     /// Returns the secrets in the format of the file.
@@ -165,7 +178,7 @@ impl Secrets {
         self.texts.iter().flat_map(|text| [text, "\n"]).collect()
     }
 
-    /// Returns a warning for each weak secret, without the secret itself.
+    /// Returns a warning for each weak secret and each harmful byte order mark, without the secret itself.
     #[must_use]
     pub fn warnings(&self) -> Vec<String> {
         if self.public {
@@ -175,7 +188,7 @@ impl Secrets {
             ];
         }
         let weak = |(index, text): (usize, &String)| {
-            weakness(text).map(|weakness| {
+            weakness(trim(text)).map(|weakness| {
                 format!(
                     "secret {number} of {origin} {weakness}: a host that can reach this port can guess it; use the \
                      output of `openssl rand -base64 32`",
@@ -184,22 +197,39 @@ impl Secrets {
                 )
             })
         };
-        self.texts.iter().enumerate().filter_map(weak).collect()
+        let mut warnings: Vec<_> = self.texts.iter().enumerate().filter_map(weak).collect();
+        let origin = &self.origin;
+        if self.has_marked_comment {
+            warnings.push(format!(
+                "{origin} has a byte order mark before a comment or an empty line: older agents use that line as their \
+                 secret, and are refused; save it as UTF-8 without the mark on all nodes"
+            ));
+        }
+        if self.texts.iter().any(|text| text.strip_prefix(BOM).unwrap_or(text) != trim(text)) {
+            warnings.push(format!(
+                "{origin} has blanks between a byte order mark and a secret: peers without the same blanks are refused; \
+                 save it as UTF-8 without the mark on all nodes"
+            ));
+        }
+        warnings
     }
 
-    /// Returns the seed of each secret's authority. Takes about 50 ms per secret, so it must run on a thread for blocking
-    /// work.
+    /// Returns the seeds of the trusted authorities: one per secret as it is written, then one per secret in its other form,
+    /// with or without a byte order mark. Takes about 50 ms per seed, so it must run on a thread for blocking work.
     pub(super) fn stretch(&self) -> Result<Vec<[u8; 32]>, argon2::Error> {
         let params = Params::new(ARGON2_MEMORY_KIB, ARGON2_PASSES, ARGON2_LANES, Some(32))?;
         let mut memory = Vec::with_capacity(RESERVED_BLOCKS.max(params.block_count()));
         memory.resize(params.block_count(), Block::default());
         let argon2 = Argon2::new(Algorithm::Argon2id, Version::V0x13, params);
-        let mut stretch_one = |text: &String| {
+        let stretch_one = |text: String| {
             let mut seed = [0; 32];
             argon2.hash_password_into_with_memory(text.as_bytes(), SALT, &mut seed, &mut memory)?;
             Ok(seed)
         };
-        self.texts.iter().map(&mut stretch_one).collect()
+        let other_form = |text: &String| {
+            if text.starts_with(BOM) { trim(text).to_owned() } else { format!("{BOM}{text}") }
+        };
+        self.texts.iter().cloned().chain(self.texts.iter().map(other_form)).map(stretch_one).collect()
     }
 }
 

@@ -73,7 +73,7 @@ pub(super) struct Trust {
 
 impl Trust {
     /// Derives a certificate authority from each secret, and signs this peer's certificate with the first one. Takes
-    /// about 50 ms per secret.
+    /// about 100 ms per secret.
     pub(super) fn new(secrets: &Secrets, identity: &Identity) -> Result<Self, TrustError> {
         let mut roots = RootCertStore::empty();
         let mut signer = None;

@@ -51,6 +51,18 @@ fn certificate_of_another_secret_is_not_trusted() {
 }
 
 #[test]
+fn secret_is_trusted_with_and_without_a_byte_order_mark() {
+    let identity = Identity::generate(PeerUid(1)).unwrap();
+    let secrets = ["one", "\u{feff}one\r\n"].map(|text| Secrets::from_lines(text, "a test").unwrap());
+    for (own, other) in [(0, 1), (1, 0)] {
+        let signer = ClusterCa::from_seed(&secrets[other].stretch().unwrap()[0]).unwrap();
+        assert!(
+            Trust::new(&secrets[own], &identity).unwrap().is_trusted(&signer.certify(&identity).unwrap())
+        );
+    }
+}
+
+#[test]
 fn aes_128_comes_first_and_all_ciphers_stay() {
     let suites = |provider: &CryptoProvider| -> Vec<_> {
         provider.cipher_suites.iter().map(rustls::SupportedCipherSuite::suite).collect()
