@@ -2,13 +2,14 @@
 //!
 //! Values are checked while they are parsed, so a [`Settings`] never holds a malformed one (a range with host bits, port 0).
 //! Variables have the names that Weave Net gave them. An empty variable counts as not set, because manifests often pass on
-//! empty ones. A switch with a variable (`NO_MASQ_LOCAL`) is off for `0`, `false`, `no` and `off`, and on for anything else.
+//! empty ones. Parsers ignore the blanks around a value, and the letter case of keywords.
 
 mod ipalloc_init;
 mod kubernetes;
 mod listen;
 mod tunnels;
 mod unused_variables;
+pub(crate) mod values;
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -16,7 +17,6 @@ use std::num::{NonZeroU16, NonZeroU32};
 use std::path::{Path, PathBuf};
 use std::str::FromStr;
 
-use clap::builder::FalseyValueParser;
 use clap::{ArgAction, Args, ValueEnum};
 use weave_proto::peer::UniverseId;
 use weave_proto::{Cidr, Nickname};
@@ -25,12 +25,14 @@ use crate::dataplane::sleeve;
 use crate::net::ForwardAccept;
 use crate::net::names::VXLAN_PORT;
 use crate::peer::{JoinToken, TokenError};
+use crate::text::{self, MAX_SETTINGS_MIB, trim};
 
 pub use ipalloc_init::{IpallocInit, IpallocInitError};
 pub use kubernetes::KubernetesSettings;
 pub use listen::{ListenAddress, ListenAddressError};
 use tunnels::Password;
 pub use tunnels::TunnelSettings;
+use values::{parse_lenient_switch, parse_switch, parse_trimmed};
 pub use weave_topology::Target;
 
 /// The UDP port of Weave Net's control plane.
@@ -109,7 +111,7 @@ pub struct IdentitySettings {
     /// Let every host join that reaches the port, as Weave Net did without a password. Use it on all peers or none
     ///
     /// Every host that joins can take all addresses for good. The log and `weave status` warn of this.
-    #[arg(long, env = "WEAVE_OPEN_TO_ANYONE", action = ArgAction::SetTrue, value_parser = FalseyValueParser::new())]
+    #[arg(long, env = "WEAVE_OPEN_TO_ANYONE", action = ArgAction::SetTrue, value_parser = parse_switch)]
     pub open_to_anyone: bool,
 
     /// The peer's name in status and logs [default: the host name]
@@ -128,7 +130,7 @@ pub struct IdentitySettings {
 #[command(next_help_heading = "Mesh")]
 pub struct MeshSettings {
     /// The address to listen on [default: all]
-    #[arg(long, value_name = "IP")]
+    #[arg(long, value_name = "IP", value_parser = parse_trimmed::<IpAddr>)]
     pub host: Option<IpAddr>,
 
     /// The UDP port of the control plane
@@ -197,7 +199,7 @@ pub struct NodeSettings {
     ///
     /// Services with externalTrafficPolicy: Local need it. With --kubernetes it is on by default.
     #[arg(long, value_name = "SWITCH", env = "NO_MASQ_LOCAL", num_args = 0..=1, require_equals = true,
-          default_missing_value = "true", value_parser = FalseyValueParser::new())]
+          default_missing_value = "true", value_parser = parse_lenient_switch)]
     no_masq_local: Option<bool>,
 
     /// What to do when another firewall drops forwarded packets
@@ -257,7 +259,7 @@ impl FromStr for ConnLimit {
     type Err = &'static str;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
-        match text.parse() {
+        match trim(text).parse() {
             Ok(limit) => Ok(Self(NonZeroU32::new(limit))),
             Err(_) => Err("write a number of connections, or 0 for no limit"),
         }
@@ -359,8 +361,8 @@ impl Settings {
         let set: Vec<_> = std::env::vars_os()
             .filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)))
             .collect();
-        self.notes =
-            unused_variables::notes(set.iter().map(|(name, value)| (name.as_str(), value.as_str())), known);
+        let set = set.iter().map(|(name, value)| (name.as_str(), value.as_str()));
+        self.notes.extend(unused_variables::notes(set, known));
     }
 
     /// Returns the given nickname, or else the Node's name or the host name.
@@ -420,9 +422,9 @@ pub fn control_socket(run_dir: &Path) -> PathBuf {
 
 fn token_text(path: &Path) -> Result<String, TokenError> {
     let read = if path == Path::new("-") {
-        std::io::read_to_string(std::io::stdin())
+        text::read_bytes(std::io::stdin(), MAX_SETTINGS_MIB).and_then(text::decode)
     } else {
-        std::fs::read_to_string(path)
+        text::read_file(path, MAX_SETTINGS_MIB)
     };
     read.map_err(|error| TokenError::Unreadable(path.display().to_string(), error.to_string()))
 }
@@ -432,6 +434,7 @@ fn host_name() -> Nickname {
 }
 
 fn parse_nickname(text: &str) -> Result<Nickname, String> {
+    let text = trim(text);
     let nickname = Nickname::lossy(text);
     if nickname.as_str() == text {
         Ok(nickname)
@@ -446,7 +449,7 @@ fn parse_machine_id(text: &str) -> Result<String, String> {
 
 /// Parses a range. Overlaps with the node's networks are checked at the start.
 fn parse_range(text: &str) -> Result<Cidr, String> {
-    let range: Cidr = text.parse().map_err(|error: weave_proto::CidrError| error.to_string())?;
+    let range: Cidr = trim(text).parse().map_err(|error: weave_proto::CidrError| error.to_string())?;
     let IpAddr::V4(first) = range.first() else {
         return Err("this version supports IPv4 addresses only, such as 10.32.0.0/12".to_owned());
     };
@@ -463,7 +466,7 @@ fn parse_range(text: &str) -> Result<Cidr, String> {
 }
 
 pub(crate) fn parse_port(text: &str) -> Result<NonZeroU16, String> {
-    match text.parse::<NonZeroU16>() {
+    match trim(text).parse::<NonZeroU16>() {
         Ok(port) if [VXLAN_PORT, sleeve::PORT].contains(&port.get()) => {
             Err(format!("packets of pods use UDP {port}: choose another port, such as {DEFAULT_PORT}"))
         }
@@ -473,7 +476,7 @@ pub(crate) fn parse_port(text: &str) -> Result<NonZeroU16, String> {
 }
 
 fn parse_mtu(text: &str) -> Result<Mtu, String> {
-    match text.parse::<u16>() {
+    match trim(text).parse::<u16>() {
         Ok(0) => Ok(Mtu(None)),
         Ok(mtu) if mtu >= Mtu::MIN => Ok(Mtu(NonZeroU16::new(mtu))),
         Ok(_) | Err(_) => Err(format!("write a number from {} to {}, or 0 to derive it", Mtu::MIN, u16::MAX)),

@@ -4,7 +4,6 @@ use std::collections::BTreeSet;
 use std::ffi::{OsStr, OsString};
 use std::path::PathBuf;
 
-use clap::builder::BoolishValueParser;
 use clap::error::{ContextKind, ContextValue};
 use clap::parser::ValueSource;
 use clap::{Arg, ArgAction, ArgMatches, Args, Command, CommandFactory, Id, Parser, Subcommand, ValueEnum};
@@ -16,10 +15,13 @@ use super::examine::{self, DoctorArgs};
 use super::netavark::NetavarkArgs;
 use super::policy::PolicyAction;
 use super::reset::{self, ResetArgs};
+use super::service_settings::{self, ServiceSettings};
 use super::trace::{self, TraceArgs};
 use super::ui::UiArgs;
-use super::{expose, service_settings};
+use super::{expose, values};
+use crate::config::values::parse_switch;
 use crate::config::{DEFAULT_DATA_DIR, DEFAULT_RUN_DIR, Settings, Target};
+use crate::text::trim;
 
 /// The whole command line.
 #[derive(Debug, Clone, PartialEq, Eq, Parser)]
@@ -286,7 +288,7 @@ pub struct SetupCniArgs {
 
     /// Has no effect. Accepted for manifests of Weave Net: a pod can always reach itself through a Service
     #[arg(long, value_name = "BOOL", env = "HAIRPIN_MODE", default_value_t = true, action = ArgAction::Set,
-          value_parser = BoolishValueParser::new())]
+          value_parser = parse_switch)]
     pub hairpin_mode: bool,
 
     /// Install only the plugins. In Kubernetes, the agent writes the network when pods can be attached
@@ -315,22 +317,8 @@ pub struct CniDirs {
 pub fn command() -> Command {
     let command = CommandLine::command();
     // Help does not depend on the terminal and the machine on which the tests run.
-    with_usable_variables(if cfg!(test) {
-        command.term_width(100)
-    } else {
-        let settings = std::fs::read_to_string(service_settings::FILE).unwrap_or_default();
-        service_settings::as_defaults(command, &settings)
-    })
-}
-
-fn with_usable_variables(command: Command) -> Command {
-    let is_empty = |name: &OsStr| std::env::var_os(name).is_some_and(|value| value.is_empty());
-    command
-        .mut_args(|arg| match arg.get_env() {
-            Some(name) if is_empty(name) => arg.env(None::<&'static str>),
-            Some(_) | None => arg.hide_env_values(true),
-        })
-        .mut_subcommands(with_usable_variables)
+    let command = if cfg!(test) { command.term_width(100) } else { command };
+    values::with_common_rules(ServiceSettings::read().as_defaults(command))
 }
 
 /// Returns the environment variables of all options, EXTRA_ARGS, and the peers that the systemd unit passes as arguments.
@@ -346,7 +334,7 @@ pub(crate) fn variables() -> BTreeSet<String> {
 pub(crate) fn with_extra(mut words: Vec<OsString>, extra: &str) -> Option<Vec<OsString>> {
     let has = |wanted: &str| words.iter().skip(1).any(|word| word == wanted);
     if has("launch") && has("--kubernetes") {
-        words.extend(shlex::split(extra)?.into_iter().map(OsString::from));
+        words.extend(shlex::split(&trim(extra).replace("\r\n", "\n"))?.into_iter().map(OsString::from));
     }
     Some(words)
 }

@@ -30,7 +30,8 @@ pub struct DoctorArgs {
     pub fix: bool,
 
     /// The range of pods, if the agent is not running
-    #[arg(long, value_name = "CIDR", env = "IPALLOC_RANGE", default_value = DEFAULT_RANGE)]
+    #[arg(long, value_name = "CIDR", env = "IPALLOC_RANGE", default_value = DEFAULT_RANGE,
+          value_parser = crate::config::values::parse_trimmed::<Cidr>)]
     pub ipalloc_range: Cidr,
 
     /// The port for connections between agents, if the agent is not running

@@ -26,6 +26,7 @@ mod status;
 mod tests;
 mod trace;
 mod ui;
+mod values;
 mod watch;
 
 use std::ffi::OsString;
@@ -51,6 +52,7 @@ pub use reset::{ResetItem, ResetOutcome, ResetPaths};
 use args::{ConnectArgs, ForgetArgs, PrimeArgs, PsArgs, ReportArgs, RmpeerArgs, TokenArgs};
 use client::{AgentClient, ClientError};
 use policy::PolicyAction;
+use service_settings::ServiceSettings;
 
 /// What the command line needs from the rest of the program.
 pub trait Backend {
@@ -195,14 +197,18 @@ pub fn run_on(
     backend: &impl Backend,
     terminal: &mut Terminal<'_>,
 ) -> Exit {
-    let parsed = command()
-        .try_get_matches_from(words)
-        .and_then(|matches| Ok((CommandLine::from_arg_matches(&matches)?, args::given(&matches))));
-    let (line, given) = match parsed {
+    let mut command = command();
+    let parsed = command
+        .try_get_matches_from_mut(words)
+        .and_then(|matches| Ok((CommandLine::from_arg_matches(&matches)?, matches)));
+    let (mut line, matches) = match parsed {
         Ok(parsed) => parsed,
         Err(error) => return show_usage(error, terminal),
     };
-    match perform(line, &given, backend, terminal)
+    if let Action::Launch(settings) = &mut line.command {
+        settings.notes = values::unclear_switches(&command, &matches);
+    }
+    match perform(line, &args::given(&matches), backend, terminal)
         .and_then(|()| terminal.out.flush().map_err(CommandError::from))
     {
         Ok(()) => Exit::Done,
@@ -286,7 +292,8 @@ fn perform(
 pub const VERSION: &str = env!("CARGO_PKG_VERSION");
 
 fn launch(mut settings: Settings, given: &str, backend: &impl Backend) -> Result<(), CommandError> {
-    if let Some(refusal) = settings.refusal() {
+    let missing = args::variables().into_iter().filter(|name| std::env::var_os(name).is_none());
+    if let Some(refusal) = settings.refusal().or_else(|| ServiceSettings::read().refusal(missing)) {
         return Err(CommandError::Message(Exit::Usage, refusal));
     }
     settings.read_token().map_err(|error| CommandError::Message(Exit::Usage, error.to_string()))?;

@@ -1,9 +1,14 @@
-//! Gives the commands that work without an agent the settings of its systemd unit.
+//! Gives the commands that work without an agent the settings of its systemd unit, and finds those that systemd ignores.
 //!
 //! The Debian package installs the CNI plugin in another directory than the default. `weave doctor` must look there, and
 //! `weave reset` must remove it there.
 
+use std::fs::File;
+use std::path::Path;
+
 use clap::{Arg, Command};
+
+use crate::text::{self, MAX_SETTINGS_MIB, trim};
 
 /// The unit's `EnvironmentFile`.
 pub(super) const FILE: &str = "/etc/weave/weave.env";
@@ -11,32 +16,95 @@ pub(super) const FILE: &str = "/etc/weave/weave.env";
 /// These commands have no option for a secret. That matters, because `--help` shows defaults.
 const COMMANDS: [&str; 3] = ["doctor", "setup-cni", "reset"];
 
-/// Makes the variables in the text of [`FILE`] the defaults of their options.
-pub(super) fn as_defaults(command: Command, text: &str) -> Command {
-    let with_default = |arg: Arg| match arg.get_env().and_then(|name| value(text, name.to_str()?)) {
-        // clap accepts only static defaults.
-        Some(value) => arg.default_value(&*value.leak()),
-        None => arg,
-    };
-    command.mut_subcommands(
-        |one| if COMMANDS.contains(&one.get_name()) { one.mut_args(with_default) } else { one },
-    )
+/// The content of [`FILE`].
+#[derive(Default)]
+pub(super) struct ServiceSettings(Vec<u8>);
+
+impl ServiceSettings {
+    /// Reads the file. It counts as empty if it is missing, or if this user may not read it.
+    pub(super) fn read() -> Self {
+        // Tests do not depend on the machine on which they run.
+        if cfg!(test) {
+            return Self::default();
+        }
+        let bytes = File::open(Path::new(FILE)).and_then(|file| text::read_bytes(file, MAX_SETTINGS_MIB));
+        Self(bytes.unwrap_or_default())
+    }
+
+    /// Makes the variables the defaults of their options.
+    pub(super) fn as_defaults(&self, command: Command) -> Command {
+        let text = self.text();
+        let with_default = |arg: Arg| match arg.get_env().and_then(|name| value(&text, name.to_str()?)) {
+            // clap accepts only static defaults.
+            Some(value) => arg.default_value(&*value.leak()),
+            None => arg,
+        };
+        command.mut_subcommands(|one| {
+            if COMMANDS.contains(&one.get_name()) { one.mut_args(with_default) } else { one }
+        })
+    }
+
+    /// Returns why the agent must not start: the file sets one of the `missing` variables in a form that systemd ignores.
+    /// The agent would run without its token or without encryption.
+    pub(super) fn refusal(&self, missing: impl IntoIterator<Item = String>) -> Option<String> {
+        let (text, raw) = (self.text(), String::from_utf8_lossy(&self.0));
+        let is_passed = |name: &str| {
+            raw.lines().filter_map(|line| line.split_once('=')).any(|(found, _)| found.trim() == name)
+        };
+        let name = missing.into_iter().find(|name| value(&text, name).is_some() && !is_passed(name))?;
+        Some(format!(
+            "systemd does not pass on {name} from {FILE}: write {name}=VALUE without `export`, and save the file as UTF-8 \
+             without a byte order mark"
+        ))
+    }
+
+    fn text(&self) -> String {
+        // systemd accepts comments in any encoding.
+        text::decode(self.0.clone()).unwrap_or_else(|_| String::from_utf8_lossy(&self.0).into_owned())
+    }
 }
 
 /// Returns the last value of a variable, without quotes (systemd.exec(5)). `None` if it is missing or empty.
 fn value(text: &str, name: &str) -> Option<String> {
-    let quoted = text.lines().rev().find_map(|line| line.trim().strip_prefix(name)?.strip_prefix('='))?;
-    Some(shlex::split(quoted)?.join(" ")).filter(|value| !value.is_empty())
+    let mut assignments = text.lines().rev().filter_map(|line| line.split_once('='));
+    let (_, value) = assignments
+        .find(|(found, _)| trim(trim(found).trim_start_matches("export ")).eq_ignore_ascii_case(name))?;
+    let value = trim(value);
+    let value =
+        if value.starts_with(['"', '\'']) { shlex::split(value)?.join(" ") } else { value.to_owned() };
+    Some(value).filter(|value| !value.is_empty())
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::text::tests::encodings;
 
     #[test]
     fn last_assignment_counts_without_its_quotes() {
         let text = "DIR=/first\nDIR=\"/my plugins\"\n#DIR=/comment\nDIRECTORY=/other\nEMPTY=\n";
         assert_eq!(value(text, "DIR").as_deref(), Some("/my plugins"));
         assert_eq!(value(text, "EMPTY"), None);
+    }
+
+    #[test]
+    fn encoding_and_blanks_do_not_change_a_value() {
+        let latin1 = b"# gr\xfcn\nDIR=/it's #1\n".to_vec();
+        for bytes in encodings(" DIR = /it's #1 \n").into_iter().chain([latin1]) {
+            assert_eq!(value(&ServiceSettings(bytes).text(), "DIR").as_deref(), Some("/it's #1"));
+        }
+    }
+
+    #[test]
+    fn missing_variable_that_systemd_ignores_is_refused_by_name() {
+        let refusal = |bytes| ServiceSettings(bytes).refusal(["WEAVE_TOKEN".to_owned()]);
+        let [plain, marked @ ..] = encodings("WEAVE_TOKEN=hunter2\n");
+        for bytes in marked.into_iter().chain(["export WEAVE_TOKEN=hunter2".into(), "weave_token=x".into()]) {
+            let refusal = refusal(bytes).unwrap();
+            assert!(refusal.contains("WEAVE_TOKEN from /etc/weave") && !refusal.contains("hunter2"));
+        }
+        for bytes in [plain, "\u{feff}# comment\r\nWEAVE_TOKEN = x\r\n".into(), "export OTHER=1".into()] {
+            assert_eq!(refusal(bytes), None);
+        }
     }
 }

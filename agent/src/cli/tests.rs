@@ -18,6 +18,7 @@ mod examine;
 mod live_policy;
 mod policy;
 mod traces;
+mod values;
 
 /// Records its calls.
 #[derive(Default)]

@@ -7,6 +7,8 @@ use std::str::FromStr;
 
 use weave_proto::PeerName;
 
+use crate::text::trim;
+
 /// Who takes part in the first split of the range.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum IpallocInit {
@@ -31,7 +33,8 @@ impl FromStr for IpallocInit {
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
         let refused = |reason: String| IpallocInitError { text: text.to_owned(), reason };
-        match text.split_once('=') {
+        let text = trim(text).to_ascii_lowercase();
+        match text.split_once('=').map(|(mode, rest)| (mode.trim(), rest.trim())) {
             None if text == "consensus" => Ok(Self::Consensus(None)),
             None if text == "observer" => Ok(Self::Observer),
             None if text == "seed" => Err(refused("the names of the seed peers are missing".to_owned())),

@@ -6,9 +6,11 @@ use std::path::PathBuf;
 use std::str::FromStr;
 use std::time::Duration;
 
-use clap::builder::FalseyValueParser;
 use clap::{ArgAction, Args};
 use weave_topology::{Target, TargetError};
+
+use super::values::{parse_host_name, parse_lenient_switch, parse_trimmed};
+use crate::text::trim;
 
 /// The directory of a pod's service account.
 const SERVICE_ACCOUNT: &str = "/var/run/secrets/kubernetes.io/serviceaccount";
@@ -26,11 +28,11 @@ pub struct KubernetesSettings {
     pub kubernetes: bool,
 
     /// The name of this Node
-    #[arg(long, value_name = "NAME", env = "NODE_NAME")]
+    #[arg(long, value_name = "NAME", env = "NODE_NAME", value_parser = parse_host_name)]
     node_name: Option<String>,
 
     /// The Node's name in Weave Net's manifest. Used if NODE_NAME is not set.
-    #[arg(long, value_name = "NAME", env = "HOSTNAME", hide = true)]
+    #[arg(long, value_name = "NAME", env = "HOSTNAME", hide = true, value_parser = parse_host_name)]
     hostname: Option<String>,
 
     /// Peers to connect to instead of the Nodes, separated by spaces or commas
@@ -38,15 +40,16 @@ pub struct KubernetesSettings {
     pub kube_peers: TargetList,
 
     /// The API server [default: https:// and KUBERNETES_SERVICE_HOST, KUBERNETES_SERVICE_PORT]
-    #[arg(long, value_name = "URL")]
+    #[arg(long, value_name = "URL", value_parser = parse_trimmed::<String>)]
     api_server: Option<String>,
 
     /// Set by the kubelet. The manifest can set it to an address that works without kube-proxy.
-    #[arg(long, value_name = "HOST", env = "KUBERNETES_SERVICE_HOST", hide = true)]
+    #[arg(long, value_name = "HOST", env = "KUBERNETES_SERVICE_HOST", hide = true, value_parser = parse_host_name)]
     kubernetes_service_host: Option<String>,
 
     /// Set by the kubelet. The manifest can set it to an address that works without kube-proxy.
-    #[arg(long, value_name = "PORT", env = "KUBERNETES_SERVICE_PORT", hide = true)]
+    #[arg(long, value_name = "PORT", env = "KUBERNETES_SERVICE_PORT", hide = true,
+          value_parser = parse_trimmed::<NonZeroU16>)]
     kubernetes_service_port: Option<NonZeroU16>,
 
     /// Directory with the service account's files token, ca.crt and namespace
@@ -61,7 +64,7 @@ pub struct KubernetesSettings {
     ///
     /// Switch it off if another program enforces them.
     #[arg(long, value_name = "SWITCH", env = "EXPECT_NPC", num_args = 0..=1, require_equals = true, action = ArgAction::Set,
-          default_value = "true", default_missing_value = "true", value_parser = FalseyValueParser::new())]
+          default_value = "true", default_missing_value = "true", value_parser = parse_lenient_switch)]
     pub expect_npc: bool,
 
     /// Directory in which the container runtime looks for CNI plugins
@@ -81,7 +84,7 @@ impl FromStr for TargetList {
     type Err = TargetError;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
-        let words = text.split([' ', ',', '\n', '\t']).filter(|word| !word.is_empty());
+        let words = trim(text).split(',').flat_map(str::split_whitespace);
         words.map(str::parse).collect::<Result<_, _>>().map(Self)
     }
 }
@@ -109,5 +112,5 @@ impl KubernetesSettings {
 }
 
 fn parse_seconds(text: &str) -> Result<Duration, &'static str> {
-    text.parse().map(Duration::from_secs).map_err(|_| "write a number of seconds")
+    trim(text).parse().map(Duration::from_secs).map_err(|_| "write a number of seconds")
 }

@@ -5,6 +5,8 @@ use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 use std::path::PathBuf;
 use std::str::FromStr;
 
+use crate::text::trim;
+
 /// The address of a server.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ListenAddress {
@@ -25,7 +27,8 @@ impl FromStr for ListenAddress {
     type Err = ListenAddressError;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
-        if matches!(text, "" | "off") {
+        let text = trim(text);
+        if text.is_empty() || text.eq_ignore_ascii_case("off") {
             return Ok(Self::Off);
         }
         if text.starts_with('/') {

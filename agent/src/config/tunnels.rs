@@ -4,10 +4,12 @@ use std::convert::Infallible;
 use std::fmt;
 use std::str::FromStr;
 
-use clap::builder::{FalseyValueParser, PossibleValue, PossibleValuesParser, TypedValueParser};
+use clap::builder::{PossibleValue, PossibleValuesParser, TypedValueParser};
 use clap::{ArgAction, Args};
 use weave_overlay::Method;
 use weave_proto::Cidr;
+
+use super::values::{parse_lenient_switch, parse_trimmed};
 
 /// Methods and encryption of packets between nodes.
 #[derive(Debug, Clone, PartialEq, Eq, Args)]
@@ -23,13 +25,13 @@ pub struct TunnelSettings {
     /// Encrypt packets of pods between nodes
     ///
     /// Packets between two peers are encrypted if at least one of the two has this option.
-    #[arg(long, env = "WEAVE_ENCRYPT", action = ArgAction::SetTrue, value_parser = FalseyValueParser::new())]
+    #[arg(long, env = "WEAVE_ENCRYPT", action = ArgAction::SetTrue, value_parser = parse_lenient_switch)]
     pub encrypt: bool,
 
     /// Do not encrypt packets to peers in these networks: CIDR,…
     ///
     /// Packets between two peers are unencrypted only if both peers allow it.
-    #[arg(long, value_name = "CIDRS", value_delimiter = ',')]
+    #[arg(long, value_name = "CIDRS", value_delimiter = ',', value_parser = parse_trimmed::<Cidr>)]
     pub trusted_subnets: Vec<Cidr>,
 
     /// The methods that may carry packets to other nodes, in any order
@@ -40,7 +42,7 @@ pub struct TunnelSettings {
     pub methods: Vec<Method>,
 
     /// Do not use fastdp, the kernel's VXLAN
-    #[arg(long, env = "WEAVE_NO_FASTDP", action = ArgAction::SetTrue, value_parser = FalseyValueParser::new())]
+    #[arg(long, env = "WEAVE_NO_FASTDP", action = ArgAction::SetTrue, value_parser = parse_lenient_switch)]
     pub no_fastdp: bool,
 }
 
@@ -50,7 +52,8 @@ fn method_parser() -> impl TypedValueParser<Value = Method> {
         PossibleValue::new("sleeve").help("Encrypted records, UDP 6785"),
         PossibleValue::new("quic").help("Encrypted records in a QUIC connection on the control port"),
     ];
-    let parse = |name: String| Method::ALL.into_iter().find(|method| method.to_string() == name);
+    let parse =
+        |name: String| Method::ALL.into_iter().find(|method| method.to_string().eq_ignore_ascii_case(&name));
     PossibleValuesParser::new(values).try_map(move |name| parse(name).ok_or("there is no such method"))
 }
 

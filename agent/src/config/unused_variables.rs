@@ -5,6 +5,9 @@
 
 use std::collections::BTreeSet;
 
+use super::values::parse_switch;
+use crate::text::trim;
+
 /// Weave Net's variables without an effect, and the reason. `None` if no warning is needed.
 const WEAVE_NET_VARIABLES: &[(&[&str], Option<&str>)] = &[
     (
@@ -42,11 +45,12 @@ pub(super) fn notes<'a>(
 ) -> Vec<String> {
     let mut notes = Vec::new();
     for (name, value) in set {
-        if value.is_empty() || known.contains(name) || is_link(name) {
+        if value.is_empty() || known.contains(name) || is_link(name, value) {
             continue;
         }
+        let meant = trim(name).to_ascii_uppercase();
         if name == "HAIRPIN_MODE" {
-            if is_off(value) {
+            if parse_switch(value) == Ok(false) {
                 notes.push(
                     "HAIRPIN_MODE=false has no effect: a pod can always reach itself through its Service"
                         .to_owned(),
@@ -54,6 +58,8 @@ pub(super) fn notes<'a>(
             }
         } else if let Some((_, why)) = WEAVE_NET_VARIABLES.iter().find(|(names, _)| names.contains(&name)) {
             notes.extend(why.map(|why| format!("{name} has no effect: {why}")));
+        } else if known.contains(&meant) && OWN_PREFIXES.iter().any(|prefix| meant.starts_with(prefix)) {
+            notes.push(format!("{name:?} has no effect: write {meant}"));
         } else if OWN_PREFIXES.iter().any(|prefix| name.starts_with(prefix)) {
             notes.push(format!("{name} is unknown: is it misspelt? See `weave launch --help`"));
         }
@@ -64,12 +70,8 @@ pub(super) fn notes<'a>(
 
 /// Returns whether the kubelet set the variable. It sets some for every Service of the namespace, and a Service's name can
 /// begin with one of our prefixes.
-fn is_link(name: &str) -> bool {
-    name.contains("_SERVICE_") || name.ends_with("_PORT") || name.contains("_PORT_")
-}
-
-fn is_off(value: &str) -> bool {
-    matches!(value.to_ascii_lowercase().as_str(), "0" | "n" | "no" | "f" | "false" | "off")
+fn is_link(name: &str, value: &str) -> bool {
+    name.contains("_SERVICE_") || name.ends_with("_PORT") && value.contains("://") || name.contains("_PORT_")
 }
 
 #[cfg(test)]
@@ -103,6 +105,14 @@ mod tests {
         assert!(
             notes_for(&[("WEAVE_EXPOSE_IP", "10.32.0.1")])[0].starts_with("WEAVE_EXPOSE_IP has no effect")
         );
+    }
+
+    #[test]
+    fn name_in_lower_case_or_with_a_mark_is_named() {
+        for name in ["weave_mtu", "\u{feff}WEAVE_MTU", "WEAVE_MTU "] {
+            assert!(notes_for(&[(name, "1400")])[0].ends_with("has no effect: write WEAVE_MTU"), "{name}");
+        }
+        assert!(notes_for(&[("WEAVE_PORT", "7000")])[0].ends_with("use --port"));
     }
 
     #[test]

@@ -1,0 +1,101 @@
+//! Tests options and variables with blanks, line ends, byte order marks and another letter case.
+
+use super::*;
+use crate::text::tests::encodings;
+
+#[test]
+fn variables_mean_the_same_with_blanks_and_in_capitals() {
+    let keywords = [
+        ("WEAVE_OPEN_TO_ANYONE", "false"),
+        ("WEAVE_ENCRYPT", "off"),
+        ("WEAVE_NO_FASTDP", "no"),
+        ("NO_MASQ_LOCAL", "0"),
+        ("EXPECT_NPC", "false"),
+        ("CONN_LIMIT", "7"),
+        ("IPALLOC_RANGE", "10.128.0.0/16"),
+        ("IPALLOC_INIT", "consensus=3"),
+        ("WEAVE_MTU", "1400"),
+        ("WEAVE_HTTP_ADDR", "off"),
+        ("WEAVE_METRICS_ADDR", ""),
+        ("NODE_NAME", "node1"),
+        ("KUBE_PEERS", "node2\nnode3"),
+        ("KUBERNETES_SERVICE_HOST", "api"),
+        ("KUBERNETES_SERVICE_PORT", "6443"),
+        ("WEAVE_RECLAIM_AFTER", "5"),
+    ];
+    let paths = [("WEAVE_DATA_DIR", "/d"), ("WEAVE_RUN_DIR", "/r"), ("WEAVE_SECRET_FILE", "/s")];
+    let settings = |keyword: fn(&str) -> String, padded: fn(String) -> String| {
+        let keywords = keywords.iter().map(|(name, value)| (*name, keyword(value)));
+        let all = keywords.chain(paths.map(|(name, path)| (name, path.to_owned())));
+        let all: Vec<_> = all.map(|(name, value)| (name, padded(value))).collect();
+        let output = launched_with(&all.iter().map(|(name, value)| (*name, &**value)).collect::<Vec<_>>());
+        output.lines().find(|line| line.contains("Some(Settings")).expect(&output).to_owned()
+    };
+    let plain = settings(str::to_owned, |value| value);
+    assert!(plain.contains("open_to_anyone: false") && plain.contains("notes: []"), "{plain}");
+    let padded = |value: String| format!("\u{feff} {} \r", value.replace('\n', "\r\n"));
+    assert_eq!(settings(str::to_uppercase, padded), plain);
+}
+
+#[test]
+fn unknown_word_does_not_open_the_mesh() {
+    for word in ["flase", "disabled", "\"false\""] {
+        let refused = launched_with(&[("WEAVE_OPEN_TO_ANYONE", word)]);
+        assert!(refused.contains("Usage") && refused.contains("variable WEAVE_OPEN_TO_ANYONE"), "{refused}");
+    }
+    assert!(launched_with(&[("WEAVE_OPEN_TO_ANYONE", "Yes ")]).contains("open_to_anyone: true"));
+}
+
+#[test]
+fn unknown_word_turns_other_switches_on_with_a_warning() {
+    for word in ["enabled", " "] {
+        let launched = launched_with(&[("WEAVE_ENCRYPT", word)]);
+        assert!(launched.contains("encrypt: true"), "{launched}");
+        assert!(launched.contains("notes: [\"WEAVE_ENCRYPT (or --encrypt) is"), "{launched}");
+    }
+    assert!(launched_with(&[("WEAVE_PASSWORD", " ")]).contains("password: Some("));
+}
+
+fn settings_of(options: &[&str]) -> Settings {
+    let backend = FakeBackend::default();
+    let output = weave(&backend, &[&["launch"], options].concat());
+    backend.launched.take().pop().expect(&output.err)
+}
+
+#[test]
+fn lists_may_have_blanks_and_choices_capitals() {
+    assert_eq!(
+        settings_of(&["--trusted-subnets=10.0.0.0/8, fd00::/8", "--methods=QUIC", "--log-level=WARN"]),
+        settings_of(&["--trusted-subnets=10.0.0.0/8,fd00::/8", "--methods=quic", "--log-level=warn"]),
+    );
+    let words = ["weave", "launch", "--kubernetes"].map(OsString::from).to_vec();
+    let words = args::with_extra(words, "\u{feff}--encrypt\r\n--resume\r\n").unwrap();
+    assert_eq!(words[3..], ["--encrypt", "--resume"]);
+}
+
+#[test]
+fn existing_directory_keeps_the_blanks_in_its_name() {
+    let dir = tempfile::tempdir().unwrap();
+    let path = dir.path().join("data\r");
+    let data_dir = || settings_of(&["--data-dir", path.to_str().unwrap()]).paths.data_dir;
+    assert_eq!(data_dir(), dir.path().join("data"));
+    fs::create_dir(&path).unwrap();
+    assert_eq!(data_dir(), path);
+}
+
+#[test]
+fn token_file_is_read_in_any_encoding_up_to_a_limit() {
+    let token = crate::peer::JoinToken {
+        universe: weave_proto::peer::UniverseId(7),
+        peers: vec!["node1".parse().unwrap()],
+        secrets: crate::peer::Secrets::from_lines("sesame", "the join token").unwrap(),
+    };
+    let file = tempfile::NamedTempFile::new().unwrap();
+    for bytes in encodings(&format!("{token}\n")) {
+        fs::write(&file, bytes).unwrap();
+        let settings = settings_of(&["--token-file", file.path().to_str().unwrap()]);
+        assert_eq!(settings.identity.join.as_ref(), Some(&token));
+    }
+    let output = weave(&FakeBackend::default(), &["launch", "--token-file", "/dev/zero"]);
+    assert!(output.exit == Exit::Usage && output.err.contains("limit of 1 MiB"), "{}", output.err);
+}

@@ -1,0 +1,54 @@
+//! The rules that the values of all options and variables share: blanks, letter case, empty variables, unclear switches.
+
+use std::any::TypeId;
+use std::ffi::OsStr;
+use std::path::PathBuf;
+
+use clap::builder::{PathBufValueParser, TypedValueParser};
+use clap::{Arg, ArgMatches, Command};
+
+use crate::config::values::{parse_switch, trim_path};
+use crate::text::trim;
+
+/// Variables that count as set if they have only blanks. Otherwise a damaged value would switch encryption off.
+const SET_BY_BLANKS: [&str; 2] = ["WEAVE_PASSWORD", "WEAVE_ENCRYPT"];
+
+/// Applies the rules to all options of a command and of its subcommands.
+pub(super) fn with_common_rules(command: Command) -> Command {
+    let with_rules = |arg: Arg| {
+        let arg = match arg.get_env() {
+            Some(name) if is_empty(name) => arg.env(None::<&'static str>),
+            Some(_) | None => arg.hide_env_values(true),
+        };
+        if has_type::<PathBuf>(&arg) {
+            return arg.value_parser(PathBufValueParser::new().try_map(trim_path));
+        }
+        let has_choices = !has_type::<bool>(&arg) && !arg.get_possible_values().is_empty();
+        arg.ignore_case(has_choices)
+    };
+    command.mut_args(with_rules).mut_subcommands(with_common_rules)
+}
+
+fn is_empty(name: &OsStr) -> bool {
+    let Some(value) = std::env::var_os(name) else { return false };
+    value.is_empty()
+        || trim(&value.to_string_lossy()).is_empty() && !SET_BY_BLANKS.iter().any(|it| name == *it)
+}
+
+fn has_type<T: 'static>(arg: &Arg) -> bool {
+    arg.get_value_parser().type_id() == TypeId::of::<T>()
+}
+
+/// Returns a warning for each switch of the subcommand that an unknown word has turned on.
+pub(super) fn unclear_switches(command: &Command, matches: &ArgMatches) -> Vec<String> {
+    let Some((name, matches)) = matches.subcommand() else { return Vec::new() };
+    let options = command.find_subcommand(name).into_iter().flat_map(Command::get_arguments);
+    let warning = |arg: &Arg| {
+        let value = matches.get_raw(arg.get_id().as_str())?.next()?.to_str()?;
+        let (flag, variable) = (arg.get_long()?, arg.get_env()?.to_str()?);
+        (!value.is_empty() && parse_switch(value).is_err()).then(|| {
+            format!("{variable} (or --{flag}) is {value:?}, which counts as true: write true or false")
+        })
+    };
+    options.filter(|arg| has_type::<bool>(arg)).filter_map(warning).collect()
+}

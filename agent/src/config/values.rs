@@ -1,0 +1,44 @@
+//! Parses the values of switches, paths and names. Blanks and a byte order mark around a value have no meaning.
+
+use std::convert::Infallible;
+use std::path::PathBuf;
+
+use crate::text::trim;
+
+/// Parses a switch. Refuses unknown words, for switches that a typo must not turn on.
+pub(crate) fn parse_switch(text: &str) -> Result<bool, &'static str> {
+    match trim(text).to_ascii_lowercase().as_str() {
+        "1" | "true" | "t" | "yes" | "y" | "on" => Ok(true),
+        "0" | "false" | "f" | "no" | "n" | "off" => Ok(false),
+        _ => Err("write true or false"),
+    }
+}
+
+/// Parses a switch of which Weave Net's manifests set only the presence: an unknown word turns it on.
+pub(crate) fn parse_lenient_switch(text: &str) -> Result<bool, Infallible> {
+    Ok(parse_switch(text).unwrap_or(!text.is_empty()))
+}
+
+/// Returns the path without blanks around it, unless a file has exactly this name. That file can be an agent's state.
+pub(crate) fn trim_path(path: PathBuf) -> Result<PathBuf, &'static str> {
+    match path.to_str().map(trim) {
+        Some(trimmed) if trimmed.len() < path.as_os_str().len() && !path.exists() => {
+            if trimmed.is_empty() {
+                Err("write a path")
+            } else {
+                Ok(trimmed.into())
+            }
+        }
+        Some(_) | None => Ok(path),
+    }
+}
+
+/// Parses the name of a host or Node. Kubernetes has such names only in lower case.
+pub(super) fn parse_host_name(text: &str) -> Result<String, Infallible> {
+    Ok(trim(text).to_ascii_lowercase())
+}
+
+/// Parses a value without the blanks around it.
+pub(crate) fn parse_trimmed<T: std::str::FromStr>(text: &str) -> Result<T, T::Err> {
+    trim(text).parse()
+}
