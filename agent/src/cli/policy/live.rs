@@ -3,14 +3,17 @@
 use std::fmt::Write as _;
 
 use serde_json::{Value, json};
-use weave_policy::{ClusterState, Direction, ObjectName, Pod, Reachable, connectivity_of};
+use weave_policy::{ClusterState, Direction, ObjectName, Pod, connectivity_of};
 use weave_proto::local::status::{PolicyStatus, Status};
 
 use super::args::WhyArgs;
 use super::{Objects, Question, answer};
 use crate::cli::client::AgentClient;
+use crate::cli::trace::find_container;
 use crate::cli::{CommandError, Exit, Terminal};
 use crate::render::{self, Table};
+
+const NO_POLICIES: &str = "The cluster has no network policies, so all connections are allowed.";
 
 /// Explains the decision about one connection.
 pub(in crate::cli) fn why(
@@ -19,8 +22,15 @@ pub(in crate::cli) fn why(
     terminal: &mut Terminal<'_>,
 ) -> Result<(), CommandError> {
     let cluster = agent.policies()?;
-    if has_no_policies(&cluster, args.output.json, terminal)? {
-        return Ok(());
+    if cluster.policies.is_empty() {
+        // The agent knows no pods then, so it cannot look up the names.
+        let reason = "allowed, no policy decides";
+        let answer = json!({
+            "src": args.from, "dst": args.to, "conn": format!("{} {}", args.port.protocol, args.port.number),
+            "allowed": true, "egress": reason, "ingress": reason,
+        });
+        let text = if args.output.json { answer.to_string() } else { NO_POLICIES.to_owned() };
+        return Ok(writeln!(terminal.out, "{text}")?);
     }
     let objects = Objects { cluster: &cluster, services: None };
     let question = Question { from: &args.from, to: &args.to, port: args.port };
@@ -34,59 +44,72 @@ pub(in crate::cli) fn status(
     json: bool,
     terminal: &mut Terminal<'_>,
 ) -> Result<(), CommandError> {
-    let cluster = agent.policies()?;
-    if has_no_policies(&cluster, json, terminal)? {
-        return Ok(());
+    let (mut cluster, status) = (agent.policies()?, agent.status()?);
+    let name = pod.map(super::split_name).map(|(namespace, name)| ObjectName::new(namespace, name));
+    let has_policies = !cluster.policies.is_empty();
+    if !has_policies {
+        add_attached_pods(agent, &status, name.as_ref(), &mut cluster)?;
     }
-    let status = agent.status()?;
-    let text = match pod {
-        None if json => to_json(&json!({
-            "pods": local_pods(&cluster, &status).map(|pod| described(&cluster, pod)).collect::<Vec<_>>(),
-            "denied": status.node.policies.unwrap_or_default().denied,
-        }))?,
-        None => overview(&cluster, &status),
-        Some(name) => {
-            let (namespace, short_name) = super::split_name(name);
-            let pod = cluster.pods.get(&ObjectName::new(namespace, short_name)).ok_or_else(|| {
-                CommandError::Message(Exit::Usage, format!("the cluster has no pod {namespace}/{short_name}"))
-            })?;
-            let [sources, destinations] = connectivity_of(&cluster, pod);
-            if json {
-                let mut shown = described(&cluster, pod);
-                shown["from"] = sources
-                    .iter()
-                    .map(|it| json!({"src": it.source, "conn": it.ports.to_string()}))
-                    .collect();
-                shown["to"] = destinations
-                    .iter()
-                    .map(|it| json!({"dst": it.destination, "conn": it.ports.to_string()}))
-                    .collect();
-                to_json(&shown)?
-            } else {
-                one_pod(&cluster, pod, &sources, &destinations)
+    let pod = name.map(|name| {
+        let message = if has_policies {
+            format!("the cluster has no pod {name}")
+        } else {
+            format!("no reachable node has a pod {name} in the pod network")
+        };
+        cluster.pods.get(&name).ok_or(CommandError::Message(Exit::Usage, message))
+    });
+    let text = match pod.transpose()? {
+        pod if json => {
+            let mut shown = document(&cluster, &status, pod);
+            if !has_policies {
+                shown["allowed"] = true.into();
             }
+            serde_json::to_string_pretty(&shown)? + "\n"
         }
+        _ if !has_policies => format!("{NO_POLICIES}\n"),
+        None => overview(&cluster, &status),
+        Some(pod) => one_pod(&cluster, pod),
     };
     Ok(terminal.out.write_all(text.as_bytes())?)
 }
 
-/// If there are no policies, says that all connections are allowed. The agent knows no pods then.
-fn has_no_policies(
-    cluster: &ClusterState,
-    json: bool,
-    terminal: &mut Terminal<'_>,
-) -> Result<bool, CommandError> {
-    let is_empty = cluster.policies.is_empty();
-    if is_empty && json {
-        writeln!(terminal.out, "{}", json!({ "allowed": true }))?;
-    } else if is_empty {
-        writeln!(terminal.out, "The cluster has no network policies, so all connections are allowed.")?;
+/// Adds the pods that have an address: those of this node, or the one with this name from any node. Without policies, the
+/// agent does not watch the pods of the cluster.
+fn add_attached_pods(
+    agent: &AgentClient,
+    status: &Status,
+    name: Option<&ObjectName>,
+    cluster: &mut ClusterState,
+) -> Result<(), CommandError> {
+    let mut allocations: Vec<_> = status.ipam.iter().flat_map(|ipam| ipam.allocations.clone()).collect();
+    if let Some(name) = name.filter(|name| !cluster.pods.contains_key(name)) {
+        let found = find_container(agent, status, &name.to_string())?;
+        allocations = found.into_iter().map(|(_, allocation)| allocation).collect();
     }
-    Ok(is_empty)
+    for name in allocations.into_iter().filter_map(|allocation| allocation.pod) {
+        let (namespace, name) = super::split_name(&name);
+        let (namespace, name, workload) = (namespace.to_owned(), name.to_owned(), format!("{name}[Pod]"));
+        let pod = Pod { namespace, name, workload, ..Pod::default() };
+        cluster.pods.entry(pod.object_name()).or_insert(pod);
+    }
+    Ok(())
 }
 
-fn to_json(value: &Value) -> serde_json::Result<String> {
-    serde_json::to_string_pretty(value).map(|text| text + "\n")
+/// Returns the JSON document for one pod, or for all pods of this node.
+fn document(cluster: &ClusterState, status: &Status, pod: Option<&Pod>) -> Value {
+    let Some(pod) = pod else {
+        return json!({
+            "pods": local_pods(cluster, status).map(|pod| described(cluster, pod)).collect::<Vec<_>>(),
+            "denied": status.node.policies.clone().unwrap_or_default().denied,
+        });
+    };
+    let [sources, destinations] = connectivity_of(cluster, pod);
+    let mut shown = described(cluster, pod);
+    shown["from"] =
+        sources.iter().map(|it| json!({"src": it.source, "conn": it.ports.to_string()})).collect();
+    shown["to"] =
+        destinations.iter().map(|it| json!({"dst": it.destination, "conn": it.ports.to_string()})).collect();
+    shown
 }
 
 /// Returns the Kubernetes pods to which this node's agent has given an address.
@@ -140,7 +163,8 @@ fn overview(cluster: &ClusterState, status: &Status) -> String {
     out
 }
 
-fn one_pod(cluster: &ClusterState, pod: &Pod, sources: &[Reachable], destinations: &[Reachable]) -> String {
+fn one_pod(cluster: &ClusterState, pod: &Pod) -> String {
+    let [sources, destinations] = connectivity_of(cluster, pod);
     let mut out = String::new();
     let ends = [
         (

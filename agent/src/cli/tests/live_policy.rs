@@ -73,6 +73,36 @@ fn without_policies_all_connections_are_allowed() {
 }
 
 #[test]
+fn json_without_policies_has_the_usual_fields() {
+    let mut status = sample();
+    status.ipam.as_mut().unwrap().allocations[0].pod = Some("shop/web".to_owned());
+    let node = Node::serving(FakeAgent::with_policies(status, &ClusterState::default()));
+    let json = |args: &[&str]| -> serde_json::Value {
+        serde_json::from_str(&node.weave(&[args, &["--json"]].concat()).out).unwrap()
+    };
+    let all = json(&["status", "policy"]);
+    assert_eq!(all["pods"], json!([{"pod": "shop/web", "ingress": [], "egress": []}]));
+    assert!(all["allowed"] == true && all["denied"].is_array(), "{all}");
+    let one = json(&["status", "policy", "shop/web"]);
+    assert!(one["allowed"] == true && one["pod"] == "shop/web", "{one}");
+    assert!(
+        one["from"][0]["conn"] == "All Connections" && one["to"][0]["conn"] == "All Connections",
+        "{one}"
+    );
+    let why = json(&["policy", "why", "shop/web", "shop/db", "80"]);
+    assert!(why["allowed"] == true && why["dst"] == "shop/db" && why["conn"] == "TCP 80", "{why}");
+}
+
+#[test]
+fn unknown_pod_is_an_error_also_without_policies() {
+    let node = Node::serving(FakeAgent::with_policies(sample(), &ClusterState::default()));
+    let output = node.weave(&["status", "policy", "no/such"]);
+    assert_eq!((output.exit, output.out.as_str()), (Exit::Usage, ""));
+    assert_eq!(output.err, "weave: no reachable node has a pod no/such in the pod network\n");
+    assert!(node.agent.requests().iter().any(|request| request.contains("no/such")), "peers are asked");
+}
+
+#[test]
 fn status_lists_the_policies_of_the_nodes_pods_and_what_they_denied() {
     let output = node().weave(&["status", "policy"]);
     assert_eq!((output.exit, output.err.as_str()), (Exit::Done, ""));

@@ -115,7 +115,7 @@ fn usage(message: String) -> CommandError {
 }
 
 /// Returns the allocations of a pod or container, with the peers that have them.
-fn find_container(
+pub(in crate::cli) fn find_container(
     agent: &AgentClient,
     status: &Status,
     name: &str,

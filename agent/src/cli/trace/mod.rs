@@ -21,6 +21,7 @@ use weave_proto::local::status::{MethodStatus, Status};
 use weave_proto::peer::Query;
 use weave_proto::peer::trace::{PacketContent, TracePacket, TraceReport};
 
+pub(super) use self::ends::find_container;
 use self::ends::{EndKind, TraceEnd};
 use self::steps::{Evidence, Policies};
 use super::args::JsonArgs;
