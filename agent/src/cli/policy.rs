@@ -1,6 +1,9 @@
 //! `weave policy`: prints which connections network policies allow, and why.
 
 mod args;
+mod fields;
+mod files;
+mod kinds;
 mod live;
 mod manifests;
 
@@ -75,6 +78,10 @@ struct End<'a> {
 /// Prints all pairs that may connect, or answers one question.
 pub(super) fn check(args: &CheckArgs, terminal: &mut Terminal<'_>) -> Result<(), CommandError> {
     let manifests = Manifests::read(&args.paths);
+    for note in &manifests.notes {
+        // A closed standard error must not change the exit status.
+        let _ = writeln!(terminal.err, "note: {}", render::clean_lines(note));
+    }
     if !manifests.errors.is_empty() {
         return Err(CommandError::Message(Exit::Usage, manifests.errors.join("\n")));
     }
@@ -95,9 +102,6 @@ pub(super) fn check(args: &CheckArgs, terminal: &mut Terminal<'_>) -> Result<(),
             let line = format!("{} => {} : {}", pair.source, pair.destination, pair.ports);
             writeln!(terminal.out, "{}", render::clean_lines(&line))?;
         }
-    }
-    if manifests.cluster.pods.is_empty() {
-        writeln!(terminal.err, "note: the manifests have no pods or workloads")?;
     }
     Ok(())
 }
@@ -136,21 +140,23 @@ fn answer(
     };
     let (port, is_allowed) = (destination.port, verdict.is_allowed());
     let (egress, ingress) = (verdict.egress.to_string(), verdict.ingress.to_string());
-    if json {
+    let text = if json {
         let answer = json!({
             "src": source.name, "dst": destination.name, "conn": format!("{protocol} {port}"),
             "allowed": is_allowed, "egress": egress, "ingress": ingress,
         });
-        writeln!(terminal.out, "{answer}")?;
+        answer.to_string()
     } else {
         let word = if is_allowed { "allowed" } else { "denied" };
         let text = format!(
             "{} => {} : {protocol} {port} is {word}\n  egress:  {egress}\n  ingress: {ingress}",
             source.name, destination.name
         );
-        writeln!(terminal.out, "{}", render::clean_lines(&text))?;
-    }
-    if is_allowed { Ok(()) } else { Err(CommandError::Printed(Exit::Failed)) }
+        render::clean_lines(&text)
+    };
+    // A closed pipe counts as a success, so it must not decide the exit status of a denied connection.
+    let printed = writeln!(terminal.out, "{text}");
+    if is_allowed { Ok(printed?) } else { Err(CommandError::Printed(Exit::Failed)) }
 }
 
 /// Returns the address with this text, or the pods of the workload with this name.

@@ -17,6 +17,7 @@ mod documentation;
 mod examine;
 mod live_policy;
 mod policy;
+mod policy_input;
 mod traces;
 mod values;
 

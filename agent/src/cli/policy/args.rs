@@ -7,6 +7,7 @@ use clap::{Args, Subcommand};
 use weave_policy::Protocol;
 
 use crate::cli::args::JsonArgs;
+use crate::text::trim;
 
 /// `weave policy`.
 #[derive(Debug, Clone, PartialEq, Eq, Subcommand)]
@@ -77,6 +78,7 @@ impl FromStr for PortArg {
     type Err = &'static str;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
+        let text = trim(text);
         let (number, protocol) = text.split_once('/').unwrap_or((text, "TCP"));
         let number = number.parse().ok().filter(|number| *number > 0);
         let protocol = Protocol::from_name(&protocol.to_uppercase());
@@ -91,7 +93,7 @@ const POLICY_CHECK: &str = "\
 List the connections that the network policies in manifests allow. This needs neither an agent nor a cluster.
 
 The command reads pods, workloads, Namespaces, Nodes, Services, NetworkPolicies and ClusterNetworkPolicies. It skips \
-other objects. It prints a line for each pair that may connect. A pair without a line may not.
+other objects, with a note if they look like a policy or are no manifests. Misspelt kinds and fields are errors. It prints a line for each pair that may connect. A pair without a line may not.
 
 With --from, --to and --port, it answers one question and gives the reason. The exit status is 0 if the connection is allowed \
 and 1 if it is denied. It is 2 if a manifest has an error, or the workload is missing.";

@@ -1,16 +1,18 @@
 //! Reads from Kubernetes manifests what is needed to evaluate network policies.
+//!
+//! Pipelines rely on the answer. So an input that could change it is read, refused with an error, or named in a note.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
-use std::{fs, io};
 
 use k8s_openapi::api::core::v1::{Namespace, Node, Pod, PodTemplateSpec, Service};
-use k8s_openapi::api::networking::v1::NetworkPolicy;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, OwnerReference};
-use serde::Serialize;
-use serde::de::DeserializeOwned;
-use serde_json::Value;
-use weave_policy::{ClusterNetworkPolicy, ClusterState, ObjectName, Policy, Problem};
+use serde_json::{Value, json};
+use weave_policy::{ClusterState, ObjectName, Policy, Problem};
+
+use super::fields::{Refuse, refuse_other_fields, typed};
+use super::files::{self, FoundFile};
+use super::kinds::{self, Handling};
 
 /// How many controllers are followed from a pod upwards. A CronJob is the second. The limit ends cycles.
 const MAX_CONTROLLERS: usize = 4;
@@ -24,200 +26,240 @@ pub(super) struct Manifests {
     pub(super) services: Vec<Service>,
     /// The errors, with file, object and field.
     pub(super) errors: Vec<String>,
+    /// What was skipped or may not mean what the operator expects.
+    pub(super) notes: Vec<String>,
     /// The controller of each workload that has one, by namespace and workload.
     controllers: BTreeMap<(String, String), String>,
+    /// The objects that were read and their files, by kind and name.
+    objects: BTreeMap<(String, ObjectName), (Object, PathBuf)>,
+    /// File and title of each NetworkPolicy that names no namespace.
+    policies_without_namespace: Vec<String>,
+}
+
+/// The parts of an object on which answers depend.
+#[derive(Debug, PartialEq)]
+enum Object {
+    Pod(weave_policy::Pod),
+    /// A workload that another one controls. The pods of that one stand for it.
+    Controlled(String),
+    Namespace(weave_policy::Labels),
+    Node(weave_policy::Node),
+    Service(Box<Service>),
+    Policy(Policy, Vec<Problem>),
 }
 
 impl Manifests {
     /// Reads files, and all manifests below folders.
     pub(super) fn read(paths: &[PathBuf]) -> Self {
-        let mut manifests = Self::default();
+        let (mut manifests, mut folders) = (Self::default(), BTreeSet::new());
         for path in paths {
-            manifests.read_path(path);
+            files::walk(path, &mut folders, &mut |file, found| match found {
+                FoundFile::Parsed(documents) => {
+                    documents.into_iter().for_each(|object| manifests.add(file, object, "", ""));
+                }
+                FoundFile::Skipped(reason) => manifests.note(format!("{}: skipped {reason}", file.display())),
+                FoundFile::Unreadable(error) => manifests.errors.push(format!("{}: {error}", file.display())),
+            });
         }
-        let controllers = &manifests.controllers;
-        for pod in manifests.cluster.pods.values_mut() {
+        manifests.build_cluster();
+        if !manifests.errors.is_empty() {
+            return manifests;
+        }
+        let pods = &manifests.cluster.pods;
+        if pods.is_empty() {
+            manifests.notes.push("the manifests have no pods or workloads".to_owned());
+        } else if pods.values().any(|pod| pod.namespace != "default") {
+            let note =
+                |policy| format!("{policy} names no namespace, so it applies only to the namespace default");
+            manifests.notes.extend(manifests.policies_without_namespace.iter().map(note));
+        }
+        manifests
+    }
+
+    fn note(&mut self, note: String) {
+        if self.notes.last() != Some(&note) {
+            self.notes.push(note);
+        }
+    }
+
+    /// Adds an object or a list. Objects in a list may leave their `kind` and API `version` to it.
+    fn add(&mut self, file: &Path, mut object: Value, kind: &str, version: &str) {
+        if let Value::Array(items) = &mut object
+            && items.iter().any(kinds::resembles_object)
+        {
+            return items.drain(..).for_each(|item| self.add(file, item, kind, version));
+        }
+        let kind = object["kind"].as_str().unwrap_or(kind).to_owned();
+        let version = object["apiVersion"].as_str().unwrap_or(version).to_owned();
+        let place = format!("{}: {}", file.display(), title(&object, &kind));
+        let place = place.trim_end_matches(": ");
+        let result = kinds::classify(&object, &kind, &version).and_then(|handling| {
+            if let Handling::Note(reason) = handling {
+                self.note(format!("{place}: skipped {reason}"));
+            }
+            if handling == Handling::List {
+                return self.add_list(file, object, &kind, &version);
+            }
+            if handling == Handling::NetworkPolicy && namespace(&object).is_none() {
+                self.policies_without_namespace.push(place.to_owned());
+            }
+            let Some((name, object)) = convert(object, &kind, handling)? else { return Ok(()) };
+            self.insert(file, (kind.clone(), name), object)
+        });
+        self.errors.extend(result.err().map(|error| format!("{place}: {error}")));
+    }
+
+    fn add_list(&mut self, file: &Path, mut list: Value, kind: &str, version: &str) -> Result<(), String> {
+        refuse_other_fields(&list, &[], &["apiVersion", "kind", "metadata", "items"])?;
+        let items: Option<Vec<Value>> =
+            serde_json::from_value(list["items"].take()).map_err(|error| format!("items: {error}"))?;
+        let kind = kind.trim_end_matches("List");
+        let version = if kind.is_empty() { "" } else { version };
+        items.into_iter().flatten().for_each(|item| self.add(file, item, kind, version));
+        Ok(())
+    }
+
+    /// Adds an object. Returns an error if it contradicts an earlier one, because the order of the files would decide.
+    fn insert(&mut self, file: &Path, key: (String, ObjectName), object: Object) -> Result<(), String> {
+        if let Object::Policy(_, problems) = &object {
+            self.errors.extend(problems.iter().map(|problem| format!("{}: {problem}", file.display())));
+        }
+        match self.objects.get(&key) {
+            Some((earlier, other)) if *earlier != object => Err(format!(
+                "{} defines it differently: give only one of them, or the output of `kubectl kustomize` if one is a patch",
+                other.display()
+            )),
+            Some(_) => Ok(()),
+            None => {
+                self.objects.insert(key, (object, file.to_owned()));
+                Ok(())
+            }
+        }
+    }
+
+    /// Moves the objects to the cluster, and names each pod after its topmost controller.
+    fn build_cluster(&mut self) {
+        let cluster = &mut self.cluster;
+        for ((kind, ObjectName { namespace, name }), (object, _)) in std::mem::take(&mut self.objects) {
+            match object {
+                // Workloads of different kinds may have the same name.
+                Object::Pod(pod) => drop(
+                    cluster
+                        .pods
+                        .insert(ObjectName::new(&namespace, &format!("{name} of {}", pod.workload)), pod),
+                ),
+                Object::Controlled(owner) => {
+                    drop(self.controllers.insert((namespace, format!("{name}[{kind}]")), owner))
+                }
+                Object::Namespace(labels) => drop(cluster.namespaces.insert(name, labels)),
+                Object::Node(node) => drop(cluster.nodes.insert(name, node)),
+                Object::Service(service) => self.services.push(*service),
+                Object::Policy(policy, _) => drop(cluster.policies.insert(policy.object_name(), policy)),
+            }
+        }
+        for pod in cluster.pods.values_mut() {
             for _ in 0..MAX_CONTROLLERS {
-                let Some(owner) = controllers.get(&(pod.namespace.clone(), pod.workload.clone())) else {
+                let Some(owner) = self.controllers.get(&(pod.namespace.clone(), pod.workload.clone())) else {
                     break;
                 };
                 pod.workload.clone_from(owner);
             }
         }
-        manifests
-    }
-
-    fn read_path(&mut self, path: &Path) {
-        let documents = if path.is_dir() {
-            match manifests_in(path) {
-                Ok(paths) => return paths.iter().for_each(|path| self.read_path(path)),
-                Err(error) => Err(error.to_string()),
-            }
-        } else {
-            let text = fs::read_to_string(path).map_err(|error| error.to_string());
-            text.and_then(|text| parse(&text))
-        };
-        let mut errors = Vec::new();
-        match documents {
-            Ok(documents) => documents.iter().for_each(|object| errors.extend(self.add(object, "").err())),
-            Err(error) => errors.push(error),
-        }
-        let lines = errors.iter().flat_map(|error| error.lines());
-        self.errors.extend(lines.map(|line| format!("{}: {line}", path.display())));
-    }
-
-    /// Adds an object or a list. An error has a line for each problem. Objects in a list may leave their kind to it: `kind`.
-    fn add(&mut self, object: &Value, kind: &str) -> Result<(), String> {
-        let kind = object["kind"].as_str().unwrap_or(kind);
-        if let (Some(kind), Value::Array(items)) = (kind.strip_suffix("List"), &object["items"]) {
-            let errors: Vec<_> = items.iter().filter_map(|item| self.add(item, kind).err()).collect();
-            return if errors.is_empty() { Ok(()) } else { Err(errors.join("\n")) };
-        }
-        let group =
-            object["apiVersion"].as_str().and_then(|version| version.split_once('/')).map(|(group, _)| group);
-        let template = match kind {
-            "" => return Err("an object has no kind".to_owned()),
-            "Pod" => {
-                self.add_pod(&typed(object, kind)?);
-                return Ok(());
-            }
-            "Namespace" => {
-                let ObjectMeta { name, labels, .. } = typed::<Namespace>(object, kind)?.metadata;
-                self.cluster.namespaces.insert(name.unwrap_or_default(), labels.unwrap_or_default());
-                return Ok(());
-            }
-            "Node" => {
-                let node: weave_policy::Node = (&typed::<Node>(object, kind)?).into();
-                self.cluster.nodes.insert(node.name.clone(), node);
-                return Ok(());
-            }
-            "Service" => {
-                self.services.push(typed(object, kind)?);
-                return Ok(());
-            }
-            "NetworkPolicy" if group.is_none_or(|group| group == "networking.k8s.io") => {
-                return self.add_policy(Policy::from_network_policy(&strict::<NetworkPolicy>(object, kind)?));
-            }
-            "ClusterNetworkPolicy" => {
-                let policy = strict::<ClusterNetworkPolicy>(object, kind)?;
-                return self.add_policy(Policy::from_cluster_network_policy(&policy));
-            }
-            "Deployment" | "StatefulSet" | "DaemonSet" | "ReplicaSet" | "Job" => &["spec", "template"][..],
-            "CronJob" => &["spec", "jobTemplate", "spec", "template"],
-            _ => return Ok(()),
-        };
-        self.add_workload(object, kind, template)
-    }
-
-    fn add_policy(&mut self, (policy, problems): (Policy, Vec<Problem>)) -> Result<(), String> {
-        self.cluster.policies.insert(policy.object_name(), policy);
-        let problems: Vec<_> = problems.iter().map(ToString::to_string).collect();
-        if problems.is_empty() { Ok(()) } else { Err(problems.join("\n")) }
-    }
-
-    fn add_pod(&mut self, pod: &Pod) {
-        let pod = weave_policy::Pod::from(pod);
-        // Workloads of different kinds may have the same name.
-        let name = format!("{} of {}", pod.name, pod.workload);
-        self.cluster.pods.insert(ObjectName::new(&pod.namespace, &name), pod);
-    }
-
-    /// Adds a pod of a workload. If another object controls the workload, the pods of that object stand for it.
-    fn add_workload(&mut self, object: &Value, kind: &str, template: &[&str]) -> Result<(), String> {
-        let metadata: ObjectMeta = typed_at(object, kind, &["metadata"])?;
-        let name = metadata.name.unwrap_or_default();
-        let mut controllers = metadata.owner_references.into_iter().flatten();
-        if let Some(owner) = controllers.find(|owner| owner.controller == Some(true)) {
-            let namespace = metadata.namespace.unwrap_or_else(|| "default".to_owned());
-            let workload = (namespace, format!("{name}[{kind}]"));
-            self.controllers.insert(workload, format!("{}[{}]", owner.name, owner.kind));
-            return Ok(());
-        }
-        let template: PodTemplateSpec = typed_at(object, kind, template)?;
-        let owner = OwnerReference {
-            kind: kind.to_owned(),
-            name: name.clone(),
-            controller: Some(true),
-            ..OwnerReference::default()
-        };
-        let metadata = ObjectMeta {
-            name: Some(name),
-            namespace: metadata.namespace,
-            labels: template.metadata.and_then(|metadata| metadata.labels),
-            owner_references: Some(vec![owner]),
-            ..ObjectMeta::default()
-        };
-        self.add_pod(&Pod { metadata, spec: template.spec, status: None });
-        Ok(())
     }
 }
 
-/// Returns the documents of a file in YAML or JSON.
-fn parse(text: &str) -> Result<Vec<Value>, String> {
-    // The default budget is too small for the objects of a whole cluster.
-    let options = serde_saphyr::options! { budget: None };
-    let documents = serde_saphyr::from_multiple_with_options(text, options);
-    documents.map_err(|error| error.without_snippet().to_string())
-}
-
-/// Returns the files and folders in a folder that may have manifests, sorted by name.
-fn manifests_in(folder: &Path) -> io::Result<Vec<PathBuf>> {
-    let paths: io::Result<Vec<_>> = fs::read_dir(folder)?.map(|entry| Ok(entry?.path())).collect();
-    let has_extension = |path: &PathBuf| {
-        path.extension()
-            .is_some_and(|extension| ["yaml", "yml", "json"].iter().any(|known| extension == *known))
+/// Returns an object with its name. `None` if objects of its kind are skipped.
+fn convert(
+    mut object: Value,
+    kind: &str,
+    handling: Handling,
+) -> Result<Option<(ObjectName, Object)>, String> {
+    if matches!(handling, Handling::List | Handling::Note(_) | Handling::Ignore) {
+        return Ok(None);
+    }
+    refuse_other_fields(&object, &[], &["apiVersion", "kind", "metadata", "spec", "status"])?;
+    let mut name = complete_name(&mut object)?;
+    if matches!(handling, Handling::Namespace | Handling::Node | Handling::ClusterNetworkPolicy) {
+        name.namespace.clear();
+    }
+    let policy = || json!({ "metadata": object["metadata"], "spec": object["spec"] });
+    let to_policy = |(policy, problems)| Object::Policy(policy, problems);
+    let converted = match handling {
+        Handling::Pod => Object::Pod((&typed::<Pod>(&object, &[], Refuse::Misspelt)?).into()),
+        Handling::Node => Object::Node((&typed::<Node>(&object, &[], Refuse::Misspelt)?).into()),
+        Handling::Namespace => Object::Namespace(
+            typed::<Namespace>(&object, &[], Refuse::Misspelt)?.metadata.labels.unwrap_or_default(),
+        ),
+        Handling::Service => {
+            let Service { metadata, spec, .. } = typed(&object, &[], Refuse::Misspelt)?;
+            let metadata =
+                ObjectMeta { name: metadata.name, namespace: metadata.namespace, ..ObjectMeta::default() };
+            Object::Service(Box::new(Service { metadata, spec, status: None }))
+        }
+        Handling::NetworkPolicy => {
+            to_policy(Policy::from_network_policy(&typed(&policy(), &[], Refuse::All)?))
+        }
+        Handling::ClusterNetworkPolicy => {
+            to_policy(Policy::from_cluster_network_policy(&typed(&policy(), &[], Refuse::All)?))
+        }
+        Handling::Workload(template) => workload(&object, kind, template)?,
+        Handling::List | Handling::Note(_) | Handling::Ignore => return Ok(None),
     };
-    let mut paths: Vec<_> = paths?.into_iter().filter(|path| path.is_dir() || has_extension(path)).collect();
-    paths.sort();
-    Ok(paths)
+    Ok(Some((name, converted)))
 }
 
-fn typed<T: DeserializeOwned>(object: &Value, kind: &str) -> Result<T, String> {
-    typed_at(object, kind, &[])
-}
-
-/// Reads the part of an object at this path.
-fn typed_at<T: DeserializeOwned>(object: &Value, kind: &str, path: &[&str]) -> Result<T, String> {
-    let part = path.iter().fold(object, |part, field| &part[field]);
-    serde_path_to_error::deserialize(part).map_err(|error| {
-        let field = [path.join("."), error.path().to_string()].join(".");
-        format!("{}: {}: {}", title(object, kind), field.trim_matches('.'), error.inner())
-    })
-}
-
-/// Like [`typed`], but refuses fields that the type does not have. A misspelt selector would select everything.
-fn strict<T: DeserializeOwned + Serialize>(object: &Value, kind: &str) -> Result<T, String> {
-    let found = typed(object, kind)?;
-    let understood = serde_json::to_value(&found).map_err(|error| error.to_string())?;
-    match unknown_field(&object["spec"], &understood["spec"]) {
-        Some(path) => Err(format!("{}: spec{path}: unknown field", title(object, kind))),
-        None => Ok(found),
+/// Checks the metadata, and fills in the name and the namespace as `kubectl` and the API server do.
+fn complete_name(object: &mut Value) -> Result<ObjectName, String> {
+    let part = json!({ "metadata": object["metadata"] });
+    let metadata = typed::<Namespace>(&part, &[], Refuse::All)?.metadata;
+    let name = metadata.name.or(metadata.generate_name).filter(|name| !name.is_empty());
+    let name = name.ok_or("metadata.name is missing")?;
+    let namespace = namespace(object).unwrap_or("default").to_owned();
+    if !namespace.bytes().all(|byte| byte.is_ascii_lowercase() || byte.is_ascii_digit() || byte == b'-') {
+        return Err(format!(
+            "metadata.namespace: {namespace:?} may have only small letters, digits and hyphens"
+        ));
     }
+    object["metadata"]["name"] = name.as_str().into();
+    object["metadata"]["namespace"] = namespace.as_str().into();
+    Ok(ObjectName { namespace, name })
+}
+
+/// Returns a pod of a workload, or the object that controls the workload.
+fn workload(object: &Value, kind: &str, template: &[&str]) -> Result<Object, String> {
+    let metadata: ObjectMeta = typed(object, &["metadata"], Refuse::Nothing)?;
+    let mut controllers = metadata.owner_references.into_iter().flatten();
+    if let Some(owner) = controllers.find(|owner| owner.controller == Some(true)) {
+        return Ok(Object::Controlled(format!("{}[{}]", owner.name, owner.kind)));
+    }
+    refuse_other_fields(object, template, &["metadata", "spec"])?;
+    let template: PodTemplateSpec = typed(object, template, Refuse::Misspelt)?;
+    let owner = OwnerReference {
+        kind: kind.to_owned(),
+        name: metadata.name.clone().unwrap_or_default(),
+        controller: Some(true),
+        ..OwnerReference::default()
+    };
+    let metadata = ObjectMeta {
+        name: metadata.name,
+        namespace: metadata.namespace,
+        labels: template.metadata.and_then(|metadata| metadata.labels),
+        owner_references: Some(vec![owner]),
+        ..ObjectMeta::default()
+    };
+    Ok(Object::Pod((&Pod { metadata, spec: template.spec, status: None }).into()))
+}
+
+/// Returns the namespace that an object names. Templates often print an empty one.
+fn namespace(object: &Value) -> Option<&str> {
+    object["metadata"]["namespace"].as_str().filter(|namespace| !namespace.is_empty())
 }
 
 fn title(object: &Value, kind: &str) -> String {
-    let metadata = &object["metadata"];
-    match (metadata["namespace"].as_str(), metadata["name"].as_str()) {
+    let title = match (namespace(object), object["metadata"]["name"].as_str()) {
         (Some(namespace), Some(name)) => format!("{kind} {namespace}/{name}"),
         (None, Some(name)) => format!("{kind} {name}"),
         (_, None) => kind.to_owned(),
-    }
-}
-
-/// Returns the path of the first field that `understood` has lost.
-fn unknown_field(given: &Value, understood: &Value) -> Option<String> {
-    match given {
-        Value::Object(fields) => {
-            fields.iter().filter(|(_, value)| !value.is_null()).find_map(|(name, value)| {
-                let rest = understood
-                    .get(name)
-                    .map_or_else(|| Some(String::new()), |found| unknown_field(value, found))?;
-                Some(format!(".{name}{rest}"))
-            })
-        }
-        Value::Array(items) => items.iter().enumerate().find_map(|(index, item)| {
-            Some(format!("[{index}]{}", unknown_field(item, understood.get(index)?)?))
-        }),
-        Value::Null | Value::Bool(_) | Value::Number(_) | Value::String(_) => None,
-    }
+    };
+    title.trim_start().to_owned()
 }

@@ -4,7 +4,7 @@ use super::documentation::manifests_in;
 use super::*;
 
 /// Runs the command on a folder with these files.
-fn check(files: &[(&str, &str)], args: &[&str]) -> Output {
+pub(super) fn check<T: AsRef<[u8]> + ?Sized>(files: &[(&str, &T)], args: &[&str]) -> Output {
     let dir = tempfile::tempdir().unwrap();
     for (name, text) in files {
         fs::create_dir_all(dir.path().join(name).parent().unwrap()).unwrap();
@@ -82,7 +82,7 @@ fn errors_name_file_object_and_field() {
         ("metadata: {name: x}".to_owned(), "an object has no kind"),
         ("kind: [".to_owned(), "line 1"),
     ] {
-        let output = check(&[("a/b.yml", &text), ("a/notes.txt", "not a manifest: [")], &[]);
+        let output = check(&[("a/b.yml", text.as_str()), ("a/notes.txt", "not a manifest: [")], &[]);
         assert_eq!((output.exit, output.out.as_str()), (Exit::Usage, ""), "{text}");
         assert!(
             output.err.starts_with("weave: DIR/a/b.yml: ") && output.err.contains(expected),
@@ -173,7 +173,7 @@ fn cluster_policies_decide_before_and_after_network_policies() {
 
 #[test]
 fn folder_without_workloads_is_noted() {
-    let output = check(&[], &[]);
+    let output = check::<str>(&[], &[]);
     assert_eq!(
         (output.exit, output.err.as_str()),
         (Exit::Done, "note: the manifests have no pods or workloads\n")

@@ -1,0 +1,156 @@
+//! Converts a part of a manifest to its type, and refuses the fields that the type would drop.
+//!
+//! A misspelt selector selects everything, so policies and all metadata may have only known fields. Pods get new fields
+//! with each version of Kubernetes. There, an unknown field is an error only if it resembles one of [`USED_FIELDS`].
+
+use serde::de::value::{MapDeserializer, SeqDeserializer};
+use serde::de::{DeserializeOwned, Deserializer, Error as _, IntoDeserializer, Visitor};
+use serde_json::{Error, Value};
+
+/// The fields of pods, Services and Nodes on which an answer depends.
+const USED_FIELDS: [&str; 20] = [
+    "addresses",
+    "containerPort",
+    "containers",
+    "hostNetwork",
+    "initContainers",
+    "labels",
+    "metadata",
+    "name",
+    "namespace",
+    "nodeName",
+    "phase",
+    "podIP",
+    "podIPs",
+    "port",
+    "ports",
+    "protocol",
+    "restartPolicy",
+    "selector",
+    "spec",
+    "targetPort",
+];
+
+/// Fields of all metadata that the API servers of older versions print.
+const REMOVED_FIELDS: [&str; 2] = ["clusterName", "initializers"];
+
+/// Length from which a name may have two typos. Short names such as `Pod` and `Job` differ in only two letters.
+const MIN_LEN_FOR_TWO_TYPOS: usize = 8;
+
+/// Which unknown fields are errors.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Refuse {
+    All,
+    Misspelt,
+    Nothing,
+}
+
+/// Returns the value at `path` in an object. An error begins with the path of the field.
+pub(super) fn typed<T: DeserializeOwned>(object: &Value, path: &[&str], refuse: Refuse) -> Result<T, String> {
+    let value = path.iter().fold(object, |part, field| &part[field]);
+    serde_path_to_error::deserialize(Field { name: "", value, refuse }).map_err(|error| {
+        let field = [path.join("."), error.path().to_string()].join(".");
+        format!("{}: {}", field.trim_matches('.'), error.inner()).trim_start_matches(": ").to_owned()
+    })
+}
+
+/// Returns an error if the object at `path` has other fields than `known`.
+pub(super) fn refuse_other_fields(object: &Value, path: &[&str], known: &[&str]) -> Result<(), String> {
+    let fields = path.iter().fold(object, |part, field| &part[field]).as_object();
+    match fields.into_iter().flat_map(|fields| fields.keys()).find(|name| !known.contains(&name.as_str())) {
+        Some(name) => Err(format!("{}: unknown field", [path, &[name.as_str()]].concat().join("."))),
+        None => Ok(()),
+    }
+}
+
+/// Returns whether `text` is `name`, apart from letter case and a typo or two. A typo adds, drops, changes or swaps letters.
+pub(super) fn resembles(text: &str, name: &str) -> bool {
+    fn is_within(one: &[u8], other: &[u8], typos: usize) -> bool {
+        let same = one.iter().zip(other).take_while(|(one, other)| one.eq_ignore_ascii_case(other)).count();
+        let (one, other) = (&one[same..], &other[same..]);
+        let is_swap =
+            matches!((one, other), ([a, b, ..], [c, d, ..]) if [*a, *b].eq_ignore_ascii_case(&[*d, *c]));
+        let mut skips = [(1, 0), (0, 1), (1, 1)].into_iter().chain(is_swap.then_some((2, 2)));
+        one.len().max(other.len()) <= typos
+            || typos > 0
+                && skips.any(|(here, there)| {
+                    one.get(here..)
+                        .zip(other.get(there..))
+                        .is_some_and(|(one, other)| is_within(one, other, typos - 1))
+                })
+    }
+    is_within(text.as_bytes(), name.as_bytes(), if name.len() < MIN_LEN_FOR_TWO_TYPOS { 1 } else { 2 })
+}
+
+/// A field of a manifest. It reports an error when a type wants to ignore it.
+#[derive(Clone, Copy)]
+struct Field<'a> {
+    name: &'a str,
+    value: &'a Value,
+    /// The rule of the object that has the field.
+    refuse: Refuse,
+}
+
+impl<'de> Deserializer<'de> for Field<'de> {
+    type Error = Error;
+
+    fn deserialize_any<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
+        match self.value {
+            Value::Array(items) => SeqDeserializer::new(items.iter().map(|value| Self { value, ..self }))
+                .deserialize_any(visitor),
+            Value::Object(fields) => {
+                let refuse = match (self.refuse, self.name) {
+                    (Refuse::Misspelt, "metadata") => Refuse::All,
+                    (Refuse::Misspelt, name)
+                        if !name.is_empty() && name != "status" && !USED_FIELDS.contains(&name) =>
+                    {
+                        Refuse::Nothing
+                    }
+                    (refuse, _) => refuse,
+                };
+                let fields = fields
+                    .iter()
+                    .filter(|(name, _)| self.name != "metadata" || !REMOVED_FIELDS.contains(&name.as_str()));
+                let fields = fields.map(|(name, value)| (name.as_str(), Self { name, value, refuse }));
+                MapDeserializer::new(fields).deserialize_any(visitor)
+            }
+            Value::Null | Value::Bool(_) | Value::Number(_) | Value::String(_) => {
+                self.value.deserialize_any(visitor)
+            }
+        }
+    }
+
+    fn deserialize_option<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
+        if self.value.is_null() { visitor.visit_none() } else { visitor.visit_some(self) }
+    }
+
+    fn deserialize_newtype_struct<V: Visitor<'de>>(
+        self,
+        _: &'static str,
+        visitor: V,
+    ) -> Result<V::Value, Error> {
+        visitor.visit_newtype_struct(self)
+    }
+
+    fn deserialize_ignored_any<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
+        let is_refused = match self.refuse {
+            Refuse::All => true,
+            Refuse::Misspelt => USED_FIELDS.iter().any(|used| resembles(self.name, used)),
+            Refuse::Nothing => false,
+        };
+        if is_refused { Err(Error::custom("unknown field")) } else { visitor.visit_unit() }
+    }
+
+    serde::forward_to_deserialize_any! {
+        bool i8 i16 i32 i64 u8 u16 u32 u64 f32 f64 char str string bytes byte_buf unit unit_struct seq tuple tuple_struct map
+        struct enum identifier
+    }
+}
+
+impl<'de> IntoDeserializer<'de, Error> for Field<'de> {
+    type Deserializer = Self;
+
+    fn into_deserializer(self) -> Self {
+        self
+    }
+}

@@ -1,0 +1,112 @@
+//! Finds the files with manifests, and parses them within fixed limits.
+
+use std::collections::BTreeSet;
+use std::path::{Path, PathBuf};
+use std::{fs, io};
+
+use serde_json::Value;
+
+use crate::text::{self, BOM, MAX_SETTINGS_MIB, trim};
+
+/// Maximum size of a file in MiB. `kubectl get -o yaml` prints about 10 KiB per pod.
+const MAX_FILE_MIB: usize = 128;
+/// Maximum number of keys, values and collections in a file. Real manifests have about one per 15 bytes.
+const MAX_VALUES: usize = 10_000_000;
+/// Maximum nesting. The deepest real objects are CustomResourceDefinitions, with about 40 levels.
+const MAX_DEPTH: usize = 64;
+/// How many MiB of text the aliases of a file may add. Real ones repeat labels or a container.
+const MAX_ALIAS_MIB: usize = 16;
+/// How many values the aliases of a file may add. Each can take some hundred bytes of memory.
+const MAX_ALIAS_VALUES: usize = 250_000;
+
+/// A file that was given, or found in a folder.
+pub(super) enum FoundFile {
+    /// The documents of a file in YAML or JSON.
+    Parsed(Vec<Value>),
+    /// The reason why the file is skipped, although the operator may expect it to count.
+    Skipped(&'static str),
+    /// The reason why the file or folder cannot be read.
+    Unreadable(String),
+}
+
+/// Calls `visit` for a file, or for the files below a folder, sorted by name. `folders` are those that were visited already,
+/// because links can form a cycle.
+pub(super) fn walk(path: &Path, folders: &mut BTreeSet<PathBuf>, visit: &mut impl FnMut(&Path, FoundFile)) {
+    if !path.is_dir() {
+        return visit(path, parse_file(path).map_or_else(FoundFile::Unreadable, FoundFile::Parsed));
+    }
+    let entries = match new_entries(path, folders) {
+        Ok(entries) => entries,
+        Err(error) => return visit(path, FoundFile::Unreadable(error.to_string())),
+    };
+    for path in entries.iter().filter(|path| !path.ends_with(".git")) {
+        let is = |text: Option<&std::ffi::OsStr>, known: &[&str]| {
+            text.is_some_and(|text| known.iter().any(|known| text.eq_ignore_ascii_case(known)))
+        };
+        if path.is_file()
+            && is(path.file_name(), &["kustomization", "kustomization.yaml", "kustomization.yml"])
+        {
+            visit(path, FoundFile::Skipped(KUSTOMIZATION));
+        } else if path.is_dir() || is(path.extension(), &["yaml", "yml", "json"]) {
+            walk(path, folders, visit);
+        } else if path.is_file() && mentions_policy(path) {
+            visit(
+                path,
+                FoundFile::Skipped(
+                    "a file with a policy, because its name does not end in .yaml, .yml or .json",
+                ),
+            );
+        }
+    }
+}
+
+/// The reason why a kustomization is skipped.
+pub(super) const KUSTOMIZATION: &str = "a kustomization, whose namespace, labels and patches do not apply: check the output of `kubectl kustomize` instead";
+
+/// Returns the entries of a folder, or nothing if it was visited already.
+fn new_entries(folder: &Path, visited: &mut BTreeSet<PathBuf>) -> io::Result<BTreeSet<PathBuf>> {
+    if !visited.insert(folder.canonicalize()?) {
+        return Ok(BTreeSet::new());
+    }
+    fs::read_dir(folder)?.map(|entry| Ok(entry?.path())).collect()
+}
+
+/// Returns whether a small text file has a line such as `kind: NetworkPolicy`.
+fn mentions_policy(path: &Path) -> bool {
+    let is_kind = |line: &str| {
+        line.contains("kind") && trim(line).trim_end_matches([',', '"']).ends_with("NetworkPolicy")
+    };
+    text::read_file(path, MAX_SETTINGS_MIB).is_ok_and(|text| text.lines().any(is_kind))
+}
+
+fn parse_file(path: &Path) -> Result<Vec<Value>, String> {
+    let text = text::read_file(path, MAX_FILE_MIB).map_err(|error| error.to_string())?;
+    // `cat` leaves the mark of each file at the beginning of a line.
+    let text = text.trim_start_matches(BOM).replace("\n\u{feff}", "\n");
+    // The parser counts what an alias repeats. Without aliases, a file has fewer values than bytes.
+    let options = serde_saphyr::options! {
+        budget: serde_saphyr::budget! {
+            max_nodes: MAX_VALUES.min(text.len() + MAX_ALIAS_VALUES),
+            max_total_scalar_bytes: text.len() + (MAX_ALIAS_MIB << 20),
+            max_depth: MAX_DEPTH,
+            max_events: usize::MAX,
+            max_documents: usize::MAX,
+            max_aliases: usize::MAX,
+            max_anchors: usize::MAX,
+            max_merge_keys: usize::MAX,
+            enforce_alias_anchor_ratio: false,
+        },
+        with_snippet: false,
+    };
+    serde_saphyr::from_multiple_with_options(&text, options).map_err(|error| {
+        let error = error.to_string();
+        // The parser wraps this error in others if an alias causes it.
+        if !error.contains("budget breached") {
+            return error;
+        }
+        format!(
+            "it exceeds a limit: {MAX_VALUES} values and {MAX_DEPTH} levels; aliases may add {MAX_ALIAS_VALUES} values \
+             and {MAX_ALIAS_MIB} MiB"
+        )
+    })
+}

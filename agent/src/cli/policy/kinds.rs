@@ -1,0 +1,144 @@
+//! Decides by kind and API version whether an object is read, refused as misspelt, or skipped with or without a note.
+
+use serde_json::Value;
+
+use super::fields::resembles;
+use super::files::KUSTOMIZATION;
+
+/// What to do with an object.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Handling {
+    List,
+    Pod,
+    Namespace,
+    Node,
+    Service,
+    NetworkPolicy,
+    ClusterNetworkPolicy,
+    /// Read the template of pods at this path.
+    Workload(&'static [&'static str]),
+    /// Skip the object, and print this reason.
+    Note(&'static str),
+    /// Skip the object, which has no effect on connections.
+    Ignore,
+}
+
+const WORKLOAD: Handling = Handling::Workload(&["spec", "template"]);
+
+/// The kinds that are read, with their API version.
+const KINDS: [(&str, &str, Handling); 14] = [
+    ("List", "v1", Handling::List),
+    ("Pod", "v1", Handling::Pod),
+    ("Namespace", "v1", Handling::Namespace),
+    ("Node", "v1", Handling::Node),
+    ("Service", "v1", Handling::Service),
+    ("NetworkPolicy", "networking.k8s.io/v1", Handling::NetworkPolicy),
+    ("ClusterNetworkPolicy", "policy.networking.k8s.io/v1alpha2", Handling::ClusterNetworkPolicy),
+    ("Deployment", "apps/v1", WORKLOAD),
+    ("StatefulSet", "apps/v1", WORKLOAD),
+    ("DaemonSet", "apps/v1", WORKLOAD),
+    ("ReplicaSet", "apps/v1", WORKLOAD),
+    ("ReplicationController", "v1", WORKLOAD),
+    ("Job", "batch/v1", WORKLOAD),
+    ("CronJob", "batch/v1", Handling::Workload(&["spec", "jobTemplate", "spec", "template"])),
+];
+
+const NO_MANIFEST: Handling = Handling::Note("a document that is no Kubernetes object");
+const FOREIGN_POLICY: Handling = Handling::Note("a policy that weave does not enforce");
+
+/// Returns what to do with an object. `kind` and `version` are empty if it has none.
+pub(super) fn classify(object: &Value, kind: &str, version: &str) -> Result<Handling, String> {
+    let group = group_of(version);
+    if group == "kustomize.config.k8s.io" || kind == "Kustomization" && version.is_empty() {
+        return Ok(Handling::Note(KUSTOMIZATION));
+    }
+    if kind.is_empty() {
+        return if resembles_object(object) {
+            Err("an object has no kind".to_owned())
+        } else {
+            Ok(NO_MANIFEST)
+        };
+    }
+    // The group of a custom resource has a dot. Other projects have kinds with the same names as Kubernetes.
+    let is_kubernetes = !group.contains('.')
+        || group.ends_with(".k8s.io")
+        || KINDS.iter().any(|(_, version, _)| resembles(group, group_of(version)));
+    let item_kind = kind.strip_suffix("List").unwrap_or(kind);
+    let is_admin_policy = item_kind.ends_with("AdminNetworkPolicy");
+    match KINDS.iter().find(|(known, ..)| resembles(kind, known) || resembles(item_kind, known)) {
+        _ if kind.ends_with("List") && object["items"].is_array() => Ok(Handling::List),
+        Some(&(known, wanted, handling)) if known == kind => {
+            // All versions of a workload have the same template, and other projects copy it.
+            let is_readable = matches!(handling, Handling::Workload(_))
+                && (group == group_of(wanted)
+                    || group == "extensions"
+                    || !is_kubernetes && has_template(object));
+            if version.is_empty() || version == wanted || is_readable {
+                Ok(handling)
+            } else if is_kubernetes {
+                Err(format!("unknown apiVersion {version:?}: write {wanted}"))
+            } else {
+                Ok(skipped(object, kind, version))
+            }
+        }
+        Some((known, ..)) if is_kubernetes && *known == item_kind => Ok(Handling::List),
+        Some((known, ..)) if is_kubernetes => Err(format!("unknown kind {kind:?}: write {known}")),
+        None if is_kubernetes && !is_admin_policy && resembles_policy(object, kind) => {
+            Err(format!("unknown kind {kind:?}: write NetworkPolicy or ClusterNetworkPolicy"))
+        }
+        Some(_) | None => Ok(skipped(object, kind, version)),
+    }
+}
+
+/// Returns whether a document without a kind was meant as a Kubernetes object, or as an array of them.
+pub(super) fn resembles_object(document: &Value) -> bool {
+    let has_group = document["apiVersion"].as_str().is_some_and(|version| version.contains('/'));
+    has_group
+        || document["metadata"]["name"].is_string()
+        || resembles_policy(document, "")
+        || document["items"].as_array().is_some_and(|items| items.iter().any(resembles_object))
+}
+
+/// Returns the note for an object of a kind that is not read, or [`Handling::Ignore`] if it needs none.
+fn skipped(object: &Value, kind: &str, version: &str) -> Handling {
+    if resembles_policy(object, kind) || ["AuthorizationPolicy", "EgressFirewall"].contains(&kind) {
+        FOREIGN_POLICY
+    } else if contains_policy(object) {
+        Handling::Note("an object with a policy in it")
+    } else if has_template(object) {
+        Handling::Note("a workload of an unknown kind")
+    } else if version.is_empty() && !resembles_object(object) {
+        NO_MANIFEST
+    } else {
+        Handling::Ignore
+    }
+}
+
+fn group_of(version: &str) -> &str {
+    version.split_once('/').map_or("", |(group, _)| group)
+}
+
+fn has_template(object: &Value) -> bool {
+    object["spec"]["template"]["spec"]["containers"].is_array()
+}
+
+fn resembles_policy(object: &Value, kind: &str) -> bool {
+    let kind = kind.to_ascii_lowercase();
+    let spec = &object["spec"];
+    ["networkpolic", "netpol"].iter().any(|part| kind.contains(part))
+        || !spec["podSelector"].is_null()
+        || ["policyTypes", "ingress", "egress"].iter().any(|field| spec[field].is_array())
+}
+
+/// Returns whether a value has a policy at any depth, as templates and bundles of other tools do.
+fn contains_policy(value: &Value) -> bool {
+    match value {
+        Value::Array(items) => items.iter().any(contains_policy),
+        Value::Object(fields) => {
+            value["kind"].as_str().is_some_and(|kind| kind.ends_with("NetworkPolicy"))
+                && value["spec"].is_object()
+                || fields.values().any(contains_policy)
+        }
+        Value::Null | Value::Bool(_) | Value::Number(_) | Value::String(_) => false,
+    }
+}
