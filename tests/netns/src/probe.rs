@@ -227,8 +227,9 @@ fn udp_flow(server: SocketAddr, interval: Duration, stop: &AtomicBool) -> Result
     let socket = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0))?;
     let (mut report, mut gaps) = (FlowReport::default(), GapTimer::new());
     let (mut echoed, mut next) = (BTreeSet::new(), Instant::now());
+    let mut last_sent = next;
     // After the last message, the flow waits for echoes that are still on their way.
-    while !stop.load(Ordering::Relaxed) || next.elapsed() < REPLY_TIMEOUT {
+    while !stop.load(Ordering::Relaxed) || last_sent.max(next).elapsed() < REPLY_TIMEOUT {
         if !stop.load(Ordering::Relaxed) && next <= Instant::now() {
             // Without a route to the server, only this message is lost.
             if let Err(error) = socket.send_to(&message(report.sent), server) {
@@ -236,7 +237,7 @@ fn udp_flow(server: SocketAddr, interval: Duration, stop: &AtomicBool) -> Result
                 report.last_error = Some(error.to_string());
             }
             report.sent += 1;
-            next += interval;
+            (next, last_sent) = (next + interval, Instant::now());
         }
         let left = next.saturating_duration_since(Instant::now());
         socket.set_read_timeout(Some(left.clamp(Duration::from_millis(1), POLL_INTERVAL)))?;

@@ -149,22 +149,22 @@ fn logged_path_changes(host: &Host) -> Vec<String> {
 }
 
 #[test]
-fn reordered_packets_all_arrive_with_fastdp() {
+fn timed_reordered_packets_all_arrive_with_fastdp() {
     run_in_lab(|lab| reordered(lab, PathKind::Fastdp));
 }
 
 #[test]
-fn reordered_packets_all_arrive_with_sleeve() {
+fn timed_reordered_packets_all_arrive_with_sleeve() {
     run_in_lab(|lab| reordered(lab, PathKind::Sleeve));
 }
 
 #[test]
-fn reordered_packets_all_arrive_with_quic() {
+fn timed_reordered_packets_all_arrive_with_quic() {
     run_in_lab(|lab| reordered(lab, PathKind::Quic));
 }
 
 #[test]
-fn reordered_packets_all_arrive_with_relay() {
+fn timed_reordered_packets_all_arrive_with_relay() {
     run_in_lab(|lab| reordered(lab, PathKind::Relay));
 }
 

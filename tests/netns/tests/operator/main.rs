@@ -2,7 +2,9 @@
 
 mod check;
 mod doctor;
+mod installation;
 mod joining;
+mod optimised_build;
 mod prometheus;
 mod readme;
 mod robustness;

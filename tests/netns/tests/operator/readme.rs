@@ -1,4 +1,6 @@
 //! Follows README.md on two new nodes: runs the blocks `sh`, in which it installs, starts, checks, updates and removes weave.
+//!
+//! `make test-install` runs this test again, with the programs of `cargo install`.
 
 use std::fs::File;
 use std::path::PathBuf;
@@ -8,7 +10,11 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, ensure};
 use weave_netns::{Host, Lab, command, eventually, run_in_lab};
 
+use crate::installation::{self, Shell};
+
 const TIMEOUT: Duration = Duration::from_secs(30);
+/// The command of the README that follows the installation.
+const CHECK: &str = "weave check";
 /// Gives a process its own directories, in which the commands write. `ip netns exec` has unshared the mounts.
 const NEW_MACHINE: &str = "set -e; mount -t tmpfs none /run; cp -a /etc /run/etc; mount --bind /run/etc /etc; \
     for dir in /opt /var/lib /usr/local; do mount -t tmpfs none $dir; done; mkdir /usr/local/bin; touch /run/ready; exec sleep 1000";
@@ -17,8 +23,6 @@ const NEW_MACHINE: &str = "set -e; mount -t tmpfs none /run; cp -a /etc /run/etc
 struct Machine {
     name: String,
     log: PathBuf,
-    /// The folder of the built programs.
-    programs: PathBuf,
     /// The process that keeps the mounts, and the agent.
     processes: Vec<Child>,
 }
@@ -28,24 +32,19 @@ impl Machine {
         let mut keeper = command::line(&format!("ip netns exec {} sh -c", host.label()));
         let keeper = keeper.arg(NEW_MACHINE).stdin(Stdio::null()).spawn().context("starting a machine")?;
         let log = host.folder().join("readme.log");
-        let programs = host.shim_program().parent().context("the programs have no folder")?.to_owned();
-        let machine = Self { name: host.name().to_owned(), log, programs, processes: vec![keeper] };
+        let machine = Self { name: host.name().to_owned(), log, processes: vec![keeper] };
         eventually(TIMEOUT, "the machine is ready", || machine.run("test -e /run/ready"))?;
+        machine.run(&format!("cp {} {} .", host.agent_program().display(), host.shim_program().display()))?;
+        installation::prepare(&machine)?;
         Ok(machine)
     }
 
-    /// Returns a shell on the machine, in the folder with the built programs.
+    /// Returns a shell on the machine, in the folder with its copy of the programs.
     fn shell(&self, line: &str) -> std::process::Command {
         let mut shell =
             command::line(&format!("nsenter --target {} --mount --net sh -ec", self.processes[0].id()));
-        shell.arg(format!("cd {}; {line}", self.programs.display())).stdin(Stdio::null());
+        shell.arg(format!("cd /opt; {line}")).stdin(Stdio::null());
         shell
-    }
-
-    fn run(&self, line: &str) -> Result<()> {
-        let done = command::finish(self.shell(line), "")?;
-        ensure!(done.success(), "{line} on {}: {}\n{}", self.name, done.output(), self.output());
-        Ok(())
     }
 
     /// Starts an agent, which stays in the foreground.
@@ -59,6 +58,14 @@ impl Machine {
     /// Returns what the agent has printed.
     fn output(&self) -> String {
         std::fs::read_to_string(&self.log).unwrap_or_default()
+    }
+}
+
+impl Shell for Machine {
+    fn run(&self, line: &str) -> Result<String> {
+        let done = command::finish(self.shell(line), "")?;
+        ensure!(done.success(), "{line} on {}: {}\n{}", self.name, done.output(), self.output());
+        Ok(done.stdout)
     }
 }
 
@@ -90,6 +97,7 @@ fn follow(lab: &Lab, page: &str) -> Result<()> {
         .map(|name| lab.host(name).and_then(|host| Machine::new(&host)))
         .into_iter()
         .collect::<Result<Vec<_>>>()?;
+    ensure!(commands(page).contains(&CHECK), "the README does not check the installation");
     for line in commands(page) {
         if line == "weave launch" {
             machines[0].launch(line)?;
@@ -107,6 +115,9 @@ fn follow(lab: &Lab, page: &str) -> Result<()> {
                 // The agents need a moment to start and to connect.
                 eventually(TIMEOUT, line, || machine.run(line))?;
             }
+        }
+        if line == CHECK {
+            installation::ensure_pods_communicate([&machines[0], &machines[1]], "/opt/cni/bin")?;
         }
     }
     for machine in &machines {

@@ -8,6 +8,8 @@ use anyhow::{Context as _, Result, ensure};
 use weave_netns::wait::eventually;
 use weave_netns::{Host, Lab, cgroup, command, run_in_lab};
 
+use crate::installation::{self, Shell};
+
 const TIMEOUT: Duration = Duration::from_secs(30);
 const BUILD: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../deploy/debian/build.sh");
 
@@ -63,20 +65,23 @@ impl SystemdNode {
         let packages = packages.display().to_string();
         let mut command = command::words("bash", ["-c", ENTER, "enter", &group, BOOT, &packages]);
         command.stdout(std::process::Stdio::null()).stderr(std::process::Stdio::null());
-        Ok(Self { unshare: host.ns()?.start(command)?, group })
-    }
-
-    /// Runs a shell command on the node. Returns its output.
-    fn run(&self, line: &str) -> Result<String> {
-        let parent = self.unshare.id();
-        let children = std::fs::read_to_string(format!("/proc/{parent}/task/{parent}/children"))?;
-        let init = children.split_whitespace().next().context("systemd has not started")?;
-        command::succeed(command::words("nsenter", ["-a", "-t", init, "bash", "-c", line]), "")
+        let node = Self { unshare: host.ns()?.start(command)?, group };
+        eventually(TIMEOUT, "systemd runs", || node.run("systemctl is-active basic.target"))?;
+        Ok(node)
     }
 
     fn ensure_ready(&self) -> Result<()> {
         let ready = self.run("systemctl is-active weave && weave status && test -S /run/weave/cni.sock");
         ready.map(drop).with_context(|| self.run("tail -n 20 /var/log/weave.log").unwrap_or_default())
+    }
+}
+
+impl Shell for SystemdNode {
+    fn run(&self, line: &str) -> Result<String> {
+        let parent = self.unshare.id();
+        let children = std::fs::read_to_string(format!("/proc/{parent}/task/{parent}/children"))?;
+        let init = children.split_whitespace().next().context("systemd has not started")?;
+        command::succeed(command::words("nsenter", ["-a", "-t", init, "bash", "-c", line]), "")
     }
 }
 
@@ -189,7 +194,6 @@ fn debian_package_installs_updates_and_removes_the_agent() {
     run_in_lab(|lab| {
         let host = lab.host("node")?;
         let node = SystemdNode::start(&host, &build_packages(lab)?)?;
-        eventually(TIMEOUT, "systemd runs", || node.run("systemctl is-active basic.target"))?;
         let has_network =
             || Ok::<_, anyhow::Error>(host.ns()?.has_link("weave")? && host.ns()?.has_link("weave-vx")?);
 
@@ -217,5 +221,26 @@ fn debian_package_installs_updates_and_removes_the_agent() {
             .with_context(|| format!("files remain: {output}"))?;
 
         replace_manual_installation(&node)
+    })
+}
+
+#[test]
+fn debian_package_connects_pods_of_two_nodes_beside_a_firewall() {
+    run_in_lab(|lab| {
+        let packages = build_packages(lab)?;
+        let first = SystemdNode::start(&*lab.host("first")?, &packages)?;
+        let other = SystemdNode::start(&*lab.host("other")?, &packages)?;
+        for node in [&first, &other] {
+            installation::prepare(node)?;
+            node.run("dpkg -i /packages/0.0.1.deb")?;
+        }
+        // The steps that the package prints.
+        let joins = first.run("systemctl enable --now weave && weave prime && weave token")?;
+        let token = joins.split_whitespace().last().context("no token")?;
+        other.run(&format!(
+            "echo WEAVE_TOKEN={token} >> /etc/weave/weave.env && systemctl enable --now weave"
+        ))?;
+        eventually(TIMEOUT, "the other agent is ready", || other.ensure_ready())?;
+        installation::ensure_pods_communicate([&first, &other], "/usr/lib/cni")
     })
 }

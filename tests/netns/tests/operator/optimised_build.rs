@@ -1,0 +1,180 @@
+//! The optimised agent writes the rules that its source describes, and uses its memory correctly.
+//!
+//! Unit tests compare the same golden files with the development build. A fault of the optimiser shows only here.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::{Context as _, Result, ensure};
+use serde_json::json;
+use weave_netns::ns::Netns;
+use weave_netns::probe::{self, PORT};
+use weave_netns::{AgentOptions, Host, Lab, Pod, command, eventually, netfilter, run_in_lab};
+use weave_policy::{ClusterState, Compiler, Labels, NamedPort, ObjectName, Policy, Protocol, nftables};
+
+const GOLDEN_FIREWALL: &str = include_str!("../../../../agent/src/firewall/render/golden.nft");
+/// The address of the node in [`GOLDEN_FIREWALL`].
+const GOLDEN_ADDRESS: &str = "10.33.0.1";
+const GOLDEN_POLICIES: &str = include_str!("../../../../agent/src/policy/table/golden.nft");
+/// The chains of [`GOLDEN_POLICIES`] that do not depend on the policies.
+const FIXED_CHAINS: [&str; 5] = ["forward", "input", "deny_egress", "deny_ingress", "reserve_labels"];
+/// The namespace that the lab names in CNI_ARGS.
+const NAMESPACE: &str = "lab";
+/// Long enough for an agent under valgrind on a busy machine.
+const TIMEOUT: Duration = Duration::from_secs(90);
+
+/// Two nodes with encryption. The first has a firewall that drops forwarded packets, and a server with policies.
+struct Scene {
+    hosts: Vec<Arc<Host>>,
+    server: Pod,
+    friend: Pod,
+    stranger: Pod,
+    cluster: ClusterState,
+}
+
+impl Scene {
+    /// Creates the pods, then restarts the first agent with policies. `wrapper` is the program that runs it.
+    fn new(lab: &Lab, wrapper: &[&str]) -> Result<Self> {
+        let encrypted =
+            |options: AgentOptions| options.secret(&"0123456789abcdef".repeat(3)).flag("--encrypt");
+        let hosts = lab.mesh_with(&["a", "b"], encrypted)?;
+        let (server, friend, stranger) =
+            (hosts[0].pod("server")?, hosts[1].pod("friend")?, hosts[1].pod("stranger")?);
+        let cluster = cluster(&[&server, &friend, &stranger])?;
+        let host = &hosts[0];
+        host.stop_agent()?;
+        // The next agent writes all tables again.
+        host.ns()?.nft("flush ruleset")?;
+        host.ns()?.run("iptables -P FORWARD DROP")?;
+        // Without an API server, the agent enforces the policies that it has saved.
+        std::fs::write(host.data_dir().join("network-policies.json"), serde_json::to_vec(&cluster)?)?;
+        let account = service_account(host)?;
+        let mut options = encrypted(AgentOptions::with_peers(&[&hosts[1]])).flags(&[
+            "--kubernetes",
+            "--node-name=a",
+            "--api-server=https://127.0.0.1:6443",
+            &format!("--service-account={account}"),
+            &format!("--cni-bin-dir={}", host.cni_bin_dir().display()),
+            &format!("--cni-conf-dir={}", host.cni_conf_dir().display()),
+        ]);
+        options.wrapper = wrapper.iter().map(|word| (*word).to_owned()).collect();
+        host.launch(&options)?;
+        eventually(TIMEOUT, "the agent is ready", || host.weave(&["status"]))?;
+        eventually(TIMEOUT, "a pod is attached", || host.pod("guest"))?.detach(host)?;
+        eventually(TIMEOUT, "the agent enforces the policies", || {
+            let rules = host.ns()?.run("nft list map inet weave_policy ingress")?;
+            ensure!(rules.contains(&server.address().to_string()), "{rules}");
+            Ok(())
+        })?;
+        Ok(Self { hosts, server, friend, stranger, cluster })
+    }
+}
+
+/// Writes the files of a service account, and returns their folder.
+fn service_account(host: &Host) -> Result<String> {
+    let folder = host.folder().display().to_string();
+    let request = "openssl req -x509 -newkey ed25519 -nodes -subj /CN=lab";
+    command::succeed(command::line(&format!("{request} -keyout {folder}/ca.key -out {folder}/ca.crt")), "")?;
+    std::fs::write(host.folder().join("token"), "token")?;
+    std::fs::write(host.folder().join("namespace"), "kube-system")?;
+    Ok(folder)
+}
+
+/// Returns the pods, and a policy for the server with each kind of peer and port. Only the friend may connect to it.
+fn cluster(pods: &[&Pod]) -> Result<ClusterState> {
+    let friend = json!([{"podSelector": {"matchLabels": {"name": "friend"}}}]);
+    let block = json!([{"ipBlock": {"cidr": "192.0.2.0/24", "except": ["192.0.2.128/25"]}}]);
+    let spec = json!({
+        "podSelector": {"matchLabels": {"name": "server"}},
+        "policyTypes": ["Ingress", "Egress"],
+        "ingress": [{"from": friend, "ports": [{"port": PORT}]}, {"from": block}, {"ports": [{"port": 80, "endPort": 90}]}],
+        "egress": [{"to": friend, "ports": [{"port": "web"}]}, {"to": block, "ports": [{"port": 53, "protocol": "UDP"}]}],
+    });
+    let object = json!({"metadata": {"namespace": NAMESPACE, "name": "server"}, "spec": spec});
+    let (policy, problems) = Policy::from_network_policy(&serde_json::from_value(object)?);
+    ensure!(problems.is_empty(), "{problems:?}");
+    let pods = pods.iter().map(|pod| weave_policy::Pod {
+        namespace: NAMESPACE.to_owned(),
+        name: pod.name().to_owned(),
+        labels: Labels::from([("name".to_owned(), pod.name().to_owned())]),
+        addresses: vec![pod.address().into()],
+        ports: vec![NamedPort { name: "web".to_owned(), protocol: Protocol::Tcp, number: PORT }],
+        ..weave_policy::Pod::default()
+    });
+    Ok(ClusterState {
+        pods: pods.map(|pod| (pod.object_name(), pod)).collect(),
+        namespaces: [(NAMESPACE.to_owned(), Labels::new())].into(),
+        policies: [(policy.object_name(), policy)].into(),
+        ..ClusterState::default()
+    })
+}
+
+/// Splits the output of `nft list table` into its chains, sets and maps, by their first lines.
+fn objects(listed: &str) -> BTreeMap<&str, &str> {
+    let (_, body) = listed.split_once('\n').unwrap_or_default();
+    body.split("\n\t}\n").filter_map(|object| object.trim().split_once(" {\n")).collect()
+}
+
+/// Checks that two namespaces have the same table. Compares only objects whose first line starts with `kind`.
+fn ensure_equal(written: &Netns, expected: &Netns, table: &str, kind: &str) -> Result<()> {
+    let list = |namespace: &Netns| namespace.run(&format!("nft list table {table}"));
+    let listed = [list(written)?, list(expected)?];
+    let [mut written, mut expected] = listed.each_ref().map(|listed| objects(listed));
+    for objects in [&mut written, &mut expected] {
+        objects.retain(|name, _| name.starts_with(kind));
+    }
+    ensure!(!expected.is_empty() && written == expected, "written:\n{}\nexpected:\n{}", listed[0], listed[1]);
+    Ok(())
+}
+
+#[test]
+fn rules_in_the_kernel_are_those_of_the_golden_files() {
+    run_in_lab(|lab| {
+        let Scene { hosts, server, cluster, .. } = &Scene::new(lab, &[])?;
+        let (node, reference) = (hosts[0].ns()?, hosts[0].bare_pod("reference")?);
+
+        let address = hosts[0].weave(&["expose"])?;
+        reference.nft(&GOLDEN_FIREWALL.replace(GOLDEN_ADDRESS, address.trim()))?;
+        for table in ["inet weave", "bridge weave"] {
+            ensure_equal(&node, &reference, table, "chain")?;
+        }
+
+        let listed = node.run("nft list table inet weave_policy")?;
+        let (written, golden) = (objects(&listed), objects(GOLDEN_POLICIES));
+        for chain in FIXED_CHAINS.map(|name| format!("chain {name}")) {
+            let golden = golden.get(chain.as_str()).with_context(|| format!("no golden {chain}"))?;
+            ensure!(written.get(chain.as_str()) == Some(golden), "{chain} differs:\n{listed}");
+        }
+        // This test's own copy of the policy compiler is not optimised.
+        let mut compiler = Compiler::new(cluster.clone());
+        compiler.set_attached([(server.address(), ObjectName::new(NAMESPACE, server.name()))].into());
+        let messages = nftables::replacement(compiler.ruleset());
+        reference.enter(|| netfilter::send(&netfilter::open()?, &messages))??;
+        ensure_equal(&node, &reference, "inet weave_policy", "")
+    });
+}
+
+#[test]
+fn timed_valgrind_finds_no_fault_in_start_policies_trace_and_stop() {
+    run_in_lab(|lab| {
+        let Scene { hosts, server, friend, stranger, .. } =
+            &Scene::new(lab, &["valgrind", "--fair-sched=yes"])?;
+        let host = &hosts[0];
+        let _serves = server.serve()?;
+        eventually(TIMEOUT, "the friend connects", || probe::ask_tcp(friend.ns(), server.service()))?;
+        ensure!(probe::ask_tcp(stranger.ns(), server.service()).is_err(), "the stranger connects");
+        for (from, result) in [(friend, "TCP 7000"), (stranger, "drops the packet by the network policies")] {
+            eventually(TIMEOUT, "the trace reaches the server's node", || {
+                let ends = [from.address().to_string(), server.service().to_string()];
+                let output = host.try_weave(&["trace", &ends[0], &ends[1]])?.output();
+                ensure!(output.contains(result), "{output}");
+                Ok(())
+            })?;
+        }
+        let status = host.stop_agent()?;
+        let log = host.log();
+        ensure!(status.success() && log.contains("ERROR SUMMARY: 0 errors"), "{status}:\n{log}");
+        Ok(())
+    });
+}
