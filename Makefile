@@ -1,7 +1,7 @@
 # `make help` lists the targets.
 #
-# Tests and the demonstration use the development build, so that everything is compiled only once. It also checks
-# overflows and debug assertions. Its dependencies are optimised. Benchmarks use the release build, as operators do.
+# The namespace and Kubernetes tests, the demonstration and the benchmarks run the programs that operators run: those of
+# `make build` and `make image`. Unit tests and simulations use the development build, which checks overflows.
 
 SHELL := /bin/bash
 .SHELLFLAGS := -euo pipefail -c
@@ -12,7 +12,7 @@ export KEEP
 export RUST_LIB_BACKTRACE ?= 0
 
 LOCKED := --locked
-BINARIES := weave-agent weave-cni weave-netns
+PROGRAMS := weave-agent weave-cni
 HAVE_NEXTEST := $(shell command -v cargo-nextest 2>/dev/null)
 
 # Program and its Debian package. `make tools` installs only missing ones.
@@ -20,9 +20,9 @@ TOOLS := cc:gcc make:make ip:iproute2 nft:nftables iptables-restore:iptables tcp
          conntrack:conntrack ethtool:ethtool strace:strace /usr/lib/cni/bridge:containernetworking-plugins \
          containerd:containerd runc:runc podman:podman busybox:busybox-static nsenter:util-linux tc:iproute2 \
          openssl:openssl curl:curl ipset:ipset dnsmasq:dnsmasq-base systemd-analyze:systemd \
-         chromium:chromium
+         chromium:chromium valgrind:valgrind shellcheck:shellcheck git:git
 
-.PHONY: help demo demo-clean test test-unit test-netns k8s-test k8s-ci k8s manifest image lint bench bench-instructions bench-tools release release-tools test-arm64 tools build clean
+.PHONY: help demo demo-clean test test-unit test-netns test-install test-mir k8s-test k8s-ci k8s manifest image lint bench bench-instructions bench-tools release release-tools test-arm64 tools build clean
 
 help: ## show this text
 	@echo "weave: an overlay network for containers"
@@ -35,13 +35,11 @@ help: ## show this text
 	@echo "  make k8s KEEP=1             keep a cluster with weave running until you press Enter"
 	@echo "  make bench PARTS=cni        run only one part: dataplane tunnels cni tables policies rest handmade"
 
-demo: tools ## start three nodes with six pods, kill an agent, switch off a node, and clean up (root)
-	@cargo build $(LOCKED) --workspace --bins
-	@target/debug/demo
+demo: tools build ## start three nodes with six pods, kill an agent, switch off a node, and clean up (root)
+	@cargo run $(LOCKED) --quiet -p weave-netns --bin demo
 
 demo-clean: ## remove the nodes that `make demo KEEP=1` kept
-	@cargo build $(LOCKED) --workspace --bins
-	@target/debug/demo --clean
+	@cargo run $(LOCKED) --quiet -p weave-netns --bin demo -- --clean
 
 test: test-unit test-netns ## run all tests except those on Kubernetes (root)
 
@@ -50,13 +48,15 @@ test-unit: tools ## run the unit, property and documentation tests
 ifdef HAVE_NEXTEST
 	cargo nextest run $(LOCKED) --workspace
 else
-	cargo test $(LOCKED) --workspace --lib --bins
+	cargo test $(LOCKED) --workspace --exclude weave-netns --exclude weave-k8s --lib --bins --tests
 endif
 	cargo test $(LOCKED) --workspace --doc
 
 ONLY ?=
 
-test-netns: tools ## run the tests in network namespaces, one after the other (root)
+NETNS_TESTS := cargo test $(LOCKED) --workspace --test network --test runtimes --test operator --
+
+test-netns: tools build ## run the tests in network namespaces (root)
 	tests/netns/fetch-nft.sh
 	tests/netns/fetch-runtimes.sh
 	tests/netns/fetch-prometheus.sh
@@ -66,8 +66,20 @@ test-netns: tools ## run the tests in network namespaces, one after the other (r
 ifdef HAVE_NEXTEST
 	cargo nextest run $(LOCKED) --workspace --profile netns $(ONLY)
 else
-	cargo test $(LOCKED) --workspace --exclude weave-k8s --test '*' -- --test-threads=1 $(ONLY)
+	$(NETNS_TESTS) --test-threads=6 --skip ::timed_ $(ONLY)
+	$(NETNS_TESTS) --test-threads=1 $(or $(ONLY),::timed_)
 endif
+
+# Cargo takes the last commit, not the files of the clone. It reuses the dependencies that `make build` has compiled.
+test-install: tools build ## install the last commit with `cargo install`, and follow the README with it (root)
+	clone=$$PWD && outside=$$(mktemp -d) && trap 'rm -rf "$$outside"' EXIT && \
+	(cd "$$outside" && CARGO_BUILD_BUILD_DIR="$$clone/target" \
+	  cargo install --locked --root . --git "file://$$clone" $(PROGRAMS)) && \
+	WEAVE_BIN_DIR="$$outside/bin" cargo test $(LOCKED) --workspace --test operator readme::
+
+test-mir: ## check that the release build has no call that rustc translates wrongly: tests/mir/rustc.sh
+	tests/mir/self-test.sh
+	RUSTC_WORKSPACE_WRAPPER="$$PWD/tests/mir/rustc.sh" cargo build $(LOCKED) --release $(addprefix -p ,$(PROGRAMS))
 
 k8s-test: tools ## run the tests on a real Kubernetes, which is built once outside the clone (root)
 	cargo build $(LOCKED) --workspace --bins --tests
@@ -96,15 +108,18 @@ manifest: ## write deploy/weave-daemonset.yaml from the Helm chart
 IMAGE_TARGET := $(shell uname -m)-unknown-linux-gnu
 IMAGE := target/weave-image.tar
 
-image: ## build the container image offline: target/weave-image.tar
-	cargo build $(LOCKED) --release -p weave-agent
+image: build ## build the container image offline: target/weave-image.tar
 	RUSTFLAGS="-C target-feature=+crt-static" cargo build $(LOCKED) --release -p weave-cni --target $(IMAGE_TARGET)
 	@rm -rf target/image && mkdir -p target/image
 	@cp target/release/weave target/$(IMAGE_TARGET)/release/weave-net target/image/
 	@deploy/image/build.sh target/image $(IMAGE)
 
-lint: ## check formatting, clippy, documentation and licences; warnings are errors
+# These two scripts are older than the check.
+SCRIPTS = .ci/run $(filter-out deploy/release/sbom.sh tests/netns/debian.sh,$(shell git ls-files '*.sh'))
+
+lint: tools ## check formatting, clippy, scripts, documentation and licences; warnings are errors
 	cargo fmt --all --check
+	shellcheck --external-sources --source-path=SCRIPTDIR $(SCRIPTS)
 	cargo clippy $(LOCKED) --workspace --all-targets -- -D warnings
 	RUSTDOCFLAGS="-D warnings -A rustdoc::private-intra-doc-links" cargo doc $(LOCKED) --workspace --no-deps --document-private-items
 	@if command -v cargo-deny >/dev/null; then cargo deny check bans licenses sources; \
@@ -113,8 +128,8 @@ lint: ## check formatting, clippy, documentation and licences; warnings are erro
 PARTS ?=
 ROUNDS ?= 7
 
-bench: tools ## compare the speed with hand-made networks; writes target/bench.json (root)
-	cargo build $(LOCKED) --release $(addprefix -p ,$(BINARIES))
+bench: tools build ## compare the speed with hand-made networks; writes target/bench.json (root)
+	cargo build $(LOCKED) --release -p weave-netns
 	PATH="$(BENCH_TOOLS)/bin:$$PATH" target/release/bench --rounds $(ROUNDS) $(PARTS)
 
 bench-instructions: ## count the instructions per packet of encrypted tunnels, and compare them with budgets
@@ -151,8 +166,8 @@ test-arm64: ## run the unit tests of the pure crates for arm64, under qemu
 	CARGO_TARGET_AARCH64_UNKNOWN_LINUX_GNU_RUNNER="qemu-aarch64 -L /usr/aarch64-linux-gnu" \
 	cargo test $(LOCKED) --quiet --target $(ARM64) --lib $(addprefix -p weave-,$(PURE_CRATES))
 
-build: ## build the release binaries
-	cargo build $(LOCKED) --release $(addprefix -p ,$(BINARIES))
+build: ## build the programs `weave` and `weave-net` in target/release
+	cargo build $(LOCKED) --release $(addprefix -p ,$(PROGRAMS))
 
 tools: ## install missing programs (Debian and Ubuntu, root)
 	@missing=""; \
