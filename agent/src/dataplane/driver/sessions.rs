@@ -25,7 +25,7 @@
 //! A session that was negotiated through the mesh never has a link. It becomes unlinked when its peer gets a link,
 //! leaves the mesh, or negotiates a newer session.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
@@ -82,6 +82,8 @@ pub(super) struct Session {
     received: u64,
     last_received: Option<Instant>,
     unlinked_since: Option<Instant>,
+    /// Since when the session is unlinked and another one is selected. The peer may select that one a little later.
+    replaced_since: Option<Instant>,
     /// Whether the secret that admitted the peer was withdrawn.
     withdrawn: bool,
 }
@@ -108,6 +110,7 @@ impl Sessions {
             received: 0,
             last_received: None,
             unlinked_since: None,
+            replaced_since: None,
             withdrawn: false,
         };
         self.all.insert(index, session);
@@ -151,7 +154,7 @@ impl Sessions {
     }
 
     /// Returns all peers with an open session.
-    pub(super) fn peers(&self) -> std::collections::BTreeSet<PeerName> {
+    pub(super) fn peers(&self) -> BTreeSet<PeerName> {
         self.all.values().map(|session| session.peer).collect()
     }
 
@@ -189,19 +192,24 @@ impl Sessions {
                 session.last_received = Some(now);
             }
         }
-        let is_over = |index: &u32, session: &Session| {
-            let Some(orphan) = session.unlinked_since else { return false };
-            let succeeded = self.session_for(session.peer).is_some_and(|(newest, _)| newest != *index);
-            let silent_since = session.last_received.map_or(orphan, |received| received.max(orphan));
-            ((succeeded || session.withdrawn) && now >= orphan + RETIRED_LIFETIME)
-                || now >= silent_since + IDLE_TIMEOUT
-        };
-        let over: Vec<u32> = self
-            .all
-            .iter()
-            .filter(|(index, session)| is_over(index, session))
-            .map(|(&index, _)| index)
+        let unlinked = self.all.iter().filter(|(_, session)| session.unlinked_since.is_some());
+        let selected: BTreeSet<u32> = unlinked
+            .filter_map(|(_, session)| self.session_for(session.peer))
+            .map(|(index, _)| index)
             .collect();
+        let mut over = Vec::new();
+        for (&index, session) in &mut self.all {
+            let Some(orphan) = session.unlinked_since else { continue };
+            session.replaced_since =
+                (!selected.contains(&index)).then(|| session.replaced_since.unwrap_or(now));
+            let retired_since = if session.withdrawn { Some(orphan) } else { session.replaced_since };
+            let silent_since = session.last_received.map_or(orphan, |received| received.max(orphan));
+            if retired_since.is_some_and(|since| now >= since + RETIRED_LIFETIME)
+                || now >= silent_since + IDLE_TIMEOUT
+            {
+                over.push(index);
+            }
+        }
         for index in &over {
             self.all.remove(index);
         }
@@ -281,7 +289,18 @@ mod tests {
         sessions.expire(|_| Some(5), now);
         sessions.link_down(LinkId(2), false, now);
         assert_eq!(sent_with(&sessions), Some(11));
+        assert!(sessions.expire(|_| Some(5), now).is_empty());
         assert_eq!(sessions.expire(|_| Some(6), now + RETIRED_LIFETIME), [22]);
+    }
+
+    #[test]
+    fn session_that_was_long_unlinked_still_decrypts_after_its_replacement() {
+        let (mut sessions, now) = two();
+        sessions.link_down(LinkId(1), false, now);
+        let confirmed = now + RETIRED_LIFETIME * 2;
+        assert!(sessions.expire(|_| Some(6), confirmed).is_empty());
+        assert_eq!(sent_with(&sessions), Some(22));
+        assert_eq!(sessions.expire(|_| Some(7), confirmed + RETIRED_LIFETIME), [11]);
     }
 
     #[test]
