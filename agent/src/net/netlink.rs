@@ -15,6 +15,7 @@ use netlink_packet_core::{
     NLM_F_ACK_TLVS, NLM_F_CAPPED, NLM_F_DUMP_INTR, NLM_F_MULTIPART, NLMSG_DONE, NLMSG_ERROR, NLMSG_NOOP,
 };
 use netlink_sys::{Socket, SocketAddr};
+use rustix::io::Errno;
 use rustix::net::{RecvFlags, SendFlags, sockopt};
 pub(crate) use weave_nftables::attributes;
 use weave_nftables::describe;
@@ -121,16 +122,20 @@ impl Netlink {
         self.send(&datagram)?;
         let mut result = None;
         while result.is_none() {
-            self.receive(&mut exchange, |header, payload| {
+            let received = self.receive(&mut exchange, |header, payload| {
                 let index = header.sequence.wrapping_sub(first) as usize;
                 if let (None, NLMSG_ERROR, Some(message)) = (&result, header.kind, messages.get(index)) {
                     let reply = acknowledgement(header.flags, payload);
                     result =
                         Some(reply.map_err(|error| with_text(error, Some(describe(message).to_string()))));
                 }
-            })?;
+            });
+            // Each failed message has a reply. If they overflow the socket, the first ones are still queued.
+            received
+                .or_else(|error| if errno(&error) == Some(Errno::NOBUFS) { Ok(()) } else { Err(error) })?;
         }
-        // Errors of later messages may still be queued. The next request ignores them by their sequence numbers.
+        // After an overflow, the kernel drops all replies until the queue is empty.
+        while rustix::net::recv(&self.socket, &mut exchange.buffer[..], RecvFlags::DONTWAIT).is_ok() {}
         result.unwrap_or(Ok(()))
     }
 
@@ -322,10 +327,10 @@ impl std::error::Error for KernelError {
 }
 
 /// Returns the error number of an error of this module.
-pub(crate) fn errno(error: &io::Error) -> Option<rustix::io::Errno> {
+pub(crate) fn errno(error: &io::Error) -> Option<Errno> {
     match error.get_ref() {
         Some(inner) => errno(&inner.downcast_ref::<KernelError>()?.error),
-        None => error.raw_os_error().map(rustix::io::Errno::from_raw_os_error),
+        None => error.raw_os_error().map(Errno::from_raw_os_error),
     }
 }
 

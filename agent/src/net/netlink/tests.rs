@@ -41,7 +41,7 @@ fn an_error_has_the_kernels_text_and_number() {
     payload.extend(b"busy\0");
     let error = acknowledgement(NLM_F_CAPPED | NLM_F_ACK_TLVS, &payload).unwrap_err();
     assert!(error.to_string().ends_with("(busy)"), "{error}");
-    assert_eq!(errno(&error), Some(rustix::io::Errno::EXIST));
+    assert_eq!(errno(&error), Some(Errno::EXIST));
 }
 
 #[test]

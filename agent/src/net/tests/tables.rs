@@ -1,11 +1,12 @@
 //! Compares the agent's nftables tables with those that `nft` creates from the golden file.
 
 use netlink_sys::protocols::NETLINK_NETFILTER;
-use weave_nftables::{Object, attributes, kind};
+use rustix::io::Errno;
+use weave_nftables::{Batch, Family, Object, attributes, kind};
 
 use super::lab::*;
 use crate::firewall::{self, ObservedRuleset, observe};
-use crate::net::Netlink;
+use crate::net::{Netlink, errno};
 
 /// Runs `load` in a new namespace, and returns the tables that it created.
 fn loaded(load: impl FnOnce(&Host)) -> ObservedRuleset {
@@ -55,4 +56,17 @@ fn tables_are_identical_to_those_of_the_golden_file() {
         }
         assert_eq!(firewall::additions(&desired, &by_us).count(), 0);
     }
+}
+
+#[test]
+fn transaction_with_many_errors_reports_the_first_and_blocks_nothing() {
+    let _lab = lab();
+    Host::new("tables").inside(|| {
+        let netfilter = Netlink::open(NETLINK_NETFILTER).unwrap();
+        let mut batch = Batch::new();
+        (0..2000).for_each(|_| batch.delete_table(Family::Inet, "missing"));
+        let error = netfilter.transaction(&batch.finish()).unwrap_err();
+        assert_eq!(errno(&error), Some(Errno::NOENT), "{error}");
+        netfilter.transaction(&firewall::desired(&firewall::render::tests::spec()).transaction()).unwrap();
+    });
 }
