@@ -63,7 +63,7 @@ pub use spec::{ForwardAccept, HostOptions, NodeSpec, PeerSpec};
 pub(crate) use netlink::{Reply, attributes, errno, read_u32, split};
 pub(crate) use pods::Pods;
 pub(crate) use vxlan_usage::VxlanUsage;
-pub(crate) use watch::UnderlayWatch;
+pub(crate) use watch::{FirewallWatch, UnderlayWatch};
 
 #[cfg(test)]
 pub(crate) mod tests;

@@ -129,7 +129,7 @@ enum Event {
 impl Reconciler {
     fn open(settings: &NodeSettings, channels: ReconcilerChannels) -> Result<Self, NetError> {
         let kernel = Kernel::open(Sysctls::new(&settings.sysctl_root))?;
-        let firewall_watch = FirewallWatch::open(kernel.netfilter_port()?)?;
+        let firewall_watch = FirewallWatch::open(firewall::elements::TABLE, kernel.netfilter_port()?)?;
         Ok(Self {
             channels,
             kernel,

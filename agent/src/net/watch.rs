@@ -22,7 +22,6 @@ use super::names::ROUTE_PROTOCOL;
 use super::netlink::{Header, Netlink, attributes, read_u32, split};
 use super::overlap::is_ours;
 use super::{NetError, observe};
-use crate::firewall::elements::TABLE;
 
 /// Links, neighbours, IPv4 addresses, IPv4 routes and IPv4 settings (`RTNLGRP_…` in linux/rtnetlink.h).
 const ROUTE_GROUPS: [u32; 5] = [1, 3, 5, 7, 24];
@@ -144,10 +143,11 @@ fn mtu(payload: &[u8]) -> Option<u32> {
     found
 }
 
-/// Waits until another program changes the agent's nftables tables.
-pub(super) struct FirewallWatch {
+/// Waits until another program changes the agent's nftables tables of one name.
+pub(crate) struct FirewallWatch {
     socket: TokioSocket,
     buffer: Vec<u8>,
+    table: &'static str,
     /// The port number of the socket by which the agent changes its tables.
     own_port: u32,
 }
@@ -155,17 +155,17 @@ pub(super) struct FirewallWatch {
 impl FirewallWatch {
     /// `own_port` is the port number of the socket by which the agent changes its tables. Must be called in a tokio
     /// runtime.
-    pub(super) fn open(own_port: u32) -> Result<Self, NetError> {
+    pub(crate) fn open(table: &'static str, own_port: u32) -> Result<Self, NetError> {
         let socket = join(NETLINK_NETFILTER, &[FIREWALL_GROUP])
             .map_err(|error| NetError::Socket { what: "netfilter notification", error })?;
-        Ok(Self { socket, buffer: Vec::with_capacity(RECEIVE_BUFFER), own_port })
+        Ok(Self { socket, buffer: Vec::with_capacity(RECEIVE_BUFFER), table, own_port })
     }
 
     /// Waits for such a change.
-    pub(super) async fn changed(&mut self) {
-        let own_port = self.own_port;
+    pub(crate) async fn changed(&mut self) {
+        let (table, own_port) = (self.table, self.own_port);
         wait(&mut self.socket, &mut self.buffer, &mut |header, payload| {
-            is_foreign_change(own_port, header, payload)
+            is_foreign_change(table, own_port, header, payload)
         })
         .await;
     }
@@ -176,13 +176,13 @@ impl FirewallWatch {
     }
 }
 
-/// Returns whether another program has changed one of the agent's tables. In all these notifications, the first
+/// Returns whether another program has changed a table with this name. In all these notifications, the first
 /// attribute is the table's name.
-fn is_foreign_change(own_port: u32, header: Header, payload: &[u8]) -> bool {
+fn is_foreign_change(table: &str, own_port: u32, header: Header, payload: &[u8]) -> bool {
     let mut is_our_table = false;
     if header.kind & 0xff00 == kind::SUBSYSTEM && header.sender != own_port {
         attributes(payload.get(4..).unwrap_or_default(), |kind, value| {
-            is_our_table |= kind == 1 && value.strip_suffix(&[0]) == Some(TABLE.as_bytes());
+            is_our_table |= kind == 1 && value.strip_suffix(&[0]) == Some(table.as_bytes());
         });
     }
     is_our_table

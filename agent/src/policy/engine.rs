@@ -6,7 +6,8 @@
 //!   peers' new pods ───────────┘
 //! ```
 //! An ADD is answered when the kernel has the pod's rules. After a start, the rules that the kernel has stay until the API
-//! server has listed the policies. If it does not respond, the last known policies count.
+//! server has listed the policies. If it does not respond, the last known policies count. They also count at once if
+//! the kernel has lost its rules. The kernel reports each change of another program, and the task restores the rules.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -25,7 +26,7 @@ use super::denials::DenialCounter;
 use super::saved::SavedState;
 use super::table::PolicyTable;
 use crate::event_loop::{EventLoopHandle, Notes};
-use crate::net::{Pods, own};
+use crate::net::{FirewallWatch, Pods, own};
 
 /// How long the first ADD after a start waits for the API server before the last known policies count.
 const LISTS_TIMEOUT: Duration = Duration::from_secs(5);
@@ -35,8 +36,10 @@ const ATTACH_TIMEOUT: Duration = Duration::from_secs(10);
 const CUT_INTERVAL: Duration = Duration::from_millis(500);
 /// How often the counters of denied connections are read.
 const DENIALS_INTERVAL: Duration = Duration::from_secs(5);
-/// How often the kernel's rules are compared with the policies. Only a fault or another program can make them differ.
+/// How often the kernel's rules are compared with the policies if the kernel reports no change.
 const VERIFY_INTERVAL: Duration = Duration::from_secs(60);
+/// Minimum interval between two comparisons, so that a program that keeps deleting the rules cannot occupy a processor.
+const MIN_VERIFY_INTERVAL: Duration = Duration::from_millis(100);
 /// Changes that are compiled together if they have queued up.
 const MAX_BATCH: usize = 1024;
 /// Topic of the warning that the kernel refuses the rules.
@@ -136,6 +139,7 @@ pub struct PolicyEngine {
     inputs: Inputs,
     compiler: Compiler,
     table: PolicyTable,
+    table_watch: FirewallWatch,
     saved: SavedState,
     pods: Pods,
     /// The lists of policies that the API server has not sent yet.
@@ -146,6 +150,8 @@ pub struct PolicyEngine {
     has_pods: bool,
     /// The policies of the last run are known.
     has_saved: bool,
+    /// The kernel still has the rules of the last run. They may be newer than the saved policies.
+    has_earlier_rules: bool,
     /// When an ADD stops waiting for the API server, and the policies of the last run count.
     lists_due: Option<Instant>,
     /// The ADDs that wait for a change of the kernel's rules.
@@ -155,6 +161,8 @@ pub struct PolicyEngine {
     /// When the next search may start.
     next_cut: Instant,
     verify_due: Instant,
+    /// When the next comparison may start.
+    next_verify: Instant,
     errors: u64,
     denials: DenialCounter,
     denials_due: Instant,
@@ -162,7 +170,7 @@ pub struct PolicyEngine {
 }
 
 impl PolicyEngine {
-    /// Creates the task, with the policies that were last known in `data_dir`.
+    /// Creates the task, with the policies that were last known in `data_dir`. Must be called in a tokio runtime.
     ///
     /// # Errors
     /// Returns an error if there is no access to the kernel's rules.
@@ -170,6 +178,7 @@ impl PolicyEngine {
         let (sender, requests) = mpsc::channel(MAX_BATCH);
         let (saved, cluster) = SavedState::open(data_dir);
         let now = Instant::now();
+        let table = PolicyTable::open()?;
         let engine = Self {
             requests,
             inputs,
@@ -178,7 +187,9 @@ impl PolicyEngine {
             has_saved: cluster.is_some(),
             lists_due: None,
             compiler: Compiler::new(cluster.unwrap_or_default()),
-            table: PolicyTable::open()?,
+            table_watch: table.watch()?,
+            has_earlier_rules: table.exists()?,
+            table,
             saved,
             pods: Pods::default(),
             missing_lists: vec![
@@ -190,6 +201,7 @@ impl PolicyEngine {
             cut_due: Some(now),
             next_cut: now,
             verify_due: now + VERIFY_INTERVAL,
+            next_verify: now,
             errors: 0,
             denials: DenialCounter::default(),
             denials_due: now + DENIALS_INTERVAL,
@@ -202,9 +214,7 @@ impl PolicyEngine {
     /// Runs until the agent ends or `shutdown` is true. The kernel's rules stay.
     pub async fn run(mut self, mut shutdown: watch::Receiver<bool>) {
         loop {
-            let due = [self.lists_due, self.cut_due, self.saved.due(), Some(self.verify_due)];
-            let due =
-                due.into_iter().flatten().min().map_or(self.denials_due, |due| due.min(self.denials_due));
+            let due = self.next_work();
             tokio::select! {
                 request = self.requests.recv() => match request {
                     Some(request) => self.handle(request),
@@ -212,6 +222,9 @@ impl PolicyEngine {
                 },
                 Some(change) = self.inputs.changes.recv() => self.update(change),
                 Some(pod) = self.inputs.announced.recv() => self.on_announced(&pod),
+                () = self.table_watch.changed() => {
+                    (self.has_earlier_rules, self.verify_due) = (false, self.next_verify);
+                }
                 () = sleep_until(due) => {}
                 () = async { drop(shutdown.wait_for(|stops| *stops).await) } => {
                     return block_in_place(|| self.saved.finish(self.compiler.snapshot()));
@@ -220,6 +233,18 @@ impl PolicyEngine {
             self.handle_queued();
             block_in_place(|| self.work(Instant::now()));
         }
+    }
+
+    /// Returns when [`Self::work`] has something to do.
+    fn next_work(&self) -> Instant {
+        let cut_due = self.cut_due.filter(|_| self.is_enforcing());
+        let due = [self.lists_due, cut_due, self.saved.due(), Some(self.verify_due)];
+        due.into_iter().flatten().fold(self.denials_due, Instant::min)
+    }
+
+    /// Returns whether the compiled rules are the best that is known, and so belong into the kernel.
+    const fn is_enforcing(&self) -> bool {
+        self.has_pods && (self.has_policies || (self.has_saved && !self.has_earlier_rules))
     }
 
     /// Takes what has queued up, so that it is compiled together.
@@ -304,21 +329,13 @@ impl PolicyEngine {
             );
             (self.has_policies, self.lists_due) = (true, None);
         }
-        if self.has_policies && self.has_pods {
+        if self.verify_due <= now {
+            self.verify(now);
+        }
+        if self.is_enforcing() {
             self.apply(now);
             if self.cut_due.is_some_and(|due| due <= now) {
                 self.cut(now);
-            }
-        }
-        if self.verify_due <= now {
-            self.verify_due = now + VERIFY_INTERVAL;
-            match self.table.verify() {
-                Ok(false) => {}
-                Ok(true) => {
-                    tracing::warn!("restored the rules for network policies, which had been changed");
-                    self.cut_due = Some(self.next_cut.max(now));
-                }
-                Err(error) => tracing::warn!(%error, "cannot check the rules for network policies"),
             }
         }
         if self.denials_due <= now {
@@ -334,6 +351,21 @@ impl PolicyEngine {
         }
     }
 
+    /// Restores the rules if another program has changed them. After an error, [`Self::apply`] tries again and reports it.
+    fn verify(&mut self, now: Instant) {
+        match self.table.verify() {
+            Ok(false) => {}
+            Ok(true) => {
+                tracing::warn!("restored the rules for network policies, which had been changed");
+                // Connections that began without the rules would otherwise continue.
+                self.cut_due = Some(self.next_cut.max(now));
+            }
+            Err(error) => tracing::warn!(%error, "cannot check the rules for network policies"),
+        }
+        self.verify_due = now + VERIFY_INTERVAL;
+        self.next_verify = Instant::now() + now.elapsed().max(MIN_VERIFY_INTERVAL);
+    }
+
     /// Brings the rules into the kernel, and answers the ADDs that wait for them.
     fn apply(&mut self, now: Instant) {
         let result = self.table.apply(self.compiler.ruleset());
@@ -343,9 +375,11 @@ impl PolicyEngine {
             self.cut_due = Some(self.next_cut.max(now));
             self.publish();
         }
-        for reply in self.waiting.drain(..) {
-            // The ADD may have given up.
-            let _ = reply.send(error.clone().map_or(Ok(()), Err));
+        if self.has_policies {
+            for reply in self.waiting.drain(..) {
+                // The ADD may have given up.
+                let _ = reply.send(error.clone().map_or(Ok(()), Err));
+            }
         }
         self.inputs.notes.set(REFUSED_RULES, error);
     }

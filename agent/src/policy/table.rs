@@ -17,7 +17,7 @@ use weave_policy::{Direction, Packet, Protocol, Ruleset, nftables};
 use crate::firewall::conntrack::{self, Tuple};
 use crate::firewall::elements::POLICY_TABLE;
 use crate::firewall::observe;
-use crate::net::{Netlink, errno};
+use crate::net::{FirewallWatch, Netlink, errno};
 
 #[cfg(test)]
 mod tests;
@@ -98,12 +98,21 @@ impl PolicyTable {
     /// # Errors
     /// Returns an error if the table cannot be read or replaced.
     pub fn verify(&mut self) -> io::Result<bool> {
-        let Some(applied) = self.applied.clone() else { return Ok(false) };
-        if self.is_in_kernel(&applied)? {
-            return Ok(false);
-        }
-        self.replace(&applied)?;
-        Ok(true)
+        self.applied.take().map_or(Ok(false), |applied| self.apply(&applied))
+    }
+
+    /// Returns whether the kernel has the table, with any content.
+    ///
+    /// # Errors
+    /// Returns an error if the kernel's tables cannot be listed.
+    pub fn exists(&self) -> io::Result<bool> {
+        let tables = observe::list(&self.netfilter, kind::TABLE, Family::Inet, POLICY_TABLE);
+        Ok(!tables.map_err(io::Error::other)?.is_empty())
+    }
+
+    /// Returns a watch for changes of the table by other programs. Must be called in a tokio runtime.
+    pub(super) fn watch(&self) -> io::Result<FirewallWatch> {
+        FirewallWatch::open(POLICY_TABLE, self.netfilter.port()?).map_err(io::Error::other)
     }
 
     /// Deletes the table, so that all connections are allowed.

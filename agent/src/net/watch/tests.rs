@@ -81,7 +81,7 @@ fn only_foreign_changes_of_the_agents_tables_match() {
     let about = |table: &str, message: u16, sender: u32| {
         let mut payload = vec![1, 0, 0, 0];
         payload.extend(attribute(1, &[table.as_bytes(), &[0]].concat()));
-        is_foreign_change(own_port, Header { sender, ..header(kind::SUBSYSTEM | message) }, &payload)
+        is_foreign_change("weave", own_port, Header { sender, ..header(kind::SUBSYSTEM | message) }, &payload)
     };
     // A deleted table, a new rule, a deleted element.
     for kind in [2, 6, 14] {
@@ -90,6 +90,7 @@ fn only_foreign_changes_of_the_agents_tables_match() {
         assert!(!about("kube-proxy", kind, 5) && !about("weave_probe", kind, 5));
     }
     assert!(!is_foreign_change(
+        "weave",
         own_port,
         Header { sender: 5, ..header(kind::SUBSYSTEM | 15) },
         &[0, 0, 0, 0, 8, 0, 1, 0, 0, 0, 0, 9]

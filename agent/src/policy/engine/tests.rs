@@ -21,20 +21,19 @@ struct Task {
 
 impl Task {
     fn start(data_dir: &Path) -> Self {
+        Self::start_on(Host::new("node"), data_dir)
+    }
+
+    fn start_on(host: Host, data_dir: &Path) -> Self {
         let runtime =
             tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
-        let host = Host::new("node");
         let (changes, received) = mpsc::channel(8);
         let (announced, received_pods) = mpsc::channel(8);
-        let event_loop = EventLoopHandle::new(mpsc::channel(8).0, mpsc::channel(1).0);
-        let inputs = Inputs {
-            changes: received,
-            announced: received_pods,
-            notes: Notes::new(event_loop.clone()),
-            event_loop,
-        };
+        let inputs = inputs(received, received_pods);
         let data_dir = data_dir.to_owned();
-        let (engine, handle) = host.inside(move || PolicyEngine::new(&data_dir, inputs)).unwrap();
+        let tokio = runtime.handle().clone();
+        let (engine, handle) =
+            host.inside(move || tokio.block_on(async { PolicyEngine::new(&data_dir, inputs) })).unwrap();
         let (shutdown, stops) = watch::channel(false);
         runtime.spawn(engine.run(stops));
         Self { host, runtime, handle, changes, announced, shutdown }
@@ -53,6 +52,27 @@ impl Task {
         ] {
             self.runtime.block_on(self.changes.send(change)).unwrap();
         }
+    }
+
+    /// Starts a task that isolates the pod, and waits until it has saved the policy.
+    fn enforcing(data_dir: &Path) -> Self {
+        let task = Self::start(data_dir);
+        task.runtime.block_on(task.handle.list(vec![port()]));
+        task.list_policies();
+        eventually("the policies are saved", || {
+            SavedState::open(data_dir).1.is_some_and(|saved| !saved.policies.is_empty())
+        });
+        task
+    }
+
+    /// Ends the task, and returns its node.
+    fn stop(self) -> Host {
+        self.host
+    }
+
+    /// Waits until the kernel has these rules. Sends no request, because that would wake the task.
+    fn wait_for_rules(&self, rules: &str) {
+        eventually("the kernel has the rules", || self.host.shell("nft list ruleset") == rules);
     }
 
     /// Waits until the task knows the pod's address.
@@ -76,6 +96,11 @@ impl Task {
     }
 }
 
+fn inputs(changes: mpsc::Receiver<Change>, announced: mpsc::Receiver<PodAddress>) -> Inputs {
+    let event_loop = EventLoopHandle::new(mpsc::channel(8).0, mpsc::channel(1).0);
+    Inputs { changes, announced, notes: Notes::new(event_loop.clone()), event_loop }
+}
+
 fn port() -> PodPort {
     PodPort {
         host_interface: "vethwepl1".to_owned(),
@@ -90,11 +115,7 @@ fn port() -> PodPort {
 fn last_change_is_saved_when_the_agent_ends() {
     let _lab = lab();
     let dir = tempfile::tempdir().unwrap();
-    let task = Task::start(dir.path());
-    task.list_policies();
-    eventually("the policies are saved", || {
-        SavedState::open(dir.path()).1.is_some_and(|saved| !saved.policies.is_empty())
-    });
+    let task = Task::enforcing(dir.path());
     let deleted = Change::NetworkPolicies(Update::One(ObjectName::new("x", "p"), None));
     task.runtime.block_on(task.changes.send(deleted)).unwrap();
     assert_eq!(task.isolated_pods(), "");
@@ -107,8 +128,9 @@ fn last_change_is_saved_when_the_agent_ends() {
 fn kernel_keeps_its_rules_until_policies_and_pods_are_known() {
     let _lab = lab();
     let dir = tempfile::tempdir().unwrap();
-    let task = Task::start(dir.path());
-    task.host.run("nft add table inet weave_policy");
+    let host = Host::new("node");
+    host.run("nft add table inet weave_policy");
+    let task = Task::start_on(host, dir.path());
     task.list_policies();
     assert_eq!(task.isolated_pods(), "");
     assert!(!task.host.run("nft list table inet weave_policy").contains("chain"), "changed without the pods");
@@ -148,4 +170,60 @@ fn announced_address_is_known_after_a_restart() {
     });
     drop(task);
     Task::start(dir.path()).wait_for_address();
+}
+
+#[test]
+fn rules_that_another_program_changes_are_restored() {
+    let _lab = lab();
+    let dir = tempfile::tempdir().unwrap();
+    let task = Task::enforcing(dir.path());
+    assert_eq!(task.isolated_pods(), "10.32.0.7 : jump");
+    let rules = task.host.shell("nft list ruleset");
+    for change in [
+        "flush ruleset",
+        "flush table inet weave_policy",
+        "flush map inet weave_policy ingress",
+        "insert rule inet weave_policy forward accept",
+        "'add table inet weave_policy { flags dormant; }'",
+    ] {
+        task.host.shell(&format!("nft {change}"));
+        task.wait_for_rules(&rules);
+    }
+}
+
+#[test]
+fn saved_policies_replace_lost_rules_without_the_api_server() {
+    let _lab = lab();
+    let dir = tempfile::tempdir().unwrap();
+    let host = Task::enforcing(dir.path()).stop();
+    let rules = host.shell("nft list ruleset");
+    assert!(rules.contains("10.32.0.7 : jump"), "{rules}");
+    host.run("nft flush ruleset");
+    let task = Task::start_on(host, dir.path());
+    task.runtime.block_on(task.handle.list(vec![port()]));
+    task.wait_for_rules(&rules);
+    let early = async { timeout(Duration::from_millis(200), task.handle.attach(port())).await };
+    assert!(task.runtime.block_on(early).is_err(), "an ADD does not wait for the API server");
+
+    let host = task.stop();
+    host.run("nft add chain inet weave_policy newer");
+    let task = Task::start_on(host, dir.path());
+    task.runtime.block_on(task.handle.list(vec![port()]));
+    task.isolated_pods();
+    assert!(task.host.shell("nft list ruleset").contains("newer"), "the rules of the last run are replaced");
+    task.host.run("nft flush ruleset");
+    task.wait_for_rules(&rules);
+}
+
+#[test]
+fn task_sleeps_while_it_waits_for_the_api_server() {
+    let _lab = lab();
+    let dir = tempfile::tempdir().unwrap();
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+    let inputs = inputs(mpsc::channel(1).1, mpsc::channel(1).1);
+    let before = Instant::now();
+    let due = Host::new("node").inside(move || {
+        runtime.block_on(async { PolicyEngine::new(dir.path(), inputs).unwrap().0.next_work() })
+    });
+    assert!(due >= before + DENIALS_INTERVAL);
 }
