@@ -194,8 +194,22 @@ fn ip_block(block: &IPBlock) -> Result<IpBlock, FieldError> {
 
 /// Parses a range of addresses such as `10.0.0.0/8`.
 pub(crate) fn network(text: &str) -> Result<IpNetwork, FieldError> {
-    let network = text.contains('/').then(|| text.parse().ok()).flatten();
+    let network = text.split_once('/').and_then(|(address, prefix)| parse_network(address, prefix));
     network.ok_or_else(|| FieldError::new(format!("{text:?} is not a range of addresses such as 10.0.0.0/8")))
+}
+
+/// Parses a range as Kubernetes does: `010.032.0.0/12` and `::ffff:10.32.0.0/108` both mean `10.32.0.0/12`.
+fn parse_network(address: &str, prefix: &str) -> Option<IpNetwork> {
+    let octets: Option<Vec<u8>> = address.split('.').map(|octet| octet.parse().ok()).collect();
+    let address = match octets.and_then(|octets| <[u8; 4]>::try_from(octets).ok()) {
+        Some(octets) => IpAddr::from(octets),
+        None => address.parse().ok()?,
+    };
+    let network: IpNetwork = format!("{address}/{prefix}").parse().ok()?;
+    match (address.to_canonical(), network.prefix().checked_sub(96)) {
+        (IpAddr::V4(mapped), Some(prefix)) => IpNetwork::new(mapped.into(), prefix).ok(),
+        _ => Some(network),
+    }
 }
 
 fn v1_port(port: &NetworkPolicyPort) -> Result<PortMatch, FieldError> {

@@ -28,6 +28,8 @@ ingress: [{from: [{namespaceSelector: {matchLabels: {ns: y}}, podSelector: {matc
 ingress: [{from: [{namespaceSelector: {matchLabels: {ns: y}}}, {podSelector: {}}]}] => TCP 80: x/b x/c y/a y/b y/c
 ingress: [{from: [{ipBlock: {cidr: 10.2.0.0/16}}]}] => TCP 80: y/a y/b y/c
 ingress: [{from: [{ipBlock: {cidr: 10.2.0.0/16, except: [10.2.0.2/32]}}]}] => TCP 80: y/a y/c
+ingress: [{from: [{ipBlock: {cidr: 010.002.0.0/16}}]}] => TCP 80: y/a y/b y/c
+ingress: [{from: [{ipBlock: {cidr: '::ffff:10.2.0.0/112', except: [10.2.0.002/32]}}]}] => TCP 80: y/a y/c
 
 ingress: [{ports: [{port: 80}]}] => TCP 80: all
 ingress: [{ports: [{port: 80}]}] => TCP 81: none
