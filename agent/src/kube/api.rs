@@ -4,12 +4,18 @@ use std::future::Future;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use hyper_timeout::TimeoutConnector;
+use hyper_util::client::legacy::Client as HttpClient;
+use hyper_util::client::legacy::connect::HttpConnector;
+use hyper_util::rt::TokioExecutor;
 use kube::api::{Patch, PatchParams};
+use kube::client::ConfigExt;
 use kube::runtime::watcher::{self, DefaultBackoff};
 use kube::{Api, Client, Config, Resource, ResourceExt};
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 use tokio::time::timeout;
+use tower::{BoxError, ServiceBuilder};
 
 /// Maximum duration of one request. A slower API server counts as unreachable.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(20);
@@ -17,6 +23,12 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(20);
 pub(super) const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// A connection without data for so long is closed. This is longer than a watch lasts.
 const READ_TIMEOUT: Duration = Duration::from_secs(300);
+/// Time without data after which the kernel probes a connection.
+const KEEPALIVE_IDLE: Duration = Duration::from_secs(10);
+/// Time between two probes that get no reply.
+const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(3);
+/// A connection without any reply for so long is closed. Four probes must be lost in a row.
+const DEAD_CONNECTION_TIMEOUT: Duration = Duration::from_secs(20);
 /// Maximum Retry-After that is accepted, so that a wrong header does not stop the agent.
 const MAX_RETRY_AFTER: Duration = Duration::from_secs(300);
 
@@ -142,13 +154,26 @@ pub(super) fn connect(server: &str, account: &Path) -> Result<Client, AccessErro
     client(config).map_err(|error| AccessError::Tls(error.to_string()))
 }
 
-fn client(mut config: Config) -> kube::Result<Client> {
-    config.connect_timeout = Some(CONNECT_TIMEOUT);
-    config.read_timeout = Some(READ_TIMEOUT);
-    config.reset_reader_on_write = true;
-    // The callers retry, with delays that suit them.
-    config.default_retry = false;
-    Client::try_from(config)
+/// Creates a client whose connections use TCP keep-alive, which kube's own lacks. A watch sends nothing, so it would not
+/// notice that its server has lost power. The client does not retry: the callers do, with delays that suit them.
+fn client(config: Config) -> kube::Result<Client> {
+    // Fails only if a provider is installed already.
+    let _ = rustls::crypto::aws_lc_rs::default_provider().install_default();
+    let mut tcp = HttpConnector::new();
+    tcp.enforce_http(false);
+    tcp.set_keepalive(Some(KEEPALIVE_IDLE));
+    tcp.set_keepalive_interval(Some(KEEPALIVE_INTERVAL));
+    tcp.set_tcp_user_timeout(Some(DEAD_CONNECTION_TIMEOUT));
+    let mut connector = TimeoutConnector::new(config.rustls_https_connector_with_connector(tcp)?);
+    connector.set_connect_timeout(Some(CONNECT_TIMEOUT));
+    connector.set_read_timeout(Some(READ_TIMEOUT));
+    connector.set_reset_reader_on_write(true);
+    let service = ServiceBuilder::new()
+        .layer(config.base_uri_layer())
+        .option_layer(config.auth_layer()?)
+        .map_err(BoxError::from)
+        .service(HttpClient::builder(TokioExecutor::new()).build(connector));
+    Ok(Client::new(service, config.default_namespace))
 }
 
 fn certificates(pem: &[u8]) -> Result<Vec<Vec<u8>>, String> {
