@@ -28,6 +28,9 @@ const NETWORK_EXTENSIONS: [&str; 3] = ["conf", "conflist", "json"];
 /// The CNI version that all current runtimes and plugins support.
 const VERSION: &str = "1.0.0";
 
+/// The CNI versions that the configuration always offers.
+const COMMON_VERSIONS: [&str; 3] = ["0.3.1", "0.4.0", VERSION];
+
 /// The CNI version with GC and STATUS. A runtime uses it only if all plugins of the chain support it.
 const NEWEST: &str = "1.1.0";
 
@@ -191,7 +194,7 @@ impl Conflist {
             [shim].into_iter().chain(self.chained.iter().map(|one| one.plugin.to_json())).collect();
         // Newer runtimes use the last of these versions, and fail if a plugin of the chain does not support it. The
         // plugins of many distributions do not support 1.1.0.
-        let mut versions = vec!["0.3.1", "0.4.0", VERSION];
+        let mut versions = COMMON_VERSIONS.to_vec();
         if self.chained.iter().all(|one| one.supports_newest) {
             versions.push(NEWEST);
         }
@@ -218,14 +221,63 @@ impl Conflist {
     /// # Errors
     /// Returns an error if the directory cannot be created or written to.
     pub fn install(&self, conf_dir: &Path) -> io::Result<()> {
-        let document = format!("{:#}\n", self.render());
-        let path = conf_dir.join(FILE);
-        if std::fs::read_to_string(&path).is_ok_and(|content| content == document) {
-            return Ok(());
-        }
-        DirBuilder::new().recursive(true).mode(0o755).create(conf_dir)?;
-        weave_files::replace(&path, document.as_bytes(), 0o644)
+        write(conf_dir, &self.render())
     }
+
+    /// Like [`Self::install`], for a node of Kubernetes. Keeps the plugins that other programs have added to the file.
+    ///
+    /// # Errors
+    /// Returns an error if the directory cannot be created or written to.
+    pub fn install_for_kubelet(&self, conf_dir: &Path) -> io::Result<()> {
+        let mut document = self.render();
+        // CNI 1.1.0 has STATUS, which fails while the agent is down or the range is full. containerd then makes the Node
+        // NotReady, and Kubernetes evicts its healthy pods.
+        document["cniVersions"] = json!(COMMON_VERSIONS);
+        // A restarting CRI-O checks each sandbox. If that fails because the agent is down, the kubelet replaces the pod.
+        document["disableCheck"] = json!(true);
+        if let (Some(found), Some(own)) = (read(&conf_dir.join(FILE)), document["plugins"].as_array_mut()) {
+            insert_foreign_plugins(own, found["plugins"].as_array().map_or(&[], Vec::as_slice));
+        }
+        write(conf_dir, &document)
+    }
+}
+
+/// Inserts the plugins of other programs, such as Istio, into weave's own. Each follows the plugin that it follows in `found`.
+fn insert_foreign_plugins(own: &mut Vec<Value>, found: &[Value]) {
+    // A chain without the shim is that of another network.
+    if !found.iter().any(|plugin| plugin["type"] == SHIM) {
+        return;
+    }
+    let is_own = |kind: &str| kind == SHIM || StandardPlugin::ALL.iter().any(|plugin| plugin.name() == kind);
+    let mut next = 0;
+    for plugin in found {
+        match plugin["type"].as_str() {
+            Some(kind) if is_own(kind) => {
+                next = own.iter().position(|it| it["type"] == kind).map_or(next, |at| next.max(at + 1));
+            }
+            Some(_) => {
+                own.insert(next, plugin.clone());
+                next += 1;
+            }
+            // The runtime would refuse the whole file.
+            None => {}
+        }
+    }
+}
+
+/// Returns the JSON document in a file. `None` if the file is missing or invalid.
+fn read(path: &Path) -> Option<Value> {
+    serde_json::from_slice(&std::fs::read(path).ok()?).ok()
+}
+
+/// Writes a configuration into `conf_dir`, unless the file already has it in any layout.
+fn write(conf_dir: &Path, document: &Value) -> io::Result<()> {
+    let path = conf_dir.join(FILE);
+    if read(&path).as_ref() == Some(document) {
+        return Ok(());
+    }
+    DirBuilder::new().recursive(true).mode(0o755).create(conf_dir)?;
+    weave_files::replace(&path, format!("{document:#}\n").as_bytes(), 0o644)
 }
 
 /// A configuration of another network, which the container runtime uses instead of weave's.
@@ -255,10 +307,7 @@ pub fn hidden_by(conf_dir: &Path) -> Option<Hidden> {
 /// Returns true if the file is a network configuration with the shim.
 #[must_use]
 pub fn uses_shim(path: &Path) -> bool {
-    let Some(found) = std::fs::read(path).ok().and_then(|found| serde_json::from_slice::<Value>(&found).ok())
-    else {
-        return false;
-    };
+    let Some(found) = read(path) else { return false };
     let uses = |plugin: &Value| plugin["type"] == SHIM;
     uses(&found) || found["plugins"].as_array().is_some_and(|plugins| plugins.iter().any(uses))
 }

@@ -6,6 +6,9 @@ use tokio::sync::watch;
 
 use super::EventLoopHandle;
 
+/// Topic of the note that the container runtime lacks the network configuration. It is no warning: no pod can start.
+pub const UNWRITTEN_CONFLIST: &str = "network configuration";
+
 /// The current warnings by topic. Cheap to clone.
 #[derive(Debug, Clone)]
 pub struct Notes {

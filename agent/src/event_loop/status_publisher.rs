@@ -12,7 +12,7 @@ use weave_proto::local::status::{EncryptionStatus, NodeStatus, RouterStatus, Sta
 use weave_router::Router;
 use weave_topology::LinkLists;
 
-use super::{FIGURES_INTERVAL, STATUS_COST_FACTOR, STATUS_INTERVAL};
+use super::{FIGURES_INTERVAL, STATUS_COST_FACTOR, STATUS_INTERVAL, UNWRITTEN_CONFLIST};
 pub use crate::StatusReceiver;
 use crate::dataplane::driver::DataplaneStats;
 use crate::problems::ProblemTracker;
@@ -177,7 +177,7 @@ impl StatusPublisher {
         let attached = router.ipam().allocations().filter(|allocation| allocation.port.is_some());
         node.pods =
             attached.map(|allocation| &allocation.key.container).collect::<BTreeSet<_>>().len() as u64;
-        let notes = self.notes.borrow_and_update();
+        let mut notes = self.notes.borrow_and_update().clone();
         let ipam = router.ipam_status(now);
         let mut waiting_for = Vec::new();
         if !ipam.ready {
@@ -186,6 +186,7 @@ impl StatusPublisher {
             waiting_for.push("waiting for the bridge and the node's address".to_owned());
         }
         waiting_for.extend(node.problems.iter().cloned());
+        waiting_for.extend(notes.remove(UNWRITTEN_CONFLIST));
         Status {
             waiting_for,
             warnings: self

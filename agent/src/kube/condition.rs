@@ -5,6 +5,10 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use k8s_openapi::jiff::Timestamp;
 use serde_json::{Value, json};
 
+/// The condition that keeps pods off a Node. Cloud providers set it on new Nodes.
+pub(super) const NETWORK_UNAVAILABLE: &str = "NetworkUnavailable";
+/// The condition that says whether the agent can attach pods.
+pub(super) const WEAVE_READY: &str = "WeaveReady";
 /// Kubernetes limits the message of an Event to 1024 bytes.
 const MAX_MESSAGE: usize = 1000;
 

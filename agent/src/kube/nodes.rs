@@ -6,7 +6,7 @@
 //! no separate list that could differ from the Nodes, and no object that all agents write to.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::{IpAddr, Ipv4Addr};
+use std::net::IpAddr;
 
 use k8s_openapi::api::core::v1;
 use serde_json::{Value, json};
@@ -14,6 +14,8 @@ use weave_policy::OVERLAY_ANNOTATION as OVERLAY;
 use weave_proto::PeerName;
 use weave_proto::peer::UniverseId;
 use weave_topology::Target;
+
+use super::condition::{NETWORK_UNAVAILABLE, WEAVE_READY};
 
 /// Annotation with the name of a Node's peer.
 pub(super) const PEER: &str = "weave-net/peer";
@@ -23,12 +25,16 @@ pub(super) const UNIVERSE: &str = "weave-net/universe";
 /// The parts of a Node that the agent uses. A whole Node has about 16 kB.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub(super) struct Node {
-    /// The first IPv4 InternalIP, otherwise the first IPv4 ExternalIP.
-    pub(super) address: Option<Ipv4Addr>,
+    /// The first IPv4 InternalIP, otherwise the first IPv4 ExternalIP. Without both, the same for IPv6.
+    pub(super) address: Option<IpAddr>,
     pub(super) peer: Option<PeerName>,
     pub(super) universe: Option<String>,
     /// The Node's address in the pod network.
     pub(super) overlay: Option<IpAddr>,
+    /// The condition `NetworkUnavailable` exists and is false.
+    pub(super) is_network_available: bool,
+    /// Whether the condition `WeaveReady` is true, and its reason.
+    pub(super) weave_ready: Option<(bool, String)>,
 }
 
 /// All Nodes by name.
@@ -36,17 +42,22 @@ pub(super) type Nodes = BTreeMap<String, Node>;
 
 impl From<v1::Node> for Node {
     fn from(node: v1::Node) -> Self {
-        let addresses = node.status.and_then(|status| status.addresses).unwrap_or_default();
-        let first = |kind: &str| {
-            let mut texts = addresses.iter().filter(|it| it.type_ == kind).map(|it| &it.address);
-            texts.find_map(|text| text.parse().ok())
+        let status = node.status.unwrap_or_default();
+        let (addresses, conditions) =
+            (status.addresses.unwrap_or_default(), status.conditions.unwrap_or_default());
+        let of_kind = |kind| {
+            addresses.iter().filter(move |it| it.type_ == kind).filter_map(|it| it.address.parse().ok())
         };
+        let condition = |kind: &str| conditions.iter().find(|it| it.type_ == kind);
         let mut annotations = node.metadata.annotations.unwrap_or_default();
         Self {
-            address: first("InternalIP").or_else(|| first("ExternalIP")),
+            address: of_kind("InternalIP").chain(of_kind("ExternalIP")).min_by_key(IpAddr::is_ipv6),
             peer: annotations.get(PEER).and_then(|name| name.parse().ok()),
             universe: annotations.remove(UNIVERSE),
             overlay: annotations.get(OVERLAY).and_then(|address| address.parse().ok()),
+            is_network_available: condition(NETWORK_UNAVAILABLE).is_some_and(|it| it.status == "False"),
+            weave_ready: condition(WEAVE_READY)
+                .map(|it| (it.status == "True", it.reason.clone().unwrap_or_default())),
         }
     }
 }
@@ -130,6 +141,7 @@ mod tests {
             ),
             (vec![("InternalIP", "fd00::1"), ("InternalIP", "10.0.0.2")], Some("10.0.0.2")),
             (vec![("InternalIP", "fd00::1"), ("ExternalIP", "1.2.3.4")], Some("1.2.3.4")),
+            (vec![("ExternalIP", "2001:db8::1"), ("InternalIP", "fd00::1")], Some("fd00::1")),
             (vec![("Hostname", "10.0.0.9")], None),
             (vec![("InternalIP", "nonsense")], None),
             (vec![], None),
@@ -146,10 +158,11 @@ mod tests {
             node("a", &[("InternalIP", "10.0.0.1")], None),
             node("b", &[("InternalIP", "10.0.0.2")], None),
             node("stale", &[("InternalIP", "10.0.0.1")], None),
+            node("six", &[("InternalIP", "fd00::3")], None),
             node("unknown", &[], None),
         ]);
-        assert_eq!(texts(targets(&nodes, "a")), ["10.0.0.2"]);
-        assert_eq!(texts(targets(&nodes, "not listed yet")), ["10.0.0.1", "10.0.0.2"]);
+        assert_eq!(texts(targets(&nodes, "a")), ["10.0.0.2", "fd00::3"]);
+        assert_eq!(texts(targets(&nodes, "not listed yet")), ["10.0.0.1", "10.0.0.2", "fd00::3"]);
     }
 
     #[test]

@@ -6,6 +6,7 @@ use weave_proto::local::status::Status;
 
 use super::condition::Condition;
 use super::context::{API_SERVER, CLUSTER_NETWORK_POLICIES, NETWORK_POLICIES, OTHER_NETWORK};
+use crate::event_loop::UNWRITTEN_CONFLIST;
 use crate::policy::REFUSED_RULES;
 
 /// A problem that an operator should know, the most important first.
@@ -86,7 +87,14 @@ pub(super) fn find_problems(
         found.insert(Problem::OtherNetwork, note.clone());
     }
     // An error in a policy is a problem of its author. Otherwise, one policy would change the conditions of all Nodes.
-    let others = [API_SERVER, OTHER_NETWORK, NETWORK_POLICIES, CLUSTER_NETWORK_POLICIES, REFUSED_RULES];
+    let others = [
+        API_SERVER,
+        OTHER_NETWORK,
+        NETWORK_POLICIES,
+        CLUSTER_NETWORK_POLICIES,
+        REFUSED_RULES,
+        UNWRITTEN_CONFLIST,
+    ];
     let objects = notes.iter().filter(|(topic, _)| !others.contains(*topic));
     let objects: Vec<_> = objects.map(|(_, note)| note.as_str()).collect();
     if !objects.is_empty() {

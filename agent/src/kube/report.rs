@@ -15,7 +15,7 @@ use tokio::time::{sleep, timeout};
 
 use super::Cluster;
 use super::api::{self, ApiError};
-use super::condition::{Condition, truncate};
+use super::condition::{Condition, WEAVE_READY, truncate};
 use super::context::AgentContext;
 use super::problems::{Problem, find_problems, ready_condition};
 
@@ -28,7 +28,7 @@ impl Cluster {
     /// Keeps the condition `WeaveReady` correct, and writes Events when problems begin and end.
     pub(super) async fn report(&self, context: &AgentContext) {
         let (mut status, mut notes) = (context.status.clone(), context.notes.subscribe());
-        let mut backoff = DefaultBackoff::default();
+        let (mut nodes, mut backoff) = (self.nodes.clone(), DefaultBackoff::default());
         let mut last_reported = None;
         let mut last_problems = BTreeMap::new();
         loop {
@@ -38,9 +38,15 @@ impl Cluster {
                 (ready_condition(&status, &problems), problems)
             };
             let (condition, problems) = current();
-            if last_reported.as_ref() != Some(&condition) {
+            // Another program may have changed the condition, or created the Node again.
+            let shown = Some((condition.is_true, condition.reason.to_owned()));
+            let mut is_outdated = || {
+                self.own_node(&nodes.borrow_and_update()).is_some_and(|node| node.weave_ready != shown)
+                    || last_reported.as_ref() != Some(&condition)
+            };
+            if is_outdated() {
                 sleep(PROBLEM_DEBOUNCE).await;
-                if current() != (condition.clone(), problems.clone()) {
+                if !is_outdated() || current() != (condition.clone(), problems.clone()) {
                     continue;
                 }
                 if let Err(error) = self.report_change(&condition, &last_problems, &problems).await {
@@ -54,6 +60,7 @@ impl Cluster {
             tokio::select! {
                 changed = status.changed() => if changed.is_err() { return },
                 changed = notes.changed() => if changed.is_err() { return },
+                changed = nodes.changed() => if changed.is_err() { return },
             }
         }
     }
@@ -64,7 +71,7 @@ impl Cluster {
         before: &BTreeMap<Problem, String>,
         problems: &BTreeMap<Problem, String>,
     ) -> Result<(), ApiError> {
-        self.patch_node(&condition.patch("WeaveReady")).await?;
+        self.patch_node(&condition.patch(WEAVE_READY)).await?;
         for (problem, message) in problems.iter().filter(|(problem, _)| !before.contains_key(problem)) {
             self.create_event("Warning", problem.reason(), message).await?;
         }
@@ -78,7 +85,7 @@ impl Cluster {
     pub(super) async fn report_waiting(&self, reason: &str) -> Result<(), ApiError> {
         let problem = Problem::NotInCluster.reason();
         let condition = Condition { is_true: false, reason: problem, message: reason.to_owned() };
-        self.patch_node(&condition.patch("WeaveReady")).await?;
+        self.patch_node(&condition.patch(WEAVE_READY)).await?;
         self.create_event("Warning", problem, reason).await
     }
 

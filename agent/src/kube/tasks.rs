@@ -13,16 +13,17 @@ use weave_proto::local::control::Failure;
 use weave_proto::local::status::Status;
 
 use super::Cluster;
-use super::condition::Condition;
+use super::condition::{Condition, NETWORK_UNAVAILABLE};
 use super::context::{API_SERVER, AgentContext, MEMBERSHIP};
-use super::nodes::{self, Nodes};
+use super::nodes::{self, Node, Nodes};
+use super::watcher::ObjectCache;
 use crate::config::Target;
-use crate::event_loop::StatusReceiver;
+use crate::event_loop::{StatusReceiver, UNWRITTEN_CONFLIST};
 
 /// Interval between checks of the conflist. A node without it starts no pods.
 const CONFLIST_INTERVAL: Duration = Duration::from_secs(10);
-/// Minimum delay between two changes of the annotations. The watch needs a moment to report the first one.
-const REGISTRATION_INTERVAL: Duration = Duration::from_secs(2);
+/// Minimum delay between two changes of the Node. The watch needs a moment to report the first one.
+const PATCH_INTERVAL: Duration = Duration::from_secs(2);
 /// A shorter outage of the API server, such as a restart, causes no warning.
 const OUTAGE_GRACE: Duration = Duration::from_secs(15);
 /// Time that a newly connected peer has to report the removal of this one. It needs a few round trips.
@@ -93,17 +94,16 @@ impl Cluster {
         loop {
             let registered = registered_values(&status.borrow_and_update());
             let (universe, overlay) = &registered;
-            let patch =
-                cache.borrow_and_update().current().and_then(|nodes| nodes.get(&self.node)).and_then(
-                    |node| nodes::registration_patch(node, self.name, universe.as_deref(), *overlay),
-                );
+            let patch = self
+                .own_node(&cache.borrow_and_update())
+                .and_then(|node| nodes::registration_patch(node, self.name, universe.as_deref(), *overlay));
             if let Some(patch) = patch {
                 if let Err(error) = self.patch_node(&patch).await {
                     tracing::debug!(%error, "cannot register this peer at its Node");
                     sleep(error.retry_delay(&mut backoff)).await;
                     continue;
                 }
-                sleep(REGISTRATION_INTERVAL).await;
+                sleep(PATCH_INTERVAL).await;
             }
             tokio::select! {
                 changed = cache.changed() => if changed.is_err() { return },
@@ -114,18 +114,30 @@ impl Cluster {
         }
     }
 
-    /// Clears the condition NetworkUnavailable, which cloud providers set on new Nodes, once pods can be attached.
+    /// Clears the condition NetworkUnavailable while pods can be attached. A cloud provider may set it after the agent's start.
     async fn clear_network_unavailable(&self, mut status: StatusReceiver) {
-        if status.wait_for(|status| status.is_ready()).await.is_err() {
-            return;
-        }
         let message = "Weave pod has set this".to_owned();
         let condition = Condition { is_true: false, reason: "WeaveIsUp", message };
-        let mut backoff = DefaultBackoff::default();
-        while let Err(error) = self.patch_node(&condition.patch("NetworkUnavailable")).await {
-            tracing::debug!(%error, "cannot clear the condition NetworkUnavailable");
-            sleep(error.retry_delay(&mut backoff)).await;
+        let (mut cache, mut backoff) = (self.nodes.clone(), DefaultBackoff::default());
+        while cache
+            .wait_for(|cache| self.own_node(cache).is_some_and(|node| !node.is_network_available))
+            .await
+            .is_ok()
+            && status.wait_for(|status| status.is_ready()).await.is_ok()
+        {
+            match self.patch_node(&condition.patch(NETWORK_UNAVAILABLE)).await {
+                Ok(()) => sleep(PATCH_INTERVAL).await,
+                Err(error) => {
+                    tracing::debug!(%error, "cannot clear the condition NetworkUnavailable");
+                    sleep(error.retry_delay(&mut backoff)).await;
+                }
+            }
         }
+    }
+
+    /// Returns the agent's own Node. `None` if it does not exist, or if the cache is not up to date.
+    pub(super) fn own_node<'a>(&self, cache: &'a ObjectCache<Node>) -> Option<&'a Node> {
+        cache.current()?.get(&self.node)
     }
 
     /// Warns while the API server is unreachable.
@@ -194,24 +206,24 @@ fn is_confirmed(status: &Status) -> bool {
     others.peek().is_none() || others.any(|share| share.reachable)
 }
 
-/// Writes the network configuration for the container runtime once pods can be attached, and restores it if another
-/// program removes it.
+/// Writes the network configuration for the container runtime once pods can be attached, and restores weave's
+/// own entries if another program changes them.
 async fn sync_conflist(context: &AgentContext) {
     let dir = &context.cni_conf_dir;
     if context.status.clone().wait_for(|status| status.is_ready()).await.is_err() {
         return;
     }
     let mut interval = interval(CONFLIST_INTERVAL);
-    let mut has_failed = false;
     loop {
         interval.tick().await;
-        let result = context.conflist.install(dir);
-        if let Err(error) = &result
-            && !has_failed
-        {
-            tracing::warn!(%error, dir = %dir.display(), "cannot write the network configuration, so no pod can start here");
-        }
-        has_failed = result.is_err();
+        let problem = context.conflist.install_for_kubelet(dir).err().map(|error| {
+            format!(
+                "cannot write the network configuration into {}: {error}; check the folder's owner, its mount and \
+                 the free space",
+                dir.display()
+            )
+        });
+        context.notes.set(UNWRITTEN_CONFLIST, problem);
     }
 }
 

@@ -148,3 +148,46 @@ fn running_shim_can_be_replaced() {
     assert_eq!(std::fs::read(bin.join("weave-ipam")).unwrap(), std::fs::read("/bin/cat").unwrap());
     install_shim(Path::new("/bin/cat"), &bin).unwrap();
 }
+
+#[test]
+fn runtime_of_a_kubelet_sends_neither_status_nor_check() {
+    let dir = tempfile::tempdir().unwrap();
+    let newest = conflist(vec![ChainedPlugin { plugin: StandardPlugin::Portmap, supports_newest: true }]);
+    newest.install(dir.path()).unwrap();
+    newest.install_for_kubelet(dir.path()).unwrap();
+    let written = read(&dir.path().join(FILE)).unwrap();
+    assert_eq!(written["cniVersions"], json!(["0.3.1", "0.4.0", "1.0.0"]));
+    assert_eq!(written["disableCheck"], true);
+}
+
+#[test]
+fn plugins_of_other_programs_keep_their_place() {
+    let dir = tempfile::tempdir().unwrap();
+    let path = dir.path().join(FILE);
+    let own = conflist(vec![old(StandardPlugin::Portmap)]);
+    let repaired = |found: &str| {
+        let plugins: Vec<_> = found.split(' ').map(|kind| json!({ "type": kind, "edited": true })).collect();
+        std::fs::write(&path, json!({ "plugins": plugins }).to_string()).unwrap();
+        own.install_for_kubelet(dir.path()).unwrap();
+        let name = |plugin: &Value| {
+            format!("{}{}", plugin["type"].as_str().unwrap(), if plugin["edited"] == true { "*" } else { "" })
+        };
+        read(&path).unwrap()["plugins"].as_array().unwrap().iter().map(name).collect::<Vec<_>>().join(" ")
+    };
+    assert_eq!(repaired("flannel tuning"), "weave-net portmap");
+    assert_eq!(repaired("weave-net sbr"), "weave-net sbr* portmap");
+    assert_eq!(repaired("early weave-net tuning tuning portmap"), "early* weave-net tuning* tuning* portmap");
+    assert_eq!(repaired("weave-net portmap bandwidth istio-cni"), "weave-net portmap istio-cni*");
+
+    // Istio installs itself again whenever the file changes.
+    let compact = read(&path).unwrap().to_string();
+    std::fs::write(&path, &compact).unwrap();
+    own.install_for_kubelet(dir.path()).unwrap();
+    assert_eq!(std::fs::read_to_string(&path).unwrap(), compact);
+
+    for invalid in ["{", "[]", r#"{"plugins": [{"type": "weave-net"}, 7, {}]}"#] {
+        std::fs::write(&path, invalid).unwrap();
+        own.install_for_kubelet(dir.path()).unwrap();
+        assert_eq!(read(&path).unwrap()["plugins"], own.render()["plugins"], "{invalid}");
+    }
+}

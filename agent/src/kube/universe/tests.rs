@@ -12,7 +12,7 @@ fn range() -> Cidr {
 }
 
 fn node(name: &str, peer: Option<PeerName>, universe: Option<&str>) -> (String, Node) {
-    (name.to_owned(), Node { address: None, peer, universe: universe.map(str::to_owned), overlay: None })
+    (name.to_owned(), Node { peer, universe: universe.map(str::to_owned), ..Node::default() })
 }
 
 fn decision() -> Decision {
