@@ -40,16 +40,27 @@ pub enum StoreError {
     },
     /// A later version wrote the file.
     #[error(
-        "the store {path} was written by a later version of weave (schema {found}, this version supports up to \
+        "the store {path} was written by a later version of weave ({layer} {found}, this version supports up to \
          {supported}): run that version or a later one; nothing was changed"
     )]
     TooNew {
         /// The file.
         path: PathBuf,
-        /// The file's schema.
+        /// What the numbers count: the schema of the rows, or redb's file format.
+        layer: &'static str,
+        /// The file's number.
         found: u32,
-        /// The latest schema that this version supports.
+        /// The latest number that this version supports.
         supported: u32,
+    },
+    /// The release 43ffc2c wrote the file.
+    #[error(
+        "the store {path} has an older format (the unsigned ring of the release 43ffc2c), which this version cannot \
+         convert: keep the file, and run that release or a later version that converts it; nothing was changed"
+    )]
+    UnsignedRing {
+        /// The file.
+        path: PathBuf,
     },
     /// The file's content is damaged.
     #[error(

@@ -23,6 +23,10 @@ use super::{FILE_NAME, Store, StoreError, migrations, table};
 
 /// Maximum size of redb's cache. The agent reads the file only at the start, and a commit needs a few dozen pages.
 const CACHE_BYTES: usize = 1024 * 1024;
+/// The file format that redb writes.
+pub(super) const REDB_VERSION: u8 = 3;
+/// Where the two commit slots in redb's header have the file format, in bytes.
+pub(super) const REDB_VERSION_OFFSETS: [usize; 2] = [64, 192];
 /// Only root may read the identity.
 const FILE_MODE: u32 = 0o600;
 const DIR_MODE: u32 = 0o700;
@@ -119,9 +123,8 @@ pub fn files(data_dir: &Path) -> Vec<PathBuf> {
     files
 }
 
-/// Opens the file at `path`, and creates it first if it does not exist. If the file can only be read, returns a copy in
-/// memory and the reason. This happens if an error made the file system read-only.
-pub(super) fn open_or_create(path: &Path) -> Result<(Presence, Database, Option<String>), StoreError> {
+/// Returns a checked copy in memory of the file at `path`. Creates the file first if it does not exist.
+pub(super) fn read_or_create(path: &Path) -> Result<Database, StoreError> {
     match std::fs::metadata(path) {
         // redb would make a new store of an empty file. But this one has lost its content.
         Ok(found) if found.len() == 0 => return Err(StoreError::damaged(path, "it is empty")),
@@ -132,7 +135,12 @@ pub(super) fn open_or_create(path: &Path) -> Result<(Presence, Database, Option<
         }
         Err(error) => return Err(StoreError::unusable(path, error)),
     }
-    let copy = check(path)?;
+    check(path)
+}
+
+/// Opens the file at `path`. If it can only be read, returns its `copy` and the reason. This happens if an error made the
+/// file system read-only.
+pub(super) fn open(path: &Path, copy: Database) -> Result<(Presence, Database, Option<String>), StoreError> {
     let (database, failure) = match builder().open(path) {
         Ok(database) => (database, None),
         Err(DatabaseError::Storage(StorageError::Io(error))) => (copy, Some(error.to_string())),
@@ -146,6 +154,15 @@ pub(super) fn open_or_create(path: &Path) -> Result<(Presence, Database, Option<
 fn check(path: &Path) -> Result<Database, StoreError> {
     let damaged = |error: &dyn std::fmt::Display| StoreError::damaged(path, error);
     let bytes = std::fs::read(path).map_err(|error| StoreError::unusable(path, error))?;
+    // redb reports a later file format as damage. Damage does not change both copies of the version in the same way.
+    if let [Some(&found), Some(&other)] = REDB_VERSION_OFFSETS.map(|at| bytes.get(at))
+        && bytes.starts_with(b"redb")
+        && found == other
+        && found > REDB_VERSION
+    {
+        let (found, supported) = (found.into(), REDB_VERSION.into());
+        return Err(StoreError::TooNew { path: path.to_owned(), layer: "file format", found, supported });
+    }
     let copy = InMemoryBackend::new();
     copy.set_len(bytes.len() as u64).and_then(|()| copy.write(0, &bytes)).map_err(|error| damaged(&error))?;
     drop(bytes);

@@ -85,7 +85,7 @@ impl Store {
     /// waits for some seconds.
     ///
     /// # Errors
-    /// Returns an error if the store is in use, damaged or unusable. The file is then unchanged.
+    /// Returns an error if the store is in use, damaged, unusable or of another format. The file is then unchanged.
     pub fn open(data_dir: &Path, machine: &Machine) -> Result<(Self, Loaded), StoreError> {
         let store =
             file::open_with_retry(data_dir, || Self::open_or_create(data_dir, Some(file::lock(data_dir)?)))?;
@@ -135,9 +135,13 @@ impl Store {
 
     /// Opens the file, or creates it, and migrates it to the current schema.
     fn open_or_create(data_dir: &Path, lock: Option<File>) -> Result<Self, StoreError> {
-        let (presence, database, failure) = file::open_or_create(&data_dir.join(FILE_NAME))?;
+        let path = data_dir.join(FILE_NAME);
+        let copy = file::read_or_create(&path)?;
+        // redb writes to each file that it opens. So a store of another format is refused before.
+        let schema = migrations::schema_of(&copy, &path)?;
+        let (presence, database, failure) = file::open(&path, copy)?;
         let store = Self::new(Some(presence), lock, database, failure);
-        migrations::run(&store)?;
+        migrations::run(&store, schema)?;
         Ok(store)
     }
 

@@ -15,7 +15,7 @@ use super::{Store, StoreError};
 use crate::identity::{Identity, IdentityError, Machine};
 
 const SELF: &str = "self";
-const STATE: &str = "state";
+pub(super) const STATE: &str = "state";
 const GENERATION: &str = "generation";
 const ALL: &str = "all";
 

@@ -136,12 +136,25 @@ fn store_of_a_later_schema_is_refused_and_unchanged() {
     let store = open(&dir).0;
     store.apply([migrations::number(migrations::SCHEMA + 1)].into()).unwrap();
     drop(store);
-    let before = std::fs::read(dir.path().join(FILE_NAME)).unwrap();
 
-    let error = refused(&dir);
+    let error = refused_unchanged(&dir);
 
-    assert!(error.to_string().contains("written by a later version"), "{error}");
-    assert_eq!(rows(&before), rows(&std::fs::read(dir.path().join(FILE_NAME)).unwrap()));
+    assert!(matches!(error, StoreError::TooNew { .. }), "{error}");
+}
+
+#[test]
+fn file_of_a_later_redb_is_refused_and_unchanged() {
+    let dir = TempDir::new().unwrap();
+    let mut bytes = sample_file(&dir);
+    for at in file::REDB_VERSION_OFFSETS {
+        assert_eq!(bytes[at], file::REDB_VERSION);
+        bytes[at] += 1;
+    }
+    std::fs::write(dir.path().join(FILE_NAME), bytes).unwrap();
+
+    let error = refused_unchanged(&dir);
+
+    assert!(matches!(error, StoreError::TooNew { .. }), "{error}");
 }
 
 #[test]
@@ -319,21 +332,25 @@ fn refused(dir: &TempDir) -> StoreError {
     Store::open(dir.path(), &machine()).err().expect("an error")
 }
 
+/// Returns the error for a store of another format. Fails if it advises to give up the store, or if a byte has changed.
+fn refused_unchanged(dir: &TempDir) -> StoreError {
+    let path = dir.path().join(FILE_NAME);
+    let before = std::fs::read(&path).unwrap();
+    let error = refused(dir);
+    assert_eq!(Store::archive(dir.path()).unwrap_err().to_string(), error.to_string());
+    assert!(std::fs::read(&path).unwrap() == before, "the file has changed");
+    for advice in ["reset", "rmpeer", "move it away", "is damaged"] {
+        assert!(!error.to_string().contains(advice), "{error}");
+    }
+    error
+}
+
 /// Returns the bytes of a file with all of [`sample_ops`].
 fn sample_file(dir: &TempDir) -> Vec<u8> {
     let store = open(dir).0;
     store.commit(sample_ops()).unwrap();
     drop(store);
     std::fs::read(dir.path().join(FILE_NAME)).unwrap()
-}
-
-/// Returns the rows in a file. Two files with the same rows can differ in their bytes.
-fn rows(bytes: &[u8]) -> BTreeMap<&'static str, Vec<(String, Vec<u8>)>> {
-    let copy = tempfile::NamedTempFile::new().unwrap();
-    std::fs::write(copy.path(), bytes).unwrap();
-    let database = file::builder().open(copy.path()).unwrap();
-    let tables = [Table::Meta, Table::Identity, Table::Ipam, Table::Allocations, Table::Freed];
-    tables.into_iter().map(|table| (table.name(), table::read(&database, table).unwrap())).collect()
 }
 
 fn sample_ops() -> Vec<StoreOp> {
