@@ -17,6 +17,7 @@ use crate::command::{self, Finished};
 use crate::lab::{BRIDGE, GATEWAY, Lab};
 use crate::ns::{self, Netns};
 use crate::pod::Pod;
+use crate::program::{Program, Version};
 use crate::wait::eventually;
 
 /// The uplink's name in every node.
@@ -74,8 +75,8 @@ pub struct Host {
     options: HostOptions,
     folder: PathBuf,
     underlay: String,
-    agent_program: PathBuf,
-    shim_program: PathBuf,
+    agent_program: Program,
+    shim_program: Program,
     plugins: PathBuf,
     log_level: Option<String>,
     is_kept: bool,
@@ -96,8 +97,8 @@ impl Host {
             index,
             folder,
             underlay: lab.underlay().name().to_owned(),
-            agent_program: settings.binaries.join("weave"),
-            shim_program: settings.binaries.join("weave-net"),
+            agent_program: Program::new("weave", settings),
+            shim_program: Program::new("weave-net", settings),
             plugins: settings.plugins.clone(),
             log_level: settings.log_level.clone(),
             is_kept: settings.keep,
@@ -227,7 +228,7 @@ impl Host {
             nickname: self.name().to_owned(),
             machine_id: self.options.machine_id.clone().unwrap_or_else(|| self.label()),
             namespace: self.ns()?,
-            program: self.agent_program.clone(),
+            program: self.agent_program().to_owned(),
             data_dir: self.data_dir(),
             run_dir: self.run_dir(),
             log_file: self.log_file(),
@@ -355,7 +356,7 @@ impl Host {
     /// Runs `weave` with arguments inside the node. Succeeds whatever the exit code.
     pub fn try_weave(&self, arguments: &[&str]) -> Result<Finished> {
         let mut command =
-            command::words(&self.agent_program, [format!("--run-dir={}", self.run_dir().display())]);
+            command::words(self.agent_program(), [format!("--run-dir={}", self.run_dir().display())]);
         command.args(arguments).env_clear().env("PATH", SYSTEM_PATH);
         self.ns()?.finish(command, "")
     }
@@ -448,13 +449,19 @@ impl Host {
     /// Returns the path of the program `weave`.
     #[must_use]
     pub fn agent_program(&self) -> &Path {
-        &self.agent_program
+        self.agent_program.path()
     }
 
     /// Returns the path of the shim `weave-net`.
     #[must_use]
     pub fn shim_program(&self) -> &Path {
-        &self.shim_program
+        self.shim_program.path()
+    }
+
+    /// Chooses the versions of `weave` and of the shim. A running agent keeps its version until it is started again.
+    pub fn install(&self, agent: Version, shim: Version) -> Result<()> {
+        self.agent_program.choose(agent)?;
+        self.shim_program.choose(shim)
     }
 
     /// Returns the ends of the logs, and the kernel's network state.

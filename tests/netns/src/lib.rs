@@ -49,6 +49,7 @@ pub mod path_status;
 pub mod pod;
 pub mod podman;
 pub mod probe;
+pub mod program;
 pub mod raw_link;
 pub mod recording;
 pub mod reference;

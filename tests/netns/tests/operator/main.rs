@@ -7,6 +7,7 @@ mod joining;
 mod optimised_build;
 mod prometheus;
 mod readme;
+mod releases;
 mod robustness;
 mod systemd;
 mod trace;

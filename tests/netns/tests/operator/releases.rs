@@ -1,0 +1,188 @@
+//! Today's programs work next to those of the last release, replace them, and can be replaced by them again.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::{Result, ensure};
+use serde_json::{Value, json};
+use weave_netns::cni::{self, Call};
+use weave_netns::lab::others;
+use weave_netns::pair::PASSWORD;
+use weave_netns::probe::{self, Flow, Server};
+use weave_netns::program::Version::{self, Released, Today};
+use weave_netns::{AgentOptions, Host, Lab, Pod, eventually, run_in_lab};
+
+const TIMEOUT: Duration = Duration::from_secs(30);
+/// The interval of flows.
+const INTERVAL: Duration = Duration::from_millis(20);
+
+/// Nodes with one pod each.
+struct Mesh {
+    hosts: Vec<Arc<Host>>,
+    pods: Vec<(Pod, Server)>,
+    /// The flags of all agents.
+    flags: &'static [&'static str],
+}
+
+impl Mesh {
+    /// Founds a mesh with one node per version.
+    fn found(lab: &Lab, versions: &[Version], flags: &'static [&'static str]) -> Result<Self> {
+        let names = (0..versions.len()).map(|number| format!("node{number}"));
+        let hosts: Vec<_> = names.map(|name| lab.host(&name)).collect::<Result<_>>()?;
+        for (host, &version) in hosts.iter().zip(versions) {
+            host.install(version, version)?;
+            host.launch(&AgentOptions::founder(hosts.len(), &others(&hosts, host)).flags(flags))?;
+        }
+        let pods = hosts.iter().map(|host| serving_pod(host)).collect::<Result<_>>()?;
+        Ok(Self { hosts, pods, flags })
+    }
+
+    /// Adds a node that first connects to the node `through`, and gets its addresses by a donation.
+    fn join(&mut self, lab: &Lab, version: Version, through: usize) -> Result<()> {
+        let host = lab.host(&format!("node{}", self.hosts.len()))?;
+        host.install(version, version)?;
+        let options = AgentOptions::with_peers(&[&self.hosts[through]]).flag("--ipalloc-init=observer");
+        host.launch(&options.flags(self.flags))?;
+        self.pods.push(serving_pod(&host)?);
+        self.hosts.push(host);
+        Ok(())
+    }
+
+    /// Waits until all agents have the same ring, and all pods reach each other by `method`.
+    fn wait_working(&self, method: &str) -> Result<()> {
+        for (host, (from, _)) in self.hosts.iter().zip(&self.pods) {
+            for other in others(&self.hosts, host) {
+                host.wait_path_alive(other, method, TIMEOUT)?;
+            }
+            for (to, _) in &self.pods {
+                eventually(TIMEOUT, "the pods connect", || probe::reach(from.ns(), to.service(), to.name()))?;
+            }
+            eventually(TIMEOUT, "the rings are equal", || {
+                let [own, first] = [host.status(&["ipam"])?, self.hosts[0].status(&["ipam"])?];
+                ensure!(own["entries"] == first["entries"], "{own}\n{first}");
+                Ok(())
+            })?;
+            let refused = &host.status(&[])?["router"]["refused"];
+            ensure!(*refused == json!({}), "{} has refused messages: {refused}", host.name());
+        }
+        Ok(())
+    }
+
+    /// Replaces the programs node by node. Each node must keep its name, its ring and its pods.
+    fn replace(&self, version: Version, method: &str) -> Result<()> {
+        for host in &self.hosts {
+            let before = stored_state(host)?;
+            ensure!(host.stop_agent()?.success(), "the agent of {} did not end cleanly", host.name());
+            host.install(version, version)?;
+            host.relaunch()?;
+            host.wait_ready()?;
+            let after = stored_state(host)?;
+            ensure!(after == before, "before: {before}\nafter: {after}");
+            self.wait_working(method)?;
+        }
+        Ok(())
+    }
+}
+
+fn serving_pod(host: &Host) -> Result<(Pod, Server)> {
+    host.wait_ready()?;
+    let pod = host.pod(host.name())?;
+    let server = pod.serve()?;
+    Ok((pod, server))
+}
+
+/// Returns what an update must not change.
+fn stored_state(host: &Host) -> Result<Value> {
+    let status = host.status(&[])?;
+    Ok(json!([status["name"], status["ipam"]["universe"], status["ipam"]["entries"], host.allocations()?]))
+}
+
+#[test]
+fn mixed_mesh_splits_donates_checks_and_removes() {
+    run_in_lab(|lab| {
+        let mut mesh = Mesh::found(lab, &[Released, Today], &[])?;
+        mesh.join(lab, Released, 1)?;
+        mesh.join(lab, Today, 0)?;
+        mesh.wait_working("fastdp")?;
+        // Each version sends its queries to the other.
+        for host in &mesh.hosts[..2] {
+            eventually(TIMEOUT, "the check passes", || host.weave(&["check"]))?;
+        }
+        // The removal needs the signatures of both versions.
+        mesh.pods.pop();
+        mesh.hosts.remove(3).power_off()?;
+        eventually(TIMEOUT, "the peer is removed", || mesh.hosts[1].weave(&["rmpeer", "node3"]))?;
+        eventually(TIMEOUT, "the released agent knows the removal", || {
+            let removed = &mesh.hosts[0].status(&["ipam"])?["removed"];
+            ensure!(removed[0]["state"] == "acknowledged", "{removed}");
+            Ok(())
+        })?;
+        mesh.wait_working("fastdp")
+    });
+}
+
+#[test]
+fn update_and_going_back_lose_no_packet() {
+    run_in_lab(|lab| {
+        let mut mesh = Mesh::found(lab, &[Released, Released], &[])?;
+        mesh.wait_working("fastdp")?;
+        let (one, other) = (&mesh.pods[0].0, &mesh.pods[1].0);
+        let flows = [
+            Flow::udp(one.ns(), other.service(), INTERVAL)?,
+            Flow::udp(other.ns(), one.service(), INTERVAL)?,
+            Flow::tcp(one.ns(), other.service(), INTERVAL)?,
+        ];
+        mesh.replace(Today, "fastdp")?;
+        // The release must also read what only today's agents have stored: a donation, a peer and a pod.
+        mesh.join(lab, Today, 0)?;
+        mesh.wait_working("fastdp")?;
+        mesh.replace(Released, "fastdp")?;
+        for flow in flows {
+            let report = flow.finish()?;
+            ensure!(report.lost == 0 && report.sent > 0, "{report:?}");
+        }
+        Ok(())
+    });
+}
+
+#[test]
+fn encrypted_connection_survives_update_and_going_back() {
+    run_in_lab(|lab| {
+        let mesh = Mesh::found(lab, &[Released, Released], &[PASSWORD])?;
+        mesh.wait_working("sleeve")?;
+        let flow = Flow::tcp(mesh.pods[0].0.ns(), mesh.pods[1].0.service(), INTERVAL)?;
+        // The mesh is mixed after the first node of each round.
+        mesh.replace(Today, "sleeve")?;
+        mesh.replace(Released, "sleeve")?;
+        let report = flow.finish()?;
+        ensure!(report.lost == 0 && report.sent > 0, "{report:?}");
+        Ok(())
+    });
+}
+
+#[test]
+fn plugin_and_agent_of_different_versions_attach_pods() {
+    run_in_lab(|lab| {
+        let mesh = Mesh::found(lab, &[Released], &[])?;
+        let (host, first) = (&mesh.hosts[0], &mesh.pods[0].0);
+        let before = host.allocations()?;
+        for (agent, plugin) in [(Today, Released), (Released, Today)] {
+            let earlier = host.pod("earlier")?;
+            host.stop_agent()?;
+            host.install(agent, plugin)?;
+            // Without an agent, the plugin leaves the DEL in a file.
+            let mut conf = cni::weave_conf("1.0.0", &host.run_dir());
+            conf["dataDir"] = json!(host.data_dir());
+            Call::new(host.shim_program(), "DEL", earlier.ns(), &conf).succeed(&*host.ns()?)?;
+            host.relaunch()?;
+            host.wait_ready()?;
+            let pod = host.pod("new")?;
+            probe::reach(pod.ns(), first.service(), first.name())?;
+            pod.call(host, "CHECK")?;
+            first.call(host, "CHECK")?;
+            pod.detach(host)?;
+            host.wait_allocations(&before, TIMEOUT)?;
+        }
+        Ok(())
+    });
+}
