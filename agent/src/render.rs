@@ -8,6 +8,7 @@ mod table;
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
 use std::net::IpAddr;
+use std::sync::Arc;
 use std::time::Duration;
 
 use serde_json::Value;
@@ -49,16 +50,30 @@ pub fn text(status: &Status, view: View) -> String {
     }
 }
 
+/// Returns the status with the values that are derived from others: the host names of links, and former names of drops.
+pub(crate) fn completed(status: &Status) -> Status {
+    let nicknames: BTreeMap<PeerName, &Nickname> =
+        status.router.peers.iter().map(|peer| (peer.name, &peer.nickname)).collect();
+    let mut status = status.clone();
+    for link in status.router.peers.iter_mut().flat_map(|peer| Arc::make_mut(&mut peer.links)) {
+        link.nickname = nicknames.get(&link.peer).copied().cloned();
+    }
+    if let Some(tunnels) = &mut status.tunnels {
+        tunnels.drops = tunnels.drops_with_former_names();
+    }
+    status
+}
+
 /// Returns this part of the state as indented JSON.
 ///
 /// # Errors
 /// Returns an error only if a key is not a text, which the type rules out.
 pub fn json(status: &Status, view: View) -> serde_json::Result<String> {
     let mut text = match view {
-        View::Summary => serde_json::to_string_pretty(status),
+        View::Summary => serde_json::to_string_pretty(&completed(status)),
         View::Targets => serde_json::to_string_pretty(&status.router.targets),
         View::Connections => serde_json::to_string_pretty(&status.router.connections),
-        View::Peers => serde_json::to_string_pretty(&status.router.peers),
+        View::Peers => serde_json::to_string_pretty(&completed(status).router.peers),
         View::Ipam => serde_json::to_string_pretty(&status.ipam),
     }?;
     text.push('\n');
@@ -75,7 +90,7 @@ pub fn value_at(status: &Status, pointer: &str) -> Result<String, String> {
             "{pointer:?} is not a JSON pointer: write it like /ipam/range (templates are not supported)"
         ));
     }
-    let document = serde_json::to_value(status).map_err(|error| error.to_string())?;
+    let document = serde_json::to_value(completed(status)).map_err(|error| error.to_string())?;
     match document.pointer(pointer) {
         Some(Value::String(text)) => Ok(format!("{text}\n")),
         Some(value) => {
@@ -400,9 +415,7 @@ fn joined<const N: usize>(parts: [String; N], between: &str) -> String {
 }
 
 fn peers(status: &Status) -> String {
-    let nicknames: BTreeMap<PeerName, &Nickname> =
-        status.router.peers.iter().map(|peer| (peer.name, &peer.nickname)).collect();
-    let link_cells = |link: &PeerLinkStatus| link_cells(link, nicknames.get(&link.peer).copied());
+    let status = &completed(status);
     let widths = table::widths(status.router.peers.iter().flat_map(|peer| peer.links.iter().map(link_cells)));
     let mut out = String::new();
     for peer in &status.router.peers {
@@ -417,10 +430,10 @@ fn peers(status: &Status) -> String {
     out
 }
 
-fn link_cells(link: &PeerLinkStatus, nickname: Option<&Nickname>) -> Vec<String> {
+fn link_cells(link: &PeerLinkStatus) -> Vec<String> {
     vec![
         format!("{} {}", direction(link.outbound), link.address),
-        named(link.peer, nickname),
+        named(link.peer, link.nickname.as_ref()),
         if link.established { "established" } else { "pending" }.to_owned(),
     ]
 }

@@ -254,6 +254,10 @@ pub struct ForgetArgs {
 /// `weave rmpeer`.
 #[derive(Debug, Clone, PartialEq, Eq, Args)]
 pub struct RmpeerArgs {
+    /// Has no effect: a removal always needs the signatures of the other peers
+    #[arg(long)]
+    pub force: bool,
+
     /// The peers, by name or host name
     #[arg(value_name = "PEER", required = true)]
     pub peers: Vec<String>,

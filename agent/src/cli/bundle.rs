@@ -52,7 +52,7 @@ pub(super) fn write(
     terminal.progress("");
     // This has the links of other peers, too, as this node knows them.
     if let Some(node) = nodes.get_mut(&own.name) {
-        node["status"] = json!(own);
+        node["status"] = json!(crate::render::completed(&own));
     }
     let nodes: Vec<_> = nodes.into_values().collect();
     let document = json!({ "created": unix_time(), "version": VERSION, "nodes": nodes });

@@ -224,6 +224,8 @@ fn json_line(now: Duration, level: Level, module: &str, fields: Fields) -> Strin
         "time": format!("{year:04}-{month:02}-{day:02}T{hour:02}:{minute:02}:{second:02}.{micros:06}Z"),
         "level": level.as_str().to_ascii_lowercase(),
         "module": module,
+        // An earlier release has this name for the module.
+        "room": module,
         "message": fields.message,
         "fields": values,
     });

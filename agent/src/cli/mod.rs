@@ -367,6 +367,12 @@ fn acknowledge(done: &Done, json: bool, terminal: &mut Terminal<'_>) -> Result<(
 
 /// Removes each peer separately: if one is refused, the others are still removed.
 fn rmpeer(agent: &AgentClient, args: &RmpeerArgs, terminal: &mut Terminal<'_>) -> Result<(), CommandError> {
+    if args.force {
+        writeln!(
+            terminal.err,
+            "note: --force has no effect: a removal needs the signatures of the other peers"
+        )?;
+    }
     let mut outcomes = Vec::new();
     let mut worst = Exit::Done;
     for peer in &args.peers {

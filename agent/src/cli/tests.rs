@@ -251,6 +251,13 @@ fn rmpeer_continues_after_a_refusal() {
 }
 
 #[test]
+fn forced_rmpeer_removes_only_what_rmpeer_removes() {
+    let output = node().weave(&["rmpeer", "--force", "node3", "node2"]);
+    assert_eq!((output.exit, output.out.as_str()), (Exit::Failed, "349526 IPs taken over from node3\n"));
+    assert!(output.err.starts_with("note: --force has no effect"), "{}", output.err);
+}
+
+#[test]
 fn ps_and_report_find_containers_and_values_by_name() {
     let node = node();
     assert_eq!(node.weave(&["ps"]).out, render::ps(&sample(), &[]));
@@ -265,7 +272,7 @@ fn ps_and_report_find_containers_and_values_by_name() {
     assert_eq!(output.exit, Exit::Failed);
     assert!(output.err.contains("range"), "{}", output.err);
     let whole: Status = serde_json::from_str(&node.weave(&["report"]).out).unwrap();
-    assert_eq!(whole, sample());
+    assert_eq!(whole, render::completed(&sample()));
 }
 
 #[test]

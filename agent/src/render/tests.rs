@@ -23,6 +23,7 @@ pub(crate) fn nickname(number: u8) -> Nickname {
 fn link(to: u8, outbound: bool, established: bool) -> PeerLinkStatus {
     PeerLinkStatus {
         peer: peer(to),
+        nickname: None,
         address: format!("10.0.0.{to}:6783").parse().unwrap(),
         outbound,
         established,
@@ -551,7 +552,7 @@ fn control_characters_from_other_nodes_are_replaced() {
 fn json_of_a_view_parses_to_that_part() {
     let status = sample();
     let whole: Status = serde_json::from_str(&json(&status, View::Summary).unwrap()).unwrap();
-    assert_eq!(whole, status);
+    assert_eq!(whole, completed(&status));
     let connections: Vec<ConnectionStatus> =
         serde_json::from_str(&json(&status, View::Connections).unwrap()).unwrap();
     assert_eq!(connections, status.router.connections);

@@ -387,6 +387,10 @@ mod shared_list {
 pub struct PeerLinkStatus {
     /// The other end.
     pub peer: PeerName,
+    /// Its host name, if known.
+    // The agent leaves it empty, because a member can report a million links. It is added when JSON is printed.
+    #[serde(default)]
+    pub nickname: Option<Nickname>,
     /// The other end's address, as the record's peer sees it.
     pub address: SocketAddr,
     /// Whether the record's peer opened the connection.

@@ -176,6 +176,7 @@ impl Topology {
             while established.next_if(|&peer| peer < link.peer).is_some() {}
             PeerLinkStatus {
                 peer: link.peer,
+                nickname: None,
                 address: link.addr,
                 outbound: link.outbound,
                 established: established.next_if_eq(&link.peer).is_some(),

@@ -52,6 +52,7 @@ use self::session_offers::{LinkOffers, NegotiatedSession, ReceiveParams, Session
 use self::sessions::{CONFIRM_INTERVAL, NewSession, Sessions};
 pub use self::stats::DataplaneStats;
 use self::stats::StatsReporter;
+pub(crate) use self::stats::tunnel_status;
 use self::traffic::{ActivePeers, SessionCounts, Traffic};
 pub use self::tunnel::Tunnel;
 pub use self::underlay_mtu::SLEEVE_EXTRA_OVERHEAD;
@@ -512,7 +513,7 @@ impl Driver {
             Some((peer, engine.session_status(session)?))
         };
         let sessions = self.sessions.peers().into_iter().filter_map(of).collect();
-        let tunnels = stats::tunnel_status(&engine.counters(), &engine.peer_counters());
+        let tunnels = tunnel_status(&engine.counters(), &engine.peer_counters());
         let counted = DataplaneStats { tunnels, sessions };
         if let Some(report) = self.stats_reporter.next_report(counted, now) {
             self.emit(DriverEvent::Stats(Box::new(report)));

@@ -50,7 +50,7 @@ impl StatsReporter {
 }
 
 /// Returns the engine's counters by the names in the status document.
-pub(super) fn tunnel_status(
+pub(crate) fn tunnel_status(
     count: &CountersSnapshot,
     peers: &BTreeMap<PeerName, CountersSnapshot>,
 ) -> TunnelStatus {
@@ -94,7 +94,7 @@ fn drops(count: &CountersSnapshot) -> impl Iterator<Item = (&'static str, u64)> 
         ("quic queue full", count.quic_queue_full),
         ("device refused", count.device_write_failures),
         ("relay refused", count.relay_refused),
-        ("relay without a route", count.relay_no_route),
+        (TunnelStatus::RELAY_NO_ROUTE, count.relay_no_route),
         ("relay loop", count.relay_loops),
     ]
     .into_iter()

@@ -172,7 +172,7 @@ impl Writer<'_> {
         self.counter(&table::TUNNEL_RECEIVED, tunnels.received_bytes)?;
         self.counter(&table::TUNNEL_OPENED, tunnels.opened_records)?;
         self.counter(&table::TUNNEL_RELAYED, tunnels.relayed_frames)?;
-        self.reasons(&table::TUNNEL_DROPS, &tunnels.drops)?;
+        self.reasons(&table::TUNNEL_DROPS, &tunnels.drops_with_former_names())?;
         self.reasons(&table::TUNNEL_FALLBACKS, &tunnels.fallbacks)
     }
 

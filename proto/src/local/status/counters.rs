@@ -18,7 +18,8 @@ pub struct TunnelStatus {
     pub opened_records: u64,
     /// Number of records forwarded for other peers.
     pub relayed_frames: u64,
-    /// Number of dropped packets or records, by reason. All reasons are present.
+    /// Number of dropped packets or records, by reason. All reasons are present. `relay without a way` is another name of
+    /// `relay without a route`.
     pub drops: BTreeMap<String, u64>,
     /// How often the kernel did not support a fast path, by kind.
     pub fallbacks: BTreeMap<String, u64>,
@@ -31,6 +32,16 @@ impl TunnelStatus {
     /// The reason for records of a session that the agent does not have. Some are normal when agents start, because one of two
     /// peers has a new session first.
     pub const UNKNOWN_SESSION: &str = "unknown session";
+    /// The reason for records that a relay cannot forward, because it has no path to their destination.
+    pub const RELAY_NO_ROUTE: &str = "relay without a route";
+
+    /// Returns the drops for JSON and metrics. They also have [`Self::RELAY_NO_ROUTE`] under its name in an earlier release.
+    #[must_use]
+    pub fn drops_with_former_names(&self) -> BTreeMap<String, u64> {
+        let former =
+            self.drops.get(Self::RELAY_NO_ROUTE).map(|&count| ("relay without a way".to_owned(), count));
+        self.drops.clone().into_iter().chain(former).collect()
+    }
 }
 
 /// Counters of the session with a peer, since it began.

@@ -52,5 +52,5 @@ fn peer(number: u8) -> PeerStatus {
 }
 
 fn link(to: u8) -> PeerLinkStatus {
-    PeerLinkStatus { peer: name(to), address: addr(to), outbound: true, established: true }
+    PeerLinkStatus { peer: name(to), nickname: None, address: addr(to), outbound: true, established: true }
 }
