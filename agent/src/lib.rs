@@ -46,6 +46,9 @@ pub mod policy;
 pub mod problems;
 pub mod queries;
 mod recorder;
+#[cfg(test)]
+#[path = "../../tests/releases/mod.rs"]
+mod releases;
 pub mod render;
 pub mod store;
 pub mod task;

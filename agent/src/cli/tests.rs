@@ -16,6 +16,7 @@ use crate::render::tests::sample;
 mod documentation;
 mod examine;
 mod live_policy;
+mod names;
 mod policy;
 mod policy_input;
 mod traces;

@@ -278,3 +278,14 @@ async fn address_in_use_is_an_error_that_names_the_flag() {
     assert!(MetricsServer::bind(&ListenAddress::Unix(file.clone())).is_err());
     assert_eq!(std::fs::read_to_string(&file).unwrap(), "precious");
 }
+
+#[test]
+fn released_routes_answer() {
+    let server = start(FakeAgent::new(sample()));
+    let help = get(&server, "/nothing").body;
+    let listed = help.split([' ', '\n', ',', ':', ';']).filter(|word| word.starts_with('/'));
+    let answers = |path: &&str| get(&server, &path.replace("CONTAINER", "weave:expose")).code == 200;
+    crate::releases::assert_kept("route", listed.filter(answers).map(str::to_owned));
+    let addresses = serde_json::from_str(&get(&server, "/ip").body).unwrap();
+    crate::releases::assert_kept("json /ip", crate::releases::fields(&addresses));
+}

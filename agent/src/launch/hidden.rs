@@ -7,7 +7,7 @@ use tokio::sync::watch;
 
 /// This file exists in the data directory while the node is hidden. It is not in the store, because the setting outlasts a
 /// removed peer's state.
-pub(super) const FILE: &str = "hidden";
+pub(crate) const FILE: &str = "hidden";
 
 /// The setting, on the disk and for the node's network. Cheap to clone.
 #[derive(Debug, Clone)]

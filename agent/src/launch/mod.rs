@@ -38,7 +38,10 @@ use crate::kube::RemovedForGood;
 use crate::legacy::LegacyPaths;
 use crate::net::{NodeNetwork, NodeSettings, overlap};
 use crate::store::Store;
+
 use crate::task;
+#[cfg(test)]
+pub(crate) use hidden::FILE as HIDDEN_FILE;
 use trust::secrets;
 use wiring::Wiring;
 

@@ -9,3 +9,5 @@ pub mod table;
 
 pub use engine::{Inputs, PolicyEngine, PolicyHandle, REFUSED_RULES};
 pub use saved::FILE as SAVED_FILE;
+#[cfg(test)]
+pub(crate) use saved::read as read_saved;

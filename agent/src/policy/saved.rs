@@ -125,7 +125,7 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-fn read(path: &Path) -> io::Result<ClusterState> {
+pub(crate) fn read(path: &Path) -> io::Result<ClusterState> {
     Ok(serde_json::from_slice(&std::fs::read(path)?)?)
 }
 

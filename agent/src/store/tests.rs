@@ -12,6 +12,7 @@ use weave_topology::SavedPeer;
 use super::*;
 
 mod crash;
+mod releases;
 
 #[test]
 fn later_starts_keep_the_identity_and_count_up() {

@@ -2,6 +2,10 @@ use serde_json::json;
 
 use super::*;
 
+#[path = "../../../tests/releases/mod.rs"]
+#[allow(dead_code, reason = "the agent's tests use the other functions")]
+mod releases;
+
 fn parsed(document: &Value) -> Conf {
     parse(document.to_string().as_bytes()).unwrap()
 }
@@ -132,4 +136,34 @@ fn runtime_can_request_exactly_one_address() {
     for text in ["web", "10.32.0.9/x", "10.32.0.9/12,10.32.0.10/12"] {
         assert!(conf.requested_address(Some(text)).unwrap_err().msg.contains(text));
     }
+}
+
+/// Tries each word of the parser's source as a key, in each object of a configuration. A key exists if it changes the result.
+#[test]
+fn released_keys_and_versions_are_read() {
+    let attachments = json!([{ "containerID": "a", "ifname": "eth0" }]);
+    let base = json!({
+        "name": "weave", "dns": {}, "ipam": { "routes": [{ "dst": "10.0.0.0/8" }] }, "runtimeConfig": { "dns": {} },
+        "cni.dev/valid-attachments": attachments,
+    });
+    let objects = ["", "/dns", "/ipam", "/ipam/routes/0", "/runtimeConfig", "/runtimeConfig/dns"];
+    let source = concat!(include_str!("../conf.rs"), include_str!("../result.rs"));
+    let words = source.split(|letter: char| !letter.is_alphanumeric()).chain(source.split('"'));
+    let words: std::collections::BTreeSet<_> = words.collect();
+    let result = |document: &Value| format!("{:?}", parse(document.to_string().as_bytes()));
+    let unchanged = result(&base);
+    let mut names = VERSIONS.map(|version| format!("version {version}")).to_vec();
+    for (object, place) in
+        objects.map(|it| (it, it)).into_iter().chain([("/cni.dev~1valid-attachments/0", "/attachment")])
+    {
+        for word in &words {
+            // The parser ignores the case of the runtime's keys.
+            let key =
+                if object.starts_with("/runtimeConfig") { word.to_lowercase() } else { (*word).to_owned() };
+            let mut document = base.clone();
+            document.pointer_mut(object).unwrap()[&key] = json!(["x"]);
+            names.extend((result(&document) != unchanged).then(|| format!("{place}/{key}")));
+        }
+    }
+    releases::assert_kept("cni", names);
 }

@@ -14,7 +14,7 @@ use clap::{Arg, Command};
 
 use super::*;
 
-fn root() -> &'static Path {
+pub(super) fn root() -> &'static Path {
     Path::new(concat!(env!("CARGO_MANIFEST_DIR"), "/.."))
 }
 

@@ -4,12 +4,12 @@ use crate::doctor::{Finding, Fix, Severity};
 
 use super::*;
 
-fn finding(check: &'static str, severity: Severity) -> Finding {
+pub(super) fn finding(check: &'static str, severity: Severity) -> Finding {
     let remedy = (severity != Severity::Ok).then(|| "run `this`".to_owned());
     Finding { check, severity, text: format!("{check} was examined"), remedy, fix: None }
 }
 
-fn doctor(findings: Vec<Finding>, flags: &[&str]) -> Output {
+pub(super) fn doctor(findings: Vec<Finding>, flags: &[&str]) -> Output {
     let backend = FakeBackend { findings, ..FakeBackend::default() };
     weave(&backend, &[&["--run-dir=/nowhere", "doctor"], flags].concat())
 }

@@ -6,7 +6,7 @@ use weave_proto::local::status::DeniedPackets;
 use super::*;
 
 /// Returns a node with the pod `shop/web`. Elsewhere runs `shop/db`, which only `web` may reach, by port 5432.
-fn node() -> Node {
+pub(super) fn node() -> Node {
     let pod = |name: &str, address: &str| Pod {
         namespace: "shop".to_owned(),
         name: name.to_owned(),

@@ -13,7 +13,6 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddrV4};
 use std::str::FromStr;
 
 use serde::de::DeserializeOwned;
-use serde_json::json;
 use weave_policy::{ClusterState, Connection, Protocol, evaluate};
 use weave_proto::PeerName;
 use weave_proto::local::control::{Failure, FailureCode, PeerQuery};
@@ -120,7 +119,7 @@ pub(super) fn run(
     let evidence = evidence?;
     let steps = steps::steps(&evidence);
     if args.output.json {
-        let document = json!({ "answered": evidence.is_answered(), "steps": steps });
+        let document = steps::json(&steps, evidence.is_answered());
         writeln!(terminal.out, "{}", serde_json::to_string_pretty(&document)?)?;
     } else {
         terminal.out.write_all(steps::text(&steps, evidence.is_answered()).as_bytes())?;

@@ -244,6 +244,11 @@ fn rejection(by: Ipv4Addr, evidence: &Evidence) -> String {
     }
 }
 
+/// Returns the document that `--json` prints.
+pub(super) fn json(steps: &[TraceStep], is_answered: bool) -> serde_json::Value {
+    serde_json::json!({ "answered": is_answered, "steps": steps })
+}
+
 /// Returns the steps for the terminal. The last line is the result.
 pub(super) fn text(steps: &[TraceStep], is_answered: bool) -> String {
     let mut table = Table::default();

@@ -142,3 +142,9 @@ fn addresses_belong_to_nodes_pods_or_the_outside() {
     assert_eq!(kind([10, 32, 0, 3]), (EndKind::Node, Some(peer(3))));
     assert_eq!(kind([192, 0, 2, 7]), (EndKind::Outside, None));
 }
+
+#[test]
+fn released_fields_of_a_trace_exist() {
+    let document = steps::json(&steps::steps(&evidence(TraceAnswer::Accepted)), true);
+    crate::releases::assert_kept("json trace", crate::releases::fields(&document));
+}

@@ -249,3 +249,12 @@ fn documentation_has_the_table_of_metrics() {
         assert_eq!(before, after);
     }
 }
+
+#[test]
+fn released_metrics_keep_their_types_and_labels() {
+    let names = table::ALL.iter().flat_map(|&&Metric { name, kind, labels, .. }| {
+        let labels = labels.iter().map(move |label| format!("{name}{{{label}}}"));
+        labels.chain([format!("{name} {}", MetricType::from(kind).as_str())])
+    });
+    crate::releases::assert_kept("metric", names);
+}

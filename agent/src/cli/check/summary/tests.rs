@@ -115,3 +115,9 @@ fn json_has_the_lines_and_the_reports() {
     assert_eq!(json["reports"][peer(1).to_string()]["findings"][0]["problem"], "no-reply");
     assert_eq!(json["reports"][peer(2).to_string()]["failed"]["code"], "unreachable");
 }
+
+#[test]
+fn released_fields_of_a_check_exist() {
+    let summary = summary(3, &[(1, finding(2, PathProblem::NoReply, "by fastdp"))], &[unreachable(3)]);
+    crate::releases::assert_kept("json check", crate::releases::fields(&summary.to_json()));
+}

@@ -1,0 +1,128 @@
+//! Opens the data directories that releases wrote (`tests/releases`).
+
+use std::sync::Arc;
+
+use serde::Serialize;
+use serde_json::{Value, json};
+use weave_ipam::{Config, Ipam, Mode};
+use weave_proto::local::cni::{PENDING_DELS, PendingDel};
+use weave_proto::local::status::IpamStatus;
+
+use super::*;
+use crate::cni::records::Records;
+use crate::peer::Secrets;
+use crate::{kube, launch, policy, releases};
+
+/// The release whose stores have the unsigned ring.
+const UNSIGNED_RING: &str = "43ffc2c";
+
+/// A node's data directory, and what its agent reported last.
+struct Golden {
+    dir: TempDir,
+    report: Value,
+}
+
+/// Unpacks the archives of the releases that `select` accepts.
+fn unpack(select: impl Fn(&Path) -> bool) -> Vec<Golden> {
+    let folders = releases::folders().into_iter().filter(|folder| select(folder));
+    let files = folders.flat_map(|folder| files_below(&folder));
+    let unpack = |archive: PathBuf| {
+        let dir = TempDir::new().unwrap();
+        let tar = std::process::Command::new("tar").arg("-xzf").arg(archive).current_dir(&dir).status();
+        assert!(tar.unwrap().success());
+        let report = read_json(&dir.path().join("report.json"));
+        Golden { dir, report }
+    };
+    let nodes: Vec<_> = files.filter(|file| file.extension().unwrap() == "gz").map(unpack).collect();
+    assert!(!nodes.is_empty());
+    nodes
+}
+
+fn files_below(path: &Path) -> Vec<PathBuf> {
+    let Ok(entries) = std::fs::read_dir(path) else { return vec![path.to_owned()] };
+    entries.flat_map(|entry| files_below(&entry.unwrap().path())).collect()
+}
+
+fn read_json(path: &Path) -> Value {
+    serde_json::from_slice(&std::fs::read(path).unwrap()).unwrap()
+}
+
+/// Fails unless `found` has every value of `stored`. It may have more fields.
+fn assert_contains(found: &Value, stored: &Value) {
+    match (found, stored) {
+        (Value::Object(_), Value::Object(fields)) => {
+            fields.iter().for_each(|(name, field)| assert_contains(&found[name], field));
+        }
+        (Value::Array(found), Value::Array(stored)) if found.len() == stored.len() => {
+            found.iter().zip(stored).for_each(|(found, stored)| assert_contains(found, stored));
+        }
+        _ => assert_eq!(found, stored),
+    }
+}
+
+/// Fails if a row of the table, or a field of one, is missing in `loaded`.
+fn assert_rows(store: &Store, table: Table, loaded: &impl Serialize) {
+    let rows = store.read(table).unwrap();
+    let rows = rows.iter().map(|(_, value)| serde_json::from_slice::<Value>(value).unwrap());
+    assert_contains(&json!(loaded), &rows.collect());
+}
+
+#[test]
+fn released_stores_open_with_identity_ring_and_pods() {
+    for Golden { dir, report } in unpack(|release| !release.ends_with(UNSIGNED_RING)) {
+        let (store, loaded) = Store::open(dir.path(), &Machine::named("golden")).unwrap();
+
+        assert_eq!(json!(loaded.identity.name()), report["name"]);
+        assert_rows(&store, Table::Ipam, &(loaded.ipam.generation, &loaded.ipam.state));
+        assert_rows(&store, Table::Allocations, &loaded.ipam.allocations);
+        assert_rows(&store, Table::Lost, &loaded.ipam.lost);
+        assert_rows(&store, Table::Freed, &loaded.ipam.freed);
+        assert_rows(&store, Table::Targets, &loaded.targets.as_slice());
+        assert_rows(&store, Table::Peers, &loaded.peers);
+        assert_rows(&store, Table::Paths, &loaded.paths);
+
+        // The allocator checks the signatures, and must compute the ring that the release reported.
+        let before: IpamStatus = serde_json::from_value(report["ipam"].clone()).unwrap();
+        let (me, signer) = (loaded.identity.name(), Arc::new(loaded.identity));
+        let config = Config { me, signer, universe: before.range, mode: Mode::Observer, alone: false };
+        let now = Instant::now();
+        let after = Ipam::new(config, loaded.ipam, 1, now).unwrap().status(now);
+        assert_eq!((after.universe, after.entries), (before.universe, before.entries));
+        assert_eq!((after.allocations, after.removed), (before.allocations, before.removed));
+    }
+}
+
+#[test]
+fn released_files_next_to_the_store_are_read_whole() {
+    for Golden { dir, .. } in unpack(|_| true) {
+        let records: Vec<_> = Records::new(dir.path()).list().iter().map(|record| json!(record)).collect();
+        for path in files_below(dir.path()) {
+            let read = match path.strip_prefix(&dir).unwrap().to_str().unwrap() {
+                FILE_NAME | "report.json" | launch::HIDDEN_FILE => continue,
+                kube::SECRET_COPY => {
+                    Secrets::from_file(&path).unwrap();
+                    continue;
+                }
+                policy::SAVED_FILE => json!(policy::read_saved(&path).unwrap()),
+                name if name.starts_with(PENDING_DELS) => {
+                    json!(serde_json::from_value::<PendingDel>(read_json(&path)).unwrap())
+                }
+                name => {
+                    let record = records.iter().find(|record| record["key"] == read_json(&path)["key"]);
+                    record.unwrap_or_else(|| panic!("no module reads {name}")).clone()
+                }
+            };
+            assert_contains(&read, &read_json(&path));
+        }
+    }
+}
+
+#[test]
+fn store_with_the_unsigned_ring_is_recognised_and_unchanged() {
+    for Golden { dir, .. } in unpack(|release| release.ends_with(UNSIGNED_RING)) {
+        let error = refused_unchanged(&dir);
+
+        assert!(matches!(error, StoreError::UnsignedRing { .. }), "{error}");
+        assert!(error.to_string().contains(UNSIGNED_RING), "{error}");
+    }
+}

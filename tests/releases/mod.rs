@@ -1,0 +1,50 @@
+//! Compares today's code with what the releases offered and stored. README.md in this folder describes the files.
+//!
+//! The tests of the agent and of the CNI plugin include this module.
+
+use std::collections::BTreeSet;
+use std::fs;
+use std::io::Write;
+use std::path::{Path, PathBuf};
+
+use serde_json::Value;
+
+const FOLDER: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../tests/releases");
+
+/// Returns the folder of each release.
+pub(crate) fn folders() -> Vec<PathBuf> {
+    let entries = fs::read_dir(FOLDER).unwrap().map(|entry| entry.unwrap().path());
+    entries.filter(|path| path.is_dir()).collect()
+}
+
+/// Fails if a release offered a name of this kind that is not among today's `names`.
+///
+/// With `WEAVE_RECORD_RELEASE=COMMIT`, first adds the names to the list of that release.
+pub(crate) fn assert_kept(kind: &str, names: impl IntoIterator<Item = String>) {
+    let today: BTreeSet<_> = names.into_iter().map(|name| format!("{kind}: {name}")).collect();
+    if let Some(commit) = std::env::var_os("WEAVE_RECORD_RELEASE") {
+        let list = Path::new(FOLDER).join(commit).join("names.txt");
+        let text: String = today.iter().flat_map(|line| [line, "\n"]).collect();
+        let mut list = fs::OpenOptions::new().create(true).append(true).open(list).unwrap();
+        list.write_all(text.as_bytes()).unwrap();
+    }
+    let read = |folder: &PathBuf| fs::read_to_string(folder.join("names.txt")).unwrap();
+    let lists: Vec<_> = folders().iter().map(read).collect();
+    let is_of_kind = |line: &&str| line.split_once(": ").unwrap().0 == kind;
+    let offered: BTreeSet<_> = lists.iter().flat_map(|list| list.lines()).filter(is_of_kind).collect();
+    assert!(!offered.is_empty(), "no release lists a name of the kind {kind:?}");
+    let lost: Vec<_> = offered.into_iter().filter(|line| !today.contains(*line)).collect();
+    assert!(lost.is_empty(), "a release offered these names, so they must stay: {lost:#?}");
+}
+
+/// Returns the paths of all fields of a document, such as `.peers[].name`. A key that is a peer's name becomes `*`.
+pub(crate) fn fields(document: &Value) -> BTreeSet<String> {
+    let below =
+        |step: String, value: &Value| fields(value).into_iter().map(move |path| format!("{step}{path}"));
+    let items = document.as_array().into_iter().flatten().flat_map(|item| below("[]".to_owned(), item));
+    let members = document.as_object().into_iter().flatten().flat_map(|(key, value)| {
+        let step = format!(".{}", if key.parse::<weave_proto::PeerName>().is_ok() { "*" } else { key });
+        below(step.clone(), value).chain([step])
+    });
+    items.chain(members).collect()
+}
