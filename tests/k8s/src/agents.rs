@@ -6,14 +6,18 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use serde_json::{Value, json};
-use weave_netns::wait::eventually;
 use weave_netns::{AgentOptions, Host, Lab};
 
 use crate::ControlPlane;
 use crate::cluster::manifest;
+use crate::control_plane::OLDEST_API_SERVER;
+use crate::wait::eventually;
 
 /// Timeout for changes that take seconds on an idle machine.
 pub const AGENT_TIMEOUT: Duration = Duration::from_secs(60);
+/// Timeout for an agent to watch again after an outage of the API server. It waits up to 60 s before it tries again, and
+/// up to 65 s more if the response is 410 Gone.
+pub const RECOVERY_TIMEOUT: Duration = Duration::from_secs(150);
 /// Value of `--reclaim-after` in seconds.
 pub const RECLAIM_AFTER: &str = "5";
 
@@ -28,7 +32,25 @@ impl Agents {
     /// Starts the API server and applies the manifest. Without controllers, the DaemonSet creates no pods.
     pub fn start(lab: &Lab, names: &[&str]) -> Result<Self> {
         let plane = ControlPlane::start(lab, names)?;
-        plane.kubectl()?.manifest(&["apply"], &manifest()?)?;
+        plane.kubectl()?.apply(&manifest()?)?;
+        Self::with_hosts(lab, plane, names)
+    }
+
+    /// Starts the API server of the oldest supported Kubernetes and applies the manifest.
+    ///
+    /// # Errors
+    /// Returns an error unless that version refuses the two documents of the admission policy, and only those.
+    pub fn start_oldest(lab: &Lab, names: &[&str]) -> Result<Self> {
+        let plane = ControlPlane::start_with(lab, names, OLDEST_API_SERVER)?;
+        let kubectl = plane.kubectl()?;
+        let applied = kubectl.netns().finish(kubectl.command(&["apply", "-f", "-"]), &manifest()?)?;
+        let errors: Vec<_> = applied.stderr.lines().filter(|line| !line.starts_with("ensure CRDs")).collect();
+        let is_expected = |line: &&str| line.contains("no matches for kind \"ValidatingAdmissionPolicy");
+        ensure!(errors.len() == 2 && errors.iter().all(is_expected), "{}", applied.output());
+        Self::with_hosts(lab, plane, names)
+    }
+
+    fn with_hosts(lab: &Lab, plane: ControlPlane, names: &[&str]) -> Result<Self> {
         let hosts = names.iter().map(|name| lab.host(name)).collect::<Result<_>>()?;
         Ok(Self { plane, hosts })
     }

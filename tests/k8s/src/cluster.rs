@@ -1,21 +1,25 @@
 //! A complete cluster with weave, installed from its manifest.
 
 use std::fs;
+use std::path::PathBuf;
 use std::time::Duration;
 
-use anyhow::{Context as _, Result, bail, ensure};
+use anyhow::{Context as _, Result, anyhow, bail, ensure};
 use serde_json::{Value, json};
 use weave_netns::Lab;
-use weave_netns::wait::eventually;
 
 use crate::control_plane::ControlPlane;
-use crate::image::{Images, TOOLS};
+use crate::image::{self, TOOLS};
 use crate::kubectl::Kubectl;
-use crate::node::Node;
+use crate::node::{Node, ProxyMode};
+use crate::wait::eventually;
 
 const MANIFEST: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../deploy/weave-daemonset.yaml");
 /// Timeout for changes that take seconds on an idle machine.
 pub const CLUSTER_TIMEOUT: Duration = Duration::from_secs(180);
+
+/// The modes of kube-proxy on the first, second and third node.
+pub const PROXY_MODES: [ProxyMode; 3] = [ProxyMode::Iptables, ProxyMode::Nftables, ProxyMode::Iptables];
 
 /// A control plane and nodes. They stop when this is dropped.
 #[derive(Debug)]
@@ -26,14 +30,24 @@ pub struct Cluster {
 }
 
 impl Cluster {
-    /// Starts the control plane and the nodes. Pods have no network yet.
+    /// Starts the control plane, and nodes that have the image of `make image`. Pods have no network yet.
     pub fn without_weave(lab: &Lab, names: &[&str]) -> Result<Self> {
+        Self::with_images(lab, names, vec![image::weave(lab)?])
+    }
+
+    /// Starts the control plane, and nodes that have these archives and the images of test pods.
+    pub fn with_images(lab: &Lab, names: &[&str], mut images: Vec<PathBuf>) -> Result<Self> {
         let plane = ControlPlane::start(lab, names)?;
         plane.start_controllers()?;
         let kubectl = plane.kubectl()?;
-        let images = Images::build(lab)?;
-        let nodes =
-            names.iter().map(|name| Node::start(lab, &plane, &images, name)).collect::<Result<_>>()?;
+        images.extend([image::tools(lab)?, weave_netns::containerd::image(lab)?]);
+        let hosts = names.iter().map(|name| lab.host(name)).collect::<Result<Vec<_>>>()?;
+        let nodes = std::thread::scope(|scope| {
+            let (plane, images) = (&plane, &images);
+            let start = |(host, mode)| scope.spawn(move || Node::start(host, plane, images, mode));
+            let threads: Vec<_> = hosts.into_iter().zip(PROXY_MODES.into_iter().cycle()).map(start).collect();
+            threads.into_iter().map(join).collect::<Result<_>>()
+        })?;
         let cluster = Self { nodes, kubectl, plane };
         eventually(CLUSTER_TIMEOUT, "the kubelets have registered", || {
             let found = cluster.kubectl.list(&["nodes"])?.len();
@@ -68,12 +82,17 @@ impl Cluster {
     pub fn install_with_env(&self, variables: &[Value]) -> Result<()> {
         let before = "            - name: NODE_NAME\n";
         let added: String = variables.iter().map(|it| format!("            - {it}\n")).collect();
-        self.kubectl.manifest(&["apply"], &manifest()?.replace(before, &(added + before)))
+        self.kubectl.apply(&manifest()?.replace(before, &(added + before))).map(drop)
+    }
+
+    /// Starts CoreDNS on `node1`, with the Service that the kubelets configure in pods.
+    pub fn install_dns(&self) -> Result<()> {
+        self.kubectl.apply(include_str!("coredns.yaml")).map(drop)
     }
 
     /// Deletes the manifest's objects, and waits until the agents have ended.
     pub fn uninstall(&self) -> Result<()> {
-        self.kubectl.manifest(&["delete"], &manifest()?)?;
+        self.kubectl.delete(&manifest()?)?;
         eventually(CLUSTER_TIMEOUT, "the agents have ended", || {
             let pods = self.kubectl.list(&["pods", "-n", "kube-system", "-l", "name=weave-net"])?;
             ensure!(pods.is_empty(), "{} are left", pods.len());
@@ -112,12 +131,29 @@ impl Cluster {
 
     /// Runs `weave` in the agent's pod on a node.
     pub fn weave(&self, node: &str, arguments: &[&str]) -> Result<String> {
-        let agents = self.agents()?;
-        let agent =
-            agents.iter().find(|pod| pod["spec"]["nodeName"] == node).context("the node has no agent")?;
+        let agent = self.agent(node)?;
         self.kubectl.run(
-            &[&["exec", "-n", "kube-system", name(agent), "-c", "weave", "--", "weave"], arguments].concat(),
+            &[&["exec", "-n", "kube-system", name(&agent), "-c", "weave", "--", "weave"], arguments].concat(),
         )
+    }
+
+    /// Kills the agent's container on a node, as soon as one runs. The kubelet starts it again.
+    pub fn kill_agent(&self, node: &str) -> Result<()> {
+        eventually(CLUSTER_TIMEOUT, "the agent is killed", || {
+            let agent = self.agent(node)?;
+            let id =
+                agent["status"]["containerStatuses"][0]["containerID"].as_str().context("no container")?;
+            let kill =
+                ["-n", "k8s.io", "tasks", "kill", "--signal=KILL", id.trim_start_matches("containerd://")];
+            self.node(node)?.run("ctr", &kill).map(drop)
+        })
+    }
+
+    fn agent(&self, node: &str) -> Result<Value> {
+        self.agents()?
+            .into_iter()
+            .find(|pod| pod["spec"]["nodeName"] == node)
+            .context("the node has no agent")
     }
 
     /// Creates a pod with an HTTP server on a node. Returns its address.
@@ -190,6 +226,11 @@ impl Cluster {
         parts.extend(self.nodes.iter().map(Node::diagnosis));
         parts.join("\n")
     }
+}
+
+/// Waits for a thread, and returns its result.
+pub fn join<T>(thread: std::thread::ScopedJoinHandle<'_, Result<T>>) -> Result<T> {
+    thread.join().map_err(|_| anyhow!("a thread panicked"))?
 }
 
 /// Returns the manifest under test.

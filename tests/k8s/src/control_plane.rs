@@ -9,20 +9,24 @@ use anyhow::{Context as _, Result, ensure};
 use serde_json::json;
 use weave_netns::command;
 use weave_netns::userland::Userland;
-use weave_netns::wait::eventually;
 use weave_netns::{Host, Lab};
 
 use crate::daemon::Daemon;
 use crate::kubectl::Kubectl;
-use crate::programs::program;
+use crate::programs::{self, PROGRAMS, program};
+use crate::wait::eventually;
 
 pub const SERVICE_RANGE: &str = "10.96.0.0/16";
 /// Address of the API server's Service: the first of the range.
 pub const API_SERVICE: &str = "10.96.0.1";
 pub const API_PORT: u16 = 6443;
-/// The program of the API server. Its name has the version, so that a folder with an older one gets this one.
-const API_SERVER: &str = "kube-apiserver-1.20.3";
-const API_START_TIMEOUT: Duration = Duration::from_secs(90);
+/// The API server of the oldest Kubernetes for which the manifest is valid.
+pub(crate) const OLDEST_API_SERVER: &str = "kube-apiserver-oldest";
+const API_SERVER: &str = "kube-apiserver";
+/// Port of [`ControlPlane::start_registry`].
+const REGISTRY_PORT: u16 = 5000;
+/// The API server starts within seconds on an idle machine.
+const API_START_TIMEOUT: Duration = Duration::from_secs(180);
 
 /// Users and their groups. [`token`] returns the token of each. Nodes are added to this list.
 const USERS: [(&str, &str); 4] = [
@@ -38,6 +42,8 @@ pub struct ControlPlane {
     host: Arc<Host>,
     folder: PathBuf,
     userland: Userland,
+    api_server: &'static str,
+    kubectl: PathBuf,
     api: Mutex<Option<Daemon>>,
     others: Mutex<Vec<Daemon>>,
 }
@@ -45,11 +51,24 @@ pub struct ControlPlane {
 impl ControlPlane {
     /// Starts etcd and the API server on a new host `control`, and waits until they respond. `nodes` get credentials.
     pub fn start(lab: &Lab, nodes: &[&str]) -> Result<Self> {
+        Self::start_with(lab, nodes, API_SERVER)
+    }
+
+    /// Like [`Self::start`], with another program as API server.
+    pub(crate) fn start_with(lab: &Lab, nodes: &[&str], api_server: &'static str) -> Result<Self> {
         let host = lab.host("control")?;
         let folder = host.folder().join("kubernetes");
         fs::create_dir_all(folder.join("certificates")).context("creating the control plane's folder")?;
-        let userland = Userland::start(&host)?;
-        let plane = Self { host, folder, userland, api: Mutex::default(), others: Mutex::default() };
+        let (userland, kubectl) = (programs::userland(&host)?, program("kubectl")?);
+        let plane = Self {
+            host,
+            folder,
+            userland,
+            api_server,
+            kubectl,
+            api: Mutex::default(),
+            others: Mutex::default(),
+        };
         plane.write_credentials(nodes)?;
         plane.start_etcd()?;
         plane.start_api()?;
@@ -92,7 +111,7 @@ impl ControlPlane {
     /// Returns kubectl with administrator rights, on the control plane's host.
     pub fn kubectl(&self) -> Result<Kubectl> {
         Ok(Kubectl {
-            program: program("kubectl")?,
+            program: self.kubectl.clone(),
             kubeconfig: self.kubeconfig("admin")?,
             netns: self.host.ns()?,
         })
@@ -117,9 +136,8 @@ impl ControlPlane {
     pub fn start_api(&self) -> Result<()> {
         let mut api = self.api.lock().unwrap_or_else(PoisonError::into_inner);
         ensure!(api.is_none(), "the API server is already running");
-        let name = "kube-apiserver";
-        let daemon =
-            Daemon::start(&self.userland, &self.folder, name, &program(API_SERVER)?, &self.api_flags())?;
+        let program = format!("{PROGRAMS}/{}", self.api_server);
+        let daemon = Daemon::start(&self.userland, &self.folder, API_SERVER, &program, &self.api_flags())?;
         let daemon = api.insert(daemon);
         let kubectl = self.kubectl()?;
         eventually(API_START_TIMEOUT, "the API server is ready", || {
@@ -148,31 +166,42 @@ impl ControlPlane {
         let manager = self.kubeconfig("system:kube-controller-manager")?;
         let scheduler = self.kubeconfig("system:kube-scheduler")?;
         self.run(
+            PROGRAMS,
             "kube-controller-manager",
-            flags(&[
+            &flags(&[
                 ("kubeconfig", &path_text(&manager)),
-                ("authentication-kubeconfig", &path_text(&manager)),
-                ("authorization-kubeconfig", &path_text(&manager)),
                 ("service-account-private-key-file", &path_text(&self.folder.join("accounts.key"))),
                 ("root-ca-file", &path_text(&self.ca_certificate())),
                 ("use-service-account-credentials", "true"),
                 ("allocate-node-cidrs", "false"),
                 ("leader-elect", "false"),
-                ("cert-dir", "/run/kube-controller-manager"),
-                // Shorter than the tests' timeouts.
-                ("node-monitor-grace-period", "20s"),
+                ("secure-port", "0"),
+                // The default is in /usr, which all tests share.
+                ("flex-volume-plugin-dir", "/run/volume-plugins"),
             ]),
         )?;
-        self.run(
-            "kube-scheduler",
-            flags(&[
-                ("kubeconfig", &path_text(&scheduler)),
-                ("authentication-kubeconfig", &path_text(&scheduler)),
-                ("authorization-kubeconfig", &path_text(&scheduler)),
-                ("leader-elect", "false"),
-                ("cert-dir", "/run/kube-scheduler"),
-            ]),
-        )
+        let options =
+            [("kubeconfig", &*path_text(&scheduler)), ("leader-elect", "false"), ("secure-port", "0")];
+        self.run(PROGRAMS, "kube-scheduler", &flags(&options))
+    }
+
+    /// Starts an empty image registry with the API server's certificate. Returns its address and port.
+    pub fn start_registry(&self) -> Result<String> {
+        let (file, address) =
+            (self.folder.join("registry.json"), format!("{}:{REGISTRY_PORT}", self.host.address()));
+        let tls =
+            json!({"certificate": self.ca_certificate(), "key": self.ca_certificate().with_extension("key")});
+        let configuration = json!({
+            "version": "0.1",
+            "storage": {"filesystem": {"rootdirectory": "/var/lib/registry"}},
+            "http": {"addr": address, "tls": tls},
+        });
+        fs::write(&file, configuration.to_string()).context("writing the registry's configuration")?;
+        self.run("/usr/bin", "docker-registry", &["serve".to_owned(), path_text(&file)])?;
+        let request = format!("curl -fsS --cacert {} https://{address}/v2/", self.ca_certificate().display());
+        eventually(API_START_TIMEOUT, "the registry responds", || self.host.ns()?.run(&request))
+            .with_context(|| self.diagnosis())?;
+        Ok(address)
     }
 
     /// Returns the ends of all logs.
@@ -183,8 +212,9 @@ impl ControlPlane {
         api.iter().chain(others.iter()).map(Daemon::tail).collect::<Vec<_>>().join("\n---\n")
     }
 
-    fn run(&self, name: &'static str, flags: Vec<String>) -> Result<()> {
-        let daemon = Daemon::start(&self.userland, &self.folder, name, &program(name)?, &flags)?;
+    fn run(&self, folder: &str, name: &'static str, arguments: &[String]) -> Result<()> {
+        let daemon =
+            Daemon::start(&self.userland, &self.folder, name, &format!("{folder}/{name}"), arguments)?;
         self.others.lock().unwrap_or_else(PoisonError::into_inner).push(daemon);
         Ok(())
     }
@@ -204,8 +234,9 @@ impl ControlPlane {
 
     fn start_etcd(&self) -> Result<()> {
         self.run(
+            "/usr/bin",
             "etcd",
-            flags(&[
+            &flags(&[
                 // This directory is in memory, because the disk of a test machine may be slow.
                 ("data-dir", "/var/lib/etcd"),
                 ("listen-client-urls", "http://127.0.0.1:2379"),
@@ -234,8 +265,6 @@ impl ControlPlane {
             ("allow-privileged", "true"),
             // Otherwise exec and logs resolve the names of nodes with DNS.
             ("kubelet-preferred-address-types", "InternalIP"),
-            // Do not wait for open watches.
-            ("shutdown-delay-duration", "0s"),
         ])
     }
 }

@@ -23,17 +23,16 @@ pub(crate) struct Daemon {
 }
 
 impl Daemon {
-    /// Starts `program` in the userland. Its output is appended to `NAME.log` in `folder`.
+    /// Starts `program` in the userland, which may have other files than the machine. Its output is appended to `NAME.log` in `folder`.
     pub(crate) fn start(
         userland: &Userland,
         folder: &Path,
         name: &'static str,
-        program: &Path,
+        program: &str,
         arguments: &[String],
     ) -> Result<Self> {
         let log = folder.join(format!("{name}.log"));
         let output = OpenOptions::new().create(true).append(true).open(&log).context("opening a log")?;
-        ensure!(!program.is_absolute() || program.is_file(), "{} is missing", program.display());
         // The program replaces the shell and keeps its process id, which [`Self::signal`] reads inside of the userland.
         let mut command = userland.command("bash")?;
         command

@@ -9,20 +9,19 @@ use crate::cluster::Cluster;
 pub const HTTP_PORT: u16 = 8080;
 
 impl Cluster {
-    /// Requests a URL from the pod `from`. Returns the response.
-    pub fn http_get(&self, from: &str, url: &str) -> Result<String> {
-        self.shell(from, &format!("/usr/bin/curl -sS -m 5 {url}"))
-            .with_context(|| format!("pod {from} requests {url}"))
+    fn http_get(&self, from: &str, server: &str, path: &str) -> Result<String> {
+        let response = self.kubectl().run(&["exec", from, "--", "web", "get", server, path]);
+        Ok(response.with_context(|| format!("pod {from} requests {server}{path}"))?.trim_end().to_owned())
     }
 
-    /// Returns the name of the pod that responds at the address.
+    /// Returns the name of the pod that responds at the address or name.
     pub fn responding_pod(&self, from: &str, address: &str, port: u16) -> Result<String> {
-        self.http_get(from, &format!("http://{address}:{port}/hostname"))
+        self.http_get(from, &format!("{address}:{port}"), "/hostname")
     }
 
     /// Returns the source address of `from` that the server at the address sees.
     pub fn source_address(&self, from: &str, address: &str, port: u16) -> Result<String> {
-        self.http_get(from, &format!("http://{address}:{port}/clientip")).map(without_port)
+        self.http_get(from, &format!("{address}:{port}"), "/clientip")
     }
 
     pub fn service_address(&self, name: &str) -> Result<String> {
@@ -35,12 +34,5 @@ impl Cluster {
 pub fn http_get_from_host(host: &Host, address: &str, port: u16, path: &str) -> Result<String> {
     let url = format!("http://{address}:{port}/{path}");
     let response = host.ns()?.succeed(command::words("curl", ["-sS", "-m", "5", &url]), "");
-    response.map(without_port).with_context(|| format!("host {} requests {url}", host.name()))
-}
-
-fn without_port(client: String) -> String {
-    match client.rsplit_once(':') {
-        Some((address, _)) => address.to_owned(),
-        None => client,
-    }
+    response.with_context(|| format!("host {} requests {url}", host.name()))
 }

@@ -4,7 +4,7 @@ use std::path::PathBuf;
 use std::process::Command;
 use std::sync::Arc;
 
-use anyhow::{Context as _, Result, ensure};
+use anyhow::{Context as _, Result};
 use serde_json::Value;
 use weave_netns::command::{self, Finished};
 use weave_netns::ns::Netns;
@@ -64,13 +64,9 @@ impl Kubectl {
         self.netns.succeed(self.command(&["apply", "-f", "-"]), document)
     }
 
-    /// Runs `kubectl VERB -f -` with the manifest. An old cluster may refuse only the last documents.
-    pub fn manifest(&self, verb: &[&str], manifest: &str) -> Result<()> {
-        let done = self.netns.finish(self.command(&[verb, &["-f", "-"]].concat()), manifest)?;
-        let too_old = |line: &str| line.contains("no matches for kind \"ValidatingAdmissionPolicy");
-        let refused: Vec<_> = done.stderr.lines().filter(|line| !too_old(line)).collect();
-        ensure!(done.success() || refused.is_empty(), "kubectl {verb:?}: {refused:?}");
-        Ok(())
+    /// Deletes the objects of a document in YAML or JSON.
+    pub fn delete(&self, document: &str) -> Result<String> {
+        self.netns.succeed(self.command(&["delete", "-f", "-"]), document)
     }
 
     /// Sends a POST request to a path of the API.

@@ -1,30 +1,27 @@
 //! A node of the cluster: containerd, kubelet and kube-proxy with their own filesystems and control groups.
 
 use std::fs;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use anyhow::{Context as _, Result};
+use anyhow::{Context as _, Result, ensure};
 use serde_json::json;
+use weave_netns::Host;
 use weave_netns::agent::SYSTEM_PATH;
 use weave_netns::userland::Userland;
-use weave_netns::wait::eventually;
-use weave_netns::{Host, Lab};
 
 use crate::control_plane::{ControlPlane, flags, path_text};
 use crate::daemon::Daemon;
-use crate::image::Images;
-use crate::programs::program;
+use crate::programs::{self, PROGRAMS};
+use crate::wait::eventually;
 
 const CONTAINERD_TIMEOUT: Duration = Duration::from_secs(60);
-/// Socket of containerd inside of the userland.
-const SOCKET: &str = "/run/containerd/containerd.sock";
 /// Default range of the manifest.
 pub const POD_RANGE: &str = "10.32.0.0/12";
 
 /// Prepares a userland as a node: /etc, /opt, /var/log, /sys, /var/lib on the node's disk, and control groups.
-/// $1 is the folder for the disk, $2 that of the CNI plugins, $3 the control group, $4 the machine id.
+/// $1 is the folder for the disk, $2 the control group, $3 the machine id.
 const PREPARE_NODE: &str = r#"set -eu
 mkdir -p "$1/var-lib" /run/etc /run/groups
 mount --bind "$1/var-lib" /var/lib
@@ -35,42 +32,51 @@ mount -t tmpfs tmpfs /var/lib/containerd
 cp -a /etc/. /run/etc/
 mount --bind /run/etc /etc
 rm -rf /etc/cni && mkdir -p /etc/cni/net.d
-rm -f /etc/machine-id && echo "$4" > /etc/machine-id
+rm -f /etc/machine-id && echo "$3" > /etc/machine-id
 mount -t tmpfs tmpfs /var/log
 mount -t tmpfs tmpfs /opt
 mkdir -p /opt/cni/bin
-cp "$2"/* /opt/cni/bin/
+cp /usr/lib/cni/{bandwidth,bridge,host-local,loopback,portmap} /opt/cni/bin/
 mount --rbind /sys/fs/cgroup /run/groups
 mount -t sysfs sysfs /sys
 mount --rbind /run/groups /sys/fs/cgroup
 for hierarchy in /sys/fs/cgroup/*/; do
     [ "$(stat -f -c %T "$hierarchy")" = cgroupfs ] || continue
-    mkdir -p "$hierarchy/$3"
+    mkdir -p "$hierarchy/$2"
     for file in cpuset.cpus cpuset.mems; do
-        if [ -e "$hierarchy/$file" ]; then cat "$hierarchy/$file" > "$hierarchy/$3/$file"; fi
+        if [ -e "$hierarchy/$file" ]; then cat "$hierarchy/$file" > "$hierarchy/$2/$file"; fi
     done
 done"#;
 
 /// Runs `weave reset` from the image $1, as in docs/kubernetes.md and docs/migrating-from-weave-net.md.
 const RESET: &str = r#"set -eu
 mkdir -p /run/image
-ctr -a "$2" -n k8s.io images mount "$1" /run/image > /dev/null
+ctr -n k8s.io images mount "$1" /run/image > /dev/null
 /run/image/usr/bin/weave reset
 umount /run/image"#;
 
-/// Creates an iptables wrapper in folder $1 that reports version $2. Without a version, the folder stays empty.
-const IPTABLES_WRAPPER: &str = r#"set -eu
+/// Creates a wrapper of iptables in folder $1 that reports an old version.
+const OLD_IPTABLES: &str = r#"set -eu
 mkdir -p "$1"
-if [ -n "$2" ]; then
-    printf '#!/bin/sh\n[ "$1" != --version ] || { echo "iptables v%s"; exit; }\nexec /usr/sbin/iptables "$@"\n' "$2" > "$1/iptables"
-    chmod 755 "$1/iptables"
-fi"#;
+printf '#!/bin/sh\n[ "$1" != --version ] || { echo "iptables v1.6.1"; exit; }\nexec /usr/sbin/iptables "$@"\n' > "$1/iptables"
+chmod 755 "$1/iptables""#;
+
+/// How kube-proxy writes the rules for Services.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum ProxyMode {
+    Iptables,
+    /// With an iptables that is too old for `--random-fully`.
+    OldIptables,
+    Nftables,
+}
 
 #[derive(Debug)]
 pub struct Node {
     host: Arc<Host>,
-    plugins: PathBuf,
-    images: Images,
+    /// The archives that the node imports when it starts.
+    images: Vec<PathBuf>,
+    /// The mode in which kube-proxy starts with the node.
+    mode: ProxyMode,
     kubeconfigs: [PathBuf; 2],
     running: Mutex<Option<Running>>,
 }
@@ -85,17 +91,17 @@ struct Running {
 }
 
 impl Node {
-    /// Starts a node on the lab's underlay. The control plane must have credentials for it.
-    pub fn start(lab: &Lab, plane: &ControlPlane, images: &Images, name: &str) -> Result<Self> {
+    /// Starts a node on a host. The control plane must have credentials for it.
+    pub fn start(host: Arc<Host>, plane: &ControlPlane, images: &[PathBuf], mode: ProxyMode) -> Result<Self> {
         let node = Self {
-            host: lab.host(name)?,
-            plugins: lab.settings().plugins.clone(),
-            images: images.clone(),
+            images: images.to_vec(),
+            mode,
             kubeconfigs: [
-                plane.kubeconfig(&format!("system:node:{name}"))?,
+                plane.kubeconfig(&format!("system:node:{}", host.name()))?,
                 plane.kubeconfig("system:kube-proxy")?,
             ],
             running: Mutex::default(),
+            host,
         };
         node.boot()?;
         Ok(node)
@@ -116,10 +122,9 @@ impl Node {
         self.lock().as_ref().context("the node is off")?.userland.run(program, arguments)
     }
 
-    /// Runs `weave reset` on a node without an agent. Returns its output.
-    pub fn reset(&self) -> Result<String> {
-        let image = format!("docker.io/library/{}", crate::image::WEAVE);
-        self.run("bash", &["-c", RESET, "reset", &image, SOCKET])
+    /// Runs `weave reset` from an image, on a node without an agent. Returns its output.
+    pub fn reset(&self, image: &str) -> Result<String> {
+        self.run("bash", &["-c", RESET, "reset", image])
     }
 
     /// Kills the kubelet and starts it again.
@@ -131,27 +136,31 @@ impl Node {
         Ok(())
     }
 
-    /// Restarts kube-proxy with further options. With `iptables`, its iptables reports that version.
-    pub fn restart_proxy(&self, iptables: Option<&str>, options: &[(&str, &str)]) -> Result<()> {
+    /// Restarts kube-proxy with further options. It removes the rules of another mode by itself.
+    pub fn restart_proxy(&self, mode: ProxyMode, options: &[(&str, &str)]) -> Result<()> {
         let mut running = self.lock();
         let running = running.as_mut().context("the node is off")?;
         running.proxy.take().context("no kube-proxy")?.stop(&running.userland, "TERM")?;
-        running.proxy = Some(self.proxy(&running.userland, iptables, options)?);
+        running.proxy = Some(self.proxy(&running.userland, mode, options)?);
         Ok(())
     }
 
-    /// Stops kube-proxy and removes its NAT rules.
+    /// Checks that the node has kube-proxy's rules of this mode, and of no other.
+    pub fn check_proxy_mode(&self, mode: ProxyMode) -> Result<()> {
+        let rules = self.run("bash", &["-c", "iptables-save -t nat && nft list tables"])?;
+        let found = ["KUBE-SVC", "--random-fully", "table ip kube-proxy"].map(|text| rules.contains(text));
+        let expected =
+            [mode != ProxyMode::Nftables, mode == ProxyMode::Iptables, mode == ProxyMode::Nftables];
+        ensure!(found == expected, "{} has other rules than those of {mode:?}: {rules}", self.name());
+        Ok(())
+    }
+
+    /// Stops kube-proxy and removes its rules.
     pub fn stop_proxy(&self) -> Result<()> {
         let mut running = self.lock();
         let running = running.as_mut().context("the node is off")?;
         running.proxy.take().context("no kube-proxy")?.stop(&running.userland, "TERM")?;
-        running.userland.run("bash", &["-c", "iptables -t nat -F && iptables -t nat -X"]).map(drop)
-    }
-
-    pub fn stop_kubelet(&self) -> Result<()> {
-        let mut running = self.lock();
-        let running = running.as_mut().context("the node is off")?;
-        running.kubelet.take().context("no kubelet")?.stop(&running.userland, "KILL")
+        running.userland.run("bash", &["-c", &format!("{PROGRAMS}/kube-proxy --cleanup")]).map(drop)
     }
 
     /// Ends all processes and removes the network namespace, like a power failure.
@@ -187,14 +196,13 @@ impl Node {
     }
 
     fn boot(&self) -> Result<()> {
-        let userland = Userland::start(&self.host)?;
-        let (disk, plugins, group) =
-            (path_text(self.host.folder()), path_text(&self.plugins), userland.cgroup());
+        let userland = programs::userland(&self.host)?;
+        let (disk, group) = (path_text(self.host.folder()), userland.cgroup());
         let machine = format!("{:032x}", u128::from(u32::from(self.host.address())));
-        userland.run("bash", &["-c", PREPARE_NODE, "prepare", &disk, &plugins, &group, &machine])?;
+        userland.run("bash", &["-c", PREPARE_NODE, "prepare", &disk, &group, &machine])?;
         let containerd = self.containerd(&userland)?;
         let kubelet = Some(self.kubelet(&userland)?);
-        let proxy = Some(self.proxy(&userland, None, &[])?);
+        let proxy = Some(self.proxy(&userland, self.mode, &[])?);
         *self.lock() = Some(Running { kubelet, proxy, containerd, userland });
         Ok(())
     }
@@ -203,32 +211,15 @@ impl Node {
         let config = self.host.folder().join("containerd.toml");
         fs::write(&config, containerd_configuration()).context("writing containerd's configuration")?;
         let arguments = ["--config".to_owned(), path_text(&config)];
-        let mut daemon = Daemon::start(
-            userland,
-            self.host.folder(),
-            "containerd",
-            Path::new("/usr/bin/containerd"),
-            &arguments,
-        )?;
+        let mut daemon = Daemon::start(userland, self.host.folder(), "containerd", "containerd", &arguments)?;
         eventually(CONTAINERD_TIMEOUT, "containerd responds", || {
             daemon.ensure_running()?;
-            userland.run("ctr", &["-a", SOCKET, "version"])
+            userland.run("ctr", &["version"])
         })?;
-        for archive in self.images.archives() {
-            self.import(userland, archive)?;
+        for archive in &self.images {
+            userland.run("ctr", &["-n", "k8s.io", "images", "import", "--local", &path_text(archive)])?;
         }
         Ok(daemon)
-    }
-
-    fn import(&self, userland: &Userland, archive: &Path) -> Result<()> {
-        let image = path_text(archive);
-        userland.run("ctr", &["-a", SOCKET, "-n", "k8s.io", "images", "import", &image])?;
-        Ok(())
-    }
-
-    /// Adds an image to the node.
-    pub fn load_image(&self, archive: &Path) -> Result<()> {
-        self.import(&self.lock().as_ref().context("the node is off")?.userland, archive)
     }
 
     fn kubelet(&self, userland: &Userland) -> Result<Daemon> {
@@ -238,6 +229,8 @@ impl Node {
             "kind": "KubeletConfiguration",
             "authentication": {"anonymous": {"enabled": true}, "webhook": {"enabled": false}},
             "authorization": {"mode": "AlwaysAllow"},
+            "containerRuntimeEndpoint": "unix:///run/containerd/containerd.sock",
+            "failCgroupV1": false,
             "cgroupDriver": "cgroupfs",
             "cgroupRoot": userland.cgroup(),
             "enforceNodeAllocatable": [],
@@ -246,41 +239,43 @@ impl Node {
             "imageGCHighThresholdPercent": 100,
             "clusterDomain": "cluster.local",
             "clusterDNS": ["10.96.0.10"],
+            // Pods get nothing from the machine's resolver.
+            "resolvConf": "",
+            // The default is in /usr, which all tests share.
+            "volumePluginDir": "/run/volume-plugins",
             // Start many pods at the same time.
             "serializeImagePulls": false,
             "registryPullQPS": 0,
             "eventRecordQPS": 0,
-            "kubeAPIQPS": 50,
-            "kubeAPIBurst": 100,
             "syncFrequency": "10s",
         });
         fs::write(&config, document.to_string()).context("writing the kubelet's configuration")?;
         let arguments = flags(&[
             ("config", &path_text(&config)),
             ("kubeconfig", &path_text(&self.kubeconfigs[0])),
-            ("container-runtime", "remote"),
-            ("container-runtime-endpoint", &format!("unix://{SOCKET}")),
             ("hostname-override", self.name()),
             ("node-ip", &self.host.address().to_string()),
             ("cert-dir", "/var/lib/kubelet/pki"),
         ]);
-        Daemon::start(userland, self.host.folder(), "kubelet", &program("kubelet")?, &arguments)
+        Daemon::start(userland, self.host.folder(), "kubelet", &format!("{PROGRAMS}/kubelet"), &arguments)
     }
 
-    fn proxy(&self, userland: &Userland, iptables: Option<&str>, options: &[(&str, &str)]) -> Result<Daemon> {
-        let folder = format!("/run/iptables-{}", iptables.unwrap_or_default());
-        userland.run("bash", &["-c", IPTABLES_WRAPPER, "wrap", &folder, iptables.unwrap_or_default()])?;
-        let mut arguments = vec![format!("PATH={folder}:{SYSTEM_PATH}"), path_text(&program("kube-proxy")?)];
+    fn proxy(&self, userland: &Userland, mode: ProxyMode, options: &[(&str, &str)]) -> Result<Daemon> {
+        let folder = format!("/run/{mode:?}");
+        if mode == ProxyMode::OldIptables {
+            userland.run("bash", &["-c", OLD_IPTABLES, "wrap", &folder])?;
+        }
+        let mut arguments = vec![format!("PATH={folder}:{SYSTEM_PATH}"), format!("{PROGRAMS}/kube-proxy")];
         arguments.extend(flags(&[
             ("kubeconfig", &path_text(&self.kubeconfigs[1])),
-            ("proxy-mode", "iptables"),
+            ("proxy-mode", if mode == ProxyMode::Nftables { "nftables" } else { "iptables" }),
             ("cluster-cidr", POD_RANGE),
             // Do not change the limit of the machine.
             ("conntrack-max-per-core", "0"),
             ("hostname-override", self.name()),
         ]));
         arguments.extend(flags(options));
-        Daemon::start(userland, self.host.folder(), "kube-proxy", Path::new("/usr/bin/env"), &arguments)
+        Daemon::start(userland, self.host.folder(), "kube-proxy", "env", &arguments)
     }
 
     fn lock(&self) -> MutexGuard<'_, Option<Running>> {
@@ -291,23 +286,20 @@ impl Node {
 fn containerd_configuration() -> String {
     let sandbox = weave_netns::containerd::IMAGE;
     format!(
-        r#"version = 2
-root = "/var/lib/containerd"
-state = "/run/containerd"
+        r#"version = 3
 
 [debug]
 level = "warn"
 
-[grpc]
-address = "{SOCKET}"
+[plugins."io.containerd.cri.v1.images".pinned_images]
+sandbox = "{sandbox}"
 
-[plugins."io.containerd.grpc.v1.cri"]
-sandbox_image = "{sandbox}"
+[plugins."io.containerd.cri.v1.runtime"]
 disable_apparmor = true
 restrict_oom_score_adj = true
 
-[plugins."io.containerd.grpc.v1.cri".cni]
-bin_dir = "/opt/cni/bin"
+[plugins."io.containerd.cri.v1.runtime".cni]
+bin_dirs = ["/opt/cni/bin"]
 conf_dir = "/etc/cni/net.d"
 "#
     )

@@ -1,47 +1,38 @@
-//! Finds the programs of Kubernetes, and builds them if they are missing.
+//! Finds the programs of Kubernetes and of its nodes, and downloads them if they are missing.
 
 use std::path::{Path, PathBuf};
-use std::process::{Command, Stdio};
-use std::sync::OnceLock;
+use std::process::Command;
 
-use anyhow::{Context as _, Result, anyhow, ensure};
+use anyhow::Result;
+use weave_netns::userland::Userland;
+use weave_netns::{Host, command};
 
-const BUILD: &str = "build-kubernetes.sh";
+/// Folder of the programs of Kubernetes inside of a [`userland`].
+pub(crate) const PROGRAMS: &str = "/run/programs";
 
-/// Returns the path of a program of Kubernetes. The first call builds the missing programs.
+/// Mounts the folder $1 at $2, and $3 over /usr. $1 comes first, because it may be in /usr.
+const MOUNT: &str = r#"mkdir "$2" && mount --bind "$1" "$2" && mount --bind "$3" /usr"#;
+
+/// Returns the path of a program of Kubernetes.
 pub fn program(name: &str) -> Result<PathBuf> {
-    static FOLDER: OnceLock<Result<PathBuf, String>> = OnceLock::new();
-    let folder = FOLDER.get_or_init(|| prepare().map_err(|error| format!("{error:#}")));
-    Ok(folder.as_ref().map_err(|error| anyhow!(error.clone()))?.join(name))
+    Ok(Path::new(&fetch("kubernetes")?).join(name))
 }
 
-/// Returns the folder for the programs, which is outside of the clone: `WEAVE_K8S_CACHE` or the user's cache folder.
-pub fn cache() -> Result<PathBuf> {
-    if let Some(folder) = variable("WEAVE_K8S_CACHE") {
-        return Ok(PathBuf::from(folder));
-    }
-    let caches = variable("XDG_CACHE_HOME").map(PathBuf::from).or_else(|| variable("HOME").map(in_home));
-    Ok(caches.context("neither XDG_CACHE_HOME nor HOME is set: set WEAVE_K8S_CACHE")?.join("weave-k8s"))
+/// Returns the path of a file of this repository.
+#[must_use]
+pub fn in_repository(file: &str) -> PathBuf {
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("../..").join(file)
 }
 
-fn prepare() -> Result<PathBuf> {
-    let cache = cache()?;
-    let script = Path::new(env!("CARGO_MANIFEST_DIR")).join(BUILD);
-    let built = Command::new(&script)
-        .arg(&cache)
-        .stdin(Stdio::null())
-        .status()
-        .with_context(|| format!("starting {}", script.display()))?;
-    ensure!(built.success(), "{} failed; its output names the cause", script.display());
-    Ok(cache.join("bin"))
+/// Starts a userland with the programs of Debian unstable and those of Kubernetes.
+pub(crate) fn userland(host: &Host) -> Result<Userland> {
+    let userland = Userland::start(host)?;
+    userland.run("bash", &["-c", MOUNT, "mount", &fetch("kubernetes")?, PROGRAMS, &fetch("node")?])?;
+    Ok(userland)
 }
 
-fn in_home(home: String) -> PathBuf {
-    Path::new(&home).join(".cache")
-}
-
-/// Returns the value of an environment variable. `None` if it is unset or empty.
-#[expect(clippy::disallowed_methods, reason = "the one place where this package reads the environment")]
-fn variable(name: &str) -> Option<String> {
-    std::env::var(name).ok().filter(|value| !value.is_empty())
+/// Runs `fetch-NAME.sh`. Returns the folder that it prints.
+fn fetch(name: &str) -> Result<String> {
+    let script = Command::new(in_repository(&format!("tests/k8s/fetch-{name}.sh")));
+    Ok(command::succeed(script, "")?.trim_end().to_owned())
 }

@@ -6,9 +6,13 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use serde_json::{Value, json};
-use weave_k8s::agents::{AGENT_TIMEOUT, Agents, RECLAIM_AFTER, condition, peer_name, shares};
+use weave_k8s::agents::{
+    AGENT_TIMEOUT, Agents, RECLAIM_AFTER, RECOVERY_TIMEOUT, condition, peer_name, shares,
+};
 use weave_k8s::cluster::manifest;
-use weave_netns::wait::{eventually, throughout};
+use weave_k8s::control_plane::{API_SERVICE, SERVICE_RANGE};
+use weave_k8s::wait::eventually;
+use weave_netns::wait::throughout;
 use weave_netns::{Host, probe, run_in_lab};
 
 #[test]
@@ -158,7 +162,7 @@ fn only_agents_without_a_ring_wait_for_the_api_server() {
             Ok(())
         })?;
         cluster.plane.start_api()?;
-        eventually(AGENT_TIMEOUT, "the warning ends after the outage", || {
+        eventually(RECOVERY_TIMEOUT, "the warning ends after the outage", || {
             let warnings = cluster.hosts[1].status(&[])?["warnings"].to_string();
             ensure!(!warnings.contains("Kubernetes API"), "{warnings}");
             Ok(())
@@ -184,7 +188,7 @@ fn recreated_objects_are_filled_again_and_a_new_secret_is_copied() {
                 ensure!(warnings.contains("apply weave-daemonset.yaml again"), "{warnings}");
                 Ok(())
             })?;
-            kubectl.manifest(&["apply"], &manifest()?)?;
+            kubectl.apply(&manifest()?)?;
             eventually(AGENT_TIMEOUT, &format!("{name} is filled again"), || {
                 ensure!(content(kind, name)? == before, "not the same");
                 Ok(())
@@ -265,7 +269,7 @@ fn forged_first_split_is_refused_by_old_and_new_agents() {
         probe::ping(&*old[1].ns()?, pod.address()).context("the pod has lost its address")?;
 
         kubectl.run(&["-n", "kube-system", "delete", "configmap", "weave-net-universe"])?;
-        kubectl.manifest(&["apply"], &manifest()?)?;
+        kubectl.apply(&manifest()?)?;
         cluster.wait_ready(&cluster.hosts[2], 3)
     });
 }
@@ -332,26 +336,33 @@ fn deleted_node_is_reclaimed_and_returns_as_a_new_peer() {
 
 #[test]
 fn range_that_contains_services_is_refused() {
-    run_in_lab(|lab| {
-        let cluster = Agents::start(lab, &["node1"])?;
-        cluster.create_node(0)?;
-        cluster.hosts[0].launch(&cluster.options(0)?.range("10.96.0.0/12"))?;
-        eventually(AGENT_TIMEOUT, "the status names the overlap and the remedy", || {
-            let waiting = cluster.hosts[0].status(&[])?["waiting_for"].to_string();
-            let named = ["10.96.0.0/12", weave_k8s::control_plane::API_SERVICE, "IPALLOC_RANGE"];
-            ensure!(named.iter().all(|word| waiting.contains(word)), "{waiting}");
-            Ok(())
-        })?;
-        eventually(AGENT_TIMEOUT, "the Node and an Event report it", || {
-            let node = cluster.plane.kubectl()?.get(&["node", "node1"])?;
-            let ready = condition(&node, "WeaveReady").context("no WeaveReady")?;
-            ensure!(ready == ("False".to_owned(), "WeaveNotInCluster".to_owned()), "{ready:?}");
-            let events = cluster.plane.kubectl()?.list(&["-n", "default", "events"])?;
-            ensure!(events.iter().any(|event| event["reason"] == "WeaveNotInCluster"), "{events:?}");
-            Ok(())
-        })?;
-        let found = cluster.plane.kubectl()?.get(&["-n", "kube-system", "cm", "weave-net-universe"])?;
-        ensure!(found["data"].is_null(), "a universe was founded");
+    run_in_lab(|lab| check_overlap_is_refused(&Agents::start(lab, &["node1"])?, SERVICE_RANGE));
+}
+
+/// Without ServiceCIDRs, the agent knows only the address of the API server's Service.
+#[test]
+fn range_that_contains_services_is_refused_on_the_oldest_kubernetes() {
+    run_in_lab(|lab| check_overlap_is_refused(&Agents::start_oldest(lab, &["node1"])?, API_SERVICE));
+}
+
+fn check_overlap_is_refused(cluster: &Agents, services: &str) -> Result<()> {
+    cluster.create_node(0)?;
+    cluster.hosts[0].launch(&cluster.options(0)?.range("10.96.0.0/12"))?;
+    eventually(AGENT_TIMEOUT, "the status names the overlap and the remedy", || {
+        let waiting = cluster.hosts[0].status(&[])?["waiting_for"].to_string();
+        let named = ["10.96.0.0/12", services, "IPALLOC_RANGE"];
+        ensure!(named.iter().all(|word| waiting.contains(word)), "{waiting}");
         Ok(())
-    });
+    })?;
+    eventually(AGENT_TIMEOUT, "the Node and an Event report it", || {
+        let node = cluster.plane.kubectl()?.get(&["node", "node1"])?;
+        let ready = condition(&node, "WeaveReady").context("no WeaveReady")?;
+        ensure!(ready == ("False".to_owned(), "WeaveNotInCluster".to_owned()), "{ready:?}");
+        let events = cluster.plane.kubectl()?.list(&["-n", "default", "events"])?;
+        ensure!(events.iter().any(|event| event["reason"] == "WeaveNotInCluster"), "{events:?}");
+        Ok(())
+    })?;
+    let found = cluster.plane.kubectl()?.get(&["-n", "kube-system", "cm", "weave-net-universe"])?;
+    ensure!(found["data"].is_null(), "a universe was founded");
+    Ok(())
 }

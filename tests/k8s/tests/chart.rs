@@ -1,16 +1,11 @@
 //! The Helm chart, and the plain manifest that is made from it.
 
-use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use anyhow::{Context as _, Result, ensure};
 use weave_k8s::ControlPlane;
-use weave_k8s::programs::program;
+use weave_k8s::programs::{in_repository, program};
 use weave_netns::run_in_lab;
-
-fn deploy(file: &str) -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).join("../../deploy").join(file)
-}
 
 fn output(command: &mut Command) -> Result<String> {
     let done = command.output().with_context(|| format!("starting {command:?}"))?;
@@ -21,8 +16,8 @@ fn output(command: &mut Command) -> Result<String> {
 #[test]
 fn chart_renders_the_plain_manifest_and_every_setting() -> Result<()> {
     let helm = program("helm")?;
-    let rendered = output(Command::new(deploy("chart/manifest.sh")).arg(&helm))?;
-    let committed = std::fs::read_to_string(deploy("weave-daemonset.yaml"))?;
+    let rendered = output(Command::new(in_repository("deploy/chart/manifest.sh")).arg(&helm))?;
+    let committed = std::fs::read_to_string(in_repository("deploy/weave-daemonset.yaml"))?;
     ensure!(rendered == committed, "deploy/weave-daemonset.yaml is out of date: run `make manifest`");
 
     let settings = [
@@ -39,7 +34,7 @@ fn chart_renders_the_plain_manifest_and_every_setting() -> Result<()> {
         ("resources.requests.cpu=70m", "cpu: 70m"),
     ];
     let mut template = Command::new(&helm);
-    template.arg("template").arg(deploy("chart")).args(["--kube-version", "1.29.0"]);
+    template.arg("template").arg(in_repository("deploy/chart")).args(["--kube-version", "1.29.0"]);
     for (setting, _) in settings {
         template.args(["--set", setting]);
     }
@@ -48,8 +43,12 @@ fn chart_renders_the_plain_manifest_and_every_setting() -> Result<()> {
         ensure!(rendered.contains(text), "{setting} has no effect: {rendered}");
     }
     ensure!(!rendered.contains("ValidatingAdmissionPolicy"), "Kubernetes 1.29 has no such objects");
-    let unknown =
-        output(Command::new(&helm).arg("template").arg(deploy("chart")).args(["--set", "ipallocrange=x"]));
+    let unknown = output(
+        Command::new(&helm)
+            .arg("template")
+            .arg(in_repository("deploy/chart"))
+            .args(["--set", "ipallocrange=x"]),
+    );
     let refusal = unknown.err().map(|error| error.to_string()).unwrap_or_default();
     ensure!(refusal.contains("ipallocrange"), "an unknown setting is not refused: {refusal:?}");
     Ok(())
@@ -60,7 +59,7 @@ fn chart_keeps_the_cluster_secret_on_upgrade_and_leaves_nothing() {
     run_in_lab(|lab| {
         let plane = ControlPlane::start(lab, &[])?;
         let (helm, kubectl) = (plane.helm()?, plane.kubectl()?);
-        let chart = deploy("chart").canonicalize()?;
+        let chart = in_repository("deploy/chart").canonicalize()?;
         let chart = chart.to_str().context("the path is not text")?;
         let release = ["weave-net", chart, "--namespace", "kube-system"];
         helm.run(&[&["install"], &release[..]].concat())?;

@@ -1,31 +1,35 @@
-//! Weave on a cluster of three nodes. Starting it takes a minute, so each test checks several things.
+//! Weave on a cluster of three nodes. Starting it is expensive, so each test checks several things.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail, ensure};
 use serde_json::json;
-use weave_k8s::Cluster;
-use weave_k8s::cluster::{self, CLUSTER_TIMEOUT, container};
+use weave_k8s::cluster::{self, CLUSTER_TIMEOUT, PROXY_MODES, container, join};
 use weave_k8s::http_client::{HTTP_PORT, http_get_from_host};
+use weave_k8s::node::ProxyMode;
+use weave_k8s::wait::eventually;
+use weave_k8s::{Cluster, image};
 use weave_netns::command::ChildGuard;
 use weave_netns::fingerprint::difference;
 use weave_netns::run_in_lab;
-use weave_netns::wait::eventually;
 
 /// Host port of the web pods.
 const HOST_PORT: u16 = 8888;
 const NODES: [&str; 3] = ["node1", "node2", "node3"];
 
+/// The nodes have the image of `make image`, and run kube-proxy in different modes.
 #[test]
 fn one_apply_makes_all_nodes_ready_and_pods_and_services_work() {
     run_in_lab(|lab| {
         let cluster = Cluster::start(lab)?;
+        cluster.install_dns()?;
         check_logs_and_status(&cluster)?;
         check_page_through_port_forward(&cluster)?;
         let pods = create_web(&cluster)?;
         check_all_pods_reach_each_other(&cluster, &pods)?;
         check_service(&cluster, &pods)?;
+        check_service_by_name(&cluster, &pods)?;
         check_pod_reaches_itself_through_its_service(&cluster)?;
         check_trace_to_services(&cluster)?;
         check_host_ports(&cluster)?;
@@ -43,10 +47,10 @@ fn rolling_update_of_the_agent_loses_no_packet() {
         std::thread::scope(|scope| {
             let echo = scope.spawn(|| send_lines_during_update(&cluster, &server));
             let ping = scope.spawn(|| ping_during_update(&cluster, &server));
-            cluster.kubectl().run(&["-n", "kube-system", "rollout", "restart", "daemonset/weave-net"])?;
-            let wait = ["-n", "kube-system", "rollout", "status", "daemonset/weave-net", "--timeout=180s"];
-            cluster.kubectl().run(&wait).with_context(|| cluster.diagnosis())?;
-            join(ping).and_then(|()| join(echo)).with_context(|| cluster.diagnosis())
+            let updated = update_agents(&cluster);
+            cluster.shell("client", "> /tmp/end")?;
+            let (ping, echo) = (join(ping), join(echo));
+            updated.and(ping).and(echo).with_context(|| cluster.diagnosis())
         })?;
         cluster.wait_ready()
     });
@@ -100,6 +104,10 @@ fn pods_have_a_network_after_a_restart_of_kubelet_or_node() {
 fn killed_agents_leave_nothing_and_the_manifest_can_be_reinstalled() {
     run_in_lab(|lab| {
         let cluster = Cluster::without_weave(lab, &NODES)?;
+        // Fingerprints use the machine's nft. Before 1.1.2, it crashes when it lists the sets that the node's nft writes.
+        let node = cluster.node("node2")?;
+        node.restart_proxy(ProxyMode::Iptables, &[])?;
+        eventually(CLUSTER_TIMEOUT, "the mode has changed", || node.check_proxy_mode(ProxyMode::Iptables))?;
         let initial = fingerprints(&cluster)?;
         cluster.install()?;
         cluster.wait_ready()?;
@@ -145,7 +153,7 @@ fn check_removal(cluster: &Cluster, initial: &[BTreeSet<String>]) -> Result<()> 
     let annotations = ["weave-net/peer-", "weave-net/universe-", "weave-net/address-"];
     kubectl.run(&[&["annotate", "node", "--all"], &annotations[..]].concat())?;
     for (node, initial) in cluster.nodes().iter().zip(initial) {
-        let output = node.reset()?;
+        let output = node.reset(image::WEAVE)?;
         ensure!(output.contains("removed bridge weave"), "{output}");
         let after = node.host().fingerprint()?;
         let left: Vec<_> = after.difference(initial).filter(|line| line.contains("weave")).collect();
@@ -154,14 +162,12 @@ fn check_removal(cluster: &Cluster, initial: &[BTreeSet<String>]) -> Result<()> 
             node.run("bash", &["-c", "ls -d /var/lib/weave/* /etc/cni/net.d/* /opt/cni/bin/weave* || true"])?;
         ensure!(files.is_empty(), "left on {}: {files}", node.name());
     }
-    const KINDS: &str = "daemonsets,pods,secrets,configmaps,serviceaccounts,roles,rolebindings,clusterroles,clusterrolebindings";
-    // Kubernetes deletes an account's token shortly after the account.
-    eventually(CLUSTER_TIMEOUT, "nothing of weave is left in the cluster", || {
-        let all = kubectl.run(&["get", KINDS, "--all-namespaces", "--output=name"])?;
-        let left: Vec<_> = all.lines().filter(|line| line.contains("weave")).collect();
-        ensure!(left.is_empty(), "{left:?}");
-        Ok(())
-    })
+    const KINDS: &str = "daemonsets,pods,secrets,configmaps,serviceaccounts,roles,rolebindings,clusterroles,clusterrolebindings,\
+        validatingadmissionpolicies,validatingadmissionpolicybindings";
+    let all = kubectl.run(&["get", KINDS, "--all-namespaces", "--output=name"])?;
+    let left: Vec<_> = all.lines().filter(|line| line.contains("weave")).collect();
+    ensure!(left.is_empty(), "left in the cluster: {left:?}");
+    Ok(())
 }
 
 /// Creates a web server with a host port on every node, and a Service. Returns the pods' names and addresses.
@@ -268,6 +274,21 @@ fn check_service(cluster: &Cluster, pods: &[(String, String)]) -> Result<()> {
     Ok(())
 }
 
+/// Checks that each pod reaches the pods of all nodes by the name of their Service, in both modes of kube-proxy.
+fn check_service_by_name(cluster: &Cluster, pods: &[(String, String)]) -> Result<()> {
+    let requests = "for i in $(busybox seq 30); do web get web.default.svc.cluster.local:80 / || exit; done";
+    let expected: BTreeSet<_> = pods.iter().map(|(name, _)| name.as_str()).collect();
+    for from in &expected {
+        eventually(CLUSTER_TIMEOUT, "all pods of the Service respond to its name", || {
+            let responses = cluster.shell(from, requests)?;
+            ensure!(responses.lines().collect::<BTreeSet<_>>() == expected, "{from} reached {responses}");
+            Ok(())
+        })
+        .with_context(|| cluster.diagnosis())?;
+    }
+    cluster.nodes().iter().zip(PROXY_MODES).try_for_each(|(node, mode)| node.check_proxy_mode(mode))
+}
+
 fn check_pod_reaches_itself_through_its_service(cluster: &Cluster) -> Result<()> {
     cluster.create_pod("alone", "node1")?;
     cluster.kubectl().run(&["expose", "pod", "alone", "--port=80", &format!("--target-port={HTTP_PORT}")])?;
@@ -323,6 +344,7 @@ fn check_network_policies(cluster: &Cluster, pods: &[(String, String)]) -> Resul
     set("closed", json!({"podSelector": {}}))?;
     let clients = ["default/alone", "guests/guest", friend, stranger];
     expect_connections(cluster, &clients.map(|client| (client, web, false)))?;
+    expect_connections(cluster, &[("default/alone", service, false), ("guests/guest", service, false)])?;
     let pod = json!({"podSelector": {"matchLabels": {"app": "alone"}}});
     let namespace = json!({"namespaceSelector": {"matchLabels": {"access": "web"}}});
     allow(json!([pod, namespace, {"ipBlock": {"cidr": format!("{block}/32")}}]))?;
@@ -339,9 +361,7 @@ fn check_network_policies(cluster: &Cluster, pods: &[(String, String)]) -> Resul
         eventually(CLUSTER_TIMEOUT, "the connection has responses", || {
             cluster.shell("alone", "[ -s /tmp/responses ]")
         })?;
-        for node in cluster.nodes() {
-            node.run("bash", &["-c", "kill -9 $(pidof weave)"]).context("killing the agent")?;
-        }
+        NODES.iter().try_for_each(|node| cluster.kill_agent(node))?;
         eventually(CLUSTER_TIMEOUT, "the agents have restarted", || {
             NODES.iter().try_for_each(|node| cluster.weave(node, &["status"]).map(drop))
         })?;
@@ -369,10 +389,9 @@ fn expect_connections(cluster: &Cluster, expected: &[(&str, &str, bool)]) -> Res
     eventually(CLUSTER_TIMEOUT, "the policies are in force", || {
         expected.iter().try_for_each(|&(client, server, is_allowed)| {
             let (namespace, pod) = client.split_once('/').context("no namespace")?;
-            let connect =
-                ["exec", "-n", namespace, pod, "--", "/bin/agnhost", "connect", server, "--timeout=1s"];
+            let connect = ["exec", "-n", namespace, pod, "--", "web", "connect", server];
             let result = cluster.kubectl().finish(&connect)?;
-            let is_expected = if is_allowed { result.success() } else { result.stderr.contains("TIMEOUT") };
+            let is_expected = if is_allowed { result.success() } else { result.stderr.contains("timed out") };
             ensure!(is_expected, "{client} to {server}, allowed: {is_allowed}, result: {}", result.stderr);
             Ok(())
         })
@@ -408,27 +427,35 @@ fn check_exec_and_logs(cluster: &Cluster, pods: &[(String, String)]) -> Result<(
     Ok(())
 }
 
-/// Sends 20 lines per second to an echo server on one TCP connection, for 90 s.
-fn send_lines_during_update(cluster: &Cluster, server: &str) -> Result<()> {
-    const LINES: u32 = 1800;
-    cluster.shell("server", "nc -ll -p 9000 -e cat < /dev/null > /dev/null 2>&1 &")?;
-    let script = format!(
-        "i=0; while [ $i -lt {LINES} ]; do echo $i; i=$((i+1)); sleep 0.05; done | nc {server} 9000 | \
-         (n=0; while [ $n -lt {LINES} ] && read -r line; do n=$((n+1)); done; echo $n)"
-    );
-    let echoed = cluster.shell("client", &script)?;
-    ensure!(echoed.trim() == LINES.to_string(), "{} of {LINES} lines came back", echoed.trim());
-    Ok(())
+/// Restarts all agents, as soon as the pod `client` has received responses.
+fn update_agents(cluster: &Cluster) -> Result<()> {
+    eventually(CLUSTER_TIMEOUT, "the server responds", || {
+        cluster.shell("client", "[ -s /tmp/echoed ] && [ -s /tmp/pings ]")
+    })?;
+    cluster.kubectl().run(&["-n", "kube-system", "rollout", "restart", "daemonset/weave-net"])?;
+    let wait = ["-n", "kube-system", "rollout", "status", "daemonset/weave-net", "--timeout=180s"];
+    cluster.kubectl().run(&wait).map(drop)
 }
 
-/// Sends a ping every 10 ms for 90 s.
+/// Sends 20 lines per second to an echo server on one TCP connection, until the client has the file `/tmp/end`.
+fn send_lines_during_update(cluster: &Cluster, server: &str) -> Result<()> {
+    cluster.shell("server", "nc -ll -p 9000 -e cat < /dev/null > /dev/null 2>&1 &")?;
+    let script = format!(
+        "until [ -e /tmp/end ]; do echo $((i += 1)); sleep 0.05; done | busybox tee /tmp/sent | \
+         busybox timeout 300 nc {server} 9000 > /tmp/echoed && [ -e /tmp/end ] && busybox cmp /tmp/sent /tmp/echoed"
+    );
+    cluster.shell("client", &script).map(drop).context("not all lines came back")
+}
+
+/// Sends a ping every 10 ms, until the client has the file `/tmp/end`.
 fn ping_during_update(cluster: &Cluster, server: &str) -> Result<()> {
-    let output = cluster.shell("client", &format!("ping -q -i 0.01 -c 9000 {server}"))?;
-    ensure!(output.contains(" 0% packet loss"), "{output}");
-    let counts: Vec<&str> = output.lines().filter(|line| line.contains("packets transmitted")).collect();
-    let numbers: Vec<u32> =
-        counts.iter().flat_map(|line| line.split_whitespace()).filter_map(|word| word.parse().ok()).collect();
-    ensure!(matches!(numbers[..], [sent, received, ..] if sent == received), "{counts:?}");
+    let script = format!(
+        "until [ -e /tmp/end ]; do ping -q -i 0.01 -c 300 {server}; done > /tmp/pings; cat /tmp/pings"
+    );
+    let output = cluster.shell("client", &script)?;
+    let rounds: Vec<_> = output.lines().filter(|line| line.contains("packets transmitted")).collect();
+    let is_complete = |line: &&str| line.starts_with("300 packets transmitted, 300 packets received");
+    ensure!(rounds.len() > 1 && rounds.iter().all(is_complete), "{rounds:#?}");
     Ok(())
 }
 
@@ -447,7 +474,7 @@ fn create_and_delete_pods(cluster: &Cluster) -> Result<()> {
             "template": {
                 "metadata": {"labels": {"app": "many"}},
                 "spec": {"terminationGracePeriodSeconds": 0, "containers": [{
-                    "name": "sleep", "image": weave_k8s::image::TOOLS, "imagePullPolicy": "Never",
+                    "name": "sleep", "image": image::TOOLS, "imagePullPolicy": "Never",
                     "command": ["/bin/sleep", "1000000"],
                 }]},
             },
@@ -457,9 +484,8 @@ fn create_and_delete_pods(cluster: &Cluster) -> Result<()> {
     let before = fingerprints(cluster)?;
     for round in 0..ROUNDS {
         kubectl.run(&["scale", "deployment/many", &format!("--replicas={PODS}")])?;
-        let victim = &cluster.nodes()[round as usize % NODES.len()];
         eventually(CLUSTER_TIMEOUT, "a third of the pods run", || check_running(cluster, PODS / 3))?;
-        victim.run("bash", &["-c", "kill -9 $(pidof weave)"]).context("killing the agent")?;
+        cluster.kill_agent(NODES[round as usize % NODES.len()])?;
         eventually(CLUSTER_TIMEOUT, "all pods run", || check_running(cluster, PODS))
             .with_context(|| cluster.diagnosis())?;
         kubectl.run(&["scale", "deployment/many", "--replicas=0"])?;
@@ -500,8 +526,4 @@ fn check_nothing_is_left(cluster: &Cluster, node: &str, before: &BTreeSet<String
     let after = cluster.node(node)?.host().fingerprint()?;
     ensure!(*before == after, "{node} has changed:\n{}", difference(before, &after));
     Ok(())
-}
-
-fn join(thread: std::thread::ScopedJoinHandle<'_, Result<()>>) -> Result<()> {
-    thread.join().map_err(|_| anyhow::anyhow!("a thread panicked"))?
 }

@@ -4,9 +4,9 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use serde_json::{Value, json};
-use weave_k8s::agents::{AGENT_TIMEOUT, Agents, condition};
+use weave_k8s::agents::{AGENT_TIMEOUT, Agents, RECOVERY_TIMEOUT, condition};
+use weave_k8s::wait::eventually;
 use weave_netns::run_in_lab;
-use weave_netns::wait::eventually;
 
 /// Timeout for warnings about the API server, which appear only after a delay.
 const WARNING_TIMEOUT: Duration = Duration::from_secs(90);
@@ -107,7 +107,7 @@ fn pods_and_agents_start_while_the_api_server_is_paused() {
         };
         eventually(WARNING_TIMEOUT, "the status warns of the outage", || check_warning(true))?;
         drop(paused);
-        eventually(WARNING_TIMEOUT, "the warning ends after the outage", || check_warning(false))?;
+        eventually(RECOVERY_TIMEOUT, "the warning ends after the outage", || check_warning(false))?;
         agents.plane.kubectl()?.run(&["delete", "node", "node2"])?;
         eventually(AGENT_TIMEOUT, "the deleted Node is no target", || check_target(&agents, 1, false))
     });
@@ -137,8 +137,8 @@ fn agent_lists_nodes_again_after_http_410() {
         agents.plane.start_api()?;
         ensure!(is_gone(&agents, &known)?, "the API server still knows version {known}");
         lab.heal()?;
-        eventually(WARNING_TIMEOUT, "the new Node is a target", || check_target(&agents, 2, true))?;
-        eventually(WARNING_TIMEOUT, "the deleted Node is no target", || check_target(&agents, 1, false))
+        eventually(RECOVERY_TIMEOUT, "the new Node is a target", || check_target(&agents, 2, true))?;
+        eventually(RECOVERY_TIMEOUT, "the deleted Node is no target", || check_target(&agents, 1, false))
     });
 }
 

@@ -6,9 +6,9 @@ use anyhow::{Context as _, Result, ensure};
 use serde_json::json;
 use weave_k8s::cluster::{self, CLUSTER_TIMEOUT, container, manifest};
 use weave_k8s::http_client::HTTP_PORT;
+use weave_k8s::wait::eventually;
 use weave_k8s::{Cluster, Node, image};
 use weave_netns::run_in_lab;
-use weave_netns::wait::eventually;
 
 const NODES: [&str; 2] = ["node1", "node2"];
 
@@ -55,7 +55,7 @@ fn cluster_migrates_from_weave_net_and_one_node_back() {
         wait_for_web(&cluster)?;
         let on_delete = r#"{"spec":{"updateStrategy":{"type":"OnDelete"}}}"#;
         cluster.kubectl().run(&["-n", "kube-system", "patch", "daemonset", "weave-net", "-p", on_delete])?;
-        cluster.kubectl().manifest(&["apply"], &with_on_delete_strategy(&manifest()?)?)?;
+        cluster.kubectl().apply(&with_on_delete_strategy(&manifest()?)?)?;
 
         for name in NODES {
             cluster.kubectl().run(&["cordon", name])?;
@@ -196,7 +196,7 @@ fn migrate_back(cluster: &Cluster, name: &str) -> Result<()> {
     drain(cluster, name)?;
     replace_agent(cluster, name)?;
     let node = cluster.node(name)?;
-    let output = node.reset()?;
+    let output = node.reset(image::WEAVE)?;
     ensure!(output.contains("removed bridge weave") && output.contains("10-weave.conflist"), "{output}");
     node.host().ns()?.run("ipset create weave-all hash:net")?;
     node.run("bash", &["-c", OLD_NETWORK, "old", "10.33.0.0/16"])?;

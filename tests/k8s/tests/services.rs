@@ -5,13 +5,12 @@ use anyhow::{Context as _, Result, ensure};
 use serde_json::{Value, json};
 use weave_k8s::cluster::{CLUSTER_TIMEOUT, container, pod};
 use weave_k8s::http_client::{HTTP_PORT, http_get_from_host};
+use weave_k8s::node::ProxyMode;
+use weave_k8s::wait::eventually;
 use weave_k8s::{Cluster, image};
 use weave_netns::run_in_lab;
-use weave_netns::wait::eventually;
 
 const NODES: [&str; 2] = ["node1", "node2"];
-/// Address of the DNS server that the kubelets configure in pods.
-const DNS_SERVICE: &str = "10.96.0.10";
 /// Node ports of Services with the traffic policies Cluster and Local, and of an ingress proxy.
 const CLUSTER_PORT: u16 = 30080;
 const LOCAL_PORT: u16 = 30081;
@@ -25,6 +24,7 @@ fn services_work_for_pods_nodes_and_external_clients() {
         let cluster = Cluster::without_weave(lab, &NODES)?;
         cluster.install()?;
         cluster.wait_ready()?;
+        cluster.install_dns()?;
         let server = cluster.create_pod("server", "node1")?;
         let (client, neighbor) =
             (cluster.create_pod("client", "node2")?, cluster.create_pod("neighbor", "node1")?);
@@ -32,18 +32,16 @@ fn services_work_for_pods_nodes_and_external_clients() {
             cluster.kubectl().apply(&node_port(name, policy, port).to_string())?;
         }
         let addresses = [("client", client.as_str()), ("neighbor", neighbor.as_str())];
-        for random_fully in [true, false] {
-            // kube-proxy omits the flag if iptables is too old.
-            let version = if random_fully { None } else { Some("1.6.1") };
-            cluster.nodes().iter().try_for_each(|node| node.restart_proxy(version, &[]))?;
-            eventually(CLUSTER_TIMEOUT, &format!("Services work; --random-fully: {random_fully}"), || {
-                let rules = cluster.node("node1")?.run("iptables-save", &["-t", "nat"])?;
-                ensure!(rules.contains("--random-fully") == random_fully, "{rules}");
+        for mode in [ProxyMode::Iptables, ProxyMode::OldIptables, ProxyMode::Nftables] {
+            cluster.nodes().iter().try_for_each(|node| node.restart_proxy(mode, &[]))?;
+            eventually(CLUSTER_TIMEOUT, &format!("Services work with {mode:?}"), || {
+                cluster.nodes().iter().try_for_each(|node| node.check_proxy_mode(mode))?;
                 check_services(&cluster, &addresses)
             })
             .with_context(|| cluster.diagnosis())?;
         }
-        check_doctor(&cluster, &client)?;
+        check_doctor(&cluster, &client, ProxyMode::Nftables)?;
+        check_doctor(&cluster, &client, ProxyMode::Iptables)?;
         check_dns_service(&cluster)?;
         check_ingress_proxy(&cluster)?;
         check_bandwidth_annotations(&cluster)?;
@@ -100,15 +98,16 @@ fn check_services(cluster: &Cluster, pods: &[(&str, &str)]) -> Result<()> {
 }
 
 /// Checks that `weave doctor` reports kube-proxy exactly while it hides the address of the pod `client`.
-fn check_doctor(cluster: &Cluster, client: &str) -> Result<()> {
+fn check_doctor(cluster: &Cluster, client: &str, mode: ProxyMode) -> Result<()> {
     let service = cluster.service_address("server")?;
     for (options, finding) in [
         (&[("masquerade-all", "true")][..], "kube-proxy: masqueradeAll hides"),
         (&[("cluster-cidr", "10.244.0.0/16")], "kube-proxy: clusterCIDR is 10.244.0.0/16"),
         (&[], "kube-proxy: its settings suit"),
     ] {
-        cluster.node("node2")?.restart_proxy(None, options)?;
+        cluster.node("node2")?.restart_proxy(mode, options)?;
         eventually(CLUSTER_TIMEOUT, finding, || {
+            cluster.node("node2")?.check_proxy_mode(mode)?;
             let seen = cluster.source_address("client", &service, 80)?;
             ensure!((seen == client) == options.is_empty(), "the Service sees {client} as {seen}");
             // With a problem, the command fails, and the error has its output.
@@ -120,37 +119,16 @@ fn check_doctor(cluster: &Cluster, client: &str) -> Result<()> {
     Ok(())
 }
 
-/// Resolves names through a Service over UDP and TCP, as with CoreDNS.
+/// Resolves names with CoreDNS, through its Service over UDP and TCP.
 fn check_dns_service(cluster: &Cluster) -> Result<()> {
-    let record =
-        format!("--host-record=server.default.svc.cluster.local,{}", cluster.service_address("server")?);
-    let mut dns = pod("dns", "node1");
-    dns["spec"]["dnsPolicy"] = json!("Default");
-    dns["spec"]["containers"][0] = json!({
-        "name": "dns", "image": image::TOOLS, "imagePullPolicy": "Never",
-        "command": ["/usr/sbin/dnsmasq", "--keep-in-foreground", "--user=root", "--no-resolv", "--no-hosts",
-            "--pid-file=", "--log-facility=-", "--local=/cluster.local/", record],
-        "readinessProbe": {"tcpSocket": {"port": 53}, "periodSeconds": 1},
-    });
-    let service = json!({
-        "apiVersion": "v1",
-        "kind": "Service",
-        "metadata": {"name": "kube-dns"},
-        "spec": {"clusterIP": DNS_SERVICE, "selector": {"app": "dns"}, "ports": [
-            {"name": "udp", "port": 53, "protocol": "UDP"}, {"name": "tcp", "port": 53, "protocol": "TCP"},
-        ]},
-    });
     // The C library uses TCP only with this option.
     let mut by_tcp = pod("by-tcp", "node2");
     by_tcp["spec"]["dnsConfig"] = json!({"options": [{"name": "use-vc"}]});
-    for document in [&dns, &service, &by_tcp] {
-        cluster.kubectl().apply(&document.to_string())?;
-    }
-    cluster.pod_address("dns")?;
+    cluster.kubectl().apply(&by_tcp.to_string())?;
     cluster.pod_address("by-tcp")?;
     for pod in ["client", "neighbor", "by-tcp"] {
         eventually(CLUSTER_TIMEOUT, &format!("{pod} resolves a name"), || {
-            let shown = cluster.http_get(pod, "http://server/hostname")?;
+            let shown = cluster.responding_pod(pod, "server", 80)?;
             ensure!(shown == "server", "{shown} responded");
             Ok(())
         })?;

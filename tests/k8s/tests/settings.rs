@@ -8,10 +8,10 @@ use weave_k8s::Cluster;
 use weave_k8s::cluster::CLUSTER_TIMEOUT;
 use weave_k8s::control_plane::{API_PORT, API_SERVICE};
 use weave_k8s::http_client::{HTTP_PORT, http_get_from_host};
+use weave_k8s::wait::eventually;
 use weave_netns::capture::Capture;
 use weave_netns::host::UPLINK;
 use weave_netns::run_in_lab;
-use weave_netns::wait::eventually;
 
 const NODES: [&str; 2] = ["node1", "node2"];
 /// Unencrypted packets between nodes: VXLAN of the kernel, and packets of pods without a tunnel.
@@ -69,7 +69,7 @@ fn pods_use_fastdp_without_tun_device_and_kube_proxy() {
             let connections = cluster.weave(node, &["status", "connections"])?;
             ensure!(connections.contains("fastdp"), "{connections}");
             let status = cluster.weave(node, &["status"])?;
-            let warning = status.lines().find(|line| line.contains("methods sleeve and quic"));
+            let warning = status.lines().find(|line| line.contains("(sleeve and quic) are not available"));
             let warning = warning.with_context(|| format!("no warning about the device: {status}"))?;
             ensure!(warning.contains("/dev/net/tun") && warning.contains(remedy), "no remedy: {warning}");
         }

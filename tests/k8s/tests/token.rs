@@ -3,10 +3,11 @@
 use anyhow::{Context as _, Result, ensure};
 use serde_json::{Value, json};
 use weave_k8s::agents::{AGENT_TIMEOUT, Agents};
+use weave_k8s::wait::eventually;
 use weave_netns::command::words;
 use weave_netns::run_in_lab;
-use weave_netns::wait::eventually;
 
+const NODES: [&str; 2] = ["node1", "node2"];
 const PAGE: &str = include_str!("../../../docs/kubernetes.md");
 const SECRETS: &str = "/api/v1/namespaces/kube-system/secrets";
 const CONFIG_MAPS: &str = "/api/v1/namespaces/kube-system/configmaps";
@@ -27,8 +28,7 @@ impl Attacker<'_> {
         let authority = authority.to_str().context("the path is not text")?;
         let bearer = format!("Authorization: Bearer {}", self.token);
         let content = format!("Content-Type: {content}");
-        // The tested API server crashes when it indents responses, as it does for the user agent curl.
-        let mut line = vec!["-s", "-A", "attacker", "-w", "\n%{http_code}", "-X", method];
+        let mut line = vec!["-s", "-w", "\n%{http_code}", "-X", method];
         line.extend(["--cacert", authority, "-H", &bearer, &url]);
         if method != "GET" {
             line.extend(["-H", &content, "-d", "@-"]);
@@ -56,15 +56,21 @@ impl Attacker<'_> {
 
 #[test]
 fn stolen_token_has_only_the_documented_permissions() {
-    run_in_lab(|lab| {
-        let agents = Agents::start(lab, &["node1", "node2"])?;
-        agents.launch_all()?;
-        let attacker = Attacker { agents: &agents, token: agents.token("node1")? };
-        check_documented_permissions(&attacker)?;
-        check_secrets_are_protected(&attacker)?;
-        check_admission_policies(&attacker)?;
-        check_missing_secret_cannot_be_created(&attacker)
-    });
+    run_in_lab(|lab| check_permissions(&Agents::start(lab, &NODES)?, true));
+}
+
+#[test]
+fn oldest_kubernetes_refuses_only_the_admission_policy_and_agents_start() {
+    run_in_lab(|lab| check_permissions(&Agents::start_oldest(lab, &NODES)?, false));
+}
+
+fn check_permissions(agents: &Agents, has_policies: bool) -> Result<()> {
+    agents.launch_all()?;
+    let attacker = Attacker { agents, token: agents.token("node1")? };
+    check_documented_permissions(&attacker)?;
+    check_secrets_are_protected(&attacker)?;
+    check_admission_policies(&attacker, has_policies)?;
+    check_missing_secret_cannot_be_created(&attacker)
 }
 
 /// Compares the permissions that the API server reports with the table in the documentation.
@@ -119,15 +125,13 @@ fn check_secrets_are_protected(attacker: &Attacker<'_>) -> Result<()> {
 }
 
 /// The filled ConfigMap is immutable. Admission policies protect the Nodes and the Secret, if the cluster supports them.
-fn check_admission_policies(attacker: &Attacker<'_>) -> Result<()> {
+fn check_admission_policies(attacker: &Attacker<'_>, has_policies: bool) -> Result<()> {
     let split = json!({"data": {"universe": "{}", "removed.02-00-00-00-00-01": "02:00:00:00:00:02"}});
     let path = format!("{CONFIG_MAPS}/weave-net-universe");
     attacker.check_refused("PATCH", &path, STRATEGIC, &split)?;
     let taint = json!({"spec": {"taints": [{"key": "a", "effect": "NoExecute"}]}});
     attacker.check_refused("PATCH", "/api/v1/nodes/node1", STRATEGIC, &taint)?;
 
-    let kubectl = attacker.agents.plane.kubectl()?;
-    let has_policies = kubectl.finish(&["get", "validatingadmissionpolicies"])?.success();
     let annotate = json!({"metadata": {"annotations": {"weave-net/stolen": "yes"}}});
     // A new policy takes effect after a moment.
     eventually(AGENT_TIMEOUT, "policies protect the status of other Nodes", || {

@@ -22,10 +22,8 @@ fn main() -> ExitCode {
 fn run() -> Result<()> {
     let settings = Settings::read()?;
     ensure!(rustix::process::geteuid().is_root(), "network namespaces need root: run `sudo make k8s`");
-    settings.binary("weave")?;
-    settings.binary("weave-net")?;
     let mut lab = Lab::new(&settings)?;
-    println!("Starting three nodes; this takes about a minute.");
+    println!("Starting three nodes; this takes about half a minute.");
     let cluster = Cluster::start(&lab)?;
     println!("{}", cluster.kubectl().run(&["get", "nodes,pods", "--all-namespaces", "--output=wide"])?);
     println!("{}", cluster.weave("node1", &["status"])?);
