@@ -19,10 +19,10 @@ HAVE_NEXTEST := $(shell command -v cargo-nextest 2>/dev/null)
 TOOLS := cc:gcc make:make ip:iproute2 nft:nftables iptables-restore:iptables tcpdump:tcpdump ping:iputils-ping \
          conntrack:conntrack ethtool:ethtool strace:strace /usr/lib/cni/bridge:containernetworking-plugins \
          containerd:containerd runc:runc podman:podman busybox:busybox-static nsenter:util-linux tc:iproute2 \
-         openssl:openssl curl:curl ipset:ipset dnsmasq:dnsmasq-base systemd-analyze:systemd \
+         openssl:openssl curl:curl ipset:ipset skopeo:skopeo systemd-analyze:systemd \
          chromium:chromium valgrind:valgrind shellcheck:shellcheck git:git
 
-.PHONY: help demo demo-clean test test-unit test-netns test-install test-mir k8s-test k8s-ci k8s manifest image lint bench bench-instructions bench-tools release release-tools test-arm64 tools build clean
+.PHONY: help demo demo-clean test test-unit test-netns test-install test-mir k8s-test k8s-ci k8s manifest push push-check image lint bench bench-instructions bench-tools release release-tools test-arm64 tools build clean
 
 help: ## show this text
 	@echo "weave: an overlay network for containers"
@@ -81,28 +81,34 @@ test-mir: ## check that the release build has no call that rustc translates wron
 	tests/mir/self-test.sh
 	RUSTC_WORKSPACE_WRAPPER="$$PWD/tests/mir/rustc.sh" cargo build $(LOCKED) --release $(addprefix -p ,$(PROGRAMS))
 
-k8s-test: tools ## run the tests on a real Kubernetes, which is built once outside the clone (root)
-	cargo build $(LOCKED) --workspace --bins --tests
-	tests/k8s/build-kubernetes.sh
+k8s-test: tools build image ## run the tests on a real Kubernetes, which is downloaded once outside the clone (root)
+	tests/k8s/fetch-kubernetes.sh
+	tests/k8s/fetch-node.sh
 ifdef HAVE_NEXTEST
 	cargo nextest run $(LOCKED) --workspace --profile k8s $(ONLY)
 else
 	cargo test $(LOCKED) -p weave-k8s --test '*' -- --test-threads=1 $(ONLY)
 endif
 
-# Tests that Nodes become Ready, Services work, updates lose no packet, addresses of deleted Nodes are reused, and network
-# policies are enforced, and that the Helm chart and the manifest are equal.
-k8s-ci:
-	$(MAKE) k8s-test ONLY="one_apply rolling_update deleted_node policies_decide chart"
+k8s-ci: k8s-test
 
-k8s: tools ## start a Kubernetes cluster of three nodes with weave (root)
-	cargo build $(LOCKED) -p weave-agent -p weave-cni -p weave-k8s --bins
-	tests/k8s/build-kubernetes.sh
+k8s: tools image ## start a Kubernetes cluster of three nodes with weave (root)
+	cargo build $(LOCKED) -p weave-k8s --bins
 	@target/debug/k8s
 
 manifest: ## write deploy/weave-daemonset.yaml from the Helm chart
-	@PATH="$$PATH:$${XDG_CACHE_HOME:-$$HOME/.cache}/weave-k8s/bin" deploy/chart/manifest.sh > target/manifest.yaml
+	@mkdir -p target
+	@helm=$$(command -v helm) || helm=$$(tests/k8s/fetch-kubernetes.sh)/helm; deploy/chart/manifest.sh "$$helm" > target/manifest.yaml
 	@cp target/manifest.yaml deploy/weave-daemonset.yaml
+
+PUSHED_MANIFEST := target/weave-daemonset.yaml
+
+push: push-check image ## push the image to REGISTRY=host/path, and write a manifest for it: target/weave-daemonset.yaml
+	@deploy/push.sh "$$REGISTRY" $(IMAGE) $(PUSHED_MANIFEST)
+
+# Reports a wrong REGISTRY before the build, which takes minutes.
+push-check:
+	@deploy/push.sh "$${REGISTRY:-}"
 
 # The CNI plugin runs on the host, which may have another C library. So it is linked statically.
 IMAGE_TARGET := $(shell uname -m)-unknown-linux-gnu
