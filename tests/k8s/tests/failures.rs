@@ -7,6 +7,7 @@ use serde_json::{Value, json};
 use weave_k8s::agents::{AGENT_TIMEOUT, Agents, RECOVERY_TIMEOUT, condition};
 use weave_k8s::wait::eventually;
 use weave_netns::run_in_lab;
+use weave_netns::wait::eventually_true;
 
 /// Timeout for warnings about the API server, which appear only after a delay.
 const WARNING_TIMEOUT: Duration = Duration::from_secs(90);
@@ -93,8 +94,11 @@ fn pods_and_agents_start_while_the_api_server_is_paused() {
     run_in_lab(|lab| {
         let agents = Agents::start(lab, &["node1", "node2"])?;
         agents.launch_all()?;
-        let paused = agents.plane.pause_api()?;
         let host = &agents.hosts[0];
+        // An agent that is killed in its first second has saved no policies, and attaches no pod without them.
+        let saved = host.data_dir().join("network-policies.json");
+        eventually_true(AGENT_TIMEOUT, "the policies are saved", || saved.is_file())?;
+        let paused = agents.plane.pause_api()?;
         host.pod("during-pause").context("a pod needs the API server")?;
         host.kill_agent()?;
         host.relaunch()?;
