@@ -155,7 +155,8 @@ impl Pmtu {
         let Some(test) = self.test.take() else { return };
         let first_sent = test.sent.values().min().copied().unwrap_or(now);
         if health.last_answered_probe() < Some(first_sent) {
-            self.next_probe_at = now + health.reply_timeout();
+            // A pause could include the next small probe. On an idle path, test after test would then miss it.
+            self.next_probe_at = if in_use { now + health.reply_timeout() } else { now };
             return;
         }
         self.too_large = Some(self.too_large.map_or(test.size, |old| old.min(test.size)));

@@ -103,6 +103,18 @@ fn peer_without_traffic_or_replies_is_probed_rarely() {
 }
 
 #[test]
+fn small_mtu_of_an_idle_path_is_found_with_any_jitter() {
+    for nonces in 0..400 {
+        let mut sim = Simulation::with(&[]);
+        sim.busy.clear();
+        sim.overlay.next_nonce += nonces;
+        sim.open.insert((PEER, FASTDP), 1250);
+        sim.run(secs(16));
+        assert!(sim.mtu().is_some_and(|mtu| mtu <= 1250), "{nonces}: {:?}", sim.mtu());
+    }
+}
+
+#[test]
 fn search_for_a_larger_mtu_costs_few_bytes() {
     let mut sim = Simulation::with(&[]);
     sim.busy.clear();
