@@ -8,6 +8,7 @@ use serde_json::{Value, json};
 
 use crate::agent::SYSTEM_PATH;
 use crate::command::Finished;
+use crate::host::Host;
 use crate::ns::Netns;
 
 /// The network's name in every configuration.
@@ -96,10 +97,11 @@ impl<'a> Call<'a> {
     }
 }
 
-/// Returns the shim's configuration for an agent whose sockets are in `run_dir`.
+/// Returns the shim's configuration for a node. Without its folders, the shim would use the machine's.
 #[must_use]
-pub fn weave_conf(version: &str, run_dir: &Path) -> Value {
-    json!({ "cniVersion": version, "name": NETWORK, "type": "weave-net", "runDir": run_dir })
+pub fn weave_conf(version: &str, host: &Host) -> Value {
+    let (run_dir, data_dir) = (host.run_dir(), host.data_dir());
+    json!({ "cniVersion": version, "name": NETWORK, "type": "weave-net", "runDir": run_dir, "dataDir": data_dir })
 }
 
 /// Returns the first address of a CNI result of any version.

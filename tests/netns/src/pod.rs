@@ -26,7 +26,7 @@ pub struct Pod {
 impl Pod {
     /// Attaches `namespace` through the shim of `host` (ADD).
     pub fn attach(host: &Host, namespace: Netns, name: &str) -> Result<Self> {
-        let conf = cni::weave_conf(CNI_VERSION, &host.run_dir());
+        let conf = cni::weave_conf(CNI_VERSION, host);
         let mut call = Call::new(host.shim_program(), "ADD", &namespace, &conf);
         call.args = Some(format!("IgnoreUnknown=1;K8S_POD_NAMESPACE=lab;K8S_POD_NAME={name}"));
         let result = call.succeed(&*host.ns()?)?;

@@ -171,8 +171,7 @@ fn plugin_and_agent_of_different_versions_attach_pods() {
             host.stop_agent()?;
             host.install(agent, plugin)?;
             // Without an agent, the plugin leaves the DEL in a file.
-            let mut conf = cni::weave_conf("1.0.0", &host.run_dir());
-            conf["dataDir"] = json!(host.data_dir());
+            let conf = cni::weave_conf("1.0.0", host);
             Call::new(host.shim_program(), "DEL", earlier.ns(), &conf).succeed(&*host.ns()?)?;
             host.relaunch()?;
             host.wait_ready()?;

@@ -194,7 +194,7 @@ fn deleted_data_directory_causes_a_warning_and_refuses_pods() {
             ensure!(warnings.contains("was deleted or replaced"), "{warnings}");
             Ok(())
         })?;
-        let conf = cni::weave_conf("1.0.0", &host.run_dir());
+        let conf = cni::weave_conf("1.0.0", &host);
         shim(&host, "ADD", &namespace, &conf).fail(&*host.ns()?)?;
         ensure!(!namespace.has_link(INTERFACE)?, "a refused ADD left its interface");
         probe::ping(&*host.ns()?, pod.address())
@@ -216,7 +216,7 @@ fn pod_with_several_networks_replies_through_the_requested_one() {
             Call { interface, ..shim(&hosts[0], verb, &pod, conf) }.succeed(&node)
         };
         let attach = |interface: &'static str| -> Result<(&str, Value, Ipv4Addr)> {
-            let mut conf = cni::weave_conf("1.1.0", &hosts[0].run_dir());
+            let mut conf = cni::weave_conf("1.1.0", &hosts[0]);
             conf["name"] = json!(interface);
             let result = call("ADD", interface, &conf)?;
             let address = cni::first_address(&result)?;
@@ -252,14 +252,14 @@ fn shim_supports_all_cni_versions() {
         let node = host.ns()?;
         for version in ["0.1.0", "0.2.0", "0.3.0", "0.3.1", "0.4.0", "1.0.0", "1.1.0"] {
             let namespace = host.bare_pod("version")?;
-            let conf = cni::weave_conf(version, &host.run_dir());
+            let conf = cni::weave_conf(version, &host);
             let result = shim(&host, "ADD", &namespace, &conf).succeed(&node)?;
             ensure!(result["cniVersion"] == version, "expected {version}, got {result}");
             probe::ping(&node, cni::first_address(&result)?)?;
             shim(&host, "DEL", &namespace, &conf).succeed(&node)?;
         }
         let namespace = host.bare_pod("future")?;
-        let error = shim(&host, "ADD", &namespace, &cni::weave_conf("9.0.0", &host.run_dir())).fail(&node)?;
+        let error = shim(&host, "ADD", &namespace, &cni::weave_conf("9.0.0", &host)).fail(&node)?;
         ensure!(error["code"] == 1, "the error for an unknown version is {error}");
         host.wait_allocations(&BTreeMap::new(), STATUS_TIMEOUT)
     });
@@ -271,7 +271,7 @@ fn gc_detaches_pods_that_are_not_listed_as_valid() {
         let host = lab.single_node()?;
         let node = host.ns()?;
         let (valid, stale) = (host.pod("valid")?, host.pod("stale")?);
-        let mut conf = cni::weave_conf("1.1.0", &host.run_dir());
+        let mut conf = cni::weave_conf("1.1.0", &host);
         shim(&host, "STATUS", valid.ns(), &conf).succeed(&node)?;
         conf["cni.dev/valid-attachments"] =
             json!([{ "containerID": valid.container(), "ifname": INTERFACE }]);
@@ -281,7 +281,7 @@ fn gc_detaches_pods_that_are_not_listed_as_valid() {
         ensure!(left.contains_key(valid.container()), "GC freed the address of a valid attachment: {left:?}");
         probe::ping(&node, valid.address())?;
         host.stop_agent()?;
-        let conf = cni::weave_conf("1.1.0", &host.run_dir());
+        let conf = cni::weave_conf("1.1.0", &host);
         let error = shim(&host, "STATUS", valid.ns(), &conf).fail(&node)?;
         ensure!(error["code"] == 50 || error["code"] == 51, "without an agent, STATUS fails with {error}");
         Ok(())
@@ -293,7 +293,7 @@ fn del_succeeds_without_namespace_or_agent_and_frees_the_address() {
     run_in_lab(|lab| {
         let host = lab.single_node()?;
         let (without_namespace, without_agent) = (host.pod("vanished")?, host.pod("orphan")?);
-        let conf = cni::weave_conf("1.0.0", &host.run_dir());
+        let conf = cni::weave_conf("1.0.0", &host);
         let call = shim(&host, "DEL", without_namespace.ns(), &conf);
         Call { netns: Some(PathBuf::new()), ..call }.succeed(&*host.ns()?)?;
         wait_freed(&host, &without_namespace)?;
@@ -314,7 +314,7 @@ fn failed_add_leaves_no_device_and_no_address() {
         let before = host.wait_unchanged(TIMEOUT)?;
         let namespace = host.bare_pod("taken")?;
         namespace.ip(&format!("link add {INTERFACE} type veth peer name peer0"))?;
-        let conf = cni::weave_conf("1.0.0", &host.run_dir());
+        let conf = cni::weave_conf("1.0.0", &host);
         shim(&host, "ADD", &namespace, &conf).fail(&*host.ns()?)?;
         host.wait_allocations(&BTreeMap::new(), STATUS_TIMEOUT)?;
         host.wait_fingerprint(&before, TIMEOUT)

@@ -26,7 +26,7 @@ struct ExternalPod<'a> {
 
 impl<'a> ExternalPod<'a> {
     fn attach(host: &'a Host, name: &str) -> Result<Self> {
-        let mut conf = cni::weave_conf("1.0.0", &host.run_dir());
+        let mut conf = cni::weave_conf("1.0.0", host);
         conf["ipam"] = json!({
             "type": "host-local", "subnet": "10.22.0.0/16", "dataDir": leases(host), "routes": [{ "dst": "0.0.0.0/0" }],
         });

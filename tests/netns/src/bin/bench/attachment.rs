@@ -115,7 +115,7 @@ fn ours(lab: &Lab) -> Result<Contender> {
     let host = lab.host("weave")?;
     host.launch(&AgentOptions::founder(1, &[]))?;
     host.wait_ready()?;
-    let conf = cni::weave_conf("1.0.0", &host.run_dir());
+    let conf = cni::weave_conf("1.0.0", &host);
     let plugin = lab.settings().binary("weave-net")?;
     Ok(Contender { host, plugin, plugins: PathBuf::from("/nonexistent"), conf })
 }
