@@ -179,6 +179,9 @@ spec:
       securityContext:
         seccompProfile:
           type: RuntimeDefault
+        # With SELinux, the type of other containers may not write to the node's folders.
+        seLinuxOptions:
+          type: spc_t
       initContainers:
         - name: weave-init
           image: weave-net:0.1.0
@@ -194,6 +197,8 @@ spec:
             allowPrivilegeEscalation: false
             capabilities:
               drop: [ALL]
+              # The CNI folders can belong to another user than root.
+              add: [DAC_OVERRIDE]
           volumeMounts:
             - name: cni-bin
               mountPath: /opt/cni/bin
@@ -230,7 +235,8 @@ spec:
             capabilities:
               drop: [ALL]
               # NET_ADMIN configures the node's network. NET_RAW sends probes between nodes, and through other firewalls.
-              add: [NET_ADMIN, NET_RAW]
+              # DAC_OVERRIDE writes the network's configuration into a folder of another user.
+              add: [NET_ADMIN, NET_RAW, DAC_OVERRIDE]
           # An agent that waits for others counts as alive. Its log and `weave status` say what it waits for.
           startupProbe:
             httpGet:

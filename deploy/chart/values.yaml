@@ -30,6 +30,10 @@ cni:
   binDir: /opt/cni/bin
   confDir: /etc/cni/net.d
 
+# The SELinux label of the agents' pods. It has no effect on nodes without SELinux. `null` leaves it to the runtime.
+seLinuxOptions:
+  type: spc_t
+
 # How many nodes get a new version at the same time.
 maxUnavailable: 10%
 

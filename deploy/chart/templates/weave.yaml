@@ -175,6 +175,10 @@ spec:
       securityContext:
         seccompProfile:
           type: RuntimeDefault
+        {{- with .Values.seLinuxOptions }}
+        # With SELinux, the type of other containers may not write to the node's folders.
+        seLinuxOptions: {{- toYaml . | nindent 10 }}
+        {{- end }}
       initContainers:
         - name: weave-init
           image: {{ .Values.image.repository }}:{{ .Values.image.tag | default .Chart.AppVersion }}
@@ -190,6 +194,8 @@ spec:
             allowPrivilegeEscalation: false
             capabilities:
               drop: [ALL]
+              # The CNI folders can belong to another user than root.
+              add: [DAC_OVERRIDE]
           volumeMounts:
             - name: cni-bin
               mountPath: /opt/cni/bin
@@ -232,7 +238,8 @@ spec:
             {{- end }}
             {{- range $name, $value := .Values.env }}
             - name: {{ $name }}
-              value: {{ $value | quote }}
+              {{- /* Helm reads numbers of a file as floats, and would print 2592000 as 2.592e+06. */}}
+              value: {{ kindIs "string" $value | ternary $value (toJson $value) | quote }}
             {{- end }}
           resources: {{- toYaml .Values.resources | nindent 12 }}
           securityContext:
@@ -241,7 +248,8 @@ spec:
             capabilities:
               drop: [ALL]
               # NET_ADMIN configures the node's network. NET_RAW sends probes between nodes, and through other firewalls.
-              add: [NET_ADMIN, NET_RAW]
+              # DAC_OVERRIDE writes the network's configuration into a folder of another user.
+              add: [NET_ADMIN, NET_RAW, DAC_OVERRIDE]
           # An agent that waits for others counts as alive. Its log and `weave status` say what it waits for.
           startupProbe:
             httpGet:

@@ -5,7 +5,7 @@ use std::process::Command;
 use anyhow::{Context as _, Result, ensure};
 use weave_k8s::ControlPlane;
 use weave_k8s::programs::{in_repository, program};
-use weave_netns::run_in_lab;
+use weave_netns::{command, run_in_lab};
 
 fn output(command: &mut Command) -> Result<String> {
     let done = command.output().with_context(|| format!("starting {command:?}"))?;
@@ -30,6 +30,7 @@ fn chart_renders_the_plain_manifest_and_every_setting() -> Result<()> {
         ("env.WEAVE_MTU=1400", "- name: WEAVE_MTU\n              value: \"1400\""),
         ("cni.binDir=/usr/lib/cni", "path: /usr/lib/cni"),
         ("cni.confDir=/etc/other", "path: /etc/other"),
+        ("seLinuxOptions.type=other_t", "seLinuxOptions:\n          type: other_t"),
         ("maxUnavailable=3", "maxUnavailable: 3"),
         ("resources.requests.cpu=70m", "cpu: 70m"),
     ];
@@ -51,6 +52,17 @@ fn chart_renders_the_plain_manifest_and_every_setting() -> Result<()> {
     );
     let refusal = unknown.err().map(|error| error.to_string()).unwrap_or_default();
     ensure!(refusal.contains("ipallocrange"), "an unknown setting is not refused: {refusal:?}");
+    Ok(())
+}
+
+#[test]
+fn chart_accepts_large_numbers_a_parent_chart_and_another_namespace() -> Result<()> {
+    let mut install = command::words(program("helm")?, ["install", "weave-net", "--dry-run=client"]);
+    install.arg(in_repository("deploy/chart")).args(["--namespace", "network", "--values", "-"]);
+    let shown = command::succeed(install, "{enabled: true, env: {WEAVE_RECLAIM_AFTER: 2592000}}")?;
+    for text in ["value: \"2592000\"", "objects of weave are in the namespace kube-system"] {
+        ensure!(shown.contains(text), "{text} is missing: {shown}");
+    }
     Ok(())
 }
 
