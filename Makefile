@@ -22,7 +22,7 @@ TOOLS := cc:gcc make:make ip:iproute2 nft:nftables iptables-restore:iptables tcp
          openssl:openssl curl:curl ipset:ipset skopeo:skopeo systemd-analyze:systemd \
          chromium:chromium valgrind:valgrind shellcheck:shellcheck git:git
 
-.PHONY: help demo demo-clean test test-unit test-netns test-install test-mir k8s-test k8s-ci k8s manifest push push-check image lint bench bench-instructions bench-tools release release-tools test-arm64 tools build clean
+.PHONY: help demo demo-clean test test-unit test-netns test-install test-mir test-programs downloads k8s-downloads last-release k8s-test k8s-ci k8s manifest push push-check image lint bench bench-instructions bench-tools release release-tools test-arm64 tools build clean
 
 help: ## show this text
 	@echo "weave: an overlay network for containers"
@@ -43,8 +43,25 @@ demo-clean: ## remove the nodes that `make demo KEEP=1` kept
 
 test: test-unit test-netns ## run all tests except those on Kubernetes (root)
 
-test-unit: tools ## run the unit, property and documentation tests
+test-programs: tools
 	cargo build $(LOCKED) --workspace --bins --tests
+
+# The programs of others that the namespace tests need. They are kept outside the clone.
+downloads: tools
+	tests/netns/fetch-nft.sh
+	tests/netns/fetch-runtimes.sh
+	tests/netns/fetch-prometheus.sh
+	tests/netns/fetch-system.sh
+	tests/netns/fetch-kernel.sh
+
+k8s-downloads: tools
+	tests/k8s/fetch-kubernetes.sh
+	tests/k8s/fetch-node.sh
+
+last-release: test-programs
+	tests/netns/fetch-release.sh
+
+test-unit: test-programs ## run the unit, property and documentation tests
 ifdef HAVE_NEXTEST
 	cargo nextest run $(LOCKED) --workspace
 else
@@ -56,13 +73,7 @@ ONLY ?=
 
 NETNS_TESTS := cargo test $(LOCKED) --workspace --test network --test runtimes --test operator --
 
-test-netns: tools build ## run the tests in network namespaces (root)
-	tests/netns/fetch-nft.sh
-	tests/netns/fetch-runtimes.sh
-	tests/netns/fetch-prometheus.sh
-	tests/netns/fetch-system.sh
-	tests/netns/fetch-kernel.sh
-	cargo build $(LOCKED) --workspace --bins --tests
+test-netns: build downloads last-release ## run the tests in network namespaces (root)
 ifdef HAVE_NEXTEST
 	cargo nextest run $(LOCKED) --workspace --profile netns $(ONLY)
 else
@@ -71,7 +82,7 @@ else
 endif
 
 # Cargo takes the last commit, not the files of the clone. It reuses the dependencies that `make build` has compiled.
-test-install: tools build ## install the last commit with `cargo install`, and follow the README with it (root)
+test-install: build test-programs ## install the last commit with `cargo install`, and follow the README with it (root)
 	clone=$$PWD && outside=$$(mktemp -d) && trap 'rm -rf "$$outside"' EXIT && \
 	(cd "$$outside" && CARGO_BUILD_BUILD_DIR="$$clone/target" \
 	  cargo install --locked --root . --git "file://$$clone" $(PROGRAMS)) && \
@@ -81,9 +92,7 @@ test-mir: ## check that the release build has no call that rustc translates wron
 	tests/mir/self-test.sh
 	RUSTC_WORKSPACE_WRAPPER="$$PWD/tests/mir/rustc.sh" cargo build $(LOCKED) --release $(addprefix -p ,$(PROGRAMS))
 
-k8s-test: tools build image ## run the tests on a real Kubernetes, which is downloaded once outside the clone (root)
-	tests/k8s/fetch-kubernetes.sh
-	tests/k8s/fetch-node.sh
+k8s-test: k8s-downloads image ## run the tests on a real Kubernetes, which is downloaded once outside the clone (root)
 ifdef HAVE_NEXTEST
 	cargo nextest run $(LOCKED) --workspace --profile k8s $(ONLY)
 else
