@@ -11,6 +11,8 @@ use weave_netns::wait::eventually_true;
 
 /// Timeout for warnings about the API server, which appear only after a delay.
 const WARNING_TIMEOUT: Duration = Duration::from_secs(90);
+/// How long an agent may take to notice that what it knows or has written is out of date.
+const STALE_TIMEOUT: Duration = Duration::from_secs(45);
 
 /// Waits until the Node's condition and an Event have this reason.
 fn wait_for_report(agents: &Agents, node: &str, reason: &str, ready: &str) -> Result<()> {
@@ -144,6 +146,82 @@ fn agent_lists_nodes_again_after_http_410() {
         eventually(RECOVERY_TIMEOUT, "the new Node is a target", || check_target(&agents, 2, true))?;
         eventually(RECOVERY_TIMEOUT, "the deleted Node is no target", || check_target(&agents, 1, false))
     });
+}
+
+#[test]
+fn agent_notices_that_its_connections_to_the_api_server_are_dead() {
+    run_in_lab(|lab| {
+        let agents = Agents::start(lab, &["node1", "node2"])?;
+        agents.create_node(0)?;
+        agents.launch(0)?;
+        let host = &agents.hosts[0];
+        wait_for_condition(&agents, "WeaveReady", "True")?;
+        // Like a load balancer that has forgotten its connections: new ones work.
+        let sockets =
+            host.ns()?.run(&format!("ss -Htn state established dst {}", agents.plane.host().address()))?;
+        let ports: Vec<_> =
+            sockets.lines().filter_map(|line| line.split_whitespace().nth(2)?.rsplit(':').next()).collect();
+        let ports = ports.join(", ");
+        lab.add_rules("dead", &format!("tcp sport {{ {ports} }} drop\ntcp dport {{ {ports} }} drop"))?;
+        agents.create_node(1)?;
+        eventually(STALE_TIMEOUT, "the new Node is a target", || check_target(&agents, 1, true))
+    });
+}
+
+#[test]
+fn conditions_that_another_program_changes_are_written_again() {
+    run_in_lab(|lab| {
+        let agents = Agents::start(lab, &["node1"])?;
+        agents.launch_all()?;
+        let kubectl = agents.plane.kubectl()?;
+        let wait_correct = || {
+            wait_for_condition(&agents, "NetworkUnavailable", "False")?;
+            wait_for_condition(&agents, "WeaveReady", "True")
+        };
+        wait_correct()?;
+        let wrong = json!([{"type": "NetworkUnavailable", "status": "True"}, {"type": "WeaveReady", "status": "False"}]);
+        let patch = json!({"status": {"conditions": wrong}}).to_string();
+        kubectl.run(&["patch", "node", "node1", "--subresource=status", "-p", &patch])?;
+        wait_correct()?;
+        kubectl.run(&[
+            "patch",
+            "node",
+            "node1",
+            "--subresource=status",
+            "-p",
+            r#"{"status": {"conditions": null}}"#,
+        ])?;
+        wait_correct()
+    });
+}
+
+#[test]
+fn unwritten_conflist_makes_the_agent_unready() {
+    run_in_lab(|lab| {
+        let agents = Agents::start(lab, &["node1"])?;
+        let host = &agents.hosts[0];
+        // No folder can be created in the place of a file.
+        std::fs::write(host.cni_conf_dir(), "")?;
+        agents.create_node(0)?;
+        agents.launch(0)?;
+        wait_for_report(&agents, "node1", "WeaveNodeNotReady", "False")?;
+        let status = host.try_weave(&["status"])?;
+        ensure!(
+            !status.success() && status.stdout.contains("cannot write the network configuration"),
+            "{status:?}"
+        );
+        ensure!(host.ns()?.run("curl -sf http://127.0.0.1:6784/readyz").is_err(), "the agent is ready");
+        std::fs::remove_file(host.cni_conf_dir())?;
+        wait_for_report(&agents, "node1", "WeaveIsUp", "True")
+    });
+}
+
+fn wait_for_condition(agents: &Agents, kind: &str, status: &str) -> Result<()> {
+    eventually(STALE_TIMEOUT, &format!("{kind} is {status}"), || {
+        let found = condition(&agents.plane.kubectl()?.get(&["node", "node1"])?, kind);
+        ensure!(found.as_ref().is_some_and(|(found, _)| found == status), "{found:?}");
+        Ok(())
+    })
 }
 
 /// Checks whether another host is a target of the first agent.

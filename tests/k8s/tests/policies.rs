@@ -71,6 +71,10 @@ fn policies_decide_who_reaches_a_pod() {
         ensure!(probe::ask_udp(near.ns(), server.service()).is_err(), "a port of another protocol is open");
         probe::ask_tcp(near.ns(), server.service())?;
         probe::ask_tcp(&node, server.service()).context("the node must reach its own pod")?;
+        // Debian's nftables service does this at each reload.
+        node.nft("flush ruleset")?;
+        eventually(SOON, "the rules are restored", || node.run("nft list table inet weave_policy"))?;
+        blocked(&stranger, &server).context("after a flush of all rules")?;
         check_trace(&cluster, "far", "ok")?;
         check_trace(&cluster, "stranger", "FAILED")?;
         let exposed = cluster.hosts[0].try_weave(&["expose", "10.44.3.9"])?;

@@ -5,13 +5,14 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, ensure};
 use serde_json::json;
 use weave_k8s::Cluster;
-use weave_k8s::cluster::CLUSTER_TIMEOUT;
+use weave_k8s::cluster::{CLUSTER_TIMEOUT, condition, manifest, pod};
 use weave_k8s::control_plane::{API_PORT, API_SERVICE};
 use weave_k8s::http_client::{HTTP_PORT, http_get_from_host};
 use weave_k8s::wait::eventually;
 use weave_netns::capture::Capture;
 use weave_netns::host::UPLINK;
 use weave_netns::run_in_lab;
+use weave_netns::wait::{pause, throughout};
 
 const NODES: [&str; 2] = ["node1", "node2"];
 /// Unencrypted packets between nodes: VXLAN of the kernel, and packets of pods without a tunnel.
@@ -127,4 +128,42 @@ fn check_pods_reach_each_other(cluster: &Cluster, one: &str, two: &str) -> Resul
     })
     .map(drop)
     .with_context(|| cluster.diagnosis())
+}
+
+#[test]
+fn node_stays_ready_with_a_full_range_and_without_an_agent() {
+    /// The kubelet asks the runtime every 5 s, and reports the Node every 10 s.
+    const OBSERVATION: Duration = Duration::from_secs(20);
+    run_in_lab(|lab| {
+        let cluster = Cluster::without_weave(lab, &["node1"])?;
+        let (kubectl, node) = (cluster.kubectl(), cluster.node("node1")?);
+        // Kubespray gives these folders to another user.
+        node.run("chown", &["1000", "/opt/cni/bin", "/etc/cni/net.d"])?;
+        kubectl.apply(&manifest()?.replace("value: 10.32.0.0/12", "value: 10.32.0.0/29"))?;
+        cluster.wait_ready()?;
+        let address = cluster.create_pod("first", "node1")?;
+        for number in 0..5 {
+            kubectl.apply(&pod(&format!("more{number}"), "node1").to_string())?;
+        }
+        eventually(CLUSTER_TIMEOUT, "the range is full", || {
+            let conditions = kubectl.get(&["node", "node1"])?["status"]["conditions"].to_string();
+            ensure!(conditions.contains("WeaveRangeExhausted"), "{conditions}");
+            Ok(())
+        })?;
+        let check_undisturbed = || {
+            pause(Duration::from_secs(1));
+            let node = kubectl.get(&["node", "node1"])?;
+            ensure!(condition(&node, "Ready") == Some("True") && node["spec"]["taints"].is_null(), "{node}");
+            let status = &kubectl.get(&["pod", "first"])?["status"];
+            ensure!(
+                status["podIP"] == *address && status["containerStatuses"][0]["restartCount"] == 0,
+                "{status}"
+            );
+            Ok(())
+        };
+        throughout(OBSERVATION, "the range is full", check_undisturbed)?;
+        cluster.uninstall()?;
+        throughout(OBSERVATION, "no agent runs", check_undisturbed)?;
+        http_get_from_host(node.host(), &address, HTTP_PORT, "hostname").map(drop)
+    });
 }
