@@ -19,8 +19,8 @@ const NODES: [&str; 2] = ["node1", "node2"];
 const UNENCRYPTED: &str = "udp port 6784 or net 10.32.0.0/12";
 /// Hides the device `tun`, as if its module were not loaded.
 const HIDE_TUN: &str = "mount -t tmpfs tmpfs /dev/net";
-/// Replaces the device `tun` by one that containers must not open.
-const FORBID_TUN: &str = "mount -t tmpfs -o nodev tmpfs /dev/net && mknod -m 666 /dev/net/tun c 10 200";
+/// Replaces the device `tun` by one that containers must not open. Its number is reserved for local use.
+const FORBID_TUN: &str = "mount -t tmpfs tmpfs /dev/net && mknod -m 666 /dev/net/tun c 60 0";
 /// Strong enough to cause no warning.
 const PASSWORD: &str = "Ndq0zJk1fR2uQmTg7xVwYb4cHs8eLpAo";
 
