@@ -302,6 +302,10 @@ impl PolicyEngine {
             self.announce(&self.pods.current());
         }
         if self.missing_lists.is_empty() {
+            // Empty lists change nothing, but the next run must know that there are no policies.
+            if !self.has_policies && !self.has_saved {
+                self.saved.mark_changed(true);
+            }
             (self.has_policies, self.lists_due) = (true, None);
         }
     }
