@@ -11,9 +11,9 @@ use weave_netns::{AgentOptions, Host, Pod, probe, run_in_lab};
 const NODES: usize = 24;
 const TIMEOUT: Duration = Duration::from_secs(60);
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
-/// Limit for an agent's memory, without compiler optimizations.
+/// Limit for an agent's memory.
 const MAX_MEMORY_KIB: u64 = 96 * 1024;
-/// Limit for an idle agent's share of one processor, without compiler optimizations.
+/// Limit for an idle agent's share of one processor.
 const MAX_IDLE_LOAD: f64 = 0.05;
 
 #[test]
