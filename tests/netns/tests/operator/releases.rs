@@ -91,6 +91,17 @@ fn serving_pod(host: &Host) -> Result<(Pod, Server)> {
     Ok((pod, server))
 }
 
+/// Waits until no peer owns more than twice as much as another. Until then, a new peer asks for more, which changes the ring.
+fn wait_balanced(host: &Host) -> Result<()> {
+    eventually(TIMEOUT, "the shares are balanced", || {
+        let ipam = host.status(&["ipam"])?;
+        let shares =
+            || ipam["shares"].as_array().into_iter().flatten().filter_map(|it| it["addresses"].as_u64());
+        ensure!(shares().max() <= shares().min().map(|min| 2 * min), "{ipam}");
+        Ok(())
+    })
+}
+
 /// Returns what an update must not change.
 fn stored_state(host: &Host) -> Result<Value> {
     let status = host.status(&[])?;
@@ -135,6 +146,7 @@ fn update_and_going_back_lose_no_packet() {
         mesh.replace(Today, "fastdp")?;
         // The release must also read what only today's agents have stored: a donation, a peer and a pod.
         mesh.join(lab, Today, 0)?;
+        wait_balanced(&mesh.hosts[2])?;
         mesh.wait_working("fastdp")?;
         mesh.replace(Released, "fastdp")?;
         for flow in flows {
