@@ -84,12 +84,12 @@ endif
 # Cargo takes the last commit, not the files of the clone. It reuses the dependencies that `make build` has compiled.
 test-install: build test-programs ## install the last commit with `cargo install`, and follow the README with it (root)
 	clone=$$PWD && outside=$$(mktemp -d) && trap 'rm -rf "$$outside"' EXIT && \
-	(cd "$$outside" && CARGO_BUILD_BUILD_DIR="$$clone/target" \
-	  cargo install --locked --root . --git "file://$$clone" $(PROGRAMS)) && \
+	tests/copy-dependencies.sh target/release "$$outside/target/release" && \
+	(cd "$$outside" && cargo install --locked --root . --target-dir target --git "file://$$clone" $(PROGRAMS)) && \
 	WEAVE_BIN_DIR="$$outside/bin" cargo test $(LOCKED) --workspace --test operator readme::
 
 test-mir: ## check that the release build has no call that rustc translates wrongly: tests/mir/rustc.sh
-	tests/mir/self-test.sh
+	MAKEFLAGS= tests/mir/self-test.sh
 	RUSTC_WORKSPACE_WRAPPER="$$PWD/tests/mir/rustc.sh" cargo build $(LOCKED) --release $(addprefix -p ,$(PROGRAMS))
 
 k8s-test: k8s-downloads image ## run the tests on a real Kubernetes, which is downloaded once outside the clone (root)

@@ -27,16 +27,9 @@ in_clone cat-file -e "$commit^{commit}" 2> /dev/null ||
 work=$cache/build
 trap 'rm -rf "$work"' EXIT
 rm -rf "$work"
-mkdir -p "$work/target/debug" "$work/programs"
+mkdir -p "$work/programs"
 in_clone archive "$commit" | tar -x -C "$work"
-
-# Cargo gives the crates of both versions the same file names, so a shared folder would mix them. The build gets a copy
-# of the other crates instead. The lock is cargo's own: no build changes the files meanwhile.
-if [ -d "$compiled/deps" ]; then
-    (cd "$compiled" && flock .cargo-lock find .fingerprint build deps -mindepth 1 -maxdepth 1 \
-        ! -name 'weave*' ! -name 'libweave*' \( -type d -o -name '*.*' \) ! -name '*.o' \
-        -exec cp -a --reflink=auto --parents -t "$work/target/debug" {} +)
-fi
+"$clone/tests/copy-dependencies.sh" "$compiled" "$work/target/debug"
 
 # There are no examples. The flag selects the same features of dependencies as `--tests`, without building tests.
 cd "$work"
