@@ -65,7 +65,8 @@ test-unit: test-programs ## run the unit, property and documentation tests
 ifdef HAVE_NEXTEST
 	cargo nextest run $(LOCKED) --workspace
 else
-	cargo test $(LOCKED) --workspace --exclude weave-netns --exclude weave-k8s --lib --bins --tests
+	cargo test $(LOCKED) --workspace --lib --bins
+	cargo test $(LOCKED) --workspace --exclude weave-netns --exclude weave-k8s --test '*' -- --test-threads=1
 endif
 	cargo test $(LOCKED) --workspace --doc
 
