@@ -78,7 +78,7 @@ test-netns: build downloads last-release ## run the tests in network namespaces 
 ifdef HAVE_NEXTEST
 	cargo nextest run $(LOCKED) --workspace --profile netns $(ONLY)
 else
-	$(NETNS_TESTS) --test-threads=6 --skip ::timed_ $(ONLY)
+	$(NETNS_TESTS) --test-threads=4 --skip ::timed_ $(ONLY)
 	$(NETNS_TESTS) --test-threads=1 $(or $(ONLY),::timed_)
 endif
 

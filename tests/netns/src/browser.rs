@@ -104,10 +104,18 @@ impl Browser {
         Ok(())
     }
 
-    /// Clicks the middle of the first element that matches a CSS selector.
+    /// Clicks the middle of the first element that matches a CSS selector. Clicks again if the page has moved it meanwhile,
+    /// after a new report or a new size of the window.
     pub fn click(&mut self, selector: &str) -> Result<()> {
+        eventually(TIMEOUT, &format!("a click hits {selector}"), || self.try_click(selector))
+    }
+
+    fn try_click(&mut self, selector: &str) -> Result<()> {
         let at = self.evaluate(&format!(
             "{{ const element = document.querySelector({selector:?});
+                window.isHit = false;
+                const record = ({{ target }}) => isHit = element.parentNode.contains(target);
+                addEventListener('click', record, {{ capture: true, once: true }});
                 element.scrollIntoView({{ block: 'nearest' }});
                 const box = element.getBoundingClientRect();
                 [box.x + box.width / 2, box.y + box.height / 2] }}"
@@ -116,6 +124,7 @@ impl Browser {
             let event = json!({ "type": kind, "x": at[0], "y": at[1], "button": "left", "clickCount": 1 });
             self.call("Input.dispatchMouseEvent", event)?;
         }
+        ensure!(self.evaluate("isHit")? == true, "another element was at {at}");
         Ok(())
     }
 
