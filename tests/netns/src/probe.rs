@@ -172,7 +172,7 @@ pub struct FlowReport {
     pub refused: u64,
     /// The kernel's last reason for a refusal.
     pub last_error: Option<String>,
-    /// The longest time between two echoes.
+    /// The longest time without an echo. An outage that lasts until the last message counts too.
     pub longest_gap: Duration,
 }
 
@@ -251,7 +251,7 @@ fn udp_flow(server: SocketAddr, interval: Duration, stop: &AtomicBool) -> Result
     }
     report.lost = report.sent - echoed.len() as u64;
     report.missing = (0..report.sent).filter(|number| !echoed.contains(number)).take(MAX_MISSING).collect();
-    report.longest_gap = gaps.longest;
+    report.longest_gap = gaps.longest.max(last_sent.saturating_duration_since(gaps.last));
     Ok(report)
 }
 

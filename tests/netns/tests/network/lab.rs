@@ -104,6 +104,20 @@ fn flows_count_the_packets_that_a_cut_drops() {
 }
 
 #[test]
+fn flow_that_ends_during_a_cut_reports_the_gap() {
+    run_in_lab(|lab| {
+        let network = ReferenceNetwork::new(lab)?;
+        let target = SocketAddr::from((network.pods[2].pod.address, PORT));
+        let flow = Flow::udp(&network.pods[0].pod.namespace, target, Duration::from_millis(5))?;
+        lab.cut(&[&network.hosts[0]], &[&network.hosts[1]])?;
+        throughout(Duration::from_secs(1), "the flow runs", || Ok(()))?;
+        let report = flow.finish()?;
+        ensure!(report.longest_gap > Duration::from_millis(250), "{report:?}");
+        Ok(())
+    });
+}
+
+#[test]
 fn configured_packet_loss_is_applied() {
     run_in_lab(|lab| {
         let network = ReferenceNetwork::new(lab)?;
