@@ -133,13 +133,12 @@ image: build ## build the container image offline: target/weave-image.tar
 # These two scripts are older than the check.
 SCRIPTS = .ci/run $(filter-out deploy/release/sbom.sh tests/netns/debian.sh,$(shell git ls-files '*.sh'))
 
-lint: tools ## check formatting, clippy, scripts, documentation and licences; warnings are errors
+lint: tools ## check formatting, clippy, scripts, documentation and dependencies; warnings are errors
 	cargo fmt --all --check
 	shellcheck --external-sources --source-path=SCRIPTDIR $(SCRIPTS)
 	cargo clippy $(LOCKED) --workspace --all-targets -- -D warnings
 	RUSTDOCFLAGS="-D warnings -A rustdoc::private-intra-doc-links" cargo doc $(LOCKED) --workspace --no-deps --document-private-items
-	@if command -v cargo-deny >/dev/null; then cargo deny check bans licenses sources; \
-	 else echo "cargo-deny is not installed: licences and sources are not checked"; fi
+	tests/check-dependencies.sh
 
 PARTS ?=
 ROUNDS ?= 7
