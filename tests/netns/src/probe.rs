@@ -5,14 +5,14 @@ use std::collections::BTreeSet;
 use std::io::{Read as _, Write as _};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpListener, TcpStream, UdpSocket};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, anyhow, ensure};
 
 use crate::ns::Netns;
-use crate::wait::pause;
+use crate::wait::{eventually_true, pause};
 
 /// The port of the pods' servers.
 pub const PORT: u16 = 7000;
@@ -20,6 +20,8 @@ pub const PORT: u16 = 7000;
 const REPLY_TIMEOUT: Duration = Duration::from_millis(900);
 /// The first bytes of every message of a [`Flow`]. They are visible in a capture only if packets are not encrypted.
 pub const FLOW_MARKER: &[u8; 20] = b"weave-lab-plain-text";
+/// How long a [`Flow`] may wait for an echo. TCP doubles its timeout after each loss, so the wait outlasts an outage.
+const ECHO_TIMEOUT: Duration = Duration::from_secs(30);
 /// How many lost messages a [`FlowReport`] names.
 const MAX_MISSING: usize = 8;
 /// How long a server may take to notice that it must end.
@@ -180,18 +182,29 @@ pub struct FlowReport {
 #[derive(Debug)]
 pub struct Flow {
     stop: Arc<AtomicBool>,
+    echoes: Arc<AtomicU64>,
     thread: Option<JoinHandle<Result<FlowReport>>>,
 }
 
 impl Flow {
     /// Sends a numbered datagram to a server per `interval`, whether or not earlier ones have been echoed.
     pub fn udp(from: &Netns, server: SocketAddr, interval: Duration) -> Result<Self> {
-        Self::start(from, move |stop| udp_flow(server, interval, stop))
+        Self::start(from, move |stop, echoes| udp_flow(server, interval, stop, echoes))
     }
 
-    /// Exchanges numbered messages over one TCP connection, with a pause of `interval` after each echo.
+    /// Exchanges numbered messages over one TCP connection, with a pause of `interval` after each echo. Returns once the
+    /// server has accepted the connection, so the caller may block the path next.
     pub fn tcp(from: &Netns, server: SocketAddr, interval: Duration) -> Result<Self> {
-        Self::start(from, move |stop| tcp_flow(server, interval, stop))
+        let stream = from.enter(|| connect_flow(server))??;
+        Self::start(from, move |stop, echoes| tcp_flow(stream, interval, stop, echoes))
+    }
+
+    /// Waits for `count` more echoes. A TCP flow resumes only at its next retransmission, seconds after an outage.
+    pub fn wait_echoes(&self, count: u64) -> Result<()> {
+        let expected = self.echoes.load(Ordering::Relaxed) + count;
+        eventually_true(ECHO_TIMEOUT, "a flow receives echoes", || {
+            self.echoes.load(Ordering::Relaxed) >= expected
+        })
     }
 
     /// Ends the flow and returns its report.
@@ -206,11 +219,11 @@ impl Flow {
 
     fn start(
         from: &Netns,
-        work: impl FnOnce(&AtomicBool) -> Result<FlowReport> + Send + 'static,
+        work: impl FnOnce(&AtomicBool, &AtomicU64) -> Result<FlowReport> + Send + 'static,
     ) -> Result<Self> {
-        let stop = Arc::new(AtomicBool::new(false));
-        let seen = Arc::clone(&stop);
-        Ok(Self { stop, thread: Some(from.spawn(move || work(&seen))?) })
+        let (stop, echoes) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicU64::new(0)));
+        let (seen, counted) = (Arc::clone(&stop), Arc::clone(&echoes));
+        Ok(Self { stop, echoes, thread: Some(from.spawn(move || work(&seen, &counted))?) })
     }
 }
 
@@ -223,7 +236,12 @@ impl Drop for Flow {
     }
 }
 
-fn udp_flow(server: SocketAddr, interval: Duration, stop: &AtomicBool) -> Result<FlowReport> {
+fn udp_flow(
+    server: SocketAddr,
+    interval: Duration,
+    stop: &AtomicBool,
+    echoes: &AtomicU64,
+) -> Result<FlowReport> {
     let socket = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0))?;
     let (mut report, mut gaps) = (FlowReport::default(), GapTimer::new());
     let (mut echoed, mut next) = (BTreeSet::new(), Instant::now());
@@ -247,6 +265,7 @@ fn udp_flow(server: SocketAddr, interval: Duration, stop: &AtomicBool) -> Result
         {
             echoed.insert(u64::from_be_bytes(*number));
             gaps.on_echo();
+            echoes.fetch_add(1, Ordering::Relaxed);
         }
     }
     report.lost = report.sent - echoed.len() as u64;
@@ -255,12 +274,20 @@ fn udp_flow(server: SocketAddr, interval: Duration, stop: &AtomicBool) -> Result
     Ok(report)
 }
 
-fn tcp_flow(server: SocketAddr, interval: Duration, stop: &AtomicBool) -> Result<FlowReport> {
-    const DEAD_AFTER: Duration = Duration::from_secs(30);
+fn connect_flow(server: SocketAddr) -> Result<TcpStream> {
     let mut stream = TcpStream::connect_timeout(&server, REPLY_TIMEOUT).context("connecting the flow")?;
     stream.set_nodelay(true)?;
-    stream.set_read_timeout(Some(DEAD_AFTER))?;
+    stream.set_read_timeout(Some(ECHO_TIMEOUT))?;
     read_greeting(&mut stream)?;
+    Ok(stream)
+}
+
+fn tcp_flow(
+    mut stream: TcpStream,
+    interval: Duration,
+    stop: &AtomicBool,
+    echoes: &AtomicU64,
+) -> Result<FlowReport> {
     let (mut sent, mut gaps) = (0, GapTimer::new());
     while !stop.load(Ordering::Relaxed) {
         let message = message(sent);
@@ -269,6 +296,7 @@ fn tcp_flow(server: SocketAddr, interval: Duration, stop: &AtomicBool) -> Result
         stream.read_exact(&mut echo).with_context(|| format!("the flow failed at message {sent}"))?;
         ensure!(echo == message, "the echo of message {sent} differs");
         gaps.on_echo();
+        echoes.fetch_add(1, Ordering::Relaxed);
         sent += 1;
         pause(interval);
     }

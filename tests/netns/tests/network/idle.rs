@@ -1,9 +1,11 @@
 //! Idle agents: how often they are woken, and how soon they notice a failed path when traffic starts.
 
 use std::fs;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
+use weave_netns::pair::MAX_SWITCH_GAP;
+use weave_netns::probe::Flow;
 use weave_netns::wait::pause;
 use weave_netns::{eventually, probe, run_in_lab};
 
@@ -34,8 +36,6 @@ fn idle_agent_with_three_peers_is_rarely_woken() {
 
 #[test]
 fn failed_idle_path_is_replaced_soon_after_the_first_packet() {
-    /// Both agents take up to 3 s. The rest is for the timeout of a ping on a busy machine.
-    const MAX_GAP: Duration = Duration::from_millis(4500);
     run_in_lab(|lab| {
         let hosts = lab.mesh(&["a", "b"])?;
         let (one, other) = (hosts[0].pod("one")?, hosts[1].pod("other")?);
@@ -46,10 +46,12 @@ fn failed_idle_path_is_replaced_soon_after_the_first_packet() {
         lab.underlay().nft(
             "table bridge block {\n chain forward {\n  type filter hook forward priority 0;\n  udp dport 6784 drop\n }\n}\n",
         )?;
-        let start = Instant::now();
-        eventually(TIMEOUT, "the pods connect again", || probe::ping(one.ns(), other.address()))?;
-        let took = start.elapsed();
-        ensure!(took <= MAX_GAP, "it took {took:?}");
+        // Pings would measure in steps of their timeout, which is a second.
+        let _server = other.serve()?;
+        let flow = Flow::udp(one.ns(), other.service(), Duration::from_millis(100))?;
+        flow.wait_echoes(1)?;
+        let report = flow.finish()?;
+        ensure!(report.longest_gap <= MAX_SWITCH_GAP, "{report:?}");
         Ok(())
     });
 }

@@ -53,9 +53,10 @@ fn blocked_one_way(lab: &Lab, pair: &Pair, blocks: &[(&str, &str)]) -> Result<()
         }
         lab.remove_rules("block")?;
         pair.wait_methods([&before[0], &before[1]])?;
+        // Otherwise the next block could drop the next retransmission, and double TCP's timeout again.
+        flows.iter().try_for_each(|flow| flow.wait_echoes(11))?;
     }
     for flow in flows {
-        // After each switch, TCP may wait several seconds for its next retransmission.
         let report = flow.finish()?;
         ensure!(report.lost == 0 && report.sent > 20, "{report:?}");
     }

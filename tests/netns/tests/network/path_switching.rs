@@ -36,7 +36,7 @@ fn hundred_switches_between_fastdp_and_sleeve_break_no_connection() {
         let mut flows = pods.flows()?;
         let services = Services::new(lab, &hosts, &pods)?;
         flows.extend(services.flows(lab, &hosts, &pods)?);
-        let switches = switch(lab, &hosts, ["fastdp", "sleeve"], "udp dport 6784 drop")?;
+        let switches = switch(lab, &hosts, &flows, ["fastdp", "sleeve"], "udp dport 6784 drop")?;
         ensure!(switches >= 100, "only {switches} switches");
         for (name, flow) in flows {
             let report = flow.finish().with_context(|| format!("the flow {name}"))?;
@@ -59,7 +59,7 @@ fn hundred_switches_between_encrypted_methods_send_no_unencrypted_packet() {
         let services = Services::new(lab, &hosts, &pods)?;
         flows.extend(services.flows(lab, &hosts, &pods)?);
         let udp_flow = Flow::udp(pods.pods[0].ns(), pods.pods[1].service(), INTERVAL)?;
-        let switches = switch(lab, &hosts, ["sleeve", "quic"], "udp dport 6785 drop")?;
+        let switches = switch(lab, &hosts, &flows, ["sleeve", "quic"], "udp dport 6785 drop")?;
         ensure!(switches >= 100, "only {switches} switches");
         // The kernel deletes the routes of a device with the device.
         hosts[0].ns()?.ip("link del weave-tun")?;
@@ -104,6 +104,7 @@ fn settings_that_change_node_by_node_break_no_connection() {
                 })?;
             }
             wait_everywhere(&hosts, method).with_context(|| format!("after {flags:?}"))?;
+            wait_resumed(&flows)?;
         }
         for (name, flow) in flows {
             let report = flow.finish().with_context(|| format!("the flow {name}"))?;
@@ -133,7 +134,13 @@ fn stopping_agent_leaves_packets_to_the_kernel() {
 }
 
 /// Blocks the method `first` and unblocks it, [`ROUNDS`] times. Returns the number of switches.
-fn switch(lab: &Lab, hosts: &[Arc<Host>], [first, second]: [&str; 2], block: &str) -> Result<usize> {
+fn switch(
+    lab: &Lab,
+    hosts: &[Arc<Host>],
+    flows: &[(String, Flow)],
+    [first, second]: [&str; 2],
+    block: &str,
+) -> Result<usize> {
     let mut switches = 0;
     wait_everywhere(hosts, first)?;
     for _ in 0..ROUNDS {
@@ -141,8 +148,19 @@ fn switch(lab: &Lab, hosts: &[Arc<Host>], [first, second]: [&str; 2], block: &st
         switches += wait_everywhere(hosts, second)?;
         lab.remove_rules("block")?;
         switches += wait_everywhere(hosts, first)?;
+        wait_resumed(flows)?;
     }
     Ok(switches)
+}
+
+/// Waits until all flows receive echoes. Otherwise the next outage could drop their next retransmission, and double
+/// TCP's timeout again.
+fn wait_resumed(flows: &[(String, Flow)]) -> Result<()> {
+    for (name, flow) in flows {
+        flow.wait_echoes(1).with_context(|| format!("the flow {name}"))?;
+    }
+    // All flows run now, so the slowest of them also gets about this many echoes.
+    flows.iter().take(1).try_for_each(|(_, flow)| flow.wait_echoes(40))
 }
 
 /// Waits until each node uses this method for each other node. Returns the number of paths.
