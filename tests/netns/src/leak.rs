@@ -18,7 +18,7 @@ pub fn check(tag: &str, scratch: &Path, pids: &[u32]) -> Result<()> {
     ensure!(namespaces.is_empty(), "namespaces are left: {namespaces:?}");
     let links = command::succeed(command::line("ip -o link show"), "")?;
     ensure!(!links.contains(tag), "links are left in the machine's own namespace:\n{links}");
-    let alive: Vec<_> = pids.iter().filter(|pid| is_alive(**pid)).collect();
+    let alive: Vec<_> = pids.iter().filter(|pid| is_own_child(**pid)).collect();
     ensure!(alive.is_empty(), "processes are left: {alive:?}");
     let groups = cgroup::starting_with(&format!("{tag}-"));
     ensure!(groups.is_empty(), "control groups are left: {groups:?}");
@@ -63,6 +63,14 @@ fn is_orphan(prefix: &str, name: &str) -> bool {
         .and_then(|rest| rest.split_once('-'))
         .and_then(|(pid, _)| u32::from_str_radix(pid, 16).ok())
         .is_some_and(|pid| !is_alive(pid))
+}
+
+/// Returns whether a process runs and is a child of this one. The kernel may reuse the id of an ended agent within a
+/// minute, for any other process or thread.
+fn is_own_child(pid: u32) -> bool {
+    let parent = format!("PPid:\t{}", std::process::id());
+    let status = std::fs::read_to_string(format!("/proc/{pid}/status")).unwrap_or_default();
+    status.lines().any(|line| line == parent) && is_alive(pid)
 }
 
 /// Returns whether a process runs. A zombie does not.

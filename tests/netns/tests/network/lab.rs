@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use weave_netns::capture::Capture;
+use weave_netns::command::{self, ChildGuard};
 use weave_netns::host::UPLINK;
 use weave_netns::packet;
 use weave_netns::probe::{self, Flow, PORT, Server};
@@ -64,11 +65,13 @@ impl ReferenceNetwork {
 fn new_lab_removes_what_a_killed_lab_left() {
     run_in_lab(|lab| {
         let settings = Settings::read()?;
-        // The number is the process id of the lab. The kernel's largest is 2^22.
-        let old_lab = "wvffffffff-0";
+        // A lab's name contains its process id. While that process runs, other tests do not remove the lab.
+        let owner = ChildGuard(command::line("sleep 60").spawn()?);
+        let old_lab = &format!("wv{:x}-0", owner.0.id());
         let left = ns::Netns::create(&format!("{old_lab}-node"))?;
         std::fs::create_dir_all(settings.scratch.join(old_lab))?;
-        let mut process = left.start(weave_netns::command::line("sleep 60"))?;
+        let mut process = left.start(command::line("sleep 60"))?;
+        drop(owner);
         drop(Lab::new(&settings)?);
         ensure!(ns::names(old_lab)?.is_empty(), "the old lab's namespace is left");
         ensure!(!settings.scratch.join(old_lab).exists(), "the old lab's files are left");
@@ -86,7 +89,8 @@ fn flows_count_the_packets_that_a_cut_drops() {
         let target = SocketAddr::from((network.pods[2].pod.address, PORT));
         let flow = Flow::udp(&from.namespace, target, Duration::from_millis(5))?;
         let tcp_flow = Flow::tcp(&from.namespace, target, Duration::from_millis(5))?;
-        throughout(Duration::from_millis(300), "the flows run", || Ok(()))?;
+        flow.wait_echoes(20)?;
+        tcp_flow.wait_echoes(20)?;
         lab.cut(&[&network.hosts[0]], &[&network.hosts[1]])?;
         throughout(Duration::from_millis(300), "the pods are disconnected", || {
             ensure!(probe::ask_udp(&from.namespace, target).is_err(), "the pod still responds");
