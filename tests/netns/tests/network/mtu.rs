@@ -7,7 +7,7 @@ use anyhow::{Context as _, Result, ensure};
 use weave_netns::host::UPLINK;
 use weave_netns::probe::{self, Flow};
 use weave_netns::wait::throughout;
-use weave_netns::{AgentOptions, HostOptions, Lab, Pair, PathKind, Pod, eventually, run_in_lab};
+use weave_netns::{AgentOptions, Host, HostOptions, Lab, Pair, PathKind, Pod, eventually, run_in_lab};
 
 const TIMEOUT: Duration = Duration::from_secs(20);
 /// Time between two packets of a flow.
@@ -17,6 +17,9 @@ const RUN: Duration = Duration::from_millis(500);
 /// Smallest MTU of IPv6 (RFC 8200).
 const SMALL: u32 = 1280;
 const JUMBO: u32 = 9000;
+/// Time between two searches of QUIC for a larger MTU. The first search after a drop starts sooner, but may end before
+/// the MTU grows again.
+const QUIC_SEARCH_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Returns how many bytes a path adds to a pod's packet. With QUIC, the search for the largest packet is not exact, and
 /// starts again at 1200 bytes if the path's MTU has shrunk.
@@ -125,18 +128,21 @@ fn changes(lab: &Lab, path: PathKind) -> Result<()> {
     wait_largest_packet(&pair, path, SMALL)?;
     pair.transfer(1 << 20)?;
     set_underlay_mtu(lab, &pair, JUMBO)?;
-    let (new, far) = eventually(TIMEOUT, "new pods have jumbo frames", || {
-        let (one, other) = (pair.hosts[0].pod("new")?, pair.hosts[1].pod("far")?);
-        for (pod, host) in [(&one, &pair.hosts[0]), (&other, &pair.hosts[1])] {
-            let mtu = pod.ns().mtu("eth0")?;
-            if mtu != JUMBO - overhead_of_pods(path) {
-                pod.call(host, "DEL")?;
-                anyhow::bail!("the MTU of a new pod on {} is {mtu}", host.name());
-            }
-        }
-        Ok((one, other))
-    })?;
-    eventually(TIMEOUT, "a jumbo frame arrives", || {
+    let timeout = if path == PathKind::Quic { QUIC_SEARCH_INTERVAL + TIMEOUT } else { TIMEOUT };
+    let expected = JUMBO - overhead_of_pods(path);
+    let jumbo_pod = |host: &Host, name: &str| -> Result<Pod> {
+        eventually(timeout, &format!("{} has jumbo frames", host.name()), || {
+            let mtu = &host.status(&[])?["node"]["mtu"];
+            ensure!(*mtu == expected, "the MTU is {mtu}");
+            Ok(())
+        })?;
+        let pod = host.pod(name)?;
+        let mtu = pod.ns().mtu("eth0")?;
+        ensure!(mtu == expected, "the MTU of a new pod on {} is {mtu}", host.name());
+        Ok(pod)
+    };
+    let (new, far) = (jumbo_pod(&pair.hosts[0], "new")?, jumbo_pod(&pair.hosts[1], "far")?);
+    eventually(timeout, "a jumbo frame arrives", || {
         probe::ping_sized(new.ns(), far.address(), JUMBO - overhead(path).end())
     })?;
     pair.transfer(1 << 20)?;
