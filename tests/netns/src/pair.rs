@@ -113,6 +113,12 @@ impl Pair {
         }
         let pair = Self::from_hosts(hosts)?;
         pair.wait_path_alive(kind)?;
+        if let [a, b, relay] = &pair.hosts[..] {
+            // A hop may use QUIC until the first reply by sleeve arrives.
+            for (from, to) in [(a, relay), (relay, a), (b, relay), (relay, b)] {
+                from.wait_path_alive(to, PathKind::Sleeve.method(), TIMEOUT)?;
+            }
+        }
         Ok(pair)
     }
 

@@ -334,7 +334,9 @@ fn a_pod_reaches_no_port_of_any_agent() {
         // The node itself does not reach the last address: its path leads through the overlay.
         let agents = [near.address(), bridge, other, overlay_address(far)?];
         let agents = agents.map(|address| SocketAddrV4::new(address, 6783));
-        agents[..3].iter().try_for_each(|agent| reach_agent(&node, *agent)).context("from the node")?;
+        for agent in &agents[..3] {
+            eventually(TIMEOUT, "the node reaches an agent", || reach_agent(&node, *agent))?;
+        }
         let redirected = [1, 2].map(|port| SocketAddrV4::new(bridge, port));
         for agent in agents.into_iter().chain(redirected) {
             ensure!(reach_agent(attacker, agent).is_err(), "a pod reached an agent through {agent}");

@@ -8,7 +8,7 @@ use weave_netns::capture::Capture;
 use weave_netns::host::{Host, UPLINK};
 use weave_netns::pair::{BLOCK_TUNNEL_PORTS, PASSWORD};
 use weave_netns::probe::{self, Flow};
-use weave_netns::wait::throughout;
+use weave_netns::wait::{eventually_true, throughout};
 use weave_netns::{eventually, run_in_lab};
 
 const TIMEOUT: Duration = Duration::from_secs(20);
@@ -54,10 +54,13 @@ fn flow_changes_to_quic_and_back_while_tunnels_are_blocked() {
             ensure!(path["name"] == "quic", "{path}");
             Ok(())
         })?;
-        let path = wait_for(&hosts[1], "quic", TIMEOUT)?;
-        for better in ["fastdp", "sleeve"] {
-            ensure!(path.contains(&format!("\"name\":\"{better}\",\"reason\":\"no reply")), "{path}");
-        }
+        eventually(TIMEOUT, "the other node reports why it uses quic", || {
+            let path = wait_for(&hosts[1], "quic", TIMEOUT)?;
+            for better in ["fastdp", "sleeve"] {
+                ensure!(path.contains(&format!("\"name\":\"{better}\",\"reason\":\"no reply")), "{path}");
+            }
+            Ok(())
+        })?;
         probe::transfer(one.ns(), other.service(), 4 << 20)?;
         probe::transfer(other.ns(), one.service(), 4 << 20)?;
         probe::reach(&*hosts[0].ns()?, other.service(), "other")?;
@@ -76,9 +79,7 @@ fn quic_encrypts_packets_and_flows_survive_agent_crashes() {
     run_in_lab(|lab| {
         // The server sends its name, which must not be readable on the uplink.
         const NAME: &str = "xylophonequarry";
-        let contains_name = |capture: Capture| -> Result<bool> {
-            Ok(capture.finish()?.iter().any(|line| line.contains(NAME)))
-        };
+        let contains_name = |lines: &[String]| lines.iter().any(|line| line.contains(NAME));
         lab.add_rules("block", BLOCK_TUNNEL_PORTS)?;
         let hosts = lab.mesh_with(&["a", "b"], |options| options.flag(PASSWORD))?;
         let (one, other) = (hosts[0].pod("one")?, hosts[1].pod(NAME)?);
@@ -91,8 +92,10 @@ fn quic_encrypts_packets_and_flows_survive_agent_crashes() {
         let inside = Capture::contents(one.ns(), "eth0", "ip")?;
         probe::reach(one.ns(), other.service(), NAME)?;
         outside.wait(TIMEOUT)?;
-        ensure!(contains_name(inside)?, "the name is not in the pod's own packets");
-        ensure!(!contains_name(outside)?, "packets on the uplink are readable");
+        // An interrupted tcpdump does not print the packets that it has not read yet.
+        eventually_true(TIMEOUT, "the name is in the pod's own packets", || contains_name(&inside.lines()))?;
+        drop(inside);
+        ensure!(!contains_name(&outside.finish()?), "packets on the uplink are readable");
         let flow = Flow::tcp(one.ns(), other.service(), INTERVAL)?;
         throughout(Duration::from_secs(1), "the flow runs", || probe::ping(one.ns(), other.address()))?;
         for host in &hosts {

@@ -181,8 +181,12 @@ fn dashboard_and_alerts_work_with_a_real_prometheus() {
         eventually(TIMEOUT, "all expressions return series", || {
             expressions.iter().try_for_each(|expression| prometheus.expect_series(expression))
         })?;
-        let pending = prometheus.query("ALERTS")?;
-        ensure!(pending.is_empty(), "a healthy mesh has alerts: {pending:?}");
+        // A single scrape that takes longer than its interval raises an alert until the next one.
+        eventually(Duration::from_secs(5), "a healthy mesh has no alerts", || {
+            let pending = prometheus.query("ALERTS")?;
+            ensure!(pending.is_empty(), "{pending:?}");
+            Ok(())
+        })?;
 
         hosts[1].kill_agent()?;
         for alert in [

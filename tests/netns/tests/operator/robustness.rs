@@ -58,13 +58,19 @@ fn http_ports_are_local_and_read_only() {
         }
         let node = hosts[0].ns()?;
         for request in ["POST /connect", "DELETE /ip/weave:expose", "PUT /ip/x", "POST /peer/x"] {
-            let request = format!("{request} HTTP/1.1\r\nHost: localhost\r\nContent-Length: 0\r\n\r\n");
-            let response = http(&node, 6784, request.as_bytes())?;
+            let request = format!(
+                "{request} HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\nContent-Length: 0\r\n\r\n"
+            );
+            let response = http(&node, 6784, request.as_bytes(), TIMEOUT)?;
             let code = response.split_whitespace().nth(1).unwrap_or_default();
             ensure!(code == "404" || code == "405", "{request:?} returned {code}");
         }
-        let page =
-            http(&node, 6784, b"GET /status HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n")?;
+        let page = http(
+            &node,
+            6784,
+            b"GET /status HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n",
+            TIMEOUT,
+        )?;
         ensure!(page.contains("200 OK"), "GET /status returned {page}");
         Ok(())
     });
@@ -108,17 +114,17 @@ fn tcp_garbage(node: &Netns, port: u16, rng: &mut SeededRng) -> Result<()> {
         b"GET /../../etc/passwd HTTP/1.1\r\n\r\n".to_vec(),
     ];
     for text in &texts {
-        http(node, port, text).with_context(|| format!("garbage to TCP {port}"))?;
+        http(node, port, text, RESPONSE_TIMEOUT).with_context(|| format!("garbage to TCP {port}"))?;
     }
     Ok(())
 }
 
 /// Sends bytes to a local TCP port. Returns the response, which may be empty.
-fn http(node: &Netns, port: u16, request: &[u8]) -> Result<String> {
+fn http(node: &Netns, port: u16, request: &[u8], timeout: Duration) -> Result<String> {
     node.enter(|| -> Result<String> {
         let mut stream = TcpStream::connect((Ipv4Addr::LOCALHOST, port)).context("connecting")?;
-        stream.set_read_timeout(Some(RESPONSE_TIMEOUT))?;
-        stream.set_write_timeout(Some(RESPONSE_TIMEOUT))?;
+        stream.set_read_timeout(Some(timeout))?;
+        stream.set_write_timeout(Some(timeout))?;
         Ok(exchange(&mut stream, request))
     })?
 }

@@ -15,7 +15,7 @@ const UNUSED: &str = "172.30.0.250";
 const SECRET: &str = "Jm0yq6wq1i2N8bS4rT7cXk3vZ5pL9dQf";
 
 #[test]
-fn agent_stops_within_a_second_and_closes_its_store() {
+fn timed_agent_stops_within_a_second_and_closes_its_store() {
     run_in_lab(|lab| {
         let (one, other) = (lab.host("one")?, lab.host("other")?);
         other.launch(&AgentOptions::founder(2, &[&one]))?;

@@ -103,7 +103,7 @@ fn pod_is_connected_after_add_while_others_come_and_go() {
 
 /// A bridge without pods has no carrier. The first pod must wait for it.
 #[test]
-fn only_pod_of_a_busy_node_replies_after_add() {
+fn timed_only_pod_of_a_busy_node_replies_after_add() {
     const TURNS: u32 = 60;
     run_in_lab(|lab| {
         let host = lab.single_node()?;
@@ -383,9 +383,12 @@ fn start_strace(pid: u32, output: &Path) -> Result<ChildGuard> {
     command.arg("-o").arg(output).stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
     let tracer = ChildGuard(command.spawn().context("starting strace")?);
     eventually(TIMEOUT, "strace is attached", || {
-        let status = std::fs::read_to_string(format!("/proc/{pid}/status"))?;
-        let is_attached = status.lines().any(|line| line == format!("TracerPid:\t{}", tracer.0.id()));
-        ensure!(is_attached, "the process has no tracer");
+        // strace attaches to one thread after the other.
+        for thread in std::fs::read_dir(format!("/proc/{pid}/task"))? {
+            let status = std::fs::read_to_string(thread?.path().join("status"))?;
+            let is_attached = status.lines().any(|line| line == format!("TracerPid:\t{}", tracer.0.id()));
+            ensure!(is_attached, "a thread has no tracer");
+        }
         Ok(())
     })?;
     Ok(tracer)

@@ -92,6 +92,9 @@ fn external_pod_reaches_its_node_all_pods_and_the_outside() {
         let forged = pod.namespace.run(&format!("ping -n -q -c 1 -W 1 -I 10.22.9.9 {}", near.address()));
         ensure!(forged.is_err(), "a packet with a forged source address passed");
 
+        // Only fastdp works without an agent.
+        hosts[0].wait_path_alive(&hosts[1], "fastdp", TIMEOUT)?;
+        hosts[1].wait_path_alive(&hosts[0], "fastdp", TIMEOUT)?;
         let flow = Flow::udp(&pod.namespace, far.service(), Duration::from_millis(5))?;
         hosts[0].kill_agent()?;
         hosts[0].relaunch()?;
