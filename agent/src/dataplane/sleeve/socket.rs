@@ -111,8 +111,13 @@ impl Socket {
                     rest = behind;
                 }
                 Err(error) => {
-                    if !single && self.is_gso_error(&error) {
-                        self.send_unsegmented(to, first, count);
+                    if !single && is_gso_error(&error) {
+                        // Before Linux 6.14, EINVAL also means that the segments exceed the path MTU. Then the single
+                        // datagrams fail, too, and GSO still works for other peers.
+                        let all_sent = self.send_unsegmented(to, first, count);
+                        if all_sent && error.raw_os_error() != Some(libc::EMSGSIZE) {
+                            self.segmentation.store(false, Ordering::Relaxed);
+                        }
                     } else {
                         failures(&error, count).add(first.datagrams.len().div_ceil(first.segment) as u64);
                     }
@@ -122,28 +127,20 @@ impl Socket {
         }
     }
 
-    fn send_unsegmented(&self, to: &SocketAddr, batch: &Batch<'_>, count: &Counters) {
+    /// Sends the datagrams of a batch one by one. Returns true if the kernel has accepted all.
+    fn send_unsegmented(&self, to: &SocketAddr, batch: &Batch<'_>, count: &Counters) -> bool {
+        let mut all_sent = true;
         count.unsegmented_batches.one();
         for datagram in batch.datagrams.chunks(batch.segment) {
             match self.send_blocking(to, &[Batch { datagrams: datagram, ..*batch }]) {
                 Ok(_) => count.bytes_sent.add(datagram.len() as u64),
-                Err(error) => failures(&error, count).one(),
+                Err(error) => {
+                    failures(&error, count).one();
+                    all_sent = false;
+                }
             }
         }
-    }
-
-    /// Returns true if the datagrams of a failed batch should be sent one by one. A device without checksum offload
-    /// returns EIO. A kernel without GSO returns EINVAL or EOPNOTSUPP. Both disable GSO for this socket. EMSGSIZE means
-    /// that the segments exceed the path MTU. A shorter last segment can still be sent.
-    fn is_gso_error(&self, error: &io::Error) -> bool {
-        match error.raw_os_error() {
-            Some(libc::EIO | libc::EINVAL | libc::EOPNOTSUPP | libc::ENOPROTOOPT) => {
-                self.segmentation.store(false, Ordering::Relaxed);
-                true
-            }
-            Some(libc::EMSGSIZE) => true,
-            _ => false,
-        }
+        all_sent
     }
 
     /// Sends as many batches as the kernel accepts in one call. Waits while the send buffer is full. Tries again after
@@ -182,6 +179,16 @@ impl Socket {
     }
 }
 
+/// Returns true if the datagrams of a failed batch should be sent one by one. A device without checksum offload returns
+/// EIO. A kernel without GSO returns EINVAL or EOPNOTSUPP. EMSGSIZE means that the segments exceed the path MTU. A
+/// shorter last segment can still be sent.
+fn is_gso_error(error: &io::Error) -> bool {
+    matches!(
+        error.raw_os_error(),
+        Some(libc::EIO | libc::EINVAL | libc::EOPNOTSUPP | libc::ENOPROTOOPT | libc::EMSGSIZE)
+    )
+}
+
 /// Returns the counter of the records that are lost by this error.
 fn failures<'c>(error: &io::Error, count: &'c Counters) -> &'c Counter {
     if error.raw_os_error() == Some(libc::EMSGSIZE) { &count.too_long_sent } else { &count.send_failures }
@@ -192,3 +199,6 @@ impl AsFd for Socket {
         self.fd.as_fd()
     }
 }
+
+#[cfg(test)]
+mod tests;
