@@ -11,6 +11,8 @@ use std::mem::{size_of, zeroed};
 use std::os::fd::{AsRawFd, BorrowedFd, FromRawFd, OwnedFd};
 use std::time::Duration;
 
+use rustix::net::{AddressFamily, SocketFlags, SocketType};
+use socket2::{SockFilter, SockRef};
 use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
 
@@ -66,10 +68,9 @@ pub(crate) fn tun_attach(fd: BorrowedFd<'_>, name: &str, flags: i32) -> io::Resu
 
 /// Returns the index of the network interface `name`.
 pub(crate) fn link_index(name: &str) -> io::Result<u32> {
-    let name = std::ffi::CString::new(name).map_err(|_| io::Error::from(io::ErrorKind::InvalidInput))?;
-    // SAFETY: the name ends with a zero and lives until the call returns.
-    let index = unsafe { libc::if_nametoindex(name.as_ptr()) };
-    if index == 0 { Err(io::Error::last_os_error()) } else { Ok(index) }
+    let socket =
+        rustix::net::socket_with(AddressFamily::INET, SocketType::DGRAM, SocketFlags::CLOEXEC, None)?;
+    Ok(rustix::net::netdevice::name_to_index(socket, name)?)
 }
 
 /// Opens a packet socket for Ethernet frames of one type on one interface. Needs a tokio runtime.
@@ -105,8 +106,6 @@ pub(crate) fn register_for_reading(fd: OwnedFd) -> io::Result<AsyncFd<OwnedFd>> 
 
 /// Lets a packet socket receive only packets with `word` 16 bytes before their end, and none of the interfaces `except`.
 pub(crate) fn accept_packets_with(fd: BorrowedFd<'_>, word: u32, except: &[u32]) -> io::Result<()> {
-    let instruction = |code: u32, k| libc::sock_filter { code: code as u16, jt: 0, jf: 0, k };
-    let equals = |k, jt, jf| libc::sock_filter { jt, jf, ..instruction(libc::BPF_JMP | libc::BPF_JEQ, k) };
     let link = (libc::SKF_AD_OFF + libc::SKF_AD_IFINDEX) as u32;
     let mut program = vec![instruction(libc::BPF_LD | libc::BPF_W | libc::BPF_ABS, link)];
     // Each comparison jumps over the following ones, and over the six instructions before the last.
@@ -123,20 +122,14 @@ pub(crate) fn accept_packets_with(fd: BorrowedFd<'_>, word: u32, except: &[u32])
         instruction(libc::BPF_RET | libc::BPF_K, u32::MAX),
         instruction(libc::BPF_RET | libc::BPF_K, 0),
     ]);
-    attach_filter(fd, &mut program)
+    SockRef::from(&fd).attach_filter(&program)
 }
 
 /// Lets a packet socket receive only ICMP messages, and IPv4 packets from one address.
 pub(crate) fn accept_packets_from(fd: BorrowedFd<'_>, source: std::net::Ipv4Addr) -> io::Result<()> {
-    let load = |size: u32, offset| libc::sock_filter {
-        code: (libc::BPF_LD | size | libc::BPF_ABS) as u16,
-        jt: 0,
-        jf: 0,
-        k: offset,
-    };
-    let equals = |k, jt, jf| libc::sock_filter { code: (libc::BPF_JMP | libc::BPF_JEQ) as u16, jt, jf, k };
-    let end = |k| libc::sock_filter { code: (libc::BPF_RET | libc::BPF_K) as u16, jt: 0, jf: 0, k };
-    let mut program = [
+    let load = |size: u32, offset| instruction(libc::BPF_LD | size | libc::BPF_ABS, offset);
+    let end = |k| instruction(libc::BPF_RET | libc::BPF_K, k);
+    let program = [
         load(libc::BPF_H, 12),
         equals(libc::ETH_P_IP as u32, 0, 5),
         load(libc::BPF_B, 23),
@@ -146,22 +139,17 @@ pub(crate) fn accept_packets_from(fd: BorrowedFd<'_>, source: std::net::Ipv4Addr
         end(u32::MAX),
         end(0),
     ];
-    attach_filter(fd, &mut program)
+    SockRef::from(&fd).attach_filter(&program)
 }
 
-fn attach_filter(fd: BorrowedFd<'_>, program: &mut [libc::sock_filter]) -> io::Result<()> {
-    let program = libc::sock_fprog { len: program.len() as u16, filter: program.as_mut_ptr() };
-    let len = size_of::<libc::sock_fprog>() as libc::socklen_t;
-    // SAFETY: the kernel copies the program, whose length is stated, during the call.
-    checked(unsafe {
-        libc::setsockopt(
-            fd.as_raw_fd(),
-            libc::SOL_SOCKET,
-            libc::SO_ATTACH_FILTER,
-            (&raw const program).cast(),
-            len,
-        )
-    })
+/// Returns a BPF instruction that does not jump.
+const fn instruction(code: u32, k: u32) -> SockFilter {
+    SockFilter::new(code as u16, 0, 0, k)
+}
+
+/// Returns a BPF instruction that skips `jt` instructions if the accumulator is `k`, and `jf` otherwise.
+const fn equals(k: u32, jt: u8, jf: u8) -> SockFilter {
+    SockFilter::new((libc::BPF_JMP | libc::BPF_JEQ) as u16, jt, jf, k)
 }
 
 /// Sets the offloads of the device: what the kernel may leave to the reader of its packets.
