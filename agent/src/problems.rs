@@ -17,6 +17,7 @@ use weave_proto::local::status::{
 
 use crate::cli::logging::timestamp;
 use crate::firewall::DropReason;
+use crate::peer::NO_ANSWER;
 
 /// Maximum number of objects that a problem names. The detailed views of `weave status` list all.
 const MAX_NAMED: usize = 5;
@@ -256,7 +257,32 @@ fn not_ready(status: &Status) -> Option<Finding> {
     let reason = reasons.map(String::as_str).collect::<Vec<_>>().join("; ");
     // The reason may change while the agent waits. That is the same problem.
     let affected = if reason.is_empty() { vec![] } else { vec![Affected { object: String::new(), reason }] };
-    finding(ProblemKind::NotReady, "no pod can be attached", affected, None)
+    let mut finding = finding(ProblemKind::NotReady, "no pod can be attached", affected, None)?;
+    if let (Some((cause, remedy)), Some(node)) = (unanswered_dials(status), finding.affected.first_mut()) {
+        node.reason = format!("{cause}; {}", node.reason);
+        finding.remedy = Some(remedy);
+    }
+    Some(finding)
+}
+
+/// Returns the cause and the remedy if the node waits for addresses while its dials get no answer.
+fn unanswered_dials(status: &Status) -> Option<(String, String)> {
+    status.ipam.as_ref().filter(|ipam| !ipam.ready)?;
+    let silent = status.router.connections.iter().filter(|it| it.outbound && it.info.contains(NO_ANSWER));
+    let (hosts, ports): (BTreeSet<_>, BTreeSet<_>) =
+        silent.map(|it| (it.address.ip(), it.address.port())).unzip();
+    if hosts.is_empty() {
+        return None;
+    }
+    let mut named: Vec<_> = hosts.iter().take(MAX_NAMED).map(ToString::to_string).collect();
+    if hosts.len() > MAX_NAMED {
+        named.push(format!("{} more", hosts.len() - MAX_NAMED));
+    }
+    let ports = ports.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ");
+    let remedy = format!(
+        "open UDP {ports} between the nodes, and 6784 and 6785 for packets of pods; check that an agent runs on each node"
+    );
+    Some((format!("no answer on UDP {ports} from {}", named.join(", ")), remedy))
 }
 
 fn node_not_configured(status: &Status) -> Option<Finding> {

@@ -51,6 +51,7 @@ use link::lock;
 #[cfg(test)]
 pub use mesh_tls::MeshSecrets;
 pub use mesh_tls::{HandshakeError, MeshOffer, MeshTls, MeshTrust, PeerCertificate, VerifiedPeer};
+pub(crate) use reason::NO_ANSWER;
 pub use secret::{SecretError, Secrets};
 use tls::Trust;
 pub use tls::TrustError;

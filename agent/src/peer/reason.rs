@@ -33,15 +33,17 @@ pub(super) fn closed_locally(refusal: &Refusal) -> Reason {
     Reason { text: format!("closed by this agent: {text}"), refused, ..Reason::default() }
 }
 
+/// The error of a dial to which no packet has come back.
+pub(crate) const NO_ANSWER: &str =
+    "no answer: is an agent running there, and does a firewall let this UDP port through?";
+
 /// Explains an error of QUIC. `established` is true if the hellos had been exchanged.
 pub(super) fn explain(error: &ConnectionError, established: bool) -> Reason {
     match error {
         ConnectionError::TimedOut if established => {
             Reason::from("the other side is silent: no packet received for 3 seconds")
         }
-        ConnectionError::TimedOut => Reason::from(
-            "no answer: is an agent running there, and does a firewall let this UDP port through?",
-        ),
+        ConnectionError::TimedOut => Reason::from(NO_ANSWER),
         ConnectionError::Reset => Reason::from("the other side has restarted"),
         ConnectionError::VersionMismatch => {
             Reason::from("the other side supports no QUIC version that weave does: is it a weave agent?")
