@@ -20,7 +20,7 @@ use rtnetlink::{
 use weave_proto::Cidr;
 
 use super::desired::{Link, LinkKind, Route, RouteKey};
-use super::names::{BRIDGE, Mac, PORT_GROUP, ROUTE_PROTOCOL, VXLAN_ID, VXLAN_PORT};
+use super::names::{BRIDGE, Mac, PORT_GROUP, ROUTE_PROTOCOL, TOS_INHERIT, VXLAN_ID, VXLAN_PORT};
 use super::netlink::route;
 use super::plan::{LinkChange, Step};
 
@@ -43,7 +43,12 @@ pub(super) fn messages(step: &Step, indices: &Indices, ipv6: bool) -> Result<Vec
     Ok(match step {
         Step::Sysctl { .. } | Step::Firewall(_) => Vec::new(),
         Step::CreateLink { name, link } => create_link(name, link),
-        Step::AdjustLink { name, change } => vec![adjust_link(index(name)?, change)],
+        Step::AdjustLink { name, change } => {
+            let index = index(name)?;
+            std::iter::once(adjust_link(index, change))
+                .chain(change.inherit_tos.then(|| inherit_tos(index)))
+                .collect()
+        }
         Step::DeleteLink { name, .. } => {
             let message = LinkUnspec::new_with_index(index(name)?).build();
             vec![encode(RouteNetlinkMessage::DelLink(message), 0)]
@@ -214,7 +219,13 @@ fn bridge_settings(bridge: LinkMessageBuilder<LinkBridge>) -> LinkMessageBuilder
 /// The receiver merges segments (GRO) only if the checksum is verified. Over IPv6, packets without a checksum are
 /// dropped by default.
 fn vxlan_settings(vxlan: LinkMessageBuilder<LinkVxlan>) -> LinkMessageBuilder<LinkVxlan> {
-    vxlan.port(VXLAN_PORT).learning(false).udp_csum(true).up()
+    vxlan.port(VXLAN_PORT).learning(false).udp_csum(true).tos(TOS_INHERIT).up()
+}
+
+/// Lets an existing VXLAN device copy the DSCP. The kernel refuses this change in one message with an MTU.
+fn inherit_tos(index: u32) -> Vec<u8> {
+    let vxlan = LinkMessageBuilder::<LinkVxlan>::new_with_info_kind(InfoKind::Vxlan);
+    encode(RouteNetlinkMessage::NewLink(vxlan.index(index).tos(TOS_INHERIT).build()), 0)
 }
 
 /// Changes attributes of an existing link, and sets it up.

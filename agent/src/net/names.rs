@@ -31,6 +31,9 @@ pub const PORT_GROUP: u32 = BRIDGE_GROUP + 2;
 pub const VXLAN_PORT: u16 = 6784;
 /// The VXLAN network identifier. Any value would do, because no other program uses the port.
 pub const VXLAN_ID: u32 = 6784;
+
+/// The TOS of a VXLAN device that copies the inner packet's DSCP to the outer header.
+pub(super) const TOS_INHERIT: u8 = 1;
 /// The routing protocol number of the agent's routes: 87, an ASCII `W`. The kernel, iproute2's `rt_protos` and common
 /// routing daemons do not use it.
 pub const ROUTE_PROTOCOL: u8 = 87;

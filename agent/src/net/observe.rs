@@ -22,7 +22,9 @@ use weave_proto::Cidr;
 
 use super::desired::{DesiredState, Route, RouteKey};
 use super::messages::{self, Indices};
-use super::names::{BRIDGE, Mac, PORT_PREFIX, ROUTE_PROTOCOL, TUN, VXLAN, VXLAN_ID, VXLAN_PORT, VXLAN6};
+use super::names::{
+    BRIDGE, Mac, PORT_PREFIX, ROUTE_PROTOCOL, TOS_INHERIT, TUN, VXLAN, VXLAN_ID, VXLAN_PORT, VXLAN6,
+};
 use super::sysctl::{self, Sysctls};
 use super::{NetError, Netlink};
 use crate::firewall;
@@ -89,6 +91,8 @@ pub enum Shape {
     Vxlan {
         /// A difference from the agent's devices that cannot be changed on an existing device.
         difference: Option<String>,
+        /// Whether the outer header gets the DSCP of the inner packet.
+        inherits_tos: bool,
     },
     /// A TUN device.
     Tun,
@@ -275,7 +279,7 @@ fn vxlan_shape(list: &[InfoVxlan]) -> Shape {
     if id != VXLAN_ID {
         difference = Some(format!("its network identifier is {id}"));
     }
-    Shape::Vxlan { difference }
+    Shape::Vxlan { difference, inherits_tos: list.contains(&InfoVxlan::Tos(TOS_INHERIT)) }
 }
 
 fn has_port_flags(list: &[InfoBridgePort]) -> bool {

@@ -366,11 +366,13 @@ impl LinkMatch {
                 change.bridge_settings = !plain;
                 change.filters_vlans = *filters_vlans;
             }
-            (LinkKind::Vxlan | LinkKind::Vxlan6, Shape::Vxlan { difference: Some(difference) }) => {
+            (LinkKind::Vxlan | LinkKind::Vxlan6, Shape::Vxlan { difference: Some(difference), .. }) => {
                 return Self::Rebuild(difference.clone());
             }
-            (LinkKind::Vxlan | LinkKind::Vxlan6, Shape::Vxlan { difference: None })
-            | (LinkKind::Tun, Shape::Tun) => {}
+            (LinkKind::Vxlan | LinkKind::Vxlan6, Shape::Vxlan { difference: None, inherits_tos }) => {
+                change.inherit_tos = !inherits_tos;
+            }
+            (LinkKind::Tun, Shape::Tun) => {}
             (_, _) => return Self::Foreign(foreign_kind(found)),
         }
         if found.up && change == LinkChange::default() { Self::Same } else { Self::Adjustable(change) }

@@ -18,7 +18,6 @@
 use etherparse::{Ipv4Header, UdpHeader};
 
 use crate::ack_filter::supersedes;
-use crate::ecn::Ecn;
 use crate::header::{Flags, OVERHEAD, RecordKind};
 use crate::inner_headers::{InnerHeaders, Transport};
 use crate::relay::RELAYED_OVERHEAD;
@@ -55,8 +54,8 @@ pub struct Batch<'b> {
     pub datagrams: &'b [u8],
     /// Length of each datagram. The last one may be shorter.
     pub segment: usize,
-    /// The ECN codepoint for the outer IP header.
-    pub ecn: Ecn,
+    /// The IPv4 TOS or IPv6 traffic class byte for the outer IP header: the DSCP and ECN of all packets in the batch.
+    pub traffic_class: u8,
 }
 
 /// Sends batches to the peer.
@@ -116,7 +115,7 @@ pub struct Encapsulator {
     len: usize,
     segment: usize,
     records: usize,
-    ecn: Ecn,
+    traffic_class: u8,
     max_records: usize,
     bundle: Bundle,
     udp_run: Option<UdpRun>,
@@ -126,7 +125,7 @@ pub struct Encapsulator {
 struct CompleteBatch {
     len: usize,
     segment: usize,
-    ecn: Ecn,
+    traffic_class: u8,
 }
 
 /// Small packets that will share a record.
@@ -172,13 +171,13 @@ impl Encapsulator {
         let bundle = Bundle { bytes: zeros(usize::from(CHUNK_LEN_MASK)), ..Bundle::empty() };
         Self {
             datagrams: zeros(MAX_BATCHES * MAX_BATCH_LEN + RELAYED_OVERHEAD),
-            batches: [CompleteBatch { len: 0, segment: 0, ecn: Ecn::NotEct }; MAX_BATCHES],
+            batches: [CompleteBatch { len: 0, segment: 0, traffic_class: 0 }; MAX_BATCHES],
             complete: 0,
             start: 0,
             len: 0,
             segment: 0,
             records: 0,
-            ecn: Ecn::NotEct,
+            traffic_class: 0,
             max_records: MAX_RECORDS,
             bundle,
             udp_run: None,
@@ -204,12 +203,12 @@ impl Encapsulator {
         out: &mut impl Transmit,
     ) -> Result<(), EncapsulateError> {
         let inner = packet.inner;
-        let ecn = inner.ecn(packet.bytes);
-        if ecn != self.ecn {
+        let traffic_class = inner.traffic_class(packet.bytes);
+        if traffic_class != self.traffic_class {
             self.close_bundle(false, params, out)?;
             self.end_batch(out);
             self.udp_run = None;
-            self.ecn = ecn;
+            self.traffic_class = traffic_class;
         }
         let mut segmenter = Segmenter::new(packet, params.capacity())?;
         if segmenter.segments() > 1 {
@@ -250,7 +249,7 @@ impl Encapsulator {
         relay_header.copy_from_slice(params.relay_header);
         let fields = params.fields(counter, RecordKind::Probe, Flags::NONE);
         params.key.seal(fields, &self.bundle.bytes[..padded], record);
-        out.transmit(&[Batch { datagrams: datagram, segment: datagram.len(), ecn: Ecn::NotEct }]);
+        out.transmit(&[Batch { datagrams: datagram, segment: datagram.len(), traffic_class: 0 }]);
         Ok(())
     }
 
@@ -401,8 +400,8 @@ impl Encapsulator {
         if self.records == 0 {
             return;
         }
-        let Self { len, segment, ecn, .. } = *self;
-        self.batches[self.complete] = CompleteBatch { len, segment, ecn };
+        let Self { len, segment, traffic_class, .. } = *self;
+        self.batches[self.complete] = CompleteBatch { len, segment, traffic_class };
         self.complete += 1;
         self.start += len;
         self.len = 0;
@@ -415,10 +414,10 @@ impl Encapsulator {
     #[inline]
     fn transmit_batches(&mut self, out: &mut impl Transmit) {
         let mut rest = &self.datagrams[..self.start];
-        let batches = self.batches.map(|CompleteBatch { len, segment, ecn }| {
+        let batches = self.batches.map(|CompleteBatch { len, segment, traffic_class }| {
             let (datagrams, following) = rest.split_at(len.min(rest.len()));
             rest = following;
-            Batch { datagrams, segment, ecn }
+            Batch { datagrams, segment, traffic_class }
         });
         if self.complete > 0 {
             out.transmit(&batches[..self.complete]);

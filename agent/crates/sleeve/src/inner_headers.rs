@@ -103,7 +103,14 @@ impl InnerHeaders {
     #[inline]
     #[must_use]
     pub fn ecn(&self, packet: &[u8]) -> Ecn {
-        if self.v4 { Ecn::of(packet[1]) } else { Ecn::of(packet[1] >> 4) }
+        Ecn::of(self.traffic_class(packet))
+    }
+
+    /// Returns the packet's IPv4 TOS or IPv6 traffic class byte: its DSCP and ECN codepoint.
+    #[inline]
+    #[must_use]
+    pub fn traffic_class(&self, packet: &[u8]) -> u8 {
+        if self.v4 { packet[1] } else { (packet[0] << 4) | (packet[1] >> 4) }
     }
 
     /// Returns the packet's source address.

@@ -250,8 +250,7 @@ impl RecordReceiver {
         }
         count.relayed.add(frames);
         forward.status.relayed.fetch_add(frames, Ordering::Relaxed);
-        let ecn = Ecn::of(meta.traffic_class);
-        let batch = Batch { datagrams: run, segment: meta.segment, ecn };
+        let batch = Batch { datagrams: run, segment: meta.segment, traffic_class: meta.traffic_class };
         forward.endpoint.send(&self.socket, &[batch], &forward.status.count);
     }
 

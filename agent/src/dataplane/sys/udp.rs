@@ -84,7 +84,7 @@ fn put_controls(message: &mut libc::msghdr, control: &mut Control, to: &SocketAd
             used += put_control(at, libc::SOL_UDP, libc::UDP_SEGMENT, &(batch.segment as u16).to_ne_bytes());
             at = libc::CMSG_NXTHDR(message, at);
         }
-        let traffic_class = batch.ecn as i32;
+        let traffic_class = i32::from(batch.traffic_class);
         if traffic_class != 0 && !at.is_null() {
             let (level, kind) = match to.ip().to_canonical() {
                 IpAddr::V4(_) => (libc::IPPROTO_IP, libc::IP_TOS),

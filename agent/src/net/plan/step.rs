@@ -111,6 +111,8 @@ pub struct LinkChange {
     pub bridge_settings: bool,
     /// Whether VLAN filtering must be turned off.
     pub filters_vlans: bool,
+    /// Whether a VXLAN device must begin to copy the DSCP to the outer header.
+    pub inherit_tos: bool,
 }
 
 impl fmt::Display for LinkChange {
@@ -119,6 +121,7 @@ impl fmt::Display for LinkChange {
         self.mac.map_or(Ok(()), |mac| write!(f, ", MAC {mac}"))?;
         self.mtu.map_or(Ok(()), |mtu| write!(f, ", MTU {mtu}"))?;
         self.group.map_or(Ok(()), |group| write!(f, ", group {group}"))?;
+        f.write_str(if self.inherit_tos { ", TOS inherit" } else { "" })?;
         f.write_str(if self.bridge_settings { ", plain bridge" } else { "" })
     }
 }

@@ -92,7 +92,7 @@ fn satisfied(desired: &DesiredState) -> ObservedState {
     for (index, (name, link)) in (10..).zip(&desired.links) {
         let shape = match link.kind {
             LinkKind::Bridge => Shape::Bridge { plain: true, filters_vlans: false },
-            LinkKind::Vxlan | LinkKind::Vxlan6 => Shape::Vxlan { difference: None },
+            LinkKind::Vxlan | LinkKind::Vxlan6 => Shape::Vxlan { difference: None, inherits_tos: true },
             LinkKind::Tun => Shape::Tun,
         };
         let found = ObservedLink {
@@ -224,7 +224,8 @@ fn a_missing_or_changed_object_is_one_step() {
 fn a_rebuilt_link_gets_all_its_entries_again() {
     let desired = wanted();
     let mut observed = satisfied(&desired);
-    observed.links.get_mut(VXLAN).unwrap().shape = Shape::Vxlan { difference: Some("it learns".to_owned()) };
+    observed.links.get_mut(VXLAN).unwrap().shape =
+        Shape::Vxlan { difference: Some("it learns".to_owned()), inherits_tos: true };
     let steps = steps(&desired, &observed);
     assert!(steps[0].starts_with("remove the link weave-vx (it learns)"), "{steps:#?}");
     for again in [
@@ -319,8 +320,11 @@ fn obsolete_objects_of_the_agent_are_removed() {
         prefix: 12,
         no_prefix_route: false,
     });
-    let spare =
-        ObservedLink { index: 30, shape: Shape::Vxlan { difference: None }, ..ObservedLink::default() };
+    let spare = ObservedLink {
+        index: 30,
+        shape: Shape::Vxlan { difference: None, inherits_tos: true },
+        ..ObservedLink::default()
+    };
     observed.links.insert(VXLAN6.to_owned(), spare);
     assert_eq!(
         steps(&desired, &observed),

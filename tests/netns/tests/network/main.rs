@@ -1,7 +1,9 @@
 //! Packets between pods: the mesh, its paths and tunnels, the guard, and networks that fail.
 
 mod addresses;
+mod blocked_udp;
 mod drift;
+mod dscp;
 mod ecn;
 mod encryption;
 mod firewalls;

@@ -21,7 +21,7 @@ fn pair(on: &str) -> (UdpSocket, UdpSocket) {
 }
 
 const fn batch(datagrams: &[u8], segment: usize, ecn: Ecn) -> Batch<'_> {
-    Batch { datagrams, segment, ecn }
+    Batch { datagrams, segment, traffic_class: ecn as u8 }
 }
 
 fn send_all(from: &UdpSocket, to: &UdpSocket, batches: &[Batch<'_>]) {
