@@ -188,7 +188,7 @@ pub struct IpamSettings {
 }
 
 /// The node's network.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Args)]
+#[derive(Debug, Clone, PartialEq, Eq, Args)]
 #[command(next_help_heading = "Node")]
 pub struct NodeSettings {
     /// The largest packet of a pod; 0 derives it from the network between the nodes
@@ -201,6 +201,14 @@ pub struct NodeSettings {
     #[arg(long, value_name = "SWITCH", env = "NO_MASQ_LOCAL", num_args = 0..=1, require_equals = true,
           default_missing_value = "true", value_parser = parse_lenient_switch)]
     no_masq_local: Option<bool>,
+
+    /// Keep the addresses of pods in packets to these networks: CIDR,…; 0.0.0.0/0 means all
+    ///
+    /// At most 64 networks. They need routes to the pods. Nodes accept the addresses of pods only from the overlay, so
+    /// packets to nodes that fastdp may reach are still masqueraded. With encryption or without fastdp, leave out the
+    /// network of the nodes.
+    #[arg(long, value_name = "CIDRS", env = "WEAVE_NO_MASQUERADE")]
+    pub no_masquerade: Option<Networks>,
 
     /// What to do when another firewall drops forwarded packets
     #[arg(long, value_name = "WHEN", default_value = "auto")]
@@ -263,6 +271,33 @@ impl FromStr for ConnLimit {
             Ok(limit) => Ok(Self(NonZeroU32::new(limit))),
             Err(_) => Err("write a number of connections, or 0 for no limit"),
         }
+    }
+}
+
+/// A list of IPv4 networks.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Networks(pub Vec<Cidr>);
+
+impl Networks {
+    /// Most networks in a list. Each is a rule that every new connection passes.
+    const MAX: usize = 64;
+}
+
+impl FromStr for Networks {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, Self::Err> {
+        let parse = |item: &str| match item.parse::<Cidr>() {
+            Ok(network) if network.first().is_ipv4() => Ok(network),
+            Ok(_) => Err(format!("{item:?}: pods have only IPv4 addresses")),
+            Err(error) => Err(format!("{item:?}: {error}")),
+        };
+        let items = text.split(',').map(trim).filter(|item| !item.is_empty());
+        let networks: Vec<_> = items.map(parse).collect::<Result<_, _>>()?;
+        if networks.len() > Self::MAX {
+            return Err(format!("write at most {} networks", Self::MAX));
+        }
+        Ok(Self(networks))
     }
 }
 

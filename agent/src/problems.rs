@@ -35,11 +35,16 @@ pub(crate) const BAD_CHECKSUM: &str = "bad_checksum";
 
 /// The reasons for dropped packets that point at a fault: the problem and the remedy. Others are caused by harmless packets,
 /// such as IPv6 of pods.
-const DROPS: [(&str, &str, &str); 6] = [
+const DROPS: [(&str, &str, &str); 7] = [
     (
         DropReason::ForgedAddress.name(),
         "a pod's packets are dropped, because they have another source address than the pod",
         "if a pod runs a VPN or a router, let it translate the addresses (masquerade)",
+    ),
+    (
+        DropReason::ForgedMac.name(),
+        "a pod's packets are dropped, because they have another MAC address than the pod was given",
+        "do not let a later plugin, such as tuning, or a virtual machine in the pod change the MAC address",
     ),
     (
         DropReason::UnknownPort.name(),

@@ -4,6 +4,9 @@
 # later.
 ipallocRange: 10.32.0.0/12
 
+# Networks that see the addresses of pods, for example [192.168.0.0/16]. docs/configuration.md explains --no-masquerade.
+noMasquerade: []
+
 image:
   repository: weave-net
   # Default: the chart's appVersion.

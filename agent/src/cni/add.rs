@@ -6,6 +6,7 @@
 
 use std::sync::Arc;
 
+use rustix::io::Errno;
 use weave_ipam::PortPlan;
 use weave_proto::addr::family_bits;
 use weave_proto::local::cni::{
@@ -19,6 +20,7 @@ use super::pod::{CreateError, LinkPlan, PodNetns, PodPlan, configure, create_lin
 use super::records::Record;
 use super::server::ShimConnection;
 use super::{AddressAllocator, BridgeInfo, Cni, PortManager, plan, routes};
+use crate::net::names::BRIDGE_FULL;
 
 /// Number of names that an attachment's link can have on the node. Two attachments have the same first name with a
 /// probability of 2^-28. So more than two names are needed only if another program uses them.
@@ -169,6 +171,9 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
                 Err(CreateError::PodNameTaken) => {
                     let msg = format!("the pod {} already has an interface {}", key.container, key.interface);
                     return Err(CniError::new(ErrorCode::AlreadyAttached, msg));
+                }
+                Err(CreateError::Kernel(error)) if error.errno() == Some(Errno::XFULL) => {
+                    return Err(CniError::new(ErrorCode::Kernel, BRIDGE_FULL));
                 }
                 Err(CreateError::Kernel(error)) => return Err(error.into()),
             }

@@ -63,6 +63,8 @@
 //! - Packets from pods to addresses outside the overlay are masqueraded, after priority 100. So rules of the
 //!   administrator or of other plugins come first.
 
+mod masquerade;
+
 use std::borrow::Cow;
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -81,8 +83,6 @@ use crate::net::names::{
 const MASQUERADE_MARK: u32 = 0x4000;
 /// Matches the device groups of the bridge, the VXLAN devices and the pods' ports. They differ in the last two bits.
 const GROUPS_MASK: u32 = !3;
-/// Multicast addresses. Packets from pods to these are not masqueraded.
-const MULTICAST: ([u8; 4], u8) = ([224, 0, 0, 0], 4);
 /// The prefix of the names of the VXLAN and TUN devices.
 const TUNNEL_PREFIX: &str = "weave-";
 
@@ -141,8 +141,8 @@ pub struct SkeletonInputs {
     pub universe: Cidr,
     /// The node's overlay address.
     pub address: Option<IpAddr>,
-    /// Whether packets from pods to addresses outside the overlay are masqueraded.
-    pub masquerade: bool,
+    /// The networks that see the addresses of pods.
+    pub no_masquerade: Vec<Cidr>,
     /// Whether clients outside the overlay keep their address towards local pods.
     pub keep_client_addresses: bool,
     /// The UDP port for links between agents.
@@ -254,7 +254,7 @@ impl SkeletonInputs {
             mac: spec.bridge_mac,
             universe: spec.universe,
             address: spec.address,
-            masquerade: spec.options.masquerade,
+            no_masquerade: spec.options.no_masquerade.clone(),
             keep_client_addresses: spec.options.keep_client_addresses,
             control_port: spec.options.control_port,
             http_ports: spec.options.http_ports.clone(),
@@ -281,7 +281,7 @@ impl SkeletonInputs {
             .chain([outgoing(), incoming(), self.to_agent(), self.containment(), self.to_other_agents()])
             .chain([loopback()])
             .chain(self.entering_overlay())
-            .chain(self.masquerade.then(|| self.out_of_overlay()));
+            .chain([masquerade::out_of_overlay(self)]);
         [table(Family::Inet, routed.collect()), table(Family::Bridge, self.guard())]
     }
 
@@ -289,7 +289,8 @@ impl SkeletonInputs {
         let from_group = |group: u32| rule().equals(Field::INPUT_GROUP, group.to_ne_bytes());
         let block = SOURCE.masked(block_mask(self.universe).octets());
         let not_ours = Field::INPUT_GROUP.masked(GROUPS_MASK.to_ne_bytes());
-        let mut rules = vec![
+        let from_universe = equals_network(rule().ipv4(), SOURCE, self.universe);
+        let rules = vec![
             // Sender and type are one value, as in the guard.
             from_group(TUNNEL_GROUP).within([FRAME_SENDER, block], Set::Blocks.name()).accept(),
             from_group(BRIDGE_GROUP).equals(Field::PACKET_TYPE, [0]).accept(),
@@ -302,17 +303,13 @@ impl SkeletonInputs {
             from_group(BRIDGE_GROUP).goto("from_bridge"),
             rule().map(Field::INPUT_NAME, Set::Origins.name()),
             count_and_drop(rule().equals(Field::INPUT_NAME, PORT_PREFIX), DropReason::ForgedSource),
+            count_and_drop(by_none(from_universe, Field::INPUT_NAME, &["lo", TUN]), DropReason::ForgedSource),
+            // A packet from the TUN device can be a reply to a translated port. `to_agent` drops the others.
+            to_vxlan(rule())
+                .differs(Field::INPUT_NAME, device(TUN))
+                .equals(Field::DESTINATION_TYPE, LOCAL.to_ne_bytes())
+                .goto("vxlan_in"),
         ];
-        // Without masquerading, packets from pods reach other nodes' underlay addresses with a source address of the
-        // universe.
-        if self.masquerade {
-            let from_universe = equals_network(rule().ipv4(), SOURCE, self.universe);
-            rules.push(count_and_drop(
-                by_none(from_universe, Field::INPUT_NAME, &["lo", TUN]),
-                DropReason::ForgedSource,
-            ));
-        }
-        rules.push(to_vxlan(rule()).equals(Field::DESTINATION_TYPE, LOCAL.to_ne_bytes()).goto("vxlan_in"));
         base("prerouting", BaseHook::filter(Hook::Prerouting, RAW), rules)
     }
 
@@ -378,24 +375,6 @@ impl SkeletonInputs {
             rules.push(entering.equals(Field::MARK.masked(mark), mark).source_nat(address));
         }
         Some(base("into_overlay", BaseHook::nat(Hook::Postrouting, SRCNAT - 10), rules))
-    }
-
-    /// Masquerades packets from pods to addresses outside the overlay.
-    fn out_of_overlay(&self) -> Chain {
-        // Packets to a port or to the bridge are for a pod of this node, possibly an external one.
-        let outside = |rule: Rule| {
-            let rule = differs_network(rule, DESTINATION, self.universe);
-            let (group, value) = DESTINATION.leading(&MULTICAST.0, MULTICAST.1);
-            let rule = rule.differs(group, value);
-            by_none(rule, Field::OUTPUT_NAME, &["lo", BRIDGE])
-                .differs(Field::OUTPUT_NAME, PORT_PREFIX)
-                .masquerade()
-        };
-        let rules = vec![
-            outside(equals_network(rule().ipv4(), SOURCE, self.universe)),
-            outside(rule().ipv4().within([SOURCE], Set::ExternalPods.name())),
-        ];
-        base("out_of_overlay", BaseHook::nat(Hook::Postrouting, SRCNAT + 10), rules)
     }
 
     fn guard(&self) -> Vec<Chain> {

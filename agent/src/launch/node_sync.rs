@@ -162,6 +162,7 @@ impl NodeSync {
                 .foreign_firewall
                 .into_iter()
                 .chain(health.foreign_routes)
+                .chain(health.is_bridge_full.then(|| net::names::BRIDGE_FULL.to_owned()))
                 .chain(self.missing_store_warning())
                 .collect(),
             repairs: BTreeMap::from([("kernel state".to_owned(), health.repairs)]),

@@ -299,7 +299,7 @@ impl Wiring {
             encrypts: settings.tunnels.wants_encryption() || !settings.tunnels.allows(Method::FastDp),
             has_tun: self.has_tun,
             options: HostOptions {
-                masquerade: true,
+                no_masquerade: settings.node.no_masquerade.clone().unwrap_or_default().0,
                 keep_client_addresses: settings.keeps_client_addresses(),
                 forward_accept: settings.node.forward_accept,
                 control_port: self.port,

@@ -327,6 +327,7 @@ fn interpret(step: &Step, result: io::Result<()>) -> Result<(), NetError> {
         Step::DeleteLink { .. }
             | Step::DeleteAddress { .. }
             | Step::DeleteRoute { .. }
+            | Step::DeleteRule { .. }
             | Step::DeleteNeighbour { .. }
             | Step::DeleteTunnel { .. }
             | Step::DeletePortMac { .. }

@@ -23,6 +23,7 @@ use super::desired::{Link, LinkKind, Route, RouteKey};
 use super::names::{BRIDGE, Mac, PORT_GROUP, ROUTE_PROTOCOL, TOS_INHERIT, VXLAN_ID, VXLAN_PORT};
 use super::netlink::route;
 use super::plan::{LinkChange, Step};
+use super::rules;
 
 /// Flags of a request that creates an object, and fails if it exists.
 const CREATE: u16 = NLM_F_CREATE | NLM_F_EXCL;
@@ -74,6 +75,12 @@ pub(super) fn messages(step: &Step, indices: &Indices, ipv6: bool) -> Result<Vec
                 message.attributes.push(RouteAttribute::Oif(index(link)?));
             }
             vec![encode(RouteNetlinkMessage::DelRoute(message), 0)]
+        }
+        Step::AddRule { destination, priority } => {
+            vec![encode(RouteNetlinkMessage::NewRule(rules::message(*destination, *priority)), CREATE)]
+        }
+        Step::DeleteRule { destination, priority } => {
+            vec![encode(RouteNetlinkMessage::DelRule(rules::message(*destination, *priority)), 0)]
         }
         Step::PutNeighbour { link, address, mac } => {
             vec![encode(

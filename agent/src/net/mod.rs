@@ -13,8 +13,9 @@
 //!
 //! # The agent's objects
 //!
-//! The agent changes and removes only its own objects. It recognises links and tables by their names, and routes by the
-//! protocol number [`names::ROUTE_PROTOCOL`]. Addresses in the universe, permanent neighbours and forwarding entries
+//! The agent changes and removes only its own objects. It recognises links and tables by their names, and routes and
+//! routing rules by the protocol number [`names::ROUTE_PROTOCOL`].
+//! Addresses in the universe, permanent neighbours and forwarding entries
 //! belong to the agent if they are on its links. If an object of another program prevents a step, the agent reports it.
 //!
 //! # No packet bypasses the overlay
@@ -49,6 +50,7 @@ mod netlink;
 mod pod_packet;
 mod pods;
 mod reconciler;
+mod rules;
 mod spec;
 mod vxlan_usage;
 mod watch;

@@ -13,6 +13,11 @@ pub const VXLAN6: &str = "weave-vx6";
 pub const TUN: &str = "weave-tun";
 /// The prefix of the names of pods' host interfaces.
 pub const PORT_PREFIX: &str = "vethwe";
+/// Most ports of a Linux bridge (`BR_MAX_PORTS`, without the reserved number 0).
+pub const MAX_PORTS: usize = 1023;
+/// Why a bridge with [`MAX_PORTS`] refuses a pod, and what helps.
+pub const BRIDGE_FULL: &str =
+    "the bridge weave has 1023 ports, the most that Linux allows: start further pods on other nodes";
 
 /// The MAC address of a new bridge, which is the pods' gateway. It is the same on every node. So pods still reach their
 /// gateway when the agent's state was deleted and the agent starts as a new peer. No two bridges share an Ethernet

@@ -63,6 +63,8 @@ pub struct NodeHealth {
     pub foreign_firewall: Option<String>,
     /// Warnings about other programs' routes that overlap the range.
     pub foreign_routes: Vec<String>,
+    /// Whether the bridge has no room for another pod.
+    pub is_bridge_full: bool,
 }
 
 /// A handle to the reconciler's thread. The thread ends when the last handle is dropped, and leaves the kernel's state

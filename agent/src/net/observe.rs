@@ -25,6 +25,7 @@ use super::messages::{self, Indices};
 use super::names::{
     BRIDGE, Mac, PORT_PREFIX, ROUTE_PROTOCOL, TOS_INHERIT, TUN, VXLAN, VXLAN_ID, VXLAN_PORT, VXLAN6,
 };
+use super::rules::RoutingRules;
 use super::sysctl::{self, Sysctls};
 use super::{NetError, Netlink};
 use crate::firewall;
@@ -38,6 +39,8 @@ pub struct ObservedState {
     pub addresses: Vec<ObservedAddress>,
     /// The agent's routes in the main table.
     pub routes: BTreeMap<RouteKey, Route>,
+    /// The routing rules of all programs.
+    pub rules: RoutingRules,
     /// Neighbours on the agent's links. Only permanent ones have a MAC address here.
     pub neighbours: BTreeMap<(&'static str, IpAddr), Option<Mac>>,
     /// Permanent neighbours on pods' ports: port, address and MAC address.
@@ -128,6 +131,13 @@ impl ObservedState {
         self.ipv6 || !key.starts_with("net/ipv6/")
     }
 
+    /// Returns whether the bridge has no room for another port.
+    pub(super) fn is_bridge_full(&self) -> bool {
+        let Some(bridge) = self.links.get(BRIDGE) else { return false };
+        self.links.values().filter(|link| link.master == Some(bridge.index)).count()
+            >= super::names::MAX_PORTS
+    }
+
     /// Returns the interface indices by name.
     pub(super) fn indices(&self) -> Indices {
         self.links.iter().map(|(name, link)| (name.clone(), link.index)).collect()
@@ -167,6 +177,7 @@ pub(super) fn observe(
             observed.routes.extend(our_route(&message, &names));
         }
     }
+    observed.rules = RoutingRules::observe(route)?;
     let all_reverse_path = sysctl::ALL_REVERSE_PATH;
     for key in desired.sysctls.keys().map(String::as_str).chain([all_reverse_path]) {
         let value =

@@ -5,7 +5,7 @@
 //! 1. The unreachable route, so that no later step can let a packet bypass the overlay.
 //! 2. The firewall: the guard before ports, the rules that accept a peer before the routes to it.
 //! 3. Links, their settings and addresses.
-//! 4. Neighbours and forwarding entries, then the routes that need them.
+//! 4. Neighbours and forwarding entries, then the routes that need them, and the routing rule.
 //! 5. Ports of pods, each with the route to it.
 //! 6. Removals. Elements of nftables sets are the last.
 //!
@@ -65,6 +65,7 @@ pub fn plan(desired: &DesiredState, observed: &ObservedState) -> Plan {
     planner.neighbours();
     planner.tunnels();
     planner.routes();
+    planner.plan.steps.extend(observed.rules.steps(desired.universe));
     planner.ports();
     planner.removals();
     planner.plan

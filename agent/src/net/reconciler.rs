@@ -105,6 +105,7 @@ struct Reconciler {
     generation: Option<u32>,
     /// Whether the last pass left nothing to do. If so, the next difference is another program's change.
     is_applied: bool,
+    is_bridge_full: bool,
     repairs: u64,
     problems: Vec<Problem>,
     /// Addresses of pods that are gone, and removed extra addresses. Their connections are still to be deleted.
@@ -141,6 +142,7 @@ impl Reconciler {
             pods: Pods::default(),
             generation: None,
             is_applied: false,
+            is_bridge_full: false,
             repairs: 0,
             problems: Vec::new(),
             released_addresses: BTreeSet::new(),
@@ -272,6 +274,7 @@ impl Reconciler {
                 Err(error) => return vec![Problem::of_node(&error)],
             };
             self.update_watch_filter(desired);
+            self.is_bridge_full = observed.is_bridge_full();
             let plan = plan(desired, &observed);
             if plan.steps.is_empty() {
                 // Earlier errors no longer matter. For example, a pod was deleted after the observation.
@@ -338,6 +341,7 @@ impl Reconciler {
             is_applied: self.is_applied,
             problems: self.problems.iter().map(|problem| problem.text.clone()).collect(),
             repairs: self.repairs,
+            is_bridge_full: self.is_bridge_full,
             foreign_firewall: self.foreign_firewall.warning.clone(),
             foreign_routes: self.overlapping_routes.iter().map(ToString::to_string).collect(),
         };

@@ -11,6 +11,7 @@ use super::desired::Route;
 use super::messages::{self, Indices};
 use super::names::{BRIDGE, PORT_PREFIX, TUN, VXLAN, VXLAN6};
 use super::plan::Step;
+use super::rules::RoutingRules;
 use super::{NetError, Netlink, observe};
 use crate::firewall;
 use crate::firewall::elements::{POLICY_TABLE, TABLE};
@@ -50,6 +51,10 @@ pub fn reset() -> Result<ResetReport, NetError> {
     remove(&route, &link_removals, &indices, &mut report);
     let (unreachable, others) = route_removals(&route, &mut report);
     remove(&route, &others, &indices, &mut report);
+    match RoutingRules::observe(&route) {
+        Ok(rules) => remove(&route, &rules.removals(None).collect::<Vec<_>>(), &indices, &mut report),
+        Err(error) => report.errors.push(error),
+    }
     remove_tables(&netfilter, &mut report);
     match firewall::foreign::remove_accepts(&netfilter) {
         Ok(removed) => report.removed.extend(removed),

@@ -61,9 +61,8 @@ pub struct PeerSpec {
 /// The operator's settings for the host.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct HostOptions {
-    /// Whether packets from pods to addresses outside the overlay get the node's address. Without it, the underlay
-    /// needs routes to the pods.
-    pub masquerade: bool,
+    /// The networks that see the addresses of pods, and need routes to them. Others see the node's address.
+    pub no_masquerade: Vec<Cidr>,
     /// Whether clients outside the overlay keep their address when they connect to a pod of this node (`NO_MASQ_LOCAL`
     /// of Weave Net). Otherwise they get the node's address.
     pub keep_client_addresses: bool,
@@ -89,7 +88,7 @@ pub enum ForwardAccept {
 impl Default for HostOptions {
     fn default() -> Self {
         Self {
-            masquerade: true,
+            no_masquerade: Vec::new(),
             keep_client_addresses: true,
             forward_accept: ForwardAccept::Auto,
             control_port: DEFAULT_PORT,

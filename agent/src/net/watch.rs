@@ -23,8 +23,8 @@ use super::netlink::{Header, Netlink, attributes, read_u32, split};
 use super::overlap::is_ours;
 use super::{NetError, observe};
 
-/// Links, neighbours, IPv4 addresses, IPv4 routes and IPv4 settings (`RTNLGRP_…` in linux/rtnetlink.h).
-const ROUTE_GROUPS: [u32; 5] = [1, 3, 5, 7, 24];
+/// Links, neighbours, IPv4 addresses, IPv4 routes, rules and settings (`RTNLGRP_…` in linux/rtnetlink.h).
+const ROUTE_GROUPS: [u32; 6] = [1, 3, 5, 7, 8, 24];
 
 /// Links, IPv4 and IPv6 addresses.
 const UNDERLAY_GROUPS: [u32; 3] = [1, 5, 9];
@@ -40,6 +40,8 @@ const NEWROUTE: u16 = 24;
 const DELROUTE: u16 = 25;
 const NEWNEIGH: u16 = 28;
 const DELNEIGH: u16 = 29;
+const NEWRULE: u16 = 32;
+const DELRULE: u16 = 33;
 const NEWNETCONF: u16 = 80;
 const AF_BRIDGE: u8 = 7;
 const IFLA_IFNAME: u16 = 3;
@@ -249,6 +251,7 @@ impl WatchFilter {
                     || header.flags & NLM_F_REPLACE != 0
                     || self.universe.is_some_and(|universe| overlaps(universe, payload))
             }
+            NEWRULE | DELRULE => true,
             NEWNEIGH | DELNEIGH if family == AF_BRIDGE => has_our_index(4),
             NEWNEIGH | DELNEIGH => {
                 has_our_index(4) && self.has_our_neighbour(payload.get(12..).unwrap_or_default())

@@ -236,6 +236,10 @@ spec:
                   name: {{ . }}
                   key: weave-passwd
             {{- end }}
+            {{- with .Values.noMasquerade }}
+            - name: WEAVE_NO_MASQUERADE
+              value: {{ join "," . | quote }}
+            {{- end }}
             {{- range $name, $value := .Values.env }}
             - name: {{ $name }}
               {{- /* Helm reads numbers of a file as floats, and would print 2592000 as 2.592e+06. */}}

@@ -23,6 +23,7 @@ fn chart_renders_the_plain_manifest_and_every_setting() -> Result<()> {
     let settings = [
         ("ipallocRange=10.64.0.0/14", "value: 10.64.0.0/14"),
         ("image.repository=example.org/net", "image: example.org/net:0.1.0"),
+        ("noMasquerade={10.0.0.0/8,192.168.0.0/16}", "value: \"10.0.0.0/8,192.168.0.0/16\""),
         ("image.pullPolicy=Always", "imagePullPolicy: Always"),
         ("image.pullSecrets[0].name=key", "imagePullSecrets:\n        - name: key"),
         ("encryption.passwordSecret=pass", "name: pass\n                  key: weave-passwd"),

@@ -230,6 +230,8 @@ pub enum Expression {
     SourceNat(Ipv4Addr),
     /// Translates the source address to that of the output device.
     Masquerade,
+    /// Masquerades with a source port from the first to the last one.
+    MasqueradeToPorts(u16, u16),
     /// Ends the rule with a verdict.
     Verdict(Verdict),
 }
@@ -288,12 +290,26 @@ impl Expression {
             Self::Trace => trace(list),
             Self::SourceNat(address) => source_nat(list, *address),
             Self::Masquerade => element(list, "masq", |data| data.number(1, FULLY_RANDOM)),
+            Self::MasqueradeToPorts(first, last) => masquerade_to_ports(list, *first, *last),
             Self::Verdict(verdict) => element(list, "immediate", |data| {
                 data.number(1, 0);
                 data.nest(2, |data| verdict.encode(data));
             }),
         }
     }
+}
+
+fn masquerade_to_ports(list: &mut Message, first: u16, last: u16) {
+    /// `NF_NAT_RANGE_PROTO_SPECIFIED`.
+    const HAS_PORTS: u32 = 2;
+    let second = Register::FIRST.after(16);
+    value(list, Register::FIRST, &first.to_be_bytes());
+    value(list, second, &last.to_be_bytes());
+    element(list, "masq", |data| {
+        data.number(1, FULLY_RANDOM | HAS_PORTS);
+        data.number(2, Register::FIRST.number());
+        data.number(3, second.number());
+    });
 }
 
 fn element(list: &mut Message, name: &str, inside: impl FnOnce(&mut Message)) {
@@ -512,6 +528,12 @@ impl Rule {
     #[must_use]
     pub fn masquerade(self) -> Self {
         self.with(Expression::Masquerade)
+    }
+
+    /// Masquerades with a source port from `first` to `last`.
+    #[must_use]
+    pub fn masquerade_to_ports(self, first: u16, last: u16) -> Self {
+        self.with(Expression::MasqueradeToPorts(first, last))
     }
 
     /// Accepts the packet.

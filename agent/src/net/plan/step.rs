@@ -3,6 +3,8 @@
 use std::fmt;
 use std::net::IpAddr;
 
+use weave_proto::Cidr;
+
 use crate::firewall;
 use crate::net::desired::{Link, Route, RouteKey};
 use crate::net::names::{BRIDGE, Mac, PORT_PREFIX};
@@ -31,6 +33,10 @@ pub enum Step {
     ReplaceRoute { key: RouteKey, route: Route, before: Route },
     /// Deletes a route of the agent.
     DeleteRoute { key: RouteKey, route: Route },
+    /// Adds a routing rule that leads to the main table.
+    AddRule { destination: Cidr, priority: u32 },
+    /// Deletes a routing rule of the agent.
+    DeleteRule { destination: Cidr, priority: u32 },
     /// Adds or replaces a permanent neighbour.
     PutNeighbour { link: String, address: IpAddr, mac: Mac },
     /// Deletes a permanent neighbour.
@@ -74,7 +80,11 @@ impl Step {
                     key.strip_prefix("net/ipv4/conf/").or_else(|| key.strip_prefix("net/ipv6/conf/"));
                 link_setting?.split('/').next()
             }
-            Self::Firewall(_) | Self::DeleteLink { .. } | Self::DeleteRoute { .. } => None,
+            Self::Firewall(_)
+            | Self::DeleteLink { .. }
+            | Self::DeleteRoute { .. }
+            | Self::AddRule { .. }
+            | Self::DeleteRule { .. } => None,
         }
     }
 
@@ -143,6 +153,12 @@ impl fmt::Display for Step {
                 write!(f, "change route {key} from {before} to {route}")
             }
             Self::DeleteRoute { key, route } => write!(f, "remove route {key} {route}"),
+            Self::AddRule { destination, priority } => {
+                write!(f, "add routing rule {priority} to {destination}")
+            }
+            Self::DeleteRule { destination, priority } => {
+                write!(f, "remove routing rule {priority} to {destination}")
+            }
             Self::PutNeighbour { link, address, mac } => {
                 write!(f, "set neighbour {address} to {mac} on {link}")
             }

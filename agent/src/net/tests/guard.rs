@@ -52,7 +52,7 @@ fn a_forged_source_address_is_dropped() {
     // Replacing the tables keeps the counters.
     let counted = dropped(&two.node, ForgedAddress);
     let mut desired = spec(1);
-    desired.options.masquerade = false;
+    desired.options.no_masquerade = vec!["0.0.0.0/0".parse().unwrap()];
     apply(&two.node, desired);
     assert_eq!(dropped(&two.node, ForgedAddress), counted);
 }

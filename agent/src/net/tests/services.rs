@@ -94,9 +94,10 @@ fn a_pods_connection_to_the_outside_has_the_nodes_address() {
     assert_eq!(ask(&inside, "192.168.77.2:8081"), Some("from 192.168.77.1".to_owned()));
     let mut desired = spec(1);
     desired.peers = vec![route_to(2)];
-    desired.options.masquerade = false;
+    desired.options.no_masquerade = vec!["0.0.0.0/0".parse().unwrap()];
     apply(&node, desired);
-    assert!(!host.run("nft list ruleset").contains("masquerade"));
+    assert!(host.run("nft list chain inet weave out_of_overlay").contains("ip daddr != @peers4 accept"));
+    assert_eq!(ask(&inside, "192.168.77.2:8081"), Some("from 192.168.77.1".to_owned()), "a peer's node");
     server.stop(&other);
 }
 

@@ -8,6 +8,7 @@ mod ecn;
 mod encryption;
 mod firewalls;
 mod guard;
+mod hosts;
 mod idle;
 mod impaired_networks;
 mod lab;

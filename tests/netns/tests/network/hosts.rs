@@ -1,0 +1,85 @@
+//! Hosts as operators configure them: routed networks, routing rules, and many pods.
+
+use std::net::{Ipv4Addr, SocketAddr};
+use std::time::Duration;
+
+use anyhow::{Context as _, ensure};
+use weave_netns::probe::{self, PORT, Server};
+use weave_netns::{eventually, run_in_lab};
+
+const TIMEOUT: Duration = Duration::from_secs(15);
+
+#[test]
+fn only_listed_networks_see_the_address_of_a_pod() {
+    run_in_lab(|lab| {
+        let hosts = lab.mesh_with(&["a"], |options| options.flag("--no-masquerade=198.51.100.0/24"))?;
+        let (pod, router) = (hosts[0].pod("client")?, lab.host("router")?);
+        let (node, outside) = (hosts[0].address(), router.ns()?);
+        outside.ip(&format!("route add {} via {node}", pod.address()))?;
+        for (address, expected) in
+            [(Ipv4Addr::new(198, 51, 100, 1), pod.address()), (Ipv4Addr::new(192, 0, 2, 1), node)]
+        {
+            outside.ip(&format!("address add {address} dev lo"))?;
+            hosts[0].ns()?.ip(&format!("route add {address} via {}", router.address()))?;
+            let server = SocketAddr::from((address, PORT));
+            let _server = Server::start_at(&outside, "outside", server)?;
+            for ask in [probe::ask_tcp, probe::ask_udp] {
+                let seen = eventually(TIMEOUT, "the server answers", || ask(pod.ns(), server))?.client;
+                ensure!(seen.ip() == expected, "{address} sees {seen}");
+            }
+        }
+        // Without a range of ports, one flow in eleven gets a lower port.
+        let server = SocketAddr::from((router.address(), PORT));
+        let _server = Server::start_at(&outside, "outside", server)?;
+        for _ in 0..100 {
+            let seen = eventually(TIMEOUT, "the server answers", || probe::ask_udp(pod.ns(), server))?.client;
+            ensure!(seen.port() > 6785, "masqueraded as {seen}");
+        }
+        Ok(())
+    });
+}
+
+#[test]
+fn routing_rules_of_other_programs_do_not_divert_pods() {
+    run_in_lab(|lab| {
+        let hosts = lab.mesh(&["a"])?;
+        let (one, other, node) = (hosts[0].pod("one")?, hosts[0].pod("other")?, hosts[0].ns()?);
+        node.ip("route add default via 172.30.0.254 table 52")?;
+        let by_source = format!("add pref 5270 from {} lookup 52", hosts[0].address());
+        // The rule without a priority lands before the agent's.
+        for change in [by_source.as_str(), "add lookup 52", "del protocol 87"] {
+            node.ip(&format!("rule {change}"))?;
+            eventually(TIMEOUT, "the agent's only rule follows the local one", || {
+                let rules = node.ip("rule")?;
+                let second = rules.lines().nth(1).context("no rules")?;
+                ensure!(second.contains("proto 87") && rules.matches("proto 87").count() == 1, "{rules}");
+                probe::ping(one.ns(), other.address())?;
+                probe::ping(one.ns(), hosts[0].address())
+            })?;
+        }
+        hosts[0].stop_agent()?;
+        hosts[0].reset()?;
+        let rules = node.ip("rule")?;
+        ensure!(!rules.contains("proto 87") && rules.matches("lookup 52").count() == 2, "{rules}");
+        Ok(())
+    });
+}
+
+#[test]
+fn add_and_status_name_a_full_bridge() {
+    run_in_lab(|lab| {
+        let hosts = lab.mesh(&["a"])?;
+        let ports: Vec<_> =
+            (0..1023).map(|n| format!("link add p{n} master weave type veth peer q{n}\n")).collect();
+        hosts[0].ns()?.ip_batch(&ports.concat())?;
+        let error = hosts[0].pod("surplus").err().context("the pod was attached")?;
+        ensure!(format!("{error:#}").contains("1023 ports"), "{error:#}");
+        // The agent notices ports of other programs only in its periodic pass. A new rule starts a pass now.
+        hosts[0].ns()?.ip("rule add pref 40000 lookup 52")?;
+        eventually(TIMEOUT, "the status names the limit", || {
+            let problems = hosts[0].status(&[])?["problems"].to_string();
+            ensure!(problems.contains("1023 ports"), "{problems}");
+            Ok(())
+        })
+    });
+}
