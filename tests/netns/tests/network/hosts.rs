@@ -65,8 +65,9 @@ fn routing_rules_of_other_programs_do_not_divert_pods() {
     });
 }
 
+/// Runs alone: removing the ports blocks changes of links in all namespaces for seconds.
 #[test]
-fn add_and_status_name_a_full_bridge() {
+fn timed_add_and_status_name_a_full_bridge() {
     run_in_lab(|lab| {
         let hosts = lab.mesh(&["a"])?;
         let ports: Vec<_> =
