@@ -1,4 +1,4 @@
-//! The delay before the next attempt.
+//! The delay before the next attempt, for all modules of the agent.
 
 use std::time::Duration;
 
@@ -12,27 +12,47 @@ pub(crate) const MAX_DELAY: Duration = Duration::from_secs(30);
 /// Each delay varies by up to this fraction. So peers that lost each other together do not all dial together.
 const JITTER: f64 = 0.25;
 
-/// Doubles the delay with each failure, from [`MIN_DELAY`] to [`MAX_DELAY`].
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub(crate) struct Backoff {
+/// Doubles the delay with each failure. The default limits are those for dialling peers.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Backoff {
+    min: Duration,
+    max: Duration,
     failures: u32,
 }
 
+impl Default for Backoff {
+    fn default() -> Self {
+        Self::new(MIN_DELAY, MAX_DELAY)
+    }
+}
+
 impl Backoff {
-    /// Counts a failure and returns the delay after it.
+    /// Creates delays that grow from `min` to `max`.
+    #[must_use]
+    pub const fn new(min: Duration, max: Duration) -> Self {
+        Self { min, max, failures: 0 }
+    }
+
+    /// Counts a failure and returns the delay after it, up to 25 % shorter or longer.
     pub(crate) fn next(&mut self, rng: &mut impl Rng) -> Duration {
-        let doubled = MIN_DELAY.saturating_mul(1_u32.checked_shl(self.failures.min(16)).unwrap_or(u32::MAX));
+        with_jitter(self.next_exact(), rng)
+    }
+
+    /// Counts a failure and returns the delay after it, without jitter.
+    pub fn next_exact(&mut self) -> Duration {
+        let doubled = self.min.saturating_mul(1 << self.failures.min(16));
         self.failures = self.failures.saturating_add(1);
-        with_jitter(doubled.min(MAX_DELAY), rng)
+        doubled.min(self.max)
     }
 
     /// Counts a failure that needs an operator, and returns the longest delay. Later failures have it too.
     pub(crate) fn next_max(&mut self, rng: &mut impl Rng) -> Duration {
         self.failures = self.failures.saturating_add(16);
-        with_jitter(MAX_DELAY, rng)
+        with_jitter(self.max, rng)
     }
 
-    pub(crate) const fn reset(&mut self) {
+    /// Starts again with the shortest delay.
+    pub const fn reset(&mut self) {
         self.failures = 0;
     }
 }

@@ -24,6 +24,7 @@ use weave_proto::PeerName;
 use weave_proto::codec;
 use weave_proto::peer::{HandshakeStep, MeshHandshake, Message, WireVersion};
 use weave_router::UnlinkedPeer;
+use weave_topology::Backoff;
 
 use crate::peer::{HandshakeError, MeshOffer, MeshTls, MeshTrust, PeerCertificate, VerifiedPeer};
 
@@ -32,6 +33,8 @@ const FIRST_RETRY: Duration = Duration::from_secs(1);
 
 /// Longest time between two attempts.
 const MAX_RETRY: Duration = Duration::from_secs(60);
+
+const RETRY_DELAYS: Backoff = Backoff::new(FIRST_RETRY, MAX_RETRY);
 
 /// How long the peer with the higher name waits before it requests a handshake.
 const RESPONDER_DELAY: Duration = Duration::from_millis(500);
@@ -76,7 +79,7 @@ struct PeerHandshake {
     source: Option<IpAddr>,
     /// When to start or request a handshake. `None` if there is a session.
     next: Option<Instant>,
-    backoff: Duration,
+    backoff: Backoff,
     /// When a handshake was last begun or answered.
     last: Option<Instant>,
     last_error: Option<String>,
@@ -119,7 +122,7 @@ impl MeshHandshakes {
             session: None,
             source: None,
             next,
-            backoff: FIRST_RETRY,
+            backoff: RETRY_DELAYS,
             last: None,
             last_error: None,
         }
@@ -160,7 +163,7 @@ impl MeshHandshakes {
     /// Starts all handshakes again, after the engine has lost its keys.
     pub(super) fn reset(&mut self, now: Instant) {
         for entry in self.peers.values_mut() {
-            (entry.running, entry.session, entry.next, entry.backoff) = (None, None, Some(now), FIRST_RETRY);
+            (entry.running, entry.session, entry.next, entry.backoff) = (None, None, Some(now), RETRY_DELAYS);
         }
     }
 
@@ -177,7 +180,7 @@ impl MeshHandshakes {
             gone.extend(retired.map(|(index, _)| index));
             // With the new secrets, a handshake that failed before may succeed.
             if entry.session.is_none() {
-                (entry.next, entry.backoff) = (Some(now), FIRST_RETRY);
+                (entry.next, entry.backoff) = (Some(now), RETRY_DELAYS);
             }
         }
         gone
@@ -204,8 +207,7 @@ impl MeshHandshakes {
         let due = self.peers.iter_mut().filter(|(_, entry)| entry.next.is_some_and(|next| next <= now));
         let mut messages = Vec::new();
         for (&peer, entry) in due.take(MAX_STARTS) {
-            entry.next = Some(now + entry.backoff);
-            entry.backoff = (entry.backoff * 2).min(MAX_RETRY);
+            entry.next = Some(now + entry.backoff.next_exact());
             if me < peer {
                 entry.last = Some(now);
                 let attempt = u64::from_ne_bytes(crate::peer::random_bytes());
@@ -341,7 +343,7 @@ impl PeerHandshake {
             self.fail(&HandshakeError::other_key());
             return None;
         };
-        (self.next, self.backoff, self.last_error) = (None, FIRST_RETRY, None);
+        (self.next, self.backoff, self.last_error) = (None, RETRY_DELAYS, None);
         self.source = own.vxlan_source;
         Some(CompletedHandshake { unlinked: self.unlinked.clone(), dialled, own, verified })
     }

@@ -23,6 +23,7 @@ use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
 use weave_proto::{PeerKey, PeerName};
+use weave_topology::Backoff;
 use weave_topology::LinkId;
 
 /// How long a better path is waited for before a connection is dialled. Probes may be answered late if many peers start
@@ -84,7 +85,7 @@ struct PeerConnections<C> {
     wanted: Option<(bool, Instant)>,
     unwanted: Option<Instant>,
     dialling: bool,
-    failures: u32,
+    backoff: Backoff,
     not_before: Option<Instant>,
     last_error: Option<String>,
     /// The newest last.
@@ -99,7 +100,7 @@ impl<C> Default for PeerConnections<C> {
             wanted: None,
             unwanted: None,
             dialling: false,
-            failures: 0,
+            backoff: Backoff::new(MIN_BACKOFF, MAX_BACKOFF),
             not_before: None,
             last_error: None,
             up: Vec::new(),
@@ -138,7 +139,8 @@ impl<C> QuicConnector<C> {
         state.links.insert(id, link);
         state.unlinked_since = None;
         // With a new link, a connection may succeed at once.
-        (state.failures, state.not_before) = (0, None);
+        state.backoff.reset();
+        state.not_before = None;
     }
 
     /// Handles the loss of a link. `withdrawn` is true if the secret that admitted the peer is no longer valid.
@@ -203,7 +205,7 @@ impl<C> QuicConnector<C> {
                 continue;
             }
             if now >= lost.since + STABLE_AFTER {
-                state.failures = 0;
+                state.backoff.reset();
             }
             state.fail(format!("the connection was lost: {reason}"), now);
         }
@@ -286,9 +288,7 @@ impl<C> PeerConnections<C> {
     }
 
     fn fail(&mut self, reason: String, now: Instant) {
-        let backoff = MIN_BACKOFF * 2_u32.saturating_pow(self.failures.min(6));
-        self.failures += 1;
-        self.not_before = Some(now + backoff.min(MAX_BACKOFF));
+        self.not_before = Some(now + self.backoff.next_exact());
         self.last_error = Some(reason);
     }
 

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use tokio::time::Instant;
+use weave_topology::Backoff;
 
 /// Time between two reads of the number of the last nftables transaction.
 const GENERATION_INTERVAL: Duration = Duration::from_secs(1);
@@ -15,9 +16,8 @@ const ROUTE_DELAY: Duration = Duration::from_millis(250);
 const FIREWALL_DELAY: Duration = Duration::from_millis(20);
 /// Least time between two such checks. It limits the load if another program keeps changing the tables.
 const MIN_FIREWALL_INTERVAL: Duration = Duration::from_millis(250);
-/// Delay of the next pass after a first failure. It doubles with each further failure.
-const MIN_RETRY_DELAY: Duration = Duration::from_secs(1);
-const MAX_RETRY_DELAY: Duration = Duration::from_secs(30);
+/// Delays of the next pass after failures.
+const RETRY_DELAYS: Backoff = Backoff::new(Duration::from_secs(2), Duration::from_secs(30));
 
 pub(super) struct Schedule {
     next_generation_check: Instant,
@@ -25,7 +25,7 @@ pub(super) struct Schedule {
     next_firewall_check: Option<Instant>,
     last_firewall_check: Instant,
     next_pass: Instant,
-    retry_delay: Duration,
+    backoff: Backoff,
 }
 
 impl Schedule {
@@ -35,7 +35,7 @@ impl Schedule {
             next_firewall_check: None,
             last_firewall_check: now,
             next_pass: now,
-            retry_delay: MIN_RETRY_DELAY,
+            backoff: RETRY_DELAYS,
         }
     }
 
@@ -65,8 +65,9 @@ impl Schedule {
 
     /// Records the end of a pass.
     pub(super) fn on_pass(&mut self, now: Instant, is_applied: bool) {
-        self.retry_delay =
-            if is_applied { MIN_RETRY_DELAY } else { (self.retry_delay * 2).min(MAX_RETRY_DELAY) };
-        self.next_pass = now + if is_applied { PASS_INTERVAL } else { self.retry_delay };
+        if is_applied {
+            self.backoff.reset();
+        }
+        self.next_pass = now + if is_applied { PASS_INTERVAL } else { self.backoff.next_exact() };
     }
 }
