@@ -199,9 +199,9 @@ impl Rule {
         let Some(peers) = &self.peers else { return has_port(true) };
         peers.iter().any(|peer| match direction {
             Direction::Ingress => peer.matches(cluster, connection.source) && has_port(true),
-            // A node or a range of addresses has no named ports.
+            // A node has no named ports.
             Direction::Egress => {
-                peer.matches(cluster, connection.destination) && has_port(matches!(peer, Peer::Pods(_)))
+                peer.matches(cluster, connection.destination) && has_port(!matches!(peer, Peer::Nodes(_)))
             }
         })
     }

@@ -126,10 +126,16 @@ impl Chains {
                 );
             }
         }
-        if !blocks.is_empty() && ports.as_ref().is_none_or(|ports| !ports.numbers.is_empty()) {
+        if !blocks.is_empty() {
             let block = Condition::PeerAndPort(self.add_set(SetKey::Blocks(blocks)));
-            let numbers = ports.and_then(|ports| self.port_condition(&ports.numbers));
-            found.push(std::iter::once(block).chain(numbers).collect());
+            match ports {
+                None => found.push(vec![block]),
+                Some(ports) => {
+                    let ports =
+                        [self.port_condition(&ports.numbers), self.name_condition(None, &ports.names)];
+                    found.extend(ports.into_iter().flatten().map(|port| vec![block.clone(), port]));
+                }
+            }
         }
         found
     }

@@ -59,7 +59,8 @@ policyTypes: [Egress], egress: [{to: [{podSelector: {}}]}] => TCP 80: x/b x/c
 policyTypes: [Egress], egress: [{to: [{ipBlock: {cidr: 10.0.0.0/8, except: [10.2.0.0/15]}}]}] => TCP 80: x/b x/c
 policyTypes: [Egress], egress: [{ports: [{port: web}]}] => TCP 80: all
 policyTypes: [Egress], egress: [{to: [{podSelector: {}}], ports: [{port: dns, protocol: UDP}]}] => UDP 53: x/b x/c
-policyTypes: [Egress], egress: [{to: [{ipBlock: {cidr: 0.0.0.0/0}}], ports: [{port: web}]}] => TCP 80: none
+policyTypes: [Egress], egress: [{to: [{ipBlock: {cidr: 10.2.0.0/16}}], ports: [{port: web}]}] => TCP 80: y/a y/b y/c
+policyTypes: [Egress], egress: [{to: [{ipBlock: {cidr: 0.0.0.0/0}}], ports: [{port: web}]}] => TCP 81: none
 policyTypes: [Egress] + policyTypes: [Ingress], ingress: [{}] => TCP 80: none
 ";
 
