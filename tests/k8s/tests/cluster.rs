@@ -210,14 +210,17 @@ fn check_logs_and_status(cluster: &Cluster) -> Result<()> {
     let logs = ["logs", "-n", "kube-system", "-l", "name=weave-net", "-c", "weave", "--tail=-1"];
     let log = cluster.kubectl().run(&logs)?;
     ensure!(log.contains("[ipalloc]"), "no log of the allocator in {log}");
-    for node in cluster.kubectl().list(&["nodes"])? {
-        let unavailable = cluster::condition(&node, "NetworkUnavailable");
-        ensure!(
-            unavailable == Some("False"),
-            "{}: NetworkUnavailable is {unavailable:?}",
-            cluster::name(&node)
-        );
-    }
+    eventually(CLUSTER_TIMEOUT, "all Nodes have a network", || {
+        for node in cluster.kubectl().list(&["nodes"])? {
+            let unavailable = cluster::condition(&node, "NetworkUnavailable");
+            ensure!(
+                unavailable == Some("False"),
+                "{}: NetworkUnavailable is {unavailable:?}",
+                cluster::name(&node)
+            );
+        }
+        Ok(())
+    })?;
     ensure!(cluster.weave("node1", &["status", "ipam"])?.contains("of total"), "no shares");
     Ok(())
 }

@@ -71,7 +71,7 @@ fn timed_add_and_status_name_a_full_bridge() {
     run_in_lab(|lab| {
         let hosts = lab.mesh(&["a"])?;
         let ports: Vec<_> =
-            (0..1023).map(|n| format!("link add p{n} master weave type veth peer q{n}\n")).collect();
+            (0..1023).map(|n| format!("link add p{n} group 1 master weave type veth peer q{n}\n")).collect();
         hosts[0].ns()?.ip_batch(&ports.concat())?;
         let error = hosts[0].pod("surplus").err().context("the pod was attached")?;
         ensure!(format!("{error:#}").contains("1023 ports"), "{error:#}");
@@ -81,6 +81,8 @@ fn timed_add_and_status_name_a_full_bridge() {
             let problems = hosts[0].status(&[])?["problems"].to_string();
             ensure!(problems.contains("1023 ports"), "{problems}");
             Ok(())
-        })
+        })?;
+        // The kernel would otherwise remove the ports in the background, while the next test runs.
+        hosts[0].ns()?.ip("link delete group 1").map(drop)
     });
 }

@@ -22,7 +22,7 @@ const SECOND: &str = "172.30.0.102";
 const DIALED: [&str; 3] = [SECOND, "fd30::103", "172.30.0.104"];
 
 #[test]
-fn nodes_use_fastdp_from_addresses_that_peers_did_not_dial() {
+fn timed_nodes_use_fastdp_from_addresses_that_peers_did_not_dial() {
     run_in_lab(|lab| {
         let hosts =
             ["a", "b", "c", "d"].map(|name| lab.host(name)).into_iter().collect::<Result<Vec<_>>>()?;

@@ -115,7 +115,7 @@ fn settings_that_change_node_by_node_break_no_connection() {
 }
 
 #[test]
-fn stopping_agent_leaves_packets_to_the_kernel() {
+fn timed_stopping_agent_leaves_packets_to_the_kernel() {
     run_in_lab(|lab| {
         let hosts = lab.mesh(&["a", "b"])?;
         let pods = Pods::new(&hosts)?;

@@ -188,7 +188,7 @@ fn pods_communicate_while_every_agent_is_down() {
 }
 
 #[test]
-fn link_failure_is_noticed_within_seconds_and_pods_reconnect_later() {
+fn timed_link_failure_is_noticed_within_seconds_and_pods_reconnect_later() {
     run_in_lab(|lab| {
         let hosts = lab.mesh(&["a", "b"])?;
         let (one, other) = (hosts[0].pod("one")?, hosts[1].pod("other")?);
