@@ -115,6 +115,7 @@ fn add_call(
         netns: environment.netns.clone(),
         begun,
         pod: environment.pod(),
+        pod_uid: environment.arg("K8S_POD_UID").map(str::to_owned),
         settings,
         given: lease.map(|lease| lease.given.clone()),
     })

@@ -200,6 +200,7 @@ impl<'a> Attachments<'a> {
             interface = format!("{ATTACHED_INTERFACE}{number}");
         }
         let add = Add {
+            pod_uid: None,
             key: AttachmentKey { container: self.container.id.clone(), interface: interface.clone() },
             network: NETWORK.to_owned(),
             netns: self.container.netns.to_string_lossy().into_owned(),

@@ -111,7 +111,7 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
     ) -> Result<AddResult, CniError> {
         let port = self.create_link_and_address(plan, pod, created).await?;
         created.port = Some(port.clone());
-        self.ports.attach(port.clone()).await.map_err(|reason| {
+        self.ports.attach(port.clone(), plan.add.pod_uid.clone()).await.map_err(|reason| {
             let (name, key) = (&port.host_interface, &plan.add.key);
             CniError::new(ErrorCode::Kernel, format!("cannot set up the port {name} of {key}: {reason}"))
         })?;

@@ -150,7 +150,7 @@ impl PortManager for FakePorts {
         self.bridge()
     }
 
-    async fn attach(&self, port: PodPort) -> Result<(), String> {
+    async fn attach(&self, port: PodPort, _: Option<String>) -> Result<(), String> {
         let mut state = self.state();
         if let Some(error) = &state.error {
             return Err(error.clone());

@@ -100,8 +100,12 @@ pub trait PortManager: Send + Sync + 'static {
     /// Waits a limited time until the bridge has an address. Returns the bridge, or why there is none yet.
     fn wait_for_bridge(&self) -> impl Future<Output = Result<BridgeInfo, String>> + Send;
 
-    /// Writes the port's state. It is active when the method returns.
-    fn attach(&self, port: PodPort) -> impl Future<Output = Result<(), String>> + Send;
+    /// Writes the port's state. It is active when the method returns. Network policies know the pod by `pod_uid`.
+    fn attach(
+        &self,
+        port: PodPort,
+        pod_uid: Option<String>,
+    ) -> impl Future<Output = Result<(), String>> + Send;
 
     /// Removes what exists of the port's state. The link itself may be gone.
     fn detach(&self, port: PodPort) -> impl Future<Output = Result<(), String>> + Send;

@@ -8,6 +8,7 @@ use serde_json::Value;
 use weave_proto::Cidr;
 
 use super::{Finding, Node};
+use crate::policy::IPVS_PROBLEM;
 
 const CHECK: &str = "kube-proxy";
 /// The default port of its metrics.
@@ -44,6 +45,10 @@ pub(super) fn judge(configuration: &Value, range: Cidr) -> Vec<Finding> {
         let text =
             "masqueradeAll hides the addresses of pods from each other, so network policies deny too much";
         found.push(Finding::problem(CHECK, text, "remove masqueradeAll from kube-proxy's configuration"));
+    }
+    if find(configuration, &["mode"]).contains(&&Value::from("ipvs")) {
+        let text = format!("{IPVS_PROBLEM} of network policies");
+        found.push(Finding::warning(CHECK, text, "set its mode to nftables or iptables"));
     }
     let modes = find(configuration, &["detectlocalmode"]);
     let mode = modes.first().and_then(|mode| mode.as_str()).unwrap_or_default();

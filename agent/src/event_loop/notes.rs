@@ -6,8 +6,16 @@ use tokio::sync::watch;
 
 use super::EventLoopHandle;
 
-/// Topic of the note that the container runtime lacks the network configuration. It is no warning: no pod can start.
+/// Topic of the note that the container runtime lacks the network configuration.
 pub const UNWRITTEN_CONFLIST: &str = "network configuration";
+/// Topic of the note that the kernel refuses the rules for network policies.
+pub const REFUSED_RULES: &str = "rules for network policies";
+/// Topic of the note that no network policies are known, not even those of the last run.
+pub const MISSING_POLICIES: &str = "list of network policies";
+/// Topic of the note that the other peers may have removed this one.
+pub const MEMBERSHIP: &str = "membership";
+/// Notes of these topics are no warnings: no pod can start, so the agent is not ready.
+pub const BLOCKING_TOPICS: [&str; 4] = [UNWRITTEN_CONFLIST, REFUSED_RULES, MISSING_POLICIES, MEMBERSHIP];
 
 /// The current warnings by topic. Cheap to clone.
 #[derive(Debug, Clone)]

@@ -12,7 +12,7 @@ use weave_proto::local::status::{EncryptionStatus, NodeStatus, RouterStatus, Sta
 use weave_router::Router;
 use weave_topology::LinkLists;
 
-use super::{FIGURES_INTERVAL, STATUS_COST_FACTOR, STATUS_INTERVAL, UNWRITTEN_CONFLIST};
+use super::{BLOCKING_TOPICS, FIGURES_INTERVAL, STATUS_COST_FACTOR, STATUS_INTERVAL};
 pub use crate::StatusReceiver;
 use crate::dataplane::driver::DataplaneStats;
 use crate::problems::ProblemTracker;
@@ -186,7 +186,7 @@ impl StatusPublisher {
             waiting_for.push("waiting for the bridge and the node's address".to_owned());
         }
         waiting_for.extend(node.problems.iter().cloned());
-        waiting_for.extend(notes.remove(UNWRITTEN_CONFLIST));
+        waiting_for.extend(BLOCKING_TOPICS.iter().filter_map(|topic| notes.remove(topic)));
         Status {
             waiting_for,
             warnings: self

@@ -4,18 +4,21 @@ use std::future::Future;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use http::header::RETRY_AFTER;
+use http::{Request, Response, StatusCode};
 use hyper_timeout::TimeoutConnector;
 use hyper_util::client::legacy::Client as HttpClient;
 use hyper_util::client::legacy::connect::HttpConnector;
 use hyper_util::rt::TokioExecutor;
 use kube::api::{Patch, PatchParams};
-use kube::client::ConfigExt;
-use kube::runtime::watcher::{self, DefaultBackoff};
+use kube::client::{Body, ConfigExt};
+use kube::runtime::watcher;
 use kube::{Api, Client, Config, Resource, ResourceExt};
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
-use tokio::time::timeout;
-use tower::{BoxError, ServiceBuilder};
+use tokio::time::{Instant, sleep, timeout};
+use tower::{BoxError, ServiceBuilder, service_fn};
+use weave_topology::Backoff;
 
 /// Maximum duration of one request. A slower API server counts as unreachable.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(20);
@@ -31,6 +34,30 @@ const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(3);
 const DEAD_CONNECTION_TIMEOUT: Duration = Duration::from_secs(20);
 /// Maximum Retry-After that is accepted, so that a wrong header does not stop the agent.
 const MAX_RETRY_AFTER: Duration = Duration::from_secs(300);
+/// How often a page of a list is requested while the API server is overloaded. client-go has the same limit.
+const MAX_PAGE_ATTEMPTS: usize = 10;
+/// Delays after failures in a row. With jitter, an agent works again at most 38 s after the API server does.
+const RETRY_DELAYS: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(30));
+/// After so long without a failure, the delays start again at the shortest one.
+const BACKOFF_LIFETIME: Duration = Duration::from_secs(120);
+
+/// The delays after failed requests of one task.
+#[derive(Debug, Default)]
+pub(super) struct ApiBackoff(Option<(Backoff, Instant)>);
+
+impl ApiBackoff {
+    fn next_delay(&mut self) -> Duration {
+        let recent = self.0.filter(|(_, last_failure)| last_failure.elapsed() < BACKOFF_LIFETIME);
+        let mut backoff = recent.map_or(RETRY_DELAYS, |(backoff, _)| backoff);
+        let delay = backoff.next_exact();
+        self.0 = Some((backoff, Instant::now()));
+        delay * 3 / 4 + random_delay(delay / 2)
+    }
+
+    pub(super) const fn reset(&mut self) {
+        self.0 = None;
+    }
+}
 
 /// A failed request.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -84,10 +111,16 @@ impl ApiError {
         Self { kind: ApiErrorKind::Unreachable, retry_after: Duration::ZERO, message }
     }
 
+    /// Returns the error for a list that is not complete after `duration`.
+    pub(super) fn slow_list(action: &str, duration: Duration) -> Self {
+        let message = format!("cannot {action}: the list is incomplete after {} s", duration.as_secs());
+        Self { kind: ApiErrorKind::Other, retry_after: Duration::ZERO, message }
+    }
+
     /// Returns the delay before the next attempt: what the API server asks for, and a random time that grows with each
     /// failure.
-    pub(super) fn retry_delay(&self, backoff: &mut DefaultBackoff) -> Duration {
-        self.retry_after + backoff.next().unwrap_or_default()
+    pub(super) fn retry_delay(&self, backoff: &mut ApiBackoff) -> Duration {
+        self.retry_after + backoff.next_delay()
     }
 
     pub(super) fn from_watcher(action: &str, error: watcher::Error) -> Self {
@@ -155,7 +188,7 @@ pub(super) fn connect(server: &str, account: &Path) -> Result<Client, AccessErro
 }
 
 /// Creates a client whose connections use TCP keep-alive, which kube's own lacks. A watch sends nothing, so it would not
-/// notice that its server has lost power. The client does not retry: the callers do, with delays that suit them.
+/// notice that its server has lost power. The client repeats only pages of lists: the callers retry, with delays that suit them.
 fn client(config: Config) -> kube::Result<Client> {
     // Fails only if a provider is installed already.
     let _ = rustls::crypto::aws_lc_rs::default_provider().install_default();
@@ -173,7 +206,38 @@ fn client(config: Config) -> kube::Result<Client> {
         .option_layer(config.auth_layer()?)
         .map_err(BoxError::from)
         .service(HttpClient::builder(TokioExecutor::new()).build(connector));
+    let inner = Client::new(service, config.default_namespace.clone());
+    let service = service_fn(move |request| send(inner.clone(), request));
     Ok(Client::new(service, config.default_namespace))
+}
+
+/// Sends a request. An overloaded API server responds with 429, plain text and Retry-After, and kube's errors have no
+/// headers. So the delay becomes part of a `Status`. A later page of a list is repeated here after the delay, because the
+/// watcher would start again at the first page.
+async fn send(client: Client, mut request: Request<Body>) -> kube::Result<Response<Body>> {
+    let is_later_page = request.uri().query().is_some_and(|query| query.contains("continue="));
+    let mut attempts_left = if is_later_page { MAX_PAGE_ATTEMPTS } else { 1 };
+    loop {
+        let (head, body) = request.into_parts();
+        let response = client.send(Request::from_parts(head.clone(), body)).await?;
+        let seconds = response.headers().get(RETRY_AFTER).and_then(|value| value.to_str().ok()?.parse().ok());
+        let Some(seconds) = seconds.filter(|_| response.status() == StatusCode::TOO_MANY_REQUESTS) else {
+            return Ok(response);
+        };
+        let delay = Duration::from_secs(seconds).min(MAX_RETRY_AFTER);
+        attempts_left -= 1;
+        if attempts_left == 0 {
+            let status = json!({
+                "code": response.status().as_u16(),
+                "message": "the API server is overloaded",
+                "details": { "retryAfterSeconds": delay.as_secs() },
+            });
+            return Ok(response.map(|_| status.to_string().into_bytes().into()));
+        }
+        drop(response);
+        sleep(delay + random_delay(delay / 4)).await;
+        request = Request::from_parts(head, Body::empty());
+    }
 }
 
 fn certificates(pem: &[u8]) -> Result<Vec<Vec<u8>>, String> {

@@ -14,10 +14,12 @@ use crate::event_loop::{EventLoopHandle, Notes, StatusReceiver};
 pub(super) const API_SERVER: &str = "API server";
 /// Topic of the warning that the container runtime uses another network.
 pub const OTHER_NETWORK: &str = "other network";
-/// Topic of the warning that the other peers may have removed this one.
-pub(super) const MEMBERSHIP: &str = "membership";
 /// Topic of the warning that the agent may not read the objects for network policies.
 pub(super) const POLICY_ACCESS: &str = "permissions for network policies";
+/// Topic of the warning that the objects for network policies cannot be read for another reason.
+pub(super) const STALE_POLICIES: &str = "updates of network policies";
+/// Topic of the warning about policies of a kind or a version that the agent cannot enforce.
+pub(super) const UNSUPPORTED_POLICIES: &str = "kinds of network policies";
 /// Topic of warnings about the contents of NetworkPolicies.
 pub(super) const NETWORK_POLICIES: &str = "NetworkPolicies";
 /// Topic of warnings about the contents of ClusterNetworkPolicies.

@@ -17,11 +17,10 @@ use k8s_openapi::api::core::v1::{self, ConfigMap, Secret, Service};
 use k8s_openapi::api::networking::v1::ServiceCIDR;
 use kube::Api;
 use kube::api::ListParams;
-use kube::runtime::watcher::DefaultBackoff;
 use tokio::time::{sleep, timeout};
 use weave_proto::peer::ipam::Founding;
 
-use super::api::{self, ApiError, ApiErrorKind, random_delay};
+use super::api::{self, ApiBackoff, ApiError, ApiErrorKind, random_delay};
 use super::nodes::{self, Node, Nodes};
 use super::object_sync::missing;
 use super::universe::{self, Decision, DecisionError, FoundingStep};
@@ -94,7 +93,7 @@ struct Joiner<'a> {
 
 impl Joiner<'_> {
     async fn join(mut self, mut on_wait: impl FnMut(String)) -> JoinResult {
-        let mut backoff = DefaultBackoff::default();
+        let mut backoff = ApiBackoff::default();
         let mut nodes = self.cluster.nodes.clone();
         loop {
             let delay = match self.try_join().await {

@@ -20,6 +20,7 @@
 //! | pods, namespaces | list, watch | what network policies select: [`policies`] |
 //! | networkpolicies (networking.k8s.io) | list, watch | [`policies`] |
 //! | clusternetworkpolicies (policy.networking.k8s.io) | list, watch | the same, if the cluster has these objects |
+//! | adminnetworkpolicies, baselineadminnetworkpolicies (the same group) | list | warn that they are not enforced |
 //! | services | get | [`service_lookup`]; check that the range does not contain the address of `kubernetes`: [`service_range`] |
 //! | servicecidrs (networking.k8s.io) | list | the same for all Services, if the cluster has these objects |
 //! | secret `weave-net-secret`, own namespace | get, list, watch, patch | [`secret`] |

@@ -8,14 +8,13 @@ use std::fmt::Debug;
 use std::time::Duration;
 
 use k8s_openapi::api::core::v1::{ConfigMap, Secret};
-use kube::runtime::watcher::DefaultBackoff;
 use kube::{Api, Resource};
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 use tokio::sync::watch;
 use tokio::time::sleep;
 
-use super::api::{self, ApiError, ApiErrorKind, random_delay};
+use super::api::{self, ApiBackoff, ApiError, ApiErrorKind, random_delay};
 use super::context::AgentContext;
 use super::universe::Decision;
 use super::watcher::{ObjectCache, run_watcher};
@@ -81,7 +80,7 @@ where
 {
     let (sender, mut cache) = watch::channel(ObjectCache::default());
     let _watcher = task::spawn("object watcher", run_watcher::<K, _>(api.clone(), Some(name), sender));
-    let mut backoff = DefaultBackoff::default();
+    let mut backoff = ApiBackoff::default();
     loop {
         let reaction = cache.borrow_and_update().current().map(|objects| objects.get(name).map(&react));
         match reaction {

@@ -10,27 +10,32 @@ use std::time::Duration;
 
 use k8s_openapi::api::core::v1::{Namespace, Node, Pod};
 use k8s_openapi::api::networking::v1::NetworkPolicy;
-use kube::runtime::watcher::DefaultBackoff;
 use kube::{Api, Client, Resource, ResourceExt};
 use tokio::sync::{mpsc, watch};
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, sleep_until, timeout};
 use weave_policy::{Change, ObjectName, Policy, Problem, Update};
 
 use super::Cluster;
-use super::api::{ApiError, ApiErrorKind, random_delay};
-use super::context::{AgentContext, CLUSTER_NETWORK_POLICIES, NETWORK_POLICIES, POLICY_ACCESS};
+use super::api::{ApiBackoff, ApiError, ApiErrorKind, random_delay};
+use super::context::{
+    AgentContext, CLUSTER_NETWORK_POLICIES, NETWORK_POLICIES, POLICY_ACCESS, STALE_POLICIES,
+    UNSUPPORTED_POLICIES,
+};
+use super::tasks::OUTAGE_GRACE;
 use super::watcher::{ObjectSink, run_watcher};
 use crate::event_loop::Notes;
-use cluster_policy::ClusterPolicyObject;
+use cluster_policy::{Availability, ClusterPolicyObject};
 
 mod cluster_policy;
 
-/// Each agent checks after a time between this and twice this whether the cluster has ClusterNetworkPolicies.
-const DISCOVERY_INTERVAL: Duration = Duration::from_secs(40);
+/// Each agent checks after a time between this and twice this which kinds of policies the cluster has.
+const DISCOVERY_INTERVAL: Duration = Duration::from_secs(15);
+/// The key of these checks in [`PolicyFeed::errors`].
+const DISCOVERY_KEY: &str = "discovery";
 /// How long pods are watched after the last policy was deleted. A list of all pods is expensive, and a policy may be replaced.
 const UNUSED_PODS_TTL: Duration = Duration::from_secs(300);
-/// Number of kinds of objects that policies select: Namespaces, Nodes and Pods.
-const SELECTED_KINDS: usize = 3;
+/// The kinds of objects that policies select.
+const SELECTED_KINDS: [&str; 3] = ["Namespaces", "Nodes", "Pods"];
 /// Maximum number of problems of policies in the status. The log has all.
 const MAX_SHOWN_PROBLEMS: usize = 3;
 
@@ -52,6 +57,9 @@ struct PolicyFeed<'a> {
     policies: watch::Sender<BTreeSet<&'static str>>,
     /// The other kinds of objects whose list was sent.
     listed: watch::Sender<BTreeSet<&'static str>>,
+    /// The last error of each watcher that fails.
+    errors: watch::Sender<BTreeMap<&'static str, ApiError>>,
+    outage_grace: Duration,
     discovery_interval: Duration,
     unused_pods_ttl: Duration,
 }
@@ -64,6 +72,8 @@ impl<'a> PolicyFeed<'a> {
             notes,
             policies: watch::Sender::default(),
             listed: watch::Sender::default(),
+            errors: watch::Sender::default(),
+            outage_grace: OUTAGE_GRACE,
             discovery_interval: DISCOVERY_INTERVAL,
             unused_pods_ttl: UNUSED_PODS_TTL,
         }
@@ -78,7 +88,12 @@ impl<'a> PolicyFeed<'a> {
             to_change: Change::NetworkPolicies,
             problems: BTreeMap::new(),
         };
-        tokio::join!(self.watch(policies), self.watch_cluster_policies(), self.watch_selected_objects());
+        tokio::join!(
+            self.watch(policies),
+            self.watch_cluster_policies(),
+            self.watch_selected_objects(),
+            self.report_errors()
+        );
     }
 
     async fn watch<K, S>(&self, sink: S)
@@ -103,25 +118,41 @@ impl<'a> PolicyFeed<'a> {
             to_change: Change::ClusterNetworkPolicies,
             problems: BTreeMap::new(),
         };
-        let mut is_served = self.wait_for_discovery(None).await;
+        let mut availability = self.wait_for_discovery(None).await;
         loop {
-            if !is_served {
-                sink().apply(Update::All(BTreeMap::new())).await;
+            match availability {
+                Availability::Served => {}
+                Availability::Absent => sink().apply(Update::All(BTreeMap::new())).await,
+                Availability::Unreadable => {
+                    // The last known policies still select pods.
+                    self.policies.send_if_modified(|kinds| kinds.insert(CLUSTER_NETWORK_POLICIES));
+                    self.wait_for_selected_objects().await;
+                    self.send(Change::UnreadableClusterNetworkPolicies).await;
+                }
             }
-            is_served = tokio::select! {
-                () = self.watch(sink()), if is_served => return,
-                answer = self.wait_for_discovery(Some(is_served)) => answer,
+            availability = tokio::select! {
+                () = self.watch(sink()), if availability == Availability::Served => return,
+                answer = self.wait_for_discovery(Some(availability)) => answer,
             };
+            self.set_error(CLUSTER_NETWORK_POLICIES, None);
         }
     }
 
     /// Returns whether the cluster has ClusterNetworkPolicies, as soon as this differs from `last`.
-    async fn wait_for_discovery(&self, last: Option<bool>) -> bool {
-        let mut backoff = DefaultBackoff::default();
+    async fn wait_for_discovery(&self, last: Option<Availability>) -> Availability {
+        let mut backoff = ApiBackoff::default();
         loop {
-            match cluster_policy::is_served(&self.client).await {
-                Ok(answer) if Some(answer) != last => return answer,
-                Ok(_) => sleep(self.discovery_interval + random_delay(self.discovery_interval)).await,
+            let discovered = cluster_policy::discover(&self.client).await;
+            self.set_error(DISCOVERY_KEY, discovered.as_ref().err());
+            match discovered {
+                Ok((answer, warning)) => {
+                    self.notes.set(UNSUPPORTED_POLICIES, warning);
+                    if Some(answer) != last {
+                        return answer;
+                    }
+                    backoff.reset();
+                    sleep(self.discovery_interval + random_delay(self.discovery_interval)).await;
+                }
                 Err(error) => sleep(error.retry_delay(&mut backoff)).await,
             }
         }
@@ -130,22 +161,23 @@ impl<'a> PolicyFeed<'a> {
     /// Watches the objects that policies select while there are policies.
     async fn watch_selected_objects(&self) {
         let mut policies = self.policies.subscribe();
+        let [namespaces_kind, nodes_kind, pods_kind] = SELECTED_KINDS;
         while policies.wait_for(|kinds| !kinds.is_empty()).await.is_ok() {
             let namespaces = SelectedSink {
                 feed: self,
-                kind: "Namespaces",
+                kind: namespaces_kind,
                 trim: |object: Namespace| (object.name_any(), object.metadata.labels.unwrap_or_default()),
                 to_change: Change::Namespaces,
             };
             let nodes = SelectedSink {
                 feed: self,
-                kind: "Nodes",
+                kind: nodes_kind,
                 trim: |object: Node| (object.name_any(), weave_policy::Node::from(&object)),
                 to_change: Change::Nodes,
             };
             let pods = SelectedSink {
                 feed: self,
-                kind: "Pods",
+                kind: pods_kind,
                 trim: |object: Pod| {
                     let pod = weave_policy::Pod::from(&object);
                     (pod.object_name(), pod)
@@ -159,6 +191,7 @@ impl<'a> PolicyFeed<'a> {
                 () = self.wait_until_unused() => {}
             }
             self.listed.send_replace(BTreeSet::new());
+            self.errors.send_modify(|errors| errors.retain(|kind, _| !SELECTED_KINDS.contains(kind)));
             self.send(Change::Pods(Update::All(BTreeMap::new()))).await;
             self.send(Change::Nodes(Update::All(BTreeMap::new()))).await;
             self.send(Change::Namespaces(Update::All(BTreeMap::new()))).await;
@@ -181,14 +214,37 @@ impl<'a> PolicyFeed<'a> {
         let _ = self.changes.send(change).await;
     }
 
-    fn set_error(&self, error: Option<&ApiError>) {
-        match error {
-            Some(error) if error.kind == ApiErrorKind::Forbidden => {
-                self.notes.set(POLICY_ACCESS, Some(format!("network policies are not up to date: {error}")));
+    async fn wait_for_selected_objects(&self) {
+        let _ = self.listed.subscribe().wait_for(|listed| listed.len() == SELECTED_KINDS.len()).await;
+    }
+
+    fn set_error(&self, kind: &'static str, error: Option<&ApiError>) {
+        self.errors.send_if_modified(|errors| match error {
+            Some(error) => errors.insert(kind, error.clone()).as_ref() != Some(error),
+            None => errors.remove(kind).is_some(),
+        });
+    }
+
+    /// Warns while a watcher fails: at once if it lacks a permission, otherwise if it keeps failing.
+    async fn report_errors(&self) {
+        let mut errors = self.errors.subscribe();
+        let mut failing_since = None;
+        loop {
+            let (forbidden, other): (Vec<_>, Vec<_>) = errors
+                .borrow_and_update()
+                .values()
+                .cloned()
+                .partition(|error| error.kind == ApiErrorKind::Forbidden);
+            let now = Instant::now();
+            failing_since = (!other.is_empty()).then(|| failing_since.unwrap_or(now));
+            let due = failing_since.map(|since| since + self.outage_grace).filter(|due| now < *due);
+            let warning = |error: &ApiError| format!("network policies are not up to date: {error}");
+            self.notes.set(POLICY_ACCESS, forbidden.first().map(warning));
+            self.notes.set(STALE_POLICIES, other.first().filter(|_| due.is_none()).map(warning));
+            tokio::select! {
+                _ = errors.changed() => {}
+                () = sleep_until(due.unwrap_or(now)), if due.is_some() => {}
             }
-            // While the API server is unreachable, the watcher of the Nodes causes a warning.
-            Some(error) => tracing::debug!(%error, "network policies are not up to date"),
-            None => self.notes.set(POLICY_ACCESS, None),
         }
     }
 }
@@ -263,13 +319,13 @@ impl<K> ObjectSink<K> for PolicySink<'_, K> {
         };
         self.publish();
         if !self.problems.is_empty() {
-            let _ = self.feed.listed.subscribe().wait_for(|listed| listed.len() == SELECTED_KINDS).await;
+            self.feed.wait_for_selected_objects().await;
         }
         self.feed.send((self.to_change)(update)).await;
     }
 
     fn set_error(&mut self, error: Option<&ApiError>) {
-        self.feed.set_error(error);
+        self.feed.set_error(self.kind, error);
     }
 }
 
@@ -298,7 +354,7 @@ impl<K, N: Ord + Send, T: Send> ObjectSink<K> for SelectedSink<'_, K, N, T> {
     }
 
     fn set_error(&mut self, error: Option<&ApiError>) {
-        self.feed.set_error(error);
+        self.feed.set_error(self.kind, error);
     }
 }
 

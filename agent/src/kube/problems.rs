@@ -5,9 +5,12 @@ use std::collections::BTreeMap;
 use weave_proto::local::status::Status;
 
 use super::condition::Condition;
-use super::context::{API_SERVER, CLUSTER_NETWORK_POLICIES, NETWORK_POLICIES, OTHER_NETWORK};
-use crate::event_loop::UNWRITTEN_CONFLIST;
-use crate::policy::REFUSED_RULES;
+use super::context::{
+    API_SERVER, CLUSTER_NETWORK_POLICIES, NETWORK_POLICIES, OTHER_NETWORK, STALE_POLICIES,
+    UNSUPPORTED_POLICIES,
+};
+use crate::event_loop::BLOCKING_TOPICS;
+use crate::policy::{ENFORCEMENT, UNKNOWN_PODS};
 
 /// A problem that an operator should know, the most important first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -27,6 +30,8 @@ pub(super) enum Problem {
     NodeNotReady,
     /// The Secret or the ConfigMap is missing or unusable, or the agent may not read the objects for network policies.
     ClusterObjects,
+    /// Network policies are outdated, or are not enforced as written.
+    Policies,
     /// A firewall or a route of another program blocks packets of pods, or may do so.
     NodeWarning,
     /// The agent has not joined the cluster yet.
@@ -44,6 +49,7 @@ impl Problem {
             Self::OtherNetwork => "WeaveOtherNetwork",
             Self::NodeNotReady => "WeaveNodeNotReady",
             Self::ClusterObjects => "WeaveClusterObjects",
+            Self::Policies => "WeavePolicies",
             Self::NodeWarning => "WeaveNodeWarning",
             Self::NotInCluster => "WeaveNotInCluster",
         }
@@ -80,25 +86,18 @@ pub(super) fn find_problems(
     if ipam_ready && !status.is_ready() {
         found.insert(Problem::NodeNotReady, status.waiting_for.join("; "));
     }
-    if let Some(note) = notes.get(REFUSED_RULES) {
-        found.entry(Problem::NodeNotReady).or_insert_with(|| note.clone());
-    }
-    if let Some(note) = notes.get(OTHER_NETWORK) {
-        found.insert(Problem::OtherNetwork, note.clone());
-    }
-    // An error in a policy is a problem of its author. Otherwise, one policy would change the conditions of all Nodes.
-    let others = [
-        API_SERVER,
-        OTHER_NETWORK,
-        NETWORK_POLICIES,
-        CLUSTER_NETWORK_POLICIES,
-        REFUSED_RULES,
-        UNWRITTEN_CONFLIST,
-    ];
-    let objects = notes.iter().filter(|(topic, _)| !others.contains(*topic));
-    let objects: Vec<_> = objects.map(|(_, note)| note.as_str()).collect();
-    if !objects.is_empty() {
-        found.insert(Problem::ClusterObjects, objects.join("; "));
+    for (topic, note) in notes.iter().filter(|(topic, _)| !BLOCKING_TOPICS.contains(topic)) {
+        let problem = match *topic {
+            // An error in a policy is a problem of its author. Otherwise, one policy would change the conditions of all Nodes.
+            API_SERVER | NETWORK_POLICIES | CLUSTER_NETWORK_POLICIES => continue,
+            OTHER_NETWORK => Problem::OtherNetwork,
+            STALE_POLICIES | UNSUPPORTED_POLICIES | ENFORCEMENT | UNKNOWN_PODS => Problem::Policies,
+            _ => Problem::ClusterObjects,
+        };
+        found
+            .entry(problem)
+            .and_modify(|text| *text = format!("{text}; {note}"))
+            .or_insert_with(|| note.clone());
     }
     if !status.node.warnings.is_empty() {
         found.insert(Problem::NodeWarning, status.node.warnings.join("; "));

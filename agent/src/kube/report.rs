@@ -10,11 +10,10 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use k8s_openapi::jiff::Timestamp;
 use kube::Api;
 use kube::api::{ObjectMeta, PostParams};
-use kube::runtime::watcher::DefaultBackoff;
 use tokio::time::{sleep, timeout};
 
 use super::Cluster;
-use super::api::{self, ApiError};
+use super::api::{self, ApiBackoff, ApiError};
 use super::condition::{Condition, WEAVE_READY, truncate};
 use super::context::AgentContext;
 use super::problems::{Problem, find_problems, ready_condition};
@@ -28,7 +27,7 @@ impl Cluster {
     /// Keeps the condition `WeaveReady` correct, and writes Events when problems begin and end.
     pub(super) async fn report(&self, context: &AgentContext) {
         let (mut status, mut notes) = (context.status.clone(), context.notes.subscribe());
-        let (mut nodes, mut backoff) = (self.nodes.clone(), DefaultBackoff::default());
+        let (mut nodes, mut backoff) = (self.nodes.clone(), ApiBackoff::default());
         let mut last_reported = None;
         let mut last_problems = BTreeMap::new();
         loop {

@@ -7,25 +7,25 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::time::Duration;
 
-use kube::runtime::watcher::DefaultBackoff;
 use tokio::time::{interval, sleep};
 use weave_proto::local::control::Failure;
 use weave_proto::local::status::Status;
 
 use super::Cluster;
+use super::api::ApiBackoff;
 use super::condition::{Condition, NETWORK_UNAVAILABLE};
-use super::context::{API_SERVER, AgentContext, MEMBERSHIP};
+use super::context::{API_SERVER, AgentContext};
 use super::nodes::{self, Node, Nodes};
 use super::watcher::ObjectCache;
 use crate::config::Target;
-use crate::event_loop::{StatusReceiver, UNWRITTEN_CONFLIST};
+use crate::event_loop::{MEMBERSHIP, StatusReceiver, UNWRITTEN_CONFLIST};
 
 /// Interval between checks of the conflist. A node without it starts no pods.
 const CONFLIST_INTERVAL: Duration = Duration::from_secs(10);
 /// Minimum delay between two changes of the Node. The watch needs a moment to report the first one.
 const PATCH_INTERVAL: Duration = Duration::from_secs(2);
 /// A shorter outage of the API server, such as a restart, causes no warning.
-const OUTAGE_GRACE: Duration = Duration::from_secs(15);
+pub(super) const OUTAGE_GRACE: Duration = Duration::from_secs(15);
 /// Time that a newly connected peer has to report the removal of this one. It needs a few round trips.
 const REMOVAL_DELAY: Duration = Duration::from_secs(1);
 /// The reason for refusing new addresses until [`is_confirmed`].
@@ -90,7 +90,7 @@ impl Cluster {
     /// Keeps the annotations of this Node correct.
     async fn sync_registration(&self, mut status: StatusReceiver) {
         let mut cache = self.nodes.clone();
-        let mut backoff = DefaultBackoff::default();
+        let mut backoff = ApiBackoff::default();
         loop {
             let registered = registered_values(&status.borrow_and_update());
             let (universe, overlay) = &registered;
@@ -118,7 +118,7 @@ impl Cluster {
     async fn clear_network_unavailable(&self, mut status: StatusReceiver) {
         let message = "Weave pod has set this".to_owned();
         let condition = Condition { is_true: false, reason: "WeaveIsUp", message };
-        let (mut cache, mut backoff) = (self.nodes.clone(), DefaultBackoff::default());
+        let (mut cache, mut backoff) = (self.nodes.clone(), ApiBackoff::default());
         while cache
             .wait_for(|cache| self.own_node(cache).is_some_and(|node| !node.is_network_available))
             .await

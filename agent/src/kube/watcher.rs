@@ -14,14 +14,14 @@ use std::time::Duration;
 
 use futures_util::StreamExt;
 use kube::api::ListParams;
-use kube::runtime::watcher::{Config, DefaultBackoff, Event, watcher};
+use kube::runtime::watcher::{Config, Event, watcher};
 use kube::{Api, Resource, ResourceExt};
 use serde::de::DeserializeOwned;
 use tokio::sync::watch;
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep, sleep_until};
 use weave_policy::Update;
 
-use super::api::{self, ApiError, ApiErrorKind, CONNECT_TIMEOUT, random_delay};
+use super::api::{self, ApiBackoff, ApiError, ApiErrorKind, CONNECT_TIMEOUT, random_delay};
 
 /// Objects per page of a list. A Node has about 16 kB, and one page is in memory while it is read. With smaller pages, the
 /// list of all pods of a large cluster takes too long.
@@ -33,6 +33,8 @@ const MIN_WATCH: Duration = Duration::from_secs(145);
 const RELIST_JITTER: Duration = Duration::from_secs(5);
 /// After a failure, a new watch has failed again within this time if the API server is unreachable.
 const RESUME_DELAY: Duration = CONNECT_TIMEOUT.saturating_add(Duration::from_secs(1));
+/// A list that takes longer counts as an error until it is complete, because changes are missed meanwhile.
+const LIST_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// The known objects of one kind, by name.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -88,9 +90,14 @@ where
         ..Config::default()
     };
     let mut events = pin!(watcher(api.clone(), config.clone()));
-    let (mut updates, mut backoff) = (Updates::new(sink), DefaultBackoff::default());
+    let (mut updates, mut backoff) = (Updates::new(sink), ApiBackoff::default());
+    let (mut list_due, mut is_gone) = (Instant::now(), false);
     loop {
         let event = tokio::select! {
+            () = sleep_until(list_due), if updates.listed.is_some() && !updates.has_error => {
+                updates.set_error(Some(&ApiError::slow_list(&action, LIST_TIMEOUT)));
+                continue;
+            }
             event = events.next() => event,
             () = wait_for_response(&api, &config), if updates.is_resuming() => {
                 updates.set_error(None);
@@ -99,12 +106,25 @@ where
         };
         match event {
             None => return,
-            Some(Ok(event)) => updates.apply(event).await,
+            Some(Ok(event)) => {
+                match event {
+                    Event::Init => list_due = Instant::now() + LIST_TIMEOUT,
+                    Event::InitApply(_) | Event::InitDone => {}
+                    // Only an event shows that the watch works. A list succeeds also if the watch is forbidden.
+                    Event::Apply(_) | Event::Delete(_) => backoff.reset(),
+                }
+                updates.apply(event).await;
+            }
             Some(Err(error)) => {
                 let error = ApiError::from_watcher(&action, error);
                 updates.set_error(Some(&error));
+                // After an outage, 410 shows that the API server responds again. If it is repeated, the delay grows.
+                let was_gone = std::mem::replace(&mut is_gone, error.kind == ApiErrorKind::Gone);
+                if is_gone && !was_gone {
+                    backoff.reset();
+                }
                 let mut delay = error.retry_delay(&mut backoff);
-                if error.kind == ApiErrorKind::Gone {
+                if is_gone {
                     // The runtime lists again after 410 in an event, but not after 410 as the status of the response.
                     events.set(watcher(api.clone(), config.clone()));
                     delay += random_delay(RELIST_JITTER);

@@ -143,9 +143,9 @@ impl cni::PortManager for NodeAdapter {
         cni::PortManager::bridge(self)
     }
 
-    async fn attach(&self, port: PodPort) -> Result<(), String> {
+    async fn attach(&self, port: PodPort, pod_uid: Option<String>) -> Result<(), String> {
         // The guard drops the pod's packets until the port is attached. So the pod is isolated from its first packet on.
-        self.policies.attach(port.clone()).await?;
+        self.policies.attach(port.clone(), pod_uid).await?;
         self.node.attach(port).await.map_err(|error| error.to_string())
     }
 

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
+use std::os::unix::net::UnixDatagram;
 
 use netlink_packet_route::RouteNetlinkMessage;
 use netlink_packet_route::route::RouteType;
@@ -36,6 +37,13 @@ pub fn addresses_on(is_wanted: impl Fn(&str) -> bool) -> Result<Vec<IpAddr>, Net
         attributes.destination.filter(|_| is_own && is_wanted).map(|it| it.first())
     };
     Ok(routes.iter().filter_map(own_address).collect())
+}
+
+/// Returns whether the node has a device with this name.
+#[must_use]
+pub fn has_link(name: &str) -> bool {
+    // Any socket can ask. Unlike a dump of all links, this costs the same with any number of pods.
+    UnixDatagram::unbound().is_ok_and(|socket| rustix::net::netdevice::name_to_index(socket, name).is_ok())
 }
 
 /// Returns the MAC address that the bridge must have. Pods have it as a permanent neighbour entry. So a bridge with

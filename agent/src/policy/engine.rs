@@ -25,7 +25,8 @@ use weave_proto::peer::PodAddress;
 use super::denials::DenialCounter;
 use super::saved::SavedState;
 use super::table::PolicyTable;
-use crate::event_loop::{EventLoopHandle, Notes};
+use super::warnings::{ENFORCEMENT, Enforcement, IPVS_DEVICE, UNKNOWN_PODS, UnknownPods};
+use crate::event_loop::{EventLoopHandle, MISSING_POLICIES, Notes, REFUSED_RULES};
 use crate::net::{FirewallWatch, Pods, own};
 
 /// How long the first ADD after a start waits for the API server before the last known policies count.
@@ -42,8 +43,9 @@ const VERIFY_INTERVAL: Duration = Duration::from_secs(60);
 const MIN_VERIFY_INTERVAL: Duration = Duration::from_millis(100);
 /// Changes that are compiled together if they have queued up.
 const MAX_BATCH: usize = 1024;
-/// Topic of the warning that the kernel refuses the rules.
-pub const REFUSED_RULES: &str = "rules for network policies";
+/// Why an ADD fails while no policies are known.
+const NO_LISTS: &str = "the API server has not listed the network policies yet: `weave status` shows the reason. If the \
+     agents are not allowed to list them, apply weave-daemonset.yaml of this version";
 
 /// Access to the task that enforces network policies. Without a task, all functions do nothing.
 #[derive(Debug, Clone, Default)]
@@ -56,7 +58,8 @@ struct Connection {
 }
 
 enum Request {
-    Attach(PodPort, oneshot::Sender<Result<(), String>>),
+    /// A new pod and its UID.
+    Attach(PodPort, Option<String>, oneshot::Sender<Result<(), String>>),
     Detach(String),
     /// All pods of this node, as of some moments ago.
     List(Vec<PodPort>),
@@ -82,19 +85,17 @@ impl PolicyHandle {
     ///
     /// # Errors
     /// Returns an error if the policies are not known or the kernel refuses them. The pod must not start then.
-    pub async fn attach(&self, pod: PodPort) -> Result<(), String> {
+    pub async fn attach(&self, pod: PodPort, uid: Option<String>) -> Result<(), String> {
         let Some(Connection { requests, .. }) = self.0.as_ref().filter(|_| pod.pod.is_some()) else {
             return Ok(());
         };
         let (reply, committed) = oneshot::channel();
         // The task ends only with the agent.
         let stopping = || "the agent is stopping".to_owned();
-        requests.send(Request::Attach(pod, reply)).await.map_err(|_| stopping())?;
+        requests.send(Request::Attach(pod, uid, reply)).await.map_err(|_| stopping())?;
         match timeout(ATTACH_TIMEOUT, committed).await {
             Ok(result) => result.map_err(|_| stopping())?,
-            Err(_) => Err("the API server has not listed the network policies yet: `weave status` shows the reason. If \
-                           the agents are not allowed to list them, apply weave-daemonset.yaml of this version"
-                .to_owned()),
+            Err(_) => Err(NO_LISTS.to_owned()),
         }
     }
 
@@ -166,6 +167,9 @@ pub struct PolicyEngine {
     errors: u64,
     denials: DenialCounter,
     denials_due: Instant,
+    started: Instant,
+    enforcement: Enforcement,
+    unknown_pods: UnknownPods,
     status: watch::Sender<PolicyStatus>,
 }
 
@@ -194,7 +198,13 @@ impl PolicyEngine {
             pods: Pods::default(),
             missing_lists: vec![
                 |change| matches!(change, Change::NetworkPolicies(Update::All(_))),
-                |change| matches!(change, Change::ClusterNetworkPolicies(Update::All(_))),
+                |change| {
+                    matches!(
+                        change,
+                        Change::ClusterNetworkPolicies(Update::All(_))
+                            | Change::UnreadableClusterNetworkPolicies
+                    )
+                },
             ],
             waiting: Vec::new(),
             // The agent may have ended between a change and the search.
@@ -205,6 +215,9 @@ impl PolicyEngine {
             errors: 0,
             denials: DenialCounter::default(),
             denials_due: now + DENIALS_INTERVAL,
+            started: now,
+            enforcement: Enforcement::default(),
+            unknown_pods: UnknownPods::default(),
             status: watch::Sender::default(),
         };
         let handle = Connection { requests: sender, status: engine.status.subscribe() };
@@ -269,9 +282,14 @@ impl PolicyEngine {
 
     fn handle(&mut self, request: Request) {
         match request {
-            Request::Attach(pod, reply) => {
-                self.announce(std::slice::from_ref(&pod));
+            Request::Attach(pod, uid, reply) => {
                 self.pods.attach(&pod);
+                self.update_attached();
+                if let Some(address) = ipv4(pod.address) {
+                    self.compiler.set_sandbox_uid(address, uid);
+                    self.saved.mark_changed(false);
+                }
+                self.announce(std::slice::from_ref(&pod));
                 self.waiting.push(reply);
                 if self.has_saved && !self.has_policies {
                     self.lists_due.get_or_insert_with(|| Instant::now() + LISTS_TIMEOUT);
@@ -279,13 +297,19 @@ impl PolicyEngine {
             }
             Request::Detach(host_interface) => {
                 self.pods.detach(&host_interface, Instant::now());
+                self.update_attached();
             }
             Request::List(pods) => {
                 self.has_pods = true;
                 self.pods.set_listed(&pods, Instant::now());
+                self.update_attached();
+                self.compiler.remove_unused_uids();
             }
-            Request::Read(read) => return read(&self.compiler),
+            Request::Read(read) => read(&self.compiler),
         }
+    }
+
+    fn update_attached(&mut self) {
         let pods = self.pods.current().into_iter();
         self.compiler
             .set_attached(pods.filter_map(|pod| Some((ipv4(pod.address)?, name_of(&pod)?))).collect());
@@ -307,20 +331,21 @@ impl PolicyEngine {
                 self.saved.mark_changed(true);
             }
             (self.has_policies, self.lists_due) = (true, None);
+            self.inputs.notes.set(MISSING_POLICIES, None);
         }
     }
 
     /// Announces these pods' addresses to the other nodes, unless the API server already reports them. That may take seconds.
     fn announce(&self, pods: &[PodPort]) {
-        let cluster = self.compiler.cluster();
-        let is_reported =
-            |name: &ObjectName| cluster.pods.get(name).is_some_and(|pod| !pod.addresses.is_empty());
         let addresses = pods.iter().filter_map(|pod| {
-            let name = name_of(pod).filter(|name| !is_reported(name))?;
-            Some(PodAddress { namespace: name.namespace, name: name.name, address: ipv4(pod.address)? })
+            let (name, address) = (name_of(pod)?, ipv4(pod.address)?);
+            // An announcement has no UID, so the other nodes would take it for the known pod of this name.
+            let is_needed =
+                !self.compiler.is_reported(address, &name) && !self.compiler.has_other_uid(address);
+            is_needed.then_some(PodAddress { namespace: name.namespace, name: name.name, address })
         });
         let addresses: Vec<_> = addresses.collect();
-        if !cluster.policies.is_empty() && !addresses.is_empty() {
+        if !self.compiler.cluster().policies.is_empty() && !addresses.is_empty() {
             self.inputs.event_loop.announce_pods(addresses);
         }
     }
@@ -349,10 +374,23 @@ impl PolicyEngine {
                 Err(error) => tracing::debug!(%error, "cannot read the denied connections"),
             }
             self.publish();
+            self.update_warnings(now);
         }
         if self.saved.due().is_some_and(|due| due <= now) {
             self.saved.write(self.compiler.snapshot());
         }
+    }
+
+    fn update_warnings(&mut self, now: Instant) {
+        let notes = &self.inputs.notes;
+        let is_overdue = !self.has_policies && !self.has_saved && self.started + ATTACH_TIMEOUT <= now;
+        let missing = "no pod can start, because the API server has not listed the network policies yet";
+        notes.set(MISSING_POLICIES, is_overdue.then(|| missing.to_owned()));
+        notes.set(UNKNOWN_PODS, self.unknown_pods.update(self.compiler.unknown_pods(), now));
+        self.enforcement.has_ipvs =
+            !self.compiler.cluster().policies.is_empty() && own::has_link(IPVS_DEVICE);
+        self.enforcement.save_error = self.saved.last_error();
+        notes.set(ENFORCEMENT, self.enforcement.warning(now));
     }
 
     /// Restores the rules if another program has changed them. After an error, [`Self::apply`] tries again and reports it.
@@ -361,6 +399,9 @@ impl PolicyEngine {
             Ok(false) => {}
             Ok(true) => {
                 tracing::warn!("restored the rules for network policies, which had been changed");
+                if !self.compiler.cluster().policies.is_empty() {
+                    self.enforcement.restored = Some(now);
+                }
                 // Connections that began without the rules would otherwise continue.
                 self.cut_due = Some(self.next_cut.max(now));
             }
@@ -405,6 +446,7 @@ impl PolicyEngine {
         });
         // With many connections, a search takes long. It may use a tenth of a processor.
         self.next_cut = Instant::now() + (now.elapsed() * 9).max(CUT_INTERVAL);
+        self.enforcement.cut_error = result.as_ref().err().map(ToString::to_string);
         match result {
             Ok(cut) if cut.stopped > 0 => {
                 tracing::info!(connections = cut.stopped, "network policies stopped existing connections");

@@ -6,8 +6,10 @@ mod denials;
 pub mod engine;
 mod saved;
 pub mod table;
+mod warnings;
 
-pub use engine::{Inputs, PolicyEngine, PolicyHandle, REFUSED_RULES};
+pub use engine::{Inputs, PolicyEngine, PolicyHandle};
 pub use saved::FILE as SAVED_FILE;
 #[cfg(test)]
 pub(crate) use saved::read as read_saved;
+pub use warnings::{ENFORCEMENT, IPVS_PROBLEM, UNKNOWN_PODS};

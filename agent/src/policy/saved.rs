@@ -2,7 +2,7 @@
 
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
@@ -41,8 +41,8 @@ struct SavedFile {
     writing: Mutex<()>,
     /// The length of the last written state in bytes.
     len: AtomicUsize,
-    /// The last write has failed.
-    has_failed: AtomicBool,
+    /// Why the last write has failed.
+    last_error: Mutex<Option<String>>,
 }
 
 impl SavedState {
@@ -62,7 +62,7 @@ impl SavedState {
             newest: Mutex::default(),
             writing: Mutex::default(),
             len: AtomicUsize::new(0),
-            has_failed: AtomicBool::new(false),
+            last_error: Mutex::default(),
         };
         (Self { file: Arc::new(file), due: None, last_write: Instant::now() }, cluster)
     }
@@ -80,8 +80,12 @@ impl SavedState {
 
     /// Returns when [`Self::write`] should be called.
     pub(super) fn due(&self) -> Option<Instant> {
-        let retry = || self.file.has_failed.load(Ordering::Relaxed).then(|| self.last_write + RETRY_INTERVAL);
-        self.due.or_else(retry)
+        self.due.or_else(|| self.last_error().map(|_| self.last_write + RETRY_INTERVAL))
+    }
+
+    /// Returns why the last write has failed.
+    pub(super) fn last_error(&self) -> Option<String> {
+        lock(&self.file.last_error).clone()
     }
 
     /// Writes the state in another thread, because ADDs wait for the caller. Ten thousand pods take 50 ms, and a slow disk
@@ -113,10 +117,10 @@ impl SavedFile {
             self.len.store(text.len(), Ordering::Relaxed);
             weave_files::replace(&self.path, &text, 0o600)
         });
-        self.has_failed.store(written.is_err(), Ordering::Relaxed);
-        if let Err(error) = written {
+        if let Err(error) = &written {
             tracing::warn!(%error, path = %self.path.display(), "cannot save the network policies");
         }
+        *lock(&self.last_error) = written.err().map(|error| format!("{}: {error}", self.path.display()));
     }
 }
 

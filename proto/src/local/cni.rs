@@ -204,6 +204,9 @@ pub struct Add {
     pub begun: BootTime,
     /// `namespace/name` of the pod, if Kubernetes passed it.
     pub pod: Option<String>,
+    /// The pod's UID, if Kubernetes passed it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub pod_uid: Option<String>,
     /// The settings in the configuration.
     pub settings: Settings,
     /// The address from a delegated IPAM plugin.

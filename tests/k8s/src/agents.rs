@@ -15,9 +15,9 @@ use crate::wait::eventually;
 
 /// Timeout for changes that take seconds on an idle machine.
 pub const AGENT_TIMEOUT: Duration = Duration::from_secs(60);
-/// Timeout for an agent to watch again after an outage of the API server. It waits up to 60 s before it tries again, and
-/// up to 65 s more if the response is 410 Gone.
-pub const RECOVERY_TIMEOUT: Duration = Duration::from_secs(150);
+/// Timeout for an agent to watch again after an outage of the API server. It waits up to 38 s before it tries again, and
+/// some seconds more if the response is 410 Gone.
+pub const RECOVERY_TIMEOUT: Duration = Duration::from_secs(100);
 /// Value of `--reclaim-after` in seconds.
 pub const RECLAIM_AFTER: &str = "5";
 

@@ -32,7 +32,7 @@ const NODE_DNS: Ipv4Addr = Ipv4Addr::new(169, 254, 20, 10);
 const OTHER_PORT: u16 = PORT + 1;
 /// The port of a node that leads to the pod `far`.
 const HOST_PORT: u16 = 8081;
-/// Agents look for ClusterNetworkPolicies in intervals of up to 80 s.
+/// Agents look for ClusterNetworkPolicies in intervals of up to 30 s.
 const DISCOVERY_TIMEOUT: Duration = Duration::from_secs(90);
 /// Pods that are created and deleted while other objects change.
 const GUESTS: usize = 8;

@@ -53,7 +53,7 @@ impl Compiler {
         let mut cluster = self.cluster.clone();
         cluster.pods.values_mut().filter(|pod| pod.is_selectable()).for_each(|pod| pod.addresses.clear());
         for address in self.addresses.all() {
-            if let Some(pod) = self.addresses.owner(address).and_then(|name| cluster.pods.get_mut(name)) {
+            if let Some(pod) = self.pod_at(address).and_then(|pod| cluster.pods.get_mut(&pod.object_name())) {
                 pod.addresses.push(address.into());
             }
         }
@@ -63,7 +63,29 @@ impl Compiler {
     /// Returns the name of the pod that has this address. Its other properties may not be known yet.
     #[must_use]
     pub fn pod_name(&self, address: Ipv4Addr) -> Option<&ObjectName> {
-        self.addresses.owner(address)
+        self.addresses.owner(address, &self.cluster.pods)
+    }
+
+    /// Returns whether the API server reports this address for this pod.
+    #[must_use]
+    pub fn is_reported(&self, address: Ipv4Addr, pod: &ObjectName) -> bool {
+        self.cluster.pods.get(pod).is_some_and(|pod| pod.addresses.contains(&address.into()))
+    }
+
+    /// Returns whether the sandbox with this address belongs to another pod than the known one of its name.
+    #[must_use]
+    pub fn has_other_uid(&self, address: Ipv4Addr) -> bool {
+        let pod = self.pod_name(address).and_then(|name| self.cluster.pods.get(name));
+        pod.is_some_and(|pod| has_other_uid(&self.cluster, &self.addresses, address, pod))
+    }
+
+    /// Returns the pods of this node that are cut off because the API server does not report them.
+    pub fn unknown_pods(&self) -> impl Iterator<Item = &ObjectName> {
+        self.addresses.attached().filter_map(|address| {
+            let name = self.addresses.attached_pod(address)?;
+            let is_unknown = !self.cluster.pods.contains_key(name) || self.has_other_uid(address);
+            (is_unknown && self.cluster.has_policies_for(&name.namespace)).then_some(name)
+        })
     }
 
     /// Returns the pod or node that has this address.
@@ -78,11 +100,24 @@ impl Compiler {
         self.addresses.set_attached(pods).into_iter().for_each(|address| self.update_address(address));
     }
 
+    /// Sets the UID of the pod for which this node has attached a sandbox. Without one, the pod's name decides.
+    pub fn set_sandbox_uid(&mut self, address: Ipv4Addr, uid: Option<String>) {
+        if apply(&mut self.cluster.sandbox_uids, Update::One(address, uid)) {
+            self.update_address(address);
+        }
+    }
+
+    /// Forgets the UIDs of sandboxes that are gone. All pods of this node must be known.
+    pub fn remove_unused_uids(&mut self) {
+        self.cluster.sandbox_uids.retain(|address, _| self.addresses.attached_pod(*address).is_some());
+    }
+
     /// Uses an address that another node has announced for its new pod, until the API server reports the pod's address.
     pub fn announce(&mut self, address: Ipv4Addr, pod: ObjectName) {
         let pods = &self.cluster.pods;
-        let is_reported = pods.get(&pod).is_some_and(|pod| !pod.addresses.is_empty());
-        if !is_reported && self.addresses.announce(address, pod, |name| pods.contains_key(name)) {
+        if !self.is_reported(address, &pod)
+            && self.addresses.announce(address, pod, |name| pods.contains_key(name))
+        {
             self.update_address(address);
         }
     }
@@ -103,13 +138,17 @@ impl Compiler {
             Change::Pods(Update::All(pods)) => {
                 let old = std::mem::replace(&mut cluster.pods, pods);
                 self.addresses.keep_unreported(&old, &cluster.pods);
-                old != cluster.pods
+                let is_changed = old != cluster.pods;
+                if is_changed {
+                    self.addresses.report_all(&cluster.pods);
+                }
+                is_changed
             }
+            Change::UnreadableClusterNetworkPolicies => false,
             Change::Namespaces(update) => apply(&mut cluster.namespaces, update),
             Change::Nodes(update) => apply(&mut cluster.nodes, update),
         };
         if is_changed {
-            self.addresses.report_all(&self.cluster.pods);
             // All chains and the elements of all sets are compiled again.
             self.keys.clear();
             self.outdated.extend(self.addresses.attached());
@@ -230,7 +269,7 @@ impl Compiler {
     ) -> Option<String> {
         let name = self.addresses.attached_pod(address)?;
         // A finished pod may have a successor with the same name, which is not known yet.
-        let Some(pod) = self.cluster.pods.get(name).filter(|pod| pod.is_selectable()) else {
+        let Some(pod) = self.pod_at(address) else {
             return self.cluster.has_policies_for(&name.namespace).then(|| chains.add_isolation(direction));
         };
         let policies = self.cluster.policies_of(pod, direction);
@@ -244,7 +283,15 @@ impl Compiler {
 
 /// Returns the pod that has this address and has not finished.
 fn pod_at<'a>(cluster: &'a ClusterState, addresses: &Addresses, address: Ipv4Addr) -> Option<&'a Pod> {
-    cluster.pods.get(addresses.owner(address)?).filter(|pod| pod.is_selectable())
+    let pod = cluster.pods.get(addresses.owner(address, &cluster.pods)?)?;
+    (pod.is_selectable() && !has_other_uid(cluster, addresses, address, pod)).then_some(pod)
+}
+
+/// Returns whether this node's sandbox with this address belongs to a predecessor or a successor of the pod.
+fn has_other_uid(cluster: &ClusterState, addresses: &Addresses, address: Ipv4Addr, pod: &Pod) -> bool {
+    let uid = cluster.sandbox_uids.get(&address).filter(|_| addresses.attached_pod(address).is_some());
+    // The kubelet's report outweighs a saved UID, which a crash may have left outdated.
+    uid.is_some_and(|uid| !pod.uid.is_empty() && pod.uid != *uid) && !pod.addresses.contains(&address.into())
 }
 
 /// Applies a change, and returns whether anything has changed.

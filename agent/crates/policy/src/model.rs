@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::fmt;
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv4Addr};
 
 use ipnetwork::IpNetwork;
 use serde::{Deserialize, Serialize};
@@ -40,6 +40,9 @@ pub struct ClusterState {
     pub nodes: BTreeMap<String, Node>,
     /// The policies of both kinds.
     pub policies: BTreeMap<ObjectName, Policy>,
+    /// The UID that the container runtime passed for the sandbox with each address of this node.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub sandbox_uids: BTreeMap<Ipv4Addr, String>,
 }
 
 /// A change that the API server reports.
@@ -55,6 +58,8 @@ pub enum Change {
     NetworkPolicies(Update<ObjectName, Policy>),
     /// ClusterNetworkPolicies.
     ClusterNetworkPolicies(Update<ObjectName, Policy>),
+    /// The cluster has ClusterNetworkPolicies only in an unknown version. The last known ones stay.
+    UnreadableClusterNetworkPolicies,
 }
 
 /// A change of the objects of one kind.
@@ -87,6 +92,15 @@ pub struct Pod {
     pub host_network: bool,
     /// All containers have ended for good. Another pod may have the address now.
     pub finished: bool,
+    /// The UID that the kubelet passes to the container runtime. Empty if it is not known.
+    #[serde(default)]
+    pub uid: String,
+    /// When the object was created, in seconds since 1970.
+    #[serde(default)]
+    pub created: i64,
+    /// The object is being deleted. On a lost node, it keeps its address in the API for a long time.
+    #[serde(default)]
+    pub terminating: bool,
 }
 
 /// A named port of a container.
@@ -255,6 +269,11 @@ impl Pod {
     pub fn is_selectable(&self) -> bool {
         !self.host_network && !self.finished
     }
+
+    /// Returns the pod's rank among those that report the same address. The highest one has the address.
+    pub(crate) const fn rank(&self) -> (bool, i64) {
+        (!self.terminating, self.created)
+    }
 }
 
 impl fmt::Display for Pod {
@@ -349,7 +368,8 @@ impl ClusterState {
     /// Returns the pod or node with this address. For other addresses, the endpoint has neither.
     #[must_use]
     pub fn endpoint(&self, address: IpAddr) -> Endpoint<'_> {
-        let pod = self.pods.values().find(|pod| pod.is_selectable() && pod.addresses.contains(&address));
+        let pods = self.pods.values().filter(|pod| pod.is_selectable() && pod.addresses.contains(&address));
+        let pod = pods.max_by_key(|pod| pod.rank());
         let node = self.nodes.values().find(|node| node.addresses.contains(&address));
         Endpoint { pod, node, address: Some(address) }
     }

@@ -17,6 +17,9 @@ use crate::ports::Protocol;
 use crate::problem::{FieldError, InField, Problem};
 use crate::selector::Selector;
 
+/// Annotation of a static pod's object, with the UID of the pod that the kubelet runs. The object's own UID differs.
+const MIRROR_ANNOTATION: &str = "kubernetes.io/config.mirror";
+
 impl From<&core::Pod> for Pod {
     fn from(pod: &core::Pod) -> Self {
         let metadata = &pod.metadata;
@@ -29,6 +32,8 @@ impl From<&core::Pod> for Pod {
         let address = status.and_then(|status| status.pod_ip.as_deref()?.parse().ok());
         let mut addresses: Vec<IpAddr> = addresses.filter_map(|address| address.ip.parse().ok()).collect();
         addresses.extend(address.filter(|address| !addresses.contains(address)));
+        let mirrored =
+            metadata.annotations.as_ref().and_then(|annotations| annotations.get(MIRROR_ANNOTATION));
         Self {
             namespace: metadata.namespace.clone().unwrap_or_else(|| "default".to_owned()),
             name,
@@ -40,6 +45,9 @@ impl From<&core::Pod> for Pod {
             host_network: spec.is_some_and(|spec| spec.host_network == Some(true)),
             finished: status
                 .is_some_and(|status| matches!(status.phase.as_deref(), Some("Succeeded" | "Failed"))),
+            uid: mirrored.or(metadata.uid.as_ref()).cloned().unwrap_or_default(),
+            created: metadata.creation_timestamp.as_ref().map_or(0, |time| time.0.as_second()),
+            terminating: metadata.deletion_timestamp.is_some(),
         }
     }
 }

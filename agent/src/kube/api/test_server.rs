@@ -19,6 +19,8 @@ pub(in crate::kube) enum Reply {
     Http(u16, String),
     /// A response that does not end, like that to a watch.
     Open,
+    /// The response of an overloaded API server, with the seconds of Retry-After.
+    Overloaded(u64),
     /// A closed connection.
     HangUp,
 }
@@ -101,6 +103,9 @@ async fn send_reply(stream: &mut TcpStream, reply: Reply) -> bool {
     let (code, length, body) = match reply {
         Reply::Http(code, body) => (code, format!("content-length: {}\r\n", body.len()), body),
         Reply::Open => (200, String::new(), String::new()),
+        Reply::Overloaded(seconds) => {
+            (429, format!("retry-after: {seconds}\r\ncontent-length: 4\r\n"), "busy".to_owned())
+        }
         Reply::HangUp => return false,
     };
     let head =

@@ -40,7 +40,7 @@ impl Server {
     async fn wait_for_requests(&self, count: usize) -> String {
         let wait = async {
             while self.0.requests().len() < count {
-                tokio::time::sleep(Duration::from_millis(10)).await;
+                sleep(Duration::from_millis(10)).await;
             }
         };
         timeout(Duration::from_secs(30), wait).await.unwrap();
@@ -111,4 +111,25 @@ async fn error_for_missing_permission_names_the_remedy() {
     let nodes = server.nodes();
     let error = request("list nodes", nodes.list(&ListParams::default())).await.unwrap_err().to_string();
     assert!(error.contains("nodes is forbidden") && error.contains("ClusterRole"), "{error}");
+}
+
+#[tokio::test]
+async fn refused_page_is_repeated_after_the_headers_delay() {
+    let first = r#"{"metadata":{"resourceVersion":"20","continue":"b"},"items":[{"metadata":{"name":"b"}}]}"#;
+    let page = |body: &str| Reply::Http(200, body.to_owned());
+    let server = Server::start(vec![page(first), Reply::Overloaded(1), page(ONE), Reply::Open]).await;
+    let (cache, _task) = server.watch_nodes();
+    assert_eq!(server.wait_for_requests(4).await, "LLLW");
+    let requests = server.0.requests();
+    assert!(requests[1].1.contains("continue=b") && requests[2].1 == requests[1].1, "{requests:?}");
+    assert!(requests[2].0 - requests[1].0 >= Duration::from_secs(1));
+    assert_eq!(cache.borrow().current().unwrap().len(), 2);
+}
+
+#[tokio::test]
+async fn error_of_an_overloaded_server_has_the_headers_delay() {
+    let server = Server::start(vec![Reply::Overloaded(20)]).await;
+    let error = request("list Nodes", server.nodes().list(&ListParams::default())).await.unwrap_err();
+    assert_eq!(error.retry_after, Duration::from_secs(20));
+    assert_eq!(error.to_string(), "cannot list Nodes: the API server is overloaded (429)");
 }

@@ -4,10 +4,11 @@
 //! unreadable, so the specification is read after the list.
 
 use std::borrow::Cow;
+use std::collections::BTreeSet;
 
 use k8s_openapi::ClusterResourceScope;
-use kube::api::ObjectMeta;
-use kube::{Client, Resource};
+use kube::api::{ApiResource, DynamicObject, GroupVersionKind, ListParams, ObjectMeta};
+use kube::{Api, Client, Resource};
 use serde::Deserialize;
 use serde_json::{Value, json};
 use weave_policy::{Action, ClusterNetworkPolicy, PodSelector, Policy, Problem, Rule, Tier};
@@ -17,14 +18,62 @@ use crate::kube::api::{self, ApiError, ApiErrorKind};
 const GROUP: &str = "policy.networking.k8s.io";
 const VERSION: &str = "v1alpha2";
 const PLURAL: &str = "clusternetworkpolicies";
+/// The predecessors of ClusterNetworkPolicy, which the agent does not enforce.
+const UNSUPPORTED_PLURALS: [&str; 2] = ["adminnetworkpolicies", "baselineadminnetworkpolicies"];
 
-/// Returns whether the API server has these objects.
-pub(super) async fn is_served(client: &Client) -> Result<bool, ApiError> {
-    let version = format!("{GROUP}/{VERSION}");
-    match api::request("look for ClusterNetworkPolicies", client.list_api_group_resources(&version)).await {
-        Ok(list) => Ok(list.resources.iter().any(|resource| resource.name == PLURAL)),
-        Err(error) if error.kind == ApiErrorKind::NotFound => Ok(false),
-        Err(error) => Err(error),
+/// Whether the API server has ClusterNetworkPolicies.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Availability {
+    Absent,
+    /// Only in versions that the agent cannot read.
+    Unreadable,
+    Served,
+}
+
+/// Returns whether the API server has ClusterNetworkPolicies, and a warning if it has policies that are not enforced.
+pub(super) async fn discover(client: &Client) -> Result<(Availability, Option<String>), ApiError> {
+    const ACTION: &str = "look for ClusterNetworkPolicies";
+    let groups = api::request(ACTION, client.list_api_groups()).await?.groups;
+    let (mut availability, mut warnings) = (Availability::Absent, BTreeSet::new());
+    for version in groups.iter().filter(|group| group.name == GROUP).flat_map(|group| &group.versions) {
+        let list = match api::request(ACTION, client.list_api_group_resources(&version.group_version)).await {
+            // The version has no resources left, or the definition is not established yet.
+            Err(error) if error.kind == ApiErrorKind::NotFound => continue,
+            list => list?,
+        };
+        for resource in list.resources {
+            if resource.name == PLURAL {
+                let found =
+                    if version.version == VERSION { Availability::Served } else { Availability::Unreadable };
+                availability = availability.max(found);
+            } else if UNSUPPORTED_PLURALS.contains(&resource.name.as_str()) {
+                let kind = GroupVersionKind::gvk(GROUP, &version.version, &resource.kind);
+                let resource = ApiResource::from_gvk_with_plural(&kind, &resource.name);
+                warnings.extend(check_unsupported(client, &resource).await);
+            }
+        }
+    }
+    if availability == Availability::Unreadable {
+        warnings.insert(format!(
+            "the API server does not serve ClusterNetworkPolicies as {VERSION}, so the last known ones stay in force: \
+             update weave, or serve that version in their CustomResourceDefinition"
+        ));
+    }
+    Ok((availability, (!warnings.is_empty()).then(|| Vec::from_iter(warnings).join("; "))))
+}
+
+/// Returns a warning unless the cluster has no object of a kind that the agent does not enforce.
+async fn check_unsupported(client: &Client, resource: &ApiResource) -> Option<String> {
+    let (objects, kind) = (Api::<DynamicObject>::all_with(client.clone(), resource), &resource.kind);
+    let action = format!("look for objects of the kind {kind}, which weave does not enforce");
+    match api::request(&action, objects.list(&ListParams::default().limit(1))).await {
+        Ok(list) => list.items.first().map(|object| {
+            let name = object.metadata.name.as_deref().unwrap_or_default();
+            format!(
+                "{kind} {name} is not enforced: convert all objects of this kind to ClusterNetworkPolicies"
+            )
+        }),
+        Err(error) => Some(error.to_string()),
     }
 }
 

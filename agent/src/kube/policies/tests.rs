@@ -12,6 +12,7 @@ use crate::task::{self, Task};
 const POLICIES: &str = "/apis/networking.k8s.io/v1/networkpolicies";
 const CLUSTER_POLICIES: &str = "/apis/policy.networking.k8s.io/v1alpha2/clusternetworkpolicies";
 const DISCOVERY: &str = "/apis/policy.networking.k8s.io/v1alpha2";
+const LATER_DISCOVERY: &str = "/apis/policy.networking.k8s.io/v1beta1";
 const PODS: &str = "/api/v1/pods";
 
 /// The response to a request for each path. Others receive an empty list.
@@ -34,7 +35,10 @@ impl Fixture {
             let path = line.split([' ', '?']).nth(1).unwrap();
             let (code, body) = match for_server.lock().unwrap().get(path) {
                 Some(response) => response.clone(),
-                None if path == DISCOVERY => (404, json!({ "kind": "Status", "code": 404 })),
+                None if path == "/apis" => groups(),
+                None if path == DISCOVERY || path == LATER_DISCOVERY => {
+                    (404, json!({ "kind": "Status", "code": 404 }))
+                }
                 None => list(&[]),
             };
             if code == 200 && line.contains("watch=true") {
@@ -49,6 +53,7 @@ impl Fixture {
         let (client, notes_of_task) = (server.client(), notes.clone());
         let task = task::spawn("policy feed", async move {
             let feed = PolicyFeed {
+                outage_grace: Duration::from_millis(50),
                 discovery_interval: Duration::from_millis(20),
                 unused_pods_ttl: Duration::from_millis(50),
                 ..PolicyFeed::new(client, &sender, &notes_of_task)
@@ -125,11 +130,19 @@ fn cluster_policy(spec: Value) -> Value {
     })
 }
 
+fn groups() -> (u16, Value) {
+    let versions = [DISCOVERY, LATER_DISCOVERY]
+        .map(|path| json!({ "groupVersion": &path[6..], "version": path.rsplit('/').next() }));
+    (200, json!({ "groups": [{ "name": "policy.networking.k8s.io", "versions": versions }] }))
+}
+
 fn discovered() -> (u16, Value) {
-    let resource = json!({
-        "name": "clusternetworkpolicies", "singularName": "", "namespaced": false,
-        "kind": "ClusterNetworkPolicy", "verbs": ["list"],
-    });
+    resources("clusternetworkpolicies", "ClusterNetworkPolicy")
+}
+
+fn resources(plural: &str, kind: &str) -> (u16, Value) {
+    let resource =
+        json!({ "name": plural, "singularName": "", "namespaced": false, "kind": kind, "verbs": ["list"] });
     (200, json!({ "kind": "APIResourceList", "groupVersion": &DISCOVERY[6..], "resources": [resource] }))
 }
 
@@ -245,4 +258,42 @@ async fn missing_permission_causes_a_warning() {
     let mut notes = feed.notes.subscribe();
     let resolved = notes.wait_for(|notes| !notes.contains_key(POLICY_ACCESS));
     timeout(Duration::from_secs(30), resolved).await.unwrap().unwrap();
+}
+
+#[tokio::test]
+async fn failing_watcher_causes_a_warning_while_others_work() {
+    let failure = json!({ "kind": "Status", "code": 500, "message": "etcd is full" });
+    let feed = Fixture::start(&[
+        (POLICIES, list(&[policy("db", json!({ "podSelector": {} }))])),
+        (PODS, (500, failure)),
+    ])
+    .await;
+    feed.wait_for_note(STALE_POLICIES, "cannot watch pods: etcd is full").await;
+    feed.set_response(PODS, list(&[]));
+    let mut notes = feed.notes.subscribe();
+    let resolved = notes.wait_for(|notes| !notes.contains_key(STALE_POLICIES));
+    timeout(Duration::from_secs(30), resolved).await.unwrap().unwrap();
+}
+
+#[tokio::test]
+async fn cluster_policies_of_an_unknown_version_keep_the_last_ones() {
+    let mut feed = Fixture::start(&[(LATER_DISCOVERY, discovered()), (PODS, list(&[pod("web")]))]).await;
+    feed.wait_for_note(UNSUPPORTED_POLICIES, "the last known ones stay in force").await;
+    let mut changes = Vec::new();
+    while !changes.contains(&Change::UnreadableClusterNetworkPolicies) {
+        changes.push(feed.next_of_any_size().await);
+    }
+    assert!(changes.iter().any(|change| matches!(change, Change::Pods(_))), "{changes:?}");
+    assert!(!changes.iter().any(|change| matches!(change, Change::ClusterNetworkPolicies(_))), "{changes:?}");
+}
+
+#[tokio::test]
+async fn admin_network_policy_is_named_as_not_enforced() {
+    let objects = "/apis/policy.networking.k8s.io/v1beta1/adminnetworkpolicies";
+    let feed = Fixture::start(&[
+        (LATER_DISCOVERY, resources("adminnetworkpolicies", "AdminNetworkPolicy")),
+        (objects, list(&[json!({ "metadata": { "name": "tenants" } })])),
+    ])
+    .await;
+    feed.wait_for_note(UNSUPPORTED_POLICIES, "AdminNetworkPolicy tenants is not enforced").await;
 }

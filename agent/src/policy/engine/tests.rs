@@ -144,10 +144,10 @@ fn new_pod_has_rules_when_its_add_is_answered() {
     let dir = tempfile::tempdir().unwrap();
     let task = Task::start(dir.path());
     task.runtime.block_on(task.handle.list(Vec::new()));
-    let early = async { timeout(Duration::from_millis(200), task.handle.attach(port())).await };
+    let early = async { timeout(Duration::from_millis(200), task.handle.attach(port(), None)).await };
     assert!(task.runtime.block_on(early).is_err(), "answered before the policies are known");
     task.list_policies();
-    task.runtime.block_on(task.handle.attach(port())).unwrap();
+    task.runtime.block_on(task.handle.attach(port(), None)).unwrap();
     let listed = task.host.run("nft list map inet weave_policy ingress");
     assert!(listed.contains("10.32.0.7 : jump"), "{listed}");
     task.runtime.block_on(task.handle.detach(port().host_interface));
@@ -202,7 +202,7 @@ fn saved_policies_replace_lost_rules_without_the_api_server() {
     let task = Task::start_on(host, dir.path());
     task.runtime.block_on(task.handle.list(vec![port()]));
     task.wait_for_rules(&rules);
-    let early = async { timeout(Duration::from_millis(200), task.handle.attach(port())).await };
+    let early = async { timeout(Duration::from_millis(200), task.handle.attach(port(), None)).await };
     assert!(task.runtime.block_on(early).is_err(), "an ADD does not wait for the API server");
 
     let host = task.stop();

@@ -16,15 +16,15 @@ pub(super) struct Addresses {
     attached: BTreeMap<Ipv4Addr, ObjectName>,
     /// Pods that other nodes have announced, until the API server reports their addresses.
     announced: BTreeMap<Ipv4Addr, ObjectName>,
-    /// Pods of which the API server reports the address. If a pod gets the address of one that is still reported, the last
-    /// one is the new one.
+    /// Pods of which the API server reports the address. A pod can get the address of one that is still reported.
     reported: BTreeMap<Ipv4Addr, Vec<ObjectName>>,
 }
 
 impl Addresses {
     /// Returns the pod that has this address.
-    pub(super) fn owner(&self, address: Ipv4Addr) -> Option<&ObjectName> {
-        let reported = || self.reported.get(&address)?.last();
+    pub(super) fn owner(&self, address: Ipv4Addr, pods: &BTreeMap<ObjectName, Pod>) -> Option<&ObjectName> {
+        let reported =
+            || self.reported.get(&address)?.iter().max_by_key(|name| pods.get(name).map(Pod::rank));
         self.attached.get(&address).or_else(|| self.announced.get(&address)).or_else(reported)
     }
 
@@ -89,10 +89,12 @@ impl Addresses {
         }
         for address in new.difference(&old) {
             self.reported.entry(*address).or_default().push(name.clone());
+            self.announced.remove(address);
         }
         let other_sources = self.attached.iter().chain(&self.announced);
         changed.extend(other_sources.filter(|(_, pod)| *pod == name).map(|(address, _)| address));
-        if !is_running || !new.is_empty() {
+        // A pod with a new sandbox keeps its old address in the API until the kubelet reports the new one.
+        if !is_running || (!new.is_empty() && new != old) {
             self.announced.retain(|_, pod| pod != name);
         }
         changed

@@ -1,0 +1,96 @@
+//! Tests which pod gets the rights of an address.
+
+use std::net::Ipv4Addr;
+
+use k8s_openapi::api::core::v1 as core;
+
+use super::cluster::{nine_pods, pod, pod_mut, restrict, yaml};
+use crate::{Change, Compiler, ObjectName, Packet, Pod, Protocol, Update};
+
+const SERVER: Ipv4Addr = Ipv4Addr::new(10, 1, 0, 1);
+/// The address of `x/b`.
+const CLIENT: Ipv4Addr = Ipv4Addr::new(10, 1, 0, 2);
+const UNUSED: Ipv4Addr = Ipv4Addr::new(10, 1, 0, 9);
+
+/// Returns the compiler of a node with `x/a`, which admits only `x/b`.
+fn node_of_server() -> Compiler {
+    let mut cluster = nine_pods();
+    pod_mut(&mut cluster, "x/b").uid = "first".to_owned();
+    let spec =
+        "{podSelector: {matchLabels: {pod: a}}, ingress: [{from: [{podSelector: {matchLabels: {pod: b}}}]}]}";
+    restrict(&mut cluster, spec);
+    let mut compiler = Compiler::new(cluster);
+    compiler.set_attached([(SERVER, ObjectName::new("x", "a"))].into());
+    compiler
+}
+
+fn attach_client(compiler: &mut Compiler) {
+    compiler.set_attached([(SERVER, ObjectName::new("x", "a")), (CLIENT, ObjectName::new("x", "b"))].into());
+}
+
+fn admits(compiler: &mut Compiler, source: Ipv4Addr) -> bool {
+    compiler.ruleset().allows(&Packet { source, destination: SERVER, protocol: Protocol::Tcp, port: 80 })
+}
+
+fn report(compiler: &mut Compiler, pod: Pod) {
+    compiler.update(Change::Pods(Update::One(pod.object_name(), Some(pod))));
+}
+
+#[test]
+fn old_sandbox_gets_no_rights_of_its_successor() {
+    let mut compiler = node_of_server();
+    attach_client(&mut compiler);
+    compiler.set_sandbox_uid(CLIENT, Some("first".to_owned()));
+    assert!(admits(&mut compiler, CLIENT));
+    assert_eq!(compiler.unknown_pods().count(), 0);
+    report(&mut compiler, Pod { uid: "second".to_owned(), ..pod("x", "b", "10.1.0.9") });
+    let mut restarted = Compiler::new(compiler.snapshot());
+    attach_client(&mut restarted);
+    for compiler in [&mut compiler, &mut restarted] {
+        assert!(!admits(compiler, CLIENT) && admits(compiler, UNUSED));
+        assert_eq!(compiler.unknown_pods().collect::<Vec<_>>(), [&ObjectName::new("x", "b")]);
+    }
+}
+
+#[test]
+fn reported_address_outweighs_an_outdated_uid() {
+    let mut compiler = node_of_server();
+    attach_client(&mut compiler);
+    compiler.set_sandbox_uid(CLIENT, Some("outdated".to_owned()));
+    assert!(admits(&mut compiler, CLIENT));
+}
+
+#[test]
+fn static_pod_has_the_uid_of_its_annotation() {
+    let object: core::Pod =
+        yaml("{metadata: {uid: mirror, annotations: {kubernetes.io/config.mirror: hash}}}");
+    assert_eq!(Pod::from(&object).uid, "hash");
+}
+
+#[test]
+fn new_sandbox_is_admitted_while_the_old_address_is_reported() {
+    let mut compiler = node_of_server();
+    compiler.announce(UNUSED, ObjectName::new("x", "b"));
+    report(&mut compiler, Pod { node: "node2".to_owned(), ..pod("x", "b", "10.1.0.2") });
+    compiler.update(Change::Namespaces(Update::One("other".to_owned(), Some([].into()))));
+    assert!(admits(&mut compiler, UNUSED));
+    report(&mut compiler, pod("x", "stranger", "10.1.0.9"));
+    assert!(!admits(&mut compiler, UNUSED));
+}
+
+#[test]
+fn shared_address_belongs_to_the_newer_or_not_terminating_pod() {
+    for (created, is_old_terminating) in [(2, false), (0, true)] {
+        let mut compiler = node_of_server();
+        report(&mut compiler, Pod { created, ..pod("x", "another", "10.1.0.2") });
+        report(
+            &mut compiler,
+            Pod { created: 1, terminating: is_old_terminating, ..pod("x", "b", "10.1.0.2") },
+        );
+        assert!(!admits(&mut compiler, CLIENT));
+        let mut restarted = Compiler::new(compiler.cluster().clone());
+        restarted.set_attached([(SERVER, ObjectName::new("x", "a"))].into());
+        assert!(!admits(&mut restarted, CLIENT));
+        assert_eq!(restarted.cluster().endpoint(CLIENT.into()).pod.unwrap().name, "another");
+    }
+}

@@ -1,0 +1,114 @@
+//! Finds the reasons for which network policies do not work as written, for the status.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use tokio::time::Instant;
+use weave_policy::ObjectName;
+
+/// Topic of the warning that network policies are or were not in force on this node.
+pub const ENFORCEMENT: &str = "enforcement of network policies";
+/// Topic of the warning about sandboxes whose Pod object is missing.
+pub const UNKNOWN_PODS: &str = "pods without an object";
+/// IPVS takes a packet after the input hook and sends it on through output, so it never passes the forward hook.
+pub const IPVS_PROBLEM: &str = "kube-proxy runs in IPVS mode, in which connections to Services bypass ingress rules and \
+     fail egress rules";
+/// The device that kube-proxy creates in IPVS mode.
+pub(super) const IPVS_DEVICE: &str = "kube-ipvs0";
+
+/// How long the status reports that another program has changed the rules. A slow scrape of the metrics still sees it.
+const RESTORED_LIFETIME: Duration = Duration::from_secs(120);
+/// How long a sandbox may lack its Pod object before it is reported. That is normal while a pod starts or ends.
+const UNKNOWN_POD_TIMEOUT: Duration = Duration::from_secs(30);
+/// Maximum number of pods that a warning names.
+const MAX_NAMED_PODS: usize = 3;
+
+/// The state of this node that the warning [`ENFORCEMENT`] describes.
+#[derive(Debug, Default)]
+pub(super) struct Enforcement {
+    /// There are policies, and kube-proxy runs in IPVS mode.
+    pub(super) has_ipvs: bool,
+    /// When the rules were last restored after a change by another program.
+    pub(super) restored: Option<Instant>,
+    /// Why the last known policies are not on the disk.
+    pub(super) save_error: Option<String>,
+    /// Why connections that the policies forbid continue.
+    pub(super) cut_error: Option<String>,
+}
+
+impl Enforcement {
+    pub(super) fn warning(&self, now: Instant) -> Option<String> {
+        let ipvs = self.has_ipvs.then(|| {
+            format!(
+                "network policies are not enforced correctly: {IPVS_PROBLEM}; set its mode to nftables or iptables, \
+                 and delete the device {IPVS_DEVICE}"
+            )
+        });
+        let restored = self.restored.filter(|at| now < *at + RESTORED_LIFETIME).map(|_| {
+            "another program has changed the table weave_policy, so network policies were not in force for a moment; \
+             the rules are restored: remove `flush ruleset` from the host's firewall configuration"
+                .to_owned()
+        });
+        let unsaved = self.save_error.as_ref().map(|error| {
+            format!("cannot save the network policies, so outdated ones count after a reboot: {error}")
+        });
+        let uncut = self
+            .cut_error
+            .as_ref()
+            .map(|error| format!("cannot stop existing connections that network policies forbid: {error}"));
+        let found: Vec<_> = [ipvs, restored, unsaved, uncut].into_iter().flatten().collect();
+        (!found.is_empty()).then(|| found.join("; "))
+    }
+}
+
+/// The pods that are cut off because their object is missing, and since when.
+#[derive(Debug, Default)]
+pub(super) struct UnknownPods(BTreeMap<ObjectName, Instant>);
+
+impl UnknownPods {
+    /// Sets the pods that are unknown now. Returns a warning about those that have been for a while.
+    pub(super) fn update<'a>(
+        &mut self,
+        pods: impl Iterator<Item = &'a ObjectName>,
+        now: Instant,
+    ) -> Option<String> {
+        self.0 = pods.map(|name| (name.clone(), self.0.get(name).copied().unwrap_or(now))).collect();
+        let mut overdue = self.0.iter().filter(|(_, since)| **since + UNKNOWN_POD_TIMEOUT <= now);
+        let mut names: Vec<_> =
+            overdue.by_ref().take(MAX_NAMED_PODS).map(|(name, _)| name.to_string()).collect();
+        match overdue.count() {
+            0 => {}
+            more => names.push(format!("{more} more")),
+        }
+        (!names.is_empty()).then(|| {
+            format!(
+                "network policies cut off pods for which the API server has no object with their name and UID: {}; \
+                 for a static pod, the kubelet's log says why it cannot create the mirror pod",
+                names.join(", ")
+            )
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn pod_is_named_only_while_it_stays_unknown() {
+        let (mut pods, start) = (UnknownPods::default(), Instant::now());
+        let [old, new] = ["old", "new"].map(|name| ObjectName::new("x", name));
+        assert_eq!(pods.update([&old].into_iter(), start), None);
+        let warning = pods.update([&old, &new].into_iter(), start + UNKNOWN_POD_TIMEOUT).unwrap();
+        assert!(warning.contains("x/old;") && !warning.contains("x/new"), "{warning}");
+        assert_eq!(pods.update([&new].into_iter(), start + UNKNOWN_POD_TIMEOUT), None);
+    }
+
+    #[test]
+    fn warning_about_restored_rules_ends_by_itself() {
+        let start = Instant::now();
+        let state = Enforcement { restored: Some(start), ..Enforcement::default() };
+        assert!(state.warning(start).unwrap().contains("another program"));
+        assert_eq!(state.warning(start + RESTORED_LIFETIME), None);
+    }
+}
