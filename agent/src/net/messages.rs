@@ -44,12 +44,7 @@ pub(super) fn messages(step: &Step, indices: &Indices, ipv6: bool) -> Result<Vec
     Ok(match step {
         Step::Sysctl { .. } | Step::Firewall(_) => Vec::new(),
         Step::CreateLink { name, link } => create_link(name, link),
-        Step::AdjustLink { name, change } => {
-            let index = index(name)?;
-            std::iter::once(adjust_link(index, change))
-                .chain(change.inherit_tos.then(|| inherit_tos(index)))
-                .collect()
-        }
+        Step::AdjustLink { name, change } => change_link(index(name)?, change),
         Step::DeleteLink { name, .. } => {
             let message = LinkUnspec::new_with_index(index(name)?).build();
             vec![encode(RouteNetlinkMessage::DelLink(message), 0)]
@@ -83,19 +78,15 @@ pub(super) fn messages(step: &Step, indices: &Indices, ipv6: bool) -> Result<Vec
             vec![encode(RouteNetlinkMessage::DelRule(rules::message(*destination, *priority)), 0)]
         }
         Step::PutNeighbour { link, address, mac } => {
-            vec![encode(
-                RouteNetlinkMessage::NewNeighbour(neighbour(index(link)?, *address, Some(*mac))),
-                REPLACE,
-            )]
+            let message = neighbour(index(link)?, *address, Some(*mac));
+            vec![encode(RouteNetlinkMessage::NewNeighbour(message), REPLACE)]
         }
         Step::DeleteNeighbour { link, address } => {
             vec![encode(RouteNetlinkMessage::DelNeighbour(neighbour(index(link)?, *address, None)), 0)]
         }
         Step::PutTunnel { link, mac, underlay } => {
-            vec![encode(
-                RouteNetlinkMessage::NewNeighbour(tunnel(index(link)?, *mac, Some(*underlay))),
-                REPLACE,
-            )]
+            let message = tunnel(index(link)?, *mac, Some(*underlay));
+            vec![encode(RouteNetlinkMessage::NewNeighbour(message), REPLACE)]
         }
         Step::DeleteTunnel { link, mac } => {
             vec![encode(RouteNetlinkMessage::DelNeighbour(tunnel(index(link)?, *mac, None)), 0)]
@@ -227,6 +218,12 @@ fn bridge_settings(bridge: LinkMessageBuilder<LinkBridge>) -> LinkMessageBuilder
 /// dropped by default.
 fn vxlan_settings(vxlan: LinkMessageBuilder<LinkVxlan>) -> LinkMessageBuilder<LinkVxlan> {
     vxlan.port(VXLAN_PORT).learning(false).udp_csum(true).tos(TOS_INHERIT).up()
+}
+
+/// Returns the messages that change an existing link.
+fn change_link(index: u32, change: &LinkChange) -> Vec<Vec<u8>> {
+    let tos = change.inherit_tos.then(|| inherit_tos(index));
+    std::iter::once(adjust_link(index, change)).chain(tos).collect()
 }
 
 /// Lets an existing VXLAN device copy the DSCP. The kernel refuses this change in one message with an MTU.

@@ -14,9 +14,9 @@
 //! # The agent's objects
 //!
 //! The agent changes and removes only its own objects. It recognises links and tables by their names, and routes and
-//! routing rules by the protocol number [`names::ROUTE_PROTOCOL`].
-//! Addresses in the universe, permanent neighbours and forwarding entries
-//! belong to the agent if they are on its links. If an object of another program prevents a step, the agent reports it.
+//! routing rules by the protocol number [`names::ROUTE_PROTOCOL`]. Addresses in the universe, permanent neighbours and
+//! forwarding entries belong to the agent if they are on its links.
+//! If an object of another program prevents a step, the agent reports it.
 //!
 //! # No packet bypasses the overlay
 //!
