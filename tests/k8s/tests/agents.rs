@@ -302,8 +302,8 @@ fn deleted_node_is_reclaimed_and_returns_as_a_new_peer() {
         lab.cut(&[gone], &[&cluster.hosts[0], &cluster.hosts[1]])?;
         gone.relaunch()?;
         eventually(AGENT_TIMEOUT, "the status says why pods get no address", || {
-            let warnings = gone.status(&[])?["warnings"].to_string();
-            ensure!(warnings.contains("may have been removed"), "{warnings}");
+            let reasons = gone.status(&[])?["waiting_for"].to_string();
+            ensure!(reasons.contains("may have been removed"), "{reasons}");
             Ok(())
         })?;
         let early = gone.pod("early").err().context("a pod has an address of another peer")?;
