@@ -277,7 +277,7 @@ impl PolicyEngine {
 
     fn on_announced(&mut self, pod: &PodAddress) {
         self.compiler.announce(pod.address, ObjectName::new(&pod.namespace, &pod.name));
-        self.saved.mark_changed(false);
+        self.schedule_save(false);
     }
 
     fn handle(&mut self, request: Request) {
@@ -287,7 +287,7 @@ impl PolicyEngine {
                 self.update_attached();
                 if let Some(address) = ipv4(pod.address) {
                     self.compiler.set_sandbox_uid(address, uid);
-                    self.saved.mark_changed(false);
+                    self.schedule_save(false);
                 }
                 self.announce(std::slice::from_ref(&pod));
                 self.waiting.push(reply);
@@ -309,6 +309,13 @@ impl PolicyEngine {
         }
     }
 
+    /// Schedules a write, unless the policies are unknown. The next run would take such a file for a cluster without policies.
+    fn schedule_save(&mut self, has_new_policies: bool) {
+        if self.has_policies || self.has_saved {
+            self.saved.mark_changed(has_new_policies);
+        }
+    }
+
     fn update_attached(&mut self) {
         let pods = self.pods.current().into_iter();
         self.compiler
@@ -320,7 +327,7 @@ impl PolicyEngine {
         self.missing_lists.retain(|is_list| !is_list(&change));
         let is_first = is_policy && self.compiler.cluster().policies.is_empty();
         if self.compiler.update(change) {
-            self.saved.mark_changed(is_policy);
+            self.schedule_save(is_policy);
         }
         if is_first {
             self.announce(&self.pods.current());

@@ -227,3 +227,28 @@ fn task_sleeps_while_it_waits_for_the_api_server() {
     });
     assert!(due >= before + DENIALS_INTERVAL);
 }
+
+#[test]
+fn nothing_is_saved_before_the_policies_are_known() {
+    let _lab = lab();
+    let dir = tempfile::tempdir().unwrap();
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+    let inputs = inputs(mpsc::channel(1).1, mpsc::channel(1).1);
+    let due = Host::new("node").inside(move || {
+        runtime.block_on(async {
+            let mut engine = PolicyEngine::new(dir.path(), inputs).unwrap().0;
+            engine.handle(Request::Attach(port(), Some("uid".to_owned()), oneshot::channel().0));
+            engine.on_announced(&PodAddress {
+                namespace: "x".to_owned(),
+                name: "b".to_owned(),
+                address: POD,
+            });
+            engine.update(Change::Namespaces(Update::All([("x".to_owned(), [].into())].into())));
+            engine.update(Change::ClusterNetworkPolicies(Update::All([].into())));
+            let before = engine.saved.due();
+            engine.update(Change::NetworkPolicies(Update::All([].into())));
+            (before.is_some(), engine.saved.due().is_some())
+        })
+    });
+    assert_eq!(due, (false, true));
+}
