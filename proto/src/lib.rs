@@ -4,17 +4,20 @@
 //! * [`addr`]: address blocks and ranges ([`Cidr`], [`AddressRange`]) of both families;
 //! * [`peer`]: the messages between agents;
 //! * [`codec`]: frames, wire versions and limits;
-//! * [`local`]: JSON between the CNI shim or the command line tool and the agent of the same node.
+//! * [`local`]: JSON between the CNI shim or the command line tool and the agent of the same node;
+//! * [`Backoff`]: the delays after which a failed exchange is repeated.
 //!
 //! Decoders limit the length of their input, and reject bytes after its end. Constructors check values: a [`Cidr`] has no
 //! host bits, and an [`AddressRange`] is never empty. The layout of a released message never changes: a new layout gets a
 //! new wire version. This crate uses no clock, file or socket.
 
 pub mod addr;
+mod backoff;
 pub mod codec;
 pub mod local;
 pub mod name;
 pub mod peer;
 
 pub use addr::{AddressRange, Cidr, CidrError};
+pub use backoff::Backoff;
 pub use name::{Nickname, PeerKey, PeerName, PeerUid};

@@ -18,7 +18,7 @@ use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 use tokio::time::{Instant, sleep, timeout};
 use tower::{BoxError, ServiceBuilder, service_fn};
-use weave_topology::Backoff;
+use weave_proto::Backoff;
 
 /// Maximum duration of one request. A slower API server counts as unreachable.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(20);
@@ -49,7 +49,7 @@ impl ApiBackoff {
     fn next_delay(&mut self) -> Duration {
         let recent = self.0.filter(|(_, last_failure)| last_failure.elapsed() < BACKOFF_LIFETIME);
         let mut backoff = recent.map_or(RETRY_DELAYS, |(backoff, _)| backoff);
-        let delay = backoff.next_exact();
+        let delay = backoff.next_delay();
         self.0 = Some((backoff, Instant::now()));
         delay * 3 / 4 + random_delay(delay / 2)
     }

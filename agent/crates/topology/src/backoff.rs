@@ -1,4 +1,4 @@
-//! The delay before the next attempt, for all modules of the agent.
+//! The delay before a peer is dialled again.
 
 use std::time::Duration;
 
@@ -9,51 +9,34 @@ pub(crate) const MIN_DELAY: Duration = Duration::from_millis(500);
 /// The longest delay. A repaired node is linked within half a minute. A thousand missing ones cost about thirty handshakes
 /// per second.
 pub(crate) const MAX_DELAY: Duration = Duration::from_secs(30);
+const DELAYS: weave_proto::Backoff = weave_proto::Backoff::new(MIN_DELAY, MAX_DELAY);
 /// Each delay varies by up to this fraction. So peers that lost each other together do not all dial together.
 const JITTER: f64 = 0.25;
 
-/// Doubles the delay with each failure. The default limits are those for dialling peers.
+/// Doubles the delay with each failure, from [`MIN_DELAY`] to [`MAX_DELAY`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Backoff {
-    min: Duration,
-    max: Duration,
-    failures: u32,
-}
+pub(crate) struct Backoff(weave_proto::Backoff);
 
 impl Default for Backoff {
     fn default() -> Self {
-        Self::new(MIN_DELAY, MAX_DELAY)
+        Self(DELAYS)
     }
 }
 
 impl Backoff {
-    /// Creates delays that grow from `min` to `max`.
-    #[must_use]
-    pub const fn new(min: Duration, max: Duration) -> Self {
-        Self { min, max, failures: 0 }
-    }
-
-    /// Counts a failure and returns the delay after it, up to 25 % shorter or longer.
+    /// Counts a failure and returns the delay after it.
     pub(crate) fn next(&mut self, rng: &mut impl Rng) -> Duration {
-        with_jitter(self.next_exact(), rng)
-    }
-
-    /// Counts a failure and returns the delay after it, without jitter.
-    pub fn next_exact(&mut self) -> Duration {
-        let doubled = self.min.saturating_mul(1 << self.failures.min(16));
-        self.failures = self.failures.saturating_add(1);
-        doubled.min(self.max)
+        with_jitter(self.0.next_delay(), rng)
     }
 
     /// Counts a failure that needs an operator, and returns the longest delay. Later failures have it too.
     pub(crate) fn next_max(&mut self, rng: &mut impl Rng) -> Duration {
-        self.failures = self.failures.saturating_add(16);
-        with_jitter(self.max, rng)
+        self.0 = weave_proto::Backoff::new(MAX_DELAY, MAX_DELAY);
+        self.next(rng)
     }
 
-    /// Starts again with the shortest delay.
-    pub const fn reset(&mut self) {
-        self.failures = 0;
+    pub(crate) const fn reset(&mut self) {
+        self.0 = DELAYS;
     }
 }
 

@@ -53,7 +53,6 @@ pub use api::{
     Config, DialId, Direction, LinkId, LinkUp, LocalInfo, Notice, Output, PeerView, Reason, RejectedGossip,
     SavedPeer, Unroutable,
 };
-pub use backoff::Backoff;
 pub use link_lists::LinkLists;
 pub use target::{Target, TargetError};
 pub use topology::Topology;

@@ -20,11 +20,10 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
-use weave_proto::PeerName;
 use weave_proto::codec;
 use weave_proto::peer::{HandshakeStep, MeshHandshake, Message, WireVersion};
+use weave_proto::{Backoff, PeerName};
 use weave_router::UnlinkedPeer;
-use weave_topology::Backoff;
 
 use crate::peer::{HandshakeError, MeshOffer, MeshTls, MeshTrust, PeerCertificate, VerifiedPeer};
 
@@ -207,7 +206,7 @@ impl MeshHandshakes {
         let due = self.peers.iter_mut().filter(|(_, entry)| entry.next.is_some_and(|next| next <= now));
         let mut messages = Vec::new();
         for (&peer, entry) in due.take(MAX_STARTS) {
-            entry.next = Some(now + entry.backoff.next_exact());
+            entry.next = Some(now + entry.backoff.next_delay());
             if me < peer {
                 entry.last = Some(now);
                 let attempt = u64::from_ne_bytes(crate::peer::random_bytes());

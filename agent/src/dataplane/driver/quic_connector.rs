@@ -22,8 +22,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
-use weave_proto::{PeerKey, PeerName};
-use weave_topology::Backoff;
+use weave_proto::{Backoff, PeerKey, PeerName};
 use weave_topology::LinkId;
 
 /// How long a better path is waited for before a connection is dialled. Probes may be answered late if many peers start
@@ -288,7 +287,7 @@ impl<C> PeerConnections<C> {
     }
 
     fn fail(&mut self, reason: String, now: Instant) {
-        self.not_before = Some(now + self.backoff.next_exact());
+        self.not_before = Some(now + self.backoff.next_delay());
         self.last_error = Some(reason);
     }
 

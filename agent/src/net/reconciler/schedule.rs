@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use tokio::time::Instant;
-use weave_topology::Backoff;
+use weave_proto::Backoff;
 
 /// Time between two reads of the number of the last nftables transaction.
 const GENERATION_INTERVAL: Duration = Duration::from_secs(1);
@@ -68,6 +68,6 @@ impl Schedule {
         if is_applied {
             self.backoff.reset();
         }
-        self.next_pass = now + if is_applied { PASS_INTERVAL } else { self.backoff.next_exact() };
+        self.next_pass = now + if is_applied { PASS_INTERVAL } else { self.backoff.next_delay() };
     }
 }
