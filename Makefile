@@ -10,6 +10,8 @@ SHELL := /bin/bash
 export KEEP
 # Error messages already say what failed and where. Backtraces would hide them.
 export RUST_LIB_BACKTRACE ?= 0
+# Properties try the same cases in each run, so that a commit's result is repeatable. Another seed searches for new cases.
+export PROPTEST_RNG_SEED ?= 1
 
 LOCKED := --locked
 PROGRAMS := weave-agent weave-cni

@@ -120,6 +120,22 @@ fn seeds_agree_without_messages() {
     agreed(&world);
 }
 
+#[test]
+fn donation_at_the_end_of_healing_reaches_all_machines() {
+    use Transition::{CrashAfter, Pass, Split, Start};
+    let mut world = founders(5, 3, 18_141_271_246_131_157_037);
+    world.network = NetworkConditions::MOSTLY_LOST;
+    (0..5).for_each(|index| world.start(index));
+    let events = [
+        vec![Split(56), Pass(510), Pass(624), Pass(186), Split(194), Pass(6532), Pass(820), Pass(491)],
+        vec![Split(30), Pass(218), Pass(154), Pass(573), Start(0), CrashAfter(0, 0)],
+        vec![Split(0), Split(108), Start(0), Pass(840)],
+    ];
+    apply_all(&mut world, events.into_iter().flatten().collect(), &mode(3));
+    heal(&mut world);
+    agreed(&world);
+}
+
 proptest! {
     #![proptest_config(cases(96))]
 

@@ -109,6 +109,7 @@ pub(crate) fn rest(world: &mut World) {
         world.start(index);
     }
     world.pass(Duration::from_secs(60));
+    world.deliver_in_flight();
 }
 
 /// Checks that all machines have the same state, and that none has rejected a message.
@@ -147,6 +148,7 @@ pub(crate) fn removal_recovers_all_addresses(world: &mut World) {
         world.request(one, Request::RemovePeer { peer });
     }
     world.pass(Duration::from_secs(60));
+    world.deliver_in_flight();
     agreed(world);
     let here: BTreeSet<PeerName> = world.up().map(|(machine, _)| machine.name).collect();
     let (_, ipam) = world.up().next().unwrap();

@@ -239,6 +239,14 @@ impl World {
         self.now = end;
     }
 
+    /// Lets time pass until no message is on its way, for at most a second. A timer may have started an exchange just now.
+    pub(crate) fn deliver_in_flight(&mut self) {
+        let end = self.now + Duration::from_secs(1);
+        while !self.in_flight.is_empty() && self.now < end {
+            self.pass(Duration::from_millis(1));
+        }
+    }
+
     /// Returns the running machines.
     pub(crate) fn up(&self) -> impl Iterator<Item = (&Machine, &Ipam)> {
         self.machines.iter().filter_map(|machine| Some((machine, machine.ipam.as_ref()?)))
