@@ -9,7 +9,7 @@ const LINKS: u64 = 24;
 /// Duration of the measurement.
 const DURATION: Duration = Duration::from_secs(10);
 
-/// Maximum number of bytes per second and idle link, in UDP payload: probes and acknowledgements. docs/adr/0009 measured 102.
+/// Maximum number of bytes per second and idle link, in UDP payload: probes and acknowledgements. About 90 are normal (docs/adr/0009).
 const MAX_BYTES: u64 = 150;
 
 /// Maximum number of datagrams per second and idle link.
