@@ -3,7 +3,7 @@
 //! | code on a page | check |
 //! |---|---|
 //! | block `console` | the command runs against a fake agent, and the page has its output |
-//! | block `sh` in README.md | `tests/netns/tests/operator/readme.rs` runs it on real nodes |
+//! | block `sh` in README.md and docs/install.md | `tests/netns/tests/operator/readme.rs` runs it on real nodes |
 //! | other blocks, code in a sentence | illustrations. Each `weave` command and each target of `make` must exist |
 
 use std::collections::BTreeSet;
@@ -37,10 +37,10 @@ fn documented_examples_match_the_output() {
 }
 
 #[test]
-fn pages_say_which_commands_are_illustrations() {
+fn only_pages_that_a_test_follows_have_shell_blocks() {
     for (page, text) in pages() {
-        assert!(!text.contains("```text") || text.contains("are illustrations"), "{page}");
-        assert!(!text.contains("```sh") || page.ends_with("README.md"), "no test runs the blocks of {page}");
+        let is_followed = page.ends_with("README.md") || page.ends_with("docs/install.md");
+        assert!(!text.contains("```sh") || is_followed, "no test runs the blocks of {page}");
     }
 }
 

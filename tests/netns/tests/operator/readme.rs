@@ -1,4 +1,4 @@
-//! Follows README.md on two new nodes: runs the blocks `sh`, in which it installs, starts, checks, updates and removes weave.
+//! Runs the blocks `sh` of README.md and docs/install.md on two new nodes. They install, start, check, update and remove weave.
 //!
 //! `make test-install` runs this test again, with the programs of `cargo install`.
 
@@ -128,5 +128,7 @@ fn follow(lab: &Lab, page: &str) -> Result<()> {
 
 #[test]
 fn commands_of_the_readme_install_update_and_remove_weave() {
-    run_in_lab(|lab| follow(lab, include_str!("../../../../README.md")));
+    const PAGES: &str =
+        concat!(include_str!("../../../../README.md"), include_str!("../../../../docs/install.md"));
+    run_in_lab(|lab| follow(lab, PAGES));
 }
