@@ -8,7 +8,7 @@
 //!
 //! **Threads.** Each queue has one operating system thread, because waking a task of an async runtime costs more than
 //! handling a packet. The thread serves both directions in turn. One thread per direction needed a sixth more processor
-//! time, because each TCP acknowledgement woke the second one (docs/adr/0016).
+//! time, because each TCP acknowledgement woke the second one (docs/adr/0019).
 //!
 //! More queues use more processors. The kernel keeps a flow on one queue of the device. The queue byte of a record
 //! selects the thread with the same number on the other node. So no flow is reordered. A thread sleeps in `poll` on the

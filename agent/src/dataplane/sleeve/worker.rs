@@ -25,7 +25,7 @@ const GATHER_DELAY: Duration = Duration::from_micros(60);
 
 /// The time slice that the thread requests from the scheduler, the shortest that the kernel grants. With a short slice,
 /// a thread that was woken by a packet preempts other threads, instead of waiting some milliseconds
-/// (docs/adr/0016).
+/// (docs/adr/0019).
 const SCHED_SLICE: Duration = Duration::from_micros(100);
 
 /// Which files may have packets.
