@@ -251,7 +251,7 @@ impl fmt::Display for Notice {
                  the two, remove its data directory and start it again"
             ),
             Self::DuplicateIdentity(text) => {
-                write!(f, "this peer gives out no addresses until one of two agents is stopped: {text}")
+                write!(f, "this peer gives out no addresses while another agent has its identity: {text}")
             }
             Self::DuplicateIdentityGone => f.write_str(
                 "no other agent has used this peer's identity for a minute; addresses are given out again",

@@ -7,9 +7,14 @@
 //! The result is the first problem in this order: identity, wire version, address range, first split, number of founders.
 
 use std::fmt;
+use std::net::SocketAddr;
 
 use weave_proto::PeerKey;
 use weave_proto::peer::{Hello, Refusal, RefusalCode, WireVersion};
+
+/// What the operator does about two running agents with the same identity.
+pub(crate) const CLONE_REMEDY: &str =
+    "to make the clone a new peer, stop its agent, remove its data directory and start it again";
 
 /// What one end of a connection has sent, and the key that it has proven.
 #[derive(Debug, Clone, Copy)]
@@ -43,13 +48,17 @@ pub(crate) fn duplicate_identity_refusal(one: HelloSide<'_>, other: HelloSide<'_
     refusal(
         RefusalCode::NameCollision,
         format!(
-            "two running agents hold one identity: {} and {}, both with key {}; stop one of the two, remove its data \
-             directory and start it again, so that it gets an identity of its own",
+            "two running agents hold one identity: {} and {}, both with key {}; {CLONE_REMEDY}",
             Running(one),
             Running(other),
             one.key
         ),
     )
+}
+
+/// Adds the address of the agent that keeps the identity to a refusal.
+pub(crate) fn with_original(refusal: Refusal, original: SocketAddr) -> Refusal {
+    Refusal { text: format!("{} (the original is at {})", refusal.text, original.ip()), ..refusal }
 }
 
 fn check_identity(mine: HelloSide<'_>, theirs: HelloSide<'_>, known: Option<PeerKey>) -> Result<(), Refusal> {

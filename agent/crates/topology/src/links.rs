@@ -12,8 +12,8 @@
 //! arrives. Each end sends its record and a digest as soon as it accepts the link. Pending links carry nothing else,
 //! and are in no record.
 //!
-//! **Restarts.** A link with a later start of a peer replaces all earlier links with it at once. If the earlier agent still
-//! runs, it connects again with its smaller UID. This is refused as a duplicate identity.
+//! **All links with a peer lead to one running agent.** A connection of another agent with the same identity waits outside of
+//! this table until those links have ended.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -27,6 +27,9 @@ use crate::{Direction, LinkId, LinkUp};
 
 /// How long a duplicate link stays open. This is longer than any useful round trip time.
 pub(crate) const DUPLICATE_LIFETIME: Duration = Duration::from_secs(1);
+
+/// The age of a link that shows that its agent was there before a clone. A clone is noticed within a second of its first link.
+const SETTLED_AFTER: Duration = Duration::from_secs(5);
 
 /// Orders the links of a pair. The smallest one stays.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -84,17 +87,6 @@ impl Link {
     }
 }
 
-/// How the agent of a new link relates to the one of the existing links.
-#[derive(Debug)]
-pub(crate) enum Incarnation {
-    /// It is the same running agent, or there are no links.
-    Same,
-    /// It was started later, so the other one has ended.
-    Later,
-    /// Both run, with the same identity. Contains the existing link.
-    Duplicate(Box<Link>),
-}
-
 /// All links by peer. The best one comes first, and is in use if it is confirmed.
 #[derive(Debug, Default)]
 pub(crate) struct Links {
@@ -103,14 +95,15 @@ pub(crate) struct Links {
 }
 
 impl Links {
-    /// Compares a hello with the existing links of the same peer.
-    pub(crate) fn incarnation(&self, hello: &Hello) -> Incarnation {
-        match self.by_peer.get(&hello.name).and_then(|links| links.first()) {
-            None => Incarnation::Same,
-            Some(link) if link.hello.instance == hello.instance => Incarnation::Same,
-            Some(link) if link.hello.uid < hello.uid => Incarnation::Later,
-            Some(link) => Incarnation::Duplicate(Box::new(link.clone())),
-        }
+    /// Returns the links with the hello's peer that lead to another agent than the hello's sender.
+    pub(crate) fn of_other_instance(&self, hello: &Hello) -> impl Iterator<Item = &Link> {
+        let links = self.by_peer.get(&hello.name).into_iter().flatten();
+        links.filter(|link| link.hello.instance != hello.instance)
+    }
+
+    /// Returns whether a link has been in use for [`SETTLED_AFTER`].
+    pub(crate) fn is_settled(&self, now: Instant) -> bool {
+        self.in_use().any(|link| link.since + SETTLED_AFTER <= now)
     }
 
     /// Adds a pending link.

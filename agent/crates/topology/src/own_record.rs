@@ -11,8 +11,8 @@
 //! * *An invention of another peer.* Impossibly large numbers are ignored ([`peers::outranks`]). The neighbours trust this
 //!   peer more than others.
 //! * *Another running agent with the same identity.* It answers each new UID with a larger one. After [`MAX_CONFLICTS`]
-//!   within [`CONFLICT_WINDOW`], this peer stops and reports a duplicate identity. Usually a peer that has links with both
-//!   agents reports it sooner: [`OwnRecord::note_duplicate`].
+//!   within [`CONFLICT_WINDOW`], this peer stops and reports a duplicate identity. A clone has only new links, and stops
+//!   first: [`MAX_CLONE_CONFLICTS`]. Usually a neighbour of the original refuses it sooner: [`OwnRecord::note_duplicate`].
 
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
@@ -33,6 +33,8 @@ const FREE_COUNT_INTERVAL: Duration = Duration::from_secs(5);
 /// The number of conflicting records that this peer answers. One answer replaces an old record. More may be needed if the old
 /// record also arrives over longer paths.
 const MAX_CONFLICTS: usize = 8;
+/// The same limit if all links are new, or a duplicate identity is reported. A clone must give up before the original.
+const MAX_CLONE_CONFLICTS: usize = 4;
 /// The time in which [`MAX_CONFLICTS`] are counted, and after which a reported duplicate identity expires.
 const CONFLICT_WINDOW: Duration = Duration::from_secs(60);
 
@@ -41,7 +43,7 @@ const CONFLICT_WINDOW: Duration = Duration::from_secs(60);
 pub(crate) enum ConflictAction {
     /// Publish the own record, which has a larger UID now.
     Publish,
-    /// Report another running agent. Returned once per [`CONFLICT_WINDOW`].
+    /// Report another running agent.
     GiveUp,
     Ignore,
 }
@@ -112,28 +114,31 @@ impl OwnRecord {
     }
 
     /// Handles a record with this peer's key that another peer has sent. If it is newer than the own record, the own record
-    /// gets a larger UID.
-    pub(crate) fn on_conflicting_record(&mut self, record: &PeerRecord, now: Instant) -> ConflictAction {
+    /// gets a larger UID. `is_settled` is false if all links are new.
+    pub(crate) fn on_conflicting_record(
+        &mut self,
+        record: &PeerRecord,
+        is_settled: bool,
+        now: Instant,
+    ) -> ConflictAction {
         if !peers::outranks(record, &self.record) {
             return ConflictAction::Ignore;
         }
         while self.conflicts.front().is_some_and(|&first| now >= first + CONFLICT_WINDOW) {
             self.conflicts.pop_front();
         }
-        if self.conflicts.len() > MAX_CONFLICTS {
-            return ConflictAction::Ignore;
-        }
-        self.conflicts.push_back(now);
-        if self.conflicts.len() > MAX_CONFLICTS {
+        let may_be_clone = !is_settled || self.duplicate_holder(now).is_some();
+        if self.conflicts.len() >= if may_be_clone { MAX_CLONE_CONFLICTS } else { MAX_CONFLICTS } {
             return ConflictAction::GiveUp;
         }
+        self.conflicts.push_back(now);
         self.record.uid = PeerUid(record.uid.0.saturating_add(1));
         ConflictAction::Publish
     }
 
     /// Notes that another agent has this peer's identity. Returns whether this was unknown.
     ///
-    /// Both agents connect again and again within [`CONFLICT_WINDOW`], so this is repeated while both run.
+    /// A refused agent connects again within [`CONFLICT_WINDOW`], so this is repeated while both run.
     pub(crate) fn note_duplicate(&mut self, text: String, now: Instant) -> bool {
         let is_new = self.duplicate_holder(now).is_none();
         self.duplicate = Some(DuplicateHolder { text, last_reported: now });

@@ -1,10 +1,11 @@
 //! Passes events to the modules, and collects their outputs in one queue.
 
+mod contenders;
 mod link_events;
 mod messages;
 mod pods;
 
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
@@ -42,6 +43,7 @@ pub struct Topology {
     pub(crate) own: OwnRecord,
     pub(crate) peers: Peers,
     pub(crate) links: Links,
+    contenders: BTreeMap<LinkId, contenders::Contender>,
     pub(crate) snapshot: MeshSnapshot,
     pub(crate) connector: Connector,
     pub(crate) rejections: Rejections,
@@ -92,6 +94,7 @@ impl Topology {
             connector: Connector::new(&config, rng.random(), now),
             peers: Peers::new(config.known, now),
             links: Links::default(),
+            contenders: BTreeMap::new(),
             snapshot: MeshSnapshot::default(),
             rejections: Rejections::default(),
             gossip: Gossip::new(&mut rng, now),
@@ -142,6 +145,7 @@ impl Topology {
             let in_use: Vec<LinkId> = self.links.in_use().map(|link| link.id).collect();
             let pending = self.links.pending().map(|link| link.id);
             self.gossip.start_round(&in_use, pending, &mut self.rng, now);
+            self.probe_contested_links();
         }
         for record in self.peers.expire(now) {
             let (peer, nickname) = (record.name, record.nickname);
@@ -157,21 +161,21 @@ impl Topology {
         self.finish_update(now);
     }
 
-    /// Handles a connection on which both peers have sent a hello. It becomes a link, or is closed with a reason.
+    /// Handles a connection on which both peers have sent a hello. It becomes a link, or is closed with a reason. If
+    /// another agent with the same identity has a link, this is decided later.
     pub fn handle_link_up(&mut self, up: LinkUp, now: Instant) {
-        match self.check_link(&up) {
-            Ok(version) => self.accept_link(up, version, now),
-            Err(refusal) => self.refuse_link(&up, refusal, now),
-        }
+        self.on_connection(up, now);
         self.finish_update(now);
     }
 
     /// Handles the end of a link.
     pub fn handle_link_down(&mut self, link: LinkId, reason: Reason, now: Instant) {
         self.gossip.drop_link(link);
-        self.check_refusal(&reason, now);
         if let Some(link) = self.links.remove(link, now) {
+            self.check_refusal(&reason, now);
             self.on_link_ended(&link, &reason, now);
+        } else {
+            self.on_contender_ended(link, reason, now);
         }
         self.finish_update(now);
     }
@@ -206,6 +210,16 @@ impl Topology {
         message: Message,
         now: Instant,
     ) -> Result<(), RejectedGossip> {
+        if let Some(contender) = self.contenders.get_mut(&link) {
+            contender.keep(message);
+            return Ok(());
+        }
+        let result = self.on_message(link, message, now);
+        self.finish_update(now);
+        result
+    }
+
+    fn on_message(&mut self, link: LinkId, message: Message, now: Instant) -> Result<(), RejectedGossip> {
         let from = self.links.by_id(link).map(Link::peer).ok_or(RejectedGossip::NoSuchLink)?;
         let is_first = self.links.to(from).is_none();
         if self.links.confirm(link, now) {
@@ -232,7 +246,7 @@ impl Topology {
                 self.outputs.extend(received.map(Output::Query));
             }
             Message::PodAddresses(announcement) => result = self.on_announcement(from, announcement, now),
-            Message::Warning(warning) => self.check_refusal(&Reason::from(&warning), now),
+            Message::Warning(warning) => self.on_warning(&warning, now),
             Message::Terms(terms) => self.outputs.push_back(Output::Terms { from, terms }),
             Message::VxlanSource(source) => {
                 self.outputs.push_back(Output::VxlanSource { from, addr: source.addr });
@@ -243,7 +257,6 @@ impl Topology {
             Message::Ipam(_) => result = unexpected("the allocator's state to the topology"),
             Message::Handshake(_) => result = unexpected("a handshake for unlinked peers"),
         }
-        self.finish_update(now);
         result
     }
 
@@ -322,6 +335,7 @@ impl Topology {
 
     /// Does what follows from the event that was handled.
     fn finish_update(&mut self, now: Instant) {
+        self.admit_contenders(now);
         let own_due = self.own.due().is_some_and(|at| at <= now);
         if (std::mem::take(&mut self.deferred.own_changed) || own_due)
             && self.own.update(&self.local_info, self.links.records(), now)

@@ -1,5 +1,6 @@
 //! Simulates whole meshes: they form, stay connected, and then send little.
 
+mod clones;
 mod world;
 
 use std::time::Duration;
@@ -287,51 +288,6 @@ fn unreachable_address_is_dialled_rarely_and_reported_once() {
     assert!((36..=60).contains(&dials.len()), "{} attempts in twenty minutes", dials.len());
     let failed = |notice: &&Notice| matches!(notice, Notice::DialFailed { .. });
     assert_eq!(world.nodes[0].notices.iter().filter(failed).count(), 1, "the reason is the same");
-}
-
-#[test]
-fn cloned_agent_is_refused_and_both_report_it_until_one_ends() {
-    // The clone has started less often than the original, as often, or more often.
-    for (seed, (uid, original_ends)) in
-        (14..).zip([(0, false), (0, true), (1, false), (1, true), (5, false), (5, true)])
-    {
-        clone_and_original(seed, uid, original_ends);
-    }
-}
-
-fn clone_and_original(seed: u64, uid: u64, original_ends: bool) {
-    let mut world = World::new(seed);
-    world.add_many(3, |at| to(if at == 0 { &[] } else { &[0] }));
-    world.run_until(10 * SECOND, is_full_mesh);
-    // Another machine with the disk of node 2.
-    let clone = world.add(to(&[0]));
-    world.kill(clone);
-    world.nodes[clone].key = world.nodes[2].key;
-    world.nodes[clone].uid = uid;
-    let ended = if original_ends { 2 } else { clone };
-    world.start(clone);
-    world.run_for(120 * SECOND);
-    let assert_both_report = |world: &World| {
-        for holder in [2, clone] {
-            let text = world.topology(holder).duplicate_identity(world.now).unwrap_or_default();
-            assert!(text.contains("two running agents hold one identity"), "node {holder}: {text:?}");
-            let other = world.nodes[if holder == 2 { clone } else { 2 }].addr.ip().to_string();
-            assert!(
-                text.contains(&other),
-                "node {holder} does not report the address of the other one: {text}"
-            );
-        }
-    };
-    assert_both_report(&world);
-    let before = world.sent();
-    world.run_for(600 * SECOND);
-    let sent = world.sent() - before;
-    assert!(sent < 4 * 600, "{sent} messages in ten minutes");
-    assert_both_report(&world);
-    world.kill(ended);
-    world.run_for(180 * SECOND);
-    let left = if ended == 2 { clone } else { 2 };
-    assert_eq!(world.topology(left).duplicate_identity(world.now), None, "the other one has ended");
 }
 
 #[test]

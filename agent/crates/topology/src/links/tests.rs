@@ -79,19 +79,15 @@ fn pending_link_does_not_replace_one_in_use() {
 }
 
 #[test]
-fn later_start_replaces_links_and_an_earlier_one_is_a_duplicate() {
+fn links_of_another_instance_are_found_whatever_the_uid() {
     let start = now();
     let mut links = Links::default();
-    assert!(matches!(links.incarnation(&hello(2, 1, 0)), Incarnation::Same));
+    assert_eq!(links.of_other_instance(&hello(2, 1, 0)).count(), 0);
     links.add(link(1, Direction::Inbound, 5), start);
-    assert!(matches!(links.incarnation(&hello(2, 1, 7)), Incarnation::Same));
-    assert!(matches!(links.incarnation(&hello(2, 2, 7)), Incarnation::Later));
-    assert!(matches!(links.incarnation(&hello(2, 0, 7)), Incarnation::Duplicate(_)));
-    let duplicate = Hello { instance: 99, ..hello(2, 1, 7) };
-    assert!(
-        matches!(links.incarnation(&duplicate), Incarnation::Duplicate(_)),
-        "two agents have the same UID"
-    );
+    assert_eq!(links.of_other_instance(&hello(2, 1, 7)).count(), 0);
+    for uid in 0..3 {
+        assert_eq!(links.of_other_instance(&Hello { instance: 99, ..hello(2, uid, 7) }).count(), 1);
+    }
     assert_eq!(links.remove_all(name(2)).len(), 1);
     assert!(links.by_id(LinkId(1)).is_none() && links.count() == 0);
 }

@@ -39,35 +39,39 @@ fn free_count_is_published_late_unless_it_reaches_zero() {
 #[test]
 fn record_of_an_earlier_start_is_replaced() {
     let mut own = own();
-    assert_eq!(own.on_conflicting_record(&record(1, 4, 900, &[]), now()), ConflictAction::Ignore);
-    assert_eq!(own.on_conflicting_record(&record(1, 5, 900, &[]), now()), ConflictAction::Publish);
+    assert_eq!(own.on_conflicting_record(&record(1, 4, 900, &[]), true, now()), ConflictAction::Ignore);
+    assert_eq!(own.on_conflicting_record(&record(1, 5, 900, &[]), true, now()), ConflictAction::Publish);
     assert_eq!((own.record().uid, own.record().version), (PeerUid(6), RecordVersion(1)));
-    assert_eq!(own.on_conflicting_record(&record(1, 8, 3, &[]), now()), ConflictAction::Publish);
+    assert_eq!(own.on_conflicting_record(&record(1, 8, 3, &[]), true, now()), ConflictAction::Publish);
     assert_eq!(own.record().uid, PeerUid(9));
 }
 
 #[test]
 fn invented_records_do_not_exhaust_the_counters() {
     let (mut own, start) = (own(), now());
-    assert_eq!(own.on_conflicting_record(&record(1, u64::MAX, u64::MAX, &[]), start), ConflictAction::Ignore);
-    assert_eq!(own.on_conflicting_record(&record(1, 5, u64::MAX, &[]), start), ConflictAction::Publish);
+    assert_eq!(
+        own.on_conflicting_record(&record(1, u64::MAX, u64::MAX, &[]), true, start),
+        ConflictAction::Ignore
+    );
+    assert_eq!(own.on_conflicting_record(&record(1, 5, u64::MAX, &[]), true, start), ConflictAction::Publish);
     assert!(own.update(&LocalInfo::default(), links(&[2]), start));
     assert_eq!((own.record().uid, own.record().version), (PeerUid(6), RecordVersion(2)));
 }
 
 #[test]
 fn another_running_agent_is_reported_and_no_longer_answered() {
-    let (mut own, start) = (own(), now());
-    let mut actions = Vec::new();
-    for round in 1..50 {
-        actions.push(own.on_conflicting_record(&record(1, 5 * round, 1000, &[]), start));
+    for (is_settled, answers) in [(true, MAX_CONFLICTS), (false, MAX_CLONE_CONFLICTS)] {
+        let (mut own, start) = (own(), now());
+        let other = |round: usize| record(1, 10 * round as u64, 1000, &[]);
+        for round in 1..=answers {
+            assert_eq!(own.on_conflicting_record(&other(round), is_settled, start), ConflictAction::Publish);
+        }
+        assert_eq!(own.on_conflicting_record(&other(99), is_settled, start), ConflictAction::GiveUp);
+        own.note_duplicate("there".to_owned(), start);
+        assert_eq!(own.on_conflicting_record(&other(99), true, start), ConflictAction::GiveUp);
+        let later = start + CONFLICT_WINDOW;
+        assert_eq!(own.on_conflicting_record(&other(99), is_settled, later), ConflictAction::Publish);
     }
-    assert_eq!(actions.iter().filter(|&action| *action == ConflictAction::Publish).count(), MAX_CONFLICTS);
-    assert_eq!(actions.iter().filter(|&action| *action == ConflictAction::GiveUp).count(), 1);
-    assert_eq!(
-        own.on_conflicting_record(&record(1, 999, 1, &[]), start + CONFLICT_WINDOW),
-        ConflictAction::Publish
-    );
 }
 
 #[test]

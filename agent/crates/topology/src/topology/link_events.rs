@@ -1,28 +1,41 @@
 //! Handles connections that become links, and links that end.
 
-use std::fmt::Write as _;
 use std::time::Instant;
 
 use weave_proto::PeerName;
-use weave_proto::peer::{Message, Refusal, RefusalCode, WireVersion};
+use weave_proto::peer::{Refusal, RefusalCode, WireVersion};
 
 use super::Topology;
-use crate::hello::{HelloSide, check_hellos, duplicate_identity_refusal};
-use crate::links::{Incarnation, Link};
+use crate::hello::{HelloSide, check_hellos, with_original};
+use crate::links::Link;
 use crate::rejections::Rejection;
 use crate::{Direction, LinkId, LinkUp, Notice, Output, Reason, link_limit};
 
 impl Topology {
+    /// Makes a link of a connection, refuses it, or makes it wait as a [contender](super::contenders).
+    pub(super) fn on_connection(&mut self, up: LinkUp, now: Instant) {
+        let version = match self.check_link(&up) {
+            Ok(version) => version,
+            Err(refusal) => return self.refuse_link(&up, refusal, now),
+        };
+        if self.links.of_other_instance(&up.hello).any(|link| link.addr == up.addr) {
+            for old in self.links.remove_all(up.hello.name) {
+                let text = format!("peer {} has started again", old.peer());
+                self.close(&old, Refusal { code: RefusalCode::Duplicate, text });
+            }
+        }
+        if self.links.of_other_instance(&up.hello).next().is_some() {
+            self.add_contender(up);
+        } else {
+            self.accept_link(up, version, now);
+        }
+    }
+
     /// Returns the wire version for a new link, or the reason to refuse it.
-    pub(super) fn check_link(&self, up: &LinkUp) -> Result<WireVersion, Refusal> {
+    fn check_link(&self, up: &LinkUp) -> Result<WireVersion, Refusal> {
         let theirs = HelloSide { hello: &up.hello, key: up.key };
         let known = self.peers.record(up.hello.name).map(|record| record.key);
         let version = check_hellos(HelloSide { hello: &self.hello, key: self.key }, theirs, known)?;
-        if let Incarnation::Duplicate(existing) = self.links.incarnation(&up.hello) {
-            let mut refusal = duplicate_identity_refusal(existing.side(), theirs);
-            let _ = write!(refusal.text, " (the other one is at {})", existing.addr.ip());
-            return Err(refusal);
-        }
         if up.direction == Direction::Inbound && self.connector.is_full_for(up.hello.name, self.view()) {
             return Err(link_limit::refusal(self.me(), &self.hello.nickname, self.links.count()));
         }
@@ -30,13 +43,7 @@ impl Topology {
     }
 
     /// Adds a pending link, and sends the first messages on it.
-    pub(super) fn accept_link(&mut self, up: LinkUp, version: WireVersion, now: Instant) {
-        if matches!(self.links.incarnation(&up.hello), Incarnation::Later) {
-            for old in self.links.remove_all(up.hello.name) {
-                let text = format!("peer {} has started again", old.peer());
-                self.close(&old, Refusal { code: RefusalCode::Duplicate, text });
-            }
-        }
+    fn accept_link(&mut self, up: LinkUp, version: WireVersion, now: Instant) {
         let dial = up.dial;
         let link = Link::new(self.me(), up, version, now);
         self.connector.on_link(dial, &link, now);
@@ -60,7 +67,11 @@ impl Topology {
     }
 
     pub(super) fn refuse_link(&mut self, up: &LinkUp, refusal: Refusal, now: Instant) {
-        self.warn_duplicate_holders(up, &refusal, now);
+        // If two agents with one key meet, the clone is the one that dials and that no peer has accepted.
+        let has_own_key = up.key == self.key && refusal.code == RefusalCode::NameCollision;
+        if has_own_key && up.direction == Direction::Outbound && self.links.in_use().next().is_none() {
+            self.report_duplicate_identity(with_original(refusal.clone(), up.addr).text, now);
+        }
         let reason = Reason::from(&refusal);
         let is_new = match (up.direction, up.dial) {
             (Direction::Outbound, Some(dial)) => {
@@ -79,26 +90,6 @@ impl Topology {
             self.outputs.push_back(Output::Notify(Notice::Refused { addr: up.addr, refusal }));
         }
         self.outputs.push_back(Output::Close { link: up.link, refusal });
-    }
-
-    /// If two agents have the same identity, the refusal informs only the second one. So this warns the first one, which may
-    /// be this peer. Neither of them may go on as the only holder.
-    fn warn_duplicate_holders(&mut self, up: &LinkUp, refusal: &Refusal, now: Instant) {
-        if refusal.code != RefusalCode::NameCollision {
-            return;
-        }
-        if up.key == self.key {
-            let text = format!("{} (the other one is at {})", refusal.text, up.addr.ip());
-            self.report_duplicate_identity(text, now);
-        } else if let Incarnation::Duplicate(existing) = self.links.incarnation(&up.hello)
-            && existing.key == up.key
-            && existing.is_confirmed()
-        {
-            let theirs = HelloSide { hello: &up.hello, key: up.key };
-            let mut warning = duplicate_identity_refusal(existing.side(), theirs);
-            let _ = write!(warning.text, " (the other one is at {})", up.addr.ip());
-            self.outputs.push_back(Output::Send { link: existing.id, message: Message::Warning(warning) });
-        }
     }
 
     pub(super) fn close(&mut self, link: &Link, refusal: Refusal) {

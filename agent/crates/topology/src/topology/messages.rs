@@ -2,10 +2,11 @@
 
 use std::time::Instant;
 
-use weave_proto::peer::{Digest, Message, PeerRecord, RefusalCode, Unicast};
+use weave_proto::peer::{Digest, Message, PeerRecord, Refusal, RefusalCode, Unicast};
 use weave_proto::{Nickname, PeerKey, PeerName};
 
 use super::Topology;
+use crate::hello::CLONE_REMEDY;
 use crate::own_record::ConflictAction;
 use crate::peers::{MAX_REPORTED, MergeOutcome, is_invented, link_to, validate};
 use crate::{LinkId, Notice, Output, Reason, RejectedGossip, gossip};
@@ -29,6 +30,7 @@ impl Topology {
             if let Some(what) = problem {
                 result = Err(RejectedGossip::Malformed { from, about: record.name, what });
             } else if record.name == self.me() {
+                self.refuse_contenders(link, now);
                 self.on_own_record(&record, now);
             } else if !self.on_record(link, from, record, now) {
                 result = Err(RejectedGossip::Crowded { from });
@@ -90,7 +92,7 @@ impl Topology {
         if record.key != self.key {
             return self.report_collision(self.me(), self.key, record.key, record.nickname.clone());
         }
-        match self.own.on_conflicting_record(record, now) {
+        match self.own.on_conflicting_record(record, self.links.is_settled(now), now) {
             ConflictAction::Ignore => {}
             ConflictAction::Publish => {
                 if self.hello.uid != self.own.record().uid {
@@ -101,8 +103,7 @@ impl Topology {
             }
             ConflictAction::GiveUp => {
                 let text = format!(
-                    "another running agent, on {}, has this peer's identity {}; stop one of the two, remove its data \
-                     directory and start it again, so that it gets an identity of its own",
+                    "another running agent, on {}, has this peer's identity {}; {CLONE_REMEDY}",
                     record.nickname,
                     self.me()
                 );
@@ -118,7 +119,17 @@ impl Topology {
         }
     }
 
-    /// Learns from a refusal or a warning that another agent runs with this peer's identity.
+    /// Handles the warning of an older release, which has refused another agent with this peer's identity.
+    ///
+    /// Such a peer prefers the larger UID, so it may have refused the original. This agent goes on only if its links are older
+    /// than the conflict.
+    pub(super) fn on_warning(&mut self, warning: &Refusal, now: Instant) {
+        if !self.links.is_settled(now) || self.own.duplicate_holder(now).is_some() {
+            self.check_refusal(&Reason::from(warning), now);
+        }
+    }
+
+    /// Learns from a refusal that another agent runs with this peer's identity.
     pub(super) fn check_refusal(&mut self, reason: &Reason, now: Instant) {
         if reason.refused == Some(RefusalCode::NameCollision) {
             self.report_duplicate_identity(reason.text.clone(), now);

@@ -74,7 +74,7 @@ proptest! {
             }
             while topology.poll_output().is_some() {}
         }
-        let mut dials = std::collections::BTreeMap::new();
+        let mut dials = BTreeMap::new();
         let end = now + Duration::from_secs(600);
         let mut wakes = 0;
         while let Some((at, _)) = topology.poll_timeout().filter(|&(at, _)| at < end) {
@@ -424,6 +424,37 @@ fn removed_peer_is_refused_and_forgotten() {
     assert_eq!(topology.known_peers().count(), 0);
 }
 
+#[test]
+fn only_the_reply_to_the_probe_refuses_a_contender() {
+    let start = now();
+    let mut topology = Topology::new(config(), 1, start);
+    add_link(&mut topology, 2, start);
+    drain(&mut topology);
+    let mut up = LinkUp { addr: addr(9), ..link_up(9, Direction::Inbound, 2, 3, 4) };
+    up.hello.instance += 1;
+    topology.handle_link_up(up, start);
+    let probe = Output::Send { link: LinkId(2), message: Message::RecordRequest(vec![name(1)]) };
+    assert_eq!(drain(&mut topology), [probe]);
+    let is_refusal = |output: &Output| matches!(output, Output::Close { link: LinkId(9), .. });
+    for (about, is_reply) in [(record(2, 1, 2, &[1]), false), (topology.own_record().clone(), true)] {
+        topology.handle_message(LinkId(2), Message::Topology(vec![about]), start).unwrap();
+        assert_eq!(drain(&mut topology).iter().any(is_refusal), is_reply);
+    }
+}
+
+#[test]
+fn warning_stops_only_an_agent_whose_links_are_new() {
+    for (seconds, stops) in [(1, true), (10, false)] {
+        let start = now();
+        let mut topology = Topology::new(config(), 1, start);
+        add_link(&mut topology, 2, start);
+        let warning = Refusal { code: RefusalCode::NameCollision, text: "two agents".to_owned() };
+        let later = start + Duration::from_secs(seconds);
+        topology.handle_message(LinkId(2), Message::Warning(warning), later).unwrap();
+        assert_eq!(topology.duplicate_identity(later).is_some(), stops);
+    }
+}
+
 fn apply(topology: &mut Topology, event: Event, now: &mut Instant) {
     let refused =
         |code: Option<u32>| Reason { refused: code.map(RefusalCode::from), ..Reason::from("failed") };
@@ -431,7 +462,8 @@ fn apply(topology: &mut Topology, event: Event, now: &mut Instant) {
         Event::Up { link, other, inbound, uid } => {
             let direction = if inbound { Direction::Inbound } else { Direction::Outbound };
             let mut up = link_up(link, direction, other, link, link + 1);
-            up.hello.uid = PeerUid(uid);
+            (up.hello.uid, up.hello.instance) = (PeerUid(uid), uid);
+            up.addr.set_port(6783 + u16::from(inbound));
             up.dial = (!inbound).then_some(DialId(link));
             if topology.peer_of(LinkId(link)).is_none() {
                 topology.handle_link_up(up, *now);

@@ -1,0 +1,101 @@
+//! Distinguishes a restarted agent from a clone: an agent with a copy of a running agent's store.
+//!
+//! Both connect with the key of a linked peer and another instance number. Their UIDs prove nothing: a clone's may be larger,
+//! and a restored store's smaller. So the existing link decides. The new connection is a *contender* until then:
+//!
+//! | the existing link | the contender |
+//! |---|---|
+//! | has the contender's address and port, which two agents cannot share | replaces it at once |
+//! | replies to a probe | is refused, and gives out no addresses |
+//! | ends, at most 2 s after the probe if its agent is gone | becomes a link |
+//!
+//! The probe is a request for this peer's own record. Every release replies to it. Other messages do not count as a reply,
+//! because an agent may have sent them before it ended.
+
+use std::collections::BTreeSet;
+use std::time::Instant;
+
+use weave_proto::peer::Message;
+
+use super::Topology;
+use crate::hello::{HelloSide, duplicate_identity_refusal, with_original};
+use crate::{LinkId, LinkUp, Output, Reason};
+
+/// The maximum number of messages that are kept per contender. An agent sends a record, a digest and possibly a probe before
+/// its link is accepted. Later messages are repeated digests.
+const MAX_KEPT_MESSAGES: usize = 4;
+
+/// A connection that waits while another agent with the same identity has a link.
+#[derive(Debug)]
+pub(super) struct Contender {
+    up: LinkUp,
+    received: Vec<Message>,
+}
+
+impl Contender {
+    /// Keeps a message until the connection becomes a link.
+    pub(super) fn keep(&mut self, message: Message) {
+        if self.received.len() < MAX_KEPT_MESSAGES {
+            self.received.push(message);
+        }
+    }
+}
+
+impl Topology {
+    /// Makes a connection wait, and probes the links that it would replace.
+    pub(super) fn add_contender(&mut self, up: LinkUp) {
+        self.contenders.insert(up.link, Contender { up, received: Vec::new() });
+        self.probe_contested_links();
+    }
+
+    /// Sends a probe on each link that a contender waits for.
+    pub(super) fn probe_contested_links(&mut self) {
+        let hellos = self.contenders.values().map(|contender| &contender.up.hello);
+        let links: BTreeSet<LinkId> =
+            hellos.flat_map(|hello| self.links.of_other_instance(hello)).map(|link| link.id).collect();
+        let probe = |link| Output::Send { link, message: Message::RecordRequest(vec![self.hello.name]) };
+        self.outputs.extend(links.into_iter().map(probe));
+    }
+
+    /// Handles the reply to a probe: refuses the contenders for this link's identity.
+    pub(super) fn refuse_contenders(&mut self, link: LinkId, now: Instant) {
+        let Some(original) = self.links.by_id(link).cloned() else { return };
+        let is_clone = |(_, Contender { up, .. }): &(LinkId, Contender)| {
+            up.hello.name == original.peer() && up.hello.instance != original.hello.instance
+        };
+        let (clones, others): (Vec<_>, Vec<_>) =
+            std::mem::take(&mut self.contenders).into_iter().partition(is_clone);
+        self.contenders.extend(others);
+        for (_, Contender { up, .. }) in clones {
+            let refusal =
+                duplicate_identity_refusal(original.side(), HelloSide { hello: &up.hello, key: up.key });
+            self.refuse_link(&up, with_original(refusal, original.addr), now);
+        }
+    }
+
+    /// Handles the contenders whose peer has no link of another instance any more, like new connections.
+    pub(super) fn admit_contenders(&mut self, now: Instant) {
+        let is_free = |topology: &Self, contender: &Contender| {
+            topology.links.of_other_instance(&contender.up.hello).next().is_none()
+        };
+        while let Some((&id, _)) = self.contenders.iter().find(|(_, contender)| is_free(self, contender))
+            && let Some(Contender { up, received }) = self.contenders.remove(&id)
+        {
+            self.on_connection(up, now);
+            for message in received {
+                if let Err(error) = self.on_message(id, message, now) {
+                    tracing::debug!(%error, "ignoring an early message of a new link");
+                }
+            }
+            // The remaining contenders for this identity wait for the new link.
+            self.probe_contested_links();
+        }
+    }
+
+    /// Forgets a contender whose connection has ended.
+    pub(super) fn on_contender_ended(&mut self, link: LinkId, reason: Reason, now: Instant) {
+        if let Some(dial) = self.contenders.remove(&link).and_then(|contender| contender.up.dial) {
+            self.connector.on_dial_failed(dial, reason, &mut self.rng, now);
+        }
+    }
+}
