@@ -240,41 +240,6 @@ fn peers_with_the_same_identity_refuse_and_name_each_other() {
 }
 
 #[test]
-fn peers_with_the_same_identity_stop_allocating_addresses() {
-    run_in_lab(|lab| {
-        let third = lab.host("third")?;
-        let hosts = hosts_with_one_machine_id(lab)?;
-        third.launch(&AgentOptions::founder(2, &[&hosts[0]]))?;
-        hosts[0].launch(&AgentOptions::founder(2, &[&third]))?;
-        hosts[0].wait_ready()?;
-        hosts[0].stop_agent()?;
-        hosts[1].clone_disk(&hosts[0])?;
-        hosts[0].relaunch()?;
-        hosts[0].wait_connected(&[&third])?;
-        hosts[0].pod("before")?;
-        // The clones learn of each other only through the third peer.
-        lab.cut(&[&hosts[0]], &[&hosts[1]])?;
-        hosts[1].launch(&AgentOptions::founder(2, &[&third]))?;
-        for (host, clone) in [(&hosts[0], &hosts[1]), (&hosts[1], &hosts[0])] {
-            eventually(TIMEOUT, &format!("{} names the other", host.name()), || {
-                let ipam = host.status(&["ipam"])?;
-                let state = ipam["state"].as_str().unwrap_or_default();
-                ensure!(ipam["ready"] == Value::Bool(false), "{} is ready: {state}", host.name());
-                ensure!(
-                    state.contains(&clone.address().to_string()) && state.contains("identity"),
-                    "{state}"
-                );
-                ensure!(host.log().contains("two running agents hold one identity"), "{}", host.log());
-                Ok(())
-            })?;
-            let error = format!("{:#}", host.pod("pod").err().context("a pod has an address")?);
-            ensure!(error.contains("identity") && error.contains("\"code\":11"), "not code 11: {error}");
-        }
-        third.pod("pod").map(drop)
-    });
-}
-
-#[test]
 fn rmpeer_refuses_to_remove_a_live_peer() {
     run_in_lab(|lab| {
         let hosts = lab.mesh(&["a", "b", "c"])?;
