@@ -39,7 +39,6 @@ mod quic;
 mod quic_link;
 mod record_receiver;
 mod shared;
-mod snapshot;
 mod socket;
 mod table;
 mod worker;
@@ -52,6 +51,7 @@ use std::sync::{Arc, Mutex};
 use std::thread::JoinHandle;
 use std::time::Instant;
 
+use arc_swap::ArcSwap;
 use rustix::event::EventfdFlags;
 use weave_proto::PeerName;
 use weave_proto::local::status::SessionStatus;
@@ -59,7 +59,6 @@ use weave_proto::local::status::SessionStatus;
 use self::engine_state::{EngineState, ProbeRequest};
 use self::record_receiver::RecordReceiver;
 use self::shared::{Shared, Worker};
-use self::snapshot::SnapshotCell;
 use self::socket::Socket;
 use self::table::Table;
 use super::tun::Tun;
@@ -116,7 +115,7 @@ impl Engine {
             .map_err(|error| EngineError::Start(error.into()))?;
         let shared = Arc::new(Shared {
             name,
-            table: Arc::new(SnapshotCell::new(Table::default())),
+            table: Arc::new(ArcSwap::from_pointee(Table::default())),
             state: Mutex::new(EngineState::new(name)),
             count: Counters::default(),
             wake,

@@ -6,13 +6,13 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
+use arc_swap::{ArcSwap, Cache};
 use weave_sleeve::encapsulate::{EncapsulateError, Encapsulator, SendParams};
 use weave_sleeve::segment::TunPacket;
 use weave_sleeve::vnet::VNET_LEN;
 
 use super::endpoint::EndpointWriter;
 use super::shared::{Shared, Worker};
-use super::snapshot::SnapshotReader;
 use super::socket::Socket;
 use super::table::{SendRoute, Table};
 use crate::dataplane::tun::Queue;
@@ -28,7 +28,9 @@ pub(super) struct Outbound {
     tun: Arc<Queue>,
     socket: Arc<Socket>,
     shared: Arc<Shared>,
-    table: SnapshotReader<Table>,
+    table: Arc<Table>,
+    /// Checking it for a new table costs one atomic load.
+    newest_table: Cache<Arc<ArcSwap<Table>>, Arc<Table>>,
     encapsulator: Encapsulator,
     buffer: Box<[u8]>,
     /// The route of the packets in the present batch.
@@ -38,9 +40,19 @@ pub(super) struct Outbound {
 impl Outbound {
     pub(super) fn new(worker: Worker) -> Self {
         let Worker { queue, tun, socket, shared } = worker;
-        let table = SnapshotReader::new(&shared.table);
+        let (table, newest_table) = (shared.table.load_full(), Cache::new(Arc::clone(&shared.table)));
         let buffer = vec![0; BUFFER_LEN].into_boxed_slice();
-        Self { queue, tun, socket, shared, table, encapsulator: Encapsulator::new(), buffer, route: None }
+        Self {
+            queue,
+            tun,
+            socket,
+            shared,
+            table,
+            newest_table,
+            encapsulator: Encapsulator::new(),
+            buffer,
+            route: None,
+        }
     }
 
     /// Reads up to `most` packets from the device, and sends them. Returns true if the device is empty.
@@ -69,13 +81,13 @@ impl Outbound {
     }
 
     fn packet(&mut self, frame: &mut [u8]) {
-        if self.table.is_stale() {
+        if !Arc::ptr_eq(self.newest_table.load(), &self.table) {
             self.flush();
-            self.table.refresh();
+            self.table = Arc::clone(self.newest_table.load());
         }
         let count = &self.shared.count;
         let Ok(packet) = TunPacket::parse(frame) else { return count.not_taken.one() };
-        let table = Arc::clone(self.table.value());
+        let table = Arc::clone(&self.table);
         let owner = table.ranges.lookup(packet.inner.destination(packet.bytes));
         let Some(peer) = owner.and_then(|slot| table.peers.get(slot as usize)) else {
             return count.no_route.one();

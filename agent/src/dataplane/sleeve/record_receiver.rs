@@ -7,6 +7,7 @@ use std::net::IpAddr;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, PoisonError};
 
+use arc_swap::{ArcSwap, Cache};
 use weave_sleeve::decapsulate::{Coalescing, Decapsulator, Opened, PacketSink, Record};
 use weave_sleeve::ecn::Ecn;
 use weave_sleeve::encapsulate::Batch;
@@ -19,7 +20,6 @@ use weave_sleeve::vnet::{Gso, VnetHeader};
 use super::counters::Counters;
 use super::endpoint::RecordSource;
 use super::shared::{Event, Shared, Worker};
-use super::snapshot::SnapshotReader;
 use super::socket::Socket;
 use super::table::{ReceiveSession, Table};
 use crate::dataplane::tun::Queue;
@@ -38,7 +38,9 @@ pub(super) struct RecordReceiver {
     tun: Arc<Queue>,
     socket: Arc<Socket>,
     shared: Arc<Shared>,
-    table: SnapshotReader<Table>,
+    table: Arc<Table>,
+    /// Checking it for a new table costs one atomic load.
+    newest_table: Cache<Arc<ArcSwap<Table>>, Arc<Table>>,
     decapsulator: Decapsulator,
     coalescing: Coalescing,
     delivered: DeliveredCounts,
@@ -144,7 +146,7 @@ pub(super) fn refuse_gso(tun: &Queue, count: &Counters, frame: &mut [u8]) -> Coa
 impl RecordReceiver {
     pub(super) fn new(worker: &Worker) -> Self {
         let Worker { tun, socket, shared, .. } = worker.clone();
-        let table = SnapshotReader::new(&shared.table);
+        let (table, newest_table) = (shared.table.load_full(), Cache::new(Arc::clone(&shared.table)));
         // Writing GSO packets needs no offload of the device, only a kernel that supports them. The first write shows
         // it.
         let coalescing = Coalescing { tcp: true, udp: true };
@@ -153,6 +155,7 @@ impl RecordReceiver {
             socket,
             shared,
             table,
+            newest_table,
             decapsulator: Decapsulator::new(coalescing),
             coalescing,
             delivered: DeliveredCounts::default(),
@@ -161,14 +164,14 @@ impl RecordReceiver {
 
     /// Handles a run. Relay frames for other peers are changed in place and forwarded.
     pub(super) fn batch(&mut self, datagrams: &mut [u8], meta: &RecvMeta) {
-        if self.table.is_stale() {
+        if !Arc::ptr_eq(self.newest_table.load(), &self.table) {
             self.flush();
-            self.table.refresh();
+            self.table = Arc::clone(self.newest_table.load());
         }
         let count = &self.shared.count;
         count.batches_received.one();
         count.bytes_received.add(datagrams.len() as u64);
-        let table = Arc::clone(self.table.value());
+        let table = Arc::clone(&self.table);
         let mut rest = datagrams;
         while !rest.is_empty() {
             let framed = RelayHeader::is_relay_frame(rest);
@@ -185,7 +188,7 @@ impl RecordReceiver {
 
     /// Writes the packet that is still being coalesced. Must be called when there is nothing more to receive.
     pub(super) fn flush(&mut self) {
-        let table = Arc::clone(self.table.value());
+        let table = Arc::clone(&self.table);
         // The slot is not used here, because the packet's source address is already checked.
         let (count, coalescing, delivered) = (&self.shared.count, &mut self.coalescing, &mut self.delivered);
         let mut device = DeviceWriter {

@@ -6,13 +6,13 @@ use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Instant;
 
+use arc_swap::ArcSwap;
 use weave_proto::PeerName;
 
 use super::counters::Counters;
 use super::endpoint::RecordSource;
 use super::engine_state::EngineState;
 use super::quic_link::QuicLink;
-use super::snapshot::SnapshotCell;
 use super::socket::Socket;
 use super::table::{ReceiveSession, Table};
 use crate::dataplane::tun::Queue;
@@ -74,7 +74,7 @@ pub(super) struct Worker {
 pub(super) struct Shared {
     /// This node.
     pub(super) name: PeerName,
-    pub(super) table: Arc<SnapshotCell<Table>>,
+    pub(super) table: Arc<ArcSwap<Table>>,
     pub(super) state: Mutex<EngineState>,
     /// Counts the events without a known peer, and the reads and writes of the device.
     pub(super) count: Counters,
@@ -96,7 +96,7 @@ impl Shared {
         let mut state = self.state();
         change(&mut state);
         if let Some(table) = state.take_table() {
-            self.table.replace(table);
+            self.table.store(Arc::new(table));
         }
     }
 
