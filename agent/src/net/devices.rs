@@ -4,9 +4,9 @@ use std::io::ErrorKind;
 
 use netlink_packet_route::RouteNetlinkMessage;
 use netlink_packet_route::link::{InfoKind, LinkAttribute, LinkInfo};
-use rtnetlink::LinkUnspec;
 use rustix::io::Errno;
 
+use super::messages::link_by_name;
 use super::{ChangeRequest, NetError, Netlink, errno, observe};
 
 /// The kinds of devices without which no pod can be attached or reached.
@@ -23,8 +23,7 @@ pub(crate) fn missing_devices() -> Result<Vec<&'static str>, NetError> {
     let route = Netlink::open_route()?;
     let mut missing = Vec::new();
     for (name, kind) in KINDS {
-        let mut message = LinkUnspec::new_with_name("weavedoctor").build();
-        message.attributes.push(LinkAttribute::LinkInfo(vec![LinkInfo::Kind(kind)]));
+        let mut message = link_by_name("weavedoctor", [LinkAttribute::LinkInfo(vec![LinkInfo::Kind(kind)])]);
         // A kind that exists refuses a MAC address of this length. An unknown kind is refused before.
         message.attributes.push(LinkAttribute::Address(vec![0]));
         let step = format!("ask the kernel for devices of the kind {name}");

@@ -1,22 +1,20 @@
 //! Translates steps of a plan into netlink messages.
 
 use std::collections::BTreeMap;
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv6Addr};
 
 use netlink_packet_core::{NLM_F_ACK, NLM_F_CREATE, NLM_F_EXCL, NLM_F_REPLACE};
 use netlink_packet_route::address::{AddressAttribute, AddressFlags, AddressMessage};
 use netlink_packet_route::link::{
-    AfSpecInet6, AfSpecUnspec, BridgeStpState, In6AddrGenMode, InfoKind, LinkAttribute, LinkExtentMask,
-    LinkFlags, LinkMessage,
+    AfSpecInet6, AfSpecUnspec, BridgeStpState, In6AddrGenMode, InfoBridge, InfoBridgePort, InfoData,
+    InfoKind, InfoPortData, InfoPortKind, InfoVeth, InfoVxlan, LinkAttribute, LinkExtentMask, LinkFlags,
+    LinkInfo, LinkMessage,
 };
 use netlink_packet_route::neighbour::{NeighbourAttribute, NeighbourFlags, NeighbourMessage, NeighbourState};
 use netlink_packet_route::route::{
-    RouteAttribute, RouteHeader, RouteMessage, RouteMetric, RouteProtocol, RouteScope, RouteType,
+    RouteAttribute, RouteFlags, RouteHeader, RouteMessage, RouteMetric, RouteProtocol, RouteScope, RouteType,
 };
 use netlink_packet_route::{AddressFamily, RouteNetlinkMessage};
-use rtnetlink::{
-    LinkBridge, LinkBridgePort, LinkMessageBuilder, LinkUnspec, LinkVeth, LinkVxlan, RouteMessageBuilder,
-};
 use weave_proto::Cidr;
 
 use super::desired::{Link, LinkKind, Route, RouteKey};
@@ -46,8 +44,7 @@ pub(super) fn messages(step: &Step, indices: &Indices, ipv6: bool) -> Result<Vec
         Step::CreateLink { name, link } => create_link(name, link),
         Step::AdjustLink { name, change } => change_link(index(name)?, change),
         Step::DeleteLink { name, .. } => {
-            let message = LinkUnspec::new_with_index(index(name)?).build();
-            vec![encode(RouteNetlinkMessage::DelLink(message), 0)]
+            vec![encode(RouteNetlinkMessage::DelLink(link_by_index(index(name)?, [])), 0)]
         }
         Step::AddAddress { link, address } => {
             vec![encode(RouteNetlinkMessage::NewAddress(address_message(index(link)?, *address)), CREATE)]
@@ -64,7 +61,7 @@ pub(super) fn messages(step: &Step, indices: &Indices, ipv6: bool) -> Result<Vec
             vec![encode(RouteNetlinkMessage::NewRoute(route_message(*key, route, &index)?), REPLACE)]
         }
         Step::DeleteRoute { key, route } => {
-            let mut message = route_builder(*key).kind(RouteType::Unspec).scope(RouteScope::NoWhere).build();
+            let mut message = route_by_key(*key, RouteType::Unspec, RouteScope::NoWhere);
             // Another pod may have the address now. Its route uses another link.
             if let Some(link) = route.link() {
                 message.attributes.push(RouteAttribute::Oif(index(link)?));
@@ -104,9 +101,8 @@ pub(super) fn messages(step: &Step, indices: &Indices, ipv6: bool) -> Result<Vec
 
 /// Returns the requests that create a veth pair and set both ends up.
 pub(super) fn create_veth(name: &str, peer: &str) -> [Vec<u8>; 2] {
-    let message = LinkVeth::new(name, peer).up().build();
-    let up = LinkUnspec::new_with_name(peer).up().build();
-    [encode(RouteNetlinkMessage::NewLink(message), CREATE), encode(RouteNetlinkMessage::NewLink(up), 0)]
+    let veth = link_info(InfoKind::Veth, InfoData::Veth(InfoVeth::Peer(link_by_name(peer, []))));
+    [new_link(up(link_by_name(name, [veth])), CREATE), new_link(up(link_by_name(peer, [])), 0)]
 }
 
 /// Requests all links, without their statistics, which are most of the data.
@@ -173,33 +169,48 @@ fn encode(message: RouteNetlinkMessage, flags: u16) -> Vec<u8> {
     route::encode(message, NLM_F_ACK | flags)
 }
 
+fn new_link(message: LinkMessage, flags: u16) -> Vec<u8> {
+    encode(RouteNetlinkMessage::NewLink(message), flags)
+}
+
+fn link_by_index(index: u32, attributes: impl IntoIterator<Item = LinkAttribute>) -> LinkMessage {
+    let mut message = LinkMessage::default();
+    message.header.index = index;
+    message.attributes.extend(attributes);
+    message
+}
+
+pub(super) fn link_by_name(name: &str, attributes: impl IntoIterator<Item = LinkAttribute>) -> LinkMessage {
+    link_by_index(0, [LinkAttribute::IfName(name.to_owned())].into_iter().chain(attributes))
+}
+
+/// Makes the message set its link up.
+const fn up(mut message: LinkMessage) -> LinkMessage {
+    message.header.flags = LinkFlags::Up;
+    message.header.change_mask = LinkFlags::Up;
+    message
+}
+
+fn link_info(kind: InfoKind, data: InfoData) -> LinkAttribute {
+    LinkAttribute::LinkInfo(vec![LinkInfo::Kind(kind), LinkInfo::Data(data)])
+}
+
 fn create_link(name: &str, link: &Link) -> Vec<Vec<u8>> {
-    let mac = link.mac.0.to_vec();
-    let create = |mut message: LinkMessage| {
-        message.attributes.push(LinkAttribute::Group(link.kind.group()));
-        encode(RouteNetlinkMessage::NewLink(message), CREATE)
+    let create = |info, mtu| {
+        let (mac, group) =
+            (LinkAttribute::Address(link.mac.0.to_vec()), LinkAttribute::Group(link.kind.group()));
+        new_link(up(link_by_name(name, [mac, LinkAttribute::Mtu(mtu), group, info])), CREATE)
     };
     match link.kind {
-        LinkKind::Bridge => {
-            // A bridge has the smallest MTU of its ports, until its MTU is changed once. Setting it at creation, or to
-            // the current value, does not count. So create the bridge with another MTU, and then change it.
-            let other = link.mtu - 1;
-            let mut fixed = LinkUnspec::new_with_name(name).mtu(link.mtu).build();
-            fixed.header.change_mask = LinkFlags::empty();
-            vec![
-                create(bridge_settings(LinkBridge::new(name)).address(mac).mtu(other).build()),
-                encode(RouteNetlinkMessage::NewLink(fixed), 0),
-            ]
-        }
-        LinkKind::Vxlan => {
-            vec![create(vxlan_settings(LinkVxlan::new(name, VXLAN_ID)).address(mac).mtu(link.mtu).build())]
-        }
-        LinkKind::Vxlan6 => {
-            // The local address `::` makes the device use an IPv6 socket.
-            let any = std::net::Ipv6Addr::UNSPECIFIED;
-            let vxlan = vxlan_settings(LinkVxlan::new(name, VXLAN_ID)).local6(any);
-            vec![create(vxlan.address(mac).mtu(link.mtu).build())]
-        }
+        // A bridge has the smallest MTU of its ports, until its MTU is changed once. Setting it at creation, or to the
+        // current value, does not count. So create the bridge with another MTU, and then change it.
+        LinkKind::Bridge => vec![
+            create(link_info(InfoKind::Bridge, InfoData::Bridge(bridge_settings())), link.mtu - 1),
+            new_link(link_by_name(name, [LinkAttribute::Mtu(link.mtu)]), 0),
+        ],
+        LinkKind::Vxlan => vec![create(vxlan_info(None), link.mtu)],
+        // The local address `::` makes the device use an IPv6 socket.
+        LinkKind::Vxlan6 => vec![create(vxlan_info(Some(Ipv6Addr::UNSPECIFIED)), link.mtu)],
         // The data plane creates it. A plan has no step for it.
         LinkKind::Tun => Vec::new(),
     }
@@ -207,8 +218,12 @@ fn create_link(name: &str, link: &Link) -> Vec<Vec<u8>> {
 
 /// Turns off spanning tree and multicast snooping. Behind each port is only one pod, and the guard drops multicast.
 /// VLAN filtering is off by default. Kernels without it refuse the attribute, so it is set only if it is on.
-fn bridge_settings(bridge: LinkMessageBuilder<LinkBridge>) -> LinkMessageBuilder<LinkBridge> {
-    bridge.stp_state(BridgeStpState::Disabled).mcast_snooping(false).mcast_querier(false)
+fn bridge_settings() -> Vec<InfoBridge> {
+    vec![
+        InfoBridge::StpState(BridgeStpState::Disabled),
+        InfoBridge::MulticastSnooping(false),
+        InfoBridge::MulticastQuerier(false),
+    ]
 }
 
 /// Sets a VXLAN device to use only the agent's forwarding entries. Entries learned from packets could be forged.
@@ -216,8 +231,16 @@ fn bridge_settings(bridge: LinkMessageBuilder<LinkBridge>) -> LinkMessageBuilder
 /// Outer UDP checksums are on. The sender computes them with little extra work from the checksum of the inner packet.
 /// The receiver merges segments (GRO) only if the checksum is verified. Over IPv6, packets without a checksum are
 /// dropped by default.
-fn vxlan_settings(vxlan: LinkMessageBuilder<LinkVxlan>) -> LinkMessageBuilder<LinkVxlan> {
-    vxlan.port(VXLAN_PORT).learning(false).udp_csum(true).tos(TOS_INHERIT).up()
+fn vxlan_info(local: Option<Ipv6Addr>) -> LinkAttribute {
+    let mut settings = vec![
+        InfoVxlan::Id(VXLAN_ID),
+        InfoVxlan::Port(VXLAN_PORT),
+        InfoVxlan::Learning(false),
+        InfoVxlan::UDPCsum(true),
+        InfoVxlan::Tos(TOS_INHERIT),
+    ];
+    settings.extend(local.map(InfoVxlan::Local6));
+    link_info(InfoKind::Vxlan, InfoData::Vxlan(settings))
 }
 
 /// Returns the messages that change an existing link.
@@ -228,55 +251,48 @@ fn change_link(index: u32, change: &LinkChange) -> Vec<Vec<u8>> {
 
 /// Lets an existing VXLAN device copy the DSCP. The kernel refuses this change in one message with an MTU.
 fn inherit_tos(index: u32) -> Vec<u8> {
-    let vxlan = LinkMessageBuilder::<LinkVxlan>::new_with_info_kind(InfoKind::Vxlan);
-    encode(RouteNetlinkMessage::NewLink(vxlan.index(index).tos(TOS_INHERIT).build()), 0)
+    let info = link_info(InfoKind::Vxlan, InfoData::Vxlan(vec![InfoVxlan::Tos(TOS_INHERIT)]));
+    new_link(link_by_index(index, [info]), 0)
 }
 
 /// Changes attributes of an existing link, and sets it up.
 fn adjust_link(index: u32, change: &LinkChange) -> Vec<u8> {
-    let mut bridge = LinkMessageBuilder::<LinkBridge>::new_with_info_kind(InfoKind::Bridge);
-    if change.bridge_settings {
-        bridge = bridge_settings(bridge);
-    }
-    if change.filters_vlans {
-        bridge = bridge.vlan_filtering(false);
-    }
-    let mut message = if change.bridge_settings || change.filters_vlans {
-        bridge.index(index).up().build()
-    } else {
-        LinkUnspec::new_with_index(index).up().build()
-    };
+    let mut bridge = if change.bridge_settings { bridge_settings() } else { Vec::new() };
+    bridge.extend(change.filters_vlans.then_some(InfoBridge::VlanFiltering(false)));
+    let info = (!bridge.is_empty()).then(|| link_info(InfoKind::Bridge, InfoData::Bridge(bridge)));
+    let mut message = up(link_by_index(index, info));
     message.attributes.extend(change.mac.map(|mac| LinkAttribute::Address(mac.0.to_vec())));
     message.attributes.extend(change.mtu.map(LinkAttribute::Mtu));
     message.attributes.extend(change.group.map(LinkAttribute::Group));
-    encode(RouteNetlinkMessage::NewLink(message), 0)
+    new_link(message, 0)
 }
 
 /// Makes a veth a port of the bridge, in the ports' group, and sets it up. It gets no IPv6 address, because the kernel
 /// would send router solicitations from it to the pod.
 fn enslave(port: u32, bridge: u32, ipv6: bool) -> Vec<u8> {
-    let mut message = LinkUnspec::new_with_index(port).controller(bridge).up().build();
-    message.attributes.push(LinkAttribute::Group(PORT_GROUP));
+    let mut message =
+        up(link_by_index(port, [LinkAttribute::Controller(bridge), LinkAttribute::Group(PORT_GROUP)]));
     if ipv6 {
         let no_addresses = AfSpecInet6::AddrGenMode(In6AddrGenMode::None);
         message.attributes.push(LinkAttribute::AfSpecUnspec(vec![AfSpecUnspec::Inet6(vec![no_addresses])]));
     }
-    encode(RouteNetlinkMessage::NewLink(message), 0)
+    new_link(message, 0)
 }
 
 /// Sets the flags of a pod's port. Hairpin mode lets a pod reach itself through a Service. Learning and flooding are
 /// off, so a pod receives only frames to its own address. The port is not isolated: with `bridge-nf-call-iptables`, the
 /// kernel bridges packets that DNAT redirects to a pod on the same bridge, and isolation would drop them.
 fn port_flags(port: u32) -> Vec<u8> {
-    let message = LinkBridgePort::new(port)
-        .hairpin(true)
-        .learning(false)
-        .flood(false)
-        .mcast_flood(false)
-        .bcast_flood(false)
-        .isolated(false)
-        .build();
-    encode(RouteNetlinkMessage::NewLink(message), 0)
+    let flags = InfoPortData::BridgePort(vec![
+        InfoBridgePort::HairpinMode(true),
+        InfoBridgePort::Learning(false),
+        InfoBridgePort::UnicastFlood(false),
+        InfoBridgePort::MulticastFlood(false),
+        InfoBridgePort::BroadcastFlood(false),
+        InfoBridgePort::Isolated(false),
+    ]);
+    let info = vec![LinkInfo::PortKind(InfoPortKind::Bridge), LinkInfo::PortData(flags)];
+    new_link(link_by_index(port, [LinkAttribute::LinkInfo(info)]), 0)
 }
 
 /// Describes the node's address on a link. The kernel must not add a route for it, because the agent adds all routes.
@@ -294,16 +310,19 @@ fn address_message(index: u32, address: IpAddr) -> AddressMessage {
     message
 }
 
-fn route_builder(key: RouteKey) -> RouteMessageBuilder<IpAddr> {
-    let mut builder = RouteMessageBuilder::<IpAddr>::new()
-        .protocol(RouteProtocol::Other(ROUTE_PROTOCOL))
-        .priority(key.metric);
-    let message = builder.get_mut();
+/// Describes a route of the agent in the main table.
+fn route_by_key(key: RouteKey, kind: RouteType, scope: RouteScope) -> RouteMessage {
+    let mut message = RouteMessage::default();
+    message.header.table = RouteHeader::RT_TABLE_MAIN;
+    message.header.protocol = RouteProtocol::Other(ROUTE_PROTOCOL);
+    message.header.kind = kind;
+    message.header.scope = scope;
     let v4 = key.destination.first().is_ipv4();
     message.header.address_family = if v4 { AddressFamily::Inet } else { AddressFamily::Inet6 };
     message.header.destination_prefix_length = key.destination.prefix();
     message.attributes.push(RouteAttribute::Destination(key.destination.first().into()));
-    builder
+    message.attributes.push(RouteAttribute::Priority(key.metric));
+    message
 }
 
 fn route_message(
@@ -311,16 +330,19 @@ fn route_message(
     route: &Route,
     index: &impl Fn(&str) -> Result<u32, NoSuchLink>,
 ) -> Result<RouteMessage, NoSuchLink> {
-    let builder = route_builder(key);
     let mut message = match route {
-        Route::Unreachable | Route::Other(_) => builder.kind(RouteType::Unreachable).build(),
-        Route::Direct { link, .. } => builder.output_interface(index(link)?).scope(RouteScope::Link).build(),
-        Route::Via { link, gateway, .. } => {
-            let mut message = builder.output_interface(index(link)?).onlink().build();
+        Route::Unreachable | Route::Other(_) => {
+            route_by_key(key, RouteType::Unreachable, RouteScope::Universe)
+        }
+        Route::Direct { .. } => route_by_key(key, RouteType::Unicast, RouteScope::Link),
+        Route::Via { gateway, .. } => {
+            let mut message = route_by_key(key, RouteType::Unicast, RouteScope::Universe);
+            message.header.flags = RouteFlags::Onlink;
             message.attributes.push(RouteAttribute::Gateway((*gateway).into()));
             message
         }
     };
+    message.attributes.extend(route.link().map(index).transpose()?.map(RouteAttribute::Oif));
     let (source, mtu) = match route {
         Route::Direct { source, mtu, .. } => (*source, *mtu),
         Route::Via { source, mtu, .. } => (Some(*source), *mtu),
