@@ -38,7 +38,9 @@ use crate::recorder::recorder;
 
 pub use executor::{Effect, Executor, run_executor};
 pub use handle::{EventLoopError, EventLoopHandle};
-pub use notes::{BLOCKING_TOPICS, MEMBERSHIP, MISSING_POLICIES, Notes, REFUSED_RULES, UNWRITTEN_CONFLIST};
+pub use notes::{
+    BLOCKING_TOPICS, FULL_BRIDGE, MEMBERSHIP, MISSING_POLICIES, Notes, REFUSED_RULES, UNWRITTEN_CONFLIST,
+};
 pub use status_publisher::{StaticStatus, StatusReceiver};
 
 /// Limit of inputs per turn. A burst of requests fits in one turn and shares one commit.

@@ -14,8 +14,11 @@ pub const REFUSED_RULES: &str = "rules for network policies";
 pub const MISSING_POLICIES: &str = "list of network policies";
 /// Topic of the note that the other peers may have removed this one.
 pub const MEMBERSHIP: &str = "membership";
+/// Topic of the note that the bridge has no room for another pod.
+pub const FULL_BRIDGE: &str = "full bridge";
 /// Notes of these topics are no warnings: no pod can start, so the agent is not ready.
-pub const BLOCKING_TOPICS: [&str; 4] = [UNWRITTEN_CONFLIST, REFUSED_RULES, MISSING_POLICIES, MEMBERSHIP];
+pub const BLOCKING_TOPICS: [&str; 5] =
+    [UNWRITTEN_CONFLIST, REFUSED_RULES, MISSING_POLICIES, MEMBERSHIP, FULL_BRIDGE];
 
 /// The current warnings by topic. Cheap to clone.
 #[derive(Debug, Clone)]

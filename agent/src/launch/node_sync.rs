@@ -12,7 +12,7 @@ use weave_proto::local::status::{NodeStatus, PeerTraffic};
 use weave_router::NodeSnapshot;
 
 use crate::cni::records::external_ports;
-use crate::event_loop::Input;
+use crate::event_loop::{FULL_BRIDGE, Input, Notes};
 use crate::net::names::Mac;
 use crate::net::{self, HostOptions, NodeNetwork, NodeSpec, PeerSpec, damaged_packets, mtu};
 use crate::policy::PolicyHandle;
@@ -53,6 +53,8 @@ pub(super) struct NodeSync {
     pub(super) snapshots: watch::Receiver<Option<NodeSnapshot>>,
     /// The node's part of the status.
     pub(super) status: watch::Sender<NodeStatus>,
+    /// Receives the reason if no pod can start.
+    pub(super) notes: Notes,
     /// Requests status updates.
     pub(super) inputs: mpsc::Sender<Input>,
     /// Becomes true when the agent stops.
@@ -146,6 +148,7 @@ impl NodeSync {
         // The reconciler applies the newest spec before it answers. So the health includes that spec.
         let drops = self.node.counters().await.unwrap_or_default();
         let health = self.node.health();
+        self.notes.set(FULL_BRIDGE, health.is_bridge_full.then(|| net::names::BRIDGE_FULL.to_owned()));
         let bridge = self.node.bridge();
         let drops = drops.iter().map(|(drop, count)| (drop.name(), count.packets));
         let status = NodeStatus {
@@ -162,7 +165,6 @@ impl NodeSync {
                 .foreign_firewall
                 .into_iter()
                 .chain(health.foreign_routes)
-                .chain(health.is_bridge_full.then(|| net::names::BRIDGE_FULL.to_owned()))
                 .chain(self.missing_store_warning())
                 .collect(),
             repairs: BTreeMap::from([("kernel state".to_owned(), health.repairs)]),

@@ -309,6 +309,7 @@ impl Wiring {
             hidden: self.hidden.subscribe(),
             snapshots: self.snapshots.1.clone(),
             status: self.node_status.clone(),
+            notes: self.notes.clone(),
             inputs: self.inputs.clone(),
             shutdown: self.shutdown.clone(),
         };
