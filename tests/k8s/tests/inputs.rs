@@ -9,10 +9,15 @@ use weave_k8s::agents::{AGENT_TIMEOUT, Agents, cluster_policy_definition, condit
 use weave_k8s::wait::eventually;
 use weave_netns::cni::{self, Call};
 use weave_netns::probe::{self, PORT};
+use weave_netns::wait::pause;
 use weave_netns::{Lab, Pod, run_in_lab};
 
 /// How long an agent may take to name an input that is stale or not applied.
 const STALE_TIMEOUT: Duration = Duration::from_secs(45);
+/// How long policies may be off after another program has changed their table.
+const MAX_GAP: Duration = Duration::from_secs(1);
+/// Most ports of a Linux bridge.
+const MAX_PORTS: usize = 1023;
 
 #[test]
 fn each_broken_input_is_named_as_a_problem() {
@@ -55,6 +60,61 @@ fn each_broken_input_is_named_as_a_problem() {
 
         lab.cut(&[host], &[agents.plane.host()])?;
         wait_named(&agents, "network policies are not up to date")
+    });
+}
+
+#[test]
+fn timed_denied_connection_is_denied_again_within_a_second() {
+    run_in_lab(|lab| {
+        let agents = start(lab)?;
+        let (node, server) = (agents.hosts[0].ns()?, protected_pod(&agents)?);
+        let (client, stranger, _server) =
+            (pod(&agents, "client")?, pod(&agents, "stranger")?, server.serve()?);
+        eventually(AGENT_TIMEOUT, "the client is admitted", || {
+            probe::ask_tcp(client.ns(), server.service())
+        })?;
+        for change in [
+            "flush ruleset",
+            "delete table inet weave_policy",
+            "flush table inet weave_policy",
+            "flush map inet weave_policy ingress",
+            "insert rule inet weave_policy forward accept",
+            "add table inet weave_policy { flags dormant; }",
+        ] {
+            node.nft(change)?;
+            // The pause is the limit itself. One attempt follows, and a delay of the test cannot make it fail.
+            pause(MAX_GAP);
+            ensure!(probe::ask_tcp(stranger.ns(), server.service()).is_err(), "admitted after `{change}`");
+            probe::ask_tcp(client.ns(), server.service()).with_context(|| format!("after `{change}`"))?;
+        }
+        Ok(())
+    });
+}
+
+#[test]
+fn agent_is_not_ready_while_its_bridge_is_full() {
+    run_in_lab(|lab| {
+        let agents = start(lab)?;
+        let node = agents.hosts[0].ns()?;
+        wait_healthy(&agents)?;
+        let ports = (1..MAX_PORTS).map(|port| format!("link add port{port} master weave type veth"));
+        node.ip_batch(&ports.collect::<Vec<_>>().join("\n"))?;
+        let last = pod(&agents, "last")?;
+        wait_reported(&agents, "the bridge weave has 1023 ports")?;
+        let found = condition(&agents.plane.kubectl()?.get(&["node", "node1"])?, "WeaveReady");
+        ensure!(found.as_ref().is_some_and(|(status, _)| status == "False"), "{found:?}");
+        let answer = node.run("curl -s -w %{http_code} http://127.0.0.1:6784/readyz")?;
+        ensure!(answer.contains("1023 ports") && answer.ends_with("503"), "{answer}");
+        let has_sample = |sample: &str| {
+            let metrics = node.run("curl -sf http://127.0.0.1:6782/metrics")?;
+            ensure!(metrics.lines().any(|line| line == sample), "the metrics lack `{sample}`");
+            Ok(())
+        };
+        has_sample("weave_ready 0.0")?;
+        last.detach(&agents.hosts[0])?;
+        wait_healthy(&agents)?;
+        has_sample("weave_ready 1.0")?;
+        pod(&agents, "next").map(drop)
     });
 }
 

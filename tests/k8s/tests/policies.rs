@@ -17,7 +17,7 @@ use weave_netns::rules::{self, Service, local_port};
 use weave_netns::wait::{eventually, pause, throughout};
 use weave_netns::{Lab, Pod, run_in_lab};
 
-/// How soon a change must have an effect. The promise is a second, and the machine of the test may be busy.
+/// How soon a change must have an effect. The machine may be busy, so inputs.rs tests the promised second alone.
 const SOON: Duration = Duration::from_secs(5);
 /// How long something must not happen.
 const WHILE: Duration = Duration::from_secs(2);
