@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use weave_proto::PeerName;
 use weave_proto::local::status::{
-    ConnectionState, ConnectionStatus, MethodStatus, Problem, ProblemKind, Status,
+    ConnectionState, ConnectionStatus, MethodStatus, NodeStatus, Problem, ProblemKind, Status,
 };
 
 use crate::cli::logging::timestamp;
@@ -43,8 +43,8 @@ const DROPS: [(&str, &str, &str); 7] = [
     ),
     (
         DropReason::ForgedMac.name(),
-        "a pod's packets are dropped, because they have another MAC address than the pod was given",
-        "do not let a later plugin, such as tuning, or a virtual machine in the pod change the MAC address",
+        "a pod's packets are dropped, because their MAC address is taken, or is not the one in the pod's ARP messages",
+        "give each pod one MAC address that no other pod or device of the node has",
     ),
     (
         DropReason::UnknownPort.name(),
@@ -98,7 +98,7 @@ impl ProblemTracker {
         let noticed = if self.has_run { now } else { status.started_at };
         self.has_run = true;
         let mut findings = find(status);
-        findings.extend(self.find_drops(&status.node.drops, now));
+        findings.extend(self.find_drops(&status.node, now));
         let before = std::mem::take(&mut self.began);
         let mut problems = Vec::new();
         for Finding { kind, summary, affected, remedy } in findings {
@@ -123,11 +123,11 @@ impl ProblemTracker {
         self.drops.values().any(|growth| growth.last > 0)
     }
 
-    /// Returns the reasons for which packets are dropped repeatedly.
-    fn find_drops(&mut self, counts: &BTreeMap<String, u64>, now: u64) -> Vec<Finding> {
+    /// Returns the reasons for which packets are dropped repeatedly, with the pods that send them.
+    fn find_drops(&mut self, node: &NodeStatus, now: u64) -> Vec<Finding> {
         let mut findings = Vec::new();
         for (reason, summary, remedy) in DROPS {
-            let count = counts.get(reason).copied().unwrap_or(0);
+            let count = node.drops.get(reason).copied().unwrap_or(0);
             let growth = self.drops.entry(reason).or_default();
             if now > growth.last + DROPS_PAUSE {
                 (growth.began, growth.last) = (0, 0);
@@ -140,11 +140,15 @@ impl ProblemTracker {
             }
             growth.count = count;
             if growth.last >= growth.began + MIN_DROPS_TIME {
-                self.began.entry((ProblemKind::DroppedPackets, summary.to_owned())).or_insert(growth.began);
+                let pods = node.dropped_pods.get(reason).map(Vec::as_slice).unwrap_or_default();
+                for object in pods.iter().cloned().chain([summary.to_owned()]) {
+                    self.began.entry((ProblemKind::DroppedPackets, object)).or_insert(growth.began);
+                }
+                let affected = |pod: &String| Affected { object: pod.clone(), reason: String::new() };
                 findings.push(Finding {
                     kind: ProblemKind::DroppedPackets,
                     summary: summary.to_owned(),
-                    affected: Vec::new(),
+                    affected: pods.iter().map(affected).collect(),
                     remedy: Some(remedy.to_owned()),
                 });
             }

@@ -128,12 +128,9 @@ fn check_reports_only_changes_that_interrupt_the_network() {
     check_after(json!({ "type": "tuning", "mtu": 1400 })).unwrap();
     check_after(json!({ "type": "tuning", "sysctl": { "net.ipv4.conf.eth0.arp_notify": "1" } })).unwrap();
     check_after(json!({ "type": "sbr" })).unwrap();
-    let (code, msg) =
-        check_after(json!({ "type": "tuning", "mac": "02:00:00:00:00:77" })).unwrap_err().error();
-    assert!(
-        code == 100 && msg.contains("the MAC address of eth0 in the pod") && msg.contains("tuning"),
-        "{msg}"
-    );
+    check_after(json!({ "type": "tuning", "mac": "02:00:00:00:00:77" })).unwrap();
+    let (code, msg) = check_after(json!({ "type": "tuning", "mtu": 1451 })).unwrap_err().error();
+    assert!(code == 100 && msg.contains("larger packets are lost"), "{msg}");
 }
 
 #[test]

@@ -6,7 +6,7 @@
 //!
 //! | a later plugin | allowed | an error |
 //! |---|---|---|
-//! | `tuning` | a smaller MTU, sysctls, flags | a larger MTU, whose packets are lost; another MAC address, whose packets are dropped |
+//! | `tuning` | a smaller MTU, another MAC address, sysctls, flags | a larger MTU, whose packets are lost |
 //! | `sbr`, `vrf` | the pod's routes in another table | replies that leave by another interface |
 //! | any | more addresses, routes and interfaces | missing ones |
 
@@ -76,10 +76,11 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
             text(host_end.mac),
             text(Some(key.host_mac())),
         )?;
-        check_links(&host_end, &pod_end.link, &port)?;
+        check_links(&host_end, &pod_end.link)?;
         check_address(&pod_end, &port)?;
         if let Some(gateway) = gateway {
-            check_gateway(&pod_end, &check.expected.routes, gateway, &bridge)?;
+            check_neighbour(&pod_end, &port, gateway, &bridge)?;
+            check_gateway(&pod_end, &check.expected.routes, gateway)?;
         }
         self.ports.check(port).await.map_err(|reason| difference(&reason))
     }
@@ -114,18 +115,11 @@ fn check_prev_result(expected: &ExpectedAttachment, interface: &str, port: &PodP
     Err(difference(&format!("the prevResult does not list {missing}")))
 }
 
-fn check_links(host_end: &FoundLink, pod_end: &FoundLink, port: &PodPort) -> Result<(), CniError> {
+fn check_links(host_end: &FoundLink, pod_end: &FoundLink) -> Result<(), CniError> {
     let (host, pod) = (&host_end.name, format!("{} in the pod", pod_end.name));
     expect_equal(&format!("{host} is up"), host_end.is_up, true)?;
     expect_equal(&format!("the other end of {host}"), host_end.peer.unwrap_or(0), pod_end.index)?;
     expect_equal(&format!("the other end of {pod}"), pod_end.peer.unwrap_or(0), host_end.index)?;
-    expect_equal(&format!("the MAC address of {pod}"), text(pod_end.mac), text(Some(port.mac))).map_err(
-        |error| {
-            error.with_details(
-                "packets from any other MAC address are dropped: do not let a later plugin, such as tuning, change it",
-            )
-        },
-    )?;
     expect_equal(&format!("{pod} is up"), pod_end.is_up, true)?;
     if pod_end.mtu <= host_end.mtu {
         return Ok(());
@@ -145,16 +139,25 @@ fn check_address(pod_end: &PodInterface, port: &PodPort) -> Result<(), CniError>
     Err(difference(&format!("{name} in the pod lacks {}/{prefix}, it has {found:?}", port.address)))
 }
 
-/// Checks the routes through the gateway, and that replies leave by the interface on which the requests arrive.
-fn check_gateway(
+/// Checks the gateway's neighbour entry. The kernel removes it when the interface gets another MAC address. The pod then
+/// uses ARP, which the bridge answers for its own address.
+fn check_neighbour(
     pod_end: &PodInterface,
-    expected: &[Route],
+    port: &PodPort,
     gateway: IpAddr,
     bridge: &BridgeInfo,
 ) -> Result<(), CniError> {
+    if pod_end.gateway_mac.is_none() && pod_end.link.mac != Some(port.mac) && bridge.address == Some(gateway)
+    {
+        return Ok(());
+    }
+    let entry = format!("the permanent neighbour {gateway} of {} in the pod", pod_end.link.name);
+    expect_equal(&entry, text(pod_end.gateway_mac), text(Some(bridge.mac)))
+}
+
+/// Checks the routes through the gateway, and that replies leave by the interface on which the requests arrive.
+fn check_gateway(pod_end: &PodInterface, expected: &[Route], gateway: IpAddr) -> Result<(), CniError> {
     let name = &pod_end.link.name;
-    let entry = format!("the permanent neighbour {gateway} of {name} in the pod");
-    expect_equal(&entry, text(pod_end.gateway_mac), text(Some(bridge.mac)))?;
     // Routes of other plugins in the chain have another gateway, or none.
     let mut routes = expected.iter().filter(|route| route.gw == Some(gateway));
     if let Some(route) = routes.find(|route| !pod_end.routes.contains(route)) {

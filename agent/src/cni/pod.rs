@@ -12,8 +12,8 @@ use std::os::fd::{AsFd, AsRawFd, OwnedFd};
 
 use netlink_packet_route::address::{AddressAttribute, AddressHeaderFlags, AddressMessage, AddressScope};
 use netlink_packet_route::link::{
-    AfSpecInet6, AfSpecUnspec, In6AddrGenMode, InfoData, InfoKind, InfoVeth, LinkAttribute, LinkFlags,
-    LinkInfo, LinkMessage,
+    AfSpecInet, AfSpecInet6, AfSpecUnspec, In6AddrGenMode, InetDevConf, InfoData, InfoKind, InfoVeth,
+    LinkAttribute, LinkFlags, LinkInfo, LinkMessage,
 };
 use netlink_packet_route::neighbour::{
     NeighbourAddress, NeighbourAttribute, NeighbourMessage, NeighbourState,
@@ -170,6 +170,14 @@ fn no_ipv6_addresses(mtu: u32) -> Option<LinkAttribute> {
     has_ipv6.then(|| LinkAttribute::AfSpecUnspec(vec![AfSpecUnspec::Inet6(none)]))
 }
 
+/// Returns the setting `arp_notify`: the interface sends ARP when its MAC address changes. The agent learns the new
+/// address from that message, also if the pod only waits for connections.
+fn arp_notify() -> LinkAttribute {
+    let mut settings = InetDevConf::default();
+    settings.arp_notify = 1;
+    LinkAttribute::AfSpecUnspec(vec![AfSpecUnspec::Inet(vec![AfSpecInet::DevConfRequest(settings)])])
+}
+
 /// Configures the pod's interface: address, state, the gateway's neighbour entry, and routes. Returns the routes in the
 /// main table. These are fewer than planned if the pod has other networks. After an error the caller removes the link.
 pub(super) fn configure(pod: &PodNetns, plan: &PodPlan) -> Result<Vec<Route>, NetError> {
@@ -190,6 +198,9 @@ pub(super) fn configure(pod: &PodNetns, plan: &PodPlan) -> Result<Vec<Route>, Ne
     ));
     let up = set_link(name, None, LinkFlags::Up);
     changes.push(ChangeRequest::modify(format!("set {name} of the pod up"), up));
+    // With this setting, setting the interface up would send ARP too.
+    let notify = set_link(name, Some(arp_notify()), LinkFlags::empty());
+    changes.push(ChangeRequest::modify(format!("set arp_notify on {name} of the pod"), notify));
     let neighbour = neighbour(index, gateway, plan.gateway_mac);
     changes.push(ChangeRequest::create(format!("add the neighbour {gateway} on {name}"), neighbour));
     let planned = routes::plan(plan, index, existing);

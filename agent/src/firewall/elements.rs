@@ -30,6 +30,8 @@ pub enum Set {
     /// Port and MAC address of each pod. With it, the guard distinguishes forged MAC addresses from forged IP
     /// addresses.
     PortMacs,
+    /// Port and IP address of each pod. With it, the guard recognises a pod's ARP messages from a new MAC address.
+    PortAddresses,
     /// The ports of pods. With it, the guard distinguishes unknown ports from forged MAC addresses.
     Ports,
     /// IPv4 underlay addresses of peers.
@@ -61,10 +63,11 @@ pub enum Set {
 
 impl Set {
     /// All sets.
-    pub const ALL: [Self; 16] = [
+    pub const ALL: [Self; 17] = [
         Self::Frames,
         Self::Pods,
         Self::PortMacs,
+        Self::PortAddresses,
         Self::Ports,
         Self::Peers4,
         Self::Peers6,
@@ -90,6 +93,7 @@ impl Set {
             Self::Frames => "frames",
             Self::Pods => "pods",
             Self::PortMacs => "port_macs",
+            Self::PortAddresses => "port_addresses",
             Self::Ports => "ports",
             Self::Peers4 => "peers4",
             Self::Peers6 => "peers6",
@@ -116,6 +120,7 @@ impl Set {
             Self::Frames => (vec![Device, Raw(Layer::Link, 0, 14), address], None),
             Self::Pods => (vec![Device, Mac, Ipv4], None),
             Self::PortMacs => (vec![Device, Mac], None),
+            Self::PortAddresses => (vec![Device, Ipv4], None),
             Self::Ports => (vec![Device], None),
             Self::Peers4 => (vec![Ipv4], Some(8192)),
             Self::ExternalPods | Self::Hidden | Self::Nodes => (vec![Ipv4], None),
@@ -140,7 +145,12 @@ impl Set {
     #[must_use]
     pub const fn family(self) -> Family {
         match self {
-            Self::Frames | Self::Pods | Self::PortMacs | Self::Ports | Self::Receivers => Family::Bridge,
+            Self::Frames
+            | Self::Pods
+            | Self::PortMacs
+            | Self::PortAddresses
+            | Self::Ports
+            | Self::Receivers => Family::Bridge,
             Self::Peers4
             | Self::Peers6
             | Self::Sources
@@ -185,6 +195,13 @@ pub enum Element {
         port: String,
         /// The pod's MAC address.
         mac: Mac,
+    },
+    /// A pod's port and IP address.
+    PortAddress {
+        /// The pod's host interface.
+        port: String,
+        /// The pod's IP address.
+        address: Ipv4Addr,
     },
     /// A pod's port.
     Port {
@@ -261,6 +278,7 @@ impl Element {
             Self::Frame { .. } => Set::Frames,
             Self::Pod { .. } => Set::Pods,
             Self::PortMac { .. } => Set::PortMacs,
+            Self::PortAddress { .. } => Set::PortAddresses,
             Self::Port { .. } => Set::Ports,
             Self::Peer4(_) => Set::Peers4,
             Self::Peer6(_) => Set::Peers6,
@@ -290,6 +308,7 @@ impl Element {
                 [name(port), mac_field(*mac), address.octets().to_vec()].concat()
             }
             Self::PortMac { port, mac } => [name(port), mac_field(*mac)].concat(),
+            Self::PortAddress { port, address } => [name(port), address.octets().to_vec()].concat(),
             Self::Port { port } => name(port),
             Self::Peer4(address)
             | Self::ExternalPod(address)

@@ -27,6 +27,7 @@ pub mod foreign;
 mod legacy;
 pub mod observe;
 mod received;
+pub(crate) mod recorded;
 pub mod render;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -147,6 +148,7 @@ pub fn pod_elements(pod: &PodPort, gateway: Mac) -> impl Iterator<Item = Element
         Element::Frame { port: port.clone(), gateway, mac, address },
         Element::Pod { port: port.clone(), mac, address },
         Element::PortMac { port: port.clone(), mac },
+        Element::PortAddress { port: port.clone(), address },
         Element::Port { port },
     ]
     .into_iter()

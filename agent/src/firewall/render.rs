@@ -3,25 +3,7 @@
 //! `render/golden.nft` has the same rules in nft's language, as `nft list` shows them. A test loads that file with nft
 //! and compares the result in the kernel with the rules of this module. So change a rule in both places.
 //!
-//! # The guard (table `bridge weave`)
-//!
-//! The guard accepts two kinds of frames from a pod:
-//!
-//! - IPv4 packets to the bridge's MAC address, from the pod's own MAC and IP address. One lookup in the set `frames`
-//!   compares the port, the whole Ethernet header and the source address.
-//! - ARP messages to the bridge or to the broadcast address, if all their sender fields are the pod's.
-//!
-//! It drops all others and counts them by reason. Only these frames pass the rules that find the reason. IPv6 is
-//! dropped because the overlay has no IPv6: with link-local addresses, pods could bypass network policies. Frames with
-//! a VLAN tag are dropped, too.
-//!
-//! The guard runs in the bridge's `prerouting` hook before br_netfilter (priority 0), which passes frames to the IP
-//! hooks. A `netdev` chain per port would be slightly faster, but needs a transaction on the whole table for each ADD.
-//!
-//! Other programs' devices on the bridge can reach neither the node nor pods. Their unicast frames are dropped by the
-//! bridge's MAC address, their broadcasts in `inet`, and frames to pods in the bridge's `forward` hook. Not every
-//! kernel can match the name of the bridge in this family. The rules recognise the agent's bridge by its MAC address
-//! and its ports' names.
+//! [`guard`] has the rules of the table `bridge weave`.
 //!
 //! # Routed packets (table `inet weave`)
 //!
@@ -63,6 +45,7 @@
 //! - Packets from pods to addresses outside the overlay are masqueraded, after priority 100. So rules of the
 //!   administrator or of other plugins come first.
 
+mod guard;
 mod masquerade;
 
 use std::borrow::Cow;
@@ -74,6 +57,7 @@ use weave_proto::Cidr;
 
 use super::block_mask;
 use super::elements::{Family, Set, TABLE};
+use super::recorded::RecordedSet;
 use crate::net::NodeSpec;
 use crate::net::names::{
     BRIDGE, BRIDGE_GROUP, Mac, PORT_PREFIX, PROBE_ETHERTYPE, TUN, TUNNEL_GROUP, VXLAN, VXLAN_PORT, VXLAN6,
@@ -94,14 +78,10 @@ const SRCNAT: i32 = 100;
 const BEFORE_SNAT: i32 = SRCNAT - 20;
 /// The priority `dstnat`, at which other programs translate destination addresses.
 const DSTNAT: i32 = -100;
-/// Before br_netfilter passes frames to the IP hooks.
-const GUARD: i32 = -250;
 
-/// Destination, source and type of a frame, and the whole header as one value.
-const FRAME_TO: Field = Field::payload(Layer::Link, 0, 6);
+/// Source and type of a frame.
 const FRAME_FROM: Field = Field::payload(Layer::Link, 6, 6);
 const FRAME_TYPE: Field = Field::payload(Layer::Link, 12, 2);
-const FRAME_HEADER: Field = Field::payload(Layer::Link, 0, 14);
 /// A frame's source and type as one value.
 const FRAME_SENDER: Field = Field::payload(Layer::Link, 6, 8);
 const SOURCE: Field = Field::IPV4_SOURCE;
@@ -109,9 +89,6 @@ const DESTINATION: Field = Field::IPV4_DESTINATION;
 /// Addresses of an IPv6 header.
 const SOURCE6: Field = Field::payload(Layer::Network, 8, 16);
 const DESTINATION6: Field = Field::payload(Layer::Network, 24, 16);
-/// The sender of an ARP message.
-const ARP_MAC: Field = Field::payload(Layer::Network, 8, 6);
-const ARP_ADDRESS: Field = Field::payload(Layer::Network, 14, 4);
 const ICMP_TYPE: Field = Field::payload(Layer::Transport, 0, 1);
 /// The source port of UDP and TCP.
 const SOURCE_PORT: Field = Field::payload(Layer::Transport, 0, 2);
@@ -121,10 +98,8 @@ const PORT: Field = Field::DESTINATION_PORT;
 const VXLAN_PORT_BYTES: [u8; 2] = VXLAN_PORT.to_be_bytes();
 /// The type of the frame in a VXLAN packet, after the headers of UDP and VXLAN and two MAC addresses.
 const INNER_TYPE: Field = Field::payload(Layer::Transport, 28, 2);
-/// Types of frames (RFC 7042).
+/// The type of frames with IPv4 packets (RFC 7042).
 const IP: [u8; 2] = [8, 0];
-const IP6: [u8; 2] = [0x86, 0xdd];
-const ARP: [u8; 2] = [8, 6];
 /// The hardware type of Ethernet devices (ARPHRD_ETHER).
 const ETHERNET: u16 = 1;
 /// An address of this host (RTN_LOCAL).
@@ -158,7 +133,7 @@ pub enum DropReason {
     ForgedAddress,
     /// A pod sent from a MAC address that is not its own.
     ForgedMac,
-    /// A pod sent ARP with an address that is not its own.
+    /// A pod sent ARP with an address that is not its own, or announced a new MAC address.
     ForgedArp,
     /// A pod sent a frame to another MAC address than the bridge's.
     ToNeighbour,
@@ -282,7 +257,9 @@ impl SkeletonInputs {
             .chain([loopback()])
             .chain(self.entering_overlay())
             .chain([masquerade::out_of_overlay(self)]);
-        [table(Family::Inet, routed.collect()), table(Family::Bridge, self.guard())]
+        let mut guard = table(Family::Bridge, guard::chains(self.mac));
+        guard.sets.extend(RecordedSet::ALL.map(RecordedSet::description));
+        [table(Family::Inet, routed.collect()), guard]
     }
 
     fn arriving(&self) -> Chain {
@@ -375,46 +352,6 @@ impl SkeletonInputs {
             rules.push(entering.equals(Field::MARK.masked(mark), mark).source_nat(address));
         }
         Some(base("into_overlay", BaseHook::nat(Hook::Postrouting, SRCNAT - 10), rules))
-    }
-
-    fn guard(&self) -> Vec<Chain> {
-        let gateway = self.mac.0;
-        let from_port = rule().equals(Field::INPUT_NAME, PORT_PREFIX);
-        let prerouting = vec![
-            // The whole Ethernet header is one value. This costs half as much as separate comparisons.
-            rule().within([Field::INPUT_NAME, FRAME_HEADER, SOURCE], Set::Frames.name()).accept(),
-            from_port.goto("pod"),
-            count_and_drop(rule().equals(FRAME_TO, gateway), DropReason::UnknownPort),
-        ];
-        let (receivers, group) = (Set::Receivers.name(), [1, 0, 0, 0, 0, 0]);
-        let of_type = |kind: [u8; 2]| rule().equals(FRAME_TYPE, kind);
-        let pod = vec![
-            rule()
-                .within([FRAME_TO], receivers)
-                .equals(FRAME_TYPE, ARP)
-                .within([Field::INPUT_NAME, FRAME_FROM, ARP_ADDRESS], Set::Pods.name())
-                .within([Field::INPUT_NAME, ARP_MAC, ARP_ADDRESS], Set::Pods.name())
-                .accept(),
-            count_and_drop(of_type(IP6), DropReason::PodIpv6),
-            count_and_drop(rule().outside([Field::INPUT_NAME], Set::Ports.name()), DropReason::UnknownPort),
-            count_and_drop(
-                rule().outside([Field::INPUT_NAME, FRAME_FROM], Set::PortMacs.name()),
-                DropReason::ForgedMac,
-            ),
-            count_and_drop(of_type(ARP).within([FRAME_TO], receivers), DropReason::ForgedArp),
-            count_and_drop(rule().equals(FRAME_TO.masked(group), group), DropReason::Multicast),
-            count_and_drop(rule().differs(FRAME_TO, gateway), DropReason::ToNeighbour),
-            count_and_drop(of_type(IP), DropReason::ForgedAddress),
-            count_and_drop(rule(), DropReason::OtherProtocol),
-        ];
-        let from_elsewhere =
-            rule().equals(Field::OUTPUT_NAME, PORT_PREFIX).differs(Field::INPUT_NAME, PORT_PREFIX);
-        let between = vec![count_and_drop(from_elsewhere, DropReason::UnknownPort)];
-        vec![
-            base("prerouting", BaseHook::filter(Hook::Prerouting, GUARD), prerouting),
-            chain("pod", pod),
-            base("forward", BaseHook::filter(Hook::Forward, GUARD), between),
-        ]
     }
 }
 

@@ -8,6 +8,7 @@ use std::time::Duration;
 use tokio::sync::{mpsc, watch};
 use weave_overlay::{ForwardingTable, Vtep};
 use weave_proto::PeerName;
+use weave_proto::local::cni::PodPort;
 use weave_proto::local::status::{NodeStatus, PeerTraffic};
 use weave_router::NodeSnapshot;
 
@@ -147,6 +148,7 @@ impl NodeSync {
     async fn report(&self, received: &BTreeMap<PeerName, PeerTraffic>, damaged: u64) {
         // The reconciler applies the newest spec before it answers. So the health includes that spec.
         let drops = self.node.counters().await.unwrap_or_default();
+        let dropped_pods = self.node.dropped_pods().await.unwrap_or_default();
         let health = self.node.health();
         self.notes.set(FULL_BRIDGE, health.is_bridge_full.then(|| net::names::BRIDGE_FULL.to_owned()));
         let bridge = self.node.bridge();
@@ -173,6 +175,10 @@ impl NodeSync {
                 .chain([(BAD_CHECKSUM, damaged)])
                 .map(|(name, count)| (name.to_owned(), count))
                 .collect(),
+            dropped_pods: dropped_pods
+                .iter()
+                .map(|(reason, pods)| (reason.name().to_owned(), pods.iter().map(pod_label).collect()))
+                .collect(),
             vxlan_peers: received.clone(),
         };
         let changed = self.status.send_if_modified(|old| {
@@ -185,6 +191,11 @@ impl NodeSync {
             let _ = self.inputs.try_send(Input::Refresh);
         }
     }
+}
+
+/// Returns the name and the address of a pod. Other containers are named by their port.
+fn pod_label(pod: &PodPort) -> String {
+    format!("{} at {}", pod.pod.as_ref().unwrap_or(&pod.host_interface), pod.address)
 }
 
 /// Returns how the kernel reaches the peers of the forwarding table.

@@ -20,6 +20,7 @@ use super::plan::{self, Step};
 use super::sysctl::Sysctls;
 use super::{NetError, Netlink};
 use crate::firewall::foreign::{self, ForeignChain};
+use crate::firewall::recorded::{self, DroppedPorts};
 use crate::firewall::{self, Change, Counters, RawElement, Set, VxlanTraffic, conntrack, elements};
 
 /// Access to the network namespace in which it was opened.
@@ -79,6 +80,21 @@ impl Kernel {
             count.bytes += earlier.bytes;
         }
         Ok(counters)
+    }
+
+    /// Returns the ports whose packets the guard has recently dropped for their source address.
+    pub(super) fn dropped_ports(&mut self) -> Result<DroppedPorts, NetError> {
+        recorded::dropped_ports(&self.netfilter)
+    }
+
+    /// Returns the new MAC addresses that pods have recently announced, by port.
+    pub(super) fn announced_macs(&mut self) -> Result<BTreeMap<String, Mac>, NetError> {
+        recorded::announced_macs(&self.netfilter)
+    }
+
+    /// Returns the MAC addresses of all links of the node.
+    pub(super) fn link_macs(&mut self) -> Result<BTreeSet<Mac>, NetError> {
+        Ok(observe::links(&self.route)?.into_values().filter_map(|link| link.mac).collect())
     }
 
     /// Returns the counts of the packets that were received by VXLAN, by peer.

@@ -15,7 +15,7 @@ use super::names::Mac;
 use super::reconciler::requests::{AttachRequest, DetachRequest, Request};
 use super::reconciler::{self, ReconcilerChannels};
 use super::{NetError, NodeSpec, sysctl};
-use crate::firewall::Counters;
+use crate::firewall::{Counters, DropReason};
 
 /// Most requests in the queue. Each ADD has one. Further requests wait until there is room.
 const MAX_QUEUED_REQUESTS: usize = 256;
@@ -146,6 +146,14 @@ impl NodeNetwork {
     /// Returns an error if the kernel's state cannot be read.
     pub async fn counters(&self) -> Result<Counters, NetError> {
         self.request(|reply| Request::Counters { reply }).await?
+    }
+
+    /// Returns the pods whose packets the guard has dropped for their source address in the last minute, by reason.
+    ///
+    /// # Errors
+    /// Returns an error if the kernel's state cannot be read.
+    pub async fn dropped_pods(&self) -> Result<BTreeMap<DropReason, Vec<PodPort>>, NetError> {
+        self.request(|reply| Request::DroppedPods { reply }).await?
     }
 
     /// Returns the counts of the packets that were received by VXLAN, by peer.

@@ -9,6 +9,7 @@
 //! | the kernel reports a change of links, addresses, routes or neighbours ([`RouteWatch`]) | a pass |
 //! | the kernel reports a change of the agent's nftables tables ([`FirewallWatch`]) | a pass if they differ |
 //! | the number of nftables transactions has changed (in case a report was lost) | a pass if they differ |
+//! | the guard has recorded a new MAC address of a pod ([`macs`]) | a pass if the address is free |
 //! | 30 seconds without a pass: the kernel does not report all settings | a pass |
 //!
 //! [`Schedule`] has the delays.
@@ -30,6 +31,7 @@ use std::sync::Arc;
 use tokio::sync::{mpsc, watch};
 use tokio::time::Instant;
 
+use self::macs::ChosenMacs;
 use self::requests::Request;
 use self::schedule::Schedule;
 use super::desired::{self, DesiredState};
@@ -47,6 +49,7 @@ use super::{NetError, NodeSpec};
 use crate::firewall;
 
 mod forwarding;
+mod macs;
 pub(super) mod requests;
 mod routes;
 mod schedule;
@@ -100,7 +103,9 @@ struct Reconciler {
     schedule: Schedule,
     /// The newest spec. `None` until the first arrives; then the kernel is not changed.
     spec: Option<Arc<NodeSpec>>,
+    /// The pods, with the MAC addresses that ADD gave them.
     pods: Pods,
+    macs: ChosenMacs,
     /// The number of the last nftables transaction after which the agent's tables were as desired.
     generation: Option<u32>,
     /// Whether the last pass left nothing to do. If so, the next difference is another program's change.
@@ -140,6 +145,7 @@ impl Reconciler {
             schedule: Schedule::new(Instant::now()),
             spec: None,
             pods: Pods::default(),
+            macs: ChosenMacs::default(),
             generation: None,
             is_applied: false,
             is_bridge_full: false,
@@ -166,12 +172,15 @@ impl Reconciler {
             if self.spec.is_some() && self.schedule.next_check() <= Instant::now() {
                 self.check();
             }
+            if self.spec.is_some() && self.schedule.start_mac_check(Instant::now()) {
+                self.follow_macs();
+            }
         }
     }
 
     async fn next_event(&mut self) -> Event {
         let has_spec = self.spec.is_some();
-        let next_check = self.schedule.next_check();
+        let next_check = self.schedule.next_check().min(self.schedule.next_mac_check());
         tokio::select! {
             biased;
             changed = self.channels.spec.changed() => changed.map_or(Event::End, |()| Event::NewSpec),
@@ -193,7 +202,9 @@ impl Reconciler {
         let extra_before = self.spec.iter().flat_map(|spec| &spec.extra_addresses);
         self.released_addresses
             .extend(extra_before.filter(|address| !spec.extra_addresses.contains(address)));
-        self.spec = Some(spec);
+        if self.spec.replace(spec).is_none() {
+            self.restore_macs();
+        }
         self.is_applied = false;
         self.reconcile();
     }
@@ -239,7 +250,7 @@ impl Reconciler {
     /// Returns the newest spec with the pods that the node has now.
     fn current_spec(&self) -> Option<NodeSpec> {
         let mut spec = NodeSpec::clone(self.spec.as_deref()?);
-        spec.pods = self.pods.current();
+        spec.pods = self.pods.current().into_iter().map(|pod| self.macs.apply(pod)).collect();
         Some(spec)
     }
 
@@ -249,6 +260,7 @@ impl Reconciler {
 
     /// A pass: makes the kernel match the desired state, and publishes the result.
     fn reconcile(&mut self) {
+        self.macs.remove_obsolete(&self.pods.current());
         let Some(spec) = self.current_spec() else { return };
         let problems = match desired::desired(&spec) {
             Ok(desired) => self.apply(&desired),

@@ -172,6 +172,24 @@ fn dropped_packets_are_a_problem_only_while_they_continue() {
 }
 
 #[test]
+fn pods_whose_packets_the_guard_drops_are_named() {
+    for (reason, text) in
+        [(DropReason::ForgedAddress, "source address"), (DropReason::ForgedMac, "MAC address")]
+    {
+        let (mut tracker, mut status) = (ProblemTracker::default(), healthy());
+        status.node.dropped_pods.insert(reason.name().to_owned(), vec!["shop/vpn at 10.32.0.7".to_owned()]);
+        let mut problems = |count: u64, now| {
+            status.node.drops.insert(reason.name().to_owned(), count);
+            tracker.update(&status, START + now)
+        };
+        assert_eq!(problems(1, 100), []);
+        let [problem] = problems(2, 130).try_into().unwrap();
+        assert!(problem.summary.contains(text), "{problem:?}");
+        assert_eq!((problem.detail.as_deref(), problem.since), (Some("shop/vpn at 10.32.0.7"), START + 100));
+    }
+}
+
+#[test]
 fn the_worst_problem_comes_first_and_a_long_list_is_cut() {
     let mut status = healthy();
     status.warnings = vec!["the disk is full".to_owned()];

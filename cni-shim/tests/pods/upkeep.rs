@@ -29,7 +29,6 @@ fn check_succeeds_after_add_and_names_each_difference() {
     notices("link gone", "is gone", &host("link del LINK"));
     notices("alias changed", "is gone", &host("link set LINK address 02:00:00:00:00:99 alias x"));
     notices("pod's end down", "is up", &inside("link set eth0 down"));
-    notices("pod's MAC", "the MAC address of eth0", &inside("link set eth0 address 02:00:00:00:00:99"));
     notices("pod's MTU", "larger packets are lost", &inside("link set eth0 mtu 1451"));
     notices("pod's interface renamed", "eth0 in the pod is gone", &inside("link set eth0 down name eth9"));
     notices("address gone", "lacks 10.32.", &inside("addr flush dev eth0"));

@@ -191,6 +191,9 @@ pub struct NodeStatus {
     pub repairs: BTreeMap<String, u64>,
     /// Number of dropped packets, by reason.
     pub drops: BTreeMap<String, u64>,
+    /// The pods whose packets were dropped for their source address in the last minute, as `NAME at ADDRESS`, by reason.
+    #[serde(default)]
+    pub dropped_pods: BTreeMap<String, Vec<String>>,
     /// The packets that arrived by VXLAN, by peer.
     #[serde(default)]
     pub vxlan_peers: BTreeMap<PeerName, PeerTraffic>,

@@ -13,7 +13,7 @@ use weave_proto::local::cni::PodPort;
 use weave_proto::local::status::PeerTraffic;
 
 use super::Reconciler;
-use crate::firewall::Counters;
+use crate::firewall::{Counters, DropReason};
 use crate::net::error::Problem;
 use crate::net::names::BRIDGE;
 use crate::net::plan::{plan, steps_for_pod};
@@ -26,6 +26,7 @@ pub(in crate::net) enum Request {
     Detach(DetachRequest),
     Check { pod: PodPort, reply: ReplySender },
     Counters { reply: oneshot::Sender<Result<Counters, NetError>> },
+    DroppedPods { reply: oneshot::Sender<Result<BTreeMap<DropReason, Vec<PodPort>>, NetError>> },
     VxlanTraffic { reply: oneshot::Sender<Result<BTreeMap<PeerName, PeerTraffic>, NetError>> },
     SendAsPod { pod: Ipv4Addr, packet: Vec<u8>, reply: oneshot::Sender<Result<Instant, NetError>> },
     WaitApplied { reply: ReplySender },
@@ -70,6 +71,7 @@ impl Reconciler {
                 Request::Detach(request) => detach.push(request),
                 Request::Check { pod, reply } => send(reply, self.check_pod(&pod)),
                 Request::Counters { reply } => send(reply, self.kernel.counters()),
+                Request::DroppedPods { reply } => send(reply, self.dropped_pods()),
                 Request::VxlanTraffic { reply } => send(reply, self.kernel.vxlan_traffic()),
                 Request::SendAsPod { pod, packet, reply } => {
                     send(reply, self.send_as_pod(pod, &packet));
@@ -90,12 +92,24 @@ impl Reconciler {
         }
     }
 
+    fn dropped_pods(&mut self) -> Result<BTreeMap<DropReason, Vec<PodPort>>, NetError> {
+        let mut dropped: BTreeMap<_, Vec<_>> = BTreeMap::new();
+        for (reason, ports) in self.kernel.dropped_ports()?.into_iter().filter(|(_, ports)| !ports.is_empty())
+        {
+            for pod in self.pods.current().into_iter().filter(|pod| ports.contains(&pod.host_interface)) {
+                dropped.entry(reason).or_default().push(pod);
+            }
+        }
+        Ok(dropped)
+    }
+
     fn attach(&mut self, requests: Vec<AttachRequest>) {
         let (mut pods, mut replies) = (Vec::new(), Vec::new());
         for AttachRequest { pod, reply } in requests {
             match self.validate(&pod) {
                 Ok(()) => {
                     self.pods.attach(&pod);
+                    self.macs.remove(&pod.host_interface);
                     pods.push(pod);
                     replies.push(reply);
                 }
@@ -123,6 +137,7 @@ impl Reconciler {
             self.reconcile();
         }
         self.configure_external_pods(&pods, &mut results);
+        self.schedule.on_attach(Instant::now());
         replies.into_iter().zip(results).for_each(|(reply, result)| send(reply, result));
     }
 
@@ -189,6 +204,7 @@ impl Reconciler {
 
     /// Returns an error that names what is missing for a pod.
     fn check_pod(&mut self, pod: &PodPort) -> Result<(), NetError> {
+        let pod = &self.macs.apply(pod.clone());
         let mut spec = self.current_spec().ok_or(NetError::NotReady)?;
         spec.pods.retain(|other| other.host_interface != pod.host_interface);
         spec.pods.push(pod.clone());
@@ -209,8 +225,9 @@ impl Reconciler {
 
     fn detach(&mut self, requests: Vec<DetachRequest>) {
         let now = Instant::now();
-        let gone: Vec<PodPort> =
-            requests.iter().filter_map(|request| self.pods.detach(&request.port, now)).collect();
+        let gone = requests.iter().filter_map(|request| self.pods.detach(&request.port, now));
+        let gone: Vec<PodPort> = gone.map(|pod| self.macs.apply(pod)).collect();
+        gone.iter().for_each(|pod| self.macs.remove(&pod.host_interface));
         // The next check deletes their connections. The requesters need not wait for that.
         self.released_addresses.extend(gone.iter().map(|pod| pod.address));
         let gateway = self.spec.as_ref().map(|spec| spec.bridge_mac);

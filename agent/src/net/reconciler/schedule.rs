@@ -16,6 +16,11 @@ const ROUTE_DELAY: Duration = Duration::from_millis(250);
 const FIREWALL_DELAY: Duration = Duration::from_millis(20);
 /// Least time between two such checks. It limits the load if another program keeps changing the tables.
 const MIN_FIREWALL_INTERVAL: Duration = Duration::from_millis(250);
+/// Time between two reads of the MAC addresses that a new pod may announce. A later plugin changes the address just after
+/// ADD. At other times the addresses are read together with the number of the last transaction.
+const MAC_INTERVAL: Duration = Duration::from_millis(50);
+/// How long a pod counts as new.
+const NEW_POD_LIFETIME: Duration = Duration::from_secs(1);
 /// Delays of the next pass after failures.
 const RETRY_DELAYS: Backoff = Backoff::new(Duration::from_secs(2), Duration::from_secs(30));
 
@@ -24,6 +29,9 @@ pub(super) struct Schedule {
     /// `None` unless the kernel has reported a change.
     next_firewall_check: Option<Instant>,
     last_firewall_check: Instant,
+    next_mac_check: Instant,
+    /// Until when the last attached pod counts as new.
+    new_pod_until: Instant,
     next_pass: Instant,
     backoff: Backoff,
 }
@@ -34,6 +42,8 @@ impl Schedule {
             next_generation_check: now,
             next_firewall_check: None,
             last_firewall_check: now,
+            next_mac_check: now,
+            new_pod_until: now,
             next_pass: now,
             backoff: RETRY_DELAYS,
         }
@@ -42,6 +52,25 @@ impl Schedule {
     pub(super) fn next_check(&self) -> Instant {
         let next = self.next_generation_check.min(self.next_pass);
         self.next_firewall_check.map_or(next, |check| check.min(next))
+    }
+
+    pub(super) const fn next_mac_check(&self) -> Instant {
+        self.next_mac_check
+    }
+
+    pub(super) fn on_attach(&mut self, now: Instant) {
+        self.new_pod_until = now + NEW_POD_LIFETIME;
+        self.next_mac_check = self.next_mac_check.min(now + MAC_INTERVAL);
+    }
+
+    /// Returns whether the announced MAC addresses are to be read now, and schedules the next reading if so.
+    pub(super) fn start_mac_check(&mut self, now: Instant) -> bool {
+        let is_due = self.next_mac_check <= now;
+        if is_due {
+            let has_new_pod = now < self.new_pod_until;
+            self.next_mac_check = if has_new_pod { now + MAC_INTERVAL } else { self.next_generation_check };
+        }
+        is_due
     }
 
     pub(super) fn on_route_change(&mut self, now: Instant) {

@@ -11,7 +11,7 @@ use serde_json::Value;
 use weave_netns::capture::Capture;
 use weave_netns::cni::INTERFACE;
 use weave_netns::host::UPLINK;
-use weave_netns::ns::Netns;
+use weave_netns::ns::{Netns, format_mac};
 use weave_netns::packet::{self, ArpOperation, BROADCAST, EtherType, Station};
 use weave_netns::probe::{self, Server};
 use weave_netns::raw_link::RawLink;
@@ -224,7 +224,7 @@ fn frames_that_bypass_the_gateway_are_dropped() {
 }
 
 #[test]
-fn pod_that_changes_its_address_or_mac_reaches_nobody() {
+fn pod_that_takes_another_pods_address_or_mac_reaches_nobody() {
     run_in_lab(|lab| {
         let scene = Scene::new(lab)?;
         let (attacker, stolen) = (scene.attacker.ns(), scene.victim.address());
@@ -233,10 +233,10 @@ fn pod_that_changes_its_address_or_mac_reaches_nobody() {
         ensure!(attacker.run(&forged).is_err(), "a pod got a reply to its neighbour's address");
         attacker.ip(&format!("addr del {stolen}/32 dev {INTERFACE}"))?;
         probe::reach(attacker, scene.far.service(), "far")?;
-        attacker.ip(&format!("link set {INTERFACE} address 02:00:00:00:00:09"))?;
+        attacker.ip(&format!("link set {INTERFACE} address {}", format_mac(scene.victim.mac()?)))?;
         ensure!(
             probe::ping(attacker, scene.far.address()).is_err(),
-            "a pod got a reply to another MAC address"
+            "a pod got a reply to its neighbour's MAC address"
         );
         probe::reach(scene.far.ns(), scene.victim.service(), "victim").map(drop)
     });

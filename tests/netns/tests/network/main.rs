@@ -17,6 +17,7 @@ mod mesh;
 mod mtu;
 mod multihomed;
 mod nft_versions;
+mod own_mac;
 mod path_switching;
 mod quic;
 mod relay;
