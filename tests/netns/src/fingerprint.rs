@@ -78,7 +78,9 @@ impl Host {
 /// those of multicast groups and link-local addresses.
 fn normalize(line: &str) -> Option<String> {
     let kernel_entries = ["33:33:", "01:00:5e:", "fe80::", "ff00::", "proto kernel"];
-    if kernel_entries.iter().any(|mark| line.contains(mark)) && !line.contains("inet") {
+    // `ip -br addr` prints all addresses of a link in one line.
+    let has_address = line.contains("inet") || line.contains("/32 fe80::");
+    if kernel_entries.iter().any(|mark| line.contains(mark)) && !has_address {
         return None;
     }
     let words = line.split_whitespace().map(|word| word.split_once("@if").map_or(word, |(name, _)| name));
