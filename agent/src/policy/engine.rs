@@ -14,6 +14,7 @@ use std::io;
 use std::path::Path;
 use std::time::Duration;
 
+use rustix::time::{ClockId, clock_gettime};
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::block_in_place;
 use tokio::time::{Instant, sleep_until, timeout};
@@ -371,7 +372,7 @@ impl PolicyEngine {
         if self.is_enforcing() {
             self.apply(now);
             if self.cut_due.is_some_and(|due| due <= now) {
-                self.cut(now);
+                self.cut();
             }
         }
         if self.denials_due <= now {
@@ -402,6 +403,7 @@ impl PolicyEngine {
 
     /// Restores the rules if another program has changed them. After an error, [`Self::apply`] tries again and reports it.
     fn verify(&mut self, now: Instant) {
+        let start = processor_time();
         match self.table.verify() {
             Ok(false) => {}
             Ok(true) => {
@@ -415,7 +417,7 @@ impl PolicyEngine {
             Err(error) => tracing::warn!(%error, "cannot check the rules for network policies"),
         }
         self.verify_due = now + VERIFY_INTERVAL;
-        self.next_verify = Instant::now() + now.elapsed().max(MIN_VERIFY_INTERVAL);
+        self.next_verify = Instant::now() + (processor_time() - start).max(MIN_VERIFY_INTERVAL);
     }
 
     /// Brings the rules into the kernel, and answers the ADDs that wait for them.
@@ -446,13 +448,14 @@ impl PolicyEngine {
     }
 
     /// Stops the existing connections that the policies forbid. A failed attempt is repeated.
-    fn cut(&mut self, now: Instant) {
+    fn cut(&mut self) {
+        let start = processor_time();
         self.cut_due = None;
         let result = own::addresses_on(|_| true).map_err(io::Error::other).and_then(|own| {
             self.table.cut_forbidden(self.compiler.ruleset(), |address| own.contains(&address.into()))
         });
         // With many connections, a search takes long. It may use a tenth of a processor.
-        self.next_cut = Instant::now() + (now.elapsed() * 9).max(CUT_INTERVAL);
+        self.next_cut = Instant::now() + ((processor_time() - start) * 9).max(CUT_INTERVAL);
         self.enforcement.cut_error = result.as_ref().err().map(ToString::to_string);
         match result {
             Ok(cut) if cut.stopped > 0 => {
@@ -465,6 +468,12 @@ impl PolicyEngine {
             }
         }
     }
+}
+
+/// Returns the processor time that this thread has used. Unlike the clock, it stands still while the agent is paused or
+/// throttled. So a pause does not postpone the next comparison or search.
+fn processor_time() -> Duration {
+    Duration::try_from(clock_gettime(ClockId::ThreadCPUTime)).unwrap_or_default()
 }
 
 /// Returns namespace and name of a pod. `None` if no Kubernetes pod is attached.

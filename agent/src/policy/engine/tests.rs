@@ -252,3 +252,23 @@ fn nothing_is_saved_before_the_policies_are_known() {
     });
     assert_eq!(due, (false, true));
 }
+
+#[test]
+fn pause_during_a_search_does_not_postpone_the_next() {
+    const PAUSE: Duration = Duration::from_secs(20);
+    let _lab = lab();
+    let dir = tempfile::tempdir().unwrap();
+    let data_dir = dir.path().to_owned();
+    Host::new("node").inside(move || {
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+        let _context = runtime.enter();
+        let (mut engine, _) =
+            PolicyEngine::new(&data_dir, inputs(mpsc::channel(1).1, mpsc::channel(1).1)).unwrap();
+        let before_pause = Instant::now() - PAUSE;
+        (engine.has_pods, engine.has_policies) = (true, true);
+        (engine.verify_due, engine.next_cut) = (before_pause, before_pause);
+        engine.work(before_pause);
+        assert!(engine.next_cut > before_pause && engine.verify_due > before_pause, "both have run");
+        assert!(engine.next_cut.max(engine.next_verify) < Instant::now() + PAUSE / 2);
+    });
+}
