@@ -36,7 +36,7 @@ impl Host {
             let mut section = String::new();
             for line in node.run(command)?.lines() {
                 // An nftables rule belongs to its chain.
-                if line.contains("chain ") || line.contains("set ") || line.contains("map ") {
+                if ["table ", "chain ", "set ", "map "].iter().any(|start| line.trim().starts_with(start)) {
                     section = line.trim().to_owned();
                 }
                 if let Some(line) = normalize(line) {
@@ -83,6 +83,8 @@ fn normalize(line: &str) -> Option<String> {
     if kernel_entries.iter().any(|mark| line.contains(mark)) && !has_address {
         return None;
     }
+    // nft lists the elements of some sets in the order in which they were added.
+    let line = line.trim().trim_start_matches("elements = {").trim_end_matches([',', '}']);
     let words = line.split_whitespace().map(|word| word.split_once("@if").map_or(word, |(name, _)| name));
     // A TUN device is in state UNKNOWN until its reader has been detached once.
     let words = words.map(|word| if word == "UNKNOWN" { "UP" } else { word });

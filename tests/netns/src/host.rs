@@ -202,7 +202,10 @@ impl Host {
     pub fn power_off(&self) -> Result<()> {
         self.kill_if_running()?;
         let node = lock(&self.namespace).take();
-        ns::delete(node.with_context(|| format!("{} is powered off already", self.name()))?.name())
+        let node = node.with_context(|| format!("{} is powered off already", self.name()))?;
+        // A TCP connection that is still closing keeps the namespace alive. The node may have no uplink.
+        let _ = node.ip(&format!("link del {UPLINK}"));
+        ns::delete(node.name())
     }
 
     /// Deletes the agent's store: its identity, ring and allocations. The agent must not run.

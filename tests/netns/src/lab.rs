@@ -20,6 +20,8 @@ const PREFIX: &str = "wv";
 pub const BRIDGE: &str = "br0";
 /// The nodes' default gateway: an address of the underlay namespace.
 pub const GATEWAY: &str = "172.30.0.254";
+/// Without an address of its own, the bridge takes that of a port, and changes it when that node is powered off.
+const GATEWAY_MAC: &str = "02:00:ac:1e:00:fe";
 /// An address behind the gateway, outside of the nodes' network.
 pub const OUTSIDE: &str = "203.0.113.1";
 
@@ -55,7 +57,7 @@ impl Lab {
         underlay.sysctl("net.bridge.bridge-nf-call-ip6tables", "0")?;
         underlay.sysctl("net.ipv4.ip_forward", "1")?;
         underlay.ip_batch(&format!(
-            "link add {BRIDGE} type bridge mcast_snooping 0\n\
+            "link add {BRIDGE} address {GATEWAY_MAC} type bridge mcast_snooping 0\n\
              link set {BRIDGE} up\n\
              addr add {GATEWAY}/24 dev {BRIDGE}\n\
              addr add {OUTSIDE}/32 dev lo\n"
