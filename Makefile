@@ -24,7 +24,7 @@ TOOLS := cc:gcc make:make ip:iproute2 nft:nftables iptables-restore:iptables tcp
          openssl:openssl curl:curl ipset:ipset skopeo:skopeo systemd-analyze:systemd \
          chromium:chromium valgrind:valgrind shellcheck:shellcheck git:git
 
-.PHONY: help demo demo-clean test test-unit test-netns test-install test-mir test-programs downloads k8s-downloads last-release k8s-test k8s-ci k8s manifest push push-check image lint bench bench-instructions bench-tools release release-tools test-arm64 tools build clean
+.PHONY: help chaos demo demo-clean test test-unit test-netns test-install test-mir test-programs downloads k8s-downloads last-release k8s-test k8s-ci k8s manifest push push-check image lint bench bench-instructions bench-tools release release-tools test-arm64 tools build clean
 
 help: ## show this text
 	@echo "weave: an overlay network for containers"
@@ -35,6 +35,7 @@ help: ## show this text
 	@echo "  make test-netns ONLY=guard  run only namespace tests whose names contain 'guard'"
 	@echo "  make k8s-test ONLY=reclaim  run only Kubernetes tests whose names contain 'reclaim'"
 	@echo "  make k8s KEEP=1             keep a cluster with weave running until you press Enter"
+	@echo "  make chaos SEED=7           repeat a schedule of faults; DURATION=60 runs only its first minute"
 	@echo "  make bench PARTS=cni        run only one part: dataplane tunnels cni tables policies rest handmade"
 
 demo: tools build ## start three nodes with six pods, kill an agent, switch off a node, and clean up (root)
@@ -83,6 +84,12 @@ else
 	$(NETNS_TESTS) --test-threads=4 --skip ::timed_ $(ONLY)
 	$(NETNS_TESTS) --test-threads=1 $(or $(ONLY),::timed_)
 endif
+
+# In seconds. Without SEED, each run has another schedule.
+DURATION ?= 600
+
+chaos: tools build ## run five nodes through ten minutes of random faults, and check them after each (root)
+	@cargo run $(LOCKED) --quiet -p weave-netns --bin chaos -- $(DURATION) $(SEED)
 
 # Cargo takes the last commit, not the files of the clone. It reuses the dependencies that `make build` has compiled.
 test-install: build test-programs ## install the last commit with `cargo install`, and follow the README with it (root)

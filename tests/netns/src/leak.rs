@@ -26,7 +26,7 @@ pub fn check(tag: &str, scratch: &Path, pids: &[u32]) -> Result<()> {
     Ok(())
 }
 
-/// Removes the namespaces, processes, control groups and files of runs whose own process has ended.
+/// Removes the namespaces, processes, control groups, disks and files of runs whose own process has ended.
 pub fn sweep(prefix: &str, scratch: &Path) -> Result<()> {
     for name in ns::names(prefix)?.into_iter().filter(|name| is_orphan(prefix, name)) {
         remove(&name)?;
@@ -39,8 +39,19 @@ pub fn sweep(prefix: &str, scratch: &Path) -> Result<()> {
     for entry in std::fs::read_dir(scratch).with_context(|| format!("reading {}", scratch.display()))? {
         let name = entry?.file_name();
         if name.to_str().is_some_and(|name| is_orphan(prefix, name)) {
+            unmount_below(&scratch.join(&name))?;
             let _ = std::fs::remove_dir_all(scratch.join(name));
         }
+    }
+    Ok(())
+}
+
+/// Unmounts the disks in a lab's folder.
+fn unmount_below(folder: &Path) -> Result<()> {
+    let mounts = std::fs::read_to_string("/proc/self/mounts").context("reading the mounts")?;
+    let points = mounts.lines().filter_map(|line| line.split(' ').nth(1));
+    for point in points.filter(|point| Path::new(point).starts_with(folder)) {
+        command::finish(command::words("umount", ["--lazy", point]), "")?;
     }
     Ok(())
 }

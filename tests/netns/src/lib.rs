@@ -29,12 +29,15 @@
 //! Without root privileges, the tests fail.
 
 pub mod agent;
+pub mod api_server;
 pub mod browser;
 pub mod capture;
 pub mod cgroup;
+pub mod chaos;
 pub mod cni;
 pub mod command;
 pub mod containerd;
+pub mod disk;
 pub mod faulty_card;
 pub mod fingerprint;
 pub mod host;

@@ -2,6 +2,7 @@
 
 mod addresses;
 mod blocked_udp;
+mod chaos;
 mod clones;
 mod drift;
 mod dscp;

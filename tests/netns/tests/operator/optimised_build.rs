@@ -8,9 +8,10 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use serde_json::json;
+use weave_netns::api_server::kubernetes_flags;
 use weave_netns::ns::Netns;
 use weave_netns::probe::{self, PORT};
-use weave_netns::{AgentOptions, Host, Lab, Pod, command, eventually, netfilter, run_in_lab};
+use weave_netns::{AgentOptions, Host, Lab, Pod, eventually, netfilter, run_in_lab};
 use weave_policy::{ClusterState, Compiler, Labels, NamedPort, ObjectName, Policy, Protocol, nftables};
 
 const GOLDEN_FIREWALL: &str = include_str!("../../../../agent/src/firewall/render/golden.nft");
@@ -49,15 +50,8 @@ impl Scene {
         host.ns()?.run("iptables -P FORWARD DROP")?;
         // Without an API server, the agent enforces the policies that it has saved.
         std::fs::write(host.data_dir().join("network-policies.json"), serde_json::to_vec(&cluster)?)?;
-        let account = service_account(host)?;
-        let mut options = encrypted(AgentOptions::with_peers(&[&hosts[1]])).flags(&[
-            "--kubernetes",
-            "--node-name=a",
-            "--api-server=https://127.0.0.1:6443",
-            &format!("--service-account={account}"),
-            &format!("--cni-bin-dir={}", host.cni_bin_dir().display()),
-            &format!("--cni-conf-dir={}", host.cni_conf_dir().display()),
-        ]);
+        let mut options = encrypted(AgentOptions::with_peers(&[&hosts[1]]));
+        options.flags.extend(kubernetes_flags(host, "https://127.0.0.1:6443")?);
         options.wrapper = wrapper.iter().map(|word| (*word).to_owned()).collect();
         host.launch(&options)?;
         eventually(TIMEOUT, "the agent is ready", || host.weave(&["status"]))?;
@@ -69,16 +63,6 @@ impl Scene {
         })?;
         Ok(Self { hosts, server, friend, stranger, cluster })
     }
-}
-
-/// Writes the files of a service account, and returns their folder.
-fn service_account(host: &Host) -> Result<String> {
-    let folder = host.folder().display().to_string();
-    let request = "openssl req -x509 -newkey ed25519 -nodes -subj /CN=lab";
-    command::succeed(command::line(&format!("{request} -keyout {folder}/ca.key -out {folder}/ca.crt")), "")?;
-    std::fs::write(host.folder().join("token"), "token")?;
-    std::fs::write(host.folder().join("namespace"), "kube-system")?;
-    Ok(folder)
 }
 
 /// Returns the pods, and a policy for the server with each kind of peer and port. Only the friend may connect to it.

@@ -1,10 +1,9 @@
 //! Agents stop and start quickly, and work on nodes with common faults: a full or read-only disk, or a conflicting route.
 
-use std::path::PathBuf;
-use std::process::Command;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
+use weave_netns::disk::Disk;
 use weave_netns::{AgentOptions, Host, eventually, probe, run_in_lab};
 
 const TIMEOUT: Duration = Duration::from_secs(10);
@@ -51,48 +50,6 @@ fn wait_status(host: &Host, text: &str) -> Result<()> {
         ensure!(status.contains(text), "{status}");
         Ok(())
     })
-}
-
-/// A small disk for an agent's state. It is unmounted when this is dropped.
-struct Disk(PathBuf);
-
-impl Disk {
-    fn mount(folder: PathBuf) -> Result<Self> {
-        std::fs::create_dir_all(&folder)?;
-        let mounted =
-            Command::new("mount").args(["-t", "tmpfs", "-o", "size=4m", "tmpfs"]).arg(&folder).status()?;
-        ensure!(mounted.success(), "cannot mount a tmpfs");
-        Ok(Self(folder))
-    }
-
-    fn fill(&self) {
-        // The error means that the disk is full.
-        let _ = std::fs::write(self.0.join("junk"), vec![0; 8 << 20]);
-    }
-
-    /// Makes the filesystem read-only, as the kernel does after an I/O error. The mount stays writable, because the agent has
-    /// a copy of it that [`Self::remount`] could not change back.
-    fn fail(&self) -> Result<()> {
-        self.remount("ro")?;
-        self.remount("bind,rw")
-    }
-
-    fn remount(&self, options: &str) -> Result<()> {
-        let options = format!("remount,{options}");
-        let remounted = Command::new("mount").args(["-o", &options]).arg(&self.0).status()?;
-        ensure!(remounted.success(), "cannot {options} a tmpfs");
-        Ok(())
-    }
-
-    fn free(&self) -> Result<()> {
-        std::fs::remove_file(self.0.join("junk")).context("freeing the disk")
-    }
-}
-
-impl Drop for Disk {
-    fn drop(&mut self) {
-        let _ = Command::new("umount").arg("--lazy").arg(&self.0).status();
-    }
 }
 
 #[test]
