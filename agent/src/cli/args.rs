@@ -548,10 +548,10 @@ Stop connecting to peers. Existing connections stay. The agent still connects to
 started with --no-discovery.";
 
 const RMPEER: &str = "\
-Remove a peer that will never return, and take over its addresses. Run it on one node only.
+Remove peers that will never return, and take over their addresses. Run it on one node only, and name all that are gone.
 
-Most of the peers that own addresses must be connected, and must not have reached the removed peer for five seconds. \
-The addresses can be used as soon as they have agreed. A peer that others can reach is not removed. To remove a member \
+Most of the other peers that own addresses must be connected. The oldest of them sign the removal when they have not \
+reached the removed peer for five seconds. It is final. A peer that others can reach is not removed. To remove a member \
 that you no longer trust, change the cluster secret first. If a removed peer returns, it gives up its addresses and joins \
 as a new one.
 

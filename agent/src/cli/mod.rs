@@ -32,6 +32,7 @@ mod watch;
 use std::ffi::OsString;
 use std::fmt;
 use std::io::{self, IsTerminal, Write};
+use std::panic::resume_unwind;
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
@@ -365,7 +366,35 @@ fn acknowledge(done: &Done, json: bool, terminal: &mut Terminal<'_>) -> Result<(
     Ok(writeln!(terminal.out, "{text}")?)
 }
 
-/// Removes each peer separately: if one is refused, the others are still removed.
+/// How many removals are requested at the same time. The agent accepts 32 connections.
+const PARALLEL_REMOVALS: usize = 24;
+
+/// Requests the removals together, so that one checkpoint has all. If one is refused, the others are still removed.
+fn request_removals(agent: &AgentClient, peers: &[String]) -> Vec<Result<Done, ClientError>> {
+    let request = |peer: &String| agent.execute(&Request::RmPeer { peer: peer.clone() });
+    let together = |peers: &[String]| {
+        std::thread::scope(|scope| {
+            let threads: Vec<_> = peers.iter().map(|peer| scope.spawn(move || request(peer))).collect();
+            threads
+                .into_iter()
+                .map(|it| it.join().unwrap_or_else(|panic| resume_unwind(panic)))
+                .collect::<Vec<_>>()
+        })
+    };
+    let results: Vec<_> = peers.chunks(PARALLEL_REMOVALS).flat_map(together).collect();
+    // The first requests of a long list may have timed out, because they needed the later ones.
+    let was_early = |result: &Result<Done, ClientError>| {
+        peers.len() > PARALLEL_REMOVALS
+            && matches!(result, Err(ClientError::Refused(it)) if it.code == FailureCode::TimedOut)
+    };
+    let has_succeeded = results.iter().any(Result::is_ok);
+    results
+        .into_iter()
+        .zip(peers)
+        .map(|(it, peer)| if has_succeeded && was_early(&it) { request(peer) } else { it })
+        .collect()
+}
+
 fn rmpeer(agent: &AgentClient, args: &RmpeerArgs, terminal: &mut Terminal<'_>) -> Result<(), CommandError> {
     if args.force {
         writeln!(
@@ -375,8 +404,8 @@ fn rmpeer(agent: &AgentClient, args: &RmpeerArgs, terminal: &mut Terminal<'_>) -
     }
     let mut outcomes = Vec::new();
     let mut worst = Exit::Done;
-    for peer in &args.peers {
-        match agent.execute(&Request::RmPeer { peer: peer.clone() }) {
+    for (peer, result) in args.peers.iter().zip(request_removals(agent, &args.peers)) {
+        match result {
             Ok(done) if args.output.json => outcomes.push(json!({ "peer": peer, "done": done })),
             Ok(done) => acknowledge(&done, false, terminal)?,
             Err(ClientError::Refused(failure)) => {

@@ -10,6 +10,7 @@ use std::time::{Duration, Instant};
 
 use clap::Args;
 use weave_proto::local::control::{Request, SOCKET};
+use weave_proto::local::status::Status;
 
 use super::args::CniDirs;
 use super::client::{AgentClient, ClientError};
@@ -54,7 +55,8 @@ may need it.
 
 Before this, remove podman's containers and networks with the driver `weave`: podman cannot do so without the driver.
 
-The other peers still reserve the addresses of this peer: run `weave rmpeer` on one of them.
+With --force, a running agent first hands its addresses to another peer. Without a running agent, or if no peer is in reach, the \
+other peers still reserve these addresses: run `weave rmpeer` on one of them.
 
 With --weave-net, the command removes only what Weave Net left: its devices, the iptables chains WEAVE* and the rules that \
 jump to them, its ipsets, plugin, network and database. Use it when Weave Net no longer runs on this node and no pod uses \
@@ -117,7 +119,7 @@ pub(super) fn reset(
     if args.weave_net {
         return weave_net(args, backend, terminal);
     }
-    let name = end_agent(agent, args.force)?;
+    let farewell = end_agent(agent, args.force)?;
     let paths = ResetPaths { data_dir: args.data_dir.clone(), run_dir: run_dir.to_owned() };
     let mut items = cni_files::remove(&args.cni, &args.netavark);
     items.extend(backend.reset(&paths));
@@ -128,9 +130,8 @@ pub(super) fn reset(
         items.extend(remove_empty(dir));
     }
     let failed = show(&items, terminal)?;
-    if let Some(name) = name {
-        let hint = "the other peers still count its addresses as taken";
-        writeln!(terminal.out, "This peer was {name}; {hint}: run `weave rmpeer {name}` on one of them.")?;
+    if let Some(farewell) = farewell {
+        writeln!(terminal.out, "{farewell}")?;
     }
     if failed { Err(CommandError::Printed(Exit::Failed)) } else { Ok(()) }
 }
@@ -155,7 +156,7 @@ fn weave_net(
     if show(&items, terminal)? { Err(CommandError::Printed(Exit::Failed)) } else { Ok(()) }
 }
 
-/// Stops the agent if `force` is set. Returns the peer's name if an agent was running.
+/// Makes the agent leave the mesh and stop, if `force` is set. Returns what became of its addresses if an agent was running.
 fn end_agent(agent: &AgentClient, force: bool) -> Result<Option<String>, CommandError> {
     if !agent.is_running() {
         return Ok(None);
@@ -164,7 +165,13 @@ fn end_agent(agent: &AgentClient, force: bool) -> Result<Option<String>, Command
         let message = "the agent is running: stop it first, or use --force";
         return Err(CommandError::Message(Exit::Failed, message.to_owned()));
     }
-    let name = agent.status().ok().map(|status| status.name.to_string());
+    let farewell = agent.status().ok().map(|Status { name, .. }| match agent.execute(&Request::Leave {}) {
+        Ok(done) => format!("This peer was {name}; {}.", done.message),
+        Err(error) => format!(
+            "{error}\nThis peer was {name}; the other peers still count its addresses as taken: run `weave rmpeer {name}` on \
+             one of them."
+        ),
+    });
     match agent.execute(&Request::Shutdown {}) {
         Ok(_) | Err(ClientError::NotRunning(_)) => {}
         Err(error) => return Err(error.into()),
@@ -180,7 +187,7 @@ fn end_agent(agent: &AgentClient, force: bool) -> Result<Option<String>, Command
         }
         std::thread::sleep(POLL_INTERVAL);
     }
-    Ok(name)
+    Ok(farewell)
 }
 
 /// Removes a directory, unless it contains files of others.

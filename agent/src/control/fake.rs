@@ -105,6 +105,11 @@ impl Control for FakeAgent {
         Ok(shares.filter(|share| share.peer == peer).map(|share| share.addresses).sum())
     }
 
+    async fn leave(&self) -> Result<(PeerName, u64), Failure> {
+        self.record("leave".to_owned()).await;
+        Err(Failure::new(FailureCode::Refused, "no other peer is in reach"))
+    }
+
     async fn token(&self, addresses: Vec<Target>) -> Result<String, Failure> {
         self.record(format!("token {addresses:?}")).await;
         Ok("weave launch --token weave-join-b25seQ".to_owned())

@@ -46,6 +46,9 @@ pub trait Control: Send + Sync + 'static {
     /// Removes a peer that will never return. Returns the number of addresses taken over from it.
     fn remove_peer(&self, peer: PeerName) -> impl Future<Output = Result<u64, Failure>> + Send;
 
+    /// Gives all addresses of this peer to another one. Returns that peer and the number of addresses.
+    fn leave(&self) -> impl Future<Output = Result<(PeerName, u64), Failure>> + Send;
+
     /// Returns the command that adds a node to the mesh. It contains the cluster secret. `addresses` are those of this
     /// node. If there are none, the agent finds them.
     fn token(&self, addresses: Vec<Target>) -> impl Future<Output = Result<String, Failure>> + Send;

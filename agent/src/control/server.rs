@@ -244,6 +244,10 @@ async fn handle_request<C: Control>(
             Request::Connect { peers, replace } => connect(control, &peers, replace).await,
             Request::Forget { peers } => forget(control, &peers, &status).await,
             Request::RmPeer { peer } => remove(control, &peer, &status).await,
+            Request::Leave {} => control
+                .leave()
+                .await
+                .map(|(heir, addresses)| format!("{addresses} IPs handed over to {heir}")),
             Request::Token { addresses } => control.token(parse_targets(&addresses)?).await,
             Request::Hide {} => control.set_hidden(true).await.map(|()| "the node is hidden".to_owned()),
             Request::Expose {} => control.set_hidden(false).await.map(|()| "the node is exposed".to_owned()),
@@ -330,7 +334,9 @@ async fn remove<C: Control>(control: &C, peer: &str, status: &Status) -> Result<
     if name == status.name {
         return Err(Failure::new(
             FailureCode::Refused,
-            format!("{name} is this peer: run `weave reset` here, then `weave rmpeer` on another node"),
+            format!(
+                "{name} is this peer: `weave reset --force` hands its addresses over and leaves the mesh"
+            ),
         ));
     }
     let addresses = control.remove_peer(name).await?;

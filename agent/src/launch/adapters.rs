@@ -177,6 +177,14 @@ impl Control for ControlAdapter {
         }
     }
 
+    async fn leave(&self) -> Result<(PeerName, u64), Failure> {
+        match self.event_loop.request(Request::Leave).await {
+            Ok(Answer::Removed { heir, addresses }) => Ok((heir, addresses)),
+            Ok(other) => Err(Failure::new(FailureCode::Internal, unexpected(&other).to_string())),
+            Err(error) => Err(Failure::new(code(&error), error.to_string())),
+        }
+    }
+
     async fn token(&self, addresses: Vec<Target>) -> Result<String, Failure> {
         let command = self.inviter.command(addresses);
         command.map_err(|error| Failure::new(FailureCode::NotReady, format!("{error:#}")))

@@ -10,7 +10,7 @@ use weave_proto::PeerName;
 use weave_proto::local::control::{Failure, FailureCode, ServiceAddress};
 use weave_proto::local::status::Status;
 use weave_proto::peer::Query;
-use weave_proto::peer::ipam::{Founding, IpamPhase};
+use weave_proto::peer::ipam::Founding;
 use weave_topology::Target;
 
 use super::wiring::first_status;
@@ -43,10 +43,7 @@ pub(super) async fn join(
     loaded: &Loaded,
     control: &ControlSocket,
 ) -> Result<Option<ClusterMembership>> {
-    let stored = loaded.ipam.state.as_ref().and_then(|state| match &state.phase {
-        IpamPhase::Founded(founded) => Some(founded.founding.clone()),
-        IpamPhase::Electing(_) => None,
-    });
+    let stored = loaded.ipam.state.as_ref().and_then(|state| Some(state.founded()?.founding.clone()));
     let cluster = Cluster::open(settings, loaded.identity.name(), stored.is_some())?;
     let Some(cluster) = cluster else { return Ok(None) };
     let (front, feed) = watch::channel(Arc::new(first_status(settings, &loaded.identity)));
@@ -108,6 +105,10 @@ impl Control for NotJoined {
     }
 
     async fn remove_peer(&self, _: PeerName) -> Result<u64, Failure> {
+        Err(Self::failure())
+    }
+
+    async fn leave(&self) -> Result<(PeerName, u64), Failure> {
         Err(Self::failure())
     }
 

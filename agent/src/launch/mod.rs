@@ -26,7 +26,6 @@ use std::time::Duration;
 use anyhow::{Context, Result, bail};
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::sync::{mpsc, watch};
-use weave_proto::peer::ipam::IpamPhase;
 
 use crate::cli::{self, ResetItem, ResetPaths};
 use crate::config::Settings;
@@ -162,8 +161,7 @@ impl Agent {
         };
         let (store, mut loaded) = Store::open(&settings.paths.data_dir, &machine)?;
         // After the first split the range cannot be changed. Then the agent only warns of the route.
-        let phase = loaded.ipam.state.as_ref().map(|state| &state.phase);
-        if !matches!(phase, Some(IpamPhase::Founded(_)))
+        if loaded.ipam.state.as_ref().is_none_or(|state| state.founded().is_none())
             && let Some(overlap) = overlap::find(settings.ipam.range)?
         {
             bail!(overlap);

@@ -27,7 +27,6 @@ use std::sync::Arc;
 use anyhow::{Context, Result, anyhow, bail};
 use weave_proto::local::status::{ConnectionState, Status};
 use weave_proto::peer::UniverseId;
-use weave_proto::peer::ipam::IpamPhase;
 use weave_topology::Target;
 
 use crate::config::{DEFAULT_RANGE, IpallocInit, Settings};
@@ -154,10 +153,7 @@ fn write(path: &Path, secrets: &str) -> Result<()> {
 /// Returns the mesh that this node belongs to.
 fn universe(loaded: &Loaded) -> Option<UniverseId> {
     let state = loaded.ipam.state.as_ref()?;
-    match &state.phase {
-        IpamPhase::Founded(founded) => Some(weave_ipam::universe_id(state.universe, &founded.founding)),
-        IpamPhase::Electing(_) => None,
-    }
+    Some(weave_ipam::universe_id(state.universe, &state.founded()?.founding))
 }
 
 /// Creates the command that adds a node.

@@ -124,6 +124,8 @@ fn ipam_status() -> IpamStatus {
         pending: vec![],
         refused: vec![],
         removed: vec![],
+        epoch: 0,
+        voters: vec![],
     }
 }
 

@@ -53,15 +53,6 @@ pub enum StoreError {
         /// The latest number that this version supports.
         supported: u32,
     },
-    /// The release 43ffc2c wrote the file.
-    #[error(
-        "the store {path} has an older format (the unsigned ring of the release 43ffc2c), which this version cannot \
-         convert: keep the file, and run that release or a later version that converts it; nothing was changed"
-    )]
-    UnsignedRing {
-        /// The file.
-        path: PathBuf,
-    },
     /// The file's content is damaged.
     #[error(
         "the store {path} is damaged: {reason}. Nothing was changed. Restore the file from a copy, or move it away \

@@ -12,7 +12,7 @@
 //! |---|---|---|---|
 //! | `meta` | `schema` | number | the layout, see [`migrations`] |
 //! | `identity` | `self` | seed, uid, machine | this peer's key, and how often it has started |
-//! | `ipam` | `state`, `generation` | | the ring and the first split, as this peer knows them |
+//! | `ipam` | `state`, `generation`, `removed` | | the ring as this peer knows it, and whether the peer was removed |
 //! | `allocations` | container, NUL, interface | | allocated addresses with their ports |
 //! | `lost` | as `allocations` | | addresses that now belong to another peer, but that containers still use |
 //! | `freed` | the address | | addresses in quarantine |
@@ -111,7 +111,7 @@ impl Store {
         let store = Self::open_or_create(data_dir, Some(file::lock(data_dir)?))?;
         let found = rows::load(&store)?;
         let name = found.identity.as_ref().map(rows::IdentityRow::name).transpose()?;
-        if name.is_some_and(|name| rows::is_removed(name, &found.ipam)) {
+        if name.is_some_and(|name| found.ipam.heir_of(name).is_some()) {
             return Ok(None);
         }
         let _lock = store.close();
@@ -133,16 +133,14 @@ impl Store {
         rows::save_start(store, found, machine, None)
     }
 
-    /// Opens the file, or creates it, and migrates it to the current schema.
+    /// Opens the file, or creates it.
     fn open_or_create(data_dir: &Path, lock: Option<File>) -> Result<Self, StoreError> {
         let path = data_dir.join(FILE_NAME);
         let copy = file::read_or_create(&path)?;
         // redb writes to each file that it opens. So a store of another format is refused before.
-        let schema = migrations::schema_of(&copy, &path)?;
+        migrations::check_schema(&copy, &path)?;
         let (presence, database, failure) = file::open(&path, copy)?;
-        let store = Self::new(Some(presence), lock, database, failure);
-        migrations::run(&store, schema)?;
-        Ok(store)
+        Ok(Self::new(Some(presence), lock, database, failure))
     }
 
     /// If there is a `failure`, the file cannot be written at present, and `database` is a copy to read from.

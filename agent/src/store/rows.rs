@@ -5,18 +5,19 @@ use serde::{Deserialize, Serialize};
 use weave_ipam::Restored;
 use weave_overlay::SavedPath;
 use weave_proto::local::cni::AttachmentKey;
-use weave_proto::peer::ipam::{IpamPhase, Removal};
+use weave_proto::peer::ipam::{IpamPhase, IpamState};
 use weave_proto::{PeerName, PeerUid};
 use weave_router::StoreOp;
 use weave_topology::{SavedPeer, Target};
 
 use super::table::{Changes, Table};
-use super::{Store, StoreError};
+use super::{Store, StoreError, migrations};
 use crate::identity::{Identity, IdentityError, Machine};
 
 const SELF: &str = "self";
-pub(super) const STATE: &str = "state";
+const STATE: &str = "state";
 const GENERATION: &str = "generation";
+const REMOVED: &str = "removed";
 const ALL: &str = "all";
 
 /// The state from the last run, and this peer's identity.
@@ -81,11 +82,12 @@ pub(super) fn load(store: &Store) -> Result<StoredRows, StoreError> {
     Ok(StoredRows {
         identity: read_one(store, Table::Identity, SELF)?,
         ipam: Restored {
-            state: read_one(store, Table::Ipam, STATE)?,
+            state: read_state(store)?,
             allocations: read_all(store, Table::Allocations)?,
             lost: read_all(store, Table::Lost)?,
             freed: read_all(store, Table::Freed)?,
             generation: read_one(store, Table::Ipam, GENERATION)?.unwrap_or(0),
+            removed: read_one(store, Table::Ipam, REMOVED)?,
         },
         targets: read_one(store, Table::Targets, ALL)?,
         peers: read_all(store, Table::Peers)?,
@@ -102,7 +104,7 @@ pub(super) fn save_start(
 ) -> Result<(Store, Loaded), StoreError> {
     let old = found.identity.as_ref().map(IdentityRow::identity).transpose()?;
     let identity = match &old {
-        Some(old) if is_removed(old.name(), &found.ipam) => replace_removed(old.name())?,
+        Some(old) if found.ipam.heir_of(old.name()).is_some() => replace_removed(old.name())?,
         Some(old) => old.clone().with_uid(PeerUid(old.uid().0.saturating_add(1))),
         None => Identity::generate(PeerUid(1))?,
     };
@@ -147,16 +149,6 @@ fn replace_removed(old: PeerName) -> Result<Identity, IdentityError> {
     Ok(new)
 }
 
-/// Returns true if the store contains a decision of the mesh to remove this peer.
-pub(super) fn is_removed(name: PeerName, ipam: &Restored) -> bool {
-    match ipam.state.as_ref().map(|state| &state.phase) {
-        Some(IpamPhase::Founded(founded)) => {
-            matches!(founded.removals.get(&name), Some(Removal::Decided(decision)) if decision.in_force)
-        }
-        Some(IpamPhase::Electing(_)) | None => false,
-    }
-}
-
 /// Adds the changes of rows that an operation causes.
 pub(super) fn add_changes(changes: &mut Changes, op: StoreOp) -> Result<(), StoreError> {
     match op {
@@ -179,7 +171,13 @@ pub(super) fn add_changes(changes: &mut Changes, op: StoreOp) -> Result<(), Stor
 fn add_ipam_changes(changes: &mut Changes, op: weave_ipam::StoreOp) -> Result<(), StoreError> {
     use weave_ipam::StoreOp as Op;
     match op {
-        Op::PutState(state) => put(changes, Table::Ipam, STATE, &state)?,
+        Op::PutState(state) => {
+            if matches!(state.phase, IpamPhase::Checkpointed(_)) {
+                changes.extend([migrations::number(migrations::SCHEMA)]);
+            }
+            put(changes, Table::Ipam, STATE, &state)?;
+        }
+        Op::PutRemoved { peer, heir } => put(changes, Table::Ipam, REMOVED, &(peer, heir))?,
         Op::PutGeneration(generation) => put(changes, Table::Ipam, GENERATION, &generation)?,
         Op::PutAllocation(allocation) => {
             put(changes, Table::Allocations, &attachment_key(&allocation.key), &allocation)?;
@@ -209,6 +207,13 @@ fn put(changes: &mut Changes, table: Table, key: &str, value: &impl Serialize) -
 
 fn delete(changes: &mut Changes, table: Table, key: String) {
     changes.insert((table, key), None);
+}
+
+fn read_state(store: &Store) -> Result<Option<IpamState>, StoreError> {
+    let Some(row) = read_one::<serde_json::Value>(store, Table::Ipam, STATE)? else { return Ok(None) };
+    let damaged =
+        |error| StoreError::damaged(store.path(), format!("ipam {STATE:?} cannot be read: {error}"));
+    migrations::state(row).map(Some).map_err(damaged)
 }
 
 fn read_one<T: DeserializeOwned>(store: &Store, table: Table, key: &str) -> Result<Option<T>, StoreError> {

@@ -1,7 +1,8 @@
 //! Limits the lists of a received message.
 
 use super::{DecodeError, Kind};
-use crate::peer::ipam::{IpamPhase, MAX_ACKNOWLEDGEMENTS, MAX_DONATIONS, MAX_VOTERS, Removal};
+use crate::peer::checkpoint::{Base, Checkpoint, CheckpointState, MAX_ENTRIES, MAX_EVIDENCE, MAX_SIGNATURES};
+use crate::peer::ipam::{IpamPhase, MAX_ACKNOWLEDGEMENTS, MAX_DONATIONS, MAX_VOTERS, Removal, UniverseState};
 use crate::peer::pods::{MAX_PODS, MAX_RECEIVERS};
 use crate::peer::query::{MAX_ANSWER, MAX_PART, MAX_QUERY};
 use crate::peer::topology::{MAX_LINKS, MAX_RECORDS};
@@ -71,17 +72,41 @@ fn check_query(step: &QueryStep) -> Result<(), DecodeError> {
 fn check_state(kind: Kind, state: &IpamState) -> Result<(), DecodeError> {
     match &state.phase {
         IpamPhase::Electing(candidacies) => at_most(kind, "candidacies", candidacies.len(), MAX_VOTERS),
-        IpamPhase::Founded(founded) => {
-            at_most(kind, "donations", founded.donations.len(), MAX_DONATIONS)?;
-            // The number of removals is limited only by the length of a frame.
-            let signatures = |removal: &Removal| match removal {
-                Removal::Decided(decision) => decision.acknowledged.len(),
-                Removal::Pending(_) => 0,
-            };
-            let most = founded.removals.values().map(signatures).max().unwrap_or(0);
-            at_most(kind, "signatures of one removal", most, MAX_ACKNOWLEDGEMENTS)
+        IpamPhase::Founded(founded) => check_universe(kind, founded),
+        IpamPhase::Checkpointed(state) => check_checkpoints(kind, state),
+    }
+}
+
+fn check_universe(kind: Kind, founded: &UniverseState) -> Result<(), DecodeError> {
+    at_most(kind, "donations", founded.donations.len(), MAX_DONATIONS)?;
+    // The number of removals is limited only by the length of a frame.
+    let signatures = |removal: &Removal| match removal {
+        Removal::Decided(decision) => decision.acknowledged.len(),
+        Removal::Pending(_) => 0,
+    };
+    let most = founded.removals.values().map(signatures).max().unwrap_or(0);
+    at_most(kind, "signatures of one removal", most, MAX_ACKNOWLEDGEMENTS)
+}
+
+fn check_checkpoints(kind: Kind, state: &CheckpointState) -> Result<(), DecodeError> {
+    let check = |Checkpoint { owners, entries, removed, .. }: &Checkpoint| {
+        let longest = owners.len().max(entries.len()).max(removed.len());
+        at_most(kind, "entries of a checkpoint", longest, MAX_ENTRIES)
+    };
+    check_universe(kind, &state.universe)?;
+    match &state.base {
+        Base::FirstSplit => {}
+        Base::Imported(entries) => at_most(kind, "entries of a ring", entries.len(), MAX_ENTRIES)?,
+        Base::Checkpoint(signed) => {
+            check(&signed.checkpoint)?;
+            at_most(kind, "signatures of a checkpoint", signed.signatures.len(), MAX_SIGNATURES)?;
+            at_most(kind, "donations as evidence", signed.evidence.len(), MAX_EVIDENCE)?;
         }
     }
+    state.opinions.values().try_for_each(|opinion| {
+        at_most(kind, "requested removals", opinion.stance.removes.len(), MAX_ENTRIES)?;
+        opinion.stance.vote.accepted.as_ref().map_or(Ok(()), |accepted| check(&accepted.value))
+    })
 }
 
 const fn at_most(kind: Kind, what: &'static str, count: usize, max: usize) -> Result<(), DecodeError> {

@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 
 use super::{EncodeError, encode_frame};
 use crate::PeerName;
+use crate::peer::checkpoint::CheckpointState;
 use crate::peer::ipam::{IpamPhase, Removal, UniverseState};
 use crate::peer::topology::MAX_RECORDS;
 use crate::peer::{IpamState, IpamUnicast, Message, SpaceMessage, WireVersion};
@@ -75,6 +76,13 @@ fn states(state: &IpamState) -> Option<(Box<IpamState>, Box<IpamState>)> {
             let (first, second) = removals(&founded.removals)?;
             let with =
                 |removals| IpamPhase::Founded(Box::new(UniverseState { removals, ..(**founded).clone() }));
+            (with(first), with(second))
+        }
+        IpamPhase::Checkpointed(whole) => {
+            let (first, second) = map(&whole.opinions)?;
+            let with = |opinions| {
+                IpamPhase::Checkpointed(Box::new(CheckpointState { opinions, ..(**whole).clone() }))
+            };
             (with(first), with(second))
         }
     };

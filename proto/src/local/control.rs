@@ -81,6 +81,8 @@ pub enum Request {
     /// Sends a query to each of these peers. The answer has a line per peer, in the order in which they answer, and then
     /// [`Answer::Done`]. If the client closes the connection, the peers stop their work.
     Query(PeerQuery),
+    /// Gives all addresses of this peer to another one. The node's pods lose their network.
+    Leave {},
     /// Stops the agent, and leaves the data path as it is.
     Shutdown {},
 }

@@ -432,8 +432,14 @@ pub struct IpamStatus {
     pub pending: Vec<String>,
     /// Rejected updates since the start, by reason.
     pub refused: Vec<String>,
-    /// The peers that were removed for good.
+    /// The last peers that were removed for good, and those whose removal is requested.
     pub removed: Vec<RemovedStatus>,
+    /// The number of the ring's last checkpoint. 0 before the first.
+    #[serde(default)]
+    pub epoch: u64,
+    /// The oldest owners, which sign the next checkpoint.
+    #[serde(default)]
+    pub voters: Vec<PeerName>,
 }
 
 /// Prefix of the lines in [`IpamStatus::pending`] for requests for a certain address.
@@ -467,7 +473,8 @@ pub struct RingEntryStatus {
     pub span: AddressRange,
     /// The owner.
     pub owner: PeerName,
-    /// The number of the donation that gave them to the owner. 0 for the first split.
+    /// The number of the donation that gave them to the owner. 0 for the first split. In a checkpoint, the number of the
+    /// owner's last donation.
     pub version: u64,
 }
 

@@ -10,6 +10,7 @@ use std::net::IpAddr;
 use serde::{Deserialize, Serialize};
 
 use super::UniverseId;
+use super::checkpoint::CheckpointState;
 use crate::{Cidr, PeerKey, PeerName};
 
 /// The most donations in a state. Further ones are refused. A donation takes up to 135 bytes, so all fit into one message.
@@ -27,13 +28,27 @@ pub struct IpamState {
     pub phase: IpamPhase,
 }
 
-/// The two phases of a universe.
+impl IpamState {
+    /// Returns the founders and the donations, or `None` before the first split.
+    #[must_use]
+    pub fn founded(&self) -> Option<&UniverseState> {
+        match &self.phase {
+            IpamPhase::Electing(_) => None,
+            IpamPhase::Founded(founded) => Some(founded),
+            IpamPhase::Checkpointed(state) => Some(&state.universe),
+        }
+    }
+}
+
+/// The phases of a universe.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum IpamPhase {
     /// Nobody owns an address. The candidates elect the founders.
     Electing(BTreeMap<PeerName, Candidacy>),
     /// The founders are known, and so is the ring. This phase replaces every election.
     Founded(Box<UniverseState>),
+    /// As `Founded`, with statements that the release a583988 cannot read.
+    Checkpointed(Box<CheckpointState>),
 }
 
 /// The result of the election: the peers that get a share in the first split.
@@ -53,7 +68,7 @@ pub struct UniverseState {
     pub founding: Founding,
     /// The donations since the first split, ordered by number. Together with the removals they determine the ring.
     pub donations: Vec<Donation>,
-    /// The peers that are removed for good, or will be.
+    /// The removals in a mesh with agents that read no checkpoints.
     pub removals: BTreeMap<PeerName, Removal>,
 }
 
@@ -142,10 +157,10 @@ pub struct Candidacy {
     pub vote: Vote<Founding>,
 }
 
-/// The removal of a peer for good.
+/// The removal of a peer, in a mesh with agents that read no checkpoints.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Removal {
-    /// An operator has requested it. The owners of addresses vote for an heir.
+    /// An operator has requested it. Only agents of the release a583988 send this, and vote for an heir.
     Pending(BTreeMap<PeerName, RemovalOpinion>),
     /// The heir is chosen.
     Decided(Decision),

@@ -14,6 +14,7 @@
 //! lost, repeated and reordered.
 
 pub mod check;
+pub mod checkpoint;
 pub mod ipam;
 pub mod pods;
 pub mod query;

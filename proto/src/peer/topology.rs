@@ -33,6 +33,8 @@ impl Features {
     pub const ENCRYPT: Self = Self(16);
     /// Answers queries ([`query`](super::query)).
     pub const QUERIES: Self = Self(32);
+    /// Reads checkpoints of the ring ([`checkpoint`](super::checkpoint)).
+    pub const CHECKPOINTS: Self = Self(64);
 
     /// Returns the union of both sets.
     #[must_use]

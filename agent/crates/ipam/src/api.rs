@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 use weave_proto::local::cni::{AttachmentKey, PodPort};
-use weave_proto::peer::ipam::{Founding, IpamState};
+use weave_proto::peer::ipam::{Founding, IpamState, Removal};
 use weave_proto::peer::{SpaceMessage, UniverseId};
 use weave_proto::{AddressRange, Cidr, PeerName};
 
@@ -60,6 +60,19 @@ pub struct Restored {
     pub freed: Vec<FreedAddress>,
     /// The last [`StoreOp::PutGeneration`], or zero.
     pub generation: u64,
+    /// The last [`StoreOp::PutRemoved`]: a peer that this node was, and its heir.
+    pub removed: Option<(PeerName, PeerName)>,
+}
+
+impl Restored {
+    /// Returns the heir of this node's peer, which has this `name`, if it was removed.
+    #[must_use]
+    pub fn heir_of(&self, name: PeerName) -> Option<PeerName> {
+        match self.state.as_ref()?.founded()?.removals.get(&name) {
+            Some(Removal::Decided(decision)) if decision.in_force => Some(decision.heir),
+            Some(_) | None => self.removed.filter(|(peer, _)| *peer == name).map(|(_, heir)| heir),
+        }
+    }
 }
 
 /// An address that a container has.
@@ -140,6 +153,8 @@ pub enum Request {
     Lookup { key: AttachmentKey },
     /// Removes a peer that is gone for good, and takes over its addresses.
     RemovePeer { peer: PeerName },
+    /// Gives all addresses of this peer to another owner, those of its containers included. It gets no others afterwards.
+    Leave,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -156,10 +171,10 @@ pub enum Answer {
     Freed(Vec<Allocation>),
     /// The answer to `Lookup`.
     Found(Option<Allocation>),
-    /// The answer to `RemovePeer`: the removal is in force.
+    /// The answer to `RemovePeer`: the removal is in force. The answer to `Leave`: another peer knows of the donations.
     Removed {
         heir: PeerName,
-        /// The number of addresses that this peer has inherited.
+        /// The number of addresses that this peer has inherited or given away.
         addresses: u64,
     },
 }
@@ -179,10 +194,10 @@ pub enum RequestError {
     Conflict { address: IpAddr, reason: ClaimConflict },
     /// The peer to remove is in reach.
     #[error(
-        "{0} is alive and connected: run `weave reset` there first; if its node is no longer yours, change the secret first"
+        "{0} is alive and connected: run `weave reset --force` there instead; if its node is no longer yours, change the secret first"
     )]
     StillAlive(PeerName),
-    #[error("{0} is this peer itself: run `weave reset` here, then `weave rmpeer` on another node")]
+    #[error("{0} is this peer itself: `weave reset --force` hands its addresses over and leaves the mesh")]
     RemovesItself(PeerName),
     /// The peer to remove is not in the ring.
     #[error("{0} owns no addresses, so there is nothing to take over: see `weave status ipam` for who does")]
@@ -192,6 +207,9 @@ pub enum RequestError {
          moment"
     )]
     Removed { heir: PeerName },
+    /// No other peer can take the addresses.
+    #[error("this peer cannot hand over its addresses: {0}")]
+    CannotLeave(&'static str),
     /// Another agent runs with this peer's key.
     #[error("no address is allocated, because another agent could allocate the same: {0}")]
     DuplicateIdentity(String),
@@ -278,6 +296,11 @@ pub enum StoreOp {
     DeleteFreed(IpAddr),
     /// Replaces the last generation or order that was used.
     PutGeneration(u64),
+    /// This node's peer was removed.
+    PutRemoved {
+        peer: PeerName,
+        heir: PeerName,
+    },
 }
 
 /// A change that is written to the log.
@@ -303,8 +326,7 @@ pub enum Notice {
         peer: PeerName,
         heir: PeerName,
     },
-    /// A peer that was to be removed keeps its addresses, because it was seen again. If the removal was decided, most
-    /// owners had not signed it.
+    /// A peer that was to be removed keeps its addresses, because it was seen again.
     RemovalWithdrawn(PeerName),
 }
 

@@ -17,6 +17,9 @@
 //! **Balance.** A peer that needs nothing also asks, if a reachable peer owns more than twice as much. The donor gives at
 //! most half of the difference, and nothing while it uses more than half of what it owns. So new peers own addresses before
 //! they need any, and idle peers own the same within a factor of two.
+//!
+//! **Owners out of reach** may be gone with their addresses. For each of them a donor gives a smaller part, and it keeps a
+//! reserve. So nodes that come and go without being removed leave a lasting node room for its pods.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
@@ -43,17 +46,39 @@ pub(crate) const BALANCE_RETRY: Duration = Duration::from_secs(60);
 /// How many times as much as a smaller peer a larger one may own.
 const BALANCED_RATIO: u128 = 2;
 
+/// The most free addresses that a donor keeps for its own pods: twice the pods of a full Kubernetes node, and some more.
+const MAX_RESERVE: u128 = 256;
+
+/// The owners of a range, as a donor sees them.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Crowd {
+    /// The size of the range.
+    pub(crate) addresses: u128,
+    /// The number of owners in reach, with the donor.
+    pub(crate) present: u128,
+    pub(crate) absent: u128,
+}
+
+impl Crowd {
+    /// Returns how many free addresses a donor keeps. While all owners are in reach, each address can be used.
+    pub(crate) fn reserve(self) -> u128 {
+        if self.absent == 0 { 0 } else { MAX_RESERVE.min(self.addresses / (16 * self.present.max(1))) }
+    }
+}
+
 /// Returns the block that the donor gives, or `None` to deny.
-pub(crate) fn block_to_donate(space: &Space, want: SpaceNeed, now: Instant) -> Option<Cidr> {
-    let half = space.free().div_ceil(2);
+pub(crate) fn block_to_donate(space: &Space, want: SpaceNeed, crowd: Crowd, now: Instant) -> Option<Cidr> {
+    let part = space.free().div_ceil(2 + crowd.absent).min(space.free().saturating_sub(crowd.reserve()));
     match want {
-        SpaceNeed::Share => space.spare_block(half, now),
-        SpaceNeed::Leftover => space.spare_block(half, now).or_else(|| space.oldest().map(Cidr::host)),
+        SpaceNeed::Share => space.spare_block(part, now),
+        SpaceNeed::Leftover => {
+            space.spare_block(part, now).or_else(|| space.oldest().filter(|_| part > 0).map(Cidr::host))
+        }
         SpaceNeed::Address(address) => space.available(address).is_ok().then(|| Cidr::host(address)),
         SpaceNeed::Balance { owned } => {
-            let busy = space.taken() * 2 > space.owned();
+            let is_denied = space.taken() * 2 > space.owned() || crowd.absent >= crowd.present;
             let excess = space.owned().saturating_sub(u128::from(owned)) / 2;
-            if busy { None } else { space.spare_block(excess.min(half), now) }
+            if is_denied { None } else { space.spare_block(excess.min(part), now) }
         }
     }
 }

@@ -9,9 +9,9 @@ use std::net::IpAddr;
 
 use aws_lc_rs::digest::{SHA256, digest as hash_of};
 use weave_proto::peer::UniverseId;
+use weave_proto::peer::checkpoint::{Base, Checkpoint, Stance};
 use weave_proto::peer::ipam::{
-    Ballot, Candidacy, Electorate, Founding, HeirProposal, IpamPhase, IpamState, Removal, RemovalOpinion,
-    Vote,
+    Ballot, Candidacy, Electorate, Founding, IpamPhase, IpamState, Removal, UniverseState, Vote,
 };
 use weave_proto::{Cidr, PeerName};
 
@@ -40,13 +40,15 @@ pub fn digest(state: &IpamState) -> u64 {
         }
         IpamPhase::Founded(founded) => {
             hash.number(2);
-            hash.founding(&founded.founding);
-            for donation in &founded.donations {
-                hash.donation(donation.number, donation.giver, donation.block, donation.taker);
-            }
-            for (peer, removal) in &founded.removals {
+            hash.universe(founded);
+        }
+        IpamPhase::Checkpointed(state) => {
+            hash.number(3);
+            hash.universe(&state.universe);
+            hash.base(&state.base);
+            for (peer, opinion) in &state.opinions {
                 hash.peer(*peer);
-                hash.removal(removal);
+                hash.bytes(&opinion.signature.r);
             }
         }
     }
@@ -137,31 +139,53 @@ impl Bytes {
         self.vote(&candidacy.vote, Self::founding);
     }
 
-    fn removal(&mut self, removal: &Removal) {
-        match removal {
-            Removal::Pending(opinions) => {
-                self.number(opinions.len() as u64);
-                for (peer, opinion) in opinions {
-                    self.peer(*peer);
-                    self.opinion(opinion);
-                }
-            }
-            Removal::Decided(decision) => {
-                self.peer(decision.heir);
-                self.bytes(&[u8::from(decision.in_force)]);
-                self.peers(decision.acknowledged.keys());
+    /// Encodes no pending removals, because this peer's own state has none.
+    fn universe(&mut self, universe: &UniverseState) {
+        self.founding(&universe.founding);
+        for donation in &universe.donations {
+            self.donation(donation.number, donation.giver, donation.block, donation.taker);
+        }
+        for (peer, removal) in &universe.removals {
+            let Removal::Decided(decision) = removal else { continue };
+            self.peer(*peer);
+            self.peer(decision.heir);
+            self.bytes(&[u8::from(decision.in_force)]);
+            self.peers(decision.acknowledged.keys());
+        }
+    }
+
+    /// Encodes no evidence, because peers need not have the same.
+    fn base(&mut self, base: &Base) {
+        match base {
+            Base::FirstSplit => {}
+            Base::Imported(entries) => entries.iter().for_each(|entry| {
+                self.addr(entry.token);
+                self.peer(entry.owner);
+                self.number(u64::from(entry.takeovers) << 32 | u64::from(entry.version));
+            }),
+            Base::Checkpoint(signed) => {
+                self.checkpoint(&signed.checkpoint);
+                self.peers(signed.signatures.keys());
             }
         }
     }
 
-    /// Encodes an opinion without its signature.
-    pub(crate) fn opinion(&mut self, opinion: &RemovalOpinion) {
-        self.number(opinion.version);
-        self.bytes(&[u8::from(opinion.asks)]);
-        self.vote(&opinion.vote, |hash, HeirProposal { heir, electors }| {
-            hash.peer(*heir);
-            hash.peers(electors.iter());
-        });
+    pub(crate) fn checkpoint(&mut self, checkpoint: &Checkpoint) {
+        let Checkpoint { epoch, owners, entries, removed } = checkpoint;
+        self.number(*epoch);
+        self.peers(owners.iter().map(|owner| &owner.name));
+        owners.iter().for_each(|owner| self.number(owner.settled));
+        self.peers(entries.iter().map(|(_, owner)| owner));
+        self.peers(removed.iter().map(|(peer, _)| peer));
+        removed.iter().for_each(|(_, heir)| self.peer(*heir));
+        entries.iter().for_each(|(token, _)| self.addr(*token));
+    }
+
+    /// Encodes a stance without its approval, which is a signature itself.
+    pub(crate) fn stance(&mut self, stance: &Stance) {
+        self.peers(stance.removes.iter());
+        self.bytes(&[u8::from(stance.yields)]);
+        self.vote(&stance.vote, Self::checkpoint);
     }
 }
 

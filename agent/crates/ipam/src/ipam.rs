@@ -1,37 +1,41 @@
 //! The allocator: joins the ring, the election, removals and allocations.
 
 mod claims;
+mod departures;
 mod messages;
 mod requests;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use rand::SeedableRng;
 use rand::rngs::StdRng;
 use weave_proto::peer::UniverseId;
-use weave_proto::peer::ipam::{Founding, IpamPhase, IpamState, Removal, UniverseState};
+use weave_proto::peer::checkpoint::Base;
+use weave_proto::peer::ipam::{Founding, IpamPhase, IpamState};
 use weave_proto::{AddressRange, Cidr, PeerName};
 
 use crate::allocations::Allocations;
-use crate::api::{Allocation, Config, Mode, Notice, Output, Restored};
-use crate::donation::SpaceRequester;
+use crate::api::{Allocation, Config, Mode, Notice, Output, Restored, StoreOp};
+use crate::donation::{Crowd, SpaceRequester};
 use crate::election::{Election, VoterRole};
 use crate::hash;
 use crate::output_buffer::OutputBuffer;
 use crate::pending::{PendingQueue, PendingRequest};
-use crate::reclaim::{Reclaim, ReclaimView};
 use crate::rejection::{RejectionCounts, RestoreError};
-use crate::ring::{MalformedRing, Refused, Ring};
-use crate::signature::Notary;
+use crate::ring::{MalformedRing, Ring};
 use crate::space::Space;
-use crate::split::equal_shares;
+use crate::universe::{self, Universe};
 
 /// Minimum size of a range. Two of its addresses are reserved.
 const MIN_ADDRESSES: u128 = 4;
 /// Maximum size of a range. Counters have 64 bits.
 const MAX_ADDRESSES: u128 = 1 << 64;
+
+/// How long a peer waits after its start for a neighbour's state, before it gives out addresses. Its store may be an old copy,
+/// or it may have been removed.
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// A reachable peer, as its topology record describes it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -56,6 +60,14 @@ pub struct Ipam {
     /// The token of each peer's last request that got addresses. If the request arrives again, it gets no more.
     granted: BTreeMap<PeerName, u64>,
     peers: BTreeMap<PeerName, ReachablePeer>,
+    /// The known peers that read no checkpoints.
+    outdated: BTreeSet<PeerName>,
+    /// Set if this peer was removed.
+    heir: Option<PeerName>,
+    /// Set once this peer has given all its addresses away to leave.
+    departure: Option<departures::Departure>,
+    /// Set while this peer waits for a neighbour's state: see [`CATCH_UP_TIMEOUT`].
+    catch_up_until: Option<Instant>,
     rejections: RejectionCounts,
     outputs: OutputBuffer,
     hint: Option<u64>,
@@ -69,15 +81,6 @@ pub struct Ipam {
 enum Phase {
     Electing(Election),
     Founded(Box<Universe>),
-}
-
-/// A universe after the first split.
-#[derive(Debug, Clone)]
-struct Universe {
-    founding: Founding,
-    notary: Notary,
-    ring: Ring,
-    reclaim: Reclaim,
 }
 
 impl Ipam {
@@ -98,7 +101,11 @@ impl Ipam {
             return Err(RestoreError::NoSeeds);
         }
         let mut ipam = Self {
-            phase: Phase::restore(&config, restored.state)?,
+            heir: restored.heir_of(config.me),
+            outdated: BTreeSet::new(),
+            departure: None,
+            catch_up_until: None,
+            phase: Phase::restore(&config, restored.state, now)?,
             allocations: Allocations::new(range),
             pending: PendingQueue::default(),
             space_requester: SpaceRequester::default(),
@@ -114,6 +121,8 @@ impl Ipam {
             config,
         };
         ipam.digest = hash::digest(&ipam.state());
+        let has_others = ipam.ranges().keys().any(|owner| *owner != ipam.config.me);
+        ipam.catch_up_until = has_others.then_some(now + CATCH_UP_TIMEOUT);
         ipam.allocations.skip_generations(restored.generation);
         ipam.allocations.restore_lost(restored.lost);
         ipam.allocations.restore(ipam.own_ranges(), restored.allocations, restored.freed, now)?;
@@ -138,6 +147,19 @@ impl Ipam {
         self.process(now);
     }
 
+    /// Sets the known peers that read no checkpoints. Returns true if they have changed. That takes effect with the next event.
+    pub fn set_outdated(&mut self, mut peers: BTreeSet<PeerName>) -> bool {
+        peers.remove(&self.config.me);
+        std::mem::replace(&mut self.outdated, peers) != self.outdated
+    }
+
+    /// Handles the hash of a neighbour's state.
+    pub fn handle_digest(&mut self, digest: u64, now: Instant) {
+        if digest == self.digest && self.catch_up_until.take().is_some() {
+            self.process(now);
+        }
+    }
+
     /// Must be called at the time that [`poll_timeout`](Self::poll_timeout) returned.
     pub fn handle_timeout(&mut self, now: Instant) {
         self.process(now);
@@ -154,18 +176,21 @@ impl Ipam {
         self.deadline
     }
 
-    /// Returns the whole state, as it is sent to other peers.
+    /// Returns the whole state, as it is stored and sent.
     #[must_use]
     pub fn state(&self) -> IpamState {
         let phase = match &self.phase {
             Phase::Electing(election) => IpamPhase::Electing(election.candidacies().clone()),
-            Phase::Founded(founded) => IpamPhase::Founded(Box::new(UniverseState {
-                founding: founded.founding.clone(),
-                donations: founded.ring.donations().copied().collect(),
-                removals: founded.removals(),
-            })),
+            Phase::Founded(founded) => founded.phase(),
         };
         IpamState { universe: self.config.universe, phase }
+    }
+
+    /// Returns the state for a peer that reads no checkpoints. `None` if the ring has one.
+    #[must_use]
+    pub fn outdated_state(&self) -> Option<IpamState> {
+        let Some(founded) = self.founded() else { return Some(self.state()) };
+        Some(IpamState { universe: self.config.universe, phase: founded.outdated_phase()? })
     }
 
     /// Returns a hash of the state. It is equal on peers with the same state.
@@ -199,7 +224,7 @@ impl Ipam {
     /// Returns the ID of the universe, or `None` before the first split.
     #[must_use]
     pub fn universe_id(&self) -> Option<UniverseId> {
-        self.founded().map(|founded| founded.id(self.config.universe))
+        self.founded().map(|founded| founded.notary.universe)
     }
 
     /// Returns the number of founders that this peer expects, or `None` if it is unknown or after the first split.
@@ -213,18 +238,14 @@ impl Ipam {
 
     /// Returns the heir of this peer if it was removed.
     #[must_use]
-    pub fn removed(&self) -> Option<PeerName> {
-        let founded = self.founded()?;
-        founded
-            .reclaim
-            .is_removed(self.config.me)
-            .then(|| founded.reclaim.heir_of(self.config.me).unwrap_or(self.config.me))
+    pub const fn removed(&self) -> Option<PeerName> {
+        self.heir
     }
 
-    /// Returns the removed peers. The only reason to connect to them is to send them this state.
+    /// Returns the last removed peers. The only reason to connect to them is to send them this state.
     #[must_use]
     pub fn removed_peers(&self) -> BTreeSet<PeerName> {
-        self.founded().map(|founded| &founded.ring.members() - &founded.ring.owners()).unwrap_or_default()
+        self.founded().map(|founded| founded.removed().into_keys().collect()).unwrap_or_default()
     }
 
     /// Checks that all fields agree. For tests.
@@ -242,7 +263,8 @@ impl Ipam {
     /// Advances everything as far as possible, and releases the outputs.
     fn process(&mut self, now: Instant) {
         self.step_election(now);
-        self.step_reclaim(now);
+        self.step_universe(now);
+        self.catch_up_until.take_if(|until| *until <= now);
         self.process_pending(now);
         self.expire(now);
         self.publish_free_hint();
@@ -277,7 +299,7 @@ impl Ipam {
 
     /// Starts the universe that `founding` describes.
     fn create_universe(&mut self, founding: &Founding, now: Instant) -> Result<(), MalformedRing> {
-        let founded = Universe::new(&self.config, founding.clone())?;
+        let founded = Universe::new(&self.config, founding.clone(), Base::FirstSplit, now)?;
         self.outputs.state_changed();
         self.join_universe(founded, now);
         Ok(())
@@ -287,58 +309,61 @@ impl Ipam {
     fn join_universe(&mut self, founded: Universe, now: Instant) {
         let universe = self.config.universe;
         let founders = founded.founding.founders.clone();
-        self.outputs.push(Output::Notify(Notice::Founded { universe, id: founded.id(universe), founders }));
+        self.outputs.push(Output::Notify(Notice::Founded {
+            universe,
+            id: founded.notary.universe,
+            founders,
+        }));
         self.phase = Phase::Founded(Box::new(founded));
-        self.on_ring_changed(Vec::new(), now);
+        self.on_ring_changed(now);
     }
 
-    fn step_reclaim(&mut self, now: Instant) {
-        let reachable = self.peers.keys().copied().collect();
+    fn step_universe(&mut self, now: Instant) {
+        let reachable = self.reachable();
         let Phase::Founded(founded) = &mut self.phase else { return };
-        let owners = founded.ring.members();
-        let view = ReclaimView { owners: &owners, reachable: &reachable, now };
-        let step = founded.reclaim.step(view, &mut self.rng);
-        if step.changed {
+        founded.observe(reachable, &self.outdated, now);
+        founded.step(&mut self.rng);
+        self.apply_effects(self.config.me, now);
+    }
+
+    /// Acts on what has happened to the universe. What it has learned is from the peer `from`.
+    fn apply_effects(&mut self, from: PeerName, now: Instant) {
+        let Phase::Founded(founded) = &mut self.phase else { return };
+        let effects = founded.take_effects();
+        if effects.changed {
             self.outputs.state_changed();
         }
-        self.apply_removals(now);
-        for peer in step.withdrawn {
+        if effects.learned {
+            self.outputs.merged_from(from);
+        }
+        if effects.peer_is_behind {
+            self.outputs.send_state_to(from);
+        }
+        for (&peer, &(heir, _)) in &effects.removed {
+            self.outputs.push(Output::Notify(Notice::Removed { peer, heir }));
+            if peer == self.config.me {
+                self.heir = Some(heir);
+                self.outputs.store(StoreOp::PutRemoved { peer, heir });
+            }
+        }
+        if effects.ring_changed {
+            self.on_ring_changed(now);
+        }
+        self.answer_removals(&effects.removed);
+        for peer in effects.withdrawn {
             self.outputs.push(Output::Notify(Notice::RemovalWithdrawn(peer)));
             self.answer_still_alive(peer);
         }
     }
 
-    /// Gives the addresses of removed peers to their heirs. Gives them back if a removal has become void.
-    fn apply_removals(&mut self, now: Instant) {
-        let me = self.config.me;
-        let before = self.own_ranges();
-        let Phase::Founded(founded) = &mut self.phase else { return };
-        let (old, new) = (founded.ring.heirs().clone(), founded.reclaim.heirs());
-        let mut gained = BTreeMap::new();
-        if old != new {
-            let inherited = |peer: &PeerName| founded.reclaim.heir_of(*peer) == Some(me);
-            gained = founded.ring.sizes().into_iter().filter(|(peer, _)| inherited(peer)).collect();
-            let fresh = new.iter().filter(|(peer, _)| !old.contains_key(peer));
-            let removed = fresh.map(|(&peer, &heir)| Notice::Removed { peer, heir });
-            let restored = old.keys().filter(|peer| !new.contains_key(peer));
-            let notices = removed.chain(restored.map(|peer| Notice::RemovalWithdrawn(*peer)));
-            notices.for_each(|notice| self.outputs.push(Output::Notify(notice)));
-            founded.ring.set_heirs(new);
-            self.outputs.state_changed();
-            self.on_ring_changed(before, now);
-        }
-        self.answer_removals(&gained);
-    }
-
-    /// Updates what depends on this peer's ranges. `before` are its ranges before the ring changed.
-    fn on_ring_changed(&mut self, before: Vec<AddressRange>, now: Instant) {
+    /// Updates what depends on this peer's ranges.
+    fn on_ring_changed(&mut self, now: Instant) {
         self.outputs.ranges_changed();
         let own = self.own_ranges();
-        if own == before {
+        if own == self.space().ranges() {
             return;
         }
-        let owned = |spans: &[AddressRange]| spans.iter().map(|span| span.len()).sum::<u128>();
-        if owned(&own) > owned(&before) {
+        if own.iter().map(|span| span.len()).sum::<u128>() > self.space().owned() {
             self.space_requester.on_gain();
         }
         let lost = self.allocations.set_own(own.clone(), now);
@@ -346,12 +371,14 @@ impl Ipam {
         self.outputs.push(Output::Notify(Notice::OwnRanges(own)));
     }
 
-    /// Reports the number of free addresses if it has changed by more than an eighth, or to or from zero. So an allocation
-    /// rarely causes a message.
+    /// Reports the number of free addresses if it has changed by more than an eighth, or to or from zero or the reserve. So an
+    /// allocation rarely causes a message.
     fn publish_free_hint(&mut self) {
         let free = u64::try_from(self.allocations.space().free()).unwrap_or(u64::MAX);
         let last = self.hint.unwrap_or(0);
-        let close = free.abs_diff(last) <= last / 8 && (free == 0) == (last == 0);
+        let crosses = |limit: u128| (u128::from(free) <= limit) != (u128::from(last) <= limit);
+        let close = free == last
+            || (free.abs_diff(last) <= last / 8 && !crosses(0) && !crosses(self.crowd().reserve()));
         if !close || self.hint.is_none() {
             self.hint = Some(free);
             self.outputs.push(Output::FreeHint(free));
@@ -359,17 +386,19 @@ impl Ipam {
     }
 
     fn next_deadline(&self, now: Instant) -> Option<(Instant, &'static str)> {
-        let (election, reclaim) = match &self.phase {
+        let (election, universe) = match &self.phase {
             Phase::Electing(election) => (election.deadline(now), None),
-            Phase::Founded(founded) => (None, founded.reclaim.deadline(now)),
+            Phase::Founded(founded) => (None, founded.deadline()),
         };
         let quarantine = self.allocations.space().next_release(now).filter(|_| self.pending.wants_address());
         let reasons = [
             (self.pending.deadline(), "a request times out"),
             (election, "the election continues"),
-            (reclaim, "a removal continues"),
+            (universe, "a removal or a checkpoint continues"),
+            (self.catch_up_until, "no neighbour has sent its state"),
             (self.space_requester.deadline(), "a donor is asked"),
             (self.claim_deadline(now), "the owner of a claimed address is asked again"),
+            (self.departure_deadline(now), "the heir is asked again"),
             (quarantine, "a quarantine ends"),
         ];
         reasons.into_iter().filter_map(|(deadline, reason)| Some((deadline?, reason))).min()
@@ -377,11 +406,27 @@ impl Ipam {
 
     /// Returns the ranges that this peer may allocate from: none if it was removed.
     fn own_ranges(&self) -> Vec<AddressRange> {
-        let founded = self.founded().filter(|founded| !founded.reclaim.is_removed(self.config.me));
+        let founded = self.founded().filter(|_| self.heir.is_none());
         founded.map(|founded| founded.ring.ranges_of(self.config.me)).unwrap_or_default()
     }
 
-    fn founded(&self) -> Option<&Universe> {
+    /// Returns true while this peer may own less than it knows. Then it gives no address to a container or to another peer.
+    fn is_in_doubt(&self) -> bool {
+        self.catch_up_until.is_some() || self.founded().is_none_or(Universe::is_questioned)
+    }
+
+    /// Counts the owners in reach and out of reach.
+    pub(crate) fn crowd(&self) -> Crowd {
+        let owners = || self.ring().into_iter().flat_map(Ring::owners);
+        let present = owners().filter(|owner| self.reaches(**owner)).count();
+        Crowd {
+            addresses: self.config.universe.len(),
+            present: present as u128,
+            absent: (owners().count() - present) as u128,
+        }
+    }
+
+    pub(crate) fn founded(&self) -> Option<&Universe> {
         match &self.phase {
             Phase::Founded(founded) => Some(founded),
             Phase::Electing(_) => None,
@@ -424,52 +469,11 @@ impl Ipam {
     pub(crate) fn ring(&self) -> Option<&Ring> {
         self.founded().map(|founded| &founded.ring)
     }
-
-    pub(crate) fn reclaim(&self) -> Option<&Reclaim> {
-        self.founded().map(|founded| &founded.reclaim)
-    }
-}
-
-impl Universe {
-    fn id(&self, universe: Cidr) -> UniverseId {
-        hash::universe_id(universe, &self.founding)
-    }
-
-    /// Returns the universe after its first split.
-    fn new(config: &Config, founding: Founding) -> Result<Self, MalformedRing> {
-        let Config { me, universe, signer, .. } = config;
-        let ring = Ring::of_shares(*universe, equal_shares(*universe, &founding.founders))?;
-        let id = hash::universe_id(*universe, &founding);
-        let notary = Notary { me: *me, universe: id, signer: signer.clone() };
-        let reclaim = Reclaim::new(notary.clone(), founding.founders.clone(), BTreeMap::new());
-        Ok(Self { founding, notary, ring, reclaim })
-    }
-
-    /// Returns the removals that the ring depends on, to be stored and sent. Peers that join later ignore the others, so
-    /// without them all peers have the same state.
-    fn removals(&self) -> BTreeMap<PeerName, Removal> {
-        let members = self.ring.members();
-        let removals = self.reclaim.removals().iter().filter(|(peer, _)| members.contains(peer));
-        removals.map(|(peer, removal)| (*peer, removal.clone())).collect()
-    }
-
-    /// Restores the universe from the store.
-    fn restore(config: &Config, stored: UniverseState) -> Result<Self, RestoreError> {
-        let mut universe = Self::new(config, stored.founding)?;
-        let founders = universe.founding.founders.clone();
-        universe.reclaim = Reclaim::new(universe.notary.clone(), founders, stored.removals);
-        universe.ring.set_heirs(universe.reclaim.heirs());
-        let merged = universe.ring.merge(&stored.donations, &universe.notary);
-        if matches!(merged.refused, Some(Refused::Forged { .. })) || !universe.reclaim.is_signed() {
-            return Err(RestoreError::Signatures);
-        }
-        Ok(universe)
-    }
 }
 
 impl Phase {
     /// Restores the phase from the store.
-    fn restore(config: &Config, state: Option<IpamState>) -> Result<Self, RestoreError> {
+    fn restore(config: &Config, state: Option<IpamState>, now: Instant) -> Result<Self, RestoreError> {
         let stored = state.as_ref().map_or(config.universe, |state| state.universe);
         if stored != config.universe {
             return Err(RestoreError::Range { stored, given: config.universe });
@@ -483,12 +487,10 @@ impl Phase {
             Mode::Seed(_) | Mode::Decided(_) | Mode::Observer | Mode::Join(_) => VoterRole::Observer,
         };
         let election = |candidacies| Self::Electing(Election::new(config.me, role, candidacies));
-        match state.map(|state| state.phase) {
+        match state.map(|state| universe::whole(state.phase)) {
             None => Ok(election(BTreeMap::new())),
-            Some(IpamPhase::Electing(candidacies)) => Ok(election(candidacies)),
-            Some(IpamPhase::Founded(stored)) => {
-                Ok(Self::Founded(Box::new(Universe::restore(config, *stored)?)))
-            }
+            Some(Err(candidacies)) => Ok(election(candidacies)),
+            Some(Ok(stored)) => Ok(Self::Founded(Box::new(Universe::restore(config, stored, now)?))),
         }
     }
 }

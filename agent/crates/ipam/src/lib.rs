@@ -6,8 +6,8 @@
 //!    other peers verify its [signature](Signer). The founders agree on the first ring in an election; [`split`] computes it.
 //! 2. **Only the owner gives an address to a container.** It takes the address from its own space and asks no other peer.
 //!    So allocation works while the mesh is partitioned, and costs one write to the local disk.
-//! 3. **Only the owner gives addresses to another peer**, in a donation. If the owner is gone for good, a majority of the
-//!    other owners can remove it: [`reclaim`].
+//! 3. **Only the owner gives addresses to another peer**, in a donation. If the owner is gone for good, the oldest
+//!    other owners sign a checkpoint of the ring without it: `universe`.
 //!
 //! # Usage
 //!
@@ -32,13 +32,13 @@ mod hash;
 mod ipam;
 mod output_buffer;
 mod pending;
-pub mod reclaim;
 mod rejection;
 pub mod ring;
 mod signature;
 mod space;
 pub mod split;
 mod status;
+mod universe;
 mod waiting;
 
 #[cfg(test)]

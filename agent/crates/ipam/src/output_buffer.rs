@@ -18,6 +18,7 @@ use crate::api::{Allocation, Output, StoreOp};
 pub(crate) struct OutputBuffer {
     ready: VecDeque<Output>,
     lost: Vec<Allocation>,
+    changes: Vec<StoreOp>,
     after_persist: Vec<Output>,
     state_changed: bool,
     received_from: Option<PeerName>,
@@ -62,6 +63,11 @@ impl OutputBuffer {
         self.lost.extend(allocations);
     }
 
+    /// Adds a change for the store.
+    pub(crate) fn store(&mut self, change: StoreOp) {
+        self.changes.push(change);
+    }
+
     /// Adds an output that must wait until all changes are stored.
     pub(crate) fn push(&mut self, output: Output) {
         self.after_persist.push(output);
@@ -72,6 +78,7 @@ impl OutputBuffer {
         if !self.lost.is_empty() {
             self.ready.push_back(Output::Lost(std::mem::take(&mut self.lost)));
         }
+        changes.append(&mut self.changes);
         let is_new = self.has_new_state();
         if is_new {
             changes.push(StoreOp::PutState(Box::new(state())));

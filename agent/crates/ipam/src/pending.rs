@@ -25,6 +25,8 @@ pub(crate) enum Operation {
     Claim { key: AttachmentKey, address: IpAddr, port: Option<PortPlan> },
     /// The removal of a peer.
     Remove { peer: PeerName },
+    /// The handover of this peer's addresses.
+    Leave,
 }
 
 impl Operation {
@@ -37,7 +39,7 @@ impl Operation {
     pub(crate) const fn key(&self) -> Option<&AttachmentKey> {
         match self {
             Self::Allocate { key, .. } | Self::Claim { key, .. } => Some(key),
-            Self::Remove { .. } => None,
+            Self::Remove { .. } | Self::Leave => None,
         }
     }
 }
@@ -74,7 +76,7 @@ impl PendingQueue {
         let PendingRequest { request, operation, .. } = self.waiting.remove(index);
         match operation {
             Operation::Allocate { key, port } => Some((request, key, port)),
-            Operation::Claim { .. } | Operation::Remove { .. } => None,
+            Operation::Claim { .. } | Operation::Remove { .. } | Operation::Leave => None,
         }
     }
 

@@ -1,14 +1,13 @@
 //! Describes why a message of another peer was rejected, and counts the reasons.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use weave_proto::local::cni::AttachmentKey;
 use weave_proto::peer::UniverseId;
 use weave_proto::{Cidr, PeerName};
 
-use crate::api::Allocation;
-use crate::reclaim::Unproven;
+use crate::api::{Allocation, CommaSeparated};
 use crate::ring::{MalformedRing, Refused};
 
 /// A rejected message. It has changed nothing, and the connection stays open.
@@ -59,13 +58,27 @@ pub enum Rejection {
         "other peers have a later vote of this peer than its own store: was an old copy of the store restored?"
     )]
     OldStore,
-    /// The first split is invalid.
+    /// The first split or the checkpoint is invalid.
     #[error("its ring is malformed: {0}")]
     Malformed(#[from] MalformedRing),
     #[error("invalid donation: {0}")]
     Donation(#[from] Refused),
-    #[error("invalid removal: {0}")]
-    Removal(#[from] Unproven),
+    /// The removed peer is in reach, and the signatures are no proof.
+    #[error(
+        "invalid removal: {peer} is in reach, and its removal in favour of {heir} is not signed by enough owners, only by [{}]",
+        CommaSeparated(.by)
+    )]
+    Removal { peer: PeerName, heir: PeerName, by: Vec<PeerName> },
+    #[error("the signature of {by} on {what} is wrong")]
+    Forged { by: PeerName, what: &'static str },
+    /// The mesh has two rings, or a malicious member has made a checkpoint.
+    #[error(
+        "other peers use checkpoint {epoch} of the ring, which lacks the consent of {}",
+        CommaSeparated(.objectors)
+    )]
+    Checkpoint { epoch: u64, objectors: BTreeSet<PeerName> },
+    #[error("its checkpoint {0} cannot follow this peer's")]
+    Epoch(u64),
     /// There are more candidates than fit into a message.
     #[error("it has more candidates than fit into a message")]
     TooManyCandidates,

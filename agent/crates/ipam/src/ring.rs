@@ -7,41 +7,52 @@
 //!   the ring        |a ················|b ···|a |c|b ······|c ··············|
 //! ```
 //!
-//! Peers do not send the ring. Each peer computes it from the first split, the donations and the removals:
+//! Each peer computes the ring from a base and the donations since. The base is the first split, or the last [`Checkpoint`].
 //!
-//! * For each address, begin with its founder. If that peer has given the address away, continue with the peer that
-//!   received it last, in the order of the donations' numbers. If the peer was removed and still owned the address,
-//!   continue with its heir.
-//! * A [`Donation`] is signed by its giver. So only the owner can give an address away, and peers with the same donations
-//!   and removals have the same ring. Every ring covers the range exactly: each entry reaches from its token to the next.
+//! * For each address, begin with its owner in the base. If that peer has given the address away, continue with the peer that
+//!   received it last, in the order of the donations' numbers.
+//! * A [`Donation`] is signed by its giver. So only the owner can give an address away, and peers with the same base and
+//!   donations have the same ring. Every ring covers the range exactly: each entry reaches from its token to the next.
 //! * **Merging** is the union of the donations of both sides. Peers send all of them, so a peer that knows a donation knows
 //!   those that it depends on. Donations without an effect are forgotten.
-//! * **A removed peer** stays in the computation. So its heir writes nothing. What the removed peer gave away before stays
-//!   with its new owner. If the removal becomes void, the peer gets its addresses back.
+//! * **A checkpoint need not contain every donation.** The numbers of one giver increase, and the checkpoint has the last that
+//!   it contains. So owners go on giving while others vote, or while they are cut off.
+//! * **Heirs** replace removed peers in the computation until the first checkpoint. Only a mesh with older agents has any.
 //! * **A malicious owner** can give the same addresses to two peers, one after the other. It cannot take addresses from
 //!   others.
 
+mod base;
 mod merge;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use weave_proto::addr::{address_at, position};
+use weave_proto::peer::checkpoint::Checkpoint;
 use weave_proto::peer::ipam::{Donation, MAX_DONATIONS};
 use weave_proto::{AddressRange, Cidr, PeerName};
 
+pub use base::MalformedRing;
+pub(crate) use base::merge_imported;
 pub use merge::{Merged, Refused};
 
 use crate::signature::Notary;
+
+/// How many numbers for donations an epoch has. Those of a later epoch are higher.
+const NUMBERS_PER_EPOCH: u64 = 1 << 16;
 
 /// The owners of all addresses of one range. Never empty.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Ring {
     universe: Cidr,
-    shares: Vec<(IpAddr, PeerName)>,
+    /// The ring before the donations. The first split has the epoch 0.
+    base: Checkpoint,
+    /// The last donation of each owner that the base contains.
+    settled: BTreeMap<PeerName, u64>,
     donations: BTreeMap<(PeerName, Cidr), Donation>,
     heirs: BTreeMap<PeerName, PeerName>,
     entries: BTreeMap<IpAddr, Entry>,
+    owners: BTreeSet<PeerName>,
     /// The removed peers that would own addresses if they were not removed.
     replaced: BTreeSet<PeerName>,
 }
@@ -60,19 +71,12 @@ pub struct Entry {
     pub holder: PeerName,
     /// The holder, or its heir if the holder was removed.
     pub owner: PeerName,
-    /// The number of the donation to the holder; 0 for the first split.
+    /// The number of the donation to the holder. In the base, that of the holder's last donation, or 0.
     pub number: u64,
 }
 
 /// One peer's last donation of the addresses from each token to the next.
 type Given = BTreeMap<IpAddr, Option<Donation>>;
-
-/// The error for a first split whose shares do not cover the range.
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("its first share begins at {first:?}, not at the first address of the range")]
-pub struct MalformedRing {
-    first: Option<IpAddr>,
-}
 
 /// Why a block cannot be given to another peer.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -83,28 +87,14 @@ pub(crate) enum GrantError {
     /// The ring has the maximum number of donations.
     #[error("the ring has the maximum of {MAX_DONATIONS} donations")]
     Full,
-    /// A former owner has used the highest number.
-    #[error("{block} cannot be given away: a former owner has used the highest number for a donation")]
+    /// A former owner has used the highest number of the epoch.
+    #[error(
+        "{block} cannot be given away before the next checkpoint: a former owner has used the highest number"
+    )]
     NumbersUsedUp { block: Cidr },
 }
 
 impl Ring {
-    /// Returns the first ring of a universe.
-    ///
-    /// # Errors
-    /// Returns an error if the first share does not begin with the range.
-    pub fn of_shares(universe: Cidr, shares: Vec<(IpAddr, PeerName)>) -> Result<Self, MalformedRing> {
-        let first = shares.first().map(|(token, _)| *token);
-        if first != Some(universe.first()) {
-            return Err(MalformedRing { first });
-        }
-        let (donations, heirs) = (BTreeMap::new(), BTreeMap::new());
-        let (entries, replaced) = (BTreeMap::new(), BTreeSet::new());
-        let mut ring = Self { universe, shares, donations, heirs, entries, replaced };
-        ring.compute();
-        Ok(ring)
-    }
-
     /// Returns the donations that have an effect.
     pub fn donations(&self) -> impl ExactSizeIterator<Item = &Donation> {
         self.donations.values()
@@ -159,18 +149,18 @@ impl Ring {
 
     /// Returns every peer that owns addresses, and every removed peer that would own some if it were not removed.
     pub(crate) fn members(&self) -> BTreeSet<PeerName> {
-        &self.owners() | &self.replaced
+        &self.owners | &self.replaced
     }
 
     /// Returns every peer that owns addresses.
-    pub(crate) fn owners(&self) -> BTreeSet<PeerName> {
-        self.entries.values().map(|entry| entry.owner).collect()
+    pub(crate) const fn owners(&self) -> &BTreeSet<PeerName> {
+        &self.owners
     }
 
     /// Gives `block` from this peer to `taker`.
     ///
-    /// The number is one above the highest for these addresses. So a malicious owner that uses the highest number spoils
-    /// only addresses that it owned itself.
+    /// The number is one above the highest for these addresses, and above the giver's earlier ones. So a malicious owner that
+    /// uses a number beyond the epoch's spoils only addresses that it owned itself, until the next checkpoint.
     ///
     /// # Errors
     /// Returns an error if this peer does not own the whole block, if the ring is full, or if there is no higher number.
@@ -181,8 +171,14 @@ impl Ring {
         if !inside || self.within(block).any(|entry| entry.owner != giver) {
             return Err(GrantError::NotOwned { block, giver });
         }
-        let last = self.within(block).map(|entry| entry.number).max().unwrap_or(0);
-        let number = last.checked_add(1).ok_or(GrantError::NumbersUsedUp { block })?;
+        let first = self.base.epoch * NUMBERS_PER_EPOCH;
+        let earlier =
+            self.donations().filter(|donation| donation.giver == giver).map(|donation| donation.number);
+        let last = self.within(block).map(|entry| entry.number).chain(earlier).fold(first, u64::max);
+        if last - first >= NUMBERS_PER_EPOCH - 1 {
+            return Err(GrantError::NumbersUsedUp { block });
+        }
+        let number = last + 1;
         let granted = self.with(&[notary.donate(number, block, taker)]);
         if granted.is_full() {
             return Err(GrantError::Full);
@@ -218,7 +214,7 @@ impl Ring {
     fn compute(&mut self) {
         let given = self.given();
         let tokens =
-            self.shares.iter().map(|(token, _)| token).chain(given.values().flat_map(BTreeMap::keys));
+            self.base.entries.iter().map(|(token, _)| token).chain(given.values().flat_map(BTreeMap::keys));
         let tokens: BTreeSet<IpAddr> = tokens.copied().collect();
         let (mut used, mut entries, mut previous) = (Used::default(), BTreeMap::new(), None);
         for token in tokens {
@@ -228,6 +224,7 @@ impl Ring {
                 previous = entry;
             }
         }
+        self.owners = entries.values().map(|entry: &Entry| entry.owner).collect();
         self.entries = entries;
         self.donations.retain(|key, _| used.donations.contains(key));
         self.replaced = used.removed;
@@ -259,10 +256,10 @@ impl Ring {
 
     /// Returns who owns `address`. Adds the donations and removals that lead there to `used`.
     fn follow(&self, address: IpAddr, given: &BTreeMap<PeerName, Given>, used: &mut Used) -> Option<Entry> {
-        let founder = self.shares.partition_point(|(token, _)| *token <= address).checked_sub(1)?;
-        let founder = self.shares.get(founder)?.1;
-        let mut entry = Entry { holder: founder, owner: founder, number: 0 };
-        let mut heirs = heirs_of(&self.heirs, founder);
+        let first = self.base.entries.partition_point(|(token, _)| *token <= address).checked_sub(1)?;
+        let first = self.base.entries.get(first)?.1;
+        let mut entry = Entry { holder: first, owner: first, number: *self.settled.get(&first)? };
+        let mut heirs = heirs_of(&self.heirs, first);
         loop {
             let last = given.get(&entry.owner).and_then(|given| *given.range(..=address).next_back()?.1);
             if let Some(Donation { number, giver, block, taker, .. }) =

@@ -7,7 +7,8 @@ use std::fmt;
 use std::sync::Arc;
 
 use weave_proto::peer::UniverseId;
-use weave_proto::peer::ipam::{Donation, RemovalOpinion, Signature};
+use weave_proto::peer::checkpoint::{Checkpoint, Opinion, Stance};
+use weave_proto::peer::ipam::{Accepted, Donation, Signature};
 use weave_proto::{Cidr, PeerName};
 
 use crate::hash::Bytes;
@@ -66,18 +67,34 @@ impl Notary {
         self.signer.verify(peer, &self.acknowledgement(removed, heir), signature)
     }
 
-    /// Returns this peer's changed `opinion` with the next version and a new signature.
+    /// Returns this peer's signature of the checkpoint.
     #[must_use]
-    pub fn sign_opinion(&self, removed: PeerName, mut opinion: RemovalOpinion) -> RemovalOpinion {
-        opinion.version = opinion.version.saturating_add(1);
-        opinion.signature = self.signer.sign(&self.opinion(removed, &opinion));
-        opinion
+    pub fn approve(&self, checkpoint: &Checkpoint) -> Signature {
+        self.signer.sign(&self.checkpoint(checkpoint))
     }
 
-    /// Returns true if `voter` has signed this opinion about the removal of `removed`.
+    /// Returns true if `peer` has signed the checkpoint.
     #[must_use]
-    pub fn has_opinion(&self, voter: PeerName, removed: PeerName, opinion: &RemovalOpinion) -> bool {
-        self.signer.verify(voter, &self.opinion(removed, opinion), &opinion.signature)
+    pub fn has_approved(&self, peer: PeerName, checkpoint: &Checkpoint, signature: &Signature) -> bool {
+        self.signer.verify(peer, &self.checkpoint(checkpoint), signature)
+    }
+
+    /// Returns this peer's signed opinion on the checkpoint that follows `epoch`.
+    #[must_use]
+    pub fn sign_opinion(&self, epoch: u64, version: u64, mut stance: Stance) -> Opinion {
+        stance.approval = stance.vote.accepted.as_ref().map(|accepted| self.approve(&accepted.value));
+        Opinion { version, signature: self.signer.sign(&self.opinion(epoch, version, &stance)), stance }
+    }
+
+    /// Returns true if `peer` has signed this opinion in `epoch`, and the checkpoint that it accepts.
+    #[must_use]
+    pub fn has_opinion(&self, peer: PeerName, epoch: u64, opinion: &Opinion) -> bool {
+        let Opinion { version, stance, signature } = opinion;
+        let is_approved = |accepted: &Accepted<Checkpoint>| {
+            stance.approval.is_some_and(|approval| self.has_approved(peer, &accepted.value, &approval))
+        };
+        self.signer.verify(peer, &self.opinion(epoch, *version, stance), signature)
+            && stance.vote.accepted.as_ref().is_none_or(is_approved)
     }
 
     fn donation(&self, number: u64, giver: PeerName, block: Cidr, taker: PeerName) -> Vec<u8> {
@@ -93,10 +110,17 @@ impl Notary {
         text.0
     }
 
-    fn opinion(&self, removed: PeerName, opinion: &RemovalOpinion) -> Vec<u8> {
-        let mut text = self.begin(b"weave opinion");
-        text.peer(removed);
-        text.opinion(opinion);
+    fn checkpoint(&self, checkpoint: &Checkpoint) -> Vec<u8> {
+        let mut text = self.begin(b"weave checkpoint");
+        text.checkpoint(checkpoint);
+        text.0
+    }
+
+    fn opinion(&self, epoch: u64, version: u64, stance: &Stance) -> Vec<u8> {
+        let mut text = self.begin(b"weave stance");
+        text.number(epoch);
+        text.number(version);
+        text.stance(stance);
         text.0
     }
 

@@ -74,6 +74,11 @@ impl Space {
         lost
     }
 
+    /// Returns the ranges that this peer owns.
+    pub(crate) fn ranges(&self) -> &[AddressRange] {
+        &self.own
+    }
+
     /// Returns true if this peer owns `address`.
     pub(crate) fn owns(&self, address: IpAddr) -> bool {
         self.own.iter().any(|span| span.contains(address))

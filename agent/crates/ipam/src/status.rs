@@ -1,8 +1,8 @@
 //! Builds the status of the allocator for `weave status`.
 
+use std::collections::BTreeMap;
 use std::time::Instant;
 
-use weave_proto::PeerName;
 use weave_proto::local::status::{
     AllocationStatus, CLAIM, IpamStatus, RemovalState, RemovedStatus, RingEntryStatus, ShareStatus,
 };
@@ -10,7 +10,8 @@ use weave_proto::local::status::{
 use crate::api::Allocation;
 use crate::ipam::Ipam;
 use crate::pending::{Operation, PendingRequest};
-use crate::reclaim::ReclaimView;
+use crate::rejection::Rejection;
+use crate::universe::Universe;
 
 impl Ipam {
     /// Returns the content of `weave status ipam`, without nicknames, which this crate does not know.
@@ -31,10 +32,18 @@ impl Ipam {
             lost: self.lost().map(allocation_status).collect(),
             free: self.universe_id().map(|_| self.free_addresses()),
             quarantined: self.space().quarantined(now) as u64,
-            pending: self.waiting().map(|waiting| self.pending_line(waiting, now)).collect(),
+            pending: self.waiting().map(|waiting| self.pending_line(waiting)).collect(),
             refused: self.rejections().lines(),
-            removed: self.removed_statuses(now),
+            removed: self.removed_statuses(),
+            epoch: self.founded().map_or(0, Universe::epoch),
+            voters: self.founded().map(Universe::present_voters).unwrap_or_default(),
         }
+    }
+
+    /// Returns why this peer refuses the checkpoint that other peers use.
+    #[must_use]
+    pub fn conflict(&self) -> Option<Rejection> {
+        self.founded()?.conflict()
     }
 
     /// Returns about how many addresses are free on this peer and the reachable ones.
@@ -47,7 +56,9 @@ impl Ipam {
         if let Some(heir) = self.removed() {
             return Some(crate::RequestError::Removed { heir }.to_string());
         }
-        let has_free = self.space().free() > 0 || self.donors().values().any(|donor| donor.free > 0);
+        let reserve = self.crowd().reserve();
+        let has_free =
+            self.space().free() > 0 || self.donors().values().any(|donor| u128::from(donor.free) > reserve);
         if self.universe_id().is_some() && has_free {
             return None;
         }
@@ -87,30 +98,25 @@ impl Ipam {
             .collect()
     }
 
-    fn pending_line(&self, waiting: &PendingRequest, now: Instant) -> String {
-        let waiting_for = self.waiting_for(&waiting.operation, now);
+    fn pending_line(&self, waiting: &PendingRequest) -> String {
+        let waiting_for = self.waiting_for(&waiting.operation);
         match &waiting.operation {
             Operation::Allocate { key, .. } => format!("address for {key}: {waiting_for}"),
             Operation::Claim { key, address, .. } => format!("{CLAIM}{address} for {key}: {waiting_for}"),
             Operation::Remove { peer } => format!("removal of {peer}: {waiting_for}"),
+            Operation::Leave => format!("handover of all addresses: {waiting_for}"),
         }
     }
 
-    fn removed_statuses(&self, now: Instant) -> Vec<RemovedStatus> {
-        let Some(reclaim) = self.reclaim() else { return Vec::new() };
-        let owners = self.ring().map(|ring| ring.members()).unwrap_or_default();
-        let reachable = self.reachable();
-        let view = ReclaimView { owners: &owners, reachable: &reachable, now };
-        let status = |&peer: &PeerName| {
-            let heir = reclaim.likely_heir(peer)?;
-            let waiting_for = reclaim.waiting_for(peer, view);
-            let state = match waiting_for {
-                None if reclaim.is_removed(peer) => RemovalState::Acknowledged,
-                waiting_for => RemovalState::Waiting(waiting_for?.to_string()),
-            };
-            Some(RemovedStatus { peer, heir, state })
-        };
-        reclaim.removals().keys().filter_map(status).collect()
+    fn removed_statuses(&self) -> Vec<RemovedStatus> {
+        let Some(founded) = self.founded() else { return Vec::new() };
+        let requested = founded.requested().into_iter();
+        let waiting = || RemovalState::Waiting(founded.waiting_for().to_string());
+        let requested = requested.map(|(peer, heir)| (peer, (heir, waiting())));
+        let removed = founded.removed().into_iter().chain(self.removed().map(|heir| (self.name(), heir)));
+        let removed = removed.map(|(peer, heir)| (peer, (heir, RemovalState::Acknowledged)));
+        let all: BTreeMap<_, _> = requested.chain(removed).collect();
+        all.into_iter().map(|(peer, (heir, state))| RemovedStatus { peer, heir, state }).collect()
     }
 }
 

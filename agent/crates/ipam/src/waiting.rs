@@ -40,6 +40,8 @@ pub enum WaitingFor {
     },
     /// This peer does not vote, and has not reached a peer with a ring.
     Ring,
+    /// This peer has just returned, and does not know yet what it still owns.
+    Neighbours,
     /// The answer of a donor.
     Donor(PeerName),
     /// The owner of a claimed address is out of reach.
@@ -88,13 +90,17 @@ impl fmt::Display for WaitingFor {
                 CommaSeparated(missing)
             ),
             Self::Ring => f.write_str("waiting for a peer that owns addresses: connect to one"),
+            Self::Neighbours => f.write_str("waiting for other peers to confirm which addresses this one owns"),
             Self::Donor(peer) => write!(f, "waiting for {peer} to give free addresses"),
             Self::Owner(peer) => write!(
                 f,
                 "{peer} owns the address and cannot be reached: reconnect it, or run `weave rmpeer` if it is gone for good"
             ),
             Self::Space { unreachable } if unreachable.is_empty() => {
-                f.write_str("every address of the range is taken: free some, or use a larger --ipalloc-range")
+                f.write_str(
+                    "every address of the range is taken: free some; only a new mesh can have a larger --ipalloc-range \
+                     (`weave reset` on all nodes)",
+                )
             }
             Self::Space { unreachable } => write!(
                 f,

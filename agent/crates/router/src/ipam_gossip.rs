@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use weave_proto::PeerName;
-use weave_proto::peer::{IpamState, Message};
+use weave_proto::peer::{Features, IpamState, Message};
 use weave_topology::LinkId;
 
 use crate::Output;
@@ -30,6 +30,8 @@ pub(crate) struct IpamGossip {
     last: Option<Instant>,
     /// The digest of the last state that was sent on each link.
     last_sent: BTreeMap<LinkId, u64>,
+    /// The links with agents that read no checkpoints.
+    outdated: BTreeSet<LinkId>,
 }
 
 impl IpamGossip {
@@ -41,9 +43,14 @@ impl IpamGossip {
         }
     }
 
+    pub(crate) fn add_link(&mut self, link: LinkId, features: Features) {
+        self.outdated.extend((!features.has(Features::CHECKPOINTS)).then_some(link));
+    }
+
     /// Forgets what was sent on a closed link, because it may not have arrived.
     pub(crate) fn drop_link(&mut self, link: LinkId) {
         self.last_sent.remove(&link);
+        self.outdated.remove(&link);
     }
 
     /// Returns whether the state with this digest was the last one sent on the link.
@@ -85,9 +92,11 @@ impl Router {
         }
     }
 
-    /// Sends the allocator's state on a link.
+    /// Sends the allocator's state on a link, as far as the other agent can read it.
     pub(crate) fn send_ipam_state(&mut self, link: LinkId, state: Box<IpamState>, digest: u64) {
         self.ipam_gossip.last_sent.insert(link, digest);
-        self.outputs.push_back(Output::Send { link, message: Message::Ipam(state) });
+        let is_outdated = self.ipam_gossip.outdated.contains(&link);
+        let state = if is_outdated { self.ipam.outdated_state().map(Box::new) } else { Some(state) };
+        self.outputs.extend(state.map(|state| Output::Send { link, message: Message::Ipam(state) }));
     }
 }

@@ -77,6 +77,7 @@ impl Router {
     /// Returns an error if the stored state contradicts the configuration.
     pub fn new(mut config: Config, seed: u64, now: Instant) -> Result<Self, weave_ipam::RestoreError> {
         let me = config.topology.name;
+        config.topology.features = config.topology.features.with(Features::CHECKPOINTS);
         if config.encryption.required {
             config.topology.features = config.topology.features.with(Features::ENCRYPT);
         }
@@ -124,6 +125,7 @@ impl Router {
 
     /// Handles a new link. Both ends have sent their hello.
     pub fn handle_link_up(&mut self, up: LinkUp, now: Instant) {
+        self.ipam_gossip.add_link(up.link, up.hello.features);
         self.topology.handle_link_up(up, now);
         self.run_until_idle(now);
     }
@@ -168,6 +170,9 @@ impl Router {
                 self.count_rejected(from, result);
             }
         } else {
+            if let Message::Digest(digest) = &message {
+                self.ipam.handle_digest(digest.ipam, now);
+            }
             let result = self.topology.handle_message(link, message, now);
             self.count_rejected(from.unwrap_or(self.me), result);
         }
@@ -235,7 +240,7 @@ impl Router {
 
     /// Handles a request to the allocator.
     pub fn handle_request(&mut self, id: RequestId, request: Request, now: Instant) {
-        if matches!(request, Request::Allocate { .. } | Request::Claim { .. })
+        if matches!(request, Request::Allocate { .. } | Request::Claim { .. } | Request::Leave)
             && let Some(other) = self.topology.duplicate_identity(now)
         {
             // The other agent with this identity allocates from the same ranges.
@@ -394,7 +399,9 @@ impl Router {
         let peers = self.topology.peers().filter(|peer| peer.reachable && peer.record.name != self.me);
         let reachable: BTreeMap<_, _> =
             peers.map(|peer| (peer.record.name, ReachablePeer { free: peer.record.free })).collect();
-        if reachable != self.reachable {
+        let outdated = self.topology.known_peers().filter(|peer| !peer.features.has(Features::CHECKPOINTS));
+        let has_changed = self.ipam.set_outdated(outdated.map(|peer| peer.name).collect());
+        if reachable != self.reachable || has_changed {
             self.reachable.clone_from(&reachable);
             self.ipam.handle_peers(reachable, now);
             self.run_until_idle(now);
@@ -429,7 +436,10 @@ impl Router {
             From::Send { link, message } => self.outputs.push_back(Output::Send { link, message }),
             From::Dial { dial, addr } => self.outputs.push_back(Output::Dial { dial, addr }),
             From::Resolve(target) => self.outputs.push_back(Output::Resolve(target)),
-            From::Close { link, refusal } => self.outputs.push_back(Output::Close { link, refusal }),
+            From::Close { link, refusal } => {
+                self.ipam_gossip.drop_link(link);
+                self.outputs.push_back(Output::Close { link, refusal });
+            }
             From::PersistTargets(targets) => self.persist(StoreOp::Targets(targets)),
             From::PersistPeers(mut peers) => {
                 // A neighbour that does not know of a removal yet may still send the removed peer's record.
@@ -516,7 +526,12 @@ impl Router {
                 self.outputs.push_back(Output::Reply { request, result });
             }
             From::RangesChanged => self.state_changed = true,
-            From::Lost(allocations) => self.outputs.push_back(Output::Lost(allocations)),
+            From::Lost(allocations) => {
+                if allocations.iter().any(|lost| lost.key == AttachmentKey::expose()) {
+                    self.expose = ExposeState::RetryAt(now);
+                }
+                self.outputs.push_back(Output::Lost(allocations));
+            }
             From::FreeHint(free) => {
                 self.local_info.free = free;
                 self.topology.set_own(self.local_info.clone(), now);

@@ -8,8 +8,9 @@ use weave_overlay::{PathReport, RejectedPath, Via};
 use weave_proto::local::status::{
     ConnectionState, ConnectionStatus, IpamStatus, MethodStatus, PeerStatus, RejectedMethod, TargetStatus,
 };
+use weave_proto::peer::Features;
 use weave_proto::{Nickname, PeerName};
-use weave_topology::{Target, Topology};
+use weave_topology::{PeerView, Target, Topology};
 
 use crate::router::Router;
 
@@ -88,7 +89,7 @@ impl Router {
             .or_else(|| saved().map(|saved| saved.nickname.clone()))
     }
 
-    /// Returns what is wrong with the list of founders.
+    /// Returns what is wrong with the list of founders, with the ring, and with the versions of other agents.
     #[must_use]
     pub fn warnings(&self) -> Vec<String> {
         let mut warnings = Vec::new();
@@ -106,6 +107,22 @@ impl Router {
             warnings.push(format!(
                 "the list --ipalloc-init seed=… contains {peer}, which owns a share of the range, but this peer has never \
                  seen it: start it, or if the name is wrong, run `weave rmpeer {peer}` to take over its share"
+            ));
+        }
+        warnings.extend(self.ipam.conflict().map(|conflict| {
+            format!(
+                "{conflict}: if `weave rmpeer` has removed peers that were only cut off, stop all their agents and start them \
+                 again, and they join as new peers; if nobody ran it, a member is malicious (SECURITY.md)"
+            )
+        }));
+        let is_outdated =
+            |peer: &PeerView<'_>| peer.reachable && !peer.record.features.has(Features::CHECKPOINTS);
+        for peer in
+            self.topology.peers().filter(|peer| is_outdated(peer) && self.ipam.outdated_state().is_none())
+        {
+            warnings.push(format!(
+                "{} runs an older release, which cannot read the ring of this mesh and gets no addresses: update it",
+                peer.record.nickname
             ));
         }
         warnings

@@ -25,7 +25,7 @@ fn forced_reset_stops_the_agent_and_names_the_next_step() {
     assert_eq!((output.exit, output.err.as_str()), (Exit::Done, ""));
     assert!(output.out.contains("removed bridge weave\n"), "{}", output.out);
     assert!(output.out.contains("run `weave rmpeer 7a:3f:00:00:00:01` on one of them"), "{}", output.out);
-    assert_eq!(node.agent.requests(), ["shutdown"]);
+    assert_eq!(node.agent.requests(), ["leave", "shutdown"]);
     assert_eq!(backend.reset.borrow()[0].data_dir, data);
     // A second reset, without an agent, also succeeds.
     assert_eq!(weave(&backend, &args(&[])).exit, Exit::Done);

@@ -2,7 +2,7 @@ use std::num::NonZeroU16;
 
 use clap::Parser;
 use weave_proto::local::status::ConnectionStatus;
-use weave_proto::peer::ipam::{Founding, IpamState, UniverseState};
+use weave_proto::peer::ipam::{Founding, IpamPhase, IpamState, UniverseState};
 use weave_proto::{Nickname, PeerName, PeerUid};
 
 use super::*;

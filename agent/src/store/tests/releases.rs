@@ -83,10 +83,8 @@ fn released_stores_open_with_identity_ring_and_pods() {
 
         // The allocator checks the signatures, and must compute the ring that the release reported.
         let before: IpamStatus = serde_json::from_value(report["ipam"].clone()).unwrap();
-        let (me, signer) = (loaded.identity.name(), Arc::new(loaded.identity));
-        let config = Config { me, signer, universe: before.range, mode: Mode::Observer, alone: false };
         let now = Instant::now();
-        let after = Ipam::new(config, loaded.ipam, 1, now).unwrap().status(now);
+        let after = allocator(loaded, &before, now).status(now);
         assert_eq!((after.universe, after.entries), (before.universe, before.entries));
         assert_eq!((after.allocations, after.removed), (before.allocations, before.removed));
     }
@@ -118,11 +116,40 @@ fn released_files_next_to_the_store_are_read_whole() {
 }
 
 #[test]
-fn store_with_the_unsigned_ring_is_recognised_and_unchanged() {
-    for Golden { dir, .. } in unpack(|release| release.ends_with(UNSIGNED_RING)) {
-        let error = refused_unchanged(&dir);
+fn stores_with_the_unsigned_ring_open_and_their_peers_work_together() {
+    let now = Instant::now();
+    let mut peers = Vec::new();
+    for Golden { dir, report } in unpack(|release| release.ends_with(UNSIGNED_RING)) {
+        let (store, loaded) = Store::open(dir.path(), &Machine::named("golden")).unwrap();
 
-        assert!(matches!(error, StoreError::UnsignedRing { .. }), "{error}");
-        assert!(error.to_string().contains(UNSIGNED_RING), "{error}");
+        assert_eq!(json!(loaded.identity.name()), report["name"]);
+        assert_rows(&store, Table::Allocations, &loaded.ipam.allocations);
+        assert_rows(&store, Table::Freed, &loaded.ipam.freed);
+        assert_rows(&store, Table::Targets, &loaded.targets.as_slice());
+        assert_rows(&store, Table::Peers, &loaded.peers);
+        assert_rows(&store, Table::Paths, &loaded.paths);
+        let before: IpamStatus = serde_json::from_value(report["ipam"].clone()).unwrap();
+        let ipam = allocator(loaded, &before, now);
+        for entry in &before.entries {
+            let owners = [entry.span.first(), entry.span.last()].map(|address| ipam.owner_of(address));
+            assert_eq!(owners, [Some(entry.owner); 2]);
+        }
+        assert_eq!(ipam.status(now).allocations, before.allocations);
+
+        store.commit(vec![StoreOp::Ipam(weave_ipam::StoreOp::PutState(Box::new(ipam.state())))]).unwrap();
+        drop(store);
+        let (_, again) = Store::open(dir.path(), &Machine::named("golden")).unwrap();
+        assert_eq!(again.ipam.state, Some(ipam.state()));
+        peers.push((again.identity.name(), ipam));
     }
+
+    let [(_, one), (name, other)] = &mut peers[..] else { panic!("the release has two stores") };
+    one.handle_gossip(*name, other.state(), now).unwrap();
+    assert_eq!(one.ranges(), other.ranges());
+}
+
+fn allocator(loaded: Loaded, before: &IpamStatus, now: Instant) -> Ipam {
+    let (me, signer) = (loaded.identity.name(), Arc::new(loaded.identity));
+    let config = Config { me, signer, universe: before.range, mode: Mode::Observer, alone: false };
+    Ipam::new(config, loaded.ipam, 1, now).unwrap()
 }

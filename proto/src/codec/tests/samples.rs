@@ -8,6 +8,9 @@ use proptest::option;
 use proptest::prelude::*;
 
 use crate::local::control::{Failure, FailureCode};
+use crate::peer::checkpoint::{
+    Base, Checkpoint, CheckpointState, ImportedEntry, Opinion, Owner, SignedCheckpoint, Stance,
+};
 use crate::peer::ipam::{
     Accepted, Ballot, Candidacy, Decision, Donation, Electorate, Founding, HeirProposal, IpamPhase, Removal,
     RemovalOpinion, Signature, SpaceNeed, UniverseState, Vote,
@@ -36,6 +39,8 @@ pub(super) fn pinned() -> Vec<(&'static str, Message)> {
         ("digest", Message::Digest(digest())),
         ("want", Message::RecordRequest(vec![name(1), name(2)])),
         ("ipam", Message::Ipam(Box::new(state(IpamPhase::Founded(Box::new(founded())))))),
+        ("ipam_checkpoint", Message::Ipam(Box::new(checkpointed(Base::Checkpoint(signed_checkpoint()))))),
+        ("ipam_imported", Message::Ipam(Box::new(checkpointed(Base::Imported(vec![imported()]))))),
         ("ipam_electing", Message::Ipam(Box::new(electing()))),
         ("directed", Message::Directed(directed(request(SpaceNeed::Balance { owned: 300 })))),
         ("directed_share", Message::Directed(directed(request(SpaceNeed::Share)))),
@@ -176,6 +181,34 @@ pub(super) fn state(phase: IpamPhase) -> IpamState {
 
 fn signature(signer: u8) -> Signature {
     Signature { key: PeerKey([signer; 32]), r: [0xaa; 32], s: [0xbb; 32] }
+}
+
+fn imported() -> ImportedEntry {
+    ImportedEntry { token: [10, 32, 0, 0].into(), owner: name(1), takeovers: 2, version: 3 }
+}
+
+fn signed_checkpoint() -> SignedCheckpoint {
+    let checkpoint = Checkpoint {
+        epoch: 300,
+        owners: vec![Owner { name: name(2), settled: 70_000 }, Owner { name: name(1), settled: 0 }],
+        entries: vec![([10, 32, 0, 0].into(), name(1)), ([10, 40, 0, 0].into(), name(2))],
+        removed: vec![(name(3), name(2))],
+    };
+    SignedCheckpoint {
+        checkpoint,
+        signatures: [(name(2), signature(2))].into(),
+        evidence: founded().donations,
+    }
+}
+
+fn checkpointed(base: Base) -> IpamState {
+    let ballot = Ballot { round: 4, proposer: name(2) };
+    let accepted = Some(Accepted { ballot, value: signed_checkpoint().checkpoint });
+    let vote = Vote { promised: Some(ballot), accepted };
+    let stance = Stance { removes: [name(4)].into(), yields: true, vote, approval: Some(signature(2)) };
+    let opinions = [(name(2), Opinion { version: 5, stance, signature: signature(2) })].into();
+    let universe = UniverseState { removals: [].into(), ..founded() };
+    state(IpamPhase::Checkpointed(Box::new(CheckpointState { universe, base, opinions })))
 }
 
 pub(super) fn founded() -> UniverseState {

@@ -7,10 +7,12 @@ use crate::space::QUARANTINE;
 
 const SECOND: Duration = Duration::from_secs(1);
 
+const ALL_PRESENT: Crowd = Crowd { addresses: 1 << 20, present: 2, absent: 0 };
+
 #[test]
 fn donor_gives_about_half_of_its_free_addresses() {
     assert_eq!(
-        block_to_donate(&owning("10.0.0.0/24"), SpaceNeed::Share, start()),
+        block_to_donate(&owning("10.0.0.0/24"), SpaceNeed::Share, ALL_PRESENT, start()),
         Some("10.0.0.128/26".parse().unwrap())
     );
 }
@@ -23,10 +25,13 @@ fn donor_gives_addresses_in_quarantine_only_as_leftovers() {
     }
     space.release([10, 0, 0, 2].into(), 1, start());
 
-    assert_eq!(block_to_donate(&space, SpaceNeed::Share, start()), None);
-    assert_eq!(block_to_donate(&space, SpaceNeed::Leftover, start()), Some("10.0.0.2/32".parse().unwrap()));
+    assert_eq!(block_to_donate(&space, SpaceNeed::Share, ALL_PRESENT, start()), None);
     assert_eq!(
-        block_to_donate(&space, SpaceNeed::Share, start() + QUARANTINE),
+        block_to_donate(&space, SpaceNeed::Leftover, ALL_PRESENT, start()),
+        Some("10.0.0.2/32".parse().unwrap())
+    );
+    assert_eq!(
+        block_to_donate(&space, SpaceNeed::Share, ALL_PRESENT, start() + QUARANTINE),
         Some("10.0.0.2/32".parse().unwrap())
     );
 }
@@ -35,7 +40,7 @@ fn donor_gives_addresses_in_quarantine_only_as_leftovers() {
 fn balancing_leaves_the_donor_with_more() {
     let space = owning("10.0.0.0/24");
     for owned in 0..=256_u64 {
-        if let Some(block) = block_to_donate(&space, SpaceNeed::Balance { owned }, start()) {
+        if let Some(block) = block_to_donate(&space, SpaceNeed::Balance { owned }, ALL_PRESENT, start()) {
             assert!(256 - block.len() >= u128::from(owned) + block.len(), "{owned}");
         } else {
             assert!(owned > 253, "{owned}");
@@ -50,8 +55,8 @@ fn busy_donor_denies_balancing() {
         space.take([10, 0, 0, last].into());
     });
 
-    assert_eq!(block_to_donate(&space, SpaceNeed::Balance { owned: 0 }, start()), None);
-    assert!(block_to_donate(&space, SpaceNeed::Share, start()).is_some());
+    assert_eq!(block_to_donate(&space, SpaceNeed::Balance { owned: 0 }, ALL_PRESENT, start()), None);
+    assert!(block_to_donate(&space, SpaceNeed::Share, ALL_PRESENT, start()).is_some());
 }
 
 #[test]

@@ -14,10 +14,10 @@ use std::net::IpAddr;
 use std::time::Instant;
 
 use rand::Rng as _;
-use weave_proto::PeerName;
 use weave_proto::local::cni::AttachmentKey;
 use weave_proto::peer::SpaceMessage;
 use weave_proto::peer::ipam::SpaceNeed;
+use weave_proto::{AddressRange, PeerName};
 
 use super::Ipam;
 use crate::api::{ClaimConflict, Output, RequestError};
@@ -85,8 +85,9 @@ impl Ipam {
     /// Returns whether the ring has room for this single address. One that has moved before adds no routes.
     pub(super) fn may_move(&self, address: IpAddr) -> bool {
         let blocks = self.ring().into_iter().flat_map(|ring| ring.donations()).map(|donation| donation.block);
-        let moved: BTreeSet<IpAddr> =
-            blocks.filter(|block| block.len() == 1).map(|block| block.first()).collect();
+        let spans = self.ring().into_iter().flat_map(|ring| ring.spans()).map(|(span, _)| span);
+        let moved = blocks.map(AddressRange::from).chain(spans).filter(|span| span.len() == 1);
+        let moved: BTreeSet<IpAddr> = moved.map(AddressRange::first).collect();
         moved.len() < MAX_MOVED_ADDRESSES || moved.contains(&address)
     }
 

@@ -3,17 +3,17 @@
 use std::collections::BTreeMap;
 use std::time::Instant;
 
-use weave_proto::PeerName;
-use weave_proto::peer::ipam::{Candidacy, IpamPhase, IpamState, Removal, SpaceNeed, UniverseState};
+use weave_proto::peer::checkpoint::CheckpointState;
+use weave_proto::peer::ipam::{Candidacy, IpamState, SpaceNeed};
 use weave_proto::peer::{SpaceMessage, UniverseId};
+use weave_proto::{Cidr, PeerName};
 
-use super::{Ipam, Phase, Universe};
+use super::{Ipam, Phase};
 use crate::api::{Mode, Notice, Output};
 use crate::donation::{self, Donor};
 use crate::hash;
-use crate::reclaim::ReclaimView;
 use crate::rejection::{RejectedUpdate, Rejection};
-use crate::ring::Refused;
+use crate::universe::{self, Universe};
 
 impl Ipam {
     /// Merges the state that `from` has sent.
@@ -45,11 +45,12 @@ impl Ipam {
         let result = match body {
             SpaceMessage::SpaceRequest { token, universe, want } => {
                 let result = self.check_universe(universe);
-                let is_granted = result.is_ok() && self.answer_space_request(from, token, want, now);
-                let body = if is_granted {
-                    SpaceMessage::SpaceGranted { token, state: Box::new(self.state()) }
-                } else {
-                    SpaceMessage::SpaceDenied { token }
+                let may_read = self.state_for(from).is_some();
+                let is_granted =
+                    result.is_ok() && may_read && self.answer_space_request(from, token, want, now);
+                let body = match self.state_for(from).filter(|_| is_granted) {
+                    Some(state) => SpaceMessage::SpaceGranted { token, state: Box::new(state) },
+                    None => SpaceMessage::SpaceDenied { token },
                 };
                 self.outputs.push(Output::Directed { to: from, body });
                 result
@@ -69,6 +70,11 @@ impl Ipam {
         result.map_err(|reason| self.reject(from, reason))
     }
 
+    /// Returns the state in the form that `peer` reads, if there is one.
+    pub(super) fn state_for(&self, peer: PeerName) -> Option<IpamState> {
+        if self.outdated.contains(&peer) { self.outdated_state() } else { Some(self.state()) }
+    }
+
     pub(super) fn reject(&mut self, from: PeerName, reason: Rejection) -> RejectedUpdate {
         let rejected = RejectedUpdate { from, reason };
         self.rejections.count(&rejected);
@@ -79,19 +85,18 @@ impl Ipam {
         if state.universe != self.config.universe {
             return Err(Rejection::Range { theirs: state.universe, ours: self.config.universe });
         }
-        match (&self.phase, state.phase) {
+        match (&self.phase, universe::whole(state.phase)) {
             // The universe of the join token exists already.
-            (Phase::Electing(_), IpamPhase::Electing(_)) if matches!(self.config.mode, Mode::Join(_)) => {
-                Ok(())
-            }
-            (Phase::Electing(_), IpamPhase::Electing(theirs)) => self.merge_candidacies(from, theirs),
-            (Phase::Founded(_), IpamPhase::Electing(_)) => {
+            (Phase::Electing(_), Err(_)) if matches!(self.config.mode, Mode::Join(_)) => Ok(()),
+            (Phase::Electing(_), Err(candidacies)) => self.merge_candidacies(from, candidacies),
+            (Phase::Founded(_), Err(_)) => {
                 self.outputs.send_state_to(from);
                 Ok(())
             }
-            (Phase::Electing(_), IpamPhase::Founded(state)) => {
-                let universe = Universe::new(&self.config, state.founding.clone())?;
-                let theirs = universe.id(self.config.universe);
+            (Phase::Electing(_), Ok(state)) => {
+                let universe =
+                    Universe::new(&self.config, state.universe.founding.clone(), state.base.clone(), now)?;
+                let theirs = universe.notary.universe;
                 if let Mode::Join(wanted) = self.config.mode
                     && wanted != theirs
                 {
@@ -99,9 +104,9 @@ impl Ipam {
                 }
                 self.outputs.merged_from(from);
                 self.join_universe(universe, now);
-                self.merge_universe(from, *state, now)
+                self.merge_universe(from, state, now)
             }
-            (Phase::Founded(_), IpamPhase::Founded(state)) => self.merge_universe(from, *state, now),
+            (Phase::Founded(_), Ok(state)) => self.merge_universe(from, state, now),
         }
     }
 
@@ -136,42 +141,18 @@ impl Ipam {
     fn merge_universe(
         &mut self,
         from: PeerName,
-        theirs: UniverseState,
+        theirs: CheckpointState,
         now: Instant,
     ) -> Result<(), Rejection> {
-        self.check_universe(hash::universe_id(self.config.universe, &theirs.founding))?;
-        let before = self.own_ranges();
+        self.check_universe(hash::universe_id(self.config.universe, &theirs.universe.founding))?;
+        self.confirm_departure(&theirs);
         let reachable = self.reachable();
         let Phase::Founded(ours) = &mut self.phase else { return Ok(()) };
-        // Removals are merged between two merges of the donations: they depend on the owners, and an heir's donations on the
-        // removals.
-        let first = ours.ring.merge(&theirs.donations, &ours.notary);
-        let owners = ours.ring.members();
-        let view = ReclaimView { owners: &owners, reachable: &reachable, now };
-        let is_decided =
-            |(peer, removal): (&PeerName, &Removal)| matches!(removal, Removal::Decided(_)).then_some(*peer);
-        let decided: Vec<PeerName> = theirs.removals.iter().filter_map(is_decided).collect();
-        let removals = ours.reclaim.merge_removals(theirs.removals, view);
-        if removals.changed_here {
-            self.apply_removals(now);
-        }
-        let Phase::Founded(ours) = &mut self.phase else { return Ok(()) };
-        let donations = match removals.changed_here {
-            true => ours.ring.merge(&theirs.donations, &ours.notary),
-            false => first.clone(),
-        };
-        // An heir may give away inherited addresses before its inheritance is proven here.
-        let is_settled = decided.iter().all(|peer| ours.reclaim.is_removed(*peer));
-        if removals.changed_here || first.changed_here || donations.changed_here {
-            self.outputs.merged_from(from);
-            self.on_ring_changed(before, now);
-        }
-        if removals.peer_is_behind || donations.peer_is_behind {
-            self.outputs.send_state_to(from);
-        }
-        let is_wrong = |refused: &Refused| is_settled || !matches!(refused, Refused::NotOwned { .. });
-        let refused = donations.refused.filter(is_wrong).map(Rejection::from);
-        refused.or_else(|| removals.refused.map(Rejection::from)).map_or(Ok(()), Err)
+        ours.observe(reachable, &self.outdated, now);
+        let result = ours.merge(theirs);
+        self.catch_up_until = None;
+        self.apply_effects(from, now);
+        result
     }
 
     fn check_universe(&self, theirs: UniverseId) -> Result<(), Rejection> {
@@ -197,33 +178,36 @@ impl Ipam {
 
     /// Gives a part of this peer's free addresses to `to`. Returns false if it cannot.
     fn grant_space(&mut self, to: PeerName, want: SpaceNeed, now: Instant) -> bool {
-        let me = self.config.me;
-        let before = self.own_ranges();
-        let needs_itself = self.pending.wants_address();
-        let Phase::Founded(universe) = &mut self.phase else { return false };
-        if needs_itself || to == me || universe.reclaim.is_removed(to) || universe.reclaim.is_removed(me) {
+        let is_refused = to == self.config.me || self.removed_peers().contains(&to);
+        if is_refused || self.pending.wants_address() || self.is_in_doubt() {
             return false;
         }
-        let Some(block) = donation::block_to_donate(self.allocations.space(), want, now) else {
-            return false;
-        };
+        let block = donation::block_to_donate(self.space(), want, self.crowd(), now);
+        let is_granted = block.is_some_and(|block| self.donate(block, to));
+        if is_granted {
+            self.on_ring_changed(now);
+        }
+        is_granted
+    }
+
+    /// Gives `block` to another peer. Returns false if the ring does not permit it.
+    pub(super) fn donate(&mut self, block: Cidr, to: PeerName) -> bool {
+        let Phase::Founded(universe) = &mut self.phase else { return false };
         if universe.ring.grant(block, to, &universe.notary).is_err() {
             return false;
         }
         self.allocations.clear(block);
         self.outputs.state_changed();
         self.outputs.push(Output::Notify(Notice::Donated { block, to }));
-        self.on_ring_changed(before, now);
         true
     }
 
-    /// Returns the reachable owners that are not removed.
+    /// Returns the reachable owners.
     pub(crate) fn donors(&self) -> BTreeMap<PeerName, Donor> {
         let Some(founded) = self.founded() else { return BTreeMap::new() };
         let sizes = founded.ring.sizes();
         let donor = |(peer, reachable): (&PeerName, &super::ReachablePeer)| {
-            let owned = sizes.get(peer).copied().filter(|_| !founded.reclaim.is_removed(*peer))?;
-            Some((*peer, Donor { owned, free: reachable.free }))
+            Some((*peer, Donor { owned: *sizes.get(peer)?, free: reachable.free }))
         };
         self.peers.iter().filter_map(donor).collect()
     }

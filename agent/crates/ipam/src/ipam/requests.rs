@@ -1,6 +1,6 @@
 //! Handles requests of the local node.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::time::Instant;
 
@@ -13,7 +13,7 @@ use crate::allocations;
 use crate::api::{Allocation, Answer, Notice, Output, PortPlan, Request, RequestError, RequestId};
 use crate::donation::{DonorView, RequestAction, SpaceRequester};
 use crate::pending::{Operation, PendingRequest};
-use crate::reclaim::ReclaimView;
+use crate::universe::Universe;
 use crate::waiting::WaitingFor;
 
 impl Ipam {
@@ -49,6 +49,7 @@ impl Ipam {
                 self.reply(id, Ok(Answer::Found(found)));
             }
             Request::RemovePeer { peer } => self.remove_peer(id, peer, now),
+            Request::Leave => self.pending.push(id, Operation::Leave, now),
         }
         self.process(now);
     }
@@ -80,7 +81,10 @@ impl Ipam {
             }
         }
         self.answer_existing();
-        if self.founded().is_none_or(|founded| founded.reclaim.is_questioned(now)) {
+        self.process_departure(now);
+        if self.is_in_doubt() || self.departure.is_some() {
+            // This peer asks nobody, and waits for no answer.
+            self.space_requester = SpaceRequester::default();
             return;
         }
         self.process_claims(now);
@@ -100,12 +104,12 @@ impl Ipam {
             Operation::Claim { key, address, .. } => {
                 allocations.get(key).is_some_and(|found| found.address == *address)
             }
-            Operation::Remove { .. } => false,
+            Operation::Remove { .. } | Operation::Leave => false,
         };
         for waiting in self.pending.take(known) {
             let (key, port) = match waiting.operation {
                 Operation::Allocate { key, port } | Operation::Claim { key, port, .. } => (key, port),
-                Operation::Remove { .. } => continue,
+                Operation::Remove { .. } | Operation::Leave => continue,
             };
             if let Some(allocation) = self.allocations.renew(&key, port) {
                 self.reply(waiting.request, Ok(Answer::Allocated { allocation, fresh: false }));
@@ -161,20 +165,23 @@ impl Ipam {
     /// Answers the requests that have timed out.
     pub(super) fn expire(&mut self, now: Instant) {
         for waiting in self.pending.take(|waiting| waiting.until <= now) {
-            let error = self.expiry(&waiting.operation, now);
+            let error = self.expiry(&waiting.operation);
             self.reply(waiting.request, Err(error));
         }
     }
 
-    fn expiry(&self, pending: &Operation, now: Instant) -> RequestError {
+    fn expiry(&self, pending: &Operation) -> RequestError {
         let object = match pending {
             Operation::Allocate { key, .. } | Operation::Claim { key, .. } => key.to_string(),
             Operation::Remove { peer } => format!("the removal of {peer}"),
+            Operation::Leave => "the handover of this peer's addresses".to_owned(),
         };
-        let waiting_for = self.waiting_for(pending, now);
+        let waiting_for = self.waiting_for(pending);
         match (&self.phase, pending) {
             (Phase::Electing(_), _) => RequestError::NotReady { object, waiting_for },
-            (Phase::Founded(_), Operation::Remove { .. }) => RequestError::TimedOut { object, waiting_for },
+            (Phase::Founded(_), Operation::Remove { .. } | Operation::Leave) => {
+                RequestError::TimedOut { object, waiting_for }
+            }
             (Phase::Founded(_), Operation::Claim { address, .. }) => {
                 RequestError::TimedOut { object: format!("the claim of {address} for {object}"), waiting_for }
             }
@@ -189,9 +196,10 @@ impl Ipam {
     }
 
     /// Returns what a request waits for.
-    pub(crate) fn waiting_for(&self, pending: &Operation, now: Instant) -> WaitingFor {
+    pub(crate) fn waiting_for(&self, pending: &Operation) -> WaitingFor {
         match pending {
-            Operation::Remove { peer } => self.waiting_for_removal(*peer, now),
+            Operation::Remove { .. } => self.founded().map_or(WaitingFor::Ring, Universe::waiting_for),
+            Operation::Leave => WaitingFor::Ring,
             Operation::Allocate { .. } => self.waiting_for_address(),
             Operation::Claim { address, .. } => match self.owner_of(*address) {
                 Some(owner) if self.reaches(owner) => WaitingFor::Donor(owner),
@@ -205,69 +213,14 @@ impl Ipam {
     pub(crate) fn waiting_for_address(&self) -> WaitingFor {
         match (&self.phase, self.space_requester.pending_donor()) {
             (Phase::Electing(election), _) => election.waiting_for(&self.reachable()),
+            (Phase::Founded(_), _) if self.is_in_doubt() => WaitingFor::Neighbours,
             (Phase::Founded(_), Some(donor)) => WaitingFor::Donor(donor),
             (Phase::Founded(_), None) => WaitingFor::Space { unreachable: self.owners_out_of_reach() },
         }
     }
 
-    fn waiting_for_removal(&self, peer: PeerName, now: Instant) -> WaitingFor {
-        let (owners, reachable) =
-            (self.ring().map(|ring| ring.members()).unwrap_or_default(), self.reachable());
-        let view = ReclaimView { owners: &owners, reachable: &reachable, now };
-        let waiting_for = self.reclaim().and_then(|reclaim| reclaim.waiting_for(peer, view));
-        waiting_for.unwrap_or(WaitingFor::Ring)
-    }
-
     fn owners_out_of_reach(&self) -> BTreeSet<PeerName> {
-        let owners = self.founded().map(|founded| founded.ring.owners()).unwrap_or_default();
-        owners.into_iter().filter(|owner| !self.reaches(*owner)).collect()
-    }
-
-    fn remove_peer(&mut self, request: RequestId, peer: PeerName, now: Instant) {
-        let me = self.config.me;
-        let alive = self.peers.contains_key(&peer);
-        let refused = match &mut self.phase {
-            _ if peer == me => Some(RequestError::RemovesItself(peer)),
-            Phase::Electing(_) => Some(RequestError::OwnsNothing(peer)),
-            Phase::Founded(founded) if founded.reclaim.is_removed(peer) => None,
-            Phase::Founded(_) if alive => Some(RequestError::StillAlive(peer)),
-            Phase::Founded(founded) if !founded.ring.owners().contains(&peer) => {
-                Some(RequestError::OwnsNothing(peer))
-            }
-            Phase::Founded(founded) => {
-                founded.reclaim.request_removal(peer);
-                self.outputs.state_changed();
-                None
-            }
-        };
-        match refused {
-            Some(error) => self.reply(request, Err(error)),
-            None => self.pending.push(request, Operation::Remove { peer }, now),
-        }
-    }
-
-    /// Answers the requests for removals that are in force now. `gained` has the number of addresses that this peer
-    /// inherits.
-    pub(super) fn answer_removals(&mut self, gained: &BTreeMap<PeerName, u128>) {
-        let Phase::Founded(founded) = &self.phase else { return };
-        let reclaim = &founded.reclaim;
-        let heir_of = |waiting: &PendingRequest| match &waiting.operation {
-            Operation::Remove { peer } => reclaim.heir_of(*peer).map(|heir| (*peer, heir)),
-            Operation::Allocate { .. } | Operation::Claim { .. } => None,
-        };
-        let decided = self.pending.take(|waiting| heir_of(waiting).is_some());
-        let answers: Vec<_> = decided.iter().filter_map(|w| Some((w.request, heir_of(w)?))).collect();
-        for (request, (peer, heir)) in answers {
-            let addresses = gained.get(&peer).map_or(0, |count| u64::try_from(*count).unwrap_or(u64::MAX));
-            self.reply(request, Ok(Answer::Removed { heir, addresses }));
-        }
-    }
-
-    /// Answers the requests to remove `peer`, which was seen again.
-    pub(super) fn answer_still_alive(&mut self, peer: PeerName) {
-        let selects = |waiting: &PendingRequest| waiting.operation == Operation::Remove { peer };
-        for waiting in self.pending.take(selects) {
-            self.reply(waiting.request, Err(RequestError::StillAlive(peer)));
-        }
+        let owners = self.founded().into_iter().flat_map(|founded| founded.ring.owners());
+        owners.copied().filter(|owner| !self.reaches(*owner)).collect()
     }
 }

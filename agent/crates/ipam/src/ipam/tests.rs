@@ -14,7 +14,7 @@ use weave_proto::peer::ipam::SpaceNeed;
 
 use super::*;
 use crate::test_signer::Named;
-use crate::{Answer, Rejection, Request, RequestError, RequestId};
+use crate::{Answer, Notary, Rejection, Request, RequestError, RequestId};
 
 const RANGE: &str = "10.32.0.0/20";
 

@@ -2,6 +2,7 @@ use std::sync::Arc;
 
 use proptest::prelude::*;
 use weave_proto::peer::UniverseId;
+use weave_proto::peer::checkpoint::ImportedEntry;
 
 use super::*;
 use crate::test_signer::Named;
@@ -51,7 +52,7 @@ fn peer_cannot_donate_addresses_of_others() {
 #[test]
 fn shares_that_do_not_begin_with_the_range_are_refused() {
     for shares in [vec![], vec![(addr("10.0.0.1"), name(1))]] {
-        assert!(Ring::of_shares(universe(), shares).is_err());
+        assert!(Ring::of_shares(universe(), shares, &BTreeSet::new()).is_err());
     }
 }
 
@@ -129,7 +130,7 @@ fn extreme_donation_numbers_affect_only_their_signers_addresses() {
 #[test]
 fn full_ring_refuses_more_donations() {
     let shares = vec![(addr("10.0.0.0"), name(1)), (addr("10.0.128.0"), name(2))];
-    let empty = Ring::of_shares(cidr("10.0.0.0/16"), shares).unwrap();
+    let empty = Ring::of_shares(cidr("10.0.0.0/16"), shares, &BTreeSet::new()).unwrap();
     // Peer 1 gives each of its addresses to another invented peer.
     let gives = |host: u32| {
         let block = Cidr::host(address_at(position(addr("10.0.0.0")) + u128::from(host), addr("10.0.0.0")));
@@ -216,6 +217,45 @@ fn unseen_donation_of_a_removed_peer_stays_valid() {
     merge(&mut inherited, &before, 1);
 
     assert_eq!(unseen, inherited);
+}
+
+#[test]
+fn checkpoint_replaces_the_donations_that_it_contains_and_keeps_the_others() {
+    let mut known = ring_of(&[("10.0.0.0", 1), ("10.0.0.128", 2)]);
+    known.grant(cidr("10.0.0.64/26"), name(3), &notary(1)).unwrap();
+    let mut later = known.clone();
+    later.grant(cidr("10.0.0.32/27"), name(4), &notary(1)).unwrap();
+
+    // Peer 1 inherits what it gave to peer 3.
+    let ring = later.rebased(known.checkpoint(1, &BTreeMap::from([(name(3), name(1))]))).unwrap();
+
+    assert_eq!(ring.donations().len(), 1);
+    assert_eq!(later.losers(&ring), BTreeSet::from([name(3)]));
+    assert_eq!(
+        [addr("10.0.0.32"), addr("10.0.0.64")].map(|it| ring.owner_of(it)),
+        [Some(name(4)), Some(name(1))]
+    );
+}
+
+#[test]
+fn unsigned_rings_merge_to_the_later_one_in_any_order() {
+    let entry = |token, owner, takeovers, version| ImportedEntry {
+        token: addr(token),
+        owner: name(owner),
+        takeovers,
+        version,
+    };
+    let first = vec![entry("10.0.0.0", 1, 0, 1), entry("10.0.0.128", 2, 0, 3)];
+    let given = vec![entry("10.0.0.0", 1, 0, 1), entry("10.0.0.128", 2, 0, 3), entry("10.0.0.192", 3, 0, 2)];
+    // The heir of peer 2 did not know of its donation.
+    let inherited = vec![entry("10.0.0.0", 1, 0, 1), entry("10.0.0.128", 1, 1, 1)];
+
+    for (earlier, later) in [(&first, &given), (&first, &inherited), (&given, &inherited)] {
+        assert_eq!(
+            [merge_imported(earlier, later), merge_imported(later, earlier)],
+            [later.clone(), later.clone()]
+        );
+    }
 }
 
 #[test]
@@ -332,8 +372,12 @@ fn merge(ring: &mut Ring, theirs: &Ring, me: u8) -> Merged {
 }
 
 fn ring_of(shares: &[(&str, u8)]) -> Ring {
-    Ring::of_shares(universe(), shares.iter().map(|(token, owner)| (addr(token), name(*owner))).collect())
-        .unwrap()
+    Ring::of_shares(
+        universe(),
+        shares.iter().map(|(token, owner)| (addr(token), name(*owner))).collect(),
+        &BTreeSet::new(),
+    )
+    .unwrap()
 }
 
 fn owners(ring: &Ring) -> Vec<String> {

@@ -35,7 +35,7 @@ proptest! {
     fn shares_cover_the_range_differ_by_one_block_and_are_a_few_routes_each(count in 1_u16..300, prefix in 8_u8..24) {
         let range = Cidr::containing("10.0.0.0".parse().unwrap(), prefix).unwrap();
         let shares = equal_shares(range, &founders(count));
-        let ring = Ring::of_shares(range, shares).unwrap();
+        let ring = Ring::of_shares(range, shares, &BTreeSet::new()).unwrap();
         ring.check_invariants();
 
         let spans: Vec<AddressRange> = ring.spans().map(|(span, _)| span).collect();

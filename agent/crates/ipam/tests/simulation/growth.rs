@@ -49,6 +49,29 @@ fn eight_peers_that_start_at_once_share_evenly() {
 }
 
 #[test]
+fn lasting_peer_keeps_room_while_others_come_and_go_without_removal() {
+    for (range, visitors, served) in [("10.32.0.0/16", 19, 19), ("10.32.0.0/20", 60, 10)] {
+        let mut world = World::new(range, 5);
+        let lasting = world.add(founder(1));
+        world.start(lasting);
+        for number in 0..visitors {
+            let new = world.add(joiner());
+            world.start(new);
+            let request = world.allocate(new);
+            world.pass(Duration::from_secs(15));
+            assert!(
+                number >= served || world.replies[&request].is_ok(),
+                "{range}: node {number} has no address"
+            );
+            world.wipe(new);
+        }
+
+        let free = world.machines[lasting].ipam.as_ref().unwrap().status(world.now).free;
+        assert!(free >= Some(128), "{range}: {free:?}");
+    }
+}
+
+#[test]
 fn one_peer_can_allocate_the_whole_range() {
     let mut world = World::new("10.32.0.0/26", 7);
     (0..3).for_each(|_| {

@@ -6,12 +6,12 @@ use std::num::NonZeroU16;
 use std::sync::Arc;
 use std::time::Duration;
 
-use weave_ipam::reclaim::Reclaim;
 use weave_ipam::ring::Ring;
 use weave_ipam::split::equal_shares;
 use weave_ipam::{Answer, Ipam, Mode, Notary, Request, Signer, universe_id};
 use weave_proto::PeerName;
 use weave_proto::peer::UniverseId;
+use weave_proto::peer::checkpoint::Base;
 use weave_proto::peer::ipam::{Donation, IpamPhase, IpamState, Signature};
 
 use crate::signer::Named;
@@ -23,16 +23,22 @@ use crate::world::{Machine, NetworkConditions, World};
 /// machines do not count. The same applies to addresses that they gave away before they received the decision. For the
 /// time after, see [`no_duplicates_among_reachable`].
 pub(crate) fn always(world: &World) {
-    let rings: BTreeMap<PeerName, Ring> =
-        world.machines.iter().filter_map(|m| Some((m.name, ring_of(m.name, &m.state()?)?))).collect();
-    let heirs: BTreeMap<PeerName, PeerName> =
-        rings.values().flat_map(|ring| ring.heirs().iter().map(|(peer, heir)| (*peer, *heir))).collect();
-    let present =
-        || world.machines.iter().filter(|machine| !machine.gone && !heirs.contains_key(&machine.name));
-    let is_informed = rings.values().all(|ring| *ring.heirs() == heirs);
-    let all = if is_informed { None } else { merged_ring(rings.values(), &heirs) };
+    let rings: BTreeMap<PeerName, Ring> = world
+        .machines
+        .iter()
+        .filter(|m| !m.gone)
+        .filter_map(|m| Some((m.name, ring_of(&m.state()?)?)))
+        .collect();
+    let latest = merged_ring(rings.values());
+    let is_removed = |machine: &Machine| {
+        let is_listed = |ring: &Ring| ring.base().removed.iter().any(|(peer, _)| *peer == machine.name);
+        machine.disk.restore().heir_of(machine.name).is_some() || latest.as_ref().is_some_and(is_listed)
+    };
+    let present = || world.machines.iter().filter(|machine| !machine.gone && !is_removed(machine));
     let counts = |ring: &Ring, address: IpAddr, owner: PeerName| {
-        *ring.heirs() == heirs || all.as_ref().and_then(|all| all.owner_of(address)) == Some(owner)
+        latest
+            .as_ref()
+            .is_some_and(|latest| ring.base() == latest.base() || latest.owner_of(address) == Some(owner))
     };
     let mut holders = BTreeMap::<IpAddr, PeerName>::new();
     let mut owned = Vec::new();
@@ -121,12 +127,6 @@ pub(crate) fn agreed(world: &World) {
     no_duplicates_among_reachable(world);
 }
 
-/// As [`agreed`], but ignores rejected removals. Machines that reach the removed one reject them.
-pub(crate) fn agreed_in_spite_of_claims(world: &mut World) {
-    world.refused.retain(|refused| !refused.contains("invalid removal"));
-    agreed(world);
-}
-
 /// Checks that every running machine can allocate an address.
 pub(crate) fn all_get_addresses(world: &mut World) {
     let up: Vec<usize> =
@@ -166,23 +166,23 @@ pub(crate) fn states(world: &World) -> String {
 }
 
 /// Returns the ring of a machine that knows everything.
-fn merged_ring<'a>(
-    rings: impl Iterator<Item = &'a Ring> + Clone,
-    heirs: &BTreeMap<PeerName, PeerName>,
-) -> Option<Ring> {
-    let mut all = rings.clone().next()?.clone();
-    all.set_heirs(heirs.clone());
+fn merged_ring<'a>(rings: impl Iterator<Item = &'a Ring> + Clone) -> Option<Ring> {
+    let mut all = rings.clone().max_by_key(|ring| ring.base())?.clone();
     let donations: Vec<Donation> = rings.flat_map(|ring| ring.donations().copied()).collect();
     all.merge(&donations, &notary(PeerName::from_bits([0; 6])));
     Some(all)
 }
 
-fn ring_of(name: PeerName, state: &IpamState) -> Option<Ring> {
-    let IpamPhase::Founded(founded) = &state.phase else { return None };
-    let shares = equal_shares(state.universe, &founded.founding.founders);
-    let mut ring = Ring::of_shares(state.universe, shares).expect("what is known is a ring");
-    ring.set_heirs(Reclaim::new(notary(name), BTreeSet::new(), founded.removals.clone()).heirs());
-    ring.merge(&founded.donations, &notary(name));
+pub(crate) fn ring_of(state: &IpamState) -> Option<Ring> {
+    let founded = state.founded()?;
+    let founders = &founded.founding.founders;
+    let mut ring = Ring::of_shares(state.universe, equal_shares(state.universe, founders), founders).unwrap();
+    if let IpamPhase::Checkpointed(state) = &state.phase
+        && let Base::Checkpoint(signed) = &state.base
+    {
+        ring = ring.rebased(signed.checkpoint.clone()).expect("what is known is a ring");
+    }
+    ring.merge(&founded.donations, &notary(PeerName::from_bits([0; 6])));
     Some(ring)
 }
 
@@ -206,8 +206,5 @@ impl Signer for Trusting {
 }
 
 fn universe_of(state: &IpamState) -> Option<UniverseId> {
-    match &state.phase {
-        IpamPhase::Electing(_) => None,
-        IpamPhase::Founded(founded) => Some(universe_id(state.universe, &founded.founding)),
-    }
+    Some(universe_id(state.universe, &state.founded()?.founding))
 }

@@ -7,17 +7,19 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use proptest::prelude::*;
+use weave_ipam::ring::Ring;
 use weave_ipam::{Answer, Mode, Notary, Request, RequestId, universe_id};
 use weave_proto::addr::{address_at, position};
+use weave_proto::peer::checkpoint::{Base, CheckpointState, SignedCheckpoint, Stance};
 use weave_proto::peer::ipam::{
-    Accepted, Ballot, Decision, Donation, HeirProposal, IpamPhase, IpamState, Removal, RemovalOpinion,
-    UniverseState, Vote,
+    Accepted, Ballot, Decision, Donation, IpamPhase, IpamState, MAX_DONATIONS, Removal, Vote,
 };
 use weave_proto::{Cidr, PeerName};
 
 use crate::invariants::{
-    agreed, all_get_addresses, always, mesh, mesh_of, removal_recovers_all_addresses, states,
+    agreed, all_get_addresses, always, mesh, mesh_of, removal_recovers_all_addresses, ring_of, states,
 };
+use crate::removal::remove;
 use crate::signer::Named;
 use crate::transition::cases;
 use crate::world::World;
@@ -29,6 +31,8 @@ enum Claim {
     Gives { giver: usize, taker: usize, number: u64, block: (u8, u8, u8) },
     /// A decision to remove a peer, with the signatures that the member has.
     Removed { peer: usize, heir: usize },
+    /// A checkpoint that removes a peer, signed by the member and, if `forges` is set, in the names of all.
+    Checkpoint { peer: usize, heir: usize, epochs: u64, forges: bool },
     /// A vote to remove a peer, in the name of any peer.
     Votes { voter: usize, peer: usize, heir: usize, round: u64, version: u64 },
     /// Sends nothing for a while, so that the others pass on its last message.
@@ -48,6 +52,8 @@ fn claims() -> impl Strategy<Value = Claim> {
         3 => (peer(), peer()).prop_map(|(peer, heir)| Claim::Removed { peer, heir }),
         3 => (peer(), peer(), peer(), numbers(), numbers())
             .prop_map(|(voter, peer, heir, round, version)| Claim::Votes { voter, peer, heir, round, version }),
+        3 => (peer(), peer(), numbers(), any::<bool>())
+            .prop_map(|(peer, heir, epochs, forges)| Claim::Checkpoint { peer, heir, epochs, forges }),
         3 => (1_u64..3000).prop_map(Claim::Waits),
         1 => peer().prop_map(Claim::Restarts),
         2 => peer().prop_map(Claim::Allocates),
@@ -96,6 +102,8 @@ fn one_ring_is_left_for_each_order_of_names() {
                 Claim::Votes { voter: bad, peer: bad, heir: victim, round: u64::MAX, version: 1 },
                 Claim::Removed { peer: victim, heir: bad },
                 Claim::Removed { peer: bad, heir: victim },
+                Claim::Checkpoint { peer: victim, heir: bad, epochs: 1, forges: false },
+                Claim::Checkpoint { peer: bad, heir: victim, epochs: 1, forges: true },
             ];
             claims.iter().for_each(|claim| send_claim(&mut world, bad, (victim + 1) % bad, claim));
             world.pass(Duration::from_secs(1));
@@ -172,61 +180,170 @@ fn invented_members_remove_no_peer_and_can_be_removed() {
     }
 }
 
+/// Invented members become voters when older nodes are replaced.
+#[test]
+fn voters_that_are_all_malicious_take_nothing_from_running_peers() {
+    let mut world = mesh(3, 4);
+    let healthy = [0; 2].map(|_| world.add(Mode::Observer));
+    healthy.into_iter().for_each(|index| world.start(index));
+    world.pass(Duration::from_secs(60));
+    let _pods = healthy.map(|index| world.allocate(index));
+    let voters: Vec<PeerName> = world.machines[..3].iter().map(|machine| machine.name).collect();
+    let before = world.machines[healthy[0]].state();
+
+    // The voters also go away for a while, as if they had been cut off.
+    for side in [0, 1, 0] {
+        (0..3).for_each(|index| world.machines[index].side = side);
+        world.pass(Duration::from_secs(10));
+        for victim in healthy {
+            let mut forgery = Forgery::of(&world, 0).unwrap();
+            forgery.checkpoint(&[world.machines[victim].name], voters[0], 1, &voters);
+            healthy.into_iter().for_each(|index| forgery.send(&mut world, index));
+            world.pass(Duration::from_secs(1));
+        }
+    }
+
+    assert!(healthy.into_iter().all(|index| world.machines[index].state() == before), "{}", states(&world));
+}
+
+#[test]
+fn ring_that_a_member_has_filled_recovers_when_it_is_removed() {
+    let mut world = World::new("10.32.0.0/16", 5);
+    let founders = [0; 3].map(|_| world.add(Mode::Consensus { founders: NonZeroU16::new(3) }));
+    founders.into_iter().for_each(|index| world.start(index));
+    world.pass(Duration::from_secs(5));
+    let mut forgery = Forgery::of(&world, 2).unwrap();
+    let (me, other) = (world.machines[2].name, world.machines[1].name);
+    let first = world.machines[2].ipam.as_ref().unwrap().ranges()[&me][0].first();
+    let blocks = (0..MAX_DONATIONS as u128).map(|at| Cidr::host(address_at(position(first) + at, first)));
+    let donations: Vec<_> = blocks
+        .zip([me, other].into_iter().cycle())
+        .map(|(block, taker)| forgery.notary(me).donate(1, block, taker))
+        .collect();
+    forgery.state.universe.donations = donations;
+    forgery.send(&mut world, 0);
+    world.wipe(2);
+
+    remove(&mut world, 0, &[2]);
+
+    let new = world.add(Mode::Observer);
+    world.start(new);
+    world.pass(Duration::from_secs(1));
+    let request = world.allocate(new);
+    world.pass(Duration::from_secs(1));
+    assert!(world.replies[&request].is_ok());
+}
+
+/// A state that the malicious member changes.
+struct Forgery {
+    sender: usize,
+    known: IpamState,
+    state: CheckpointState,
+}
+
+impl Forgery {
+    fn of(world: &World, sender: usize) -> Option<Self> {
+        let known = world.machines[sender].state()?;
+        let state = match known.phase.clone() {
+            IpamPhase::Electing(_) => return None,
+            IpamPhase::Founded(it) => {
+                CheckpointState { universe: *it, base: Base::FirstSplit, opinions: BTreeMap::new() }
+            }
+            IpamPhase::Checkpointed(state) => *state,
+        };
+        Some(Self { sender, known, state })
+    }
+
+    fn notary(&self, me: PeerName) -> Notary {
+        Notary {
+            me,
+            universe: universe_id(self.known.universe, &self.state.universe.founding),
+            signer: Arc::new(Named(me)),
+        }
+    }
+
+    fn ring(&self) -> Ring {
+        ring_of(&self.whole()).unwrap()
+    }
+
+    fn whole(&self) -> IpamState {
+        IpamState {
+            universe: self.known.universe,
+            phase: IpamPhase::Checkpointed(Box::new(self.state.clone())),
+        }
+    }
+
+    /// Makes a checkpoint the base that gives the addresses of `peers` to `heir`.
+    fn checkpoint(&mut self, peers: &[PeerName], heir: PeerName, epochs: u64, signers: &[PeerName]) {
+        let (ring, heirs) = (self.ring(), peers.iter().map(|peer| (*peer, heir)).collect());
+        let checkpoint = ring.checkpoint(ring.base().epoch.saturating_add(epochs), &heirs);
+        let signatures = signers.iter().map(|by| (*by, self.notary(*by).approve(&checkpoint))).collect();
+        let evidence = std::mem::take(&mut self.state.universe.donations);
+        self.state.base = Base::Checkpoint(SignedCheckpoint { checkpoint, signatures, evidence });
+    }
+
+    fn send(&self, world: &mut World, to: usize) {
+        world.send_state(self.sender, to, self.whole());
+    }
+}
+
 /// Gives an address to each invented member. These sign that the malicious member inherits from all other peers.
 fn invent(world: &mut World, bad: usize, invented: &[PeerName]) {
     let me = world.machines[bad].name;
-    let Some(IpamState { universe, phase: IpamPhase::Founded(known) }) = world.machines[bad].state() else {
-        panic!("no universe");
-    };
-    let id = universe_id(universe, &known.founding);
-    let notary = |me| Notary { me, universe: id, signer: Arc::new(Named(me)) };
-    let mut state: UniverseState = *known;
-    let ranges = world.machines[bad].ipam.as_ref().unwrap().ranges();
-    let (first, last) = (ranges[&me][0].first(), ranges[&me][0].last());
-    let addresses = (position(first)..=position(last)).map(|at| Cidr::host(address_at(at, first)));
-    state
-        .donations
-        .extend(addresses.zip(invented).map(|(block, taker)| notary(me).donate(1000, block, *taker)));
-    for index in 0..bad {
-        let peer = world.machines[index].name;
-        let acknowledged = invented.iter().map(|by| (*by, notary(*by).acknowledge(peer, me))).collect();
-        state.removals.insert(peer, Removal::Decided(Decision { heir: me, in_force: true, acknowledged }));
+    let mut forgery = Forgery::of(world, bad).unwrap();
+    let first = world.machines[bad].ipam.as_ref().unwrap().ranges()[&me][0].first();
+    let peers: Vec<PeerName> = world.machines[..bad].iter().map(|machine| machine.name).collect();
+    for (at, taker) in (position(first)..).zip(invented) {
+        let donation = forgery.notary(me).donate(1000, Cidr::host(address_at(at, first)), *taker);
+        forgery.state.universe.donations.push(donation);
     }
-    for index in 0..bad {
-        let phase = IpamPhase::Founded(Box::new(state.clone()));
-        world.send_state(bad, index, IpamState { universe, phase });
+    for &peer in &peers {
+        let acknowledged =
+            invented.iter().map(|by| (*by, forgery.notary(*by).acknowledge(peer, me))).collect();
+        let decision = Decision { heir: me, in_force: true, acknowledged };
+        forgery.state.universe.removals.insert(peer, Removal::Decided(decision));
     }
+    (0..bad).for_each(|index| forgery.send(world, index));
+    world.pass(Duration::from_secs(1));
+    forgery.checkpoint(&peers, me, 1, &[invented, &[me]].concat());
+    (0..bad).for_each(|index| forgery.send(world, index));
 }
 
 fn send_claim(world: &mut World, bad: usize, receiver: usize, claim: &Claim) {
     let names: Vec<PeerName> = world.machines.iter().map(|machine| machine.name).collect();
     let me = names[bad];
     let name = |number: usize| names[number % names.len()];
-    let Some(IpamState { universe, phase: IpamPhase::Founded(known) }) = world.machines[bad].state() else {
-        return;
-    };
-    let notary = Notary { me, universe: universe_id(universe, &known.founding), signer: Arc::new(Named(me)) };
-    let mut state: UniverseState = *known;
+    let Some(mut forgery) = Forgery::of(world, bad) else { return };
+    let notary = forgery.notary(me);
     match *claim {
         Claim::Gives { giver, taker, number, block: (high, low, prefix) } => {
             let block = Cidr::containing([10, 32, high, low].into(), prefix).unwrap();
             // A bad member that gives its own space to healthy peers only does what any member does.
             let taker = if name(giver) == me { me } else { name(taker) };
             let donation = Donation { giver: name(giver), ..notary.donate(number, block, taker) };
-            state.donations.push(donation);
+            forgery.state.universe.donations.push(donation);
         }
         Claim::Removed { peer, heir } => {
             let (peer, heir) = (name(peer), name(heir));
             let acknowledged = names.iter().map(|by| (*by, notary.acknowledge(peer, heir))).collect();
-            state.removals.insert(peer, Removal::Decided(Decision { heir, in_force: true, acknowledged }));
+            let decision = Decision { heir, in_force: true, acknowledged };
+            forgery.state.universe.removals.insert(peer, Removal::Decided(decision));
+        }
+        Claim::Checkpoint { peer, heir, epochs, forges } => {
+            forgery.checkpoint(&[name(peer)], name(heir), epochs, &[me]);
+            if let (true, Base::Checkpoint(signed)) = (forges, &mut forgery.state.base) {
+                signed.signatures = names.iter().map(|by| (*by, signed.signatures[&me])).collect();
+            }
         }
         Claim::Votes { voter, peer, heir, round, version } => {
-            let (ballot, peer) = (Ballot { round, proposer: me }, name(peer));
-            let value = HeirProposal { heir: name(heir), electors: BTreeSet::from([me]) };
+            let (ballot, ring) = (Ballot { round, proposer: me }, forgery.ring());
+            let value = ring.checkpoint(ring.base().epoch + 1, &BTreeMap::from([(name(peer), name(heir))]));
             let vote = Vote { promised: Some(ballot), accepted: Some(Accepted { ballot, value }) };
-            let opinion = RemovalOpinion { version, asks: true, vote, signature: notary.acknowledge(me, me) };
-            let opinions = BTreeMap::from([(name(voter), notary.sign_opinion(peer, opinion))]);
-            state.removals.insert(peer, Removal::Pending(opinions));
+            let stance = Stance { removes: BTreeSet::from([name(peer)]), yields: true, vote, approval: None };
+            forgery
+                .state
+                .opinions
+                .insert(name(voter), notary.sign_opinion(ring.base().epoch, version, stance));
         }
         Claim::Waits(millis) => world.pass(Duration::from_millis(millis)),
         Claim::Restarts(index) => {
@@ -236,5 +353,5 @@ fn send_claim(world: &mut World, bad: usize, receiver: usize, claim: &Claim) {
         }
         Claim::Allocates(index) => drop(world.allocate(index % bad)),
     }
-    world.send_state(bad, receiver, IpamState { universe, phase: IpamPhase::Founded(Box::new(state)) });
+    forgery.send(world, receiver);
 }

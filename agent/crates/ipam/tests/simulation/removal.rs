@@ -1,19 +1,18 @@
 //! Removes lost peers, and checks who inherits their addresses.
 
-use std::sync::Arc;
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use proptest::prelude::*;
-use weave_ipam::{Answer, Mode, Notary, Request, RequestError, universe_id};
+use weave_ipam::{Answer, Mode, Request, RequestError};
 use weave_proto::PeerName;
-use weave_proto::peer::ipam::{Donation, IpamPhase, IpamState};
 
 use crate::invariants::{
-    agreed, agreed_in_spite_of_claims, all_get_addresses, always, heal, mesh, no_duplicates_among_reachable,
-    removal_recovers_all_addresses, rest, states,
+    agreed, all_get_addresses, always, heal, mesh, no_duplicates_among_reachable,
+    removal_recovers_all_addresses, rest, ring_of, states,
 };
-use crate::signer::Named;
 use crate::transition::{Transition, cases, with_removals, with_removals_of_live_peers};
+use crate::world::World;
 
 #[test]
 fn lost_peer_is_removed_and_its_addresses_inherited() {
@@ -60,7 +59,8 @@ fn removed_peer_does_not_wait_for_a_donor() {
     ];
     events.into_iter().for_each(|transition| transition.apply(&mut world, &Mode::Observer));
     rest(&mut world);
-    agreed_in_spite_of_claims(&mut world);
+    restart_conflicting(&mut world);
+    agreed(&world);
 }
 
 #[test]
@@ -143,33 +143,147 @@ fn returned_removed_peer_gives_up_and_reports_its_addresses() {
 }
 
 #[test]
-fn unseen_donation_of_a_removed_peer_stays_with_its_taker() {
-    let mut world = mesh(5, 6);
-    // On one side of a partition, a peer takes most addresses of another. The other side then removes the peer that
-    // gave them.
-    world.machines[3].side = 1;
-    world.machines[4].side = 1;
-    world.pass(Duration::from_secs(1));
-    (0..450).for_each(|_| {
-        world.allocate(4);
-        world.pass(Duration::from_millis(100));
-    });
-    assert!(world.machines[4].held().len() > 250, "the peer has received addresses");
-    let peer = world.machines[3].name;
-    let request = world.request(0, Request::RemovePeer { peer });
-    world.pass(Duration::from_secs(9));
-    assert!(matches!(world.replies[&request], Ok(Answer::Removed { .. })), "{:?}", world.replies[&request]);
-    (0..400).for_each(|_| {
-        world.allocate(0);
-        world.pass(Duration::from_millis(100));
-    });
+fn donations_behind_a_partition_survive_checkpoints() {
+    let mut world = mesh(3, 6);
+    let others = [0; 4].map(|_| world.add(Mode::Observer));
+    others.into_iter().for_each(|index| world.start(index));
+    world.pass(Duration::from_secs(60));
+    let [lost, also_lost, giver, taker] = by_age(&world)[3..] else { panic!("{}", states(&world)) };
+    [giver, taker].into_iter().for_each(|index| world.machines[index].side = 1);
+    let owned = world.machines[taker].ipam.as_ref().unwrap().status(world.now).shares[0].addresses;
+    for _ in 0..owned + 10 {
+        world.allocate(taker);
+        world.pass(Duration::from_millis(20));
+    }
+    for index in [lost, also_lost] {
+        world.wipe(index);
+        remove(&mut world, 0, &[index]);
+    }
 
-    world.machines.iter_mut().for_each(|machine| machine.side = 0);
-    world.pass(Duration::from_secs(10));
+    heal(&mut world);
 
     agreed(&world);
-    assert!(world.machines[4].lost.is_empty(), "{:?}", world.machines[4].lost);
-    assert!(!world.machines[0].lost.is_empty(), "the heir loses allocations");
+    assert_eq!(world.machines[taker].held().len() as u64, owned + 10);
+}
+
+#[test]
+fn peers_that_were_off_join_as_new_ones_and_no_other_pod_is_touched() {
+    for seed in 0..10 {
+        let mut world = mesh(5, seed);
+        let (off, on) = (by_age(&world)[..3].to_vec(), by_age(&world)[3]);
+        off.iter().for_each(|index| world.crash(*index));
+        remove(&mut world, on, &off);
+        let _pods = [on; 700].map(|index| world.allocate(index));
+
+        off.iter().for_each(|index| world.start(*index));
+        world.pass(Duration::from_secs(3));
+
+        assert!(off.iter().all(|index| world.machines[*index].ipam.as_ref().unwrap().removed().is_some()));
+        assert_eq!(world.machines[on].held().len(), 700);
+        heal(&mut world);
+        agreed(&world);
+    }
+}
+
+#[test]
+fn running_peers_that_were_removed_together_refuse_until_they_restart() {
+    let mut world = mesh(5, 9);
+    let (cut_off, on) = (by_age(&world)[3..].to_vec(), by_age(&world)[0]);
+    cut_off.iter().for_each(|index| world.machines[*index].side = 1);
+    remove(&mut world, on, &cut_off);
+
+    rest(&mut world);
+    let conflicts = |world: &World| world.up().filter(|(_, ipam)| ipam.conflict().is_some()).count();
+    assert_eq!(conflicts(&world), 2);
+
+    restart_conflicting(&mut world);
+    agreed(&world);
+    assert_eq!(world.up().filter(|(_, ipam)| ipam.removed().is_some()).count(), 2);
+}
+
+#[test]
+fn peers_named_together_are_removed_by_one_checkpoint() {
+    let mut world = mesh(7, 10);
+    let (on, lost) = (by_age(&world)[0], by_age(&world)[3..].to_vec());
+    lost.iter().for_each(|index| world.wipe(*index));
+
+    remove(&mut world, on, &lost);
+
+    assert!(world.up().all(|(_, ipam)| ipam.status(world.now).epoch == 1));
+}
+
+#[test]
+fn leaving_peer_hands_over_all_addresses_without_a_checkpoint() {
+    let mut world = mesh(3, 11);
+    for index in [2, 1] {
+        world.allocate(index);
+        let request = world.request(index, Request::Leave);
+        world.pass(Duration::from_millis(100));
+        assert!(matches!(world.replies[&request], Ok(Answer::Removed { addresses: 300.., .. })));
+        world.wipe(index);
+    }
+
+    let status = world.machines[0].ipam.as_ref().unwrap().status(world.now);
+    assert_eq!((status.shares.len(), status.epoch), (1, 0));
+    world.pass(Duration::from_secs(1));
+    let request = world.request(0, Request::Leave);
+    assert!(matches!(world.replies[&request], Err(RequestError::CannotLeave(_))));
+}
+
+#[test]
+fn peer_with_an_old_copy_of_its_disk_learns_what_it_gave_away_before_it_allocates() {
+    for has_checkpoint in [false, true] {
+        let mut world = mesh(3, 12);
+        let copy = world.machines[0].disk.clone();
+        for _ in 0..900 {
+            world.allocate(1);
+            world.pass(Duration::from_millis(20));
+        }
+        if has_checkpoint {
+            world.wipe(2);
+            remove(&mut world, 1, &[2]);
+        }
+        world.crash(0);
+        world.machines[0].disk = copy;
+
+        world.start(0);
+        let requests: Vec<_> = (0..100).map(|_| world.allocate(0)).collect();
+        heal(&mut world);
+
+        agreed(&world);
+        assert!(requests.iter().all(|request| world.replies[request].is_ok()));
+        assert!(world.machines.iter().all(|machine| machine.lost.is_empty()));
+    }
+}
+
+/// Returns the owners, the oldest first.
+fn by_age(world: &World) -> Vec<usize> {
+    let ring = ring_of(&world.up().next().unwrap().1.state()).unwrap();
+    let index = |name| world.machines.iter().position(|machine| machine.name == name).unwrap();
+    ring.checkpoint(1, &BTreeMap::new()).owners.iter().map(|owner| index(owner.name)).collect()
+}
+
+/// Runs `weave rmpeer` with all these machines, and checks that it succeeds.
+pub(crate) fn remove(world: &mut World, on: usize, machines: &[usize]) {
+    world.pass(Duration::from_secs(1));
+    let peers: Vec<PeerName> = machines.iter().map(|index| world.machines[*index].name).collect();
+    let requests: Vec<_> =
+        peers.into_iter().map(|peer| world.request(on, Request::RemovePeer { peer })).collect();
+    world.pass(Duration::from_secs(10));
+    for request in requests {
+        assert!(matches!(world.replies[&request], Ok(Answer::Removed { .. })), "{}", states(world));
+    }
+}
+
+/// Follows the advice of the machines that refuse a checkpoint.
+fn restart_conflicting(world: &mut World) {
+    for index in 0..world.machines.len() {
+        if world.machines[index].ipam.as_ref().is_some_and(|ipam| ipam.conflict().is_some()) {
+            world.crash(index);
+        }
+    }
+    rest(world);
+    world.refused.retain(|refused| !refused.contains("lacks the consent"));
 }
 
 #[test]
@@ -185,43 +299,6 @@ fn addresses_of_a_removed_heir_are_inherited_again() {
 
     removal_recovers_all_addresses(&mut world);
     all_get_addresses(&mut world);
-}
-
-#[test]
-fn removal_is_forgotten_when_the_ring_no_longer_depends_on_it() {
-    let mut world = mesh(3, 8);
-    let removed = world.add(Mode::Observer);
-    world.start(removed);
-    world.allocate(removed);
-    world.pass(Duration::from_secs(5));
-    let peer = world.machines[removed].name;
-    world.wipe(removed);
-    world.pass(Duration::from_secs(1));
-    let request = world.request(1, Request::RemovePeer { peer });
-    world.pass(Duration::from_secs(15));
-    let Ok(Answer::Removed { heir, .. }) = world.replies[&request] else { panic!("{}", states(&world)) };
-
-    // The heir gives the addresses back. Then their giver gives them to a third peer.
-    let Some(IpamState { universe, phase: IpamPhase::Founded(mut known) }) = world.machines[0].state() else {
-        panic!("no universe");
-    };
-    let id = universe_id(universe, &known.founding);
-    let notary = |me| Notary { me, universe: id, signer: Arc::new(Named(me)) };
-    let founders: Vec<PeerName> = world.machines[..3].iter().map(|machine| machine.name).collect();
-    let given: Vec<Donation> = known.donations.iter().copied().filter(|it| it.taker == peer).collect();
-    for Donation { number, giver, block, .. } in given {
-        let third = founders.iter().find(|name| ![giver, heir].contains(name)).unwrap();
-        let back = notary(heir).donate(number + 1, block, giver);
-        known.donations.extend([back, notary(giver).donate(number + 2, block, *third)]);
-    }
-    world.send_state(0, 1, IpamState { universe, phase: IpamPhase::Founded(known) });
-    world.pass(Duration::from_secs(5));
-    assert!(world.up().all(|(_, ipam)| ipam.removed_peers().is_empty()), "{}", states(&world));
-
-    let new = world.add(Mode::Observer);
-    world.start(new);
-    world.pass(Duration::from_secs(5));
-    agreed(&world);
 }
 
 proptest! {
@@ -266,7 +343,8 @@ proptest! {
             transition.apply(&mut world, &Mode::Observer);
         }
         rest(&mut world);
-        agreed_in_spite_of_claims(&mut world);
+        restart_conflicting(&mut world);
+    agreed(&world);
         let first = world.machines[0].ipam.as_ref().unwrap();
         prop_assert_eq!(first.removed(), None, "nobody requested that");
         let removed = first.removed_peers();

@@ -203,7 +203,8 @@ impl World {
             Request::FreeContainer { .. }
             | Request::KeepOnly { .. }
             | Request::Lookup { .. }
-            | Request::RemovePeer { .. } => None,
+            | Request::RemovePeer { .. }
+            | Request::Leave => None,
         };
         self.open_requests.insert(id, OpenRequest { machine: index, key });
         ipam.handle_request(id, request, self.now);
@@ -309,6 +310,9 @@ impl World {
         if a != b {
             self.send(one, other, Content::State(ours));
             self.send(other, one, Content::State(theirs));
+        } else if let Some(ipam) = &mut self.machines[one].ipam {
+            ipam.handle_digest(b, self.now);
+            self.perform(one);
         }
     }
 

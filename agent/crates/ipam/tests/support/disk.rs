@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use weave_ipam::{Allocation, FreedAddress, Restored, StoreOp};
+use weave_proto::PeerName;
 use weave_proto::local::cni::AttachmentKey;
 use weave_proto::peer::ipam::IpamState;
 
@@ -14,6 +15,7 @@ pub(crate) struct Disk {
     lost: BTreeMap<AttachmentKey, Allocation>,
     freed: BTreeMap<IpAddr, FreedAddress>,
     generation: u64,
+    removed: Option<(PeerName, PeerName)>,
 }
 
 impl Disk {
@@ -24,6 +26,7 @@ impl Disk {
             lost: self.lost.values().cloned().collect(),
             freed: self.freed.values().copied().collect(),
             generation: self.generation,
+            removed: self.removed,
         }
     }
 
@@ -49,6 +52,7 @@ impl Disk {
                 self.freed.remove(&address);
             }
             StoreOp::PutGeneration(generation) => self.generation = generation,
+            StoreOp::PutRemoved { peer, heir } => self.removed = Some((peer, heir)),
         }
     }
 }

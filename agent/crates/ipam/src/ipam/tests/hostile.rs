@@ -3,7 +3,7 @@
 use proptest::prelude::*;
 use weave_proto::peer::ipam::{
     Accepted, Ballot, Candidacy, Decision, Donation, Electorate, HeirProposal, Removal, RemovalOpinion,
-    Signature, Vote,
+    Signature, UniverseState, Vote,
 };
 
 use super::*;

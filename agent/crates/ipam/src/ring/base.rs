@@ -1,0 +1,158 @@
+//! Makes a ring from its base, and the next base from a ring.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+
+use weave_proto::peer::checkpoint::{Checkpoint, ImportedEntry, Owner};
+use weave_proto::{Cidr, PeerName};
+
+use super::{NUMBERS_PER_EPOCH, Ring};
+
+/// The error for a base that is no ring.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+#[expect(missing_docs, reason = "the text of each error explains it")]
+pub enum MalformedRing {
+    #[error("its entries do not ascend from the first address of the range")]
+    Entries,
+    #[error("its list of owners does not match its entries")]
+    Owners,
+    #[error("its numbers do not belong to its epoch")]
+    Numbers,
+}
+
+impl Ring {
+    /// Returns the ring of a checkpoint, without donations.
+    ///
+    /// # Errors
+    /// Returns an error if the checkpoint is no ring of this range.
+    pub fn new(universe: Cidr, base: Checkpoint) -> Result<Self, MalformedRing> {
+        let tokens = || base.entries.iter().map(|(token, _)| *token);
+        if tokens().next() != Some(universe.first())
+            || !tokens().is_sorted_by(|a, b| a < b)
+            || !tokens().all(|token| universe.contains(token))
+        {
+            return Err(MalformedRing::Entries);
+        }
+        let settled: BTreeMap<_, _> = base.owners.iter().map(|owner| (owner.name, owner.settled)).collect();
+        let named: BTreeSet<_> = base.entries.iter().map(|(_, owner)| owner).collect();
+        if settled.len() != base.owners.len() || !settled.keys().eq(named) {
+            return Err(MalformedRing::Owners);
+        }
+        let first = base.epoch.checked_mul(NUMBERS_PER_EPOCH).ok_or(MalformedRing::Numbers)?;
+        if settled.values().any(|number| *number > first) {
+            return Err(MalformedRing::Numbers);
+        }
+        let (donations, heirs) = (BTreeMap::new(), BTreeMap::new());
+        let (entries, owners, replaced) = (BTreeMap::new(), BTreeSet::new(), BTreeSet::new());
+        let mut ring = Self { universe, base, settled, donations, heirs, entries, owners, replaced };
+        ring.compute();
+        Ok(ring)
+    }
+
+    /// Returns a ring of the epoch 0, from the first address of each share. Its oldest owners are the `founders`.
+    ///
+    /// # Errors
+    /// Returns an error if the shares do not cover the range.
+    pub fn of_shares(
+        universe: Cidr,
+        entries: Vec<(IpAddr, PeerName)>,
+        founders: &BTreeSet<PeerName>,
+    ) -> Result<Self, MalformedRing> {
+        let names: BTreeSet<_> = entries.iter().map(|(_, name)| (!founders.contains(name), *name)).collect();
+        let owners = names.into_iter().map(|(_, name)| Owner { name, settled: 0 }).collect();
+        Self::new(universe, Checkpoint { epoch: 0, owners, entries, removed: Vec::new() })
+    }
+
+    /// Returns the ring before the donations.
+    #[must_use]
+    pub const fn base(&self) -> &Checkpoint {
+        &self.base
+    }
+
+    /// Returns the ring of another base, with the donations of this one that it does not contain.
+    ///
+    /// # Errors
+    /// As [`new`](Self::new).
+    pub fn rebased(&self, base: Checkpoint) -> Result<Self, MalformedRing> {
+        let mut ring = Self::new(self.universe, base)?;
+        if ring.base.epoch == 0 {
+            ring.heirs = self.heirs.clone();
+        }
+        ring.donations = self.donations.clone();
+        ring.compute();
+        Ok(ring)
+    }
+
+    /// Returns the owners, the oldest first: those of the base in its order, then the others by their first donation.
+    pub(crate) fn by_age(&self) -> Vec<PeerName> {
+        let mut first = BTreeMap::new();
+        for entry in self.entries.values() {
+            let number = first.entry(entry.owner).or_insert(entry.number);
+            *number = entry.number.min(*number);
+        }
+        let old = self.base.owners.iter().map(|owner| owner.name);
+        let old: Vec<_> = old.filter(|name| first.remove(name).is_some()).collect();
+        let new: BTreeSet<_> = first.into_iter().map(|(name, number)| (number, name)).collect();
+        old.into_iter().chain(new.into_iter().map(|(_, name)| name)).collect()
+    }
+
+    /// Returns this ring as a checkpoint of a later `epoch`, in which the `heirs` replace the peers that they inherit from.
+    #[must_use]
+    pub fn checkpoint(&self, epoch: u64, heirs: &BTreeMap<PeerName, PeerName>) -> Checkpoint {
+        let owner = |peer: PeerName| heirs.get(&peer).copied().unwrap_or(peer);
+        let mut entries: Vec<_> = self.entries.iter().map(|(token, it)| (*token, owner(it.owner))).collect();
+        entries.dedup_by_key(|(_, owner)| *owner);
+        let mut left: BTreeSet<_> = entries.iter().map(|(_, owner)| *owner).collect();
+        let names = self.by_age().into_iter().chain(heirs.values().copied());
+        let (settled, before) = (self.last_numbers(), self.base.epoch * NUMBERS_PER_EPOCH);
+        let owners = names.filter(|name| left.remove(name)).map(|name| {
+            let settled = settled.get(&name).map_or(before, |number| *number);
+            Owner { name, settled: settled.min(epoch.saturating_mul(NUMBERS_PER_EPOCH)) }
+        });
+        let removed = heirs.iter().map(|(peer, heir)| (*peer, *heir)).collect();
+        Checkpoint { epoch, owners: owners.collect(), entries, removed }
+    }
+
+    /// Returns for each peer a number that its donations in this ring do not exceed, and that its later ones exceed.
+    fn last_numbers(&self) -> BTreeMap<PeerName, u64> {
+        let mut numbers = BTreeMap::<PeerName, u64>::new();
+        for donation in self.donations() {
+            let first = numbers.entry(donation.taker).or_insert(donation.number);
+            *first = donation.number.min(*first);
+        }
+        numbers.extend(&self.settled);
+        for donation in self.donations() {
+            let last = numbers.entry(donation.giver).or_default();
+            *last = donation.number.max(*last);
+        }
+        numbers
+    }
+
+    /// Returns true if an owner has used a number so high that others may find no higher one in this epoch.
+    pub(crate) fn lacks_numbers(&self) -> bool {
+        let half = self.base.epoch * NUMBERS_PER_EPOCH + NUMBERS_PER_EPOCH / 2;
+        self.donations().any(|donation| donation.number > half)
+    }
+
+    /// Returns the peers that own an address in this ring, and do not own it in the `next`.
+    pub(crate) fn losers(&self, next: &Self) -> BTreeSet<PeerName> {
+        let tokens = self.entries.keys().chain(next.entries.keys());
+        tokens
+            .filter_map(|token| self.owner_of(*token).filter(|it| next.owner_of(*token) != Some(*it)))
+            .collect()
+    }
+}
+
+/// Merges two unsigned rings by the rules of their release: no token is ever deleted, an heir overrides what was before it, and
+/// otherwise the higher version of a token counts.
+pub(crate) fn merge_imported(one: &[ImportedEntry], other: &[ImportedEntry]) -> Vec<ImportedEntry> {
+    let tokens: BTreeSet<IpAddr> = one.iter().chain(other).map(|entry| entry.token).collect();
+    let latest = |token: IpAddr| {
+        let ruling = [one, other].into_iter().filter_map(|ring| {
+            ring.get(ring.partition_point(|entry| entry.token <= token).checked_sub(1)?).copied()
+        });
+        let latest = ruling.max_by_key(|it| (it.takeovers, it.token == token, it.version, it.owner));
+        latest.filter(|latest| latest.token == token)
+    };
+    tokens.into_iter().filter_map(latest).collect()
+}

@@ -1,0 +1,331 @@
+//! A universe after its first split: the ring, and the checkpoints that replace its history and remove peers.
+//!
+//! Everything depends only on the peers that own addresses now. The three oldest of them are the *voters*.
+//!
+//! 1. **Request.** `weave rmpeer` requests a removal, with its own peer as the heir. The request ends if the other peer is seen.
+//! 2. **Vote** (`vote`). When the peers to remove are away, or donations have piled up, the voters choose the next checkpoint
+//!    by Paxos and sign it. The next oldest owners replace voters that it removes.
+//! 3. **Adoption** (`adoption`). A peer adopts a later checkpoint if most of its voters have signed. A peer that was not away
+//!    refuses one that takes addresses from itself, or from a peer that it reached all the time.
+//!
+//! An adopted checkpoint is final. A peer that it removes reports the allocations that it loses, and starts again as a new peer.
+//!
+//! A mesh with agents that read no checkpoints removes peers in their way: `decisions`.
+
+mod adoption;
+mod decisions;
+mod presence;
+mod vote;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Instant;
+
+use rand::Rng;
+use weave_proto::peer::checkpoint::{Base, CheckpointState, Opinion};
+use weave_proto::peer::ipam::{Candidacy, Decision, Donation, Founding, IpamPhase, Removal, UniverseState};
+use weave_proto::{Cidr, PeerName};
+
+use crate::api::Config;
+use crate::election::ballot::majority;
+use crate::election::proposer::Proposer;
+use crate::hash;
+use crate::rejection::{Rejection, RestoreError};
+use crate::ring::{self, MalformedRing, Refused, Ring};
+use crate::signature::Notary;
+use crate::split::equal_shares;
+use crate::waiting::WaitingFor;
+use adoption::Offer;
+use presence::Presence;
+
+/// The number of voters. One of them may be malicious or out of reach.
+const VOTERS: usize = 3;
+
+/// The ring of a universe, and this peer's part in changing its base.
+#[derive(Debug, Clone)]
+pub(crate) struct Universe {
+    pub(crate) founding: Founding,
+    pub(crate) notary: Notary,
+    pub(crate) ring: Ring,
+    range: Cidr,
+    base: Base,
+    opinions: BTreeMap<PeerName, Opinion>,
+    decisions: BTreeMap<PeerName, Decision>,
+    /// The heirs of the peers whose removal this peer requests, or an older agent.
+    requests: BTreeMap<PeerName, PeerName>,
+    offer: Option<Offer>,
+    presence: Presence,
+    /// The known peers that read no checkpoints.
+    outdated: BTreeSet<PeerName>,
+    proposer: Proposer,
+    effects: Effects,
+}
+
+/// What has happened since the last call of [`Universe::take_effects`].
+#[derive(Debug, Clone, Default)]
+pub(crate) struct Effects {
+    /// This peer has changed the state.
+    pub(crate) changed: bool,
+    /// Another peer's state had something new.
+    pub(crate) learned: bool,
+    pub(crate) ring_changed: bool,
+    /// The other peer's state lacks something.
+    pub(crate) peer_is_behind: bool,
+    /// The peers that were removed, with their heirs and the number of addresses that they had.
+    pub(crate) removed: BTreeMap<PeerName, (PeerName, u128)>,
+    /// The peers whose removal this peer no longer requests, because it has seen them.
+    pub(crate) withdrawn: Vec<PeerName>,
+}
+
+/// Returns a founded phase in the form that has all parts, or the candidacies before the first split.
+pub(crate) fn whole(phase: IpamPhase) -> Result<CheckpointState, BTreeMap<PeerName, Candidacy>> {
+    match phase {
+        IpamPhase::Electing(candidacies) => Err(candidacies),
+        IpamPhase::Founded(universe) => {
+            Ok(CheckpointState { universe: *universe, base: Base::FirstSplit, opinions: BTreeMap::new() })
+        }
+        IpamPhase::Checkpointed(state) => Ok(*state),
+    }
+}
+
+impl Universe {
+    /// Returns the universe with the ring of `base`. A new peer knows nothing to compare a checkpoint with, and trusts it.
+    pub(crate) fn new(
+        config: &Config,
+        founding: Founding,
+        base: Base,
+        now: Instant,
+    ) -> Result<Self, MalformedRing> {
+        let Config { me, universe: range, signer, .. } = config;
+        let is_founder = base == Base::FirstSplit && founding.founders.contains(me);
+        Ok(Self {
+            notary: Notary {
+                me: *me,
+                universe: hash::universe_id(*range, &founding),
+                signer: signer.clone(),
+            },
+            ring: ring_of(*range, &founding, &base)?,
+            range: *range,
+            founding,
+            base,
+            opinions: BTreeMap::new(),
+            decisions: BTreeMap::new(),
+            requests: BTreeMap::new(),
+            offer: None,
+            presence: Presence::new(*me, is_founder, now),
+            outdated: BTreeSet::new(),
+            proposer: Proposer::new(),
+            effects: Effects::default(),
+        })
+    }
+
+    /// Restores the universe from the store.
+    pub(crate) fn restore(
+        config: &Config,
+        stored: CheckpointState,
+        now: Instant,
+    ) -> Result<Self, RestoreError> {
+        let CheckpointState { universe: UniverseState { founding, donations, removals }, base, opinions } =
+            stored;
+        let mut universe = Self::new(config, founding, base, now)?;
+        universe.presence = Presence::new(config.me, false, now);
+        let requested = opinions.get(&config.me).into_iter().flat_map(|mine| &mine.stance.removes);
+        universe.requests = requested.map(|peer| (*peer, config.me)).collect();
+        universe.opinions = opinions;
+        universe.restore_decisions(removals);
+        match universe.ring.merge(&donations, &universe.notary).refused {
+            Some(Refused::Forged { .. }) => Err(RestoreError::Signatures),
+            Some(_) | None => Ok(universe),
+        }
+    }
+
+    /// Returns the state, in the form that older agents read if it has nothing else.
+    pub(crate) fn phase(&self) -> IpamPhase {
+        let universe = self.universe_state();
+        if self.base == Base::FirstSplit && self.opinions.is_empty() {
+            return IpamPhase::Founded(Box::new(universe));
+        }
+        let (base, opinions) = (self.base.clone(), self.opinions.clone());
+        IpamPhase::Checkpointed(Box::new(CheckpointState { universe, base, opinions }))
+    }
+
+    /// Returns the part of the state that older agents read. `None` if they would compute another ring from it.
+    pub(crate) fn outdated_phase(&self) -> Option<IpamPhase> {
+        (self.base == Base::FirstSplit).then(|| IpamPhase::Founded(Box::new(self.universe_state())))
+    }
+
+    fn universe_state(&self) -> UniverseState {
+        let members = self.ring.members();
+        let decisions = self.decisions.iter().filter(|(peer, _)| members.contains(peer));
+        UniverseState {
+            founding: self.founding.clone(),
+            donations: self.ring.donations().copied().collect(),
+            removals: decisions.map(|(peer, it)| (*peer, Removal::Decided(it.clone()))).collect(),
+        }
+    }
+
+    /// Sets the time and the other peers. Call it before [`merge`](Self::merge) and [`step`](Self::step).
+    pub(crate) fn observe(
+        &mut self,
+        reachable: BTreeSet<PeerName>,
+        outdated: &BTreeSet<PeerName>,
+        now: Instant,
+    ) {
+        self.presence.update(&self.ring.members(), reachable, now);
+        self.outdated.clone_from(outdated);
+    }
+
+    pub(crate) fn take_effects(&mut self) -> Effects {
+        std::mem::take(&mut self.effects)
+    }
+
+    /// Merges the state of another peer of this universe.
+    pub(crate) fn merge(&mut self, theirs: CheckpointState) -> Result<(), Rejection> {
+        let CheckpointState { universe: UniverseState { donations, removals, .. }, base, opinions } = theirs;
+        let is_same_base = match (base, &self.base) {
+            (Base::Checkpoint(signed), _) if signed.checkpoint >= *self.ring.base() => {
+                if !self.merge_checkpoint(signed, &donations)? {
+                    // The other peer is ahead. Sending it this state again would change nothing.
+                    self.merge_donations(&donations);
+                    self.effects.peer_is_behind = false;
+                    return Ok(());
+                }
+                true
+            }
+            (Base::Imported(theirs), Base::Imported(ours)) => {
+                let merged = ring::merge_imported(ours, &theirs);
+                self.effects.peer_is_behind |= merged != theirs;
+                self.set_imported(Base::Imported(merged))?;
+                true
+            }
+            (theirs, ours) => {
+                self.effects.peer_is_behind |= theirs != *ours;
+                theirs == *ours
+            }
+        };
+        let mut refused = self.merge_donations(&donations);
+        if !is_same_base {
+            // Their donations may belong to other owners than this ring has.
+            return refused
+                .filter(|it| !matches!(it, Refused::NotOwned { .. }))
+                .map_or(Ok(()), |it| Err(it.into()));
+        }
+        // Removals depend on the owners, and an heir's donations on the removals.
+        let mut unproven = None;
+        while self.epoch() == 0 && self.merge_decisions(&removals, &mut unproven) {
+            refused = self.merge_donations(&donations);
+        }
+        // An heir may give away inherited addresses before its inheritance is proven here.
+        let is_settled = removals.keys().all(|peer| self.ring.heirs().contains_key(peer));
+        let refused = refused.filter(|it| is_settled || !matches!(it, Refused::NotOwned { .. }));
+        self.merge_opinions(opinions)?;
+        refused.map(Rejection::from).or(unproven).map_or(Ok(()), Err)
+    }
+
+    fn merge_donations(&mut self, theirs: &[Donation]) -> Option<Refused> {
+        let merged = self.ring.merge(theirs, &self.notary);
+        self.effects.learned |= merged.changed_here;
+        self.effects.ring_changed |= merged.changed_here;
+        self.effects.peer_is_behind |= merged.peer_is_behind;
+        merged.refused
+    }
+
+    fn set_imported(&mut self, base: Base) -> Result<(), MalformedRing> {
+        if base != self.base {
+            self.ring = self.ring.rebased(ring_of(self.range, &self.founding, &base)?.base().clone())?;
+            self.base = base;
+            (self.effects.learned, self.effects.ring_changed) = (true, true);
+        }
+        Ok(())
+    }
+
+    /// Advances the removals and the next checkpoint as far as possible.
+    pub(crate) fn step(&mut self, rng: &mut impl Rng) {
+        let (me, owners) = (self.notary.me, self.ring.owners());
+        self.requests.retain(|peer, heir| {
+            let is_seen = self.presence.reaches(*peer);
+            self.effects.withdrawn.extend((is_seen && *heir == me).then_some(*peer));
+            owners.contains(peer) && !is_seen && self.presence.reaches(*heir)
+        });
+        self.review_offer();
+        self.review_decisions();
+        self.vote(rng);
+    }
+
+    /// Returns when to call [`step`](Self::step) again if nothing happens before.
+    pub(crate) fn deadline(&self) -> Option<Instant> {
+        let ballot = self.proposer.deadline().filter(|at| *at > self.presence.now);
+        ballot.into_iter().chain(self.presence.deadline()).min()
+    }
+
+    /// Requests the removal of `peer`, with this peer as the heir.
+    pub(crate) fn request_removal(&mut self, peer: PeerName) {
+        self.requests.insert(peer, self.notary.me);
+    }
+
+    /// Returns the owners whose removal a peer in reach requests, with their heirs.
+    pub(crate) fn requested(&self) -> BTreeMap<PeerName, PeerName> {
+        let others =
+            self.opinions.iter().filter(|(by, _)| **by != self.notary.me && self.presence.reaches(**by));
+        let others =
+            others.flat_map(|(by, opinion)| opinion.stance.removes.iter().map(move |peer| (*peer, *by)));
+        let decided = self.decisions.iter().map(|(peer, decision)| (*peer, decision.heir));
+        let mut requested: BTreeMap<_, _> = decided.chain(others).chain(self.requests.clone()).collect();
+        if !requested.is_empty() {
+            let owners = self.ring.owners();
+            requested.retain(|peer, _| owners.contains(peer) && !self.presence.reaches(*peer));
+        }
+        requested
+    }
+
+    /// Returns the peers that are known to be removed, with their heirs. A checkpoint lists only the last ones.
+    pub(crate) fn removed(&self) -> BTreeMap<PeerName, PeerName> {
+        let listed = self.ring.base().removed.iter().copied();
+        let mut removed: BTreeMap<_, _> = listed.chain(self.ring.heirs().clone()).collect();
+        if !removed.is_empty() {
+            // A donation that the voters did not know can make a removed peer an owner again.
+            let owners = self.ring.owners();
+            removed.retain(|peer, _| !owners.contains(peer));
+        }
+        removed
+    }
+
+    /// Returns what the requested removals wait for.
+    pub(crate) fn waiting_for(&self) -> WaitingFor {
+        let requested = self.requested();
+        let owners = self.ring.owners().iter().copied().filter(|owner| !requested.contains_key(owner));
+        let (present, unreachable): (BTreeSet<_>, BTreeSet<_>) =
+            owners.partition(|it| self.presence.reaches(*it));
+        let missing = majority(present.len() + unreachable.len()).saturating_sub(present.len()).max(1);
+        WaitingFor::Acknowledgements { missing, unreachable }
+    }
+
+    /// Returns the voters, the oldest first.
+    pub(crate) fn present_voters(&self) -> Vec<PeerName> {
+        self.ring.by_age().into_iter().take(VOTERS).collect()
+    }
+
+    pub(crate) const fn epoch(&self) -> u64 {
+        self.ring.base().epoch
+    }
+
+    /// Returns true while the first checkpoint must wait for the update of an agent that is in reach or may return.
+    fn is_mixed(&self) -> bool {
+        if self.epoch() > 0 || self.outdated.is_empty() {
+            return false;
+        }
+        let (owners, requested) = (self.ring.owners(), self.requested());
+        let may_return = |peer: &PeerName| owners.contains(peer) && !requested.contains_key(peer);
+        self.outdated.iter().any(|peer| self.presence.reaches(*peer) || may_return(peer))
+    }
+}
+
+/// Returns the ring of `base`, without donations.
+fn ring_of(range: Cidr, founding: &Founding, base: &Base) -> Result<Ring, MalformedRing> {
+    let shares = match base {
+        Base::FirstSplit => equal_shares(range, &founding.founders),
+        Base::Imported(entries) => entries.iter().map(|entry| (entry.token, entry.owner)).collect(),
+        Base::Checkpoint(signed) if signed.checkpoint.epoch == 0 => return Err(MalformedRing::Numbers),
+        Base::Checkpoint(signed) => return Ring::new(range, signed.checkpoint.clone()),
+    };
+    Ring::of_shares(range, shares, &founding.founders)
+}

@@ -1,0 +1,202 @@
+//! Decides whether this peer adopts a checkpoint, by its signatures and by what this peer has seen itself.
+//!
+//! Signatures alone protect nobody, because a malicious member can invent owners, and these become voters in time. So a peer
+//! that was not away also checks that the checkpoint takes nothing from a peer that was not away either.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Instant;
+
+use weave_proto::PeerName;
+use weave_proto::peer::checkpoint::{Base, MAX_SIGNATURES, SignedCheckpoint};
+use weave_proto::peer::ipam::{Donation, Signature};
+
+use super::presence::{MIN_ABSENCE, RETURN_PERIOD};
+use super::{Universe, VOTERS};
+use crate::election::ballot::majority;
+use crate::election::proposer::Proposer;
+use crate::rejection::Rejection;
+use crate::ring::Ring;
+
+/// How many epochs a checkpoint may be ahead. Otherwise malicious voters could use up all numbers at once.
+const MAX_EPOCHS_AHEAD: u64 = 1 << 24;
+
+/// A later checkpoint that this peer has not adopted yet.
+#[derive(Debug, Clone)]
+pub(super) struct Offer {
+    signed: SignedCheckpoint,
+    /// The ring after its adoption.
+    ring: Ring,
+    /// Since when this peer has been offered later checkpoints.
+    since: Instant,
+    /// When it was last received.
+    received: Instant,
+}
+
+impl Universe {
+    /// Merges another peer's checkpoint, which is not earlier than this one's. Returns true if this peer has the same one afterwards.
+    pub(super) fn merge_checkpoint(
+        &mut self,
+        mut theirs: SignedCheckpoint,
+        donations: &[Donation],
+    ) -> Result<bool, Rejection> {
+        let epoch = theirs.checkpoint.epoch;
+        if epoch == 0 || epoch - self.epoch() > MAX_EPOCHS_AHEAD {
+            return Err(Rejection::Epoch(epoch));
+        }
+        let known = match (&self.base, &self.offer) {
+            (Base::Checkpoint(ours), _) if ours.checkpoint == theirs.checkpoint => ours.signatures.clone(),
+            (_, Some(offer)) if offer.signed.checkpoint == theirs.checkpoint => {
+                offer.signed.signatures.clone()
+            }
+            _ => BTreeMap::new(),
+        };
+        let is_forged = |(by, signature): &(&PeerName, &Signature)| {
+            known.get(by) != Some(signature) && !self.notary.has_approved(**by, &theirs.checkpoint, signature)
+        };
+        if let Some((&by, _)) = theirs.signatures.iter().find(is_forged) {
+            return Err(Rejection::Forged { by, what: "a checkpoint" });
+        }
+        let received = theirs.signatures.clone();
+        theirs.signatures.extend(known);
+        self.countersign(&mut theirs);
+        if let Base::Checkpoint(ours) = &mut self.base
+            && ours.checkpoint == theirs.checkpoint
+        {
+            self.effects.learned |= ours.signatures != theirs.signatures;
+            self.effects.peer_is_behind |= !received.keys().eq(theirs.signatures.keys());
+            ours.signatures = theirs.signatures;
+            return Ok(true);
+        }
+        self.consider(theirs, donations)
+    }
+
+    /// Adopts a later checkpoint, or keeps it as an offer. Returns true if it is adopted.
+    fn consider(&mut self, signed: SignedCheckpoint, donations: &[Donation]) -> Result<bool, Rejection> {
+        let now = self.presence.now;
+        let mut ring = self.ring.rebased(signed.checkpoint.clone())?;
+        ring.merge(donations, &self.notary);
+        self.merge_donations(&signed.evidence);
+        let since = self.offer.take().map_or(now, |offer| offer.since);
+        if self.objectors(&signed, &ring).is_some() {
+            self.offer = Some(Offer { signed, ring, since, received: now });
+            return self.conflict().map_or(Ok(false), Err);
+        }
+        self.adopt(signed, ring);
+        self.effects.learned = true;
+        Ok(true)
+    }
+
+    /// Returns why this peer refuses the checkpoint of others. For some seconds that is normal: it may not have missed a removed
+    /// peer for as long as the voters have.
+    pub(crate) fn conflict(&self) -> Option<Rejection> {
+        let offer = self.offer.as_ref().filter(|offer| offer.since + 2 * MIN_ABSENCE <= offer.received)?;
+        let objectors = self.objectors(&offer.signed, &offer.ring)?;
+        Some(Rejection::Checkpoint { epoch: offer.signed.checkpoint.epoch, objectors })
+    }
+
+    /// Applies the rules to the offer again, because peers come and go. Forgets an offer that no neighbour repeats.
+    pub(super) fn review_offer(&mut self) {
+        let now = self.presence.now;
+        let Some(mut offer) = self.offer.take().filter(|offer| now < offer.received + RETURN_PERIOD) else {
+            return;
+        };
+        offer.ring.merge(&self.ring.donations().copied().collect::<Vec<_>>(), &self.notary);
+        if self.objectors(&offer.signed, &offer.ring).is_none() {
+            self.adopt(offer.signed, offer.ring);
+            self.effects.changed = true;
+        } else {
+            self.offer = Some(offer);
+        }
+    }
+
+    /// Returns true if this peer has just returned and has seen a later checkpoint.
+    pub(super) fn yields(&self) -> bool {
+        self.offer.is_some() && !self.presence.is_steady()
+    }
+
+    /// Returns true if this peer may lose addresses in a moment.
+    pub(crate) fn is_questioned(&self) -> bool {
+        let loses = |offer: &Offer| self.ring.losers(&offer.ring).contains(&self.notary.me);
+        self.yields() && self.offer.as_ref().is_some_and(loses)
+    }
+
+    /// Returns the peers whose consent the checkpoint lacks, or `None` if this peer can adopt it. `next` is its ring.
+    fn objectors(&self, signed: &SignedCheckpoint, next: &Ring) -> Option<BTreeSet<PeerName>> {
+        let staying: BTreeSet<PeerName> = signed.checkpoint.owners.iter().map(|owner| owner.name).collect();
+        let has_signed = |peer: PeerName| signed.signatures.contains_key(&peer);
+        let missing = self.missing_voters(has_signed, |peer| !staying.contains(&peer));
+        if missing.is_some() || !self.presence.is_steady() || has_signed(self.notary.me) {
+            return missing;
+        }
+        let mut losers = self.ring.losers(next);
+        losers
+            .retain(|peer| !self.presence.was_away(*peer) && !has_signed(*peer) && !self.has_yielded(*peer));
+        (!losers.is_empty()).then_some(losers)
+    }
+
+    /// Returns the voters that have not signed, unless most have. A peer that was away cannot know who the voters are now. But
+    /// they are the oldest of the owners that it knows, as far as these are left.
+    pub(super) fn missing_voters(
+        &self,
+        has_signed: impl Fn(PeerName) -> bool,
+        is_dropped: impl Fn(PeerName) -> bool,
+    ) -> Option<BTreeSet<PeerName>> {
+        let me = self.notary.me;
+        let mut owners = self.ring.by_age();
+        let is_new = !owners.contains(&me);
+        // A peer without addresses has nothing to lose, and does not wait.
+        let is_away = |peer| self.presence.is_away(peer) || (is_new && !self.presence.reaches(peer));
+        owners.retain(|peer| !(is_dropped(*peer) && is_away(*peer)));
+        let abstains = |peer: PeerName| match (is_dropped(peer), has_signed(peer)) {
+            (true, has_signed) => has_signed || self.has_yielded(peer),
+            (false, has_signed) => !has_signed && peer == me && self.has_yielded(me),
+        };
+        let voting = |group: &[PeerName]| group.iter().copied().filter(|peer| !abstains(*peer)).collect();
+        let voters: Vec<PeerName> = owners.chunks(VOTERS).map(voting).find(|it: &Vec<_>| !it.is_empty())?;
+        let missing: BTreeSet<PeerName> = voters.iter().copied().filter(|peer| !has_signed(*peer)).collect();
+        (voters.len() - missing.len() < majority(voters.len())).then_some(missing)
+    }
+
+    fn has_yielded(&self, peer: PeerName) -> bool {
+        if peer == self.notary.me {
+            return !self.presence.is_steady();
+        }
+        self.opinions.get(&peer).is_some_and(|opinion| opinion.stance.yields)
+    }
+
+    /// Makes the checkpoint the base. `ring` is its ring.
+    pub(super) fn adopt(&mut self, mut signed: SignedCheckpoint, ring: Ring) {
+        let (me, sizes, owners) = (self.notary.me, self.ring.sizes(), ring.owners());
+        let heirs: BTreeMap<PeerName, PeerName> = signed.checkpoint.removed.iter().copied().collect();
+        for (peer, spans) in self.ring.ranges() {
+            // A checkpoint no longer lists a peer that was removed long ago. Such a peer finds that it has lost everything.
+            let successor = spans.first().and_then(|span| ring.owner_of(span.first()));
+            let heir = heirs.get(&peer).copied().or_else(|| successor.filter(|_| peer == me));
+            if let Some(heir) = heir.filter(|_| !owners.contains(&peer)) {
+                self.effects.removed.insert(peer, (heir, sizes.get(&peer).copied().unwrap_or(0)));
+            }
+        }
+        self.ring = ring;
+        let known = signed.signatures.len();
+        self.countersign(&mut signed);
+        self.effects.changed |= signed.signatures.len() > known;
+        self.effects.ring_changed = true;
+        self.base = Base::Checkpoint(signed);
+        (self.offer, self.proposer) = (None, Proposer::new());
+        self.opinions.clear();
+        self.decisions.clear();
+    }
+
+    /// Keeps the signatures that others need: those of the voters and of removed peers. Adds this peer's, if it is one of them
+    /// and has adopted the checkpoint.
+    fn countersign(&self, signed: &mut SignedCheckpoint) {
+        let SignedCheckpoint { checkpoint, signatures, .. } = signed;
+        let voters = checkpoint.owners.iter().take(VOTERS).map(|owner| owner.name);
+        let removed = checkpoint.removed.iter().map(|(peer, _)| *peer);
+        let needed: BTreeSet<PeerName> = voters.chain(removed).take(MAX_SIGNATURES).collect();
+        signatures.retain(|by, _| needed.contains(by));
+        if needed.contains(&self.notary.me) && checkpoint == self.ring.base() {
+            signatures.entry(self.notary.me).or_insert_with(|| self.notary.approve(checkpoint));
+        }
+    }
+}

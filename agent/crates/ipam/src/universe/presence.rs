@@ -1,0 +1,89 @@
+//! Records which peers are in reach, which have been away, and whether this peer was away itself.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::{Duration, Instant};
+
+use weave_proto::PeerName;
+
+/// How long a peer must be out of reach to be *away*. Longer than a restart of an agent: a malicious member that requests a
+/// removal at that moment gets no signature.
+pub(crate) const MIN_ABSENCE: Duration = Duration::from_secs(5);
+
+/// How long a peer counts as just returned. In this time it receives what it has missed: neighbours compare their states
+/// every ten seconds.
+pub(crate) const RETURN_PERIOD: Duration = Duration::from_secs(30);
+
+/// What this peer has seen of the owners.
+#[derive(Debug, Clone)]
+pub(super) struct Presence {
+    me: PeerName,
+    pub(super) now: Instant,
+    reachable: BTreeSet<PeerName>,
+    absent_since: BTreeMap<PeerName, Instant>,
+    /// When owners came back that had been away.
+    returned_at: BTreeMap<PeerName, Instant>,
+    /// From when this peer is steady. `None` while it reaches no other owner.
+    steady_from: Option<Instant>,
+    /// This peer has founded the universe since its start, and has not lost the other owners since.
+    has_missed_nothing: bool,
+}
+
+impl Presence {
+    pub(super) fn new(me: PeerName, has_missed_nothing: bool, now: Instant) -> Self {
+        let (absent_since, returned_at) = (BTreeMap::new(), BTreeMap::new());
+        let reachable = BTreeSet::new();
+        Self { me, now, reachable, absent_since, returned_at, steady_from: None, has_missed_nothing }
+    }
+
+    pub(super) fn update(
+        &mut self,
+        owners: &BTreeSet<PeerName>,
+        reachable: BTreeSet<PeerName>,
+        now: Instant,
+    ) {
+        (self.now, self.reachable) = (now, reachable);
+        self.absent_since.retain(|peer, since| {
+            if self.reachable.contains(peer) && *since + MIN_ABSENCE <= now {
+                self.returned_at.insert(*peer, now);
+            }
+            owners.contains(peer) && !self.reachable.contains(peer)
+        });
+        self.returned_at.retain(|_, at| now < *at + RETURN_PERIOD);
+        for peer in owners.iter().filter(|peer| **peer != self.me && !self.reachable.contains(peer)) {
+            self.absent_since.entry(*peer).or_insert(now);
+        }
+        if owners.is_disjoint(&self.reachable) {
+            self.steady_from = None;
+        } else if self.steady_from.is_none() {
+            let is_steady = std::mem::take(&mut self.has_missed_nothing);
+            self.steady_from = Some(if is_steady { now } else { now + RETURN_PERIOD });
+        }
+    }
+
+    /// Returns true if `peer` is in reach, or is this peer.
+    pub(super) fn reaches(&self, peer: PeerName) -> bool {
+        peer == self.me || self.reachable.contains(&peer)
+    }
+
+    /// Returns true if the owner has been out of reach for [`MIN_ABSENCE`].
+    pub(super) fn is_away(&self, owner: PeerName) -> bool {
+        self.absent_since.get(&owner).is_some_and(|since| *since + MIN_ABSENCE <= self.now)
+    }
+
+    /// Returns true if the owner is away or has just returned.
+    pub(super) fn was_away(&self, owner: PeerName) -> bool {
+        self.is_away(owner) || self.returned_at.contains_key(&owner)
+    }
+
+    /// Returns true if this peer has reached another owner without a break for [`RETURN_PERIOD`]. Then it knows that it was
+    /// not away.
+    pub(super) fn is_steady(&self) -> bool {
+        self.steady_from.is_some_and(|from| from <= self.now)
+    }
+
+    /// Returns when the next answer changes.
+    pub(super) fn deadline(&self) -> Option<Instant> {
+        let absences = self.absent_since.values().map(|since| *since + MIN_ABSENCE);
+        absences.chain(self.steady_from).filter(|at| *at > self.now).min()
+    }
+}

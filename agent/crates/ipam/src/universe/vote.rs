@@ -1,0 +1,283 @@
+//! The vote on the next checkpoint: single-decree Paxos, as in [`crate::election`].
+//!
+//! A checkpoint may replace voters. As in Raft's joint consensus, it needs a majority of its own voters and a majority of the
+//! former ones that it keeps. So two checkpoints of one epoch have a common voter, unless one removes most voters.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use rand::Rng;
+use weave_proto::PeerName;
+use weave_proto::peer::checkpoint::{
+    Base, Checkpoint, MAX_ENTRIES, MAX_EVIDENCE, Opinion, SignedCheckpoint, Stance,
+};
+use weave_proto::peer::ipam::{Accepted, Donation, MAX_DONATIONS, Vote};
+
+use super::{Universe, VOTERS};
+use crate::election::acceptor;
+use crate::election::ballot::majority;
+use crate::election::proposer::{self, Proposer, STAGGER};
+use crate::rejection::Rejection;
+
+/// How long the first voter waits before it opens a ballot. Requests of one command arrive in this time, and get one checkpoint.
+const PROPOSAL_DELAY: Duration = Duration::from_millis(500);
+
+/// The number of donations that make the first checkpoint due. Until then, the agents can go back to the release a583988.
+const DONATIONS_BEFORE_FIRST: usize = 256;
+
+/// The number of donations that make a later checkpoint due.
+const DONATIONS_BEFORE_NEXT: usize = 64;
+
+/// How many epochs a checkpoint skips if most voters are gone. So it is later than any that they made before they went.
+const FORCED_EPOCHS: u64 = 256;
+
+/// How many removed peers a checkpoint lists, and how many donations it keeps as evidence, unless it adds more itself.
+const REMEMBERED: usize = 16;
+
+/// How far a ballot's round may be above those of the other voters. Otherwise one malicious voter could use up all numbers.
+const MAX_STEP: u64 = 1 << 32;
+
+/// The most names and entries in the opinions of peers that are no voters. An opinion itself counts as [`OPINION_SIZE`].
+const MAX_OPINIONS_SIZE: usize = 1 << 18;
+const OPINION_SIZE: usize = 256;
+
+type Heirs = BTreeMap<PeerName, PeerName>;
+
+impl Universe {
+    /// Keeps the latest opinion of each peer.
+    pub(super) fn merge_opinions(&mut self, theirs: BTreeMap<PeerName, Opinion>) -> Result<(), Rejection> {
+        // Only a malicious peer has two opinions with one version. The signature selects the same one on all peers.
+        let order = |opinion: &Opinion| (opinion.version, opinion.signature);
+        self.effects.peer_is_behind |=
+            self.opinions.iter().any(|(peer, ours)| theirs.get(peer).map(order) < Some(order(ours)));
+        let mut total: usize = self.opinions.values().map(size).sum();
+        for (peer, opinion) in theirs {
+            let is_known = |ours: &Opinion| {
+                order(ours) >= order(&opinion) || (peer == self.notary.me && ours.version == opinion.version)
+            };
+            if self.opinions.get(&peer).is_some_and(is_known) {
+                continue;
+            }
+            total += size(&opinion);
+            if total > MAX_OPINIONS_SIZE && !self.voters(&self.due_removals()).contains(&peer) {
+                continue;
+            }
+            if !self.notary.has_opinion(peer, self.epoch(), &opinion) {
+                return Err(Rejection::Forged { by: peer, what: "a vote" });
+            }
+            self.opinions.insert(peer, opinion);
+            self.effects.learned = true;
+        }
+        Ok(())
+    }
+
+    /// Updates this peer's opinion. Adopts the checkpoint that it has accepted, if that is chosen.
+    pub(super) fn vote(&mut self, rng: &mut impl Rng) {
+        let me = self.notary.me;
+        let (version, before) =
+            self.opinions.get(&me).map(|it| (it.version, it.stance.clone())).unwrap_or_default();
+        let mut mine = Stance { removes: BTreeSet::new(), yields: self.yields(), ..before.clone() };
+        if !self.is_mixed() {
+            mine.removes.extend(self.requests.iter().filter(|(_, heir)| **heir == me).map(|(peer, _)| *peer));
+            self.take_part(&mut mine.vote, rng);
+        }
+        if mine != before {
+            self.opinions.insert(me, self.notary.sign_opinion(self.epoch(), version.saturating_add(1), mine));
+            self.effects.changed = true;
+        }
+        if let Some(signed) = self.chosen()
+            && let Ok(ring) = self.ring.rebased(signed.checkpoint.clone())
+        {
+            self.adopt(signed, ring);
+            self.effects.changed = true;
+            // Other requests of this peer go on in the new epoch.
+            self.step(rng);
+        }
+    }
+
+    /// Promises, accepts and proposes, if this peer is a voter.
+    fn take_part(&mut self, mine: &mut Vote<Checkpoint>, rng: &mut impl Rng) {
+        let (me, now, heirs) = (self.notary.me, self.presence.now, self.due_removals());
+        let is_due = self.is_due(&heirs);
+        if !is_due && self.opinions.is_empty() {
+            return;
+        }
+        let voters = self.voters(&heirs);
+        let Some(rank) = voters.iter().position(|voter| *voter == me) else { return };
+        let votes: Vec<_> = self.votes(&voters, mine).into_values().collect();
+        if acceptor::follow(mine, votes.into_iter(), |it| self.may_accept(it)) {
+            self.proposer.yield_to_others(rng, now);
+        }
+        if !is_due || !self.is_quorum(&voters, |voter| self.presence.reaches(voter)) {
+            self.proposer = Proposer::new();
+            return;
+        }
+        // A proposal may become outdated, so a proposer also repeats its own ballot.
+        let wait = PROPOSAL_DELAY + STAGGER.saturating_mul(u32::try_from(rank).unwrap_or(u32::MAX));
+        if self.proposer.is_due(me, &Vote::<()>::default(), wait, now) {
+            proposer::open_ballot(mine, me);
+            self.proposer.yield_to_others(rng, now);
+        }
+        let open = mine.promised.filter(|open| open.proposer == me);
+        if let Some(ballot) = open.filter(|open| mine.accepted.as_ref().is_none_or(|it| it.ballot != *open))
+            && let Some(value) = self.proposal(&voters, mine, &heirs)
+        {
+            acceptor::accept(mine, Accepted { ballot, value });
+        }
+    }
+
+    /// Returns the requested removals of peers that are away. A minority of the other owners removes nobody.
+    fn due_removals(&self) -> Heirs {
+        let mut heirs = self.requested();
+        if !heirs.is_empty() {
+            let staying: Vec<_> =
+                self.ring.owners().iter().copied().filter(|it| !heirs.contains_key(it)).collect();
+            let is_most = is_majority(&staying, |owner| self.presence.reaches(owner));
+            heirs
+                .retain(|peer, heir| is_most && self.presence.is_away(*peer) && self.presence.reaches(*heir));
+        }
+        heirs
+    }
+
+    /// Returns true if the ring needs a checkpoint.
+    fn is_due(&self, heirs: &Heirs) -> bool {
+        let donations = if self.epoch() == 0 { DONATIONS_BEFORE_FIRST } else { DONATIONS_BEFORE_NEXT };
+        // A ring in this many pieces keeps its room for the checkpoint that removes the peer that has cut it up.
+        let has_room =
+            || self.ring.ranges().values().map(Vec::len).sum::<usize>() <= MAX_ENTRIES - 2 * MAX_DONATIONS;
+        // The owners of an imported ring may know more of it than this peer.
+        let is_complete = || self.ring.owners().iter().copied().all(|owner| self.presence.reaches(owner));
+        !heirs.is_empty()
+            || !self.ring.heirs().is_empty()
+            || (matches!(self.base, Base::Imported(_)) && self.presence.is_steady() && is_complete())
+            || ((self.ring.donations().len() > donations || self.ring.lacks_numbers()) && has_room())
+    }
+
+    /// Returns the voters of a checkpoint with these removals.
+    fn voters(&self, heirs: &Heirs) -> Vec<PeerName> {
+        let mut seen = BTreeSet::new();
+        let owners = self.ring.by_age().into_iter().filter(|owner| !heirs.contains_key(owner));
+        owners.chain(heirs.values().copied()).filter(|owner| seen.insert(*owner)).take(VOTERS).collect()
+    }
+
+    /// Returns true if most of the `voters` agree, and most of those among them that are voters of the base.
+    fn is_quorum(&self, voters: &[PeerName], agrees: impl Fn(PeerName) -> bool) -> bool {
+        let former: Vec<_> =
+            voters_of(self.ring.base()).into_iter().filter(|it| voters.contains(it)).collect();
+        is_majority(voters, &agrees) && is_majority(&former, &agrees)
+    }
+
+    /// Returns the votes of the other voters. A single voter that is far ahead of all others is ignored.
+    fn votes(&self, voters: &[PeerName], mine: &Vote<Checkpoint>) -> BTreeMap<PeerName, &Vote<Checkpoint>> {
+        let others = voters.iter().filter(|voter| **voter != self.notary.me);
+        let mut votes: BTreeMap<_, _> =
+            others.filter_map(|it| Some((*it, &self.opinions.get(it)?.stance.vote))).collect();
+        let shared = votes.values().map(|vote| round(vote)).min().filter(|_| votes.len() > 1);
+        let highest = shared.unwrap_or(0).max(round(mine)).saturating_add(MAX_STEP);
+        votes.retain(|_, vote| round(vote) <= highest);
+        votes
+    }
+
+    /// Returns true if the checkpoint takes addresses only from peers that are away, and keeps the order of the voters.
+    fn may_accept(&self, checkpoint: &Checkpoint) -> bool {
+        let accepted = self.opinions.get(&self.notary.me).and_then(|mine| mine.stance.vote.accepted.as_ref());
+        if accepted.is_some_and(|accepted| accepted.value == *checkpoint) {
+            return true;
+        }
+        let Ok(next) = self.ring.rebased(checkpoint.clone()) else { return false };
+        let staying: BTreeSet<PeerName> = checkpoint.owners.iter().map(|owner| owner.name).collect();
+        let oldest = self.ring.by_age().into_iter().filter(|owner| staying.contains(owner));
+        (self.epoch() + 1..=self.epoch() + FORCED_EPOCHS).contains(&checkpoint.epoch)
+            && oldest.zip(voters_of(checkpoint)).all(|(oldest, voter)| oldest == voter)
+            && self.ring.losers(&next).into_iter().all(|loser| self.presence.is_away(loser))
+    }
+
+    /// Returns what to propose in this peer's open ballot, or `None` to wait for more promises.
+    ///
+    /// An earlier proposal comes first. If the peer that it removes has returned, the voters no longer accept it. Then it is
+    /// dropped as soon as their promises show that it was not chosen.
+    fn proposal(&self, voters: &[PeerName], mine: &Vote<Checkpoint>, heirs: &Heirs) -> Option<Checkpoint> {
+        let mut promises = self.votes(voters, mine);
+        promises.retain(|_, vote| vote.promised == mine.promised);
+        promises.insert(self.notary.me, mine);
+        if !self.is_quorum(voters, |voter| promises.contains_key(&voter)) {
+            return None;
+        }
+        let mut earlier: Vec<_> = promises.values().filter_map(|vote| vote.accepted.as_ref()).collect();
+        earlier.sort_by(|a, b| acceptor::by_ballot(b, a));
+        for Accepted { value, .. } in earlier {
+            let may_have_accepted = |voter: PeerName| match promises.get(&voter) {
+                Some(vote) => vote.accepted.as_ref().is_some_and(|accepted| accepted.value == *value),
+                None => !heirs.contains_key(&voter),
+            };
+            if self.is_quorum(&voters_of(value), may_have_accepted) {
+                return self.may_accept(value).then(|| value.clone());
+            }
+            // A voter that is given up may have completed its majority.
+            let is_possible = |voter| may_have_accepted(voter) || heirs.contains_key(&voter);
+            if self.is_quorum(&voters_of(value), is_possible)
+                && self.is_quorum(&voters_of(value), |voter| promises.contains_key(&voter))
+                && self.may_accept(value)
+            {
+                return Some(value.clone());
+            }
+        }
+        Some(self.next_checkpoint(heirs))
+    }
+
+    fn next_checkpoint(&self, heirs: &Heirs) -> Checkpoint {
+        let is_forced = !is_majority(&voters_of(self.ring.base()), |voter| self.presence.reaches(voter));
+        let mut checkpoint =
+            self.ring.checkpoint(self.epoch() + if is_forced { FORCED_EPOCHS } else { 1 }, heirs);
+        let earlier = self.ring.base().removed.iter().copied().chain(self.ring.heirs().clone());
+        let earlier = earlier.filter(|(peer, _)| !heirs.contains_key(peer));
+        checkpoint.removed.extend(earlier.take(REMEMBERED.saturating_sub(heirs.len())));
+        checkpoint
+    }
+
+    /// Returns the checkpoint that this peer has accepted, if a quorum has accepted it in the same ballot.
+    fn chosen(&self) -> Option<SignedCheckpoint> {
+        let mine = self.opinions.get(&self.notary.me)?.stance.vote.accepted.as_ref()?;
+        let agreeing = self.opinions.iter().filter(|(_, it)| it.stance.vote.accepted.as_ref() == Some(mine));
+        let signatures: BTreeMap<_, _> =
+            agreeing.filter_map(|(by, it)| Some((*by, it.stance.approval?))).collect();
+        let is_chosen = self.is_quorum(&voters_of(&mine.value), |voter| signatures.contains_key(&voter));
+        is_chosen.then(|| SignedCheckpoint {
+            checkpoint: mine.value.clone(),
+            signatures,
+            evidence: self.evidence(),
+        })
+    }
+
+    /// Returns the last donations, the latest first.
+    fn evidence(&self) -> Vec<Donation> {
+        let mut evidence: Vec<Donation> = self.ring.donations().copied().collect();
+        evidence.sort_unstable_by(|a, b| b.cmp(a));
+        evidence.truncate(MAX_EVIDENCE);
+        if let Base::Checkpoint(last) = &self.base {
+            evidence.extend(last.evidence.iter().take(REMEMBERED.saturating_sub(evidence.len())));
+        }
+        evidence
+    }
+}
+
+fn voters_of(checkpoint: &Checkpoint) -> Vec<PeerName> {
+    checkpoint.owners.iter().take(VOTERS).map(|owner| owner.name).collect()
+}
+
+/// Returns true if most of the `peers` agree, or if there are none.
+fn is_majority(peers: &[PeerName], agrees: impl Fn(PeerName) -> bool) -> bool {
+    peers.is_empty() || peers.iter().filter(|peer| agrees(**peer)).count() >= majority(peers.len())
+}
+
+/// Returns the highest round that the vote contains.
+fn round(vote: &Vote<Checkpoint>) -> u64 {
+    let accepted = vote.accepted.as_ref().map(|accepted| accepted.ballot);
+    vote.promised.max(accepted).map_or(0, |ballot| ballot.round)
+}
+
+fn size(opinion: &Opinion) -> usize {
+    let accepted = opinion.stance.vote.accepted.as_ref().map(|accepted| &accepted.value);
+    let checkpoint = accepted.map_or(0, |it| it.owners.len() + it.entries.len() + it.removed.len());
+    OPINION_SIZE + opinion.stance.removes.len() + checkpoint
+}

@@ -1,0 +1,102 @@
+//! Reads the stores of earlier releases, and refuses those of later ones.
+//!
+//! | schema | written by | the row `state` has |
+//! |---|---|---|
+//! | 1 | 43ffc2c | an unsigned `ring` |
+//! | 1 | a583988 and later | signed `donations` |
+//! | 2 | later releases | also a checkpoint, a vote on one, or an imported ring |
+//!
+//! The other rows are the same in all. A store keeps the schema 1 until its state needs 2, so that the agent can go back to
+//! a583988 for as long as possible.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+use std::path::Path;
+
+use redb::Database;
+use serde::Deserialize;
+use serde_json::Value;
+use weave_proto::PeerName;
+use weave_proto::peer::checkpoint::{Base, CheckpointState, ImportedEntry};
+use weave_proto::peer::ipam::{Founding, IpamPhase, IpamState, UniverseState};
+
+use super::StoreError;
+use super::table::{self, Changes, Table};
+
+/// The highest schema that this version reads and writes.
+pub(super) const SCHEMA: u32 = 2;
+
+const KEY: &str = "schema";
+
+/// A universe of the release 43ffc2c.
+#[derive(Deserialize)]
+struct UnsignedUniverse {
+    founding: Founding,
+    ring: Vec<UnsignedEntry>,
+    removals: BTreeMap<PeerName, Value>,
+}
+
+#[derive(Deserialize)]
+struct UnsignedEntry {
+    token: IpAddr,
+    owner: PeerName,
+    version: u32,
+    era: Era,
+}
+
+#[derive(Deserialize)]
+struct Era {
+    takeovers: u32,
+}
+
+/// Returns the rows of a new store.
+pub(super) fn first() -> Changes {
+    Changes::from([number(1)])
+}
+
+/// Checks the schema of the store at `path`. `copy` has its content.
+///
+/// # Errors
+/// Returns an error if the store has no schema, or one that this version cannot read.
+pub(super) fn check_schema(copy: &Database, path: &Path) -> Result<(), StoreError> {
+    let rows = table::read(copy, Table::Meta).map_err(|error| StoreError::damaged(path, error))?;
+    let row = rows.iter().find(|(key, _)| key == KEY);
+    match row.and_then(|(_, value)| serde_json::from_slice::<u32>(value).ok()) {
+        None | Some(0) => Err(StoreError::damaged(path, "it does not say which schema it has")),
+        Some(1..=SCHEMA) => Ok(()),
+        Some(found) => {
+            Err(StoreError::TooNew { path: path.to_owned(), layer: "schema", found, supported: SCHEMA })
+        }
+    }
+}
+
+/// Returns the allocator's state from its row in any schema.
+///
+/// # Errors
+/// Returns an error if the row has none of the formats.
+pub(super) fn state(row: Value) -> serde_json::Result<IpamState> {
+    let Some(founded) = row.pointer("/phase/Founded").filter(|founded| founded.get("ring").is_some()) else {
+        return serde_json::from_value(row);
+    };
+    let UnsignedUniverse { founding, ring, removals } = UnsignedUniverse::deserialize(founded)?;
+    let heir_of = |peer: &PeerName| PeerName::deserialize(removals.get(peer)?.pointer("/Decided/heir")?).ok();
+    let import = |UnsignedEntry { token, owner, version, era: Era { takeovers } }| {
+        // The heir of a removed owner changes the entry, and this peer may not have received that yet.
+        let heirs = std::iter::successors(heir_of(&owner), heir_of).take(removals.len());
+        match heirs.zip(1..).last() {
+            Some((owner, more)) => {
+                ImportedEntry { token, owner, takeovers: takeovers.saturating_add(more), version: 0 }
+            }
+            None => ImportedEntry { token, owner, takeovers, version },
+        }
+    };
+    let base = Base::Imported(ring.into_iter().map(import).collect());
+    let universe = UniverseState { founding, donations: Vec::new(), removals: BTreeMap::new() };
+    let phase =
+        IpamPhase::Checkpointed(Box::new(CheckpointState { universe, base, opinions: BTreeMap::new() }));
+    Ok(IpamState { universe: Deserialize::deserialize(&row["universe"])?, phase })
+}
+
+pub(super) fn number(schema: u32) -> ((Table, String), Option<Vec<u8>>) {
+    ((Table::Meta, KEY.to_owned()), Some(schema.to_string().into_bytes()))
+}

@@ -1,0 +1,113 @@
+//! Checkpoints of the ring, and the vote on the next one.
+//!
+//! A checkpoint lists who owns which addresses, and replaces the donations and removals before it. Peers send these types only
+//! to peers with [`Features::CHECKPOINTS`](super::Features::CHECKPOINTS).
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+
+use serde::{Deserialize, Serialize};
+
+use super::ipam::{Donation, Signature, UniverseState, Vote};
+use crate::PeerName;
+
+/// The most entries of a checkpoint. The same limit applies to its owners, to its removed peers and to the requests of one peer.
+pub const MAX_ENTRIES: usize = 49_152;
+
+/// The most donations that are kept as the evidence of a checkpoint.
+pub const MAX_EVIDENCE: usize = 1024;
+
+/// The most signatures of a checkpoint.
+pub const MAX_SIGNATURES: usize = 32;
+
+/// The state of a universe that has a checkpoint, or votes on its first one.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct CheckpointState {
+    /// The founders, and the donations since the base. It has no removals after the first checkpoint.
+    pub universe: UniverseState,
+    /// The ring before these donations.
+    pub base: Base,
+    /// What peers say about the next checkpoint. Most have nothing to say.
+    pub opinions: BTreeMap<PeerName, Opinion>,
+}
+
+/// The ring that donations start from.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Base {
+    /// The founders have equal shares.
+    FirstSplit,
+    /// The unsigned ring of the release 43ffc2c, in ascending order. Only peers that had one in their store merge it.
+    Imported(Vec<ImportedEntry>),
+    /// The last checkpoint.
+    Checkpoint(SignedCheckpoint),
+}
+
+/// The owner of the addresses from one token of an unsigned ring to the next.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ImportedEntry {
+    /// The first address.
+    pub token: IpAddr,
+    /// Their owner.
+    pub owner: PeerName,
+    /// How often the addresses were inherited.
+    pub takeovers: u32,
+    /// How often the token has changed its owner since then.
+    pub version: u32,
+}
+
+/// Who owns which addresses. A later checkpoint is the greater one.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct Checkpoint {
+    /// Increases with each checkpoint.
+    pub epoch: u64,
+    /// The owners, the oldest first.
+    pub owners: Vec<Owner>,
+    /// The first address of each range with its owner, in ascending order. A range ends where the next begins.
+    pub entries: Vec<(IpAddr, PeerName)>,
+    /// The last removed peers with their heirs, the latest first.
+    pub removed: Vec<(PeerName, PeerName)>,
+}
+
+/// An owner in a checkpoint.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct Owner {
+    /// The peer.
+    pub name: PeerName,
+    /// The checkpoint contains the peer's donations up to this number. Later ones apply to it.
+    pub settled: u64,
+}
+
+/// A checkpoint with its proof.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SignedCheckpoint {
+    /// What is signed.
+    pub checkpoint: Checkpoint,
+    /// The signatures of its voters, and of removed peers that have accepted it.
+    pub signatures: BTreeMap<PeerName, Signature>,
+    /// The last donations that it contains. They show a peer that has missed one that nothing was taken from the giver.
+    pub evidence: Vec<Donation>,
+}
+
+/// What one peer says about the next checkpoint.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Opinion {
+    /// Increases with each change. Only the peer changes it.
+    pub version: u64,
+    /// What it says.
+    pub stance: Stance,
+    /// The peer's signature of both, for the present epoch.
+    pub signature: Signature,
+}
+
+/// The content of an [`Opinion`].
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+pub struct Stance {
+    /// The peers whose removal it requests, with itself as the heir.
+    pub removes: BTreeSet<PeerName>,
+    /// It has just returned, and does not object to a later checkpoint that it has seen.
+    pub yields: bool,
+    /// Its vote, if it is a voter.
+    pub vote: Vote<Checkpoint>,
+    /// Its signature of the checkpoint that the vote has accepted.
+    pub approval: Option<Signature>,
+}
