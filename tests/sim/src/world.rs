@@ -112,7 +112,7 @@ pub struct Machine {
     pub setup: Setup,
     key: PeerKey,
     agent: Option<Agent>,
-    wiped: u8,
+    wiped: u16,
 }
 
 struct Agent {
@@ -462,10 +462,10 @@ fn target(node: NodeIndex) -> Target {
 }
 
 /// Returns a unique key for a machine with this number of wipes.
-fn key(node: NodeIndex, wiped: u8) -> PeerKey {
+fn key(node: NodeIndex, wiped: u16) -> PeerKey {
     let mut bytes = [0; 32];
     bytes[0] = 0x02;
-    bytes[4] = wiped;
+    bytes[3..5].copy_from_slice(&wiped.to_be_bytes());
     bytes[5] = u8::try_from(node + 1).unwrap_or(u8::MAX);
     PeerKey(bytes)
 }

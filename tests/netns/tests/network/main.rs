@@ -21,6 +21,7 @@ mod nft_versions;
 mod own_mac;
 mod path_switching;
 mod quic;
+mod recovery;
 mod relay;
 mod scale;
 mod traffic;

@@ -1,5 +1,6 @@
 //! Today's programs work next to those of the last release, replace them, and can be replaced by them again.
 
+use std::process::Command;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -10,7 +11,7 @@ use weave_netns::lab::others;
 use weave_netns::pair::PASSWORD;
 use weave_netns::probe::{self, Flow, Server};
 use weave_netns::program::Version::{self, Released, Today};
-use weave_netns::{AgentOptions, Host, Lab, Pod, eventually, run_in_lab};
+use weave_netns::{AgentOptions, Host, HostOptions, Lab, Pod, eventually, run_in_lab};
 
 const TIMEOUT: Duration = Duration::from_secs(30);
 /// The interval of flows.
@@ -128,7 +129,32 @@ fn mixed_mesh_splits_donates_checks_and_removes() {
             ensure!(removed[0]["state"] == "acknowledged", "{removed}");
             Ok(())
         })?;
-        mesh.wait_working("fastdp")
+        mesh.wait_working("fastdp")?;
+        // The release requests a removal, and needs the signature of today's agent.
+        mesh.pods.pop();
+        mesh.hosts.remove(2).power_off()?;
+        eventually(TIMEOUT, "the peer is removed", || mesh.hosts[0].weave(&["rmpeer", "node2"]))?;
+        mesh.wait_working("fastdp")?;
+        ensure!(mesh.hosts[1].status(&["ipam"])?["epoch"] == 0, "the release cannot read a checkpoint");
+
+        mesh.hosts[0].stop_agent()?;
+        mesh.hosts[0].install(Today, Today)?;
+        mesh.hosts[0].relaunch()?;
+        eventually(TIMEOUT, "a checkpoint replaces the removals", || {
+            let ipam = mesh.hosts[0].status(&["ipam"])?;
+            ensure!(ipam["epoch"] == 1, "{ipam}");
+            Ok(())
+        })?;
+        mesh.wait_working("fastdp")?;
+
+        let late = lab.host("late")?;
+        late.install(Released, Released)?;
+        late.launch(&AgentOptions::with_peers(&[&mesh.hosts[0]]).flag("--ipalloc-init=observer"))?;
+        eventually(TIMEOUT, "the status names the older agent", || {
+            let warnings = mesh.hosts[0].status(&[])?["warnings"].to_string();
+            ensure!(warnings.contains("late runs an older release"), "{warnings}");
+            Ok(())
+        })
     });
 }
 
@@ -195,5 +221,35 @@ fn plugin_and_agent_of_different_versions_attach_pods() {
             host.wait_allocations(&before, TIMEOUT)?;
         }
         Ok(())
+    });
+}
+
+#[test]
+fn nodes_with_stores_of_43ffc2c_form_their_mesh_again() {
+    run_in_lab(|lab| {
+        let host = |name: &str| lab.host_with(HostOptions::new(name).machine_id("golden"));
+        let hosts = [host("founder")?, host("joiner")?];
+        for host in &hosts {
+            let archive =
+                format!("{}/../releases/43ffc2c/{}.tar.gz", env!("CARGO_MANIFEST_DIR"), host.name());
+            std::fs::create_dir_all(host.data_dir())?;
+            ensure!(
+                Command::new("tar").args(["-xzf", &archive]).current_dir(host.data_dir()).status()?.success()
+            );
+            let report: Value = serde_json::from_slice(&std::fs::read(host.data_dir().join("report.json"))?)?;
+            host.launch(
+                &AgentOptions::with_peers(&others(&hosts, host)).flag("--ipalloc-range=10.32.0.0/16"),
+            )?;
+            host.wait_ready()?;
+            ensure!(host.status(&[])?["name"] == report["name"]);
+        }
+        hosts[0].weave(&["connect", &hosts[1].address().to_string()])?;
+        let pods = hosts.iter().map(|host| serving_pod(host)).collect::<Result<_>>()?;
+        let mesh = Mesh { hosts: hosts.into(), pods, flags: &[] };
+        mesh.wait_working("fastdp")?;
+
+        // The third owner of that mesh has no store here.
+        eventually(TIMEOUT, "the peer is removed", || mesh.hosts[1].weave(&["rmpeer", "b"]))?;
+        mesh.wait_working("fastdp")
     });
 }
