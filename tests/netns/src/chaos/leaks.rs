@@ -11,10 +11,13 @@ use anyhow::{Result, ensure};
 use super::cluster::Cluster;
 use crate::fingerprint::difference;
 use crate::lab::BRIDGE;
+use crate::wait::pause;
 use crate::{Host, eventually};
 
 /// How long the nodes may take to return to their best paths. An agent avoids a path that has failed often for 64 s.
 const PATH_TIMEOUT: Duration = Duration::from_secs(90);
+/// How long no node may change before it is measured. After a node has joined, peers donate ranges every 5 s for a while.
+const QUIET_PERIOD: Duration = Duration::from_secs(11);
 /// How long a rebooted node may take to reach its earlier state, once its paths are alive.
 const STATE_TIMEOUT: Duration = Duration::from_secs(15);
 /// How much more memory than a new agent an old one may have. Traffic adds up to 4 MiB, and the first new TUN device adds
@@ -66,7 +69,7 @@ impl Cluster<'_> {
             self.detach_terminating(position)?;
         }
         self.wait_for_best_paths()?;
-        let usage = self.nodes.iter().map(|node| measure(&node.host)).collect::<Result<_>>()?;
+        let usage = eventually(PATH_TIMEOUT, "no node changes", || self.measure_at_rest())?;
         self.nodes.iter().try_for_each(|node| node.host.power_off())?;
         // The new uplinks have other MAC addresses.
         self.lab.underlay().ip(&format!("neigh flush dev {BRIDGE}"))?;
@@ -76,6 +79,20 @@ impl Cluster<'_> {
         }
         self.wait_for_best_paths()?;
         Ok(usage)
+    }
+
+    /// Returns what each node uses. Returns an error if a node changes during [`QUIET_PERIOD`].
+    fn measure_at_rest(&self) -> Result<Vec<Usage>> {
+        let measure_all = || self.nodes.iter().map(|node| measure(&node.host)).collect::<Result<Vec<_>>>();
+        let before = measure_all()?;
+        pause(QUIET_PERIOD);
+        let mut after = measure_all()?;
+        for (old, new) in before.iter().zip(&mut after) {
+            ensure!(old.kernel == new.kernel, "{}", difference(&old.kernel, &new.kernel));
+            // A request that is in progress has a descriptor for a moment. A leaked one is in both counts.
+            new.descriptors = new.descriptors.min(old.descriptors);
+        }
+        Ok(after)
     }
 
     /// Waits until the routes no longer depend on earlier faults.
@@ -91,12 +108,8 @@ impl Cluster<'_> {
 }
 
 fn measure(host: &Host) -> Result<Usage> {
-    let before = descriptors(host)?;
-    host.wait_unchanged(STATE_TIMEOUT)?;
-    let kernel = kernel_state(host)?;
-    // A request that is in progress has a descriptor for a moment. A leaked one is in both counts.
-    let descriptors = before.min(descriptors(host)?);
-    Ok(Usage { kernel, descriptors, sockets: sockets(host)?, memory_kib: host.memory_kib()? })
+    let (descriptors, memory_kib) = (descriptors(host)?, host.memory_kib()?);
+    Ok(Usage { kernel: kernel_state(host)?, descriptors, sockets: sockets(host)?, memory_kib })
 }
 
 /// Returns a node's fingerprint without the records of denied packets, which expire by themselves.
