@@ -146,10 +146,13 @@ impl Universe {
         let is_new = !owners.contains(&me);
         // A peer without addresses has nothing to lose, and does not wait.
         let is_away = |peer| self.presence.is_away(peer) || (is_new && !self.presence.reaches(peer));
-        owners.retain(|peer| !(is_dropped(*peer) && is_away(*peer)));
+        let is_gone = |peer: PeerName| is_dropped(peer) && is_away(peer);
+        // With fewer known voters left, others that this peer does not know may have completed the majority.
+        let knows_all = owners.iter().take(VOTERS).filter(|peer| !is_gone(**peer)).count() == VOTERS;
+        owners.retain(|peer| !is_gone(*peer));
         let abstains = |peer: PeerName| match (is_dropped(peer), has_signed(peer)) {
             (true, has_signed) => has_signed || self.has_yielded(peer),
-            (false, has_signed) => !has_signed && peer == me && self.has_yielded(me),
+            (false, has_signed) => !has_signed && peer == me && !knows_all && self.has_yielded(me),
         };
         let voting = |group: &[PeerName]| group.iter().copied().filter(|peer| !abstains(*peer)).collect();
         let voters: Vec<PeerName> = owners.chunks(VOTERS).map(voting).find(|it: &Vec<_>| !it.is_empty())?;

@@ -180,6 +180,26 @@ fn invented_members_remove_no_peer_and_can_be_removed() {
     }
 }
 
+#[test]
+fn one_malicious_voter_removes_no_peer_while_the_others_restart() {
+    let mut world = mesh(3, 6);
+    for claim in [Claim::Restarts(0), Claim::Restarts(1), Claim::Waits(1000)] {
+        send_claim(&mut world, 2, 0, &claim);
+    }
+
+    for receiver in [0, 1, 0, 1] {
+        send_claim(
+            &mut world,
+            2,
+            receiver,
+            &Claim::Checkpoint { peer: 0, heir: 2, epochs: 1, forges: false },
+        );
+        world.pass(Duration::from_secs(1));
+    }
+
+    assert!(world.up().all(|(_, ipam)| ipam.removed_peers().is_empty()), "{}", states(&world));
+}
+
 /// Invented members become voters when older nodes are replaced.
 #[test]
 fn voters_that_are_all_malicious_take_nothing_from_running_peers() {
