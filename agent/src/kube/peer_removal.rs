@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Instant;
 
+use futures_util::future::join_all;
 use tokio::time::sleep_until;
 use weave_ipam::{Answer, Request};
 use weave_proto::PeerName;
@@ -22,9 +23,11 @@ impl Cluster {
             let registered = cache.borrow_and_update().current().map(nodes::registered);
             let inputs =
                 ReclaimInputs { own_name: self.name, owners: &owners, registered: registered.as_ref() };
-            for peer in gone_peers.update(inputs, Instant::now()) {
-                self.remove(context, peer).await;
-            }
+            // The removal of one peer may need that of the others.
+            join_all(
+                gone_peers.update(inputs, Instant::now()).into_iter().map(|peer| self.remove(context, peer)),
+            )
+            .await;
             let deadline = gone_peers.deadline(inputs);
             tokio::select! {
                 changed = cache.changed() => if changed.is_err() { return },
