@@ -24,7 +24,7 @@ TOOLS := cc:gcc make:make ip:iproute2 nft:nftables iptables-restore:iptables tcp
          openssl:openssl curl:curl ipset:ipset skopeo:skopeo systemd-analyze:systemd \
          chromium:chromium valgrind:valgrind shellcheck:shellcheck git:git
 
-.PHONY: help chaos demo demo-clean test test-unit test-netns test-install test-mir test-programs downloads k8s-downloads last-release k8s-test k8s-ci k8s manifest push push-check image lint bench bench-instructions bench-tools release release-tools test-arm64 tools build clean
+.PHONY: help chaos demo demo-clean test test-unit test-netns test-install test-mir test-programs downloads k8s-downloads last-release k8s-test k8s-ci k8s manifest push push-check image lint churn bench bench-instructions bench-tools release release-tools test-arm64 tools build clean
 
 help: ## show this text
 	@echo "weave: an overlay network for containers"
@@ -148,6 +148,9 @@ lint: tools ## check formatting, clippy, scripts, documentation and dependencies
 	cargo clippy $(LOCKED) --workspace --all-targets -- -D warnings
 	RUSTDOCFLAGS="-D warnings -A rustdoc::private-intra-doc-links" cargo doc $(LOCKED) --workspace --no-deps --document-private-items
 	tests/check-dependencies.sh
+
+churn: ## simulate a mesh whose nodes are replaced: NODES=50 REPLACEMENTS=10000, which takes hours
+	NODES=$${NODES:-50} REPLACEMENTS=$${REPLACEMENTS:-10000} cargo test $(LOCKED) --release -p weave-sim --test churn -- --nocapture
 
 PARTS ?=
 ROUNDS ?= 7

@@ -121,6 +121,8 @@ struct Agent {
     links: BTreeMap<LinkId, (u64, Framer)>,
     waiting: BTreeMap<RequestId, AttachmentKey>,
     crash_after: Option<usize>,
+    /// The router's next timer, as of its last output.
+    deadline: Option<Instant>,
     snapshot: Option<NodeSnapshot>,
     /// The last published peers without a link.
     unlinked: Vec<UnlinkedPeer>,
@@ -393,6 +395,7 @@ impl World {
             links: BTreeMap::new(),
             waiting: BTreeMap::new(),
             crash_after: None,
+            deadline: None,
             snapshot: None,
             unlinked: Vec::new(),
             messages: Vec::new(),

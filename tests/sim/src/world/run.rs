@@ -19,8 +19,7 @@ impl World {
     pub fn run_until(&mut self, end: Instant) {
         loop {
             let event = self.events.keys().next().map(|&(at, _)| at);
-            let deadline =
-                self.nodes().filter_map(|at| self.router(at)?.poll_timeout()).map(|(at, _)| at).min();
+            let deadline = self.machines.iter().filter_map(|machine| machine.agent.as_ref()?.deadline).min();
             let Some(next) = [event, deadline].into_iter().flatten().min().filter(|&next| next <= end) else {
                 self.now = end;
                 return;
@@ -40,7 +39,7 @@ impl World {
         let now = self.now;
         for at in self.nodes() {
             let Some(agent) = &mut self.machines[at].agent else { continue };
-            if agent.router.poll_timeout().is_some_and(|(due, _)| due <= now) {
+            if agent.deadline.is_some_and(|due| due <= now) {
                 agent.router.handle_timeout(now);
                 self.perform(at);
             }
@@ -144,7 +143,10 @@ impl World {
                 self.crash(at);
                 return;
             }
-            let Some(output) = agent.router.poll_output() else { return };
+            let Some(output) = agent.router.poll_output() else {
+                agent.deadline = agent.router.poll_timeout().map(|(at, _)| at);
+                return;
+            };
             if let Some(left) = &mut agent.crash_after {
                 *left -= 1;
             }

@@ -12,6 +12,7 @@ mod signer;
 mod transition;
 mod world;
 
+mod exhaustive;
 mod first_split;
 mod growth;
 mod member;

@@ -430,6 +430,6 @@ impl Machine {
 }
 
 #[expect(clippy::disallowed_methods, reason = "the virtual clock needs a start")]
-fn start_time() -> Instant {
+pub(crate) fn start_time() -> Instant {
     Instant::now()
 }
