@@ -23,10 +23,13 @@ pub fn check(world: &World) {
     check_complete_rings(world);
 }
 
-/// Two running peers that reach each other never have the same address.
+/// Two running peers that reach each other never have the same address. One that has not yet received the last checkpoint may
+/// have been removed.
 fn check_unique_addresses(world: &World) {
     let mut holders: BTreeMap<IpAddr, Vec<(NodeIndex, AttachmentKey)>> = BTreeMap::new();
-    for node in world.nodes() {
+    let epoch = |node| world.router(node).map(|router| router.ipam_status(world.now).epoch);
+    let last = world.nodes().filter_map(epoch).max();
+    for node in world.nodes().filter(|node| epoch(*node) == last) {
         let allocations = world.router(node).into_iter().flat_map(|router| router.ipam().allocations());
         for allocation in allocations {
             holders.entry(allocation.address).or_default().push((node, allocation.key.clone()));

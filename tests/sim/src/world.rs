@@ -60,6 +60,8 @@ pub enum Step {
     UnblockMethod(NodeIndex, NodeIndex, Method),
     /// On the first node, the operator removes the second one for good.
     Remove(NodeIndex, NodeIndex),
+    /// All clocks jump ahead, as after a suspension.
+    JumpClock(Duration),
     /// Time passes.
     Wait(Duration),
 }
@@ -110,6 +112,8 @@ pub struct Machine {
     pub targets: Vec<Target>,
     /// The configuration of its agent.
     pub setup: Setup,
+    /// How many allocations it has lost to other peers.
+    pub lost: usize,
     key: PeerKey,
     agent: Option<Agent>,
     wiped: u16,
@@ -210,6 +214,7 @@ impl World {
             mode,
             targets,
             setup: Setup::default(),
+            lost: 0,
             key: key(node, 0),
             agent: None,
             wiped: 0,
@@ -231,6 +236,18 @@ impl World {
     #[must_use]
     pub fn machine(&self, node: NodeIndex) -> &Machine {
         &self.machines[node]
+    }
+
+    /// Returns the name of a machine's present peer.
+    #[must_use]
+    pub fn name_of(&self, node: NodeIndex) -> PeerName {
+        name(&self.machines[node].key)
+    }
+
+    /// Switches a machine off, and replaces its disk by an earlier copy.
+    pub fn roll_back(&mut self, node: NodeIndex, disk: Disk) {
+        self.crash(node);
+        self.machines[node].disk = disk;
     }
 
     /// Returns the range that the peers share.
@@ -330,6 +347,7 @@ impl World {
                 let peer = name(&self.machines[peer].key);
                 self.request(at, format!("rm-{peer}"), |_| Request::RemovePeer { peer });
             }
+            Step::JumpClock(time) => self.now += time,
             Step::Wait(time) => self.run_until(self.now + time),
         }
         crate::invariants::check(self);
@@ -353,6 +371,10 @@ impl World {
             return;
         }
         machine.disk.starts += 1;
+        if machine.disk.ipam.restore().heir_of(name(&machine.key)).is_some() {
+            machine.wiped += 1;
+            machine.key = key(at, machine.wiped);
+        }
         let me = name(&machine.key);
         let targets = machine.disk.targets.clone().unwrap_or_else(|| machine.targets.clone());
         let founders = match machine.mode {

@@ -136,12 +136,14 @@ fn the_others_take_over_the_range_of_a_removed_peer() {
     invariants::rings_agree(&world);
     let left: u128 = (0..3).map(|node| owned(&world, node)).sum();
     assert_eq!(left, 1024, "the removed peer still owns something");
-    // It returns with its old disk, learns of its removal and allocates nothing.
+    // It returns with its old disk, learns of its removal and becomes a new peer.
+    let removed = world.name_of(3);
     world.step(Step::Start(3));
     world.step(Step::Wait(SETTLE_TIME));
-    world.step(Step::Allocate(3, "ghost".to_owned()));
+    world.step(Step::Allocate(3, "new".to_owned()));
     world.step(Step::Wait(SETTLE_TIME));
-    assert!(!allocated(&world).iter().any(|(at, _)| *at == 3));
+    assert_ne!(world.name_of(3), removed);
+    assert!(allocated(&world).iter().any(|(at, _)| *at == 3));
 }
 
 #[test]

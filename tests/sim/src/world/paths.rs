@@ -5,7 +5,7 @@ use std::time::Duration;
 use weave_overlay::{Method, Path, Probe, ProbeReply, Transport, TransportEvent, Via};
 use weave_proto::PeerName;
 
-use super::{Event, NodeIndex, Step, World, name};
+use super::{Event, NodeIndex, Step, World};
 
 /// Maximum number of relays on a path.
 const MAX_HOPS: usize = 8;
@@ -58,10 +58,6 @@ impl World {
             self.step(Step::Traffic);
             self.step(Step::Wait(Duration::from_secs(1)));
         }
-    }
-
-    fn name_of(&self, node: NodeIndex) -> PeerName {
-        name(&self.machines[node].key)
     }
 
     fn node_of(&self, peer: PeerName) -> Option<NodeIndex> {

@@ -189,12 +189,12 @@ impl World {
             }
             Output::QueryAnswered { result, .. } => agent.query_results.push(result),
             Output::Publish(snapshot) => agent.snapshot = Some(*snapshot),
-            Output::Rejoin
-            | Output::QueryEnded { .. }
-            | Output::Resolve(_)
-            | Output::Offer { .. }
-            | Output::Lost(_)
-            | Output::Notify(_) => {}
+            Output::Lost(lost) => self.machines[at].lost += lost.len(),
+            Output::Rejoin => {
+                self.crash(at);
+                self.start(at);
+            }
+            Output::QueryEnded { .. } | Output::Resolve(_) | Output::Offer { .. } | Output::Notify(_) => {}
         }
     }
 
