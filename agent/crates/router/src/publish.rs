@@ -42,7 +42,8 @@ impl Router {
         let info = |peer: &SavedPeer| PeerInfo {
             features: peer.features,
             underlay: peer.underlay.map(|addr| addr.ip()),
-            overlay: peer.overlay,
+            // The address of a removed peer may be another node's or a pod's by now.
+            overlay: peer.overlay.filter(|it| self.ipam.owner_of(*it).is_none_or(|owner| owner == peer.name)),
             ranges: to_cidrs(ranges.get(&peer.name)),
             relays: self.relays_to(peer.name),
         };

@@ -411,7 +411,7 @@ impl Router {
     /// Forgets the peers that were removed for good. A reachable one is kept until it has learned of its removal and leaves.
     fn apply_removals(&mut self, now: Instant) -> bool {
         let removed = self.ipam.removed_peers();
-        self.removed.retain(|peer| removed.contains(peer));
+        self.removed.retain(|peer| removed.contains(peer) && !self.topology.is_reachable(*peer));
         let gone: Vec<PeerName> = removed
             .into_iter()
             .filter(|&peer| peer != self.me && !self.topology.is_reachable(peer))
