@@ -1,9 +1,5 @@
 //! Replaces the nodes of a mesh again and again. `make churn` runs it for as long as clusters live.
-#![expect(
-    clippy::expect_used,
-    clippy::print_stdout,
-    reason = "tests stop at the first error, and print their figures"
-)]
+#![expect(clippy::expect_used, reason = "tests stop at the first error")]
 
 use std::num::NonZeroUsize;
 use std::time::Duration;
@@ -16,6 +12,7 @@ use weave_proto::peer::{Message, SUPPORTED_VERSIONS};
 use weave_sim::world::{NodeIndex, Setup};
 use weave_sim::{Step, World, invariants};
 
+#[expect(clippy::disallowed_methods, reason = "the developer chooses how long the test runs")]
 fn setting(name: &str, default: usize) -> usize {
     std::env::var(name).map_or(default, |text| text.parse().expect("a number"))
 }

@@ -27,6 +27,7 @@ impl Drop for Replay {
     }
 }
 
+#[expect(clippy::disallowed_methods, reason = "the developer chooses how long the test runs")]
 fn setting(name: &str, default: u64) -> u64 {
     std::env::var(name).map_or(default, |text| text.parse().expect("a number"))
 }

@@ -41,5 +41,6 @@ fn run() -> Result<()> {
         std::fs::write(&file, logs).with_context(|| format!("writing {}", file.display()))?;
         println!("The agents' logs are in {}.", file.display());
     }
-    result.and(lab.tear_down())
+    let removed = lab.tear_down();
+    result.and(removed)
 }

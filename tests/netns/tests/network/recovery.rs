@@ -78,20 +78,17 @@ fn restored_disk_gives_out_nothing_that_it_gave_away() {
         restored.wait_connected(&[other])?;
         // The range has 14 addresses, and each node uses one itself.
         let _pods: Vec<_> =
-            (0..11).map(|number| other.pod(&format!("pod{number}"))).collect::<Result<_>>()?;
+            (0..10).map(|number| other.pod(&format!("pod{number}"))).collect::<Result<_>>()?;
         restored.stop_agent()?;
         restored.wipe()?;
         restored.clone_disk(&backup)?;
 
         restored.launch(&AgentOptions::founder(2, &[other]).flag("--ipalloc-range=10.42.0.0/28"))?;
         restored.wait_ready()?;
-        let last = restored.pod("last")?;
+        let last = [restored.pod("one")?, restored.pod("two")?].map(|pod| pod.address().to_string());
 
         let taken = other.allocations()?;
-        ensure!(
-            taken.len() == 12 && !taken.values().any(|it| *it == last.address().to_string()),
-            "{taken:?}"
-        );
+        ensure!(taken.len() == 10 && !taken.values().any(|it| last.contains(it)), "{taken:?}");
         Ok(())
     });
 }

@@ -1,6 +1,6 @@
 //! Tries every order of events in the vote on a checkpoint, with the allocators themselves instead of a model of them.
 
-use std::collections::{BTreeMap, BTreeSet, HashSet};
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -73,7 +73,7 @@ fn explore(founders: u8, lost: &[u8]) -> BTreeSet<PeerName> {
             );
         }
     }
-    let (mut open, mut seen, mut heirs) = (vec![first], HashSet::new(), BTreeSet::new());
+    let (mut open, mut seen, mut heirs) = (vec![first], BTreeSet::new(), BTreeSet::new());
     while let Some(peers) = open.pop() {
         let states: Vec<_> = peers.iter().map(|peer| peer.ipam.state()).collect();
         let bases = states.iter().map(|state| ring_of(state).unwrap().base().clone());

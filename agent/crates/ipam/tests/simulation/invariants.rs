@@ -127,10 +127,11 @@ pub(crate) fn agreed(world: &World) {
     no_duplicates_among_reachable(world);
 }
 
-/// Checks that every running machine can allocate an address.
+/// Checks that every running machine can allocate an address. One whose only donation was void would start as a new peer.
 pub(crate) fn all_get_addresses(world: &mut World) {
-    let up: Vec<usize> =
-        (0..world.machines.len()).filter(|index| world.machines[*index].ipam.is_some()).collect();
+    let up: Vec<usize> = (0..world.machines.len())
+        .filter(|index| world.machines[*index].ipam.as_ref().is_some_and(|it| it.removed().is_none()))
+        .collect();
     let requests: Vec<_> = up.iter().map(|index| world.allocate(*index)).collect();
     world.pass(Duration::from_secs(30));
     for request in requests {

@@ -23,6 +23,9 @@ use crate::signer::Named;
 /// How often machines update who is reachable, and compare their state with a neighbour.
 const HEARTBEAT: Duration = Duration::from_millis(500);
 
+/// Far more messages than any test needs.
+const MAX_MESSAGES: u64 = 200_000;
+
 /// The quality of the network.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct NetworkConditions {
@@ -383,6 +386,8 @@ impl World {
 
     fn send(&mut self, from: usize, to: usize, content: Content) {
         let NetworkConditions { loss, repetition, delay } = self.network;
+        let states = || self.up().map(|(machine, ipam)| (machine.name, ipam.state())).collect::<Vec<_>>();
+        assert!(self.counter < MAX_MESSAGES, "machines answer each other without end: {:?}", states());
         if self.rng.random_range(0..100) < loss {
             return;
         }
