@@ -36,7 +36,7 @@ pub struct CheckpointState {
 pub enum Base {
     /// The founders have equal shares.
     FirstSplit,
-    /// The unsigned ring of the release 43ffc2c, in ascending order. Only peers that had one in their store merge it.
+    /// The unsigned ring of the release 43ffc2c, in ascending order. Owners merge it only if their own base is one.
     Imported(Vec<ImportedEntry>),
     /// The last checkpoint.
     Checkpoint(SignedCheckpoint),

@@ -88,7 +88,7 @@ pub(crate) fn whole(phase: IpamPhase) -> Result<CheckpointState, BTreeMap<PeerNa
 }
 
 impl Universe {
-    /// Returns the universe with the ring of `base`. A new peer knows nothing to compare a checkpoint with, and trusts it.
+    /// Returns the universe with the ring of `base`.
     pub(crate) fn new(
         config: &Config,
         founding: Founding,
@@ -96,7 +96,6 @@ impl Universe {
         now: Instant,
     ) -> Result<Self, MalformedRing> {
         let Config { me, universe: range, signer, .. } = config;
-        let is_founder = base == Base::FirstSplit && founding.founders.contains(me);
         Ok(Self {
             notary: Notary {
                 me: *me,
@@ -111,7 +110,7 @@ impl Universe {
             decisions: BTreeMap::new(),
             requests: BTreeMap::new(),
             offer: None,
-            presence: Presence::new(*me, is_founder, now),
+            presence: Presence::new(*me, now),
             outdated: BTreeSet::new(),
             proposer: Proposer::new(),
             effects: Effects::default(),
@@ -127,7 +126,6 @@ impl Universe {
         let CheckpointState { universe: UniverseState { founding, donations, removals }, base, opinions } =
             stored;
         let mut universe = Self::new(config, founding, base, now)?;
-        universe.presence = Presence::new(config.me, false, now);
         let requested = opinions.get(&config.me).into_iter().flat_map(|mine| &mine.stance.removes);
         universe.requests = requested.map(|peer| (*peer, config.me)).collect();
         universe.opinions = opinions;
@@ -195,6 +193,10 @@ impl Universe {
                 let merged = ring::merge_imported(ours, &theirs);
                 self.effects.peer_is_behind |= merged != theirs;
                 self.set_imported(Base::Imported(merged))?;
+                true
+            }
+            (theirs @ Base::Imported(_), Base::FirstSplit) if self.is_new() => {
+                self.set_imported(theirs)?;
                 true
             }
             (theirs, ours) => {
@@ -306,6 +308,12 @@ impl Universe {
 
     pub(crate) const fn epoch(&self) -> u64 {
         self.ring.base().epoch
+    }
+
+    /// Returns true if this peer owns no addresses. It has nothing to lose, and may know only the first split, from Kubernetes
+    /// or from its options. So it trusts the ring of others.
+    fn is_new(&self) -> bool {
+        !self.ring.owners().contains(&self.notary.me)
     }
 
     /// Returns true while the first checkpoint must wait for the update of an agent that is in reach or may return.

@@ -10,6 +10,7 @@ use weave_proto::local::status::IpamStatus;
 
 use super::*;
 use crate::cni::records::Records;
+use crate::identity::Identity;
 use crate::peer::Secrets;
 use crate::{kube, launch, policy, releases};
 
@@ -146,6 +147,14 @@ fn stores_with_the_unsigned_ring_open_and_their_peers_work_together() {
     let [(_, one), (name, other)] = &mut peers[..] else { panic!("the release has two stores") };
     one.handle_gossip(*name, other.state(), now).unwrap();
     assert_eq!(one.ranges(), other.ranges());
+
+    // A new node in Kubernetes starts from the first split.
+    let (state, identity) = (other.state(), Identity::generate(weave_proto::PeerUid(1)).unwrap());
+    let (me, mode) = (identity.name(), Mode::Decided(state.founded().unwrap().founding.clone()));
+    let config = Config { me, signer: Arc::new(identity), universe: state.universe, mode, alone: false };
+    let mut new = Ipam::new(config, weave_ipam::Restored::default(), 1, now).unwrap();
+    new.handle_gossip(*name, state, now).unwrap();
+    assert_eq!(new.ranges(), other.ranges());
 }
 
 fn allocator(loaded: Loaded, before: &IpamStatus, now: Instant) -> Ipam {

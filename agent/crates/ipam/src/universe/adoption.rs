@@ -122,6 +122,9 @@ impl Universe {
 
     /// Returns the peers whose consent the checkpoint lacks, or `None` if this peer can adopt it. `next` is its ring.
     fn objectors(&self, signed: &SignedCheckpoint, next: &Ring) -> Option<BTreeSet<PeerName>> {
+        if self.is_new() {
+            return None;
+        }
         let staying: BTreeSet<PeerName> = signed.checkpoint.owners.iter().map(|owner| owner.name).collect();
         let has_signed = |peer: PeerName| signed.signatures.contains_key(&peer);
         let missing = self.missing_voters(has_signed, |peer| !staying.contains(&peer));
@@ -143,10 +146,7 @@ impl Universe {
     ) -> Option<BTreeSet<PeerName>> {
         let me = self.notary.me;
         let mut owners = self.ring.by_age();
-        let is_new = !owners.contains(&me);
-        // A peer without addresses has nothing to lose, and does not wait.
-        let is_away = |peer| self.presence.is_away(peer) || (is_new && !self.presence.reaches(peer));
-        let is_gone = |peer: PeerName| is_dropped(peer) && is_away(peer);
+        let is_gone = |peer: PeerName| is_dropped(peer) && self.presence.is_away(peer);
         // With fewer known voters left, others that this peer does not know may have completed the majority.
         let knows_all = owners.iter().take(VOTERS).filter(|peer| !is_gone(**peer)).count() == VOTERS;
         owners.retain(|peer| !is_gone(*peer));

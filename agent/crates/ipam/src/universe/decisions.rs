@@ -72,7 +72,7 @@ impl Universe {
         }
         let mut both = theirs.clone();
         // A new peer cannot count the signatures of owners that were removed since.
-        let is_new = !self.ring.owners().contains(&self.notary.me) && !self.presence.reaches(peer);
+        let is_new = self.is_new() && !self.presence.reaches(peer);
         both.in_force &= is_new || self.presence.is_away(peer);
         match (same, ours) {
             (Some(ours), _) => {

@@ -24,15 +24,13 @@ pub(super) struct Presence {
     returned_at: BTreeMap<PeerName, Instant>,
     /// From when this peer is steady. `None` while it reaches no other owner.
     steady_from: Option<Instant>,
-    /// This peer has founded the universe since its start, and has not lost the other owners since.
-    has_missed_nothing: bool,
 }
 
 impl Presence {
-    pub(super) fn new(me: PeerName, has_missed_nothing: bool, now: Instant) -> Self {
+    pub(super) fn new(me: PeerName, now: Instant) -> Self {
         let (absent_since, returned_at) = (BTreeMap::new(), BTreeMap::new());
         let reachable = BTreeSet::new();
-        Self { me, now, reachable, absent_since, returned_at, steady_from: None, has_missed_nothing }
+        Self { me, now, reachable, absent_since, returned_at, steady_from: None }
     }
 
     pub(super) fn update(
@@ -54,9 +52,8 @@ impl Presence {
         }
         if owners.is_disjoint(&self.reachable) {
             self.steady_from = None;
-        } else if self.steady_from.is_none() {
-            let is_steady = std::mem::take(&mut self.has_missed_nothing);
-            self.steady_from = Some(if is_steady { now } else { now + RETURN_PERIOD });
+        } else {
+            self.steady_from.get_or_insert(now + RETURN_PERIOD);
         }
     }
 

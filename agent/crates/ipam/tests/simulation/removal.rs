@@ -188,6 +188,7 @@ fn peers_that_were_off_join_as_new_ones_and_no_other_pod_is_touched() {
 #[test]
 fn running_peers_that_were_removed_together_refuse_until_they_restart() {
     let mut world = mesh(5, 9);
+    world.pass(Duration::from_secs(60));
     let (cut_off, on) = (by_age(&world)[3..].to_vec(), by_age(&world)[0]);
     cut_off.iter().for_each(|index| world.machines[*index].side = 1);
     remove(&mut world, on, &cut_off);
@@ -199,6 +200,31 @@ fn running_peers_that_were_removed_together_refuse_until_they_restart() {
     restart_conflicting(&mut world);
     agreed(&world);
     assert_eq!(world.up().filter(|(_, ipam)| ipam.removed().is_some()).count(), 2);
+}
+
+#[test]
+fn new_peer_that_knows_the_first_split_joins_while_the_last_founder_is_off() {
+    let mut world = mesh(1, 13);
+    let others = [0; 3].map(|_| world.add(Mode::Observer));
+    others.into_iter().for_each(|index| world.start(index));
+    world.pass(Duration::from_secs(60));
+    let [founder, _, voter, lost] = by_age(&world)[..] else { panic!("{}", states(&world)) };
+    let founding = world.machines[founder].state().unwrap().founded().unwrap().founding.clone();
+    world.wipe(lost);
+    remove(&mut world, voter, &[lost]);
+    let lost = world.add(Mode::Observer);
+    world.start(lost);
+    world.pass(Duration::from_secs(60));
+    world.crash(founder);
+    world.wipe(lost);
+    remove(&mut world, voter, &[lost]);
+
+    let new = world.add(Mode::Decided(founding));
+    world.start(new);
+    let request = world.allocate(new);
+    world.pass(Duration::from_secs(2));
+
+    assert!(world.replies[&request].is_ok(), "{}", states(&world));
 }
 
 #[test]
