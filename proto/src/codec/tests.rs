@@ -171,6 +171,22 @@ fn peers_negotiate_the_highest_common_version() {
 }
 
 #[test]
+fn lists_of_a_checkpoint_beyond_their_maximum_are_rejected() {
+    use crate::peer::checkpoint::{Base, MAX_ENTRIES, MAX_EVIDENCE, MAX_SIGNATURES};
+    let [mut entries, mut evidence, mut signatures] = [0; 3].map(|_| samples::signed_checkpoint());
+    entries.checkpoint.entries = vec![entries.checkpoint.entries[0]; MAX_ENTRIES + 1];
+    evidence.evidence = vec![evidence.evidence[0]; MAX_EVIDENCE + 1];
+    signatures.signatures = signed_by(MAX_SIGNATURES + 1, evidence.evidence[0].signature).acknowledged;
+
+    for signed in [entries, evidence, signatures] {
+        let message = Message::Ipam(Box::new(samples::checkpointed(Base::Checkpoint(signed))));
+        let frame = encode_frame(&message, V1).unwrap();
+        let error = decode(Kind::Ipam, V1, &frame[HEADER_LEN..]).unwrap_err();
+        assert!(matches!(error, DecodeError::TooMany { .. }), "{error}");
+    }
+}
+
+#[test]
 fn lists_beyond_their_maximum_are_rejected() {
     let too_many_records = Message::Topology(vec![record(0); MAX_RECORDS + 1]);
     let too_many_links = Message::Topology(vec![record(MAX_LINKS + 1)]);

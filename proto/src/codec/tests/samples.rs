@@ -187,7 +187,7 @@ fn imported() -> ImportedEntry {
     ImportedEntry { token: [10, 32, 0, 0].into(), owner: name(1), takeovers: 2, version: 3 }
 }
 
-fn signed_checkpoint() -> SignedCheckpoint {
+pub(super) fn signed_checkpoint() -> SignedCheckpoint {
     let checkpoint = Checkpoint {
         epoch: 300,
         owners: vec![Owner { name: name(2), settled: 70_000 }, Owner { name: name(1), settled: 0 }],
@@ -201,7 +201,7 @@ fn signed_checkpoint() -> SignedCheckpoint {
     }
 }
 
-fn checkpointed(base: Base) -> IpamState {
+pub(super) fn checkpointed(base: Base) -> IpamState {
     let ballot = Ballot { round: 4, proposer: name(2) };
     let accepted = Some(Accepted { ballot, value: signed_checkpoint().checkpoint });
     let vote = Vote { promised: Some(ballot), accepted };

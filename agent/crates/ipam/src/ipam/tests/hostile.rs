@@ -1,6 +1,9 @@
 //! Sends random states and requests. The allocator accepts or rejects them, and its invariants hold.
 
 use proptest::prelude::*;
+use weave_proto::peer::checkpoint::{
+    Checkpoint, CheckpointState, ImportedEntry, Owner, SignedCheckpoint, Stance,
+};
 use weave_proto::peer::ipam::{
     Accepted, Ballot, Candidacy, Decision, Donation, Electorate, HeirProposal, Removal, RemovalOpinion,
     Signature, UniverseState, Vote,
@@ -55,7 +58,54 @@ fn states() -> impl Strategy<Value = IpamState> {
             IpamPhase::Founded(Box::new(UniverseState { founding, donations, removals }))
         });
     let universes = prop_oneof![9 => Just(range()), 1 => Just("fd00::/120".parse().unwrap())];
-    (universes, prop_oneof![electing, founded]).prop_map(|(universe, phase)| IpamState { universe, phase })
+    (universes, prop_oneof![electing, founded, checkpointed()])
+        .prop_map(|(universe, phase)| IpamState { universe, phase })
+}
+
+/// Generates states of one universe. Their signatures are valid, so that they are read to the end.
+fn checkpointed() -> impl Strategy<Value = IpamPhase> {
+    let founding = Founding { founders: (0..3).map(name).collect(), nonce: 0 };
+    let id = hash::universe_id(range(), &founding);
+    let notary = move |me| Notary { me, universe: id, signer: Arc::new(Named(me)) };
+    let signed = (checkpoints(), sets(), donations()).prop_map(move |(checkpoint, by, evidence)| {
+        let signatures = by.into_iter().map(|by| (by, notary(by).approve(&checkpoint))).collect();
+        Base::Checkpoint(SignedCheckpoint { checkpoint, signatures, evidence })
+    });
+    let imported = (tokens(), names(), attempts(), attempts())
+        .prop_map(|(token, owner, takeovers, version)| ImportedEntry { token, owner, takeovers, version });
+    let bases = prop_oneof![
+        Just(Base::FirstSplit),
+        prop::collection::vec(imported, 0..3).prop_map(Base::Imported),
+        signed
+    ];
+    let stances =
+        prop::collection::btree_map(names(), (extreme(), sets(), any::<bool>(), votes(checkpoints())), 0..4);
+    (bases, donations(), stances).prop_map(move |(base, donations, stances)| {
+        let epoch = if let Base::Checkpoint(signed) = &base { signed.checkpoint.epoch } else { 0 };
+        let opinions = stances.into_iter().map(|(by, (version, removes, yields, vote))| {
+            (by, notary(by).sign_opinion(epoch, version, Stance { removes, yields, vote, approval: None }))
+        });
+        let donations =
+            donations.iter().map(|it| notary(it.giver).donate(it.number, it.block, it.taker)).collect();
+        let universe = UniverseState { founding: founding.clone(), donations, removals: BTreeMap::new() };
+        IpamPhase::Checkpointed(Box::new(CheckpointState { universe, base, opinions: opinions.collect() }))
+    })
+}
+
+fn checkpoints() -> impl Strategy<Value = Checkpoint> {
+    let epochs = prop_oneof![4 => extreme(), 1 => Just(u64::MAX >> 16)];
+    let removed = prop::collection::vec((names(), names()), 0..3);
+    (epochs, prop::collection::btree_map(tokens(), names(), 0..4), extreme(), removed).prop_map(
+        |(epoch, entries, settled, removed)| {
+            let names: BTreeSet<PeerName> = entries.values().copied().collect();
+            let owners = names.into_iter().map(|name| Owner { name, settled }).collect();
+            Checkpoint { epoch, owners, entries: entries.into_iter().collect(), removed }
+        },
+    )
+}
+
+fn tokens() -> impl Strategy<Value = IpAddr> {
+    prop_oneof![Just(0), 0_u8..20].prop_map(|third| [10, 32, third, 0].into())
 }
 
 fn candidacies() -> impl Strategy<Value = Candidacy> {
