@@ -71,7 +71,7 @@ pub struct Entry {
     pub holder: PeerName,
     /// The holder, or its heir if the holder was removed.
     pub owner: PeerName,
-    /// The number of the donation to the holder. In the base, that of the holder's last donation, or 0.
+    /// The number of the donation to the holder. In the base, the holder's [`settled`](weave_proto::peer::checkpoint::Owner::settled).
     pub number: u64,
 }
 
@@ -159,8 +159,8 @@ impl Ring {
 
     /// Gives `block` from this peer to `taker`.
     ///
-    /// The number is one above the highest for these addresses, and above the giver's earlier ones. So a malicious owner that
-    /// uses a number beyond the epoch's spoils only addresses that it owned itself, until the next checkpoint.
+    /// The number is one above all that this peer knows. An unusually high one counts only for its own addresses, so a malicious
+    /// owner spoils only addresses that it owned itself, until the next checkpoint.
     ///
     /// # Errors
     /// Returns an error if this peer does not own the whole block, if the ring is full, or if there is no higher number.
@@ -173,7 +173,7 @@ impl Ring {
         }
         let first = self.base.epoch * NUMBERS_PER_EPOCH;
         let earlier =
-            self.donations().filter(|donation| donation.giver == giver).map(|donation| donation.number);
+            self.donations().filter(|it| it.giver == giver || self.is_usual(it.number)).map(|it| it.number);
         let last = self.within(block).map(|entry| entry.number).chain(earlier).fold(first, u64::max);
         if last - first >= NUMBERS_PER_EPOCH - 1 {
             return Err(GrantError::NumbersUsedUp { block });

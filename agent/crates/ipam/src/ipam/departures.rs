@@ -7,7 +7,7 @@ use std::net::Ipv4Addr;
 use std::time::Instant;
 
 use weave_proto::peer::SpaceMessage;
-use weave_proto::peer::checkpoint::{Base, CheckpointState, Owner};
+use weave_proto::peer::checkpoint::{Base, Checkpoint, CheckpointState};
 use weave_proto::peer::ipam::{Donation, SpaceNeed};
 use weave_proto::{AddressRange, PeerName};
 
@@ -136,9 +136,11 @@ impl Ipam {
 
     /// Ends the wait of a departure if another peer's state has its donations.
     pub(super) fn confirm_departure(&mut self, theirs: &CheckpointState) {
-        let is_owner = |owner: &Owner| owner.name == self.config.me;
-        let is_settled =
-            matches!(&theirs.base, Base::Checkpoint(it) if !it.checkpoint.owners.iter().any(is_owner));
+        let (me, epoch) = (self.config.me, self.ring().map_or(0, |ring| ring.base().epoch));
+        let has_settled =
+            |it: &Checkpoint| it.epoch > epoch && it.owners.iter().all(|owner| owner.name != me);
+        let is_settled = matches!(&theirs.base, Base::Checkpoint(signed) if has_settled(&signed.checkpoint))
+            && theirs.universe.donations.iter().all(|donation| donation.taker != me);
         if let Some(departure) = &mut self.departure {
             departure.unconfirmed.take_if(|last| is_settled || theirs.universe.donations.contains(last));
         }

@@ -104,34 +104,34 @@ impl Ring {
         entries.dedup_by_key(|(_, owner)| *owner);
         let mut left: BTreeSet<_> = entries.iter().map(|(_, owner)| *owner).collect();
         let names = self.by_age().into_iter().chain(heirs.values().copied());
-        let (settled, before) = (self.last_numbers(), self.base.epoch * NUMBERS_PER_EPOCH);
+        // The ring forgets donations that later ones have replaced. They must not take effect again when another peer brings
+        // them back, so an owner's number is also above those of the addresses that it owns.
+        let mut settled = self.settled.clone();
+        let held = self
+            .entries
+            .values()
+            .filter(|it| self.is_usual(it.number))
+            .map(|it| (owner(it.owner), it.number));
+        for (name, number) in held.chain(self.donations().map(|donation| (donation.giver, donation.number))) {
+            let last = settled.entry(name).or_default();
+            *last = number.max(*last);
+        }
         let owners = names.filter(|name| left.remove(name)).map(|name| {
-            let settled = settled.get(&name).map_or(before, |number| *number);
+            let settled = settled.get(&name).copied().unwrap_or(0);
             Owner { name, settled: settled.min(epoch.saturating_mul(NUMBERS_PER_EPOCH)) }
         });
         let removed = heirs.iter().map(|(peer, heir)| (*peer, *heir)).collect();
         Checkpoint { epoch, owners: owners.collect(), entries, removed }
     }
 
-    /// Returns for each peer a number that its donations in this ring do not exceed, and that its later ones exceed.
-    fn last_numbers(&self) -> BTreeMap<PeerName, u64> {
-        let mut numbers = BTreeMap::<PeerName, u64>::new();
-        for donation in self.donations() {
-            let first = numbers.entry(donation.taker).or_insert(donation.number);
-            *first = donation.number.min(*first);
-        }
-        numbers.extend(&self.settled);
-        for donation in self.donations() {
-            let last = numbers.entry(donation.giver).or_default();
-            *last = donation.number.max(*last);
-        }
-        numbers
+    /// Returns true unless the number is in the upper half of this epoch's, or beyond. Only a malicious owner gets there first.
+    pub(super) const fn is_usual(&self, number: u64) -> bool {
+        number <= self.base.epoch * NUMBERS_PER_EPOCH + NUMBERS_PER_EPOCH / 2
     }
 
     /// Returns true if an owner has used a number so high that others may find no higher one in this epoch.
     pub(crate) fn lacks_numbers(&self) -> bool {
-        let half = self.base.epoch * NUMBERS_PER_EPOCH + NUMBERS_PER_EPOCH / 2;
-        self.donations().any(|donation| donation.number > half)
+        self.donations().any(|donation| !self.is_usual(donation.number))
     }
 
     /// Returns the peers that own an address in this ring, and do not own it in the `next`.

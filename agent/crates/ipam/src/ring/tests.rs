@@ -238,6 +238,19 @@ fn checkpoint_replaces_the_donations_that_it_contains_and_keeps_the_others() {
 }
 
 #[test]
+fn replaced_donation_does_not_take_effect_again_after_a_checkpoint() {
+    let mut ring = ring_of(&[("10.0.0.0", 1)]);
+    ring.grant(cidr("10.0.0.128/25"), name(2), &notary(1)).unwrap();
+    ring.grant(cidr("10.0.0.192/26"), name(1), &notary(2)).unwrap();
+    let outdated = ring.clone();
+    ring.grant(cidr("10.0.0.192/26"), name(2), &notary(1)).unwrap();
+
+    let later = outdated.rebased(ring.checkpoint(1, &BTreeMap::new())).unwrap();
+
+    assert_eq!(later.ranges(), ring.ranges());
+}
+
+#[test]
 fn unsigned_rings_merge_to_the_later_one_in_any_order() {
     let entry = |token, owner, takeovers, version| ImportedEntry {
         token: addr(token),

@@ -160,10 +160,9 @@ impl Universe {
         owners.chain(heirs.values().copied()).filter(|owner| seen.insert(*owner)).take(VOTERS).collect()
     }
 
-    /// Returns true if most of the `voters` agree, and most of those among them that are voters of the base.
+    /// Returns true if most of the `voters` agree, and most of those among them that are voters already.
     fn is_quorum(&self, voters: &[PeerName], agrees: impl Fn(PeerName) -> bool) -> bool {
-        let former: Vec<_> =
-            voters_of(self.ring.base()).into_iter().filter(|it| voters.contains(it)).collect();
+        let former: Vec<_> = self.present_voters().into_iter().filter(|it| voters.contains(it)).collect();
         is_majority(voters, &agrees) && is_majority(&former, &agrees)
     }
 
@@ -178,7 +177,7 @@ impl Universe {
         votes
     }
 
-    /// Returns true if the checkpoint takes addresses only from peers that are away, and keeps the order of the voters.
+    /// Returns true if the checkpoint takes addresses only from peers that are away and to be removed, and keeps the order of the voters.
     fn may_accept(&self, checkpoint: &Checkpoint) -> bool {
         let accepted = self.opinions.get(&self.notary.me).and_then(|mine| mine.stance.vote.accepted.as_ref());
         if accepted.is_some_and(|accepted| accepted.value == *checkpoint) {
@@ -186,10 +185,15 @@ impl Universe {
         }
         let Ok(next) = self.ring.rebased(checkpoint.clone()) else { return false };
         let staying: BTreeSet<PeerName> = checkpoint.owners.iter().map(|owner| owner.name).collect();
+        let requested = self.requested();
         let oldest = self.ring.by_age().into_iter().filter(|owner| staying.contains(owner));
         (self.epoch() + 1..=self.epoch() + FORCED_EPOCHS).contains(&checkpoint.epoch)
             && oldest.zip(voters_of(checkpoint)).all(|(oldest, voter)| oldest == voter)
-            && self.ring.losers(&next).into_iter().all(|loser| self.presence.is_away(loser))
+            && self
+                .ring
+                .losers(&next)
+                .into_iter()
+                .all(|loser| self.presence.is_away(loser) && requested.contains_key(&loser))
     }
 
     /// Returns what to propose in this peer's open ballot, or `None` to wait for more promises.
@@ -205,16 +209,18 @@ impl Universe {
         }
         let mut earlier: Vec<_> = promises.values().filter_map(|vote| vote.accepted.as_ref()).collect();
         earlier.sort_by(|a, b| acceptor::by_ballot(b, a));
+        let is_given_up =
+            |voter: PeerName| heirs.contains_key(&voter) || !self.ring.owners().contains(&voter);
         for Accepted { value, .. } in earlier {
             let may_have_accepted = |voter: PeerName| match promises.get(&voter) {
                 Some(vote) => vote.accepted.as_ref().is_some_and(|accepted| accepted.value == *value),
-                None => !heirs.contains_key(&voter),
+                None => !is_given_up(voter),
             };
             if self.is_quorum(&voters_of(value), may_have_accepted) {
                 return self.may_accept(value).then(|| value.clone());
             }
             // A voter that is given up may have completed its majority.
-            let is_possible = |voter| may_have_accepted(voter) || heirs.contains_key(&voter);
+            let is_possible = |voter| may_have_accepted(voter) || is_given_up(voter);
             if self.is_quorum(&voters_of(value), is_possible)
                 && self.is_quorum(&voters_of(value), |voter| promises.contains_key(&voter))
                 && self.may_accept(value)
@@ -226,7 +232,7 @@ impl Universe {
     }
 
     fn next_checkpoint(&self, heirs: &Heirs) -> Checkpoint {
-        let is_forced = !is_majority(&voters_of(self.ring.base()), |voter| self.presence.reaches(voter));
+        let is_forced = !is_majority(&self.present_voters(), |voter| self.presence.reaches(voter));
         let mut checkpoint =
             self.ring.checkpoint(self.epoch() + if is_forced { FORCED_EPOCHS } else { 1 }, heirs);
         let earlier = self.ring.base().removed.iter().copied().chain(self.ring.heirs().clone());

@@ -210,11 +210,6 @@ fn new_peer_that_knows_the_first_split_joins_while_the_last_founder_is_off() {
     world.pass(Duration::from_secs(60));
     let [founder, _, voter, lost] = by_age(&world)[..] else { panic!("{}", states(&world)) };
     let founding = world.machines[founder].state().unwrap().founded().unwrap().founding.clone();
-    world.wipe(lost);
-    remove(&mut world, voter, &[lost]);
-    let lost = world.add(Mode::Observer);
-    world.start(lost);
-    world.pass(Duration::from_secs(60));
     world.crash(founder);
     world.wipe(lost);
     remove(&mut world, voter, &[lost]);
@@ -225,6 +220,29 @@ fn new_peer_that_knows_the_first_split_joins_while_the_last_founder_is_off() {
     world.pass(Duration::from_secs(2));
 
     assert!(world.replies[&request].is_ok(), "{}", states(&world));
+}
+
+#[test]
+fn withdrawn_removal_is_not_carried_out_when_the_peer_is_off_again() {
+    let mut world = mesh(4, 14);
+    let [first, second, third, peer] = by_age(&world)[..] else { panic!("{}", states(&world)) };
+    world.crash(peer);
+    world.pass(Duration::from_secs(10));
+    // The other voters have just restarted, so only the first accepts the removal.
+    for index in [second, third] {
+        world.crash(index);
+        world.start(index);
+    }
+    let request = world.request(first, Request::RemovePeer { peer: world.machines[peer].name });
+    world.pass(Duration::from_secs(3));
+    world.start(peer);
+    world.pass(Duration::from_secs(60));
+    assert!(matches!(world.replies[&request], Err(RequestError::StillAlive(_))));
+
+    world.crash(peer);
+    world.pass(Duration::from_secs(60));
+
+    assert!(world.up().all(|(_, ipam)| ipam.removed_peers().is_empty()), "{}", states(&world));
 }
 
 #[test]
