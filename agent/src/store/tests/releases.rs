@@ -149,7 +149,7 @@ fn stores_with_the_unsigned_ring_open_and_their_peers_work_together() {
     assert_eq!(one.ranges(), other.ranges());
 
     // A new node in Kubernetes starts from the first split.
-    let (state, identity) = (other.state(), Identity::generate(weave_proto::PeerUid(1)).unwrap());
+    let (state, identity) = (other.state(), Identity::generate(PeerUid(1)).unwrap());
     let (me, mode) = (identity.name(), Mode::Decided(state.founded().unwrap().founding.clone()));
     let config = Config { me, signer: Arc::new(identity), universe: state.universe, mode, alone: false };
     let mut new = Ipam::new(config, weave_ipam::Restored::default(), 1, now).unwrap();
