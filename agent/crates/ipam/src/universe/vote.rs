@@ -108,7 +108,7 @@ impl Universe {
         if acceptor::follow(mine, votes.into_iter(), |it| self.may_accept(it)) {
             self.proposer.yield_to_others(rng, now);
         }
-        if !is_due || !self.is_quorum(&voters, |voter| self.presence.reaches(voter)) {
+        if !is_due || !self.is_quorum(&voters, |voter| self.presence.reaches(*voter)) {
             self.proposer = Proposer::new();
             return;
         }
@@ -132,7 +132,7 @@ impl Universe {
         if !heirs.is_empty() {
             let staying: Vec<_> =
                 self.ring.owners().iter().copied().filter(|it| !heirs.contains_key(it)).collect();
-            let is_most = is_majority(&staying, |owner| self.presence.reaches(owner));
+            let is_most = is_majority(&staying, |owner| self.presence.reaches(*owner));
             heirs
                 .retain(|peer, heir| is_most && self.presence.is_away(*peer) && self.presence.reaches(*heir));
         }
@@ -161,7 +161,7 @@ impl Universe {
     }
 
     /// Returns true if most of the `voters` agree, and most of those among them that are voters already.
-    fn is_quorum(&self, voters: &[PeerName], agrees: impl Fn(PeerName) -> bool) -> bool {
+    fn is_quorum(&self, voters: &[PeerName], agrees: impl Fn(&PeerName) -> bool) -> bool {
         let former: Vec<_> = self.present_voters().into_iter().filter(|it| voters.contains(it)).collect();
         is_majority(voters, &agrees) && is_majority(&former, &agrees)
     }
@@ -204,15 +204,14 @@ impl Universe {
         let mut promises = self.votes(voters, mine);
         promises.retain(|_, vote| vote.promised == mine.promised);
         promises.insert(self.notary.me, mine);
-        if !self.is_quorum(voters, |voter| promises.contains_key(&voter)) {
+        if !self.is_quorum(voters, |voter| promises.contains_key(voter)) {
             return None;
         }
         let mut earlier: Vec<_> = promises.values().filter_map(|vote| vote.accepted.as_ref()).collect();
         earlier.sort_by(|a, b| acceptor::by_ballot(b, a));
-        let is_given_up =
-            |voter: PeerName| heirs.contains_key(&voter) || !self.ring.owners().contains(&voter);
+        let is_given_up = |voter: &PeerName| heirs.contains_key(voter) || !self.ring.owners().contains(voter);
         for Accepted { value, .. } in earlier {
-            let may_have_accepted = |voter: PeerName| match promises.get(&voter) {
+            let may_have_accepted = |voter: &PeerName| match promises.get(voter) {
                 Some(vote) => vote.accepted.as_ref().is_some_and(|accepted| accepted.value == *value),
                 None => !is_given_up(voter),
             };
@@ -220,9 +219,9 @@ impl Universe {
                 return self.may_accept(value).then(|| value.clone());
             }
             // A voter that is given up may have completed its majority.
-            let is_possible = |voter| may_have_accepted(voter) || is_given_up(voter);
+            let is_possible = |voter: &PeerName| may_have_accepted(voter) || is_given_up(voter);
             if self.is_quorum(&voters_of(value), is_possible)
-                && self.is_quorum(&voters_of(value), |voter| promises.contains_key(&voter))
+                && self.is_quorum(&voters_of(value), |voter| promises.contains_key(voter))
                 && self.may_accept(value)
             {
                 return Some(value.clone());
@@ -232,7 +231,7 @@ impl Universe {
     }
 
     fn next_checkpoint(&self, heirs: &Heirs) -> Checkpoint {
-        let is_forced = !is_majority(&self.present_voters(), |voter| self.presence.reaches(voter));
+        let is_forced = !is_majority(&self.present_voters(), |voter| self.presence.reaches(*voter));
         let mut checkpoint =
             self.ring.checkpoint(self.epoch() + if is_forced { FORCED_EPOCHS } else { 1 }, heirs);
         let earlier = self.ring.base().removed.iter().copied().chain(self.ring.heirs().clone());
@@ -247,7 +246,7 @@ impl Universe {
         let agreeing = self.opinions.iter().filter(|(_, it)| it.stance.vote.accepted.as_ref() == Some(mine));
         let signatures: BTreeMap<_, _> =
             agreeing.filter_map(|(by, it)| Some((*by, it.stance.approval?))).collect();
-        let is_chosen = self.is_quorum(&voters_of(&mine.value), |voter| signatures.contains_key(&voter));
+        let is_chosen = self.is_quorum(&voters_of(&mine.value), |voter| signatures.contains_key(voter));
         is_chosen.then(|| SignedCheckpoint {
             checkpoint: mine.value.clone(),
             signatures,
@@ -272,8 +271,8 @@ fn voters_of(checkpoint: &Checkpoint) -> Vec<PeerName> {
 }
 
 /// Returns true if most of the `peers` agree, or if there are none.
-fn is_majority(peers: &[PeerName], agrees: impl Fn(PeerName) -> bool) -> bool {
-    peers.is_empty() || peers.iter().filter(|peer| agrees(**peer)).count() >= majority(peers.len())
+fn is_majority(peers: &[PeerName], agrees: impl Fn(&PeerName) -> bool) -> bool {
+    peers.is_empty() || peers.iter().filter(|peer| agrees(peer)).count() >= majority(peers.len())
 }
 
 /// Returns the highest round that the vote contains.
