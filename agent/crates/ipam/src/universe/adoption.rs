@@ -126,14 +126,13 @@ impl Universe {
             return None;
         }
         let staying: BTreeSet<PeerName> = signed.checkpoint.owners.iter().map(|owner| owner.name).collect();
-        let has_signed = |peer: PeerName| signed.signatures.contains_key(&peer);
-        let missing = self.missing_voters(has_signed, |peer| !staying.contains(&peer));
-        if missing.is_some() || !self.presence.is_steady() || has_signed(self.notary.me) {
+        let has_signed = |peer: &PeerName| signed.signatures.contains_key(peer);
+        let missing = self.missing_voters(has_signed, |peer| !staying.contains(peer));
+        if missing.is_some() || !self.presence.is_steady() || has_signed(&self.notary.me) {
             return missing;
         }
         let mut losers = self.ring.losers(next);
-        losers
-            .retain(|peer| !self.presence.was_away(*peer) && !has_signed(*peer) && !self.has_yielded(*peer));
+        losers.retain(|peer| !self.presence.was_away(*peer) && !has_signed(peer) && !self.has_yielded(*peer));
         (!losers.is_empty()).then_some(losers)
     }
 
@@ -141,22 +140,22 @@ impl Universe {
     /// they are the oldest of the owners that it knows, as far as these are left.
     pub(super) fn missing_voters(
         &self,
-        has_signed: impl Fn(PeerName) -> bool,
-        is_dropped: impl Fn(PeerName) -> bool,
+        has_signed: impl Fn(&PeerName) -> bool,
+        is_dropped: impl Fn(&PeerName) -> bool,
     ) -> Option<BTreeSet<PeerName>> {
         let me = self.notary.me;
         let mut owners = self.ring.by_age();
-        let is_gone = |peer: PeerName| is_dropped(peer) && self.presence.is_away(peer);
+        let is_gone = |peer: &PeerName| is_dropped(peer) && self.presence.is_away(*peer);
         // With fewer known voters left, others that this peer does not know may have completed the majority.
-        let knows_all = owners.iter().take(VOTERS).filter(|peer| !is_gone(**peer)).count() == VOTERS;
-        owners.retain(|peer| !is_gone(*peer));
-        let abstains = |peer: PeerName| match (is_dropped(peer), has_signed(peer)) {
-            (true, has_signed) => has_signed || self.has_yielded(peer),
-            (false, has_signed) => !has_signed && peer == me && !knows_all && self.has_yielded(me),
+        let knows_all = owners.iter().take(VOTERS).filter(|peer| !is_gone(peer)).count() == VOTERS;
+        owners.retain(|peer| !is_gone(peer));
+        let abstains = |peer: &PeerName| match (is_dropped(peer), has_signed(peer)) {
+            (true, has_signed) => has_signed || self.has_yielded(*peer),
+            (false, has_signed) => !has_signed && *peer == me && !knows_all && self.has_yielded(me),
         };
-        let voting = |group: &[PeerName]| group.iter().copied().filter(|peer| !abstains(*peer)).collect();
+        let voting = |group: &[PeerName]| group.iter().copied().filter(|peer| !abstains(peer)).collect();
         let voters: Vec<PeerName> = owners.chunks(VOTERS).map(voting).find(|it: &Vec<_>| !it.is_empty())?;
-        let missing: BTreeSet<PeerName> = voters.iter().copied().filter(|peer| !has_signed(*peer)).collect();
+        let missing: BTreeSet<PeerName> = voters.iter().copied().filter(|peer| !has_signed(peer)).collect();
         (voters.len() - missing.len() < majority(voters.len())).then_some(missing)
     }
 

@@ -119,16 +119,17 @@ impl Universe {
         if self.presence.is_away(peer) && heirs_of(self.ring.heirs(), heir).last() != Some(peer) {
             sign(&mut decision);
         }
-        let (requested, has_signed) = (self.requested(), |by| decision.acknowledged.contains_key(&by));
-        let is_dropped = |owner: PeerName| owner == peer || requested.contains_key(&owner);
-        let staying: Vec<_> = owners.iter().filter(|owner| !is_dropped(**owner)).collect();
-        let signed = staying.iter().filter(|owner| has_signed(***owner)).count();
+        let (requested, has_signed) =
+            (self.requested(), |by: &PeerName| decision.acknowledged.contains_key(by));
+        let is_dropped = |owner: &PeerName| *owner == peer || requested.contains_key(owner);
+        let staying: Vec<_> = owners.iter().filter(|owner| !is_dropped(owner)).collect();
+        let signed = staying.iter().filter(|owner| has_signed(owner)).count();
         if !self.presence.reaches(peer) {
             let needed = majority(staying.len()).min(staying.len()).min(MAX_REQUIRED_SIGNATURES);
             decision.in_force |= self.presence.is_away(peer) && signed >= needed;
         } else if !decision.in_force {
             let may_have_been_away = !self.presence.is_steady() || self.presence.was_away(peer);
-            let is_proven = (has_signed(peer) && signed > 0)
+            let is_proven = (has_signed(&peer) && signed > 0)
                 || (may_have_been_away && self.missing_voters(has_signed, is_dropped).is_none());
             decision.in_force = is_proven.then_some(true)?;
         }
