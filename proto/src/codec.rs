@@ -27,16 +27,16 @@
 //!
 //! A list that exceeds one frame is sent in several frames: see [`encode`]. Only this module uses bincode (docs/adr/0003).
 
+mod kind;
 mod limits;
 mod split;
 
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
+pub use self::kind::Kind;
 pub use self::split::encode;
 
-use crate::peer::query::MAX_PART;
-use crate::peer::tunnel::{MAX_FLIGHT, MAX_TUNNEL_BODY};
 use crate::peer::{Hello, Message, Refusal, SUPPORTED_VERSIONS, WireVersion};
 
 /// Length of a frame's header in bytes: payload length and kind.
@@ -56,185 +56,6 @@ const MAX_PAYLOAD: usize = 4 * MIB + KIB;
 
 /// A larger buffer is freed when it is empty. Otherwise each link would keep the memory of its largest frame.
 const KEPT_BUFFER: usize = 32 * KIB;
-
-/// The type of a payload.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub enum Kind {
-    /// [`Message::Hello`].
-    Hello,
-    /// [`Message::Refusal`].
-    Refusal,
-    /// [`Message::Topology`].
-    Topology,
-    /// [`Message::Digest`].
-    Digest,
-    /// [`Message::RecordRequest`].
-    RecordRequest,
-    /// [`Message::Ipam`].
-    Ipam,
-    /// [`Message::Directed`].
-    Directed,
-    /// [`Message::Terms`].
-    Terms,
-    /// [`Message::Warning`].
-    Warning,
-    /// [`Message::Offer`].
-    Offer,
-    /// [`Message::Routed`].
-    Routed,
-    /// [`Message::Handshake`].
-    Handshake,
-    /// [`Message::VxlanSource`].
-    VxlanSource,
-    /// [`Message::PodAddresses`].
-    PodAddresses,
-    /// [`Message::Query`].
-    Query,
-}
-
-impl Kind {
-    /// Every kind, ordered by number.
-    pub const ALL: [Self; 15] = [
-        Self::Hello,
-        Self::Refusal,
-        Self::Topology,
-        Self::Digest,
-        Self::RecordRequest,
-        Self::Ipam,
-        Self::Directed,
-        Self::Terms,
-        Self::Warning,
-        Self::Offer,
-        Self::Routed,
-        Self::Handshake,
-        Self::VxlanSource,
-        Self::PodAddresses,
-        Self::Query,
-    ];
-
-    /// Returns the number on the wire. It is never changed or used again.
-    #[must_use]
-    pub const fn number(self) -> u16 {
-        match self {
-            Self::Hello => 1,
-            Self::Refusal => 2,
-            Self::Topology => 3,
-            Self::Digest => 4,
-            Self::RecordRequest => 5,
-            Self::Ipam => 6,
-            Self::Directed => 7,
-            Self::Terms => 8,
-            Self::Warning => 9,
-            Self::Offer => 10,
-            Self::Routed => 11,
-            Self::Handshake => 12,
-            Self::VxlanSource => 13,
-            Self::PodAddresses => 14,
-            Self::Query => 15,
-        }
-    }
-
-    /// Returns the kind with this number. `None` if it is unknown.
-    #[must_use]
-    pub fn from_number(number: u16) -> Option<Self> {
-        Self::ALL.into_iter().find(|kind| kind.number() == number)
-    }
-
-    /// Returns the name in lower case, as in errors and in names of golden files.
-    #[must_use]
-    pub const fn name(self) -> &'static str {
-        match self {
-            Self::Hello => "hello",
-            Self::Refusal => "refusal",
-            Self::Topology => "topology",
-            Self::Digest => "digest",
-            Self::RecordRequest => "want",
-            Self::Ipam => "ipam",
-            Self::Directed => "directed",
-            Self::Warning => "warning",
-            Self::Terms => "terms",
-            Self::Offer => "offer",
-            Self::Routed => "routed",
-            Self::Handshake => "handshake",
-            Self::VxlanSource => "vxlan_source",
-            Self::PodAddresses => "pod_addresses",
-            Self::Query => "query",
-        }
-    }
-
-    /// Returns the longest accepted payload in bytes.
-    ///
-    /// * `hello`: fixed fields and a nickname of 253 bytes take less than 400.
-    /// * `refusal`, `warning`: a code and [`MAX_REFUSAL_TEXT`].
-    /// * `topology`: one record with 1,024 links takes up to 29 KiB.
-    /// * `digest`: 26 bytes per peer.
-    /// * `want`: 6 bytes per peer, for as many peers as a digest can contain.
-    /// * `ipam`: the most donations take 2.1 MiB (135 bytes each). 1,100 removals with all signatures fit into the rest.
-    /// * `directed`: a grant of space contains the giver's whole state.
-    /// * `terms`, `offer`, `vxlan_source`: a few small numbers.
-    /// * `routed`, `handshake`: the longest body or flight, and names or numbers.
-    /// * `pod_addresses`: the most pods with the longest names take 16 KiB, the most receivers 6 KiB.
-    /// * `query`: the longest part of an answer, and numbers.
-    #[must_use]
-    pub const fn max_payload(self) -> usize {
-        match self {
-            Self::Hello => KIB,
-            Self::Refusal | Self::Warning => MAX_REFUSAL_TEXT + 16,
-            Self::Topology | Self::Digest => MIB,
-            Self::RecordRequest => 256 * KIB,
-            Self::Ipam => 4 * MIB,
-            Self::Directed => MAX_PAYLOAD,
-            Self::Terms | Self::Offer | Self::VxlanSource => 64,
-            Self::Routed => MAX_TUNNEL_BODY + 32,
-            Self::Handshake => MAX_FLIGHT + 32,
-            Self::PodAddresses => 24 * KIB,
-            Self::Query => MAX_PART + 64,
-        }
-    }
-
-    /// Returns whether the layout is the same in every version. Only such kinds are read before the version is known.
-    #[must_use]
-    pub const fn is_frozen(self) -> bool {
-        match self {
-            Self::Hello | Self::Refusal => true,
-            Self::Topology
-            | Self::Digest
-            | Self::RecordRequest
-            | Self::Ipam
-            | Self::Directed
-            | Self::Warning
-            | Self::Terms
-            | Self::Offer
-            | Self::Routed
-            | Self::Handshake
-            | Self::VxlanSource
-            | Self::PodAddresses
-            | Self::Query => false,
-        }
-    }
-
-    /// Returns the kind of a message.
-    #[must_use]
-    pub const fn of(message: &Message) -> Self {
-        match message {
-            Message::Hello(_) => Self::Hello,
-            Message::Refusal(_) => Self::Refusal,
-            Message::Topology(_) => Self::Topology,
-            Message::Digest(_) => Self::Digest,
-            Message::RecordRequest(_) => Self::RecordRequest,
-            Message::Ipam(_) => Self::Ipam,
-            Message::Directed(_) => Self::Directed,
-            Message::Warning(_) => Self::Warning,
-            Message::Terms(_) => Self::Terms,
-            Message::Offer(_) => Self::Offer,
-            Message::Routed(_) => Self::Routed,
-            Message::Handshake(_) => Self::Handshake,
-            Message::VxlanSource(_) => Self::VxlanSource,
-            Message::PodAddresses(_) => Self::PodAddresses,
-            Message::Query(_) => Self::Query,
-        }
-    }
-}
 
 /// The reason why a message cannot be encoded. It is always a fault of this program.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -329,23 +150,11 @@ fn encode_frame(message: &Message, version: WireVersion) -> Result<Vec<u8>, Enco
         return Err(EncodeError::Version(version.0));
     }
     let mut frame = vec![0; HEADER_LEN];
-    match message {
-        Message::Hello(hello) => append(&mut frame, kind, hello),
-        Message::Refusal(refusal) => append(&mut frame, kind, &shortened(refusal)),
-        Message::Topology(records) => append(&mut frame, kind, records),
-        Message::Digest(digest) => append(&mut frame, kind, digest),
-        Message::RecordRequest(names) => append(&mut frame, kind, names),
-        Message::Ipam(state) => append(&mut frame, kind, &**state),
-        Message::Directed(directed) => append(&mut frame, kind, directed),
-        Message::Warning(warning) => append(&mut frame, kind, &shortened(warning)),
-        Message::Terms(terms) => append(&mut frame, kind, terms),
-        Message::Offer(offer) => append(&mut frame, kind, offer),
-        Message::Routed(routed) => append(&mut frame, kind, routed),
-        Message::Handshake(handshake) => append(&mut frame, kind, handshake),
-        Message::VxlanSource(source) => append(&mut frame, kind, source),
-        Message::PodAddresses(announcement) => append(&mut frame, kind, announcement),
-        Message::Query(query) => append(&mut frame, kind, query),
-    }?;
+    if let Message::Refusal(refusal) | Message::Warning(refusal) = message {
+        append(&mut frame, kind, &shortened(refusal))?;
+    } else {
+        kind::append_payload(&mut frame, message)?;
+    }
     let len = frame.len() - HEADER_LEN;
     let announced = u32::try_from(len).ok().filter(|_| len <= kind.max_payload());
     let announced = announced.ok_or(EncodeError::TooLong { kind, len })?;
@@ -366,23 +175,7 @@ pub fn decode(kind: Kind, version: WireVersion, payload: &[u8]) -> Result<Messag
         let (len, max) = (payload.len(), kind.max_payload());
         return Err(DecodeError::TooLong { kind: kind.number(), len, max });
     }
-    let message = match kind {
-        Kind::Hello => Message::Hello(whole(kind, payload)?),
-        Kind::Refusal => Message::Refusal(whole(kind, payload)?),
-        Kind::Topology => Message::Topology(whole(kind, payload)?),
-        Kind::Digest => Message::Digest(whole(kind, payload)?),
-        Kind::RecordRequest => Message::RecordRequest(whole(kind, payload)?),
-        Kind::Ipam => Message::Ipam(whole(kind, payload)?),
-        Kind::Directed => Message::Directed(whole(kind, payload)?),
-        Kind::Warning => Message::Warning(whole(kind, payload)?),
-        Kind::Terms => Message::Terms(whole(kind, payload)?),
-        Kind::Offer => Message::Offer(whole(kind, payload)?),
-        Kind::Routed => Message::Routed(whole(kind, payload)?),
-        Kind::Handshake => Message::Handshake(whole(kind, payload)?),
-        Kind::VxlanSource => Message::VxlanSource(whole(kind, payload)?),
-        Kind::PodAddresses => Message::PodAddresses(whole(kind, payload)?),
-        Kind::Query => Message::Query(whole(kind, payload)?),
-    };
+    let message = kind::read_payload(kind, payload)?;
     limits::check_counts(&message)?;
     Ok(message)
 }

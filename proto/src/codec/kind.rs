@@ -1,0 +1,93 @@
+//! The table of the kinds of messages.
+
+use super::{DecodeError, EncodeError, KIB, MAX_PAYLOAD, MAX_REFUSAL_TEXT, MIB, append, whole};
+use crate::peer::Message;
+use crate::peer::query::MAX_PART;
+use crate::peer::tunnel::{MAX_FLIGHT, MAX_TUNNEL_BODY};
+
+/// Defines [`Kind`]. A row has the variant of [`Message`], the number, the name and the longest payload.
+macro_rules! kinds {
+    ($($kind:ident = $number:literal, $name:literal, $max_payload:expr;)+) => {
+        /// The type of a payload.
+        #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+        pub enum Kind {
+            $(#[doc = concat!("[`Message::", stringify!($kind), "`].")] $kind,)+
+        }
+
+        impl Kind {
+            /// Every kind, ordered by number.
+            pub const ALL: [Self; [$($number),+].len()] = [$(Self::$kind),+];
+
+            /// Returns the number on the wire. It is never changed or used again.
+            #[must_use]
+            pub const fn number(self) -> u16 {
+                match self { $(Self::$kind => $number,)+ }
+            }
+
+            /// Returns the name in lower case, as in errors and in names of golden files.
+            #[must_use]
+            pub const fn name(self) -> &'static str {
+                match self { $(Self::$kind => $name,)+ }
+            }
+
+            /// Returns the longest accepted payload in bytes.
+            #[must_use]
+            pub const fn max_payload(self) -> usize {
+                match self { $(Self::$kind => $max_payload,)+ }
+            }
+
+            /// Returns the kind of a message.
+            #[must_use]
+            pub const fn of(message: &Message) -> Self {
+                match message { $(Message::$kind(_) => Self::$kind,)+ }
+            }
+        }
+
+        pub(super) fn append_payload(frame: &mut Vec<u8>, message: &Message) -> Result<(), EncodeError> {
+            match message { $(Message::$kind(value) => append(frame, Kind::$kind, value),)+ }
+        }
+
+        pub(super) fn read_payload(kind: Kind, payload: &[u8]) -> Result<Message, DecodeError> {
+            Ok(match kind { $(Kind::$kind => Message::$kind(whole(kind, payload)?),)+ })
+        }
+    };
+}
+
+kinds! {
+    // Fixed fields and a nickname of 253 bytes take less than 400.
+    Hello = 1, "hello", KIB;
+    Refusal = 2, "refusal", MAX_REFUSAL_TEXT + 16;
+    // One record with 1,024 links takes up to 29 KiB.
+    Topology = 3, "topology", MIB;
+    // 26 bytes per peer.
+    Digest = 4, "digest", MIB;
+    // 6 bytes per peer, for as many peers as a digest can contain.
+    RecordRequest = 5, "want", 256 * KIB;
+    // The most donations take 2.1 MiB (135 bytes each). 1,100 removals with all signatures fit into the rest.
+    Ipam = 6, "ipam", 4 * MIB;
+    // A grant of space contains the giver's whole state.
+    Directed = 7, "directed", MAX_PAYLOAD;
+    Terms = 8, "terms", 64;
+    Warning = 9, "warning", MAX_REFUSAL_TEXT + 16;
+    Offer = 10, "offer", 64;
+    Routed = 11, "routed", MAX_TUNNEL_BODY + 32;
+    Handshake = 12, "handshake", MAX_FLIGHT + 32;
+    VxlanSource = 13, "vxlan_source", 64;
+    // The most pods with the longest names take 16 KiB, the most receivers 6 KiB.
+    PodAddresses = 14, "pod_addresses", 24 * KIB;
+    Query = 15, "query", MAX_PART + 64;
+}
+
+impl Kind {
+    /// Returns the kind with this number. `None` if it is unknown.
+    #[must_use]
+    pub fn from_number(number: u16) -> Option<Self> {
+        Self::ALL.into_iter().find(|kind| kind.number() == number)
+    }
+
+    /// Returns whether the layout is the same in every version. Only such kinds are read before the version is known.
+    #[must_use]
+    pub const fn is_frozen(self) -> bool {
+        matches!(self, Self::Hello | Self::Refusal)
+    }
+}
