@@ -116,7 +116,6 @@ pub struct Encapsulator {
     segment: usize,
     records: usize,
     traffic_class: u8,
-    max_records: usize,
     bundle: Bundle,
     udp_run: Option<UdpRun>,
 }
@@ -178,7 +177,6 @@ impl Encapsulator {
             segment: 0,
             records: 0,
             traffic_class: 0,
-            max_records: MAX_RECORDS,
             bundle,
             udp_run: None,
         }
@@ -269,11 +267,6 @@ impl Encapsulator {
         self.transmit_batches(out);
         self.udp_run = None;
         closed
-    }
-
-    /// Enables or disables batches of more than one record.
-    pub const fn set_segmentation(&mut self, enabled: bool) {
-        self.max_records = if enabled { MAX_RECORDS } else { 1 };
     }
 
     fn push_segments(
@@ -369,7 +362,7 @@ impl Encapsulator {
         out: &mut impl Transmit,
     ) {
         let datagram_len = plaintext.len() + params.overhead();
-        let fits = self.records < self.max_records
+        let fits = self.records < MAX_RECORDS
             && self.len + datagram_len <= MAX_BATCH_LEN
             && datagram_len <= self.segment;
         if self.records > 0 && !fits {
@@ -387,7 +380,7 @@ impl Encapsulator {
         self.records += 1;
         // After a shorter record, no other may follow in the same batch.
         if datagram_len < self.segment
-            || self.records == self.max_records
+            || self.records == MAX_RECORDS
             || self.len + self.segment > MAX_BATCH_LEN
         {
             self.end_batch(out);
