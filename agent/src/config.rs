@@ -19,11 +19,10 @@ use std::str::FromStr;
 
 use clap::{ArgAction, Args, ValueEnum};
 use weave_proto::peer::UniverseId;
+use weave_proto::ports::{DEFAULT_PORT, SLEEVE_PORT, VXLAN_PORT};
 use weave_proto::{Cidr, Nickname};
 
-use crate::dataplane::sleeve;
 use crate::net::ForwardAccept;
-use crate::net::names::VXLAN_PORT;
 use crate::peer::{JoinToken, TokenError};
 use crate::text::{self, MAX_SETTINGS_MIB, trim};
 
@@ -35,8 +34,6 @@ pub use tunnels::TunnelSettings;
 use values::{parse_lenient_switch, parse_switch, parse_trimmed};
 pub use weave_topology::Target;
 
-/// The UDP port of Weave Net's control plane.
-pub const DEFAULT_PORT: u16 = 6783;
 /// The directory of the sockets.
 pub const DEFAULT_RUN_DIR: &str = "/run/weave";
 /// The directory of the state that must survive a reboot.
@@ -211,7 +208,7 @@ pub struct NodeSettings {
     pub no_masquerade: Option<Networks>,
 
     /// What to do when another firewall drops forwarded packets
-    #[arg(long, value_name = "WHEN", default_value = "auto")]
+    #[arg(long, value_name = "WHEN", default_value = "auto", value_parser = values::forward_accept())]
     pub forward_accept: ForwardAccept,
 }
 
@@ -502,7 +499,7 @@ fn parse_range(text: &str) -> Result<Cidr, String> {
 
 pub(crate) fn parse_port(text: &str) -> Result<NonZeroU16, String> {
     match trim(text).parse::<NonZeroU16>() {
-        Ok(port) if [VXLAN_PORT, sleeve::PORT].contains(&port.get()) => {
+        Ok(port) if [VXLAN_PORT, SLEEVE_PORT].contains(&port.get()) => {
             Err(format!("packets of pods use UDP {port}: choose another port, such as {DEFAULT_PORT}"))
         }
         Ok(port) => Ok(port),

@@ -18,11 +18,12 @@ use std::fmt;
 use std::path::Path;
 
 use aws_lc_rs::digest::{SHA256, digest};
-use aws_lc_rs::rand::SystemRandom;
 use aws_lc_rs::signature::{ED25519, Ed25519KeyPair, KeyPair, UnparsedPublicKey};
 use serde::{Deserialize, Serialize};
 use weave_proto::peer::ipam::Signature;
 use weave_proto::{PeerKey, PeerName, PeerUid};
+
+use crate::random::random_bytes;
 
 /// The file with the firmware's number of this machine. Only root can read it.
 const PRODUCT_UUID: &str = "/sys/class/dmi/id/product_uuid";
@@ -32,9 +33,6 @@ const MACHINE_ID: &str = "/etc/machine-id";
 /// Why the identity cannot be created or read.
 #[derive(Debug, thiserror::Error)]
 pub enum IdentityError {
-    /// The system has no random numbers.
-    #[error("cannot create an identity: the system has no random numbers")]
-    Random,
     /// The stored bytes are not a key.
     #[error("the stored identity is not an Ed25519 key")]
     Malformed,
@@ -52,12 +50,9 @@ impl Identity {
     /// Creates a new key pair.
     ///
     /// # Errors
-    /// Returns an error if the system has no random numbers.
+    /// Returns an error if the key algorithm refuses the seed.
     pub fn generate(uid: PeerUid) -> Result<Self, IdentityError> {
-        let mut seed = [0; 32];
-        aws_lc_rs::rand::SecureRandom::fill(&SystemRandom::new(), &mut seed)
-            .map_err(|_| IdentityError::Random)?;
-        Self::from_seed(seed, uid)
+        Self::from_seed(random_bytes(), uid)
     }
 
     /// Derives the key pair from `seed`.

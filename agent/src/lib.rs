@@ -41,10 +41,12 @@ pub mod launch;
 pub mod legacy;
 mod listen;
 pub mod net;
+pub mod notes;
 pub mod peer;
 pub mod policy;
 pub mod problems;
 pub mod queries;
+mod random;
 mod recorder;
 #[cfg(test)]
 #[path = "../../tests/releases/mod.rs"]
@@ -53,7 +55,11 @@ pub mod render;
 pub mod store;
 pub mod task;
 mod text;
+mod time;
 pub mod trace;
 
 /// Receives the newest status document. The event loop publishes it.
 pub type StatusReceiver = tokio::sync::watch::Receiver<std::sync::Arc<weave_proto::local::status::Status>>;
+
+/// The version of the programs.
+pub const VERSION: &str = env!("CARGO_PKG_VERSION");

@@ -8,16 +8,15 @@
 //! All readers use this list, so they agree. A new kind of problem needs a function here and a [`ProblemKind`].
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::time::Duration;
 
 use weave_proto::PeerName;
 use weave_proto::local::status::{
     ConnectionState, ConnectionStatus, MethodStatus, NodeStatus, Problem, ProblemKind, Status,
 };
 
-use crate::cli::logging::timestamp;
 use crate::firewall::DropReason;
 use crate::peer::NO_ANSWER;
+use crate::time::timestamp;
 
 /// Maximum number of objects that a problem names. The detailed views of `weave status` list all.
 const MAX_NAMED: usize = 5;
@@ -177,11 +176,8 @@ struct Affected {
 /// Lists the objects with their reasons. `since` is the time of the first one.
 fn listed(affected: &[(&Affected, u64)], since: u64) -> String {
     let text = |(Affected { object, reason }, began): &(&Affected, u64)| {
-        let later = if *began > since + SAME_TIME {
-            format!("since {}", timestamp(Duration::from_secs(*began)))
-        } else {
-            String::new()
-        };
+        let later =
+            if *began > since + SAME_TIME { format!("since {}", timestamp(*began)) } else { String::new() };
         let notes: Vec<&str> = [later.as_str(), reason].into_iter().filter(|note| !note.is_empty()).collect();
         match (object.as_str(), notes.join(", ")) {
             ("", notes) => notes,

@@ -9,7 +9,6 @@ use std::collections::BTreeMap;
 use std::fmt::Write as _;
 use std::net::IpAddr;
 use std::sync::Arc;
-use std::time::Duration;
 
 use serde_json::Value;
 use weave_proto::local::status::{
@@ -19,7 +18,7 @@ use weave_proto::local::status::{
 };
 use weave_proto::{Cidr, Nickname, PeerName};
 
-use crate::cli::logging::timestamp;
+use crate::time::timestamp;
 pub(crate) use table::Table;
 use table::clean;
 
@@ -157,7 +156,7 @@ fn problems(status: &Status) -> String {
         let since = if *since <= status.started_at {
             "since the agent started".to_owned()
         } else {
-            format!("since {} UTC", timestamp(Duration::from_secs(*since)))
+            format!("since {} UTC", timestamp(*since))
         };
         let detail = detail.iter().map(|detail| format!(": {detail}"));
         let remedy = remedy.iter().map(|remedy| format!("; next: {remedy}"));

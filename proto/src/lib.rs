@@ -5,6 +5,7 @@
 //! * [`peer`]: the messages between agents;
 //! * [`codec`]: frames, wire versions and limits;
 //! * [`local`]: JSON between the CNI shim or the command line tool and the agent of the same node;
+//! * [`ports`]: where an agent listens;
 //! * [`Backoff`]: the delays after which a failed exchange is repeated.
 //!
 //! Decoders limit the length of their input, and reject bytes after its end. Constructors check values: a [`Cidr`] has no
@@ -17,6 +18,7 @@ pub mod codec;
 pub mod local;
 pub mod name;
 pub mod peer;
+pub mod ports;
 
 pub use addr::{AddressRange, Cidr, CidrError};
 pub use backoff::Backoff;

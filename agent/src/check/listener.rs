@@ -17,8 +17,8 @@ use tokio::time::timeout;
 use weave_proto::local::control::{Failure, FailureCode};
 
 use super::outcome::ConnectionError;
-use super::random;
 use super::schedule::CONNECTION_TIMEOUT;
+use crate::random::random_bytes;
 use crate::task::{self, Task};
 
 /// The most ports that are open at a time. During a check, other agents open 20 per second. If a firewall drops the connections, each
@@ -57,7 +57,7 @@ impl ProbePorts {
             Failure::new(FailureCode::Internal, format!("its agent cannot open a port on {address}: {error}"))
         };
         let (port, listener) = listen().map_err(failed)?;
-        let token = format!("{:0TOKEN_LEN$x}", u128::from_ne_bytes(random()?));
+        let token = format!("{:0TOKEN_LEN$x}", u128::from_ne_bytes(random_bytes()));
         let expected = token.clone().into_bytes();
         open.push(task::spawn("test port", async move {
             // If this fails, the other node reports it.

@@ -113,7 +113,7 @@ impl Checker {
         let source = Source {
             address: own_address(&status)?,
             mtu: status.node.mtu.unwrap_or(ping::SMALL),
-            packet: TestPacket::random()?,
+            packet: TestPacket::random(),
         };
         drop(status);
         let encrypted = targets.iter().filter(|target| target.must_encrypt()).count();
@@ -211,14 +211,6 @@ struct Source {
     /// The largest packet that a pod of this node can send, in bytes.
     mtu: u32,
     packet: TestPacket,
-}
-
-/// Returns random bytes.
-pub(crate) fn random<const N: usize>() -> Result<[u8; N], Failure> {
-    let mut bytes = [0; N];
-    let failed = |_| Failure::new(FailureCode::Internal, "its system has no random numbers");
-    aws_lc_rs::rand::fill(&mut bytes).map_err(failed)?;
-    Ok(bytes)
 }
 
 /// Returns this node's own address in the overlay.

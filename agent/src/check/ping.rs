@@ -20,11 +20,10 @@ use rustix::net::{AddressFamily, RecvFlags, SendFlags, SocketFlags, SocketType, 
 use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
 use tokio::time::timeout_at;
-use weave_proto::local::control::Failure;
 
-use super::random;
 use super::schedule::REPLY_TIMEOUT;
 use crate::dataplane::sys;
+use crate::random::random_bytes;
 
 /// Size of a small test packet in bytes.
 pub(super) const SMALL: u32 = 92;
@@ -46,8 +45,8 @@ pub(super) struct TestPacket {
 }
 
 impl TestPacket {
-    pub(super) fn random() -> Result<Self, Failure> {
-        Ok(Self { run: random()?, filler: random()? })
+    pub(super) fn random() -> Self {
+        Self { run: random_bytes(), filler: random_bytes() }
     }
 
     /// Returns the last bytes of each packet, as the kernel loads them.

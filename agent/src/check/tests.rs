@@ -211,7 +211,7 @@ fn readable_packet_is_found_on_outer_devices_only() {
         }
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
         runtime.block_on(async {
-            let packet = TestPacket::random().unwrap();
+            let packet = TestPacket::random();
             let watch = WireWatch::open(packet).unwrap();
             let local = Pinger::open(Ipv4Addr::LOCALHOST, Ipv4Addr::LOCALHOST).unwrap();
             assert!(local.ping(&packet, 1, 9000).await);

@@ -10,8 +10,9 @@ use weave_proto::local::control::{PeerAnswer, PeerQuery};
 use weave_proto::peer::Query;
 
 use super::client::AgentClient;
-use super::{CommandError, Exit, Terminal, VERSION, check};
-use crate::event_loop::status_publisher::unix_time;
+use super::{CommandError, Exit, Terminal, check};
+use crate::VERSION;
+use crate::time::unix_time;
 
 /// Seconds for the answer of a peer. The status of a large mesh takes one or two.
 const ANSWER_TIMEOUT: u32 = 15;

@@ -7,15 +7,16 @@ use weave_proto::Cidr;
 use weave_proto::local::control::{PeerAnswer, PeerQuery};
 use weave_proto::local::status::Status;
 use weave_proto::peer::Query;
+use weave_proto::ports::DEFAULT_PORT;
 
 use super::args::{CniDirs, JsonArgs};
 use super::client::{AgentClient, ClientError};
 use super::{Backend, CommandError, Exit, Terminal};
-use crate::config::{DEFAULT_DATA_DIR, DEFAULT_PORT, DEFAULT_RANGE, parse_port};
+use crate::config::{DEFAULT_DATA_DIR, DEFAULT_RANGE, parse_port};
 use crate::doctor::{Finding, Node, PeerClock, Severity};
-use crate::event_loop::status_publisher::unix_time;
 use crate::legacy::LegacyPaths;
 use crate::render;
+use crate::time::unix_time;
 
 /// How many peers are asked for their time. With this node, they have a majority against two wrong clocks.
 const CLOCK_PEERS: u32 = 4;

@@ -11,8 +11,8 @@
 mod recent;
 
 use std::fmt::{self, Write as _};
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+use jiff::Timestamp;
 use serde_json::{Map, Value, json};
 use tracing::field::{Field, Visit};
 use tracing::span::{Attributes, Id, Record};
@@ -133,7 +133,7 @@ where
                 fields.values.extend(kept.0.iter().cloned());
             }
         }
-        let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+        let now = Timestamp::try_from(std::time::SystemTime::now()).unwrap_or_default();
         let metadata = event.metadata();
         let line = match self.format {
             LogFormat::Text => text_line(now, *metadata.level(), module_name(metadata.target()), &fields),
@@ -192,7 +192,7 @@ impl Visit for Fields {
     }
 }
 
-fn text_line(now: Duration, level: Level, module: &str, fields: &Fields) -> String {
+fn text_line(now: Timestamp, level: Level, module: &str, fields: &Fields) -> String {
     // Weave Net's levels have four letters.
     let level = match level {
         Level::ERROR => "ERRO",
@@ -201,8 +201,8 @@ fn text_line(now: Duration, level: Level, module: &str, fields: &Fields) -> Stri
         Level::DEBUG => "DEBU",
         Level::TRACE => "TRAC",
     };
-    let (time, micros) = (timestamp(now), now.subsec_micros());
-    let mut line = format!("{level}: {time}.{micros:06} [{module}] {}", escaped(&fields.message));
+    let time = now.strftime("%Y/%m/%d %H:%M:%S%.6f");
+    let mut line = format!("{level}: {time} [{module}] {}", escaped(&fields.message));
     for (name, value) in &fields.values {
         let text = value.as_str().map_or_else(|| value.to_string(), quoted_if_needed);
         let _ = write!(line, " {name}={text}");
@@ -211,17 +211,14 @@ fn text_line(now: Duration, level: Level, module: &str, fields: &Fields) -> Stri
     line
 }
 
-fn json_line(now: Duration, level: Level, module: &str, fields: Fields) -> String {
-    let (year, month, day) = date(now);
-    let (hour, minute, second) = time(now);
-    let micros = now.subsec_micros();
+fn json_line(now: Timestamp, level: Level, module: &str, fields: Fields) -> String {
     // The event's own fields come first. Fields of spans do not replace them.
     let mut values = Map::new();
     for (name, value) in fields.values {
         values.entry(name).or_insert(value);
     }
     let line = json!({
-        "time": format!("{year:04}-{month:02}-{day:02}T{hour:02}:{minute:02}:{second:02}.{micros:06}Z"),
+        "time": format!("{now:.6}"),
         "level": level.as_str().to_ascii_lowercase(),
         "module": module,
         // An earlier release has this name for the module.
@@ -252,38 +249,6 @@ fn quoted_if_needed(text: &str) -> String {
     } else {
         format!("\"{}\"", escaped(&text.replace('\\', "\\\\").replace('"', "\\\"")))
     }
-}
-
-/// Returns date and time in UTC, as in Weave Net's log: `2026/11/21 08:32:28`.
-pub(crate) fn timestamp(since_1970: Duration) -> String {
-    let (year, month, day) = date(since_1970);
-    let (hour, minute, second) = time(since_1970);
-    format!("{year:04}/{month:02}/{day:02} {hour:02}:{minute:02}:{second:02}")
-}
-
-const SECONDS_PER_DAY: u64 = 86_400;
-
-/// Returns hour, minute and second of the day, in UTC.
-const fn time(since_1970: Duration) -> (u64, u64, u64) {
-    let seconds = since_1970.as_secs() % SECONDS_PER_DAY;
-    (seconds / 3600, seconds / 60 % 60, seconds % 60)
-}
-
-/// Returns year, month and day in the Gregorian calendar. Years begin in March, so that the leap day is the last day of a year.
-/// 400 years have 146,097 days.
-const fn date(since_1970: Duration) -> (u64, u64, u64) {
-    const DAYS_FROM_MARCH_0000_TO_1970: u64 = 719_468;
-    const DAYS_PER_ERA: u64 = 146_097;
-    let days = since_1970.as_secs() / SECONDS_PER_DAY + DAYS_FROM_MARCH_0000_TO_1970;
-    let (era, day) = (days / DAYS_PER_ERA, days % DAYS_PER_ERA);
-    // Remove the leap days, so that each year has 365 days.
-    let year = (day - day / 1_460 + day / 36_524 - day / 146_096) / 365;
-    let day_of_year = day - (365 * year + year / 4 - year / 100);
-    // Months from March on have 153 days in five.
-    let month = (5 * day_of_year + 2) / 153;
-    let day_of_month = day_of_year - (153 * month + 2) / 5 + 1;
-    let month_of_year = if month < 10 { month + 3 } else { month - 9 };
-    (era * 400 + year + if month_of_year <= 2 { 1 } else { 0 }, month_of_year, day_of_month)
 }
 
 #[cfg(test)]

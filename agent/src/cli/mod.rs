@@ -43,9 +43,9 @@ use weave_proto::local::control::{Done, Failure, FailureCode, Request};
 use weave_proto::local::status::Status;
 
 use crate::config::{Settings, Target};
-use crate::doctor;
 use crate::legacy::LegacyPaths;
 use crate::render::{self, View};
+use crate::{VERSION, doctor};
 
 pub use args::{Action, CommandLine, Part, command};
 pub use reset::{ResetItem, ResetOutcome, ResetPaths};
@@ -288,9 +288,6 @@ fn perform(
         }
     }
 }
-
-/// The version of this program.
-pub const VERSION: &str = env!("CARGO_PKG_VERSION");
 
 fn launch(mut settings: Settings, given: &str, backend: &impl Backend) -> Result<(), CommandError> {
     let missing = args::variables().into_iter().filter(|name| std::env::var_os(name).is_none());

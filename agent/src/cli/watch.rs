@@ -16,9 +16,8 @@ use rustix::termios::{Winsize, tcgetwinsize};
 use tokio::signal::unix::{SignalKind, signal};
 
 use super::client::ClientError;
-use super::logging::timestamp;
 use super::{CommandError, Terminal};
-use crate::event_loop::status_publisher::unix_time;
+use crate::time::{timestamp, unix_time};
 
 /// What follows the first output in a file or pipe.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -71,9 +70,7 @@ async fn run(
         let text = match (&last, changes) {
             _ if terminal.is_interactive => redrawn(&output, tcgetwinsize(io::stdout()).ok()),
             (Some(last), _) if *last == output => String::new(),
-            (Some(last), Changes::Lines) => {
-                changed_lines(last, &output, &timestamp(Duration::from_secs(unix_time())))
-            }
+            (Some(last), Changes::Lines) => changed_lines(last, &output, &timestamp(unix_time())),
             (None, _) | (_, Changes::Whole) => output.clone(),
         };
         terminal.out.write_all(text.as_bytes())?;

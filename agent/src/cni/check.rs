@@ -25,7 +25,7 @@ use weave_proto::local::cni::{
 use super::link::{FoundLink, find_link, permanent_neighbours};
 use super::pod::PodNetns;
 use super::{AddressAllocator, BridgeInfo, Cni, PortManager, routes};
-use crate::net::{NetError, Netlink};
+use crate::net::{KernelError, Netlink};
 
 /// The pod's interface, as the kernel has it.
 struct PodInterface {
@@ -58,7 +58,7 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
         let (host_end, pod_end) = self
             .with_netlink(move |host| {
                 let pod_end = read_interface(pod.netlink(), &interface, address, gateway)?;
-                Ok::<_, NetError>((find_link(host, &name)?, pod_end))
+                Ok::<_, KernelError>((find_link(host, &name)?, pod_end))
             })
             .await?;
         let host_end = host_end
@@ -191,7 +191,7 @@ fn read_interface(
     name: &str,
     address: IpAddr,
     gateway: Option<IpAddr>,
-) -> Result<Option<PodInterface>, NetError> {
+) -> Result<Option<PodInterface>, KernelError> {
     let Some(link) = find_link(pod, name)? else { return Ok(None) };
     let index = link.index;
     let messages =

@@ -14,7 +14,7 @@ use super::link::{FoundLink, find_link, remove_link};
 use super::pod::PodNetns;
 use super::server::ShimConnection;
 use super::{AddressAllocator, Cni, PortManager, routes};
-use crate::net::{NetError, Netlink};
+use crate::net::{KernelError, Netlink};
 
 /// The attachment to remove.
 #[derive(Debug, Clone, Copy)]
@@ -123,7 +123,7 @@ impl LinkSearch {
         Self { key, begun: request.begun.clone(), boot: boot.to_owned(), names, address }
     }
 
-    fn remove(self, host: &Netlink, pod: Option<&PodNetns>) -> Result<LinkRemoval, NetError> {
+    fn remove(self, host: &Netlink, pod: Option<&PodNetns>) -> Result<LinkRemoval, KernelError> {
         let removal = self.remove_link(host, pod)?;
         // The kernel removes routes with their link, but not the routing rule of a pod with several networks. An error
         // does not matter: without routes the rule has no effect.
@@ -133,7 +133,7 @@ impl LinkSearch {
         Ok(removal)
     }
 
-    fn remove_link(&self, host: &Netlink, pod: Option<&PodNetns>) -> Result<LinkRemoval, NetError> {
+    fn remove_link(&self, host: &Netlink, pod: Option<&PodNetns>) -> Result<LinkRemoval, KernelError> {
         for name in &self.names {
             let Some(link) = find_link(host, name)?.filter(|link| link.is_host_end_of(&self.key)) else {
                 continue;

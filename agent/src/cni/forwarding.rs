@@ -14,7 +14,7 @@ use netlink_packet_route::link::{
     BridgePortState, InfoBridgePort, InfoPortData, LinkAttribute, LinkInfo, LinkMessage, State,
 };
 
-use crate::net::{NetError, Netlink};
+use crate::net::{KernelError, Netlink};
 
 /// Delays between two checks in milliseconds. They last one second in total, because the kernel's work queue runs at
 /// least once per second.
@@ -22,7 +22,7 @@ const CHECK_DELAYS_MS: [u64; 11] = [0, 1, 1, 2, 4, 8, 16, 32, 64, 256, 640];
 
 /// Waits until packets pass in both directions between a bridge and its port. Returns false if they still do not after
 /// a second. Blocks the thread.
-pub(super) fn wait_for_forwarding(host: &Netlink, bridge: &str, port: &str) -> Result<bool, NetError> {
+pub(super) fn wait_for_forwarding(host: &Netlink, bridge: &str, port: &str) -> Result<bool, KernelError> {
     for delay in CHECK_DELAYS_MS {
         std::thread::sleep(Duration::from_millis(delay));
         // The port comes first, because the bridge is ready only after its port.

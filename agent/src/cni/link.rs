@@ -17,7 +17,7 @@ use netlink_packet_route::neighbour::{
 use rustix::io::Errno;
 use weave_proto::local::cni::{AttachmentKey, BootTime};
 
-use crate::net::{ChangeRequest, NetError, Netlink};
+use crate::net::{ChangeRequest, KernelError, Netlink};
 
 /// Longest part of a network's name in an alias. The kernel limits an alias to 255 bytes.
 const MAX_NETWORK_LEN: usize = 64;
@@ -133,12 +133,12 @@ impl From<&LinkMessage> for FoundLink {
 }
 
 /// Returns the link with this name. `None` if there is none.
-pub(super) fn find_link(netlink: &Netlink, name: &str) -> Result<Option<FoundLink>, NetError> {
+pub(super) fn find_link(netlink: &Netlink, name: &str) -> Result<Option<FoundLink>, KernelError> {
     Ok(netlink.link(name)?.as_ref().map(FoundLink::from))
 }
 
 /// Returns the node's ends of all pods' links.
-pub(super) fn links_with_alias(host: &Netlink) -> Result<Vec<FoundLink>, NetError> {
+pub(super) fn links_with_alias(host: &Netlink) -> Result<Vec<FoundLink>, KernelError> {
     let messages = host.list_objects("links", RouteNetlinkMessage::GetLink(LinkMessage::default()))?;
     let links = messages.iter().filter_map(|message| match message {
         RouteNetlinkMessage::NewLink(link) => Some(FoundLink::from(link)),
@@ -148,7 +148,7 @@ pub(super) fn links_with_alias(host: &Netlink) -> Result<Vec<FoundLink>, NetErro
 }
 
 /// Removes a link with both ends. Succeeds if it no longer exists.
-pub(super) fn remove_link(netlink: &Netlink, link: &FoundLink) -> Result<(), NetError> {
+pub(super) fn remove_link(netlink: &Netlink, link: &FoundLink) -> Result<(), KernelError> {
     let mut message = LinkMessage::default();
     message.header.index = link.index;
     let step = ChangeRequest::modify(
@@ -162,7 +162,7 @@ pub(super) fn remove_link(netlink: &Netlink, link: &FoundLink) -> Result<(), Net
 }
 
 /// Removes the link `name` if it belongs to the attachment.
-pub(super) fn remove_host_end(host: &Netlink, name: &str, key: &AttachmentKey) -> Result<(), NetError> {
+pub(super) fn remove_host_end(host: &Netlink, name: &str, key: &AttachmentKey) -> Result<(), KernelError> {
     match find_link(host, name)? {
         Some(link) if link.is_host_end_of(key) => remove_link(host, &link),
         Some(_) | None => Ok(()),
@@ -178,7 +178,7 @@ pub(super) struct Neighbour {
 }
 
 /// Returns the permanent neighbour entries of all links.
-pub(super) fn permanent_neighbours(netlink: &Netlink) -> Result<Vec<Neighbour>, NetError> {
+pub(super) fn permanent_neighbours(netlink: &Netlink) -> Result<Vec<Neighbour>, KernelError> {
     let request = RouteNetlinkMessage::GetNeighbour(NeighbourMessage::default());
     let messages = netlink.list_objects("neighbours", request)?;
     Ok(messages

@@ -29,7 +29,7 @@ use weave_proto::local::cni::{AttachmentKey, BootTime, CniError, DATA_DIR, Error
 
 use self::locks::KeyLocks;
 use self::records::Records;
-use crate::net::{NetError, Netlink};
+use crate::net::{KernelError, Netlink};
 
 mod add;
 mod check;
@@ -135,8 +135,8 @@ impl From<AddressError> for CniError {
     }
 }
 
-impl From<NetError> for CniError {
-    fn from(error: NetError) -> Self {
+impl From<KernelError> for CniError {
+    fn from(error: KernelError) -> Self {
         Self::new(ErrorCode::Kernel, error.to_string())
     }
 }
@@ -217,7 +217,7 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
     }
 
     /// Runs `work` in a thread for blocking calls, with a new netlink socket of the node's namespace.
-    async fn with_netlink<T: Send + 'static, E: Send + 'static + From<NetError>>(
+    async fn with_netlink<T: Send + 'static, E: Send + 'static + From<KernelError>>(
         &self,
         work: impl FnOnce(&Netlink) -> Result<T, E> + Send + 'static,
     ) -> Result<T, E> {

@@ -26,7 +26,7 @@ use weave_proto::local::cni::{AttachmentKey, BootTime, Route};
 
 use super::link::{LinkAlias, remove_host_end};
 use super::routes;
-use crate::net::{ChangeRequest, NetError, Netlink};
+use crate::net::{ChangeRequest, KernelError, Netlink};
 
 /// The smallest MTU of a link with IPv6 (RFC 8200 section 5).
 const IPV6_MIN_MTU: u32 = 1280;
@@ -84,11 +84,11 @@ pub(super) enum CreateError {
     HostNameTaken,
     /// A link of the pod has the same name.
     PodNameTaken,
-    Kernel(NetError),
+    Kernel(KernelError),
 }
 
-impl From<NetError> for CreateError {
-    fn from(error: NetError) -> Self {
+impl From<KernelError> for CreateError {
+    fn from(error: KernelError) -> Self {
         Self::Kernel(error)
     }
 }
@@ -180,10 +180,13 @@ fn arp_notify() -> LinkAttribute {
 
 /// Configures the pod's interface: address, state, the gateway's neighbour entry, and routes. Returns the routes in the
 /// main table. These are fewer than planned if the pod has other networks. After an error the caller removes the link.
-pub(super) fn configure(pod: &PodNetns, plan: &PodPlan) -> Result<Vec<Route>, NetError> {
+pub(super) fn configure(pod: &PodNetns, plan: &PodPlan) -> Result<Vec<Route>, KernelError> {
     let (name, gateway) = (&plan.interface, plan.gateway);
     let Some(link) = pod.netlink.link(name)? else {
-        return Err(NetError::Step { step: format!("find {name} in the pod"), error: Errno::NODEV.into() });
+        return Err(KernelError::Step {
+            step: format!("find {name} in the pod"),
+            error: Errno::NODEV.into(),
+        });
     };
     let index = link.header.index;
     let existing = routes::list(&pod.netlink)?;

@@ -31,7 +31,7 @@ use weave_proto::local::cni::Route;
 use super::is_attached_interface;
 use super::plan::{additional_routes, default_destination};
 use super::pod::{PodPlan, family};
-use crate::net::{ChangeRequest, NetError, Netlink, errno};
+use crate::net::{ChangeRequest, KernelError, Netlink, errno};
 
 /// The number of an interface's own routing table is this plus the interface's index. Operators and other plugins use
 /// much lower numbers.
@@ -56,7 +56,7 @@ pub(super) struct RoutePlan {
 }
 
 /// Returns the unicast routes of all tables of a pod.
-pub(super) fn list(pod: &Netlink) -> Result<Vec<FoundRoute>, NetError> {
+pub(super) fn list(pod: &Netlink) -> Result<Vec<FoundRoute>, KernelError> {
     let request = RouteNetlinkMessage::GetRoute(RouteMessage::default());
     Ok(pod.list_objects("the pod's routes", request)?.iter().filter_map(parse).collect())
 }
@@ -114,13 +114,13 @@ pub(super) fn plan(plan: &PodPlan, index: u32, existing: Vec<FoundRoute>) -> Rou
 }
 
 /// Removes the rule for packets from an address. Returns an error if there is no such rule.
-pub(super) fn remove_rule(pod: &Netlink, address: IpAddr) -> Result<(), NetError> {
+pub(super) fn remove_rule(pod: &Netlink, address: IpAddr) -> Result<(), KernelError> {
     let step = format!("remove the routing rule for packets from {address}");
     pod.apply(vec![ChangeRequest::modify(step, RouteNetlinkMessage::DelRule(rule_from(address)))])
 }
 
 /// Returns the index of the interface by which the pod sends packets from `from` to `to`. `None` without a route.
-pub(super) fn output_interface(pod: &Netlink, from: IpAddr, to: IpAddr) -> Result<Option<u32>, NetError> {
+pub(super) fn output_interface(pod: &Netlink, from: IpAddr, to: IpAddr) -> Result<Option<u32>, KernelError> {
     let mut request = RouteMessage::default();
     request.header.address_family = family(to);
     request.header.destination_prefix_length = family_bits(to);
@@ -130,7 +130,7 @@ pub(super) fn output_interface(pod: &Netlink, from: IpAddr, to: IpAddr) -> Resul
         Ok(RouteNetlinkMessage::NewRoute(route)) => Ok(interface(&route)),
         Ok(_) => Ok(None),
         Err(error) if matches!(errno(&error), Some(Errno::NETUNREACH | Errno::HOSTUNREACH)) => Ok(None),
-        Err(error) => Err(NetError::Step { step: format!("look up the pod's route to {to}"), error }),
+        Err(error) => Err(KernelError::Step { step: format!("look up the pod's route to {to}"), error }),
     }
 }
 

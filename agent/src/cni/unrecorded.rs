@@ -13,10 +13,10 @@ use weave_proto::local::cni::{AttachmentKey, BootTime, PodPort};
 use super::link::{FoundLink, find_link, links_with_alias, permanent_neighbours};
 use super::records::Record;
 use crate::net::names::VXLAN;
-use crate::net::{NetError, Netlink};
+use crate::net::{KernelError, Netlink};
 
 /// Returns a record for each pod on this node that is not in `known`.
-pub(crate) fn unrecorded(known: &BTreeSet<AttachmentKey>) -> Result<Vec<Record>, NetError> {
+pub(crate) fn unrecorded(known: &BTreeSet<AttachmentKey>) -> Result<Vec<Record>, KernelError> {
     let host = Netlink::open_route()?;
     let neighbours = permanent_neighbours(&host)?.into_iter();
     let addresses: BTreeMap<u32, IpAddr> = neighbours.map(|one| (one.link, one.address)).collect();
@@ -33,7 +33,7 @@ pub(crate) fn unrecorded(known: &BTreeSet<AttachmentKey>) -> Result<Vec<Record>,
 
 /// Returns the peer that created this node's VXLAN device: its name is the device's MAC address. `None` without a
 /// device.
-pub(crate) fn former_peer() -> Result<Option<PeerName>, NetError> {
+pub(crate) fn former_peer() -> Result<Option<PeerName>, KernelError> {
     let device = find_link(&Netlink::open_route()?, VXLAN)?;
     Ok(device.and_then(|link| link.mac).map(PeerName::from_bits))
 }

@@ -3,6 +3,9 @@
 use std::convert::Infallible;
 use std::path::PathBuf;
 
+use clap::builder::{PossibleValue, PossibleValuesParser, TypedValueParser};
+
+use crate::net::ForwardAccept;
 use crate::text::trim;
 
 /// Parses a switch. Refuses unknown words, for switches that a typo must not turn on.
@@ -41,4 +44,12 @@ pub(super) fn parse_host_name(text: &str) -> Result<String, Infallible> {
 /// Parses a value without the blanks around it.
 pub(crate) fn parse_trimmed<T: std::str::FromStr>(text: &str) -> Result<T, T::Err> {
     trim(text).parse()
+}
+
+/// Returns the parser of `--forward-accept`.
+pub(super) fn forward_accept() -> impl TypedValueParser<Value = ForwardAccept> {
+    let auto = "Add accept rules to the iptables FORWARD chain if a probe shows that they are needed";
+    let names = [("auto", auto), ("never", "Change nothing and warn")];
+    PossibleValuesParser::new(names.map(|(name, help)| PossibleValue::new(name).help(help)))
+        .map(|name| if name == "auto" { ForwardAccept::Auto } else { ForwardAccept::Never })
 }

@@ -40,10 +40,9 @@ use weave_proto::Cidr;
 use weave_proto::local::status::{self, Status};
 
 pub use self::clock::PeerClock;
-use crate::config::DEFAULT_PORT;
-use crate::dataplane::sleeve;
+use weave_proto::ports::{DEFAULT_PORT, SLEEVE_PORT, VXLAN_PORT};
+
 use crate::legacy::LegacyPaths;
-use crate::net::names::VXLAN_PORT;
 
 /// The node to examine.
 #[derive(Debug)]
@@ -70,8 +69,8 @@ impl Node {
     /// Returns the agent's UDP ports: control, VXLAN and encrypted packets.
     fn ports(&self) -> Vec<RangeInclusive<u16>> {
         match self.control_port {
-            DEFAULT_PORT => vec![DEFAULT_PORT..=sleeve::PORT],
-            other => vec![other..=other, VXLAN_PORT..=sleeve::PORT],
+            DEFAULT_PORT => vec![DEFAULT_PORT..=SLEEVE_PORT],
+            other => vec![other..=other, VXLAN_PORT..=SLEEVE_PORT],
         }
     }
 

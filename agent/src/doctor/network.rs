@@ -5,13 +5,14 @@ use std::net::{Ipv4Addr, UdpSocket};
 
 use netlink_sys::protocols::NETLINK_NETFILTER;
 use weave_proto::local::status::{ProblemKind, Status};
+use weave_proto::ports::VXLAN_PORT;
 
 use super::{Finding, Node};
 use crate::check::outcome::MTU_TOLERANCE;
 use crate::firewall::foreign::{self, ForeignChain};
 use crate::legacy;
 use crate::net::overlap::{self, Overlap, OverlappingRoute};
-use crate::net::{self, NetError, Netlink, names};
+use crate::net::{self, KernelError, Netlink, names};
 
 pub(super) fn ports(node: &Node) -> Vec<Finding> {
     const CHECK: &str = "ports";
@@ -27,7 +28,7 @@ pub(super) fn ports(node: &Node) -> Vec<Finding> {
         bound.is_err_and(|error| error.kind() == ErrorKind::AddrInUse)
     };
     // The agent's own VXLAN device stays when the agent stops, and keeps its port.
-    let is_own = |port: u16| port == names::VXLAN_PORT && links.iter().any(|it| it == names::VXLAN);
+    let is_own = |port: u16| port == VXLAN_PORT && links.iter().any(|it| it == names::VXLAN);
     let taken = node.ports().into_iter().flatten().filter(|&port| !is_own(port) && is_taken(port));
     let found: Vec<_> = taken
         .map(|port| {
@@ -70,8 +71,8 @@ pub(super) fn range(node: &Node) -> Vec<Finding> {
     }
 }
 
-fn open_netfilter() -> Result<Netlink, NetError> {
-    Netlink::open(NETLINK_NETFILTER).map_err(|error| NetError::Socket { what: "netfilter netlink", error })
+fn open_netfilter() -> Result<Netlink, KernelError> {
+    Netlink::open(NETLINK_NETFILTER).map_err(|error| KernelError::Socket { what: "netfilter netlink", error })
 }
 
 /// The problems of a running agent that a firewall can cause.

@@ -9,15 +9,16 @@ use std::sync::Arc;
 
 use tokio::sync::{mpsc, oneshot, watch};
 use weave_ipam::{Answer, Request, RequestError};
+use weave_proto::PeerName;
 use weave_proto::peer::{Hello, Message};
-use weave_router::{NodeSnapshot, Output, StoreOp};
+use weave_router::{NodeSnapshot, Output, QueryId, StoreOp};
 use weave_topology::{LinkId, Target};
 
-use super::{Done, EventLoopError, Input, Notes, ReplySender};
+use super::{Done, EventLoopError, Input, ReplySender};
 use crate::dataplane::driver::DriverCommand;
+use crate::notes::Notes;
 use crate::peer::PeerNet;
 use crate::peer::send_queue::SendQueue;
-use crate::queries::QueryEvent;
 use crate::store::{RETRY_INTERVAL, Store, StoreError};
 use crate::task;
 
@@ -29,6 +30,27 @@ pub enum Effect {
     Reply(ReplySender, Box<Result<Answer, RequestError>>),
     /// Confirms that all changes before this one are on the disk.
     Ack(Done),
+}
+
+/// An event of a query that this agent should answer.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum QueryEvent {
+    /// It has arrived.
+    Received {
+        /// The asking peer.
+        from: PeerName,
+        /// Its number for the query.
+        id: QueryId,
+        /// A [`Query`] in JSON.
+        text: String,
+    },
+    /// Nobody waits for the answer any more.
+    Ended {
+        /// The asking peer.
+        from: PeerName,
+        /// Its number for the query.
+        id: QueryId,
+    },
 }
 
 /// Carries out effects.

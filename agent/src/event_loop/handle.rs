@@ -7,11 +7,12 @@ use tokio::sync::{mpsc, oneshot};
 use weave_ipam::{Answer, Request, RequestError};
 use weave_proto::PeerName;
 use weave_proto::local::control::{Failure, FailureCode};
-use weave_proto::peer::{PodAddress, Query};
+use weave_proto::peer::Query;
 use weave_router::{QueryId, QueryResult, Question};
 use weave_topology::Target;
 
 use super::{Done, Input};
+use crate::random::random_bytes;
 
 /// Sends inputs to the event loop. Cheap to clone.
 #[derive(Clone)]
@@ -90,13 +91,6 @@ impl EventLoopHandle {
         self.submit(|done| Input::Forget { targets, done }).await
     }
 
-    /// Announces new pods of this node to all peers, so that they know the addresses before the API server reports them. The
-    /// announcement may be lost.
-    pub fn announce_pods(&self, pods: Vec<PodAddress>) {
-        // If the queue is full, the peers learn the addresses from the API server.
-        let _ = self.inputs.try_send(Input::AnnouncePods(pods));
-    }
-
     /// Asks a peer, possibly this one. `timeout` limits the time until the whole answer is here. Returns the answer in JSON.
     /// Dropping the future cancels the work.
     ///
@@ -106,10 +100,7 @@ impl EventLoopHandle {
         let internal = |error: String| Failure::new(FailureCode::Internal, error);
         let text = serde_json::to_string(query).map_err(|error| internal(error.to_string()))?;
         let (caller, answer) = oneshot::channel();
-        let mut id = [0; 8];
-        aws_lc_rs::rand::fill(&mut id)
-            .map_err(|_| internal("the system has no random numbers".to_owned()))?;
-        let id = QueryId(u64::from_ne_bytes(id));
+        let id = QueryId(u64::from_ne_bytes(random_bytes()));
         let max_answer = query.max_answer();
         let input = Input::Ask(Question { id, peer, text, timeout, max_answer }, caller);
         let stopping = || internal(EventLoopError::Stopping.to_string());
@@ -121,12 +112,6 @@ impl EventLoopHandle {
     pub async fn answer(&self, from: PeerName, id: QueryId, result: QueryResult) {
         // Fails only if the agent is stopping.
         let _ = self.inputs.send(Input::Answer { from, id, result }).await;
-    }
-
-    /// Requests a status update after a change in another module.
-    pub fn refresh(&self) {
-        // If the queue is full, its inputs cause an update anyway.
-        let _ = self.inputs.try_send(Input::Refresh);
     }
 
     /// Requests the agent to stop.

@@ -19,7 +19,6 @@
 mod executor;
 mod handle;
 mod log;
-mod notes;
 pub mod status_publisher;
 
 use std::collections::BTreeMap;
@@ -36,11 +35,8 @@ use crate::dataplane::driver::DriverEvent;
 use crate::peer::PeerEvent;
 use crate::recorder::recorder;
 
-pub use executor::{Effect, Executor, run_executor};
+pub use executor::{Effect, Executor, QueryEvent, run_executor};
 pub use handle::{EventLoopError, EventLoopHandle};
-pub use notes::{
-    BLOCKING_TOPICS, FULL_BRIDGE, MEMBERSHIP, MISSING_POLICIES, Notes, REFUSED_RULES, UNWRITTEN_CONFLIST,
-};
 pub use status_publisher::{StaticStatus, StatusReceiver};
 
 /// Limit of inputs per turn. A burst of requests fits in one turn and shares one commit.
@@ -104,8 +100,6 @@ pub enum Input {
     },
     /// Requests all allocations of this node.
     List(oneshot::Sender<Vec<weave_ipam::Allocation>>),
-    /// Announces new pods to all peers.
-    AnnouncePods(Vec<PodAddress>),
     /// Another module has changed something that the status shows.
     Refresh,
 }
@@ -119,6 +113,8 @@ pub struct Inbox {
     pub events: mpsc::Receiver<PeerEvent>,
     /// Reports of the data plane.
     pub reports: mpsc::UnboundedReceiver<DriverEvent>,
+    /// New pods of this node. They are announced, so that all peers know them before the API server reports them.
+    pub new_pods: mpsc::Receiver<Vec<PodAddress>>,
 }
 
 /// Owns the router and the callers that wait for answers.
@@ -175,6 +171,8 @@ impl EventLoop {
                 }
                 Some(taken) = self.inbox.events.recv() => event = Some(taken),
                 Some(taken) = self.inbox.reports.recv() => report = Some(taken),
+                Some(pods) = self.inbox.new_pods.recv() => self.router.announce_pods(pods, Instant::now()),
+                Ok(()) = self.status.notes.changed() => self.status.mark_changed(),
                 () = sleep_until(wake) => {}
             }
             let now = Instant::now();
@@ -237,7 +235,6 @@ impl EventLoop {
             Input::Answer { from, id, result } => self.router.answer(from, id, result, now),
             // Sending fails only if the caller has gone.
             Input::List(caller) => drop(caller.send(self.router.ipam().allocations().cloned().collect())),
-            Input::AnnouncePods(pods) => self.router.announce_pods(pods, now),
             Input::Refresh => self.status.mark_changed(),
         }
     }

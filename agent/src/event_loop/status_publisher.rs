@@ -5,17 +5,19 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, Instant};
 
 use tokio::sync::watch;
 use weave_proto::local::status::{EncryptionStatus, NodeStatus, RouterStatus, Status};
 use weave_router::Router;
 use weave_topology::LinkLists;
 
-use super::{BLOCKING_TOPICS, FIGURES_INTERVAL, STATUS_COST_FACTOR, STATUS_INTERVAL};
+use super::{FIGURES_INTERVAL, STATUS_COST_FACTOR, STATUS_INTERVAL};
 pub use crate::StatusReceiver;
 use crate::dataplane::driver::DataplaneStats;
+use crate::notes::BLOCKING_TOPICS;
 use crate::problems::ProblemTracker;
+use crate::time::unix_time;
 
 /// The part of the status that never changes while the agent runs.
 #[derive(Debug, Clone)]
@@ -37,7 +39,7 @@ pub struct StatusPublisher {
     base: Status,
     fixed: StaticStatus,
     node: watch::Receiver<NodeStatus>,
-    notes: watch::Receiver<BTreeMap<&'static str, String>>,
+    pub(super) notes: watch::Receiver<BTreeMap<&'static str, String>>,
     status: watch::Sender<Arc<Status>>,
     changed: bool,
     figures_changed: bool,
@@ -47,11 +49,6 @@ pub struct StatusPublisher {
     stats: Option<DataplaneStats>,
     links: LinkLists,
     problems: ProblemTracker,
-}
-
-/// Returns the seconds since 1970.
-pub(crate) fn unix_time() -> u64 {
-    SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_secs())
 }
 
 impl StatusPublisher {
@@ -177,7 +174,7 @@ impl StatusPublisher {
         let attached = router.ipam().allocations().filter(|allocation| allocation.port.is_some());
         node.pods =
             attached.map(|allocation| &allocation.key.container).collect::<BTreeSet<_>>().len() as u64;
-        let mut notes = self.notes.borrow_and_update().clone();
+        let mut notes = self.notes.borrow().clone();
         let ipam = router.ipam_status(now);
         let mut waiting_for = Vec::new();
         if !ipam.ready {

@@ -37,7 +37,7 @@ async fn a_request_waits_for_one_portion_of_a_flood() {
         let message = Message::VxlanSource(VxlanSource { addr: Ipv4Addr::LOCALHOST.into() });
         reports.send(DriverEvent::Link(link.link, message)).unwrap();
     }
-    let inbox = Inbox { inputs: requests, events: happened, reports: reported };
+    let inbox = Inbox { inputs: requests, events: happened, reports: reported, new_pods: mpsc::channel(1).1 };
     let event_loop = EventLoop::new(router(&me, &[]), inbox, effects, mpsc::channel(1).0, publisher(&me).0);
     let _running = task::spawn("event_loop", event_loop.run());
 
@@ -99,7 +99,8 @@ async fn announced_pods_are_sent_and_received_through_the_event_loop() {
         IpAddr::V6(address) => panic!("{address} is not in the range"),
     };
     let (own, other) = (owned_by(me.name()), owned_by(src));
-    let inbox = Inbox { inputs: requests, events: happened, reports: reported };
+    let (attached, new_pods) = mpsc::channel(1);
+    let inbox = Inbox { inputs: requests, events: happened, reports: reported, new_pods };
     let event_loop = EventLoop::new(router, inbox, effects, pods, publisher(&me).0);
     let _running = task::spawn("event_loop", event_loop.run());
 
@@ -112,7 +113,6 @@ async fn announced_pods_are_sent_and_received_through_the_event_loop() {
     assert_eq!(announced.recv().await, Some(other));
     assert!(announced.try_recv().is_err());
 
-    let handle = EventLoopHandle::new(inputs, mpsc::channel(1).0);
     let is_announcement = |effect: &Effect| {
         let Effect::Output(Output::Send { message: Message::PodAddresses(sent), .. }) = effect else {
             return false;
@@ -123,7 +123,7 @@ async fn announced_pods_are_sent_and_received_through_the_event_loop() {
     let deadline = Instant::now() + Duration::from_secs(10);
     loop {
         assert!(Instant::now() < deadline, "the pod is not announced");
-        handle.announce_pods(vec![own.clone()]);
+        let _ = attached.try_send(vec![own.clone()]);
         let batch = tokio::time::timeout(Duration::from_millis(20), performed.recv()).await;
         if batch.is_ok_and(|batch| batch.unwrap().iter().any(is_announcement)) {
             break;

@@ -19,7 +19,7 @@ use netlink_sys::protocols::NETLINK_NETFILTER;
 use rustix::io::Errno;
 use weave_nftables::Message;
 
-use super::observe::GENERIC;
+use crate::net::netlink::FAMILY_HEADER;
 use crate::net::{Netlink, attributes, errno};
 
 const CONNTRACK: u16 = 1 << 8;
@@ -127,7 +127,7 @@ pub(crate) fn translated_destination(
         });
     });
     let entry = Netlink::open(NETLINK_NETFILTER).ok()?.get(&request.finish()).ok()?;
-    let replies = tuple(entry.payload.get(GENERIC..)?, TUPLE_REPLY)?;
+    let replies = tuple(entry.attributes(), TUPLE_REPLY)?;
     let translated = SocketAddrV4::new(replies.source, replies.source_port);
     (translated != destination).then_some(translated)
 }
@@ -166,7 +166,8 @@ pub(crate) fn set_label(
 /// Requests a list of entries, and calls `on_entry` with the attributes of each. There can be a million of them.
 fn for_each_entry(netfilter: &Netlink, request: &[u8], mut on_entry: impl FnMut(&[u8])) -> io::Result<()> {
     // Connections that begin or end meanwhile do not interrupt the list.
-    netfilter.for_each_reply(request, |_, payload| on_entry(payload.get(GENERIC..).unwrap_or_default()))?;
+    netfilter
+        .for_each_reply(request, |_, payload| on_entry(payload.get(FAMILY_HEADER..).unwrap_or_default()))?;
     Ok(())
 }
 

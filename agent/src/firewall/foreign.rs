@@ -14,16 +14,13 @@ use std::io;
 use std::ops::RangeInclusive;
 use std::process::{Command, Stdio};
 
-use netlink_packet_core::{NLM_F_DUMP, NLM_F_REQUEST};
-use rustix::io::Errno;
-use weave_nftables::{Batch, Family, Field, Message, Object, Rule, kind};
+use weave_nftables::{Batch, Family, Field, Object, Rule, kind};
 use weave_proto::Cidr;
 
 use super::elements::{POLICY_TABLE, TABLE};
-use super::legacy;
-use super::observe::{GENERIC, GET};
+use super::{legacy, nftables};
 use crate::net::names::BRIDGE;
-use crate::net::{NetError, Netlink, attributes, errno};
+use crate::net::{KernelError, Netlink, attributes};
 
 /// The pods' ports, in the syntax of iptables.
 const PORTS: &str = "vethwe+";
@@ -132,7 +129,7 @@ impl fmt::Display for ForeignChain {
 }
 
 /// Returns the chains of other programs that forwarded packets pass, in stable order.
-pub(crate) fn forward_chains(netfilter: &Netlink) -> Result<Vec<ForeignChain>, NetError> {
+pub(crate) fn forward_chains(netfilter: &Netlink) -> Result<Vec<ForeignChain>, KernelError> {
     let mut chains = nftables_chains(netfilter, FORWARD)?;
     chains.extend(ForeignChain::find_legacy());
     chains.sort();
@@ -140,23 +137,19 @@ pub(crate) fn forward_chains(netfilter: &Netlink) -> Result<Vec<ForeignChain>, N
 }
 
 /// Returns the chains of other programs that packets to this node pass, in stable order.
-pub(crate) fn input_chains(netfilter: &Netlink) -> Result<Vec<ForeignChain>, NetError> {
+pub(crate) fn input_chains(netfilter: &Netlink) -> Result<Vec<ForeignChain>, KernelError> {
     let mut chains = nftables_chains(netfilter, INPUT)?;
     chains.extend(ForeignChain::find_legacy_input());
     chains.sort();
     Ok(chains)
 }
 
-fn nftables_chains(netfilter: &Netlink, hook: u32) -> Result<Vec<ForeignChain>, NetError> {
+fn nftables_chains(netfilter: &Netlink, hook: u32) -> Result<Vec<ForeignChain>, KernelError> {
     let mut chains = Vec::new();
     for family in FAMILIES {
-        let request = Message::new(kind::CHAIN + GET, NLM_F_REQUEST | NLM_F_DUMP, family.number()).finish();
-        let replies =
-            netfilter.dump(&request).map_err(|error| NetError::Observe { what: "nftables chains", error })?;
-        for reply in replies.iter().filter(|reply| reply.kind == kind::CHAIN) {
-            let list = reply.payload.get(GENERIC..).unwrap_or_default();
+        for chain in nftables::list(netfilter, kind::CHAIN, family, &[])? {
             let is_foreign = |chain: &ForeignChain| ![TABLE, POLICY_TABLE].contains(&chain.table.as_str());
-            chains.extend(chain_of_hook(hook, family.name(), list).filter(is_foreign));
+            chains.extend(chain_of_hook(hook, family.name(), &chain.attributes).filter(is_foreign));
         }
     }
     Ok(chains)
@@ -234,23 +227,10 @@ fn accept_rules() -> impl Iterator<Item = (String, Object)> {
 
 /// Returns the rules in FORWARD with the agent's comment.
 fn our_rules(netfilter: &Netlink) -> io::Result<Vec<Object>> {
-    let mut request = Message::new(kind::RULE + GET, NLM_F_REQUEST | NLM_F_DUMP, Family::Ipv4.number());
-    request.text(1, IPTABLES.0);
-    request.text(2, IPTABLES.1);
-    let replies = match netfilter.dump(&request.finish()) {
-        Err(error) if errno(&error) == Some(Errno::NOENT) => return Ok(Vec::new()),
-        other => other?,
-    };
-    let rules = replies.into_iter().map(|reply| Object {
-        family: Family::Ipv4.number(),
-        kind: reply.kind,
-        attributes: reply.payload.get(GENERIC..).unwrap_or_default().to_vec(),
-    });
-    let is_ours = |rule: &Object| {
-        let is_marked = rule.attributes.windows(COMMENT.len()).any(|bytes| bytes == COMMENT.as_bytes());
-        is_marked && rule.kind == kind::RULE && (rule.text(1), rule.name()) == IPTABLES
-    };
-    Ok(rules.filter(is_ours).collect())
+    let mut rules = nftables::list(netfilter, kind::RULE, Family::Ipv4, &[IPTABLES.0, IPTABLES.1])
+        .map_err(io::Error::other)?;
+    rules.retain(|rule| rule.attributes.windows(COMMENT.len()).any(|bytes| bytes == COMMENT.as_bytes()));
+    Ok(rules)
 }
 
 fn accept_legacy() -> io::Result<Vec<String>> {

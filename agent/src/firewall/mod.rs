@@ -25,6 +25,7 @@ pub(crate) mod conntrack;
 pub mod elements;
 pub mod foreign;
 mod legacy;
+pub(crate) mod nftables;
 pub mod observe;
 mod received;
 pub(crate) mod recorded;
@@ -45,9 +46,10 @@ pub(crate) use render::device;
 pub use render::{DropReason, SkeletonInputs};
 pub use weave_nftables::{Count, Element as RawElement};
 
-use crate::dataplane::sleeve;
+use weave_proto::ports::{SLEEVE_PORT, VXLAN_PORT};
+
 use crate::net::NodeSpec;
-use crate::net::names::{BRIDGE, Mac, VXLAN, VXLAN_PORT, VXLAN6};
+use crate::net::names::{BRIDGE, Mac, VXLAN, VXLAN6};
 
 /// The desired content of the tables.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -135,7 +137,7 @@ fn fixed_elements(inputs: &SkeletonInputs) -> impl Iterator<Item = Element> + us
         Element::Receiver(Mac([0xff; 6])),
         Element::AgentPort(inputs.control_port),
         Element::AgentPort(VXLAN_PORT),
-        Element::AgentPort(sleeve::PORT),
+        Element::AgentPort(SLEEVE_PORT),
     ];
     fixed.into_iter().chain(inputs.http_ports.iter().copied().map(Element::HttpPort))
 }

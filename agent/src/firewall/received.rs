@@ -11,8 +11,8 @@ use weave_proto::PeerName;
 use weave_proto::local::status::PeerTraffic;
 
 use super::elements::TABLE;
-use super::{DropReason, RawElement, Set, observe};
-use crate::net::{NetError, Netlink};
+use super::{DropReason, RawElement, Set, nftables};
+use crate::net::{KernelError, Netlink};
 
 /// The sums by peer.
 #[derive(Debug, Default)]
@@ -24,11 +24,14 @@ pub(crate) struct VxlanTraffic {
 
 impl VxlanTraffic {
     /// Reads the kernel's counts, and returns the sums.
-    pub(crate) fn read(&mut self, netfilter: &Netlink) -> Result<BTreeMap<PeerName, PeerTraffic>, NetError> {
+    pub(crate) fn read(
+        &mut self,
+        netfilter: &Netlink,
+    ) -> Result<BTreeMap<PeerName, PeerTraffic>, KernelError> {
         let mut elements = Vec::new();
         for set in Set::COUNTED {
             let id = SetId { family: set.family(), table: TABLE, set: set.name() };
-            elements.extend(observe::elements(netfilter, id)?.into_iter().map(|element| (set, element)));
+            elements.extend(nftables::elements(netfilter, id)?.into_iter().map(|element| (set, element)));
         }
         self.update(elements);
         Ok(self.sums.clone())

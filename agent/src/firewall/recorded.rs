@@ -9,9 +9,9 @@ use std::time::Duration;
 use weave_nftables::{Family, KeyField, SetId};
 
 use super::elements::TABLE;
-use super::{DropReason, observe};
+use super::{DropReason, nftables};
 use crate::net::names::Mac;
-use crate::net::{NetError, Netlink};
+use crate::net::{KernelError, Netlink};
 
 /// How long an announcement stays, and thus the least time between two of one pod. The agent reads them every second.
 const ANNOUNCEMENT_LIFETIME: Duration = Duration::from_secs(5);
@@ -67,9 +67,9 @@ impl RecordedSet {
     }
 
     /// Returns the port of each element, and the rest of its key.
-    fn read(self, netfilter: &Netlink) -> Result<BTreeMap<String, Vec<u8>>, NetError> {
+    fn read(self, netfilter: &Netlink) -> Result<BTreeMap<String, Vec<u8>>, KernelError> {
         let id = SetId { family: Family::Bridge, table: TABLE, set: self.name() };
-        let elements = observe::elements(netfilter, id)?;
+        let elements = nftables::elements(netfilter, id)?;
         let keys = elements.iter().filter_map(|element| element.key.split_at_checked(NAME_LEN));
         let port = |name| String::from_utf8_lossy(name).trim_end_matches('\0').to_owned();
         Ok(keys.map(|(name, rest)| (port(name), rest.to_vec())).collect())
@@ -77,13 +77,13 @@ impl RecordedSet {
 }
 
 /// Returns the new MAC addresses that pods have announced in the last seconds, by port.
-pub(crate) fn announced_macs(netfilter: &Netlink) -> Result<BTreeMap<String, Mac>, NetError> {
+pub(crate) fn announced_macs(netfilter: &Netlink) -> Result<BTreeMap<String, Mac>, KernelError> {
     let elements = RecordedSet::NewMacs.read(netfilter)?.into_iter();
     Ok(elements.filter_map(|(port, rest)| Some((port, Mac(*rest.first_chunk()?)))).collect())
 }
 
 /// Returns the ports whose packets were dropped for their source address in the last minute.
-pub(crate) fn dropped_ports(netfilter: &Netlink) -> Result<DroppedPorts, NetError> {
+pub(crate) fn dropped_ports(netfilter: &Netlink) -> Result<DroppedPorts, KernelError> {
     let ports = |set: RecordedSet| set.read(netfilter).map(|elements| elements.into_keys().collect());
     Ok(DroppedPorts::from([
         (DropReason::ForgedAddress, ports(RecordedSet::ForgedAddressPorts)?),

@@ -54,13 +54,14 @@ use std::net::IpAddr;
 
 use weave_nftables::{BaseHook, Chain, Field, Hook, Layer, Rule, Table};
 use weave_proto::Cidr;
+use weave_proto::ports::VXLAN_PORT;
 
 use super::block_mask;
 use super::elements::{Family, Set, TABLE};
 use super::recorded::RecordedSet;
 use crate::net::NodeSpec;
 use crate::net::names::{
-    BRIDGE, BRIDGE_GROUP, Mac, PORT_PREFIX, PROBE_ETHERTYPE, TUN, TUNNEL_GROUP, VXLAN, VXLAN_PORT, VXLAN6,
+    BRIDGE, BRIDGE_GROUP, Mac, PORT_PREFIX, PROBE_ETHERTYPE, TUN, TUNNEL_GROUP, VXLAN, VXLAN6,
 };
 
 /// kube-proxy's mark on packets to masquerade (`--iptables-masquerade-bit`, 14 by default).

@@ -20,6 +20,8 @@ use tokio::time::{Instant, sleep, timeout};
 use tower::{BoxError, ServiceBuilder, service_fn};
 use weave_proto::Backoff;
 
+use crate::random::random_bytes;
+
 /// Maximum duration of one request. A slower API server counts as unreachable.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(20);
 /// Maximum time to connect, including TLS.
@@ -289,10 +291,7 @@ where
 
 /// Returns a random duration up to `max`. It spreads the requests of agents that notice an event at the same time.
 pub(super) fn random_delay(max: Duration) -> Duration {
-    let mut bytes = [0; 4];
-    // Without random numbers, the requests are not spread.
-    let _ = aws_lc_rs::rand::fill(&mut bytes);
-    max.mul_f64(f64::from(u32::from_ne_bytes(bytes)) / f64::from(u32::MAX))
+    max.mul_f64(f64::from(u32::from_ne_bytes(random_bytes())) / f64::from(u32::MAX))
 }
 
 #[cfg(test)]

@@ -8,7 +8,8 @@ use weave_proto::peer::ipam::Founding;
 
 use crate::cni::conflist::Conflist;
 use crate::config::Target;
-use crate::event_loop::{EventLoopHandle, Notes, StatusReceiver};
+use crate::event_loop::{EventLoopHandle, StatusReceiver};
+use crate::notes::Notes;
 
 /// Topic of the warning that the API server is unreachable.
 pub(super) const API_SERVER: &str = "API server";

@@ -26,6 +26,7 @@ use super::object_sync::missing;
 use super::universe::{self, Decision, DecisionError, FoundingStep};
 use super::{Cluster, secret, service_range};
 use crate::config::{IpallocInit, Target};
+use crate::random::random_bytes;
 
 /// Mean delay before the steps begin again after a wait for other agents.
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);
@@ -227,7 +228,7 @@ impl Joiner<'_> {
                         if let Some(reason) = secret::reason_to_wait(nodes, &self.cluster.node, since, now) {
                             return Err(JoinError::Wait(reason));
                         }
-                        secret::random().map_err(|error| JoinError::Wait(error.to_owned()))?
+                        secret::random()
                     }
                 };
                 // If another agent is faster, this fails, and the next attempt reads what that agent wrote.
@@ -257,10 +258,7 @@ impl Joiner<'_> {
             FoundingStep::Wait(reason) => return Err(JoinError::Wait(reason)),
             FoundingStep::Found(founders) => founders,
         };
-        let mut nonce = [0; 8];
-        aws_lc_rs::rand::fill(&mut nonce)
-            .map_err(|_| JoinError::Wait("the system has no random numbers".to_owned()))?;
-        let founding = Founding { founders, nonce: u64::from_ne_bytes(nonce) };
+        let founding = Founding { founders, nonce: u64::from_ne_bytes(random_bytes()) };
         api::fill(&api, &found, Decision::new(*range, founding.clone()).content()).await?;
         tracing::info!(name = universe::NAME, "wrote the first split of the range to the ConfigMap");
         Ok(founding)

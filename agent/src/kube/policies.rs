@@ -8,6 +8,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use cluster_policy::{Availability, ClusterPolicyObject};
 use k8s_openapi::api::core::v1::{Namespace, Node, Pod};
 use k8s_openapi::api::networking::v1::NetworkPolicy;
 use kube::{Api, Client, Resource, ResourceExt};
@@ -23,8 +24,7 @@ use super::context::{
 };
 use super::tasks::OUTAGE_GRACE;
 use super::watcher::{ObjectSink, run_watcher};
-use crate::event_loop::Notes;
-use cluster_policy::{Availability, ClusterPolicyObject};
+use crate::notes::Notes;
 
 mod cluster_policy;
 

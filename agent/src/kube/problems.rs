@@ -9,7 +9,7 @@ use super::context::{
     API_SERVER, CLUSTER_NETWORK_POLICIES, NETWORK_POLICIES, OTHER_NETWORK, STALE_POLICIES,
     UNSUPPORTED_POLICIES,
 };
-use crate::event_loop::BLOCKING_TOPICS;
+use crate::notes::BLOCKING_TOPICS;
 use crate::policy::{ENFORCEMENT, UNKNOWN_PODS};
 
 /// A problem that an operator should know, the most important first.

@@ -18,6 +18,7 @@ use serde_json::{Value, json};
 use super::nodes::{self, Nodes};
 use super::universe::some_of;
 use crate::peer::Secrets;
+use crate::random::random_bytes;
 use crate::text::{self, MAX_SETTINGS_MIB};
 
 pub(super) const NAME: &str = "weave-net-secret";
@@ -43,10 +44,8 @@ pub(super) fn content(text: &str) -> Value {
 }
 
 /// Returns a new random secret in the format of the file.
-pub(crate) fn random() -> Result<String, &'static str> {
-    let mut bytes = [0; 32];
-    aws_lc_rs::rand::fill(&mut bytes).map_err(|_| "the system has no random numbers")?;
-    Ok(bytes.iter().map(|byte| format!("{byte:02x}")).chain(["\n".to_owned()]).collect())
+pub(crate) fn random() -> String {
+    random_bytes::<32>().iter().map(|byte| format!("{byte:02x}")).chain(["\n".to_owned()]).collect()
 }
 
 /// Returns why a node without a copy must not fill the Secret yet. `since` is when the Secret was first found empty.
@@ -82,7 +81,7 @@ mod tests {
 
     #[test]
     fn random_secrets_are_strong_and_different() {
-        let (one, other) = (random().unwrap(), random().unwrap());
+        let (one, other) = (random(), random());
         assert_ne!(one, other);
         assert!(Secrets::from_lines(&one, "here").unwrap().warnings().is_empty());
     }

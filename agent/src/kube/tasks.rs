@@ -18,7 +18,8 @@ use super::context::{API_SERVER, AgentContext};
 use super::nodes::{self, Node, Nodes};
 use super::watcher::ObjectCache;
 use crate::config::Target;
-use crate::event_loop::{MEMBERSHIP, StatusReceiver, UNWRITTEN_CONFLIST};
+use crate::event_loop::StatusReceiver;
+use crate::notes::{MEMBERSHIP, UNWRITTEN_CONFLIST};
 
 /// Interval between checks of the conflist. A node without it starts no pods.
 const CONFLIST_INTERVAL: Duration = Duration::from_secs(10);

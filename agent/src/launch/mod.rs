@@ -183,12 +183,12 @@ impl Agent {
 
         let former = lost_pods::find(&settings, &store, &mut loaded)?;
         let founding = joined.as_ref().and_then(|joined| joined.founding.clone());
-        let mut wiring = Wiring::new(&settings, loaded, founding, &secrets)?;
+        let (mut wiring, parts) = Wiring::new(&settings, loaded, founding, &secrets)?;
         wiring.is_member.send_replace(joined.as_ref().is_none_or(|joined| !joined.is_unregistered));
-        let peers = wiring.bind_peers(&settings, secrets).await?;
+        let peers = wiring.bind_peers(&settings, secrets, parts.tunnel).await?;
         let presence = store.presence();
-        wiring.spawn_policies(&settings)?;
-        wiring.spawn_event_loop(store, peers, node.clone());
+        wiring.spawn_policies(&settings, parts.announced)?;
+        wiring.spawn_event_loop(store, peers, node.clone(), parts.event_loop);
         wiring.spawn_node_sync(&settings, node.clone(), presence)?;
         let inviter = wiring.inviter(&settings);
         wiring.spawn_sockets(&settings, node, control, inviter.clone())?;

@@ -13,9 +13,10 @@ use weave_proto::local::status::{NodeStatus, PeerTraffic};
 use weave_router::NodeSnapshot;
 
 use crate::cni::records::external_ports;
-use crate::event_loop::{FULL_BRIDGE, Input, Notes};
+use crate::event_loop::Input;
 use crate::net::names::Mac;
 use crate::net::{self, HostOptions, NodeNetwork, NodeSpec, PeerSpec, damaged_packets, mtu};
+use crate::notes::{FULL_BRIDGE, Notes};
 use crate::policy::PolicyHandle;
 use crate::problems::BAD_CHECKSUM;
 use crate::store::Presence;

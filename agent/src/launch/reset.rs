@@ -48,8 +48,10 @@ pub(super) fn weave_net(paths: &LegacyPaths, remove: bool) -> io::Result<Vec<Res
 }
 
 fn kernel() -> Vec<ResetItem> {
-    let failed =
-        |error: net::NetError| ResetItem { what: "kernel state".to_owned(), outcome: Err(error.to_string()) };
+    let failed = |error: net::KernelError| ResetItem {
+        what: "kernel state".to_owned(),
+        outcome: Err(error.to_string()),
+    };
     match net::reset::reset() {
         Ok(report) => {
             let removed =

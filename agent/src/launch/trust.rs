@@ -24,7 +24,7 @@ use std::net::{IpAddr, SocketAddr, UdpSocket};
 use std::path::Path;
 use std::sync::Arc;
 
-use anyhow::{Context, Result, anyhow, bail};
+use anyhow::{Context, Result, bail};
 use weave_proto::local::status::{ConnectionState, Status};
 use weave_proto::peer::UniverseId;
 use weave_topology::Target;
@@ -102,7 +102,7 @@ pub(super) fn complete(
         }
         None if founds => {
             store.commit(vec![StoreOp::Targets(Vec::new())])?;
-            write(&path, &random_secret().map_err(|error| anyhow!(error))?)?;
+            write(&path, &random_secret())?;
         }
         None if !keeps => bail!(NO_SECRET),
         None if named => {}

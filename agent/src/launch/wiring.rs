@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use anyhow::{Context, Result, bail};
+use futures_util::FutureExt as _;
 use tokio::sync::{mpsc, watch};
 use weave_overlay::Method;
 use weave_policy::Change;
@@ -28,17 +29,21 @@ use crate::control::ControlSocket;
 use crate::dataplane::driver::{self, Driver, DriverCommand, DriverEvent, PeerServices, QuicDialer, Tunnel};
 use crate::dataplane::sleeve;
 use crate::event_loop::{
-    EventLoop, EventLoopHandle, Executor, Inbox, Input, Notes, StatusReceiver, run_executor, status_publisher,
+    Effect, EventLoop, EventLoopHandle, Executor, Inbox, Input, StatusReceiver, run_executor,
+    status_publisher,
 };
 use crate::http::{MetricsServer, StatusServer};
 use crate::identity::{self, Identity};
 use crate::net::{HostOptions, NodeNetwork, own};
+use crate::notes::Notes;
 use crate::peer::{self, DataConfig, DataConnectionEvent, PeerEvent, PeerNet, Secrets};
 use crate::policy::PolicyHandle;
 use crate::problems::ProblemTracker;
 use crate::queries::Responder;
+use crate::random::random_bytes;
 use crate::store::{Loaded, Presence, Store};
 use crate::task;
+use crate::time::unix_time;
 use crate::trace::Tracer;
 
 mod kubernetes;
@@ -62,31 +67,38 @@ pub(super) struct Wiring {
     rejoin: mpsc::Sender<()>,
     identity: Identity,
     port: u16,
-    router: Option<Router>,
     hello: watch::Sender<Hello>,
     inputs: mpsc::Sender<Input>,
     events: mpsc::Sender<PeerEvent>,
     reports: mpsc::UnboundedSender<DriverEvent>,
-    inbox: Option<Inbox>,
     /// The receiver is created together with the sender, so that it misses no snapshot.
     snapshots: (watch::Sender<Option<NodeSnapshot>>, watch::Receiver<Option<NodeSnapshot>>),
     node_status: watch::Sender<NodeStatus>,
     hidden: HiddenSetting,
     notes: Notes,
-    /// The new pods of other nodes.
-    pod_addresses: (mpsc::Sender<PodAddress>, Option<mpsc::Receiver<PodAddress>>),
+    new_pods: mpsc::Sender<Vec<PodAddress>>,
     policies: PolicyHandle,
     policy_changes: Option<mpsc::Sender<Change>>,
     /// This peer may give out addresses: see [`crate::kube::AgentContext`].
     pub(super) is_member: watch::Sender<bool>,
-    publisher: Option<status_publisher::StatusPublisher>,
     status: StatusReceiver,
     event_loop: EventLoopHandle,
     shutdown: watch::Receiver<bool>,
     commands: mpsc::UnboundedSender<DriverCommand>,
-    tunnel: Option<(Result<Tunnel, String>, mpsc::UnboundedReceiver<DriverCommand>)>,
     has_tun: bool,
 }
+
+/// The parts that [`Wiring::new`] creates, and that one task each owns later.
+pub(super) struct Parts {
+    /// The event loop, and the queue of its effects.
+    pub(super) event_loop: (EventLoop, mpsc::Receiver<Vec<Effect>>),
+    pub(super) tunnel: TunnelParts,
+    /// The new pods of other nodes.
+    pub(super) announced: mpsc::Receiver<PodAddress>,
+}
+
+/// The tunnel or the reason why there is none, and the commands for its driver.
+type TunnelParts = (Result<Tunnel, String>, mpsc::UnboundedReceiver<DriverCommand>);
 
 impl Wiring {
     /// Creates the router from the stored state, and all channels.
@@ -95,14 +107,14 @@ impl Wiring {
         loaded: Loaded,
         founding: Option<Founding>,
         secrets: &Secrets,
-    ) -> Result<Self> {
+    ) -> Result<(Self, Parts)> {
         let identity = loaded.identity.clone();
         let nickname = settings.nickname();
         tracing::info!(name = %identity.name(), %nickname, uid = %identity.uid(), "starting this peer");
         let tunnel = tunnel(settings, &identity);
         let has_tun = tunnel.is_ok();
         let config = router_config(settings, loaded, founding, has_tun)?;
-        let router = Router::new(config, seed()?, Instant::now())?;
+        let router = Router::new(config, u64::from_ne_bytes(random_bytes()), Instant::now())?;
         for warning in router.warnings() {
             tracing::warn!("{warning}");
         }
@@ -114,17 +126,22 @@ impl Wiring {
         let (reports, report_queue) = mpsc::unbounded_channel();
         let (commands, command_queue) = mpsc::unbounded_channel();
         let (pod_addresses, announced) = mpsc::channel(POD_ADDRESSES);
+        let (new_pods, own_pods) = mpsc::channel(INPUTS);
         let (stop_sender, stop) = mpsc::channel(1);
         let (rejoin_sender, rejoin) = mpsc::channel(1);
         let (shutdown_sender, shutdown) = watch::channel(false);
         let (node_status, node) = watch::channel(NodeStatus::default());
         let event_loop = EventLoopHandle::new(inputs.clone(), stop_sender);
-        let notes = Notes::new(event_loop.clone());
+        let notes = Notes::default();
         let base = first_status(settings, &identity);
         let fixed = fixed(settings, secrets, tunnel.as_ref().err());
         let (publisher, status) =
             status_publisher::StatusPublisher::new(base, fixed, node, notes.subscribe());
-        Ok(Self {
+        let (effects, effect_queue) = mpsc::channel(EFFECTS);
+        let inbox =
+            Inbox { inputs: requests, events: event_queue, reports: report_queue, new_pods: own_pods };
+        let running = (EventLoop::new(router, inbox, effects, pod_addresses, publisher), effect_queue);
+        let wiring = Self {
             agent: Agent {
                 tasks: task::TaskGroup::new("agent"),
                 closing: [EXECUTOR, NODE_SYNC].into(),
@@ -135,36 +152,48 @@ impl Wiring {
             rejoin: rejoin_sender,
             identity,
             port: settings.mesh.port.get(),
-            router: Some(router),
             hello: watch::Sender::new(hello),
             event_loop,
             inputs,
             events,
             reports,
-            inbox: Some(Inbox { inputs: requests, events: event_queue, reports: report_queue }),
             snapshots: watch::channel(None),
             node_status,
             hidden: HiddenSetting::load(&settings.paths.data_dir),
             notes,
-            pod_addresses: (pod_addresses, Some(announced)),
+            new_pods,
             policies: PolicyHandle::default(),
             policy_changes: None,
             is_member: watch::Sender::new(true),
-            publisher: Some(publisher),
             status,
             shutdown,
             commands,
-            tunnel: Some((tunnel, command_queue)),
             has_tun,
-        })
+        };
+        Ok((wiring, Parts { event_loop: running, tunnel: (tunnel, command_queue), announced }))
     }
 
     fn spawn(&mut self, task: &'static str, work: impl Future<Output = Result<()>> + Send + 'static) {
         self.agent.tasks.spawn(async move { TaskExit { task, result: work.await } });
     }
 
+    /// Starts a task that should run until the agent ends. `reason` is the error if it ends earlier.
+    fn spawn_endless(
+        &mut self,
+        task: &'static str,
+        reason: &'static str,
+        work: impl Future<Output = ()> + Send + 'static,
+    ) {
+        self.spawn(task, work.map(move |()| bail!(reason)));
+    }
+
     /// Opens the socket for links on the first address that works.
-    pub(super) async fn bind_peers(&mut self, settings: &Settings, secrets: Secrets) -> Result<PeerNet> {
+    pub(super) async fn bind_peers(
+        &mut self,
+        settings: &Settings,
+        secrets: Secrets,
+        tunnel: TunnelParts,
+    ) -> Result<PeerNet> {
         let (sender, mut received) = mpsc::channel::<PeerEvent>(PEER_EVENTS);
         let (inputs, events, commands) = (self.inputs.clone(), self.events.clone(), self.commands.clone());
         self.spawn("the queue of peers' events", async move {
@@ -198,7 +227,7 @@ impl Wiring {
                     let bound = peers.local_addr().unwrap_or(listen);
                     tracing::info!("Listening for peers on UDP {bound}");
                     self.watch_secrets(settings, &peers, secrets);
-                    self.spawn_driver(settings, &peers, connections);
+                    self.spawn_driver(settings, &peers, tunnel, connections);
                     return Ok(peers);
                 }
                 Err(error) => last_error = Some(error),
@@ -211,10 +240,7 @@ impl Wiring {
     fn watch_secrets(&mut self, settings: &Settings, peers: &PeerNet, secrets: Secrets) {
         if let Some(path) = settings.identity.secret_file.clone() {
             let watch = peers.watch_secrets(path, secrets);
-            self.spawn("the watch of the secret file", async move {
-                watch.finished().await;
-                bail!("it has ended")
-            });
+            self.spawn_endless("the watch of the secret file", "it has ended", watch.finished());
         }
     }
 
@@ -223,43 +249,33 @@ impl Wiring {
         &mut self,
         settings: &Settings,
         peers: &PeerNet,
+        (tunnel, commands): TunnelParts,
         connections: Option<mpsc::UnboundedReceiver<DataConnectionEvent>>,
     ) {
-        let Some((tunnel, commands)) = self.tunnel.take() else { return };
         let reports = self.reports.clone();
         let quic = connections.map(|events| QuicDialer { dialer: peers.data_dialer(), events });
         let services = PeerServices { keys: peers.keys(), trust: peers.mesh_trust(), quic };
         let driver =
             Driver::new(driver_settings(settings, &self.identity), tunnel, services, commands, reports);
-        self.spawn("the tunnel driver", async move {
-            driver.run().await;
-            bail!("the event loop has ended")
-        });
+        self.spawn_endless("the tunnel driver", "the event loop has ended", driver.run());
     }
 
     /// Starts the event loop and the executor.
-    pub(super) fn spawn_event_loop(&mut self, store: Store, peers: PeerNet, node: NodeNetwork) {
-        let (effects, queue) = mpsc::channel(EFFECTS);
-        let (Some(router), Some(inbox), Some(publisher)) =
-            (self.router.take(), self.inbox.take(), self.publisher.take())
-        else {
-            return;
-        };
-        let event_loop = EventLoop::new(router, inbox, effects, self.pod_addresses.0.clone(), publisher);
-        self.spawn("the event loop", async move {
-            event_loop.run().await;
-            bail!("the executor has ended")
-        });
+    pub(super) fn spawn_event_loop(
+        &mut self,
+        store: Store,
+        peers: PeerNet,
+        node: NodeNetwork,
+        (event_loop, queue): (EventLoop, mpsc::Receiver<Vec<Effect>>),
+    ) {
+        self.spawn_endless("the event loop", "the executor has ended", event_loop.run());
         // The router limits the number of queries.
         let (queries, asked) = mpsc::unbounded_channel();
         let (status, event_loop) = (self.status.clone(), self.event_loop.clone());
         let checker = Arc::new(Checker::new(status.clone(), event_loop.clone()));
         let tracer = Tracer::new(status.clone(), node);
         let responder = Responder { status, event_loop, checker, tracer };
-        self.spawn("the answers to other peers", async move {
-            responder.run(asked).await;
-            bail!("the executor has ended")
-        });
+        self.spawn_endless("the answers to other peers", "the executor has ended", responder.run(asked));
         let executor = Executor {
             store: Arc::new(store),
             peers,
@@ -313,10 +329,7 @@ impl Wiring {
             inputs: self.inputs.clone(),
             shutdown: self.shutdown.clone(),
         };
-        self.spawn(NODE_SYNC, async move {
-            node_sync.run().await;
-            bail!("the event loop or the reconciler has ended")
-        });
+        self.spawn_endless(NODE_SYNC, "the event loop or the reconciler has ended", node_sync.run());
         Ok(())
     }
 
@@ -349,9 +362,8 @@ impl Wiring {
             hidden,
             status: status.clone(),
         };
-        self.spawn("the operators' socket", async move {
-            control.serve(status, adapter).await;
-            bail!("it has ended")
+        self.spawn_endless("the operators' socket", "it has ended", async move {
+            control.serve(status, adapter).await
         });
         let ports = NodeAdapter { node, policies, universe: settings.ipam.range };
         let paths =
@@ -386,17 +398,11 @@ impl Wiring {
     pub(super) fn spawn_http(&mut self, status: Option<StatusServer>, metrics: Option<MetricsServer>) {
         let feed = self.status.clone();
         if let Some(server) = status {
-            self.spawn("the status server", async move {
-                server.serve(feed).await;
-                bail!("it has ended")
-            });
+            self.spawn_endless("the status server", "it has ended", server.serve(feed));
         }
         let feed = self.status.clone();
         if let Some(server) = metrics {
-            self.spawn("the metrics server", async move {
-                server.serve(feed).await;
-                bail!("it has ended")
-            });
+            self.spawn_endless("the metrics server", "it has ended", server.serve(feed));
         }
     }
 }
@@ -404,18 +410,11 @@ impl Wiring {
 /// Returns the first status of an agent that is starting.
 pub(super) fn first_status(settings: &Settings, identity: &Identity) -> Status {
     let status = Status {
-        version: env!("CARGO_PKG_VERSION").to_owned(),
-        started_at: status_publisher::unix_time(),
+        version: crate::VERSION.to_owned(),
+        started_at: unix_time(),
         ..Status::starting(identity.name(), settings.nickname(), identity.uid())
     };
     Status { problems: ProblemTracker::default().update(&status, status.started_at), ..status }
-}
-
-/// Returns the seed for the router's random numbers.
-fn seed() -> Result<u64> {
-    let mut bytes = [0; 8];
-    aws_lc_rs::rand::fill(&mut bytes).ok().context("the system has no random numbers")?;
-    Ok(u64::from_ne_bytes(bytes))
 }
 
 fn router_config(

@@ -36,8 +36,6 @@ const DATAPATH_NAME: u16 = 1;
 const PROTOCOL: (u16, &[u8]) = (1, &[6]);
 /// `IPSET_ATTR_SETNAME`.
 const SET_NAME: u16 = 2;
-/// Length of `nfgenmsg` and of the generic netlink header.
-const GENERIC: usize = 4;
 
 /// A device of Weave Net.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -91,7 +89,7 @@ fn remove_datapath(name: &str) -> io::Result<()> {
     request.text(FAMILY_NAME, DATAPATHS);
     let answer = socket.get(&request.finish())?;
     let mut family = None;
-    attributes(answer.payload.get(GENERIC..).unwrap_or_default(), |kind, value| {
+    attributes(answer.attributes(), |kind, value| {
         if kind == FAMILY_ID {
             family = value.try_into().ok().map(u16::from_ne_bytes);
         }
@@ -123,7 +121,7 @@ pub(super) fn sets() -> io::Result<Vec<String>> {
     };
     let mut names: Vec<String> = Vec::new();
     for answer in answers {
-        attributes(answer.payload.get(GENERIC..).unwrap_or_default(), |kind, value| {
+        attributes(answer.attributes(), |kind, value| {
             let name = String::from_utf8_lossy(value).trim_end_matches('\0').to_owned();
             if kind == SET_NAME && is_set(&name) && !names.contains(&name) {
                 names.push(name);

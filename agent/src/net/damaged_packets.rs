@@ -7,7 +7,7 @@
 
 use std::fs;
 
-use super::names::VXLAN_PORT;
+use weave_proto::ports::VXLAN_PORT;
 
 /// The sockets of the network namespace, with their drops in the last column.
 const SOCKETS: [&str; 2] = ["/proc/thread-self/net/udp", "/proc/thread-self/net/udp6"];

@@ -7,19 +7,19 @@ use netlink_packet_route::link::{InfoKind, LinkAttribute, LinkInfo};
 use rustix::io::Errno;
 
 use super::messages::link_by_name;
-use super::{ChangeRequest, NetError, Netlink, errno, observe};
+use super::{ChangeRequest, KernelError, Netlink, errno, observe};
 
 /// The kinds of devices without which no pod can be attached or reached.
 const KINDS: [(&str, InfoKind); 3] =
     [("bridge", InfoKind::Bridge), ("veth", InfoKind::Veth), ("vxlan", InfoKind::Vxlan)];
 
 /// Returns the names of all devices of the node.
-pub(crate) fn link_names() -> Result<Vec<String>, NetError> {
+pub(crate) fn link_names() -> Result<Vec<String>, KernelError> {
     Ok(observe::links(&Netlink::open_route()?)?.into_keys().collect())
 }
 
 /// Returns the needed kinds of devices that the kernel does not have. Loads their modules, but creates no device.
-pub(crate) fn missing_devices() -> Result<Vec<&'static str>, NetError> {
+pub(crate) fn missing_devices() -> Result<Vec<&'static str>, KernelError> {
     let route = Netlink::open_route()?;
     let mut missing = Vec::new();
     for (name, kind) in KINDS {
@@ -28,10 +28,10 @@ pub(crate) fn missing_devices() -> Result<Vec<&'static str>, NetError> {
         message.attributes.push(LinkAttribute::Address(vec![0]));
         let step = format!("ask the kernel for devices of the kind {name}");
         match route.apply(vec![ChangeRequest::create(step, RouteNetlinkMessage::NewLink(message))]) {
-            Err(NetError::Step { error, .. }) if errno(&error) == Some(Errno::OPNOTSUPP) => {
+            Err(KernelError::Step { error, .. }) if errno(&error) == Some(Errno::OPNOTSUPP) => {
                 missing.push(name)
             }
-            Err(NetError::Step { error, .. }) if error.kind() == ErrorKind::InvalidInput => {}
+            Err(KernelError::Step { error, .. }) if error.kind() == ErrorKind::InvalidInput => {}
             other => other?,
         }
     }

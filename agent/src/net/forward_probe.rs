@@ -21,11 +21,11 @@ use weave_proto::Cidr;
 use weave_proto::addr::{address_at, position};
 use weave_proto::local::cni::PodPort;
 
-use super::NetError;
 use super::desired::{Route, RouteKey};
 use super::kernel::Kernel;
 use super::names::{BRIDGE, Mac};
 use super::plan::{LinkChange, Step};
+use super::{KernelError, NetError};
 use crate::firewall;
 
 /// The end that is a port of the bridge.
@@ -97,7 +97,7 @@ fn send_and_count(
 ) -> Result<Verdict, NetError> {
     kernel
         .transact(&table())
-        .map_err(|error| NetError::Step { step: format!("add the table {TABLE}"), error })?;
+        .map_err(|error| KernelError::Step { step: format!("add the table {TABLE}"), error })?;
     kernel.create_veth(PORT, END)?;
     kernel.add_pod_elements(std::slice::from_ref(pod), gateway)?;
     kernel.configure_ports(std::slice::from_ref(pod), None).into_iter().collect::<Result<Vec<()>, _>>()?;
@@ -109,7 +109,7 @@ fn send_and_count(
         Step::PutNeighbour { link: END.to_owned(), address: destination, mac: gateway },
     ];
     steps.iter().try_for_each(|step| kernel.execute_step(step))?;
-    send(source).map_err(|error| NetError::Step { step: format!("send a probe from {source}"), error })?;
+    send(source).map_err(|error| KernelError::Step { step: format!("send a probe from {source}"), error })?;
     let deadline = Instant::now() + TIMEOUT;
     loop {
         // Read `late` first. A packet that it has counted is then also in `early`.
@@ -190,7 +190,7 @@ fn clean_up(kernel: &mut Kernel, pod: &PodPort, gateway: Mac) {
         kernel.delete_link(PORT),
         kernel
             .transact(&removal())
-            .map_err(|error| NetError::Step { step: format!("remove the table {TABLE}"), error }),
+            .map_err(|error| KernelError::Step { step: format!("remove the table {TABLE}"), error }),
     ];
     for error in removals.into_iter().filter_map(Result::err) {
         tracing::debug!(%error, "cannot clean up after a forwarding probe");

@@ -9,17 +9,19 @@ use rustix::io::Errno;
 use weave_proto::PeerName;
 use weave_proto::local::cni::PodPort;
 use weave_proto::local::status::PeerTraffic;
+use weave_proto::ports::VXLAN_PORT;
 
 use super::desired::{DesiredState, PortPod};
 use super::error::Problem;
 use super::messages::{self, Indices};
-use super::names::{Mac, VXLAN_PORT};
+use super::names::Mac;
 use super::netlink::errno;
 use super::observe::{self, ObservedState};
 use super::plan::{self, Step};
 use super::sysctl::Sysctls;
-use super::{NetError, Netlink};
+use super::{KernelError, Netlink};
 use crate::firewall::foreign::{self, ForeignChain};
+use crate::firewall::nftables::{count_of, generation};
 use crate::firewall::recorded::{self, DroppedPorts};
 use crate::firewall::{self, Change, Counters, RawElement, Set, VxlanTraffic, conntrack, elements};
 
@@ -35,9 +37,9 @@ pub(super) struct Kernel {
 }
 
 impl Kernel {
-    pub(super) fn open(sysctls: Sysctls) -> Result<Self, NetError> {
+    pub(super) fn open(sysctls: Sysctls) -> Result<Self, KernelError> {
         let netfilter = Netlink::open(NETLINK_NETFILTER)
-            .map_err(|error| NetError::Socket { what: "netfilter netlink", error })?;
+            .map_err(|error| KernelError::Socket { what: "netfilter netlink", error })?;
         Ok(Self {
             route: Netlink::open_route()?,
             netfilter,
@@ -49,7 +51,7 @@ impl Kernel {
     }
 
     /// Reads everything that the desired state is compared with.
-    pub(super) fn observe(&mut self, desired: &DesiredState) -> Result<ObservedState, NetError> {
+    pub(super) fn observe(&mut self, desired: &DesiredState) -> Result<ObservedState, KernelError> {
         let mut observed = observe::observe(&self.route, &self.sysctls, desired)?;
         observed.firewall = self.observe_firewall()?;
         self.indices = observed.indices();
@@ -57,22 +59,22 @@ impl Kernel {
     }
 
     /// Reads the firewall alone.
-    pub(super) fn observe_firewall(&mut self) -> Result<firewall::ObservedRuleset, NetError> {
+    pub(super) fn observe_firewall(&mut self) -> Result<firewall::ObservedRuleset, KernelError> {
         firewall::observe::observe(&self.netfilter)
     }
 
     /// Returns the number of the last nftables transaction.
-    pub(super) fn generation(&mut self) -> Result<u32, NetError> {
-        firewall::observe::generation(&self.netfilter)
+    pub(super) fn generation(&mut self) -> Result<u32, KernelError> {
+        generation(&self.netfilter)
     }
 
     /// Returns the port number of the socket that changes the tables. The kernel's reports name the sender by it.
-    pub(super) fn netfilter_port(&self) -> Result<u32, NetError> {
-        self.netfilter.port().map_err(|error| NetError::Socket { what: "netfilter netlink", error })
+    pub(super) fn netfilter_port(&self) -> Result<u32, KernelError> {
+        self.netfilter.port().map_err(|error| KernelError::Socket { what: "netfilter netlink", error })
     }
 
     /// Returns the counters of dropped packets since the agent started.
-    pub(super) fn counters(&mut self) -> Result<Counters, NetError> {
+    pub(super) fn counters(&mut self) -> Result<Counters, KernelError> {
         let mut counters = firewall::observe::counters(&self.netfilter)?;
         for (&reason, earlier) in &self.earlier_counters {
             let count = counters.entry(reason).or_default();
@@ -83,22 +85,22 @@ impl Kernel {
     }
 
     /// Returns the ports whose packets the guard has recently dropped for their source address.
-    pub(super) fn dropped_ports(&mut self) -> Result<DroppedPorts, NetError> {
+    pub(super) fn dropped_ports(&mut self) -> Result<DroppedPorts, KernelError> {
         recorded::dropped_ports(&self.netfilter)
     }
 
     /// Returns the new MAC addresses that pods have recently announced, by port.
-    pub(super) fn announced_macs(&mut self) -> Result<BTreeMap<String, Mac>, NetError> {
+    pub(super) fn announced_macs(&mut self) -> Result<BTreeMap<String, Mac>, KernelError> {
         recorded::announced_macs(&self.netfilter)
     }
 
     /// Returns the MAC addresses of all links of the node.
-    pub(super) fn link_macs(&mut self) -> Result<BTreeSet<Mac>, NetError> {
+    pub(super) fn link_macs(&mut self) -> Result<BTreeSet<Mac>, KernelError> {
         Ok(observe::links(&self.route)?.into_values().filter_map(|link| link.mac).collect())
     }
 
     /// Returns the counts of the packets that were received by VXLAN, by peer.
-    pub(super) fn vxlan_traffic(&mut self) -> Result<BTreeMap<PeerName, PeerTraffic>, NetError> {
+    pub(super) fn vxlan_traffic(&mut self) -> Result<BTreeMap<PeerName, PeerTraffic>, KernelError> {
         self.received.read(&self.netfilter)
     }
 
@@ -113,9 +115,9 @@ impl Kernel {
     }
 
     /// Creates a veth pair and sets both ends up. Replaces one that an agent left when it was killed.
-    pub(super) fn create_veth(&mut self, name: &'static str, peer: &'static str) -> Result<(), NetError> {
+    pub(super) fn create_veth(&mut self, name: &'static str, peer: &'static str) -> Result<(), KernelError> {
         self.delete_link(name)?;
-        let failed = |error| NetError::Step { step: format!("create the links {name} and {peer}"), error };
+        let failed = |error| KernelError::Step { step: format!("create the links {name} and {peer}"), error };
         let results = self.route.requests(&messages::create_veth(name, peer)).map_err(failed)?;
         results.into_iter().collect::<io::Result<()>>().map_err(failed)?;
         for link in [name, peer] {
@@ -126,7 +128,7 @@ impl Kernel {
     }
 
     /// Deletes a link if it exists.
-    pub(super) fn delete_link(&mut self, name: &str) -> Result<(), NetError> {
+    pub(super) fn delete_link(&mut self, name: &str) -> Result<(), KernelError> {
         let Ok(index) = self.link_index(name) else { return Ok(()) };
         self.indices.insert(name.to_owned(), index);
         let result =
@@ -136,12 +138,12 @@ impl Kernel {
     }
 
     /// Returns the number of packets of a counter in an inet table.
-    pub(super) fn count(&mut self, table: &str, counter: &str) -> Result<u64, NetError> {
-        firewall::observe::count_of(&self.netfilter, table, counter)
+    pub(super) fn count(&mut self, table: &str, counter: &str) -> Result<u64, KernelError> {
+        count_of(&self.netfilter, table, counter)
     }
 
     /// Returns the chains of other programs that forwarded packets pass.
-    pub(super) fn forward_chains(&mut self) -> Result<Vec<ForeignChain>, NetError> {
+    pub(super) fn forward_chains(&mut self) -> Result<Vec<ForeignChain>, KernelError> {
         foreign::forward_chains(&self.netfilter)
     }
 
@@ -167,13 +169,13 @@ impl Kernel {
                 if let Step::CreateLink { name, .. } = step {
                     missing_links.insert(*name);
                 }
-                errors.push(Problem::of_step(step, error.to_string()));
+                errors.push(step.problem(error.to_string()));
             }
         }
         errors
     }
 
-    pub(super) fn execute_step(&mut self, step: &Step) -> Result<(), NetError> {
+    pub(super) fn execute_step(&mut self, step: &Step) -> Result<(), KernelError> {
         #[expect(clippy::wildcard_enum_match_arm, reason = "the other steps are only netlink messages")]
         match step {
             Step::Sysctl { key, value } => {
@@ -190,11 +192,11 @@ impl Kernel {
         }
     }
 
-    fn send(&mut self, step: &Step) -> Result<(), NetError> {
+    fn send(&mut self, step: &Step) -> Result<(), KernelError> {
         send_messages(&self.route, step, &self.messages(step)?)
     }
 
-    fn messages(&self, step: &Step) -> Result<Vec<Vec<u8>>, NetError> {
+    fn messages(&self, step: &Step) -> Result<Vec<Vec<u8>>, KernelError> {
         let ipv6 = matches!(step, Step::EnslavePort { port } if self.sysctls.has_link_ipv6(port));
         messages::messages(step, &self.indices, ipv6).map_err(|missing| {
             let text = format!("there is no link {}", missing.0);
@@ -203,12 +205,13 @@ impl Kernel {
     }
 
     /// Returns the index of a link.
-    fn link_index(&self, name: &str) -> Result<u32, NetError> {
-        let missing = || NetError::Step { step: format!("find the link {name}"), error: Errno::NODEV.into() };
+    fn link_index(&self, name: &str) -> Result<u32, KernelError> {
+        let missing =
+            || KernelError::Step { step: format!("find the link {name}"), error: Errno::NODEV.into() };
         Ok(self.route.link(name)?.ok_or_else(missing)?.header.index)
     }
 
-    fn firewall(&mut self, step: &Step, change: &Change) -> Result<(), NetError> {
+    fn firewall(&mut self, step: &Step, change: &Change) -> Result<(), KernelError> {
         match change {
             Change::Replace { desired, .. } => {
                 let counters = self.counters()?;
@@ -231,14 +234,14 @@ impl Kernel {
     }
 
     /// Adds pods to the guard in one transaction. `gateway` is the bridge's MAC address.
-    pub(super) fn add_pod_elements(&mut self, pods: &[PodPort], gateway: Mac) -> Result<(), NetError> {
+    pub(super) fn add_pod_elements(&mut self, pods: &[PodPort], gateway: Mac) -> Result<(), KernelError> {
         let add = pods.iter().flat_map(|pod| guard_elements(pod, gateway)).collect();
         let change = Change::Elements { add, remove: BTreeSet::new() };
         self.execute_step(&Step::Firewall(change))
     }
 
     /// Removes pods from the guard in one transaction, and then their routes, neighbours and forwarding entries.
-    pub(super) fn remove_pods(&mut self, pods: &[PodPort], gateway: Mac) -> Result<(), NetError> {
+    pub(super) fn remove_pods(&mut self, pods: &[PodPort], gateway: Mac) -> Result<(), KernelError> {
         let remove = pods.iter().flat_map(|pod| guard_elements(pod, gateway)).collect();
         self.execute_step(&Step::Firewall(Change::Elements { add: BTreeSet::new(), remove }))?;
         for pod in pods {
@@ -279,7 +282,7 @@ impl Kernel {
         &mut self,
         pods: &[PodPort],
         source: Option<IpAddr>,
-    ) -> Vec<Result<(), NetError>> {
+    ) -> Vec<Result<(), KernelError>> {
         let (mut messages, mut purposes) = (Vec::new(), Vec::new());
         let mut results = Vec::new();
         for (pod, port) in pods.iter().enumerate() {
@@ -308,7 +311,7 @@ impl Kernel {
         &mut self,
         pod: &PodPort,
         source: Option<IpAddr>,
-    ) -> Result<Vec<(Step, Vec<u8>)>, NetError> {
+    ) -> Result<Vec<(Step, Vec<u8>)>, KernelError> {
         let port = &pod.host_interface;
         let index = self.link_index(port)?;
         self.indices.insert(port.clone(), index);
@@ -321,11 +324,11 @@ impl Kernel {
 }
 
 /// Executes a step that needs only netlink messages, without a [`Kernel`].
-pub(super) fn execute_alone(route: &Netlink, step: &Step, indices: &Indices) -> Result<(), NetError> {
+pub(super) fn execute_alone(route: &Netlink, step: &Step, indices: &Indices) -> Result<(), KernelError> {
     send_messages(route, step, &messages::messages(step, indices, false).unwrap_or_default())
 }
 
-fn send_messages(route: &Netlink, step: &Step, messages: &[Vec<u8>]) -> Result<(), NetError> {
+fn send_messages(route: &Netlink, step: &Step, messages: &[Vec<u8>]) -> Result<(), KernelError> {
     let results = route.requests(messages).map_err(|error| step_error(step, error))?;
     results.into_iter().try_for_each(|result| interpret(step, result))
 }
@@ -336,7 +339,7 @@ fn guard_elements(pod: &PodPort, gateway: Mac) -> impl Iterator<Item = (Set, Raw
 
 /// Interprets the kernel's result of a step. An object to delete may already be gone. A route that exists, but was not
 /// observed as the agent's, belongs to another program.
-fn interpret(step: &Step, result: io::Result<()>) -> Result<(), NetError> {
+fn interpret(step: &Step, result: io::Result<()>) -> Result<(), KernelError> {
     let Err(error) = result else { return Ok(()) };
     let is_deletion = matches!(
         step,
@@ -350,13 +353,13 @@ fn interpret(step: &Step, result: io::Result<()>) -> Result<(), NetError> {
     );
     match (errno(&error), step) {
         (Some(Errno::NOENT | Errno::SRCH | Errno::NODEV | Errno::ADDRNOTAVAIL), _) if is_deletion => Ok(()),
-        (Some(Errno::EXIST), Step::AddRoute { key, .. }) => Err(NetError::Foreign {
+        (Some(Errno::EXIST), Step::AddRoute { key, .. }) => Err(KernelError::Foreign {
             object: format!("a route to {key}"),
             reason: "another program's route has the same destination and metric: remove it, or choose another range \
                      for the overlay"
                 .to_owned(),
         }),
-        (Some(Errno::ADDRINUSE), Step::CreateLink { name, .. }) => Err(NetError::Foreign {
+        (Some(Errno::ADDRINUSE), Step::CreateLink { name, .. }) => Err(KernelError::Foreign {
             object: format!("another user of UDP {VXLAN_PORT}"),
             reason: format!(
                 "{name} needs this port; find the user with `ip -d link show type vxlan` and `ss -lunp` (`weave reset \
@@ -367,6 +370,6 @@ fn interpret(step: &Step, result: io::Result<()>) -> Result<(), NetError> {
     }
 }
 
-fn step_error(step: &Step, error: io::Error) -> NetError {
-    NetError::Step { step: step.to_string(), error }
+fn step_error(step: &Step, error: io::Error) -> KernelError {
+    KernelError::Step { step: step.to_string(), error }
 }

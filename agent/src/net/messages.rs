@@ -16,9 +16,10 @@ use netlink_packet_route::route::{
 };
 use netlink_packet_route::{AddressFamily, RouteNetlinkMessage};
 use weave_proto::Cidr;
+use weave_proto::ports::VXLAN_PORT;
 
 use super::desired::{Link, LinkKind, Route, RouteKey};
-use super::names::{BRIDGE, Mac, PORT_GROUP, ROUTE_PROTOCOL, TOS_INHERIT, VXLAN_ID, VXLAN_PORT};
+use super::names::{BRIDGE, Mac, PORT_GROUP, ROUTE_PROTOCOL, TOS_INHERIT, VXLAN_ID};
 use super::netlink::route;
 use super::plan::{LinkChange, Step};
 use super::rules;

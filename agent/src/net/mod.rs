@@ -45,8 +45,9 @@ pub mod sysctl;
 pub(crate) mod damaged_packets;
 mod devices;
 mod error;
+mod kernel_error;
 mod messages;
-mod netlink;
+pub(crate) mod netlink;
 mod pod_packet;
 mod pods;
 mod reconciler;
@@ -57,6 +58,7 @@ mod watch;
 
 pub(crate) use devices::{link_names, missing_devices};
 pub use error::{NetError, Problem};
+pub use kernel_error::KernelError;
 pub use netlink::Netlink;
 pub use netlink::route::ChangeRequest;
 pub use node::{BridgeState, NodeHealth, NodeNetwork, NodeSettings};

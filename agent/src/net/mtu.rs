@@ -10,7 +10,7 @@ use netlink_packet_route::route::RouteAttribute;
 
 use super::desired::MIN_MTU;
 use super::names::{VXLAN_OVERHEAD, VXLAN_OVERHEAD6};
-use super::{NetError, Netlink, messages, observe};
+use super::{KernelError, Netlink, messages, observe};
 
 /// The MTU of Ethernet, unless it is configured differently.
 pub const ETHERNET_MTU: u32 = 1500;
@@ -47,7 +47,7 @@ impl Underlay {
 ///
 /// # Errors
 /// Returns an error if the kernel's links cannot be listed.
-pub fn underlay(peers: &[IpAddr]) -> Result<Underlay, NetError> {
+pub fn underlay(peers: &[IpAddr]) -> Result<Underlay, KernelError> {
     let route = Netlink::open_route()?;
     let links = observe::links(&route)?;
     let towards = |address: IpAddr| {

@@ -32,8 +32,6 @@ pub const TUNNEL_GROUP: u32 = BRIDGE_GROUP + 1;
 /// The device group of the pods' ports.
 pub const PORT_GROUP: u32 = BRIDGE_GROUP + 2;
 
-/// The UDP port for VXLAN, the same as in Weave Net.
-pub const VXLAN_PORT: u16 = 6784;
 /// The VXLAN network identifier. Any value would do, because no other program uses the port.
 pub const VXLAN_ID: u32 = 6784;
 

@@ -24,6 +24,8 @@ pub(crate) mod route;
 
 /// Length of a message's header.
 pub(crate) const HEADER: usize = 16;
+/// Length of the header that netfilter and generic netlink put before the attributes.
+pub(crate) const FAMILY_HEADER: usize = 4;
 /// Larger than any datagram of the kernel: it divides lists into datagrams of at most 32 KiB.
 const RECEIVE_BUFFER: usize = 64 * 1024;
 /// Requests per `send`. Each causes a reply of about 1 KiB, and all must fit into the socket's receive buffer (208 KiB
@@ -41,8 +43,16 @@ const DUMP_ATTEMPTS: usize = 8;
 /// One message of a reply, without its header.
 #[derive(Debug)]
 pub(crate) struct Reply {
+    /// The message's type.
     pub(crate) kind: u16,
-    pub(crate) payload: Vec<u8>,
+    payload: Vec<u8>,
+}
+
+impl Reply {
+    /// Returns the attributes of a message of netfilter or of generic netlink.
+    pub(crate) fn attributes(&self) -> &[u8] {
+        self.payload.get(FAMILY_HEADER..).unwrap_or_default()
+    }
 }
 
 /// A socket of one netlink family. It belongs to the network namespace in which it was opened.
@@ -302,25 +312,25 @@ fn acknowledgement(flags: u16, payload: &[u8]) -> io::Result<()> {
 
 fn with_text(error: io::Error, text: Option<String>) -> io::Error {
     match text {
-        Some(text) => io::Error::new(error.kind(), KernelError { text, error }),
+        Some(text) => io::Error::new(error.kind(), ExplainedError { text, error }),
         None => error,
     }
 }
 
 /// An error number with the kernel's explanation, or with the object that was refused.
 #[derive(Debug)]
-struct KernelError {
+struct ExplainedError {
     text: String,
     error: io::Error,
 }
 
-impl std::fmt::Display for KernelError {
+impl std::fmt::Display for ExplainedError {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(f, "{} ({})", self.error, self.text)
     }
 }
 
-impl std::error::Error for KernelError {
+impl std::error::Error for ExplainedError {
     fn source(&self) -> Option<&(dyn std::error::Error + 'static)> {
         Some(&self.error)
     }
@@ -329,7 +339,7 @@ impl std::error::Error for KernelError {
 /// Returns the error number of an error of this module.
 pub(crate) fn errno(error: &io::Error) -> Option<Errno> {
     match error.get_ref() {
-        Some(inner) => errno(&inner.downcast_ref::<KernelError>()?.error),
+        Some(inner) => errno(&inner.downcast_ref::<ExplainedError>()?.error),
         None => error.raw_os_error().map(Errno::from_raw_os_error),
     }
 }

@@ -19,15 +19,14 @@ use netlink_packet_route::route::{
     RouteScope, RouteType,
 };
 use weave_proto::Cidr;
+use weave_proto::ports::VXLAN_PORT;
 
 use super::desired::{DesiredState, Route, RouteKey};
 use super::messages::{self, Indices};
-use super::names::{
-    BRIDGE, Mac, PORT_PREFIX, ROUTE_PROTOCOL, TOS_INHERIT, TUN, VXLAN, VXLAN_ID, VXLAN_PORT, VXLAN6,
-};
+use super::names::{BRIDGE, Mac, PORT_PREFIX, ROUTE_PROTOCOL, TOS_INHERIT, TUN, VXLAN, VXLAN_ID, VXLAN6};
 use super::rules::RoutingRules;
 use super::sysctl::{self, Sysctls};
-use super::{NetError, Netlink};
+use super::{KernelError, Netlink};
 use crate::firewall;
 
 /// The observed kernel state.
@@ -149,7 +148,7 @@ pub(super) fn observe(
     route: &Netlink,
     sysctls: &Sysctls,
     desired: &DesiredState,
-) -> Result<ObservedState, NetError> {
+) -> Result<ObservedState, KernelError> {
     let mut observed =
         ObservedState { links: links(route)?, ipv6: sysctls.has_ipv6(), ..ObservedState::default() };
     let names: BTreeMap<u32, String> =
@@ -181,7 +180,7 @@ pub(super) fn observe(
     let all_reverse_path = sysctl::ALL_REVERSE_PATH;
     for key in desired.sysctls.keys().map(String::as_str).chain([all_reverse_path]) {
         let value =
-            sysctls.read(key).map_err(|error| NetError::Observe { what: "kernel settings", error })?;
+            sysctls.read(key).map_err(|error| KernelError::Observe { what: "kernel settings", error })?;
         observed.sysctls.extend(value.map(|value| (key.to_owned(), value)));
     }
     // A pod may have been deleted while these lists were read. Later lists then lack its routes and neighbours. Leave
@@ -192,7 +191,7 @@ pub(super) fn observe(
 }
 
 /// Lists all links by name.
-pub(crate) fn links(route: &Netlink) -> Result<BTreeMap<String, ObservedLink>, NetError> {
+pub(crate) fn links(route: &Netlink) -> Result<BTreeMap<String, ObservedLink>, KernelError> {
     let replies = route.list_objects("links", messages::list_links())?;
     Ok(replies
         .into_iter()
@@ -366,7 +365,7 @@ fn tunnels(
     route: &Netlink,
     link: &'static str,
     index: u32,
-) -> Result<BTreeMap<(&'static str, Mac), IpAddr>, NetError> {
+) -> Result<BTreeMap<(&'static str, Mac), IpAddr>, KernelError> {
     let replies = route.list_objects("tunnel forwarding entries", messages::list_tunnels(index))?;
     Ok(replies
         .into_iter()
@@ -384,7 +383,7 @@ fn port_macs(
     route: &Netlink,
     bridge: u32,
     names: &BTreeMap<u32, String>,
-) -> Result<BTreeSet<(String, Mac)>, NetError> {
+) -> Result<BTreeSet<(String, Mac)>, KernelError> {
     let replies = route.list_objects("bridge forwarding entries", messages::list_bridge_entries(bridge))?;
     Ok(replies
         .into_iter()

@@ -16,7 +16,7 @@ use weave_proto::Cidr;
 
 use super::names::{BRIDGE, PORT_PREFIX, ROUTE_PROTOCOL, TUN, VXLAN, VXLAN6};
 use super::observe::RouteAttributes;
-use super::{NetError, Netlink, messages, mtu, observe};
+use super::{KernelError, Netlink, messages, mtu, observe};
 
 /// The kernel's table with the node's own addresses. The networks of these addresses are in the main table as well.
 pub(super) const LOCAL_TABLE: u32 = 255;
@@ -77,12 +77,12 @@ fn table_text(table: u32) -> String {
 ///
 /// # Errors
 /// Returns an error if the kernel's state cannot be read.
-pub fn find(universe: Cidr) -> Result<Option<Overlap>, NetError> {
+pub fn find(universe: Cidr) -> Result<Option<Overlap>, KernelError> {
     Ok(overlaps(&Netlink::open_route()?, universe)?.into_iter().next())
 }
 
 /// Returns all such routes with their effects.
-pub(crate) fn overlapping_routes(universe: Cidr) -> Result<Vec<OverlappingRoute>, NetError> {
+pub(crate) fn overlapping_routes(universe: Cidr) -> Result<Vec<OverlappingRoute>, KernelError> {
     let route = Netlink::open_route()?;
     let overlaps = overlaps(&route, universe)?;
     let links = observe::links(&route)?;
@@ -101,7 +101,7 @@ pub(crate) fn overlapping_routes(universe: Cidr) -> Result<Vec<OverlappingRoute>
     Ok(overlaps.into_iter().map(with_effect).collect())
 }
 
-fn overlaps(route: &Netlink, universe: Cidr) -> Result<Vec<Overlap>, NetError> {
+fn overlaps(route: &Netlink, universe: Cidr) -> Result<Vec<Overlap>, KernelError> {
     let names: BTreeMap<u32, String> =
         observe::links(route)?.into_iter().map(|(name, link)| (link.index, name)).collect();
     let routes = route.list_objects("routes", messages::list_routes(false))?;

@@ -10,13 +10,13 @@ use netlink_packet_route::route::RouteType;
 use super::names::{BRIDGE, BRIDGE_MAC, Mac, PORT_PREFIX};
 use super::observe::RouteAttributes;
 use super::overlap::{LOCAL_TABLE, is_ours};
-use super::{NetError, Netlink, messages, observe};
+use super::{KernelError, Netlink, messages, observe};
 
 /// Returns the node's IPv4 addresses at which others can reach it, so not those on the agent's own devices.
 ///
 /// # Errors
 /// Returns an error if the kernel's state cannot be read.
-pub fn addresses() -> Result<Vec<IpAddr>, NetError> {
+pub fn addresses() -> Result<Vec<IpAddr>, KernelError> {
     addresses_on(|link| link != "lo" && !is_ours(link))
 }
 
@@ -24,7 +24,7 @@ pub fn addresses() -> Result<Vec<IpAddr>, NetError> {
 ///
 /// # Errors
 /// Returns an error if the kernel's state cannot be read.
-pub fn addresses_on(is_wanted: impl Fn(&str) -> bool) -> Result<Vec<IpAddr>, NetError> {
+pub fn addresses_on(is_wanted: impl Fn(&str) -> bool) -> Result<Vec<IpAddr>, KernelError> {
     let route = Netlink::open_route()?;
     let names: BTreeMap<u32, String> =
         observe::links(&route)?.into_iter().map(|(name, link)| (link.index, name)).collect();
@@ -51,7 +51,7 @@ pub fn has_link(name: &str) -> bool {
 ///
 /// # Errors
 /// Returns an error if the kernel's state cannot be read.
-pub fn bridge_mac() -> Result<Mac, NetError> {
+pub fn bridge_mac() -> Result<Mac, KernelError> {
     let links = observe::links(&Netlink::open_route()?)?;
     let with_pods = links.get(BRIDGE).filter(|bridge| {
         links.iter().any(|(name, link)| name.starts_with(PORT_PREFIX) && link.master == Some(bridge.index))

@@ -22,7 +22,7 @@ use weave_proto::local::cni::PodPort;
 use super::desired::{DesiredState, Link, LinkKind, PortPod, Route, RouteKey, to_pod};
 use super::names::{BRIDGE, Mac, PORT_GROUP, PORT_PREFIX, TUN, VXLAN, VXLAN6};
 use super::observe::{ObservedLink, ObservedState, Shape};
-use super::{NetError, sysctl};
+use super::{KernelError, sysctl};
 use crate::firewall;
 
 mod step;
@@ -47,7 +47,7 @@ pub struct LinkConflict {
     pub reason: String,
 }
 
-impl From<LinkConflict> for NetError {
+impl From<LinkConflict> for KernelError {
     fn from(LinkConflict { link, reason }: LinkConflict) -> Self {
         Self::Foreign { object: format!("the link {link}"), reason }
     }

@@ -15,7 +15,7 @@ use rustix::net::SendFlags;
 use tokio::time::Instant;
 use weave_proto::local::cni::PodPort;
 
-use super::NetError;
+use super::KernelError;
 use super::forward_probe::{END, MAC, PORT};
 use super::kernel::Kernel;
 use super::names::Mac;
@@ -33,7 +33,7 @@ pub(super) fn send(
     pod: Ipv4Addr,
     gateway: Mac,
     packet: &[u8],
-) -> Result<Instant, NetError> {
+) -> Result<Instant, KernelError> {
     let port = PodPort {
         host_interface: PORT.to_owned(),
         mac: MAC.0,
@@ -50,7 +50,8 @@ pub(super) fn send(
         kernel.execute_step(&Step::EnslavePort { port: PORT.to_owned() })?;
         kernel.execute_step(&Step::SetPortFlags { port: PORT.to_owned() })?;
         let frame = [&gateway.0[..], &MAC.0, &IPV4, packet].concat();
-        send_frame(&frame).map_err(|error| NetError::Step { step: format!("send a packet of {pod}"), error })
+        send_frame(&frame)
+            .map_err(|error| KernelError::Step { step: format!("send a packet of {pod}"), error })
     };
     let sent = connect_and_send();
     let removals = [kernel.delete_link(PORT), kernel.execute_step(&change(BTreeSet::new(), elements))];

@@ -45,7 +45,7 @@ use super::plan::{Plan, Step, open_steps, plan};
 use super::pods::Pods;
 use super::sysctl::Sysctls;
 use super::watch::{FirewallWatch, RouteWatch, WatchFilter};
-use super::{NetError, NodeSpec};
+use super::{KernelError, NetError, NodeSpec};
 use crate::firewall;
 
 mod forwarding;
@@ -75,7 +75,7 @@ pub(super) fn start(settings: NodeSettings, channels: ReconcilerChannels) -> Res
     let run = move || {
         let runtime = match tokio::runtime::Builder::new_current_thread().enable_all().build() {
             Ok(runtime) => runtime,
-            Err(error) => return drop(opened.send(Err(NetError::Socket { what: "event", error }))),
+            Err(error) => return drop(opened.send(Err(KernelError::Socket { what: "event", error }.into()))),
         };
         runtime.block_on(async move {
             match Reconciler::open(&settings, channels) {
@@ -90,7 +90,7 @@ pub(super) fn start(settings: NodeSettings, channels: ReconcilerChannels) -> Res
     std::thread::Builder::new()
         .name("weave-net".to_owned())
         .spawn(run)
-        .map_err(|error| NetError::Socket { what: "thread", error })?;
+        .map_err(|error| KernelError::Socket { what: "thread", error })?;
     result.recv().unwrap_or(Err(NetError::Ended))
 }
 
@@ -364,9 +364,9 @@ impl Reconciler {
 /// Returns what keeps the kernel from matching the desired state after the last attempt.
 fn remaining_problems(errors: Vec<Problem>, plan: Plan, desired: &DesiredState) -> Vec<Problem> {
     let open: Vec<_> = open_steps(&plan.steps, !errors.is_empty())
-        .map(|step| Problem::of_step(step, format!("still to do: {step}")))
+        .map(|step| step.problem(format!("still to do: {step}")))
         .collect();
-    let conflicts = plan.conflicts.into_iter().map(|conflict| Problem::of_node(&NetError::from(conflict)));
+    let conflicts = plan.conflicts.into_iter().map(|conflict| Problem::of_node(&KernelError::from(conflict)));
     errors.into_iter().chain(conflicts).chain(open).chain(desired.skipped.iter().cloned()).collect()
 }
 

@@ -12,7 +12,7 @@ use super::messages::{self, Indices};
 use super::names::{BRIDGE, PORT_PREFIX, TUN, VXLAN, VXLAN6};
 use super::plan::Step;
 use super::rules::RoutingRules;
-use super::{NetError, Netlink, observe};
+use super::{KernelError, Netlink, observe};
 use crate::firewall;
 use crate::firewall::elements::{POLICY_TABLE, TABLE};
 
@@ -22,7 +22,7 @@ pub struct ResetReport {
     /// The removed objects, as text for the operator.
     pub removed: Vec<String>,
     /// Why other objects could not be removed.
-    pub errors: Vec<NetError>,
+    pub errors: Vec<KernelError>,
 }
 
 /// Removes the agent's objects from the network namespace of the calling thread. Kernel settings stay, because other
@@ -30,10 +30,10 @@ pub struct ResetReport {
 ///
 /// # Errors
 /// Returns an error if the kernel's links cannot be listed. Then nothing was removed.
-pub fn reset() -> Result<ResetReport, NetError> {
+pub fn reset() -> Result<ResetReport, KernelError> {
     let route = Netlink::open_route()?;
     let netfilter = Netlink::open(NETLINK_NETFILTER)
-        .map_err(|error| NetError::Socket { what: "netfilter netlink", error })?;
+        .map_err(|error| KernelError::Socket { what: "netfilter netlink", error })?;
     let links = observe::links(&route)?;
     let bridge = links.get(BRIDGE).map(|bridge| bridge.index);
     let is_port = |name: &str| {
@@ -59,7 +59,7 @@ pub fn reset() -> Result<ResetReport, NetError> {
     match firewall::foreign::remove_accepts(&netfilter) {
         Ok(removed) => report.removed.extend(removed),
         Err(error) => {
-            report.errors.push(NetError::Step { step: "remove the rules from FORWARD".to_owned(), error })
+            report.errors.push(KernelError::Step { step: "remove the rules from FORWARD".to_owned(), error })
         }
     }
     remove(&route, &unreachable, &indices, &mut report);
@@ -79,7 +79,7 @@ fn remove(route: &Netlink, steps: &[Step], indices: &Indices, report: &mut Reset
 ///
 /// # Errors
 /// Returns an error if the kernel refuses.
-pub(crate) fn delete_link(name: &str, index: u32) -> Result<(), NetError> {
+pub(crate) fn delete_link(name: &str, index: u32) -> Result<(), KernelError> {
     let route = Netlink::open_route()?;
     let step = Step::DeleteLink { name: name.to_owned(), reason: "reset".to_owned() };
     super::kernel::execute_alone(&route, &step, &Indices::from([(name.to_owned(), index)]))
@@ -121,7 +121,7 @@ fn remove_tables(netfilter: &Netlink, report: &mut ResetReport) {
             Err(error) if super::errno(&error) == Some(rustix::io::Errno::NOENT) => {}
             Err(error) => {
                 let step = format!("remove the nftables table {} {name}", family.name());
-                report.errors.push(NetError::Step { step, error });
+                report.errors.push(KernelError::Step { step, error });
             }
         }
     }

@@ -15,7 +15,7 @@ use weave_proto::Cidr;
 use super::names::ROUTE_PROTOCOL;
 use super::overlap::LOCAL_TABLE;
 use super::plan::Step;
-use super::{NetError, Netlink};
+use super::{KernelError, Netlink};
 
 /// The priority of the kernel's rule for the main table.
 const MAIN_PRIORITY: u32 = 32_766;
@@ -32,7 +32,7 @@ pub struct RoutingRules {
 }
 
 impl RoutingRules {
-    pub(super) fn observe(route: &Netlink) -> Result<Self, NetError> {
+    pub(super) fn observe(route: &Netlink) -> Result<Self, KernelError> {
         let mut request = RuleMessage::default();
         request.header.family = AddressFamily::Inet;
         let replies = match route.list_objects("routing rules", RouteNetlinkMessage::GetRule(request)) {

@@ -4,10 +4,10 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 use weave_proto::local::cni::PodPort;
+use weave_proto::ports::DEFAULT_PORT;
 use weave_proto::{Cidr, PeerName};
 
 use super::names::Mac;
-use crate::config::DEFAULT_PORT;
 
 /// Everything that determines the node's kernel state. Objects of the agent that do not follow from it are removed.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -77,11 +77,11 @@ pub struct HostOptions {
 }
 
 /// What to do when another firewall drops forwarded packets.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ForwardAccept {
-    /// Add accept rules to the iptables FORWARD chain if a probe shows that they are needed
+    /// Add accept rules to the iptables FORWARD chain if a probe shows that they are needed.
     Auto,
-    /// Change nothing and warn
+    /// Change nothing and warn.
     Never,
 }
 

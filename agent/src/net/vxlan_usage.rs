@@ -11,7 +11,7 @@ use netlink_packet_route::RouteNetlinkMessage;
 use netlink_packet_route::neighbour::NeighbourAttribute;
 use weave_proto::PeerName;
 
-use super::{NetError, Netlink, messages};
+use super::{KernelError, Netlink, messages};
 
 /// The kernel's unit of ages (`USER_HZ`), on all architectures of interest.
 const TICKS_PER_SECOND: u128 = 100;
@@ -26,7 +26,7 @@ impl VxlanUsage {
     ///
     /// # Errors
     /// Returns an error if the socket cannot be opened.
-    pub(crate) fn open() -> Result<Self, NetError> {
+    pub(crate) fn open() -> Result<Self, KernelError> {
         Ok(Self { route: Netlink::open_route()? })
     }
 
@@ -35,7 +35,11 @@ impl VxlanUsage {
     ///
     /// # Errors
     /// Returns an error if the kernel cannot be queried.
-    pub(crate) fn peers_used_within(&self, device: u32, span: Duration) -> Result<Vec<PeerName>, NetError> {
+    pub(crate) fn peers_used_within(
+        &self,
+        device: u32,
+        span: Duration,
+    ) -> Result<Vec<PeerName>, KernelError> {
         let span = u32::try_from(span.as_millis() * TICKS_PER_SECOND / 1000).unwrap_or(u32::MAX);
         let entries = self.route.list_objects("tunnel forwarding entries", messages::list_tunnels(device))?;
         Ok(entries.iter().filter_map(|entry| recently_used_peer(entry, span)).collect())

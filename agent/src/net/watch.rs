@@ -21,7 +21,7 @@ use weave_proto::Cidr;
 use super::names::ROUTE_PROTOCOL;
 use super::netlink::{Header, Netlink, attributes, read_u32, split};
 use super::overlap::is_ours;
-use super::{NetError, observe};
+use super::{KernelError, observe};
 
 /// Links, neighbours, IPv4 addresses, IPv4 routes, rules and settings (`RTNLGRP_…` in linux/rtnetlink.h).
 const ROUTE_GROUPS: [u32; 6] = [1, 3, 5, 7, 8, 24];
@@ -73,9 +73,9 @@ pub(super) struct RouteWatch {
 
 impl RouteWatch {
     /// Must be called in a tokio runtime.
-    pub(super) fn open() -> Result<Self, NetError> {
+    pub(super) fn open() -> Result<Self, KernelError> {
         let socket = join(NETLINK_ROUTE, &ROUTE_GROUPS)
-            .map_err(|error| NetError::Socket { what: "route notification", error })?;
+            .map_err(|error| KernelError::Socket { what: "route notification", error })?;
         Ok(Self { socket, buffer: Vec::with_capacity(RECEIVE_BUFFER) })
     }
 
@@ -102,9 +102,9 @@ pub(crate) struct UnderlayWatch {
 
 impl UnderlayWatch {
     /// Must be called in a tokio runtime.
-    pub(crate) fn open() -> Result<Self, NetError> {
+    pub(crate) fn open() -> Result<Self, KernelError> {
         let socket = join(NETLINK_ROUTE, &UNDERLAY_GROUPS)
-            .map_err(|error| NetError::Socket { what: "link notification", error })?;
+            .map_err(|error| KernelError::Socket { what: "link notification", error })?;
         let mtus =
             observe::links(&Netlink::open_route()?)?.values().map(|link| (link.index, link.mtu)).collect();
         Ok(Self { socket, buffer: Vec::with_capacity(RECEIVE_BUFFER), mtus })
@@ -157,9 +157,9 @@ pub(crate) struct FirewallWatch {
 impl FirewallWatch {
     /// `own_port` is the port number of the socket by which the agent changes its tables. Must be called in a tokio
     /// runtime.
-    pub(crate) fn open(table: &'static str, own_port: u32) -> Result<Self, NetError> {
+    pub(crate) fn open(table: &'static str, own_port: u32) -> Result<Self, KernelError> {
         let socket = join(NETLINK_NETFILTER, &[FIREWALL_GROUP])
-            .map_err(|error| NetError::Socket { what: "netfilter notification", error })?;
+            .map_err(|error| KernelError::Socket { what: "netfilter notification", error })?;
         Ok(Self { socket, buffer: Vec::with_capacity(RECEIVE_BUFFER), table, own_port })
     }
 

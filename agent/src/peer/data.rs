@@ -19,6 +19,7 @@ use super::endpoint;
 use super::reason::explain;
 use super::tls::{self, SERVER_NAME, Trust};
 use crate::identity;
+use crate::random::random_bytes;
 
 /// The first bytes of the initial destination connection id. A link's random id begins like this once in 2^64 dials. TLS
 /// then refuses the connection, and the topology dials again.
@@ -127,7 +128,7 @@ fn transport_config(data: &DataConfig) -> Arc<TransportConfig> {
 }
 
 fn data_connection_id() -> ConnectionId {
-    ConnectionId::new(&[&CID_PREFIX[..], &endpoint::random_bytes::<RANDOM_LEN>()].concat())
+    ConnectionId::new(&[&CID_PREFIX[..], &random_bytes::<RANDOM_LEN>()].concat())
 }
 
 fn report_up(data: &DataConfig, peer: PeerName, dialled: bool, connection: Connection) {

@@ -15,6 +15,7 @@ use super::admission::MAX_HANDSHAKES;
 use super::gso_runtime;
 use super::tls::Trust;
 use crate::identity::Identity;
+use crate::random::random_bytes;
 
 /// Time without packets after which QUIC sends a probe.
 ///
@@ -154,17 +155,6 @@ pub(super) fn transport_config() -> TransportConfig {
         .receive_window(VarInt::from_u32(WINDOW))
         .send_window(u64::from(WINDOW));
     config
-}
-
-/// Returns random bytes from the crypto library.
-#[expect(
-    clippy::expect_used,
-    reason = "the generator does not fail: it waits until the system has random numbers"
-)]
-pub(crate) fn random_bytes<const N: usize>() -> [u8; N] {
-    let mut bytes = [0; N];
-    aws_lc_rs::rand::fill(&mut bytes).expect("random numbers");
-    bytes
 }
 
 /// Generates random connection ids. quinn's own generator marks its ids with a key that changes at each start. It ignores

@@ -30,6 +30,7 @@ use super::receive_limit::ReceiveLimit;
 use super::send_queue::SendQueue;
 use super::{endpoint, tls};
 use crate::identity;
+use crate::random::random_bytes;
 use crate::recorder::recorder;
 
 /// Time from the first packet to both hellos. QUIC closes a silent connection after 3 s. This limit is for peers that
@@ -139,7 +140,7 @@ pub(super) async fn exchange_hellos(
 ) -> Result<EstablishedLink, Reason> {
     let streams = if dialled { connection.open_bi().await } else { connection.accept_bi().await };
     let (send, recv) = streams.map_err(|error| explain(&error, false))?;
-    let own = Hello { nonce: u64::from_ne_bytes(endpoint::random_bytes()), ..hello.borrow().clone() };
+    let own = Hello { nonce: u64::from_ne_bytes(random_bytes()), ..hello.borrow().clone() };
     let frame = codec::encode(&Message::Hello(own.clone()), own.highest)
         .map_err(|error| Reason::from(format!("cannot encode this peer's hello: {error}")))?;
     let mut writer =

@@ -45,7 +45,6 @@ use crate::identity::Identity;
 use crate::task::{self, Task};
 use connection_manager::{Command, ConnectionManager, Shared};
 pub use data::{DataConfig, DataConnectionEvent};
-pub(crate) use endpoint::random_bytes;
 pub use event::PeerEvent;
 use link::lock;
 #[cfg(test)]
@@ -56,9 +55,6 @@ pub use secret::{SecretError, Secrets};
 use tls::Trust;
 pub use tls::TrustError;
 pub use token::{JoinToken, TokenError};
-
-/// The UDP port for links, as in Weave Net.
-pub const DEFAULT_PORT: u16 = 6783;
 
 /// Time between two reads of a watched secret file. Comparing the content detects every kind of change, also the
 /// symbolic links that Kubernetes replaces in a folder further up.

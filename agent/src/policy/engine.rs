@@ -27,8 +27,8 @@ use super::denials::DenialCounter;
 use super::saved::SavedState;
 use super::table::PolicyTable;
 use super::warnings::{ENFORCEMENT, Enforcement, IPVS_DEVICE, UNKNOWN_PODS, UnknownPods};
-use crate::event_loop::{EventLoopHandle, MISSING_POLICIES, Notes, REFUSED_RULES};
 use crate::net::{FirewallWatch, Pods, own};
+use crate::notes::{MISSING_POLICIES, Notes, REFUSED_RULES};
 
 /// How long the first ADD after a start waits for the API server before the last known policies count.
 const LISTS_TIMEOUT: Duration = Duration::from_secs(5);
@@ -76,7 +76,7 @@ pub struct Inputs {
     /// New pods of other nodes.
     pub announced: mpsc::Receiver<PodAddress>,
     /// Announces new pods of this node.
-    pub event_loop: EventLoopHandle,
+    pub new_pods: mpsc::Sender<Vec<PodAddress>>,
     /// Warnings for the status.
     pub notes: Notes,
 }
@@ -354,7 +354,8 @@ impl PolicyEngine {
         });
         let addresses: Vec<_> = addresses.collect();
         if !self.compiler.cluster().policies.is_empty() && !addresses.is_empty() {
-            self.inputs.event_loop.announce_pods(addresses);
+            // If the queue is full, the peers learn the addresses from the API server.
+            let _ = self.inputs.new_pods.try_send(addresses);
         }
     }
 

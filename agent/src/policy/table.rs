@@ -16,7 +16,7 @@ use weave_policy::{Direction, Packet, Protocol, Ruleset, nftables};
 
 use crate::firewall::conntrack::{self, Tuple};
 use crate::firewall::elements::POLICY_TABLE;
-use crate::firewall::observe;
+use crate::firewall::nftables::{elements, list};
 use crate::net::{FirewallWatch, Netlink, errno};
 
 #[cfg(test)]
@@ -106,7 +106,7 @@ impl PolicyTable {
     /// # Errors
     /// Returns an error if the kernel's tables cannot be listed.
     pub fn exists(&self) -> io::Result<bool> {
-        let tables = observe::list(&self.netfilter, kind::TABLE, Family::Inet, POLICY_TABLE);
+        let tables = list(&self.netfilter, kind::TABLE, Family::Inet, &[POLICY_TABLE]);
         Ok(!tables.map_err(io::Error::other)?.is_empty())
     }
 
@@ -182,7 +182,7 @@ impl PolicyTable {
         let mut found: Vec<Object> = Vec::new();
         for kind in [kind::TABLE, kind::COUNTER, kind::SET, kind::CHAIN, kind::RULE] {
             found.extend(
-                observe::list(&self.netfilter, kind, Family::Inet, POLICY_TABLE).map_err(io::Error::other)?,
+                list(&self.netfilter, kind, Family::Inet, &[POLICY_TABLE]).map_err(io::Error::other)?,
             );
         }
         if weave_nftables::difference(&nftables::table(ruleset).objects(), &found).is_some() {
@@ -200,7 +200,7 @@ impl PolicyTable {
     }
 
     fn elements(&self, set: &str) -> io::Result<BTreeSet<Element>> {
-        observe::elements(&self.netfilter, nftables::set_id(set)).map_err(io::Error::other)
+        elements(&self.netfilter, nftables::set_id(set)).map_err(io::Error::other)
     }
 }
 

@@ -29,32 +29,11 @@ use weave_router::{QueryId, QueryResult};
 
 use crate::check::Checker;
 use crate::cli::logging;
-use crate::event_loop::status_publisher::unix_time;
-use crate::event_loop::{EventLoopHandle, StatusReceiver};
+use crate::event_loop::{EventLoopHandle, QueryEvent, StatusReceiver};
 use crate::render;
 use crate::task::{self, Task};
+use crate::time::unix_time;
 use crate::trace::Tracer;
-
-/// An event of a query that this agent should answer.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub enum QueryEvent {
-    /// It has arrived.
-    Received {
-        /// The asking peer.
-        from: PeerName,
-        /// Its number for the query.
-        id: QueryId,
-        /// A [`Query`] in JSON.
-        text: String,
-    },
-    /// Nobody waits for the answer any more.
-    Ended {
-        /// The asking peer.
-        from: PeerName,
-        /// Its number for the query.
-        id: QueryId,
-    },
-}
 
 /// What is needed to answer queries. Cheap to clone.
 #[derive(Debug, Clone)]
@@ -108,10 +87,7 @@ impl Responder {
             Query::Watch { source, content } => to_json(&self.tracer.watch(source, content).await?),
             Query::Unknown => Err(Failure::new(
                 FailureCode::Unsupported,
-                format!(
-                    "its agent has version {}, which does not know the query: update it",
-                    crate::cli::VERSION
-                ),
+                format!("its agent has version {}, which does not know the query: update it", crate::VERSION),
             )),
         }
     }

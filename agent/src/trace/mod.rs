@@ -32,10 +32,11 @@ use weave_proto::peer::trace::{FirewallReport, PacketContent, TraceAnswer, Trace
 
 use self::packet::TestPacket;
 use crate::StatusReceiver;
-use crate::check::{own_address, random};
+use crate::check::own_address;
 use crate::dataplane::sys;
 use crate::firewall::conntrack;
 use crate::net::{NodeNetwork, mtu};
+use crate::random::random_bytes;
 
 /// How often a packet is sent until it counts as lost.
 const ATTEMPTS: usize = 3;
@@ -107,7 +108,7 @@ impl Tracer {
     pub(crate) async fn send(&self, asker: PeerName, request: TracePacket) -> Result<TraceReport, Failure> {
         let sender = sender(&self.status.borrow().clone(), asker, &request)?;
         let (Sender::Node(address) | Sender::Pod(address, _)) = sender;
-        let flow = request.flow.map_or_else(|| random().map(u64::from_ne_bytes), Ok)?;
+        let flow = request.flow.unwrap_or_else(|| u64::from_ne_bytes(random_bytes()));
         let [high, low, ..] = self.ports.hash_one((flow, address, request.to)).to_be_bytes();
         let port = FIRST_SOURCE_PORT | u16::from_be_bytes([high, low]);
         let packet =

@@ -1,8 +1,8 @@
 //! The addresses of new pods, which their nodes announce to all peers.
 //!
 //! Kubernetes reports a pod's address up to seconds after the pod has started. With an announcement, other nodes apply their
-//! network policies to the pod at once. It may be lost, because the API server reports the same address later. This kind was
-//! added after the first release of version 1. Older agents skip it.
+//! network policies to the pod at once. It may be lost, because the API server reports the same address later.
+//! Agents that do not know this kind skip it.
 
 use std::net::Ipv4Addr;
 

@@ -12,8 +12,8 @@
 //! ```
 //!
 //! Any message may be lost, because the asking agent repeats the last one. Queries and answers are JSON texts, so that agents of
-//! different versions understand each other: they ignore unknown fields, and an unknown query gets an error. This kind was
-//! added after the first release of version 1. Older agents skip it. [`Features::QUERIES`](super::Features::QUERIES) shows who
+//! different versions understand each other: they ignore unknown fields, and an unknown query gets an error.
+//! Agents that do not know this kind skip it. [`Features::QUERIES`](super::Features::QUERIES) shows who
 //! answers.
 
 use std::collections::BTreeSet;

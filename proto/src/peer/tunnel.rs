@@ -1,6 +1,6 @@
 //! The messages with which two data planes prepare the exchange of packets.
 //!
-//! These kinds were added after the first release of version 1. Older agents skip them. Their
+//! Agents that do not know these kinds skip them. Their
 //! [`Features`](super::Features) show that they have no tunnel in user space.
 
 use std::net::IpAddr;

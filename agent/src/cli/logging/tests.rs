@@ -115,34 +115,3 @@ fn libraries_log_only_warnings_and_errors() {
     assert!(debug.contains("[net] details") && !debug.contains("secret"), "{debug}");
     assert_eq!(logged(LogLevel::Error, LogFormat::Text, action), "");
 }
-
-#[test]
-fn dates_match_the_gregorian_calendar() {
-    for (seconds, expected) in [
-        (0, (1970, 1, 1)),
-        (951_782_399, (2000, 2, 28)),
-        (951_782_400, (2000, 2, 29)),
-        (951_868_800, (2000, 3, 1)),
-        (1_709_164_800, (2024, 2, 29)),
-        (1_735_689_599, (2024, 12, 31)),
-        (1_735_689_600, (2025, 1, 1)),
-        (4_107_542_400, (2100, 3, 1)),
-        (253_402_300_799, (9999, 12, 31)),
-    ] {
-        assert_eq!(date(Duration::from_secs(seconds)), expected, "{seconds}");
-    }
-    assert_eq!(time(Duration::from_secs(1_735_689_599)), (23, 59, 59));
-}
-
-#[test]
-fn each_date_follows_the_previous_one() {
-    let mut previous = date(Duration::ZERO);
-    for day in 1..60_000_u64 {
-        let this = date(Duration::from_secs(day * SECONDS_PER_DAY));
-        let next_day = this == (previous.0, previous.1, previous.2 + 1);
-        let next_month = this == (previous.0, previous.1 + 1, 1) && previous.2 >= 28;
-        let next_year = this == (previous.0 + 1, 1, 1) && (previous.1, previous.2) == (12, 31);
-        assert!(next_day || next_month || next_year, "{previous:?} then {this:?}");
-        previous = this;
-    }
-}

@@ -27,7 +27,7 @@ use super::args::JsonArgs;
 use super::client::{AgentClient, ClientError};
 use super::policy::PortArg;
 use super::{CommandError, Exit, Terminal};
-use crate::check::random;
+use crate::random::random_bytes;
 
 pub(super) const LONG_ABOUT: &str = "\
 Follow a packet, and say where it is lost and why.
@@ -147,7 +147,7 @@ fn collect(
         ask::<TraceReport>(agent, peer, Query::Send(TracePacket { from, to, content, flow: None }))
     };
     let pod = (from.kind == EndKind::Pod).then_some(from.address);
-    let flow = Some(u64::from_ne_bytes(random().map_err(ClientError::Refused)?));
+    let flow = Some(u64::from_ne_bytes(random_bytes()));
     let packet = TracePacket { from: pod, to: to.address, content, flow };
     let whole: TraceReport = ask(agent, sender, Query::Send(packet)).map_err(|failure| {
         let message = format!("{}: {}", from.node, failure.message);

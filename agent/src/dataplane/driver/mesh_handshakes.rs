@@ -209,7 +209,7 @@ impl MeshHandshakes {
             entry.next = Some(now + entry.backoff.next_delay());
             if me < peer {
                 entry.last = Some(now);
-                let attempt = u64::from_ne_bytes(crate::peer::random_bytes());
+                let attempt = u64::from_ne_bytes(crate::random::random_bytes());
                 match trust.connect(offer(&entry.unlinked)) {
                     Ok(handshake) => {
                         let running = HandshakeAttempt {

@@ -56,9 +56,11 @@ pub(crate) use self::stats::tunnel_status;
 use self::traffic::{ActivePeers, SessionCounts, Traffic};
 pub use self::tunnel::Tunnel;
 pub use self::underlay_mtu::SLEEVE_EXTRA_OVERHEAD;
+use weave_proto::ports::SLEEVE_PORT;
+
 use self::underlay_mtu::{REFRESH_INTERVAL, UnderlayMtu};
 use self::vxlan_prober::{ReceivedProbe, VxlanProber};
-use super::sleeve::{Egress, Event, PORT, PeerConfig};
+use super::sleeve::{Egress, Event, PeerConfig};
 use crate::net::{UnderlayWatch, names};
 use crate::peer::{DataConnectionEvent, LinkKeys, MeshTrust};
 
@@ -399,7 +401,7 @@ impl Driver {
     }
 
     const fn receive_params(&self, tunnel: &Tunnel) -> ReceiveParams {
-        let port = if self.settings.accepts_udp { PORT } else { 0 };
+        let port = if self.settings.accepts_udp { SLEEVE_PORT } else { 0 };
         ReceiveParams { queues: tunnel.queues, port }
     }
 
@@ -523,5 +525,5 @@ impl Driver {
 
 /// Returns a random index for a session.
 fn random_index() -> u32 {
-    u32::from_ne_bytes(crate::peer::random_bytes())
+    u32::from_ne_bytes(crate::random::random_bytes())
 }

@@ -14,7 +14,7 @@ use tokio::task::JoinHandle;
 use weave_proto::PeerName;
 
 use crate::dataplane::sys;
-use crate::net::{NetError, VxlanUsage, names};
+use crate::net::{KernelError, VxlanUsage, names};
 
 /// Time between two samples. If an idle path fails, this agent notices it 3 s after the next packet. That is this
 /// interval plus the two seconds after which a path with traffic is down.
@@ -112,7 +112,7 @@ impl Traffic {
 
 /// Asks the kernel about both VXLAN devices. Returns the socket, for the next request, and the peers with traffic.
 fn read_kernel(kernel: Option<VxlanUsage>, span: Duration) -> KernelSample {
-    let read = || -> Result<KernelSample, NetError> {
+    let read = || -> Result<KernelSample, KernelError> {
         let kernel = match kernel {
             Some(kernel) => kernel,
             None => VxlanUsage::open()?,

@@ -3,9 +3,10 @@
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
 use tokio::sync::mpsc;
+use weave_proto::ports::SLEEVE_PORT;
 
 use super::DriverSettings;
-use crate::dataplane::sleeve::{Engine, Event, PORT};
+use crate::dataplane::sleeve::{Engine, Event};
 use crate::dataplane::tun::Tun;
 use crate::net::names;
 
@@ -36,11 +37,11 @@ impl Tunnel {
             // Fails only if the driver has ended.
             false => drop(to_changes.send(event)),
         });
-        let listen = |host: IpAddr| SocketAddr::new(host, PORT);
+        let listen = |host: IpAddr| SocketAddr::new(host, SLEEVE_PORT);
         let all = [IpAddr::V6(Ipv6Addr::UNSPECIFIED), IpAddr::V4(Ipv4Addr::UNSPECIFIED)];
         let host = settings.host.unwrap_or_else(|| if has_ipv6() { all[0] } else { all[1] });
         let engine = Engine::start(settings.name, tun, listen(host), sink).map_err(|error| {
-            format!("{error}: is another agent running, or does something else use UDP {PORT}?")
+            format!("{error}: is another agent running, or does something else use UDP {SLEEVE_PORT}?")
         })?;
         tracing::info!("Listening for encrypted packets of pods on UDP {}", listen(host));
         Ok(Self { engine, probes, changes, queues })

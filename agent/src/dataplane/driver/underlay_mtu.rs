@@ -4,6 +4,8 @@ use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, UdpSocket};
 use std::time::Duration;
 
+use weave_proto::ports::VXLAN_PORT;
+
 use crate::net::{mtu, names};
 
 /// How many more bytes a record adds to a packet than VXLAN: 60 instead of 50 over IPv4, 80 instead of 70 over IPv6.
@@ -54,6 +56,6 @@ impl UnderlayMtu {
 fn source(at: IpAddr) -> std::io::Result<IpAddr> {
     let any: IpAddr = if at.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
     let socket = UdpSocket::bind((any, 0))?;
-    socket.connect((at, names::VXLAN_PORT))?;
+    socket.connect((at, VXLAN_PORT))?;
     Ok(socket.local_addr()?.ip())
 }

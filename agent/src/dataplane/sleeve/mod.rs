@@ -71,9 +71,6 @@ pub use self::quic::{MAX_UDP_PAYLOAD, configure_transport};
 pub use self::quic_link::QuicLink;
 pub use self::shared::{Event, EventSink};
 
-/// The UDP port of sleeve.
-pub const PORT: u16 = 6785;
-
 /// An error while the engine starts.
 #[derive(Debug, thiserror::Error)]
 pub enum EngineError {

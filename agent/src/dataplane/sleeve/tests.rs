@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use etherparse::PacketBuilder;
 use weave_proto::Cidr;
+use weave_proto::ports::SLEEVE_PORT;
 use weave_sleeve::inner_headers::InnerHeaders;
 use weave_sleeve::keys::{Role, Suite};
 use weave_sleeve::session::{REKEY_AFTER, SessionConfig};
@@ -62,7 +63,7 @@ impl End {
         let (sender, events) = mpsc::channel();
         let engine = lab.inside(side, || {
             let tun = Tun::open("weave-tun", queues).unwrap();
-            let listen = SocketAddr::new(lab.outer(side).into(), PORT);
+            let listen = SocketAddr::new(lab.outer(side).into(), SLEEVE_PORT);
             Engine::start(name(side), tun, listen, Box::new(move |event| drop(sender.send(event)))).unwrap()
         });
         lab.run(side, &format!("ip link set weave-tun mtu {} up", RECORD_LEN - 32));
@@ -75,7 +76,7 @@ impl End {
     }
 
     fn open(&self, lab: &Lab, side: Side, index: u32, secret: &[u8]) {
-        let remote = SocketAddr::new(lab.outer(side.other()).into(), PORT);
+        let remote = SocketAddr::new(lab.outer(side.other()).into(), SLEEVE_PORT);
         let config = config(side, index, RECORD_LEN);
         let settings = SessionSettings { index, peer: name(side.other()), remote, config };
         self.engine.open_session(settings, secret, Instant::now());
@@ -298,12 +299,12 @@ fn invalid_records_are_dropped_and_counted() {
     let lab = Lab::new("noise");
     let (_a, b) = two_ends(&lab);
     let stranger = lab.inside(Side::A, || UdpSocket::bind((lab.outer(Side::A), 0)).unwrap());
-    stranger.send_to(&[0x10; 100], (lab.outer(Side::B), PORT)).unwrap();
+    stranger.send_to(&[0x10; 100], (lab.outer(Side::B), SLEEVE_PORT)).unwrap();
     eventually("a record of no session is counted", || b.engine.counters().unknown_records == 1);
     // A valid header of the session, followed by random bytes.
     let mut forged = vec![0x10, 0, 0, 0, 0, 0, 0, 1, 0, 0, 0, 0, 0, 0, 0, 5];
     forged.resize(100, 0xaa);
-    stranger.send_to(&forged, (lab.outer(Side::B), PORT)).unwrap();
+    stranger.send_to(&forged, (lab.outer(Side::B), SLEEVE_PORT)).unwrap();
     eventually("a forged record is counted", || b.engine.counters().forged == 1);
     let of_peer = b.engine.peer_counters()[&name(Side::A)];
     assert_eq!((of_peer.forged, of_peer.unknown_records), (1, 0), "only the session names a peer");
@@ -328,7 +329,7 @@ fn replayed_and_changed_records_are_dropped_and_counted() {
     let mut record = [0; 2000];
     let len = between.recv(&mut record).unwrap();
     let forward = |record: &[u8]| {
-        between.send_to(record, (lab.outer(Side::B), PORT)).unwrap();
+        between.send_to(record, (lab.outer(Side::B), SLEEVE_PORT)).unwrap();
     };
     for at in 0..len {
         let mut changed = record;

@@ -6,7 +6,7 @@ use weave_proto::peer::{Features, SUPPORTED_VERSIONS};
 use weave_proto::{Nickname, PeerUid};
 
 use super::*;
-use crate::event_loop::EventLoopHandle;
+
 use crate::identity::{Identity, Machine};
 use crate::peer::{PeerEvent, Secrets, Settings};
 
@@ -42,7 +42,6 @@ async fn delayed_messages_are_dropped_with_their_link() {
     let event = tokio::time::timeout(LINK_TIMEOUT, events.recv()).await.unwrap();
     let Some(PeerEvent::LinkUp(up)) = event else { panic!("expected a link, got {event:?}") };
     let (inputs, _inputs) = mpsc::channel(8);
-    let (stop, _stop) = mpsc::channel(1);
     let executor = Executor {
         store: Arc::new(Store::in_memory(&Machine::default()).unwrap().0),
         peers,
@@ -52,7 +51,7 @@ async fn delayed_messages_are_dropped_with_their_link() {
         queries: mpsc::unbounded_channel().0,
         port: 0,
         rejoin: mpsc::channel(1).0,
-        notes: Notes::new(EventLoopHandle::new(inputs.clone(), stop)),
+        notes: Notes::default(),
         inputs,
     };
     let universe = "10.32.0.0/12".parse().unwrap();

@@ -1,14 +1,14 @@
 //! Masquerades packets from pods to addresses outside the overlay.
 
 use weave_nftables::{BaseHook, Chain, Field, Hook};
+use weave_proto::ports::{SLEEVE_PORT, VXLAN_PORT};
 
 use super::{
     DESTINATION, SOURCE, SOURCE_PORT, SRCNAT, SkeletonInputs, base, by_none, differs_network, equals_network,
     rule,
 };
-use crate::dataplane::sleeve;
 use crate::firewall::Set;
-use crate::net::names::{BRIDGE, PORT_PREFIX, VXLAN_PORT};
+use crate::net::names::{BRIDGE, PORT_PREFIX};
 
 /// Multicast addresses. Packets from pods to these are not masqueraded.
 const MULTICAST: ([u8; 4], u8) = ([224, 0, 0, 0], 4);
@@ -43,7 +43,7 @@ pub(super) fn out_of_overlay(inputs: &SkeletonInputs) -> Chain {
 /// Returns the first and last source port for UDP: the largest range above the data plane's ports without the control
 /// port. Other rules take a packet from or to one of these ports for an agent's, and would drop the flow.
 fn udp_ports(control_port: u16) -> (u16, u16) {
-    let first = VXLAN_PORT.max(sleeve::PORT) + 1;
+    let first = VXLAN_PORT.max(SLEEVE_PORT) + 1;
     match control_port.checked_sub(first) {
         None => (first, u16::MAX),
         Some(below) if below > u16::MAX - control_port => (first, control_port - 1),

@@ -5,7 +5,7 @@ use std::sync::{Arc, Mutex};
 use serde_json::{Value, json};
 
 use super::*;
-use crate::event_loop::EventLoopHandle;
+
 use crate::kube::api::test_server::{Reply, TestServer};
 use crate::task::{self, Task};
 
@@ -48,7 +48,7 @@ impl Fixture {
             }
         })
         .await;
-        let notes = Notes::new(EventLoopHandle::new(mpsc::channel(8).0, mpsc::channel(1).0));
+        let notes = Notes::default();
         let (sender, changes) = mpsc::channel(64);
         let (client, notes_of_task) = (server.client(), notes.clone());
         let task = task::spawn("policy feed", async move {

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail};
 use tokio::sync::mpsc;
+use weave_proto::peer::PodAddress;
 
 use super::Wiring;
 use crate::cni::Paths;
@@ -28,7 +29,11 @@ impl Wiring {
     ///
     /// # Errors
     /// Returns an error if there is no access to the kernel's rules.
-    pub(in crate::launch) fn spawn_policies(&mut self, settings: &Settings) -> Result<()> {
+    pub(in crate::launch) fn spawn_policies(
+        &mut self,
+        settings: &Settings,
+        announced: mpsc::Receiver<PodAddress>,
+    ) -> Result<()> {
         let failed = "cannot access the kernel's rules for network policies";
         if !settings.kubernetes.kubernetes {
             return Ok(());
@@ -37,17 +42,12 @@ impl Wiring {
             tracing::info!("network policies are not enforced (EXPECT_NPC)");
             return PolicyTable::open().and_then(|mut table| table.remove()).context(failed);
         }
-        let Some(announced) = self.pod_addresses.1.take() else { return Ok(()) };
         let (sender, changes) = mpsc::channel(POLICY_CHANGES);
-        let (event_loop, notes) = (self.event_loop.clone(), self.notes.clone());
-        let inputs = policy::Inputs { changes, announced, event_loop, notes };
+        let (new_pods, notes) = (self.new_pods.clone(), self.notes.clone());
+        let inputs = policy::Inputs { changes, announced, new_pods, notes };
         let (engine, handle) = PolicyEngine::new(&settings.paths.data_dir, inputs).context(failed)?;
         (self.policies, self.policy_changes) = (handle, Some(sender));
-        let shutdown = self.shutdown.clone();
-        self.spawn(POLICIES, async move {
-            engine.run(shutdown).await;
-            bail!("it has ended")
-        });
+        self.spawn_endless(POLICIES, "it has ended", engine.run(self.shutdown.clone()));
         self.agent.closing.insert(POLICIES);
         Ok(())
     }

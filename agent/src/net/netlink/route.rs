@@ -14,7 +14,7 @@ use rustix::net::AddressFamily;
 use rustix::net::sockopt::{socket_domain, socket_protocol};
 
 use super::{HEADER, Netlink, Reply, errno};
-use crate::net::NetError;
+use crate::net::KernelError;
 
 /// A change of one kernel object. Errors name it by the text `step`.
 #[derive(Debug)]
@@ -37,8 +37,8 @@ impl ChangeRequest {
 
 impl Netlink {
     /// Opens a route netlink socket in the network namespace of the calling thread.
-    pub(crate) fn open_route() -> Result<Self, NetError> {
-        Self::open(NETLINK_ROUTE).map_err(|error| NetError::Socket { what: "route netlink", error })
+    pub(crate) fn open_route() -> Result<Self, KernelError> {
+        Self::open(NETLINK_ROUTE).map_err(|error| KernelError::Socket { what: "route netlink", error })
     }
 
     /// Uses a route netlink socket that another process opened, and thus that process's network namespace.
@@ -51,12 +51,12 @@ impl Netlink {
     }
 
     /// Applies changes in order, and returns the first error. The kernel applies the later changes nevertheless.
-    pub(crate) fn apply(&self, changes: Vec<ChangeRequest>) -> Result<(), NetError> {
+    pub(crate) fn apply(&self, changes: Vec<ChangeRequest>) -> Result<(), KernelError> {
         let (steps, messages): (Vec<_>, Vec<_>) =
             changes.into_iter().map(|change| (change.step, change.message)).unzip();
         let failed = |step: &String| {
             let step = step.clone();
-            move |error| NetError::Step { step, error }
+            move |error| KernelError::Step { step, error }
         };
         let Some(first) = steps.first() else { return Ok(()) };
         let results = self.requests(&messages).map_err(failed(first))?;
@@ -69,9 +69,9 @@ impl Netlink {
         &self,
         what: &'static str,
         request: RouteNetlinkMessage,
-    ) -> Result<Vec<RouteNetlinkMessage>, NetError> {
+    ) -> Result<Vec<RouteNetlinkMessage>, KernelError> {
         let replies =
-            self.dump(&encode(request, NLM_F_DUMP)).map_err(|error| NetError::Observe { what, error })?;
+            self.dump(&encode(request, NLM_F_DUMP)).map_err(|error| KernelError::Observe { what, error })?;
         Ok(replies.iter().filter_map(decode).collect())
     }
 
@@ -81,7 +81,7 @@ impl Netlink {
     }
 
     /// Returns the link with this name. `None` if there is none.
-    pub(crate) fn link(&self, name: &str) -> Result<Option<LinkMessage>, NetError> {
+    pub(crate) fn link(&self, name: &str) -> Result<Option<LinkMessage>, KernelError> {
         let mut request = LinkMessage::default();
         request.attributes.push(LinkAttribute::IfName(name.to_owned()));
         request.attributes.push(LinkAttribute::ExtMask(vec![LinkExtentMask::SkipStats]));
@@ -89,7 +89,7 @@ impl Netlink {
             Ok(RouteNetlinkMessage::NewLink(link)) => Ok(Some(link)),
             Ok(_) => Ok(None),
             Err(error) if errno(&error) == Some(Errno::NODEV) => Ok(None),
-            Err(error) => Err(NetError::Step { step: format!("look up the link {name}"), error }),
+            Err(error) => Err(KernelError::Step { step: format!("look up the link {name}"), error }),
         }
     }
 }

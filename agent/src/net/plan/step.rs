@@ -7,6 +7,7 @@ use weave_proto::Cidr;
 
 use crate::firewall;
 use crate::net::desired::{Link, Route, RouteKey};
+use crate::net::error::Problem;
 use crate::net::names::{BRIDGE, Mac, PORT_PREFIX};
 
 /// One change to the kernel.
@@ -56,6 +57,11 @@ pub enum Step {
 }
 
 impl Step {
+    /// Returns the problem that this step has failed, or is still to do.
+    pub(in crate::net) fn problem(&self, text: String) -> Problem {
+        Problem { port: self.port().map(str::to_owned), text }
+    }
+
     /// Returns the link that must exist for this step, if it is one of the agent's.
     #[must_use]
     pub fn link(&self) -> Option<&str> {

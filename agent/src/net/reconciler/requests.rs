@@ -70,9 +70,11 @@ impl Reconciler {
                 Request::Attach(request) => attach.push(request),
                 Request::Detach(request) => detach.push(request),
                 Request::Check { pod, reply } => send(reply, self.check_pod(&pod)),
-                Request::Counters { reply } => send(reply, self.kernel.counters()),
+                Request::Counters { reply } => send(reply, self.kernel.counters().map_err(Into::into)),
                 Request::DroppedPods { reply } => send(reply, self.dropped_pods()),
-                Request::VxlanTraffic { reply } => send(reply, self.kernel.vxlan_traffic()),
+                Request::VxlanTraffic { reply } => {
+                    send(reply, self.kernel.vxlan_traffic().map_err(Into::into))
+                }
                 Request::SendAsPod { pod, packet, reply } => {
                     send(reply, self.send_as_pod(pod, &packet));
                 }
@@ -171,7 +173,7 @@ impl Reconciler {
                 }
             }
         }
-        results
+        results.into_iter().map(|result| Ok(result?)).collect()
     }
 
     /// Runs a pass for external pods, which need more than a port: address translation. They are rare.
@@ -199,7 +201,7 @@ impl Reconciler {
         if !self.pods.current().iter().any(|attached| attached.address == pod) {
             return Err(NetError::NotApplied(format!("no attached pod has the address {pod}")));
         }
-        pod_packet::send(&mut self.kernel, pod, gateway, packet)
+        Ok(pod_packet::send(&mut self.kernel, pod, gateway, packet)?)
     }
 
     /// Returns an error that names what is missing for a pod.

@@ -97,8 +97,7 @@ impl Task {
 }
 
 fn inputs(changes: mpsc::Receiver<Change>, announced: mpsc::Receiver<PodAddress>) -> Inputs {
-    let event_loop = EventLoopHandle::new(mpsc::channel(8).0, mpsc::channel(1).0);
-    Inputs { changes, announced, notes: Notes::new(event_loop.clone()), event_loop }
+    Inputs { changes, announced, notes: Notes::default(), new_pods: mpsc::channel(1).0 }
 }
 
 fn port() -> PodPort {

@@ -3,11 +3,12 @@
 use tokio::runtime::Runtime;
 use tokio::sync::{mpsc as async_mpsc, watch};
 use weave_proto::peer::{Features, Hello, SUPPORTED_VERSIONS};
+use weave_proto::ports::DEFAULT_PORT;
 use weave_proto::{Nickname, PeerUid};
 
 use super::*;
 use crate::identity::Identity;
-use crate::peer::{DEFAULT_PORT, DataConfig, DataConnectionEvent, PeerEvent, PeerNet, Secrets, Settings};
+use crate::peer::{DataConfig, DataConnectionEvent, PeerEvent, PeerNet, Secrets, Settings};
 
 /// A peer that also accepts QUIC connections.
 struct QuicEnd {

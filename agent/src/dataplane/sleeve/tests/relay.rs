@@ -22,7 +22,7 @@ fn start(lab: &Lab, side: Side, sessions: &[Side], peers: Vec<PeerConfig>) -> En
     let (sender, events) = mpsc::channel();
     let engine = lab.inside(side, || {
         let tun = Tun::open("weave-tun", 1).unwrap();
-        let listen = SocketAddr::new(Ipv4Addr::UNSPECIFIED.into(), PORT);
+        let listen = SocketAddr::new(Ipv4Addr::UNSPECIFIED.into(), SLEEVE_PORT);
         Engine::start(name(side), tun, listen, Box::new(move |event| drop(sender.send(event)))).unwrap()
     });
     lab.run(side, &format!("ip link set weave-tun mtu {} up", RECORD_LEN - 52));
@@ -36,7 +36,7 @@ fn start(lab: &Lab, side: Side, sessions: &[Side], peers: Vec<PeerConfig>) -> En
         let remote = if index == A_TO_C {
             SocketAddr::new(Ipv4Addr::UNSPECIFIED.into(), 0)
         } else {
-            SocketAddr::new(lab.outer_towards(other, side).into(), PORT)
+            SocketAddr::new(lab.outer_towards(other, side).into(), SLEEVE_PORT)
         };
         let settings = SessionSettings { index, peer: name(other), remote, config };
         engine.open_session(settings, &index.to_be_bytes().repeat(8), Instant::now());
@@ -164,7 +164,7 @@ fn b_among_sockets(lab: &Lab) -> (End, UdpSocket, UdpSocket) {
     let peers = vec![neighbour(Side::B, Side::A), neighbour(Side::B, Side::C), behind_c];
     let b = start(lab, Side::B, &[Side::A, Side::C], peers);
     let at = |side| {
-        let socket = lab.inside(side, || UdpSocket::bind((lab.outer(side), PORT)).unwrap());
+        let socket = lab.inside(side, || UdpSocket::bind((lab.outer(side), SLEEVE_PORT)).unwrap());
         socket.set_read_timeout(Some(Duration::from_secs(5))).unwrap();
         socket
     };
@@ -178,7 +178,7 @@ fn forwarded_frame_has_one_hop_less_and_the_next_hops_index() {
     let beyond = PeerName::from_bits([2, 0, 0, 0, 0, 9]);
     for to in [name(Side::C), beyond] {
         let before = from_a_to(to);
-        at_a.send_to(&frame(before), (lab.outer(Side::B), PORT)).unwrap();
+        at_a.send_to(&frame(before), (lab.outer(Side::B), SLEEVE_PORT)).unwrap();
         let mut buffer = [0; 200];
         let len = at_c.recv(&mut buffer).unwrap();
         assert_eq!(buffer[..len], frame(RelayHeader { hops_left: 2, receiver: B_TO_C, ..before }), "to {to}");
@@ -193,7 +193,7 @@ fn invalid_relay_frames_are_dropped_and_counted() {
     let stranger = lab.inside(Side::A, || UdpSocket::bind((lab.outer(Side::A), 0)).unwrap());
     let count = || b.engine.counters();
     let sends = |socket: &UdpSocket, frame: &[u8]| {
-        socket.send_to(frame, (lab.outer(Side::B), PORT)).unwrap();
+        socket.send_to(frame, (lab.outer(Side::B), SLEEVE_PORT)).unwrap();
     };
     sends(&stranger, &frame(to_c));
     eventually("a frame from an unknown address is refused", || count().relay_refused == 1);
@@ -229,7 +229,7 @@ fn relay_cannot_read_change_or_replay_packets() {
     let behind = |of, side| vec![neighbour(of, Side::B), behind_b(of, side)];
     let _a = start(&lab, Side::A, &[Side::B, Side::C], behind(Side::A, Side::C));
     let c = start(&lab, Side::C, &[Side::A, Side::B], behind(Side::C, Side::A));
-    let relay = lab.inside(Side::B, || UdpSocket::bind((Ipv4Addr::UNSPECIFIED, PORT)).unwrap());
+    let relay = lab.inside(Side::B, || UdpSocket::bind((Ipv4Addr::UNSPECIFIED, SLEEVE_PORT)).unwrap());
     relay.set_read_timeout(Some(Duration::from_secs(5))).unwrap();
     let [at_a, at_c] = [Side::A, Side::C].map(|side| udp(&lab, side));
     at_a.send_to(b"a secret of the pods", (inner(Side::C), 7000)).unwrap();
@@ -240,7 +240,7 @@ fn relay_cannot_read_change_or_replay_packets() {
     assert_eq!(RelayHeader::parse(frame).unwrap().to, name(Side::C));
     assert!(!frame.windows(6).any(|window| window == b"secret"), "the relay can read the packet");
     RelayHeader::forward_in_place(frame, B_TO_C).unwrap();
-    let on = (lab.outer(Side::C), PORT);
+    let on = (lab.outer(Side::C), SLEEVE_PORT);
     let count = || c.engine.counters();
     for (number, place) in [(1, RELAY_LEN + HEADER_LEN), (2, len - 1)] {
         let mut changed = frame.to_vec();

@@ -4,8 +4,6 @@ use std::collections::BTreeMap;
 
 use tokio::sync::watch;
 
-use super::EventLoopHandle;
-
 /// Topic of the note that the container runtime lacks the network configuration.
 pub const UNWRITTEN_CONFLIST: &str = "network configuration";
 /// Topic of the note that the kernel refuses the rules for network policies.
@@ -21,19 +19,12 @@ pub const BLOCKING_TOPICS: [&str; 5] =
     [UNWRITTEN_CONFLIST, REFUSED_RULES, MISSING_POLICIES, MEMBERSHIP, FULL_BRIDGE];
 
 /// The current warnings by topic. Cheap to clone.
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, Default)]
 pub struct Notes {
     notes: watch::Sender<BTreeMap<&'static str, String>>,
-    event_loop: EventLoopHandle,
 }
 
 impl Notes {
-    /// Creates an empty set of warnings. `event_loop` publishes a new status whenever one changes.
-    #[must_use]
-    pub fn new(event_loop: EventLoopHandle) -> Self {
-        Self { notes: watch::Sender::default(), event_loop }
-    }
-
     /// Subscribes to all warnings.
     #[must_use]
     pub fn subscribe(&self) -> watch::Receiver<BTreeMap<&'static str, String>> {
@@ -53,13 +44,9 @@ impl Notes {
 
     /// Like [`Self::set`], for what the caller has logged. Returns true if the warning has changed.
     pub fn show(&self, topic: &'static str, note: Option<String>) -> bool {
-        let changed = self.notes.send_if_modified(|notes| match note {
+        self.notes.send_if_modified(|notes| match note {
             Some(note) => notes.insert(topic, note.clone()) != Some(note),
             None => notes.remove(topic).is_some(),
-        });
-        if changed {
-            self.event_loop.refresh();
-        }
-        changed
+        })
     }
 }
