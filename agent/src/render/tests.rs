@@ -135,7 +135,7 @@ pub(crate) fn sample() -> Status {
     retrying.retry_in_seconds = Some(4);
     let mut status = Status::starting(peer(1), nickname(1), PeerUid(4));
     status.version = "0.1.0".to_owned();
-    status.wire = WireStatus { lowest: WireVersion(1), highest: WireVersion(2) };
+    status.wire = WireStatus { lowest: WireVersion(1), highest: WireVersion(1) };
     status.started_at = 1_795_250_000;
     status.waiting_for.clear();
     status.router = RouterStatus {
@@ -175,7 +175,7 @@ pub(crate) fn sample() -> Status {
         pods: 2,
         problems: vec![],
         repairs: [("route".to_owned(), 2), ("firewall".to_owned(), 1)].into(),
-        drops: [("source".to_owned(), 12), ("arp".to_owned(), 0)].into(),
+        drops: [("pod_ipv6".to_owned(), 12), ("forged_arp".to_owned(), 0)].into(),
         policies: Some(PolicyStatus {
             policies: 3,
             pods: 1,
@@ -222,7 +222,7 @@ fn summary_of_a_working_node() {
           Ready: yes
 
         Service: router
-       Protocol: weave 1..2
+       Protocol: weave 1..1
            Name: 7a:3f:00:00:00:01(node1)
      Encryption: disabled (packets of pods travel unencrypted)
    ControlTrust: cluster secret (only nodes that have it can join)
@@ -244,7 +244,7 @@ fn summary_of_a_working_node() {
            Pods: 2
        Policies: 3, for 1 pods of this node (7 packets denied)
         Repairs: 3 (1 firewall, 2 route)
-          Drops: 12 (12 source)
+          Drops: 12 (12 pod_ipv6)
 "
     );
 }

@@ -102,8 +102,8 @@ weave_pod_mtu_bytes 1450.0
 weave_node_problems 0.0
 weave_node_repairs_total{object="firewall"} 1
 weave_node_repairs_total{object="route"} 2
-weave_dropped_packets_total{reason="arp"} 0
-weave_dropped_packets_total{reason="source"} 12
+weave_dropped_packets_total{reason="forged_arp"} 0
+weave_dropped_packets_total{reason="pod_ipv6"} 12
 weave_policies 3.0
 weave_policy_pods 1.0
 weavenpc_policy_enforcement_errors 0.0
