@@ -18,13 +18,12 @@ use std::path::{Path, PathBuf};
 use std::str::FromStr;
 
 use clap::{ArgAction, Args, ValueEnum};
+use weave_base::text::{self, MAX_SETTINGS_MIB, trim};
+use weave_node::spec::ForwardAccept;
+use weave_peer::{JoinToken, TokenError};
 use weave_proto::peer::UniverseId;
 use weave_proto::ports::{DEFAULT_PORT, SLEEVE_PORT, VXLAN_PORT};
 use weave_proto::{Cidr, Nickname};
-
-use crate::net::ForwardAccept;
-use crate::peer::{JoinToken, TokenError};
-use crate::text::{self, MAX_SETTINGS_MIB, trim};
 
 pub use ipalloc_init::{IpallocInit, IpallocInitError};
 pub use kubernetes::KubernetesSettings;

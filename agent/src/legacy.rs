@@ -12,11 +12,10 @@ use std::io::{self, Write as _};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
-use serde_json::Value;
-
-use crate::cni::conflist;
 use iptables::Table;
 use kernel::Device;
+use serde_json::Value;
+use weave_cni_server::conflist;
 
 /// The database of addresses, in the directory that Weave Net's DaemonSet mounts.
 const DATABASE: &str = "weave-netdata.db";

@@ -27,39 +27,22 @@
 
 pub mod check;
 pub mod cli;
-pub mod cni;
 pub mod config;
 pub mod control;
-pub mod dataplane;
 pub mod doctor;
 pub mod event_loop;
-pub mod firewall;
 pub mod http;
-pub mod identity;
 pub mod kube;
 pub mod launch;
 pub mod legacy;
-mod listen;
-pub mod net;
-pub mod notes;
-pub mod peer;
-pub mod policy;
 pub mod problems;
 pub mod queries;
-mod random;
-mod recorder;
 #[cfg(test)]
 #[path = "../../tests/releases/mod.rs"]
 mod releases;
 pub mod render;
 pub mod store;
-pub mod task;
-mod text;
-mod time;
 pub mod trace;
 
 /// Receives the newest status document. The event loop publishes it.
 pub type StatusReceiver = tokio::sync::watch::Receiver<std::sync::Arc<weave_proto::local::status::Status>>;
-
-/// The version of the programs.
-pub const VERSION: &str = env!("CARGO_PKG_VERSION");

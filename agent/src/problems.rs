@@ -9,14 +9,13 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use weave_base::time::timestamp;
+use weave_node::firewall::DropReason;
+use weave_peer::NO_ANSWER;
 use weave_proto::PeerName;
 use weave_proto::local::status::{
     ConnectionState, ConnectionStatus, MethodStatus, NodeStatus, Problem, ProblemKind, Status,
 };
-
-use crate::firewall::DropReason;
-use crate::peer::NO_ANSWER;
-use crate::time::timestamp;
 
 /// Maximum number of objects that a problem names. The detailed views of `weave status` list all.
 const MAX_NAMED: usize = 5;

@@ -11,16 +11,15 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use serde_json::Value;
+pub(crate) use table::Table;
+use table::clean;
+use weave_base::time::timestamp;
 use weave_proto::local::status::{
     AllocationStatus, ConnectionState, ConnectionStatus, ControlTrust, DataEncryption, IpamStatus,
     MethodStatus, NodeStatus, PeerLinkStatus, PeerStatus, PolicyStatus, Problem, RemovalState, Severity,
     ShareStatus, Status, TunnelStatus,
 };
 use weave_proto::{Cidr, Nickname, PeerName};
-
-use crate::time::timestamp;
-pub(crate) use table::Table;
-use table::clean;
 
 /// A part of the state.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]

@@ -12,8 +12,8 @@ use serde_json::{Value, json};
 use support::lab::{GATEWAY, Netns, Node, PLUGINS, environment, is_installed, reaches, sh};
 use support::libcni::Runtime;
 use support::require_root;
-use weave_agent::cni::conflist::{ChainedPlugin, Conflist, StandardPlugin};
-use weave_agent::cni::{Paths, records};
+use weave_cni_server::conflist::{ChainedPlugin, Conflist, StandardPlugin};
+use weave_cni_server::{Paths, records};
 
 /// The CNI versions with chains that the reference plugins of Debian support.
 const CHAINED: [&str; 4] = ["0.3.0", "0.3.1", "0.4.0", "1.0.0"];

@@ -14,12 +14,12 @@ use std::time::Duration;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpSocket, TcpStream};
 use tokio::time::timeout;
+use weave_base::random::random_bytes;
+use weave_base::task::{self, Task};
 use weave_proto::local::control::{Failure, FailureCode};
 
 use super::outcome::ConnectionError;
 use super::schedule::CONNECTION_TIMEOUT;
-use crate::random::random_bytes;
-use crate::task::{self, Task};
 
 /// The most ports that are open at a time. During a check, other agents open 20 per second. If a firewall drops the connections, each
 /// stays open for [`PORT_TIMEOUT`].

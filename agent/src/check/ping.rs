@@ -20,10 +20,10 @@ use rustix::net::{AddressFamily, RecvFlags, SendFlags, SocketFlags, SocketType, 
 use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
 use tokio::time::timeout_at;
+use weave_base::random::random_bytes;
+use weave_kernel::sys;
 
 use super::schedule::REPLY_TIMEOUT;
-use crate::dataplane::sys;
-use crate::random::random_bytes;
 
 /// Size of a small test packet in bytes.
 pub(super) const SMALL: u32 = 92;

@@ -10,10 +10,10 @@ use std::os::fd::{AsFd, OwnedFd};
 use rustix::net::RecvFlags;
 use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
+use weave_kernel::names::{BRIDGE, TUN, VXLAN, VXLAN6};
+use weave_kernel::sys;
 
 use super::ping::TestPacket;
-use crate::dataplane::sys;
-use crate::net::names::{BRIDGE, TUN, VXLAN, VXLAN6};
 
 /// The devices on which packets are readable by design: those of the overlay, and the loopback device.
 const INNER_DEVICES: [&str; 5] = ["lo", BRIDGE, VXLAN, VXLAN6, TUN];

@@ -8,6 +8,7 @@ use clap::error::{ContextKind, ContextValue};
 use clap::parser::ValueSource;
 use clap::{Arg, ArgAction, ArgMatches, Args, Command, CommandFactory, Id, Parser, Subcommand, ValueEnum};
 use clap_complete::Shell;
+use weave_base::text::trim;
 
 use super::attach::{self, ContainerArgs};
 use super::check::{self, CheckArgs};
@@ -21,7 +22,6 @@ use super::ui::UiArgs;
 use super::{expose, values};
 use crate::config::values::parse_switch;
 use crate::config::{DEFAULT_DATA_DIR, DEFAULT_RUN_DIR, Settings, Target};
-use crate::text::trim;
 
 /// The whole command line.
 #[derive(Debug, Clone, PartialEq, Eq, Parser)]

@@ -17,6 +17,7 @@ use clap::Args;
 use clap::builder::NonEmptyStringValueParser;
 use weave_cni::agent::{now, perform, request_or_refuse};
 use weave_cni::netns::PodNetns;
+use weave_cni_server::{ATTACHED_INTERFACE, is_attached_interface};
 use weave_proto::local::cni::{Add, AttachmentKey, Call, CniError, Del, ErrorCode, Settings, mac_to_text};
 use weave_proto::local::status::AllocationStatus;
 
@@ -24,7 +25,6 @@ use super::address::{self, AddressArg};
 use super::args::JsonArgs;
 use super::client::AgentClient;
 use super::{CommandError, Exit, Terminal};
-use crate::cni::{ATTACHED_INTERFACE, is_attached_interface};
 
 /// The directory in which `ip netns` keeps its network namespaces.
 const NAMED_NAMESPACES: &str = "/run/netns";

@@ -5,14 +5,14 @@ use std::io::Write;
 use std::path::Path;
 
 use serde_json::{Value, json};
+use weave_base::VERSION;
+use weave_base::time::unix_time;
 use weave_proto::PeerName;
 use weave_proto::local::control::{PeerAnswer, PeerQuery};
 use weave_proto::peer::Query;
 
 use super::client::AgentClient;
 use super::{CommandError, Exit, Terminal, check};
-use crate::VERSION;
-use crate::time::unix_time;
 
 /// Seconds for the answer of a peer. The status of a large mesh takes one or two.
 const ANSWER_TIMEOUT: u32 = 15;

@@ -1,16 +1,15 @@
 //! Installs and removes the CNI plugins and the network file, for `weave setup-cni` and `weave reset`.
 
-use std::fs;
-use std::io;
 use std::path::{Path, PathBuf};
+use std::{fs, io};
 
 use serde_json::Value;
+use weave_cni_server::Paths;
+use weave_cni_server::conflist::{self, Conflist};
 
 use super::args::{CniDirs, SetupCniArgs};
 use super::netavark::NetavarkArgs;
 use super::{CommandError, Exit, ResetItem, Terminal};
-use crate::cni::Paths;
-use crate::cni::conflist::{self, Conflist};
 use crate::legacy;
 
 /// The plugin's program.

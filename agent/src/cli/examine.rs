@@ -3,6 +3,7 @@
 use std::path::{Path, PathBuf};
 
 use clap::Args;
+use weave_base::time::unix_time;
 use weave_proto::Cidr;
 use weave_proto::local::control::{PeerAnswer, PeerQuery};
 use weave_proto::local::status::Status;
@@ -16,7 +17,6 @@ use crate::config::{DEFAULT_DATA_DIR, DEFAULT_RANGE, parse_port};
 use crate::doctor::{Finding, Node, PeerClock, Severity};
 use crate::legacy::LegacyPaths;
 use crate::render;
-use crate::time::unix_time;
 
 /// How many peers are asked for their time. With this node, they have a majority against two wrong clocks.
 const CLOCK_PEERS: u32 = 4;

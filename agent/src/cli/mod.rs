@@ -39,13 +39,14 @@ use std::time::{Duration, Instant};
 use clap::FromArgMatches;
 use clap::error::ContextKind;
 use serde_json::json;
+use weave_base::VERSION;
 use weave_proto::local::control::{Done, Failure, FailureCode, Request};
 use weave_proto::local::status::Status;
 
 use crate::config::{Settings, Target};
+use crate::doctor;
 use crate::legacy::LegacyPaths;
 use crate::render::{self, View};
-use crate::{VERSION, doctor};
 
 pub use args::{Action, CommandLine, Part, command};
 pub use reset::{ResetItem, ResetOutcome, ResetPaths};

@@ -7,8 +7,7 @@ use std::fs::File;
 use std::path::Path;
 
 use clap::{Arg, Command};
-
-use crate::text::{self, MAX_SETTINGS_MIB, trim};
+use weave_base::text::{self, MAX_SETTINGS_MIB, trim};
 
 /// The unit's `EnvironmentFile`.
 pub(super) const FILE: &str = "/etc/weave/weave.env";
@@ -77,8 +76,9 @@ fn value(text: &str, name: &str) -> Option<String> {
 
 #[cfg(test)]
 mod tests {
+    use weave_base::text::encodings;
+
     use super::*;
-    use crate::text::tests::encodings;
 
     #[test]
     fn last_assignment_counts_without_its_quotes() {

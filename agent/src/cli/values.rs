@@ -6,9 +6,9 @@ use std::path::PathBuf;
 
 use clap::builder::{PathBufValueParser, TypedValueParser};
 use clap::{Arg, ArgMatches, Command};
+use weave_base::text::trim;
 
 use crate::config::values::{parse_switch, trim_path};
-use crate::text::trim;
 
 /// Variables that count as set if they have only blanks. Otherwise a damaged value would switch encryption off.
 const SET_BY_BLANKS: [&str; 2] = ["WEAVE_PASSWORD", "WEAVE_ENCRYPT"];

@@ -14,10 +14,10 @@ use std::time::Duration;
 
 use rustix::termios::{Winsize, tcgetwinsize};
 use tokio::signal::unix::{SignalKind, signal};
+use weave_base::time::{timestamp, unix_time};
 
 use super::client::ClientError;
 use super::{CommandError, Terminal};
-use crate::time::{timestamp, unix_time};
 
 /// What follows the first output in a file or pipe.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

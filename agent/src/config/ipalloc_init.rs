@@ -5,9 +5,8 @@ use std::fmt;
 use std::num::NonZeroU16;
 use std::str::FromStr;
 
+use weave_base::text::trim;
 use weave_proto::PeerName;
-
-use crate::text::trim;
 
 /// Who takes part in the first split of the range.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -7,10 +7,10 @@ use std::str::FromStr;
 use std::time::Duration;
 
 use clap::{ArgAction, Args};
+use weave_base::text::trim;
 use weave_topology::{Target, TargetError};
 
 use super::values::{parse_host_name, parse_lenient_switch, parse_trimmed};
-use crate::text::trim;
 
 /// The directory of a pod's service account.
 const SERVICE_ACCOUNT: &str = "/var/run/secrets/kubernetes.io/serviceaccount";

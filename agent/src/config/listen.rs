@@ -5,7 +5,7 @@ use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 use std::path::PathBuf;
 use std::str::FromStr;
 
-use crate::text::trim;
+use weave_base::text::trim;
 
 /// The address of a server.
 #[derive(Debug, Clone, PartialEq, Eq)]

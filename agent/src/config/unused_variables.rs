@@ -5,8 +5,9 @@
 
 use std::collections::BTreeSet;
 
+use weave_base::text::trim;
+
 use super::values::parse_switch;
-use crate::text::trim;
 
 /// Weave Net's variables without an effect, and the reason. `None` if no warning is needed.
 const WEAVE_NET_VARIABLES: &[(&[&str], Option<&str>)] = &[

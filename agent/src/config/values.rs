@@ -4,9 +4,8 @@ use std::convert::Infallible;
 use std::path::PathBuf;
 
 use clap::builder::{PossibleValue, PossibleValuesParser, TypedValueParser};
-
-use crate::net::ForwardAccept;
-use crate::text::trim;
+use weave_base::text::trim;
+use weave_node::spec::ForwardAccept;
 
 /// Parses a switch. Refuses unknown words, for switches that a typo must not turn on.
 pub(crate) fn parse_switch(text: &str) -> Result<bool, &'static str> {

@@ -4,9 +4,9 @@ use std::fs::{self, File};
 use std::path::Path;
 
 use rustix::fs::StatVfsMountFlags;
+use weave_cni_server::conflist;
 
 use super::{Finding, Fix, Node};
-use crate::cni::conflist;
 
 pub(super) fn tun(node: &Node) -> Vec<Finding> {
     const CHECK: &str = "tun";

@@ -6,12 +6,12 @@ use std::io;
 use std::net::Ipv4Addr;
 
 use netlink_sys::protocols::NETLINK_NETFILTER;
+use weave_kernel::{Netlink, conntrack, names};
 use weave_nftables::{BaseHook, Batch, Chain, Element, Family, Field, Hook, Rule, Table};
+use weave_node::net;
 
 use super::files::read;
 use super::{Finding, Node, Severity};
-use crate::firewall::conntrack;
-use crate::net::{self, Netlink};
 
 const CHECK: &str = "kernel";
 /// The oldest supported version of Linux.
@@ -45,7 +45,7 @@ pub(super) fn features(_: &Node) -> Vec<Finding> {
     let filter = Some(BaseHook::filter(Hook::Prerouting, 0));
     let nat = Some(BaseHook::nat(Hook::Postrouting, 0));
     let accept = || Rule::new().accept();
-    let from_port = Rule::new().equals(Field::INPUT_NAME, net::names::PORT_PREFIX);
+    let from_port = Rule::new().equals(Field::INPUT_NAME, names::PORT_PREFIX);
     let load = |field| in_inet(Rule::new().equals(field, [0; 4]));
     // The agent writes its tables in one transaction, so it needs all of these.
     let required = [

@@ -5,10 +5,10 @@ use std::net::{Ipv4Addr, SocketAddr, TcpStream};
 use std::time::Duration;
 
 use serde_json::Value;
+use weave_node::policy::IPVS_PROBLEM;
 use weave_proto::Cidr;
 
 use super::{Finding, Node};
-use crate::policy::IPVS_PROBLEM;
 
 const CHECK: &str = "kube-proxy";
 /// The default port of its metrics.

@@ -4,9 +4,10 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
 
+use weave_kernel::names::{BRIDGE, TUN, VXLAN};
+
 use super::files::read;
 use super::{Finding, Fix, Node};
-use crate::net::names::{BRIDGE, TUN, VXLAN};
 
 /// The devices of the agent, as patterns of NetworkManager and systemd.
 const DEVICES: [&str; 2] = ["weave*", "vethwe*"];

@@ -4,15 +4,16 @@ use std::io::ErrorKind;
 use std::net::{Ipv4Addr, UdpSocket};
 
 use netlink_sys::protocols::NETLINK_NETFILTER;
+use weave_kernel::{KernelError, Netlink, names};
+use weave_node::firewall::foreign::{self, ForeignChain};
+use weave_node::net;
+use weave_node::net::overlap::{self, Overlap, OverlappingRoute};
 use weave_proto::local::status::{ProblemKind, Status};
 use weave_proto::ports::VXLAN_PORT;
 
 use super::{Finding, Node};
 use crate::check::outcome::MTU_TOLERANCE;
-use crate::firewall::foreign::{self, ForeignChain};
 use crate::legacy;
-use crate::net::overlap::{self, Overlap, OverlappingRoute};
-use crate::net::{self, KernelError, Netlink, names};
 
 pub(super) fn ports(node: &Node) -> Vec<Finding> {
     const CHECK: &str = "ports";

@@ -1,13 +1,14 @@
 //! The check of kernel settings that the agent does not change itself.
 //!
-//! The agent keeps `ip_forward` and the settings of its own devices right ([`crate::net::sysctl`]). The settings below
+//! The agent keeps `ip_forward` and the settings of its own devices right ([`weave_node::net::sysctl`]). The settings below
 //! belong to the operator.
 
 use std::path::PathBuf;
 
+use weave_node::net::mtu;
+
 use super::files::read;
 use super::{Finding, Fix, Node};
-use crate::net::mtu;
 
 const CHECK: &str = "kernel settings";
 /// Ports that programs get only if they ask for them.

@@ -8,19 +8,19 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use tokio::sync::{mpsc, oneshot, watch};
+use weave_base::notes::Notes;
+use weave_base::task;
+use weave_dataplane::driver::DriverCommand;
 use weave_ipam::{Answer, Request, RequestError};
+use weave_peer::PeerNet;
+use weave_peer::send_queue::SendQueue;
 use weave_proto::PeerName;
 use weave_proto::peer::{Hello, Message};
 use weave_router::{NodeSnapshot, Output, QueryId, StoreOp};
 use weave_topology::{LinkId, Target};
 
 use super::{Done, EventLoopError, Input, ReplySender};
-use crate::dataplane::driver::DriverCommand;
-use crate::notes::Notes;
-use crate::peer::PeerNet;
-use crate::peer::send_queue::SendQueue;
 use crate::store::{RETRY_INTERVAL, Store, StoreError};
-use crate::task;
 
 /// Something to carry out.
 pub enum Effect {

@@ -4,6 +4,7 @@ use std::fmt;
 use std::time::Duration;
 
 use tokio::sync::{mpsc, oneshot};
+use weave_base::random::random_bytes;
 use weave_ipam::{Answer, Request, RequestError};
 use weave_proto::PeerName;
 use weave_proto::local::control::{Failure, FailureCode};
@@ -12,7 +13,6 @@ use weave_router::{QueryId, QueryResult, Question};
 use weave_topology::Target;
 
 use super::{Done, Input};
-use crate::random::random_bytes;
 
 /// Sends inputs to the event loop. Cheap to clone.
 #[derive(Clone)]

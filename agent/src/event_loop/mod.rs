@@ -25,15 +25,14 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use tokio::sync::{mpsc, oneshot};
+use weave_base::recorder::recorder;
+use weave_dataplane::driver::DriverEvent;
 use weave_ipam::{Answer, Request, RequestId};
+use weave_peer::PeerEvent;
 use weave_proto::PeerName;
 use weave_proto::peer::PodAddress;
 use weave_router::{Output, QueryId, QueryResult, Question, Router};
 use weave_topology::Target;
-
-use crate::dataplane::driver::DriverEvent;
-use crate::peer::PeerEvent;
-use crate::recorder::recorder;
 
 pub use executor::{Effect, Executor, QueryEvent, run_executor};
 pub use handle::{EventLoopError, EventLoopHandle};

@@ -8,16 +8,16 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use tokio::sync::watch;
+use weave_base::notes::BLOCKING_TOPICS;
+use weave_base::time::unix_time;
+use weave_dataplane::driver::DataplaneStats;
 use weave_proto::local::status::{EncryptionStatus, NodeStatus, RouterStatus, Status};
 use weave_router::Router;
 use weave_topology::LinkLists;
 
 use super::{FIGURES_INTERVAL, STATUS_COST_FACTOR, STATUS_INTERVAL};
 pub use crate::StatusReceiver;
-use crate::dataplane::driver::DataplaneStats;
-use crate::notes::BLOCKING_TOPICS;
 use crate::problems::ProblemTracker;
-use crate::time::unix_time;
 
 /// The part of the status that never changes while the agent runs.
 #[derive(Debug, Clone)]

@@ -1,6 +1,8 @@
 use std::net::{IpAddr, Ipv4Addr};
 
 use tokio::sync::watch;
+use weave_base::identity::{self, Identity};
+use weave_base::task;
 use weave_ipam::Mode;
 use weave_overlay::EncryptionPolicy;
 use weave_proto::local::cni::AttachmentKey;
@@ -13,8 +15,6 @@ use weave_proto::{Cidr, Nickname, PeerKey, PeerName, PeerUid};
 use weave_topology::{Direction, LinkId, LinkUp};
 
 use super::*;
-use crate::identity::{self, Identity};
-use crate::task;
 
 /// How many records a member sends at once, and how many reports its invented peers cause.
 const RECORDS: usize = 100_000;

@@ -13,17 +13,16 @@ mod table;
 use std::fmt;
 use std::sync::Arc;
 
+use process::Process;
 use prometheus_client::collector::Collector;
 use prometheus_client::encoding::{DescriptorEncoder, EncodeMetric, text};
 use prometheus_client::metrics::MetricType;
 use prometheus_client::metrics::counter::ConstCounter;
 use prometheus_client::metrics::gauge::ConstGauge;
 use prometheus_client::registry::Registry;
-use weave_proto::local::status::Status;
-
-use crate::recorder::{Recorder, recorder};
-use process::Process;
 use table::{Kind, Metric};
+use weave_base::recorder::{Recorder, recorder};
+use weave_proto::local::status::Status;
 
 /// The text format of metrics.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -3,13 +3,13 @@
 use std::path::PathBuf;
 
 use tokio::sync::{mpsc, watch};
+use weave_base::notes::Notes;
+use weave_cni_server::conflist::Conflist;
 use weave_policy::Change;
 use weave_proto::peer::ipam::Founding;
 
-use crate::cni::conflist::Conflist;
 use crate::config::Target;
 use crate::event_loop::{EventLoopHandle, StatusReceiver};
-use crate::notes::Notes;
 
 /// Topic of the warning that the API server is unreachable.
 pub(super) const API_SERVER: &str = "API server";

@@ -18,6 +18,7 @@ use k8s_openapi::api::networking::v1::ServiceCIDR;
 use kube::Api;
 use kube::api::ListParams;
 use tokio::time::{sleep, timeout};
+use weave_base::random::random_bytes;
 use weave_proto::peer::ipam::Founding;
 
 use super::api::{self, ApiBackoff, ApiError, ApiErrorKind, random_delay};
@@ -26,7 +27,6 @@ use super::object_sync::missing;
 use super::universe::{self, Decision, DecisionError, FoundingStep};
 use super::{Cluster, secret, service_range};
 use crate::config::{IpallocInit, Target};
-use crate::random::random_bytes;
 
 /// Mean delay before the steps begin again after a wait for other agents.
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);

@@ -48,18 +48,18 @@ mod watcher;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use api::ApiError;
 use k8s_openapi::NamespaceResourceScope;
 use k8s_openapi::api::core::v1;
 use kube::api::{Patch, PatchParams};
 use kube::{Api, Client, Resource};
 use serde_json::Value;
 use tokio::sync::watch;
+use watcher::{ObjectCache, run_watcher};
+use weave_base::task::{self, Task};
 use weave_proto::{Cidr, PeerName};
 
 use crate::config::{IpallocInit, Settings};
-use crate::task::{self, Task};
-use api::ApiError;
-use watcher::{ObjectCache, run_watcher};
 
 pub use api::AccessError;
 pub use context::{AgentContext, OTHER_NETWORK};

@@ -13,13 +13,13 @@ use serde::de::DeserializeOwned;
 use serde_json::Value;
 use tokio::sync::watch;
 use tokio::time::sleep;
+use weave_base::task;
 
 use super::api::{self, ApiBackoff, ApiError, ApiErrorKind, random_delay};
 use super::context::AgentContext;
-use super::universe::Decision;
+use super::universe::{self, Decision};
 use super::watcher::{ObjectCache, run_watcher};
-use super::{Cluster, secret, universe};
-use crate::task;
+use super::{Cluster, secret};
 
 /// Agents that find the same object empty write at random times within this interval, because one write is enough.
 const WRITE_JITTER: Duration = Duration::from_secs(3);

@@ -14,6 +14,7 @@ use k8s_openapi::api::networking::v1::NetworkPolicy;
 use kube::{Api, Client, Resource, ResourceExt};
 use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep, sleep_until, timeout};
+use weave_base::notes::Notes;
 use weave_policy::{Change, ObjectName, Policy, Problem, Update};
 
 use super::Cluster;
@@ -24,7 +25,6 @@ use super::context::{
 };
 use super::tasks::OUTAGE_GRACE;
 use super::watcher::{ObjectSink, run_watcher};
-use crate::notes::Notes;
 
 mod cluster_policy;
 

@@ -2,6 +2,8 @@
 
 use std::collections::BTreeMap;
 
+use weave_base::notes::BLOCKING_TOPICS;
+use weave_node::policy::{ENFORCEMENT, UNKNOWN_PODS};
 use weave_proto::local::status::Status;
 
 use super::condition::Condition;
@@ -9,8 +11,6 @@ use super::context::{
     API_SERVER, CLUSTER_NETWORK_POLICIES, NETWORK_POLICIES, OTHER_NETWORK, STALE_POLICIES,
     UNSUPPORTED_POLICIES,
 };
-use crate::notes::BLOCKING_TOPICS;
-use crate::policy::{ENFORCEMENT, UNKNOWN_PODS};
 
 /// A problem that an operator should know, the most important first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]

@@ -1,7 +1,7 @@
 //! The cluster secret in Kubernetes. The manifest creates an empty Secret, an agent fills it, and each node has a copy.
 //!
 //! The agent reads the copy, so that it needs the API server only for its first start. Changes of the Secret are written
-//! to the copy, which [`crate::peer`] watches. The Secret's value has the format of `--secret-file`. So the secret is
+//! to the copy, which [`weave_peer`] watches. The Secret's value has the format of `--secret-file`. So the secret is
 //! replaced without an outage by three edits: `old` and `new` on a line each, then the lines exchanged, then `new` alone.
 //!
 //! After `kubectl delete` and `apply` of the manifest, the Secret is empty again. Then agents fill it from their
@@ -14,12 +14,12 @@ use std::time::{Duration, Instant};
 
 use k8s_openapi::api::core::v1::Secret;
 use serde_json::{Value, json};
+use weave_base::random::random_bytes;
+use weave_base::text::{self, MAX_SETTINGS_MIB};
+use weave_peer::Secrets;
 
 use super::nodes::{self, Nodes};
 use super::universe::some_of;
-use crate::peer::Secrets;
-use crate::random::random_bytes;
-use crate::text::{self, MAX_SETTINGS_MIB};
 
 pub(super) const NAME: &str = "weave-net-secret";
 const KEY: &str = "secrets";
@@ -97,7 +97,7 @@ mod tests {
 
     #[test]
     fn secret_from_a_file_in_any_encoding_is_read() {
-        for bytes in text::tests::encodings("sesame\n") {
+        for bytes in text::encodings("sesame\n") {
             let data = Some([(KEY.to_owned(), k8s_openapi::ByteString(bytes))].into());
             assert_eq!(text::trim(&read(&Secret { data, ..Secret::default() }).unwrap().unwrap()), "sesame");
         }

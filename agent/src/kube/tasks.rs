@@ -8,6 +8,7 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use tokio::time::{interval, sleep};
+use weave_base::notes::{MEMBERSHIP, UNWRITTEN_CONFLIST};
 use weave_proto::local::control::Failure;
 use weave_proto::local::status::Status;
 
@@ -19,7 +20,6 @@ use super::nodes::{self, Node, Nodes};
 use super::watcher::ObjectCache;
 use crate::config::Target;
 use crate::event_loop::StatusReceiver;
-use crate::notes::{MEMBERSHIP, UNWRITTEN_CONFLIST};
 
 /// Interval between checks of the conflist. A node without it starts no pods.
 const CONFLIST_INTERVAL: Duration = Duration::from_secs(10);

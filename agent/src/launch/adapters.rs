@@ -5,7 +5,11 @@ use std::time::Duration;
 
 use tokio::sync::watch;
 use tokio::time::timeout;
+use weave_cni_server::{AddressAllocator as _, AddressError};
 use weave_ipam::{Allocation, Answer, PortPlan, Request, RequestError};
+use weave_kernel::names;
+use weave_node::net::{self, NodeNetwork};
+use weave_node::policy::PolicyHandle;
 use weave_policy::Compiler;
 use weave_proto::local::cni::{AttachmentKey, PodPort};
 use weave_proto::local::control::{Failure, FailureCode, ServiceAddress};
@@ -15,13 +19,10 @@ use weave_topology::Target;
 
 use super::hidden::HiddenSetting;
 use super::trust::Inviter;
-use crate::cni::{self, AddressAllocator as _, AddressError};
 use crate::config::KubernetesSettings;
 use crate::control::Control;
 use crate::event_loop::{EventLoopError, EventLoopHandle, StatusReceiver};
 use crate::kube;
-use crate::net::{self, NodeNetwork, names};
-use crate::policy::PolicyHandle;
 
 /// How long an ADD waits for the bridge and its address. The allocator waits as long for an address.
 const BRIDGE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -79,7 +80,7 @@ fn unexpected(answer: &Answer) -> AddressError {
     AddressError::Failed(format!("the allocator returned an answer of the wrong kind: {answer:?}"))
 }
 
-impl cni::AddressAllocator for AllocatorAdapter {
+impl weave_cni_server::AddressAllocator for AllocatorAdapter {
     async fn allocate(
         &self,
         key: AttachmentKey,
@@ -121,10 +122,10 @@ impl cni::AddressAllocator for AllocatorAdapter {
     }
 }
 
-impl cni::PortManager for NodeAdapter {
-    fn bridge(&self) -> Result<cni::BridgeInfo, String> {
+impl weave_cni_server::PortManager for NodeAdapter {
+    fn bridge(&self) -> Result<weave_cni_server::BridgeInfo, String> {
         let bridge = self.node.bridge().ok_or("the bridge is not up yet")?;
-        Ok(cni::BridgeInfo {
+        Ok(weave_cni_server::BridgeInfo {
             name: names::BRIDGE.to_owned(),
             index: bridge.bridge_index,
             mac: bridge.bridge_mac.0,
@@ -134,13 +135,13 @@ impl cni::PortManager for NodeAdapter {
         })
     }
 
-    async fn wait_for_bridge(&self) -> Result<cni::BridgeInfo, String> {
+    async fn wait_for_bridge(&self) -> Result<weave_cni_server::BridgeInfo, String> {
         let mut bridge = self.node.watch_bridge();
         let has_address =
             |bridge: &Option<net::BridgeState>| bridge.as_ref().is_some_and(|it| it.address.is_some());
         // After a timeout, `bridge()` returns the error.
         let _ = timeout(BRIDGE_TIMEOUT, bridge.wait_for(has_address)).await;
-        cni::PortManager::bridge(self)
+        weave_cni_server::PortManager::bridge(self)
     }
 
     async fn attach(&self, port: PodPort, pod_uid: Option<String>) -> Result<(), String> {

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use anyhow::{Result, bail};
 use tokio::sync::watch;
+use weave_base::task;
 use weave_proto::PeerName;
 use weave_proto::local::control::{Failure, FailureCode, ServiceAddress};
 use weave_proto::local::status::Status;
@@ -20,7 +21,6 @@ use crate::http::{MetricsServer, StatusServer};
 use crate::kube::{Cluster, JoinResult};
 use crate::problems::ProblemTracker;
 use crate::store::Loaded;
-use crate::task;
 
 /// The cluster that the agent has joined.
 pub(super) struct ClusterMembership {

@@ -12,12 +12,12 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use anyhow::{Context, Result};
+use weave_cni_server::records::Records;
+use weave_cni_server::unrecorded::{former_peer, unrecorded};
 use weave_ipam::{Allocation, Request, RequestError};
 use weave_proto::PeerName;
 use weave_router::StoreOp;
 
-use crate::cni::records::Records;
-use crate::cni::unrecorded::{former_peer, unrecorded};
 use crate::config::Settings;
 use crate::event_loop::{EventLoopError, EventLoopHandle, StatusReceiver};
 use crate::store::{Loaded, Store};

@@ -26,19 +26,18 @@ use std::time::Duration;
 use anyhow::{Context, Result, bail};
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::sync::{mpsc, watch};
+use weave_base::identity::Machine;
+use weave_base::task;
+use weave_node::net::{NodeNetwork, NodeSettings, overlap};
 
 use crate::cli::{self, ResetItem, ResetPaths};
 use crate::config::Settings;
 use crate::control::ControlSocket;
 use crate::doctor;
 use crate::http::{MetricsServer, StatusServer};
-use crate::identity::Machine;
 use crate::kube::RemovedForGood;
 use crate::legacy::LegacyPaths;
-use crate::net::{NodeNetwork, NodeSettings, overlap};
 use crate::store::Store;
-
-use crate::task;
 #[cfg(test)]
 pub(crate) use hidden::FILE as HIDDEN_FILE;
 use trust::secrets;

@@ -6,18 +6,19 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use tokio::sync::{mpsc, watch};
+use weave_base::notes::{FULL_BRIDGE, Notes};
+use weave_cni_server::records::external_ports;
+use weave_kernel::names::{self, Mac};
+use weave_node::net::{NodeNetwork, damaged_packets, mtu};
+use weave_node::policy::PolicyHandle;
+use weave_node::spec::{HostOptions, NodeSpec, PeerSpec};
 use weave_overlay::{ForwardingTable, Vtep};
 use weave_proto::PeerName;
 use weave_proto::local::cni::PodPort;
 use weave_proto::local::status::{NodeStatus, PeerTraffic};
 use weave_router::NodeSnapshot;
 
-use crate::cni::records::external_ports;
 use crate::event_loop::Input;
-use crate::net::names::Mac;
-use crate::net::{self, HostOptions, NodeNetwork, NodeSpec, PeerSpec, damaged_packets, mtu};
-use crate::notes::{FULL_BRIDGE, Notes};
-use crate::policy::PolicyHandle;
 use crate::problems::BAD_CHECKSUM;
 use crate::store::Presence;
 
@@ -25,7 +26,7 @@ use crate::store::Presence;
 const COUNTERS_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Bytes that an encrypted record adds to a packet, beyond those of VXLAN.
-const ENCRYPTION_OVERHEAD: u32 = crate::dataplane::driver::SLEEVE_EXTRA_OVERHEAD;
+const ENCRYPTION_OVERHEAD: u32 = weave_dataplane::driver::SLEEVE_EXTRA_OVERHEAD;
 
 /// Passes snapshots to the reconciler.
 pub(super) struct NodeSync {
@@ -151,11 +152,11 @@ impl NodeSync {
         let drops = self.node.counters().await.unwrap_or_default();
         let dropped_pods = self.node.dropped_pods().await.unwrap_or_default();
         let health = self.node.health();
-        self.notes.set(FULL_BRIDGE, health.is_bridge_full.then(|| net::names::BRIDGE_FULL.to_owned()));
+        self.notes.set(FULL_BRIDGE, health.is_bridge_full.then(|| names::BRIDGE_FULL.to_owned()));
         let bridge = self.node.bridge();
         let drops = drops.iter().map(|(drop, count)| (drop.name(), count.packets));
         let status = NodeStatus {
-            bridge: net::names::BRIDGE.to_owned(),
+            bridge: names::BRIDGE.to_owned(),
             bridge_mac: bridge.as_ref().map(|bridge| bridge.bridge_mac.to_string()),
             address: bridge.as_ref().and_then(|bridge| bridge.address),
             hidden: self.options.is_hidden,
@@ -237,7 +238,7 @@ fn derived_mtu(towards: &[IpAddr]) -> u32 {
     mtu::underlay(towards).map_or_else(
         |error| {
             tracing::warn!(%error, "cannot determine the MTU between the nodes; using that of Ethernet");
-            mtu::ETHERNET_MTU - net::names::VXLAN_OVERHEAD
+            mtu::ETHERNET_MTU - names::VXLAN_OVERHEAD
         },
         |underlay| underlay.overlay_mtu,
     )

@@ -1,14 +1,13 @@
 //! Removes the agent's kernel objects and files from this machine.
 
-use std::fs;
-use std::io;
+use std::{fs, io};
+
+use weave_kernel::KernelError;
+use weave_node::{net, policy};
 
 use crate::cli::{ResetItem, ResetOutcome, ResetPaths};
-use crate::kube;
 use crate::legacy::{self, LegacyPaths};
-use crate::net;
-use crate::policy;
-use crate::store;
+use crate::{kube, store};
 
 /// The agent's directories in the data directory.
 const DATA: [&str; 1] = ["cni"];
@@ -48,10 +47,8 @@ pub(super) fn weave_net(paths: &LegacyPaths, remove: bool) -> io::Result<Vec<Res
 }
 
 fn kernel() -> Vec<ResetItem> {
-    let failed = |error: net::KernelError| ResetItem {
-        what: "kernel state".to_owned(),
-        outcome: Err(error.to_string()),
-    };
+    let failed =
+        |error: KernelError| ResetItem { what: "kernel state".to_owned(), outcome: Err(error.to_string()) };
     match net::reset::reset() {
         Ok(report) => {
             let removed =

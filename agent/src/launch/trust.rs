@@ -25,6 +25,8 @@ use std::path::Path;
 use std::sync::Arc;
 
 use anyhow::{Context, Result, bail};
+use weave_node::net::own;
+use weave_peer::{JoinToken, Secrets};
 use weave_proto::local::status::{ConnectionState, Status};
 use weave_proto::peer::UniverseId;
 use weave_topology::Target;
@@ -32,8 +34,6 @@ use weave_topology::Target;
 use crate::config::{DEFAULT_RANGE, IpallocInit, Settings};
 use crate::event_loop::StatusReceiver;
 use crate::kube::{SECRET_COPY, random_secret, write_secret};
-use crate::net::own;
-use crate::peer::{JoinToken, Secrets};
 use crate::store::{Loaded, Store, StoreOp};
 
 const NO_SECRET: &str = "this node has addresses of other nodes, but not their cluster secret: run `weave token` on one of \

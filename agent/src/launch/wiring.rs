@@ -7,7 +7,20 @@ use std::time::Instant;
 use anyhow::{Context, Result, bail};
 use futures_util::FutureExt as _;
 use tokio::sync::{mpsc, watch};
+use weave_base::identity::{self, Identity};
+use weave_base::notes::Notes;
+use weave_base::random::random_bytes;
+use weave_base::task;
+use weave_base::time::unix_time;
+use weave_cni_server::server::Server;
+use weave_cni_server::{Cni, Paths, pending_dels};
+use weave_dataplane::driver::{self, Driver, DriverCommand, DriverEvent, PeerServices, QuicDialer, Tunnel};
+use weave_dataplane::sleeve;
+use weave_node::net::{NodeNetwork, own};
+use weave_node::policy::PolicyHandle;
+use weave_node::spec::HostOptions;
 use weave_overlay::Method;
+use weave_peer::{DataConfig, DataConnectionEvent, PeerEvent, PeerNet, Secrets};
 use weave_policy::Change;
 use weave_proto::PeerName;
 use weave_proto::local::status::{ControlTrust, DataEncryption, EncryptionStatus, NodeStatus, Status};
@@ -22,28 +35,16 @@ use super::node_sync::NodeSync;
 use super::trust::Inviter;
 use super::{Agent, EXECUTOR, NODE_SYNC, TaskExit, lost_pods};
 use crate::check::Checker;
-use crate::cni::server::Server;
-use crate::cni::{Cni, Paths, pending_dels};
 use crate::config::{IpallocInit, Settings};
 use crate::control::ControlSocket;
-use crate::dataplane::driver::{self, Driver, DriverCommand, DriverEvent, PeerServices, QuicDialer, Tunnel};
-use crate::dataplane::sleeve;
 use crate::event_loop::{
     Effect, EventLoop, EventLoopHandle, Executor, Inbox, Input, StatusReceiver, run_executor,
     status_publisher,
 };
 use crate::http::{MetricsServer, StatusServer};
-use crate::identity::{self, Identity};
-use crate::net::{HostOptions, NodeNetwork, own};
-use crate::notes::Notes;
-use crate::peer::{self, DataConfig, DataConnectionEvent, PeerEvent, PeerNet, Secrets};
-use crate::policy::PolicyHandle;
 use crate::problems::ProblemTracker;
 use crate::queries::Responder;
-use crate::random::random_bytes;
 use crate::store::{Loaded, Presence, Store};
-use crate::task;
-use crate::time::unix_time;
 use crate::trace::Tracer;
 
 mod kubernetes;
@@ -214,7 +215,7 @@ impl Wiring {
         let (data, connections) = data(settings, self.has_tun).unzip();
         let mut last_error = None;
         for listen in settings.mesh.listen() {
-            let at = peer::Settings { listen, data: data.clone() };
+            let at = weave_peer::Settings { listen, data: data.clone() };
             let bound = PeerNet::bind(
                 at,
                 self.identity.clone(),
@@ -410,7 +411,7 @@ impl Wiring {
 /// Returns the first status of an agent that is starting.
 pub(super) fn first_status(settings: &Settings, identity: &Identity) -> Status {
     let status = Status {
-        version: crate::VERSION.to_owned(),
+        version: weave_base::VERSION.to_owned(),
         started_at: unix_time(),
         ..Status::starting(identity.name(), settings.nickname(), identity.uid())
     };

@@ -6,11 +6,11 @@ use std::io;
 use netlink_packet_core::{NLM_F_ACK, NLM_F_DUMP, NLM_F_REQUEST};
 use netlink_sys::protocols::{NETLINK_GENERIC, NETLINK_NETFILTER, NETLINK_ROUTE};
 use rustix::io::Errno;
+use weave_kernel::names::{BRIDGE, BRIDGE_GROUP};
+use weave_kernel::{Netlink, attributes, errno};
 use weave_nftables::Message;
-
-use crate::net::names::{BRIDGE, BRIDGE_GROUP};
-use crate::net::observe::{self, ObservedLink, Shape};
-use crate::net::{Netlink, attributes, errno, reset};
+use weave_node::net::observe::{self, ObservedLink, Shape};
+use weave_node::net::reset;
 
 /// Devices with unique names: the pairs between bridge and datapath, the tunnel, and the one that set the bridge's MTU.
 const DEVICES: [&str; 5] = ["vethwe-bridge", "vethwe-datapath", "vethwe-pcap", "vxlan-6784", "vethwedu"];

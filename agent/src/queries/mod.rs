@@ -21,6 +21,8 @@ use std::sync::Arc;
 
 use serde::Serialize;
 use tokio::sync::mpsc;
+use weave_base::task::{self, Task};
+use weave_base::time::unix_time;
 use weave_proto::PeerName;
 use weave_proto::local::control::{Failure, FailureCode};
 use weave_proto::local::status::Status;
@@ -31,8 +33,6 @@ use crate::check::Checker;
 use crate::cli::logging;
 use crate::event_loop::{EventLoopHandle, QueryEvent, StatusReceiver};
 use crate::render;
-use crate::task::{self, Task};
-use crate::time::unix_time;
 use crate::trace::Tracer;
 
 /// What is needed to answer queries. Cheap to clone.
@@ -87,7 +87,10 @@ impl Responder {
             Query::Watch { source, content } => to_json(&self.tracer.watch(source, content).await?),
             Query::Unknown => Err(Failure::new(
                 FailureCode::Unsupported,
-                format!("its agent has version {}, which does not know the query: update it", crate::VERSION),
+                format!(
+                    "its agent has version {}, which does not know the query: update it",
+                    weave_base::VERSION
+                ),
             )),
         }
     }

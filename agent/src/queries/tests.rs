@@ -1,10 +1,10 @@
 use std::sync::Arc;
 
 use tokio::sync::watch;
+use weave_node::net::{NodeNetwork, NodeSettings};
 
 use super::*;
 use crate::event_loop::Input;
-use crate::net::{NodeNetwork, NodeSettings};
 use crate::render::tests::{peer, sample};
 
 #[tokio::test]

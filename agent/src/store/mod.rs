@@ -44,13 +44,12 @@ use std::path::{Path, PathBuf};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-use redb::Database;
-
-use crate::identity::Machine;
 pub use error::StoreError;
 pub use file::{Presence, files};
+use redb::Database;
 pub use rows::Loaded;
 use table::{Changes, Table};
+use weave_base::identity::Machine;
 pub use weave_router::StoreOp;
 
 /// The name of the store's file in the data directory.

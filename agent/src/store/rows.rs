@@ -2,6 +2,7 @@
 
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
+use weave_base::identity::{Identity, IdentityError, Machine};
 use weave_ipam::Restored;
 use weave_overlay::SavedPath;
 use weave_proto::local::cni::AttachmentKey;
@@ -12,7 +13,6 @@ use weave_topology::{SavedPeer, Target};
 
 use super::table::{Changes, Table};
 use super::{Store, StoreError, migrations};
-use crate::identity::{Identity, IdentityError, Machine};
 
 const SELF: &str = "self";
 const STATE: &str = "state";

@@ -20,11 +20,11 @@ use netlink_sys::Socket;
 use netlink_sys::protocols::NETLINK_NETFILTER;
 use rustix::io::Errno;
 use rustix::net::{RecvFlags, sockopt};
+use weave_kernel::{Netlink, split};
 use weave_nftables::{BaseHook, Batch, Chain, Family, Field, Hook, Layer, Rule, Table, TraceEvent};
 use weave_proto::peer::trace::{FirewallReport, FirewallRule, PacketContent, PacketOutcome};
 
 use super::packet::TestPacket;
-use crate::net::{Netlink, split};
 
 const TABLE: &str = "weave_trace";
 /// The chains that mark packets. A reply to a masqueraded packet gets its real destination only before `forward` and `input`.

@@ -25,6 +25,9 @@ use tokio::io::unix::AsyncFd;
 use tokio::sync::Mutex;
 use tokio::task::{block_in_place, spawn_blocking};
 use tokio::time::{Instant, sleep_until, timeout};
+use weave_base::random::random_bytes;
+use weave_kernel::{conntrack, sys};
+use weave_node::net::{NodeNetwork, mtu};
 use weave_proto::PeerName;
 use weave_proto::local::control::{Failure, FailureCode};
 use weave_proto::local::status::Status;
@@ -33,10 +36,6 @@ use weave_proto::peer::trace::{FirewallReport, PacketContent, TraceAnswer, Trace
 use self::packet::TestPacket;
 use crate::StatusReceiver;
 use crate::check::own_address;
-use crate::dataplane::sys;
-use crate::firewall::conntrack;
-use crate::net::{NodeNetwork, mtu};
-use crate::random::random_bytes;
 
 /// How often a packet is sent until it counts as lost.
 const ATTEMPTS: usize = 3;

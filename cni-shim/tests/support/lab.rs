@@ -14,10 +14,10 @@ use rustix::thread::{
     CapabilitySet, CapabilitySets, LinkNameSpaceType, move_into_link_name_space, set_capabilities,
 };
 use serde_json::{Value, json};
-use weave_agent::cni::fake::{FakeAllocator, FakePorts};
-use weave_agent::cni::server::Server;
-use weave_agent::cni::{BridgeInfo, Cni, Paths, pending_dels};
+use weave_cni_server::server::Server;
+use weave_cni_server::{BridgeInfo, Cni, Paths, pending_dels};
 
+use super::fake_node::{FakeAllocator, FakePorts};
 use super::{Folder, Ran};
 
 pub type TestCni = Cni<FakeAllocator, FakePorts>;

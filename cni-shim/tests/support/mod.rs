@@ -8,6 +8,7 @@
 )]
 
 pub mod fake_agent;
+pub mod fake_node;
 pub mod lab;
 pub mod libcni;
 

@@ -61,7 +61,7 @@ fn all_messages_of_the_allocator_have_the_module_ipalloc() {
 fn line_breaks_and_control_characters_are_escaped() {
     let text = logged(LogLevel::Info, LogFormat::Text, || {
         let reason = "bad\nERRO: 2026/01/01 forged \"x\" \u{1b}[2J";
-        tracing::warn!(target: "weave_agent::peer", reason, "refused by {}", "a\r\nb");
+        tracing::warn!(target: "weave_peer", reason, "refused by {}", "a\r\nb");
     });
     assert_eq!(text.lines().count(), 1, "{text}");
     assert_eq!(
@@ -73,10 +73,10 @@ fn line_breaks_and_control_characters_are_escaped() {
 #[test]
 fn fields_of_spans_are_added_to_their_events() {
     let action = || {
-        let span = tracing::info_span!(target: "weave_agent::cni", "add", container = "a1b2", address = tracing::field::Empty);
+        let span = tracing::info_span!(target: "weave_cni_server", "add", container = "a1b2", address = tracing::field::Empty);
         let _entered = span.enter();
         span.record("address", "10.32.0.2");
-        tracing::info!(target: "weave_agent::cni", "attached");
+        tracing::info!(target: "weave_cni_server", "attached");
     };
     let text = logged(LogLevel::Info, LogFormat::Text, action);
     assert_eq!(after_time(text.trim_end()), "[cni] attached container=a1b2 address=10.32.0.2");
@@ -105,7 +105,7 @@ fn libraries_log_only_warnings_and_errors() {
     let action = || {
         tracing::info!(target: "quinn::connection", "handshake done");
         tracing::warn!(target: "quinn::connection", "unexpected packet");
-        tracing::debug!(target: "weave_agent::net", "details");
+        tracing::debug!(target: "weave_node::net", "details");
         tracing::warn!(target: "kube_client::client", "an answer with a secret");
     };
     let info = logged(LogLevel::Info, LogFormat::Text, action);

@@ -4,10 +4,10 @@ use std::path::PathBuf;
 use std::str::FromStr;
 
 use clap::{Args, Subcommand};
+use weave_base::text::trim;
 use weave_policy::Protocol;
 
 use crate::cli::args::JsonArgs;
-use crate::text::trim;
 
 /// `weave policy`.
 #[derive(Debug, Clone, PartialEq, Eq, Subcommand)]

@@ -5,8 +5,7 @@ use std::path::{Path, PathBuf};
 use std::{fs, io};
 
 use serde_json::Value;
-
-use crate::text::{self, BOM, MAX_SETTINGS_MIB, trim};
+use weave_base::text::{self, BOM, MAX_SETTINGS_MIB, trim};
 
 /// Maximum size of a file in MiB. `kubectl get -o yaml` prints about 10 KiB per pod.
 const MAX_FILE_MIB: usize = 128;

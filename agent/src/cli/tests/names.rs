@@ -4,12 +4,12 @@ use std::collections::BTreeMap;
 
 use clap::Command;
 use serde_json::Value;
+use weave_dataplane::driver::tunnel_status;
+use weave_dataplane::sleeve::CountersSnapshot;
+use weave_node::firewall::DropReason;
 
 use super::documentation::{manifests_in, root};
 use super::*;
-use crate::dataplane::driver::tunnel_status;
-use crate::dataplane::sleeve::CountersSnapshot;
-use crate::firewall::DropReason;
 use crate::http::metrics;
 use crate::problems::BAD_CHECKSUM;
 use crate::releases::{assert_kept, fields};

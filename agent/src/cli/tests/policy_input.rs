@@ -1,8 +1,9 @@
 //! Tests that `weave policy check` reads, refuses or names every input that could change its answer.
 
+use weave_base::text::encodings;
+
 use super::policy::check;
 use super::*;
-use crate::text::tests::encodings;
 
 const WORKLOADS: &str = "\
 apiVersion: v1

@@ -1,7 +1,8 @@
 //! Tests options and variables with blanks, line ends, byte order marks and another letter case.
 
+use weave_base::text::encodings;
+
 use super::*;
-use crate::text::tests::encodings;
 
 #[test]
 fn variables_mean_the_same_with_blanks_and_in_capitals() {
@@ -85,10 +86,10 @@ fn existing_directory_keeps_the_blanks_in_its_name() {
 
 #[test]
 fn token_file_is_read_in_any_encoding_up_to_a_limit() {
-    let token = crate::peer::JoinToken {
+    let token = weave_peer::JoinToken {
         universe: weave_proto::peer::UniverseId(7),
         peers: vec!["node1".parse().unwrap()],
-        secrets: crate::peer::Secrets::from_lines("sesame", "the join token").unwrap(),
+        secrets: weave_peer::Secrets::from_lines("sesame", "the join token").unwrap(),
     };
     let file = tempfile::NamedTempFile::new().unwrap();
     for bytes in encodings(&format!("{token}\n")) {

@@ -4,6 +4,7 @@ use std::net::SocketAddrV4;
 use std::thread;
 use std::time::Duration;
 
+use weave_node::firewall::elements::{POLICY_TABLE, TABLE};
 use weave_proto::PeerName;
 use weave_proto::local::control::{Failure, FailureCode};
 use weave_proto::local::status::Status;
@@ -15,7 +16,6 @@ use weave_proto::peer::trace::{
 use super::steps::{LossProof, StepResult, TraceStep};
 use super::{ask, ends};
 use crate::cli::client::AgentClient;
-use crate::firewall::elements::{POLICY_TABLE, TABLE};
 
 /// The chains in which kube-proxy rejects packets, in its mode iptables.
 const SERVICE_CHAINS: [&str; 2] = ["KUBE-SERVICES", "KUBE-EXTERNAL-SERVICES"];

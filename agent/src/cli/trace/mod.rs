@@ -21,13 +21,14 @@ use weave_proto::peer::Query;
 use weave_proto::peer::trace::{PacketContent, TracePacket, TraceReport};
 
 pub(super) use self::ends::find_container;
+use weave_base::random::random_bytes;
+
 use self::ends::{EndKind, TraceEnd};
 use self::steps::{Evidence, Policies};
 use super::args::JsonArgs;
 use super::client::{AgentClient, ClientError};
 use super::policy::PortArg;
 use super::{CommandError, Exit, Terminal};
-use crate::random::random_bytes;
 
 pub(super) const LONG_ABOUT: &str = "\
 Follow a packet, and say where it is lost and why.

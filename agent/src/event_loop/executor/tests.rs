@@ -1,14 +1,13 @@
 use std::net::Ipv4Addr;
 use std::time::Duration;
 
+use weave_base::identity::{Identity, Machine};
+use weave_peer::{PeerEvent, Secrets, Settings};
 use weave_proto::peer::ipam::{IpamPhase, IpamState};
 use weave_proto::peer::{Features, SUPPORTED_VERSIONS};
 use weave_proto::{Nickname, PeerUid};
 
 use super::*;
-
-use crate::identity::{Identity, Machine};
-use crate::peer::{PeerEvent, Secrets, Settings};
 
 /// Time limit for a link on a busy machine.
 const LINK_TIMEOUT: Duration = Duration::from_secs(20);

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::fmt;
 
 use prometheus_client::metrics::counter::ConstCounter;
+use weave_base::recorder::Recorder;
 use weave_proto::local::status::{
     CLAIM, ConnectionState, DataEncryption, IpamStatus, MethodStatus, NodeStatus, PeerStatus, PeerTraffic,
     PolicyStatus, ProblemKind, RouterStatus, ShareStatus, Status, TunnelStatus,
@@ -11,7 +12,6 @@ use weave_proto::local::status::{
 
 use super::process::Process;
 use super::{Writer, float, table};
-use crate::recorder::Recorder;
 
 impl Writer<'_> {
     pub(super) fn status(&mut self, status: &Status) -> fmt::Result {

@@ -8,8 +8,7 @@ use kube::{Client, Config};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::time::{sleep, timeout};
-
-use crate::task::{self, Task};
+use weave_base::task::{self, Task};
 
 const TEST_TIMEOUT: Duration = Duration::from_secs(30);
 

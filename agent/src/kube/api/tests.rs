@@ -3,12 +3,12 @@
 use k8s_openapi::api::core::v1;
 use kube::api::ListParams;
 use tokio::sync::watch;
+use weave_base::task::{self, Task};
 
 use super::test_server::{Reply, TestServer};
 use super::*;
 use crate::kube::nodes::Node;
 use crate::kube::watcher::{ObjectCache, run_watcher};
-use crate::task::{self, Task};
 
 const ONE: &str = r#"{"metadata":{"resourceVersion":"20"},"items":[{"metadata":{"name":"a"}}]}"#;
 

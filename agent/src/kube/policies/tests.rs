@@ -3,11 +3,10 @@
 use std::sync::{Arc, Mutex};
 
 use serde_json::{Value, json};
+use weave_base::task::{self, Task};
 
 use super::*;
-
 use crate::kube::api::test_server::{Reply, TestServer};
-use crate::task::{self, Task};
 
 const POLICIES: &str = "/apis/networking.k8s.io/v1/networkpolicies";
 const CLUSTER_POLICIES: &str = "/apis/policy.networking.k8s.io/v1alpha2/clusternetworkpolicies";

@@ -1,12 +1,12 @@
 use std::num::NonZeroU16;
 
 use clap::Parser;
+use weave_base::identity::Machine;
 use weave_proto::local::status::ConnectionStatus;
 use weave_proto::peer::ipam::{Founding, IpamPhase, IpamState, UniverseState};
 use weave_proto::{Nickname, PeerName, PeerUid};
 
 use super::*;
-use crate::identity::Machine;
 
 #[derive(Debug, Parser)]
 struct Launch {

@@ -6,16 +6,16 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail};
 use tokio::sync::mpsc;
+use weave_cni_server::Paths;
+use weave_cni_server::conflist::{self, Conflist};
+use weave_node::policy::table::PolicyTable;
+use weave_node::policy::{self, PolicyEngine};
 use weave_proto::peer::PodAddress;
 
 use super::Wiring;
-use crate::cni::Paths;
-use crate::cni::conflist::{self, Conflist};
 use crate::config::Settings;
 use crate::kube::{AgentContext, OTHER_NETWORK};
 use crate::launch::join_cluster::ClusterMembership;
-use crate::policy::table::PolicyTable;
-use crate::policy::{self, PolicyEngine};
 
 /// The name of the task that saves the last known policies when the agent ends.
 const POLICIES: &str = "the enforcement of network policies";

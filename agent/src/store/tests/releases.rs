@@ -4,15 +4,16 @@ use std::sync::Arc;
 
 use serde::Serialize;
 use serde_json::{Value, json};
+use weave_base::identity::Identity;
+use weave_cni_server::records::Records;
 use weave_ipam::{Config, Ipam, Mode};
+use weave_node::policy;
+use weave_peer::Secrets;
 use weave_proto::local::cni::{PENDING_DELS, PendingDel};
 use weave_proto::local::status::IpamStatus;
 
 use super::*;
-use crate::cni::records::Records;
-use crate::identity::Identity;
-use crate::peer::Secrets;
-use crate::{kube, launch, policy, releases};
+use crate::{kube, launch, releases};
 
 /// The release whose stores have the unsigned ring.
 const UNSIGNED_RING: &str = "43ffc2c";

@@ -1,0 +1,13 @@
+//! What all parts of the agent share: tasks, sockets, the peer's key, warnings, metrics, text, time and random bytes.
+
+pub mod identity;
+pub mod listen;
+pub mod notes;
+pub mod random;
+pub mod recorder;
+pub mod task;
+pub mod text;
+pub mod time;
+
+/// The version of the programs.
+pub const VERSION: &str = env!("CARGO_PKG_VERSION");

@@ -1,0 +1,270 @@
+//! ADD: creates the pod's link, assigns its address, activates the firewall rules, and configures the pod.
+//!
+//! Writing the address to the disk takes longest. So the link is created at the same time: its name and MAC addresses
+//! depend only on the attachment. The pod's end stays down until the firewall rules are active, so no packet passes
+//! unchecked.
+
+use std::sync::Arc;
+
+use rustix::io::Errno;
+use weave_ipam::PortPlan;
+use weave_kernel::names::BRIDGE_FULL;
+use weave_proto::addr::family_bits;
+use weave_proto::local::cni::{
+    Add, AddResult, Address, AttachmentKey, CniError, ErrorCode, Link, PodPort, Route,
+};
+
+use super::del::DetachRequest;
+use super::forwarding::wait_for_forwarding;
+use super::link::{find_link, remove_host_end};
+use super::pod::{CreateError, LinkPlan, PodNetns, PodPlan, configure, create_link};
+use super::records::Record;
+use super::server::ShimConnection;
+use super::{AddressAllocator, BridgeInfo, Cni, PortManager, plan, routes};
+
+/// Number of names that an attachment's link can have on the node. Two attachments have the same first name with a
+/// probability of 2^-28. So more than two names are needed only if another program uses them.
+pub(super) const HOST_NAMES: u8 = 8;
+
+/// What an ADD has created so far.
+#[derive(Debug, Default)]
+struct CreatedObjects {
+    /// The name of the link's end on the node.
+    link: Option<String>,
+    /// The generation of the address.
+    generation: Option<u64>,
+    record: bool,
+    port: Option<PodPort>,
+}
+
+/// The settings of an ADD, complete and checked.
+struct AddPlan<'a> {
+    add: &'a Add,
+    bridge: BridgeInfo,
+    gateway: std::net::IpAddr,
+    routes: Vec<Route>,
+    mtu: u32,
+}
+
+impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
+    /// Attaches a pod.
+    ///
+    /// # Errors
+    /// Returns an error with a code of the CNI specification. Then everything that was created has been removed.
+    pub(super) async fn add(
+        &self,
+        add: &Add,
+        pod: &Arc<PodNetns>,
+        shim: ShimConnection<'_>,
+    ) -> Result<AddResult, CniError> {
+        let _lock = self.locks.lock(&add.key).await;
+        shim.check_connected()?;
+        self.run_pending_del(&add.key).await?;
+        let plan = self.plan_add(add).await?;
+        self.refuse_attached(&add.key).await?;
+        let mut created = CreatedObjects::default();
+        let attached = self.attach(&plan, pod, &mut created).await;
+        match attached.and_then(|attached| shim.check_connected().map(|()| attached)) {
+            Ok(attached) => Ok(attached),
+            Err(error) => Err(self.undo(&add.key, pod, created, error).await),
+        }
+    }
+
+    async fn plan_add<'a>(&self, add: &'a Add) -> Result<AddPlan<'a>, CniError> {
+        let not_ready = |reason: String| {
+            // If the bridge has no address yet, the allocator knows the cause.
+            CniError::new(ErrorCode::TryAgain, self.addresses.ready().err().unwrap_or(reason))
+                .with_details("the agent is starting, or `weave status` shows the reason")
+        };
+        let bridge = self.ports.wait_for_bridge().await.map_err(not_ready)?;
+        plan::check_settings(&add.settings, &bridge)?;
+        let gateway = plan::gateway(add.given.as_ref(), &bridge)
+            .ok_or_else(|| not_ready(format!("the bridge {} has no address yet", bridge.name)))?;
+        let routes = plan::routes(&add.settings, add.given.as_ref(), gateway, &bridge)?;
+        let mtu = plan::mtu(&add.settings, &bridge);
+        Ok(AddPlan { add, bridge, gateway, routes, mtu })
+    }
+
+    /// Returns an error if the pod is already attached. If only a record is left, and the link is gone, removes the
+    /// port's state and accepts the ADD.
+    async fn refuse_attached(&self, key: &AttachmentKey) -> Result<(), CniError> {
+        let allocation = self.addresses.lookup(key.clone()).await?;
+        let port = allocation.and_then(|allocation| allocation.port).or_else(|| self.records.get(key)?.port);
+        let Some(port) = port else { return Ok(()) };
+        let name = port.host_interface.clone();
+        let link = self.with_netlink(move |host| find_link(host, &name)).await?;
+        if link.is_some_and(|link| link.is_host_end_of(key)) {
+            let msg = format!(
+                "{key} is attached already, with address {} on {}",
+                port.address, port.host_interface
+            );
+            return Err(CniError::new(ErrorCode::AlreadyAttached, msg).with_details("DEL must come first"));
+        }
+        self.ports.detach(port).await.map_err(|reason| CniError::new(ErrorCode::Kernel, reason))
+    }
+
+    async fn attach(
+        &self,
+        plan: &AddPlan<'_>,
+        pod: &Arc<PodNetns>,
+        created: &mut CreatedObjects,
+    ) -> Result<AddResult, CniError> {
+        let port = self.create_link_and_address(plan, pod, created).await?;
+        created.port = Some(port.clone());
+        self.ports.attach(port.clone(), plan.add.pod_uid.clone()).await.map_err(|reason| {
+            let (name, key) = (&port.host_interface, &plan.add.key);
+            CniError::new(ErrorCode::Kernel, format!("cannot set up the port {name} of {key}: {reason}"))
+        })?;
+        let pod_plan = PodPlan {
+            interface: plan.add.key.interface.clone(),
+            address: port.address,
+            gateway: plan.gateway,
+            gateway_mac: plan.bridge.mac,
+            subnet: plan::subnet(plan.add.given.as_ref(), &plan.bridge),
+            routes: plan.routes.clone(),
+            mtu: plan.mtu,
+        };
+        let pod = Arc::clone(pod);
+        let routes = self.blocking(move || configure(&pod, &pod_plan)).await?;
+        let (bridge, name) = (plan.bridge.name.clone(), port.host_interface.clone());
+        if !self.with_netlink(move |host| wait_for_forwarding(host, &bridge, &name)).await? {
+            tracing::warn!(container = %plan.add.key, "the bridge does not forward packets to the pod yet");
+        }
+        Ok(answer(plan, &port, routes))
+    }
+
+    async fn create_link_and_address(
+        &self,
+        plan: &AddPlan<'_>,
+        pod: &Arc<PodNetns>,
+        created: &mut CreatedObjects,
+    ) -> Result<PodPort, CniError> {
+        let Add { key, network, netns, pod: pod_name, begun, .. } = plan.add;
+        for attempt in 0..HOST_NAMES {
+            let host_interface = key.host_interface(attempt);
+            let port = PortPlan {
+                host_interface: host_interface.clone(),
+                mac: key.pod_mac(),
+                netns: netns.clone(),
+                pod: pod_name.clone(),
+            };
+            let link = LinkPlan {
+                key: key.clone(),
+                network: network.clone(),
+                begun: begun.clone(),
+                host_interface: host_interface.clone(),
+                bridge: plan.bridge.index,
+                mtu: plan.mtu,
+            };
+            let pod = Arc::clone(pod);
+            let create = self.with_netlink(move |host| create_link(host, &pod, &link));
+            let (link, port) = tokio::join!(create, self.assign_address(plan, port, created));
+            match link {
+                Ok(()) => {
+                    created.link = Some(host_interface);
+                    return port;
+                }
+                Err(CreateError::HostNameTaken) => {
+                    tracing::info!(container = %key, link = %host_interface, "interface name taken, trying the next");
+                    port?;
+                }
+                Err(CreateError::PodNameTaken) => {
+                    let msg = format!("the pod {} already has an interface {}", key.container, key.interface);
+                    return Err(CniError::new(ErrorCode::AlreadyAttached, msg));
+                }
+                Err(CreateError::Kernel(error)) if error.errno() == Some(Errno::XFULL) => {
+                    return Err(CniError::new(ErrorCode::Kernel, BRIDGE_FULL));
+                }
+                Err(CreateError::Kernel(error)) => return Err(error.into()),
+            }
+        }
+        let last = key.host_interface(HOST_NAMES - 1);
+        let msg = format!("all {HOST_NAMES} names for the link of {key} are taken, the last is {last}");
+        Err(CniError::new(ErrorCode::Kernel, msg)
+            .with_details("does another program create links named vethwepl…?"))
+    }
+
+    /// Assigns an address, or takes that of the other IPAM plugin. Stores it together with the port.
+    async fn assign_address(
+        &self,
+        plan: &AddPlan<'_>,
+        port: PortPlan,
+        created: &mut CreatedObjects,
+    ) -> Result<PodPort, CniError> {
+        let key = &plan.add.key;
+        let Some(given) = &plan.add.given else {
+            let allocation =
+                self.addresses.allocate(key.clone(), plan.add.settings.address, Some(port.clone())).await?;
+            created.generation = Some(allocation.generation);
+            return Ok(port.at(allocation.address));
+        };
+        let port = port.at(given.address);
+        let (network, begun) = (plan.add.network.clone(), plan.add.begun.clone());
+        created.record = true;
+        self.records.put(&Record { key: key.clone(), network, begun, port: Some(port.clone()) })?;
+        Ok(port)
+    }
+
+    /// Removes what a failed ADD has created. Returns the error of ADD. What cannot be removed is added to its details,
+    /// and left to the DEL that the runtime sends after a failed ADD.
+    async fn undo(
+        &self,
+        key: &AttachmentKey,
+        pod: &Arc<PodNetns>,
+        created: CreatedObjects,
+        error: CniError,
+    ) -> CniError {
+        let mut failures = Vec::new();
+        // A pod with several networks has a routing rule for the address. It is not removed with the link.
+        if let Some(address) = created.port.as_ref().map(|port| port.address) {
+            let pod = Arc::clone(pod);
+            let _missing_rule = self.blocking(move || routes::remove_rule(pod.netlink(), address)).await;
+        }
+        let mut link_removed = Ok(());
+        if let Some(name) = created.link {
+            let key = key.clone();
+            link_removed = self.with_netlink(move |host| remove_host_end(host, &name, &key)).await;
+        }
+        if let Some(port) = created.port {
+            failures.extend(self.ports.detach(port).await.err());
+        }
+        match link_removed {
+            Err(error) => failures.push(error.to_string()),
+            Ok(()) => {
+                if created.record {
+                    failures.extend(self.records.remove(key).err().map(|error| error.to_string()));
+                }
+                if let Some(generation) = created.generation {
+                    let freed = self.addresses.free(key.clone(), Some(generation)).await;
+                    failures.extend(freed.err().map(|error| error.to_string()));
+                }
+            }
+        }
+        tracing::warn!(container = %key, %error, undone = failures.is_empty(), "cannot attach the pod");
+        if failures.is_empty() {
+            return error;
+        }
+        let details = format!("{} left to DEL: {}", error.details, failures.join("; "));
+        error.with_details(details.trim_start())
+    }
+
+    /// Removes a pod that was attached, if the shim disconnected before it had the answer.
+    pub(super) async fn roll_back(&self, add: &Add, pod: Option<Arc<PodNetns>>) {
+        let request = DetachRequest { key: &add.key, begun: &add.begun, host_interface: None };
+        if let Err(error) = self.detach(request, pod).await {
+            tracing::warn!(container = %add.key, %error, "cannot remove a pod whose ADD was cancelled");
+        }
+    }
+}
+
+fn answer(plan: &AddPlan<'_>, port: &PodPort, routes: Vec<Route>) -> AddResult {
+    let AddPlan { add, bridge, gateway, mtu, .. } = plan;
+    let prefix = add.given.as_ref().map_or_else(|| family_bits(port.address), |given| given.prefix);
+    AddResult {
+        bridge: Link { name: bridge.name.clone(), mac: bridge.mac, mtu: None },
+        host: Link { name: port.host_interface.clone(), mac: add.key.host_mac(), mtu: Some(*mtu) },
+        pod: Link { name: add.key.interface.clone(), mac: port.mac, mtu: Some(*mtu) },
+        addresses: vec![Address { address: port.address, prefix, gateway: Some(*gateway) }],
+        routes,
+    }
+}

@@ -1,0 +1,223 @@
+//! CHECK: verifies that a pod can still use the network that ADD set up.
+//!
+//! Compares three sources: the agent's record, the runtime's copy of ADD's result, and the kernel on both sides of the
+//! link. Later plugins of the chain may have changed the pod since, and CRI-O sends CHECK right after every ADD. So
+//! only what interrupts the pod's network is an error:
+//!
+//! | a later plugin | allowed | an error |
+//! |---|---|---|
+//! | `tuning` | a smaller MTU, another MAC address, sysctls, flags | a larger MTU, whose packets are lost |
+//! | `sbr`, `vrf` | the pod's routes in another table | replies that leave by another interface |
+//! | any | more addresses, routes and interfaces | missing ones |
+
+use std::fmt::Debug;
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use netlink_packet_route::RouteNetlinkMessage;
+use netlink_packet_route::address::{AddressAttribute, AddressMessage};
+use weave_kernel::{KernelError, Netlink};
+use weave_proto::Cidr;
+use weave_proto::addr::family_bits;
+use weave_proto::local::cni::{
+    Check, CniError, ErrorCode, ExpectedAttachment, PodPort, Route, Verify, mac_to_text,
+};
+
+use super::link::{FoundLink, find_link, permanent_neighbours};
+use super::pod::PodNetns;
+use super::{AddressAllocator, BridgeInfo, Cni, PortManager, routes};
+
+/// The pod's interface, as the kernel has it.
+struct PodInterface {
+    link: FoundLink,
+    addresses: Vec<Cidr>,
+    routes: Vec<Route>,
+    /// The MAC address of the permanent neighbour entry for the gateway.
+    gateway_mac: Option<[u8; 6]>,
+    /// The index of the interface by which the pod replies to its gateway.
+    reply_interface: Option<u32>,
+}
+
+impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
+    /// Compares an attachment with what ADD created.
+    ///
+    /// # Errors
+    /// Returns code 100 with the first difference.
+    pub(super) async fn check(&self, check: &Check, pod: Arc<PodNetns>) -> Result<(), CniError> {
+        let key = &check.key;
+        let _lock = self.locks.lock(key).await;
+        let bridge = self.ports.bridge().map_err(|reason| CniError::new(ErrorCode::TryAgain, reason))?;
+        let allocation = self.addresses.lookup(key.clone()).await?;
+        let port = allocation.and_then(|allocation| allocation.port).or_else(|| self.records.get(key)?.port);
+        let port = port
+            .ok_or_else(|| difference(&format!("{key} has no record: it was never added, or was deleted")))?;
+        check_prev_result(&check.expected, &key.interface, &port)?;
+        let reported = check.expected.addresses.iter().find(|one| one.address == port.address);
+        let gateway = reported.and_then(|one| one.gateway).or(bridge.address);
+        let (name, interface, address) = (port.host_interface.clone(), key.interface.clone(), port.address);
+        let (host_end, pod_end) = self
+            .with_netlink(move |host| {
+                let pod_end = read_interface(pod.netlink(), &interface, address, gateway)?;
+                Ok::<_, KernelError>((find_link(host, &name)?, pod_end))
+            })
+            .await?;
+        let host_end = host_end
+            .filter(|link| link.is_host_end_of(key))
+            .ok_or_else(|| difference(&format!("link {} on the node is gone", port.host_interface)))?;
+        let pod_end =
+            pod_end.ok_or_else(|| difference(&format!("interface {} in the pod is gone", key.interface)))?;
+        expect_equal(
+            &format!("the bridge of {}", host_end.name),
+            host_end.bridge.unwrap_or(0),
+            bridge.index,
+        )?;
+        expect_equal(
+            &format!("the MAC address of {}", host_end.name),
+            text(host_end.mac),
+            text(Some(key.host_mac())),
+        )?;
+        check_links(&host_end, &pod_end.link)?;
+        check_address(&pod_end, &port)?;
+        if let Some(gateway) = gateway {
+            check_neighbour(&pod_end, &port, gateway, &bridge)?;
+            check_gateway(&pod_end, &check.expected.routes, gateway)?;
+        }
+        self.ports.check(port).await.map_err(|reason| difference(&reason))
+    }
+
+    /// Checks that an attachment still has the address that `weave-ipam` assigned.
+    ///
+    /// # Errors
+    /// Returns code 100 if it has no address, or another one.
+    pub(super) async fn verify(&self, verify: &Verify) -> Result<(), CniError> {
+        let key = &verify.key;
+        let allocation = self.addresses.lookup(key.clone()).await?;
+        let address =
+            allocation.ok_or_else(|| difference(&format!("{key} has no address of this network")))?.address;
+        if verify.addresses.is_empty() || verify.addresses.iter().any(|one| one.address == address) {
+            return Ok(());
+        }
+        Err(difference(&format!("{key} has the address {address}, which the prevResult does not list")))
+    }
+}
+
+/// Compares the runtime's copy of ADD's result with the record.
+fn check_prev_result(expected: &ExpectedAttachment, interface: &str, port: &PodPort) -> Result<(), CniError> {
+    let missing = if expected.pod.is_none() {
+        format!("{interface} in the pod")
+    } else if !expected.host.iter().any(|link| link.name == port.host_interface) {
+        port.host_interface.clone()
+    } else if !expected.addresses.iter().any(|one| one.address == port.address) {
+        format!("the address {}", port.address)
+    } else {
+        return Ok(());
+    };
+    Err(difference(&format!("the prevResult does not list {missing}")))
+}
+
+fn check_links(host_end: &FoundLink, pod_end: &FoundLink) -> Result<(), CniError> {
+    let (host, pod) = (&host_end.name, format!("{} in the pod", pod_end.name));
+    expect_equal(&format!("{host} is up"), host_end.is_up, true)?;
+    expect_equal(&format!("the other end of {host}"), host_end.peer.unwrap_or(0), pod_end.index)?;
+    expect_equal(&format!("the other end of {pod}"), pod_end.peer.unwrap_or(0), host_end.index)?;
+    expect_equal(&format!("{pod} is up"), pod_end.is_up, true)?;
+    if pod_end.mtu <= host_end.mtu {
+        return Ok(());
+    }
+    Err(difference(&format!(
+        "the MTU of {pod} is {}, and that of {host} only {}: larger packets are lost",
+        pod_end.mtu, host_end.mtu
+    )))
+}
+
+fn check_address(pod_end: &PodInterface, port: &PodPort) -> Result<(), CniError> {
+    if pod_end.addresses.contains(&Cidr::host(port.address)) {
+        return Ok(());
+    }
+    let found: Vec<_> = pod_end.addresses.iter().map(ToString::to_string).collect();
+    let (name, prefix) = (&pod_end.link.name, family_bits(port.address));
+    Err(difference(&format!("{name} in the pod lacks {}/{prefix}, it has {found:?}", port.address)))
+}
+
+/// Checks the gateway's neighbour entry. The kernel removes it when the interface gets another MAC address. The pod then
+/// uses ARP, which the bridge answers for its own address.
+fn check_neighbour(
+    pod_end: &PodInterface,
+    port: &PodPort,
+    gateway: IpAddr,
+    bridge: &BridgeInfo,
+) -> Result<(), CniError> {
+    if pod_end.gateway_mac.is_none() && pod_end.link.mac != Some(port.mac) && bridge.address == Some(gateway)
+    {
+        return Ok(());
+    }
+    let entry = format!("the permanent neighbour {gateway} of {} in the pod", pod_end.link.name);
+    expect_equal(&entry, text(pod_end.gateway_mac), text(Some(bridge.mac)))
+}
+
+/// Checks the routes through the gateway, and that replies leave by the interface on which the requests arrive.
+fn check_gateway(pod_end: &PodInterface, expected: &[Route], gateway: IpAddr) -> Result<(), CniError> {
+    let name = &pod_end.link.name;
+    // Routes of other plugins in the chain have another gateway, or none.
+    let mut routes = expected.iter().filter(|route| route.gw == Some(gateway));
+    if let Some(route) = routes.find(|route| !pod_end.routes.contains(route)) {
+        return Err(difference(&format!("the pod lacks the route to {} via {gateway} on {name}", route.dst)));
+    }
+    if pod_end.reply_interface.is_some_and(|index| index != pod_end.link.index) {
+        let msg = format!("replies from {name} leave the pod by another interface and are dropped");
+        return Err(difference(&msg));
+    }
+    Ok(())
+}
+
+fn expect_equal<T: PartialEq + Debug>(what: &str, found: T, expected: T) -> Result<(), CniError> {
+    if found == expected {
+        return Ok(());
+    }
+    Err(difference(&format!("{what}: ADD set {expected:?}, now it is {found:?}")))
+}
+
+fn text(mac: Option<[u8; 6]>) -> String {
+    mac.map(mac_to_text).unwrap_or_default()
+}
+
+fn difference(msg: &str) -> CniError {
+    CniError::new(ErrorCode::Differs, msg)
+}
+
+/// Reads the state of the pod's interface. `address` is the pod's. Returns `None` if there is no such interface.
+fn read_interface(
+    pod: &Netlink,
+    name: &str,
+    address: IpAddr,
+    gateway: Option<IpAddr>,
+) -> Result<Option<PodInterface>, KernelError> {
+    let Some(link) = find_link(pod, name)? else { return Ok(None) };
+    let index = link.index;
+    let messages =
+        pod.list_objects("the pod's addresses", RouteNetlinkMessage::GetAddress(AddressMessage::default()))?;
+    let addresses: Vec<_> = messages.iter().filter_map(|message| parse_address(message, index)).collect();
+    let routes = routes::list(pod)?.into_iter().filter(|one| one.interface == index);
+    let neighbours = permanent_neighbours(pod)?;
+    let neighbour = neighbours.iter().find(|one| one.link == index && Some(one.address) == gateway);
+    // The kernel refuses this request for an address that the pod does not have.
+    let reply_interface = match gateway.filter(|_| addresses.contains(&Cidr::host(address))) {
+        Some(gateway) => routes::output_interface(pod, address, gateway)?,
+        None => None,
+    };
+    Ok(Some(PodInterface {
+        link,
+        addresses,
+        routes: routes.map(|one| one.route).collect(),
+        gateway_mac: neighbour.map(|one| one.mac),
+        reply_interface,
+    }))
+}
+
+fn parse_address(message: &RouteNetlinkMessage, index: u32) -> Option<Cidr> {
+    let RouteNetlinkMessage::NewAddress(message) = message else { return None };
+    let address = message.attributes.iter().find_map(|attribute| {
+        if let AddressAttribute::Address(address) = attribute { Some(*address) } else { None }
+    });
+    Cidr::new(address.filter(|_| message.header.index == index)?, message.header.prefix_len).ok()
+}

@@ -1,0 +1,161 @@
+//! DEL: removes a pod's link, the state of its port, its record and its address, in this order.
+//!
+//! The record names the link. Without a record, the link is searched by the names that this attachment can have, and
+//! recognised by its alias. If it is not found, and the shim could open the pod's namespace, the pod's end is removed.
+//! Each of these can be missing. DEL succeeds if nothing is left.
+
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use weave_kernel::{KernelError, Netlink};
+use weave_proto::local::cni::{AttachmentKey, BootTime, CniError, Del, ErrorCode, PodPort};
+
+use super::add::HOST_NAMES;
+use super::link::{FoundLink, find_link, remove_link};
+use super::pod::PodNetns;
+use super::server::ShimConnection;
+use super::{AddressAllocator, Cni, PortManager, routes};
+
+/// The attachment to remove.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct DetachRequest<'a> {
+    pub(super) key: &'a AttachmentKey,
+    /// An attachment that was created later stays.
+    pub(super) begun: &'a BootTime,
+    /// The name of the link on the node, if the runtime knows it.
+    pub(super) host_interface: Option<&'a str>,
+}
+
+enum LinkRemoval {
+    /// The link does not exist any more.
+    Removed,
+    /// The link belongs to a later ADD, and stays.
+    Newer,
+}
+
+impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
+    /// Detaches a pod.
+    ///
+    /// # Errors
+    /// Returns an error if something could not be removed. The runtime then repeats the DEL.
+    pub(super) async fn del(
+        &self,
+        del: &Del,
+        pod: Option<Arc<PodNetns>>,
+        shim: ShimConnection<'_>,
+    ) -> Result<(), CniError> {
+        let _lock = self.locks.lock(&del.key).await;
+        // A shim that has disconnected has saved a pending DEL.
+        shim.check_connected()?;
+        self.detach_locked(DetachRequest { key: &del.key, begun: &del.begun, host_interface: None }, pod)
+            .await
+    }
+
+    /// Removes an attachment at the agent's own initiative.
+    pub(super) async fn detach(
+        &self,
+        request: DetachRequest<'_>,
+        pod: Option<Arc<PodNetns>>,
+    ) -> Result<(), CniError> {
+        let _lock = self.locks.lock(request.key).await;
+        self.detach_locked(request, pod).await
+    }
+
+    /// Removes an attachment. The caller holds its lock.
+    pub(super) async fn detach_locked(
+        &self,
+        request: DetachRequest<'_>,
+        pod: Option<Arc<PodNetns>>,
+    ) -> Result<(), CniError> {
+        let key = request.key;
+        let allocation = self.addresses.lookup(key.clone()).await?;
+        let port = allocation.as_ref().and_then(|allocation| allocation.port.clone());
+        let port = port.or_else(|| self.records.get(key)?.port);
+        let search = LinkSearch::new(request, port.as_ref(), &self.boot);
+        if let LinkRemoval::Newer = self.with_netlink(move |host| search.remove(host, pod.as_deref())).await?
+        {
+            tracing::info!(container = %key, "ignored a DEL that is older than the attachment");
+            return Ok(());
+        }
+        if let Some(port) = port {
+            let name = port.host_interface.clone();
+            self.ports.detach(port).await.map_err(|reason| {
+                CniError::new(ErrorCode::Kernel, format!("cannot remove the port {name} of {key}: {reason}"))
+            })?;
+        }
+        self.records.remove(key)?;
+        match allocation {
+            // Reserved keys have the agent's own addresses.
+            _ if key.is_reserved() => {}
+            Some(allocation) => {
+                self.addresses.free(key.clone(), Some(allocation.generation)).await?;
+                tracing::info!(container = %key, address = %allocation.address, "ipalloc: address freed");
+            }
+            // The allocator may still list the container with an address that this node has lost.
+            None => self.addresses.free(key.clone(), None).await?,
+        }
+        Ok(())
+    }
+}
+
+/// What is known about the link to remove.
+struct LinkSearch {
+    key: AttachmentKey,
+    begun: BootTime,
+    /// The current boot id.
+    boot: String,
+    /// Names that the link may have on the node.
+    names: Vec<String>,
+    /// The pod's address.
+    address: Option<IpAddr>,
+}
+
+impl LinkSearch {
+    fn new(request: DetachRequest<'_>, port: Option<&PodPort>, boot: &str) -> Self {
+        let key = request.key.clone();
+        let recorded = port.map(|port| port.host_interface.clone());
+        let mut names: Vec<_> =
+            recorded.into_iter().chain(request.host_interface.map(str::to_owned)).collect();
+        if port.is_none() {
+            names.extend((0..HOST_NAMES).map(|attempt| key.host_interface(attempt)));
+        }
+        let address = port.map(|port| port.address);
+        Self { key, begun: request.begun.clone(), boot: boot.to_owned(), names, address }
+    }
+
+    fn remove(self, host: &Netlink, pod: Option<&PodNetns>) -> Result<LinkRemoval, KernelError> {
+        let removal = self.remove_link(host, pod)?;
+        // The kernel removes routes with their link, but not the routing rule of a pod with several networks. An error
+        // does not matter: without routes the rule has no effect.
+        if let (LinkRemoval::Removed, Some(pod), Some(address)) = (&removal, pod, self.address) {
+            let _no_effect = routes::remove_rule(pod.netlink(), address);
+        }
+        Ok(removal)
+    }
+
+    fn remove_link(&self, host: &Netlink, pod: Option<&PodNetns>) -> Result<LinkRemoval, KernelError> {
+        for name in &self.names {
+            let Some(link) = find_link(host, name)?.filter(|link| link.is_host_end_of(&self.key)) else {
+                continue;
+            };
+            if self.is_newer(&link) {
+                return Ok(LinkRemoval::Newer);
+            }
+            remove_link(host, &link)?;
+            return Ok(LinkRemoval::Removed);
+        }
+        // Another program may have renamed or moved the end on the node. It is removed with the pod's end.
+        if let Some(pod) = pod
+            && let Some(link) = find_link(pod.netlink(), &self.key.interface)?
+            && link.is_veth
+            && link.mac == Some(self.key.pod_mac())
+        {
+            remove_link(pod.netlink(), &link)?;
+        }
+        Ok(LinkRemoval::Removed)
+    }
+
+    fn is_newer(&self, link: &FoundLink) -> bool {
+        link.alias.as_ref().is_some_and(|alias| alias.is_newer_than(&self.begun, &self.boot))
+    }
+}

@@ -1,0 +1,248 @@
+//! Creates a pod's link and configures the pod's end.
+//!
+//! One netlink message creates the veth pair with its names, MAC addresses and MTU. It also puts one end into the
+//! bridge and the other into the pod's namespace. So the link is never renamed or moved. udev, which may change the MAC
+//! address of new links, leaves an address that was set at creation.
+//!
+//! Both ends have no automatic IPv6 addresses. Otherwise the kernel would send packets from them, such as duplicate
+//! address detection, and the firewall rules of the port would drop these packets.
+
+use std::net::IpAddr;
+use std::os::fd::{AsFd, AsRawFd, OwnedFd};
+
+use netlink_packet_route::address::{AddressAttribute, AddressHeaderFlags, AddressMessage, AddressScope};
+use netlink_packet_route::link::{
+    AfSpecInet, AfSpecInet6, AfSpecUnspec, In6AddrGenMode, InetDevConf, InfoData, InfoKind, InfoVeth,
+    LinkAttribute, LinkFlags, LinkInfo, LinkMessage,
+};
+use netlink_packet_route::neighbour::{
+    NeighbourAddress, NeighbourAttribute, NeighbourMessage, NeighbourState,
+};
+use netlink_packet_route::{AddressFamily, RouteNetlinkMessage};
+use rustix::io::Errno;
+use weave_kernel::{ChangeRequest, KernelError, Netlink};
+use weave_proto::Cidr;
+use weave_proto::addr::family_bits;
+use weave_proto::local::cni::{AttachmentKey, BootTime, Route};
+
+use super::link::{LinkAlias, remove_host_end};
+use super::routes;
+
+/// The smallest MTU of a link with IPv6 (RFC 8200 section 5).
+const IPV6_MIN_MTU: u32 = 1280;
+
+/// A pod's network namespace, and a netlink socket inside it. The shim passes both.
+#[derive(Debug)]
+pub(super) struct PodNetns {
+    namespace: OwnedFd,
+    netlink: Netlink,
+}
+
+impl PodNetns {
+    /// Returns an error if `netlink` is not a route netlink socket.
+    pub(super) fn new(namespace: OwnedFd, netlink: OwnedFd) -> std::io::Result<Self> {
+        Ok(Self { namespace, netlink: Netlink::from_passed(netlink)? })
+    }
+
+    pub(super) const fn netlink(&self) -> &Netlink {
+        &self.netlink
+    }
+}
+
+/// The link to create.
+#[derive(Debug)]
+pub(super) struct LinkPlan {
+    pub(super) key: AttachmentKey,
+    pub(super) network: String,
+    /// When the ADD started.
+    pub(super) begun: BootTime,
+    /// The name of the end on the node.
+    pub(super) host_interface: String,
+    /// The index of the bridge.
+    pub(super) bridge: u32,
+    pub(super) mtu: u32,
+}
+
+/// The configuration of a pod's interface.
+#[derive(Debug)]
+pub(super) struct PodPlan {
+    pub(super) interface: String,
+    pub(super) address: IpAddr,
+    pub(super) gateway: IpAddr,
+    pub(super) gateway_mac: [u8; 6],
+    /// The network's range. The pod must reach it through this interface.
+    pub(super) subnet: Option<Cidr>,
+    /// Routes through the gateway.
+    pub(super) routes: Vec<Route>,
+    pub(super) mtu: u32,
+}
+
+/// Why a link was not created.
+#[derive(Debug)]
+pub(super) enum CreateError {
+    /// A link of the node has the same name.
+    HostNameTaken,
+    /// A link of the pod has the same name.
+    PodNameTaken,
+    Kernel(KernelError),
+}
+
+impl From<KernelError> for CreateError {
+    fn from(error: KernelError) -> Self {
+        Self::Kernel(error)
+    }
+}
+
+/// Creates a pod's link. The end on the node is up and a port of the bridge. The pod's end is down. After an error
+/// there is no link.
+pub(super) fn create_link(host: &Netlink, pod: &PodNetns, plan: &LinkPlan) -> Result<(), CreateError> {
+    let name = &plan.host_interface;
+    let alias = LinkAlias::new(&plan.key, &plan.network, &plan.begun).to_string();
+    let settings = [LinkAttribute::IfAlias(alias)].into_iter().chain(no_ipv6_addresses(plan.mtu));
+    let changes = vec![
+        ChangeRequest::create(
+            format!("create the link {name} for {}", plan.key),
+            RouteNetlinkMessage::NewLink(veth(plan, pod.namespace.as_fd().as_raw_fd())),
+        ),
+        ChangeRequest::modify(
+            format!("set the alias of the link {name}"),
+            set_link(name, settings, LinkFlags::empty()),
+        ),
+        ChangeRequest::modify(format!("set the link {name} up"), set_link(name, None, LinkFlags::Up)),
+    ];
+    match host.apply(changes) {
+        Ok(()) => Ok(()),
+        Err(error) if error.errno() == Some(Errno::EXIST) => {
+            // The kernel does not report which of the two names is taken.
+            if pod.netlink.link(&plan.key.interface)?.is_some() {
+                return Err(CreateError::PodNameTaken);
+            }
+            Err(if host.link(name)?.is_some() { CreateError::HostNameTaken } else { error.into() })
+        }
+        Err(error) => {
+            // The link may exist: a later change may have failed.
+            remove_host_end(host, name, &plan.key)?;
+            Err(error.into())
+        }
+    }
+}
+
+fn veth(plan: &LinkPlan, namespace: std::os::fd::RawFd) -> LinkMessage {
+    let mut peer = LinkMessage::default();
+    peer.attributes = vec![
+        LinkAttribute::IfName(plan.key.interface.clone()),
+        LinkAttribute::Address(plan.key.pod_mac().to_vec()),
+        LinkAttribute::Mtu(plan.mtu),
+        LinkAttribute::NetNsFd(namespace),
+    ];
+    let mut message = LinkMessage::default();
+    message.attributes = vec![
+        LinkAttribute::IfName(plan.host_interface.clone()),
+        LinkAttribute::Address(plan.key.host_mac().to_vec()),
+        LinkAttribute::Mtu(plan.mtu),
+        LinkAttribute::Controller(plan.bridge),
+        LinkAttribute::LinkInfo(vec![
+            LinkInfo::Kind(InfoKind::Veth),
+            LinkInfo::Data(InfoData::Veth(InfoVeth::Peer(peer))),
+        ]),
+    ];
+    message
+}
+
+/// Returns the request that changes attributes of a link and sets flags.
+fn set_link(
+    name: &str,
+    attributes: impl IntoIterator<Item = LinkAttribute>,
+    flags: LinkFlags,
+) -> RouteNetlinkMessage {
+    let mut message = LinkMessage::default();
+    message.header.flags = flags;
+    message.header.change_mask = flags;
+    message.attributes = [LinkAttribute::IfName(name.to_owned())].into_iter().chain(attributes).collect();
+    RouteNetlinkMessage::SetLink(message)
+}
+
+/// Returns the setting that disables automatic IPv6 addresses. `None` if the link cannot have IPv6.
+fn no_ipv6_addresses(mtu: u32) -> Option<LinkAttribute> {
+    // The file exists if the kernel supports IPv6.
+    let has_ipv6 = mtu >= IPV6_MIN_MTU && std::path::Path::new("/proc/net/if_inet6").exists();
+    let none = vec![AfSpecInet6::AddrGenMode(In6AddrGenMode::None)];
+    has_ipv6.then(|| LinkAttribute::AfSpecUnspec(vec![AfSpecUnspec::Inet6(none)]))
+}
+
+/// Returns the setting `arp_notify`: the interface sends ARP when its MAC address changes. The agent learns the new
+/// address from that message, also if the pod only waits for connections.
+fn arp_notify() -> LinkAttribute {
+    let mut settings = InetDevConf::default();
+    settings.arp_notify = 1;
+    LinkAttribute::AfSpecUnspec(vec![AfSpecUnspec::Inet(vec![AfSpecInet::DevConfRequest(settings)])])
+}
+
+/// Configures the pod's interface: address, state, the gateway's neighbour entry, and routes. Returns the routes in the
+/// main table. These are fewer than planned if the pod has other networks. After an error the caller removes the link.
+pub(super) fn configure(pod: &PodNetns, plan: &PodPlan) -> Result<Vec<Route>, KernelError> {
+    let (name, gateway) = (&plan.interface, plan.gateway);
+    let Some(link) = pod.netlink.link(name)? else {
+        return Err(KernelError::Step {
+            step: format!("find {name} in the pod"),
+            error: Errno::NODEV.into(),
+        });
+    };
+    let index = link.header.index;
+    let existing = routes::list(&pod.netlink)?;
+    let mut changes = Vec::new();
+    if let Some(setting) = no_ipv6_addresses(plan.mtu) {
+        let message = set_link(name, Some(setting), LinkFlags::empty());
+        changes.push(ChangeRequest::modify(format!("disable IPv6 addresses on {name} of the pod"), message));
+    }
+    changes.push(ChangeRequest::create(
+        format!("add the address {} to {name}", plan.address),
+        address(index, plan.address),
+    ));
+    let up = set_link(name, None, LinkFlags::Up);
+    changes.push(ChangeRequest::modify(format!("set {name} of the pod up"), up));
+    // With this setting, setting the interface up would send ARP too.
+    let notify = set_link(name, Some(arp_notify()), LinkFlags::empty());
+    changes.push(ChangeRequest::modify(format!("set arp_notify on {name} of the pod"), notify));
+    let neighbour = neighbour(index, gateway, plan.gateway_mac);
+    changes.push(ChangeRequest::create(format!("add the neighbour {gateway} on {name}"), neighbour));
+    let planned = routes::plan(plan, index, existing);
+    changes.extend(planned.changes);
+    pod.netlink.apply(changes).map(|()| planned.main_table)
+}
+
+fn address(index: u32, address: IpAddr) -> RouteNetlinkMessage {
+    let mut message = AddressMessage::default();
+    message.header.family = family(address);
+    message.header.prefix_len = family_bits(address);
+    message.header.index = index;
+    message.header.scope = AddressScope::Universe;
+    if address.is_ipv6() {
+        // No duplicate address detection: the allocator assigns an address only once.
+        message.header.flags = AddressHeaderFlags::Nodad;
+    }
+    message.attributes = vec![AddressAttribute::Address(address), AddressAttribute::Local(address)];
+    RouteNetlinkMessage::NewAddress(message)
+}
+
+fn neighbour(index: u32, address: IpAddr, mac: [u8; 6]) -> RouteNetlinkMessage {
+    let mut message = NeighbourMessage::default();
+    message.header.family = family(address);
+    message.header.ifindex = index;
+    message.header.state = NeighbourState::Permanent;
+    message.attributes = vec![
+        NeighbourAttribute::Destination(match address {
+            IpAddr::V4(v4) => NeighbourAddress::Inet(v4),
+            IpAddr::V6(v6) => NeighbourAddress::Inet6(v6),
+        }),
+        NeighbourAttribute::LinkLayerAddress(mac.to_vec()),
+    ];
+    RouteNetlinkMessage::NewNeighbour(message)
+}
+
+pub(super) const fn family(address: IpAddr) -> AddressFamily {
+    match address {
+        IpAddr::V4(_) => AddressFamily::Inet,
+        IpAddr::V6(_) => AddressFamily::Inet6,
+    }
+}

@@ -1,0 +1,196 @@
+//! Creates the routes inside a pod, and lists them for CHECK.
+//!
+//! A pod with one network has all its routes in the main table. If the pod already has other networks, their routes
+//! stay unchanged ([`super::plan::additional_routes`]). The new interface then gets its own routing table, for packets
+//! that the pod sends from the interface's address:
+//!
+//! ```text
+//!   rule   from ADDRESS       lookup 678400 + the interface's index
+//!   table  678400 + …         default via the gateway on the interface
+//! ```
+//! So a reply leaves by the interface on which the request arrived. The firewall rules of each port accept only its own
+//! source address. As on any host with several addresses, a UDP server must reply from the address that received the
+//! request (`IP_PKTINFO`).
+//!
+//! A further interface of `weave attach` also gets *standby* routes: copies of the routes through the same gateway, with a
+//! higher metric. So the container keeps its network if the first address is detached.
+
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+
+use netlink_packet_route::route::{
+    RouteAddress, RouteAttribute, RouteFlags, RouteHeader, RouteMessage, RouteProtocol, RouteScope, RouteType,
+};
+use netlink_packet_route::rule::{RuleAction, RuleAttribute, RuleMessage};
+use netlink_packet_route::{AddressFamily, RouteNetlinkMessage};
+use rustix::io::Errno;
+use weave_kernel::{ChangeRequest, KernelError, Netlink, errno};
+use weave_proto::Cidr;
+use weave_proto::addr::family_bits;
+use weave_proto::local::cni::Route;
+
+use super::is_attached_interface;
+use super::plan::{additional_routes, default_destination};
+use super::pod::{PodPlan, family};
+
+/// The number of an interface's own routing table is this plus the interface's index. Operators and other plugins use
+/// much lower numbers.
+const FIRST_TABLE: u32 = 678_400;
+
+/// The priority of the rules that select these tables. The rule for the main table has 32766, so it comes later.
+const RULE_PRIORITY: u32 = 6784;
+
+/// A route that exists in a pod.
+pub(super) struct FoundRoute {
+    pub(super) route: Route,
+    /// The index of the interface.
+    pub(super) interface: u32,
+    is_in_main_table: bool,
+}
+
+/// The routes to create for an interface.
+pub(super) struct RoutePlan {
+    pub(super) changes: Vec<ChangeRequest>,
+    /// Those of the new routes that are in the main table.
+    pub(super) main_table: Vec<Route>,
+}
+
+/// Returns the unicast routes of all tables of a pod.
+pub(super) fn list(pod: &Netlink) -> Result<Vec<FoundRoute>, KernelError> {
+    let request = RouteNetlinkMessage::GetRoute(RouteMessage::default());
+    Ok(pod.list_objects("the pod's routes", request)?.iter().filter_map(parse).collect())
+}
+
+/// Plans the routes of the interface with this index. `existing` are the pod's routes.
+pub(super) fn plan(plan: &PodPlan, index: u32, existing: Vec<FoundRoute>) -> RoutePlan {
+    let (name, gateway) = (&plan.interface, plan.gateway);
+    let create = |route: &Route, message| {
+        ChangeRequest::create(
+            format!("add a route to {} on {name}", route.dst),
+            RouteNetlinkMessage::NewRoute(message),
+        )
+    };
+    let is_of_other_network = |one: &FoundRoute| {
+        one.is_in_main_table && one.interface != index && one.route.dst.first().is_ipv4() == gateway.is_ipv4()
+    };
+    let others: Vec<Route> = existing.into_iter().filter(is_of_other_network).map(|one| one.route).collect();
+    if others.is_empty() {
+        let to_gateway = Route { dst: Cidr::host(gateway), gw: None };
+        let routes = std::iter::once(&to_gateway).chain(&plan.routes);
+        let changes = routes.map(|route| create(route, message(index, route))).collect();
+        return RoutePlan { changes, main_table: plan.routes.clone() };
+    }
+    let needs_standby = |other: &&Route| other.gw == Some(gateway) && is_attached_interface(name);
+    let standby: BTreeSet<Cidr> = others.iter().filter(needs_standby).map(|other| other.dst).collect();
+    let main_table = if standby.is_empty() {
+        additional_routes(&plan.routes, plan.subnet, gateway, &others)
+    } else {
+        Vec::new()
+    };
+    // No route leads to the gateway itself. With this flag the kernel accepts it nevertheless.
+    let on_link = |route: &Route| {
+        let mut message = message(index, route);
+        message.header.flags = RouteFlags::Onlink;
+        message
+    };
+    let mut changes: Vec<_> = main_table.iter().map(|route| create(route, on_link(route))).collect();
+    for route in standby.into_iter().map(|dst| Route { dst, gw: Some(gateway) }) {
+        let mut message = on_link(&route);
+        // A later interface has a higher index.
+        message.attributes.push(RouteAttribute::Priority(index));
+        changes.push(create(&route, message));
+    }
+    let default = Route { dst: default_destination(gateway), gw: Some(gateway) };
+    let mut own_table = on_link(&default);
+    own_table.header.table = RouteHeader::RT_TABLE_UNSPEC;
+    own_table.attributes.push(RouteAttribute::Table(FIRST_TABLE + index));
+    changes.push(create(&default, own_table));
+    let mut rule = rule_from(plan.address);
+    rule.header.action = RuleAction::ToTable;
+    rule.attributes.push(RuleAttribute::Table(FIRST_TABLE + index));
+    let step = format!("route packets from {} through {name}", plan.address);
+    changes.push(ChangeRequest::create(step, RouteNetlinkMessage::NewRule(rule)));
+    RoutePlan { changes, main_table }
+}
+
+/// Removes the rule for packets from an address. Returns an error if there is no such rule.
+pub(super) fn remove_rule(pod: &Netlink, address: IpAddr) -> Result<(), KernelError> {
+    let step = format!("remove the routing rule for packets from {address}");
+    pod.apply(vec![ChangeRequest::modify(step, RouteNetlinkMessage::DelRule(rule_from(address)))])
+}
+
+/// Returns the index of the interface by which the pod sends packets from `from` to `to`. `None` without a route.
+pub(super) fn output_interface(pod: &Netlink, from: IpAddr, to: IpAddr) -> Result<Option<u32>, KernelError> {
+    let mut request = RouteMessage::default();
+    request.header.address_family = family(to);
+    request.header.destination_prefix_length = family_bits(to);
+    request.header.source_prefix_length = family_bits(from);
+    request.attributes = vec![RouteAttribute::Destination(to.into()), RouteAttribute::Source(from.into())];
+    match pod.find(RouteNetlinkMessage::GetRoute(request)) {
+        Ok(RouteNetlinkMessage::NewRoute(route)) => Ok(interface(&route)),
+        Ok(_) => Ok(None),
+        Err(error) if matches!(errno(&error), Some(Errno::NETUNREACH | Errno::HOSTUNREACH)) => Ok(None),
+        Err(error) => Err(KernelError::Step { step: format!("look up the pod's route to {to}"), error }),
+    }
+}
+
+fn rule_from(address: IpAddr) -> RuleMessage {
+    let mut rule = RuleMessage::default();
+    rule.header.family = family(address);
+    rule.header.src_len = family_bits(address);
+    rule.attributes = vec![RuleAttribute::Source(address), RuleAttribute::Priority(RULE_PRIORITY)];
+    rule
+}
+
+fn message(index: u32, route: &Route) -> RouteMessage {
+    let mut message = RouteMessage::default();
+    message.header.address_family = family(route.dst.first());
+    message.header.destination_prefix_length = route.dst.prefix();
+    message.header.table = RouteHeader::RT_TABLE_MAIN;
+    message.header.protocol = RouteProtocol::Static;
+    message.header.kind = RouteType::Unicast;
+    message.header.scope = if route.gw.is_some() { RouteScope::Universe } else { RouteScope::Link };
+    if route.dst.prefix() > 0 {
+        message.attributes.push(RouteAttribute::Destination(route.dst.first().into()));
+    }
+    message.attributes.extend(route.gw.map(|gateway| RouteAttribute::Gateway(RouteAddress::from(gateway))));
+    message.attributes.push(RouteAttribute::Oif(index));
+    message
+}
+
+fn parse(message: &RouteNetlinkMessage) -> Option<FoundRoute> {
+    let RouteNetlinkMessage::NewRoute(route) = message else { return None };
+    let (mut destination, mut gateway) = (None, None);
+    for attribute in &route.attributes {
+        if let RouteAttribute::Destination(address) = attribute {
+            destination = ip(address);
+        } else if let RouteAttribute::Gateway(address) = attribute {
+            gateway = ip(address);
+        }
+    }
+    let is_ipv6 = route.header.address_family == AddressFamily::Inet6;
+    let any = if is_ipv6 { IpAddr::from([0_u8; 16]) } else { IpAddr::from([0_u8; 4]) };
+    let dst = Cidr::new(destination.unwrap_or(any), route.header.destination_prefix_length).ok()?;
+    (route.header.kind == RouteType::Unicast).then_some(FoundRoute {
+        route: Route { dst, gw: gateway },
+        interface: interface(route)?,
+        is_in_main_table: route.header.table == RouteHeader::RT_TABLE_MAIN,
+    })
+}
+
+fn ip(address: &RouteAddress) -> Option<IpAddr> {
+    if let RouteAddress::Inet(v4) = address {
+        Some(IpAddr::from(*v4))
+    } else if let RouteAddress::Inet6(v6) = address {
+        Some(IpAddr::from(*v6))
+    } else {
+        None
+    }
+}
+
+fn interface(route: &RouteMessage) -> Option<u32> {
+    route
+        .attributes
+        .iter()
+        .find_map(|one| if let RouteAttribute::Oif(index) = one { Some(*index) } else { None })
+}

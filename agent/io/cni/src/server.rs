@@ -1,0 +1,300 @@
+//! Accepts requests of the CNI shim on a unix socket.
+//!
+//! Each connection carries one request and one answer. An invalid or incomplete request is answered with an error. If
+//! the answer to an ADD cannot be delivered, the runtime reports that the ADD failed. So the pod is detached again.
+
+use std::io::{self, IoSliceMut};
+use std::mem::MaybeUninit;
+use std::os::fd::{AsFd, OwnedFd};
+use std::os::unix::fs::DirBuilderExt;
+use std::path::Path;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use rustix::net::{RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, recv, recvmsg};
+use tokio::io::{AsyncWriteExt, Interest};
+use tokio::net::{UnixListener, UnixStream};
+use tokio::task::JoinSet;
+use tokio::time::timeout;
+use weave_base::recorder::recorder;
+use weave_proto::local::cni::{Answer, Call, CniError, ErrorCode, MAX_LINE, PROTOCOL, Request, SOCKET};
+
+use super::pod::PodNetns;
+use super::{AddressAllocator, Cni, PortManager};
+
+/// How long the shim may take to send a request. It does so in one piece.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// How long the shim may take to read the answer.
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// How long the agent waits for running requests when it stops.
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Pause after an error of `accept`. The usual cause is a lack of file descriptors, which end with other requests.
+const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
+
+/// How often the agent looks for containers that were attached by `weave attach` and are gone. Their addresses are
+/// rarely needed sooner.
+const CLEANUP_INTERVAL: Duration = Duration::from_secs(10);
+
+/// Requests that run at the same time. Further connections wait in the kernel's queue.
+const MAX_REQUESTS: usize = 512;
+
+/// Descriptors of a request: the network namespace and the netlink socket.
+const DESCRIPTORS: usize = 2;
+
+/// The listening socket.
+#[derive(Debug)]
+pub struct Server<A, P> {
+    cni: Arc<Cni<A, P>>,
+    listener: UnixListener,
+}
+
+/// The connection of a request that is being performed.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct ShimConnection<'a>(&'a UnixStream);
+
+impl ShimConnection<'_> {
+    /// Returns an error if the shim has disconnected. The runtime then counts the request as failed, except for a DEL,
+    /// which the shim has saved.
+    pub(super) fn check_connected(self) -> Result<(), CniError> {
+        let mut byte = [0_u8; 1];
+        match recv(self.0.as_fd(), byte.as_mut_slice(), RecvFlags::PEEK | RecvFlags::DONTWAIT) {
+            Err(rustix::io::Errno::AGAIN) => Ok(()),
+            // The shim sends nothing after its request. So the socket is readable only at its end.
+            Ok(_) | Err(_) => Err(CniError::new(ErrorCode::TryAgain, "the CNI shim has disconnected")),
+        }
+    }
+}
+
+impl<A: AddressAllocator, P: PortManager> Server<A, P> {
+    /// Opens the socket, for root only. Connections wait in the kernel's queue until [`Self::run`] accepts them.
+    ///
+    /// # Errors
+    /// Returns an error if the socket cannot be created.
+    pub fn bind(cni: Arc<Cni<A, P>>) -> io::Result<Self> {
+        let listener = listen(&cni.paths.run_dir)?;
+        Ok(Self { cni, listener })
+    }
+
+    /// Performs pending DELs and frees stale addresses, then accepts requests until `stop` is done. Waits for running
+    /// requests at the end.
+    pub async fn run(self, stop: impl Future<Output = ()>) {
+        self.cni.run_pending_dels().await;
+        self.cni.free_stale_addresses().await;
+        let mut requests = JoinSet::new();
+        let mut cleanup = tokio::time::interval(CLEANUP_INTERVAL);
+        tokio::pin!(stop);
+        loop {
+            tokio::select! {
+                () = &mut stop => break,
+                Some(finished) = requests.join_next() => log_panic(finished),
+                _ = cleanup.tick() => {
+                    let cni = Arc::clone(&self.cni);
+                    requests.spawn(async move { cni.free_ended_containers().await });
+                }
+                accepted = self.listener.accept(), if requests.len() < MAX_REQUESTS => match accepted {
+                    Ok((stream, _)) => {
+                        let cni = Arc::clone(&self.cni);
+                        requests.spawn(async move { serve(&cni, stream).await });
+                    }
+                    Err(error) => {
+                        tracing::warn!(%error, "cannot accept a connection of the CNI shim");
+                        tokio::time::sleep(ACCEPT_RETRY_DELAY).await;
+                    }
+                },
+            }
+        }
+        drop(self.listener);
+        let finish = async {
+            while let Some(finished) = requests.join_next().await {
+                log_panic(finished);
+            }
+        };
+        if timeout(SHUTDOWN_TIMEOUT, finish).await.is_err() {
+            tracing::warn!("stopping although CNI requests are still running");
+        }
+    }
+}
+
+fn log_panic(finished: Result<(), tokio::task::JoinError>) {
+    if let Err(error) = finished {
+        tracing::error!(%error, "CNI request ended unexpectedly");
+    }
+}
+
+fn listen(run_dir: &Path) -> io::Result<UnixListener> {
+    std::fs::DirBuilder::new().recursive(true).mode(0o755).create(run_dir)?;
+    let listener = weave_files::listen(&run_dir.join(SOCKET))?;
+    listener.set_nonblocking(true)?;
+    UnixListener::from_std(listener)
+}
+
+/// Reads a request, performs it, and sends the answer.
+async fn serve<A: AddressAllocator, P: PortManager>(cni: &Cni<A, P>, mut stream: UnixStream) {
+    let received = timeout(REQUEST_TIMEOUT, receive(&stream)).await;
+    let received = received.unwrap_or_else(|_| Err(invalid("timed out while reading the request")));
+    let (request, descriptors) =
+        match received.and_then(|(line, descriptors)| Ok((parse(&line)?, descriptors))) {
+            Ok(request) => request,
+            Err(error) => {
+                tracing::debug!(%error, "invalid request on the CNI socket");
+                send(&mut stream, &Answer::Refused(error)).await;
+                return;
+            }
+        };
+    let pod = pod_netns(descriptors).map(|pod| pod.map(Arc::new));
+    let started = Instant::now();
+    let answer = perform(cni, &request.call, pod.clone(), ShimConnection(&stream)).await;
+    recorder().record_cni(verb(&request.call), answer.is_ok(), started.elapsed());
+    let answer = answer.unwrap_or_else(Answer::Refused);
+    let is_delivered = send(&mut stream, &answer).await;
+    if let (Answer::Attached(_), Call::Add(add)) = (&answer, &request.call) {
+        if is_delivered {
+            tracing::info!(container = %add.key, pod = add.pod.as_deref(), "attached a pod");
+        } else {
+            cni.roll_back(add, pod.ok().flatten()).await;
+        }
+    }
+}
+
+/// Returns the request's verb as a label of metrics. Those of the IPAM plugin start with `ipam-`.
+const fn verb(call: &Call) -> &'static str {
+    match call {
+        Call::Add(_) => "add",
+        Call::Del(_) => "del",
+        Call::Check(_) => "check",
+        Call::Gc(_) => "gc",
+        Call::Status => "status",
+        Call::Allocate(_) => "ipam-add",
+        Call::Release(_) => "ipam-del",
+        Call::Verify(_) => "ipam-check",
+        Call::Prune(_) => "ipam-gc",
+    }
+}
+
+async fn perform<A: AddressAllocator, P: PortManager>(
+    cni: &Cni<A, P>,
+    call: &Call,
+    pod: Result<Option<Arc<PodNetns>>, CniError>,
+    shim: ShimConnection<'_>,
+) -> Result<Answer, CniError> {
+    match call {
+        Call::Add(add) => {
+            let pod = pod?.ok_or_else(|| invalid("ADD without the pod's descriptors"))?;
+            // Before ADD takes its lock: each pending DEL needs the lock of its own attachment.
+            cni.run_pending_dels().await;
+            return cni.add(add, &pod, shim).await.map(Answer::Attached);
+        }
+        Call::Allocate(allocate) => return cni.allocate(allocate, shim).await.map(Answer::Allocated),
+        // Without valid descriptors, DEL uses the record.
+        Call::Del(del) => cni.del(del, pod.ok().flatten(), shim).await?,
+        Call::Check(check) => {
+            let pod = pod?.ok_or_else(|| invalid("CHECK without the pod's descriptors"))?;
+            cni.check(check, pod).await?;
+        }
+        Call::Gc(gc) => cni.gc(gc).await?,
+        Call::Status => cni.status()?,
+        Call::Release(release) => cni.release(release, shim).await?,
+        Call::Verify(verify) => cni.verify(verify).await?,
+        Call::Prune(gc) => cni.prune(gc).await?,
+    }
+    Ok(Answer::Done)
+}
+
+/// Checks the descriptors of a request. Returns `None` if the shim passed none.
+fn pod_netns(descriptors: Vec<OwnedFd>) -> Result<Option<PodNetns>, CniError> {
+    let Ok([namespace, netlink]) = <[OwnedFd; DESCRIPTORS]>::try_from(descriptors) else { return Ok(None) };
+    let invalid_netns = |msg: String| CniError::new(ErrorCode::InvalidNetns, msg);
+    let passed = rustix::fs::fstat(&namespace)
+        .map_err(|error| invalid_netns(format!("cannot read the passed namespace: {error}")))?;
+    let own = rustix::fs::stat("/proc/thread-self/ns/net")
+        .map_err(|error| invalid_netns(format!("cannot read the node's own namespace: {error}")))?;
+    if passed.st_dev != own.st_dev {
+        return Err(invalid_netns("the passed descriptor is not a network namespace".to_owned()));
+    }
+    if passed.st_ino == own.st_ino {
+        return Err(invalid_netns("the passed network namespace is the node's own".to_owned()));
+    }
+    PodNetns::new(namespace, netlink).map(Some).map_err(|error| invalid_netns(error.to_string()))
+}
+
+fn parse(line: &[u8]) -> Result<Request, CniError> {
+    // The version is parsed first, because a request of a newer shim may have unknown values.
+    #[derive(serde::Deserialize)]
+    struct Version {
+        protocol: u32,
+    }
+    let decode_error = |error: serde_json::Error| invalid(&format!("invalid request: {error}"));
+    let Version { protocol } = serde_json::from_slice(line).map_err(decode_error)?;
+    if protocol != PROTOCOL {
+        let msg =
+            format!("the CNI shim uses version {protocol} of the agent's protocol, and the agent {PROTOCOL}");
+        let remedy = "install the shim that belongs to the running agent: `weave setup-cni`";
+        return Err(CniError::new(ErrorCode::TryAgain, msg).with_details(remedy));
+    }
+    serde_json::from_slice(line).map_err(decode_error)
+}
+
+/// Reads one line, and the descriptors that were passed with it.
+async fn receive(stream: &UnixStream) -> Result<(Vec<u8>, Vec<OwnedFd>), CniError> {
+    let mut line = Vec::new();
+    let mut descriptors = Vec::new();
+    loop {
+        let result = stream.readable().await.and_then(|()| {
+            stream.try_io(Interest::READABLE, || receive_part(stream, &mut line, &mut descriptors))
+        });
+        match result {
+            Ok(0) => return Err(invalid("the request ends without a newline")),
+            Ok(_) if line.len() > MAX_LINE => return Err(invalid("the request is too long")),
+            Ok(_) if descriptors.len() > DESCRIPTORS => {
+                return Err(invalid("too many descriptors were passed"));
+            }
+            Ok(_) => {}
+            Err(error) if matches!(error.kind(), io::ErrorKind::WouldBlock | io::ErrorKind::Interrupted) => {}
+            Err(error) => return Err(invalid(&format!("cannot read the request: {error}"))),
+        }
+        if let Some(end) = line.iter().position(|&byte| byte == b'\n') {
+            if end + 1 != line.len() {
+                return Err(invalid("data after the request"));
+            }
+            return Ok((line, descriptors));
+        }
+    }
+}
+
+fn receive_part(
+    stream: &UnixStream,
+    line: &mut Vec<u8>,
+    descriptors: &mut Vec<OwnedFd>,
+) -> io::Result<usize> {
+    let mut buffer = [0; 16 * 1024];
+    let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(DESCRIPTORS))];
+    let mut control = RecvAncillaryBuffer::new(&mut space);
+    let received =
+        recvmsg(stream.as_fd(), &mut [IoSliceMut::new(&mut buffer)], &mut control, RecvFlags::CMSG_CLOEXEC)?;
+    for message in control.drain() {
+        if let RecvAncillaryMessage::ScmRights(passed) = message {
+            descriptors.extend(passed);
+        }
+    }
+    line.extend_from_slice(&buffer[..received.bytes]);
+    Ok(received.bytes)
+}
+
+/// Sends the answer. Returns false if the shim has disconnected or does not read it.
+async fn send(stream: &mut UnixStream, answer: &Answer) -> bool {
+    let Ok(mut line) = serde_json::to_vec(answer) else { return false };
+    line.push(b'\n');
+    // A write can succeed although the shim has disconnected. This matters if the answer assigns an address.
+    let assigns_address = matches!(answer, Answer::Attached(_) | Answer::Allocated(_));
+    if assigns_address && ShimConnection(stream).check_connected().is_err() {
+        return false;
+    }
+    matches!(timeout(ANSWER_TIMEOUT, stream.write_all(&line)).await, Ok(Ok(())))
+}
+
+fn invalid(msg: &str) -> CniError {
+    CniError::new(ErrorCode::Decode, msg)
+}

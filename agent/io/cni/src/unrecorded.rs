@@ -1,0 +1,39 @@
+//! Finds pods that run on this node without a record: the data directory was deleted, or restored from an old copy.
+//!
+//! The kernel still has the facts. The alias of a pod's link names the container, and the link's permanent neighbour
+//! entry has the pod's address. The search must run before the first desired state is applied, because that removes
+//! unknown links.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+
+use weave_kernel::names::VXLAN;
+use weave_kernel::{KernelError, Netlink};
+use weave_proto::PeerName;
+use weave_proto::local::cni::{AttachmentKey, BootTime, PodPort};
+
+use super::link::{FoundLink, find_link, links_with_alias, permanent_neighbours};
+use super::records::Record;
+
+/// Returns a record for each pod on this node that is not in `known`.
+pub fn unrecorded(known: &BTreeSet<AttachmentKey>) -> Result<Vec<Record>, KernelError> {
+    let host = Netlink::open_route()?;
+    let neighbours = permanent_neighbours(&host)?.into_iter();
+    let addresses: BTreeMap<u32, IpAddr> = neighbours.map(|one| (one.link, one.address)).collect();
+    let record = |link: FoundLink| {
+        let (alias, address) = (link.alias?, *addresses.get(&link.index)?);
+        let key = alias.key().filter(|key| !known.contains(key))?;
+        let mac = key.pod_mac();
+        let port = PodPort { host_interface: link.name, mac, address, netns: String::new(), pod: None };
+        let (network, begun) = (alias.network().to_owned(), BootTime { boot: String::new(), nanoseconds: 0 });
+        Some(Record { key, network, begun, port: Some(port) })
+    };
+    Ok(links_with_alias(&host)?.into_iter().filter_map(record).collect())
+}
+
+/// Returns the peer that created this node's VXLAN device: its name is the device's MAC address. `None` without a
+/// device.
+pub fn former_peer() -> Result<Option<PeerName>, KernelError> {
+    let device = find_link(&Netlink::open_route()?, VXLAN)?;
+    Ok(device.and_then(|link| link.mac).map(PeerName::from_bits))
+}

@@ -1,0 +1,377 @@
+//! Negotiates keys with peers without a link, by TLS over messages through the mesh.
+//!
+//! ```text
+//!   lower name:   no keys ── start ──> handshake ── last flight received ──> completed
+//!                    ^                    │                                      │
+//!                    └── timeout, or new request from the peer ──────────────────┴── secret withdrawn
+//!   higher name:  no keys ── request ──> handshake ── third flight received ──> completed
+//! ```
+//!
+//! The peer with the lower name starts the handshake. The other one can request it. Lost messages are not repeated.
+//! Instead, a peer without keys starts or requests a new handshake, at growing intervals. A requested handshake starts
+//! at once. So a peer that has lost its keys, for example after a crash, soon has new ones.
+//!
+//! Messages from other peers cause a limited effort. There is one handshake per peer, only with known peers without a
+//! link, and its rate is limited.
+//!
+//! TLS authenticates the peer: the key in its certificate must be the key in the peer's topology record.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+use std::time::{Duration, Instant};
+
+use weave_peer::{HandshakeError, MeshOffer, MeshTls, MeshTrust, PeerCertificate, VerifiedPeer};
+use weave_proto::peer::{HandshakeStep, MeshHandshake, Message, WireVersion};
+use weave_proto::{Backoff, PeerName, codec};
+use weave_router::UnlinkedPeer;
+
+/// Delay before the first repetition. A handshake takes some round trips through the mesh.
+const FIRST_RETRY: Duration = Duration::from_secs(1);
+
+/// Longest time between two attempts.
+const MAX_RETRY: Duration = Duration::from_secs(60);
+
+const RETRY_DELAYS: Backoff = Backoff::new(FIRST_RETRY, MAX_RETRY);
+
+/// How long the peer with the higher name waits before it requests a handshake.
+const RESPONDER_DELAY: Duration = Duration::from_millis(500);
+
+/// Minimum time between two handshakes of one peer that are answered.
+const MIN_ANSWER_INTERVAL: Duration = Duration::from_millis(200);
+
+/// Minimum time between a started handshake and the next one that the peer requests.
+const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Maximum number of handshakes that start at once. Each takes a millisecond, and a mesh may have hundreds of peers.
+const MAX_STARTS: usize = 32;
+
+/// The version of the message format.
+const VERSION: WireVersion = WireVersion(1);
+
+/// A message to send through the mesh: the receiver and the encoded body.
+pub(super) type MeshMessage = (PeerName, Vec<u8>);
+
+/// The result of a handshake.
+pub(super) struct CompletedHandshake {
+    pub(super) unlinked: UnlinkedPeer,
+    pub(super) dialled: bool,
+    /// This peer's offer.
+    pub(super) own: MeshOffer,
+    pub(super) verified: VerifiedPeer,
+}
+
+/// The handshakes with all peers without a link.
+pub(super) struct MeshHandshakes {
+    me: PeerName,
+    trust: MeshTrust,
+    peers: BTreeMap<PeerName, PeerHandshake>,
+}
+
+struct PeerHandshake {
+    unlinked: UnlinkedPeer,
+    running: Option<HandshakeAttempt>,
+    /// The own index of the last session, and the certificate that the peer presented for it.
+    session: Option<(u32, PeerCertificate)>,
+    /// The source address of VXLAN packets that was sent in the handshake for it.
+    source: Option<IpAddr>,
+    /// When to start or request a handshake. `None` if there is a session.
+    next: Option<Instant>,
+    backoff: Backoff,
+    /// When a handshake was last begun or answered.
+    last: Option<Instant>,
+    last_error: Option<String>,
+}
+
+/// A running handshake.
+struct HandshakeAttempt {
+    attempt: u64,
+    dialled: bool,
+    /// Number of received flights.
+    flights_received: u8,
+    flights_sent: u8,
+    handshake: MeshTls,
+}
+
+impl MeshHandshakes {
+    pub(super) const fn new(me: PeerName, trust: MeshTrust) -> Self {
+        Self { me, trust, peers: BTreeMap::new() }
+    }
+
+    /// Replaces the list of peers. Returns the own indices of the sessions with removed peers.
+    pub(super) fn set(&mut self, unlinked: Vec<UnlinkedPeer>, now: Instant) -> Vec<u32> {
+        let mut before = std::mem::take(&mut self.peers);
+        for unlinked in unlinked {
+            let entry = match before.remove(&unlinked.name) {
+                Some(entry) if entry.unlinked.key == unlinked.key => PeerHandshake { unlinked, ..entry },
+                _ => self.fresh(unlinked, now),
+            };
+            self.peers.insert(entry.unlinked.name, entry);
+        }
+        before.into_values().filter_map(|entry| entry.session).map(|(index, _)| index).collect()
+    }
+
+    fn fresh(&self, unlinked: UnlinkedPeer, now: Instant) -> PeerHandshake {
+        let wait = if self.is_initiator(unlinked.name) { Duration::ZERO } else { RESPONDER_DELAY };
+        let next = Some(now + wait);
+        PeerHandshake {
+            unlinked,
+            running: None,
+            session: None,
+            source: None,
+            next,
+            backoff: RETRY_DELAYS,
+            last: None,
+            last_error: None,
+        }
+    }
+
+    /// Returns true if this peer starts the handshake.
+    fn is_initiator(&self, peer: PeerName) -> bool {
+        self.me < peer
+    }
+
+    /// Returns the names of all peers without a link.
+    pub(super) fn peers(&self) -> impl Iterator<Item = PeerName> {
+        self.peers.keys().copied()
+    }
+
+    /// Returns why the last handshake with a peer failed.
+    pub(super) fn last_error(&self, peer: PeerName) -> Option<&str> {
+        self.peers.get(&peer)?.last_error.as_deref()
+    }
+
+    /// Returns what is known about a peer without a link.
+    pub(super) fn unlinked(&self, peer: PeerName) -> Option<&UnlinkedPeer> {
+        self.peers.get(&peer).map(|entry| &entry.unlinked)
+    }
+
+    /// Returns when the next handshake is due.
+    pub(super) fn due(&self) -> Option<Instant> {
+        self.peers.values().filter_map(|entry| entry.next).min()
+    }
+
+    /// Records the session that was opened after a handshake.
+    pub(super) fn opened(&mut self, peer: PeerName, index: u32, certificate: PeerCertificate) {
+        if let Some(entry) = self.peers.get_mut(&peer) {
+            entry.session = Some((index, certificate));
+        }
+    }
+
+    /// Starts all handshakes again, after the engine has lost its keys.
+    pub(super) fn reset(&mut self, now: Instant) {
+        for entry in self.peers.values_mut() {
+            (entry.running, entry.session, entry.next, entry.backoff) = (None, None, Some(now), RETRY_DELAYS);
+        }
+    }
+
+    /// Waits until the secrets have changed. Cancel-safe.
+    pub(super) async fn trust_changed(&mut self) {
+        self.trust.changed().await;
+    }
+
+    /// Returns the own indices of the sessions whose peer was admitted by a withdrawn secret.
+    pub(super) fn drop_untrusted(&mut self, now: Instant) -> Vec<u32> {
+        let mut gone = Vec::new();
+        for entry in self.peers.values_mut() {
+            let retired = entry.session.take_if(|(_, certificate)| !self.trust.is_trusted(certificate));
+            gone.extend(retired.map(|(index, _)| index));
+            // With the new secrets, a handshake that failed before may succeed.
+            if entry.session.is_none() {
+                (entry.next, entry.backoff) = (Some(now), RETRY_DELAYS);
+            }
+        }
+        gone
+    }
+
+    /// Repeats the handshake with each peer that received another source address of VXLAN packets than `source` returns
+    /// now. `source` returns the address that the kernel chooses towards another.
+    pub(super) fn update_sources(&mut self, mut source: impl FnMut(IpAddr) -> Option<IpAddr>, now: Instant) {
+        for entry in self.peers.values_mut().filter(|entry| entry.session.is_some()) {
+            let addr = entry.unlinked.underlay.and_then(&mut source);
+            if addr.is_some() && addr != entry.source {
+                (entry.source, entry.next) = (addr, Some(now));
+            }
+        }
+    }
+
+    /// Returns the messages that start or request the handshakes that are due. `offer` makes this peer's offer.
+    pub(super) fn poll(
+        &mut self,
+        mut offer: impl FnMut(&UnlinkedPeer) -> MeshOffer,
+        now: Instant,
+    ) -> Vec<MeshMessage> {
+        let (me, trust) = (self.me, &self.trust);
+        let due = self.peers.iter_mut().filter(|(_, entry)| entry.next.is_some_and(|next| next <= now));
+        let mut messages = Vec::new();
+        for (&peer, entry) in due.take(MAX_STARTS) {
+            entry.next = Some(now + entry.backoff.next_delay());
+            if me < peer {
+                entry.last = Some(now);
+                let attempt = u64::from_ne_bytes(weave_base::random::random_bytes());
+                match trust.connect(offer(&entry.unlinked)) {
+                    Ok(handshake) => {
+                        let running = HandshakeAttempt {
+                            attempt,
+                            dialled: true,
+                            flights_received: 0,
+                            flights_sent: 0,
+                            handshake,
+                        };
+                        messages.extend(entry.running.insert(running).flight().map(|body| (peer, body)));
+                    }
+                    Err(error) => entry.fail(&error),
+                }
+            } else {
+                messages.extend(
+                    frame(MeshHandshake { attempt: 0, step: HandshakeStep::Request })
+                        .map(|body| (peer, body)),
+                );
+            }
+        }
+        messages
+    }
+
+    /// Handles a message of a peer. Returns the answer, and the result if the handshake is complete.
+    pub(super) fn handle_message(
+        &mut self,
+        from: PeerName,
+        body: &[u8],
+        offer: impl FnOnce(&UnlinkedPeer) -> MeshOffer,
+        now: Instant,
+    ) -> (Option<MeshMessage>, Option<CompletedHandshake>) {
+        let Ok(Some(Message::Handshake(message))) = codec::decode_frame(VERSION, body) else {
+            tracing::debug!(peer = %from, "ignoring an invalid message through the mesh");
+            return (None, None);
+        };
+        let peer_starts = self.is_initiator(from);
+        let Some(entry) = self.peers.get_mut(&from) else {
+            tracing::debug!(peer = %from, "ignoring a handshake of an unknown peer");
+            return (None, None);
+        };
+        match message.step {
+            HandshakeStep::Request => {
+                if peer_starts {
+                    entry.on_request(now);
+                }
+                (None, None)
+            }
+            HandshakeStep::Flight { dialer, number, tls } => {
+                if dialer == peer_starts {
+                    return (None, None);
+                }
+                if dialer && number == 0 && entry.last.is_none_or(|last| now >= last + MIN_ANSWER_INTERVAL) {
+                    entry.last = Some(now);
+                    entry.answer(message.attempt, self.trust.accept(offer(&entry.unlinked)));
+                }
+                let (flight, agreed) = entry.handle_flight(message.attempt, number, &tls);
+                (flight.map(|body| (from, body)), agreed)
+            }
+        }
+    }
+}
+
+impl PeerHandshake {
+    /// Handles a request for a handshake. The time between attempts keeps growing, because a request does not make
+    /// success more likely.
+    fn on_request(&mut self, now: Instant) {
+        let soonest = self.last.map_or(now, |last| now.max(last + ATTEMPT_TIMEOUT));
+        if self.next.is_none_or(|next| next > soonest) {
+            self.next = Some(soonest);
+        }
+    }
+
+    fn answer(&mut self, attempt: u64, handshake: Result<MeshTls, HandshakeError>) {
+        match handshake {
+            Ok(handshake) => {
+                self.running = Some(HandshakeAttempt {
+                    attempt,
+                    dialled: false,
+                    flights_received: 0,
+                    flights_sent: 0,
+                    handshake,
+                });
+            }
+            Err(error) => self.fail(&error),
+        }
+    }
+
+    fn fail(&mut self, error: &HandshakeError) {
+        self.running = None;
+        let text = error.to_string();
+        if self.last_error.as_ref() != Some(&text) {
+            tracing::warn!(peer = %self.unlinked.name, why = text, "cannot negotiate keys through the mesh");
+        }
+        self.last_error = Some(text);
+    }
+
+    /// Handles the next flight of the running handshake. Ignores all others.
+    fn handle_flight(
+        &mut self,
+        attempt: u64,
+        number: u8,
+        tls: &[u8],
+    ) -> (Option<Vec<u8>>, Option<CompletedHandshake>) {
+        let Some(running) = self
+            .running
+            .as_mut()
+            .filter(|running| (running.attempt, running.flights_received) == (attempt, number))
+        else {
+            return (None, None);
+        };
+        running.flights_received += 1;
+        let taken = running.handshake.read_flight(tls);
+        // If reading failed, this flight is an alert.
+        let flight = running.flight();
+        match taken {
+            Ok(None) => (flight, None),
+            Ok(Some(offer)) => (flight, self.complete(offer)),
+            Err(error) => {
+                self.fail(&error);
+                (flight, None)
+            }
+        }
+    }
+
+    fn complete(&mut self, offer: MeshOffer) -> Option<CompletedHandshake> {
+        let HandshakeAttempt { dialled, handshake, .. } = self.running.take()?;
+        let own = handshake.own().clone();
+        let verified = handshake.finish(offer).filter(|verified| verified.key == self.unlinked.key);
+        let Some(verified) = verified else {
+            self.fail(&HandshakeError::other_key());
+            return None;
+        };
+        (self.next, self.backoff, self.last_error) = (None, RETRY_DELAYS, None);
+        self.source = own.vxlan_source;
+        Some(CompletedHandshake { unlinked: self.unlinked.clone(), dialled, own, verified })
+    }
+}
+
+impl HandshakeAttempt {
+    /// Returns the next TLS flight as the body of a message.
+    fn flight(&mut self) -> Option<Vec<u8>> {
+        let tls = self.handshake.write_flight();
+        if tls.is_empty() {
+            return None;
+        }
+        let number = self.flights_sent;
+        self.flights_sent = self.flights_sent.saturating_add(1);
+        frame(MeshHandshake {
+            attempt: self.attempt,
+            step: HandshakeStep::Flight { dialer: self.dialled, number, tls },
+        })
+    }
+}
+
+/// Encodes a message. Returns `None` if it is too long, which does not happen with TLS and these certificates.
+fn frame(message: MeshHandshake) -> Option<Vec<u8>> {
+    match codec::encode(&Message::Handshake(message), VERSION) {
+        Ok(frame) => Some(frame),
+        Err(error) => {
+            tracing::error!(%error, "cannot encode a handshake message");
+            None
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,146 @@
+//! Opens sessions with peers without a link, with the keys from
+//! [`MeshHandshakes`](super::mesh_handshakes::MeshHandshakes).
+
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::time::Instant;
+
+use weave_peer::MeshOffer;
+use weave_proto::PeerName;
+use weave_router::UnlinkedPeer;
+use weave_sleeve::header::OVERHEAD;
+use weave_sleeve::relay::RELAYED_OVERHEAD;
+
+use super::mesh_handshakes::CompletedHandshake;
+use super::probe_packet::PROBE_LEN;
+use super::publish::MIN_PACKET;
+use super::session_offers::{self, NegotiatedSession, ReceiveParams, SessionEnds, SessionInputs};
+use super::sessions::NewSession;
+use super::{Driver, DriverEvent};
+use crate::sleeve::Egress;
+
+impl Driver {
+    /// Replaces the list of peers without a link.
+    pub(super) fn on_unlinked_peers(&mut self, unlinked: Vec<UnlinkedPeer>) {
+        let now = Instant::now();
+        for index in self.mesh_handshakes.set(unlinked, now) {
+            self.sessions.unlink(index, false, now);
+        }
+        self.start_handshakes(now);
+        self.mark_dirty();
+    }
+
+    /// Closes sessions whose secret is no longer valid, and starts new handshakes.
+    pub(super) fn on_secrets(&mut self) {
+        let now = Instant::now();
+        for index in self.mesh_handshakes.drop_untrusted(now) {
+            self.sessions.unlink(index, true, now);
+        }
+        self.start_handshakes(now);
+        self.mark_dirty();
+    }
+
+    /// Starts the handshakes that are due.
+    pub(super) fn start_handshakes(&mut self, now: Instant) {
+        let Ok(tunnel) = &self.tunnel else { return };
+        let (sessions, params) = (&self.sessions, self.receive_params(tunnel));
+        let underlay = &mut self.underlay;
+        let source = |peer: &UnlinkedPeer| underlay.source(peer.underlay?);
+        let offer = offer_with(source, sessions, params);
+        for (to, body) in self.mesh_handshakes.poll(offer, now) {
+            self.emit(DriverEvent::TunnelMessage(to, body));
+        }
+    }
+
+    /// Handles a message that a peer's data plane sent through the mesh.
+    pub(super) fn on_tunnel_message(&mut self, from: PeerName, body: &[u8]) {
+        let Ok(tunnel) = &self.tunnel else { return };
+        let (now, sessions, params) = (Instant::now(), &self.sessions, self.receive_params(tunnel));
+        let underlay = &mut self.underlay;
+        let source = |peer: &UnlinkedPeer| underlay.source(peer.underlay?);
+        let (answer, completed) =
+            self.mesh_handshakes.handle_message(from, body, offer_with(source, sessions, params), now);
+        if let Some((to, body)) = answer {
+            self.emit(DriverEvent::TunnelMessage(to, body));
+        }
+        match completed {
+            Some(completed) => self.open_mesh_session(&completed, now),
+            // The peer may have requested a handshake.
+            None => self.start_handshakes(now),
+        }
+    }
+
+    /// Opens the session of a completed handshake.
+    fn open_mesh_session(&mut self, completed: &CompletedHandshake, now: Instant) {
+        let CompletedHandshake { unlinked, dialled, own, verified } = completed;
+        let peer = unlinked.name;
+        if let Some(addr) = verified.offer.vxlan_source {
+            self.emit(DriverEvent::VxlanSource(peer, addr));
+        }
+        let direct = unlinked.underlay.map(|at| self.underlay.max_packet(at));
+        let largest = self.max_relayed_packet(peer, direct).max(direct.unwrap_or(MIN_PACKET));
+        let Ok(tunnel) = &self.tunnel else { return };
+        // If the peer's address is unknown or it receives nothing over UDP, only relays can reach it.
+        let nowhere = SocketAddr::new(IpAddr::V4(Ipv4Addr::UNSPECIFIED), 0);
+        let known = unlinked.underlay.map(|at| SocketAddr::new(at, verified.offer.records.port));
+        let remote = known.filter(|remote| remote.port() != 0).unwrap_or(nowhere);
+        let ends = SessionEnds { peer, remote, dialled: *dialled, own: own.records.index };
+        let record_len = |_: SocketAddr| usize::try_from(largest).unwrap_or(usize::MAX) + OVERHEAD;
+        let export = |context: &[u8]| verified.export(context);
+        let inputs = SessionInputs { queues: tunnel.queues, record_len, export };
+        let NegotiatedSession { settings, secret } = match ends.session(&verified.offer.records, inputs) {
+            Ok(Some(session)) => session,
+            Ok(None) => return,
+            Err(reason) => {
+                tracing::warn!(%peer, reason, "cannot agree on a session");
+                return;
+            }
+        };
+        tracing::debug!(%peer, "session negotiated through the mesh");
+        let index = settings.index;
+        tunnel.engine.open_session(settings, &secret[..], now);
+        for older in self.sessions.without_link(peer) {
+            self.sessions.unlink(older, false, now);
+        }
+        self.sessions.open(index, NewSession { peer, link: None, remote }, now);
+        self.mesh_handshakes.opened(peer, index, verified.certificate.clone());
+        self.on_tick();
+    }
+
+    /// Sends a key confirmation to a peer without a link, through every relay that may reach it.
+    pub(super) fn confirm_keys_via_relays(&self, index: u32, peer: PeerName, confirmation: &[u8]) {
+        let (Ok(tunnel), Some(unlinked)) = (&self.tunnel, self.mesh_handshakes.unlinked(peer)) else {
+            return;
+        };
+        for &hop in &unlinked.relays {
+            // If this confirmation is lost, the next one serves as well.
+            let _sent =
+                tunnel.engine.probe(index, &Egress::Relay(hop), confirmation, RELAYED_OVERHEAD + PROBE_LEN);
+        }
+    }
+
+    /// Returns the largest packet that fits into a relayed record to a peer, by the MTU towards the first hop.
+    pub(super) fn max_relayed_packet(&mut self, peer: PeerName, direct: Option<u32>) -> u32 {
+        let hops =
+            self.mesh_handshakes.unlinked(peer).map(|unlinked| unlinked.relays.clone()).unwrap_or_default();
+        let first: Vec<IpAddr> =
+            hops.iter().filter_map(|&hop| Some(self.sessions.session_for(hop)?.1.remote.ip())).collect();
+        let largest = first.into_iter().map(|at| self.underlay.max_packet(at)).max();
+        let more = u32::try_from(RELAYED_OVERHEAD - OVERHEAD).unwrap_or(0);
+        largest.or(direct).unwrap_or(MIN_PACKET).saturating_sub(more)
+    }
+}
+
+/// Returns a function that makes this peer's offer for a handshake: an unused session index, and the source address of
+/// VXLAN packets.
+fn offer_with(
+    mut source: impl FnMut(&UnlinkedPeer) -> Option<IpAddr>,
+    sessions: &super::Sessions,
+    params: ReceiveParams,
+) -> impl FnMut(&UnlinkedPeer) -> MeshOffer {
+    move |peer| loop {
+        let index = super::random_index();
+        if !sessions.contains(index) {
+            return MeshOffer { records: session_offers::offer(index, params), vxlan_source: source(peer) };
+        }
+    }
+}

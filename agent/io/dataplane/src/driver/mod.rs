@@ -1,0 +1,529 @@
+//! Connects the router, which selects the path to each peer, to the userspace tunnels.
+//!
+//! ```text
+//!   links up, down ──> ┌────────┐ ── sessions, peers ──> engine (sleeve) <── records ──> UDP 6785
+//!   offers         <─> │ driver │ ── probes, answers ─> engine, prober  <── frames  ──> weave-vx
+//!   probes, table  ──> │        │
+//!   events         <── └────────┘
+//! ```
+//!
+//! Peers without a link negotiate keys through the mesh ([`mesh_handshakes`]). The router passes these messages on.
+//!
+//! If there are several sessions with one peer, the driver selects the one to send with ([`sessions`]). It answers
+//! probes at once, without the router.
+//!
+//! **One task** runs [`Driver::run`]. It can be cancelled at any `await`: the engine stops with it, and the next agent
+//! reports everything again. When idle, the task wakes once per second if there are sessions, whose epochs can expire,
+//! or VXLAN peers, whose traffic is sampled ([`traffic`]). Otherwise it does not wake.
+
+mod mesh_handshakes;
+mod mesh_sessions;
+mod probe_packet;
+mod probes;
+mod publish;
+mod quic;
+mod quic_connector;
+mod session_offers;
+mod sessions;
+mod stats;
+mod traffic;
+mod tunnel;
+mod underlay_mtu;
+mod vxlan_prober;
+
+use std::collections::BTreeMap;
+use std::net::{IpAddr, SocketAddr};
+use std::time::{Duration, Instant};
+
+use tokio::sync::mpsc;
+use weave_kernel::names;
+use weave_node::net::UnderlayWatch;
+use weave_overlay::{ForwardingTable, Probe, ProbeReply, TransportEvent};
+use weave_peer::{DataConnectionEvent, LinkKeys, MeshTrust};
+use weave_proto::peer::{Message, SessionOffer};
+use weave_proto::ports::SLEEVE_PORT;
+use weave_proto::{PeerKey, PeerName};
+use weave_router::UnlinkedPeer;
+use weave_sleeve::header::OVERHEAD;
+use weave_topology::LinkId;
+
+use self::mesh_handshakes::MeshHandshakes;
+use self::probe_packet::{Kind, PROBE_LEN, ProbePacket};
+pub use self::quic::QuicDialer;
+use self::quic::TunnelConnection;
+use self::quic_connector::QuicConnector;
+use self::session_offers::{LinkOffers, NegotiatedSession, ReceiveParams, SessionInputs};
+use self::sessions::{CONFIRM_INTERVAL, NewSession, Sessions};
+pub use self::stats::DataplaneStats;
+use self::stats::StatsReporter;
+pub use self::stats::tunnel_status;
+use self::traffic::{ActivePeers, SessionCounts, Traffic};
+pub use self::tunnel::Tunnel;
+pub use self::underlay_mtu::SLEEVE_EXTRA_OVERHEAD;
+use self::underlay_mtu::{REFRESH_INTERVAL, UnderlayMtu};
+use self::vxlan_prober::{ReceivedProbe, VxlanProber};
+use super::sleeve::{Egress, Event, PeerConfig};
+
+/// Time between two checks of epochs and idle sessions.
+const TICK: Duration = Duration::from_secs(1);
+
+/// Maximum number of commands that are handled before changes are published.
+const COMMANDS_PER_TURN: usize = 64;
+
+/// The settings of this node's data plane.
+#[derive(Debug, Clone)]
+pub struct DriverSettings {
+    /// This peer.
+    pub name: PeerName,
+    /// The address to receive records on. `None` for all addresses.
+    pub host: Option<IpAddr>,
+    /// Whether this node receives records over UDP.
+    pub accepts_udp: bool,
+}
+
+/// What the driver needs of the module [`peer`](weave_peer).
+pub struct PeerServices {
+    /// Exports secrets from the TLS sessions of links.
+    pub keys: LinkKeys,
+    /// Authenticates peers without a link.
+    pub trust: MeshTrust,
+    /// Opens QUIC connections for packets. `None` if the method `quic` is disabled.
+    pub quic: Option<QuicDialer>,
+}
+
+/// A command to the driver.
+#[derive(Debug)]
+pub enum DriverCommand {
+    /// A link with a peer is up.
+    LinkUp {
+        /// The link.
+        link: LinkId,
+        /// Whether this peer dialled the link.
+        dialled: bool,
+        /// The peer's address.
+        addr: SocketAddr,
+        /// The peer at the other end.
+        peer: PeerName,
+        /// The peer's authenticated key.
+        key: PeerKey,
+    },
+    /// A link is down.
+    LinkDown {
+        /// The link.
+        link: LinkId,
+        /// Whether the secret that admitted the peer is no longer valid.
+        withdrawn: bool,
+    },
+    /// A peer has sent an offer for a session with the keys of a link.
+    Offer {
+        /// The link.
+        link: LinkId,
+        /// The sender.
+        peer: PeerName,
+        /// The offer.
+        offer: SessionOffer,
+    },
+    /// Replaces the list of peers without a link. Keys with them are negotiated through the mesh.
+    UnlinkedPeers(Vec<UnlinkedPeer>),
+    /// The data plane of a peer has sent a message through the mesh.
+    TunnelMessage {
+        /// The sender. Not authenticated.
+        from: PeerName,
+        /// The encoded message.
+        body: Vec<u8>,
+    },
+    /// Sends a probe.
+    Probe(Probe),
+    /// Replaces the forwarding table.
+    Table(ForwardingTable),
+}
+
+/// An event from the driver.
+#[derive(Debug)]
+pub enum DriverEvent {
+    /// A message to send on a link.
+    Link(LinkId, Message),
+    /// A message to send to a peer through the mesh.
+    TunnelMessage(PeerName, Vec<u8>),
+    /// A peer without a link sends its VXLAN packets from this address.
+    VxlanSource(PeerName, IpAddr),
+    /// A transport to a peer is up or down.
+    Transport(TransportEvent),
+    /// A peer has answered a probe.
+    ProbeReply(ProbeReply),
+    /// Pods have recently sent packets to these peers.
+    Traffic(Vec<PeerName>),
+    /// This peer has sent an urgent probe: packets from its pods to this node may be lost.
+    UrgentProbe(PeerName),
+    /// This node has recently relayed packets to these peers.
+    Relayed(Vec<PeerName>),
+    /// New statistics.
+    Stats(Box<DataplaneStats>),
+}
+
+/// The driver of the userspace tunnels. See the module's documentation.
+pub struct Driver {
+    settings: DriverSettings,
+    tunnel: Result<Tunnel, String>,
+    keys: LinkKeys,
+    commands: mpsc::UnboundedReceiver<DriverCommand>,
+    events: mpsc::UnboundedSender<DriverEvent>,
+    links: LinkOffers,
+    mesh_handshakes: MeshHandshakes,
+    sessions: Sessions,
+    /// `None` if the method `quic` is disabled.
+    quic: Option<QuicDialer>,
+    quic_connector: QuicConnector<TunnelConnection>,
+    probers: [VxlanProber; 2],
+    table: ForwardingTable,
+    pending_probes: BTreeMap<u64, (Probe, Instant)>,
+    reported_transports: BTreeMap<(PeerName, weave_overlay::Transport), TransportEvent>,
+    engine_peers: Vec<PeerConfig>,
+    /// Whether changes have to be published.
+    is_dirty: bool,
+    underlay: UnderlayMtu,
+    underlay_checked: Instant,
+    last_tick: Instant,
+    traffic: Traffic,
+    stats_reporter: StatsReporter,
+}
+
+/// What woke the task.
+enum Wake {
+    Command(Option<DriverCommand>),
+    Engine(Option<Event>),
+    VxlanProbe(ReceivedProbe),
+    UnderlayChanged,
+    Traffic(Vec<PeerName>),
+    QuicConnection(Option<DataConnectionEvent>),
+    SecretsChanged,
+    Tick,
+}
+
+impl Driver {
+    /// Creates a driver. If `tunnel` is an error, only VXLAN is available, and the error is reported for all other
+    /// methods.
+    #[must_use]
+    pub fn new(
+        settings: DriverSettings,
+        tunnel: Result<Tunnel, String>,
+        services: PeerServices,
+        commands: mpsc::UnboundedReceiver<DriverCommand>,
+        events: mpsc::UnboundedSender<DriverEvent>,
+    ) -> Self {
+        let PeerServices { keys, trust, quic } = services;
+        let probers = [names::VXLAN, names::VXLAN6].map(|device| VxlanProber::new(device, settings.name));
+        let mesh_handshakes = MeshHandshakes::new(settings.name, trust);
+        Self {
+            settings,
+            tunnel,
+            keys,
+            commands,
+            events,
+            links: LinkOffers::default(),
+            mesh_handshakes,
+            sessions: Sessions::default(),
+            quic,
+            quic_connector: QuicConnector::default(),
+            probers,
+            table: ForwardingTable::default(),
+            pending_probes: BTreeMap::new(),
+            reported_transports: BTreeMap::new(),
+            engine_peers: Vec::new(),
+            is_dirty: false,
+            underlay: UnderlayMtu::default(),
+            underlay_checked: Instant::now(),
+            last_tick: Instant::now(),
+            traffic: Traffic::default(),
+            stats_reporter: StatsReporter::default(),
+        }
+    }
+
+    /// Runs until the channel of commands is closed.
+    pub async fn run(mut self) {
+        let mut underlay_watch = UnderlayWatch::open()
+            .inspect_err(|error| tracing::warn!(%error, "cannot watch the underlay's MTU"))
+            .ok();
+        loop {
+            match self.wait(&mut underlay_watch).await {
+                Wake::Command(None) => return,
+                Wake::Command(Some(command)) => {
+                    self.handle_command(command);
+                    // Handle all waiting commands before the changes are published.
+                    for _ in 0..COMMANDS_PER_TURN {
+                        match self.commands.try_recv() {
+                            Ok(command) => self.handle_command(command),
+                            Err(_) => break,
+                        }
+                    }
+                }
+                Wake::Engine(Some(event)) => self.on_event(event),
+                Wake::Engine(None) => self.on_device_lost(),
+                Wake::VxlanProbe(probe) => self.on_vxlan_probe(probe),
+                Wake::UnderlayChanged => {
+                    self.underlay.invalidate();
+                    self.mark_dirty();
+                }
+                Wake::Traffic(peers) => self.on_traffic(peers),
+                Wake::QuicConnection(event) => self.on_connection_event(event),
+                Wake::SecretsChanged => self.on_secrets(),
+                Wake::Tick => self.on_tick(),
+            }
+            if std::mem::take(&mut self.is_dirty) {
+                self.publish_changes();
+            }
+        }
+    }
+
+    async fn wait(&mut self, underlay_watch: &mut Option<UnderlayWatch>) -> Wake {
+        // A point in time, not a duration: frequent events must not postpone it.
+        let next = self.next_tick();
+        let [four, six] = &mut self.probers;
+        let events = async {
+            match &mut self.tunnel {
+                Ok(tunnel) => tunnel.event().await,
+                Err(_) => std::future::pending().await,
+            }
+        };
+        let data = async {
+            match &mut self.quic {
+                Some(quic) => quic.events.recv().await,
+                None => std::future::pending().await,
+            }
+        };
+        let time = async {
+            match next {
+                Some(next) => tokio::time::sleep_until(next.into()).await,
+                None => std::future::pending().await,
+            }
+        };
+        let underlay_change = async {
+            match underlay_watch {
+                Some(underlay_watch) => underlay_watch.changed().await,
+                None => std::future::pending().await,
+            }
+        };
+        tokio::select! {
+            command = self.commands.recv() => Wake::Command(command),
+            event = events => Wake::Engine(event),
+            probe = four.recv() => Wake::VxlanProbe(probe),
+            probe = six.recv() => Wake::VxlanProbe(probe),
+            () = underlay_change => Wake::UnderlayChanged,
+            peers = self.traffic.kernel_sample() => Wake::Traffic(peers),
+            event = data => Wake::QuicConnection(event),
+            () = self.mesh_handshakes.trust_changed() => Wake::SecretsChanged,
+            () = time => Wake::Tick,
+        }
+    }
+
+    /// Returns when [`Self::on_tick`] is due. `None` if there is nothing to check.
+    fn next_tick(&self) -> Option<Instant> {
+        let is_idle = self.tunnel.is_err() || (self.sessions.is_empty() && self.links.is_empty());
+        if is_idle && self.table.vteps.is_empty() {
+            return None;
+        }
+        let tick = self.last_tick + if self.sessions.has_unconfirmed() { CONFIRM_INTERVAL } else { TICK };
+        let handshake = self.mesh_handshakes.due().filter(|_| self.tunnel.is_ok());
+        Some(handshake.map_or(tick, |due| tick.min(due)))
+    }
+
+    fn handle_command(&mut self, command: DriverCommand) {
+        match command {
+            DriverCommand::LinkUp { link, dialled, addr, peer, key } => {
+                let now = Instant::now();
+                self.quic_connector.link_up(
+                    link,
+                    peer,
+                    quic_connector::ControlLink { addr, key, dialled, since: now },
+                );
+                self.underlay.invalidate_one(addr.ip());
+                self.links.up(link, peer, dialled, addr);
+                self.links.assign_index(link, &self.sessions, random_index, now);
+                self.offer(now);
+                self.mark_dirty();
+            }
+            DriverCommand::LinkDown { link, withdrawn } => {
+                let now = Instant::now();
+                self.links.down(link);
+                self.sessions.link_down(link, withdrawn, now);
+                self.quic_connector.link_down(link, withdrawn, now);
+                self.run_quic_actions(now);
+                self.mark_dirty();
+            }
+            DriverCommand::Offer { link, peer, offer } => self.on_offer(link, peer, offer),
+            DriverCommand::UnlinkedPeers(unlinked) => self.on_unlinked_peers(unlinked),
+            DriverCommand::TunnelMessage { from, body } => self.on_tunnel_message(from, &body),
+            DriverCommand::Probe(probe) => self.probe(probe),
+            DriverCommand::Table(table) => {
+                self.table = table;
+                self.update_wanted_quic(Instant::now());
+                self.mark_dirty();
+            }
+        }
+    }
+
+    /// Sends the session offers that are due.
+    fn offer(&mut self, now: Instant) {
+        let Ok(tunnel) = &self.tunnel else { return };
+        for (link, offer) in self.links.offers(self.receive_params(tunnel), &self.sessions, now) {
+            self.emit(DriverEvent::Link(link, Message::Offer(offer)));
+        }
+    }
+
+    fn on_offer(&mut self, link: LinkId, peer: PeerName, offer: SessionOffer) {
+        match self.links.on_peer_offer(link, peer, offer) {
+            // The peer repeats its offer, so it has not received a record yet.
+            Some(index) => self.send_key_confirmation(index),
+            None => self.open_negotiated_session(link),
+        }
+    }
+
+    /// Opens the session of a link if both peers have sent an offer.
+    fn open_negotiated_session(&mut self, link: LinkId) {
+        let Ok(tunnel) = &self.tunnel else { return };
+        let (keys, underlay, now) = (&self.keys, &mut self.underlay, Instant::now());
+        let record_len = |remote: SocketAddr| {
+            usize::try_from(underlay.max_packet(remote.ip())).unwrap_or(usize::MAX) + OVERHEAD
+        };
+        let export = |context: &[u8]| keys.export(link, context);
+        let inputs = SessionInputs { queues: tunnel.queues, record_len, export };
+        if let Some(NegotiatedSession { settings, secret }) = self.links.negotiate(link, inputs, now) {
+            if self.sessions.contains(settings.index) {
+                tunnel.engine.close_session(settings.index);
+            }
+            tunnel.engine.open_session(settings, &secret[..], now);
+            let new = NewSession { peer: settings.peer, link: Some(link), remote: settings.remote };
+            self.sessions.open(settings.index, new, now);
+            self.on_tick();
+        } else {
+            self.mark_dirty();
+        }
+    }
+
+    const fn receive_params(&self, tunnel: &Tunnel) -> ReceiveParams {
+        let port = if self.settings.accepts_udp { SLEEVE_PORT } else { 0 };
+        ReceiveParams { queues: tunnel.queues, port }
+    }
+
+    /// Sends a key confirmation in a session, over every transport to the peer.
+    fn send_key_confirmation(&self, index: u32) {
+        let (Ok(tunnel), Some(session)) = (&self.tunnel, self.sessions.get(index)) else { return };
+        let confirmation =
+            ProbePacket { kind: Kind::KeyConfirmation, urgent: false, nonce: 0, len: 0 }.to_bytes();
+        let udp = (session.remote.port() != 0).then_some(Egress::Udp);
+        let quic = self.quic_connection(session.peer).cloned().map(Egress::Quic);
+        for egress in udp.into_iter().chain(quic) {
+            // If this confirmation is lost, the next one serves as well.
+            let _sent = tunnel.engine.probe(index, &egress, &confirmation, OVERHEAD + PROBE_LEN);
+        }
+        self.confirm_keys_via_relays(index, session.peer, &confirmation);
+    }
+
+    fn on_event(&mut self, event: Event) {
+        match event {
+            Event::Probe { peer, session, from, content, .. } => {
+                self.on_session_probe(peer, session, from, &content);
+            }
+            Event::Roamed { peer, to } => {
+                tracing::info!(%peer, %to, "peer has changed its address");
+            }
+            Event::QuicMaxDatagram { .. } => self.mark_dirty(),
+            Event::QuicLost { link, reason } => self.on_quic_lost(&link, &reason),
+            Event::DeviceLost => self.on_device_lost(),
+        }
+    }
+
+    /// Does the periodic work: epochs, idle sessions, repeated offers and key confirmations, the underlay's MTU.
+    fn on_tick(&mut self) {
+        let now = Instant::now();
+        self.last_tick = now;
+        self.sample_traffic(now);
+        self.report_stats(now);
+        if let Ok(tunnel) = &self.tunnel {
+            // The next tick is early enough for the returned deadline.
+            let _deadline = tunnel.engine.on_tick(now);
+            for index in self.sessions.expire(|index| tunnel.engine.received(index), now) {
+                tunnel.engine.close_session(index);
+            }
+        }
+        for index in self.sessions.due_confirmations(now) {
+            self.send_key_confirmation(index);
+        }
+        self.offer(now);
+        self.run_quic_actions(now);
+        self.start_handshakes(now);
+        if now >= self.underlay_checked + REFRESH_INTERVAL {
+            self.underlay_checked = now;
+            self.underlay.invalidate();
+        }
+        self.mark_dirty();
+    }
+
+    fn sample_traffic(&mut self, now: Instant) {
+        let engine = self.tunnel.as_ref().ok().map(|tunnel| &tunnel.engine);
+        let counts = |index| {
+            Some(SessionCounts {
+                sealed_records: engine?.sealed_records(index)?,
+                relayed: engine?.relayed(index)?,
+            })
+        };
+        let sessions = self.sessions.all().filter_map(|(index, peer)| Some((index, peer, counts(index)?)));
+        let ActivePeers { sent, relayed } = self.traffic.sample(sessions, !self.table.vteps.is_empty(), now);
+        self.on_traffic(sent);
+        if !relayed.is_empty() {
+            self.emit(DriverEvent::Relayed(relayed));
+        }
+    }
+
+    fn on_traffic(&self, peers: Vec<PeerName>) {
+        if !peers.is_empty() {
+            self.emit(DriverEvent::Traffic(peers));
+        }
+    }
+
+    /// Creates the device and the engine again after the device was removed. Until then no packet leaves unencrypted,
+    /// because the device's routes are gone, too.
+    fn on_device_lost(&mut self) {
+        tracing::warn!(device = names::TUN, "tunnel device was removed; creating it again");
+        self.sessions.clear();
+        self.quic_connector.clear();
+        self.engine_peers.clear();
+        self.mesh_handshakes.reset(Instant::now());
+        // Drop the old engine first, because it uses the UDP port.
+        self.tunnel = Err("the device weave-tun was removed".to_owned());
+        self.tunnel = Tunnel::start(&self.settings);
+        if let Err(reason) = &self.tunnel {
+            tracing::error!(reason, "encrypted tunnels are disabled");
+        }
+        let now = Instant::now();
+        for link in self.links.ids() {
+            self.links.assign_index(link, &self.sessions, random_index, now);
+            self.open_negotiated_session(link);
+        }
+        self.offer(now);
+        self.run_quic_actions(now);
+        self.mark_dirty();
+    }
+
+    fn report_stats(&mut self, now: Instant) {
+        let Some(engine) = self.tunnel.as_ref().ok().map(|tunnel| &tunnel.engine) else { return };
+        if !self.stats_reporter.is_due(now) {
+            return;
+        }
+        let of = |peer| {
+            let (session, _) = self.sessions.session_for(peer)?;
+            Some((peer, engine.session_status(session)?))
+        };
+        let sessions = self.sessions.peers().into_iter().filter_map(of).collect();
+        let tunnels = tunnel_status(&engine.counters(), &engine.peer_counters());
+        let counted = DataplaneStats { tunnels, sessions };
+        if let Some(report) = self.stats_reporter.next_report(counted, now) {
+            self.emit(DriverEvent::Stats(Box::new(report)));
+        }
+    }
+}
+
+/// Returns a random index for a session.
+fn random_index() -> u32 {
+    u32::from_ne_bytes(weave_base::random::random_bytes())
+}

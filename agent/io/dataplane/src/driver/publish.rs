@@ -1,0 +1,223 @@
+//! Publishes the driver's state: peers to the engine, transport events to the router.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Instant;
+
+use weave_overlay::{Method, Path, Transport, TransportEvent, Via};
+use weave_proto::PeerName;
+use weave_proto::peer::{Message, VxlanSource};
+use weave_sleeve::header::OVERHEAD;
+use weave_sleeve::relay::RELAYED_OVERHEAD;
+
+use super::probes::prober;
+use super::underlay_mtu::SLEEVE_EXTRA_OVERHEAD;
+use super::{Driver, DriverEvent};
+use crate::sleeve::{Egress, NextHop, PeerConfig, SendVia};
+
+/// Assumed size of the largest packet if the MTU is unknown: the minimum MTU of IPv6, minus the largest overhead.
+pub(super) const MIN_PACKET: u32 = 1280 - 100;
+
+impl Driver {
+    /// Requests [`Self::publish_changes`] before the next wait.
+    pub(super) const fn mark_dirty(&mut self) {
+        self.is_dirty = true;
+    }
+
+    /// Sends the engine and the router what has changed.
+    pub(super) fn publish_changes(&mut self) {
+        let peers = self.build_engine_peers();
+        if let Ok(tunnel) = &self.tunnel
+            && peers != self.engine_peers
+        {
+            tunnel.engine.set_peers(peers.clone());
+            self.engine_peers = peers;
+        }
+        for (link, addr) in self.links.new_sources(|at| self.underlay.source(at)) {
+            self.emit(DriverEvent::Link(link, Message::VxlanSource(VxlanSource { addr })));
+        }
+        self.mesh_handshakes.update_sources(|at| self.underlay.source(at), Instant::now());
+        for event in self.transport_events() {
+            self.report_transport(event);
+        }
+        // Forget what was reported about peers that are gone. If they return, it is reported again.
+        let with_session = self.session_peers();
+        let vteps: BTreeSet<PeerName> = self.table.vteps.iter().map(|vtep| vtep.peer).collect();
+        self.reported_transports.retain(|(peer, transport), _| match transport {
+            Transport::Direct(Method::FastDp) => vteps.contains(peer),
+            Transport::Direct(Method::Sleeve | Method::Quic) | Transport::Relay => {
+                with_session.contains(peer)
+            }
+        });
+    }
+
+    fn build_engine_peers(&mut self) -> Vec<PeerConfig> {
+        let mut names = self.sessions.peers();
+        names.extend(self.table.routes.iter().map(|route| route.peer));
+        names.extend(self.table.relay_routes.iter().map(|forward| forward.peer));
+        let routes: BTreeMap<PeerName, _> =
+            self.table.routes.iter().map(|route| (route.peer, route)).collect();
+        let forwards: BTreeMap<PeerName, Path> =
+            self.table.relay_routes.iter().map(|forward| (forward.peer, forward.path)).collect();
+        let mut peers = Vec::with_capacity(names.len());
+        for name in names {
+            let route = routes.get(&name).copied();
+            let session = self.sessions.session_for(name).map(|(index, session)| (index, session.remote));
+            let by_quic = |path: Path| path == Path::direct(Method::Quic);
+            let (egress, overhead) = match route.map(|route| route.path) {
+                Some(Path { via: Via::Relay(hop), .. }) => (Egress::Relay(hop), RELAYED_OVERHEAD),
+                Some(path) if by_quic(path) => {
+                    (self.quic_connection(name).cloned().map_or(Egress::Udp, Egress::Quic), OVERHEAD)
+                }
+                Some(_) | None => (Egress::Udp, OVERHEAD),
+            };
+            let hop = forwards.get(&name).and_then(|&path| match path.via {
+                Via::Relay(hop) => Some(NextHop::Next(hop)),
+                Via::Direct if by_quic(path) => {
+                    let link = self.quic_connection(name).cloned()?;
+                    session.map(|(session, _)| NextHop::Quic { session, link })
+                }
+                Via::Direct => session.map(|(session, _)| NextHop::Udp { session }),
+            });
+            let largest = session.map(|(_, at)| at.ip()).filter(|at| !at.is_unspecified());
+            let largest = largest.map(|at| self.underlay.max_packet(at));
+            let mtu = route.and_then(|route| route.mtu).or(largest).unwrap_or(MIN_PACKET);
+            // Port 0 means that the peer receives nothing over UDP.
+            let sendable =
+                |&(_, remote): &(u32, std::net::SocketAddr)| egress != Egress::Udp || remote.port() != 0;
+            let send_with =
+                session.filter(sendable).map(|(session, _)| SendVia { session, egress: egress.clone() });
+            peers.push(PeerConfig {
+                peer: name,
+                ranges: route.map(|route| route.ranges.clone()).unwrap_or_default(),
+                send_with,
+                hop,
+                record_len: usize::try_from(mtu).unwrap_or(usize::MAX) + overhead,
+            });
+        }
+        peers
+    }
+
+    /// Returns the peers that have a session or can get one.
+    fn session_peers(&self) -> BTreeSet<PeerName> {
+        let mut peers = self.links.peers();
+        peers.extend(self.sessions.peers());
+        peers.extend(self.mesh_handshakes.peers());
+        peers
+    }
+
+    /// Returns why encrypted records cannot be sent to a peer.
+    fn no_session_reason(&self, peer: PeerName, has_session: bool) -> String {
+        let is_unlinked = self.mesh_handshakes.unlinked(peer).is_some();
+        let last_error = self
+            .mesh_handshakes
+            .last_error(peer)
+            .filter(|_| is_unlinked)
+            .or_else(|| self.links.last_error(peer));
+        match (&self.tunnel, last_error) {
+            (Err(reason), _) => reason.clone(),
+            (Ok(_), _) if has_session => {
+                "the address of the peer is unknown, because there is no link with it".to_owned()
+            }
+            (Ok(_), Some(last_error)) => last_error.to_owned(),
+            (Ok(_), None) if is_unlinked => "no link; keys are being negotiated through the mesh".to_owned(),
+            (Ok(_), None) => "keys are being negotiated".to_owned(),
+        }
+    }
+
+    /// Returns the present state of each transport to each peer.
+    fn transport_events(&mut self) -> Vec<TransportEvent> {
+        let mut events = Vec::new();
+        for peer in self.session_peers() {
+            let session = self.sessions.session_for(peer).map(|(_, session)| session.remote.ip());
+            let direct = session.filter(|at| !at.is_unspecified()).map(|at| self.underlay.max_packet(at));
+            let relayed = session.map(|_| self.max_relayed_packet(peer, direct));
+            if self.quic.is_some() {
+                let ready = session.map(drop).ok_or_else(|| self.no_session_reason(peer, false));
+                events.push(self.quic_transport_event(peer, ready));
+            }
+            for (transport, largest) in
+                [(Transport::Direct(Method::Sleeve), direct), (Transport::Relay, relayed)]
+            {
+                events.push(match largest {
+                    Some(largest) => TransportEvent::Up { peer, transport, max_packet: largest },
+                    None => TransportEvent::Down {
+                        peer,
+                        transport,
+                        reason: self.no_session_reason(peer, session.is_some()),
+                    },
+                });
+            }
+        }
+        let ready = self.ready();
+        for vtep in &self.table.vteps {
+            let (peer, transport) = (vtep.peer, Transport::Direct(Method::FastDp));
+            let device = usize::from(vtep.underlay.is_ipv6());
+            let Some(ready) = &ready[device] else { continue };
+            events.push(match ready {
+                Ok(()) => {
+                    let largest = self.underlay.max_packet(vtep.underlay) + SLEEVE_EXTRA_OVERHEAD;
+                    TransportEvent::Up { peer, transport, max_packet: largest }
+                }
+                Err(error) => {
+                    let reason = format!("cannot send VXLAN probes: {error}");
+                    TransportEvent::Down { peer, transport, reason }
+                }
+            });
+        }
+        let with_session = self.session_peers();
+        let gone = self.reported_transports.keys().filter(|(peer, transport)| {
+            *transport != Transport::Direct(Method::FastDp) && !with_session.contains(peer)
+        });
+        let reason = "no session with this peer".to_owned();
+        events.extend(gone.map(|&(peer, transport)| TransportEvent::Down {
+            peer,
+            transport,
+            reason: reason.clone(),
+        }));
+        events
+    }
+
+    /// Returns whether the VXLAN devices for IPv4 and IPv6 can be probed. `None` for a device without peers, and for one that
+    /// is being created.
+    fn ready(&mut self) -> [Option<std::io::Result<()>>; 2] {
+        [false, true].map(|six| {
+            let vtep = self.table.vteps.iter().find(|vtep| vtep.underlay.is_ipv6() == six)?;
+            prober(&mut self.probers, vtep.underlay).readiness(Instant::now())
+        })
+    }
+
+    /// Returns the state of the QUIC connection with a peer. `session` is an error if there is no session.
+    fn quic_transport_event(&self, peer: PeerName, session: Result<(), String>) -> TransportEvent {
+        let transport = Transport::Direct(Method::Quic);
+        let largest = self.quic_connection(peer).map(|link| link.max_datagram().saturating_sub(OVERHEAD));
+        match (largest, session) {
+            (Some(0), _) => TransportEvent::Down {
+                peer,
+                transport,
+                reason: "the peer accepts no QUIC datagrams".to_owned(),
+            },
+            (Some(largest), Ok(())) => {
+                TransportEvent::Up { peer, transport, max_packet: u32::try_from(largest).unwrap_or(u32::MAX) }
+            }
+            (Some(_), Err(reason)) => TransportEvent::Down { peer, transport, reason },
+            (None, _) => {
+                TransportEvent::Down { peer, transport, reason: self.quic_connector.unavailable_reason(peer) }
+            }
+        }
+    }
+
+    fn report_transport(&mut self, event: TransportEvent) {
+        let (TransportEvent::Up { peer, transport, .. } | TransportEvent::Down { peer, transport, .. }) =
+            &event;
+        let key = (*peer, *transport);
+        if self.reported_transports.get(&key) != Some(&event) {
+            self.reported_transports.insert(key, event.clone());
+            self.emit(DriverEvent::Transport(event));
+        }
+    }
+
+    pub(super) fn emit(&self, event: DriverEvent) {
+        // Fails only if the agent is stopping.
+        let _ = self.events.send(event);
+    }
+}

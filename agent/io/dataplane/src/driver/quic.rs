@@ -1,0 +1,102 @@
+//! Opens and closes the QUIC connections for records, as [`QuicConnector`](super::quic_connector::QuicConnector)
+//! decides.
+
+use std::collections::BTreeMap;
+use std::time::Instant;
+
+use tokio::sync::mpsc;
+use weave_base::task::Task;
+use weave_peer::{DataConnectionEvent, DataDialer};
+use weave_proto::PeerName;
+
+use super::Driver;
+use super::quic_connector::QuicAction;
+use crate::sleeve::QuicLink;
+
+/// Opens QUIC connections for records, and reports them.
+pub struct QuicDialer {
+    /// Dials connections.
+    pub dialer: DataDialer,
+    /// Reports opened connections and failed attempts.
+    pub events: mpsc::UnboundedReceiver<DataConnectionEvent>,
+}
+
+/// An open connection. It stops receiving when it is dropped.
+pub(super) struct TunnelConnection {
+    pub(super) link: QuicLink,
+    _reading: Task,
+}
+
+impl Driver {
+    /// Handles a new connection or a failed attempt. `None` if the listener has ended.
+    pub(super) fn on_connection_event(&mut self, event: Option<DataConnectionEvent>) {
+        let now = Instant::now();
+        match event {
+            Some(DataConnectionEvent::Up { peer, dialled, connection }) => {
+                let connection =
+                    self.tunnel.as_ref().ok().and_then(|tunnel| tunnel.engine.attach_quic(peer, connection));
+                match connection {
+                    Some((link, reading)) => {
+                        tracing::info!(%peer, dialled, "QUIC connection for packets is up");
+                        self.quic_connector.opened(
+                            peer,
+                            dialled,
+                            TunnelConnection { link, _reading: reading },
+                            now,
+                        );
+                    }
+                    None => self.quic_connector.failed(
+                        peer,
+                        "encrypted tunnels are disabled on this node".to_owned(),
+                        now,
+                    ),
+                }
+            }
+            Some(DataConnectionEvent::Failed { peer, reason }) => {
+                tracing::info!(%peer, reason = reason.text, "cannot open a QUIC connection for packets");
+                self.quic_connector.failed(peer, reason.text, now);
+            }
+            None => self.quic = None,
+        }
+        self.run_quic_actions(now);
+        self.mark_dirty();
+    }
+
+    /// Handles the loss of a connection.
+    pub(super) fn on_quic_lost(&mut self, lost: &QuicLink, reason: &str) {
+        tracing::info!(peer = %lost.peer(), reason, "QUIC connection for packets is lost");
+        let now = Instant::now();
+        self.quic_connector.lost(|connection| connection.link == *lost, reason, now);
+        self.run_quic_actions(now);
+        self.mark_dirty();
+    }
+
+    /// Reads from the forwarding table which peers need a connection.
+    pub(super) fn update_wanted_quic(&mut self, now: Instant) {
+        let wanted: BTreeMap<PeerName, bool> =
+            self.table.quic_requests.iter().map(|wanted| (wanted.peer, wanted.immediate)).collect();
+        self.quic_connector.set_wanted(&wanted, now);
+        self.run_quic_actions(now);
+    }
+
+    /// Dials and closes the connections that are due.
+    pub(super) fn run_quic_actions(&mut self, now: Instant) {
+        let Some(QuicDialer { dialer, .. }) = self.quic.as_ref().filter(|_| self.tunnel.is_ok()) else {
+            return;
+        };
+        for action in self.quic_connector.poll_actions(now) {
+            match action {
+                QuicAction::Dial(addr, key) => dialer.open(addr, key),
+                QuicAction::Close(connection, reason) => {
+                    tracing::info!(peer = %connection.link.peer(), reason, "closing QUIC connection for packets");
+                    connection.link.close(reason);
+                }
+            }
+        }
+    }
+
+    /// Returns the connection to send to a peer on.
+    pub(super) fn quic_connection(&self, peer: PeerName) -> Option<&QuicLink> {
+        self.quic_connector.connection_to(peer).map(|connection| &connection.link)
+    }
+}

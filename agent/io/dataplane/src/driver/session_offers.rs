@@ -1,0 +1,298 @@
+//! Exchanges session offers on links, and derives sessions from them.
+//!
+//! ```text
+//!   link up ── send own offer, repeat it until the session is confirmed ──┐
+//!                                                                         ├──> session with keys of both indices
+//!   link up ── receive the peer's offer, keep the last one ───────────────┘
+//! ```
+//!
+//! Offers of one link arrive in the order in which they were sent, because a link is one QUIC stream. So the last offer
+//! is the valid one. If an older offer could arrive after it, the peers would use different keys and not notice.
+//!
+//! Offers can be lost, for example if the receiver does not know the link yet. Each peer repeats its offer, at growing
+//! intervals, until it has received an authentic record in the session. It keeps the other peer's offer. So it can
+//! choose a new index for itself without another offer from there.
+//!
+//! No offer is sent in reply to an offer, because two peers would then reply to each other forever. A peer that
+//! receives the same offer twice sends a record, because the other peer may not have received one.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{IpAddr, SocketAddr};
+use std::num::NonZeroU8;
+use std::time::{Duration, Instant};
+
+use weave_proto::PeerName;
+use weave_proto::peer::SessionOffer;
+use weave_sleeve::keys::{Role, Suite};
+use weave_sleeve::session::SessionConfig;
+use weave_topology::LinkId;
+use zeroize::Zeroizing;
+
+use super::sessions::{RetryInterval, Sessions};
+use crate::sleeve::SessionSettings;
+
+/// The time between repetitions of an offer. A session is normally confirmed within two round trips.
+const OFFER_INTERVAL: RetryInterval =
+    RetryInterval { min: Duration::from_secs(1), max: Duration::from_secs(30) };
+
+/// The offers of one link.
+#[derive(Debug, Clone)]
+struct LinkOffer {
+    peer: PeerName,
+    dialled: bool,
+    addr: SocketAddr,
+    own: Option<LocalIndex>,
+    /// The peer's last offer.
+    peer_offer: Option<SessionOffer>,
+    /// The own and the peer's index of the open session. A second session with both would have the same keys.
+    negotiated: Option<(u32, u32)>,
+    /// Why no session could be derived from the last offer.
+    last_error: Option<String>,
+    /// The source address of VXLAN packets that was last sent to the peer.
+    source: Option<IpAddr>,
+}
+
+/// The index that this peer offers for the records it receives.
+#[derive(Debug, Clone, Copy)]
+struct LocalIndex {
+    index: u32,
+    /// When the index was offered or the peer's offer changed. The time between repetitions grows from then.
+    since: Instant,
+    last_sent: Option<Instant>,
+}
+
+/// The offers of all links.
+#[derive(Debug, Default)]
+pub(super) struct LinkOffers {
+    all: BTreeMap<LinkId, LinkOffer>,
+}
+
+/// How this peer receives records.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct ReceiveParams {
+    pub(super) queues: u8,
+    /// The UDP port. 0 if this peer receives nothing over UDP.
+    pub(super) port: u16,
+}
+
+/// What this peer adds to an offer to derive a session.
+pub(super) struct SessionInputs<L, E> {
+    pub(super) queues: u8,
+    /// Returns the maximum length of a record to an address.
+    pub(super) record_len: L,
+    /// Returns the secret that TLS exports for a context.
+    pub(super) export: E,
+}
+
+/// A session to open.
+pub(super) struct NegotiatedSession {
+    pub(super) settings: SessionSettings,
+    pub(super) secret: Zeroizing<[u8; 32]>,
+}
+
+impl LinkOffers {
+    pub(super) fn up(&mut self, link: LinkId, peer: PeerName, dialled: bool, addr: SocketAddr) {
+        let new = LinkOffer {
+            peer,
+            dialled,
+            addr,
+            own: None,
+            peer_offer: None,
+            negotiated: None,
+            last_error: None,
+            source: None,
+        };
+        self.all.insert(link, new);
+    }
+
+    pub(super) fn down(&mut self, link: LinkId) {
+        self.all.remove(&link);
+    }
+
+    pub(super) fn ids(&self) -> Vec<LinkId> {
+        self.all.keys().copied().collect()
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.all.is_empty()
+    }
+
+    pub(super) fn peers(&self) -> BTreeSet<PeerName> {
+        self.all.values().map(|link| link.peer).collect()
+    }
+
+    /// Returns why no session with a peer could be derived from its offers.
+    pub(super) fn last_error(&self, peer: PeerName) -> Option<&str> {
+        self.all.values().filter(|link| link.peer == peer).find_map(|link| link.last_error.as_deref())
+    }
+
+    /// Returns the links whose peers must receive the new source address of this node's VXLAN packets. `source` returns the
+    /// source address that the kernel selects for a destination.
+    pub(super) fn new_sources(
+        &mut self,
+        mut source: impl FnMut(IpAddr) -> Option<IpAddr>,
+    ) -> Vec<(LinkId, IpAddr)> {
+        let mut changed = Vec::new();
+        for (&id, link) in &mut self.all {
+            if let Some(addr) = source(link.addr.ip())
+                && link.source.replace(addr) != Some(addr)
+            {
+                changed.push((id, addr));
+            }
+        }
+        changed
+    }
+
+    /// Chooses an unused index for the records that this peer receives with the keys of a link. `random` returns a
+    /// random number.
+    pub(super) fn assign_index(
+        &mut self,
+        link: LinkId,
+        sessions: &Sessions,
+        mut random: impl FnMut() -> u32,
+        now: Instant,
+    ) {
+        let taken: BTreeSet<u32> =
+            self.all.values().filter_map(|link| link.own).map(|own| own.index).collect();
+        let Some(link) = self.all.get_mut(&link) else { return };
+        let index = loop {
+            let index = random();
+            if !taken.contains(&index) && !sessions.contains(index) {
+                break index;
+            }
+        };
+        link.own = Some(LocalIndex { index, since: now, last_sent: None });
+    }
+
+    /// Returns the offers to send now: new ones, and those to repeat because their session is not confirmed.
+    pub(super) fn offers(
+        &mut self,
+        params: ReceiveParams,
+        sessions: &Sessions,
+        now: Instant,
+    ) -> Vec<(LinkId, SessionOffer)> {
+        let mut offers = Vec::new();
+        for (&id, link) in &mut self.all {
+            let Some(own) = &mut link.own else { continue };
+            // A peer that sends records in the session has received the offer: the keys depend on it.
+            if !sessions.is_confirmed(own.index) && OFFER_INTERVAL.is_due(own.since, own.last_sent, now) {
+                own.last_sent = Some(now);
+                offers.push((id, offer(own.index, params)));
+            }
+        }
+        offers
+    }
+
+    /// Records a peer's offer. Returns the own index of its session if that is already open.
+    pub(super) fn on_peer_offer(&mut self, link: LinkId, peer: PeerName, offer: SessionOffer) -> Option<u32> {
+        let link = self.all.get_mut(&link).filter(|link| link.peer == peer)?;
+        let theirs = offer.index;
+        link.peer_offer = Some(offer);
+        let own = link.own.filter(|own| link.negotiated == Some((own.index, theirs)))?;
+        Some(own.index)
+    }
+
+    /// Derives the session from both offers of a link. Returns `None` if it is already open or an offer is missing.
+    pub(super) fn negotiate(
+        &mut self,
+        link: LinkId,
+        inputs: SessionInputs<impl FnOnce(SocketAddr) -> usize, impl FnOnce(&[u8]) -> Option<[u8; 32]>>,
+        now: Instant,
+    ) -> Option<NegotiatedSession> {
+        let link = self.all.get_mut(&link)?;
+        let (own, offer) = (link.own?.index, link.peer_offer.clone()?);
+        if link.negotiated == Some((own, offer.index)) {
+            return None;
+        }
+        let ends = SessionEnds {
+            peer: link.peer,
+            remote: SocketAddr::new(link.addr.ip(), offer.port),
+            dialled: link.dialled,
+            own,
+        };
+        // `None` if the link is down. `LinkDown` follows.
+        let negotiated = match ends.session(&offer, inputs) {
+            Ok(negotiated) => negotiated?,
+            Err(reason) => {
+                if link.last_error.as_deref() != Some(reason) {
+                    tracing::warn!(peer = %link.peer, reason, "cannot agree on a session");
+                    link.last_error = Some(reason.to_owned());
+                }
+                return None;
+            }
+        };
+        link.negotiated = Some((own, offer.index));
+        link.last_error = None;
+        // The peer has a new index. It may have restarted its engine and lost this peer's offer.
+        if let Some(own) = &mut link.own {
+            own.since = now;
+        }
+        Some(negotiated)
+    }
+}
+
+/// The two peers of a session, as seen by this one.
+pub(super) struct SessionEnds {
+    pub(super) peer: PeerName,
+    pub(super) remote: SocketAddr,
+    /// Whether this peer started the TLS handshake that the keys come from.
+    pub(super) dialled: bool,
+    /// The own index.
+    pub(super) own: u32,
+}
+
+impl SessionEnds {
+    /// Derives the session from the peer's offer. Returns `None` if `export` returns no secret.
+    ///
+    /// # Errors
+    /// Returns an error if the peers have no common cipher, or one of them offers no queue.
+    pub(super) fn session(
+        &self,
+        offer: &SessionOffer,
+        inputs: SessionInputs<impl FnOnce(SocketAddr) -> usize, impl FnOnce(&[u8]) -> Option<[u8; 32]>>,
+    ) -> Result<Option<NegotiatedSession>, &'static str> {
+        let SessionInputs { queues, record_len, export } = inputs;
+        let (suite, send_queues, receive_queues) = common(offer, queues)?;
+        let role = if self.dialled { Role::Initiator } else { Role::Responder };
+        // The dialer's index comes first. New indices on the same link lead to new keys.
+        let (first, second) = if self.dialled { (self.own, offer.index) } else { (offer.index, self.own) };
+        let context = [first.to_be_bytes(), second.to_be_bytes()].concat();
+        let Some(secret) = export(&context) else { return Ok(None) };
+        let record_len = record_len(self.remote);
+        let config =
+            SessionConfig { role, suite, send_queues, receive_queues, remote_index: offer.index, record_len };
+        let settings = SessionSettings { index: self.own, peer: self.peer, remote: self.remote, config };
+        Ok(Some(NegotiatedSession { settings, secret: Zeroizing::new(secret) }))
+    }
+}
+
+/// Returns this peer's offer with an index.
+pub(super) fn offer(index: u32, params: ReceiveParams) -> SessionOffer {
+    let ReceiveParams { queues, port } = params;
+    let suites = suites().iter().map(|&suite| suite as u8).collect();
+    SessionOffer { index, suites, queues, port }
+}
+
+/// Returns the cipher, the number of queues to send on, and the number of queues to receive on.
+fn common(offer: &SessionOffer, queues: u8) -> Result<(Suite, NonZeroU8, NonZeroU8), &'static str> {
+    let theirs: Vec<Suite> = offer.suites.iter().filter_map(|&number| Suite::from_number(number)).collect();
+    let suite = Suite::agreed(suites(), &theirs)
+        .ok_or("the two ends have no cipher in common: upgrade the older one")?;
+    let send = NonZeroU8::new(queues).ok_or("this node has no queue")?;
+    let receive = NonZeroU8::new(offer.queues).ok_or("the peer offers no queue")?;
+    Ok((suite, send, receive))
+}
+
+/// Returns the ciphers that this processor supports well, fastest first.
+fn suites() -> &'static [Suite] {
+    #[cfg(any(target_arch = "x86_64", target_arch = "x86"))]
+    let has_aes = std::arch::is_x86_feature_detected!("aes");
+    #[cfg(target_arch = "aarch64")]
+    let has_aes = std::arch::is_aarch64_feature_detected!("aes");
+    #[cfg(not(any(target_arch = "x86_64", target_arch = "x86", target_arch = "aarch64")))]
+    let has_aes = false;
+    Suite::offered(has_aes)
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,129 @@
+//! Reports the engine's counters for the status document and the metrics.
+
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
+
+use weave_proto::PeerName;
+use weave_proto::local::status::{PeerTraffic, SessionStatus, TunnelStatus};
+
+use crate::sleeve::CountersSnapshot;
+
+/// Time between two reports. Prometheus typically reads the metrics every 15 s.
+const REPORT_INTERVAL: Duration = Duration::from_secs(10);
+
+/// Time between two reports if packets were dropped since. Operators look for these counters.
+const DROPS_REPORT_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The counters of the tunnels, and of the session that is used to send to each peer.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct DataplaneStats {
+    /// The sum of all tunnels.
+    pub tunnels: TunnelStatus,
+    /// The session of each peer.
+    pub sessions: BTreeMap<PeerName, SessionStatus>,
+}
+
+/// Decides when to report.
+#[derive(Default)]
+pub(super) struct StatsReporter {
+    last: Option<(Instant, DataplaneStats)>,
+}
+
+impl StatsReporter {
+    /// Returns true if the counters should be read now.
+    pub(super) fn is_due(&self, now: Instant) -> bool {
+        self.last.as_ref().is_none_or(|(at, _)| now >= *at + DROPS_REPORT_INTERVAL)
+    }
+
+    /// Returns `counted` if it should be reported now.
+    pub(super) fn next_report(&mut self, counted: DataplaneStats, now: Instant) -> Option<DataplaneStats> {
+        let is_news = match &self.last {
+            None => true,
+            Some((_, last)) if last.tunnels.drops != counted.tunnels.drops => true,
+            Some((at, last)) => now >= *at + REPORT_INTERVAL && *last != counted,
+        };
+        is_news.then(|| {
+            self.last = Some((now, counted.clone()));
+            counted
+        })
+    }
+}
+
+/// Returns the engine's counters by the names in the status document.
+pub fn tunnel_status(count: &CountersSnapshot, peers: &BTreeMap<PeerName, CountersSnapshot>) -> TunnelStatus {
+    // Most peers of a large mesh use only VXLAN.
+    let has_counts = |(_, traffic): &(_, PeerTraffic)| *traffic != PeerTraffic::default();
+    TunnelStatus {
+        sent_bytes: count.bytes_sent,
+        received_bytes: count.bytes_received,
+        opened_records: count.records_opened,
+        relayed_frames: count.relayed,
+        drops: by_name(drops(count)),
+        peers: peers.iter().map(|(&peer, count)| (peer, traffic(count))).filter(has_counts).collect(),
+        fallbacks: by_name([
+            ("sent one by one", count.unsegmented_batches),
+            ("cut for the device", count.device_splits),
+        ]),
+    }
+}
+
+fn traffic(count: &CountersSnapshot) -> PeerTraffic {
+    PeerTraffic {
+        received_packets: count.packets_opened,
+        received_bytes: count.packet_bytes_opened,
+        drops: by_name(drops(count).filter(|&(_, count)| count > 0)),
+    }
+}
+
+fn drops(count: &CountersSnapshot) -> impl Iterator<Item = (&'static str, u64)> {
+    [
+        ("forged", count.forged),
+        ("replayed", count.replayed),
+        (TunnelStatus::UNKNOWN_SESSION, count.unknown_records),
+        ("malformed", count.malformed),
+        ("foreign source", count.foreign_source),
+        ("congestion", count.congestion_drops),
+        ("no session", count.no_route),
+        ("not sendable", count.not_taken),
+        ("too long", count.too_long_sent),
+        ("key used up", count.exhausted),
+        ("send failed", count.send_failures),
+        ("quic queue full", count.quic_queue_full),
+        ("device refused", count.device_write_failures),
+        ("relay refused", count.relay_refused),
+        (TunnelStatus::RELAY_NO_ROUTE, count.relay_no_route),
+        ("relay loop", count.relay_loops),
+    ]
+    .into_iter()
+}
+
+fn by_name(counts: impl IntoIterator<Item = (&'static str, u64)>) -> BTreeMap<String, u64> {
+    counts.into_iter().map(|(name, count)| (name.to_owned(), count)).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn drops_are_reported_sooner_than_other_counters() {
+        let (mut reporter, start) = (StatsReporter::default(), Instant::now());
+        let at = |millis| start + Duration::from_millis(millis);
+        let mut count = CountersSnapshot::default();
+        let counted = |count: &CountersSnapshot| DataplaneStats {
+            tunnels: tunnel_status(count, &BTreeMap::new()),
+            ..DataplaneStats::default()
+        };
+        assert!(reporter.next_report(counted(&count), at(0)).is_some());
+        count.bytes_sent = 7;
+        assert!(!reporter.is_due(at(500)) && reporter.is_due(at(1000)));
+        assert_eq!(reporter.next_report(counted(&count), at(1000)), None);
+        count.forged = 1;
+        let report = reporter.next_report(counted(&count), at(2000)).unwrap();
+        assert_eq!((report.tunnels.drops["forged"], report.tunnels.sent_bytes), (1, 7));
+        count.bytes_sent = 8;
+        assert_eq!(reporter.next_report(counted(&count), at(11_000)), None);
+        assert!(reporter.next_report(counted(&count), at(12_000)).is_some());
+        assert_eq!(reporter.next_report(counted(&count), at(60_000)), None, "no change");
+    }
+}

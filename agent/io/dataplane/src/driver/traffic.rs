@@ -1,0 +1,155 @@
+//! Finds the peers that packets are sent or relayed to. Paths with traffic are probed more often.
+//!
+//! For VXLAN, the kernel reports when each peer's forwarding entry was last used. For encrypted tunnels, the engine
+//! counts the records that it has encrypted. Both ignore probes. The request to the kernel is one system call for all
+//! peers. It runs on a blocking thread, because the kernel may hold its lock for links.
+//!
+//! Relayed frames are encrypted, so probes among them cannot be recognized. Their rate is limited, however
+//! ([`MAX_PROBE_FRAMES`]).
+
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
+
+use tokio::task::JoinHandle;
+use weave_kernel::{KernelError, names, sys};
+use weave_node::net::VxlanUsage;
+use weave_proto::PeerName;
+
+/// Time between two samples. If an idle path fails, this agent notices it 3 s after the next packet. That is this
+/// interval plus the two seconds after which a path with traffic is down.
+const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
+
+/// How much earlier a sample may be taken if the driver is awake anyway.
+const EARLY: Duration = Duration::from_millis(300);
+
+/// Added to the time span that the kernel is asked about. Its ages are coarse, and the thread may start late.
+const KERNEL_AGE_RESOLUTION: Duration = Duration::from_millis(50);
+
+/// Maximum number of relayed frames per second and peer that can all be probes. Two peers that suspect each other's
+/// paths send 7 requests and 7 replies each.
+const MAX_PROBE_FRAMES: u64 = 30;
+
+type KernelSample = (Option<VxlanUsage>, Vec<PeerName>);
+
+/// What the engine has counted for a session.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct SessionCounts {
+    /// Encrypted records with packets.
+    pub(super) sealed_records: u64,
+    /// Relayed frames.
+    pub(super) relayed: u64,
+}
+
+/// The peers with traffic since the last sample.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub(super) struct ActivePeers {
+    /// Peers that encrypted packets of pods were sent to.
+    pub(super) sent: Vec<PeerName>,
+    /// Peers that more frames were relayed to than probes can be.
+    pub(super) relayed: Vec<PeerName>,
+}
+
+/// Takes the samples. See the module's documentation.
+#[derive(Default)]
+pub(super) struct Traffic {
+    last_sample: Option<Instant>,
+    kernel_request: Option<JoinHandle<KernelSample>>,
+    kernel: Option<VxlanUsage>,
+    /// The counts of the last sample, by session.
+    last_counts: BTreeMap<u32, SessionCounts>,
+}
+
+impl Traffic {
+    /// Takes a sample if one is due, and returns the peers with encrypted or relayed traffic. If `by_kernel` is true,
+    /// it also starts a request to the kernel, whose result [`Self::kernel_sample`] returns. That needs a tokio
+    /// runtime.
+    pub(super) fn sample(
+        &mut self,
+        sessions: impl Iterator<Item = (u32, PeerName, SessionCounts)>,
+        by_kernel: bool,
+        now: Instant,
+    ) -> ActivePeers {
+        if self.last_sample.is_some_and(|last_sample| now < last_sample + SAMPLE_INTERVAL - EARLY) {
+            return ActivePeers::default();
+        }
+        let span = self
+            .last_sample
+            .map_or(SAMPLE_INTERVAL, |last_sample| now.saturating_duration_since(last_sample));
+        self.last_sample = Some(now);
+        if by_kernel && self.kernel_request.is_none() {
+            let kernel = self.kernel.take();
+            self.kernel_request =
+                Some(tokio::task::spawn_blocking(move || read_kernel(kernel, span + KERNEL_AGE_RESOLUTION)));
+        }
+        let before = std::mem::take(&mut self.last_counts);
+        let max_probe_frames = MAX_PROBE_FRAMES * u64::try_from(span.as_millis()).unwrap_or(u64::MAX) / 1000;
+        let mut active = ActivePeers::default();
+        for (session, peer, counts) in sessions {
+            if let Some(before) = before.get(&session) {
+                if before.sealed_records != counts.sealed_records {
+                    active.sent.push(peer);
+                }
+                if counts.relayed.saturating_sub(before.relayed) > max_probe_frames {
+                    active.relayed.push(peer);
+                }
+            }
+            self.last_counts.insert(session, counts);
+        }
+        active
+    }
+
+    /// Waits for the peers that the kernel has sent VXLAN packets to. Cancel-safe.
+    pub(super) async fn kernel_sample(&mut self) -> Vec<PeerName> {
+        let Some(kernel_request) = &mut self.kernel_request else { return std::future::pending().await };
+        let result = kernel_request.await;
+        self.kernel_request = None;
+        let (kernel, sent) = result.unwrap_or_default();
+        self.kernel = kernel;
+        sent
+    }
+}
+
+/// Asks the kernel about both VXLAN devices. Returns the socket, for the next request, and the peers with traffic.
+fn read_kernel(kernel: Option<VxlanUsage>, span: Duration) -> KernelSample {
+    let read = || -> Result<KernelSample, KernelError> {
+        let kernel = match kernel {
+            Some(kernel) => kernel,
+            None => VxlanUsage::open()?,
+        };
+        let mut sent = Vec::new();
+        // A missing device has no traffic.
+        for device in [names::VXLAN, names::VXLAN6].into_iter().filter_map(|name| sys::link_index(name).ok())
+        {
+            sent.extend(kernel.peers_used_within(device, span)?);
+        }
+        Ok((Some(kernel), sent))
+    };
+    read().unwrap_or_else(|error| {
+        tracing::debug!(%error, "cannot read the use of VXLAN forwarding entries");
+        KernelSample::default()
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn relayed_frames_count_as_traffic_only_above_the_probe_rate() {
+        let (mut traffic, start) = (Traffic::default(), Instant::now());
+        let [one, other] = [7, 8].map(|last| PeerName::from_bits([2, 0, 0, 0, 0, last]));
+        let mut look = |second, sealed_records, relayed| {
+            let counts = [
+                (1, one, SessionCounts { sealed_records, relayed: 0 }),
+                (2, other, SessionCounts { sealed_records: 0, relayed }),
+            ];
+            traffic.sample(counts.into_iter(), false, start + Duration::from_secs(second))
+        };
+        assert_eq!(look(0, 5, 500), ActivePeers::default(), "nothing to compare with");
+        assert_eq!(look(1, 5, 500 + MAX_PROBE_FRAMES), ActivePeers::default());
+        assert_eq!(
+            look(2, 6, 501 + 2 * MAX_PROBE_FRAMES),
+            ActivePeers { sent: vec![one], relayed: vec![other] }
+        );
+    }
+}

@@ -1,0 +1,69 @@
+//! Starts the engine of the encrypted tunnels, and receives its events.
+
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+
+use tokio::sync::mpsc;
+use weave_kernel::names;
+use weave_kernel::tun::Tun;
+use weave_proto::ports::SLEEVE_PORT;
+
+use super::DriverSettings;
+use crate::sleeve::{Engine, Event};
+
+/// Maximum number of received probes in the queue. Others are dropped; their senders repeat them.
+const MAX_QUEUED_PROBES: usize = 1024;
+
+/// The running engine of the encrypted tunnels.
+pub struct Tunnel {
+    pub(super) engine: Engine,
+    probes: mpsc::Receiver<Event>,
+    /// All other events. They are rare and must not be lost.
+    changes: mpsc::UnboundedReceiver<Event>,
+    pub(super) queues: u8,
+}
+
+impl Tunnel {
+    /// Opens the device `weave-tun` and starts the engine's threads.
+    ///
+    /// # Errors
+    /// Returns an error if the device cannot be opened or UDP 6785 is in use.
+    pub fn start(settings: &DriverSettings) -> Result<Self, String> {
+        let tun = Tun::open(names::TUN, queues()).map_err(|error| error.to_string())?;
+        let queues = u8::try_from(tun.queues.len()).unwrap_or(1);
+        let (to_probes, probes) = mpsc::channel(MAX_QUEUED_PROBES);
+        let (to_changes, changes) = mpsc::unbounded_channel();
+        let sink = Box::new(move |event| match matches!(event, Event::Probe { .. }) {
+            true => drop(to_probes.try_send(event)),
+            // Fails only if the driver has ended.
+            false => drop(to_changes.send(event)),
+        });
+        let listen = |host: IpAddr| SocketAddr::new(host, SLEEVE_PORT);
+        let all = [IpAddr::V6(Ipv6Addr::UNSPECIFIED), IpAddr::V4(Ipv4Addr::UNSPECIFIED)];
+        let host = settings.host.unwrap_or_else(|| if has_ipv6() { all[0] } else { all[1] });
+        let engine = Engine::start(settings.name, tun, listen(host), sink).map_err(|error| {
+            format!("{error}: is another agent running, or does something else use UDP {SLEEVE_PORT}?")
+        })?;
+        tracing::info!("Listening for encrypted packets of pods on UDP {}", listen(host));
+        Ok(Self { engine, probes, changes, queues })
+    }
+
+    /// Waits for the engine's next event. Returns `None` if the engine has ended. Cancel-safe.
+    pub(super) async fn event(&mut self) -> Option<Event> {
+        tokio::select! {
+            biased;
+            change = self.changes.recv() => change,
+            probe = self.probes.recv() => probe,
+        }
+    }
+}
+
+/// Returns the number of queues: half of the processors, because pods need the others. More than four are not faster.
+fn queues() -> u8 {
+    const MAX_QUEUES: usize = 4;
+    let processors = std::thread::available_parallelism().map_or(1, usize::from);
+    u8::try_from((processors / 2).clamp(1, MAX_QUEUES)).unwrap_or(1)
+}
+
+fn has_ipv6() -> bool {
+    std::net::UdpSocket::bind((Ipv6Addr::UNSPECIFIED, 0)).is_ok()
+}

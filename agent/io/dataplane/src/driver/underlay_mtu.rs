@@ -1,0 +1,61 @@
+//! Finds the largest packet that fits the underlay towards a peer, and the source address of VXLAN packets.
+
+use std::collections::BTreeMap;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, UdpSocket};
+use std::time::Duration;
+
+use weave_kernel::names;
+use weave_node::net::mtu;
+use weave_proto::ports::VXLAN_PORT;
+
+/// How many more bytes a record adds to a packet than VXLAN: 60 instead of 50 over IPv4, 80 instead of 70 over IPv6.
+pub const SLEEVE_EXTRA_OVERHEAD: u32 = 10;
+
+/// How long the answers of the kernel are used.
+pub(super) const REFRESH_INTERVAL: Duration = Duration::from_secs(10);
+
+/// Caches MTU and source address by underlay address.
+#[derive(Debug, Default)]
+pub(super) struct UnderlayMtu {
+    max_packets: BTreeMap<IpAddr, u32>,
+    sources: BTreeMap<IpAddr, Option<IpAddr>>,
+}
+
+impl UnderlayMtu {
+    /// Forgets all cached answers.
+    pub(super) fn invalidate(&mut self) {
+        self.max_packets.clear();
+        self.sources.clear();
+    }
+
+    /// Forgets the cached answers for one address.
+    pub(super) fn invalidate_one(&mut self, at: IpAddr) {
+        self.max_packets.remove(&at.to_canonical());
+        self.sources.remove(&at.to_canonical());
+    }
+
+    /// Returns the source address of the VXLAN packets that the kernel sends to `at`. `None` if there is no route.
+    pub(super) fn source(&mut self, at: IpAddr) -> Option<IpAddr> {
+        let at = at.to_canonical();
+        *self.sources.entry(at).or_insert_with(|| source(at).ok())
+    }
+
+    /// Returns the largest packet that fits into a record to `at`, by the MTU of this node's devices and routes.
+    pub(super) fn max_packet(&mut self, at: IpAddr) -> u32 {
+        let at = at.to_canonical();
+        *self.max_packets.entry(at).or_insert_with(|| {
+            let guess = mtu::ETHERNET_MTU - names::VXLAN_OVERHEAD;
+            mtu::underlay(&[at])
+                .map_or(guess, |underlay| underlay.overlay_mtu)
+                .saturating_sub(SLEEVE_EXTRA_OVERHEAD)
+        })
+    }
+}
+
+/// Returns the source address that the kernel selects for `at`. Connecting a UDP socket sends no packet.
+fn source(at: IpAddr) -> std::io::Result<IpAddr> {
+    let any: IpAddr = if at.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
+    let socket = UdpSocket::bind((any, 0))?;
+    socket.connect((at, VXLAN_PORT))?;
+    Ok(socket.local_addr()?.ip())
+}

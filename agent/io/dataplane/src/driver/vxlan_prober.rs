@@ -1,0 +1,143 @@
+//! Sends and receives probes over VXLAN. They are Ethernet frames on a packet socket, because the route to a peer may
+//! lead to another device.
+//!
+//! A probe has an EtherType that no protocol uses, and the MAC address that leads to a peer's VTEP ([`probe_mac`]). So
+//! it is encapsulated like all VXLAN packets to that peer. The peer's agent receives it on its own `weave-vx` and
+//! answers. Only the firewall rules for UDP 6784 apply to it, so it tests exactly those.
+//!
+//! Probes over VXLAN are not authenticated. However, they can only come from addresses that may send VXLAN packets, and
+//! a reply must contain the nonce of the request. Paths that require encryption are not probed here.
+
+use std::io;
+use std::os::fd::OwnedFd;
+use std::time::{Duration, Instant};
+
+use etherparse::{EtherType, Ethernet2Header};
+use tokio::io::unix::AsyncFd;
+use weave_kernel::names::{Mac, PROBE_ETHERTYPE, probe_mac};
+use weave_kernel::sys;
+use weave_proto::PeerName;
+
+use super::probe_packet::ProbePacket;
+
+/// Number of bytes that are read of a frame. The padding behind the probe packet is ignored.
+const READ_LEN: usize = 128;
+
+/// How long the reconciler may take to create the device. It learns of the first peer at the same time as the driver, and
+/// needs some hundred milliseconds on a busy node.
+const CREATION_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// Sends and receives probes on one VXLAN device.
+pub(super) struct VxlanProber {
+    device: &'static str,
+    own: PeerName,
+    open: Option<Open>,
+    /// When a peer first needed the device.
+    needed_since: Option<Instant>,
+}
+
+/// A packet socket, bound to the device with this interface index.
+struct Open {
+    index: u32,
+    socket: AsyncFd<OwnedFd>,
+}
+
+/// A probe packet from a peer.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct ReceivedProbe {
+    pub(super) from: PeerName,
+    pub(super) packet: ProbePacket,
+}
+
+impl VxlanProber {
+    pub(super) const fn new(device: &'static str, own: PeerName) -> Self {
+        Self { device, own, open: None, needed_since: None }
+    }
+
+    /// Returns whether probes can be sent. `None` while the device may still be created: an error would move the packets of a
+    /// new node to a slower method, which also ends with the agent.
+    pub(super) fn readiness(&mut self, now: Instant) -> Option<io::Result<()>> {
+        let is_early = now < *self.needed_since.get_or_insert(now) + CREATION_TIMEOUT;
+        match self.ensure() {
+            Err(error) if is_early && error.raw_os_error() == Some(libc::ENODEV) => None,
+            result => Some(result),
+        }
+    }
+
+    /// Opens the socket, or opens it again if the device was replaced. Needs a tokio runtime.
+    ///
+    /// # Errors
+    /// Returns an error if the device does not exist or CAP_NET_RAW is missing.
+    fn ensure(&mut self) -> io::Result<()> {
+        let index = sys::link_index(self.device)?;
+        if self.open.as_ref().is_none_or(|open| open.index != index) {
+            self.open = None;
+            self.open = Some(Open { index, socket: sys::packet_socket(index, PROBE_ETHERTYPE)? });
+        }
+        Ok(())
+    }
+
+    /// Sends a probe packet to a peer, in a frame with `len` bytes of payload.
+    ///
+    /// # Errors
+    /// Returns an error if the kernel refuses the frame. `EMSGSIZE` means that it exceeds the device's MTU.
+    pub(super) fn send(&mut self, to: PeerName, packet: ProbePacket, len: usize) -> io::Result<()> {
+        if self.open.is_none() {
+            self.ensure()?;
+        }
+        let Some(open) = &self.open else { return Err(io::ErrorKind::NotConnected.into()) };
+        let (Mac(destination), source) = (probe_mac(to), self.own.mac());
+        let header = Ethernet2Header { destination, source, ether_type: EtherType(PROBE_ETHERTYPE) };
+        let mut frame = [&header.to_bytes()[..], &packet.to_bytes()].concat();
+        frame.resize(frame.len().max(Ethernet2Header::LEN + len), 0);
+        let sent = rustix::net::send(open.socket.get_ref(), &frame, rustix::net::SendFlags::DONTWAIT);
+        if let Err(rustix::io::Errno::NXIO | rustix::io::Errno::NETDOWN | rustix::io::Errno::NODEV) = sent {
+            // The device is down or was replaced.
+            self.open = None;
+        }
+        sent?;
+        Ok(())
+    }
+
+    /// Waits for a probe packet for this node. Does not return while the socket is closed. Cancel-safe.
+    pub(super) async fn recv(&mut self) -> ReceivedProbe {
+        loop {
+            let Some(open) = &self.open else { return std::future::pending().await };
+            let received = open.socket.async_io(tokio::io::Interest::READABLE, |socket| {
+                let mut frame = [0; READ_LEN];
+                let (len, _) = rustix::net::recv(socket, &mut frame[..], rustix::net::RecvFlags::DONTWAIT)?;
+                Ok(self.read(&frame[..len.min(READ_LEN)]))
+            });
+            match received.await {
+                Ok(Some(probe)) => return probe,
+                Ok(None) => {}
+                // The device is down or was removed. The next probe opens the socket again.
+                Err(_) => self.open = None,
+            }
+        }
+    }
+
+    fn read(&self, frame: &[u8]) -> Option<ReceivedProbe> {
+        let (header, content) = Ethernet2Header::from_slice(frame).ok()?;
+        if Mac(header.destination) != probe_mac(self.own) {
+            return None;
+        }
+        let from = PeerName::from_bits(header.source);
+        Some(ReceivedProbe { from, packet: ProbePacket::parse(content)? })
+            .filter(|probe| probe.from != self.own)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn missing_device_is_an_error_only_after_its_creation_time() {
+        let mut prober = VxlanProber::new("weave-missing", PeerName::from_bits([2, 0, 0, 0, 0, 1]));
+        let start = Instant::now();
+        assert!(prober.readiness(start).is_none());
+        assert!(prober.readiness(start + CREATION_TIMEOUT / 2).is_none());
+        assert!(prober.readiness(start + CREATION_TIMEOUT).unwrap().is_err());
+    }
+}

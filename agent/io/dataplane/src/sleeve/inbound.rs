@@ -1,0 +1,126 @@
+//! Receives UDP datagrams from the socket, and passes them to the [`RecordReceiver`].
+
+use std::io::ErrorKind;
+use std::sync::Arc;
+
+use weave_kernel::sys::udp::{MAX_RUNS, ReceiveBuffers};
+
+use super::endpoint::RecordSource;
+use super::record_receiver::{DeliveredCounts, RecordReceiver, RecvMeta};
+use super::shared::Worker;
+use super::socket::Socket;
+
+/// Maximum number of receive calls before the other direction is served.
+const RECEIVES_PER_TURN: usize = 2;
+
+/// Maximum number of long runs per receive call. More would not stay in the processor's cache until they are decrypted.
+const LONG_RUNS: usize = 8;
+
+/// Average length from which runs are long, in bytes.
+const LONG_RUN_BYTES: usize = 16_384;
+
+/// Returns how many runs to receive with the next call, after a call that received `count` runs with `bytes` in total.
+const fn next_max_runs(count: usize, bytes: usize, burst: bool) -> usize {
+    if bytes < count * LONG_RUN_BYTES {
+        MAX_RUNS
+    } else if burst {
+        1
+    } else {
+        LONG_RUNS
+    }
+}
+
+pub(super) struct Inbound {
+    socket: Arc<Socket>,
+    receiver: RecordReceiver,
+    buffers: ReceiveBuffers,
+    /// Maximum number of runs for the next call.
+    max_runs: usize,
+    delivered: DeliveredCounts,
+    /// Whether a burst was delivered since the socket was last empty.
+    after_burst: bool,
+    worker: Worker,
+}
+
+impl Inbound {
+    pub(super) fn new(worker: Worker) -> Self {
+        let (socket, receiver) = (Arc::clone(&worker.socket), RecordReceiver::new(&worker));
+        let delivered = DeliveredCounts::default();
+        Self {
+            socket,
+            receiver,
+            buffers: ReceiveBuffers::new(),
+            max_runs: LONG_RUNS,
+            delivered,
+            after_burst: false,
+            worker,
+        }
+    }
+
+    /// Receives datagrams, up to a limit, and writes their packets to the device. Returns true if the socket is empty.
+    pub(super) fn turn(&mut self) -> bool {
+        let drained = self.receive();
+        if drained {
+            self.receiver.flush();
+            self.after_burst = false;
+        }
+        drained
+    }
+
+    /// Returns how many packets were written to the device since the last call. A GSO packet counts as one.
+    pub(super) fn take_delivered(&mut self) -> usize {
+        self.note_delivered();
+        std::mem::take(&mut self.delivered).packets
+    }
+
+    fn note_delivered(&mut self) -> DeliveredCounts {
+        let now = self.receiver.take_delivered();
+        self.delivered.packets += now.packets;
+        now
+    }
+
+    /// Returns true if the socket is empty.
+    fn receive(&mut self) -> bool {
+        for _ in 0..RECEIVES_PER_TURN {
+            let max_runs = self.max_runs;
+            let count = match self.socket.receive(&mut self.buffers, max_runs) {
+                Ok(count) => count,
+                Err(error) if error.kind() == ErrorKind::WouldBlock => return true,
+                // The socket also reports ICMP errors of earlier sends here. Receiving still works.
+                Err(_) => continue,
+            };
+            if self.after_burst {
+                // The pod's socket may have room for only one burst, and the pod may wait for this processor. Let it
+                // read first. Otherwise the next burst is dropped there.
+                rustix::thread::sched_yield();
+            }
+            let bytes: usize = (0..count).map(|at| self.handle_run(at)).sum();
+            self.after_burst = self.note_delivered().bursts > 0;
+            self.max_runs = next_max_runs(count, bytes, self.after_burst);
+            if count < max_runs {
+                return true;
+            }
+        }
+        false
+    }
+
+    /// Handles a run of the last receive call, and returns its length.
+    fn handle_run(&mut self, at: usize) -> usize {
+        let Some((received, run)) =
+            self.buffers.run(at).filter(|(received, _)| !received.truncated && received.len > 0)
+        else {
+            self.worker.shared.count.unknown_records.one();
+            return 0;
+        };
+        let meta = RecvMeta {
+            source: RecordSource::Udp(received.from),
+            segment: received.segment,
+            traffic_class: received.traffic_class,
+        };
+        self.receiver.batch(run, &meta);
+        received.len
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,241 @@
+//! The sleeve engine: threads that encrypt packets from the device `weave-tun`, and decrypt records from peers.
+//!
+//! ```text
+//!            ┌ outbound ─▶ read ─ route lookup ─ segment, encrypt ─ send with GSO ──▶ ┐
+//! weave-tun ─┤                                                                        ├─ UDP 6785
+//!            └ inbound  ◀─ write ─ coalesce ─ decrypt ─ replay check ─ receive run ◀─ ┘
+//! ```
+//!
+//! **Threads.** Each queue has one operating system thread, because waking a task of an async runtime costs more than
+//! handling a packet. The thread serves both directions in turn. One thread per direction needed a sixth more processor
+//! time, because each TCP acknowledgement woke the second one (docs/adr/0019).
+//!
+//! More queues use more processors. The kernel keeps a flow on one queue of the device. The queue byte of a record
+//! selects the thread with the same number on the other node. So no flow is reordered. A thread sleeps in `poll` on the
+//! device, the socket, and an event file that is written to stop the engine.
+//!
+//! **Tables.** The threads read an immutable table, which is replaced as a whole. So they need no lock, only one atomic
+//! load per packet to see whether there is a new table. They report rare events through [`Shared`]: a peer's new
+//! address, a new or confirmed epoch, a probe.
+//!
+//! **Sessions.** The driver opens a session with a secret ([`Engine::open_session`]), and selects the session to send
+//! with to each peer ([`Engine::set_peers`]). Records of all open sessions are decrypted. So a new session interrupts
+//! nothing. [`weave_sleeve::session`] changes the keys; the driver calls [`Engine::on_tick`] regularly for that.
+//!
+//! **Roaming.** UDP records are sent to the source address of the peer's newest authentic UDP record.
+//!
+//! **Transports.** Records travel over UDP, over a QUIC connection, or in relay frames through another node. The driver
+//! selects the transport to each peer ([`PeerConfig`]). Records are accepted from any transport. Relay frames for other
+//! peers are forwarded without decryption, entire runs in place.
+//!
+//! The crate `weave-sleeve` has the packet formats and the cryptography. This module has the files, threads and tables.
+
+mod counters;
+mod endpoint;
+mod engine_state;
+mod inbound;
+mod outbound;
+mod quic;
+mod quic_link;
+mod record_receiver;
+mod shared;
+mod socket;
+mod table;
+mod worker;
+
+use std::collections::BTreeMap;
+use std::io;
+use std::net::SocketAddr;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex};
+use std::thread::JoinHandle;
+use std::time::Instant;
+
+use arc_swap::ArcSwap;
+use rustix::event::EventfdFlags;
+use weave_base::task::{self, Task};
+use weave_kernel::tun::Tun;
+use weave_proto::PeerName;
+use weave_proto::local::status::SessionStatus;
+
+use self::engine_state::{EngineState, ProbeRequest};
+use self::record_receiver::RecordReceiver;
+use self::shared::{Shared, Worker};
+use self::socket::Socket;
+use self::table::Table;
+
+pub use self::counters::{Counters, CountersSnapshot};
+pub use self::endpoint::{Egress, NextHop, RecordSource, SendVia};
+pub use self::engine_state::{PeerConfig, SessionSettings};
+pub use self::quic::{MAX_UDP_PAYLOAD, configure_transport};
+pub use self::quic_link::QuicLink;
+pub use self::shared::{Event, EventSink};
+
+/// An error while the engine starts.
+#[derive(Debug, thiserror::Error)]
+pub enum EngineError {
+    /// The port is in use or not allowed.
+    #[error("bind UDP {listen}: {source}")]
+    Bind {
+        /// The address.
+        listen: SocketAddr,
+        /// The kernel's error.
+        source: io::Error,
+    },
+    /// An event file or a thread could not be created.
+    #[error("start the sleeve threads: {0}")]
+    Start(#[source] io::Error),
+}
+
+/// The running engine. Stops when dropped.
+pub struct Engine {
+    shared: Arc<Shared>,
+    workers: Vec<Worker>,
+    threads: Vec<JoinHandle<()>>,
+}
+
+impl Engine {
+    /// Starts the engine of the node `name`, with one thread per queue of the device.
+    ///
+    /// # Errors
+    /// Returns an error if the address cannot be bound or a thread cannot be created.
+    pub fn start(
+        name: PeerName,
+        tun: Tun,
+        listen: SocketAddr,
+        events: EventSink,
+    ) -> Result<Self, EngineError> {
+        let queues = u8::try_from(tun.queues.len()).unwrap_or(u8::MAX);
+        let sockets =
+            Socket::bind_group(listen, queues).map_err(|source| EngineError::Bind { listen, source })?;
+        let wake = rustix::event::eventfd(0, EventfdFlags::CLOEXEC | EventfdFlags::NONBLOCK)
+            .map_err(|error| EngineError::Start(error.into()))?;
+        let shared = Arc::new(Shared {
+            name,
+            table: Arc::new(ArcSwap::from_pointee(Table::default())),
+            state: Mutex::new(EngineState::new(name)),
+            count: Counters::default(),
+            wake,
+            stopping: AtomicBool::new(false),
+            events,
+            #[cfg(test)]
+            allocated: Default::default(),
+        });
+        let mut engine = Self { shared, workers: Vec::new(), threads: Vec::new() };
+        for (queue, (file, socket)) in tun.queues.into_iter().zip(sockets).enumerate() {
+            let (tun, socket, shared) = (Arc::new(file), Arc::new(socket), Arc::clone(&engine.shared));
+            let worker = Worker { queue, tun, socket, shared };
+            engine.workers.push(worker.clone());
+            engine.spawn(format!("sleeve-{queue}"), worker)?;
+        }
+        Ok(engine)
+    }
+
+    fn spawn(&mut self, name: String, worker: Worker) -> Result<(), EngineError> {
+        let thread = std::thread::Builder::new().name(name).spawn(move || worker::run(&worker));
+        self.threads.push(thread.map_err(EngineError::Start)?);
+        Ok(())
+    }
+
+    /// Replaces the peers, with their pods' addresses and the sessions to send with.
+    pub fn set_peers(&self, peers: Vec<PeerConfig>) {
+        self.shared.change(|state| state.set_peers(peers));
+    }
+
+    /// Opens a session. Its records are decrypted at once. [`Engine::set_peers`] selects it for sending.
+    pub fn open_session(&self, settings: SessionSettings, exported: &[u8], now: Instant) {
+        let first = self.workers.first();
+        let remote = first.map_or(settings.remote, |worker| worker.socket.mapped(settings.remote));
+        self.shared.change(|state| {
+            state.open_session(SessionSettings { remote, ..settings }, exported, now);
+        });
+    }
+
+    /// Closes a session and drops its keys.
+    pub fn close_session(&self, index: u32) {
+        self.shared.change(|state| state.close_session(index));
+    }
+
+    /// Changes the keys that are due. Returns when it must be called again. It should be called once per second,
+    /// because only this function checks how often a key was used.
+    pub fn on_tick(&self, now: Instant) -> Option<Instant> {
+        let mut deadline = None;
+        self.shared.change(|state| {
+            deadline = state.on_tick(now);
+        });
+        deadline
+    }
+
+    /// Sends a probe with `content` in a session, in a datagram that is padded to `len` bytes. Returns false if the
+    /// session or the transport does not exist, or the datagram exceeds the known path MTU.
+    pub fn probe(&self, session: u32, egress: &Egress, content: &[u8], len: usize) -> bool {
+        let Some(Worker { socket, .. }) = self.workers.first() else { return false };
+        self.shared.state().probe(ProbeRequest { session, egress, content, len }, socket)
+    }
+
+    /// Uses a QUIC connection with `peer` as a transport. The returned task receives records until it is dropped or the
+    /// connection ends. Needs a tokio runtime. Returns `None` only if the device has no queue.
+    pub fn attach_quic(&self, peer: PeerName, connection: quinn::Connection) -> Option<(QuicLink, Task)> {
+        let receiver = RecordReceiver::new(self.workers.first()?);
+        let link = QuicLink::new(peer, connection);
+        let reading = quic::read(link.clone(), Arc::clone(&self.shared), receiver);
+        Some((link, task::spawn("QUIC transport", reading)))
+    }
+
+    /// Returns how many authentic records were received in a session, with probes.
+    #[must_use]
+    pub fn received(&self, session: u32) -> Option<u64> {
+        self.shared.state().received(session)
+    }
+
+    /// Returns how many records were sent in a session, without probes.
+    #[must_use]
+    pub fn sealed_records(&self, session: u32) -> Option<u64> {
+        self.shared.state().sealed_records(session)
+    }
+
+    /// Returns the counters of a session. `None` if it is not open.
+    #[must_use]
+    pub fn session_status(&self, session: u32) -> Option<SessionStatus> {
+        self.shared.state().session_status(session)
+    }
+
+    /// Returns how many relay frames were forwarded to the peer of a session, with probes. `None` if it is not open.
+    #[must_use]
+    pub fn relayed(&self, session: u32) -> Option<u64> {
+        self.shared.state().relayed(session)
+    }
+
+    /// Returns the totals since the engine was started.
+    #[must_use]
+    pub fn counters(&self) -> CountersSnapshot {
+        self.shared.count.snapshot() + self.shared.state().counters.total()
+    }
+
+    /// Returns each peer's part of [`Self::counters`].
+    #[must_use]
+    pub fn peer_counters(&self) -> BTreeMap<PeerName, CountersSnapshot> {
+        self.shared.state().counters.by_peer().collect()
+    }
+
+    /// Stops the threads and waits for them. The device persists.
+    pub fn shutdown(self) {
+        drop(self);
+    }
+}
+
+impl Drop for Engine {
+    fn drop(&mut self) {
+        self.shared.stopping.store(true, Ordering::Relaxed);
+        // Cannot fail: the counter is zero. It is never read, so every thread that polls sees it.
+        let _: Result<usize, _> = rustix::io::write(&self.shared.wake, &1_u64.to_ne_bytes());
+        for thread in self.threads.drain(..) {
+            if thread.join().is_err() {
+                tracing::error!("a sleeve thread has panicked");
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests;

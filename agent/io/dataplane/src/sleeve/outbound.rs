@@ -1,0 +1,143 @@
+//! Reads packets from the device, encrypts them and sends them to peers.
+//!
+//! It reads until the device is empty, and then sends the last batch. So no packet waits for a timer, and under load
+//! one wake-up serves many packets.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use arc_swap::{ArcSwap, Cache};
+use weave_kernel::tun::Queue;
+use weave_sleeve::encapsulate::{EncapsulateError, Encapsulator, SendParams};
+use weave_sleeve::segment::TunPacket;
+use weave_sleeve::vnet::VNET_LEN;
+
+use super::endpoint::EndpointWriter;
+use super::shared::{Shared, Worker};
+use super::socket::Socket;
+use super::table::{SendRoute, Table};
+
+/// Length of a virtio header and the longest packet. An IPv6 packet's length field does not count its header.
+const BUFFER_LEN: usize = VNET_LEN + 65_535 + 40;
+
+/// Maximum number of packets that are read before the other direction is served. A batch has fewer.
+pub(super) const READS_PER_TURN: usize = 256;
+
+pub(super) struct Outbound {
+    queue: usize,
+    tun: Arc<Queue>,
+    socket: Arc<Socket>,
+    shared: Arc<Shared>,
+    table: Arc<Table>,
+    /// Checking it for a new table costs one atomic load.
+    newest_table: Cache<Arc<ArcSwap<Table>>, Arc<Table>>,
+    encapsulator: Encapsulator,
+    buffer: Box<[u8]>,
+    /// The route of the packets in the present batch.
+    route: Option<Arc<SendRoute>>,
+}
+
+impl Outbound {
+    pub(super) fn new(worker: Worker) -> Self {
+        let Worker { queue, tun, socket, shared } = worker;
+        let (table, newest_table) = (shared.table.load_full(), Cache::new(Arc::clone(&shared.table)));
+        let buffer = vec![0; BUFFER_LEN].into_boxed_slice();
+        Self {
+            queue,
+            tun,
+            socket,
+            shared,
+            table,
+            newest_table,
+            encapsulator: Encapsulator::new(),
+            buffer,
+            route: None,
+        }
+    }
+
+    /// Reads up to `most` packets from the device, and sends them. Returns true if the device is empty.
+    pub(super) fn turn(&mut self, most: usize) -> bool {
+        let mut buffer = std::mem::take(&mut self.buffer);
+        let drained = self.read(&mut buffer, most);
+        self.buffer = buffer;
+        self.flush();
+        drained
+    }
+
+    /// Returns true if the device is empty.
+    fn read(&mut self, buffer: &mut [u8], most: usize) -> bool {
+        for _ in 0..most {
+            match self.tun.read(buffer) {
+                Ok(len) => {
+                    self.shared.count.device_reads.one();
+                    self.packet(&mut buffer[..len]);
+                }
+                Err(error) if error.kind() == std::io::ErrorKind::Interrupted => {}
+                // The device is empty or down. In both cases, poll reports when that changes.
+                Err(_) => return true,
+            }
+        }
+        false
+    }
+
+    fn packet(&mut self, frame: &mut [u8]) {
+        if !Arc::ptr_eq(self.newest_table.load(), &self.table) {
+            self.flush();
+            self.table = Arc::clone(self.newest_table.load());
+        }
+        let count = &self.shared.count;
+        let Ok(packet) = TunPacket::parse(frame) else { return count.not_taken.one() };
+        let table = Arc::clone(&self.table);
+        let owner = table.ranges.lookup(packet.inner.destination(packet.bytes));
+        let Some(peer) = owner.and_then(|slot| table.peers.get(slot as usize)) else {
+            return count.no_route.one();
+        };
+        let Some(route) = &peer.route else { return peer.count.no_route.one() };
+        if !self.route.as_ref().is_some_and(|current| Arc::ptr_eq(current, route)) {
+            self.flush();
+            self.route = Some(Arc::clone(route));
+        }
+        let Some((params, mut out)) = on(route, self.queue, &self.socket) else { return };
+        match self.encapsulator.push(packet, &params, &mut out) {
+            Ok(()) => {}
+            Err(EncapsulateError::Segment(_)) => peer.count.not_taken.one(),
+            Err(EncapsulateError::Exhausted(_)) => peer.count.exhausted.one(),
+        }
+    }
+
+    fn flush(&mut self) {
+        let Some(route) = &self.route else { return };
+        if self.encapsulator.is_empty() {
+            return;
+        }
+        let Some((params, mut out)) = on(route, self.queue, &self.socket) else { return };
+        if self.encapsulator.flush(&params, &mut out).is_err() {
+            route.status.count.exhausted.one();
+        }
+    }
+}
+
+/// Returns the parameters to encrypt packets of this queue, and the writer for its batches. `None` if the session has
+/// no queue.
+#[inline]
+fn on<'a>(
+    route: &'a SendRoute,
+    queue: usize,
+    socket: &'a Socket,
+) -> Option<(SendParams<'a>, EndpointWriter<'a>)> {
+    let keys = &route.seal.keys;
+    let at = queue % keys.len().max(1);
+    let key = keys.get(at)?;
+    let confirmed = route.status.opened.load(Ordering::Relaxed);
+    let relay_header = route.relay_headers.get(at).map_or(&[][..], |relay_header| relay_header);
+    let out = EndpointWriter { socket, endpoint: &route.endpoint, count: &route.status.count };
+    Some((
+        SendParams {
+            key,
+            confirmed,
+            datagram_len: route.endpoint.max_datagram(route.datagram_len),
+            relay_header,
+        },
+        out,
+    ))
+}

@@ -1,0 +1,406 @@
+//! Decrypts received records and writes their packets to the device. Forwards relay frames for other peers.
+//!
+//! A *run* is a buffer with several datagrams of the same length, as UDP GRO returns them. Runs come from a UDP socket
+//! ([`super::inbound`]) or a QUIC connection ([`super::quic`]).
+
+use std::net::IpAddr;
+use std::sync::atomic::Ordering;
+use std::sync::{Arc, PoisonError};
+
+use arc_swap::{ArcSwap, Cache};
+use weave_kernel::tun::Queue;
+use weave_sleeve::decapsulate::{Coalescing, Decapsulator, Opened, PacketSink, Record};
+use weave_sleeve::ecn::Ecn;
+use weave_sleeve::encapsulate::Batch;
+use weave_sleeve::header::{Header, OVERHEAD};
+use weave_sleeve::relay::{RELAY_LEN, RelayHeader};
+use weave_sleeve::replay::Replayed;
+use weave_sleeve::segment::{Segmenter, TunPacket};
+use weave_sleeve::vnet::{Gso, VnetHeader};
+
+use super::counters::Counters;
+use super::endpoint::RecordSource;
+use super::shared::{Event, Shared, Worker};
+use super::socket::Socket;
+use super::table::{ReceiveSession, Table};
+
+/// The properties that all datagrams of a run share.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct RecvMeta {
+    pub(super) source: RecordSource,
+    /// Length of each datagram in bytes. The last one may be shorter.
+    pub(super) segment: usize,
+    /// The IPv4 TOS or IPv6 traffic class byte. Zero if it is unknown.
+    pub(super) traffic_class: u8,
+}
+
+pub(super) struct RecordReceiver {
+    tun: Arc<Queue>,
+    socket: Arc<Socket>,
+    shared: Arc<Shared>,
+    table: Arc<Table>,
+    /// Checking it for a new table costs one atomic load.
+    newest_table: Cache<Arc<ArcSwap<Table>>, Arc<Table>>,
+    decapsulator: Decapsulator,
+    coalescing: Coalescing,
+    delivered: DeliveredCounts,
+}
+
+/// Number of packets written to the device since the last call.
+#[derive(Debug, Clone, Copy, Default)]
+pub(super) struct DeliveredCounts {
+    /// All packets. A GSO packet counts as one.
+    pub(super) packets: usize,
+    /// GSO packets of UDP. Their segments reach a socket all at once.
+    pub(super) bursts: usize,
+}
+
+/// A relay frame from a peer with a session.
+struct AcceptedFrame<'t> {
+    header: RelayHeader,
+    previous_hop: &'t ReceiveSession,
+}
+
+/// Writes the packets of one peer to the device.
+struct DeviceWriter<'a> {
+    tun: &'a Queue,
+    /// The engine's counters, not the peer's. The first written packet can be the last one of another peer.
+    count: &'a Counters,
+    table: &'a Table,
+    slot: u32,
+    /// Number of packets with a source address of the peer.
+    accepted: u64,
+    /// Disabled for the types of GSO packets that the device refuses.
+    coalescing: &'a mut Coalescing,
+    delivered: &'a mut DeliveredCounts,
+}
+
+impl PacketSink for DeviceWriter<'_> {
+    #[inline]
+    fn accepts_source(&mut self, source: IpAddr) -> bool {
+        let is_of_peer = self.table.ranges.lookup(source) == Some(self.slot);
+        self.accepted += u64::from(is_of_peer);
+        is_of_peer
+    }
+
+    #[inline]
+    fn deliver(&mut self, frame: &mut [u8]) {
+        self.delivered.packets += 1;
+        self.delivered.bursts += usize::from(is_burst(frame));
+        match self.tun.write(frame) {
+            Ok(()) => self.count.device_writes.one(),
+            Err(error) if error.raw_os_error() == Some(libc::EINVAL) => self.deliver_segments(frame),
+            Err(_) => self.count.device_write_failures.one(),
+        }
+    }
+}
+
+impl DeviceWriter<'_> {
+    /// Segments a GSO packet that the kernel does not support, and disables coalescing for its type.
+    fn deliver_segments(&mut self, frame: &mut [u8]) {
+        let Ok(packet) = TunPacket::parse(frame) else { return };
+        let (vnet, inner) = (packet.vnet, packet.inner);
+        match vnet.gso {
+            Gso::None => return self.count.device_write_failures.one(),
+            Gso::TcpV4 | Gso::TcpV6 => self.coalescing.tcp = false,
+            Gso::Udp => self.coalescing.udp = false,
+        }
+        let single = VnetHeader { gso: Gso::None, gso_size: 0, ..vnet };
+        let Ok(mut segmenter) = Segmenter::new(packet, usize::MAX) else { return };
+        self.count.device_splits.one();
+        while let Some((_, segment)) = segmenter.next_segment() {
+            inner.fill_in_headers(segment);
+            match self.tun.write_parts(&single.to_bytes(), segment) {
+                Ok(()) => self.count.device_writes.one(),
+                Err(_) => self.count.device_write_failures.one(),
+            }
+        }
+    }
+}
+
+/// Returns true if the frame is a GSO packet of UDP.
+#[inline]
+pub(super) fn is_burst(frame: &[u8]) -> bool {
+    let vnet = frame.first_chunk().and_then(|head| VnetHeader::parse(head).ok());
+    vnet.is_some_and(|vnet| vnet.gso == Gso::Udp)
+}
+
+/// Handles a GSO packet as if the kernel had refused it.
+#[cfg(test)]
+pub(super) fn refuse_gso(tun: &Queue, count: &Counters, frame: &mut [u8]) -> Coalescing {
+    let mut coalescing = Coalescing { tcp: true, udp: true };
+    let (table, mut delivered) = (Table::default(), DeliveredCounts::default());
+    DeviceWriter {
+        tun,
+        count,
+        table: &table,
+        slot: 0,
+        accepted: 0,
+        coalescing: &mut coalescing,
+        delivered: &mut delivered,
+    }
+    .deliver_segments(frame);
+    coalescing
+}
+
+impl RecordReceiver {
+    pub(super) fn new(worker: &Worker) -> Self {
+        let Worker { tun, socket, shared, .. } = worker.clone();
+        let (table, newest_table) = (shared.table.load_full(), Cache::new(Arc::clone(&shared.table)));
+        // Writing GSO packets needs no offload of the device, only a kernel that supports them. The first write shows
+        // it.
+        let coalescing = Coalescing { tcp: true, udp: true };
+        Self {
+            tun,
+            socket,
+            shared,
+            table,
+            newest_table,
+            decapsulator: Decapsulator::new(coalescing),
+            coalescing,
+            delivered: DeliveredCounts::default(),
+        }
+    }
+
+    /// Handles a run. Relay frames for other peers are changed in place and forwarded.
+    pub(super) fn batch(&mut self, datagrams: &mut [u8], meta: &RecvMeta) {
+        if !Arc::ptr_eq(self.newest_table.load(), &self.table) {
+            self.flush();
+            self.table = Arc::clone(self.newest_table.load());
+        }
+        let count = &self.shared.count;
+        count.batches_received.one();
+        count.bytes_received.add(datagrams.len() as u64);
+        let table = Arc::clone(&self.table);
+        let mut rest = datagrams;
+        while !rest.is_empty() {
+            let framed = RelayHeader::is_relay_frame(rest);
+            let len = prefix(rest, meta.segment, |datagram| RelayHeader::is_relay_frame(datagram) == framed);
+            let (alike, behind) = rest.split_at_mut(len);
+            rest = behind;
+            if framed {
+                self.receive_relay_frames(&table, alike, meta);
+            } else {
+                self.receive_records(&table, alike.chunks(meta.segment), meta);
+            }
+        }
+    }
+
+    /// Writes the packet that is still being coalesced. Must be called when there is nothing more to receive.
+    pub(super) fn flush(&mut self) {
+        let table = Arc::clone(&self.table);
+        // The slot is not used here, because the packet's source address is already checked.
+        let (count, coalescing, delivered) = (&self.shared.count, &mut self.coalescing, &mut self.delivered);
+        let mut device = DeviceWriter {
+            tun: &self.tun,
+            count,
+            table: &table,
+            slot: u32::MAX,
+            accepted: 0,
+            coalescing,
+            delivered,
+        };
+        self.decapsulator.flush(&mut device);
+    }
+
+    /// Returns what was written to the device since the last call.
+    #[inline]
+    pub(super) fn take_delivered(&mut self) -> DeliveredCounts {
+        std::mem::take(&mut self.delivered)
+    }
+
+    /// Handles relay frames. Consecutive frames with the same next hop are handled together.
+    fn receive_relay_frames(&mut self, table: &Table, frames: &mut [u8], meta: &RecvMeta) {
+        let mut rest = frames;
+        while !rest.is_empty() {
+            let segment = meta.segment;
+            let first = RelayHeader::parse(rest.get(..segment).unwrap_or(rest));
+            let same = |frame: &[u8]| match (first, RelayHeader::parse(frame)) {
+                (Ok(first), Ok(this)) => first.has_same_next_hop(&this),
+                _ => false,
+            };
+            // The first frame is handled alone if it is malformed.
+            let len = prefix(rest, segment, same).max(segment.min(rest.len()));
+            let (run, behind) = rest.split_at_mut(len);
+            rest = behind;
+            let frames = len.div_ceil(segment) as u64;
+            let accepted = first.ok().and_then(|header| {
+                let previous_hop = previous_hop(table, &header, &meta.source)?;
+                Some(AcceptedFrame { header, previous_hop })
+            });
+            match accepted {
+                None => self.shared.count.relay_refused.add(frames),
+                Some(frame) if frame.header.to == self.shared.name => {
+                    let meta = RecvMeta { source: RecordSource::Relay(frame.previous_hop.peer), ..*meta };
+                    let records = run.chunks(segment).filter_map(|frame| frame.get(RELAY_LEN..));
+                    self.receive_records(table, records, &meta);
+                }
+                Some(frame) => self.forward(table, run, &frame, meta),
+            }
+        }
+    }
+
+    /// Forwards frames with the same next hop.
+    fn forward(&self, table: &Table, run: &mut [u8], frame: &AcceptedFrame<'_>, meta: &RecvMeta) {
+        let AcceptedFrame { header, previous_hop } = frame;
+        let count = &previous_hop.status.count;
+        let frames = run.len().div_ceil(meta.segment) as u64;
+        let Some(forward) = table.forward(header.to) else { return count.relay_no_route.add(frames) };
+        let back = forward.next == previous_hop.peer || forward.next == header.from;
+        let sent_on = |frame: &mut [u8]| RelayHeader::forward_in_place(frame, forward.receiver).is_ok();
+        if back || !run.chunks_mut(meta.segment).all(sent_on) {
+            return count.relay_loops.add(frames);
+        }
+        count.relayed.add(frames);
+        forward.status.relayed.fetch_add(frames, Ordering::Relaxed);
+        let batch = Batch { datagrams: run, segment: meta.segment, traffic_class: meta.traffic_class };
+        forward.endpoint.send(&self.socket, &[batch], &forward.status.count);
+    }
+
+    /// Decrypts records.
+    fn receive_records<'r>(
+        &mut self,
+        table: &Table,
+        records: impl Iterator<Item = &'r [u8]>,
+        meta: &RecvMeta,
+    ) {
+        let mut rest = records.peekable();
+        while let Some(record) = rest.peek() {
+            let session = Header::parse(record).ok().and_then(|header| table.session(header.receiver));
+            let Some(session) = session else {
+                self.shared.count.unknown_records.one();
+                rest.next();
+                continue;
+            };
+            self.open_records(table, session, meta, &mut rest);
+        }
+    }
+
+    /// Decrypts the next records of the same session, queue and epoch. Normally that is the entire batch.
+    fn open_records<'r>(
+        &mut self,
+        table: &Table,
+        session: &ReceiveSession,
+        meta: &RecvMeta,
+        records: &mut std::iter::Peekable<impl Iterator<Item = &'r [u8]>>,
+    ) {
+        let count = &*session.status.count;
+        let Some(Ok(first)) = records.peek().map(|record| Header::parse(record)) else { return };
+        let queue = session.keys(first.epoch).and_then(|keys| keys.queues.get(usize::from(first.queue)));
+        let Some(queue) = queue else {
+            count.unknown_records.one();
+            records.next();
+            return;
+        };
+        let Self { tun, shared, coalescing, delivered, .. } = self;
+        let slot = session.slot;
+        let mut device =
+            DeviceWriter { tun, count: &shared.count, table, slot, accepted: 0, coalescing, delivered };
+        let mut window = queue.window.lock().unwrap_or_else(PoisonError::into_inner);
+        let newest_before = window.next_counter();
+        let outer = Ecn::of(meta.traffic_class);
+        let (mut opened, mut bytes, mut confirmed, mut newest) = (0, 0, None, None);
+        while let Some(record) = records.peek() {
+            let Ok(record) = Record::parse(record, outer) else { break };
+            let header = record.header;
+            let same = (header.receiver, header.queue, header.epoch);
+            if same != (first.receiver, first.queue, first.epoch) {
+                break;
+            }
+            records.next();
+            if !window.is_fresh(header.counter) {
+                count.replayed.one();
+                continue;
+            }
+            match self.decapsulator.open(&record, &queue.key, &mut device) {
+                Ok(Opened::Packets) => bytes += record.bytes.len().saturating_sub(OVERHEAD),
+                Ok(Opened::Probe(plain)) => shared.emit(Event::Probe {
+                    peer: session.peer,
+                    session: session.index,
+                    from: meta.source,
+                    len: record.bytes.len() + meta.source.header_len(),
+                    content: plain.into(),
+                }),
+                Err(_) => {
+                    count.forged.one();
+                    continue;
+                }
+            }
+            // Cannot fail: the counter was fresh, and the window is still locked.
+            let _: Result<(), Replayed> = window.mark_received(header.counter);
+            opened += 1;
+            confirmed = Some(header.confirmed);
+            newest = newest.max(Some(header.counter));
+        }
+        self.decapsulator.end_batch(&mut device);
+        drop(window);
+        count.records_opened.add(opened);
+        count.packets_opened.add(device.accepted);
+        count.packet_bytes_opened.add(bytes as u64);
+        self.decapsulator.set_coalescing(self.coalescing);
+        let leads = newest.is_some_and(|newest| newest >= newest_before);
+        if let Some(confirmed) = confirmed {
+            session.status.received.fetch_add(opened, Ordering::Relaxed);
+            self.update_session(session, &first, confirmed, leads.then_some(meta.source));
+        }
+        publish_refusals(&mut self.decapsulator, count);
+    }
+
+    /// Reports a new epoch, a new confirmation or a new address of the peer. Most batches have none.
+    #[inline]
+    fn update_session(
+        &self,
+        session: &ReceiveSession,
+        header: &Header,
+        confirmed: u8,
+        source: Option<RecordSource>,
+    ) {
+        let status = &session.status;
+        if header.epoch != status.opened.load(Ordering::Relaxed) {
+            self.shared.on_opened(session.index, header.epoch);
+        }
+        let known = status.ever_confirmed.load(Ordering::Relaxed)
+            && status.confirmed.load(Ordering::Relaxed) == confirmed;
+        if !known {
+            self.shared.on_confirmed(session.index, confirmed);
+        }
+        if let Some(RecordSource::Udp(from)) = source {
+            self.shared.on_source(session, from);
+        }
+    }
+}
+
+/// Returns the session with the peer that sent a relay frame. `None` if the frame names no session, or does not come from
+/// the address or connection of the session's peer.
+fn previous_hop<'t>(
+    table: &'t Table,
+    relay: &RelayHeader,
+    source: &RecordSource,
+) -> Option<&'t ReceiveSession> {
+    let session = table.session(relay.receiver)?;
+    let there = match source {
+        RecordSource::Udp(from) => session.remote == *from,
+        RecordSource::Quic(peer) => session.peer == *peer,
+        RecordSource::Relay(_) => false,
+    };
+    there.then_some(session)
+}
+
+/// Returns the length of the first datagrams of a run for which `holds` returns true, in bytes.
+#[inline]
+fn prefix(run: &[u8], segment: usize, holds: impl Fn(&[u8]) -> bool) -> usize {
+    run.chunks(segment).take_while(|datagram| holds(datagram)).map(<[u8]>::len).sum()
+}
+
+fn publish_refusals(decapsulator: &mut Decapsulator, count: &Counters) {
+    let refused = decapsulator.take_drop_counts();
+    for (counter, number) in [
+        (&count.malformed, refused.malformed),
+        (&count.foreign_source, refused.source),
+        (&count.congestion_drops, refused.congested),
+    ] {
+        if number > 0 {
+            counter.add(number);
+        }
+    }
+}

@@ -1,0 +1,132 @@
+//! The state and the events that the packet threads and the engine's owner share.
+
+use std::net::SocketAddr;
+use std::os::fd::OwnedFd;
+use std::sync::atomic::AtomicBool;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Instant;
+
+use arc_swap::ArcSwap;
+use weave_kernel::tun::Queue;
+use weave_proto::PeerName;
+
+use super::counters::Counters;
+use super::endpoint::RecordSource;
+use super::engine_state::EngineState;
+use super::quic_link::QuicLink;
+use super::socket::Socket;
+use super::table::{ReceiveSession, Table};
+
+/// An event from the engine. Except for probes, events are rare.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Event {
+    /// A peer has sent a probe packet.
+    Probe {
+        /// The sender.
+        peer: PeerName,
+        /// The own index of the session.
+        session: u32,
+        /// The transport and the address that it came from.
+        from: RecordSource,
+        /// Length of the datagram in bytes. The path MTU is at least that.
+        len: usize,
+        /// The decrypted content, with padding.
+        content: Box<[u8]>,
+    },
+    /// The address of a peer has changed. Records to the peer are sent to the new one.
+    Roamed {
+        /// The peer.
+        peer: PeerName,
+        /// The new address.
+        to: SocketAddr,
+    },
+    /// The maximum length of a datagram on a QUIC connection is known or has changed.
+    QuicMaxDatagram {
+        /// The connection.
+        link: QuicLink,
+        /// The length in bytes. 0 if the peer accepts no datagrams.
+        max_datagram: usize,
+    },
+    /// A QUIC connection has ended.
+    QuicLost {
+        /// The connection.
+        link: QuicLink,
+        /// The reason.
+        reason: String,
+    },
+    /// The device was removed. The engine must be started again.
+    DeviceLost,
+}
+
+/// Receives events. It is called from the packet threads, so it must not block.
+pub type EventSink = Box<dyn Fn(Event) + Send + Sync>;
+
+/// The files and shared state of one queue's thread.
+#[derive(Clone)]
+pub(super) struct Worker {
+    pub(super) queue: usize,
+    pub(super) tun: Arc<Queue>,
+    pub(super) socket: Arc<Socket>,
+    pub(super) shared: Arc<Shared>,
+}
+
+/// The state that the threads and the engine's owner share.
+pub(super) struct Shared {
+    /// This node.
+    pub(super) name: PeerName,
+    pub(super) table: Arc<ArcSwap<Table>>,
+    pub(super) state: Mutex<EngineState>,
+    /// Counts the events without a known peer, and the reads and writes of the device.
+    pub(super) count: Counters,
+    pub(super) wake: OwnedFd,
+    pub(super) stopping: AtomicBool,
+    pub(super) events: EventSink,
+    /// Number of allocations of a packet thread.
+    #[cfg(test)]
+    pub(super) allocated: std::sync::atomic::AtomicU64,
+}
+
+impl Shared {
+    pub(super) fn state(&self) -> MutexGuard<'_, EngineState> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Calls `change`, and publishes a new table if the state has changed.
+    pub(super) fn change(&self, change: impl FnOnce(&mut EngineState)) {
+        let mut state = self.state();
+        change(&mut state);
+        if let Some(table) = state.take_table() {
+            self.table.store(Arc::new(table));
+        }
+    }
+
+    pub(super) fn emit(&self, event: Event) {
+        (self.events)(event);
+    }
+
+    #[cold]
+    pub(super) fn on_opened(&self, session: u32, epoch: u8) {
+        self.change(|state| state.handle_opened(session, epoch, Instant::now()));
+    }
+
+    #[cold]
+    pub(super) fn on_confirmed(&self, session: u32, epoch: u8) {
+        self.change(|state| state.handle_confirmed(session, epoch));
+    }
+
+    #[inline]
+    pub(super) fn on_source(&self, session: &ReceiveSession, from: SocketAddr) {
+        if session.remote != from {
+            self.on_roamed(session, from);
+        }
+    }
+
+    #[cold]
+    pub(super) fn on_roamed(&self, session: &ReceiveSession, to: SocketAddr) {
+        let mut moved = false;
+        self.change(|state| moved = state.handle_source(session.index, to));
+        if moved {
+            self.emit(Event::Roamed { peer: session.peer, to });
+        }
+    }
+}

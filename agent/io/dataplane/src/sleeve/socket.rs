@@ -1,0 +1,204 @@
+//! Sends and receives records on UDP sockets, with GSO and GRO if the kernel supports them.
+
+use std::io;
+use std::net::SocketAddr;
+use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use rustix::net::{AddressFamily, SocketFlags, SocketType};
+use weave_kernel::sys;
+use weave_kernel::sys::udp::{self, ReceiveBuffers};
+use weave_sleeve::encapsulate::Batch;
+use weave_sleeve::header::QUEUE_OFFSET;
+
+use super::counters::{Counter, Counters};
+
+/// Size of the receive buffer in bytes: a few milliseconds of traffic at 10 Gb/s.
+const RECEIVE_BUFFER: i32 = 16 << 20;
+
+/// Size of the send buffer in bytes: a few milliseconds of traffic. A larger one would only add delay.
+const SEND_BUFFER: i32 = 4 << 20;
+
+/// One queue's socket.
+#[derive(Debug)]
+pub(super) struct Socket {
+    fd: OwnedFd,
+    v6: bool,
+    segmentation: AtomicBool,
+    /// The error number that the next send with GSO returns. 0 for none.
+    #[cfg(test)]
+    pub(super) fault: std::sync::atomic::AtomicI32,
+}
+
+impl Socket {
+    /// Binds one socket per queue to the same address. The kernel selects the socket by the queue byte of a record. So
+    /// all records of a queue arrive at one thread, and no flow is reordered.
+    pub(super) fn bind_group(listen: SocketAddr, queues: u8) -> io::Result<Vec<Self>> {
+        let group: Vec<Self> = (0..queues.max(1)).map(|_| Self::bind(listen)).collect::<io::Result<_>>()?;
+        if let (Some(first), true) = (group.first(), group.len() > 1) {
+            sys::steer_by_byte(first.as_fd(), QUEUE_OFFSET as u32, u32::from(queues))?;
+        }
+        Ok(group)
+    }
+
+    fn bind(listen: SocketAddr) -> io::Result<Self> {
+        let v6 = listen.is_ipv6();
+        let family = if v6 { AddressFamily::INET6 } else { AddressFamily::INET };
+        let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;
+        let fd = rustix::net::socket_with(family, SocketType::DGRAM, flags, None)?;
+        let option = |level, name, value| sys::set_option(fd.as_fd(), level, name, value);
+        if v6 {
+            option(libc::IPPROTO_IPV6, libc::IPV6_V6ONLY, 0)?;
+            option(libc::IPPROTO_IPV6, libc::IPV6_RECVTCLASS, 1)?;
+            option(libc::IPPROTO_IPV6, libc::IPV6_MTU_DISCOVER, libc::IPV6_PMTUDISC_DO)?;
+        }
+        // On a dual-stack socket, these options apply to IPv4.
+        option(libc::IPPROTO_IP, libc::IP_RECVTOS, 1)?;
+        option(libc::IPPROTO_IP, libc::IP_MTU_DISCOVER, libc::IP_PMTUDISC_DO)?;
+        option(libc::SOL_SOCKET, libc::SO_REUSEPORT, 1)?;
+        for (forced, limited, size) in [
+            (libc::SO_RCVBUFFORCE, libc::SO_RCVBUF, RECEIVE_BUFFER),
+            (libc::SO_SNDBUFFORCE, libc::SO_SNDBUF, SEND_BUFFER),
+        ] {
+            // Exceed the system's limit if that is allowed.
+            if option(libc::SOL_SOCKET, forced, size).is_err() {
+                option(libc::SOL_SOCKET, limited, size)?;
+            }
+        }
+        // Without GRO, the kernel returns single datagrams. That is slower, but works.
+        drop(option(libc::SOL_UDP, libc::UDP_GRO, 1));
+        rustix::net::bind(&fd, &listen)?;
+        Ok(Self {
+            fd,
+            v6,
+            segmentation: AtomicBool::new(true),
+            #[cfg(test)]
+            fault: Default::default(),
+        })
+    }
+
+    /// Receives up to `max` runs, and returns their number.
+    #[inline]
+    pub(super) fn receive(&self, buffers: &mut ReceiveBuffers, max: usize) -> io::Result<usize> {
+        buffers.receive(self.fd.as_fd(), max)
+    }
+
+    /// Returns the address in the socket's family.
+    pub(super) fn mapped(&self, addr: SocketAddr) -> SocketAddr {
+        match addr {
+            SocketAddr::V4(v4) if self.v6 => SocketAddr::new(v4.ip().to_ipv6_mapped().into(), v4.port()),
+            SocketAddr::V4(_) | SocketAddr::V6(_) => addr,
+        }
+    }
+
+    /// Sends batches in order, with as few system calls as possible. If the kernel cannot segment a batch, its
+    /// datagrams are sent one by one.
+    #[inline]
+    pub(super) fn send(&self, to: &SocketAddr, batches: &[Batch<'_>], count: &Counters) {
+        let mut rest = batches;
+        while let Some((first, behind)) = rest.split_first() {
+            let single = first.datagrams.len() <= first.segment;
+            if !single && !self.segmentation.load(Ordering::Relaxed) {
+                self.send_unsegmented(to, first, count);
+                rest = behind;
+                continue;
+            }
+            match self.send_blocking(to, rest) {
+                Ok(sent) => {
+                    let (sent, behind) = rest.split_at(sent.clamp(1, rest.len()));
+                    count.batches_sent.add(sent.len() as u64);
+                    count.bytes_sent.add(sent.iter().map(|batch| batch.datagrams.len() as u64).sum());
+                    rest = behind;
+                }
+                Err(error) => {
+                    if !single && is_gso_error(&error) {
+                        // Before Linux 6.14, EINVAL also means that the segments exceed the path MTU. Then the single
+                        // datagrams fail, too, and GSO still works for other peers.
+                        let all_sent = self.send_unsegmented(to, first, count);
+                        if all_sent && error.raw_os_error() != Some(libc::EMSGSIZE) {
+                            self.segmentation.store(false, Ordering::Relaxed);
+                        }
+                    } else {
+                        failures(&error, count).add(first.datagrams.len().div_ceil(first.segment) as u64);
+                    }
+                    rest = behind;
+                }
+            }
+        }
+    }
+
+    /// Sends the datagrams of a batch one by one. Returns true if the kernel has accepted all.
+    fn send_unsegmented(&self, to: &SocketAddr, batch: &Batch<'_>, count: &Counters) -> bool {
+        let mut all_sent = true;
+        count.unsegmented_batches.one();
+        for datagram in batch.datagrams.chunks(batch.segment) {
+            match self.send_blocking(to, &[Batch { datagrams: datagram, ..*batch }]) {
+                Ok(_) => count.bytes_sent.add(datagram.len() as u64),
+                Err(error) => {
+                    failures(&error, count).one();
+                    all_sent = false;
+                }
+            }
+        }
+        all_sent
+    }
+
+    /// Sends as many batches as the kernel accepts in one call. Waits while the send buffer is full. Tries again after
+    /// a signal, and once after ECONNREFUSED: the kernel reports the ICMP error of an earlier send with the next call.
+    fn send_blocking(&self, to: &SocketAddr, batches: &[Batch<'_>]) -> io::Result<usize> {
+        #[cfg(test)]
+        if batches.iter().any(|batch| batch.datagrams.len() > batch.segment)
+            && self.fault.load(Ordering::Relaxed) != 0
+        {
+            return Err(io::Error::from_raw_os_error(self.fault.swap(0, Ordering::Relaxed)));
+        }
+        let mut tries = 0;
+        loop {
+            match udp::send(self.fd.as_fd(), to, batches) {
+                Err(error) if error.kind() == io::ErrorKind::WouldBlock => self.wait_until_writable()?,
+                Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
+                Err(error) if error.kind() == io::ErrorKind::ConnectionRefused && tries == 0 => tries += 1,
+                done => return done,
+            }
+        }
+    }
+
+    fn wait_until_writable(&self) -> io::Result<()> {
+        use rustix::event::{PollFd, PollFlags, poll};
+        let timeout = rustix::event::Timespec { tv_sec: 0, tv_nsec: 100_000_000 };
+        match poll(&mut [PollFd::new(&self.fd, PollFlags::OUT)], Some(&timeout)) {
+            Ok(0) => Err(io::Error::from(io::ErrorKind::TimedOut)),
+            Ok(_) | Err(rustix::io::Errno::INTR) => Ok(()),
+            Err(error) => Err(error.into()),
+        }
+    }
+
+    #[cfg(test)]
+    pub(super) fn segments(&self) -> bool {
+        self.segmentation.load(Ordering::Relaxed)
+    }
+}
+
+/// Returns true if the datagrams of a failed batch should be sent one by one. A device without checksum offload returns
+/// EIO. A kernel without GSO returns EINVAL or EOPNOTSUPP. EMSGSIZE means that the segments exceed the path MTU. A
+/// shorter last segment can still be sent.
+fn is_gso_error(error: &io::Error) -> bool {
+    matches!(
+        error.raw_os_error(),
+        Some(libc::EIO | libc::EINVAL | libc::EOPNOTSUPP | libc::ENOPROTOOPT | libc::EMSGSIZE)
+    )
+}
+
+/// Returns the counter of the records that are lost by this error.
+fn failures<'c>(error: &io::Error, count: &'c Counters) -> &'c Counter {
+    if error.raw_os_error() == Some(libc::EMSGSIZE) { &count.too_long_sent } else { &count.send_failures }
+}
+
+impl AsFd for Socket {
+    fn as_fd(&self) -> BorrowedFd<'_> {
+        self.fd.as_fd()
+    }
+}
+
+#[cfg(test)]
+mod tests;

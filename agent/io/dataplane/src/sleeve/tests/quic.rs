@@ -1,0 +1,198 @@
+//! Tests QUIC as the transport, with real connections between two peers.
+
+use tokio::runtime::Runtime;
+use tokio::sync::{mpsc as async_mpsc, watch};
+use weave_base::identity::Identity;
+use weave_peer::{DataConfig, DataConnectionEvent, PeerEvent, PeerNet, Secrets, Settings};
+use weave_proto::peer::{Features, Hello, SUPPORTED_VERSIONS};
+use weave_proto::ports::DEFAULT_PORT;
+use weave_proto::{Nickname, PeerUid};
+
+use super::*;
+
+/// A peer that also accepts QUIC connections.
+struct QuicEnd {
+    end: End,
+    net: PeerNet,
+    identity: Identity,
+    data: async_mpsc::UnboundedReceiver<DataConnectionEvent>,
+    _hello: watch::Sender<Hello>,
+    _events: async_mpsc::Receiver<PeerEvent>,
+}
+
+fn runtime() -> Runtime {
+    tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build().unwrap()
+}
+
+impl QuicEnd {
+    fn start(lab: &Lab, side: Side, runtime: &Runtime) -> Self {
+        let identity = Identity::generate(PeerUid(1)).unwrap();
+        let (hello_sender, hello) = watch::channel(Hello {
+            lowest: SUPPORTED_VERSIONS.0,
+            highest: SUPPORTED_VERSIONS.1,
+            name: identity.name(),
+            uid: identity.uid(),
+            instance: 1,
+            nickname: Nickname::lossy("a-host"),
+            nonce: 0,
+            range: None,
+            universe: None,
+            founders: None,
+            features: Features::default(),
+        });
+        let (sender, events) = async_mpsc::channel(8);
+        let (connection_sender, data) = async_mpsc::unbounded_channel();
+        let listen = SocketAddr::new(Ipv4Addr::UNSPECIFIED.into(), DEFAULT_PORT);
+        let data_settings = DataConfig {
+            tune: configure_transport,
+            max_udp_payload: MAX_UDP_PAYLOAD,
+            events: connection_sender,
+        };
+        let settings = Settings { listen, data: Some(data_settings) };
+        let secrets = Secrets::from_lines("a secret for a test", "a test").unwrap();
+        let binding = PeerNet::bind(settings, identity.clone(), secrets, hello, sender);
+        let net = lab.inside(side, || runtime.block_on(binding)).unwrap();
+        let end = End::start(lab, side, 1);
+        Self { end, net, identity, data, _hello: hello_sender, _events: events }
+    }
+
+    /// Waits for a connection, and attaches it to the engine.
+    fn attach_next(&mut self, runtime: &Runtime, peer: PeerName) -> (QuicLink, Task) {
+        let in_time = async { tokio::time::timeout(Duration::from_secs(10), self.data.recv()).await };
+        match runtime.block_on(in_time).unwrap() {
+            Some(DataConnectionEvent::Up { connection, .. }) => {
+                let _inside = runtime.enter();
+                self.end.engine.attach_quic(peer, connection).unwrap()
+            }
+            other => panic!("{other:?}"),
+        }
+    }
+
+    fn send_by(&self, side: Side, egress: Egress) {
+        let send_with = Some(SendVia { session: 1, egress });
+        self.end.engine.set_peers(vec![PeerConfig { send_with, ..peer_of(side, 1, RECORD_LEN) }]);
+    }
+}
+
+/// Connects A and B by QUIC. Returns both peers, their connections and the receiving tasks.
+fn connected(lab: &Lab, runtime: &Runtime) -> ([QuicEnd; 2], [QuicLink; 2], [Task; 2]) {
+    let (mut a, mut b) = (QuicEnd::start(lab, Side::A, runtime), QuicEnd::start(lab, Side::B, runtime));
+    let addr = SocketAddr::new(lab.outer(Side::B).into(), DEFAULT_PORT);
+    a.net.data_dialer().open(addr, b.identity.key());
+    let (at_a, reads_a) = a.attach_next(runtime, name(Side::B));
+    let (at_b, reads_b) = b.attach_next(runtime, name(Side::A));
+    ([a, b], [at_a, at_b], [reads_a, reads_b])
+}
+
+/// Waits for the first event for which `wanted` returns a value.
+fn wait_for<T>(end: &End, wanted: impl Fn(Event) -> Option<T>) -> T {
+    let next = || end.events.recv_timeout(Duration::from_secs(5)).ok();
+    std::iter::from_fn(next).find_map(wanted).expect("no such event within 5 s")
+}
+
+fn has_large_mtu(link: &QuicLink) -> bool {
+    link.max_datagram() > 1400
+}
+
+#[test]
+fn tcp_stream_works_if_only_the_control_port_is_open() {
+    let lab = Lab::new("quic");
+    let runtime = runtime();
+    for side in [Side::A, Side::B] {
+        lab.run(side, "nft add table ip closed");
+        lab.run(side, "nft add chain ip closed in { type filter hook input priority 0 ; }");
+        lab.run(side, "nft add rule ip closed in iifname veth0 udp dport != 6783 drop");
+    }
+    let ([a, b], links, _tasks) = connected(&lab, &runtime);
+    for (end, side, link) in [(&a, Side::A, &links[0]), (&b, Side::B, &links[1])] {
+        end.send_by(side, Egress::Quic(link.clone()));
+    }
+    eventually("the path MTU is found", || links.iter().all(has_large_mtu));
+    // The device's packets are slightly longer than a datagram can carry, so the engine segments them again.
+    bulk(&lab, 8 << 20);
+    let (sent, got) = (a.end.engine.counters(), b.end.engine.counters());
+    assert_eq!(got.forged + got.replayed + got.malformed + got.unknown_records, 0, "{got:?}");
+    assert!(got.records_opened >= (8 << 20) / 1400, "{got:?}");
+    assert!(got.batches_received * 2 < got.records_opened, "datagrams are received in batches: {got:?}");
+    assert!(got.device_writes * 2 < got.records_opened, "segments are coalesced: {got:?}");
+    assert_eq!(sent.send_failures, 0, "{sent:?}");
+}
+
+#[test]
+fn change_of_transport_loses_no_packet() {
+    let lab = Lab::new("qswitch");
+    let runtime = runtime();
+    let ([a, b], [link, _], _tasks) = connected(&lab, &runtime);
+    let (from, to) = (udp(&lab, Side::A), udp(&lab, Side::B));
+    for round in 0..50_u8 {
+        let egress = if round % 2 == 0 { Egress::Quic(link.clone()) } else { Egress::Udp };
+        a.send_by(Side::A, egress);
+        assert!(crosses(&from, &to, &[round]));
+    }
+    let counters = b.end.engine.counters();
+    assert_eq!(counters.replayed + counters.forged, 0, "{counters:?}");
+}
+
+#[test]
+fn probe_over_quic_reports_its_transport() {
+    let lab = Lab::new("qprobe");
+    let runtime = runtime();
+    let ([a, b], [link, _], _tasks) = connected(&lab, &runtime);
+    assert!(a.end.engine.probe(1, &Egress::Quic(link.clone()), b"by quic", 800));
+    let from =
+        wait_for(
+            &b.end,
+            |event| {
+                if let Event::Probe { from, len, .. } = event { Some((from, len)) } else { None }
+            },
+        );
+    assert_eq!(from, (RecordSource::Quic(name(Side::A)), 800));
+    assert!(!a.end.engine.probe(1, &Egress::Quic(link), b"too long", 3000));
+}
+
+#[test]
+fn lower_mtu_of_a_quic_connection_is_respected_and_reported() {
+    let lab = Lab::new("qmtu");
+    let runtime = runtime();
+    let ([a, b], links, _tasks) = connected(&lab, &runtime);
+    for (end, side, link) in [(&a, Side::A, &links[0]), (&b, Side::B, &links[1])] {
+        end.send_by(side, Egress::Quic(link.clone()));
+    }
+    eventually("the path MTU is found", || links.iter().all(has_large_mtu));
+    lab.run(Side::A, "ip link set veth0 mtu 1340");
+    lab.run(Side::B, "ip link set veth0 mtu 1340");
+    // Only lost packets show that the path MTU has decreased.
+    let from = udp(&lab, Side::A);
+    let deadline = Instant::now() + Duration::from_secs(20);
+    while links[0].max_datagram() > 1340 {
+        assert!(Instant::now() < deadline, "{:?}", links[0].stats());
+        from.send_to(&[0; 1350], (inner(Side::B), 7000)).unwrap();
+        std::thread::yield_now();
+    }
+    bulk(&lab, 2 << 20);
+    let reported: Vec<_> = a
+        .end
+        .events
+        .try_iter()
+        .filter_map(|event| {
+            if let Event::QuicMaxDatagram { max_datagram, .. } = event { Some(max_datagram) } else { None }
+        })
+        .collect();
+    assert!(
+        reported.iter().any(|&largest| largest > 1400) && reported.last().is_some_and(|&last| last < 1340),
+        "{reported:?}"
+    );
+}
+
+#[test]
+fn end_of_a_quic_connection_is_reported() {
+    let lab = Lab::new("qlost");
+    let runtime = runtime();
+    let ([_a, b], [link, _], _tasks) = connected(&lab, &runtime);
+    link.close("a test is over");
+    let reason = wait_for(&b.end, |event| {
+        if let Event::QuicLost { link, reason } = event { Some((link.peer(), reason)) } else { None }
+    });
+    assert_eq!(reason.0, name(Side::A));
+    assert!(reason.1.contains("a test is over"), "{}", reason.1);
+}

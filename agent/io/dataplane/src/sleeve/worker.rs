@@ -1,0 +1,125 @@
+//! Runs the packet thread of a queue: serves both directions in turn, and decides when to sleep.
+
+use std::io;
+use std::os::fd::AsFd;
+use std::sync::atomic::Ordering;
+use std::time::{Duration, Instant};
+
+use rustix::event::{PollFd, PollFlags};
+use rustix::io::Errno;
+use weave_kernel::sys;
+
+use super::inbound::Inbound;
+use super::outbound::{Outbound, READS_PER_TURN};
+use super::shared::{Event, Worker};
+
+/// A sleep shorter than this costs more than it saves. It is about the time to fall asleep and wake up.
+const SHORT_SLEEP: Duration = Duration::from_micros(100);
+
+/// Number of short sleeps in a row, all ended by the same direction, that indicate one-way traffic.
+const FLOOD_SLEEPS: u32 = 16;
+
+/// How long the thread sleeps to collect packets of one-way traffic. At 100,000 packets per second, that saves five of
+/// six wake-ups. Other traffic is not delayed.
+const GATHER_DELAY: Duration = Duration::from_micros(60);
+
+/// The time slice that the thread requests from the scheduler, the shortest that the kernel grants. With a short slice,
+/// a thread that was woken by a packet preempts other threads, instead of waiting some milliseconds
+/// (docs/adr/0019).
+const SCHED_SLICE: Duration = Duration::from_micros(100);
+
+/// Which files may have packets.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+struct Ready {
+    tun: bool,
+    socket: bool,
+}
+
+impl Ready {
+    const UNKNOWN: Self = Self { tun: true, socket: true };
+
+    /// Returns how many packets to read from the device, after `given` packets were written to it. If the device was
+    /// empty, the pods normally answer each packet with at most one (TCP acknowledgements). So no further read is
+    /// needed to see that it is empty again. A thread that does not sleep reads at least once, to find other packets.
+    const fn reads(self, given: usize, sleepless: bool) -> usize {
+        match (self.tun, given) {
+            (true, _) => READS_PER_TURN,
+            (false, 0) if sleepless => 1,
+            (false, given) => given,
+        }
+    }
+}
+
+/// Serves the queue until the engine stops or the device is removed.
+pub(super) fn run(worker: &Worker) {
+    // Without this, the kernel may double a sleep of GATHER_DELAY. If it fails, sleeps are only less precise.
+    let _: Result<(), Errno> = rustix::thread::set_current_timer_slack(std::num::NonZeroU64::new(1_000));
+    // Older kernels do not support this, and a container may forbid it. Packets then wait longer on a busy machine.
+    let _: io::Result<()> = sys::set_sched_slice(SCHED_SLICE);
+    let (mut outbound, mut inbound) = (Outbound::new(worker.clone()), Inbound::new(worker.clone()));
+    let mut ready = Ready::UNKNOWN;
+    let mut detector = FloodDetector::default();
+    while !worker.shared.stopping.load(Ordering::Relaxed) {
+        #[cfg(test)]
+        worker.shared.allocated.store(super::tests::allocations::of_this_thread(), Ordering::Relaxed);
+        // Receive first: pods have often answered these packets by the time the device is read.
+        let more_to_receive = ready.socket && !inbound.turn();
+        let limit = ready.reads(inbound.take_delivered(), more_to_receive);
+        let more_to_read = !outbound.turn(limit) && (ready.tun || more_to_receive);
+        if more_to_receive || more_to_read {
+            // If the device has more packets, check the socket again before sleeping, too.
+            ready = Ready { tun: more_to_read, socket: true };
+            continue;
+        }
+        let sleep_start = Instant::now();
+        let Some(woken) = sleep(worker) else { return worker.shared.emit(Event::DeviceLost) };
+        ready = woken;
+        if detector.is_flood(sleep_start.elapsed(), ready) {
+            std::thread::sleep(GATHER_DELAY);
+        }
+    }
+}
+
+/// Sleeps until there are packets or the engine stops. Returns `None` if the device was removed. Every further wait for
+/// it would return at once.
+fn sleep(worker: &Worker) -> Option<Ready> {
+    let mut files = [
+        PollFd::from_borrowed_fd(worker.tun.as_fd(), PollFlags::IN),
+        PollFd::from_borrowed_fd(worker.socket.as_fd(), PollFlags::IN),
+        PollFd::from_borrowed_fd(worker.shared.wake.as_fd(), PollFlags::IN),
+    ];
+    match rustix::event::poll(&mut files, None) {
+        Ok(_) | Err(Errno::INTR) => {}
+        Err(error) => tracing::error!(%error, "waiting for packets failed"),
+    }
+    let [tun, socket, _] = files.map(|file| file.revents());
+    (!tun.contains(PollFlags::ERR)).then_some(Ready { tun: !tun.is_empty(), socket: !socket.is_empty() })
+}
+
+/// Detects one-way traffic.
+///
+/// If the thread is faster than a sender of single datagrams, each datagram wakes it, and also the thread of the other
+/// peer. Collecting some datagrams before they are sent saves these wake-ups. Traffic with packets in both directions,
+/// such as ping, requests or TCP, is never delayed.
+#[derive(Debug, Default)]
+struct FloodDetector {
+    direction: Option<Ready>,
+    streak: u32,
+}
+
+impl FloodDetector {
+    /// Returns true if the thread should collect packets, after a sleep of `slept` that ended with `ready`.
+    fn is_flood(&mut self, slept: Duration, ready: Ready) -> bool {
+        let one_way = ready.tun != ready.socket;
+        if slept < SHORT_SLEEP && one_way && self.direction == Some(ready) {
+            self.streak = self.streak.saturating_add(1);
+        } else {
+            self.streak = 0;
+        }
+        self.direction = Some(ready);
+        self.streak >= FLOOD_SLEEPS
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,87 @@
+//! Names and numbers of the agent's kernel objects.
+
+use std::fmt;
+
+/// The bridge. Pods are its ports, and it has the node's own overlay address.
+pub const BRIDGE: &str = "weave";
+/// The VXLAN device towards peers with an IPv4 underlay address.
+pub const VXLAN: &str = "weave-vx";
+/// The VXLAN device towards peers with an IPv6 underlay address. The socket of a VXLAN device has one address family,
+/// so IPv6 needs a second device. It exists only if a peer needs it.
+pub const VXLAN6: &str = "weave-vx6";
+/// The TUN device of the encrypted methods. [`weave_dataplane`] creates it, and this module configures it.
+pub const TUN: &str = "weave-tun";
+/// The prefix of the names of pods' host interfaces.
+pub const PORT_PREFIX: &str = "vethwe";
+/// Most ports of a Linux bridge (`BR_MAX_PORTS`, without the reserved number 0).
+pub const MAX_PORTS: usize = 1023;
+/// Why a bridge with [`MAX_PORTS`] refuses a pod, and what helps.
+pub const BRIDGE_FULL: &str =
+    "the bridge weave has 1023 ports, the most that Linux allows: start further pods on other nodes";
+
+/// The MAC address of a new bridge, which is the pods' gateway. It is the same on every node. So pods still reach their
+/// gateway when the agent's state was deleted and the agent starts as a new peer. No two bridges share an Ethernet
+/// segment. A bridge that has pods keeps its address (see [`weave_node::net::own::bridge_mac`]).
+pub const BRIDGE_MAC: Mac = Mac(*b"\x02weave");
+
+/// The device group of the bridge. Firewall rules match a packet's device by its group, because comparing a number
+/// costs less than comparing a name. It is a multiple of four, so that one mask matches it and the following groups.
+pub const BRIDGE_GROUP: u32 = 6784;
+/// The device group of the VXLAN devices.
+pub const TUNNEL_GROUP: u32 = BRIDGE_GROUP + 1;
+/// The device group of the pods' ports.
+pub const PORT_GROUP: u32 = BRIDGE_GROUP + 2;
+
+/// The VXLAN network identifier. Any value would do, because no other program uses the port.
+pub const VXLAN_ID: u32 = 6784;
+
+/// The TOS of a VXLAN device that copies the inner packet's DSCP to the outer header.
+pub const TOS_INHERIT: u8 = 1;
+/// The routing protocol number of the agent's routes: 87, an ASCII `W`. The kernel, iproute2's `rt_protos` and common
+/// routing daemons do not use it.
+pub const ROUTE_PROTOCOL: u8 = 87;
+/// The metric of the `unreachable` route for the universe. It is higher than any that routing daemons use, but leaves
+/// room for a route of the operator with a still higher one.
+pub const UNREACHABLE_METRIC: u32 = 4_278_198_272;
+
+/// Bytes that VXLAN adds to a packet on an IPv4 underlay: IPv4 20, UDP 8, VXLAN 8, inner Ethernet 14.
+pub const VXLAN_OVERHEAD: u32 = 50;
+/// Bytes that VXLAN adds to a packet on an IPv6 underlay.
+pub const VXLAN_OVERHEAD6: u32 = 70;
+
+/// The EtherType of frames that probe a VXLAN path: "Local Experimental EtherType 1" of IEEE 802.
+pub const PROBE_ETHERTYPE: u16 = 0x88b5;
+
+/// Returns the MAC address to which probes for a peer are sent: the peer's own without the bit "locally administered".
+/// All peers' names have this bit, so no peer has this address. Probes thus use a separate forwarding entry, and the
+/// kernel's time of last use of the other entry shows only pods' packets.
+#[must_use]
+pub const fn probe_mac(peer: weave_proto::PeerName) -> Mac {
+    let mut mac = peer.mac();
+    mac[0] ^= 0x02;
+    Mac(mac)
+}
+
+/// A MAC address.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct Mac(pub [u8; 6]);
+
+impl Mac {
+    /// Returns whether one interface can have this address.
+    pub fn is_unicast(self) -> bool {
+        self.0[0] & 1 == 0 && self.0 != [0; 6]
+    }
+}
+
+impl fmt::Display for Mac {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let [a, b, c, d, e, g] = self.0;
+        write!(f, "{a:02x}:{b:02x}:{c:02x}:{d:02x}:{e:02x}:{g:02x}")
+    }
+}
+
+impl fmt::Debug for Mac {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        fmt::Display::fmt(self, f)
+    }
+}

@@ -1,0 +1,351 @@
+//! A netlink socket: sends requests to the kernel and returns its replies.
+//!
+//! The kernel processes a request within `send`: when `send` returns, the replies are queued on the socket. So several
+//! requests can share one `send`, and a read waits only if there is a bug. A receive timeout turns that into an error.
+//!
+//! This file knows what all netlink families have in common: the message header and the kernel's error message. For
+//! requests about links, addresses, routes and neighbours see [`route`].
+
+use std::io;
+use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use netlink_packet_core::{
+    NLM_F_ACK_TLVS, NLM_F_CAPPED, NLM_F_DUMP_INTR, NLM_F_MULTIPART, NLMSG_DONE, NLMSG_ERROR, NLMSG_NOOP,
+};
+use netlink_sys::{Socket, SocketAddr};
+use rustix::io::Errno;
+use rustix::net::{RecvFlags, SendFlags, sockopt};
+pub use weave_nftables::attributes;
+use weave_nftables::describe;
+
+pub mod route;
+
+/// Length of a message's header.
+pub(crate) const HEADER: usize = 16;
+/// Length of the header that netfilter and generic netlink put before the attributes.
+pub(crate) const FAMILY_HEADER: usize = 4;
+/// Larger than any datagram of the kernel: it divides lists into datagrams of at most 32 KiB.
+const RECEIVE_BUFFER: usize = 64 * 1024;
+/// Requests per `send`. Each causes a reply of about 1 KiB, and all must fit into the socket's receive buffer (208 KiB
+/// by default).
+const REQUESTS_PER_SEND: usize = 48;
+/// Longest datagram that fits into the default send buffer. That has 208 KiB, of which the kernel needs a part.
+const SEND_BUFFER: usize = 128 * 1024;
+/// The kernel replies before `send` returns. So a reply that takes this long will never arrive.
+const REPLY_TIMEOUT: Duration = Duration::from_secs(10);
+/// The attribute with the text of an error (`NLMSGERR_ATTR_MSG`).
+const ERROR_TEXT: u16 = 1;
+/// How often a list is requested if it keeps changing while it is read.
+const DUMP_ATTEMPTS: usize = 8;
+
+/// One message of a reply, without its header.
+#[derive(Debug)]
+pub struct Reply {
+    /// The message's type.
+    pub kind: u16,
+    payload: Vec<u8>,
+}
+
+impl Reply {
+    /// Returns the attributes of a message of netfilter or of generic netlink.
+    pub fn attributes(&self) -> &[u8] {
+        self.payload.get(FAMILY_HEADER..).unwrap_or_default()
+    }
+}
+
+/// A socket of one netlink family. It belongs to the network namespace in which it was opened.
+#[derive(Debug)]
+pub struct Netlink {
+    socket: OwnedFd,
+    /// Locked from a request to its last reply, so that threads cannot read each other's replies.
+    exchange: Mutex<Exchange>,
+}
+
+/// The sequence number of the last request, and the buffer for replies.
+#[derive(Debug)]
+struct Exchange {
+    sequence: u32,
+    buffer: Vec<u8>,
+}
+
+impl Netlink {
+    /// Opens a socket of `protocol` (`netlink_sys::protocols`) in the network namespace of the calling thread.
+    pub fn open(protocol: isize) -> io::Result<Self> {
+        let mut socket = Socket::new(protocol)?;
+        socket.bind_auto()?;
+        socket.connect(&SocketAddr::new(0, 0))?;
+        // Newer kernels have error texts and filters in dumps. Without them errors lack a text, and dumps are longer.
+        let _unsupported = socket.set_ext_ack(true);
+        let _unsupported = socket.set_cap_ack(true);
+        let _unsupported = socket.set_netlink_get_strict_chk(true);
+        Self::from_fd(socket.as_fd().try_clone_to_owned()?)
+    }
+
+    /// Uses a socket that is open and bound.
+    fn from_fd(socket: OwnedFd) -> io::Result<Self> {
+        sockopt::set_socket_timeout(&socket, sockopt::Timeout::Recv, Some(REPLY_TIMEOUT))?;
+        let exchange = Exchange { sequence: 0, buffer: vec![0; RECEIVE_BUFFER] };
+        Ok(Self { socket, exchange: Mutex::new(exchange) })
+    }
+
+    /// Returns the socket's port number. The kernel names the sender of a change by it.
+    pub fn port(&self) -> io::Result<u32> {
+        let address = rustix::net::getsockname(&self.socket)?;
+        Ok(rustix::net::netlink::SocketAddrNetlink::try_from(address)?.pid())
+    }
+
+    /// Sends requests and returns the result of each, in order. Each request is a whole message that asks for an
+    /// acknowledgement. This function fills in the sequence numbers. A failed request does not stop the later ones.
+    pub fn requests(&self, messages: &[Vec<u8>]) -> io::Result<Vec<io::Result<()>>> {
+        let mut exchange = self.exchange();
+        let mut results = Vec::with_capacity(messages.len());
+        for chunk in messages.chunks(REQUESTS_PER_SEND) {
+            let first = exchange.sequence.wrapping_add(1);
+            self.send(&exchange.datagram(chunk))?;
+            let mut replies: Vec<Option<io::Result<()>>> = chunk.iter().map(|_| None).collect();
+            while replies.iter().any(Option::is_none) {
+                self.receive(&mut exchange, |header, payload| {
+                    let index = header.sequence.wrapping_sub(first) as usize;
+                    if let (Some(slot), NLMSG_ERROR) = (replies.get_mut(index), header.kind) {
+                        *slot = Some(acknowledgement(header.flags, payload));
+                    }
+                })?;
+            }
+            results.extend(replies.into_iter().flatten());
+        }
+        Ok(results)
+    }
+
+    /// Sends messages that form one transaction, as one datagram. Only one of them asks for an acknowledgement, so the
+    /// first reply is the result of all. An error names the object of the message that failed.
+    pub fn transaction(&self, messages: &[Vec<u8>]) -> io::Result<()> {
+        let mut exchange = self.exchange();
+        let first = exchange.sequence.wrapping_add(1);
+        let datagram = exchange.datagram(messages);
+        if datagram.len() > SEND_BUFFER {
+            // Needs CAP_NET_ADMIN, as do changes of the tables. Without it, `send` reports that the message is too
+            // long.
+            let _not_permitted = sockopt::set_socket_send_buffer_size_force(&self.socket, datagram.len() * 2);
+        }
+        self.send(&datagram)?;
+        let mut result = None;
+        while result.is_none() {
+            let received = self.receive(&mut exchange, |header, payload| {
+                let index = header.sequence.wrapping_sub(first) as usize;
+                if let (None, NLMSG_ERROR, Some(message)) = (&result, header.kind, messages.get(index)) {
+                    let reply = acknowledgement(header.flags, payload);
+                    result =
+                        Some(reply.map_err(|error| with_text(error, Some(describe(message).to_string()))));
+                }
+            });
+            // Each failed message has a reply. If they overflow the socket, the first ones are still queued.
+            received
+                .or_else(|error| if errno(&error) == Some(Errno::NOBUFS) { Ok(()) } else { Err(error) })?;
+        }
+        // After an overflow, the kernel drops all replies until the queue is empty.
+        while rustix::net::recv(&self.socket, &mut exchange.buffer[..], RecvFlags::DONTWAIT).is_ok() {}
+        result.unwrap_or(Ok(()))
+    }
+
+    /// Requests a list. `message` is a whole request with the dump flag.
+    pub fn dump(&self, message: &[u8]) -> io::Result<Vec<Reply>> {
+        for _ in 0..DUMP_ATTEMPTS {
+            if let Some(replies) = self.request(message)? {
+                return Ok(replies);
+            }
+        }
+        Err(io::Error::new(io::ErrorKind::Interrupted, "the list kept changing while it was read"))
+    }
+
+    /// Requests one object.
+    pub fn get(&self, message: &[u8]) -> io::Result<Reply> {
+        let mut found = self.request(message)?.unwrap_or_default();
+        found.pop().ok_or_else(|| io::Error::new(io::ErrorKind::NotFound, "the kernel's reply is empty"))
+    }
+
+    /// Sends a request and returns the messages of the reply. `None` if a change interrupted the list.
+    fn request(&self, message: &[u8]) -> io::Result<Option<Vec<Reply>>> {
+        let mut replies = Vec::new();
+        let is_complete = self.for_each_reply(message, |kind, payload| {
+            replies.push(Reply { kind, payload: payload.to_vec() });
+        })?;
+        Ok(is_complete.then_some(replies))
+    }
+
+    /// Sends a request and calls `on_reply` with the type and payload of each message of the reply. So a long list needs
+    /// little memory. Returns whether the list is complete, because a change can interrupt it.
+    pub(crate) fn for_each_reply(
+        &self,
+        message: &[u8],
+        mut on_reply: impl FnMut(u16, &[u8]),
+    ) -> io::Result<bool> {
+        let mut exchange = self.exchange();
+        self.send(&exchange.datagram(&[message]))?;
+        let sequence = exchange.sequence;
+        let mut interrupted = false;
+        let mut end: Option<io::Result<()>> = None;
+        while end.is_none() {
+            self.receive(&mut exchange, |header, payload| {
+                if header.sequence != sequence || end.is_some() {
+                    return;
+                }
+                interrupted |= header.flags & NLM_F_DUMP_INTR != 0;
+                match header.kind {
+                    NLMSG_NOOP => {}
+                    NLMSG_DONE => end = Some(status(payload)),
+                    NLMSG_ERROR => end = Some(acknowledgement(header.flags, payload)),
+                    kind => {
+                        on_reply(kind, payload);
+                        if header.flags & NLM_F_MULTIPART == 0 {
+                            end = Some(Ok(()));
+                        }
+                    }
+                }
+            })?;
+        }
+        end.unwrap_or(Ok(()))?;
+        Ok(!interrupted)
+    }
+
+    fn exchange(&self) -> MutexGuard<'_, Exchange> {
+        self.exchange.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn send(&self, datagram: &[u8]) -> io::Result<()> {
+        rustix::net::send(&self.socket, datagram, SendFlags::empty())?;
+        Ok(())
+    }
+
+    /// Reads one datagram and calls `on_message` with each of its messages.
+    fn receive(&self, exchange: &mut Exchange, mut on_message: impl FnMut(Header, &[u8])) -> io::Result<()> {
+        let buffer = &mut exchange.buffer;
+        let (length, _) = rustix::io::retry_on_intr(|| {
+            rustix::net::recv(&self.socket, &mut buffer[..], RecvFlags::empty())
+        })?;
+        split(&buffer[..length], &mut on_message);
+        Ok(())
+    }
+}
+
+impl Exchange {
+    /// Joins messages into one datagram, and numbers them.
+    fn datagram(&mut self, messages: &[impl AsRef<[u8]>]) -> Vec<u8> {
+        let mut datagram = Vec::new();
+        for message in messages {
+            self.sequence = self.sequence.wrapping_add(1);
+            let start = datagram.len();
+            datagram.extend_from_slice(message.as_ref());
+            datagram[start + 8..start + 12].copy_from_slice(&self.sequence.to_ne_bytes());
+            datagram.resize(datagram.len().next_multiple_of(4), 0);
+        }
+        datagram
+    }
+}
+
+impl AsFd for Netlink {
+    fn as_fd(&self) -> BorrowedFd<'_> {
+        self.socket.as_fd()
+    }
+}
+
+/// A message's header, without its length.
+#[derive(Debug, Clone, Copy)]
+pub struct Header {
+    /// Its type.
+    pub kind: u16,
+    /// Its `NLM_F_…` flags.
+    pub flags: u16,
+    /// The number of the request.
+    pub sequence: u32,
+    /// The port number of the socket whose request caused this message.
+    pub sender: u32,
+}
+
+/// Calls `on_message` with each whole message of a datagram. Ignores the rest after a malformed one.
+pub fn split(mut datagram: &[u8], on_message: &mut impl FnMut(Header, &[u8])) {
+    while let (Some(length), Some(kind), Some(flags), Some(sequence), Some(sender)) = (
+        read_u32(datagram, 0),
+        read_u16(datagram, 4),
+        read_u16(datagram, 6),
+        read_u32(datagram, 8),
+        read_u32(datagram, 12),
+    ) {
+        let Some(payload) = datagram.get(HEADER..length as usize) else { return };
+        on_message(Header { kind, flags, sequence, sender }, payload);
+        datagram = datagram.get((length as usize).next_multiple_of(4)..).unwrap_or_default();
+    }
+}
+
+/// Reads a 32-bit number in host byte order.
+pub fn read_u32(bytes: &[u8], at: usize) -> Option<u32> {
+    bytes.get(at..at + 4)?.try_into().ok().map(u32::from_ne_bytes)
+}
+
+fn read_u16(bytes: &[u8], at: usize) -> Option<u16> {
+    bytes.get(at..at + 2)?.try_into().ok().map(u16::from_ne_bytes)
+}
+
+/// Reads the error number at the start of an error message, or at the end of a list.
+fn status(payload: &[u8]) -> io::Result<()> {
+    match read_u32(payload, 0).map_or(0, u32::cast_signed) {
+        code if code < 0 => Err(io::Error::from_raw_os_error(-code)),
+        _ => Ok(()),
+    }
+}
+
+/// Reads an error message: an error number, the header or all of the request, and attributes with a text.
+fn acknowledgement(flags: u16, payload: &[u8]) -> io::Result<()> {
+    let error = match status(payload) {
+        Ok(()) => return Ok(()),
+        Err(error) => error,
+    };
+    let request = if flags & NLM_F_CAPPED != 0 { HEADER } else { read_u32(payload, 4).unwrap_or(0) as usize };
+    let mut text = None;
+    if flags & NLM_F_ACK_TLVS != 0 {
+        attributes(payload.get(4 + request.next_multiple_of(4)..).unwrap_or_default(), |kind, value| {
+            if kind == ERROR_TEXT {
+                text = std::str::from_utf8(value).ok().map(|text| text.trim_end_matches('\0').to_owned());
+            }
+        });
+    }
+    Err(with_text(error, text))
+}
+
+fn with_text(error: io::Error, text: Option<String>) -> io::Error {
+    match text {
+        Some(text) => io::Error::new(error.kind(), ExplainedError { text, error }),
+        None => error,
+    }
+}
+
+/// An error number with the kernel's explanation, or with the object that was refused.
+#[derive(Debug)]
+struct ExplainedError {
+    text: String,
+    error: io::Error,
+}
+
+impl std::fmt::Display for ExplainedError {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "{} ({})", self.error, self.text)
+    }
+}
+
+impl std::error::Error for ExplainedError {
+    fn source(&self) -> Option<&(dyn std::error::Error + 'static)> {
+        Some(&self.error)
+    }
+}
+
+/// Returns the error number of an error of this module.
+pub fn errno(error: &io::Error) -> Option<Errno> {
+    match error.get_ref() {
+        Some(inner) => errno(&inner.downcast_ref::<ExplainedError>()?.error),
+        None => error.raw_os_error().map(Errno::from_raw_os_error),
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,117 @@
+//! Requests about links, addresses, routes and neighbours (rtnetlink(7)), as types instead of bytes.
+
+use std::io;
+use std::os::fd::OwnedFd;
+
+use netlink_packet_core::{
+    NLM_F_ACK, NLM_F_CREATE, NLM_F_DUMP, NLM_F_EXCL, NLM_F_REQUEST, NetlinkMessage, NetlinkPayload,
+};
+use netlink_packet_route::RouteNetlinkMessage;
+use netlink_packet_route::link::{LinkAttribute, LinkExtentMask, LinkMessage};
+use netlink_sys::protocols::NETLINK_ROUTE;
+use rustix::io::Errno;
+use rustix::net::AddressFamily;
+use rustix::net::sockopt::{socket_domain, socket_protocol};
+
+use super::{HEADER, Netlink, Reply, errno};
+use crate::KernelError;
+
+/// A change of one kernel object. Errors name it by the text `step`.
+#[derive(Debug)]
+pub struct ChangeRequest {
+    step: String,
+    message: Vec<u8>,
+}
+
+impl ChangeRequest {
+    /// Creates an object. The kernel refuses it if the object exists.
+    pub fn create(step: impl Into<String>, message: RouteNetlinkMessage) -> Self {
+        Self { step: step.into(), message: encode(message, NLM_F_ACK | NLM_F_CREATE | NLM_F_EXCL) }
+    }
+
+    /// Changes or removes an object that exists.
+    pub fn modify(step: impl Into<String>, message: RouteNetlinkMessage) -> Self {
+        Self { step: step.into(), message: encode(message, NLM_F_ACK) }
+    }
+}
+
+impl Netlink {
+    /// Opens a route netlink socket in the network namespace of the calling thread.
+    pub fn open_route() -> Result<Self, KernelError> {
+        Self::open(NETLINK_ROUTE).map_err(|error| KernelError::Socket { what: "route netlink", error })
+    }
+
+    /// Uses a route netlink socket that another process opened, and thus that process's network namespace.
+    pub fn from_passed(socket: OwnedFd) -> io::Result<Self> {
+        // NETLINK_ROUTE is protocol 0, which rustix shows as `None`.
+        if socket_domain(&socket)? != AddressFamily::NETLINK || socket_protocol(&socket)?.is_some() {
+            return Err(io::Error::new(io::ErrorKind::InvalidInput, "not a route netlink socket"));
+        }
+        Self::from_fd(socket)
+    }
+
+    /// Applies changes in order, and returns the first error. The kernel applies the later changes nevertheless.
+    pub fn apply(&self, changes: Vec<ChangeRequest>) -> Result<(), KernelError> {
+        let (steps, messages): (Vec<_>, Vec<_>) =
+            changes.into_iter().map(|change| (change.step, change.message)).unzip();
+        let failed = |step: &String| {
+            let step = step.clone();
+            move |error| KernelError::Step { step, error }
+        };
+        let Some(first) = steps.first() else { return Ok(()) };
+        let results = self.requests(&messages).map_err(failed(first))?;
+        steps.iter().zip(results).try_for_each(|(step, result)| result.map_err(failed(step)))
+    }
+
+    /// Returns the objects of a list. Leaves out messages that this program cannot decode: they describe unusual
+    /// objects of other programs.
+    pub fn list_objects(
+        &self,
+        what: &'static str,
+        request: RouteNetlinkMessage,
+    ) -> Result<Vec<RouteNetlinkMessage>, KernelError> {
+        let replies =
+            self.dump(&encode(request, NLM_F_DUMP)).map_err(|error| KernelError::Observe { what, error })?;
+        Ok(replies.iter().filter_map(decode).collect())
+    }
+
+    /// Returns the one object that `request` asks for.
+    pub fn find(&self, request: RouteNetlinkMessage) -> io::Result<RouteNetlinkMessage> {
+        decode(&self.get(&encode(request, 0))?).ok_or_else(|| io::ErrorKind::InvalidData.into())
+    }
+
+    /// Returns the link with this name. `None` if there is none.
+    pub fn link(&self, name: &str) -> Result<Option<LinkMessage>, KernelError> {
+        let mut request = LinkMessage::default();
+        request.attributes.push(LinkAttribute::IfName(name.to_owned()));
+        request.attributes.push(LinkAttribute::ExtMask(vec![LinkExtentMask::SkipStats]));
+        match self.find(RouteNetlinkMessage::GetLink(request)) {
+            Ok(RouteNetlinkMessage::NewLink(link)) => Ok(Some(link)),
+            Ok(_) => Ok(None),
+            Err(error) if errno(&error) == Some(Errno::NODEV) => Ok(None),
+            Err(error) => Err(KernelError::Step { step: format!("look up the link {name}"), error }),
+        }
+    }
+}
+
+/// Encodes a request with `flags`.
+pub fn encode(message: RouteNetlinkMessage, flags: u16) -> Vec<u8> {
+    let mut message = NetlinkMessage::from(message);
+    message.header.flags = NLM_F_REQUEST | flags;
+    message.finalize();
+    let mut bytes = vec![0; message.buffer_len()];
+    message.serialize(&mut bytes);
+    bytes
+}
+
+fn decode(reply: &Reply) -> Option<RouteNetlinkMessage> {
+    let mut bytes = vec![0; HEADER];
+    let length = u32::try_from(HEADER + reply.payload.len()).ok()?;
+    bytes[..4].copy_from_slice(&length.to_ne_bytes());
+    bytes[4..6].copy_from_slice(&reply.kind.to_ne_bytes());
+    bytes.extend_from_slice(&reply.payload);
+    let NetlinkPayload::InnerMessage(message) = NetlinkMessage::deserialize(&bytes).ok()?.payload else {
+        return None;
+    };
+    Some(message)
+}

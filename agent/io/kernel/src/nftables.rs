@@ -1,0 +1,88 @@
+//! Reads nftables objects from the kernel.
+
+use std::collections::BTreeSet;
+use std::io;
+
+use netlink_packet_core::{NLM_F_DUMP, NLM_F_REQUEST};
+use rustix::io::Errno;
+use weave_nftables::{Count, Element, Family, Message, Object, SetId, kind};
+
+use crate::{KernelError, Netlink, Reply, attributes, errno};
+
+/// Added to the type of the message that creates an object, this is the type of the request for such objects.
+const GET: u16 = 1;
+const GETGEN: u16 = kind::SUBSYSTEM | 16;
+/// `NFTA_OBJ_DATA`: the values of a counter.
+pub const COUNTER_DATA: u16 = 4;
+
+/// Returns the number of the last nftables transaction in this network namespace.
+pub fn generation(netfilter: &Netlink) -> Result<u32, KernelError> {
+    let observe = |error| KernelError::Observe { what: "the nftables generation", error };
+    let reply = netfilter.get(&Message::new(GETGEN, NLM_F_REQUEST, 0).finish()).map_err(observe)?;
+    let mut generation = None;
+    attributes(reply.attributes(), |kind, value| {
+        if kind == 1 {
+            generation = value.try_into().ok().map(u32::from_be_bytes);
+        }
+    });
+    generation.ok_or_else(|| observe(io::ErrorKind::InvalidData.into()))
+}
+
+/// Returns the number of packets of a counter in an inet table. 0 if it does not exist.
+pub fn count_of(netfilter: &Netlink, table: &str, counter: &str) -> Result<u64, KernelError> {
+    let mut message = Message::new(kind::COUNTER + GET, NLM_F_REQUEST, Family::Inet.number());
+    message.text(1, table);
+    message.text(2, counter);
+    // The object's type.
+    message.bytes(3, &1_u32.to_be_bytes());
+    let reply = match netfilter.get(&message.finish()) {
+        Ok(reply) => reply,
+        Err(error) if errno(&error) == Some(Errno::NOENT) => return Ok(0),
+        Err(error) => return Err(KernelError::Observe { what: "an nftables counter", error }),
+    };
+    let mut packets = 0;
+    attributes(reply.attributes(), |kind, value| {
+        if kind == COUNTER_DATA {
+            packets = Count::decode(value).packets;
+        }
+    });
+    Ok(packets)
+}
+
+/// Reads the elements of a set. Empty if the set does not exist.
+pub fn elements(netfilter: &Netlink, id: SetId<'_>) -> Result<BTreeSet<Element>, KernelError> {
+    let mut elements = BTreeSet::new();
+    for reply in dump(netfilter, kind::ELEMENTS, id.family, &[id.table, id.set])? {
+        Element::decode_all(reply.attributes(), |element| {
+            elements.insert(element);
+        });
+    }
+    Ok(elements)
+}
+
+/// Lists the objects of one kind. `within` is empty for all of the family, or names a table, or a table and the chain of
+/// rules. The result is empty if that does not exist.
+pub fn list(
+    netfilter: &Netlink,
+    kind: u16,
+    family: Family,
+    within: &[&str],
+) -> Result<Vec<Object>, KernelError> {
+    let replies = dump(netfilter, kind, family, within)?.into_iter().filter(|reply| reply.kind == kind);
+    let objects = replies.map(|reply| Object {
+        family: family.number(),
+        kind,
+        attributes: reply.attributes().to_vec(),
+    });
+    // The kernel filters only some lists.
+    Ok(objects.filter(|object| (1..).zip(within).all(|(at, name)| object.text(at) == *name)).collect())
+}
+
+fn dump(netfilter: &Netlink, kind: u16, family: Family, within: &[&str]) -> Result<Vec<Reply>, KernelError> {
+    let mut message = Message::new(kind + GET, NLM_F_REQUEST | NLM_F_DUMP, family.number());
+    (1..).zip(within).for_each(|(at, name)| message.text(at, name));
+    match netfilter.dump(&message.finish()) {
+        Err(error) if errno(&error) == Some(Errno::NOENT) => Ok(Vec::new()),
+        other => other.map_err(|error| KernelError::Observe { what: "nftables objects", error }),
+    }
+}

@@ -1,0 +1,182 @@
+//! Wraps system calls that no other crate wraps: the ioctls of `/dev/net/tun`, socket options, UDP with GSO and GRO
+//! ([`udp`]), the BPF program that distributes datagrams over sockets, and packet sockets.
+//!
+//! All functions are safe to call with any argument. Pointers that the kernel receives are valid during the call. Of a
+//! buffer that the kernel has filled, only the reported length is read.
+
+#![expect(unsafe_code, reason = "ioctls, control messages and one socket filter have no safe wrapper")]
+
+use std::io;
+use std::mem::{size_of, zeroed};
+use std::os::fd::{AsRawFd, BorrowedFd, FromRawFd, OwnedFd};
+use std::time::Duration;
+
+use rustix::net::{AddressFamily, SocketFlags, SocketType};
+use socket2::{SockFilter, SockRef};
+use tokio::io::Interest;
+use tokio::io::unix::AsyncFd;
+
+pub mod udp;
+
+fn checked(result: libc::c_int) -> io::Result<()> {
+    if result < 0 { Err(io::Error::last_os_error()) } else { Ok(()) }
+}
+
+/// Sets an integer socket option.
+pub fn set_option(fd: BorrowedFd<'_>, level: i32, name: i32, value: i32) -> io::Result<()> {
+    let len = size_of::<libc::c_int>() as libc::socklen_t;
+    // SAFETY: the kernel reads `len` bytes of `value`, which lives until the call returns.
+    checked(unsafe { libc::setsockopt(fd.as_raw_fd(), level, name, (&raw const value).cast(), len) })
+}
+
+/// Reads a socket option into `value`.
+pub fn get_option(fd: BorrowedFd<'_>, level: i32, name: i32, value: &mut [u8]) -> io::Result<()> {
+    let mut len = libc::socklen_t::try_from(value.len()).map_err(|_| io::ErrorKind::InvalidInput)?;
+    // SAFETY: the kernel writes at most `len` bytes to `value`, which is borrowed until the call returns.
+    checked(unsafe { libc::getsockopt(fd.as_raw_fd(), level, name, value.as_mut_ptr().cast(), &raw mut len) })
+}
+
+/// Distributes received datagrams over a group of sockets, by one byte of the payload: `payload[offset] % sockets`.
+pub fn steer_by_byte(fd: BorrowedFd<'_>, offset: u32, sockets: u32) -> io::Result<()> {
+    let instruction = |code: u32, k| libc::sock_filter { code: code as u16, jt: 0, jf: 0, k };
+    let mut program = [
+        instruction(libc::BPF_LD | libc::BPF_B | libc::BPF_ABS, offset),
+        instruction(libc::BPF_ALU | libc::BPF_MOD | libc::BPF_K, sockets),
+        instruction(libc::BPF_RET | libc::BPF_A, 0),
+    ];
+    let program = libc::sock_fprog { len: program.len() as u16, filter: program.as_mut_ptr() };
+    let len = size_of::<libc::sock_fprog>() as libc::socklen_t;
+    let (level, name) = (libc::SOL_SOCKET, libc::SO_ATTACH_REUSEPORT_CBPF);
+    // SAFETY: the kernel copies the program, whose length is stated, during the call.
+    checked(unsafe { libc::setsockopt(fd.as_raw_fd(), level, name, (&raw const program).cast(), len) })
+}
+
+/// Attaches `fd`, an open `/dev/net/tun`, to the device `name` as a queue. Creates the device if it does not exist.
+pub(crate) fn tun_attach(fd: BorrowedFd<'_>, name: &str, flags: i32) -> io::Result<()> {
+    // SAFETY: all-zero is a valid value of this plain C structure.
+    let mut request: libc::ifreq = unsafe { zeroed() };
+    if name.is_empty() || name.len() >= request.ifr_name.len() {
+        return Err(io::Error::from(io::ErrorKind::InvalidInput));
+    }
+    for (to, from) in request.ifr_name.iter_mut().zip(name.bytes()) {
+        *to = from as libc::c_char;
+    }
+    request.ifr_ifru.ifru_flags = flags as libc::c_short;
+    // SAFETY: TUNSETIFF reads and writes one ifreq, which lives until the call returns.
+    checked(unsafe { libc::ioctl(fd.as_raw_fd(), libc::TUNSETIFF, &raw mut request) })
+}
+
+/// Returns the index of the network interface `name`.
+pub fn link_index(name: &str) -> io::Result<u32> {
+    let socket =
+        rustix::net::socket_with(AddressFamily::INET, SocketType::DGRAM, SocketFlags::CLOEXEC, None)?;
+    Ok(rustix::net::netdevice::name_to_index(socket, name)?)
+}
+
+/// Opens a packet socket for Ethernet frames of one type on one interface. Needs a tokio runtime.
+pub fn packet_socket(link: u32, ethertype: u16) -> io::Result<AsyncFd<OwnedFd>> {
+    register_for_reading(sending_packet_socket(link, ethertype)?)
+}
+
+/// Opens a packet socket for Ethernet frames on one interface. With type 0, it can only send.
+pub fn sending_packet_socket(link: u32, ethertype: u16) -> io::Result<OwnedFd> {
+    let kind = libc::SOCK_RAW | libc::SOCK_CLOEXEC | libc::SOCK_NONBLOCK;
+    // With protocol 0, the socket receives nothing before it is bound to the interface.
+    // SAFETY: takes no pointers.
+    let fd = unsafe { libc::socket(libc::AF_PACKET, kind, 0) };
+    checked(fd)?;
+    // SAFETY: the kernel has just created this descriptor, and nothing else owns it.
+    let fd = unsafe { OwnedFd::from_raw_fd(fd) };
+    // SAFETY: all-zero is a valid value of this plain C structure.
+    let mut place: libc::sockaddr_ll = unsafe { zeroed() };
+    place.sll_family = libc::AF_PACKET as libc::c_ushort;
+    place.sll_protocol = ethertype.to_be();
+    place.sll_ifindex = i32::try_from(link).map_err(|_| io::Error::from(io::ErrorKind::InvalidInput))?;
+    let len = size_of::<libc::sockaddr_ll>() as libc::socklen_t;
+    // SAFETY: the kernel reads `len` bytes of `place`, which lives until the call returns.
+    checked(unsafe { libc::bind(fd.as_raw_fd(), (&raw const place).cast(), len) })?;
+    Ok(fd)
+}
+
+/// Registers a socket with the runtime, only for reading. Otherwise the kernel would wake the task after each sent packet.
+pub fn register_for_reading(fd: OwnedFd) -> io::Result<AsyncFd<OwnedFd>> {
+    // SAFETY: an `OwnedFd` refers to the same open descriptor during its entire life.
+    unsafe { AsyncFd::register_with_interest(fd, Interest::READABLE) }.map_err(|error| error.into_parts().1)
+}
+
+/// Lets a packet socket receive only packets with `word` 16 bytes before their end, and none of the interfaces `except`.
+pub fn accept_packets_with(fd: BorrowedFd<'_>, word: u32, except: &[u32]) -> io::Result<()> {
+    let link = (libc::SKF_AD_OFF + libc::SKF_AD_IFINDEX) as u32;
+    let mut program = vec![instruction(libc::BPF_LD | libc::BPF_W | libc::BPF_ABS, link)];
+    // Each comparison jumps over the following ones, and over the six instructions before the last.
+    program.extend(
+        except.iter().enumerate().map(|(at, &index)| equals(index, (except.len() - at + 5) as u8, 0)),
+    );
+    program.extend([
+        instruction(libc::BPF_LD | libc::BPF_W | libc::BPF_LEN, 0),
+        instruction(libc::BPF_ALU | libc::BPF_SUB | libc::BPF_K, 16),
+        instruction(libc::BPF_MISC | libc::BPF_TAX, 0),
+        // In a shorter packet, the kernel stops here and drops it.
+        instruction(libc::BPF_LD | libc::BPF_W | libc::BPF_IND, 0),
+        equals(word, 0, 1),
+        instruction(libc::BPF_RET | libc::BPF_K, u32::MAX),
+        instruction(libc::BPF_RET | libc::BPF_K, 0),
+    ]);
+    SockRef::from(&fd).attach_filter(&program)
+}
+
+/// Lets a packet socket receive only ICMP messages, and IPv4 packets from one address.
+pub fn accept_packets_from(fd: BorrowedFd<'_>, source: std::net::Ipv4Addr) -> io::Result<()> {
+    let load = |size: u32, offset| instruction(libc::BPF_LD | size | libc::BPF_ABS, offset);
+    let end = |k| instruction(libc::BPF_RET | libc::BPF_K, k);
+    let program = [
+        load(libc::BPF_H, 12),
+        equals(libc::ETH_P_IP as u32, 0, 5),
+        load(libc::BPF_B, 23),
+        equals(libc::IPPROTO_ICMP as u32, 2, 0),
+        load(libc::BPF_W, 26),
+        equals(u32::from(source), 0, 1),
+        end(u32::MAX),
+        end(0),
+    ];
+    SockRef::from(&fd).attach_filter(&program)
+}
+
+/// Returns a BPF instruction that does not jump.
+const fn instruction(code: u32, k: u32) -> SockFilter {
+    SockFilter::new(code as u16, 0, 0, k)
+}
+
+/// Returns a BPF instruction that skips `jt` instructions if the accumulator is `k`, and `jf` otherwise.
+const fn equals(k: u32, jt: u8, jf: u8) -> SockFilter {
+    SockFilter::new((libc::BPF_JMP | libc::BPF_JEQ) as u16, jt, jf, k)
+}
+
+/// Sets the offloads of the device: what the kernel may leave to the reader of its packets.
+pub(crate) fn tun_set_offload(fd: BorrowedFd<'_>, mask: u32) -> io::Result<()> {
+    // SAFETY: TUNSETOFFLOAD takes its argument by value.
+    checked(unsafe { libc::ioctl(fd.as_raw_fd(), libc::TUNSETOFFLOAD, libc::c_ulong::from(mask)) })
+}
+
+/// Requests a short time slice for this thread (Linux 6.12). The scheduler then runs it earlier after a wake-up. The
+/// thread's share of processor time stays the same, so no privilege is needed.
+pub fn set_sched_slice(turn: Duration) -> io::Result<()> {
+    // SAFETY: all-zero is a valid value of this plain C structure.
+    let mut wanted: libc::sched_attr = unsafe { zeroed() };
+    wanted.size = size_of::<libc::sched_attr>() as u32;
+    wanted.sched_policy = libc::SCHED_OTHER as u32;
+    wanted.sched_nice = rustix::process::getpriority_process(None)?;
+    wanted.sched_runtime = u64::try_from(turn.as_nanos()).unwrap_or(u64::MAX);
+    // SAFETY: the kernel reads `wanted.size` bytes of `wanted`. The first 0 is the calling thread.
+    let result = unsafe { libc::syscall(libc::SYS_sched_setattr, 0, &raw const wanted, 0) };
+    if result < 0 { Err(io::Error::last_os_error()) } else { Ok(()) }
+}
+
+/// Sets whether the device remains when its last queue is closed.
+pub(crate) fn tun_set_persistent(fd: BorrowedFd<'_>, persistent: bool) -> io::Result<()> {
+    // SAFETY: TUNSETPERSIST takes its argument by value.
+    checked(unsafe { libc::ioctl(fd.as_raw_fd(), libc::TUNSETPERSIST, libc::c_ulong::from(persistent)) })
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,356 @@
+//! The sets of the agent's tables, and their elements.
+
+use std::collections::BTreeSet;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+
+use weave_kernel::names::Mac;
+use weave_nftables::{Batch, Element as RawElement, KeyField, Layer, SetId, Verdict};
+use weave_proto::AddressRange;
+
+use super::render::device;
+
+pub use weave_nftables::Family;
+
+/// The name of both tables.
+pub const TABLE: &str = "weave";
+/// The name of the inet table with the compiled network policies ([`crate::policy`]).
+pub const POLICY_TABLE: &str = weave_policy::nftables::TABLE;
+/// The families of both tables.
+pub const FAMILIES: [Family; 2] = [Family::Inet, Family::Bridge];
+/// The type of a frame that carries an IPv4 packet (RFC 894).
+const IPV4: [u8; 2] = [8, 0];
+
+/// A set of the agent's tables.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Set {
+    /// Port, Ethernet header and source address of each pod's IPv4 packets.
+    Frames,
+    /// Port, MAC and IP address of each pod, for its ARP messages.
+    Pods,
+    /// Port and MAC address of each pod. With it, the guard distinguishes forged MAC addresses from forged IP
+    /// addresses.
+    PortMacs,
+    /// Port and IP address of each pod. With it, the guard recognises a pod's ARP messages from a new MAC address.
+    PortAddresses,
+    /// The ports of pods. With it, the guard distinguishes unknown ports from forged MAC addresses.
+    Ports,
+    /// IPv4 underlay addresses of peers.
+    Peers4,
+    /// IPv6 underlay addresses of peers.
+    Peers6,
+    /// MAC address and ranges of each peer, for the inner source addresses of VXLAN packets.
+    Sources,
+    /// MAC address of each peer and the first address of each whole block ([`super::block_mask`]) in its ranges. These
+    /// addresses are also in [`Set::Sources`], but the lookup here is faster.
+    Blocks,
+    /// MAC address of each peer. The elements count the VXLAN packets that are not in [`Set::Sources`].
+    Senders,
+    /// Addresses of this node's external pods.
+    ExternalPods,
+    /// A map from the agent's devices to the chains for packets that arrive by them.
+    Origins,
+    /// The destinations that ARP messages of pods may have: the bridge's address and the broadcast address.
+    Receivers,
+    /// The UDP ports of the agents.
+    AgentPorts,
+    /// The agent's TCP ports for status and metrics.
+    HttpPorts,
+    /// The node's own address in the overlay, after `weave hide`.
+    Hidden,
+    /// The other nodes' addresses in the overlay, which still reach a hidden one. Empty unless the node is hidden.
+    Nodes,
+}
+
+impl Set {
+    /// All sets.
+    pub const ALL: [Self; 17] = [
+        Self::Frames,
+        Self::Pods,
+        Self::PortMacs,
+        Self::PortAddresses,
+        Self::Ports,
+        Self::Peers4,
+        Self::Peers6,
+        Self::Sources,
+        Self::Blocks,
+        Self::Senders,
+        Self::ExternalPods,
+        Self::Origins,
+        Self::Receivers,
+        Self::AgentPorts,
+        Self::HttpPorts,
+        Self::Hidden,
+        Self::Nodes,
+    ];
+
+    /// The sets whose elements count the packets from peers. The keys start with the peer's MAC address.
+    pub const COUNTED: [Self; 3] = [Self::Blocks, Self::Sources, Self::Senders];
+
+    /// Returns the set's name in the kernel.
+    #[must_use]
+    pub const fn name(self) -> &'static str {
+        match self {
+            Self::Frames => "frames",
+            Self::Pods => "pods",
+            Self::PortMacs => "port_macs",
+            Self::PortAddresses => "port_addresses",
+            Self::Ports => "ports",
+            Self::Peers4 => "peers4",
+            Self::Peers6 => "peers6",
+            Self::Sources => "sources",
+            Self::Blocks => "blocks",
+            Self::Senders => "senders",
+            Self::ExternalPods => "guests",
+            Self::Origins => "origins",
+            Self::Receivers => "receivers",
+            Self::AgentPorts => "agent_ports",
+            Self::HttpPorts => "http_ports",
+            Self::Hidden => "hidden",
+            Self::Nodes => "nodes",
+        }
+    }
+
+    /// Describes the set for the kernel. A full set refuses elements. So the sizes are larger than the largest mesh,
+    /// and leave room for new blocks before old ones are removed.
+    #[must_use]
+    pub fn description(self) -> weave_nftables::Set {
+        use KeyField::{Device, Ipv4, Ipv6, Mac, Port, Raw};
+        let address = Raw(Layer::Network, 12, 4);
+        let (key, size) = match self {
+            Self::Frames => (vec![Device, Raw(Layer::Link, 0, 14), address], None),
+            Self::Pods => (vec![Device, Mac, Ipv4], None),
+            Self::PortMacs => (vec![Device, Mac], None),
+            Self::PortAddresses => (vec![Device, Ipv4], None),
+            Self::Ports => (vec![Device], None),
+            Self::Peers4 => (vec![Ipv4], Some(8192)),
+            Self::ExternalPods | Self::Hidden | Self::Nodes => (vec![Ipv4], None),
+            Self::Peers6 => (vec![Ipv6], None),
+            Self::Sources => (vec![Mac, Ipv4], None),
+            Self::Blocks => (vec![Raw(Layer::Link, 6, 8), address], Some(1024)),
+            Self::Senders => (vec![Mac], None),
+            Self::Origins => (vec![Device], Some(3)),
+            Self::Receivers => (vec![Mac], Some(2)),
+            Self::AgentPorts | Self::HttpPorts => (vec![Port], Some(8)),
+        };
+        weave_nftables::Set {
+            size,
+            has_ranges: self == Self::Sources,
+            has_verdicts: self == Self::Origins,
+            has_counters: Self::COUNTED.contains(&self),
+            ..weave_nftables::Set::new(self.name(), key)
+        }
+    }
+
+    /// Returns the family of the set's table.
+    #[must_use]
+    pub const fn family(self) -> Family {
+        match self {
+            Self::Frames
+            | Self::Pods
+            | Self::PortMacs
+            | Self::PortAddresses
+            | Self::Ports
+            | Self::Receivers => Family::Bridge,
+            Self::Peers4
+            | Self::Peers6
+            | Self::Sources
+            | Self::Blocks
+            | Self::Senders
+            | Self::ExternalPods
+            | Self::Origins
+            | Self::AgentPorts
+            | Self::HttpPorts
+            | Self::Hidden
+            | Self::Nodes => Family::Inet,
+        }
+    }
+}
+
+/// An element of one of these sets.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Element {
+    /// Port, Ethernet header and source address of a pod's packets.
+    Frame {
+        /// The pod's host interface.
+        port: String,
+        /// The bridge's MAC address, which is the destination.
+        gateway: Mac,
+        /// The pod's MAC address.
+        mac: Mac,
+        /// The pod's IP address.
+        address: Ipv4Addr,
+    },
+    /// The addresses of a pod.
+    Pod {
+        /// The pod's host interface.
+        port: String,
+        /// The pod's MAC address.
+        mac: Mac,
+        /// The pod's IP address.
+        address: Ipv4Addr,
+    },
+    /// A pod's port and MAC address.
+    PortMac {
+        /// The pod's host interface.
+        port: String,
+        /// The pod's MAC address.
+        mac: Mac,
+    },
+    /// A pod's port and IP address.
+    PortAddress {
+        /// The pod's host interface.
+        port: String,
+        /// The pod's IP address.
+        address: Ipv4Addr,
+    },
+    /// A pod's port.
+    Port {
+        /// The pod's host interface.
+        port: String,
+    },
+    /// A peer's IPv4 underlay address.
+    Peer4(Ipv4Addr),
+    /// A peer's IPv6 underlay address.
+    Peer6(Ipv6Addr),
+    /// Overlay addresses of a peer.
+    Source {
+        /// The MAC address of the peer's VXLAN device.
+        mac: Mac,
+        /// The first address.
+        first: Ipv4Addr,
+        /// The last address.
+        last: Ipv4Addr,
+    },
+    /// A whole block of overlay addresses of a peer.
+    Block {
+        /// The MAC address of the peer's VXLAN device.
+        mac: Mac,
+        /// The block's first address.
+        first: Ipv4Addr,
+    },
+    /// The MAC address of a peer's VXLAN device.
+    Sender(Mac),
+    /// The address of an external pod of this node.
+    ExternalPod(Ipv4Addr),
+    /// The chain for packets that arrive by a device.
+    Origin {
+        /// The device's name.
+        device: &'static str,
+        /// The chain's name.
+        chain: &'static str,
+    },
+    /// A destination that ARP messages of pods may have.
+    Receiver(Mac),
+    /// A UDP port of the agents.
+    AgentPort(u16),
+    /// A TCP port of the agent for status or metrics.
+    HttpPort(u16),
+    /// The node's own address in the overlay, which is closed to pods.
+    Hidden(Ipv4Addr),
+    /// Another node's address in the overlay.
+    Node(Ipv4Addr),
+}
+
+impl Element {
+    /// Returns the element for a peer's underlay address.
+    #[must_use]
+    pub fn peer(underlay: IpAddr) -> Self {
+        // A dual-stack socket reports IPv4 addresses as IPv6-mapped ones. The firewall sees the IPv4 address.
+        match underlay.to_canonical() {
+            IpAddr::V4(v4) => Self::Peer4(v4),
+            IpAddr::V6(v6) => Self::Peer6(v6),
+        }
+    }
+
+    /// Returns the element for a peer's overlay addresses. `None` for IPv6, which the overlay does not have.
+    #[must_use]
+    pub const fn source(mac: Mac, range: AddressRange) -> Option<Self> {
+        match (range.first(), range.last()) {
+            (IpAddr::V4(first), IpAddr::V4(last)) => Some(Self::Source { mac, first, last }),
+            _ => None,
+        }
+    }
+
+    /// Returns the set to which the element belongs.
+    #[must_use]
+    pub const fn set(&self) -> Set {
+        match self {
+            Self::Frame { .. } => Set::Frames,
+            Self::Pod { .. } => Set::Pods,
+            Self::PortMac { .. } => Set::PortMacs,
+            Self::PortAddress { .. } => Set::PortAddresses,
+            Self::Port { .. } => Set::Ports,
+            Self::Peer4(_) => Set::Peers4,
+            Self::Peer6(_) => Set::Peers6,
+            Self::Source { .. } => Set::Sources,
+            Self::Block { .. } => Set::Blocks,
+            Self::Sender(_) => Set::Senders,
+            Self::ExternalPod(_) => Set::ExternalPods,
+            Self::Origin { .. } => Set::Origins,
+            Self::Receiver(_) => Set::Receivers,
+            Self::AgentPort(_) => Set::AgentPorts,
+            Self::HttpPort(_) => Set::HttpPorts,
+            Self::Hidden(_) => Set::Hidden,
+            Self::Node(_) => Set::Nodes,
+        }
+    }
+
+    /// Returns the element as the kernel stores it.
+    #[must_use]
+    pub fn encode(&self) -> RawElement {
+        let name = |port: &str| device(port).to_vec();
+        RawElement::new(match self {
+            Self::Frame { port, gateway, mac, address } => {
+                let header = [&gateway.0[..], &mac.0, &IPV4, &[0, 0]].concat();
+                [name(port), header, address.octets().to_vec()].concat()
+            }
+            Self::Pod { port, mac, address } => {
+                [name(port), mac_field(*mac), address.octets().to_vec()].concat()
+            }
+            Self::PortMac { port, mac } => [name(port), mac_field(*mac)].concat(),
+            Self::PortAddress { port, address } => [name(port), address.octets().to_vec()].concat(),
+            Self::Port { port } => name(port),
+            Self::Peer4(address)
+            | Self::ExternalPod(address)
+            | Self::Hidden(address)
+            | Self::Node(address) => address.octets().to_vec(),
+            Self::Peer6(address) => address.octets().to_vec(),
+            Self::Block { mac, first } => [&mac.0[..], &IPV4, &first.octets()].concat(),
+            Self::Receiver(mac) | Self::Sender(mac) => mac.0.to_vec(),
+            Self::AgentPort(port) | Self::HttpPort(port) => port.to_be_bytes().to_vec(),
+            Self::Source { mac, first, last } => {
+                let field = |address: &Ipv4Addr| [mac_field(*mac), address.octets().to_vec()].concat();
+                return RawElement { end: field(last), ..RawElement::new(field(first)) };
+            }
+            Self::Origin { device, chain } => {
+                let verdict = Some(Verdict::Goto((*chain).to_owned()));
+                return RawElement { verdict, ..RawElement::new(name(device)) };
+            }
+        })
+    }
+}
+
+fn mac_field(mac: Mac) -> Vec<u8> {
+    [&mac.0[..], &[0, 0]].concat()
+}
+
+/// Returns the messages of a transaction that first removes and then adds elements.
+#[must_use]
+pub fn transaction(add: &BTreeSet<(Set, RawElement)>, remove: &BTreeSet<(Set, RawElement)>) -> Vec<Vec<u8>> {
+    let mut batch = Batch::new();
+    let id = |set: Set| SetId { family: set.family(), table: TABLE, set: set.name() };
+    for set in Set::ALL {
+        batch.remove_elements(id(set), elements_of(remove, set));
+    }
+    for set in Set::ALL {
+        batch.add_elements(id(set), elements_of(add, set));
+    }
+    batch.finish()
+}
+
+fn elements_of(list: &BTreeSet<(Set, RawElement)>, set: Set) -> impl Iterator<Item = &RawElement> {
+    list.iter().filter(move |(of, _)| *of == set).map(|(_, element)| element)
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,288 @@
+//! Finds other programs' firewalls that can drop forwarded packets of pods, and adds accept rules to iptables.
+//!
+//! A packet is forwarded only if all tables accept it. Docker and ufw set the policy of the iptables chain FORWARD to
+//! drop, and firewalld's chain ends with a reject. The rules alone do not show whether such a chain drops a pod's
+//! packets. So the reconciler sends a probe ([`crate::net::forward_probe`]). This module lists the chains that the
+//! probe passes.
+//!
+//! For iptables, the agent can add three rules at the start of FORWARD. They accept packets from the bridge, to the
+//! bridge and to pods' ports. The agent adds them only if a probe was dropped, marks them with a comment, and removes
+//! them in `weave reset`. For other firewalls it only warns.
+
+use std::ops::RangeInclusive;
+use std::process::{Command, Stdio};
+use std::{fmt, io};
+
+use weave_kernel::names::BRIDGE;
+use weave_kernel::{KernelError, Netlink, attributes, nftables};
+use weave_nftables::{Batch, Family, Field, Object, Rule, kind};
+use weave_proto::Cidr;
+
+use super::elements::{POLICY_TABLE, TABLE};
+use super::legacy;
+
+/// The pods' ports, in the syntax of iptables.
+const PORTS: &str = "vethwe+";
+/// The comment of the agent's rules, by which it finds them again. `iptables -S` does not quote a single word.
+const COMMENT: &str = "weave-forward-accept";
+/// The families whose `forward` hook sees IPv4 packets.
+const FAMILIES: [Family; 2] = [Family::Ipv4, Family::Inet];
+/// Table and chain in `iptables-legacy` and `iptables-nft`.
+const IPTABLES: (&str, &str) = ("filter", "FORWARD");
+/// The chain of the same table for packets to this node.
+const IPTABLES_INPUT: &str = "INPUT";
+/// The table of firewalld, which replaces rules that others add there.
+const FIREWALLD: &str = "firewalld";
+/// The number of the hook for packets to this node (NF_INET_LOCAL_IN).
+const INPUT: u32 = 1;
+/// The number of the forward hook (NF_INET_FORWARD).
+const FORWARD: u32 = 2;
+/// The policy that drops (NF_DROP).
+const DROP: u32 = 0;
+/// The program for iptables rules outside nf_tables.
+const LEGACY: &str = "iptables-legacy";
+/// Seconds that iptables waits for another iptables process.
+const LOCK_TIMEOUT: &str = "5";
+
+/// A chain of another program that packets pass.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub struct ForeignChain {
+    family: &'static str,
+    table: String,
+    chain: String,
+    drops_by_policy: bool,
+    /// The number of its rules (their bytes with `iptables-legacy`), which shows a change. `None` if unknown.
+    size: Option<u32>,
+}
+
+impl ForeignChain {
+    /// Returns the chain of `iptables-legacy` for forwarded packets, if the kernel has its filter table.
+    pub(crate) fn find_legacy() -> Option<Self> {
+        legacy::has_filter_table().then(|| match legacy::chain(FORWARD as usize) {
+            Ok(chain) => Self::new_legacy(chain.drops_by_policy, Some(chain.size)),
+            Err(_) => Self::new_legacy(false, None),
+        })
+    }
+
+    /// Returns the chain of `iptables-legacy` for packets to this node, if the kernel has its filter table.
+    fn find_legacy_input() -> Option<Self> {
+        let found = legacy::has_filter_table().then(|| legacy::chain(INPUT as usize));
+        found?.ok().map(|chain| Self {
+            chain: IPTABLES_INPUT.to_owned(),
+            ..Self::new_legacy(chain.drops_by_policy, Some(chain.size))
+        })
+    }
+
+    pub(crate) fn new_legacy(drops_by_policy: bool, size: Option<u32>) -> Self {
+        let (table, chain) = (IPTABLES.0.to_owned(), IPTABLES.1.to_owned());
+        Self { family: LEGACY, table, chain, drops_by_policy, size }
+    }
+
+    /// Returns whether the chain belongs to `iptables-legacy`.
+    pub fn is_legacy(&self) -> bool {
+        self.family == LEGACY
+    }
+
+    /// Returns whether the chain belongs to one of the two variants of iptables.
+    pub fn is_iptables(&self) -> bool {
+        let is_nft = self.family == Family::Ipv4.name() && self.table == IPTABLES.0;
+        self.is_legacy() || (is_nft && self.chain.chars().all(|letter| letter.is_ascii_uppercase()))
+    }
+
+    /// Returns whether the chain drops the packets that no rule accepts. firewalld does so by its last rule.
+    pub fn drops_by_default(&self) -> bool {
+        self.drops_by_policy || self.table == FIREWALLD
+    }
+
+    /// Returns whether the chain can drop a packet: it has rules, or drops by its policy.
+    pub fn can_drop(&self) -> bool {
+        self.drops_by_policy || self.size != Some(0)
+    }
+
+    /// Returns the command that makes the chain accept UDP packets to these ports.
+    pub fn accept_command(&self, ports: &RangeInclusive<u16>) -> String {
+        let Self { family, table, chain, .. } = self;
+        let (first, last) = (ports.start(), ports.end());
+        let ports = if first == last { first.to_string() } else { format!("{first}-{last}") };
+        if self.is_iptables() {
+            let program = if self.is_legacy() { LEGACY } else { "iptables-nft" };
+            format!("{program} -I {chain} -p udp --dport {} -j ACCEPT", ports.replace('-', ":"))
+        } else if table == FIREWALLD {
+            format!("firewall-cmd --add-port={ports}/udp && firewall-cmd --permanent --add-port={ports}/udp")
+        } else {
+            format!("nft insert rule {family} {table} {chain} udp dport {ports} accept")
+        }
+    }
+
+    /// Returns whether the chain looks different after its rules or its policy change.
+    pub(crate) fn shows_changes(&self) -> bool {
+        self.size.is_some()
+    }
+}
+
+impl fmt::Display for ForeignChain {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{} {} {}", self.family, self.table, self.chain)?;
+        f.write_str(if self.drops_by_policy { " (policy drop)" } else { "" })
+    }
+}
+
+/// Returns the chains of other programs that forwarded packets pass, in stable order.
+pub fn forward_chains(netfilter: &Netlink) -> Result<Vec<ForeignChain>, KernelError> {
+    let mut chains = nftables_chains(netfilter, FORWARD)?;
+    chains.extend(ForeignChain::find_legacy());
+    chains.sort();
+    Ok(chains)
+}
+
+/// Returns the chains of other programs that packets to this node pass, in stable order.
+pub fn input_chains(netfilter: &Netlink) -> Result<Vec<ForeignChain>, KernelError> {
+    let mut chains = nftables_chains(netfilter, INPUT)?;
+    chains.extend(ForeignChain::find_legacy_input());
+    chains.sort();
+    Ok(chains)
+}
+
+fn nftables_chains(netfilter: &Netlink, hook: u32) -> Result<Vec<ForeignChain>, KernelError> {
+    let mut chains = Vec::new();
+    for family in FAMILIES {
+        for chain in nftables::list(netfilter, kind::CHAIN, family, &[])? {
+            let is_foreign = |chain: &ForeignChain| ![TABLE, POLICY_TABLE].contains(&chain.table.as_str());
+            chains.extend(chain_of_hook(hook, family.name(), &chain.attributes).filter(is_foreign));
+        }
+    }
+    Ok(chains)
+}
+
+fn chain_of_hook(wanted: u32, family: &'static str, list: &[u8]) -> Option<ForeignChain> {
+    let number = |value: &[u8]| value.try_into().ok().map(u32::from_be_bytes);
+    let text = |value: &[u8]| String::from_utf8_lossy(value).trim_end_matches('\0').to_owned();
+    let (mut table, mut chain, mut hook, mut policy, mut size) = (None, None, None, None, None);
+    attributes(list, |kind, value| match kind {
+        1 => table = Some(text(value)),
+        3 => chain = Some(text(value)),
+        4 => attributes(value, |kind, value| {
+            if kind == 1 {
+                hook = number(value);
+            }
+        }),
+        5 => policy = number(value),
+        6 => size = number(value),
+        _ => {}
+    });
+    hook.filter(|&hook| hook == wanted)?;
+    Some(ForeignChain { family, table: table?, chain: chain?, drops_by_policy: policy == Some(DROP), size })
+}
+
+/// Returns the warning for the operator when forwarded packets are dropped.
+#[must_use]
+pub fn drop_warning(universe: Cidr, chains: &[ForeignChain]) -> String {
+    let suspects: Vec<String> = chains.iter().map(ToString::to_string).collect();
+    format!(
+        "another firewall drops forwarded packets of pods, in one of the chains {}: accept forwarding from and to {universe} \
+         there (with firewalld: firewall-cmd --permanent --zone=trusted --add-source={universe}, then --reload)",
+        suspects.join(", ")
+    )
+}
+
+/// Adds the accept rules to FORWARD of `iptables-nft` and `iptables-legacy`, if they have this chain. Returns the added
+/// rules.
+pub(crate) fn insert_accept_rules(netfilter: &Netlink, chains: &[ForeignChain]) -> io::Result<Vec<String>> {
+    let has = |family| chains.iter().any(|it| it.family == family && (&*it.table, &*it.chain) == IPTABLES);
+    let mut done = Vec::new();
+    if has(Family::Ipv4.name()) {
+        let found = our_rules(netfilter)?;
+        let missing = accept_rules().filter(|(_, rule)| !found.iter().any(|found| rule.is_covered_by(found)));
+        let mut batch = Batch::new();
+        for (shown, rule) in missing {
+            batch.insert_rule(&rule);
+            done.push(shown);
+        }
+        if !done.is_empty() {
+            netfilter.transaction(&batch.finish())?;
+        }
+    }
+    if has(LEGACY) {
+        done.extend(accept_legacy()?);
+    }
+    Ok(done)
+}
+
+/// Returns the accept rules, each with its text, as `iptables-nft` 1.8.9 to 1.8.13 writes them. The agent adds them by
+/// netlink, because iptables refuses to change a chain with rules that it does not understand.
+fn accept_rules() -> impl Iterator<Item = (String, Object)> {
+    let bridge = format!("{BRIDGE}\0");
+    let prefix = PORTS.trim_end_matches('+').to_owned();
+    let matches = [
+        ("-i", BRIDGE, Rule::new().equals(Field::INPUT_NAME, &bridge)),
+        ("-o", BRIDGE, Rule::new().equals(Field::OUTPUT_NAME, &bridge)),
+        ("-o", PORTS, Rule::new().equals(Field::OUTPUT_NAME, &prefix)),
+    ];
+    matches.into_iter().map(|(direction, device, rule)| {
+        let rule = rule.iptables_accept(COMMENT).object(Family::Ipv4, IPTABLES.0, IPTABLES.1);
+        (format!("iptables-nft -I FORWARD {direction} {device} -j ACCEPT"), rule)
+    })
+}
+
+/// Returns the rules in FORWARD with the agent's comment.
+fn our_rules(netfilter: &Netlink) -> io::Result<Vec<Object>> {
+    let mut rules = nftables::list(netfilter, kind::RULE, Family::Ipv4, &[IPTABLES.0, IPTABLES.1])
+        .map_err(io::Error::other)?;
+    rules.retain(|rule| rule.attributes.windows(COMMENT.len()).any(|bytes| bytes == COMMENT.as_bytes()));
+    Ok(rules)
+}
+
+fn accept_legacy() -> io::Result<Vec<String>> {
+    let mut done = Vec::new();
+    for (direction, device) in [("-i", BRIDGE), ("-o", BRIDGE), ("-o", PORTS)] {
+        let rule = [IPTABLES.1, direction, device, "-m", "comment", "--comment", COMMENT, "-j", "ACCEPT"];
+        if run(&[&["-C"], &rule[..]].concat())?.0 {
+            continue;
+        }
+        let (accepted, complaint) = run(&[&["-I"], &rule[..]].concat())?;
+        if !accepted {
+            return Err(io::Error::other(format!("{LEGACY}: {complaint}")));
+        }
+        done.push(format!("{LEGACY} -I {}", rule.join(" ")));
+    }
+    Ok(done)
+}
+
+/// Returns whether FORWARD of `iptables-legacy` accepts all packets: by its policy, and with no rules but the agent's.
+pub fn legacy_accepts_all() -> bool {
+    let is_harmless =
+        |line: &str| line == "-P FORWARD ACCEPT" || line.split_whitespace().any(|word| word == COMMENT);
+    // Without this program the agent has added no rules.
+    run(&["-S", IPTABLES.1]).is_ok_and(|(listed, rules)| listed && rules.lines().all(is_harmless))
+}
+
+/// Removes the accept rules. Returns the removed rules, as text for the operator.
+pub(crate) fn remove_accepts(netfilter: &Netlink) -> io::Result<Vec<String>> {
+    let mut done = Vec::new();
+    let rules = our_rules(netfilter)?;
+    if !rules.is_empty() {
+        let mut batch = Batch::new();
+        rules.iter().for_each(|rule| batch.delete_rule(rule));
+        netfilter.transaction(&batch.finish())?;
+        done.push(format!("{} rules with the comment {COMMENT} in ip filter FORWARD", rules.len()));
+    }
+    if legacy::has_filter_table() {
+        // Without this program the agent has added no rules.
+        let Ok((true, rules)) = run(&["-S", IPTABLES.1]) else { return Ok(done) };
+        for rule in rules.lines().filter(|rule| rule.split_whitespace().any(|word| word == COMMENT)) {
+            let words: Vec<&str> = rule.split_whitespace().skip(1).collect();
+            if run(&[&["-D"], &words[..]].concat()).is_ok_and(|(removed, _)| removed) {
+                done.push(format!("the rule {} of {LEGACY}", words.join(" ")));
+            }
+        }
+    }
+    Ok(done)
+}
+
+/// Runs `iptables-legacy`, whose rules cannot be changed by netlink. Returns whether it succeeded, and its output.
+fn run(arguments: &[&str]) -> io::Result<(bool, String)> {
+    let output =
+        Command::new(LEGACY).args(["-w", LOCK_TIMEOUT]).args(arguments).stdin(Stdio::null()).output()?;
+    let printed = if output.status.success() { output.stdout } else { output.stderr };
+    Ok((output.status.success(), String::from_utf8_lossy(&printed).trim_end().to_owned()))
+}

@@ -1,0 +1,333 @@
+//! The agent's nftables tables: `inet weave` for routed packets, and `bridge weave`, the guard at the pods' ports.
+//!
+//! This module reads and writes only these two tables, with the exception in [`foreign`]. Network policies have their own
+//! table ([`crate::policy::table`]).
+//!
+//! # Skeleton and elements
+//!
+//! The *skeleton* is all of a table except the elements of its sets: chains, rules, counters and sets. It changes only
+//! with the node's address and the operator's settings. [`render`] has its rules. It is replaced as a whole in one
+//! transaction.
+//!
+//! The *elements* describe pods, peers and their ranges, and change often. One transaction adds and removes single
+//! elements.
+//!
+//! The agent sends both as netlink messages ([`weave_nftables`]). It does not use the program `nft`, because old
+//! versions cannot read tables of newer ones (docs/adr/0012).
+//!
+//! # Changes by other programs
+//!
+//! The kernel numbers nftables transactions. If the number has changed, the reconciler compares the kernel's objects
+//! with the desired ones, attribute by attribute ([`observe`]). A restarted agent does the same, and changes nothing if
+//! they are equal.
+
+pub mod elements;
+pub mod foreign;
+mod legacy;
+pub mod observe;
+mod received;
+pub(crate) mod recorded;
+pub mod render;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
+use std::net::{IpAddr, Ipv4Addr};
+
+use weave_nftables::{Batch, Object, Table, difference};
+use weave_proto::local::cni::PodPort;
+use weave_proto::{AddressRange, Cidr};
+
+pub use elements::{Element, FAMILIES, Family, Set};
+pub use observe::Counters;
+pub(crate) use received::VxlanTraffic;
+pub(crate) use render::device;
+pub use render::{DropReason, SkeletonInputs};
+pub use weave_nftables::{Count, Element as RawElement};
+
+use weave_kernel::names::{BRIDGE, Mac, VXLAN, VXLAN6};
+use weave_proto::ports::{SLEEVE_PORT, VXLAN_PORT};
+
+use crate::spec::NodeSpec;
+
+/// The desired content of the tables.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Ruleset {
+    /// The inputs of the skeleton.
+    pub inputs: SkeletonInputs,
+    /// The elements of each set.
+    pub sets: BTreeMap<Set, BTreeSet<Element>>,
+}
+
+/// The observed content of the tables.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct ObservedRuleset {
+    /// The tables and their objects.
+    pub objects: Vec<Object>,
+    /// The elements of each set.
+    pub sets: BTreeMap<Set, BTreeSet<RawElement>>,
+}
+
+/// A change of the tables in one transaction.
+#[derive(Clone, PartialEq, Eq)]
+pub enum Change {
+    /// Replaces both tables and all elements.
+    Replace {
+        /// The new content.
+        desired: Box<Ruleset>,
+        /// Why the existing tables must be replaced.
+        reason: String,
+    },
+    /// Adds and removes elements.
+    Elements {
+        /// Elements to add.
+        add: BTreeSet<(Set, RawElement)>,
+        /// Elements to remove.
+        remove: BTreeSet<(Set, RawElement)>,
+    },
+}
+
+/// Most elements of the set `blocks`: twice the number of blocks of the universe, and half of the set's size.
+const MAX_BLOCKS: usize = 512;
+
+/// Returns the desired tables.
+#[must_use]
+pub fn desired(spec: &NodeSpec) -> Ruleset {
+    let inputs = SkeletonInputs::new(spec);
+    let mut sets: BTreeMap<Set, BTreeSet<Element>> = Set::ALL.map(|set| (set, BTreeSet::new())).into();
+    let external_pods =
+        spec.pods.iter().filter(|pod| !spec.universe.contains(pod.address)).filter_map(external_pod_element);
+    let elements = spec
+        .pods
+        .iter()
+        .flat_map(|pod| pod_elements(pod, inputs.mac))
+        .chain(external_pods)
+        .chain(peer_elements(spec))
+        .chain(spec.vxlan_from.iter().copied().map(Element::peer))
+        .chain(hiding_elements(spec))
+        .chain(fixed_elements(&inputs));
+    for element in elements {
+        sets.entry(element.set()).or_default().insert(element);
+    }
+    if let Some(blocks) = sets.get_mut(&Set::Blocks) {
+        // There can be more blocks while peers announce the same ranges. The set `sources` has the others, too.
+        if let Some(first_surplus) = blocks.iter().nth(MAX_BLOCKS).cloned() {
+            drop(blocks.split_off(&first_surplus));
+        }
+    }
+    Ruleset { inputs, sets }
+}
+
+/// Returns the elements that close a hidden node's address to pods. Other nodes need it for `weave check` and `weave trace`.
+fn hiding_elements(spec: &NodeSpec) -> Vec<Element> {
+    let ipv4 = |address| if let IpAddr::V4(address) = address { Some(address) } else { None };
+    let Some(own) = spec.address.filter(|_| spec.options.is_hidden).and_then(ipv4) else { return Vec::new() };
+    let nodes = spec.peers.iter().filter_map(|peer| ipv4(peer.overlay)).map(Element::Node);
+    nodes.chain([Element::Hidden(own)]).collect()
+}
+
+/// Returns the elements that do not depend on pods and peers.
+fn fixed_elements(inputs: &SkeletonInputs) -> impl Iterator<Item = Element> + use<'_> {
+    let fixed = [
+        Element::Origin { device: BRIDGE, chain: "from_bridge" },
+        Element::Origin { device: VXLAN, chain: "from_tunnel" },
+        Element::Origin { device: VXLAN6, chain: "from_tunnel" },
+        Element::Receiver(inputs.mac),
+        Element::Receiver(Mac([0xff; 6])),
+        Element::AgentPort(inputs.control_port),
+        Element::AgentPort(VXLAN_PORT),
+        Element::AgentPort(SLEEVE_PORT),
+    ];
+    fixed.into_iter().chain(inputs.http_ports.iter().copied().map(Element::HttpPort))
+}
+
+/// Returns the elements by which the guard accepts a pod's packets. `gateway` is the bridge's MAC address.
+pub fn pod_elements(pod: &PodPort, gateway: Mac) -> impl Iterator<Item = Element> + use<> {
+    let (port, mac) = (pod.host_interface.clone(), Mac(pod.mac));
+    let IpAddr::V4(address) = pod.address else { return Vec::new().into_iter() };
+    vec![
+        Element::Frame { port: port.clone(), gateway, mac, address },
+        Element::Pod { port: port.clone(), mac, address },
+        Element::PortMac { port: port.clone(), mac },
+        Element::PortAddress { port: port.clone(), address },
+        Element::Port { port },
+    ]
+    .into_iter()
+}
+
+/// Returns the element by which an external pod's packets are masqueraded.
+pub fn external_pod_element(pod: &PodPort) -> Option<Element> {
+    if let IpAddr::V4(address) = pod.address { Some(Element::ExternalPod(address)) } else { None }
+}
+
+/// Returns the elements by which VXLAN packets of peers are accepted: underlay addresses for the outer header, ranges
+/// for the inner one.
+fn peer_elements(spec: &NodeSpec) -> impl Iterator<Item = Element> + '_ {
+    let vxlan_peers = spec.peers.iter().filter_map(|peer| Some((peer, peer.underlay?)));
+    vxlan_peers.flat_map(|(peer, underlay)| {
+        let mac = Mac(peer.peer.mac());
+        let mut ranges: Vec<AddressRange> = peer.ranges.iter().copied().map(AddressRange::from).collect();
+        // After a donation, the peer's own address may be outside its ranges.
+        ranges.extend(AddressRange::new(peer.overlay, peer.overlay));
+        let ranges = merged(ranges);
+        let blocks: Vec<_> = ranges.iter().flat_map(|&range| whole_blocks(spec.universe, range)).collect();
+        ranges
+            .into_iter()
+            .filter_map(move |range| Element::source(mac, range))
+            .chain(blocks.into_iter().map(move |first| Element::Block { mac, first }))
+            .chain([Element::peer(underlay), Element::Sender(mac)])
+    })
+}
+
+/// Returns the mask that yields the block of an address.
+///
+/// The universe is divided into 256 blocks of equal size. A rule finds the owner of a whole block with a hash lookup.
+/// This is faster than the search in a set with ranges.
+#[must_use]
+pub fn block_mask(universe: Cidr) -> Ipv4Addr {
+    Ipv4Addr::from(!host_mask(universe))
+}
+
+/// Returns the mask for the bits of an address within its block.
+fn host_mask(universe: Cidr) -> u32 {
+    u32::MAX.checked_shr(u32::from(universe.prefix()) + 8).unwrap_or(0)
+}
+
+/// Returns the first addresses of all blocks that are completely in a range.
+fn whole_blocks(universe: Cidr, range: AddressRange) -> Vec<Ipv4Addr> {
+    let (IpAddr::V4(first), IpAddr::V4(last)) = (range.first(), range.last()) else { return Vec::new() };
+    let (first, last) = (u64::from(u32::from(first)), u64::from(u32::from(last)));
+    let rest = u64::from(host_mask(universe));
+    let starts = std::iter::successors(Some((first + rest) & !rest), |start| Some(start + rest + 1));
+    starts
+        .take_while(|start| start + rest <= last)
+        .filter_map(|start| u32::try_from(start).ok().map(Ipv4Addr::from))
+        .collect()
+}
+
+/// Merges overlapping and adjacent ranges, because a set with ranges refuses overlapping elements.
+fn merged(mut ranges: Vec<AddressRange>) -> Vec<AddressRange> {
+    use weave_proto::addr::position;
+    ranges.sort_unstable();
+    let mut merged: Vec<AddressRange> = Vec::new();
+    for range in ranges {
+        match merged.last_mut() {
+            Some(last) if position(range.first()) <= position(last.last()).saturating_add(1) => {
+                let end = range.last().max(last.last());
+                *last = AddressRange::new(last.first(), end).unwrap_or(*last);
+            }
+            _ => merged.push(range),
+        }
+    }
+    merged
+}
+
+/// Returns the change that must come before all other steps: new tables, or new elements, by which packets are
+/// accepted.
+pub fn additions(desired: &Ruleset, observed: &ObservedRuleset) -> impl Iterator<Item = Change> + use<> {
+    let change = match reason_to_replace(desired, observed) {
+        Some(reason) => Some(Change::Replace { desired: Box::new(desired.clone()), reason }),
+        None => element_additions(desired, observed),
+    };
+    change.into_iter()
+}
+
+/// Returns the change that must come after all other steps: the removal of elements.
+pub fn deletions(desired: &Ruleset, observed: &ObservedRuleset) -> impl Iterator<Item = Change> + use<> {
+    let change = match reason_to_replace(desired, observed) {
+        Some(_) => None,
+        None => element_deletions(desired, observed),
+    };
+    change.into_iter()
+}
+
+fn reason_to_replace(desired: &Ruleset, observed: &ObservedRuleset) -> Option<String> {
+    if observed.objects.is_empty() {
+        return Some("they do not exist".to_owned());
+    }
+    let wanted: Vec<Object> = desired.inputs.tables().iter().flat_map(Table::objects).collect();
+    difference(&wanted, &observed.objects).map(|object| format!("changed: {object}"))
+}
+
+/// The difference between a desired and an observed set.
+struct SetDifference<'a> {
+    set: Set,
+    missing: Vec<RawElement>,
+    /// Observed elements that are not desired, but overlap a missing one. They must be removed in the same transaction.
+    overlapping: Vec<&'a RawElement>,
+    /// The other observed elements that are not desired.
+    obsolete: Vec<&'a RawElement>,
+}
+
+fn set_differences<'a>(
+    desired: &'a Ruleset,
+    observed: &'a ObservedRuleset,
+) -> impl Iterator<Item = SetDifference<'a>> {
+    desired.sets.iter().map(move |(&set, elements)| {
+        let wanted: BTreeSet<RawElement> = elements.iter().map(Element::encode).collect();
+        let found: BTreeSet<&RawElement> = observed.sets.get(&set).into_iter().flatten().collect();
+        let surplus = found.iter().copied().filter(|element| !wanted.contains(*element));
+        let missing: Vec<_> = wanted.iter().filter(|element| !found.contains(element)).cloned().collect();
+        let (overlapping, obsolete) = surplus.partition(|old| missing.iter().any(|new| old.overlaps(new)));
+        SetDifference { set, missing, overlapping, obsolete }
+    })
+}
+
+fn element_additions(desired: &Ruleset, observed: &ObservedRuleset) -> Option<Change> {
+    let (mut add, mut remove) = (BTreeSet::new(), BTreeSet::new());
+    for SetDifference { set, missing, overlapping, .. } in set_differences(desired, observed) {
+        add.extend(missing.into_iter().map(|element| (set, element)));
+        remove.extend(overlapping.into_iter().map(|element| (set, element.clone())));
+    }
+    (!add.is_empty()).then_some(Change::Elements { add, remove })
+}
+
+fn element_deletions(desired: &Ruleset, observed: &ObservedRuleset) -> Option<Change> {
+    let obsolete = set_differences(desired, observed).flat_map(|difference| {
+        difference.obsolete.into_iter().map(move |element| (difference.set, element.clone()))
+    });
+    let remove: BTreeSet<_> = obsolete.collect();
+    (!remove.is_empty()).then_some(Change::Elements { add: BTreeSet::new(), remove })
+}
+
+impl Ruleset {
+    /// Returns the UDP ports of the agents.
+    #[must_use]
+    pub fn agent_ports(&self) -> BTreeSet<u16> {
+        let ports = self.sets.get(&Set::AgentPorts).into_iter().flatten();
+        ports
+            .filter_map(|port| if let Element::AgentPort(port) = port { Some(*port) } else { None })
+            .collect()
+    }
+
+    /// Returns the messages of the transaction that replaces both tables and all elements.
+    #[must_use]
+    pub fn transaction(&self) -> Vec<Vec<u8>> {
+        let encoded = |set: Set| self.sets.get(&set).into_iter().flatten().map(Element::encode).collect();
+        let elements: BTreeMap<&str, Vec<RawElement>> = Set::ALL.map(|set| (set.name(), encoded(set))).into();
+        let mut batch = Batch::new();
+        for table in self.inputs.tables() {
+            batch.replace_table(&table, |set| elements.get(set).into_iter().flatten());
+        }
+        batch.finish()
+    }
+}
+
+impl fmt::Display for Change {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Replace { reason, .. } => write!(f, "replace the nftables tables ({reason})"),
+            Self::Elements { add, remove } => {
+                write!(f, "change nftables set elements (add {}, remove {})", add.len(), remove.len())
+            }
+        }
+    }
+}
+
+impl fmt::Debug for Change {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        fmt::Display::fmt(self, f)
+    }
+}
+
+#[cfg(test)]
+mod tests;

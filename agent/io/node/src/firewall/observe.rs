@@ -1,0 +1,45 @@
+//! Reads the agent's nftables tables from the kernel.
+
+use std::collections::BTreeMap;
+
+use weave_kernel::nftables::{COUNTER_DATA, elements, list};
+use weave_kernel::{KernelError, Netlink};
+use weave_nftables::{Count, SetId, kind};
+
+use super::elements::{FAMILIES, TABLE};
+use super::{DropReason, ObservedRuleset, RawElement, Set};
+
+/// The counters of dropped packets.
+pub type Counters = BTreeMap<DropReason, Count>;
+
+/// Reads the agent's tables with their elements.
+pub(crate) fn observe(netfilter: &Netlink) -> Result<ObservedRuleset, KernelError> {
+    let mut observed = ObservedRuleset::default();
+    for family in FAMILIES {
+        for kind in [kind::TABLE, kind::COUNTER, kind::SET, kind::CHAIN, kind::RULE] {
+            observed.objects.extend(list(netfilter, kind, family, &[TABLE])?);
+        }
+    }
+    if !observed.objects.is_empty() {
+        for set in Set::ALL {
+            let id = SetId { family: set.family(), table: TABLE, set: set.name() };
+            let without_count = |element| RawElement { count: None, ..element };
+            observed.sets.insert(set, elements(netfilter, id)?.into_iter().map(without_count).collect());
+        }
+    }
+    Ok(observed)
+}
+
+/// Reads the counters of dropped packets.
+pub(crate) fn counters(netfilter: &Netlink) -> Result<Counters, KernelError> {
+    let mut counters = Counters::new();
+    for family in FAMILIES {
+        for counter in list(netfilter, kind::COUNTER, family, &[TABLE])? {
+            if let Some(reason) = DropReason::ALL.into_iter().find(|reason| reason.name() == counter.name()) {
+                let count = Count::decode(counter.value(COUNTER_DATA).unwrap_or_default());
+                counters.insert(reason, count);
+            }
+        }
+    }
+    Ok(counters)
+}

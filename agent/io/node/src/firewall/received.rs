@@ -1,0 +1,104 @@
+//! Adds up the packets that each peer has sent to this node by VXLAN: the accepted and the dropped ones.
+//!
+//! The kernel counts them for each element of [`Set::COUNTED`]. It looks up accepted packets there anyway, and a packet
+//! matches only one element. If another peer gets the addresses, the element is replaced and its count is lost. So the sums
+//! are kept here. Otherwise a sum would decrease, and Prometheus would take the rest for new traffic.
+
+use std::collections::BTreeMap;
+
+use weave_kernel::{KernelError, Netlink, nftables};
+use weave_nftables::{Count, SetId};
+use weave_proto::PeerName;
+use weave_proto::local::status::PeerTraffic;
+
+use super::elements::TABLE;
+use super::{DropReason, RawElement, Set};
+
+/// The sums by peer.
+#[derive(Debug, Default)]
+pub(crate) struct VxlanTraffic {
+    /// The last count of each element. `None` before the first call.
+    last: Option<BTreeMap<(Set, Vec<u8>), Count>>,
+    sums: BTreeMap<PeerName, PeerTraffic>,
+}
+
+impl VxlanTraffic {
+    /// Reads the kernel's counts, and returns the sums.
+    pub(crate) fn read(
+        &mut self,
+        netfilter: &Netlink,
+    ) -> Result<BTreeMap<PeerName, PeerTraffic>, KernelError> {
+        let mut elements = Vec::new();
+        for set in Set::COUNTED {
+            let id = SetId { family: set.family(), table: TABLE, set: set.name() };
+            elements.extend(nftables::elements(netfilter, id)?.into_iter().map(|element| (set, element)));
+        }
+        self.update(elements);
+        Ok(self.sums.clone())
+    }
+
+    /// Adds what the elements have counted since the last call. Forgets peers without elements.
+    ///
+    /// The sums start at 0 with the agent, as Prometheus expects, but the kernel's counts are older.
+    fn update(&mut self, elements: Vec<(Set, RawElement)>) {
+        let before = self.last.take();
+        let (mut last, mut sums) = (BTreeMap::new(), BTreeMap::new());
+        for (set, element) in elements {
+            let Some(&mac) = element.key.first_chunk() else { continue };
+            let count = element.count.unwrap_or_default();
+            let peer = PeerName::from_bits(mac);
+            let sum = sums.entry(peer).or_insert_with(|| self.sums.remove(&peer).unwrap_or_default());
+            let key = (set, element.key);
+            if let Some(before) = &before {
+                add(sum, set, before.get(&key).and_then(|&last| increase(last, count)).unwrap_or(count));
+            }
+            last.insert(key, count);
+        }
+        self.last = Some(last);
+        self.sums = sums;
+    }
+}
+
+/// Returns what an element has counted between two readings. `None` if it was replaced by one with the same key.
+fn increase(last: Count, now: Count) -> Option<Count> {
+    Some(Count { packets: now.packets.checked_sub(last.packets)?, bytes: now.bytes.checked_sub(last.bytes)? })
+}
+
+fn add(sum: &mut PeerTraffic, set: Set, count: Count) {
+    if set != Set::Senders {
+        sum.received_packets += count.packets;
+        sum.received_bytes += count.bytes;
+    } else if count.packets > 0 {
+        *sum.drops.entry(DropReason::ForgedSource.name().to_owned()).or_default() += count.packets;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const PEERS: [PeerName; 2] =
+        [PeerName::from_bits([2, 0, 0, 0, 0, 1]), PeerName::from_bits([2, 0, 0, 0, 0, 2])];
+
+    /// Returns the element of a peer's block that has counted `bytes`.
+    fn element(peer: usize, block: u8, bytes: u64) -> (Set, RawElement) {
+        let key = [&PEERS[peer].mac()[..], &[8, 0, 10, 32, block, 0]].concat();
+        (Set::Blocks, RawElement { count: Some(Count { packets: 1, bytes }), ..RawElement::new(key) })
+    }
+
+    #[test]
+    fn sums_never_decrease_when_elements_are_replaced() {
+        let mut received = VxlanTraffic::default();
+        let mut sums = |elements: Vec<_>| {
+            received.update(elements);
+            PEERS.map(|peer| received.sums.get(&peer).map(|sum| sum.received_bytes))
+        };
+        assert_eq!(sums(vec![element(0, 0, 100)]), [Some(0), None], "counted before the agent's start");
+        assert_eq!(sums(vec![element(0, 0, 150), element(0, 16, 10)]), [Some(60), None]);
+        // The first block belongs to the other peer now.
+        assert_eq!(sums(vec![element(1, 0, 7), element(0, 16, 11)]), [Some(61), Some(7)]);
+        // The tables were replaced.
+        assert_eq!(sums(vec![element(1, 0, 3), element(0, 16, 0)]), [Some(61), Some(10)]);
+        assert_eq!(sums(Vec::new()), [None, None]);
+    }
+}

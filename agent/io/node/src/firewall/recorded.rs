@@ -1,0 +1,92 @@
+//! The guard's sets to which rules add elements: which pods announce a new MAC address, and whose packets are dropped.
+//!
+//! The elements expire, and are no part of the desired state. A pod has at most one element in each set, so it cannot
+//! fill a set and hide the others.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use weave_kernel::names::Mac;
+use weave_kernel::{KernelError, Netlink, nftables};
+use weave_nftables::{Family, KeyField, SetId};
+
+use super::DropReason;
+use super::elements::TABLE;
+
+/// How long an announcement stays, and thus the least time between two of one pod. The agent reads them every second.
+const ANNOUNCEMENT_LIFETIME: Duration = Duration::from_secs(5);
+/// How long a port stays after its last dropped packet: as long as the status reports the drops.
+const DROP_LIFETIME: Duration = Duration::from_secs(60);
+/// Most elements of a set: one per port of the bridge, and room for expired ones that the kernel has not yet removed.
+const MAX_ELEMENTS: u32 = 4096;
+/// Length of a device's name in a key.
+const NAME_LEN: usize = 16;
+
+/// The ports whose packets were dropped recently, by reason.
+pub(crate) type DroppedPorts = BTreeMap<DropReason, BTreeSet<String>>;
+
+/// A set to which the guard adds elements.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum RecordedSet {
+    /// Port and source MAC address of ARP messages that have the pod's IP address, but another MAC address.
+    NewMacs,
+    /// The ports in [`Self::NewMacs`]. They cannot add a second element there.
+    NewMacPorts,
+    /// The ports with drops for [`DropReason::ForgedMac`].
+    ForgedMacPorts,
+    /// The ports with drops for [`DropReason::ForgedAddress`].
+    ForgedAddressPorts,
+}
+
+impl RecordedSet {
+    pub(super) const ALL: [Self; 4] =
+        [Self::NewMacs, Self::NewMacPorts, Self::ForgedMacPorts, Self::ForgedAddressPorts];
+
+    /// Returns the set's name in the kernel.
+    pub(super) const fn name(self) -> &'static str {
+        match self {
+            Self::NewMacs => "new_macs",
+            Self::NewMacPorts => "new_mac_ports",
+            Self::ForgedMacPorts => "forged_mac_ports",
+            Self::ForgedAddressPorts => "forged_address_ports",
+        }
+    }
+
+    /// Describes the set for the kernel.
+    pub(super) fn description(self) -> weave_nftables::Set {
+        let (key, lifetime) = match self {
+            Self::NewMacs => (vec![KeyField::Device, KeyField::Mac], ANNOUNCEMENT_LIFETIME),
+            Self::NewMacPorts => (vec![KeyField::Device], ANNOUNCEMENT_LIFETIME),
+            Self::ForgedMacPorts | Self::ForgedAddressPorts => (vec![KeyField::Device], DROP_LIFETIME),
+        };
+        weave_nftables::Set {
+            size: Some(MAX_ELEMENTS),
+            lifetime: Some(lifetime),
+            ..weave_nftables::Set::new(self.name(), key)
+        }
+    }
+
+    /// Returns the port of each element, and the rest of its key.
+    fn read(self, netfilter: &Netlink) -> Result<BTreeMap<String, Vec<u8>>, KernelError> {
+        let id = SetId { family: Family::Bridge, table: TABLE, set: self.name() };
+        let elements = nftables::elements(netfilter, id)?;
+        let keys = elements.iter().filter_map(|element| element.key.split_at_checked(NAME_LEN));
+        let port = |name| String::from_utf8_lossy(name).trim_end_matches('\0').to_owned();
+        Ok(keys.map(|(name, rest)| (port(name), rest.to_vec())).collect())
+    }
+}
+
+/// Returns the new MAC addresses that pods have announced in the last seconds, by port.
+pub(crate) fn announced_macs(netfilter: &Netlink) -> Result<BTreeMap<String, Mac>, KernelError> {
+    let elements = RecordedSet::NewMacs.read(netfilter)?.into_iter();
+    Ok(elements.filter_map(|(port, rest)| Some((port, Mac(*rest.first_chunk()?)))).collect())
+}
+
+/// Returns the ports whose packets were dropped for their source address in the last minute.
+pub(crate) fn dropped_ports(netfilter: &Netlink) -> Result<DroppedPorts, KernelError> {
+    let ports = |set: RecordedSet| set.read(netfilter).map(|elements| elements.into_keys().collect());
+    Ok(DroppedPorts::from([
+        (DropReason::ForgedAddress, ports(RecordedSet::ForgedAddressPorts)?),
+        (DropReason::ForgedMac, ports(RecordedSet::ForgedMacPorts)?),
+    ]))
+}

@@ -1,0 +1,476 @@
+//! The rules of both nftables tables.
+//!
+//! `render/golden.nft` has the same rules in nft's language, as `nft list` shows them. A test loads that file with nft
+//! and compares the result in the kernel with the rules of this module. So change a rule in both places.
+//!
+//! [`guard`] has the rules of the table `bridge weave`.
+//!
+//! # Routed packets (table `inet weave`)
+//!
+//! - VXLAN packets are accepted only from peers, before connection tracking. So other hosts can neither inject packets
+//!   nor fill the table of connections. VXLAN packets are not tracked: each inner connection has a different outer
+//!   source port, so tracking would double the entries.
+//! - Pods cannot reach the agents' ports: `input` drops their packets to this node, and `to_other_agents` those to
+//!   other nodes. Both hooks see the packet after DNAT, so no Service or hostPort of this node leads there. A Service
+//!   that leads to an agent can still be reached through another node's port, because that node forwards the packet
+//!   with its own address. `to_other_agents` recognises pods of other nodes by their source address, because the VXLAN
+//!   device's own packets have the same input device. The HTTP ports are closed on loopback addresses only. If the
+//!   operator chooses another address, pods can reach it.
+//! - Both are nat chains, which see only the first packet of a connection. So VXLAN and established connections cost
+//!   nothing, and a pod can answer a client that has an agent's port number as its source port. The exception is a
+//!   client with a peer's address: the answer could reach the peer's agent as if this node had sent it. A pod could
+//!   cause this, because masquerading gives its connections random source ports. So such connections to pods are
+//!   dropped. Connections from before these rules are deleted (`conntrack.rs`). If the administrator exempts pods'
+//!   packets from connection tracking, pods can reach the agents.
+//! - The source address of a VXLAN packet's inner packet must belong to the sending peer, which is known by its MAC
+//!   address. Packets from other devices must not have a source address of the universe. Otherwise any host on the
+//!   underlay could pose as a pod.
+//! - A packet to the universe may leave only by a device of the overlay. `postrouting` checks this for forwarded and
+//!   local packets. `output` would be too early: a local packet to a Service gets its destination and its new route
+//!   only there.
+//! - Every packet of the node passes these chains. The cost depends less on the number of comparisons than on the
+//!   number of chains, because each chain is in different memory. So rules in the first chain accept the common cases.
+//!   They match devices by group, which is one number. Other packets pass further rules, which match devices by name.
+//!   So if another program changes a device's group, packets take longer, but no other packets are accepted.
+//! - Packets that enter the overlay from outside get the node's overlay address as their source, because peers have a
+//!   route back to it. This happens before kube-proxy's MASQUERADE (priority 100), also for packets that kube-proxy has
+//!   marked for it. MASQUERADE can choose the underlay's address, and the kernel deletes masqueraded connections when
+//!   their output device changes, as it does with the path. The same applies to packets to the node's own pods, because
+//!   their ports have no address for MASQUERADE.
+//! - Pods and other hosts cannot connect to the node's loopback addresses (CVE-2020-8558). The rule is needed because
+//!   the bridge has `route_localnet`, which lets a hostPort answer on 127.0.0.1. It is in a nat chain, which sees only
+//!   the first packet of a connection, before DNAT. So replies to the node's own connections do not pass it.
+//! - Packets from pods arrive by the bridge, after the guard. If a port is removed from the bridge, packets that arrive
+//!   directly by that port are dropped.
+//! - Packets from pods to addresses outside the overlay are masqueraded, after priority 100. So rules of the
+//!   administrator or of other plugins come first.
+
+mod guard;
+mod masquerade;
+
+use std::borrow::Cow;
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+
+use weave_kernel::names::{
+    BRIDGE, BRIDGE_GROUP, Mac, PORT_PREFIX, PROBE_ETHERTYPE, TUN, TUNNEL_GROUP, VXLAN, VXLAN6,
+};
+use weave_nftables::{BaseHook, Chain, Field, Hook, Layer, Rule, Table};
+use weave_proto::Cidr;
+use weave_proto::ports::VXLAN_PORT;
+
+use super::block_mask;
+use super::elements::{Family, Set, TABLE};
+use super::recorded::RecordedSet;
+use crate::spec::NodeSpec;
+
+/// kube-proxy's mark on packets to masquerade (`--iptables-masquerade-bit`, 14 by default).
+const MASQUERADE_MARK: u32 = 0x4000;
+/// Matches the device groups of the bridge, the VXLAN devices and the pods' ports. They differ in the last two bits.
+const GROUPS_MASK: u32 = !3;
+/// The prefix of the names of the VXLAN and TUN devices.
+const TUNNEL_PREFIX: &str = "weave-";
+
+/// The priority `raw`: before connection tracking.
+const RAW: i32 = -300;
+/// The priority `srcnat`, at which other programs translate source addresses.
+const SRCNAT: i32 = 100;
+/// Before all translations of source addresses, including the agent's.
+const BEFORE_SNAT: i32 = SRCNAT - 20;
+/// The priority `dstnat`, at which other programs translate destination addresses.
+const DSTNAT: i32 = -100;
+
+/// Source and type of a frame.
+const FRAME_FROM: Field = Field::payload(Layer::Link, 6, 6);
+const FRAME_TYPE: Field = Field::payload(Layer::Link, 12, 2);
+/// A frame's source and type as one value.
+const FRAME_SENDER: Field = Field::payload(Layer::Link, 6, 8);
+const SOURCE: Field = Field::IPV4_SOURCE;
+const DESTINATION: Field = Field::IPV4_DESTINATION;
+/// Addresses of an IPv6 header.
+const SOURCE6: Field = Field::payload(Layer::Network, 8, 16);
+const DESTINATION6: Field = Field::payload(Layer::Network, 24, 16);
+const ICMP_TYPE: Field = Field::payload(Layer::Transport, 0, 1);
+/// The source port of UDP and TCP.
+const SOURCE_PORT: Field = Field::payload(Layer::Transport, 0, 2);
+const PORT: Field = Field::DESTINATION_PORT;
+
+/// The VXLAN port in network byte order.
+const VXLAN_PORT_BYTES: [u8; 2] = VXLAN_PORT.to_be_bytes();
+/// The type of the frame in a VXLAN packet, after the headers of UDP and VXLAN and two MAC addresses.
+const INNER_TYPE: Field = Field::payload(Layer::Transport, 28, 2);
+/// The type of frames with IPv4 packets (RFC 7042).
+const IP: [u8; 2] = [8, 0];
+/// The hardware type of Ethernet devices (ARPHRD_ETHER).
+const ETHERNET: u16 = 1;
+/// An address of this host (RTN_LOCAL).
+const LOCAL: u32 = 2;
+/// "Use another router" (RFC 792).
+const REDIRECT: u8 = 5;
+
+/// Everything that the skeleton depends on.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct SkeletonInputs {
+    /// The bridge's MAC address.
+    pub mac: Mac,
+    /// The range that the peers share.
+    pub universe: Cidr,
+    /// The node's overlay address.
+    pub address: Option<IpAddr>,
+    /// The networks that see the addresses of pods.
+    pub no_masquerade: Vec<Cidr>,
+    /// Whether clients outside the overlay keep their address towards local pods.
+    pub keep_client_addresses: bool,
+    /// The UDP port for links between agents.
+    pub control_port: u16,
+    /// The TCP ports on which the agent serves status and metrics.
+    pub http_ports: BTreeSet<u16>,
+}
+
+/// Why a packet was dropped. Each reason has a counter.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum DropReason {
+    /// A pod sent from an address that is not its own.
+    ForgedAddress,
+    /// A pod sent from a MAC address that is not its own.
+    ForgedMac,
+    /// A pod sent ARP with an address that is not its own, or announced a new MAC address.
+    ForgedArp,
+    /// A pod sent a frame to another MAC address than the bridge's.
+    ToNeighbour,
+    /// A pod sent multicast or broadcast.
+    Multicast,
+    /// A pod sent IPv6.
+    PodIpv6,
+    /// A pod sent a frame that is neither IP nor ARP.
+    OtherProtocol,
+    /// A frame came from a port that is not attached to a pod.
+    UnknownPort,
+    /// A VXLAN packet came from an address that is not a peer's, or from a peer that must encrypt.
+    ForgedVxlan,
+    /// A VXLAN packet had an inner source address that the sending peer does not own, or a packet from outside the
+    /// overlay had one of the universe.
+    ForgedSource,
+    /// A packet to the universe would have left by a device outside the overlay.
+    AroundOverlay,
+    /// A packet from the bridge was a broadcast or multicast.
+    NotUnicast,
+    /// A pod or another host sent to the node's loopback addresses.
+    ToLoopback,
+    /// A pod sent to a port of the agents, or would have replied to one.
+    PodToAgent,
+    /// A pod connected to the node's own address after `weave hide`.
+    ToHiddenNode,
+}
+
+impl DropReason {
+    /// All reasons, those of the guard first.
+    pub const ALL: [Self; 15] = [
+        Self::ForgedAddress,
+        Self::ForgedMac,
+        Self::ForgedArp,
+        Self::ToNeighbour,
+        Self::Multicast,
+        Self::PodIpv6,
+        Self::OtherProtocol,
+        Self::UnknownPort,
+        Self::ForgedVxlan,
+        Self::ForgedSource,
+        Self::AroundOverlay,
+        Self::NotUnicast,
+        Self::ToLoopback,
+        Self::PodToAgent,
+        Self::ToHiddenNode,
+    ];
+
+    /// Returns the counter's name.
+    #[must_use]
+    pub const fn name(self) -> &'static str {
+        match self {
+            Self::ForgedAddress => "forged_address",
+            Self::ForgedMac => "forged_mac",
+            Self::ForgedArp => "forged_arp",
+            Self::ToNeighbour => "to_neighbour",
+            Self::Multicast => "multicast",
+            Self::PodIpv6 => "pod_ipv6",
+            Self::OtherProtocol => "other_protocol",
+            Self::UnknownPort => "unknown_port",
+            Self::ForgedVxlan => "forged_vxlan",
+            Self::ForgedSource => "forged_source",
+            Self::AroundOverlay => "around_overlay",
+            Self::NotUnicast => "not_unicast",
+            Self::ToLoopback => "to_loopback",
+            Self::PodToAgent => "pod_to_agent",
+            Self::ToHiddenNode => "to_hidden_node",
+        }
+    }
+
+    /// Returns the family of the table with the counter.
+    #[must_use]
+    pub const fn family(self) -> Family {
+        let is_routed = matches!(
+            self,
+            Self::ForgedVxlan
+                | Self::ForgedSource
+                | Self::AroundOverlay
+                | Self::NotUnicast
+                | Self::ToLoopback
+                | Self::PodToAgent
+                | Self::ToHiddenNode
+        );
+        if is_routed { Family::Inet } else { Family::Bridge }
+    }
+}
+
+impl SkeletonInputs {
+    /// Takes the inputs from a spec.
+    #[must_use]
+    pub fn new(spec: &NodeSpec) -> Self {
+        Self {
+            mac: spec.bridge_mac,
+            universe: spec.universe,
+            address: spec.address,
+            no_masquerade: spec.options.no_masquerade.clone(),
+            keep_client_addresses: spec.options.keep_client_addresses,
+            control_port: spec.options.control_port,
+            http_ports: spec.options.http_ports.clone(),
+        }
+    }
+
+    /// Returns both tables without the elements of their sets.
+    #[must_use]
+    pub fn tables(&self) -> [Table; 2] {
+        let table = |family, chains| Table {
+            family,
+            name: TABLE,
+            counters: DropReason::ALL
+                .iter()
+                .filter(|drop| drop.family() == family)
+                .map(|drop| drop.name())
+                .collect(),
+            sets: Set::ALL.iter().filter(|set| set.family() == family).map(|set| set.description()).collect(),
+            chains,
+        };
+        let routed = [self.arriving()]
+            .into_iter()
+            .chain(by_origin())
+            .chain([outgoing(), incoming(), self.to_agent(), self.containment(), self.to_other_agents()])
+            .chain([loopback()])
+            .chain(self.entering_overlay())
+            .chain([masquerade::out_of_overlay(self)]);
+        let mut guard = table(Family::Bridge, guard::chains(self.mac));
+        guard.sets.extend(RecordedSet::ALL.map(RecordedSet::description));
+        [table(Family::Inet, routed.collect()), guard]
+    }
+
+    fn arriving(&self) -> Chain {
+        let from_group = |group: u32| rule().equals(Field::INPUT_GROUP, group.to_ne_bytes());
+        let block = SOURCE.masked(block_mask(self.universe).octets());
+        let not_ours = Field::INPUT_GROUP.masked(GROUPS_MASK.to_ne_bytes());
+        let from_universe = equals_network(rule().ipv4(), SOURCE, self.universe);
+        let rules = vec![
+            // Sender and type are one value, as in the guard.
+            from_group(TUNNEL_GROUP).within([FRAME_SENDER, block], Set::Blocks.name()).accept(),
+            from_group(BRIDGE_GROUP).equals(Field::PACKET_TYPE, [0]).accept(),
+            to_vxlan(rule().differs(not_ours, BRIDGE_GROUP.to_ne_bytes()))
+                .ipv4()
+                .within([SOURCE], Set::Peers4.name())
+                .untrack()
+                .accept(),
+            from_group(TUNNEL_GROUP).goto("from_tunnel"),
+            from_group(BRIDGE_GROUP).goto("from_bridge"),
+            rule().map(Field::INPUT_NAME, Set::Origins.name()),
+            count_and_drop(rule().equals(Field::INPUT_NAME, PORT_PREFIX), DropReason::ForgedSource),
+            count_and_drop(by_none(from_universe, Field::INPUT_NAME, &["lo", TUN]), DropReason::ForgedSource),
+            // A packet from the TUN device can be a reply to a translated port. `to_agent` drops the others.
+            to_vxlan(rule())
+                .differs(Field::INPUT_NAME, device(TUN))
+                .equals(Field::DESTINATION_TYPE, LOCAL.to_ne_bytes())
+                .goto("vxlan_in"),
+        ];
+        base("prerouting", BaseHook::filter(Hook::Prerouting, RAW), rules)
+    }
+
+    /// Drops packets from pods to the agent of this node, and to a hidden node's address.
+    fn to_agent(&self) -> Chain {
+        let mut rules = vec![count_and_drop(agent_port(rule()), DropReason::PodToAgent)];
+        if !self.http_ports.is_empty() {
+            let (loopback, value) = DESTINATION.leading(&[127, 0, 0, 0], 8);
+            let http = rule().ipv4().equals(loopback, value).tcp().within([PORT], Set::HttpPorts.name());
+            rules.push(count_and_drop(http, DropReason::PodToAgent));
+        }
+        let to_hidden = rule().ipv4().within([DESTINATION], Set::Hidden.name());
+        rules.push(count_and_drop(to_hidden.outside([SOURCE], Set::Nodes.name()), DropReason::ToHiddenNode));
+        chain("to_agent", rules)
+    }
+
+    /// Drops packets to the universe that would leave by another device than the overlay's.
+    fn containment(&self) -> Chain {
+        let ours = Field::OUTPUT_GROUP.masked(GROUPS_MASK.to_ne_bytes());
+        let for_universe = equals_network(rule().ipv4(), DESTINATION, self.universe);
+        let rules = vec![
+            rule().equals(ours, BRIDGE_GROUP.to_ne_bytes()).accept(),
+            count_and_drop(outside(for_universe), DropReason::AroundOverlay),
+        ];
+        base("postrouting", BaseHook::filter(Hook::Postrouting, RAW), rules)
+    }
+
+    /// Drops packets from pods to the agents of other nodes, which would arrive there with this node's address.
+    fn to_other_agents(&self) -> Chain {
+        let of_universe = equals_network(rule().ipv4(), SOURCE, self.universe);
+        // Matches external pods.
+        let from_bridge = rule().equals(Field::INPUT_NAME, device(BRIDGE));
+        let from_agent = |prefix: &str| {
+            let from_peer =
+                rule().equals(Field::OUTPUT_NAME, prefix).ipv4().within([SOURCE], Set::Peers4.name());
+            from_peer.udp().within([SOURCE_PORT], Set::AgentPorts.name())
+        };
+        let rules = [
+            outside(agent_port(of_universe)),
+            outside(agent_port(from_bridge)),
+            from_agent(BRIDGE),
+            from_agent(PORT_PREFIX),
+        ];
+        let rules = rules.into_iter().map(|rule| count_and_drop(rule, DropReason::PodToAgent)).collect();
+        base("to_other_agents", BaseHook::nat(Hook::Postrouting, BEFORE_SNAT), rules)
+    }
+
+    /// Gives packets that enter the overlay the node's address. `None` if the node has none.
+    fn entering_overlay(&self) -> Option<Chain> {
+        let Some(IpAddr::V4(address)) = self.address else { return None };
+        let mark = MASQUERADE_MARK.to_ne_bytes();
+        let mut rules = Vec::new();
+        for (name, is_local) in [
+            (TUNNEL_PREFIX.as_bytes().to_vec(), false),
+            (device(BRIDGE).to_vec(), true),
+            (PORT_PREFIX.as_bytes().to_vec(), true),
+        ] {
+            let entering =
+                equals_network(rule().equals(Field::OUTPUT_NAME, name).ipv4(), DESTINATION, self.universe);
+            if !(self.keep_client_addresses && is_local) {
+                rules.push(differs_network(entering.clone(), SOURCE, self.universe).source_nat(address));
+            }
+            rules.push(entering.equals(Field::MARK.masked(mark), mark).source_nat(address));
+        }
+        Some(base("into_overlay", BaseHook::nat(Hook::Postrouting, SRCNAT - 10), rules))
+    }
+}
+
+/// Returns the chains for packets from the bridge, from VXLAN devices, and for VXLAN packets themselves.
+fn by_origin() -> [Chain; 3] {
+    let frame = || rule().equals(Field::INPUT_TYPE, ETHERNET.to_ne_bytes());
+    let from_tunnel = vec![
+        frame().equals(FRAME_TYPE, IP).within([FRAME_FROM, SOURCE], Set::Sources.name()).accept(),
+        // The lookup counts the packet for its peer.
+        count_and_drop(frame().within([FRAME_FROM], Set::Senders.name()), DropReason::ForgedSource),
+        count_and_drop(rule(), DropReason::ForgedSource),
+    ];
+    [
+        chain(
+            "from_bridge",
+            vec![count_and_drop(rule().differs(Field::PACKET_TYPE, [0]), DropReason::NotUnicast)],
+        ),
+        chain("from_tunnel", from_tunnel),
+        chain(
+            "vxlan_in",
+            vec![
+                rule().ipv4().within([SOURCE], Set::Peers4.name()).untrack().accept(),
+                rule().ipv6().within([SOURCE6], Set::Peers6.name()).untrack().accept(),
+                // A new peer may send probes before this node knows it. Do not count them as forged.
+                rule().equals(INNER_TYPE, PROBE_ETHERTYPE.to_be_bytes()).drop(),
+                count_and_drop(rule(), DropReason::ForgedVxlan),
+            ],
+        ),
+    ]
+}
+
+/// Sends packets from the overlay to `to_agent`. The rules match names, because another program may have changed the
+/// device groups. The names of the VXLAN and TUN devices start with the bridge's name.
+fn incoming() -> Chain {
+    let from = |prefix: &str| rule().equals(Field::INPUT_NAME, prefix).goto("to_agent");
+    base("input", BaseHook::nat(Hook::Input, BEFORE_SNAT), vec![from(BRIDGE), from(PORT_PREFIX)])
+}
+
+fn outgoing() -> Chain {
+    // Pods of one node must send to each other through the bridge's address; see the sysctl `send_redirects`.
+    let redirect = rule().ipv4().icmp().equals(ICMP_TYPE, [REDIRECT]);
+    let rules = vec![
+        to_vxlan(rule()).ipv4().within([DESTINATION], Set::Peers4.name()).untrack().accept(),
+        to_vxlan(rule()).ipv6().within([DESTINATION6], Set::Peers6.name()).untrack().accept(),
+        redirect.clone().equals(Field::OUTPUT_NAME, device(BRIDGE)).drop(),
+        redirect.equals(Field::OUTPUT_NAME, PORT_PREFIX).drop(),
+    ];
+    base("output", BaseHook::filter(Hook::Output, RAW), rules)
+}
+
+/// Drops connections from other hosts and pods to 127.0.0.0/8, before other rules translate their destination.
+fn loopback() -> Chain {
+    let (loopback, value) = DESTINATION.leading(&[127, 0, 0, 0], 8);
+    let from_outside = rule().ipv4().equals(loopback, value).differs(Field::INPUT_NAME, device("lo"));
+    let rules = vec![count_and_drop(from_outside, DropReason::ToLoopback)];
+    base("loopback", BaseHook::nat(Hook::Prerouting, DSTNAT - 10), rules)
+}
+
+const fn rule() -> Rule {
+    Rule::new()
+}
+
+const fn chain(name: &'static str, rules: Vec<Rule>) -> Chain {
+    Chain { name: Cow::Borrowed(name), hook: None, rules }
+}
+
+const fn base(name: &'static str, hook: BaseHook, rules: Vec<Rule>) -> Chain {
+    Chain { name: Cow::Borrowed(name), hook: Some(hook), rules }
+}
+
+fn count_and_drop(rule: Rule, reason: DropReason) -> Rule {
+    rule.count(reason.name()).drop()
+}
+
+/// Matches packets that leave by a device outside the overlay.
+fn outside(rule: Rule) -> Rule {
+    by_none(rule, Field::OUTPUT_NAME, &["lo", BRIDGE, VXLAN, VXLAN6, TUN])
+        .differs(Field::OUTPUT_NAME, PORT_PREFIX)
+}
+
+/// Matches UDP packets to an agent's port.
+fn agent_port(rule: Rule) -> Rule {
+    rule.udp().within([PORT], Set::AgentPorts.name())
+}
+
+fn to_vxlan(rule: Rule) -> Rule {
+    rule.udp().equals(PORT, VXLAN_PORT_BYTES)
+}
+
+/// Returns the value that matches exactly this device name. Without the zeros it would match longer names, too.
+pub(crate) fn device(name: &str) -> [u8; 16] {
+    let mut field = [0; 16];
+    field.iter_mut().zip(name.bytes()).for_each(|(to, from)| *to = from);
+    field
+}
+
+/// Matches packets whose device is not in `names`. List the most frequent device first, because the first equal name
+/// ends the rule.
+fn by_none(rule: Rule, field: Field, names: &[&str]) -> Rule {
+    names.iter().fold(rule, |rule, name| rule.differs(field.clone(), device(name)))
+}
+
+fn equals_network(rule: Rule, address: Field, network: Cidr) -> Rule {
+    let (field, value) = address.leading(&octets(network), network.prefix());
+    rule.equals(field, value)
+}
+
+fn differs_network(rule: Rule, address: Field, network: Cidr) -> Rule {
+    let (field, value) = address.leading(&octets(network), network.prefix());
+    rule.differs(field, value)
+}
+
+fn octets(network: Cidr) -> Vec<u8> {
+    match network.first() {
+        IpAddr::V4(address) => address.octets().to_vec(),
+        IpAddr::V6(address) => address.octets().to_vec(),
+    }
+}
+
+#[cfg(test)]
+pub(crate) mod tests;

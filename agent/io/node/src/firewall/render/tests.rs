@@ -1,0 +1,100 @@
+use weave_kernel::names::BRIDGE_MAC;
+use weave_nftables::{Expression, Object};
+use weave_proto::PeerName;
+use weave_proto::local::cni::PodPort;
+
+use super::*;
+use crate::firewall::desired;
+use crate::spec::{HostOptions, NodeSpec, PeerSpec};
+
+pub(crate) fn spec() -> NodeSpec {
+    NodeSpec {
+        name: PeerName::from_bits([0x7a, 0, 0, 0, 0, 1]),
+        bridge_mac: BRIDGE_MAC,
+        universe: "10.32.0.0/12".parse().unwrap(),
+        address: Some(IpAddr::from([10, 33, 0, 1])),
+        extra_addresses: Vec::new(),
+        own_ranges: vec!["10.33.0.0/16".parse().unwrap()],
+        peers: vec![
+            PeerSpec {
+                peer: PeerName::from_bits([0x7a, 0, 0, 0, 0, 2]),
+                underlay: Some(IpAddr::from([192, 168, 0, 2])),
+                overlay: IpAddr::from([10, 34, 0, 1]),
+                ranges: vec!["10.34.0.0/17".parse().unwrap(), "10.34.128.0/17".parse().unwrap()],
+                uses_tun: false,
+                mtu: None,
+            },
+            PeerSpec {
+                peer: PeerName::from_bits([0x7a, 0, 0, 0, 0, 3]),
+                underlay: Some("fd00::3".parse().unwrap()),
+                overlay: IpAddr::from([10, 47, 0, 1]),
+                ranges: vec!["10.35.0.0/16".parse().unwrap()],
+                uses_tun: false,
+                mtu: None,
+            },
+        ],
+        vxlan_from: Vec::new(),
+        has_tun: false,
+        pods: vec![PodPort {
+            host_interface: "vethweone".to_owned(),
+            mac: [0x5e, 0, 0, 0, 0, 9],
+            address: IpAddr::from([10, 33, 0, 2]),
+            netns: String::new(),
+            pod: None,
+        }],
+        mtu: 1450,
+        options: HostOptions { http_ports: [6782, 6784].into(), ..HostOptions::default() },
+    }
+}
+
+/// These tables in nft's language.
+pub(crate) const GOLDEN: &str = include_str!("golden.nft");
+
+fn objects(spec: &NodeSpec) -> Vec<Object> {
+    SkeletonInputs::new(spec).tables().iter().flat_map(Table::objects).collect()
+}
+
+#[test]
+fn rules_depend_on_options_but_not_on_peers_and_pods() {
+    let base = objects(&spec());
+    let mut fewer = spec();
+    fewer.peers.clear();
+    fewer.pods.clear();
+    assert_eq!(objects(&fewer), base);
+    let changes: [fn(&mut NodeSpec); 7] = [
+        |spec| spec.address = None,
+        |spec| spec.bridge_mac = Mac([0x7a, 0, 0, 0, 0, 1]),
+        |spec| spec.universe = "10.32.0.0/11".parse().unwrap(),
+        |spec| spec.options.no_masquerade = vec!["0.0.0.0/0".parse().unwrap()],
+        |spec| spec.options.keep_client_addresses = false,
+        |spec| spec.options.control_port = 7000,
+        |spec| spec.options.http_ports.clear(),
+    ];
+    for change in changes {
+        let mut changed = spec();
+        change(&mut changed);
+        assert_ne!(desired(&changed).transaction(), desired(&spec()).transaction());
+    }
+}
+
+/// Returns the number of rules that translate to a fixed source address, and of those that masquerade.
+fn translations(spec: &NodeSpec) -> (usize, usize) {
+    let [routed, _] = SkeletonInputs::new(spec).tables();
+    let rules = routed.chains.iter().flat_map(|chain| &chain.rules);
+    let ends: Vec<_> = rules.filter_map(|rule| rule.expressions().last()).collect();
+    let count = |is: fn(&Expression) -> bool| ends.iter().filter(|end| is(end)).count();
+    (count(|end| matches!(end, Expression::SourceNat(_))), count(|end| *end == Expression::Masquerade))
+}
+
+#[test]
+fn without_an_address_no_source_is_translated_to_it() {
+    assert_eq!(translations(&NodeSpec { address: None, ..spec() }), (0, 2));
+}
+
+#[test]
+fn client_addresses_are_translated_only_if_configured() {
+    let mut spec = spec();
+    assert_eq!(translations(&spec), (4, 2));
+    spec.options.keep_client_addresses = false;
+    assert_eq!(translations(&spec), (6, 2));
+}

@@ -1,0 +1,11 @@
+//! Everything that decides a packet's way through this node's kernel. Each module uses only those after it:
+//!
+//! * [`policy`]: the nftables table for network policies;
+//! * [`net`]: links, addresses, routes and neighbours, and the thread that keeps them and the firewall as desired;
+//! * [`firewall`]: the nftables tables for the overlay, and the guard at the pods' ports;
+//! * [`spec`]: the desired network, as the rest of the agent describes it.
+
+pub mod firewall;
+pub mod net;
+pub mod policy;
+pub mod spec;

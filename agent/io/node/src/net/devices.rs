@@ -1,0 +1,40 @@
+//! Lists the node's devices, and finds the kinds of devices that the kernel lacks.
+
+use std::io::ErrorKind;
+
+use netlink_packet_route::RouteNetlinkMessage;
+use netlink_packet_route::link::{InfoKind, LinkAttribute, LinkInfo};
+use rustix::io::Errno;
+use weave_kernel::{ChangeRequest, KernelError, Netlink, errno};
+
+use super::messages::link_by_name;
+use super::observe;
+
+/// The kinds of devices without which no pod can be attached or reached.
+const KINDS: [(&str, InfoKind); 3] =
+    [("bridge", InfoKind::Bridge), ("veth", InfoKind::Veth), ("vxlan", InfoKind::Vxlan)];
+
+/// Returns the names of all devices of the node.
+pub fn link_names() -> Result<Vec<String>, KernelError> {
+    Ok(observe::links(&Netlink::open_route()?)?.into_keys().collect())
+}
+
+/// Returns the needed kinds of devices that the kernel does not have. Loads their modules, but creates no device.
+pub fn missing_devices() -> Result<Vec<&'static str>, KernelError> {
+    let route = Netlink::open_route()?;
+    let mut missing = Vec::new();
+    for (name, kind) in KINDS {
+        let mut message = link_by_name("weavedoctor", [LinkAttribute::LinkInfo(vec![LinkInfo::Kind(kind)])]);
+        // A kind that exists refuses a MAC address of this length. An unknown kind is refused before.
+        message.attributes.push(LinkAttribute::Address(vec![0]));
+        let step = format!("ask the kernel for devices of the kind {name}");
+        match route.apply(vec![ChangeRequest::create(step, RouteNetlinkMessage::NewLink(message))]) {
+            Err(KernelError::Step { error, .. }) if errno(&error) == Some(Errno::OPNOTSUPP) => {
+                missing.push(name)
+            }
+            Err(KernelError::Step { error, .. }) if error.kind() == ErrorKind::InvalidInput => {}
+            other => other?,
+        }
+    }
+    Ok(missing)
+}

@@ -1,0 +1,46 @@
+//! Errors, and the problems that the status lists.
+
+use weave_kernel::KernelError;
+
+/// Why the node's network could not be changed.
+#[derive(Debug, thiserror::Error)]
+pub enum NetError {
+    /// A request to the kernel failed.
+    #[error(transparent)]
+    Kernel(#[from] KernelError),
+    /// Pods could not be added to the guard.
+    #[error("{0}")]
+    Firewall(String),
+    /// The spec is invalid, or the kernel's state does not match it.
+    #[error("cannot build the node's network: {0}")]
+    NotApplied(String),
+    /// A pod's port is not configured completely.
+    #[error("the port {port} is incomplete: {missing}")]
+    PortIncomplete {
+        /// The host interface.
+        port: String,
+        /// What is missing.
+        missing: String,
+    },
+    /// There is no spec yet.
+    #[error("the node's network is not set up yet: the agent waits for its own address range")]
+    NotReady,
+    /// The reconciler's thread has ended.
+    #[error("the thread that configures the node's network has ended")]
+    Ended,
+}
+
+/// A reason why the kernel's state does not match the desired state.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Problem {
+    /// The pod's port that is affected. `None` if it is not a single pod.
+    pub port: Option<String>,
+    /// The reason, for the operator.
+    pub text: String,
+}
+
+impl Problem {
+    pub(super) fn of_node(error: &impl std::error::Error) -> Self {
+        Self { port: None, text: error.to_string() }
+    }
+}

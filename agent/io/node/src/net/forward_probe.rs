@@ -1,0 +1,199 @@
+//! Probes whether firewalls of other programs drop forwarded packets of pods.
+//!
+//! ```text
+//!   raw socket ─ weaveprobe ══ vethweprobe ─ weave ─ forward hook (early … others … ) ─ postrouting (late) ─ dropped
+//! ```
+//! A temporary veth pair takes the place of a pod. One end is a port of the bridge, with the usual elements in the
+//! guard's sets. A raw socket sends a packet from the other end. Its source is an unused address of the node's range.
+//! Its destination is an address for documentation, with a temporary route back to the same end. A separate nftables
+//! table counts the packet before all other chains of the forward hook (`early`), and counts and drops it after the
+//! hook (`late`). If only `early` counts it, another program's chain has dropped it.
+
+use std::borrow::Cow;
+use std::collections::BTreeSet;
+use std::net::{IpAddr, Ipv4Addr, SocketAddrV4};
+use std::time::{Duration, Instant};
+
+use etherparse::{IpNumber, Ipv4Header};
+use rustix::net::{AddressFamily, SendFlags, SocketType, ipproto};
+use weave_kernel::KernelError;
+use weave_kernel::names::{BRIDGE, Mac};
+use weave_nftables::{BaseHook, Batch, Chain, Element, Family, Field, Hook, Layer, Rule, Table};
+use weave_proto::Cidr;
+use weave_proto::addr::{address_at, position};
+use weave_proto::local::cni::PodPort;
+
+use super::NetError;
+use super::desired::{Route, RouteKey};
+use super::kernel::Kernel;
+use super::plan::{LinkChange, Step};
+use crate::firewall;
+
+/// The end that is a port of the bridge.
+pub(super) const PORT: &str = "vethweprobe";
+/// The end from which the packet is sent.
+pub(super) const END: &str = "weaveprobe";
+/// The MAC address of [`END`]. No peer and no pod has this first byte.
+pub(super) const MAC: Mac = Mac([0x06, b'p', b'r', b'o', b'b', b'e']);
+/// The nftables table that counts the packet.
+const TABLE: &str = "weave_probe";
+/// The priority of its chains: before those of other programs.
+const PRIORITY: i32 = -500;
+/// The protocol number for experiments (RFC 3692).
+const PROTOCOL: u8 = 253;
+/// The packet's destination: an address for documentation (RFC 5737).
+const DESTINATION: Ipv4Addr = Ipv4Addr::new(192, 0, 2, 253);
+/// Longest time to wait for the packet, which does not leave the machine.
+const TIMEOUT: Duration = Duration::from_millis(500);
+/// Time between two reads of the counters.
+const POLL_INTERVAL: Duration = Duration::from_millis(5);
+
+/// The result of a probe.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Verdict {
+    /// The packet was forwarded.
+    Forwarded,
+    /// The packet was dropped in the forward hook.
+    Dropped,
+    /// The packet did not reach the forward hook, so the probe says nothing.
+    Lost,
+}
+
+/// Sends a probe from an address in `own` that is not in `used`.
+pub(super) fn probe_forwarding(
+    kernel: &mut Kernel,
+    own: &[Cidr],
+    used: &BTreeSet<IpAddr>,
+) -> Result<Verdict, NetError> {
+    let Some(source) = unused_address(own, used) else { return Ok(Verdict::Lost) };
+    let pod = PodPort {
+        host_interface: PORT.to_owned(),
+        mac: MAC.0,
+        address: IpAddr::V4(source),
+        netns: String::new(),
+        pod: None,
+    };
+    let gateway = kernel.mac(BRIDGE).ok_or(NetError::NotReady)?;
+    let verdict = send_and_count(kernel, &pod, gateway, source);
+    clean_up(kernel, &pod, gateway);
+    verdict
+}
+
+/// Returns the last unused address of the first range.
+fn unused_address(own: &[Cidr], used: &BTreeSet<IpAddr>) -> Option<Ipv4Addr> {
+    let range = own.first()?;
+    let candidates = (0..=used.len() as u128).filter(|&back| back < range.len());
+    let mut addresses = candidates.map(|back| address_at(position(range.last()) - back, range.first()));
+    match addresses.find(|address| !used.contains(address))? {
+        IpAddr::V4(v4) => Some(v4),
+        IpAddr::V6(_) => None,
+    }
+}
+
+fn send_and_count(
+    kernel: &mut Kernel,
+    pod: &PodPort,
+    gateway: Mac,
+    source: Ipv4Addr,
+) -> Result<Verdict, NetError> {
+    kernel
+        .transact(&table())
+        .map_err(|error| KernelError::Step { step: format!("add the table {TABLE}"), error })?;
+    kernel.create_veth(PORT, END)?;
+    kernel.add_pod_elements(std::slice::from_ref(pod), gateway)?;
+    kernel.configure_ports(std::slice::from_ref(pod), None).into_iter().collect::<Result<Vec<()>, _>>()?;
+    let destination = IpAddr::V4(DESTINATION);
+    let key = RouteKey { destination: Cidr::host(destination), metric: 0 };
+    let steps = [
+        Step::AdjustLink { name: END, change: LinkChange { mac: Some(MAC), ..LinkChange::default() } },
+        Step::AddRoute { key, route: Route::Direct { link: END.to_owned(), source: None, mtu: None } },
+        Step::PutNeighbour { link: END.to_owned(), address: destination, mac: gateway },
+    ];
+    steps.iter().try_for_each(|step| kernel.execute_step(step))?;
+    send(source).map_err(|error| KernelError::Step { step: format!("send a probe from {source}"), error })?;
+    let deadline = Instant::now() + TIMEOUT;
+    loop {
+        // Read `late` first. A packet that it has counted is then also in `early`.
+        let late = kernel.count(TABLE, "late")?;
+        let early = kernel.count(TABLE, "early")?;
+        match (early, late) {
+            (_, 1..) => return Ok(Verdict::Forwarded),
+            (0, 0) if Instant::now() < deadline => std::thread::sleep(POLL_INTERVAL),
+            (0, 0) => return Ok(Verdict::Lost),
+            // The kernel may still be processing the packet between the two hooks. Read `late` once more.
+            (_, 0) if kernel.count(TABLE, "late")? == 0 => return Ok(Verdict::Dropped),
+            (_, 0) => return Ok(Verdict::Forwarded),
+        }
+    }
+}
+
+/// Adds the matches for the probe's packet to a rule.
+///
+/// This must not be a closure. rustc lets two calls of a closure share one `Rule::new()`, which the first call frees
+/// (rust-lang/rust#155241).
+fn match_probe(rule: Rule) -> Rule {
+    let protocol = Field::payload(Layer::Network, 9, 1);
+    rule.ipv4().equals(protocol, [PROTOCOL]).equals(Field::IPV4_DESTINATION, DESTINATION.octets())
+}
+
+/// Returns the transaction that creates the table.
+fn table() -> Vec<Vec<u8>> {
+    let chain = |name, hook, rule| Chain {
+        name: Cow::Borrowed(name),
+        hook: Some(BaseHook::filter(hook, PRIORITY)),
+        rules: vec![rule],
+    };
+    let from_bridge = Rule::new().equals(Field::INPUT_NAME, firewall::device(BRIDGE));
+    let table = Table {
+        family: Family::Inet,
+        name: TABLE,
+        counters: vec!["early", "late"],
+        sets: Vec::new(),
+        chains: vec![
+            chain("output", Hook::Output, match_probe(Rule::new()).untrack()),
+            chain("forward", Hook::Forward, match_probe(Rule::new()).count("early")),
+            chain("postrouting", Hook::Postrouting, match_probe(from_bridge).count("late").drop()),
+        ],
+    };
+    let mut batch = Batch::new();
+    batch.replace_table(&table, |_| std::iter::empty::<&Element>());
+    batch.finish()
+}
+
+/// Returns the transaction that deletes the table.
+fn removal() -> Vec<Vec<u8>> {
+    let mut batch = Batch::new();
+    batch.clear_table(Family::Inet, TABLE);
+    batch.finish()
+}
+
+/// Sends the packet. The kernel fills in the length, the checksum and the identification of the header.
+fn send(source: Ipv4Addr) -> std::io::Result<()> {
+    /// The packet is forwarded once.
+    const TTL: u8 = 2;
+    let header = Ipv4Header {
+        time_to_live: TTL,
+        protocol: IpNumber(PROTOCOL),
+        source: source.octets(),
+        destination: DESTINATION.octets(),
+        ..Ipv4Header::default()
+    };
+    let packet = [&header.to_bytes()[..], b"weave probe."].concat();
+    let socket = rustix::net::socket(AddressFamily::INET, SocketType::RAW, Some(ipproto::RAW))?;
+    rustix::net::sendto(&socket, &packet, SendFlags::empty(), &SocketAddrV4::new(DESTINATION, 0))?;
+    Ok(())
+}
+
+/// Removes everything that the probe has created.
+fn clean_up(kernel: &mut Kernel, pod: &PodPort, gateway: Mac) {
+    let removals = [
+        kernel.remove_pods(std::slice::from_ref(pod), gateway),
+        kernel.delete_link(PORT),
+        kernel
+            .transact(&removal())
+            .map_err(|error| KernelError::Step { step: format!("remove the table {TABLE}"), error }),
+    ];
+    for error in removals.into_iter().filter_map(Result::err) {
+        tracing::debug!(%error, "cannot clean up after a forwarding probe");
+    }
+}

@@ -1,0 +1,375 @@
+//! Reads the kernel's state and executes steps. All changes by the reconciler are made here.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io;
+use std::net::IpAddr;
+
+use netlink_sys::protocols::NETLINK_NETFILTER;
+use rustix::io::Errno;
+use weave_kernel::names::Mac;
+use weave_kernel::netlink::errno;
+use weave_kernel::nftables::{count_of, generation};
+use weave_kernel::{KernelError, Netlink, conntrack};
+use weave_proto::PeerName;
+use weave_proto::local::cni::PodPort;
+use weave_proto::local::status::PeerTraffic;
+use weave_proto::ports::VXLAN_PORT;
+
+use super::desired::{DesiredState, PortPod};
+use super::error::Problem;
+use super::messages::{self, Indices};
+use super::observe::{self, ObservedState};
+use super::plan::{self, Step};
+use super::sysctl::Sysctls;
+use crate::firewall::foreign::{self, ForeignChain};
+use crate::firewall::recorded::{self, DroppedPorts};
+use crate::firewall::{self, Change, Counters, RawElement, Set, VxlanTraffic, elements};
+
+/// Access to the network namespace in which it was opened.
+pub(super) struct Kernel {
+    route: Netlink,
+    netfilter: Netlink,
+    sysctls: Sysctls,
+    indices: Indices,
+    /// The values of the counters when their tables were last replaced.
+    earlier_counters: Counters,
+    received: VxlanTraffic,
+}
+
+impl Kernel {
+    pub(super) fn open(sysctls: Sysctls) -> Result<Self, KernelError> {
+        let netfilter = Netlink::open(NETLINK_NETFILTER)
+            .map_err(|error| KernelError::Socket { what: "netfilter netlink", error })?;
+        Ok(Self {
+            route: Netlink::open_route()?,
+            netfilter,
+            sysctls,
+            indices: Indices::new(),
+            earlier_counters: Counters::new(),
+            received: VxlanTraffic::default(),
+        })
+    }
+
+    /// Reads everything that the desired state is compared with.
+    pub(super) fn observe(&mut self, desired: &DesiredState) -> Result<ObservedState, KernelError> {
+        let mut observed = observe::observe(&self.route, &self.sysctls, desired)?;
+        observed.firewall = self.observe_firewall()?;
+        self.indices = observed.indices();
+        Ok(observed)
+    }
+
+    /// Reads the firewall alone.
+    pub(super) fn observe_firewall(&mut self) -> Result<firewall::ObservedRuleset, KernelError> {
+        firewall::observe::observe(&self.netfilter)
+    }
+
+    /// Returns the number of the last nftables transaction.
+    pub(super) fn generation(&mut self) -> Result<u32, KernelError> {
+        generation(&self.netfilter)
+    }
+
+    /// Returns the port number of the socket that changes the tables. The kernel's reports name the sender by it.
+    pub(super) fn netfilter_port(&self) -> Result<u32, KernelError> {
+        self.netfilter.port().map_err(|error| KernelError::Socket { what: "netfilter netlink", error })
+    }
+
+    /// Returns the counters of dropped packets since the agent started.
+    pub(super) fn counters(&mut self) -> Result<Counters, KernelError> {
+        let mut counters = firewall::observe::counters(&self.netfilter)?;
+        for (&reason, earlier) in &self.earlier_counters {
+            let count = counters.entry(reason).or_default();
+            count.packets += earlier.packets;
+            count.bytes += earlier.bytes;
+        }
+        Ok(counters)
+    }
+
+    /// Returns the ports whose packets the guard has recently dropped for their source address.
+    pub(super) fn dropped_ports(&mut self) -> Result<DroppedPorts, KernelError> {
+        recorded::dropped_ports(&self.netfilter)
+    }
+
+    /// Returns the new MAC addresses that pods have recently announced, by port.
+    pub(super) fn announced_macs(&mut self) -> Result<BTreeMap<String, Mac>, KernelError> {
+        recorded::announced_macs(&self.netfilter)
+    }
+
+    /// Returns the MAC addresses of all links of the node.
+    pub(super) fn link_macs(&mut self) -> Result<BTreeSet<Mac>, KernelError> {
+        Ok(observe::links(&self.route)?.into_values().filter_map(|link| link.mac).collect())
+    }
+
+    /// Returns the counts of the packets that were received by VXLAN, by peer.
+    pub(super) fn vxlan_traffic(&mut self) -> Result<BTreeMap<PeerName, PeerTraffic>, KernelError> {
+        self.received.read(&self.netfilter)
+    }
+
+    /// Returns a link's index, as last observed.
+    pub(super) fn index(&self, link: &str) -> Option<u32> {
+        self.indices.get(link).copied()
+    }
+
+    /// Returns the MAC address of a link, if the link exists.
+    pub(super) fn mac(&mut self, link: &str) -> Option<Mac> {
+        observe::link(&self.route.link(link).ok()??)?.1.mac
+    }
+
+    /// Creates a veth pair and sets both ends up. Replaces one that an agent left when it was killed.
+    pub(super) fn create_veth(&mut self, name: &'static str, peer: &'static str) -> Result<(), KernelError> {
+        self.delete_link(name)?;
+        let failed = |error| KernelError::Step { step: format!("create the links {name} and {peer}"), error };
+        let results = self.route.requests(&messages::create_veth(name, peer)).map_err(failed)?;
+        results.into_iter().collect::<io::Result<()>>().map_err(failed)?;
+        for link in [name, peer] {
+            let index = self.link_index(link)?;
+            self.indices.insert(link.to_owned(), index);
+        }
+        Ok(())
+    }
+
+    /// Deletes a link if it exists.
+    pub(super) fn delete_link(&mut self, name: &str) -> Result<(), KernelError> {
+        let Ok(index) = self.link_index(name) else { return Ok(()) };
+        self.indices.insert(name.to_owned(), index);
+        let result =
+            self.send(&Step::DeleteLink { name: name.to_owned(), reason: "no longer needed".to_owned() });
+        self.indices.remove(name);
+        result
+    }
+
+    /// Returns the number of packets of a counter in an inet table.
+    pub(super) fn count(&mut self, table: &str, counter: &str) -> Result<u64, KernelError> {
+        count_of(&self.netfilter, table, counter)
+    }
+
+    /// Returns the chains of other programs that forwarded packets pass.
+    pub(super) fn forward_chains(&mut self) -> Result<Vec<ForeignChain>, KernelError> {
+        foreign::forward_chains(&self.netfilter)
+    }
+
+    /// Adds rules to the FORWARD chain of iptables that accept packets of pods. Returns the added rules.
+    pub(super) fn accept_forwarding(&mut self, chains: &[ForeignChain]) -> io::Result<Vec<String>> {
+        foreign::insert_accept_rules(&self.netfilter, chains)
+    }
+
+    /// Executes steps in order and returns the errors. An error does not stop the other steps, with two exceptions.
+    /// Without a guard, no port is enabled. Steps for a link that could not be created are skipped.
+    pub(super) fn execute(&mut self, steps: &[Step]) -> Vec<Problem> {
+        let mut errors = Vec::new();
+        let mut is_guarded = true;
+        let mut missing_links = BTreeSet::new();
+        for step in steps {
+            if !is_guarded && matches!(step, Step::EnslavePort { .. } | Step::SetPortFlags { .. })
+                || step.link().is_some_and(|link| missing_links.contains(link))
+            {
+                continue;
+            }
+            if let Err(error) = self.execute_step(step) {
+                is_guarded &= !matches!(step, Step::Firewall(_));
+                if let Step::CreateLink { name, .. } = step {
+                    missing_links.insert(*name);
+                }
+                errors.push(step.problem(error.to_string()));
+            }
+        }
+        errors
+    }
+
+    pub(super) fn execute_step(&mut self, step: &Step) -> Result<(), KernelError> {
+        #[expect(clippy::wildcard_enum_match_arm, reason = "the other steps are only netlink messages")]
+        match step {
+            Step::Sysctl { key, value } => {
+                self.sysctls.write(key, value).map_err(|error| step_error(step, error))
+            }
+            Step::Firewall(change) => self.firewall(step, change),
+            Step::CreateLink { name, .. } => {
+                self.send(step)?;
+                let index = self.link_index(name)?;
+                self.indices.insert((*name).to_owned(), index);
+                Ok(())
+            }
+            _ => self.send(step),
+        }
+    }
+
+    fn send(&mut self, step: &Step) -> Result<(), KernelError> {
+        send_messages(&self.route, step, &self.messages(step)?)
+    }
+
+    fn messages(&self, step: &Step) -> Result<Vec<Vec<u8>>, KernelError> {
+        let ipv6 = matches!(step, Step::EnslavePort { port } if self.sysctls.has_link_ipv6(port));
+        messages::messages(step, &self.indices, ipv6).map_err(|missing| {
+            let text = format!("there is no link {}", missing.0);
+            step_error(step, io::Error::new(io::ErrorKind::NotFound, text))
+        })
+    }
+
+    /// Returns the index of a link.
+    fn link_index(&self, name: &str) -> Result<u32, KernelError> {
+        let missing =
+            || KernelError::Step { step: format!("find the link {name}"), error: Errno::NODEV.into() };
+        Ok(self.route.link(name)?.ok_or_else(missing)?.header.index)
+    }
+
+    fn firewall(&mut self, step: &Step, change: &Change) -> Result<(), KernelError> {
+        match change {
+            Change::Replace { desired, .. } => {
+                let counters = self.counters()?;
+                self.transact(&desired.transaction()).map_err(|error| step_error(step, error))?;
+                self.earlier_counters = counters;
+                if let Err(error) = conntrack::delete_udp_entries(&self.netfilter, &desired.agent_ports()) {
+                    tracing::warn!(%error, "cannot delete older connections of pods to agents");
+                }
+                Ok(())
+            }
+            Change::Elements { add, remove } => {
+                self.transact(&elements::transaction(add, remove)).map_err(|error| step_error(step, error))
+            }
+        }
+    }
+
+    /// Changes nftables in one transaction.
+    pub(super) fn transact(&mut self, messages: &[Vec<u8>]) -> io::Result<()> {
+        self.netfilter.transaction(messages)
+    }
+
+    /// Adds pods to the guard in one transaction. `gateway` is the bridge's MAC address.
+    pub(super) fn add_pod_elements(&mut self, pods: &[PodPort], gateway: Mac) -> Result<(), KernelError> {
+        let add = pods.iter().flat_map(|pod| guard_elements(pod, gateway)).collect();
+        let change = Change::Elements { add, remove: BTreeSet::new() };
+        self.execute_step(&Step::Firewall(change))
+    }
+
+    /// Removes pods from the guard in one transaction, and then their routes, neighbours and forwarding entries.
+    pub(super) fn remove_pods(&mut self, pods: &[PodPort], gateway: Mac) -> Result<(), KernelError> {
+        let remove = pods.iter().flat_map(|pod| guard_elements(pod, gateway)).collect();
+        self.execute_step(&Step::Firewall(Change::Elements { add: BTreeSet::new(), remove }))?;
+        for pod in pods {
+            // Most pods are detached after their interface was deleted. Another link may have its index now.
+            let port = &pod.host_interface;
+            match self.link_index(port) {
+                Ok(index) => self.indices.insert(port.clone(), index),
+                Err(_) => self.indices.remove(port),
+            };
+            for step in plan::detach_port(port, PortPod::from(pod)) {
+                if let Ok(messages) = self.messages(&step) {
+                    send_messages(&self.route, &step, &messages)?;
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Deletes the connection tracking entries of addresses.
+    pub(super) fn delete_connections(&mut self, addresses: &BTreeSet<IpAddr>) {
+        let v4 = |address: &IpAddr| if let IpAddr::V4(v4) = address { Some(*v4) } else { None };
+        let addresses: BTreeSet<_> = addresses.iter().filter_map(v4).collect();
+        if addresses.is_empty() {
+            return;
+        }
+        match conntrack::delete_entries(&self.netfilter, &addresses) {
+            Ok(0) => {}
+            Ok(entries) => tracing::debug!(?addresses, entries, "deleted the connections of removed pods"),
+            Err(error) => {
+                tracing::warn!(?addresses, %error, "cannot delete the connections of removed pods")
+            }
+        }
+    }
+
+    /// Configures the ports of pods with as few system calls as possible. Returns one result per pod. `source` is the
+    /// node's address.
+    pub(super) fn configure_ports(
+        &mut self,
+        pods: &[PodPort],
+        source: Option<IpAddr>,
+    ) -> Vec<Result<(), KernelError>> {
+        let (mut messages, mut purposes) = (Vec::new(), Vec::new());
+        let mut results = Vec::new();
+        for (pod, port) in pods.iter().enumerate() {
+            let prepared = self.port_messages(port, source);
+            results.push(prepared.map(|list| {
+                for (step, message) in list {
+                    messages.push(message);
+                    purposes.push((pod, step));
+                }
+            }));
+        }
+        let replies = self.route.requests(&messages).unwrap_or_else(|error| {
+            let copy = || Err(io::Error::new(error.kind(), error.to_string()));
+            messages.iter().map(|_| copy()).collect()
+        });
+        for (reply, (pod, step)) in replies.into_iter().zip(purposes) {
+            if results[pod].is_ok() {
+                results[pod] = interpret(&step, reply);
+            }
+        }
+        results
+    }
+
+    /// Returns the steps that configure a pod's port, each with its message.
+    fn port_messages(
+        &mut self,
+        pod: &PodPort,
+        source: Option<IpAddr>,
+    ) -> Result<Vec<(Step, Vec<u8>)>, KernelError> {
+        let port = &pod.host_interface;
+        let index = self.link_index(port)?;
+        self.indices.insert(port.clone(), index);
+        let mut prepared = Vec::new();
+        for step in plan::attach_port(port, PortPod::from(pod), source) {
+            prepared.extend(self.messages(&step)?.into_iter().map(|message| (step.clone(), message)));
+        }
+        Ok(prepared)
+    }
+}
+
+/// Executes a step that needs only netlink messages, without a [`Kernel`].
+pub(super) fn execute_alone(route: &Netlink, step: &Step, indices: &Indices) -> Result<(), KernelError> {
+    send_messages(route, step, &messages::messages(step, indices, false).unwrap_or_default())
+}
+
+fn send_messages(route: &Netlink, step: &Step, messages: &[Vec<u8>]) -> Result<(), KernelError> {
+    let results = route.requests(messages).map_err(|error| step_error(step, error))?;
+    results.into_iter().try_for_each(|result| interpret(step, result))
+}
+
+fn guard_elements(pod: &PodPort, gateway: Mac) -> impl Iterator<Item = (Set, RawElement)> + use<> {
+    firewall::pod_elements(pod, gateway).map(|element| (element.set(), element.encode()))
+}
+
+/// Interprets the kernel's result of a step. An object to delete may already be gone. A route that exists, but was not
+/// observed as the agent's, belongs to another program.
+fn interpret(step: &Step, result: io::Result<()>) -> Result<(), KernelError> {
+    let Err(error) = result else { return Ok(()) };
+    let is_deletion = matches!(
+        step,
+        Step::DeleteLink { .. }
+            | Step::DeleteAddress { .. }
+            | Step::DeleteRoute { .. }
+            | Step::DeleteRule { .. }
+            | Step::DeleteNeighbour { .. }
+            | Step::DeleteTunnel { .. }
+            | Step::DeletePortMac { .. }
+    );
+    match (errno(&error), step) {
+        (Some(Errno::NOENT | Errno::SRCH | Errno::NODEV | Errno::ADDRNOTAVAIL), _) if is_deletion => Ok(()),
+        (Some(Errno::EXIST), Step::AddRoute { key, .. }) => Err(KernelError::Foreign {
+            object: format!("a route to {key}"),
+            reason: "another program's route has the same destination and metric: remove it, or choose another range \
+                     for the overlay"
+                .to_owned(),
+        }),
+        (Some(Errno::ADDRINUSE), Step::CreateLink { name, .. }) => Err(KernelError::Foreign {
+            object: format!("another user of UDP {VXLAN_PORT}"),
+            reason: format!(
+                "{name} needs this port; find the user with `ip -d link show type vxlan` and `ss -lunp` (`weave reset \
+                 --weave-net` removes the device of Weave Net)"
+            ),
+        }),
+        (_, _) => Err(step_error(step, error)),
+    }
+}
+
+fn step_error(step: &Step, error: io::Error) -> KernelError {
+    KernelError::Step { step: step.to_string(), error }
+}

@@ -1,0 +1,390 @@
+//! Translates steps of a plan into netlink messages.
+
+use std::collections::BTreeMap;
+use std::net::{IpAddr, Ipv6Addr};
+
+use netlink_packet_core::{NLM_F_ACK, NLM_F_CREATE, NLM_F_EXCL, NLM_F_REPLACE};
+use netlink_packet_route::address::{AddressAttribute, AddressFlags, AddressMessage};
+use netlink_packet_route::link::{
+    AfSpecInet6, AfSpecUnspec, BridgeStpState, In6AddrGenMode, InfoBridge, InfoBridgePort, InfoData,
+    InfoKind, InfoPortData, InfoPortKind, InfoVeth, InfoVxlan, LinkAttribute, LinkExtentMask, LinkFlags,
+    LinkInfo, LinkMessage,
+};
+use netlink_packet_route::neighbour::{NeighbourAttribute, NeighbourFlags, NeighbourMessage, NeighbourState};
+use netlink_packet_route::route::{
+    RouteAttribute, RouteFlags, RouteHeader, RouteMessage, RouteMetric, RouteProtocol, RouteScope, RouteType,
+};
+use netlink_packet_route::{AddressFamily, RouteNetlinkMessage};
+use weave_kernel::names::{BRIDGE, Mac, PORT_GROUP, ROUTE_PROTOCOL, TOS_INHERIT, VXLAN_ID};
+use weave_kernel::netlink::route;
+use weave_proto::Cidr;
+use weave_proto::ports::VXLAN_PORT;
+
+use super::desired::{Link, LinkKind, Route, RouteKey};
+use super::plan::{LinkChange, Step};
+use super::rules;
+
+/// Flags of a request that creates an object, and fails if it exists.
+const CREATE: u16 = NLM_F_CREATE | NLM_F_EXCL;
+/// Flags of a request that creates an object, or replaces the one with the same key.
+const REPLACE: u16 = NLM_F_CREATE | NLM_F_REPLACE;
+
+/// Interface indices by name.
+pub(super) type Indices = BTreeMap<String, u32>;
+
+/// A step needs this link, which does not exist.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) struct NoSuchLink(pub(super) String);
+
+/// Returns the messages of a step, in order. Steps for settings and the firewall have none. `ipv6` says whether the
+/// link has IPv6.
+pub(super) fn messages(step: &Step, indices: &Indices, ipv6: bool) -> Result<Vec<Vec<u8>>, NoSuchLink> {
+    let index = |link: &str| indices.get(link).copied().ok_or_else(|| NoSuchLink(link.to_owned()));
+    Ok(match step {
+        Step::Sysctl { .. } | Step::Firewall(_) => Vec::new(),
+        Step::CreateLink { name, link } => create_link(name, link),
+        Step::AdjustLink { name, change } => change_link(index(name)?, change),
+        Step::DeleteLink { name, .. } => {
+            vec![encode(RouteNetlinkMessage::DelLink(link_by_index(index(name)?, [])), 0)]
+        }
+        Step::AddAddress { link, address } => {
+            vec![encode(RouteNetlinkMessage::NewAddress(address_message(index(link)?, *address)), CREATE)]
+        }
+        Step::DeleteAddress { link, address, prefix } => {
+            let mut message = address_message(index(link)?, *address);
+            message.header.prefix_len = *prefix;
+            vec![encode(RouteNetlinkMessage::DelAddress(message), 0)]
+        }
+        Step::AddRoute { key, route } => {
+            vec![encode(RouteNetlinkMessage::NewRoute(route_message(*key, route, &index)?), CREATE)]
+        }
+        Step::ReplaceRoute { key, route, .. } => {
+            vec![encode(RouteNetlinkMessage::NewRoute(route_message(*key, route, &index)?), REPLACE)]
+        }
+        Step::DeleteRoute { key, route } => {
+            let mut message = route_by_key(*key, RouteType::Unspec, RouteScope::NoWhere);
+            // Another pod may have the address now. Its route uses another link.
+            if let Some(link) = route.link() {
+                message.attributes.push(RouteAttribute::Oif(index(link)?));
+            }
+            vec![encode(RouteNetlinkMessage::DelRoute(message), 0)]
+        }
+        Step::AddRule { destination, priority } => {
+            vec![encode(RouteNetlinkMessage::NewRule(rules::message(*destination, *priority)), CREATE)]
+        }
+        Step::DeleteRule { destination, priority } => {
+            vec![encode(RouteNetlinkMessage::DelRule(rules::message(*destination, *priority)), 0)]
+        }
+        Step::PutNeighbour { link, address, mac } => {
+            let message = neighbour(index(link)?, *address, Some(*mac));
+            vec![encode(RouteNetlinkMessage::NewNeighbour(message), REPLACE)]
+        }
+        Step::DeleteNeighbour { link, address } => {
+            vec![encode(RouteNetlinkMessage::DelNeighbour(neighbour(index(link)?, *address, None)), 0)]
+        }
+        Step::PutTunnel { link, mac, underlay } => {
+            let message = tunnel(index(link)?, *mac, Some(*underlay));
+            vec![encode(RouteNetlinkMessage::NewNeighbour(message), REPLACE)]
+        }
+        Step::DeleteTunnel { link, mac } => {
+            vec![encode(RouteNetlinkMessage::DelNeighbour(tunnel(index(link)?, *mac, None)), 0)]
+        }
+        Step::EnslavePort { port } => vec![enslave(index(port)?, index(BRIDGE)?, ipv6)],
+        Step::SetPortFlags { port } => vec![port_flags(index(port)?)],
+        Step::PutPortMac { port, mac } => {
+            vec![encode(RouteNetlinkMessage::NewNeighbour(port_mac(index(port)?, *mac)), REPLACE)]
+        }
+        Step::DeletePortMac { port, mac } => {
+            vec![encode(RouteNetlinkMessage::DelNeighbour(port_mac(index(port)?, *mac)), 0)]
+        }
+    })
+}
+
+/// Returns the requests that create a veth pair and set both ends up.
+pub(super) fn create_veth(name: &str, peer: &str) -> [Vec<u8>; 2] {
+    let veth = link_info(InfoKind::Veth, InfoData::Veth(InfoVeth::Peer(link_by_name(peer, []))));
+    [new_link(up(link_by_name(name, [veth])), CREATE), new_link(up(link_by_name(peer, [])), 0)]
+}
+
+/// Requests all links, without their statistics, which are most of the data.
+pub(super) fn list_links() -> RouteNetlinkMessage {
+    let mut message = LinkMessage::default();
+    message.attributes.push(LinkAttribute::ExtMask(vec![LinkExtentMask::SkipStats]));
+    RouteNetlinkMessage::GetLink(message)
+}
+
+/// Requests the addresses of a link.
+pub(super) fn list_addresses(index: u32) -> RouteNetlinkMessage {
+    let mut message = AddressMessage::default();
+    message.header.family = AddressFamily::Inet;
+    message.header.index = index;
+    RouteNetlinkMessage::GetAddress(message)
+}
+
+/// Requests the agent's routes in the main table, or all routes.
+pub(super) fn list_routes(ours_only: bool) -> RouteNetlinkMessage {
+    let mut message = RouteMessage::default();
+    message.header.address_family = AddressFamily::Inet;
+    if ours_only {
+        message.header.protocol = RouteProtocol::Other(ROUTE_PROTOCOL);
+        message.header.table = RouteHeader::RT_TABLE_MAIN;
+    }
+    RouteNetlinkMessage::GetRoute(message)
+}
+
+/// Requests the route to an address.
+pub(super) fn route_to(address: IpAddr) -> RouteNetlinkMessage {
+    let mut message = RouteMessage::default();
+    let host = Cidr::host(address);
+    message.header.address_family =
+        if address.is_ipv4() { AddressFamily::Inet } else { AddressFamily::Inet6 };
+    message.header.destination_prefix_length = host.prefix();
+    message.attributes.push(RouteAttribute::Destination(address.into()));
+    RouteNetlinkMessage::GetRoute(message)
+}
+
+/// Requests the neighbours on all links. Each pod's neighbour is on its own port, so this saves one request per pod.
+pub(super) fn list_neighbours() -> RouteNetlinkMessage {
+    let mut message = NeighbourMessage::default();
+    message.header.family = AddressFamily::Inet;
+    RouteNetlinkMessage::GetNeighbour(message)
+}
+
+/// Requests the forwarding entries of a VXLAN device.
+pub(super) fn list_tunnels(index: u32) -> RouteNetlinkMessage {
+    let mut message = NeighbourMessage::default();
+    message.header.family = AddressFamily::Bridge;
+    message.header.ifindex = index;
+    RouteNetlinkMessage::GetNeighbour(message)
+}
+
+/// Requests the forwarding entries of a bridge and its ports.
+pub(super) fn list_bridge_entries(index: u32) -> RouteNetlinkMessage {
+    let mut message = NeighbourMessage::default();
+    message.header.family = AddressFamily::Bridge;
+    message.attributes.push(NeighbourAttribute::Controller(index));
+    RouteNetlinkMessage::GetNeighbour(message)
+}
+
+fn encode(message: RouteNetlinkMessage, flags: u16) -> Vec<u8> {
+    route::encode(message, NLM_F_ACK | flags)
+}
+
+fn new_link(message: LinkMessage, flags: u16) -> Vec<u8> {
+    encode(RouteNetlinkMessage::NewLink(message), flags)
+}
+
+fn link_by_index(index: u32, attributes: impl IntoIterator<Item = LinkAttribute>) -> LinkMessage {
+    let mut message = LinkMessage::default();
+    message.header.index = index;
+    message.attributes.extend(attributes);
+    message
+}
+
+pub(super) fn link_by_name(name: &str, attributes: impl IntoIterator<Item = LinkAttribute>) -> LinkMessage {
+    link_by_index(0, [LinkAttribute::IfName(name.to_owned())].into_iter().chain(attributes))
+}
+
+/// Makes the message set its link up.
+const fn up(mut message: LinkMessage) -> LinkMessage {
+    message.header.flags = LinkFlags::Up;
+    message.header.change_mask = LinkFlags::Up;
+    message
+}
+
+fn link_info(kind: InfoKind, data: InfoData) -> LinkAttribute {
+    LinkAttribute::LinkInfo(vec![LinkInfo::Kind(kind), LinkInfo::Data(data)])
+}
+
+fn create_link(name: &str, link: &Link) -> Vec<Vec<u8>> {
+    let create = |info, mtu| {
+        let (mac, group) =
+            (LinkAttribute::Address(link.mac.0.to_vec()), LinkAttribute::Group(link.kind.group()));
+        new_link(up(link_by_name(name, [mac, LinkAttribute::Mtu(mtu), group, info])), CREATE)
+    };
+    match link.kind {
+        // A bridge has the smallest MTU of its ports, until its MTU is changed once. Setting it at creation, or to the
+        // current value, does not count. So create the bridge with another MTU, and then change it.
+        LinkKind::Bridge => vec![
+            create(link_info(InfoKind::Bridge, InfoData::Bridge(bridge_settings())), link.mtu - 1),
+            new_link(link_by_name(name, [LinkAttribute::Mtu(link.mtu)]), 0),
+        ],
+        LinkKind::Vxlan => vec![create(vxlan_info(None), link.mtu)],
+        // The local address `::` makes the device use an IPv6 socket.
+        LinkKind::Vxlan6 => vec![create(vxlan_info(Some(Ipv6Addr::UNSPECIFIED)), link.mtu)],
+        // The data plane creates it. A plan has no step for it.
+        LinkKind::Tun => Vec::new(),
+    }
+}
+
+/// Turns off spanning tree and multicast snooping. Behind each port is only one pod, and the guard drops multicast.
+/// VLAN filtering is off by default. Kernels without it refuse the attribute, so it is set only if it is on.
+fn bridge_settings() -> Vec<InfoBridge> {
+    vec![
+        InfoBridge::StpState(BridgeStpState::Disabled),
+        InfoBridge::MulticastSnooping(false),
+        InfoBridge::MulticastQuerier(false),
+    ]
+}
+
+/// Sets a VXLAN device to use only the agent's forwarding entries. Entries learned from packets could be forged.
+///
+/// Outer UDP checksums are on. The sender computes them with little extra work from the checksum of the inner packet.
+/// The receiver merges segments (GRO) only if the checksum is verified. Over IPv6, packets without a checksum are
+/// dropped by default.
+fn vxlan_info(local: Option<Ipv6Addr>) -> LinkAttribute {
+    let mut settings = vec![
+        InfoVxlan::Id(VXLAN_ID),
+        InfoVxlan::Port(VXLAN_PORT),
+        InfoVxlan::Learning(false),
+        InfoVxlan::UDPCsum(true),
+        InfoVxlan::Tos(TOS_INHERIT),
+    ];
+    settings.extend(local.map(InfoVxlan::Local6));
+    link_info(InfoKind::Vxlan, InfoData::Vxlan(settings))
+}
+
+/// Returns the messages that change an existing link.
+fn change_link(index: u32, change: &LinkChange) -> Vec<Vec<u8>> {
+    let tos = change.inherit_tos.then(|| inherit_tos(index));
+    std::iter::once(adjust_link(index, change)).chain(tos).collect()
+}
+
+/// Lets an existing VXLAN device copy the DSCP. The kernel refuses this change in one message with an MTU.
+fn inherit_tos(index: u32) -> Vec<u8> {
+    let info = link_info(InfoKind::Vxlan, InfoData::Vxlan(vec![InfoVxlan::Tos(TOS_INHERIT)]));
+    new_link(link_by_index(index, [info]), 0)
+}
+
+/// Changes attributes of an existing link, and sets it up.
+fn adjust_link(index: u32, change: &LinkChange) -> Vec<u8> {
+    let mut bridge = if change.bridge_settings { bridge_settings() } else { Vec::new() };
+    bridge.extend(change.filters_vlans.then_some(InfoBridge::VlanFiltering(false)));
+    let info = (!bridge.is_empty()).then(|| link_info(InfoKind::Bridge, InfoData::Bridge(bridge)));
+    let mut message = up(link_by_index(index, info));
+    message.attributes.extend(change.mac.map(|mac| LinkAttribute::Address(mac.0.to_vec())));
+    message.attributes.extend(change.mtu.map(LinkAttribute::Mtu));
+    message.attributes.extend(change.group.map(LinkAttribute::Group));
+    new_link(message, 0)
+}
+
+/// Makes a veth a port of the bridge, in the ports' group, and sets it up. It gets no IPv6 address, because the kernel
+/// would send router solicitations from it to the pod.
+fn enslave(port: u32, bridge: u32, ipv6: bool) -> Vec<u8> {
+    let mut message =
+        up(link_by_index(port, [LinkAttribute::Controller(bridge), LinkAttribute::Group(PORT_GROUP)]));
+    if ipv6 {
+        let no_addresses = AfSpecInet6::AddrGenMode(In6AddrGenMode::None);
+        message.attributes.push(LinkAttribute::AfSpecUnspec(vec![AfSpecUnspec::Inet6(vec![no_addresses])]));
+    }
+    new_link(message, 0)
+}
+
+/// Sets the flags of a pod's port. Hairpin mode lets a pod reach itself through a Service. Learning and flooding are
+/// off, so a pod receives only frames to its own address. The port is not isolated: with `bridge-nf-call-iptables`, the
+/// kernel bridges packets that DNAT redirects to a pod on the same bridge, and isolation would drop them.
+fn port_flags(port: u32) -> Vec<u8> {
+    let flags = InfoPortData::BridgePort(vec![
+        InfoBridgePort::HairpinMode(true),
+        InfoBridgePort::Learning(false),
+        InfoBridgePort::UnicastFlood(false),
+        InfoBridgePort::MulticastFlood(false),
+        InfoBridgePort::BroadcastFlood(false),
+        InfoBridgePort::Isolated(false),
+    ]);
+    let info = vec![LinkInfo::PortKind(InfoPortKind::Bridge), LinkInfo::PortData(flags)];
+    new_link(link_by_index(port, [LinkAttribute::LinkInfo(info)]), 0)
+}
+
+/// Describes the node's address on a link. The kernel must not add a route for it, because the agent adds all routes.
+fn address_message(index: u32, address: IpAddr) -> AddressMessage {
+    let mut message = AddressMessage::default();
+    let host = Cidr::host(address);
+    message.header.family = if address.is_ipv4() { AddressFamily::Inet } else { AddressFamily::Inet6 };
+    message.header.prefix_len = host.prefix();
+    message.header.index = index;
+    message.attributes = vec![
+        AddressAttribute::Local(address),
+        AddressAttribute::Address(address),
+        AddressAttribute::Flags(AddressFlags::Noprefixroute),
+    ];
+    message
+}
+
+/// Describes a route of the agent in the main table.
+fn route_by_key(key: RouteKey, kind: RouteType, scope: RouteScope) -> RouteMessage {
+    let mut message = RouteMessage::default();
+    message.header.table = RouteHeader::RT_TABLE_MAIN;
+    message.header.protocol = RouteProtocol::Other(ROUTE_PROTOCOL);
+    message.header.kind = kind;
+    message.header.scope = scope;
+    let v4 = key.destination.first().is_ipv4();
+    message.header.address_family = if v4 { AddressFamily::Inet } else { AddressFamily::Inet6 };
+    message.header.destination_prefix_length = key.destination.prefix();
+    message.attributes.push(RouteAttribute::Destination(key.destination.first().into()));
+    message.attributes.push(RouteAttribute::Priority(key.metric));
+    message
+}
+
+fn route_message(
+    key: RouteKey,
+    route: &Route,
+    index: &impl Fn(&str) -> Result<u32, NoSuchLink>,
+) -> Result<RouteMessage, NoSuchLink> {
+    let mut message = match route {
+        Route::Unreachable | Route::Other(_) => {
+            route_by_key(key, RouteType::Unreachable, RouteScope::Universe)
+        }
+        Route::Direct { .. } => route_by_key(key, RouteType::Unicast, RouteScope::Link),
+        Route::Via { gateway, .. } => {
+            let mut message = route_by_key(key, RouteType::Unicast, RouteScope::Universe);
+            message.header.flags = RouteFlags::Onlink;
+            message.attributes.push(RouteAttribute::Gateway((*gateway).into()));
+            message
+        }
+    };
+    message.attributes.extend(route.link().map(index).transpose()?.map(RouteAttribute::Oif));
+    let (source, mtu) = match route {
+        Route::Direct { source, mtu, .. } => (*source, *mtu),
+        Route::Via { source, mtu, .. } => (Some(*source), *mtu),
+        Route::Unreachable | Route::Other(_) => (None, None),
+    };
+    message.attributes.extend(mtu.map(|mtu| RouteAttribute::Metrics(vec![RouteMetric::Mtu(mtu)])));
+    message.attributes.extend(source.map(|source| RouteAttribute::PrefSource(source.into())));
+    Ok(message)
+}
+
+fn neighbour(index: u32, address: IpAddr, mac: Option<Mac>) -> NeighbourMessage {
+    let mut message = NeighbourMessage::default();
+    message.header.family = if address.is_ipv4() { AddressFamily::Inet } else { AddressFamily::Inet6 };
+    message.header.ifindex = index;
+    message.header.state = NeighbourState::Permanent;
+    message.attributes.push(NeighbourAttribute::Destination(address.into()));
+    message.attributes.extend(mac.map(|mac| NeighbourAttribute::LinkLayerAddress(mac.0.to_vec())));
+    message
+}
+
+/// Describes a forwarding entry of a VXLAN device, by which frames to `mac` go to `underlay`.
+fn tunnel(index: u32, mac: Mac, underlay: Option<IpAddr>) -> NeighbourMessage {
+    let mut message = bridge_entry(index, mac);
+    message.header.state = NeighbourState::Permanent;
+    message.header.flags = NeighbourFlags::Own;
+    message.attributes.extend(underlay.map(|underlay| NeighbourAttribute::Destination(underlay.into())));
+    message
+}
+
+/// Describes a static forwarding entry of the bridge, by which frames to `mac` go to the port.
+fn port_mac(port: u32, mac: Mac) -> NeighbourMessage {
+    let mut message = bridge_entry(port, mac);
+    message.header.state = NeighbourState::Noarp;
+    message.header.flags = NeighbourFlags::Controller;
+    message
+}
+
+fn bridge_entry(index: u32, mac: Mac) -> NeighbourMessage {
+    let mut message = NeighbourMessage::default();
+    message.header.family = AddressFamily::Bridge;
+    message.header.ifindex = index;
+    message.attributes.push(NeighbourAttribute::LinkLayerAddress(mac.0.to_vec()));
+    message
+}

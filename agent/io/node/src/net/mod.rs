@@ -1,0 +1,65 @@
+//! Configures the node's network in the kernel: the bridge, the VXLAN devices, addresses, routes, neighbours,
+//! forwarding entries, kernel settings, and (with [`crate::firewall`]) the nftables tables.
+//!
+//! ```text
+//!   NodeSpec ── desired ──▶ DesiredState ──┐
+//!                                          ├── plan ──▶ [ Step ] ── messages ──▶ netlink ──▶ kernel
+//!   kernel ──── observe ──▶ ObservedState ─┘
+//! ```
+//! The [`reconciler`] repeats this until the plan is empty. It does the same at the first start, after a restart, after
+//! a change of the mesh, and when another program has changed something. Only [`NodeNetwork::attach`] and
+//! [`NodeNetwork::detach`] change the kernel without reading its whole state first, because a container runtime waits
+//! for them.
+//!
+//! # The agent's objects
+//!
+//! The agent changes and removes only its own objects. It recognises links and tables by their names, and routes and
+//! routing rules by the protocol number [`names::ROUTE_PROTOCOL`]. Addresses in the universe, permanent neighbours and
+//! forwarding entries belong to the agent if they are on its links.
+//! If an object of another program prevents a step, the agent reports it.
+//!
+//! # No packet bypasses the overlay
+//!
+//! The agent first adds an `unreachable` route for the universe with a very high metric, and only `weave reset` removes
+//! it. Whichever other route is missing, a packet for a pod matches this route before the default route. The firewall
+//! drops such packets as well ([`crate::firewall::render`]).
+//!
+//! # Threads
+//!
+//! One thread, `weave-net`, makes all changes, because netlink requests block. When it ends, the kernel's state stays
+//! as it is, and pods keep their connections.
+
+pub mod desired;
+pub mod forward_probe;
+pub mod kernel;
+pub mod mtu;
+pub mod node;
+pub mod observe;
+pub mod overlap;
+pub mod own;
+pub mod plan;
+pub mod reset;
+pub mod sysctl;
+
+pub mod damaged_packets;
+mod devices;
+mod error;
+mod messages;
+mod pod_packet;
+mod pods;
+mod reconciler;
+mod rules;
+mod vxlan_usage;
+mod watch;
+
+pub use devices::{link_names, missing_devices};
+pub use error::{NetError, Problem};
+pub use node::{BridgeState, NodeHealth, NodeNetwork, NodeSettings};
+
+pub(crate) use pods::Pods;
+pub use vxlan_usage::VxlanUsage;
+pub(crate) use watch::FirewallWatch;
+pub use watch::UnderlayWatch;
+
+#[cfg(test)]
+pub(crate) mod tests;

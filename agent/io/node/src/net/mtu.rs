@@ -1,0 +1,82 @@
+//! Determines the MTU of the overlay.
+//!
+//! VXLAN adds a header to each packet, and the result must fit into the MTU of the underlay device. All pods have the
+//! same MTU, so the peer with the smallest one decides. Without peers, the device of the default route decides.
+
+use std::net::IpAddr;
+
+use netlink_packet_route::RouteNetlinkMessage;
+use netlink_packet_route::route::RouteAttribute;
+use weave_kernel::names::{VXLAN_OVERHEAD, VXLAN_OVERHEAD6};
+use weave_kernel::{KernelError, Netlink};
+
+use super::desired::MIN_MTU;
+use super::{messages, observe};
+
+/// The MTU of Ethernet, unless it is configured differently.
+pub const ETHERNET_MTU: u32 = 1500;
+/// Addresses for documentation (RFC 5737, RFC 3849). Without peers, they find the default route, because no other route
+/// leads to them.
+const DEFAULT_ROUTE_ADDRESSES: [IpAddr; 2] = [
+    IpAddr::V4(std::net::Ipv4Addr::new(192, 0, 2, 1)),
+    IpAddr::V6(std::net::Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, 0, 1)),
+];
+
+/// An underlay device, and the MTU that it allows for the overlay.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Underlay {
+    /// The device. `None` if the node has no route.
+    pub device: Option<String>,
+    /// The device's MTU.
+    pub device_mtu: u32,
+    /// The overlay's MTU.
+    pub overlay_mtu: u32,
+}
+
+impl Underlay {
+    /// `address` is an address that the device leads to.
+    fn new(device: Option<String>, device_mtu: u32, address: IpAddr) -> Self {
+        let overhead = if address.is_ipv4() { VXLAN_OVERHEAD } else { VXLAN_OVERHEAD6 };
+        // The loopback device has a much larger MTU. It leads to a peer only in tests.
+        let usable = if device.as_deref() == Some("lo") { ETHERNET_MTU } else { device_mtu };
+        Self { device, device_mtu, overlay_mtu: usable.saturating_sub(overhead).max(MIN_MTU) }
+    }
+}
+
+/// Returns the underlay with the smallest MTU towards `peers`. Ignores peers without a route. Without peers, returns
+/// the underlay of the default route.
+///
+/// # Errors
+/// Returns an error if the kernel's links cannot be listed.
+pub fn underlay(peers: &[IpAddr]) -> Result<Underlay, KernelError> {
+    let route = Netlink::open_route()?;
+    let links = observe::links(&route)?;
+    let towards = |address: IpAddr| {
+        let address = address.to_canonical();
+        let index = output_link(&route, address)?;
+        let (name, link) = links.iter().find(|(_, link)| link.index == index)?;
+        Some(Underlay::new(Some(name.clone()), link.mtu, address))
+    };
+    let to_peers = peers.iter().filter_map(|&peer| towards(peer)).min_by_key(|underlay| underlay.overlay_mtu);
+    let found = to_peers.or_else(|| DEFAULT_ROUTE_ADDRESSES.into_iter().find_map(towards));
+    Ok(found.unwrap_or_else(|| Underlay::new(None, ETHERNET_MTU, DEFAULT_ROUTE_ADDRESSES[0])))
+}
+
+/// Returns the name of the link by which the node reaches an address. `None` if it has no route.
+pub fn output_device(address: IpAddr) -> Option<String> {
+    let route = Netlink::open_route().ok()?;
+    let index = output_link(&route, address)?;
+    let links = observe::links(&route).ok()?;
+    links.into_iter().find(|(_, link)| link.index == index).map(|(name, _)| name)
+}
+
+/// Returns the index of the link by which the node reaches an address. `None` if it has no route.
+pub(super) fn output_link(route: &Netlink, address: IpAddr) -> Option<u32> {
+    let RouteNetlinkMessage::NewRoute(message) = route.find(messages::route_to(address)).ok()? else {
+        return None;
+    };
+    message.attributes.iter().find_map(|attribute| {
+        let RouteAttribute::Oif(index) = attribute else { return None };
+        Some(*index)
+    })
+}

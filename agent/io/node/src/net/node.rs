@@ -1,0 +1,206 @@
+//! The handle by which other modules configure the node's network.
+
+use std::collections::BTreeMap;
+use std::net::Ipv4Addr;
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use tokio::sync::{mpsc, oneshot, watch};
+use tokio::time::Instant;
+use weave_kernel::names::Mac;
+use weave_proto::local::cni::PodPort;
+use weave_proto::local::status::PeerTraffic;
+use weave_proto::{Cidr, PeerName};
+
+use super::reconciler::requests::{AttachRequest, DetachRequest, Request};
+use super::reconciler::{self, ReconcilerChannels};
+use super::{NetError, sysctl};
+use crate::firewall::{Counters, DropReason};
+use crate::spec::NodeSpec;
+
+/// Most requests in the queue. Each ADD has one. Further requests wait until there is room.
+const MAX_QUEUED_REQUESTS: usize = 256;
+
+/// The reconciler's configuration.
+#[derive(Debug, Clone)]
+pub struct NodeSettings {
+    /// The directory with the host's kernel settings, normally `/proc/sys`.
+    pub sysctl_root: PathBuf,
+}
+
+impl Default for NodeSettings {
+    fn default() -> Self {
+        Self { sysctl_root: sysctl::ROOT.into() }
+    }
+}
+
+/// The bridge, as the code that configures pods needs it.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct BridgeState {
+    /// The bridge's interface index.
+    pub bridge_index: u32,
+    /// The bridge's MAC address. The bridge is the pods' gateway.
+    pub bridge_mac: Mac,
+    /// The bridge's address. `None` until the node has one.
+    pub address: Option<std::net::IpAddr>,
+    /// The extra addresses that the bridge has now, in ascending order.
+    pub extra_addresses: Vec<std::net::IpAddr>,
+    /// The MTU of pods.
+    pub mtu: u32,
+    /// The range that the peers share.
+    pub universe: Cidr,
+}
+
+/// Whether the kernel's state matches the spec.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct NodeHealth {
+    /// Whether the last pass left no difference.
+    pub is_applied: bool,
+    /// The differences and their reasons, for the operator.
+    pub problems: Vec<String>,
+    /// How often changes of other programs were reverted.
+    pub repairs: u64,
+    /// A warning that another program's firewall drops forwarded packets of pods, with the remedy.
+    pub foreign_firewall: Option<String>,
+    /// Warnings about other programs' routes that overlap the range.
+    pub foreign_routes: Vec<String>,
+    /// Whether the bridge has no room for another pod.
+    pub is_bridge_full: bool,
+}
+
+/// A handle to the reconciler's thread. The thread ends when the last handle is dropped, and leaves the kernel's state
+/// as it is.
+#[derive(Debug, Clone)]
+pub struct NodeNetwork {
+    inner: Arc<Inner>,
+}
+
+#[derive(Debug)]
+struct Inner {
+    spec: watch::Sender<Option<Arc<NodeSpec>>>,
+    requests: mpsc::Sender<Request>,
+    bridge: watch::Receiver<Option<BridgeState>>,
+    health: watch::Receiver<NodeHealth>,
+}
+
+impl NodeNetwork {
+    /// Starts the thread in the network namespace of the caller. It changes nothing before [`Self::set_spec`].
+    ///
+    /// # Errors
+    /// Returns an error if the thread or its sockets cannot be created.
+    pub fn start(settings: NodeSettings) -> Result<Self, NetError> {
+        let (spec, spec_receiver) = watch::channel(None);
+        let (requests, request_receiver) = mpsc::channel(MAX_QUEUED_REQUESTS);
+        let (bridge_sender, bridge) = watch::channel(None);
+        let (health_sender, health) = watch::channel(NodeHealth::default());
+        let channels = ReconcilerChannels {
+            spec: spec_receiver,
+            requests: request_receiver,
+            bridge: bridge_sender,
+            health: health_sender,
+        };
+        reconciler::start(settings, channels)?;
+        Ok(Self { inner: Arc::new(Inner { spec, requests, bridge, health }) })
+    }
+
+    /// Sets the desired state. If specs follow each other quickly, only the newest may be applied.
+    pub fn set_spec(&self, spec: NodeSpec) {
+        self.inner.spec.send_replace(Some(Arc::new(spec)));
+    }
+
+    /// Waits until the reconciler has tried to apply the newest spec.
+    ///
+    /// # Errors
+    /// Returns an error if there is no spec, or if a part of it could not be applied.
+    pub async fn wait_applied(&self) -> Result<(), NetError> {
+        self.request(|reply| Request::WaitApplied { reply }).await?
+    }
+
+    /// Connects a pod's host interface, which must exist, to the bridge. When this returns, the guard checks the pod's
+    /// packets, and the node has a route to it.
+    ///
+    /// # Errors
+    /// Returns an error if the kernel refuses a step. Then all steps are undone.
+    pub async fn attach(&self, pod: PodPort) -> Result<(), NetError> {
+        self.request(|reply| Request::Attach(AttachRequest { pod, reply })).await?
+    }
+
+    /// Undoes [`Self::attach`]. Succeeds if the pod is not attached.
+    ///
+    /// # Errors
+    /// Returns an error if the kernel refuses a step.
+    pub async fn detach(&self, host_interface: String) -> Result<(), NetError> {
+        self.request(|reply| Request::Detach(DetachRequest { port: host_interface, reply })).await?
+    }
+
+    /// Checks that a pod is attached completely.
+    ///
+    /// # Errors
+    /// Returns an error that names what is missing, or an error if the kernel's state cannot be read.
+    pub async fn check(&self, pod: PodPort) -> Result<(), NetError> {
+        self.request(|reply| Request::Check { pod, reply }).await?
+    }
+
+    /// Returns the counters of dropped packets.
+    ///
+    /// # Errors
+    /// Returns an error if the kernel's state cannot be read.
+    pub async fn counters(&self) -> Result<Counters, NetError> {
+        self.request(|reply| Request::Counters { reply }).await?
+    }
+
+    /// Returns the pods whose packets the guard has dropped for their source address in the last minute, by reason.
+    ///
+    /// # Errors
+    /// Returns an error if the kernel's state cannot be read.
+    pub async fn dropped_pods(&self) -> Result<BTreeMap<DropReason, Vec<PodPort>>, NetError> {
+        self.request(|reply| Request::DroppedPods { reply }).await?
+    }
+
+    /// Returns the counts of the packets that were received by VXLAN, by peer.
+    ///
+    /// # Errors
+    /// Returns an error if the kernel's state cannot be read.
+    pub async fn vxlan_traffic(&self) -> Result<BTreeMap<PeerName, PeerTraffic>, NetError> {
+        self.request(|reply| Request::VxlanTraffic { reply }).await?
+    }
+
+    /// Sends an IPv4 packet as if it came from a pod of this node. The pod gets the answer. Returns the time at which the packet
+    /// was sent.
+    ///
+    /// # Errors
+    /// Returns an error if the kernel refuses a step. Nothing stays behind.
+    pub async fn send_as_pod(&self, pod: Ipv4Addr, packet: Vec<u8>) -> Result<Instant, NetError> {
+        self.request(|reply| Request::SendAsPod { pod, packet, reply }).await?
+    }
+
+    /// Returns the bridge's state. `None` until the bridge exists.
+    #[must_use]
+    pub fn bridge(&self) -> Option<BridgeState> {
+        self.inner.bridge.borrow().clone()
+    }
+
+    /// Returns a receiver of the bridge's state.
+    #[must_use]
+    pub fn watch_bridge(&self) -> watch::Receiver<Option<BridgeState>> {
+        self.inner.bridge.clone()
+    }
+
+    /// Returns whether the kernel's state matches the spec, and what is wrong.
+    #[must_use]
+    pub fn health(&self) -> NodeHealth {
+        self.inner.health.borrow().clone()
+    }
+
+    /// Returns a receiver of the health.
+    #[must_use]
+    pub fn watch_health(&self) -> watch::Receiver<NodeHealth> {
+        self.inner.health.clone()
+    }
+
+    async fn request<T>(&self, request: impl FnOnce(oneshot::Sender<T>) -> Request) -> Result<T, NetError> {
+        let (sender, reply) = oneshot::channel();
+        self.inner.requests.send(request(sender)).await.map_err(|_| NetError::Ended)?;
+        reply.await.map_err(|_| NetError::Ended)
+    }
+}

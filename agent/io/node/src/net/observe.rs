@@ -1,0 +1,487 @@
+//! Reads the kernel objects that the agent may have to change.
+
+#![expect(clippy::wildcard_enum_match_arm, reason = "the kernel adds messages and attributes")]
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+
+use netlink_packet_route::RouteNetlinkMessage;
+use netlink_packet_route::address::{AddressAttribute, AddressFlags, AddressMessage};
+use netlink_packet_route::link::{
+    BridgeStpState, InfoBridge, InfoBridgePort, InfoData, InfoKind, InfoPortData, InfoVxlan, LinkAttribute,
+    LinkFlags, LinkInfo, LinkMessage,
+};
+use netlink_packet_route::neighbour::{
+    NeighbourAddress, NeighbourAttribute, NeighbourMessage, NeighbourState,
+};
+use netlink_packet_route::route::{
+    RouteAddress, RouteAttribute, RouteFlags, RouteHeader, RouteMessage, RouteMetric, RouteProtocol,
+    RouteScope, RouteType,
+};
+use weave_kernel::names::{
+    BRIDGE, Mac, PORT_PREFIX, ROUTE_PROTOCOL, TOS_INHERIT, TUN, VXLAN, VXLAN_ID, VXLAN6,
+};
+use weave_kernel::{KernelError, Netlink};
+use weave_proto::Cidr;
+use weave_proto::ports::VXLAN_PORT;
+
+use super::desired::{DesiredState, Route, RouteKey};
+use super::messages::{self, Indices};
+use super::rules::RoutingRules;
+use super::sysctl::{self, Sysctls};
+use crate::firewall;
+
+/// The observed kernel state.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct ObservedState {
+    /// All links of the node, by name.
+    pub links: BTreeMap<String, ObservedLink>,
+    /// IPv4 addresses of the agent's links.
+    pub addresses: Vec<ObservedAddress>,
+    /// The agent's routes in the main table.
+    pub routes: BTreeMap<RouteKey, Route>,
+    /// The routing rules of all programs.
+    pub rules: RoutingRules,
+    /// Neighbours on the agent's links. Only permanent ones have a MAC address here.
+    pub neighbours: BTreeMap<(&'static str, IpAddr), Option<Mac>>,
+    /// Permanent neighbours on pods' ports: port, address and MAC address.
+    pub port_neighbours: BTreeSet<(String, IpAddr, Mac)>,
+    /// Forwarding entries of VXLAN devices: the underlay address for a MAC address.
+    pub tunnels: BTreeMap<(&'static str, Mac), IpAddr>,
+    /// Static forwarding entries of the bridge: port and MAC address.
+    pub port_macs: BTreeSet<(String, Mac)>,
+    /// Those of the desired settings that exist.
+    pub sysctls: BTreeMap<String, String>,
+    /// Whether the kernel has IPv6.
+    pub ipv6: bool,
+    /// The agent's nftables tables.
+    pub firewall: firewall::ObservedRuleset,
+}
+
+/// An existing link.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct ObservedLink {
+    /// The interface index.
+    pub index: u32,
+    /// The kernel's name for this kind of device.
+    pub kind: String,
+    /// The MAC address, if the link has one.
+    pub mac: Option<Mac>,
+    /// The MTU.
+    pub mtu: u32,
+    /// The device group.
+    pub group: u32,
+    /// Whether it is up.
+    pub up: bool,
+    /// The index of the bridge, if the link is a port.
+    pub master: Option<u32>,
+    /// Settings that depend on the kind.
+    pub shape: Shape,
+    /// Whether it is a bridge port with the flags of a pod's port.
+    pub has_port_flags: bool,
+}
+
+/// The settings of a link of one of the kinds that the agent creates.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub enum Shape {
+    /// A bridge.
+    Bridge {
+        /// Whether it has no spanning tree, VLAN filtering and multicast snooping.
+        plain: bool,
+        /// Whether it filters VLANs.
+        filters_vlans: bool,
+    },
+    /// A VXLAN device.
+    Vxlan {
+        /// A difference from the agent's devices that cannot be changed on an existing device.
+        difference: Option<String>,
+        /// Whether the outer header gets the DSCP of the inner packet.
+        inherits_tos: bool,
+    },
+    /// A TUN device.
+    Tun,
+    /// Another kind.
+    #[default]
+    Other,
+}
+
+/// An address on a link.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ObservedAddress {
+    /// The link.
+    pub link: &'static str,
+    /// The address.
+    pub address: IpAddr,
+    /// The prefix length.
+    pub prefix: u8,
+    /// Whether the kernel adds no route for the prefix (`noprefixroute`).
+    pub no_prefix_route: bool,
+}
+
+impl ObservedAddress {
+    /// Returns whether it has the prefix length and the flag of the agent's addresses.
+    #[must_use]
+    pub fn has_our_form(&self) -> bool {
+        self.prefix == Cidr::host(self.address).prefix() && self.no_prefix_route
+    }
+}
+
+impl ObservedState {
+    /// Returns whether this kernel can have a setting.
+    pub(super) fn can_have(&self, key: &str) -> bool {
+        self.ipv6 || !key.starts_with("net/ipv6/")
+    }
+
+    /// Returns whether the bridge has no room for another port.
+    pub(super) fn is_bridge_full(&self) -> bool {
+        let Some(bridge) = self.links.get(BRIDGE) else { return false };
+        self.links.values().filter(|link| link.master == Some(bridge.index)).count()
+            >= weave_kernel::names::MAX_PORTS
+    }
+
+    /// Returns the interface indices by name.
+    pub(super) fn indices(&self) -> Indices {
+        self.links.iter().map(|(name, link)| (name.clone(), link.index)).collect()
+    }
+}
+
+/// Reads everything that the desired state is compared with, except the firewall.
+pub(super) fn observe(
+    route: &Netlink,
+    sysctls: &Sysctls,
+    desired: &DesiredState,
+) -> Result<ObservedState, KernelError> {
+    let mut observed =
+        ObservedState { links: links(route)?, ipv6: sysctls.has_ipv6(), ..ObservedState::default() };
+    let names: BTreeMap<u32, String> =
+        observed.links.iter().map(|(name, link)| (link.index, name.clone())).collect();
+    for name in [BRIDGE, VXLAN, VXLAN6, TUN] {
+        let Some(link) = observed.links.get(name) else { continue };
+        for reply in route.list_objects("addresses", messages::list_addresses(link.index))? {
+            if let RouteNetlinkMessage::NewAddress(message) = reply {
+                observed.addresses.extend(address(name, link.index, &message));
+            }
+        }
+        if name == BRIDGE {
+            observed.port_macs = port_macs(route, link.index, &names)?;
+        } else if matches!(link.shape, Shape::Vxlan { .. }) {
+            observed.tunnels.extend(tunnels(route, name, link.index)?);
+        }
+    }
+    for reply in route.list_objects("neighbours", messages::list_neighbours())? {
+        if let RouteNetlinkMessage::NewNeighbour(message) = reply {
+            add_neighbour(&message, &names, &mut observed);
+        }
+    }
+    for reply in route.list_objects("routes", messages::list_routes(true))? {
+        if let RouteNetlinkMessage::NewRoute(message) = reply {
+            observed.routes.extend(our_route(&message, &names));
+        }
+    }
+    observed.rules = RoutingRules::observe(route)?;
+    let all_reverse_path = sysctl::ALL_REVERSE_PATH;
+    for key in desired.sysctls.keys().map(String::as_str).chain([all_reverse_path]) {
+        let value =
+            sysctls.read(key).map_err(|error| KernelError::Observe { what: "kernel settings", error })?;
+        observed.sysctls.extend(value.map(|value| (key.to_owned(), value)));
+    }
+    // A pod may have been deleted while these lists were read. Later lists then lack its routes and neighbours. Leave
+    // out its link, too, or these would look like changes by another program.
+    let links = links(route)?;
+    observed.links.retain(|name, link| links.get(name).is_some_and(|current| current.index == link.index));
+    Ok(observed)
+}
+
+/// Lists all links by name.
+pub fn links(route: &Netlink) -> Result<BTreeMap<String, ObservedLink>, KernelError> {
+    let replies = route.list_objects("links", messages::list_links())?;
+    Ok(replies
+        .into_iter()
+        .filter_map(|reply| match reply {
+            RouteNetlinkMessage::NewLink(message) => link(&message),
+            _ => None,
+        })
+        .collect())
+}
+
+/// Returns a link's name and attributes.
+pub(super) fn link(message: &LinkMessage) -> Option<(String, ObservedLink)> {
+    let mut name = None;
+    let mut link = ObservedLink {
+        index: message.header.index,
+        up: message.header.flags.contains(LinkFlags::Up),
+        ..ObservedLink::default()
+    };
+    for attribute in &message.attributes {
+        match attribute {
+            LinkAttribute::IfName(text) => name = Some(text.clone()),
+            LinkAttribute::Address(bytes) => link.mac = mac(bytes),
+            LinkAttribute::Mtu(mtu) => link.mtu = *mtu,
+            LinkAttribute::Group(group) => link.group = *group,
+            LinkAttribute::Controller(index) => link.master = Some(*index),
+            LinkAttribute::LinkInfo(info) => info.iter().for_each(|info| link_info(&mut link, info)),
+            _ => {}
+        }
+    }
+    Some((name?, link))
+}
+
+fn link_info(link: &mut ObservedLink, info: &LinkInfo) {
+    match info {
+        LinkInfo::Kind(kind) => {
+            link.kind = kind_name(kind);
+            if link.kind == "tun" {
+                link.shape = Shape::Tun;
+            }
+        }
+        LinkInfo::Data(InfoData::Bridge(list)) => {
+            let filters_vlans = list.contains(&InfoBridge::VlanFiltering(true));
+            link.shape = Shape::Bridge { plain: is_plain(list), filters_vlans };
+        }
+        LinkInfo::Data(InfoData::Vxlan(list)) => link.shape = vxlan_shape(list),
+        LinkInfo::PortData(InfoPortData::BridgePort(list)) => link.has_port_flags = has_port_flags(list),
+        _ => {}
+    }
+}
+
+fn kind_name(kind: &InfoKind) -> String {
+    match kind {
+        InfoKind::Other(text) => text.clone(),
+        _ => format!("{kind:?}").to_lowercase(),
+    }
+}
+
+fn is_plain(list: &[InfoBridge]) -> bool {
+    list.iter().all(|info| match info {
+        InfoBridge::StpState(state) => *state == BridgeStpState::Disabled,
+        InfoBridge::VlanFiltering(on)
+        | InfoBridge::MulticastSnooping(on)
+        | InfoBridge::MulticastQuerier(on) => !on,
+        _ => true,
+    })
+}
+
+/// Compares a VXLAN device with those of the agent. The kernel does not show whether the device uses IPv6. The agent
+/// relies on the device's name for that.
+fn vxlan_shape(list: &[InfoVxlan]) -> Shape {
+    let (mut difference, mut id) = (None, 0);
+    for info in list {
+        let found = match info {
+            InfoVxlan::Id(found) => {
+                id = *found;
+                None
+            }
+            InfoVxlan::Port(port) if *port != VXLAN_PORT => Some(format!("its UDP port is {port}")),
+            InfoVxlan::Learning(true) => Some("it learns from packets".to_owned()),
+            InfoVxlan::UDPCsum(false) => Some("it sends no UDP checksums".to_owned()),
+            InfoVxlan::CollectMetadata(true) => Some("it has the option external".to_owned()),
+            InfoVxlan::Proxy(true) => Some("it replies to ARP".to_owned()),
+            InfoVxlan::Group(_) | InfoVxlan::Group6(_) => Some("it has a default destination".to_owned()),
+            InfoVxlan::Link(link) if *link != 0 => Some("it is bound to a link".to_owned()),
+            InfoVxlan::Local(address) if !address.is_unspecified() => {
+                Some("it has a local address".to_owned())
+            }
+            InfoVxlan::Local6(address) if !address.is_unspecified() => {
+                Some("it has a local address".to_owned())
+            }
+            _ => None,
+        };
+        difference = difference.or(found);
+    }
+    if id != VXLAN_ID {
+        difference = Some(format!("its network identifier is {id}"));
+    }
+    Shape::Vxlan { difference, inherits_tos: list.contains(&InfoVxlan::Tos(TOS_INHERIT)) }
+}
+
+fn has_port_flags(list: &[InfoBridgePort]) -> bool {
+    let mut hairpin = false;
+    let rest = list.iter().all(|info| match info {
+        InfoBridgePort::HairpinMode(on) => {
+            hairpin = *on;
+            true
+        }
+        InfoBridgePort::Learning(on)
+        | InfoBridgePort::UnicastFlood(on)
+        | InfoBridgePort::MulticastFlood(on)
+        | InfoBridgePort::BroadcastFlood(on)
+        | InfoBridgePort::Isolated(on) => !on,
+        _ => true,
+    });
+    hairpin && rest
+}
+
+fn address(link: &'static str, index: u32, message: &AddressMessage) -> Option<ObservedAddress> {
+    let mut no_prefix_route = false;
+    let mut local = None;
+    for attribute in &message.attributes {
+        match attribute {
+            AddressAttribute::Local(address) => local = Some(*address),
+            AddressAttribute::Flags(flags) => no_prefix_route = flags.contains(AddressFlags::Noprefixroute),
+            _ => {}
+        }
+    }
+    // Kernels without strict checks of requests list the addresses of all links.
+    let address = local.filter(|_| message.header.index == index)?;
+    Some(ObservedAddress { link, address, prefix: message.header.prefix_len, no_prefix_route })
+}
+
+/// Adds a neighbour to the observed state if it is on one of the agent's links.
+fn add_neighbour(message: &NeighbourMessage, names: &BTreeMap<u32, String>, observed: &mut ObservedState) {
+    let (Some(address), mac) = neighbour_addresses(message) else { return };
+    let Some(link) = names.get(&message.header.ifindex) else { return };
+    let mac = mac.filter(|_| message.header.state == NeighbourState::Permanent);
+    if let Some(name) = [BRIDGE, VXLAN, VXLAN6, TUN].into_iter().find(|name| name == link) {
+        observed.neighbours.insert((name, address), mac);
+    } else if link.starts_with(PORT_PREFIX) {
+        observed.port_neighbours.extend(mac.map(|mac| (link.clone(), address, mac)));
+    }
+}
+
+fn neighbour_addresses(message: &NeighbourMessage) -> (Option<IpAddr>, Option<Mac>) {
+    let (mut address, mut found) = (None, None);
+    for attribute in &message.attributes {
+        match attribute {
+            NeighbourAttribute::Destination(destination) => address = neighbour_address(destination),
+            NeighbourAttribute::LinkLayerAddress(bytes) => found = mac(bytes),
+            _ => {}
+        }
+    }
+    (address, found)
+}
+
+/// Returns a neighbour's IP address. In forwarding entries it is a plain array of bytes.
+fn neighbour_address(address: &NeighbourAddress) -> Option<IpAddr> {
+    match address {
+        NeighbourAddress::Inet(v4) => Some(IpAddr::V4(*v4)),
+        NeighbourAddress::Inet6(v6) => Some(IpAddr::V6(*v6)),
+        NeighbourAddress::Other(bytes) => {
+            let v4 = <[u8; 4]>::try_from(bytes.as_slice()).map(IpAddr::from);
+            v4.or_else(|_| <[u8; 16]>::try_from(bytes.as_slice()).map(IpAddr::from)).ok()
+        }
+        _ => None,
+    }
+}
+
+fn tunnels(
+    route: &Netlink,
+    link: &'static str,
+    index: u32,
+) -> Result<BTreeMap<(&'static str, Mac), IpAddr>, KernelError> {
+    let replies = route.list_objects("tunnel forwarding entries", messages::list_tunnels(index))?;
+    Ok(replies
+        .into_iter()
+        .filter_map(|reply| match reply {
+            RouteNetlinkMessage::NewNeighbour(message) if message.header.ifindex == index => {
+                let (address, mac) = neighbour_addresses(&message);
+                Some(((link, mac?), address?))
+            }
+            _ => None,
+        })
+        .collect())
+}
+
+fn port_macs(
+    route: &Netlink,
+    bridge: u32,
+    names: &BTreeMap<u32, String>,
+) -> Result<BTreeSet<(String, Mac)>, KernelError> {
+    let replies = route.list_objects("bridge forwarding entries", messages::list_bridge_entries(bridge))?;
+    Ok(replies
+        .into_iter()
+        .filter_map(|reply| match reply {
+            RouteNetlinkMessage::NewNeighbour(message) if message.header.state == NeighbourState::Noarp => {
+                let of_bridge = message.attributes.contains(&NeighbourAttribute::Controller(bridge));
+                let port = names.get(&message.header.ifindex).filter(|_| of_bridge)?;
+                Some((port.clone(), neighbour_addresses(&message).1?))
+            }
+            _ => None,
+        })
+        .collect())
+}
+
+pub(super) fn our_route(message: &RouteMessage, names: &BTreeMap<u32, String>) -> Option<(RouteKey, Route)> {
+    let ours = message.header.protocol == RouteProtocol::Other(ROUTE_PROTOCOL)
+        && message.header.table == RouteHeader::RT_TABLE_MAIN;
+    if !ours {
+        return None;
+    }
+    let attributes = RouteAttributes::new(message, names);
+    Some((
+        RouteKey { destination: attributes.destination?, metric: attributes.metric },
+        attributes.route(message),
+    ))
+}
+
+/// The attributes of a route.
+#[derive(Debug, Clone, Default)]
+pub(super) struct RouteAttributes {
+    pub(super) destination: Option<Cidr>,
+    pub(super) metric: u32,
+    pub(super) link: Option<String>,
+    pub(super) gateway: Option<IpAddr>,
+    pub(super) source: Option<IpAddr>,
+    pub(super) mtu: Option<u32>,
+    pub(super) table: u32,
+}
+
+impl RouteAttributes {
+    pub(super) fn new(message: &RouteMessage, names: &BTreeMap<u32, String>) -> Self {
+        let mut attributes = Self { table: u32::from(message.header.table), ..Self::default() };
+        let mut destination = None;
+        for attribute in &message.attributes {
+            match attribute {
+                RouteAttribute::Destination(address) => destination = ip(address),
+                RouteAttribute::Gateway(address) => attributes.gateway = ip(address),
+                RouteAttribute::PrefSource(address) => attributes.source = ip(address),
+                RouteAttribute::Priority(metric) => attributes.metric = *metric,
+                RouteAttribute::Table(table) => attributes.table = *table,
+                RouteAttribute::Oif(index) => attributes.link = names.get(index).cloned(),
+                RouteAttribute::Metrics(metrics) => {
+                    attributes.mtu = metrics.iter().find_map(|metric| match metric {
+                        RouteMetric::Mtu(mtu) => Some(*mtu),
+                        _ => None,
+                    });
+                }
+                _ => {}
+            }
+        }
+        // The default route has no destination attribute.
+        let destination = destination.or_else(|| {
+            (message.header.destination_prefix_length == 0).then_some(IpAddr::from([0, 0, 0, 0]))
+        });
+        attributes.destination =
+            destination.and_then(|first| Cidr::new(first, message.header.destination_prefix_length).ok());
+        attributes
+    }
+
+    fn route(self, message: &RouteMessage) -> Route {
+        let plain = message.header.tos == 0 && message.header.source_prefix_length == 0;
+        let onlink = message.header.flags.contains(RouteFlags::Onlink);
+        let unicast = message.header.kind == RouteType::Unicast && plain;
+        match (self.link, self.gateway, self.source) {
+            (None, None, None) if message.header.kind == RouteType::Unreachable && plain => {
+                Route::Unreachable
+            }
+            (Some(link), None, source) if unicast && message.header.scope == RouteScope::Link => {
+                Route::Direct { link, source, mtu: self.mtu }
+            }
+            (Some(link), Some(gateway), Some(source)) if unicast && onlink => {
+                Route::Via { link, gateway, source, mtu: self.mtu }
+            }
+            _ => Route::Other(format!("{:?} {:?}", message.header, message.attributes)),
+        }
+    }
+}
+
+fn ip(address: &RouteAddress) -> Option<IpAddr> {
+    match address {
+        RouteAddress::Inet(v4) => Some(IpAddr::V4(*v4)),
+        RouteAddress::Inet6(v6) => Some(IpAddr::V6(*v6)),
+        _ => None,
+    }
+}
+
+fn mac(bytes: &[u8]) -> Option<Mac> {
+    bytes.try_into().ok().map(Mac)
+}

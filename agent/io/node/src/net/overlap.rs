@@ -1,0 +1,139 @@
+//! Finds routes of other programs that overlap the range of the overlay.
+//!
+//! Such a route is a conflict. Either the node cannot reach the hosts behind it, or it takes packets for pods. So an
+//! agent refuses its first start and names the route. After the first split the range cannot be changed. Then the agent
+//! only warns, for as long as the route exists.
+//!
+//! Default routes, and the two halves by which VPN programs override them, are ignored. So are routes on the agent's
+//! own devices or with its protocol number.
+
+use std::collections::BTreeMap;
+use std::fmt;
+
+use netlink_packet_route::RouteNetlinkMessage;
+use netlink_packet_route::route::{RouteMessage, RouteProtocol, RouteType};
+use weave_kernel::names::{BRIDGE, PORT_PREFIX, ROUTE_PROTOCOL, TUN, VXLAN, VXLAN6};
+use weave_kernel::{KernelError, Netlink};
+use weave_proto::Cidr;
+
+use super::observe::{self, RouteAttributes};
+use super::{messages, mtu};
+
+/// The kernel's table with the node's own addresses. The networks of these addresses are in the main table as well.
+pub(super) const LOCAL_TABLE: u32 = 255;
+/// The longest prefix of a route that counts as a default route.
+const MAX_DEFAULT_PREFIX: u8 = 1;
+
+/// A route that shares addresses with the universe.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error(
+    "the range {universe} overlaps the existing route {destination}{}{}: choose another range with \
+     --ipalloc-range, or remove the route", device_text(.device.as_ref()), table_text(*.table)
+)]
+pub struct Overlap {
+    /// The range that the peers share.
+    pub universe: Cidr,
+    /// The route's destination.
+    pub destination: Cidr,
+    /// The route's output device.
+    pub device: Option<String>,
+    /// The route's table.
+    pub table: u32,
+}
+
+/// A route of another program that overlaps the universe, and its effect on this node.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct OverlappingRoute {
+    /// The route.
+    pub overlap: Overlap,
+    /// Whether the kernel uses this route for packets to pods.
+    pub diverts_pods: bool,
+}
+
+impl fmt::Display for OverlappingRoute {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Overlap { universe, destination, device, table } = &self.overlap;
+        write!(f, "the route {destination}{}{} ", device_text(device.as_ref()), table_text(*table))?;
+        if self.diverts_pods {
+            write!(f, "takes packets for pods of the range {universe} away: remove it")
+        } else {
+            write!(
+                f,
+                "overlaps the range {universe}: hosts behind that route cannot be reached at addresses in both, because \
+                 these lead to pods"
+            )
+        }
+    }
+}
+
+fn device_text(device: Option<&String>) -> String {
+    device.map(|device| format!(" on device {device}")).unwrap_or_default()
+}
+
+fn table_text(table: u32) -> String {
+    const MAIN: u32 = 254;
+    if table == MAIN { String::new() } else { format!(" in table {table}") }
+}
+
+/// Returns the first route of another program that overlaps the universe.
+///
+/// # Errors
+/// Returns an error if the kernel's state cannot be read.
+pub fn find(universe: Cidr) -> Result<Option<Overlap>, KernelError> {
+    Ok(overlaps(&Netlink::open_route()?, universe)?.into_iter().next())
+}
+
+/// Returns all such routes with their effects.
+pub fn overlapping_routes(universe: Cidr) -> Result<Vec<OverlappingRoute>, KernelError> {
+    let route = Netlink::open_route()?;
+    let overlaps = overlaps(&route, universe)?;
+    let links = observe::links(&route)?;
+    let leads_to_overlay = |address| {
+        let index = mtu::output_link(&route, address)?;
+        links.iter().find(|(_, link)| link.index == index).map(|(name, _)| is_ours(name))
+    };
+    let with_effect = |overlap: Overlap| {
+        let is_inside = universe.contains(overlap.destination.first());
+        let address = if is_inside { overlap.destination.first() } else { universe.last() };
+        // If the lookup finds no route, the agent's `unreachable` route or a similar one applies.
+        let diverts_pods =
+            !leads_to_overlay(address).unwrap_or_else(|| !is_inside || overlap.device.is_some());
+        OverlappingRoute { overlap, diverts_pods }
+    };
+    Ok(overlaps.into_iter().map(with_effect).collect())
+}
+
+fn overlaps(route: &Netlink, universe: Cidr) -> Result<Vec<Overlap>, KernelError> {
+    let names: BTreeMap<u32, String> =
+        observe::links(route)?.into_iter().map(|(name, link)| (link.index, name)).collect();
+    let routes = route.list_objects("routes", messages::list_routes(false))?;
+    let overlaps = routes.iter().filter_map(|route| {
+        let RouteNetlinkMessage::NewRoute(message) = route else { return None };
+        overlap(universe, message, &names)
+    });
+    Ok(overlaps.collect())
+}
+
+fn overlap(universe: Cidr, message: &RouteMessage, names: &BTreeMap<u32, String>) -> Option<Overlap> {
+    let RouteAttributes { destination, link: device, table, .. } = RouteAttributes::new(message, names);
+    let destination = destination?;
+    let is_agents = message.header.protocol == RouteProtocol::Other(ROUTE_PROTOCOL)
+        || device.as_deref().is_some_and(is_ours);
+    let is_relevant = destination.prefix() > MAX_DEFAULT_PREFIX
+        && table != LOCAL_TABLE
+        && matches!(
+            message.header.kind,
+            RouteType::Unicast | RouteType::BlackHole | RouteType::Unreachable | RouteType::Prohibit
+        );
+    (is_relevant && !is_agents && destination.overlaps(universe)).then_some(Overlap {
+        universe,
+        destination,
+        device,
+        table,
+    })
+}
+
+/// Returns whether a link is one of the agent's, by its name.
+pub(super) fn is_ours(link: &str) -> bool {
+    [BRIDGE, VXLAN, VXLAN6, TUN].contains(&link) || link.starts_with(PORT_PREFIX)
+}

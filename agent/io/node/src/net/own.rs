@@ -1,0 +1,61 @@
+//! Finds the node's own addresses, and the MAC address for the bridge.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+use std::os::unix::net::UnixDatagram;
+
+use netlink_packet_route::RouteNetlinkMessage;
+use netlink_packet_route::route::RouteType;
+use weave_kernel::names::{BRIDGE, BRIDGE_MAC, Mac, PORT_PREFIX};
+use weave_kernel::{KernelError, Netlink};
+
+use super::messages;
+use super::observe::{self, RouteAttributes};
+use super::overlap::{LOCAL_TABLE, is_ours};
+
+/// Returns the node's IPv4 addresses at which others can reach it, so not those on the agent's own devices.
+///
+/// # Errors
+/// Returns an error if the kernel's state cannot be read.
+pub fn addresses() -> Result<Vec<IpAddr>, KernelError> {
+    addresses_on(|link| link != "lo" && !is_ours(link))
+}
+
+/// Returns the node's IPv4 addresses on these links. Each is a route of the kernel's local table.
+///
+/// # Errors
+/// Returns an error if the kernel's state cannot be read.
+pub fn addresses_on(is_wanted: impl Fn(&str) -> bool) -> Result<Vec<IpAddr>, KernelError> {
+    let route = Netlink::open_route()?;
+    let names: BTreeMap<u32, String> =
+        observe::links(&route)?.into_iter().map(|(name, link)| (link.index, name)).collect();
+    let routes = route.list_objects("routes", messages::list_routes(false))?;
+    let own_address = |route: &RouteNetlinkMessage| {
+        let RouteNetlinkMessage::NewRoute(message) = route else { return None };
+        let attributes = RouteAttributes::new(message, &names);
+        let is_own = attributes.table == LOCAL_TABLE && message.header.kind == RouteType::Local;
+        let is_wanted = attributes.link.is_some_and(|link| is_wanted(&link));
+        attributes.destination.filter(|_| is_own && is_wanted).map(|it| it.first())
+    };
+    Ok(routes.iter().filter_map(own_address).collect())
+}
+
+/// Returns whether the node has a device with this name.
+#[must_use]
+pub fn has_link(name: &str) -> bool {
+    // Any socket can ask. Unlike a dump of all links, this costs the same with any number of pods.
+    UnixDatagram::unbound().is_ok_and(|socket| rustix::net::netdevice::name_to_index(socket, name).is_ok())
+}
+
+/// Returns the MAC address that the bridge must have. Pods have it as a permanent neighbour entry. So a bridge with
+/// pods keeps its address, which an earlier version may have chosen differently.
+///
+/// # Errors
+/// Returns an error if the kernel's state cannot be read.
+pub fn bridge_mac() -> Result<Mac, KernelError> {
+    let links = observe::links(&Netlink::open_route()?)?;
+    let with_pods = links.get(BRIDGE).filter(|bridge| {
+        links.iter().any(|(name, link)| name.starts_with(PORT_PREFIX) && link.master == Some(bridge.index))
+    });
+    Ok(with_pods.and_then(|bridge| bridge.mac).unwrap_or(BRIDGE_MAC))
+}

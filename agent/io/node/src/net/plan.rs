@@ -1,0 +1,393 @@
+//! Plans the steps from the observed to the desired kernel state. Pure, so its rules are tested without a kernel.
+//!
+//! # Order
+//!
+//! 1. The unreachable route, so that no later step can let a packet bypass the overlay.
+//! 2. The firewall: the guard before ports, the rules that accept a peer before the routes to it.
+//! 3. Links, their settings and addresses.
+//! 4. Neighbours and forwarding entries, then the routes that need them, and the routing rule.
+//! 5. Ports of pods, each with the route to it.
+//! 6. Removals. Elements of nftables sets are the last.
+//!
+//! An address with a route before and after the change also has one in between. So if a range moves to another peer,
+//! its route is replaced in one step. If a range is split, the routes of its parts are added before the old one is
+//! removed.
+
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+
+use weave_kernel::KernelError;
+use weave_kernel::names::{BRIDGE, Mac, PORT_GROUP, PORT_PREFIX, TUN, VXLAN, VXLAN6};
+use weave_proto::Cidr;
+use weave_proto::local::cni::PodPort;
+
+use super::desired::{DesiredState, Link, LinkKind, PortPod, Route, RouteKey, to_pod};
+use super::observe::{ObservedLink, ObservedState, Shape};
+use super::sysctl;
+use crate::firewall;
+
+mod step;
+
+pub use step::{LinkChange, Step};
+
+/// Steps, and links that prevent further ones.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Plan {
+    /// The steps, in order.
+    pub steps: Vec<Step>,
+    /// The steps do not contain what depends on these links.
+    pub conflicts: Vec<LinkConflict>,
+}
+
+/// A link with a name of the agent's that the agent cannot use.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct LinkConflict {
+    /// The link's name.
+    pub link: &'static str,
+    /// Why it cannot be used, and what the operator can do.
+    pub reason: String,
+}
+
+impl From<LinkConflict> for KernelError {
+    fn from(LinkConflict { link, reason }: LinkConflict) -> Self {
+        Self::Foreign { object: format!("the link {link}"), reason }
+    }
+}
+
+/// Returns the steps from the observed to the desired state.
+#[must_use]
+pub fn plan(desired: &DesiredState, observed: &ObservedState) -> Plan {
+    let mut planner = Planner { desired, observed, plan: Plan::default(), new_links: Vec::new() };
+    planner.unreachable_routes();
+    planner.firewall_admissions();
+    planner.links();
+    planner.sysctls();
+    planner.addresses();
+    planner.neighbours();
+    planner.tunnels();
+    planner.routes();
+    planner.plan.steps.extend(observed.rules.steps(desired.universe));
+    planner.ports();
+    planner.removals();
+    planner.plan
+}
+
+/// Returns the steps that configure one pod's port, if the rest of the state is applied. `source` is the node's
+/// address.
+#[must_use]
+pub fn attach_port(port: &str, pod: PortPod, source: Option<IpAddr>) -> [Step; 6] {
+    let PortPod { mac, address } = pod;
+    let name = || port.to_owned();
+    let key = RouteKey { destination: Cidr::host(address), metric: 0 };
+    [
+        Step::EnslavePort { port: name() },
+        Step::SetPortFlags { port: name() },
+        Step::PutPortMac { port: name(), mac },
+        Step::PutNeighbour { link: BRIDGE.to_owned(), address, mac },
+        Step::PutNeighbour { link: name(), address, mac },
+        Step::AddRoute { key, route: to_pod(port, source) },
+    ]
+}
+
+/// Returns the steps that remove what is left of a pod's port, except its elements in the guard's sets. If the
+/// interface is deleted, the kernel has removed most of it.
+#[must_use]
+pub fn detach_port(port: &str, pod: PortPod) -> [Step; 3] {
+    let PortPod { mac, address } = pod;
+    let key = RouteKey { destination: Cidr::host(address), metric: 0 };
+    [
+        Step::DeleteRoute { key, route: to_pod(port, None) },
+        Step::DeleteNeighbour { link: BRIDGE, address },
+        Step::DeletePortMac { port: port.to_owned(), mac },
+    ]
+}
+
+/// Returns those steps of a plan that the pod's port needs. `gateway` is the bridge's MAC address.
+#[must_use]
+pub fn steps_for_pod<'a>(steps: &'a [Step], pod: &PodPort, gateway: Mac) -> Vec<&'a Step> {
+    let elements: Vec<_> = firewall::pod_elements(pod, gateway)
+        .chain(firewall::external_pod_element(pod))
+        .map(|element| (element.set(), element.encode()))
+        .collect();
+    #[expect(clippy::wildcard_enum_match_arm, reason = "the other steps do not concern a pod's port")]
+    let concerns = |step: &&Step| match step {
+        Step::EnslavePort { port } | Step::SetPortFlags { port } | Step::PutPortMac { port, .. } => {
+            *port == pod.host_interface
+        }
+        Step::PutNeighbour { address, .. } => *address == pod.address,
+        Step::AddRoute { key, .. } | Step::ReplaceRoute { key, .. } => {
+            key.destination == Cidr::host(pod.address)
+        }
+        Step::CreateLink { name: BRIDGE, .. } | Step::Firewall(firewall::Change::Replace { .. }) => true,
+        Step::Firewall(firewall::Change::Elements { add, .. }) => {
+            elements.iter().any(|element| add.contains(element))
+        }
+        _ => false,
+    };
+    steps.iter().filter(concerns).collect()
+}
+
+/// Returns the steps of a plan that the status should list as open. If some have `failed`, it leaves out links that
+/// could not be created and the steps that need them, because these are already reported as errors.
+pub(super) fn open_steps(steps: &[Step], failed: bool) -> impl Iterator<Item = &Step> {
+    let missing_link =
+        |step: &Step| if let Step::CreateLink { name, .. } = step { Some(*name) } else { None };
+    let missing: BTreeSet<&str> = steps.iter().filter(|_| failed).filter_map(missing_link).collect();
+    steps.iter().filter(move |step| step.link().is_none_or(|link| !missing.contains(link)))
+}
+
+struct Planner<'a> {
+    desired: &'a DesiredState,
+    observed: &'a ObservedState,
+    plan: Plan,
+    /// Links that this plan creates, or deletes and creates again. All addresses, neighbours and routes on them are
+    /// missing.
+    new_links: Vec<&'static str>,
+}
+
+impl Planner<'_> {
+    fn push(&mut self, step: Step) {
+        self.plan.steps.push(step);
+    }
+
+    fn unreachable_routes(&mut self) {
+        for (&key, route) in self.desired.routes.iter().filter(|(_, route)| **route == Route::Unreachable) {
+            self.put_route(key, route);
+        }
+    }
+
+    fn firewall_admissions(&mut self) {
+        let changes = firewall::additions(&self.desired.firewall, &self.observed.firewall);
+        self.plan.steps.extend(changes.map(Step::Firewall));
+    }
+
+    fn links(&mut self) {
+        for (&link, desired) in &self.desired.links {
+            match self.observed.links.get(link) {
+                None if desired.kind == LinkKind::Tun => {
+                    let reason = "it is missing; the agent's data plane must create it again".to_owned();
+                    self.plan.conflicts.push(LinkConflict { link, reason });
+                }
+                None => self.create(link, desired),
+                Some(found) => match LinkMatch::new(desired, found) {
+                    LinkMatch::Same => {}
+                    LinkMatch::Adjustable(change) => self.push(Step::AdjustLink { name: link, change }),
+                    LinkMatch::Rebuild(reason) => {
+                        self.push(Step::DeleteLink { name: link.to_owned(), reason });
+                        self.create(link, desired);
+                    }
+                    LinkMatch::Foreign(reason) => self.plan.conflicts.push(LinkConflict { link, reason }),
+                },
+            }
+        }
+    }
+
+    fn create(&mut self, name: &'static str, link: &Link) {
+        self.new_links.push(name);
+        self.push(Step::CreateLink { name, link: link.clone() });
+    }
+
+    /// Returns whether this plan keeps the link, and thus what is on it.
+    fn is_kept(&self, name: &str) -> bool {
+        !self.new_links.contains(&name)
+    }
+
+    /// Returns whether the agent may configure the link.
+    fn is_usable(&self, name: &str) -> bool {
+        !self.plan.conflicts.iter().any(|conflict| conflict.link == name)
+    }
+
+    fn sysctls(&mut self) {
+        let all_reverse_path = self.observed.sysctls.get(sysctl::ALL_REVERSE_PATH).map(String::as_str);
+        for (key, desired) in &self.desired.sysctls {
+            let step = Step::Sysctl { key: key.clone(), value: desired.value(all_reverse_path).to_owned() };
+            let is_wrong = if step.link().is_some_and(|link| !self.is_kept(link)) {
+                self.observed.can_have(key)
+            } else {
+                // A missing setting is no difference: the kernel may lack IPv6.
+                self.observed.sysctls.get(key).is_some_and(|found| found != desired.value(all_reverse_path))
+            };
+            if is_wrong {
+                // A TUN device that is set up with IPv6 enabled sends a router solicitation, which counts as a drop.
+                let sets_up = |other: &Step| matches!(other, Step::AdjustLink { name, .. } if Some(*name) == step.link());
+                let steps = &mut self.plan.steps;
+                steps.insert(steps.iter().position(sets_up).unwrap_or(steps.len()), step);
+            }
+        }
+    }
+
+    fn addresses(&mut self) {
+        for &(link, address) in &self.desired.addresses {
+            let there = self.is_kept(link)
+                && self
+                    .observed
+                    .addresses
+                    .iter()
+                    .any(|found| found.link == link && found.address == address && found.has_our_form());
+            if !there && self.is_usable(link) {
+                self.push(Step::AddAddress { link, address });
+            }
+        }
+    }
+
+    fn neighbours(&mut self) {
+        for (&(link, address), &mac) in &self.desired.neighbours {
+            let there =
+                self.is_kept(link) && self.observed.neighbours.get(&(link, address)) == Some(&Some(mac));
+            if !there && self.is_usable(link) {
+                self.push(Step::PutNeighbour { link: link.to_owned(), address, mac });
+            }
+        }
+    }
+
+    fn tunnels(&mut self) {
+        for (&(link, mac), &underlay) in &self.desired.tunnels {
+            let there = self.is_kept(link) && self.observed.tunnels.get(&(link, mac)) == Some(&underlay);
+            if !there && self.is_usable(link) {
+                self.push(Step::PutTunnel { link, mac, underlay });
+            }
+        }
+    }
+
+    fn routes(&mut self) {
+        for (&key, route) in self.desired.routes.iter().filter(|(_, route)| **route != Route::Unreachable) {
+            // The routes to pods come with their ports.
+            let to_port = route.link().is_some_and(|link| self.desired.ports.contains_key(link));
+            if !to_port && route.link().is_none_or(|link| self.is_usable(link)) {
+                self.put_route(key, route);
+            }
+        }
+    }
+
+    fn put_route(&mut self, key: RouteKey, route: &Route) {
+        // The kernel removes a route together with its link.
+        let gone = |found: &Route| found.link().is_some_and(|link| !self.is_kept(link));
+        match self.observed.routes.get(&key) {
+            Some(found) if found == route && !gone(found) => {}
+            Some(found) if !gone(found) => {
+                let before = found.clone();
+                self.push(Step::ReplaceRoute { key, route: route.clone(), before });
+            }
+            _ => self.push(Step::AddRoute { key, route: route.clone() }),
+        }
+    }
+
+    fn ports(&mut self) {
+        let bridge = self.observed.links.get(BRIDGE).filter(|_| self.is_kept(BRIDGE)).map(|link| link.index);
+        if !self.is_usable(BRIDGE) {
+            return;
+        }
+        for (port, &PortPod { mac, address }) in &self.desired.ports {
+            // While a pod is created or removed, its interface does not exist.
+            let Some(found) = self.observed.links.get(port) else { continue };
+            let enslaved = found.up && found.master.is_some() && found.master == bridge;
+            if !enslaved || found.group != PORT_GROUP {
+                self.push(Step::EnslavePort { port: port.clone() });
+            }
+            if !enslaved || !found.has_port_flags {
+                self.push(Step::SetPortFlags { port: port.clone() });
+            }
+            if !enslaved || !self.observed.port_macs.contains(&(port.clone(), mac)) {
+                self.push(Step::PutPortMac { port: port.clone(), mac });
+            }
+            if !self.observed.port_neighbours.contains(&(port.clone(), address, mac)) {
+                self.push(Step::PutNeighbour { link: port.clone(), address, mac });
+            }
+            let key = RouteKey { destination: Cidr::host(address), metric: 0 };
+            if let Some(route) = self.desired.routes.get(&key) {
+                self.put_route(key, route);
+            }
+        }
+    }
+
+    fn removals(&mut self) {
+        for (&key, route) in &self.observed.routes {
+            if !self.desired.routes.contains_key(&key) && route.link().is_none_or(|link| self.is_kept(link)) {
+                self.push(Step::DeleteRoute { key, route: route.clone() });
+            }
+        }
+        for &(link, address) in self.observed.neighbours.keys() {
+            let ours = self.is_kept(link) && self.desired.universe.contains(address);
+            let permanent = self.observed.neighbours.get(&(link, address)).is_some_and(Option::is_some);
+            if ours && permanent && !self.desired.neighbours.contains_key(&(link, address)) {
+                self.push(Step::DeleteNeighbour { link, address });
+            }
+        }
+        for &(link, mac) in self.observed.tunnels.keys() {
+            if self.is_kept(link) && !self.desired.tunnels.contains_key(&(link, mac)) {
+                self.push(Step::DeleteTunnel { link, mac });
+            }
+        }
+        for (port, mac) in &self.observed.port_macs {
+            let ours = port.starts_with(PORT_PREFIX) && self.is_kept(BRIDGE);
+            if ours && self.desired.ports.get(port).map(|pod| pod.mac) != Some(*mac) {
+                self.push(Step::DeletePortMac { port: port.clone(), mac: *mac });
+            }
+        }
+        for found in &self.observed.addresses {
+            let wanted =
+                self.desired.addresses.contains(&(found.link, found.address)) && found.has_our_form();
+            if self.is_kept(found.link) && self.desired.universe.contains(found.address) && !wanted {
+                let (link, address, prefix) = (found.link, found.address, found.prefix);
+                self.push(Step::DeleteAddress { link, address, prefix });
+            }
+        }
+        for name in [VXLAN, VXLAN6, TUN] {
+            let ours = self
+                .observed
+                .links
+                .get(name)
+                .is_some_and(|link| matches!(link.shape, Shape::Vxlan { .. } | Shape::Tun));
+            if ours && !self.desired.links.contains_key(name) {
+                self.push(Step::DeleteLink { name: name.to_owned(), reason: "no peer needs it".to_owned() });
+            }
+        }
+        let changes = firewall::deletions(&self.desired.firewall, &self.observed.firewall);
+        self.plan.steps.extend(changes.map(Step::Firewall));
+    }
+}
+
+/// How an existing link compares with the desired one. The texts are reasons.
+enum LinkMatch {
+    Same,
+    Adjustable(LinkChange),
+    Rebuild(String),
+    Foreign(String),
+}
+
+impl LinkMatch {
+    fn new(desired: &Link, found: &ObservedLink) -> Self {
+        let mut change = LinkChange {
+            mac: (found.mac != Some(desired.mac) && desired.kind != LinkKind::Tun).then_some(desired.mac),
+            mtu: (found.mtu != desired.mtu).then_some(desired.mtu),
+            group: (found.group != desired.kind.group()).then_some(desired.kind.group()),
+            ..LinkChange::default()
+        };
+        match (desired.kind, &found.shape) {
+            (LinkKind::Bridge, Shape::Bridge { plain, filters_vlans }) => {
+                change.bridge_settings = !plain;
+                change.filters_vlans = *filters_vlans;
+            }
+            (LinkKind::Vxlan | LinkKind::Vxlan6, Shape::Vxlan { difference: Some(difference), .. }) => {
+                return Self::Rebuild(difference.clone());
+            }
+            (LinkKind::Vxlan | LinkKind::Vxlan6, Shape::Vxlan { difference: None, inherits_tos }) => {
+                change.inherit_tos = !inherits_tos;
+            }
+            (LinkKind::Tun, Shape::Tun) => {}
+            (_, _) => return Self::Foreign(foreign_kind(found)),
+        }
+        if found.up && change == LinkChange::default() { Self::Same } else { Self::Adjustable(change) }
+    }
+}
+
+fn foreign_kind(found: &ObservedLink) -> String {
+    format!(
+        "another program created it, of kind {:?}: remove it with `ip link delete` or that program's own tool, and the \
+         agent creates its own",
+        found.kind
+    )
+}
+
+#[cfg(test)]
+mod tests;

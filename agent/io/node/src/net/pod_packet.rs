@@ -1,0 +1,68 @@
+//! Sends a packet as if it came from a pod.
+//!
+//! ```text
+//!   packet socket ─ weaveprobe ══ vethweprobe ─ weave ─ firewalls, policies, routes, tunnels ──> destination
+//!                                         the pod's port <────────────────────────────────────── answer
+//! ```
+//! The agent cannot enter the pod's namespace. So a temporary port of the bridge takes the place of the pod's port, and the guard
+//! accepts the pod's address there, too. The temporary port has another MAC address, so the pod still gets all its packets.
+
+use std::collections::BTreeSet;
+use std::io;
+use std::net::Ipv4Addr;
+
+use rustix::net::SendFlags;
+use tokio::time::Instant;
+use weave_kernel::names::Mac;
+use weave_kernel::{KernelError, sys};
+use weave_proto::local::cni::PodPort;
+
+use super::forward_probe::{END, MAC, PORT};
+use super::kernel::Kernel;
+use super::plan::Step;
+use crate::firewall::{self, Change};
+
+/// The type of frames with IPv4 packets.
+const IPV4: [u8; 2] = [0x08, 0x00];
+
+/// Sends `packet`, whose source is the address `pod`. `gateway` is the bridge's MAC address. Returns the time at which the packet was
+/// sent.
+pub(super) fn send(
+    kernel: &mut Kernel,
+    pod: Ipv4Addr,
+    gateway: Mac,
+    packet: &[u8],
+) -> Result<Instant, KernelError> {
+    let port = PodPort {
+        host_interface: PORT.to_owned(),
+        mac: MAC.0,
+        address: pod.into(),
+        netns: String::new(),
+        pod: None,
+    };
+    let elements: BTreeSet<_> =
+        firewall::pod_elements(&port, gateway).map(|element| (element.set(), element.encode())).collect();
+    let change = |add, remove| Step::Firewall(Change::Elements { add, remove });
+    let mut connect_and_send = || {
+        kernel.create_veth(PORT, END)?;
+        kernel.execute_step(&change(elements.clone(), BTreeSet::new()))?;
+        kernel.execute_step(&Step::EnslavePort { port: PORT.to_owned() })?;
+        kernel.execute_step(&Step::SetPortFlags { port: PORT.to_owned() })?;
+        let frame = [&gateway.0[..], &MAC.0, &IPV4, packet].concat();
+        send_frame(&frame)
+            .map_err(|error| KernelError::Step { step: format!("send a packet of {pod}"), error })
+    };
+    let sent = connect_and_send();
+    let removals = [kernel.delete_link(PORT), kernel.execute_step(&change(BTreeSet::new(), elements))];
+    for error in removals.into_iter().filter_map(Result::err) {
+        tracing::debug!(%error, "cannot clean up after a test packet");
+    }
+    sent
+}
+
+fn send_frame(frame: &[u8]) -> io::Result<Instant> {
+    let socket = sys::sending_packet_socket(sys::link_index(END)?, 0)?;
+    let now = Instant::now();
+    rustix::net::send(&socket, frame, SendFlags::empty())?;
+    Ok(now)
+}

@@ -1,0 +1,104 @@
+//! Detects when another program's firewall drops forwarded packets of pods, and adds rules that accept them.
+
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+
+use tokio::time::Instant;
+
+use super::Reconciler;
+use super::schedule::PASS_INTERVAL;
+use crate::firewall::foreign::{self, ForeignChain};
+use crate::net::forward_probe::{self, Verdict};
+use crate::spec::{ForwardAccept, NodeSpec};
+
+/// The result of the last probe.
+#[derive(Debug, Default)]
+pub(super) struct ProbeResult {
+    /// The chains of other programs at that time.
+    chains: Vec<ForeignChain>,
+    /// What these chains do to pods' packets, and how to change that.
+    pub(super) warning: Option<String>,
+    time: Option<Instant>,
+}
+
+impl ProbeResult {
+    /// Returns whether no new probe is needed. Two kinds of results expire, because the chains may not show a later
+    /// change. The first is a warning: the operator may change a chain that the listed ones call. The second is a
+    /// result for long tables of `iptables-legacy`, which the agent does not read. They must not expire at once,
+    /// because the probe's own links trigger a pass, which would probe again.
+    fn is_valid(&self, chains: &[ForeignChain], now: Instant) -> bool {
+        let expires = self.warning.is_some() || !chains.iter().all(ForeignChain::shows_changes);
+        let is_recent = self.time.is_some_and(|time| now < time + PASS_INTERVAL);
+        self.chains == chains && (!expires || is_recent)
+    }
+}
+
+impl Reconciler {
+    /// Returns whether the chain of `iptables-legacy` has changed since the last probe. The kernel reports no such
+    /// change.
+    pub(super) fn has_legacy_firewall_changed(&self) -> bool {
+        let before = self.foreign_firewall.chains.iter().find(|chain| chain.is_legacy());
+        ForeignChain::find_legacy().as_ref() != before
+    }
+
+    /// Probes whether forwarded packets are dropped, if that may have changed. Accepts them if the operator allows it.
+    pub(super) fn check_foreign_firewalls(&mut self, spec: &NodeSpec) {
+        let Ok(mut chains) = self.kernel.forward_chains() else { return };
+        if spec.address.is_none() || self.foreign_firewall.is_valid(&chains, Instant::now()) {
+            return;
+        }
+        let used = spec.pods.iter().map(|pod| pod.address).chain(spec.address).collect();
+        let mut is_dropped = !chains.is_empty() && self.probe_forwarding(spec, &used);
+        if is_dropped && spec.options.forward_accept == ForwardAccept::Auto {
+            match self.kernel.accept_forwarding(&chains) {
+                Ok(rules) => {
+                    for rule in &rules {
+                        tracing::info!(%rule, "accepted forwarded packets of pods, which another firewall dropped");
+                    }
+                    // The new rules have changed the chains. That must not trigger another probe.
+                    chains = self.kernel.forward_chains().unwrap_or(chains);
+                    is_dropped = rules.is_empty() || self.probe_forwarding(spec, &used);
+                }
+                Err(error) => tracing::warn!(%error, "cannot add accept rules to another program's firewall"),
+            }
+        }
+        let warning = is_dropped.then(|| foreign::drop_warning(spec.universe, &chains));
+        if let Some(reason) = warning.as_ref().filter(|_| warning != self.foreign_firewall.warning) {
+            tracing::warn!(%reason, "pods cannot be reached");
+        }
+        self.foreign_firewall = ProbeResult { chains, warning, time: Some(Instant::now()) };
+    }
+
+    /// Returns whether a probe was dropped.
+    fn probe_forwarding(&mut self, spec: &NodeSpec, used: &BTreeSet<IpAddr>) -> bool {
+        match forward_probe::probe_forwarding(&mut self.kernel, &spec.own_ranges, used) {
+            Ok(verdict) => verdict == Verdict::Dropped,
+            Err(error) => {
+                tracing::debug!(%error, "cannot probe whether packets are forwarded");
+                false
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_result_expires_if_chains_do_not_show_changes() {
+        let now = Instant::now();
+        let is_valid_later = |chains: &[ForeignChain], warning: Option<&str>| {
+            let (chains, warning) = (chains.to_vec(), warning.map(ToOwned::to_owned));
+            let result = ProbeResult { chains: chains.clone(), warning, time: Some(now) };
+            assert!(result.is_valid(&chains, now));
+            result.is_valid(&chains, now + PASS_INTERVAL)
+        };
+        assert!(is_valid_later(&[], None));
+        assert!(is_valid_later(&[ForeignChain::new_legacy(false, Some(0))], None));
+        assert!(!is_valid_later(&[ForeignChain::new_legacy(false, None)], None));
+        assert!(!is_valid_later(&[], Some("dropped")));
+        let result = ProbeResult { time: Some(now), ..ProbeResult::default() };
+        assert!(!result.is_valid(&[ForeignChain::new_legacy(false, Some(0))], now));
+    }
+}

@@ -1,0 +1,159 @@
+//! Follows pods that use another MAC address than ADD gave them.
+//!
+//! A later plugin such as `tuning` changes the address of the pod's interface. A virtual machine behind a bridge in the
+//! pod has an address that no interface of the pod shows. Both send ARP with the pod's IP address. The guard drops that
+//! message and records its source. If the address is free, a pass replaces the pod's address in the guard, the
+//! neighbours and the forwarding entries. So a port has one MAC address at a time, and no two ports share one.
+//!
+//! The addresses are not stored. A restarted agent reads them from the kernel's entries.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use weave_kernel::names::Mac;
+use weave_proto::local::cni::PodPort;
+
+use super::Reconciler;
+use crate::net::forward_probe;
+
+/// The MAC addresses that pods have chosen, by port.
+#[derive(Debug, Default)]
+pub(super) struct ChosenMacs {
+    accepted: BTreeMap<String, Mac>,
+    /// The announcements that were refused at the last reading, and are in the log already.
+    refused: BTreeMap<String, Mac>,
+}
+
+impl ChosenMacs {
+    /// Returns the pod with the MAC address that it uses now.
+    pub(super) fn apply(&self, mut pod: PodPort) -> PodPort {
+        pod.mac = self.accepted.get(&pod.host_interface).map_or(pod.mac, |mac| mac.0);
+        pod
+    }
+
+    /// Forgets the address of a port's former pod.
+    pub(super) fn remove(&mut self, port: &str) {
+        self.accepted.remove(port);
+    }
+
+    /// Forgets the addresses of pods that are gone, and addresses that ADD has since given to a pod.
+    pub(super) fn remove_obsolete(&mut self, pods: &[PodPort]) {
+        self.accepted.retain(|port, mac| {
+            pods.iter().any(|pod| pod.host_interface == *port) && pods.iter().all(|pod| pod.mac != mac.0)
+        });
+    }
+
+    /// Accepts the announced addresses that are free. `pods` have the addresses of ADD, and `of_node` are those of the
+    /// node's devices. Returns true if a pod's address has changed.
+    fn update(
+        &mut self,
+        announced: &BTreeMap<String, Mac>,
+        pods: &[PodPort],
+        of_node: &BTreeSet<Mac>,
+    ) -> bool {
+        let (before, logged) = (self.accepted.clone(), std::mem::take(&mut self.refused));
+        for pod in pods {
+            let port = &pod.host_interface;
+            let Some(&mac) = announced.get(port).filter(|&mac| before.get(port) != Some(mac)) else {
+                continue;
+            };
+            let is_taken = of_node.contains(&mac)
+                || mac == forward_probe::MAC
+                || pods.iter().any(|other| other.mac == mac.0)
+                || self.accepted.values().any(|&other| other == mac);
+            if mac.0 == pod.mac {
+                self.accepted.remove(port);
+            } else if mac.is_unicast() && !is_taken {
+                tracing::info!(%port, address = %pod.address, %mac, "a pod uses its own MAC address");
+                self.accepted.insert(port.clone(), mac);
+            } else {
+                if logged.get(port) != Some(&mac) {
+                    tracing::warn!(%port, address = %pod.address, %mac, "a pod's MAC address is invalid or in use");
+                }
+                self.refused.insert(port.clone(), mac);
+            }
+        }
+        self.accepted != before
+    }
+}
+
+impl Reconciler {
+    /// Runs a pass if a pod has announced a new MAC address that is free.
+    pub(super) fn follow_macs(&mut self) {
+        let announced = self.kernel.announced_macs().unwrap_or_else(|error| {
+            tracing::debug!(%error, "cannot read the MAC addresses that pods have announced");
+            BTreeMap::new()
+        });
+        if announced.iter().all(|(port, mac)| self.macs.accepted.get(port) == Some(mac)) {
+            return;
+        }
+        let Ok(of_node) = self.kernel.link_macs() else { return };
+        if self.macs.update(&announced, &self.pods.current(), &of_node) {
+            self.is_applied = false;
+            self.reconcile();
+        }
+    }
+
+    /// Takes over the addresses that the last run has accepted. A port's neighbour and its forwarding entry must agree,
+    /// because another program may have changed one of them.
+    pub(super) fn restore_macs(&mut self) {
+        let Some(desired) = self.desired() else { return };
+        let Ok(observed) = self.kernel.observe(&desired) else { return };
+        let found = observed.port_neighbours.iter().filter(|(port, address, mac)| {
+            desired.ports.get(port).is_some_and(|pod| pod.address == *address)
+                && observed.port_macs.contains(&(port.clone(), *mac))
+        });
+        let found = found.map(|(port, _, mac)| (port.clone(), *mac)).collect();
+        let of_node = observed.links.values().filter_map(|link| link.mac).collect();
+        self.macs.update(&found, &self.pods.current(), &of_node);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::net::tests::lab::port;
+
+    const FREE: Mac = Mac([2, 0, 0, 0, 0, 0x11]);
+    const OF_NODE: Mac = Mac([2, 0, 0, 0, 0, 0x22]);
+
+    fn pods() -> [PodPort; 2] {
+        [port("vethweone", "10.33.0.2"), port("vethwetwo", "10.33.0.3")]
+    }
+
+    fn announce(macs: &mut ChosenMacs, port: &str, mac: Mac) -> bool {
+        macs.update(&[(port.to_owned(), mac)].into(), &pods(), &[OF_NODE].into())
+    }
+
+    #[test]
+    fn free_address_is_accepted_until_the_pod_returns() {
+        let (mut macs, [one, _]) = (ChosenMacs::default(), pods());
+        assert!(announce(&mut macs, "vethweone", FREE));
+        assert!(!announce(&mut macs, "vethweone", FREE));
+        assert_eq!(macs.apply(one.clone()).mac, FREE.0);
+        assert!(announce(&mut macs, "vethweone", Mac(one.mac)));
+        assert_eq!(macs.apply(one.clone()), one);
+    }
+
+    #[test]
+    fn taken_and_invalid_addresses_are_refused() {
+        let (mut macs, [one, two]) = (ChosenMacs::default(), pods());
+        assert!(announce(&mut macs, "vethweone", FREE));
+        for mac in [FREE, Mac(one.mac), OF_NODE, forward_probe::MAC, Mac([0; 6]), Mac([1, 0, 0x5e, 0, 0, 1])]
+        {
+            assert!(!announce(&mut macs, "vethwetwo", mac), "{mac}");
+        }
+        assert_eq!(macs.apply(two.clone()), two);
+        assert!(!announce(&mut macs, "vethwestray", Mac([2; 6])));
+    }
+
+    #[test]
+    fn address_is_released_for_a_new_pod_and_with_its_pod() {
+        let [one, two] = pods();
+        for remaining in [vec![two.clone()], vec![one.clone(), PodPort { mac: FREE.0, ..two }]] {
+            let mut macs = ChosenMacs::default();
+            announce(&mut macs, "vethweone", FREE);
+            macs.remove_obsolete(&remaining);
+            assert_eq!(macs.apply(one.clone()), one);
+        }
+    }
+}

@@ -1,0 +1,251 @@
+//! Handles requests of other modules: attaches and detaches pods, checks their ports, and reads counters.
+//!
+//! A container runtime waits for each pod. So a request changes only what its pod needs, without reading the kernel's
+//! state first. If that fails, a pass repairs whatever is missing, and the change is tried again.
+
+use std::collections::BTreeMap;
+use std::net::Ipv4Addr;
+
+use tokio::sync::oneshot;
+use tokio::time::Instant;
+use weave_kernel::names::BRIDGE;
+use weave_proto::PeerName;
+use weave_proto::local::cni::PodPort;
+use weave_proto::local::status::PeerTraffic;
+
+use super::Reconciler;
+use crate::firewall::{Counters, DropReason};
+use crate::net::error::Problem;
+use crate::net::plan::{plan, steps_for_pod};
+use crate::net::{NetError, desired, pod_packet};
+
+/// A request to the reconciler.
+#[derive(Debug)]
+pub(in crate::net) enum Request {
+    Attach(AttachRequest),
+    Detach(DetachRequest),
+    Check { pod: PodPort, reply: ReplySender },
+    Counters { reply: oneshot::Sender<Result<Counters, NetError>> },
+    DroppedPods { reply: oneshot::Sender<Result<BTreeMap<DropReason, Vec<PodPort>>, NetError>> },
+    VxlanTraffic { reply: oneshot::Sender<Result<BTreeMap<PeerName, PeerTraffic>, NetError>> },
+    SendAsPod { pod: Ipv4Addr, packet: Vec<u8>, reply: oneshot::Sender<Result<Instant, NetError>> },
+    WaitApplied { reply: ReplySender },
+}
+
+#[derive(Debug)]
+pub(in crate::net) struct AttachRequest {
+    pub(in crate::net) pod: PodPort,
+    pub(in crate::net) reply: ReplySender,
+}
+
+#[derive(Debug)]
+pub(in crate::net) struct DetachRequest {
+    pub(in crate::net) port: String,
+    pub(in crate::net) reply: ReplySender,
+}
+
+type ReplySender = oneshot::Sender<Result<(), NetError>>;
+
+/// Sends a reply. The requester may no longer wait for it.
+fn send<T>(reply: oneshot::Sender<T>, result: T) {
+    let _not_awaited = reply.send(result);
+}
+
+impl Reconciler {
+    /// Handles requests in order. Consecutive requests to attach, or to detach, are handled together.
+    pub(super) fn handle_requests(&mut self, requests: Vec<Request>) {
+        // A request may depend on a spec that was set just before it.
+        if self.channels.spec.has_changed().unwrap_or(false) {
+            self.on_new_spec();
+        }
+        let (mut attach, mut detach) = (Vec::new(), Vec::new());
+        for request in requests {
+            if !matches!(request, Request::Attach(_)) {
+                self.attach(std::mem::take(&mut attach));
+            }
+            if !matches!(request, Request::Detach(_)) {
+                self.detach(std::mem::take(&mut detach));
+            }
+            match request {
+                Request::Attach(request) => attach.push(request),
+                Request::Detach(request) => detach.push(request),
+                Request::Check { pod, reply } => send(reply, self.check_pod(&pod)),
+                Request::Counters { reply } => send(reply, self.kernel.counters().map_err(Into::into)),
+                Request::DroppedPods { reply } => send(reply, self.dropped_pods()),
+                Request::VxlanTraffic { reply } => {
+                    send(reply, self.kernel.vxlan_traffic().map_err(Into::into))
+                }
+                Request::SendAsPod { pod, packet, reply } => {
+                    send(reply, self.send_as_pod(pod, &packet));
+                }
+                Request::WaitApplied { reply } => send(reply, self.result()),
+            }
+        }
+        self.attach(attach);
+        self.detach(detach);
+    }
+
+    /// Returns the result of the last pass.
+    fn result(&self) -> Result<(), NetError> {
+        match (&self.spec, self.problems.first()) {
+            (None, _) => Err(NetError::NotReady),
+            (Some(_), Some(problem)) => Err(NetError::NotApplied(problem.text.clone())),
+            (Some(_), None) => Ok(()),
+        }
+    }
+
+    fn dropped_pods(&mut self) -> Result<BTreeMap<DropReason, Vec<PodPort>>, NetError> {
+        let mut dropped: BTreeMap<_, Vec<_>> = BTreeMap::new();
+        for (reason, ports) in self.kernel.dropped_ports()?.into_iter().filter(|(_, ports)| !ports.is_empty())
+        {
+            for pod in self.pods.current().into_iter().filter(|pod| ports.contains(&pod.host_interface)) {
+                dropped.entry(reason).or_default().push(pod);
+            }
+        }
+        Ok(dropped)
+    }
+
+    fn attach(&mut self, requests: Vec<AttachRequest>) {
+        let (mut pods, mut replies) = (Vec::new(), Vec::new());
+        for AttachRequest { pod, reply } in requests {
+            match self.validate(&pod) {
+                Ok(()) => {
+                    self.pods.attach(&pod);
+                    self.macs.remove(&pod.host_interface);
+                    pods.push(pod);
+                    replies.push(reply);
+                }
+                Err(error) => send(reply, Err(error)),
+            }
+        }
+        if pods.is_empty() {
+            return;
+        }
+        if pods.iter().any(|pod| self.released_addresses.contains(&pod.address)) {
+            self.delete_connections();
+        }
+        let mut results = self.configure_ports(&pods);
+        for (pod, result) in pods.iter().zip(&results) {
+            if result.is_ok() {
+                self.watch_filter.links.extend(self.kernel.index(&pod.host_interface));
+                self.watch_filter.neighbours.insert(pod.address);
+            } else {
+                self.pods.detach(&pod.host_interface, Instant::now());
+            }
+        }
+        if results.iter().any(Result::is_err) {
+            // Removes what was configured for the failed pods.
+            self.is_applied = false;
+            self.reconcile();
+        }
+        self.configure_external_pods(&pods, &mut results);
+        self.schedule.on_attach(Instant::now());
+        replies.into_iter().zip(results).for_each(|(reply, result)| send(reply, result));
+    }
+
+    fn validate(&self, pod: &PodPort) -> Result<(), NetError> {
+        let spec = self.spec.as_ref().ok_or(NetError::NotReady)?;
+        desired::unusable_pod(spec.universe, pod).map_or(Ok(()), |reason| Err(NetError::NotApplied(reason)))
+    }
+
+    /// Adds pods to the guard and configures their ports. Returns one result per pod.
+    fn configure_ports(&mut self, pods: &[PodPort]) -> Vec<Result<(), NetError>> {
+        let Some(spec) = self.spec.clone() else {
+            return pods.iter().map(|_| Err(NetError::NotReady)).collect();
+        };
+        let mut guarded = self.kernel.add_pod_elements(pods, spec.bridge_mac);
+        if guarded.is_err() || self.kernel.index(BRIDGE).is_none() {
+            self.reconcile();
+            guarded = self.kernel.add_pod_elements(pods, spec.bridge_mac);
+        }
+        if let Err(error) = guarded {
+            let text = error.to_string();
+            return pods.iter().map(|_| Err(NetError::Firewall(text.clone()))).collect();
+        }
+        let mut results = self.kernel.configure_ports(pods, spec.address);
+        if results.iter().any(Result::is_err) {
+            self.reconcile();
+            results = self.kernel.configure_ports(pods, spec.address);
+            for (pod, result) in pods.iter().zip(&mut results).filter(|(_, result)| result.is_err()) {
+                // The kernel refuses a route that the pass has already added.
+                if self.check_pod(pod).is_ok() {
+                    *result = Ok(());
+                }
+            }
+        }
+        results.into_iter().map(|result| Ok(result?)).collect()
+    }
+
+    /// Runs a pass for external pods, which need more than a port: address translation. They are rare.
+    fn configure_external_pods(&mut self, pods: &[PodPort], results: &mut [Result<(), NetError>]) {
+        if !self.has_external_pod(pods) {
+            return;
+        }
+        self.is_applied = false;
+        self.reconcile();
+        for (pod, result) in pods.iter().zip(results).filter(|(_, result)| result.is_ok()) {
+            *result = self.check_pod(pod);
+            if result.is_err() {
+                self.pods.detach(&pod.host_interface, Instant::now());
+            }
+        }
+    }
+
+    fn has_external_pod(&self, pods: &[PodPort]) -> bool {
+        let universe = self.spec.as_ref().map(|spec| spec.universe);
+        universe.is_some_and(|universe| pods.iter().any(|pod| desired::is_external_pod(universe, pod)))
+    }
+
+    fn send_as_pod(&mut self, pod: Ipv4Addr, packet: &[u8]) -> Result<Instant, NetError> {
+        let gateway = self.spec.as_ref().ok_or(NetError::NotReady)?.bridge_mac;
+        if !self.pods.current().iter().any(|attached| attached.address == pod) {
+            return Err(NetError::NotApplied(format!("no attached pod has the address {pod}")));
+        }
+        Ok(pod_packet::send(&mut self.kernel, pod, gateway, packet)?)
+    }
+
+    /// Returns an error that names what is missing for a pod.
+    fn check_pod(&mut self, pod: &PodPort) -> Result<(), NetError> {
+        let pod = &self.macs.apply(pod.clone());
+        let mut spec = self.current_spec().ok_or(NetError::NotReady)?;
+        spec.pods.retain(|other| other.host_interface != pod.host_interface);
+        spec.pods.push(pod.clone());
+        let desired = desired::desired(&spec)?;
+        let observed = self.kernel.observe(&desired)?;
+        let incomplete = |missing| NetError::PortIncomplete { port: pod.host_interface.clone(), missing };
+        if !observed.links.contains_key(&pod.host_interface) {
+            return Err(incomplete("the interface does not exist".to_owned()));
+        }
+        let steps = plan(&desired, &observed).steps;
+        let missing = steps_for_pod(&steps, pod, spec.bridge_mac);
+        if missing.is_empty() {
+            return Ok(());
+        }
+        let missing: Vec<String> = missing.into_iter().map(ToString::to_string).collect();
+        Err(incomplete(format!("still to do: {}", missing.join(", "))))
+    }
+
+    fn detach(&mut self, requests: Vec<DetachRequest>) {
+        let now = Instant::now();
+        let gone = requests.iter().filter_map(|request| self.pods.detach(&request.port, now));
+        let gone: Vec<PodPort> = gone.map(|pod| self.macs.apply(pod)).collect();
+        gone.iter().for_each(|pod| self.macs.remove(&pod.host_interface));
+        // The next check deletes their connections. The requesters need not wait for that.
+        self.released_addresses.extend(gone.iter().map(|pod| pod.address));
+        let gateway = self.spec.as_ref().map(|spec| spec.bridge_mac);
+        let is_removed =
+            gone.is_empty() || gateway.is_some_and(|gateway| self.kernel.remove_pods(&gone, gateway).is_ok());
+        let concerns = |problem: &Problem, port: &str| problem.port.as_deref() == Some(port);
+        if !is_removed || self.has_external_pod(&gone) {
+            self.is_applied = false;
+            self.reconcile();
+        } else {
+            // A pass after the deletion of a pod's link may have reported that the port is incomplete.
+            self.problems.retain(|problem| !requests.iter().any(|request| concerns(problem, &request.port)));
+        }
+        for DetachRequest { port, reply } in requests {
+            let problem = self.problems.iter().find(|problem| concerns(problem, &port));
+            send(reply, problem.map_or(Ok(()), |problem| Err(NetError::NotApplied(problem.text.clone()))));
+        }
+    }
+}

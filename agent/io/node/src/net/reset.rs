@@ -1,0 +1,129 @@
+//! Removes all kernel objects of the agent.
+//!
+//! Removes links first, then routes, the nftables tables, and the `unreachable` route last. So no packet of a pod
+//! bypasses the overlay in between. A failed step does not stop the others.
+
+use netlink_packet_route::RouteNetlinkMessage;
+use netlink_sys::protocols::NETLINK_NETFILTER;
+use weave_kernel::names::{BRIDGE, PORT_PREFIX, TUN, VXLAN, VXLAN6};
+use weave_kernel::{KernelError, Netlink};
+use weave_nftables::{Batch, Family};
+
+use super::desired::Route;
+use super::messages::{self, Indices};
+use super::observe;
+use super::plan::Step;
+use super::rules::RoutingRules;
+use crate::firewall;
+use crate::firewall::elements::{POLICY_TABLE, TABLE};
+
+/// The result of a reset.
+#[derive(Debug, Default)]
+pub struct ResetReport {
+    /// The removed objects, as text for the operator.
+    pub removed: Vec<String>,
+    /// Why other objects could not be removed.
+    pub errors: Vec<KernelError>,
+}
+
+/// Removes the agent's objects from the network namespace of the calling thread. Kernel settings stay, because other
+/// programs may rely on them. The agent must not run, or it restores everything.
+///
+/// # Errors
+/// Returns an error if the kernel's links cannot be listed. Then nothing was removed.
+pub fn reset() -> Result<ResetReport, KernelError> {
+    let route = Netlink::open_route()?;
+    let netfilter = Netlink::open(NETLINK_NETFILTER)
+        .map_err(|error| KernelError::Socket { what: "netfilter netlink", error })?;
+    let links = observe::links(&route)?;
+    let bridge = links.get(BRIDGE).map(|bridge| bridge.index);
+    let is_port = |name: &str| {
+        let master = links.get(name).and_then(|link| link.master);
+        name.starts_with(PORT_PREFIX) && bridge.is_some() && master == bridge
+    };
+    let ports = links.keys().filter(|name| is_port(name)).cloned();
+    let devices =
+        [TUN, VXLAN, VXLAN6, BRIDGE].map(str::to_owned).into_iter().filter(|name| links.contains_key(name));
+    let link_removals: Vec<Step> =
+        ports.chain(devices).map(|name| Step::DeleteLink { name, reason: "reset".to_owned() }).collect();
+    let indices: Indices = links.iter().map(|(name, link)| (name.clone(), link.index)).collect();
+
+    let mut report = ResetReport::default();
+    remove(&route, &link_removals, &indices, &mut report);
+    let (unreachable, others) = route_removals(&route, &mut report);
+    remove(&route, &others, &indices, &mut report);
+    match RoutingRules::observe(&route) {
+        Ok(rules) => remove(&route, &rules.removals(None).collect::<Vec<_>>(), &indices, &mut report),
+        Err(error) => report.errors.push(error),
+    }
+    remove_tables(&netfilter, &mut report);
+    match firewall::foreign::remove_accepts(&netfilter) {
+        Ok(removed) => report.removed.extend(removed),
+        Err(error) => {
+            report.errors.push(KernelError::Step { step: "remove the rules from FORWARD".to_owned(), error })
+        }
+    }
+    remove(&route, &unreachable, &indices, &mut report);
+    Ok(report)
+}
+
+fn remove(route: &Netlink, steps: &[Step], indices: &Indices, report: &mut ResetReport) {
+    for step in steps {
+        match super::kernel::execute_alone(route, step, indices) {
+            Ok(()) => report.removed.push(removed_object(step)),
+            Err(error) => report.errors.push(error),
+        }
+    }
+}
+
+/// Deletes a link. Succeeds if it does not exist.
+///
+/// # Errors
+/// Returns an error if the kernel refuses.
+pub fn delete_link(name: &str, index: u32) -> Result<(), KernelError> {
+    let route = Netlink::open_route()?;
+    let step = Step::DeleteLink { name: name.to_owned(), reason: "reset".to_owned() };
+    super::kernel::execute_alone(&route, &step, &Indices::from([(name.to_owned(), index)]))
+}
+
+/// Describes the object that a step removes.
+fn removed_object(step: &Step) -> String {
+    if let Step::DeleteLink { name, .. } = step {
+        let kind = if name == BRIDGE { "bridge" } else { "device" };
+        return format!("{kind} {name}");
+    }
+    step.to_string().trim_start_matches("remove ").to_owned()
+}
+
+/// Returns the steps that delete the agent's routes: first those for `unreachable` routes, then the others.
+fn route_removals(route: &Netlink, report: &mut ResetReport) -> (Vec<Step>, Vec<Step>) {
+    let replies = match route.list_objects("routes", messages::list_routes(true)) {
+        Ok(replies) => replies,
+        Err(error) => {
+            report.errors.push(error);
+            Vec::new()
+        }
+    };
+    let steps = replies.into_iter().filter_map(|reply| {
+        let RouteNetlinkMessage::NewRoute(message) = reply else { return None };
+        let (key, route) = observe::our_route(&message, &std::collections::BTreeMap::new())?;
+        Some(Step::DeleteRoute { key, route })
+    });
+    steps.partition(|step| matches!(step, Step::DeleteRoute { route: Route::Unreachable, .. }))
+}
+
+fn remove_tables(netfilter: &Netlink, report: &mut ResetReport) {
+    let tables = firewall::FAMILIES.map(|family| (family, TABLE));
+    for (family, name) in tables.into_iter().chain([(Family::Inet, POLICY_TABLE)]) {
+        let mut batch = Batch::new();
+        batch.delete_table(family, name);
+        match netfilter.transaction(&batch.finish()) {
+            Ok(()) => report.removed.push(format!("nftables table {} {name}", family.name())),
+            Err(error) if weave_kernel::errno(&error) == Some(rustix::io::Errno::NOENT) => {}
+            Err(error) => {
+                let step = format!("remove the nftables table {} {name}", family.name());
+                report.errors.push(KernelError::Step { step, error });
+            }
+        }
+    }
+}

@@ -1,0 +1,110 @@
+//! Keeps other programs' routing rules from taking packets to pods away.
+//!
+//! A VPN or a second uplink adds a rule that leads to a table with a default route. The agent then puts the rule
+//! `to UNIVERSE lookup main` before the first such rule. Its priority is not fixed, because the kernel puts a rule without
+//! a priority before all others. A node without other rules gets none, because rules slow down every route lookup.
+
+#![expect(clippy::wildcard_enum_match_arm, reason = "the kernel adds messages and attributes")]
+
+use netlink_packet_route::route::{RouteHeader, RouteProtocol};
+use netlink_packet_route::rule::{RuleAction, RuleAttribute, RuleMessage};
+use netlink_packet_route::{AddressFamily, RouteNetlinkMessage};
+use rustix::io::Errno;
+use weave_kernel::names::ROUTE_PROTOCOL;
+use weave_kernel::{KernelError, Netlink};
+use weave_proto::Cidr;
+
+use super::overlap::LOCAL_TABLE;
+use super::plan::Step;
+
+/// The priority of the kernel's rule for the main table.
+const MAIN_PRIORITY: u32 = 32_766;
+
+/// The node's IPv4 routing rules.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct RoutingRules {
+    /// Destination and priority of the agent's rules.
+    own: Vec<(Cidr, u32)>,
+    /// The priority of the first rule for the local table. It must apply before the agent's, for the node's own address.
+    local: Option<u32>,
+    /// The priorities of the other rules.
+    foreign: Vec<u32>,
+}
+
+impl RoutingRules {
+    pub(super) fn observe(route: &Netlink) -> Result<Self, KernelError> {
+        let mut request = RuleMessage::default();
+        request.header.family = AddressFamily::Inet;
+        let replies = match route.list_objects("routing rules", RouteNetlinkMessage::GetRule(request)) {
+            // The kernel was built without policy routing.
+            Err(error) if matches!(error.errno(), Some(Errno::OPNOTSUPP | Errno::AFNOSUPPORT)) => Vec::new(),
+            replies => replies?,
+        };
+        let mut rules = Self::default();
+        for reply in replies {
+            if let RouteNetlinkMessage::NewRule(message) = reply {
+                rules.add(&message);
+            }
+        }
+        Ok(rules)
+    }
+
+    fn add(&mut self, message: &RuleMessage) {
+        let (mut destination, mut priority, mut is_own) = (None, 0, false);
+        for attribute in &message.attributes {
+            match attribute {
+                RuleAttribute::Destination(first) => {
+                    destination = Cidr::new(*first, message.header.dst_len).ok()
+                }
+                RuleAttribute::Priority(found) => priority = *found,
+                RuleAttribute::Protocol(protocol) => {
+                    is_own = *protocol == RouteProtocol::Other(ROUTE_PROTOCOL)
+                }
+                _ => {}
+            }
+        }
+        if let Some(destination) = destination.filter(|_| is_own) {
+            self.own.push((destination, priority));
+        } else if u32::from(message.header.table) == LOCAL_TABLE {
+            self.local.get_or_insert(priority);
+        } else {
+            self.foreign.push(priority);
+        }
+    }
+
+    /// Returns the steps that leave one rule before those of other programs, or none if there are no others.
+    pub(super) fn steps(&self, universe: Cidr) -> Vec<Step> {
+        let lowest = self.local.unwrap_or(0).max(1);
+        let first =
+            self.foreign.iter().copied().filter(|&other| other > lowest && other < MAIN_PRIORITY).min();
+        let Some(first) = first else { return self.removals(None).collect() };
+        let kept = self
+            .own
+            .iter()
+            .copied()
+            .find(|(to, priority)| *to == universe && (lowest..first).contains(priority));
+        let addition = kept.is_none().then_some(Step::AddRule { destination: universe, priority: first - 1 });
+        addition.into_iter().chain(self.removals(kept)).collect()
+    }
+
+    /// Returns the steps that delete the agent's rules except `kept`.
+    pub(super) fn removals(&self, kept: Option<(Cidr, u32)>) -> impl Iterator<Item = Step> {
+        let obsolete = self.own.iter().filter(move |&&rule| Some(rule) != kept);
+        obsolete.map(|&(destination, priority)| Step::DeleteRule { destination, priority })
+    }
+}
+
+/// Describes the agent's rule.
+pub(super) fn message(destination: Cidr, priority: u32) -> RuleMessage {
+    let mut message = RuleMessage::default();
+    message.header.family = AddressFamily::Inet;
+    message.header.dst_len = destination.prefix();
+    message.header.table = RouteHeader::RT_TABLE_MAIN;
+    message.header.action = RuleAction::ToTable;
+    message.attributes = vec![
+        RuleAttribute::Destination(destination.first()),
+        RuleAttribute::Priority(priority),
+        RuleAttribute::Protocol(RouteProtocol::Other(ROUTE_PROTOCOL)),
+    ];
+    message
+}

@@ -1,0 +1,136 @@
+//! Tests with the firewalls of Docker and firewalld.
+
+use std::time::{Duration, Instant};
+
+use super::lab::*;
+use crate::net::{NodeNetwork, reset};
+use crate::spec::{ForwardAccept, NodeSpec};
+
+/// The forward chain of firewalld.
+const FIREWALLD: &str = "table inet firewalld {
+    chain filter_FORWARD {
+        type filter hook forward priority filter + 10; policy accept;
+        ct state { established, related } accept
+        ct status dnat accept
+        iifname \"lo\" accept
+        ct state invalid drop
+        reject with icmpx admin-prohibited
+    }
+}";
+
+fn host_with_two_pods(prepare: impl FnOnce(&Host), desired: NodeSpec) -> (Host, NodeNetwork, Host, Host) {
+    let host = Host::new("a");
+    prepare(&host);
+    let node = host.node();
+    apply(&node, desired);
+    let one = pod(&host, &node, &port("vethweone", "10.33.0.2"));
+    let two = pod(&host, &node, &port("vethwetwo", "10.33.0.3"));
+    (host, node, one, two)
+}
+
+#[test]
+fn without_other_firewalls_nothing_is_probed_or_touched() {
+    let _lab = lab();
+    let (host, node, one, _two) = host_with_two_pods(|_| {}, spec(1));
+    assert!(one.ping("10.33.0.3"));
+    assert_eq!(node.health().foreign_firewall, None);
+    assert_eq!(host.run("nft list tables"), "table inet weave\ntable bridge weave\n");
+}
+
+#[test]
+fn accept_rules_are_added_to_a_dropping_forward_chain_and_removed_by_reset() {
+    let _lab = lab();
+    for iptables in ["iptables-nft", "iptables-legacy"] {
+        let (host, node, one, _two) =
+            host_with_two_pods(|host| drop(host.run(&format!("{iptables} -P FORWARD DROP"))), spec(1));
+        assert!(one.ping("10.33.0.3"), "{iptables}: {:?}", node.health());
+        let rules = host.run(&format!("{iptables} -S FORWARD"));
+        assert_eq!(rules.matches("weave-forward-accept").count(), 3, "{rules}");
+        assert_eq!(node.health().foreign_firewall, None);
+        // The probe has removed its objects.
+        assert!(!host.run("ip link show").contains("probe"));
+        assert!(!host.run("nft list ruleset").contains("probe"));
+        assert!(!host.run("ip route show table all").contains("192.0.2."));
+        // A second agent adds nothing to the rules.
+        drop(node);
+        let node = host.node();
+        apply(&node, spec(1));
+        assert_eq!(host.run(&format!("{iptables} -S FORWARD")), rules);
+        drop(node);
+        eventually("the thread has ended", || !threads().contains("weave-net"));
+        let report = host.inside(reset::reset).unwrap();
+        assert!(report.errors.is_empty(), "{report:?}");
+        assert_eq!(host.run(&format!("{iptables} -S FORWARD")).trim(), "-P FORWARD DROP");
+    }
+}
+
+#[test]
+fn a_forward_chain_that_starts_to_drop_is_noticed_within_two_seconds() {
+    let _lab = lab();
+    for iptables in ["iptables-nft", "iptables-legacy"] {
+        // The table exists before the policy changes.
+        let prepare = |host: &Host| drop(host.run(&format!("{iptables} -S FORWARD")));
+        let (host, node, one, _two) = host_with_two_pods(prepare, spec(1));
+        assert!(one.ping("10.33.0.3"));
+        let started = Instant::now();
+        host.run(&format!("{iptables} -P FORWARD DROP"));
+        eventually("the rules are added", || host.run(&format!("{iptables} -S FORWARD")).contains("vethwe+"));
+        assert!(started.elapsed() < Duration::from_secs(2), "{iptables}: {:?}", started.elapsed());
+        assert!(one.ping("10.33.0.3"), "{iptables}: {:?}", node.health());
+    }
+}
+
+#[test]
+fn accept_rules_work_next_to_rules_that_iptables_cannot_read() {
+    let _lab = lab();
+    let prepare = |host: &Host| {
+        host.run("iptables-nft -P FORWARD DROP");
+        host.run("nft add rule ip filter FORWARD ct state established accept");
+    };
+    let rules = |host: &Host| host.run("nft list chain ip filter FORWARD");
+    let (host, node, one, _two) = host_with_two_pods(prepare, spec(1));
+    assert!(!host.succeeds("iptables-nft -S FORWARD"));
+    assert!(one.ping("10.33.0.3"), "{:?}", node.health());
+    assert!(rules(&host).contains("vethwe"));
+    drop(node);
+    eventually("the thread has ended", || !threads().contains("weave-net"));
+    host.inside(reset::reset).unwrap();
+    assert!(!rules(&host).contains("weave") && !rules(&host).contains("vethwe"), "{}", rules(&host));
+}
+
+#[test]
+fn with_forward_accept_never_the_agent_only_warns() {
+    let _lab = lab();
+    let mut desired = spec(1);
+    desired.options.forward_accept = ForwardAccept::Never;
+    let (host, node, one, _two) =
+        host_with_two_pods(|host| drop(host.run("iptables-nft -P FORWARD DROP")), desired);
+    let warning = node.health().foreign_firewall.unwrap();
+    assert!(warning.contains("ip filter FORWARD (policy drop)"), "{warning}");
+    assert!(!one.ping("10.33.0.3"));
+    assert_eq!(host.run("iptables-nft -S FORWARD").trim(), "-P FORWARD DROP");
+}
+
+#[test]
+fn the_warning_about_firewalld_has_the_remedy() {
+    let _lab = lab();
+    let (host, node, one, _two) =
+        host_with_two_pods(|host| drop(host.shell(&format!("nft -f - <<'end'\n{FIREWALLD}\nend"))), spec(1));
+    let warning = node.health().foreign_firewall.unwrap();
+    assert!(warning.contains("inet firewalld filter_FORWARD"), "{warning}");
+    assert!(
+        warning.contains("firewall-cmd --permanent --zone=trusted --add-source=10.32.0.0/12"),
+        "{warning}"
+    );
+    assert!(!one.ping("10.33.0.3"));
+    // The remedy works, and the warning disappears.
+    host.run("nft insert rule inet firewalld filter_FORWARD ip saddr 10.32.0.0/12 accept");
+    apply(&node, NodeSpec { mtu: 1400, ..spec(1) });
+    assert_eq!(node.health().foreign_firewall, None);
+    assert!(one.ping("10.33.0.3"));
+}
+
+fn threads() -> String {
+    let tasks = std::fs::read_dir("/proc/self/task").unwrap();
+    tasks.filter_map(|task| std::fs::read_to_string(task.ok()?.path().join("comm")).ok()).collect()
+}

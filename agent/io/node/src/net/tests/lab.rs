@@ -1,0 +1,478 @@
+//! Hosts and pods as network namespaces, for the tests.
+
+use std::fmt::Write as _;
+use std::io::{BufRead, BufReader, Read};
+use std::net::IpAddr;
+use std::process::{Child, Command, Output, Stdio};
+use std::sync::atomic::{AtomicU32, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+
+use weave_kernel::names::BRIDGE_MAC;
+use weave_proto::local::cni::PodPort;
+use weave_proto::{Cidr, PeerName};
+
+use crate::net::{NetError, NodeNetwork, NodeSettings};
+use crate::spec::{HostOptions, NodeSpec, PeerSpec};
+
+/// Longest time until a condition must be true. It is long enough for a busy machine.
+pub(crate) const TIMEOUT: Duration = Duration::from_secs(10);
+pub(crate) const UNIVERSE: &str = "10.32.0.0/12";
+
+static ONE_TEST_AT_A_TIME: Mutex<()> = Mutex::new(());
+static NUMBER: AtomicU32 = AtomicU32::new(0);
+
+/// Waits until no other test uses namespaces. Panics without root.
+pub(crate) fn lab() -> MutexGuard<'static, ()> {
+    assert!(rustix::process::geteuid().is_root(), "this test needs root");
+    ONE_TEST_AT_A_TIME.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// A network namespace. Dropping it deletes the namespace.
+pub(crate) struct Host {
+    pub(crate) namespace: String,
+}
+
+impl Host {
+    pub(crate) fn new(label: &str) -> Self {
+        let number = NUMBER.fetch_add(1, Ordering::Relaxed);
+        let namespace = format!("nt-{label}-{}-{number}", std::process::id());
+        assert_succeeds(Command::new("ip").args(["netns", "add", &namespace]));
+        let host = Self { namespace };
+        host.run("ip link set lo up");
+        host
+    }
+
+    /// Runs a command line (split at spaces) in the namespace, and returns its output.
+    pub(crate) fn run(&self, line: &str) -> String {
+        let output = self.try_run(line);
+        assert!(output.status.success(), "{line}: {}", String::from_utf8_lossy(&output.stderr));
+        String::from_utf8(output.stdout).unwrap()
+    }
+
+    pub(crate) fn try_run(&self, line: &str) -> Output {
+        let words = line.split_whitespace();
+        Command::new("ip").args(["netns", "exec", &self.namespace]).args(words).output().unwrap()
+    }
+
+    pub(crate) fn succeeds(&self, line: &str) -> bool {
+        self.try_run(line).status.success()
+    }
+
+    pub(crate) fn shell(&self, script: &str) -> String {
+        let mut command = Command::new("ip");
+        command.args(["netns", "exec", &self.namespace, "sh", "-ec", script]);
+        assert_succeeds(&mut command)
+    }
+
+    pub(crate) fn json(&self, line: &str) -> serde_json::Value {
+        let text = self.run(line);
+        if text.trim().is_empty() { serde_json::json!([]) } else { serde_json::from_str(&text).unwrap() }
+    }
+
+    pub(crate) fn ping(&self, address: &str) -> bool {
+        self.succeeds(&format!("ping -c 1 -W 1 {address}"))
+    }
+
+    /// Runs `body` on a thread in the namespace.
+    pub(crate) fn inside<T: Send + 'static>(&self, body: impl FnOnce() -> T + Send + 'static) -> T {
+        let path = format!("/run/netns/{}", self.namespace);
+        let thread = std::thread::spawn(move || {
+            let namespace = std::fs::File::open(path).unwrap();
+            rustix::thread::move_into_link_name_space(
+                std::os::fd::AsFd::as_fd(&namespace),
+                Some(rustix::thread::LinkNameSpaceType::Network),
+            )
+            .unwrap();
+            body()
+        });
+        thread.join().unwrap()
+    }
+
+    pub(crate) fn node(&self) -> NodeNetwork {
+        self.inside(|| NodeNetwork::start(NodeSettings::default())).unwrap()
+    }
+
+    /// Returns all network state that the agent can change, as text.
+    pub(crate) fn snapshot(&self) -> String {
+        let mut text = String::new();
+        for line in [
+            "ip -d link show",
+            "ip address show",
+            "ip route show table all",
+            "ip neigh show nud permanent",
+            "bridge fdb show",
+            "nft -a list ruleset",
+        ] {
+            let output = self.run(line);
+            let _infallible = writeln!(text, "== {line}\n{output}");
+        }
+        let settings = self.shell(
+            "cd /proc/sys/net/ipv4; grep -H . ip_forward conf/weave*/rp_filter conf/weave*/forwarding \
+             conf/weave*/send_redirects conf/weave*/arp_ignore 2>/dev/null || true",
+        );
+        without_counters(&(text + &settings))
+    }
+}
+
+/// Removes timers of bridges and counters, which change all the time.
+fn without_counters(text: &str) -> String {
+    let mut kept = String::new();
+    for line in text.lines() {
+        let mut skip = false;
+        for word in line.split_whitespace() {
+            if !skip {
+                kept.push_str(word);
+                kept.push(' ');
+            }
+            skip = word.ends_with("_timer") || word == "packets" || word == "bytes";
+        }
+        kept.push('\n');
+    }
+    kept
+}
+
+/// Asserts that two snapshots are equal. The message has only the differences.
+pub(crate) fn assert_same(before: &str, after: &str) {
+    let missing: Vec<&str> =
+        before.lines().filter(|line| !after.lines().any(|other| other == *line)).collect();
+    let extra: Vec<&str> = after.lines().filter(|line| !before.lines().any(|other| other == *line)).collect();
+    assert!(before == after, "missing: {missing:#?}\nextra: {extra:#?}");
+}
+
+impl Drop for Host {
+    fn drop(&mut self) {
+        let removed = Command::new("ip").args(["netns", "delete", &self.namespace]).status();
+        if !removed.is_ok_and(|status| status.success()) {
+            println!("could not remove the namespace {}", self.namespace);
+        }
+    }
+}
+
+fn assert_succeeds(command: &mut Command) -> String {
+    let output = command.output().unwrap();
+    assert!(output.status.success(), "{command:?}: {}", String::from_utf8_lossy(&output.stderr));
+    String::from_utf8(output.stdout).unwrap()
+}
+
+/// Waits until a condition is true.
+pub(crate) fn eventually(what: &str, mut condition: impl FnMut() -> bool) {
+    let deadline = Instant::now() + TIMEOUT;
+    while !condition() {
+        assert!(Instant::now() < deadline, "not within {TIMEOUT:?}: {what}");
+        std::thread::yield_now();
+    }
+}
+
+pub(crate) fn block_on<T>(future: impl Future<Output = T>) -> T {
+    tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap().block_on(future)
+}
+
+pub(crate) fn name(number: u8) -> PeerName {
+    PeerName::from_bits([0x7a, 0, 0, 0, 0, number])
+}
+
+pub(crate) fn cidr(text: &str) -> Cidr {
+    text.parse().unwrap()
+}
+
+pub(crate) fn ip(text: &str) -> IpAddr {
+    text.parse().unwrap()
+}
+
+/// Returns the spec of node `number`, which owns 10.(32+number).0.0/16 and has the first address.
+pub(crate) fn spec(number: u8) -> NodeSpec {
+    NodeSpec {
+        name: name(number),
+        bridge_mac: BRIDGE_MAC,
+        universe: cidr(UNIVERSE),
+        address: Some(ip(&format!("10.{}.0.1", 32 + number))),
+        extra_addresses: Vec::new(),
+        own_ranges: vec![cidr(&format!("10.{}.0.0/16", 32 + number))],
+        peers: Vec::new(),
+        vxlan_from: Vec::new(),
+        has_tun: false,
+        pods: Vec::new(),
+        mtu: 1450,
+        options: HostOptions::default(),
+    }
+}
+
+/// Returns the route to node `number`, with the underlay address 192.168.77.number.
+pub(crate) fn route_to(number: u8) -> PeerSpec {
+    PeerSpec {
+        peer: name(number),
+        underlay: Some(ip(&format!("192.168.77.{number}"))),
+        overlay: ip(&format!("10.{}.0.1", 32 + number)),
+        ranges: vec![cidr(&format!("10.{}.0.0/16", 32 + number))],
+        uses_tun: false,
+        mtu: None,
+    }
+}
+
+pub(crate) fn port(interface: &str, address: &str) -> PodPort {
+    let last: Vec<u8> = match ip(address) {
+        IpAddr::V4(v4) => v4.octets().to_vec(),
+        IpAddr::V6(v6) => v6.octets()[12..].to_vec(),
+    };
+    PodPort {
+        host_interface: interface.to_owned(),
+        mac: [0x5e, 0, last[0], last[1], last[2], last[3]],
+        address: ip(address),
+        netns: String::new(),
+        pod: None,
+    }
+}
+
+pub(crate) fn mac_text(mac: [u8; 6]) -> String {
+    weave_kernel::names::Mac(mac).to_string()
+}
+
+/// Applies a spec completely.
+pub(crate) fn apply(node: &NodeNetwork, spec: NodeSpec) {
+    try_apply(node, spec).unwrap();
+}
+
+pub(crate) fn try_apply(node: &NodeNetwork, spec: NodeSpec) -> Result<(), NetError> {
+    node.set_spec(spec);
+    block_on(node.wait_applied())
+}
+
+/// Creates a pod as the CNI plugin does: a namespace, a veth pair, an address, routes and the gateway's neighbour
+/// entry.
+pub(crate) fn pod(host: &Host, node: &NodeNetwork, pod: &PodPort) -> Host {
+    let inside = Host::new("pod");
+    let bridge = node.bridge().unwrap();
+    let (gateway, gateway_mac) = (bridge.address.unwrap(), bridge.bridge_mac);
+    let (port, mac, address) = (&pod.host_interface, mac_text(pod.mac), pod.address);
+    host.run(&format!(
+        "ip link add {port} type veth peer name eth0 address {mac} netns {}",
+        inside.namespace
+    ));
+    inside.run(&format!("ip link set eth0 mtu {} up", bridge.mtu));
+    inside.run(&format!("ip address add {address}/32 dev eth0"));
+    inside.run(&format!("ip route add {gateway} dev eth0 scope link"));
+    inside.run(&format!("ip route add default via {gateway} src {address}"));
+    inside.run(&format!("ip neigh replace {gateway} lladdr {gateway_mac} dev eth0 nud permanent"));
+    block_on(node.attach(pod.clone())).unwrap();
+    // The kernel enables the port a moment later. Until then the bridge drops what the port receives.
+    eventually("the port forwards", || {
+        host.run(&format!("bridge link show dev {port}")).contains("state forwarding")
+    });
+    inside
+}
+
+/// Creates two hosts with a veth pair as underlay, 192.168.77.1 and .2. Each is the other's default gateway.
+pub(crate) fn two_hosts() -> (Host, Host) {
+    let (one, two) = (Host::new("a"), Host::new("b"));
+    one.run(&format!("ip link add up0 type veth peer name up0 netns {}", two.namespace));
+    for (host, own, other) in [(&one, 1, 2), (&two, 2, 1)] {
+        host.run(&format!("ip address add 192.168.77.{own}/24 dev up0"));
+        host.run("ip link set up0 addrgenmode none");
+        host.run("ip link set up0 up");
+        host.run(&format!("ip route add default via 192.168.77.{other}"));
+    }
+    (one, two)
+}
+
+/// Sets whether bridged packets pass the IP hooks of netfilter.
+pub(crate) fn bridge_netfilter(host: &Host, on: bool) {
+    host.shell(&format!("echo {} > /proc/sys/net/bridge/bridge-nf-call-iptables", u8::from(on)));
+}
+
+/// A running tcpdump.
+pub(crate) struct Capture {
+    child: Child,
+}
+
+impl Capture {
+    pub(crate) fn start(host: &Host, interface: &str, filter: &str) -> Self {
+        Self::with(host, &["-i", interface, filter])
+    }
+
+    /// Captures only incoming packets.
+    pub(crate) fn incoming(host: &Host, interface: &str) -> Self {
+        Self::with(host, &["-i", interface, "-Q", "in"])
+    }
+
+    fn with(host: &Host, words: &[&str]) -> Self {
+        let mut child = Command::new("ip")
+            .args(["netns", "exec", &host.namespace, "tcpdump", "--immediate-mode", "-U", "-ln"])
+            .args(words)
+            .stdout(Stdio::piped())
+            .stderr(Stdio::piped())
+            .spawn()
+            .unwrap();
+        // tcpdump prints this when the capture has started.
+        let mut errors = BufReader::new(child.stderr.take().unwrap());
+        let mut line = String::new();
+        while !line.contains("listening on") {
+            line.clear();
+            assert!(errors.read_line(&mut line).unwrap() > 0, "tcpdump ended");
+        }
+        std::thread::spawn(move || {
+            let _ended = errors.read_to_string(&mut String::new());
+        });
+        Self { child }
+    }
+
+    /// Stops tcpdump and returns its output.
+    pub(crate) fn stop(self) -> String {
+        stop(self.child)
+    }
+}
+
+/// Running `ip monitor` and `nft monitor`.
+pub(crate) struct Monitor {
+    children: Vec<(Child, Arc<Mutex<String>>)>,
+}
+
+impl Monitor {
+    pub(crate) fn start(host: &Host) -> Self {
+        let start = |words: &[&str]| {
+            let mut command = Command::new("ip");
+            command.args(["netns", "exec", &host.namespace]).args(words);
+            let mut child = command.stdout(Stdio::piped()).spawn().unwrap();
+            let events = Arc::new(Mutex::new(String::new()));
+            let mut output = BufReader::new(child.stdout.take().unwrap());
+            let writer = Arc::clone(&events);
+            std::thread::spawn(move || {
+                let mut line = String::new();
+                while output.read_line(&mut line).unwrap_or(0) > 0 {
+                    writer.lock().unwrap().push_str(&line);
+                    line.clear();
+                }
+            });
+            (child, events)
+        };
+        let children =
+            vec![start(&["ip", "monitor", "link", "address", "route", "neigh"]), start(&["nft", "monitor"])];
+        // They have started when their sockets have joined multicast groups.
+        eventually("the monitors listen", || {
+            let sockets = host.run("cat /proc/net/netlink");
+            let listeners = sockets.lines().skip(1).filter(|line| {
+                let mut words = line.split_whitespace().skip(2);
+                let pid: u32 = words.next().and_then(|pid| pid.parse().ok()).unwrap_or(0);
+                let groups = words.next().unwrap_or("00000000");
+                children.iter().any(|(child, _)| child.id() == pid) && groups != "00000000"
+            });
+            listeners.count() >= children.len()
+        });
+        Self { children }
+    }
+
+    /// Stops both and returns the events. Waits until they have reported a last change.
+    pub(crate) fn stop(self, host: &Host) -> String {
+        host.run("ip route add 203.0.113.7/32 dev lo");
+        host.run("nft add table ip nt-probe");
+        let mut all = String::new();
+        for ((child, events), last) in self.children.into_iter().zip(["203.0.113.7", "nt-probe"]) {
+            eventually("the monitors report the last change", || events.lock().unwrap().contains(last));
+            let events = events.lock().unwrap().clone();
+            all.extend(
+                events.lines().take_while(|line| !line.contains(last)).map(|line| format!("{line}\n")),
+            );
+            stop(child);
+        }
+        host.run("ip route del 203.0.113.7/32 dev lo");
+        host.run("nft delete table ip nt-probe");
+        all
+    }
+}
+
+fn stop(mut child: Child) -> String {
+    let pid = rustix::process::Pid::from_child(&child);
+    rustix::process::kill_process(pid, rustix::process::Signal::INT).unwrap();
+    let mut output = String::new();
+    if let Some(mut stdout) = child.stdout.take() {
+        stdout.read_to_string(&mut output).unwrap();
+    }
+    child.wait().unwrap();
+    output.trim().to_owned()
+}
+
+/// Two connected nodes with one pod each: 10.33.0.2 and 10.34.0.2.
+pub(crate) struct Pair {
+    pub(crate) one: (Host, NodeNetwork, Host),
+    pub(crate) two: (Host, NodeNetwork, Host),
+}
+
+pub(crate) fn pair() -> Pair {
+    let (one, two) = two_hosts();
+    let ready = |host: Host, own: u8, other: u8| {
+        let node = host.node();
+        apply(&node, NodeSpec { peers: vec![route_to(other)], ..spec(own) });
+        let inside = pod(&host, &node, &port("vethweone", &format!("10.{}.0.2", 32 + own)));
+        (host, node, inside)
+    };
+    Pair { one: ready(one, 1, 2), two: ready(two, 2, 1) }
+}
+
+/// A TCP server that sends one line to each client.
+pub(crate) struct Server {
+    stop: Arc<std::sync::atomic::AtomicBool>,
+    port: u16,
+}
+
+impl Server {
+    pub(crate) fn start(host: &Host, port: u16, line: &str) -> Self {
+        let stop = Arc::new(std::sync::atomic::AtomicBool::new(false));
+        let (stopped, line) = (Arc::clone(&stop), line.to_owned());
+        host.inside(move || {
+            let listener = std::net::TcpListener::bind(("0.0.0.0", port)).unwrap();
+            std::thread::spawn(move || {
+                for connection in listener.incoming() {
+                    if stopped.load(Ordering::Relaxed) {
+                        return;
+                    }
+                    let Ok(mut connection) = connection else { continue };
+                    let peer = connection.peer_addr().unwrap().ip();
+                    let _client_gone =
+                        std::io::Write::write_all(&mut connection, format!("{line} {peer}").as_bytes());
+                }
+            });
+        });
+        Self { stop, port }
+    }
+
+    /// Stops the server on `host`.
+    pub(crate) fn stop(self, host: &Host) {
+        self.stop.store(true, Ordering::Relaxed);
+        let port = self.port;
+        let _refused = host.inside(move || std::net::TcpStream::connect(("127.0.0.1", port)).map(drop));
+    }
+}
+
+/// Returns the reply of the server at an address. `None` if it cannot be reached.
+pub(crate) fn ask(host: &Host, address: &str) -> Option<String> {
+    let address: std::net::SocketAddr = address.parse().unwrap();
+    host.inside(move || {
+        let mut connection = std::net::TcpStream::connect_timeout(&address, Duration::from_secs(1)).ok()?;
+        connection.set_read_timeout(Some(Duration::from_secs(1))).ok()?;
+        let mut answer = String::new();
+        connection.read_to_string(&mut answer).ok()?;
+        Some(answer)
+    })
+}
+
+/// A UDP socket in a namespace.
+pub(crate) struct Udp(std::net::UdpSocket);
+
+impl Host {
+    pub(crate) fn udp(&self, port: u16) -> Udp {
+        let socket = self.inside(move || std::net::UdpSocket::bind(("0.0.0.0", port))).unwrap();
+        socket.set_read_timeout(Some(Duration::from_secs(1))).unwrap();
+        Udp(socket)
+    }
+}
+
+impl Udp {
+    /// Returns whether a request to the server's port at this address and its reply arrive.
+    pub(crate) fn reaches(&self, server: &Self, address: &str) -> bool {
+        let mut buffer = [0; 8];
+        self.0.send_to(b"?", (ip(address), server.0.local_addr().unwrap().port())).unwrap();
+        let Ok((_, client)) = server.0.recv_from(&mut buffer) else { return false };
+        server.0.send_to(b"!", client).unwrap();
+        self.0.recv(&mut buffer).is_ok()
+    }
+}

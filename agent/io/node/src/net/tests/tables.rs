@@ -1,0 +1,72 @@
+//! Compares the agent's nftables tables with those that `nft` creates from the golden file.
+
+use netlink_sys::protocols::NETLINK_NETFILTER;
+use rustix::io::Errno;
+use weave_kernel::{Netlink, errno};
+use weave_nftables::{Batch, Family, Object, attributes, kind};
+
+use super::lab::*;
+use crate::firewall::{self, ObservedRuleset, observe};
+
+/// Runs `load` in a new namespace, and returns the tables that it created.
+fn loaded(load: impl FnOnce(&Host)) -> ObservedRuleset {
+    let host = Host::new("tables");
+    load(&host);
+    host.inside(|| observe::observe(&Netlink::open(NETLINK_NETFILTER).unwrap()).unwrap())
+}
+
+/// Returns an object without handles, use counts and nft's user data.
+fn description(object: &Object) -> (String, Vec<(u16, Vec<u8>)>) {
+    let describing: &[u16] = match object.kind {
+        kind::TABLE => &[1, 2],
+        kind::CHAIN => &[1, 3, 4, 5, 7],
+        kind::RULE => &[1, 2, 4],
+        kind::SET => &[1, 2, 3, 4, 5, 6, 9],
+        _ => &[1, 2, 3],
+    };
+    let mut described = Vec::new();
+    attributes(&object.attributes, |kind, value| {
+        if describing.contains(&kind) {
+            described.push((kind, value.to_vec()));
+        }
+    });
+    (object.to_string(), described)
+}
+
+#[test]
+fn tables_are_identical_to_those_of_the_golden_file() {
+    let _lab = lab();
+    for universe in ["10.32.0.0/12", "10.0.0.0/8"] {
+        let golden = firewall::render::tests::GOLDEN.replace("10.32.0.0/12", universe);
+        let mask = if universe.ends_with("/8") { "0xffff0000" } else { "0xfffff000" };
+        let golden = golden.replace("0xfffff000", mask);
+        let by_nft = loaded(|host| drop(host.shell(&format!("nft -f - <<'end'\n{golden}\nend"))));
+        let spec = crate::spec::NodeSpec { universe: cidr(universe), ..firewall::render::tests::spec() };
+        let desired = firewall::desired(&spec);
+        let transaction = desired.transaction();
+        let by_us = loaded(|host| {
+            host.inside(move || Netlink::open(NETLINK_NETFILTER).unwrap().transaction(&transaction).unwrap());
+        });
+        for (number, (ours, theirs)) in by_us.objects.iter().zip(&by_nft.objects).enumerate() {
+            assert_eq!(description(ours), description(theirs), "object {number}");
+        }
+        assert_eq!(by_us.objects.len(), by_nft.objects.len());
+        if universe == "10.32.0.0/12" {
+            assert_eq!(by_us.sets, by_nft.sets);
+        }
+        assert_eq!(firewall::additions(&desired, &by_us).count(), 0);
+    }
+}
+
+#[test]
+fn transaction_with_many_errors_reports_the_first_and_blocks_nothing() {
+    let _lab = lab();
+    Host::new("tables").inside(|| {
+        let netfilter = Netlink::open(NETLINK_NETFILTER).unwrap();
+        let mut batch = Batch::new();
+        (0..2000).for_each(|_| batch.delete_table(Family::Inet, "missing"));
+        let error = netfilter.transaction(&batch.finish()).unwrap_err();
+        assert_eq!(errno(&error), Some(Errno::NOENT), "{error}");
+        netfilter.transaction(&firewall::desired(&firewall::render::tests::spec()).transaction()).unwrap();
+    });
+}

@@ -1,0 +1,487 @@
+//! The task that keeps the kernel's rules equal to the policies.
+//!
+//! ```text
+//!   kube ── Change ────────────┐
+//!   CNI ADD and DEL ───────────┤── Compiler ── Ruleset ── PolicyTable ── kernel
+//!   peers' new pods ───────────┘
+//! ```
+//! An ADD is answered when the kernel has the pod's rules. After a start, the rules that the kernel has stay until the API
+//! server has listed the policies. If it does not respond, the last known policies count. They also count at once if
+//! the kernel has lost its rules. The kernel reports each change of another program, and the task restores the rules.
+
+use std::collections::BTreeSet;
+use std::io;
+use std::path::Path;
+use std::time::Duration;
+
+use rustix::time::{ClockId, clock_gettime};
+use tokio::sync::{mpsc, oneshot, watch};
+use tokio::task::block_in_place;
+use tokio::time::{Instant, sleep_until, timeout};
+use weave_base::notes::{MISSING_POLICIES, Notes, REFUSED_RULES};
+use weave_policy::{Change, Compiler, ObjectName, Update, ipv4};
+use weave_proto::local::cni::PodPort;
+use weave_proto::local::status::PolicyStatus;
+use weave_proto::peer::PodAddress;
+
+use super::denials::DenialCounter;
+use super::saved::SavedState;
+use super::table::PolicyTable;
+use super::warnings::{ENFORCEMENT, Enforcement, IPVS_DEVICE, UNKNOWN_PODS, UnknownPods};
+use crate::net::{FirewallWatch, Pods, own};
+
+/// How long the first ADD after a start waits for the API server before the last known policies count.
+const LISTS_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long an ADD waits for the policies.
+const ATTACH_TIMEOUT: Duration = Duration::from_secs(10);
+/// Minimum interval between two searches for existing connections that the policies forbid.
+const CUT_INTERVAL: Duration = Duration::from_millis(500);
+/// How often the counters of denied connections are read.
+const DENIALS_INTERVAL: Duration = Duration::from_secs(5);
+/// How often the kernel's rules are compared with the policies if the kernel reports no change.
+const VERIFY_INTERVAL: Duration = Duration::from_secs(60);
+/// Minimum interval between two comparisons, so that a program that keeps deleting the rules cannot occupy a processor.
+const MIN_VERIFY_INTERVAL: Duration = Duration::from_millis(100);
+/// Changes that are compiled together if they have queued up.
+const MAX_BATCH: usize = 1024;
+/// Why an ADD fails while no policies are known.
+const NO_LISTS: &str = "the API server has not listed the network policies yet: `weave status` shows the reason. If the \
+     agents are not allowed to list them, apply weave-daemonset.yaml of this version";
+
+/// Access to the task that enforces network policies. Without a task, all functions do nothing.
+#[derive(Debug, Clone, Default)]
+pub struct PolicyHandle(Option<Connection>);
+
+#[derive(Debug, Clone)]
+struct Connection {
+    requests: mpsc::Sender<Request>,
+    status: watch::Receiver<PolicyStatus>,
+}
+
+enum Request {
+    /// A new pod and its UID.
+    Attach(PodPort, Option<String>, oneshot::Sender<Result<(), String>>),
+    Detach(String),
+    /// All pods of this node, as of some moments ago.
+    List(Vec<PodPort>),
+    /// Calls the function with the known objects.
+    Read(Box<dyn FnOnce(&Compiler) + Send>),
+}
+
+/// The sources of changes, besides the [`PolicyHandle`].
+#[derive(Debug)]
+pub struct Inputs {
+    /// What the API server reports.
+    pub changes: mpsc::Receiver<Change>,
+    /// New pods of other nodes.
+    pub announced: mpsc::Receiver<PodAddress>,
+    /// Announces new pods of this node.
+    pub new_pods: mpsc::Sender<Vec<PodAddress>>,
+    /// Warnings for the status.
+    pub notes: Notes,
+}
+
+impl PolicyHandle {
+    /// Returns when the kernel has the rules for a new pod.
+    ///
+    /// # Errors
+    /// Returns an error if the policies are not known or the kernel refuses them. The pod must not start then.
+    pub async fn attach(&self, pod: PodPort, uid: Option<String>) -> Result<(), String> {
+        let Some(Connection { requests, .. }) = self.0.as_ref().filter(|_| pod.pod.is_some()) else {
+            return Ok(());
+        };
+        let (reply, committed) = oneshot::channel();
+        // The task ends only with the agent.
+        let stopping = || "the agent is stopping".to_owned();
+        requests.send(Request::Attach(pod, uid, reply)).await.map_err(|_| stopping())?;
+        match timeout(ATTACH_TIMEOUT, committed).await {
+            Ok(result) => result.map_err(|_| stopping())?,
+            Err(_) => Err(NO_LISTS.to_owned()),
+        }
+    }
+
+    /// Removes the rules of a pod that is gone.
+    pub async fn detach(&self, host_interface: String) {
+        self.send(Request::Detach(host_interface)).await;
+    }
+
+    /// Sets the pods of this node. This may be some moments old: it does not undo a later [`Self::attach`].
+    pub async fn list(&self, pods: Vec<PodPort>) {
+        self.send(Request::List(pods)).await;
+    }
+
+    /// Returns what the function returns for the known objects. `None` if policies are not enforced.
+    pub async fn read<T: Send + 'static>(
+        &self,
+        read: impl FnOnce(&Compiler) -> T + Send + 'static,
+    ) -> Option<T> {
+        let (reply, answer) = oneshot::channel();
+        let read = |compiler: &Compiler| drop(reply.send(read(compiler)));
+        self.send(Request::Read(Box::new(read))).await;
+        answer.await.ok()
+    }
+
+    /// Returns the status. `None` if policies are not enforced.
+    #[must_use]
+    pub fn status(&self) -> Option<PolicyStatus> {
+        Some(self.0.as_ref()?.status.borrow().clone())
+    }
+
+    async fn send(&self, request: Request) {
+        if let Some(Connection { requests, .. }) = &self.0 {
+            // The task ends only with the agent.
+            let _ = requests.send(request).await;
+        }
+    }
+}
+
+/// Enforces the policies.
+pub struct PolicyEngine {
+    requests: mpsc::Receiver<Request>,
+    inputs: Inputs,
+    compiler: Compiler,
+    table: PolicyTable,
+    table_watch: FirewallWatch,
+    saved: SavedState,
+    pods: Pods,
+    /// The lists of policies that the API server has not sent yet.
+    missing_lists: Vec<fn(&Change) -> bool>,
+    /// The policies are known, from the API server or from the last run.
+    has_policies: bool,
+    /// This node's pods are known. Until then, a change of the kernel's rules would free them.
+    has_pods: bool,
+    /// The policies of the last run are known.
+    has_saved: bool,
+    /// The kernel still has the rules of the last run. They may be newer than the saved policies.
+    has_earlier_rules: bool,
+    /// When an ADD stops waiting for the API server, and the policies of the last run count.
+    lists_due: Option<Instant>,
+    /// The ADDs that wait for a change of the kernel's rules.
+    waiting: Vec<oneshot::Sender<Result<(), String>>>,
+    /// When to search for existing connections that the policies forbid. `None` if the rules have not changed.
+    cut_due: Option<Instant>,
+    /// When the next search may start.
+    next_cut: Instant,
+    verify_due: Instant,
+    /// When the next comparison may start.
+    next_verify: Instant,
+    errors: u64,
+    denials: DenialCounter,
+    denials_due: Instant,
+    started: Instant,
+    enforcement: Enforcement,
+    unknown_pods: UnknownPods,
+    status: watch::Sender<PolicyStatus>,
+}
+
+impl PolicyEngine {
+    /// Creates the task, with the policies that were last known in `data_dir`. Must be called in a tokio runtime.
+    ///
+    /// # Errors
+    /// Returns an error if there is no access to the kernel's rules.
+    pub fn new(data_dir: &Path, inputs: Inputs) -> io::Result<(Self, PolicyHandle)> {
+        let (sender, requests) = mpsc::channel(MAX_BATCH);
+        let (saved, cluster) = SavedState::open(data_dir);
+        let now = Instant::now();
+        let table = PolicyTable::open()?;
+        let engine = Self {
+            requests,
+            inputs,
+            has_policies: false,
+            has_pods: false,
+            has_saved: cluster.is_some(),
+            lists_due: None,
+            compiler: Compiler::new(cluster.unwrap_or_default()),
+            table_watch: table.watch()?,
+            has_earlier_rules: table.exists()?,
+            table,
+            saved,
+            pods: Pods::default(),
+            missing_lists: vec![
+                |change| matches!(change, Change::NetworkPolicies(Update::All(_))),
+                |change| {
+                    matches!(
+                        change,
+                        Change::ClusterNetworkPolicies(Update::All(_))
+                            | Change::UnreadableClusterNetworkPolicies
+                    )
+                },
+            ],
+            waiting: Vec::new(),
+            // The agent may have ended between a change and the search.
+            cut_due: Some(now),
+            next_cut: now,
+            verify_due: now + VERIFY_INTERVAL,
+            next_verify: now,
+            errors: 0,
+            denials: DenialCounter::default(),
+            denials_due: now + DENIALS_INTERVAL,
+            started: now,
+            enforcement: Enforcement::default(),
+            unknown_pods: UnknownPods::default(),
+            status: watch::Sender::default(),
+        };
+        let handle = Connection { requests: sender, status: engine.status.subscribe() };
+        Ok((engine, PolicyHandle(Some(handle))))
+    }
+
+    /// Runs until the agent ends or `shutdown` is true. The kernel's rules stay.
+    pub async fn run(mut self, mut shutdown: watch::Receiver<bool>) {
+        loop {
+            let due = self.next_work();
+            tokio::select! {
+                request = self.requests.recv() => match request {
+                    Some(request) => self.handle(request),
+                    None => return,
+                },
+                Some(change) = self.inputs.changes.recv() => self.update(change),
+                Some(pod) = self.inputs.announced.recv() => self.on_announced(&pod),
+                () = self.table_watch.changed() => {
+                    (self.has_earlier_rules, self.verify_due) = (false, self.next_verify);
+                }
+                () = sleep_until(due) => {}
+                () = async { drop(shutdown.wait_for(|stops| *stops).await) } => {
+                    return block_in_place(|| self.saved.finish(self.compiler.snapshot()));
+                }
+            }
+            self.handle_queued();
+            block_in_place(|| self.work(Instant::now()));
+        }
+    }
+
+    /// Returns when [`Self::work`] has something to do.
+    fn next_work(&self) -> Instant {
+        let cut_due = self.cut_due.filter(|_| self.is_enforcing());
+        let due = [self.lists_due, cut_due, self.saved.due(), Some(self.verify_due)];
+        due.into_iter().flatten().fold(self.denials_due, Instant::min)
+    }
+
+    /// Returns whether the compiled rules are the best that is known, and so belong into the kernel.
+    const fn is_enforcing(&self) -> bool {
+        self.has_pods && (self.has_policies || (self.has_saved && !self.has_earlier_rules))
+    }
+
+    /// Takes what has queued up, so that it is compiled together.
+    fn handle_queued(&mut self) {
+        for _ in 0..MAX_BATCH {
+            if let Ok(change) = self.inputs.changes.try_recv() {
+                self.update(change);
+            } else if let Ok(request) = self.requests.try_recv() {
+                self.handle(request);
+            } else if let Ok(pod) = self.inputs.announced.try_recv() {
+                self.on_announced(&pod);
+            } else {
+                return;
+            }
+        }
+    }
+
+    fn on_announced(&mut self, pod: &PodAddress) {
+        self.compiler.announce(pod.address, ObjectName::new(&pod.namespace, &pod.name));
+        self.schedule_save(false);
+    }
+
+    fn handle(&mut self, request: Request) {
+        match request {
+            Request::Attach(pod, uid, reply) => {
+                self.pods.attach(&pod);
+                self.update_attached();
+                if let Some(address) = ipv4(pod.address) {
+                    self.compiler.set_sandbox_uid(address, uid);
+                    self.schedule_save(false);
+                }
+                self.announce(std::slice::from_ref(&pod));
+                self.waiting.push(reply);
+                if self.has_saved && !self.has_policies {
+                    self.lists_due.get_or_insert_with(|| Instant::now() + LISTS_TIMEOUT);
+                }
+            }
+            Request::Detach(host_interface) => {
+                self.pods.detach(&host_interface, Instant::now());
+                self.update_attached();
+            }
+            Request::List(pods) => {
+                self.has_pods = true;
+                self.pods.set_listed(&pods, Instant::now());
+                self.update_attached();
+                self.compiler.remove_unused_uids();
+            }
+            Request::Read(read) => read(&self.compiler),
+        }
+    }
+
+    /// Schedules a write, unless the policies are unknown. The next run would take such a file for a cluster without policies.
+    fn schedule_save(&mut self, has_new_policies: bool) {
+        if self.has_policies || self.has_saved {
+            self.saved.mark_changed(has_new_policies);
+        }
+    }
+
+    fn update_attached(&mut self) {
+        let pods = self.pods.current().into_iter();
+        self.compiler
+            .set_attached(pods.filter_map(|pod| Some((ipv4(pod.address)?, name_of(&pod)?))).collect());
+    }
+
+    fn update(&mut self, change: Change) {
+        let is_policy = matches!(change, Change::NetworkPolicies(_) | Change::ClusterNetworkPolicies(_));
+        self.missing_lists.retain(|is_list| !is_list(&change));
+        let is_first = is_policy && self.compiler.cluster().policies.is_empty();
+        if self.compiler.update(change) {
+            self.schedule_save(is_policy);
+        }
+        if is_first {
+            self.announce(&self.pods.current());
+        }
+        if self.missing_lists.is_empty() {
+            // Empty lists change nothing, but the next run must know that there are no policies.
+            if !self.has_policies && !self.has_saved {
+                self.saved.mark_changed(true);
+            }
+            (self.has_policies, self.lists_due) = (true, None);
+            self.inputs.notes.set(MISSING_POLICIES, None);
+        }
+    }
+
+    /// Announces these pods' addresses to the other nodes, unless the API server already reports them. That may take seconds.
+    fn announce(&self, pods: &[PodPort]) {
+        let addresses = pods.iter().filter_map(|pod| {
+            let (name, address) = (name_of(pod)?, ipv4(pod.address)?);
+            // An announcement has no UID, so the other nodes would take it for the known pod of this name.
+            let is_needed =
+                !self.compiler.is_reported(address, &name) && !self.compiler.has_other_uid(address);
+            is_needed.then_some(PodAddress { namespace: name.namespace, name: name.name, address })
+        });
+        let addresses: Vec<_> = addresses.collect();
+        if !self.compiler.cluster().policies.is_empty() && !addresses.is_empty() {
+            // If the queue is full, the peers learn the addresses from the API server.
+            let _ = self.inputs.new_pods.try_send(addresses);
+        }
+    }
+
+    /// Does everything that is due.
+    fn work(&mut self, now: Instant) {
+        if self.lists_due.is_some_and(|due| due <= now) {
+            tracing::warn!(
+                "the API server has not listed all objects yet, so the last known network policies are in force"
+            );
+            (self.has_policies, self.lists_due) = (true, None);
+        }
+        if self.verify_due <= now {
+            self.verify(now);
+        }
+        if self.is_enforcing() {
+            self.apply(now);
+            if self.cut_due.is_some_and(|due| due <= now) {
+                self.cut();
+            }
+        }
+        if self.denials_due <= now {
+            self.denials_due = now + DENIALS_INTERVAL;
+            match self.table.denials() {
+                Ok(denials) => self.denials.update(denials, &self.compiler),
+                Err(error) => tracing::debug!(%error, "cannot read the denied connections"),
+            }
+            self.publish();
+            self.update_warnings(now);
+        }
+        if self.saved.due().is_some_and(|due| due <= now) {
+            self.saved.write(self.compiler.snapshot());
+        }
+    }
+
+    fn update_warnings(&mut self, now: Instant) {
+        let notes = &self.inputs.notes;
+        let is_overdue = !self.has_policies && !self.has_saved && self.started + ATTACH_TIMEOUT <= now;
+        let missing = "no pod can start, because the API server has not listed the network policies yet";
+        notes.set(MISSING_POLICIES, is_overdue.then(|| missing.to_owned()));
+        notes.set(UNKNOWN_PODS, self.unknown_pods.update(self.compiler.unknown_pods(), now));
+        self.enforcement.has_ipvs =
+            !self.compiler.cluster().policies.is_empty() && own::has_link(IPVS_DEVICE);
+        self.enforcement.save_error = self.saved.last_error();
+        notes.set(ENFORCEMENT, self.enforcement.warning(now));
+    }
+
+    /// Restores the rules if another program has changed them. After an error, [`Self::apply`] tries again and reports it.
+    fn verify(&mut self, now: Instant) {
+        let start = processor_time();
+        match self.table.verify() {
+            Ok(false) => {}
+            Ok(true) => {
+                tracing::warn!("restored the rules for network policies, which had been changed");
+                if !self.compiler.cluster().policies.is_empty() {
+                    self.enforcement.restored = Some(now);
+                }
+                // Connections that began without the rules would otherwise continue.
+                self.cut_due = Some(self.next_cut.max(now));
+            }
+            Err(error) => tracing::warn!(%error, "cannot check the rules for network policies"),
+        }
+        self.verify_due = now + VERIFY_INTERVAL;
+        self.next_verify = Instant::now() + (processor_time() - start).max(MIN_VERIFY_INTERVAL);
+    }
+
+    /// Brings the rules into the kernel, and answers the ADDs that wait for them.
+    fn apply(&mut self, now: Instant) {
+        let result = self.table.apply(self.compiler.ruleset());
+        let error = result.as_ref().err().map(|error| format!("cannot enforce network policies: {error}"));
+        self.errors += u64::from(error.is_some());
+        if !matches!(result, Ok(false)) {
+            self.cut_due = Some(self.next_cut.max(now));
+            self.publish();
+        }
+        if self.has_policies {
+            for reply in self.waiting.drain(..) {
+                // The ADD may have given up.
+                let _ = reply.send(error.clone().map_or(Ok(()), Err));
+            }
+        }
+        self.inputs.notes.set(REFUSED_RULES, error);
+    }
+
+    fn publish(&mut self) {
+        let ruleset = self.compiler.ruleset();
+        let pods: BTreeSet<_> = ruleset.egress.keys().chain(ruleset.ingress.keys()).collect();
+        let pods = pods.len();
+        let policies = self.compiler.cluster().policies.len();
+        let status = PolicyStatus { policies, pods, errors: self.errors, denied: self.denials.counts() };
+        self.status.send_if_modified(|old| std::mem::replace(old, status.clone()) != status);
+    }
+
+    /// Stops the existing connections that the policies forbid. A failed attempt is repeated.
+    fn cut(&mut self) {
+        let start = processor_time();
+        self.cut_due = None;
+        let result = own::addresses_on(|_| true).map_err(io::Error::other).and_then(|own| {
+            self.table.cut_forbidden(self.compiler.ruleset(), |address| own.contains(&address.into()))
+        });
+        // With many connections, a search takes long. It may use a tenth of a processor.
+        self.next_cut = Instant::now() + ((processor_time() - start) * 9).max(CUT_INTERVAL);
+        self.enforcement.cut_error = result.as_ref().err().map(ToString::to_string);
+        match result {
+            Ok(cut) if cut.stopped > 0 => {
+                tracing::info!(connections = cut.stopped, "network policies stopped existing connections");
+            }
+            Ok(_) => {}
+            Err(error) => {
+                tracing::warn!(%error, "cannot stop existing connections that network policies forbid");
+                self.cut_due = Some(self.next_cut);
+            }
+        }
+    }
+}
+
+/// Returns the processor time that this thread has used. Unlike the clock, it stands still while the agent is paused or
+/// throttled. So a pause does not postpone the next comparison or search.
+fn processor_time() -> Duration {
+    Duration::try_from(clock_gettime(ClockId::ThreadCPUTime)).unwrap_or_default()
+}
+
+/// Returns namespace and name of a pod. `None` if no Kubernetes pod is attached.
+fn name_of(pod: &PodPort) -> Option<ObjectName> {
+    let (namespace, name) = pod.pod.as_ref()?.split_once('/')?;
+    Some(ObjectName::new(namespace, name))
+}
+
+#[cfg(test)]
+mod tests;

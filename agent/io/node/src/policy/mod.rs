@@ -1,0 +1,13 @@
+//! Enforces network policies on this node.
+//!
+//! [`weave_policy`] compiles the policies, [`engine`] decides when, and [`table`] keeps the result in the kernel.
+
+mod denials;
+pub mod engine;
+mod saved;
+pub mod table;
+mod warnings;
+
+pub use engine::{Inputs, PolicyEngine, PolicyHandle};
+pub use saved::{FILE as SAVED_FILE, read as read_saved};
+pub use warnings::{ENFORCEMENT, IPVS_PROBLEM, UNKNOWN_PODS};

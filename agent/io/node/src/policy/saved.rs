@@ -1,0 +1,194 @@
+//! Keeps the last known policies on the disk, so that they are in force after a reboot without the API server.
+
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use tokio::time::Instant;
+use weave_policy::ClusterState;
+
+/// How long a change of a policy may wait, so that many changes cause one write.
+const POLICY_DELAY: Duration = Duration::from_secs(1);
+
+/// Time until a failed write is repeated, for example because the disk was full.
+const RETRY_INTERVAL: Duration = Duration::from_secs(10);
+
+/// Name of the file in the data directory.
+pub const FILE: &str = "network-policies.json";
+
+/// Bytes that are written per second on average. In a large cluster, the file has several megabytes, and pods change all the
+/// time.
+const BYTES_PER_SECOND: usize = 50_000;
+
+/// The file, and whether it is up to date.
+#[derive(Debug)]
+pub(super) struct SavedState {
+    file: Arc<SavedFile>,
+    /// When the next write is due. `None` if nothing has changed.
+    due: Option<Instant>,
+    last_write: Instant,
+}
+
+/// The part that the writing thread shares.
+#[derive(Debug)]
+struct SavedFile {
+    path: PathBuf,
+    /// The state to write. A newer one replaces it.
+    newest: Mutex<Option<ClusterState>>,
+    /// Locked during a write.
+    writing: Mutex<()>,
+    /// The length of the last written state in bytes.
+    len: AtomicUsize,
+    /// Why the last write has failed.
+    last_error: Mutex<Option<String>>,
+}
+
+impl SavedState {
+    /// Opens the file in the data directory, and returns what it has. `None` if there is no usable file.
+    pub(super) fn open(data_dir: &Path) -> (Self, Option<ClusterState>) {
+        let path = data_dir.join(FILE);
+        let cluster = match read(&path) {
+            Ok(cluster) => Some(cluster),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => None,
+            Err(error) => {
+                tracing::warn!(%error, path = %path.display(), "cannot read the last known network policies");
+                None
+            }
+        };
+        let file = SavedFile {
+            path,
+            newest: Mutex::default(),
+            writing: Mutex::default(),
+            len: AtomicUsize::new(0),
+            last_error: Mutex::default(),
+        };
+        (Self { file: Arc::new(file), due: None, last_write: Instant::now() }, cluster)
+    }
+
+    /// Schedules a write after a change. Policies are written sooner than pods, because they change rarely.
+    pub(super) fn mark_changed(&mut self, has_new_policies: bool) {
+        let pause = Duration::from_secs((self.file.len.load(Ordering::Relaxed) / BYTES_PER_SECOND) as u64);
+        let next = if has_new_policies {
+            (self.last_write + pause / 10).max(Instant::now() + POLICY_DELAY)
+        } else {
+            self.last_write + pause
+        };
+        self.due = Some(self.due.map_or(next, |due| due.min(next)));
+    }
+
+    /// Returns when [`Self::write`] should be called.
+    pub(super) fn due(&self) -> Option<Instant> {
+        self.due.or_else(|| self.last_error().map(|_| self.last_write + RETRY_INTERVAL))
+    }
+
+    /// Returns why the last write has failed.
+    pub(super) fn last_error(&self) -> Option<String> {
+        lock(&self.file.last_error).clone()
+    }
+
+    /// Writes the state in another thread, because ADDs wait for the caller. Ten thousand pods take 50 ms, and a slow disk
+    /// takes longer.
+    pub(super) fn write(&mut self, cluster: ClusterState) {
+        (self.due, self.last_write) = (None, Instant::now());
+        // If a state still waits, so does the thread that writes it. That thread now takes the newer one.
+        if lock(&self.file.newest).replace(cluster).is_none() {
+            let file = Arc::clone(&self.file);
+            drop(tokio::task::spawn_blocking(move || file.write_newest()));
+        }
+    }
+
+    /// Writes changes that still wait, before the agent ends. They are in force after a reboot, also without the API server.
+    pub(super) fn finish(&mut self, cluster: ClusterState) {
+        if self.due().is_some() {
+            *lock(&self.file.newest) = Some(cluster);
+        }
+        // Also waits for a write in another thread.
+        self.file.write_newest();
+    }
+}
+
+impl SavedFile {
+    fn write_newest(&self) {
+        let _writing = lock(&self.writing);
+        let Some(cluster) = lock(&self.newest).take() else { return };
+        let written = serde_json::to_vec(&cluster).map_err(io::Error::from).and_then(|text| {
+            self.len.store(text.len(), Ordering::Relaxed);
+            weave_files::replace(&self.path, &text, 0o600)
+        });
+        if let Err(error) = &written {
+            tracing::warn!(%error, path = %self.path.display(), "cannot save the network policies");
+        }
+        *lock(&self.last_error) = written.err().map(|error| format!("{}: {error}", self.path.display()));
+    }
+}
+
+/// Locks a mutex, also if a thread panicked while it held the lock: no change under these locks takes two steps.
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// Reads the file.
+pub fn read(path: &Path) -> io::Result<ClusterState> {
+    Ok(serde_json::from_slice(&std::fs::read(path)?)?)
+}
+
+#[cfg(test)]
+mod tests {
+    use weave_policy::{Pod, Policy};
+
+    use super::*;
+
+    #[test]
+    fn state_is_the_same_after_a_restart() {
+        let dir = tempfile::tempdir().unwrap();
+        let (saved, found) = SavedState::open(dir.path());
+        assert_eq!(found, None);
+        let object = serde_json::from_str(
+            r#"{"metadata": {"namespace": "x", "name": "p"}, "spec": {"podSelector": {}, "ingress": [
+                {"from": [{"ipBlock": {"cidr": "10.0.0.0/8"}}], "ports": [{"port": "http"}]}]}}"#,
+        );
+        let (policy, _) = Policy::from_network_policy(&object.unwrap());
+        let cluster =
+            ClusterState { policies: [(policy.object_name(), policy)].into(), ..cluster_with_pod("a") };
+        *lock(&saved.file.newest) = Some(cluster.clone());
+        saved.file.write_newest();
+        assert_eq!(SavedState::open(dir.path()).1, Some(cluster));
+        std::fs::write(dir.path().join(FILE), "{").unwrap();
+        assert_eq!(SavedState::open(dir.path()).1, None);
+    }
+
+    #[test]
+    fn failed_write_is_repeated() {
+        let dir = tempfile::tempdir().unwrap();
+        let (saved, _) = SavedState::open(&dir.path().join("missing"));
+        assert_eq!(saved.due(), None);
+        *lock(&saved.file.newest) = Some(cluster_with_pod("a"));
+        saved.file.write_newest();
+        assert!(saved.due().is_some());
+    }
+
+    #[test]
+    fn slow_disk_delays_no_caller_and_the_newest_state_is_written() {
+        let dir = tempfile::tempdir().unwrap();
+        let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).build().unwrap();
+        let (mut saved, _) = SavedState::open(dir.path());
+        let file = Arc::clone(&saved.file);
+        let slow_write = lock(&file.writing);
+        runtime.block_on(async {
+            for pod in ["a", "b", "c"] {
+                saved.write(cluster_with_pod(pod));
+            }
+        });
+        drop(slow_write);
+        // Waits for the threads that write.
+        drop(runtime);
+        assert_eq!(SavedState::open(dir.path()).1, Some(cluster_with_pod("c")));
+    }
+
+    fn cluster_with_pod(name: &str) -> ClusterState {
+        let pod = Pod { namespace: "x".to_owned(), name: name.to_owned(), ..Pod::default() };
+        ClusterState { pods: [(pod.object_name(), pod)].into(), ..ClusterState::default() }
+    }
+}

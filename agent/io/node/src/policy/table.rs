@@ -1,0 +1,221 @@
+//! Keeps the compiled network policies in the kernel: the table `inet weave_policy`.
+//!
+//! [`nftables`] describes the table. A change of the policies becomes one transaction with only the differences. So
+//! packets meet either the old policies or the new ones.
+//!
+//! A change applies to new connections. [`PolicyTable::cut_forbidden`] stops the existing ones that it forbids.
+
+use std::collections::BTreeSet;
+use std::io;
+use std::net::Ipv4Addr;
+
+use netlink_sys::protocols::NETLINK_NETFILTER;
+use rustix::io::Errno;
+use weave_kernel::conntrack::{self, Tuple};
+use weave_kernel::nftables::{elements, list};
+use weave_kernel::{Netlink, errno};
+use weave_nftables::{Batch, Element, Family, Object, kind};
+use weave_policy::{Direction, Packet, Protocol, Ruleset, nftables};
+
+use crate::firewall::elements::POLICY_TABLE;
+use crate::net::FirewallWatch;
+
+#[cfg(test)]
+mod tests;
+
+/// How many connections [`PolicyTable::cut_forbidden`] stopped and resumed.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct CutResult {
+    /// Connections that were stopped.
+    pub stopped: usize,
+    /// Connections that may continue.
+    pub resumed: usize,
+}
+
+/// The table in the kernel.
+#[derive(Debug)]
+pub struct PolicyTable {
+    netfilter: Netlink,
+    /// The table's content after the last change. `None` if unknown.
+    applied: Option<Ruleset>,
+}
+
+/// Packets that policies have dropped recently.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Denial {
+    /// Whether the sender's or the receiver's policies denied them.
+    pub direction: Direction,
+    /// The sender's address.
+    pub source: Ipv4Addr,
+    /// The receiver's address.
+    pub destination: Ipv4Addr,
+    /// The protocol.
+    pub protocol: Protocol,
+    /// The destination port. 0 if the protocol has no ports.
+    pub port: u16,
+    /// The number of packets. It restarts at 0 after some minutes without a packet.
+    pub packets: u64,
+}
+
+impl PolicyTable {
+    /// Prepares changes in the network namespace of the calling thread. Changes nothing.
+    ///
+    /// # Errors
+    /// Returns an error if the netlink socket cannot be opened.
+    pub fn open() -> io::Result<Self> {
+        Ok(Self { netfilter: Netlink::open(NETLINK_NETFILTER)?, applied: None })
+    }
+
+    /// Makes the kernel enforce a ruleset, in one transaction. The first call changes nothing if the kernel already
+    /// has it. Returns whether anything has changed.
+    ///
+    /// # Errors
+    /// Returns an error if the kernel refuses. Then the old rules stay in force.
+    pub fn apply(&mut self, desired: &Ruleset) -> io::Result<bool> {
+        match &self.applied {
+            Some(applied) if applied == desired => return Ok(false),
+            Some(applied) => {
+                let difference = nftables::difference(applied, desired);
+                match difference.map(|changes| self.netfilter.transaction(&changes)) {
+                    Some(Ok(())) => self.applied = Some(desired.clone()),
+                    Some(Err(error)) => {
+                        tracing::warn!(%error, "replacing the policy table after a failed change");
+                        self.replace(desired)?;
+                    }
+                    None => self.replace(desired)?,
+                }
+            }
+            None if self.is_in_kernel(desired)? => {
+                self.applied = Some(desired.clone());
+                return Ok(false);
+            }
+            None => self.replace(desired)?,
+        }
+        Ok(true)
+    }
+
+    /// Restores the table if another program has changed it. Returns whether it had.
+    ///
+    /// # Errors
+    /// Returns an error if the table cannot be read or replaced.
+    pub fn verify(&mut self) -> io::Result<bool> {
+        self.applied.take().map_or(Ok(false), |applied| self.apply(&applied))
+    }
+
+    /// Returns whether the kernel has the table, with any content.
+    ///
+    /// # Errors
+    /// Returns an error if the kernel's tables cannot be listed.
+    pub fn exists(&self) -> io::Result<bool> {
+        let tables = list(&self.netfilter, kind::TABLE, Family::Inet, &[POLICY_TABLE]);
+        Ok(!tables.map_err(io::Error::other)?.is_empty())
+    }
+
+    /// Returns a watch for changes of the table by other programs. Must be called in a tokio runtime.
+    pub(super) fn watch(&self) -> io::Result<FirewallWatch> {
+        FirewallWatch::open(POLICY_TABLE, self.netfilter.port()?).map_err(io::Error::other)
+    }
+
+    /// Deletes the table, so that all connections are allowed.
+    ///
+    /// # Errors
+    /// Returns an error if the kernel refuses.
+    pub fn remove(&mut self) -> io::Result<()> {
+        self.applied = None;
+        let mut batch = Batch::new();
+        batch.delete_table(Family::Inet, POLICY_TABLE);
+        match self.netfilter.transaction(&batch.finish()) {
+            Err(error) if errno(&error) != Some(Errno::NOENT) => Err(error),
+            _ => Ok(()),
+        }
+    }
+
+    /// Lists the connections that policies have denied in the last minutes.
+    ///
+    /// # Errors
+    /// Returns an error if the kernel's lists cannot be read.
+    pub fn denials(&self) -> io::Result<Vec<Denial>> {
+        let mut denials = Vec::new();
+        for direction in [Direction::Egress, Direction::Ingress] {
+            let elements = self.elements(nftables::denied(direction))?;
+            denials.extend(elements.iter().filter_map(|element| denial(direction, element)));
+        }
+        Ok(denials)
+    }
+
+    /// Stops the existing connections that the ruleset forbids, and lets those continue that it allows again.
+    /// `is_local` returns whether an address is the node's own: a node can always reach its pods.
+    ///
+    /// Forbidden connections get a label, and the table drops their packets in both directions. Deleting their tracking
+    /// entries would not stop them: the next packet from the server creates the entry again with the roles reversed, and
+    /// the policies may allow a connection from the server to the client. Only connections from before the table existed
+    /// have no room for a label, so their entries are deleted.
+    ///
+    /// # Errors
+    /// Returns an error if the connections cannot be listed or changed.
+    pub fn cut_forbidden(
+        &self,
+        ruleset: &Ruleset,
+        is_local: impl Fn(Ipv4Addr) -> bool,
+    ) -> io::Result<CutResult> {
+        let is_forbidden = |original: Tuple, replies: Tuple| {
+            // The table sees the translated destination, from which replies come, and the original source.
+            let packet = Packet {
+                source: original.source,
+                destination: replies.source,
+                protocol: nftables::protocol(original.protocol),
+                port: replies.source_port,
+            };
+            !is_local(packet.source) && !ruleset.allows(&packet)
+        };
+        let (stopped, resumed) = conntrack::set_label(&self.netfilter, nftables::FORBIDDEN, is_forbidden)?;
+        Ok(CutResult { stopped, resumed })
+    }
+
+    fn replace(&mut self, desired: &Ruleset) -> io::Result<()> {
+        self.applied = None;
+        self.netfilter.transaction(&nftables::replacement(desired))?;
+        self.applied = Some(desired.clone());
+        Ok(())
+    }
+
+    fn is_in_kernel(&self, ruleset: &Ruleset) -> io::Result<bool> {
+        let mut found: Vec<Object> = Vec::new();
+        for kind in [kind::TABLE, kind::COUNTER, kind::SET, kind::CHAIN, kind::RULE] {
+            found.extend(
+                list(&self.netfilter, kind, Family::Inet, &[POLICY_TABLE]).map_err(io::Error::other)?,
+            );
+        }
+        if weave_nftables::difference(&nftables::table(ruleset).objects(), &found).is_some() {
+            return Ok(false);
+        }
+        let fixed = nftables::fixed_elements(ruleset).into_iter();
+        let compiled =
+            ruleset.sets.iter().map(|(set, elements)| (set.as_str(), nftables::elements(elements)));
+        for (set, elements) in fixed.chain(compiled) {
+            if self.elements(set)? != elements.into_iter().collect() {
+                return Ok(false);
+            }
+        }
+        Ok(true)
+    }
+
+    fn elements(&self, set: &str) -> io::Result<BTreeSet<Element>> {
+        elements(&self.netfilter, nftables::set_id(set)).map_err(io::Error::other)
+    }
+}
+
+/// Reads an element of a set of denials: source, destination, protocol and port, each padded to four bytes.
+fn denial(direction: Direction, element: &Element) -> Option<Denial> {
+    let &[s0, s1, s2, s3, d0, d1, d2, d3, protocol, _, _, _, high, low, ..] = element.key.as_slice() else {
+        return None;
+    };
+    Some(Denial {
+        direction,
+        source: Ipv4Addr::new(s0, s1, s2, s3),
+        destination: Ipv4Addr::new(d0, d1, d2, d3),
+        protocol: nftables::protocol(protocol),
+        port: u16::from_be_bytes([high, low]),
+        packets: element.count?.packets,
+    })
+}

@@ -1,0 +1,98 @@
+//! The desired network of this node, as the rest of the agent describes it.
+
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+
+use weave_kernel::names::Mac;
+use weave_proto::local::cni::PodPort;
+use weave_proto::ports::DEFAULT_PORT;
+use weave_proto::{Cidr, PeerName};
+
+/// Everything that determines the node's kernel state. Objects of the agent that do not follow from it are removed.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct NodeSpec {
+    /// This peer's name.
+    pub name: PeerName,
+    /// The bridge's MAC address (see [`crate::net::own::bridge_mac`]).
+    pub bridge_mac: Mac,
+    /// The range that the peers share.
+    pub universe: Cidr,
+    /// The node's own address in the overlay. Without it there are no routes to other peers, because these need a
+    /// source address.
+    pub address: Option<IpAddr>,
+    /// More addresses of the node, from its own ranges. No route has them as its source.
+    pub extra_addresses: Vec<IpAddr>,
+    /// The ranges that this peer owns.
+    pub own_ranges: Vec<Cidr>,
+    /// The other peers.
+    pub peers: Vec<PeerSpec>,
+    /// More source addresses from which VXLAN packets are accepted. A node with several addresses may send from another
+    /// one than the one it is reached at.
+    pub vxlan_from: Vec<IpAddr>,
+    /// Whether the data plane has created the TUN device.
+    pub has_tun: bool,
+    /// The pods of this node, including external ones. [`crate::net::NodeNetwork::attach`] adds further pods, until a later
+    /// spec lists them.
+    pub pods: Vec<PodPort>,
+    /// The overlay's MTU (see [`crate::net::mtu`]).
+    pub mtu: u32,
+    /// The operator's settings.
+    pub options: HostOptions,
+}
+
+/// How the kernel reaches a peer's pods.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct PeerSpec {
+    /// The peer. Its name is also the MAC address of its VXLAN device.
+    pub peer: PeerName,
+    /// The address of its node on the underlay. `None` if no VXLAN packets may be exchanged with it.
+    pub underlay: Option<IpAddr>,
+    /// Its own address in the overlay, which is the next hop of routes to the VXLAN device.
+    pub overlay: IpAddr,
+    /// The ranges that the peer owns: the destinations of the routes.
+    pub ranges: Vec<Cidr>,
+    /// Whether the routes lead to the TUN device of the encrypted methods. Otherwise they lead to the VXLAN device.
+    pub uses_tun: bool,
+    /// The path's MTU, if it is smaller than the overlay's.
+    pub mtu: Option<u32>,
+}
+
+/// The operator's settings for the host.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct HostOptions {
+    /// The networks that see the addresses of pods, and need routes to them. Others see the node's address.
+    pub no_masquerade: Vec<Cidr>,
+    /// Whether clients outside the overlay keep their address when they connect to a pod of this node (`NO_MASQ_LOCAL`
+    /// of Weave Net). Otherwise they get the node's address.
+    pub keep_client_addresses: bool,
+    /// What to do if another program's firewall drops forwarded packets.
+    pub forward_accept: ForwardAccept,
+    /// The UDP port for links between agents. It is closed to pods.
+    pub control_port: u16,
+    /// The TCP ports for status and metrics. They are closed to pods on loopback addresses.
+    pub http_ports: BTreeSet<u16>,
+    /// Whether the node's own address in the overlay is closed to pods (`weave hide`).
+    pub is_hidden: bool,
+}
+
+/// What to do when another firewall drops forwarded packets.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum ForwardAccept {
+    /// Add accept rules to the iptables FORWARD chain if a probe shows that they are needed.
+    Auto,
+    /// Change nothing and warn.
+    Never,
+}
+
+impl Default for HostOptions {
+    fn default() -> Self {
+        Self {
+            no_masquerade: Vec::new(),
+            keep_client_addresses: true,
+            forward_accept: ForwardAccept::Auto,
+            control_port: DEFAULT_PORT,
+            http_ports: BTreeSet::new(),
+            is_hidden: false,
+        }
+    }
+}

@@ -1,0 +1,137 @@
+//! QUIC connections for pods' packets.
+//!
+//! Such a connection exists in addition to a link, between the same two UDP sockets and with the same certificates. This
+//! module makes it and hands it to the data plane, which sends datagrams on it. docs/adr/0007 explains why the packets do
+//! not use the link itself.
+//!
+//! The dialer starts the connection id of its first packet with [`CID_PREFIX`]. So the listener can choose the settings
+//! before the TLS handshake. ALPN then confirms the kind of connection: TLS refuses a wrong prefix.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use quinn::{Connection, ConnectionId, Incoming, TransportConfig, VarInt};
+use tokio::sync::mpsc;
+use weave_base::identity;
+use weave_base::random::random_bytes;
+use weave_proto::{PeerKey, PeerName};
+use weave_topology::Reason;
+
+use super::endpoint;
+use super::reason::explain;
+use super::tls::{self, SERVER_NAME, Trust};
+
+/// The first bytes of the initial destination connection id. A link's random id begins like this once in 2^64 dials. TLS
+/// then refuses the connection, and the topology dials again.
+const CID_PREFIX: [u8; 8] = *b"pod data";
+
+/// Number of random bytes after the prefix. RFC 9000, section 7.2, requires at least eight.
+const RANDOM_LEN: usize = 12;
+
+/// Settings of connections for pods' packets.
+#[derive(Clone, Debug)]
+pub struct DataConfig {
+    /// Changes the transport settings of a link into those of such a connection.
+    pub tune: fn(&mut TransportConfig),
+    /// The longest UDP payload that this peer accepts.
+    pub max_udp_payload: u16,
+    /// Receives the connections. Only peers can add to this queue, and each has few connections.
+    pub events: mpsc::UnboundedSender<DataConnectionEvent>,
+}
+
+/// The result of an attempt to connect.
+#[derive(Debug)]
+pub enum DataConnectionEvent {
+    /// The connection is up. It closes when all its clones are dropped.
+    Up {
+        /// The peer at the other end.
+        peer: PeerName,
+        /// Whether this peer dialled.
+        dialled: bool,
+        /// The connection.
+        connection: Connection,
+    },
+    /// The dial failed.
+    Failed {
+        /// The dialled peer.
+        peer: PeerName,
+        /// The reason, for `weave status`.
+        reason: Reason,
+    },
+}
+
+/// Returns true if the dialer requests a connection for pods' packets.
+pub(super) fn is_data_connection(incoming: &Incoming) -> bool {
+    incoming.orig_dst_cid().starts_with(&CID_PREFIX)
+}
+
+/// Accepts a connection if its certificate and ALPN are right.
+pub(super) async fn accept(incoming: Incoming, data: DataConfig, trust: Trust) {
+    let mut config = endpoint::server_config(trust.data_server);
+    config.transport_config(transport_config(&data));
+    let addr = endpoint::canonical(incoming.remote_address());
+    let connection = match incoming.accept_with(Arc::new(config)) {
+        Ok(connecting) => connecting.await,
+        Err(error) => Err(error),
+    };
+    match connection {
+        Ok(connection) => {
+            if let Some((_, key)) = tls::peer_certificate(&connection) {
+                report_up(&data, identity::name_of(&key), false, connection);
+            }
+        }
+        Err(error) => tracing::debug!(%addr, %error, "inbound data connection failed"),
+    }
+}
+
+/// Dials `addr` and checks that the peer there has this key.
+pub(super) async fn dial(
+    endpoint: quinn::Endpoint,
+    addr: SocketAddr,
+    key: PeerKey,
+    data: DataConfig,
+    trust: Trust,
+) {
+    let peer = identity::name_of(&key);
+    let reason = match connect(&endpoint, addr, &data, trust).await {
+        Ok(connection) if tls::peer_certificate(&connection).is_some_and(|(_, found)| found == key) => {
+            return report_up(&data, peer, true, connection);
+        }
+        Ok(connection) => {
+            connection.close(VarInt::from_u32(0), b"another peer was expected at this address");
+            Reason::from(format!("another peer answers at {addr}"))
+        }
+        Err(reason) => reason,
+    };
+    let _ = data.events.send(DataConnectionEvent::Failed { peer, reason });
+}
+
+async fn connect(
+    endpoint: &quinn::Endpoint,
+    addr: SocketAddr,
+    data: &DataConfig,
+    trust: Trust,
+) -> Result<Connection, Reason> {
+    let mut config = endpoint::client_config(trust.data_client);
+    config.transport_config(transport_config(data)).initial_dst_cid_provider(Arc::new(data_connection_id));
+    let local = endpoint.local_addr().map_err(|error| Reason::from(error.to_string()))?;
+    let addr = endpoint::dialable(local, addr).map_err(Reason::from)?;
+    let connecting = endpoint.connect_with(config, addr, SERVER_NAME);
+    let connecting = connecting.map_err(|error| Reason::from(error.to_string()))?;
+    connecting.await.map_err(|error| explain(&error, false))
+}
+
+fn transport_config(data: &DataConfig) -> Arc<TransportConfig> {
+    let mut config = endpoint::transport_config();
+    (data.tune)(&mut config);
+    Arc::new(config)
+}
+
+fn data_connection_id() -> ConnectionId {
+    ConnectionId::new(&[&CID_PREFIX[..], &random_bytes::<RANDOM_LEN>()].concat())
+}
+
+fn report_up(data: &DataConfig, peer: PeerName, dialled: bool, connection: Connection) {
+    // Fails only if the data plane has ended. The connection is then dropped and closes.
+    let _ = data.events.send(DataConnectionEvent::Up { peer, dialled, connection });
+}

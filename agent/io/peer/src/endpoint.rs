@@ -1,0 +1,176 @@
+//! The QUIC endpoint: one UDP socket to dial and to listen, and the settings of all connections.
+//!
+//! Because the socket is shared, a peer dials from the port that it listens on. So the source address that a listener
+//! sees is one that other peers can dial.
+
+use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
+use std::time::Duration;
+
+use aws_lc_rs::hmac;
+use quinn::crypto::rustls::{QuicClientConfig, QuicServerConfig};
+use quinn::{AckFrequencyConfig, ConnectionId, ConnectionIdGenerator, IdleTimeout, TransportConfig, VarInt};
+use weave_base::identity::Identity;
+use weave_base::random::random_bytes;
+
+use super::admission::MAX_HANDSHAKES;
+use super::gso_runtime;
+use super::tls::Trust;
+
+/// Time without packets after which QUIC sends a probe.
+///
+/// A dead link must be noticed within 3 s. QUIC's idle timer restarts with the first packet that is sent after the last
+/// one received. So the worst case is a link that dies just after a packet arrived: this interval plus
+/// [`PROBE_TIMEOUT`], 2.9 s. QUIC repeats the probe after about 30, 90, 200, 450, 900 and 1,800 ms on a local network, so
+/// a link survives six lost packets in a row.
+///
+/// A probe also restarts the other side's timer. So an idle link costs about 1.1 probes and as many acknowledgements
+/// per second, 90 bytes. 200 links cost 18 kB/s and less than 1 % of a core.
+const KEEP_ALIVE_INTERVAL: Duration = Duration::from_millis(900);
+/// Time without a packet from the peer after which a probed link is closed. See [`KEEP_ALIVE_INTERVAL`].
+const PROBE_TIMEOUT: Duration = Duration::from_millis(2000);
+
+/// Maximum number of unacknowledged bytes per link and direction. The ring of a thousand peers has 2 MB and takes eight
+/// round trips. 200 links whose peers do not read use at most 100 MB.
+const WINDOW: u32 = 256 * 1024;
+
+/// Maximum number of bytes that are stored for an attempt until it is accepted. A client first sends one or two packets.
+const INCOMING_BUFFER: u64 = 16 * 1024;
+/// The same for all attempts together.
+const INCOMING_BUFFER_TOTAL: u64 = 1024 * 1024;
+
+/// Size of the socket's receive buffer, as the kernel counts it. It must hold the packets of pods that arrive while the
+/// agent gets no processor for some milliseconds. The system's default of 208 KiB is soon full, and then gossip is lost,
+/// too.
+const SOCKET_BUFFER: usize = 16 << 20;
+
+/// Length of a connection id. Eight random bytes cannot be guessed by a host that does not see the packets.
+const CONNECTION_ID_LEN: usize = 8;
+
+/// Makes an endpoint from a [`socket`].
+pub(super) fn open(
+    socket: std::net::UdpSocket,
+    trust: &Trust,
+    identity: &Identity,
+    max_udp_payload: Option<u16>,
+) -> std::io::Result<quinn::Endpoint> {
+    // After a crash, a peer receives packets of connections that it does not know. Because it has the same reset key as
+    // before, it can answer with a stateless reset that the other side accepts. The other side then dials again at once
+    // and does not wait for the timeout.
+    let reset_key = hmac::Key::new(hmac::HMAC_SHA256, &identity.derived("quic stateless reset"));
+    let mut config = quinn::EndpointConfig::new(Arc::new(reset_key));
+    config.cid_generator(|| Box::new(RandomIds));
+    if let Some(max) = max_udp_payload {
+        config.max_udp_payload_size(max).map_err(std::io::Error::other)?;
+    }
+    let (runtime, socket) = gso_runtime::wrap_socket(socket)?;
+    quinn::Endpoint::new_with_abstract_socket(
+        config,
+        Some(server_config(Arc::clone(&trust.server))),
+        socket,
+        runtime,
+    )
+}
+
+/// Returns the settings for inbound links with these certificates.
+pub(super) fn server_config(tls: Arc<QuicServerConfig>) -> quinn::ServerConfig {
+    let mut config = quinn::ServerConfig::with_crypto(tls);
+    let mut tokens = quinn::ValidationTokenConfig::default();
+    tokens.sent(0);
+    config
+        .transport_config(Arc::new(link_transport_config()))
+        .validation_token_config(tokens)
+        // The topology publishes a link's address, so it must not change. A link whose address changes fails, and is
+        // dialled again.
+        .migration(false)
+        .max_incoming(MAX_HANDSHAKES)
+        .incoming_buffer_size(INCOMING_BUFFER)
+        .incoming_buffer_size_total(INCOMING_BUFFER_TOTAL);
+    config
+}
+
+/// Returns the settings for outbound links with these certificates.
+pub(super) fn client_config(tls: Arc<QuicClientConfig>) -> quinn::ClientConfig {
+    let mut config = quinn::ClientConfig::new(tls);
+    config.transport_config(Arc::new(link_transport_config())).token_store(Arc::new(quinn::NoneTokenStore));
+    config
+}
+
+/// Converts `addr` to the address family of the local socket.
+///
+/// # Errors
+/// Returns an error if `addr` is an IPv6 address and the socket is for IPv4 only.
+pub(super) fn dialable(local: SocketAddr, addr: SocketAddr) -> Result<SocketAddr, String> {
+    match (local, addr.ip()) {
+        (SocketAddr::V6(_), IpAddr::V4(v4)) => Ok(SocketAddr::new(v4.to_ipv6_mapped().into(), addr.port())),
+        (SocketAddr::V4(_), IpAddr::V6(_)) => Err(format!(
+            "{addr} is an IPv6 address, but this agent uses IPv4 only (it listens on {local}): start it with \
+             --host :: to use both"
+        )),
+        _ => Ok(addr),
+    }
+}
+
+/// Converts an IPv4-mapped IPv6 address to IPv4. Returns other addresses unchanged.
+pub(super) fn canonical(addr: SocketAddr) -> SocketAddr {
+    match addr.ip().to_canonical() {
+        IpAddr::V4(v4) => SocketAddr::new(v4.into(), addr.port()),
+        IpAddr::V6(_) => addr,
+    }
+}
+
+/// Opens the UDP socket with a large receive buffer.
+pub(super) fn socket(listen: SocketAddr) -> std::io::Result<std::net::UdpSocket> {
+    use rustix::net::{SocketType, sockopt};
+
+    let fd = weave_base::listen::open(listen, SocketType::DGRAM)?;
+    // Only CAP_NET_ADMIN allows a size above the system's limit.
+    if sockopt::set_socket_recv_buffer_size_force(&fd, SOCKET_BUFFER).is_err() {
+        sockopt::set_socket_recv_buffer_size(&fd, SOCKET_BUFFER)?;
+    }
+    Ok(std::net::UdpSocket::from(fd))
+}
+
+/// Returns the transport settings of links. Each packet is acknowledged at once. A delayed acknowledgement would save
+/// nothing on a link with few packets, and costs an idle agent one more timer wake-up, 25 ms after each probe.
+fn link_transport_config() -> TransportConfig {
+    let mut acknowledgements = AckFrequencyConfig::default();
+    acknowledgements.ack_eliciting_threshold(VarInt::from_u32(0));
+    let mut config = transport_config();
+    config.ack_frequency_config(Some(acknowledgements));
+    config
+}
+
+/// Returns the transport settings of all connections: probes, timeout and flow control.
+pub(super) fn transport_config() -> TransportConfig {
+    let mut config = TransportConfig::default();
+    let timeout = u32::try_from(PROBE_TIMEOUT.as_millis()).unwrap_or(u32::MAX);
+    config
+        .keep_alive_interval(Some(KEEP_ALIVE_INTERVAL))
+        .max_idle_timeout(Some(IdleTimeout::from(VarInt::from_u32(timeout))))
+        .max_concurrent_bidi_streams(VarInt::from_u32(1))
+        .max_concurrent_uni_streams(VarInt::from_u32(0))
+        .datagram_receive_buffer_size(None)
+        .stream_receive_window(VarInt::from_u32(WINDOW))
+        .receive_window(VarInt::from_u32(WINDOW))
+        .send_window(u64::from(WINDOW));
+    config
+}
+
+/// Generates random connection ids. quinn's own generator marks its ids with a key that changes at each start. It ignores
+/// packets with other marks, but [`open`] needs them answered with a stateless reset.
+struct RandomIds;
+
+impl ConnectionIdGenerator for RandomIds {
+    fn generate_cid(&mut self) -> ConnectionId {
+        ConnectionId::new(&random_bytes::<CONNECTION_ID_LEN>())
+    }
+
+    fn cid_len(&self) -> usize {
+        CONNECTION_ID_LEN
+    }
+
+    fn cid_lifetime(&self) -> Option<Duration> {
+        None
+    }
+}

@@ -1,0 +1,315 @@
+//! Links to other peers: QUIC on one UDP socket, with mutual TLS and one stream of messages per link.
+//!
+//! This module dials addresses for the topology, and accepts peers that have the cluster secret. It checks that a
+//! peer's name belongs to its key, and converts between bytes and messages. The topology decides whether a peer may
+//! stay.
+//!
+//! ```text
+//!   event loop --dial, send, close--> PeerNet --Command--> ConnectionManager --spawns--> link, link, link …
+//!   event loop <------------------------ PeerEvent (bounded queue) -------------------------'
+//! ```
+//!
+//! Two more kinds of connections use the same certificates: [`data`] makes QUIC connections for pods' packets, and
+//! [`mesh_tls`] does TLS with peers that have no link with this one.
+//!
+//! **Tasks.** `peer connections` accepts and dials. It owns one task `peer link` per connection. `secret file` reads the
+//! secret file periodically, and belongs to the caller of [`PeerNet::watch_secrets`]. All may be cancelled at any
+//! `await`: a dropped QUIC connection closes, and new secrets are applied without an `await` in between.
+
+mod admission;
+mod connection_manager;
+mod data;
+mod endpoint;
+mod event;
+mod gso_runtime;
+mod link;
+mod mesh_tls;
+mod reason;
+mod receive_limit;
+mod secret;
+pub mod send_queue;
+mod tls;
+mod token;
+
+use std::net::SocketAddr;
+use std::path::PathBuf;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use connection_manager::{Command, ConnectionManager, Shared};
+pub use data::{DataConfig, DataConnectionEvent};
+pub use event::PeerEvent;
+use link::lock;
+#[cfg(any(test, feature = "testing"))]
+pub use mesh_tls::MeshSecrets;
+pub use mesh_tls::{HandshakeError, MeshOffer, MeshTls, MeshTrust, PeerCertificate, VerifiedPeer};
+pub use reason::NO_ANSWER;
+pub use secret::{SecretError, Secrets};
+use tls::Trust;
+pub use tls::TrustError;
+pub use token::{JoinToken, TokenError};
+use tokio::sync::{mpsc, watch};
+use weave_base::identity::Identity;
+use weave_base::task::{self, Task};
+use weave_proto::PeerKey;
+use weave_proto::peer::{Hello, Message, Refusal, RefusalCode};
+use weave_topology::{DialId, LinkId};
+
+/// Time between two reads of a watched secret file. Comparing the content detects every kind of change, also the
+/// symbolic links that Kubernetes replaces in a folder further up.
+pub const SECRETS_INTERVAL: Duration = Duration::from_secs(2);
+
+/// Time that peers have to acknowledge the closing message.
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(1);
+/// Time for the closing packets of QUIC after that. They are sent at once, but connections to peers that do not answer
+/// would stay for up to three seconds.
+const DRAIN_TIMEOUT: Duration = Duration::from_millis(200);
+
+/// Settings of a [`PeerNet`].
+#[derive(Debug, Clone)]
+pub struct Settings {
+    /// The address to listen on and to dial from. `[::]` means every address of both families.
+    pub listen: SocketAddr,
+    /// Settings of the connections for pods' packets. `None` if this agent does not support them.
+    pub data: Option<DataConfig>,
+}
+
+/// Why [`PeerNet::bind`] failed.
+#[derive(Debug, thiserror::Error)]
+pub enum BindError {
+    /// The socket could not be opened.
+    #[error(
+        "cannot listen on UDP {listen}: {error}; is another agent running? --port and --host choose another address"
+    )]
+    Socket {
+        /// The address to listen on.
+        listen: SocketAddr,
+        /// The system's error.
+        error: std::io::Error,
+    },
+    /// TLS could not be set up.
+    #[error(transparent)]
+    Trust(#[from] TrustError),
+    /// The tokio runtime stopped before TLS was set up.
+    #[error("the runtime is stopping")]
+    Stopping,
+}
+
+/// Derives secrets for the data plane from links.
+#[derive(Debug, Clone)]
+pub struct LinkKeys {
+    shared: Arc<Shared>,
+}
+
+impl LinkKeys {
+    /// Returns a secret that only the two ends of a link know. Each context gives another one. Returns `None` if the
+    /// link is gone.
+    #[must_use]
+    pub fn export(&self, link: LinkId, context: &[u8]) -> Option<[u8; 32]> {
+        lock(&self.shared.links).get(&link)?.export(context)
+    }
+}
+
+/// Dials connections for pods' packets.
+#[derive(Debug, Clone)]
+pub struct DataDialer {
+    commands: mpsc::UnboundedSender<Command>,
+}
+
+impl DataDialer {
+    /// Dials the peer with this key at the address of its link. One [`DataConnectionEvent`] reports the result. Does
+    /// nothing if [`Settings::data`] is `None`.
+    pub fn open(&self, addr: SocketAddr, key: PeerKey) {
+        // Fails only during shutdown.
+        let _ = self.commands.send(Command::DialData { addr, key });
+    }
+}
+
+/// All links of this peer. Dropping it cuts them. [`shutdown`](Self::shutdown) notifies the peers first.
+pub struct PeerNet {
+    handle: PeerNetHandle,
+    manager: Task,
+}
+
+/// The part of a [`PeerNet`] that the task `secret file` needs, too.
+#[derive(Clone)]
+struct PeerNetHandle {
+    shared: Arc<Shared>,
+    identity: Identity,
+    endpoint: quinn::Endpoint,
+    commands: mpsc::UnboundedSender<Command>,
+    trust: Arc<watch::Sender<Trust>>,
+}
+
+impl PeerNet {
+    /// Opens the socket and starts to listen. Each new connection sends the current `hello` with a random nonce. Logs a
+    /// warning for each weak secret. Takes about 50 ms per secret.
+    ///
+    /// # Errors
+    /// Returns an error if the socket cannot be opened or TLS cannot be set up.
+    pub async fn bind(
+        settings: Settings,
+        identity: Identity,
+        secrets: Secrets,
+        hello: watch::Receiver<Hello>,
+        events: mpsc::Sender<PeerEvent>,
+    ) -> Result<Self, BindError> {
+        let Settings { listen, data } = settings;
+        let socket_error = |error| BindError::Socket { listen, error };
+        // Before the slow derivation of keys, so that a port in use is reported at once.
+        let socket = endpoint::socket(listen).map_err(socket_error)?;
+        let trust = derive_trust(secrets, identity.clone()).await?;
+        let max_udp_payload = data.as_ref().map(|data| data.max_udp_payload);
+        let endpoint = endpoint::open(socket, &trust, &identity, max_udp_payload).map_err(socket_error)?;
+        let shared = Arc::new(Shared { links: Mutex::default(), hello, events, data });
+        // The topology limits its length: it has at most one dial per target.
+        let (commands, inbox) = mpsc::unbounded_channel();
+        let manager = ConnectionManager::new(endpoint.clone(), Arc::clone(&shared), trust.clone(), inbox);
+        let trust = Arc::new(watch::Sender::new(trust));
+        let handle = PeerNetHandle { shared, identity, endpoint, commands, trust };
+        Ok(Self { handle, manager: task::spawn("peer connections", manager.run()) })
+    }
+
+    /// Returns the address of the socket, with the port that the system chose if port 0 was requested.
+    ///
+    /// # Errors
+    /// Returns an error if the system does not report the address.
+    pub fn local_addr(&self) -> std::io::Result<SocketAddr> {
+        self.handle.endpoint.local_addr()
+    }
+
+    /// Returns the source of the data plane's secrets.
+    #[must_use]
+    pub fn keys(&self) -> LinkKeys {
+        LinkKeys { shared: Arc::clone(&self.handle.shared) }
+    }
+
+    /// Returns the TLS settings for peers without a link. They follow changes of the secrets.
+    #[must_use]
+    pub fn mesh_trust(&self) -> MeshTrust {
+        MeshTrust::new(self.handle.trust.subscribe())
+    }
+
+    /// Dials `addr`. One [`PeerEvent`] with the id `dial` reports the result.
+    pub fn dial(&self, dial: DialId, addr: SocketAddr) {
+        self.handle.command(Command::Dial { dial, addr });
+    }
+
+    /// Returns the dialer of connections for pods' packets.
+    #[must_use]
+    pub fn data_dialer(&self) -> DataDialer {
+        DataDialer { commands: self.handle.commands.clone() }
+    }
+
+    /// Queues a message for a link and returns at once. A newer message replaces an older one that has not been sent
+    /// yet (see [`send_queue`]). Does nothing if the link is gone.
+    pub fn send(&self, link: LinkId, message: Message) {
+        if let Some(link) = lock(&self.handle.shared.links).get(&link) {
+            link.send(message);
+        }
+    }
+
+    /// Returns true if the link is up.
+    #[must_use]
+    pub fn has(&self, link: LinkId) -> bool {
+        lock(&self.handle.shared.links).contains_key(&link)
+    }
+
+    /// Closes a link and sends the reason to the peer. Does nothing if the link is gone.
+    pub fn close(&self, link: LinkId, refusal: Refusal) {
+        if let Some(link) = lock(&self.handle.shared.links).get(&link) {
+            link.close(refusal);
+        }
+    }
+
+    /// Replaces the secrets. Closes links to peers whose certificate none of the new ones has signed. Such a peer can
+    /// connect again once it uses one of them.
+    ///
+    /// # Errors
+    /// Returns an error if TLS cannot be set up. The old secrets then stay in use.
+    pub async fn set_secrets(&self, secrets: Secrets) -> Result<(), BindError> {
+        self.handle.set_secrets(secrets).await
+    }
+
+    /// Starts a task that applies changes of the secret file within [`SECRETS_INTERVAL`]. `in_use` is the file's content
+    /// at the start. If the file is unreadable or has no secret, the task logs a warning and keeps the old secrets.
+    pub fn watch_secrets(&self, path: PathBuf, in_use: Secrets) -> Task {
+        task::spawn("secret file", self.handle.clone().watch_secret_file(path, in_use))
+    }
+
+    /// Closes all links with code [`RefusalCode::Goodbye`], then the socket. Sends no more events after it returns.
+    /// Takes at most [`SHUTDOWN_TIMEOUT`] and [`DRAIN_TIMEOUT`].
+    pub async fn shutdown(self) {
+        let goodbye = Refusal { code: RefusalCode::Goodbye, text: "the agent is stopping".to_owned() };
+        let PeerNetHandle { shared, endpoint, .. } = &self.handle;
+        endpoint.set_server_config(None);
+        for link in lock(&shared.links).values() {
+            link.close(goodbye.clone());
+        }
+        self.handle.command(Command::Stop);
+        // Peers that have not acknowledged the refusal by then get the same reason from QUIC's closing packet.
+        let _ = tokio::time::timeout(SHUTDOWN_TIMEOUT, self.manager.finished()).await;
+        endpoint.close(u32::from(goodbye.code).into(), goodbye.text.as_bytes());
+        let _ = tokio::time::timeout(DRAIN_TIMEOUT, endpoint.wait_idle()).await;
+    }
+}
+
+impl PeerNetHandle {
+    fn command(&self, command: Command) {
+        // Fails only during shutdown.
+        let _ = self.commands.send(command);
+    }
+
+    async fn set_secrets(&self, secrets: Secrets) -> Result<(), BindError> {
+        let trust = derive_trust(secrets, self.identity.clone()).await?;
+        self.endpoint.set_server_config(Some(endpoint::server_config(Arc::clone(&trust.server))));
+        for link in lock(&self.shared.links).values() {
+            if !trust.is_trusted(link.certificate()) {
+                link.close(Refusal { code: RefusalCode::SecretWithdrawn, text: String::new() });
+            }
+        }
+        self.trust.send_replace(trust.clone());
+        self.command(Command::SetTrust(Box::new(trust)));
+        Ok(())
+    }
+
+    async fn watch_secret_file(self, path: PathBuf, mut in_use: Secrets) {
+        let mut last_error = None;
+        loop {
+            tokio::time::sleep(SECRETS_INTERVAL).await;
+            let result = match Secrets::from_file(&path) {
+                Ok(found) if found == in_use => Ok(()),
+                Ok(found) => match self.set_secrets(found.clone()).await {
+                    Ok(()) => {
+                        tracing::info!(secrets = ?found, "cluster secret changed");
+                        in_use = found;
+                        Ok(())
+                    }
+                    Err(error) => Err(error.to_string()),
+                },
+                Err(error) => Err(error.to_string()),
+            };
+            // Log each error once, not at each read.
+            if let Err(error) = &result
+                && last_error.as_ref() != Some(error)
+            {
+                tracing::warn!(error, "cannot use the secret file, keeping the secrets in use");
+            }
+            last_error = result.err();
+        }
+    }
+}
+
+/// Derives keys and certificates from the secrets, on a thread for blocking work. Logs a warning for each weak secret.
+async fn derive_trust(secrets: Secrets, identity: Identity) -> Result<Trust, BindError> {
+    for warning in secrets.warnings() {
+        tracing::warn!("{warning}");
+    }
+    match tokio::task::spawn_blocking(move || Trust::new(&secrets, &identity)).await {
+        Ok(trust) => Ok(trust?),
+        Err(_) => Err(BindError::Stopping),
+    }
+}
+
+#[cfg(test)]
+mod tests;

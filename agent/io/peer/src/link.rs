@@ -1,0 +1,364 @@
+//! One link: exchanges hellos, then reads and writes messages until one side closes.
+//!
+//! ```text
+//!   connecting ---- TLS fails, no reply ------------------------------------> failed
+//!       | mutual TLS done
+//!   hellos ---- refused, malformed, no hello within HELLO_TIMEOUT ----------> failed
+//!       | both hellos read, name belongs to key, common wire version
+//!      up  ---- LinkUp, then messages in both directions ---- closed -------> down
+//! ```
+//!
+//! One task runs all of this, so that the events of a link are sent in order. It may be cancelled at any `await`: the
+//! dropped connection closes.
+
+use std::net::SocketAddr;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use quinn::{Connection, ReadError, RecvStream, SendStream, VarInt, WriteError};
+use rustls::pki_types::CertificateDer;
+use tokio::sync::{Notify, mpsc, watch};
+use tokio::time::{Instant, sleep_until};
+use weave_base::identity;
+use weave_base::random::random_bytes;
+use weave_base::recorder::recorder;
+use weave_proto::PeerKey;
+use weave_proto::codec::{self, Framer, Kind};
+use weave_proto::peer::{Hello, Message, Refusal, RefusalCode, WireVersion};
+use weave_topology::{LinkId, Reason};
+
+use super::event::PeerEvent;
+use super::reason::{closed_locally, explain, printable, refused};
+use super::receive_limit::ReceiveLimit;
+use super::send_queue::SendQueue;
+use super::{endpoint, tls};
+
+/// Time from the first packet to both hellos. QUIC closes a silent connection after 3 s. This limit is for peers that
+/// keep the connection alive and send no hello.
+pub(super) const HELLO_TIMEOUT: Duration = Duration::from_secs(10);
+/// Time for a refusal to be acknowledged before the connection is closed. The closing packet has the same text, but it
+/// is not repeated if it gets lost.
+const REFUSAL_TIMEOUT: Duration = Duration::from_millis(500);
+/// Time to wait for the peer's closing packet after it ended its stream.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
+/// Maximum number of bytes read from the stream before the frame's header is checked.
+const READ_SIZE: usize = 16 * 1024;
+
+/// The label of secrets that are exported for the data plane (RFC 8446, section 7.5).
+pub(super) const EXPORT_LABEL: &[u8] = b"EXPORTER-weave-sleeve";
+
+/// Sends messages on a link, or closes it, from outside of its task.
+#[derive(Debug)]
+pub(super) struct LinkHandle {
+    queue: Mutex<SendQueue>,
+    queued: Notify,
+    /// The reason to close the link with. `None` while it stays open.
+    refusal: Mutex<Option<Refusal>>,
+    refused: Notify,
+    certificate: CertificateDer<'static>,
+    connection: Connection,
+}
+
+impl LinkHandle {
+    fn new(certificate: CertificateDer<'static>, connection: Connection) -> Self {
+        Self {
+            queue: Mutex::default(),
+            queued: Notify::new(),
+            refusal: Mutex::default(),
+            refused: Notify::new(),
+            certificate,
+            connection,
+        }
+    }
+
+    /// Queues a message.
+    pub(super) fn send(&self, message: Message) {
+        lock(&self.queue).push(message);
+        self.queued.notify_one();
+    }
+
+    /// Requests to close the link. Only the reason of the first request is sent to the peer.
+    pub(super) fn close(&self, refusal: Refusal) {
+        lock(&self.refusal).get_or_insert(refusal);
+        self.refused.notify_one();
+    }
+
+    /// Returns the peer's certificate.
+    pub(super) fn certificate(&self) -> &CertificateDer<'static> {
+        &self.certificate
+    }
+
+    #[cfg(test)]
+    pub(super) const fn connection(&self) -> &Connection {
+        &self.connection
+    }
+
+    /// Returns a secret that only the two ends of this connection know. Each context gives another one.
+    pub(super) fn export(&self, context: &[u8]) -> Option<[u8; 32]> {
+        let mut secret = [0; 32];
+        self.connection.export_keying_material(&mut secret, EXPORT_LABEL, context).ok()?;
+        Some(secret)
+    }
+
+    /// Waits until [`close`](Self::close) is called.
+    async fn closed(&self) -> Refusal {
+        loop {
+            if let Some(refusal) = lock(&self.refusal).clone() {
+                return refusal;
+            }
+            self.refused.notified().await;
+        }
+    }
+}
+
+/// A connection on which both peers have exchanged and checked their hellos.
+pub(super) struct EstablishedLink {
+    reader: MessageReader,
+    writer: MessageWriter,
+    /// The key that the peer has proven to hold.
+    pub(super) key: PeerKey,
+    /// The peer's hello.
+    pub(super) hello: Hello,
+    /// The nonce of this peer's hello.
+    pub(super) nonce: u64,
+    pub(super) handle: Arc<LinkHandle>,
+}
+
+/// Why no more messages can be read or written.
+enum LinkEnd {
+    /// The connection failed, or the peer closed it.
+    Lost(Reason),
+    /// This agent closes the link and sends the reason.
+    Refuse(Refusal),
+}
+
+/// Opens or accepts the connection's stream and exchanges hellos on it.
+pub(super) async fn exchange_hellos(
+    connection: Connection,
+    dialled: bool,
+    hello: &watch::Receiver<Hello>,
+) -> Result<EstablishedLink, Reason> {
+    let streams = if dialled { connection.open_bi().await } else { connection.accept_bi().await };
+    let (send, recv) = streams.map_err(|error| explain(&error, false))?;
+    let own = Hello { nonce: u64::from_ne_bytes(random_bytes()), ..hello.borrow().clone() };
+    let frame = codec::encode(&Message::Hello(own.clone()), own.highest)
+        .map_err(|error| Reason::from(format!("cannot encode this peer's hello: {error}")))?;
+    let mut writer =
+        MessageWriter { connection: connection.clone(), stream: send, version: own.highest, in_frame: false };
+    let mut reader = MessageReader {
+        connection: connection.clone(),
+        stream: recv,
+        framer: Framer::new(),
+        established: false,
+    };
+    let written = writer.write(Kind::Hello, &frame).await;
+    written.map_err(|error| explain_write(&connection, &error, false))?;
+
+    let checked = reader.next().await.and_then(|message| check_hello(&connection, message, &own));
+    match checked {
+        Ok(VerifiedHello { certificate, key, hello, version }) => {
+            reader.framer.set_version(version);
+            reader.established = true;
+            writer.version = version;
+            let handle = Arc::new(LinkHandle::new(certificate, connection));
+            Ok(EstablishedLink { reader, writer, key, hello, nonce: own.nonce, handle })
+        }
+        Err(end) => Err(writer.finish(end).await),
+    }
+}
+
+impl EstablishedLink {
+    /// Returns the peer's address.
+    pub(super) fn remote_addr(&self) -> SocketAddr {
+        endpoint::canonical(self.handle.connection.remote_address())
+    }
+
+    /// Reads and writes messages until the link ends. Returns the reason.
+    pub(super) async fn run(mut self, link: LinkId, events: &mpsc::Sender<PeerEvent>) -> Reason {
+        let end = tokio::select! {
+            end = self.reader.run(link, events) => end,
+            end = self.writer.run(&self.handle) => end,
+            refusal = self.handle.closed() => LinkEnd::Refuse(refusal),
+        };
+        let (skipped, dropped) = (self.reader.framer.skipped(), lock(&self.handle.queue).dropped());
+        if skipped > 0 || dropped > 0 {
+            tracing::debug!(skipped, dropped, "link skipped unknown messages or dropped queued ones");
+        }
+        self.writer.finish(end).await
+    }
+}
+
+/// The content of a hello that belongs to the peer's certificate.
+struct VerifiedHello {
+    certificate: CertificateDer<'static>,
+    key: PeerKey,
+    hello: Hello,
+    version: WireVersion,
+}
+
+/// Checks the first message of a connection. It must be a hello with the name that belongs to the certificate's key.
+fn check_hello(connection: &Connection, message: Message, own: &Hello) -> Result<VerifiedHello, LinkEnd> {
+    if let Message::Refusal(refusal) = &message {
+        return Err(LinkEnd::Lost(refused(refusal)));
+    }
+    let Message::Hello(hello) = message else { return Err(malformed("no hello at the start")) };
+    let Some((certificate, key)) = tls::peer_certificate(connection) else {
+        return Err(malformed("a certificate without an Ed25519 key"));
+    };
+    let name = identity::name_of(&key);
+    if name != hello.name {
+        return Err(malformed(&format!("a hello from {} with the key of {name}", hello.name)));
+    }
+    let Some(version) = codec::negotiate(own.version_range(), hello.version_range()) else {
+        let text = format!(
+            "no common wire version: {} speaks {} to {}, {} speaks {} to {}; upgrade the older one, one version at a \
+             time",
+            own.nickname, own.lowest.0, own.highest.0, hello.nickname, hello.lowest.0, hello.highest.0,
+        );
+        return Err(LinkEnd::Refuse(Refusal { code: RefusalCode::Version, text }));
+    };
+    Ok(VerifiedHello { certificate, key, hello, version })
+}
+
+struct MessageReader {
+    connection: Connection,
+    stream: RecvStream,
+    framer: Framer,
+    /// Whether the hellos have been exchanged.
+    established: bool,
+}
+
+impl MessageReader {
+    /// Sends each message to the event loop. While the event loop is busy, QUIC's flow control stops the peer.
+    async fn run(&mut self, link: LinkId, events: &mpsc::Sender<PeerEvent>) -> LinkEnd {
+        let mut limit = ReceiveLimit::new(Instant::now());
+        loop {
+            let message = match self.next().await {
+                Ok(Message::Refusal(refusal)) => return LinkEnd::Lost(refused(&refusal)),
+                Ok(Message::Hello(_)) => return malformed("a second hello"),
+                Ok(message) => message,
+                Err(end) => return end,
+            };
+            if events.send(PeerEvent::Message { link, message }).await.is_err() {
+                return LinkEnd::Refuse(Refusal { code: RefusalCode::Goodbye, text: String::new() });
+            }
+            sleep_until(limit.count(self.framer.frame_len(), Instant::now())).await;
+        }
+    }
+
+    /// Reads the next message.
+    async fn next(&mut self) -> Result<Message, LinkEnd> {
+        loop {
+            match self.framer.poll() {
+                Ok(Some(message)) => {
+                    recorder().received.record(Kind::of(&message), self.framer.frame_len());
+                    return Ok(message);
+                }
+                Ok(None) => {}
+                Err(error) => return Err(malformed(&error.to_string())),
+            }
+            match self.stream.read_chunk(READ_SIZE, true).await {
+                Ok(Some(chunk)) => self.framer.feed(&chunk.bytes),
+                Err(ReadError::ConnectionLost(error)) => {
+                    return Err(LinkEnd::Lost(explain(&error, self.established)));
+                }
+                Ok(None) | Err(_) => return Err(LinkEnd::Lost(self.await_close().await)),
+            }
+        }
+    }
+
+    /// Waits for the closing packet with the reason, after the peer has ended its stream.
+    async fn await_close(&self) -> Reason {
+        match tokio::time::timeout(CLOSE_TIMEOUT, self.connection.closed()).await {
+            Ok(error) => explain(&error, self.established),
+            Err(_) => Reason::from("the other side stopped sending without a reason"),
+        }
+    }
+}
+
+struct MessageWriter {
+    connection: Connection,
+    stream: SendStream,
+    version: WireVersion,
+    /// Whether the stream ends within a frame, because a write was cancelled.
+    in_frame: bool,
+}
+
+impl MessageWriter {
+    async fn write(&mut self, kind: Kind, frame: &[u8]) -> Result<(), WriteError> {
+        self.stream.write_all(frame).await?;
+        recorder().sent.record(kind, frame.len());
+        Ok(())
+    }
+
+    /// Writes the queued messages and waits for more.
+    async fn run(&mut self, handle: &LinkHandle) -> LinkEnd {
+        loop {
+            let next = lock(&handle.queue).pop();
+            let Some(message) = next else {
+                handle.queued.notified().await;
+                continue;
+            };
+            let frame = match codec::encode(&message, self.version) {
+                Ok(frame) => frame,
+                Err(error) => {
+                    tracing::error!(%error, "cannot encode a message");
+                    continue;
+                }
+            };
+            self.in_frame = true;
+            if let Err(error) = self.write(Kind::of(&message), &frame).await {
+                return LinkEnd::Lost(explain_write(&self.connection, &error, true));
+            }
+            self.in_frame = false;
+        }
+    }
+
+    /// Closes the connection. If this agent refuses, the peer gets the reason as a message first. Returns the reason for
+    /// this agent's status.
+    async fn finish(&mut self, end: LinkEnd) -> Reason {
+        match end {
+            LinkEnd::Lost(reason) => {
+                self.connection.close(VarInt::from_u32(0), b"");
+                reason
+            }
+            LinkEnd::Refuse(refusal) => {
+                if !self.in_frame {
+                    // If the time runs out, the closing packet still has the reason.
+                    let _ = tokio::time::timeout(REFUSAL_TIMEOUT, self.send_refusal(&refusal)).await;
+                }
+                self.connection.close(VarInt::from_u32(refusal.code.into()), refusal.text.as_bytes());
+                closed_locally(&refusal)
+            }
+        }
+    }
+
+    /// Sends a refusal and waits until the peer has acknowledged it.
+    async fn send_refusal(&mut self, refusal: &Refusal) {
+        if let Ok(frame) = codec::encode(&Message::Refusal(refusal.clone()), self.version)
+            && self.write(Kind::Refusal, &frame).await.is_ok()
+            && self.stream.finish().is_ok()
+        {
+            // Fails only if the connection is closed.
+            let _ = self.stream.stopped().await;
+        }
+    }
+}
+
+fn explain_write(connection: &Connection, error: &WriteError, established: bool) -> Reason {
+    match (error, connection.close_reason()) {
+        (WriteError::ConnectionLost(error), _) => explain(error, established),
+        (_, Some(error)) => explain(&error, established),
+        (_, None) => Reason::from("the other side stopped reading without a reason"),
+    }
+}
+
+fn malformed(what: &str) -> LinkEnd {
+    let text = format!("this peer sent something that cannot be read: {}", printable(what));
+    LinkEnd::Refuse(Refusal { code: RefusalCode::Malformed, text })
+}
+
+/// Locks a mutex, also if a thread panicked while it held the lock: no change under these locks takes two steps.
+pub(super) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}

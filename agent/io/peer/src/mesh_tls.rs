@@ -1,0 +1,255 @@
+//! TLS with a peer that has no link with this one. Other peers forward the messages.
+//!
+//! ```text
+//!   dialer (lower name)                                   other peer
+//!   connect: ClientHello ──────────────────────────────────> accept, read_flight
+//!   read_flight <───────────────── ServerHello … Finished ── write_flight
+//!   write_flight: Certificate … Finished, own offer ───────> read_flight: verified
+//!   read_flight: verified <─────────────────────── own offer ── write_flight
+//! ```
+//!
+//! Certificates, verifier and exporter are the same as on a link. The ALPN protocol is another one, so that a message
+//! of a link cannot be used here. To TLS, the peers in between are an untrusted network. They can drop, delay and
+//! repeat the messages. They cannot read what follows the hellos, and the ends detect every change.
+//!
+//! [`MeshTls`] does no I/O. [`MeshTls::read_flight`] processes received bytes, [`MeshTls::write_flight`] returns the bytes
+//! to send. A flight is all that one end sends before it waits for the other.
+
+use std::io::{Read as _, Write as _};
+use std::net::IpAddr;
+
+use rustls::pki_types::{CertificateDer, ServerName};
+use rustls::{ClientConnection, Connection, ServerConnection};
+use tokio::sync::watch;
+use weave_proto::PeerKey;
+use weave_proto::codec::{self, Framer};
+use weave_proto::peer::{Message, SessionOffer, VxlanSource, WireVersion};
+
+use super::link::EXPORT_LABEL;
+use super::reason::{CERTIFICATE_REJECTED, UNTRUSTED_CERTIFICATE, is_certificate_alert};
+use super::tls::{self, MESH_ALPN, SERVER_NAME, Trust};
+
+/// The wire version of the messages inside. The ALPN protocol's name contains it.
+const VERSION: WireVersion = WireVersion(1);
+
+/// Why a handshake failed, for the operator.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("{0}")]
+pub struct HandshakeError(String);
+
+impl HandshakeError {
+    fn new(error: impl std::fmt::Display) -> Self {
+        Self(error.to_string())
+    }
+
+    /// The peer has the cluster secret, but its key does not belong to the name that it uses.
+    pub fn other_key() -> Self {
+        Self::new("the peer presented a certificate for another key")
+    }
+}
+
+impl From<rustls::Error> for HandshakeError {
+    fn from(error: rustls::Error) -> Self {
+        if matches!(error, rustls::Error::InvalidCertificate(_)) {
+            Self::new(UNTRUSTED_CERTIFICATE)
+        } else if matches!(error, rustls::Error::AlertReceived(alert) if is_certificate_alert(alert)) {
+            Self::new(CERTIFICATE_REJECTED)
+        } else {
+            Self(format!("TLS through the mesh failed: {error}"))
+        }
+    }
+}
+
+/// Starts and accepts handshakes with the current secrets.
+#[derive(Clone)]
+pub struct MeshTrust {
+    trust: watch::Receiver<Trust>,
+}
+
+/// The certificate that a peer presented in a handshake.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct PeerCertificate(CertificateDer<'static>);
+
+/// The data that each end sends to the other in a handshake.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct MeshOffer {
+    /// How this end receives records.
+    pub records: SessionOffer,
+    /// The source address of the VXLAN packets that it sends to the other end. `None` if it is unknown.
+    pub vxlan_source: Option<IpAddr>,
+}
+
+/// A handshake in progress.
+pub struct MeshTls {
+    tls: Connection,
+    own: MeshOffer,
+    offer_sent: bool,
+    framer: Framer,
+}
+
+/// The result of a handshake.
+pub struct VerifiedPeer {
+    /// The key that the peer has proven to hold.
+    pub key: PeerKey,
+    /// The peer's offer.
+    pub offer: MeshOffer,
+    /// The peer's certificate. It must be checked again when the secrets change.
+    pub certificate: PeerCertificate,
+    tls: Connection,
+}
+
+impl MeshTrust {
+    pub(super) const fn new(trust: watch::Receiver<Trust>) -> Self {
+        Self { trust }
+    }
+
+    /// Starts a handshake. [`MeshTls::write_flight`] returns the first flight.
+    ///
+    /// # Errors
+    /// Returns an error if rustls refuses the settings.
+    pub fn connect(&self, own: MeshOffer) -> Result<MeshTls, HandshakeError> {
+        let name = ServerName::try_from(SERVER_NAME).map_err(HandshakeError::new)?;
+        let config = self.trust.borrow().mesh_client.clone();
+        Ok(MeshTls::new(Connection::Client(ClientConnection::new(config, name)?), own))
+    }
+
+    /// Accepts a handshake. [`MeshTls::read_flight`] must receive the other end's first flight next.
+    ///
+    /// # Errors
+    /// Returns an error if rustls refuses the settings.
+    pub fn accept(&self, own: MeshOffer) -> Result<MeshTls, HandshakeError> {
+        let config = self.trust.borrow().mesh_server.clone();
+        Ok(MeshTls::new(Connection::Server(ServerConnection::new(config)?), own))
+    }
+
+    /// Returns true if one of the current secrets has signed the certificate.
+    #[must_use]
+    pub fn is_trusted(&self, certificate: &PeerCertificate) -> bool {
+        self.trust.borrow().is_trusted(&certificate.0)
+    }
+
+    /// Waits until the secrets have changed. Never returns if they cannot change any more. May be cancelled.
+    pub async fn changed(&mut self) {
+        if self.trust.changed().await.is_err() {
+            std::future::pending().await
+        }
+    }
+}
+
+impl MeshTls {
+    fn new(tls: Connection, own: MeshOffer) -> Self {
+        let mut framer = Framer::new();
+        framer.set_version(VERSION);
+        Self { tls, own, offer_sent: false, framer }
+    }
+
+    /// Processes a flight of the other end. Returns its offer once its certificate is verified.
+    ///
+    /// # Errors
+    /// Returns an error if the flight is malformed or the certificate is not trusted. Send the next flight nevertheless:
+    /// it contains the alert for the other end.
+    pub fn read_flight(&mut self, flight: &[u8]) -> Result<Option<MeshOffer>, HandshakeError> {
+        let mut rest = flight;
+        while !rest.is_empty() {
+            if self.tls.read_tls(&mut rest).map_err(HandshakeError::new)? == 0 {
+                return Err(HandshakeError::new("the other side has closed the handshake"));
+            }
+            let state = self.tls.process_new_packets()?;
+            let mut plaintext = vec![0; state.plaintext_bytes_to_read()];
+            self.tls.reader().read_exact(&mut plaintext).map_err(HandshakeError::new)?;
+            self.framer.feed(&plaintext);
+        }
+        if self.tls.is_handshaking() {
+            return Ok(None);
+        }
+        if self.tls.alpn_protocol() != Some(MESH_ALPN) {
+            return Err(HandshakeError::new("the other side uses another protocol"));
+        }
+        self.write_offer()?;
+        let unexpected = || HandshakeError::new("the other side sent an unexpected message");
+        let records = match self.framer.poll().map_err(HandshakeError::new)? {
+            None => return Ok(None),
+            Some(Message::Offer(offer)) => offer,
+            Some(_) => return Err(unexpected()),
+        };
+        // The source address is optional, and always in the same flight as the offer.
+        let vxlan_source = match self.framer.poll().map_err(HandshakeError::new)? {
+            None => None,
+            Some(Message::VxlanSource(source)) => Some(source.addr),
+            Some(_) => return Err(unexpected()),
+        };
+        Ok(Some(MeshOffer { records, vxlan_source }))
+    }
+
+    /// Adds this end's offer to the next flight, once.
+    fn write_offer(&mut self) -> Result<(), HandshakeError> {
+        if !std::mem::replace(&mut self.offer_sent, true) {
+            let offer = Message::Offer(self.own.records.clone());
+            let source = self.own.vxlan_source.map(|addr| Message::VxlanSource(VxlanSource { addr }));
+            for message in [offer].into_iter().chain(source) {
+                let frame = codec::encode(&message, VERSION).map_err(HandshakeError::new)?;
+                self.tls.writer().write_all(&frame).map_err(HandshakeError::new)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the bytes to send to the other end. Empty if it must send first.
+    #[must_use]
+    pub fn write_flight(&mut self) -> Vec<u8> {
+        let mut flight = Vec::new();
+        // Writing to a vector does not fail.
+        while self.tls.wants_write() && self.tls.write_tls(&mut flight).is_ok_and(|written| written > 0) {}
+        flight
+    }
+
+    /// Returns this end's offer.
+    #[must_use]
+    pub const fn own(&self) -> &MeshOffer {
+        &self.own
+    }
+
+    /// Ends the handshake. `offer` is the result of [`read_flight`](Self::read_flight). Returns `None` if the other end's
+    /// certificate has no Ed25519 key.
+    #[must_use]
+    pub fn finish(self, offer: MeshOffer) -> Option<VerifiedPeer> {
+        let certificate = self.tls.peer_certificates()?.first()?.clone().into_owned();
+        let key = tls::key_of(&certificate)?;
+        Some(VerifiedPeer { key, offer, certificate: PeerCertificate(certificate), tls: self.tls })
+    }
+}
+
+impl VerifiedPeer {
+    /// Returns a secret that only the two ends know. Each context gives another one.
+    #[must_use]
+    pub fn export(&self, context: &[u8]) -> Option<[u8; 32]> {
+        self.tls.export_keying_material([0; 32], EXPORT_LABEL, Some(context)).ok()
+    }
+}
+
+/// Changes the secrets in tests, without a network.
+#[cfg(any(test, feature = "testing"))]
+pub struct MeshSecrets(watch::Sender<Trust>);
+
+#[cfg(any(test, feature = "testing"))]
+impl MeshSecrets {
+    /// Returns the secrets and a [`MeshTrust`] that follows their changes.
+    pub fn new(secrets: &super::Secrets, identity: &weave_base::identity::Identity) -> (Self, MeshTrust) {
+        let secrets = Self(watch::Sender::new(Trust::new(secrets, identity).unwrap()));
+        let trust = secrets.trust();
+        (secrets, trust)
+    }
+
+    /// Returns another [`MeshTrust`] that follows the changes.
+    pub fn trust(&self) -> MeshTrust {
+        MeshTrust::new(self.0.subscribe())
+    }
+
+    /// Replaces the secrets.
+    pub fn change(&self, secrets: &super::Secrets, identity: &weave_base::identity::Identity) {
+        self.0.send_replace(Trust::new(secrets, identity).unwrap());
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,128 @@
+use weave_base::identity::Identity;
+use weave_proto::PeerUid;
+
+use super::*;
+use crate::Secrets;
+
+struct End {
+    identity: Identity,
+    sender: watch::Sender<Trust>,
+    trust: MeshTrust,
+}
+
+fn end(secrets: &str) -> End {
+    let identity = Identity::generate(PeerUid(1)).unwrap();
+    let (sender, receiver) = watch::channel(trust(secrets, &identity));
+    End { identity, sender, trust: MeshTrust::new(receiver) }
+}
+
+fn trust(secrets: &str, identity: &Identity) -> Trust {
+    Trust::new(&Secrets::from_lines(secrets, "a test").unwrap(), identity).unwrap()
+}
+
+fn offer(index: u32) -> MeshOffer {
+    let records = SessionOffer { index, suites: vec![1], queues: 1, port: 6785 };
+    // The first end does not know its source address.
+    MeshOffer { records, vxlan_source: (index > 1).then(|| [192, 0, 2, 9].into()) }
+}
+
+/// Does a handshake. `change` can modify each of the four flights.
+fn handshake(
+    one: &End,
+    other: &End,
+    change: impl Fn(usize, &mut Vec<u8>),
+) -> Result<(VerifiedPeer, VerifiedPeer), HandshakeError> {
+    let (mut client, mut server) = (one.trust.connect(offer(1))?, other.trust.accept(offer(2))?);
+    let mut offers = (None, None);
+    for number in 0..4 {
+        let (from, to, received) = if number % 2 == 0 {
+            (&mut client, &mut server, &mut offers.1)
+        } else {
+            (&mut server, &mut client, &mut offers.0)
+        };
+        let mut flight = from.write_flight();
+        assert!(!flight.is_empty() && flight.len() <= weave_proto::peer::tunnel::MAX_FLIGHT / 2);
+        change(number, &mut flight);
+        *received = to.read_flight(&flight)?;
+    }
+    assert!(
+        client.write_flight().is_empty() && server.write_flight().is_empty(),
+        "there are only four flights"
+    );
+    let finish = |end: MeshTls, offer: Option<MeshOffer>| {
+        offer.and_then(|offer| end.finish(offer)).ok_or_else(|| HandshakeError::new("no offer, or no key"))
+    };
+    Ok((finish(client, offers.0)?, finish(server, offers.1)?))
+}
+
+#[test]
+fn handshake_exchanges_keys_offers_and_a_common_secret() {
+    let (one, other) = (end("common"), end("common"));
+    let (at_one, at_other) = handshake(&one, &other, |_, _| {}).unwrap();
+    assert_eq!((at_one.key, at_other.key), (other.identity.key(), one.identity.key()));
+    assert_eq!((&at_one.offer, &at_other.offer), (&offer(2), &offer(1)));
+    assert_eq!(at_one.export(b"context"), at_other.export(b"context"));
+    assert_ne!(at_one.export(b"context"), at_one.export(b"another"));
+    let (again, _) = handshake(&one, &other, |_, _| {}).unwrap();
+    assert_ne!(at_one.export(b"context"), again.export(b"context"));
+}
+
+#[test]
+fn different_secrets_are_reported_by_both_ends() {
+    let (one, other) = (end("common"), end("another"));
+    let error = handshake(&one, &other, |_, _| {}).map(drop).unwrap_err();
+    assert!(error.to_string().contains("another cluster secret"), "{error}");
+
+    let (mut client, mut server) =
+        (one.trust.connect(offer(1)).unwrap(), other.trust.accept(offer(2)).unwrap());
+    server.read_flight(&client.write_flight()).unwrap();
+    client.read_flight(&server.write_flight()).unwrap_err();
+    let received = server.read_flight(&client.write_flight()).unwrap_err();
+    assert!(received.to_string().contains("does not accept our certificate"), "{received}");
+}
+
+#[test]
+fn changed_flight_fails_the_handshake() {
+    let (one, other) = (end("common"), end("common"));
+    for number in 0..4 {
+        // After the record's header, in the middle and at the end.
+        for position in [5, 40, usize::MAX] {
+            let changed = handshake(&one, &other, |at, flight| {
+                if at == number {
+                    let last = flight.len() - 1;
+                    flight[position.min(last)] ^= 1;
+                }
+            });
+            assert!(changed.is_err(), "flight {number}, byte {position}");
+        }
+    }
+}
+
+#[test]
+fn certificates_are_encrypted() {
+    let (one, other) = (end("common"), end("common"));
+    let names = [&one, &other].map(|end| format!("weave peer {}", end.identity.name()));
+    handshake(&one, &other, |_, flight| {
+        for name in &names {
+            assert!(!flight.windows(name.len()).any(|window| window == name.as_bytes()));
+        }
+    })
+    .unwrap();
+}
+
+#[test]
+fn certificate_of_a_replaced_secret_is_not_trusted() {
+    let (one, other) = (end("old\nnew"), end("old"));
+    let (at_one, _) = handshake(&one, &other, |_, _| {}).unwrap();
+    assert!(one.trust.is_trusted(&at_one.certificate));
+    one.sender.send_replace(trust("new", &one.identity));
+    assert!(!one.trust.is_trusted(&at_one.certificate));
+}
+
+#[test]
+fn malformed_flight_is_an_error() {
+    let one = end("common");
+    for flight in [&b"hello"[..], &[0; 100], &[22, 3, 1, 255, 255]] {
+        one.trust.accept(offer(1)).unwrap().read_flight(flight).unwrap_err();
+    }
+}

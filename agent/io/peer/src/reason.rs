@@ -1,0 +1,135 @@
+//! Explains to the operator why a connection failed or ended.
+//!
+//! QUIC reports a wrong secret as "the cryptographic handshake failed: error 48". `weave status connections` shows what is
+//! wrong and what helps instead. Either side can detect a wrong certificate first, and sends the other one a TLS alert. So
+//! both cases have a text: this peer rejected the certificate, or the other one did.
+
+use quinn::{ConnectionError, TransportErrorCode};
+use rustls::AlertDescription;
+use weave_proto::peer::{Refusal, RefusalCode};
+use weave_topology::Reason;
+
+/// The other peer's certificate was not signed with one of this peer's secrets.
+pub(super) const UNTRUSTED_CERTIFICATE: &str = "the other side holds another cluster secret: its certificate does not \
+     come from one of ours; put the same secret on both nodes";
+/// This peer's certificate was not signed with one of the other peer's secrets.
+pub(super) const CERTIFICATE_REJECTED: &str = "the other side holds another cluster secret: it does not accept our \
+     certificate; put the same secret on both nodes";
+
+/// Explains a refusal that the other peer sent.
+pub(super) fn refused(refusal: &Refusal) -> Reason {
+    let text = if refusal.text.is_empty() {
+        format!("the other side closed the connection ({})", title(refusal.code))
+    } else {
+        format!("the other side refused: {}", printable(&refusal.text))
+    };
+    Reason { text, refused: Some(refusal.code), ..Reason::default() }
+}
+
+/// Explains a refusal that this peer sent.
+pub(super) fn closed_locally(refusal: &Refusal) -> Reason {
+    let text = if refusal.text.is_empty() { title(refusal.code) } else { &refusal.text };
+    let refused = (refusal.code == RefusalCode::SecretWithdrawn).then_some(refusal.code);
+    Reason { text: format!("closed by this agent: {text}"), refused, ..Reason::default() }
+}
+
+/// The error of a dial to which no packet has come back.
+pub const NO_ANSWER: &str =
+    "no answer: is an agent running there, and does a firewall let this UDP port through?";
+
+/// Explains an error of QUIC. `established` is true if the hellos had been exchanged.
+pub(super) fn explain(error: &ConnectionError, established: bool) -> Reason {
+    match error {
+        ConnectionError::TimedOut if established => {
+            Reason::from("the other side is silent: no packet received for 3 seconds")
+        }
+        ConnectionError::TimedOut => Reason::from(NO_ANSWER),
+        ConnectionError::Reset => Reason::from("the other side has restarted"),
+        ConnectionError::VersionMismatch => {
+            Reason::from("the other side supports no QUIC version that weave does: is it a weave agent?")
+        }
+        ConnectionError::TransportError(error) => {
+            explain_code(error.code, &error.to_string(), Sender::ThisPeer)
+        }
+        ConnectionError::ConnectionClosed(close) => {
+            explain_code(close.error_code, &String::from_utf8_lossy(&close.reason), Sender::OtherPeer)
+        }
+        ConnectionError::ApplicationClosed(close) => {
+            let code = u32::try_from(close.error_code.into_inner()).unwrap_or(u32::MAX);
+            let text = String::from_utf8_lossy(&close.reason).into_owned();
+            refused(&Refusal { code: RefusalCode::from(code), text })
+        }
+        ConnectionError::LocallyClosed => Reason::from("closed by this agent"),
+        ConnectionError::CidsExhausted => Reason::from("too many connections at once"),
+    }
+}
+
+/// The peer that detected an error and closed the connection.
+#[derive(Clone, Copy)]
+enum Sender {
+    ThisPeer,
+    OtherPeer,
+}
+
+fn explain_code(code: TransportErrorCode, detail: &str, sender: Sender) -> Reason {
+    // QUIC sends TLS alerts as the codes 0x100 to 0x1ff (RFC 9001, section 4.8).
+    let alert = u64::from(code).checked_sub(0x100).and_then(|alert| u8::try_from(alert).ok());
+    match (alert.map(AlertDescription::from), sender) {
+        (Some(alert), Sender::ThisPeer) if is_certificate_alert(alert) => other_secret(UNTRUSTED_CERTIFICATE),
+        (Some(alert), Sender::OtherPeer) if is_certificate_alert(alert) => other_secret(CERTIFICATE_REJECTED),
+        (Some(AlertDescription::CertificateRequired), _) => {
+            Reason::from("the other side sent no certificate: it is no weave agent")
+        }
+        (Some(AlertDescription::NoApplicationProtocol), _) => {
+            Reason::from("the other side uses QUIC for another protocol: it is no weave agent")
+        }
+        _ if code == TransportErrorCode::CONNECTION_REFUSED => Reason::from(
+            "the other side accepts no connections at the moment: it is stopping or has too many attempts",
+        ),
+        (_, Sender::ThisPeer) => Reason::from(format!("the connection failed: {}", printable(detail))),
+        (_, Sender::OtherPeer) => Reason::from(
+            format!("the other side closed the connection: {code} {}", printable(detail)).trim_end(),
+        ),
+    }
+}
+
+fn other_secret(text: &str) -> Reason {
+    Reason { other_secret: true, ..Reason::from(text) }
+}
+
+/// Returns true if an untrusted certificate leads to this alert (RFC 8446, section 6.2).
+pub(super) fn is_certificate_alert(alert: AlertDescription) -> bool {
+    use AlertDescription as Alert;
+    matches!(
+        alert,
+        Alert::BadCertificate
+            | Alert::CertificateUnknown
+            | Alert::UnknownCA
+            | Alert::AccessDenied
+            | Alert::DecryptError
+    )
+}
+
+/// Replaces control characters in a text from the network, so that a log or a terminal can show it.
+pub(super) fn printable(text: &str) -> String {
+    text.chars().map(|letter| if letter.is_control() { '?' } else { letter }).collect()
+}
+
+/// Describes a refusal without a text.
+const fn title(code: RefusalCode) -> &'static str {
+    match code {
+        RefusalCode::Goodbye => "goodbye",
+        RefusalCode::Duplicate => "these two peers have another connection",
+        RefusalCode::SelfConnection => "the peer has dialled itself",
+        RefusalCode::Version => "no common wire version",
+        RefusalCode::NameCollision => "another peer has the same name",
+        RefusalCode::Range => "another address range",
+        RefusalCode::Universe => "another first split of the range",
+        RefusalCode::FounderCount => "another number of founders",
+        RefusalCode::Limit => "the connection limit is reached",
+        RefusalCode::Malformed => "a message could not be read",
+        RefusalCode::Removed => "the peer has been removed",
+        RefusalCode::SecretWithdrawn => "the cluster secret that this link was made with is no longer valid",
+        RefusalCode::Other(_) => "a reason that only later versions know",
+    }
+}

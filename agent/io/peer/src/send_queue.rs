@@ -1,0 +1,181 @@
+//! The messages that wait for one link. Their number is limited, and newer messages replace older ones.
+//!
+//! The event loop never waits for a peer. It adds messages here, and the link sends them as fast as the peer reads. Most
+//! messages describe a complete state (see [`weave_proto::peer`]), so only the newest of each kind must be sent.
+//!
+//! | message | kept | limit |
+//! |---|---|---|
+//! | `Terms`, `VxlanSource`, `Offer` | the newest of each | one of each |
+//! | `Directed` | all, in order; a full queue drops the oldest | [`MAX_DIRECTED`] |
+//! | `Warning` | the newest | one |
+//! | `Routed` | all, in order; a full queue drops the oldest | [`MAX_ROUTED`] |
+//! | `Ipam` | the newest | one |
+//! | `PodAddresses` | all, in order; a full queue drops the oldest | [`MAX_ANNOUNCEMENTS`] |
+//! | `Topology` | the newest record of each peer | [`MAX_PEERS`] |
+//! | `RecordRequest` | the newest, which includes the older ones | one |
+//! | `Digest` | the newest | one |
+//! | `Query` | all, in order; a full queue drops the oldest | [`MAX_QUERY_BYTES`] |
+//!
+//! They are sent in this order: first requests that a pod may wait for, then the ring, new pods, the topology, and queries of the
+//! operator. `Directed` messages cannot block the others for long, because each is a reply or is repeated only after seconds.
+
+use std::collections::{BTreeMap, VecDeque};
+
+use weave_proto::peer::topology::MAX_RECORDS;
+use weave_proto::peer::{
+    Digest, EncryptionTerms, IpamState, IpamUnicast, Message, PeerRecord, PodAnnouncement, QueryStep,
+    QueryUnicast, Refusal, SessionOffer, TunnelUnicast, VxlanSource,
+};
+use weave_proto::{PeerKey, PeerName};
+
+/// Maximum number of waiting `Directed` messages. The allocator asks one peer at a time and repeats lost requests, so only
+/// a peer that does not read reaches this limit.
+pub(super) const MAX_DIRECTED: usize = 128;
+
+/// Maximum number of waiting `Routed` messages. A handshake takes four, and starts again if one is lost.
+pub(super) const MAX_ROUTED: usize = 128;
+
+/// Maximum number of waiting `PodAddresses` messages. It is about as many as a peer accepts within a second.
+pub(super) const MAX_ANNOUNCEMENTS: usize = 128;
+
+/// Maximum memory for waiting `Query` messages, in bytes. One message takes up to 64 KiB. Lost messages are repeated.
+pub(super) const MAX_QUERY_BYTES: usize = 2 * 1024 * 1024;
+
+/// Approximate number of links in the records of one `Topology` message. With 28 bytes per link this is a quarter of a
+/// megabyte. Urgent messages can be sent between two such messages.
+const LINKS_PER_MESSAGE: usize = 8 * 1024;
+
+/// Maximum number of peers whose records wait for one link. It is more than the agent knows at a time. If a slow
+/// receiver misses records, the exchange of digests finds them.
+pub(super) const MAX_PEERS: usize = 4096;
+
+/// The queue. Has no clock and no lock.
+#[derive(Debug, Default)]
+pub struct SendQueue {
+    terms: Option<EncryptionTerms>,
+    vxlan_source: Option<VxlanSource>,
+    offer: Option<SessionOffer>,
+    routed: VecDeque<TunnelUnicast>,
+    directed: VecDeque<IpamUnicast>,
+    warning: Option<Refusal>,
+    ipam: Option<Box<IpamState>>,
+    announcements: VecDeque<PodAnnouncement>,
+    /// By name and key, so that both peers are reported if two keys have the same name.
+    records: BTreeMap<(PeerName, PeerKey), PeerRecord>,
+    wanted: Vec<PeerName>,
+    digest: Option<Digest>,
+    queries: VecDeque<QueryUnicast>,
+    /// Memory that `queries` take, in bytes.
+    query_bytes: usize,
+    dropped: u64,
+}
+
+impl SendQueue {
+    /// Adds a message and drops those that it replaces. Ignores `Hello` and `Refusal`, which links send directly, and
+    /// `Handshake`, which is always inside `Routed`.
+    pub fn push(&mut self, message: Message) {
+        match message {
+            Message::Directed(directed) => {
+                self.dropped += push_limited(&mut self.directed, directed, MAX_DIRECTED);
+            }
+            Message::Warning(warning) => self.warning = Some(warning),
+            Message::Routed(routed) => {
+                self.dropped += push_limited(&mut self.routed, routed, MAX_ROUTED);
+            }
+            Message::PodAddresses(pods) => {
+                self.dropped += push_limited(&mut self.announcements, pods, MAX_ANNOUNCEMENTS);
+            }
+            Message::Query(query) => self.push_query(query),
+            Message::Terms(terms) => self.terms = Some(terms),
+            Message::VxlanSource(source) => self.vxlan_source = Some(source),
+            Message::Offer(offer) => self.offer = Some(offer),
+            Message::Ipam(state) => self.ipam = Some(state),
+            Message::Topology(records) => records.into_iter().for_each(|record| self.push_record(record)),
+            Message::RecordRequest(names) => self.wanted = names,
+            Message::Digest(digest) => self.digest = Some(digest),
+            Message::Hello(_) | Message::Refusal(_) | Message::Handshake(_) => {}
+        }
+    }
+
+    /// Removes and returns the next message.
+    pub fn pop(&mut self) -> Option<Message> {
+        let terms = self.terms.take().map(Message::Terms);
+        terms
+            .or_else(|| self.vxlan_source.take().map(Message::VxlanSource))
+            .or_else(|| self.offer.take().map(Message::Offer))
+            .or_else(|| self.directed.pop_front().map(Message::Directed))
+            .or_else(|| self.warning.take().map(Message::Warning))
+            .or_else(|| self.routed.pop_front().map(Message::Routed))
+            .or_else(|| self.ipam.take().map(Message::Ipam))
+            .or_else(|| self.announcements.pop_front().map(Message::PodAddresses))
+            .or_else(|| (!self.records.is_empty()).then(|| Message::Topology(self.pop_records())))
+            .or_else(|| {
+                (!self.wanted.is_empty()).then(|| Message::RecordRequest(std::mem::take(&mut self.wanted)))
+            })
+            .or_else(|| self.digest.take().map(Message::Digest))
+            .or_else(|| self.pop_query().map(Message::Query))
+    }
+
+    /// Returns the number of messages that a full queue has dropped.
+    pub(super) const fn dropped(&self) -> u64 {
+        self.dropped
+    }
+
+    /// Adds a query, and drops the oldest until all fit.
+    fn push_query(&mut self, query: QueryUnicast) {
+        self.query_bytes += query_len(&query);
+        self.queries.push_back(query);
+        while self.query_bytes > MAX_QUERY_BYTES && self.pop_query().is_some() {
+            self.dropped += 1;
+        }
+    }
+
+    fn pop_query(&mut self) -> Option<QueryUnicast> {
+        let query = self.queries.pop_front()?;
+        self.query_bytes -= query_len(&query);
+        Some(query)
+    }
+
+    fn push_record(&mut self, record: PeerRecord) {
+        let key = (record.name, record.key);
+        let is_newer = |known: &PeerRecord| (known.uid, known.version) <= (record.uid, record.version);
+        let has_room = self.records.len() < MAX_PEERS || self.records.contains_key(&key);
+        if has_room && self.records.get(&key).is_none_or(is_newer) {
+            self.records.insert(key, record);
+        }
+    }
+
+    /// Removes the first records, as many as fit into one message, but at least one.
+    fn pop_records(&mut self) -> Vec<PeerRecord> {
+        let mut records: Vec<PeerRecord> = Vec::new();
+        let mut links = 0;
+        while let Some(next) = self.records.first_entry() {
+            links += next.get().links.len();
+            if !records.is_empty() && (records.len() == MAX_RECORDS || links > LINKS_PER_MESSAGE) {
+                break;
+            }
+            records.push(next.remove());
+        }
+        records
+    }
+}
+
+/// Returns the memory that a query takes, in bytes.
+const fn query_len(query: &QueryUnicast) -> usize {
+    let content = match &query.body.step {
+        QueryStep::Ask(text) | QueryStep::Failed(text) => text.len(),
+        QueryStep::Part { bytes, .. } => bytes.len(),
+        QueryStep::Fetch(_) | QueryStep::End | QueryStep::Accepted => 0,
+    };
+    size_of::<QueryUnicast>() + content
+}
+
+/// Adds a message to the end of a queue. Returns how many it has dropped from the front, 0 or 1.
+fn push_limited<T>(queue: &mut VecDeque<T>, message: T, max: usize) -> u64 {
+    let dropped = if queue.len() == max { queue.pop_front() } else { None };
+    queue.push_back(message);
+    u64::from(dropped.is_some())
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,63 @@
+//! A UDP relay between two peers that a test can block.
+
+use std::net::{Ipv4Addr, SocketAddr};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use tokio::net::UdpSocket;
+use weave_base::task::{self, Task};
+
+pub(super) struct Relay {
+    addr: SocketAddr,
+    blocked: Arc<AtomicBool>,
+    _task: Task,
+}
+
+impl Relay {
+    /// Starts a relay to `target` for one client.
+    pub(super) async fn start(target: SocketAddr) -> Self {
+        let client_side = UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
+        let target_side = UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
+        let addr = client_side.local_addr().unwrap();
+        let blocked = Arc::new(AtomicBool::new(false));
+        let task = task::spawn("relay", forward(client_side, target_side, target, Arc::clone(&blocked)));
+        Self { addr, blocked, _task: task }
+    }
+
+    pub(super) fn addr(&self) -> SocketAddr {
+        self.addr
+    }
+
+    pub(super) fn block(&self) {
+        self.blocked.store(true, Ordering::SeqCst);
+    }
+
+    pub(super) fn unblock(&self) {
+        self.blocked.store(false, Ordering::SeqCst);
+    }
+}
+
+async fn forward(
+    client_side: UdpSocket,
+    target_side: UdpSocket,
+    target: SocketAddr,
+    blocked: Arc<AtomicBool>,
+) {
+    let (mut up, mut down) = ([0; 65_536], [0; 65_536]);
+    let mut client = None;
+    loop {
+        tokio::select! {
+            Ok((len, from)) = client_side.recv_from(&mut up) => {
+                client = Some(from);
+                if !blocked.load(Ordering::SeqCst) {
+                    target_side.send_to(&up[..len], target).await.unwrap();
+                }
+            }
+            Ok((len, _)) = target_side.recv_from(&mut down) => {
+                if let Some(client) = client.filter(|_| !blocked.load(Ordering::SeqCst)) {
+                    client_side.send_to(&down[..len], client).await.unwrap();
+                }
+            }
+        }
+    }
+}

@@ -1,0 +1,256 @@
+//! Derives certificates from the cluster secrets, and makes the TLS settings of all connections.
+//!
+//! Both ends of a connection verify the other's certificate with rustls's standard verifier. Two choices are special:
+//!
+//! * **Certificates are valid from 1970 to 4096.** A node without a battery starts in 1970, and needs the mesh before NTP
+//!   can correct its clock. An expiry date would add no security: the secrets decide which certificates are trusted.
+//! * **Sessions are not resumed.** TLS does not verify the certificate of a resumed session, so the session would stay
+//!   valid after its secret is replaced. A full handshake costs a millisecond, and links last for months.
+//!
+//! All certificates have the server name `weave`. The Ed25519 key in the verified certificate identifies the peer (see
+//! [`peer_certificate`]).
+
+use std::sync::Arc;
+
+use quinn::crypto::rustls::{QuicClientConfig, QuicServerConfig};
+use rcgen::{
+    BasicConstraints, CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer,
+    KeyPair, KeyUsagePurpose, SerialNumber, date_time_ymd,
+};
+use rustls::client::WebPkiServerVerifier;
+use rustls::client::danger::ServerCertVerifier;
+use rustls::crypto::CryptoProvider;
+use rustls::pki_types::{CertificateDer, PrivateKeyDer, PrivatePkcs8KeyDer, ServerName, UnixTime};
+use rustls::server::{NoServerSessionStorage, ParsedCertificate, WebPkiClientVerifier};
+use rustls::{CipherSuite, RootCertStore};
+use weave_base::identity::Identity;
+use weave_proto::PeerKey;
+
+use super::secret::Secrets;
+
+/// The server name in each certificate.
+pub(super) const SERVER_NAME: &str = "weave";
+/// The ALPN protocol of links. The hello negotiates the version.
+const LINK_ALPN: &[u8] = b"weave";
+/// The ALPN protocol of connections for pods' packets ([`super::data`]).
+const DATA_ALPN: &[u8] = b"weave-data";
+/// The ALPN protocol of handshakes that other peers forward ([`super::mesh_tls`]).
+pub(super) const MESH_ALPN: &[u8] = b"weave-mesh/1";
+
+/// The bytes before the raw key in the SubjectPublicKeyInfo of an Ed25519 certificate (RFC 8410).
+const ED25519_SPKI_PREFIX: [u8; 12] =
+    [0x30, 0x2a, 0x30, 0x05, 0x06, 0x03, 0x2b, 0x65, 0x70, 0x03, 0x21, 0x00];
+/// The bytes before the seed in an Ed25519 key of PKCS#8 version 1 (RFC 8410).
+const ED25519_PKCS8_PREFIX: [u8; 16] =
+    [0x30, 0x2e, 0x02, 0x01, 0x00, 0x30, 0x05, 0x06, 0x03, 0x2b, 0x65, 0x70, 0x04, 0x22, 0x04, 0x20];
+
+/// Why TLS could not be set up. The operator cannot cause these errors: the crypto library does not work as expected.
+#[derive(Debug, thiserror::Error)]
+pub enum TrustError {
+    /// Argon2id failed.
+    #[error("cannot derive a key from the cluster secret: {0}")]
+    Stretch(argon2::Error),
+    /// A certificate could not be made.
+    #[error("cannot make a certificate: {0}")]
+    Certificate(#[from] rcgen::Error),
+    /// rustls refused the settings.
+    #[error("cannot set up TLS: {0}")]
+    Tls(String),
+}
+
+/// The TLS settings that follow from the secrets.
+#[derive(Clone)]
+pub(super) struct Trust {
+    pub(super) client: Arc<QuicClientConfig>,
+    pub(super) server: Arc<QuicServerConfig>,
+    /// For connections for pods' packets.
+    pub(super) data_client: Arc<QuicClientConfig>,
+    pub(super) data_server: Arc<QuicServerConfig>,
+    /// For handshakes that other peers forward.
+    pub(super) mesh_client: Arc<rustls::ClientConfig>,
+    pub(super) mesh_server: Arc<rustls::ServerConfig>,
+    verifier: Arc<WebPkiServerVerifier>,
+}
+
+impl Trust {
+    /// Derives a certificate authority from each secret, and signs this peer's certificate with the first one. Takes
+    /// about 100 ms per secret.
+    pub(super) fn new(secrets: &Secrets, identity: &Identity) -> Result<Self, TrustError> {
+        let mut roots = RootCertStore::empty();
+        let mut signer = None;
+        for seed in secrets.stretch().map_err(TrustError::Stretch)? {
+            let authority = ClusterCa::from_seed(&seed)?;
+            roots.add(authority.certificate()?).map_err(tls_error)?;
+            signer.get_or_insert(authority);
+        }
+        let signer = signer.ok_or_else(|| TrustError::Tls("there is no secret".to_owned()))?;
+        Self::from_certificates(roots, signer.certify(identity)?, identity)
+    }
+
+    fn from_certificates(
+        roots: RootCertStore,
+        certificate: CertificateDer<'static>,
+        identity: &Identity,
+    ) -> Result<Self, TrustError> {
+        let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
+        let roots = Arc::new(roots);
+        let verifier = WebPkiServerVerifier::builder_with_provider(Arc::clone(&roots), Arc::clone(&provider))
+            .build()
+            .map_err(tls_error)?;
+        let credentials = Credentials { roots, verifier: Arc::clone(&verifier), certificate, identity };
+        let (client, server) = credentials.configs(&provider, LINK_ALPN)?;
+        let (data_client, data_server) = credentials.configs(&Arc::new(prefer_fast_ciphers()), DATA_ALPN)?;
+        let (mesh_client, mesh_server) = credentials.configs(&provider, MESH_ALPN)?;
+        Ok(Self {
+            client: Arc::new(QuicClientConfig::try_from(client).map_err(tls_error)?),
+            server: Arc::new(QuicServerConfig::try_from(server).map_err(tls_error)?),
+            data_client: Arc::new(QuicClientConfig::try_from(data_client).map_err(tls_error)?),
+            data_server: Arc::new(QuicServerConfig::try_from(data_server).map_err(tls_error)?),
+            mesh_client: Arc::new(mesh_client),
+            mesh_server: Arc::new(mesh_server),
+            verifier,
+        })
+    }
+
+    /// Returns true if one of the current secrets has signed the certificate.
+    pub(super) fn is_trusted(&self, certificate: &CertificateDer<'_>) -> bool {
+        ServerName::try_from(SERVER_NAME).is_ok_and(|name| {
+            self.verifier.verify_server_cert(certificate, &[], &name, &[], UnixTime::now()).is_ok()
+        })
+    }
+}
+
+/// The trusted authorities, and this peer's own certificate and key.
+struct Credentials<'a> {
+    roots: Arc<RootCertStore>,
+    verifier: Arc<WebPkiServerVerifier>,
+    certificate: CertificateDer<'static>,
+    identity: &'a Identity,
+}
+
+impl Credentials<'_> {
+    /// Returns the TLS settings of both ends of a connection.
+    fn configs(
+        &self,
+        provider: &Arc<CryptoProvider>,
+        alpn: &[u8],
+    ) -> Result<(rustls::ClientConfig, rustls::ServerConfig), TrustError> {
+        let certificates = vec![self.certificate.clone()];
+        let key = PrivateKeyDer::Pkcs8(pkcs8(self.identity.seed()));
+
+        let mut client = rustls::ClientConfig::builder_with_provider(Arc::clone(provider))
+            .with_protocol_versions(&[&rustls::version::TLS13])
+            .map_err(tls_error)?
+            .with_webpki_verifier(Arc::clone(&self.verifier))
+            .with_client_auth_cert(certificates.clone(), key.clone_key())
+            .map_err(tls_error)?;
+        client.alpn_protocols = vec![alpn.to_vec()];
+        client.resumption = rustls::client::Resumption::disabled();
+
+        let verifier =
+            WebPkiClientVerifier::builder_with_provider(Arc::clone(&self.roots), Arc::clone(provider))
+                .build()
+                .map_err(tls_error)?;
+        let mut server = rustls::ServerConfig::builder_with_provider(Arc::clone(provider))
+            .with_protocol_versions(&[&rustls::version::TLS13])
+            .map_err(tls_error)?
+            .with_client_cert_verifier(verifier)
+            .with_single_cert(certificates, key)
+            .map_err(tls_error)?;
+        server.alpn_protocols = vec![alpn.to_vec()];
+        server.session_storage = Arc::new(NoServerSessionStorage {});
+        server.send_tls13_tickets = 0;
+        Ok((client, server))
+    }
+}
+
+/// Returns a crypto provider that prefers AES-128, which costs a tenth less than AES-256. The data plane has already
+/// encrypted what it sends on these connections.
+fn prefer_fast_ciphers() -> CryptoProvider {
+    let mut provider = rustls::crypto::aws_lc_rs::default_provider();
+    provider.cipher_suites.sort_by_key(|suite| suite.suite() != CipherSuite::TLS13_AES_128_GCM_SHA256);
+    provider
+}
+
+/// Returns the verified certificate of the peer at the other end, and its key.
+pub(super) fn peer_certificate(connection: &quinn::Connection) -> Option<(CertificateDer<'static>, PeerKey)> {
+    let chain = connection.peer_identity()?.downcast::<Vec<CertificateDer<'static>>>().ok()?;
+    let certificate = chain.into_iter().next()?;
+    let key = key_of(&certificate)?;
+    Some((certificate, key))
+}
+
+/// Returns the raw key in a certificate. `None` if it is not an Ed25519 key.
+pub(super) fn key_of(certificate: &CertificateDer<'_>) -> Option<PeerKey> {
+    let parsed = ParsedCertificate::try_from(certificate).ok()?;
+    let info = parsed.subject_public_key_info();
+    let raw = info.as_ref().strip_prefix(&ED25519_SPKI_PREFIX)?;
+    Some(PeerKey(<[u8; 32]>::try_from(raw).ok()?))
+}
+
+/// The certificate authority that is derived from one secret.
+struct ClusterCa {
+    issuer: Issuer<'static, KeyPair>,
+    params: CertificateParams,
+}
+
+impl ClusterCa {
+    fn from_seed(seed: &[u8; 32]) -> Result<Self, TrustError> {
+        let key = key_pair(seed)?;
+        let mut params = certificate_params();
+        // Each secret gives another name, so the verifier finds the right authority by name. A certificate of another
+        // secret then fails as "unknown issuer", not as a wrong signature.
+        let fingerprint = weave_base::identity::name_of(&PeerKey(
+            <[u8; 32]>::try_from(key.public_key_raw())
+                .map_err(|_| TrustError::Tls("the public key does not have 32 bytes".to_owned()))?,
+        ));
+        params.distinguished_name = common_name(&format!("weave cluster {fingerprint}"));
+        params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
+        params.key_usages = vec![KeyUsagePurpose::KeyCertSign];
+        Ok(Self { issuer: Issuer::new(params.clone(), key), params })
+    }
+
+    fn certificate(&self) -> Result<CertificateDer<'static>, TrustError> {
+        Ok(self.params.self_signed(self.issuer.key())?.der().clone())
+    }
+
+    fn certify(&self, identity: &Identity) -> Result<CertificateDer<'static>, TrustError> {
+        let mut params = certificate_params();
+        params.subject_alt_names = CertificateParams::new([SERVER_NAME.to_owned()])?.subject_alt_names;
+        params.distinguished_name = common_name(&format!("weave peer {}", identity.name()));
+        params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
+        params.extended_key_usages =
+            vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
+        Ok(params.signed_by(&key_pair(identity.seed())?, &self.issuer)?.der().clone())
+    }
+}
+
+/// Returns the settings that all certificates have in common. They are fixed, so that each start gives the same bytes.
+fn certificate_params() -> CertificateParams {
+    let mut params = CertificateParams::default();
+    params.not_before = date_time_ymd(1970, 1, 1);
+    params.not_after = date_time_ymd(4096, 1, 1);
+    params.serial_number = Some(SerialNumber::from(1_u64));
+    params
+}
+
+fn common_name(name: &str) -> DistinguishedName {
+    let mut distinguished = DistinguishedName::new();
+    distinguished.push(DnType::CommonName, name);
+    distinguished
+}
+
+fn key_pair(seed: &[u8; 32]) -> Result<KeyPair, TrustError> {
+    Ok(KeyPair::from_pkcs8_der_and_sign_algo(&pkcs8(seed), &rcgen::PKCS_ED25519)?)
+}
+
+fn pkcs8(seed: &[u8; 32]) -> PrivatePkcs8KeyDer<'static> {
+    PrivatePkcs8KeyDer::from([&ED25519_PKCS8_PREFIX[..], seed].concat())
+}
+
+fn tls_error(error: impl std::fmt::Display) -> TrustError {
+    TrustError::Tls(error.to_string())
+}
+
+#[cfg(test)]
+mod tests;
