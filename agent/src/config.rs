@@ -25,22 +25,22 @@ use weave_proto::peer::UniverseId;
 use weave_proto::ports::{DEFAULT_PORT, SLEEVE_PORT, VXLAN_PORT};
 use weave_proto::{Cidr, Nickname};
 
-pub use ipalloc_init::{IpallocInit, IpallocInitError};
-pub use kubernetes::KubernetesSettings;
-pub use listen::{ListenAddress, ListenAddressError};
+pub(crate) use ipalloc_init::IpallocInit;
+pub(crate) use kubernetes::KubernetesSettings;
+pub(crate) use listen::ListenAddress;
 use tunnels::Password;
-pub use tunnels::TunnelSettings;
+pub(crate) use tunnels::TunnelSettings;
 use values::{parse_lenient_switch, parse_switch, parse_trimmed};
-pub use weave_topology::Target;
+pub(crate) use weave_topology::Target;
 
 /// The directory of the sockets.
-pub const DEFAULT_RUN_DIR: &str = "/run/weave";
+pub(crate) const DEFAULT_RUN_DIR: &str = "/run/weave";
 /// The directory of the state that must survive a reboot.
-pub const DEFAULT_DATA_DIR: &str = "/var/lib/weave";
+pub(crate) const DEFAULT_DATA_DIR: &str = "/var/lib/weave";
 /// Weave Net's range.
-pub const DEFAULT_RANGE: &str = "10.32.0.0/12";
+pub(crate) const DEFAULT_RANGE: &str = "10.32.0.0/12";
 /// Where the agent serves its status.
-pub const DEFAULT_HTTP_ADDR: &str = "127.0.0.1:6784";
+pub(crate) const DEFAULT_HTTP_ADDR: &str = "127.0.0.1:6784";
 
 /// The settings of one agent, by module.
 #[derive(Debug, Clone, PartialEq, Eq, Args)]
@@ -447,7 +447,7 @@ impl PathSettings {
 
 /// Returns the socket of the command line in this run directory.
 #[must_use]
-pub fn control_socket(run_dir: &Path) -> PathBuf {
+pub(crate) fn control_socket(run_dir: &Path) -> PathBuf {
     run_dir.join(weave_proto::local::control::SOCKET)
 }
 

@@ -53,7 +53,7 @@ pub(super) fn write(
     terminal.progress("");
     // This has the links of other peers, too, as this node knows them.
     if let Some(node) = nodes.get_mut(&own.name) {
-        node["status"] = json!(crate::render::completed(&own));
+        node["status"] = json!(crate::status::render::completed(&own));
     }
     let nodes: Vec<_> = nodes.into_values().collect();
     let document = json!({ "created": unix_time(), "version": VERSION, "nodes": nodes });

@@ -10,7 +10,7 @@ use weave_cni_server::conflist::{self, Conflist};
 use super::args::{CniDirs, SetupCniArgs};
 use super::netavark::NetavarkArgs;
 use super::{CommandError, Exit, ResetItem, Terminal};
-use crate::legacy;
+use crate::diagnose::legacy;
 
 /// The plugin's program.
 const PLUGIN: &str = "weave-net";

@@ -1,4 +1,4 @@
-//! `weave doctor`: prints what the checks of [`crate::doctor`] have found.
+//! `weave doctor`: prints what the checks of [`crate::diagnose::doctor`] have found.
 
 use std::path::{Path, PathBuf};
 
@@ -14,9 +14,9 @@ use super::args::{CniDirs, JsonArgs};
 use super::client::{AgentClient, ClientError};
 use super::{Backend, CommandError, Exit, Terminal};
 use crate::config::{DEFAULT_DATA_DIR, DEFAULT_RANGE, parse_port};
-use crate::doctor::{Finding, Node, PeerClock, Severity};
-use crate::legacy::LegacyPaths;
-use crate::render;
+use crate::diagnose::doctor::{Finding, Node, PeerClock, Severity};
+use crate::diagnose::legacy::LegacyPaths;
+use crate::status::render;
 
 /// How many peers are asked for their time. With this node, they have a majority against two wrong clocks.
 const CLOCK_PEERS: u32 = 4;

@@ -15,7 +15,6 @@ mod client;
 mod cni_files;
 mod examine;
 mod expose;
-pub mod logging;
 mod netavark;
 mod policy;
 mod reset;
@@ -44,9 +43,10 @@ use weave_proto::local::control::{Done, Failure, FailureCode, Request};
 use weave_proto::local::status::Status;
 
 use crate::config::{Settings, Target};
-use crate::doctor;
-use crate::legacy::LegacyPaths;
-use crate::render::{self, View};
+use crate::diagnose::doctor;
+use crate::diagnose::legacy::LegacyPaths;
+use crate::logging;
+use crate::status::render::{self, View};
 
 pub use args::{Action, CommandLine, Part, command};
 pub use reset::{ResetItem, ResetOutcome, ResetPaths};

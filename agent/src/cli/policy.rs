@@ -15,7 +15,7 @@ use serde_json::json;
 use weave_policy::{ClusterState, Connection, Endpoint, Pod, Protocol, connectivity, evaluate};
 
 use super::{CommandError, Exit, Terminal};
-use crate::render;
+use crate::status::render;
 use args::CheckArgs;
 pub(super) use args::PolicyAction;
 pub(super) use args::PortArg;

@@ -3,10 +3,9 @@
 //! The CNI network is removed first, so that the container runtime attaches no more pods. The state is removed last, so that
 //! an interrupted reset can be repeated. A failure does not stop the rest.
 
-use std::fs;
-use std::io;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
+use std::{fs, io};
 
 use clap::Args;
 use weave_proto::local::control::{Request, SOCKET};
@@ -17,8 +16,8 @@ use super::client::{AgentClient, ClientError};
 use super::netavark::NetavarkArgs;
 use super::{Backend, CommandError, Exit, Terminal, cni_files};
 use crate::config::DEFAULT_DATA_DIR;
-use crate::legacy::LegacyPaths;
-use crate::render;
+use crate::diagnose::legacy::LegacyPaths;
+use crate::status::render;
 
 /// `weave reset`.
 #[derive(Debug, Clone, PartialEq, Eq, Args)]

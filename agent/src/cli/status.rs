@@ -5,7 +5,7 @@ use std::time::Duration;
 use super::args::{Part, StatusArgs};
 use super::client::AgentClient;
 use super::{CommandError, Exit, Terminal, policy, watch};
-use crate::render::{self, View};
+use crate::status::render::{self, View};
 
 /// Runs the command.
 pub(super) fn run(

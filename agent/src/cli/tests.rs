@@ -9,9 +9,9 @@ use tempfile::TempDir;
 use tokio::sync::oneshot;
 
 use super::*;
-use crate::control::ControlSocket;
-use crate::control::fake::FakeAgent;
-use crate::render::tests::sample;
+use crate::api::control::ControlSocket;
+use crate::api::control::fake::FakeAgent;
+use crate::status::render::tests::sample;
 
 mod documentation;
 mod examine;

@@ -23,7 +23,7 @@ use super::{Done, EventLoopError, Input, ReplySender};
 use crate::store::{RETRY_INTERVAL, Store, StoreError};
 
 /// Something to carry out.
-pub enum Effect {
+pub(crate) enum Effect {
     /// An output of the router, other than a reply, a notice or lost allocations.
     Output(Output),
     /// Answers a request.
@@ -34,7 +34,7 @@ pub enum Effect {
 
 /// An event of a query that this agent should answer.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum QueryEvent {
+pub(crate) enum QueryEvent {
     /// It has arrived.
     Received {
         /// The asking peer.
@@ -54,7 +54,7 @@ pub enum QueryEvent {
 }
 
 /// Carries out effects.
-pub struct Executor {
+pub(crate) struct Executor {
     /// The state on the disk.
     pub store: Arc<Store>,
     /// The links with other peers.
@@ -97,7 +97,7 @@ const MAX_BATCHES: usize = 256;
 ///
 /// # Errors
 /// Returns an error if the store was deleted or a change cannot be encoded. Nothing after that change is carried out.
-pub async fn run_executor(
+pub(crate) async fn run_executor(
     mut effects: mpsc::Receiver<Vec<Effect>>,
     executor: Executor,
     mut shutdown: watch::Receiver<bool>,

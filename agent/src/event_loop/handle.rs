@@ -16,7 +16,7 @@ use super::{Done, Input};
 
 /// Sends inputs to the event loop. Cheap to clone.
 #[derive(Clone)]
-pub struct EventLoopHandle {
+pub(crate) struct EventLoopHandle {
     inputs: mpsc::Sender<Input>,
     stop: mpsc::Sender<()>,
 }
@@ -29,7 +29,7 @@ impl fmt::Debug for EventLoopHandle {
 
 /// A request that failed.
 #[derive(Debug, thiserror::Error)]
-pub enum EventLoopError {
+pub(crate) enum EventLoopError {
     /// The allocator refused the request.
     #[error(transparent)]
     Refused(#[from] RequestError),
@@ -44,7 +44,7 @@ pub enum EventLoopError {
 impl EventLoopHandle {
     /// Creates a handle from the queues for inputs and for the request to stop.
     #[must_use]
-    pub const fn new(inputs: mpsc::Sender<Input>, stop: mpsc::Sender<()>) -> Self {
+    pub(crate) const fn new(inputs: mpsc::Sender<Input>, stop: mpsc::Sender<()>) -> Self {
         Self { inputs, stop }
     }
 
@@ -52,7 +52,7 @@ impl EventLoopHandle {
     ///
     /// # Errors
     /// Returns an error if the allocator refuses, the disk cannot be written, or the agent is stopping.
-    pub async fn request(&self, request: Request) -> Result<Answer, EventLoopError> {
+    pub(crate) async fn request(&self, request: Request) -> Result<Answer, EventLoopError> {
         let (caller, answer) = oneshot::channel();
         self.inputs.send(Input::Request(request, caller)).await.map_err(|_| EventLoopError::Stopping)?;
         answer.await.map_err(|_| EventLoopError::Stopping)?
@@ -69,7 +69,7 @@ impl EventLoopHandle {
     ///
     /// # Errors
     /// Returns an error if the agent is stopping.
-    pub async fn allocations(&self) -> Result<Vec<weave_ipam::Allocation>, EventLoopError> {
+    pub(crate) async fn allocations(&self) -> Result<Vec<weave_ipam::Allocation>, EventLoopError> {
         let (caller, answer) = oneshot::channel();
         self.inputs.send(Input::List(caller)).await.map_err(|_| EventLoopError::Stopping)?;
         answer.await.map_err(|_| EventLoopError::Stopping)
@@ -79,7 +79,7 @@ impl EventLoopHandle {
     ///
     /// # Errors
     /// Returns an error if the disk cannot be written or the agent is stopping.
-    pub async fn connect(&self, targets: Vec<Target>, replace: bool) -> Result<(), Failure> {
+    pub(crate) async fn connect(&self, targets: Vec<Target>, replace: bool) -> Result<(), Failure> {
         self.submit(|done| Input::Connect { targets, replace, done }).await
     }
 
@@ -87,7 +87,7 @@ impl EventLoopHandle {
     ///
     /// # Errors
     /// Returns an error if the disk cannot be written or the agent is stopping.
-    pub async fn forget(&self, targets: Vec<Target>) -> Result<(), Failure> {
+    pub(crate) async fn forget(&self, targets: Vec<Target>) -> Result<(), Failure> {
         self.submit(|done| Input::Forget { targets, done }).await
     }
 
@@ -96,7 +96,7 @@ impl EventLoopHandle {
     ///
     /// # Errors
     /// Returns an error if the peer cannot be reached, does not know the query, or has no answer.
-    pub async fn ask(&self, peer: PeerName, query: &Query, timeout: Duration) -> QueryResult {
+    pub(crate) async fn ask(&self, peer: PeerName, query: &Query, timeout: Duration) -> QueryResult {
         let internal = |error: String| Failure::new(FailureCode::Internal, error);
         let text = serde_json::to_string(query).map_err(|error| internal(error.to_string()))?;
         let (caller, answer) = oneshot::channel();
@@ -109,13 +109,13 @@ impl EventLoopHandle {
     }
 
     /// Sends the answer to a query of another peer.
-    pub async fn answer(&self, from: PeerName, id: QueryId, result: QueryResult) {
+    pub(crate) async fn answer(&self, from: PeerName, id: QueryId, result: QueryResult) {
         // Fails only if the agent is stopping.
         let _ = self.inputs.send(Input::Answer { from, id, result }).await;
     }
 
     /// Requests the agent to stop.
-    pub fn stop(&self) {
+    pub(crate) fn stop(&self) {
         // If the queue is full, the agent is stopping already.
         let _ = self.stop.try_send(());
     }

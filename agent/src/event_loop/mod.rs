@@ -19,7 +19,7 @@
 mod executor;
 mod handle;
 mod log;
-pub mod status_publisher;
+pub(crate) mod status_publisher;
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -34,9 +34,8 @@ use weave_proto::peer::PodAddress;
 use weave_router::{Output, QueryId, QueryResult, Question, Router};
 use weave_topology::Target;
 
-pub use executor::{Effect, Executor, QueryEvent, run_executor};
-pub use handle::{EventLoopError, EventLoopHandle};
-pub use status_publisher::{StaticStatus, StatusReceiver};
+pub(crate) use executor::{Effect, Executor, QueryEvent, run_executor};
+pub(crate) use handle::{EventLoopError, EventLoopHandle};
 
 /// Limit of inputs per turn. A burst of requests fits in one turn and shares one commit.
 const INPUTS_PER_TURN: usize = 64;
@@ -54,16 +53,16 @@ const STATUS_COST_FACTOR: u32 = 20;
 const FIGURES_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Returns the answer to one request.
-pub type ReplySender = oneshot::Sender<Result<Answer, EventLoopError>>;
+pub(crate) type ReplySender = oneshot::Sender<Result<Answer, EventLoopError>>;
 
 /// Returns the answer to a query.
-pub type QuerySender = oneshot::Sender<QueryResult>;
+pub(crate) type QuerySender = oneshot::Sender<QueryResult>;
 
 /// Returns whether a change is on the disk, or why not.
-pub type Done = oneshot::Sender<Result<(), String>>;
+pub(crate) type Done = oneshot::Sender<Result<(), String>>;
 
 /// An input of the event loop.
-pub enum Input {
+pub(crate) enum Input {
     /// A link was established. Its later events come through the queue of events.
     Peer(PeerEvent),
     /// The result of resolving a host name.
@@ -105,7 +104,7 @@ pub enum Input {
 
 /// The queues that the event loop reads. A sender must put a link into `inputs` before it puts anything about the link into
 /// another queue.
-pub struct Inbox {
+pub(crate) struct Inbox {
     /// New links, and requests of this node. All that are there are handled before anything else.
     pub inputs: mpsc::Receiver<Input>,
     /// Events of links, and failed attempts to connect.
@@ -117,7 +116,7 @@ pub struct Inbox {
 }
 
 /// Owns the router and the callers that wait for answers.
-pub struct EventLoop {
+pub(crate) struct EventLoop {
     router: Router,
     inbox: Inbox,
     effects: mpsc::Sender<Vec<Effect>>,
@@ -133,7 +132,7 @@ impl EventLoop {
     /// Creates the event loop for a new router. [`Self::run`] carries out the router's first outputs. `pods` gets the new pods
     /// of other nodes. What it cannot hold is dropped, because the API server reports the same addresses later.
     #[must_use]
-    pub const fn new(
+    pub(crate) const fn new(
         router: Router,
         inbox: Inbox,
         effects: mpsc::Sender<Vec<Effect>>,
@@ -154,7 +153,7 @@ impl EventLoop {
 
     /// Runs until all senders of inputs are gone or the executor has ended. It can be cancelled at any time, because no caller
     /// gets an answer before the executor has carried out what it depends on.
-    pub async fn run(mut self) {
+    pub(crate) async fn run(mut self) {
         let mut batch = Vec::with_capacity(INPUTS_PER_TURN);
         loop {
             if self.perform(Vec::new()).await.is_err() {

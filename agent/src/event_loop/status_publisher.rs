@@ -16,12 +16,12 @@ use weave_router::Router;
 use weave_topology::LinkLists;
 
 use super::{FIGURES_INTERVAL, STATUS_COST_FACTOR, STATUS_INTERVAL};
-pub use crate::StatusReceiver;
-use crate::problems::ProblemTracker;
+use crate::status::StatusReceiver;
+use crate::status::problems::ProblemTracker;
 
 /// The part of the status that never changes while the agent runs.
 #[derive(Debug, Clone)]
-pub struct StaticStatus {
+pub(crate) struct StaticStatus {
     /// The UDP port of the control plane.
     pub port: u16,
     /// The agent connects to peers that others report.
@@ -35,7 +35,7 @@ pub struct StaticStatus {
 }
 
 /// Collects the state of all modules and publishes it.
-pub struct StatusPublisher {
+pub(crate) struct StatusPublisher {
     base: Status,
     fixed: StaticStatus,
     node: watch::Receiver<NodeStatus>,
@@ -54,7 +54,7 @@ pub struct StatusPublisher {
 impl StatusPublisher {
     /// Returns a publisher and the receiver of its status. `base` is the first status, and `notes` are warnings by topic.
     #[must_use]
-    pub fn new(
+    pub(crate) fn new(
         base: Status,
         fixed: StaticStatus,
         node: watch::Receiver<NodeStatus>,

@@ -14,7 +14,9 @@ use weave_proto::peer::{
 use weave_proto::{Cidr, Nickname, PeerKey, PeerName, PeerUid};
 use weave_topology::{Direction, LinkId, LinkUp};
 
+use super::status_publisher::StaticStatus;
 use super::*;
+use crate::status::StatusReceiver;
 
 /// How many records a member sends at once, and how many reports its invented peers cause.
 const RECORDS: usize = 100_000;
@@ -137,7 +139,7 @@ fn published_status_matches_its_schema_and_names_unreachable_owners() {
     let (mut publisher, status) = publisher(&me);
     publisher.publish(&router(&me, &[other.name()]), Instant::now());
     let status = status.borrow();
-    crate::render::tests::schema::assert_valid(&status);
+    crate::status::render::tests::schema::assert_valid(&status);
     let is_named = |problem: &Problem| problem.detail.as_ref() == Some(&other.name().to_string());
     assert!(status.problems.iter().any(is_named), "{:?}", status.problems);
 }

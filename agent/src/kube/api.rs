@@ -151,7 +151,7 @@ fn with_sources(error: &kube::Error) -> String {
 
 /// Why the API server cannot be used at all.
 #[derive(Debug, thiserror::Error)]
-pub enum AccessError {
+pub(crate) enum AccessError {
     /// A file of the service account is missing or malformed.
     #[error(
         "cannot use {path} of the service account: {reason}; outside of a pod, set --service-account to a folder with \

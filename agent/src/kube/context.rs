@@ -9,12 +9,13 @@ use weave_policy::Change;
 use weave_proto::peer::ipam::Founding;
 
 use crate::config::Target;
-use crate::event_loop::{EventLoopHandle, StatusReceiver};
+use crate::event_loop::EventLoopHandle;
+use crate::status::StatusReceiver;
 
 /// Topic of the warning that the API server is unreachable.
 pub(super) const API_SERVER: &str = "API server";
 /// Topic of the warning that the container runtime uses another network.
-pub const OTHER_NETWORK: &str = "other network";
+pub(crate) const OTHER_NETWORK: &str = "other network";
 /// Topic of the warning that the agent may not read the objects for network policies.
 pub(super) const POLICY_ACCESS: &str = "permissions for network policies";
 /// Topic of the warning that the objects for network policies cannot be read for another reason.
@@ -27,7 +28,7 @@ pub(super) const NETWORK_POLICIES: &str = "NetworkPolicies";
 pub(super) const CLUSTER_NETWORK_POLICIES: &str = "ClusterNetworkPolicies";
 
 /// The parts of a running agent that the tasks for its cluster use.
-pub struct AgentContext {
+pub(crate) struct AgentContext {
     /// The agent's event loop.
     pub event_loop: EventLoopHandle,
     /// The agent's status.

@@ -37,7 +37,7 @@ const REMOVAL_CHECK_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// What an agent learns from the cluster before it starts.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub struct JoinResult {
+pub(crate) struct JoinResult {
     /// The first split. `None` if this agent has a ring, or `--ipalloc-init` decides.
     pub founding: Option<Founding>,
     /// Addresses of the other agents.
@@ -70,7 +70,7 @@ impl From<DecisionError> for JoinError {
 impl Cluster {
     /// Completes all steps, however long that takes. Calls `on_wait` with the reason of each wait. May be cancelled at
     /// any time.
-    pub async fn join(&self, on_wait: impl FnMut(String)) -> JoinResult {
+    pub(crate) async fn join(&self, on_wait: impl FnMut(String)) -> JoinResult {
         let joiner = Joiner {
             cluster: self,
             secret_empty_since: None,

@@ -61,16 +61,16 @@ use weave_proto::{Cidr, PeerName};
 
 use crate::config::{IpallocInit, Settings};
 
-pub use api::AccessError;
-pub use context::{AgentContext, OTHER_NETWORK};
-pub use join::JoinResult;
-pub use secret::FILE as SECRET_COPY;
+pub(crate) use api::AccessError;
+pub(crate) use context::{AgentContext, OTHER_NETWORK};
+pub(crate) use join::JoinResult;
+pub(crate) use secret::FILE as SECRET_COPY;
 pub(crate) use secret::{random as random_secret, write as write_secret};
 pub(crate) use service_lookup::find_service;
-pub use tasks::{RemovedForGood, UNREGISTERED};
+pub(crate) use tasks::{RemovedForGood, UNREGISTERED};
 
 /// The connection of this agent to its cluster.
-pub struct Cluster {
+pub(crate) struct Cluster {
     client: Client,
     /// Namespace of the agents' Secret and ConfigMap.
     namespace: String,
@@ -94,7 +94,7 @@ pub struct Cluster {
 
 /// Why the agent cannot use the cluster.
 #[derive(Debug, thiserror::Error)]
-pub enum ClusterError {
+pub(crate) enum ClusterError {
     /// The name of the Node is not configured.
     #[error(
         "--kubernetes needs the name of this Node: set NODE_NAME from spec.nodeName in the manifest, or use --node-name"
@@ -117,7 +117,11 @@ impl Cluster {
     ///
     /// # Errors
     /// Returns an error if a setting is missing or the service account is unusable.
-    pub fn open(settings: &Settings, name: PeerName, has_ring: bool) -> Result<Option<Self>, ClusterError> {
+    pub(crate) fn open(
+        settings: &Settings,
+        name: PeerName,
+        has_ring: bool,
+    ) -> Result<Option<Self>, ClusterError> {
         let config = &settings.kubernetes;
         if !config.kubernetes {
             return Ok(None);
@@ -142,12 +146,6 @@ impl Cluster {
             nodes,
             _node_watcher: task::spawn("node watcher", run_watcher(nodes_api, None, cache)),
         }))
-    }
-
-    /// Returns the name of this Node.
-    #[must_use]
-    pub fn node(&self) -> &str {
-        &self.node
     }
 
     /// Returns access to objects in the namespace of the agents.

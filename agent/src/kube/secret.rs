@@ -24,7 +24,7 @@ use super::universe::some_of;
 pub(super) const NAME: &str = "weave-net-secret";
 const KEY: &str = "secrets";
 /// File name of the copy in the data directory.
-pub const FILE: &str = "cluster-secret";
+pub(crate) const FILE: &str = "cluster-secret";
 
 /// How long an agent without a copy waits until another one fills the Secret. Others may need several attempts.
 pub(super) const HOLDER_WAIT: Duration = Duration::from_secs(30);

@@ -19,7 +19,7 @@ use super::context::{API_SERVER, AgentContext};
 use super::nodes::{self, Node, Nodes};
 use super::watcher::ObjectCache;
 use crate::config::Target;
-use crate::event_loop::StatusReceiver;
+use crate::status::StatusReceiver;
 
 /// Interval between checks of the conflist. A node without it starts no pods.
 const CONFLIST_INTERVAL: Duration = Duration::from_secs(10);
@@ -30,17 +30,17 @@ pub(super) const OUTAGE_GRACE: Duration = Duration::from_secs(15);
 /// Time that a newly connected peer has to report the removal of this one. It needs a few round trips.
 const REMOVAL_DELAY: Duration = Duration::from_secs(1);
 /// The reason for refusing new addresses until [`is_confirmed`].
-pub const UNREGISTERED: &str = "no Node names this peer, so it may have been removed while it was away: no address can be \
+pub(crate) const UNREGISTERED: &str = "no Node names this peer, so it may have been removed while it was away: no address can be \
      given out until another peer that owns addresses is connected";
 
 /// The other peers have removed this one, so the agent must join again as a new peer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("the other peers have removed this one from the mesh while it was away")]
-pub struct RemovedForGood;
+pub(crate) struct RemovedForGood;
 
 impl Cluster {
     /// Runs all tasks. Returns when the other peers have removed this one.
-    pub async fn run(self, context: AgentContext) -> RemovedForGood {
+    pub(crate) async fn run(self, context: AgentContext) -> RemovedForGood {
         let tasks = async {
             tokio::join!(
                 self.sync_targets(&context),

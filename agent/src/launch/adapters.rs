@@ -19,10 +19,11 @@ use weave_topology::Target;
 
 use super::hidden::HiddenSetting;
 use super::trust::Inviter;
+use crate::api::control::Control;
 use crate::config::KubernetesSettings;
-use crate::control::Control;
-use crate::event_loop::{EventLoopError, EventLoopHandle, StatusReceiver};
+use crate::event_loop::{EventLoopError, EventLoopHandle};
 use crate::kube;
+use crate::status::StatusReceiver;
 
 /// How long an ADD waits for the bridge and its address. The allocator waits as long for an address.
 const BRIDGE_TIMEOUT: Duration = Duration::from_secs(10);

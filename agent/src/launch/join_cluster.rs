@@ -15,11 +15,11 @@ use weave_proto::peer::ipam::Founding;
 use weave_topology::Target;
 
 use super::wiring::first_status;
+use crate::api::control::{Control, ControlSocket};
+use crate::api::http::{MetricsServer, StatusServer};
 use crate::config::Settings;
-use crate::control::{Control, ControlSocket};
-use crate::http::{MetricsServer, StatusServer};
 use crate::kube::{Cluster, JoinResult};
-use crate::problems::ProblemTracker;
+use crate::status::problems::ProblemTracker;
 use crate::store::Loaded;
 
 /// The cluster that the agent has joined.

@@ -19,7 +19,8 @@ use weave_proto::PeerName;
 use weave_router::StoreOp;
 
 use crate::config::Settings;
-use crate::event_loop::{EventLoopError, EventLoopHandle, StatusReceiver};
+use crate::event_loop::{EventLoopError, EventLoopHandle};
+use crate::status::StatusReceiver;
 use crate::store::{Loaded, Store};
 
 /// Time between two requests for the removal. Other peers may consider the former peer alive for some seconds.

@@ -30,13 +30,13 @@ use weave_base::identity::Machine;
 use weave_base::task;
 use weave_node::net::{NodeNetwork, NodeSettings, overlap};
 
+use crate::api::control::ControlSocket;
+use crate::api::http::{MetricsServer, StatusServer};
 use crate::cli::{self, ResetItem, ResetPaths};
 use crate::config::Settings;
-use crate::control::ControlSocket;
-use crate::doctor;
-use crate::http::{MetricsServer, StatusServer};
+use crate::diagnose::doctor;
+use crate::diagnose::legacy::LegacyPaths;
 use crate::kube::RemovedForGood;
-use crate::legacy::LegacyPaths;
 use crate::store::Store;
 #[cfg(test)]
 pub(crate) use hidden::FILE as HIDDEN_FILE;

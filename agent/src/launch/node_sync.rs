@@ -19,7 +19,7 @@ use weave_proto::local::status::{NodeStatus, PeerTraffic};
 use weave_router::NodeSnapshot;
 
 use crate::event_loop::Input;
-use crate::problems::BAD_CHECKSUM;
+use crate::status::problems::BAD_CHECKSUM;
 use crate::store::Presence;
 
 /// How often the kernel's counters are read. Prometheus usually reads them every 15 s.

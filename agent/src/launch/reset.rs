@@ -6,7 +6,7 @@ use weave_kernel::KernelError;
 use weave_node::{net, policy};
 
 use crate::cli::{ResetItem, ResetOutcome, ResetPaths};
-use crate::legacy::{self, LegacyPaths};
+use crate::diagnose::legacy::{self, LegacyPaths};
 use crate::{kube, store};
 
 /// The agent's directories in the data directory.

@@ -32,8 +32,8 @@ use weave_proto::peer::UniverseId;
 use weave_topology::Target;
 
 use crate::config::{DEFAULT_RANGE, IpallocInit, Settings};
-use crate::event_loop::StatusReceiver;
 use crate::kube::{SECRET_COPY, random_secret, write_secret};
+use crate::status::StatusReceiver;
 use crate::store::{Loaded, Store, StoreOp};
 
 const NO_SECRET: &str = "this node has addresses of other nodes, but not their cluster secret: run `weave token` on one of \

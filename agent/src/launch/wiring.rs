@@ -34,18 +34,18 @@ use super::hidden::HiddenSetting;
 use super::node_sync::NodeSync;
 use super::trust::Inviter;
 use super::{Agent, EXECUTOR, NODE_SYNC, TaskExit, lost_pods};
-use crate::check::Checker;
+use crate::api::control::ControlSocket;
+use crate::api::http::{MetricsServer, StatusServer};
+use crate::api::queries::Responder;
 use crate::config::{IpallocInit, Settings};
-use crate::control::ControlSocket;
+use crate::diagnose::check::Checker;
+use crate::diagnose::trace::Tracer;
 use crate::event_loop::{
-    Effect, EventLoop, EventLoopHandle, Executor, Inbox, Input, StatusReceiver, run_executor,
-    status_publisher,
+    Effect, EventLoop, EventLoopHandle, Executor, Inbox, Input, run_executor, status_publisher,
 };
-use crate::http::{MetricsServer, StatusServer};
-use crate::problems::ProblemTracker;
-use crate::queries::Responder;
+use crate::status::StatusReceiver;
+use crate::status::problems::ProblemTracker;
 use crate::store::{Loaded, Presence, Store};
-use crate::trace::Tracer;
 
 mod kubernetes;
 

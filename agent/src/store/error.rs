@@ -7,7 +7,7 @@ use weave_base::identity::IdentityError;
 
 /// Why the store cannot be opened, or a change cannot be saved.
 #[derive(Debug, thiserror::Error)]
-pub enum StoreError {
+pub(crate) enum StoreError {
     /// The directory or file cannot be used.
     #[error(
         "cannot use the store {path}: {error}; the data directory must be one that this user may write to (the agent \

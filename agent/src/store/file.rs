@@ -66,7 +66,7 @@ pub(super) fn open_with_retry(
 
 /// Identifies the store's file, to detect that it was deleted or replaced.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Presence {
+pub(crate) struct Presence {
     path: PathBuf,
     device: u64,
     inode: u64,
@@ -86,7 +86,7 @@ impl Presence {
     ///
     /// # Errors
     /// Returns [`StoreError::Gone`] if the file was deleted or replaced.
-    pub fn check(&self) -> Result<(), StoreError> {
+    pub(crate) fn check(&self) -> Result<(), StoreError> {
         let gone = match std::fs::metadata(&self.path) {
             Ok(found) => (found.dev(), found.ino()) != (self.device, self.inode),
             Err(error) => error.kind() == io::ErrorKind::NotFound,
@@ -109,7 +109,7 @@ pub(super) fn lock(data_dir: &Path) -> Result<File, StoreError> {
 
 /// Returns all files of stores in `data_dir`, for `weave reset`: the one in use, archived ones and incomplete ones.
 #[must_use]
-pub fn files(data_dir: &Path) -> Vec<PathBuf> {
+pub(crate) fn files(data_dir: &Path) -> Vec<PathBuf> {
     let Ok(entries) = std::fs::read_dir(data_dir) else { return Vec::new() };
     let is_store = |name: &str| {
         name.strip_prefix(FILE_NAME).is_some_and(|rest| rest.is_empty() || rest.starts_with('.'))

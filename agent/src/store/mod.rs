@@ -44,23 +44,23 @@ use std::path::{Path, PathBuf};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-pub use error::StoreError;
-pub use file::{Presence, files};
+pub(crate) use error::StoreError;
+pub(crate) use file::{Presence, files};
 use redb::Database;
-pub use rows::Loaded;
+pub(crate) use rows::Loaded;
 use table::{Changes, Table};
 use weave_base::identity::Machine;
-pub use weave_router::StoreOp;
+pub(crate) use weave_router::StoreOp;
 
 /// The name of the store's file in the data directory.
-pub const FILE_NAME: &str = "weave.redb";
+pub(crate) const FILE_NAME: &str = "weave.redb";
 
 /// Minimum time between a failed write and the next attempt. Each attempt opens the file again, which takes
 /// milliseconds.
-pub const RETRY_INTERVAL: Duration = Duration::from_secs(1);
+pub(crate) const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The open store.
-pub struct Store {
+pub(crate) struct Store {
     /// `None` for a store in memory.
     presence: Option<Presence>,
     writer: Mutex<Writer>,
@@ -85,7 +85,7 @@ impl Store {
     ///
     /// # Errors
     /// Returns an error if the store is in use, damaged, unusable or of another format. The file is then unchanged.
-    pub fn open(data_dir: &Path, machine: &Machine) -> Result<(Self, Loaded), StoreError> {
+    pub(crate) fn open(data_dir: &Path, machine: &Machine) -> Result<(Self, Loaded), StoreError> {
         let store =
             file::open_with_retry(data_dir, || Self::open_or_create(data_dir, Some(file::lock(data_dir)?)))?;
         let found = rows::load(&store)?;
@@ -106,7 +106,7 @@ impl Store {
     ///
     /// # Errors
     /// Returns an error if the store is in use, damaged or unusable.
-    pub fn archive(data_dir: &Path) -> Result<Option<PathBuf>, StoreError> {
+    pub(crate) fn archive(data_dir: &Path) -> Result<Option<PathBuf>, StoreError> {
         let store = Self::open_or_create(data_dir, Some(file::lock(data_dir)?))?;
         let found = rows::load(&store)?;
         let name = found.identity.as_ref().map(rows::IdentityRow::name).transpose()?;
@@ -122,7 +122,8 @@ impl Store {
     ///
     /// # Errors
     /// Returns an error if no identity can be generated.
-    pub fn in_memory(machine: &Machine) -> Result<(Self, Loaded), StoreError> {
+    #[cfg(test)]
+    pub(crate) fn in_memory(machine: &Machine) -> Result<(Self, Loaded), StoreError> {
         let database = file::builder()
             .create_with_backend(redb::backends::InMemoryBackend::new())
             .map_err(|error| StoreError::damaged(Path::new("(in memory)"), error))?;
@@ -165,7 +166,7 @@ impl Store {
     /// # Errors
     /// Returns [`StoreError::Commit`] if the changes could not be written. The next commit tries again. Changes that
     /// only describe other peers cause no error, because no answer depends on them.
-    pub fn commit(&self, ops: Vec<StoreOp>) -> Result<(), StoreError> {
+    pub(crate) fn commit(&self, ops: Vec<StoreOp>) -> Result<(), StoreError> {
         let mut changes = Changes::new();
         for op in ops {
             rows::add_changes(&mut changes, op)?;
@@ -199,7 +200,7 @@ impl Store {
 
     /// Returns a check whether the file still exists. `None` for a store in memory.
     #[must_use]
-    pub fn presence(&self) -> Option<Presence> {
+    pub(crate) fn presence(&self) -> Option<Presence> {
         self.presence.clone()
     }
 

@@ -22,10 +22,11 @@ const ALL: &str = "all";
 
 /// The state from the last run, and this peer's identity.
 #[derive(Debug, Clone)]
-pub struct Loaded {
+pub(crate) struct Loaded {
     /// This peer's key pair. Its UID is the number of this start.
     pub identity: Identity,
     /// The former peer of this node, if its store was made on another machine and has been archived.
+    #[cfg_attr(not(test), expect(dead_code, reason = "the agent logs it when it archives the store"))]
     pub replaced: Option<PeerName>,
     /// The state of the address allocator.
     pub ipam: Restored,

@@ -39,7 +39,7 @@ const FORBIDDEN_IMPORTS: &[(&str, &[&str])] = &[
         "agent/src/cni",
         &["weave_router", "crate::event_loop", "crate::firewall", "crate::peer", "crate::store"],
     ),
-    ("agent/src/http", &["weave_router", "crate::event_loop", "crate::net", "crate::store"]),
+    ("agent/src/api/http", &["weave_router", "crate::event_loop", "crate::net", "crate::store"]),
     (
         "agent/src/kube",
         &["weave_router", "crate::net", "crate::firewall", "crate::store", "crate::dataplane"],

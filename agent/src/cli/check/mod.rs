@@ -18,8 +18,8 @@ use self::summary::Summary;
 use super::args::JsonArgs;
 use super::client::{AgentClient, ClientError};
 use super::{CommandError, Exit, Terminal};
-use crate::check::schedule::{delay, longest_check};
-use crate::control::resolve_peer;
+use crate::api::control::resolve_peer;
+use crate::diagnose::check::schedule::{delay, longest_check};
 
 /// The long help text.
 pub(super) const LONG_ABOUT: &str = "\

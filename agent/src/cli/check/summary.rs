@@ -12,7 +12,7 @@ use weave_proto::PeerName;
 use weave_proto::local::control::{Failure, FailureCode};
 use weave_proto::peer::check::{CheckReport, Finding, PathProblem};
 
-use crate::render::Table;
+use crate::status::render::Table;
 
 /// The most nodes that one line names.
 const MAX_NAMES: usize = 4;

@@ -11,7 +11,7 @@ use super::{Objects, Question, answer};
 use crate::cli::client::AgentClient;
 use crate::cli::trace::find_container;
 use crate::cli::{CommandError, Exit, Terminal};
-use crate::render::{self, Table};
+use crate::status::render::{self, Table};
 
 const NO_POLICIES: &str = "The cluster has no network policies, so all connections are allowed.";
 

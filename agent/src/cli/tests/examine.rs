@@ -1,8 +1,7 @@
 //! `weave doctor`.
 
-use crate::doctor::{Finding, Fix, Severity};
-
 use super::*;
+use crate::diagnose::doctor::{Finding, Fix, Severity};
 
 pub(super) fn finding(check: &'static str, severity: Severity) -> Finding {
     let remedy = (severity != Severity::Ok).then(|| "run `this`".to_owned());

@@ -10,9 +10,9 @@ use weave_node::firewall::DropReason;
 
 use super::documentation::{manifests_in, root};
 use super::*;
-use crate::http::metrics;
-use crate::problems::BAD_CHECKSUM;
+use crate::api::http::metrics;
 use crate::releases::{assert_kept, fields};
+use crate::status::problems::BAD_CHECKSUM;
 
 /// Returns a command and those below it, each with its options, their values and their variables.
 fn words_of(command: &Command, name: &str) -> Vec<String> {

@@ -9,11 +9,11 @@ use weave_proto::peer::Query;
 use weave_proto::peer::trace::PacketContent;
 
 use super::{Destination, TIMEOUT};
+use crate::api::control::{NoSuchPeer, resolve_peer};
 use crate::cli::check::names;
 use crate::cli::client::AgentClient;
 use crate::cli::{CommandError, Exit};
-use crate::control::{NoSuchPeer, resolve_peer};
-use crate::render;
+use crate::status::render;
 
 /// One end of a trace.
 #[derive(Debug, Clone, PartialEq, Eq)]

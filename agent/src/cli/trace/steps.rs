@@ -10,7 +10,7 @@ use weave_proto::peer::trace::{PacketContent, TraceAnswer, TraceReport};
 
 use super::ends::{EndKind, TraceEnd};
 use super::firewalls::Firewalls;
-use crate::render::{self, Table};
+use crate::status::render::{self, Table};
 
 /// What is known about the path of a packet.
 #[derive(Debug)]

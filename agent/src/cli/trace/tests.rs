@@ -1,7 +1,7 @@
 use weave_proto::peer::trace::{FirewallReport, FirewallRule, PacketOutcome, TraceAnswer};
 
 use super::*;
-use crate::render::tests::{peer, sample};
+use crate::status::render::tests::{peer, sample};
 
 fn report(answer: TraceAnswer) -> TraceReport {
     TraceReport {

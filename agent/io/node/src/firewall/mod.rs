@@ -27,7 +27,7 @@ mod legacy;
 pub mod observe;
 mod received;
 pub(crate) mod recorded;
-pub mod render;
+pub(crate) mod render;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;

@@ -37,15 +37,15 @@ use crate::firewall;
 use crate::spec::{NodeSpec, PeerSpec};
 
 /// The packet size that every IPv4 host must accept (RFC 791).
-pub const MIN_MTU: u32 = 576;
+pub(crate) const MIN_MTU: u32 = 576;
 /// Largest packet that an IP header can describe.
-pub const MAX_MTU: u32 = 65_535;
+pub(crate) const MAX_MTU: u32 = 65_535;
 /// Longest name of an interface (`IFNAMSIZ` without the final zero).
 const MAX_NAME_LEN: usize = 15;
 
 /// The complete desired state.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct DesiredState {
+pub(crate) struct DesiredState {
     /// Links, by name.
     pub links: BTreeMap<&'static str, Link>,
     /// The node's own address on each link, and its extra addresses on the bridge.
@@ -70,7 +70,7 @@ pub struct DesiredState {
 
 /// The pod behind a port.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct PortPod {
+pub(crate) struct PortPod {
     /// The pod's MAC address.
     pub mac: Mac,
     /// The pod's address.
@@ -85,7 +85,7 @@ impl From<&PodPort> for PortPod {
 
 /// A link of the agent. [`super::messages`] has the attributes that are always the same.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Link {
+pub(crate) struct Link {
     /// The kind of device.
     pub kind: LinkKind,
     /// The peer's name; on the bridge [`NodeSpec::bridge_mac`].
@@ -96,7 +96,7 @@ pub struct Link {
 
 /// The kind of a link.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum LinkKind {
+pub(crate) enum LinkKind {
     /// A bridge.
     Bridge,
     /// A VXLAN device over IPv4.
@@ -110,7 +110,7 @@ pub enum LinkKind {
 impl LinkKind {
     /// Returns the device group, by which the firewall's rules match it.
     #[must_use]
-    pub const fn group(self) -> u32 {
+    pub(crate) const fn group(self) -> u32 {
         match self {
             Self::Bridge => BRIDGE_GROUP,
             Self::Vxlan | Self::Vxlan6 => TUNNEL_GROUP,
@@ -198,7 +198,7 @@ impl fmt::Display for Route {
 ///
 /// # Errors
 /// Returns an error if the node's own part of the spec is invalid. Invalid peers and pods are skipped.
-pub fn desired(spec: &NodeSpec) -> Result<DesiredState, NetError> {
+pub(crate) fn desired(spec: &NodeSpec) -> Result<DesiredState, NetError> {
     validate(spec)?;
     let (spec, skipped) = usable(spec);
     let spec = &spec;

@@ -29,26 +29,26 @@
 //! One thread, `weave-net`, makes all changes, because netlink requests block. When it ends, the kernel's state stays
 //! as it is, and pods keep their connections.
 
-pub mod desired;
-pub mod forward_probe;
-pub mod kernel;
 pub mod mtu;
-pub mod node;
 pub mod observe;
 pub mod overlap;
 pub mod own;
-pub mod plan;
 pub mod reset;
-pub mod sysctl;
 
 pub mod damaged_packets;
+mod desired;
 mod devices;
 mod error;
+mod forward_probe;
+mod kernel;
 mod messages;
+mod node;
+mod plan;
 mod pod_packet;
 mod pods;
 mod reconciler;
 mod rules;
+mod sysctl;
 mod vxlan_usage;
 mod watch;
 

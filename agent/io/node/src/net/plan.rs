@@ -28,11 +28,11 @@ use crate::firewall;
 
 mod step;
 
-pub use step::{LinkChange, Step};
+pub(crate) use step::{LinkChange, Step};
 
 /// Steps, and links that prevent further ones.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Plan {
+pub(crate) struct Plan {
     /// The steps, in order.
     pub steps: Vec<Step>,
     /// The steps do not contain what depends on these links.
@@ -56,7 +56,7 @@ impl From<LinkConflict> for KernelError {
 
 /// Returns the steps from the observed to the desired state.
 #[must_use]
-pub fn plan(desired: &DesiredState, observed: &ObservedState) -> Plan {
+pub(crate) fn plan(desired: &DesiredState, observed: &ObservedState) -> Plan {
     let mut planner = Planner { desired, observed, plan: Plan::default(), new_links: Vec::new() };
     planner.unreachable_routes();
     planner.firewall_admissions();
@@ -75,7 +75,7 @@ pub fn plan(desired: &DesiredState, observed: &ObservedState) -> Plan {
 /// Returns the steps that configure one pod's port, if the rest of the state is applied. `source` is the node's
 /// address.
 #[must_use]
-pub fn attach_port(port: &str, pod: PortPod, source: Option<IpAddr>) -> [Step; 6] {
+pub(crate) fn attach_port(port: &str, pod: PortPod, source: Option<IpAddr>) -> [Step; 6] {
     let PortPod { mac, address } = pod;
     let name = || port.to_owned();
     let key = RouteKey { destination: Cidr::host(address), metric: 0 };
@@ -92,7 +92,7 @@ pub fn attach_port(port: &str, pod: PortPod, source: Option<IpAddr>) -> [Step; 6
 /// Returns the steps that remove what is left of a pod's port, except its elements in the guard's sets. If the
 /// interface is deleted, the kernel has removed most of it.
 #[must_use]
-pub fn detach_port(port: &str, pod: PortPod) -> [Step; 3] {
+pub(crate) fn detach_port(port: &str, pod: PortPod) -> [Step; 3] {
     let PortPod { mac, address } = pod;
     let key = RouteKey { destination: Cidr::host(address), metric: 0 };
     [
@@ -104,7 +104,7 @@ pub fn detach_port(port: &str, pod: PortPod) -> [Step; 3] {
 
 /// Returns those steps of a plan that the pod's port needs. `gateway` is the bridge's MAC address.
 #[must_use]
-pub fn steps_for_pod<'a>(steps: &'a [Step], pod: &PodPort, gateway: Mac) -> Vec<&'a Step> {
+pub(crate) fn steps_for_pod<'a>(steps: &'a [Step], pod: &PodPort, gateway: Mac) -> Vec<&'a Step> {
     let elements: Vec<_> = firewall::pod_elements(pod, gateway)
         .chain(firewall::external_pod_element(pod))
         .map(|element| (element.set(), element.encode()))

@@ -8,15 +8,15 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 /// The default directory of kernel settings.
-pub const ROOT: &str = "/proc/sys";
+pub(crate) const ROOT: &str = "/proc/sys";
 
 /// The reverse path check for all links (RFC 3704): 0 is off, 1 is strict, 2 is loose. The kernel uses the higher one
 /// of this value and the link's own.
-pub const ALL_REVERSE_PATH: &str = "net/ipv4/conf/all/rp_filter";
+pub(crate) const ALL_REVERSE_PATH: &str = "net/ipv4/conf/all/rp_filter";
 
 /// The desired value of a setting.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum DesiredSetting {
+pub(crate) enum DesiredSetting {
     /// A fixed value.
     Value(&'static str),
     /// The value that keeps the reverse path check of a link from being strict. The strict check drops packets from
@@ -29,7 +29,7 @@ pub enum DesiredSetting {
 impl DesiredSetting {
     /// Returns the value. `all_reverse_path` is the value of [`ALL_REVERSE_PATH`].
     #[must_use]
-    pub fn value(self, all_reverse_path: Option<&str>) -> &'static str {
+    pub(crate) fn value(self, all_reverse_path: Option<&str>) -> &'static str {
         match self {
             Self::Value(value) => value,
             Self::ReversePathNotStrict if all_reverse_path == Some("0") => "0",
@@ -62,7 +62,7 @@ const ROUTE_LOCALNET: &str = "net/ipv4/conf/weave/route_localnet";
 
 /// Returns the desired settings for these links, by their path under the root.
 #[must_use]
-pub fn desired<'a>(links: impl Iterator<Item = &'a str>) -> BTreeMap<String, DesiredSetting> {
+pub(crate) fn desired<'a>(links: impl Iterator<Item = &'a str>) -> BTreeMap<String, DesiredSetting> {
     let mut settings = BTreeMap::from(
         ["net/ipv4/ip_forward", ROUTE_LOCALNET].map(|key| (key.to_owned(), DesiredSetting::Value("1"))),
     );
@@ -78,14 +78,14 @@ pub fn desired<'a>(links: impl Iterator<Item = &'a str>) -> BTreeMap<String, Des
 
 /// Reads and writes settings.
 #[derive(Debug, Clone)]
-pub struct Sysctls {
+pub(crate) struct Sysctls {
     root: PathBuf,
 }
 
 impl Sysctls {
     /// `root` is the directory with the settings.
     #[must_use]
-    pub fn new(root: &Path) -> Self {
+    pub(crate) fn new(root: &Path) -> Self {
         Self { root: root.to_owned() }
     }
 
@@ -93,7 +93,7 @@ impl Sysctls {
     ///
     /// # Errors
     /// Returns an error if the setting exists but cannot be read.
-    pub fn read(&self, key: &str) -> io::Result<Option<String>> {
+    pub(crate) fn read(&self, key: &str) -> io::Result<Option<String>> {
         match std::fs::read_to_string(self.root.join(key)) {
             Ok(text) => Ok(Some(text.trim_end().to_owned())),
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
@@ -105,7 +105,7 @@ impl Sysctls {
     ///
     /// # Errors
     /// Returns an error if the setting cannot be written. If `/proc/sys` is read-only, the text has the remedy.
-    pub fn write(&self, key: &str, value: &str) -> io::Result<()> {
+    pub(crate) fn write(&self, key: &str, value: &str) -> io::Result<()> {
         let path = self.root.join(key);
         std::fs::write(&path, value).map_err(|error| {
             if error.kind() != io::ErrorKind::ReadOnlyFilesystem {
@@ -119,13 +119,13 @@ impl Sysctls {
 
     /// Returns whether the kernel has IPv6.
     #[must_use]
-    pub fn has_ipv6(&self) -> bool {
+    pub(crate) fn has_ipv6(&self) -> bool {
         self.root.join("net/ipv6").exists()
     }
 
     /// Returns whether a link has IPv6. The kernel disables it on links with an MTU below 1280 bytes.
     #[must_use]
-    pub fn has_link_ipv6(&self, link: &str) -> bool {
+    pub(crate) fn has_link_ipv6(&self, link: &str) -> bool {
         self.root.join("net/ipv6/conf").join(link).exists()
     }
 }

@@ -3,7 +3,7 @@
 //! [`weave_policy`] compiles the policies, [`engine`] decides when, and [`table`] keeps the result in the kernel.
 
 mod denials;
-pub mod engine;
+mod engine;
 mod saved;
 pub mod table;
 mod warnings;

@@ -1,5 +1,5 @@
 use super::*;
-use crate::render::tests::peer;
+use crate::status::render::tests::peer;
 
 fn finding(number: u8, problem: PathProblem, reason: &str) -> Finding {
     Finding { peer: peer(number), problem, reason: reason.to_owned() }

@@ -13,7 +13,7 @@ use crate::net::error::Problem;
 /// One change to the kernel.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[expect(missing_docs, reason = "`Display` explains the fields")]
-pub enum Step {
+pub(crate) enum Step {
     /// Writes a kernel setting.
     Sysctl { key: String, value: String },
     /// Changes the nftables tables.
@@ -64,7 +64,7 @@ impl Step {
 
     /// Returns the link that must exist for this step, if it is one of the agent's.
     #[must_use]
-    pub fn link(&self) -> Option<&str> {
+    pub(crate) fn link(&self) -> Option<&str> {
         match self {
             Self::CreateLink { name, .. } | Self::AdjustLink { name, .. } => Some(name),
             Self::AddAddress { link, .. }
@@ -97,7 +97,7 @@ impl Step {
     /// Returns the pod port that this step changes. `None` for other steps.
     #[must_use]
     #[expect(clippy::wildcard_enum_match_arm, reason = "the other steps concern the node")]
-    pub fn port(&self) -> Option<&str> {
+    pub(crate) fn port(&self) -> Option<&str> {
         match self {
             Self::EnslavePort { port }
             | Self::SetPortFlags { port }
@@ -116,7 +116,7 @@ impl Step {
 /// The attributes of an existing link that must change. Others are not written: if the MAC address is, even with the
 /// same value, the kernel flushes the link's neighbours.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct LinkChange {
+pub(crate) struct LinkChange {
     /// The new MAC address.
     pub mac: Option<Mac>,
     /// The new MTU.

@@ -1,0 +1,157 @@
+//! An agent in memory, for tests of the control socket, the HTTP server and the command line.
+
+use std::net::IpAddr;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use tokio::sync::{oneshot, watch};
+use weave_proto::PeerName;
+use weave_proto::local::control::{Failure, FailureCode, ServiceAddress};
+use weave_proto::local::status::{Status, TargetStatus};
+use weave_proto::peer::Query;
+use weave_proto::peer::check::CheckReport;
+
+use super::Control;
+use crate::config::Target;
+use crate::status::StatusReceiver;
+
+/// Applies requests to its status document, and records them.
+#[derive(Debug, Clone)]
+pub(crate) struct FakeAgent {
+    status: Arc<watch::Sender<Arc<Status>>>,
+    requests: Arc<Mutex<Vec<String>>>,
+    hangs: bool,
+    policies: Option<serde_json::Value>,
+    end: Arc<Mutex<Option<oneshot::Sender<()>>>>,
+}
+
+impl FakeAgent {
+    pub(crate) fn new(status: Status) -> Self {
+        let (status, _) = watch::channel(Arc::new(status));
+        Self {
+            status: Arc::new(status),
+            requests: Arc::default(),
+            hangs: false,
+            policies: None,
+            end: Arc::default(),
+        }
+    }
+
+    /// Creates an agent that never answers requests.
+    pub(crate) fn hanging(status: Status) -> Self {
+        Self { hangs: true, ..Self::new(status) }
+    }
+
+    /// Creates an agent that knows these objects.
+    pub(crate) fn with_policies(status: Status, cluster: &weave_policy::ClusterState) -> Self {
+        Self { policies: serde_json::to_value(cluster).ok(), ..Self::new(status) }
+    }
+
+    pub(crate) fn status(&self) -> StatusReceiver {
+        self.status.subscribe()
+    }
+
+    pub(crate) fn change(&self, change: impl FnOnce(&mut Status)) {
+        self.status.send_modify(|status| change(Arc::make_mut(status)));
+    }
+
+    /// Sets the channel that reports a shutdown request.
+    pub(crate) fn on_shutdown(&self, end: oneshot::Sender<()>) {
+        *self.end.lock().unwrap() = Some(end);
+    }
+
+    /// Returns all requests, one per line.
+    pub(crate) fn requests(&self) -> Vec<String> {
+        self.requests.lock().unwrap().clone()
+    }
+
+    async fn record(&self, line: String) {
+        self.requests.lock().unwrap().push(line);
+        if self.hangs {
+            std::future::pending::<()>().await;
+        }
+    }
+}
+
+impl Control for FakeAgent {
+    async fn connect(&self, targets: Vec<Target>, replace: bool) -> Result<(), Failure> {
+        self.record(format!("connect {targets:?} {replace}")).await;
+        self.change(|status| {
+            if replace {
+                status.router.targets.clear();
+            }
+            let new = targets.iter().map(|it| TargetStatus { target: it.to_string(), problem: None });
+            status.router.targets.extend(new);
+        });
+        Ok(())
+    }
+
+    async fn forget(&self, targets: Vec<Target>) -> Result<(), Failure> {
+        self.record(format!("forget {targets:?}")).await;
+        let names: Vec<_> = targets.iter().map(ToString::to_string).collect();
+        self.change(|status| status.router.targets.retain(|it| !names.contains(&it.target)));
+        Ok(())
+    }
+
+    async fn remove_peer(&self, peer: PeerName) -> Result<u64, Failure> {
+        self.record(format!("remove {peer}")).await;
+        let status = Arc::clone(&self.status.borrow());
+        let is_reachable = status.router.peers.iter().any(|it| it.name == peer && it.reachable);
+        if is_reachable {
+            let error = weave_ipam::RequestError::StillAlive(peer);
+            return Err(Failure::new(FailureCode::Refused, error.to_string()));
+        }
+        let shares = status.ipam.iter().flat_map(|ipam| &ipam.shares);
+        Ok(shares.filter(|share| share.peer == peer).map(|share| share.addresses).sum())
+    }
+
+    async fn leave(&self) -> Result<(PeerName, u64), Failure> {
+        self.record("leave".to_owned()).await;
+        Err(Failure::new(FailureCode::Refused, "no other peer is in reach"))
+    }
+
+    async fn token(&self, addresses: Vec<Target>) -> Result<String, Failure> {
+        self.record(format!("token {addresses:?}")).await;
+        Ok("weave launch --token weave-join-b25seQ".to_owned())
+    }
+
+    async fn set_hidden(&self, is_hidden: bool) -> Result<(), Failure> {
+        self.change(|status| status.node.hidden = is_hidden);
+        Ok(())
+    }
+
+    async fn set_extra_address(&self, address: IpAddr, is_wanted: bool) -> Result<(), Failure> {
+        self.record(format!("extra address {address} {is_wanted}")).await;
+        Ok(())
+    }
+
+    async fn policies(&self) -> Result<serde_json::Value, Failure> {
+        self.policies.clone().ok_or_else(|| Failure::new(FailureCode::NotReady, "no policies"))
+    }
+
+    async fn service(&self, _: &str, _: &str) -> Result<ServiceAddress, Failure> {
+        Err(Failure::new(FailureCode::NotFound, "no Services"))
+    }
+
+    async fn ask(&self, peer: PeerName, query: &Query, _: Duration) -> Result<serde_json::Value, Failure> {
+        self.record(format!("ask {peer} {query:?}")).await;
+        let status = Arc::clone(&self.status.borrow());
+        if status.router.peers.iter().any(|it| it.name == peer && it.reachable) {
+            if let Query::Check { peers, .. } = query {
+                let report = CheckReport { tested: peers.len() - 1, ..CheckReport::default() };
+                return Ok(serde_json::to_value(report).unwrap());
+            }
+            Ok(serde_json::json!({ "name": peer }))
+        } else {
+            Err(Failure::new(FailureCode::Unreachable, "no link"))
+        }
+    }
+
+    async fn shutdown(&self) -> Result<(), Failure> {
+        self.record("shutdown".to_owned()).await;
+        if let Some(end) = self.end.lock().unwrap().take() {
+            let _ = end.send(());
+        }
+        Ok(())
+    }
+}

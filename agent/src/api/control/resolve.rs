@@ -1,0 +1,73 @@
+//! Finds the peer that an operator names by its short name or host name.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use weave_proto::local::control::{Failure, FailureCode};
+use weave_proto::local::status::Status;
+use weave_proto::{Nickname, PeerName};
+
+/// Why a text does not identify a peer.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum NoSuchPeer {
+    /// No peer has this name.
+    #[error("no peer is called {0:?}: `weave status ipam` lists those that own addresses")]
+    Unknown(String),
+    /// Several peers have this host name.
+    #[error("{nickname:?} is the host name of {}: name the peer by its MAC-like name", list(.peers))]
+    Ambiguous {
+        /// The host name.
+        nickname: String,
+        /// The peers with this host name.
+        peers: BTreeSet<PeerName>,
+    },
+}
+
+impl From<NoSuchPeer> for Failure {
+    fn from(error: NoSuchPeer) -> Self {
+        let code = match error {
+            NoSuchPeer::Unknown(_) => FailureCode::NotFound,
+            NoSuchPeer::Ambiguous { .. } => FailureCode::Ambiguous,
+        };
+        Self::new(code, error.to_string())
+    }
+}
+
+fn list(peers: &BTreeSet<PeerName>) -> String {
+    peers.iter().map(ToString::to_string).collect::<Vec<_>>().join(" and ")
+}
+
+/// Returns the peer with this short name, or with this host name if only one peer has it. Also finds unreachable peers
+/// that own addresses, because the operator can remove them.
+///
+/// # Errors
+/// Returns an error if no peer has this name, or several have it.
+pub(crate) fn resolve_peer(status: &Status, text: &str) -> Result<PeerName, NoSuchPeer> {
+    let known = known_peers(status);
+    if let Ok(name) = text.to_ascii_lowercase().parse() {
+        return if known.contains_key(&name) { Ok(name) } else { Err(NoSuchPeer::Unknown(text.to_owned())) };
+    }
+    let matching: BTreeSet<_> = known
+        .into_iter()
+        .filter(|(_, nicknames)| nicknames.iter().any(|nickname| nickname.as_str() == text))
+        .map(|(name, _)| name)
+        .collect();
+    match matching.first() {
+        None => Err(NoSuchPeer::Unknown(text.to_owned())),
+        Some(&only) if matching.len() == 1 => Ok(only),
+        Some(_) => Err(NoSuchPeer::Ambiguous { nickname: text.to_owned(), peers: matching }),
+    }
+}
+
+fn known_peers(status: &Status) -> BTreeMap<PeerName, Vec<&Nickname>> {
+    let mut known: BTreeMap<_, Vec<_>> = BTreeMap::new();
+    for peer in &status.router.peers {
+        known.entry(peer.name).or_default().push(&peer.nickname);
+    }
+    for share in status.ipam.iter().flat_map(|ipam| &ipam.shares) {
+        known.entry(share.peer).or_default().extend(&share.nickname);
+    }
+    for entry in status.ipam.iter().flat_map(|ipam| &ipam.entries) {
+        known.entry(entry.owner).or_default();
+    }
+    known
+}

@@ -1,0 +1,278 @@
+//! The HTTP paths and their answers.
+
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::Router;
+use axum::extract::{Path, Query, Request, State};
+use axum::http::header::{
+    ACCEPT, ALLOW, CACHE_CONTROL, CONTENT_SECURITY_POLICY, CONTENT_TYPE, HOST, HeaderValue, RETRY_AFTER,
+};
+use axum::http::{HeaderMap, Method, StatusCode};
+use axum::middleware::{self, Next};
+use axum::response::{IntoResponse, Response};
+use axum::routing::{MethodRouter, get};
+use serde::Deserialize;
+use serde_json::json;
+use weave_proto::local::status::Status;
+
+use super::listener::BoundedListener;
+use super::metrics;
+use crate::status::StatusReceiver;
+use crate::status::render::{self, View};
+
+/// Maximum time that `/ring` waits. Less than [`super::listener::IDLE_TIMEOUT`].
+const RING_TIMEOUT: Duration = Duration::from_secs(50);
+
+const PATHS: &str = "\
+/status, /status/connections, /status/peers, /status/ipam, /status/targets: the output of `weave status`, or JSON \
+with the header Accept: application/json
+/report: all of it as JSON; /report?format=/ipam/range: one value
+/ui: a page for browsers
+/ip: the allocated addresses of this node; /ip/CONTAINER: those of one container
+/ring: answers when the peers have split the range
+/healthz, /readyz: whether the agent runs, and whether it can attach pods
+/metrics: for Prometheus
+";
+
+pub(super) async fn serve(listener: BoundedListener, routes: Router) {
+    if let Err(error) = axum::serve(listener, routes).await {
+        tracing::error!(%error, "HTTP server failed");
+    }
+}
+
+pub(super) fn status(receiver: StatusReceiver) -> Router {
+    Router::new()
+        .route("/status", page(View::Summary))
+        .route("/status/connections", page(View::Connections))
+        .route("/status/peers", page(View::Peers))
+        .route("/status/ipam", page(View::Ipam))
+        .route("/status/targets", page(View::Targets))
+        .route("/report", get(report))
+        .route("/ui", get(ui))
+        .route("/ip", get(addresses))
+        .route("/ip/{container}", get(addresses_of))
+        .route("/ring", get(ring))
+        .route("/healthz", get(health))
+        .route("/readyz", get(readiness))
+        .route("/metrics", get(metrics))
+        .fallback(|request: Request| async move { unknown(&request, PATHS) })
+        .layer(middleware::from_fn(require_local_host))
+        .layer(middleware::from_fn(refuse_changes))
+        .with_state(receiver)
+}
+
+pub(super) fn metrics_only(receiver: StatusReceiver) -> Router {
+    Router::new()
+        .route("/metrics", get(metrics))
+        .fallback(|request: Request| async move { unknown(&request, "/metrics: for Prometheus\n") })
+        .layer(middleware::from_fn(refuse_changes))
+        .with_state(receiver)
+}
+
+async fn refuse_changes(request: Request, next: Next) -> Response {
+    if matches!(*request.method(), Method::GET | Method::HEAD) {
+        return next.run(request).await;
+    }
+    let message = "this server is read-only; make changes with the command line, as root: `weave connect`, \
+                   `weave forget`, `weave rmpeer`, `weave reset`\n";
+    let mut response = plain(StatusCode::METHOD_NOT_ALLOWED, message.to_owned());
+    response.headers_mut().insert(ALLOW, HeaderValue::from_static("GET, HEAD"));
+    response
+}
+
+/// Refuses requests for other host names. A web page can point its own host name to this machine, but the browser still
+/// sends that name.
+async fn require_local_host(request: Request, next: Next) -> Response {
+    let is_local = |host: &HeaderValue| host.to_str().is_ok_and(is_local_name);
+    let by_uri = request.uri().host().is_none_or(is_local_name);
+    if by_uri && request.headers().get_all(HOST).iter().all(is_local) {
+        return next.run(request).await;
+    }
+    let message = "the Host header is neither an address nor localhost: use http://127.0.0.1:6784\n";
+    plain(StatusCode::FORBIDDEN, message.to_owned())
+}
+
+/// Returns true if a host is empty, an IP address or `localhost`, with or without a port.
+fn is_local_name(host: &str) -> bool {
+    if let Some(bracketed) = host.strip_prefix('[') {
+        let Some((address, port)) = bracketed.split_once(']') else { return false };
+        return address.parse::<IpAddr>().is_ok() && (port.is_empty() || is_port(port));
+    }
+    let name = match host.split_once(':') {
+        Some((name, port)) if port.bytes().all(|byte| byte.is_ascii_digit()) => name,
+        Some(_) => return false,
+        None => host,
+    };
+    name.is_empty() || name.eq_ignore_ascii_case("localhost") || name.parse::<IpAddr>().is_ok()
+}
+
+fn is_port(text: &str) -> bool {
+    text.strip_prefix(':').is_some_and(|port| port.bytes().all(|byte| byte.is_ascii_digit()))
+}
+
+fn unknown(request: &Request, paths: &'static str) -> Response {
+    plain(
+        StatusCode::NOT_FOUND,
+        format!("there is nothing at {:?}. The paths are:\n{paths}", request.uri().path()),
+    )
+}
+
+fn page(view: View) -> MethodRouter<StatusReceiver> {
+    get(move |State(receiver): State<StatusReceiver>, headers: HeaderMap| async move {
+        render_view(view, &current(&receiver), &headers)
+    })
+}
+
+fn render_view(view: View, status: &Status, headers: &HeaderMap) -> Response {
+    // As in Weave Net, the code shows whether the agent is ready.
+    let code = if view == View::Summary && !status.is_ready() {
+        StatusCode::SERVICE_UNAVAILABLE
+    } else {
+        StatusCode::OK
+    };
+    let wants_json = headers
+        .get_all(ACCEPT)
+        .iter()
+        .any(|accept| accept.to_str().is_ok_and(|accept| accept.contains("application/json")));
+    if wants_json {
+        json_response(code, render::json(status, view))
+    } else {
+        plain(code, render::text(status, view))
+    }
+}
+
+#[derive(Debug, Deserialize)]
+struct ReportQuery {
+    format: Option<String>,
+}
+
+async fn report(State(receiver): State<StatusReceiver>, Query(query): Query<ReportQuery>) -> Response {
+    let status = current(&receiver);
+    match query.format.as_deref() {
+        None | Some("json") => json_response(StatusCode::OK, render::json(&status, View::Summary)),
+        Some(pointer) => match render::value_at(&status, pointer) {
+            Ok(text) => plain(StatusCode::OK, text),
+            Err(message) => plain(StatusCode::BAD_REQUEST, format!("{message}\n")),
+        },
+    }
+}
+
+/// Returns all addresses in Weave Net's format: `{"owned":[{"containerid":…,"addrs":[…]}]}`.
+async fn addresses(State(receiver): State<StatusReceiver>) -> Response {
+    let status = current(&receiver);
+    let owned: Vec<_> = render::containers(&status, &[])
+        .into_iter()
+        .map(|(container, allocations)| {
+            let addresses: Vec<_> =
+                allocations.iter().map(|it| render::with_prefix(&status, it.address)).collect();
+            json!({ "containerid": container, "addrs": addresses })
+        })
+        .collect();
+    json_response(StatusCode::OK, serde_json::to_string(&json!({ "owned": owned })).map(|text| text + "\n"))
+}
+
+async fn addresses_of(State(receiver): State<StatusReceiver>, Path(container): Path<String>) -> Response {
+    let status = current(&receiver);
+    let found = render::containers(&status, &[]).into_iter().find(|(id, _)| *id == container);
+    match found {
+        Some((_, allocations)) => {
+            let addresses: Vec<_> =
+                allocations.iter().map(|it| render::with_prefix(&status, it.address)).collect();
+            plain(StatusCode::OK, addresses.join(" ") + "\n")
+        }
+        None => plain(
+            StatusCode::NOT_FOUND,
+            format!("no container {container:?} has an address on this node: /ip lists those that have\n"),
+        ),
+    }
+}
+
+/// Returns the page that shows the report in a browser. It loads nothing from other hosts.
+async fn ui() -> Response {
+    let policy =
+        "default-src 'none'; script-src 'unsafe-inline'; style-src 'unsafe-inline'; connect-src 'self'";
+    let headers = [(CONTENT_SECURITY_POLICY, HeaderValue::from_static(policy))];
+    (headers, reply(StatusCode::OK, "text/html; charset=utf-8", include_str!("page.html").to_owned()))
+        .into_response()
+}
+
+/// Waits until the range is split, as Weave Net did, but for at most [`RING_TIMEOUT`].
+async fn ring(State(mut receiver): State<StatusReceiver>) -> Response {
+    let split = |status: &Arc<Status>| status.ipam.as_ref().is_some_and(|ipam| !ipam.entries.is_empty());
+    if let Ok(Ok(_)) = tokio::time::timeout(RING_TIMEOUT, receiver.wait_for(split)).await {
+        return plain(StatusCode::OK, "the range is split\n".to_owned());
+    }
+    let state =
+        current(&receiver).ipam.as_ref().map_or_else(|| "starting".to_owned(), |ipam| ipam.state.clone());
+    let mut response = plain(
+        StatusCode::SERVICE_UNAVAILABLE,
+        format!("the range is not split yet: {}; try again\n", render::clean_lines(&state)),
+    );
+    response.headers_mut().insert(RETRY_AFTER, HeaderValue::from_static("1"));
+    response
+}
+
+async fn health(State(receiver): State<StatusReceiver>) -> Response {
+    // Fails when the event loop has dropped the sender.
+    match receiver.has_changed() {
+        Ok(_) => plain(StatusCode::OK, "ok\n".to_owned()),
+        Err(_) => plain(StatusCode::SERVICE_UNAVAILABLE, "the agent is stopping\n".to_owned()),
+    }
+}
+
+async fn readiness(State(receiver): State<StatusReceiver>) -> Response {
+    let status = current(&receiver);
+    if status.is_ready() {
+        return plain(StatusCode::OK, "ready\n".to_owned());
+    }
+    let waiting_for = render::clean_lines(&status.waiting_for.join("; "));
+    plain(StatusCode::SERVICE_UNAVAILABLE, format!("{waiting_for}\n"))
+}
+
+async fn metrics(State(receiver): State<StatusReceiver>, headers: HeaderMap) -> Response {
+    let is_open_metrics =
+        |accept: &HeaderValue| accept.to_str().is_ok_and(|it| it.contains("application/openmetrics-text"));
+    let format = if headers.get_all(ACCEPT).iter().any(is_open_metrics) {
+        metrics::Format::OpenMetrics
+    } else {
+        metrics::Format::Classic
+    };
+    match metrics::render(current(&receiver), format) {
+        Ok(text) => {
+            let kind = [(CONTENT_TYPE, HeaderValue::from_static(format.content_type()))];
+            (kind, text).into_response()
+        }
+        Err(error) => {
+            tracing::error!(%error, "cannot encode the metrics");
+            plain(StatusCode::INTERNAL_SERVER_ERROR, "cannot encode the metrics\n".to_owned())
+        }
+    }
+}
+
+fn current(receiver: &StatusReceiver) -> Arc<Status> {
+    Arc::clone(&receiver.borrow())
+}
+
+fn plain(code: StatusCode, text: String) -> Response {
+    reply(code, "text/plain; charset=utf-8", text)
+}
+
+fn json_response(code: StatusCode, text: serde_json::Result<String>) -> Response {
+    match text {
+        Ok(text) => reply(code, "application/json", text),
+        Err(error) => {
+            tracing::error!(%error, "cannot encode an answer as JSON");
+            plain(StatusCode::INTERNAL_SERVER_ERROR, "cannot encode the answer as JSON\n".to_owned())
+        }
+    }
+}
+
+fn reply(code: StatusCode, kind: &'static str, text: String) -> Response {
+    let headers = [
+        (CONTENT_TYPE, HeaderValue::from_static(kind)),
+        (CACHE_CONTROL, HeaderValue::from_static("no-store")),
+    ];
+    (code, headers, text).into_response()
+}

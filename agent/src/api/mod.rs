@@ -1,0 +1,5 @@
+//! The three ways to ask an agent: the operator's socket, HTTP, and queries from any node of the mesh.
+
+pub(crate) mod control;
+pub(crate) mod http;
+pub(crate) mod queries;

@@ -1,0 +1,117 @@
+//! Answers queries: questions that an operator sends to any peer of the mesh, through the agent of their own node.
+//!
+//! ```text
+//!   weave … ──unix socket──> control ──> event_loop ──> router ── messages ──> router ──> event_loop ──> this module
+//! ```
+//!
+//! [`weave_router`] forwards the messages, repeats lost ones and limits how many queries others have here at a time. This module
+//! runs one task per query and cancels it when nobody waits for the answer any more.
+//!
+//! To add a query:
+//!
+//! 1. Add a variant to [`Query`], with a doc that says what the answer is. Fields may be added later, with `#[serde(default)]`.
+//!    Agents of earlier versions answer with [`FailureCode::Unsupported`].
+//! 2. Answer it in [`Responder::answer`] by any value that `serde` can write. Every member can ask, so the answer must not contain a
+//!    secret, and the work must be limited. Say in SECURITY.md what a member can read or cause.
+//! 3. Send it by `AgentClient::ask` from a command, or by [`EventLoopHandle::ask`] from the agent.
+//! 4. Describe it in docs/wire.md.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use serde::Serialize;
+use tokio::sync::mpsc;
+use weave_base::task::{self, Task};
+use weave_base::time::unix_time;
+use weave_proto::PeerName;
+use weave_proto::local::control::{Failure, FailureCode};
+use weave_proto::local::status::Status;
+use weave_proto::peer::Query;
+use weave_router::{QueryId, QueryResult};
+
+use crate::diagnose::check::Checker;
+use crate::diagnose::trace::Tracer;
+use crate::event_loop::{EventLoopHandle, QueryEvent};
+use crate::logging;
+use crate::status::{StatusReceiver, render};
+
+/// What is needed to answer queries. Cheap to clone.
+#[derive(Debug, Clone)]
+pub(crate) struct Responder {
+    /// The status document.
+    pub status: StatusReceiver,
+    /// Sends the answers.
+    pub event_loop: EventLoopHandle,
+    /// Tests paths to other nodes.
+    pub checker: Arc<Checker>,
+    /// Sends test packets.
+    pub tracer: Tracer,
+}
+
+impl Responder {
+    /// Answers queries until the sender of the events is gone.
+    pub(crate) async fn run(self, mut events: mpsc::UnboundedReceiver<QueryEvent>) {
+        let mut running: BTreeMap<(PeerName, QueryId), Task> = BTreeMap::new();
+        while let Some(event) = events.recv().await {
+            running.retain(|_, task| !task.is_finished());
+            match event {
+                QueryEvent::Received { from, id, text } => {
+                    tracing::debug!(%from, text, "answering a query");
+                    let responder = self.clone();
+                    let work = async move {
+                        let result = responder.answer(from, &text).await;
+                        responder.event_loop.answer(from, id, result).await;
+                    };
+                    running.insert((from, id), task::spawn("query", work));
+                }
+                QueryEvent::Ended { from, id } => drop(running.remove(&(from, id))),
+            }
+        }
+    }
+
+    async fn answer(&self, from: PeerName, text: &str) -> QueryResult {
+        let query = serde_json::from_str(text)
+            .map_err(|error| Failure::new(FailureCode::Invalid, format!("the query is invalid: {error}")))?;
+        match query {
+            Query::Status {} => to_json(&own_status(&self.status.borrow())),
+            Query::Log {} => to_json(&logging::recent_lines()),
+            Query::Clock {} => to_json(&unix_time()),
+            Query::Check { peers, only } => to_json(&self.checker.check(peers, &only).await?),
+            Query::Probe {} => to_json(&self.checker.open_port(from)?),
+            Query::Find { container } => {
+                let status = self.status.borrow().clone();
+                let found = render::containers(&status, &[container]);
+                to_json(&found.into_iter().flat_map(|(_, allocations)| allocations).collect::<Vec<_>>())
+            }
+            Query::Send(packet) => to_json(&self.tracer.send(from, packet).await?),
+            Query::Watch { source, content } => to_json(&self.tracer.watch(source, content).await?),
+            Query::Unknown => Err(Failure::new(
+                FailureCode::Unsupported,
+                format!(
+                    "its agent has version {}, which does not know the query: update it",
+                    weave_base::VERSION
+                ),
+            )),
+        }
+    }
+}
+
+/// Returns the status without the links of other peers. In a large mesh they would be most of the document.
+fn own_status(status: &Status) -> Status {
+    let mut status = status.clone();
+    let own = status.name;
+    status
+        .router
+        .peers
+        .iter_mut()
+        .filter(|peer| peer.name != own)
+        .for_each(|peer| peer.links = Arc::default());
+    status
+}
+
+fn to_json(answer: &impl Serialize) -> QueryResult {
+    serde_json::to_string(answer).map_err(|error| Failure::new(FailureCode::Internal, error.to_string()))
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,36 @@
+use std::sync::Arc;
+
+use tokio::sync::watch;
+use weave_node::net::{NodeNetwork, NodeSettings};
+
+use super::*;
+use crate::event_loop::Input;
+use crate::status::render::tests::{peer, sample};
+
+#[tokio::test]
+async fn status_has_the_own_links_only_and_unknown_queries_are_refused() {
+    let (inputs, mut answers) = mpsc::channel(1);
+    let (_status, receiver) = watch::channel(Arc::new(sample()));
+    let event_loop = EventLoopHandle::new(inputs, mpsc::channel(1).0);
+    let (events, received) = mpsc::unbounded_channel();
+    let checker = Arc::new(Checker::new(receiver.clone(), event_loop.clone()));
+    let tracer = Tracer::new(receiver.clone(), NodeNetwork::start(NodeSettings::default()).unwrap());
+    let responder = Responder { status: receiver, event_loop, checker, tracer };
+    let _running = task::spawn("responder", responder.run(received));
+
+    let mut ask = async |text: &str| {
+        events.send(QueryEvent::Received { from: peer(2), id: QueryId(7), text: text.to_owned() }).unwrap();
+        let Some(Input::Answer { from, id: QueryId(7), result }) = answers.recv().await else { panic!() };
+        assert_eq!(from, peer(2));
+        result
+    };
+    let status: Status = serde_json::from_str(&ask(r#"{"query":"status"}"#).await.unwrap()).unwrap();
+    assert_eq!(status.name, peer(1));
+    assert_eq!(status.router.peers[0].links, sample().router.peers[0].links);
+    assert!(!sample().router.peers[1].links.is_empty() && status.router.peers[1].links.is_empty());
+    assert_eq!(
+        ask(r#"{"query":"weather","city":"Hamburg"}"#).await.unwrap_err().code,
+        FailureCode::Unsupported
+    );
+    assert_eq!(ask("status").await.unwrap_err().code, FailureCode::Invalid);
+}

@@ -1,0 +1,252 @@
+//! Tests the paths from this node to others, for `weave check`.
+//!
+//! The packets go from this node's overlay address to the other node's, so they take the same way as those of pods:
+//!
+//! ```text
+//!   weave check ── Query::Check ──> this module, for each peer:
+//!                                     ping ──────────────> small and full-size packets; the peer's kernel replies
+//!                                     Query::Probe ──────> the peer opens a port for one connection (listener)
+//!                                     connection ────────> sends data, which the peer returns
+//!                                     wire <────────────── looks for readable test packets on the node's network devices
+//! ```
+//!
+//! [`schedule`] spreads the tests over time. [`outcome`] says what their results mean. An agent runs one check at a time, opens at
+//! most [`listener::MAX_PORTS`] ports, and leaves nothing behind: sockets close when the query ends.
+
+mod listener;
+pub(crate) mod outcome;
+mod ping;
+pub(crate) mod schedule;
+#[cfg(test)]
+mod tests;
+mod wire;
+
+use std::collections::BTreeSet;
+use std::net::{IpAddr, Ipv4Addr};
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use futures_util::stream::{FuturesOrdered, StreamExt};
+use tokio::time::Instant;
+use weave_proto::PeerName;
+use weave_proto::local::control::{Failure, FailureCode};
+use weave_proto::local::status::{MethodStatus, Status};
+use weave_proto::peer::Query;
+use weave_proto::peer::check::{CheckReport, PathProblem, ProbePort};
+
+use self::listener::ProbePorts;
+use self::outcome::{Connection, Outcome};
+use self::ping::{Pinger, TestPacket};
+use self::wire::WireWatch;
+use crate::event_loop::EventLoopHandle;
+use crate::status::StatusReceiver;
+
+/// Tests paths, and helps other nodes to test theirs.
+#[derive(Debug)]
+pub(crate) struct Checker {
+    status: StatusReceiver,
+    event_loop: EventLoopHandle,
+    ports: ProbePorts,
+    running: tokio::sync::Mutex<()>,
+    /// When the next test may begin, also that of another check.
+    next_test: Mutex<Instant>,
+}
+
+/// A peer to test.
+#[derive(Debug, Clone)]
+struct Target {
+    peer: PeerName,
+    /// Its address in the overlay. `None` if this node does not know it, so it tests nothing.
+    address: Option<Ipv4Addr>,
+    path: Option<MethodStatus>,
+}
+
+impl Target {
+    fn must_encrypt(&self) -> bool {
+        self.address.is_some() && self.path.as_ref().is_some_and(|path| path.encryption_required)
+    }
+}
+
+impl Checker {
+    /// Creates the checker. It does nothing until a query arrives.
+    #[must_use]
+    pub(crate) fn new(status: StatusReceiver, event_loop: EventLoopHandle) -> Self {
+        Self {
+            status,
+            event_loop,
+            ports: ProbePorts::default(),
+            running: tokio::sync::Mutex::default(),
+            next_test: Mutex::new(Instant::now()),
+        }
+    }
+
+    /// Opens a port for a test connection of `peer`.
+    pub(crate) fn open_port(&self, peer: PeerName) -> Result<ProbePort, Failure> {
+        let (address, client, mtu) = {
+            let status = self.status.borrow();
+            (own_address(&status)?, peer_address(&status, peer), status.node.mtu)
+        };
+        let unknown =
+            "its agent does not know the other node's address in the overlay: try again in a minute";
+        let client = client.ok_or_else(|| Failure::new(FailureCode::NotReady, unknown))?;
+        let (port, token) = self.ports.open(address, client)?;
+        Ok(ProbePort { port, token, mtu })
+    }
+
+    fn next_test(&self) -> MutexGuard<'_, Instant> {
+        self.next_test.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Tests the paths to `peers`. If `only` is not empty, one end of each path must be in it.
+    pub(crate) async fn check(
+        &self,
+        peers: BTreeSet<PeerName>,
+        only: &BTreeSet<PeerName>,
+    ) -> Result<CheckReport, Failure> {
+        let Ok(_guard) = self.running.try_lock() else {
+            let message = "its agent is testing for another `weave check`: try again when that has ended";
+            return Err(Failure::new(FailureCode::Refused, message));
+        };
+        let status = self.status.borrow().clone();
+        let tests = schedule::tests(status.name, &peers, only);
+        let (targets, delays): (Vec<_>, Vec<_>) =
+            tests.map(|(peer, delay)| (target(&status, peer), delay)).unzip();
+        let source = Source {
+            address: own_address(&status)?,
+            mtu: status.node.mtu.unwrap_or(ping::SMALL),
+            packet: TestPacket::random(),
+        };
+        drop(status);
+        let encrypted = targets.iter().filter(|target| target.must_encrypt()).count();
+        let watch = (encrypted > 0).then(|| WireWatch::open(source.packet)).transpose().map_err(|error| {
+            Failure::new(
+                FailureCode::Internal,
+                format!("its agent cannot watch the network devices: {error}"),
+            )
+        })?;
+        let (outcomes, readable) = self.test_all(&source, &targets, delays, watch.as_ref()).await;
+        let findings = targets.iter().zip(outcomes).enumerate().flat_map(|(number, (target, outcome))| {
+            let is_readable = target.must_encrypt() && readable.contains(&number);
+            let readable = is_readable.then(|| {
+                outcome::finding(
+                    target,
+                    PathProblem::Readable,
+                    "a test packet was readable on a network device",
+                )
+            });
+            readable.into_iter().chain(outcome::evaluate(target, source.mtu, &outcome))
+        });
+        let tested = targets.iter().filter(|target| target.address.is_some()).count();
+        Ok(CheckReport { tested, encrypted, findings: findings.collect() })
+    }
+
+    /// Tests each path after its delay. Returns the outcomes in order, and the numbers of the tests whose packets were readable.
+    async fn test_all(
+        &self,
+        source: &Source,
+        targets: &[Target],
+        delays: Vec<Duration>,
+        watch: Option<&WireWatch>,
+    ) -> (Vec<Outcome>, BTreeSet<usize>) {
+        let begun = Instant::now().max(*self.next_test());
+        let tests = targets.iter().zip(delays).enumerate().map(|(number, (target, delay))| async move {
+            tokio::time::sleep_until(begun + delay).await;
+            *self.next_test() = Instant::now() + schedule::INTERVAL;
+            self.test(source, target, number).await
+        });
+        let mut tests: FuturesOrdered<_> = tests.collect();
+        let (mut outcomes, mut readable) = (Vec::new(), BTreeSet::new());
+        loop {
+            tokio::select! {
+                outcome = tests.next() => match outcome {
+                    Some(outcome) => outcomes.push(outcome),
+                    None => return (outcomes, readable),
+                },
+                number = wire::next(watch) => {
+                    readable.insert(number);
+                }
+            }
+        }
+    }
+
+    /// Tests the path to one peer.
+    async fn test(&self, from: &Source, target: &Target, number: usize) -> Outcome {
+        let Some(address) = target.address else { return Outcome::Unknown };
+        let size = target.path.as_ref().and_then(|path| path.mtu).unwrap_or(from.mtu);
+        let pings = async {
+            let pinger = Pinger::open(from.address, address).map_err(|error| error.to_string())?;
+            let small = pinger.ping(&from.packet, number, ping::SMALL).await;
+            Ok::<_, String>((small, small && pinger.ping(&from.packet, number, size).await))
+        };
+        let (pings, connection) = tokio::join!(pings, self.connect(from, target.peer, address));
+        match pings {
+            Ok((small, large)) => Outcome::Tested { small, large, size, connection },
+            Err(error) => Outcome::Failed(error),
+        }
+    }
+
+    /// Tests a TCP connection with data.
+    async fn connect(&self, from: &Source, peer: PeerName, address: Ipv4Addr) -> Connection {
+        let answer = self.event_loop.ask(peer, &Query::Probe {}, schedule::PROBE_TIMEOUT).await;
+        let parsed = answer.and_then(|text| {
+            serde_json::from_str::<ProbePort>(&text)
+                .map_err(|error| Failure::new(FailureCode::Internal, error.to_string()))
+        });
+        match parsed {
+            Ok(ProbePort { token, .. }) if !listener::is_token(&token) => {
+                Connection::NotTried("its agent sent an invalid token: see its version".to_owned())
+            }
+            Ok(ProbePort { port, token, mtu }) => {
+                let result = listener::connect(from.address, (address, port).into(), &token).await;
+                Connection::Tried { mtu, result }
+            }
+            Err(failure) => Connection::NotTried(failure.message),
+        }
+    }
+}
+
+/// What all tests of a check have in common.
+#[derive(Debug)]
+struct Source {
+    address: Ipv4Addr,
+    /// The largest packet that a pod of this node can send, in bytes.
+    mtu: u32,
+    packet: TestPacket,
+}
+
+/// Returns this node's own address in the overlay.
+pub(crate) fn own_address(status: &Status) -> Result<Ipv4Addr, Failure> {
+    match status.node.address {
+        Some(IpAddr::V4(address)) => Ok(address),
+        Some(IpAddr::V6(_)) | None => {
+            let message =
+                "its node has no address in the overlay yet: `weave status` on it says what it waits for";
+            Err(Failure::new(FailureCode::NotReady, message))
+        }
+    }
+}
+
+fn target(status: &Status, peer: PeerName) -> Target {
+    let known = status.router.peers.iter().find(|known| known.name == peer);
+    Target { peer, address: peer_address(status, peer), path: known.and_then(|known| known.method.clone()) }
+}
+
+/// Returns another peer's address in the overlay.
+///
+/// A member can write any address into its record, also that of a service on this node. So the address counts only if the ring says
+/// that the peer owns it.
+fn peer_address(status: &Status, peer: PeerName) -> Option<Ipv4Addr> {
+    let known = status.router.peers.iter().find(|known| known.name == peer)?;
+    let address = known.overlay?;
+    let ipam = status.ipam.as_ref()?;
+    let is_owned = ipam.entries.iter().any(|entry| entry.owner == peer && entry.span.contains(address));
+    let is_own = peer == status.name
+        || status.node.address == Some(address)
+        || ipam.allocations.iter().chain(&ipam.lost).any(|own| own.address == address);
+    match address {
+        IpAddr::V4(v4) if ipam.range.contains(address) && is_owned && !is_own && !v4.is_loopback() => {
+            Some(v4)
+        }
+        IpAddr::V4(_) | IpAddr::V6(_) => None,
+    }
+}

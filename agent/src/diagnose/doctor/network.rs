@@ -1,0 +1,242 @@
+//! The checks that ask the kernel about its network.
+
+use std::io::ErrorKind;
+use std::net::{Ipv4Addr, UdpSocket};
+
+use netlink_sys::protocols::NETLINK_NETFILTER;
+use weave_kernel::{KernelError, Netlink, names};
+use weave_node::firewall::foreign::{self, ForeignChain};
+use weave_node::net;
+use weave_node::net::overlap::{self, Overlap, OverlappingRoute};
+use weave_proto::local::status::{ProblemKind, Status};
+use weave_proto::ports::VXLAN_PORT;
+
+use super::{Finding, Node};
+use crate::diagnose::check::outcome::MTU_TOLERANCE;
+use crate::diagnose::legacy;
+
+pub(super) fn ports(node: &Node) -> Vec<Finding> {
+    const CHECK: &str = "ports";
+    if node.status.is_some() || node.agent_error.is_some() {
+        return vec![Finding::ok(CHECK, "the agent uses them")];
+    }
+    let links = match net::link_names() {
+        Ok(links) => links,
+        Err(error) => return vec![Finding::from_error(CHECK, error.to_string())],
+    };
+    let is_taken = |port: u16| {
+        let bound = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, port));
+        bound.is_err_and(|error| error.kind() == ErrorKind::AddrInUse)
+    };
+    // The agent's own VXLAN device stays when the agent stops, and keeps its port.
+    let is_own = |port: u16| port == VXLAN_PORT && links.iter().any(|it| it == names::VXLAN);
+    let taken = node.ports().into_iter().flatten().filter(|&port| !is_own(port) && is_taken(port));
+    let found: Vec<_> = taken
+        .map(|port| {
+            let text = format!("another program uses UDP port {port}, which the agent needs");
+            let other_port = if port == node.control_port { ", or choose another port with --port" } else { "" };
+            let remedy = format!(
+                "`ss --udp --listening --processes 'sport = :{port}'` shows the program, and `ip -d link show type vxlan` a \
+                 device of the kernel. Stop it{other_port}"
+            );
+            Finding::problem(CHECK, text, remedy)
+        })
+        .collect();
+    if found.is_empty() {
+        vec![Finding::ok(CHECK, format!("UDP {} are free", node.port_list()))]
+    } else {
+        found
+    }
+}
+
+pub(super) fn range(node: &Node) -> Vec<Finding> {
+    const CHECK: &str = "range";
+    let judge = |route: &OverlappingRoute| {
+        let Overlap { destination, device, table, .. } = &route.overlap;
+        let device = device.as_ref().map(|device| format!(" dev {device}")).unwrap_or_default();
+        let remedy = format!(
+            "if the node does not need the route, run `ip route delete {destination}{device} table {table}`"
+        );
+        match (&node.status, route.diverts_pods) {
+            (None, _) => Finding::problem(CHECK, route.overlap.to_string(), remedy),
+            (Some(_), true) => Finding::problem(CHECK, route.to_string(), remedy),
+            (Some(_), false) => Finding::warning(CHECK, route.to_string(), remedy),
+        }
+    };
+    match overlap::overlapping_routes(node.range) {
+        Ok(routes) if routes.is_empty() => {
+            vec![Finding::ok(CHECK, format!("no route overlaps {}, the range of pods", node.range))]
+        }
+        Ok(routes) => routes.iter().map(judge).collect(),
+        Err(error) => vec![Finding::from_error(CHECK, error.to_string())],
+    }
+}
+
+fn open_netfilter() -> Result<Netlink, KernelError> {
+    Netlink::open(NETLINK_NETFILTER).map_err(|error| KernelError::Socket { what: "netfilter netlink", error })
+}
+
+/// The problems of a running agent that a firewall can cause.
+const BLOCKED: [ProblemKind; 4] = [
+    ProblemKind::NoPath,
+    ProblemKind::UnreachablePeers,
+    ProblemKind::FailedConnections,
+    ProblemKind::SlowPath,
+];
+
+/// Looks for firewalls that drop what other nodes send to the agent's ports. The rules alone do not show it, so this is a
+/// problem only if the running agent misses packets, too.
+pub(super) fn firewall(node: &Node) -> Vec<Finding> {
+    const CHECK: &str = "firewall";
+    let chains = match open_netfilter().and_then(|it| foreign::input_chains(&it)) {
+        Ok(chains) => chains,
+        Err(error) => return vec![Finding::from_error(CHECK, error.to_string())],
+    };
+    let dropping: Vec<_> = chains.iter().filter(|chain| chain.drops_by_default()).collect();
+    let names = dropping.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ");
+    let commands =
+        dropping.iter().flat_map(|chain| node.ports().into_iter().map(|ports| chain.accept_command(&ports)));
+    let commands = commands.map(|command| format!("`{command}`")).collect::<Vec<_>>().join(", ");
+    let ports = node.port_list();
+    let misses_packets = node
+        .status
+        .as_ref()
+        .map(|status| status.problems.iter().any(|problem| BLOCKED.contains(&problem.kind)));
+    match (misses_packets, dropping.is_empty()) {
+        (Some(false), _) => vec![Finding::ok(CHECK, "the agent misses no packets of other nodes")],
+        (None, true) => vec![Finding::ok(CHECK, "none drops packets to this node by default")],
+        (Some(true), true) => {
+            let with_rules: Vec<_> =
+                chains.iter().filter(|chain| chain.can_drop()).map(ToString::to_string).collect();
+            let suspects = match with_rules.as_slice() {
+                [] => String::new(),
+                chains => format!(". If this node drops them, a rule does so in: {}", chains.join(", ")),
+            };
+            let text = format!("packets between this node and others are lost{suspects}");
+            let remedy =
+                format!("let UDP {ports} pass between the nodes, and run `weave doctor` on the other nodes");
+            vec![Finding::warning(CHECK, text, remedy)]
+        }
+        (Some(true), false) => {
+            let text = format!(
+                "packets between this node and others are lost, and this node's firewall may drop them: {names}"
+            );
+            let remedy = format!("accept the agent's ports, and save the rule for the next boot: {commands}");
+            // If the ports are open to one node, the other nodes may only be switched off.
+            if node.status.as_ref().is_some_and(has_unblocked_path) {
+                return vec![Finding::warning(CHECK, text, format!("if all nodes run, {remedy}"))];
+            }
+            vec![Finding::problem(CHECK, text, remedy)]
+        }
+        (None, false) => {
+            let text = format!("this node's firewall drops packets that no rule accepts: {names}");
+            let remedy = format!("if no rule accepts UDP {ports} from other nodes, add one: {commands}");
+            vec![Finding::warning(CHECK, text, remedy)]
+        }
+    }
+}
+
+/// Returns whether the fastest method works with any peer.
+fn has_unblocked_path(status: &Status) -> bool {
+    let peers = status.router.peers.iter().filter(|peer| peer.reachable);
+    let mut paths = peers.filter_map(|peer| peer.method.as_ref());
+    paths.any(|path| path.round_trip_us.is_some() && path.via.is_none() && path.blocked.is_empty())
+}
+
+pub(super) fn iptables(_: &Node) -> Vec<Finding> {
+    const CHECK: &str = "iptables";
+    let chains = match open_netfilter().and_then(|it| foreign::forward_chains(&it)) {
+        Ok(chains) => chains,
+        Err(error) => return vec![Finding::from_error(CHECK, error.to_string())],
+    };
+    let (legacy, new): (Vec<_>, Vec<_>) =
+        chains.into_iter().filter(ForeignChain::is_iptables).partition(ForeignChain::is_legacy);
+    let can_drop = |chains: &[ForeignChain]| chains.iter().any(ForeignChain::can_drop);
+    if can_drop(&legacy) && can_drop(&new) && !foreign::legacy_accepts_all() {
+        let text = "both iptables-legacy and iptables-nft have rules for forwarded packets, and a packet must pass both";
+        let remedy = "select iptables-nft with `update-alternatives --config iptables`, and restart the programs that write \
+                      rules. When iptables-nft has all rules that you need, remove the old ones: \
+                      `iptables-legacy -P FORWARD ACCEPT`, `iptables-legacy -F FORWARD`";
+        return vec![Finding::warning(CHECK, text, remedy)];
+    }
+    vec![Finding::ok(
+        CHECK,
+        "at most one of iptables-legacy and iptables-nft has rules for forwarded packets",
+    )]
+}
+
+/// Looks for nodes to which large packets are lost. The agent sends smaller ones there, but only after a delay.
+pub(super) fn mtu(node: &Node) -> Vec<Finding> {
+    const CHECK: &str = "mtu";
+    let Some((status, mtu)) = node.status.as_ref().and_then(|status| Some((status, status.node.mtu?))) else {
+        return vec![Finding::skipped(CHECK, "only a running agent knows what the network carries")];
+    };
+    let paths =
+        || status.router.peers.iter().filter_map(|peer| Some((&peer.nickname, peer.method.as_ref()?)));
+    if paths().all(|(_, path)| path.round_trip_us.is_none()) {
+        return vec![Finding::skipped(CHECK, "no other node has answered a probe")];
+    }
+    let small = paths()
+        .filter(|(_, path)| ["fastdp", "sleeve"].contains(&path.name.as_str()))
+        .filter_map(|(name, path)| Some((path.mtu?, name)))
+        .filter(|(path, _)| path + MTU_TOLERANCE < mtu);
+    let Some((smallest, name)) = small.min() else {
+        return vec![Finding::ok(CHECK, format!("the network carries the pods' packets of {mtu} bytes"))];
+    };
+    let text = format!(
+        "pods send packets of {mtu} bytes, but the network carries only {smallest} to {name}. Connections may stall for seconds"
+    );
+    let remedy = format!(
+        "raise the MTU of the network between the nodes, or start all agents with `--mtu {smallest}`"
+    );
+    vec![Finding::warning(CHECK, text, remedy)]
+}
+
+/// Devices by which other networks are recognized. A star stands for any end of the name.
+const OTHER_NETWORKS: [(&str, &[&str]); 6] = [
+    ("flannel", &["flannel.1", "flannel-v6.1", "flannel-wg"]),
+    ("Calico", &["cali*", "vxlan.calico", "wireguard.cali"]),
+    ("Cilium", &["cilium_host", "cilium_net", "cilium_vxlan", "cilium_geneve"]),
+    ("kube-router", &["kube-bridge"]),
+    ("Antrea", &["antrea-gw0"]),
+    ("kindnet", &["knet*"]),
+];
+
+pub(super) fn leftovers(node: &Node) -> Vec<Finding> {
+    const CHECK: &str = "leftovers";
+    let mut found = Vec::new();
+    match legacy::find(&node.paths) {
+        Ok(of_weave_net) if of_weave_net.is_empty() => {}
+        Ok(of_weave_net) => {
+            let names: Vec<_> = of_weave_net.iter().map(ToString::to_string).collect();
+            let text = format!("Weave Net has left: {}", names.join(", "));
+            let remedy = "if it no longer runs on this node, run `weave reset --weave-net`";
+            found.push(Finding::warning(CHECK, text, remedy));
+        }
+        Err(error) => {
+            let text = format!("cannot look for what Weave Net left: {error}");
+            found.push(Finding::from_error(CHECK, text));
+        }
+    }
+    let links = net::link_names().unwrap_or_default();
+    for (network, patterns) in OTHER_NETWORKS {
+        let is_its = |link: &&String| {
+            patterns.iter().any(|pattern| match pattern.strip_suffix('*') {
+                Some(prefix) => link.starts_with(prefix),
+                None => link == pattern,
+            })
+        };
+        let devices: Vec<_> = links.iter().filter(is_its).collect();
+        let Some(first) = devices.first() else { continue };
+        let text = format!("{network} has {} devices on this node, such as {first}", devices.len());
+        let commands: Vec<_> = devices.iter().map(|device| format!("`ip link delete {device}`")).collect();
+        let remedy = format!(
+            "if no pod uses {network} any more, remove its files from {}, and its devices: {}. A reboot also removes its \
+             firewall rules",
+            node.paths.conf_dir.display(),
+            commands.join(", ")
+        );
+        found.push(Finding::warning(CHECK, text, remedy));
+    }
+    if found.is_empty() { vec![Finding::ok(CHECK, "no other network has left devices")] } else { found }
+}

@@ -1,0 +1,209 @@
+//! Finds what Weave Net left on this node, and removes it on request.
+//!
+//! Leftovers can disturb this agent. The device `vxlan-6784` occupies its UDP port, and rules of Weave Net's network policies
+//! drop packets to the bridge. The agent removes nothing by itself, because it belongs to another program. It recognizes
+//! leftovers by names that only Weave Net uses, or by their exact content.
+
+mod iptables;
+mod kernel;
+
+use std::fmt;
+use std::io::{self, Write as _};
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
+
+use iptables::Table;
+use kernel::Device;
+use serde_json::Value;
+use weave_cni_server::conflist;
+
+/// The database of addresses, in the directory that Weave Net's DaemonSet mounts.
+const DATABASE: &str = "weave-netdata.db";
+/// Prefix of the plugin's program, before its version. The plugins are symbolic links to it.
+const PLUGIN: &str = "weave-plugin-";
+/// The plugins.
+const PLUGIN_LINKS: [&str; 2] = ["weave-net", "weave-ipam"];
+/// The network configurations of old and new versions.
+const NETWORKS: [&str; 2] = ["10-weave.conf", conflist::FILE];
+/// A key that only this agent's network configuration has.
+const OWN_KEY: &str = "cniVersions";
+/// The programs that list rules. `iptables-legacy` would create tables, so it is called only if this file lists some.
+const IPTABLES: [(&str, Option<&str>); 2] =
+    [("iptables-nft", None), ("iptables-legacy", Some("/proc/thread-self/net/ip_tables_names"))];
+/// How often removing the ipsets is tried. A set can be removed only after the sets that contain it.
+const SET_ROUNDS: usize = 3;
+
+/// The directories that can contain files of Weave Net.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct LegacyPaths {
+    /// The state. Both programs use the same directory.
+    pub data_dir: PathBuf,
+    /// The CNI plugins.
+    pub bin_dir: PathBuf,
+    /// The CNI configurations.
+    pub conf_dir: PathBuf,
+}
+
+/// An object that Weave Net left.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct Leftover(LeftoverKind);
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+enum LeftoverKind {
+    Device(Device),
+    Rules { program: &'static str, table: Table },
+    Set(String),
+    File(PathBuf),
+}
+
+impl fmt::Display for Leftover {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match &self.0 {
+            LeftoverKind::Device(Device { name, is_datapath: true, .. }) => write!(f, "datapath {name}"),
+            LeftoverKind::Device(Device { name, .. }) => write!(f, "device {name}"),
+            LeftoverKind::Rules { program, table } => write!(f, "{program}, {table}"),
+            LeftoverKind::Set(name) => write!(f, "ipset {name}"),
+            LeftoverKind::File(path) => write!(f, "file {}", path.display()),
+        }
+    }
+}
+
+/// Returns all leftovers in the order in which they must be removed.
+///
+/// # Errors
+/// Returns an error if the kernel or a program does not answer, because the list would be incomplete.
+pub(crate) fn find(paths: &LegacyPaths) -> io::Result<Vec<Leftover>> {
+    let mut found: Vec<LeftoverKind> = kernel::devices()?.into_iter().map(LeftoverKind::Device).collect();
+    for (program, tables) in IPTABLES {
+        let saved = saved_rules(program, tables)?;
+        found.extend(iptables::find(&saved).into_iter().map(|table| LeftoverKind::Rules { program, table }));
+    }
+    found.extend(kernel::sets()?.into_iter().map(LeftoverKind::Set));
+    found.extend(files(paths).into_iter().map(LeftoverKind::File));
+    Ok(found.into_iter().map(Leftover).collect())
+}
+
+/// Removes the leftovers, and returns the result of each. A failure does not stop the others.
+#[must_use]
+pub(crate) fn remove(found: Vec<Leftover>) -> Vec<(Leftover, io::Result<()>)> {
+    let remove = |it: Leftover| (it.remove(), it);
+    let mut done: Vec<_> = found.into_iter().map(remove).collect();
+    for _ in 1..SET_ROUNDS {
+        let sets = done.iter_mut().filter(|(_, it)| matches!(it.0, LeftoverKind::Set(_)));
+        sets.filter(|(result, _)| result.is_err()).for_each(|(result, it)| *result = it.remove());
+    }
+    done.into_iter().map(|(result, it)| (it, result)).collect()
+}
+
+impl Leftover {
+    fn remove(&self) -> io::Result<()> {
+        match &self.0 {
+            LeftoverKind::Device(device) => kernel::remove_device(device),
+            LeftoverKind::Rules { program, table } => restore(program, &table.removal()),
+            LeftoverKind::Set(name) => kernel::remove_set(name),
+            LeftoverKind::File(path) => std::fs::remove_file(path),
+        }
+    }
+}
+
+/// Returns the output of `iptables-save`. Empty if the program does not exist, because then it has left no rules.
+fn saved_rules(program: &str, tables: Option<&str>) -> io::Result<String> {
+    let is_used = |file: &str| std::fs::read_to_string(file).is_ok_and(|tables| !tables.trim().is_empty());
+    if !tables.is_none_or(is_used) {
+        return Ok(String::new());
+    }
+    let output = match Command::new(format!("{program}-save")).stdin(Stdio::null()).output() {
+        Ok(output) => output,
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(String::new()),
+        Err(error) => return Err(error),
+    };
+    if !output.status.success() {
+        return Err(program_error(program, &output.stderr));
+    }
+    Ok(String::from_utf8_lossy(&output.stdout).into_owned())
+}
+
+fn restore(program: &str, script: &str) -> io::Result<()> {
+    let mut child = Command::new(format!("{program}-restore"))
+        .args(["--noflush", "-w", "5"])
+        .stdin(Stdio::piped())
+        .stdout(Stdio::null())
+        .stderr(Stdio::piped())
+        .spawn()?;
+    if let Some(mut input) = child.stdin.take() {
+        input.write_all(script.as_bytes())?;
+    }
+    let output = child.wait_with_output()?;
+    if output.status.success() { Ok(()) } else { Err(program_error(program, &output.stderr)) }
+}
+
+fn program_error(program: &str, output: &[u8]) -> io::Error {
+    io::Error::other(format!("{program}: {}", String::from_utf8_lossy(output).trim_end()))
+}
+
+fn files(paths: &LegacyPaths) -> Vec<PathBuf> {
+    let networks = NETWORKS.map(|name| paths.conf_dir.join(name)).into_iter().filter(|it| is_network(it));
+    let links = PLUGIN_LINKS.map(|name| paths.bin_dir.join(name)).into_iter().filter(|it| is_link(it));
+    let database = Some(paths.data_dir.join(DATABASE)).filter(|it| it.is_file());
+    networks.chain(links).chain(programs(&paths.bin_dir)).chain(database).collect()
+}
+
+/// Returns the plugin's programs in a directory.
+#[must_use]
+pub(crate) fn programs(bin_dir: &Path) -> Vec<PathBuf> {
+    let entries = std::fs::read_dir(bin_dir).into_iter().flatten().flatten();
+    let mut found: Vec<_> = entries
+        .filter(|entry| entry.file_name().to_string_lossy().starts_with(PLUGIN))
+        .map(|entry| entry.path())
+        .collect();
+    found.sort();
+    found
+}
+
+fn is_link(path: &Path) -> bool {
+    let name =
+        std::fs::read_link(path).ok().and_then(|to| Some(to.file_name()?.to_string_lossy().into_owned()));
+    name.is_some_and(|name| name.starts_with(PLUGIN))
+}
+
+fn is_network(path: &Path) -> bool {
+    let found = std::fs::read(path).ok().and_then(|found| serde_json::from_slice::<Value>(&found).ok());
+    let Some(found) = found.filter(|found| found.get(OWN_KEY).is_none()) else { return false };
+    let uses = |plugin: &Value| plugin["type"] == PLUGIN_LINKS[0];
+    uses(&found) || found["plugins"].as_array().is_some_and(|plugins| plugins.iter().any(uses))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_files_of_weave_net_are_found() {
+        let dir = tempfile::tempdir().unwrap();
+        let dir_of = |name: &str| {
+            let path = dir.path().join(name);
+            std::fs::create_dir_all(&path).unwrap();
+            path
+        };
+        let paths =
+            LegacyPaths { data_dir: dir_of("data"), bin_dir: dir_of("bin"), conf_dir: dir_of("conf") };
+        let write = |path: PathBuf, text: &str| std::fs::write(path, text).unwrap();
+        write(paths.data_dir.join("weave.redb"), "");
+        write(paths.bin_dir.join("weave-net"), "ours");
+        write(paths.bin_dir.join("portmap"), "");
+        let network = |ours: &str| format!(r#"{{{ours}"plugins":[{{"type":"weave-net"}}]}}"#);
+        write(paths.conf_dir.join("10-weave.conflist"), &network(r#""cniVersions":["1.0.0"],"#));
+        write(paths.conf_dir.join("20-other.conflist"), "{}");
+        assert_eq!(files(&paths), Vec::<PathBuf>::new());
+
+        write(paths.data_dir.join("weave-netdata.db"), "");
+        write(paths.bin_dir.join("weave-plugin-2.8.1"), "");
+        std::os::unix::fs::symlink("weave-plugin-2.8.1", paths.bin_dir.join("weave-ipam")).unwrap();
+        write(paths.conf_dir.join("10-weave.conflist"), &network(""));
+        let found: Vec<_> = files(&paths)
+            .iter()
+            .map(|path| path.file_name().unwrap().to_string_lossy().into_owned())
+            .collect();
+        assert_eq!(found, ["10-weave.conflist", "weave-ipam", "weave-plugin-2.8.1", "weave-netdata.db"]);
+    }
+}

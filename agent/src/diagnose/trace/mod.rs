@@ -1,0 +1,267 @@
+//! Sends test packets for `weave trace`, and reports what came back.
+//!
+//! A packet of a pod takes the path of the pod's own packets ([`NodeNetwork::send_as_pod`]): it passes all firewalls and network
+//! policies. The pod gets the answer, and ignores it, because it has not asked. The agent sees the answer on the pod's port.
+//!
+//! If there is no answer, [`firewalls`] finds the rule that drops the packet.
+
+mod firewalls;
+mod packet;
+#[cfg(test)]
+mod tests;
+
+use std::hash::{BuildHasher as _, RandomState};
+use std::io;
+use std::net::{IpAddr, Ipv4Addr, SocketAddrV4};
+use std::os::fd::{AsFd, OwnedFd};
+use std::pin::pin;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::future::{Either, select, select_all};
+use rustix::net::{AddressFamily, Protocol, RecvFlags, SendFlags, SocketFlags, SocketType, ipproto};
+use tokio::io::Interest;
+use tokio::io::unix::AsyncFd;
+use tokio::sync::Mutex;
+use tokio::task::{block_in_place, spawn_blocking};
+use tokio::time::{Instant, sleep_until, timeout};
+use weave_base::random::random_bytes;
+use weave_kernel::{conntrack, sys};
+use weave_node::net::{NodeNetwork, mtu};
+use weave_proto::PeerName;
+use weave_proto::local::control::{Failure, FailureCode};
+use weave_proto::local::status::Status;
+use weave_proto::peer::trace::{FirewallReport, PacketContent, TraceAnswer, TracePacket, TraceReport};
+
+use self::packet::TestPacket;
+use crate::diagnose::check::own_address;
+use crate::status::StatusReceiver;
+
+/// How often a packet is sent until it counts as lost.
+const ATTEMPTS: usize = 3;
+/// Time to wait for an answer after each attempt.
+const ANSWER_TIMEOUT: Duration = Duration::from_millis(700);
+/// Length of an Ethernet header in bytes.
+const ETHERNET_HEADER: usize = 14;
+/// All types of frames (`ETH_P_ALL`). Only with this type does a packet socket see outgoing frames.
+const ALL_TYPES: u16 = 3;
+/// The first of the source ports that the kernel gives to clients.
+const FIRST_SOURCE_PORT: u16 = 32_768;
+
+/// The minimum interval between packets of pods. For each, the thread that also connects new pods is busy for some milliseconds.
+const POD_INTERVAL: Duration = Duration::from_millis(100);
+
+/// Sends test packets from this node. Cheap to clone.
+#[derive(Debug, Clone)]
+pub(crate) struct Tracer {
+    status: StatusReceiver,
+    node: NodeNetwork,
+    /// When the next packet of a pod may be sent. Locked until it is answered.
+    next: Arc<Mutex<Instant>>,
+    /// Derives source ports from the numbers of flows. A member must not choose the port of a pod's real connection.
+    ports: RandomState,
+    /// Locked while the firewalls are watched.
+    watching: Arc<Mutex<()>>,
+}
+
+/// Where a test packet starts.
+#[derive(Debug, PartialEq, Eq)]
+enum Sender {
+    /// The node itself, with this address in the overlay.
+    Node(Ipv4Addr),
+    /// A pod with this address and host interface.
+    Pod(Ipv4Addr, String),
+}
+
+impl Tracer {
+    /// Creates the tracer. It does nothing until a query arrives.
+    #[must_use]
+    pub(crate) fn new(status: StatusReceiver, node: NodeNetwork) -> Self {
+        Self {
+            status,
+            node,
+            next: Arc::new(Mutex::new(Instant::now())),
+            ports: RandomState::new(),
+            watching: Arc::default(),
+        }
+    }
+
+    /// Reports what this node's firewalls do with a test packet in the next seconds.
+    pub(crate) async fn watch(
+        &self,
+        source: SocketAddrV4,
+        content: PacketContent,
+    ) -> Result<FirewallReport, Failure> {
+        let turn = Arc::clone(&self.watching).lock_owned().await;
+        // A cancelled query does not end the watch. So a member cannot make this node change its tables more often.
+        let watched = spawn_blocking(move || {
+            let _turn = turn;
+            firewalls::watch(source, content)
+        });
+        watched.await.map_err(io::Error::other).flatten().map_err(|error| {
+            Failure::new(FailureCode::Internal, format!("its agent cannot watch the firewalls: {error}"))
+        })
+    }
+
+    /// Sends a packet for `asker`, and waits for the answer.
+    pub(crate) async fn send(&self, asker: PeerName, request: TracePacket) -> Result<TraceReport, Failure> {
+        let sender = sender(&self.status.borrow().clone(), asker, &request)?;
+        let (Sender::Node(address) | Sender::Pod(address, _)) = sender;
+        let flow = request.flow.unwrap_or_else(|| u64::from_ne_bytes(random_bytes()));
+        let [high, low, ..] = self.ports.hash_one((flow, address, request.to)).to_be_bytes();
+        let port = FIRST_SOURCE_PORT | u16::from_be_bytes([high, low]);
+        let packet =
+            TestPacket { source: SocketAddrV4::new(address, port), to: request.to, content: request.content };
+        let failed = |error: io::Error| {
+            Failure::new(FailureCode::Internal, format!("its agent cannot send a test packet: {error}"))
+        };
+        let receivers = receivers(&sender, &packet).map_err(failed)?;
+        let mut answered = None;
+        for _ in 0..ATTEMPTS {
+            answered = self.exchange(&sender, &packet, &receivers).await.map_err(failed)?;
+            if answered.is_some() {
+                break;
+            }
+        }
+        // These calls wait for the kernel.
+        block_in_place(|| {
+            let translated = protocol(request.content).and_then(|protocol| {
+                let number = u8::try_from(protocol.as_raw().get()).ok()?;
+                conntrack::translated_destination(number, packet.source, packet.destination())
+            });
+            let next = translated.map_or(request.to, |translated| *translated.ip());
+            let (answer, round_trip) = answered.unzip();
+            Ok(TraceReport {
+                answer: answer.unwrap_or(TraceAnswer::Missing),
+                round_trip_us: round_trip.and_then(|time: Duration| u64::try_from(time.as_micros()).ok()),
+                device: mtu::output_device(next.into()),
+                translated,
+                source: Some(packet.source),
+            })
+        })
+    }
+
+    /// Sends the packet once, and waits for the answer. Returns it with the time that it took. `None` if there was none in time.
+    async fn exchange(
+        &self,
+        sender: &Sender,
+        packet: &TestPacket,
+        receivers: &[Receiver],
+    ) -> io::Result<Option<(TraceAnswer, Duration)>> {
+        let mut next = self.next.lock().await;
+        let answers = receivers.iter().map(|receiver| Box::pin(receiver.answer_to(packet)));
+        let answer = pin!(async { (select_all(answers).await.0, Instant::now()) });
+        let sent = pin!(async {
+            let Sender::Pod(address, _) = sender else { return send_from_node(packet) };
+            sleep_until(*next).await;
+            let sent = self.node.send_as_pod(*address, packet.encode()).await;
+            *next = Instant::now() + POD_INTERVAL;
+            sent.map_err(|error| io::Error::other(error.to_string()))
+        });
+        // The answer may arrive while the temporary port of the pod is still removed.
+        let (sent, answer) = match select(sent, answer).await {
+            Either::Left((sent, answer)) => (sent?, timeout(ANSWER_TIMEOUT, answer).await.ok()),
+            Either::Right((answer, sent)) => (sent.await?, Some(answer)),
+        };
+        Ok(answer.map(|(answer, now)| (answer, now.saturating_duration_since(sent))))
+    }
+}
+
+/// Returns the protocol of packets with ports.
+const fn protocol(content: PacketContent) -> Option<Protocol> {
+    match content {
+        PacketContent::Ping => None,
+        PacketContent::Tcp(_) => Some(ipproto::TCP),
+        PacketContent::Udp(_) => Some(ipproto::UDP),
+    }
+}
+
+/// Returns the sender of a packet.
+///
+/// Another member must not use this node to reach addresses outside the overlay. So for others, pods send only to pods and nodes, and the
+/// node only pings.
+fn sender(status: &Status, asker: PeerName, request: &TracePacket) -> Result<Sender, Failure> {
+    let refused = |message: &str| Err(Failure::new(FailureCode::Refused, message));
+    let ipam = status.ipam.as_ref();
+    let to = IpAddr::V4(request.to);
+    let is_inside = ipam.is_some_and(|ipam| {
+        // Pods with addresses of another IPAM plugin are outside the range.
+        ipam.range.contains(to) || ipam.allocations.iter().any(|allocation| allocation.address == to)
+    });
+    if asker != status.name && !is_inside {
+        return refused(
+            "for other nodes, its agent sends packets only to pods: run `weave trace` on that node",
+        );
+    }
+    let Some(address) = request.from else {
+        if asker != status.name && request.content != PacketContent::Ping {
+            return refused("for other nodes, its agent only pings: run `weave trace` on that node");
+        }
+        return Ok(Sender::Node(own_address(status)?));
+    };
+    let mut allocations = ipam.iter().flat_map(|ipam| &ipam.allocations);
+    let pod = allocations.find(|allocation| allocation.address == IpAddr::V4(address));
+    match pod.and_then(|pod| pod.host_interface.clone()) {
+        Some(port) => Ok(Sender::Pod(address, port)),
+        None => {
+            Err(Failure::new(FailureCode::NotFound, format!("its node has no pod with address {address}")))
+        }
+    }
+}
+
+/// Sends a packet with the node's own address.
+fn send_from_node(packet: &TestPacket) -> io::Result<Instant> {
+    let socket = raw_socket(ipproto::RAW)?;
+    let now = Instant::now();
+    let to = SocketAddrV4::new(packet.to, 0);
+    rustix::net::sendto(&socket, &packet.encode(), SendFlags::empty(), &to)?;
+    Ok(now)
+}
+
+fn raw_socket(protocol: Protocol) -> io::Result<OwnedFd> {
+    let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;
+    Ok(rustix::net::socket_with(AddressFamily::INET, SocketType::RAW, flags, Some(protocol))?)
+}
+
+/// A socket that receives answers.
+struct Receiver {
+    socket: AsyncFd<OwnedFd>,
+    /// Number of bytes before the IPv4 header.
+    skipped: usize,
+}
+
+/// Opens the sockets on which answers to `sender` arrive.
+fn receivers(sender: &Sender, packet: &TestPacket) -> io::Result<Vec<Receiver>> {
+    match sender {
+        Sender::Pod(_, port) => {
+            let socket = sys::packet_socket(sys::link_index(port)?, ALL_TYPES)?;
+            sys::accept_packets_from(socket.get_ref().as_fd(), packet.to)?;
+            Ok(vec![Receiver { socket, skipped: ETHERNET_HEADER }])
+        }
+        // These sockets get only packets that the node's firewall has accepted.
+        Sender::Node(_) => [Some(ipproto::ICMP), protocol(packet.content)]
+            .into_iter()
+            .flatten()
+            .map(|protocol| {
+                let socket = sys::register_for_reading(raw_socket(protocol)?)?;
+                Ok(Receiver { socket, skipped: 0 })
+            })
+            .collect(),
+    }
+}
+
+impl Receiver {
+    /// Waits for an answer to a packet.
+    async fn answer_to(&self, sent: &TestPacket) -> TraceAnswer {
+        let mut packet = [0; 2048];
+        loop {
+            let received = self.socket.async_io(Interest::READABLE, |socket| {
+                let (len, _) = rustix::net::recv(socket, &mut packet[..], RecvFlags::DONTWAIT)?;
+                Ok(packet.get(self.skipped..len).and_then(|packet| sent.answer(packet)))
+            });
+            if let Ok(Some(answer)) = received.await {
+                return answer;
+            }
+        }
+    }
+}

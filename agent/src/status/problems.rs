@@ -1,0 +1,397 @@
+//! Finds what is wrong on the node, and between it and its peers.
+//!
+//! ```text
+//!   Status ── find ──> Finding ── ProblemTracker ──> Problem ──> Status::problems ─┬─> weave status, HTTP
+//!                                 (knows since when)                               ├─> JSON
+//!                                                                                  └─> metrics
+//! ```
+//! All readers use this list, so they agree. A new kind of problem needs a function here and a [`ProblemKind`].
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use weave_base::time::timestamp;
+use weave_node::firewall::DropReason;
+use weave_peer::NO_ANSWER;
+use weave_proto::PeerName;
+use weave_proto::local::status::{
+    ConnectionState, ConnectionStatus, MethodStatus, NodeStatus, Problem, ProblemKind, Status,
+};
+
+/// Maximum number of objects that a problem names. The detailed views of `weave status` list all.
+const MAX_NAMED: usize = 5;
+/// If an object was affected this much later than the first one, its own time is given, too. In seconds.
+const SAME_TIME: u64 = 60;
+/// Few addresses are free if they are less than one in this many. New pods then soon wait for donations of other peers.
+const FEW_ADDRESSES_RATIO: u128 = 20;
+/// Packets must be dropped for this many seconds. A shorter time is normal when an agent starts or a path changes.
+const MIN_DROPS_TIME: u64 = 30;
+/// Drops have ended if there are none for this many seconds. The agent reads the counters every ten seconds.
+const DROPS_PAUSE: u64 = 60;
+
+/// The reason for VXLAN packets with a wrong checksum. The kernel drops them before the firewall.
+pub(crate) const BAD_CHECKSUM: &str = "bad_checksum";
+
+/// The reasons for dropped packets that point at a fault: the problem and the remedy. Others are caused by harmless packets,
+/// such as IPv6 of pods.
+const DROPS: [(&str, &str, &str); 7] = [
+    (
+        DropReason::ForgedAddress.name(),
+        "a pod's packets are dropped, because they have another source address than the pod",
+        "if a pod runs a VPN or a router, let it translate the addresses (masquerade)",
+    ),
+    (
+        DropReason::ForgedMac.name(),
+        "a pod's packets are dropped, because their MAC address is taken, or is not the one in the pod's ARP messages",
+        "give each pod one MAC address that no other pod or device of the node has",
+    ),
+    (
+        DropReason::UnknownPort.name(),
+        "frames are dropped, because their port of the bridge `weave` belongs to no pod",
+        "`bridge link` lists the ports; remove those that another program has added",
+    ),
+    (
+        DropReason::ForgedVxlan.name(),
+        "VXLAN packets are dropped, because the sender's address is not a peer's or the peer must encrypt",
+        "check that no NAT is between the nodes, and that no other program uses UDP 6784",
+    ),
+    (
+        DropReason::ForgedSource.name(),
+        "packets with a source address in the range are dropped, because the sender does not own it",
+        "check that no other network uses the range (--ipalloc-range)",
+    ),
+    (
+        DropReason::AroundOverlay.name(),
+        "packets to pods are dropped, because another program's route leads them out of the overlay",
+        "`ip route get ADDRESS`, with a pod's address, shows the route; remove it",
+    ),
+    (
+        BAD_CHECKSUM,
+        "VXLAN packets of other nodes are dropped, because their network card or its driver computes wrong checksums",
+        "on the nodes whose pods cannot connect to this one, run `ethtool -K DEVICE tx off` for the network card, also after each reboot",
+    ),
+];
+
+/// Remembers since when each problem exists.
+#[derive(Debug, Default)]
+pub(crate) struct ProblemTracker {
+    /// Since when each object has a problem of a kind, in seconds since 1970.
+    began: BTreeMap<(ProblemKind, String), u64>,
+    drops: BTreeMap<&'static str, Growth>,
+    has_run: bool,
+}
+
+/// When a counter has grown. Times are in seconds since 1970.
+#[derive(Debug, Default)]
+struct Growth {
+    count: u64,
+    began: u64,
+    last: u64,
+}
+
+impl ProblemTracker {
+    /// Returns what is wrong, the worst first. `now` is in seconds since 1970.
+    ///
+    /// What is wrong at the first call may be older than the agent. It counts from the agent's start.
+    pub(crate) fn update(&mut self, status: &Status, now: u64) -> Vec<Problem> {
+        let noticed = if self.has_run { now } else { status.started_at };
+        self.has_run = true;
+        let mut findings = find(status);
+        findings.extend(self.find_drops(&status.node, now));
+        let before = std::mem::take(&mut self.began);
+        let mut problems = Vec::new();
+        for Finding { kind, summary, affected, remedy } in findings {
+            let mut date = |object: &str| {
+                let key = (kind, object.to_owned());
+                let began = before.get(&key).copied().unwrap_or(noticed);
+                self.began.insert(key, began);
+                began
+            };
+            let dated: Vec<_> = affected.iter().map(|affected| (affected, date(&affected.object))).collect();
+            let since = dated.iter().map(|(_, began)| *began).min().unwrap_or_else(|| date(&summary));
+            let detail = (!dated.is_empty()).then(|| listed(&dated, since));
+            problems.push(Problem { kind, severity: kind.severity(), since, summary, detail, remedy });
+        }
+        problems.sort_by_key(|problem| (problem.severity, problem.kind));
+        problems
+    }
+
+    /// Returns whether packets were dropped recently. Then [`Self::update`] must be called again, even if nothing changes.
+    #[must_use]
+    pub(crate) fn awaits_end_of_drops(&self) -> bool {
+        self.drops.values().any(|growth| growth.last > 0)
+    }
+
+    /// Returns the reasons for which packets are dropped repeatedly, with the pods that send them.
+    fn find_drops(&mut self, node: &NodeStatus, now: u64) -> Vec<Finding> {
+        let mut findings = Vec::new();
+        for (reason, summary, remedy) in DROPS {
+            let count = node.drops.get(reason).copied().unwrap_or(0);
+            let growth = self.drops.entry(reason).or_default();
+            if now > growth.last + DROPS_PAUSE {
+                (growth.began, growth.last) = (0, 0);
+            }
+            if count > growth.count {
+                growth.last = now;
+                if growth.began == 0 {
+                    growth.began = now;
+                }
+            }
+            growth.count = count;
+            if growth.last >= growth.began + MIN_DROPS_TIME {
+                let pods = node.dropped_pods.get(reason).map(Vec::as_slice).unwrap_or_default();
+                for object in pods.iter().cloned().chain([summary.to_owned()]) {
+                    self.began.entry((ProblemKind::DroppedPackets, object)).or_insert(growth.began);
+                }
+                let affected = |pod: &String| Affected { object: pod.clone(), reason: String::new() };
+                findings.push(Finding {
+                    kind: ProblemKind::DroppedPackets,
+                    summary: summary.to_owned(),
+                    affected: pods.iter().map(affected).collect(),
+                    remedy: Some(remedy.to_owned()),
+                });
+            }
+        }
+        findings
+    }
+}
+
+/// A problem without its time.
+struct Finding {
+    kind: ProblemKind,
+    /// What is wrong. If no objects are named, this text identifies the problem.
+    summary: String,
+    affected: Vec<Affected>,
+    remedy: Option<String>,
+}
+
+/// An affected object, such as a peer.
+struct Affected {
+    /// Identifies the object. Empty for the node itself.
+    object: String,
+    /// Why it is affected. Empty if unknown.
+    reason: String,
+}
+
+/// Lists the objects with their reasons. `since` is the time of the first one.
+fn listed(affected: &[(&Affected, u64)], since: u64) -> String {
+    let text = |(Affected { object, reason }, began): &(&Affected, u64)| {
+        let later =
+            if *began > since + SAME_TIME { format!("since {}", timestamp(*began)) } else { String::new() };
+        let notes: Vec<&str> = [later.as_str(), reason].into_iter().filter(|note| !note.is_empty()).collect();
+        match (object.as_str(), notes.join(", ")) {
+            ("", notes) => notes,
+            (object, notes) if notes.is_empty() => object.to_owned(),
+            (object, notes) => format!("{object} ({notes})"),
+        }
+    };
+    let mut texts: Vec<String> = affected.iter().take(MAX_NAMED).map(text).collect();
+    if affected.len() > MAX_NAMED {
+        texts.push(format!("{} more", affected.len() - MAX_NAMED));
+    }
+    texts.join(", ")
+}
+
+/// Another peer that is listed or owns addresses.
+struct OtherPeer<'a> {
+    name: PeerName,
+    /// The host name, or the name if that is unknown.
+    label: String,
+    is_reachable: bool,
+    owns_addresses: bool,
+    method: Option<&'a MethodStatus>,
+}
+
+fn find(status: &Status) -> Vec<Finding> {
+    let peers = other_peers(status);
+    let found = [
+        not_ready(status),
+        node_not_configured(status),
+        lost_containers(status),
+        no_path(&peers),
+        unreachable_peers(status, &peers),
+        failed_connections(status, &peers),
+        slow_path(status, &peers),
+        few_addresses(status),
+    ];
+    let warnings: BTreeSet<&String> = status.warnings.iter().collect();
+    let warnings = warnings.into_iter().map(|warning| Finding {
+        kind: ProblemKind::Warning,
+        summary: warning.clone(),
+        affected: Vec::new(),
+        remedy: None,
+    });
+    found.into_iter().flatten().chain(warnings).collect()
+}
+
+fn other_peers(status: &Status) -> Vec<OtherPeer<'_>> {
+    let mut peers = BTreeMap::new();
+    // An unreachable peer is listed for a minute only, but it keeps its addresses.
+    for share in status.ipam.iter().flat_map(|ipam| &ipam.shares).filter(|share| share.peer != status.name) {
+        let label = share.nickname.as_ref().map_or_else(|| share.peer.to_string(), ToString::to_string);
+        let (name, is_reachable) = (share.peer, share.reachable);
+        peers.insert(name, OtherPeer { name, label, is_reachable, owns_addresses: true, method: None });
+    }
+    for peer in status.router.peers.iter().filter(|peer| peer.name != status.name) {
+        let owns_addresses = peers.contains_key(&peer.name);
+        let other = OtherPeer {
+            name: peer.name,
+            label: peer.nickname.to_string(),
+            is_reachable: peer.reachable,
+            owns_addresses,
+            method: peer.method.as_ref(),
+        };
+        peers.insert(peer.name, other);
+    }
+    peers.into_values().collect()
+}
+
+/// Returns the finding unless no object is affected.
+fn finding(
+    kind: ProblemKind,
+    summary: impl Into<String>,
+    affected: Vec<Affected>,
+    remedy: Option<&str>,
+) -> Option<Finding> {
+    let finding = Finding { kind, summary: summary.into(), affected, remedy: remedy.map(str::to_owned) };
+    (!finding.affected.is_empty()).then_some(finding)
+}
+
+fn not_ready(status: &Status) -> Option<Finding> {
+    let reasons = status.waiting_for.iter().filter(|reason| !status.node.problems.contains(reason));
+    let reason = reasons.map(String::as_str).collect::<Vec<_>>().join("; ");
+    // The reason may change while the agent waits. That is the same problem.
+    let affected = if reason.is_empty() { vec![] } else { vec![Affected { object: String::new(), reason }] };
+    let mut finding = finding(ProblemKind::NotReady, "no pod can be attached", affected, None)?;
+    if let (Some((cause, remedy)), Some(node)) = (unanswered_dials(status), finding.affected.first_mut()) {
+        node.reason = format!("{cause}; {}", node.reason);
+        finding.remedy = Some(remedy);
+    }
+    Some(finding)
+}
+
+/// Returns the cause and the remedy if the node waits for addresses while its dials get no answer.
+fn unanswered_dials(status: &Status) -> Option<(String, String)> {
+    status.ipam.as_ref().filter(|ipam| !ipam.ready)?;
+    let silent = status.router.connections.iter().filter(|it| it.outbound && it.info.contains(NO_ANSWER));
+    let (hosts, ports): (BTreeSet<_>, BTreeSet<_>) =
+        silent.map(|it| (it.address.ip(), it.address.port())).unzip();
+    if hosts.is_empty() {
+        return None;
+    }
+    let mut named: Vec<_> = hosts.iter().take(MAX_NAMED).map(ToString::to_string).collect();
+    if hosts.len() > MAX_NAMED {
+        named.push(format!("{} more", hosts.len() - MAX_NAMED));
+    }
+    let ports = ports.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ");
+    let remedy = format!(
+        "open UDP {ports} between the nodes, and 6784 and 6785 for packets of pods; check that an agent runs on each node"
+    );
+    Some((format!("no answer on UDP {ports} from {}", named.join(", ")), remedy))
+}
+
+fn node_not_configured(status: &Status) -> Option<Finding> {
+    let problems = status.node.problems.iter();
+    let affected = problems.map(|text| Affected { object: text.clone(), reason: String::new() }).collect();
+    let remedy = "the agent tries again; if this stays, look for other programs that change the same objects";
+    finding(ProblemKind::NodeNotConfigured, "the node is not fully configured", affected, Some(remedy))
+}
+
+fn lost_containers(status: &Status) -> Option<Finding> {
+    let lost = status.ipam.iter().flat_map(|ipam| &ipam.lost);
+    let affected = lost.map(|lost| Affected {
+        object: lost.pod.clone().unwrap_or_else(|| lost.container.clone()),
+        reason: lost.address.to_string(),
+    });
+    let summary = "containers have no connectivity, because their addresses now belong to another peer";
+    finding(ProblemKind::LostContainers, summary, affected.collect(), Some("restart them"))
+}
+
+fn no_path(peers: &[OtherPeer<'_>]) -> Option<Finding> {
+    let cut_off = peers.iter().filter(|peer| peer.is_reachable && peer.owns_addresses);
+    let affected: Vec<_> = cut_off
+        .filter_map(|peer| {
+            let method = peer.method.filter(|method| method.name == "none")?;
+            Some(Affected { object: peer.label.clone(), reason: method.reason.clone() })
+        })
+        .collect();
+    let summary = format!("packets do not reach the pods of {} of {} peers", affected.len(), peers.len());
+    finding(ProblemKind::NoPath, summary, affected, None)
+}
+
+fn unreachable_peers(status: &Status, peers: &[OtherPeer<'_>]) -> Option<Finding> {
+    let last_error = |peer: PeerName| {
+        let connections = || status.router.connections.iter().filter(|it| !it.info.is_empty());
+        connections().find(|connection| connection.peer == Some(peer)).map(|connection| &connection.info)
+    };
+    let affected = peers.iter().filter(|peer| !peer.is_reachable).map(|peer| Affected {
+        object: peer.label.clone(),
+        reason: last_error(peer.name).map(|error| format!("last error: {error}")).unwrap_or_default(),
+    });
+    let affected: Vec<_> = affected.collect();
+    let summary = format!("{} of {} peers unreachable", affected.len(), peers.len());
+    let remedy = "check that an agent runs there and that UDP 6783 is open; remove peers that will never return with \
+                  `weave rmpeer`";
+    finding(ProblemKind::UnreachablePeers, summary, affected, Some(remedy))
+}
+
+fn failed_connections(status: &Status, peers: &[OtherPeer<'_>]) -> Option<Finding> {
+    let is_unreachable = |name| peers.iter().any(|peer| peer.name == name && !peer.is_reachable);
+    let is_failing = |connection: &&ConnectionStatus| {
+        let is_up = matches!(connection.state, ConnectionState::Established | ConnectionState::Pending);
+        // Only this peer's own address is never tried again.
+        let is_own_address = connection.outbound && connection.state == ConnectionState::Failed;
+        !is_up
+            && !is_own_address
+            && !connection.info.is_empty()
+            && !connection.peer.is_some_and(is_unreachable)
+    };
+    let failing = status.router.connections.iter().filter(is_failing);
+    let affected = failing.map(|connection| {
+        let ConnectionStatus { address, outbound, info, .. } = connection;
+        let (object, reason) = match (address.ip().is_unspecified(), outbound) {
+            // The host name in the text has no address.
+            (true, _) => (info.clone(), String::new()),
+            (false, true) => (address.to_string(), info.clone()),
+            (false, false) => (format!("from {}", address.ip()), info.clone()),
+        };
+        Affected { object, reason }
+    });
+    let remedy =
+        "`weave status connections` lists all attempts; `weave forget` ends those to a wrong address";
+    finding(ProblemKind::FailedConnections, "connections fail", affected.collect(), Some(remedy))
+}
+
+fn slow_path(status: &Status, peers: &[OtherPeer<'_>]) -> Option<Finding> {
+    let label = |name: PeerName| {
+        let relay = peers.iter().find(|peer| peer.name == name);
+        relay.map_or_else(|| name.to_string(), |relay| relay.label.clone())
+    };
+    let reason = |method: &MethodStatus| match method.via {
+        // Without discovery, the operator chooses which peers are connected directly.
+        Some(_) if method.blocked.is_empty() && !status.router.discovery => None,
+        Some(relay) => Some(format!("relayed by {}", label(relay))),
+        None if method.blocked.is_empty() => None,
+        None => Some(format!("{}, no reply on {}", method.name, method.blocked.join(" and "))),
+    };
+    let reachable = peers.iter().filter(|peer| peer.is_reachable);
+    let affected = reachable
+        .filter_map(|peer| Some(Affected { object: peer.label.clone(), reason: reason(peer.method?)? }));
+    let affected: Vec<_> = affected.collect();
+    let summary = format!("packets to {} of {} peers take a slower path", affected.len(), peers.len());
+    let remedy = "open UDP 6783 to 6785 between these nodes and this one";
+    finding(ProblemKind::SlowPath, summary, affected, Some(remedy))
+}
+
+fn few_addresses(status: &Status) -> Option<Finding> {
+    let ipam = status.ipam.as_ref().filter(|ipam| ipam.ready)?;
+    let (free, all) = (ipam.free?, ipam.range.len());
+    let is_few = u128::from(free) * FEW_ADDRESSES_RATIO < all;
+    let reason = format!("{free} of {all} on the reachable peers");
+    let affected = if is_few { vec![Affected { object: String::new(), reason }] } else { vec![] };
+    let remedy =
+        "delete pods that are not needed, and remove peers that will never return with `weave rmpeer`";
+    finding(ProblemKind::FewAddresses, "few addresses are free", affected, Some(remedy))
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,206 @@
+//! Breaks a healthy status in one way after the other, and checks the reported problem.
+
+use weave_proto::local::status::{RejectedMethod, Severity};
+
+use super::*;
+use crate::status::render::tests::{connection, nickname, peer, sample};
+
+const START: u64 = 1_795_250_000;
+
+/// Returns the status of a node that is connected to one other peer.
+fn healthy() -> Status {
+    let mut status = sample();
+    status.problems.clear();
+    status.router.connections.retain(|connection| connection.state == ConnectionState::Established);
+    status.router.peers.truncate(2);
+    status.router.peers[1].method = status.router.connections[0].method.clone();
+    status.ipam.as_mut().unwrap().shares.truncate(2);
+    status
+}
+
+/// Returns the problems of a healthy status after a change, as `kind: summary: detail`.
+fn problems_after(change: impl FnOnce(&mut Status)) -> Vec<String> {
+    let mut status = healthy();
+    change(&mut status);
+    let text = |Problem { kind, summary, detail, .. }: Problem| {
+        let detail = detail.map(|detail| format!(": {detail}")).unwrap_or_default();
+        format!("{}: {summary}{detail}", kind.name())
+    };
+    ProblemTracker::default().update(&status, START).into_iter().map(text).collect()
+}
+
+#[test]
+fn healthy_status_has_no_problems() {
+    assert_eq!(problems_after(|_| {}), [""; 0]);
+}
+
+#[test]
+fn each_fault_is_reported_once() {
+    let found = problems_after(|status| {
+        let text = "cannot create weave-vx: no VXLAN".to_owned();
+        status.waiting_for = vec!["waiting for founders".to_owned(), text.clone()];
+        status.node.problems = vec![text];
+    });
+    let expected = [
+        "not_ready: no pod can be attached: waiting for founders",
+        "node_not_configured: the node is not fully configured: cannot create weave-vx: no VXLAN",
+    ];
+    assert_eq!(found, expected);
+
+    let found = problems_after(|status| {
+        let ipam = status.ipam.as_mut().unwrap();
+        ipam.lost = vec![ipam.allocations[0].clone()];
+        ipam.free = Some(52_000);
+    });
+    let expected = [
+        "lost_containers: containers have no connectivity, because their addresses now belong to another peer: \
+         default/web-1 (10.32.0.3)",
+        "few_addresses: few addresses are free: 52000 of 1048576 on the reachable peers",
+    ];
+    assert_eq!(found, expected);
+
+    let found = problems_after(|status| status.warnings = vec!["the disk is full".to_owned()]);
+    assert_eq!(found, ["warning: the disk is full"]);
+}
+
+#[test]
+fn unreachable_peer_is_named_with_its_last_error_although_it_is_no_longer_listed() {
+    let mut failed = connection(2, ConnectionState::Retrying, "no answer");
+    failed.peer = Some(peer(2));
+    let found = problems_after(|status| {
+        status.router.peers.truncate(1);
+        status.router.connections = vec![failed];
+        status.ipam.as_mut().unwrap().shares[1].reachable = false;
+    });
+    assert_eq!(found, ["unreachable_peers: 1 of 1 peers unreachable: node2 (last error: no answer)"]);
+}
+
+#[test]
+fn failing_connection_is_reported_between_attempts_but_not_that_to_the_peer_itself() {
+    for state in [ConnectionState::Retrying, ConnectionState::Connecting] {
+        let found = problems_after(|status| {
+            status.router.connections.push(connection(9, state, "connection refused"));
+            status.router.connections.push(connection(
+                3,
+                ConnectionState::Failed,
+                "cannot connect to ourself",
+            ));
+            status.router.connections.push(connection(8, ConnectionState::Failed, "another cluster secret"));
+        });
+        let expected = "failed_connections: connections fail: 10.0.0.9:6783 (connection refused), from 10.0.0.8 (another \
+                        cluster secret)";
+        assert_eq!(found, [expected]);
+    }
+}
+
+#[test]
+fn path_is_a_problem_if_there_is_none_or_a_faster_one_is_blocked() {
+    let with_method = |change: fn(&mut MethodStatus)| {
+        problems_after(|status| change(status.router.peers[1].method.as_mut().unwrap()))
+    };
+    let found = with_method(|method| {
+        "none".clone_into(&mut method.name);
+        "no reply".clone_into(&mut method.reason);
+    });
+    assert_eq!(found, ["no_path: packets do not reach the pods of 1 of 1 peers: node2 (no reply)"]);
+    let found = with_method(|method| {
+        "quic".clone_into(&mut method.name);
+        method.blocked = vec!["fastdp".to_owned(), "sleeve".to_owned()];
+    });
+    let expected =
+        "slow_path: packets to 1 of 1 peers take a slower path: node2 (quic, no reply on fastdp and sleeve)";
+    assert_eq!(found, [expected]);
+    // Encryption is required, so `sleeve` is the fastest method.
+    let found = with_method(|method| {
+        "sleeve".clone_into(&mut method.name);
+        method.rejected = vec![RejectedMethod {
+            name: "fastdp".to_owned(),
+            reason: "unencrypted".to_owned(),
+            is_silent: false,
+        }];
+    });
+    assert_eq!(found, [""; 0]);
+}
+
+#[test]
+fn problem_keeps_the_time_when_it_began() {
+    let mut tracker = ProblemTracker::default();
+    let mut status = healthy();
+    let mut since = |status: &Status, now| {
+        let problems = tracker.update(status, START + now);
+        problems.iter().map(|problem| (problem.since - START, problem.detail.clone())).collect::<Vec<_>>()
+    };
+    status.waiting_for = vec!["waiting for founders".to_owned()];
+    assert_eq!(
+        since(&status, 5),
+        [(0, Some("waiting for founders".to_owned()))],
+        "it may be older than the agent"
+    );
+    status.waiting_for = vec!["waiting for an address".to_owned()];
+    assert_eq!(
+        since(&status, 9),
+        [(0, Some("waiting for an address".to_owned()))],
+        "only the reason changed"
+    );
+    status.waiting_for.clear();
+    assert_eq!(since(&status, 10), []);
+
+    status.router.peers[1].reachable = false;
+    assert_eq!(since(&status, 600), [(600, Some("node2".to_owned()))]);
+    let mut other = status.router.peers[1].clone();
+    (other.name, other.nickname) = (peer(3), nickname(3));
+    status.router.peers.push(other);
+    let later = "node2, node3 (since 2026/11/21 08:53:20)";
+    assert_eq!(since(&status, 1200), [(600, Some(later.to_owned()))]);
+    status.router.peers.remove(1);
+    assert_eq!(since(&status, 1300), [(1200, Some("node3".to_owned()))]);
+}
+
+#[test]
+fn dropped_packets_are_a_problem_only_while_they_continue() {
+    let mut tracker = ProblemTracker::default();
+    let mut status = healthy();
+    let mut packets = |count: u64, now| {
+        status.node.drops.insert(DropReason::AroundOverlay.name().to_owned(), count);
+        tracker.update(&status, START + now).first().map(|problem| problem.since - START)
+    };
+    assert_eq!([packets(10, 0), packets(10, 40)], [None, None], "a single burst");
+    assert_eq!([packets(11, 200), packets(12, 210), packets(13, 220)], [None, None, None]);
+    assert_eq!([packets(14, 230), packets(14, 290)], [Some(200), Some(200)]);
+    assert_eq!(packets(14, 291), None);
+    assert!(!tracker.awaits_end_of_drops());
+}
+
+#[test]
+fn pods_whose_packets_the_guard_drops_are_named() {
+    for (reason, text) in
+        [(DropReason::ForgedAddress, "source address"), (DropReason::ForgedMac, "MAC address")]
+    {
+        let (mut tracker, mut status) = (ProblemTracker::default(), healthy());
+        status.node.dropped_pods.insert(reason.name().to_owned(), vec!["shop/vpn at 10.32.0.7".to_owned()]);
+        let mut problems = |count: u64, now| {
+            status.node.drops.insert(reason.name().to_owned(), count);
+            tracker.update(&status, START + now)
+        };
+        assert_eq!(problems(1, 100), []);
+        let [problem] = problems(2, 130).try_into().unwrap();
+        assert!(problem.summary.contains(text), "{problem:?}");
+        assert_eq!((problem.detail.as_deref(), problem.since), (Some("shop/vpn at 10.32.0.7"), START + 100));
+    }
+}
+
+#[test]
+fn the_worst_problem_comes_first_and_a_long_list_is_cut() {
+    let mut status = healthy();
+    status.warnings = vec!["the disk is full".to_owned()];
+    status.waiting_for = vec!["waiting".to_owned()];
+    for number in 3..10 {
+        let mut other = status.router.peers[1].clone();
+        (other.name, other.nickname, other.reachable) = (peer(number), nickname(number), false);
+        status.router.peers.push(other);
+    }
+    let problems = ProblemTracker::default().update(&status, START);
+    let severities: Vec<_> = problems.iter().map(|problem| problem.severity).collect();
+    assert_eq!(severities, [Severity::Error, Severity::Warning, Severity::Warning]);
+    assert_eq!(problems[1].detail.as_deref(), Some("node3, node4, node5, node6, node7, 2 more"));
+}

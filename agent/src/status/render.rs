@@ -1,0 +1,538 @@
+//! Prints the agent's state as text. The summary begins with the problems. All other lines have the format of Weave Net.
+//!
+//! The command line and the HTTP server print the same text. Control characters in texts from other machines are replaced, so
+//! that no peer can control an operator's terminal.
+
+mod table;
+
+use std::collections::BTreeMap;
+use std::fmt::Write as _;
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use serde_json::Value;
+pub(crate) use table::Table;
+use table::clean;
+use weave_base::time::timestamp;
+use weave_proto::local::status::{
+    AllocationStatus, ConnectionState, ConnectionStatus, ControlTrust, DataEncryption, IpamStatus,
+    MethodStatus, NodeStatus, PeerLinkStatus, PeerStatus, PolicyStatus, Problem, RemovalState, Severity,
+    ShareStatus, Status, TunnelStatus,
+};
+use weave_proto::{Cidr, Nickname, PeerName};
+
+/// A part of the state.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum View {
+    /// A summary. As JSON, the whole state.
+    Summary,
+    /// The addresses to which the agent connects.
+    Targets,
+    /// Connections to peers, also failed ones.
+    Connections,
+    /// All peers and their connections.
+    Peers,
+    /// Who owns how many addresses.
+    Ipam,
+}
+
+/// Returns this part of the state as text.
+#[must_use]
+pub(crate) fn text(status: &Status, view: View) -> String {
+    match view {
+        View::Summary => summary(status),
+        View::Targets => targets(status),
+        View::Connections => connections(status),
+        View::Peers => peers(status),
+        View::Ipam => ipam(status),
+    }
+}
+
+/// Returns the status with the values that are derived from others: the host names of links, and former names of drops.
+pub(crate) fn completed(status: &Status) -> Status {
+    let nicknames: BTreeMap<PeerName, &Nickname> =
+        status.router.peers.iter().map(|peer| (peer.name, &peer.nickname)).collect();
+    let mut status = status.clone();
+    for link in status.router.peers.iter_mut().flat_map(|peer| Arc::make_mut(&mut peer.links)) {
+        link.nickname = nicknames.get(&link.peer).copied().cloned();
+    }
+    if let Some(tunnels) = &mut status.tunnels {
+        tunnels.drops = tunnels.drops_with_former_names();
+    }
+    status
+}
+
+/// Returns this part of the state as indented JSON.
+///
+/// # Errors
+/// Returns an error only if a key is not a text, which the type rules out.
+pub(crate) fn json(status: &Status, view: View) -> serde_json::Result<String> {
+    let mut text = match view {
+        View::Summary => serde_json::to_string_pretty(&completed(status)),
+        View::Targets => serde_json::to_string_pretty(&status.router.targets),
+        View::Connections => serde_json::to_string_pretty(&status.router.connections),
+        View::Peers => serde_json::to_string_pretty(&completed(status).router.peers),
+        View::Ipam => serde_json::to_string_pretty(&status.ipam),
+    }?;
+    text.push('\n');
+    Ok(text)
+}
+
+/// Returns the value at a JSON pointer: a text without quotes, anything else as JSON.
+///
+/// # Errors
+/// Returns an error if the pointer is malformed or there is no value. The message lists what exists.
+pub(crate) fn value_at(status: &Status, pointer: &str) -> Result<String, String> {
+    if !pointer.is_empty() && !pointer.starts_with('/') {
+        return Err(format!(
+            "{pointer:?} is not a JSON pointer: write it like /ipam/range (templates are not supported)"
+        ));
+    }
+    let document = serde_json::to_value(completed(status)).map_err(|error| error.to_string())?;
+    match document.pointer(pointer) {
+        Some(Value::String(text)) => Ok(format!("{text}\n")),
+        Some(value) => {
+            serde_json::to_string_pretty(value).map(|text| text + "\n").map_err(|it| it.to_string())
+        }
+        None => Err(format!("there is nothing at {pointer:?}; {}", what_is_there(&document, pointer))),
+    }
+}
+
+/// Describes the value at the longest part of `pointer` that exists.
+fn what_is_there(document: &Value, pointer: &str) -> String {
+    let mut known = pointer;
+    while let Some((parent, _)) = known.rsplit_once('/') {
+        known = parent;
+        match document.pointer(known) {
+            Some(Value::Object(fields)) => {
+                let names: Vec<_> = fields.keys().map(String::as_str).collect();
+                return format!("at {known:?} there are {}", names.join(", "));
+            }
+            Some(Value::Array(items)) => return format!("the list at {known:?} has {} items", items.len()),
+            Some(Value::Null) => return format!("the value at {known:?} is not set"),
+            Some(_) => return format!("the value at {known:?} has no parts"),
+            None => {}
+        }
+    }
+    "a pointer begins with a slash".to_owned()
+}
+
+/// Replaces control characters, except line ends.
+#[must_use]
+pub(crate) fn clean_lines(text: &str) -> String {
+    text.lines().map(clean).collect::<Vec<_>>().join("\n")
+}
+
+fn summary(status: &Status) -> String {
+    let mut out = problems(status);
+    let mut line = |label: &str, value: &str| {
+        let _ = writeln!(out, "{label:>LABEL$}: {}", clean(value));
+    };
+    line("Version", &status.version);
+    line("Ready", &readiness(status));
+    out.push('\n');
+    router_summary(status, &mut out);
+    if let Some(ipam) = &status.ipam {
+        out.push('\n');
+        ipam_summary(ipam, &mut out);
+    }
+    out.push('\n');
+    node_summary(&status.node, &mut out);
+    if let Some(tunnels) = &status.tunnels {
+        tunnel_summary(tunnels, &mut out);
+    }
+    out
+}
+
+/// Returns one line per problem, or a line that says that there is none. An empty line follows.
+fn problems(status: &Status) -> String {
+    let mut out = String::new();
+    for Problem { severity, since, summary, detail, remedy, .. } in &status.problems {
+        let label = match severity {
+            Severity::Error => "Error",
+            Severity::Warning => "Warning",
+        };
+        let since = if *since <= status.started_at {
+            "since the agent started".to_owned()
+        } else {
+            format!("since {} UTC", timestamp(*since))
+        };
+        let detail = detail.iter().map(|detail| format!(": {detail}"));
+        let remedy = remedy.iter().map(|remedy| format!("; next: {remedy}"));
+        let rest: String = detail.chain(remedy).collect();
+        let _ = writeln!(out, "{label:>LABEL$}: {}", clean(&format!("{summary} ({since}){rest}")));
+    }
+    if status.problems.is_empty() && status.is_ready() {
+        let peers = match status.router.peers.len().saturating_sub(1) {
+            0 => "no other peer is known".to_owned(),
+            1 => "the other peer is reachable".to_owned(),
+            others => format!("all {others} other peers are reachable"),
+        };
+        let _ = writeln!(out, "No problems: pods can be attached, and {peers}.");
+    }
+    if !out.is_empty() {
+        out.push('\n');
+    }
+    out
+}
+
+/// The width of labels, as in Weave Net.
+const LABEL: usize = 15;
+
+fn readiness(status: &Status) -> String {
+    if status.is_ready() { "yes".to_owned() } else { format!("no, {}", status.waiting_for.join("; ")) }
+}
+
+fn router_summary(status: &Status, out: &mut String) {
+    let router = &status.router;
+    let mut line = |label: &str, value: &str| {
+        let _ = writeln!(out, "{label:>LABEL$}: {}", clean(value));
+    };
+    line("Service", "router");
+    line("Protocol", &format!("weave {}..{}", status.wire.lowest.0, status.wire.highest.0));
+    line("Name", &named(status.name, Some(&status.nickname)));
+    line("Encryption", encryption(router.encryption.data));
+    line("ControlTrust", trust(router.encryption.control));
+    line("PeerDiscovery", if router.discovery { "enabled" } else { "disabled" });
+    line("Targets", &router.targets.len().to_string());
+    line("Connections", &connection_counts(&router.connections));
+    line("Peers", &peer_counts(&router.peers));
+    let refused: u64 = router.refused.values().sum();
+    if refused > 0 {
+        let kinds: Vec<_> = router.refused.iter().map(|(why, count)| format!("{count} {why}")).collect();
+        line("Refused", &format!("{refused} messages ({})", kinds.join(", ")));
+    }
+}
+
+const fn encryption(data: DataEncryption) -> &'static str {
+    match data {
+        DataEncryption::Disabled => "disabled (packets of pods travel unencrypted)",
+        DataEncryption::Enabled => "enabled (packets of pods travel encrypted)",
+    }
+}
+
+const fn trust(control: ControlTrust) -> &'static str {
+    match control {
+        ControlTrust::ClusterSecret => "cluster secret (only nodes that have it can join)",
+        ControlTrust::PublicSecret => "public secret (anybody who reaches the port can join)",
+    }
+}
+
+fn connection_counts(connections: &[ConnectionStatus]) -> String {
+    let classes = ConnectionState::ALL.iter().filter_map(|&state| {
+        let count = connections.iter().filter(|connection| connection.state == state).count();
+        (count > 0).then(|| format!("{count} {}", state.name()))
+    });
+    with_details(connections.len(), &classes.collect::<Vec<_>>(), "")
+}
+
+fn peer_counts(peers: &[PeerStatus]) -> String {
+    // The last record of an unreachable peer does not describe its present links.
+    let links = || peers.iter().filter(|peer| peer.reachable).flat_map(|peer| peer.links.iter());
+    let established = links().filter(|link| link.established).count();
+    let pending = links().count() - established;
+    let mut details = Vec::new();
+    if established > 0 {
+        details.push(format!("{established} established"));
+    }
+    if pending > 0 {
+        details.push(format!("{pending} pending"));
+    }
+    match details.as_slice() {
+        [] => peers.len().to_string(),
+        details => format!("{} (with {} connections)", peers.len(), details.join(", ")),
+    }
+}
+
+fn with_details(count: usize, details: &[String], suffix: &str) -> String {
+    if details.is_empty() { count.to_string() } else { format!("{count} ({}{suffix})", details.join(", ")) }
+}
+
+fn ipam_summary(ipam: &IpamStatus, out: &mut String) {
+    let mut line = |label: &str, value: &str| {
+        let _ = writeln!(out, "{label:>LABEL$}: {}", clean(value));
+    };
+    line("Service", "ipam");
+    line("Status", &ipam.state);
+    line("Range", &ipam.range.to_string());
+    line("DefaultSubnet", &ipam.range.to_string());
+    for pending in ipam.pending.iter().filter_map(|pending| without_repetition(pending, &ipam.state)) {
+        line("Pending", pending);
+    }
+    let (done, open): (Vec<_>, Vec<_>) =
+        ipam.removed.iter().partition(|it| it.state == RemovalState::Acknowledged);
+    for removed in open {
+        line("Removed", &format!("{}, heir {}: {}", removed.peer, removed.heir, removed.state));
+    }
+    match done.as_slice() {
+        [] => {}
+        [one] => line("Removed", &format!("{}, its addresses are {}'s", one.peer, one.heir)),
+        many => line(
+            "Removed",
+            &format!("{} peers for good; `weave report --format /ipam/removed` lists them", many.len()),
+        ),
+    }
+    for refused in &ipam.refused {
+        line("Refused", refused);
+    }
+}
+
+/// Returns a pending request without a reason that the status line shows already. `None` for the request for the node's
+/// own address.
+fn without_repetition<'a>(pending: &'a str, state: &str) -> Option<&'a str> {
+    let Some(object) = pending.strip_suffix(state) else { return Some(pending) };
+    let object = object.trim_end_matches([':', ' ']);
+    (!object.contains(EXPOSE)).then_some(object)
+}
+
+fn node_summary(node: &NodeStatus, out: &mut String) {
+    let mut line = |label: &str, value: &str| {
+        let _ = writeln!(out, "{label:>LABEL$}: {}", clean(value));
+    };
+    line("Service", "node");
+    line("Bridge", if node.bridge.is_empty() { "none yet" } else { &node.bridge });
+    let hidden = if node.hidden { " (hidden from containers until `weave expose`)" } else { "" };
+    line(
+        "Address",
+        &node.address.map_or_else(|| "none yet".to_owned(), |address| format!("{address}{hidden}")),
+    );
+    if !node.extra_addresses.is_empty() {
+        let addresses: Vec<_> = node.extra_addresses.iter().map(IpAddr::to_string).collect();
+        line("ExtraAddresses", &addresses.join(", "));
+    }
+    line("MTU", &node.mtu.map_or_else(|| "not known yet".to_owned(), |mtu| mtu.to_string()));
+    line("Pods", &node.pods.to_string());
+    if let Some(PolicyStatus { policies, pods, denied, .. }) = &node.policies {
+        let packets: u64 = denied.iter().map(|denied| denied.packets).sum();
+        line("Policies", &format!("{policies}, for {pods} pods of this node ({packets} packets denied)"));
+    }
+    for (label, counters) in [("Repairs", &node.repairs), ("Drops", &node.drops)] {
+        let total: u64 = counters.values().sum();
+        let kinds = counters.iter().filter(|(_, count)| **count > 0);
+        let kinds: Vec<_> = kinds.map(|(kind, count)| format!("{count} {kind}")).collect();
+        if total > 0 {
+            line(label, &format!("{total} ({})", kinds.join(", ")));
+        }
+    }
+}
+
+/// Prints the packets that tunnels in user space dropped. The JSON has their other counters.
+fn tunnel_summary(tunnels: &TunnelStatus, out: &mut String) {
+    let is_problem = |kind: &str, count: u64| count > 0 && kind != TunnelStatus::UNKNOWN_SESSION;
+    let drops: Vec<_> = tunnels.drops.iter().filter(|(kind, count)| is_problem(kind, **count)).collect();
+    if !drops.is_empty() {
+        let total: u64 = drops.iter().map(|(_, count)| **count).sum();
+        let kinds: Vec<_> = drops.iter().map(|(kind, count)| format!("{count} {kind}")).collect();
+        let _ = writeln!(out, "{:>LABEL$}: {total} ({})", "TunnelDrops", clean(&kinds.join(", ")));
+    }
+}
+
+fn targets(status: &Status) -> String {
+    let mut table = Table::default();
+    for target in &status.router.targets {
+        table.row([target.target.clone(), target.problem.clone().unwrap_or_default()]);
+    }
+    table.to_string()
+}
+
+fn connections(status: &Status) -> String {
+    let mut table = Table::default();
+    for connection in &status.router.connections {
+        let arrow = direction(connection.outbound);
+        table.row([
+            format!("{arrow} {}", place(connection)),
+            connection.state.name().to_owned(),
+            connection_info(status, connection),
+        ]);
+    }
+    table.to_string()
+}
+
+/// Returns the peer's address. There is none if its host name cannot be resolved.
+fn place(connection: &ConnectionStatus) -> String {
+    let address = connection.address;
+    if address.ip().is_unspecified() { "no address".to_owned() } else { address.to_string() }
+}
+
+const fn direction(outbound: bool) -> &'static str {
+    if outbound { "->" } else { "<-" }
+}
+
+/// Returns the text behind a connection's state. For an open connection: encryption, method, peer and MTU. For a failed one:
+/// the error and the time of the next attempt.
+fn connection_info(status: &Status, connection: &ConnectionStatus) -> String {
+    let peer = connection.peer.map(|peer| named(peer, connection.nickname.as_ref())).unwrap_or_default();
+    match connection.state {
+        ConnectionState::Established | ConnectionState::Pending => {
+            let Some(method) = &connection.method else {
+                return joined([peer, connection.info.clone()], " ");
+            };
+            let encrypted = if method.encrypted { "encrypted" } else { "unencrypted" };
+            let mtu = method.mtu.map(|mtu| format!("mtu={mtu}")).unwrap_or_default();
+            let reason =
+                if method.reason.is_empty() { String::new() } else { format!("({})", method.reason) };
+            if method.via.is_some() {
+                return joined([peer, relayed(status, Some(method)), connection.info.clone()], " ");
+            }
+            joined(
+                [format!("{encrypted:<11} {:<6}", method.name), peer, mtu, reason, connection.info.clone()],
+                " ",
+            )
+        }
+        ConnectionState::Retrying | ConnectionState::Failed => {
+            let retry = match connection.retry_in_seconds {
+                Some(seconds) => format!("retry: in {seconds} s"),
+                None if connection.outbound => "retry: never".to_owned(),
+                // The other peer opens inbound connections, so this one does not know when.
+                None => String::new(),
+            };
+            let relay = relayed(status, connection.method.as_ref());
+            joined([joined([peer, connection.info.clone()], ": "), retry, relay], ", ")
+        }
+        ConnectionState::Connecting => {
+            let relay = relayed(status, connection.method.as_ref());
+            joined([joined([peer, connection.info.clone()], " "), relay], ", ")
+        }
+    }
+}
+
+/// Describes the relay through which a peer is reached. Empty if it is reached directly.
+fn relayed(status: &Status, method: Option<&MethodStatus>) -> String {
+    let Some((method, via)) = method.and_then(|method| Some((method, method.via?))) else {
+        return String::new();
+    };
+    let peers = &status.router.peers;
+    let relay = named(via, peers.iter().find(|peer| peer.name == via).map(|peer| &peer.nickname));
+    let by = method.by.as_ref().map(|by| format!(" ({by})")).unwrap_or_default();
+    let mtu = method.mtu.map(|mtu| format!("mtu={mtu} ")).unwrap_or_default();
+    format!("encrypted relay through {relay}{by}, {mtu}({})", method.reason)
+}
+
+fn joined<const N: usize>(parts: [String; N], between: &str) -> String {
+    parts.into_iter().filter(|part| !part.is_empty()).collect::<Vec<_>>().join(between)
+}
+
+fn peers(status: &Status) -> String {
+    let status = &completed(status);
+    let widths = table::widths(status.router.peers.iter().flat_map(|peer| peer.links.iter().map(link_cells)));
+    let mut out = String::new();
+    for peer in &status.router.peers {
+        let lost = if peer.reachable { "" } else { " - unreachable!" };
+        let relay = relayed(status, peer.method.as_ref());
+        let relay = if relay.is_empty() { relay } else { format!(" - {relay}") };
+        let _ = writeln!(out, "{}{lost}{}", clean(&named(peer.name, Some(&peer.nickname))), clean(&relay));
+        for link in peer.links.iter() {
+            let _ = writeln!(out, "   {}", table::aligned(&link_cells(link), &widths));
+        }
+    }
+    out
+}
+
+fn link_cells(link: &PeerLinkStatus) -> Vec<String> {
+    vec![
+        format!("{} {}", direction(link.outbound), link.address),
+        named(link.peer, link.nickname.as_ref()),
+        if link.established { "established" } else { "pending" }.to_owned(),
+    ]
+}
+
+fn ipam(status: &Status) -> String {
+    let Some(ipam) = &status.ipam else { return "the IP allocator is disabled\n".to_owned() };
+    let mut table = Table::default();
+    for share in &ipam.shares {
+        table.row([named(share.peer, share.nickname.as_ref()), share_text(share, ipam.range)]);
+    }
+    // Before the first split, nobody owns addresses: say what the agent waits for.
+    let mut out =
+        if ipam.shares.is_empty() { format!("{}\n", clean(&ipam.state)) } else { table.to_string() };
+    for refused in &ipam.refused {
+        let _ = writeln!(out, "Refused: {}", clean(refused));
+    }
+    out
+}
+
+fn share_text(share: &ShareStatus, range: Cidr) -> String {
+    #[expect(clippy::cast_precision_loss, reason = "one decimal is shown")]
+    let percentage = share.addresses as f64 * 100.0 / range.len() as f64;
+    let active = share.active.map(|active| format!(" ({active} active)")).unwrap_or_default();
+    let lost = if share.reachable { "" } else { " - unreachable!" };
+    format!("{:>8} IPs ({percentage:>4.1}% of total){active}{lost}", share.addresses)
+}
+
+/// Lists the node's address and the containers with theirs. `wanted` selects containers by the beginning of their ID, or by pod.
+#[must_use]
+pub(crate) fn ps(status: &Status, wanted: &[String]) -> String {
+    let mut table = Table::default();
+    for (container, allocations) in containers(status, wanted) {
+        let short: String =
+            container.chars().take(if container.starts_with("weave:") { 64 } else { 12 }).collect();
+        for allocation in &allocations {
+            let own = (container == EXPOSE).then(|| status.node.bridge_mac.clone()).flatten();
+            let mac = allocation.mac.clone().or(own).unwrap_or_else(|| "-".to_owned());
+            let pod = allocation.pod.clone().unwrap_or_default();
+            // Name the interface only if the container has several.
+            let has_several = allocations.len() > 1 && container != EXPOSE;
+            let interface = if has_several { allocation.interface.as_str() } else { "" };
+            let name = format!("{pod} {interface}").trim().to_owned();
+            table.row([short.clone(), mac, with_prefix(status, allocation.address), name]);
+        }
+    }
+    for lost in status.ipam.iter().flat_map(|ipam| &ipam.lost).filter(|lost| is_wanted(lost, wanted)) {
+        let short: String = lost.container.chars().take(12).collect();
+        let pod = lost.pod.clone().unwrap_or_default();
+        let address = with_prefix(status, lost.address);
+        table.row([
+            short,
+            lost.mac.clone().unwrap_or_else(|| "-".to_owned()),
+            address,
+            format!("{pod} (lost: cut off, restart it)"),
+        ]);
+    }
+    table.to_string()
+}
+
+fn is_wanted(allocation: &AllocationStatus, wanted: &[String]) -> bool {
+    wanted.is_empty()
+        || wanted.iter().any(|wanted| {
+            !wanted.is_empty() && allocation.container.starts_with(wanted.as_str())
+                || allocation.pod.as_deref() == Some(wanted.as_str())
+        })
+}
+
+/// Returns the address with the prefix length of the range, as Weave Net printed it.
+#[must_use]
+pub(crate) fn with_prefix(status: &Status, address: IpAddr) -> String {
+    status
+        .ipam
+        .as_ref()
+        .map_or_else(|| address.to_string(), |ipam| format!("{address}/{}", ipam.range.prefix()))
+}
+
+/// The reserved container ID of the node's own address.
+const EXPOSE: &str = "weave:expose";
+
+/// Returns the allocations that [`ps`] lists, by container.
+#[must_use]
+pub(crate) fn containers<'a>(
+    status: &'a Status,
+    wanted: &[String],
+) -> Vec<(&'a str, Vec<&'a AllocationStatus>)> {
+    let mut allocations: Vec<_> = status
+        .ipam
+        .iter()
+        .flat_map(|ipam| &ipam.allocations)
+        .filter(|allocation| is_wanted(allocation, wanted))
+        .collect();
+    allocations.sort_by_key(|it| (it.container != EXPOSE, &it.container, &it.interface));
+    allocations
+        .chunk_by(|a, b| a.container == b.container)
+        .filter_map(|group| Some((group.first()?.container.as_str(), group.to_vec())))
+        .collect()
+}
+
+fn named(peer: PeerName, nickname: Option<&Nickname>) -> String {
+    nickname.map_or_else(|| peer.to_string(), |nickname| format!("{peer}({nickname})"))
+}
+
+#[cfg(test)]
+pub(crate) mod tests;
