@@ -65,25 +65,27 @@ fn filter(level: LogLevel) -> Targets {
         .with_target("ipalloc", own)
 }
 
+/// The names in the log, by the start of a module's path.
+const MODULE_NAMES: [(&str, &str); 15] = [
+    ("weave_ipam", "ipalloc"),
+    ("weave_topology", "mesh"),
+    ("weave_overlay", "overlay"),
+    ("weave_router", "router"),
+    ("weave_peer", "peer"),
+    ("weave_node::net", "net"),
+    ("weave_node::firewall", "firewall"),
+    ("weave_node::policy", "policy"),
+    ("weave_cni_server", "cni"),
+    ("weave_agent::store", "store"),
+    ("weave_agent::api::http", "http"),
+    ("weave_agent::api::control", "control"),
+    ("weave_base::identity", "identity"),
+    ("weave_agent::kube", "kube"),
+    ("weave", "agent"),
+];
+
 /// Returns the module's name in the log.
 fn module_name(target: &str) -> &str {
-    const MODULE_NAMES: [(&str, &str); 15] = [
-        ("weave_ipam", "ipalloc"),
-        ("weave_topology", "mesh"),
-        ("weave_overlay", "overlay"),
-        ("weave_router", "router"),
-        ("weave_peer", "peer"),
-        ("weave_node::net", "net"),
-        ("weave_node::firewall", "firewall"),
-        ("weave_node::policy", "policy"),
-        ("weave_cni_server", "cni"),
-        ("weave_agent::store", "store"),
-        ("weave_agent::api::http", "http"),
-        ("weave_agent::api::control", "control"),
-        ("weave_base::identity", "identity"),
-        ("weave_agent::kube", "kube"),
-        ("weave", "agent"),
-    ];
     let belongs = |prefix: &str| {
         target
             .strip_prefix(prefix)

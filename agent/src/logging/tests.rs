@@ -115,3 +115,15 @@ fn libraries_log_only_warnings_and_errors() {
     assert!(debug.contains("[net] details") && !debug.contains("secret"), "{debug}");
     assert_eq!(logged(LogLevel::Error, LogFormat::Text, action), "");
 }
+
+#[test]
+fn each_named_module_exists() {
+    let agent = std::path::Path::new(env!("CARGO_MANIFEST_DIR"));
+    for path in MODULE_NAMES.iter().filter_map(|(path, _)| path.strip_prefix("weave_")) {
+        let (name, module) = path.split_once("::").unwrap_or((path, "lib"));
+        let name = name.trim_end_matches("_server");
+        let folders = [format!("io/{name}"), format!("crates/{name}"), format!("../{name}")];
+        let found = folders.map(|folder| agent.join(folder).join("src").join(module.replace("::", "/")));
+        assert!(found.iter().any(|it| it.exists() || it.with_extension("rs").exists()), "{path}");
+    }
+}
