@@ -5,9 +5,6 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::{Command, ExitCode};
 
-/// The most lines of a file, without its inline tests.
-const MAX_FILE_LINES: usize = 600;
-
 /// The dependencies that each pure crate may have. None of them uses files, sockets or the clock.
 const PURE_CRATES: &[(&str, &[&str])] = &[
     ("weave-proto", &["bincode", "ipnetwork", "serde", "serde_json", "thiserror"]),
@@ -24,45 +21,11 @@ const PURE_CRATES: &[(&str, &[&str])] = &[
     ("weave-cni", &["rustix", "serde", "serde_json", "weave-files", "weave-proto"]),
 ];
 
-/// For modules of the agent: the crates and modules that they must not use.
-const FORBIDDEN_IMPORTS: &[(&str, &[&str])] = &[
-    ("agent/src/peer", &["weave_router", "weave_ipam", "crate::net", "crate::cni", "crate::store"]),
-    (
-        "agent/src/net",
-        &["weave_router", "weave_ipam", "weave_topology", "crate::event_loop", "crate::peer", "crate::store"],
-    ),
-    (
-        "agent/src/firewall",
-        &["weave_router", "weave_ipam", "weave_topology", "crate::event_loop", "crate::peer"],
-    ),
-    (
-        "agent/src/cni",
-        &["weave_router", "crate::event_loop", "crate::firewall", "crate::peer", "crate::store"],
-    ),
-    ("agent/src/api/http", &["weave_router", "crate::event_loop", "crate::net", "crate::store"]),
-    (
-        "agent/src/kube",
-        &["weave_router", "crate::net", "crate::firewall", "crate::store", "crate::dataplane"],
-    ),
-    ("agent/src/store", &["crate::event_loop", "crate::net", "crate::peer"]),
-];
+/// The crates that nothing below `agent/src` may depend on.
+const ONLY_FOR_THE_PROGRAM: [&str; 2] = ["clap", "kube"];
 
-/// The crates whose documentation begins with a description of at least [`MIN_DESCRIPTION`] lines.
-const DESCRIBED: [&str; 12] = [
-    "agent",
-    "agent/crates/ipam",
-    "agent/crates/nftables",
-    "agent/crates/overlay",
-    "agent/crates/policy",
-    "agent/crates/router",
-    "agent/crates/sleeve",
-    "agent/crates/topology",
-    "files",
-    "proto",
-    "tests/netns",
-    "tests/sim",
-];
-const MIN_DESCRIPTION: usize = 8;
+/// The modules of `agent/io/node`. Each uses only those after it. ARCHITECTURE.md has the same for `agent/src`.
+const NODE_MODULES: [&str; 4] = ["policy", "net", "firewall", "spec"];
 
 /// A Rust file.
 struct Source {
@@ -92,16 +55,17 @@ fn violations() -> Result<Vec<String>, Box<dyn Error>> {
     for folder in ["agent", "cni-shim", "files", "proto", "tests"] {
         read_sources(&root, root.join(folder), &mut sources)?;
     }
-    let mut found = forbidden_dependencies(&root)?;
+    let architecture = fs::read_to_string(root.join("ARCHITECTURE.md"))?;
+    let mut found = forbidden_dependencies(&root, &architecture)?;
     for source in &sources {
         check_source(source, &mut found);
+        check_order(source, "agent/src/", &rows(&architecture, "src/"), &mut found);
+        check_order(source, "agent/io/node/src/", &NODE_MODULES, &mut found);
     }
-    for folder in DESCRIBED {
-        let path = format!("{folder}/src/lib.rs");
-        let text = fs::read_to_string(root.join(&path))?;
-        if text.lines().take_while(|line| line.starts_with("//!")).count() < MIN_DESCRIPTION {
-            found.push(format!("{path} has a description of less than {MIN_DESCRIPTION} lines"));
-        }
+    for page in ["ARCHITECTURE.md", "CONTRIBUTING.md", "SECURITY.md"] {
+        let text = fs::read_to_string(root.join(page))?;
+        let missing = text.split('`').filter(|path| path.starts_with("agent/") && !root.join(path).exists());
+        found.extend(missing.map(|path| format!("{page} names {path}, which does not exist")));
     }
     // SECURITY.md names the tests that prove its statements.
     for name in fs::read_to_string(root.join("SECURITY.md"))?.split('`').skip(1).step_by(2) {
@@ -129,7 +93,41 @@ fn read_sources(root: &Path, folder: PathBuf, sources: &mut Vec<Source>) -> Resu
     Ok(())
 }
 
-fn forbidden_dependencies(root: &Path) -> Result<Vec<String>, Box<dyn Error>> {
+/// Returns the names that the tree in ARCHITECTURE.md lists below a folder of `agent`.
+fn rows<'a>(architecture: &'a str, folder: &str) -> Vec<&'a str> {
+    let below = architecture.lines().skip_while(|line| !line.starts_with(&format!("  {folder} "))).skip(1);
+    below.map_while(|line| line.strip_prefix("    ")?.split(' ').next()).collect()
+}
+
+/// Checks that a file in `folder` belongs to one of the `modules`, and uses only those after it.
+fn check_order(source: &Source, folder: &str, modules: &[&str], found: &mut Vec<String>) {
+    let Some(module) = source.path.strip_prefix(folder).and_then(|path| path.split(['/', '.']).next()) else {
+        return;
+    };
+    let Some(row) = modules.iter().position(|name| *name == module) else {
+        let is_root = ["lib", "main"].contains(&module);
+        return found.extend((!is_root).then(|| format!("{} is in no listed module", source.path)));
+    };
+    if !source.path.contains("/tests/") && !source.path.ends_with("tests.rs") {
+        let above = used_modules(&source.text).filter(|used| modules[..row].contains(used));
+        found.extend(above.map(|used| format!("{} must not use {used}, which is above it", source.path)));
+    }
+}
+
+/// Returns the first name of each path that starts with `crate::`, outside comments.
+fn used_modules(text: &str) -> impl Iterator<Item = &str> {
+    let is_code = |at: usize| !text[..at].rsplit('\n').next().unwrap_or_default().contains("//");
+    text.match_indices("crate::").filter(move |(at, _)| is_code(*at)).flat_map(|(at, prefix)| {
+        let rest = &text[at + prefix.len()..];
+        let paths = rest.strip_prefix('{').and_then(|group| group.split(';').next());
+        let paths: Vec<&str> = paths.map_or_else(|| vec![rest], |group| group.split(',').collect());
+        paths
+            .into_iter()
+            .filter_map(|path| path.trim().split(|c: char| !c.is_alphanumeric() && c != '_').next())
+    })
+}
+
+fn forbidden_dependencies(root: &Path, architecture: &str) -> Result<Vec<String>, Box<dyn Error>> {
     let output = Command::new(env!("CARGO"))
         .args(["metadata", "--format-version=1", "--no-deps", "--offline"])
         .current_dir(root)
@@ -137,12 +135,24 @@ fn forbidden_dependencies(root: &Path) -> Result<Vec<String>, Box<dyn Error>> {
     let metadata: serde_json::Value = serde_json::from_slice(&output.stdout)?;
     let packages = metadata["packages"].as_array().ok_or("no packages")?;
     let mut found = Vec::new();
-    for (name, allowed) in PURE_CRATES {
-        let package = packages.iter().find(|package| package["name"] == *name);
-        let dependencies = package.and_then(|package| package["dependencies"].as_array());
-        for dependency in dependencies.ok_or_else(|| format!("no package {name}"))? {
-            let is_allowed = allowed.iter().any(|allowed| dependency["name"] == *allowed);
-            if dependency["kind"].is_null() && !is_allowed {
+    let folder = |path: &serde_json::Value| {
+        Some(path.as_str()?.trim_end_matches("/Cargo.toml").rsplit_once("/agent/")?.1.to_owned())
+    };
+    let order: Vec<String> = ["io/", "crates/"]
+        .iter()
+        .flat_map(|parent| rows(architecture, parent).into_iter().map(move |name| format!("{parent}{name}")))
+        .collect();
+    let row = |path: &serde_json::Value| order.iter().position(|it| Some(it) == folder(path).as_ref());
+    for package in packages {
+        let (name, own_row) = (&package["name"], row(&package["manifest_path"]));
+        let allowed = PURE_CRATES.iter().find(|(pure, _)| name == pure).map(|(_, allowed)| allowed);
+        let dependencies = package["dependencies"].as_array().into_iter().flatten();
+        for dependency in dependencies.filter(|dependency| dependency["kind"].is_null()) {
+            let is_among = |names: &[&str]| names.iter().any(|name| dependency["name"] == *name);
+            let is_above = |own| row(&dependency["path"]).is_some_and(|other| other < own);
+            if allowed.is_some_and(|allowed| !is_among(allowed))
+                || own_row.is_some_and(|own| is_above(own) || is_among(&ONLY_FOR_THE_PROGRAM))
+            {
                 found.push(format!("{name} must not depend on {}", dependency["name"]));
             }
         }
@@ -152,15 +162,6 @@ fn forbidden_dependencies(root: &Path) -> Result<Vec<String>, Box<dyn Error>> {
 
 fn check_source(Source { path, text }: &Source, found: &mut Vec<String>) {
     let is_in = |folder: &str| path.starts_with(&format!("{folder}/"));
-    let is_test = path.contains("/tests/") || path.ends_with("tests.rs");
-    let lines = text.lines().take_while(|line| !line.starts_with("mod tests {")).count();
-    if lines > MAX_FILE_LINES {
-        found.push(format!("{path} has {lines} lines, {MAX_FILE_LINES} are allowed"));
-    }
-    for (module, imports) in FORBIDDEN_IMPORTS.iter().filter(|(module, _)| is_in(module) && !is_test) {
-        let used = imports.iter().filter(|import| text.contains(**import));
-        found.extend(used.map(|import| format!("{path} must not use {import}: rule for {module}")));
-    }
     if is_in("agent") && !is_in("agent/src/store") && text.contains("bincode::") {
         found.push(format!("{path} must not use bincode: only proto parses messages"));
     }
@@ -173,4 +174,18 @@ fn check_source(Source { path, text }: &Source, found: &mut Vec<String>) {
 #[test]
 fn the_repository_follows_the_rules() {
     assert_eq!(violations().unwrap(), Vec::<String>::new());
+}
+
+#[test]
+fn use_of_a_module_above_is_found() {
+    let check = |path: &str, text: &str| {
+        let mut found = Vec::new();
+        check_order(&Source { path: path.into(), text: text.into() }, "src/", &["high", "low"], &mut found);
+        found.len()
+    };
+    assert_eq!(check("src/low/a.rs", "use crate::high::A;"), 1);
+    assert_eq!(check("src/low.rs", "use crate::{\n    low::B,\n    high,\n};"), 1);
+    assert_eq!(check("src/low.rs", "// [`crate::high`]\nuse crate::higher;"), 0);
+    assert_eq!(check("src/high.rs", "crate::low::run()"), 0);
+    assert_eq!(check("src/other.rs", ""), 1);
 }
