@@ -22,6 +22,7 @@
 //! reserve. So nodes that come and go without being removed leave a lasting node room for its pods.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
 use rand::Rng;
@@ -100,75 +101,102 @@ pub(crate) struct DonorView<'a> {
     pub(crate) owned: u128,
     /// A container waits for an address.
     pub(crate) need: bool,
-    /// This peer has addresses in quarantine.
-    pub(crate) has_quarantined: bool,
+    /// The address of this peer that has been in quarantine longest.
+    pub(crate) oldest: Option<IpAddr>,
+}
+
+/// A request to another peer that is not answered yet.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct OpenRequest {
+    pub(crate) donor: PeerName,
+    /// Identifies the request in the answer.
+    pub(crate) token: u64,
+    pub(crate) want: SpaceNeed,
+    pub(crate) until: Instant,
+}
+
+impl OpenRequest {
+    /// Replaces the `last` request and returns the new one, unless `donor` may still answer. A repetition keeps the token, so that
+    /// a slow denial counts.
+    pub(crate) fn repeat<'a>(
+        last: &'a mut Option<Self>,
+        donor: PeerName,
+        want: SpaceNeed,
+        rng: &mut impl Rng,
+        now: Instant,
+    ) -> Option<&'a Self> {
+        let token = match last.filter(|last| last.donor == donor && last.want == want) {
+            Some(last) if now < last.until => return None,
+            Some(last) => last.token,
+            None => rng.random(),
+        };
+        Some(last.insert(Self { donor, token, want, until: now + DONOR_TIMEOUT }))
+    }
+
+    pub(crate) fn is_answered_by(&self, from: PeerName, token: u64) -> bool {
+        (self.donor, self.token) == (from, token)
+    }
+
+    const fn is_for_balance(&self) -> bool {
+        matches!(self.want, SpaceNeed::Balance { .. })
+    }
 }
 
 /// What to do next.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum RequestAction {
     Wait,
-    /// Send a request.
-    Request {
-        donor: PeerName,
-        /// Identifies the request in the answer.
-        token: u64,
-        want: SpaceNeed,
-    },
-    /// Give an address of this peer to a container before its quarantine ends.
-    CutQuarantine,
+    Request(OpenRequest),
+    /// Give this address to a container before its quarantine ends.
+    CutQuarantine(IpAddr),
 }
 
 /// Decides when to ask which donor.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct SpaceRequester {
-    state: State,
-    tried: BTreeSet<PeerName>,
-    leftovers: bool,
+    open: Option<OpenRequest>,
+    round: Round,
     balance_at: Option<Instant>,
     balance_denied: BTreeMap<PeerName, Instant>,
 }
 
-#[derive(Debug, Clone, Copy, Default)]
-enum State {
-    #[default]
-    Idle,
-    Requested {
-        donor: PeerName,
-        token: u64,
-        want: SpaceNeed,
-        until: Instant,
-    },
-    Pausing {
-        until: Instant,
-    },
+/// The progress of the requests for a container that waits.
+#[derive(Debug, Clone, Default)]
+struct Round {
+    /// The end of the [`ROUND_DELAY`] before this round.
+    starts_at: Option<Instant>,
+    tried: BTreeSet<PeerName>,
+    leftovers: bool,
 }
 
 impl SpaceRequester {
     /// Returns what to do now.
     pub(crate) fn next(&mut self, view: &DonorView<'_>, rng: &mut impl Rng, now: Instant) -> RequestAction {
-        self.expire(now);
-        if view.need {
+        self.give_up_if(|open| open.until <= now, now);
+        self.round.starts_at.take_if(|at| *at <= now);
+        // A container does not wait for balancing, and a request for a container ends with the need.
+        self.open.take_if(|open| open.is_for_balance() == view.need);
+        let next = if view.need {
             self.balance_at = None;
-            return self.next_for_request(view, rng, now);
-        }
-        self.tried.clear();
-        self.leftovers = false;
-        if !matches!(self.state, State::Requested { want: SpaceNeed::Balance { .. }, .. }) {
-            self.state = State::Idle;
-        }
-        self.next_for_balance(view, rng, now)
+            if self.open.is_some() || self.round.starts_at.is_some() {
+                return RequestAction::Wait;
+            }
+            match (self.next_generous(view), view.oldest.filter(|_| !self.round.leftovers)) {
+                (None, Some(address)) => return RequestAction::CutQuarantine(address),
+                (generous, _) => generous.or_else(|| self.next_for_leftovers(view, now)),
+            }
+        } else {
+            self.round = Round::default();
+            self.next_for_balance(view, rng, now)
+        };
+        let request =
+            next.and_then(|(donor, want)| OpenRequest::repeat(&mut self.open, donor, want, rng, now));
+        request.map_or(RequestAction::Wait, |request| RequestAction::Request(*request))
     }
 
     /// Handles a denial. Returns true if it answers the open request.
-    pub(crate) fn on_denied(&mut self, from: PeerName, answered: u64, now: Instant) -> bool {
-        match self.state {
-            State::Requested { donor, token, want, .. } if donor == from && token == answered => {
-                self.rule_out(donor, want, now);
-                true
-            }
-            State::Requested { .. } | State::Idle | State::Pausing { .. } => false,
-        }
+    pub(crate) fn on_denied(&mut self, from: PeerName, token: u64, now: Instant) -> bool {
+        self.give_up_if(|open| open.is_answered_by(from, token), now)
     }
 
     /// Starts again, because this peer owns more addresses than before.
@@ -177,104 +205,64 @@ impl SpaceRequester {
     }
 
     /// Returns the donor that was asked because a container waits.
-    pub(crate) const fn pending_donor(&self) -> Option<PeerName> {
-        match self.state {
-            State::Requested { donor, want: SpaceNeed::Share | SpaceNeed::Leftover, .. } => Some(donor),
-            State::Requested { .. } | State::Idle | State::Pausing { .. } => None,
-        }
+    pub(crate) fn pending_donor(&self) -> Option<PeerName> {
+        self.open.filter(|open| !open.is_for_balance()).map(|open| open.donor)
     }
 
     /// Returns when to call [`next`](Self::next) again if nothing happens before.
     pub(crate) fn deadline(&self) -> Option<Instant> {
-        let waiting = match self.state {
-            State::Requested { until, .. } | State::Pausing { until } => Some(until),
-            State::Idle => None,
-        };
-        waiting.into_iter().chain(self.balance_at).min()
+        [self.open.map(|open| open.until), self.round.starts_at, self.balance_at].into_iter().flatten().min()
     }
 
-    fn next_for_request(&mut self, view: &DonorView<'_>, rng: &mut impl Rng, now: Instant) -> RequestAction {
-        match self.state {
-            State::Requested { want: SpaceNeed::Share | SpaceNeed::Leftover, .. } | State::Pausing { .. } => {
-                return RequestAction::Wait;
-            }
-            State::Requested { .. } | State::Idle => {}
-        }
-        if !self.leftovers {
-            let generous =
-                view.donors.iter().filter(|(peer, donor)| donor.free > 0 && !self.tried.contains(peer));
-            if let Some((donor, _)) = generous.max_by_key(|(_, donor)| donor.free) {
-                return self.request_from(*donor, SpaceNeed::Share, rng, now);
-            }
-            if view.has_quarantined {
-                return RequestAction::CutQuarantine;
-            }
-            self.leftovers = true;
-            self.tried.clear();
-        }
-        match view.donors.keys().find(|peer| !self.tried.contains(peer)) {
-            Some(donor) => self.request_from(*donor, SpaceNeed::Leftover, rng, now),
-            None => {
-                self.tried.clear();
-                self.leftovers = false;
-                self.state = State::Pausing { until: now + ROUND_DELAY };
-                RequestAction::Wait
-            }
-        }
+    fn next_generous(&self, view: &DonorView<'_>) -> Option<(PeerName, SpaceNeed)> {
+        let untried =
+            view.donors.iter().filter(|(peer, _)| !self.round.leftovers && !self.round.tried.contains(peer));
+        let (peer, donor) = untried.max_by_key(|(_, donor)| donor.free)?;
+        (donor.free > 0).then_some((*peer, SpaceNeed::Share))
     }
 
-    fn next_for_balance(&mut self, view: &DonorView<'_>, rng: &mut impl Rng, now: Instant) -> RequestAction {
-        if matches!(self.state, State::Requested { .. }) {
-            return RequestAction::Wait;
+    fn next_for_leftovers(&mut self, view: &DonorView<'_>, now: Instant) -> Option<(PeerName, SpaceNeed)> {
+        if !self.round.leftovers {
+            self.round = Round { leftovers: true, ..Round::default() };
         }
-        self.balance_denied.retain(|_, until| *until > now);
-        let larger = |donor: &Donor| donor.owned > view.owned.saturating_mul(BALANCED_RATIO);
-        let (denied, willing): (Vec<_>, Vec<_>) = view
-            .donors
-            .iter()
-            .filter(|(_, donor)| larger(donor))
-            .partition(|(peer, _)| self.balance_denied.contains_key(peer));
-        let Some((donor, _)) = willing.into_iter().max_by_key(|(_, donor)| donor.owned) else {
-            self.balance_at =
-                denied.iter().filter_map(|(peer, _)| self.balance_denied.get(peer)).min().copied();
-            return RequestAction::Wait;
-        };
-        let delay = BALANCE_DELAY.mul_f64(1.0 + rng.random::<f64>());
-        if *self.balance_at.get_or_insert(now + delay) > now {
-            return RequestAction::Wait;
+        let donor = view.donors.keys().find(|peer| !self.round.tried.contains(peer));
+        if donor.is_none() {
+            self.round = Round { starts_at: Some(now + ROUND_DELAY), ..Round::default() };
         }
-        self.balance_at = None;
-        let owned = u64::try_from(view.owned).unwrap_or(u64::MAX);
-        self.request_from(*donor, SpaceNeed::Balance { owned }, rng, now)
+        Some((*donor?, SpaceNeed::Leftover))
     }
 
-    fn request_from(
+    fn next_for_balance(
         &mut self,
-        donor: PeerName,
-        want: SpaceNeed,
+        view: &DonorView<'_>,
         rng: &mut impl Rng,
         now: Instant,
-    ) -> RequestAction {
-        let token = rng.random();
-        self.state = State::Requested { donor, token, want, until: now + DONOR_TIMEOUT };
-        RequestAction::Request { donor, token, want }
-    }
-
-    fn expire(&mut self, now: Instant) {
-        match self.state {
-            State::Requested { donor, want, until, .. } if until <= now => self.rule_out(donor, want, now),
-            State::Pausing { until } if until <= now => self.state = State::Idle,
-            State::Requested { .. } | State::Pausing { .. } | State::Idle => {}
+    ) -> Option<(PeerName, SpaceNeed)> {
+        if self.open.is_some() {
+            return None;
         }
+        self.balance_denied.retain(|_, until| *until > now);
+        let larger =
+            view.donors.iter().filter(|(_, it)| it.owned > view.owned.saturating_mul(BALANCED_RATIO));
+        let willing = larger.clone().filter(|(peer, _)| !self.balance_denied.contains_key(peer));
+        let Some((donor, _)) = willing.max_by_key(|(_, donor)| donor.owned) else {
+            self.balance_at = larger.filter_map(|(peer, _)| self.balance_denied.get(peer)).min().copied();
+            return None;
+        };
+        self.balance_at.get_or_insert(now + BALANCE_DELAY.mul_f64(1.0 + rng.random::<f64>()));
+        self.balance_at.take_if(|at| *at <= now)?;
+        Some((*donor, SpaceNeed::Balance { owned: u64::try_from(view.owned).unwrap_or(u64::MAX) }))
     }
 
-    fn rule_out(&mut self, donor: PeerName, want: SpaceNeed, now: Instant) {
-        self.state = State::Idle;
-        if matches!(want, SpaceNeed::Balance { .. }) {
-            self.balance_denied.insert(donor, now + BALANCE_RETRY);
+    /// Ends the open request if `has_failed` returns true, and passes over its donor. Returns true if it has done so.
+    fn give_up_if(&mut self, has_failed: impl Fn(&OpenRequest) -> bool, now: Instant) -> bool {
+        let Some(failed) = self.open.take_if(|open| has_failed(open)) else { return false };
+        if failed.is_for_balance() {
+            self.balance_denied.insert(failed.donor, now + BALANCE_RETRY);
         } else {
-            self.tried.insert(donor);
+            self.round.tried.insert(failed.donor);
         }
+        true
     }
 }
 

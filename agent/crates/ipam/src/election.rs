@@ -15,7 +15,7 @@
 //!   them: [`electorate`].
 //! * It votes only if every member of the electorate has locked on it. From then on a majority is enough, so a founder that
 //!   fails after it has locked does not stop the election.
-//! * The vote is single-decree Paxos. The acceptors' states are gossiped: [`acceptor`], [`proposer`], [`ballot`]. The value
+//! * The vote is single-decree Paxos. The acceptors' states are gossiped: [`paxos`]. The value
 //!   is the set of founders: the members that the proposer reaches. So no failed member gets a share.
 //!
 //! **Two electorates with a common member p cannot both decide.** Each needs the lock of p. Assume that p locked on E first
@@ -27,10 +27,7 @@
 //! Each candidacy is stored before it is sent. A peer that has lost its store has also lost its key, and returns with
 //! another name.
 
-pub(crate) mod acceptor;
-pub(crate) mod ballot;
-pub(crate) mod electorate;
-pub(crate) mod proposer;
+mod electorate;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::num::NonZeroU16;
@@ -40,10 +37,12 @@ use rand::Rng;
 use weave_proto::PeerName;
 use weave_proto::peer::ipam::{Candidacy, Electorate, Founding, MAX_VOTERS, Vote};
 
+use crate::api::Notice;
+use crate::effects::Effects;
+use crate::paxos::{self, Proposer, Votes, majority};
+use crate::rejection::Rejection;
 use crate::waiting::WaitingFor;
-use ballot::majority;
 use electorate::{ElectionView, LockAction};
-use proposer::{Proposer, STAGGER};
 
 /// How long a member may be out of reach before the others leave an unfinished electorate. Longer than a restart of an
 /// agent.
@@ -58,7 +57,9 @@ pub(crate) const RELOCK_DELAY: Duration = Duration::from_millis(500);
 pub(crate) struct Election {
     me: PeerName,
     role: VoterRole,
-    candidacies: BTreeMap<PeerName, Candidacy>,
+    /// All known candidacies, as they are stored and sent.
+    pub(crate) candidacies: BTreeMap<PeerName, Candidacy>,
+    pub(crate) effects: Effects,
     proposer: Proposer,
     moved_at: Option<Instant>,
     missed_since: Option<Instant>,
@@ -75,62 +76,23 @@ pub(crate) enum VoterRole {
     Observer,
 }
 
-/// The result of [`Election::step`].
-#[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub(crate) struct ElectionStep {
-    /// This peer's candidacy has changed, so it must be stored and sent.
-    pub(crate) changed: bool,
-    /// The electorate, if this peer has just locked on it.
-    pub(crate) locked: Option<BTreeSet<PeerName>>,
-    /// The result of the election.
-    pub(crate) decided: Option<Founding>,
-}
-
-/// The result of [`Election::merge`].
-#[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub(crate) struct MergeOutcome {
-    /// A candidacy here has changed.
-    pub(crate) changed_here: bool,
-    /// The other peer lacks something that this one knows.
-    pub(crate) peer_is_behind: bool,
-    /// The peers that expect another number of founders, with that number.
-    pub(crate) differing: BTreeMap<PeerName, u16>,
-    /// There are more candidacies than fit into a message.
-    pub(crate) is_full: bool,
-    /// Others have a later candidacy of this peer than its store.
-    pub(crate) has_old_store: bool,
-}
-
 impl Election {
     /// Restores the election from the store. `candidacies` is empty at the first start.
-    pub(crate) const fn new(
-        me: PeerName,
-        role: VoterRole,
-        candidacies: BTreeMap<PeerName, Candidacy>,
-    ) -> Self {
-        Self { me, role, candidacies, proposer: Proposer::new(), moved_at: None, missed_since: None }
-    }
-
-    /// Returns all known candidacies, to be stored and sent.
-    pub(crate) const fn candidacies(&self) -> &BTreeMap<PeerName, Candidacy> {
-        &self.candidacies
+    pub(crate) fn new(me: PeerName, role: VoterRole, candidacies: BTreeMap<PeerName, Candidacy>) -> Self {
+        let (effects, proposer) = Default::default();
+        Self { me, role, candidacies, effects, proposer, moved_at: None, missed_since: None }
     }
 
     /// Returns the number of founders, if this peer knows it.
     pub(crate) fn expected(&self) -> Option<u16> {
-        let mine = self.candidacies.get(&self.me);
-        if let Some(lock) =
-            mine.filter(|mine| mine.vote.accepted.is_some()).and_then(|mine| mine.lock.as_ref())
-        {
-            return u16::try_from(lock.members.len()).ok();
-        }
-        match self.role {
-            VoterRole::Informed(founders) => Some(founders.get()),
-            VoterRole::Uninformed => match mine {
-                Some(mine) if mine.lock.is_some() => Some(mine.founders),
-                Some(_) | None => self.unanimous(),
-            },
-            VoterRole::Observer => None,
+        match (self.role, self.candidacies.get(&self.me)) {
+            (_, Some(Candidacy { lock: Some(lock), vote: Vote { accepted: Some(_), .. }, .. })) => {
+                u16::try_from(lock.members.len()).ok()
+            }
+            (VoterRole::Informed(founders), _) => Some(founders.get()),
+            (VoterRole::Uninformed, Some(Candidacy { lock: Some(_), founders, .. })) => Some(*founders),
+            (VoterRole::Uninformed, _) => self.unanimous(),
+            (VoterRole::Observer, _) => None,
         }
     }
 
@@ -142,72 +104,65 @@ impl Election {
     }
 
     /// Merges the candidacies that another peer knows. Keeps the latest version of each.
-    pub(crate) fn merge(&mut self, theirs: BTreeMap<PeerName, Candidacy>) -> MergeOutcome {
-        let mut merged = MergeOutcome {
-            peer_is_behind: self.candidacies.keys().any(|peer| !theirs.contains_key(peer)),
-            ..MergeOutcome::default()
-        };
-        let expected = self.expected();
+    ///
+    /// # Errors
+    /// Returns what the operator must know about them. They are merged all the same, as far as they fit.
+    pub(crate) fn merge(&mut self, theirs: BTreeMap<PeerName, Candidacy>) -> Result<(), Rejection> {
+        let version = |candidacy: Option<&Candidacy>| candidacy.map_or(0, |it| it.version);
+        self.effects.peer_is_behind |=
+            self.candidacies.iter().any(|(peer, it)| version(theirs.get(peer)) < it.version);
+        let mut rejection = self.expected().and_then(|ours| {
+            let (peer, other) = theirs.iter().find(|(_, other)| other.founders != ours)?;
+            Some(Rejection::Founders { peer: *peer, theirs: other.founders, ours })
+        });
         for (peer, candidacy) in theirs {
-            if expected.is_some_and(|expected| expected != candidacy.founders) {
-                merged.differing.insert(peer, candidacy.founders);
-            }
-            let known = self.candidacies.get(&peer).map_or(0, |known| known.version);
-            merged.peer_is_behind |= known > candidacy.version;
+            let known = version(self.candidacies.get(&peer));
             if known >= candidacy.version {
                 continue;
             }
             if peer == self.me {
-                merged.has_old_store = true;
-                self.role = VoterRole::Observer;
+                (rejection, self.role) = (Some(Rejection::OldStore), VoterRole::Observer);
             }
-            if self.candidacies.len() >= MAX_VOTERS && known == 0 {
-                merged.is_full = true;
-                continue;
+            if self.candidacies.len() < MAX_VOTERS || known > 0 {
+                self.effects.learned = true;
+                self.candidacies.insert(peer, candidacy);
+            } else if rejection != Some(Rejection::OldStore) {
+                rejection = Some(Rejection::TooManyCandidates);
             }
-            merged.changed_here = true;
-            self.candidacies.insert(peer, candidacy);
         }
-        merged
+        rejection.map_or(Ok(()), Err)
     }
 
-    /// Advances the election as far as the reachable peers permit.
+    /// Advances the election as far as the reachable peers permit. Returns its result if there is one.
     pub(crate) fn step(
         &mut self,
         reachable: &BTreeSet<PeerName>,
         rng: &mut impl Rng,
         now: Instant,
-    ) -> ElectionStep {
-        let mut step = ElectionStep::default();
-        let Some(expected) = self.expected().filter(|_| self.role != VoterRole::Observer) else {
-            return step;
-        };
+    ) -> Option<Founding> {
+        let expected = self.expected().filter(|_| self.role != VoterRole::Observer)?;
         let before = self.candidacies.get(&self.me).cloned();
-        let mine = self.candidacies.entry(self.me).or_insert_with(|| newcomer(expected));
-        mine.founders = expected;
-        self.enumerate(expected, reachable, now);
-        if let Some(lock) = self.complete_lock() {
-            step.decided = self.vote(&lock, reachable, rng, now);
-        }
-        if let Some(mine) = self.candidacies.get_mut(&self.me)
-            && before.as_ref() != Some(mine)
-        {
+        self.candidacies.entry(self.me).or_insert_with(newcomer).founders = expected;
+        let mine = self.enumerate(expected, reachable, now)?;
+        self.candidacies.insert(self.me, mine);
+        let decided = self.complete_lock().and_then(|lock| self.vote(&lock, reachable, rng, now));
+        if let Some(mine) = self.candidacies.get_mut(&self.me).filter(|mine| before.as_ref() != Some(mine)) {
             mine.version = mine.version.saturating_add(1);
-            step.changed = true;
-            let lock = mine
-                .lock
-                .as_ref()
-                .filter(|lock| before.and_then(|before| before.lock).as_ref() != Some(*lock));
-            step.locked = lock.map(|lock| lock.members.clone());
+            self.effects.changed = true;
         }
-        step
+        decided
     }
 
-    /// Locks on an electorate, moves to another one or leaves, depending on the other candidates.
-    fn enumerate(&mut self, expected: u16, reachable: &BTreeSet<PeerName>, now: Instant) {
-        let candidates = self.candidates(expected, reachable);
-        let mine_lock = self.candidacies.get(&self.me).and_then(|mine| mine.lock.as_ref());
-        let missed = mine_lock.is_some_and(|lock| !lock.members.is_subset(&candidates));
+    /// Returns this peer's next candidacy. It locks on an electorate, moves to another one or leaves, depending on the others.
+    fn enumerate(
+        &mut self,
+        expected: u16,
+        reachable: &BTreeSet<PeerName>,
+        now: Instant,
+    ) -> Option<Candidacy> {
+        let (mut mine, candidates) =
+            (self.candidacies.get(&self.me)?.clone(), self.candidates(expected, reachable));
+        let missed = mine.lock.as_ref().is_some_and(|lock| !lock.members.is_subset(&candidates));
         self.missed_since = if missed { self.missed_since.or(Some(now)) } else { None };
         let view = ElectionView {
             me: self.me,
@@ -216,39 +171,23 @@ impl Election {
             candidates: &candidates,
             given_up: self.missed_since.is_some_and(|since| since + RELOCK_AFTER <= now),
         };
-        let next = match self.moved_at {
-            Some(moved_at) if now < moved_at + RELOCK_DELAY => LockAction::Stay,
-            _ => view.next_action(),
-        };
-        if let Some(mine) = self.candidacies.get_mut(&self.me) {
-            match next {
-                LockAction::Stay => {}
-                LockAction::Lock(lock) => {
-                    leave(mine, lock.attempt, Some(lock));
-                    self.moved_at = Some(now);
-                    self.proposer = Proposer::new();
-                }
-                LockAction::Leave { attempt } => {
-                    leave(mine, attempt, None);
-                    self.moved_at = Some(now);
-                }
+        let next = match view.next_action() {
+            _ if self.moved_at.is_some_and(|moved_at| now < moved_at + RELOCK_DELAY) => None,
+            LockAction::Stay => None,
+            LockAction::Lock(lock) => {
+                self.effects.notify(Notice::Locked(lock.members.clone()));
+                Some((lock.attempt, Some(lock)))
             }
+            LockAction::Leave { attempt } => Some((attempt, None)),
+        };
+        if let Some((attempt, lock)) = next {
+            mine.leaving.extend(std::mem::replace(&mut mine.lock, lock));
+            (mine.attempt, mine.vote) = (attempt, Vote::default());
+            (self.moved_at, self.proposer) = (Some(now), Proposer::default());
+            self.candidacies.insert(self.me, mine.clone());
         }
-        self.forget_dead();
-    }
-
-    /// Forgets the electorates that this peer was leaving and that cannot decide any more.
-    fn forget_dead(&mut self) {
-        let Some(mine) = self.candidacies.get(&self.me) else { return };
-        let dead: Vec<_> = mine
-            .leaving
-            .iter()
-            .filter(|left| electorate::is_dead(left, &self.candidacies))
-            .cloned()
-            .collect();
-        if let Some(mine) = self.candidacies.get_mut(&self.me) {
-            mine.leaving.retain(|left| !dead.contains(left));
-        }
+        mine.leaving.retain(|left| !electorate::is_dead(left, &self.candidacies));
+        Some(mine)
     }
 
     /// Returns this peer's electorate if every member has locked on it.
@@ -265,55 +204,45 @@ impl Election {
         rng: &mut impl Rng,
         now: Instant,
     ) -> Option<Founding> {
-        let others = || self.candidacies.iter().filter(|(peer, _)| **peer != self.me);
-        let others: BTreeMap<PeerName, &Vote<Founding>> = others()
-            .filter(|(peer, candidacy)| lock.members.contains(peer) && candidacy.lock.as_ref() == Some(lock))
-            .map(|(peer, candidacy)| (*peer, &candidacy.vote))
-            .collect();
-        let mut mine = self.candidacies.get(&self.me)?.vote.clone();
-        let before_me = lock.members.iter().take_while(|peer| **peer != self.me).count();
-        let wait = STAGGER.saturating_mul(u32::try_from(before_me).unwrap_or(u32::MAX));
-        if acceptor::follow(&mut mine, others.values().copied(), |_| true) {
+        let (me, quorum) = (self.me, majority(lock.members.len()));
+        let others = lock.members.iter().filter_map(|peer| self.candidacies.get_key_value(peer));
+        let others = others.filter(|(peer, other)| **peer != me && other.lock.as_ref() == Some(lock));
+        let mut votes: Votes<'_, Founding> = others.map(|(peer, other)| (*peer, &other.vote)).collect();
+        let mut mine = self.candidacies.get(&me)?.vote.clone();
+        if paxos::follow(&mut mine, &votes, |_| true) {
             self.proposer.yield_to_others(rng, now);
         }
-        let quorum = majority(lock.members.len());
-        let present =
-            lock.members.iter().filter(|peer| **peer == self.me || reachable.contains(peer)).count();
-        if present >= quorum && self.proposer.is_due(self.me, &mine, wait, now) {
-            proposer::open_ballot(&mut mine, self.me);
+        let founders: BTreeSet<_> =
+            lock.members.iter().copied().filter(|it| *it == me || reachable.contains(it)).collect();
+        // The proposer with the highest ballot opens no other, because gossip repeats lost answers.
+        if founders.len() >= quorum
+            && mine.promised.is_none_or(|ballot| ballot.proposer != me)
+            && self.proposer.is_due(lock.members.range(..me).count(), Duration::ZERO, now)
+        {
+            paxos::open_ballot(&mut mine, me);
         }
-        if proposer::has_quorum(&mine, self.me, others.values().copied(), quorum - 1) {
-            let founders: BTreeSet<PeerName> = lock
-                .members
-                .iter()
-                .copied()
-                .filter(|peer| *peer == self.me || reachable.contains(peer))
-                .collect();
-            let nonce = rng.random();
-            proposer::propose(&mut mine, others.values().copied(), |earlier| {
-                earlier.cloned().unwrap_or(Founding { founders, nonce })
-            });
-        }
-        let votes = others.into_iter().chain([(self.me, &mine)]).collect();
-        let decided = proposer::chosen(&votes, |_| &lock.members);
+        paxos::propose(&mut mine, me, &votes, |promises| {
+            let earlier = paxos::proposals(promises).next().map(|earlier| earlier.value.clone());
+            (promises.len() >= quorum).then(|| earlier.unwrap_or(Founding { founders, nonce: rng.random() }))
+        });
+        votes.extend(lock.members.contains(&me).then_some((me, &mine)));
+        let decided = paxos::chosen(&votes, quorum).cloned();
         self.candidacies.get_mut(&self.me)?.vote = mine;
         decided
     }
 
     /// Returns the possible founders: reachable candidates that expect the same number of founders.
     fn candidates(&self, expected: u16, reachable: &BTreeSet<PeerName>) -> BTreeSet<PeerName> {
-        let stands = |(peer, candidacy): (&PeerName, &Candidacy)| {
-            (candidacy.founders == expected && (*peer == self.me || reachable.contains(peer)))
-                .then_some(*peer)
-        };
-        self.candidacies.iter().filter_map(stands).collect()
+        let present =
+            self.candidacies.iter().filter(|(peer, _)| **peer == self.me || reachable.contains(peer));
+        present.filter(|(_, candidacy)| candidacy.founders == expected).map(|(peer, _)| *peer).collect()
     }
 
     /// Returns when to call [`step`](Self::step) again if nothing happens before.
     pub(crate) fn deadline(&self, now: Instant) -> Option<Instant> {
         let given_up = self.missed_since.map(|since| since + RELOCK_AFTER);
         let pause = self.moved_at.map(|moved_at| moved_at + RELOCK_DELAY);
-        let ballot = self.complete_lock().and_then(|_| self.proposer.deadline());
+        let ballot = self.complete_lock().and(self.proposer.turn);
         [given_up, pause, ballot].into_iter().flatten().filter(|deadline| *deadline > now).min()
     }
 
@@ -326,30 +255,21 @@ impl Election {
             return WaitingFor::FounderCount;
         };
         let present = |peer: &PeerName| *peer == self.me || reachable.contains(peer);
-        if let Some(lock) = self.complete_lock() {
-            let (here, missing): (BTreeSet<_>, BTreeSet<_>) =
-                lock.members.iter().partition(|peer| present(peer));
-            return WaitingFor::Votes {
-                present: here.len(),
-                majority: majority(lock.members.len()),
-                missing,
-            };
-        }
-        if let Some(left) = self.candidacies.get(&self.me).and_then(|mine| mine.leaving.first()) {
-            let (here, missing): (BTreeSet<_>, BTreeSet<_>) =
-                left.members.iter().partition(|peer| present(peer));
-            return WaitingFor::Votes {
-                present: here.len(),
-                majority: majority(left.members.len()),
-                missing,
-            };
+        let mine = self.candidacies.get(&self.me);
+        if let Some(lock) = self.complete_lock().or_else(|| mine?.leaving.first().cloned()) {
+            let missing: Vec<_> = lock.members.iter().copied().filter(|peer| !present(peer)).collect();
+            let (present, majority) = (lock.members.len() - missing.len(), majority(lock.members.len()));
+            if present < majority {
+                return WaitingFor::Majority { present, majority, missing };
+            }
+            return WaitingFor::Votes { present, majority };
         }
         let differing =
             self.candidacies.iter().find(|(peer, other)| present(peer) && other.founders != expected);
         if let Some((peer, other)) = differing {
             return WaitingFor::FounderCountsDiffer { ours: expected, peer: *peer, theirs: other.founders };
         }
-        match self.candidacies.get(&self.me).and_then(|mine| mine.lock.as_ref()) {
+        match mine.and_then(|mine| mine.lock.as_ref()) {
             Some(lock) => WaitingFor::Locks { missing: electorate::missing_locks(lock, &self.candidacies) },
             None => WaitingFor::Founders { present: self.candidates(expected, reachable).len(), expected },
         }
@@ -357,23 +277,9 @@ impl Election {
 }
 
 /// Returns the candidacy of a peer that has done nothing yet.
-fn newcomer(founders: u16) -> Candidacy {
-    Candidacy {
-        version: 0,
-        founders,
-        attempt: 0,
-        lock: None,
-        leaving: BTreeSet::new(),
-        vote: Vote::default(),
-    }
-}
-
-/// Moves to a later attempt and another electorate.
-fn leave(mine: &mut Candidacy, attempt: u32, lock: Option<Electorate>) {
-    mine.attempt = attempt;
-    mine.leaving.extend(mine.lock.take());
-    mine.lock = lock;
-    mine.vote = Vote::default();
+fn newcomer() -> Candidacy {
+    let (leaving, vote) = Default::default();
+    Candidacy { version: 0, founders: 0, attempt: 0, lock: None, leaving, vote }
 }
 
 #[cfg(test)]

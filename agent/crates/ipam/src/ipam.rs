@@ -4,8 +4,9 @@ mod claims;
 mod departures;
 mod messages;
 mod requests;
+mod status;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
@@ -14,19 +15,18 @@ use rand::rngs::StdRng;
 use weave_proto::peer::UniverseId;
 use weave_proto::peer::checkpoint::Base;
 use weave_proto::peer::ipam::{Founding, IpamPhase, IpamState};
-use weave_proto::{AddressRange, Cidr, PeerName};
+use weave_proto::{AddressRange, PeerName};
 
 use crate::allocations::Allocations;
 use crate::api::{Allocation, Config, Mode, Notice, Output, Restored, StoreOp};
-use crate::donation::{Crowd, SpaceRequester};
+use crate::donation::{Crowd, Donor, SpaceRequester};
+use crate::effects::Effects;
 use crate::election::{Election, VoterRole};
 use crate::hash;
-use crate::output_buffer::OutputBuffer;
-use crate::pending::{PendingQueue, PendingRequest};
 use crate::rejection::{RejectionCounts, RestoreError};
-use crate::ring::{MalformedRing, Ring};
-use crate::space::Space;
+use crate::ring::MalformedRing;
 use crate::universe::{self, Universe};
+pub use requests::REQUEST_TIMEOUT;
 
 /// Minimum size of a range. Two of its addresses are reserved.
 const MIN_ADDRESSES: u128 = 4;
@@ -53,10 +53,9 @@ pub struct Ipam {
     config: Config,
     phase: Phase,
     allocations: Allocations,
-    pending: PendingQueue,
+    /// The requests that wait, in the order of arrival.
+    pending: Vec<requests::Pending>,
     space_requester: SpaceRequester,
-    /// The open requests to other peers for claimed addresses.
-    claim_requests: BTreeMap<IpAddr, claims::ClaimRequest>,
     /// The token of each peer's last request that got addresses. If the request arrives again, it gets no more.
     granted: BTreeMap<PeerName, u64>,
     peers: BTreeMap<PeerName, ReachablePeer>,
@@ -69,7 +68,7 @@ pub struct Ipam {
     /// Set while this peer waits for a neighbour's state: see [`CATCH_UP_TIMEOUT`].
     catch_up_until: Option<Instant>,
     rejections: RejectionCounts,
-    outputs: OutputBuffer,
+    outputs: VecDeque<Output>,
     hint: Option<u64>,
     digest: u64,
     deadline: Option<(Instant, &'static str)>,
@@ -79,7 +78,7 @@ pub struct Ipam {
 /// Before and after the first split.
 #[derive(Debug, Clone)]
 enum Phase {
-    Electing(Election),
+    Electing(Box<Election>),
     Founded(Box<Universe>),
 }
 
@@ -88,16 +87,22 @@ impl Ipam {
     ///
     /// # Errors
     /// Returns an error if the configuration or the store is invalid, or if they do not belong together.
-    pub fn new(config: Config, restored: Restored, seed: u64, now: Instant) -> Result<Self, RestoreError> {
+    pub fn new(
+        config: Config,
+        mut restored: Restored,
+        seed: u64,
+        now: Instant,
+    ) -> Result<Self, RestoreError> {
         let range = config.universe;
         if range.len() < MIN_ADDRESSES || range.len() > MAX_ADDRESSES {
             return Err(RestoreError::Size(range));
         }
-        let named = match &config.mode {
-            Mode::Seed(founders) | Mode::Decided(Founding { founders, .. }) => Some(founders),
+        let given = match &config.mode {
+            Mode::Seed(founders) => Some(Founding { founders: founders.clone(), nonce: 0 }),
+            Mode::Decided(founding) => Some(founding.clone()),
             Mode::Consensus { .. } | Mode::Observer | Mode::Join(_) => None,
         };
-        if named.is_some_and(BTreeSet::is_empty) {
+        if given.as_ref().is_some_and(|founding| founding.founders.is_empty()) {
             return Err(RestoreError::NoSeeds);
         }
         let mut ipam = Self {
@@ -105,15 +110,14 @@ impl Ipam {
             outdated: BTreeSet::new(),
             departure: None,
             catch_up_until: None,
-            phase: Phase::restore(&config, restored.state, now)?,
+            phase: Phase::restore(&config, restored.state.take(), now)?,
             allocations: Allocations::new(range),
-            pending: PendingQueue::default(),
+            pending: Vec::new(),
             space_requester: SpaceRequester::default(),
-            claim_requests: BTreeMap::new(),
             granted: BTreeMap::new(),
             peers: BTreeMap::new(),
             rejections: RejectionCounts::default(),
-            outputs: OutputBuffer::default(),
+            outputs: VecDeque::new(),
             hint: None,
             digest: 0,
             deadline: None,
@@ -123,18 +127,11 @@ impl Ipam {
         ipam.digest = hash::digest(&ipam.state());
         let has_others = ipam.ranges().keys().any(|owner| *owner != ipam.config.me);
         ipam.catch_up_until = has_others.then_some(now + CATCH_UP_TIMEOUT);
-        ipam.allocations.skip_generations(restored.generation);
-        ipam.allocations.restore_lost(restored.lost);
-        ipam.allocations.restore(ipam.own_ranges(), restored.allocations, restored.freed, now)?;
-        let given = match &ipam.config.mode {
-            Mode::Seed(founders) => Some(Founding { founders: founders.clone(), nonce: 0 }),
-            Mode::Decided(founding) => Some(founding.clone()),
-            Mode::Consensus { .. } | Mode::Observer | Mode::Join(_) => None,
-        };
+        ipam.allocations.restore(ipam.own_ranges(), restored, now)?;
         if let (Some(founding), Phase::Electing(_)) = (given, &ipam.phase) {
-            ipam.create_universe(&founding, now)?;
+            ipam.create_universe(founding, now)?;
         }
-        ipam.process(now);
+        ipam.process(None, now);
         Ok(ipam)
     }
 
@@ -144,7 +141,7 @@ impl Ipam {
         self.peers.remove(&self.config.me);
         // The request of a peer out of reach has timed out there.
         self.granted.retain(|peer, _| self.peers.contains_key(peer));
-        self.process(now);
+        self.process(None, now);
     }
 
     /// Sets the known peers that read no checkpoints. Returns true if they have changed. That takes effect with the next event.
@@ -156,18 +153,18 @@ impl Ipam {
     /// Handles the hash of a neighbour's state.
     pub fn handle_digest(&mut self, digest: u64, now: Instant) {
         if digest == self.digest && self.catch_up_until.take().is_some() {
-            self.process(now);
+            self.process(None, now);
         }
     }
 
     /// Must be called at the time that [`poll_timeout`](Self::poll_timeout) returned.
     pub fn handle_timeout(&mut self, now: Instant) {
-        self.process(now);
+        self.process(None, now);
     }
 
     /// Returns the next output.
     pub fn poll_output(&mut self) -> Option<Output> {
-        self.outputs.poll()
+        self.outputs.pop_front()
     }
 
     /// Returns when to call [`handle_timeout`](Self::handle_timeout) if nothing happens before, and for what reason.
@@ -180,7 +177,7 @@ impl Ipam {
     #[must_use]
     pub fn state(&self) -> IpamState {
         let phase = match &self.phase {
-            Phase::Electing(election) => IpamPhase::Electing(election.candidacies().clone()),
+            Phase::Electing(election) => IpamPhase::Electing(election.candidacies.clone()),
             Phase::Founded(founded) => founded.phase(),
         };
         IpamState { universe: self.config.universe, phase }
@@ -213,12 +210,12 @@ impl Ipam {
 
     /// Returns all allocations of this peer in the order of their keys.
     pub fn allocations(&self) -> impl ExactSizeIterator<Item = &Allocation> {
-        self.allocations.allocations()
+        self.allocations.by_key.values()
     }
 
     /// Returns the containers of this node that still use an address of another peer. They must stay disconnected.
     pub fn lost(&self) -> impl Iterator<Item = &Allocation> {
-        self.allocations.lost()
+        self.allocations.lost.values()
     }
 
     /// Returns the ID of the universe, or `None` before the first split.
@@ -260,128 +257,104 @@ impl Ipam {
         }
     }
 
-    /// Advances everything as far as possible, and releases the outputs.
-    fn process(&mut self, now: Instant) {
-        self.step_election(now);
-        self.step_universe(now);
+    /// Advances everything as far as possible, and releases the outputs. `from` is the sender of the event.
+    fn process(&mut self, from: Option<PeerName>, now: Instant) {
+        if let Phase::Electing(election) = &mut self.phase
+            && let Some(founding) = election.step(&self.peers.keys().copied().collect(), &mut self.rng, now)
+            && let Err(malformed) = self.create_universe(founding, now)
+        {
+            self.reject(self.config.me, malformed.into());
+        }
+        if let Phase::Founded(founded) = &mut self.phase {
+            founded.observe(self.peers.keys().copied().collect(), &self.outdated, now);
+            founded.step(&mut self.rng);
+            self.heir = founded.effects.removed.get(&self.config.me).map(|(heir, _)| *heir).or(self.heir);
+            if founded.effects.ring_changed {
+                self.update_own_ranges(now);
+            }
+        }
         self.catch_up_until.take_if(|until| *until <= now);
         self.process_pending(now);
-        self.expire(now);
         self.publish_free_hint();
         self.deadline = self.next_deadline(now);
-        if self.outputs.has_new_state() {
-            self.digest = hash::digest(&self.state());
-        }
-        let changes = self.allocations.take_changes();
-        let mut outputs = std::mem::take(&mut self.outputs);
-        outputs.flush(changes, self.digest, || self.state());
-        self.outputs = outputs;
+        self.flush(from);
         #[cfg(test)]
         self.check_invariants();
     }
 
-    fn step_election(&mut self, now: Instant) {
-        let Phase::Electing(election) = &mut self.phase else { return };
-        let reachable = self.peers.keys().copied().collect();
-        let step = election.step(&reachable, &mut self.rng, now);
-        if step.changed {
-            self.outputs.state_changed();
+    /// Turns the effects of an event into outputs, in a safe order.
+    ///
+    /// All changes for the store leave as one [`Output::Persist`]. Replies and messages follow it. So nothing is sent before
+    /// the state that it depends on is stored, and one event costs at most one write to the disk.
+    fn flush(&mut self, from: Option<PeerName>) {
+        let (effects, peer) = (std::mem::take(self.effects_mut()), self.config.me);
+        let mut changes = self.allocations.take_changes();
+        changes.extend(effects.removed.get(&peer).map(|&(heir, _)| StoreOp::PutRemoved { peer, heir }));
+        let new_state = (effects.changed || effects.learned).then(|| Box::new(self.state()));
+        if let Some(state) = &new_state {
+            self.digest = hash::digest(state);
+            changes.push(StoreOp::PutState(state.clone()));
         }
-        if let Some(members) = step.locked {
-            self.outputs.push(Output::Notify(Notice::Locked(members)));
+        self.outputs.extend((!changes.is_empty()).then_some(Output::Persist(changes)));
+        self.outputs.extend(effects.ring_changed.then_some(Output::RangesChanged));
+        for (peer, (heir, _)) in effects.removed {
+            self.outputs.push_back(Output::Notify(Notice::Removed { peer, heir }));
         }
-        if let Some(founding) = step.decided
-            && let Err(malformed) = self.create_universe(&founding, now)
-        {
-            self.reject(self.config.me, malformed.into());
+        self.outputs.extend(effects.outputs);
+        let (digest, received_from) = (self.digest, from.filter(|_| !effects.changed));
+        self.outputs.extend(new_state.map(|state| Output::Gossip { state, digest, received_from }));
+        if let Some(peer) = received_from.filter(|_| effects.peer_is_behind) {
+            self.outputs.push_back(Output::GossipTo { peer, state: Box::new(self.state()), digest });
+        }
+    }
+
+    fn effects_mut(&mut self) -> &mut Effects {
+        match &mut self.phase {
+            Phase::Electing(election) => &mut election.effects,
+            Phase::Founded(founded) => &mut founded.effects,
         }
     }
 
     /// Starts the universe that `founding` describes.
-    fn create_universe(&mut self, founding: &Founding, now: Instant) -> Result<(), MalformedRing> {
-        let founded = Universe::new(&self.config, founding.clone(), Base::FirstSplit, now)?;
-        self.outputs.state_changed();
-        self.join_universe(founded, now);
+    fn create_universe(&mut self, founding: Founding, now: Instant) -> Result<(), MalformedRing> {
+        self.join_universe(Universe::new(&self.config, founding, Base::FirstSplit, now)?);
+        self.effects_mut().changed = true;
         Ok(())
     }
 
-    /// Enters the universe.
-    fn join_universe(&mut self, founded: Universe, now: Instant) {
-        let universe = self.config.universe;
-        let founders = founded.founding.founders.clone();
-        self.outputs.push(Output::Notify(Notice::Founded {
-            universe,
-            id: founded.notary.universe,
-            founders,
-        }));
+    fn join_universe(&mut self, mut founded: Universe) {
+        let (id, founders) = (founded.notary.universe, founded.founding.founders.clone());
+        founded.effects = Effects { ring_changed: true, ..std::mem::take(self.effects_mut()) };
+        founded.effects.notify(Notice::Founded { universe: self.config.universe, id, founders });
         self.phase = Phase::Founded(Box::new(founded));
-        self.on_ring_changed(now);
     }
 
-    fn step_universe(&mut self, now: Instant) {
-        let reachable = self.reachable();
-        let Phase::Founded(founded) = &mut self.phase else { return };
-        founded.observe(reachable, &self.outdated, now);
-        founded.step(&mut self.rng);
-        self.apply_effects(self.config.me, now);
-    }
-
-    /// Acts on what has happened to the universe. What it has learned is from the peer `from`.
-    fn apply_effects(&mut self, from: PeerName, now: Instant) {
-        let Phase::Founded(founded) = &mut self.phase else { return };
-        let effects = founded.take_effects();
-        if effects.changed {
-            self.outputs.state_changed();
-        }
-        if effects.learned {
-            self.outputs.merged_from(from);
-        }
-        if effects.peer_is_behind {
-            self.outputs.send_state_to(from);
-        }
-        for (&peer, &(heir, _)) in &effects.removed {
-            self.outputs.push(Output::Notify(Notice::Removed { peer, heir }));
-            if peer == self.config.me {
-                self.heir = Some(heir);
-                self.outputs.store(StoreOp::PutRemoved { peer, heir });
-            }
-        }
-        if effects.ring_changed {
-            self.on_ring_changed(now);
-        }
-        self.answer_removals(&effects.removed);
-        for peer in effects.withdrawn {
-            self.outputs.push(Output::Notify(Notice::RemovalWithdrawn(peer)));
-            self.answer_still_alive(peer);
-        }
-    }
-
-    /// Updates what depends on this peer's ranges.
-    fn on_ring_changed(&mut self, now: Instant) {
-        self.outputs.ranges_changed();
+    /// Passes the ring's ranges for this peer to the allocations.
+    fn update_own_ranges(&mut self, now: Instant) {
         let own = self.own_ranges();
-        if own == self.space().ranges() {
+        if own == self.allocations.space.own {
             return;
         }
-        if own.iter().map(|span| span.len()).sum::<u128>() > self.space().owned() {
+        if own.iter().map(|span| span.len()).sum::<u128>() > self.allocations.space.owned() {
             self.space_requester.on_gain();
         }
+        // This output precedes the `Persist` that deletes the allocations. So a crash between the two cannot hide a lost one.
         let lost = self.allocations.set_own(own.clone(), now);
-        self.outputs.lost(lost);
-        self.outputs.push(Output::Notify(Notice::OwnRanges(own)));
+        self.outputs.extend((!lost.is_empty()).then_some(Output::Lost(lost)));
+        self.effects_mut().notify(Notice::OwnRanges(own));
     }
 
     /// Reports the number of free addresses if it has changed by more than an eighth, or to or from zero or the reserve. So an
     /// allocation rarely causes a message.
     fn publish_free_hint(&mut self) {
-        let free = u64::try_from(self.allocations.space().free()).unwrap_or(u64::MAX);
+        let free = saturate(self.allocations.space.free());
         let last = self.hint.unwrap_or(0);
         let crosses = |limit: u128| (u128::from(free) <= limit) != (u128::from(last) <= limit);
         let close = free == last
             || (free.abs_diff(last) <= last / 8 && !crosses(0) && !crosses(self.crowd().reserve()));
         if !close || self.hint.is_none() {
             self.hint = Some(free);
-            self.outputs.push(Output::FreeHint(free));
+            self.effects_mut().outputs.push(Output::FreeHint(free));
         }
     }
 
@@ -390,15 +363,15 @@ impl Ipam {
             Phase::Electing(election) => (election.deadline(now), None),
             Phase::Founded(founded) => (None, founded.deadline()),
         };
-        let quarantine = self.allocations.space().next_release(now).filter(|_| self.pending.wants_address());
+        let quarantine = self.allocations.space.next_release(now).filter(|_| self.wants_address());
+        let repetitions = self.pending.iter().filter_map(|waiting| Some(waiting.asked?.until));
         let reasons = [
-            (self.pending.deadline(), "a request times out"),
+            (self.pending.iter().map(|waiting| waiting.until).min(), "a request times out"),
             (election, "the election continues"),
             (universe, "a removal or a checkpoint continues"),
             (self.catch_up_until, "no neighbour has sent its state"),
             (self.space_requester.deadline(), "a donor is asked"),
-            (self.claim_deadline(now), "the owner of a claimed address is asked again"),
-            (self.departure_deadline(now), "the heir is asked again"),
+            (repetitions.filter(|at| *at > now).min(), "an owner or an heir is asked again"),
             (quarantine, "a quarantine ends"),
         ];
         reasons.into_iter().filter_map(|(deadline, reason)| Some((deadline?, reason))).min()
@@ -416,8 +389,8 @@ impl Ipam {
     }
 
     /// Counts the owners in reach and out of reach.
-    pub(crate) fn crowd(&self) -> Crowd {
-        let owners = || self.ring().into_iter().flat_map(Ring::owners);
+    fn crowd(&self) -> Crowd {
+        let owners = || self.founded().into_iter().flat_map(|founded| founded.ring.owners());
         let present = owners().filter(|owner| self.reaches(**owner)).count();
         Crowd {
             addresses: self.config.universe.len(),
@@ -426,48 +399,24 @@ impl Ipam {
         }
     }
 
-    pub(crate) fn founded(&self) -> Option<&Universe> {
+    fn founded(&self) -> Option<&Universe> {
         match &self.phase {
             Phase::Founded(founded) => Some(founded),
             Phase::Electing(_) => None,
         }
     }
 
-    /// Returns the reachable peers, without this one.
-    pub(crate) fn reachable(&self) -> BTreeSet<PeerName> {
-        self.peers.keys().copied().collect()
+    /// Returns the reachable owners.
+    fn donors(&self) -> BTreeMap<PeerName, Donor> {
+        let sizes = self.founded().into_iter().flat_map(|founded| founded.ring.sizes());
+        sizes
+            .filter_map(|(peer, owned)| Some((peer, Donor { owned, free: self.peers.get(&peer)?.free })))
+            .collect()
     }
 
     /// Returns true if `peer` is reachable or this peer itself.
-    pub(crate) fn reaches(&self, peer: PeerName) -> bool {
+    fn reaches(&self, peer: PeerName) -> bool {
         peer == self.config.me || self.peers.contains_key(&peer)
-    }
-}
-
-/// The parts that the status shows.
-impl Ipam {
-    pub(crate) const fn name(&self) -> PeerName {
-        self.config.me
-    }
-
-    pub(crate) const fn universe(&self) -> Cidr {
-        self.config.universe
-    }
-
-    pub(crate) const fn space(&self) -> &Space {
-        self.allocations.space()
-    }
-
-    pub(crate) const fn rejections(&self) -> &RejectionCounts {
-        &self.rejections
-    }
-
-    pub(crate) fn waiting(&self) -> impl Iterator<Item = &PendingRequest> {
-        self.pending.iter()
-    }
-
-    pub(crate) fn ring(&self) -> Option<&Ring> {
-        self.founded().map(|founded| &founded.ring)
     }
 }
 
@@ -486,13 +435,18 @@ impl Phase {
             Mode::Consensus { founders: None } => VoterRole::Uninformed,
             Mode::Seed(_) | Mode::Decided(_) | Mode::Observer | Mode::Join(_) => VoterRole::Observer,
         };
-        let election = |candidacies| Self::Electing(Election::new(config.me, role, candidacies));
+        let election = |candidacies| Self::Electing(Box::new(Election::new(config.me, role, candidacies)));
         match state.map(|state| universe::whole(state.phase)) {
             None => Ok(election(BTreeMap::new())),
             Some(Err(candidacies)) => Ok(election(candidacies)),
             Some(Ok(stored)) => Ok(Self::Founded(Box::new(Universe::restore(config, stored, now)?))),
         }
     }
+}
+
+/// Converts a number of addresses for messages and the status. Only a whole /64 has one too many.
+fn saturate(addresses: u128) -> u64 {
+    u64::try_from(addresses).unwrap_or(u64::MAX)
 }
 
 #[cfg(test)]

@@ -27,17 +27,16 @@
 mod allocations;
 mod api;
 mod donation;
+mod effects;
 mod election;
 mod hash;
 mod ipam;
-mod output_buffer;
-mod pending;
+mod paxos;
 mod rejection;
 pub mod ring;
 mod signature;
 mod space;
 pub mod split;
-mod status;
 mod universe;
 mod waiting;
 
@@ -52,8 +51,7 @@ pub use api::{
     RequestError, RequestId, Restored, StoreOp,
 };
 pub use hash::{digest, universe_id};
-pub use ipam::{Ipam, ReachablePeer};
-pub use pending::REQUEST_TIMEOUT;
+pub use ipam::{Ipam, REQUEST_TIMEOUT, ReachablePeer};
 pub use rejection::{RejectedUpdate, Rejection, RestoreError};
 pub use signature::{Notary, Signer};
 pub use waiting::WaitingFor;

@@ -7,7 +7,7 @@ use weave_proto::local::cni::AttachmentKey;
 use weave_proto::peer::UniverseId;
 use weave_proto::{Cidr, PeerName};
 
-use crate::api::{Allocation, CommaSeparated};
+use crate::api::CommaSeparated;
 use crate::ring::{MalformedRing, Refused};
 
 /// A rejected message. It has changed nothing, and the connection stays open.
@@ -115,12 +115,6 @@ pub enum RestoreError {
          start with an empty store"
     )]
     Allocation { address: IpAddr, key: AttachmentKey },
-}
-
-impl From<Box<Allocation>> for RestoreError {
-    fn from(allocation: Box<Allocation>) -> Self {
-        Self::Allocation { address: allocation.address, key: allocation.key }
-    }
 }
 
 /// Counts rejected messages by reason, for the status.

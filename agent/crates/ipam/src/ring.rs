@@ -165,7 +165,12 @@ impl Ring {
     /// # Errors
     /// Returns an error if this peer does not own the whole block, if the ring is full, or if there is no higher number.
     /// Then the ring is unchanged.
-    pub(crate) fn grant(&mut self, block: Cidr, taker: PeerName, notary: &Notary) -> Result<(), GrantError> {
+    pub(crate) fn grant(
+        &mut self,
+        block: Cidr,
+        taker: PeerName,
+        notary: &Notary,
+    ) -> Result<Donation, GrantError> {
         let giver = notary.me;
         let inside = self.universe.contains(block.first()) && self.universe.contains(block.last());
         if !inside || self.within(block).any(|entry| entry.owner != giver) {
@@ -178,13 +183,13 @@ impl Ring {
         if last - first >= NUMBERS_PER_EPOCH - 1 {
             return Err(GrantError::NumbersUsedUp { block });
         }
-        let number = last + 1;
-        let granted = self.with(&[notary.donate(number, block, taker)]);
+        let donation = notary.donate(last + 1, block, taker);
+        let granted = self.with(&[donation]);
         if granted.is_full() {
             return Err(GrantError::Full);
         }
         *self = granted;
-        Ok(())
+        Ok(donation)
     }
 
     /// Returns the entries that overlap with `block`.

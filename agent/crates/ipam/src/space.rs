@@ -19,6 +19,8 @@ use std::time::{Duration, Instant};
 use weave_proto::addr::{address_at, family_bits, position};
 use weave_proto::{AddressRange, Cidr};
 
+use crate::api::{FreedAddress, StoreOp};
+
 /// How long a freed address is not used again. Longer than a TCP connection stays in TIME_WAIT (60 s on Linux), and than
 /// most neighbour and DNS entries.
 pub(crate) const QUARANTINE: Duration = Duration::from_secs(60);
@@ -30,17 +32,21 @@ pub(crate) const MIN_FREED_HISTORY: usize = 1024;
 #[derive(Debug, Clone)]
 pub(crate) struct Space {
     universe: Cidr,
-    own: Vec<AddressRange>,
+    /// In ascending order.
+    pub(crate) own: Vec<AddressRange>,
     taken: BTreeSet<IpAddr>,
     freed: BTreeMap<IpAddr, FreedEntry>,
     oldest: BTreeMap<u64, IpAddr>,
+    /// The changes of the list of freed addresses that are not stored yet.
+    pub(crate) changes: Vec<StoreOp>,
 }
 
 /// When an address was freed.
 #[derive(Debug, Clone, Copy)]
 struct FreedEntry {
     order: u64,
-    since: Instant,
+    /// The end of its quarantine.
+    until: Instant,
 }
 
 /// Why a requested address is not available.
@@ -62,21 +68,16 @@ impl Space {
             taken: BTreeSet::new(),
             freed: BTreeMap::new(),
             oldest: BTreeMap::new(),
+            changes: Vec::new(),
         }
     }
 
-    /// Sets the ranges that this peer owns, in ascending order. Returns the freed addresses that it no longer owns.
+    /// Sets the ranges that this peer owns, and forgets the freed addresses outside them.
     /// Allocated addresses stay allocated until they are released.
-    pub(crate) fn set_own(&mut self, own: Vec<AddressRange>) -> Vec<IpAddr> {
+    pub(crate) fn set_own(&mut self, own: Vec<AddressRange>) {
         self.own = own;
         let lost: Vec<IpAddr> = self.freed.keys().copied().filter(|address| !self.owns(*address)).collect();
         lost.iter().for_each(|address| self.forget(*address));
-        lost
-    }
-
-    /// Returns the ranges that this peer owns.
-    pub(crate) fn ranges(&self) -> &[AddressRange] {
-        &self.own
     }
 
     /// Returns true if this peer owns `address`.
@@ -102,22 +103,18 @@ impl Space {
 
     /// Returns the number of addresses in quarantine.
     pub(crate) fn quarantined(&self, now: Instant) -> usize {
-        self.freed.values().filter(|entry| entry.in_quarantine(now)).count()
+        self.freed.values().filter(|entry| now < entry.until).count()
     }
 
     /// Returns when the next quarantine ends.
     pub(crate) fn next_release(&self, now: Instant) -> Option<Instant> {
-        self.freed
-            .values()
-            .filter(|entry| entry.in_quarantine(now))
-            .map(|entry| entry.since + QUARANTINE)
-            .min()
+        self.freed.values().map(|entry| entry.until).filter(|until| now < *until).min()
     }
 
     /// Returns the next address to allocate that is not in quarantine.
     pub(crate) fn next_free(&self, now: Instant) -> Option<IpAddr> {
         let never_used = self.free_runs(|_| true).next().map(AddressRange::first);
-        never_used.or_else(|| self.oldest().filter(|address| !self.freed[address].in_quarantine(now)))
+        never_used.or_else(|| self.oldest().filter(|address| self.freed[address].until <= now))
     }
 
     /// Returns the address that was freed first. It may be in quarantine.
@@ -141,56 +138,36 @@ impl Space {
         }
     }
 
-    /// Marks `address` as allocated. Returns true if it was in the list of freed addresses.
-    pub(crate) fn take(&mut self, address: IpAddr) -> bool {
+    /// Marks `address` as allocated.
+    pub(crate) fn take(&mut self, address: IpAddr) {
         self.taken.insert(address);
-        let was_freed = self.freed.contains_key(&address);
         self.forget(address);
-        was_freed
     }
 
-    /// Marks `address` as freed. `order` must be higher than for any address before. Returns the addresses that the list of
-    /// freed ones drops in exchange.
-    pub(crate) fn release(&mut self, address: IpAddr, order: u64, now: Instant) -> Vec<IpAddr> {
+    /// Marks `address` as freed. `order` must be higher than for any address before.
+    pub(crate) fn release(&mut self, address: IpAddr, order: u64, now: Instant) {
         self.taken.remove(&address);
-        if self.owns(address) {
-            self.freed.insert(address, FreedEntry { order, since: now });
+        if self.owns(address) && !self.freed.contains_key(&address) {
+            self.freed.insert(address, FreedEntry { order, until: now + QUARANTINE });
             self.oldest.insert(order, address);
+            self.changes.push(StoreOp::PutFreed(FreedAddress { address, order }));
         }
-        let mut forgotten = Vec::new();
-        while self.freed.len() > MIN_FREED_HISTORY {
-            match self.oldest() {
-                Some(oldest) if !self.freed[&oldest].in_quarantine(now) => {
-                    self.forget(oldest);
-                    forgotten.push(oldest);
-                }
-                _ => break,
-            }
+        while self.freed.len() > MIN_FREED_HISTORY
+            && let Some(oldest) = self.oldest().filter(|oldest| self.freed[oldest].until <= now)
+        {
+            self.forget(oldest);
         }
-        forgotten
-    }
-
-    /// Returns true if `address` is in the list of freed addresses.
-    pub(crate) fn is_recently_freed(&self, address: IpAddr) -> bool {
-        self.freed.contains_key(&address)
     }
 
     /// Returns a block to give away: the largest aligned one with at most `limit` addresses that are neither allocated nor
     /// in quarantine. Of several, it is the last, because allocation begins at the front.
     pub(crate) fn spare_block(&self, limit: u128, now: Instant) -> Option<Cidr> {
-        let blocks = self.free_runs(|entry| entry.in_quarantine(now)).flat_map(AddressRange::cidrs);
+        let blocks = self.free_runs(|entry| now < entry.until).flat_map(AddressRange::cidrs);
         let largest = blocks.filter(|_| limit > 0).max_by_key(|block| block.len())?;
         let host_bits = limit.min(largest.len()).ilog2();
         #[expect(clippy::cast_possible_truncation, reason = "the logarithm of a u128 is below 128")]
         let prefix = family_bits(largest.first()) - host_bits as u8;
         Cidr::containing(largest.last(), prefix)
-    }
-
-    /// Drops the addresses of `block` from the list of freed ones, and returns them.
-    pub(crate) fn forget_within(&mut self, block: Cidr) -> Vec<IpAddr> {
-        let within: Vec<IpAddr> = self.freed.range(block.first()..=block.last()).map(|(a, _)| *a).collect();
-        within.iter().for_each(|address| self.forget(*address));
-        within
     }
 
     /// Returns the ranges without reserved and allocated addresses, and without freed ones for which `counts` returns true.
@@ -209,37 +186,21 @@ impl Space {
     fn forget(&mut self, address: IpAddr) {
         if let Some(entry) = self.freed.remove(&address) {
             self.oldest.remove(&entry.order);
+            self.changes.push(StoreOp::DeleteFreed(address));
         }
-    }
-}
-
-impl FreedEntry {
-    fn in_quarantine(&self, now: Instant) -> bool {
-        now < self.since + QUARANTINE
     }
 }
 
 /// Returns the parts of `span` between the addresses `busy`, which are ascending and inside it.
-fn gaps(span: AddressRange, busy: impl Iterator<Item = IpAddr>) -> Vec<AddressRange> {
-    let (mut at, end) = (position(span.first()), position(span.last()));
-    let mut gaps = Vec::new();
-    let mut push = |from: u128, to: u128| {
-        let (from, to) = (address_at(from, span.first()), address_at(to, span.first()));
-        gaps.extend(AddressRange::new(from, to));
-    };
-    for address in busy.map(position) {
-        if at < address {
-            push(at, address - 1);
-        }
-        match address.checked_add(1) {
-            Some(next) => at = next,
-            None => return gaps,
-        }
-    }
-    if at <= end {
-        push(at, end);
-    }
-    gaps
+fn gaps(span: AddressRange, busy: impl Iterator<Item = IpAddr> + Clone) -> Vec<AddressRange> {
+    let starts =
+        [Some(position(span.first()))].into_iter().chain(busy.clone().map(|it| position(it).checked_add(1)));
+    let ends = busy.map(|it| position(it).checked_sub(1)).chain([Some(position(span.last()))]);
+    let gaps = starts.zip(ends).filter_map(|(from, to)| from.zip(to)).filter(|(from, to)| from <= to);
+    gaps.filter_map(|(from, to)| {
+        AddressRange::new(address_at(from, span.first()), address_at(to, span.first()))
+    })
+    .collect()
 }
 
 #[cfg(test)]

@@ -25,10 +25,10 @@ use weave_proto::peer::checkpoint::{Base, CheckpointState, Opinion};
 use weave_proto::peer::ipam::{Candidacy, Decision, Donation, Founding, IpamPhase, Removal, UniverseState};
 use weave_proto::{Cidr, PeerName};
 
-use crate::api::Config;
-use crate::election::ballot::majority;
-use crate::election::proposer::Proposer;
+use crate::api::{Config, Notice};
+use crate::effects::Effects;
 use crate::hash;
+use crate::paxos::{Proposer, majority};
 use crate::rejection::{Rejection, RestoreError};
 use crate::ring::{self, MalformedRing, Refused, Ring};
 use crate::signature::Notary;
@@ -57,23 +57,7 @@ pub(crate) struct Universe {
     /// The known peers that read no checkpoints.
     outdated: BTreeSet<PeerName>,
     proposer: Proposer,
-    effects: Effects,
-}
-
-/// What has happened since the last call of [`Universe::take_effects`].
-#[derive(Debug, Clone, Default)]
-pub(crate) struct Effects {
-    /// This peer has changed the state.
-    pub(crate) changed: bool,
-    /// Another peer's state had something new.
-    pub(crate) learned: bool,
-    pub(crate) ring_changed: bool,
-    /// The other peer's state lacks something.
-    pub(crate) peer_is_behind: bool,
-    /// The peers that were removed, with their heirs and the number of addresses that they had.
-    pub(crate) removed: BTreeMap<PeerName, (PeerName, u128)>,
-    /// The peers whose removal this peer no longer requests, because it has seen them.
-    pub(crate) withdrawn: Vec<PeerName>,
+    pub(crate) effects: Effects,
 }
 
 /// Returns a founded phase in the form that has all parts, or the candidacies before the first split.
@@ -112,7 +96,7 @@ impl Universe {
             offer: None,
             presence: Presence::new(*me, now),
             outdated: BTreeSet::new(),
-            proposer: Proposer::new(),
+            proposer: Proposer::default(),
             effects: Effects::default(),
         })
     }
@@ -170,10 +154,6 @@ impl Universe {
     ) {
         self.presence.update(&self.ring.members(), reachable, now);
         self.outdated.clone_from(outdated);
-    }
-
-    pub(crate) fn take_effects(&mut self) -> Effects {
-        std::mem::take(&mut self.effects)
     }
 
     /// Merges the state of another peer of this universe.
@@ -245,7 +225,9 @@ impl Universe {
         let (me, owners) = (self.notary.me, self.ring.owners());
         self.requests.retain(|peer, heir| {
             let is_seen = self.presence.reaches(*peer);
-            self.effects.withdrawn.extend((is_seen && *heir == me).then_some(*peer));
+            if is_seen && *heir == me {
+                self.effects.notify(Notice::RemovalWithdrawn(*peer));
+            }
             owners.contains(peer) && !is_seen && self.presence.reaches(*heir)
         });
         self.review_offer();
@@ -255,7 +237,7 @@ impl Universe {
 
     /// Returns when to call [`step`](Self::step) again if nothing happens before.
     pub(crate) fn deadline(&self) -> Option<Instant> {
-        let ballot = self.proposer.deadline().filter(|at| *at > self.presence.now);
+        let ballot = self.proposer.turn.filter(|at| *at > self.presence.now);
         ballot.into_iter().chain(self.presence.deadline()).min()
     }
 
@@ -271,34 +253,30 @@ impl Universe {
         let others =
             others.flat_map(|(by, opinion)| opinion.stance.removes.iter().map(move |peer| (*peer, *by)));
         let decided = self.decisions.iter().map(|(peer, decision)| (*peer, decision.heir));
-        let mut requested: BTreeMap<_, _> = decided.chain(others).chain(self.requests.clone()).collect();
-        if !requested.is_empty() {
-            let owners = self.ring.owners();
-            requested.retain(|peer, _| owners.contains(peer) && !self.presence.reaches(*peer));
-        }
-        requested
+        let all = decided.chain(others).chain(self.requests.clone());
+        all.filter(|(peer, _)| self.ring.owners().contains(peer) && !self.presence.reaches(*peer)).collect()
     }
 
     /// Returns the peers that are known to be removed, with their heirs. A checkpoint lists only the last ones.
     pub(crate) fn removed(&self) -> BTreeMap<PeerName, PeerName> {
         let listed = self.ring.base().removed.iter().copied();
-        let mut removed: BTreeMap<_, _> = listed.chain(self.ring.heirs().clone()).collect();
-        if !removed.is_empty() {
-            // A donation that the voters did not know can make a removed peer an owner again.
-            let owners = self.ring.owners();
-            removed.retain(|peer, _| !owners.contains(peer));
-        }
-        removed
+        // A donation that the voters did not know can make a removed peer an owner again.
+        listed
+            .chain(self.ring.heirs().clone())
+            .filter(|(peer, _)| !self.ring.owners().contains(peer))
+            .collect()
     }
 
     /// Returns what the requested removals wait for.
     pub(crate) fn waiting_for(&self) -> WaitingFor {
         let requested = self.requested();
         let owners = self.ring.owners().iter().copied().filter(|owner| !requested.contains_key(owner));
-        let (present, unreachable): (BTreeSet<_>, BTreeSet<_>) =
-            owners.partition(|it| self.presence.reaches(*it));
+        let (present, unreachable): (Vec<_>, Vec<_>) = owners.partition(|it| self.presence.reaches(*it));
         let missing = majority(present.len() + unreachable.len()).saturating_sub(present.len()).max(1);
-        WaitingFor::Acknowledgements { missing, unreachable }
+        if unreachable.is_empty() {
+            return WaitingFor::Acknowledgements(missing);
+        }
+        WaitingFor::Owners { missing, unreachable }
     }
 
     /// Returns the voters, the oldest first.

@@ -22,7 +22,9 @@ fn generations_continue_after_a_restart_without_allocations() {
     };
 
     let mut after = allocations();
-    after.skip_generations(stored);
+    after
+        .restore(vec![range().into()], Restored { generation: stored, ..Restored::default() }, start())
+        .unwrap();
 
     assert!(after.allocate(key("b"), addr("10.0.0.1"), None).generation > stored);
 }
@@ -48,7 +50,7 @@ fn freed_addresses_are_stored() {
 
     allocations.free(|allocation| allocation.key == key("a"), start());
 
-    assert_eq!(allocations.space().quarantined(start()), 1);
+    assert_eq!(allocations.space.quarantined(start()), 1);
     let changes = allocations.take_changes();
     assert!(changes.contains(&StoreOp::DeleteAllocation(key("a"))), "{changes:?}");
     assert!(matches!(changes.last(), Some(StoreOp::PutFreed(freed)) if freed.address == addr("10.0.0.1")));
@@ -64,10 +66,12 @@ fn quarantine_starts_again_after_a_restart() {
         FreedAddress { address: addr("10.0.0.1"), order: 5 },
     ];
 
-    allocations.restore(vec![AddressRange::from(range())], Vec::new(), freed, start()).unwrap();
+    allocations
+        .restore(vec![AddressRange::from(range())], Restored { freed, ..Restored::default() }, start())
+        .unwrap();
 
-    assert_eq!(allocations.space().quarantined(start()), 2);
-    assert_eq!(allocations.space().oldest(), Some(addr("10.0.0.1")));
+    assert_eq!(allocations.space.quarantined(start()), 2);
+    assert_eq!(allocations.space.oldest(), Some(addr("10.0.0.1")));
     assert_eq!(allocations.allocate(key("a"), addr("10.0.0.3"), None).generation, 10);
 }
 
@@ -76,11 +80,11 @@ fn store_with_one_address_for_two_containers_is_refused() {
     let allocation =
         |container| Allocation { key: key(container), address: addr("10.0.0.1"), port: None, generation: 1 };
     let own = vec![AddressRange::from(range())];
+    let stored = Restored { allocations: vec![allocation("a"), allocation("b")], ..Restored::default() };
 
-    let refused =
-        Allocations::new(range()).restore(own, vec![allocation("a"), allocation("b")], Vec::new(), start());
+    let refused = Allocations::new(range()).restore(own, stored, start());
 
-    assert_eq!(refused.unwrap_err().key, key("b"));
+    assert_eq!(refused, Err(RestoreError::Allocation { address: addr("10.0.0.1"), key: key("b") }));
 }
 
 #[test]
@@ -92,8 +96,8 @@ fn allocations_of_a_lost_range_are_lost() {
 
     assert_eq!(allocations.set_own(vec![rest], start()), [lost]);
 
-    assert_eq!(allocations.allocations().collect::<Vec<_>>(), [&kept]);
-    assert_eq!(allocations.space().quarantined(start()), 0, "another peer owns the address");
+    assert_eq!(allocations.by_key.values().collect::<Vec<_>>(), [&kept]);
+    assert_eq!(allocations.space.quarantined(start()), 0, "another peer owns the address");
     allocations.check_invariants();
 }
 
@@ -105,15 +109,15 @@ fn lost_allocation_is_listed_until_the_container_is_deleted_or_gets_an_address()
     }
     assert_eq!(allocations.set_own(Vec::new(), now).len(), 3);
     let lost = |allocations: &Allocations| {
-        allocations.lost().map(|lost| lost.key.container.clone()).collect::<Vec<_>>()
+        allocations.lost.values().map(|lost| lost.key.container.clone()).collect::<Vec<_>>()
     };
     assert_eq!(lost(&allocations), ["other", "pod"]);
-    let kept = allocations.lost().cloned().collect::<Vec<_>>();
+    let kept = allocations.lost.values().cloned().collect::<Vec<_>>();
     let changes = allocations.take_changes();
     assert!(kept.iter().all(|lost| changes.contains(&StoreOp::PutLost(lost.clone()))), "{changes:?}");
 
     let mut after = Allocations::new(range());
-    after.restore_lost(kept);
+    after.restore(Vec::new(), Restored { lost: kept, ..Restored::default() }, now).unwrap();
     after.set_own(vec![range().into()], now);
     assert!(
         after.free(|allocation| allocation.key == key("pod"), now).is_empty(),
@@ -134,23 +138,24 @@ fn container_found_without_a_record_keeps_an_available_address() {
         Allocation { key: key(container), address: addr(address), port, generation: 0 }
     };
     let mut allocations = Allocations::new(range());
-    allocations.restore_lost(vec![found("a", "10.0.0.1"), found("b", "10.0.0.1"), found("c", "10.0.0.9")]);
+    let lost = vec![found("a", "10.0.0.1"), found("b", "10.0.0.1"), found("c", "10.0.0.9")];
+    allocations.restore(Vec::new(), Restored { lost, ..Restored::default() }, start()).unwrap();
     allocations.set_own(vec![AddressRange::new(addr("10.0.0.0"), addr("10.0.0.7")).unwrap()], start());
 
-    let kept = allocations.get(&key("a")).unwrap();
+    let kept = allocations.by_key.get(&key("a")).unwrap();
     assert_eq!((kept.address, &kept.port), (addr("10.0.0.1"), &found("a", "10.0.0.1").port));
-    assert_eq!(allocations.lost().map(|lost| &lost.key).collect::<Vec<_>>(), [&key("b"), &key("c")]);
+    assert_eq!(allocations.lost.values().map(|lost| &lost.key).collect::<Vec<_>>(), [&key("b"), &key("c")]);
     let changes = allocations.take_changes();
     assert!(changes.contains(&StoreOp::DeleteLost(key("a"))), "{changes:?}");
     allocations.set_own(vec![AddressRange::from(range())], start());
-    assert!(allocations.get(&key("c")).is_some() && allocations.get(&key("b")).is_none());
+    assert!(allocations.by_key.get(&key("c")).is_some() && allocations.by_key.get(&key("b")).is_none());
     allocations.check_invariants();
 }
 
 #[test]
 fn agents_own_keys_have_a_prefix() {
-    assert!(is_reserved(&AttachmentKey::expose()));
-    assert!(!is_reserved(&key("weave")));
+    assert!(AttachmentKey::expose().is_reserved());
+    assert!(!key("weave").is_reserved());
 }
 
 fn allocations() -> Allocations {

@@ -79,12 +79,12 @@ fn donors_are_asked_once_in_order_of_free_addresses() {
 fn after_denials_own_quarantine_is_used_before_leftovers() {
     let mut requester = SpaceRequester::default();
     let mut mesh = Mesh::new(&[(1, 100, 5), (2, 100, 0)]);
-    mesh.has_quarantined = true;
+    mesh.oldest = Some([10, 0, 0, 1].into());
     let (donor, token) = mesh.expect_request(&mut requester, SpaceNeed::Share, start());
     requester.on_denied(donor, token, start());
-    assert_eq!(mesh.next(&mut requester, start()), RequestAction::CutQuarantine);
+    assert_eq!(mesh.next(&mut requester, start()), RequestAction::CutQuarantine([10, 0, 0, 1].into()));
 
-    mesh.has_quarantined = false;
+    mesh.oldest = None;
     for expected in [1, 2] {
         let (donor, token) = mesh.expect_request(&mut requester, SpaceNeed::Leftover, start());
         assert_eq!(donor, name(expected));
@@ -164,19 +164,19 @@ struct Mesh {
     donors: BTreeMap<PeerName, Donor>,
     owned: u128,
     need: bool,
-    has_quarantined: bool,
+    oldest: Option<IpAddr>,
 }
 
 impl Mesh {
     /// Returns the donors by name, size and free addresses. A container waits for an address.
     fn new(donors: &[(u8, u128, u64)]) -> Self {
         let donors = donors.iter().map(|&(peer, owned, free)| (name(peer), Donor { owned, free })).collect();
-        Self { donors, owned: 0, need: true, has_quarantined: false }
+        Self { donors, owned: 0, need: true, oldest: None }
     }
 
     fn next(&self, requester: &mut SpaceRequester, now: Instant) -> RequestAction {
-        let Self { donors, owned, need, has_quarantined } = self;
-        let view = DonorView { donors, owned: *owned, need: *need, has_quarantined: *has_quarantined };
+        let Self { donors, owned, need, oldest } = self;
+        let view = DonorView { donors, owned: *owned, need: *need, oldest: *oldest };
         requester.next(&view, &mut StdRng::seed_from_u64(1), now)
     }
 
@@ -187,7 +187,9 @@ impl Mesh {
         now: Instant,
     ) -> (PeerName, u64) {
         let action = self.next(requester, now);
-        let RequestAction::Request { donor, token, want } = action else { panic!("no request: {action:?}") };
+        let RequestAction::Request(OpenRequest { donor, token, want, .. }) = action else {
+            panic!("no request: {action:?}")
+        };
         assert_eq!(want, wanted);
         (donor, token)
     }

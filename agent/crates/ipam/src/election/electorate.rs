@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use weave_proto::PeerName;
 use weave_proto::peer::ipam::{Candidacy, Electorate};
 
-use super::ballot::{blocking, majority};
+use crate::paxos::majority;
 
 /// How many electorates a candidate may be leaving at the same time. To get there, a candidate must have seen that many
 /// different sets of peers, with a majority of each electorate out of reach.
@@ -161,8 +161,8 @@ pub(crate) fn missing_locks(
 /// Returns true if `electorate` can never decide: so many members have moved to a later attempt that the others are no
 /// majority. Those members had accepted nothing, or the electorate was already dead.
 pub(crate) fn is_dead(electorate: &Electorate, candidacies: &BTreeMap<PeerName, Candidacy>) -> bool {
-    let gone_on = |peer: &&PeerName| candidacies.get(peer).is_some_and(|c| c.attempt > electorate.attempt);
-    electorate.members.iter().filter(gone_on).count() >= blocking(electorate.members.len())
+    let may_vote = |peer: &&PeerName| candidacies.get(peer).is_none_or(|c| c.attempt <= electorate.attempt);
+    electorate.members.iter().filter(may_vote).count() < majority(electorate.members.len())
 }
 
 #[cfg(test)]

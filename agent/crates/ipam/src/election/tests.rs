@@ -2,6 +2,7 @@ use rand::SeedableRng;
 use rand::rngs::StdRng;
 
 use super::*;
+use crate::api::Output;
 
 #[test]
 fn single_founder_decides_at_once() {
@@ -27,10 +28,11 @@ fn observer_only_passes_on_candidacies() {
     let mut candidate = Election::new(name(1), informed(2), BTreeMap::new());
     step(&mut candidate, [9], start());
 
-    assert!(observer.merge(candidate.candidacies().clone()).changed_here);
+    observer.merge(candidate.candidacies.clone()).unwrap();
+    assert!(observer.effects.learned);
 
     assert_eq!(step(&mut observer, [1], start()), ElectionStep::default());
-    assert_eq!(observer.candidacies(), candidate.candidacies());
+    assert_eq!(observer.candidacies, candidate.candidacies);
     assert_eq!(observer.waiting_for(&BTreeSet::new()), WaitingFor::Ring);
 }
 
@@ -42,7 +44,7 @@ fn candidate_without_founder_count_adopts_that_of_the_others() {
 
     let mut candidate = Election::new(name(1), informed(2), BTreeMap::new());
     step(&mut candidate, [9], start());
-    election.merge(candidate.candidacies().clone());
+    election.merge(candidate.candidacies.clone()).unwrap();
 
     assert_eq!(election.expected(), Some(2));
     assert_eq!(step(&mut election, [1], start()).locked, Some(BTreeSet::from([name(1), name(9)])));
@@ -55,9 +57,9 @@ fn candidate_with_another_founder_count_is_reported_and_not_counted() {
     step(&mut one, [2], start());
     step(&mut other, [1], start());
 
-    let merged = one.merge(other.candidacies().clone());
+    let merged = one.merge(other.candidacies.clone());
 
-    assert_eq!(merged.differing, BTreeMap::from([(name(2), 3)]));
+    assert_eq!(merged, Err(Rejection::Founders { peer: name(2), theirs: 3, ours: 2 }));
     assert_eq!(step(&mut one, [2], start()).locked, None);
     let waiting = one.waiting_for(&BTreeSet::from([name(2)]));
     assert_eq!(waiting, WaitingFor::FounderCountsDiffer { ours: 2, peer: name(2), theirs: 3 });
@@ -67,14 +69,14 @@ fn candidate_with_another_founder_count_is_reported_and_not_counted() {
 fn peer_with_an_old_store_does_not_vote() {
     let mut election = Election::new(name(1), informed(2), BTreeMap::new());
     step(&mut election, [], start());
-    let copy = election.candidacies().clone();
+    let copy = election.candidacies.clone();
     let mut other = Election::new(name(2), informed(2), copy.clone());
     step(&mut other, [1], start());
-    election.merge(other.candidacies().clone());
+    election.merge(other.candidacies.clone()).unwrap();
     step(&mut election, [2], start());
 
     let mut restored = Election::new(name(1), informed(2), copy);
-    assert!(restored.merge(election.candidacies().clone()).has_old_store);
+    assert_eq!(restored.merge(election.candidacies.clone()), Err(Rejection::OldStore));
 
     assert_eq!(step(&mut restored, [2], start()), ElectionStep::default());
 }
@@ -93,7 +95,7 @@ fn restart_with_another_founder_count_does_not_change_a_vote() {
     let mut other = Election::new(name(2), informed(2), BTreeMap::new());
     until_decided(&mut one, &mut other);
 
-    let restarted = Election::new(name(1), informed(5), one.candidacies().clone());
+    let restarted = Election::new(name(1), informed(5), one.candidacies.clone());
 
     assert_eq!(restarted.expected(), Some(2));
 }
@@ -102,15 +104,51 @@ fn restart_with_another_founder_count_does_not_change_a_vote() {
 fn candidacies_above_the_limit_are_ignored() {
     let mut election = Election::new(name(1), informed(2), BTreeMap::new());
     step(&mut election, [], start());
-    let one = election.candidacies()[&name(1)].clone();
+    let one = election.candidacies[&name(1)].clone();
     let crowd = (0..=MAX_VOTERS).map(|index| {
         let [high, low] = u16::try_from(index).unwrap().to_be_bytes();
         (PeerName::from_bits([2, 9, 9, 9, high, low]), one.clone())
     });
 
-    assert!(election.merge(crowd.collect()).is_full);
+    assert_eq!(election.merge(crowd.collect()), Err(Rejection::TooManyCandidates));
 
-    assert_eq!(election.candidacies().len(), MAX_VOTERS);
+    assert_eq!(election.candidacies.len(), MAX_VOTERS);
+}
+
+#[test]
+fn proposer_with_the_highest_ballot_opens_no_other() {
+    let mut first = locked(2).remove(0);
+    let promised = first.candidacies[&name(1)].vote.promised;
+    assert_eq!(promised.map(|ballot| ballot.proposer), Some(name(1)));
+
+    step(&mut first, [2], start() + Duration::from_secs(60));
+
+    assert_eq!(first.candidacies[&name(1)].vote.promised, promised);
+}
+
+#[test]
+fn no_founder_is_named_if_a_majority_is_connected() {
+    let first = locked(3).remove(0);
+    let text =
+        |reachable: &[u8]| first.waiting_for(&reachable.iter().copied().map(name).collect()).to_string();
+
+    assert_eq!(text(&[2, 3]), "the founders vote on the first split: 3 are connected, 2 must agree");
+    assert_eq!(text(&[2]), "the founders vote on the first split: 2 are connected, 2 must agree");
+    assert!(text(&[]).contains("1 of 2 are connected; reconnect 02:00:00:00:00:02"));
+}
+
+/// Returns candidates that know that all have locked, and have received no vote.
+fn locked(count: u8) -> Vec<Election> {
+    let candidate = |index| Election::new(name(index), informed(count.into()), BTreeMap::new());
+    let mut all: Vec<_> = (1..=count).map(candidate).collect();
+    for _ in 0..3 {
+        let states: Vec<_> = all.iter().map(|election| election.candidacies.clone()).collect();
+        for election in &mut all {
+            states.iter().for_each(|state| election.merge(state.clone()).unwrap());
+            step(election, [1, 2, 3], start());
+        }
+    }
+    all
 }
 
 fn agreed_pair() -> (Founding, Founding) {
@@ -125,15 +163,29 @@ fn until_decided(one: &mut Election, other: &mut Election) -> (Founding, Foundin
         if let (Some(a), Some(b)) = (a.decided, b.decided) {
             return (a, b);
         }
-        one.merge(other.candidacies().clone());
-        other.merge(one.candidacies().clone());
+        one.merge(other.candidacies.clone()).unwrap();
+        other.merge(one.candidacies.clone()).unwrap();
     }
-    panic!("no decision: {:?}", one.candidacies());
+    panic!("no decision: {:?}", one.candidacies);
+}
+
+/// What one step has done.
+#[derive(Debug, PartialEq, Eq, Default)]
+struct ElectionStep {
+    changed: bool,
+    locked: Option<BTreeSet<PeerName>>,
+    decided: Option<Founding>,
 }
 
 fn step<const N: usize>(election: &mut Election, reachable: [u8; N], now: Instant) -> ElectionStep {
     let reachable = reachable.into_iter().map(name).collect();
-    election.step(&reachable, &mut StdRng::seed_from_u64(1), now)
+    let decided = election.step(&reachable, &mut StdRng::seed_from_u64(1), now);
+    let Effects { changed, outputs, .. } = std::mem::take(&mut election.effects);
+    let locked = outputs.into_iter().find_map(|output| {
+        let Output::Notify(Notice::Locked(members)) = output else { return None };
+        Some(members)
+    });
+    ElectionStep { changed, locked, decided }
 }
 
 fn informed(founders: u16) -> VoterRole {

@@ -1,16 +1,14 @@
 //! Handles messages from other peers.
 
-use std::collections::BTreeMap;
 use std::time::Instant;
 
-use weave_proto::peer::checkpoint::CheckpointState;
-use weave_proto::peer::ipam::{Candidacy, IpamState, SpaceNeed};
+use weave_proto::peer::ipam::{Donation, IpamState, SpaceNeed};
 use weave_proto::peer::{SpaceMessage, UniverseId};
 use weave_proto::{Cidr, PeerName};
 
 use super::{Ipam, Phase};
 use crate::api::{Mode, Notice, Output};
-use crate::donation::{self, Donor};
+use crate::donation;
 use crate::hash;
 use crate::rejection::{RejectedUpdate, Rejection};
 use crate::universe::{self, Universe};
@@ -27,8 +25,8 @@ impl Ipam {
         state: IpamState,
         now: Instant,
     ) -> Result<(), RejectedUpdate> {
-        let result = self.merge_state(from, state, now);
-        self.process(now);
+        let result = self.merge_state(state, now);
+        self.process(Some(from), now);
         result.map_err(|reason| self.reject(from, reason))
     }
 
@@ -52,12 +50,13 @@ impl Ipam {
                     Some(state) => SpaceMessage::SpaceGranted { token, state: Box::new(state) },
                     None => SpaceMessage::SpaceDenied { token },
                 };
-                self.outputs.push(Output::Directed { to: from, body });
+                self.send(from, body);
                 result
             }
             SpaceMessage::SpaceGranted { state, .. } => {
-                let result = self.merge_state(from, *state, now);
-                self.outputs.skip_state_to(from);
+                let result = self.merge_state(*state, now);
+                // The sender may be no neighbour. Its own neighbours send it what it lacks.
+                self.effects_mut().peer_is_behind = false;
                 result
             }
             SpaceMessage::SpaceDenied { token } => {
@@ -66,8 +65,12 @@ impl Ipam {
                 Ok(())
             }
         };
-        self.process(now);
+        self.process(Some(from), now);
         result.map_err(|reason| self.reject(from, reason))
+    }
+
+    pub(super) fn send(&mut self, to: PeerName, body: SpaceMessage) {
+        self.effects_mut().outputs.push(Output::Directed { to, body });
     }
 
     /// Returns the state in the form that `peer` reads, if there is one.
@@ -81,78 +84,38 @@ impl Ipam {
         rejected
     }
 
-    fn merge_state(&mut self, from: PeerName, state: IpamState, now: Instant) -> Result<(), Rejection> {
+    fn merge_state(&mut self, state: IpamState, now: Instant) -> Result<(), Rejection> {
         if state.universe != self.config.universe {
             return Err(Rejection::Range { theirs: state.universe, ours: self.config.universe });
         }
-        match (&self.phase, universe::whole(state.phase)) {
+        let theirs = match (universe::whole(state.phase), &mut self.phase) {
+            (Ok(theirs), _) => theirs,
             // The universe of the join token exists already.
-            (Phase::Electing(_), Err(_)) if matches!(self.config.mode, Mode::Join(_)) => Ok(()),
-            (Phase::Electing(_), Err(candidacies)) => self.merge_candidacies(from, candidacies),
-            (Phase::Founded(_), Err(_)) => {
-                self.outputs.send_state_to(from);
-                Ok(())
+            (Err(_), Phase::Electing(_)) if matches!(self.config.mode, Mode::Join(_)) => return Ok(()),
+            (Err(candidacies), Phase::Electing(election)) => return election.merge(candidacies),
+            (Err(_), Phase::Founded(ours)) => {
+                ours.effects.peer_is_behind = true;
+                return Ok(());
             }
-            (Phase::Electing(_), Ok(state)) => {
-                let universe =
-                    Universe::new(&self.config, state.universe.founding.clone(), state.base.clone(), now)?;
-                let theirs = universe.notary.universe;
-                if let Mode::Join(wanted) = self.config.mode
-                    && wanted != theirs
-                {
-                    return Err(Rejection::Unwanted { theirs, wanted });
-                }
-                self.outputs.merged_from(from);
-                self.join_universe(universe, now);
-                self.merge_universe(from, state, now)
+        };
+        let id = hash::universe_id(self.config.universe, &theirs.universe.founding);
+        self.check_universe(id)?;
+        if self.founded().is_none() {
+            let founded =
+                Universe::new(&self.config, theirs.universe.founding.clone(), theirs.base.clone(), now)?;
+            if let Mode::Join(wanted) = self.config.mode
+                && wanted != id
+            {
+                return Err(Rejection::Unwanted { theirs: id, wanted });
             }
-            (Phase::Founded(_), Ok(state)) => self.merge_universe(from, state, now),
+            self.join_universe(founded);
+            self.effects_mut().learned = true;
         }
-    }
-
-    fn merge_candidacies(
-        &mut self,
-        from: PeerName,
-        theirs: BTreeMap<PeerName, Candidacy>,
-    ) -> Result<(), Rejection> {
-        let Phase::Electing(election) = &mut self.phase else { return Ok(()) };
-        let merged = election.merge(theirs);
-        let ours = election.expected();
-        if merged.changed_here {
-            self.outputs.merged_from(from);
-        }
-        if merged.peer_is_behind {
-            self.outputs.send_state_to(from);
-        }
-        if merged.has_old_store {
-            return Err(Rejection::OldStore);
-        }
-        if merged.is_full {
-            return Err(Rejection::TooManyCandidates);
-        }
-        match (merged.differing.first_key_value(), ours) {
-            (Some((peer, theirs)), Some(ours)) => {
-                Err(Rejection::Founders { peer: *peer, theirs: *theirs, ours })
-            }
-            (Some(_) | None, _) => Ok(()),
-        }
-    }
-
-    fn merge_universe(
-        &mut self,
-        from: PeerName,
-        theirs: CheckpointState,
-        now: Instant,
-    ) -> Result<(), Rejection> {
-        self.check_universe(hash::universe_id(self.config.universe, &theirs.universe.founding))?;
         self.confirm_departure(&theirs);
-        let reachable = self.reachable();
-        let Phase::Founded(ours) = &mut self.phase else { return Ok(()) };
-        ours.observe(reachable, &self.outdated, now);
-        let result = ours.merge(theirs);
         self.catch_up_until = None;
-        self.apply_effects(from, now);
-        result
+        let Phase::Founded(ours) = &mut self.phase else { return Ok(()) };
+        ours.observe(self.peers.keys().copied().collect(), &self.outdated, now);
+        ours.merge(theirs)
     }
 
     fn check_universe(&self, theirs: UniverseId) -> Result<(), Rejection> {
@@ -166,7 +129,7 @@ impl Ipam {
     fn answer_space_request(&mut self, from: PeerName, token: u64, want: SpaceNeed, now: Instant) -> bool {
         if let SpaceNeed::Address(address) = want {
             // If this peer is not the owner, its state tells the sender who is. This also answers a repeated request.
-            return !self.allocations.space().owns(address)
+            return !self.allocations.space.owns(address)
                 || (self.may_move(address) && self.grant_space(from, want, now));
         }
         let is_granted = self.granted.get(&from) == Some(&token) || self.grant_space(from, want, now);
@@ -179,36 +142,19 @@ impl Ipam {
     /// Gives a part of this peer's free addresses to `to`. Returns false if it cannot.
     fn grant_space(&mut self, to: PeerName, want: SpaceNeed, now: Instant) -> bool {
         let is_refused = to == self.config.me || self.removed_peers().contains(&to);
-        if is_refused || self.pending.wants_address() || self.is_in_doubt() {
+        if is_refused || self.wants_address() || self.is_in_doubt() {
             return false;
         }
-        let block = donation::block_to_donate(self.space(), want, self.crowd(), now);
-        let is_granted = block.is_some_and(|block| self.donate(block, to));
-        if is_granted {
-            self.on_ring_changed(now);
-        }
-        is_granted
+        let block = donation::block_to_donate(&self.allocations.space, want, self.crowd(), now);
+        block.and_then(|block| self.donate(block, to)).is_some()
     }
 
-    /// Gives `block` to another peer. Returns false if the ring does not permit it.
-    pub(super) fn donate(&mut self, block: Cidr, to: PeerName) -> bool {
-        let Phase::Founded(universe) = &mut self.phase else { return false };
-        if universe.ring.grant(block, to, &universe.notary).is_err() {
-            return false;
-        }
-        self.allocations.clear(block);
-        self.outputs.state_changed();
-        self.outputs.push(Output::Notify(Notice::Donated { block, to }));
-        true
-    }
-
-    /// Returns the reachable owners.
-    pub(crate) fn donors(&self) -> BTreeMap<PeerName, Donor> {
-        let Some(founded) = self.founded() else { return BTreeMap::new() };
-        let sizes = founded.ring.sizes();
-        let donor = |(peer, reachable): (&PeerName, &super::ReachablePeer)| {
-            Some((*peer, Donor { owned: *sizes.get(peer)?, free: reachable.free }))
-        };
-        self.peers.iter().filter_map(donor).collect()
+    /// Gives `block` to another peer. Returns `None` if the ring does not permit it.
+    pub(super) fn donate(&mut self, block: Cidr, to: PeerName) -> Option<Donation> {
+        let Phase::Founded(founded) = &mut self.phase else { return None };
+        let donation = founded.ring.grant(block, to, &founded.notary).ok()?;
+        (founded.effects.changed, founded.effects.ring_changed) = (true, true);
+        founded.effects.notify(Notice::Donated { block, to });
+        Some(donation)
     }
 }

@@ -1,207 +1,221 @@
 //! Handles requests of the local node.
+//!
+//! A request that cannot be answered yet is tried again after every event, in the order of arrival. No request waits longer than
+//! [`REQUEST_TIMEOUT`]. Then the container runtime gets an error with the reason, and can try again.
 
-use std::collections::BTreeSet;
 use std::net::IpAddr;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use weave_proto::PeerName;
 use weave_proto::local::cni::AttachmentKey;
 use weave_proto::peer::SpaceMessage;
 
 use super::{Ipam, Phase};
-use crate::allocations;
 use crate::api::{Allocation, Answer, Notice, Output, PortPlan, Request, RequestError, RequestId};
-use crate::donation::{DonorView, RequestAction, SpaceRequester};
-use crate::pending::{Operation, PendingRequest};
+use crate::donation::{DonorView, OpenRequest, RequestAction, SpaceRequester};
 use crate::universe::Universe;
 use crate::waiting::WaitingFor;
+
+/// How long a request may wait. Long enough for an election among peers that start, and for a few donors that do not
+/// answer. Much shorter than the two to four minutes that the kubelet waits for a CNI call.
+pub const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
+
+pub(super) type Reply = Result<Answer, RequestError>;
+
+/// A request that is not answered yet.
+#[derive(Debug, Clone)]
+pub(super) struct Pending {
+    id: RequestId,
+    pub(super) operation: Operation,
+    pub(super) until: Instant,
+    /// The last message to the owner of a claimed address, or to the heir of a departure.
+    pub(super) asked: Option<OpenRequest>,
+}
+
+/// What a request waits for.
+#[derive(Debug, Clone)]
+pub(super) enum Operation {
+    Address { key: AttachmentKey, claimed: Option<IpAddr>, port: Option<PortPlan> },
+    Remove(PeerName),
+    Leave,
+}
 
 impl Ipam {
     /// Handles a request. The answer is an [`Output::Reply`], at once or later.
     pub fn handle_request(&mut self, id: RequestId, request: Request, now: Instant) {
         match request {
-            Request::Allocate { key, port } => self.pending.push(id, Operation::Allocate { key, port }, now),
+            Request::Allocate { key, port } => {
+                self.enqueue(id, Operation::Address { key, claimed: None, port }, now)
+            }
             Request::Claim { key, address, port } => {
-                self.pending.push(id, Operation::Claim { key, address, port }, now);
+                self.enqueue(id, Operation::Address { key, claimed: Some(address), port }, now);
             }
             Request::Free { key, generation } => {
-                let selects = |allocation: &Allocation| {
-                    allocation.key == key && generation.is_none_or(|last| allocation.generation <= last)
-                };
-                if generation.is_none() {
-                    self.cancel_pending(|waiting| *waiting == key);
-                }
-                let freed = self.allocations.free(selects, now);
-                self.reply(id, Ok(Answer::Freed(freed)));
+                self.cancel_pending(|waiting| *waiting == key && generation.is_none());
+                self.free(id, |it| it.key == key && generation.is_none_or(|last| it.generation <= last), now);
             }
             Request::FreeContainer { container } => {
                 self.cancel_pending(|waiting| waiting.container == container);
-                let freed = self.allocations.free(|allocation| allocation.key.container == container, now);
-                self.reply(id, Ok(Answer::Freed(freed)));
+                self.free(id, |it| it.key.container == container, now);
             }
             Request::KeepOnly { valid } => {
-                let kept = |key: &AttachmentKey| valid.contains(key) || allocations::is_reserved(key);
-                let freed = self.allocations.free(|allocation| !kept(&allocation.key), now);
-                self.reply(id, Ok(Answer::Freed(freed)));
+                self.free(id, |it| !valid.contains(&it.key) && !it.key.is_reserved(), now)
             }
             Request::Lookup { key } => {
-                let found = self.allocations.get(&key).cloned();
-                self.reply(id, Ok(Answer::Found(found)));
+                self.reply(id, Ok(Answer::Found(self.allocations.by_key.get(&key).cloned())))
             }
             Request::RemovePeer { peer } => self.remove_peer(id, peer, now),
-            Request::Leave => self.pending.push(id, Operation::Leave, now),
+            Request::Leave => self.enqueue(id, Operation::Leave, now),
         }
-        self.process(now);
+        self.process(None, now);
     }
 
     /// Cancels a request that is not answered yet.
     pub fn handle_cancel(&mut self, request: RequestId, now: Instant) {
-        self.pending.take(|waiting| waiting.request == request);
-        self.process(now);
+        self.pending.retain(|waiting| waiting.id != request);
+        self.process(None, now);
     }
 
-    pub(super) fn reply(&mut self, request: RequestId, result: Result<Answer, RequestError>) {
-        self.outputs.push(Output::Reply { request, result });
+    pub(super) fn enqueue(&mut self, id: RequestId, operation: Operation, now: Instant) {
+        self.pending.push(Pending { id, operation, until: now + REQUEST_TIMEOUT, asked: None });
+    }
+
+    pub(super) fn reply(&mut self, request: RequestId, result: Reply) {
+        self.effects_mut().outputs.push(Output::Reply { request, result });
+    }
+
+    /// Answers the waiting requests for which `reply` returns a result. It must not use the queue.
+    pub(super) fn answer_pending(&mut self, mut reply: impl FnMut(&mut Self, &mut Pending) -> Option<Reply>) {
+        for mut waiting in std::mem::take(&mut self.pending) {
+            match reply(self, &mut waiting) {
+                Some(result) => self.reply(waiting.id, result),
+                None => self.pending.push(waiting),
+            }
+        }
+    }
+
+    fn free(&mut self, id: RequestId, selects: impl Fn(&Allocation) -> bool, now: Instant) {
+        let freed = self.allocations.free(selects, now);
+        self.reply(id, Ok(Answer::Freed(freed)));
     }
 
     /// Cancels the requests for these keys.
     fn cancel_pending(&mut self, selects: impl Fn(&AttachmentKey) -> bool) {
-        for waiting in self.pending.take(|waiting| waiting.operation.key().is_some_and(&selects)) {
-            if let Some(key) = waiting.operation.key().cloned() {
-                self.reply(waiting.request, Err(RequestError::Cancelled(key)));
-            }
-        }
+        self.answer_pending(|_, waiting| {
+            let Operation::Address { key, .. } = &waiting.operation else { return None };
+            selects(key).then(|| Err(RequestError::Cancelled(key.clone())))
+        });
     }
 
     /// Answers every request that can be answered now, and asks other peers for addresses if necessary.
     pub(super) fn process_pending(&mut self, now: Instant) {
-        if let Some(heir) = self.removed() {
-            for waiting in self.pending.take(|_| true) {
-                self.reply(waiting.request, Err(RequestError::Removed { heir }));
-            }
-        }
-        self.answer_existing();
-        self.process_departure(now);
-        if self.is_in_doubt() || self.departure.is_some() {
+        self.answer_pending(|ipam, waiting| match (ipam.heir, &waiting.operation) {
+            (Some(heir), _) => Some(Err(RequestError::Removed { heir })),
+            (None, Operation::Address { .. }) => ipam.renew(&waiting.operation),
+            (None, Operation::Remove(peer)) => ipam.removal_reply(*peer),
+            (None, Operation::Leave) => ipam.leave(waiting, now),
+        });
+        if self.is_in_doubt() || self.departure.is_some() || self.heir.is_some() {
             // This peer asks nobody, and waits for no answer.
             self.space_requester = SpaceRequester::default();
-            return;
+        } else {
+            self.answer_pending(|ipam, waiting| ipam.claim(waiting, now));
+            // The key of a claim may have a second request.
+            self.answer_pending(|ipam, waiting| ipam.renew(&waiting.operation));
+            while self.wants_address()
+                && let Some(address) = self.allocations.space.next_free(now)
+            {
+                self.allocate_first(address);
+            }
+            self.request_space(now);
         }
-        self.process_claims(now);
-        while self.pending.wants_address()
-            && let Some(address) = self.allocations.space().next_free(now)
-        {
-            self.allocate_first(address);
-        }
-        self.request_space(now);
+        self.answer_pending(|ipam, waiting| {
+            (waiting.until <= now).then(|| Err(ipam.expiry(&waiting.operation)))
+        });
     }
 
-    /// Answers requests of keys that have an address already. This works before the first split, too.
-    pub(super) fn answer_existing(&mut self) {
-        let allocations = &self.allocations;
-        let known = |waiting: &PendingRequest| match &waiting.operation {
-            Operation::Allocate { key, .. } => allocations.get(key).is_some(),
-            Operation::Claim { key, address, .. } => {
-                allocations.get(key).is_some_and(|found| found.address == *address)
-            }
-            Operation::Remove { .. } | Operation::Leave => false,
-        };
-        for waiting in self.pending.take(known) {
-            let (key, port) = match waiting.operation {
-                Operation::Allocate { key, port } | Operation::Claim { key, port, .. } => (key, port),
-                Operation::Remove { .. } | Operation::Leave => continue,
-            };
-            if let Some(allocation) = self.allocations.renew(&key, port) {
-                self.reply(waiting.request, Ok(Answer::Allocated { allocation, fresh: false }));
-            }
-        }
+    /// Returns true if a request waits for any address.
+    pub(super) fn wants_address(&self) -> bool {
+        self.pending
+            .iter()
+            .any(|waiting| matches!(waiting.operation, Operation::Address { claimed: None, .. }))
     }
 
-    /// Gives the free `address` to the request that has waited longest.
+    /// Returns the reply for a key that has a fitting address already. This works before the first split, too.
+    pub(super) fn renew(&mut self, operation: &Operation) -> Option<Reply> {
+        let Operation::Address { key, claimed, port } = operation else { return None };
+        self.allocations.by_key.get(key).filter(|found| claimed.is_none_or(|it| it == found.address))?;
+        Some(Ok(Answer::Allocated { allocation: self.allocations.renew(key, port.clone())?, fresh: false }))
+    }
+
+    /// Gives the free `address` to the request that has waited longest, and to later requests of the same key.
     fn allocate_first(&mut self, address: IpAddr) {
-        if let Some((request, key, port)) = self.pending.take_allocate() {
-            let result = self.allocate(key, address, port);
-            self.reply(request, Ok(result));
-            // The same key may have a second request.
-            self.answer_existing();
-        }
-    }
-
-    pub(super) fn allocate(&mut self, key: AttachmentKey, address: IpAddr, port: Option<PortPlan>) -> Answer {
-        Answer::Allocated { allocation: self.allocations.allocate(key, address, port), fresh: true }
+        let mut free = Some(address);
+        self.answer_pending(|ipam, waiting| {
+            if let Operation::Address { key, claimed: None, port } = &waiting.operation
+                && !ipam.allocations.by_key.contains_key(key)
+            {
+                let allocation =
+                    free.take().map(|it| ipam.allocations.allocate(key.clone(), it, port.clone()))?;
+                return Some(Ok(Answer::Allocated { allocation, fresh: true }));
+            }
+            ipam.renew(&waiting.operation)
+        });
     }
 
     /// Asks other peers for addresses if this peer needs some.
     fn request_space(&mut self, now: Instant) {
-        let Some(universe) = self.universe_id().filter(|_| self.removed().is_none()) else {
-            // A removed peer asks nobody, and waits for no answer.
-            self.space_requester = SpaceRequester::default();
-            return;
-        };
         let donors = self.donors();
         loop {
-            let view = DonorView {
-                donors: &donors,
-                owned: self.allocations.space().owned(),
-                need: self.pending.wants_address(),
-                has_quarantined: self.allocations.space().oldest().is_some(),
-            };
+            let (owned, oldest) = (self.allocations.space.owned(), self.allocations.space.oldest());
+            let view = DonorView { donors: &donors, owned, need: self.wants_address(), oldest };
             match self.space_requester.next(&view, &mut self.rng, now) {
                 RequestAction::Wait => return,
-                RequestAction::Request { donor, token, want } => {
-                    let body = SpaceMessage::SpaceRequest { token, universe, want };
-                    self.outputs.push(Output::Directed { to: donor, body });
-                    return;
-                }
-                RequestAction::CutQuarantine => {
-                    let Some(address) = self.allocations.space().oldest() else { return };
-                    self.outputs.push(Output::Notify(Notice::QuarantineCut(address)));
+                RequestAction::Request(request) => return self.send_request(&request),
+                RequestAction::CutQuarantine(address) => {
+                    self.effects_mut().notify(Notice::QuarantineCut(address));
                     self.allocate_first(address);
                 }
             }
         }
     }
 
-    /// Answers the requests that have timed out.
-    pub(super) fn expire(&mut self, now: Instant) {
-        for waiting in self.pending.take(|waiting| waiting.until <= now) {
-            let error = self.expiry(&waiting.operation);
-            self.reply(waiting.request, Err(error));
-        }
+    pub(super) fn send_request(&mut self, request: &OpenRequest) {
+        let Some(universe) = self.universe_id() else { return };
+        self.send(
+            request.donor,
+            SpaceMessage::SpaceRequest { token: request.token, universe, want: request.want },
+        );
     }
 
-    fn expiry(&self, pending: &Operation) -> RequestError {
-        let object = match pending {
-            Operation::Allocate { key, .. } | Operation::Claim { key, .. } => key.to_string(),
-            Operation::Remove { peer } => format!("the removal of {peer}"),
+    /// Returns the error for a request that has timed out.
+    fn expiry(&self, operation: &Operation) -> RequestError {
+        let waiting_for = self.waiting_for(operation);
+        let object = match operation {
+            Operation::Address { key, .. } if self.founded().is_none() => {
+                return RequestError::NotReady { object: key.to_string(), waiting_for };
+            }
+            Operation::Address { key, claimed: None, .. }
+                if self.space_requester.pending_donor().is_none() =>
+            {
+                return RequestError::NoSpace { object: key.to_string(), waiting_for };
+            }
+            Operation::Address { key, claimed: None, .. } => format!("an address for {key}"),
+            Operation::Address { key, claimed: Some(address), .. } => {
+                format!("the claim of {address} for {key}")
+            }
+            Operation::Remove(peer) => format!("the removal of {peer}"),
             Operation::Leave => "the handover of this peer's addresses".to_owned(),
         };
-        let waiting_for = self.waiting_for(pending);
-        match (&self.phase, pending) {
-            (Phase::Electing(_), _) => RequestError::NotReady { object, waiting_for },
-            (Phase::Founded(_), Operation::Remove { .. } | Operation::Leave) => {
-                RequestError::TimedOut { object, waiting_for }
-            }
-            (Phase::Founded(_), Operation::Claim { address, .. }) => {
-                RequestError::TimedOut { object: format!("the claim of {address} for {object}"), waiting_for }
-            }
-            (Phase::Founded(_), Operation::Allocate { .. }) => {
-                if self.space_requester.pending_donor().is_some() {
-                    RequestError::TimedOut { object: format!("an address for {object}"), waiting_for }
-                } else {
-                    RequestError::NoSpace { object, waiting_for }
-                }
-            }
-        }
+        RequestError::TimedOut { object, waiting_for }
     }
 
     /// Returns what a request waits for.
-    pub(crate) fn waiting_for(&self, pending: &Operation) -> WaitingFor {
-        match pending {
-            Operation::Remove { .. } => self.founded().map_or(WaitingFor::Ring, Universe::waiting_for),
+    pub(super) fn waiting_for(&self, operation: &Operation) -> WaitingFor {
+        match operation {
+            Operation::Remove(_) => self.founded().map_or(WaitingFor::Ring, Universe::waiting_for),
             Operation::Leave => WaitingFor::Ring,
-            Operation::Allocate { .. } => self.waiting_for_address(),
-            Operation::Claim { address, .. } => match self.owner_of(*address) {
+            Operation::Address { claimed, .. } => match claimed.and_then(|address| self.owner_of(address)) {
                 Some(owner) if self.reaches(owner) => WaitingFor::Donor(owner),
                 Some(owner) => WaitingFor::Owner(owner),
                 None => self.waiting_for_address(),
@@ -210,17 +224,20 @@ impl Ipam {
     }
 
     /// Returns what a request for an address waits for.
-    pub(crate) fn waiting_for_address(&self) -> WaitingFor {
+    pub(super) fn waiting_for_address(&self) -> WaitingFor {
         match (&self.phase, self.space_requester.pending_donor()) {
-            (Phase::Electing(election), _) => election.waiting_for(&self.reachable()),
+            (Phase::Electing(election), _) => election.waiting_for(&self.peers.keys().copied().collect()),
             (Phase::Founded(_), _) if self.is_in_doubt() => WaitingFor::Neighbours,
             (Phase::Founded(_), Some(donor)) => WaitingFor::Donor(donor),
-            (Phase::Founded(_), None) => WaitingFor::Space { unreachable: self.owners_out_of_reach() },
+            (Phase::Founded(founded), None) => {
+                let unreachable: Vec<_> =
+                    founded.ring.owners().iter().copied().filter(|it| !self.reaches(*it)).collect();
+                if unreachable.is_empty() {
+                    WaitingFor::FreedAddress
+                } else {
+                    WaitingFor::Space { unreachable }
+                }
+            }
         }
-    }
-
-    fn owners_out_of_reach(&self) -> BTreeSet<PeerName> {
-        let owners = self.founded().into_iter().flat_map(|founded| founded.ring.owners());
-        owners.copied().filter(|owner| !self.reaches(*owner)).collect()
     }
 }

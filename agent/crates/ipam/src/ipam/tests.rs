@@ -8,6 +8,7 @@ use std::num::NonZeroU16;
 use std::sync::Arc;
 use std::time::Duration;
 
+use weave_proto::Cidr;
 use weave_proto::local::cni::AttachmentKey;
 use weave_proto::peer::SpaceMessage;
 use weave_proto::peer::ipam::SpaceNeed;
@@ -409,6 +410,54 @@ fn status_lists_shares_entries_and_pending_requests() {
     let pending = waiting.status(now).pending;
     assert!(pending[0].starts_with("address for pod/eth0: waiting for"), "{pending:?}");
     assert!(pending[1].starts_with("claim 10.32.0.9 for other/eth0: waiting for"), "{pending:?}");
+}
+
+#[test]
+fn requests_are_answered_in_the_order_of_arrival() {
+    let now = start();
+    let mut waiting = peer(1, Mode::Observer, now);
+    waiting.handle_request(RequestId(7), add("b"), now);
+    waiting.handle_request(RequestId(3), add("a"), now);
+
+    waiting.handle_gossip(name(1), alone(1, now).state(), now).unwrap();
+
+    let addresses: Vec<_> = waiting.allocations().map(|it| it.address.to_string()).collect();
+    assert_eq!(addresses, ["10.32.0.2", "10.32.0.1"]);
+}
+
+#[test]
+fn claims_and_removals_do_not_count_as_requests_for_any_address() {
+    let now = start();
+    let mut mesh = Mesh::founders(2, now);
+    mesh.deliver_all(now);
+    let ipam = &mut mesh.peers[0];
+    ipam.handle_peers(BTreeMap::new(), now);
+
+    let claim = Request::Claim { key: key("pod"), address: [10, 32, 15, 1].into(), port: None };
+    ipam.handle_request(RequestId(1), claim, now);
+    ipam.handle_request(RequestId(2), Request::RemovePeer { peer: name(2) }, now);
+
+    assert_eq!((ipam.pending.len(), ipam.wants_address(), ipam.allocations().len()), (2, false, 0));
+}
+
+#[test]
+fn requests_time_out() {
+    let now = start();
+    let mut waiting = peer(1, Mode::Observer, now);
+    waiting.handle_request(RequestId(1), add("a"), now);
+    waiting.handle_request(RequestId(2), add("b"), now + REQUEST_TIMEOUT / 2);
+
+    for (id, due) in [(1, now + REQUEST_TIMEOUT), (2, now + REQUEST_TIMEOUT + REQUEST_TIMEOUT / 2)] {
+        assert_eq!(waiting.poll_timeout().unwrap().0, due);
+        waiting.handle_timeout(due);
+        assert_eq!(replies(&mut waiting).into_keys().collect::<Vec<_>>(), [RequestId(id)]);
+    }
+}
+
+impl Ipam {
+    fn name(&self) -> PeerName {
+        self.config.me
+    }
 }
 
 /// A mesh in which all peers are neighbours.

@@ -75,13 +75,13 @@ fn list_of_freed_addresses_drops_the_oldest_after_quarantine() {
     let mut space = owning("10.0.0.0/16");
     let all: Vec<IpAddr> = (0..MIN_FREED_HISTORY + 1).map(|_| take_next(&mut space, start())).collect();
     let later = start() + QUARANTINE;
-    let mut forgotten = Vec::new();
     (1..).zip(&all).for_each(|(order, address)| {
         let now = if order <= MIN_FREED_HISTORY as u64 { start() } else { later };
-        forgotten.extend(space.release(*address, order, now));
+        space.release(*address, order, now);
     });
 
-    assert_eq!(forgotten, [all[0]]);
+    space.changes.retain(|change| matches!(change, StoreOp::DeleteFreed(_)));
+    assert_eq!(space.changes, [StoreOp::DeleteFreed(all[0])]);
     assert_eq!(space.next_free(later), Some(all[0]), "a forgotten address counts as never used");
 }
 
@@ -113,7 +113,9 @@ fn freed_addresses_of_a_lost_range_are_forgotten() {
     let address = take_next(&mut space, start());
     space.release(address, 1, start());
 
-    assert_eq!(space.set_own(Vec::new()), [address]);
+    space.set_own(Vec::new());
+
+    assert_eq!(space.changes.last(), Some(&StoreOp::DeleteFreed(address)));
     assert_eq!((space.owned(), space.free(), space.oldest()), (0, 0, None));
 }
 

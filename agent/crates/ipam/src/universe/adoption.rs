@@ -12,8 +12,7 @@ use weave_proto::peer::ipam::{Donation, Signature};
 
 use super::presence::{MIN_ABSENCE, RETURN_PERIOD};
 use super::{Universe, VOTERS};
-use crate::election::ballot::majority;
-use crate::election::proposer::Proposer;
+use crate::paxos::{Proposer, majority};
 use crate::rejection::Rejection;
 use crate::ring::Ring;
 
@@ -184,7 +183,7 @@ impl Universe {
         self.effects.changed |= signed.signatures.len() > known;
         self.effects.ring_changed = true;
         self.base = Base::Checkpoint(signed);
-        (self.offer, self.proposer) = (None, Proposer::new());
+        (self.offer, self.proposer) = (None, Proposer::default());
         self.opinions.clear();
         self.decisions.clear();
     }

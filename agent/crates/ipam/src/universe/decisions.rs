@@ -11,7 +11,7 @@ use weave_proto::PeerName;
 use weave_proto::peer::ipam::{Decision, MAX_ACKNOWLEDGEMENTS, Removal, RemovalOpinion, Signature};
 
 use super::Universe;
-use crate::election::ballot::majority;
+use crate::paxos::majority;
 use crate::rejection::Rejection;
 use crate::ring::heirs_of;
 

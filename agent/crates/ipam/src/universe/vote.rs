@@ -1,4 +1,4 @@
-//! The vote on the next checkpoint: single-decree Paxos, as in [`crate::election`].
+//! The vote on the next checkpoint: single-decree [Paxos](paxos).
 //!
 //! A checkpoint may replace voters. As in Raft's joint consensus, it needs a majority of its own voters and a majority of the
 //! former ones that it keeps. So two checkpoints of one epoch have a common voter, unless one removes most voters.
@@ -14,9 +14,7 @@ use weave_proto::peer::checkpoint::{
 use weave_proto::peer::ipam::{Accepted, Donation, MAX_DONATIONS, Vote};
 
 use super::{Universe, VOTERS};
-use crate::election::acceptor;
-use crate::election::ballot::majority;
-use crate::election::proposer::{self, Proposer, STAGGER};
+use crate::paxos::{self, Proposer, Votes, majority};
 use crate::rejection::Rejection;
 
 /// How long the first voter waits before it opens a ballot. Requests of one command arrive in this time, and get one checkpoint.
@@ -104,38 +102,30 @@ impl Universe {
         }
         let voters = self.voters(&heirs);
         let Some(rank) = voters.iter().position(|voter| *voter == me) else { return };
-        let votes: Vec<_> = self.votes(&voters, mine).into_values().collect();
-        if acceptor::follow(mine, votes.into_iter(), |it| self.may_accept(it)) {
+        if paxos::follow(mine, &self.votes(&voters, mine), |it| self.may_accept(it)) {
             self.proposer.yield_to_others(rng, now);
         }
         if !is_due || !self.is_quorum(&voters, |voter| self.presence.reaches(*voter)) {
-            self.proposer = Proposer::new();
+            self.proposer = Proposer::default();
             return;
         }
         // A proposal may become outdated, so a proposer also repeats its own ballot.
-        let wait = PROPOSAL_DELAY + STAGGER.saturating_mul(u32::try_from(rank).unwrap_or(u32::MAX));
-        if self.proposer.is_due(me, &Vote::<()>::default(), wait, now) {
-            proposer::open_ballot(mine, me);
+        if self.proposer.is_due(rank, PROPOSAL_DELAY, now) {
+            paxos::open_ballot(mine, me);
             self.proposer.yield_to_others(rng, now);
         }
-        let open = mine.promised.filter(|open| open.proposer == me);
-        if let Some(ballot) = open.filter(|open| mine.accepted.as_ref().is_none_or(|it| it.ballot != *open))
-            && let Some(value) = self.proposal(&voters, mine, &heirs)
-        {
-            acceptor::accept(mine, Accepted { ballot, value });
-        }
+        paxos::propose(mine, me, &self.votes(&voters, mine), |promises| {
+            self.proposal(&voters, promises, &heirs)
+        });
     }
 
     /// Returns the requested removals of peers that are away. A minority of the other owners removes nobody.
     fn due_removals(&self) -> Heirs {
         let mut heirs = self.requested();
-        if !heirs.is_empty() {
-            let staying: Vec<_> =
-                self.ring.owners().iter().copied().filter(|it| !heirs.contains_key(it)).collect();
-            let is_most = is_majority(&staying, |owner| self.presence.reaches(*owner));
-            heirs
-                .retain(|peer, heir| is_most && self.presence.is_away(*peer) && self.presence.reaches(*heir));
-        }
+        let staying: Vec<_> =
+            self.ring.owners().iter().copied().filter(|it| !heirs.contains_key(it)).collect();
+        let is_most = is_majority(&staying, |owner| self.presence.reaches(*owner));
+        heirs.retain(|peer, heir| is_most && self.presence.is_away(*peer) && self.presence.reaches(*heir));
         heirs
     }
 
@@ -167,7 +157,7 @@ impl Universe {
     }
 
     /// Returns the votes of the other voters. A single voter that is far ahead of all others is ignored.
-    fn votes(&self, voters: &[PeerName], mine: &Vote<Checkpoint>) -> BTreeMap<PeerName, &Vote<Checkpoint>> {
+    fn votes(&self, voters: &[PeerName], mine: &Vote<Checkpoint>) -> Votes<'_, Checkpoint> {
         let others = voters.iter().filter(|voter| **voter != self.notary.me);
         let mut votes: BTreeMap<_, _> =
             others.filter_map(|it| Some((*it, &self.opinions.get(it)?.stance.vote))).collect();
@@ -200,17 +190,17 @@ impl Universe {
     ///
     /// An earlier proposal comes first. If the peer that it removes has returned, the voters no longer accept it. Then it is
     /// dropped as soon as their promises show that it was not chosen.
-    fn proposal(&self, voters: &[PeerName], mine: &Vote<Checkpoint>, heirs: &Heirs) -> Option<Checkpoint> {
-        let mut promises = self.votes(voters, mine);
-        promises.retain(|_, vote| vote.promised == mine.promised);
-        promises.insert(self.notary.me, mine);
+    fn proposal(
+        &self,
+        voters: &[PeerName],
+        promises: &Votes<'_, Checkpoint>,
+        heirs: &Heirs,
+    ) -> Option<Checkpoint> {
         if !self.is_quorum(voters, |voter| promises.contains_key(voter)) {
             return None;
         }
-        let mut earlier: Vec<_> = promises.values().filter_map(|vote| vote.accepted.as_ref()).collect();
-        earlier.sort_by(|a, b| acceptor::by_ballot(b, a));
         let is_given_up = |voter: &PeerName| heirs.contains_key(voter) || !self.ring.owners().contains(voter);
-        for Accepted { value, .. } in earlier {
+        for Accepted { value, .. } in paxos::proposals(promises) {
             let may_have_accepted = |voter: &PeerName| match promises.get(voter) {
                 Some(vote) => vote.accepted.as_ref().is_some_and(|accepted| accepted.value == *value),
                 None => !is_given_up(voter),

@@ -74,7 +74,7 @@ fn lost_request_is_repeated_and_unreachable_owner_is_named() {
     assert_eq!((deadline, directed(ipam)), (now + DONOR_TIMEOUT, Some(lost)));
 
     ipam.handle_peers(BTreeMap::new(), deadline);
-    ipam.handle_timeout(now + crate::REQUEST_TIMEOUT);
+    ipam.handle_timeout(now + REQUEST_TIMEOUT);
     let error = replies(ipam).remove(&RequestId(1)).unwrap().unwrap_err().to_string();
     assert!(error.contains("02:00:00:00:00:03 owns the address and cannot be reached"), "{error}");
 }

@@ -1,0 +1,112 @@
+//! Builds the status of the allocator for `weave status`.
+
+use std::collections::BTreeMap;
+use std::time::Instant;
+
+use weave_proto::local::status::{
+    AllocationStatus, CLAIM, IpamStatus, RemovalState, RemovedStatus, RingEntryStatus, ShareStatus,
+};
+
+use super::requests::Operation;
+use super::{Ipam, saturate};
+use crate::api::{Allocation, RequestError};
+use crate::rejection::Rejection;
+use crate::universe::Universe;
+
+impl Ipam {
+    /// Returns the content of `weave status ipam`, without nicknames, which this crate does not know.
+    #[must_use]
+    pub fn status(&self, now: Instant) -> IpamStatus {
+        let not_ready = self.not_ready_reason();
+        let spans = self.founded().into_iter().flat_map(|founded| founded.ring.spans());
+        let shares = self.share_statuses();
+        let free = shares.iter().filter_map(|share| share.free).fold(0, u64::saturating_add);
+        IpamStatus {
+            ready: not_ready.is_none(),
+            state: not_ready.unwrap_or_else(|| "ready".to_owned()),
+            range: self.config.universe,
+            universe: self.universe_id(),
+            shares,
+            entries: spans
+                .map(|(span, it)| RingEntryStatus { span, owner: it.owner, version: it.number })
+                .collect(),
+            allocations: self.allocations().map(allocation_status).collect(),
+            lost: self.lost().map(allocation_status).collect(),
+            free: self.universe_id().map(|_| free),
+            quarantined: self.allocations.space.quarantined(now) as u64,
+            pending: self.pending.iter().map(|waiting| self.pending_line(&waiting.operation)).collect(),
+            refused: self.rejections.lines(),
+            removed: self.removed_statuses(),
+            epoch: self.founded().map_or(0, Universe::epoch),
+            voters: self.founded().map(Universe::present_voters).unwrap_or_default(),
+        }
+    }
+
+    /// Returns why this peer refuses the checkpoint that other peers use.
+    #[must_use]
+    pub fn conflict(&self) -> Option<Rejection> {
+        self.founded()?.conflict()
+    }
+
+    /// Returns why no container can get an address now. `None` if one can, if necessary from another peer's ranges.
+    fn not_ready_reason(&self) -> Option<String> {
+        if let Some(heir) = self.removed() {
+            return Some(RequestError::Removed { heir }.to_string());
+        }
+        let reserve = self.crowd().reserve();
+        let has_free = self.allocations.space.free() > 0
+            || self.donors().values().any(|donor| u128::from(donor.free) > reserve);
+        (self.founded().is_none() || !has_free).then(|| self.waiting_for_address().to_string())
+    }
+
+    /// Lists this peer first, then the others by name.
+    fn share_statuses(&self) -> Vec<ShareStatus> {
+        let (me, own_free) = (self.config.me, saturate(self.allocations.space.free()));
+        let sizes = self.founded().into_iter().flat_map(|founded| founded.ring.sizes());
+        let mut shares: Vec<ShareStatus> = sizes
+            .map(|(peer, size)| ShareStatus {
+                peer,
+                nickname: None,
+                addresses: saturate(size),
+                active: (peer == me).then(|| self.allocations().len() as u64),
+                free: if peer == me { Some(own_free) } else { self.peers.get(&peer).map(|it| it.free) },
+                reachable: self.reaches(peer),
+            })
+            .collect();
+        shares.sort_by_key(|share| (share.peer != me, share.peer));
+        shares
+    }
+
+    fn pending_line(&self, operation: &Operation) -> String {
+        let object = match operation {
+            Operation::Address { key, claimed: None, .. } => format!("address for {key}"),
+            Operation::Address { key, claimed: Some(address), .. } => format!("{CLAIM}{address} for {key}"),
+            Operation::Remove(peer) => format!("removal of {peer}"),
+            Operation::Leave => "handover of all addresses".to_owned(),
+        };
+        format!("{object}: {}", self.waiting_for(operation))
+    }
+
+    fn removed_statuses(&self) -> Vec<RemovedStatus> {
+        let Some(founded) = self.founded() else { return Vec::new() };
+        let requested = founded.requested().into_iter();
+        let waiting = || RemovalState::Waiting(founded.waiting_for().to_string());
+        let requested = requested.map(|(peer, heir)| (peer, (heir, waiting())));
+        let removed = founded.removed().into_iter().chain(self.removed().map(|heir| (self.config.me, heir)));
+        let removed = removed.map(|(peer, heir)| (peer, (heir, RemovalState::Acknowledged)));
+        let all: BTreeMap<_, _> = requested.chain(removed).collect();
+        all.into_iter().map(|(peer, (heir, state))| RemovedStatus { peer, heir, state }).collect()
+    }
+}
+
+fn allocation_status(allocation: &Allocation) -> AllocationStatus {
+    let port = allocation.port.as_ref();
+    AllocationStatus {
+        container: allocation.key.container.clone(),
+        interface: allocation.key.interface.clone(),
+        address: allocation.address,
+        host_interface: port.map(|port| port.host_interface.clone()),
+        mac: port.map(|port| port.mac.map(|byte| format!("{byte:02x}")).join(":")),
+        pod: port.and_then(|port| port.pod.clone()),
+    }
+}

@@ -1,0 +1,122 @@
+//! Single-decree Paxos, for the election of the founders and for the vote on a checkpoint.
+//!
+//! Votes are gossiped as states, so there are no prepare and accept messages. A voter that sees a promise for a higher
+//! ballot promises the same. A voter that sees an accepted proposal accepts it, too, unless it has promised a higher
+//! ballot. The proposer reads the answers from the same states.
+//!
+//! Two proposers at the same time could outbid each other again and again. So they take turns. The first voter opens a
+//! ballot first, and each later one waits longer. A proposer that sees another peer's ballot also waits.
+
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
+
+use rand::Rng;
+use weave_proto::PeerName;
+use weave_proto::peer::ipam::{Accepted, Ballot, Vote};
+
+/// How much longer each later voter waits before it opens a ballot: a few round trips in a slow mesh.
+const STAGGER: Duration = Duration::from_millis(1000);
+
+/// How long to wait for the first ballot of another peer. The real time is up to twice as long, at random. It doubles for
+/// each further ballot, up to [`MAX_BALLOT_TIMEOUT`]. If many peers start on one machine, a round trip takes seconds, and
+/// shorter times would stop every ballot.
+const BALLOT_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Upper limit for [`BALLOT_TIMEOUT`] after doubling.
+const MAX_BALLOT_TIMEOUT: Duration = Duration::from_secs(16);
+
+/// The last known vote of each voter.
+pub(crate) type Votes<'a, V> = BTreeMap<PeerName, &'a Vote<V>>;
+
+/// Decides when this peer opens a ballot.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct Proposer {
+    /// When this peer may open a ballot.
+    pub(crate) turn: Option<Instant>,
+    /// The number of ballots that it has waited for.
+    yielded: u32,
+}
+
+impl Proposer {
+    /// Waits, because a ballot was opened.
+    pub(crate) fn yield_to_others(&mut self, rng: &mut impl Rng, now: Instant) {
+        let pause = BALLOT_TIMEOUT.saturating_mul(2_u32.saturating_pow(self.yielded)).min(MAX_BALLOT_TIMEOUT);
+        self.yielded = self.yielded.saturating_add(1);
+        self.turn = Some(now + pause.mul_f64(1.0 + rng.random::<f64>()));
+    }
+
+    /// Returns true if this peer may open a ballot now. The first time, it waits for `delay` and for the `rank` voters before it.
+    pub(crate) fn is_due(&mut self, rank: usize, delay: Duration, now: Instant) -> bool {
+        let wait = delay + STAGGER.saturating_mul(u32::try_from(rank).unwrap_or(u32::MAX));
+        *self.turn.get_or_insert(now + wait) <= now
+    }
+}
+
+/// Returns how many of `voters` are a majority. Two majorities always have a common member.
+pub(crate) const fn majority(voters: usize) -> usize {
+    voters / 2 + 1
+}
+
+/// Updates this voter's vote `mine` by those of the `others`. It accepts a proposal only if `may_accept` returns true. Returns
+/// true if it has promised another ballot.
+pub(crate) fn follow<V: Clone>(
+    mine: &mut Vote<V>,
+    others: &Votes<'_, V>,
+    may_accept: impl Fn(&V) -> bool,
+) -> bool {
+    let before = mine.promised;
+    mine.promised = others.values().map(|vote| vote.promised).fold(before, Option::max);
+    let is_acceptable = |proposal: &&Accepted<V>| {
+        Some(proposal.ballot) >= mine.promised
+            && mine.accepted.as_ref().is_none_or(|known| known.ballot < proposal.ballot)
+            && may_accept(&proposal.value)
+    };
+    if let Some(proposal) = proposals(others).find(is_acceptable) {
+        *mine = Vote { promised: Some(proposal.ballot), accepted: Some(proposal.clone()) };
+    }
+    mine.promised != before
+}
+
+/// Opens a ballot of `me` above all ballots that it knows, by promising it in its own vote `mine`.
+pub(crate) fn open_ballot<V>(mine: &mut Vote<V>, me: PeerName) {
+    let round = mine.promised.map_or(0, |highest| highest.round).saturating_add(1);
+    mine.promised = mine.promised.max(Some(Ballot { round, proposer: me }));
+}
+
+/// Makes a proposal by accepting it, if `me` has opened a ballot and has proposed nothing in it.
+///
+/// `value` receives the votes that have promised the ballot. It must return `None` until they are a quorum. Then it must repeat
+/// the latest of their [`proposals`] that may have been chosen.
+pub(crate) fn propose<V>(
+    mine: &mut Vote<V>,
+    me: PeerName,
+    others: &Votes<'_, V>,
+    value: impl FnOnce(&Votes<'_, V>) -> Option<V>,
+) {
+    let is_unused = |ballot: &Ballot| mine.accepted.as_ref().is_none_or(|it| it.ballot != *ballot);
+    let Some(ballot) = mine.promised.filter(|it| it.proposer == me && is_unused(it)) else { return };
+    let mut promises = others.clone();
+    promises.retain(|_, vote| vote.promised == Some(ballot));
+    promises.insert(me, mine);
+    if let Some(value) = value(&promises) {
+        mine.accepted = Some(Accepted { ballot, value });
+    }
+}
+
+/// Returns the accepted proposals, the latest first.
+pub(crate) fn proposals<'a, V>(votes: &Votes<'a, V>) -> impl Iterator<Item = &'a Accepted<V>> + use<'a, V> {
+    let mut proposals: Vec<_> = votes.values().filter_map(|vote| vote.accepted.as_ref()).collect();
+    proposals.sort_by_key(|proposal| Reverse(proposal.ballot));
+    proposals.into_iter()
+}
+
+/// Returns the value that `quorum` of the votes have accepted in one ballot.
+pub(crate) fn chosen<'a, V>(votes: &Votes<'a, V>, quorum: usize) -> Option<&'a V> {
+    let proposals: Vec<_> = proposals(votes).collect();
+    let ballot = proposals.chunk_by(|a, b| a.ballot == b.ballot).find(|same| same.len() >= quorum)?;
+    Some(&ballot.first()?.value)
+}
+
+#[cfg(test)]
+mod tests;
