@@ -12,7 +12,7 @@ use crate::invariants::{
     removal_recovers_all_addresses, rest, ring_of, states,
 };
 use crate::transition::{Transition, cases, with_removals, with_removals_of_live_peers};
-use crate::world::World;
+use crate::world::{NetworkConditions, World};
 
 #[test]
 fn lost_peer_is_removed_and_its_addresses_inherited() {
@@ -225,24 +225,63 @@ fn new_peer_that_knows_the_first_split_joins_while_the_last_founder_is_off() {
 #[test]
 fn withdrawn_removal_is_not_carried_out_when_the_peer_is_off_again() {
     let mut world = mesh(4, 14);
-    let [first, second, third, peer] = by_age(&world)[..] else { panic!("{}", states(&world)) };
-    world.crash(peer);
-    world.pass(Duration::from_secs(10));
-    // The other voters have just restarted, so only the first accepts the removal.
-    for index in [second, third] {
-        world.crash(index);
-        world.start(index);
-    }
-    let request = world.request(first, Request::RemovePeer { peer: world.machines[peer].name });
-    world.pass(Duration::from_secs(3));
-    world.start(peer);
-    world.pass(Duration::from_secs(60));
-    assert!(matches!(world.replies[&request], Err(RequestError::StillAlive(_))));
+    let peer = by_age(&world)[3];
+    withdraw_removal(&mut world, peer);
 
     world.crash(peer);
     world.pass(Duration::from_secs(60));
 
     assert!(world.up().all(|(_, ipam)| ipam.removed_peers().is_empty()), "{}", states(&world));
+}
+
+#[test]
+fn voters_that_have_left_do_not_block_the_next_removal() {
+    let mut world = mesh(5, 15);
+    let [first, second, third, returned, lost] = by_age(&world)[..] else { panic!("{}", states(&world)) };
+    withdraw_removal(&mut world, returned);
+    // These two can no longer promise a ballot, and so show that they have not accepted the withdrawn removal.
+    for index in [second, third] {
+        let request = world.request(index, Request::Leave);
+        world.pass(Duration::from_secs(1));
+        assert!(world.replies[&request].is_ok());
+        world.wipe(index);
+        world.pass(Duration::from_secs(1));
+    }
+
+    world.wipe(lost);
+    world.pass(Duration::from_secs(1));
+    let peer = world.machines[lost].name;
+    world.request(first, Request::RemovePeer { peer });
+    world.pass(Duration::from_secs(60));
+
+    assert!(world.up().all(|(_, ipam)| ipam.removed_peers() == [peer].into()), "{}", states(&world));
+}
+
+#[test]
+fn leaving_peer_is_answered_only_after_another_knows_its_donations() {
+    let mut world = mesh(3, 16);
+    world.wipe(2);
+    remove(&mut world, 0, &[2]);
+    // The checkpoint does not list a later owner. That must not pass for a checkpoint after its departure.
+    let before_it_joined = world.machines[0].state().unwrap();
+    let leaver = world.add(Mode::Observer);
+    world.start(leaver);
+    world.pass(Duration::from_secs(20));
+    let name = world.machines[leaver].name;
+    let is_owner = |world: &World| world.machines[0].ipam.as_ref().unwrap().ranges().contains_key(&name);
+    assert!(is_owner(&world));
+
+    world.send_state(0, leaver, before_it_joined);
+    world.send_state(0, leaver, world.machines[0].state().unwrap());
+    world.network = NetworkConditions::ALL_LOST;
+    let request = world.request(leaver, Request::Leave);
+    world.pass(Duration::from_secs(5));
+    assert_eq!(world.replies.get(&request), None);
+
+    world.network = NetworkConditions::GOOD;
+    world.pass(Duration::from_secs(2));
+    assert!(matches!(world.replies[&request], Ok(Answer::Removed { addresses: 1.., .. })));
+    assert!(!is_owner(&world));
 }
 
 #[test]
@@ -317,6 +356,23 @@ pub(crate) fn remove(world: &mut World, on: usize, machines: &[usize]) {
     for request in requests {
         assert!(matches!(world.replies[&request], Ok(Answer::Removed { .. })), "{}", states(world));
     }
+}
+
+/// Requests the removal of `peer`, which returns when only the first voter has accepted it.
+fn withdraw_removal(world: &mut World, peer: usize) {
+    let [first, second, third, ..] = by_age(world)[..] else { panic!("{}", states(world)) };
+    world.crash(peer);
+    world.pass(Duration::from_secs(10));
+    // The other voters have just restarted, so only the first accepts the removal.
+    for index in [second, third] {
+        world.crash(index);
+        world.start(index);
+    }
+    let request = world.request(first, Request::RemovePeer { peer: world.machines[peer].name });
+    world.pass(Duration::from_secs(3));
+    world.start(peer);
+    world.pass(Duration::from_secs(60));
+    assert!(matches!(world.replies[&request], Err(RequestError::StillAlive(_))));
 }
 
 /// Follows the advice of the machines that refuse a checkpoint.

@@ -39,6 +39,7 @@ pub(crate) struct NetworkConditions {
 
 impl NetworkConditions {
     pub(crate) const GOOD: Self = Self { loss: 0, repetition: 0, delay: 20 };
+    pub(crate) const ALL_LOST: Self = Self { loss: 100, ..Self::GOOD };
     pub(crate) const MOSTLY_LOST: Self = Self { loss: 70, repetition: 10, delay: 900 };
     pub(crate) const LOSSY: Self = Self { loss: 25, repetition: 15, delay: 400 };
 }
