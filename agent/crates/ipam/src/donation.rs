@@ -249,7 +249,8 @@ impl SpaceRequester {
             self.balance_at = larger.filter_map(|(peer, _)| self.balance_denied.get(peer)).min().copied();
             return None;
         };
-        self.balance_at.get_or_insert(now + BALANCE_DELAY.mul_f64(1.0 + rng.random::<f64>()));
+        let delay = BALANCE_DELAY.mul_f64(1.0 + rng.random::<f64>());
+        self.balance_at.get_or_insert(now + delay);
         self.balance_at.take_if(|at| *at <= now)?;
         Some((*donor, SpaceNeed::Balance { owned: u64::try_from(view.owned).unwrap_or(u64::MAX) }))
     }

@@ -223,7 +223,8 @@ impl Election {
         }
         paxos::propose(&mut mine, me, &votes, |promises| {
             let earlier = paxos::proposals(promises).next().map(|earlier| earlier.value.clone());
-            (promises.len() >= quorum).then(|| earlier.unwrap_or(Founding { founders, nonce: rng.random() }))
+            let nonce = (promises.len() >= quorum).then(|| rng.random())?;
+            Some(earlier.unwrap_or(Founding { founders, nonce }))
         });
         votes.extend(lock.members.contains(&me).then_some((me, &mine)));
         let decided = paxos::chosen(&votes, quorum).cloned();

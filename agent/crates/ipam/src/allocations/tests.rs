@@ -148,7 +148,7 @@ fn container_found_without_a_record_keeps_an_available_address() {
     let changes = allocations.take_changes();
     assert!(changes.contains(&StoreOp::DeleteLost(key("a"))), "{changes:?}");
     allocations.set_own(vec![AddressRange::from(range())], start());
-    assert!(allocations.by_key.get(&key("c")).is_some() && allocations.by_key.get(&key("b")).is_none());
+    assert!(allocations.by_key.contains_key(&key("c")) && !allocations.by_key.contains_key(&key("b")));
     allocations.check_invariants();
 }
 

@@ -45,7 +45,7 @@ impl Ipam {
     pub fn handle_request(&mut self, id: RequestId, request: Request, now: Instant) {
         match request {
             Request::Allocate { key, port } => {
-                self.enqueue(id, Operation::Address { key, claimed: None, port }, now)
+                self.enqueue(id, Operation::Address { key, claimed: None, port }, now);
             }
             Request::Claim { key, address, port } => {
                 self.enqueue(id, Operation::Address { key, claimed: Some(address), port }, now);
@@ -59,10 +59,10 @@ impl Ipam {
                 self.free(id, |it| it.key.container == container, now);
             }
             Request::KeepOnly { valid } => {
-                self.free(id, |it| !valid.contains(&it.key) && !it.key.is_reserved(), now)
+                self.free(id, |it| !valid.contains(&it.key) && !it.key.is_reserved(), now);
             }
             Request::Lookup { key } => {
-                self.reply(id, Ok(Answer::Found(self.allocations.by_key.get(&key).cloned())))
+                self.reply(id, Ok(Answer::Found(self.allocations.by_key.get(&key).cloned())));
             }
             Request::RemovePeer { peer } => self.remove_peer(id, peer, now),
             Request::Leave => self.enqueue(id, Operation::Leave, now),

@@ -164,7 +164,7 @@ proptest! {
             }
             propose(&mut mine, my_name, &others, |promises| {
                 let earlier = proposals(promises).next().map(|earlier| earlier.value);
-                (promises.len() >= quorum).then(|| earlier.unwrap_or(u8::try_from(me).unwrap()))
+                (promises.len() >= quorum).then(|| earlier.unwrap_or_else(|| u8::try_from(me).unwrap()))
             });
             sent[me].push(mine);
             // All states ever sent count, because a peer may receive any of them together.
