@@ -12,7 +12,6 @@ use crate::net::error::Problem;
 
 /// One change to the kernel.
 #[derive(Debug, Clone, PartialEq, Eq)]
-#[expect(missing_docs, reason = "`Display` explains the fields")]
 pub(crate) enum Step {
     /// Writes a kernel setting.
     Sysctl { key: String, value: String },
