@@ -50,7 +50,7 @@ impl Cluster {
                 self.watch_api_server(&context),
                 self.sync_secret(&context),
                 self.sync_universe(&context),
-                confirm_membership(&context),
+                self.check_membership(&context),
                 self.reclaim_gone_peers(&context),
                 self.report(&context),
                 self.watch_policies(&context),
@@ -134,6 +134,18 @@ impl Cluster {
                 }
             }
         }
+    }
+
+    /// Refuses new addresses while this peer may have been removed. If the API server did not answer at the start, its
+    /// first list of Nodes decides. That list is older than this agent's registration, which waits for it.
+    async fn check_membership(&self, context: &AgentContext) {
+        if self.has_ring && *context.is_member.borrow() {
+            let mut cache = self.nodes.clone();
+            let Ok(listed) = cache.wait_for(|cache| cache.current().is_some()).await else { return };
+            let is_named = self.own_node(&listed).is_some_and(|node| node.peer == Some(self.name));
+            context.is_member.send_replace(is_named || is_confirmed(&context.status.borrow()));
+        }
+        confirm_membership(context).await;
     }
 
     /// Returns the agent's own Node. `None` if it does not exist, or if the cache is not up to date.

@@ -12,8 +12,8 @@ use weave_k8s::agents::{
 use weave_k8s::cluster::manifest;
 use weave_k8s::control_plane::{API_SERVICE, SERVICE_RANGE};
 use weave_k8s::wait::eventually;
-use weave_netns::wait::throughout;
-use weave_netns::{Host, probe, run_in_lab};
+use weave_netns::wait::{eventually_true, throughout};
+use weave_netns::{Host, Lab, probe, run_in_lab};
 
 #[test]
 fn agents_that_start_together_get_equal_shares_and_nodes_become_ready() {
@@ -276,62 +276,75 @@ fn forged_first_split_is_refused_by_old_and_new_agents() {
 
 #[test]
 fn deleted_node_is_reclaimed_and_returns_as_a_new_peer() {
-    run_in_lab(|lab| {
-        let cluster = Agents::start(lab, &["node1", "node2", "node3"])?;
-        cluster.launch_all()?;
-        let gone = &cluster.hosts[2];
-        let former = peer_name(gone)?;
-        let kubectl = cluster.plane.kubectl()?;
-        let (pod, other) = (gone.pod("left-behind")?, cluster.hosts[0].pod("other")?);
-        eventually(AGENT_TIMEOUT, "the pods reach each other", || probe::ping(pod.ns(), other.address()))?;
+    run_in_lab(|lab| check_return_of_deleted_node(lab, false));
+}
 
-        // A stopped agent alone is not enough for a removal.
-        gone.kill_agent()?;
-        let grace = Duration::from_secs(RECLAIM_AFTER.parse()?);
-        throughout(grace * 2, "a Node whose agent is down keeps its addresses", || {
-            ensure!(shares(&cluster.hosts[0])?.len() == 3, "it was reclaimed");
-            Ok(())
-        })?;
-        kubectl.run(&["delete", "node", gone.name()])?;
-        for host in &cluster.hosts[..2] {
-            cluster.wait_ready(host, 2)?;
-        }
+#[test]
+fn deleted_node_gives_out_no_address_once_a_late_api_server_answers() {
+    run_in_lab(|lab| check_return_of_deleted_node(lab, true));
+}
 
-        // Other peers own its addresses now, so it must not give them out before it is connected.
-        cluster.create_node(2)?;
-        lab.cut(&[gone], &[&cluster.hosts[0], &cluster.hosts[1]])?;
-        gone.relaunch()?;
-        eventually(AGENT_TIMEOUT, "the status says why pods get no address", || {
-            let reasons = gone.status(&[])?["waiting_for"].to_string();
-            ensure!(reasons.contains("may have been removed"), "{reasons}");
-            Ok(())
+fn check_return_of_deleted_node(lab: &Lab, is_api_late: bool) -> Result<()> {
+    let cluster = Agents::start(lab, &["node1", "node2", "node3"])?;
+    cluster.launch_all()?;
+    let gone = &cluster.hosts[2];
+    let former = peer_name(gone)?;
+    let kubectl = cluster.plane.kubectl()?;
+    let (pod, other) = (gone.pod("left-behind")?, cluster.hosts[0].pod("other")?);
+    eventually(AGENT_TIMEOUT, "the pods reach each other", || probe::ping(pod.ns(), other.address()))?;
+
+    // A stopped agent alone is not enough for a removal.
+    gone.kill_agent()?;
+    let grace = Duration::from_secs(RECLAIM_AFTER.parse()?);
+    throughout(grace * 2, "a Node whose agent is down keeps its addresses", || {
+        ensure!(shares(&cluster.hosts[0])?.len() == 3, "it was reclaimed");
+        Ok(())
+    })?;
+    kubectl.run(&["delete", "node", gone.name()])?;
+    for host in &cluster.hosts[..2] {
+        cluster.wait_ready(host, 2)?;
+    }
+
+    // Other peers own its addresses now, so it must not give them out before it is connected.
+    cluster.create_node(2)?;
+    lab.cut(&[gone], &[&cluster.hosts[0], &cluster.hosts[1]])?;
+    let paused = is_api_late.then(|| cluster.plane.pause_api()).transpose()?;
+    gone.relaunch()?;
+    if paused.is_some() {
+        eventually_true(AGENT_TIMEOUT, "the agent starts without the API server", || {
+            gone.status(&[]).is_ok_and(|status| status["ipam"].is_object())
         })?;
-        let early = gone.pod("early").err().context("a pod has an address of another peer")?;
-        ensure!(format!("{early:#}").contains("may have been removed"), "{early:#}");
-        lab.heal()?;
-        eventually(AGENT_TIMEOUT, "the agent is a new peer", || {
-            ensure!(peer_name(gone)? != former, "it is still the former peer");
-            Ok(())
-        })?;
-        cluster.wait_ready(gone, 3)?;
-        eventually(AGENT_TIMEOUT, "an Event names the pod without network", || {
-            let events = kubectl.list(&["-n", "default", "events"])?;
-            let event =
-                events.iter().find(|event| event["reason"] == "WeavePeerRemoved").context("no Event")?;
-            ensure!(event["message"].as_str().is_some_and(|it| it.contains("left-behind")), "{event}");
-            Ok(())
-        })?;
-        // Another pod may have its address now, so its packets and those to it must be dropped.
-        let new = gone.pod("new")?;
-        eventually(AGENT_TIMEOUT, "a new pod has a network", || probe::ping(new.ns(), other.address()))?;
-        for to in [other.address(), new.address()] {
-            ensure!(probe::ping(pod.ns(), to).is_err(), "the pod without an address reaches {to}");
-        }
-        for from in [new.ns(), &*gone.ns()?] {
-            ensure!(probe::ping(from, pod.address()).is_err(), "{} reaches the former pod", from.name());
-        }
-        pod.detach(gone).context("the runtime removes the pod")
-    });
+    }
+    drop(paused);
+    eventually(AGENT_TIMEOUT, "the status says why pods get no address", || {
+        let reasons = gone.status(&[])?["waiting_for"].to_string();
+        ensure!(reasons.contains("may have been removed"), "{reasons}");
+        Ok(())
+    })?;
+    let early = gone.pod("early").err().context("a pod has an address of another peer")?;
+    ensure!(format!("{early:#}").contains("may have been removed"), "{early:#}");
+    lab.heal()?;
+    eventually(AGENT_TIMEOUT, "the agent is a new peer", || {
+        ensure!(peer_name(gone)? != former, "it is still the former peer");
+        Ok(())
+    })?;
+    cluster.wait_ready(gone, 3)?;
+    eventually(AGENT_TIMEOUT, "an Event names the pod without network", || {
+        let events = kubectl.list(&["-n", "default", "events"])?;
+        let event = events.iter().find(|event| event["reason"] == "WeavePeerRemoved").context("no Event")?;
+        ensure!(event["message"].as_str().is_some_and(|it| it.contains("left-behind")), "{event}");
+        Ok(())
+    })?;
+    // Another pod may have its address now, so its packets and those to it must be dropped.
+    let new = gone.pod("new")?;
+    eventually(AGENT_TIMEOUT, "a new pod has a network", || probe::ping(new.ns(), other.address()))?;
+    for to in [other.address(), new.address()] {
+        ensure!(probe::ping(pod.ns(), to).is_err(), "the pod without an address reaches {to}");
+    }
+    for from in [new.ns(), &*gone.ns()?] {
+        ensure!(probe::ping(from, pod.address()).is_err(), "{} reaches the former pod", from.name());
+    }
+    pod.detach(gone).context("the runtime removes the pod")
 }
 
 #[test]
