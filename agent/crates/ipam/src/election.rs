@@ -130,7 +130,9 @@ impl Election {
                 rejection = Some(Rejection::TooManyCandidates);
             }
         }
-        rejection.map_or(Ok(()), Err)
+        // A peer that was given no number expects none once the candidates disagree.
+        let applies = |it: &Rejection| !matches!(it, Rejection::Founders { .. }) || self.expected().is_some();
+        rejection.filter(applies).map_or(Ok(()), Err)
     }
 
     /// Advances the election as far as the reachable peers permit. Returns its result if there is one.
