@@ -7,8 +7,8 @@ use std::io::Read;
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 
-use serde::Deserialize;
 use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 use weave_proto::Cidr;
 use weave_proto::local::cni::{
@@ -16,7 +16,6 @@ use weave_proto::local::cni::{
 };
 
 use crate::env::is_cni_name;
-use crate::result::Dns;
 
 /// All versions of the CNI specification, oldest first.
 pub(crate) const VERSIONS: [&str; 7] = ["0.1.0", "0.2.0", "0.3.0", "0.3.1", "0.4.0", "1.0.0", "1.1.0"];
@@ -332,6 +331,26 @@ fn absolute(field: &str, path: Option<PathBuf>, default: &str) -> Result<PathBuf
 
 fn invalid(msg: String) -> CniError {
     CniError::new(ErrorCode::InvalidConfig, msg)
+}
+
+/// DNS settings for the pod.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct Dns {
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub(crate) nameservers: Vec<String>,
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub(crate) domain: String,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub(crate) search: Vec<String>,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub(crate) options: Vec<String>,
+}
+
+impl Dns {
+    pub(crate) fn is_empty(&self) -> bool {
+        *self == Self::default()
+    }
 }
 
 #[cfg(test)]

@@ -11,8 +11,9 @@ use serde::Deserialize;
 use serde_json::Value;
 use weave_proto::local::cni::{CniError, DelegatedAddress, ErrorCode};
 
+use crate::conf::Dns;
 use crate::env::Environment;
-use crate::result::{CniResult, Dns, ResultRoute};
+use crate::result::{CniResult, ResultRoute};
 
 /// Another CNI plugin.
 pub(crate) struct Delegate<'a> {

@@ -9,27 +9,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
 use weave_proto::local::cni::{AddResult, Address, CniError, ErrorCode, Link, Route, mac_to_text};
 
-use crate::conf::Version;
-
-/// DNS settings for the pod.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default)]
-pub(crate) struct Dns {
-    #[serde(skip_serializing_if = "Vec::is_empty")]
-    pub(crate) nameservers: Vec<String>,
-    #[serde(skip_serializing_if = "String::is_empty")]
-    pub(crate) domain: String,
-    #[serde(skip_serializing_if = "Vec::is_empty")]
-    pub(crate) search: Vec<String>,
-    #[serde(skip_serializing_if = "Vec::is_empty")]
-    pub(crate) options: Vec<String>,
-}
-
-impl Dns {
-    pub(crate) fn is_empty(&self) -> bool {
-        *self == Self::default()
-    }
-}
+use crate::conf::{Dns, Version};
 
 /// A result of ADD: of this plugin, of an earlier one in the chain, or of another IPAM plugin.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]

@@ -15,6 +15,7 @@
 pub mod addr;
 mod backoff;
 pub mod codec;
+mod failure;
 pub mod local;
 pub mod name;
 pub mod peer;

@@ -41,7 +41,7 @@ pub(crate) enum QueryEvent {
         from: PeerName,
         /// Its number for the query.
         id: QueryId,
-        /// A [`Query`] in JSON.
+        /// A [`Query`](weave_proto::peer::Query) in JSON.
         text: String,
     },
     /// Nobody waits for the answer any more.

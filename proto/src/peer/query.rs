@@ -24,7 +24,7 @@ use serde::{Deserialize, Serialize};
 use super::Unicast;
 use super::trace::{PacketContent, TracePacket};
 use crate::PeerName;
-use crate::local::control::{Failure, FailureCode};
+use crate::failure::{Failure, FailureCode};
 
 /// The longest query in bytes. It has room for the names of a thousand peers.
 pub const MAX_QUERY: usize = 64 * 1024;

@@ -13,7 +13,7 @@ use weave_proto::peer::{SpaceMessage, UniverseId};
 use weave_proto::{AddressRange, Cidr, PeerName};
 
 use crate::signature::Signer;
-use crate::waiting::WaitingFor;
+use crate::waiting::{CommaSeparated, WaitingFor};
 
 /// How a peer gets the first split.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -363,17 +363,5 @@ impl fmt::Display for Notice {
                 )
             }
         }
-    }
-}
-
-/// Writes items with commas between them.
-pub(crate) struct CommaSeparated<T>(pub(crate) T);
-
-impl<T: IntoIterator<Item: fmt::Display> + Copy> fmt::Display for CommaSeparated<T> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        for (index, item) in self.0.into_iter().enumerate() {
-            write!(f, "{}{item}", if index == 0 { "" } else { ", " })?;
-        }
-        Ok(())
     }
 }

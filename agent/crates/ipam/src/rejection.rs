@@ -7,8 +7,8 @@ use weave_proto::local::cni::AttachmentKey;
 use weave_proto::peer::UniverseId;
 use weave_proto::{Cidr, PeerName};
 
-use crate::api::CommaSeparated;
 use crate::ring::{MalformedRing, Refused};
+use crate::waiting::CommaSeparated;
 
 /// A rejected message. It has changed nothing, and the connection stays open.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]

@@ -1,10 +1,9 @@
 //! Describes what a request waits for, and what the operator can do.
 
 use std::collections::BTreeSet;
+use std::fmt;
 
 use weave_proto::PeerName;
-
-use crate::api::CommaSeparated;
 
 /// What a request waits for. It is the cause of the error if the request times out.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -66,4 +65,16 @@ pub enum WaitingFor {
         CommaSeparated(.unreachable)
     )]
     Owners { missing: usize, unreachable: Vec<PeerName> },
+}
+
+/// Writes items with commas between them.
+pub(crate) struct CommaSeparated<T>(pub(crate) T);
+
+impl<T: IntoIterator<Item: fmt::Display> + Copy> fmt::Display for CommaSeparated<T> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        for (index, item) in self.0.into_iter().enumerate() {
+            write!(f, "{}{item}", if index == 0 { "" } else { ", " })?;
+        }
+        Ok(())
+    }
 }

@@ -9,8 +9,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::{LabelSelector, ObjectMeta};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-use crate::evaluate::Direction;
-use crate::model::{Action, IpBlock, Peer, PodSelector, Policy, PortMatch, Rule, Tier};
+use crate::model::{Action, Direction, IpBlock, Peer, PodSelector, Policy, PortMatch, Rule, Tier};
 use crate::objects::{network, numbers, select};
 use crate::ports::Protocol;
 use crate::problem::{FieldError, InField, Problem};

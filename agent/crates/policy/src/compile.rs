@@ -7,11 +7,11 @@ mod sets;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
 
-use crate::evaluate::{Direction, Endpoint};
-use crate::model::{Change, ClusterState, NamedPort, ObjectName, Pod, Policy, Update};
-use crate::ruleset::Ruleset;
 use addresses::Addresses;
 use chains::{Chains, Side};
+
+use crate::model::{Change, ClusterState, Direction, Endpoint, NamedPort, ObjectName, Pod, Policy, Update};
+use crate::ruleset::Ruleset;
 pub use sets::ipv4;
 use sets::{PodIndex, SetKey};
 

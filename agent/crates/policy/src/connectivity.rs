@@ -5,8 +5,8 @@ use std::net::{IpAddr, Ipv4Addr};
 
 use ipnetwork::IpNetwork;
 
-use crate::evaluate::{Connection, Direction, Endpoint, decide};
-use crate::model::{ClusterState, Peer, Pod, Policy, PortMatch};
+use crate::evaluate::{Connection, decide};
+use crate::model::{ClusterState, Direction, Endpoint, Peer, Pod, Policy, PortMatch};
 use crate::ports::{Ports, Protocol};
 
 /// The ports by which one workload or range of addresses may connect to another.

@@ -1,29 +1,9 @@
 //! Decides whether the policies allow a connection.
 
 use std::fmt;
-use std::net::IpAddr;
 
-use serde::{Deserialize, Serialize};
-
-use crate::model::{Action, ClusterState, Node, Peer, Pod, Policy, PortMatch, Rule, Tier};
+use crate::model::{Action, ClusterState, Direction, Endpoint, Peer, Policy, PortMatch, Rule, Tier};
 use crate::ports::Protocol;
-
-/// One end of a connection.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Endpoint<'a> {
-    /// The pod that has the address.
-    pub pod: Option<&'a Pod>,
-    /// The node that has the address.
-    pub node: Option<&'a Node>,
-    /// The address. `None` for a pod that has none yet.
-    pub address: Option<IpAddr>,
-}
-
-impl<'a> From<&'a Pod> for Endpoint<'a> {
-    fn from(pod: &'a Pod) -> Self {
-        Self { pod: pod.is_selectable().then_some(pod), node: None, address: pod.addresses.first().copied() }
-    }
-}
 
 /// A new connection, with the addresses that it has between the translation of Service addresses and of the sender's address.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -36,24 +16,6 @@ pub struct Connection<'a> {
     pub protocol: Protocol,
     /// The destination port. 0 if the protocol has no ports.
     pub port: u16,
-}
-
-/// The direction of a connection, as seen from the pod to which a policy applies.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub enum Direction {
-    /// To the pod.
-    Ingress,
-    /// From the pod.
-    Egress,
-}
-
-impl fmt::Display for Direction {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Self::Ingress => "ingress",
-            Self::Egress => "egress",
-        })
-    }
 }
 
 /// What the policies of both ends decide. The connection needs the consent of both.

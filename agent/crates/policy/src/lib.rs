@@ -32,10 +32,10 @@ mod tests;
 pub use cluster_policy::ClusterNetworkPolicy;
 pub use compile::{Compiler, ipv4};
 pub use connectivity::{Reachable, connectivity, connectivity_of};
-pub use evaluate::{Connection, Decision, Direction, Endpoint, RuleId, Verdict, evaluate};
+pub use evaluate::{Connection, Decision, RuleId, Verdict, evaluate};
 pub use model::{
-    Action, Change, ClusterState, IpBlock, Labels, NamedPort, Node, ObjectName, Peer, Pod, PodSelector,
-    Policy, PortMatch, Rule, Tier, Update,
+    Action, Change, ClusterState, Direction, Endpoint, IpBlock, Labels, NamedPort, Node, ObjectName, Peer,
+    Pod, PodSelector, Policy, PortMatch, Rule, Tier, Update,
 };
 pub use objects::OVERLAY_ANNOTATION;
 pub use ports::{Ports, Protocol};

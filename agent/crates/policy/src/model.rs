@@ -7,7 +7,6 @@ use std::net::{IpAddr, Ipv4Addr};
 use ipnetwork::IpNetwork;
 use serde::{Deserialize, Serialize};
 
-use crate::evaluate::{Direction, Endpoint};
 use crate::ports::Protocol;
 use crate::selector::Selector;
 
@@ -372,5 +371,40 @@ impl ClusterState {
         let pod = pods.max_by_key(|pod| pod.rank());
         let node = self.nodes.values().find(|node| node.addresses.contains(&address));
         Endpoint { pod, node, address: Some(address) }
+    }
+}
+
+/// One end of a connection.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct Endpoint<'a> {
+    /// The pod that has the address.
+    pub pod: Option<&'a Pod>,
+    /// The node that has the address.
+    pub node: Option<&'a Node>,
+    /// The address. `None` for a pod that has none yet.
+    pub address: Option<IpAddr>,
+}
+
+impl<'a> From<&'a Pod> for Endpoint<'a> {
+    fn from(pod: &'a Pod) -> Self {
+        Self { pod: pod.is_selectable().then_some(pod), node: None, address: pod.addresses.first().copied() }
+    }
+}
+
+/// The direction of a connection, as seen from the pod to which a policy applies.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub enum Direction {
+    /// To the pod.
+    Ingress,
+    /// From the pod.
+    Egress,
+}
+
+impl fmt::Display for Direction {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::Ingress => "ingress",
+            Self::Egress => "egress",
+        })
     }
 }

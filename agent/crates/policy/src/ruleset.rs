@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use serde::Serialize;
 
-use crate::evaluate::Direction;
+use crate::model::Direction;
 use crate::ports::Protocol;
 
 /// The compiled policies for the pods of a node.

@@ -16,15 +16,12 @@ use weave_proto::local::cni::{
 
 use super::del::DetachRequest;
 use super::forwarding::wait_for_forwarding;
-use super::link::{find_link, remove_host_end};
-use super::pod::{CreateError, LinkPlan, PodNetns, PodPlan, configure, create_link};
+use super::link::{HOST_NAMES, find_link, remove_host_end};
+use super::plan::{self, PodPlan};
+use super::pod::{CreateError, LinkPlan, PodNetns, configure, create_link};
 use super::records::Record;
 use super::server::ShimConnection;
-use super::{AddressAllocator, BridgeInfo, Cni, PortManager, plan, routes};
-
-/// Number of names that an attachment's link can have on the node. Two attachments have the same first name with a
-/// probability of 2^-28. So more than two names are needed only if another program uses them.
-pub(super) const HOST_NAMES: u8 = 8;
+use super::{AddressAllocator, BridgeInfo, Cni, PortManager, routes};
 
 /// What an ADD has created so far.
 #[derive(Debug, Default)]

@@ -10,8 +10,7 @@ use std::sync::Arc;
 use weave_kernel::{KernelError, Netlink};
 use weave_proto::local::cni::{AttachmentKey, BootTime, CniError, Del, ErrorCode, PodPort};
 
-use super::add::HOST_NAMES;
-use super::link::{FoundLink, find_link, remove_link};
+use super::link::{FoundLink, HOST_NAMES, find_link, remove_link};
 use super::pod::PodNetns;
 use super::server::ShimConnection;
 use super::{AddressAllocator, Cni, PortManager, routes};

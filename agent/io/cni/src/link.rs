@@ -18,6 +18,10 @@ use rustix::io::Errno;
 use weave_kernel::{ChangeRequest, KernelError, Netlink};
 use weave_proto::local::cni::{AttachmentKey, BootTime};
 
+/// Number of names that an attachment's link can have on the node. Two attachments have the same first name with a
+/// probability of 2^-28. So more than two names are needed only if another program uses them.
+pub(super) const HOST_NAMES: u8 = 8;
+
 /// Longest part of a network's name in an alias. The kernel limits an alias to 255 bytes.
 const MAX_NETWORK_LEN: usize = 64;
 

@@ -122,5 +122,19 @@ pub(super) fn default_destination(gateway: IpAddr) -> Cidr {
     Cidr::new(any, 0).expect("0.0.0.0/0 and ::/0 are valid")
 }
 
+/// The configuration of a pod's interface.
+#[derive(Debug)]
+pub(super) struct PodPlan {
+    pub(super) interface: String,
+    pub(super) address: IpAddr,
+    pub(super) gateway: IpAddr,
+    pub(super) gateway_mac: [u8; 6],
+    /// The network's range. The pod must reach it through this interface.
+    pub(super) subnet: Option<Cidr>,
+    /// Routes through the gateway.
+    pub(super) routes: Vec<Route>,
+    pub(super) mtu: u32,
+}
+
 #[cfg(test)]
 mod tests;

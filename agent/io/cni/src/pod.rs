@@ -10,6 +10,7 @@
 use std::net::IpAddr;
 use std::os::fd::{AsFd, AsRawFd, OwnedFd};
 
+use netlink_packet_route::RouteNetlinkMessage;
 use netlink_packet_route::address::{AddressAttribute, AddressHeaderFlags, AddressMessage, AddressScope};
 use netlink_packet_route::link::{
     AfSpecInet, AfSpecInet6, AfSpecUnspec, In6AddrGenMode, InetDevConf, InfoData, InfoKind, InfoVeth,
@@ -18,15 +19,14 @@ use netlink_packet_route::link::{
 use netlink_packet_route::neighbour::{
     NeighbourAddress, NeighbourAttribute, NeighbourMessage, NeighbourState,
 };
-use netlink_packet_route::{AddressFamily, RouteNetlinkMessage};
 use rustix::io::Errno;
 use weave_kernel::{ChangeRequest, KernelError, Netlink};
-use weave_proto::Cidr;
 use weave_proto::addr::family_bits;
 use weave_proto::local::cni::{AttachmentKey, BootTime, Route};
 
 use super::link::{LinkAlias, remove_host_end};
-use super::routes;
+use super::plan::PodPlan;
+use super::routes::{self, family};
 
 /// The smallest MTU of a link with IPv6 (RFC 8200 section 5).
 const IPV6_MIN_MTU: u32 = 1280;
@@ -60,20 +60,6 @@ pub(super) struct LinkPlan {
     pub(super) host_interface: String,
     /// The index of the bridge.
     pub(super) bridge: u32,
-    pub(super) mtu: u32,
-}
-
-/// The configuration of a pod's interface.
-#[derive(Debug)]
-pub(super) struct PodPlan {
-    pub(super) interface: String,
-    pub(super) address: IpAddr,
-    pub(super) gateway: IpAddr,
-    pub(super) gateway_mac: [u8; 6],
-    /// The network's range. The pod must reach it through this interface.
-    pub(super) subnet: Option<Cidr>,
-    /// Routes through the gateway.
-    pub(super) routes: Vec<Route>,
     pub(super) mtu: u32,
 }
 
@@ -238,11 +224,4 @@ fn neighbour(index: u32, address: IpAddr, mac: [u8; 6]) -> RouteNetlinkMessage {
         NeighbourAttribute::LinkLayerAddress(mac.to_vec()),
     ];
     RouteNetlinkMessage::NewNeighbour(message)
-}
-
-pub(super) const fn family(address: IpAddr) -> AddressFamily {
-    match address {
-        IpAddr::V4(_) => AddressFamily::Inet,
-        IpAddr::V6(_) => AddressFamily::Inet6,
-    }
 }

@@ -30,8 +30,7 @@ use weave_proto::addr::family_bits;
 use weave_proto::local::cni::Route;
 
 use super::is_attached_interface;
-use super::plan::{additional_routes, default_destination};
-use super::pod::{PodPlan, family};
+use super::plan::{PodPlan, additional_routes, default_destination};
 
 /// The number of an interface's own routing table is this plus the interface's index. Operators and other plugins use
 /// much lower numbers.
@@ -193,4 +192,11 @@ fn interface(route: &RouteMessage) -> Option<u32> {
         .attributes
         .iter()
         .find_map(|one| if let RouteAttribute::Oif(index) = one { Some(*index) } else { None })
+}
+
+pub(super) const fn family(address: IpAddr) -> AddressFamily {
+    match address {
+        IpAddr::V4(_) => AddressFamily::Inet,
+        IpAddr::V6(_) => AddressFamily::Inet6,
+    }
 }

@@ -2,9 +2,8 @@
 
 use std::io;
 
+use rustix::io::Errno;
 use weave_proto::local::cni::{CniError, ErrorCode};
-
-use super::errno;
 
 /// Why the kernel's state could not be read or changed.
 #[derive(Debug, thiserror::Error)]
@@ -45,7 +44,7 @@ pub enum KernelError {
 
 impl KernelError {
     /// Returns the kernel's error number. `None` if the kernel did not cause the error.
-    pub fn errno(&self) -> Option<rustix::io::Errno> {
+    pub fn errno(&self) -> Option<Errno> {
         match self {
             Self::Socket { error, .. } | Self::Step { error, .. } | Self::Observe { error, .. } => {
                 errno(error)
@@ -58,5 +57,39 @@ impl KernelError {
 impl From<KernelError> for CniError {
     fn from(error: KernelError) -> Self {
         Self::new(ErrorCode::Kernel, error.to_string())
+    }
+}
+
+pub(crate) fn with_text(error: io::Error, text: Option<String>) -> io::Error {
+    match text {
+        Some(text) => io::Error::new(error.kind(), ExplainedError { text, error }),
+        None => error,
+    }
+}
+
+/// An error number with the kernel's explanation, or with the object that was refused.
+#[derive(Debug)]
+struct ExplainedError {
+    text: String,
+    error: io::Error,
+}
+
+impl std::fmt::Display for ExplainedError {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "{} ({})", self.error, self.text)
+    }
+}
+
+impl std::error::Error for ExplainedError {
+    fn source(&self) -> Option<&(dyn std::error::Error + 'static)> {
+        Some(&self.error)
+    }
+}
+
+/// Returns the error number of an error of a netlink request.
+pub fn errno(error: &io::Error) -> Option<Errno> {
+    match error.get_ref() {
+        Some(inner) => errno(&inner.downcast_ref::<ExplainedError>()?.error),
+        None => error.raw_os_error().map(Errno::from_raw_os_error),
     }
 }

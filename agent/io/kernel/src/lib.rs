@@ -10,6 +10,6 @@ pub mod nftables;
 pub mod sys;
 pub mod tun;
 
-pub use error::KernelError;
+pub use error::{KernelError, errno};
 pub use netlink::route::ChangeRequest;
-pub use netlink::{Netlink, Reply, attributes, errno, read_u32, split};
+pub use netlink::{Netlink, Reply, attributes, read_u32, split};

@@ -9,7 +9,7 @@ pub const VXLAN: &str = "weave-vx";
 /// The VXLAN device towards peers with an IPv6 underlay address. The socket of a VXLAN device has one address family,
 /// so IPv6 needs a second device. It exists only if a peer needs it.
 pub const VXLAN6: &str = "weave-vx6";
-/// The TUN device of the encrypted methods. [`weave_dataplane`] creates it, and this module configures it.
+/// The TUN device of the encrypted methods. The data plane creates it.
 pub const TUN: &str = "weave-tun";
 /// The prefix of the names of pods' host interfaces.
 pub const PORT_PREFIX: &str = "vethwe";
@@ -21,7 +21,7 @@ pub const BRIDGE_FULL: &str =
 
 /// The MAC address of a new bridge, which is the pods' gateway. It is the same on every node. So pods still reach their
 /// gateway when the agent's state was deleted and the agent starts as a new peer. No two bridges share an Ethernet
-/// segment. A bridge that has pods keeps its address (see [`weave_node::net::own::bridge_mac`]).
+/// segment. A bridge that has pods keeps its address.
 pub const BRIDGE_MAC: Mac = Mac(*b"\x02weave");
 
 /// The device group of the bridge. Firewall rules match a packet's device by its group, because comparing a number

@@ -17,6 +17,8 @@ use netlink_packet_core::{
 use netlink_sys::{Socket, SocketAddr};
 use rustix::io::Errno;
 use rustix::net::{RecvFlags, SendFlags, sockopt};
+
+use crate::error::{errno, with_text};
 pub use weave_nftables::attributes;
 use weave_nftables::describe;
 
@@ -311,40 +313,6 @@ fn acknowledgement(flags: u16, payload: &[u8]) -> io::Result<()> {
         });
     }
     Err(with_text(error, text))
-}
-
-fn with_text(error: io::Error, text: Option<String>) -> io::Error {
-    match text {
-        Some(text) => io::Error::new(error.kind(), ExplainedError { text, error }),
-        None => error,
-    }
-}
-
-/// An error number with the kernel's explanation, or with the object that was refused.
-#[derive(Debug)]
-struct ExplainedError {
-    text: String,
-    error: io::Error,
-}
-
-impl std::fmt::Display for ExplainedError {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "{} ({})", self.error, self.text)
-    }
-}
-
-impl std::error::Error for ExplainedError {
-    fn source(&self) -> Option<&(dyn std::error::Error + 'static)> {
-        Some(&self.error)
-    }
-}
-
-/// Returns the error number of an error of this module.
-pub fn errno(error: &io::Error) -> Option<Errno> {
-    match error.get_ref() {
-        Some(inner) => errno(&inner.downcast_ref::<ExplainedError>()?.error),
-        None => error.raw_os_error().map(Errno::from_raw_os_error),
-    }
 }
 
 #[cfg(test)]

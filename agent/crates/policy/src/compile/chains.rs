@@ -4,8 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use super::sets::{PortRanges, SetKey, hashed_name};
-use crate::evaluate::Direction;
-use crate::model::{Action, NamedPort, Peer, Policy, PortMatch, Rule, Tier};
+use crate::model::{Action, Direction, NamedPort, Peer, Policy, PortMatch, Rule, Tier};
 use crate::ports::Ports;
 use crate::ruleset::{Chain, ChainRule, ChainVerdict, Condition};
 

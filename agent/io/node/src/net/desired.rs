@@ -103,7 +103,7 @@ pub(crate) enum LinkKind {
     Vxlan,
     /// A VXLAN device over IPv6.
     Vxlan6,
-    /// A TUN device. It has no MAC address. [`weave_dataplane`] creates it.
+    /// A TUN device. It has no MAC address. `weave_dataplane` creates it.
     Tun,
 }
 
