@@ -24,8 +24,24 @@ impl fmt::Display for PeerKey {
 
 /// A peer's short name: 48 bits of its key's hash. It is a locally administered unicast MAC address (IEEE 802: bit 1 of the
 /// first byte is set, bit 0 is cleared), and the MAC address of the peer's VTEP.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Clone, Copy, PartialEq, Eq, Hash)]
 pub struct PeerName([u8; 6]);
+
+/// The order of the bytes. Names are the keys of most maps, and the derived comparison calls `memcmp`.
+impl Ord for PeerName {
+    #[inline]
+    fn cmp(&self, other: &Self) -> std::cmp::Ordering {
+        let number = |&Self([a, b, c, d, e, f]): &Self| u64::from_be_bytes([a, b, c, d, e, f, 0, 0]);
+        number(self).cmp(&number(other))
+    }
+}
+
+impl PartialOrd for PeerName {
+    #[inline]
+    fn partial_cmp(&self, other: &Self) -> Option<std::cmp::Ordering> {
+        Some(self.cmp(other))
+    }
+}
 
 impl PeerName {
     /// Returns the name from the first 48 bits of `digest`, the hash of a [`PeerKey`].
