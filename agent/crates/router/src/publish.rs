@@ -17,10 +17,14 @@ impl Router {
     /// Publishes everything that has changed since the last call.
     pub(crate) fn publish(&mut self, now: Instant) {
         let graph_changed = std::mem::take(&mut self.graph_changed);
-        let changed = std::mem::take(&mut self.state_changed) || graph_changed;
+        let ranges_changed = std::mem::take(&mut self.ranges_changed);
+        let changed = std::mem::take(&mut self.state_changed) || graph_changed || ranges_changed;
+        if ranges_changed {
+            let to_cidrs = |ranges: &[AddressRange]| ranges.iter().flat_map(|range| range.cidrs()).collect();
+            self.ranges = self.ipam.ranges().iter().map(|(&peer, ranges)| (peer, to_cidrs(ranges))).collect();
+        }
         if graph_changed {
-            let peers = self.other_peers().map(|peer| peer.name);
-            self.relays = peers.map(|peer| (peer, self.topology.relays(peer))).collect();
+            self.relays = self.topology.relays();
         }
         if changed {
             self.overlay.handle_peers(self.peer_infos(), now);
@@ -28,8 +32,9 @@ impl Router {
             self.publish_unlinked_peers();
         }
         self.forward_overlay_outputs();
-        if self.overlay.take_changed() || changed {
-            self.publish_snapshot();
+        let table_changed = self.overlay.take_changed();
+        if table_changed || changed {
+            self.publish_snapshot(table_changed);
         }
     }
 
@@ -38,16 +43,19 @@ impl Router {
     }
 
     fn peer_infos(&self) -> BTreeMap<PeerName, PeerInfo> {
-        let ranges = self.ipam.ranges();
         let info = |peer: &SavedPeer| PeerInfo {
             features: peer.features,
             underlay: peer.underlay.map(|addr| addr.ip()),
             // The address of a removed peer may be another node's or a pod's by now.
             overlay: peer.overlay.filter(|it| self.ipam.owner_of(*it).is_none_or(|owner| owner == peer.name)),
-            ranges: to_cidrs(ranges.get(&peer.name)),
+            ranges: self.ranges_of(peer.name),
             relays: self.relays_to(peer.name),
         };
         self.other_peers().map(|peer| (peer.name, info(peer))).collect()
+    }
+
+    fn ranges_of(&self, peer: PeerName) -> Vec<Cidr> {
+        self.ranges.get(&peer).cloned().unwrap_or_default()
     }
 
     fn relays_to(&self, peer: PeerName) -> Vec<PeerName> {
@@ -108,31 +116,30 @@ impl Router {
         }
     }
 
-    fn publish_snapshot(&mut self) {
+    fn publish_snapshot(&mut self, table_changed: bool) {
         let reserved = self.ipam.allocations().filter(|allocation| allocation.key.is_reserved());
         let extra = reserved.filter(|allocation| allocation.key == AttachmentKey::extra(allocation.address));
         let mut extra_addresses: Vec<_> = extra.map(|allocation| allocation.address).collect();
         extra_addresses.sort_unstable();
-        let new = NodeSnapshot {
-            universe: self.universe,
-            address: self.expose.address(),
-            extra_addresses,
-            own_ranges: to_cidrs(self.ipam.ranges().get(&self.me)),
-            table: self.overlay.table(),
-            pods: self.ipam.allocations().filter_map(|allocation| allocation.port.clone()).collect(),
-        };
+        let (address, own_ranges) = (self.expose.address(), self.ranges_of(self.me));
+        let table = table_changed.then(|| self.overlay.table());
         // Ignore changes of the pods: ADD and DEL configure the kernel themselves.
         let is_same = |old: &NodeSnapshot| {
-            (old.address, &old.extra_addresses, &old.own_ranges, &old.table)
-                == (new.address, &new.extra_addresses, &new.own_ranges, &new.table)
+            (old.address, &old.extra_addresses, &old.own_ranges) == (address, &extra_addresses, &own_ranges)
+                && table.as_ref().is_none_or(|table| *table == old.table)
         };
-        if !self.snapshot.as_ref().is_some_and(is_same) {
-            self.outputs.push_back(Output::Publish(Box::new(new.clone())));
-            self.snapshot = Some(new);
+        if self.snapshot.as_ref().is_some_and(is_same) {
+            return;
         }
+        let new = NodeSnapshot {
+            universe: self.universe,
+            address,
+            extra_addresses,
+            own_ranges,
+            table: table.unwrap_or_else(|| self.overlay.table()),
+            pods: self.ipam.allocations().filter_map(|allocation| allocation.port.clone()).collect(),
+        };
+        self.outputs.push_back(Output::Publish(Box::new(new.clone())));
+        self.snapshot = Some(new);
     }
-}
-
-fn to_cidrs(ranges: Option<&Vec<AddressRange>>) -> Vec<Cidr> {
-    ranges.into_iter().flatten().copied().flat_map(AddressRange::cidrs).collect()
 }

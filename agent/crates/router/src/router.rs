@@ -40,6 +40,8 @@ pub struct Router {
     pub(crate) expose: ExposeState,
     /// The neighbours that can relay to each peer.
     pub(crate) relays: BTreeMap<PeerName, Vec<PeerName>>,
+    /// The addresses of each owner, as of the last publication.
+    pub(crate) ranges: BTreeMap<PeerName, Vec<Cidr>>,
     /// The last published peers without a link.
     pub(crate) unlinked: Vec<UnlinkedPeer>,
     /// The last published state.
@@ -48,6 +50,8 @@ pub struct Router {
     pub(crate) terms: BTreeMap<PeerName, (LinkId, EncryptionTerms)>,
     /// Whether links or peers have changed since the last publication.
     pub(crate) graph_changed: bool,
+    /// Whether `ranges` is out of date.
+    pub(crate) ranges_changed: bool,
     /// Whether anything else has changed that the overlay or the kernel depends on.
     pub(crate) state_changed: bool,
     /// The time of the last event whose effects are not published.
@@ -62,6 +66,8 @@ pub struct Router {
     peers_changed: bool,
     /// The removed peers that the topology has forgotten.
     pub(crate) removed: BTreeSet<PeerName>,
+    /// The allocator's digest when `removed` was last updated. `None` if links or peers have changed since.
+    removed_at_digest: Option<u64>,
     /// Whether [`Output::Rejoin`] was sent.
     is_rejoining: bool,
     /// Number of rejected messages, by neighbour and reason.
@@ -102,10 +108,12 @@ impl Router {
             queries: Queries::default(),
             expose: ExposeState::Requested,
             relays: BTreeMap::new(),
+            ranges: BTreeMap::new(),
             unlinked: Vec::new(),
             snapshot: None,
             terms: BTreeMap::new(),
             graph_changed: true,
+            ranges_changed: true,
             state_changed: true,
             unpublished: None,
             outputs: VecDeque::new(),
@@ -114,6 +122,7 @@ impl Router {
             reachable: BTreeMap::new(),
             peers_changed: true,
             removed: BTreeSet::new(),
+            removed_at_digest: None,
             is_rejoining: false,
             refused: BTreeMap::new(),
             terminations: 0,
@@ -279,11 +288,11 @@ impl Router {
         }
         if matches!(self.expose, ExposeState::RetryAt(at) if at <= now) {
             self.request_own_address(now);
+            self.state_changed = true;
         }
         self.topology.handle_timeout(now);
         self.ipam.handle_timeout(now);
         self.queries.handle_timeout(now);
-        self.state_changed = true;
         self.run_until_idle(now);
     }
 
@@ -410,6 +419,9 @@ impl Router {
 
     /// Forgets the peers that were removed for good. A reachable one is kept until it has learned of its removal and leaves.
     fn apply_removals(&mut self, now: Instant) -> bool {
+        if self.removed_at_digest.replace(self.ipam.digest()) == Some(self.ipam.digest()) {
+            return false;
+        }
         let removed = self.ipam.removed_peers();
         self.removed.retain(|peer| removed.contains(peer) && !self.topology.is_reachable(*peer));
         let gone: Vec<PeerName> = removed
@@ -457,7 +469,8 @@ impl Router {
                 }
             }
             From::PeersChanged | From::LinksChanged => {
-                (self.graph_changed, self.peers_changed) = (true, true)
+                (self.graph_changed, self.peers_changed) = (true, true);
+                self.removed_at_digest = None;
             }
             From::IpamDiffers { link } => {
                 self.send_ipam_state(link, Box::new(self.ipam.state()), self.ipam.digest());
@@ -525,7 +538,7 @@ impl Router {
                 self.state_changed |= result.as_ref().is_ok_and(changes_node_addresses);
                 self.outputs.push_back(Output::Reply { request, result });
             }
-            From::RangesChanged => self.state_changed = true,
+            From::RangesChanged => self.ranges_changed = true,
             From::Lost(allocations) => {
                 if allocations.iter().any(|lost| lost.key == AttachmentKey::expose()) {
                     self.expose = ExposeState::RetryAt(now);

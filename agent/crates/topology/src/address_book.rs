@@ -171,12 +171,7 @@ impl AddressBook {
 
     /// Returns the end of the [`UNANSWERED_PERIOD`] of each attempt that is still in it, sorted.
     pub(crate) fn unanswered_until(&self, now: Instant) -> Vec<Instant> {
-        let ends = self.entries.values().filter_map(|entry| match entry.phase {
-            Phase::Dialing { dial, until } if self.dials.contains_key(&dial) => {
-                Some(until - DIAL_TIMEOUT + UNANSWERED_PERIOD)
-            }
-            Phase::Dialing { .. } | Phase::Waiting { .. } | Phase::OwnAddress => None,
-        });
+        let ends = self.timeouts().map(|(until, _)| until - DIAL_TIMEOUT + UNANSWERED_PERIOD);
         let mut ends: Vec<Instant> = ends.filter(|&end| end > now).collect();
         ends.sort_unstable();
         ends
@@ -275,8 +270,8 @@ impl AddressBook {
     }
 
     fn timeouts(&self) -> impl Iterator<Item = (Instant, DialId)> {
-        self.entries.values().filter_map(|entry| match entry.phase {
-            Phase::Dialing { dial, until } => Some((until, dial)),
+        self.dials.iter().filter_map(|(open, addr)| match self.entries.get(addr)?.phase {
+            Phase::Dialing { dial, until } => (dial == *open).then_some((until, dial)),
             Phase::Waiting { .. } | Phase::OwnAddress => None,
         })
     }

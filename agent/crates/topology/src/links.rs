@@ -15,7 +15,7 @@
 //! **All links with a peer lead to one running agent.** A connection of another agent with the same identity waits outside of
 //! this table until those links have ended.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
@@ -149,6 +149,9 @@ impl Links {
 
     /// Removes and returns the duplicates to close now.
     pub(crate) fn take_expired(&mut self, now: Instant) -> Vec<Link> {
+        if self.next_expiry().is_none_or(|at| at > now) {
+            return Vec::new();
+        }
         let expired = self.by_peer.values().flatten().filter(|link| link.closing.is_some_and(|at| at <= now));
         let ids: Vec<LinkId> = expired.map(|link| link.id).collect();
         ids.into_iter().filter_map(|id| self.remove(id, now)).collect()
@@ -156,7 +159,8 @@ impl Links {
 
     /// Returns when to close the next duplicate.
     pub(crate) fn next_expiry(&self) -> Option<Instant> {
-        self.by_peer.values().flatten().filter_map(|link| link.closing).min()
+        let has_duplicates = self.peers.len() > self.by_peer.len();
+        has_duplicates.then(|| self.by_peer.values().flatten().filter_map(|link| link.closing).min())?
     }
 
     /// Returns a link in any state.
@@ -179,9 +183,9 @@ impl Links {
         self.by_peer.values().flatten().filter(|link| !link.confirmed)
     }
 
-    /// Returns the peers with a link in use.
-    pub(crate) fn neighbours(&self) -> BTreeSet<PeerName> {
-        self.in_use().map(Link::peer).collect()
+    /// Returns the peers with a link in use, sorted.
+    pub(crate) fn neighbours(&self) -> impl Iterator<Item = PeerName> {
+        self.in_use().map(Link::peer)
     }
 
     /// Returns whether there is a link with a peer, in any state.

@@ -37,6 +37,8 @@ pub(crate) struct MeshSnapshot {
     /// The earliest time of the next update. `None` before the first one.
     next: Option<Instant>,
     outdated: bool,
+    /// Whether the graph or the addresses may have changed since the last update began.
+    graph_outdated: bool,
     /// The next graph, and when it was begun.
     building: Option<(Instant, GraphBuilder)>,
 }
@@ -51,7 +53,13 @@ pub(crate) struct MeshView<'a> {
 
 impl MeshSnapshot {
     pub(crate) const fn invalidate(&mut self) {
+        self.note_record(true);
+    }
+
+    /// Makes an update due because of a new record. If no record has other links, the update keeps the graph.
+    pub(crate) const fn note_record(&mut self, has_other_links: bool) {
         self.outdated = true;
+        self.graph_outdated |= has_other_links;
     }
 
     /// Returns when the next step of an update is due. `None` if nothing has changed.
@@ -65,9 +73,15 @@ impl MeshSnapshot {
 
     /// Does the next step of an update. Returns whether the snapshot is up to date afterwards.
     pub(crate) fn advance(&mut self, me: PeerName, links: &Links, peers: &Peers, now: Instant) -> bool {
-        let (_, builder) = self.building.get_or_insert_with(|| {
+        if self.building.is_none() && !self.graph_outdated && self.graph.neighbours(me).eq(links.neighbours())
+        {
             self.outdated = false;
-            (now, GraphBuilder::new(me, links.neighbours(), peers.all().map(|record| record.name)))
+            self.delay_next_update(peers, now);
+            return true;
+        }
+        let (_, builder) = self.building.get_or_insert_with(|| {
+            (self.outdated, self.graph_outdated) = (false, false);
+            (now, GraphBuilder::new(me, links.neighbours().collect(), peers.all().map(|record| record.name)))
         });
         let Some(graph) = builder.advance(|peer| peers.record(peer), LINKS_PER_STEP) else { return false };
         self.building = None;
@@ -79,11 +93,15 @@ impl MeshSnapshot {
         let unlinked = peers.all().map(|record| record.name).filter(|&peer| links.to(peer).is_none());
         let addresses = unlinked.map(|peer| (peer, self.addresses_of(peer, peers)));
         self.addresses = addresses.filter(|(_, addresses)| !addresses.is_empty()).collect();
+        self.delay_next_update(peers, now);
+        true
+    }
+
+    fn delay_next_update(&mut self, peers: &Peers, now: Instant) {
         // Links that the other end does not confirm take as much time as others.
         let reported = peers.all().map(|record| record.links.len()).sum::<usize>();
         let reported = u32::try_from(reported).unwrap_or(u32::MAX);
         self.next = Some(now + MIN_INTERVAL.max(INTERVAL_PER_LINK.saturating_mul(reported)));
-        true
     }
 
     /// Returns the addresses at which reachable neighbours of `peer` see it. Addresses that a neighbour has dialled come

@@ -133,6 +133,10 @@ struct Entry {
 }
 
 impl Entry {
+    fn active_record(&self) -> Option<&PeerRecord> {
+        (!matches!(self.reachability, Reachability::Departed { .. })).then_some(&self.record)
+    }
+
     const fn unreachable_since(&self) -> Option<Instant> {
         match self.reachability {
             Reachability::Reachable => None,
@@ -162,11 +166,14 @@ pub(crate) struct Peers {
     reported: Option<BTreeMap<PeerName, usize>>,
     /// Peers that are no longer searched for.
     given_up: Vec<PeerName>,
+    /// The earliest expiry of all entries and searches. It is kept, because it is needed after each message.
+    next_expiry: Option<Instant>,
 }
 
 impl Peers {
     pub(crate) fn new(saved: Vec<SavedPeer>, now: Instant) -> Self {
-        Self { saved: SavedPeers::new(saved, now), ..Self::default() }
+        let saved = SavedPeers::new(saved, now);
+        Self { next_expiry: saved.next_expiry(), saved, ..Self::default() }
     }
 
     /// Takes a record if it is newer than the known one. `from` is the neighbour that has sent it. A peer's own record
@@ -189,6 +196,7 @@ impl Peers {
             reachability: Reachability::Unseen { since: now },
         });
         entry.record = record;
+        self.next_expiry = self.next_expiry.into_iter().chain(entry.expires_at()).min();
         if entry.from != from && is_own {
             entry.from = name;
             self.reported = None;
@@ -236,13 +244,12 @@ impl Peers {
 
     /// Returns the records of the peers that have not departed.
     pub(crate) fn active(&self) -> impl Iterator<Item = &PeerRecord> {
-        self.entries.keys().filter_map(|&name| self.active_record(name))
+        self.entries.values().filter_map(Entry::active_record)
     }
 
     /// Returns the record of a peer. `None` if it has departed.
     pub(crate) fn active_record(&self, name: PeerName) -> Option<&PeerRecord> {
-        let entry = self.entries.get(&name)?;
-        (!matches!(entry.reachability, Reachability::Departed { .. })).then_some(&entry.record)
+        self.entries.get(&name)?.active_record()
     }
 
     pub(crate) fn is_reachable(&self, name: PeerName) -> bool {
@@ -272,6 +279,7 @@ impl Peers {
                 self.saved.set_reachable(name, is_reachable, now);
             }
         }
+        self.update_next_expiry();
     }
 
     /// Drops old records, and ends old searches. Returns the records of the peers that have departed now.
@@ -293,12 +301,18 @@ impl Peers {
         if self.entries.len() < before {
             self.reported = None;
         }
+        self.update_next_expiry();
         departed
     }
 
     /// Returns when to call [`Self::expire`].
-    pub(crate) fn next_expiry(&self) -> Option<Instant> {
-        self.entries.values().filter_map(Entry::expires_at).chain(self.saved.next_expiry()).min()
+    pub(crate) const fn next_expiry(&self) -> Option<Instant> {
+        self.next_expiry
+    }
+
+    fn update_next_expiry(&mut self) {
+        let entries = self.entries.values().filter_map(Entry::expires_at);
+        self.next_expiry = entries.chain(self.saved.next_expiry()).min();
     }
 
     /// Returns the peers that are no longer searched for since the last call.

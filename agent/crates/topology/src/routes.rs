@@ -9,10 +9,19 @@
 //! may run in a loop until its hop limit is reached ([`IpamUnicast`](weave_proto::peer::IpamUnicast)). Senders repeat lost
 //! messages.
 
+use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::iter::Peekable;
 
 use weave_proto::PeerName;
 use weave_proto::peer::PeerRecord;
+
+/// The maximum number of relays per peer: one in use and one in reserve.
+const MAX_RELAYS: usize = 2;
+
+/// The parameters of the hash FNV-1a with 64 bits.
+const FNV_OFFSET_BASIS: u64 = 0xcbf2_9ce4_8422_2325;
+const FNV_PRIME: u64 = 0x0100_0000_01b3;
 
 /// The links that both ends report.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -42,6 +51,36 @@ impl Graph {
     pub(crate) fn degree(&self, peer: PeerName) -> usize {
         self.links_of(peer).len()
     }
+
+    /// Returns for each peer up to [`MAX_RELAYS`] of the `neighbours` of `me` that have a link with it, the best first. The
+    /// choice depends on both peers, so that the load is spread.
+    pub(crate) fn relays(
+        &self,
+        me: PeerName,
+        neighbours: impl Iterator<Item = PeerName>,
+    ) -> BTreeMap<PeerName, Vec<PeerName>> {
+        let mut best = vec![[None; MAX_RELAYS]; self.names.len()];
+        for relay in neighbours {
+            let prefix = hash_name(hash_name(FNV_OFFSET_BASIS, me), relay);
+            for &at in self.links_of(relay) {
+                let Some((&peer, best)) = self.names.get(at).zip(best.get_mut(at)) else { continue };
+                // `None` is less than all others, so the largest rank is the best.
+                let mut rank = Some(Reverse((hash_name(prefix, peer), relay)));
+                for place in best {
+                    if rank > *place {
+                        std::mem::swap(place, &mut rank);
+                    }
+                }
+            }
+        }
+        let relays = best.iter().map(|best| best.iter().flatten().map(|rank| rank.0.1).collect::<Vec<_>>());
+        self.names.iter().copied().zip(relays).filter(|(_, relays)| !relays.is_empty()).collect()
+    }
+}
+
+/// Continues an FNV-1a hash with a name.
+fn hash_name(hash: u64, name: PeerName) -> u64 {
+    name.mac().iter().fold(hash, |hash, &byte| (hash ^ u64::from(byte)).wrapping_mul(FNV_PRIME))
 }
 
 /// Computes a [`Graph`] from the records in several steps.
@@ -116,7 +155,7 @@ impl GraphBuilder {
         if name == self.me {
             return positions(self.neighbours.iter().copied(), &self.names);
         }
-        let others = record(name).into_iter().flat_map(|record| &record.links).map(|link| link.peer);
+        let others = record(name).map_or(&[][..], |record| &record.links).iter().map(|link| link.peer);
         let mut links = positions(others.filter(|&peer| peer != self.me), &self.names);
         if self.neighbours.contains(&name)
             && let Ok(me) = self.names.binary_search(&self.me)
@@ -129,18 +168,33 @@ impl GraphBuilder {
 
 /// Returns the positions of `peers` in `names`. Both are sorted. Peers that are not in `names` are left out.
 fn positions(peers: impl Iterator<Item = PeerName>, names: &[PeerName]) -> Vec<usize> {
-    let mut at = 0;
-    let position = |peer| {
+    let (mut at, mut positions) = (0, Vec::with_capacity(peers.size_hint().1.unwrap_or(0) + 1));
+    for peer in peers {
         // In a full mesh this is the next name, and no search is needed.
         if names.get(at).is_some_and(|&name| name < peer) {
             at += names.get(at..).map_or(0, |rest| rest.partition_point(|&name| name < peer));
         }
-        (names.get(at) == Some(&peer)).then(|| {
+        if names.get(at) == Some(&peer) {
+            positions.push(at);
             at += 1;
-            at - 1
-        })
-    };
-    peers.filter_map(position).collect()
+        }
+    }
+    positions
+}
+
+/// Searches a sorted list for names in ascending order. All searches together take one pass.
+pub(crate) struct SortedNames<I: Iterator>(Peekable<I>);
+
+impl<I: Iterator<Item = PeerName>> SortedNames<I> {
+    pub(crate) fn new(names: I) -> Self {
+        Self(names.peekable())
+    }
+
+    /// Skips the smaller names. Returns whether the list contains `name`.
+    pub(crate) fn advance_to(&mut self, name: PeerName) -> bool {
+        while self.0.next_if(|&next| next < name).is_some() {}
+        self.0.next_if_eq(&name).is_some()
+    }
 }
 
 /// The first hop of a shortest route.

@@ -1,5 +1,6 @@
 //! Views of the state, for other modules and for `weave status`.
 
+use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 use std::time::Instant;
@@ -11,6 +12,7 @@ use weave_proto::{Nickname, PeerName};
 use crate::address_book::{AddressEntry, DialPriority, Phase};
 use crate::links::Link;
 use crate::rejections::Rejection;
+use crate::routes::SortedNames;
 use crate::{Direction, LinkId, PeerView, SavedPeer, Target, Topology};
 
 impl Topology {
@@ -82,19 +84,16 @@ impl Topology {
         self.link_towards(peer).map(Link::peer)
     }
 
-    /// Returns the neighbours that may relay packets to a peer: those with a link to it, or else the next hop. There are at
-    /// most [`MAX_RELAYS`]. The choice depends on both peers, so that the load is spread.
+    /// Returns the neighbours that may relay packets to each known peer: those with a link to it, or else the next hop.
     #[must_use]
-    pub fn relays(&self, peer: PeerName) -> Vec<PeerName> {
-        let neighbours = self.links.in_use().map(Link::peer).filter(|&neighbour| neighbour != peer);
-        let mut relays: Vec<PeerName> =
-            neighbours.filter(|&neighbour| self.snapshot.graph.has_link(neighbour, peer)).collect();
-        if relays.is_empty() {
-            relays.extend(self.snapshot.routes.next_hop(peer).map(|hop| hop.via).filter(|&via| via != peer));
-        }
-        relays.sort_by_cached_key(|&relay| (hash_names(&[self.me(), relay, peer]), relay));
-        relays.truncate(MAX_RELAYS);
-        relays
+    pub fn relays(&self) -> BTreeMap<PeerName, Vec<PeerName>> {
+        let mut relays = self.snapshot.graph.relays(self.me(), self.links.neighbours());
+        let next_hop = |peer: &PeerName| {
+            let hop = self.snapshot.routes.next_hop(*peer);
+            hop.map(|hop| hop.via).filter(|via| via != peer).into_iter().collect()
+        };
+        let peers = self.known_peers().map(|peer| peer.name).filter(|&peer| peer != self.me());
+        peers.map(|peer| (peer, relays.remove(&peer).unwrap_or_else(|| next_hop(&peer)))).collect()
     }
 
     /// Returns the operator's targets.
@@ -170,17 +169,14 @@ impl Topology {
     /// Returns the links in a peer's record.
     #[must_use]
     pub fn links_of(&self, peer: PeerName) -> Vec<PeerLinkStatus> {
-        // Both lists are sorted. A search for each link would take too long if a member reports a million.
-        let mut established = self.snapshot.graph.neighbours(peer).peekable();
-        let mut status = |link: &LinkRecord| {
-            while established.next_if(|&peer| peer < link.peer).is_some() {}
-            PeerLinkStatus {
-                peer: link.peer,
-                nickname: None,
-                address: link.addr,
-                outbound: link.outbound,
-                established: established.next_if_eq(&link.peer).is_some(),
-            }
+        // A search for each link would take too long if a member reports a million.
+        let mut established = SortedNames::new(self.snapshot.graph.neighbours(peer));
+        let mut status = |link: &LinkRecord| PeerLinkStatus {
+            peer: link.peer,
+            nickname: None,
+            address: link.addr,
+            outbound: link.outbound,
+            established: established.advance_to(link.peer),
         };
         self.peer(peer).into_iter().flat_map(|view| &view.record.links).map(&mut status).collect()
     }
@@ -214,15 +210,6 @@ impl Topology {
             ..connection(addr, state, error.unwrap_or_default())
         })
     }
-}
-
-/// The maximum number of relays per peer: one in use and one in reserve.
-const MAX_RELAYS: usize = 2;
-
-/// Returns the FNV-1a hash of the names.
-fn hash_names(names: &[PeerName]) -> u64 {
-    let bytes = names.iter().flat_map(|name| name.mac());
-    bytes.fold(0xcbf2_9ce4_8422_2325, |hash, byte| (hash ^ u64::from(byte)).wrapping_mul(0x0100_0000_01b3))
 }
 
 fn established(link: &Link) -> ConnectionStatus {

@@ -7,8 +7,10 @@ use weave_proto::{Nickname, PeerKey, PeerName};
 
 use super::Topology;
 use crate::hello::CLONE_REMEDY;
+use crate::links::Link;
 use crate::own_record::ConflictAction;
-use crate::peers::{MAX_REPORTED, MergeOutcome, is_invented, link_to, validate};
+use crate::peers::{MAX_REPORTED, MergeOutcome, is_invented, validate};
+use crate::routes::SortedNames;
 use crate::{LinkId, Notice, Output, Reason, RejectedGossip, gossip};
 
 /// The maximum number of name collisions that are reported. Each is reported once.
@@ -52,6 +54,7 @@ impl Topology {
             return true;
         }
         let is_new_neighbour = known.is_none() && name == from;
+        let has_other_links = known.is_none_or(|known| known.links != record.links);
         match self.peers.merge(record, from, now) {
             MergeOutcome::Newer => {
                 // Others wait for the next snapshot, but a new neighbour should not.
@@ -64,7 +67,7 @@ impl Topology {
                         self.gossip.queue_record(other, name);
                     }
                 }
-                self.snapshot.invalidate();
+                self.snapshot.note_record(has_other_links);
             }
             MergeOutcome::Same | MergeOutcome::Stale => {}
             MergeOutcome::Collision(known) => {
@@ -79,12 +82,13 @@ impl Topology {
     /// neighbours.
     #[must_use]
     pub fn uninformed_links(&self, senders: &[PeerName]) -> Vec<LinkId> {
-        let records: Vec<&PeerRecord> =
-            senders.iter().filter_map(|&sender| self.peers.record(sender)).collect();
-        let is_informed = |peer: PeerName| {
-            senders.contains(&peer) || records.iter().any(|sender| link_to(sender, peer).is_some())
-        };
-        self.links.in_use().filter(|link| !is_informed(link.peer())).map(|link| link.id).collect()
+        let mut links: Vec<&Link> =
+            self.links.in_use().filter(|link| !senders.contains(&link.peer())).collect();
+        for record in senders.iter().filter_map(|&sender| self.peers.record(sender)) {
+            let mut informed = SortedNames::new(record.links.iter().map(|link| link.peer));
+            links.retain(|link| !informed.advance_to(link.peer()));
+        }
+        links.into_iter().map(|link| link.id).collect()
     }
 
     /// Handles a record with this peer's name that another peer has sent.
@@ -183,6 +187,6 @@ impl Topology {
         for link in self.links.in_use() {
             self.gossip.queue_record(link.id, self.hello.name);
         }
-        self.snapshot.invalidate();
+        self.snapshot.note_record(false);
     }
 }
