@@ -16,26 +16,26 @@ use crate::world::NodeIndex;
 /// # Panics
 /// Panics if one does not hold.
 pub fn check(world: &World) {
-    for router in world.nodes().filter_map(|node| world.router(node)) {
+    for (node, router) in world.unchecked.iter().filter_map(|&node| Some((node, world.router(node)?))) {
         router.ipam().check_invariants();
+        check_complete_ring(world, node, router.ipam().ranges().into_values().flatten().collect());
     }
     check_unique_addresses(world);
-    check_complete_rings(world);
 }
 
 /// Two running peers that reach each other never have the same address. One that has not yet received the last checkpoint may
 /// have been removed.
 fn check_unique_addresses(world: &World) {
-    let mut holders: BTreeMap<IpAddr, Vec<(NodeIndex, AttachmentKey)>> = BTreeMap::new();
-    let epoch = |node| world.router(node).map(|router| router.ipam_status(world.now).epoch);
-    let last = world.nodes().filter_map(epoch).max();
-    for node in world.nodes().filter(|node| epoch(*node) == last) {
-        let allocations = world.router(node).into_iter().flat_map(|router| router.ipam().allocations());
-        for allocation in allocations {
-            holders.entry(allocation.address).or_default().push((node, allocation.key.clone()));
+    let mut holders: BTreeMap<IpAddr, Vec<(NodeIndex, &AttachmentKey)>> = BTreeMap::new();
+    for node in world.nodes() {
+        for allocation in world.router(node).into_iter().flat_map(|router| router.ipam().allocations()) {
+            holders.entry(allocation.address).or_default().push((node, &allocation.key));
         }
     }
-    for (address, holders) in holders {
+    let epoch = |node| world.router(node).map(|router| router.ipam_status(world.now).epoch);
+    for (address, mut holders) in holders.into_iter().filter(|(_, holders)| holders.len() > 1) {
+        let last = world.nodes().filter_map(epoch).max();
+        holders.retain(|(node, _)| epoch(*node) == last);
         for (index, (a, key_a)) in holders.iter().enumerate() {
             for (b, key_b) in &holders[index + 1..] {
                 assert!(!world.can_reach(*a, *b), "{key_a} on node{a} and {key_b} on node{b} have {address}");
@@ -44,23 +44,14 @@ fn check_unique_addresses(world: &World) {
     }
 }
 
-/// Every ring covers the whole range without overlaps.
-fn check_complete_rings(world: &World) {
-    for node in world.nodes() {
-        let Some(router) = world.router(node) else { continue };
-        let ranges = router.ipam().ranges();
-        if ranges.is_empty() {
-            continue;
-        }
-        let mut ranges: Vec<AddressRange> = ranges.into_values().flatten().collect();
-        ranges.sort_unstable();
-        let whole = AddressRange::from(world.range());
-        assert_eq!(ranges[0].first(), whole.first(), "node{node}");
-        assert_eq!(ranges[ranges.len() - 1].last(), whole.last(), "node{node}");
-        for pair in ranges.windows(2) {
-            let distance = position(pair[1].first()) - position(pair[0].last());
-            assert_eq!(distance, 1, "node{node}: {} is followed by {}", pair[0], pair[1]);
-        }
+/// A ring covers the whole range without overlaps.
+fn check_complete_ring(world: &World, node: NodeIndex, mut ranges: Vec<AddressRange>) {
+    ranges.sort_unstable();
+    let Some((first, last)) = ranges.first().zip(ranges.last()) else { return };
+    assert_eq!(AddressRange::new(first.first(), last.last()), Some(world.range().into()), "node{node}");
+    for pair in ranges.windows(2) {
+        let distance = position(pair[1].first()) - position(pair[0].last());
+        assert_eq!(distance, 1, "node{node}: {} is followed by {}", pair[0], pair[1]);
     }
 }
 

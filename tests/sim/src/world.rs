@@ -7,6 +7,7 @@ mod run;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::{Ipv4Addr, SocketAddr};
 use std::num::{NonZeroU16, NonZeroUsize};
+use std::rc::Rc;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -14,10 +15,9 @@ use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 use weave_ipam::{Answer, Mode, Request, RequestError, RequestId};
 use weave_overlay::{EncryptionPolicy, Method, ProbeReply};
-use weave_proto::codec::Framer;
 use weave_proto::local::cni::AttachmentKey;
 use weave_proto::peer::query::MAX_ANSWER;
-use weave_proto::peer::{Features, Hello, PodAddress, SUPPORTED_VERSIONS};
+use weave_proto::peer::{Features, Hello, Message, PodAddress, SUPPORTED_VERSIONS};
 use weave_proto::{Cidr, Nickname, PeerKey, PeerName, PeerUid};
 use weave_router::{Config, NodeSnapshot, QueryId, QueryResult, Question, Router, UnlinkedPeer};
 use weave_topology::{DialId, LinkId, Reason, Target};
@@ -69,18 +69,19 @@ pub enum Step {
 enum Event {
     /// A connection attempt reaches its target, if it exists.
     Dialled { from: NodeIndex, incarnation: u64, dial: DialId, to: SocketAddr },
-    /// Bytes arrive on a link.
-    Bytes { link: u64, to: NodeIndex, bytes: Vec<u8> },
+    /// A message arrives on a link.
+    Message { link: u64, to: NodeIndex, message: Rc<Message> },
     /// The reply to a probe arrives.
     ProbeReply { at: NodeIndex, incarnation: u64, reply: ProbeReply },
     /// An end of a link detects that the link is dead.
-    Dead { link: u64, at: NodeIndex, reason: Reason },
+    Dead { link: LinkId, at: NodeIndex, reason: Reason },
 }
 
-/// A link with its ids at both ends.
+/// A working link with its ids at both ends.
 struct Link {
     ends: [(NodeIndex, LinkId); 2],
-    alive: bool,
+    /// When the last message of each end arrives.
+    last_arrival: [Instant; 2],
 }
 
 /// The configuration of an agent.
@@ -122,11 +123,9 @@ pub struct Machine {
 struct Agent {
     router: Router,
     hello: Option<Hello>,
-    links: BTreeMap<LinkId, (u64, Framer)>,
+    links: BTreeMap<LinkId, u64>,
     waiting: BTreeMap<RequestId, AttachmentKey>,
     crash_after: Option<usize>,
-    /// The router's next timer, as of its last output.
-    deadline: Option<Instant>,
     snapshot: Option<NodeSnapshot>,
     /// The last published peers without a link.
     unlinked: Vec<UnlinkedPeer>,
@@ -153,6 +152,8 @@ pub struct TrafficCost {
 pub struct World {
     /// The virtual time.
     pub now: Instant,
+    /// The longest time that a packet takes between two machines.
+    pub max_delay: Duration,
     range: Cidr,
     machines: Vec<Machine>,
     links: BTreeMap<u64, Link>,
@@ -162,8 +163,14 @@ pub struct World {
     pub hostile: Option<NodeIndex>,
     /// The blocked methods, by sender and receiver.
     blocked: BTreeSet<(NodeIndex, NodeIndex, Method)>,
-    /// When the last bytes arrive, by link and sender.
-    in_flight: BTreeMap<(u64, NodeIndex), Instant>,
+    /// The next timer of each machine, as of its router's last output.
+    deadlines: Vec<Option<Instant>>,
+    /// The same timers, the earliest first.
+    timers: BTreeSet<(Instant, NodeIndex)>,
+    /// The last message that was encoded and decoded, with its length. A peer sends the same one to many neighbours.
+    last_decoded: Option<(Rc<Message>, usize)>,
+    /// The machines that have handled an event since the invariants were last checked.
+    pub(crate) unchecked: BTreeSet<NodeIndex>,
     counter: u64,
     rng: StdRng,
     /// What was sent and stored so far.
@@ -178,6 +185,7 @@ impl World {
     pub fn new(range: Cidr, seed: u64) -> Self {
         Self {
             now: Instant::now(),
+            max_delay: Duration::from_millis(20),
             range,
             machines: Vec::new(),
             links: BTreeMap::new(),
@@ -185,7 +193,10 @@ impl World {
             groups: None,
             hostile: None,
             blocked: BTreeSet::new(),
-            in_flight: BTreeMap::new(),
+            deadlines: Vec::new(),
+            timers: BTreeSet::new(),
+            last_decoded: None,
+            unchecked: BTreeSet::new(),
             counter: 0,
             cost: TrafficCost::default(),
             rng: StdRng::seed_from_u64(seed),
@@ -208,6 +219,7 @@ impl World {
     /// Adds a machine that is not started.
     pub fn add(&mut self, mode: Mode, targets: Vec<Target>) -> NodeIndex {
         let node = self.machines.len();
+        self.deadlines.push(None);
         self.machines.push(Machine {
             addr: addr(node),
             disk: Disk::default(),
@@ -276,11 +288,10 @@ impl World {
     /// Sends a query from one agent to another, and returns the result after at most a minute. The other agent answers at once.
     pub fn ask(&mut self, from: NodeIndex, to: NodeIndex, text: &str) -> Option<QueryResult> {
         let (peer, text) = (name(&self.machines[to].key), text.to_owned());
-        let (now, end) = (self.now, self.now + Duration::from_secs(60));
+        let end = self.now + Duration::from_secs(60);
         let id = QueryId(self.rng.random());
         let question = Question { id, peer, text, timeout: Duration::from_secs(50), max_answer: MAX_ANSWER };
-        self.machines[from].agent.as_mut()?.router.ask(question, now);
-        self.perform(from);
+        self.drive(from, |router, now| router.ask(question, now));
         loop {
             let result = self.machines[from].agent.as_mut()?.query_results.pop();
             if result.is_some() || self.now >= end {
@@ -313,13 +324,7 @@ impl World {
             Step::Free(at, container) => {
                 self.request(at, container, |key| Request::Free { key, generation: None });
             }
-            Step::Announce(at, pod) => {
-                let now = self.now;
-                if let Some(agent) = &mut self.machines[at].agent {
-                    agent.router.announce_pods(vec![pod], now);
-                    self.perform(at);
-                }
-            }
+            Step::Announce(at, pod) => self.drive(at, |router, now| router.announce_pods(vec![pod], now)),
             Step::CrashAfter(at, outputs) => {
                 if let Some(agent) = &mut self.machines[at].agent {
                     agent.crash_after = Some(outputs);
@@ -332,7 +337,7 @@ impl World {
             Step::Wipe(at) => self.wipe(at),
             Step::Partition(groups) => {
                 self.groups = Some(groups);
-                self.cut_links("no answer for 3 s");
+                self.cut_links();
             }
             Step::Heal => self.groups = None,
             Step::TransportsUp => self.start_transports(),
@@ -351,17 +356,16 @@ impl World {
             Step::Wait(time) => self.run_until(self.now + time),
         }
         crate::invariants::check(self);
+        self.unchecked.clear();
     }
 
     fn request(&mut self, at: NodeIndex, container: String, make: impl FnOnce(AttachmentKey) -> Request) {
         self.counter += 1;
         let id = RequestId(self.counter);
         let key = AttachmentKey { container, interface: "eth0".to_owned() };
-        let now = self.now;
         let Some(agent) = &mut self.machines[at].agent else { return };
         agent.waiting.insert(id, key.clone());
-        agent.router.handle_request(id, make(key), now);
-        self.perform(at);
+        self.drive(at, |router, now| router.handle_request(id, make(key), now));
     }
 
     fn start(&mut self, at: NodeIndex) {
@@ -417,7 +421,6 @@ impl World {
             links: BTreeMap::new(),
             waiting: BTreeMap::new(),
             crash_after: None,
-            deadline: None,
             snapshot: None,
             unlinked: Vec::new(),
             messages: Vec::new(),
@@ -428,8 +431,9 @@ impl World {
     }
 
     fn crash(&mut self, at: NodeIndex) {
-        self.machines[at].agent = None;
-        self.cut_links("no answer for 3 s");
+        let links = self.machines[at].agent.take().map(|agent| agent.links).unwrap_or_default();
+        self.set_deadline(at, None);
+        links.into_values().for_each(|link| self.time_out_link(link));
     }
 
     fn wipe(&mut self, at: NodeIndex) {
@@ -440,31 +444,21 @@ impl World {
         machine.disk = Disk::default();
     }
 
-    /// Ends the links between machines that do not reach each other or have crashed. Both ends detect this later.
-    fn cut_links(&mut self, why: &str) {
-        let dead: Vec<u64> = self
-            .links
-            .iter()
-            .filter(|(_, link)| {
-                let [(a, a_id), (b, b_id)] = link.ends;
-                let up = |node: NodeIndex, id| {
-                    self.machines[node].agent.as_ref().is_some_and(|agent| agent.links.contains_key(&id))
-                };
-                link.alive && !(self.can_reach(a, b) && up(a, a_id) && up(b, b_id))
-            })
-            .map(|(&id, _)| id)
-            .collect();
-        for id in dead {
-            self.kill_link(id, &Reason::from(why), DEAD_LINK_TIMEOUT);
-        }
+    /// Ends the links between machines that do not reach each other.
+    fn cut_links(&mut self) {
+        let cut = self.links.iter().filter(|(_, link)| !self.can_reach(link.ends[0].0, link.ends[1].0));
+        let cut: Vec<u64> = cut.map(|(&id, _)| id).collect();
+        cut.into_iter().for_each(|link| self.time_out_link(link));
     }
 
+    fn time_out_link(&mut self, id: u64) {
+        self.kill_link(id, &Reason::from("no answer for 3 s"), DEAD_LINK_TIMEOUT);
+    }
+
+    /// Ends a link. Its messages are lost, and both ends detect this later.
     fn kill_link(&mut self, id: u64, reason: &Reason, detected_after: Duration) {
-        let Some(link) = self.links.get_mut(&id) else { return };
-        link.alive = false;
-        let ends = link.ends;
-        for (at, _) in ends {
-            self.schedule(detected_after, Event::Dead { link: id, at, reason: reason.clone() });
+        for (at, link) in self.links.remove(&id).into_iter().flat_map(|link| link.ends) {
+            self.schedule(detected_after, Event::Dead { link, at, reason: reason.clone() });
         }
     }
 

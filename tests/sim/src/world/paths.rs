@@ -38,11 +38,8 @@ impl World {
 
     /// Sends a message from one data plane to another through the mesh.
     pub fn send_message(&mut self, from: NodeIndex, to: NodeIndex, body: &[u8]) {
-        let (to, now) = (self.name_of(to), self.now);
-        if let Some(agent) = &mut self.machines[from].agent {
-            agent.router.send_tunnel_message(to, body.to_vec(), now);
-            self.perform(from);
-        }
+        let to = self.name_of(to);
+        self.drive(from, |router, now| router.send_tunnel_message(to, body.to_vec(), now));
     }
 
     /// Returns the messages that a data plane has received since the last call, with their senders.
@@ -65,27 +62,20 @@ impl World {
     }
 
     pub(super) fn start_transports(&mut self) {
-        let now = self.now;
         for (at, to) in self.nodes().flat_map(|at| self.nodes().map(move |to| (at, to))).collect::<Vec<_>>() {
             let peer = self.name_of(to);
             for transport in Method::ALL.map(Transport::Direct).into_iter().chain([Transport::Relay]) {
-                if let Some(agent) = self.machines[at].agent.as_mut().filter(|_| at != to) {
+                if at != to {
                     let up = TransportEvent::Up { peer, transport, max_packet: MAX_PACKET };
-                    agent.router.handle_transport(up, now);
-                    self.perform(at);
+                    self.drive(at, |router, now| router.handle_transport(up, now));
                 }
             }
         }
     }
 
     pub(super) fn send_traffic(&mut self) {
-        let (peers, now): (Vec<_>, _) = (self.nodes().map(|to| self.name_of(to)).collect(), self.now);
-        for at in self.nodes() {
-            if let Some(agent) = &mut self.machines[at].agent {
-                agent.router.handle_traffic(&peers, now);
-                self.perform(at);
-            }
-        }
+        let peers: Vec<_> = self.nodes().map(|to| self.name_of(to)).collect();
+        self.nodes().for_each(|at| self.drive(at, |router, now| router.handle_traffic(&peers, now)));
     }
 
     pub(super) fn probe(&mut self, at: NodeIndex, probe: Probe) {
@@ -109,13 +99,8 @@ impl World {
     }
 
     pub(super) fn on_probe_reply(&mut self, at: NodeIndex, incarnation: u64, reply: ProbeReply) {
-        let now = self.now;
-        if self.machines[at].disk.starts != incarnation {
-            return;
-        }
-        if let Some(agent) = &mut self.machines[at].agent {
-            agent.router.handle_probe_reply(reply, now);
-            self.perform(at);
+        if self.machines[at].disk.starts == incarnation {
+            self.drive(at, |router, now| router.handle_probe_reply(reply, now));
         }
     }
 

@@ -1,48 +1,53 @@
 //! Runs the simulation: events, timers, and outputs performed one at a time.
 
 use std::net::SocketAddr;
+use std::rc::Rc;
 use std::time::{Duration, Instant};
 
 use rand::Rng;
 use weave_proto::codec::{Framer, Kind, encode};
 use weave_proto::peer::{Message, SUPPORTED_VERSIONS};
-use weave_router::Output;
+use weave_router::{Output, Router};
 use weave_topology::{DialId, Direction, LinkId, LinkUp, Reason};
 
 use super::{Event, Link, NodeIndex, World, addr, hostile};
 
-/// The shortest and the longest delay between two peers.
-const DELAY: (Duration, Duration) = (Duration::from_micros(100), Duration::from_millis(20));
+/// The shortest time that a packet takes between two machines.
+const MIN_DELAY: Duration = Duration::from_micros(100);
 
 impl World {
     /// Runs until this time.
     pub fn run_until(&mut self, end: Instant) {
         loop {
-            let event = self.events.keys().next().map(|&(at, _)| at);
-            let deadline = self.machines.iter().filter_map(|machine| machine.agent.as_ref()?.deadline).min();
-            let Some(next) = [event, deadline].into_iter().flatten().min().filter(|&next| next <= end) else {
+            let event = self.events.first_key_value().map(|(&(at, _), _)| at);
+            let timer =
+                self.timers.first().copied().filter(|&(due, _)| event.is_none_or(|event| due < event));
+            let Some(next) = timer.map(|(due, _)| due).or(event).filter(|&next| next <= end) else {
                 self.now = end;
                 return;
             };
             self.now = self.now.max(next);
-            if event == Some(next) {
-                if let Some((_, event)) = self.events.pop_first() {
-                    self.handle_event(event);
-                }
-            } else {
-                self.handle_timeouts();
+            if let Some((_, at)) = timer {
+                self.drive(at, Router::handle_timeout);
+            } else if let Some((_, event)) = self.events.pop_first() {
+                self.handle_event(event);
             }
         }
     }
 
-    fn handle_timeouts(&mut self) {
-        let now = self.now;
-        for at in self.nodes() {
-            let Some(agent) = &mut self.machines[at].agent else { continue };
-            if agent.deadline.is_some_and(|due| due <= now) {
-                agent.router.handle_timeout(now);
-                self.perform(at);
-            }
+    /// Passes an event and the machine's time to a router if it runs, and performs its outputs.
+    pub(super) fn drive(&mut self, at: NodeIndex, handle: impl FnOnce(&mut Router, Instant)) {
+        if let Some(agent) = &mut self.machines[at].agent {
+            handle(&mut agent.router, self.now);
+            self.perform(at);
+        }
+    }
+
+    pub(super) fn set_deadline(&mut self, at: NodeIndex, deadline: Option<Instant>) {
+        let old = std::mem::replace(&mut self.deadlines[at], deadline);
+        if old != deadline {
+            old.map(|due| self.timers.remove(&(due, at)));
+            self.timers.extend(deadline.map(|due| (due, at)));
         }
     }
 
@@ -50,21 +55,13 @@ impl World {
         match event {
             Event::Dialled { from, incarnation, dial, to } => self.connect(from, incarnation, dial, to),
             Event::ProbeReply { at, incarnation, reply } => self.on_probe_reply(at, incarnation, reply),
-            Event::Bytes { link, to, bytes } => self.receive(link, to, &bytes),
+            Event::Message { link, to, message } => self.receive(link, to, message),
             Event::Dead { link, at, reason } => {
-                let Some(id) = self.end_of(link, at) else { return };
-                let now = self.now;
-                let Some(agent) = &mut self.machines[at].agent else { return };
-                if agent.links.remove(&id).is_some() {
-                    agent.router.handle_link_down(id, reason, now);
-                    self.perform(at);
+                if self.machines[at].agent.as_mut().and_then(|agent| agent.links.remove(&link)).is_some() {
+                    self.drive(at, |router, now| router.handle_link_down(link, reason, now));
                 }
             }
         }
-    }
-
-    fn end_of(&self, link: u64, at: NodeIndex) -> Option<LinkId> {
-        self.links.get(&link)?.ends.iter().find(|(node, _)| *node == at).map(|&(_, id)| id)
     }
 
     /// Connects two peers, or reports the failure to the first one.
@@ -76,16 +73,13 @@ impl World {
         let other = self.nodes().find(|&node| addr(node) == to);
         let reached = other.filter(|&other| self.can_reach(from, other) && self.hello_of(other).is_some());
         let (Some(other), Some(_)) = (reached, self.hello_of(from)) else {
-            if let Some(agent) = &mut self.machines[from].agent {
-                agent.router.handle_dial_failed(dial, Reason::from("no answer"), now);
-                self.perform(from);
-            }
+            self.drive(from, |router, now| router.handle_dial_failed(dial, Reason::from("no answer"), now));
             return;
         };
         self.counter += 2;
         let (link, ids) = (self.counter, [LinkId(self.counter - 1), LinkId(self.counter)]);
         let nonces: [u64; 2] = [self.rng.random(), self.rng.random()];
-        self.links.insert(link, Link { ends: [(from, ids[0]), (other, ids[1])], alive: true });
+        self.links.insert(link, Link { ends: [(from, ids[0]), (other, ids[1])], last_arrival: [now; 2] });
         let ends = [(from, other, Some(dial), Direction::Outbound), (other, from, None, Direction::Inbound)];
         for (end, (me, peer, dial, direction)) in ends.into_iter().enumerate() {
             let Some(mut hello) = self.hello_of(peer) else { continue };
@@ -100,9 +94,7 @@ impl World {
                 hello,
             };
             if let Some(agent) = &mut self.machines[me].agent {
-                let mut framer = Framer::new();
-                framer.set_version(SUPPORTED_VERSIONS.1);
-                agent.links.insert(ids[end], (link, framer));
+                agent.links.insert(ids[end], link);
                 agent.router.handle_link_up(up, now);
             }
         }
@@ -114,29 +106,15 @@ impl World {
         self.machines[node].agent.as_ref()?.hello.clone()
     }
 
-    fn receive(&mut self, link: u64, to: NodeIndex, bytes: &[u8]) {
-        let alive = self.links.get(&link).is_some_and(|link| link.alive);
-        let Some(id) = self.end_of(link, to).filter(|_| alive) else { return };
-        let now = self.now;
-        let mut messages: Vec<Message> = Vec::new();
-        if let Some((_, framer)) = self.machines[to].agent.as_mut().and_then(|agent| agent.links.get_mut(&id))
-        {
-            framer.feed(bytes);
-            while let Some(message) =
-                framer.poll().unwrap_or_else(|error| panic!("node{to} cannot decode: {error}"))
-            {
-                messages.push(message);
-            }
-        }
-        for message in messages {
-            let Some(agent) = &mut self.machines[to].agent else { return };
-            agent.router.handle_message(id, message, now);
-            self.perform(to);
-        }
+    fn receive(&mut self, link: u64, to: NodeIndex, message: Rc<Message>) {
+        let end = self.links.get(&link).and_then(|link| link.ends.into_iter().find(|&(node, _)| node == to));
+        let Some((_, id)) = end else { return };
+        self.drive(to, |router, now| router.handle_message(id, Rc::unwrap_or_clone(message), now));
     }
 
     /// Performs the outputs of a peer in order. The peer may crash between any two.
     pub(super) fn perform(&mut self, at: NodeIndex) {
+        self.unchecked.insert(at);
         loop {
             let Some(agent) = &mut self.machines[at].agent else { return };
             if agent.crash_after == Some(0) {
@@ -144,8 +122,8 @@ impl World {
                 return;
             }
             let Some(output) = agent.router.poll_output() else {
-                agent.deadline = agent.router.poll_timeout().map(|(at, _)| at);
-                return;
+                let deadline = agent.router.poll_timeout().map(|(due, _)| due);
+                return self.set_deadline(at, deadline);
             };
             if let Some(left) = &mut agent.crash_after {
                 *left -= 1;
@@ -170,7 +148,7 @@ impl World {
                 self.schedule(delay, Event::Dialled { from: at, incarnation, dial, to: addr });
             }
             Output::Close { link, refusal } => {
-                let Some((id, _)) = agent.links.remove(&link) else { return };
+                let Some(id) = agent.links.remove(&link) else { return };
                 let reason = Reason::from(&refusal);
                 let detected_after = self.delay();
                 self.kill_link(id, &reason, detected_after);
@@ -201,8 +179,8 @@ impl World {
     /// Sends any message from one peer to a neighbour, as a malicious agent could.
     pub fn inject(&mut self, from: NodeIndex, to: NodeIndex, message: &Message) {
         let Some(agent) = self.machines[from].agent.as_ref() else { return };
-        let leads_there = |id: u64| self.links[&id].ends.iter().any(|&(node, _)| node == to);
-        let link = agent.links.iter().find(|(_, (id, _))| leads_there(*id)).map(|(&link, _)| link);
+        let leads_there = |id| self.links.get(id).is_some_and(|link| link.ends.iter().any(|end| end.0 == to));
+        let link = agent.links.iter().find(|(_, id)| leads_there(*id)).map(|(&link, _)| link);
         if let Some(link) = link {
             self.send(from, link, message);
         }
@@ -210,34 +188,44 @@ impl World {
 
     fn send(&mut self, at: NodeIndex, link: LinkId, message: &Message) {
         let agent = self.machines[at].agent.as_ref();
-        let Some(id) = agent.and_then(|agent| agent.links.get(&link)).map(|(id, _)| *id) else { return };
-        let Some(to) = self.links[&id].ends.iter().map(|&(node, _)| node).find(|&node| node != at) else {
-            return;
-        };
-        let encoded = |message: &Message| {
-            encode(message, SUPPORTED_VERSIONS.1)
-                .unwrap_or_else(|error| panic!("node{at} cannot encode: {error}"))
-        };
-        let mut bytes = encoded(message);
-        if self.hostile == Some(at) {
-            bytes.extend(hostile::variants(message).iter().flat_map(encoded));
-        }
-        let sent = self.cost.sent.entry(Kind::of(message).name()).or_default();
-        *sent = (sent.0 + 1, sent.1 + bytes.len() as u64);
+        let Some(&id) = agent.and_then(|agent| agent.links.get(&link)) else { return };
+        let arrival = self.now + self.delay();
+        let Some(Link { ends, last_arrival }) = self.links.get_mut(&id) else { return };
+        let end = usize::from(ends[0].1 != link);
         // A link is a stream, so messages arrive in order.
-        let delay = self.stream_delay(id, at);
-        self.schedule(delay, Event::Bytes { link: id, to, bytes });
+        last_arrival[end] = arrival.max(last_arrival[end]);
+        let (to, delay) = (ends[1 - end].0, last_arrival[end] - self.now);
+        let variants = if self.hostile == Some(at) { hostile::variants(message) } else { Vec::new() };
+        for message in [message].into_iter().chain(&variants) {
+            for message in self.encode_and_decode(message) {
+                self.schedule(delay, Event::Message { link: id, to, message });
+            }
+        }
+    }
+
+    /// Returns the messages that the receiver decodes, and counts their bytes.
+    fn encode_and_decode(&mut self, message: &Message) -> Vec<Rc<Message>> {
+        let (decoded, len) = match &self.last_decoded {
+            Some((last, len)) if **last == *message => (vec![Rc::clone(last)], *len),
+            Some(_) | None => {
+                let bytes = encode(message, SUPPORTED_VERSIONS.1).unwrap_or_else(|error| panic!("{error}"));
+                let mut framer = Framer::new();
+                framer.set_version(SUPPORTED_VERSIONS.1);
+                framer.feed(&bytes);
+                let next = || framer.poll().unwrap_or_else(|error| panic!("{error}")).map(Rc::new);
+                let decoded: Vec<_> = std::iter::from_fn(next).collect();
+                if let [only] = &decoded[..] {
+                    self.last_decoded = Some((Rc::clone(only), bytes.len()));
+                }
+                (decoded, bytes.len())
+            }
+        };
+        let sent = self.cost.sent.entry(Kind::of(message).name()).or_default();
+        *sent = (sent.0 + 1, sent.1 + len as u64);
+        decoded
     }
 
     pub(super) fn delay(&mut self) -> Duration {
-        self.rng.random_range(DELAY.0..DELAY.1)
-    }
-
-    /// Returns a delay after which bytes arrive no earlier than those sent before on this link.
-    fn stream_delay(&mut self, link: u64, from: NodeIndex) -> Duration {
-        let arrives = self.now + self.delay();
-        let last = self.in_flight.entry((link, from)).or_insert(arrives);
-        *last = arrives.max(*last);
-        *last - self.now
+        self.rng.random_range(MIN_DELAY..self.max_delay)
     }
 }
