@@ -177,6 +177,10 @@ impl Universe {
                 self.effects.removed.insert(peer, (heir, sizes.get(&peer).copied().unwrap_or(0)));
             }
         }
+        // Later donations of a former owner may have taken all addresses from this peer before the checkpoint has.
+        if let Some(&heir) = heirs.get(&me).filter(|_| !owners.contains(&me)) {
+            self.effects.removed.entry(me).or_insert((heir, 0));
+        }
         self.ring = ring;
         let known = signed.signatures.len();
         self.countersign(&mut signed);
