@@ -134,6 +134,12 @@ impl Ring {
         self.donations().any(|donation| !self.is_usual(donation.number))
     }
 
+    /// Returns true if `epoch` is later than this ring's, and `owner` has received all its addresses in it or after it.
+    pub(crate) fn is_owner_only_since(&self, owner: PeerName, epoch: u64) -> bool {
+        let mut owned = self.entries.values().filter(|entry| entry.owner == owner);
+        epoch > self.base.epoch && owned.all(|entry| entry.number / NUMBERS_PER_EPOCH >= epoch)
+    }
+
     /// Returns the peers that own an address in this ring, and do not own it in the `next`.
     pub(crate) fn losers(&self, next: &Self) -> BTreeSet<PeerName> {
         let tokens = self.entries.keys().chain(next.entries.keys());

@@ -126,7 +126,12 @@ impl Universe {
         }
         let staying: BTreeSet<PeerName> = signed.checkpoint.owners.iter().map(|owner| owner.name).collect();
         let has_signed = |peer: &PeerName| signed.signatures.contains_key(peer);
-        let missing = self.missing_voters(has_signed, |peer| !staying.contains(peer));
+        // A peer that has become an owner after the checkpoint cannot sign it, so it abstains.
+        let is_later = |peer: &PeerName| {
+            !staying.contains(peer) && self.ring.is_owner_only_since(*peer, signed.checkpoint.epoch)
+        };
+        let missing =
+            self.missing_voters(|peer| has_signed(peer) || is_later(peer), |peer| !staying.contains(peer));
         if missing.is_some() || !self.presence.is_steady() || has_signed(&self.notary.me) {
             return missing;
         }
