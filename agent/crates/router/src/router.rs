@@ -38,6 +38,8 @@ pub struct Router {
     pub(crate) overlay: Overlay,
     pub(crate) queries: Queries,
     pub(crate) expose: ExposeState,
+    /// The unanswered requests that give addresses away.
+    address_requests: BTreeSet<RequestId>,
     /// The neighbours that can relay to each peer.
     pub(crate) relays: BTreeMap<PeerName, Vec<PeerName>>,
     /// The addresses of each owner, as of the last publication.
@@ -107,6 +109,7 @@ impl Router {
             overlay: Overlay::new(overlay, seed),
             queries: Queries::default(),
             expose: ExposeState::Requested,
+            address_requests: BTreeSet::new(),
             relays: BTreeMap::new(),
             ranges: BTreeMap::new(),
             unlinked: Vec::new(),
@@ -249,13 +252,11 @@ impl Router {
 
     /// Handles a request to the allocator.
     pub fn handle_request(&mut self, id: RequestId, request: Request, now: Instant) {
-        if matches!(request, Request::Allocate { .. } | Request::Claim { .. } | Request::Leave)
-            && let Some(other) = self.topology.duplicate_identity(now)
-        {
-            // The other agent with this identity allocates from the same ranges.
-            let result = Err(RequestError::DuplicateIdentity(other.to_owned()));
-            self.outputs.push_back(Output::Reply { request: id, result });
-            return;
+        if matches!(request, Request::Allocate { .. } | Request::Claim { .. } | Request::Leave) {
+            self.address_requests.insert(id);
+            if self.refuse_address_requests(now) {
+                return self.run_until_idle(now);
+            }
         }
         self.ipam.handle_request(id, request, now);
         self.run_until_idle(now);
@@ -263,6 +264,7 @@ impl Router {
 
     /// Cancels a request whose caller has gone.
     pub fn handle_cancel(&mut self, id: RequestId, now: Instant) {
+        self.address_requests.remove(&id);
         self.ipam.handle_cancel(id, now);
         self.run_until_idle(now);
     }
@@ -346,6 +348,18 @@ impl Router {
         self.expose = ExposeState::Requested;
         let request = Request::Allocate { key: AttachmentKey::expose(), port: None };
         self.ipam.handle_request(EXPOSE_REQUEST, request, now);
+    }
+
+    /// Refuses all open requests that give addresses away if another agent has this identity, because it owns the same ranges.
+    /// Returns whether there is such an agent.
+    fn refuse_address_requests(&mut self, now: Instant) -> bool {
+        let Some(other) = self.topology.duplicate_identity(now) else { return false };
+        for request in std::mem::take(&mut self.address_requests) {
+            self.ipam.handle_cancel(request, now);
+            let result = Err(RequestError::DuplicateIdentity(other.to_owned()));
+            self.outputs.push_back(Output::Reply { request, result });
+        }
+        true
     }
 
     /// Counts a rejected message by its reason. The link stays up.
@@ -504,7 +518,12 @@ impl Router {
                     self.outputs.push_back(Output::PodAddresses(pods));
                 }
             }
-            From::Notify(notice) => self.outputs.push_back(Output::Notify(Notice::Topology(notice))),
+            From::Notify(notice) => {
+                if matches!(notice, weave_topology::Notice::DuplicateIdentity(_)) {
+                    self.refuse_address_requests(now);
+                }
+                self.outputs.push_back(Output::Notify(Notice::Topology(notice)));
+            }
         }
     }
 
@@ -535,6 +554,7 @@ impl Router {
                 self.state_changed = true;
             }
             From::Reply { request, result } => {
+                self.address_requests.remove(&request);
                 self.state_changed |= result.as_ref().is_ok_and(changes_node_addresses);
                 self.outputs.push_back(Output::Reply { request, result });
             }
