@@ -77,7 +77,9 @@ pub(crate) fn block_to_donate(space: &Space, want: SpaceNeed, crowd: Crowd, now:
         }
         SpaceNeed::Address(address) => space.available(address).is_ok().then(|| Cidr::host(address)),
         SpaceNeed::Balance { owned } => {
-            let is_denied = space.taken() * 2 > space.owned() || crowd.absent >= crowd.present;
+            // Many peers ask one donor at once. Serving those that no longer need it would cut ever smaller blocks.
+            let is_balanced = space.owned() <= u128::from(owned) * BALANCED_RATIO;
+            let is_denied = is_balanced || space.taken() * 2 > space.owned() || crowd.absent >= crowd.present;
             let excess = space.owned().saturating_sub(u128::from(owned)) / 2;
             if is_denied { None } else { space.spare_block(excess.min(part), now) }
         }

@@ -41,9 +41,9 @@ fn balancing_leaves_the_donor_with_more() {
     let space = owning("10.0.0.0/24");
     for owned in 0..=256_u64 {
         if let Some(block) = block_to_donate(&space, SpaceNeed::Balance { owned }, ALL_PRESENT, start()) {
-            assert!(256 - block.len() >= u128::from(owned) + block.len(), "{owned}");
+            assert!(256 - block.len() >= u128::from(owned) + block.len() && block.len() >= 64, "{owned}");
         } else {
-            assert!(owned > 253, "{owned}");
+            assert!(owned >= 128, "{owned}");
         }
     }
 }
