@@ -141,15 +141,19 @@ fn joining_and_the_state_do_not_depend_on_history() {
         let mut pick = || staying.clone().choose(&mut rng).expect("some nodes stay");
         let heir = pick();
         remove(&mut world, &gone, heir);
+        // The state is measured between votes. During one, it also has each voter's copy of the next checkpoint.
         world.run_until(world.now + Duration::from_secs(1));
         for &node in &gone {
             world.step(Step::Wipe(node));
             slowest = slowest.max(join(&mut world, node, pick()));
-            [node, heir].into_iter().for_each(|node| largest.include(router(&world, node)));
+            largest.include(router(&world, node));
         }
+        // A donation is void if both its peers are switched off before the others receive it.
+        world.run_until(world.now + Duration::from_secs(1));
+        largest.include(router(&world, heir));
         assert!(slowest <= Duration::from_secs(1), "round {round}: ready after {slowest:?}");
         largest.check(&fresh);
-        if (round + 1) % 20 == 0 || round + 1 == rounds {
+        if (round + 1) * at_once % 100 < at_once || round + 1 == rounds {
             println!("{} replacements: slowest join {slowest:?}, largest {largest:?}", (round + 1) * at_once);
         }
     }
