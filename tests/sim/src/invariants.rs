@@ -24,7 +24,8 @@ pub fn check(world: &World) {
 }
 
 /// Two running peers that reach each other never have the same address. One that has not yet received the last checkpoint may
-/// have been removed.
+/// have been removed. Before the first checkpoint, the same holds for a peer that others have removed. A clone has the
+/// allocations of its original.
 fn check_unique_addresses(world: &World) {
     let mut holders: BTreeMap<IpAddr, Vec<(NodeIndex, &AttachmentKey)>> = BTreeMap::new();
     for node in world.nodes() {
@@ -32,13 +33,20 @@ fn check_unique_addresses(world: &World) {
             holders.entry(allocation.address).or_default().push((node, &allocation.key));
         }
     }
-    let epoch = |node| world.router(node).map(|router| router.ipam_status(world.now).epoch);
+    let epoch = |node| world.router(node).map(|router| router.ipam_status(world.clock(node)).epoch);
     for (address, mut holders) in holders.into_iter().filter(|(_, holders)| holders.len() > 1) {
         let last = world.nodes().filter_map(epoch).max();
-        holders.retain(|(node, _)| epoch(*node) == last);
+        let routers = world.nodes().filter_map(|node| world.router(node));
+        let removed: Vec<_> = routers.flat_map(|router| router.ipam().removed_peers()).collect();
+        let is_removed = |node| last == Some(0) && removed.contains(&world.name_of(node));
+        holders.retain(|&(node, _)| epoch(node) == last && !is_removed(node));
         for (index, (a, key_a)) in holders.iter().enumerate() {
             for (b, key_b) in &holders[index + 1..] {
-                assert!(!world.can_reach(*a, *b), "{key_a} on node{a} and {key_b} on node{b} have {address}");
+                let is_copy = world.name_of(*a) == world.name_of(*b) && key_a == key_b;
+                assert!(
+                    is_copy || !world.can_reach(*a, *b),
+                    "{key_a} on node{a} and {key_b} on node{b} have {address}"
+                );
             }
         }
     }

@@ -4,9 +4,9 @@
 //! and decoded. A test is a list of [`Step`]s. After each step, the [`invariants`] must hold.
 //!
 //! ```text
-//!   Step (allocate, free, partition, crash between two outputs, restart, wipe, rmpeer …)
+//!   Step (allocate, free, partition, crash between two outputs, full disk, clone, rmpeer …)
 //!      |
-//!   World ── links with delay, partitions, 3 s until a dead link is detected
+//!   World ── links with delay, loss, partitions, 3 s until a dead link is detected
 //!      |
 //!   Machine ── Router ── outputs performed one at a time ── Disk (committed changes)
 //! ```
@@ -22,4 +22,4 @@ mod signer;
 pub mod world;
 
 pub use disk::Disk;
-pub use world::{Step, TrafficCost, World};
+pub use world::{Fault, Step, TrafficCost, World};

@@ -1,5 +1,6 @@
 //! The simulated network and its machines.
 
+mod faults;
 mod hostile;
 mod paths;
 mod run;
@@ -19,9 +20,10 @@ use weave_proto::local::cni::AttachmentKey;
 use weave_proto::peer::query::MAX_ANSWER;
 use weave_proto::peer::{Features, Hello, Message, PodAddress, SUPPORTED_VERSIONS};
 use weave_proto::{Cidr, Nickname, PeerKey, PeerName, PeerUid};
-use weave_router::{Config, NodeSnapshot, QueryId, QueryResult, Question, Router, UnlinkedPeer};
+use weave_router::{Config, NodeSnapshot, Output, QueryId, QueryResult, Question, Router, UnlinkedPeer};
 use weave_topology::{DialId, LinkId, Reason, Target};
 
+pub use self::faults::Fault;
 use crate::Disk;
 use crate::signer::Named;
 
@@ -60,8 +62,21 @@ pub enum Step {
     UnblockMethod(NodeIndex, NodeIndex, Method),
     /// On the first node, the operator removes the second one for good.
     Remove(NodeIndex, NodeIndex),
-    /// All clocks jump ahead, as after a suspension.
-    JumpClock(Duration),
+    /// The node's clock jumps ahead, as after a suspension.
+    JumpClock(NodeIndex, Duration),
+    /// This percentage of probes and messages is lost, doubled or overtaken. Only gossip and messages that peers forward are
+    /// affected, because a link delivers the others reliably.
+    Disturb(u32),
+    /// The links between two nodes break.
+    BreakLinks(NodeIndex, NodeIndex),
+    /// The node's disk becomes full. An agent does not start with it.
+    FillDisk(NodeIndex),
+    /// The disk has room again.
+    FreeDisk(NodeIndex),
+    /// The second machine is switched off, and gets a copy of the first one's disk.
+    CloneDisk(NodeIndex, NodeIndex),
+    /// An outdated agent is stopped, and replaced by one that reads checkpoints.
+    Update(NodeIndex),
     /// Time passes.
     Wait(Duration),
 }
@@ -93,11 +108,18 @@ pub struct Setup {
     pub encryption: EncryptionPolicy,
     /// The soft limit of its links.
     pub conn_limit: Option<NonZeroUsize>,
+    /// Whether it lacks [`Features::CHECKPOINTS`], as the release a583988 does.
+    pub is_outdated: bool,
 }
 
 impl Default for Setup {
     fn default() -> Self {
-        Self { features: Features::FASTDP, encryption: EncryptionPolicy::default(), conn_limit: None }
+        Self {
+            features: Features::FASTDP,
+            encryption: EncryptionPolicy::default(),
+            conn_limit: None,
+            is_outdated: false,
+        }
     }
 }
 
@@ -118,6 +140,9 @@ pub struct Machine {
     key: PeerKey,
     agent: Option<Agent>,
     wiped: u16,
+    /// How far its clock has jumped.
+    clock_ahead: Duration,
+    is_disk_full: bool,
 }
 
 struct Agent {
@@ -126,6 +151,8 @@ struct Agent {
     links: BTreeMap<LinkId, u64>,
     waiting: BTreeMap<RequestId, AttachmentKey>,
     crash_after: Option<usize>,
+    /// The outputs that wait until the disk has room.
+    held_back: Vec<Output>,
     snapshot: Option<NodeSnapshot>,
     /// The last published peers without a link.
     unlinked: Vec<UnlinkedPeer>,
@@ -171,6 +198,9 @@ pub struct World {
     last_decoded: Option<(Rc<Message>, usize)>,
     /// The machines that have handled an event since the invariants were last checked.
     pub(crate) unchecked: BTreeSet<NodeIndex>,
+    disturbed_percent: u32,
+    /// How often each fault has occurred.
+    pub faults: BTreeMap<Fault, u64>,
     counter: u64,
     rng: StdRng,
     /// What was sent and stored so far.
@@ -197,6 +227,8 @@ impl World {
             timers: BTreeSet::new(),
             last_decoded: None,
             unchecked: BTreeSet::new(),
+            disturbed_percent: 0,
+            faults: BTreeMap::new(),
             counter: 0,
             cost: TrafficCost::default(),
             rng: StdRng::seed_from_u64(seed),
@@ -230,6 +262,8 @@ impl World {
             key: key(node, 0),
             agent: None,
             wiped: 0,
+            clock_ahead: Duration::ZERO,
+            is_disk_full: false,
         });
         node
     }
@@ -259,6 +293,9 @@ impl World {
     /// Switches a machine off, and replaces its disk by an earlier copy.
     pub fn roll_back(&mut self, node: NodeIndex, disk: Disk) {
         self.crash(node);
+        if disk.ipam.state != self.machines[node].disk.ipam.state {
+            self.count(Fault::RolledBackRing);
+        }
         self.machines[node].disk = disk;
     }
 
@@ -352,7 +389,27 @@ impl World {
                 let peer = name(&self.machines[peer].key);
                 self.request(at, format!("rm-{peer}"), |_| Request::RemovePeer { peer });
             }
-            Step::JumpClock(time) => self.now += time,
+            Step::JumpClock(at, time) => {
+                self.machines[at].clock_ahead += time;
+                self.drive(at, Router::handle_timeout);
+                self.count(Fault::ClockJump);
+            }
+            Step::Disturb(percent) => self.disturbed_percent = percent,
+            Step::BreakLinks(a, b) => self.break_links(a, b),
+            Step::FillDisk(at) => self.machines[at].is_disk_full = true,
+            Step::FreeDisk(at) => self.free_disk(at),
+            Step::CloneDisk(from, to) => {
+                self.crash(to);
+                self.machines[to].disk = self.machines[from].disk.clone();
+                self.machines[to].key = self.machines[from].key;
+            }
+            Step::Update(at) => {
+                if std::mem::take(&mut self.machines[at].setup.is_outdated) {
+                    self.crash(at);
+                    self.count(Fault::Update);
+                    self.start(at);
+                }
+            }
             Step::Wait(time) => self.run_until(self.now + time),
         }
         crate::invariants::check(self);
@@ -369,9 +426,9 @@ impl World {
     }
 
     fn start(&mut self, at: NodeIndex) {
-        let (range, now, seed) = (self.range, self.now, self.rng.random());
+        let (range, now, seed) = (self.range, self.clock(at), self.rng.random());
         let machine = &mut self.machines[at];
-        if machine.agent.is_some() {
+        if machine.agent.is_some() || machine.is_disk_full {
             return;
         }
         machine.disk.starts += 1;
@@ -385,6 +442,10 @@ impl World {
             Mode::Consensus { founders } => founders.map(NonZeroU16::get),
             Mode::Seed(_) | Mode::Decided(_) | Mode::Observer | Mode::Join(_) => None,
         };
+        let mut known: Vec<_> = machine.disk.peers.values().cloned().collect();
+        if machine.setup.is_outdated {
+            known.iter_mut().for_each(|peer| faults::hide_checkpoints(&mut peer.features));
+        }
         let config = Config {
             topology: weave_topology::Config {
                 name: me,
@@ -400,7 +461,7 @@ impl World {
                 port: PORT,
                 range: Some(range),
                 founders,
-                known: machine.disk.peers.values().cloned().collect(),
+                known,
             },
             ipam: weave_ipam::Config {
                 me,
@@ -421,6 +482,7 @@ impl World {
             links: BTreeMap::new(),
             waiting: BTreeMap::new(),
             crash_after: None,
+            held_back: Vec::new(),
             snapshot: None,
             unlinked: Vec::new(),
             messages: Vec::new(),
@@ -431,9 +493,24 @@ impl World {
     }
 
     fn crash(&mut self, at: NodeIndex) {
-        let links = self.machines[at].agent.take().map(|agent| agent.links).unwrap_or_default();
+        let Some(agent) = self.machines[at].agent.take() else { return };
+        if !agent.held_back.is_empty() {
+            self.count(Fault::CrashWithUnwrittenChanges);
+        }
         self.set_deadline(at, None);
-        links.into_values().for_each(|link| self.time_out_link(link));
+        agent.links.into_values().for_each(|link| self.time_out_link(link));
+    }
+
+    /// Returns the time on a machine's clock.
+    pub(crate) fn clock(&self, at: NodeIndex) -> Instant {
+        self.now + self.machines[at].clock_ahead
+    }
+
+    fn links_between(&self, a: NodeIndex, b: NodeIndex) -> Vec<u64> {
+        let joins = |id: &u64| {
+            self.links.get(id).is_some_and(|link| a != b && link.ends.iter().any(|end| end.0 == b))
+        };
+        self.machines[a].agent.iter().flat_map(|agent| agent.links.values().copied()).filter(joins).collect()
     }
 
     fn wipe(&mut self, at: NodeIndex) {
@@ -448,6 +525,9 @@ impl World {
     fn cut_links(&mut self) {
         let cut = self.links.iter().filter(|(_, link)| !self.can_reach(link.ends[0].0, link.ends[1].0));
         let cut: Vec<u64> = cut.map(|(&id, _)| id).collect();
+        if !cut.is_empty() {
+            self.count(Fault::Partition);
+        }
         cut.into_iter().for_each(|link| self.time_out_link(link));
     }
 

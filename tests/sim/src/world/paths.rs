@@ -5,7 +5,7 @@ use std::time::Duration;
 use weave_overlay::{Method, Path, Probe, ProbeReply, Transport, TransportEvent, Via};
 use weave_proto::PeerName;
 
-use super::{Event, NodeIndex, Step, World};
+use super::{Event, Fault, NodeIndex, Step, World};
 
 /// Maximum number of relays on a path.
 const MAX_HOPS: usize = 8;
@@ -94,7 +94,10 @@ impl World {
             let incarnation = self.machines[at].disk.starts;
             let reply = ProbeReply { peer, path, nonce, packet_len };
             let delay = self.delay() + self.delay();
-            self.schedule(delay, Event::ProbeReply { at, incarnation, reply });
+            let detours = self.disturb([Fault::LostProbe, Fault::DoubledProbe, Fault::OvertakenProbe]);
+            for &detour in detours.as_deref().unwrap_or(&[Duration::ZERO]) {
+                self.schedule(delay + detour, Event::ProbeReply { at, incarnation, reply });
+            }
         }
     }
 

@@ -10,7 +10,7 @@ use weave_proto::peer::{Message, SUPPORTED_VERSIONS};
 use weave_router::{Output, Router};
 use weave_topology::{DialId, Direction, LinkId, LinkUp, Reason};
 
-use super::{Event, Link, NodeIndex, World, addr, hostile};
+use super::{Event, Fault, Link, NodeIndex, World, addr, faults, hostile};
 
 /// The shortest time that a packet takes between two machines.
 const MIN_DELAY: Duration = Duration::from_micros(100);
@@ -37,13 +37,15 @@ impl World {
 
     /// Passes an event and the machine's time to a router if it runs, and performs its outputs.
     pub(super) fn drive(&mut self, at: NodeIndex, handle: impl FnOnce(&mut Router, Instant)) {
+        let now = self.clock(at);
         if let Some(agent) = &mut self.machines[at].agent {
-            handle(&mut agent.router, self.now);
+            handle(&mut agent.router, now);
             self.perform(at);
         }
     }
 
     pub(super) fn set_deadline(&mut self, at: NodeIndex, deadline: Option<Instant>) {
+        let deadline = deadline.map(|due| due - self.machines[at].clock_ahead);
         let old = std::mem::replace(&mut self.deadlines[at], deadline);
         if old != deadline {
             old.map(|due| self.timers.remove(&(due, at)));
@@ -66,7 +68,6 @@ impl World {
 
     /// Connects two peers, or reports the failure to the first one.
     fn connect(&mut self, from: NodeIndex, incarnation: u64, dial: DialId, to: SocketAddr) {
-        let now = self.now;
         if self.machines[from].disk.starts != incarnation {
             return;
         }
@@ -76,14 +77,25 @@ impl World {
             self.drive(from, |router, now| router.handle_dial_failed(dial, Reason::from("no answer"), now));
             return;
         };
+        if !self.links_between(from, other).is_empty() {
+            self.count(Fault::DuplicateLink);
+        }
+        if self.machines[from].setup.is_outdated != self.machines[other].setup.is_outdated {
+            self.count(Fault::MixedLink);
+        }
         self.counter += 2;
         let (link, ids) = (self.counter, [LinkId(self.counter - 1), LinkId(self.counter)]);
         let nonces: [u64; 2] = [self.rng.random(), self.rng.random()];
-        self.links.insert(link, Link { ends: [(from, ids[0]), (other, ids[1])], last_arrival: [now; 2] });
+        self.links
+            .insert(link, Link { ends: [(from, ids[0]), (other, ids[1])], last_arrival: [self.now; 2] });
         let ends = [(from, other, Some(dial), Direction::Outbound), (other, from, None, Direction::Inbound)];
         for (end, (me, peer, dial, direction)) in ends.into_iter().enumerate() {
             let Some(mut hello) = self.hello_of(peer) else { continue };
             hello.nonce = nonces[1 - end];
+            if self.machines[me].setup.is_outdated {
+                faults::hide_checkpoints(&mut hello.features);
+            }
+            let now = self.clock(me);
             let up = LinkUp {
                 link: ids[end],
                 dial,
@@ -106,9 +118,12 @@ impl World {
         self.machines[node].agent.as_ref()?.hello.clone()
     }
 
-    fn receive(&mut self, link: u64, to: NodeIndex, message: Rc<Message>) {
+    fn receive(&mut self, link: u64, to: NodeIndex, mut message: Rc<Message>) {
         let end = self.links.get(&link).and_then(|link| link.ends.into_iter().find(|&(node, _)| node == to));
-        let Some((_, id)) = end else { return };
+        let Some((_, id)) = end else { return self.count(Fault::MessageOnBrokenLink) };
+        if self.machines[to].setup.is_outdated {
+            Self::translate_received(to, &mut message);
+        }
         self.drive(to, |router, now| router.handle_message(id, Rc::unwrap_or_clone(message), now));
     }
 
@@ -118,21 +133,29 @@ impl World {
         loop {
             let Some(agent) = &mut self.machines[at].agent else { return };
             if agent.crash_after == Some(0) {
-                self.crash(at);
-                return;
+                if agent.router.poll_output().is_some() {
+                    self.count(Fault::CrashBetweenOutputs);
+                }
+                return self.crash(at);
             }
-            let Some(output) = agent.router.poll_output() else {
+            let Some(mut output) = agent.router.poll_output() else {
                 let deadline = agent.router.poll_timeout().map(|(due, _)| due);
                 return self.set_deadline(at, deadline);
             };
             if let Some(left) = &mut agent.crash_after {
                 *left -= 1;
             }
-            self.perform_one(at, output);
+            if self.machines[at].setup.is_outdated {
+                Self::translate_output(&mut output);
+            }
+            if let Some(output) = self.hold_back(at, output) {
+                self.perform_one(at, output);
+            }
         }
     }
 
-    fn perform_one(&mut self, at: NodeIndex, output: Output) {
+    pub(super) fn perform_one(&mut self, at: NodeIndex, output: Output) {
+        let now = self.clock(at);
         let Some(agent) = &mut self.machines[at].agent else { return };
         match output {
             Output::Persist(ops) => {
@@ -163,12 +186,13 @@ impl World {
             Output::TunnelMessage { from, body } => agent.messages.push((from, body)),
             Output::PodAddresses(pods) => agent.pods.extend(pods),
             Output::Query { from, id, text } => {
-                agent.router.answer(from, id, Ok(format!("node{at} answers {text}")), self.now);
+                agent.router.answer(from, id, Ok(format!("node{at} answers {text}")), now);
             }
             Output::QueryAnswered { result, .. } => agent.query_results.push(result),
             Output::Publish(snapshot) => agent.snapshot = Some(*snapshot),
             Output::Lost(lost) => self.machines[at].lost += lost.len(),
             Output::Rejoin => {
+                self.count(Fault::ReturnOfRemovedPeer);
                 self.crash(at);
                 self.start(at);
             }
@@ -196,9 +220,20 @@ impl World {
         last_arrival[end] = arrival.max(last_arrival[end]);
         let (to, delay) = (ends[1 - end].0, last_arrival[end] - self.now);
         let variants = if self.hostile == Some(at) { hostile::variants(message) } else { Vec::new() };
+        let is_gossip_or_forwarded = matches!(
+            Kind::of(message),
+            Kind::Topology | Kind::Ipam | Kind::Directed | Kind::Routed | Kind::Query | Kind::PodAddresses
+        );
+        let faults = [Fault::LostMessage, Fault::DoubledMessage, Fault::OvertakenMessage];
+        let detours = if is_gossip_or_forwarded { self.disturb(faults) } else { None };
         for message in [message].into_iter().chain(&variants) {
             for message in self.encode_and_decode(message) {
-                self.schedule(delay, Event::Message { link: id, to, message });
+                for &detour in detours.as_deref().unwrap_or(&[Duration::ZERO]) {
+                    self.schedule(
+                        delay + detour,
+                        Event::Message { link: id, to, message: Rc::clone(&message) },
+                    );
+                }
             }
         }
     }

@@ -1,0 +1,167 @@
+//! Simulates faults of the network and of disks, and agents of the last release.
+#![expect(clippy::wildcard_enum_match_arm, reason = "a fault concerns few kinds of outputs")]
+
+use std::rc::Rc;
+use std::time::Duration;
+
+use rand::Rng;
+use weave_ipam::{Answer, Request, RequestId};
+use weave_proto::peer::ipam::IpamPhase;
+use weave_proto::peer::{Features, IpamUnicast, Message, SpaceMessage};
+use weave_router::{Output, StoreOp};
+use weave_topology::Reason;
+
+use super::{DEAD_LINK_TIMEOUT, Event, NodeIndex, World};
+
+/// The longest additional delay of a message that others overtake.
+const MAX_DETOUR: Duration = Duration::from_secs(1);
+
+/// An unassigned feature. It holds [`Features::CHECKPOINTS`] of other peers inside an outdated agent.
+const HIDDEN_CHECKPOINTS: Features = Features(1 << 31);
+
+/// A fault that has had an effect on a router.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+#[expect(missing_docs, reason = "the names say what has happened")]
+pub enum Fault {
+    LostMessage,
+    DoubledMessage,
+    OvertakenMessage,
+    LostProbe,
+    DoubledProbe,
+    OvertakenProbe,
+    MessageOnBrokenLink,
+    DuplicateLink,
+    Partition,
+    CrashBetweenOutputs,
+    FailedWrite,
+    CrashWithUnwrittenChanges,
+    RolledBackRing,
+    RefusedClone,
+    ClockJump,
+    MixedLink,
+    Update,
+    ConcurrentRemovals,
+    ReturnOfRemovedPeer,
+}
+
+impl World {
+    /// Records that a fault has occurred.
+    pub fn count(&mut self, fault: Fault) {
+        *self.faults.entry(fault).or_default() += 1;
+    }
+
+    /// Returns the additional delays of the copies that arrive if the network disturbs a packet. `None` if it does not.
+    pub(super) fn disturb(&mut self, [lost, doubled, overtaken]: [Fault; 3]) -> Option<Vec<Duration>> {
+        if self.disturbed_percent == 0 || !self.rng.random_ratio(self.disturbed_percent, 100) {
+            return None;
+        }
+        let detour = self.rng.random_range(self.max_delay..MAX_DETOUR);
+        let (fault, delays) = match self.rng.random_range(0..3) {
+            0 => (lost, vec![]),
+            1 => (doubled, vec![Duration::ZERO, detour]),
+            _ => (overtaken, vec![detour]),
+        };
+        self.count(fault);
+        Some(delays)
+    }
+
+    /// Breaks the links between two machines. Each end detects this at another time.
+    pub(super) fn break_links(&mut self, a: NodeIndex, b: NodeIndex) {
+        for id in self.links_between(a, b) {
+            for (at, link) in self.links.remove(&id).into_iter().flat_map(|link| link.ends) {
+                let after = self.rng.random_range(Duration::ZERO..DEAD_LINK_TIMEOUT);
+                self.schedule(after, Event::Dead { link, at, reason: Reason::from("connection reset") });
+            }
+        }
+    }
+
+    /// Treats an output as the agent's executor does while the disk is full. Returns it if it is performed nevertheless.
+    pub(super) fn hold_back(&mut self, at: NodeIndex, output: Output) -> Option<Output> {
+        let (now, machine) = (self.clock(at), &mut self.machines[at]);
+        let agent = machine.agent.as_mut()?;
+        let fails = machine.is_disk_full && matches!(output, Output::Persist(_));
+        if !fails && agent.held_back.is_empty() {
+            return Some(output);
+        }
+        match output {
+            Output::Persist(_)
+            | Output::Send { message: Message::Ipam(_) | Message::Directed(_), .. }
+            | Output::Rejoin => agent.held_back.push(output),
+            Output::Reply {
+                request,
+                result: Ok(answer @ (Answer::Allocated { .. } | Answer::Removed { .. })),
+            } => {
+                agent.waiting.remove(&request);
+                if let Answer::Allocated { allocation, fresh: true } = answer {
+                    let free = Request::Free { key: allocation.key, generation: Some(allocation.generation) };
+                    agent.router.handle_request(RequestId(u64::MAX), free, now);
+                }
+            }
+            output => return Some(output),
+        }
+        if fails {
+            self.count(Fault::FailedWrite);
+        }
+        None
+    }
+
+    /// Makes room on a disk. The agent writes all changes, and then sends the messages that it has held back.
+    pub(super) fn free_disk(&mut self, at: NodeIndex) {
+        self.machines[at].is_disk_full = false;
+        let Some(agent) = &mut self.machines[at].agent else { return };
+        let mut outputs = std::mem::take(&mut agent.held_back);
+        outputs
+            .sort_by_key(|output| (!matches!(output, Output::Persist(_)), matches!(output, Output::Rejoin)));
+        outputs.into_iter().for_each(|output| self.perform_one(at, output));
+    }
+
+    /// Translates a message for an outdated agent.
+    ///
+    /// That is a router of today for which all peers seem outdated. So it acts as it does next to agents of the last release.
+    ///
+    /// # Panics
+    /// Panics if the last release cannot decode the message.
+    pub(super) fn translate_received(at: NodeIndex, message: &mut Rc<Message>) {
+        match Rc::make_mut(message) {
+            Message::Topology(records) => {
+                records.iter_mut().for_each(|it| hide_checkpoints(&mut it.features))
+            }
+            Message::Ipam(state)
+            | Message::Directed(IpamUnicast { body: SpaceMessage::SpaceGranted { state, .. }, .. }) => {
+                assert!(!matches!(state.phase, IpamPhase::Checkpointed(_)), "node{at} cannot read {state:?}");
+            }
+            _ => {}
+        }
+    }
+
+    /// Translates an output of an outdated agent: it announces no checkpoints, and passes on the features of others.
+    pub(super) fn translate_output(output: &mut Output) {
+        match output {
+            Output::Hello(hello) => reveal_checkpoints(&mut hello.features),
+            Output::Send { message: Message::Topology(records), .. } => {
+                records.iter_mut().for_each(|record| reveal_checkpoints(&mut record.features));
+            }
+            Output::Persist(ops) => {
+                for op in ops {
+                    if let StoreOp::Peers(peers) = op {
+                        peers.iter_mut().for_each(|peer| reveal_checkpoints(&mut peer.features));
+                    }
+                }
+            }
+            _ => {}
+        }
+    }
+}
+
+pub(super) const fn hide_checkpoints(features: &mut Features) {
+    if features.has(Features::CHECKPOINTS) {
+        features.0 ^= Features::CHECKPOINTS.0 | HIDDEN_CHECKPOINTS.0;
+    }
+}
+
+const fn reveal_checkpoints(features: &mut Features) {
+    features.0 &= !Features::CHECKPOINTS.0;
+    if features.has(HIDDEN_CHECKPOINTS) {
+        features.0 ^= Features::CHECKPOINTS.0 | HIDDEN_CHECKPOINTS.0;
+    }
+}
