@@ -472,16 +472,7 @@ impl Router {
                 peers.retain(|peer| !self.removed.contains(&peer.name));
                 self.persist(StoreOp::Peers(peers));
             }
-            From::PeersGivenUp(mut peers) => {
-                // Keep the paths to owners of addresses, because their pods may still run.
-                let ranges = self.ipam.ranges();
-                peers.retain(|peer| !ranges.contains_key(peer));
-                self.topology.forget_peers(&peers);
-                if !peers.is_empty() {
-                    self.persist(StoreOp::ForgetPeers(peers));
-                    self.graph_changed = true;
-                }
-            }
+            From::PeersGivenUp(peers) => self.on_peers_given_up(peers),
             From::PeersChanged | From::LinksChanged => {
                 (self.graph_changed, self.peers_changed) = (true, true);
                 self.removed_at_digest = None;
@@ -524,6 +515,17 @@ impl Router {
                 }
                 self.outputs.push_back(Output::Notify(Notice::Topology(notice)));
             }
+        }
+    }
+
+    fn on_peers_given_up(&mut self, mut peers: Vec<PeerName>) {
+        // Keep the paths to owners of addresses, because their pods may still run.
+        let ranges = self.ipam.ranges();
+        peers.retain(|peer| !ranges.contains_key(peer));
+        self.topology.forget_peers(&peers);
+        if !peers.is_empty() {
+            self.persist(StoreOp::ForgetPeers(peers));
+            self.graph_changed = true;
         }
     }
 
