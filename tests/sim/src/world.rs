@@ -145,6 +145,50 @@ pub struct Machine {
     is_disk_full: bool,
 }
 
+impl Machine {
+    /// Returns the configuration and the stored state with which its agent starts.
+    fn config(&self, at: NodeIndex, range: Cidr) -> Config {
+        let me = name(&self.key);
+        let targets = self.disk.targets.clone().unwrap_or_else(|| self.targets.clone());
+        let founders = match self.mode {
+            Mode::Consensus { founders } => founders.map(NonZeroU16::get),
+            Mode::Seed(_) | Mode::Decided(_) | Mode::Observer | Mode::Join(_) => None,
+        };
+        let mut known: Vec<_> = self.disk.peers.values().cloned().collect();
+        if self.setup.is_outdated {
+            known.iter_mut().for_each(|peer| faults::hide_checkpoints(&mut peer.features));
+        }
+        Config {
+            topology: weave_topology::Config {
+                name: me,
+                key: self.key,
+                name_of: name,
+                uid: PeerUid(self.disk.starts),
+                nickname: Nickname::lossy(&format!("node{at}")),
+                features: self.setup.features,
+                wire: SUPPORTED_VERSIONS,
+                targets: targets.clone(),
+                discovery: true,
+                conn_limit: self.setup.conn_limit,
+                port: PORT,
+                range: Some(range),
+                founders,
+                known,
+            },
+            ipam: weave_ipam::Config {
+                me,
+                signer: Arc::new(Named(me)),
+                universe: range,
+                mode: self.mode.clone(),
+                alone: targets.is_empty(),
+            },
+            restored: self.disk.ipam.restore(),
+            encryption: self.setup.encryption.clone(),
+            paths: self.disk.paths.values().copied().collect(),
+        }
+    }
+}
+
 struct Agent {
     router: Router,
     hello: Option<Hello>,
@@ -436,44 +480,7 @@ impl World {
             machine.wiped += 1;
             machine.key = key(at, machine.wiped);
         }
-        let me = name(&machine.key);
-        let targets = machine.disk.targets.clone().unwrap_or_else(|| machine.targets.clone());
-        let founders = match machine.mode {
-            Mode::Consensus { founders } => founders.map(NonZeroU16::get),
-            Mode::Seed(_) | Mode::Decided(_) | Mode::Observer | Mode::Join(_) => None,
-        };
-        let mut known: Vec<_> = machine.disk.peers.values().cloned().collect();
-        if machine.setup.is_outdated {
-            known.iter_mut().for_each(|peer| faults::hide_checkpoints(&mut peer.features));
-        }
-        let config = Config {
-            topology: weave_topology::Config {
-                name: me,
-                key: machine.key,
-                name_of: name,
-                uid: PeerUid(machine.disk.starts),
-                nickname: Nickname::lossy(&format!("node{at}")),
-                features: machine.setup.features,
-                wire: SUPPORTED_VERSIONS,
-                targets: targets.clone(),
-                discovery: true,
-                conn_limit: machine.setup.conn_limit,
-                port: PORT,
-                range: Some(range),
-                founders,
-                known,
-            },
-            ipam: weave_ipam::Config {
-                me,
-                signer: Arc::new(Named(me)),
-                universe: range,
-                mode: machine.mode.clone(),
-                alone: targets.is_empty(),
-            },
-            restored: machine.disk.ipam.restore(),
-            encryption: machine.setup.encryption.clone(),
-            paths: machine.disk.paths.values().copied().collect(),
-        };
+        let config = machine.config(at, range);
         let router =
             Router::new(config, seed, now).unwrap_or_else(|error| panic!("node{at} starts: {error}"));
         machine.agent = Some(Agent {
