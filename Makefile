@@ -149,7 +149,7 @@ lint: tools ## check formatting, clippy, scripts, documentation and dependencies
 	RUSTDOCFLAGS="-D warnings -A rustdoc::private-intra-doc-links" cargo doc $(LOCKED) --workspace --no-deps --document-private-items
 	tests/check-dependencies.sh
 
-churn: ## simulate a mesh whose nodes are replaced: NODES=50 REPLACEMENTS=10000, which takes about 90 minutes
+churn: ## simulate a mesh whose nodes are replaced: NODES=50 REPLACEMENTS=10000, which takes about two hours
 	NODES=$${NODES:-50} REPLACEMENTS=$${REPLACEMENTS:-10000} DELAY_MS=$${DELAY_MS:-1} \
 		cargo test $(LOCKED) --release -p weave-sim --test churn -- --nocapture
 
