@@ -4,12 +4,12 @@ use std::net::SocketAddr;
 
 use weave_ipam::{Answer, RequestError, RequestId};
 use weave_overlay::{EncryptionPolicy, Probe, SavedPath};
+use weave_proto::local::control::Failure;
 use weave_proto::peer::{Hello, Message, PodAddress, Refusal, SessionOffer};
 use weave_proto::{Nickname, PeerName};
 use weave_topology::{DialId, LinkId, SavedPeer, Target};
 
 use crate::node::{NodeSnapshot, UnlinkedPeer};
-use crate::queries::{QueryId, QueryResult};
 
 /// The configuration, and the state from the store.
 pub struct Config {
@@ -95,3 +95,10 @@ pub enum Notice {
     /// A change of the path to a peer, with the peer's nickname if it is known.
     Overlay(weave_overlay::PathChange, Option<Nickname>),
 }
+
+/// Identifies a query of one agent. It is a random number, so that only the peer and the relays between can forge an answer.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct QueryId(pub u64);
+
+/// An answer in JSON, or the reason why there is none.
+pub type QueryResult = Result<String, Failure>;

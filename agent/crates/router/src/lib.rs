@@ -14,19 +14,14 @@
 //! So an address is stored before it is returned, and a vote before it is sent. The simulator in `tests/sim` checks this by
 //! crashing peers between any two outputs.
 //!
-//! The router itself only requests the node's own address ([`node`]), limits the gossip of the allocator ([`ipam_gossip`]), and
-//! passes on queries of the operator ([`queries`]).
+//! The router itself only requests the node's own address ([`node`]), limits the gossip of the allocator (`ipam_gossip`), and
+//! passes on queries of the operator (`queries`).
 //! All other protocol rules belong to the three crates.
 
 mod api;
-mod ipam_gossip;
 mod node;
-mod publish;
-mod queries;
 mod router;
-mod status;
 
-pub use api::{Config, Notice, Output, StoreOp};
+pub use api::{Config, Notice, Output, QueryId, QueryResult, StoreOp};
 pub use node::{NodeSnapshot, UnlinkedPeer};
-pub use queries::{QueryId, QueryResult, Question};
-pub use router::Router;
+pub use router::{Question, Router};

@@ -1,5 +1,10 @@
 //! The router: passes events to the three modules, and joins their outputs in one queue.
 
+mod ipam_gossip;
+mod publish;
+mod queries;
+mod status;
+
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::{IpAddr, SocketAddr};
 use std::time::Instant;
@@ -13,10 +18,11 @@ use weave_proto::peer::{
 use weave_proto::{Cidr, PeerName};
 use weave_topology::{DialId, LinkId, LinkUp, LocalInfo, Reason, Target, Topology};
 
+use self::ipam_gossip::IpamGossip;
+use self::queries::Queries;
+pub use self::queries::Question;
 use crate::api::{Config, Notice, Output, StoreOp};
-use crate::ipam_gossip::IpamGossip;
 use crate::node::{EXPOSE_RETRY, ExposeState, NodeSnapshot, UnlinkedPeer};
-use crate::queries::Queries;
 
 /// The id of the router's own request for the node's address. Callers use ids from 1.
 const EXPOSE_REQUEST: RequestId = RequestId(0);

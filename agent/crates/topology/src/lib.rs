@@ -37,6 +37,7 @@ mod link_limit;
 mod link_lists;
 mod links;
 mod mesh_snapshot;
+mod name_ring;
 mod own_record;
 mod peers;
 mod rejections;

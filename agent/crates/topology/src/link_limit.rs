@@ -33,36 +33,6 @@ pub(crate) const MIN_LINK_AGE: Duration = Duration::from_secs(10);
 /// The interval between two rounds of closing links. In this time, all peers learn of the closed links.
 pub(crate) const SHED_INTERVAL: Duration = Duration::from_secs(5);
 
-/// Peers sorted by name. The last one is followed by the first.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(crate) struct NameRing {
-    names: Vec<PeerName>,
-}
-
-impl NameRing {
-    pub(crate) fn new(names: impl Iterator<Item = PeerName>) -> Self {
-        let mut names: Vec<PeerName> = names.collect();
-        names.sort_unstable();
-        names.dedup();
-        Self { names }
-    }
-
-    /// Returns the peers before and after `of`, which need not be in the ring yet. They may be the same one, or missing.
-    pub(crate) fn neighbours(&self, of: PeerName) -> Vec<PeerName> {
-        let (smaller, rest) = self.names.split_at(self.names.partition_point(|&name| name < of));
-        let larger = rest.strip_prefix(&[of]).unwrap_or(rest);
-        let before = smaller.last().or_else(|| larger.last());
-        let after = larger.first().or_else(|| smaller.first());
-        let mut neighbours: Vec<PeerName> = before.into_iter().chain(after).copied().collect();
-        neighbours.dedup();
-        neighbours
-    }
-
-    pub(crate) fn are_neighbours(&self, one: PeerName, other: PeerName) -> bool {
-        self.neighbours(one).contains(&other) || self.neighbours(other).contains(&one)
-    }
-}
-
 /// Returns how many more links a peer may dial.
 pub(crate) fn allowance(limit: Option<NonZeroUsize>, links: usize) -> usize {
     limit.map_or(usize::MAX, |limit| limit.get().saturating_sub(links))

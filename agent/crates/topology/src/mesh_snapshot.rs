@@ -9,8 +9,8 @@ use std::time::{Duration, Instant};
 
 use weave_proto::PeerName;
 
-use crate::link_limit::NameRing;
 use crate::links::Links;
+use crate::name_ring::NameRing;
 use crate::peers::{Peers, link_to};
 use crate::routes::{Graph, GraphBuilder, Routes};
 

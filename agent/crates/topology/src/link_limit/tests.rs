@@ -5,6 +5,7 @@ use weave_proto::peer::WireVersion;
 
 use super::*;
 use crate::links::Links;
+use crate::name_ring::NameRing;
 use crate::peers::Peers;
 use crate::testing::{link_up, name, now, record};
 use crate::{Direction, LinkId};

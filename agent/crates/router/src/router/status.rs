@@ -12,7 +12,7 @@ use weave_proto::peer::Features;
 use weave_proto::{Nickname, PeerName};
 use weave_topology::{PeerView, Target, Topology};
 
-use crate::router::Router;
+use super::Router;
 
 impl Router {
     /// Returns connections and attempts, with the methods to their peers. `mtu` is the largest packet on this node.

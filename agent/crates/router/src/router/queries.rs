@@ -23,8 +23,8 @@ use weave_proto::local::control::{Failure, FailureCode};
 use weave_proto::peer::query::{MAX_ANSWER, MAX_PART};
 use weave_proto::peer::{Features, Message, QueryMessage, QueryStep, QueryUnicast};
 
-use crate::Output;
-use crate::router::Router;
+use super::Router;
+use crate::api::{Output, QueryId, QueryResult};
 
 /// Delay before the asking agent repeats a message. It is longer than any round trip.
 const REPEAT_INTERVAL: Duration = Duration::from_secs(1);
@@ -53,10 +53,6 @@ const MAX_SENDS: u32 = 5;
 /// for 3,000 peers, of which 20 are tested per second.
 const MAX_LIFETIME: Duration = Duration::from_secs(180);
 
-/// Identifies a query of one agent. It is a random number, so that only the peer and the relays between can forge an answer.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct QueryId(pub u64);
-
 /// A query to another peer, or to this one.
 #[derive(Debug, Clone)]
 pub struct Question {
@@ -71,9 +67,6 @@ pub struct Question {
     /// The longest answer that is accepted, in bytes.
     pub max_answer: usize,
 }
-
-/// An answer in JSON, or the reason why there is none.
-pub type QueryResult = Result<String, Failure>;
 
 /// What the router must do.
 #[derive(Debug, PartialEq, Eq)]

@@ -9,8 +9,8 @@ use weave_proto::peer::{Features, Message};
 use weave_proto::{AddressRange, Cidr, PeerName};
 use weave_topology::SavedPeer;
 
+use super::Router;
 use crate::node::{NodeSnapshot, UnlinkedPeer};
-use crate::router::Router;
 use crate::{Notice, Output, StoreOp};
 
 impl Router {

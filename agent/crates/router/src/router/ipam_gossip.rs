@@ -11,8 +11,8 @@ use weave_proto::PeerName;
 use weave_proto::peer::{Features, IpamState, Message};
 use weave_topology::LinkId;
 
+use super::Router;
 use crate::Output;
-use crate::router::Router;
 
 /// Interval between two messages of a peer without neighbours.
 const MIN_INTERVAL: Duration = Duration::from_millis(50);

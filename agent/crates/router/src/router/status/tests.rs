@@ -6,7 +6,7 @@ use weave_proto::peer::{Features, SUPPORTED_VERSIONS};
 use weave_proto::{Cidr, PeerKey, PeerUid};
 use weave_topology::SavedPeer;
 
-#[path = "../../../ipam/tests/support/signer.rs"]
+#[path = "../../../../ipam/tests/support/signer.rs"]
 mod signer;
 
 use signer::Named;

@@ -1,0 +1,33 @@
+//! The ring of names, whose links keep a mesh with a connection limit together.
+
+use weave_proto::PeerName;
+
+/// Peers sorted by name. The last one is followed by the first.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(crate) struct NameRing {
+    names: Vec<PeerName>,
+}
+
+impl NameRing {
+    pub(crate) fn new(names: impl Iterator<Item = PeerName>) -> Self {
+        let mut names: Vec<PeerName> = names.collect();
+        names.sort_unstable();
+        names.dedup();
+        Self { names }
+    }
+
+    /// Returns the peers before and after `of`, which need not be in the ring yet. They may be the same one, or missing.
+    pub(crate) fn neighbours(&self, of: PeerName) -> Vec<PeerName> {
+        let (smaller, rest) = self.names.split_at(self.names.partition_point(|&name| name < of));
+        let larger = rest.strip_prefix(&[of]).unwrap_or(rest);
+        let before = smaller.last().or_else(|| larger.last());
+        let after = larger.first().or_else(|| smaller.first());
+        let mut neighbours: Vec<PeerName> = before.into_iter().chain(after).copied().collect();
+        neighbours.dedup();
+        neighbours
+    }
+
+    pub(crate) fn are_neighbours(&self, one: PeerName, other: PeerName) -> bool {
+        self.neighbours(one).contains(&other) || self.neighbours(other).contains(&one)
+    }
+}
