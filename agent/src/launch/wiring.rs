@@ -116,9 +116,7 @@ impl Wiring {
         let has_tun = tunnel.is_ok();
         let config = router_config(settings, loaded, founding, has_tun)?;
         let router = Router::new(config, u64::from_ne_bytes(random_bytes()), Instant::now())?;
-        for warning in router.warnings() {
-            tracing::warn!("{warning}");
-        }
+        router.warnings().into_iter().for_each(|warning| tracing::warn!("{warning}"));
         let hello = router.topology().hello().clone();
 
         let (inputs, requests) = mpsc::channel(INPUTS);

@@ -232,6 +232,7 @@ impl VerifiedPeer {
 pub struct MeshSecrets(watch::Sender<Trust>);
 
 #[cfg(any(test, feature = "testing"))]
+#[expect(clippy::unwrap_used, reason = "tests stop at the first error")]
 impl MeshSecrets {
     /// Returns the secrets and a [`MeshTrust`] that follows their changes.
     pub fn new(secrets: &super::Secrets, identity: &weave_base::identity::Identity) -> (Self, MeshTrust) {

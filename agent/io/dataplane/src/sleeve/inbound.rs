@@ -49,7 +49,7 @@ impl Inbound {
         Self {
             socket,
             receiver,
-            buffers: ReceiveBuffers::new(),
+            buffers: ReceiveBuffers::default(),
             max_runs: LONG_RUNS,
             delivered,
             after_burst: false,

@@ -130,12 +130,14 @@ struct ReceiveSlot {
     received: Option<Received>,
 }
 
-impl ReceiveBuffers {
+impl Default for ReceiveBuffers {
     /// Allocates buffers for [`MAX_RUNS`] runs.
-    pub fn new() -> Self {
+    fn default() -> Self {
         Self::with_room(RUN_LEN)
     }
+}
 
+impl ReceiveBuffers {
     fn with_room(room: usize) -> Self {
         // SAFETY: all-zero is a valid value of this plain C structure.
         let name: libc::sockaddr_storage = unsafe { zeroed() };

@@ -2,7 +2,7 @@
 //!
 //! A packet is forwarded only if all tables accept it. Docker and ufw set the policy of the iptables chain FORWARD to
 //! drop, and firewalld's chain ends with a reject. The rules alone do not show whether such a chain drops a pod's
-//! packets. So the reconciler sends a probe ([`crate::net::forward_probe`]). This module lists the chains that the
+//! packets. So the reconciler sends a probe (`net::forward_probe`). This module lists the chains that the
 //! probe passes.
 //!
 //! For iptables, the agent can add three rules at the start of FORWARD. They accept packets from the bridge, to the

@@ -14,7 +14,7 @@
 //! # The agent's objects
 //!
 //! The agent changes and removes only its own objects. It recognises links and tables by their names, and routes and
-//! routing rules by the protocol number [`names::ROUTE_PROTOCOL`]. Addresses in the universe, permanent neighbours and
+//! routing rules by the protocol number [`weave_kernel::names::ROUTE_PROTOCOL`]. Addresses in the universe, permanent neighbours and
 //! forwarding entries belong to the agent if they are on its links.
 //! If an object of another program prevents a step, the agent reports it.
 //!

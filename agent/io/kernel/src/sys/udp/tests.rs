@@ -32,7 +32,7 @@ fn send_all(from: &UdpSocket, to: &UdpSocket, batches: &[Batch<'_>]) {
 /// Receives all datagrams, with calls for `max` runs. Over loopback, they have arrived when sending returns.
 fn receive_all(socket: &UdpSocket, max: usize) -> (Vec<Vec<u8>>, Vec<Received>) {
     let (mut datagrams, mut runs) = (Vec::new(), Vec::new());
-    let mut buffers = ReceiveBuffers::new();
+    let mut buffers = ReceiveBuffers::default();
     while let Ok(count) = buffers.receive(socket.as_fd(), max) {
         assert!(count <= max);
         for at in 0..count {
@@ -70,7 +70,7 @@ fn different_batches_are_sent_and_received_with_one_call() {
             .flat_map(|batch| batch.datagrams.chunks(batch.segment))
             .map(<[u8]>::to_vec)
             .collect();
-        let mut buffers = ReceiveBuffers::new();
+        let mut buffers = ReceiveBuffers::default();
         let count = buffers.receive(b.as_fd(), MAX_RUNS).unwrap();
         let mut datagrams = Vec::new();
         for at in 0..count {
@@ -126,6 +126,6 @@ fn datagram_longer_than_the_buffer_is_reported_as_truncated() {
 #[test]
 fn receiving_from_an_empty_socket_would_block() {
     let (_, b) = pair("127.0.0.1:0");
-    let error = ReceiveBuffers::new().receive(b.as_fd(), 1).unwrap_err();
+    let error = ReceiveBuffers::default().receive(b.as_fd(), 1).unwrap_err();
     assert_eq!(error.kind(), io::ErrorKind::WouldBlock);
 }
