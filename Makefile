@@ -149,8 +149,8 @@ lint: tools ## check formatting, clippy, scripts, documentation and dependencies
 	RUSTDOCFLAGS="-D warnings -A rustdoc::private-intra-doc-links" cargo doc $(LOCKED) --workspace --no-deps --document-private-items
 	tests/check-dependencies.sh
 
-churn: ## simulate a mesh whose nodes are replaced: NODES=50 REPLACEMENTS=10000, which takes about two hours
-	NODES=$${NODES:-50} REPLACEMENTS=$${REPLACEMENTS:-10000} DELAY_MS=$${DELAY_MS:-1} \
+churn: ## simulate a mesh whose nodes are replaced: NODES=50 REPLACEMENTS=10000 AT_ONCE=10, for about an hour
+	NODES=$${NODES:-50} REPLACEMENTS=$${REPLACEMENTS:-10000} AT_ONCE=$${AT_ONCE:-10} DELAY_MS=$${DELAY_MS:-1} \
 		cargo test $(LOCKED) --release -p weave-sim --test churn -- --nocapture
 
 PARTS ?=
