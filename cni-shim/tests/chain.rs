@@ -11,7 +11,6 @@ use std::net::TcpListener;
 use serde_json::{Value, json};
 use support::lab::{GATEWAY, Netns, Node, PLUGINS, environment, is_installed, reaches, sh};
 use support::libcni::Runtime;
-use support::require_root;
 use weave_cni_server::conflist::{ChainedPlugin, Conflist, StandardPlugin};
 use weave_cni_server::{Paths, records};
 
@@ -20,7 +19,6 @@ const CHAINED: [&str; 4] = ["0.3.0", "0.3.1", "0.4.0", "1.0.0"];
 
 /// Fails the test unless it has root rights and these plugins.
 fn require_plugins(plugins: &[&str]) {
-    require_root();
     let missing: Vec<_> = plugins.iter().filter(|plugin| !is_installed(plugin)).collect();
     assert!(missing.is_empty(), "this test needs {missing:?} in {PLUGINS}: run `make tools`");
 }

@@ -192,17 +192,10 @@ fn publisher(me: &Identity) -> (status_publisher::StatusPublisher, StatusReceive
 fn link_up() -> LinkUp {
     let member = Identity::generate(PeerUid(1)).unwrap();
     let hello = Hello {
-        lowest: SUPPORTED_VERSIONS.0,
-        highest: SUPPORTED_VERSIONS.1,
-        name: member.name(),
-        uid: member.uid(),
-        nickname: Nickname::lossy("member"),
         nonce: 1,
         instance: 2,
-        range: None,
-        universe: None,
-        founders: None,
         features: Features::FASTDP,
+        ..weave_lab::hello(member.name(), member.uid())
     };
     let addr = (Ipv4Addr::LOCALHOST, 6783).into();
     LinkUp {

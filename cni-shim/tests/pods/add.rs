@@ -4,7 +4,6 @@ use super::*;
 
 #[test]
 fn two_pods_of_a_node_reach_each_other() {
-    require_root();
     let node = Node::new();
     let (one, two) = (Netns::new(), Netns::new());
     let conf = node.conf("1.0.0");
@@ -20,7 +19,6 @@ fn two_pods_of_a_node_reach_each_other() {
 
 #[test]
 fn every_cni_version_can_add_check_and_delete() {
-    require_root();
     let node = Node::new();
     for version in VERSIONS {
         let pod = Netns::new();
@@ -42,7 +40,6 @@ fn every_cni_version_can_add_check_and_delete() {
 
 #[test]
 fn add_configures_both_ends_of_the_link() {
-    require_root();
     let node = Node::new();
     let pod = Netns::new();
     let path = pod.path();
@@ -82,7 +79,6 @@ fn add_configures_both_ends_of_the_link() {
 
 #[test]
 fn pods_can_have_ipv6_addresses() {
-    require_root();
     let mut node = Node::with_range("fd00:32::/64", "fd00:32::1", "fd00:32::2");
     node.start();
     for version in VERSIONS {
@@ -109,7 +105,6 @@ fn pods_can_have_ipv6_addresses() {
 
 #[test]
 fn mac_addresses_are_stable_and_set_at_creation() {
-    require_root();
     let node = Node::new();
     let macs: Vec<_> = (0..2)
         .map(|_| {
@@ -131,7 +126,6 @@ fn mac_addresses_are_stable_and_set_at_creation() {
 
 #[test]
 fn settings_of_the_configuration_are_applied_or_refused() {
-    require_root();
     let node = Node::new();
     let add = |conf: &Value| {
         let pod = Netns::new();
@@ -165,7 +159,6 @@ fn settings_of_the_configuration_are_applied_or_refused() {
 
 #[test]
 fn existing_interface_is_an_error_and_stays_unchanged() {
-    require_root();
     let node = Node::new();
     let conf = node.conf("1.0.0");
     let other = Netns::new();
@@ -191,7 +184,6 @@ fn existing_interface_is_an_error_and_stays_unchanged() {
 
 #[test]
 fn add_succeeds_if_only_an_old_record_exists() {
-    require_root();
     let node = Node::new();
     let conf = node.conf("1.0.0");
     let gone = Netns::new();
@@ -208,7 +200,6 @@ fn add_succeeds_if_only_an_old_record_exists() {
 
 #[test]
 fn add_uses_the_next_name_if_the_first_is_taken() {
-    require_root();
     let node = Node::new();
     let conf = node.conf("1.0.0");
     let taken = key("pod").host_interface(0);
@@ -231,7 +222,6 @@ fn add_uses_the_next_name_if_the_first_is_taken() {
 
 #[test]
 fn failed_add_leaves_nothing_behind() {
-    require_root();
     let node = Node::new();
     let conf = node.conf("1.0.0");
     let fails = |code: u64, text: &str, pod: &Netns| {
@@ -257,7 +247,6 @@ fn failed_add_leaves_nothing_behind() {
 
 #[test]
 fn add_is_undone_if_the_shim_disconnects() {
-    require_root();
     let node = Node::new();
     let pod = Netns::new();
     // The runtime kills the shim when its own request times out.
@@ -283,7 +272,6 @@ fn add_is_undone_if_the_shim_disconnects() {
 
 #[test]
 fn fifty_pods_can_be_added_at_once() {
-    require_root();
     let node = Node::new();
     let pods: Vec<_> = (0..50).map(|number| (format!("pod{number}"), Netns::new())).collect();
     let conf = node.conf("1.0.0");

@@ -4,7 +4,6 @@ use super::*;
 
 #[test]
 fn del_works_without_the_namespace() {
-    require_root();
     let node = Node::new();
     let conf = node.conf("1.0.0");
     let pod = Netns::new();
@@ -29,7 +28,6 @@ fn del_works_without_the_namespace() {
 
 #[test]
 fn del_works_if_the_link_or_the_record_is_missing() {
-    require_root();
     let node = Node::new();
     let conf = node.conf("1.0.0");
     let pod = Netns::new();
@@ -57,7 +55,6 @@ fn del_works_if_the_link_or_the_record_is_missing() {
 
 #[test]
 fn del_while_the_agent_is_down_is_completed_at_its_start() {
-    require_root();
     let mut node = Node::new();
     let conf = node.conf("1.0.0");
     let (one, two) = (Netns::new(), Netns::new());
@@ -77,7 +74,6 @@ fn del_while_the_agent_is_down_is_completed_at_its_start() {
 
 #[test]
 fn pods_can_be_deleted_while_the_agent_is_down() {
-    require_root();
     let mut node = Node::new();
     let conf_dir = node.folder.join("net.d");
     let paths = Paths { run_dir: node.folder.path().into(), data_dir: node.folder.path().into() };
@@ -98,7 +94,6 @@ fn pods_can_be_deleted_while_the_agent_is_down() {
 
 #[test]
 fn shim_does_not_remove_interfaces_of_other_programs() {
-    require_root();
     let node = Node::without_agent();
     let pod = Netns::new();
     pod.ip("link add eth0 type bridge");
@@ -108,7 +103,6 @@ fn shim_does_not_remove_interfaces_of_other_programs() {
 
 #[test]
 fn pending_del_is_performed_when_it_appears() {
-    require_root();
     let node = Node::new();
     let pod = Netns::new();
     node.cni("ADD", "pod", &pod.path(), &node.conf("1.0.0")).result();
@@ -124,7 +118,6 @@ fn pending_del_is_performed_when_it_appears() {
 
 #[test]
 fn pending_del_is_performed_before_the_next_add() {
-    require_root();
     let mut node = Node::new();
     let conf = node.conf("1.0.0");
     let (old, new) = (Netns::new(), Netns::new());
@@ -139,7 +132,6 @@ fn pending_del_is_performed_before_the_next_add() {
 
 #[test]
 fn older_del_does_not_remove_a_newer_attachment() {
-    require_root();
     let node = Node::new();
     let conf = node.conf("1.0.0");
     let pod = Netns::new();

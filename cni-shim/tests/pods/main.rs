@@ -15,9 +15,10 @@ use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
 use support::lab::{BRIDGE_MAC, GATEWAY, Netns, Node, environment, reaches, sh};
-use support::{Ran, VERSIONS, eventually, require_root};
+use support::{Ran, VERSIONS};
 use weave_cni_server::conflist::{self, Conflist};
 use weave_cni_server::{AddressAllocator, Paths};
+use weave_lab::eventually;
 use weave_proto::local::cni::{AttachmentKey, BootTime, Del, HOST_INTERFACE_PREFIX, PendingDel};
 
 fn key(id: &str) -> AttachmentKey {

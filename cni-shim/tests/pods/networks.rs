@@ -27,7 +27,6 @@ fn assert_leaves_by(pod: &Netns, interface: &str, lookup: &str) {
 
 #[test]
 fn second_network_keeps_existing_routes() {
-    require_root();
     let (node, pod) = (Node::new(), Netns::new());
     pod.ip("link add eth0 address 02:00:00:00:00:05 type bridge");
     pod.ip("addr add 192.168.5.2/24 dev eth0");
@@ -50,7 +49,6 @@ fn second_network_keeps_existing_routes() {
 
 #[test]
 fn two_weave_networks_of_a_pod_are_independent() {
-    require_root();
     let (node, pod) = (Node::new(), Netns::new());
     let add = |interface: &str| {
         let conf = network(&node, interface);
@@ -80,7 +78,6 @@ fn two_weave_networks_of_a_pod_are_independent() {
 
 #[test]
 fn gc_does_not_remove_pods_that_are_being_added_to_another_network() {
-    require_root();
     let node = Node::new();
     let pods: Vec<_> = (0..20).map(|_| Netns::new()).collect();
     let conf = with(network(&node, "other"), "cni.dev/valid-attachments", &json!([]));

@@ -4,7 +4,6 @@ use super::*;
 
 #[test]
 fn invalid_request_gets_an_error() {
-    require_root();
     let node = Node::new();
     let socket = node.folder.join("cni.sock");
     let request =
@@ -61,7 +60,6 @@ fn invalid_request_gets_an_error() {
 
 #[test]
 fn socket_is_private_and_a_new_agent_replaces_it() {
-    require_root();
     let mut node = Node::new();
     let socket = node.folder.join("cni.sock");
     let mode = std::os::unix::fs::PermissionsExt::mode(&std::fs::metadata(&socket).unwrap().permissions());
@@ -74,7 +72,6 @@ fn socket_is_private_and_a_new_agent_replaces_it() {
 
 #[test]
 fn running_requests_finish_when_the_agent_stops() {
-    require_root();
     let mut node = Node::new();
     let pods: Vec<_> = (0..8).map(|_| Netns::new()).collect();
     let conf = node.conf("1.0.0");

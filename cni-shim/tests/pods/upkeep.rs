@@ -4,7 +4,6 @@ use super::*;
 
 #[test]
 fn check_succeeds_after_add_and_names_each_difference() {
-    require_root();
     let node = Node::new();
     let conf = node.conf("1.1.0");
     let notices = |what: &str, text: &str, change: &dyn Fn(&Netns, &str)| {
@@ -53,7 +52,6 @@ fn check_succeeds_after_add_and_names_each_difference() {
 
 #[test]
 fn check_compares_the_prev_result_and_allows_additions() {
-    require_root();
     let node = Node::new();
     let conf = node.conf("1.0.0");
     let pod = Netns::new();
@@ -89,7 +87,6 @@ fn check_compares_the_prev_result_and_allows_additions() {
 
 #[test]
 fn gc_removes_only_unlisted_pods_of_its_network() {
-    require_root();
     let node = Node::new();
     let conf = node.conf("1.1.0");
     let other = with(conf.clone(), "name", &json!("other"));
@@ -114,7 +111,6 @@ fn gc_removes_only_unlisted_pods_of_its_network() {
 
 #[test]
 fn agent_frees_addresses_of_vanished_pods_at_its_start() {
-    require_root();
     let mut node = Node::new();
     let conf = node.conf("1.0.0");
     let (running, deleted) = (Netns::new(), Netns::new());
@@ -133,7 +129,6 @@ fn agent_frees_addresses_of_vanished_pods_at_its_start() {
 
 #[test]
 fn status_reports_why_add_would_fail() {
-    require_root();
     let mut node = Node::new();
     let status = |node: &Node| node.cni("STATUS", "", "", &node.conf("1.1.0"));
     status(&node).silent_success();
@@ -149,7 +144,6 @@ fn status_reports_why_add_would_fail() {
 
 #[test]
 fn weave_ipam_assigns_checks_and_releases_addresses() {
-    require_root();
     let mut node = Node::new();
     let conf = with(node.conf("1.1.0"), "ipam", &json!({ "type": "weave-ipam" }));
     let result = node.ipam("ADD", "c", &conf).result();

@@ -2,111 +2,28 @@
 
 use std::collections::BTreeSet;
 use std::io::{Read, Write};
-use std::os::fd::AsFd;
 use std::os::unix::net::UnixStream;
 use std::path::Path;
-use std::process::Command;
-use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Arc, mpsc};
 use std::thread::JoinHandle;
 
-use rustix::thread::{
-    CapabilitySet, CapabilitySets, LinkNameSpaceType, move_into_link_name_space, set_capabilities,
-};
+use rustix::thread::{CapabilitySet, CapabilitySets, set_capabilities};
 use serde_json::{Value, json};
 use weave_cni_server::server::Server;
 use weave_cni_server::{BridgeInfo, Cni, Paths, pending_dels};
+use weave_lab::enter;
+pub use weave_lab::{Netns, sh};
 
 use super::fake_node::{FakeAllocator, FakePorts};
 use super::{Folder, Ran};
 
 pub type TestCni = Cni<FakeAllocator, FakePorts>;
 
-/// A network namespace. It is removed when dropped.
-pub struct Netns(String);
-
-static COUNT: AtomicU32 = AtomicU32::new(0);
-
-impl Netns {
-    pub fn new() -> Self {
-        let name = format!("cn-{}-{}", std::process::id(), COUNT.fetch_add(1, Ordering::Relaxed));
-        let netns = Self(name);
-        sh(&format!("ip netns add {netns} && ip -n {netns} link set lo up", netns = netns.0));
-        netns
-    }
-
-    pub fn name(&self) -> &str {
-        &self.0
-    }
-
-    pub fn path(&self) -> String {
-        format!("/var/run/netns/{}", self.0)
-    }
-
-    /// Runs `work` in a thread inside the namespace.
-    pub fn inside<T: Send>(&self, work: impl FnOnce() -> T + Send) -> T {
-        let path = self.path();
-        std::thread::scope(|scope| {
-            let inside = || {
-                enter(&path);
-                work()
-            };
-            scope.spawn(inside).join().unwrap()
-        })
-    }
-
-    /// Runs `ip` inside the namespace.
-    pub fn ip(&self, arguments: &str) -> String {
-        sh(&format!("ip -n {} {arguments}", self.0))
-    }
-
-    /// Runs `ip -d -j` inside the namespace.
-    pub fn ip_json(&self, arguments: &str) -> Value {
-        let text = sh(&format!("ip -d -j -n {} {arguments}", self.0));
-        serde_json::from_str(if text.trim().is_empty() { "[]" } else { &text }).unwrap()
-    }
-
-    /// Returns the names of all links.
-    pub fn links(&self) -> BTreeSet<String> {
-        let links = self.ip_json("link show");
-        links.as_array().unwrap().iter().map(|link| link["ifname"].as_str().unwrap().to_owned()).collect()
-    }
-
-    /// Returns a link, as `ip` shows it.
-    pub fn link(&self, name: &str) -> Value {
-        self.ip_json(&format!("link show {name}"))[0].clone()
-    }
-
-    /// Removes the namespace, as the runtime does.
-    pub fn delete(&self) {
-        sh(&format!("ip netns del {}", self.0));
-    }
-}
-
-impl Drop for Netns {
-    fn drop(&mut self) {
-        let _gone_already = Command::new("ip").args(["netns", "del", &self.0]).output();
-    }
-}
-
-fn enter(path: &str) {
-    let file = std::fs::File::open(path).unwrap();
-    move_into_link_name_space(file.as_fd(), Some(LinkNameSpaceType::Network)).unwrap();
-}
-
 /// Drops all capabilities that the agent's container does not have. Without them it cannot enter a pod's namespace.
 fn drop_capabilities() {
     let kept = CapabilitySet::NET_ADMIN | CapabilitySet::NET_RAW;
     let inheritable = CapabilitySet::empty();
     set_capabilities(None, CapabilitySets { effective: kept, permitted: kept, inheritable }).unwrap();
-}
-
-/// Runs a shell command that must succeed, and returns its output.
-#[track_caller]
-pub fn sh(command: &str) -> String {
-    let output = Command::new("sh").args(["-ec", command]).output().unwrap();
-    assert!(output.status.success(), "{command}: {}", String::from_utf8_lossy(&output.stderr));
-    String::from_utf8(output.stdout).unwrap()
 }
 
 /// A node with a bridge. Its agent can be stopped and started.

@@ -123,18 +123,3 @@ impl Folder {
         all
     }
 }
-
-/// Waits until a condition holds.
-#[track_caller]
-pub fn eventually(what: &str, mut condition: impl FnMut() -> bool) {
-    let deadline = Instant::now() + Duration::from_secs(10);
-    while !condition() {
-        assert!(Instant::now() < deadline, "timed out: {what}");
-        std::thread::yield_now();
-    }
-}
-
-/// Fails the test unless it can create namespaces.
-pub fn require_root() {
-    assert!(rustix::process::geteuid().is_root(), "this test needs root");
-}

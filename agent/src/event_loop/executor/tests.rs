@@ -3,9 +3,8 @@ use std::time::Duration;
 
 use weave_base::identity::{Identity, Machine};
 use weave_peer::{PeerEvent, Secrets, Settings};
+use weave_proto::PeerUid;
 use weave_proto::peer::ipam::{IpamPhase, IpamState};
-use weave_proto::peer::{Features, SUPPORTED_VERSIONS};
-use weave_proto::{Nickname, PeerUid};
 
 use super::*;
 
@@ -14,19 +13,7 @@ const LINK_TIMEOUT: Duration = Duration::from_secs(20);
 
 async fn peer() -> (PeerNet, watch::Sender<Hello>, mpsc::Receiver<PeerEvent>) {
     let identity = Identity::generate(PeerUid(1)).unwrap();
-    let (hello, greeting) = watch::channel(Hello {
-        lowest: SUPPORTED_VERSIONS.0,
-        highest: SUPPORTED_VERSIONS.1,
-        name: identity.name(),
-        uid: identity.uid(),
-        instance: 1,
-        nickname: Nickname::lossy("node"),
-        nonce: 0,
-        range: None,
-        universe: None,
-        founders: None,
-        features: Features::default(),
-    });
+    let (hello, greeting) = watch::channel(weave_lab::hello(identity.name(), identity.uid()));
     let (sender, events) = mpsc::channel(8);
     let settings = Settings { listen: (Ipv4Addr::LOCALHOST, 0).into(), data: None };
     let secrets = Secrets::from_lines("a secret", "a test").unwrap();

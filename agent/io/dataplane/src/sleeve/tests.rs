@@ -123,7 +123,7 @@ fn bulk_to(lab: &Lab, far: Side, len: usize) {
 
 #[test]
 fn tcp_stream_uses_gso_packets() {
-    let lab = Lab::new("bulk");
+    let lab = Lab::new();
     let (a, b) = two_ends(&lab);
     bulk(&lab, 16 << 20);
     let (sent, got) = (a.engine.counters(), b.engine.counters());
@@ -135,7 +135,7 @@ fn tcp_stream_uses_gso_packets() {
 
 #[test]
 fn several_queues_do_not_corrupt_a_stream() {
-    let lab = Lab::new("queues");
+    let lab = Lab::new();
     let (_a, b) = (End::start(&lab, Side::A, 4), End::start(&lab, Side::B, 4));
     bulk(&lab, 4 << 20);
     assert_eq!(b.engine.counters().forged, 0);
@@ -144,7 +144,7 @@ fn several_queues_do_not_corrupt_a_stream() {
 #[test]
 fn batches_are_sent_one_by_one_if_the_kernel_refuses_gso() {
     for (error, disables_gso) in [(libc::EIO, true), (libc::EINVAL, true), (libc::EMSGSIZE, false)] {
-        let lab = Lab::new(&format!("e{error}"));
+        let lab = Lab::new();
         let (a, b) = two_ends(&lab);
         let socket = &a.engine.workers[0].socket;
         socket.fault.store(error, Ordering::Relaxed);
@@ -157,7 +157,7 @@ fn batches_are_sent_one_by_one_if_the_kernel_refuses_gso() {
 
 #[test]
 fn lower_path_mtu_is_noticed_and_respected() {
-    let lab = Lab::new("emsgsize");
+    let lab = Lab::new();
     let (a, b) = two_ends(&lab);
     let (from, to) = (udp(&lab, Side::A), udp(&lab, Side::B));
     assert!(crosses(&from, &to, &[1; 1300]));
@@ -172,7 +172,7 @@ fn lower_path_mtu_is_noticed_and_respected() {
 
 #[test]
 fn gso_packet_is_segmented_if_the_kernel_refuses_it() {
-    let lab = Lab::new("einval");
+    let lab = Lab::new();
     let tun = lab.inside(Side::A, || Tun::open("weave-tun", 1).unwrap());
     lab.run(Side::A, "ip link set weave-tun up");
     lab.run(Side::A, "ip addr add 10.32.0.1/32 dev weave-tun");
@@ -203,7 +203,7 @@ fn gso_packet_is_segmented_if_the_kernel_refuses_it() {
 
 #[test]
 fn records_follow_a_peer_to_its_new_address() {
-    let lab = Lab::new("roam");
+    let lab = Lab::new();
     let (a, _b) = two_ends(&lab);
     let (from, to) = (udp(&lab, Side::A), udp(&lab, Side::B));
     assert!(crosses(&from, &to, b"before"));
@@ -221,7 +221,7 @@ fn records_follow_a_peer_to_its_new_address() {
 
 #[test]
 fn change_of_session_loses_no_packet() {
-    let lab = Lab::new("sessions");
+    let lab = Lab::new();
     let (a, b) = two_ends(&lab);
     let (from, to) = (udp(&lab, Side::A), udp(&lab, Side::B));
     assert!(crosses(&from, &to, b"first"));
@@ -240,7 +240,7 @@ fn change_of_session_loses_no_packet() {
 
 #[test]
 fn change_of_epoch_loses_no_packet() {
-    let lab = Lab::new("epochs");
+    let lab = Lab::new();
     let (a, b) = two_ends(&lab);
     let (from, to) = (udp(&lab, Side::A), udp(&lab, Side::B));
     let mut now = Instant::now();
@@ -268,7 +268,7 @@ fn change_of_epoch_loses_no_packet() {
 
 #[test]
 fn packet_with_foreign_source_address_is_dropped() {
-    let lab = Lab::new("source");
+    let lab = Lab::new();
     let (_a, b) = two_ends(&lab);
     lab.run(Side::A, "ip addr add 10.99.0.1/32 dev lo");
     let forger = lab.inside(Side::A, || UdpSocket::bind("10.99.0.1:7000").unwrap());
@@ -278,7 +278,7 @@ fn packet_with_foreign_source_address_is_dropped() {
 
 #[test]
 fn counters_of_a_peer_last_longer_than_its_sessions() {
-    let lab = Lab::new("counters");
+    let lab = Lab::new();
     let (a, b) = two_ends(&lab);
     let (from, to) = (udp(&lab, Side::A), udp(&lab, Side::B));
     assert!(crosses(&from, &to, b"first"));
@@ -296,7 +296,7 @@ fn counters_of_a_peer_last_longer_than_its_sessions() {
 
 #[test]
 fn invalid_records_are_dropped_and_counted() {
-    let lab = Lab::new("noise");
+    let lab = Lab::new();
     let (_a, b) = two_ends(&lab);
     let stranger = lab.inside(Side::A, || UdpSocket::bind((lab.outer(Side::A), 0)).unwrap());
     stranger.send_to(&[0x10; 100], (lab.outer(Side::B), SLEEVE_PORT)).unwrap();
@@ -313,7 +313,7 @@ fn invalid_records_are_dropped_and_counted() {
 
 #[test]
 fn replayed_and_changed_records_are_dropped_and_counted() {
-    let lab = Lab::new("replay");
+    let lab = Lab::new();
     let (a, b) = two_ends(&lab);
     // A sends its records to a socket of the test instead of to B's engine.
     let between = lab.inside(Side::B, || UdpSocket::bind((lab.outer(Side::B), 0)).unwrap());
@@ -354,7 +354,7 @@ fn replayed_and_changed_records_are_dropped_and_counted() {
 
 #[test]
 fn udp_works_without_gso_on_the_device() {
-    let lab = Lab::new("nouso");
+    let lab = Lab::new();
     let (_a, b) = two_ends(&lab);
     // Old kernels create the device without this feature.
     lab.run(Side::A, "ethtool -K weave-tun tx-udp-segmentation off");
@@ -369,7 +369,7 @@ fn udp_works_without_gso_on_the_device() {
 
 #[test]
 fn received_probe_reports_its_length() {
-    let lab = Lab::new("probe");
+    let lab = Lab::new();
     let (a, b) = two_ends(&lab);
     assert!(a.engine.probe(1, &Egress::Udp, b"are you there", 1400));
     let Ok(Event::Probe { peer, len, content, .. }) = b.events.recv_timeout(Duration::from_secs(5)) else {
@@ -383,7 +383,7 @@ fn received_probe_reports_its_length() {
 
 #[test]
 fn device_persists_and_its_removal_is_reported() {
-    let lab = Lab::new("device");
+    let lab = Lab::new();
     let end = End::start(&lab, Side::A, 2);
     lab.run(Side::A, "ip link del weave-tun");
     assert_eq!(end.events.recv_timeout(Duration::from_secs(5)), Ok(Event::DeviceLost));

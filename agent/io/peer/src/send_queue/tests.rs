@@ -1,8 +1,7 @@
 use weave_proto::peer::ipam::{IpamPhase, SpaceNeed};
 use weave_proto::peer::topology::RecordVersion;
 use weave_proto::peer::{
-    Features, Hello, LinkRecord, QueryMessage, QueryStep, Refusal, RefusalCode, SpaceMessage, UniverseId,
-    WireVersion,
+    Features, LinkRecord, QueryMessage, QueryStep, Refusal, RefusalCode, SpaceMessage, UniverseId,
 };
 use weave_proto::{Nickname, PeerUid};
 
@@ -136,19 +135,7 @@ fn number_of_waiting_records_is_limited() {
 fn hello_and_refusal_are_not_queued() {
     let mut queue = SendQueue::default();
     queue.push(Message::Refusal(Refusal { code: RefusalCode::Goodbye, text: String::new() }));
-    queue.push(Message::Hello(Hello {
-        lowest: WireVersion(1),
-        highest: WireVersion(1),
-        name: name(1),
-        uid: PeerUid(1),
-        instance: 1,
-        nickname: Nickname::lossy("a-host"),
-        nonce: 0,
-        range: None,
-        universe: None,
-        founders: None,
-        features: Features::default(),
-    }));
+    queue.push(Message::Hello(weave_lab::hello(name(1), PeerUid(1))));
 
     assert_eq!(queue.pop(), None);
 }

@@ -158,19 +158,7 @@ pub(super) fn secrets(text: &str) -> Secrets {
 }
 
 pub(super) fn hello_of(identity: &Identity) -> Hello {
-    Hello {
-        lowest: SUPPORTED_VERSIONS.0,
-        highest: SUPPORTED_VERSIONS.1,
-        name: identity.name(),
-        uid: identity.uid(),
-        instance: 1,
-        nickname: Nickname::lossy("a-host"),
-        nonce: 0,
-        range: None,
-        universe: None,
-        founders: None,
-        features: Features::default(),
-    }
+    weave_lab::hello(identity.name(), identity.uid())
 }
 
 pub(super) fn digest(ipam: u64) -> Digest {

@@ -44,7 +44,7 @@ pub(in super::super) fn of_this_thread() -> u64 {
 
 #[test]
 fn packets_cause_no_allocations() {
-    let lab = Lab::new("alloc");
+    let lab = Lab::new();
     let (a, b) = two_ends(&lab);
     let allocated = || [&a, &b].map(|end| end.engine.shared.allocated.load(Ordering::Relaxed));
     // Both directions have confirmed the first epoch by then.

@@ -4,9 +4,9 @@ use tokio::runtime::Runtime;
 use tokio::sync::{mpsc as async_mpsc, watch};
 use weave_base::identity::Identity;
 use weave_peer::{DataConfig, DataConnectionEvent, PeerEvent, PeerNet, Secrets, Settings};
-use weave_proto::peer::{Features, Hello, SUPPORTED_VERSIONS};
+use weave_proto::PeerUid;
+use weave_proto::peer::Hello;
 use weave_proto::ports::DEFAULT_PORT;
-use weave_proto::{Nickname, PeerUid};
 
 use super::*;
 
@@ -27,19 +27,7 @@ fn runtime() -> Runtime {
 impl QuicEnd {
     fn start(lab: &Lab, side: Side, runtime: &Runtime) -> Self {
         let identity = Identity::generate(PeerUid(1)).unwrap();
-        let (hello_sender, hello) = watch::channel(Hello {
-            lowest: SUPPORTED_VERSIONS.0,
-            highest: SUPPORTED_VERSIONS.1,
-            name: identity.name(),
-            uid: identity.uid(),
-            instance: 1,
-            nickname: Nickname::lossy("a-host"),
-            nonce: 0,
-            range: None,
-            universe: None,
-            founders: None,
-            features: Features::default(),
-        });
+        let (hello_sender, hello) = watch::channel(weave_lab::hello(identity.name(), identity.uid()));
         let (sender, events) = async_mpsc::channel(8);
         let (connection_sender, data) = async_mpsc::unbounded_channel();
         let listen = SocketAddr::new(Ipv4Addr::UNSPECIFIED.into(), DEFAULT_PORT);
@@ -96,7 +84,7 @@ fn has_large_mtu(link: &QuicLink) -> bool {
 
 #[test]
 fn tcp_stream_works_if_only_the_control_port_is_open() {
-    let lab = Lab::new("quic");
+    let lab = Lab::new();
     let runtime = runtime();
     for side in [Side::A, Side::B] {
         lab.run(side, "nft add table ip closed");
@@ -120,7 +108,7 @@ fn tcp_stream_works_if_only_the_control_port_is_open() {
 
 #[test]
 fn change_of_transport_loses_no_packet() {
-    let lab = Lab::new("qswitch");
+    let lab = Lab::new();
     let runtime = runtime();
     let ([a, b], [link, _], _tasks) = connected(&lab, &runtime);
     let (from, to) = (udp(&lab, Side::A), udp(&lab, Side::B));
@@ -135,7 +123,7 @@ fn change_of_transport_loses_no_packet() {
 
 #[test]
 fn probe_over_quic_reports_its_transport() {
-    let lab = Lab::new("qprobe");
+    let lab = Lab::new();
     let runtime = runtime();
     let ([a, b], [link, _], _tasks) = connected(&lab, &runtime);
     assert!(a.end.engine.probe(1, &Egress::Quic(link.clone()), b"by quic", 800));
@@ -152,7 +140,7 @@ fn probe_over_quic_reports_its_transport() {
 
 #[test]
 fn lower_mtu_of_a_quic_connection_is_respected_and_reported() {
-    let lab = Lab::new("qmtu");
+    let lab = Lab::new();
     let runtime = runtime();
     let ([a, b], links, _tasks) = connected(&lab, &runtime);
     for (end, side, link) in [(&a, Side::A, &links[0]), (&b, Side::B, &links[1])] {
@@ -186,7 +174,7 @@ fn lower_mtu_of_a_quic_connection_is_respected_and_reported() {
 
 #[test]
 fn end_of_a_quic_connection_is_reported() {
-    let lab = Lab::new("qlost");
+    let lab = Lab::new();
     let runtime = runtime();
     let ([_a, b], [link, _], _tasks) = connected(&lab, &runtime);
     link.close("a test is over");

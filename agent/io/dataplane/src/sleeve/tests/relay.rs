@@ -89,7 +89,7 @@ fn ends(lab: &Lab) -> [End; 3] {
 
 #[test]
 fn tcp_stream_passes_through_a_relay() {
-    let lab = Lab::row("relay");
+    let lab = Lab::row();
     let [a, b, c] = ends(&lab);
     bulk_to(&lab, Side::C, 8 << 20);
     let [sent, passed, got] = [&a, &b, &c].map(|end| end.engine.counters());
@@ -110,7 +110,7 @@ fn tcp_stream_passes_through_a_relay() {
 
 #[test]
 fn direct_and_relayed_peers_are_reachable_together() {
-    let lab = Lab::row("both");
+    let lab = Lab::row();
     let _ends = ends(&lab);
     let [at_a, at_b, at_c] = [Side::A, Side::B, Side::C].map(|side| udp(&lab, side));
     for (from, to, side) in
@@ -124,7 +124,7 @@ fn direct_and_relayed_peers_are_reachable_together() {
 
 #[test]
 fn relayed_probe_reports_the_relay() {
-    let lab = Lab::row("rprobe");
+    let lab = Lab::row();
     let [a, _b, c] = ends(&lab);
     assert!(a.engine.probe(A_TO_C, &Egress::Relay(name(Side::B)), b"far away", 1400));
     let Ok(Event::Probe { peer, from, len, .. }) = c.events.recv_timeout(Duration::from_secs(5)) else {
@@ -173,7 +173,7 @@ fn b_among_sockets(lab: &Lab) -> (End, UdpSocket, UdpSocket) {
 
 #[test]
 fn forwarded_frame_has_one_hop_less_and_the_next_hops_index() {
-    let lab = Lab::row("frame");
+    let lab = Lab::row();
     let (_b, at_a, at_c) = b_among_sockets(&lab);
     let beyond = PeerName::from_bits([2, 0, 0, 0, 0, 9]);
     for to in [name(Side::C), beyond] {
@@ -187,7 +187,7 @@ fn forwarded_frame_has_one_hop_less_and_the_next_hops_index() {
 
 #[test]
 fn invalid_relay_frames_are_dropped_and_counted() {
-    let lab = Lab::row("noframe");
+    let lab = Lab::row();
     let (b, at_a, at_c) = b_among_sockets(&lab);
     let to_c = from_a_to(name(Side::C));
     let stranger = lab.inside(Side::A, || UdpSocket::bind((lab.outer(Side::A), 0)).unwrap());
@@ -225,7 +225,7 @@ fn invalid_relay_frames_are_dropped_and_counted() {
 
 #[test]
 fn relay_cannot_read_change_or_replay_packets() {
-    let lab = Lab::row("tamper");
+    let lab = Lab::row();
     let behind = |of, side| vec![neighbour(of, Side::B), behind_b(of, side)];
     let _a = start(&lab, Side::A, &[Side::B, Side::C], behind(Side::A, Side::C));
     let c = start(&lab, Side::C, &[Side::A, Side::B], behind(Side::C, Side::A));

@@ -1,20 +1,14 @@
-use weave_kernel::names::BRIDGE_MAC;
 use weave_nftables::{Expression, Object};
 use weave_proto::PeerName;
 use weave_proto::local::cni::PodPort;
 
 use super::*;
 use crate::firewall::desired;
+use crate::net::tests::lab;
 use crate::spec::{HostOptions, NodeSpec, PeerSpec};
 
 pub(crate) fn spec() -> NodeSpec {
     NodeSpec {
-        name: PeerName::from_bits([0x7a, 0, 0, 0, 0, 1]),
-        bridge_mac: BRIDGE_MAC,
-        universe: "10.32.0.0/12".parse().unwrap(),
-        address: Some(IpAddr::from([10, 33, 0, 1])),
-        extra_addresses: Vec::new(),
-        own_ranges: vec!["10.33.0.0/16".parse().unwrap()],
         peers: vec![
             PeerSpec {
                 peer: PeerName::from_bits([0x7a, 0, 0, 0, 0, 2]),
@@ -33,8 +27,6 @@ pub(crate) fn spec() -> NodeSpec {
                 mtu: None,
             },
         ],
-        vxlan_from: Vec::new(),
-        has_tun: false,
         pods: vec![PodPort {
             host_interface: "vethweone".to_owned(),
             mac: [0x5e, 0, 0, 0, 0, 9],
@@ -42,8 +34,8 @@ pub(crate) fn spec() -> NodeSpec {
             netns: String::new(),
             pod: None,
         }],
-        mtu: 1450,
         options: HostOptions { http_ports: [6782, 6784].into(), ..HostOptions::default() },
+        ..lab::spec(1)
     }
 }
 

@@ -1,29 +1,8 @@
-use weave_kernel::names::BRIDGE_MAC;
-use weave_proto::PeerName;
-
 use super::*;
-use crate::spec::HostOptions;
-
-fn name(number: u8) -> PeerName {
-    PeerName::from_bits([0x7a, 0, 0, 0, 0, number])
-}
-
-fn ip(text: &str) -> IpAddr {
-    text.parse().unwrap()
-}
-
-fn cidr(text: &str) -> Cidr {
-    text.parse().unwrap()
-}
+use crate::net::tests::lab::{self, cidr, ip, name};
 
 fn spec() -> NodeSpec {
     NodeSpec {
-        name: name(1),
-        bridge_mac: BRIDGE_MAC,
-        universe: cidr("10.32.0.0/12"),
-        address: Some(ip("10.33.0.1")),
-        extra_addresses: Vec::new(),
-        own_ranges: vec![cidr("10.33.0.0/16")],
         peers: vec![PeerSpec {
             peer: name(2),
             underlay: Some(ip("192.168.0.2")),
@@ -32,8 +11,6 @@ fn spec() -> NodeSpec {
             uses_tun: false,
             mtu: None,
         }],
-        vxlan_from: Vec::new(),
-        has_tun: false,
         pods: vec![PodPort {
             host_interface: "vethweone".to_owned(),
             mac: [2, 0, 0, 0, 0, 9],
@@ -41,8 +18,7 @@ fn spec() -> NodeSpec {
             netns: String::new(),
             pod: None,
         }],
-        mtu: 1450,
-        options: HostOptions::default(),
+        ..lab::spec(1)
     }
 }
 

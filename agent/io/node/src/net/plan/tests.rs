@@ -1,24 +1,11 @@
-use weave_kernel::names::BRIDGE_MAC;
 use weave_proto::local::cni::PodPort;
-use weave_proto::{Cidr, PeerName};
 
 use super::*;
 use crate::net::desired::desired;
 use crate::net::observe::ObservedAddress;
 use crate::net::sysctl::ALL_REVERSE_PATH;
-use crate::spec::{HostOptions, NodeSpec, PeerSpec};
-
-fn name(number: u8) -> PeerName {
-    PeerName::from_bits([0x7a, 0, 0, 0, 0, number])
-}
-
-fn ip(text: &str) -> IpAddr {
-    text.parse().unwrap()
-}
-
-fn cidr(text: &str) -> Cidr {
-    text.parse().unwrap()
-}
+use crate::net::tests::lab::{self, cidr, ip, name};
+use crate::spec::{NodeSpec, PeerSpec};
 
 fn key(text: &str) -> RouteKey {
     RouteKey { destination: cidr(text), metric: 0 }
@@ -37,15 +24,7 @@ fn peer(number: u8) -> PeerSpec {
 
 fn wanted() -> DesiredState {
     let spec = NodeSpec {
-        name: name(1),
-        bridge_mac: BRIDGE_MAC,
-        universe: cidr("10.32.0.0/12"),
-        address: Some(ip("10.33.0.1")),
-        extra_addresses: Vec::new(),
-        own_ranges: vec![cidr("10.33.0.0/16")],
         peers: vec![peer(2)],
-        vxlan_from: Vec::new(),
-        has_tun: false,
         pods: vec![PodPort {
             host_interface: "vethweone".to_owned(),
             mac: [2, 0, 0, 0, 0, 9],
@@ -53,8 +32,7 @@ fn wanted() -> DesiredState {
             netns: String::new(),
             pod: None,
         }],
-        mtu: 1450,
-        options: HostOptions::default(),
+        ..lab::spec(1)
     };
     desired(&spec).unwrap()
 }

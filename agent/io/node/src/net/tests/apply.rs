@@ -3,7 +3,7 @@ use super::lab::*;
 #[test]
 fn an_empty_host_gets_the_complete_network() {
     let _lab = lab();
-    let host = Host::new("a");
+    let host = Host::new();
     let node = host.node();
     let mut desired = spec(1);
     desired.peers.push(route_to(2));
@@ -59,7 +59,7 @@ fn an_empty_host_gets_the_complete_network() {
 #[test]
 fn a_node_without_an_address_has_no_routes_to_pods() {
     let _lab = lab();
-    let host = Host::new("a");
+    let host = Host::new();
     let node = host.node();
     let mut desired = spec(1);
     desired.address = None;
@@ -74,7 +74,7 @@ fn a_node_without_an_address_has_no_routes_to_pods() {
 #[test]
 fn a_restart_with_the_same_spec_changes_nothing() {
     let _lab = lab();
-    let host = Host::new("a");
+    let host = Host::new();
     let node = host.node();
     let mut desired = spec(1);
     desired.peers.push(route_to(2));
@@ -97,7 +97,7 @@ fn a_restart_with_the_same_spec_changes_nothing() {
 #[test]
 fn objects_of_removed_peers_are_removed() {
     let _lab = lab();
-    let host = Host::new("a");
+    let host = Host::new();
     let node = host.node();
     let mut desired = spec(1);
     apply(&node, desired.clone());
@@ -113,7 +113,7 @@ fn objects_of_removed_peers_are_removed() {
 #[test]
 fn a_split_range_has_routes_for_all_addresses() {
     let _lab = lab();
-    let host = Host::new("a");
+    let host = Host::new();
     let node = host.node();
     let mut desired = spec(1);
     desired.peers = vec![route_to(2), route_to(3)];
@@ -133,7 +133,7 @@ fn a_split_range_has_routes_for_all_addresses() {
 #[test]
 fn a_peer_with_an_ipv6_underlay_gets_a_device_of_its_own() {
     let _lab = lab();
-    let host = Host::new("a");
+    let host = Host::new();
     let node = host.node();
     let mut desired = spec(1);
     desired.peers = vec![route_to(2)];
@@ -150,7 +150,7 @@ fn a_peer_with_an_ipv6_underlay_gets_a_device_of_its_own() {
 #[test]
 fn conflicting_objects_of_other_programs_are_reported_and_kept() {
     let _lab = lab();
-    let host = Host::new("a");
+    let host = Host::new();
     host.run("ip link add up0 type veth peer name up1");
     host.run("ip link set up0 up");
     host.run("ip link set up1 up");
@@ -164,7 +164,7 @@ fn conflicting_objects_of_other_programs_are_reported_and_kept() {
     // The rest is applied.
     assert!(host.run("ip route show proto 87").contains("10.35.0.0/16 via 10.35.0.1"));
 
-    let other = Host::new("b");
+    let other = Host::new();
     other.run("ip link add weave type veth peer name weave1");
     let error = try_apply(&other.node(), spec(1)).unwrap_err().to_string();
     assert!(error.contains("the link weave is in the way") && error.contains("veth"), "{error}");
@@ -174,7 +174,7 @@ fn conflicting_objects_of_other_programs_are_reported_and_kept() {
 #[test]
 fn a_used_udp_port_is_reported_once_with_the_remedy() {
     let _lab = lab();
-    let host = Host::new("a");
+    let host = Host::new();
     // The device of Weave Net.
     host.run("ip link add vxlan-6784 type vxlan external dstport 6784");
     host.run("ip link set vxlan-6784 up");
@@ -193,7 +193,7 @@ fn a_used_udp_port_is_reported_once_with_the_remedy() {
 #[test]
 fn an_invalid_peer_does_not_affect_others() {
     let _lab = lab();
-    let host = Host::new("a");
+    let host = Host::new();
     let node = host.node();
     let mut desired = spec(1);
     desired.peers = vec![route_to(2), route_to(3)];

@@ -19,7 +19,7 @@ const FIREWALLD: &str = "table inet firewalld {
 }";
 
 fn host_with_two_pods(prepare: impl FnOnce(&Host), desired: NodeSpec) -> (Host, NodeNetwork, Host, Host) {
-    let host = Host::new("a");
+    let host = Host::new();
     prepare(&host);
     let node = host.node();
     apply(&node, desired);

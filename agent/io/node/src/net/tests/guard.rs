@@ -16,7 +16,7 @@ struct TwoPods {
 }
 
 fn two_pods() -> TwoPods {
-    let host = Host::new("a");
+    let host = Host::new();
     let node = host.node();
     apply(&node, spec(1));
     let attacker = pod(&host, &node, &port("vethweone", "10.33.0.2"));
@@ -108,10 +108,10 @@ fn multicast_broadcast_and_ipv6_do_not_reach_neighbours() {
 fn frames_from_an_unknown_port_are_dropped() {
     let _lab = lab();
     let two = two_pods();
-    let stranger = Host::new("s");
+    let stranger = Host::new();
     // Another program's device on the bridge, also with the name of a pod's port.
     for name in ["stray0", "vethwestray"] {
-        let inside = &stranger.namespace;
+        let inside = stranger.name();
         let mac = "5e:00:0a:21:00:63";
         two.host.run(&format!("ip link add {name} type veth peer name eth0 address {mac} netns {inside}"));
         two.host.run(&format!("ip link set {name} addrgenmode none"));
@@ -132,8 +132,8 @@ fn frames_from_an_unknown_port_are_dropped() {
 fn a_broadcast_from_a_foreign_port_does_not_reach_the_node() {
     let _lab = lab();
     let two = two_pods();
-    let stranger = Host::new("s");
-    two.host.run(&format!("ip link add stray0 type veth peer name eth0 netns {}", stranger.namespace));
+    let stranger = Host::new();
+    two.host.run(&format!("ip link add stray0 type veth peer name eth0 netns {}", stranger.name()));
     two.host.run("ip link set stray0 master weave up");
     stranger.run("ip link set eth0 up");
     stranger.run("ip address add 10.33.0.99/32 dev eth0");
@@ -227,7 +227,7 @@ fn connections_of_a_removed_pod_are_deleted() {
 #[test]
 fn a_failed_attach_is_undone_and_names_the_reason() {
     let _lab = lab();
-    let host = Host::new("a");
+    let host = Host::new();
     let node = host.node();
     let early = block_on(node.attach(port("vethweone", "10.33.0.2"))).unwrap_err();
     assert!(matches!(early, NetError::NotReady), "{early}");
@@ -248,7 +248,7 @@ fn a_failed_attach_is_undone_and_names_the_reason() {
 #[test]
 fn a_pod_is_attached_although_tables_and_bridge_were_deleted() {
     let _lab = lab();
-    let host = Host::new("a");
+    let host = Host::new();
     let node = host.node();
     apply(&node, spec(1));
     host.run("nft flush ruleset");
@@ -262,7 +262,7 @@ fn a_pod_is_attached_although_tables_and_bridge_were_deleted() {
 #[test]
 fn a_hundred_and_ten_pods_are_attached_at_once() {
     let _lab = lab();
-    let host = Host::new("a");
+    let host = Host::new();
     let node = host.node();
     apply(&node, spec(1));
     let pods: Vec<_> =

@@ -3,90 +3,51 @@
 use std::fmt::Write as _;
 use std::io::{BufRead, BufReader, Read};
 use std::net::IpAddr;
-use std::process::{Child, Command, Output, Stdio};
-use std::sync::atomic::{AtomicU32, Ordering};
+use std::process::{Child, Command, Stdio};
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use weave_kernel::names::BRIDGE_MAC;
+use weave_lab::Netns;
+pub(crate) use weave_lab::{TIMEOUT, eventually};
 use weave_proto::local::cni::PodPort;
 use weave_proto::{Cidr, PeerName};
 
 use crate::net::{NetError, NodeNetwork, NodeSettings};
 use crate::spec::{HostOptions, NodeSpec, PeerSpec};
 
-/// Longest time until a condition must be true. It is long enough for a busy machine.
-pub(crate) const TIMEOUT: Duration = Duration::from_secs(10);
 pub(crate) const UNIVERSE: &str = "10.32.0.0/12";
 
 static ONE_TEST_AT_A_TIME: Mutex<()> = Mutex::new(());
-static NUMBER: AtomicU32 = AtomicU32::new(0);
 
-/// Waits until no other test uses namespaces. Panics without root.
+/// Waits until no other test uses namespaces.
 pub(crate) fn lab() -> MutexGuard<'static, ()> {
-    assert!(rustix::process::geteuid().is_root(), "this test needs root");
     ONE_TEST_AT_A_TIME.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// A network namespace. Dropping it deletes the namespace.
-pub(crate) struct Host {
-    pub(crate) namespace: String,
+/// A node or a pod.
+pub(crate) struct Host(Netns);
+
+impl std::ops::Deref for Host {
+    type Target = Netns;
+
+    fn deref(&self) -> &Netns {
+        &self.0
+    }
 }
 
 impl Host {
-    pub(crate) fn new(label: &str) -> Self {
-        let number = NUMBER.fetch_add(1, Ordering::Relaxed);
-        let namespace = format!("nt-{label}-{}-{number}", std::process::id());
-        assert_succeeds(Command::new("ip").args(["netns", "add", &namespace]));
-        let host = Self { namespace };
-        host.run("ip link set lo up");
-        host
-    }
-
-    /// Runs a command line (split at spaces) in the namespace, and returns its output.
-    pub(crate) fn run(&self, line: &str) -> String {
-        let output = self.try_run(line);
-        assert!(output.status.success(), "{line}: {}", String::from_utf8_lossy(&output.stderr));
-        String::from_utf8(output.stdout).unwrap()
-    }
-
-    pub(crate) fn try_run(&self, line: &str) -> Output {
-        let words = line.split_whitespace();
-        Command::new("ip").args(["netns", "exec", &self.namespace]).args(words).output().unwrap()
+    pub(crate) fn new() -> Self {
+        Self(Netns::new())
     }
 
     pub(crate) fn succeeds(&self, line: &str) -> bool {
         self.try_run(line).status.success()
     }
 
-    pub(crate) fn shell(&self, script: &str) -> String {
-        let mut command = Command::new("ip");
-        command.args(["netns", "exec", &self.namespace, "sh", "-ec", script]);
-        assert_succeeds(&mut command)
-    }
-
-    pub(crate) fn json(&self, line: &str) -> serde_json::Value {
-        let text = self.run(line);
-        if text.trim().is_empty() { serde_json::json!([]) } else { serde_json::from_str(&text).unwrap() }
-    }
-
     pub(crate) fn ping(&self, address: &str) -> bool {
         self.succeeds(&format!("ping -c 1 -W 1 {address}"))
-    }
-
-    /// Runs `body` on a thread in the namespace.
-    pub(crate) fn inside<T: Send + 'static>(&self, body: impl FnOnce() -> T + Send + 'static) -> T {
-        let path = format!("/run/netns/{}", self.namespace);
-        let thread = std::thread::spawn(move || {
-            let namespace = std::fs::File::open(path).unwrap();
-            rustix::thread::move_into_link_name_space(
-                std::os::fd::AsFd::as_fd(&namespace),
-                Some(rustix::thread::LinkNameSpaceType::Network),
-            )
-            .unwrap();
-            body()
-        });
-        thread.join().unwrap()
     }
 
     pub(crate) fn node(&self) -> NodeNetwork {
@@ -138,30 +99,6 @@ pub(crate) fn assert_same(before: &str, after: &str) {
         before.lines().filter(|line| !after.lines().any(|other| other == *line)).collect();
     let extra: Vec<&str> = after.lines().filter(|line| !before.lines().any(|other| other == *line)).collect();
     assert!(before == after, "missing: {missing:#?}\nextra: {extra:#?}");
-}
-
-impl Drop for Host {
-    fn drop(&mut self) {
-        let removed = Command::new("ip").args(["netns", "delete", &self.namespace]).status();
-        if !removed.is_ok_and(|status| status.success()) {
-            println!("could not remove the namespace {}", self.namespace);
-        }
-    }
-}
-
-fn assert_succeeds(command: &mut Command) -> String {
-    let output = command.output().unwrap();
-    assert!(output.status.success(), "{command:?}: {}", String::from_utf8_lossy(&output.stderr));
-    String::from_utf8(output.stdout).unwrap()
-}
-
-/// Waits until a condition is true.
-pub(crate) fn eventually(what: &str, mut condition: impl FnMut() -> bool) {
-    let deadline = Instant::now() + TIMEOUT;
-    while !condition() {
-        assert!(Instant::now() < deadline, "not within {TIMEOUT:?}: {what}");
-        std::thread::yield_now();
-    }
 }
 
 pub(crate) fn block_on<T>(future: impl Future<Output = T>) -> T {
@@ -241,14 +178,11 @@ pub(crate) fn try_apply(node: &NodeNetwork, spec: NodeSpec) -> Result<(), NetErr
 /// Creates a pod as the CNI plugin does: a namespace, a veth pair, an address, routes and the gateway's neighbour
 /// entry.
 pub(crate) fn pod(host: &Host, node: &NodeNetwork, pod: &PodPort) -> Host {
-    let inside = Host::new("pod");
+    let inside = Host::new();
     let bridge = node.bridge().unwrap();
     let (gateway, gateway_mac) = (bridge.address.unwrap(), bridge.bridge_mac);
     let (port, mac, address) = (&pod.host_interface, mac_text(pod.mac), pod.address);
-    host.run(&format!(
-        "ip link add {port} type veth peer name eth0 address {mac} netns {}",
-        inside.namespace
-    ));
+    host.run(&format!("ip link add {port} type veth peer name eth0 address {mac} netns {}", inside.name()));
     inside.run(&format!("ip link set eth0 mtu {} up", bridge.mtu));
     inside.run(&format!("ip address add {address}/32 dev eth0"));
     inside.run(&format!("ip route add {gateway} dev eth0 scope link"));
@@ -264,8 +198,8 @@ pub(crate) fn pod(host: &Host, node: &NodeNetwork, pod: &PodPort) -> Host {
 
 /// Creates two hosts with a veth pair as underlay, 192.168.77.1 and .2. Each is the other's default gateway.
 pub(crate) fn two_hosts() -> (Host, Host) {
-    let (one, two) = (Host::new("a"), Host::new("b"));
-    one.run(&format!("ip link add up0 type veth peer name up0 netns {}", two.namespace));
+    let (one, two) = (Host::new(), Host::new());
+    one.run(&format!("ip link add up0 type veth peer name up0 netns {}", two.name()));
     for (host, own, other) in [(&one, 1, 2), (&two, 2, 1)] {
         host.run(&format!("ip address add 192.168.77.{own}/24 dev up0"));
         host.run("ip link set up0 addrgenmode none");
@@ -297,7 +231,7 @@ impl Capture {
 
     fn with(host: &Host, words: &[&str]) -> Self {
         let mut child = Command::new("ip")
-            .args(["netns", "exec", &host.namespace, "tcpdump", "--immediate-mode", "-U", "-ln"])
+            .args(["netns", "exec", host.name(), "tcpdump", "--immediate-mode", "-U", "-ln"])
             .args(words)
             .stdout(Stdio::piped())
             .stderr(Stdio::piped())
@@ -331,7 +265,7 @@ impl Monitor {
     pub(crate) fn start(host: &Host) -> Self {
         let start = |words: &[&str]| {
             let mut command = Command::new("ip");
-            command.args(["netns", "exec", &host.namespace]).args(words);
+            command.args(["netns", "exec", host.name()]).args(words);
             let mut child = command.stdout(Stdio::piped()).spawn().unwrap();
             let events = Arc::new(Mutex::new(String::new()));
             let mut output = BufReader::new(child.stdout.take().unwrap());

@@ -100,7 +100,7 @@ fn the_smallest_underlay_mtu_decides() {
 #[test]
 fn a_bridge_with_pods_keeps_its_mac_address() {
     let _lab = lab();
-    let host = Host::new("a");
+    let host = Host::new();
     let bridge_mac = || host.inside(|| own::bridge_mac().unwrap());
     let old = Mac(name(1).mac());
     let node = host.node();
@@ -120,7 +120,7 @@ fn a_bridge_with_pods_keeps_its_mac_address() {
 #[test]
 fn older_connections_of_pods_to_agents_are_cut() {
     let _lab = lab();
-    let host = Host::new("a");
+    let host = Host::new();
     let node = host.node();
     apply(&node, spec(1));
     let one = port("vethweone", "10.33.0.2");

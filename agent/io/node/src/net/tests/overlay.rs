@@ -106,7 +106,7 @@ fn packets_from_outside_enter_the_overlay_with_the_nodes_address() {
 fn clients_keep_their_address_towards_local_pods_if_configured() {
     let _lab = lab();
     for (keep, source) in [(true, "172.30.0.1"), (false, "10.33.0.1")] {
-        let host = Host::new("a");
+        let host = Host::new();
         let node = host.node();
         let mut desired = spec(1);
         desired.options.keep_client_addresses = keep;

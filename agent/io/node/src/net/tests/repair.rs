@@ -135,7 +135,7 @@ fn without_numbers(snapshot: &str) -> String {
 #[test]
 fn changes_of_other_programs_objects_cause_no_repair() {
     let _lab = lab();
-    let host = Host::new("a");
+    let host = Host::new();
     let node = host.node();
     apply(&node, spec(1));
     let monitor = Monitor::start(&host);
@@ -153,7 +153,7 @@ fn changes_of_other_programs_objects_cause_no_repair() {
 #[test]
 fn a_port_is_configured_when_its_interface_appears() {
     let _lab = lab();
-    let host = Host::new("a");
+    let host = Host::new();
     let node = host.node();
     let mut desired = spec(1);
     desired.pods = vec![port("vethweone", "10.33.0.2")];
@@ -170,7 +170,7 @@ fn a_port_is_configured_when_its_interface_appears() {
 fn pods_deleted_while_observing_cause_no_steps() {
     const PODS: u8 = 100;
     let _lab = lab();
-    let host = Host::new("a");
+    let host = Host::new();
     let node = host.node();
     let mut desired = spec(1);
     desired.pods = (0..PODS).map(|pod| port(&format!("vethwe{pod}"), &format!("10.33.1.{pod}"))).collect();
@@ -182,7 +182,7 @@ fn pods_deleted_while_observing_cause_no_steps() {
     drop(node);
     let leaving = format!("for n in $(seq 0 {}); do ip link del vethwe$n; done", PODS - 1);
     let mut leaving =
-        Command::new("ip").args(["netns", "exec", &host.namespace, "sh", "-ec", &leaving]).spawn().unwrap();
+        Command::new("ip").args(["netns", "exec", host.name(), "sh", "-ec", &leaving]).spawn().unwrap();
     let steps = host.inside(move || {
         let desired = desired::desired(&desired).unwrap();
         let mut kernel = Kernel::open(Sysctls::new(Path::new(sysctl::ROOT))).unwrap();
@@ -199,7 +199,7 @@ fn pods_deleted_while_observing_cause_no_steps() {
 #[test]
 fn detaching_a_pod_removes_its_problems() {
     let _lab = lab();
-    let host = Host::new("a");
+    let host = Host::new();
     let node = host.node();
     let mut desired = spec(1);
     desired.pods = vec![port("vethwebad", "10.33.0.2")];
@@ -217,7 +217,7 @@ fn detaching_a_pod_removes_its_problems() {
 #[test]
 fn a_strict_reverse_path_check_for_all_links_is_overridden() {
     let _lab = lab();
-    let host = Host::new("a");
+    let host = Host::new();
     let node = host.node();
     host.run("sysctl -qw net.ipv4.conf.all.rp_filter=0");
     apply(&node, spec(1));

@@ -10,7 +10,7 @@ use crate::firewall::{self, ObservedRuleset, observe};
 
 /// Runs `load` in a new namespace, and returns the tables that it created.
 fn loaded(load: impl FnOnce(&Host)) -> ObservedRuleset {
-    let host = Host::new("tables");
+    let host = Host::new();
     load(&host);
     host.inside(|| observe::observe(&Netlink::open(NETLINK_NETFILTER).unwrap()).unwrap())
 }
@@ -61,7 +61,7 @@ fn tables_are_identical_to_those_of_the_golden_file() {
 #[test]
 fn transaction_with_many_errors_reports_the_first_and_blocks_nothing() {
     let _lab = lab();
-    Host::new("tables").inside(|| {
+    Host::new().inside(|| {
         let netfilter = Netlink::open(NETLINK_NETFILTER).unwrap();
         let mut batch = Batch::new();
         (0..2000).for_each(|_| batch.delete_table(Family::Inet, "missing"));

@@ -21,7 +21,7 @@ struct Task {
 
 impl Task {
     fn start(data_dir: &Path) -> Self {
-        Self::start_on(Host::new("node"), data_dir)
+        Self::start_on(Host::new(), data_dir)
     }
 
     fn start_on(host: Host, data_dir: &Path) -> Self {
@@ -127,7 +127,7 @@ fn last_change_is_saved_when_the_agent_ends() {
 fn kernel_keeps_its_rules_until_policies_and_pods_are_known() {
     let _lab = lab();
     let dir = tempfile::tempdir().unwrap();
-    let host = Host::new("node");
+    let host = Host::new();
     host.run("nft add table inet weave_policy");
     let task = Task::start_on(host, dir.path());
     task.list_policies();
@@ -221,7 +221,7 @@ fn task_sleeps_while_it_waits_for_the_api_server() {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     let inputs = inputs(mpsc::channel(1).1, mpsc::channel(1).1);
     let before = Instant::now();
-    let due = Host::new("node").inside(move || {
+    let due = Host::new().inside(move || {
         runtime.block_on(async { PolicyEngine::new(dir.path(), inputs).unwrap().0.next_work() })
     });
     assert!(due >= before + DENIALS_INTERVAL);
@@ -233,7 +233,7 @@ fn nothing_is_saved_before_the_policies_are_known() {
     let dir = tempfile::tempdir().unwrap();
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     let inputs = inputs(mpsc::channel(1).1, mpsc::channel(1).1);
-    let due = Host::new("node").inside(move || {
+    let due = Host::new().inside(move || {
         runtime.block_on(async {
             let mut engine = PolicyEngine::new(dir.path(), inputs).unwrap().0;
             engine.handle(Request::Attach(port(), Some("uid".to_owned()), oneshot::channel().0));
@@ -258,7 +258,7 @@ fn pause_during_a_search_does_not_postpone_the_next() {
     let _lab = lab();
     let dir = tempfile::tempdir().unwrap();
     let data_dir = dir.path().to_owned();
-    Host::new("node").inside(move || {
+    Host::new().inside(move || {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
         let _context = runtime.enter();
         let (mut engine, _) =

@@ -27,9 +27,9 @@ struct Network {
 }
 
 fn network() -> Network {
-    let (client, router, server) = (Host::new("client"), Host::new("router"), Host::new("server"));
+    let (client, router, server) = (Host::new(), Host::new(), Host::new());
     for (end, net) in [(&client, 1), (&server, 2)] {
-        router.run(&format!("ip link add up{net} type veth peer name eth0 netns {}", end.namespace));
+        router.run(&format!("ip link add up{net} type veth peer name eth0 netns {}", end.name()));
         router.run(&format!("ip address add 10.{net}.0.1/24 dev up{net}"));
         router.run(&format!("ip link set up{net} up"));
         end.run(&format!("ip address add 10.{net}.0.2/24 dev eth0"));
