@@ -212,3 +212,13 @@ fn addresses_stay_unique_and_all_peers_end_with_one_ring() {
     let missing: Vec<_> = FAULTS.iter().filter(|fault| !faults.contains_key(fault)).collect();
     assert!(missing.is_empty() || seeds < SEEDS, "{missing:?} did not occur");
 }
+
+#[test]
+fn returning_peer_expects_no_signature_of_a_later_owner() {
+    run(187);
+}
+
+#[test]
+fn removed_peer_that_owns_nothing_before_the_checkpoint_joins_again() {
+    run(394);
+}

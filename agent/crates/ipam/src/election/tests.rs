@@ -37,6 +37,18 @@ fn observer_only_passes_on_candidacies() {
 }
 
 #[test]
+fn peer_without_founder_count_refuses_nobody_if_the_others_disagree() {
+    let mut election = Election::new(name(9), VoterRole::Uninformed, BTreeMap::new());
+    for (peer, founders) in [(1, 3), (2, 5)] {
+        let mut candidate = Election::new(name(peer), informed(founders), BTreeMap::new());
+        step(&mut candidate, [9], start());
+        assert_eq!(election.merge(candidate.candidacies), Ok(()));
+    }
+
+    assert_eq!(election.expected(), None);
+}
+
+#[test]
 fn candidate_without_founder_count_adopts_that_of_the_others() {
     let mut election = Election::new(name(9), VoterRole::Uninformed, BTreeMap::new());
     step(&mut election, [1], start());
