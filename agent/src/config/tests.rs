@@ -188,3 +188,14 @@ fn networks_ignore_blanks_and_refuse_other_values() {
         assert!(parse(&["--no-masquerade", text]).is_err(), "{text}");
     }
 }
+
+#[test]
+fn forward_accept_means_the_same_in_capitals() {
+    use clap::{CommandFactory as _, FromArgMatches as _};
+    // The command line sets this for all options with choices.
+    let command = Launch::command().mut_arg("forward_accept", |arg| arg.ignore_case(true));
+    for (word, expected) in [("AUTO", ForwardAccept::Auto), ("Never", ForwardAccept::Never)] {
+        let matches = command.clone().get_matches_from(["weave", "--forward-accept", word]);
+        assert_eq!(Launch::from_arg_matches(&matches).unwrap().settings.node.forward_accept, expected);
+    }
+}

@@ -49,6 +49,7 @@ pub(crate) fn parse_trimmed<T: std::str::FromStr>(text: &str) -> Result<T, T::Er
 pub(super) fn forward_accept() -> impl TypedValueParser<Value = ForwardAccept> {
     let auto = "Add accept rules to the iptables FORWARD chain if a probe shows that they are needed";
     let names = [("auto", auto), ("never", "Change nothing and warn")];
-    PossibleValuesParser::new(names.map(|(name, help)| PossibleValue::new(name).help(help)))
-        .map(|name| if name == "auto" { ForwardAccept::Auto } else { ForwardAccept::Never })
+    PossibleValuesParser::new(names.map(|(name, help)| PossibleValue::new(name).help(help))).map(|name| {
+        if name.eq_ignore_ascii_case("auto") { ForwardAccept::Auto } else { ForwardAccept::Never }
+    })
 }
