@@ -137,7 +137,7 @@ impl Cluster {
     }
 
     /// Refuses new addresses while this peer may have been removed. If the API server did not answer at the start, its
-    /// first list of Nodes decides. That list is older than this agent's registration, which waits for it.
+    /// first list of Nodes decides. The agent registers only after that list, so it cannot confirm itself.
     async fn check_membership(&self, context: &AgentContext) {
         if self.has_ring && *context.is_member.borrow() {
             let mut cache = self.nodes.clone();

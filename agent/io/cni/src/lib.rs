@@ -151,7 +151,7 @@ pub struct BridgeInfo {
     pub range: Cidr,
 }
 
-/// The directories of this module's files.
+/// The directories of this crate's files.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Paths {
     /// For the socket.

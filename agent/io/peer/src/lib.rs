@@ -1,6 +1,6 @@
 //! Links to other peers: QUIC on one UDP socket, with mutual TLS and one stream of messages per link.
 //!
-//! This module dials addresses for the topology, and accepts peers that have the cluster secret. It checks that a
+//! This crate dials addresses for the topology, and accepts peers that have the cluster secret. It checks that a
 //! peer's name belongs to its key, and converts between bytes and messages. The topology decides whether a peer may
 //! stay.
 //!
