@@ -6,26 +6,29 @@
 //!
 //! Requests go in rounds:
 //!
-//! 1. Ask each donor with free addresses once, the one with the most first.
+//! 1. Ask each donor with free addresses once, the one with the most first. Of about equal ones, each peer takes another.
 //! 2. Use this peer's own addresses in quarantine.
 //! 3. Ask every owner for anything at all, addresses in quarantine included.
 //! 4. If all have denied, wait for [`ROUND_DELAY`] and start again, until the container's request times out.
 //!
 //! A donation is one aligned block: one route, and at most two entries of the ring. A donor gives about half of its free
-//! addresses ([`block_to_donate`]), so it does not need them back soon.
+//! addresses ([`block_to_donate`]), so it does not need them back soon. It gives less than twice an equal share of the range, so
+//! one donor can serve a thousand new peers.
 //!
 //! **Balance.** A peer that needs nothing also asks, if a reachable peer owns more than twice as much. The donor gives at
 //! most half of the difference, and nothing while it uses more than half of what it owns. So new peers own addresses before
 //! they need any, and idle peers own the same within a factor of two.
 //!
-//! **Owners out of reach** may be gone with their addresses. For each of them a donor gives a smaller part, and it keeps a
-//! reserve. So nodes that come and go without being removed leave a lasting node room for its pods.
+//! **Owners out of reach** may be gone with their addresses. The more they outnumber the others, the smaller is the
+//! part that a donor gives, and it keeps a reserve. So nodes that come and go without being removed leave a lasting node room
+//! for its pods.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
 use rand::Rng;
+use rand::seq::IteratorRandom;
 use weave_proto::peer::ipam::SpaceNeed;
 use weave_proto::{Cidr, PeerName};
 
@@ -58,6 +61,8 @@ pub(crate) struct Crowd {
     /// The number of owners in reach, with the donor.
     pub(crate) present: u128,
     pub(crate) absent: u128,
+    /// The number of peers in reach, with the donor and those that own nothing.
+    pub(crate) peers: u128,
 }
 
 impl Crowd {
@@ -69,7 +74,10 @@ impl Crowd {
 
 /// Returns the block that the donor gives, or `None` to deny.
 pub(crate) fn block_to_donate(space: &Space, want: SpaceNeed, crowd: Crowd, now: Instant) -> Option<Cidr> {
-    let part = space.free().div_ceil(2 + crowd.absent).min(space.free().saturating_sub(crowd.reserve()));
+    // Small parts cut the ring into pieces that never join again. So a few absent owners among many change nothing.
+    let parts = 2 + crowd.absent / crowd.present.max(1);
+    let part = space.free().div_ceil(parts).min(space.free().saturating_sub(crowd.reserve()));
+    let part = part.min((2 * crowd.addresses).div_ceil(crowd.peers + 1));
     match want {
         SpaceNeed::Share => space.spare_block(part, now),
         SpaceNeed::Leftover => {
@@ -183,7 +191,7 @@ impl SpaceRequester {
             if self.open.is_some() || self.round.starts_at.is_some() {
                 return RequestAction::Wait;
             }
-            match (self.next_generous(view), view.oldest.filter(|_| !self.round.leftovers)) {
+            match (self.next_generous(view, rng), view.oldest.filter(|_| !self.round.leftovers)) {
                 (None, Some(address)) => return RequestAction::CutQuarantine(address),
                 (generous, _) => generous.or_else(|| self.next_for_leftovers(view, now)),
             }
@@ -216,11 +224,10 @@ impl SpaceRequester {
         [self.open.map(|open| open.until), self.round.starts_at, self.balance_at].into_iter().flatten().min()
     }
 
-    fn next_generous(&self, view: &DonorView<'_>) -> Option<(PeerName, SpaceNeed)> {
+    fn next_generous(&self, view: &DonorView<'_>, rng: &mut impl Rng) -> Option<(PeerName, SpaceNeed)> {
         let untried =
             view.donors.iter().filter(|(peer, _)| !self.round.leftovers && !self.round.tried.contains(peer));
-        let (peer, donor) = untried.max_by_key(|(_, donor)| donor.free)?;
-        (donor.free > 0).then_some((*peer, SpaceNeed::Share))
+        Some((among_largest(untried.map(|(peer, donor)| (*peer, donor.free.into())), rng)?, SpaceNeed::Share))
     }
 
     fn next_for_leftovers(&mut self, view: &DonorView<'_>, now: Instant) -> Option<(PeerName, SpaceNeed)> {
@@ -247,14 +254,15 @@ impl SpaceRequester {
         let larger =
             view.donors.iter().filter(|(_, it)| it.owned > view.owned.saturating_mul(BALANCED_RATIO));
         let willing = larger.clone().filter(|(peer, _)| !self.balance_denied.contains_key(peer));
-        let Some((donor, _)) = willing.max_by_key(|(_, donor)| donor.owned) else {
+        if willing.clone().next().is_none() {
             self.balance_at = larger.filter_map(|(peer, _)| self.balance_denied.get(peer)).min().copied();
             return None;
-        };
+        }
         let delay = BALANCE_DELAY.mul_f64(1.0 + rng.random::<f64>());
         self.balance_at.get_or_insert(now + delay);
         self.balance_at.take_if(|at| *at <= now)?;
-        Some((*donor, SpaceNeed::Balance { owned: u64::try_from(view.owned).unwrap_or(u64::MAX) }))
+        let donor = among_largest(willing.map(|(peer, donor)| (*peer, donor.owned)), rng)?;
+        Some((donor, SpaceNeed::Balance { owned: u64::try_from(view.owned).unwrap_or(u64::MAX) }))
     }
 
     /// Ends the open request if `has_failed` returns true, and passes over its donor. Returns true if it has done so.
@@ -267,6 +275,15 @@ impl SpaceRequester {
         }
         true
     }
+}
+
+/// Returns a random one of the peers whose number is within an eighth of the largest. `None` if that is zero.
+fn among_largest(
+    peers: impl Iterator<Item = (PeerName, u128)> + Clone,
+    rng: &mut impl Rng,
+) -> Option<PeerName> {
+    let largest = peers.clone().map(|(_, number)| number).max().filter(|largest| *largest > 0)?;
+    peers.filter(|(_, number)| *number >= largest - largest / 8).map(|(peer, _)| peer).choose(rng)
 }
 
 #[cfg(test)]

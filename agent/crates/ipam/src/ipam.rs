@@ -37,6 +37,10 @@ const MAX_ADDRESSES: u128 = 1 << 64;
 /// or it may have been removed.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(3);
 
+/// How long a new peer waits for routes before it asks for addresses. It learns the ring sooner. Otherwise every new peer would
+/// ask its target, whose share would end in small pieces.
+const ROUTES_TIMEOUT: Duration = Duration::from_millis(500);
+
 /// A reachable peer, as its topology record describes it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct ReachablePeer {
@@ -59,6 +63,10 @@ pub struct Ipam {
     /// The token of each peer's last request that got addresses. If the request arrives again, it gets no more.
     granted: BTreeMap<PeerName, u64>,
     peers: BTreeMap<PeerName, ReachablePeer>,
+    /// The reachable owners.
+    donors: BTreeMap<PeerName, Donor>,
+    /// The peers or the ring have changed since the owners were last visited. Other events take no time per owner.
+    is_unobserved: bool,
     /// The known peers that read no checkpoints.
     outdated: BTreeSet<PeerName>,
     /// Set if this peer was removed.
@@ -67,6 +75,8 @@ pub struct Ipam {
     departure: Option<departures::Departure>,
     /// Set while this peer waits for a neighbour's state: see [`CATCH_UP_TIMEOUT`].
     catch_up_until: Option<Instant>,
+    /// Set while a new peer reaches less than a fifth of the owners: see [`ROUTES_TIMEOUT`].
+    routes_until: Option<Instant>,
     rejections: RejectionCounts,
     outputs: VecDeque<Output>,
     hint: Option<u64>,
@@ -110,12 +120,15 @@ impl Ipam {
             outdated: BTreeSet::new(),
             departure: None,
             catch_up_until: None,
+            routes_until: None,
             phase: Phase::restore(&config, restored.state.take(), now)?,
             allocations: Allocations::new(range),
             pending: Vec::new(),
             space_requester: SpaceRequester::default(),
             granted: BTreeMap::new(),
             peers: BTreeMap::new(),
+            donors: BTreeMap::new(),
+            is_unobserved: true,
             rejections: RejectionCounts::default(),
             outputs: VecDeque::new(),
             hint: None,
@@ -139,15 +152,16 @@ impl Ipam {
     pub fn handle_peers(&mut self, peers: BTreeMap<PeerName, ReachablePeer>, now: Instant) {
         self.peers = peers;
         self.peers.remove(&self.config.me);
+        self.is_unobserved = true;
         // The request of a peer out of reach has timed out there.
         self.granted.retain(|peer, _| self.peers.contains_key(peer));
         self.process(None, now);
     }
 
-    /// Sets the known peers that read no checkpoints. Returns true if they have changed. That takes effect with the next event.
-    pub fn set_outdated(&mut self, mut peers: BTreeSet<PeerName>) -> bool {
-        peers.remove(&self.config.me);
-        std::mem::replace(&mut self.outdated, peers) != self.outdated
+    /// Sets the known peers that read no checkpoints. That takes effect with the next event.
+    pub fn set_outdated(&mut self, peers: BTreeSet<PeerName>) {
+        (self.outdated, self.is_unobserved) = (peers, true);
+        self.outdated.remove(&self.config.me);
     }
 
     /// Handles the hash of a neighbour's state.
@@ -265,21 +279,39 @@ impl Ipam {
         {
             self.reject(self.config.me, malformed.into());
         }
+        let has_changed = self.observe(now);
         if let Phase::Founded(founded) = &mut self.phase {
-            founded.observe(self.peers.keys().copied().collect(), &self.outdated, now);
+            let ring_changed = std::mem::take(&mut founded.effects.ring_changed);
             founded.step(&mut self.rng);
+            self.is_unobserved = founded.effects.ring_changed;
+            founded.effects.ring_changed |= ring_changed;
+            if has_changed || self.is_unobserved {
+                let donor = |(peer, owned)| Some((peer, Donor { owned, free: self.peers.get(&peer)?.free }));
+                self.donors = founded.ring.sizes().into_iter().filter_map(donor).collect();
+            }
             self.heir = founded.effects.removed.get(&self.config.me).map(|(heir, _)| *heir).or(self.heir);
             if founded.effects.ring_changed {
                 self.update_own_ranges(now);
             }
         }
         self.catch_up_until.take_if(|until| *until <= now);
+        let Crowd { present, absent, .. } = self.crowd();
+        self.routes_until.take_if(|until| *until <= now || absent <= 4 * present.max(1));
         self.process_pending(now);
         self.publish_free_hint();
         self.deadline = self.next_deadline(now);
         self.flush(from);
         #[cfg(test)]
         self.check_invariants();
+    }
+
+    /// Passes the time to the universe, and the peers if they or the ring have changed. Returns true if so.
+    fn observe(&mut self, now: Instant) -> bool {
+        let Phase::Founded(founded) = &mut self.phase else { return false };
+        let has_changed = self.is_unobserved || founded.effects.ring_changed;
+        founded
+            .observe(has_changed.then(|| (self.peers.keys().copied().collect(), self.outdated.clone())), now);
+        has_changed
     }
 
     /// Turns the effects of an event into outputs, in a safe order.
@@ -370,6 +402,7 @@ impl Ipam {
             (election, "the election continues"),
             (universe, "a removal or a checkpoint continues"),
             (self.catch_up_until, "no neighbour has sent its state"),
+            (self.routes_until, "few owners are in reach"),
             (self.space_requester.deadline(), "a donor is asked"),
             (repetitions.filter(|at| *at > now).min(), "an owner or an heir is asked again"),
             (quarantine, "a quarantine ends"),
@@ -390,12 +423,13 @@ impl Ipam {
 
     /// Counts the owners in reach and out of reach.
     fn crowd(&self) -> Crowd {
-        let owners = || self.founded().into_iter().flat_map(|founded| founded.ring.owners());
-        let present = owners().filter(|owner| self.reaches(**owner)).count();
+        let owners = self.founded().map(|founded| founded.ring.owners());
+        let present = self.donors.len() + usize::from(owners.is_some_and(|it| it.contains(&self.config.me)));
         Crowd {
             addresses: self.config.universe.len(),
             present: present as u128,
-            absent: (owners().count() - present) as u128,
+            absent: owners.map_or(0, BTreeSet::len).saturating_sub(present) as u128,
+            peers: self.peers.len() as u128 + 1,
         }
     }
 
@@ -404,14 +438,6 @@ impl Ipam {
             Phase::Founded(founded) => Some(founded),
             Phase::Electing(_) => None,
         }
-    }
-
-    /// Returns the reachable owners.
-    fn donors(&self) -> BTreeMap<PeerName, Donor> {
-        let sizes = self.founded().into_iter().flat_map(|founded| founded.ring.sizes());
-        sizes
-            .filter_map(|(peer, owned)| Some((peer, Donor { owned, free: self.peers.get(&peer)?.free })))
-            .collect()
     }
 
     /// Returns true if `peer` is reachable or this peer itself.

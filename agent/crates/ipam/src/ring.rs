@@ -118,24 +118,12 @@ impl Ring {
 
     /// Returns the ranges of each owner. Adjacent ranges are joined.
     pub(crate) fn ranges(&self) -> BTreeMap<PeerName, Vec<AddressRange>> {
-        let mut ranges = BTreeMap::<PeerName, Vec<AddressRange>>::new();
-        let mut previous = None;
-        for (span, entry) in self.spans() {
-            let owned = ranges.entry(entry.owner).or_default();
-            match owned.last_mut() {
-                Some(last) if previous == Some(entry.owner) => {
-                    *last = AddressRange::new(last.first(), span.last()).unwrap_or(span);
-                }
-                _ => owned.push(span),
-            }
-            previous = Some(entry.owner);
-        }
-        ranges
+        join(self.spans())
     }
 
     /// Returns the ranges of `peer`. Adjacent ranges are joined.
     pub(crate) fn ranges_of(&self, peer: PeerName) -> Vec<AddressRange> {
-        self.ranges().remove(&peer).unwrap_or_default()
+        join(self.spans().filter(|(_, entry)| entry.owner == peer)).remove(&peer).unwrap_or_default()
     }
 
     /// Returns the number of addresses of each owner.
@@ -300,6 +288,21 @@ impl Ring {
         let covered: u128 = self.spans().map(|(span, _)| span.len()).sum();
         assert_eq!(covered, self.universe.len(), "the ring covers the range exactly");
     }
+}
+
+/// Sorts ascending spans by their owners, and joins adjacent ones.
+fn join<'a>(spans: impl Iterator<Item = (AddressRange, &'a Entry)>) -> BTreeMap<PeerName, Vec<AddressRange>> {
+    let mut ranges = BTreeMap::<PeerName, Vec<AddressRange>>::new();
+    for (span, entry) in spans {
+        let owned = ranges.entry(entry.owner).or_default();
+        match owned.last_mut() {
+            Some(last) if after(last.last()) == span.first() => {
+                *last = AddressRange::new(last.first(), span.last()).unwrap_or(span);
+            }
+            _ => owned.push(span),
+        }
+    }
+    ranges
 }
 
 /// Returns the heir of `peer`, the heir's heir, and so on. Returns nothing if `peer` was not removed, or if the removed

@@ -145,15 +145,14 @@ impl Universe {
         }
     }
 
-    /// Sets the time and the other peers. Call it before [`merge`](Self::merge) and [`step`](Self::step).
-    pub(crate) fn observe(
-        &mut self,
-        reachable: BTreeSet<PeerName>,
-        outdated: &BTreeSet<PeerName>,
-        now: Instant,
-    ) {
-        self.presence.update(&self.ring.members(), reachable, now);
-        self.outdated.clone_from(outdated);
+    /// Sets the time, and after a change the reachable and the outdated peers. Call it before [`merge`](Self::merge) and
+    /// [`step`](Self::step).
+    pub(crate) fn observe(&mut self, peers: Option<(BTreeSet<PeerName>, BTreeSet<PeerName>)>, now: Instant) {
+        self.presence.set_time(now);
+        if let Some((reachable, outdated)) = peers {
+            self.presence.update(&self.ring.members(), reachable);
+            self.outdated = outdated;
+        }
     }
 
     /// Merges the state of another peer of this universe.

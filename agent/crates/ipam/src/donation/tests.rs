@@ -7,7 +7,7 @@ use crate::space::QUARANTINE;
 
 const SECOND: Duration = Duration::from_secs(1);
 
-const ALL_PRESENT: Crowd = Crowd { addresses: 1 << 20, present: 2, absent: 0 };
+const ALL_PRESENT: Crowd = Crowd { addresses: 1 << 20, present: 2, absent: 0, peers: 2 };
 
 #[test]
 fn donor_gives_about_half_of_its_free_addresses() {
@@ -46,6 +46,17 @@ fn balancing_leaves_the_donor_with_more() {
             assert!(owned >= 128, "{owned}");
         }
     }
+}
+
+#[test]
+fn size_of_a_donation_depends_on_proportions_and_not_on_the_number_of_absent_owners() {
+    let size = |present, absent, peers| {
+        let crowd = Crowd { addresses: 1 << 20, present, absent, peers };
+        block_to_donate(&owning("10.0.16.0/20"), SpaceNeed::Share, crowd, start()).unwrap().len()
+    };
+    assert_eq!(size(40, 10, 41), size(50, 0, 51));
+    assert!(size(1, 10, 2) <= size(50, 0, 51) / 4, "a lasting node keeps room");
+    assert_eq!(size(1, 0, 5000), 256, "one donor serves many new peers");
 }
 
 #[test]

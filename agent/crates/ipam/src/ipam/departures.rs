@@ -78,7 +78,7 @@ impl Ipam {
         if let Some(departure) = self.departure.filter(|_| blocks.is_empty()) {
             return Ok(departure);
         }
-        let poorest = self.donors().into_iter().min_by_key(|(_, donor)| donor.owned).map(|(peer, _)| peer);
+        let poorest = self.donors.iter().min_by_key(|(_, donor)| donor.owned).map(|(peer, _)| *peer);
         let heir =
             poorest.or_else(|| self.peers.keys().next().copied()).ok_or("no other peer is in reach")?;
         let addresses = saturate(self.allocations.space.owned());

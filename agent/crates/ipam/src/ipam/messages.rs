@@ -6,7 +6,7 @@ use weave_proto::peer::ipam::{Donation, IpamState, SpaceNeed};
 use weave_proto::peer::{SpaceMessage, UniverseId};
 use weave_proto::{Cidr, PeerName};
 
-use super::{Ipam, Phase};
+use super::{Ipam, Phase, ROUTES_TIMEOUT};
 use crate::api::{Mode, Notice, Output};
 use crate::donation;
 use crate::hash;
@@ -109,12 +109,13 @@ impl Ipam {
                 return Err(Rejection::Unwanted { theirs: id, wanted });
             }
             self.join_universe(founded);
+            self.routes_until = Some(now + ROUTES_TIMEOUT);
             self.effects_mut().learned = true;
         }
         self.confirm_departure(&theirs);
         self.catch_up_until = None;
+        self.observe(now);
         let Phase::Founded(ours) = &mut self.phase else { return Ok(()) };
-        ours.observe(self.peers.keys().copied().collect(), &self.outdated, now);
         ours.merge(theirs)
     }
 
@@ -153,7 +154,7 @@ impl Ipam {
     pub(super) fn donate(&mut self, block: Cidr, to: PeerName) -> Option<Donation> {
         let Phase::Founded(founded) = &mut self.phase else { return None };
         let donation = founded.ring.grant(block, to, &founded.notary).ok()?;
-        (founded.effects.changed, founded.effects.ring_changed) = (true, true);
+        (founded.effects.changed, founded.effects.ring_changed, self.is_unobserved) = (true, true, true);
         founded.effects.notify(Notice::Donated { block, to });
         Some(donation)
     }

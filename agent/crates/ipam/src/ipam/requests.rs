@@ -165,10 +165,9 @@ impl Ipam {
 
     /// Asks other peers for addresses if this peer needs some.
     fn request_space(&mut self, now: Instant) {
-        let donors = self.donors();
-        loop {
+        while self.routes_until.is_none() {
             let (owned, oldest) = (self.allocations.space.owned(), self.allocations.space.oldest());
-            let view = DonorView { donors: &donors, owned, need: self.wants_address(), oldest };
+            let view = DonorView { donors: &self.donors, owned, need: self.wants_address(), oldest };
             match self.space_requester.next(&view, &mut self.rng, now) {
                 RequestAction::Wait => return,
                 RequestAction::Request(request) => return self.send_request(&request),

@@ -55,7 +55,7 @@ impl Ipam {
         }
         let reserve = self.crowd().reserve();
         let has_free = self.allocations.space.free() > 0
-            || self.donors().values().any(|donor| u128::from(donor.free) > reserve);
+            || self.donors.values().any(|donor| u128::from(donor.free) > reserve);
         (self.founded().is_none() || !has_free).then(|| self.waiting_for_address().to_string())
     }
 

@@ -33,21 +33,21 @@ impl Presence {
         Self { me, now, reachable, absent_since, returned_at, steady_from: None }
     }
 
-    pub(super) fn update(
-        &mut self,
-        owners: &BTreeSet<PeerName>,
-        reachable: BTreeSet<PeerName>,
-        now: Instant,
-    ) {
-        (self.now, self.reachable) = (now, reachable);
+    pub(super) fn set_time(&mut self, now: Instant) {
+        self.now = now;
+        self.returned_at.retain(|_, at| now < *at + RETURN_PERIOD);
+    }
+
+    pub(super) fn update(&mut self, owners: &BTreeSet<PeerName>, reachable: BTreeSet<PeerName>) {
+        let now = self.now;
+        self.reachable = reachable;
         self.absent_since.retain(|peer, since| {
             if self.reachable.contains(peer) && *since + MIN_ABSENCE <= now {
                 self.returned_at.insert(*peer, now);
             }
             owners.contains(peer) && !self.reachable.contains(peer)
         });
-        self.returned_at.retain(|_, at| now < *at + RETURN_PERIOD);
-        for peer in owners.iter().filter(|peer| **peer != self.me && !self.reachable.contains(peer)) {
+        for peer in owners.difference(&self.reachable).filter(|peer| **peer != self.me) {
             self.absent_since.entry(*peer).or_insert(now);
         }
         if owners.is_disjoint(&self.reachable) {

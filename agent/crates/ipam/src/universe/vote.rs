@@ -122,6 +122,9 @@ impl Universe {
     /// Returns the requested removals of peers that are away. A minority of the other owners removes nobody.
     fn due_removals(&self) -> Heirs {
         let mut heirs = self.requested();
+        if heirs.is_empty() {
+            return heirs;
+        }
         let staying: Vec<_> =
             self.ring.owners().iter().copied().filter(|it| !heirs.contains_key(it)).collect();
         let is_most = is_majority(&staying, |owner| self.presence.reaches(*owner));
