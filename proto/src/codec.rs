@@ -25,8 +25,10 @@
 //! 3. A length inside a payload never allocates more than the bytes that are there, and lists have maximum lengths.
 //! 4. Golden files in `proto/golden/` fix the bytes of every kind and version.
 //!
-//! A list that exceeds one frame is sent in several frames: see [`encode`]. Only this module uses bincode (docs/adr/0003).
+//! A list that exceeds one frame is sent in several frames: see [`encode`]. A link's [`Encoder`] shortens the allocator's
+//! state. Only this module uses bincode (docs/adr/0003).
 
+mod difference;
 mod kind;
 mod limits;
 mod split;
@@ -34,6 +36,7 @@ mod split;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
+pub use self::difference::Encoder;
 pub use self::kind::Kind;
 pub use self::split::encode;
 
@@ -212,6 +215,10 @@ pub struct Framer {
     skipped: u64,
     /// The length of the last message's frame in bytes.
     frame_len: usize,
+    /// The same with a whole state in place of a difference.
+    message_len: usize,
+    /// The payload of the allocator's last state, to which the next difference applies.
+    last_state: Vec<u8>,
 }
 
 impl Framer {
@@ -236,6 +243,12 @@ impl Framer {
     #[must_use]
     pub fn frame_len(&self) -> usize {
         self.frame_len
+    }
+
+    /// As [`frame_len`](Self::frame_len), but a difference counts like the state that it stands for.
+    #[must_use]
+    pub fn message_len(&self) -> usize {
+        self.message_len
     }
 
     /// Returns how many bytes are buffered.
@@ -263,7 +276,9 @@ impl Framer {
     /// Returns an error if the stream has an invalid or forbidden frame.
     pub fn poll(&mut self) -> Result<Option<Message>, DecodeError> {
         while let Some((len, number)) = self.header() {
-            let Some(kind) = Kind::from_number(number) else {
+            let is_difference = number == difference::KIND;
+            let Some(kind) = Kind::from_number(if is_difference { Kind::Ipam.number() } else { number })
+            else {
                 if len > MAX_UNKNOWN_PAYLOAD {
                     return Err(DecodeError::TooLong { kind: number, len, max: MAX_UNKNOWN_PAYLOAD });
                 }
@@ -271,8 +286,9 @@ impl Framer {
                 self.skip = HEADER_LEN + len;
                 continue;
             };
-            if len > kind.max_payload() {
-                return Err(DecodeError::TooLong { kind: number, len, max: kind.max_payload() });
+            let max = if is_difference { difference::MAX_PAYLOAD } else { kind.max_payload() };
+            if len > max {
+                return Err(DecodeError::TooLong { kind: number, len, max });
             }
             let version = match self.version {
                 Some(version) => version,
@@ -283,8 +299,14 @@ impl Framer {
             let Some(payload) = self.buffer.get(from..to) else {
                 return Ok(None);
             };
+            if is_difference {
+                self.last_state = difference::apply(&self.last_state, payload)?;
+            } else if kind == Kind::Ipam {
+                self.last_state = payload.to_vec();
+            }
+            let payload = if is_difference { &self.last_state } else { payload };
             let message = decode(kind, version, payload)?;
-            self.frame_len = HEADER_LEN + len;
+            (self.frame_len, self.message_len) = (HEADER_LEN + len, HEADER_LEN + payload.len());
             self.take(self.frame_len);
             return Ok(Some(message));
         }

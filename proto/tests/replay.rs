@@ -14,13 +14,15 @@ const MUTATIONS: u32 = 3000;
 
 type Target = (&'static str, fn(&[u8]));
 
-const TARGETS: [Target; 18] = [
+const TARGETS: [Target; 20] = [
     ("frames", targets::frames),
     ("hello", targets::hello),
     ("refusal", targets::refusal),
     ("topology", targets::topology),
     ("digest", targets::digest),
     ("want", targets::want),
+    ("news", targets::news),
+    ("summary", targets::summary),
     ("ipam", targets::ipam),
     ("directed", targets::directed),
     ("warning", targets::warning),

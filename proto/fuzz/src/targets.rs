@@ -52,6 +52,8 @@ payloads! {
     hello: Hello,
     topology: Topology,
     digest: Digest,
+    news: News,
+    summary: Summary,
     want: RecordRequest,
     ipam: Ipam,
     directed: Directed,

@@ -76,6 +76,10 @@ kinds! {
     // The most pods with the longest names take 16 KiB, the most receivers 6 KiB.
     PodAddresses = 14, "pod_addresses", 24 * KIB;
     Query = 15, "query", MAX_PART + 64;
+    // Up to 24 bytes per peer.
+    News = 16, "news", 256 * KIB;
+    Summary = 17, "summary", 64;
+    // The number 18 is a difference between two payloads of `Ipam`.
 }
 
 impl Kind {

@@ -35,6 +35,8 @@ pub(super) fn check_counts(message: &Message) -> Result<(), DecodeError> {
         | Message::Refusal(_)
         | Message::Warning(_)
         | Message::Digest(_)
+        | Message::News(_)
+        | Message::Summary(_)
         | Message::RecordRequest(_) => Ok(()),
     }
 }

@@ -34,6 +34,7 @@ pub(super) fn halves(message: &Message) -> Option<(Message, Message)> {
     match message {
         Message::Topology(records) => list(records, Message::Topology),
         Message::RecordRequest(names) => list(names, Message::RecordRequest),
+        Message::News(versions) => list(versions, Message::News),
         Message::Ipam(state) => {
             let (first, second) = states(state)?;
             Some((Message::Ipam(first), Message::Ipam(second)))
@@ -51,6 +52,7 @@ pub(super) fn halves(message: &Message) -> Option<(Message, Message)> {
         | Message::Refusal(_)
         | Message::Warning(_)
         | Message::Digest(_)
+        | Message::Summary(_)
         | Message::Terms(_)
         | Message::Offer(_)
         | Message::Routed(_)

@@ -17,8 +17,8 @@ use crate::peer::pods::{MAX_POD_NAME, MAX_PODS, MAX_RECEIVERS};
 use crate::peer::query::{MAX_ANSWER, MAX_PART, MAX_QUERY};
 use crate::peer::topology::{MAX_LINKS, MAX_RECORDS};
 use crate::peer::{
-    Digest, IpamUnicast, PodAddress, PodAnnouncement, QueryStep, RecordDigest, RecordVersion, RefusalCode,
-    SpaceMessage,
+    Digest, Features, IpamUnicast, PodAddress, PodAnnouncement, QueryStep, RecordDigest, RecordVersion,
+    RefusalCode, SpaceMessage,
 };
 use crate::{PeerName, PeerUid};
 
@@ -51,6 +51,21 @@ proptest! {
 
         prop_assert_eq!(found, messages);
         prop_assert_eq!(framer.buffered(), 0);
+    }
+
+    #[test]
+    fn encoder_sends_differences_only_to_those_that_read_them(
+        messages in prop::collection::vec(any_message(), 0..6),
+        features in prop::sample::select(vec![Features::default(), Features::NEWS]),
+    ) {
+        let (mut encoder, mut framer) = (Encoder::new(V1, features), v1_framer());
+        for message in messages.iter().flat_map(|message| [message, message]) {
+            let (frame, whole) = (encoder.encode(message).unwrap(), encode(message, V1).unwrap());
+            prop_assert!(frame == whole || (features == Features::NEWS && frame.len() < whole.len()));
+            framer.feed(&frame);
+            prop_assert_eq!(framer.poll(), Ok(Some(message.clone())));
+            prop_assert_eq!(framer.message_len(), whole.len());
+        }
     }
 
     #[test]

@@ -6,7 +6,7 @@
 //!      | <------------------ Hello ---- |
 //!      |      (both check it; either may send a Refusal and close)
 //!      | <---- Topology, Ipam, … -----> |     state, sent on change and forwarded when new
-//!      | <---- Digest ----------------> |     sometimes, to find lost messages
+//!      | <---- Summary, Digest -------> |     sometimes, to find lost messages
 //!      | <---- Warning ---------------> |     a problem that the other side cannot see
 //! ```
 //!
@@ -37,6 +37,9 @@ pub struct WireVersion(pub u16);
 
 /// The lowest and the highest version that this program supports.
 pub const SUPPORTED_VERSIONS: (WireVersion, WireVersion) = (WireVersion(1), WireVersion(1));
+
+/// The number of peers that a mesh may have. The limits of lists of peers follow from it.
+pub const MAX_PEERS: usize = 5_000;
 
 /// Identifies the first split: a hash of the range and its founders. Meshes with different ids have allocated the same
 /// addresses independently, and must never be joined.
@@ -184,6 +187,19 @@ pub enum Message {
     PodAddresses(PodAnnouncement),
     /// Forwarded to one peer: a question of the operator, or its answer.
     Query(QueryUnicast),
+    /// The sender has these new records. The receiver requests those that it lacks.
+    News(Vec<RecordDigest>),
+    /// What the sender knows, in two numbers. A receiver that knows something else replies with a [`Digest`].
+    Summary(Summary),
+}
+
+/// The hashes of what a peer knows. Its size does not depend on the mesh.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Summary {
+    /// The wrapping sum of [`RecordDigest::hash`] over the records of a [`Digest`].
+    pub records: u64,
+    /// A hash of the allocator's state.
+    pub ipam: u64,
 }
 
 /// What a peer knows, in short.

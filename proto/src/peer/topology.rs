@@ -35,6 +35,10 @@ impl Features {
     pub const QUERIES: Self = Self(32);
     /// Reads checkpoints of the ring ([`checkpoint`](super::checkpoint)).
     pub const CHECKPOINTS: Self = Self(64);
+    /// Reads [`News`](super::Message::News), [`Summary`](super::Summary), and differences of the allocator's state.
+    pub const NEWS: Self = Self(128);
+    /// In a large mesh, needs no link and no session with other such peers while VXLAN works between them.
+    pub const SPARSE: Self = Self(256);
 
     /// Returns the union of both sets.
     #[must_use]
@@ -92,4 +96,21 @@ pub struct RecordDigest {
     pub uid: PeerUid,
     /// The version within the incarnation.
     pub version: RecordVersion,
+}
+
+impl RecordDigest {
+    /// Returns FNV-1a with 64 bits of the name, and of both numbers in little endian.
+    #[must_use]
+    pub fn hash(&self) -> u64 {
+        let bytes =
+            self.name.mac().into_iter().chain(self.uid.0.to_le_bytes()).chain(self.version.0.to_le_bytes());
+        bytes
+            .fold(0xcbf2_9ce4_8422_2325, |hash, byte| (hash ^ u64::from(byte)).wrapping_mul(0x0100_0000_01b3))
+    }
+}
+
+impl From<&PeerRecord> for RecordDigest {
+    fn from(record: &PeerRecord) -> Self {
+        Self { name: record.name, uid: record.uid, version: record.version }
+    }
 }

@@ -23,8 +23,8 @@ use weave_base::identity;
 use weave_base::random::random_bytes;
 use weave_base::recorder::recorder;
 use weave_proto::PeerKey;
-use weave_proto::codec::{self, Framer, Kind};
-use weave_proto::peer::{Hello, Message, Refusal, RefusalCode, WireVersion};
+use weave_proto::codec::{self, Encoder, Framer, Kind};
+use weave_proto::peer::{Features, Hello, Message, Refusal, RefusalCode, WireVersion};
 use weave_topology::{LinkId, Reason};
 
 use super::event::PeerEvent;
@@ -143,8 +143,8 @@ pub(super) async fn exchange_hellos(
     let own = Hello { nonce: u64::from_ne_bytes(random_bytes()), ..hello.borrow().clone() };
     let frame = codec::encode(&Message::Hello(own.clone()), own.highest)
         .map_err(|error| Reason::from(format!("cannot encode this peer's hello: {error}")))?;
-    let mut writer =
-        MessageWriter { connection: connection.clone(), stream: send, version: own.highest, in_frame: false };
+    let encoder = Encoder::new(own.highest, Features::default());
+    let mut writer = MessageWriter { connection: connection.clone(), stream: send, encoder, in_frame: false };
     let mut reader = MessageReader {
         connection: connection.clone(),
         stream: recv,
@@ -159,7 +159,7 @@ pub(super) async fn exchange_hellos(
         Ok(VerifiedHello { certificate, key, hello, version }) => {
             reader.framer.set_version(version);
             reader.established = true;
-            writer.version = version;
+            writer.encoder = Encoder::new(version, hello.features);
             let handle = Arc::new(LinkHandle::new(certificate, connection));
             Ok(EstablishedLink { reader, writer, key, hello, nonce: own.nonce, handle })
         }
@@ -242,7 +242,7 @@ impl MessageReader {
             if events.send(PeerEvent::Message { link, message }).await.is_err() {
                 return LinkEnd::Refuse(Refusal { code: RefusalCode::Goodbye, text: String::new() });
             }
-            sleep_until(limit.count(self.framer.frame_len(), Instant::now())).await;
+            sleep_until(limit.count(self.framer.message_len(), Instant::now())).await;
         }
     }
 
@@ -279,7 +279,7 @@ impl MessageReader {
 struct MessageWriter {
     connection: Connection,
     stream: SendStream,
-    version: WireVersion,
+    encoder: Encoder,
     /// Whether the stream ends within a frame, because a write was cancelled.
     in_frame: bool,
 }
@@ -299,7 +299,7 @@ impl MessageWriter {
                 handle.queued.notified().await;
                 continue;
             };
-            let frame = match codec::encode(&message, self.version) {
+            let frame = match self.encoder.encode(&message) {
                 Ok(frame) => frame,
                 Err(error) => {
                     tracing::error!(%error, "cannot encode a message");
@@ -335,7 +335,7 @@ impl MessageWriter {
 
     /// Sends a refusal and waits until the peer has acknowledged it.
     async fn send_refusal(&mut self, refusal: &Refusal) {
-        if let Ok(frame) = codec::encode(&Message::Refusal(refusal.clone()), self.version)
+        if let Ok(frame) = self.encoder.encode(&Message::Refusal(refusal.clone()))
             && self.write(Kind::Refusal, &frame).await.is_ok()
             && self.stream.finish().is_ok()
         {

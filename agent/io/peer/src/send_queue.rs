@@ -12,19 +12,20 @@
 //! | `Ipam` | the newest | one |
 //! | `PodAddresses` | all, in order; a full queue drops the oldest | [`MAX_ANNOUNCEMENTS`] |
 //! | `Topology` | the newest record of each peer | [`MAX_PEERS`] |
-//! | `RecordRequest` | the newest, which includes the older ones | one |
-//! | `Digest` | the newest | one |
+//! | `RecordRequest` | each name once | [`MAX_PEERS`] |
+//! | `News` | the last version of each peer | [`MAX_PEERS`] |
+//! | `Digest`, `Summary` | the newest of each | one of each |
 //! | `Query` | all, in order; a full queue drops the oldest | [`MAX_QUERY_BYTES`] |
 //!
 //! They are sent in this order: first requests that a pod may wait for, then the ring, new pods, the topology, and queries of the
 //! operator. `Directed` messages cannot block the others for long, because each is a reply or is repeated only after seconds.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use weave_proto::peer::topology::MAX_RECORDS;
 use weave_proto::peer::{
     Digest, EncryptionTerms, IpamState, IpamUnicast, Message, PeerRecord, PodAnnouncement, QueryStep,
-    QueryUnicast, Refusal, SessionOffer, TunnelUnicast, VxlanSource,
+    QueryUnicast, RecordDigest, Refusal, SessionOffer, Summary, TunnelUnicast, VxlanSource,
 };
 use weave_proto::{PeerKey, PeerName};
 
@@ -45,9 +46,9 @@ pub(super) const MAX_QUERY_BYTES: usize = 2 * 1024 * 1024;
 /// megabyte. Urgent messages can be sent between two such messages.
 const LINKS_PER_MESSAGE: usize = 8 * 1024;
 
-/// Maximum number of peers whose records wait for one link. It is more than the agent knows at a time. If a slow
+/// Maximum number of peers whose records wait for one link. It is more than a mesh has. If a slow
 /// receiver misses records, the exchange of digests finds them.
-pub(super) const MAX_PEERS: usize = 4096;
+pub(super) const MAX_PEERS: usize = 2 * weave_proto::peer::MAX_PEERS;
 
 /// The queue. Has no clock and no lock.
 #[derive(Debug, Default)]
@@ -62,8 +63,10 @@ pub struct SendQueue {
     announcements: VecDeque<PodAnnouncement>,
     /// By name and key, so that both peers are reported if two keys have the same name.
     records: BTreeMap<(PeerName, PeerKey), PeerRecord>,
-    wanted: Vec<PeerName>,
+    wanted: BTreeSet<PeerName>,
+    news: BTreeMap<PeerName, RecordDigest>,
     digest: Option<Digest>,
+    summary: Option<Summary>,
     queries: VecDeque<QueryUnicast>,
     /// Memory that `queries` take, in bytes.
     query_bytes: usize,
@@ -91,7 +94,14 @@ impl SendQueue {
             Message::Offer(offer) => self.offer = Some(offer),
             Message::Ipam(state) => self.ipam = Some(state),
             Message::Topology(records) => records.into_iter().for_each(|record| self.push_record(record)),
-            Message::RecordRequest(names) => self.wanted = names,
+            Message::RecordRequest(names) => {
+                self.wanted.extend(names.into_iter().take(MAX_PEERS - self.wanted.len()))
+            }
+            Message::News(versions) => {
+                self.news
+                    .extend(versions.into_iter().take(MAX_PEERS - self.news.len()).map(|it| (it.name, it)));
+            }
+            Message::Summary(summary) => self.summary = Some(summary),
             Message::Digest(digest) => self.digest = Some(digest),
             Message::Hello(_) | Message::Refusal(_) | Message::Handshake(_) => {}
         }
@@ -110,9 +120,15 @@ impl SendQueue {
             .or_else(|| self.announcements.pop_front().map(Message::PodAddresses))
             .or_else(|| (!self.records.is_empty()).then(|| Message::Topology(self.pop_records())))
             .or_else(|| {
-                (!self.wanted.is_empty()).then(|| Message::RecordRequest(std::mem::take(&mut self.wanted)))
+                let names: Vec<_> = std::mem::take(&mut self.wanted).into_iter().collect();
+                (!names.is_empty()).then_some(Message::RecordRequest(names))
+            })
+            .or_else(|| {
+                let versions: Vec<_> = std::mem::take(&mut self.news).into_values().collect();
+                (!versions.is_empty()).then_some(Message::News(versions))
             })
             .or_else(|| self.digest.take().map(Message::Digest))
+            .or_else(|| self.summary.take().map(Message::Summary))
             .or_else(|| self.pop_query().map(Message::Query))
     }
 

@@ -28,6 +28,17 @@ fn messages_match_their_golden_files() {
 }
 
 #[test]
+fn difference_of_a_release_gives_the_state() {
+    let state = |name| pinned().into_iter().find(|(pinned, _)| *pinned == name).unwrap().1;
+    let mut framer = v1_framer();
+    for name in ["ipam", "ipam_difference"] {
+        framer.feed(&std::fs::read(golden(name)).unwrap());
+    }
+    assert_eq!([framer.poll(), framer.poll()], ["ipam", "ipam_checkpoint"].map(|name| Ok(Some(state(name)))));
+    assert!(framer.frame_len() < framer.message_len());
+}
+
+#[test]
 fn every_kind_has_a_golden_file_in_every_supported_version() {
     for version in SUPPORTED_VERSIONS.0.0..=SUPPORTED_VERSIONS.1.0 {
         for kind in Kind::ALL {
@@ -63,6 +74,14 @@ fn golden_files_that_are_missing_are_written() {
         write_if_missing(&root().join(format!("fuzz/corpus/frames/{name}")), &[&[7], &frame[..]].concat());
         write_if_missing(&root().join(format!("fuzz/corpus/{kind}/{name}")), &frame[HEADER_LEN..]);
     }
+    let mut encoder = Encoder::new(V1, Features::NEWS);
+    let states = pinned().into_iter().filter(|(name, _)| ["ipam", "ipam_checkpoint"].contains(name));
+    let frames: Vec<_> = states.map(|(_, state)| encoder.encode(&state).unwrap()).collect();
+    write_if_missing(&golden("ipam_difference"), &frames[1]);
+    write_if_missing(
+        &root().join("fuzz/corpus/frames/ipam_difference"),
+        &[vec![7], frames.concat()].concat(),
+    );
 }
 
 fn write_if_missing(path: &Path, bytes: &[u8]) {

@@ -20,8 +20,8 @@ use crate::peer::topology::RecordVersion;
 use crate::peer::{
     Digest, EncryptionTerms, Features, HandshakeStep, Hello, IpamState, IpamUnicast, LinkRecord,
     MeshHandshake, Message, PeerRecord, PodAddress, PodAnnouncement, QueryMessage, QueryStep, QueryUnicast,
-    RecordDigest, Refusal, RefusalCode, SessionOffer, SpaceMessage, TunnelUnicast, UniverseId, VxlanSource,
-    WireVersion,
+    RecordDigest, Refusal, RefusalCode, SessionOffer, SpaceMessage, Summary, TunnelUnicast, UniverseId,
+    VxlanSource, WireVersion,
 };
 use crate::{Cidr, Nickname, PeerKey, PeerName, PeerUid};
 
@@ -38,6 +38,8 @@ pub(super) fn pinned() -> Vec<(&'static str, Message)> {
         ("topology", Message::Topology(vec![record(2), record(0)])),
         ("digest", Message::Digest(digest())),
         ("want", Message::RecordRequest(vec![name(1), name(2)])),
+        ("news", Message::News(digest().records)),
+        ("summary", Message::Summary(Summary { records: digest().records[0].hash(), ipam: 7 })),
         ("ipam", Message::Ipam(Box::new(state(IpamPhase::Founded(Box::new(founded())))))),
         ("ipam_checkpoint", Message::Ipam(Box::new(checkpointed(Base::Checkpoint(signed_checkpoint()))))),
         ("ipam_imported", Message::Ipam(Box::new(checkpointed(Base::Imported(vec![imported()]))))),
@@ -284,6 +286,8 @@ pub(super) fn any_message() -> impl Strategy<Value = Message> {
         (vec(any_digest(), 0..20), any::<u64>())
             .prop_map(|(records, ipam)| Message::Digest(Digest { records, ipam })),
         vec(any_name(), 0..50).prop_map(Message::RecordRequest),
+        vec(any_digest(), 0..20).prop_map(Message::News),
+        any::<[u64; 2]>().prop_map(|[records, ipam]| Message::Summary(Summary { records, ipam })),
         any_state().prop_map(|state| Message::Ipam(Box::new(state))),
         (any_name(), any_name(), any::<u8>(), any_directed()).prop_map(|(src, dst, hops_left, body)| {
             Message::Directed(IpamUnicast { src, dst, hops_left, body })

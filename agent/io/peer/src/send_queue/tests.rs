@@ -54,16 +54,20 @@ fn large_topology_is_split_into_messages() {
 }
 
 #[test]
-fn newest_state_digest_and_want_replace_older_ones() {
+fn newest_state_and_digest_replace_older_ones_but_requests_and_news_add_up() {
+    let version =
+        |peer, version| RecordDigest { name: name(peer), uid: PeerUid(1), version: RecordVersion(version) };
     let mut queue = SendQueue::default();
     for number in 1..=3 {
         queue.push(Message::Ipam(Box::new(state(number))));
         queue.push(Message::Digest(Digest { records: vec![], ipam: number.into() }));
         queue.push(Message::RecordRequest(vec![name(number.into())]));
+        queue.push(Message::News(vec![version((number % 2).into(), number.into())]));
     }
 
     assert_eq!(queue.pop(), Some(Message::Ipam(Box::new(state(3)))));
-    assert_eq!(queue.pop(), Some(Message::RecordRequest(vec![name(3)])));
+    assert_eq!(queue.pop(), Some(Message::RecordRequest(vec![name(1), name(2), name(3)])));
+    assert_eq!(queue.pop(), Some(Message::News(vec![version(0, 2), version(1, 3)])));
     assert_eq!(queue.pop(), Some(Message::Digest(Digest { records: vec![], ipam: 3 })));
     assert_eq!(queue.pop(), None);
 }

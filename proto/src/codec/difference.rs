@@ -1,0 +1,160 @@
+//! Sends the allocator's state as its difference from the last one on the same link.
+//!
+//! The state grows with the mesh, but one change touches few of its bytes. A difference is a list of pieces: new bytes, followed
+//! by a part of the last payload. The receiver rebuilds the whole payload, so the allocator sees only whole states.
+
+use serde::{Deserialize, Serialize};
+
+use super::{DecodeError, EncodeError, HEADER_LEN, KIB, Kind, append, encode, whole};
+use crate::peer::{Features, Message, WireVersion};
+
+/// The number of a frame with a difference.
+pub(super) const KIND: u16 = 18;
+
+/// The longest payload of such a frame. A larger change is sent as the whole state.
+pub(super) const MAX_PAYLOAD: usize = 64 * KIB;
+
+/// The length of the blocks that are searched in the last payload. A shorter match would save nothing.
+const BLOCK: usize = 16;
+
+#[derive(Debug, Serialize, Deserialize)]
+struct Piece {
+    new: Vec<u8>,
+    /// The position and the length of the part of the last payload that follows.
+    from: usize,
+    len: usize,
+}
+
+/// Encodes the messages of one link, in the order in which they are sent.
+#[derive(Debug)]
+pub struct Encoder {
+    version: WireVersion,
+    /// The payload of the last state. `None` if the receiver reads no differences.
+    last: Option<Vec<u8>>,
+}
+
+impl Encoder {
+    /// Creates an encoder for a receiver with these features.
+    #[must_use]
+    pub fn new(version: WireVersion, receiver: Features) -> Self {
+        Self { version, last: receiver.has(Features::NEWS).then(Vec::new) }
+    }
+
+    /// Returns the frames of `message`. All of them must be sent.
+    ///
+    /// # Errors
+    /// As [`encode`].
+    pub fn encode(&mut self, message: &Message) -> Result<Vec<u8>, EncodeError> {
+        let frames = encode(message, self.version)?;
+        let (Message::Ipam(_), Some(last)) = (message, &mut self.last) else { return Ok(frames) };
+        let payload = &frames[HEADER_LEN..];
+        if frames[..HEADER_LEN] != header(payload.len(), Kind::Ipam.number()) {
+            // The state was divided into several frames.
+            *last = Vec::new();
+            return Ok(frames);
+        }
+        let mut difference = Vec::new();
+        append(&mut difference, Kind::Ipam, &pieces(last, payload))?;
+        *last = payload.to_vec();
+        if difference.len() >= payload.len().min(MAX_PAYLOAD) {
+            return Ok(frames);
+        }
+        Ok([&header(difference.len(), KIND)[..], &difference].concat())
+    }
+}
+
+fn header(len: usize, kind: u16) -> [u8; HEADER_LEN] {
+    let ([l0, l1, l2, l3], [k0, k1]) =
+        (u32::try_from(len).unwrap_or(u32::MAX).to_be_bytes(), kind.to_be_bytes());
+    [l0, l1, l2, l3, k0, k1]
+}
+
+/// Describes `new` by parts of `old`.
+fn pieces(old: &[u8], new: &[u8]) -> Vec<Piece> {
+    // The position of a block by its hash. Of two blocks with one hash, the later one is found.
+    let mut blocks = vec![0; (2 * old.len() / BLOCK).next_power_of_two()];
+    let mask = blocks.len() - 1;
+    for (at, block) in old.as_chunks::<BLOCK>().0.iter().enumerate() {
+        blocks[hash(block) & mask] = at * BLOCK;
+    }
+    let (mut pieces, mut done, mut at) = (Vec::new(), 0, 0);
+    while let Some(block) = new[at..].first_chunk::<BLOCK>() {
+        let from = blocks[hash(block) & mask];
+        if !old[from..].starts_with(block) {
+            at += 1;
+            continue;
+        }
+        let before =
+            new[done..at].iter().rev().zip(old[..from].iter().rev()).take_while(|(a, b)| a == b).count();
+        let after = new[at..].iter().zip(&old[from..]).take_while(|(a, b)| a == b).count();
+        pieces.push(Piece { new: new[done..at - before].to_vec(), from: from - before, len: before + after });
+        at += after;
+        done = at;
+    }
+    pieces.extend((done < new.len()).then(|| Piece { new: new[done..].to_vec(), from: 0, len: 0 }));
+    pieces
+}
+
+fn hash(block: &[u8; BLOCK]) -> usize {
+    let mixed = u128::from_le_bytes(*block).wrapping_mul(0x9e37_79b9_7f4a_7c15_f39c_c060_5ced_c835);
+    (mixed >> 104) as usize
+}
+
+/// Returns the payload that `difference` makes of the `last` one.
+pub(super) fn apply(last: &[u8], difference: &[u8]) -> Result<Vec<u8>, DecodeError> {
+    let (kind, mut payload) = (Kind::Ipam, Vec::with_capacity(last.len() + difference.len()));
+    for Piece { new, from, len } in whole::<Vec<Piece>>(kind, difference)? {
+        let old =
+            last.get(from..).and_then(|rest| rest.get(..len)).ok_or_else(|| DecodeError::Malformed {
+                kind,
+                reason: "its difference names bytes that the last one did not have".to_owned(),
+            })?;
+        let (len, max) = (payload.len() + new.len() + old.len(), kind.max_payload());
+        if len > max {
+            return Err(DecodeError::TooLong { kind: KIND, len, max });
+        }
+        payload.extend_from_slice(&new);
+        payload.extend_from_slice(old);
+    }
+    Ok(payload)
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    fn encoded(pieces: &[Piece]) -> Vec<u8> {
+        let mut bytes = Vec::new();
+        append(&mut bytes, Kind::Ipam, &pieces).unwrap();
+        bytes
+    }
+
+    proptest! {
+        #[test]
+        fn difference_restores_any_edit_and_grows_only_with_the_edit(
+            old in prop::collection::vec(any::<u8>(), 0..3000),
+            edits in prop::collection::vec((any::<prop::sample::Index>(), 0_usize..200, any::<[u8; 5]>()), 0..4),
+        ) {
+            let mut new = old.clone();
+            for (at, removed, inserted) in &edits {
+                let at = at.index(new.len() + 1);
+                new.splice(at..new.len().min(at + removed), *inserted);
+            }
+            let difference = encoded(&pieces(&old, &new));
+            prop_assert!(difference.len() <= 100 * (1 + edits.len()), "{}", difference.len());
+            prop_assert_eq!(apply(&old, &difference), Ok(new));
+        }
+    }
+
+    #[test]
+    fn difference_cannot_read_beyond_the_last_payload_or_exceed_the_limit() {
+        let (last, part) = (vec![7; KIB * KIB], |from, len| Piece { new: Vec::new(), from, len });
+        for piece in [part(1, last.len()), part(usize::MAX, usize::MAX)] {
+            assert!(matches!(apply(&last, &encoded(&[piece])), Err(DecodeError::Malformed { .. })));
+        }
+        let copies: Vec<_> = (0..1000).map(|_| part(0, last.len())).collect();
+        assert!(matches!(apply(&last, &encoded(&copies)), Err(DecodeError::TooLong { .. })));
+    }
+}
