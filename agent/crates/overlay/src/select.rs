@@ -38,7 +38,7 @@ use weave_proto::peer::{EncryptionTerms, Features};
 
 use self::budget::Budget;
 use self::peer::{PathId, PeerState, TransportState};
-use self::probing::ProbeTimer;
+use self::probing::Timers;
 use self::traffic::TrafficSign;
 use crate::{
     EncryptionPolicy, Method, Path, PathChange, PeerInfo, Probe, ProbeReply, SavedPath, Transport,
@@ -88,11 +88,14 @@ pub struct Overlay {
     early: BTreeMap<PeerName, EarlyState>,
     /// The best encrypted direct method to each peer that can relay.
     relays: BTreeMap<PeerName, Method>,
-    timers: BTreeMap<PeerName, ProbeTimer>,
+    timers: Timers,
+    /// When the next distant peer may get its first probe.
+    next_turn: Option<Instant>,
+    needed_links: BTreeSet<PeerName>,
     budget: Budget,
     saved: BTreeMap<PeerName, SavedPath>,
-    /// Peers that may have to relay to an owner of addresses.
-    needed_relays: BTreeSet<PeerName>,
+    /// The number of owners of addresses that each peer may have to relay to.
+    needed_relays: BTreeMap<PeerName, usize>,
     /// The peers that are reached through each relay at present.
     peers_by_relay: BTreeMap<PeerName, BTreeSet<PeerName>>,
     next_nonce: u64,
@@ -124,10 +127,12 @@ impl Overlay {
             peers,
             early: BTreeMap::new(),
             relays: BTreeMap::new(),
-            timers: BTreeMap::new(),
+            timers: Timers::default(),
+            next_turn: None,
+            needed_links: BTreeSet::new(),
             budget: Budget::new(),
             saved,
-            needed_relays: BTreeSet::new(),
+            needed_relays: BTreeMap::new(),
             peers_by_relay,
             next_nonce: seed,
             suppressed_changes: 0,
@@ -138,36 +143,52 @@ impl Overlay {
 
     /// Handles the complete list of peers that the mesh knows. Other peers are forgotten.
     pub fn handle_peers(&mut self, peers: BTreeMap<PeerName, PeerInfo>, now: Instant) {
-        let removed: Vec<PeerName> =
-            self.peers.keys().filter(|peer| !peers.contains_key(peer)).copied().collect();
-        removed.into_iter().for_each(|peer| self.remove_peer(peer));
-        let owners = peers.values().filter(|info| !info.ranges.is_empty());
-        self.needed_relays = owners.flat_map(|info| info.relays.iter().copied()).collect();
-        let mut relays = BTreeSet::new();
+        let mut changes: BTreeMap<_, _> = self.peers.keys().map(|&peer| (peer, None)).collect();
+        changes.extend(peers.into_iter().map(|(peer, info)| (peer, Some(info))));
+        self.handle_changed_peers(changes, now);
+    }
+
+    /// Handles the peers that may have changed. Those without information are forgotten.
+    pub fn handle_changed_peers(&mut self, peers: BTreeMap<PeerName, Option<PeerInfo>>, now: Instant) {
+        let (mut changed, mut relays) = (Vec::new(), BTreeSet::new());
         for (name, info) in peers {
-            let peer = self.peers.entry(name).or_default();
-            let early = self.early.remove(&name);
-            if peer.info == info && early.is_none() {
+            let old = self.peers.get(&name).map(|peer| &peer.info);
+            if old == info.as_ref() {
                 continue;
             }
-            relays.extend(info.relays.iter().copied());
-            // A peer that no longer encrypts sends no terms: forget those that it sent before.
-            let encrypts = |info: &PeerInfo| info.features.has(Features::ENCRYPT);
-            if encrypts(&peer.info) && !encrypts(&info) {
-                peer.allows_plaintext = None;
+            for &relay in old.into_iter().flat_map(PeerInfo::needed_relays) {
+                self.needed_relays.entry(relay).and_modify(|count| *count -= 1);
             }
-            peer.info = info;
-            if let Some(early) = early {
+            let Some(info) = info else {
+                self.remove_peer(name);
+                continue;
+            };
+            for &relay in info.needed_relays() {
+                *self.needed_relays.entry(relay).or_default() += 1;
+            }
+            relays.extend(info.relays.iter().copied());
+            self.changed |= self.peers.entry(name).or_default().set_info(info);
+            changed.push(name);
+        }
+        self.needed_relays.retain(|_, count| *count > 0);
+        for name in changed {
+            if let Some((early, peer)) = self.early.remove(&name).zip(self.peers.get_mut(&name)) {
                 peer.allows_plaintext = early.allows_plaintext.or(peer.allows_plaintext);
                 peer.vxlan_source = early.vxlan_source.or(peer.vxlan_source);
                 peer.transports.extend(early.transports);
+                self.changed = true;
             }
-            self.changed = true;
             self.update_peer(name, now);
         }
         // A peer that owns nothing may now be needed as a relay.
         relays.retain(|name| self.peers.get(name).is_some_and(|peer| peer.info.ranges.is_empty()));
         relays.into_iter().for_each(|name| self.update_peer(name, now));
+    }
+
+    /// Returns the peers whose packets `fastdp` does not carry, or soon may not. They need a session.
+    #[must_use]
+    pub const fn needed_links(&self) -> &BTreeSet<PeerName> {
+        &self.needed_links
     }
 
     fn remove_peer(&mut self, name: PeerName) {
@@ -179,7 +200,8 @@ impl Overlay {
         for peers in self.peers_by_relay.values_mut() {
             peers.remove(&name);
         }
-        self.timers.remove(&name);
+        self.timers.set(name, None);
+        self.needed_links.remove(&name);
         self.relays.remove(&name);
         self.changed = true;
     }
@@ -294,16 +316,13 @@ impl Overlay {
 
     /// Sends the probes that are due. The peer that has waited longest comes first.
     pub fn handle_timeout(&mut self, now: Instant) {
-        let due = self.timers.iter().filter(|(_, timer)| timer.wake <= now);
-        let mut due: Vec<(Instant, PeerName)> = due.map(|(&peer, timer)| (timer.at, peer)).collect();
-        due.sort_unstable();
-        due.into_iter().for_each(|(_, peer)| self.update_peer(peer, now));
+        self.timers.due(now).into_iter().for_each(|(_, peer)| self.update_peer(peer, now));
     }
 
     /// Returns when to call [`Self::handle_timeout`].
     #[must_use]
     pub fn poll_timeout(&self) -> Option<Instant> {
-        self.timers.values().map(|timer| timer.wake).min()
+        self.timers.next()
     }
 
     /// Returns the next output.
@@ -385,6 +404,11 @@ impl Overlay {
         changed |= state.update_quic_request(self.may_receive_packets(name, &state), &context, now);
         self.changed |= changed;
         self.probe(name, &mut state, now);
+        if state.needs_link(now) {
+            self.needed_links.insert(name);
+        } else {
+            self.needed_links.remove(&name);
+        }
         path_change.into_iter().for_each(|change| self.notify(change, now));
         self.save(name, &state);
         let method = state.encrypted_method().filter(|_| state.info.features.has(Features::RELAY));
@@ -406,9 +430,10 @@ impl Overlay {
         }
     }
 
-    /// Returns whether packets may be sent to a peer: for its own pods, or for another peer that it relays to.
+    /// Returns whether packets may be sent to a peer by QUIC, which needs a link: for its own pods, or for another peer that it
+    /// relays to.
     fn may_receive_packets(&self, name: PeerName, state: &PeerState) -> bool {
-        !state.info.ranges.is_empty() || self.needed_relays.contains(&name)
+        !state.info.is_distant && (!state.info.ranges.is_empty() || self.needed_relays.contains_key(&name))
     }
 
     fn save(&mut self, name: PeerName, state: &PeerState) {

@@ -22,6 +22,15 @@ pub struct PeerInfo {
     pub ranges: Vec<Cidr>,
     /// Neighbours of this node that may relay to the peer, best first.
     pub relays: Vec<PeerName>,
+    /// The mesh is large, and the peer has no link with this one. Once `fastdp` has replied, it is probed only with traffic.
+    pub is_distant: bool,
+}
+
+impl PeerInfo {
+    /// Returns the neighbours that may have to relay to the peer's pods.
+    pub(crate) fn needed_relays(&self) -> &[PeerName] {
+        if self.ranges.is_empty() { &[] } else { &self.relays }
+    }
 }
 
 /// The last path to a peer. The agent stores it, and uses it after a restart until probes show otherwise.

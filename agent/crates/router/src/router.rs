@@ -13,9 +13,10 @@ use weave_ipam::{Answer, Ipam, Mode, ReachablePeer, Request, RequestError, Reque
 use weave_overlay::{Overlay, ProbeReply, TransportEvent};
 use weave_proto::local::cni::AttachmentKey;
 use weave_proto::peer::{
-    EncryptionTerms, Features, IpamUnicast, Message, PodAddress, RefusalCode, SpaceMessage, TunnelUnicast,
+    Digest, EncryptionTerms, Features, IpamUnicast, Message, PodAddress, RefusalCode, SpaceMessage, Summary,
+    TunnelUnicast,
 };
-use weave_proto::{Cidr, PeerName};
+use weave_proto::{AddressRange, Cidr, PeerName};
 use weave_topology::{DialId, LinkId, LinkUp, LocalInfo, Reason, Target, Topology};
 
 use self::ipam_gossip::IpamGossip;
@@ -46,18 +47,16 @@ pub struct Router {
     pub(crate) expose: ExposeState,
     /// The unanswered requests that give addresses away.
     address_requests: BTreeSet<RequestId>,
-    /// The neighbours that can relay to each peer.
-    pub(crate) relays: BTreeMap<PeerName, Vec<PeerName>>,
     /// The addresses of each owner, as of the last publication.
-    pub(crate) ranges: BTreeMap<PeerName, Vec<Cidr>>,
+    pub(crate) ranges: BTreeMap<PeerName, Vec<AddressRange>>,
     /// The last published peers without a link.
-    pub(crate) unlinked: Vec<UnlinkedPeer>,
+    pub(crate) unlinked: BTreeMap<PeerName, UnlinkedPeer>,
     /// The last published state.
     pub(crate) snapshot: Option<NodeSnapshot>,
     /// The last terms sent to each neighbour, with the link.
     pub(crate) terms: BTreeMap<PeerName, (LinkId, EncryptionTerms)>,
-    /// Whether links or peers have changed since the last publication.
-    pub(crate) graph_changed: bool,
+    /// The peers that may have changed since the last publication.
+    pub(crate) unpublished_peers: BTreeSet<PeerName>,
     /// Whether `ranges` is out of date.
     pub(crate) ranges_changed: bool,
     /// Whether anything else has changed that the overlay or the kernel depends on.
@@ -70,8 +69,10 @@ pub struct Router {
     local_info: LocalInfo,
     /// The reachable peers that the allocator last received.
     reachable: BTreeMap<PeerName, ReachablePeer>,
-    /// Whether `reachable` may be out of date.
-    peers_changed: bool,
+    /// The known peers that read no checkpoints.
+    outdated: BTreeSet<PeerName>,
+    /// The peers for which these two may be out of date.
+    changed_peers: BTreeSet<PeerName>,
     /// The removed peers that the topology has forgotten.
     pub(crate) removed: BTreeSet<PeerName>,
     /// The allocator's digest when `removed` was last updated. `None` if links or peers have changed since.
@@ -91,10 +92,8 @@ impl Router {
     /// Returns an error if the stored state contradicts the configuration.
     pub fn new(mut config: Config, seed: u64, now: Instant) -> Result<Self, weave_ipam::RestoreError> {
         let me = config.topology.name;
-        config.topology.features = config.topology.features.with(Features::CHECKPOINTS);
-        if config.encryption.required {
-            config.topology.features = config.topology.features.with(Features::ENCRYPT);
-        }
+        config.topology.features = features(&config);
+        let known = config.topology.known.iter().map(|peer| peer.name).collect();
         let overlay = weave_overlay::Config {
             own_features: config.topology.features,
             encryption: config.encryption,
@@ -116,12 +115,11 @@ impl Router {
             queries: Queries::default(),
             expose: ExposeState::Requested,
             address_requests: BTreeSet::new(),
-            relays: BTreeMap::new(),
             ranges: BTreeMap::new(),
-            unlinked: Vec::new(),
+            unlinked: BTreeMap::new(),
             snapshot: None,
             terms: BTreeMap::new(),
-            graph_changed: true,
+            unpublished_peers: BTreeSet::new(),
             ranges_changed: true,
             state_changed: true,
             unpublished: None,
@@ -129,7 +127,8 @@ impl Router {
             ipam_gossip: IpamGossip::default(),
             local_info: LocalInfo::default(),
             reachable: BTreeMap::new(),
-            peers_changed: true,
+            outdated: BTreeSet::new(),
+            changed_peers: known,
             removed: BTreeSet::new(),
             removed_at_digest: None,
             is_rejoining: false,
@@ -188,8 +187,8 @@ impl Router {
                 self.count_rejected(from, result);
             }
         } else {
-            if let Message::Digest(digest) = &message {
-                self.ipam.handle_digest(digest.ipam, now);
+            if let Message::Digest(Digest { ipam, .. }) | Message::Summary(Summary { ipam, .. }) = message {
+                self.ipam.handle_digest(ipam, now);
             }
             let result = self.topology.handle_message(link, message, now);
             self.count_rejected(from.unwrap_or(self.me), result);
@@ -310,11 +309,11 @@ impl Router {
         while self.outputs.is_empty()
             && let Some(now) = self.unpublished.take()
         {
-            if std::mem::take(&mut self.peers_changed) {
+            if self.changed_peers.is_empty() {
+                self.publish(now);
+            } else {
                 self.unpublished = Some(now);
                 self.update_ipam_peers(now);
-            } else {
-                self.publish(now);
             }
         }
         self.outputs.pop_front()
@@ -425,14 +424,20 @@ impl Router {
     }
 
     fn update_ipam_peers(&mut self, now: Instant) {
-        let peers = self.topology.peers().filter(|peer| peer.reachable && peer.record.name != self.me);
-        let reachable: BTreeMap<_, _> =
-            peers.map(|peer| (peer.record.name, ReachablePeer { free: peer.record.free })).collect();
-        let outdated = self.topology.known_peers().filter(|peer| !peer.features.has(Features::CHECKPOINTS));
-        let has_changed = self.ipam.set_outdated(outdated.map(|peer| peer.name).collect());
-        if reachable != self.reachable || has_changed {
-            self.reachable.clone_from(&reachable);
-            self.ipam.handle_peers(reachable, now);
+        let mut has_changed = false;
+        for name in std::mem::take(&mut self.changed_peers) {
+            let peer = self.topology.peer(name).filter(|peer| peer.reachable && name != self.me);
+            let reachable = peer.map(|peer| ReachablePeer { free: peer.record.free });
+            has_changed |= self.reachable.remove(&name) != reachable;
+            self.reachable.extend(reachable.map(|peer| (name, peer)));
+            let is_outdated =
+                self.topology.known_peer(name).is_some_and(|it| !it.features.has(Features::CHECKPOINTS));
+            has_changed |= if is_outdated { self.outdated.insert(name) } else { self.outdated.remove(&name) };
+            self.unpublished_peers.insert(name);
+        }
+        if has_changed {
+            self.ipam.set_outdated(self.outdated.clone());
+            self.ipam.handle_peers(self.reachable.clone(), now);
             self.run_until_idle(now);
         }
     }
@@ -479,13 +484,12 @@ impl Router {
                 self.persist(StoreOp::Peers(peers));
             }
             From::PeersGivenUp(peers) => self.on_peers_given_up(peers),
-            From::PeersChanged | From::LinksChanged => {
-                (self.graph_changed, self.peers_changed) = (true, true);
+            From::PeersChanged(peers) => {
+                self.changed_peers.extend(peers);
                 self.removed_at_digest = None;
             }
-            From::IpamDiffers { link } => {
-                self.send_ipam_state(link, Box::new(self.ipam.state()), self.ipam.digest());
-            }
+            From::LinksChanged => self.state_changed = true,
+            From::IpamDiffers { link } => self.send_ipam_state(link),
             // Another agent with this identity may give away the same addresses. The sender asks another peer.
             From::Directed(IpamUnicast { body: SpaceMessage::SpaceRequest { .. }, .. })
                 if self.topology.duplicate_identity(now).is_some() => {}
@@ -494,6 +498,10 @@ impl Router {
                 self.count_rejected(message.src, result);
             }
             From::Routed(message) => {
+                // A distant peer asks for keys because VXLAN fails. This node must find that out, too.
+                if self.topology.known_peer(message.src).is_some_and(|peer| self.topology.is_distant(peer)) {
+                    self.overlay.handle_urgent_probe(message.src, now);
+                }
                 self.outputs.push_back(Output::TunnelMessage { from: message.src, body: message.body });
             }
             From::Query(message) => self.queries.handle_message(message.src, message.body, now),
@@ -530,8 +538,8 @@ impl Router {
         peers.retain(|peer| !ranges.contains_key(peer));
         self.topology.forget_peers(&peers);
         if !peers.is_empty() {
+            self.changed_peers.extend(&peers);
             self.persist(StoreOp::ForgetPeers(peers));
-            self.graph_changed = true;
         }
     }
 
@@ -542,13 +550,7 @@ impl Router {
                 self.outputs.push_back(Output::Persist(ops.into_iter().map(StoreOp::Ipam).collect()));
             }
             From::Gossip { received_from, .. } => self.ipam_gossip.mark_changed(received_from),
-            From::GossipTo { peer, state, digest } => {
-                // If the link breaks before the state arrives, the next link begins with a comparison.
-                let link = self.topology.link_to(peer).map(|(link, _)| link);
-                if let Some(link) = link.filter(|&link| !self.ipam_gossip.was_sent(link, digest)) {
-                    self.send_ipam_state(link, state, digest);
-                }
-            }
+            From::GossipTo { peer, .. } => self.ipam_gossip.mark_behind(peer),
             From::Directed { to, body } => {
                 // Without a route the message is lost, and the allocator asks another peer later.
                 let message = IpamUnicast { src: self.me, dst: to, hops_left: IpamUnicast::MAX_HOPS, body };
@@ -584,6 +586,17 @@ impl Router {
     pub(crate) fn persist(&mut self, op: StoreOp) {
         self.outputs.push_back(Output::Persist(vec![op]));
     }
+}
+
+/// Returns the features of the data plane, and those that follow from the configuration.
+fn features(config: &Config) -> Features {
+    let weave_topology::Config { features, discovery, conn_limit, .. } = config.topology;
+    let features = features.with(Features::CHECKPOINTS).with(Features::NEWS);
+    if config.encryption.required {
+        return features.with(Features::ENCRYPT);
+    }
+    let is_sparse = features.has(Features::FASTDP) && discovery && conn_limit.is_some();
+    if is_sparse { features.with(Features::SPARSE) } else { features }
 }
 
 fn changes_node_addresses(answer: &Answer) -> bool {

@@ -47,8 +47,12 @@ pub(crate) const UNANSWERED_PERIOD: Duration = Duration::from_millis(250);
 pub(crate) enum DialPriority {
     /// The mesh may need this link to stay connected, so the connection limit does not apply.
     Required,
+    /// The same in a large mesh, for a peer that is unreachable: dial at a limited rate.
+    Search,
     /// Dial if the connection limit allows it.
     Optional,
+    /// Dial only if this peer of a large mesh has too few links.
+    Spare,
     /// Do not dial: there is a link with the peer.
     Linked,
 }
@@ -96,8 +100,12 @@ impl AddressEntry {
     /// Returns when to dial. `None` during an attempt, while there is a link, and for this peer's own address.
     pub(crate) const fn due(&self) -> Option<Instant> {
         match (self.phase, self.intent.priority) {
-            (Phase::Waiting { required_at, .. }, DialPriority::Required) => Some(required_at),
-            (Phase::Waiting { optional_at, .. }, DialPriority::Optional) => Some(optional_at),
+            (Phase::Waiting { required_at, .. }, DialPriority::Required | DialPriority::Search) => {
+                Some(required_at)
+            }
+            (Phase::Waiting { optional_at, .. }, DialPriority::Optional | DialPriority::Spare) => {
+                Some(optional_at)
+            }
             (Phase::Waiting { .. }, DialPriority::Linked)
             | (Phase::Dialing { .. } | Phase::OwnAddress, _) => None,
         }

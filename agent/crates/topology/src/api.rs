@@ -1,5 +1,6 @@
 //! The inputs and outputs of [`Topology`](crate::Topology).
 
+use std::collections::BTreeSet;
 use std::fmt;
 use std::net::{IpAddr, SocketAddr};
 use std::num::NonZeroUsize;
@@ -7,8 +8,8 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 use weave_proto::peer::{
-    EncryptionTerms, Features, Hello, IpamUnicast, Message, PeerRecord, PodAddress, QueryUnicast, Refusal,
-    RefusalCode, SessionOffer, TunnelUnicast, UniverseId, WireVersion,
+    EncryptionTerms, Features, Hello, IpamUnicast, MAX_PEERS, Message, PeerRecord, PodAddress, QueryUnicast,
+    Refusal, RefusalCode, SessionOffer, TunnelUnicast, UniverseId, WireVersion,
 };
 use weave_proto::{Cidr, Nickname, PeerKey, PeerName, PeerUid};
 
@@ -173,8 +174,8 @@ pub enum Output {
     PersistPeers(Vec<SavedPeer>),
     /// These peers have been unreachable for so long that they are no longer searched for.
     PeersGivenUp(Vec<PeerName>),
-    /// A record has changed, or which peers are reachable.
-    PeersChanged,
+    /// The record, link, address, relays or reachability of these peers may have changed.
+    PeersChanged(BTreeSet<PeerName>),
     /// A link was added or removed.
     LinksChanged,
     /// The neighbour on this link has another state of the allocator: send it this peer's state.
@@ -274,7 +275,9 @@ pub enum RejectedGossip {
     #[error("peer {from} sent a record of {about} that {what}")]
     Malformed { from: PeerName, about: PeerName, what: &'static str },
     /// A neighbour reports more peers than are kept.
-    #[error("peer {from} reports more peers than a mesh may have; the excess is ignored")]
+    #[error(
+        "peer {from} reports more peers than the {MAX_PEERS} that a mesh may have; the excess is ignored"
+    )]
     Crowded { from: PeerName },
     /// A neighbour sends more announcements of pods than are accepted.
     #[error("peer {from} announces too many pods per second; the excess is ignored")]

@@ -11,7 +11,7 @@
 //! * **Few attempts at once.** Peers that start together dial a few others each, in random order. Most of the others dial
 //!   them in the meantime.
 //! * **Limits.** Links that keep the mesh connected are always dialled, others only below the connection limit:
-//!   [`link_limit`].
+//!   [`link_limit`]. A large mesh has few links: [`sparse`].
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -29,8 +29,9 @@ use crate::address_book::{
 use crate::backoff::Backoff;
 use crate::links::Link;
 use crate::mesh_snapshot::MeshView;
+use crate::sparse::{self, Sparse};
 use crate::target_resolver::TargetResolver;
-use crate::{Config, DialId, Notice, Output, Reason, Target, link_limit};
+use crate::{Config, DialId, Notice, Output, Reason, SavedPeer, Target, link_limit};
 
 /// How long the peer with the larger name waits for the other one to dial. A connection takes milliseconds if the network
 /// allows it.
@@ -48,6 +49,9 @@ pub(crate) struct Connector {
     addresses: AddressBook,
     discovery: bool,
     limit: Option<NonZeroUsize>,
+    pub(crate) sparse: Sparse,
+    /// When the next address of [`DialPriority::Search`] may be dialled.
+    search_after: Instant,
     /// Makes the order of dials differ between peers.
     salt: u64,
     /// When the next address is due. Addresses that wait for an ended attempt or link are not counted.
@@ -84,6 +88,8 @@ impl Connector {
             addresses: AddressBook::default(),
             discovery: config.discovery,
             limit: config.conn_limit,
+            sparse: Sparse::new(config.name, config.features, salt, now),
+            search_after: now,
             salt,
             due: None,
             optional_backoff: Backoff::default(),
@@ -205,6 +211,9 @@ impl Connector {
         }
         let outdated = std::mem::take(&mut self.outdated);
         if outdated {
+            let failed =
+                self.addresses.entries().filter_map(|(_, it)| it.peer.filter(|_| it.last_error.is_some()));
+            self.sparse.update(view, self.resolver.addresses().count(), &failed.collect(), now);
             let intents = self.dial_intents(view);
             self.addresses.set_intents(&intents, now);
         }
@@ -223,7 +232,7 @@ impl Connector {
 
     /// Describes the failure at an address. `None` if it is no target, or there is another link with its peer.
     fn failure_notice(&self, addr: SocketAddr, now: Instant) -> Option<Output> {
-        let is_missing = |intent: DialIntent| intent.is_target && intent.priority != DialPriority::Linked;
+        let is_missing = |intent: DialIntent| intent.is_target && intent.priority < DialPriority::Spare;
         let entry = self.addresses.entry(addr).filter(|entry| is_missing(entry.intent))?;
         let text = entry.last_error.as_ref()?.text.clone();
         let retry = self.due(entry).map(|due| due.saturating_duration_since(now));
@@ -233,7 +242,7 @@ impl Connector {
     /// Returns when an address may be dialled. `None` if it will not be.
     fn due(&self, entry: &AddressEntry) -> Option<Instant> {
         let due = entry.due()?;
-        let is_required = entry.intent.priority == DialPriority::Required;
+        let is_required = entry.intent.priority < DialPriority::Optional;
         Some(if is_required { due } else { due.max(self.optional_after) })
     }
 
@@ -258,19 +267,30 @@ impl Connector {
         self.due = None;
         let earliest = |due: Option<Instant>, at: Instant| Some(due.map_or(at, |due| due.min(at)));
         for Candidate { priority, addr, due, .. } in candidates {
-            if self.addresses.dialing() >= MAX_DIALING
-                || (priority == DialPriority::Optional && free_links == 0)
-            {
+            let is_searching_slowly = priority == DialPriority::Search && links >= sparse::ENTRY_LINKS;
+            let due = if is_searching_slowly { due.max(self.search_after) } else { due };
+            let max_unanswered = match priority {
+                DialPriority::Optional | DialPriority::Spare if free_links == 0 => 0,
+                DialPriority::Spare => sparse::MIN_LINKS.saturating_sub(links),
+                DialPriority::Search if !is_searching_slowly => sparse::ENTRY_LINKS - links,
+                DialPriority::Required
+                | DialPriority::Search
+                | DialPriority::Optional
+                | DialPriority::Linked => MAX_UNANSWERED_DIALS,
+            };
+            if self.addresses.dialing() >= MAX_DIALING || max_unanswered == 0 {
                 // This address waits for the end of an attempt or a link. That event leads here again, so set no timer.
                 continue;
             }
             if due > now {
                 self.due = earliest(self.due, due);
-            } else if let Some(&end) = unanswered.first().filter(|_| unanswered.len() >= MAX_UNANSWERED_DIALS)
-            {
+            } else if let Some(&end) = unanswered.first().filter(|_| unanswered.len() >= max_unanswered) {
                 self.due = earliest(self.due, end);
             } else if let Some(dial) = self.addresses.dial(addr, now) {
                 free_links = free_links.saturating_sub(1);
+                if priority == DialPriority::Search {
+                    self.search_after = now + sparse::SEARCH_INTERVAL;
+                }
                 unanswered.push(now + UNANSWERED_PERIOD);
                 outputs.push(Output::Dial { dial, addr });
             }
@@ -285,10 +305,8 @@ impl Connector {
             let peer = self.addresses.entry(addr).and_then(|entry| entry.peer).or(peer);
             if linked.contains_key(&addr) || peer.is_some_and(|peer| view.links.has(peer)) {
                 DialPriority::Linked
-            } else if peer.is_some_and(|peer| !link_limit::is_needed(self.me, peer, view.snapshot)) {
-                DialPriority::Optional
             } else {
-                DialPriority::Required
+                self.sparse.priority(peer, view)
             }
         };
         let linked_intent = |(&addr, &peer): (&SocketAddr, &PeerName)| {
@@ -296,40 +314,76 @@ impl Connector {
             (addr, DialIntent { priority, is_target: false, peer: Some(peer), delay })
         };
         let mut intents: BTreeMap<SocketAddr, DialIntent> = linked.iter().map(linked_intent).collect();
-        for addr in self.resolver.addresses() {
-            let (priority, delay) = (priority(addr, None), Duration::ZERO);
+        for (addr, peer) in self.considered_targets(view) {
+            let (priority, delay) = (priority(addr, peer), Duration::ZERO);
             intents.insert(addr, DialIntent { priority, is_target: true, peer: None, delay });
         }
         for (peer, addr, delay) in self.discovered(view) {
-            let (priority, peer) = (priority(addr, Some(peer)), Some(peer));
-            intents.entry(addr).or_insert(DialIntent { priority, is_target: false, peer, delay });
+            let priority = priority(addr, Some(peer));
+            let is_one_sided = priority == DialPriority::Spare
+                || (priority == DialPriority::Optional && self.sparse.is_large());
+            let side_delay = if self.me < peer { Duration::ZERO } else { SECOND_DIALER_DELAY };
+            let delay = delay + if is_one_sided { sparse::DIAL_DELAY } else { side_delay };
+            intents.entry(addr).or_insert(DialIntent { priority, is_target: false, peer: Some(peer), delay });
         }
         intents
     }
 
+    /// Returns the addresses of the targets that may be dialled. In a large mesh, each has the reachable peer that is known there.
+    fn considered_targets(&self, view: MeshView<'_>) -> BTreeMap<SocketAddr, Option<PeerName>> {
+        let considered = self.resolver.addresses().filter(|&addr| self.sparse.considers_target(addr));
+        let mut targets: BTreeMap<_, _> = considered.map(|addr| (addr, None)).collect();
+        if self.sparse.is_large() {
+            for peer in view.peers.saved.expected() {
+                let known = peer.underlay.and_then(|addr| targets.get_mut(&addr));
+                if let Some(known) = known.filter(|_| view.snapshot.graph.is_reachable(peer.name)) {
+                    *known = Some(peer.name);
+                }
+            }
+        }
+        targets
+    }
+
     /// Returns the possible addresses of peers without a link, and the delay of the first attempt at each.
-    fn discovered(&self, view: MeshView<'_>) -> impl Iterator<Item = (PeerName, SocketAddr, Duration)> {
-        let (me, discovery) = (self.me, self.discovery);
-        let reported = view.snapshot.addresses.iter().flat_map(|(&peer, addresses)| {
-            let delays = (0_u32..).map(|position| ADDRESS_INTERVAL * position);
-            addresses.iter().zip(delays).map(move |(&addr, delay)| (peer, addr, delay))
-        });
-        let side_delay = move |peer: PeerName| if me < peer { Duration::ZERO } else { SECOND_DIALER_DELAY };
-        reported
-            .chain(view.peers.saved.lost().map(|(peer, addr)| (peer, addr, Duration::ZERO)))
-            .filter(move |&(peer, ..)| discovery && peer != me && !view.links.has(peer))
-            .map(move |(peer, addr, delay)| (peer, addr, side_delay(peer) + delay))
+    fn discovered(&self, view: MeshView<'_>) -> Vec<(PeerName, SocketAddr, Duration)> {
+        let is_wanted = |peer: &&SavedPeer| {
+            self.discovery
+                && self.sparse.considers(peer.name, peer.features)
+                && peer.name != self.me
+                && !view.links.has(peer.name)
+        };
+        let mut found = Vec::new();
+        for &SavedPeer { name, .. } in view.peers.saved.expected().filter(is_wanted) {
+            let addresses = view.snapshot.addresses.get(&name).into_iter().flatten().zip(0..);
+            found.extend(addresses.map(|(&addr, position)| (name, addr, ADDRESS_INTERVAL * position)));
+        }
+        let lost = view.peers.saved.lost().filter(is_wanted);
+        found.extend(lost.filter_map(|peer| Some((peer.name, peer.underlay?, Duration::ZERO))));
+        found
     }
 
     /// Returns the peers whose links to close, because there are too many.
     pub(crate) fn links_to_close(&self, view: MeshView<'_>, now: Instant) -> Vec<PeerName> {
-        let Some(limit) = self.limit else { return Vec::new() };
-        let tie_breaker = |peer| link_limit::tie_breaker(self.salt, peer);
-        link_limit::links_to_close(self.me, limit, view, tie_breaker, now)
+        let tie_breaker = |peer| Some(link_limit::tie_breaker(self.salt, peer));
+        if let Some(limit) = self.limit.filter(|limit| view.links.count() > limit.get()) {
+            return link_limit::links_to_close(self.me, limit, view, tie_breaker, now);
+        }
+        let is_spare =
+            |peer| view.links.to(peer).is_some_and(|link| self.sparse.is_spare(peer, link.hello.features));
+        let needed = view.links.neighbours().filter(|&peer| !is_spare(peer)).count();
+        let Some(limit) = self.sparse.limit(needed) else { return Vec::new() };
+        link_limit::links_to_close(
+            self.me,
+            limit,
+            view,
+            |peer| tie_breaker(peer).filter(|_| is_spare(peer)),
+            now,
+        )
     }
 
+    /// Returns whether [`Self::links_to_close`] may return a peer.
     pub(crate) fn is_above_limit(&self, links: usize) -> bool {
-        self.limit.is_some_and(|limit| links > limit.get())
+        [self.limit, self.sparse.limit(0)].into_iter().flatten().any(|limit| links > limit.get())
     }
 
     /// Returns whether to refuse an inbound link because of the number of links.

@@ -1,12 +1,13 @@
 //! Selects the records and digests to send on each link.
 //!
 //! * **Publish.** A new version of this peer's record is sent to all neighbours at once.
-//! * **Forward.** A new record of another peer is forwarded. Its origin and the sender have sent it to all their neighbours,
-//!   so these are left out. A full mesh forwards nothing, a chain forwards everything. Digests find records that were lost.
-//! * **Compare.** On each new link, and at intervals, a peer sends a [`Digest`] of the versions that it has. The receiver
-//!   sends its newer records and requests the older ones. So one exchange makes both peers equal.
+//! * **Announce.** Of another peer's new record, the neighbours get only the version. Each requests the record from the first
+//!   that announces it, and so receives it once. Its origin and the sender have informed all their neighbours, so these are
+//!   left out. A full mesh announces nothing, a chain everything.
+//! * **Compare.** On each new link, a peer sends a [`Digest`] of the versions that it has. The receiver sends its newer records
+//!   and requests the older ones. So one exchange makes both peers equal. At intervals, a [`Summary`] checks that they still are.
 //!
-//! All records that one event adds for a link are sent in one message.
+//! Agents without [`Features::NEWS`] get the records instead of their versions, and digests instead of summaries.
 
 use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet};
@@ -15,14 +16,20 @@ use std::time::{Duration, Instant};
 use rand::Rng;
 use rand::seq::IteratorRandom;
 use weave_proto::PeerName;
-use weave_proto::peer::{Digest, Message, PeerRecord, RecordDigest};
+use weave_proto::peer::{Digest, Features, Message, PeerRecord, RecordDigest, Summary};
 
 use crate::backoff::with_jitter;
+use crate::peers::MAX_REPORTED;
 use crate::{LinkId, Output};
 
-/// The interval between two rounds of digests. Links are reliable, so records are rarely lost. A digest has 22 bytes per
-/// peer: with 200 peers and four neighbours per round, this is 2 KB/s.
+/// The interval between two rounds of digests. Links are reliable, so records are rarely lost.
 pub(crate) const DIGEST_INTERVAL: Duration = Duration::from_secs(10);
+
+/// The minimum interval between two announcements. While many peers join, one message announces many of them.
+const NEWS_INTERVAL: Duration = Duration::from_millis(20);
+
+/// How long a requested record may take. Then the next neighbour that announces it is asked, too.
+const REQUEST_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Returns how many neighbours get a digest in each round. It grows with the logarithm of their number. So a difference is
 /// found within a few rounds in a mesh of any size.
@@ -63,25 +70,85 @@ pub(crate) fn compare<'a>(
 
 /// Returns the digest of these records and of the allocator's state.
 pub(crate) fn digest<'a>(records: impl Iterator<Item = &'a PeerRecord>, ipam: u64) -> Digest {
-    let digest =
-        |record: &PeerRecord| RecordDigest { name: record.name, uid: record.uid, version: record.version };
-    let mut records: Vec<RecordDigest> = records.map(digest).collect();
+    let mut records: Vec<RecordDigest> = records.map(RecordDigest::from).collect();
     records.sort_by_key(|record| record.name);
     Digest { records, ipam }
+}
+
+pub(crate) fn summary(digest: &Digest) -> Summary {
+    Summary {
+        records: digest.records.iter().map(RecordDigest::hash).fold(0, u64::wrapping_add),
+        ipam: digest.ipam,
+    }
+}
+
+/// A record that was requested because of an announcement.
+#[derive(Debug)]
+struct Request {
+    version: RecordDigest,
+    at: Instant,
+    /// The links on which it was announced. It was requested on the first.
+    announcers: Vec<LinkId>,
 }
 
 /// The records and digests that wait to be sent.
 #[derive(Debug)]
 pub(crate) struct Gossip {
     records: BTreeMap<LinkId, BTreeSet<PeerName>>,
+    news: BTreeMap<LinkId, BTreeSet<PeerName>>,
+    wanted: BTreeMap<LinkId, Vec<PeerName>>,
     digests: BTreeSet<LinkId>,
+    summaries: BTreeSet<LinkId>,
+    requests: BTreeMap<PeerName, Request>,
+    /// The links with agents that have [`Features::NEWS`].
+    news_readers: BTreeSet<LinkId>,
+    next_news: Instant,
     next_round: Instant,
 }
 
 impl Gossip {
     pub(crate) fn new(rng: &mut impl Rng, now: Instant) -> Self {
-        let next_round = now + with_jitter(DIGEST_INTERVAL, rng);
-        Self { records: BTreeMap::new(), digests: BTreeSet::new(), next_round }
+        Self {
+            records: BTreeMap::new(),
+            news: BTreeMap::new(),
+            wanted: BTreeMap::new(),
+            digests: BTreeSet::new(),
+            summaries: BTreeSet::new(),
+            requests: BTreeMap::new(),
+            news_readers: BTreeSet::new(),
+            next_news: now,
+            next_round: now + with_jitter(DIGEST_INTERVAL, rng),
+        }
+    }
+
+    pub(crate) fn add_link(&mut self, link: LinkId, features: Features) {
+        self.news_readers.extend(features.has(Features::NEWS).then_some(link));
+    }
+
+    /// Informs a neighbour of another peer's new record.
+    pub(crate) fn queue_news(&mut self, link: LinkId, about: PeerName) {
+        let queues = if self.news_readers.contains(&link) { &mut self.news } else { &mut self.records };
+        queues.entry(link).or_default().insert(about);
+    }
+
+    /// Handles the announcement of a record that this peer lacks.
+    pub(crate) fn on_news(&mut self, link: LinkId, version: RecordDigest, now: Instant) {
+        let is_open =
+            |request: &&mut Request| request.version == version && now < request.at + REQUEST_TIMEOUT;
+        if let Some(Request { announcers, .. }) = self.requests.get_mut(&version.name).filter(is_open) {
+            announcers.extend((!announcers.contains(&link)).then_some(link));
+            return;
+        }
+        self.wanted.entry(link).or_default().push(version.name);
+        if self.requests.len() < MAX_REPORTED {
+            self.requests.insert(version.name, Request { version, at: now, announcers: vec![link] });
+        }
+    }
+
+    /// Ends the request for a record that has arrived. Returns the links whose neighbours have announced it.
+    pub(crate) fn on_record(&mut self, version: RecordDigest) -> Vec<LinkId> {
+        let request = self.requests.remove(&version.name).filter(|request| request.version == version);
+        request.map(|request| request.announcers).unwrap_or_default()
     }
 
     pub(crate) fn queue_record(&mut self, link: LinkId, about: PeerName) {
@@ -94,7 +161,24 @@ impl Gossip {
 
     pub(crate) fn drop_link(&mut self, link: LinkId) {
         self.records.remove(&link);
+        self.news.remove(&link);
+        self.wanted.remove(&link);
         self.digests.remove(&link);
+        self.summaries.remove(&link);
+        self.news_readers.remove(&link);
+        self.requests.retain(|&name, Request { announcers, .. }| {
+            let was_asked = announcers.first() == Some(&link);
+            announcers.retain(|other| *other != link);
+            if let Some(&next) = announcers.first().filter(|_| was_asked) {
+                self.wanted.entry(next).or_default().push(name);
+            }
+            !announcers.is_empty()
+        });
+    }
+
+    /// Returns when to call [`Self::flush`] for announcements that wait.
+    pub(crate) fn news_due(&self) -> Option<Instant> {
+        (!self.news.is_empty()).then_some(self.next_news)
     }
 
     /// Returns when to call [`Self::start_round`].
@@ -102,7 +186,7 @@ impl Gossip {
         self.next_round
     }
 
-    /// Queues digests for some of the links in use, and for all `pending` ones, whose other end has sent nothing yet.
+    /// Queues summaries for some of the links in use, and digests for all `pending` ones, whose other end has sent nothing yet.
     pub(crate) fn start_round(
         &mut self,
         in_use: &[LinkId],
@@ -111,7 +195,12 @@ impl Gossip {
         now: Instant,
     ) {
         self.next_round = now + with_jitter(DIGEST_INTERVAL, rng);
-        self.digests.extend(in_use.iter().copied().choose_multiple(rng, fan_out(in_use.len())));
+        self.requests.retain(|_, request| now < request.at + REQUEST_TIMEOUT);
+        for link in in_use.iter().copied().choose_multiple(rng, fan_out(in_use.len())) {
+            let queue =
+                if self.news_readers.contains(&link) { &mut self.summaries } else { &mut self.digests };
+            queue.insert(link);
+        }
         self.digests.extend(pending);
     }
 
@@ -120,6 +209,7 @@ impl Gossip {
         &mut self,
         record: impl Fn(PeerName) -> Option<&'a PeerRecord>,
         digest: impl Fn() -> Digest,
+        now: Instant,
     ) -> Vec<Output> {
         let mut outputs = Vec::new();
         for (link, names) in std::mem::take(&mut self.records) {
@@ -128,8 +218,21 @@ impl Gossip {
                 outputs.push(Output::Send { link, message: Message::Topology(records) });
             }
         }
+        for (link, names) in std::mem::take(&mut self.wanted) {
+            outputs.push(Output::Send { link, message: Message::RecordRequest(names) });
+        }
+        if self.news_due().is_some_and(|at| at <= now) {
+            self.next_news = now + NEWS_INTERVAL;
+            for (link, names) in std::mem::take(&mut self.news) {
+                let versions = names.into_iter().filter_map(&record).map(RecordDigest::from).collect();
+                outputs.push(Output::Send { link, message: Message::News(versions) });
+            }
+        }
         for link in std::mem::take(&mut self.digests) {
             outputs.push(Output::Send { link, message: Message::Digest(digest()) });
+        }
+        for link in std::mem::take(&mut self.summaries) {
+            outputs.push(Output::Send { link, message: Message::Summary(summary(&digest())) });
         }
         outputs
     }

@@ -12,7 +12,7 @@
 //!   connector.rs      selection of peers to dial      mesh_snapshot.rs    graph, routes and addresses at one moment
 //!   address_book.rs   state and backoff per address   target_resolver.rs  addresses of the targets' names
 //!   link_limit.rs     choice of links under a limit   status.rs           views for `weave status`
-//!   link_lists.rs     all links, for `weave status`
+//!   link_lists.rs     all links, for `weave status`   sparse.rs           choice of links in a large mesh
 //! ```
 //!
 //! [`Topology`] joins them. It is a state machine without clock, sockets or threads. Pass each event to a `handle_*` method,
@@ -25,7 +25,8 @@
 //!   timeout was handled, the next one is later.
 //!
 //! Peers dial the operator's targets, the addresses that other peers report (unless discovery is off), and the last known
-//! addresses of lost peers. `link_limit.rs` keeps the mesh connected if each peer may have only a few links.
+//! addresses of lost peers. `link_limit.rs` keeps the mesh connected if each peer may have only a few links. In a large mesh,
+//! `sparse.rs` gives each peer only a few.
 
 mod address_book;
 mod api;
@@ -43,6 +44,7 @@ mod peers;
 mod rejections;
 mod routes;
 mod saved_peers;
+mod sparse;
 mod status;
 mod target;
 mod target_resolver;

@@ -40,15 +40,16 @@ pub(crate) fn allowance(limit: Option<NonZeroUsize>, links: usize) -> usize {
 
 /// Returns whether a link with `other` is allowed above the limit: rules 1 and 3.
 pub(crate) fn is_needed(me: PeerName, other: PeerName, snapshot: &MeshSnapshot) -> bool {
-    !snapshot.routes.is_reachable(other) || snapshot.ring.are_neighbours(me, other)
+    !snapshot.graph.is_reachable(other) || snapshot.ring.are_neighbours(me, other)
 }
 
 /// Returns the peers whose links to close now: rule 4. Peers with many links come first, and `tie_breaker` orders the others.
+/// It returns `None` for a link that must stay.
 pub(crate) fn links_to_close(
     me: PeerName,
     limit: NonZeroUsize,
     MeshView { links, snapshot, .. }: MeshView<'_>,
-    tie_breaker: impl Fn(PeerName) -> u64,
+    tie_breaker: impl Fn(PeerName) -> Option<u64>,
     now: Instant,
 ) -> Vec<PeerName> {
     let surplus = links.count().saturating_sub(limit.get());
@@ -60,6 +61,7 @@ pub(crate) fn links_to_close(
     }
     let may_close = |link: &&Link| {
         now >= link.since + MIN_LINK_AGE
+            && tie_breaker(link.peer()).is_some()
             && has_ring_links(link.peer())
             && !snapshot.ring.are_neighbours(me, link.peer())
     };
@@ -74,8 +76,8 @@ pub(crate) fn refusal(me: PeerName, nickname: &Nickname, links: usize) -> Refusa
     Refusal {
         code: RefusalCode::Limit,
         text: format!(
-            "peer {me}({nickname}) has {links} links, as many as its --conn-limit allows; the two peers stay connected \
-             through others"
+            "peer {me}({nickname}) has {links} links, as many as it needs or its --conn-limit allows; the two peers stay \
+             connected through others"
         ),
     }
 }

@@ -3,7 +3,7 @@
 //! Every new record changes the graph a little. The snapshot is updated at once after a quiet time, and otherwise at most
 //! every [`MIN_INTERVAL`]. Only links that both ends report count, because a peer may invent others.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
@@ -12,15 +12,14 @@ use weave_proto::PeerName;
 use crate::links::Links;
 use crate::name_ring::NameRing;
 use crate::peers::{Peers, link_to};
-use crate::routes::{Graph, GraphBuilder, Routes};
+use crate::routes::{Graph, RouteChanges};
 
 /// The minimum interval between two updates in a small mesh.
 pub(crate) const MIN_INTERVAL: Duration = Duration::from_millis(50);
-/// The minimum interval per link in a record. An update takes less than a tenth of this.
+/// The minimum interval per link in a record. An update of all links takes a fraction of this.
 const INTERVAL_PER_LINK: Duration = Duration::from_micros(2);
-/// The number of links that are read in one step, which takes about a millisecond. The graph of 200 peers that are all linked takes one
-/// step.
-const LINKS_PER_STEP: usize = 80_000;
+/// The number of links that are read in one step, which takes about a millisecond.
+const LINKS_PER_STEP: usize = 5_000;
 /// The maximum number of addresses to try per peer. Nodes have few interfaces, but a broken NAT may report many addresses.
 const MAX_ADDRESSES: usize = 3;
 /// The maximum number of neighbours whose records are searched for a peer's addresses. Most of them report the same ones.
@@ -29,18 +28,25 @@ const MAX_WITNESSES: usize = 16;
 #[derive(Debug, Default)]
 pub(crate) struct MeshSnapshot {
     pub(crate) graph: Graph,
-    pub(crate) routes: Routes,
     /// All reachable peers and this one.
     pub(crate) ring: NameRing,
-    /// The addresses at which others see the peers without a link with this one, the best first.
+    /// The addresses at which others see each peer, the best first.
     pub(crate) addresses: BTreeMap<PeerName, Vec<SocketAddr>>,
     /// The earliest time of the next update. `None` before the first one.
     next: Option<Instant>,
     outdated: bool,
-    /// Whether the graph or the addresses may have changed since the last update began.
-    graph_outdated: bool,
-    /// The next graph, and when it was begun.
-    building: Option<(Instant, GraphBuilder)>,
+    update: Option<Update>,
+}
+
+/// An update in progress. A member may invent a thousand peers with a thousand links each, so other work is done between its steps.
+#[derive(Debug)]
+struct Update {
+    begun: Instant,
+    /// The peers whose records have other links than the graph.
+    unread: BTreeSet<PeerName>,
+    changed: BTreeSet<PeerName>,
+    /// The peers that a neighbour may see at another address.
+    witnessed: BTreeSet<PeerName>,
 }
 
 /// The present state of the mesh. Links are always up to date, the snapshot may be older.
@@ -52,49 +58,83 @@ pub(crate) struct MeshView<'a> {
 }
 
 impl MeshSnapshot {
+    /// Makes an update due.
     pub(crate) const fn invalidate(&mut self) {
-        self.note_record(true);
-    }
-
-    /// Makes an update due because of a new record. If no record has other links, the update keeps the graph.
-    pub(crate) const fn note_record(&mut self, has_other_links: bool) {
         self.outdated = true;
-        self.graph_outdated |= has_other_links;
     }
 
     /// Returns when the next step of an update is due. `None` if nothing has changed.
     pub(crate) fn due(&self) -> Option<Instant> {
-        self.building.as_ref().map(|(begun, _)| *begun).or_else(|| self.next.filter(|_| self.outdated))
+        self.update.as_ref().map(|update| update.begun).or_else(|| self.next.filter(|_| self.outdated))
     }
 
     pub(crate) fn is_due(&self, now: Instant) -> bool {
-        self.building.is_some() || self.outdated && self.next.is_none_or(|next| next <= now)
+        self.update.is_some() || self.outdated && self.next.is_none_or(|next| next <= now)
     }
 
-    /// Does the next step of an update. Returns whether the snapshot is up to date afterwards.
-    pub(crate) fn advance(&mut self, me: PeerName, links: &Links, peers: &Peers, now: Instant) -> bool {
-        if self.building.is_none() && !self.graph_outdated && self.graph.neighbours(me).eq(links.neighbours())
-        {
+    /// Does the next step of an update. After the last one, returns the peers whose links, route, relays or addresses may have changed.
+    pub(crate) fn advance(
+        &mut self,
+        me: PeerName,
+        links: &Links,
+        peers: &mut Peers,
+        now: Instant,
+    ) -> Option<BTreeSet<PeerName>> {
+        let mut update = self.update.take().unwrap_or_else(|| {
             self.outdated = false;
-            self.delay_next_update(peers, now);
-            return true;
-        }
-        let (_, builder) = self.building.get_or_insert_with(|| {
-            (self.outdated, self.graph_outdated) = (false, false);
-            (now, GraphBuilder::new(me, links.neighbours().collect(), peers.all().map(|record| record.name)))
+            let mut changed = BTreeSet::new();
+            for other in self.graph.set_links(me, &links.neighbours().collect::<Vec<_>>(), |_| true) {
+                changed.extend(self.graph.neighbours(other).chain([other]));
+            }
+            Update { begun: now, unread: peers.take_relinked(), changed, witnessed: BTreeSet::new() }
         });
-        let Some(graph) = builder.advance(|peer| peers.record(peer), LINKS_PER_STEP) else { return false };
-        self.building = None;
-        if graph != self.graph {
-            self.graph = graph;
-            self.routes = Routes::new(me, &self.graph);
-            self.ring = NameRing::new(self.routes.reachable_peers().chain([me]));
+        let mut read = 0;
+        while read < LINKS_PER_STEP
+            && let Some(peer) = update.unread.pop_first()
+        {
+            read += self.read_links(me, peer, peers, &mut update);
         }
-        let unlinked = peers.all().map(|record| record.name).filter(|&peer| links.to(peer).is_none());
-        let addresses = unlinked.map(|peer| (peer, self.addresses_of(peer, peers)));
-        self.addresses = addresses.filter(|(_, addresses)| !addresses.is_empty()).collect();
+        if !update.unread.is_empty() {
+            self.update = Some(update);
+            return None;
+        }
+        let Update { mut changed, mut witnessed, .. } = update;
+        if !changed.is_empty() {
+            let RouteChanges { reachability, rerouted } = self.graph.update_routes(me);
+            if !reachability.is_empty() {
+                self.ring = NameRing::new(self.graph.reachable_peers(), me);
+            }
+            witnessed.extend(reachability.iter().flat_map(|&peer| self.graph.neighbours(peer)));
+            witnessed.extend(&changed);
+            changed.extend(reachability.into_iter().chain(rerouted));
+        }
+        for peer in witnessed.into_iter().filter(|&peer| peer != me) {
+            let addresses = self.addresses_of(peer, peers);
+            if self.addresses.get(&peer).map_or(&[][..], Vec::as_slice) != addresses {
+                changed.insert(peer);
+                self.addresses.remove(&peer);
+                self.addresses.extend((!addresses.is_empty()).then_some((peer, addresses)));
+            }
+        }
+        changed.remove(&me);
         self.delay_next_update(peers, now);
-        true
+        Some(changed)
+    }
+
+    /// Applies a peer's record to the graph. Returns the number of links that this has read.
+    fn read_links(&mut self, me: PeerName, peer: PeerName, peers: &Peers, update: &mut Update) -> usize {
+        let links = peers.record(peer).map_or(&[][..], |record| &record.links);
+        let mut reported: Vec<PeerName> = links.iter().map(|link| link.peer).filter(|&it| it != me).collect();
+        // Whether it has a link with this peer is known without its record.
+        if self.graph.has_link(me, peer) {
+            reported.insert(reported.partition_point(|&other| other < me), me);
+        }
+        let confirms = |other: &PeerName| peers.record(*other).is_some_and(|it| link_to(it, peer).is_some());
+        let relinked = self.graph.set_links(peer, &reported, confirms);
+        let read = 1 + reported.len() + relinked.len();
+        update.changed.extend(relinked.into_iter().chain([peer]));
+        update.witnessed.extend(self.graph.neighbours(peer));
+        read
     }
 
     fn delay_next_update(&mut self, peers: &Peers, now: Instant) {
@@ -107,7 +147,7 @@ impl MeshSnapshot {
     /// Returns the addresses at which reachable neighbours of `peer` see it. Addresses that a neighbour has dialled come
     /// first, because they have worked at least once.
     fn addresses_of(&self, peer: PeerName, peers: &Peers) -> Vec<SocketAddr> {
-        let witnesses = self.graph.neighbours(peer).filter(|&witness| self.routes.is_reachable(witness));
+        let witnesses = self.graph.neighbours(peer).filter(|&witness| self.graph.is_reachable(witness));
         let links = witnesses.take(MAX_WITNESSES).filter_map(|witness| link_to(peers.record(witness)?, peer));
         let mut seen: Vec<(bool, SocketAddr)> = links.map(|link| (!link.outbound, link.addr)).collect();
         seen.sort_unstable();

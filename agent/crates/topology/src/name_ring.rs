@@ -9,11 +9,15 @@ pub(crate) struct NameRing {
 }
 
 impl NameRing {
-    pub(crate) fn new(names: impl Iterator<Item = PeerName>) -> Self {
-        let mut names: Vec<PeerName> = names.collect();
-        names.sort_unstable();
-        names.dedup();
+    /// Returns the ring of `me` and the sorted `others`.
+    pub(crate) fn new(others: impl Iterator<Item = PeerName>, me: PeerName) -> Self {
+        let mut names: Vec<PeerName> = others.collect();
+        names.insert(names.partition_point(|&name| name < me), me);
         Self { names }
+    }
+
+    pub(crate) const fn len(&self) -> usize {
+        self.names.len()
     }
 
     /// Returns the peers before and after `of`, which need not be in the ring yet. They may be the same one, or missing.

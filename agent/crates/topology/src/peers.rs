@@ -17,12 +17,11 @@
 //! A neighbour may invent peers. So the number of peers that it reports is limited ([`MAX_REPORTED_PER_NEIGHBOUR`],
 //! [`MAX_REPORTED`]), and records of peers that have never been reachable are dropped soon.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet, btree_map};
 use std::time::{Duration, Instant};
 
-use weave_proto::peer::ipam::MAX_VOTERS;
 use weave_proto::peer::topology::MAX_LINKS;
-use weave_proto::peer::{LinkRecord, PeerRecord};
+use weave_proto::peer::{LinkRecord, MAX_PEERS, PeerRecord};
 use weave_proto::{PeerKey, PeerName};
 
 use crate::SavedPeer;
@@ -37,8 +36,8 @@ pub(crate) const DEPARTED_TTL: Duration = Duration::from_secs(3600);
 pub(crate) const UNSEEN_LIFETIME: Duration = Duration::from_secs(10);
 
 /// The maximum number of peers that one neighbour may report. A new peer with one link learns of the whole mesh through it,
-/// and a mesh has at most this many voters.
-pub(crate) const MAX_REPORTED_PER_NEIGHBOUR: usize = MAX_VOTERS;
+/// and of the peers that were just replaced. A record with many links counts several times: [`weight`].
+pub(crate) const MAX_REPORTED_PER_NEIGHBOUR: usize = MAX_PEERS + MAX_PEERS / 4;
 /// The maximum number of peers that all neighbours may report: a whole mesh, and all that one neighbour invents.
 pub(crate) const MAX_REPORTED: usize = 2 * MAX_REPORTED_PER_NEIGHBOUR;
 
@@ -104,6 +103,11 @@ pub(crate) fn validate(record: &PeerRecord) -> Option<&'static str> {
     }
 }
 
+/// Returns how many peers a record counts for: six if it has the most links. So the limits also bound the memory for links.
+const fn weight(record: &PeerRecord) -> usize {
+    1 + record.links.len() / (MAX_LINKS / 5)
+}
+
 /// Returns the record's link with `peer`. Its links must be sorted: see [`validate`].
 pub(crate) fn link_to(record: &PeerRecord, peer: PeerName) -> Option<&LinkRecord> {
     record.links.binary_search_by_key(&peer, |link| link.peer).ok().and_then(|at| record.links.get(at))
@@ -164,9 +168,11 @@ pub(crate) struct Peers {
     pub(crate) saved: SavedPeers,
     /// The number of peers that each neighbour has reported. `None` if it must be counted again.
     reported: Option<BTreeMap<PeerName, usize>>,
+    /// The peers whose record has other links, is new or is gone, since the last [`Self::take_relinked`].
+    relinked: BTreeSet<PeerName>,
     /// Peers that are no longer searched for.
     given_up: Vec<PeerName>,
-    /// The earliest expiry of all entries and searches. It is kept, because it is needed after each message.
+    /// No entry or search expires before this time. It is kept, because it is needed after each message.
     next_expiry: Option<Instant>,
 }
 
@@ -187,15 +193,25 @@ impl Peers {
         if outcome != MergeOutcome::Newer {
             return outcome;
         }
-        if !is_own && known.is_none() && !self.make_room(from) {
+        let has_other_links = known.is_none_or(|known| known.links != record.links);
+        let (old, new) = (known.map_or(0, weight), weight(&record));
+        let reporter = self.entries.get(&name).map_or(from, |entry| entry.from);
+        if !is_own && reporter != name && new > old && !self.make_room(reporter, new - old) {
             return MergeOutcome::Crowded;
         }
-        let entry = self.entries.entry(name).or_insert_with(|| Entry {
-            record: record.clone(),
-            from,
-            reachability: Reachability::Unseen { since: now },
-        });
-        entry.record = record;
+        if old != 0 && old != new {
+            self.reported = None;
+        }
+        self.relinked.extend(has_other_links.then_some(name));
+        let reachability = Reachability::Unseen { since: now };
+        let entry = match self.entries.entry(name) {
+            btree_map::Entry::Vacant(vacant) => vacant.insert(Entry { record, from, reachability }),
+            btree_map::Entry::Occupied(known) => {
+                let entry = known.into_mut();
+                entry.record = record;
+                entry
+            }
+        };
         self.next_expiry = self.next_expiry.into_iter().chain(entry.expires_at()).min();
         if entry.from != from && is_own {
             entry.from = name;
@@ -207,29 +223,35 @@ impl Peers {
         MergeOutcome::Newer
     }
 
-    /// Returns whether this neighbour may report another peer. If all neighbours together report too many, the peer that has
+    /// Returns whether this neighbour may report `more`. If all neighbours together report too many, the peer that has
     /// been unreachable for the longest time is dropped.
-    fn make_room(&mut self, from: PeerName) -> bool {
+    fn make_room(&mut self, from: PeerName, more: usize) -> bool {
         let entries = &self.entries;
         let reported = || entries.iter().filter(|(name, entry)| entry.from != **name);
         let counts = self.reported.get_or_insert_with(|| {
             let mut counts = BTreeMap::new();
-            reported().for_each(|(_, entry)| *counts.entry(entry.from).or_default() += 1);
+            reported().for_each(|(_, entry)| *counts.entry(entry.from).or_default() += weight(&entry.record));
             counts
         });
-        if counts.get(&from).is_some_and(|&count| count >= MAX_REPORTED_PER_NEIGHBOUR) {
+        if counts.get(&from).is_some_and(|&count| count + more > MAX_REPORTED_PER_NEIGHBOUR) {
             return false;
         }
-        if counts.values().sum::<usize>() >= MAX_REPORTED {
-            let lost = reported().filter_map(|(&name, entry)| Some((entry.unreachable_since()?, name))).min();
-            let Some((_, name)) = lost else { return false };
-            self.entries.remove(&name);
-            self.given_up.push(name);
-            self.reported = None;
-        } else {
-            *counts.entry(from).or_default() += 1;
+        if counts.values().sum::<usize>() + more <= MAX_REPORTED {
+            *counts.entry(from).or_default() += more;
+            return true;
         }
-        true
+        let lost = reported().filter_map(|(&name, entry)| Some((entry.unreachable_since()?, name))).min();
+        let Some((_, name)) = lost else { return false };
+        self.entries.remove(&name);
+        self.relinked.insert(name);
+        self.given_up.push(name);
+        self.reported = None;
+        self.make_room(from, more)
+    }
+
+    /// Returns the peers whose links the graph must read again.
+    pub(crate) fn take_relinked(&mut self) -> BTreeSet<PeerName> {
+        std::mem::take(&mut self.relinked)
     }
 
     /// Returns the record of a peer, even if it has departed.
@@ -262,32 +284,31 @@ impl Peers {
         matches!(reachability, Some(Reachability::Unreachable { .. }))
     }
 
-    /// Updates which peers are reachable.
-    pub(crate) fn set_reachable(&mut self, has_route: impl Fn(PeerName) -> bool, now: Instant) {
-        for (&name, entry) in &mut self.entries {
-            let reachability = match (has_route(name), entry.reachability) {
-                (true, _) => Reachability::Reachable,
-                (false, Reachability::Reachable) => Reachability::Unreachable { since: now },
-                (false, same) => same,
-            };
-            if reachability != entry.reachability {
-                entry.reachability = reachability;
-                let is_reachable = reachability == Reachability::Reachable;
-                if is_reachable {
-                    self.saved.update(&entry.record, now);
-                }
-                self.saved.set_reachable(name, is_reachable, now);
-            }
+    /// Sets whether a peer is reachable.
+    pub(crate) fn set_reachable(&mut self, name: PeerName, is_reachable: bool, now: Instant) {
+        let Some(entry) = self.entries.get_mut(&name) else { return };
+        if is_reachable == (entry.reachability == Reachability::Reachable) {
+            return;
         }
-        self.update_next_expiry();
+        if is_reachable {
+            entry.reachability = Reachability::Reachable;
+            self.saved.update(&entry.record, now);
+        } else {
+            entry.reachability = Reachability::Unreachable { since: now };
+        }
+        self.saved.set_reachable(name, is_reachable, now);
+        self.next_expiry = self.next_expiry.into_iter().chain(entry.expires_at()).min();
     }
 
     /// Drops old records, and ends old searches. Returns the records of the peers that have departed now.
     pub(crate) fn expire(&mut self, now: Instant) -> Vec<PeerRecord> {
+        if self.next_expiry.is_none_or(|at| now < at) {
+            return Vec::new();
+        }
         self.given_up.extend(self.saved.expire(now));
         let mut departed = Vec::new();
         let before = self.entries.len();
-        self.entries.retain(|_, entry| {
+        self.entries.retain(|&name, entry| {
             if entry.expires_at().is_none_or(|at| now < at) {
                 return true;
             }
@@ -296,23 +317,25 @@ impl Peers {
                 departed.push(entry.record.clone());
                 return true;
             }
+            self.relinked.insert(name);
             false
         });
         if self.entries.len() < before {
             self.reported = None;
         }
-        self.update_next_expiry();
+        let entries = self.entries.values().filter_map(Entry::expires_at);
+        self.next_expiry = entries.chain(self.saved.next_expiry()).min();
         departed
+    }
+
+    /// Returns whether the graph must read the links of a peer again.
+    pub(crate) fn has_relinked(&self) -> bool {
+        !self.relinked.is_empty()
     }
 
     /// Returns when to call [`Self::expire`].
     pub(crate) const fn next_expiry(&self) -> Option<Instant> {
         self.next_expiry
-    }
-
-    fn update_next_expiry(&mut self) {
-        let entries = self.entries.values().filter_map(Entry::expires_at);
-        self.next_expiry = entries.chain(self.saved.next_expiry()).min();
     }
 
     /// Returns the peers that are no longer searched for since the last call.
@@ -323,6 +346,7 @@ impl Peers {
     /// Drops all information about a peer that was removed from the mesh.
     pub(crate) fn forget(&mut self, name: PeerName) {
         self.entries.remove(&name);
+        self.relinked.insert(name);
         self.reported = None;
         self.saved.forget(name);
     }

@@ -3,48 +3,70 @@
 //! A link counts only if *both* ends report it. A dead peer still lists its last links, but its former neighbours do not. For
 //! its own links, a peer does not wait for the other end's record.
 //!
-//! A member may invent a thousand peers with a thousand links each. So the graph is computed in steps, between which other work
-//! is done ([`GraphBuilder`]). The routes are computed by a breadth-first search. Peers with the
+//! A new record changes only the links of its peer. The routes are computed by a breadth-first search. Peers with the
 //! same graph compute the same distances, so each hop brings a message one step nearer. While their graphs differ, a message
 //! may run in a loop until its hop limit is reached ([`IpamUnicast`](weave_proto::peer::IpamUnicast)). Senders repeat lost
 //! messages.
 
-use std::cmp::Reverse;
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeMap, VecDeque};
 use std::iter::Peekable;
 
 use weave_proto::PeerName;
-use weave_proto::peer::PeerRecord;
 
 /// The maximum number of relays per peer: one in use and one in reserve.
-const MAX_RELAYS: usize = 2;
+pub(crate) const MAX_RELAYS: usize = 2;
 
 /// The parameters of the hash FNV-1a with 64 bits.
 const FNV_OFFSET_BASIS: u64 = 0xcbf2_9ce4_8422_2325;
 const FNV_PRIME: u64 = 0x0100_0000_01b3;
 
-/// The links that both ends report.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
+/// The links that both ends report, and the routes of one peer.
+#[derive(Debug, Default)]
 pub(crate) struct Graph {
-    /// All peers, sorted.
-    names: Vec<PeerName>,
-    /// The neighbours of each peer, as positions in `names`, sorted.
-    links: Vec<Vec<usize>>,
+    /// The position in `nodes` of each peer that has links.
+    positions: BTreeMap<PeerName, usize>,
+    nodes: Vec<Node>,
+    /// The positions that no peer has.
+    vacant: Vec<usize>,
+}
+
+#[derive(Debug)]
+struct Node {
+    name: PeerName,
+    /// The positions of its neighbours, sorted by their names.
+    links: Vec<usize>,
+    hop: Option<NextHop>,
+}
+
+/// The peers whose routes have changed.
+#[derive(Debug, Default)]
+pub(crate) struct RouteChanges {
+    /// They have become reachable or unreachable.
+    pub(crate) reachability: Vec<PeerName>,
+    /// They have another next hop.
+    pub(crate) rerouted: Vec<PeerName>,
 }
 
 impl Graph {
+    fn node(&self, peer: PeerName) -> Option<&Node> {
+        self.nodes.get(*self.positions.get(&peer)?)
+    }
+
     fn links_of(&self, peer: PeerName) -> &[usize] {
-        let links = self.names.binary_search(&peer).ok().and_then(|at| self.links.get(at));
-        links.map_or(&[], Vec::as_slice)
+        self.node(peer).map_or(&[], |node| &node.links)
+    }
+
+    fn search(&self, links: &[usize], peer: PeerName) -> Result<usize, usize> {
+        links.binary_search_by_key(&peer, |&at| self.nodes[at].name)
     }
 
     /// Returns the peers with a link to `peer`, sorted.
     pub(crate) fn neighbours(&self, peer: PeerName) -> impl Iterator<Item = PeerName> {
-        self.links_of(peer).iter().filter_map(|&at| self.names.get(at).copied())
+        self.links_of(peer).iter().map(|&at| self.nodes[at].name)
     }
 
     pub(crate) fn has_link(&self, one: PeerName, other: PeerName) -> bool {
-        self.names.binary_search(&other).is_ok_and(|at| self.links_of(one).binary_search(&at).is_ok())
+        self.search(self.links_of(one), other).is_ok()
     }
 
     /// Returns the number of links of a peer.
@@ -52,134 +74,106 @@ impl Graph {
         self.links_of(peer).len()
     }
 
-    /// Returns for each peer up to [`MAX_RELAYS`] of the `neighbours` of `me` that have a link with it, the best first. The
-    /// choice depends on both peers, so that the load is spread.
-    pub(crate) fn relays(
-        &self,
-        me: PeerName,
-        neighbours: impl Iterator<Item = PeerName>,
-    ) -> BTreeMap<PeerName, Vec<PeerName>> {
-        let mut best = vec![[None; MAX_RELAYS]; self.names.len()];
-        for relay in neighbours {
-            let prefix = hash_name(hash_name(FNV_OFFSET_BASIS, me), relay);
-            for &at in self.links_of(relay) {
-                let Some((&peer, best)) = self.names.get(at).zip(best.get_mut(at)) else { continue };
-                // `None` is less than all others, so the largest rank is the best.
-                let mut rank = Some(Reverse((hash_name(prefix, peer), relay)));
-                for place in best {
-                    if rank > *place {
-                        std::mem::swap(place, &mut rank);
-                    }
+    /// Returns up to [`MAX_RELAYS`] peers that have links with `me` and with `peer`, the best first. The choice depends on both,
+    /// so that the load is spread.
+    pub(crate) fn relays(&self, me: PeerName, peer: PeerName) -> Vec<PeerName> {
+        let mut mine = SortedNames::new(self.neighbours(me));
+        let rank = |relay| ([me, relay, peer].into_iter().fold(FNV_OFFSET_BASIS, hash_name), relay);
+        let mut relays: Vec<_> =
+            self.neighbours(peer).filter(|&relay| mine.advance_to(relay)).map(rank).collect();
+        relays.sort_unstable();
+        relays.iter().take(MAX_RELAYS).map(|&(_, relay)| relay).collect()
+    }
+
+    /// Sets the links of `peer` to those of the sorted `reported` ones that exist already, or that the other end `confirms`.
+    /// Returns the other ends of the links that were added or removed.
+    pub(crate) fn set_links(
+        &mut self,
+        peer: PeerName,
+        reported: &[PeerName],
+        confirms: impl Fn(&PeerName) -> bool,
+    ) -> Vec<PeerName> {
+        let mut old = SortedNames::new(self.neighbours(peer));
+        let mut changed: Vec<PeerName> =
+            reported.iter().copied().filter(|other| !old.advance_to(*other) && confirms(other)).collect();
+        drop(old);
+        let mut new = SortedNames::new(reported.iter().copied());
+        changed.extend(self.neighbours(peer).filter(|&other| !new.advance_to(other)));
+        for &other in &changed {
+            let (one, other) = (self.position(peer), self.position(other));
+            self.toggle_link(one, other);
+            self.toggle_link(other, one);
+        }
+        changed
+    }
+
+    /// Returns the position of a peer. Adds the peer if it has none.
+    fn position(&mut self, name: PeerName) -> usize {
+        *self.positions.entry(name).or_insert_with(|| {
+            let at = self.vacant.pop().unwrap_or(self.nodes.len());
+            if at == self.nodes.len() {
+                self.nodes.push(Node { name, links: Vec::new(), hop: None });
+            }
+            self.nodes[at].name = name;
+            at
+        })
+    }
+
+    fn toggle_link(&mut self, from: usize, to: usize) {
+        match self.search(&self.nodes[from].links, self.nodes[to].name) {
+            Ok(index) => drop(self.nodes[from].links.remove(index)),
+            Err(index) => self.nodes[from].links.insert(index, to),
+        }
+    }
+
+    /// Computes the routes of `me`, and forgets the peers without links.
+    pub(crate) fn update_routes(&mut self, me: PeerName) -> RouteChanges {
+        let own = self.positions.get(&me).copied();
+        let mut hops: Vec<Option<NextHop>> = vec![None; self.nodes.len()];
+        let mut queue: VecDeque<usize> = own.into_iter().collect();
+        while let Some(at) = queue.pop_front() {
+            for &next in &self.nodes[at].links {
+                if hops[next].is_none() && Some(next) != own {
+                    let first = NextHop { via: self.nodes[next].name, distance: 1 };
+                    hops[next] =
+                        Some(hops[at].map_or(first, |hop| NextHop { distance: hop.distance + 1, ..hop }));
+                    queue.push_back(next);
                 }
             }
         }
-        let relays = best.iter().map(|best| best.iter().flatten().map(|rank| rank.0.1).collect::<Vec<_>>());
-        self.names.iter().copied().zip(relays).filter(|(_, relays)| !relays.is_empty()).collect()
+        let mut changes = RouteChanges::default();
+        for (at, (node, hop)) in self.nodes.iter_mut().zip(hops).enumerate() {
+            match (std::mem::replace(&mut node.hop, hop), hop) {
+                (Some(old), Some(new)) if old.via != new.via => changes.rerouted.push(node.name),
+                (Some(_), None) | (None, Some(_)) => changes.reachability.push(node.name),
+                _ => {}
+            }
+            if node.links.is_empty() && self.positions.get(&node.name) == Some(&at) {
+                self.positions.remove(&node.name);
+                self.vacant.push(at);
+                node.links = Vec::new();
+            }
+        }
+        changes
+    }
+
+    pub(crate) fn next_hop(&self, peer: PeerName) -> Option<NextHop> {
+        self.node(peer)?.hop
+    }
+
+    pub(crate) fn is_reachable(&self, peer: PeerName) -> bool {
+        self.next_hop(peer).is_some()
+    }
+
+    /// Returns all reachable peers, sorted by name.
+    pub(crate) fn reachable_peers(&self) -> impl Iterator<Item = PeerName> {
+        self.positions.iter().filter(|(_, at)| self.nodes[**at].hop.is_some()).map(|(&name, _)| name)
     }
 }
 
 /// Continues an FNV-1a hash with a name.
 fn hash_name(hash: u64, name: PeerName) -> u64 {
     name.mac().iter().fold(hash, |hash, &byte| (hash ^ u64::from(byte)).wrapping_mul(FNV_PRIME))
-}
-
-/// Computes a [`Graph`] from the records in several steps.
-#[derive(Debug)]
-pub(crate) struct GraphBuilder {
-    me: PeerName,
-    /// The peers with which this one has links.
-    neighbours: BTreeSet<PeerName>,
-    names: Vec<PeerName>,
-    /// The links that each peer reports, as positions in `names`, sorted.
-    reported: Vec<Vec<usize>>,
-    /// One bit per pair of peers, set if the first reports a link to the second. Searching the other end's links would take several
-    /// times as long.
-    pairs: Vec<u64>,
-    /// Number of peers whose unconfirmed links were removed.
-    confirmed: usize,
-}
-
-impl GraphBuilder {
-    /// Begins the graph of `me`, which has links with `neighbours`. `others` are the peers with records.
-    pub(crate) fn new(
-        me: PeerName,
-        neighbours: BTreeSet<PeerName>,
-        others: impl Iterator<Item = PeerName>,
-    ) -> Self {
-        let names: BTreeSet<PeerName> = others.chain(neighbours.iter().copied()).chain([me]).collect();
-        let names: Vec<PeerName> = names.into_iter().collect();
-        let pairs = vec![0; names.len().div_ceil(64) * names.len()];
-        Self { me, neighbours, reported: Vec::with_capacity(names.len()), names, pairs, confirmed: 0 }
-    }
-
-    /// Reads about `count` links. `record` returns the record of another peer. Returns the graph once it is complete.
-    pub(crate) fn advance<'a>(
-        &mut self,
-        record: impl Fn(PeerName) -> Option<&'a PeerRecord>,
-        mut count: usize,
-    ) -> Option<Graph> {
-        let row = self.names.len().div_ceil(64);
-        while let Some(&name) = self.names.get(self.reported.len()) {
-            if count == 0 {
-                return None;
-            }
-            let from = self.reported.len();
-            let links = self.links_of(name, &record);
-            for to in &links {
-                self.pairs.get_mut(from * row + to / 64).into_iter().for_each(|bits| *bits |= 1 << (to % 64));
-            }
-            // Links to unknown peers take time, too.
-            count = count.saturating_sub(1 + record(name).map_or(0, |record| record.links.len()));
-            self.reported.push(links);
-        }
-        while let Some(links) = self.reported.get_mut(self.confirmed) {
-            if count == 0 {
-                return None;
-            }
-            let (to, pairs) = (self.confirmed, &self.pairs);
-            count = count.saturating_sub(links.len() + 1);
-            links.retain(|from| {
-                pairs.get(from * row + to / 64).is_some_and(|bits| bits >> (to % 64) & 1 == 1)
-            });
-            self.confirmed += 1;
-        }
-        Some(Graph { names: std::mem::take(&mut self.names), links: std::mem::take(&mut self.reported) })
-    }
-
-    /// Returns the links that a peer reports. Whether it has a link with this peer is known without its record.
-    fn links_of<'a>(
-        &self,
-        name: PeerName,
-        record: impl Fn(PeerName) -> Option<&'a PeerRecord>,
-    ) -> Vec<usize> {
-        if name == self.me {
-            return positions(self.neighbours.iter().copied(), &self.names);
-        }
-        let others = record(name).map_or(&[][..], |record| &record.links).iter().map(|link| link.peer);
-        let mut links = positions(others.filter(|&peer| peer != self.me), &self.names);
-        if self.neighbours.contains(&name)
-            && let Ok(me) = self.names.binary_search(&self.me)
-        {
-            links.insert(links.partition_point(|&other| other < me), me);
-        }
-        links
-    }
-}
-
-/// Returns the positions of `peers` in `names`. Both are sorted. Peers that are not in `names` are left out.
-fn positions(peers: impl Iterator<Item = PeerName>, names: &[PeerName]) -> Vec<usize> {
-    let (mut at, mut positions) = (0, Vec::with_capacity(peers.size_hint().1.unwrap_or(0) + 1));
-    for peer in peers {
-        // In a full mesh this is the next name, and no search is needed.
-        if names.get(at).is_some_and(|&name| name < peer) {
-            at += names.get(at..).map_or(0, |rest| rest.partition_point(|&name| name < peer));
-        }
-        if names.get(at) == Some(&peer) {
-            positions.push(at);
-            at += 1;
-        }
-    }
-    positions
 }
 
 /// Searches a sorted list for names in ascending order. All searches together take one pass.
@@ -203,48 +197,6 @@ pub(crate) struct NextHop {
     pub(crate) via: PeerName,
     /// The number of links to the destination.
     pub(crate) distance: usize,
-}
-
-/// The next hop to each reachable peer.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(crate) struct Routes {
-    hops: BTreeMap<PeerName, NextHop>,
-}
-
-impl Routes {
-    /// Computes the routes of `me`.
-    pub(crate) fn new(me: PeerName, graph: &Graph) -> Self {
-        let mut hops: Vec<Option<NextHop>> = vec![None; graph.names.len()];
-        let mut queue: VecDeque<(usize, Option<NextHop>)> =
-            graph.names.binary_search(&me).into_iter().map(|own| (own, None)).collect();
-        while let Some((at, hop)) = queue.pop_front() {
-            for &next in graph.links.get(at).into_iter().flatten() {
-                let (Some(&name), Some(known @ None)) = (graph.names.get(next), hops.get_mut(next)) else {
-                    continue;
-                };
-                if name != me {
-                    let (via, distance) = hop.map_or((name, 1), |hop| (hop.via, hop.distance + 1));
-                    *known = Some(NextHop { via, distance });
-                    queue.push_back((next, *known));
-                }
-            }
-        }
-        let hops = graph.names.iter().zip(hops).filter_map(|(&name, hop)| Some((name, hop?))).collect();
-        Self { hops }
-    }
-
-    pub(crate) fn next_hop(&self, peer: PeerName) -> Option<NextHop> {
-        self.hops.get(&peer).copied()
-    }
-
-    pub(crate) fn is_reachable(&self, peer: PeerName) -> bool {
-        self.hops.contains_key(&peer)
-    }
-
-    /// Returns all reachable peers, sorted by name.
-    pub(crate) fn reachable_peers(&self) -> impl Iterator<Item = PeerName> {
-        self.hops.keys().copied()
-    }
 }
 
 #[cfg(test)]

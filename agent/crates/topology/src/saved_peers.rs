@@ -47,10 +47,19 @@ impl SavedPeers {
         self.peers.values().map(|entry| &entry.peer)
     }
 
-    /// Returns the unreachable peers that are still searched for, and their last known addresses.
-    pub(crate) fn lost(&self) -> impl Iterator<Item = (PeerName, SocketAddr)> {
+    pub(crate) fn get(&self, name: PeerName) -> Option<&SavedPeer> {
+        self.peers.get(&name).map(|entry| &entry.peer)
+    }
+
+    /// Returns the peers that are reachable or still searched for.
+    pub(crate) fn expected(&self) -> impl Iterator<Item = &SavedPeer> {
+        self.peers.values().filter(|entry| entry.search != SearchState::GivenUp).map(|entry| &entry.peer)
+    }
+
+    /// Returns the unreachable peers that are still searched for.
+    pub(crate) fn lost(&self) -> impl Iterator<Item = &SavedPeer> {
         let lost = self.peers.values().filter(|entry| matches!(entry.search, SearchState::Until(_)));
-        lost.filter_map(|entry| Some((entry.peer.name, entry.peer.underlay?)))
+        lost.map(|entry| &entry.peer)
     }
 
     /// Updates a peer from its record.

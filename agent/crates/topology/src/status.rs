@@ -1,6 +1,6 @@
 //! Views of the state, for other modules and for `weave status`.
 
-use std::collections::BTreeMap;
+use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 use std::time::Instant;
@@ -48,6 +48,12 @@ impl Topology {
         self.peers.saved.iter()
     }
 
+    /// Returns what is stored about a peer.
+    #[must_use]
+    pub fn known_peer(&self, name: PeerName) -> Option<&SavedPeer> {
+        self.peers.saved.get(name)
+    }
+
     /// Returns whether links lead to a peer, directly or through other peers.
     #[must_use]
     pub fn is_reachable(&self, peer: PeerName) -> bool {
@@ -84,16 +90,31 @@ impl Topology {
         self.link_towards(peer).map(Link::peer)
     }
 
-    /// Returns the neighbours that may relay packets to each known peer: those with a link to it, or else the next hop.
+    /// Returns the neighbours that may relay packets to a peer: those with a link to it, or else the next hop.
     #[must_use]
-    pub fn relays(&self) -> BTreeMap<PeerName, Vec<PeerName>> {
-        let mut relays = self.snapshot.graph.relays(self.me(), self.links.neighbours());
-        let next_hop = |peer: &PeerName| {
-            let hop = self.snapshot.routes.next_hop(*peer);
-            hop.map(|hop| hop.via).filter(|via| via != peer).into_iter().collect()
-        };
-        let peers = self.known_peers().map(|peer| peer.name).filter(|&peer| peer != self.me());
-        peers.map(|peer| (peer, relays.remove(&peer).unwrap_or_else(|| next_hop(&peer)))).collect()
+    pub fn relays(&self, peer: PeerName) -> Vec<PeerName> {
+        let mut relays = self.snapshot.graph.relays(self.me(), peer);
+        if relays.is_empty() {
+            relays.extend(self.snapshot.graph.next_hop(peer).map(|hop| hop.via).filter(|&via| via != peer));
+        }
+        relays
+    }
+
+    /// Returns whether the mesh is large, and a peer has no link with this one because it needs none while VXLAN works.
+    #[must_use]
+    pub fn is_distant(&self, peer: &SavedPeer) -> bool {
+        self.connector.sparse.includes(peer.features) && self.links.to(peer.name).is_none()
+    }
+
+    /// Returns the peers of the last [`Self::set_needed_links`].
+    #[must_use]
+    pub const fn needed_links(&self) -> &BTreeSet<PeerName> {
+        &self.connector.sparse.needed
+    }
+
+    /// Returns the neighbours, and the links in use with them.
+    pub fn links(&self) -> impl Iterator<Item = (PeerName, LinkId)> {
+        self.links.in_use().map(|link| (link.peer(), link.id))
     }
 
     /// Returns the operator's targets.
@@ -196,6 +217,7 @@ impl Topology {
             Phase::Dialing { .. } | Phase::Waiting { .. } if priority == DialPriority::Linked => return None,
             Phase::Dialing { .. } => (ConnectionState::Connecting, None),
             Phase::OwnAddress => (ConnectionState::Failed, None),
+            Phase::Waiting { .. } if priority == DialPriority::Spare => return None,
             Phase::Waiting { .. } if error.is_none() && !entry.intent.is_target => return None,
             Phase::Waiting { .. } if entry.is_full() && priority == DialPriority::Optional => return None,
             Phase::Waiting { .. } => {

@@ -23,8 +23,6 @@ const MAX_ADDRESSES: usize = 8;
 
 #[derive(Debug)]
 enum Phase {
-    /// The target is an address.
-    Literal,
     /// The next lookup is due at this time.
     Waiting(Instant),
     /// The lookup fails at this time.
@@ -43,47 +41,53 @@ struct Lookup {
 #[derive(Debug)]
 pub(crate) struct TargetResolver {
     targets: BTreeMap<Target, Lookup>,
+    /// The targets that are addresses. In Kubernetes there is one per Node, and no event needs to visit them.
+    literals: BTreeMap<Target, SocketAddr>,
     /// The port of targets without one.
     port: u16,
 }
 
 impl TargetResolver {
     pub(crate) const fn new(port: u16) -> Self {
-        Self { targets: BTreeMap::new(), port }
+        Self { targets: BTreeMap::new(), literals: BTreeMap::new(), port }
     }
 
     /// Adds a target. If it is a name, it is resolved now, even if it was added before.
     pub(crate) fn add(&mut self, target: Target, now: Instant) {
-        let (addresses, phase) = match target.literal(self.port) {
-            Some(addr) => (vec![addr], Phase::Literal),
-            None => (Vec::new(), Phase::Waiting(now)),
-        };
+        if let Some(addr) = target.literal(self.port) {
+            self.literals.insert(target, addr);
+            return;
+        }
         let lookup = self.targets.entry(target).or_insert_with(|| Lookup {
-            addresses,
+            addresses: Vec::new(),
             phase: Phase::Waiting(now),
             last_result: None,
             backoff: Backoff::default(),
             last_error: None,
         });
-        lookup.phase = phase;
+        lookup.phase = Phase::Waiting(now);
         lookup.backoff.reset();
     }
 
     pub(crate) fn retain(&mut self, keep: impl Fn(&Target) -> bool) {
         self.targets.retain(|target, _| keep(target));
+        self.literals.retain(|target, _| keep(target));
     }
 
     pub(crate) fn targets(&self) -> Vec<Target> {
-        self.targets.keys().cloned().collect()
+        let mut targets: Vec<Target> = self.literals.keys().chain(self.targets.keys()).cloned().collect();
+        targets.sort();
+        targets
     }
 
     /// Returns the addresses of all targets.
     pub(crate) fn addresses(&self) -> impl Iterator<Item = SocketAddr> {
-        self.targets.values().flat_map(|lookup| lookup.addresses.iter().copied())
+        self.targets.values().flat_map(|lookup| &lookup.addresses).chain(self.literals.values()).copied()
     }
 
     pub(crate) fn addresses_of(&self, target: &Target) -> Vec<SocketAddr> {
-        self.targets.get(target).map(|lookup| lookup.addresses.clone()).unwrap_or_default()
+        let resolved = self.targets.get(target).into_iter().flat_map(|lookup| &lookup.addresses);
+        resolved.chain(self.literals.get(target)).copied().collect()
     }
 
     /// Returns the targets whose last lookup failed, with the error. The time is that of the next lookup, or `None` while
@@ -92,7 +96,7 @@ impl TargetResolver {
         self.targets.iter().filter_map(|(target, lookup)| {
             let next = match lookup.phase {
                 Phase::Waiting(at) => Some(at),
-                Phase::Resolving(_) | Phase::Literal => None,
+                Phase::Resolving(_) => None,
             };
             lookup.last_error.as_deref().map(|error| (target, error, next))
         })
@@ -107,9 +111,6 @@ impl TargetResolver {
         now: Instant,
     ) -> Option<Output> {
         let lookup = self.targets.get_mut(target)?;
-        if matches!(lookup.phase, Phase::Literal) {
-            return None;
-        }
         lookup.last_result = Some(now);
         let found = found.and_then(|mut addresses| {
             addresses.sort_unstable();
@@ -152,7 +153,7 @@ impl TargetResolver {
                 Phase::Resolving(until) if until <= now => {
                     outputs.extend(lookup.fail(target, "the resolver has not replied".to_owned(), rng, now));
                 }
-                Phase::Waiting(_) | Phase::Resolving(_) | Phase::Literal => {}
+                Phase::Waiting(_) | Phase::Resolving(_) => {}
             }
         }
         outputs
@@ -160,9 +161,8 @@ impl TargetResolver {
 
     /// Returns when to call [`Self::on_timeout`].
     pub(crate) fn next_timeout(&self) -> Option<Instant> {
-        let times = self.targets.values().filter_map(|lookup| match lookup.phase {
-            Phase::Waiting(at) | Phase::Resolving(at) => Some(at),
-            Phase::Literal => None,
+        let times = self.targets.values().map(|lookup| match lookup.phase {
+            Phase::Waiting(at) | Phase::Resolving(at) => at,
         });
         times.min()
     }

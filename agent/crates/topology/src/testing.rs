@@ -7,6 +7,7 @@ use std::time::Instant;
 use weave_proto::peer::{Features, Hello, LinkRecord, PeerRecord, RecordVersion, WireVersion};
 use weave_proto::{Nickname, PeerKey, PeerName, PeerUid};
 
+use crate::links::{Link, Links};
 use crate::{Direction, LinkId, LinkUp};
 
 pub(crate) fn now() -> Instant {
@@ -74,4 +75,15 @@ pub(crate) fn link_up(id: u64, direction: Direction, other: u8, nonce: u64, thei
         nonce,
         hello: hello(other, 1, their_nonce),
     }
+}
+
+/// Returns the confirmed links of `me` with these peers.
+pub(crate) fn links_with(me: u8, others: &[u8], now: Instant) -> Links {
+    let mut links = Links::default();
+    for &other in others {
+        let up = link_up(u64::from(other), Direction::Outbound, other, 0, 0);
+        links.add(Link::new(name(me), up, WireVersion(1), now), now);
+        links.confirm(LinkId(u64::from(other)), now);
+    }
+    links
 }

@@ -61,7 +61,10 @@ pub struct Topology {
 #[derive(Debug, Default)]
 struct PendingWork {
     own_changed: bool,
-    peers_changed: bool,
+    /// The peers to report as changed at the end of the call.
+    changed: BTreeSet<PeerName>,
+    /// The peers to report with the next snapshot.
+    new_records: BTreeSet<PeerName>,
     links_changed: bool,
     close_surplus_at: Option<Instant>,
     last_persisted: Option<Instant>,
@@ -122,6 +125,7 @@ impl Topology {
         let last_persisted = self.deferred.last_persisted.filter(|_| self.peers.saved.has_unsaved());
         let timers = [
             (Some(self.gossip.next_round()), "send digests"),
+            (self.gossip.news_due(), "announce records"),
             (self.own.due(), "publish the own record"),
             (self.snapshot.due(), "update the graph"),
             (self.connector.next_timeout(), "dial or resolve"),
@@ -150,7 +154,7 @@ impl Topology {
         for record in self.peers.expire(now) {
             let (peer, nickname) = (record.name, record.nickname);
             self.outputs.push_back(Output::Notify(Notice::PeerDeparted { peer, nickname }));
-            self.deferred.peers_changed = true;
+            self.deferred.changed.insert(peer);
         }
         self.connector.invalidate();
         self.rejections.expire(now);
@@ -230,6 +234,8 @@ impl Topology {
         match message {
             Message::Topology(records) => result = self.on_records(link, from, records, now),
             Message::Digest(digest) => self.on_digest(link, &digest),
+            Message::Summary(summary) => self.on_summary(link, summary),
+            Message::News(versions) => self.on_news(link, &versions, now),
             Message::RecordRequest(names) => {
                 names.into_iter().for_each(|name| self.gossip.queue_record(link, name));
             }
@@ -277,6 +283,16 @@ impl Topology {
         self.ipam_digest = digest;
     }
 
+    /// Sets the peers with which VXLAN does not work. They get links also in a large mesh.
+    pub fn set_needed_links(&mut self, peers: BTreeSet<PeerName>, now: Instant) {
+        let old = std::mem::replace(&mut self.connector.sparse.needed, peers);
+        if self.connector.sparse.is_large() {
+            self.deferred.changed.extend(old.symmetric_difference(&self.connector.sparse.needed));
+            self.connector.invalidate();
+            self.finish_update(now);
+        }
+    }
+
     /// Adds targets, or replaces all.
     pub fn connect(&mut self, targets: Vec<Target>, replace: bool, now: Instant) {
         self.connector.connect(targets, replace, now);
@@ -301,8 +317,7 @@ impl Topology {
     pub fn remove_peer(&mut self, peer: PeerName, text: &str, now: Instant) {
         self.close_all(peer, &Refusal { code: RefusalCode::Removed, text: text.to_owned() }, now);
         self.peers.forget(peer);
-        self.deferred.peers_changed = true;
-        self.snapshot.invalidate();
+        self.deferred.changed.insert(peer);
         self.finish_update(now);
     }
 
@@ -322,7 +337,7 @@ impl Topology {
 
     /// Returns the link with a peer, or else with the next hop to it.
     pub(crate) fn link_towards(&self, peer: PeerName) -> Option<&Link> {
-        self.links.to(peer).or_else(|| self.links.to(self.snapshot.routes.next_hop(peer)?.via))
+        self.links.to(peer).or_else(|| self.links.to(self.snapshot.graph.next_hop(peer)?.via))
     }
 
     pub(crate) const fn me(&self) -> PeerName {
@@ -342,19 +357,27 @@ impl Topology {
         {
             self.publish_own_record();
         }
-        if self.snapshot.is_due(now) && self.snapshot.advance(self.hello.name, &self.links, &self.peers, now)
-        {
-            self.apply_snapshot(now);
+        if self.peers.has_relinked() {
+            self.snapshot.invalidate();
         }
+        if self.snapshot.is_due(now)
+            && let Some(changed) = self.snapshot.advance(self.hello.name, &self.links, &mut self.peers, now)
+        {
+            self.apply_snapshot(changed, now);
+        }
+        let was_large = self.connector.sparse.is_large();
         let view = MeshView { links: &self.links, peers: &self.peers, snapshot: &self.snapshot };
         self.outputs.extend(self.connector.plan(view, &mut self.rng, now));
+        if self.connector.sparse.is_large() != was_large {
+            self.deferred.changed.extend(self.peers.saved.iter().map(|peer| peer.name));
+        }
         if !self.connector.is_above_limit(self.links.count()) {
             self.deferred.close_surplus_at = None;
         } else if self.deferred.close_surplus_at.is_none() {
             let delay = crate::backoff::with_jitter(link_limit::SHED_INTERVAL, &mut self.rng);
             self.deferred.close_surplus_at = Some(now + delay);
         }
-        self.send_gossip();
+        self.send_gossip(now);
         self.persist_peers(now);
         let given_up = self.peers.take_given_up();
         if !given_up.is_empty() {
@@ -363,29 +386,32 @@ impl Topology {
         if std::mem::take(&mut self.deferred.links_changed) {
             self.outputs.push_back(Output::LinksChanged);
         }
-        if std::mem::take(&mut self.deferred.peers_changed) {
-            self.outputs.push_back(Output::PeersChanged);
+        if !self.deferred.changed.is_empty() {
+            self.outputs.push_back(Output::PeersChanged(std::mem::take(&mut self.deferred.changed)));
         }
     }
 
     /// Applies a new snapshot to everything that depends on it.
-    fn apply_snapshot(&mut self, now: Instant) {
-        let routes = &self.snapshot.routes;
-        self.peers.set_reachable(|peer| routes.is_reachable(peer), now);
-        for (&peer, addresses) in &self.snapshot.addresses {
-            self.peers.saved.update_address(peer, addresses);
+    fn apply_snapshot(&mut self, mut changed: BTreeSet<PeerName>, now: Instant) {
+        // New records are reported only now. So a member that sends them all the time does not keep the receiver busy.
+        changed.append(&mut self.deferred.new_records);
+        for &peer in &changed {
+            self.peers.set_reachable(peer, self.snapshot.graph.is_reachable(peer), now);
+            if let Some(addresses) =
+                self.snapshot.addresses.get(&peer).filter(|_| self.links.to(peer).is_none())
+            {
+                self.peers.saved.update_address(peer, addresses);
+            }
         }
-        // The receiver's work grows with the mesh, like the interval between two snapshots. So a member that sends new
-        // records all the time does not keep it busy.
-        self.deferred.peers_changed = true;
+        self.deferred.changed.append(&mut changed);
         self.connector.invalidate();
     }
 
-    fn send_gossip(&mut self) {
+    fn send_gossip(&mut self, now: Instant) {
         let (own, peers, ipam) = (self.own.record(), &self.peers, self.ipam_digest);
         let record = |name| if name == own.name { Some(own) } else { peers.record(name) };
         let digest = || gossip::digest(peers.active().chain([own]), ipam);
-        self.outputs.extend(self.gossip.flush(record, digest));
+        self.outputs.extend(self.gossip.flush(record, digest, now));
     }
 
     fn persist_peers(&mut self, now: Instant) {

@@ -131,6 +131,10 @@ impl Health {
         self.last_reply.map_or(sent, |reply| reply.max(sent)) + self.reply_timeout.min(max_reply_wait)
     }
 
+    pub(crate) const fn was_probed(&self) -> bool {
+        self.last_sent.is_some()
+    }
+
     pub(crate) fn has_unanswered(&self) -> bool {
         !self.unanswered.is_empty()
     }

@@ -111,6 +111,8 @@ pub(crate) struct PeerState {
     pub(super) failures: BTreeMap<PathId, u32>,
     /// Since when each other path proves that the peer's agent runs, although the path in use does not reply.
     pub(super) agent_proven_since: BTreeMap<PathId, Instant>,
+    /// When a distant peer without traffic gets its first probe.
+    pub(super) turn: Option<Instant>,
     saved_mtu: Option<(PathId, u32)>,
 }
 
@@ -129,6 +131,22 @@ impl PeerState {
             saved_mtu: saved.path.map(PathId::of).zip(saved.mtu),
             ..Self::default()
         }
+    }
+
+    /// Replaces what the mesh knows of the peer. Returns whether that concerns the forwarding table.
+    pub(super) fn set_info(&mut self, info: PeerInfo) -> bool {
+        let old = std::mem::replace(&mut self.info, info);
+        let new = &self.info;
+        // A peer that no longer encrypts sends no terms: forget those that it sent before.
+        if old.features.has(Features::ENCRYPT) && !new.features.has(Features::ENCRYPT) {
+            self.allows_plaintext = None;
+        }
+        // Replies from its former address prove nothing, and no further probe would be sent.
+        if new.is_distant && old.underlay != new.underlay {
+            self.paths.clear();
+        }
+        (old.features, old.underlay, old.overlay, &old.ranges)
+            != (new.features, new.underlay, new.overlay, &new.ranges)
     }
 
     /// Returns all conceivable paths, best first.

@@ -105,6 +105,11 @@ impl Pmtu {
         }
     }
 
+    /// Returns whether the size in use has arrived, and no other is being tested.
+    pub(crate) fn is_settled(&self) -> bool {
+        self.confirmed.is_some() && self.test.is_none() && !self.is_searching()
+    }
+
     /// Returns when to call [`Self::poll`], if the path is alive.
     pub(crate) const fn due(&self) -> Instant {
         self.next_probe_at

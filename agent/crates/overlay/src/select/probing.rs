@@ -1,12 +1,13 @@
 //! Sends the probes that are due, within the budget.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use weave_proto::PeerName;
 
-use super::health::SuspectPolicy;
-use super::peer::{PathState, PeerState};
-use super::schedule::ProbeRate;
+use super::health::{Health, SuspectPolicy};
+use super::peer::{PathId, PathState, PeerState};
+use super::schedule::{DISTANT_PEER_INTERVAL, ProbeRate};
 use super::{Output, Overlay};
 use crate::{Path, Probe};
 
@@ -25,6 +26,36 @@ impl ProbeTimer {
     }
 }
 
+/// The timers of all peers.
+#[derive(Debug, Default)]
+pub(super) struct Timers {
+    by_peer: BTreeMap<PeerName, ProbeTimer>,
+    by_wake: BTreeSet<(Instant, PeerName)>,
+}
+
+impl Timers {
+    pub(super) fn set(&mut self, peer: PeerName, timer: Option<ProbeTimer>) {
+        if let Some(old) = self.by_peer.remove(&peer) {
+            self.by_wake.remove(&(old.wake, peer));
+        }
+        self.by_peer.extend(timer.map(|timer| (peer, timer)));
+        self.by_wake.extend(timer.map(|timer| (timer.wake, peer)));
+    }
+
+    pub(super) fn next(&self) -> Option<Instant> {
+        self.by_wake.first().map(|&(wake, _)| wake)
+    }
+
+    /// Returns the peers to wake, with the times since which their probes are due, sorted.
+    pub(super) fn due(&self, now: Instant) -> Vec<(Instant, PeerName)> {
+        let woken = self.by_wake.iter().take_while(|(wake, _)| *wake <= now);
+        let mut due: Vec<_> =
+            woken.filter_map(|(_, peer)| Some((self.by_peer.get(peer)?.at, *peer))).collect();
+        due.sort_unstable();
+        due
+    }
+}
+
 /// How one path is probed now.
 #[derive(Clone, Copy)]
 struct LivenessProbing {
@@ -36,6 +67,10 @@ struct LivenessProbing {
 impl Overlay {
     /// Sends the probes of one peer that are due, and sets its timer.
     pub(super) fn probe(&mut self, peer: PeerName, state: &mut PeerState, now: Instant) {
+        if self.rests(state, now) {
+            self.budget.remove_paths(std::mem::take(&mut state.probed_paths));
+            return self.timers.set(peer, state.turn.map(ProbeTimer::on_time));
+        }
         let rates = state.probe_rates(now);
         let suspect_rate = if state.is_needed(now) { ProbeRate::Revalidate } else { ProbeRate::SuspectIdle };
         let suspect = SuspectPolicy {
@@ -63,10 +98,31 @@ impl Overlay {
         }
         let at = timers.iter().map(|timer| timer.at).min();
         let wake = timers.iter().map(|timer| timer.wake).min();
-        match at.zip(wake) {
-            Some((at, wake)) => drop(self.timers.insert(peer, ProbeTimer { at, wake })),
-            None => drop(self.timers.remove(&peer)),
+        self.timers.set(peer, at.zip(wake).map(|(at, wake)| ProbeTimer { at, wake }));
+    }
+
+    /// Returns whether a peer gets no probes. A distant one without traffic is probed once when its turn has come, so that its
+    /// first packets find a path that works.
+    fn rests(&mut self, state: &mut PeerState, now: Instant) -> bool {
+        let is_idle = state.info.is_distant && !state.is_needed(now) && !state.needs_link(now);
+        let turn = state.turn.take();
+        let Some(PathState { health, pmtu, .. }) = state.paths.get_mut(&PathId::FASTDP) else { return false };
+        if health.was_probed() {
+            return is_idle && health.is_alive() && !health.has_unanswered() && pmtu.is_settled();
         }
+        if is_idle {
+            let turn = turn.unwrap_or_else(|| {
+                let turn = self.next_turn.map_or(now, |next| next.max(now));
+                self.next_turn = Some(turn + DISTANT_PEER_INTERVAL);
+                turn
+            });
+            state.turn = Some(turn).filter(|turn| now < *turn);
+        }
+        if turn.is_some() {
+            // The time of waiting is no silence of the path.
+            *health = Health::new(now);
+        }
+        state.turn.is_some()
     }
 
     /// Sends a small probe if one is due.

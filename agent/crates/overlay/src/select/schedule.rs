@@ -96,6 +96,9 @@ pub(crate) const REGULAR_PERCENT: u32 = 83;
 /// Minimum delay until a refused probe is tried again, so that waiting peers are served in groups.
 pub(crate) const MIN_RETRY_DELAY: Duration = Duration::from_millis(50);
 
+/// The interval between the first probes of two distant peers without traffic. Their probes for size take half of [`SIZE_PROBE_LIMIT`].
+pub(crate) const DISTANT_PEER_INTERVAL: Duration = Duration::from_millis(40);
+
 // Liveness of one path.
 
 /// A reply that takes longer is overdue. This is longer than a round trip around the earth.

@@ -21,7 +21,7 @@
 
 use std::time::{Duration, Instant};
 
-use super::peer::{PathId, PeerState, SelectedPath, SelectionBasis, SelectionContext};
+use super::peer::{PathId, PathState, PeerState, SelectedPath, SelectionBasis, SelectionContext};
 use super::schedule::{
     DOWN_AFTER, FAILOVER_CONFIRM_TIME, FAILOVER_LOST_PROBES, FAILOVER_PROBE_DELAY, MAX_HOLD, MIN_HOLD,
 };
@@ -188,6 +188,17 @@ impl PeerState {
         if state.health.is_alive() {
             selected.basis = SelectionBasis::Alive;
         }
+    }
+
+    /// Returns whether `fastdp` is not selected, or its probes get no reply.
+    pub(super) fn needs_link(&self, now: Instant) -> bool {
+        let fails = |path: &PathState| {
+            let late = path.health.late_probes(self.max_reply_wait(now), now);
+            path.health.is_down() || (path.health.is_alive() && late >= FAILOVER_LOST_PROBES)
+        };
+        self.selected.is_none_or(|selected| selected.id != PathId::FASTDP)
+            || self.is_transport_down(PathId::FASTDP)
+            || self.paths.get(&PathId::FASTDP).is_some_and(fails)
     }
 
     /// Updates whether a QUIC connection is needed: if it is in use, or no better path is sound. Otherwise it would only

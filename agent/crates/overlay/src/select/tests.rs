@@ -40,6 +40,7 @@ fn underlay(peer: PeerName) -> IpAddr {
 
 fn peer_info(peer: PeerName) -> PeerInfo {
     PeerInfo {
+        is_distant: false,
         features: ALL,
         underlay: Some(underlay(peer)),
         overlay: Some(format!("10.40.0.{}", peer.mac()[5]).parse().unwrap()),

@@ -1,14 +1,15 @@
 //! Sends changes of the allocator's state to the neighbours.
 //!
-//! A message contains the whole state, and the first split among two dozen peers changes it a hundred times within seconds. So
-//! the first change is sent at once, and later ones together after an interval that grows with the number of neighbours. A
-//! neighbour gets nothing that it already received, from this peer or from the peer where the change came from.
+//! A link sends only the difference from its last state, but the receiver merges the whole. The first split among two dozen peers
+//! changes the state a hundred times within seconds. So the first change is sent at once, and later ones together after an
+//! interval that grows with the number of neighbours. A neighbour gets nothing that it already received, from this peer or from
+//! the peer where the change came from.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use weave_proto::PeerName;
-use weave_proto::peer::{Features, IpamState, Message};
+use weave_proto::peer::{Features, Message};
 use weave_topology::LinkId;
 
 use super::Router;
@@ -26,6 +27,8 @@ pub(crate) struct IpamGossip {
     changed_here: bool,
     /// The peers that sent other changes. They also send them to their own neighbours.
     learned_from: BTreeSet<PeerName>,
+    /// The neighbours that have sent a state which lacks a part of this one.
+    behind: BTreeSet<PeerName>,
     /// When a change was last sent.
     last: Option<Instant>,
     /// The digest of the last state that was sent on each link.
@@ -43,6 +46,11 @@ impl IpamGossip {
         }
     }
 
+    /// Records that a neighbour lacks a part of the state. If its link breaks first, the next one begins with a comparison.
+    pub(crate) fn mark_behind(&mut self, peer: PeerName) {
+        self.behind.insert(peer);
+    }
+
     pub(crate) fn add_link(&mut self, link: LinkId, features: Features) {
         self.outdated.extend((!features.has(Features::CHECKPOINTS)).then_some(link));
     }
@@ -54,12 +62,12 @@ impl IpamGossip {
     }
 
     /// Returns whether the state with this digest was the last one sent on the link.
-    pub(crate) fn was_sent(&self, link: LinkId, digest: u64) -> bool {
+    fn was_sent(&self, link: LinkId, digest: u64) -> bool {
         self.last_sent.get(&link) == Some(&digest)
     }
 
     fn has_changes(&self) -> bool {
-        self.changed_here || !self.learned_from.is_empty()
+        self.changed_here || !self.learned_from.is_empty() || !self.behind.is_empty()
     }
 
     /// Returns when to send the changes. `None` if there are none, or if they can be sent at once.
@@ -79,24 +87,27 @@ impl Router {
         }
         self.ipam_gossip.last = Some(now);
         let learned_from = std::mem::take(&mut self.ipam_gossip.learned_from);
-        let links: BTreeSet<LinkId> = if std::mem::take(&mut self.ipam_gossip.changed_here) {
+        let mut links: BTreeSet<LinkId> = if std::mem::take(&mut self.ipam_gossip.changed_here) {
             self.topology.uninformed_links(&[]).into_iter().collect()
         } else {
             learned_from.iter().flat_map(|&peer| self.topology.uninformed_links(&[peer])).collect()
         };
+        let behind = std::mem::take(&mut self.ipam_gossip.behind);
+        links.extend(behind.into_iter().filter_map(|peer| Some(self.topology.link_to(peer)?.0)));
         let digest = self.ipam.digest();
         for link in links {
             if !self.ipam_gossip.was_sent(link, digest) {
-                self.send_ipam_state(link, Box::new(self.ipam.state()), digest);
+                self.send_ipam_state(link);
             }
         }
     }
 
     /// Sends the allocator's state on a link, as far as the other agent can read it.
-    pub(crate) fn send_ipam_state(&mut self, link: LinkId, state: Box<IpamState>, digest: u64) {
-        self.ipam_gossip.last_sent.insert(link, digest);
+    pub(crate) fn send_ipam_state(&mut self, link: LinkId) {
+        self.ipam_gossip.last_sent.insert(link, self.ipam.digest());
         let is_outdated = self.ipam_gossip.outdated.contains(&link);
-        let state = if is_outdated { self.ipam.outdated_state().map(Box::new) } else { Some(state) };
-        self.outputs.extend(state.map(|state| Output::Send { link, message: Message::Ipam(state) }));
+        let state = if is_outdated { self.ipam.outdated_state() } else { Some(self.ipam.state()) };
+        self.outputs
+            .extend(state.map(|state| Output::Send { link, message: Message::Ipam(Box::new(state)) }));
     }
 }

@@ -1,13 +1,12 @@
 //! Publishes changes: peers to the overlay, the node's state to the kernel, and terms to the neighbours.
 
-use std::collections::BTreeMap;
+use std::collections::BTreeSet;
 use std::time::Instant;
 
 use weave_overlay::PeerInfo;
 use weave_proto::local::cni::AttachmentKey;
 use weave_proto::peer::{Features, Message};
-use weave_proto::{AddressRange, Cidr, PeerName};
-use weave_topology::SavedPeer;
+use weave_proto::{Cidr, PeerName};
 
 use super::Router;
 use crate::node::{NodeSnapshot, UnlinkedPeer};
@@ -16,50 +15,63 @@ use crate::{Notice, Output, StoreOp};
 impl Router {
     /// Publishes everything that has changed since the last call.
     pub(crate) fn publish(&mut self, now: Instant) {
-        let graph_changed = std::mem::take(&mut self.graph_changed);
         let ranges_changed = std::mem::take(&mut self.ranges_changed);
-        let changed = std::mem::take(&mut self.state_changed) || graph_changed || ranges_changed;
         if ranges_changed {
-            let to_cidrs = |ranges: &[AddressRange]| ranges.iter().flat_map(|range| range.cidrs()).collect();
-            self.ranges = self.ipam.ranges().iter().map(|(&peer, ranges)| (peer, to_cidrs(ranges))).collect();
+            self.update_ranges();
         }
-        if graph_changed {
-            self.relays = self.topology.relays();
-        }
+        let peers = std::mem::take(&mut self.unpublished_peers);
+        let changed = std::mem::take(&mut self.state_changed) || ranges_changed || !peers.is_empty();
         if changed {
-            self.overlay.handle_peers(self.peer_infos(), now);
+            let infos = peers.iter().map(|&peer| (peer, self.peer_info(peer)));
+            if self.snapshot.is_none() {
+                // The overlay has restored paths to peers that may no longer be known.
+                let infos = infos.filter_map(|(peer, info)| Some((peer, info?))).collect();
+                self.overlay.handle_peers(infos, now);
+            } else {
+                self.overlay.handle_changed_peers(infos.collect(), now);
+            }
             self.send_terms();
-            self.publish_unlinked_peers();
+            self.publish_unlinked_peers(&peers);
         }
         self.forward_overlay_outputs();
         let table_changed = self.overlay.take_changed();
         if table_changed || changed {
             self.publish_snapshot(table_changed);
         }
+        if self.overlay.needed_links() != self.topology.needed_links() {
+            self.topology.set_needed_links(self.overlay.needed_links().clone(), now);
+            self.run_until_idle(now);
+        }
     }
 
-    fn other_peers(&self) -> impl Iterator<Item = &SavedPeer> {
-        self.topology.known_peers().filter(|peer| peer.name != self.me)
+    /// Reads the ranges of all owners, and notes the peers that this concerns.
+    fn update_ranges(&mut self) {
+        let old = std::mem::replace(&mut self.ranges, self.ipam.ranges());
+        if old.is_empty() {
+            self.unpublished_peers.extend(self.topology.known_peers().map(|peer| peer.name));
+        }
+        for (one, other) in [(&old, &self.ranges), (&self.ranges, &old)] {
+            let changed = one.iter().filter(|(peer, ranges)| other.get(peer) != Some(ranges));
+            self.unpublished_peers.extend(changed.map(|(peer, _)| peer));
+        }
     }
 
-    fn peer_infos(&self) -> BTreeMap<PeerName, PeerInfo> {
-        let info = |peer: &SavedPeer| PeerInfo {
+    /// Returns what is known about another peer.
+    fn peer_info(&self, name: PeerName) -> Option<PeerInfo> {
+        let peer = self.topology.known_peer(name).filter(|_| name != self.me)?;
+        Some(PeerInfo {
             features: peer.features,
             underlay: peer.underlay.map(|addr| addr.ip()),
             // The address of a removed peer may be another node's or a pod's by now.
-            overlay: peer.overlay.filter(|it| self.ipam.owner_of(*it).is_none_or(|owner| owner == peer.name)),
-            ranges: self.ranges_of(peer.name),
-            relays: self.relays_to(peer.name),
-        };
-        self.other_peers().map(|peer| (peer.name, info(peer))).collect()
+            overlay: peer.overlay.filter(|it| self.ipam.owner_of(*it).is_none_or(|owner| owner == name)),
+            ranges: self.ranges_of(name),
+            relays: self.topology.relays(name),
+            is_distant: self.topology.is_distant(peer),
+        })
     }
 
     fn ranges_of(&self, peer: PeerName) -> Vec<Cidr> {
-        self.ranges.get(&peer).cloned().unwrap_or_default()
-    }
-
-    fn relays_to(&self, peer: PeerName) -> Vec<PeerName> {
-        self.relays.get(&peer).cloned().unwrap_or_default()
+        self.ranges.get(&peer).into_iter().flatten().flat_map(|range| range.cidrs()).collect()
     }
 
     fn forward_overlay_outputs(&mut self) {
@@ -80,11 +92,9 @@ impl Router {
     /// Sends the encryption terms on each new link, and when they change.
     fn send_terms(&mut self) {
         self.terms.retain(|_, (link, _)| self.topology.peer_of(*link).is_some());
-        let linked: Vec<_> = self
-            .relays
-            .keys()
-            .filter_map(|&peer| Some((peer, self.topology.link_to(peer)?.0, self.overlay.terms(peer)?)))
-            .collect();
+        let terms = |peer| self.overlay.terms(peer).filter(|_| self.topology.known_peer(peer).is_some());
+        let linked: Vec<_> =
+            self.topology.links().filter_map(|(peer, link)| Some((peer, link, terms(peer)?))).collect();
         for (peer, link, terms) in linked {
             if self.terms.insert(peer, (link, terms)) != Some((link, terms)) {
                 self.outputs.push_back(Output::Send { link, message: Message::Terms(terms) });
@@ -92,28 +102,34 @@ impl Router {
         }
     }
 
-    /// Publishes the peers without a link if they have changed. Only peers with tunnels in user space matter.
-    fn publish_unlinked_peers(&mut self) {
-        let has_tunnels = |features: Features| features.has(Features::SLEEVE) || features.has(Features::QUIC);
-        if !has_tunnels(self.topology.own_record().features) {
-            return;
+    /// Publishes the peers that need keys through the mesh, if one of the `changed` ones makes a difference.
+    fn publish_unlinked_peers(&mut self, changed: &BTreeSet<PeerName>) {
+        let mut has_changed = false;
+        for &name in changed {
+            let unlinked = self.unlinked_peer(name);
+            has_changed |= self.unlinked.remove(&name) != unlinked;
+            self.unlinked.extend(unlinked.map(|peer| (name, peer)));
         }
-        let is_unlinked = |peer: &&SavedPeer| {
-            has_tunnels(peer.features)
-                && self.topology.link_to(peer.name).is_none()
-                && self.topology.is_reachable(peer.name)
-        };
-        let unlinked = self.other_peers().filter(is_unlinked).map(|peer| UnlinkedPeer {
-            name: peer.name,
+        if has_changed {
+            self.outputs.push_back(Output::UnlinkedPeers(self.unlinked.values().cloned().collect()));
+        }
+    }
+
+    /// Returns a reachable peer without a link, if both have tunnels in user space and may need them.
+    fn unlinked_peer(&self, name: PeerName) -> Option<UnlinkedPeer> {
+        let has_tunnels = |features: Features| features.has(Features::SLEEVE) || features.has(Features::QUIC);
+        let peer = self.topology.known_peer(name).filter(|_| name != self.me)?;
+        let is_unlinked = has_tunnels(self.topology.own_record().features)
+            && has_tunnels(peer.features)
+            && self.topology.link_to(name).is_none()
+            && self.topology.is_reachable(name)
+            && (!self.topology.is_distant(peer) || self.topology.needed_links().contains(&name));
+        is_unlinked.then(|| UnlinkedPeer {
+            name,
             key: peer.key,
             underlay: peer.underlay.map(|addr| addr.ip()),
-            relays: self.relays_to(peer.name),
-        });
-        let unlinked: Vec<_> = unlinked.collect();
-        if unlinked != self.unlinked {
-            self.unlinked.clone_from(&unlinked);
-            self.outputs.push_back(Output::UnlinkedPeers(unlinked));
-        }
+            relays: self.topology.relays(name),
+        })
     }
 
     fn publish_snapshot(&mut self, table_changed: bool) {

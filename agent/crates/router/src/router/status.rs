@@ -82,7 +82,7 @@ impl Router {
 
     /// Returns the host name of a known peer.
     pub(crate) fn nickname(&self, peer: PeerName) -> Option<Nickname> {
-        let saved = || self.topology.known_peers().find(|saved| saved.name == peer);
+        let saved = || self.topology.known_peer(peer);
         self.topology
             .peer(peer)
             .map(|view| view.record.nickname.clone())
@@ -101,7 +101,7 @@ impl Router {
                 self.me
             ));
         }
-        let ranges = self.ipam.ranges();
+        let ranges = if self.seeds.is_empty() { BTreeMap::new() } else { self.ipam.ranges() };
         let is_unknown = |peer: &&PeerName| ranges.contains_key(peer) && self.nickname(**peer).is_none();
         for peer in self.seeds.iter().filter(is_unknown) {
             warnings.push(format!(

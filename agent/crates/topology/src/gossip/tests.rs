@@ -52,7 +52,7 @@ fn queued_records_are_sent_in_one_message() {
     gossip.queue_record(LinkId(3), *records.keys().next().unwrap());
     gossip.drop_link(LinkId(3));
     gossip.queue_digest(LinkId(4));
-    let outputs = gossip.flush(|name| records.get(&name), || digest(records.values(), 9));
+    let outputs = gossip.flush(|name| records.get(&name), || digest(records.values(), 9), now());
     let mut lengths = Vec::new();
     for output in outputs {
         let Output::Send { link, message } = output else { panic!("{output:?}") };
@@ -64,7 +64,7 @@ fn queued_records_are_sent_in_one_message() {
         }
     }
     assert_eq!(lengths, [records.len()]);
-    assert!(gossip.flush(|name| records.get(&name), || digest(records.values(), 9)).is_empty());
+    assert!(gossip.flush(|name| records.get(&name), || digest(records.values(), 9), now()).is_empty());
 }
 
 #[test]
@@ -80,4 +80,22 @@ fn each_round_includes_all_pending_links() {
     assert!(gossip.digests.contains(&LinkId(500)));
     assert!(gossip.next_round() > due);
     assert_eq!([fan_out(0), fan_out(1), fan_out(4), fan_out(200)], [0, 1, 2, 4]);
+}
+
+#[test]
+fn announced_record_is_requested_once_unless_its_link_ends_or_withholds_it() {
+    let (start, version) = (now(), RecordDigest::from(&record(7, 1, 2, &[])));
+    let mut gossip = Gossip::new(&mut StdRng::seed_from_u64(1), start);
+    let flush = |gossip: &mut Gossip| gossip.flush(|_| None, || digest(std::iter::empty(), 0), start);
+    let request =
+        |link| [Output::Send { link: LinkId(link), message: Message::RecordRequest(vec![name(7)]) }];
+    (1..=3).for_each(|link| gossip.on_news(LinkId(link), version, start));
+    assert_eq!(flush(&mut gossip), request(1));
+    gossip.drop_link(LinkId(3));
+    assert_eq!(flush(&mut gossip), []);
+    gossip.drop_link(LinkId(1));
+    assert_eq!(flush(&mut gossip), request(2));
+    gossip.on_news(LinkId(4), version, start + REQUEST_TIMEOUT);
+    assert_eq!(flush(&mut gossip), request(4));
+    assert_eq!(gossip.on_record(version), [LinkId(4)]);
 }

@@ -1,14 +1,12 @@
 use std::collections::BTreeSet;
 
 use proptest::prelude::*;
-use weave_proto::peer::WireVersion;
 
 use super::*;
 use crate::links::Links;
 use crate::name_ring::NameRing;
 use crate::peers::Peers;
-use crate::testing::{link_up, name, now, record};
-use crate::{Direction, LinkId};
+use crate::testing::{links_with, name, now, record};
 
 const PEERS: u8 = 16;
 
@@ -30,7 +28,7 @@ proptest! {
         let mut left = edges.clone();
         for me in 0..PEERS {
             let mesh = Mesh::seen_from(me, &edges);
-            let closed = links_to_close(name(me), limit, mesh.view(), |peer| tie_breaker(salt, peer), mesh.later);
+            let closed = links_to_close(name(me), limit, mesh.view(), |peer| Some(tie_breaker(salt, peer)), mesh.later);
             for peer in closed {
                 left.remove(&ordered(me, peer.mac()[5]));
             }
@@ -41,13 +39,13 @@ proptest! {
 
 #[test]
 fn ring_returns_the_neighbours_of_members_and_new_peers() {
-    let ring = NameRing::new([5, 1, 9].into_iter().map(name));
+    let ring = NameRing::new([1, 9].into_iter().map(name), name(5));
     assert_eq!(ring.neighbours(name(5)), [name(1), name(9)]);
     assert_eq!(ring.neighbours(name(1)), [name(9), name(5)]);
     assert_eq!(ring.neighbours(name(7)), [name(5), name(9)]);
     assert!(ring.are_neighbours(name(7), name(9)) && !ring.are_neighbours(name(7), name(1)));
-    assert_eq!(NameRing::new([1, 2].into_iter().map(name)).neighbours(name(1)), [name(2)]);
-    assert!(NameRing::new([1].into_iter().map(name)).neighbours(name(1)).is_empty());
+    assert_eq!(NameRing::new([name(1)].into_iter(), name(2)).neighbours(name(1)), [name(2)]);
+    assert!(NameRing::new(std::iter::empty(), name(1)).neighbours(name(1)).is_empty());
 }
 
 #[test]
@@ -65,7 +63,7 @@ fn only_old_links_above_the_limit_are_closed() {
     edges.insert(ordered(0, 8));
     let mesh = Mesh::seen_from(0, &edges);
     let closed = |limit: usize, now: Instant| {
-        links_to_close(name(0), NonZeroUsize::new(limit).unwrap(), mesh.view(), |_| 0, now)
+        links_to_close(name(0), NonZeroUsize::new(limit).unwrap(), mesh.view(), |_| Some(0), now)
     };
     assert_eq!(closed(2, mesh.later), [name(8)]);
     assert!(closed(3, mesh.later).is_empty());
@@ -92,17 +90,12 @@ impl Mesh {
         let start = now();
         let neighbours =
             |of: u8| -> Vec<u8> { (0..PEERS).filter(|&other| edges.contains(&ordered(of, other))).collect() };
-        let (mut links, mut peers, mut snapshot) =
-            (Links::default(), Peers::default(), MeshSnapshot::default());
-        for other in neighbours(me) {
-            let up = link_up(u64::from(other), Direction::Outbound, other, 0, 0);
-            links.add(Link::new(name(me), up, WireVersion(1), start), start);
-            links.confirm(LinkId(u64::from(other)), start);
-        }
+        let (links, mut peers, mut snapshot) =
+            (links_with(me, &neighbours(me), start), Peers::default(), MeshSnapshot::default());
         for other in (0..PEERS).filter(|&other| other != me) {
             peers.merge(record(other, 1, 1, &neighbours(other)), name(other), start);
         }
-        while !snapshot.advance(name(me), &links, &peers, start) {}
+        while snapshot.advance(name(me), &links, &mut peers, start).is_none() {}
         Self { links, peers, snapshot, later: start + MIN_LINK_AGE }
     }
 

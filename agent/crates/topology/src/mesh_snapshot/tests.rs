@@ -16,11 +16,11 @@ fn links_that_no_other_end_confirms_delay_the_next_update() {
     }
     snapshot.invalidate();
     assert!(
-        !snapshot.advance(name(1), &Links::default(), &peers, start),
+        snapshot.advance(name(1), &Links::default(), &mut peers, start).is_none(),
         "the first step reads not all links"
     );
     assert_eq!(snapshot.due(), Some(start), "the next step follows at once");
-    assert!(snapshot.advance(name(1), &Links::default(), &peers, start));
+    assert!((0..100).any(|_| snapshot.advance(name(1), &Links::default(), &mut peers, start).is_some()));
     assert_eq!(snapshot.due(), None);
     snapshot.invalidate();
     assert_eq!(snapshot.due(), Some(start + INTERVAL_PER_LINK * 100_000));

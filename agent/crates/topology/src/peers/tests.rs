@@ -91,9 +91,10 @@ fn unreachable_peer_departs_and_its_record_is_dropped_later() {
     let start = now();
     let mut peers = Peers::default();
     peers.merge(record(1, 1, 1, &[]), OTHER, start);
-    peers.set_reachable(|_| true, start);
+    peers.set_reachable(name(1), true, start);
+    assert!(peers.expire(start + UNSEEN_LIFETIME).is_empty());
     assert_eq!(peers.next_expiry(), None);
-    peers.set_reachable(|_| false, start);
+    peers.set_reachable(name(1), false, start);
     assert!(peers.expire(start + UNREACHABLE_GRACE / 2).is_empty());
     assert_eq!(peers.active().count(), 1);
     assert_eq!(peers.expire(start + UNREACHABLE_GRACE).len(), 1);
@@ -130,12 +131,14 @@ fn made_up_peers_leave_room_for_a_mesh_and_for_neighbours() {
             MergeOutcome::Crowded
         );
     }
-    peers.set_reachable(|_| true, start);
+    for peer in peers.take_relinked() {
+        peers.set_reachable(peer, true, start);
+    }
     assert_eq!(peers.merge(record(2, 1, 1, &[]), name(7), start), MergeOutcome::Crowded);
     assert_eq!(peers.merge(record(7, 1, 1, &[]), name(7), start), MergeOutcome::Newer, "it is a neighbour");
 
     let lost = made_up(5, 0).name;
-    peers.set_reachable(|peer| peer != lost, start);
+    peers.set_reachable(lost, false, start);
     assert_eq!(peers.merge(record(2, 1, 1, &[]), name(7), start), MergeOutcome::Newer);
     assert_eq!(peers.record(lost), None);
     assert_eq!(peers.take_given_up(), [lost]);
@@ -146,11 +149,31 @@ fn departed_peer_returns_with_its_old_record() {
     let start = now();
     let mut peers = Peers::default();
     peers.merge(record(1, 1, 7, &[]), OTHER, start);
-    peers.set_reachable(|_| true, start);
-    peers.set_reachable(|_| false, start);
+    peers.set_reachable(name(1), true, start);
+    peers.set_reachable(name(1), false, start);
     peers.expire(start + UNREACHABLE_GRACE);
     assert!(!peers.is_reachable(name(1)) && peers.active().count() == 0);
-    peers.set_reachable(|_| true, start + UNREACHABLE_GRACE);
+    peers.set_reachable(name(1), true, start + UNREACHABLE_GRACE);
     assert_eq!(peers.active().count(), 1);
     assert!(peers.is_reachable(name(1)));
+}
+
+#[test]
+fn invented_links_count_against_the_limit_also_in_later_versions() {
+    let (mut peers, start) = (Peers::default(), now());
+    let numbered = |number: usize| {
+        let [high, low] = u16::try_from(number).unwrap().to_be_bytes();
+        PeerName::from_bits([2, 0, 1, 0, high, low])
+    };
+    let link = record(1, 1, 1, &[2]).links[0].clone();
+    let links: Vec<_> = (0..MAX_LINKS).map(|at| LinkRecord { peer: numbered(at), ..link.clone() }).collect();
+    for (version, links) in [(1, Vec::new()), (2, links)] {
+        for number in 0..2000 {
+            let record =
+                PeerRecord { name: numbered(number), links: links.clone(), ..record(1, 1, version, &[]) };
+            peers.merge(record, OTHER, start);
+        }
+    }
+    let links: usize = peers.all().map(|record| record.links.len()).sum();
+    assert!((MAX_LINKS * 800..=MAX_LINKS * 1024).contains(&links), "{links}");
 }

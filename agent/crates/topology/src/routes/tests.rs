@@ -1,7 +1,12 @@
+use std::collections::BTreeSet;
+
 use proptest::prelude::*;
+use weave_proto::peer::PeerRecord;
 
 use super::*;
-use crate::testing::{name, record};
+use crate::mesh_snapshot::MeshSnapshot;
+use crate::peers::Peers;
+use crate::testing::{links_with, name, now, record};
 
 const PEERS: u8 = 12;
 
@@ -11,7 +16,7 @@ proptest! {
         links in prop::collection::btree_set((0..PEERS, 0..PEERS), 0..40),
     ) {
         let links: BTreeSet<(u8, u8)> = links.into_iter().filter(|(a, b)| a != b).collect();
-        let routes: Vec<Routes> = (0..PEERS).map(|me| Routes::new(name(me), &graph(me, &links))).collect();
+        let routes: Vec<Graph> = (0..PEERS).map(|me| graph(me, &links)).collect();
         for (from, to) in (0..PEERS).flat_map(|from| (0..PEERS).map(move |to| (from, to))) {
             let hop = routes[usize::from(from)].next_hop(name(to));
             prop_assert_eq!(hop.map(|hop| hop.distance), distance(from, to, &links).filter(|&d| d > 0));
@@ -22,22 +27,55 @@ proptest! {
             }
         }
     }
+
+    #[test]
+    fn graph_does_not_depend_on_earlier_records(
+        steps in prop::collection::vec((0..PEERS, prop::collection::btree_set(0..PEERS, 0..8), any::<bool>()), 1..60),
+    ) {
+        let (mut peers, mut snapshot, start) = (Peers::default(), MeshSnapshot::default(), now());
+        let mut neighbours = Vec::new();
+        for (version, (peer, mut others, is_forgotten)) in (1..).zip(steps) {
+            others.remove(&peer);
+            let others: Vec<u8> = others.into_iter().collect();
+            match (peer, is_forgotten && version % 3 == 0) {
+                (0, _) => neighbours = others,
+                (_, true) => peers.forget(name(peer)),
+                (_, false) => drop(peers.merge(record(peer, 1, version, &others), name(peer), start)),
+            }
+            if version % 2 == 1 {
+                continue;
+            }
+            let before: Vec<_> = (0..PEERS).map(|peer| describe(&snapshot.graph, peer)).collect();
+            let changed = snapshot.advance(name(0), &links_with(0, &neighbours, start), &mut peers, start).unwrap();
+            let fresh = graph_of(0, &neighbours, &peers.all().cloned().collect::<Vec<_>>());
+            for (peer, before) in (0..PEERS).zip(before).skip(1) {
+                let after = describe(&snapshot.graph, peer);
+                prop_assert_eq!(&after, &describe(&fresh, peer));
+                prop_assert!(after == before || changed.contains(&name(peer)), "peer {peer} has changed unnoticed");
+            }
+        }
+    }
+}
+
+/// Returns a peer's neighbours, relays and next hop, as the peer 0 sees them.
+fn describe(graph: &Graph, peer: u8) -> (Vec<PeerName>, Vec<PeerName>, Option<PeerName>) {
+    let peer = name(peer);
+    (graph.neighbours(peer).collect(), graph.relays(name(0), peer), graph.next_hop(peer).map(|hop| hop.via))
 }
 
 #[test]
 fn link_that_only_one_end_reports_does_not_count() {
     let records = [record(1, 1, 1, &[2]), record(2, 1, 1, &[1, 3]), record(3, 1, 1, &[])];
     let graph = graph_of(9, &[1], &records);
-    let routes = Routes::new(name(9), &graph);
-    assert_eq!(routes.next_hop(name(2)), Some(NextHop { via: name(1), distance: 2 }));
-    assert_eq!(routes.next_hop(name(3)), None);
+    assert_eq!(graph.next_hop(name(2)), Some(NextHop { via: name(1), distance: 2 }));
+    assert_eq!(graph.next_hop(name(3)), None);
     assert!(graph.has_link(name(1), name(9)), "own links need no record of the other end");
 }
 
 #[test]
 fn lost_own_link_does_not_count_even_if_the_other_end_reports_it() {
     let records = [record(1, 1, 1, &[9]), record(9, 1, 1, &[1])];
-    let routes = Routes::new(name(9), &graph_of(9, &[], &records));
+    let routes = graph_of(9, &[], &records);
     assert!(!routes.is_reachable(name(1)));
     assert_eq!(routes.reachable_peers().count(), 0);
 }
@@ -56,12 +94,12 @@ fn graph(me: u8, links: &BTreeSet<(u8, u8)>) -> Graph {
 
 /// Returns the graph of `me`, which has no record of itself.
 fn graph_of(me: u8, neighbours: &[u8], records: &[PeerRecord]) -> Graph {
-    let record_of = |name| records.iter().find(|record| record.name == name);
-    let others = records.iter().map(|record| record.name).filter(|&other| other != name(me));
-    let neighbours = neighbours.iter().copied().map(name).collect();
-    let mut builder = GraphBuilder::new(name(me), neighbours, others);
-    // Small steps give the same graph.
-    std::iter::repeat_with(|| builder.advance(record_of, 3)).take(1000).flatten().next().unwrap()
+    let (mut peers, mut snapshot, start) = (Peers::default(), MeshSnapshot::default(), now());
+    for record in records.iter().filter(|record| record.name != name(me)) {
+        peers.merge(record.clone(), record.name, start);
+    }
+    while snapshot.advance(name(me), &links_with(me, neighbours, start), &mut peers, start).is_none() {}
+    snapshot.graph
 }
 
 /// Computes the distance in a simple way, by extending the set of reached peers step by step.

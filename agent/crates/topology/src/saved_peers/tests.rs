@@ -45,7 +45,7 @@ fn restored_peer_is_searched_for_until_the_timeout() {
     before.update(&record(1, 1, 1, &[]), start);
     before.set_address(name(1), addr(1));
     let mut saved = SavedPeers::new(before.take_unsaved(), start);
-    assert_eq!(saved.lost().collect::<Vec<_>>(), [(name(1), addr(1))]);
+    assert_eq!(saved.lost().map(|it| (it.name, it.underlay)).collect::<Vec<_>>(), [(name(1), Some(addr(1)))]);
     assert_eq!(saved.next_expiry(), Some(start + SEARCH_TIMEOUT));
     assert_eq!(saved.expire(start + SEARCH_TIMEOUT), [name(1)]);
     assert_eq!(saved.lost().count(), 0);

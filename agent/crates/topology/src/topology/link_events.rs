@@ -22,6 +22,7 @@ impl Topology {
             for old in self.links.remove_all(up.hello.name) {
                 let text = format!("peer {} has started again", old.peer());
                 self.close(&old, Refusal { code: RefusalCode::Duplicate, text });
+                self.deferred.changed.insert(old.peer());
             }
         }
         if self.links.of_other_instance(&up.hello).next().is_some() {
@@ -47,6 +48,7 @@ impl Topology {
         let dial = up.dial;
         let link = Link::new(self.me(), up, version, now);
         self.connector.on_link(dial, &link, now);
+        self.gossip.add_link(link.id, link.hello.features);
         self.gossip.queue_record(link.id, self.me());
         self.gossip.queue_digest(link.id);
         self.links.add(link, now);
@@ -58,12 +60,12 @@ impl Topology {
         let Some(link) = self.links.by_id(link) else { return };
         self.connector.on_link_confirmed();
         self.rejections.clear(link.addr);
-        self.deferred.peers_changed |= self.peers.saved.set_address(link.peer(), link.addr);
+        self.peers.saved.set_address(link.peer(), link.addr);
         if is_first {
             let (peer, nickname, addr) = (link.peer(), link.hello.nickname.clone(), link.addr);
             self.outputs.push_back(Output::Notify(Notice::LinkUp { peer, nickname, addr }));
         }
-        self.on_links_changed();
+        self.on_links_changed(link.peer());
     }
 
     pub(super) fn refuse_link(&mut self, up: &LinkUp, refusal: Refusal, now: Instant) {
@@ -117,13 +119,14 @@ impl Topology {
             let (addr, text) = (link.addr, reason.text.clone());
             self.outputs.push_back(Output::Notify(Notice::LinkDown { peer, nickname, addr, text }));
         }
-        self.on_links_changed();
+        self.on_links_changed(link.peer());
     }
 
-    const fn on_links_changed(&mut self) {
+    fn on_links_changed(&mut self, peer: PeerName) {
         self.deferred.own_changed = true;
         self.deferred.links_changed = true;
-        self.deferred.peers_changed = true;
+        self.deferred.changed.insert(peer);
+        self.deferred.new_records.insert(peer);
         self.snapshot.invalidate();
     }
 

@@ -2,7 +2,7 @@
 
 use std::time::Instant;
 
-use weave_proto::peer::{Digest, Message, PeerRecord, Refusal, RefusalCode, Unicast};
+use weave_proto::peer::{Digest, Message, PeerRecord, RecordDigest, Refusal, RefusalCode, Summary, Unicast};
 use weave_proto::{Nickname, PeerKey, PeerName};
 
 use super::Topology;
@@ -54,20 +54,22 @@ impl Topology {
             return true;
         }
         let is_new_neighbour = known.is_none() && name == from;
-        let has_other_links = known.is_none_or(|known| known.links != record.links);
+        let version = RecordDigest::from(&record);
         match self.peers.merge(record, from, now) {
             MergeOutcome::Newer => {
                 // Others wait for the next snapshot, but a new neighbour should not.
-                self.deferred.peers_changed |= is_new_neighbour;
+                self.deferred.changed.extend(is_new_neighbour.then_some(name));
+                self.deferred.new_records.insert(name);
                 if let Some(addr) = self.links.to(name).map(|link| link.addr) {
                     self.peers.saved.set_address(name, addr);
                 }
+                let announcers = self.gossip.on_record(version);
                 for other in self.uninformed_links(&[name, from]) {
-                    if other != link {
-                        self.gossip.queue_record(other, name);
+                    if other != link && !announcers.contains(&other) {
+                        self.gossip.queue_news(other, name);
                     }
                 }
-                self.snapshot.note_record(has_other_links);
+                self.snapshot.invalidate();
             }
             MergeOutcome::Same | MergeOutcome::Stale => {}
             MergeOutcome::Collision(known) => {
@@ -146,6 +148,29 @@ impl Topology {
         }
     }
 
+    pub(super) fn on_news(&mut self, link: LinkId, versions: &[RecordDigest], now: Instant) {
+        for &version in versions.iter().take(MAX_REPORTED) {
+            let own = Some(self.own.record()).filter(|own| own.name == version.name);
+            let known = own.or_else(|| self.peers.record(version.name));
+            if known.is_none_or(|known| (known.uid, known.version) < (version.uid, version.version)) {
+                self.gossip.on_news(link, version, now);
+            }
+        }
+    }
+
+    pub(super) fn on_summary(&mut self, link: LinkId, theirs: Summary) {
+        let ours = gossip::summary(&gossip::digest(
+            self.peers.active().chain([self.own.record()]),
+            self.ipam_digest,
+        ));
+        if theirs.records != ours.records {
+            self.gossip.queue_digest(link);
+        }
+        if theirs.ipam != ours.ipam {
+            self.outputs.push_back(Output::IpamDiffers { link });
+        }
+    }
+
     pub(super) fn on_digest(&mut self, link: LinkId, digest: &Digest) {
         let own = self.own.record();
         let record = |name| if name == own.name { Some(own) } else { self.peers.record(name) };
@@ -187,6 +212,6 @@ impl Topology {
         for link in self.links.in_use() {
             self.gossip.queue_record(link.id, self.hello.name);
         }
-        self.snapshot.note_record(false);
+        self.snapshot.invalidate();
     }
 }

@@ -58,7 +58,7 @@ impl AnnouncementLimit {
 impl Topology {
     /// Sends the addresses of this node's new pods to all reachable peers. Their names must be valid.
     pub fn announce_pods(&mut self, pods: &[PodAddress]) {
-        let peers: Vec<PeerName> = self.snapshot.routes.reachable_peers().collect();
+        let peers: Vec<PeerName> = self.snapshot.graph.reachable_peers().collect();
         for pods in pods.chunks(MAX_PODS) {
             for dst in peers.chunks(MAX_RECEIVERS) {
                 let (src, dst, pods) = (self.me(), dst.to_vec(), pods.to_vec());

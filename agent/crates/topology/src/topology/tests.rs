@@ -98,7 +98,6 @@ fn new_topology_publishes_its_hello_and_dials_its_targets() {
     let mut topology = Topology::new(Config { targets: vec![target(2)], ..config() }, 1, now());
     assert!(matches!(topology.poll_output(), Some(Output::Hello(hello)) if hello.name == name(1)));
     assert!(matches!(topology.poll_output(), Some(Output::Dial { addr: to, .. }) if to == addr(2)));
-    assert_eq!(topology.poll_output(), Some(Output::PeersChanged));
     assert_eq!(topology.poll_output(), None);
 }
 
@@ -163,7 +162,9 @@ fn new_link_gets_record_and_digest_and_counts_after_the_first_message() {
     let first = Message::Topology(vec![record(2, 1, 1, &[])]);
     topology.handle_message(LinkId(1), first, start).unwrap();
     let outputs = drain(&mut topology);
-    assert!(outputs.contains(&Output::LinksChanged) && outputs.contains(&Output::PeersChanged));
+    assert!(
+        outputs.contains(&Output::LinksChanged) && outputs.contains(&Output::PeersChanged([name(2)].into()))
+    );
     assert_eq!(topology.link_to(name(2)), Some((LinkId(1), addr(2))));
     assert!(topology.is_reachable(name(2)));
     assert_eq!(topology.own_record().links.len(), 1);
@@ -285,7 +286,8 @@ fn changed_peers_are_published_once_per_snapshot() {
         let at = start + Duration::from_millis(version);
         let record = PeerRecord { free: version, ..record(3, 1, version, &[2]) };
         topology.handle_message(LinkId(2), Message::Topology(vec![record]), at).unwrap();
-        published += drain(&mut topology).iter().filter(|output| **output == Output::PeersChanged).count();
+        published +=
+            drain(&mut topology).iter().filter(|output| matches!(output, Output::PeersChanged(_))).count();
     }
     assert_eq!(published, 20);
 }

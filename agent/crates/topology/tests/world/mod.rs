@@ -363,7 +363,7 @@ impl World {
                     resolved.push((target, found));
                 }
                 Output::PersistTargets(_)
-                | Output::PeersChanged
+                | Output::PeersChanged(_)
                 | Output::LinksChanged
                 | Output::IpamDiffers { .. }
                 | Output::Routed(_)

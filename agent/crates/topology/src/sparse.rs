@@ -1,0 +1,148 @@
+//! Gives each peer of a large mesh only a few links.
+//!
+//! A mesh is *large* if more than [`SAMPLE_SIZE`] of its peers have [`Features::SPARSE`], or if there are as many targets. Two such
+//! peers exchange their pods' packets by VXLAN, and their messages through other peers. So a peer has only these links:
+//!
+//! * two in the ring of names, which keep the mesh connected ([`link_limit`]);
+//! * random ones, until it has [`MIN_LINKS`]. They make the routes short;
+//! * those that others dial. Above [`MAX_LINKS`], it closes some;
+//! * the *needed* ones, up to the connection limit: with peers without the feature, with peers that VXLAN does not reach, and with
+//!   their neighbours if they cannot be dialled, as relays.
+//!
+//! Each peer considers only its own random sample of the peers, and of the targets. So a peer that is lost or starts is dialled by
+//! about [`SAMPLE_SIZE`] others, however many there are.
+
+use std::collections::BTreeSet;
+use std::net::SocketAddr;
+use std::num::NonZeroUsize;
+use std::time::{Duration, Instant};
+
+use weave_proto::PeerName;
+use weave_proto::peer::Features;
+
+use crate::address_book::DialPriority;
+use crate::link_limit::{self, address_tie_breaker, tie_breaker};
+use crate::mesh_snapshot::MeshView;
+use crate::routes::MAX_RELAYS;
+
+/// The number of other peers up to which all are linked, and the average size of a sample.
+const SAMPLE_SIZE: usize = 32;
+/// A peer with fewer links dials random peers. On average, a peer is dialled as often as it dials.
+pub(crate) const MIN_LINKS: usize = 4;
+/// The number of links that a peer keeps besides the needed ones.
+const MAX_LINKS: NonZeroUsize = NonZeroUsize::new(16).unwrap();
+/// A peer with fewer links searches for unreachable peers at once. Its two links in the ring complete [`MIN_LINKS`].
+pub(crate) const ENTRY_LINKS: usize = 2;
+/// The interval between two searches of other peers. A peer that starts would otherwise link with its whole sample, before it learns
+/// that these are reachable.
+pub(crate) const SEARCH_INTERVAL: Duration = Duration::from_secs(1);
+/// The delay of a needed or random link. In this time, a restarted agent replies to probes, and a new peer gets its links in the ring.
+pub(crate) const DIAL_DELAY: Duration = Duration::from_secs(1);
+/// How long a peer keeps its sample while it reaches less than half of the mesh.
+const SAMPLE_LIFETIME: Duration = Duration::from_secs(60);
+
+#[derive(Debug)]
+pub(crate) struct Sparse {
+    me: PeerName,
+    /// Whether this peer has [`Features::SPARSE`].
+    is_enabled: bool,
+    /// The number of expected peers with the feature.
+    peers: usize,
+    /// The number of addresses of the targets.
+    targets: usize,
+    salt: u64,
+    sampled_at: Instant,
+    /// The peers that VXLAN does not reach.
+    pub(crate) needed: BTreeSet<PeerName>,
+    /// Neighbours of those that cannot be dialled.
+    relays: BTreeSet<PeerName>,
+    /// This peer's neighbours in the ring of names.
+    ring: Vec<PeerName>,
+}
+
+impl Sparse {
+    pub(crate) fn new(me: PeerName, features: Features, salt: u64, now: Instant) -> Self {
+        let (needed, relays, is_enabled) = (BTreeSet::new(), BTreeSet::new(), features.has(Features::SPARSE));
+        Self { me, is_enabled, peers: 0, targets: 0, salt, sampled_at: now, needed, relays, ring: Vec::new() }
+    }
+
+    /// Counts the mesh, and chooses the relays. `failed` are the peers whose last attempt has failed.
+    pub(crate) fn update(
+        &mut self,
+        view: MeshView<'_>,
+        targets: usize,
+        failed: &BTreeSet<PeerName>,
+        now: Instant,
+    ) {
+        let MeshView { links, peers, snapshot } = view;
+        self.peers = peers.saved.expected().filter(|peer| peer.features.has(Features::SPARSE)).count();
+        self.targets = targets;
+        self.relays.clear();
+        if !self.is_large() {
+            return;
+        }
+        if 2 * snapshot.ring.len() < self.peers.max(targets) && self.sampled_at + SAMPLE_LIFETIME <= now {
+            (self.salt, self.sampled_at) = (tie_breaker(self.salt, self.me), now);
+        }
+        self.ring = snapshot.ring.neighbours(self.me);
+        let is_cut_off = |peer: &&PeerName| snapshot.graph.is_reachable(**peer) && !links.has(**peer);
+        for &peer in self.needed.intersection(failed).filter(is_cut_off) {
+            let mut relays: Vec<PeerName> =
+                snapshot.graph.neighbours(peer).filter(|&it| it != self.me).collect();
+            relays.sort_by_key(|&it| (!links.has(it), failed.contains(&it), tie_breaker(self.salt, it)));
+            self.relays.extend(relays.iter().take(MAX_RELAYS));
+        }
+    }
+
+    pub(crate) const fn is_large(&self) -> bool {
+        self.is_enabled && (self.peers > SAMPLE_SIZE || self.targets > SAMPLE_SIZE)
+    }
+
+    /// Returns whether these rules apply to a peer with these features.
+    pub(crate) const fn includes(&self, features: Features) -> bool {
+        self.is_large() && features.has(Features::SPARSE)
+    }
+
+    /// Returns whether the link with a peer is neither needed nor in the ring.
+    pub(crate) fn is_spare(&self, peer: PeerName, features: Features) -> bool {
+        self.includes(features)
+            && !self.needed.contains(&peer)
+            && !self.relays.contains(&peer)
+            && !self.ring.contains(&peer)
+    }
+
+    /// Returns whether a peer may be dialled.
+    pub(crate) fn considers(&self, peer: PeerName, features: Features) -> bool {
+        !self.is_spare(peer, features) || is_sampled(tie_breaker(self.salt, peer), self.peers)
+    }
+
+    /// Returns whether the address of a target may be dialled.
+    pub(crate) fn considers_target(&self, addr: SocketAddr) -> bool {
+        !self.is_large() || is_sampled(address_tie_breaker(self.salt, addr), self.targets)
+    }
+
+    /// Returns why to dial a peer without a link. `None` is the unknown peer of a target.
+    pub(crate) fn priority(&self, peer: Option<PeerName>, view: MeshView<'_>) -> DialPriority {
+        let MeshView { peers, snapshot, .. } = view;
+        let Some(peer) = peer.filter(|&peer| snapshot.graph.is_reachable(peer)) else {
+            return if self.is_large() { DialPriority::Search } else { DialPriority::Required };
+        };
+        if link_limit::is_needed(self.me, peer, snapshot) || self.relays.contains(&peer) {
+            DialPriority::Required
+        } else if peers.record(peer).is_some_and(|record| self.is_spare(peer, record.features)) {
+            DialPriority::Spare
+        } else {
+            DialPriority::Optional
+        }
+    }
+
+    /// Returns how many links to keep if so many of them are needed. `None` if the mesh is small.
+    pub(crate) fn limit(&self, needed: usize) -> Option<NonZeroUsize> {
+        self.is_large().then(|| MAX_LINKS.saturating_add(needed))
+    }
+}
+
+/// Returns whether an item with this random number is in the sample of so many items.
+fn is_sampled(random: u64, items: usize) -> bool {
+    (u128::from(random) * items as u128) >> u64::BITS < SAMPLE_SIZE as u128
+}
