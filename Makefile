@@ -24,7 +24,7 @@ TOOLS := cc:gcc make:make ip:iproute2 nft:nftables iptables-restore:iptables tcp
          openssl:openssl curl:curl ipset:ipset skopeo:skopeo systemd-analyze:systemd \
          chromium:chromium valgrind:valgrind shellcheck:shellcheck git:git
 
-.PHONY: help chaos demo demo-clean test test-unit test-netns test-install test-mir test-programs downloads k8s-downloads last-release k8s-test k8s-ci k8s manifest push push-check image lint churn bench bench-instructions bench-tools release release-tools test-arm64 tools build clean
+.PHONY: help chaos demo demo-clean test test-unit test-netns test-install test-mir test-programs downloads k8s-downloads last-release k8s-test k8s-ci k8s manifest push push-check image lint churn scale scale-agents bench bench-instructions bench-tools release release-tools test-arm64 tools build clean
 
 help: ## show this text
 	@echo "weave: an overlay network for containers"
@@ -152,6 +152,12 @@ lint: tools ## check formatting, clippy, scripts, documentation and dependencies
 churn: ## simulate a mesh whose nodes are replaced: NODES=50 REPLACEMENTS=10000 AT_ONCE=10, for about an hour
 	NODES=$${NODES:-50} REPLACEMENTS=$${REPLACEMENTS:-10000} AT_ONCE=$${AT_ONCE:-10} DELAY_MS=$${DELAY_MS:-1} \
 		cargo test $(LOCKED) --release -p weave-sim --test churn -- --nocapture
+
+scale: ## simulate PEERS=1000 whole routers, and compare the figures with their goals; writes target/scale.json
+	cargo run $(LOCKED) --release -p weave-sim --bin scale -- target/scale.json $${PEERS:-1000}
+
+scale-agents: build test-programs ## start NODES=100 real agents together, and show when all have routes (root)
+	NODES=$${NODES:-100} cargo test $(LOCKED) --workspace --test network timed_large_mesh -- --nocapture
 
 PARTS ?=
 ROUNDS ?= 7

@@ -17,6 +17,8 @@ pub mod disk;
 pub mod invariants;
 #[path = "../../../agent/crates/ipam/tests/support/disk.rs"]
 mod ipam_disk;
+pub mod large_mesh;
+pub mod lone_router;
 #[path = "../../../agent/crates/ipam/tests/support/signer.rs"]
 mod signer;
 pub mod world;

@@ -8,14 +8,14 @@ mod run;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::{Ipv4Addr, SocketAddr};
 use std::num::{NonZeroU16, NonZeroUsize};
-use std::rc::Rc;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 use weave_ipam::{Answer, Mode, Request, RequestError, RequestId};
-use weave_overlay::{EncryptionPolicy, Method, ProbeReply};
+use weave_overlay::{EncryptionPolicy, Method, ProbeReply, Transport};
+use weave_proto::codec::{Encoder, Framer};
 use weave_proto::local::cni::AttachmentKey;
 use weave_proto::peer::query::MAX_ANSWER;
 use weave_proto::peer::{Features, Hello, Message, PodAddress, SUPPORTED_VERSIONS};
@@ -85,7 +85,7 @@ enum Event {
     /// A connection attempt reaches its target, if it exists.
     Dialled { from: NodeIndex, incarnation: u64, dial: DialId, to: SocketAddr },
     /// A message arrives on a link.
-    Message { link: u64, to: NodeIndex, message: Rc<Message> },
+    Message { link: u64, to: NodeIndex, message: Box<Message> },
     /// The reply to a probe arrives.
     ProbeReply { at: NodeIndex, incarnation: u64, reply: ProbeReply },
     /// An end of a link detects that the link is dead.
@@ -97,6 +97,8 @@ struct Link {
     ends: [(NodeIndex, LinkId); 2],
     /// When the last message of each end arrives.
     last_arrival: [Instant; 2],
+    /// What encodes the messages of each end, and what decodes them at the other.
+    codecs: [(Encoder, Framer); 2],
 }
 
 /// The configuration of an agent.
@@ -108,7 +110,7 @@ pub struct Setup {
     pub encryption: EncryptionPolicy,
     /// The soft limit of its links.
     pub conn_limit: Option<NonZeroUsize>,
-    /// Whether it lacks [`Features::CHECKPOINTS`], as the release a583988 does.
+    /// Whether it lacks [`Features::CHECKPOINTS`] and later features, as the release a583988 does.
     pub is_outdated: bool,
 }
 
@@ -137,6 +139,8 @@ pub struct Machine {
     pub setup: Setup,
     /// How many allocations it has lost to other peers.
     pub lost: usize,
+    /// How many bytes of messages were sent to it.
+    pub received: u64,
     key: PeerKey,
     agent: Option<Agent>,
     wiped: u16,
@@ -147,7 +151,7 @@ pub struct Machine {
 
 impl Machine {
     /// Returns the configuration and the stored state with which its agent starts.
-    fn config(&self, at: NodeIndex, range: Cidr) -> Config {
+    pub(crate) fn config(&self, at: NodeIndex, range: Cidr) -> Config {
         let me = name(&self.key);
         let targets = self.disk.targets.clone().unwrap_or_else(|| self.targets.clone());
         let founders = match self.mode {
@@ -156,7 +160,7 @@ impl Machine {
         };
         let mut known: Vec<_> = self.disk.peers.values().cloned().collect();
         if self.setup.is_outdated {
-            known.iter_mut().for_each(|peer| faults::hide_checkpoints(&mut peer.features));
+            known.iter_mut().for_each(|peer| faults::hide_new_features(&mut peer.features));
         }
         Config {
             topology: weave_topology::Config {
@@ -200,6 +204,8 @@ struct Agent {
     snapshot: Option<NodeSnapshot>,
     /// The last published peers without a link.
     unlinked: Vec<UnlinkedPeer>,
+    /// The transports that [`World::report_transports`] has reported as up.
+    transports: BTreeSet<(PeerName, Transport)>,
     /// Messages from other data planes.
     messages: Vec<(PeerName, Vec<u8>)>,
     /// The announced pods of other nodes.
@@ -213,17 +219,29 @@ struct Agent {
 pub struct TrafficCost {
     /// Number of messages and their bytes, by kind.
     pub sent: BTreeMap<&'static str, (u64, u64)>,
+    /// Number of probes and replies, and their bytes with all headers.
+    pub probes: (u64, u64),
     /// Number of connection attempts.
     pub dials: u64,
     /// Number of transactions.
     pub commits: u64,
 }
 
+impl TrafficCost {
+    /// Returns the bytes of all messages.
+    #[must_use]
+    pub fn bytes(&self) -> u64 {
+        self.sent.values().map(|(_, bytes)| bytes).sum()
+    }
+}
+
 /// All machines and the network between them. The [`crate::invariants`] are checked after every step.
 pub struct World {
     /// The virtual time.
     pub now: Instant,
-    /// The longest time that a packet takes between two machines.
+    /// The shortest time that a packet takes between two machines.
+    pub min_delay: Duration,
+    /// The longest time.
     pub max_delay: Duration,
     range: Cidr,
     machines: Vec<Machine>,
@@ -238,8 +256,6 @@ pub struct World {
     deadlines: Vec<Option<Instant>>,
     /// The same timers, the earliest first.
     timers: BTreeSet<(Instant, NodeIndex)>,
-    /// The last message that was encoded and decoded, with its length. A peer sends the same one to many neighbours.
-    last_decoded: Option<(Rc<Message>, usize)>,
     /// The machines that have handled an event since the invariants were last checked.
     pub(crate) unchecked: BTreeSet<NodeIndex>,
     disturbed_percent: u32,
@@ -259,6 +275,7 @@ impl World {
     pub fn new(range: Cidr, seed: u64) -> Self {
         Self {
             now: Instant::now(),
+            min_delay: Duration::from_micros(100),
             max_delay: Duration::from_millis(20),
             range,
             machines: Vec::new(),
@@ -269,7 +286,6 @@ impl World {
             blocked: BTreeSet::new(),
             deadlines: Vec::new(),
             timers: BTreeSet::new(),
-            last_decoded: None,
             unchecked: BTreeSet::new(),
             disturbed_percent: 0,
             faults: BTreeMap::new(),
@@ -303,6 +319,7 @@ impl World {
             targets,
             setup: Setup::default(),
             lost: 0,
+            received: 0,
             key: key(node, 0),
             agent: None,
             wiped: 0,
@@ -469,7 +486,7 @@ impl World {
         self.drive(at, |router, now| router.handle_request(id, make(key), now));
     }
 
-    fn start(&mut self, at: NodeIndex) {
+    pub(crate) fn start(&mut self, at: NodeIndex) {
         let (range, now, seed) = (self.range, self.clock(at), self.rng.random());
         let machine = &mut self.machines[at];
         if machine.agent.is_some() || machine.is_disk_full {
@@ -492,6 +509,7 @@ impl World {
             held_back: Vec::new(),
             snapshot: None,
             unlinked: Vec::new(),
+            transports: BTreeSet::new(),
             messages: Vec::new(),
             pods: Vec::new(),
             query_results: Vec::new(),
@@ -558,24 +576,30 @@ impl World {
 /// The port of all agents.
 const PORT: u16 = 6783;
 
-fn addr(node: NodeIndex) -> SocketAddr {
-    let last = u8::try_from(node + 1).unwrap_or(u8::MAX);
-    (Ipv4Addr::new(192, 0, 2, last), PORT).into()
+/// Returns the two bytes that identify a machine in its address and its keys.
+fn number(node: NodeIndex) -> [u8; 2] {
+    u16::try_from(node + 1).unwrap_or(u16::MAX).to_be_bytes()
 }
 
-fn target(node: NodeIndex) -> Target {
+/// Returns an address in the range for benchmarks (RFC 2544).
+pub(crate) fn addr(node: NodeIndex) -> SocketAddr {
+    let [high, low] = number(node);
+    (Ipv4Addr::new(198, 18, high, low), PORT).into()
+}
+
+pub(crate) fn target(node: NodeIndex) -> Target {
     addr(node).to_string().parse().unwrap_or_else(|_| unreachable!("an address is a target"))
 }
 
 /// Returns a unique key for a machine with this number of wipes.
-fn key(node: NodeIndex, wiped: u16) -> PeerKey {
+pub(crate) fn key(node: NodeIndex, wiped: u16) -> PeerKey {
     let mut bytes = [0; 32];
     bytes[0] = 0x02;
     bytes[3..5].copy_from_slice(&wiped.to_be_bytes());
-    bytes[5] = u8::try_from(node + 1).unwrap_or(u8::MAX);
+    [bytes[2], bytes[5]] = number(node);
     PeerKey(bytes)
 }
 
-fn name(key: &PeerKey) -> PeerName {
+pub(crate) fn name(key: &PeerKey) -> PeerName {
     PeerName::from_digest(&key.0)
 }

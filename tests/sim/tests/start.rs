@@ -54,9 +54,8 @@ fn starting_two_dozen_peers_takes_few_seconds_and_messages() {
         invariants::rings_agree(&world);
         let pairs = u64::from(PEERS) * u64::from(PEERS - 1);
         let (messages, bytes) = total(&world.cost);
-        // Without the minimum interval of the gossip, these were over 10,000 messages and 29 MB.
-        assert!(messages < 24 * pairs, "{messages} messages: {:?}", world.cost);
-        assert!(bytes < 12 << 20, "{bytes} bytes: {:?}", world.cost);
+        assert!(messages < 28 * pairs, "{messages} messages: {:?}", world.cost);
+        assert!(bytes < 6 << 20, "{bytes} bytes: {:?}", world.cost);
         // A link takes one attempt, or two at the same time. Other attempts fail because the peer has not started yet.
         assert!(world.cost.dials < 2 * pairs, "{:?}", world.cost);
     }

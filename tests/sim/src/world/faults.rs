@@ -1,7 +1,6 @@
 //! Simulates faults of the network and of disks, and agents of the last release.
 #![expect(clippy::wildcard_enum_match_arm, reason = "a fault concerns few kinds of outputs")]
 
-use std::rc::Rc;
 use std::time::Duration;
 
 use rand::Rng;
@@ -16,8 +15,11 @@ use super::{DEAD_LINK_TIMEOUT, Event, NodeIndex, World};
 /// The longest additional delay of a message that others overtake.
 const MAX_DETOUR: Duration = Duration::from_secs(1);
 
-/// An unassigned feature. It holds [`Features::CHECKPOINTS`] of other peers inside an outdated agent.
-const HIDDEN_CHECKPOINTS: Features = Features(1 << 31);
+/// The features that the last release lacks.
+const NEW_FEATURES: Features = Features::CHECKPOINTS.with(Features::NEWS).with(Features::SPARSE);
+
+/// Inside an outdated agent, those features of other peers are in unassigned bits, so many higher.
+const HIDING_SHIFT: u32 = 16;
 
 /// A fault that has had an effect on a router.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -75,6 +77,13 @@ impl World {
         }
     }
 
+    /// Breaks the links between two machines. Both ends detect this at once.
+    pub(crate) fn reset_links(&mut self, a: NodeIndex, b: NodeIndex) {
+        for id in self.links_between(a, b) {
+            self.kill_link(id, &Reason::from("connection reset"), Duration::ZERO);
+        }
+    }
+
     /// Treats an output as the agent's executor does while the disk is full. Returns it if it is performed nevertheless.
     pub(super) fn hold_back(&mut self, at: NodeIndex, output: Output) -> Option<Output> {
         let (now, machine) = (self.clock(at), &mut self.machines[at]);
@@ -121,30 +130,31 @@ impl World {
     ///
     /// # Panics
     /// Panics if the last release cannot decode the message.
-    pub(super) fn translate_received(at: NodeIndex, message: &mut Rc<Message>) {
-        match Rc::make_mut(message) {
+    pub(super) fn translate_received(at: NodeIndex, message: &mut Message) {
+        match message {
             Message::Topology(records) => {
-                records.iter_mut().for_each(|it| hide_checkpoints(&mut it.features))
+                records.iter_mut().for_each(|it| hide_new_features(&mut it.features))
             }
             Message::Ipam(state)
             | Message::Directed(IpamUnicast { body: SpaceMessage::SpaceGranted { state, .. }, .. }) => {
                 assert!(!matches!(state.phase, IpamPhase::Checkpointed(_)), "node{at} cannot read {state:?}");
             }
+            Message::News(_) | Message::Summary(_) => panic!("node{at} cannot read {message:?}"),
             _ => {}
         }
     }
 
-    /// Translates an output of an outdated agent: it announces no checkpoints, and passes on the features of others.
+    /// Translates an output of an outdated agent: it announces no new features, and passes on the features of others.
     pub(super) fn translate_output(output: &mut Output) {
         match output {
-            Output::Hello(hello) => reveal_checkpoints(&mut hello.features),
+            Output::Hello(hello) => reveal_new_features(&mut hello.features),
             Output::Send { message: Message::Topology(records), .. } => {
-                records.iter_mut().for_each(|record| reveal_checkpoints(&mut record.features));
+                records.iter_mut().for_each(|record| reveal_new_features(&mut record.features));
             }
             Output::Persist(ops) => {
                 for op in ops {
                     if let StoreOp::Peers(peers) = op {
-                        peers.iter_mut().for_each(|peer| reveal_checkpoints(&mut peer.features));
+                        peers.iter_mut().for_each(|peer| reveal_new_features(&mut peer.features));
                     }
                 }
             }
@@ -153,15 +163,11 @@ impl World {
     }
 }
 
-pub(super) const fn hide_checkpoints(features: &mut Features) {
-    if features.has(Features::CHECKPOINTS) {
-        features.0 ^= Features::CHECKPOINTS.0 | HIDDEN_CHECKPOINTS.0;
-    }
+pub(super) const fn hide_new_features(features: &mut Features) {
+    features.0 = features.0 & !NEW_FEATURES.0 | (features.0 & NEW_FEATURES.0) << HIDING_SHIFT;
 }
 
-const fn reveal_checkpoints(features: &mut Features) {
-    features.0 &= !Features::CHECKPOINTS.0;
-    if features.has(HIDDEN_CHECKPOINTS) {
-        features.0 ^= Features::CHECKPOINTS.0 | HIDDEN_CHECKPOINTS.0;
-    }
+const fn reveal_new_features(features: &mut Features) {
+    let hidden = features.0 & NEW_FEATURES.0 << HIDING_SHIFT;
+    features.0 = features.0 & !NEW_FEATURES.0 & !hidden | hidden >> HIDING_SHIFT;
 }

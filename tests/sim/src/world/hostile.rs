@@ -16,6 +16,8 @@ pub(super) fn variants(message: &Message) -> Vec<Message> {
     match message {
         Message::Topology(records) => extremes(records).into_iter().map(Message::Topology).collect(),
         Message::Digest(digest) => extremes(digest).into_iter().map(Message::Digest).collect(),
+        Message::News(versions) => extremes(versions).into_iter().map(Message::News).collect(),
+        Message::Summary(summary) => extremes(summary).into_iter().map(Message::Summary).collect(),
         Message::Ipam(state) => extremes(state).into_iter().map(Message::Ipam).collect(),
         Message::Directed(directed) => extremes(directed).into_iter().map(Message::Directed).collect(),
         Message::Terms(terms) => extremes(terms).into_iter().map(Message::Terms).collect(),

@@ -1,5 +1,6 @@
 //! The simulated data planes: probes, and relays that forward by their own tables.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use weave_overlay::{Method, Path, Probe, ProbeReply, Transport, TransportEvent, Via};
@@ -13,7 +14,58 @@ const MAX_HOPS: usize = 8;
 /// The largest packet of a pod in bytes.
 const MAX_PACKET: u32 = 1400;
 
+/// The length of a small probe or a reply, and of the headers around any probe, in bytes. No method takes more.
+const SMALL_PROBE: u32 = 64;
+const PROBE_HEADERS: u32 = 100;
+
 impl World {
+    /// Reports each node's transports as a data plane does: VXLAN to every peer, sleeve and relays to those with keys, and QUIC to
+    /// neighbours.
+    pub fn report_transports(&mut self) {
+        for at in self.nodes() {
+            // Keys through the mesh need a handshake, which only a peer answers that expects one.
+            let (with_keys, asked): (Vec<_>, Vec<_>) =
+                self.unlinked(at).into_iter().partition(|&to| self.unlinked(to).contains(&at));
+            asked.into_iter().for_each(|to| self.send_message(at, to, b"handshake"));
+            let with_keys: Vec<_> = with_keys.into_iter().map(|to| self.name_of(to)).collect();
+            let Some(agent) = &mut self.machines[at].agent else { continue };
+            let vteps = agent.snapshot.iter().flat_map(|snapshot| &snapshot.table.vteps);
+            let mut up: BTreeSet<_> =
+                vteps.map(|vtep| (vtep.peer, Transport::Direct(Method::FastDp))).collect();
+            let linked: Vec<_> = agent.router.topology().links().map(|(peer, _)| peer).collect();
+            up.extend(linked.iter().map(|&peer| (peer, Transport::Direct(Method::Quic))));
+            for &peer in linked.iter().chain(&with_keys) {
+                up.extend([(peer, Transport::Direct(Method::Sleeve)), (peer, Transport::Relay)]);
+            }
+            let before = std::mem::replace(&mut agent.transports, up.clone());
+            self.drive(at, |router, now| {
+                for &(peer, transport) in up.difference(&before) {
+                    router.handle_transport(
+                        TransportEvent::Up { peer, transport, max_packet: MAX_PACKET },
+                        now,
+                    );
+                }
+                for &(peer, transport) in before.difference(&up) {
+                    let reason = "no session with this peer".to_owned();
+                    router.handle_transport(TransportEvent::Down { peer, transport, reason }, now);
+                }
+            });
+        }
+    }
+
+    /// Makes the pods of one node send packets to those of another.
+    pub fn send_packets(&mut self, from: NodeIndex, to: NodeIndex) {
+        let peer = self.name_of(to);
+        self.drive(from, |router, now| router.handle_traffic(&[peer], now));
+    }
+
+    /// Returns the number of peers whose pods a node has routes to.
+    #[must_use]
+    pub fn routes(&self, at: NodeIndex) -> usize {
+        let snapshot = self.machines[at].agent.as_ref().and_then(|agent| agent.snapshot.as_ref());
+        snapshot.map_or(0, |snapshot| snapshot.table.routes.len())
+    }
+
     /// Returns the path that a node uses for packets to another node's pods.
     #[must_use]
     pub fn path(&self, from: NodeIndex, to: NodeIndex) -> Option<Path> {
@@ -57,8 +109,13 @@ impl World {
         }
     }
 
-    fn node_of(&self, peer: PeerName) -> Option<NodeIndex> {
-        self.nodes().find(|&node| self.name_of(node) == peer)
+    pub(crate) fn node_of(&self, peer: PeerName) -> Option<NodeIndex> {
+        let [_, _, high, _, _, low] = peer.mac();
+        // A clone has the name of another machine.
+        let first_owner = usize::from(u16::from_be_bytes([high, low]))
+            .checked_sub(1)
+            .filter(|it| self.nodes().contains(it));
+        first_owner.into_iter().chain(self.nodes()).find(|&node| self.name_of(node) == peer)
     }
 
     pub(super) fn start_transports(&mut self) {
@@ -79,6 +136,7 @@ impl World {
     }
 
     pub(super) fn probe(&mut self, at: NodeIndex, probe: Probe) {
+        self.count_probe(probe.packet_len);
         let Some(to) = self.node_of(probe.peer) else { return };
         let Some(nodes) = self.trace_path(at, to, probe.path) else { return };
         let [.., last, _] = nodes[..] else { return };
@@ -89,6 +147,7 @@ impl World {
                 .into_iter()
                 .find_map(|method| self.trace_path(to, at, Path::relay(method, self.name_of(last)))),
         };
+        self.count_probe(0);
         if back.is_some() {
             let Probe { peer, path, nonce, packet_len, urgent: _ } = probe;
             let incarnation = self.machines[at].disk.starts;
@@ -101,6 +160,11 @@ impl World {
         }
     }
 
+    fn count_probe(&mut self, packet_len: u32) {
+        let (count, bytes) = self.cost.probes;
+        self.cost.probes = (count + 1, bytes + u64::from(packet_len.max(SMALL_PROBE) + PROBE_HEADERS));
+    }
+
     pub(super) fn on_probe_reply(&mut self, at: NodeIndex, incarnation: u64, reply: ProbeReply) {
         if self.machines[at].disk.starts == incarnation {
             self.drive(at, |router, now| router.handle_probe_reply(reply, now));
@@ -111,7 +175,8 @@ impl World {
     fn accepts_vxlan(&self, at: NodeIndex, from: NodeIndex) -> bool {
         let snapshot = self.machines[at].agent.as_ref().and_then(|agent| agent.snapshot.as_ref());
         let peer = self.name_of(from);
-        snapshot.is_some_and(|snapshot| snapshot.table.vteps.iter().any(|vtep| vtep.peer == peer))
+        snapshot
+            .is_some_and(|snapshot| snapshot.table.vteps.binary_search_by_key(&peer, |it| it.peer).is_ok())
     }
 
     /// Returns the nodes that a frame passes. `None` if it is lost.

@@ -1,19 +1,15 @@
 //! Runs the simulation: events, timers, and outputs performed one at a time.
 
 use std::net::SocketAddr;
-use std::rc::Rc;
 use std::time::{Duration, Instant};
 
 use rand::Rng;
-use weave_proto::codec::{Framer, Kind, encode};
+use weave_proto::codec::{Encoder, Framer, Kind};
 use weave_proto::peer::{Message, SUPPORTED_VERSIONS};
 use weave_router::{Output, Router};
 use weave_topology::{DialId, Direction, LinkId, LinkUp, Reason};
 
 use super::{Event, Fault, Link, NodeIndex, World, addr, faults, hostile};
-
-/// The shortest time that a packet takes between two machines.
-const MIN_DELAY: Duration = Duration::from_micros(100);
 
 impl World {
     /// Runs until this time.
@@ -57,7 +53,7 @@ impl World {
         match event {
             Event::Dialled { from, incarnation, dial, to } => self.connect(from, incarnation, dial, to),
             Event::ProbeReply { at, incarnation, reply } => self.on_probe_reply(at, incarnation, reply),
-            Event::Message { link, to, message } => self.receive(link, to, message),
+            Event::Message { link, to, message } => self.receive(link, to, *message),
             Event::Dead { link, at, reason } => {
                 if self.machines[at].agent.as_mut().and_then(|agent| agent.links.remove(&link)).is_some() {
                     self.drive(at, |router, now| router.handle_link_down(link, reason, now));
@@ -86,14 +82,17 @@ impl World {
         self.counter += 2;
         let (link, ids) = (self.counter, [LinkId(self.counter - 1), LinkId(self.counter)]);
         let nonces: [u64; 2] = [self.rng.random(), self.rng.random()];
-        self.links
-            .insert(link, Link { ends: [(from, ids[0]), (other, ids[1])], last_arrival: [self.now; 2] });
+        let codecs = [self.codec(from, other), self.codec(other, from)];
+        self.links.insert(
+            link,
+            Link { ends: [(from, ids[0]), (other, ids[1])], last_arrival: [self.now; 2], codecs },
+        );
         let ends = [(from, other, Some(dial), Direction::Outbound), (other, from, None, Direction::Inbound)];
         for (end, (me, peer, dial, direction)) in ends.into_iter().enumerate() {
             let Some(mut hello) = self.hello_of(peer) else { continue };
             hello.nonce = nonces[1 - end];
             if self.machines[me].setup.is_outdated {
-                faults::hide_checkpoints(&mut hello.features);
+                faults::hide_new_features(&mut hello.features);
             }
             let now = self.clock(me);
             let up = LinkUp {
@@ -118,13 +117,13 @@ impl World {
         self.machines[node].agent.as_ref()?.hello.clone()
     }
 
-    fn receive(&mut self, link: u64, to: NodeIndex, mut message: Rc<Message>) {
+    fn receive(&mut self, link: u64, to: NodeIndex, mut message: Message) {
         let end = self.links.get(&link).and_then(|link| link.ends.into_iter().find(|&(node, _)| node == to));
         let Some((_, id)) = end else { return self.count(Fault::MessageOnBrokenLink) };
         if self.machines[to].setup.is_outdated {
             Self::translate_received(to, &mut message);
         }
-        self.drive(to, |router, now| router.handle_message(id, Rc::unwrap_or_clone(message), now));
+        self.drive(to, |router, now| router.handle_message(id, message, now));
     }
 
     /// Performs the outputs of a peer in order. The peer may crash between any two.
@@ -214,7 +213,7 @@ impl World {
         let agent = self.machines[at].agent.as_ref();
         let Some(&id) = agent.and_then(|agent| agent.links.get(&link)) else { return };
         let arrival = self.now + self.delay();
-        let Some(Link { ends, last_arrival }) = self.links.get_mut(&id) else { return };
+        let Some(Link { ends, last_arrival, .. }) = self.links.get_mut(&id) else { return };
         let end = usize::from(ends[0].1 != link);
         // A link is a stream, so messages arrive in order.
         last_arrival[end] = arrival.max(last_arrival[end]);
@@ -222,45 +221,50 @@ impl World {
         let variants = if self.hostile == Some(at) { hostile::variants(message) } else { Vec::new() };
         let is_gossip_or_forwarded = matches!(
             Kind::of(message),
-            Kind::Topology | Kind::Ipam | Kind::Directed | Kind::Routed | Kind::Query | Kind::PodAddresses
+            Kind::Topology
+                | Kind::News
+                | Kind::Ipam
+                | Kind::Directed
+                | Kind::Routed
+                | Kind::Query
+                | Kind::PodAddresses
         );
         let faults = [Fault::LostMessage, Fault::DoubledMessage, Fault::OvertakenMessage];
         let detours = if is_gossip_or_forwarded { self.disturb(faults) } else { None };
         for message in [message].into_iter().chain(&variants) {
-            for message in self.encode_and_decode(message) {
-                for &detour in detours.as_deref().unwrap_or(&[Duration::ZERO]) {
-                    self.schedule(
-                        delay + detour,
-                        Event::Message { link: id, to, message: Rc::clone(&message) },
-                    );
+            for message in self.encode_and_decode(id, end, message) {
+                let detours = detours.as_deref().unwrap_or(&[Duration::ZERO]);
+                for (&detour, message) in
+                    detours.iter().zip(std::iter::repeat_n(Box::new(message), detours.len()))
+                {
+                    self.schedule(delay + detour, Event::Message { link: id, to, message });
                 }
             }
         }
     }
 
-    /// Returns the messages that the receiver decodes, and counts their bytes.
-    fn encode_and_decode(&mut self, message: &Message) -> Vec<Rc<Message>> {
-        let (decoded, len) = match &self.last_decoded {
-            Some((last, len)) if **last == *message => (vec![Rc::clone(last)], *len),
-            Some(_) | None => {
-                let bytes = encode(message, SUPPORTED_VERSIONS.1).unwrap_or_else(|error| panic!("{error}"));
-                let mut framer = Framer::new();
-                framer.set_version(SUPPORTED_VERSIONS.1);
-                framer.feed(&bytes);
-                let next = || framer.poll().unwrap_or_else(|error| panic!("{error}")).map(Rc::new);
-                let decoded: Vec<_> = std::iter::from_fn(next).collect();
-                if let [only] = &decoded[..] {
-                    self.last_decoded = Some((Rc::clone(only), bytes.len()));
-                }
-                (decoded, bytes.len())
-            }
-        };
+    /// Returns the messages that the receiver decodes if this end of a link sends one, and counts their bytes.
+    fn encode_and_decode(&mut self, link: u64, end: usize, message: &Message) -> Vec<Message> {
+        let Some(Link { ends, codecs, .. }) = self.links.get_mut(&link) else { return Vec::new() };
+        let (encoder, framer) = &mut codecs[end];
+        let bytes = encoder.encode(message).unwrap_or_else(|error| panic!("{error}"));
+        self.machines[ends[1 - end].0].received += bytes.len() as u64;
         let sent = self.cost.sent.entry(Kind::of(message).name()).or_default();
-        *sent = (sent.0 + 1, sent.1 + len as u64);
-        decoded
+        *sent = (sent.0 + 1, sent.1 + bytes.len() as u64);
+        framer.feed(&bytes);
+        std::iter::from_fn(|| framer.poll().unwrap_or_else(|error| panic!("{error}"))).collect()
+    }
+
+    /// Returns the two halves of the codec for the messages from one machine to another.
+    fn codec(&self, from: NodeIndex, to: NodeIndex) -> (Encoder, Framer) {
+        let receiver = self.hello_of(to).filter(|_| !self.machines[from].setup.is_outdated);
+        let features = receiver.map(|hello| hello.features).unwrap_or_default();
+        let mut framer = Framer::new();
+        framer.set_version(SUPPORTED_VERSIONS.1);
+        (Encoder::new(SUPPORTED_VERSIONS.1, features), framer)
     }
 
     pub(super) fn delay(&mut self) -> Duration {
-        self.rng.random_range(MIN_DELAY..self.max_delay)
+        self.rng.random_range(self.min_delay..=self.max_delay)
     }
 }

@@ -1,0 +1,114 @@
+//! A mesh of many whole routers with the default configuration, and what its operations cost.
+
+use std::num::NonZeroUsize;
+use std::time::Duration;
+
+use weave_ipam::Mode;
+use weave_proto::peer::Features;
+
+use crate::world::{NodeIndex, Setup, target};
+use crate::{TrafficCost, World};
+
+/// The range of the agents' default configuration.
+pub const RANGE: &str = "10.32.0.0/12";
+
+/// How often the data planes report their transports.
+const REPORT_INTERVAL: Duration = Duration::from_millis(500);
+
+/// How long a join is measured. By then the new peer's share is balanced, and its target has closed a surplus link.
+const JOIN_PERIOD: Duration = Duration::from_secs(30);
+
+/// What one join has cost, in bytes.
+#[derive(Debug, Clone, Copy)]
+pub struct JoinCost {
+    /// The messages to the new peer.
+    pub to_joiner: u64,
+    /// The messages of all peers, with those that they would have sent anyway.
+    pub in_all: u64,
+}
+
+/// Returns the default configuration of an agent.
+#[must_use]
+pub fn default_setup() -> Setup {
+    let features = Features::FASTDP.with(Features::SLEEVE).with(Features::QUIC).with(Features::RELAY);
+    Setup { features, conn_limit: NonZeroUsize::new(200), ..Setup::default() }
+}
+
+impl World {
+    /// Creates a world without machines, in which each packet takes a millisecond.
+    ///
+    /// # Panics
+    /// Panics if [`RANGE`] is none.
+    #[must_use]
+    pub fn large(seed: u64) -> Self {
+        let mut world = Self::new(RANGE.parse().unwrap_or_else(|error| panic!("{error}")), seed);
+        (world.min_delay, world.max_delay) = (Duration::from_millis(1), Duration::from_millis(1));
+        world
+    }
+
+    /// Starts a new peer that knows only the first one. That one owns the whole range at first.
+    pub fn start_next(&mut self, setup: Setup) -> NodeIndex {
+        let targets = self.nodes().next().map(target).into_iter().collect();
+        let node = self.add(Mode::Consensus { founders: None }, targets);
+        self.configure(node, setup);
+        self.start(node);
+        node
+    }
+
+    /// Runs in steps of `step` until `is_done`, and returns the time that this took. `None` if it takes more than `limit`.
+    pub fn run_to(
+        &mut self,
+        step: Duration,
+        limit: Duration,
+        is_done: impl Fn(&Self) -> bool,
+    ) -> Option<Duration> {
+        let start = self.now;
+        while !is_done(self) {
+            if self.now >= start + limit {
+                return None;
+            }
+            self.run_until(self.now + step);
+        }
+        Some(self.now - start)
+    }
+
+    /// Returns whether each running node has routes to the pods of so many others.
+    #[must_use]
+    pub fn has_routes(&self, count: usize) -> bool {
+        self.nodes().all(|node| self.router(node).is_none() || self.routes(node) == count)
+    }
+
+    /// Lets time pass with working data planes. Returns what was sent in it.
+    pub fn run_with_probes(&mut self, time: Duration) -> TrafficCost {
+        let end = self.now + time;
+        self.cost = TrafficCost::default();
+        while self.now < end {
+            self.report_transports();
+            self.run_until(end.min(self.now + REPORT_INTERVAL));
+        }
+        self.cost.clone()
+    }
+
+    /// Adds a peer to a mesh at rest.
+    pub fn measure_join(&mut self) -> JoinCost {
+        let node = self.start_next(default_setup());
+        let in_all = self.run_with_probes(JOIN_PERIOD).bytes();
+        JoinCost { to_joiner: self.machine(node).received, in_all }
+    }
+
+    /// Breaks a link of `node`, and returns the time from its new record until all peers have that record or a later one. So
+    /// many new peers start at the moment of the record, and need not have it.
+    pub fn measure_change(&mut self, node: NodeIndex, joiners: usize) -> Option<Duration> {
+        let (name, peers) = (self.name_of(node), self.nodes().len());
+        let version = |world: &Self, at| Some(world.router(at)?.topology().peer(name)?.record.version);
+        let before = version(self, node);
+        let (neighbour, _) = self.router(node)?.topology().links().next()?;
+        self.reset_links(node, self.node_of(neighbour)?);
+        let (step, limit) = (Duration::from_millis(1), Duration::from_secs(10));
+        self.run_to(step, limit, |world| version(world, node) > before)?;
+        for _ in 0..joiners {
+            self.start_next(default_setup());
+        }
+        self.run_to(step, limit, |world| (0..peers).all(|at| version(world, at) > before))
+    }
+}

@@ -1,0 +1,171 @@
+//! One whole router, to which a neighbour describes a mesh that does not run. It needs no memory for the other routers.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::{Duration, Instant};
+
+use rand::rngs::StdRng;
+use rand::{Rng, SeedableRng};
+use weave_ipam::Mode;
+use weave_overlay::{Method, ProbeReply, Transport, TransportEvent};
+use weave_proto::addr::{address_at, position};
+use weave_proto::peer::checkpoint::{Base, Checkpoint, CheckpointState, Owner, SignedCheckpoint};
+use weave_proto::peer::ipam::{Founding, IpamPhase, UniverseState};
+use weave_proto::peer::{Hello, IpamState, LinkRecord, Message, PeerRecord, RecordVersion};
+use weave_proto::{Cidr, Nickname, PeerName};
+use weave_router::{Output, Router};
+use weave_topology::{Direction, LinkId, LinkUp};
+
+use crate::World;
+use crate::large_mesh::default_setup;
+use crate::world::{NodeIndex, addr, key, name};
+
+/// The number of random links that each peer has dialled, besides one in the ring of names. So a peer has eight on average.
+const RANDOM_LINKS: usize = 3;
+
+/// The router of the machine 0, and the links of all peers.
+pub struct LoneRouter {
+    /// The router.
+    pub router: Router,
+    /// Its clock.
+    pub now: Instant,
+    /// The number of routes that it has last published.
+    pub routes: usize,
+    range: Cidr,
+    links: Vec<BTreeSet<NodeIndex>>,
+    version: u64,
+    rng: StdRng,
+}
+
+fn name_of(node: NodeIndex) -> PeerName {
+    name(&key(node, 0))
+}
+
+impl LoneRouter {
+    /// Starts the router, and tells it of a mesh of so many peers with equal shares. All its probes get replies.
+    ///
+    /// # Panics
+    /// Panics if the router does not start.
+    #[must_use]
+    pub fn new(peers: usize, seed: u64) -> Self {
+        let (mut world, mut rng) = (World::large(seed), StdRng::seed_from_u64(seed));
+        world.add(Mode::Observer, Vec::new());
+        world.configure(0, default_setup());
+        let (range, now) = (world.range(), world.now);
+        let router = Router::new(world.machine(0).config(0, range), seed, now)
+            .unwrap_or_else(|error| panic!("{error}"));
+        let mut links = vec![BTreeSet::new(); peers];
+        for one in 0..peers {
+            let random: [NodeIndex; RANDOM_LINKS] = std::array::from_fn(|_| rng.random_range(0..peers));
+            for other in random.into_iter().chain([(one + 1) % peers]).filter(|&other| other != one) {
+                links[one].insert(other);
+                links[other].insert(one);
+            }
+        }
+        let mut lone = Self { router, now, routes: 0, range, links, version: 1, rng };
+        for neighbour in lone.links[0].clone() {
+            lone.connect(neighbour);
+        }
+        lone.receive(Message::Ipam(Box::new(lone.ring())));
+        for node in 1..peers {
+            lone.receive(Message::Topology(vec![lone.record(node)]));
+        }
+        lone.run_for(Duration::from_secs(1));
+        for peer in (1..peers).map(name_of) {
+            let transport = Transport::Direct(Method::FastDp);
+            lone.router.handle_transport(TransportEvent::Up { peer, transport, max_packet: 1400 }, lone.now);
+        }
+        lone.run_for(Duration::from_secs(300));
+        lone
+    }
+
+    /// Adds or removes a random link between two other peers. The router gets one of their records, and after a while the other.
+    pub fn change_two_records(&mut self) {
+        let (one, other) =
+            (self.rng.random_range(1..self.links.len()), self.rng.random_range(1..self.links.len()));
+        for (from, to) in [(one, other), (other, one)] {
+            if !self.links[from].remove(&to) && from != to {
+                self.links[from].insert(to);
+            }
+            self.version += 1;
+            self.receive(Message::Topology(vec![self.record(from)]));
+            self.run_for(Duration::from_millis(200));
+        }
+    }
+
+    fn connect(&mut self, node: NodeIndex) {
+        let (link, nickname) = (LinkId(node as u64), self.record(node).nickname);
+        let hello = Hello { name: name_of(node), nickname, ..self.router.topology().hello().clone() };
+        let (direction, addr, key) = (Direction::Inbound, addr(node), key(node, 0));
+        self.router
+            .handle_link_up(LinkUp { link, dial: None, direction, addr, key, nonce: 0, hello }, self.now);
+        self.router.handle_message(link, Message::Topology(vec![self.record(node)]), self.now);
+    }
+
+    fn receive(&mut self, message: Message) {
+        let link = LinkId(self.links[0].first().copied().unwrap_or(0) as u64);
+        self.router.handle_message(link, message, self.now);
+    }
+
+    fn first_address(&self, node: NodeIndex) -> std::net::IpAddr {
+        let share = self.range.len() / self.links.len() as u128;
+        address_at(position(self.range.first()) + share * node as u128, self.range.first())
+    }
+
+    fn record(&self, node: NodeIndex) -> PeerRecord {
+        let link = |&other: &NodeIndex| LinkRecord {
+            peer: name_of(other),
+            addr: addr(other),
+            outbound: node < other,
+        };
+        PeerRecord {
+            name: name_of(node),
+            key: key(node, 0),
+            version: RecordVersion(self.version),
+            nickname: Nickname::lossy(&format!("node{node}")),
+            overlay: Some(self.first_address(node)),
+            free: 100,
+            links: self.links[node].iter().map(link).collect(),
+            ..self.router.topology().own_record().clone()
+        }
+    }
+
+    fn ring(&self) -> IpamState {
+        let nodes = || 0..self.links.len();
+        let checkpoint = Checkpoint {
+            epoch: 1,
+            owners: nodes().map(|node| Owner { name: name_of(node), settled: 0 }).collect(),
+            entries: nodes().map(|node| (self.first_address(node), name_of(node))).collect(),
+            removed: Vec::new(),
+        };
+        let founding = Founding { founders: BTreeSet::from([name_of(1)]), nonce: 0 };
+        let state = CheckpointState {
+            universe: UniverseState { founding, donations: Vec::new(), removals: BTreeMap::new() },
+            base: Base::Checkpoint(SignedCheckpoint {
+                checkpoint,
+                signatures: BTreeMap::new(),
+                evidence: Vec::new(),
+            }),
+            opinions: BTreeMap::new(),
+        };
+        IpamState { universe: self.range, phase: IpamPhase::Checkpointed(Box::new(state)) }
+    }
+
+    fn run_for(&mut self, time: Duration) {
+        let end = self.now + time;
+        loop {
+            while let Some(output) = self.router.poll_output() {
+                if let Output::Publish(snapshot) = output {
+                    self.routes = snapshot.table.routes.len();
+                } else if let Output::Probe(weave_overlay::Probe { peer, path, nonce, packet_len, .. }) =
+                    output
+                {
+                    self.router.handle_probe_reply(ProbeReply { peer, path, nonce, packet_len }, self.now);
+                }
+            }
+            let Some((due, _)) = self.router.poll_timeout().filter(|&(due, _)| due <= end) else { break };
+            self.now = self.now.max(due);
+            self.router.handle_timeout(self.now);
+        }
+        self.now = end;
+    }
+}

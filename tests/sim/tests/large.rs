@@ -1,0 +1,162 @@
+//! A mesh that is too large to link all peers. These tests count; `make scale` measures larger meshes.
+#![expect(clippy::expect_used, reason = "tests stop at the first error")]
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use weave_overlay::{EncryptionPolicy, Method, Path, Via};
+use weave_sim::large_mesh::default_setup;
+use weave_sim::lone_router::LoneRouter;
+use weave_sim::world::{NodeIndex, Setup};
+use weave_sim::{Step, World, invariants};
+
+const PEERS: usize = 40;
+const SECOND: Duration = Duration::from_secs(1);
+
+/// Returns a mesh at rest.
+fn mesh(setups: impl Iterator<Item = Setup>) -> World {
+    let mut world = World::large(1);
+    for setup in setups {
+        world.start_next(setup);
+    }
+    world.run_with_probes(45 * SECOND);
+    assert!(world.has_routes(world.nodes().len() - 1));
+    invariants::rings_agree(&world);
+    world
+}
+
+fn default_mesh(peers: usize) -> World {
+    mesh(std::iter::repeat_n(default_setup(), peers))
+}
+
+fn are_linked(world: &World, one: NodeIndex, other: NodeIndex) -> bool {
+    world.router(one).expect("it runs").topology().link_to(world.name_of(other)).is_some()
+}
+
+fn reaches_all(world: &World, group: &BTreeSet<NodeIndex>) -> bool {
+    let reaches =
+        |one, other| world.router(one).is_some_and(|it| it.topology().is_reachable(world.name_of(other)));
+    group.iter().all(|&one| group.iter().all(|&other| reaches(one, other)))
+}
+
+/// Returns a peer without a link to `from`, and without a common neighbour.
+fn far_from(world: &World, from: NodeIndex) -> NodeIndex {
+    let is_near = |to| {
+        world.nodes().any(|via| are_linked(world, via, to) && (via == from || are_linked(world, from, via)))
+    };
+    world.nodes().find(|&to| !is_near(to)).expect("a mesh of this size has one")
+}
+
+/// Sends packets between two nodes until they arrive in both directions. Returns how many seconds that took.
+fn seconds_until_connected(world: &mut World, one: NodeIndex, other: NodeIndex) -> u32 {
+    let is_connected = |_: &u32| {
+        world.send_packets(one, other);
+        world.run_with_probes(SECOND);
+        world.trace(one, other).is_some() && world.trace(other, one).is_some()
+    };
+    (1..60).find(is_connected).expect("a path is found")
+}
+
+#[test]
+fn mesh_of_33_peers_links_all() {
+    let world = default_mesh(33);
+    assert!(world.nodes().all(|node| world.links(node) == 32));
+}
+
+#[test]
+fn links_and_messages_per_peer_are_few() {
+    let mut world = default_mesh(PEERS);
+    let links: Vec<usize> = world.nodes().map(|node| world.links(node)).collect();
+    assert!(links.iter().all(|links| (4..=18).contains(links)), "{links:?}");
+    assert!(world.nodes().all(|node| world.unlinked(node).is_empty()), "no peer needs keys through the mesh");
+
+    let at_rest = world.run_with_probes(60 * SECOND);
+    assert_eq!(at_rest.sent.keys().copied().collect::<Vec<_>>(), ["summary"]);
+    assert_eq!((at_rest.dials, at_rest.commits), (0, 0));
+    assert!(at_rest.bytes() + at_rest.probes.1 < 60 * 3000 * PEERS as u64, "{at_rest:?}");
+
+    // The first change of the ring on a link sends all of it.
+    world.measure_join();
+    let join = world.measure_join();
+    assert!(world.has_routes(PEERS + 1));
+    assert!(
+        join.in_all < 10_000 * PEERS as u64 && join.to_joiner < 2500 * PEERS as u64,
+        "{join:?} {:?}",
+        world.cost
+    );
+    assert!(world.measure_change(7, 10).expect("all learn of it") < SECOND);
+}
+
+#[test]
+fn peers_without_a_link_find_another_path_if_vxlan_fails() {
+    let mut world = default_mesh(PEERS);
+    let (one, other) = (5, far_from(&world, 5));
+    assert_eq!(world.trace(one, other), Some(vec![one, other]), "the first packet has a path");
+    world.step(Step::BlockMethod(one, other, Method::FastDp));
+    let seconds = seconds_until_connected(&mut world, one, other);
+    assert!(seconds <= 15, "{seconds} s");
+    assert_eq!(world.path(one, other), Some(Path::direct(Method::Sleeve)));
+    assert!(are_linked(&world, one, other));
+}
+
+#[test]
+fn peers_that_cannot_reach_each_other_get_a_relay() {
+    let mut world = default_mesh(PEERS);
+    let (one, other) = (5, far_from(&world, 5));
+    let without = |node| world.nodes().filter(|&it| it != node).collect();
+    let groups = vec![without(one), without(other)];
+    world.step(Step::Partition(groups));
+    let seconds = seconds_until_connected(&mut world, one, other);
+    assert!(seconds <= 20, "{seconds} s");
+    assert!(matches!(world.path(one, other), Some(Path { via: Via::Relay(_), .. })));
+    world.run_with_probes(120 * SECOND);
+    assert_eq!(world.trace(one, other).map(|nodes| nodes.len()), Some(3), "the relay stays without traffic");
+}
+
+#[test]
+fn mesh_heals_after_partitions_and_after_the_loss_of_most_peers() {
+    let mut world = default_mesh(PEERS);
+    let all: BTreeSet<_> = world.nodes().collect();
+    for (divisor, outage) in [(2, 30), (8, 90)] {
+        let (few, many): (BTreeSet<_>, _) = all.iter().partition(|&node| node % divisor == 1);
+        world.step(Step::Partition(vec![few.clone(), many.clone()]));
+        world.step(Step::Wait(outage * SECOND));
+        assert!(reaches_all(&world, &few) && reaches_all(&world, &many), "each part holds together");
+        world.step(Step::Heal);
+        assert!(world.run_to(SECOND, 40 * SECOND, |world| reaches_all(world, &all)).is_some());
+    }
+    let (left, lost): (BTreeSet<_>, BTreeSet<_>) = all.iter().partition(|&node| node % 10 == 3);
+    lost.iter().for_each(|&node| world.step(Step::CrashAfter(node, 0)));
+    world.step(Step::Wait(30 * SECOND));
+    assert!(reaches_all(&world, &left));
+    lost.iter().for_each(|&node| world.step(Step::Start(node)));
+    assert!(world.run_to(SECOND, 10 * SECOND, |world| reaches_all(world, &all)).is_some());
+}
+
+#[test]
+fn agents_that_need_all_links_get_them_until_they_are_updated() {
+    let encrypting =
+        Setup { encryption: EncryptionPolicy { required: true, trusted: Vec::new() }, ..default_setup() };
+    let special = [
+        encrypting,
+        Setup { conn_limit: None, ..default_setup() },
+        Setup { is_outdated: true, ..default_setup() },
+    ];
+    let mut world = mesh(std::iter::repeat_n(default_setup(), PEERS - special.len()).chain(special));
+    for node in PEERS - 3..PEERS {
+        assert_eq!(world.links(node), PEERS - 1, "node{node}");
+    }
+    world.step(Step::Update(PEERS - 1));
+    world.run_with_probes(90 * SECOND);
+    assert!(world.links(PEERS - 1) <= 21, "{}", world.links(PEERS - 1));
+    assert!(world.has_routes(PEERS - 1));
+}
+
+#[test]
+fn one_router_has_routes_to_all_peers_of_the_largest_mesh() {
+    let peers = weave_proto::peer::MAX_PEERS;
+    let mut lone = LoneRouter::new(peers, 1);
+    lone.change_two_records();
+    assert_eq!(lone.routes, peers - 1);
+    assert!(lone.router.refused().is_empty(), "{:?}", lone.router.refused());
+}
