@@ -260,14 +260,23 @@ pub fn error_chain(error: &anyhow::Error) -> String {
     error.chain().map(ToString::to_string).collect::<Vec<_>>().join("\n  because: ")
 }
 
+/// Returns the first lines of an error and of each cause. The context of an error may be a long diagnosis.
+fn summary(error: &anyhow::Error) -> String {
+    const LINES: usize = 12;
+    let causes =
+        error.chain().rev().map(|cause| cause.to_string().lines().take(LINES).collect::<Vec<_>>().join("\n"));
+    causes.collect::<Vec<_>>().join("\n  in: ")
+}
+
 #[expect(clippy::print_stderr, reason = "prints why a test failed")]
 fn attempt(test: impl FnOnce(&Lab) -> Result<()>) -> Result<()> {
     ensure!(rustix::process::geteuid().is_root(), "this test needs root: run `sudo -E make test`");
     let mut lab = Lab::new(&Settings::read()?)?;
     let result = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| test(&lab)))
         .unwrap_or_else(|_| Err(anyhow::anyhow!("the test panicked; its message is above")));
-    if result.is_err() {
-        eprintln!("{}", lab.diagnosis());
+    if let Err(error) = &result {
+        // The cause comes first, because a log may be cut.
+        eprintln!("FAILED: {}\n{}", summary(error), lab.diagnosis());
     }
     let removed = lab.tear_down();
     result.and(removed)
