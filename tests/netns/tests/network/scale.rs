@@ -1,14 +1,20 @@
 //! A mesh of many nodes.
+#![expect(clippy::print_stdout, reason = "`make scale-agents` shows the times")]
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use anyhow::{Result, ensure};
+use anyhow::{Context as _, Result, ensure};
+use serde_json::Value;
 use weave_netns::lab::others;
 use weave_netns::wait::{eventually, pause};
-use weave_netns::{AgentOptions, Host, Pod, probe, run_in_lab};
+use weave_netns::{AgentOptions, Host, Lab, Pod, probe, run_in_lab};
 
+/// All nodes of a mesh of this size are linked.
 const NODES: usize = 24;
+/// A mesh of this size has few links. The variable `NODES` chooses another.
+const LARGE_MESH: usize = 40;
 const TIMEOUT: Duration = Duration::from_secs(60);
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// Limit for an agent's memory.
@@ -40,6 +46,71 @@ fn timed_nodes_that_start_together_connect_and_become_idle() {
     });
 }
 
+#[test]
+#[expect(clippy::disallowed_methods, reason = "the developer chooses the size")]
+fn timed_large_mesh_has_few_links_and_finds_other_paths_where_vxlan_fails() {
+    run_in_lab(|lab| {
+        let nodes = std::env::var("NODES").map_or(Ok(LARGE_MESH), |nodes| nodes.parse())?;
+        let hosts: Vec<_> =
+            (0..nodes).map(|number| lab.host(&format!("n{number}"))).collect::<Result<_>>()?;
+        let start = Instant::now();
+        // As in Kubernetes, each node has all others as targets.
+        for host in &hosts {
+            host.launch(&AgentOptions::founder(nodes, &others(&hosts, host)))?;
+        }
+        let launched = start.elapsed();
+        for host in &hosts {
+            eventually(TIMEOUT, &format!("{} has routes to all others", host.name()), || {
+                let routes = host.ns()?.run("ip route show dev weave-vx")?;
+                let hops: BTreeSet<_> = routes.lines().filter_map(|line| line.split(' ').nth(2)).collect();
+                ensure!(hops.len() == nodes - 1, "it has routes to {}", hops.len());
+                Ok(())
+            })?;
+        }
+        println!(
+            "{nodes} agents are started after {launched:.1?}, and have all routes after {:.1?}",
+            start.elapsed()
+        );
+        let pods: Vec<Pod> = hosts.iter().map(|host| host.pod("pod")).collect::<Result<_>>()?;
+        for (number, from) in pods.iter().enumerate() {
+            for step in [1, 7, nodes / 2] {
+                probe::ping(from.ns(), pods[(number + step) % nodes].address())
+                    .context("the first packet")?;
+            }
+        }
+        check_idle_load(&hosts)?;
+        let links = hosts.iter().map(|host| Ok(linked_names(host)?.len())).collect::<Result<Vec<_>>>()?;
+        println!("links per node: {links:?}");
+        ensure!(links.iter().sum::<usize>() < nodes * nodes / 2, "links per node: {links:?}");
+        let status = hosts[0].status(&[])?;
+        ensure!(status["problems"] == Value::Array(Vec::new()), "{}", status["problems"]);
+        check_fallback(lab, &hosts, &pods, "udp dport 6784", "sleeve")?;
+        check_fallback(lab, &hosts[1..], &pods[1..], "meta l4proto udp", "relay")
+    });
+}
+
+/// Returns the host names of a node's neighbours.
+fn linked_names(host: &Host) -> Result<Vec<Value>> {
+    let connections = host.status(&["connections"])?;
+    Ok(connections.as_array().into_iter().flatten().map(|it| it["nickname"].clone()).collect())
+}
+
+/// Drops the `blocked` packets between the first node and one without a link to it, and checks that their pods then use `method`.
+fn check_fallback(lab: &Lab, hosts: &[Arc<Host>], pods: &[Pod], blocked: &str, method: &str) -> Result<()> {
+    let linked = linked_names(&hosts[0])?;
+    let is_unlinked = |&other: &usize| !linked.iter().any(|name| name == hosts[other].name());
+    let to = (1..hosts.len()).find(is_unlinked).context("all nodes are linked")?;
+    let ends = format!("{{ {}, {} }}", hosts[0].address(), hosts[to].address());
+    lab.add_rules(method, &format!("ip saddr {ends} ip daddr {ends} {blocked} drop"))?;
+    let start = Instant::now();
+    eventually(TIMEOUT, "the pods connect again", || probe::ping(pods[0].ns(), pods[to].address()))?;
+    println!("{method} carries packets after {:.1?}", start.elapsed());
+    let peers = hosts[0].status(&["peers"])?;
+    let peer = peers.as_array().into_iter().flatten().find(|peer| peer["nickname"] == hosts[to].name());
+    ensure!(peer.is_some_and(|peer| peer["method"]["name"] == method), "{peer:?}");
+    Ok(())
+}
+
 fn wait_connected_to_all(host: &Host, timeout: Duration) -> Result<()> {
     eventually(timeout, &format!("{} is connected to all others", host.name()), || {
         pause(POLL_INTERVAL);
@@ -59,7 +130,7 @@ fn check_idle_load(hosts: &[Arc<Host>]) -> Result<()> {
     eventually(TIMEOUT, "the agents are idle", || {
         let before = used()?;
         pause(MEASUREMENT);
-        let load = (used()? - before).as_secs_f64() / MEASUREMENT.as_secs_f64() / NODES as f64;
+        let load = (used()? - before).as_secs_f64() / MEASUREMENT.as_secs_f64() / hosts.len() as f64;
         ensure!(load < MAX_IDLE_LOAD, "an agent uses {load:.3} of a processor");
         Ok(())
     })?;
