@@ -20,8 +20,20 @@ use tempfile::{Builder, NamedTempFile};
 /// # Errors
 /// Returns an error if the directory does not exist or cannot be written to. Then the old file is unchanged.
 pub fn replace(path: &Path, content: &[u8], mode: u32) -> io::Result<()> {
+    replace_with(path, mode, |file| file.write_all(content))
+}
+
+/// Like [`replace`], for content that is too large to keep in memory. `write` writes it to the new file.
+///
+/// # Errors
+/// Returns an error if `write` fails or the directory cannot be written to. Then the old file is unchanged.
+pub fn replace_with(
+    path: &Path,
+    mode: u32,
+    write: impl FnOnce(&mut File) -> io::Result<()>,
+) -> io::Result<()> {
     let mut file = Builder::new().tempfile_in(directory(path))?;
-    file.write_all(content)?;
+    write(file.as_file_mut())?;
     file.as_file().set_permissions(Permissions::from_mode(mode))?;
     file.as_file().sync_all()?;
     persist(file, path).map(drop)

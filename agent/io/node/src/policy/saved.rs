@@ -1,6 +1,7 @@
 //! Keeps the last known policies on the disk, so that they are in force after a reboot without the API server.
 
-use std::io;
+use std::fs::File;
+use std::io::{self, BufReader, BufWriter, Seek};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -113,9 +114,13 @@ impl SavedFile {
     fn write_newest(&self) {
         let _writing = lock(&self.writing);
         let Some(cluster) = lock(&self.newest).take() else { return };
-        let written = serde_json::to_vec(&cluster).map_err(io::Error::from).and_then(|text| {
-            self.len.store(text.len(), Ordering::Relaxed);
-            weave_files::replace(&self.path, &text, 0o600)
+        // The text is larger than the state, so it is never in memory as a whole.
+        let written = weave_files::replace_with(&self.path, 0o600, |file| {
+            let mut writer = BufWriter::new(file);
+            serde_json::to_writer(&mut writer, &cluster)?;
+            let len = writer.into_inner()?.stream_position()?;
+            self.len.store(usize::try_from(len).unwrap_or_default(), Ordering::Relaxed);
+            Ok(())
         });
         if let Err(error) = &written {
             tracing::warn!(%error, path = %self.path.display(), "cannot save the network policies");
@@ -131,7 +136,7 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 
 /// Reads the file.
 pub fn read(path: &Path) -> io::Result<ClusterState> {
-    Ok(serde_json::from_slice(&std::fs::read(path)?)?)
+    Ok(serde_json::from_reader(BufReader::new(File::open(path)?))?)
 }
 
 #[cfg(test)]
@@ -188,7 +193,7 @@ mod tests {
     }
 
     fn cluster_with_pod(name: &str) -> ClusterState {
-        let pod = Pod { namespace: "x".to_owned(), name: name.to_owned(), ..Pod::default() };
-        ClusterState { pods: [(pod.object_name(), pod)].into(), ..ClusterState::default() }
+        let pod = Pod { namespace: "x".into(), name: name.into(), ..Pod::default() };
+        ClusterState { pods: [(pod.object_name(), pod.into())].into(), ..ClusterState::default() }
     }
 }
