@@ -139,15 +139,15 @@ mod tests {
     fn compiler() -> Compiler {
         let mut compiler = Compiler::default();
         let pod = Pod {
-            namespace: "x".to_owned(),
-            name: "db".to_owned(),
+            namespace: "x".into(),
+            name: "db".into(),
             addresses: vec![denial(0, 0).destination.into()],
             ..Pod::default()
         };
         let name = ObjectName::new("x", "deny");
         let object = r#"{"metadata": {"namespace": "x", "name": "deny"}, "spec": {"podSelector": {}}}"#;
         let (policy, _) = Policy::from_network_policy(&serde_json::from_str(object).unwrap());
-        compiler.update(Change::Pods(Update::One(pod.object_name(), Some(pod))));
+        compiler.update(Change::Pods(Update::One(pod.object_name(), Some(pod.into()))));
         compiler.update(Change::NetworkPolicies(Update::One(name, Some(policy))));
         compiler
     }

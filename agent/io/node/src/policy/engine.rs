@@ -17,7 +17,7 @@ use std::time::Duration;
 use rustix::time::{ClockId, clock_gettime};
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::block_in_place;
-use tokio::time::{Instant, sleep_until, timeout};
+use tokio::time::{Instant, sleep_until, timeout_at};
 use weave_base::notes::{MISSING_POLICIES, Notes, REFUSED_RULES};
 use weave_policy::{Change, Compiler, ObjectName, Update, ipv4};
 use weave_proto::local::cni::PodPort;
@@ -25,6 +25,7 @@ use weave_proto::local::status::PolicyStatus;
 use weave_proto::peer::PodAddress;
 
 use super::denials::DenialCounter;
+use super::gate::AttachGate;
 use super::saved::SavedState;
 use super::table::PolicyTable;
 use super::warnings::{ENFORCEMENT, Enforcement, IPVS_DEVICE, UNKNOWN_PODS, UnknownPods};
@@ -47,10 +48,13 @@ const MAX_BATCH: usize = 1024;
 /// Why an ADD fails while no policies are known.
 const NO_LISTS: &str = "the API server has not listed the network policies yet: `weave status` shows the reason. If the \
      agents are not allowed to list them, apply weave-daemonset.yaml of this version";
+/// Why an ADD fails while the [`AttachGate`] is closed.
+const NO_PODS: &str = "the agent is still listing the pods that network policies select, which takes a while in a large \
+     cluster: the kubelet tries again, and `weave status` shows errors of the list";
 
 /// Access to the task that enforces network policies. Without a task, all functions do nothing.
 #[derive(Debug, Clone, Default)]
-pub struct PolicyHandle(Option<Connection>);
+pub struct PolicyHandle(Option<Connection>, AttachGate);
 
 #[derive(Debug, Clone)]
 struct Connection {
@@ -90,14 +94,22 @@ impl PolicyHandle {
         let Some(Connection { requests, .. }) = self.0.as_ref().filter(|_| pod.pod.is_some()) else {
             return Ok(());
         };
+        let deadline = Instant::now() + ATTACH_TIMEOUT;
+        timeout_at(deadline, self.1.pass()).await.map_err(|_| NO_PODS.to_owned())?;
         let (reply, committed) = oneshot::channel();
         // The task ends only with the agent.
         let stopping = || "the agent is stopping".to_owned();
         requests.send(Request::Attach(pod, uid, reply)).await.map_err(|_| stopping())?;
-        match timeout(ATTACH_TIMEOUT, committed).await {
+        match timeout_at(deadline, committed).await {
             Ok(result) => result.map_err(|_| stopping())?,
             Err(_) => Err(NO_LISTS.to_owned()),
         }
+    }
+
+    /// Returns the gate at which [`Self::attach`] waits.
+    #[must_use]
+    pub const fn gate(&self) -> &AttachGate {
+        &self.1
     }
 
     /// Removes the rules of a pod that is gone.
@@ -222,7 +234,7 @@ impl PolicyEngine {
             status: watch::Sender::default(),
         };
         let handle = Connection { requests: sender, status: engine.status.subscribe() };
-        Ok((engine, PolicyHandle(Some(handle))))
+        Ok((engine, PolicyHandle(Some(handle), AttachGate::default())))
     }
 
     /// Runs until the agent ends or `shutdown` is true. The kernel's rules stay.
@@ -350,7 +362,8 @@ impl PolicyEngine {
             // An announcement has no UID, so the other nodes would take it for the known pod of this name.
             let is_needed =
                 !self.compiler.is_reported(address, &name) && !self.compiler.has_other_uid(address);
-            is_needed.then_some(PodAddress { namespace: name.namespace, name: name.name, address })
+            let (namespace, name) = (name.namespace.to_string(), name.name.to_string());
+            is_needed.then_some(PodAddress { namespace, name, address })
         });
         let addresses: Vec<_> = addresses.collect();
         if !self.compiler.cluster().policies.is_empty() && !addresses.is_empty() {

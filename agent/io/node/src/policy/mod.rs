@@ -4,10 +4,12 @@
 
 mod denials;
 mod engine;
+mod gate;
 mod saved;
 pub mod table;
 mod warnings;
 
 pub use engine::{Inputs, PolicyEngine, PolicyHandle};
+pub use gate::AttachGate;
 pub use saved::{FILE as SAVED_FILE, read as read_saved};
 pub use warnings::{ENFORCEMENT, IPVS_PROBLEM, UNKNOWN_PODS};

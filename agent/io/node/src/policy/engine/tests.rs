@@ -3,7 +3,8 @@
 use std::net::{IpAddr, Ipv4Addr};
 
 use tokio::runtime::Runtime;
-use weave_policy::{Pod, Policy};
+use tokio::time::timeout;
+use weave_policy::{Labels, Pod, Policy};
 
 use super::*;
 use crate::net::tests::lab::{Host, eventually, lab};
@@ -44,9 +45,9 @@ impl Task {
         let object = r#"{"metadata": {"namespace": "x", "name": "p"}, "spec": {"podSelector": {}}}"#;
         let (policy, _) = Policy::from_network_policy(&serde_json::from_str(object).unwrap());
         let policies = Update::All([(policy.object_name(), policy)].into());
-        let pod = Pod { namespace: "x".to_owned(), name: "a".to_owned(), ..Pod::default() };
+        let pod = Pod { namespace: "x".into(), name: "a".into(), ..Pod::default() };
         for change in [
-            Change::Pods(Update::All([(pod.object_name(), pod)].into())),
+            Change::Pods(Update::All([(pod.object_name(), pod.into())].into())),
             Change::ClusterNetworkPolicies(Update::All([].into())),
             Change::NetworkPolicies(policies),
         ] {
@@ -154,6 +155,21 @@ fn new_pod_has_rules_when_its_add_is_answered() {
 }
 
 #[test]
+fn new_pod_waits_while_the_gate_is_closed() {
+    let _lab = lab();
+    let dir = tempfile::tempdir().unwrap();
+    let task = Task::enforcing(dir.path());
+    let hold = task.handle.gate().hold();
+    task.runtime.block_on(async {
+        let mut attach = std::pin::pin!(task.handle.attach(port(), None));
+        assert!(timeout(Duration::from_millis(200), &mut attach).await.is_err(), "passed the closed gate");
+        timeout(Duration::ZERO, task.handle.gate().wait_for_new_pod()).await.unwrap();
+        drop(hold);
+        attach.await.unwrap();
+    });
+}
+
+#[test]
 fn announced_address_is_known_after_a_restart() {
     let _lab = lab();
     let dir = tempfile::tempdir().unwrap();
@@ -242,7 +258,7 @@ fn nothing_is_saved_before_the_policies_are_known() {
                 name: "b".to_owned(),
                 address: POD,
             });
-            engine.update(Change::Namespaces(Update::All([("x".to_owned(), [].into())].into())));
+            engine.update(Change::Namespaces(Update::All([("x".to_owned(), Labels::default())].into())));
             engine.update(Change::ClusterNetworkPolicies(Update::All([].into())));
             let before = engine.saved.due();
             engine.update(Change::NetworkPolicies(Update::All([].into())));

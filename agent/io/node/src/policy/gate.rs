@@ -1,0 +1,40 @@
+//! Lets new pods wait while policies exist that the agent cannot enforce yet.
+//!
+//! In a large cluster, an agent delays its list of pods, and so its policies. A new pod ends that delay and waits for the policies.
+
+use std::time::Duration;
+
+use tokio::sync::watch;
+use tokio::time::Instant;
+
+/// How long after its ADD a pod still ends a delay. It covers the time that an agent needs to begin a list.
+const NEW_POD_LIFETIME: Duration = Duration::from_secs(10);
+
+/// The gate that each ADD passes. Its copies are the same gate.
+#[derive(Debug, Clone, Default)]
+pub struct AttachGate {
+    last_arrival: watch::Sender<Option<Instant>>,
+    /// Each receiver keeps the gate closed.
+    holds: watch::Sender<()>,
+}
+
+impl AttachGate {
+    /// Closes the gate until the result is dropped.
+    #[must_use]
+    pub fn hold(&self) -> impl Send + use<> {
+        self.holds.subscribe()
+    }
+
+    /// Reports a new pod, and returns when the gate is open.
+    pub async fn pass(&self) {
+        self.last_arrival.send_replace(Some(Instant::now()));
+        self.holds.closed().await;
+    }
+
+    /// Returns when a pod arrives, or at once if one has just arrived.
+    pub async fn wait_for_new_pod(&self) {
+        let is_recent = |arrival: &Option<Instant>| arrival.is_some_and(|at| at.elapsed() < NEW_POD_LIFETIME);
+        // `self` has the sender, so the channel stays open.
+        let _ = self.last_arrival.subscribe().wait_for(is_recent).await;
+    }
+}
