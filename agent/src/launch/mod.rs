@@ -57,6 +57,9 @@ pub struct LocalBackend;
 
 impl cli::Backend for LocalBackend {
     fn launch(&self, settings: Settings) -> Result<()> {
+        if settings.kubernetes.kubernetes {
+            weave_kernel::sys::share_heap_between_threads();
+        }
         let runtime = tokio::runtime::Builder::new_multi_thread()
             .worker_threads(2)
             .max_blocking_threads(8)

@@ -1,5 +1,5 @@
 //! Wraps system calls that no other crate wraps: the ioctls of `/dev/net/tun`, socket options, UDP with GSO and GRO
-//! ([`udp`]), the BPF program that distributes datagrams over sockets, and packet sockets.
+//! ([`udp`]), the BPF program that distributes datagrams over sockets, packet sockets, and the settings of the allocator.
 //!
 //! All functions are safe to call with any argument. Pointers that the kernel receives are valid during the call. Of a
 //! buffer that the kernel has filled, only the reported length is read.
@@ -20,6 +20,17 @@ pub mod udp;
 
 fn checked(result: libc::c_int) -> io::Result<()> {
     if result < 0 { Err(io::Error::last_os_error()) } else { Ok(()) }
+}
+
+/// Makes glibc's allocator use one heap for all threads, and return large blocks to the kernel. Call it before threads start.
+///
+/// By default, each thread keeps the memory that it has freed. A long list from the API server passes through all threads.
+pub fn share_heap_between_threads() {
+    #[cfg(target_env = "gnu")]
+    for (parameter, value) in [(libc::M_ARENA_MAX, 1), (libc::M_MMAP_THRESHOLD, 512 * 1024)] {
+        // SAFETY: the call has no pointers, and changes only where later blocks come from. If it fails, the default stays.
+        unsafe { libc::mallopt(parameter, value) };
+    }
 }
 
 /// Sets an integer socket option.
