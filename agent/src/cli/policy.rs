@@ -8,6 +8,7 @@ mod live;
 mod manifests;
 
 use std::net::IpAddr;
+use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::{Service, ServicePort};
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
@@ -169,11 +170,11 @@ fn ends<'a>(cluster: &'a ClusterState, name: &str, port: PortArg) -> Vec<End<'a>
     let (namespace, name) = split_name(name);
     let is_named = |pod: &&Pod| {
         let kindless = pod.workload.split('[').next();
-        pod.namespace == namespace
+        &*pod.namespace == namespace
             && !pod.finished
-            && [Some(pod.name.as_str()), Some(pod.workload.as_str()), kindless].contains(&Some(name))
+            && [Some(&*pod.name), Some(&*pod.workload), kindless].contains(&Some(name))
     };
-    let pods = cluster.pods.values().filter(is_named);
+    let pods = cluster.pods.values().map(Arc::as_ref).filter(is_named);
     pods.map(|pod| End { name: pod.to_string(), endpoint: pod.into(), port: port.number }).collect()
 }
 
@@ -195,11 +196,11 @@ fn pods_of_service<'a>(objects: &Objects<'a>, name: &str, port: PortArg) -> Vec<
         return Vec::new();
     };
     let is_selected = |pod: &&Pod| {
-        pod.namespace == namespace
+        &*pod.namespace == namespace
             && !pod.finished
-            && selector.iter().all(|(key, value)| pod.labels.get(key) == Some(value))
+            && selector.iter().all(|(key, value)| pod.labels.get(key) == Some(value.as_str()))
     };
-    let pods = objects.cluster.pods.values().filter(is_selected).filter_map(|pod| {
+    let pods = objects.cluster.pods.values().map(Arc::as_ref).filter(is_selected).filter_map(|pod| {
         let number = match &service_port.target_port {
             None => port.number,
             Some(IntOrString::Int(number)) => (*number).try_into().ok()?,

@@ -5,6 +5,7 @@ use std::path::PathBuf;
 use tokio::sync::{mpsc, watch};
 use weave_base::notes::Notes;
 use weave_cni_server::conflist::Conflist;
+use weave_node::policy::PolicyHandle;
 use weave_policy::Change;
 use weave_proto::peer::ipam::Founding;
 
@@ -47,4 +48,6 @@ pub(crate) struct AgentContext {
     pub is_member: watch::Sender<bool>,
     /// The queue of the task that enforces network policies. `None` if they are not enforced.
     pub policy_changes: Option<mpsc::Sender<Change>>,
+    /// Access to that task.
+    pub policies: PolicyHandle,
 }

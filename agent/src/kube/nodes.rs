@@ -35,6 +35,8 @@ pub(super) struct Node {
     pub(super) is_network_available: bool,
     /// Whether the condition `WeaveReady` is true, and its reason.
     pub(super) weave_ready: Option<(bool, String)>,
+    /// The parts that network policies select.
+    pub(super) selectable: weave_policy::Node,
 }
 
 /// All Nodes by name.
@@ -42,6 +44,7 @@ pub(super) type Nodes = BTreeMap<String, Node>;
 
 impl From<v1::Node> for Node {
     fn from(node: v1::Node) -> Self {
+        let selectable = weave_policy::Node::from(&node);
         let status = node.status.unwrap_or_default();
         let (addresses, conditions) =
             (status.addresses.unwrap_or_default(), status.conditions.unwrap_or_default());
@@ -58,6 +61,7 @@ impl From<v1::Node> for Node {
             is_network_available: condition(NETWORK_UNAVAILABLE).is_some_and(|it| it.status == "False"),
             weave_ready: condition(WEAVE_READY)
                 .map(|it| (it.status == "True", it.reason.clone().unwrap_or_default())),
+            selectable,
         }
     }
 }

@@ -1,21 +1,26 @@
 //! Sends the objects on which network policies depend to the task that enforces them.
 //!
-//! Pods, namespaces and Nodes are watched only while there are policies. The first policies are sent after the lists of these
-//! objects. Otherwise, a rule that allows some pods would match none at first, and deny running connections.
+//! Pods and namespaces are watched, and Nodes are sent, only while there are policies. The first policies are sent after the lists
+//! of these objects. Otherwise, a rule that allows some pods would match none at first, and deny running connections.
 //!
-//! This module keeps no objects but the names of the policies. So it also sends objects whose needed parts have not changed.
+//! An object is sent only if its needed parts have changed. This module shares its pods with the receiver, so each is in memory once.
+//!
+//! All agents see the first policy at the same time, and they may restart or lose their watches together. So in a large cluster,
+//! each agent delays its lists of pods and namespaces. A new pod on its node ends the delay, and waits for the policies.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::RangeInclusive;
 use std::time::Duration;
 
 use cluster_policy::{Availability, ClusterPolicyObject};
-use k8s_openapi::api::core::v1::{Namespace, Node, Pod};
+use k8s_openapi::api::core::v1::{Namespace, Pod};
 use k8s_openapi::api::networking::v1::NetworkPolicy;
 use kube::{Api, Client, Resource, ResourceExt};
 use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 use weave_base::notes::Notes;
-use weave_policy::{Change, ObjectName, Policy, Problem, Update};
+use weave_node::policy::PolicyHandle;
+use weave_policy::{Change, Labels, ObjectName, PodPool, Pods, Policy, Problem, Update};
 
 use super::Cluster;
 use super::api::{ApiBackoff, ApiError, ApiErrorKind, random_delay};
@@ -23,8 +28,9 @@ use super::context::{
     AgentContext, CLUSTER_NETWORK_POLICIES, NETWORK_POLICIES, POLICY_ACCESS, STALE_POLICIES,
     UNSUPPORTED_POLICIES,
 };
+use super::nodes::Node;
 use super::tasks::OUTAGE_GRACE;
-use super::watcher::{ObjectSink, run_watcher};
+use super::watcher::{ObjectCache, ObjectSink, run_delayed_watcher, run_watcher};
 
 mod cluster_policy;
 
@@ -35,7 +41,15 @@ const DISCOVERY_KEY: &str = "discovery";
 /// How long pods are watched after the last policy was deleted. A list of all pods is expensive, and a policy may be replaced.
 const UNUSED_PODS_TTL: Duration = Duration::from_secs(300);
 /// The kinds of objects that policies select.
-const SELECTED_KINDS: [&str; 3] = ["Namespaces", "Nodes", "Pods"];
+const SELECTED_KINDS: [&str; 3] = [NAMESPACE_KIND, NODE_KIND, POD_KIND];
+const NAMESPACE_KIND: &str = "Namespaces";
+const NODE_KIND: &str = "Nodes";
+const POD_KIND: &str = "Pods";
+/// Longest delay of a list. In the largest cluster, 17 agents per second then begin to list 150,000 pods.
+const MAX_LIST_DELAY: Duration = Duration::from_secs(300);
+/// The numbers of Nodes from which lists are delayed at all, and by up to [`MAX_LIST_DELAY`]. Below the first, the delay would
+/// be at most a second. Kubernetes supports no more than the second.
+const LARGE_CLUSTER: RangeInclusive<u32> = 300..=5000;
 /// Maximum number of problems of policies in the status. The log has all.
 const MAX_SHOWN_PROBLEMS: usize = 3;
 
@@ -43,7 +57,8 @@ impl Cluster {
     /// Sends the objects on which network policies depend, if the agent enforces policies.
     pub(super) async fn watch_policies(&self, context: &AgentContext) {
         if let Some(changes) = &context.policy_changes {
-            PolicyFeed::new(self.client.clone(), changes, &context.notes).run().await;
+            let (client, nodes) = (self.client.clone(), self.nodes.clone());
+            PolicyFeed::new(client, nodes, changes, &context.policies, &context.notes).run().await;
         }
     }
 }
@@ -51,7 +66,9 @@ impl Cluster {
 /// The state that the watchers share.
 struct PolicyFeed<'a> {
     client: Client,
+    nodes: watch::Receiver<ObjectCache<Node>>,
     changes: &'a mpsc::Sender<Change>,
+    engine: &'a PolicyHandle,
     notes: &'a Notes,
     /// The kinds of policies that exist.
     policies: watch::Sender<BTreeSet<&'static str>>,
@@ -62,13 +79,23 @@ struct PolicyFeed<'a> {
     outage_grace: Duration,
     discovery_interval: Duration,
     unused_pods_ttl: Duration,
+    /// The delay of this agent's lists in the largest cluster.
+    list_delay: Duration,
 }
 
 impl<'a> PolicyFeed<'a> {
-    fn new(client: Client, changes: &'a mpsc::Sender<Change>, notes: &'a Notes) -> Self {
+    fn new(
+        client: Client,
+        nodes: watch::Receiver<ObjectCache<Node>>,
+        changes: &'a mpsc::Sender<Change>,
+        engine: &'a PolicyHandle,
+        notes: &'a Notes,
+    ) -> Self {
         Self {
             client,
+            nodes,
             changes,
+            engine,
             notes,
             policies: watch::Sender::default(),
             listed: watch::Sender::default(),
@@ -76,6 +103,7 @@ impl<'a> PolicyFeed<'a> {
             outage_grace: OUTAGE_GRACE,
             discovery_interval: DISCOVERY_INTERVAL,
             unused_pods_ttl: UNUSED_PODS_TTL,
+            list_delay: random_delay(MAX_LIST_DELAY),
         }
     }
 
@@ -89,24 +117,15 @@ impl<'a> PolicyFeed<'a> {
             problems: BTreeMap::new(),
         };
         tokio::join!(
-            self.watch(policies),
+            run_watcher(self.api(), None, policies),
             self.watch_cluster_policies(),
             self.watch_selected_objects(),
             self.report_errors()
         );
     }
 
-    async fn watch<K, S>(&self, sink: S)
-    where
-        K: Resource<DynamicType = ()>
-            + Clone
-            + serde::de::DeserializeOwned
-            + std::fmt::Debug
-            + Send
-            + 'static,
-        S: ObjectSink<K>,
-    {
-        run_watcher(Api::all(self.client.clone()), None, sink).await;
+    fn api<K: Resource<DynamicType = ()>>(&self) -> Api<K> {
+        Api::all(self.client.clone())
     }
 
     /// Watches ClusterNetworkPolicies while the cluster has this kind of objects.
@@ -126,12 +145,11 @@ impl<'a> PolicyFeed<'a> {
                 Availability::Unreadable => {
                     // The last known policies still select pods.
                     self.policies.send_if_modified(|kinds| kinds.insert(CLUSTER_NETWORK_POLICIES));
-                    self.wait_for_selected_objects().await;
-                    self.send(Change::UnreadableClusterNetworkPolicies).await;
+                    self.send_policies(Change::UnreadableClusterNetworkPolicies).await;
                 }
             }
             availability = tokio::select! {
-                () = self.watch(sink()), if availability == Availability::Served => return,
+                () = run_watcher(self.api(), None, sink()), if availability == Availability::Served => return,
                 answer = self.wait_for_discovery(Some(availability)) => answer,
             };
             self.set_error(CLUSTER_NETWORK_POLICIES, None);
@@ -161,31 +179,9 @@ impl<'a> PolicyFeed<'a> {
     /// Watches the objects that policies select while there are policies.
     async fn watch_selected_objects(&self) {
         let mut policies = self.policies.subscribe();
-        let [namespaces_kind, nodes_kind, pods_kind] = SELECTED_KINDS;
         while policies.wait_for(|kinds| !kinds.is_empty()).await.is_ok() {
-            let namespaces = SelectedSink {
-                feed: self,
-                kind: namespaces_kind,
-                trim: |object: Namespace| (object.name_any(), object.metadata.labels.unwrap_or_default()),
-                to_change: Change::Namespaces,
-            };
-            let nodes = SelectedSink {
-                feed: self,
-                kind: nodes_kind,
-                trim: |object: Node| (object.name_any(), weave_policy::Node::from(&object)),
-                to_change: Change::Nodes,
-            };
-            let pods = SelectedSink {
-                feed: self,
-                kind: pods_kind,
-                trim: |object: Pod| {
-                    let pod = weave_policy::Pod::from(&object);
-                    (pod.object_name(), pod)
-                },
-                to_change: Change::Pods,
-            };
             let watchers =
-                async { tokio::join!(self.watch(namespaces), self.watch(nodes), self.watch(pods)) };
+                async { tokio::join!(self.watch_namespaces(), self.forward_nodes(), self.watch_pods()) };
             tokio::select! {
                 _ = watchers => return,
                 () = self.wait_until_unused() => {}
@@ -196,6 +192,68 @@ impl<'a> PolicyFeed<'a> {
             self.send(Change::Nodes(Update::All(BTreeMap::new()))).await;
             self.send(Change::Namespaces(Update::All(BTreeMap::new()))).await;
         }
+    }
+
+    async fn watch_namespaces(&self) {
+        let trim = |object: &Namespace, _: &BTreeMap<String, Labels>| {
+            (object.name_any(), object.labels().iter().collect::<Labels>())
+        };
+        let (to_change, known) = (Change::Namespaces, BTreeMap::new());
+        let sink = SelectedSink { feed: self, kind: NAMESPACE_KIND, trim, to_change, known };
+        run_delayed_watcher(self.api::<Namespace>(), None, sink, || self.delay_list()).await;
+    }
+
+    async fn watch_pods(&self) {
+        // After a restart, the list shares the pods that were read from the disk.
+        let known = self.engine.read(|compiler| compiler.cluster().pods.clone()).await.unwrap_or_default();
+        let mut pool = PodPool::default();
+        let trim = |object: &Pod, known: &Pods| {
+            let pod = weave_policy::Pod::from(object);
+            let known = known.get(&pod.object_name());
+            let pod = pool.share(pod, known);
+            (pod.object_name(), pod)
+        };
+        let sink = SelectedSink { feed: self, kind: POD_KIND, trim, to_change: Change::Pods, known };
+        run_delayed_watcher(self.api::<Pod>(), None, sink, || self.delay_list()).await;
+    }
+
+    /// Sends the Nodes that the agent watches anyway, whenever their labels or addresses change.
+    async fn forward_nodes(&self) {
+        let (mut cache, mut last_sent) = (self.nodes.clone(), None);
+        loop {
+            let nodes: Option<BTreeMap<_, _>> = {
+                let cache = cache.borrow_and_update();
+                self.set_error(NODE_KIND, cache.last_error.as_ref());
+                let nodes = cache.objects.as_ref();
+                nodes.map(|all| {
+                    all.iter().map(|(name, node)| (name.clone(), node.selectable.clone())).collect()
+                })
+            };
+            if let Some(nodes) = nodes.filter(|nodes| last_sent.as_ref() != Some(nodes)) {
+                last_sent = Some(nodes.clone());
+                self.send(Change::Nodes(Update::All(nodes))).await;
+                self.listed.send_if_modified(|kinds| kinds.insert(NODE_KIND));
+            }
+            if cache.changed().await.is_err() {
+                return;
+            }
+        }
+    }
+
+    /// Returns when this agent may begin a list: after its delay, or when a new pod needs the policies.
+    async fn delay_list(&self) {
+        tokio::select! {
+            () = async { sleep(scale_delay(self.list_delay, self.count_nodes().await)).await } => {}
+            () = self.engine.gate().wait_for_new_pod() => {}
+        }
+    }
+
+    /// Returns the number of Nodes as soon as they are listed.
+    async fn count_nodes(&self) -> u32 {
+        let mut cache = self.nodes.clone();
+        let listed = cache.wait_for(|cache| cache.objects.is_some()).await;
+        let count = listed.ok().and_then(|cache| cache.objects.as_ref().map(BTreeMap::len));
+        u32::try_from(count.unwrap_or_default()).unwrap_or(u32::MAX)
     }
 
     /// Returns when there has been no policy for [`Self::unused_pods_ttl`].
@@ -214,8 +272,12 @@ impl<'a> PolicyFeed<'a> {
         let _ = self.changes.send(change).await;
     }
 
-    async fn wait_for_selected_objects(&self) {
+    /// Sends policies after the lists of the objects that they select. If these lists are delayed, new pods wait meanwhile.
+    async fn send_policies(&self, change: Change) {
+        let is_large = self.count_nodes().await >= *LARGE_CLUSTER.start();
+        let _hold = is_large.then(|| self.engine.gate().hold());
         let _ = self.listed.subscribe().wait_for(|listed| listed.len() == SELECTED_KINDS.len()).await;
+        self.send(change).await;
     }
 
     fn set_error(&self, kind: &'static str, error: Option<&ApiError>) {
@@ -246,6 +308,17 @@ impl<'a> PolicyFeed<'a> {
                 () = sleep_until(due.unwrap_or(now)), if due.is_some() => {}
             }
         }
+    }
+}
+
+/// Scales a delay of the largest cluster down to one with so many Nodes. The work of the API server grows with the number of
+/// agents times the number of pods, so with the square of the Nodes.
+fn scale_delay(delay: Duration, nodes: u32) -> Duration {
+    let largest = *LARGE_CLUSTER.end();
+    if nodes < *LARGE_CLUSTER.start() {
+        Duration::ZERO
+    } else {
+        delay * nodes.min(largest).pow(2) / largest.pow(2)
     }
 }
 
@@ -289,7 +362,7 @@ impl<K> ObjectSink<K> for PolicySink<'_, K> {
     type Name = ObjectName;
     type Object = (Policy, Vec<Problem>);
 
-    fn trim(&self, object: K) -> (ObjectName, Self::Object) {
+    fn trim(&mut self, object: K) -> (ObjectName, Self::Object) {
         let (policy, problems) = (self.trim)(object);
         (policy.object_name(), (policy, problems))
     }
@@ -318,10 +391,12 @@ impl<K> ObjectSink<K> for PolicySink<'_, K> {
             }
         };
         self.publish();
-        if !self.problems.is_empty() {
-            self.feed.wait_for_selected_objects().await;
+        let change = (self.to_change)(update);
+        if self.problems.is_empty() {
+            self.feed.send(change).await;
+        } else {
+            self.feed.send_policies(change).await;
         }
-        self.feed.send((self.to_change)(update)).await;
     }
 
     fn set_error(&mut self, error: Option<&ApiError>) {
@@ -329,23 +404,41 @@ impl<K> ObjectSink<K> for PolicySink<'_, K> {
     }
 }
 
-/// Sends the objects of one kind that policies select.
-struct SelectedSink<'a, K, N, T> {
+/// Sends the objects of one kind that policies select, unless their needed parts are unchanged.
+struct SelectedSink<'a, N, T, F> {
     feed: &'a PolicyFeed<'a>,
     kind: &'static str,
-    trim: fn(K) -> (N, T),
+    /// Also receives [`Self::known`].
+    trim: F,
     to_change: fn(Update<N, T>) -> Change,
+    /// The objects that the receiver of the changes has.
+    known: BTreeMap<N, T>,
 }
 
-impl<K, N: Ord + Send, T: Send> ObjectSink<K> for SelectedSink<'_, K, N, T> {
+impl<K, N, T, F> ObjectSink<K> for SelectedSink<'_, N, T, F>
+where
+    N: Ord + Clone + Send,
+    T: PartialEq + Clone + Send,
+    F: FnMut(&K, &BTreeMap<N, T>) -> (N, T) + Send,
+{
     type Name = N;
     type Object = T;
 
-    fn trim(&self, object: K) -> (N, T) {
-        (self.trim)(object)
+    fn trim(&mut self, object: K) -> (N, T) {
+        (self.trim)(&object, &self.known)
     }
 
     async fn apply(&mut self, update: Update<N, T>) {
+        match &update {
+            Update::One(name, object) if self.known.get(name) == object.as_ref() => return,
+            Update::One(name, Some(object)) => drop(self.known.insert(name.clone(), object.clone())),
+            Update::One(name, None) => drop(self.known.remove(name)),
+            Update::All(listed) => {
+                // The copy can use the memory of the old map.
+                self.known.clear();
+                self.known.clone_from(listed);
+            }
+        }
         let is_list = matches!(update, Update::All(_));
         self.feed.send((self.to_change)(update)).await;
         if is_list {

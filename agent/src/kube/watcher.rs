@@ -5,10 +5,13 @@
 //! [`ObjectSink`]. While the API server is unreachable, the last objects remain.
 //!
 //! An [`ObjectCache`] keeps the objects, and wakes readers only if the needed parts change.
+//!
+//! Lists ask for the newest state, in pages. `resourceVersion=0` would be cheaper for an API server before 1.34, but its cache
+//! ignores the size of a page then, and may be older than what the agent knows. kube's streaming lists ask for that version too.
 
 use std::collections::BTreeMap;
 use std::fmt::Debug;
-use std::future::Future;
+use std::future::{Future, ready};
 use std::pin::pin;
 use std::time::Duration;
 
@@ -18,7 +21,7 @@ use kube::runtime::watcher::{Config, Event, watcher};
 use kube::{Api, Resource, ResourceExt};
 use serde::de::DeserializeOwned;
 use tokio::sync::watch;
-use tokio::time::{Instant, sleep, sleep_until};
+use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 use weave_policy::Update;
 
 use super::api::{self, ApiBackoff, ApiError, ApiErrorKind, CONNECT_TIMEOUT, random_delay};
@@ -67,7 +70,7 @@ pub(super) trait ObjectSink<K>: Send {
     type Object: Send;
 
     /// Returns the name of an object and its needed parts. A list has many objects, so the others are dropped at once.
-    fn trim(&self, object: K) -> (Self::Name, Self::Object);
+    fn trim(&mut self, object: K) -> (Self::Name, Self::Object);
 
     /// Receives a change. It also means that the last request succeeded. The object may be the same as before.
     fn apply(&mut self, update: Update<Self::Name, Self::Object>) -> impl Future<Output = ()> + Send;
@@ -81,6 +84,20 @@ pub(super) async fn run_watcher<K, S>(api: Api<K>, name: Option<&'static str>, s
 where
     K: Resource<DynamicType = ()> + Clone + DeserializeOwned + Debug + Send + 'static,
     S: ObjectSink<K>,
+{
+    run_delayed_watcher(api, name, sink, || ready(())).await;
+}
+
+/// Like [`run_watcher`], but waits for `list_delay` before each list. The delay counts towards [`LIST_TIMEOUT`].
+pub(super) async fn run_delayed_watcher<K, S, F>(
+    api: Api<K>,
+    name: Option<&'static str>,
+    sink: S,
+    list_delay: impl Fn() -> F,
+) where
+    K: Resource<DynamicType = ()> + Clone + DeserializeOwned + Debug + Send + 'static,
+    S: ObjectSink<K>,
+    F: Future<Output = ()>,
 {
     let action = format!("watch {}", K::plural(&()));
     let config = Config {
@@ -108,7 +125,15 @@ where
             None => return,
             Some(Ok(event)) => {
                 match event {
-                    Event::Init => list_due = Instant::now() + LIST_TIMEOUT,
+                    // The runtime requests the first page when it is polled again.
+                    Event::Init => {
+                        list_due = Instant::now() + LIST_TIMEOUT;
+                        let mut delay = pin!(list_delay());
+                        if timeout_at(list_due, &mut delay).await.is_err() {
+                            updates.set_error(Some(&ApiError::slow_list(&action, LIST_TIMEOUT)));
+                            delay.await;
+                        }
+                    }
                     Event::InitApply(_) | Event::InitDone => {}
                     // Only an event shows that the watch works. A list succeeds also if the watch is forbidden.
                     Event::Apply(_) | Event::Delete(_) => backoff.reset(),
@@ -154,8 +179,8 @@ where
 /// Passes the runtime's events to a sink.
 struct Updates<K, S: ObjectSink<K>> {
     sink: S,
-    /// The objects of an incomplete list.
-    listed: Option<BTreeMap<S::Name, S::Object>>,
+    /// The objects of an incomplete list. A map that is built from them at once takes half the memory of one that grows.
+    listed: Option<Vec<(S::Name, S::Object)>>,
     has_error: bool,
 }
 
@@ -177,15 +202,14 @@ impl<K, S: ObjectSink<K>> Updates<K, S> {
     async fn apply(&mut self, event: Event<K>) {
         let update = match event {
             Event::Init => {
-                self.listed = Some(BTreeMap::new());
+                self.listed = Some(Vec::new());
                 return;
             }
             Event::InitApply(object) => {
-                let (name, object) = self.sink.trim(object);
-                self.listed.get_or_insert_default().insert(name, object);
+                self.listed.get_or_insert_default().push(self.sink.trim(object));
                 return;
             }
-            Event::InitDone => Update::All(self.listed.take().unwrap_or_default()),
+            Event::InitDone => Update::All(BTreeMap::from_iter(self.listed.take().unwrap_or_default())),
             Event::Apply(object) => {
                 let (name, object) = self.sink.trim(object);
                 Update::One(name, Some(object))
@@ -207,7 +231,7 @@ where
     type Name = String;
     type Object = T;
 
-    fn trim(&self, object: K) -> (String, T) {
+    fn trim(&mut self, object: K) -> (String, T) {
         (object.name_any(), object.into())
     }
 

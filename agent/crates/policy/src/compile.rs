@@ -5,12 +5,15 @@ mod chains;
 mod sets;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::Ipv4Addr;
+use std::net::{IpAddr, Ipv4Addr};
+use std::sync::Arc;
 
 use addresses::Addresses;
 use chains::{Chains, Side};
 
-use crate::model::{Change, ClusterState, Direction, Endpoint, NamedPort, ObjectName, Pod, Policy, Update};
+use crate::model::{
+    Change, ClusterState, Direction, Endpoint, NamedPort, Node, ObjectName, Pod, Policy, Update,
+};
 use crate::ruleset::Ruleset;
 pub use sets::ipv4;
 use sets::{PodIndex, SetKey};
@@ -51,10 +54,19 @@ impl Compiler {
     #[must_use]
     pub fn snapshot(&self) -> ClusterState {
         let mut cluster = self.cluster.clone();
-        cluster.pods.values_mut().filter(|pod| pod.is_selectable()).for_each(|pod| pod.addresses.clear());
-        for address in self.addresses.all() {
-            if let Some(pod) = self.pod_at(address).and_then(|pod| cluster.pods.get_mut(&pod.object_name())) {
-                pod.addresses.push(address.into());
+        // Only pods whose addresses differ are copied.
+        for (name, pod) in cluster.pods.iter_mut().filter(|(_, pod)| pod.is_selectable()) {
+            let is_own = |address: &IpAddr| ipv4(*address).and_then(|it| self.pod_name(it)) == Some(name);
+            if !pod.addresses.iter().all(is_own) {
+                Arc::make_mut(pod).addresses.retain(is_own);
+            }
+        }
+        for address in self.addresses.attached().chain(self.addresses.announced()) {
+            let pod = self.pod_at(address).and_then(|pod| cluster.pods.get_mut(&pod.object_name()));
+            if let Some(pod) = pod.filter(|pod| !pod.addresses.contains(&address.into())) {
+                let addresses = &mut Arc::make_mut(pod).addresses;
+                addresses.push(address.into());
+                addresses.sort_unstable();
             }
         }
         cluster
@@ -146,7 +158,7 @@ impl Compiler {
             }
             Change::UnreadableClusterNetworkPolicies => false,
             Change::Namespaces(update) => apply(&mut cluster.namespaces, update),
-            Change::Nodes(update) => apply(&mut cluster.nodes, update),
+            Change::Nodes(update) => return self.set_nodes(update),
         };
         if is_changed {
             // All chains and the elements of all sets are compiled again.
@@ -164,14 +176,24 @@ impl Compiler {
         &self.ruleset
     }
 
-    fn set_pod(&mut self, name: ObjectName, pod: Option<Pod>) -> bool {
+    fn set_pod(&mut self, name: ObjectName, pod: Option<Arc<Pod>>) -> bool {
         if self.cluster.pods.get(&name) == pod.as_ref() {
             return false;
         }
-        let changed = self.addresses.report(&name, self.cluster.pods.get(&name), pod.as_ref());
+        let changed =
+            self.addresses.report(&name, self.cluster.pods.get(&name).map(Arc::as_ref), pod.as_deref());
         apply(&mut self.cluster.pods, Update::One(name, pod));
         changed.into_iter().for_each(|address| self.update_address(address));
         true
+    }
+
+    /// Applies a change of nodes. Only the sets of their addresses depend on them.
+    fn set_nodes(&mut self, update: Update<String, Node>) -> bool {
+        let is_changed = apply(&mut self.cluster.nodes, update);
+        for (name, key) in self.keys.iter().filter(|(_, key)| is_changed && matches!(key, SetKey::Nodes(_))) {
+            self.ruleset.sets.insert(name.clone(), key.elements(&self.cluster, &PodIndex::new()));
+        }
+        is_changed
     }
 
     fn set_policy(&mut self, name: ObjectName, policy: Option<Policy>) -> bool {
@@ -273,7 +295,7 @@ impl Compiler {
             return self.cluster.has_policies_for(&name.namespace).then(|| chains.add_isolation(direction));
         };
         let policies = self.cluster.policies_of(pod, direction);
-        let ports = if direction == Direction::Ingress { pod.ports.as_slice() } else { &[] };
+        let ports = if direction == Direction::Ingress { &*pod.ports } else { &[] };
         let names = policies.iter().map(|policy| policy.object_name()).collect();
         let add = || chains.add_pod(Side { direction, ports }, &policies);
         (!policies.is_empty())
@@ -283,7 +305,7 @@ impl Compiler {
 
 /// Returns the pod that has this address and has not finished.
 fn pod_at<'a>(cluster: &'a ClusterState, addresses: &Addresses, address: Ipv4Addr) -> Option<&'a Pod> {
-    let pod = cluster.pods.get(addresses.owner(address, &cluster.pods)?)?;
+    let pod: &Pod = cluster.pods.get(addresses.owner(address, &cluster.pods)?)?;
     (pod.is_selectable() && !has_other_uid(cluster, addresses, address, pod)).then_some(pod)
 }
 

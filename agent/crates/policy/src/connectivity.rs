@@ -98,7 +98,8 @@ fn distinct_pods<'a>(cluster: &'a ClusterState, except: Option<&Pod>) -> Vec<&'a
         Some(IpAddr::V4(address)) => starts.range(..=u32::from(*address)).next_back().copied(),
         Some(IpAddr::V6(_)) | None => None,
     };
-    let pods = cluster.pods.values().filter(|pod| !pod.finished && Some(*pod) != except);
+    let pods =
+        cluster.pods.values().map(AsRef::<Pod>::as_ref).filter(|pod| !pod.finished && Some(*pod) != except);
     let keyed =
         pods.map(|pod| ((&pod.namespace, &pod.workload, &pod.labels, &pod.ports, range_of(pod)), pod));
     keyed.collect::<BTreeMap<_, _>>().into_values().collect()
@@ -164,7 +165,7 @@ fn port_starts(source: &End<'_>, destination: &End<'_>) -> BTreeSet<u16> {
         PortMatch::Numbers { first, last, .. } => Some((*first, *last)),
         PortMatch::Name { .. } => None,
     });
-    let named = destination.endpoint.pod.into_iter().flat_map(|pod| &pod.ports);
+    let named = destination.endpoint.pod.into_iter().flat_map(|pod| pod.ports.iter());
     let ranges = numbers.chain(named.map(|port| (port.number, port.number)));
     ranges.flat_map(|(first, last)| [Some(first), last.checked_add(1)]).flatten().chain([1]).collect()
 }

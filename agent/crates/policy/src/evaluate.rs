@@ -122,7 +122,7 @@ pub(crate) fn decide<'a>(
 ) -> Decision<'a> {
     let Connection { source, destination, .. } = connection;
     if let (Direction::Ingress, Some(node), Some(pod)) = (direction, source.node, destination.pod)
-        && node.name == pod.node
+        && *node.name == *pod.node
     {
         return Decision::OwnNode;
     }
@@ -188,7 +188,7 @@ impl PortMatch {
                 *protocol == connection.protocol && (*first..=*last).contains(&connection.port)
             }
             Self::Name { protocol, name } => {
-                let mut ports = connection.destination.pod.into_iter().flat_map(|pod| &pod.ports);
+                let mut ports = connection.destination.pod.into_iter().flat_map(|pod| pod.ports.iter());
                 let wanted = (name, connection.protocol, connection.port);
                 accepts_names
                     && protocol.is_none_or(|protocol| protocol == connection.protocol)

@@ -4,6 +4,7 @@
 //!   is reported as a [`Problem`], and allows nothing that it might forbid.
 //! - [`evaluate()`] decides on one connection. It is the specification for the enforcement of policies.
 //! - [`Compiler`] makes a [`Ruleset`] for the kernel of one node, and keeps it up to date.
+//! - [`PodPool`] lets pods share their equal parts.
 //! - [`connectivity()`] lists the ports that each pair of workloads may use.
 //!
 //! Policies are those of `networking.k8s.io/v1` and `policy.networking.k8s.io/v1alpha2`. They decide in three tiers:
@@ -19,6 +20,7 @@ mod cluster_policy;
 mod compile;
 mod connectivity;
 mod evaluate;
+mod labels;
 mod model;
 pub mod nftables;
 mod objects;
@@ -33,9 +35,10 @@ pub use cluster_policy::ClusterNetworkPolicy;
 pub use compile::{Compiler, ipv4};
 pub use connectivity::{Reachable, connectivity, connectivity_of};
 pub use evaluate::{Connection, Decision, RuleId, Verdict, evaluate};
+pub use labels::Labels;
 pub use model::{
-    Action, Change, ClusterState, Direction, Endpoint, IpBlock, Labels, NamedPort, Node, ObjectName, Peer,
-    Pod, PodSelector, Policy, PortMatch, Rule, Tier, Update,
+    Action, Change, ClusterState, Direction, Endpoint, IpBlock, NamedPort, Node, ObjectName, Peer, Pod,
+    PodPool, PodSelector, Pods, Policy, PortMatch, Rule, Tier, Update,
 };
 pub use objects::OVERLAY_ANNOTATION;
 pub use ports::{Ports, Protocol};

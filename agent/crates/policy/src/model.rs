@@ -3,15 +3,21 @@
 use std::collections::BTreeMap;
 use std::fmt;
 use std::net::{IpAddr, Ipv4Addr};
+use std::sync::Arc;
 
 use ipnetwork::IpNetwork;
 use serde::{Deserialize, Serialize};
 
+use crate::labels::Labels;
 use crate::ports::Protocol;
 use crate::selector::Selector;
 
-/// Labels of an object.
-pub type Labels = BTreeMap<String, String>;
+mod pool;
+
+pub use pool::PodPool;
+
+/// Pods by name. A copy of the map shares the pods.
+pub type Pods = BTreeMap<ObjectName, Arc<Pod>>;
 
 /// The label with the name of a namespace. Every namespace has it.
 pub(crate) const NAMESPACE_NAME: &str = "kubernetes.io/metadata.name";
@@ -23,16 +29,17 @@ pub(crate) const NAMESPACE_NAME: &str = "kubernetes.io/metadata.name";
 #[serde(into = "String", from = "String")]
 pub struct ObjectName {
     /// The namespace.
-    pub namespace: String,
+    pub namespace: Arc<str>,
     /// The name.
-    pub name: String,
+    pub name: Arc<str>,
 }
 
 /// The objects of a cluster.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ClusterState {
     /// The pods.
-    pub pods: BTreeMap<ObjectName, Pod>,
+    #[serde(deserialize_with = "pool::deserialize_pods")]
+    pub pods: Pods,
     /// The labels of each namespace.
     pub namespaces: BTreeMap<String, Labels>,
     /// The nodes.
@@ -48,7 +55,7 @@ pub struct ClusterState {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Change {
     /// Pods.
-    Pods(Update<ObjectName, Pod>),
+    Pods(Update<ObjectName, Arc<Pod>>),
     /// Labels of namespaces.
     Namespaces(Update<String, Labels>),
     /// Nodes.
@@ -74,19 +81,19 @@ pub enum Update<K, V> {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Pod {
     /// Its namespace.
-    pub namespace: String,
+    pub namespace: Arc<str>,
     /// Its name.
-    pub name: String,
+    pub name: Arc<str>,
     /// The object that created the pod, as `name[Kind]`. For a single pod, the pod itself.
-    pub workload: String,
+    pub workload: Arc<str>,
     /// Its labels.
     pub labels: Labels,
     /// Its addresses. Empty if they are not known yet.
     pub addresses: Vec<IpAddr>,
     /// The named ports of its containers.
-    pub ports: Vec<NamedPort>,
+    pub ports: Arc<[NamedPort]>,
     /// The name of its node. Empty if it is not known yet.
-    pub node: String,
+    pub node: Arc<str>,
     /// The pod uses the node's network. Policies treat it as the node.
     pub host_network: bool,
     /// All containers have ended for good. Another pod may have the address now.
@@ -230,7 +237,7 @@ impl ObjectName {
     /// Returns the name of an object in a namespace.
     #[must_use]
     pub fn new(namespace: &str, name: &str) -> Self {
-        Self { namespace: namespace.to_owned(), name: name.to_owned() }
+        Self { namespace: namespace.into(), name: name.into() }
     }
 }
 
@@ -260,7 +267,7 @@ impl Pod {
     /// Returns the pod's name.
     #[must_use]
     pub fn object_name(&self) -> ObjectName {
-        ObjectName::new(&self.namespace, &self.name)
+        ObjectName { namespace: Arc::clone(&self.namespace), name: Arc::clone(&self.name) }
     }
 
     /// Returns whether selectors can match the pod: it runs or will run, in a network of its own.
@@ -332,9 +339,7 @@ impl ClusterState {
     /// Returns whether the selector matches the labels of the namespace.
     pub(crate) fn selects_namespace(&self, selector: &Selector, name: &str) -> bool {
         let labels = self.namespaces.get(name);
-        selector.matches(|key| {
-            if key == NAMESPACE_NAME { Some(name) } else { labels?.get(key).map(String::as_str) }
-        })
+        selector.matches(|key| if key == NAMESPACE_NAME { Some(name) } else { labels?.get(key) })
     }
 
     /// Returns the policies that apply to the pod in this direction, in the order in which they decide.
@@ -368,7 +373,7 @@ impl ClusterState {
     #[must_use]
     pub fn endpoint(&self, address: IpAddr) -> Endpoint<'_> {
         let pods = self.pods.values().filter(|pod| pod.is_selectable() && pod.addresses.contains(&address));
-        let pod = pods.max_by_key(|pod| pod.rank());
+        let pod = pods.max_by_key(|pod| pod.rank()).map(Arc::as_ref);
         let node = self.nodes.values().find(|node| node.addresses.contains(&address));
         Endpoint { pod, node, address: Some(address) }
     }

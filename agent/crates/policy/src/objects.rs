@@ -35,13 +35,13 @@ impl From<&core::Pod> for Pod {
         let mirrored =
             metadata.annotations.as_ref().and_then(|annotations| annotations.get(MIRROR_ANNOTATION));
         Self {
-            namespace: metadata.namespace.clone().unwrap_or_else(|| "default".to_owned()),
-            name,
-            workload,
-            labels: metadata.labels.clone().unwrap_or_default(),
+            namespace: metadata.namespace.as_deref().unwrap_or("default").into(),
+            name: name.into(),
+            workload: workload.into(),
+            labels: metadata.labels.iter().flatten().collect(),
             addresses,
-            ports: spec.map(named_ports).unwrap_or_default(),
-            node: spec.and_then(|spec| spec.node_name.clone()).unwrap_or_default(),
+            ports: spec.map(named_ports).unwrap_or_default().into(),
+            node: spec.and_then(|spec| spec.node_name.as_deref()).unwrap_or_default().into(),
             host_network: spec.is_some_and(|spec| spec.host_network == Some(true)),
             finished: status
                 .is_some_and(|status| matches!(status.phase.as_deref(), Some("Succeeded" | "Failed"))),
@@ -74,7 +74,7 @@ impl From<&core::Node> for Node {
         let overlay = node.metadata.annotations.iter().filter_map(|them| them.get(OVERLAY_ANNOTATION));
         Self {
             name: node.metadata.name.clone().unwrap_or_default(),
-            labels: node.metadata.labels.clone().unwrap_or_default(),
+            labels: node.metadata.labels.iter().flatten().collect(),
             addresses: addresses.chain(overlay).filter_map(|address| address.parse().ok()).collect(),
         }
     }

@@ -9,3 +9,4 @@ mod network_policy;
 mod pitfalls;
 mod problems;
 mod properties;
+mod sharing;

@@ -1,6 +1,7 @@
 //! `weave policy why` and `weave status policy`: explain the policies that the agent enforces.
 
 use std::fmt::Write as _;
+use std::sync::Arc;
 
 use serde_json::{Value, json};
 use weave_policy::{ClusterState, Direction, ObjectName, Pod, connectivity_of};
@@ -56,7 +57,7 @@ pub(in crate::cli) fn status(
         } else {
             format!("no reachable node has a pod {name} in the pod network")
         };
-        cluster.pods.get(&name).ok_or(CommandError::Message(Exit::Usage, message))
+        cluster.pods.get(&name).map(Arc::as_ref).ok_or(CommandError::Message(Exit::Usage, message))
     });
     let text = match pod.transpose()? {
         pod if json => {
@@ -88,9 +89,9 @@ fn add_attached_pods(
     }
     for name in allocations.into_iter().filter_map(|allocation| allocation.pod) {
         let (namespace, name) = super::split_name(&name);
-        let (namespace, name, workload) = (namespace.to_owned(), name.to_owned(), format!("{name}[Pod]"));
+        let (namespace, name, workload) = (namespace.into(), name.into(), format!("{name}[Pod]").into());
         let pod = Pod { namespace, name, workload, ..Pod::default() };
-        cluster.pods.entry(pod.object_name()).or_insert(pod);
+        cluster.pods.entry(pod.object_name()).or_insert_with(|| pod.into());
     }
     Ok(())
 }
@@ -117,7 +118,7 @@ fn local_pods<'a>(cluster: &'a ClusterState, status: &Status) -> impl Iterator<I
     let allocations = status.ipam.iter().flat_map(|ipam| &ipam.allocations);
     let names: std::collections::BTreeSet<_> =
         allocations.filter_map(|allocation| allocation.pod.clone()).collect();
-    cluster.pods.values().filter(move |pod| names.contains(&pod.object_name().to_string()))
+    cluster.pods.values().map(Arc::as_ref).filter(move |pod| names.contains(&pod.object_name().to_string()))
 }
 
 /// Returns the names of the policies that apply to one direction of a pod's connections.

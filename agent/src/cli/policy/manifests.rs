@@ -4,6 +4,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::{Namespace, Node, Pod, PodTemplateSpec, Service};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, OwnerReference};
@@ -68,7 +69,7 @@ impl Manifests {
         let pods = &manifests.cluster.pods;
         if pods.is_empty() {
             manifests.notes.push("the manifests have no pods or workloads".to_owned());
-        } else if pods.values().any(|pod| pod.namespace != "default") {
+        } else if pods.values().any(|pod| &*pod.namespace != "default") {
             let note =
                 |policy| format!("{policy} names no namespace, so it applies only to the namespace default");
             manifests.notes.extend(manifests.policies_without_namespace.iter().map(note));
@@ -143,26 +144,29 @@ impl Manifests {
         for ((kind, ObjectName { namespace, name }), (object, _)) in std::mem::take(&mut self.objects) {
             match object {
                 // Workloads of different kinds may have the same name.
-                Object::Pod(pod) => drop(
-                    cluster
-                        .pods
-                        .insert(ObjectName::new(&namespace, &format!("{name} of {}", pod.workload)), pod),
-                ),
-                Object::Controlled(owner) => {
-                    drop(self.controllers.insert((namespace, format!("{name}[{kind}]")), owner))
+                Object::Pod(pod) => {
+                    drop(cluster.pods.insert(
+                        ObjectName::new(&namespace, &format!("{name} of {}", pod.workload)),
+                        pod.into(),
+                    ))
                 }
-                Object::Namespace(labels) => drop(cluster.namespaces.insert(name, labels)),
-                Object::Node(node) => drop(cluster.nodes.insert(name, node)),
+                Object::Controlled(owner) => {
+                    drop(self.controllers.insert((namespace.to_string(), format!("{name}[{kind}]")), owner))
+                }
+                Object::Namespace(labels) => drop(cluster.namespaces.insert(name.to_string(), labels)),
+                Object::Node(node) => drop(cluster.nodes.insert(name.to_string(), node)),
                 Object::Service(service) => self.services.push(*service),
                 Object::Policy(policy, _) => drop(cluster.policies.insert(policy.object_name(), policy)),
             }
         }
-        for pod in cluster.pods.values_mut() {
+        for pod in cluster.pods.values_mut().map(Arc::make_mut) {
             for _ in 0..MAX_CONTROLLERS {
-                let Some(owner) = self.controllers.get(&(pod.namespace.clone(), pod.workload.clone())) else {
+                let Some(owner) =
+                    self.controllers.get(&(pod.namespace.to_string(), pod.workload.to_string()))
+                else {
                     break;
                 };
-                pod.workload.clone_from(owner);
+                pod.workload = owner.as_str().into();
             }
         }
     }
@@ -180,7 +184,7 @@ fn convert(
     refuse_other_fields(&object, &[], &["apiVersion", "kind", "metadata", "spec", "status"])?;
     let mut name = complete_name(&mut object)?;
     if matches!(handling, Handling::Namespace | Handling::Node | Handling::ClusterNetworkPolicy) {
-        name.namespace.clear();
+        name.namespace = Arc::default();
     }
     let policy = || json!({ "metadata": object["metadata"], "spec": object["spec"] });
     let to_policy = |(policy, problems)| Object::Policy(policy, problems);
@@ -188,7 +192,7 @@ fn convert(
         Handling::Pod => Object::Pod((&typed::<Pod>(&object, &[], Refuse::Misspelt)?).into()),
         Handling::Node => Object::Node((&typed::<Node>(&object, &[], Refuse::Misspelt)?).into()),
         Handling::Namespace => Object::Namespace(
-            typed::<Namespace>(&object, &[], Refuse::Misspelt)?.metadata.labels.unwrap_or_default(),
+            typed::<Namespace>(&object, &[], Refuse::Misspelt)?.metadata.labels.unwrap_or_default().into(),
         ),
         Handling::Service => {
             let Service { metadata, spec, .. } = typed(&object, &[], Refuse::Misspelt)?;
@@ -222,7 +226,7 @@ fn complete_name(object: &mut Value) -> Result<ObjectName, String> {
     }
     object["metadata"]["name"] = name.as_str().into();
     object["metadata"]["namespace"] = namespace.as_str().into();
-    Ok(ObjectName { namespace, name })
+    Ok(ObjectName::new(&namespace, &name))
 }
 
 /// Returns a pod of a workload, or the object that controls the workload.

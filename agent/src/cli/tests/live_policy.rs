@@ -8,9 +8,9 @@ use super::*;
 /// Returns a node with the pod `shop/web`. Elsewhere runs `shop/db`, which only `web` may reach, by port 5432.
 pub(super) fn node() -> Node {
     let pod = |name: &str, address: &str| Pod {
-        namespace: "shop".to_owned(),
-        name: name.to_owned(),
-        workload: format!("{name}[Pod]"),
+        namespace: "shop".into(),
+        name: name.into(),
+        workload: format!("{name}[Pod]").into(),
         labels: [("app".to_owned(), name.to_owned())].into(),
         addresses: vec![address.parse().unwrap()],
         ..Pod::default()
@@ -22,7 +22,7 @@ pub(super) fn node() -> Node {
     let mut cluster = ClusterState::default();
     cluster.policies.insert(policy.object_name(), policy);
     for pod in [pod("web", "10.32.0.5"), pod("db", "10.40.0.7")] {
-        cluster.pods.insert(pod.object_name(), pod);
+        cluster.pods.insert(pod.object_name(), pod.into());
     }
     let mut status = sample();
     status.ipam.as_mut().unwrap().allocations[0].pod = Some("shop/web".to_owned());

@@ -13,6 +13,8 @@ const CLUSTER_POLICIES: &str = "/apis/policy.networking.k8s.io/v1alpha2/clustern
 const DISCOVERY: &str = "/apis/policy.networking.k8s.io/v1alpha2";
 const LATER_DISCOVERY: &str = "/apis/policy.networking.k8s.io/v1beta1";
 const PODS: &str = "/api/v1/pods";
+const NODES: &str = "/api/v1/nodes";
+const NAMESPACES: &str = "/api/v1/namespaces";
 
 /// The response to a request for each path. Others receive an empty list.
 type Responses = Arc<Mutex<BTreeMap<&'static str, (u16, Value)>>>;
@@ -22,6 +24,7 @@ struct Fixture {
     server: TestServer,
     responses: Responses,
     changes: mpsc::Receiver<Change>,
+    engine: PolicyHandle,
     notes: Notes,
     _task: Task,
 }
@@ -49,17 +52,9 @@ impl Fixture {
         .await;
         let notes = Notes::default();
         let (sender, changes) = mpsc::channel(64);
-        let (client, notes_of_task) = (server.client(), notes.clone());
-        let task = task::spawn("policy feed", async move {
-            let feed = PolicyFeed {
-                outage_grace: Duration::from_millis(50),
-                discovery_interval: Duration::from_millis(20),
-                unused_pods_ttl: Duration::from_millis(50),
-                ..PolicyFeed::new(client, &sender, &notes_of_task)
-            };
-            feed.run().await;
-        });
-        Self { server, responses, changes, notes, _task: task }
+        let engine = PolicyHandle::default();
+        let task = spawn_feed(&server, sender, &engine, &notes, MAX_LIST_DELAY);
+        Self { server, responses, changes, engine, notes, _task: task }
     }
 
     fn set_response(&self, path: &'static str, response: (u16, Value)) {
@@ -85,6 +80,34 @@ impl Fixture {
         let shown = notes.wait_for(|notes| notes.get(topic).is_some_and(|note| note.contains(part)));
         timeout(Duration::from_secs(30), shown).await.unwrap().unwrap();
     }
+}
+
+/// Starts a [`PolicyFeed`] and the watcher of Nodes.
+fn spawn_feed(
+    server: &TestServer,
+    changes: mpsc::Sender<Change>,
+    engine: &PolicyHandle,
+    notes: &Notes,
+    list_delay: Duration,
+) -> Task {
+    let (client, engine, notes) = (server.client(), engine.clone(), notes.clone());
+    task::spawn("policy feed", async move {
+        let (cache, nodes) = watch::channel(ObjectCache::default());
+        let feed = PolicyFeed {
+            outage_grace: Duration::from_millis(50),
+            discovery_interval: Duration::from_millis(20),
+            unused_pods_ttl: Duration::from_millis(50),
+            list_delay,
+            ..PolicyFeed::new(client, nodes, &changes, &engine, &notes)
+        };
+        tokio::join!(feed.run(), run_watcher(feed.api::<k8s_openapi::api::core::v1::Node>(), None, cache));
+    })
+}
+
+/// Returns how many lists of the objects at `path` have begun.
+fn count_lists(server: &TestServer, path: &str) -> usize {
+    let is_first_page = |line: &str| !line.contains("watch=true") && !line.contains("continue=");
+    server.requests().iter().filter(|(_, line)| line.contains(path) && is_first_page(line)).count()
 }
 
 fn is_empty(change: &Change) -> bool {
@@ -113,6 +136,10 @@ fn pod(name: &str) -> Value {
         "metadata": { "namespace": "shop", "name": name, "labels": { "app": name } },
         "status": { "podIP": "10.32.0.5" },
     })
+}
+
+fn node(name: &str) -> Value {
+    json!({ "apiVersion": "v1", "kind": "Node", "metadata": { "name": name } })
 }
 
 fn policy(name: &str, spec: Value) -> Value {
@@ -162,8 +189,8 @@ async fn policies_follow_the_objects_that_they_select() {
     let mut feed = Fixture::start(&[
         (POLICIES, list(&[policy("db", json!({ "podSelector": {} }))])),
         (PODS, list(&[pod("web")])),
-        ("/api/v1/namespaces", list(&[namespace])),
-        ("/api/v1/nodes", list(&[node])),
+        (NAMESPACES, list(&[namespace])),
+        (NODES, list(&[node])),
     ])
     .await;
     let selected = [feed.next().await, feed.next().await, feed.next().await];
@@ -175,7 +202,7 @@ async fn policies_follow_the_objects_that_they_select() {
         ..weave_policy::Node::default()
     };
     for expected in [
-        Change::Pods(Update::All([(name("web"), web)].into())),
+        Change::Pods(Update::All([(name("web"), web.into())].into())),
         Change::Namespaces(Update::All([("shop".to_owned(), labels)].into())),
         Change::Nodes(Update::All([("n1".to_owned(), n1)].into())),
     ] {
@@ -186,7 +213,7 @@ async fn policies_follow_the_objects_that_they_select() {
 
     feed.server.send_event(PODS, &event("MODIFIED", pod("api"))).await;
     let Change::Pods(Update::One(changed, Some(pod))) = feed.next().await else { panic!("no pod") };
-    assert_eq!((changed, pod.labels["app"].as_str()), (name("api"), "api"));
+    assert_eq!((changed, pod.labels.get("app")), (name("api"), Some("api")));
 }
 
 #[tokio::test]
@@ -295,4 +322,73 @@ async fn admin_network_policy_is_named_as_not_enforced() {
     ])
     .await;
     feed.wait_for_note(UNSUPPORTED_POLICIES, "AdminNetworkPolicy tenants is not enforced").await;
+}
+
+#[tokio::test]
+async fn heartbeats_and_status_updates_send_no_change() {
+    let namespace = json!({ "apiVersion": "v1", "kind": "Namespace", "metadata": { "name": "shop" } });
+    let objects = [(NODES, node("n1")), (PODS, pod("web")), (NAMESPACES, namespace)];
+    let mut responses = vec![(POLICIES, list(&[policy("db", json!({ "podSelector": {} }))]))];
+    responses.extend(objects.iter().map(|(path, object)| (*path, list(std::slice::from_ref(object)))));
+    let mut feed = Fixture::start(&responses).await;
+    while !matches!(feed.next().await, Change::NetworkPolicies(_)) {}
+    for (path, mut object) in objects {
+        for beat in 0..1000 {
+            object["status"]["conditions"] =
+                json!([{ "type": "Ready", "status": "True", "message": beat.to_string() }]);
+            feed.server.send_event(path, &event("MODIFIED", object.clone())).await;
+            tokio::task::yield_now().await;
+        }
+        // A watch keeps its order, so the next change shows that the updates before it have caused none.
+        object["metadata"]["labels"] = json!({ "changed": "yes" });
+        feed.server.send_event(path, &event("MODIFIED", object)).await;
+        let change = format!("{:?}", feed.next().await);
+        assert!(change.contains(r#"{"changed": "yes"}"#), "{change}");
+        assert_eq!(count_lists(&feed.server, path), 1);
+    }
+}
+
+#[tokio::test]
+async fn pod_that_returns_unchanged_after_its_deletion_is_sent() {
+    let policies = list(&[policy("db", json!({ "podSelector": {} }))]);
+    let mut feed = Fixture::start(&[(POLICIES, policies), (PODS, list(&[pod("web")]))]).await;
+    while !matches!(feed.next().await, Change::NetworkPolicies(_)) {}
+    feed.server.send_event(PODS, &event("DELETED", pod("web"))).await;
+    assert_eq!(feed.next().await, Change::Pods(Update::One(name("web"), None)));
+    feed.server.send_event(PODS, &event("ADDED", pod("web"))).await;
+    assert!(matches!(feed.next().await, Change::Pods(Update::One(_, Some(_)))));
+}
+
+#[tokio::test]
+async fn new_pod_ends_the_list_delay_and_waits_for_policies() {
+    let nodes: Vec<_> = (0..5000).map(|number| node(&format!("n{number}"))).collect();
+    let mut feed = Fixture::start(&[(NODES, list(&nodes))]).await;
+    feed.server.send_event(POLICIES, &event("ADDED", policy("db", json!({ "podSelector": {} })))).await;
+    assert!(matches!(feed.next().await, Change::Nodes(_)));
+    // Without the delay, the lists would begin before these later requests.
+    let requests = feed.server.requests().len();
+    while feed.server.requests().len() < requests + 10 {
+        sleep(Duration::from_millis(10)).await;
+    }
+    assert_eq!([PODS, NAMESPACES].map(|path| count_lists(&feed.server, path)), [0, 0]);
+
+    timeout(Duration::from_secs(30), feed.engine.gate().pass()).await.unwrap();
+    let last = std::iter::from_fn(|| feed.changes.try_recv().ok()).last();
+    assert!(matches!(last, Some(Change::NetworkPolicies(Update::One(_, Some(_))))), "{last:?}");
+}
+
+#[tokio::test]
+async fn new_pod_of_a_small_cluster_waits_for_no_list() {
+    let policies = list(&[policy("db", json!({ "podSelector": {} }))]);
+    let failure = json!({ "kind": "Status", "code": 500, "message": "etcd is full" });
+    let feed = Fixture::start(&[(POLICIES, policies), (PODS, (500, failure))]).await;
+    feed.wait_for_note(STALE_POLICIES, "etcd is full").await;
+    assert_eq!(futures_util::FutureExt::now_or_never(feed.engine.gate().pass()), Some(()));
+}
+
+#[test]
+fn list_delay_grows_with_the_square_of_the_nodes() {
+    let delays =
+        [0, 299, 300, 1000, 5000, u32::MAX].map(|nodes| scale_delay(MAX_LIST_DELAY, nodes).as_millis());
+    assert_eq!(delays, [0, 0, 1080, 12_000, 300_000, 300_000]);
 }

@@ -80,6 +80,7 @@ impl Wiring {
             notes: self.notes.clone(),
             is_member: self.is_member.clone(),
             policy_changes: self.policy_changes.clone(),
+            policies: self.policies.clone(),
         };
         self.spawn("the Kubernetes client", async move { Err(cluster.run(context).await.into()) });
     }

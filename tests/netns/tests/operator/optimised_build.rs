@@ -79,16 +79,16 @@ fn cluster(pods: &[&Pod]) -> Result<ClusterState> {
     let (policy, problems) = Policy::from_network_policy(&serde_json::from_value(object)?);
     ensure!(problems.is_empty(), "{problems:?}");
     let pods = pods.iter().map(|pod| weave_policy::Pod {
-        namespace: NAMESPACE.to_owned(),
-        name: pod.name().to_owned(),
+        namespace: NAMESPACE.into(),
+        name: pod.name().into(),
         labels: Labels::from([("name".to_owned(), pod.name().to_owned())]),
         addresses: vec![pod.address().into()],
-        ports: vec![NamedPort { name: "web".to_owned(), protocol: Protocol::Tcp, number: PORT }],
+        ports: [NamedPort { name: "web".to_owned(), protocol: Protocol::Tcp, number: PORT }].into(),
         ..weave_policy::Pod::default()
     });
     Ok(ClusterState {
-        pods: pods.map(|pod| (pod.object_name(), pod)).collect(),
-        namespaces: [(NAMESPACE.to_owned(), Labels::new())].into(),
+        pods: pods.map(|pod| (pod.object_name(), pod.into())).collect(),
+        namespaces: [(NAMESPACE.to_owned(), Labels::default())].into(),
         policies: [(policy.object_name(), policy)].into(),
         ..ClusterState::default()
     })

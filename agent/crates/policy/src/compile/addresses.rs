@@ -1,10 +1,11 @@
 //! Knows which pod has which address.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, btree_map};
 use std::net::Ipv4Addr;
+use std::sync::Arc;
 
 use super::sets::ipv4;
-use crate::model::{ObjectName, Pod};
+use crate::model::{ObjectName, Pod, Pods};
 
 /// Most announced addresses that are kept until the API server reports them. More would be the work of a faulty peer.
 const MAX_ANNOUNCED: usize = 4096;
@@ -16,26 +17,33 @@ pub(super) struct Addresses {
     attached: BTreeMap<Ipv4Addr, ObjectName>,
     /// Pods that other nodes have announced, until the API server reports their addresses.
     announced: BTreeMap<Ipv4Addr, ObjectName>,
-    /// Pods of which the API server reports the address. A pod can get the address of one that is still reported.
-    reported: BTreeMap<Ipv4Addr, Vec<ObjectName>>,
+    /// Pods of which the API server reports the address. A pod can get the address of one that is still reported, so the
+    /// key also has a number that orders the reports of an address.
+    reported: BTreeMap<(Ipv4Addr, u32), ObjectName>,
 }
 
 impl Addresses {
     /// Returns the pod that has this address.
-    pub(super) fn owner(&self, address: Ipv4Addr, pods: &BTreeMap<ObjectName, Pod>) -> Option<&ObjectName> {
-        let reported =
-            || self.reported.get(&address)?.iter().max_by_key(|name| pods.get(name).map(Pod::rank));
+    pub(super) fn owner(&self, address: Ipv4Addr, pods: &Pods) -> Option<&ObjectName> {
+        let names = self.reporters(address).map(|(_, name)| name);
+        let reported = || names.max_by_key(|name| pods.get(*name).map(|pod| pod.rank()));
         self.attached.get(&address).or_else(|| self.announced.get(&address)).or_else(reported)
     }
 
     /// Returns all known addresses.
     pub(super) fn all(&self) -> BTreeSet<Ipv4Addr> {
-        self.attached.keys().chain(self.announced.keys()).chain(self.reported.keys()).copied().collect()
+        let reported = self.reported.keys().map(|(address, _)| *address);
+        self.attached().chain(self.announced()).chain(reported).collect()
     }
 
     /// Returns the addresses of this node's pods.
     pub(super) fn attached(&self) -> impl Iterator<Item = Ipv4Addr> {
         self.attached.keys().copied()
+    }
+
+    /// Returns the addresses that other nodes have announced.
+    pub(super) fn announced(&self) -> impl Iterator<Item = Ipv4Addr> {
+        self.announced.keys().copied()
     }
 
     /// Returns this node's pod with this address.
@@ -80,15 +88,15 @@ impl Addresses {
         let (old, new) = (usable_addresses(old), usable_addresses(new));
         let mut changed: BTreeSet<_> = old.union(&new).copied().collect();
         for address in old.difference(&new) {
-            if let Some(pods) = self.reported.get_mut(address) {
-                pods.retain(|pod| pod != name);
-                if pods.is_empty() {
-                    self.reported.remove(address);
-                }
+            let key = self.reporters(*address).find(|(_, pod)| *pod == name).map(|(key, _)| *key);
+            if let Some(key) = key {
+                self.reported.remove(&key);
             }
         }
         for address in new.difference(&old) {
-            self.reported.entry(*address).or_default().push(name.clone());
+            let order =
+                self.reporters(*address).next_back().map_or(0, |((_, last), _)| last.saturating_add(1));
+            self.reported.insert((*address, order), name.clone());
             self.announced.remove(address);
         }
         let other_sources = self.attached.iter().chain(&self.announced);
@@ -102,30 +110,33 @@ impl Addresses {
 
     /// Keeps the addresses of pods that had some in the old list and have none in the new one. They were announced, and the agent
     /// has restarted since.
-    pub(super) fn keep_unreported(
-        &mut self,
-        old: &BTreeMap<ObjectName, Pod>,
-        new: &BTreeMap<ObjectName, Pod>,
-    ) {
+    pub(super) fn keep_unreported(&mut self, old: &Pods, new: &Pods) {
         let reported: BTreeSet<_> = new.values().flat_map(|pod| usable_addresses(Some(pod))).collect();
         self.announced.retain(|address, name| !reported.contains(address) && new.contains_key(name));
         for (name, pod) in new.iter().filter(|(_, pod)| pod.is_selectable() && pod.addresses.is_empty()) {
             // A pod with the same name on another node is a new one.
-            let same = old.get(name).filter(|old| old.node == pod.node);
+            let same = old.get(name).map(Arc::as_ref).filter(|old| old.node == pod.node);
             let addresses = usable_addresses(same).into_iter().filter(|address| !reported.contains(address));
             self.announced.extend(addresses.map(|address| (address, name.clone())));
         }
     }
 
     /// Uses a complete list of pods.
-    pub(super) fn report_all(&mut self, pods: &BTreeMap<ObjectName, Pod>) {
+    pub(super) fn report_all(&mut self, pods: &Pods) {
         self.reported.clear();
-        self.announced.retain(|_, name| usable_addresses(pods.get(name)).is_empty());
-        for (name, pod) in pods {
-            for address in usable_addresses(Some(pod)) {
-                self.reported.entry(address).or_default().push(name.clone());
-            }
-        }
+        self.announced.retain(|_, name| usable_addresses(pods.get(name).map(Arc::as_ref)).is_empty());
+        let reports = pods.iter().zip(0..).flat_map(|((name, pod), order)| {
+            usable_addresses(Some(pod)).into_iter().map(move |address| ((address, order), name.clone()))
+        });
+        let mut reports: Vec<_> = reports.collect();
+        // The map would sort them with a buffer of the same size.
+        reports.sort_unstable();
+        self.reported = BTreeMap::from_iter(reports);
+    }
+
+    /// Returns the pods that report this address, the last one last.
+    fn reporters(&self, address: Ipv4Addr) -> btree_map::Range<'_, (Ipv4Addr, u32), ObjectName> {
+        self.reported.range((address, 0)..=(address, u32::MAX))
     }
 }
 

@@ -1,6 +1,7 @@
 //! Pods `a`, `b` and `c` in the namespaces `x`, `y` and `z`, and the policies of a test.
 
 use std::net::IpAddr;
+use std::sync::Arc;
 
 use crate::{
     ClusterNetworkPolicy, ClusterState, Connection, Endpoint, NamedPort, Node, ObjectName, Pod, Policy,
@@ -16,15 +17,13 @@ pub(crate) fn yaml<T: DeserializeOwned>(text: &str) -> T {
 pub(crate) fn pod(namespace: &str, name: &str, address: &str) -> Pod {
     let port = |name: &str, protocol, number| NamedPort { name: name.to_owned(), protocol, number };
     Pod {
-        namespace: namespace.to_owned(),
-        name: name.to_owned(),
-        workload: format!("{name}[Pod]"),
-        labels: [("pod", name), ("tier", namespace)]
-            .map(|(key, value)| (key.to_owned(), value.to_owned()))
-            .into(),
+        namespace: namespace.into(),
+        name: name.into(),
+        workload: format!("{name}[Pod]").into(),
+        labels: [("pod", name), ("tier", namespace)].into(),
         addresses: vec![address.parse().unwrap()],
-        ports: vec![port("web", Protocol::Tcp, 80), port("dns", Protocol::Udp, 53)],
-        node: "node1".to_owned(),
+        ports: [port("web", Protocol::Tcp, 80), port("dns", Protocol::Udp, 53)].into(),
+        node: "node1".into(),
         ..Pod::default()
     }
 }
@@ -52,12 +51,12 @@ fn name(text: &str) -> ObjectName {
 }
 
 pub(crate) fn add(cluster: &mut ClusterState, pod: Pod) {
-    cluster.pods.insert(pod.object_name(), pod);
+    cluster.pods.insert(pod.object_name(), pod.into());
 }
 
 /// Returns a pod such as `x/a`, to change it.
 pub(crate) fn pod_mut<'a>(cluster: &'a mut ClusterState, pod: &str) -> &'a mut Pod {
-    cluster.pods.get_mut(&name(pod)).unwrap()
+    Arc::make_mut(cluster.pods.get_mut(&name(pod)).unwrap())
 }
 
 /// Adds a NetworkPolicy to the namespace `x`.
@@ -85,7 +84,7 @@ pub(crate) fn verdict_on<'a>(cluster: &'a ClusterState, connection: &str) -> Ver
     let words: Vec<_> = connection.split(' ').collect();
     let end = |text: &str| match text.parse::<IpAddr>() {
         Ok(address) => cluster.endpoint(address),
-        Err(_) => Endpoint::from(cluster.pods.get(&name(text)).unwrap_or_else(|| panic!("no pod {text}"))),
+        Err(_) => Endpoint::from(&**cluster.pods.get(&name(text)).unwrap_or_else(|| panic!("no pod {text}"))),
     };
     let connection = Connection {
         source: end(words[0]),

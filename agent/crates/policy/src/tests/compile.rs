@@ -2,10 +2,11 @@
 
 use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
+use std::sync::Arc;
 
 use proptest::prelude::*;
 
-use super::cluster::{add, nine_pods, pod, pod_mut, restrict};
+use super::cluster::{add, nine_pods, pod, pod_mut, restrict, rule};
 use super::properties::clusters;
 use crate::{
     Change, ClusterState, Compiler, Connection, Elements, ObjectName, Packet, Pod, Policy, Protocol, Update,
@@ -28,7 +29,7 @@ fn compile(cluster: &ClusterState, attached: impl Fn(usize) -> bool) -> Compiler
 fn check(compiler: &mut Compiler) -> Result<(), TestCaseError> {
     let ruleset = compiler.ruleset().clone();
     let others = ["192.0.2.2", "203.0.113.9", "10.9.9.9"].map(|text| text.parse().unwrap());
-    let pods = compiler.cluster().pods.values().map(address);
+    let pods = compiler.cluster().pods.values().map(|pod| address(pod));
     let ends: Vec<Ipv4Addr> = pods.chain(others).collect();
     for (&source, &destination) in ends.iter().flat_map(|source| ends.iter().map(move |end| (source, end))) {
         let ports = [0, 1, 49, 50, 53, 60, 61, 79, 80, 81, 8080, 65535];
@@ -80,12 +81,12 @@ fn clusters_with_other_pods() -> impl Strategy<Value = ClusterState> {
     (clusters(), prop::collection::vec((0usize..9, 0usize..5), 0..4)).prop_map(|(mut cluster, changes)| {
         let names: Vec<_> = cluster.pods.keys().cloned().collect();
         for (index, change) in changes {
-            let Some(pod) = cluster.pods.get_mut(&names[index]) else { continue };
+            let Some(pod) = cluster.pods.get_mut(&names[index]).map(Arc::make_mut) else { continue };
             match change {
-                0 => drop(pod.labels.insert("pod".to_owned(), "a".to_owned())),
-                1 => pod.ports.clear(),
+                0 => pod.labels.insert("pod", "a"),
+                1 => pod.ports = Arc::default(),
                 2 => pod.finished = true,
-                3 => drop(cluster.namespaces.get_mut("z").unwrap().insert("ns".to_owned(), "y".to_owned())),
+                3 => cluster.namespaces.get_mut("z").unwrap().insert("ns", "y"),
                 _ => drop(cluster.pods.remove(&names[index])),
             }
         }
@@ -154,7 +155,7 @@ fn pod_that_the_api_server_has_not_reported_is_isolated_if_its_namespace_has_pol
     assert!(!allows(isolated, peer) && !allows(peer, isolated));
     assert!(allows(free, peer) && allows(peer, free));
     let new = pod("x", "new", "10.1.0.9");
-    compiler.update(Change::Pods(Update::One(new.object_name(), Some(new))));
+    compiler.update(Change::Pods(Update::One(new.object_name(), Some(new.into()))));
     assert_eq!(*compiler.ruleset(), crate::Ruleset::default());
 }
 
@@ -172,7 +173,7 @@ fn announced_address_counts_until_the_api_server_reports_one() {
     compiler.announce("10.2.0.7".parse().unwrap(), ObjectName::new("y", "b"));
     assert!(allows(&mut compiler, "10.2.0.7"));
     let reported = pod("y", "b", "10.2.0.8");
-    compiler.update(Change::Pods(Update::One(reported.object_name(), Some(reported))));
+    compiler.update(Change::Pods(Update::One(reported.object_name(), Some(reported.into()))));
     assert!(!allows(&mut compiler, "10.2.0.7"));
     assert!(allows(&mut compiler, "10.2.0.8"));
 }
@@ -186,7 +187,7 @@ fn announced_address_is_known_after_a_restart() {
     compiler.announce(address, ObjectName::new("y", "b"));
     let mut restarted = Compiler::new(compiler.snapshot());
     restarted.update(Change::Pods(Update::All(cluster.pods)));
-    assert_eq!(restarted.endpoint(address).pod.unwrap().name, "b");
+    assert_eq!(&*restarted.endpoint(address).pod.unwrap().name, "b");
 }
 
 #[test]
@@ -195,7 +196,7 @@ fn address_of_a_pod_that_is_still_reported_belongs_to_the_new_pod() {
     restrict(&mut cluster, "{ingress: [{from: [{podSelector: {matchLabels: {pod: b}}}]}]}");
     let mut compiler = compile(&cluster, |index| index == 0);
     let successor = pod("x", "aaa", "10.1.0.2");
-    compiler.update(Change::Pods(Update::One(successor.object_name(), Some(successor))));
+    compiler.update(Change::Pods(Update::One(successor.object_name(), Some(successor.into()))));
     let packet = Packet {
         source: "10.1.0.2".parse().unwrap(),
         destination: "10.1.0.1".parse().unwrap(),
@@ -238,7 +239,26 @@ fn added_pod_makes_the_same_rules_as_a_start_with_it() {
     let mut compiler = compile(&cluster, |index| index == 0);
     compiler.ruleset();
     let new = pod("x", "new", "10.1.0.9");
-    compiler.update(Change::Pods(Update::One(new.object_name(), Some(new.clone()))));
+    compiler.update(Change::Pods(Update::One(new.object_name(), Some(new.clone().into()))));
     add(&mut cluster, new);
     assert_eq!(compiler.ruleset(), compile(&cluster, |index| index == 0).ruleset());
+}
+
+#[test]
+fn changed_node_changes_only_the_sets_of_nodes() {
+    let mut cluster = nine_pods();
+    let to = "[{nodes: {matchLabels: {name: node2}}}, {namespaces: {}}]";
+    rule(&mut cluster, "Admin", 1, &format!("egress: [{{action: Deny, to: {to}}}]"));
+    let mut compiler = compile(&cluster, |index| index == 0);
+    let before = compiler.ruleset().clone();
+    cluster.nodes.get_mut("node1").unwrap().labels.insert("name", "node2");
+    assert!(compiler.update(Change::Nodes(Update::All(cluster.nodes.clone()))));
+    let after = compiler.ruleset().clone();
+    assert_eq!(&after, compile(&cluster, |index| index == 0).ruleset());
+    let is_same = |name: &String| match (&before.sets[name], &after.sets[name]) {
+        (Elements::Addresses(old), Elements::Addresses(new)) => Arc::ptr_eq(old, new),
+        _ => false,
+    };
+    let kinds: Vec<_> = after.sets.keys().map(|name| (&name[..4], is_same(name))).collect();
+    assert_eq!(kinds, [("node", false), ("pods", true)]);
 }

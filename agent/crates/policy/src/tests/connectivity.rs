@@ -56,8 +56,8 @@ fn line_of_a_workload_has_the_ports_of_all_its_pods() {
     let mut cluster = pair();
     for (name, number) in [("web-1", 8080), ("web-2", 8081), ("web-3", 9090)] {
         let mut replica = pod("x", name, "10.1.0.9");
-        replica.workload = "web[ReplicaSet]".to_owned();
-        replica.ports[0].number = number;
+        replica.workload = "web[ReplicaSet]".into();
+        std::sync::Arc::make_mut(&mut replica.ports)[0].number = number;
         add(&mut cluster, replica);
     }
     restrict(&mut cluster, "{ingress: [{ports: [{port: web}]}]}");

@@ -33,7 +33,7 @@ fn admits(compiler: &mut Compiler, source: Ipv4Addr) -> bool {
 }
 
 fn report(compiler: &mut Compiler, pod: Pod) {
-    compiler.update(Change::Pods(Update::One(pod.object_name(), Some(pod))));
+    compiler.update(Change::Pods(Update::One(pod.object_name(), Some(pod.into()))));
 }
 
 #[test]
@@ -71,8 +71,8 @@ fn static_pod_has_the_uid_of_its_annotation() {
 fn new_sandbox_is_admitted_while_the_old_address_is_reported() {
     let mut compiler = node_of_server();
     compiler.announce(UNUSED, ObjectName::new("x", "b"));
-    report(&mut compiler, Pod { node: "node2".to_owned(), ..pod("x", "b", "10.1.0.2") });
-    compiler.update(Change::Namespaces(Update::One("other".to_owned(), Some([].into()))));
+    report(&mut compiler, Pod { node: "node2".into(), ..pod("x", "b", "10.1.0.2") });
+    compiler.update(Change::Namespaces(Update::One("other".to_owned(), Some(crate::Labels::default()))));
     assert!(admits(&mut compiler, UNUSED));
     report(&mut compiler, pod("x", "stranger", "10.1.0.9"));
     assert!(!admits(&mut compiler, UNUSED));
@@ -91,6 +91,6 @@ fn shared_address_belongs_to_the_newer_or_not_terminating_pod() {
         let mut restarted = Compiler::new(compiler.cluster().clone());
         restarted.set_attached([(SERVER, ObjectName::new("x", "a"))].into());
         assert!(!admits(&mut restarted, CLIENT));
-        assert_eq!(restarted.cluster().endpoint(CLIENT.into()).pod.unwrap().name, "another");
+        assert_eq!(&*restarted.cluster().endpoint(CLIENT.into()).pod.unwrap().name, "another");
     }
 }

@@ -86,9 +86,8 @@ fn relabelled_pods_and_namespaces_are_judged_by_their_new_labels() {
         &mut cluster,
         "{ingress: [{from: [{namespaceSelector: {matchLabels: {ns: y}}, podSelector: {matchLabels: {pod: b}}}]}]}",
     );
-    let label = |value: &str| value.to_owned();
-    pod_mut(&mut cluster, "z/c").labels.insert(label("pod"), label("b"));
-    cluster.namespaces.get_mut("z").unwrap().insert(label("ns"), label("y"));
+    pod_mut(&mut cluster, "z/c").labels.insert("pod", "b");
+    cluster.namespaces.get_mut("z").unwrap().insert("ns", "y");
     assert_eq!(sources(&cluster, "TCP 80"), "y/b z/b z/c");
     cluster.policies.clear();
     assert_eq!(sources(&cluster, "TCP 80"), ALL);

@@ -102,7 +102,7 @@ fn load(node: &Netns, cluster: &ClusterState, measured: &[Ipv4Addr]) -> Result<(
     for (number, address) in (0..).zip(measured) {
         let pod = Pod { addresses: vec![(*address).into()], ..pod(0, 0, &format!("measured-{number}")) };
         attached.insert(*address, pod.object_name());
-        cluster.pods.insert(pod.object_name(), pod);
+        cluster.pods.insert(pod.object_name(), pod.into());
     }
     let peers = r#"[{"podSelector": {"matchLabels": {"app": "app-0"}}}]"#;
     let spec = format!(
@@ -123,14 +123,19 @@ fn changes_of(cluster: &ClusterState, round: usize) -> Result<[Change; 4]> {
     // The second pod of each namespace, to which all pods may connect.
     let number = round * PODS as usize + 1;
     let (name, pod) = cluster.pods.iter().nth(number % cluster.pods.len()).context("no pods")?;
-    let mut relabelled = pod.clone();
-    relabelled.labels.insert("app".to_owned(), "app-other".to_owned());
+    let mut relabelled = Pod::clone(pod);
+    relabelled.labels.insert("app", "app-other");
     // The first pod of each hundred is on the measured node, and the policy applies to it.
     let (policy_name, old) = cluster.policies.iter().next().context("no policies")?;
     let new = Policy { egress: None, ..old.clone() };
     let pod_change = |pod| Change::Pods(Update::One(name.clone(), Some(pod)));
     let policy_change = |policy| Change::NetworkPolicies(Update::One(policy_name.clone(), Some(policy)));
-    Ok([pod_change(relabelled), pod_change(pod.clone()), policy_change(new), policy_change(old.clone())])
+    Ok([
+        pod_change(relabelled.into()),
+        pod_change(pod.clone()),
+        policy_change(new),
+        policy_change(old.clone()),
+    ])
 }
 
 fn cluster() -> Result<ClusterState> {
@@ -141,7 +146,7 @@ fn cluster() -> Result<ClusterState> {
         for number in 0..PODS {
             let mut pod = pod(team, number % POLICIES, &format!("pod-{number}"));
             pod.addresses = vec![Ipv4Addr::from(0x0a28_0000 + team * 256 + number).into()];
-            cluster.pods.insert(pod.object_name(), pod);
+            cluster.pods.insert(pod.object_name(), pod.into());
         }
         for number in 0..POLICIES {
             let spec = format!(
@@ -168,10 +173,10 @@ fn pod(team: u32, app: u32, name: &str) -> Pod {
         ("pod-template-hash", "5d4f8c7b9".to_owned()),
     ];
     Pod {
-        namespace: format!("team-{team}"),
-        name: name.to_owned(),
-        labels: labels.map(|(key, value)| (key.to_owned(), value)).into(),
-        ports: vec![NamedPort { name: "http".to_owned(), protocol: Protocol::Tcp, number: 8080 }],
+        namespace: format!("team-{team}").into(),
+        name: name.into(),
+        labels: labels.into(),
+        ports: [NamedPort { name: "http".to_owned(), protocol: Protocol::Tcp, number: 8080 }].into(),
         ..Pod::default()
     }
 }
