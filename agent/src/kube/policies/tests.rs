@@ -8,6 +8,8 @@ use weave_base::task::{self, Task};
 use super::*;
 use crate::kube::api::test_server::{Reply, TestServer};
 
+mod scale;
+
 const POLICIES: &str = "/apis/networking.k8s.io/v1/networkpolicies";
 const CLUSTER_POLICIES: &str = "/apis/policy.networking.k8s.io/v1alpha2/clusternetworkpolicies";
 const DISCOVERY: &str = "/apis/policy.networking.k8s.io/v1alpha2";
