@@ -146,7 +146,8 @@ pub struct MeshSettings {
 
     /// Keep about this many connections at most; 0 means no limit
     ///
-    /// The agent exceeds the limit if the mesh would fall apart otherwise.
+    /// The agent exceeds the limit if the mesh would fall apart otherwise. In a mesh of more than 33 nodes it keeps only those that it
+    /// needs, unless the limit is 0.
     #[arg(long, value_name = "N", env = "CONN_LIMIT", default_value = "200")]
     pub conn_limit: ConnLimit,
 
