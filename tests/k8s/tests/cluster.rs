@@ -1,7 +1,6 @@
 //! Weave on a cluster of three nodes. Starting it is expensive, so each test checks several things.
 
 use std::collections::BTreeSet;
-use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail, ensure};
 use serde_json::json;
@@ -149,6 +148,10 @@ fn object_contents(cluster: &Cluster) -> Result<[serde_json::Value; 2]> {
 fn check_removal(cluster: &Cluster, initial: &[BTreeSet<String>]) -> Result<()> {
     let kubectl = cluster.kubectl();
     kubectl.run(&["delete", "pods", "--all", "--wait"])?;
+    // These pods have no grace period, so the kubelets stop them later. A DEL after the reset would leave a file.
+    for node in NODES {
+        eventually(CLUSTER_TIMEOUT, "the pods are detached", || check_no_address_is_left(cluster, node))?;
+    }
     cluster.uninstall()?;
     let annotations = ["weave-net/peer-", "weave-net/universe-", "weave-net/address-"];
     kubectl.run(&[&["annotate", "node", "--all"], &annotations[..]].concat())?;
@@ -484,7 +487,7 @@ fn create_and_delete_pods(cluster: &Cluster) -> Result<()> {
         },
     });
     kubectl.apply(&set.to_string())?;
-    let before = fingerprints(cluster)?;
+    let before = settled_fingerprints(cluster)?;
     for round in 0..ROUNDS {
         kubectl.run(&["scale", "deployment/many", &format!("--replicas={PODS}")])?;
         eventually(CLUSTER_TIMEOUT, "a third of the pods run", || check_running(cluster, PODS / 3))?;
@@ -499,12 +502,31 @@ fn create_and_delete_pods(cluster: &Cluster) -> Result<()> {
         })?;
     }
     cluster.wait_ready()?;
+    // The API server forgets these pods before the kubelets have stopped them, and those collect garbage only once a minute.
     for (node, before) in NODES.iter().zip(&before) {
-        eventually(Duration::from_secs(60), "nothing of the pods is left", || {
-            check_nothing_is_left(cluster, node, before)
+        eventually(CLUSTER_TIMEOUT, "nothing of the pods is left", || {
+            check_no_address_is_left(cluster, node)?;
+            let after = cluster.node(node)?.host().fingerprint()?;
+            ensure!(*before == after, "{node} has changed:\n{}", difference(before, &after));
+            Ok(())
         })?;
     }
     Ok(())
+}
+
+/// Returns the fingerprints once all nodes use VXLAN to each other. An agent is ready before it has paths to its peers.
+fn settled_fingerprints(cluster: &Cluster) -> Result<Vec<BTreeSet<String>>> {
+    for node in NODES {
+        eventually(CLUSTER_TIMEOUT, "VXLAN has replied to probes", || {
+            let status: serde_json::Value = serde_json::from_str(&cluster.weave(node, &["report"])?)?;
+            let methods =
+                status["router"]["peers"].as_array().into_iter().flatten().map(|peer| &peer["method"]);
+            let proven = methods.filter(|it| it["name"] == "fastdp" && it["round_trip_us"].is_number());
+            ensure!(proven.count() == NODES.len() - 1, "{}", status["router"]["peers"]);
+            Ok(())
+        })?;
+    }
+    cluster.nodes().iter().map(|node| node.host().wait_unchanged(CLUSTER_TIMEOUT)).collect()
 }
 
 /// Returns the links, addresses, routes, forwarding entries and rules of each node.
@@ -522,11 +544,9 @@ fn check_running(cluster: &Cluster, expected: u32) -> Result<()> {
     Ok(())
 }
 
-fn check_nothing_is_left(cluster: &Cluster, node: &str, before: &BTreeSet<String>) -> Result<()> {
+fn check_no_address_is_left(cluster: &Cluster, node: &str) -> Result<()> {
     let containers = cluster.weave(node, &["ps"])?;
     let left: Vec<_> = containers.lines().filter(|line| !line.starts_with("weave:expose")).collect();
     ensure!(left.is_empty(), "addresses are left on {node}: {left:?}");
-    let after = cluster.node(node)?.host().fingerprint()?;
-    ensure!(*before == after, "{node} has changed:\n{}", difference(before, &after));
     Ok(())
 }
