@@ -136,9 +136,10 @@ pub(super) fn firewall(node: &Node) -> Vec<Finding> {
     }
 }
 
-/// Returns whether the fastest method works with any peer.
+/// Returns whether the fastest method works with any neighbour. The last probe of another peer may be old.
 fn has_unblocked_path(status: &Status) -> bool {
-    let peers = status.router.peers.iter().filter(|peer| peer.reachable);
+    let is_linked = |name| status.router.connections.iter().any(|it| it.peer == Some(name));
+    let peers = status.router.peers.iter().filter(|peer| peer.reachable && is_linked(peer.name));
     let mut paths = peers.filter_map(|peer| peer.method.as_ref());
     paths.any(|path| path.round_trip_us.is_some() && path.via.is_none() && path.blocked.is_empty())
 }
