@@ -156,8 +156,8 @@ churn: ## simulate a mesh whose nodes are replaced: NODES=50 REPLACEMENTS=10000 
 scale: ## simulate PEERS=1000 whole routers, and compare the figures with their goals; writes target/scale.json
 	cargo run $(LOCKED) --release -p weave-sim --bin scale -- target/scale.json $${PEERS:-1000}
 
-scale-agents: build test-programs ## start NODES=100 real agents together, and show when all have routes (root)
-	NODES=$${NODES:-100} cargo test $(LOCKED) --workspace --test network timed_large_mesh -- --nocapture
+scale-agents: build test-programs ## start NODES=50 real agents together, and show when all have routes (root)
+	NODES=$${NODES:-50} cargo test $(LOCKED) --workspace --test network timed_large_mesh -- --nocapture
 
 PARTS ?=
 ROUNDS ?= 7

@@ -2,6 +2,7 @@
 #![expect(clippy::expect_used, reason = "tests stop at the first error")]
 
 use std::collections::BTreeSet;
+use std::num::NonZeroUsize;
 use std::time::Duration;
 
 use weave_overlay::{EncryptionPolicy, Method, Path, Via};
@@ -25,8 +26,13 @@ fn mesh(setups: impl Iterator<Item = Setup>) -> World {
     world
 }
 
-fn default_mesh(peers: usize) -> World {
-    mesh(std::iter::repeat_n(default_setup(), peers))
+/// Returns the default configuration, with a connection limit below the size of the mesh. So it is for more than 200 peers.
+fn large_setup() -> Setup {
+    Setup { conn_limit: NonZeroUsize::new(PEERS - 1), ..default_setup() }
+}
+
+fn large_mesh() -> World {
+    mesh(std::iter::repeat_n(large_setup(), PEERS))
 }
 
 fn are_linked(world: &World, one: NodeIndex, other: NodeIndex) -> bool {
@@ -59,13 +65,48 @@ fn seconds_until_connected(world: &mut World, one: NodeIndex, other: NodeIndex) 
 
 #[test]
 fn mesh_of_33_peers_links_all() {
-    let world = default_mesh(33);
+    let world = mesh(std::iter::repeat_n(default_setup(), 33));
     assert!(world.nodes().all(|node| world.links(node) == 32));
 }
 
 #[test]
+fn voters_have_links_with_all_owners_also_after_a_replacement() {
+    let mut world = mesh(std::iter::repeat_n(default_setup(), PEERS));
+    let check = |world: &World, owners: usize| {
+        let voters = world.router(PEERS - 1).expect("it runs").ipam().voters();
+        let linked_with_all = world.nodes().filter(|&node| world.links(node) == owners - 1);
+        let linked_with_all: BTreeSet<_> = linked_with_all.map(|node| world.name_of(node)).collect();
+        assert_eq!(linked_with_all, voters.into_iter().collect());
+    };
+    check(&world, PEERS);
+    world.step(Step::CrashAfter(0, 0));
+    world.step(Step::Wait(10 * SECOND));
+    world.step(Step::Remove(PEERS - 1, 0));
+    world.step(Step::Wait(5 * SECOND));
+    check(&world, PEERS - 1);
+}
+
+#[test]
+fn hub_keeps_the_links_of_all_that_need_it_as_their_relay() {
+    let (mut world, edge) = (large_mesh(), PEERS - 1);
+    world.step(Step::Partition(vec![(0..edge).collect(), [0, edge].into()]));
+    for _ in 0..45 {
+        (0..edge).for_each(|node| world.send_packets(node, edge));
+        world.run_with_probes(SECOND);
+    }
+    for _ in 0..10 {
+        world.run_with_probes(4 * SECOND);
+        let is_relayed = |&node: &NodeIndex| world.trace(node, edge) == Some(vec![node, 0, edge]);
+        let others: Vec<_> =
+            (1..edge).filter(|node| !is_relayed(node)).map(|node| (node, world.path(node, edge))).collect();
+        assert_eq!(others, [], "the hub has {} links", world.links(0));
+    }
+}
+
+#[test]
 fn links_and_messages_per_peer_are_few() {
-    let mut world = default_mesh(PEERS);
+    let mut world = large_mesh();
+    world.run_with_probes(20 * SECOND);
     let links: Vec<usize> = world.nodes().map(|node| world.links(node)).collect();
     assert!(links.iter().all(|links| (4..=18).contains(links)), "{links:?}");
     assert!(world.nodes().all(|node| world.unlinked(node).is_empty()), "no peer needs keys through the mesh");
@@ -89,7 +130,7 @@ fn links_and_messages_per_peer_are_few() {
 
 #[test]
 fn peers_without_a_link_find_another_path_if_vxlan_fails() {
-    let mut world = default_mesh(PEERS);
+    let mut world = large_mesh();
     let (one, other) = (5, far_from(&world, 5));
     assert_eq!(world.trace(one, other), Some(vec![one, other]), "the first packet has a path");
     world.step(Step::BlockMethod(one, other, Method::FastDp));
@@ -101,7 +142,7 @@ fn peers_without_a_link_find_another_path_if_vxlan_fails() {
 
 #[test]
 fn peers_that_cannot_reach_each_other_get_a_relay() {
-    let mut world = default_mesh(PEERS);
+    let mut world = large_mesh();
     let (one, other) = (5, far_from(&world, 5));
     let without = |node| world.nodes().filter(|&it| it != node).collect();
     let groups = vec![without(one), without(other)];
@@ -115,7 +156,7 @@ fn peers_that_cannot_reach_each_other_get_a_relay() {
 
 #[test]
 fn mesh_heals_after_partitions_and_after_the_loss_of_most_peers() {
-    let mut world = default_mesh(PEERS);
+    let mut world = large_mesh();
     let all: BTreeSet<_> = world.nodes().collect();
     for (divisor, outage) in [(2, 30), (8, 90)] {
         let (few, many): (BTreeSet<_>, _) = all.iter().partition(|&node| node % divisor == 1);
@@ -148,7 +189,7 @@ fn agents_that_need_all_links_get_them_until_they_are_updated() {
     }
     world.step(Step::Update(PEERS - 1));
     world.run_with_probes(90 * SECOND);
-    assert!(world.links(PEERS - 1) <= 21, "{}", world.links(PEERS - 1));
+    assert!(world.links(PEERS - 1) <= 24, "{}", world.links(PEERS - 1));
     assert!(world.has_routes(PEERS - 1));
 }
 

@@ -397,12 +397,13 @@ impl Overlay {
         let is_relay = self.peers_by_relay.get(&name).is_some_and(|peers| peers.iter().any(has_traffic));
         state.traffic.is_relaying = is_relay || state.is_relayed_to(now);
         let context = self.context(&state);
+        let relay_path = forwarding::relay_path(&state);
         state.refresh_paths(&context, now);
         let before = state.selected.map(|selected| selected.path);
         let mut changed = state.select_path(&context, now);
         let path_change = before.and_then(|from| report::path_change(name, from, &state, &context, now));
         changed |= state.update_quic_request(self.may_receive_packets(name, &state), &context, now);
-        self.changed |= changed;
+        self.changed |= changed || relay_path != forwarding::relay_path(&state);
         self.probe(name, &mut state, now);
         if state.needs_link(now) {
             self.needed_links.insert(name);

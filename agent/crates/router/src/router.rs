@@ -40,6 +40,8 @@ pub struct Router {
     pub(crate) universe: Cidr,
     /// The configured list of founders, or empty.
     pub(crate) seeds: BTreeSet<PeerName>,
+    /// The number of owners up to which the voters link with all.
+    conn_limit: usize,
     pub(crate) topology: Topology,
     pub(crate) ipam: Ipam,
     pub(crate) overlay: Overlay,
@@ -109,6 +111,7 @@ impl Router {
             me,
             universe,
             seeds,
+            conn_limit: config.topology.conn_limit.map_or(0, usize::from),
             topology: Topology::new(config.topology, seed, now),
             ipam,
             overlay: Overlay::new(overlay, seed),
@@ -332,7 +335,7 @@ impl Router {
             ExposeState::RetryAt(at) => Some((at, "request the node's own address")),
             ExposeState::Requested | ExposeState::Assigned(_) => None,
         };
-        let gossip = self.ipam_gossip.next_send(self.topology.neighbours());
+        let gossip = self.next_ipam_send();
         let gossip = gossip.map(|at| (at, "send the allocator's state"));
         let queries = self.queries.poll_timeout().map(|at| (at, "repeat or expire a query"));
         let timers = [self.topology.poll_timeout(), self.ipam.poll_timeout(), expose, gossip, queries];

@@ -368,8 +368,14 @@ impl Connector {
         if let Some(limit) = self.limit.filter(|limit| view.links.count() > limit.get()) {
             return link_limit::links_to_close(self.me, limit, view, tie_breaker, now);
         }
-        let is_spare =
-            |peer| view.links.to(peer).is_some_and(|link| self.sparse.is_spare(peer, link.hello.features));
+        // Few peers can reach a neighbour that lacks its links in the ring. The others may have dialled this one as their relay.
+        if !view.links.neighbours().all(|peer| link_limit::has_ring_links(peer, view.snapshot)) {
+            return Vec::new();
+        }
+        let is_spare = |peer| {
+            let features = view.links.to(peer).map(|link| link.hello.features).unwrap_or_default();
+            self.sparse.is_spare(peer, features) && !self.sparse.voters.contains(&peer)
+        };
         let needed = view.links.neighbours().filter(|&peer| !is_spare(peer)).count();
         let Some(limit) = self.sparse.limit(needed) else { return Vec::new() };
         link_limit::links_to_close(

@@ -43,6 +43,11 @@ pub(crate) fn is_needed(me: PeerName, other: PeerName, snapshot: &MeshSnapshot) 
     !snapshot.graph.is_reachable(other) || snapshot.ring.are_neighbours(me, other)
 }
 
+/// Returns whether a peer has both its links in the ring.
+pub(crate) fn has_ring_links(peer: PeerName, snapshot: &MeshSnapshot) -> bool {
+    snapshot.ring.neighbours(peer).into_iter().all(|neighbour| snapshot.graph.has_link(peer, neighbour))
+}
+
 /// Returns the peers whose links to close now: rule 4. Peers with many links come first, and `tie_breaker` orders the others.
 /// It returns `None` for a link that must stay.
 pub(crate) fn links_to_close(
@@ -53,9 +58,7 @@ pub(crate) fn links_to_close(
     now: Instant,
 ) -> Vec<PeerName> {
     let surplus = links.count().saturating_sub(limit.get());
-    let has_ring_links = |peer: PeerName| {
-        snapshot.ring.neighbours(peer).into_iter().all(|neighbour| snapshot.graph.has_link(peer, neighbour))
-    };
+    let has_ring_links = |peer| has_ring_links(peer, snapshot);
     if surplus == 0 || !has_ring_links(me) {
         return Vec::new();
     }

@@ -293,6 +293,15 @@ impl Topology {
         }
     }
 
+    /// Sets the peers that link with all others, also in a large mesh.
+    pub fn set_voters(&mut self, voters: Vec<PeerName>, now: Instant) {
+        if voters != self.connector.sparse.voters {
+            self.connector.sparse.voters = voters;
+            self.connector.invalidate();
+            self.finish_update(now);
+        }
+    }
+
     /// Adds targets, or replaces all.
     pub fn connect(&mut self, targets: Vec<Target>, replace: bool, now: Instant) {
         self.connector.connect(targets, replace, now);

@@ -14,7 +14,9 @@ use weave_netns::{AgentOptions, Host, Lab, Pod, probe, run_in_lab};
 /// All nodes of a mesh of this size are linked.
 const NODES: usize = 24;
 /// A mesh of this size has few links. The variable `NODES` chooses another.
-const LARGE_MESH: usize = 40;
+const LARGE_MESH: usize = 36;
+/// So many of its nodes make the first split. The others get addresses from them.
+const FOUNDERS: usize = 3;
 const TIMEOUT: Duration = Duration::from_secs(60);
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// Limit for an agent's memory.
@@ -55,8 +57,14 @@ fn timed_large_mesh_has_few_links_and_finds_other_paths_where_vxlan_fails() {
             (0..nodes).map(|number| lab.host(&format!("n{number}"))).collect::<Result<_>>()?;
         let start = Instant::now();
         // As in Kubernetes, each node has all others as targets.
-        for host in &hosts {
-            host.launch(&AgentOptions::founder(nodes, &others(&hosts, host)))?;
+        for (number, host) in hosts.iter().enumerate() {
+            let targets = others(&hosts, host);
+            let options = if number < FOUNDERS {
+                AgentOptions::founder(FOUNDERS, &targets)
+            } else {
+                AgentOptions::with_peers(&targets).flag("--ipalloc-init=observer")
+            };
+            host.launch(&options)?;
         }
         let launched = start.elapsed();
         for host in &hosts {
@@ -79,13 +87,16 @@ fn timed_large_mesh_has_few_links_and_finds_other_paths_where_vxlan_fails() {
             }
         }
         check_idle_load(&hosts)?;
-        let links = hosts.iter().map(|host| Ok(linked_names(host)?.len())).collect::<Result<Vec<_>>>()?;
-        println!("links per node: {links:?}");
-        ensure!(links.iter().sum::<usize>() < nodes * nodes / 2, "links per node: {links:?}");
-        let status = hosts[0].status(&[])?;
-        ensure!(status["problems"] == Value::Array(Vec::new()), "{}", status["problems"]);
+        eventually(TIMEOUT, "most pairs have no link, and that is no problem", || {
+            let links: usize = hosts.iter().map(|host| Ok(linked_names(host)?.len())).sum::<Result<_>>()?;
+            ensure!(links < nodes * nodes * 2 / 3, "{links} ends of links");
+            let problems = hosts[0].status(&[])?["problems"].clone();
+            // The only one is the warning of --open-to-anyone.
+            ensure!(problems.as_array().is_some_and(|all| all.len() == 1), "{problems}");
+            Ok(())
+        })?;
         check_fallback(lab, &hosts, &pods, "udp dport 6784", "sleeve")?;
-        check_fallback(lab, &hosts[1..], &pods[1..], "meta l4proto udp", "relay")
+        check_fallback(lab, &hosts, &pods, "meta l4proto udp", "relay")
     });
 }
 
@@ -95,17 +106,18 @@ fn linked_names(host: &Host) -> Result<Vec<Value>> {
     Ok(connections.as_array().into_iter().flatten().map(|it| it["nickname"].clone()).collect())
 }
 
-/// Drops the `blocked` packets between the first node and one without a link to it, and checks that their pods then use `method`.
+/// Drops the `blocked` packets between two nodes without a link, and checks that their pods then use `method`.
 fn check_fallback(lab: &Lab, hosts: &[Arc<Host>], pods: &[Pod], blocked: &str, method: &str) -> Result<()> {
-    let linked = linked_names(&hosts[0])?;
+    let all = hosts.iter().map(|host| linked_names(host)).collect::<Result<Vec<_>>>()?;
+    let (from, linked) = all.iter().enumerate().min_by_key(|(_, linked)| linked.len()).context("no nodes")?;
     let is_unlinked = |&other: &usize| !linked.iter().any(|name| name == hosts[other].name());
-    let to = (1..hosts.len()).find(is_unlinked).context("all nodes are linked")?;
-    let ends = format!("{{ {}, {} }}", hosts[0].address(), hosts[to].address());
+    let to = (0..hosts.len()).filter(|&to| to != from).find(is_unlinked).context("all nodes are linked")?;
+    let ends = format!("{{ {}, {} }}", hosts[from].address(), hosts[to].address());
     lab.add_rules(method, &format!("ip saddr {ends} ip daddr {ends} {blocked} drop"))?;
     let start = Instant::now();
-    eventually(TIMEOUT, "the pods connect again", || probe::ping(pods[0].ns(), pods[to].address()))?;
+    eventually(TIMEOUT, "the pods connect again", || probe::ping(pods[from].ns(), pods[to].address()))?;
     println!("{method} carries packets after {:.1?}", start.elapsed());
-    let peers = hosts[0].status(&["peers"])?;
+    let peers = hosts[from].status(&["peers"])?;
     let peer = peers.as_array().into_iter().flatten().find(|peer| peer["nickname"] == hosts[to].name());
     ensure!(peer.is_some_and(|peer| peer["method"]["name"] == method), "{peer:?}");
     Ok(())

@@ -38,8 +38,14 @@ impl Ipam {
             refused: self.rejections.lines(),
             removed: self.removed_statuses(),
             epoch: self.founded().map_or(0, Universe::epoch),
-            voters: self.founded().map(Universe::present_voters).unwrap_or_default(),
+            voters: self.voters(),
         }
+    }
+
+    /// Returns the owners that vote on checkpoints, the oldest first.
+    #[must_use]
+    pub fn voters(&self) -> Vec<weave_proto::PeerName> {
+        self.founded().map(Universe::present_voters).unwrap_or_default()
     }
 
     /// Returns why this peer refuses the checkpoint that other peers use.

@@ -76,7 +76,7 @@ impl Overlay {
 }
 
 /// Returns the path by which this node forwards encrypted records to a peer, if one is alive.
-fn relay_path(state: &PeerState) -> Option<Path> {
+pub(super) fn relay_path(state: &PeerState) -> Option<Path> {
     state.encrypted_method().map(Path::direct).or_else(|| {
         let selected = state.selected.filter(|selected| selected.path.via != Via::Direct)?;
         state.paths.get(&selected.id)?.health.is_alive().then_some(selected.path)

@@ -19,6 +19,8 @@ use crate::Output;
 const MIN_INTERVAL: Duration = Duration::from_millis(50);
 /// Each neighbour extends the interval by this.
 const INTERVAL_PER_LINK: Duration = Duration::from_millis(5);
+/// Each owner extends it by this. Differences are small, so nothing else keeps a sender slower than its receiver merges.
+const INTERVAL_PER_OWNER: Duration = Duration::from_micros(50);
 
 /// The changes to send, and the states that were sent.
 #[derive(Debug, Default)]
@@ -69,19 +71,21 @@ impl IpamGossip {
     fn has_changes(&self) -> bool {
         self.changed_here || !self.learned_from.is_empty() || !self.behind.is_empty()
     }
-
-    /// Returns when to send the changes. `None` if there are none, or if they can be sent at once.
-    pub(crate) fn next_send(&self, neighbours: usize) -> Option<Instant> {
-        let interval = MIN_INTERVAL + INTERVAL_PER_LINK * u32::try_from(neighbours).unwrap_or(u32::MAX);
-        self.last.map(|last| last + interval).filter(|_| self.has_changes())
-    }
 }
 
 impl Router {
+    /// Returns when to send the changes. `None` if there are none, or if they can be sent at once.
+    pub(crate) fn next_ipam_send(&self) -> Option<Instant> {
+        let [links, owners] =
+            [self.topology.neighbours(), self.ranges.len()].map(|it| u32::try_from(it).unwrap_or(u32::MAX));
+        let interval = MIN_INTERVAL + INTERVAL_PER_LINK * links + INTERVAL_PER_OWNER * owners;
+        self.ipam_gossip.last.map(|last| last + interval).filter(|_| self.ipam_gossip.has_changes())
+    }
+
     /// Sends the changes if the interval has passed. Call this after all outputs of the modules are queued, because the
     /// state may contain something that must be stored first.
     pub(crate) fn send_ipam_changes(&mut self, now: Instant) {
-        let next = self.ipam_gossip.next_send(self.topology.neighbours());
+        let next = self.next_ipam_send();
         if !self.ipam_gossip.has_changes() || next.is_some_and(|next| next > now) {
             return;
         }
