@@ -44,6 +44,8 @@ struct Size {
     ranges: usize,
     donations: usize,
     known_peers: usize,
+    /// The records of the topology, also of peers that are gone.
+    records: usize,
 }
 
 impl Size {
@@ -58,12 +60,15 @@ impl Size {
         self.bytes = self.bytes.max(bytes);
         self.ranges = self.ranges.max(router.ipam().ranges().values().map(Vec::len).sum());
         self.donations = self.donations.max(donations);
+        self.records = self.records.max(router.topology().peers().count());
         self.known_peers = self.known_peers.max(router.topology().known_peers().count());
     }
 
     fn check(&self, fresh: &Self) {
         assert!(
-            self.bytes <= 2 * fresh.bytes && self.known_peers <= 2 * fresh.known_peers,
+            self.bytes <= 2 * fresh.bytes
+                && self.known_peers <= 2 * fresh.known_peers
+                && self.records <= 2 * fresh.records,
             "{self:?}, fresh {fresh:?}"
         );
         let limits = [

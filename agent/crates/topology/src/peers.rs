@@ -34,6 +34,9 @@ pub(crate) const UNREACHABLE_GRACE: Duration = Duration::from_secs(60);
 pub(crate) const DEPARTED_TTL: Duration = Duration::from_secs(3600);
 /// How long the record of a peer is kept that has never been reachable. The records of a route arrive within a second.
 pub(crate) const UNSEEN_LIFETIME: Duration = Duration::from_secs(10);
+/// How long such a record is offered to neighbours. If it were as long as it is kept, peers that have dropped the record of a removed
+/// peer would get it again from those that got it later, and it would never disappear.
+const UNSEEN_OFFERED: Duration = Duration::from_secs(1);
 
 /// The maximum number of peers that one neighbour may report. A new peer with one link learns of the whole mesh through it,
 /// and of the peers that were just replaced. A record with many links counts several times: [`weight`].
@@ -267,6 +270,12 @@ impl Peers {
     /// Returns the records of the peers that have not departed.
     pub(crate) fn active(&self) -> impl Iterator<Item = &PeerRecord> {
         self.entries.values().filter_map(Entry::active_record)
+    }
+
+    /// Returns the records that digests list, and that neighbours get without a request.
+    pub(crate) fn offered(&self, now: Instant) -> impl Iterator<Item = &PeerRecord> {
+        let is_withheld = move |entry: &Entry| matches!(entry.reachability, Reachability::Unseen { since } if since + UNSEEN_OFFERED <= now);
+        self.entries.values().filter(move |entry| !is_withheld(entry)).filter_map(Entry::active_record)
     }
 
     /// Returns the record of a peer. `None` if it has departed.

@@ -233,8 +233,8 @@ impl Topology {
         let mut result = Ok(());
         match message {
             Message::Topology(records) => result = self.on_records(link, from, records, now),
-            Message::Digest(digest) => self.on_digest(link, &digest),
-            Message::Summary(summary) => self.on_summary(link, summary),
+            Message::Digest(digest) => self.on_digest(link, &digest, now),
+            Message::Summary(summary) => self.on_summary(link, summary, now),
             Message::News(versions) => self.on_news(link, &versions, now),
             Message::RecordRequest(names) => {
                 names.into_iter().for_each(|name| self.gossip.queue_record(link, name));
@@ -419,7 +419,7 @@ impl Topology {
     fn send_gossip(&mut self, now: Instant) {
         let (own, peers, ipam) = (self.own.record(), &self.peers, self.ipam_digest);
         let record = |name| if name == own.name { Some(own) } else { peers.record(name) };
-        let digest = || gossip::digest(peers.active().chain([own]), ipam);
+        let digest = || gossip::digest(peers.offered(now).chain([own]), ipam);
         self.outputs.extend(self.gossip.flush(record, digest, now));
     }
 

@@ -158,9 +158,9 @@ impl Topology {
         }
     }
 
-    pub(super) fn on_summary(&mut self, link: LinkId, theirs: Summary) {
+    pub(super) fn on_summary(&mut self, link: LinkId, theirs: Summary, now: Instant) {
         let ours = gossip::summary(&gossip::digest(
-            self.peers.active().chain([self.own.record()]),
+            self.peers.offered(now).chain([self.own.record()]),
             self.ipam_digest,
         ));
         if theirs.records != ours.records {
@@ -171,10 +171,10 @@ impl Topology {
         }
     }
 
-    pub(super) fn on_digest(&mut self, link: LinkId, digest: &Digest) {
+    pub(super) fn on_digest(&mut self, link: LinkId, digest: &Digest, now: Instant) {
         let own = self.own.record();
         let record = |name| if name == own.name { Some(own) } else { self.peers.record(name) };
-        let ours = self.peers.active().chain([own]);
+        let ours = self.peers.offered(now).chain([own]);
         let mut difference = gossip::compare(&digest.records, ours, record);
         difference.wanted.truncate(MAX_REPORTED);
         if !difference.wanted.is_empty() {
