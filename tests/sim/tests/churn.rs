@@ -115,7 +115,8 @@ fn remove(world: &mut World, nodes: &BTreeSet<NodeIndex>, heir: NodeIndex) {
 
 #[test]
 fn joining_and_the_state_do_not_depend_on_history() {
-    let (nodes, replacements) = (setting("NODES", 10), setting("REPLACEMENTS", 60));
+    // In a smaller mesh, the 16 donations that each checkpoint keeps as evidence are more than a new mesh has.
+    let (nodes, replacements) = (setting("NODES", 16), setting("REPLACEMENTS", 40));
     let (links, at_once) = (setting("LINKS", nodes), setting("AT_ONCE", 1));
     let mut rng = StdRng::seed_from_u64(1);
     let mut world = World::new("10.32.0.0/12".parse().expect("a range"), 1);
