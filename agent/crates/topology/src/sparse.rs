@@ -1,8 +1,8 @@
 //! Gives each peer of a large mesh only a few links.
 //!
 //! A mesh is *large* if more than [`SAMPLE_SIZE`] other peers have [`Features::SPARSE`], or if there are as many targets. Lost peers
-//! count while they are searched for. Two such
-//! peers exchange their pods' packets by VXLAN, and their messages through other peers. So a peer has only these links:
+//! count while they are searched for. Two peers with that feature exchange their pods' packets by VXLAN, and their messages through
+//! other peers. So a peer has only these links:
 //!
 //! * two in the ring of names, which keep the mesh connected ([`link_limit`]);
 //! * random ones, until it has [`MIN_LINKS`]. They make the routes short;
