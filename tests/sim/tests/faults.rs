@@ -222,3 +222,8 @@ fn returning_peer_expects_no_signature_of_a_later_owner() {
 fn removed_peer_that_owns_nothing_before_the_checkpoint_joins_again() {
     run(394);
 }
+
+#[test]
+fn removed_voters_that_make_a_checkpoint_after_their_return_still_yield() {
+    run(540);
+}

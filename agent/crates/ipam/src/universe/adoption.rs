@@ -75,7 +75,7 @@ impl Universe {
         let mut ring = self.ring.rebased(signed.checkpoint.clone())?;
         ring.merge(donations, &self.notary);
         self.merge_donations(&signed.evidence);
-        let since = self.offer.take().map_or(now, |offer| offer.since);
+        let since = self.offer.as_ref().map_or(now, |offer| offer.since);
         if self.objectors(&signed, &ring).is_some() {
             self.offer = Some(Offer { signed, ring, since, received: now });
             return self.conflict().map_or(Ok(false), Err);
@@ -191,8 +191,9 @@ impl Universe {
         self.countersign(&mut signed);
         self.effects.changed |= signed.signatures.len() > known;
         self.effects.ring_changed = true;
-        self.base = Base::Checkpoint(signed);
-        (self.offer, self.proposer) = (None, Proposer::default());
+        // A still later checkpoint may not be repeated before this peer is steady, and then it would refuse it.
+        self.offer.take_if(|offer| offer.signed.checkpoint <= signed.checkpoint);
+        (self.base, self.proposer) = (Base::Checkpoint(signed), Proposer::default());
         self.opinions.clear();
         self.decisions.clear();
     }
