@@ -19,19 +19,20 @@ pub(super) const REFRESH_INTERVAL: Duration = Duration::from_secs(10);
 pub(super) struct UnderlayMtu {
     max_packets: BTreeMap<IpAddr, u32>,
     sources: BTreeMap<IpAddr, Option<IpAddr>>,
+    lookup: Option<mtu::UnderlayLookup>,
 }
 
 impl UnderlayMtu {
     /// Forgets all cached answers.
     pub(super) fn invalidate(&mut self) {
-        self.max_packets.clear();
-        self.sources.clear();
+        *self = Self::default();
     }
 
     /// Forgets the cached answers for one address.
     pub(super) fn invalidate_one(&mut self, at: IpAddr) {
         self.max_packets.remove(&at.to_canonical());
         self.sources.remove(&at.to_canonical());
+        self.lookup = None;
     }
 
     /// Returns the source address of the VXLAN packets that the kernel sends to `at`. `None` if there is no route.
@@ -45,9 +46,9 @@ impl UnderlayMtu {
         let at = at.to_canonical();
         *self.max_packets.entry(at).or_insert_with(|| {
             let guess = mtu::ETHERNET_MTU - names::VXLAN_OVERHEAD;
-            mtu::underlay(&[at])
-                .map_or(guess, |underlay| underlay.overlay_mtu)
-                .saturating_sub(SLEEVE_EXTRA_OVERHEAD)
+            self.lookup = self.lookup.take().or_else(|| mtu::UnderlayLookup::new().ok());
+            let found = self.lookup.as_ref().and_then(|lookup| lookup.overlay_mtu(at));
+            found.unwrap_or(guess).saturating_sub(SLEEVE_EXTRA_OVERHEAD)
         })
     }
 }

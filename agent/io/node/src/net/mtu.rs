@@ -3,6 +3,7 @@
 //! VXLAN adds a header to each packet, and the result must fit into the MTU of the underlay device. All pods have the
 //! same MTU, so the peer with the smallest one decides. Without peers, the device of the default route decides.
 
+use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use netlink_packet_route::RouteNetlinkMessage;
@@ -60,6 +61,35 @@ pub fn underlay(peers: &[IpAddr]) -> Result<Underlay, KernelError> {
     let to_peers = peers.iter().filter_map(|&peer| towards(peer)).min_by_key(|underlay| underlay.overlay_mtu);
     let found = to_peers.or_else(|| DEFAULT_ROUTE_ADDRESSES.into_iter().find_map(towards));
     Ok(found.unwrap_or_else(|| Underlay::new(None, ETHERNET_MTU, DEFAULT_ROUTE_ADDRESSES[0])))
+}
+
+/// Finds the underlay towards many addresses, with one list of the node's links.
+#[derive(Debug)]
+pub struct UnderlayLookup {
+    route: Netlink,
+    /// The MTU of each link, by its index.
+    mtus: BTreeMap<u32, u32>,
+}
+
+impl UnderlayLookup {
+    /// Reads the links as they are now.
+    ///
+    /// # Errors
+    /// Returns an error if they cannot be listed.
+    pub fn new() -> Result<Self, KernelError> {
+        let route = Netlink::open_route()?;
+        let mtus = observe::links(&route)?.values().map(|link| (link.index, link.mtu)).collect();
+        Ok(Self { route, mtus })
+    }
+
+    /// Returns the MTU of the overlay towards an address, or else on the default route.
+    #[must_use]
+    pub fn overlay_mtu(&self, address: IpAddr) -> Option<u32> {
+        [address].into_iter().chain(DEFAULT_ROUTE_ADDRESSES).find_map(|address| {
+            let mtu = self.mtus.get(&output_link(&self.route, address)?)?;
+            Some(Underlay::new(None, *mtu, address).overlay_mtu)
+        })
+    }
 }
 
 /// Returns the name of the link by which the node reaches an address. `None` if it has no route.
