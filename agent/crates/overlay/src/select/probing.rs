@@ -7,7 +7,7 @@ use weave_proto::PeerName;
 
 use super::health::{Health, SuspectPolicy};
 use super::peer::{PathId, PathState, PeerState};
-use super::schedule::{DISTANT_PEER_INTERVAL, ProbeRate};
+use super::schedule::{DISTANT_PEER_DELAY, DISTANT_PEER_INTERVAL, ProbeRate};
 use super::{Output, Overlay};
 use crate::{Path, Probe};
 
@@ -112,7 +112,7 @@ impl Overlay {
         }
         if is_idle {
             let turn = turn.unwrap_or_else(|| {
-                let turn = self.next_turn.map_or(now, |next| next.max(now));
+                let turn = self.next_turn.unwrap_or(now).max(now + DISTANT_PEER_DELAY);
                 self.next_turn = Some(turn + DISTANT_PEER_INTERVAL);
                 turn
             });

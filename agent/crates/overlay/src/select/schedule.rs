@@ -99,6 +99,10 @@ pub(crate) const MIN_RETRY_DELAY: Duration = Duration::from_millis(50);
 /// The interval between the first probes of two distant peers without traffic. Their probes for size take half of [`SIZE_PROBE_LIMIT`].
 pub(crate) const DISTANT_PEER_INTERVAL: Duration = Duration::from_millis(40);
 
+/// The delay of such a first probe. While a mesh starts, the other peer may not know this one yet, or be too busy to reply. All such pairs
+/// would then link, and make each other busier.
+pub(crate) const DISTANT_PEER_DELAY: Duration = Duration::from_secs(30);
+
 // Liveness of one path.
 
 /// A reply that takes longer is overdue. This is longer than a round trip around the earth.
