@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::fmt;
 
 use weave_proto::PeerName;
+use weave_proto::peer::MAX_PEERS;
 
 /// What a request waits for. It is the cause of the error if the request times out.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -56,6 +57,10 @@ pub enum WaitingFor {
         CommaSeparated(.unreachable)
     )]
     Space { unreachable: Vec<PeerName> },
+    #[error(
+        "the mesh has the most nodes possible, {MAX_PEERS}: remove one with `weave reset` or `weave rmpeer`"
+    )]
+    Room,
     /// The removal of a peer needs more signatures, and all other owners are in reach.
     #[error("waiting for {0} more acknowledgements")]
     Acknowledgements(usize),

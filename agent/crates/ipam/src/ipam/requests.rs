@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use weave_proto::PeerName;
 use weave_proto::local::cni::AttachmentKey;
-use weave_proto::peer::SpaceMessage;
+use weave_proto::peer::{MAX_PEERS, SpaceMessage};
 
 use super::{Ipam, Phase};
 use crate::api::{Allocation, Answer, Notice, Output, PortPlan, Request, RequestError, RequestId};
@@ -115,7 +115,7 @@ impl Ipam {
             (None, Operation::Remove(peer)) => ipam.removal_reply(*peer),
             (None, Operation::Leave) => ipam.leave(waiting, now),
         });
-        if self.is_in_doubt() || self.departure.is_some() || self.heir.is_some() {
+        if self.is_in_doubt() || self.departure.is_some() || self.heir.is_some() || self.lacks_room() {
             // This peer asks nobody, and waits for no answer.
             self.space_requester = SpaceRequester::default();
         } else {
@@ -179,6 +179,11 @@ impl Ipam {
         }
     }
 
+    fn lacks_room(&self) -> bool {
+        self.allocations.space.own.is_empty()
+            && self.founded().is_some_and(|it| it.ring.owners().len() >= MAX_PEERS)
+    }
+
     pub(super) fn send_request(&mut self, request: &OpenRequest) {
         let Some(universe) = self.universe_id() else { return };
         self.send(
@@ -227,6 +232,7 @@ impl Ipam {
         match (&self.phase, self.space_requester.pending_donor()) {
             (Phase::Electing(election), _) => election.waiting_for(&self.peers.keys().copied().collect()),
             (Phase::Founded(_), _) if self.is_in_doubt() => WaitingFor::Neighbours,
+            (Phase::Founded(_), _) if self.lacks_room() => WaitingFor::Room,
             (Phase::Founded(_), Some(donor)) => WaitingFor::Donor(donor),
             (Phase::Founded(founded), None) => {
                 let unreachable: Vec<_> =

@@ -10,8 +10,8 @@ use std::time::Duration;
 
 use weave_proto::Cidr;
 use weave_proto::local::cni::AttachmentKey;
-use weave_proto::peer::SpaceMessage;
 use weave_proto::peer::ipam::SpaceNeed;
+use weave_proto::peer::{MAX_PEERS, SpaceMessage};
 
 use super::*;
 use crate::test_signer::Named;
@@ -117,6 +117,24 @@ fn gossip_names_its_source_unless_this_peer_changed_something() {
     // The first peer locks on the three candidates. This changes its own state.
     first.handle_gossip(third.0, third.1, now).unwrap();
     assert_eq!(sources(first), [None]);
+}
+
+#[test]
+fn node_beyond_the_largest_mesh_asks_nobody_and_says_why() {
+    let now = start();
+    for (owners, has_room) in [(MAX_PEERS - 1, true), (MAX_PEERS, false)] {
+        let founder =
+            |number: usize| PeerName::from_bits([2, 1, 0, 0, (number / 256) as u8, (number % 256) as u8]);
+        let founders: BTreeSet<_> = (0..owners).map(founder).collect();
+        let config =
+            Config { universe: "10.32.0.0/12".parse().unwrap(), ..config(1, Mode::Seed(founders.clone())) };
+        let mut ipam = Ipam::new(config, Restored::default(), 0, now).unwrap();
+        ipam.handle_peers(founders.iter().map(|&peer| (peer, ReachablePeer { free: 9 })).collect(), now);
+        ipam.handle_request(RequestId(1), add("pod"), now);
+
+        assert_eq!(drain(&mut ipam).iter().any(|output| matches!(output, Output::Directed { .. })), has_room);
+        assert_eq!(ipam.status(now).state.contains("the most nodes possible, 5000"), !has_room);
+    }
 }
 
 #[test]
