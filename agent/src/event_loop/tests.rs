@@ -109,7 +109,8 @@ async fn announced_pods_are_sent_and_received_through_the_event_loop() {
     inputs.send(Input::Peer(PeerEvent::LinkUp(Box::new(link)))).await.ok().unwrap();
     // The queue holds only the first of the two pods.
     let dst = vec![me.name()];
-    let message = PodAnnouncement { src, dst, hops_left: 0, pods: vec![other.clone(), other.clone()] };
+    let message =
+        PodAnnouncement { src, dst, hops_left: 0, pods: vec![other.clone(), other.clone()], seal: None };
     let message = Message::PodAddresses(message);
     events.send(PeerEvent::Message { link: id, message }).await.unwrap();
     assert_eq!(announced.recv().await, Some(other));
@@ -152,6 +153,7 @@ fn router(me: &Identity, others: &[PeerName]) -> Router {
         name: me.name(),
         key: me.key(),
         name_of: identity::name_of,
+        signer: std::sync::Arc::new(me.clone()),
         uid: me.uid(),
         nickname: Nickname::lossy("node"),
         features: Features::FASTDP,
@@ -203,6 +205,7 @@ fn link_up() -> LinkUp {
         dial: None,
         direction: Direction::Inbound,
         addr,
+        local: None,
         key: member.key(),
         nonce: 3,
         hello,
@@ -222,5 +225,6 @@ fn invented(number: usize) -> PeerRecord {
         free: 0,
         features: Features::FASTDP,
         links: Vec::new(),
+        seal: None,
     }
 }

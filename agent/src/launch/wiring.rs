@@ -446,6 +446,7 @@ fn router_config(
             name: me,
             key: loaded.identity.key(),
             name_of: identity::name_of,
+            signer: signer.clone(),
             uid: loaded.identity.uid(),
             nickname: settings.nickname(),
             features: features(settings, has_tun),

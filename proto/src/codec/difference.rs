@@ -5,6 +5,8 @@
 
 use serde::{Deserialize, Serialize};
 
+use super::sealed::encode_sealed;
+use super::split::encode_parts;
 use super::{DecodeError, EncodeError, HEADER_LEN, KIB, Kind, append, encode, whole};
 use crate::peer::{Features, Message, WireVersion};
 
@@ -29,7 +31,7 @@ struct Piece {
 #[derive(Debug)]
 pub struct Encoder {
     version: WireVersion,
-    /// The payload of the last state. `None` if the receiver reads no differences.
+    /// The payload of the last state. `None` if the receiver reads no differences and no seals.
     last: Option<Vec<u8>>,
 }
 
@@ -45,8 +47,9 @@ impl Encoder {
     /// # Errors
     /// As [`encode`].
     pub fn encode(&mut self, message: &Message) -> Result<Vec<u8>, EncodeError> {
-        let frames = encode(message, self.version)?;
-        let (Message::Ipam(_), Some(last)) = (message, &mut self.last) else { return Ok(frames) };
+        let Some(last) = &mut self.last else { return encode(message, self.version) };
+        let frames = encode_parts(message, self.version, encode_sealed)?;
+        let Message::Ipam(_) = message else { return Ok(frames) };
         let payload = &frames[HEADER_LEN..];
         if frames[..HEADER_LEN] != header(payload.len(), Kind::Ipam.number()) {
             // The state was divided into several frames.

@@ -79,7 +79,7 @@ kinds! {
     // Up to 24 bytes per peer.
     News = 16, "news", 256 * KIB;
     Summary = 17, "summary", 64;
-    // The number 18 is a difference between two payloads of `Ipam`.
+    // The number 18 is a difference between two payloads of `Ipam`. 19 and 20 are `Topology` and `PodAddresses` with seals.
 }
 
 impl Kind {

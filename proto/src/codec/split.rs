@@ -18,13 +18,25 @@ use crate::peer::{IpamState, IpamUnicast, Message, SpaceMessage, WireVersion};
 /// # Errors
 /// Returns an error if the version is not supported, or if the message exceeds its maximum and cannot be divided.
 pub fn encode(message: &Message, version: WireVersion) -> Result<Vec<u8>, EncodeError> {
-    let frame = encode_frame(message, version);
+    encode_parts(message, version, encode_frame)
+}
+
+/// As [`encode`], with this function for one frame.
+pub(super) fn encode_parts(
+    message: &Message,
+    version: WireVersion,
+    encode_part: fn(&Message, WireVersion) -> Result<Vec<u8>, EncodeError>,
+) -> Result<Vec<u8>, EncodeError> {
+    let frame = encode_part(message, version);
     let has_too_many = matches!(message, Message::Topology(records) if records.len() > MAX_RECORDS);
     if !has_too_many && !matches!(frame, Err(EncodeError::TooLong { .. })) {
         return frame;
     }
     match halves(message) {
-        Some((first, second)) => Ok([encode(&first, version)?, encode(&second, version)?].concat()),
+        Some((first, second)) => {
+            Ok([encode_parts(&first, version, encode_part)?, encode_parts(&second, version, encode_part)?]
+                .concat())
+        }
         None => frame,
     }
 }

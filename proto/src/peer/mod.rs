@@ -18,6 +18,7 @@ pub mod checkpoint;
 pub mod ipam;
 pub mod pods;
 pub mod query;
+mod seal;
 pub mod topology;
 pub mod trace;
 pub mod tunnel;
@@ -28,6 +29,7 @@ use crate::{Cidr, Nickname, PeerName, PeerUid};
 pub use ipam::{IpamState, SpaceMessage};
 pub use pods::{PodAddress, PodAnnouncement};
 pub use query::{Query, QueryMessage, QueryStep, QueryUnicast};
+pub use seal::{BareSignature, PodSeal, RecordSeal, Signer};
 pub use topology::{Features, LinkRecord, PeerRecord, RecordDigest, RecordVersion};
 pub use tunnel::{EncryptionTerms, HandshakeStep, MeshHandshake, SessionOffer, VxlanSource};
 

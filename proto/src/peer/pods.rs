@@ -8,6 +8,7 @@ use std::net::Ipv4Addr;
 
 use serde::{Deserialize, Serialize};
 
+use super::PodSeal;
 use crate::PeerName;
 
 /// The most pods in a [`PodAnnouncement`].
@@ -51,4 +52,7 @@ pub struct PodAnnouncement {
     pub hops_left: u8,
     /// The pods, at most [`MAX_PODS`].
     pub pods: Vec<PodAddress>,
+    /// `None` if an agent without [`Features::NEWS`](super::Features::NEWS) has made the announcement or passed it on.
+    #[serde(skip)]
+    pub seal: Option<PodSeal>,
 }

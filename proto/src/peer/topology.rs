@@ -4,6 +4,7 @@ use std::net::{IpAddr, SocketAddr};
 
 use serde::{Deserialize, Serialize};
 
+use super::RecordSeal;
 use crate::{Nickname, PeerKey, PeerName, PeerUid};
 
 /// The most records in one message. More are sent in several.
@@ -35,7 +36,7 @@ impl Features {
     pub const QUERIES: Self = Self(32);
     /// Reads checkpoints of the ring ([`checkpoint`](super::checkpoint)).
     pub const CHECKPOINTS: Self = Self(64);
-    /// Reads [`News`](super::Message::News), [`Summary`](super::Summary), and differences of the allocator's state.
+    /// Reads [`News`](super::Message::News), [`Summary`](super::Summary), seals, and differences of the allocator's state.
     pub const NEWS: Self = Self(128);
     /// In a large mesh, needs no link and no session with other such peers while VXLAN works between them.
     pub const SPARSE: Self = Self(256);
@@ -74,6 +75,9 @@ pub struct PeerRecord {
     pub features: Features,
     /// Its established links, ordered by name. At most [`MAX_LINKS`].
     pub links: Vec<LinkRecord>,
+    /// `None` if an agent without [`Features::NEWS`] has made the record or passed it on.
+    #[serde(skip)]
+    pub seal: Option<RecordSeal>,
 }
 
 /// A link as one end sees it.

@@ -18,13 +18,13 @@ const REPORT_INTERVAL: Duration = Duration::from_millis(500);
 /// How long a join is measured. By then the new peer's share is balanced, and its target has closed a surplus link.
 const JOIN_PERIOD: Duration = Duration::from_secs(30);
 
-/// What one join has cost, in bytes.
-#[derive(Debug, Clone, Copy)]
+/// What one join has cost.
+#[derive(Debug, Clone)]
 pub struct JoinCost {
-    /// The messages to the new peer.
+    /// The bytes of the messages to the new peer.
     pub to_joiner: u64,
     /// The messages of all peers, with those that they would have sent anyway.
-    pub in_all: u64,
+    pub in_all: TrafficCost,
 }
 
 /// Returns the default configuration of an agent.
@@ -92,7 +92,7 @@ impl World {
     /// Adds a peer to a mesh at rest.
     pub fn measure_join(&mut self) -> JoinCost {
         let node = self.start_next(default_setup());
-        let in_all = self.run_with_probes(JOIN_PERIOD).bytes();
+        let in_all = self.run_with_probes(JOIN_PERIOD);
         JoinCost { to_joiner: self.machine(node).received, in_all }
     }
 

@@ -8,16 +8,20 @@ use rand::{Rng, SeedableRng};
 use weave_ipam::Mode;
 use weave_overlay::{Method, ProbeReply, Transport, TransportEvent};
 use weave_proto::addr::{address_at, position};
+use weave_proto::codec::{encode, record_text};
 use weave_proto::peer::checkpoint::{Base, Checkpoint, CheckpointState, Owner, SignedCheckpoint};
 use weave_proto::peer::ipam::{Founding, IpamPhase, UniverseState};
-use weave_proto::peer::{Hello, IpamState, LinkRecord, Message, PeerRecord, RecordVersion};
+use weave_proto::peer::{
+    Hello, IpamState, LinkRecord, Message, PeerRecord, RecordSeal, RecordVersion, SUPPORTED_VERSIONS, Signer,
+};
 use weave_proto::{Cidr, Nickname, PeerName};
 use weave_router::{Output, Router};
 use weave_topology::{Direction, LinkId, LinkUp};
 
 use crate::World;
 use crate::large_mesh::default_setup;
-use crate::world::{NodeIndex, addr, key, name};
+use crate::signer::Named;
+use crate::world::{NodeIndex, addr, key, name, probe_bytes};
 
 /// The number of random links that each peer has dialled, besides one in the ring of names. So a peer has eight on average.
 const RANDOM_LINKS: usize = 3;
@@ -30,6 +34,8 @@ pub struct LoneRouter {
     pub now: Instant,
     /// The number of routes that it has last published.
     pub routes: usize,
+    /// The bytes of its messages and probes, and of the replies.
+    bytes: u64,
     range: Cidr,
     links: Vec<BTreeSet<NodeIndex>>,
     version: u64,
@@ -38,6 +44,19 @@ pub struct LoneRouter {
 
 fn name_of(node: NodeIndex) -> PeerName {
     name(&key(node, 0))
+}
+
+/// Returns the neighbours of each peer.
+pub(crate) fn random_links(peers: usize, rng: &mut StdRng) -> Vec<BTreeSet<NodeIndex>> {
+    let mut links = vec![BTreeSet::new(); peers];
+    for one in 0..peers {
+        let random: [NodeIndex; RANDOM_LINKS] = std::array::from_fn(|_| rng.random_range(0..peers));
+        for other in random.into_iter().chain([(one + 1) % peers]).filter(|&other| other != one) {
+            links[one].insert(other);
+            links[other].insert(one);
+        }
+    }
+    links
 }
 
 impl LoneRouter {
@@ -53,15 +72,8 @@ impl LoneRouter {
         let (range, now) = (world.range(), world.now);
         let router = Router::new(world.machine(0).config(0, range), seed, now)
             .unwrap_or_else(|error| panic!("{error}"));
-        let mut links = vec![BTreeSet::new(); peers];
-        for one in 0..peers {
-            let random: [NodeIndex; RANDOM_LINKS] = std::array::from_fn(|_| rng.random_range(0..peers));
-            for other in random.into_iter().chain([(one + 1) % peers]).filter(|&other| other != one) {
-                links[one].insert(other);
-                links[other].insert(one);
-            }
-        }
-        let mut lone = Self { router, now, routes: 0, range, links, version: 1, rng };
+        let links = random_links(peers, &mut rng);
+        let mut lone = Self { router, now, routes: 0, bytes: 0, range, links, version: 1, rng };
         for neighbour in lone.links[0].clone() {
             lone.connect(neighbour);
         }
@@ -74,8 +86,23 @@ impl LoneRouter {
             let transport = Transport::Direct(Method::FastDp);
             lone.router.handle_transport(TransportEvent::Up { peer, transport, max_packet: 1400 }, lone.now);
         }
+        for peer in lone.links[0].iter().map(|&node| name_of(node)) {
+            for transport in
+                [Method::Sleeve, Method::Quic].map(Transport::Direct).into_iter().chain([Transport::Relay])
+            {
+                lone.router
+                    .handle_transport(TransportEvent::Up { peer, transport, max_packet: 1400 }, lone.now);
+            }
+        }
         lone.run_for(Duration::from_secs(300));
         lone
+    }
+
+    /// Lets time pass. Returns the bytes of the router's messages and probes in it, and of the replies to these.
+    pub fn bytes_in(&mut self, time: Duration) -> u64 {
+        self.bytes = 0;
+        self.run_for(time);
+        self.bytes
     }
 
     /// Adds or removes a random link between two other peers. The router gets one of their records, and after a while the other.
@@ -96,8 +123,10 @@ impl LoneRouter {
         let (link, nickname) = (LinkId(node as u64), self.record(node).nickname);
         let hello = Hello { name: name_of(node), nickname, ..self.router.topology().hello().clone() };
         let (direction, addr, key) = (Direction::Inbound, addr(node), key(node, 0));
-        self.router
-            .handle_link_up(LinkUp { link, dial: None, direction, addr, key, nonce: 0, hello }, self.now);
+        self.router.handle_link_up(
+            LinkUp { link, dial: None, direction, addr, local: None, key, nonce: 0, hello },
+            self.now,
+        );
         self.router.handle_message(link, Message::Topology(vec![self.record(node)]), self.now);
     }
 
@@ -117,7 +146,7 @@ impl LoneRouter {
             addr: addr(other),
             outbound: node < other,
         };
-        PeerRecord {
+        let mut record = PeerRecord {
             name: name_of(node),
             key: key(node, 0),
             version: RecordVersion(self.version),
@@ -126,7 +155,13 @@ impl LoneRouter {
             free: 100,
             links: self.links[node].iter().map(link).collect(),
             ..self.router.topology().own_record().clone()
-        }
+        };
+        let local = Some(addr(node));
+        record.seal = Some(RecordSeal {
+            local,
+            signature: Named(record.name).sign(&record_text(&record, local)).into(),
+        });
+        record
     }
 
     fn ring(&self) -> IpamState {
@@ -156,9 +191,13 @@ impl LoneRouter {
             while let Some(output) = self.router.poll_output() {
                 if let Output::Publish(snapshot) = output {
                     self.routes = snapshot.table.routes.len();
+                } else if let Output::Send { message, .. } = output {
+                    self.bytes +=
+                        encode(&message, SUPPORTED_VERSIONS.1).map_or(0, |frame| frame.len() as u64);
                 } else if let Output::Probe(weave_overlay::Probe { peer, path, nonce, packet_len, .. }) =
                     output
                 {
+                    self.bytes += probe_bytes(packet_len) + probe_bytes(0);
                     self.router.handle_probe_reply(ProbeReply { peer, path, nonce, packet_len }, self.now);
                 }
             }

@@ -24,6 +24,7 @@ use weave_router::{Config, NodeSnapshot, Output, QueryId, QueryResult, Question,
 use weave_topology::{DialId, LinkId, Reason, Target};
 
 pub use self::faults::Fault;
+pub(crate) use self::paths::probe_bytes;
 use crate::Disk;
 use crate::signer::Named;
 
@@ -167,6 +168,7 @@ impl Machine {
                 name: me,
                 key: self.key,
                 name_of: name,
+                signer: Arc::new(Named(me)),
                 uid: PeerUid(self.disk.starts),
                 nickname: Nickname::lossy(&format!("node{at}")),
                 features: self.setup.features,

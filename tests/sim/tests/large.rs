@@ -2,10 +2,11 @@
 #![expect(clippy::expect_used, reason = "tests stop at the first error")]
 
 use std::collections::BTreeSet;
-use std::num::NonZeroUsize;
 use std::time::Duration;
 
 use weave_overlay::{EncryptionPolicy, Method, Path, Via};
+use weave_proto::peer::{Message, PeerRecord, RecordVersion};
+use weave_sim::gossip_mesh::GossipMesh;
 use weave_sim::large_mesh::default_setup;
 use weave_sim::lone_router::LoneRouter;
 use weave_sim::world::{NodeIndex, Setup};
@@ -26,13 +27,8 @@ fn mesh(setups: impl Iterator<Item = Setup>) -> World {
     world
 }
 
-/// Returns the default configuration, with a connection limit below the size of the mesh. So it is for more than 200 peers.
-fn large_setup() -> Setup {
-    Setup { conn_limit: NonZeroUsize::new(PEERS - 1), ..default_setup() }
-}
-
 fn large_mesh() -> World {
-    mesh(std::iter::repeat_n(large_setup(), PEERS))
+    mesh(std::iter::repeat_n(default_setup(), PEERS))
 }
 
 fn are_linked(world: &World, one: NodeIndex, other: NodeIndex) -> bool {
@@ -70,20 +66,20 @@ fn mesh_of_33_peers_links_all() {
 }
 
 #[test]
-fn voters_have_links_with_all_owners_also_after_a_replacement() {
-    let mut world = mesh(std::iter::repeat_n(default_setup(), PEERS));
-    let check = |world: &World, owners: usize| {
-        let voters = world.router(PEERS - 1).expect("it runs").ipam().voters();
-        let linked_with_all = world.nodes().filter(|&node| world.links(node) == owners - 1);
-        let linked_with_all: BTreeSet<_> = linked_with_all.map(|node| world.name_of(node)).collect();
-        assert_eq!(linked_with_all, voters.into_iter().collect());
-    };
-    check(&world, PEERS);
-    world.step(Step::CrashAfter(0, 0));
-    world.step(Step::Wait(10 * SECOND));
-    world.step(Step::Remove(PEERS - 1, 0));
-    world.step(Step::Wait(5 * SECOND));
-    check(&world, PEERS - 1);
+fn member_cannot_make_a_running_peer_seem_away_and_have_it_removed() {
+    let (mut world, member) = (large_mesh(), PEERS - 1);
+    let victim = far_from(&world, member);
+    let genuine = world.router(victim).expect("it runs").topology().own_record().clone();
+    for version in 1..=20 {
+        let version = RecordVersion(genuine.version.0 + version);
+        let forged = PeerRecord { version, links: Vec::new(), ..genuine.clone() };
+        let message = Message::Topology(vec![PeerRecord { seal: None, ..forged.clone() }, forged]);
+        world.nodes().for_each(|to| world.inject(member, to, &message));
+        world.step(Step::Remove(member, victim));
+        world.step(Step::Wait(SECOND / 2));
+        assert!(reaches_all(&world, &world.nodes().collect()));
+    }
+    assert!(world.has_routes(PEERS - 1));
 }
 
 #[test]
@@ -121,7 +117,7 @@ fn links_and_messages_per_peer_are_few() {
     let join = world.measure_join();
     assert!(world.has_routes(PEERS + 1));
     assert!(
-        join.in_all < 10_000 * PEERS as u64 && join.to_joiner < 2500 * PEERS as u64,
+        join.in_all.bytes() < 10_000 * PEERS as u64 && join.to_joiner < 2500 * PEERS as u64,
         "{join:?} {:?}",
         world.cost
     );
@@ -200,4 +196,11 @@ fn one_router_has_routes_to_all_peers_of_the_largest_mesh() {
     lone.change_two_records();
     assert_eq!(lone.routes, peers - 1);
     assert!(lone.router.refused().is_empty(), "{:?}", lone.router.refused());
+    assert!(lone.bytes_in(60 * SECOND) < 60 * 3000);
+}
+
+#[test]
+fn gossip_carries_a_change_to_all_in_few_steps() {
+    let took = GossipMesh::new(300, 1).measure_change(7, 5).expect("all learn of it");
+    assert!(took < SECOND / 4, "{took:?} of virtual time");
 }

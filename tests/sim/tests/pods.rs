@@ -40,8 +40,13 @@ fn member_cannot_claim_addresses_of_other_nodes() {
     assert!(!world.cost.sent.contains_key("pod_addresses"), "an honest agent does not even send it");
     for src in [0, 1, 2] {
         let pods = vec![stolen.clone(), own.clone()];
-        let message =
-            PodAnnouncement { src: name(&world, src), dst: vec![name(&world, 2)], hops_left: 9, pods };
+        let message = PodAnnouncement {
+            src: name(&world, src),
+            dst: vec![name(&world, 2)],
+            hops_left: 9,
+            pods,
+            seal: None,
+        };
         world.inject(1, 2, &Message::PodAddresses(message));
     }
     world.step(Step::Wait(Duration::from_secs(1)));

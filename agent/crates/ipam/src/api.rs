@@ -9,10 +9,9 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 use weave_proto::local::cni::{AttachmentKey, PodPort};
 use weave_proto::peer::ipam::{Founding, IpamState, Removal};
-use weave_proto::peer::{SpaceMessage, UniverseId};
+use weave_proto::peer::{Signer, SpaceMessage, UniverseId};
 use weave_proto::{AddressRange, Cidr, PeerName};
 
-use crate::signature::Signer;
 use crate::waiting::{CommaSeparated, WaitingFor};
 
 /// How a peer gets the first split.

@@ -3,7 +3,7 @@
 //! No address is ever given to two containers. This follows from three rules:
 //!
 //! 1. **Every address has one owner.** The [`ring`] says which peer owns which addresses. Only an owner can change that, and
-//!    other peers verify its [signature](Signer). The founders agree on the first ring in an election; [`split`] computes it.
+//!    other peers verify its [signature](Notary). The founders agree on the first ring in an election; [`split`] computes it.
 //! 2. **Only the owner gives an address to a container.** It takes the address from its own space and asks no other peer.
 //!    So allocation works while the mesh is partitioned, and costs one write to the local disk.
 //! 3. **Only the owner gives addresses to another peer**, in a donation. If the owner is gone for good, the oldest
@@ -53,5 +53,5 @@ pub use api::{
 pub use hash::{digest, universe_id};
 pub use ipam::{Ipam, REQUEST_TIMEOUT, ReachablePeer};
 pub use rejection::{RejectedUpdate, Rejection, RestoreError};
-pub use signature::{Notary, Signer};
+pub use signature::Notary;
 pub use waiting::WaitingFor;

@@ -3,24 +3,14 @@
 //! Each signed text begins with its kind and its universe. So a signature is valid for nothing else. The agent implements
 //! [`Signer`] with the key of its identity.
 
-use std::fmt;
 use std::sync::Arc;
 
-use weave_proto::peer::UniverseId;
 use weave_proto::peer::checkpoint::{Checkpoint, Opinion, Stance};
 use weave_proto::peer::ipam::{Accepted, Donation, Signature};
+use weave_proto::peer::{Signer, UniverseId};
 use weave_proto::{Cidr, PeerName};
 
 use crate::hash::Bytes;
-
-/// Signs for this peer, and verifies the signatures of all peers.
-pub trait Signer: fmt::Debug + Send + Sync {
-    /// Returns this peer's signature of `text`.
-    fn sign(&self, text: &[u8]) -> Signature;
-
-    /// Returns true if `peer` has signed `text`. The name of `peer` must follow from the key in `signature`.
-    fn verify(&self, peer: PeerName, text: &[u8], signature: &Signature) -> bool;
-}
 
 /// Signs and verifies the statements of one universe.
 #[derive(Debug, Clone)]

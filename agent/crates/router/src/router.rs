@@ -40,8 +40,6 @@ pub struct Router {
     pub(crate) universe: Cidr,
     /// The configured list of founders, or empty.
     pub(crate) seeds: BTreeSet<PeerName>,
-    /// The number of owners up to which the voters link with all.
-    conn_limit: usize,
     pub(crate) topology: Topology,
     pub(crate) ipam: Ipam,
     pub(crate) overlay: Overlay,
@@ -111,7 +109,6 @@ impl Router {
             me,
             universe,
             seeds,
-            conn_limit: config.topology.conn_limit.map_or(0, usize::from),
             topology: Topology::new(config.topology, seed, now),
             ipam,
             overlay: Overlay::new(overlay, seed),
@@ -408,6 +405,10 @@ impl Router {
     /// Informs the topology of changes in the allocator. Returns whether there were any.
     fn sync_modules(&mut self, now: Instant) -> bool {
         self.topology.set_ipam_digest(self.ipam.digest());
+        // Agents that drop seals cannot read a ring with a checkpoint.
+        if self.ipam.epoch() > 0 && self.topology.require_seals(now) {
+            return true;
+        }
         self.apply_removals(now) | self.publish_local_info(now)
     }
 

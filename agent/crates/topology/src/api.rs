@@ -4,12 +4,13 @@ use std::collections::BTreeSet;
 use std::fmt;
 use std::net::{IpAddr, SocketAddr};
 use std::num::NonZeroUsize;
+use std::sync::Arc;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 use weave_proto::peer::{
     EncryptionTerms, Features, Hello, IpamUnicast, MAX_PEERS, Message, PeerRecord, PodAddress, QueryUnicast,
-    Refusal, RefusalCode, SessionOffer, TunnelUnicast, UniverseId, WireVersion,
+    Refusal, RefusalCode, SessionOffer, Signer, TunnelUnicast, UniverseId, WireVersion,
 };
 use weave_proto::{Cidr, Nickname, PeerKey, PeerName, PeerUid};
 
@@ -40,6 +41,8 @@ pub struct Config {
     pub key: PeerKey,
     /// Computes a peer's name from its key. Records with another name are rejected.
     pub name_of: fn(&PeerKey) -> PeerName,
+    /// Holds the key.
+    pub signer: Arc<dyn Signer>,
     /// Increases with each start.
     pub uid: PeerUid,
     pub nickname: Nickname,
@@ -86,6 +89,8 @@ pub struct LinkUp {
     pub direction: Direction,
     /// The other peer's address.
     pub addr: SocketAddr,
+    /// The address from which this peer sends to the other one, before any NAT.
+    pub local: Option<SocketAddr>,
     /// The other peer's proven key.
     pub key: PeerKey,
     /// The nonce in the hello that *this* peer sent.
@@ -282,6 +287,9 @@ pub enum RejectedGossip {
     /// A neighbour sends more announcements of pods than are accepted.
     #[error("peer {from} announces too many pods per second; the excess is ignored")]
     TooManyPods { from: PeerName },
+    /// An announcement of pods lacks the seal of its peer.
+    #[error("peer {from} sent an announcement of pods that {about} has not signed")]
+    ForgedPods { from: PeerName, about: PeerName },
     /// Messages of this type are not allowed on an established link.
     #[error("peer {from} sent {what} on an established link")]
     Unexpected { from: PeerName, what: &'static str },

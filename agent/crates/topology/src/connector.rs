@@ -6,6 +6,7 @@
 //!
 //! * **One link per peer.** An address is not dialled while there is a link with the peer that it led to last. So a second
 //!   address of a neighbour is dialled once, found to be a duplicate, and not dialled again until the neighbour is lost.
+//! * **Two peers behind one NAT** are seen at one IP address. They dial each other's local address first.
 //! * **One side dials first.** Of two peers that learn of each other, the one with the smaller name dials at once. The other
 //!   one dials after [`SECOND_DIALER_DELAY`], in case the first one cannot.
 //! * **Few attempts at once.** Peers that start together dial a few others each, in random order. Most of the others dial
@@ -352,9 +353,12 @@ impl Connector {
                 && peer.name != self.me
                 && !view.links.has(peer.name)
         };
-        let mut found = Vec::new();
+        let (mut found, own) = (Vec::new(), view.snapshot.addresses_of(self.me, view.peers));
         for &SavedPeer { name, .. } in view.peers.saved.expected().filter(is_wanted) {
-            let addresses = view.snapshot.addresses.get(&name).into_iter().flatten().zip(0..);
+            let seen = view.snapshot.addresses.get(&name).map_or(&[][..], Vec::as_slice);
+            let is_behind_same_nat = seen.iter().any(|addr| own.iter().any(|own| own.ip() == addr.ip()));
+            let local = is_behind_same_nat.then(|| view.peers.record(name)?.seal?.local).flatten();
+            let addresses = local.iter().chain(seen).zip(0..);
             found.extend(addresses.map(|(&addr, position)| (name, addr, ADDRESS_INTERVAL * position)));
         }
         let lost = view.peers.saved.lost().filter(is_wanted);
@@ -374,7 +378,7 @@ impl Connector {
         }
         let is_spare = |peer| {
             let features = view.links.to(peer).map(|link| link.hello.features).unwrap_or_default();
-            self.sparse.is_spare(peer, features) && !self.sparse.voters.contains(&peer)
+            self.sparse.is_spare(peer, features)
         };
         let needed = view.links.neighbours().filter(|&peer| !is_spare(peer)).count();
         let Some(limit) = self.sparse.limit(needed) else { return Vec::new() };

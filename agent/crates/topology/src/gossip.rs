@@ -166,14 +166,21 @@ impl Gossip {
         self.digests.remove(&link);
         self.summaries.remove(&link);
         self.news_readers.remove(&link);
-        self.requests.retain(|&name, Request { announcers, .. }| {
-            let was_asked = announcers.first() == Some(&link);
-            announcers.retain(|other| *other != link);
-            if let Some(&next) = announcers.first().filter(|_| was_asked) {
-                self.wanted.entry(next).or_default().push(name);
-            }
-            !announcers.is_empty()
-        });
+        for name in self.requests.keys().copied().collect::<Vec<_>>() {
+            self.ask_next(name, link);
+        }
+    }
+
+    /// Requests a record from another neighbour that has announced it, because it will not arrive on this link.
+    pub(crate) fn ask_next(&mut self, name: PeerName, link: LinkId) {
+        let Some(Request { announcers, .. }) = self.requests.get_mut(&name) else { return };
+        let was_asked = announcers.first() == Some(&link);
+        announcers.retain(|other| *other != link);
+        match announcers.first() {
+            Some(&next) if was_asked => self.wanted.entry(next).or_default().push(name),
+            Some(_) => {}
+            None => drop(self.requests.remove(&name)),
+        }
     }
 
     /// Returns when to call [`Self::flush`] for announcements that wait.

@@ -146,7 +146,7 @@ impl MeshSnapshot {
 
     /// Returns the addresses at which reachable neighbours of `peer` see it. Addresses that a neighbour has dialled come
     /// first, because they have worked at least once.
-    fn addresses_of(&self, peer: PeerName, peers: &Peers) -> Vec<SocketAddr> {
+    pub(crate) fn addresses_of(&self, peer: PeerName, peers: &Peers) -> Vec<SocketAddr> {
         let witnesses = self.graph.neighbours(peer).filter(|&witness| self.graph.is_reachable(witness));
         let links = witnesses.take(MAX_WITNESSES).filter_map(|witness| link_to(peers.record(witness)?, peer));
         let mut seen: Vec<(bool, SocketAddr)> = links.map(|link| (!link.outbound, link.addr)).collect();

@@ -15,11 +15,14 @@
 //!   first: [`MAX_CLONE_CONFLICTS`]. Usually a neighbour of the original refuses it sooner: [`OwnRecord::note_duplicate`].
 
 use std::collections::VecDeque;
+use std::net::SocketAddr;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use weave_proto::PeerUid;
+use weave_proto::codec::record_text;
 use weave_proto::peer::topology::MAX_LINKS;
-use weave_proto::peer::{LinkRecord, PeerRecord, RecordVersion};
+use weave_proto::peer::{LinkRecord, PeerRecord, RecordSeal, RecordVersion, Signer};
 
 use crate::{Config, LocalInfo, peers};
 
@@ -51,6 +54,9 @@ pub(crate) enum ConflictAction {
 #[derive(Debug)]
 pub(crate) struct OwnRecord {
     record: PeerRecord,
+    pub(crate) signer: Arc<dyn Signer>,
+    /// The address before any NAT, for the next version.
+    pub(crate) local: Option<SocketAddr>,
     published: Option<Instant>,
     due: Option<Instant>,
     conflicts: VecDeque<Instant>,
@@ -76,8 +82,18 @@ impl OwnRecord {
             free: 0,
             features: config.features,
             links: Vec::new(),
+            seal: None,
         };
-        Self { record, published: None, due: None, conflicts: VecDeque::new(), duplicate: None }
+        let (signer, conflicts) = (config.signer.clone(), VecDeque::new());
+        let mut own =
+            Self { record, signer, local: None, published: None, due: None, conflicts, duplicate: None };
+        own.seal();
+        own
+    }
+
+    fn seal(&mut self) {
+        let signature = self.signer.sign(&record_text(&self.record, self.local)).into();
+        self.record.seal = Some(RecordSeal { local: self.local, signature });
     }
 
     pub(crate) const fn record(&self) -> &PeerRecord {
@@ -109,6 +125,7 @@ impl OwnRecord {
         self.record.free = info.free;
         self.record.links = links;
         self.record.version.0 += 1;
+        self.seal();
         self.published = Some(now);
         true
     }
@@ -133,6 +150,7 @@ impl OwnRecord {
         }
         self.conflicts.push_back(now);
         self.record.uid = PeerUid(record.uid.0.saturating_add(1));
+        self.seal();
         ConflictAction::Publish
     }
 

@@ -22,7 +22,7 @@ use std::time::{Duration, Instant};
 
 use weave_proto::peer::topology::MAX_LINKS;
 use weave_proto::peer::{LinkRecord, MAX_PEERS, PeerRecord};
-use weave_proto::{PeerKey, PeerName};
+use weave_proto::{PeerKey, PeerName, PeerUid};
 
 use crate::SavedPeer;
 use crate::saved_peers::SavedPeers;
@@ -137,6 +137,8 @@ struct Entry {
     /// The neighbour that has reported the peer first, or the peer itself if it has sent its record.
     from: PeerName,
     reachability: Reachability,
+    /// The number of its last accepted announcement of pods.
+    last_announcement: (PeerUid, u64),
 }
 
 impl Entry {
@@ -208,7 +210,9 @@ impl Peers {
         self.relinked.extend(has_other_links.then_some(name));
         let reachability = Reachability::Unseen { since: now };
         let entry = match self.entries.entry(name) {
-            btree_map::Entry::Vacant(vacant) => vacant.insert(Entry { record, from, reachability }),
+            btree_map::Entry::Vacant(vacant) => {
+                vacant.insert(Entry { record, from, reachability, last_announcement: (PeerUid(0), 0) })
+            }
             btree_map::Entry::Occupied(known) => {
                 let entry = known.into_mut();
                 entry.record = record;
@@ -350,6 +354,22 @@ impl Peers {
     /// Returns the peers that are no longer searched for since the last call.
     pub(crate) fn take_given_up(&mut self) -> Vec<PeerName> {
         std::mem::take(&mut self.given_up)
+    }
+
+    /// Notes the number of a peer's announcement of pods. Returns whether it is later than all before, and from the present start.
+    pub(crate) fn note_announcement(&mut self, name: PeerName, number: (PeerUid, u64)) -> bool {
+        let Some(entry) = self.entries.get_mut(&name) else { return false };
+        let is_new = number > entry.last_announcement && number.0 >= entry.record.uid;
+        entry.last_announcement = entry.last_announcement.max(number);
+        is_new
+    }
+
+    /// Drops a peer's record, but not what is stored about it.
+    pub(crate) fn drop_record(&mut self, name: PeerName, now: Instant) {
+        self.set_reachable(name, false, now);
+        self.entries.remove(&name);
+        self.relinked.insert(name);
+        self.reported = None;
     }
 
     /// Drops all information about a peer that was removed from the mesh.

@@ -8,8 +8,7 @@
 //! * random ones, until it has [`MIN_LINKS`]. They make the routes short;
 //! * those that others dial. Above [`MAX_LINKS`], it closes some;
 //! * the *needed* ones, up to the connection limit: with peers without the feature, with peers that VXLAN does not reach, and with
-//!   their neighbours if they cannot be dialled, as relays;
-//! * those that the voters dial. They decide whether an owner is away, and a member can forge a record, but no link.
+//!   their neighbours if they cannot be dialled, as relays.
 //!
 //! Each peer considers only its own random sample of the peers, and of the targets. So a peer that is lost or starts is dialled by
 //! about [`SAMPLE_SIZE`] others, however many there are.
@@ -56,8 +55,6 @@ pub(crate) struct Sparse {
     sampled_at: Instant,
     /// The peers that VXLAN does not reach.
     pub(crate) needed: BTreeSet<PeerName>,
-    /// The peers that link with all others.
-    pub(crate) voters: Vec<PeerName>,
     /// Neighbours of those that cannot be dialled.
     relays: BTreeSet<PeerName>,
     /// This peer's neighbours in the ring of names.
@@ -67,18 +64,7 @@ pub(crate) struct Sparse {
 impl Sparse {
     pub(crate) fn new(me: PeerName, features: Features, salt: u64, now: Instant) -> Self {
         let (needed, relays, is_enabled) = (BTreeSet::new(), BTreeSet::new(), features.has(Features::SPARSE));
-        Self {
-            me,
-            is_enabled,
-            peers: 0,
-            targets: 0,
-            salt,
-            sampled_at: now,
-            needed,
-            relays,
-            voters: Vec::new(),
-            ring: Vec::new(),
-        }
+        Self { me, is_enabled, peers: 0, targets: 0, salt, sampled_at: now, needed, relays, ring: Vec::new() }
     }
 
     /// Counts the mesh, and chooses the relays. `failed` are the peers whose last attempt has failed.
@@ -121,7 +107,6 @@ impl Sparse {
     /// Returns whether the link with a peer is neither needed nor in the ring.
     pub(crate) fn is_spare(&self, peer: PeerName, features: Features) -> bool {
         self.includes(features)
-            && !self.voters.contains(&self.me)
             && !self.needed.contains(&peer)
             && !self.relays.contains(&peer)
             && !self.ring.contains(&peer)

@@ -1,12 +1,16 @@
 //! Helpers for the tests of this crate.
 #![expect(clippy::disallowed_methods, reason = "the virtual clock needs a start")]
 
+#[path = "../../ipam/tests/support/signer.rs"]
+mod signer;
+
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::time::Instant;
 
 use weave_proto::peer::{Features, Hello, LinkRecord, PeerRecord, RecordVersion, WireVersion};
 use weave_proto::{Nickname, PeerKey, PeerName, PeerUid};
 
+pub(crate) use self::signer::Named;
 use crate::links::{Link, Links};
 use crate::{Direction, LinkId, LinkUp};
 
@@ -45,6 +49,7 @@ pub(crate) fn record(number: u8, uid: u64, version: u64, links: &[u8]) -> PeerRe
         free: 0,
         features: Features::default(),
         links,
+        seal: None,
     }
 }
 
@@ -71,6 +76,7 @@ pub(crate) fn link_up(id: u64, direction: Direction, other: u8, nonce: u64, thei
         dial: None,
         direction,
         addr: addr(other),
+        local: None,
         key: key(other),
         nonce,
         hello: hello(other, 1, their_nonce),

@@ -4,6 +4,7 @@ mod contenders;
 mod link_events;
 mod messages;
 mod pods;
+mod seals;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::SocketAddr;
@@ -50,6 +51,10 @@ pub struct Topology {
     gossip: Gossip,
     ipam_digest: u64,
     announcement_limit: pods::AnnouncementLimit,
+    /// The number of this peer's announcements of pods.
+    announcements: u64,
+    /// Whether the mesh has no agents that pass on records without their seals.
+    requires_seals: bool,
     /// Collisions of names that were reported.
     collisions: BTreeSet<(PeerName, PeerKey)>,
     deferred: PendingWork,
@@ -103,6 +108,8 @@ impl Topology {
             gossip: Gossip::new(&mut rng, now),
             ipam_digest: 0,
             announcement_limit: pods::AnnouncementLimit::default(),
+            announcements: 0,
+            requires_seals: false,
             collisions: BTreeSet::new(),
             deferred: PendingWork::default(),
             rng,
@@ -288,15 +295,6 @@ impl Topology {
         let old = std::mem::replace(&mut self.connector.sparse.needed, peers);
         if self.connector.sparse.is_large() {
             self.deferred.changed.extend(old.symmetric_difference(&self.connector.sparse.needed));
-            self.connector.invalidate();
-            self.finish_update(now);
-        }
-    }
-
-    /// Sets the peers that link with all others, also in a large mesh.
-    pub fn set_voters(&mut self, voters: Vec<PeerName>, now: Instant) {
-        if voters != self.connector.sparse.voters {
-            self.connector.sparse.voters = voters;
             self.connector.invalidate();
             self.finish_update(now);
         }

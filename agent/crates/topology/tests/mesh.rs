@@ -383,6 +383,7 @@ fn invalid_record_is_refused_and_the_others_are_taken() {
     good.name = stranger;
     good.key = weave_proto::PeerKey([99; 32]);
     good.links.clear();
+    good.seal = None;
     let mut bad = world.topology(0).own_record().clone();
     bad.name = name(98);
     bad.links = vec![bad.links[0].clone(), bad.links[0].clone()];

@@ -109,7 +109,7 @@ impl Identity {
 }
 
 /// Signs this peer's statements about the owners of addresses.
-impl weave_ipam::Signer for Identity {
+impl weave_proto::peer::Signer for Identity {
     fn sign(&self, text: &[u8]) -> Signature {
         let signature = self.pair().sign(text);
         let (mut r, mut s) = ([0; 32], [0; 32]);

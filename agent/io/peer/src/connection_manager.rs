@@ -40,6 +40,8 @@ pub(super) struct Shared {
     pub(super) hello: watch::Receiver<Hello>,
     pub(super) events: mpsc::Sender<PeerEvent>,
     pub(super) data: Option<DataConfig>,
+    /// The address of the endpoint.
+    pub(super) listen: SocketAddr,
 }
 
 impl Shared {
@@ -230,6 +232,7 @@ impl ConnectionAttempt {
             dial,
             direction: if dial.is_some() { Direction::Outbound } else { Direction::Inbound },
             addr: established.remote_addr(),
+            local: endpoint::source(shared.listen, established.remote_addr()),
             key: established.key,
             hello: established.hello.clone(),
             nonce: established.nonce,

@@ -119,6 +119,13 @@ pub(super) fn canonical(addr: SocketAddr) -> SocketAddr {
     }
 }
 
+/// Returns the address from which a socket at `listen` sends to `to`. Connecting a UDP socket sends no packet.
+pub(super) fn source(listen: SocketAddr, to: SocketAddr) -> Option<SocketAddr> {
+    let socket = std::net::UdpSocket::bind((listen.ip(), 0)).ok()?;
+    socket.connect(dialable(listen, to).ok()?).ok()?;
+    Some(canonical((socket.local_addr().ok()?.ip(), listen.port()).into()))
+}
+
 /// Opens the UDP socket with a large receive buffer.
 pub(super) fn socket(listen: SocketAddr) -> std::io::Result<std::net::UdpSocket> {
     use rustix::net::{SocketType, sockopt};

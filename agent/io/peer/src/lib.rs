@@ -161,7 +161,13 @@ impl PeerNet {
         let trust = derive_trust(secrets, identity.clone()).await?;
         let max_udp_payload = data.as_ref().map(|data| data.max_udp_payload);
         let endpoint = endpoint::open(socket, &trust, &identity, max_udp_payload).map_err(socket_error)?;
-        let shared = Arc::new(Shared { links: Mutex::default(), hello, events, data });
+        let shared = Arc::new(Shared {
+            links: Mutex::default(),
+            hello,
+            events,
+            data,
+            listen: endpoint.local_addr().map_err(socket_error)?,
+        });
         // The topology limits its length: it has at most one dial per target.
         let (commands, inbox) = mpsc::unbounded_channel();
         let manager = ConnectionManager::new(endpoint.clone(), Arc::clone(&shared), trust.clone(), inbox);

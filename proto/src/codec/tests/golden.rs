@@ -5,7 +5,7 @@
 
 use std::path::{Path, PathBuf};
 
-use super::samples::pinned;
+use super::samples::{pinned, sealed};
 use super::*;
 
 #[test]
@@ -36,6 +36,31 @@ fn difference_of_a_release_gives_the_state() {
     }
     assert_eq!([framer.poll(), framer.poll()], ["ipam", "ipam_checkpoint"].map(|name| Ok(Some(state(name)))));
     assert!(framer.frame_len() < framer.message_len());
+}
+
+#[test]
+fn seals_reach_only_agents_that_read_them() {
+    for (name, message) in sealed() {
+        let bytes = std::fs::read(golden(name)).unwrap();
+        assert_eq!(hex(&Encoder::new(V1, Features::NEWS).encode(&message).unwrap()), hex(&bytes), "{name}");
+        assert_eq!(Encoder::new(V1, Features::default()).encode(&message), encode(&message, V1));
+        let mut framer = v1_framer();
+        framer.feed(&bytes);
+        assert_eq!(framer.poll(), Ok(Some(message)), "{name}");
+    }
+}
+
+#[test]
+fn signed_texts_never_change() {
+    assert_eq!(hex(&signed_texts()), hex(&std::fs::read(golden("signed_texts")).unwrap()));
+}
+
+fn signed_texts() -> Vec<u8> {
+    [
+        record_text(&record(2), Some(([192, 168, 0, 1], 6783).into())),
+        pods_text(&pods().pods, (PeerUid(3), 700)),
+    ]
+    .concat()
 }
 
 #[test]
@@ -75,6 +100,12 @@ fn golden_files_that_are_missing_are_written() {
         write_if_missing(&root().join(format!("fuzz/corpus/{kind}/{name}")), &frame[HEADER_LEN..]);
     }
     let mut encoder = Encoder::new(V1, Features::NEWS);
+    for (name, message) in sealed() {
+        let frame = encoder.encode(&message).unwrap();
+        write_if_missing(&golden(name), &frame);
+        write_if_missing(&root().join(format!("fuzz/corpus/frames/{name}")), &[&[7], &frame[..]].concat());
+    }
+    write_if_missing(&golden("signed_texts"), &signed_texts());
     let states = pinned().into_iter().filter(|(name, _)| ["ipam", "ipam_checkpoint"].contains(name));
     let frames: Vec<_> = states.map(|(_, state)| encoder.encode(&state).unwrap()).collect();
     write_if_missing(&golden("ipam_difference"), &frames[1]);

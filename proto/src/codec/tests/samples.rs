@@ -19,9 +19,9 @@ use crate::peer::query::MAX_ANSWER;
 use crate::peer::topology::RecordVersion;
 use crate::peer::{
     Digest, EncryptionTerms, Features, HandshakeStep, Hello, IpamState, IpamUnicast, LinkRecord,
-    MeshHandshake, Message, PeerRecord, PodAddress, PodAnnouncement, QueryMessage, QueryStep, QueryUnicast,
-    RecordDigest, Refusal, RefusalCode, SessionOffer, SpaceMessage, Summary, TunnelUnicast, UniverseId,
-    VxlanSource, WireVersion,
+    MeshHandshake, Message, PeerRecord, PodAddress, PodAnnouncement, PodSeal, QueryMessage, QueryStep,
+    QueryUnicast, RecordDigest, RecordSeal, Refusal, RefusalCode, SessionOffer, SpaceMessage, Summary,
+    TunnelUnicast, UniverseId, VxlanSource, WireVersion,
 };
 use crate::{Cidr, Nickname, PeerKey, PeerName, PeerUid};
 
@@ -104,6 +104,7 @@ pub(super) fn pods() -> PodAnnouncement {
         dst: vec![name(2), name(3)],
         hops_left: IpamUnicast::MAX_HOPS,
         pods: vec![pod],
+        seal: None,
     }
 }
 
@@ -137,6 +138,7 @@ pub(super) fn record(links: usize) -> PeerRecord {
         free: 70_000,
         features: Features::FASTDP,
         links: (0..links).map(link).collect(),
+        seal: None,
     }
 }
 
@@ -154,6 +156,7 @@ pub(super) fn largest_record() -> PeerRecord {
         free: u64::MAX,
         features: Features(u32::MAX),
         links: (0..1024).map(link).collect(),
+        seal: None,
     }
 }
 
@@ -302,7 +305,7 @@ pub(super) fn any_message() -> impl Strategy<Value = Message> {
         ),
         (any_name(), vec(any_name(), 0..20), any::<u8>(), vec(any_pod(), 0..=32)).prop_map(
             |(src, dst, hops_left, pods)| {
-                Message::PodAddresses(PodAnnouncement { src, dst, hops_left, pods })
+                Message::PodAddresses(PodAnnouncement { src, dst, hops_left, pods, seal: None })
             }
         ),
         (any_name(), any_name(), any::<u8>(), any::<u64>(), any_query_step()).prop_map(
@@ -391,6 +394,7 @@ fn any_record() -> impl Strategy<Value = PeerRecord> {
             free: numbers.2,
             features: Features(numbers.3),
             links,
+            seal: None,
         },
     )
 }
@@ -482,4 +486,15 @@ fn any_vote<V: std::fmt::Debug + Clone>(value: impl Strategy<Value = V>) -> impl
     let ballot = || (any::<u64>(), any_name()).prop_map(|(round, proposer)| Ballot { round, proposer });
     let accepted = (ballot(), value).prop_map(|(ballot, value)| Accepted { ballot, value });
     (option::of(ballot()), option::of(accepted)).prop_map(|(promised, accepted)| Vote { promised, accepted })
+}
+
+/// Returns the messages that have seals, with the names of their golden files.
+pub(super) fn sealed() -> [(&'static str, Message); 2] {
+    let signature = Signature { key: PeerKey([0; 32]), r: [0x11; 32], s: [0x22; 32] }.into();
+    let seal = Some(RecordSeal { local: Some(([192, 168, 0, 1], 6783).into()), signature });
+    let pod_seal = Some(PodSeal { number: (PeerUid(3), 700), signature });
+    [
+        ("topology_sealed", Message::Topology(vec![PeerRecord { seal, ..record(2) }, record(0)])),
+        ("pod_addresses_sealed", Message::PodAddresses(PodAnnouncement { seal: pod_seal, ..pods() })),
+    ]
 }

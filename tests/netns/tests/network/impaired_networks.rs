@@ -246,18 +246,48 @@ impl NatPair {
         let flagged = |options: AgentOptions| flags.iter().fold(options, |options, flag| options.flag(flag));
         let public = lab.host("a")?;
         let router = lab.host("router")?;
-        let private = lab.host_with(HostOptions::new("b").without_uplink())?;
-        let (inside, outside) = (private.ns()?, router.ns()?);
-        inside.ip(&format!("link add {UPLINK} type veth peer name in0 netns {}", outside.name()))?;
-        outside.ip_batch("addr add 192.168.50.1/24 dev in0\nlink set in0 up\n")?;
-        inside.ip_batch(&format!(
-            "addr add 192.168.50.2/24 dev {UPLINK}\nlink set {UPLINK} up\nroute add default via 192.168.50.1\n"
-        ))?;
-        set_translation(&router, "masquerade fully-random")?;
+        let private = behind_nat(lab, &router, &["b"])?.remove(0);
         public.launch(&flagged(AgentOptions::founder(2, &[])))?;
         private.launch(&flagged(AgentOptions::founder(2, &[&public])))?;
         Ok(Self { router, pair: Pair::from_hosts(vec![public, private])? })
     }
+}
+
+/// Returns nodes in one LAN, whose addresses the router translates.
+fn behind_nat(lab: &Lab, router: &Host, names: &[&str]) -> Result<Vec<Arc<Host>>> {
+    let outside = router.ns()?;
+    outside.ip_batch("link add lan type bridge\naddr add 192.168.50.1/24 dev lan\nlink set lan up\n")?;
+    set_translation(router, "masquerade fully-random")?;
+    let mut hosts = Vec::new();
+    for (name, number) in names.iter().zip(2..) {
+        let host = lab.host_with(HostOptions::new(name).without_uplink())?;
+        let inside = host.ns()?;
+        inside.ip(&format!("link add {UPLINK} type veth peer name in{number} netns {}", outside.name()))?;
+        outside.ip(&format!("link set in{number} master lan up"))?;
+        inside.ip_batch(&format!(
+            "addr add 192.168.50.{number}/24 dev {UPLINK}\nlink set {UPLINK} up\nroute add default via 192.168.50.1\n"
+        ))?;
+        hosts.push(host);
+    }
+    Ok(hosts)
+}
+
+#[test]
+fn nodes_of_one_lan_behind_nat_need_no_relay() {
+    run_in_lab(|lab| {
+        let (hub, router) = (lab.host("hub")?, lab.host("router")?);
+        let private = behind_nat(lab, &router, &["a", "b"])?;
+        hub.launch(&AgentOptions::founder(3, &[]))?;
+        private.iter().try_for_each(|host| host.launch(&AgentOptions::founder(3, &[&hub])))?;
+        let pair = Pair::from_hosts(private)?;
+        pair.wait_path_alive(PathKind::Fastdp)?;
+        let pod = hub.pod("public")?;
+        for private in [&pair.one, &pair.other] {
+            eventually(TIMEOUT, "the hub's pod is reached", || probe::ping(private.ns(), pod.address()))?;
+        }
+        hub.power_off()?;
+        throughout(Duration::from_secs(4), "the pods communicate without the hub", || pair.ensure_reachable())
+    });
 }
 
 /// Replaces the router's translation, also for existing connections. `statement` is the nftables statement.

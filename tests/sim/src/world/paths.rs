@@ -18,6 +18,11 @@ const MAX_PACKET: u32 = 1400;
 const SMALL_PROBE: u32 = 64;
 const PROBE_HEADERS: u32 = 100;
 
+/// Returns the bytes of a probe or a reply on the wire.
+pub(crate) fn probe_bytes(packet_len: u32) -> u64 {
+    u64::from(packet_len.max(SMALL_PROBE) + PROBE_HEADERS)
+}
+
 impl World {
     /// Reports each node's transports as a data plane does: VXLAN to every peer, sleeve and relays to those with keys, and QUIC to
     /// neighbours.
@@ -162,7 +167,7 @@ impl World {
 
     fn count_probe(&mut self, packet_len: u32) {
         let (count, bytes) = self.cost.probes;
-        self.cost.probes = (count + 1, bytes + u64::from(packet_len.max(SMALL_PROBE) + PROBE_HEADERS));
+        self.cost.probes = (count + 1, bytes + probe_bytes(packet_len));
     }
 
     pub(super) fn on_probe_reply(&mut self, at: NodeIndex, incarnation: u64, reply: ProbeReply) {

@@ -100,6 +100,7 @@ impl World {
                 dial,
                 direction,
                 addr: addr(peer),
+                local: Some(addr(me)),
                 key: self.machines[peer].key,
                 nonce: nonces[end],
                 hello,

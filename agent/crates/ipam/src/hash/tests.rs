@@ -3,8 +3,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use weave_proto::peer::ipam::{Decision, Donation, UniverseState};
 
 use super::*;
-use crate::Signer;
 use crate::test_signer::Named;
+use weave_proto::peer::Signer;
 
 #[test]
 fn universe_id_is_the_same_in_all_versions() {

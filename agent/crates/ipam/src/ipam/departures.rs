@@ -92,7 +92,7 @@ impl Ipam {
 
     /// Ends the wait of a departure if another peer's state has its donations.
     pub(super) fn confirm_departure(&mut self, theirs: &CheckpointState) {
-        let (me, epoch) = (self.config.me, self.founded().map_or(0, |founded| founded.epoch()));
+        let (me, epoch) = (self.config.me, self.epoch());
         let has_settled =
             |it: &Checkpoint| it.epoch > epoch && it.owners.iter().all(|owner| owner.name != me);
         let is_settled = matches!(&theirs.base, Base::Checkpoint(signed) if has_settled(&signed.checkpoint))

@@ -37,9 +37,15 @@ impl Ipam {
             pending: self.pending.iter().map(|waiting| self.pending_line(&waiting.operation)).collect(),
             refused: self.rejections.lines(),
             removed: self.removed_statuses(),
-            epoch: self.founded().map_or(0, Universe::epoch),
+            epoch: self.epoch(),
             voters: self.voters(),
         }
+    }
+
+    /// Returns the number of the last checkpoint, or 0.
+    #[must_use]
+    pub fn epoch(&self) -> u64 {
+        self.founded().map_or(0, Universe::epoch)
     }
 
     /// Returns the owners that vote on checkpoints, the oldest first.

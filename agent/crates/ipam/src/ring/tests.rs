@@ -157,7 +157,7 @@ fn donations_without_effect_are_neither_verified_nor_kept() {
     /// Fails if a signature is verified.
     #[derive(Debug)]
     struct Idle;
-    impl crate::Signer for Idle {
+    impl weave_proto::peer::Signer for Idle {
         fn sign(&self, _: &[u8]) -> weave_proto::peer::ipam::Signature {
             unreachable!()
         }

@@ -23,6 +23,9 @@ const PROPOSAL_DELAY: Duration = Duration::from_millis(500);
 /// The number of donations that make the first checkpoint due. Until then, the agents can go back to the release a583988.
 const DONATIONS_BEFORE_FIRST: usize = 256;
 
+/// The number of owners that make it due, too. That release is not made for more, and records must then have seals.
+const OWNERS_BEFORE_FIRST: usize = 200;
+
 /// The number of donations that make a later checkpoint due.
 const DONATIONS_BEFORE_NEXT: usize = 64;
 
@@ -142,6 +145,7 @@ impl Universe {
         let is_complete = || self.ring.owners().iter().copied().all(|owner| self.presence.reaches(owner));
         !heirs.is_empty()
             || !self.ring.heirs().is_empty()
+            || (self.epoch() == 0 && self.ring.owners().len() > OWNERS_BEFORE_FIRST)
             || (matches!(self.base, Base::Imported(_)) && self.presence.is_steady() && is_complete())
             || ((self.ring.donations().len() > donations || self.ring.lacks_numbers()) && has_room())
     }

@@ -8,8 +8,9 @@ use std::time::Duration;
 
 use weave_ipam::ring::Ring;
 use weave_ipam::split::equal_shares;
-use weave_ipam::{Answer, Ipam, Mode, Notary, Request, Signer, universe_id};
+use weave_ipam::{Answer, Ipam, Mode, Notary, Request, universe_id};
 use weave_proto::PeerName;
+use weave_proto::peer::Signer;
 use weave_proto::peer::UniverseId;
 use weave_proto::peer::checkpoint::Base;
 use weave_proto::peer::ipam::{Donation, IpamPhase, IpamState, Signature};

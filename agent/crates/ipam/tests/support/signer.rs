@@ -9,7 +9,7 @@ use weave_proto::{PeerKey, PeerName};
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Named(pub(crate) PeerName);
 
-impl weave_ipam::Signer for Named {
+impl weave_proto::peer::Signer for Named {
     fn sign(&self, text: &[u8]) -> Signature {
         let mut hasher = DefaultHasher::new();
         (self.0, text).hash(&mut hasher);
@@ -20,6 +20,6 @@ impl weave_ipam::Signer for Named {
     }
 
     fn verify(&self, peer: PeerName, text: &[u8], signature: &Signature) -> bool {
-        Self(peer).sign(text) == *signature
+        Signature { key: signature.key, ..Self(peer).sign(text) } == *signature
     }
 }

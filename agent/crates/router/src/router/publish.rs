@@ -18,8 +18,6 @@ impl Router {
         let ranges_changed = std::mem::take(&mut self.ranges_changed);
         if ranges_changed {
             self.update_ranges();
-            let voters = if self.ranges.len() <= self.conn_limit { self.ipam.voters() } else { Vec::new() };
-            self.topology.set_voters(voters, now);
         }
         let peers = std::mem::take(&mut self.unpublished_peers);
         let changed = std::mem::take(&mut self.state_changed) || ranges_changed || !peers.is_empty();
@@ -42,10 +40,8 @@ impl Router {
         }
         if self.overlay.needed_links() != self.topology.needed_links() {
             self.topology.set_needed_links(self.overlay.needed_links().clone(), now);
-        } else if !ranges_changed {
-            return;
+            self.run_until_idle(now);
         }
-        self.run_until_idle(now);
     }
 
     /// Reads the ranges of all owners, and notes the peers that this concerns.

@@ -108,6 +108,7 @@ fn own() -> OwnRecord {
         name: name(1),
         key: key(1),
         name_of: crate::testing::name_of,
+        signer: Arc::new(crate::testing::Named(name(1))),
         uid: PeerUid(5),
         nickname: Nickname::lossy("host1"),
         features: weave_proto::peer::Features::default(),

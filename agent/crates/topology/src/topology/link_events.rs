@@ -46,6 +46,9 @@ impl Topology {
     /// Adds a pending link, and sends the first messages on it.
     fn accept_link(&mut self, up: LinkUp, version: WireVersion, now: Instant) {
         let dial = up.dial;
+        if up.direction == Direction::Outbound {
+            self.own.local = up.local;
+        }
         let link = Link::new(self.me(), up, version, now);
         self.connector.on_link(dial, &link, now);
         self.gossip.add_link(link.id, link.hello.features);

@@ -28,9 +28,12 @@ impl Topology {
         for record in records {
             let is_misnamed = (self.name_of)(&record.key) != record.name;
             let problem = validate(&record)
-                .or_else(|| is_misnamed.then_some("has a name that does not follow from its key"));
+                .or_else(|| is_misnamed.then_some("has a name that does not follow from its key"))
+                .or_else(|| self.is_forged(&record).then_some("has a wrong signature"));
             if let Some(what) = problem {
                 result = Err(RejectedGossip::Malformed { from, about: record.name, what });
+            } else if self.lacks_seal(&record, from) {
+                self.gossip.ask_next(record.name, link);
             } else if record.name == self.me() {
                 self.refuse_contenders(link, now);
                 self.on_own_record(&record, now);

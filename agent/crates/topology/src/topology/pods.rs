@@ -60,6 +60,7 @@ impl Topology {
     pub fn announce_pods(&mut self, pods: &[PodAddress]) {
         let peers: Vec<PeerName> = self.snapshot.graph.reachable_peers().collect();
         for pods in pods.chunks(MAX_PODS) {
+            let seal = Some(self.seal_pods(pods));
             for dst in peers.chunks(MAX_RECEIVERS) {
                 let (src, dst, pods) = (self.me(), dst.to_vec(), pods.to_vec());
                 self.send_announcement(&PodAnnouncement {
@@ -67,6 +68,7 @@ impl Topology {
                     dst,
                     hops_left: TunnelUnicast::MAX_HOPS,
                     pods,
+                    seal,
                 });
             }
         }
@@ -83,14 +85,16 @@ impl Topology {
         if !self.announcement_limit.accept(from, &announcement, now) {
             return Err(RejectedGossip::TooManyPods { from });
         }
-        // Only the link with `src` proves who has sent this. While that link is new, a copy may still come from another peer.
+        // The link with `src` proves who has sent this, also without a seal. While that link is new, a copy may still come from another peer.
         if src == self.me() || (src != from && self.links.to(src).is_some()) {
             tracing::debug!(%from, %src, "dropping an announcement that came by a detour");
             return Ok(());
         }
         let me = self.me();
         if announcement.dst.contains(&me) {
-            self.outputs.push_back(Output::PodAddresses { src, pods: announcement.pods.clone() });
+            if src == from || self.check_pod_seal(&announcement, from)? {
+                self.outputs.push_back(Output::PodAddresses { src, pods: announcement.pods.clone() });
+            }
             announcement.dst.retain(|&peer| peer != me);
         }
         if let Some(hops_left) = announcement.hops_left.checked_sub(1) {

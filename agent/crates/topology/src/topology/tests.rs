@@ -1,3 +1,5 @@
+mod seals;
+
 use proptest::prelude::*;
 use weave_proto::local::status::ConnectionState;
 use weave_proto::peer::{
@@ -524,6 +526,7 @@ fn announcement(src: u8, dst: &[u8], pods: usize) -> PodAnnouncement {
         dst: dst.iter().copied().map(name).collect(),
         hops_left: 1,
         pods: vec![pod; pods],
+        seal: None,
     }
 }
 
@@ -540,6 +543,7 @@ fn config() -> Config {
         name: name(1),
         key: key(1),
         name_of: crate::testing::name_of,
+        signer: std::sync::Arc::new(crate::testing::Named(name(1))),
         uid: PeerUid(1),
         nickname: Nickname::lossy("host1"),
         features: Features::default(),

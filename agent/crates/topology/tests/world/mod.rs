@@ -1,6 +1,9 @@
 //! Connects many topologies by a simulated network with a virtual clock.
 #![expect(clippy::unwrap_used, reason = "a panic fails the test")]
 
+#[path = "../../../ipam/tests/support/signer.rs"]
+mod signer;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::num::NonZeroUsize;
@@ -184,6 +187,7 @@ impl World {
             name: name(node.key),
             key: PeerKey([node.key; 32]),
             name_of: |key| name(key.0[0]),
+            signer: std::sync::Arc::new(signer::Named(name(node.key))),
             uid: PeerUid(node.uid),
             nickname: Nickname::lossy(&format!("host{}", node.key)),
             features: Features::FASTDP,
@@ -412,6 +416,7 @@ impl World {
                 dial: (end == 0).then_some(dial),
                 direction: if end == 0 { Direction::Outbound } else { Direction::Inbound },
                 addr: self.nodes[other].addr,
+                local: Some(self.nodes[me].addr),
                 key: PeerKey([self.nodes[other].key; 32]),
                 nonce: nonces[end],
                 hello: Hello { nonce: nonces[1 - end], ..hello },

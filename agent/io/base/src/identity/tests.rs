@@ -63,7 +63,7 @@ fn uninitialized_machine_id_is_ignored() {
 
 #[test]
 fn signature_is_valid_only_for_its_text_and_signer() {
-    use weave_ipam::Signer;
+    use weave_proto::peer::Signer;
 
     let [one, other] = [1, 2].map(|seed| Identity::from_seed([seed; 32], PeerUid(1)).unwrap());
     let signature = one.sign(b"text");

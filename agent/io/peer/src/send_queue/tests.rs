@@ -92,7 +92,13 @@ fn announcements_follow_the_ring_in_order_up_to_a_limit() {
     let count = MAX_ANNOUNCEMENTS + 10;
     let announcement = |number| {
         let dst = vec![name(number)];
-        Message::PodAddresses(PodAnnouncement { src: name(1), dst, hops_left: 0, pods: Vec::new() })
+        Message::PodAddresses(PodAnnouncement {
+            src: name(1),
+            dst,
+            hops_left: 0,
+            pods: Vec::new(),
+            seal: None,
+        })
     };
     let numbers = 0..u16::try_from(count).unwrap();
     numbers.clone().for_each(|number| queue.push(announcement(number)));
@@ -161,6 +167,7 @@ fn record(number: u16, version: u64, links: u16) -> PeerRecord {
         free: 0,
         features: Features::default(),
         links: (0..links).map(link).collect(),
+        seal: None,
     }
 }
 

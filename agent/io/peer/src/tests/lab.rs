@@ -184,5 +184,6 @@ pub(super) fn record(peer: u8, version: u64) -> PeerRecord {
         free: 0,
         features: Features::default(),
         links: (0..40).map(link).collect(),
+        seal: None,
     }
 }

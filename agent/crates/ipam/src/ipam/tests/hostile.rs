@@ -10,8 +10,8 @@ use weave_proto::peer::ipam::{
 };
 
 use super::*;
-use crate::Signer;
 use crate::test_signer::Named;
+use weave_proto::peer::Signer;
 
 proptest! {
     #[test]

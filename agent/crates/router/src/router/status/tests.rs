@@ -45,6 +45,7 @@ fn seeded(seeds: &[u8], known: &[u8]) -> Router {
         name: name(1),
         key: PeerKey([1; 32]),
         name_of: |key| name(key.0[0]),
+        signer: std::sync::Arc::new(Named(name(1))),
         uid: PeerUid(1),
         nickname: Nickname::lossy("node"),
         features: Features::FASTDP,

@@ -1,0 +1,56 @@
+//! Signatures of what one peer says and others pass on: its record, and its new pods.
+//!
+//! Seals travel only between agents with [`Features::NEWS`](super::Features::NEWS). Other agents pass on the rest without them.
+
+use std::fmt;
+use std::net::SocketAddr;
+
+use serde::{Deserialize, Serialize};
+
+use super::ipam::Signature;
+use crate::{PeerKey, PeerName, PeerUid};
+
+/// Signs for this peer, and verifies the signatures of all peers.
+pub trait Signer: fmt::Debug + Send + Sync {
+    /// Returns this peer's signature of `text`.
+    fn sign(&self, text: &[u8]) -> Signature;
+
+    /// Returns true if `peer` has signed `text`. The name of `peer` must follow from the key in `signature`.
+    fn verify(&self, peer: PeerName, text: &[u8], signature: &Signature) -> bool;
+}
+
+/// A [`Signature`] without its key, which the signer's record has.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct BareSignature([u8; 32], [u8; 32]);
+
+impl BareSignature {
+    /// Returns the whole signature.
+    #[must_use]
+    pub const fn with_key(self, key: PeerKey) -> Signature {
+        Signature { key, r: self.0, s: self.1 }
+    }
+}
+
+impl From<Signature> for BareSignature {
+    fn from(signature: Signature) -> Self {
+        Self(signature.r, signature.s)
+    }
+}
+
+/// The seal of a [`PeerRecord`](super::PeerRecord).
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RecordSeal {
+    /// The address from which the peer connects, before any NAT.
+    pub local: Option<SocketAddr>,
+    /// Signs [`record_text`](crate::codec::record_text).
+    pub signature: BareSignature,
+}
+
+/// The seal of a [`PodAnnouncement`](super::PodAnnouncement).
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PodSeal {
+    /// The sender's incarnation, and the number of the announcement in it. So an old one cannot be repeated.
+    pub number: (PeerUid, u64),
+    /// Signs [`pods_text`](crate::codec::pods_text).
+    pub signature: BareSignature,
+}
