@@ -153,11 +153,16 @@ churn: ## simulate a mesh whose nodes are replaced: NODES=50 REPLACEMENTS=10000 
 	NODES=$${NODES:-50} REPLACEMENTS=$${REPLACEMENTS:-10000} AT_ONCE=$${AT_ONCE:-10} DELAY_MS=$${DELAY_MS:-1} \
 		cargo test $(LOCKED) --release -p weave-sim --test churn -- --nocapture
 
-scale: ## simulate PEERS=1000 whole routers, and compare the figures with their goals; writes target/scale.json
-	cargo run $(LOCKED) --release -p weave-sim --bin scale -- target/scale.json $${PEERS:-1000}
+# A measurement that fails prints no figures, and the report counts that as a missed goal.
+scale: build test-programs ## measure large meshes and clusters against their goals; writes target/scale.json and plots (root)
+	cargo build $(LOCKED) --release -p weave-sim --bin scale -p weave-node --example many_peers
+	{ target/release/scale largest; target/release/scale routers $${PEERS:-1000}; target/release/examples/many_peers; \
+	  $(MAKE) -s scale-agents; \
+	  PODS=150000 cargo test $(LOCKED) --workspace --lib policies::tests::scale -- --nocapture; \
+	} | target/release/scale report target/scale.json docs
 
-scale-agents: build test-programs ## start NODES=50 real agents together, and show when all have routes (root)
-	NODES=$${NODES:-50} cargo test $(LOCKED) --workspace --test network timed_large_mesh -- --nocapture
+scale-agents: build test-programs ## start NODES=100 real agents together, and show when all have routes (root)
+	NODES=$${NODES:-100} cargo test $(LOCKED) --workspace --test network timed_large_mesh_has -- --nocapture
 
 PARTS ?=
 ROUNDS ?= 7

@@ -14,6 +14,7 @@
 //! The same seed gives the same run, down to the last message.
 
 pub mod disk;
+pub mod gossip_mesh;
 pub mod invariants;
 #[path = "../../../agent/crates/ipam/tests/support/disk.rs"]
 mod ipam_disk;

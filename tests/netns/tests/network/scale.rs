@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
-use serde_json::Value;
+use serde_json::{Value, json};
 use weave_netns::lab::others;
 use weave_netns::wait::{eventually, pause};
 use weave_netns::{AgentOptions, Host, Lab, Pod, probe, run_in_lab};
@@ -66,19 +66,11 @@ fn timed_large_mesh_has_few_links_and_finds_other_paths_where_vxlan_fails() {
             };
             host.launch(&options)?;
         }
-        let launched = start.elapsed();
-        for host in &hosts {
-            eventually(TIMEOUT, &format!("{} has routes to all others", host.name()), || {
-                let routes = host.ns()?.run("ip route show dev weave-vx")?;
-                let hops: BTreeSet<_> = routes.lines().filter_map(|line| line.split(' ').nth(2)).collect();
-                ensure!(hops.len() == nodes - 1, "it has routes to {}", hops.len());
-                Ok(())
-            })?;
-        }
-        println!(
-            "{nodes} agents are started after {launched:.1?}, and have all routes after {:.1?}",
-            start.elapsed()
-        );
+        wait_for_all_routes(&hosts, start + 2 * TIMEOUT)?;
+        let (what, value) =
+            ("agents that start together, until all have all routes", start.elapsed().as_secs_f64());
+        let row = json!({ "name": "agents_start", "what": what, "value": value, "unit": "s", "goal": 30 });
+        println!("{}", json!({ "peers": nodes, "rows": [row] }));
         let pods: Vec<Pod> = hosts.iter().map(|host| host.pod("pod")).collect::<Result<_>>()?;
         for (number, from) in pods.iter().enumerate() {
             for step in [1, 7, nodes / 2] {
@@ -98,6 +90,23 @@ fn timed_large_mesh_has_few_links_and_finds_other_paths_where_vxlan_fails() {
         check_fallback(lab, &hosts, &pods, "udp dport 6784", "sleeve")?;
         check_fallback(lab, &hosts, &pods, "meta l4proto udp", "relay")
     });
+}
+
+fn wait_for_all_routes(hosts: &[Arc<Host>], deadline: Instant) -> Result<()> {
+    for host in hosts {
+        let left = deadline.saturating_duration_since(Instant::now());
+        eventually(left, &format!("{} has routes to all others", host.name()), || {
+            let routes = host.ns()?.run("ip route show dev weave-vx")?;
+            let hops: BTreeSet<_> = routes.lines().filter_map(|line| line.split(' ').nth(2)).collect();
+            if hops.len() < hosts.len() - 1 {
+                // More questions would take the processors from the agents.
+                pause(POLL_INTERVAL);
+            }
+            ensure!(hops.len() == hosts.len() - 1, "it has routes to {}", hops.len());
+            Ok(())
+        })?;
+    }
+    Ok(())
 }
 
 /// Returns the host names of a node's neighbours.

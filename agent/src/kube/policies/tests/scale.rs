@@ -22,7 +22,8 @@ const PODS_PER_NODE: u32 = 30;
 const PODS_PER_NAMESPACE: u32 = 150;
 const REPLICAS: u32 = 10;
 /// An agent may use 150 MB, and an idle one without Kubernetes takes 27.1 MiB.
-const MAX_ANONYMOUS_KIB: u64 = 150_000_000 / 1024 - 27_750;
+const MAX_ANONYMOUS_KIB: u64 = 150_000_000 / 1024 - IDLE_AGENT_KIB;
+const IDLE_AGENT_KIB: u64 = 27_750;
 
 fn address(pod: u32) -> Ipv4Addr {
     Ipv4Addr::from(0x0a20_0001 + pod)
@@ -211,6 +212,7 @@ fn agent_process() {
 #[test]
 fn pods_are_in_memory_once_across_restarts_and_lists() {
     let dir = tempfile::tempdir().unwrap();
+    let mut peak = 0;
     for last_step in ["after the first list", "after another list"] {
         let agent = std::process::Command::new(std::env::current_exe().unwrap())
             .args(["--exact", "kube::policies::tests::scale::agent_process", "--ignored", "--nocapture"])
@@ -222,5 +224,15 @@ fn pods_are_in_memory_once_across_restarts_and_lists() {
         let printed = String::from_utf8_lossy(&agent.stdout);
         printed.lines().filter(|line| line.contains("KiB")).for_each(|line| println!("{line}"));
         assert!(agent.status.success() && printed.contains(last_step), "{agent:?}");
+        let peaks = printed.split("peak ").filter_map(|rest| rest.split(' ').next()?.parse::<u64>().ok());
+        peak = peaks.fold(peak, u64::max);
     }
+    // The figure of `make scale`.
+    let pods = variable("PODS").map_or(DEFAULT_PODS, |pods| pods.parse().unwrap());
+    let (what, value) = (
+        format!("an idle agent and the policies of {pods} pods"),
+        (peak + IDLE_AGENT_KIB) * 1024 / 1_000_000,
+    );
+    let row = json!({ "name": "cluster_memory", "what": what, "value": value, "unit": "MB", "goal": 150 });
+    println!("{}", json!({ "peers": pods / PODS_PER_NODE, "rows": [row] }));
 }

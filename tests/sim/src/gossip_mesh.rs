@@ -1,0 +1,129 @@
+//! The gossip of a mesh whose routers do not fit into memory: real topologies and the real codec, on given links.
+//!
+//! Digests and summaries are dropped, and so are the announcements of the start. So a peer has only the records of its neighbours, and
+//! those that change later.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::time::{Duration, Instant};
+
+use rand::SeedableRng;
+use rand::rngs::StdRng;
+use weave_ipam::Mode;
+use weave_proto::codec::{Encoder, Framer};
+use weave_proto::peer::{Features, Message, SUPPORTED_VERSIONS};
+use weave_topology::{Config, Direction, LinkId, LinkUp, Output, Reason, Topology};
+
+use crate::World;
+use crate::lone_router::random_links;
+use crate::world::{NodeIndex, addr, key};
+
+/// The time that a message takes.
+const DELAY: Duration = Duration::from_millis(1);
+
+/// The topologies of all peers. The number of a link is the peer at its other end.
+pub struct GossipMesh {
+    /// Has the configurations of the peers. None of its machines runs.
+    world: World,
+    peers: Vec<Topology>,
+    /// The messages under way, with their receivers and senders. All arrive in the next step.
+    messages: VecDeque<(NodeIndex, NodeIndex, Message)>,
+    timers: BTreeMap<Instant, BTreeSet<NodeIndex>>,
+    is_started: bool,
+    now: Instant,
+}
+
+impl GossipMesh {
+    /// Links so many peers in a ring and at random.
+    #[must_use]
+    pub fn new(peers: usize, seed: u64) -> Self {
+        let world = World::large(seed);
+        let (now, messages, timers) = (world.now, VecDeque::new(), BTreeMap::new());
+        let mut mesh = Self { world, peers: Vec::new(), messages, timers, is_started: false, now };
+        for _ in 0..peers {
+            mesh.add();
+        }
+        for (one, others) in random_links(peers, &mut StdRng::seed_from_u64(seed)).into_iter().enumerate() {
+            others.range(one..).for_each(|&other| mesh.link(one, other));
+        }
+        (0..1000).for_each(|_| mesh.step());
+        mesh.is_started = true;
+        mesh
+    }
+
+    /// Breaks a link of `node` while so many new peers link with the first one. Returns the time until all former peers have the new
+    /// record of `node`.
+    pub fn measure_change(&mut self, node: NodeIndex, joiners: usize) -> Option<Duration> {
+        let (start, peers, before) = (self.now, self.peers.len(), self.peers[node].own_record().clone());
+        let (_, link) = self.peers[node].links().next()?;
+        let other = usize::try_from(link.0).ok()?;
+        for (at, lost) in [(node, other), (other, node)] {
+            self.peers[at].handle_link_down(LinkId(lost as u64), Reason::default(), self.now);
+            self.perform(at);
+        }
+        for _ in 0..joiners {
+            let joiner = self.add();
+            self.link(joiner, 0);
+        }
+        let knows =
+            |peer: &Topology| peer.peer(before.name).is_some_and(|it| it.record.version > before.version);
+        while !self.peers[..peers].iter().all(knows) {
+            (self.now < start + Duration::from_secs(10)).then(|| self.step())?;
+        }
+        Some(self.now - start)
+    }
+
+    fn add(&mut self) -> NodeIndex {
+        let node = self.world.add(Mode::Observer, Vec::new());
+        let config = self.world.machine(node).config(node, self.world.range()).topology;
+        let config = Config { features: Features::NEWS, discovery: false, ..config };
+        self.peers.push(Topology::new(config, node as u64, self.now));
+        node
+    }
+
+    fn link(&mut self, one: NodeIndex, other: NodeIndex) {
+        for (at, to, direction) in [(one, other, Direction::Outbound), (other, one, Direction::Inbound)] {
+            let (link, hello) = (LinkId(to as u64), self.peers[to].hello().clone());
+            let (addr, key) = (addr(to), key(to, 0));
+            let up = LinkUp { link, dial: None, direction, addr, local: None, key, nonce: 0, hello };
+            self.peers[at].handle_link_up(up, self.now);
+            self.perform(at);
+        }
+    }
+
+    fn step(&mut self) {
+        self.now += DELAY;
+        for (to, from, message) in std::mem::take(&mut self.messages) {
+            // Only messages on a broken link are refused.
+            let _ = self.peers[to].handle_message(LinkId(from as u64), message, self.now);
+            self.perform(to);
+        }
+        while let Some(due) = self.timers.first_entry().filter(|due| *due.key() <= self.now) {
+            for at in due.remove() {
+                self.peers[at].handle_timeout(self.now);
+                self.perform(at);
+            }
+        }
+    }
+
+    fn perform(&mut self, at: NodeIndex) {
+        while let Some(output) = self.peers[at].poll_output() {
+            let Output::Send { link, message } = output else { continue };
+            let is_dropped = matches!(message, Message::Digest(_) | Message::Summary(_))
+                || (matches!(message, Message::News(_)) && !self.is_started);
+            if !is_dropped && let Ok(to) = usize::try_from(link.0) {
+                self.messages
+                    .extend(encode_and_decode(&message).into_iter().map(|message| (to, at, message)));
+            }
+        }
+        if let Some((due, _)) = self.peers[at].poll_timeout() {
+            self.timers.entry(due).or_default().insert(at);
+        }
+    }
+}
+
+fn encode_and_decode(message: &Message) -> Vec<Message> {
+    let (mut encoder, mut framer) = (Encoder::new(SUPPORTED_VERSIONS.1, Features::NEWS), Framer::new());
+    framer.set_version(SUPPORTED_VERSIONS.1);
+    framer.feed(&encoder.encode(message).unwrap_or_else(|error| panic!("{error}")));
+    std::iter::from_fn(|| framer.poll().unwrap_or_else(|error| panic!("{error}"))).collect()
+}
