@@ -5,16 +5,20 @@ use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use weave_policy::ClusterState;
 use weave_proto::local::control::{
-    Answer, Done, Failure, MAX_ANSWER, MAX_REQUEST, PeerAnswer, PeerQuery, Request, ServiceAddress,
+    Answer, Done, Failure, FailureCode, MAX_ANSWER, MAX_REQUEST, PeerAnswer, PeerQuery, PodSelection,
+    Request, ServiceAddress,
 };
 use weave_proto::local::status::Status;
 
+use crate::api::control::policies::PolicyObjects;
 use crate::config::control_socket;
 
 /// Time limit for the agent's answer. A little longer than the agent's own limit.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(35);
+
+/// The most peers that one request sends a query to. Their names take 40 kB of [`MAX_REQUEST`].
+const MAX_PEERS_PER_REQUEST: usize = 2000;
 
 /// A request that failed.
 #[derive(Debug, thiserror::Error)]
@@ -70,13 +74,19 @@ impl AgentClient {
         if let Answer::Status(status) = answer { Ok(*status) } else { Err(self.unexpected(&answer)) }
     }
 
-    /// Requests the objects on which network policies depend.
-    pub(crate) fn policies(&self) -> Result<ClusterState, ClientError> {
+    /// Requests the objects on which network policies depend, with at least the selected pods.
+    pub(crate) fn policies(&self, pods: PodSelection) -> Result<PolicyObjects, ClientError> {
         let malformed = |error: serde_json::Error| ClientError::Malformed {
             socket: self.socket.clone(),
             error: error.to_string(),
         };
-        let answer = self.request(&Request::Policies {})?;
+        let answer = match self.request(&Request::Policies { pods: Some(pods) }) {
+            // An older agent knows no selection.
+            Err(ClientError::Refused(failure)) if failure.code == FailureCode::Invalid => {
+                self.request(&Request::Policies { pods: None })?
+            }
+            result => result?,
+        };
         let Answer::Policies(cluster) = answer else { return Err(self.unexpected(&answer)) };
         serde_json::from_value(cluster).map_err(malformed)
     }
@@ -100,6 +110,15 @@ impl AgentClient {
         query: PeerQuery,
         mut on_answer: impl FnMut(PeerAnswer),
     ) -> Result<(), ClientError> {
+        query.peers.chunks(MAX_PEERS_PER_REQUEST).try_for_each(|peers| {
+            self.ask_once(
+                PeerQuery { peers: peers.to_vec(), query: query.query.clone(), ..query },
+                &mut on_answer,
+            )
+        })
+    }
+
+    fn ask_once(&self, query: PeerQuery, on_answer: &mut impl FnMut(PeerAnswer)) -> Result<(), ClientError> {
         let limit = query.time_limit() + REQUEST_TIMEOUT;
         let mut answers = BufReader::new(self.send(&Request::Query(query), limit)?);
         loop {

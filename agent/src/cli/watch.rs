@@ -7,6 +7,7 @@
 //! 2026/11/21 08:32:28 + Warning: 1 of 1 peers unreachable …
 //! ```
 
+use std::collections::BTreeSet;
 use std::fmt::Write as _;
 use std::io;
 use std::sync::Arc;
@@ -112,7 +113,8 @@ fn redrawn(output: &str, window: Option<Winsize>) -> String {
 fn changed_lines(before: &str, after: &str, time: &str) -> String {
     let mut text = String::new();
     for (sign, lines, others) in [('-', before, after), ('+', after, before)] {
-        for line in lines.lines().filter(|line| !others.lines().any(|other| other == *line)) {
+        let others: BTreeSet<&str> = others.lines().collect();
+        for line in lines.lines().filter(|line| !others.contains(line)) {
             let _ = writeln!(text, "{time} {sign} {}", line.trim_start());
         }
     }

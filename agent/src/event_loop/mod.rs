@@ -170,7 +170,8 @@ impl EventLoop {
                 Some(taken) = self.inbox.events.recv() => event = Some(taken),
                 Some(taken) = self.inbox.reports.recv() => report = Some(taken),
                 Some(pods) = self.inbox.new_pods.recv() => self.router.announce_pods(pods, Instant::now()),
-                Ok(()) = self.status.notes.changed() => self.status.mark_changed(),
+                Ok(()) = self.status.notes.changed() => self.status.mark_notes_changed(),
+                Some(request) = self.status.requests.recv() => self.status.add_request(request),
                 () = sleep_until(wake) => {}
             }
             let now = Instant::now();
@@ -296,7 +297,8 @@ impl EventLoop {
         } else if !effects.is_empty() {
             self.status.mark_figures_changed();
         }
-        let (changes_mesh, changes_addresses) = answered(&effects);
+        let (changes_mesh, changes_addresses) =
+            if self.status.is_brief() { (false, false) } else { answered(&effects) };
         if changes_mesh {
             self.status.publish(&self.router, Instant::now());
         } else if !self.status.publish_if_due(&self.router, Instant::now()) && changes_addresses {

@@ -2,22 +2,38 @@
 //!
 //! A caller that got an answer sees its change in the next status. All other changes are published at a limited rate. So is the
 //! list of peers, because it takes time for each of them. If they have very many links, several updates read them.
+//!
+//! In a large mesh, the published status is brief, and rare while pods can be attached. The complete one is computed only when a
+//! caller asks for it ([`crate::status::complete_status`]).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use tokio::sync::watch;
+use tokio::sync::{mpsc, watch};
 use weave_base::notes::BLOCKING_TOPICS;
 use weave_base::time::unix_time;
 use weave_dataplane::driver::DataplaneStats;
-use weave_proto::local::status::{EncryptionStatus, NodeStatus, RouterStatus, Status};
+use weave_proto::PeerName;
+use weave_proto::local::status::{
+    EncryptionStatus, MethodStatus, NodeStatus, ReceivedTraffic, RouterStatus, Status,
+};
 use weave_router::Router;
 use weave_topology::LinkLists;
 
 use super::{FIGURES_INTERVAL, STATUS_COST_FACTOR, STATUS_INTERVAL};
-use crate::status::StatusReceiver;
 use crate::status::problems::ProblemTracker;
+use crate::status::traffic::TrafficTotal;
+use crate::status::{StatusReceiver, StatusRequest, StatusSnapshot};
+
+/// The most peers for which the complete status is published. Up to this size, all peers are linked.
+const MAX_PUBLISHED_PEERS: usize = 33;
+
+/// Time between two brief updates for changes of the mesh. It is the precision of the times of problems.
+const BRIEF_INTERVAL: Duration = Duration::from_secs(5);
+
+/// Capacity of the queue of requests for the complete status. Further callers wait.
+const MAX_REQUESTS: usize = 64;
 
 /// The part of the status that never changes while the agent runs.
 #[derive(Debug, Clone)]
@@ -40,7 +56,16 @@ pub(crate) struct StatusPublisher {
     fixed: StaticStatus,
     node: watch::Receiver<NodeStatus>,
     pub(super) notes: watch::Receiver<BTreeMap<&'static str, String>>,
-    status: watch::Sender<Arc<Status>>,
+    status: watch::Sender<StatusSnapshot>,
+    /// Requests for the complete status. Pass each to [`Self::add_request`].
+    pub(super) requests: mpsc::Receiver<StatusRequest>,
+    request_sender: mpsc::Sender<StatusRequest>,
+    /// The callers that get the next complete status.
+    callers: Vec<StatusRequest>,
+    /// The earliest time for that. `None` before the first request.
+    next_answer: Option<Instant>,
+    is_brief: bool,
+    notes_changed: bool,
     changed: bool,
     figures_changed: bool,
     last: Option<Instant>,
@@ -49,6 +74,8 @@ pub(crate) struct StatusPublisher {
     stats: Option<DataplaneStats>,
     links: LinkLists,
     problems: ProblemTracker,
+    vxlan_total: TrafficTotal,
+    tunnel_total: TrafficTotal,
 }
 
 impl StatusPublisher {
@@ -60,7 +87,8 @@ impl StatusPublisher {
         node: watch::Receiver<NodeStatus>,
         notes: watch::Receiver<BTreeMap<&'static str, String>>,
     ) -> (Self, StatusReceiver) {
-        let (status, reader) = watch::channel(Arc::new(base.clone()));
+        let (status, reader) = watch::channel(base.clone().into());
+        let (request_sender, requests) = mpsc::channel(MAX_REQUESTS);
         (
             Self {
                 base,
@@ -68,6 +96,12 @@ impl StatusPublisher {
                 node,
                 notes,
                 status,
+                requests,
+                request_sender,
+                callers: Vec::new(),
+                next_answer: None,
+                is_brief: false,
+                notes_changed: false,
                 changed: true,
                 figures_changed: false,
                 last: None,
@@ -75,6 +109,8 @@ impl StatusPublisher {
                 stats: None,
                 links: LinkLists::default(),
                 problems: ProblemTracker::default(),
+                vxlan_total: TrafficTotal::default(),
+                tunnel_total: TrafficTotal::default(),
             },
             reader,
         )
@@ -83,6 +119,11 @@ impl StatusPublisher {
     /// Records that something has changed that the status shows.
     pub(super) const fn mark_changed(&mut self) {
         self.changed = true;
+    }
+
+    /// Records that a warning has changed.
+    pub(super) const fn mark_notes_changed(&mut self) {
+        (self.changed, self.notes_changed) = (true, true);
     }
 
     /// Records that only figures may have changed, such as round-trip times.
@@ -96,23 +137,49 @@ impl StatusPublisher {
         self.changed = true;
     }
 
-    /// Returns the time of the next update, if something has changed since the last one.
+    /// Adds a caller that waits for the complete status.
+    pub(super) fn add_request(&mut self, request: StatusRequest) {
+        self.callers.push(request);
+    }
+
+    /// Returns whether callers ask for the complete status. Then they see their changes without an update.
+    pub(super) const fn is_brief(&self) -> bool {
+        self.is_brief
+    }
+
+    /// Returns the time of the next update, if something has changed since the last one or a caller waits.
     pub(super) fn due(&self) -> Option<Instant> {
-        // In a large mesh with many changes, updates must not use up the time.
-        let interval =
-            STATUS_INTERVAL.max(self.took.saturating_mul(STATUS_COST_FACTOR)).min(FIGURES_INTERVAL);
-        match (self.changed || self.links.is_outdated(), self.figures_changed) {
-            (true, _) => Some(self.last? + interval),
-            (false, true) => Some(self.last? + FIGURES_INTERVAL),
+        let update = self.interval().and_then(|interval| Some(self.last? + interval));
+        update.into_iter().chain(self.answer_due()).min()
+    }
+
+    /// Returns the time from the last update to the next. `None` if nothing has changed.
+    fn interval(&self) -> Option<Duration> {
+        let changed = self.changed || !self.is_brief && self.links.is_outdated();
+        // Other tasks wait for readiness, for warnings and for the node's state.
+        let is_awaited = || {
+            self.notes_changed || self.node.has_changed().unwrap_or(false) || !self.status.borrow().is_ready()
+        };
+        match (changed, self.figures_changed) {
             (false, false) => None,
+            _ if self.is_brief && !(changed && is_awaited()) => Some(BRIEF_INTERVAL),
+            (true, _) => Some(STATUS_INTERVAL.max(pause_after(self.took))),
+            (false, true) => Some(FIGURES_INTERVAL),
         }
     }
 
-    /// Publishes the status if an update is due. Returns whether it was.
+    fn answer_due(&self) -> Option<Instant> {
+        self.next_answer.or(self.last).filter(|_| !self.callers.is_empty())
+    }
+
+    /// Publishes the status if an update is due, and answers the callers if that is due. Returns whether it has published.
     pub(super) fn publish_if_due(&mut self, router: &Router, now: Instant) -> bool {
         let is_due = self.last.is_none() || self.due().is_some_and(|at| at <= now);
         if is_due {
             self.publish(router, now);
+        }
+        if self.answer_due().is_some_and(|at| at <= now) {
+            self.answer(router, now);
         }
         is_due
     }
@@ -122,50 +189,90 @@ impl StatusPublisher {
         if self.changed || self.figures_changed {
             self.links.mark_changed();
         }
-        (self.changed, self.figures_changed) = (false, false);
+        (self.changed, self.notes_changed) = (false, false);
         self.last = Some(now);
         let begun = Instant::now();
+        self.is_brief = router.topology().peers().nth(MAX_PUBLISHED_PEERS).is_some();
         let mut document = Status { router: self.mesh(router, now), ..self.document(router, now) };
-        document.problems = self.problems.update(&document, unix_time());
+        let snapshot = if self.is_brief {
+            document.problems = self.problems.update_brief(&document, unix_time());
+            StatusSnapshot::brief(document, self.request_sender.clone())
+        } else {
+            self.complete(document, router, now).into()
+        };
         self.figures_changed = self.problems.awaits_end_of_drops();
-        self.status.send_replace(Arc::new(document));
+        self.status.send_replace(snapshot);
         self.took = begun.elapsed();
+    }
+
+    /// Completes the status that was just published, and sends it to all callers.
+    fn answer(&mut self, router: &Router, now: Instant) {
+        let begun = Instant::now();
+        let document = Status::clone(&self.status.borrow());
+        self.links.mark_changed();
+        let document = Arc::new(self.complete(document, router, now));
+        for caller in self.callers.drain(..) {
+            // Sending fails only if the caller has gone.
+            let _ = caller.send(Arc::clone(&document));
+        }
+        let took = self.took + begun.elapsed();
+        self.next_answer = Some(now + took + pause_after(took));
     }
 
     /// Publishes the current addresses, but keeps the last lists of peers and problems.
     pub(super) fn publish_addresses(&mut self, router: &Router, now: Instant) {
         let mut document = self.document(router, now);
         self.status.send_modify(|last| {
-            // This copies the lists only if a reader still uses the last status.
-            let former = Arc::make_mut(last);
-            document.router = std::mem::take(&mut former.router);
-            document.problems = std::mem::take(&mut former.problems);
-            *last = Arc::new(document);
+            let last = last.make_mut();
+            document.router = std::mem::take(&mut last.router);
+            document.problems = std::mem::take(&mut last.problems);
+            *last = document;
         });
     }
 
-    fn mesh(&mut self, router: &Router, now: Instant) -> RouterStatus {
-        let mtu = self.node.borrow().mtu;
-        let (mut connections, mut peers) = (router.connections(mtu, now), router.peers(mtu, now));
-        if let Some(stats) = &self.stats {
-            let of_links = connections.iter_mut().filter_map(|it| Some((it.peer?, it.method.as_mut()?)));
-            let of_peers = peers.iter_mut().filter_map(|it| Some((it.name, it.method.as_mut()?)));
-            for (peer, method) in of_links.chain(of_peers) {
-                method.session = stats.sessions.get(&peer).copied();
-            }
-        }
-        self.links.update(&mut peers, |peer| router.topology().links_of(peer));
+    /// Returns the router's status without peers and targets.
+    fn mesh(&self, router: &Router, now: Instant) -> RouterStatus {
+        let mut connections = router.connections(self.node.borrow().mtu, now);
+        self.add_sessions(connections.iter_mut().filter_map(|it| Some((it.peer?, it.method.as_mut()?))));
         RouterStatus {
             port: self.fixed.port,
             discovery: self.fixed.discovery,
             conn_limit: self.fixed.conn_limit,
             encryption: self.fixed.encryption,
-            targets: router.targets(),
-            peers,
+            targets: Vec::new(),
+            peers: Vec::new(),
             terminations: router.terminations(),
             refused: router.refused(),
             connections,
         }
+    }
+
+    /// Adds the peers, the targets and the problems.
+    fn complete(&mut self, mut document: Status, router: &Router, now: Instant) -> Status {
+        let mut peers = router.peers(document.node.mtu, now);
+        self.add_sessions(peers.iter_mut().filter_map(|it| Some((it.name, it.method.as_mut()?))));
+        let links_of = |peer| router.topology().links_of(peer);
+        self.links.update(&mut peers, links_of);
+        // No update follows a brief status. Two portions hold the links of the largest mesh.
+        if self.is_brief && self.links.is_outdated() {
+            self.links.update(&mut peers, links_of);
+        }
+        (document.router.peers, document.router.targets) = (peers, router.targets());
+        document.problems = self.problems.update(&document, unix_time());
+        document
+    }
+
+    fn add_sessions<'a>(&self, methods: impl Iterator<Item = (PeerName, &'a mut MethodStatus)>) {
+        let Some(stats) = &self.stats else { return };
+        for (peer, method) in methods {
+            method.session = stats.sessions.get(&peer).copied();
+        }
+    }
+
+    fn received(&mut self, node: &NodeStatus) -> BTreeMap<String, ReceivedTraffic> {
+        let vxlan = ("vxlan".to_owned(), self.vxlan_total.update(&node.vxlan_peers));
+        let tunnel = self.stats.as_ref().map(|stats| self.tunnel_total.update(&stats.tunnels.peers));
+        tunnel.map(|total| ("tunnel".to_owned(), total)).into_iter().chain([vxlan]).collect()
     }
 
     /// Returns the status without the list of peers.
@@ -196,9 +303,15 @@ impl StatusPublisher {
                 .chain(router.warnings())
                 .collect(),
             ipam: Some(ipam),
+            received: self.received(&node),
             node,
             tunnels: self.stats.as_ref().map(|stats| stats.tunnels.clone()),
             ..self.base.clone()
         }
     }
+}
+
+/// Returns the pause after an update that took this long. In a large mesh, updates must not use up the time.
+fn pause_after(took: Duration) -> Duration {
+    took.saturating_mul(STATUS_COST_FACTOR).min(FIGURES_INTERVAL)
 }

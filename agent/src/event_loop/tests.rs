@@ -16,7 +16,7 @@ use weave_topology::{Direction, LinkId, LinkUp};
 
 use super::status_publisher::StaticStatus;
 use super::*;
-use crate::status::StatusReceiver;
+use crate::status::{StatusReceiver, complete_status};
 
 /// How many records a member sends at once, and how many reports its invented peers cause.
 const RECORDS: usize = 100_000;
@@ -59,30 +59,82 @@ async fn a_request_waits_for_one_portion_of_a_flood() {
     assert!(events.capacity() < RECORDS / 2, "{} records were handled before the answer", events.capacity());
 }
 
-#[test]
-fn status_lists_the_links_of_a_large_mesh_in_several_updates() {
-    const PEERS: usize = 60;
-    const LINKS: u16 = 1_000;
-    let (now, link, me) = (Instant::now(), link_up(), Identity::generate(PeerUid(1)).unwrap());
+/// Returns a router with a neighbour and `peers` other peers, each with `links` links.
+fn large_router(me: &Identity, peers: usize, links: u16, now: Instant) -> Router {
+    let link = link_up();
     let addr = link.addr;
     let link_record = |number: u16| {
         let [high, low] = number.to_be_bytes();
         LinkRecord { peer: PeerName::from_bits([2, 0, 0, 0, high, low]), addr, outbound: true }
     };
-    let links: Vec<LinkRecord> = (0..LINKS).map(link_record).collect();
-    let mut router = router(&me, &[]);
+    let links: Vec<LinkRecord> = (0..links).map(link_record).collect();
+    let mut router = router(me, &[]);
     router.handle_link_up(link.clone(), now);
-    for number in 0..PEERS {
-        let record = PeerRecord { links: links.clone(), ..invented(number) };
-        router.handle_message(link.link, Message::Topology(vec![record]), now);
-    }
-    let (mut publisher, status) = publisher(&me);
-    let listed =
-        || status.borrow().router.peers.iter().filter(|peer| peer.links.len() == usize::from(LINKS)).count();
+    let records = (0..peers).map(|number| PeerRecord { links: links.clone(), ..invented(number) });
+    router.handle_message(link.link, Message::Topology(records.collect()), now);
+    router
+}
+
+/// Requests the complete status. Returns how many peers have `links` links in it.
+fn ask(publisher: &mut status_publisher::StatusPublisher, router: &Router, links: usize) -> usize {
+    let (request, mut answer) = oneshot::channel();
+    publisher.add_request(request);
+    publisher.publish_if_due(router, publisher.due().unwrap());
+    answer.try_recv().unwrap().router.peers.iter().filter(|peer| peer.links.len() == links).count()
+}
+
+#[test]
+fn very_many_links_are_listed_in_several_answers() {
+    const PEERS: usize = 120;
+    let (now, me) = (Instant::now(), Identity::generate(PeerUid(1)).unwrap());
+    let (router, (mut publisher, _status)) = (large_router(&me, PEERS, 1_000, now), publisher(&me));
     publisher.publish(&router, now);
-    assert!((1..PEERS).contains(&listed()), "one update lists the links of {} peers", listed());
-    publisher.publish_if_due(&router, publisher.due().unwrap());
-    assert_eq!((listed(), publisher.due()), (PEERS, None));
+    assert!((1..PEERS).contains(&ask(&mut publisher, &router, 1_000)));
+    assert_eq!((ask(&mut publisher, &router, 1_000), publisher.due()), (PEERS, None));
+}
+
+#[test]
+fn large_mesh_lists_its_peers_only_on_request() {
+    const PEERS: usize = 4_998;
+    let (now, me) = (Instant::now(), Identity::generate(PeerUid(1)).unwrap());
+    let address = Some(Ipv4Addr::new(10, 32, 0, 1).into());
+    let (node, receiver) = watch::channel(NodeStatus { address, ..NodeStatus::default() });
+    let (router, (mut publisher, status)) = (large_router(&me, PEERS, 18, now), publisher_of(&me, receiver));
+    let updates = (0..600).filter(|&step| {
+        publisher.mark_changed();
+        publisher.publish_if_due(&router, now + step * Duration::from_millis(100))
+    });
+    assert_eq!(updates.count(), 12, "a minute with ten changes per second");
+    assert!(status.borrow().is_ready() && status.borrow().router.peers.is_empty());
+
+    let routine = publisher.due().unwrap();
+    node.send_modify(|node| node.hidden = true);
+    assert!(publisher.due().unwrap() < routine, "`weave hide` waits for the node's state");
+    assert_eq!(ask(&mut publisher, &router, 18), PEERS);
+    assert!(status.borrow().node.hidden && status.borrow().router.peers.is_empty());
+
+    let (request, mut answer) = oneshot::channel();
+    publisher.add_request(request);
+    publisher.publish_if_due(&router, now);
+    assert!(answer.try_recv().is_err(), "a pause follows each answer");
+}
+
+#[tokio::test]
+async fn event_loop_answers_requests_for_the_complete_status() {
+    let me = Identity::generate(PeerUid(1)).unwrap();
+    let (router, (publisher, mut status)) = (large_router(&me, 40, 8, Instant::now()), publisher(&me));
+    let ((_inputs, inputs), (effects, _performed)) = (mpsc::channel(1), mpsc::channel(1_000));
+    let (events, reports, new_pods) = (mpsc::channel(1).1, mpsc::unbounded_channel().1, mpsc::channel(1).1);
+    let inbox = Inbox { inputs, events, reports, new_pods };
+    let event_loop = EventLoop::new(router, inbox, effects, mpsc::channel(1).0, publisher);
+    let running = task::spawn("event_loop", event_loop.run());
+    status.changed().await.unwrap();
+    assert!(status.borrow().router.peers.is_empty());
+    assert!(complete_status(&status).await.router.peers.len() > 40);
+
+    drop(running);
+    let last = complete_status(&status).await;
+    assert!(last.problems.iter().any(|problem| problem.summary.contains("lists no peers")));
 }
 
 #[tokio::test]
@@ -176,6 +228,13 @@ fn router(me: &Identity, others: &[PeerName]) -> Router {
 }
 
 fn publisher(me: &Identity) -> (status_publisher::StatusPublisher, StatusReceiver) {
+    publisher_of(me, watch::channel(NodeStatus::default()).1)
+}
+
+fn publisher_of(
+    me: &Identity,
+    node: watch::Receiver<NodeStatus>,
+) -> (status_publisher::StatusPublisher, StatusReceiver) {
     let fixed = StaticStatus {
         port: 6783,
         discovery: true,
@@ -184,7 +243,7 @@ fn publisher(me: &Identity) -> (status_publisher::StatusPublisher, StatusReceive
         warnings: Vec::new(),
     };
     let base = Status::starting(me.name(), Nickname::lossy("node"), me.uid());
-    let (node, notes) = (watch::channel(NodeStatus::default()).1, watch::channel(BTreeMap::new()).1);
+    let notes = watch::channel(BTreeMap::new()).1;
     status_publisher::StatusPublisher::new(base, fixed, node, notes)
 }
 

@@ -10,7 +10,7 @@ use weave_ipam::{Allocation, Answer, PortPlan, Request, RequestError};
 use weave_kernel::names;
 use weave_node::net::{self, NodeNetwork};
 use weave_node::policy::PolicyHandle;
-use weave_policy::Compiler;
+use weave_policy::{ClusterState, Compiler};
 use weave_proto::local::cni::{AttachmentKey, PodPort};
 use weave_proto::local::control::{Failure, FailureCode, ServiceAddress};
 use weave_proto::peer::Query;
@@ -231,12 +231,11 @@ impl Control for ControlAdapter {
             .map_err(|_| Failure::new(FailureCode::Internal, EventLoopError::Stopping.to_string()))
     }
 
-    async fn policies(&self) -> Result<serde_json::Value, Failure> {
-        let cluster = self.policies.read(Compiler::snapshot).await.ok_or_else(|| {
+    async fn policies(&self) -> Result<ClusterState, Failure> {
+        self.policies.read(Compiler::snapshot).await.ok_or_else(|| {
             let message = "this agent enforces no network policies: it runs outside of Kubernetes, or they are disabled";
             Failure::new(FailureCode::NotReady, message)
-        })?;
-        serde_json::to_value(cluster).map_err(|error| Failure::new(FailureCode::Internal, error.to_string()))
+        })
     }
 
     async fn service(&self, namespace: &str, name: &str) -> Result<ServiceAddress, Failure> {

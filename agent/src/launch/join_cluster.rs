@@ -1,15 +1,14 @@
 //! Joins a Kubernetes cluster. Until then, status, metrics and the command line say what the agent waits for.
 
 use std::net::IpAddr;
-use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Result, bail};
 use tokio::sync::watch;
 use weave_base::task;
+use weave_policy::ClusterState;
 use weave_proto::PeerName;
 use weave_proto::local::control::{Failure, FailureCode, ServiceAddress};
-use weave_proto::local::status::Status;
 use weave_proto::peer::Query;
 use weave_proto::peer::ipam::Founding;
 use weave_topology::Target;
@@ -19,6 +18,7 @@ use crate::api::control::{Control, ControlSocket};
 use crate::api::http::{MetricsServer, StatusServer};
 use crate::config::Settings;
 use crate::kube::{Cluster, JoinResult};
+use crate::status::StatusSnapshot;
 use crate::status::problems::ProblemTracker;
 use crate::store::Loaded;
 
@@ -32,7 +32,7 @@ pub(super) struct ClusterMembership {
     /// The peers that the operator named.
     pub(super) given: Vec<Target>,
     /// The status that the servers show.
-    pub(super) front: watch::Sender<Arc<Status>>,
+    pub(super) front: watch::Sender<StatusSnapshot>,
     /// The servers for status and metrics.
     pub(super) servers: task::TaskGroup<()>,
 }
@@ -46,7 +46,7 @@ pub(super) async fn join(
     let stored = loaded.ipam.state.as_ref().and_then(|state| Some(state.founded()?.founding.clone()));
     let cluster = Cluster::open(settings, loaded.identity.name(), stored.is_some())?;
     let Some(cluster) = cluster else { return Ok(None) };
-    let (front, feed) = watch::channel(Arc::new(first_status(settings, &loaded.identity)));
+    let (front, feed) = watch::channel(StatusSnapshot::from(first_status(settings, &loaded.identity)));
     let mut servers = task::TaskGroup::new("servers");
     if let Some(server) = StatusServer::bind(&settings.watch.http_addr)? {
         servers.spawn(server.serve(feed.clone()));
@@ -60,7 +60,7 @@ pub(super) async fn join(
                 return false;
             }
             tracing::info!(reason, "waiting to join the cluster");
-            let status = Arc::make_mut(status);
+            let status = status.make_mut();
             status.waiting_for = vec![reason];
             status.problems = ProblemTracker::default().update(status, status.started_at);
             true
@@ -124,7 +124,7 @@ impl Control for NotJoined {
         Err(Self::failure())
     }
 
-    async fn policies(&self) -> Result<serde_json::Value, Failure> {
+    async fn policies(&self) -> Result<ClusterState, Failure> {
         Err(Self::failure())
     }
 

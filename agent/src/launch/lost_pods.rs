@@ -20,7 +20,7 @@ use weave_router::StoreOp;
 
 use crate::config::Settings;
 use crate::event_loop::{EventLoopError, EventLoopHandle};
-use crate::status::StatusReceiver;
+use crate::status::{StatusReceiver, StatusSnapshot};
 use crate::store::{Loaded, Store};
 
 /// Time between two requests for the removal. Other peers may consider the former peer alive for some seconds.
@@ -74,9 +74,7 @@ pub(super) async fn take_over_addresses(
     event_loop: EventLoopHandle,
     mut status: StatusReceiver,
 ) {
-    let has_ring = |status: &std::sync::Arc<weave_proto::local::status::Status>| {
-        status.ipam.as_ref().is_some_and(|ipam| ipam.universe.is_some())
-    };
+    let has_ring = |status: &StatusSnapshot| status.ipam.as_ref().is_some_and(|ipam| ipam.universe.is_some());
     if status.wait_for(has_ring).await.is_err() {
         return;
     }

@@ -33,7 +33,7 @@ use weave_topology::Target;
 
 use crate::config::{DEFAULT_RANGE, IpallocInit, Settings};
 use crate::kube::{SECRET_COPY, random_secret, write_secret};
-use crate::status::StatusReceiver;
+use crate::status::{StatusReceiver, StatusSnapshot};
 use crate::store::{Loaded, Store, StoreOp};
 
 const NO_SECRET: &str = "this node has addresses of other nodes, but not their cluster secret: run `weave token` on one of \
@@ -167,7 +167,7 @@ impl Inviter {
     /// Returns the command. `named` are addresses of this node from the operator. If empty, the routing table decides.
     pub(super) fn command(&self, named: Vec<Target>) -> Result<String> {
         let settings = &self.settings;
-        let status = Arc::clone(&self.status.borrow());
+        let status = self.status.borrow().clone();
         let universe = status.ipam.as_ref().and_then(|ipam| ipam.universe);
         let universe = universe.context(
             "this node is not in a mesh yet: see `weave status` for the reason, or run `weave token` on another node",
@@ -194,7 +194,7 @@ impl Inviter {
     /// the log. The systemd unit discards standard output.
     pub(super) async fn announce(mut self) -> Result<()> {
         let is_founded =
-            |status: &Arc<Status>| status.ipam.as_ref().is_some_and(|ipam| ipam.universe.is_some());
+            |status: &StatusSnapshot| status.ipam.as_ref().is_some_and(|ipam| ipam.universe.is_some());
         self.status.wait_for(is_founded).await?;
         tracing::info!("Founded a mesh; `weave token` prints the command that adds a node");
         let text = match self.command(Vec::new()) {

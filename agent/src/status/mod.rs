@@ -2,7 +2,8 @@
 
 pub(crate) mod problems;
 pub(crate) mod render;
+pub(crate) mod selection;
+mod snapshot;
+pub(crate) mod traffic;
 
-/// Receives the newest status document. The event loop publishes it.
-pub(crate) type StatusReceiver =
-    tokio::sync::watch::Receiver<std::sync::Arc<weave_proto::local::status::Status>>;
+pub(crate) use snapshot::{StatusReceiver, StatusRequest, StatusSnapshot, complete_status};

@@ -76,6 +76,8 @@ const DROPS: [(&str, &str, &str); 7] = [
 pub(crate) struct ProblemTracker {
     /// Since when each object has a problem of a kind, in seconds since 1970.
     began: BTreeMap<(ProblemKind, String), u64>,
+    /// The same at the last complete status. A brief one does not show all problems.
+    began_in_complete: BTreeMap<(ProblemKind, String), u64>,
     drops: BTreeMap<&'static str, Growth>,
     has_run: bool,
 }
@@ -93,6 +95,16 @@ impl ProblemTracker {
     ///
     /// What is wrong at the first call may be older than the agent. It counts from the agent's start.
     pub(crate) fn update(&mut self, status: &Status, now: u64) -> Vec<Problem> {
+        for (key, began) in std::mem::take(&mut self.began_in_complete) {
+            self.began.entry(key).or_insert(began);
+        }
+        let problems = self.update_brief(status, now);
+        self.began_in_complete = self.began.clone();
+        problems
+    }
+
+    /// Does the same for a status that may list no peers. Its shares and connections show most of their problems.
+    pub(crate) fn update_brief(&mut self, status: &Status, now: u64) -> Vec<Problem> {
         let noticed = if self.has_run { now } else { status.started_at };
         self.has_run = true;
         let mut findings = find(status);
@@ -223,6 +235,7 @@ fn find(status: &Status) -> Vec<Finding> {
     found.into_iter().flatten().chain(warnings).collect()
 }
 
+/// Returns the other peers, sorted by name.
 fn other_peers(status: &Status) -> Vec<OtherPeer<'_>> {
     let mut peers = BTreeMap::new();
     // An unreachable peer is listed for a minute only, but it keeps its addresses.
@@ -230,6 +243,13 @@ fn other_peers(status: &Status) -> Vec<OtherPeer<'_>> {
         let label = share.nickname.as_ref().map_or_else(|| share.peer.to_string(), ToString::to_string);
         let (name, is_reachable) = (share.peer, share.reachable);
         peers.insert(name, OtherPeer { name, label, is_reachable, owns_addresses: true, method: None });
+    }
+    if status.router.peers.is_empty() {
+        for connection in &status.router.connections {
+            if let Some(peer) = connection.peer.and_then(|name| peers.get_mut(&name)) {
+                peer.method = connection.method.as_ref();
+            }
+        }
     }
     for peer in status.router.peers.iter().filter(|peer| peer.name != status.name) {
         let owns_addresses = peers.contains_key(&peer.name);
@@ -243,6 +263,10 @@ fn other_peers(status: &Status) -> Vec<OtherPeer<'_>> {
         peers.insert(peer.name, other);
     }
     peers.into_values().collect()
+}
+
+fn other_peer<'a>(peers: &'a [OtherPeer<'a>], name: PeerName) -> Option<&'a OtherPeer<'a>> {
+    peers.get(peers.binary_search_by_key(&name, |peer| peer.name).ok()?)
 }
 
 /// Returns the finding unless no object is affected.
@@ -335,7 +359,7 @@ fn unreachable_peers(status: &Status, peers: &[OtherPeer<'_>]) -> Option<Finding
 }
 
 fn failed_connections(status: &Status, peers: &[OtherPeer<'_>]) -> Option<Finding> {
-    let is_unreachable = |name| peers.iter().any(|peer| peer.name == name && !peer.is_reachable);
+    let is_unreachable = |name| other_peer(peers, name).is_some_and(|peer| !peer.is_reachable);
     let is_failing = |connection: &&ConnectionStatus| {
         let is_up = matches!(connection.state, ConnectionState::Established | ConnectionState::Pending);
         // Only this peer's own address is never tried again.
@@ -363,8 +387,7 @@ fn failed_connections(status: &Status, peers: &[OtherPeer<'_>]) -> Option<Findin
 
 fn slow_path(status: &Status, peers: &[OtherPeer<'_>]) -> Option<Finding> {
     let label = |name: PeerName| {
-        let relay = peers.iter().find(|peer| peer.name == name);
-        relay.map_or_else(|| name.to_string(), |relay| relay.label.clone())
+        other_peer(peers, name).map_or_else(|| name.to_string(), |relay| relay.label.clone())
     };
     let reason = |method: &MethodStatus| match method.via {
         // Without discovery, the operator chooses which peers are connected directly.

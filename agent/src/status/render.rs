@@ -88,7 +88,16 @@ pub(crate) fn value_at(status: &Status, pointer: &str) -> Result<String, String>
             "{pointer:?} is not a JSON pointer: write it like /ipam/range (templates are not supported)"
         ));
     }
-    let document = serde_json::to_value(completed(status)).map_err(|error| error.to_string())?;
+    let mut status = completed(status);
+    // As JSON values, the lists of a large mesh take many times their memory.
+    let is_needed = |list: &str| list.starts_with(pointer) || pointer.starts_with(list);
+    if !is_needed("/router/peers") {
+        status.router.peers.clear();
+    }
+    if let Some(ipam) = status.ipam.as_mut().filter(|_| !is_needed("/ipam/entries")) {
+        ipam.entries.clear();
+    }
+    let document = serde_json::to_value(status).map_err(|error| error.to_string())?;
     match document.pointer(pointer) {
         Some(Value::String(text)) => Ok(format!("{text}\n")),
         Some(value) => {

@@ -23,7 +23,7 @@ pub const SOCKET: &str = "weave.sock";
 /// The longest request in bytes, including the newline. Thousands of peers fit into it.
 pub const MAX_REQUEST: usize = 64 * 1024;
 
-/// The longest answer in bytes, including the newline. The status of 1,000 peers with 200 links each takes about 30 MB.
+/// The longest answer in bytes, including the newline. The status of 5,000 peers with 8 links each takes about 10 MB.
 pub const MAX_ANSWER: usize = 64 * 1024 * 1024;
 
 /// A request to the agent.
@@ -71,7 +71,11 @@ pub enum Request {
         address: IpAddr,
     },
     /// Returns the objects on which network policies depend.
-    Policies {},
+    Policies {
+        /// The pods that the answer must have. `None` for all. Agents of the release a583988 refuse a selection.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        pods: Option<PodSelection>,
+    },
     /// Returns the address and ports of a Service of Kubernetes.
     Service {
         /// The Service's namespace.
@@ -86,6 +90,18 @@ pub enum Request {
     Leave {},
     /// Stops the agent, and leaves the data path as it is.
     Shutdown {},
+}
+
+/// The pods that a question about network policies needs. All pods of a large cluster do not fit into an answer.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum PodSelection {
+    /// The pods of this node.
+    Local,
+    /// The pods with these addresses or names, and those of workloads with these names. A name is `namespace/name`.
+    Named(Vec<String>),
+    /// The pod with this name. The answer also has the field `connectivity`: who may connect to the pod, and to whom it may connect.
+    Connectivity(String),
 }
 
 /// A query to several peers.

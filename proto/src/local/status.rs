@@ -1,7 +1,7 @@
 //! The status document ([`Status`]).
 //!
-//! The agent publishes a new one after each batch of work. The command line tool, the HTTP server and the metrics use no
-//! other source, so their values agree. Later versions only add fields, and readers ignore unknown ones.
+//! The command line tool, the HTTP server and the metrics use no other source, so their values agree.
+//! Later versions only add fields, and readers ignore unknown ones.
 
 mod counters;
 mod problem;
@@ -17,7 +17,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::peer::{SUPPORTED_VERSIONS, UniverseId, WireVersion};
 use crate::{AddressRange, Cidr, Nickname, PeerName, PeerUid};
-pub use counters::{PeerTraffic, SessionStatus, TunnelStatus};
+pub use counters::{PeerTraffic, ReceivedTraffic, SessionStatus, TunnelStatus};
 pub use problem::{Problem, ProblemKind, Severity};
 
 /// The status of an agent at one moment.
@@ -52,6 +52,13 @@ pub struct Status {
     /// The tunnels in user space. `None` if there are none, or nothing was counted yet.
     #[serde(default)]
     pub tunnels: Option<TunnelStatus>,
+    /// The packets of pods from all peers since the agent started, by transport: `vxlan` or `tunnel`.
+    #[serde(default)]
+    pub received: BTreeMap<String, ReceivedTraffic>,
+    /// Number of peers that are left out, with their shares, ranges and counters. Only the answer to another agent's query has
+    /// it, in a mesh of more than 200 nodes.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub omitted_peers: Option<usize>,
 }
 
 impl Status {
@@ -72,6 +79,8 @@ impl Status {
             ipam: None,
             node: NodeStatus::default(),
             tunnels: None,
+            received: BTreeMap::new(),
+            omitted_peers: None,
         }
     }
 

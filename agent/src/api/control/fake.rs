@@ -5,6 +5,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use tokio::sync::{oneshot, watch};
+use weave_policy::ClusterState;
 use weave_proto::PeerName;
 use weave_proto::local::control::{Failure, FailureCode, ServiceAddress};
 use weave_proto::local::status::{Status, TargetStatus};
@@ -13,21 +14,21 @@ use weave_proto::peer::check::CheckReport;
 
 use super::Control;
 use crate::config::Target;
-use crate::status::StatusReceiver;
+use crate::status::{StatusReceiver, StatusSnapshot};
 
 /// Applies requests to its status document, and records them.
 #[derive(Debug, Clone)]
 pub(crate) struct FakeAgent {
-    status: Arc<watch::Sender<Arc<Status>>>,
+    status: Arc<watch::Sender<StatusSnapshot>>,
     requests: Arc<Mutex<Vec<String>>>,
     hangs: bool,
-    policies: Option<serde_json::Value>,
+    policies: Option<ClusterState>,
     end: Arc<Mutex<Option<oneshot::Sender<()>>>>,
 }
 
 impl FakeAgent {
     pub(crate) fn new(status: Status) -> Self {
-        let (status, _) = watch::channel(Arc::new(status));
+        let (status, _) = watch::channel(status.into());
         Self {
             status: Arc::new(status),
             requests: Arc::default(),
@@ -43,8 +44,8 @@ impl FakeAgent {
     }
 
     /// Creates an agent that knows these objects.
-    pub(crate) fn with_policies(status: Status, cluster: &weave_policy::ClusterState) -> Self {
-        Self { policies: serde_json::to_value(cluster).ok(), ..Self::new(status) }
+    pub(crate) fn with_policies(status: Status, cluster: &ClusterState) -> Self {
+        Self { policies: Some(cluster.clone()), ..Self::new(status) }
     }
 
     pub(crate) fn status(&self) -> StatusReceiver {
@@ -52,7 +53,7 @@ impl FakeAgent {
     }
 
     pub(crate) fn change(&self, change: impl FnOnce(&mut Status)) {
-        self.status.send_modify(|status| change(Arc::make_mut(status)));
+        self.status.send_modify(|status| change(status.make_mut()));
     }
 
     /// Sets the channel that reports a shutdown request.
@@ -95,7 +96,7 @@ impl Control for FakeAgent {
 
     async fn remove_peer(&self, peer: PeerName) -> Result<u64, Failure> {
         self.record(format!("remove {peer}")).await;
-        let status = Arc::clone(&self.status.borrow());
+        let status = self.status.borrow().clone();
         let is_reachable = status.router.peers.iter().any(|it| it.name == peer && it.reachable);
         if is_reachable {
             let error = weave_ipam::RequestError::StillAlive(peer);
@@ -125,7 +126,7 @@ impl Control for FakeAgent {
         Ok(())
     }
 
-    async fn policies(&self) -> Result<serde_json::Value, Failure> {
+    async fn policies(&self) -> Result<ClusterState, Failure> {
         self.policies.clone().ok_or_else(|| Failure::new(FailureCode::NotReady, "no policies"))
     }
 
@@ -134,11 +135,15 @@ impl Control for FakeAgent {
     }
 
     async fn ask(&self, peer: PeerName, query: &Query, _: Duration) -> Result<serde_json::Value, Failure> {
-        self.record(format!("ask {peer} {query:?}")).await;
-        let status = Arc::clone(&self.status.borrow());
+        // The query of a check names many peers.
+        let text = if let Query::Check { .. } = query { "Check".to_owned() } else { format!("{query:?}") };
+        self.record(format!("ask {peer} {text}")).await;
+        let status = self.status.borrow().clone();
         if status.router.peers.iter().any(|it| it.name == peer && it.reachable) {
-            if let Query::Check { peers, .. } = query {
-                let report = CheckReport { tested: peers.len() - 1, ..CheckReport::default() };
+            if let Query::Check { peers, only } = query {
+                let tested =
+                    if only.is_empty() || only.contains(&peer) { peers.len() - 1 } else { only.len() };
+                let report = CheckReport { tested, ..CheckReport::default() };
                 return Ok(serde_json::to_value(report).unwrap());
             }
             Ok(serde_json::json!({ "name": peer }))

@@ -13,6 +13,7 @@
 
 #[cfg(test)]
 pub(crate) mod fake;
+pub(crate) mod policies;
 mod resolve;
 mod server;
 #[cfg(test)]
@@ -22,6 +23,7 @@ use std::future::Future;
 use std::net::IpAddr;
 use std::time::Duration;
 
+use weave_policy::ClusterState;
 use weave_proto::PeerName;
 use weave_proto::local::control::{Failure, ServiceAddress};
 use weave_proto::peer::Query;
@@ -64,7 +66,7 @@ pub(crate) trait Control: Send + Sync + 'static {
     ) -> impl Future<Output = Result<(), Failure>> + Send;
 
     /// Returns the objects on which network policies depend.
-    fn policies(&self) -> impl Future<Output = Result<serde_json::Value, Failure>> + Send;
+    fn policies(&self) -> impl Future<Output = Result<ClusterState, Failure>> + Send;
 
     /// Asks the API server of Kubernetes for a Service.
     fn service(

@@ -13,13 +13,14 @@ use tokio::net::{UnixListener, UnixStream};
 use tokio::time::timeout;
 use weave_proto::PeerName;
 use weave_proto::local::control::{
-    Answer, Done, Failure, FailureCode, MAX_REQUEST, PeerAnswer, PeerQuery, Request, SOCKET,
+    Answer, Done, Failure, FailureCode, MAX_REQUEST, PeerAnswer, PeerQuery, PodSelection, Request, SOCKET,
 };
 use weave_proto::local::status::Status;
 
+use super::policies::PolicyObjects;
 use super::{Control, resolve_peer};
 use crate::config::Target;
-use crate::status::StatusReceiver;
+use crate::status::{StatusReceiver, complete_status};
 
 /// Maximum times to wait in one connection.
 #[derive(Debug, Clone, Copy)]
@@ -232,17 +233,17 @@ async fn handle_request<C: Control>(
     status: &StatusReceiver,
     control: &C,
 ) -> Answer {
-    let status = Arc::clone(&status.borrow());
+    let status = || complete_status(status);
     let result = async {
         match request {
-            Request::Status {} => return Ok(Answer::Status(Box::new(Status::clone(&status)))),
-            Request::Policies {} => return control.policies().await.map(Answer::Policies),
+            Request::Status {} => return Ok(Answer::Status(Box::new(Arc::unwrap_or_clone(status().await)))),
+            Request::Policies { pods } => return policies(control, pods, status().await).await,
             Request::Service { namespace, name } => {
                 return control.service(&namespace, &name).await.map(Answer::Service);
             }
             Request::Connect { peers, replace } => connect(control, &peers, replace).await,
-            Request::Forget { peers } => forget(control, &peers, &status).await,
-            Request::RmPeer { peer } => remove(control, &peer, &status).await,
+            Request::Forget { peers } => forget(control, &peers, &*status().await).await,
+            Request::RmPeer { peer } => remove(control, &peer, &*status().await).await,
             Request::Leave {} => control
                 .leave()
                 .await
@@ -262,6 +263,23 @@ async fn handle_request<C: Control>(
         .map(|message| Answer::Done(Done { message }))
     };
     result.await.unwrap_or_else(Answer::Failed)
+}
+
+/// Returns the objects on which network policies depend, with the selected pods.
+async fn policies<C: Control>(
+    control: &C,
+    pods: Option<PodSelection>,
+    status: Arc<Status>,
+) -> Result<Answer, Failure> {
+    let cluster = control.policies().await?;
+    // In a large cluster, this can take seconds.
+    let encode = tokio::task::spawn_blocking(move || match pods {
+        Some(pods) => serde_json::to_value(PolicyObjects::select(cluster, &pods, &status)),
+        None => serde_json::to_value(cluster),
+    });
+    let internal = |error: String| Failure::new(FailureCode::Internal, error);
+    let encoded = encode.await.map_err(|error| internal(error.to_string()))?;
+    encoded.map(Answer::Policies).map_err(|error| internal(error.to_string()))
 }
 
 /// Asks peers, and writes each answer as a line. Stops if the client closes the connection.

@@ -1,7 +1,6 @@
 //! The HTTP paths and their answers.
 
 use std::net::IpAddr;
-use std::sync::Arc;
 use std::time::Duration;
 
 use axum::Router;
@@ -19,8 +18,8 @@ use weave_proto::local::status::Status;
 
 use super::listener::BoundedListener;
 use super::metrics;
-use crate::status::StatusReceiver;
 use crate::status::render::{self, View};
+use crate::status::{StatusReceiver, StatusSnapshot, complete_status, selection};
 
 /// Maximum time that `/ring` waits. Less than [`super::listener::IDLE_TIMEOUT`].
 const RING_TIMEOUT: Duration = Duration::from_secs(50);
@@ -51,6 +50,7 @@ pub(super) fn status(receiver: StatusReceiver) -> Router {
         .route("/status/targets", page(View::Targets))
         .route("/report", get(report))
         .route("/ui", get(ui))
+        .route("/ui/report", get(ui_report))
         .route("/ip", get(addresses))
         .route("/ip/{container}", get(addresses_of))
         .route("/ring", get(ring))
@@ -121,7 +121,7 @@ fn unknown(request: &Request, paths: &'static str) -> Response {
 
 fn page(view: View) -> MethodRouter<StatusReceiver> {
     get(move |State(receiver): State<StatusReceiver>, headers: HeaderMap| async move {
-        render_view(view, &current(&receiver), &headers)
+        render_view(view, &*complete_status(&receiver).await, &headers)
     })
 }
 
@@ -149,7 +149,7 @@ struct ReportQuery {
 }
 
 async fn report(State(receiver): State<StatusReceiver>, Query(query): Query<ReportQuery>) -> Response {
-    let status = current(&receiver);
+    let status = complete_status(&receiver).await;
     match query.format.as_deref() {
         None | Some("json") => json_response(StatusCode::OK, render::json(&status, View::Summary)),
         Some(pointer) => match render::value_at(&status, pointer) {
@@ -161,7 +161,7 @@ async fn report(State(receiver): State<StatusReceiver>, Query(query): Query<Repo
 
 /// Returns all addresses in Weave Net's format: `{"owned":[{"containerid":…,"addrs":[…]}]}`.
 async fn addresses(State(receiver): State<StatusReceiver>) -> Response {
-    let status = current(&receiver);
+    let status = complete_status(&receiver).await;
     let owned: Vec<_> = render::containers(&status, &[])
         .into_iter()
         .map(|(container, allocations)| {
@@ -174,7 +174,7 @@ async fn addresses(State(receiver): State<StatusReceiver>) -> Response {
 }
 
 async fn addresses_of(State(receiver): State<StatusReceiver>, Path(container): Path<String>) -> Response {
-    let status = current(&receiver);
+    let status = complete_status(&receiver).await;
     let found = render::containers(&status, &[]).into_iter().find(|(id, _)| *id == container);
     match found {
         Some((_, allocations)) => {
@@ -198,14 +198,27 @@ async fn ui() -> Response {
         .into_response()
 }
 
+#[derive(Debug, Deserialize)]
+struct PageQuery {
+    /// The peer whose details are open.
+    peer: Option<String>,
+}
+
+/// Returns the part of the report that the page shows.
+async fn ui_report(State(receiver): State<StatusReceiver>, Query(query): Query<PageQuery>) -> Response {
+    let open = query.peer.and_then(|name| name.parse().ok());
+    let overview = selection::overview(&*complete_status(&receiver).await, open);
+    json_response(StatusCode::OK, serde_json::to_string(&overview))
+}
+
 /// Waits until the range is split, as Weave Net did, but for at most [`RING_TIMEOUT`].
 async fn ring(State(mut receiver): State<StatusReceiver>) -> Response {
-    let split = |status: &Arc<Status>| status.ipam.as_ref().is_some_and(|ipam| !ipam.entries.is_empty());
+    let split = |status: &StatusSnapshot| status.ipam.as_ref().is_some_and(|ipam| !ipam.entries.is_empty());
     if let Ok(Ok(_)) = tokio::time::timeout(RING_TIMEOUT, receiver.wait_for(split)).await {
         return plain(StatusCode::OK, "the range is split\n".to_owned());
     }
     let state =
-        current(&receiver).ipam.as_ref().map_or_else(|| "starting".to_owned(), |ipam| ipam.state.clone());
+        receiver.borrow().ipam.as_ref().map_or_else(|| "starting".to_owned(), |ipam| ipam.state.clone());
     let mut response = plain(
         StatusCode::SERVICE_UNAVAILABLE,
         format!("the range is not split yet: {}; try again\n", render::clean_lines(&state)),
@@ -223,7 +236,7 @@ async fn health(State(receiver): State<StatusReceiver>) -> Response {
 }
 
 async fn readiness(State(receiver): State<StatusReceiver>) -> Response {
-    let status = current(&receiver);
+    let status = receiver.borrow().clone();
     if status.is_ready() {
         return plain(StatusCode::OK, "ready\n".to_owned());
     }
@@ -239,7 +252,7 @@ async fn metrics(State(receiver): State<StatusReceiver>, headers: HeaderMap) -> 
     } else {
         metrics::Format::Classic
     };
-    match metrics::render(current(&receiver), format) {
+    match metrics::render(complete_status(&receiver).await, format) {
         Ok(text) => {
             let kind = [(CONTENT_TYPE, HeaderValue::from_static(format.content_type()))];
             (kind, text).into_response()
@@ -249,10 +262,6 @@ async fn metrics(State(receiver): State<StatusReceiver>, headers: HeaderMap) -> 
             plain(StatusCode::INTERNAL_SERVER_ERROR, "cannot encode the metrics\n".to_owned())
         }
     }
-}
-
-fn current(receiver: &StatusReceiver) -> Arc<Status> {
-    Arc::clone(&receiver.borrow())
 }
 
 fn plain(code: StatusCode, text: String) -> Response {

@@ -154,6 +154,18 @@ fn addresses_have_weave_nets_format() {
 }
 
 #[test]
+fn report_for_the_page_has_the_details_of_one_peer() {
+    use crate::status::selection::tests::{mesh, name};
+    let server = start(FakeAgent::new(mesh(5000)));
+    for (query, detailed) in [(String::new(), 1), (name(7).to_string().replace(':', "%3A"), 2)] {
+        let status: Status =
+            serde_json::from_str(&get(&server, &format!("/ui/report?peer={query}")).body).unwrap();
+        assert_eq!(status.router.peers.len(), 5000);
+        assert_eq!(status.router.peers.iter().filter(|peer| !peer.links.is_empty()).count(), detailed);
+    }
+}
+
+#[test]
 fn ring_waits_until_the_range_is_split() {
     let server = start(FakeAgent::new(sample()));
     assert_eq!(get(&server, "/ring").code, 200);

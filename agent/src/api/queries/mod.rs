@@ -25,7 +25,6 @@ use weave_base::task::{self, Task};
 use weave_base::time::unix_time;
 use weave_proto::PeerName;
 use weave_proto::local::control::{Failure, FailureCode};
-use weave_proto::local::status::Status;
 use weave_proto::peer::Query;
 use weave_router::{QueryId, QueryResult};
 
@@ -33,7 +32,7 @@ use crate::diagnose::check::Checker;
 use crate::diagnose::trace::Tracer;
 use crate::event_loop::{EventLoopHandle, QueryEvent};
 use crate::logging;
-use crate::status::{StatusReceiver, render};
+use crate::status::{StatusReceiver, complete_status, render, selection};
 
 /// What is needed to answer queries. Cheap to clone.
 #[derive(Debug, Clone)]
@@ -73,13 +72,13 @@ impl Responder {
         let query = serde_json::from_str(text)
             .map_err(|error| Failure::new(FailureCode::Invalid, format!("the query is invalid: {error}")))?;
         match query {
-            Query::Status {} => to_json(&own_status(&self.status.borrow())),
+            Query::Status {} => to_json(&selection::excerpt(&*complete_status(&self.status).await)),
             Query::Log {} => to_json(&logging::recent_lines()),
             Query::Clock {} => to_json(&unix_time()),
             Query::Check { peers, only } => to_json(&self.checker.check(peers, &only).await?),
-            Query::Probe {} => to_json(&self.checker.open_port(from)?),
+            Query::Probe {} => to_json(&self.checker.open_port(from).await?),
             Query::Find { container } => {
-                let status = self.status.borrow().clone();
+                let status = complete_status(&self.status).await;
                 let found = render::containers(&status, &[container]);
                 to_json(&found.into_iter().flat_map(|(_, allocations)| allocations).collect::<Vec<_>>())
             }
@@ -94,19 +93,6 @@ impl Responder {
             )),
         }
     }
-}
-
-/// Returns the status without the links of other peers. In a large mesh they would be most of the document.
-fn own_status(status: &Status) -> Status {
-    let mut status = status.clone();
-    let own = status.name;
-    status
-        .router
-        .peers
-        .iter_mut()
-        .filter(|peer| peer.name != own)
-        .for_each(|peer| peer.links = Arc::default());
-    status
 }
 
 fn to_json(answer: &impl Serialize) -> QueryResult {

@@ -2,6 +2,7 @@ use std::sync::Arc;
 
 use tokio::sync::watch;
 use weave_node::net::{NodeNetwork, NodeSettings};
+use weave_proto::local::status::Status;
 
 use super::*;
 use crate::event_loop::Input;
@@ -10,7 +11,7 @@ use crate::status::render::tests::{peer, sample};
 #[tokio::test]
 async fn status_has_the_own_links_only_and_unknown_queries_are_refused() {
     let (inputs, mut answers) = mpsc::channel(1);
-    let (_status, receiver) = watch::channel(Arc::new(sample()));
+    let (_status, receiver) = watch::channel(sample().into());
     let event_loop = EventLoopHandle::new(inputs, mpsc::channel(1).0);
     let (events, received) = mpsc::unbounded_channel();
     let checker = Arc::new(Checker::new(receiver.clone(), event_loop.clone()));

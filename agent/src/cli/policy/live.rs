@@ -1,14 +1,17 @@
 //! `weave policy why` and `weave status policy`: explain the policies that the agent enforces.
 
 use std::fmt::Write as _;
+use std::net::IpAddr;
 use std::sync::Arc;
 
 use serde_json::{Value, json};
-use weave_policy::{ClusterState, Direction, ObjectName, Pod, connectivity_of};
+use weave_policy::{ClusterState, Direction, ObjectName, Pod};
+use weave_proto::local::control::PodSelection;
 use weave_proto::local::status::{PolicyStatus, Status};
 
 use super::args::WhyArgs;
 use super::{Objects, Question, answer};
+use crate::api::control::policies::{Connectivity, PolicyObjects, connectivity};
 use crate::cli::client::AgentClient;
 use crate::cli::trace::find_container;
 use crate::cli::{CommandError, Exit, Terminal};
@@ -22,7 +25,12 @@ pub(in crate::cli) fn why(
     args: &WhyArgs,
     terminal: &mut Terminal<'_>,
 ) -> Result<(), CommandError> {
-    let cluster = agent.policies()?;
+    let with_namespace = |name: &String| {
+        let (namespace, short_name) = super::split_name(name);
+        if name.parse::<IpAddr>().is_ok() { name.clone() } else { format!("{namespace}/{short_name}") }
+    };
+    let cluster =
+        agent.policies(PodSelection::Named([&args.from, &args.to].map(with_namespace).into()))?.cluster;
     if cluster.policies.is_empty() {
         // The agent knows no pods then, so it cannot look up the names.
         let reason = "allowed, no policy decides";
@@ -45,8 +53,11 @@ pub(in crate::cli) fn status(
     json: bool,
     terminal: &mut Terminal<'_>,
 ) -> Result<(), CommandError> {
-    let (mut cluster, status) = (agent.policies()?, agent.status()?);
     let name = pod.map(super::split_name).map(|(namespace, name)| ObjectName::new(namespace, name));
+    let selection =
+        name.as_ref().map_or(PodSelection::Local, |name| PodSelection::Connectivity(name.to_string()));
+    let (PolicyObjects { mut cluster, connectivity: known }, status) =
+        (agent.policies(selection)?, agent.status()?);
     let has_policies = !cluster.policies.is_empty();
     if !has_policies {
         add_attached_pods(agent, &status, name.as_ref(), &mut cluster)?;
@@ -59,7 +70,8 @@ pub(in crate::cli) fn status(
         };
         cluster.pods.get(&name).map(Arc::as_ref).ok_or(CommandError::Message(Exit::Usage, message))
     });
-    let text = match pod.transpose()? {
+    let pod = pod.transpose()?.map(|pod| (pod, known.unwrap_or_else(|| connectivity(&cluster, pod))));
+    let text = match pod {
         pod if json => {
             let mut shown = document(&cluster, &status, pod);
             if !has_policies {
@@ -69,7 +81,7 @@ pub(in crate::cli) fn status(
         }
         _ if !has_policies => format!("{NO_POLICIES}\n"),
         None => overview(&cluster, &status),
-        Some(pod) => one_pod(&cluster, pod),
+        Some((pod, connectivity)) => one_pod(&cluster, pod, connectivity),
     };
     Ok(terminal.out.write_all(text.as_bytes())?)
 }
@@ -97,19 +109,17 @@ fn add_attached_pods(
 }
 
 /// Returns the JSON document for one pod, or for all pods of this node.
-fn document(cluster: &ClusterState, status: &Status, pod: Option<&Pod>) -> Value {
-    let Some(pod) = pod else {
+fn document(cluster: &ClusterState, status: &Status, pod: Option<(&Pod, Connectivity)>) -> Value {
+    let Some((pod, [sources, destinations])) = pod else {
         return json!({
             "pods": local_pods(cluster, status).map(|pod| described(cluster, pod)).collect::<Vec<_>>(),
             "denied": status.node.policies.clone().unwrap_or_default().denied,
         });
     };
-    let [sources, destinations] = connectivity_of(cluster, pod);
     let mut shown = described(cluster, pod);
-    shown["from"] =
-        sources.iter().map(|it| json!({"src": it.source, "conn": it.ports.to_string()})).collect();
+    shown["from"] = sources.iter().map(|(source, ports)| json!({"src": source, "conn": ports})).collect();
     shown["to"] =
-        destinations.iter().map(|it| json!({"dst": it.destination, "conn": it.ports.to_string()})).collect();
+        destinations.iter().map(|(destination, ports)| json!({"dst": destination, "conn": ports})).collect();
     shown
 }
 
@@ -164,20 +174,11 @@ fn overview(cluster: &ClusterState, status: &Status) -> String {
     out
 }
 
-fn one_pod(cluster: &ClusterState, pod: &Pod) -> String {
-    let [sources, destinations] = connectivity_of(cluster, pod);
+fn one_pod(cluster: &ClusterState, pod: &Pod, [sources, destinations]: Connectivity) -> String {
     let mut out = String::new();
     let ends = [
-        (
-            Direction::Ingress,
-            "Connections to",
-            sources.iter().map(|it| (&it.source, &it.ports)).collect::<Vec<_>>(),
-        ),
-        (
-            Direction::Egress,
-            "Connections from",
-            destinations.iter().map(|it| (&it.destination, &it.ports)).collect(),
-        ),
+        (Direction::Ingress, "Connections to", sources),
+        (Direction::Egress, "Connections from", destinations),
     ];
     for (direction, title, peers) in ends {
         let names = policies(cluster, pod, direction);
@@ -185,7 +186,7 @@ fn one_pod(cluster: &ClusterState, pod: &Pod) -> String {
         let _ = writeln!(out, "{title} {} ({by}):", pod.object_name());
         let mut table = Table::default();
         for (peer, ports) in &peers {
-            table.row([format!("  {peer}"), ports.to_string()]);
+            table.row([format!("  {peer}"), ports.clone()]);
         }
         let _ = if peers.is_empty() { writeln!(out, "  none") } else { write!(out, "{table}") };
     }

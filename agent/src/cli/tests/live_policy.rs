@@ -1,12 +1,18 @@
 //! Tests `weave policy why` and `weave status policy` against an agent that knows a small cluster.
 
 use weave_policy::{ClusterState, Pod, Policy};
+use weave_proto::local::control::PodSelection;
 use weave_proto::local::status::DeniedPackets;
 
 use super::*;
 
 /// Returns a node with the pod `shop/web`. Elsewhere runs `shop/db`, which only `web` may reach, by port 5432.
 pub(super) fn node() -> Node {
+    node_with(0)
+}
+
+/// Returns the same in a cluster with more pods, in workloads of 1,000.
+fn node_with(more_pods: u32) -> Node {
     let pod = |name: &str, address: &str| Pod {
         namespace: "shop".into(),
         name: name.into(),
@@ -22,6 +28,13 @@ pub(super) fn node() -> Node {
     let mut cluster = ClusterState::default();
     cluster.policies.insert(policy.object_name(), policy);
     for pod in [pod("web", "10.32.0.5"), pod("db", "10.40.0.7")] {
+        cluster.pods.insert(pod.object_name(), pod.into());
+    }
+    let models: Vec<_> =
+        (0..more_pods / 1000).map(|number| pod(&format!("job{number}"), "10.0.0.0")).collect();
+    for (number, model) in (0..more_pods).zip(models.iter().cycle()) {
+        let addresses = vec![std::net::Ipv4Addr::from_bits(0x0a24_0000 + number).into()];
+        let pod = Pod { name: format!("pod{number}").into(), addresses, ..model.clone() };
         cluster.pods.insert(pod.object_name(), pod.into());
     }
     let mut status = sample();
@@ -60,6 +73,16 @@ fn why_names_the_rule_or_the_policies_that_isolate_the_pod() {
          the address and port of one of its pods: kubectl -n shop get endpointslices -l \
          kubernetes.io/service-name=nobody\n"
     );
+}
+
+#[test]
+fn answers_about_150000_pods_have_only_the_needed_ones() {
+    let node = node_with(150_000);
+    let pods = |selection| AgentClient::at(node.dir.path()).policies(selection).unwrap().cluster.pods.len();
+    assert_eq!(pods(PodSelection::Local), 1);
+    assert_eq!(pods(PodSelection::Named(vec!["shop/job7".to_owned(), "10.40.0.7".to_owned()])), 1001);
+    let out = node.weave(&["status", "policy", "shop/db"]).out;
+    assert_eq!(out.lines().filter(|line| line.starts_with("  shop/job")).count(), 150, "{out}");
 }
 
 #[test]

@@ -15,6 +15,9 @@ use crate::cli::client::AgentClient;
 use crate::cli::{CommandError, Exit};
 use crate::status::render;
 
+/// How many peers are asked for a container at the same time. All queries pass the few links of this agent.
+const PARALLEL_FINDS: u32 = 500;
+
 /// One end of a trace.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct TraceEnd {
@@ -132,7 +135,7 @@ pub(in crate::cli) fn find_container(
             peers: others.map(|peer| peer.name).collect(),
             query: Query::Find { container: name.to_owned() },
             timeout: TIMEOUT,
-            parallel: u32::MAX,
+            parallel: PARALLEL_FINDS,
         };
         agent.ask(query, |answer| {
             // Agents that do not answer may have the container. Then the operator can name its address.
@@ -147,7 +150,8 @@ pub(in crate::cli) fn find_container(
 /// Returns what has this address.
 pub(super) fn with_address(status: &Status, address: Ipv4Addr) -> TraceEnd {
     let ip = IpAddr::V4(address);
-    let node = status.router.peers.iter().map(|peer| peer.name).chain([status.name]);
+    let claimed = status.router.peers.iter().filter(|peer| peer.overlay == Some(ip));
+    let node = claimed.map(|peer| peer.name).chain([status.name]);
     let node = node.into_iter().find(|&peer| overlay_address(status, peer) == Some(address));
     let ipam = status.ipam.as_ref().filter(|ipam| ipam.range.contains(ip));
     let owner = ipam.and_then(|ipam| ipam.entries.iter().find(|entry| entry.span.contains(ip)));

@@ -15,7 +15,7 @@ use std::str::FromStr;
 use serde::de::DeserializeOwned;
 use weave_policy::{ClusterState, Connection, Protocol, evaluate};
 use weave_proto::PeerName;
-use weave_proto::local::control::{Failure, FailureCode, PeerQuery};
+use weave_proto::local::control::{Failure, FailureCode, PeerQuery, PodSelection};
 use weave_proto::local::status::{MethodStatus, Status};
 use weave_proto::peer::Query;
 use weave_proto::peer::trace::{PacketContent, TracePacket, TraceReport};
@@ -178,7 +178,8 @@ fn collect(
     };
     let (from_pod, to_pod) = (ping_of(&from), ping_of(&to));
     // Without Kubernetes, there are no policies.
-    let policies = agent.policies().ok().and_then(|cluster| verdict(&cluster, &from, &to, content));
+    let objects = agent.policies(PodSelection::Named(vec![from.address.to_string(), to.address.to_string()]));
+    let policies = objects.ok().and_then(|objects| verdict(&objects.cluster, &from, &to, content));
     Ok(Evidence { from, to, content, service, whole, from_pod, method, between, to_pod, policies, firewalls })
 }
 

@@ -130,7 +130,7 @@ pub(super) fn steps(evidence: &Evidence) -> Vec<TraceStep> {
         evidence.between.as_ref().map(|report| {
             let method = evidence.method.as_ref().map_or_else(|| "unknown".to_owned(), by);
             let text = format!("{} -> {} by {method}", from.node, to.node);
-            let help = format!("`weave check {}` tests all paths of this node", to.node);
+            let help = format!("`weave check {}` tests the paths of this node", to.node);
             evidence.part("path", text, report, &help)
         }),
         last_firewall,

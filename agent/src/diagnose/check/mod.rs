@@ -39,7 +39,7 @@ use self::outcome::{Connection, Outcome};
 use self::ping::{Pinger, TestPacket};
 use self::wire::WireWatch;
 use crate::event_loop::EventLoopHandle;
-use crate::status::StatusReceiver;
+use crate::status::{StatusReceiver, complete_status};
 
 /// Tests paths, and helps other nodes to test theirs.
 #[derive(Debug)]
@@ -81,9 +81,9 @@ impl Checker {
     }
 
     /// Opens a port for a test connection of `peer`.
-    pub(crate) fn open_port(&self, peer: PeerName) -> Result<ProbePort, Failure> {
+    pub(crate) async fn open_port(&self, peer: PeerName) -> Result<ProbePort, Failure> {
         let (address, client, mtu) = {
-            let status = self.status.borrow();
+            let status = complete_status(&self.status).await;
             (own_address(&status)?, peer_address(&status, peer), status.node.mtu)
         };
         let unknown =
@@ -107,7 +107,7 @@ impl Checker {
             let message = "its agent is testing for another `weave check`: try again when that has ended";
             return Err(Failure::new(FailureCode::Refused, message));
         };
-        let status = self.status.borrow().clone();
+        let status = complete_status(&self.status).await;
         let tests = schedule::tests(status.name, &peers, only);
         let (targets, delays): (Vec<_>, Vec<_>) =
             tests.map(|(peer, delay)| (target(&status, peer), delay)).unzip();

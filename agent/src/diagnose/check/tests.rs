@@ -1,5 +1,3 @@
-use std::sync::Arc;
-
 use tokio::sync::{mpsc, watch};
 use weave_proto::AddressRange;
 use weave_proto::local::status::{RejectedMethod, RingEntryStatus};
@@ -144,7 +142,7 @@ fn token_is_a_fixed_number_of_hexadecimal_digits() {
 
 #[tokio::test]
 async fn tests_keep_their_interval_although_they_belong_to_different_checks() {
-    let (_status, receiver) = watch::channel(Arc::new(status_with_peer_at("10.40.0.1")));
+    let (_status, receiver) = watch::channel(status_with_peer_at("10.40.0.1").into());
     let (inputs, mut questions) = mpsc::channel(8);
     let checker = Checker::new(receiver, EventLoopHandle::new(inputs, mpsc::channel(1).0));
     let (all, begun) = (BTreeSet::new(), Instant::now());
@@ -159,7 +157,7 @@ async fn tests_keep_their_interval_although_they_belong_to_different_checks() {
 
 #[tokio::test]
 async fn second_check_is_refused_while_one_runs() {
-    let (_status, receiver) = watch::channel(Arc::new(status_with_peer_at("10.40.0.1")));
+    let (_status, receiver) = watch::channel(status_with_peer_at("10.40.0.1").into());
     // Nobody answers the query for a port, so the first check does not end.
     let (inputs, _inputs) = mpsc::channel(8);
     let checker = Checker::new(receiver, EventLoopHandle::new(inputs, mpsc::channel(1).0));

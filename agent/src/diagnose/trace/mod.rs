@@ -35,7 +35,7 @@ use weave_proto::peer::trace::{FirewallReport, PacketContent, TraceAnswer, Trace
 
 use self::packet::TestPacket;
 use crate::diagnose::check::own_address;
-use crate::status::StatusReceiver;
+use crate::status::{StatusReceiver, complete_status};
 
 /// How often a packet is sent until it counts as lost.
 const ATTEMPTS: usize = 3;
@@ -105,7 +105,7 @@ impl Tracer {
 
     /// Sends a packet for `asker`, and waits for the answer.
     pub(crate) async fn send(&self, asker: PeerName, request: TracePacket) -> Result<TraceReport, Failure> {
-        let sender = sender(&self.status.borrow().clone(), asker, &request)?;
+        let sender = sender(&*complete_status(&self.status).await, asker, &request)?;
         let (Sender::Node(address) | Sender::Pod(address, _)) = sender;
         let flow = request.flow.unwrap_or_else(|| u64::from_ne_bytes(random_bytes()));
         let [high, low, ..] = self.ports.hash_one((flow, address, request.to)).to_be_bytes();

@@ -1,7 +1,6 @@
 //! Starts the tasks that only nodes of a Kubernetes cluster have.
 
 use std::path::PathBuf;
-use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail};
@@ -62,7 +61,7 @@ impl Wiring {
             loop {
                 tokio::select! {
                     changed = status.changed() => match changed {
-                        Ok(()) => drop(front.send_replace(Arc::clone(&status.borrow_and_update()))),
+                        Ok(()) => drop(front.send_replace(status.borrow_and_update().clone())),
                         Err(_) => bail!("the event loop has ended"),
                     },
                     _ = servers.next() => bail!("one of them has ended"),

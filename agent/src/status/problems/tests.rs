@@ -204,3 +204,25 @@ fn the_worst_problem_comes_first_and_a_long_list_is_cut() {
     assert_eq!(severities, [Severity::Error, Severity::Warning, Severity::Warning]);
     assert_eq!(problems[1].detail.as_deref(), Some("node3, node4, node5, node6, node7, 2 more"));
 }
+
+#[test]
+fn problems_of_5000_peers_are_short_and_keep_their_times() {
+    let mut status = crate::status::selection::tests::mesh_with_faults();
+    let linked = &mut status.router.peers[1];
+    linked.method.as_mut().unwrap().name = "none".to_owned();
+    status.router.connections[0].method = linked.method.clone();
+    let mut brief = status.clone();
+    brief.router.peers.clear();
+    let (mut tracker, start) = (ProblemTracker::default(), status.started_at);
+    tracker.update_brief(&brief, start);
+    tracker.update(&status, start + 100);
+    tracker.update_brief(&brief, start + 200);
+    let problems = tracker.update(&status, start + 300);
+    let times: Vec<_> = problems.iter().map(|problem| (problem.kind, problem.since - start)).collect();
+    // Only the complete status shows the slow paths, because their peers have no connection.
+    assert_eq!(
+        times,
+        [(ProblemKind::NoPath, 0), (ProblemKind::UnreachablePeers, 0), (ProblemKind::SlowPath, 100)]
+    );
+    assert!(problems.iter().all(|problem| problem.detail.as_ref().unwrap().len() < 500), "{problems:?}");
+}

@@ -68,3 +68,13 @@ pub struct PeerTraffic {
     /// Number of dropped packets or records from and to the peer, by reason. Only reasons that have occurred are present.
     pub drops: BTreeMap<String, u64>,
 }
+
+/// Counters of all peers on one transport. They include peers that are gone.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+pub struct ReceivedTraffic {
+    /// Number of pods' packets. Segments that were joined on arrival (GRO) count as one.
+    pub packets: u64,
+    /// Bytes of pods' packets, without the headers of VXLAN or of the tunnel.
+    pub bytes: u64,
+}

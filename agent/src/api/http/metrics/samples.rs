@@ -1,10 +1,11 @@
 //! Writes the values of the metrics.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
 use prometheus_client::metrics::counter::ConstCounter;
 use weave_base::recorder::Recorder;
+use weave_proto::PeerName;
 use weave_proto::local::status::{
     CLAIM, ConnectionState, DataEncryption, IpamStatus, MethodStatus, NodeStatus, PeerStatus, PeerTraffic,
     PolicyStatus, ProblemKind, RouterStatus, ShareStatus, Status, TunnelStatus,
@@ -12,6 +13,7 @@ use weave_proto::local::status::{
 
 use super::process::Process;
 use super::{Writer, float, table};
+use crate::status::selection::PeerSelection;
 
 impl Writer<'_> {
     pub(super) fn status(&mut self, status: &Status) -> fmt::Result {
@@ -62,29 +64,43 @@ impl Writer<'_> {
         self.gauge(&table::ENCRYPTS, flag(router.encryption.data == DataEncryption::Enabled))
     }
 
-    /// Writes the metrics of the other peers. Each of them adds a series per peer on each node, so there are few.
+    /// Writes the totals of all peers. `owners` have addresses.
+    fn totals(&mut self, status: &Status, owners: &BTreeSet<PeerName>) -> fmt::Result {
+        // These are always present, because alerts on missing series are difficult.
+        let mut paths =
+            BTreeMap::from(["fastdp", "sleeve", "quic", "relay", "none"].map(|name| (name, 0_u64)));
+        for peer in status.router.peers.iter().filter(|peer| peer.reachable && peer.name != status.name) {
+            *paths.entry(method_name(peer, owners)).or_default() += 1;
+        }
+        self.gauges(&table::PATHS, paths.into_iter().map(|(name, count)| ([name], float(count))))?;
+        let received = || status.received.iter().map(|(transport, total)| ([transport.as_str()], total));
+        self.counters(&table::RECEIVED_BYTES, received().map(|(labels, total)| (labels, total.bytes)))?;
+        self.counters(&table::RECEIVED_PACKETS, received().map(|(labels, total)| (labels, total.packets)))
+    }
+
+    /// Writes the metrics of the other peers. Each of them adds a series per peer on each node, so there are few. In a mesh with
+    /// many nodes, only selected peers have series.
     fn peers(&mut self, status: &Status) -> fmt::Result {
-        let names: Vec<(&PeerStatus, String)> = status
-            .router
-            .peers
-            .iter()
-            .filter(|peer| peer.name != status.name)
-            .map(|peer| (peer, peer.name.to_string()))
-            .collect();
-        let peers = || names.iter().map(|(peer, name)| (*peer, [name.as_str(), peer.nickname.as_str()]));
         let shares = || status.ipam.iter().flat_map(|ipam| &ipam.shares);
+        let owners = shares().map(|share| share.peer).collect();
+        self.totals(status, &owners)?;
+        let selected = PeerSelection::new(status).map(PeerSelection::into_set);
+        let has_series = |peer| peer != status.name && selected.as_ref().is_none_or(|it| it.contains(&peer));
+        let all = || status.router.peers.iter().filter(|peer| peer.name != status.name);
+        let names: Vec<(&PeerStatus, String)> =
+            all().filter(|peer| has_series(peer.name)).map(|peer| (peer, peer.name.to_string())).collect();
+        self.gauge(&table::OMITTED_PEERS, float(all().count() - names.len()))?;
+        let peers = || names.iter().map(|(peer, name)| (*peer, [name.as_str(), peer.nickname.as_str()]));
         let reachable = peers().map(|(peer, [name, nickname])| {
-            let method = peer.method.as_ref();
-            let method_name = match method.map_or("none", |method| method.name.as_str()) {
-                "none" if !shares().any(|share| share.peer == peer.name) => "unused",
-                name => name,
-            };
-            ([name, nickname, method_name, encryption(method)], flag(peer.reachable))
+            (
+                [name, nickname, method_name(peer, &owners), encryption(peer.method.as_ref())],
+                flag(peer.reachable),
+            )
         });
         // An unreachable peer is listed for a minute only, but it keeps its addresses.
         let is_listed = |share: &&ShareStatus| names.iter().any(|(peer, _)| peer.name == share.peer);
         let lost: Vec<_> = shares()
-            .filter(|share| !share.reachable && share.peer != status.name && !is_listed(share))
+            .filter(|share| !share.reachable && has_series(share.peer) && !is_listed(share))
             .map(|share| (share.peer.to_string(), share.nickname.as_ref().map_or("", |name| name.as_str())))
             .collect();
         let lost = lost.iter().map(|(name, nickname)| ([name.as_str(), *nickname, "none", ""], 0.0));
@@ -204,6 +220,14 @@ impl Writer<'_> {
     /// Writes counters by the value of their only label.
     fn reasons(&mut self, metric: &table::Metric, counts: &BTreeMap<String, u64>) -> fmt::Result {
         self.counters(metric, counts.iter().map(|(reason, count)| ([reason.as_str()], *count)))
+    }
+}
+
+/// Returns the label for the method that carries the packets to a peer.
+fn method_name<'a>(peer: &'a PeerStatus, owners: &BTreeSet<PeerName>) -> &'a str {
+    match peer.method.as_ref().map_or("none", |method| method.name.as_str()) {
+        "none" if !owners.contains(&peer.name) => "unused",
+        name => name,
     }
 }
 

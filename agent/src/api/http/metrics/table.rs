@@ -59,6 +59,13 @@ metrics! {
     TARGETS = Weave Gauge "weave_targets" [] "Number of addresses that the agent connects to.";
     ENCRYPTS = Weave Gauge "weave_encryption_enabled" []
         "Whether packets of pods are encrypted, except in trusted subnets.";
+    PATHS = Weave Gauge "weave_paths" ["method"]
+        "Number of reachable peers, by the method of `weave_peer_reachable`. It includes peers without series.";
+    RECEIVED_BYTES = Weave Counter "weave_received_bytes" ["transport"]
+        "Bytes of pods' packets from all peers, without the headers of VXLAN or of the tunnel.";
+    RECEIVED_PACKETS = Weave Counter "weave_received_packets" ["transport"] "Number of pods' packets from all peers.";
+    OMITTED_PEERS = Weave Gauge "weave_omitted_peers" []
+        "Number of known peers without series of their own. 0 in a mesh of up to 200 nodes.";
 
     PEER_REACHABLE = Weave Gauge "weave_peer_reachable" ["peer", "nickname", "method", "encryption"]
         "Whether the mesh has a route to the peer. The method says how pods' packets get there: `none` if they cannot, \

@@ -2,11 +2,14 @@ use std::path::Path;
 use std::time::Duration;
 
 use weave_proto::codec::Kind as Message;
-use weave_proto::local::status::{ConnectionState, PeerTraffic, SessionStatus, TunnelStatus};
+use weave_proto::local::status::{
+    ConnectionState, PeerTraffic, ReceivedTraffic, SessionStatus, TunnelStatus,
+};
 
 use super::table::Origin;
 use super::*;
 use crate::status::render::tests::{connection, nickname, peer, sample};
+use crate::status::selection::tests::{mesh, mesh_with_faults};
 
 fn text(status: Status, format: Format) -> String {
     let process = Process::observe();
@@ -35,6 +38,7 @@ fn complete() -> Status {
     };
     status.node.vxlan_peers =
         [(peer(2), traffic(40, "forged_source")), (peer(3), PeerTraffic::default())].into();
+    status.received = [("vxlan".to_owned(), ReceivedTraffic { packets: 50, bytes: 5000 })].into();
     status.tunnels = Some(TunnelStatus {
         sent_bytes: 1,
         received_bytes: 2,
@@ -73,6 +77,14 @@ weave_peers{state="reachable"} 2.0
 weave_peers{state="unreachable"} 1.0
 weave_targets 2.0
 weave_encryption_enabled 0.0
+weave_paths{method="fastdp"} 0.0
+weave_paths{method="none"} 0.0
+weave_paths{method="quic"} 0.0
+weave_paths{method="relay"} 0.0
+weave_paths{method="sleeve"} 1.0
+weave_received_bytes_total{transport="vxlan"} 5000
+weave_received_packets_total{transport="vxlan"} 50
+weave_omitted_peers 0.0
 weave_peer_reachable{peer="7a:3f:00:00:00:02",nickname="node2",method="sleeve",encryption="yes"} 1.0
 weave_peer_reachable{peer="7a:3f:00:00:00:03",nickname="node3",method="none",encryption=""} 0.0
 weave_peer_round_trip_seconds{peer="7a:3f:00:00:00:02",nickname="node2"} 0.0015
@@ -121,6 +133,25 @@ weave_tunnel_fallbacks_total{kind="cut for the device"} 6
 #[test]
 fn names_and_values_match_the_list() {
     assert_eq!(samples(complete()), SAMPLES);
+}
+
+#[test]
+fn series_of_5000_peers_are_bounded_and_totals_count_all() {
+    let of_peers = |text: &str| text.lines().filter(|line| line.starts_with("weave_peer_")).count();
+    assert_eq!(of_peers(&samples(mesh(200))), 4 * 199);
+    assert_eq!(of_peers(&samples(mesh(5000))), 4 * 32);
+    let text = samples(mesh_with_faults());
+    assert_eq!(of_peers(&text), 4 * 96);
+    for line in [
+        r#"weave_paths{method="fastdp"} 4379.0"#,
+        r#"weave_paths{method="none"} 20.0"#,
+        r#"weave_paths{method="sleeve"} 500.0"#,
+        r#"weave_peers{state="unreachable"} 100.0"#,
+        "weave_ipam_unreachable_count 100.0",
+        "weave_omitted_peers 4903.0",
+    ] {
+        assert!(text.lines().any(|it| it == line), "{line} is missing");
+    }
 }
 
 #[test]

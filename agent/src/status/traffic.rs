@@ -1,0 +1,53 @@
+//! Adds up the traffic of all peers.
+
+use std::collections::BTreeMap;
+
+use weave_proto::PeerName;
+use weave_proto::local::status::{PeerTraffic, ReceivedTraffic};
+
+/// The total of one transport. It never decreases, although the counters of a peer disappear with the peer.
+#[derive(Debug, Default)]
+pub(crate) struct TrafficTotal {
+    last: BTreeMap<PeerName, ReceivedTraffic>,
+    total: ReceivedTraffic,
+}
+
+impl TrafficTotal {
+    /// Adds what the counters have grown since the last call. Returns the total.
+    pub(crate) fn update(&mut self, peers: &BTreeMap<PeerName, PeerTraffic>) -> ReceivedTraffic {
+        let active = peers.iter().filter(|(_, it)| it.received_packets > 0).map(|(&peer, it)| {
+            (peer, ReceivedTraffic { packets: it.received_packets, bytes: it.received_bytes })
+        });
+        let before = std::mem::replace(&mut self.last, active.collect());
+        for (peer, now) in &self.last {
+            // A smaller counter has begun at 0 again.
+            let last = before.get(peer).filter(|last| last.packets <= now.packets && last.bytes <= now.bytes);
+            let last = last.copied().unwrap_or_default();
+            self.total.packets = self.total.packets.saturating_add(now.packets - last.packets);
+            self.total.bytes = self.total.bytes.saturating_add(now.bytes - last.bytes);
+        }
+        self.total
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::status::render::tests::peer;
+
+    #[test]
+    fn total_grows_although_peers_disappear_or_restart() {
+        let mut total = TrafficTotal::default();
+        let mut update = |counts: &[(u8, u64)]| {
+            let traffic = |count| PeerTraffic {
+                received_packets: count,
+                received_bytes: 100 * count,
+                drops: BTreeMap::new(),
+            };
+            total.update(&counts.iter().map(|&(number, count)| (peer(number), traffic(count))).collect())
+        };
+        assert_eq!(update(&[(1, 10), (2, 5)]).packets, 15);
+        assert_eq!(update(&[(1, 12)]).packets, 17);
+        assert_eq!(update(&[(1, 1), (2, 2)]), ReceivedTraffic { packets: 20, bytes: 2000 });
+    }
+}
