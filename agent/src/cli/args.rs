@@ -194,6 +194,14 @@ pub struct ReportArgs {
     #[arg(long, value_name = "FILE", conflicts_with = "format")]
     pub bundle: Option<PathBuf>,
 
+    /// Put only this node and the named ones into the bundle, by host name or peer name. Can be repeated
+    #[arg(long, value_name = "NODE", requires = "bundle")]
+    pub node: Vec<String>,
+
+    /// Put all nodes into the bundle, also above 200. By default, it then has 32 others: those with faults, links or traffic
+    #[arg(long, requires = "bundle", conflicts_with = "node")]
+    pub all: bool,
+
     /// Accepted because other commands have it: this one always prints JSON
     #[arg(long, hide = true)]
     pub json: bool,
@@ -527,6 +535,7 @@ Examples:
   weave report
   weave report -f /ipam/range
   weave report --bundle weave.json
+  weave report --bundle weave.json --node node3 --node node7
   kubectl -n kube-system exec POD -c weave -- weave report --bundle - > weave.json
   weave report -f /router/connections/0/state";
 

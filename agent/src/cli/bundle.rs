@@ -1,4 +1,5 @@
-//! `weave report --bundle`: writes the state and the log of all nodes to one file, for bug reports.
+//! `weave report --bundle`: writes the state and the log of all nodes to one file, for bug reports. Of a large mesh,
+//! it has a selection of nodes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::Write;
@@ -9,25 +10,82 @@ use weave_base::VERSION;
 use weave_base::time::unix_time;
 use weave_proto::PeerName;
 use weave_proto::local::control::{PeerAnswer, PeerQuery};
+use weave_proto::local::status::Status;
 use weave_proto::peer::Query;
 
-use super::client::AgentClient;
+use super::args::ReportArgs;
+use super::client::{AgentClient, ClientError};
 use super::{CommandError, Exit, Terminal, check};
+use crate::api::control::resolve_peer;
+use crate::status::selection::{MAX_SELECTED, PeerSelection};
 
 /// Seconds for the answer of a peer. The status of a large mesh takes one or two.
 const ANSWER_TIMEOUT: u32 = 15;
 /// How many peers are asked at the same time, so that the answers do not fill the agent's memory.
 const PARALLEL: u32 = 16;
 
-/// Asks all agents for their status and their log, and writes the answers to `file`, or to standard output if it is `-`. Agents
+/// Asks the agents for their status and their log, and writes the answers to `file`, or to standard output if it is `-`. Agents
 /// that do not answer have the reason instead.
 pub(super) fn write(
     agent: &AgentClient,
     file: &Path,
+    args: &ReportArgs,
     terminal: &mut Terminal<'_>,
 ) -> Result<(), CommandError> {
     let own = agent.status()?;
-    let names = check::names(&own);
+    let mut names = check::names(&own);
+    let all = names.len();
+    if let Some(chosen) = chosen_nodes(&own, args)? {
+        names.retain(|peer, _| *peer == own.name || chosen.contains(peer));
+    }
+    let mut nodes = collect(agent, &names, terminal)?;
+    let missing: BTreeSet<_> =
+        nodes.iter().filter(|(_, node)| node.get("failed").is_some()).map(|(&peer, _)| peer).collect();
+    // This has the links of other peers, too, as this node knows them.
+    if let Some(node) = nodes.get_mut(&own.name) {
+        node["status"] = json!(crate::status::render::completed(&own));
+    }
+    let nodes: Vec<_> = nodes.into_values().collect();
+    let document = json!({ "created": unix_time(), "version": VERSION, "omitted_nodes": all - names.len(), "nodes": nodes });
+    let text = serde_json::to_string_pretty(&document)?;
+    let (messages, target): (&mut dyn Write, _) = if file == Path::new("-") {
+        writeln!(terminal.out, "{text}")?;
+        (&mut *terminal.err, "standard output".into())
+    } else {
+        weave_files::replace(file, text.as_bytes(), 0o600).map_err(|error| {
+            CommandError::Message(Exit::Failed, format!("cannot write {}: {error}", file.display()))
+        })?;
+        (&mut *terminal.out, file.to_string_lossy())
+    };
+    writeln!(
+        messages,
+        "wrote to {target}: the state and the newest log lines of {} of {} nodes, with names and addresses, but without secrets",
+        names.len() - missing.len(),
+        names.len()
+    )?;
+    if names.len() < all && args.node.is_empty() {
+        writeln!(
+            terminal.err,
+            "note: the mesh has {all} nodes. The file has this one, and those with faults, links or traffic; --node and --all \
+             choose others"
+        )?;
+    }
+    if !missing.is_empty() {
+        writeln!(
+            terminal.err,
+            "note: no answer from {}. The file has the reasons",
+            listed(&missing, &names)
+        )?;
+    }
+    Ok(())
+}
+
+/// Asks nodes for their status and their log. Returns an object per node.
+fn collect(
+    agent: &AgentClient,
+    names: &BTreeMap<PeerName, String>,
+    terminal: &mut Terminal<'_>,
+) -> Result<BTreeMap<PeerName, Value>, ClientError> {
     let node = |(&peer, nickname)| (peer, json!({ "peer": peer, "nickname": nickname }));
     let mut nodes: BTreeMap<PeerName, Value> = names.iter().map(node).collect();
     let mut missing = BTreeSet::new();
@@ -51,31 +109,29 @@ pub(super) fn write(
         })?;
     }
     terminal.progress("");
-    // This has the links of other peers, too, as this node knows them.
-    if let Some(node) = nodes.get_mut(&own.name) {
-        node["status"] = json!(crate::status::render::completed(&own));
+    Ok(nodes)
+}
+
+/// Returns the other nodes of the bundle. `None` for all.
+fn chosen_nodes(status: &Status, args: &ReportArgs) -> Result<Option<BTreeSet<PeerName>>, ClientError> {
+    if !args.node.is_empty() {
+        let resolve =
+            |node: &String| resolve_peer(status, node).map_err(|error| ClientError::Refused(error.into()));
+        return args.node.iter().map(resolve).collect::<Result<_, _>>().map(Some);
     }
-    let nodes: Vec<_> = nodes.into_values().collect();
-    let document = json!({ "created": unix_time(), "version": VERSION, "nodes": nodes });
-    let text = serde_json::to_string_pretty(&document)?;
-    let (messages, target): (&mut dyn Write, _) = if file == Path::new("-") {
-        writeln!(terminal.out, "{text}")?;
-        (&mut *terminal.err, "standard output".into())
-    } else {
-        weave_files::replace(file, text.as_bytes(), 0o600).map_err(|error| {
-            CommandError::Message(Exit::Failed, format!("cannot write {}: {error}", file.display()))
-        })?;
-        (&mut *terminal.out, file.to_string_lossy())
-    };
-    writeln!(
-        messages,
-        "wrote to {target}: the state and the newest log lines of {} of {} nodes, with names and addresses, but without secrets",
-        names.len() - missing.len(),
-        names.len()
-    )?;
-    if !missing.is_empty() {
-        let missing: Vec<_> = missing.iter().filter_map(|peer| names.get(peer).map(String::as_str)).collect();
-        writeln!(terminal.err, "note: no answer from {}. The file has the reasons", missing.join(", "))?;
+    let selection = PeerSelection::new(status).filter(|_| !args.all);
+    // Unreachable peers cannot answer. Half of the places are for healthy peers, for comparison.
+    Ok(selection.map(|PeerSelection { impaired, active, .. }| {
+        impaired.into_iter().take(MAX_SELECTED / 2).chain(active).take(MAX_SELECTED).collect()
+    }))
+}
+
+/// Returns a list of host names. A long one is cut.
+fn listed(peers: &BTreeSet<PeerName>, names: &BTreeMap<PeerName, String>) -> String {
+    let mut listed: Vec<_> =
+        peers.iter().filter_map(|peer| names.get(peer).cloned()).take(MAX_SELECTED).collect();
+    if peers.len() > MAX_SELECTED {
+        listed.push(format!("{} more", peers.len() - MAX_SELECTED));
     }
-    Ok(())
+    listed.join(", ")
 }

@@ -307,7 +307,7 @@ fn launch(mut settings: Settings, given: &str, backend: &impl Backend) -> Result
 
 fn report(agent: &AgentClient, args: &ReportArgs, terminal: &mut Terminal<'_>) -> Result<(), CommandError> {
     if let Some(file) = &args.bundle {
-        return bundle::write(agent, file, terminal);
+        return bundle::write(agent, file, args, terminal);
     }
     let status = agent.status()?;
     let text = match &args.format {

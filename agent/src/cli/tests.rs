@@ -15,6 +15,7 @@ use crate::status::render::tests::sample;
 
 mod documentation;
 mod examine;
+mod large_mesh;
 mod live_policy;
 mod names;
 mod policy;

@@ -12,19 +12,25 @@ use weave_proto::PeerName;
 use weave_proto::local::control::{Failure, FailureCode};
 use weave_proto::peer::check::{CheckReport, Finding, PathProblem};
 
+use super::plan::{CheckPlan, SAMPLE_GROUP};
 use crate::status::render::Table;
+use crate::status::selection::MAX_ALL_PAIRS;
 
 /// The most nodes that one line names.
 const MAX_NAMES: usize = 4;
 
+/// The most lines that name nodes with one problem. A last line counts the other paths. A mesh of 33 nodes never needs it.
+const MAX_LINES: usize = 32;
+
+/// The report of each node, or the reason why there is none.
+pub(super) type Answers = BTreeMap<PeerName, Result<CheckReport, Failure>>;
+
 /// The result of a check.
 pub(super) struct Summary {
-    /// All nodes.
+    /// All nodes of the mesh, with unique names.
     pub(super) names: BTreeMap<PeerName, String>,
-    /// The report of each node, or the reason why there is none.
-    pub(super) answers: BTreeMap<PeerName, Result<CheckReport, Failure>>,
-    /// The nodes that the operator has chosen. Empty for all.
-    pub(super) only: BTreeSet<PeerName>,
+    pub(super) answers: Answers,
+    pub(super) plan: CheckPlan,
 }
 
 /// A line of the table.
@@ -65,7 +71,7 @@ impl Summary {
                 Err(failure) => (peer.to_string(), json!({ "failed": failure })),
             })
             .collect();
-        json!({ "ok": self.is_ok(), "problems": lines, "reports": reports })
+        json!({ "ok": self.is_ok(), "sample": self.plan.is_sample, "problems": lines, "reports": reports })
     }
 
     fn reports(&self) -> impl Iterator<Item = (PeerName, &CheckReport)> {
@@ -73,10 +79,7 @@ impl Summary {
     }
 
     fn name(&self, peer: PeerName) -> String {
-        let Some(name) = self.names.get(&peer) else { return peer.to_string() };
-        // Several nodes may have the same host name.
-        let is_unique = self.names.values().filter(|other| *other == name).count() == 1;
-        if is_unique { name.clone() } else { format!("{peer}({name})") }
+        self.names.get(&peer).cloned().unwrap_or_else(|| peer.to_string())
     }
 
     /// Returns a list of names. A long one is cut.
@@ -114,7 +117,7 @@ impl Summary {
     /// Returns a line per reason why nodes did not take part. If the operator has chosen nodes, it leaves out the others.
     fn missing_nodes(&self) -> Vec<Line> {
         let mut groups: BTreeMap<(FailureCode, &str, bool), BTreeSet<PeerName>> = BTreeMap::new();
-        let is_chosen = |peer: &PeerName| self.only.is_empty() || self.only.contains(peer);
+        let is_chosen = |peer: &PeerName| self.plan.only.is_empty() || self.plan.only.contains(peer);
         for (&peer, answer) in self.answers.iter().filter(|(peer, _)| is_chosen(peer)) {
             if let Err(failure) = answer {
                 let key = (failure.code, failure.message.as_str(), self.is_silent(peer));
@@ -135,8 +138,9 @@ impl Summary {
     /// Returns whether other nodes have tested the path to this one, and none got a reply.
     fn is_silent(&self, peer: PeerName) -> bool {
         let is_no_reply = |it: &Finding| it.peer == peer && it.problem == PathProblem::NoReply;
-        let mut reports = self.reports().peekable();
-        reports.peek().is_some() && reports.all(|(_, report)| report.findings.iter().any(is_no_reply))
+        let testers = self.plan.groups.iter().filter(|group| group.contains(&peer)).flatten();
+        let mut reports = testers.filter_map(|tester| self.answers.get(tester)?.as_ref().ok()).peekable();
+        reports.peek().is_some() && reports.all(|report| report.findings.iter().any(is_no_reply))
     }
 
     /// Returns lines for the paths with one problem. Each names one node and the other ends of its paths.
@@ -145,17 +149,23 @@ impl Summary {
         while let Some((node, others)) = self.most_affected(paths.keys()) {
             let reason =
                 paths.iter().find(|(ends, _)| ends.contains(&node)).map_or("", |(_, &reason)| reason);
-            let is_all = others.len() > 1 && others.len() + 1 == self.answers.len();
+            let is_all = others.len() > 1 && others.len() + 1 == self.names.len();
             let others = if is_all { "all others".to_owned() } else { self.list(&others) };
             let (what, help) = explain(problem);
+            let is_last = lines.len() == MAX_LINES;
+            let nodes = if is_last {
+                format!("{} more pairs", paths.len())
+            } else {
+                format!("{} <-> {others}", self.name(node))
+            };
             lines.push(Line {
                 is_warning: problem.is_warning(),
-                nodes: format!("{} <-> {others}", self.name(node)),
+                nodes,
                 problem: what,
                 reason: reason.to_owned(),
                 help,
             });
-            paths.retain(|ends, _| !ends.contains(&node));
+            paths.retain(|ends, _| !is_last && !ends.contains(&node));
         }
         lines
     }
@@ -163,14 +173,33 @@ impl Summary {
     /// Returns the node that is an end of the most paths, with the other ends. Of several, the first by name.
     fn most_affected<'a>(
         &self,
-        paths: impl Iterator<Item = &'a [PeerName; 2]>,
+        paths: impl Iterator<Item = &'a [PeerName; 2]> + Clone,
     ) -> Option<(PeerName, BTreeSet<PeerName>)> {
-        let mut others: BTreeMap<PeerName, BTreeSet<PeerName>> = BTreeMap::new();
-        for &[one, other] in paths {
-            others.entry(one).or_default().insert(other);
-            others.entry(other).or_default().insert(one);
+        let mut counts: BTreeMap<PeerName, usize> = BTreeMap::new();
+        for &end in paths.clone().flatten() {
+            *counts.entry(end).or_default() += 1;
         }
-        others.into_iter().max_by_key(|(peer, others)| (others.len(), Reverse(self.name(*peer))))
+        let (node, _) = counts.into_iter().max_by_key(|&(peer, count)| (count, Reverse(self.name(peer))))?;
+        let other_end = |&[one, other]: &[PeerName; 2]| if one == node { other } else { one };
+        Some((node, paths.filter(|ends| ends.contains(&node)).map(other_end).collect()))
+    }
+
+    /// Says which paths a sample has, and how to test others.
+    fn sample_note(&self) -> String {
+        let nodes = self.names.len();
+        if self.plan.only.is_empty() {
+            format!(
+                "This is a sample of all {} paths: those within groups of up to {SAMPLE_GROUP} nodes. `weave check NODE…` tests \
+                 more paths of certain nodes.",
+                nodes * nodes.saturating_sub(1)
+            )
+        } else {
+            format!(
+                "This is a sample: the paths between the named nodes, and those to {MAX_ALL_PAIRS} of the {} others. --all tests \
+                 the rest, too.",
+                nodes - self.plan.only.len()
+            )
+        }
     }
 }
 
@@ -244,10 +273,15 @@ impl fmt::Display for Summary {
         });
         let nodes = self.reports().count();
         writeln!(f, "{nodes} of {} nodes tested {tested} paths.", self.answers.len())?;
+        if self.plan.is_sample {
+            writeln!(f, "{}", self.sample_note())?;
+        }
         if encrypted > 0 && !lines.iter().any(|line| line.problem == explain(PathProblem::Readable).0) {
             writeln!(f, "{encrypted} paths must be encrypted, and no test packet on them was readable.")?;
         }
-        let result = match (self.is_ok(), lines.is_empty()) {
+        let result = match (lines.iter().all(|line| line.is_warning), lines.is_empty()) {
+            (true, true) if self.plan.is_sample => "All is well on the tested paths.",
+            (true, false) if self.plan.is_sample => "The tested paths work, but see the warnings.",
             (true, true) => "All is well: pods on these nodes can reach each other.",
             (true, false) => "Pods on these nodes can reach each other, but see the warnings.",
             (false, _) => "The check has failed.",

@@ -1,5 +1,6 @@
 use super::*;
 use crate::status::render::tests::peer;
+use crate::status::selection::tests::name;
 
 fn finding(number: u8, problem: PathProblem, reason: &str) -> Finding {
     Finding { peer: peer(number), problem, reason: reason.to_owned() }
@@ -19,7 +20,7 @@ fn summary(nodes: u8, findings: &[(u8, Finding)], failures: &[(u8, Failure)]) ->
     Summary {
         names: (1..=nodes).map(|number| (peer(number), format!("node{number}"))).collect(),
         answers: (1..=nodes).map(answer).collect(),
-        only: BTreeSet::new(),
+        plan: CheckPlan { groups: vec![(1..=nodes).map(peer).collect()], ..CheckPlan::default() },
     }
 }
 
@@ -89,9 +90,9 @@ fn nodes_are_not_called_silent_if_no_other_has_tested_them() {
 fn check_of_chosen_nodes_is_silent_about_others_that_are_off() {
     let lost = (2, finding(3, PathProblem::NoReply, "by fastdp"));
     let mut summary = summary(3, &[lost], &[unreachable(3)]);
-    summary.only = [peer(2)].into();
+    summary.plan.only = [peer(2)].into();
     assert!(summary.is_ok(), "{summary}");
-    summary.only = [peer(3)].into();
+    summary.plan.only = [peer(3)].into();
     assert!(!summary.is_ok(), "{summary}");
 }
 
@@ -120,4 +121,24 @@ fn json_has_the_lines_and_the_reports() {
 fn released_fields_of_a_check_exist() {
     let summary = summary(3, &[(1, finding(2, PathProblem::NoReply, "by fastdp"))], &[unreachable(3)]);
     crate::releases::assert_kept("json check", crate::releases::fields(&summary.to_json()));
+}
+
+#[test]
+fn problem_on_all_paths_of_a_large_sample_has_few_lines() {
+    let nodes: Vec<_> = (0..5000).map(name).collect();
+    let plan = CheckPlan::new(&nodes, BTreeSet::new(), false).unwrap();
+    let mut answers = Answers::new();
+    for group in &plan.groups {
+        for &from in group {
+            let lost = |&peer| Finding { peer, problem: PathProblem::NoReply, reason: String::new() };
+            let findings = group.iter().filter(|to| **to != from).map(lost).collect();
+            answers.insert(from, Ok(CheckReport { findings, ..CheckReport::default() }));
+        }
+    }
+    answers.insert(name(7), Err(unreachable(7).1));
+    let names = nodes.iter().map(|&peer| (peer, peer.to_string())).collect();
+    let lines = Summary { names, answers, plan }.lines();
+    assert_eq!(lines.len(), 1 + MAX_LINES + 1);
+    assert_eq!(lines[0].problem, "no answer from node and agent", "only its group has tested the node");
+    assert_eq!(lines[MAX_LINES + 1].nodes, "36945 more pairs");
 }

@@ -1,0 +1,68 @@
+//! Chooses the paths that a check tests.
+//!
+//! The nodes of a *group* get the same query, and test the paths between them. A mesh of up to [`MAX_ALL_PAIRS`] nodes is one group.
+//! A larger one has too many paths, so the default is a sample. Names of peers are random, so a group has nodes from all over the
+//! network. The same mesh gets the same sample again, and a second check shows whether a repair has helped.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use weave_proto::PeerName;
+
+use crate::diagnose::check::schedule::delay;
+use crate::status::selection::MAX_ALL_PAIRS;
+
+/// The most nodes in a group of a sample. A node with a fault stands out among 15 paths.
+pub(super) const SAMPLE_GROUP: usize = 16;
+
+/// The most nodes in any group, without the chosen ones. Their names fit into a query, and their findings into a report.
+pub(super) const MAX_GROUP: usize = 1000;
+
+/// How many groups of a sample are tested at the same time. Each takes one of the 32 connections of the control socket.
+const PARALLEL_GROUPS: usize = 16;
+
+/// The paths of a check.
+#[derive(Debug, Default)]
+pub(super) struct CheckPlan {
+    pub(super) groups: Vec<BTreeSet<PeerName>>,
+    /// The nodes that the operator has chosen. They are in every group, and at one end of each path. Empty for all.
+    pub(super) only: BTreeSet<PeerName>,
+    /// Whether some paths of these nodes are left out.
+    pub(super) is_sample: bool,
+}
+
+impl CheckPlan {
+    /// Plans a check of `nodes`. Returns `None` if the operator `wants_all` paths, and these are too many.
+    pub(super) fn new(nodes: &[PeerName], only: BTreeSet<PeerName>, wants_all: bool) -> Option<Self> {
+        let others: Vec<_> = nodes.iter().copied().filter(|node| !only.contains(node)).collect();
+        let group = |others: &[PeerName]| others.iter().chain(&only).copied().collect();
+        let limit = if wants_all { MAX_GROUP } else { MAX_ALL_PAIRS };
+        let groups = match (only.is_empty(), wants_all) {
+            _ if others.len() <= limit => vec![group(&others)],
+            (true, true) => return None,
+            (true, false) => {
+                let count = others.len().div_ceil(SAMPLE_GROUP);
+                (0..count).map(|first| others.iter().skip(first).step_by(count).copied().collect()).collect()
+            }
+            (false, true) => others.chunks(limit).map(group).collect(),
+            (false, false) => others.chunks(limit).take(1).map(group).collect(),
+        };
+        Some(Self { groups, is_sample: !wants_all && others.len() > limit, only })
+    }
+
+    /// Returns how many groups are tested at the same time. A chosen node takes part in one check at a time.
+    pub(super) fn parallel(&self) -> usize {
+        if self.only.is_empty() { PARALLEL_GROUPS.min(self.groups.len()) } else { 1 }
+    }
+
+    /// Returns the number of nodes that take part.
+    pub(super) fn nodes(&self) -> usize {
+        self.groups.iter().flatten().collect::<BTreeSet<_>>().len()
+    }
+
+    /// Returns about how long the check takes if all paths work.
+    pub(super) fn duration(&self) -> Duration {
+        let times = self.groups.iter().map(|group| delay(group.len()) + Duration::from_secs(1));
+        times.step_by(self.parallel().max(1)).sum()
+    }
+}
