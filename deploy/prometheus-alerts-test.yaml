@@ -62,6 +62,43 @@ tests:
           - labels: ALERTS{alertname="WeaveSlowPath", alertstate="firing", job="weave", instance="plain", severity="warning"}
             value: 1
 
+  - name: a large mesh counts the peers that have no series
+    interval: 1m
+    input_series:
+      - series: weave_encryption_enabled{job="weave", instance="node1"}
+        values: 0x40
+      - series: weave_peer_reachable{job="weave", instance="node1", nickname="a", method="none"}
+        values: 1x40
+      - series: weave_paths{job="weave", instance="node1", method="none"}
+        values: 70x40
+      - series: weave_paths{job="weave", instance="node1", method="sleeve"}
+        values: 500x40
+      - series: weave_paths{job="weave", instance="node1", method="relay"}
+        values: 2x40
+      - series: weave_paths{job="weave", instance="node2", method="none"}
+        values: 0x40
+      - series: weave_paths{job="weave", instance="node2", method="quic"}
+        values: 0x40
+    alert_rule_test:
+      - alertname: WeaveNoDataPath
+        eval_time: 35m
+        exp_alerts:
+          - exp_labels: {severity: critical, job: weave, instance: node1}
+            exp_annotations:
+              summary: Pods on node1 cannot reach those on 70 other nodes.
+              description: Run `weave status connections` on node1. It says why each method fails.
+              runbook: docs/metrics.md#weavenodatapath
+      - alertname: WeaveSlowPath
+        eval_time: 35m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: weave, instance: node1}
+            exp_annotations:
+              summary: node1 reaches 502 other nodes only by a slow path.
+              description: >-
+                Run `weave status connections` on node1. It says why the faster methods fail. A firewall may block UDP 6784
+                or 6785.
+              runbook: docs/metrics.md#weaveslowpath
+
   - name: each other fault has its alert
     interval: 1m
     input_series:
