@@ -153,9 +153,15 @@ impl Netlink {
 
     /// Requests a list. `message` is a whole request with the dump flag.
     pub fn dump(&self, message: &[u8]) -> io::Result<Vec<Reply>> {
+        self.dump_with(message, |kind, payload| Some(Reply { kind, payload: payload.to_vec() }))
+    }
+
+    /// Requests a list, and returns what `parse` makes of the type and payload of each message.
+    fn dump_with<T>(&self, message: &[u8], parse: impl Fn(u16, &[u8]) -> Option<T>) -> io::Result<Vec<T>> {
         for _ in 0..DUMP_ATTEMPTS {
-            if let Some(replies) = self.request(message)? {
-                return Ok(replies);
+            let mut list = Vec::new();
+            if self.for_each_reply(message, |kind, payload| list.extend(parse(kind, payload)))? {
+                return Ok(list);
             }
         }
         Err(io::Error::new(io::ErrorKind::Interrupted, "the list kept changing while it was read"))
@@ -163,17 +169,8 @@ impl Netlink {
 
     /// Requests one object.
     pub fn get(&self, message: &[u8]) -> io::Result<Reply> {
-        let mut found = self.request(message)?.unwrap_or_default();
+        let mut found = self.dump(message)?;
         found.pop().ok_or_else(|| io::Error::new(io::ErrorKind::NotFound, "the kernel's reply is empty"))
-    }
-
-    /// Sends a request and returns the messages of the reply. `None` if a change interrupted the list.
-    fn request(&self, message: &[u8]) -> io::Result<Option<Vec<Reply>>> {
-        let mut replies = Vec::new();
-        let is_complete = self.for_each_reply(message, |kind, payload| {
-            replies.push(Reply { kind, payload: payload.to_vec() });
-        })?;
-        Ok(is_complete.then_some(replies))
     }
 
     /// Sends a request and calls `on_reply` with the type and payload of each message of the reply. So a long list needs

@@ -13,7 +13,7 @@ use rustix::io::Errno;
 use rustix::net::AddressFamily;
 use rustix::net::sockopt::{socket_domain, socket_protocol};
 
-use super::{HEADER, Netlink, Reply, errno};
+use super::{HEADER, Netlink, errno};
 use crate::KernelError;
 
 /// A change of one kernel object. Errors name it by the text `step`.
@@ -70,14 +70,25 @@ impl Netlink {
         what: &'static str,
         request: RouteNetlinkMessage,
     ) -> Result<Vec<RouteNetlinkMessage>, KernelError> {
-        let replies =
-            self.dump(&encode(request, NLM_F_DUMP)).map_err(|error| KernelError::Observe { what, error })?;
-        Ok(replies.iter().filter_map(decode).collect())
+        self.list_with(what, request, decode)
+    }
+
+    /// Returns what `parse` makes of the type and payload of each message of a list. The lists of a large mesh have
+    /// thousands of messages, and `parse` need not [`decode`] or keep all of them.
+    pub fn list_with<T>(
+        &self,
+        what: &'static str,
+        request: RouteNetlinkMessage,
+        parse: impl Fn(u16, &[u8]) -> Option<T>,
+    ) -> Result<Vec<T>, KernelError> {
+        self.dump_with(&encode(request, NLM_F_DUMP), parse)
+            .map_err(|error| KernelError::Observe { what, error })
     }
 
     /// Returns the one object that `request` asks for.
     pub fn find(&self, request: RouteNetlinkMessage) -> io::Result<RouteNetlinkMessage> {
-        decode(&self.get(&encode(request, 0))?).ok_or_else(|| io::ErrorKind::InvalidData.into())
+        let reply = self.get(&encode(request, 0))?;
+        decode(reply.kind, &reply.payload).ok_or_else(|| io::ErrorKind::InvalidData.into())
     }
 
     /// Returns the link with this name. `None` if there is none.
@@ -104,12 +115,13 @@ pub fn encode(message: RouteNetlinkMessage, flags: u16) -> Vec<u8> {
     bytes
 }
 
-fn decode(reply: &Reply) -> Option<RouteNetlinkMessage> {
-    let mut bytes = vec![0; HEADER];
-    let length = u32::try_from(HEADER + reply.payload.len()).ok()?;
+/// Decodes a message from its type and payload. `None` if this program does not know a part of it.
+#[must_use]
+pub fn decode(kind: u16, payload: &[u8]) -> Option<RouteNetlinkMessage> {
+    let length = u32::try_from(HEADER + payload.len()).ok()?;
+    let mut bytes = [&[0; HEADER], payload].concat();
     bytes[..4].copy_from_slice(&length.to_ne_bytes());
-    bytes[4..6].copy_from_slice(&reply.kind.to_ne_bytes());
-    bytes.extend_from_slice(&reply.payload);
+    bytes[4..6].copy_from_slice(&kind.to_ne_bytes());
     let NetlinkPayload::InnerMessage(message) = NetlinkMessage::deserialize(&bytes).ok()?.payload else {
         return None;
     };

@@ -267,7 +267,10 @@ fn set_differences<'a>(
         let found: BTreeSet<&RawElement> = observed.sets.get(&set).into_iter().flatten().collect();
         let surplus = found.iter().copied().filter(|element| !wanted.contains(*element));
         let missing: Vec<_> = wanted.iter().filter(|element| !found.contains(element)).cloned().collect();
-        let (overlapping, obsolete) = surplus.partition(|old| missing.iter().any(|new| old.overlaps(new)));
+        // The missing elements are sorted, and do not overlap each other.
+        let (overlapping, obsolete) = surplus.partition(|old| {
+            missing.get(missing.partition_point(|new| new.end < old.key)).is_some_and(|new| old.overlaps(new))
+        });
         SetDifference { set, missing, overlapping, obsolete }
     })
 }

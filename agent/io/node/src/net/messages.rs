@@ -132,6 +132,14 @@ pub(super) fn list_routes(ours_only: bool) -> RouteNetlinkMessage {
     RouteNetlinkMessage::GetRoute(message)
 }
 
+/// Requests the routes of one table.
+pub(super) fn list_table(table: u32) -> RouteNetlinkMessage {
+    let mut message = RouteMessage::default();
+    message.header.address_family = AddressFamily::Inet;
+    message.attributes.push(RouteAttribute::Table(table));
+    RouteNetlinkMessage::GetRoute(message)
+}
+
 /// Requests the route to an address.
 pub(super) fn route_to(address: IpAddr) -> RouteNetlinkMessage {
     let mut message = RouteMessage::default();

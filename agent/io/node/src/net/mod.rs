@@ -46,6 +46,7 @@ mod node;
 mod plan;
 mod pod_packet;
 mod pods;
+mod raw;
 mod reconciler;
 mod rules;
 mod sysctl;

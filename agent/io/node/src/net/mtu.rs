@@ -11,6 +11,7 @@ use weave_kernel::names::{VXLAN_OVERHEAD, VXLAN_OVERHEAD6};
 use weave_kernel::{KernelError, Netlink};
 
 use super::desired::MIN_MTU;
+use super::overlap::is_ours;
 use super::{messages, observe};
 
 /// The MTU of Ethernet, unless it is configured differently.
@@ -52,12 +53,25 @@ pub fn underlay(peers: &[IpAddr]) -> Result<Underlay, KernelError> {
     let route = Netlink::open_route()?;
     let links = observe::links(&route)?;
     let towards = |address: IpAddr| {
-        let address = address.to_canonical();
         let index = output_link(&route, address)?;
         let (name, link) = links.iter().find(|(_, link)| link.index == index)?;
         Some(Underlay::new(Some(name.clone()), link.mtu, address))
     };
-    let to_peers = peers.iter().filter_map(|&peer| towards(peer)).min_by_key(|underlay| underlay.overlay_mtu);
+    let devices = links.iter().filter(|(name, link)| link.up && *name != "lo" && !is_ours(name));
+    let least = devices.map(|(_, link)| link.mtu).min();
+    let mut underlays = Vec::new();
+    for is_ipv4 in [true, false] {
+        let of_family = peers.iter().map(IpAddr::to_canonical).filter(|peer| peer.is_ipv4() == is_ipv4);
+        for underlay in of_family.filter_map(towards) {
+            let is_least = Some(underlay.device_mtu) == least;
+            underlays.push(underlay);
+            // No further peer can lower the result. So most nodes need one lookup, with any number of peers.
+            if is_least {
+                break;
+            }
+        }
+    }
+    let to_peers = underlays.into_iter().min_by_key(|underlay| underlay.overlay_mtu);
     let found = to_peers.or_else(|| DEFAULT_ROUTE_ADDRESSES.into_iter().find_map(towards));
     Ok(found.unwrap_or_else(|| Underlay::new(None, ETHERNET_MTU, DEFAULT_ROUTE_ADDRESSES[0])))
 }

@@ -11,13 +11,14 @@ use std::collections::BTreeMap;
 use std::fmt;
 
 use netlink_packet_route::RouteNetlinkMessage;
-use netlink_packet_route::route::{RouteMessage, RouteProtocol, RouteType};
-use weave_kernel::names::{BRIDGE, PORT_PREFIX, ROUTE_PROTOCOL, TUN, VXLAN, VXLAN6};
+use netlink_packet_route::route::{RouteMessage, RouteType};
+use weave_kernel::names::{BRIDGE, PORT_PREFIX, TUN, VXLAN, VXLAN6};
+use weave_kernel::netlink::route::decode;
 use weave_kernel::{KernelError, Netlink};
 use weave_proto::Cidr;
 
 use super::observe::{self, RouteAttributes};
-use super::{messages, mtu};
+use super::{messages, mtu, raw};
 
 /// The kernel's table with the node's own addresses. The networks of these addresses are in the main table as well.
 pub(super) const LOCAL_TABLE: u32 = 255;
@@ -106,19 +107,19 @@ pub fn overlapping_routes(universe: Cidr) -> Result<Vec<OverlappingRoute>, Kerne
 fn overlaps(route: &Netlink, universe: Cidr) -> Result<Vec<Overlap>, KernelError> {
     let names: BTreeMap<u32, String> =
         observe::links(route)?.into_iter().map(|(name, link)| (link.index, name)).collect();
-    let routes = route.list_objects("routes", messages::list_routes(false))?;
-    let overlaps = routes.iter().filter_map(|route| {
-        let RouteNetlinkMessage::NewRoute(message) = route else { return None };
-        overlap(universe, message, &names)
-    });
-    Ok(overlaps.collect())
+    route.list_with("routes", messages::list_routes(false), |kind, payload| {
+        if raw::is_our_route(payload) {
+            return None;
+        }
+        let RouteNetlinkMessage::NewRoute(message) = decode(kind, payload)? else { return None };
+        overlap(universe, &message, &names)
+    })
 }
 
 fn overlap(universe: Cidr, message: &RouteMessage, names: &BTreeMap<u32, String>) -> Option<Overlap> {
     let RouteAttributes { destination, link: device, table, .. } = RouteAttributes::new(message, names);
     let destination = destination?;
-    let is_agents = message.header.protocol == RouteProtocol::Other(ROUTE_PROTOCOL)
-        || device.as_deref().is_some_and(is_ours);
+    let is_agents = device.as_deref().is_some_and(is_ours);
     let is_relevant = destination.prefix() > MAX_DEFAULT_PREFIX
         && table != LOCAL_TABLE
         && matches!(

@@ -29,7 +29,7 @@ pub fn addresses_on(is_wanted: impl Fn(&str) -> bool) -> Result<Vec<IpAddr>, Ker
     let route = Netlink::open_route()?;
     let names: BTreeMap<u32, String> =
         observe::links(&route)?.into_iter().map(|(name, link)| (link.index, name)).collect();
-    let routes = route.list_objects("routes", messages::list_routes(false))?;
+    let routes = route.list_objects("routes", messages::list_table(LOCAL_TABLE))?;
     let own_address = |route: &RouteNetlinkMessage| {
         let RouteNetlinkMessage::NewRoute(message) = route else { return None };
         let attributes = RouteAttributes::new(message, &names);

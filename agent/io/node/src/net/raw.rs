@@ -1,0 +1,42 @@
+//! Reads single fields of messages about routes and neighbours (rtnetlink(7)).
+//!
+//! Decoding a whole message takes longer than the kernel needs to list it. In a large mesh most messages are skipped.
+
+use weave_kernel::names::ROUTE_PROTOCOL;
+use weave_kernel::netlink::{attributes, read_u32};
+
+/// The destination of a route or the IP address of a neighbour (`RTA_DST`, `NDA_DST`).
+pub(super) const DESTINATION: u16 = 1;
+/// The MAC address of a neighbour or of a forwarding entry.
+pub(super) const NDA_LLADDR: u16 = 2;
+/// The ages of a neighbour or of a forwarding entry (`struct nda_cacheinfo`).
+pub(super) const NDA_CACHEINFO: u16 = 3;
+const RTA_OIF: u16 = 4;
+/// Length of `struct rtmsg` and of `struct ndmsg`.
+const HEADER_LEN: usize = 12;
+
+/// Returns the value of an attribute of a route or a neighbour.
+pub(super) fn attribute(payload: &[u8], wanted: u16) -> Option<&[u8]> {
+    let mut found = None;
+    attributes(payload.get(HEADER_LEN..)?, |kind, value| {
+        if kind == wanted {
+            found = Some(value);
+        }
+    });
+    found
+}
+
+/// Returns whether a route has the agent's protocol number.
+pub(super) fn is_our_route(payload: &[u8]) -> bool {
+    payload.get(5) == Some(&ROUTE_PROTOCOL)
+}
+
+/// Returns the index of a route's output device.
+pub(super) fn route_link(payload: &[u8]) -> Option<u32> {
+    read_u32(attribute(payload, RTA_OIF)?, 0)
+}
+
+/// Returns the index of a neighbour's device.
+pub(super) fn neighbour_link(payload: &[u8]) -> Option<u32> {
+    read_u32(payload, 4)
+}
