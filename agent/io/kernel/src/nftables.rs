@@ -51,11 +51,14 @@ pub fn count_of(netfilter: &Netlink, table: &str, counter: &str) -> Result<u64, 
 
 /// Reads the elements of a set. Empty if the set does not exist.
 pub fn elements(netfilter: &Netlink, id: SetId<'_>) -> Result<BTreeSet<Element>, KernelError> {
-    let mut elements = BTreeSet::new();
+    Ok(unsorted_elements(netfilter, id)?.into_iter().collect())
+}
+
+/// Reads the elements of a set in the kernel's order. The kernel can list one twice while it resizes the set.
+pub fn unsorted_elements(netfilter: &Netlink, id: SetId<'_>) -> Result<Vec<Element>, KernelError> {
+    let mut elements = Vec::new();
     for reply in dump(netfilter, kind::ELEMENTS, id.family, &[id.table, id.set])? {
-        Element::decode_all(reply.attributes(), |element| {
-            elements.insert(element);
-        });
+        Element::decode_all(reply.attributes(), |element| elements.push(element));
     }
     Ok(elements)
 }

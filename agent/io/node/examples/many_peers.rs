@@ -3,8 +3,8 @@
 //! usage: many_peers [PEERS]
 //!
 //! The reconciler and the kernel are real. The peers exist only in the spec, with three separate ranges each. The program
-//! makes the same calls as the agent. All figures are processor time, including the kernel's, so other load hardly
-//! changes them. The network namespaces have no names, and end with the program.
+//! makes the same calls as the agent. All figures are processor time, including the kernel's, so other load changes
+//! them only through the caches. The network namespaces have no names, and end with the program.
 
 use std::collections::BTreeSet;
 use std::error::Error;
@@ -35,12 +35,12 @@ const PODS: u8 = 60;
 const ROUNDS: u32 = 7;
 /// Time after a change in which all passes start that the change causes.
 const SETTLE_TIME: Duration = Duration::from_millis(400);
-/// Length of the measurement at rest: the time between two comparisons of all kernel state.
-const REST_SECONDS: u32 = 30;
 
 /// A reconciler in its own network namespace.
 struct Node {
     namespace: File,
+    /// The namespace with the other ends of the pods' links.
+    pods: File,
     network: NodeNetwork,
     /// The reconciler's directory in `/proc`.
     thread: PathBuf,
@@ -50,8 +50,8 @@ struct Node {
 impl Node {
     /// Starts a node, and leaves the calling thread in its namespace.
     fn start(peers: u32) -> Result<Self> {
-        let namespace = File::open(Netns::new().path())?;
-        enter(&format!("/proc/self/fd/{}", namespace.as_raw_fd()));
+        let (namespace, pods) = (File::open(Netns::new().path())?, File::open(Netns::new().path())?);
+        enter(&path(&namespace));
         sh("ip link add up0 type veth peer name up1; ip link set up0 up; ip link set up1 up");
         sh("ip address add 172.16.0.1/12 dev up0");
         let before = threads()?;
@@ -71,11 +71,7 @@ impl Node {
             mtu: 1450,
             options: HostOptions::default(),
         };
-        Ok(Self { namespace, network, thread, spec })
-    }
-
-    fn enter(&self) {
-        enter(&format!("/proc/self/fd/{}", self.namespace.as_raw_fd()));
+        Ok(Self { namespace, pods, network, thread, spec })
     }
 
     /// Applies the spec. Returns the milliseconds for that, and for the passes that follow.
@@ -114,8 +110,8 @@ impl Node {
             netns: String::new(),
             pod: None,
         };
-        self.enter();
-        sh(&format!("ip link add vethwe{number} type veth peer name pod{number}"));
+        enter(&path(&self.namespace));
+        sh(&format!("ip link add vethwe{number} type veth peer name pod{number} netns {}", path(&self.pods)));
         self.spec.pods.push(pod.clone());
         let (spec, start) = (self.spec.clone(), self.thread_time()?);
         self.network.set_spec(spec);
@@ -125,15 +121,22 @@ impl Node {
         Ok(self.thread_time()? - start)
     }
 
-    /// Returns the percentage of a processor at rest. Another program changes its nftables table every second, as
-    /// kube-proxy does in a large cluster.
+    /// Returns the percentage of a processor at rest, from one periodic complete pass to the end of the next. Another
+    /// program changes nftables every second, as kube-proxy does in a large cluster.
     async fn rest(&self) -> Result<f64> {
         let (usage, device) = (VxlanUsage::open()?, link_index(VXLAN)?);
+        // A new routing rule triggers a complete pass. This one comes after the main table, and changes no route.
+        sh("ip rule add priority 40000 lookup 100");
+        sleep(SETTLE_TIME).await;
+        self.network.wait_applied().await?;
         let mut seconds = interval(Duration::from_secs(1));
-        seconds.tick().await;
-        let start = process_time();
-        for second in 0..REST_SECONDS {
+        let (mut start, began) = (process_time(), seconds.tick().await);
+        let passes = self.network.health().complete_passes;
+        for second in (0_u32..).take_while(|_| self.network.health().complete_passes == passes) {
+            // Starting the other program is not the agent's work.
+            let before = milliseconds(ClockId::ThreadCPUTime);
             sh(&format!("nft add table ip other{second}"));
+            start += milliseconds(ClockId::ThreadCPUTime) - before;
             usage.peers_used_within(device, Duration::from_secs(1))?;
             if second % 10 == 0 {
                 self.network.vxlan_traffic().await?;
@@ -142,7 +145,7 @@ impl Node {
             }
             seconds.tick().await;
         }
-        Ok((process_time() - start) / f64::from(REST_SECONDS) / 10.0)
+        Ok((process_time() - start) / began.elapsed().as_secs_f64() / 10.0)
     }
 
     /// Returns the milliseconds that the reconciler has run.
@@ -152,13 +155,22 @@ impl Node {
     }
 }
 
+/// Returns a path by which other processes can open the file, too.
+fn path(file: &File) -> String {
+    format!("/proc/{}/fd/{}", std::process::id(), file.as_raw_fd())
+}
+
 fn threads() -> Result<BTreeSet<PathBuf>> {
     std::fs::read_dir("/proc/self/task")?.map(|task| Ok(task?.path())).collect()
 }
 
 /// Returns the milliseconds that all threads have run.
 fn process_time() -> f64 {
-    Duration::try_from(clock_gettime(ClockId::ProcessCPUTime)).unwrap_or_default().as_secs_f64() * 1e3
+    milliseconds(ClockId::ProcessCPUTime)
+}
+
+fn milliseconds(clock: ClockId) -> f64 {
+    Duration::try_from(clock_gettime(clock)).unwrap_or_default().as_secs_f64() * 1e3
 }
 
 fn median(mut values: Vec<f64>) -> f64 {
@@ -189,17 +201,25 @@ fn row(name: &str, what: &str, value: f64, unit: &str, goal: f64) -> Value {
     json!({ "name": name, "what": what, "value": (value * 100.0).round() / 100.0, "unit": unit, "goal": goal })
 }
 
+/// Returns the index of a peer in the middle of the list. The kernel searches the set `sources` from its start for each
+/// element that it removes. So changes of these peers take the average time.
+const fn middle(list: &[PeerSpec], round: u32) -> usize {
+    (list.len() - ROUNDS as usize) / 2 + round as usize
+}
+
 /// Returns the rows for changes of one peer.
 async fn peer_rows(node: &mut Node, peers: u32) -> Result<[Value; 4]> {
     let added = node.change(|list, round| peer(peers + round).map(|peer| list.push(peer))).await?;
     let change_path = |list: &mut Vec<PeerSpec>, round| {
-        list[round as usize].underlay = Some(address(0xac12_0000 + round));
+        let index = middle(list, round);
+        list[index].underlay = Some(address(0xac12_0000 + round));
         Ok(())
     };
     let path = node.change(change_path).await?;
     let move_range = |list: &mut Vec<PeerSpec>, round| {
-        let range = list[round as usize].ranges.pop();
-        list[round as usize + 1].ranges.splice(1..1, range);
+        let index = middle(list, round);
+        let range = list[index].ranges.pop();
+        list[index + 1].ranges.splice(1..1, range);
         Ok(())
     };
     let moved = node.change(move_range).await?;

@@ -41,7 +41,7 @@ pub struct NodeSpec {
 }
 
 /// How the kernel reaches a peer's pods.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct PeerSpec {
     /// The peer. Its name is also the MAC address of its VXLAN device.
     pub peer: PeerName,

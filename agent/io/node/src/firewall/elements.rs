@@ -21,7 +21,7 @@ pub const FAMILIES: [Family; 2] = [Family::Inet, Family::Bridge];
 const IPV4: [u8; 2] = [8, 0];
 
 /// A set of the agent's tables.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Set {
     /// Port, Ethernet header and source address of each pod's IPv4 packets.
     Frames,
@@ -85,6 +85,10 @@ impl Set {
 
     /// The sets whose elements count the packets from peers. The keys start with the peer's MAC address.
     pub const COUNTED: [Self; 3] = [Self::Blocks, Self::Sources, Self::Senders];
+
+    /// The sets that grow with the number of peers.
+    pub const OF_PEERS: [Self; 6] =
+        [Self::Peers4, Self::Peers6, Self::Sources, Self::Blocks, Self::Senders, Self::Nodes];
 
     /// Returns the set's name in the kernel.
     #[must_use]

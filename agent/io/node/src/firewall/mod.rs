@@ -17,9 +17,9 @@
 //!
 //! # Changes by other programs
 //!
-//! The kernel numbers nftables transactions. If the number has changed, the reconciler compares the kernel's objects
-//! with the desired ones, attribute by attribute ([`observe`]). A restarted agent does the same, and changes nothing if
-//! they are equal.
+//! The kernel reports each change of the tables, and when reports were lost. Then the reconciler compares the kernel's
+//! objects with the desired ones, attribute by attribute ([`observe`]). A restarted agent does the same, and changes
+//! nothing if they are equal.
 
 pub mod elements;
 pub mod foreign;
@@ -249,26 +249,22 @@ fn reason_to_replace(desired: &Ruleset, observed: &ObservedRuleset) -> Option<St
 }
 
 /// The difference between a desired and an observed set.
-struct SetDifference<'a> {
+struct SetDifference {
     set: Set,
     missing: Vec<RawElement>,
     /// Observed elements that are not desired, but overlap a missing one. They must be removed in the same transaction.
-    overlapping: Vec<&'a RawElement>,
+    overlapping: Vec<RawElement>,
     /// The other observed elements that are not desired.
-    obsolete: Vec<&'a RawElement>,
+    obsolete: Vec<RawElement>,
 }
 
-fn set_differences<'a>(
-    desired: &'a Ruleset,
-    observed: &'a ObservedRuleset,
-) -> impl Iterator<Item = SetDifference<'a>> {
-    desired.sets.iter().map(move |(&set, elements)| {
-        let wanted: BTreeSet<RawElement> = elements.iter().map(Element::encode).collect();
-        let found: BTreeSet<&RawElement> = observed.sets.get(&set).into_iter().flatten().collect();
-        let surplus = found.iter().copied().filter(|element| !wanted.contains(*element));
-        let missing: Vec<_> = wanted.iter().filter(|element| !found.contains(element)).cloned().collect();
+fn set_differences(desired: &Ruleset, observed: &ObservedRuleset) -> impl Iterator<Item = SetDifference> {
+    desired.sets.keys().map(move |&set| {
+        let (wanted, none) = (desired.encoded(set).collect::<BTreeSet<_>>(), BTreeSet::new());
+        let found = observed.sets.get(&set).unwrap_or(&none);
+        let missing: Vec<_> = wanted.difference(found).cloned().collect();
         // The missing elements are sorted, and do not overlap each other.
-        let (overlapping, obsolete) = surplus.partition(|old| {
+        let (overlapping, obsolete) = found.difference(&wanted).cloned().partition(|old| {
             missing.get(missing.partition_point(|new| new.end < old.key)).is_some_and(|new| old.overlaps(new))
         });
         SetDifference { set, missing, overlapping, obsolete }
@@ -279,15 +275,14 @@ fn element_additions(desired: &Ruleset, observed: &ObservedRuleset) -> Option<Ch
     let (mut add, mut remove) = (BTreeSet::new(), BTreeSet::new());
     for SetDifference { set, missing, overlapping, .. } in set_differences(desired, observed) {
         add.extend(missing.into_iter().map(|element| (set, element)));
-        remove.extend(overlapping.into_iter().map(|element| (set, element.clone())));
+        remove.extend(overlapping.into_iter().map(|element| (set, element)));
     }
     (!add.is_empty()).then_some(Change::Elements { add, remove })
 }
 
 fn element_deletions(desired: &Ruleset, observed: &ObservedRuleset) -> Option<Change> {
-    let obsolete = set_differences(desired, observed).flat_map(|difference| {
-        difference.obsolete.into_iter().map(move |element| (difference.set, element.clone()))
-    });
+    let obsolete = set_differences(desired, observed)
+        .flat_map(|difference| difference.obsolete.into_iter().map(move |element| (difference.set, element)));
     let remove: BTreeSet<_> = obsolete.collect();
     (!remove.is_empty()).then_some(Change::Elements { add: BTreeSet::new(), remove })
 }
@@ -302,11 +297,25 @@ impl Ruleset {
             .collect()
     }
 
+    /// Returns the elements of a set as the kernel stores them.
+    fn encoded(&self, set: Set) -> impl Iterator<Item = RawElement> {
+        self.sets.get(&set).into_iter().flatten().map(Element::encode)
+    }
+
+    /// Returns what is observed if the kernel has these tables.
+    #[must_use]
+    pub fn as_observed(&self) -> ObservedRuleset {
+        ObservedRuleset {
+            objects: self.inputs.tables().iter().flat_map(Table::objects).collect(),
+            sets: Set::ALL.map(|set| (set, self.encoded(set).collect())).into(),
+        }
+    }
+
     /// Returns the messages of the transaction that replaces both tables and all elements.
     #[must_use]
     pub fn transaction(&self) -> Vec<Vec<u8>> {
-        let encoded = |set: Set| self.sets.get(&set).into_iter().flatten().map(Element::encode).collect();
-        let elements: BTreeMap<&str, Vec<RawElement>> = Set::ALL.map(|set| (set.name(), encoded(set))).into();
+        let elements: BTreeMap<&str, Vec<RawElement>> =
+            Set::ALL.map(|set| (set.name(), self.encoded(set).collect())).into();
         let mut batch = Batch::new();
         for table in self.inputs.tables() {
             batch.replace_table(&table, |set| elements.get(set).into_iter().flatten());

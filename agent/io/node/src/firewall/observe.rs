@@ -7,13 +7,24 @@ use weave_kernel::{KernelError, Netlink};
 use weave_nftables::{Count, SetId, kind};
 
 use super::elements::{FAMILIES, TABLE};
-use super::{DropReason, ObservedRuleset, RawElement, Set};
+use super::{DropReason, ObservedRuleset, RawElement, Ruleset, Set};
 
 /// The counters of dropped packets.
 pub type Counters = BTreeMap<DropReason, Count>;
 
 /// Reads the agent's tables with their elements.
 pub(crate) fn observe(netfilter: &Netlink) -> Result<ObservedRuleset, KernelError> {
+    observe_except(netfilter, &[])
+}
+
+/// Reads the agent's tables, but takes the elements of [`Set::OF_PEERS`] from `desired`.
+pub(crate) fn observe_local(netfilter: &Netlink, desired: &Ruleset) -> Result<ObservedRuleset, KernelError> {
+    let mut observed = observe_except(netfilter, &Set::OF_PEERS)?;
+    observed.sets.extend(Set::OF_PEERS.map(|set| (set, desired.encoded(set).collect())));
+    Ok(observed)
+}
+
+fn observe_except(netfilter: &Netlink, skipped: &[Set]) -> Result<ObservedRuleset, KernelError> {
     let mut observed = ObservedRuleset::default();
     for family in FAMILIES {
         for kind in [kind::TABLE, kind::COUNTER, kind::SET, kind::CHAIN, kind::RULE] {
@@ -21,7 +32,7 @@ pub(crate) fn observe(netfilter: &Netlink) -> Result<ObservedRuleset, KernelErro
         }
     }
     if !observed.objects.is_empty() {
-        for set in Set::ALL {
+        for set in Set::ALL.into_iter().filter(|set| !skipped.contains(set)) {
             let id = SetId { family: set.family(), table: TABLE, set: set.name() };
             let without_count = |element| RawElement { count: None, ..element };
             observed.sets.insert(set, elements(netfilter, id)?.into_iter().map(without_count).collect());

@@ -4,7 +4,7 @@
 //! matches only one element. If another peer gets the addresses, the element is replaced and its count is lost. So the sums
 //! are kept here. Otherwise a sum would decrease, and Prometheus would take the rest for new traffic.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashMap};
 
 use weave_kernel::{KernelError, Netlink, nftables};
 use weave_nftables::{Count, SetId};
@@ -17,8 +17,8 @@ use super::{DropReason, RawElement, Set};
 /// The sums by peer.
 #[derive(Debug, Default)]
 pub(crate) struct VxlanTraffic {
-    /// The last count of each element. `None` before the first call.
-    last: Option<BTreeMap<(Set, Vec<u8>), Count>>,
+    /// The last count of each element that has counted packets. `None` before the first call.
+    last: Option<HashMap<(Set, Vec<u8>), Count>>,
     sums: BTreeMap<PeerName, PeerTraffic>,
 }
 
@@ -31,7 +31,9 @@ impl VxlanTraffic {
         let mut elements = Vec::new();
         for set in Set::COUNTED {
             let id = SetId { family: set.family(), table: TABLE, set: set.name() };
-            elements.extend(nftables::elements(netfilter, id)?.into_iter().map(|element| (set, element)));
+            elements.extend(
+                nftables::unsorted_elements(netfilter, id)?.into_iter().map(|element| (set, element)),
+            );
         }
         self.update(elements);
         Ok(self.sums.clone())
@@ -42,13 +44,16 @@ impl VxlanTraffic {
     /// The sums start at 0 with the agent, as Prometheus expects, but the kernel's counts are older.
     fn update(&mut self, elements: Vec<(Set, RawElement)>) {
         let before = self.last.take();
-        let (mut last, mut sums) = (BTreeMap::new(), BTreeMap::new());
+        let (mut last, mut sums) = (HashMap::new(), BTreeMap::new());
         for (set, element) in elements {
             let Some(&mac) = element.key.first_chunk() else { continue };
             let count = element.count.unwrap_or_default();
             let peer = PeerName::from_bits(mac);
             let sum = sums.entry(peer).or_insert_with(|| self.sums.remove(&peer).unwrap_or_default());
             let key = (set, element.key);
+            if count.packets == 0 || last.contains_key(&key) {
+                continue;
+            }
             if let Some(before) = &before {
                 add(sum, set, before.get(&key).and_then(|&last| increase(last, count)).unwrap_or(count));
             }

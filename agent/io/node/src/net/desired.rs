@@ -43,6 +43,9 @@ pub(crate) const MAX_MTU: u32 = 65_535;
 /// Longest name of an interface (`IFNAMSIZ` without the final zero).
 const MAX_NAME_LEN: usize = 15;
 
+/// The links that lead to peers.
+pub(super) const TUNNEL_LINKS: [&str; 3] = [VXLAN, VXLAN6, TUN];
+
 /// The complete desired state.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct DesiredState {
@@ -252,7 +255,7 @@ fn usable(spec: &NodeSpec) -> (NodeSpec, Vec<Problem>) {
 }
 
 /// Returns whether another node can have this address. Otherwise a pod or a process of this node could pose as a peer.
-fn is_underlay(universe: Cidr, address: IpAddr) -> bool {
+pub(super) fn is_underlay(universe: Cidr, address: IpAddr) -> bool {
     !address.is_unspecified() && !address.is_multicast() && !universe.contains(address)
 }
 
@@ -331,7 +334,7 @@ fn validate(spec: &NodeSpec) -> Result<(), NetError> {
 }
 
 /// Returns why a peer cannot be reached. Most of its data is its own, and one wrong peer must not affect the others.
-fn unusable_peer(spec: &NodeSpec, peer: &PeerSpec) -> Option<String> {
+pub(super) fn unusable_peer(spec: &NodeSpec, peer: &PeerSpec) -> Option<String> {
     let PeerSpec { peer, underlay, overlay, ranges, uses_tun, .. } = peer;
     let universe = spec.universe;
     if *peer == spec.name {

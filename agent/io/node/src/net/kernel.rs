@@ -17,7 +17,7 @@ use weave_proto::ports::VXLAN_PORT;
 use super::desired::{DesiredState, PortPod};
 use super::error::Problem;
 use super::messages::{self, Indices};
-use super::observe::{self, ObservedState};
+use super::observe::{self, ObservedState, Scope};
 use super::plan::{self, Step};
 use super::sysctl::Sysctls;
 use crate::firewall::foreign::{self, ForeignChain};
@@ -49,17 +49,28 @@ impl Kernel {
         })
     }
 
-    /// Reads everything that the desired state is compared with.
-    pub(super) fn observe(&mut self, desired: &DesiredState) -> Result<ObservedState, KernelError> {
-        let mut observed = observe::observe(&self.route, &self.sysctls, desired)?;
-        observed.firewall = self.observe_firewall()?;
+    /// Reads everything that the desired state is compared with. Objects outside the scope count as desired.
+    pub(super) fn observe(
+        &mut self,
+        desired: &DesiredState,
+        scope: Scope,
+    ) -> Result<ObservedState, KernelError> {
+        let mut observed = observe::observe(&self.route, &self.sysctls, desired, scope)?;
+        observed.firewall = self.observe_firewall(&desired.firewall, scope)?;
         self.indices = observed.indices();
         Ok(observed)
     }
 
     /// Reads the firewall alone.
-    pub(super) fn observe_firewall(&mut self) -> Result<firewall::ObservedRuleset, KernelError> {
-        firewall::observe::observe(&self.netfilter)
+    pub(super) fn observe_firewall(
+        &mut self,
+        desired: &firewall::Ruleset,
+        scope: Scope,
+    ) -> Result<firewall::ObservedRuleset, KernelError> {
+        match scope {
+            Scope::Local => firewall::observe::observe_local(&self.netfilter, desired),
+            Scope::Complete => firewall::observe::observe(&self.netfilter),
+        }
     }
 
     /// Returns the number of the last nftables transaction.
@@ -70,6 +81,11 @@ impl Kernel {
     /// Returns the port number of the socket that changes the tables. The kernel's reports name the sender by it.
     pub(super) fn netfilter_port(&self) -> Result<u32, KernelError> {
         self.netfilter.port().map_err(|error| KernelError::Socket { what: "netfilter netlink", error })
+    }
+
+    /// Returns the port number of the socket that changes routes.
+    pub(super) fn route_port(&self) -> Result<u32, KernelError> {
+        self.route.port().map_err(|error| KernelError::Socket { what: "route netlink", error })
     }
 
     /// Returns the counters of dropped packets since the agent started.

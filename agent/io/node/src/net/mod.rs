@@ -7,9 +7,9 @@
 //!   kernel ──── observe ──▶ ObservedState ─┘
 //! ```
 //! The [`reconciler`] repeats this until the plan is empty. It does the same at the first start, after a restart, after
-//! a change of the mesh, and when another program has changed something. Only [`NodeNetwork::attach`] and
-//! [`NodeNetwork::detach`] change the kernel without reading its whole state first, because a container runtime waits
-//! for them.
+//! a change of its settings, and when another program has changed something. Two kinds of changes are made without reading
+//! the kernel's state first. A container runtime waits for [`NodeNetwork::attach`] and [`NodeNetwork::detach`]. And the
+//! peers of a large mesh change often, but few at a time ([`excerpt`]).
 //!
 //! # The agent's objects
 //!
@@ -39,6 +39,7 @@ pub mod damaged_packets;
 mod desired;
 mod devices;
 mod error;
+mod excerpt;
 mod forward_probe;
 mod kernel;
 mod messages;

@@ -51,13 +51,13 @@ impl Underlay {
 /// Returns an error if the kernel's links cannot be listed.
 pub fn underlay(peers: &[IpAddr]) -> Result<Underlay, KernelError> {
     let route = Netlink::open_route()?;
-    let links = observe::links(&route)?;
+    let links = observe::links_named(&route, |name| !is_ours(name))?;
     let towards = |address: IpAddr| {
         let index = output_link(&route, address)?;
         let (name, link) = links.iter().find(|(_, link)| link.index == index)?;
         Some(Underlay::new(Some(name.clone()), link.mtu, address))
     };
-    let devices = links.iter().filter(|(name, link)| link.up && *name != "lo" && !is_ours(name));
+    let devices = links.iter().filter(|(name, link)| link.up && *name != "lo");
     let least = devices.map(|(_, link)| link.mtu).min();
     let mut underlays = Vec::new();
     for is_ipv4 in [true, false] {

@@ -13,7 +13,7 @@ use weave_proto::local::status::PeerTraffic;
 use weave_proto::{Cidr, PeerName};
 
 use super::reconciler::requests::{AttachRequest, DetachRequest, Request};
-use super::reconciler::{self, ReconcilerChannels};
+use super::reconciler::{self, ReconcilerChannels, SharedSpec};
 use super::{NetError, sysctl};
 use crate::firewall::{Counters, DropReason};
 use crate::spec::NodeSpec;
@@ -60,6 +60,8 @@ pub struct NodeHealth {
     pub problems: Vec<String>,
     /// How often changes of other programs were reverted.
     pub repairs: u64,
+    /// How often all objects were read and compared, including those of peers.
+    pub complete_passes: u64,
     /// A warning that another program's firewall drops forwarded packets of pods, with the remedy.
     pub foreign_firewall: Option<String>,
     /// Warnings about other programs' routes that overlap the range.
@@ -77,7 +79,7 @@ pub struct NodeNetwork {
 
 #[derive(Debug)]
 struct Inner {
-    spec: watch::Sender<Option<Arc<NodeSpec>>>,
+    spec: watch::Sender<Option<SharedSpec>>,
     requests: mpsc::Sender<Request>,
     bridge: watch::Receiver<Option<BridgeState>>,
     health: watch::Receiver<NodeHealth>,
@@ -104,8 +106,11 @@ impl NodeNetwork {
     }
 
     /// Sets the desired state. If specs follow each other quickly, only the newest may be applied.
-    pub fn set_spec(&self, spec: NodeSpec) {
-        self.inner.spec.send_replace(Some(Arc::new(spec)));
+    pub fn set_spec(&self, mut spec: NodeSpec) {
+        let pods = std::mem::take(&mut spec.pods);
+        let last = self.inner.spec.borrow().as_ref().map(|last| Arc::clone(&last.without_pods));
+        let without_pods = last.filter(|last| **last == spec).unwrap_or_else(|| Arc::new(spec));
+        reconciler::publish(&self.inner.spec, Some(SharedSpec { without_pods, pods }));
     }
 
     /// Waits until the reconciler has tried to apply the newest spec.

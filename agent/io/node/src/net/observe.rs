@@ -21,15 +21,27 @@ use netlink_packet_route::route::{
 use weave_kernel::names::{
     BRIDGE, Mac, PORT_PREFIX, ROUTE_PROTOCOL, TOS_INHERIT, TUN, VXLAN, VXLAN_ID, VXLAN6,
 };
+use weave_kernel::netlink::route::decode;
 use weave_kernel::{KernelError, Netlink};
 use weave_proto::Cidr;
 use weave_proto::ports::VXLAN_PORT;
 
-use super::desired::{DesiredState, Route, RouteKey};
+use super::desired::{DesiredState, Route, RouteKey, TUNNEL_LINKS};
 use super::messages::{self, Indices};
+use super::raw;
 use super::rules::RoutingRules;
 use super::sysctl::{self, Sysctls};
 use crate::firewall;
+
+/// A part of the agent's objects.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Scope {
+    /// The objects whose number does not depend on the peers. That leaves out the routes, neighbours and forwarding
+    /// entries of tunnel devices, and the elements of [`firewall::Set::OF_PEERS`].
+    Local,
+    /// All objects.
+    Complete,
+}
 
 /// The observed kernel state.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -139,17 +151,31 @@ impl ObservedState {
             >= weave_kernel::names::MAX_PORTS
     }
 
+    /// Adds the desired routes, neighbours and forwarding entries of tunnel devices, as if they had been read.
+    fn assume_peers(&mut self, desired: &DesiredState) {
+        for (&key, route) in &desired.routes {
+            if route.link().is_some_and(|link| TUNNEL_LINKS.contains(&link)) {
+                self.routes.entry(key).or_insert_with(|| route.clone());
+            }
+        }
+        let neighbours = desired.neighbours.iter().filter(|((link, _), _)| TUNNEL_LINKS.contains(link));
+        self.neighbours.extend(neighbours.map(|(&key, &mac)| (key, Some(mac))));
+        self.tunnels.clone_from(&desired.tunnels);
+    }
+
     /// Returns the interface indices by name.
     pub(super) fn indices(&self) -> Indices {
         self.links.iter().map(|(name, link)| (name.clone(), link.index)).collect()
     }
 }
 
-/// Reads everything that the desired state is compared with, except the firewall.
+/// Reads everything that the desired state is compared with, except the firewall. Objects outside the scope count
+/// as desired.
 pub(super) fn observe(
     route: &Netlink,
     sysctls: &Sysctls,
     desired: &DesiredState,
+    scope: Scope,
 ) -> Result<ObservedState, KernelError> {
     let mut observed =
         ObservedState { links: links(route)?, ipv6: sysctls.has_ipv6(), ..ObservedState::default() };
@@ -164,19 +190,18 @@ pub(super) fn observe(
         }
         if name == BRIDGE {
             observed.port_macs = port_macs(route, link.index, &names)?;
-        } else if matches!(link.shape, Shape::Vxlan { .. }) {
+        } else if scope == Scope::Complete && matches!(link.shape, Shape::Vxlan { .. }) {
             observed.tunnels.extend(tunnels(route, name, link.index)?);
         }
     }
-    for reply in route.list_objects("neighbours", messages::list_neighbours())? {
-        if let RouteNetlinkMessage::NewNeighbour(message) = reply {
-            add_neighbour(&message, &names, &mut observed);
-        }
+    let skipped = TUNNEL_LINKS.iter().filter(|_| scope == Scope::Local);
+    let skipped: Vec<_> = skipped.filter_map(|&name| Some(observed.links.get(name)?.index)).collect();
+    for neighbour in neighbours(route, &skipped)? {
+        add_neighbour(neighbour, &names, &mut observed);
     }
-    for reply in route.list_objects("routes", messages::list_routes(true))? {
-        if let RouteNetlinkMessage::NewRoute(message) = reply {
-            observed.routes.extend(our_route(&message, &names));
-        }
+    observed.routes = routes(route, &names, &skipped)?;
+    if scope == Scope::Local {
+        observed.assume_peers(desired);
     }
     observed.rules = RoutingRules::observe(route)?;
     let all_reverse_path = sysctl::ALL_REVERSE_PATH;
@@ -194,14 +219,21 @@ pub(super) fn observe(
 
 /// Lists all links by name.
 pub fn links(route: &Netlink) -> Result<BTreeMap<String, ObservedLink>, KernelError> {
-    let replies = route.list_objects("links", messages::list_links())?;
-    Ok(replies
-        .into_iter()
-        .filter_map(|reply| match reply {
+    links_named(route, |_| true)
+}
+
+/// Lists the links whose names `is_wanted` selects.
+pub(super) fn links_named(
+    route: &Netlink,
+    is_wanted: impl Fn(&str) -> bool,
+) -> Result<BTreeMap<String, ObservedLink>, KernelError> {
+    let links = route.list_with("links", messages::list_links(), |kind, payload| {
+        match is_wanted(raw::link_name(payload)).then(|| decode(kind, payload))?? {
             RouteNetlinkMessage::NewLink(message) => link(&message),
             _ => None,
-        })
-        .collect())
+        }
+    })?;
+    Ok(links.into_iter().collect())
 }
 
 /// Returns a link's name and attributes.
@@ -326,11 +358,44 @@ fn address(link: &'static str, index: u32, message: &AddressMessage) -> Option<O
     Some(ObservedAddress { link, address, prefix: message.header.prefix_len, no_prefix_route })
 }
 
+/// Lists the agent's routes, except those of the links with the `skipped` indices.
+fn routes(
+    route: &Netlink,
+    names: &BTreeMap<u32, String>,
+    skipped: &[u32],
+) -> Result<BTreeMap<RouteKey, Route>, KernelError> {
+    let routes = route.list_with("routes", messages::list_routes(true), |kind, payload| {
+        if raw::route_link(payload).is_some_and(|index| skipped.contains(&index)) {
+            return None;
+        }
+        let RouteNetlinkMessage::NewRoute(message) = decode(kind, payload)? else { return None };
+        our_route(&message, names)
+    })?;
+    Ok(routes.into_iter().collect())
+}
+
+struct Neighbour {
+    link: u32,
+    address: IpAddr,
+    /// `None` unless the neighbour is permanent.
+    mac: Option<Mac>,
+}
+
+/// Lists the neighbours, except those of the links with the `skipped` indices.
+fn neighbours(route: &Netlink, skipped: &[u32]) -> Result<Vec<Neighbour>, KernelError> {
+    route.list_with("neighbours", messages::list_neighbours(), |kind, payload| {
+        let link = raw::neighbour_link(payload).filter(|index| !skipped.contains(index))?;
+        let RouteNetlinkMessage::NewNeighbour(message) = decode(kind, payload)? else { return None };
+        let (address, mac) = neighbour_addresses(&message);
+        let mac = mac.filter(|_| message.header.state == NeighbourState::Permanent);
+        Some(Neighbour { link, address: address?, mac })
+    })
+}
+
 /// Adds a neighbour to the observed state if it is on one of the agent's links.
-fn add_neighbour(message: &NeighbourMessage, names: &BTreeMap<u32, String>, observed: &mut ObservedState) {
-    let (Some(address), mac) = neighbour_addresses(message) else { return };
-    let Some(link) = names.get(&message.header.ifindex) else { return };
-    let mac = mac.filter(|_| message.header.state == NeighbourState::Permanent);
+fn add_neighbour(neighbour: Neighbour, names: &BTreeMap<u32, String>, observed: &mut ObservedState) {
+    let Neighbour { link, address, mac } = neighbour;
+    let Some(link) = names.get(&link) else { return };
     if let Some(name) = [BRIDGE, VXLAN, VXLAN6, TUN].into_iter().find(|name| name == link) {
         observed.neighbours.insert((name, address), mac);
     } else if link.starts_with(PORT_PREFIX) {
@@ -368,17 +433,13 @@ fn tunnels(
     link: &'static str,
     index: u32,
 ) -> Result<BTreeMap<(&'static str, Mac), IpAddr>, KernelError> {
-    let replies = route.list_objects("tunnel forwarding entries", messages::list_tunnels(index))?;
-    Ok(replies
-        .into_iter()
-        .filter_map(|reply| match reply {
-            RouteNetlinkMessage::NewNeighbour(message) if message.header.ifindex == index => {
-                let (address, mac) = neighbour_addresses(&message);
-                Some(((link, mac?), address?))
-            }
-            _ => None,
-        })
-        .collect())
+    let entries =
+        route.list_with("tunnel forwarding entries", messages::list_tunnels(index), |kind, payload| {
+            let RouteNetlinkMessage::NewNeighbour(message) = decode(kind, payload)? else { return None };
+            let (address, mac) = neighbour_addresses(&message);
+            (message.header.ifindex == index).then_some(((link, mac?), address?))
+        })?;
+    Ok(entries.into_iter().collect())
 }
 
 fn port_macs(

@@ -17,11 +17,11 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 use weave_kernel::KernelError;
-use weave_kernel::names::{BRIDGE, Mac, PORT_GROUP, PORT_PREFIX, TUN, VXLAN, VXLAN6};
+use weave_kernel::names::{BRIDGE, Mac, PORT_GROUP, PORT_PREFIX};
 use weave_proto::Cidr;
 use weave_proto::local::cni::PodPort;
 
-use super::desired::{DesiredState, Link, LinkKind, PortPod, Route, RouteKey, to_pod};
+use super::desired::{DesiredState, Link, LinkKind, PortPod, Route, RouteKey, TUNNEL_LINKS, to_pod};
 use super::observe::{ObservedLink, ObservedState, Shape};
 use super::sysctl;
 use crate::firewall;
@@ -70,6 +70,29 @@ pub(crate) fn plan(desired: &DesiredState, observed: &ObservedState) -> Plan {
     planner.ports();
     planner.removals();
     planner.plan
+}
+
+/// Returns the steps to `desired` for a kernel that matches `applied`. Both have the same settings and pods. `None` if
+/// links or invalid peers differ.
+#[must_use]
+pub(crate) fn plan_update(applied: &DesiredState, desired: &DesiredState) -> Option<Vec<Step>> {
+    if applied.links != desired.links || applied.skipped != desired.skipped {
+        return None;
+    }
+    let observed = &ObservedState {
+        routes: applied.routes.clone(),
+        neighbours: applied.neighbours.iter().map(|(&key, &mac)| (key, Some(mac))).collect(),
+        tunnels: applied.tunnels.clone(),
+        firewall: applied.firewall.as_observed(),
+        ..ObservedState::default()
+    };
+    let mut planner = Planner { desired, observed, plan: Plan::default(), new_links: Vec::new() };
+    planner.firewall_admissions();
+    planner.neighbours();
+    planner.tunnels();
+    planner.routes();
+    planner.removals();
+    Some(planner.plan.steps)
 }
 
 /// Returns the steps that configure one pod's port, if the rest of the state is applied. `source` is the node's
@@ -332,7 +355,7 @@ impl Planner<'_> {
                 self.push(Step::DeleteAddress { link, address, prefix });
             }
         }
-        for name in [VXLAN, VXLAN6, TUN] {
+        for name in TUNNEL_LINKS {
             let ours = self
                 .observed
                 .links

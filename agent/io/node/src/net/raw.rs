@@ -1,4 +1,4 @@
-//! Reads single fields of messages about routes and neighbours (rtnetlink(7)).
+//! Reads single fields of messages about links, routes and neighbours (rtnetlink(7)).
 //!
 //! Decoding a whole message takes longer than the kernel needs to list it. In a large mesh most messages are skipped.
 
@@ -11,6 +11,8 @@ pub(super) const DESTINATION: u16 = 1;
 pub(super) const NDA_LLADDR: u16 = 2;
 /// The ages of a neighbour or of a forwarding entry (`struct nda_cacheinfo`).
 pub(super) const NDA_CACHEINFO: u16 = 3;
+/// The name of a link.
+pub(super) const IFLA_IFNAME: u16 = 3;
 const RTA_OIF: u16 = 4;
 /// Length of `struct rtmsg` and of `struct ndmsg`.
 const HEADER_LEN: usize = 12;
@@ -39,4 +41,15 @@ pub(super) fn route_link(payload: &[u8]) -> Option<u32> {
 /// Returns the index of a neighbour's device.
 pub(super) fn neighbour_link(payload: &[u8]) -> Option<u32> {
     read_u32(payload, 4)
+}
+
+/// Returns the name in a message about a link. Empty if it has none.
+pub(super) fn link_name(payload: &[u8]) -> &str {
+    let mut name = "";
+    attributes(payload.get(16..).unwrap_or_default(), |kind, value| {
+        if kind == IFLA_IFNAME {
+            name = std::str::from_utf8(value).unwrap_or_default().trim_end_matches('\0');
+        }
+    });
+    name
 }

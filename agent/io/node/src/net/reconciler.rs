@@ -4,11 +4,13 @@
 //!
 //! | event | reaction |
 //! |---|---|
-//! | a new spec | a pass |
+//! | a spec with other peers or ranges | only their own changes, and a pass if one fails ([`specs`]) |
+//! | a spec with other pods or settings | a pass |
 //! | a request to attach or detach pods | only their own changes, and a pass if one fails ([`requests`]) |
 //! | the kernel reports a change of links, addresses, routes or neighbours ([`RouteWatch`]) | a pass |
 //! | the kernel reports a change of the agent's nftables tables ([`FirewallWatch`]) | a pass if they differ |
-//! | the number of nftables transactions has changed (in case a report was lost) | a pass if they differ |
+//! | reports were lost, because the socket has overflowed | the same as after a report |
+//! | the number of nftables transactions has changed | a check of other programs' firewalls |
 //! | the guard has recorded a new MAC address of a pod ([`macs`]) | a pass if the address is free |
 //! | 30 seconds without a pass: the kernel does not report all settings | a pass |
 //!
@@ -19,6 +21,11 @@
 //! [`Reconciler::reconcile`] reads the kernel's state, plans the steps to the desired state, and executes them. It
 //! repeats this until no step is left. Then it checks whether firewalls ([`forwarding`]) or routes ([`routes`]) of
 //! other programs affect pods.
+//!
+//! In a large mesh, nearly all objects belong to peers, and reading them takes long. So a pass is [`Scope::Local`] while
+//! these are known to be as desired. It is complete after a notification about them, after lost notifications, after
+//! a change of the spec's settings, and from time to time. A local pass becomes complete if it has more to do than the
+//! ports of pods.
 //!
 //! # What is published
 //!
@@ -32,21 +39,23 @@ use tokio::sync::{mpsc, watch};
 use tokio::time::Instant;
 use weave_kernel::KernelError;
 use weave_kernel::names::BRIDGE;
+use weave_proto::local::cni::PodPort;
 
 use self::macs::ChosenMacs;
 use self::requests::Request;
 use self::schedule::Schedule;
-use super::NetError;
-use super::desired::{self, DesiredState};
+pub(super) use self::specs::SharedSpec;
+use super::desired::{self, DesiredState, TUNNEL_LINKS};
 use super::error::Problem;
 use super::kernel::Kernel;
 use super::node::{BridgeState, NodeHealth, NodeSettings};
-use super::observe::ObservedState;
+use super::observe::{ObservedState, Scope};
 use super::overlap::OverlappingRoute;
 use super::plan::{Plan, Step, open_steps, plan};
 use super::pods::Pods;
 use super::sysctl::Sysctls;
 use super::watch::{FirewallWatch, RouteWatch, WatchFilter};
+use super::{NetError, excerpt};
 use crate::firewall;
 use crate::spec::NodeSpec;
 
@@ -55,6 +64,7 @@ mod macs;
 pub(super) mod requests;
 mod routes;
 mod schedule;
+mod specs;
 
 /// Attempts per pass. The second repairs what the kernel removed because of the first: a new MAC address flushes
 /// neighbours. The last one only finds that nothing is left. Steps that are left then wait for the next pass, so that
@@ -62,10 +72,13 @@ mod schedule;
 const MAX_ATTEMPTS: usize = 3;
 /// Most requests that are handled together. The pods among them are added to the guard in one transaction.
 const MAX_REQUESTS: usize = 128;
+/// Most warnings about the steps of one repair, and most problems of the node in the status. A large mesh has thousands
+/// of objects on one device.
+const MAX_LISTED: usize = 32;
 
 /// The reconciler's ends of the channels of [`super::NodeNetwork`].
 pub(super) struct ReconcilerChannels {
-    pub(super) spec: watch::Receiver<Option<Arc<NodeSpec>>>,
+    pub(super) spec: watch::Receiver<Option<SharedSpec>>,
     pub(super) requests: mpsc::Receiver<Request>,
     pub(super) bridge: watch::Sender<Option<BridgeState>>,
     pub(super) health: watch::Sender<NodeHealth>,
@@ -103,12 +116,19 @@ struct Reconciler {
     watch_filter: WatchFilter,
     firewall_watch: FirewallWatch,
     schedule: Schedule,
-    /// The newest spec. `None` until the first arrives; then the kernel is not changed.
+    /// The newest spec, without its pods. `None` until the first arrives; then the kernel is not changed.
     spec: Option<Arc<NodeSpec>>,
     /// The pods, with the MAC addresses that ADD gave them.
     pods: Pods,
+    /// Whether a spec has added pods since the last pass.
+    has_new_pods: bool,
     macs: ChosenMacs,
-    /// The number of the last nftables transaction after which the agent's tables were as desired.
+    /// Whether the routes, neighbours and forwarding entries of peers are known to match the spec.
+    are_routes_known: bool,
+    /// Whether the peers' elements of nftables sets are known to match the spec.
+    are_elements_known: bool,
+    complete_passes: u64,
+    /// The number of the last nftables transaction at the last check. `None` forces the next check.
     generation: Option<u32>,
     /// Whether the last pass left nothing to do. If so, the next difference is another program's change.
     is_applied: bool,
@@ -118,8 +138,6 @@ struct Reconciler {
     /// Addresses of pods that are gone, and removed extra addresses. Their connections are still to be deleted.
     released_addresses: BTreeSet<IpAddr>,
     overlapping_routes: Vec<OverlappingRoute>,
-    /// Whether a route may have changed since the last search for overlapping ones.
-    have_routes_changed: bool,
     foreign_firewall: forwarding::ProbeResult,
 }
 
@@ -127,7 +145,7 @@ struct Reconciler {
 enum Event {
     NewSpec,
     Requests(Vec<Request>),
-    RoutesChanged,
+    RoutesChanged(Scope),
     FirewallChanged,
     CheckDue,
     /// All handles are dropped.
@@ -140,14 +158,18 @@ impl Reconciler {
         let firewall_watch = FirewallWatch::open(firewall::elements::TABLE, kernel.netfilter_port()?)?;
         Ok(Self {
             channels,
+            route_watch: RouteWatch::open(kernel.route_port()?)?,
             kernel,
-            route_watch: RouteWatch::open()?,
             watch_filter: WatchFilter::default(),
             firewall_watch,
             schedule: Schedule::new(Instant::now()),
             spec: None,
             pods: Pods::default(),
+            has_new_pods: false,
             macs: ChosenMacs::default(),
+            are_routes_known: false,
+            are_elements_known: false,
+            complete_passes: 0,
             generation: None,
             is_applied: false,
             is_bridge_full: false,
@@ -155,7 +177,6 @@ impl Reconciler {
             problems: Vec::new(),
             released_addresses: BTreeSet::new(),
             overlapping_routes: Vec::new(),
-            have_routes_changed: true,
             foreign_firewall: forwarding::ProbeResult::default(),
         })
     }
@@ -165,8 +186,8 @@ impl Reconciler {
             match self.next_event().await {
                 Event::NewSpec => self.on_new_spec(),
                 Event::Requests(requests) => self.handle_requests(requests),
-                Event::RoutesChanged => self.schedule.on_route_change(Instant::now()),
-                Event::FirewallChanged => self.schedule.on_firewall_change(Instant::now()),
+                Event::RoutesChanged(scope) => self.on_route_change(scope),
+                Event::FirewallChanged => self.on_firewall_change(),
                 Event::CheckDue => {}
                 Event::End => return,
             }
@@ -188,40 +209,47 @@ impl Reconciler {
             changed = self.channels.spec.changed() => changed.map_or(Event::End, |()| Event::NewSpec),
             requests = receive(&mut self.channels.requests) => requests.map_or(Event::End, Event::Requests),
             () = tokio::time::sleep_until(next_check), if has_spec => Event::CheckDue,
-            () = self.route_watch.changed(&self.watch_filter), if has_spec => Event::RoutesChanged,
+            scope = self.route_watch.changed(&self.watch_filter), if has_spec => Event::RoutesChanged(scope),
             () = self.firewall_watch.changed(), if has_spec => Event::FirewallChanged,
         }
     }
 
-    fn on_new_spec(&mut self) {
-        let newest = self.channels.spec.borrow_and_update().clone();
-        let Some(spec) = newest.filter(|newest| self.spec.as_ref() != Some(newest)) else { return };
-        let before = self.pods.current();
-        self.pods.set_listed(&spec.pods, Instant::now());
-        let after: BTreeSet<IpAddr> = self.pods.current().iter().map(|pod| pod.address).collect();
-        let released = before.iter().map(|pod| pod.address).filter(|address| !after.contains(address));
-        self.released_addresses.extend(released);
-        let extra_before = self.spec.iter().flat_map(|spec| &spec.extra_addresses);
-        self.released_addresses
-            .extend(extra_before.filter(|address| !spec.extra_addresses.contains(address)));
-        if self.spec.replace(spec).is_none() {
-            self.restore_macs();
+    fn on_route_change(&mut self, scope: Scope) {
+        self.are_routes_known &= scope == Scope::Local;
+        self.schedule.on_route_change(Instant::now());
+    }
+
+    fn on_firewall_change(&mut self) {
+        (self.are_elements_known, self.generation) = (false, None);
+        self.schedule.on_firewall_change(Instant::now());
+    }
+
+    /// Handles the queued notifications, except those that the `executed` steps have caused.
+    fn read_notifications(&mut self, executed: &[Step]) {
+        if let Some(scope) = self.route_watch.drain(&self.watch_filter, executed) {
+            self.on_route_change(scope);
         }
-        self.is_applied = false;
-        self.reconcile();
+        if self.firewall_watch.drain() {
+            self.on_firewall_change();
+        }
+    }
+
+    /// Returns which objects may differ from the spec.
+    const fn needed_scope(&self) -> Scope {
+        if self.are_routes_known && self.are_elements_known { Scope::Local } else { Scope::Complete }
     }
 
     /// Runs a pass if one is due, or if the agent's nftables tables were changed.
     fn check(&mut self) {
         self.delete_connections();
         let is_pass_due = self.schedule.start_check(Instant::now());
-        self.have_routes_changed |= is_pass_due;
-        let has_generation_changed = self.kernel.generation().ok() != self.generation;
-        if is_pass_due || (has_generation_changed && self.firewall_differs()) {
+        let generation = self.kernel.generation().ok();
+        let has_generation_changed = std::mem::replace(&mut self.generation, generation) != generation;
+        if is_pass_due || (has_generation_changed && !self.are_elements_known && self.firewall_differs()) {
             self.reconcile();
         } else if self.is_applied
             && (has_generation_changed || self.has_legacy_firewall_changed())
-            && let Some(spec) = self.current_spec()
+            && let Some(spec) = self.spec_without_peers()
         {
             self.check_foreign_firewalls(&spec);
             self.publish_health();
@@ -234,58 +262,80 @@ impl Reconciler {
         self.kernel.delete_connections(&released);
     }
 
-    /// Returns whether the agent's nftables tables differ from the desired ones. Most transactions are those of other
-    /// programs, such as kube-proxy, and change nothing here.
+    /// Returns whether the agent's nftables tables differ from the desired ones. Lost notifications are mostly about the
+    /// tables of other programs, such as kube-proxy.
     fn firewall_differs(&mut self) -> bool {
-        let generation = self.kernel.generation().ok();
-        let (Some(desired), Ok(observed)) = (self.desired(), self.kernel.observe_firewall()) else {
-            return true;
-        };
-        let differs = firewall::additions(&desired.firewall, &observed).next().is_some()
-            || firewall::deletions(&desired.firewall, &observed).next().is_some();
-        if !differs {
-            self.generation = generation;
-        }
-        differs
+        let Some(spec) = self.current_spec(Scope::Complete) else { return true };
+        let Ok(DesiredState { firewall: desired, .. }) = desired::desired(&spec) else { return true };
+        let Ok(observed) = self.kernel.observe_firewall(&desired, Scope::Complete) else { return true };
+        self.are_elements_known = firewall::additions(&desired, &observed).next().is_none()
+            && firewall::deletions(&desired, &observed).next().is_none();
+        !self.are_elements_known
     }
 
-    /// Returns the newest spec with the pods that the node has now.
-    fn current_spec(&self) -> Option<NodeSpec> {
-        let mut spec = NodeSpec::clone(self.spec.as_deref()?);
-        spec.pods = self.pods.current().into_iter().map(|pod| self.macs.apply(pod)).collect();
-        Some(spec)
+    /// Returns the pods that the node has now, with the MAC addresses that they use.
+    fn current_pods(&self) -> Vec<PodPort> {
+        self.pods.current().into_iter().map(|pod| self.macs.apply(pod)).collect()
     }
 
-    fn desired(&self) -> Option<DesiredState> {
-        desired::desired(&self.current_spec()?).ok()
+    /// Returns the newest spec with the current pods, or as much of it as the scope needs.
+    fn current_spec(&self, scope: Scope) -> Option<NodeSpec> {
+        let (spec, pods) = (self.spec.as_deref()?, self.current_pods());
+        Some(match scope {
+            Scope::Local => excerpt::local(spec, pods),
+            Scope::Complete => NodeSpec { pods, ..spec.clone() },
+        })
+    }
+
+    fn spec_without_peers(&self) -> Option<NodeSpec> {
+        Some(excerpt::without_peers(self.spec.as_deref()?, self.current_pods()))
     }
 
     /// A pass: makes the kernel match the desired state, and publishes the result.
     fn reconcile(&mut self) {
         self.macs.remove_obsolete(&self.pods.current());
-        let Some(spec) = self.current_spec() else { return };
+        self.is_applied &= !std::mem::take(&mut self.has_new_pods);
+        let is_due = self.schedule.is_complete_pass_due(Instant::now());
+        if is_due || self.needed_scope() == Scope::Complete || !self.run_pass(Scope::Local) {
+            self.complete_passes += 1;
+            (self.are_routes_known, self.are_elements_known) = (false, false);
+            self.run_pass(Scope::Complete);
+        }
+    }
+
+    /// Returns false if the pass has ended early, because its scope is too small.
+    fn run_pass(&mut self, scope: Scope) -> bool {
+        let Some(spec) = self.current_spec(scope) else { return true };
         let problems = match desired::desired(&spec) {
-            Ok(desired) => self.apply(&desired),
-            Err(error) => vec![Problem::of_node(&error)],
+            Ok(desired) => self.apply(&desired, scope),
+            Err(error) => Some(vec![Problem::of_node(&error)]),
         };
+        let Some(problems) = problems else { return false };
         if problems.is_empty() {
             self.check_foreign_firewalls(&spec);
         }
-        self.check_overlapping_routes(spec.universe);
+        self.check_overlapping_routes(spec.universe, scope);
+        if scope == Scope::Complete {
+            self.schedule.on_complete_pass(Instant::now(), spec.peers.len());
+        }
         self.record_result(problems);
+        true
     }
 
-    /// Observes, plans and executes until no step is left. Returns what could not be done.
-    fn apply(&mut self, desired: &DesiredState) -> Vec<Problem> {
+    /// Observes, plans and executes until no step is left. Returns what could not be done. `None` if a local pass must
+    /// become a complete one.
+    fn apply(&mut self, desired: &DesiredState, scope: Scope) -> Option<Vec<Problem>> {
         let mut errors = Vec::new();
         for attempt in 1..=MAX_ATTEMPTS {
-            // The following observation includes all changes that were reported before it.
-            self.route_watch.drain();
-            self.firewall_watch.drain();
+            // The following observation includes all changes in its scope that were reported before it.
+            self.read_notifications(&[]);
+            if scope < self.needed_scope() {
+                return None;
+            }
             self.generation = self.kernel.generation().ok();
-            let observed = match self.kernel.observe(desired) {
+            let observed = match self.kernel.observe(desired, scope) {
                 Ok(observed) => observed,
-                Err(error) => return vec![Problem::of_node(&error)],
+                Err(error) => return Some(vec![Problem::of_node(&error)]),
             };
             self.update_watch_filter(desired);
             self.is_bridge_full = observed.is_bridge_full();
@@ -294,35 +344,54 @@ impl Reconciler {
                 // Earlier errors no longer matter. For example, a pod was deleted after the observation.
                 errors.clear();
             }
-            if plan.steps.is_empty() || attempt == MAX_ATTEMPTS {
-                self.publish_bridge(desired, &observed);
-                return remaining_problems(errors, plan, desired);
+            let is_possible = |step: &Step| attempt < MAX_ATTEMPTS && step.is_for_pod();
+            if scope == Scope::Local && !plan.steps.iter().all(is_possible) {
+                return None;
             }
-            self.log_steps(&plan.steps);
+            if plan.steps.is_empty() || attempt == MAX_ATTEMPTS {
+                let is_known =
+                    plan.conflicts.is_empty() && plan.steps.iter().all(|step| step.port().is_some());
+                (self.are_routes_known, self.are_elements_known) = (is_known, is_known);
+                self.publish_bridge(desired, &observed);
+                return Some(remaining_problems(errors, plan, desired));
+            }
+            self.log_steps(&plan.steps, self.is_applied);
             errors = self.kernel.execute(&plan.steps);
         }
-        errors
+        Some(errors)
     }
 
-    fn log_steps(&mut self, steps: &[Step]) {
-        self.repairs += u64::from(self.is_applied);
-        for step in steps {
-            if self.is_applied {
-                tracing::warn!(%step, "restoring kernel state that another program changed");
-            } else {
-                tracing::debug!(%step, "changing kernel state");
-            }
+    fn log_steps(&mut self, steps: &[Step], is_repair: bool) {
+        self.repairs += u64::from(is_repair);
+        let logged = if is_repair { steps.len().min(MAX_LISTED) } else { 0 };
+        for step in &steps[..logged] {
+            tracing::warn!(%step, steps = steps.len(), "restoring kernel state that another program changed");
+        }
+        for step in &steps[logged..] {
+            tracing::debug!(%step, "changing kernel state");
         }
     }
 
     fn update_watch_filter(&mut self, desired: &DesiredState) {
         let names = desired.links.keys().copied().chain(desired.ports.keys().map(String::as_str));
-        let links = names.filter_map(|name| self.kernel.index(name)).collect();
-        let neighbours = desired.neighbours.keys().map(|&(_, address)| address).collect();
-        self.watch_filter = WatchFilter { links, neighbours, universe: Some(desired.universe) };
+        self.watch_filter = WatchFilter {
+            links: names.filter_map(|name| self.kernel.index(name)).collect(),
+            tunnels: TUNNEL_LINKS.iter().filter_map(|name| self.kernel.index(name)).collect(),
+            neighbours: desired.ports.values().map(|pod| pod.address).collect(),
+            universe: Some(desired.universe),
+        };
     }
 
-    fn record_result(&mut self, problems: Vec<Problem>) {
+    fn record_result(&mut self, mut problems: Vec<Problem>) {
+        // Each peer can have several problems. Those of pods all stay, because DEL reports them.
+        let mut of_node = 0;
+        problems.retain(|problem| {
+            of_node += usize::from(problem.port.is_none());
+            problem.port.is_some() || of_node <= MAX_LISTED
+        });
+        if of_node > MAX_LISTED {
+            problems.push(Problem { port: None, text: format!("{} more problems", of_node - MAX_LISTED) });
+        }
         for problem in problems.iter().filter(|problem| !self.problems.contains(problem)) {
             tracing::warn!(problem = %problem.text, "cannot apply the node's network state");
         }
@@ -355,6 +424,7 @@ impl Reconciler {
             is_applied: self.is_applied,
             problems: self.problems.iter().map(|problem| problem.text.clone()).collect(),
             repairs: self.repairs,
+            complete_passes: self.complete_passes,
             is_bridge_full: self.is_bridge_full,
             foreign_firewall: self.foreign_firewall.warning.clone(),
             foreign_routes: self.overlapping_routes.iter().map(ToString::to_string).collect(),
@@ -373,7 +443,7 @@ fn remaining_problems(errors: Vec<Problem>, plan: Plan, desired: &DesiredState) 
 }
 
 /// Publishes a value if it has changed.
-fn publish<T: PartialEq>(channel: &watch::Sender<T>, value: T) {
+pub(super) fn publish<T: PartialEq>(channel: &watch::Sender<T>, value: T) {
     channel.send_if_modified(|published| {
         let is_new = *published != value;
         *published = value;

@@ -14,15 +14,17 @@ use netlink_packet_core::NLM_F_REPLACE;
 use netlink_sys::protocols::{NETLINK_NETFILTER, NETLINK_ROUTE};
 use netlink_sys::{AsyncSocket, SocketAddr, TokioSocket};
 use rustix::io::Errno;
-use rustix::net::RecvFlags;
+use rustix::net::{RecvFlags, sockopt};
 use weave_kernel::KernelError;
-use weave_kernel::names::ROUTE_PROTOCOL;
+use weave_kernel::names::{BRIDGE, PORT_PREFIX};
 use weave_kernel::netlink::{Header, Netlink, attributes, read_u32, split};
 use weave_nftables::kind;
 use weave_proto::Cidr;
 
-use super::observe;
+use super::observe::{self, Scope};
 use super::overlap::is_ours;
+use super::plan::Step;
+use super::raw;
 
 /// Links, neighbours, IPv4 addresses, IPv4 routes, rules and settings (`RTNLGRP_…` in linux/rtnetlink.h).
 const ROUTE_GROUPS: [u32; 6] = [1, 3, 5, 7, 8, 24];
@@ -45,13 +47,12 @@ const NEWRULE: u16 = 32;
 const DELRULE: u16 = 33;
 const NEWNETCONF: u16 = 80;
 const AF_BRIDGE: u8 = 7;
-const IFLA_IFNAME: u16 = 3;
 const IFLA_MTU: u16 = 4;
-const NDA_DST: u16 = 1;
-const RTA_DST: u16 = 1;
 const NETCONFA_IFINDEX: u16 = 1;
 /// Larger than any datagram with notifications. One about a link has about 2 KiB.
 const RECEIVE_BUFFER: usize = 32 * 1024;
+/// Most bytes of queued notifications. The default holds about 200, and after an overflow all objects must be read.
+const MAX_QUEUED_BYTES: usize = 2 * 1024 * 1024;
 /// The interface index for "all links" in a notification about settings.
 const ALL_LINKS: u32 = u32::MAX;
 
@@ -60,7 +61,9 @@ const ALL_LINKS: u32 = u32::MAX;
 pub(super) struct WatchFilter {
     /// The indices of the agent's links and ports.
     pub(super) links: BTreeSet<u32>,
-    /// The agent's permanent neighbours.
+    /// The indices of the tunnel devices.
+    pub(super) tunnels: BTreeSet<u32>,
+    /// The addresses of the pods.
     pub(super) neighbours: BTreeSet<IpAddr>,
     /// Routes that overlap this range are reported whichever program adds them.
     pub(super) universe: Option<Cidr>,
@@ -70,26 +73,59 @@ pub(super) struct WatchFilter {
 pub(super) struct RouteWatch {
     socket: TokioSocket,
     buffer: Vec<u8>,
+    /// The port number of the socket by which the agent changes routes.
+    own_port: u32,
 }
 
 impl RouteWatch {
-    /// Must be called in a tokio runtime.
-    pub(super) fn open() -> Result<Self, KernelError> {
+    /// `own_port` is the port number of the socket by which the agent changes routes. Must be called in a tokio runtime.
+    pub(super) fn open(own_port: u32) -> Result<Self, KernelError> {
         let socket = join(NETLINK_ROUTE, &ROUTE_GROUPS)
             .map_err(|error| KernelError::Socket { what: "route notification", error })?;
-        Ok(Self { socket, buffer: Vec::with_capacity(RECEIVE_BUFFER) })
+        Ok(Self { socket, buffer: Vec::with_capacity(RECEIVE_BUFFER), own_port })
     }
 
-    /// Waits for a notification that the filter matches.
-    pub(super) async fn changed(&mut self, filter: &WatchFilter) {
-        wait(&mut self.socket, &mut self.buffer, &mut |header, payload| filter.matches(header, payload))
-            .await;
+    /// Waits for a notification that the filter matches. Returns which objects may have changed.
+    pub(super) async fn changed(&mut self, filter: &WatchFilter) -> Scope {
+        let own_port = self.own_port;
+        let classify = &mut |header, payload: &[u8]| {
+            filter.scope(header, payload).filter(|_| !is_own_route(own_port, header))
+        };
+        wait(&mut self.socket, &mut self.buffer, Scope::Complete, classify).await
     }
 
-    /// Discards the queued notifications.
-    pub(super) fn drain(&mut self) {
-        drain(&self.socket, &mut self.buffer, &mut |_, _| false);
+    /// Reads the queued notifications. Returns which objects may have changed, except by the `executed` steps.
+    pub(super) fn drain(&mut self, filter: &WatchFilter, executed: &[Step]) -> Option<Scope> {
+        let (own_port, keys) = (self.own_port, executed.iter().filter_map(neighbour_key).collect());
+        drain(&self.socket, &mut self.buffer, Scope::Complete, &mut |header, payload| {
+            let is_own = is_own_route(own_port, header) || is_about_neighbour(&keys, header, payload);
+            filter.scope(header, payload).filter(|_| !is_own)
+        })
     }
+}
+
+/// Returns whether a notification is about a route that the socket with this port number has changed.
+const fn is_own_route(own_port: u32, header: Header) -> bool {
+    matches!(header.kind, NEWROUTE | DELROUTE) && header.sender == own_port
+}
+
+/// Returns the IP address of the neighbour, or the MAC address of the forwarding entry, that a step changes. The
+/// notifications about these objects do not name their sender.
+#[expect(clippy::wildcard_enum_match_arm, reason = "the other steps change no such object of a peer")]
+fn neighbour_key(step: &Step) -> Option<Vec<u8>> {
+    match step {
+        Step::PutNeighbour { address: IpAddr::V4(address), .. }
+        | Step::DeleteNeighbour { address: IpAddr::V4(address), .. } => Some(address.octets().to_vec()),
+        Step::PutTunnel { mac, .. } | Step::DeleteTunnel { mac, .. } => Some(mac.0.to_vec()),
+        _ => None,
+    }
+}
+
+/// Returns whether a notification is about a neighbour or a forwarding entry with one of these keys.
+fn is_about_neighbour(keys: &BTreeSet<Vec<u8>>, header: Header, payload: &[u8]) -> bool {
+    let key = if payload.first() == Some(&AF_BRIDGE) { raw::NDA_LLADDR } else { raw::DESTINATION };
+    matches!(header.kind, NEWNEIGH | DELNEIGH)
+        && raw::attribute(payload, key).is_some_and(|key| keys.contains(key))
 }
 
 /// Waits for changes of the underlay that affect tunnels: the MTU of a link, and the node's addresses. The kernel
@@ -114,7 +150,7 @@ impl UnderlayWatch {
     /// Waits until the MTU of an existing link changes, or an address is added or removed.
     pub async fn changed(&mut self) {
         let mtus = &mut self.mtus;
-        wait(&mut self.socket, &mut self.buffer, &mut |header, payload| {
+        let mut is_relevant = |header: Header, payload: &[u8]| {
             let Some(index) = read_u32(payload, 4) else { return false };
             if matches!(header.kind, NEWADDR | DELADDR) {
                 return true;
@@ -130,8 +166,9 @@ impl UnderlayWatch {
                 }
                 _ => false,
             }
-        })
-        .await;
+        };
+        let classify = &mut |header, payload: &[u8]| is_relevant(header, payload).then_some(());
+        wait(&mut self.socket, &mut self.buffer, (), classify).await;
     }
 }
 
@@ -167,15 +204,18 @@ impl FirewallWatch {
     /// Waits for such a change.
     pub(crate) async fn changed(&mut self) {
         let (table, own_port) = (self.table, self.own_port);
-        wait(&mut self.socket, &mut self.buffer, &mut |header, payload| {
-            is_foreign_change(table, own_port, header, payload)
+        wait(&mut self.socket, &mut self.buffer, (), &mut |header, payload| {
+            is_foreign_change(table, own_port, header, payload).then_some(())
         })
         .await;
     }
 
-    /// Discards the queued notifications.
-    pub(super) fn drain(&mut self) {
-        drain(&self.socket, &mut self.buffer, &mut |_, _| false);
+    /// Reads the queued notifications. Returns whether there may have been such a change.
+    pub(super) fn drain(&mut self) -> bool {
+        let (table, own_port) = (self.table, self.own_port);
+        let classify =
+            &mut |header, payload: &[u8]| is_foreign_change(table, own_port, header, payload).then_some(());
+        drain(&self.socket, &mut self.buffer, (), classify).is_some()
     }
 }
 
@@ -194,114 +234,115 @@ fn is_foreign_change(table: &str, own_port: u32, header: Header, payload: &[u8])
 fn join(protocol: isize, groups: &[u32]) -> std::io::Result<TokioSocket> {
     let mut socket = TokioSocket::new(protocol)?;
     socket.socket_mut().bind(&SocketAddr::new(0, 0))?;
+    // Needs CAP_NET_ADMIN. Without it, the socket overflows earlier.
+    let _not_permitted = sockopt::set_socket_recv_buffer_size_force(socket.socket_ref(), MAX_QUEUED_BYTES);
     groups.iter().try_for_each(|&group| socket.socket_mut().add_membership(group))?;
     Ok(socket)
 }
 
-/// Waits for a notification for which `is_relevant` returns true.
-async fn wait(
+/// Waits for a notification for which `classify` returns a class. Returns the highest class of all queued ones, in which
+/// lost notifications count as `lost`.
+async fn wait<T: Ord + Copy>(
     socket: &mut TokioSocket,
     buffer: &mut Vec<u8>,
-    is_relevant: &mut impl FnMut(Header, &[u8]) -> bool,
-) {
+    lost: T,
+    classify: &mut impl FnMut(Header, &[u8]) -> Option<T>,
+) -> T {
     loop {
         buffer.clear();
         let received = poll_fn(|context| socket.poll_recv(context, buffer)).await;
         // The only error of this socket is an overflow.
-        let mut found = received.is_err();
-        split(buffer, &mut |header, payload| found |= is_relevant(header, payload));
-        if drain(socket, buffer, is_relevant) || found {
-            return;
+        let mut found = received.is_err().then_some(lost);
+        split(buffer, &mut |header, payload| found = found.max(classify(header, payload)));
+        if let Some(found) = found.max(drain(socket, buffer, lost, classify)) {
+            return found;
         }
     }
 }
 
-/// Reads the queued notifications. Returns whether one is relevant, or may have been lost.
-fn drain(
+/// Reads the queued notifications, and returns their highest class. Lost notifications count as `lost`.
+fn drain<T: Ord + Copy>(
     socket: &TokioSocket,
     buffer: &mut Vec<u8>,
-    is_relevant: &mut impl FnMut(Header, &[u8]) -> bool,
-) -> bool {
-    let mut found = false;
+    lost: T,
+    classify: &mut impl FnMut(Header, &[u8]) -> Option<T>,
+) -> Option<T> {
+    let mut found = None;
     buffer.resize(RECEIVE_BUFFER, 0);
     loop {
         match rustix::net::recv(socket.socket_ref(), &mut buffer[..], RecvFlags::DONTWAIT) {
             Ok((length, _)) => split(&buffer[..length], &mut |header, payload| {
-                found |= is_relevant(header, payload);
+                found = found.max(classify(header, payload));
             }),
             Err(Errno::AGAIN) => return found,
             Err(Errno::INTR) => {}
             // The queue has overflowed. Later notifications arrive again.
-            Err(Errno::NOBUFS) => found = true,
-            Err(_) => return true,
+            Err(Errno::NOBUFS) => found = Some(lost),
+            Err(_) => return Some(lost),
         }
     }
 }
 
 impl WatchFilter {
-    /// Returns whether a notification is about an object of the agent, or about a route that overlaps the range.
-    fn matches(&self, header: Header, payload: &[u8]) -> bool {
-        let has_our_index = |at| read_u32(payload, at).is_some_and(|index| self.links.contains(&index));
-        let family = payload.first().copied().unwrap_or(0);
-        match header.kind {
-            NEWLINK | DELLINK => has_our_index(4) || has_our_name(payload.get(16..).unwrap_or_default()),
-            NEWADDR | DELADDR => has_our_index(4),
-            // If another program replaces a route of the agent, the kernel reports only the new one.
-            NEWROUTE | DELROUTE => {
-                payload.get(5) == Some(&ROUTE_PROTOCOL)
-                    || header.flags & NLM_F_REPLACE != 0
-                    || self.universe.is_some_and(|universe| overlaps(universe, payload))
+    /// Returns which objects may have changed. `None` unless the notification is about an object of the agent, or about
+    /// a route that overlaps the range.
+    ///
+    /// The kernel silently removes routes together with their device or their source address.
+    fn scope(&self, header: Header, payload: &[u8]) -> Option<Scope> {
+        let index = read_u32(payload, 4);
+        let has_our_index = index.is_some_and(|index| self.links.contains(&index));
+        let is_forwarding_entry = payload.first() == Some(&AF_BRIDGE);
+        let (matches, scope) = match header.kind {
+            NEWLINK | DELLINK => match raw::link_name(payload) {
+                name if name == BRIDGE || name.starts_with(PORT_PREFIX) => (true, Scope::Local),
+                name => (has_our_index || is_ours(name), Scope::Complete),
+            },
+            NEWADDR | DELADDR => (has_our_index, Scope::Complete),
+            NEWROUTE | DELROUTE if raw::is_our_route(payload) || self.has_overlapping_route(payload) => {
+                (true, Scope::Complete)
             }
-            NEWRULE | DELRULE => true,
-            NEWNEIGH | DELNEIGH if family == AF_BRIDGE => has_our_index(4),
+            // If another program replaces a route of the agent, the kernel reports only the new one. Outside the
+            // universe, the agent has only routes to external pods.
+            NEWROUTE => (header.flags & NLM_F_REPLACE != 0, Scope::Local),
+            NEWRULE | DELRULE => (true, Scope::Complete),
+            NEWNEIGH | DELNEIGH if index.is_some_and(|index| self.tunnels.contains(&index)) => {
+                let is_in_universe =
+                    self.universe.zip(destination(payload)).is_some_and(|(all, it)| all.contains(it));
+                (is_forwarding_entry || is_in_universe, Scope::Complete)
+            }
+            // Other neighbours change whenever a program scans the range.
             NEWNEIGH | DELNEIGH => {
-                has_our_index(4) && self.has_our_neighbour(payload.get(12..).unwrap_or_default())
+                let is_pod = destination(payload).is_some_and(|address| self.neighbours.contains(&address));
+                (has_our_index && (is_forwarding_entry || is_pod), Scope::Local)
             }
-            NEWNETCONF => {
-                let mut is_our_link = false;
-                attributes(payload.get(4..).unwrap_or_default(), |kind, value| {
-                    let index = read_u32(value, 0);
-                    is_our_link |= kind == NETCONFA_IFINDEX
-                        && index.is_some_and(|index| index == ALL_LINKS || self.links.contains(&index));
-                });
-                is_our_link
-            }
-            _ => false,
-        }
+            NEWNETCONF => (self.has_our_setting(payload), Scope::Local),
+            _ => return None,
+        };
+        matches.then_some(scope)
     }
 
-    /// Returns whether a neighbour is one of the agent's. Other neighbours change whenever a program scans the range.
-    fn has_our_neighbour(&self, list: &[u8]) -> bool {
-        let mut found = false;
-        attributes(list, |kind, value| {
-            if let (NDA_DST, Ok(v4)) = (kind, <[u8; 4]>::try_from(value)) {
-                found |= self.neighbours.contains(&IpAddr::from(v4));
-            }
+    fn has_our_setting(&self, payload: &[u8]) -> bool {
+        let mut is_our_link = false;
+        attributes(payload.get(4..).unwrap_or_default(), |kind, value| {
+            let index = read_u32(value, 0);
+            is_our_link |= kind == NETCONFA_IFINDEX
+                && index.is_some_and(|index| index == ALL_LINKS || self.links.contains(&index));
         });
-        found
+        is_our_link
+    }
+
+    /// Returns whether a notification is about a route that overlaps the universe.
+    fn has_overlapping_route(&self, payload: &[u8]) -> bool {
+        let route = destination(payload)
+            .zip(payload.get(1))
+            .and_then(|(first, &prefix)| Cidr::new(first, prefix).ok());
+        route.zip(self.universe).is_some_and(|(route, universe)| route.overlaps(universe))
     }
 }
 
-/// Returns whether a notification is about a route that overlaps the universe.
-fn overlaps(universe: Cidr, payload: &[u8]) -> bool {
-    let mut found = false;
-    attributes(payload.get(12..).unwrap_or_default(), |kind, value| {
-        if let (RTA_DST, Ok(v4), Some(&prefix)) = (kind, <[u8; 4]>::try_from(value), payload.get(1)) {
-            found |= Cidr::new(IpAddr::from(v4), prefix).is_ok_and(|route| route.overlaps(universe));
-        }
-    });
-    found
-}
-
-fn has_our_name(list: &[u8]) -> bool {
-    let mut found = false;
-    attributes(list, |kind, value| {
-        if kind == IFLA_IFNAME {
-            let name = std::str::from_utf8(value).unwrap_or_default().trim_end_matches('\0');
-            found |= is_ours(name);
-        }
-    });
-    found
+/// Returns the IPv4 destination of a route, or the IPv4 address of a neighbour.
+fn destination(payload: &[u8]) -> Option<IpAddr> {
+    <[u8; 4]>::try_from(raw::attribute(payload, raw::DESTINATION)?).ok().map(IpAddr::from)
 }
 
 #[cfg(test)]

@@ -93,6 +93,17 @@ impl Step {
         }
     }
 
+    /// Returns whether this step only adds or removes a part of a pod's port. Others may affect the objects of peers.
+    #[must_use]
+    #[expect(clippy::wildcard_enum_match_arm, reason = "the other steps for pods name their port")]
+    pub(crate) fn is_for_pod(&self) -> bool {
+        match self {
+            Self::Firewall(firewall::Change::Elements { .. }) => true,
+            Self::PutNeighbour { .. } | Self::DeleteNeighbour { .. } if self.link() == Some(BRIDGE) => true,
+            _ => self.port().is_some(),
+        }
+    }
+
     /// Returns the pod port that this step changes. `None` for other steps.
     #[must_use]
     #[expect(clippy::wildcard_enum_match_arm, reason = "the other steps concern the node")]

@@ -1,3 +1,4 @@
+use weave_kernel::names::{VXLAN, VXLAN6};
 use weave_proto::local::cni::PodPort;
 
 use super::*;
@@ -50,18 +51,7 @@ fn satisfied(desired: &DesiredState) -> ObservedState {
             .chain([(ALL_REVERSE_PATH.to_owned(), "0".to_owned())])
             .collect(),
         ipv6: true,
-        firewall: firewall::ObservedRuleset {
-            objects: desired
-                .firewall
-                .inputs
-                .tables()
-                .iter()
-                .flat_map(weave_nftables::Table::objects)
-                .collect(),
-            sets: (desired.firewall.sets.iter())
-                .map(|(&set, elements)| (set, elements.iter().map(firewall::Element::encode).collect()))
-                .collect(),
-        },
+        firewall: desired.firewall.as_observed(),
         ..ObservedState::default()
     };
     for &(link, address) in &desired.addresses {

@@ -13,7 +13,9 @@ use weave_kernel::names::Mac;
 use weave_proto::local::cni::PodPort;
 
 use super::Reconciler;
+use crate::net::desired::desired;
 use crate::net::forward_probe;
+use crate::net::observe::Scope;
 
 /// The MAC addresses that pods have chosen, by port.
 #[derive(Debug, Default)]
@@ -96,8 +98,8 @@ impl Reconciler {
     /// Takes over the addresses that the last run has accepted. A port's neighbour and its forwarding entry must agree,
     /// because another program may have changed one of them.
     pub(super) fn restore_macs(&mut self) {
-        let Some(desired) = self.desired() else { return };
-        let Ok(observed) = self.kernel.observe(&desired) else { return };
+        let Some(Ok(desired)) = self.spec_without_peers().as_ref().map(desired) else { return };
+        let Ok(observed) = self.kernel.observe(&desired, Scope::Local) else { return };
         let found = observed.port_neighbours.iter().filter(|(port, address, mac)| {
             desired.ports.get(port).is_some_and(|pod| pod.address == *address)
                 && observed.port_macs.contains(&(port.clone(), *mac))

@@ -16,6 +16,7 @@ use weave_proto::local::status::PeerTraffic;
 use super::Reconciler;
 use crate::firewall::{Counters, DropReason};
 use crate::net::error::Problem;
+use crate::net::observe::Scope;
 use crate::net::plan::{plan, steps_for_pod};
 use crate::net::{NetError, desired, pod_packet};
 
@@ -65,6 +66,9 @@ impl Reconciler {
             }
             if !matches!(request, Request::Detach(_)) {
                 self.detach(std::mem::take(&mut detach));
+            }
+            if self.has_new_pods && matches!(request, Request::Check { .. } | Request::WaitApplied { .. }) {
+                self.reconcile();
             }
             match request {
                 Request::Attach(request) => attach.push(request),
@@ -207,11 +211,11 @@ impl Reconciler {
     /// Returns an error that names what is missing for a pod.
     fn check_pod(&mut self, pod: &PodPort) -> Result<(), NetError> {
         let pod = &self.macs.apply(pod.clone());
-        let mut spec = self.current_spec().ok_or(NetError::NotReady)?;
+        let mut spec = self.spec_without_peers().ok_or(NetError::NotReady)?;
         spec.pods.retain(|other| other.host_interface != pod.host_interface);
         spec.pods.push(pod.clone());
         let desired = desired::desired(&spec)?;
-        let observed = self.kernel.observe(&desired)?;
+        let observed = self.kernel.observe(&desired, Scope::Local)?;
         let incomplete = |missing| NetError::PortIncomplete { port: pod.host_interface.clone(), missing };
         if !observed.links.contains_key(&pod.host_interface) {
             return Err(incomplete("the interface does not exist".to_owned()));

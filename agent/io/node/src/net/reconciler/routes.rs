@@ -3,12 +3,13 @@
 use weave_proto::Cidr;
 
 use super::Reconciler;
+use crate::net::observe::Scope;
 use crate::net::overlap;
 
 impl Reconciler {
-    /// Searches for such routes if one may have been added or removed.
-    pub(super) fn check_overlapping_routes(&mut self, universe: Cidr) {
-        if std::mem::take(&mut self.have_routes_changed) {
+    /// Searches for such routes after a complete pass, which each of their changes triggers.
+    pub(super) fn check_overlapping_routes(&mut self, universe: Cidr, scope: Scope) {
+        if scope == Scope::Complete {
             match overlap::overlapping_routes(universe) {
                 Ok(found) => {
                     for route in found.iter().filter(|route| !self.overlapping_routes.contains(route)) {

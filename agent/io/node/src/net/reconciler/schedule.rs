@@ -9,6 +9,8 @@ use weave_proto::Backoff;
 const GENERATION_INTERVAL: Duration = Duration::from_secs(1);
 /// Longest time between two passes. Some changed settings are restored only then.
 pub(super) const PASS_INTERVAL: Duration = Duration::from_secs(30);
+/// Complete passes are one [`PASS_INTERVAL`] apart for each so many peers. So their share of a processor is bounded.
+const PEERS_PER_INTERVAL: usize = 2000;
 /// Delay of a pass after a reported change. `ip link del` alone causes a dozen reports.
 const ROUTE_DELAY: Duration = Duration::from_millis(250);
 /// Delay of a check after a change of the agent's nftables tables. It is short, because nothing guards the pods' ports
@@ -33,6 +35,7 @@ pub(super) struct Schedule {
     /// Until when the last attached pod counts as new.
     new_pod_until: Instant,
     next_pass: Instant,
+    next_complete_pass: Instant,
     backoff: Backoff,
 }
 
@@ -45,6 +48,7 @@ impl Schedule {
             next_mac_check: now,
             new_pod_until: now,
             next_pass: now,
+            next_complete_pass: now,
             backoff: RETRY_DELAYS,
         }
     }
@@ -92,11 +96,22 @@ impl Schedule {
         self.next_pass <= now
     }
 
+    pub(super) fn is_complete_pass_due(&self, now: Instant) -> bool {
+        self.next_complete_pass <= now
+    }
+
+    /// Records the end of a complete pass for so many peers.
+    pub(super) fn on_complete_pass(&mut self, now: Instant, peers: usize) {
+        let intervals = u32::try_from(peers / PEERS_PER_INTERVAL + 1).unwrap_or(1);
+        self.next_complete_pass = now + PASS_INTERVAL * intervals;
+    }
+
     /// Records the end of a pass.
     pub(super) fn on_pass(&mut self, now: Instant, is_applied: bool) {
         if is_applied {
             self.backoff.reset();
         }
-        self.next_pass = now + if is_applied { PASS_INTERVAL } else { self.backoff.next_delay() };
+        let delay = if is_applied { PASS_INTERVAL } else { self.backoff.next_delay() };
+        self.next_pass = self.next_complete_pass.min(now + delay);
     }
 }

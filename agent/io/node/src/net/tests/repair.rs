@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 use super::lab::*;
 use crate::net::desired;
 use crate::net::kernel::Kernel;
+use crate::net::observe::Scope;
 use crate::net::plan::plan;
 use crate::net::sysctl::{self, Sysctls};
 
@@ -188,7 +189,7 @@ fn pods_deleted_while_observing_cause_no_steps() {
         let mut kernel = Kernel::open(Sysctls::new(Path::new(sysctl::ROOT))).unwrap();
         let mut steps = Vec::new();
         while leaving.try_wait().unwrap().is_none() {
-            let observed = kernel.observe(&desired).unwrap();
+            let observed = kernel.observe(&desired, Scope::Complete).unwrap();
             steps.extend(plan(&desired, &observed).steps.iter().map(ToString::to_string));
         }
         steps

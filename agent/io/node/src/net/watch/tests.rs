@@ -1,11 +1,24 @@
+use weave_kernel::names::{Mac, ROUTE_PROTOCOL, VXLAN};
+
 use super::*;
+
+impl WatchFilter {
+    fn matches(&self, header: Header, payload: &[u8]) -> bool {
+        self.scope(header, payload).is_some()
+    }
+}
 
 fn header(kind: u16) -> Header {
     Header { kind, flags: 0, sequence: 0, sender: 0 }
 }
 
 fn filter() -> WatchFilter {
-    WatchFilter { links: [7].into(), neighbours: [IpAddr::from([10, 32, 0, 2])].into(), universe: None }
+    WatchFilter {
+        links: [7, 8].into(),
+        tunnels: [8].into(),
+        neighbours: [IpAddr::from([10, 32, 0, 2])].into(),
+        universe: "10.32.0.0/12".parse().ok(),
+    }
 }
 
 fn attribute(kind: u16, value: &[u8]) -> Vec<u8> {
@@ -19,7 +32,7 @@ fn attribute(kind: u16, value: &[u8]) -> Vec<u8> {
 fn link_event(index: u32, name: &str) -> Vec<u8> {
     let mut payload = vec![0; 16];
     payload[4..8].copy_from_slice(&index.to_ne_bytes());
-    payload.extend(attribute(IFLA_IFNAME, &[name.as_bytes(), &[0]].concat()));
+    payload.extend(attribute(raw::IFLA_IFNAME, &[name.as_bytes(), &[0]].concat()));
     payload
 }
 
@@ -27,7 +40,7 @@ fn neighbour_event(family: u8, index: u32, address: [u8; 4]) -> Vec<u8> {
     let mut payload = vec![0; 12];
     payload[0] = family;
     payload[4..8].copy_from_slice(&index.to_ne_bytes());
-    payload.extend(attribute(NDA_DST, &address));
+    payload.extend(attribute(raw::DESTINATION, &address));
     payload
 }
 
@@ -38,6 +51,25 @@ fn links_match_by_index_or_name() {
     assert!(filter.matches(header(NEWLINK), &link_event(9, "weave")));
     assert!(filter.matches(header(NEWLINK), &link_event(9, "vethwepl1")));
     assert!(!filter.matches(header(NEWLINK), &link_event(9, "eth0")));
+}
+
+#[test]
+fn pods_are_local_but_tunnel_devices_are_not() {
+    let scope = |kind, payload: Vec<u8>| filter().scope(header(kind), &payload);
+    assert_eq!(scope(DELLINK, link_event(7, "vethwepl1")), Some(Scope::Local));
+    assert_eq!(scope(DELNEIGH, neighbour_event(2, 7, [10, 32, 0, 2])), Some(Scope::Local));
+    assert_eq!(scope(NEWLINK, link_event(8, VXLAN)), Some(Scope::Complete));
+    assert_eq!(scope(DELNEIGH, neighbour_event(2, 8, [10, 33, 0, 1])), Some(Scope::Complete));
+    assert_eq!(scope(DELNEIGH, neighbour_event(2, 8, [224, 0, 0, 251])), None);
+}
+
+#[test]
+fn executed_step_explains_only_its_own_entry() {
+    let keys = neighbour_key(&Step::DeleteTunnel { link: VXLAN, mac: Mac([2; 6]) }).into_iter().collect();
+    let entry =
+        |mac: [u8; 6]| [neighbour_event(AF_BRIDGE, 8, [1; 4]), attribute(raw::NDA_LLADDR, &mac)].concat();
+    assert!(is_about_neighbour(&keys, header(DELNEIGH), &entry([2; 6])));
+    assert!(!is_about_neighbour(&keys, header(DELNEIGH), &entry([4; 6])));
 }
 
 #[test]

@@ -1,0 +1,114 @@
+//! Reduces a spec to the few peers that matter for a change.
+//!
+//! The desired state of 5,000 peers has 55,000 objects, and one peer's change concerns about ten. The desired states of
+//! two excerpts differ in the same objects as those of the whole specs. So the reconciler plans with the excerpts.
+
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+
+use weave_proto::local::cni::PodPort;
+use weave_proto::{Cidr, PeerName};
+
+use super::desired::{is_underlay, unusable_peer};
+use crate::spec::{NodeSpec, PeerSpec};
+
+/// The keys of the kernel objects that may change. Several peers can claim the same key, such as a range while it moves.
+/// An excerpt has all of them, because one takes the place of another that leaves.
+#[derive(Debug, Default)]
+struct ChangedKeys {
+    names: BTreeSet<PeerName>,
+    /// Addresses in the overlay and on the underlay.
+    addresses: BTreeSet<IpAddr>,
+    ranges: BTreeSet<Cidr>,
+}
+
+impl ChangedKeys {
+    fn new(before: &NodeSpec, after: &NodeSpec) -> Self {
+        let mut keys = Self::default();
+        for peer in changed(&before.peers, &after.peers) {
+            keys.names.insert(peer.peer);
+            keys.addresses.extend(addresses(peer));
+            keys.ranges.extend(&peer.ranges);
+        }
+        keys.addresses.extend(changed(&before.vxlan_from, &after.vxlan_from).map(IpAddr::to_canonical));
+        keys.ranges.extend(changed(&before.own_ranges, &after.own_ranges));
+        keys
+    }
+
+    fn concerns(&self, peer: &PeerSpec) -> bool {
+        self.names.contains(&peer.peer)
+            || addresses(peer).any(|address| self.addresses.contains(&address))
+            || peer.ranges.iter().any(|range| self.ranges.contains(range))
+    }
+
+    /// Returns the spec with the peers and the addresses that have one of the keys.
+    fn excerpt(&self, spec: &NodeSpec, pods: &[PodPort]) -> NodeSpec {
+        let is_changed = |address: &IpAddr| self.addresses.contains(&address.to_canonical());
+        NodeSpec {
+            peers: select_peers(spec, |peer| self.concerns(peer)),
+            vxlan_from: spec.vxlan_from.iter().copied().filter(is_changed).collect(),
+            ..without_peers(spec, pods.to_vec())
+        }
+    }
+}
+
+/// Returns the peers that `is_wanted` selects. If others need the VXLAN device for IPv6, it adds the least of them.
+/// Both excerpts of a change have the same other peers, so they add the same one.
+fn select_peers(spec: &NodeSpec, is_wanted: impl Fn(&PeerSpec) -> bool) -> Vec<PeerSpec> {
+    let needs_ipv6 = |peer: &&PeerSpec| {
+        peer.underlay.is_some_and(|it| it.is_ipv6() && is_underlay(spec.universe, it))
+            && unusable_peer(spec, peer).is_none()
+    };
+    let (wanted, others): (Vec<_>, Vec<_>) = spec.peers.iter().partition(|peer| is_wanted(peer));
+    others.into_iter().filter(needs_ipv6).min().into_iter().chain(wanted).cloned().collect()
+}
+
+/// Returns the excerpt that has all local objects, with these pods. It keeps the invalid peers, because a pass reports them.
+pub(super) fn local(spec: &NodeSpec, pods: Vec<PodPort>) -> NodeSpec {
+    let peers = select_peers(spec, |peer| unusable_peer(spec, peer).is_some());
+    NodeSpec { peers, ..without_peers(spec, pods) }
+}
+
+/// Returns the excerpt that has all objects of pods, with these pods.
+pub(super) fn without_peers(spec: &NodeSpec, pods: Vec<PodPort>) -> NodeSpec {
+    NodeSpec { own_ranges: spec.own_ranges.clone(), pods, ..settings(spec) }
+}
+
+/// Returns the excerpts of two specs for the change between them, both with these pods. `None` if more than peers and
+/// ranges have changed.
+pub(super) fn of_change(before: &NodeSpec, after: &NodeSpec, pods: &[PodPort]) -> Option<[NodeSpec; 2]> {
+    (settings(before) == settings(after)).then(|| {
+        let keys = ChangedKeys::new(before, after);
+        [before, after].map(|spec| keys.excerpt(spec, pods))
+    })
+}
+
+/// Returns the spec without peers, ranges and pods.
+fn settings(spec: &NodeSpec) -> NodeSpec {
+    NodeSpec {
+        peers: Vec::new(),
+        vxlan_from: Vec::new(),
+        own_ranges: Vec::new(),
+        pods: Vec::new(),
+        extra_addresses: spec.extra_addresses.clone(),
+        options: spec.options.clone(),
+        ..*spec
+    }
+}
+
+fn addresses(peer: &PeerSpec) -> impl Iterator<Item = IpAddr> {
+    peer.underlay.into_iter().chain([peer.overlay]).map(|address| address.to_canonical())
+}
+
+/// Returns the items that only one of two lists has.
+fn changed<'a, T: Ord>(mut before: &'a [T], mut after: &'a [T]) -> impl Iterator<Item = &'a T> {
+    // The lists keep their order, so most items are in an equal start and an equal end.
+    let start = before.iter().zip(after).take_while(|(one, other)| one == other).count();
+    (before, after) = (&before[start..], &after[start..]);
+    let end = before.iter().rev().zip(after.iter().rev()).take_while(|(one, other)| one == other).count();
+    let [before, after] = [before, after].map(|list| BTreeSet::from_iter(&list[..list.len() - end]));
+    (&before ^ &after).into_iter()
+}
+
+#[cfg(test)]
+mod tests;
