@@ -6,6 +6,7 @@ mod guard;
 mod idle;
 pub(crate) mod lab;
 mod maintenance;
+mod many_peers;
 mod overlay;
 mod repair;
 mod services;
