@@ -152,6 +152,7 @@ impl Connector {
     /// This peer accepts the link. `dial` is the attempt that led to it, if this peer dialled.
     pub(crate) fn on_link(&mut self, dial: Option<DialId>, link: &Link, now: Instant) {
         self.invalidate();
+        self.search_after = now + sparse::SEARCH_PAUSE;
         let dialled = dial.and_then(|dial| self.addresses.take_dial(dial)).unwrap_or(link.addr);
         self.addresses.on_link(dialled, link.peer(), now);
         self.addresses.on_link(link.addr, link.peer(), now);
@@ -290,7 +291,7 @@ impl Connector {
             } else if let Some(dial) = self.addresses.dial(addr, now) {
                 free_links = free_links.saturating_sub(1);
                 if priority == DialPriority::Search {
-                    self.search_after = now + sparse::SEARCH_INTERVAL;
+                    self.search_after = self.search_after.max(now + sparse::SEARCH_INTERVAL);
                 }
                 unanswered.push(now + UNANSWERED_PERIOD);
                 outputs.push(Output::Dial { dial, addr });

@@ -37,6 +37,9 @@ pub(crate) const ENTRY_LINKS: usize = 2;
 /// The interval between two searches of other peers. A peer that starts would otherwise link with its whole sample, before it learns
 /// that these are reachable.
 pub(crate) const SEARCH_INTERVAL: Duration = Duration::from_secs(1);
+/// The same after a new link, through which the others may become reachable. On a busy node, that takes seconds, and more links would
+/// make it busier.
+pub(crate) const SEARCH_PAUSE: Duration = Duration::from_secs(5);
 /// The delay of a needed or random link. In this time, a restarted agent replies to probes, and a new peer gets its links in the ring.
 pub(crate) const DIAL_DELAY: Duration = Duration::from_secs(1);
 /// How long a peer keeps its sample while it reaches less than half of the mesh.
