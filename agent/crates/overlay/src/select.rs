@@ -15,6 +15,10 @@
 //! after a probe has come back through it, and it forwards only on a path that is alive. Relays drop a packet that
 //! returns to where it was, so a probe never comes back from a loop. If a path becomes part of a loop later, its probes
 //! fail, and it is replaced within 3 s. Until then, the hop limit bounds the packets in the loop.
+//!
+//! **Sessions on demand.** A distant peer that needs encryption has the path `sleeve` from the start, without a session or
+//! probes. Its first packets wait in the data plane, which reports them as traffic. The peer then [needs a
+//! session](Overlay::needs_session), and is probed like a neighbour, until the traffic has ended for some minutes.
 
 mod budget;
 mod forwarding;
@@ -92,6 +96,8 @@ pub struct Overlay {
     /// When the next distant peer may get its first probe.
     next_turn: Option<Instant>,
     needed_links: BTreeSet<PeerName>,
+    /// The peers for which the result of [`Self::needs_session`] has changed.
+    changed_sessions: BTreeSet<PeerName>,
     budget: Budget,
     saved: BTreeMap<PeerName, SavedPath>,
     /// The number of owners of addresses that each peer may have to relay to.
@@ -130,6 +136,7 @@ impl Overlay {
             timers: Timers::default(),
             next_turn: None,
             needed_links: BTreeSet::new(),
+            changed_sessions: BTreeSet::new(),
             budget: Budget::new(),
             saved,
             needed_relays: BTreeMap::new(),
@@ -185,10 +192,21 @@ impl Overlay {
         relays.into_iter().for_each(|name| self.update_peer(name, now));
     }
 
-    /// Returns the peers whose packets `fastdp` does not carry, or soon may not. They need a session.
+    /// Returns the peers whose best method does not carry their packets, or soon may not. They need a link and a session.
     #[must_use]
     pub const fn needed_links(&self) -> &BTreeSet<PeerName> {
         &self.needed_links
+    }
+
+    /// Returns whether a distant peer needs a session because of its encrypted traffic.
+    #[must_use]
+    pub fn needs_session(&self, peer: PeerName) -> bool {
+        self.peers.get(&peer).is_some_and(|state| state.session_until.is_some())
+    }
+
+    /// Returns the peers for which the result of [`Self::needs_session`] has changed since the last call.
+    pub fn take_changed_sessions(&mut self) -> BTreeSet<PeerName> {
+        std::mem::take(&mut self.changed_sessions)
     }
 
     fn remove_peer(&mut self, name: PeerName) {
@@ -297,7 +315,9 @@ impl Overlay {
     }
 
     fn on_traffic(&mut self, peer: PeerName, sign: TrafficSign, now: Instant) {
-        if self.peers.get_mut(&peer).is_some_and(|state| state.on_traffic(sign, now)) {
+        let Some(state) = self.peers.get_mut(&peer) else { return };
+        // Without a session, no probe updates the peer.
+        if state.on_traffic(sign, now) || (state.is_on_demand && !state.paths.contains_key(&PathId::SLEEVE)) {
             self.update_peer(peer, now);
             if let Some(hop) = self.relay_of(peer) {
                 self.update_peer(hop, now);
@@ -348,6 +368,8 @@ impl Overlay {
     fn requires_encryption(&self, state: &PeerState) -> bool {
         let is_trusted = state.info.underlay.is_some_and(|addr| self.encryption.trusts(addr));
         let peer_requires = match state.allows_plaintext {
+            // Such a peer trusts no subnet. Its terms may be from an earlier configuration, because only links carry them.
+            Some(_) if state.info.features.has(Features::ENCRYPT.with(Features::SPARSE)) => true,
             Some(allows_plaintext) => !allows_plaintext,
             None => state.info.features.has(Features::ENCRYPT),
         };
@@ -401,11 +423,17 @@ impl Overlay {
         state.refresh_paths(&context, now);
         let before = state.selected.map(|selected| selected.path);
         let mut changed = state.select_path(&context, now);
+        let needed_session = state.session_until.is_some();
+        changed |= state.update_demand(&context, now);
+        let needs_link = state.needs_link(context.encryption_required, now);
         let path_change = before.and_then(|from| report::path_change(name, from, &state, &context, now));
         changed |= state.update_quic_request(self.may_receive_packets(name, &state), &context, now);
         self.changed |= changed || relay_path != forwarding::relay_path(&state);
         self.probe(name, &mut state, now);
-        if state.needs_link(now) {
+        if needed_session != state.session_until.is_some() {
+            self.changed_sessions.insert(name);
+        }
+        if needs_link {
             self.needed_links.insert(name);
         } else {
             self.needed_links.remove(&name);

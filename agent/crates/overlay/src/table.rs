@@ -23,6 +23,7 @@ pub struct PeerInfo {
     /// Neighbours of this node that may relay to the peer, best first.
     pub relays: Vec<PeerName>,
     /// The mesh is large, and the peer has no link with this one. Once `fastdp` has replied, it is probed only with traffic.
+    /// If encryption is required, it also has a session only with traffic.
     pub is_distant: bool,
 }
 
@@ -83,6 +84,15 @@ pub struct ForwardingTable {
     pub quic_requests: Vec<QuicRequest>,
 }
 
+impl ForwardingTable {
+    /// Returns whether the route to a peer [is on demand](PeerRoute::is_on_demand).
+    #[must_use]
+    pub fn is_on_demand(&self, peer: PeerName) -> bool {
+        let at = self.routes.binary_search_by_key(&peer, |route| route.peer);
+        at.is_ok_and(|at| self.routes[at].is_on_demand)
+    }
+}
+
 /// How one peer's pods are reached.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PeerRoute {
@@ -98,6 +108,8 @@ pub struct PeerRoute {
     pub ranges: Vec<Cidr>,
     /// The largest pod packet that fits the path. `None` if only the devices limit it.
     pub mtu: Option<u32>,
+    /// The peer may have no session. Packets must then wait for one, and be reported as traffic.
+    pub is_on_demand: bool,
 }
 
 /// A peer to whose kernel VXLAN may be sent. It has a permanent neighbour and an FDB entry.

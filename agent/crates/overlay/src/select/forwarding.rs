@@ -45,7 +45,8 @@ impl Overlay {
         }
         let mut ranges = state.info.ranges.clone();
         ranges.sort_unstable();
-        Ok(PeerRoute { peer, path: selected.path, underlay, overlay, ranges, mtu: selected.mtu })
+        let (path, mtu, is_on_demand) = (selected.path, selected.mtu, state.is_on_demand);
+        Ok(PeerRoute { peer, path, underlay, overlay, ranges, mtu, is_on_demand })
     }
 
     fn vtep(&self, peer: PeerName, state: &PeerState) -> Option<Vtep> {

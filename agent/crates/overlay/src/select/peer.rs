@@ -23,6 +23,7 @@ pub(crate) enum PathId {
 
 impl PathId {
     pub(crate) const FASTDP: Self = Self::Direct(Method::FastDp);
+    pub(crate) const SLEEVE: Self = Self::Direct(Method::Sleeve);
 
     pub(crate) const fn of(path: Path) -> Self {
         match path.via {
@@ -67,7 +68,7 @@ pub(crate) struct PathState {
 pub(crate) enum SelectionBasis {
     /// It was selected before the agent restarted.
     Restored,
-    /// It needs no agent at the other end, and nothing shows that it fails.
+    /// Nothing shows that it fails. It needs no agent at the other end, or its first packets wait for a session.
     Assumed,
     /// No path replies, and it is the only one that needs no agent at the other end.
     LastResort,
@@ -82,6 +83,13 @@ pub(crate) struct SelectedPath {
     pub(crate) basis: SelectionBasis,
     /// The path MTU when the path was last probed.
     pub(crate) mtu: Option<u32>,
+}
+
+impl SelectedPath {
+    /// Returns whether this is `sleeve`, and no probe has got a reply since the peer last had no session.
+    pub(super) fn is_assumed_sleeve(self) -> bool {
+        (self.id, self.basis) == (PathId::SLEEVE, SelectionBasis::Assumed)
+    }
 }
 
 /// What the selection for one peer needs to know about this node and other peers.
@@ -113,6 +121,10 @@ pub(crate) struct PeerState {
     pub(super) agent_proven_since: BTreeMap<PathId, Instant>,
     /// When a distant peer without traffic gets its first probe.
     pub(super) turn: Option<Instant>,
+    /// Whether packets wait for a session if there is none.
+    pub(super) is_on_demand: bool,
+    /// Until when a distant peer needs a session because of its traffic.
+    pub(super) session_until: Option<Instant>,
     saved_mtu: Option<(PathId, u32)>,
 }
 

@@ -96,6 +96,7 @@ impl Overlay {
                 timers.push(self.probe_size(peer, path_state, in_use, now));
             }
         }
+        timers.extend(state.session_until.map(ProbeTimer::on_time));
         let at = timers.iter().map(|timer| timer.at).min();
         let wake = timers.iter().map(|timer| timer.wake).min();
         self.timers.set(peer, at.zip(wake).map(|(at, wake)| ProbeTimer { at, wake }));
@@ -104,7 +105,7 @@ impl Overlay {
     /// Returns whether a peer gets no probes. A distant one without traffic is probed once when its turn has come, so that its
     /// first packets find a path that works.
     fn rests(&mut self, state: &mut PeerState, now: Instant) -> bool {
-        let is_idle = state.info.is_distant && !state.is_needed(now) && !state.needs_link(now);
+        let is_idle = state.info.is_distant && !state.is_needed(now) && !state.needs_link(false, now);
         let turn = state.turn.take();
         let Some(PathState { health, pmtu, .. }) = state.paths.get_mut(&PathId::FASTDP) else { return false };
         if health.was_probed() {

@@ -129,6 +129,9 @@ fn selection_reason(
     match (selected.id, context.encryption_required) {
         (PathId::Relay(_), _) => "no direct path replies".to_owned(),
         (PathId::Direct(Method::FastDp), _) => "direct, encryption not required".to_owned(),
+        (PathId::Direct(Method::Sleeve), true) if selected.is_assumed_sleeve() && health.is_none() => {
+            "encryption required, the first packet opens a session".to_owned()
+        }
         (PathId::Direct(Method::Sleeve), true) => "encryption required".to_owned(),
         (PathId::Direct(Method::Sleeve), false) => better_rejected(state, Method::FastDp, context, now),
         (PathId::Direct(Method::Quic), _) => better_rejected(state, Method::Sleeve, context, now),

@@ -152,6 +152,9 @@ pub(crate) const DEAD_PATH_AFTER: Duration = Duration::from_secs(30);
 /// A peer has traffic until so long after the last packet.
 pub(crate) const TRAFFIC_TIMEOUT: Duration = Duration::from_secs(10);
 
+/// A distant peer needs a session until so long after the last packet. Clients that poll once per minute keep theirs.
+pub(crate) const SESSION_IDLE_TIMEOUT: Duration = Duration::from_secs(180);
+
 // Path MTU search.
 
 /// Minimum interval between two probes for the size of a path.

@@ -11,6 +11,7 @@
 //!
 //! * **Only replies move packets,** except to `fastdp`, which needs no agent at the other end. It is assumed to work at
 //!   first, and used if no path replies: the kernel of a peer whose agent is down still forwards packets.
+//!   If encryption is required, `sleeve` to a distant peer is assumed to work, too.
 //! * **A stopped agent is not a failed path.** If an agent stops, all its paths stop replying almost together. So a path
 //!   is replaced only if another one replies to probes that were sent [`FAILOVER_PROBE_DELAY`] after the last reply on
 //!   the selected path, and does so for [`FAILOVER_CONFIRM_TIME`].
@@ -24,6 +25,7 @@ use std::time::{Duration, Instant};
 use super::peer::{PathId, PathState, PeerState, SelectedPath, SelectionBasis, SelectionContext};
 use super::schedule::{
     DOWN_AFTER, FAILOVER_CONFIRM_TIME, FAILOVER_LOST_PROBES, FAILOVER_PROBE_DELAY, MAX_HOLD, MIN_HOLD,
+    SESSION_IDLE_TIMEOUT,
 };
 use crate::reason::Unusable;
 use crate::{Method, Path};
@@ -38,7 +40,7 @@ impl PeerState {
                 self.failures.remove(id);
             }
         }
-        if self.selected.is_some_and(|selected| self.must_give_up(selected.id, context)) {
+        if self.selected.is_some_and(|selected| self.must_give_up(selected, context)) {
             self.selected = None;
         }
         self.update_agent_proofs();
@@ -61,22 +63,46 @@ impl PeerState {
     }
 
     /// Returns whether a path must not be used any more, even if there is no other.
-    fn must_give_up(&self, id: PathId, context: &SelectionContext<'_>) -> bool {
+    fn must_give_up(&self, selected: SelectedPath, context: &SelectionContext<'_>) -> bool {
+        let id = selected.id;
         (context.encryption_required && !id.is_encrypted())
+            || (!context.encryption_required && selected.is_assumed_sleeve())
             || matches!(
                 self.permitted(id, context),
                 Err(Unusable::UnsupportedHere | Unusable::UnsupportedByPeer)
             )
     }
 
-    /// Selects the best path that is alive, or else `fastdp` if nothing shows that it fails.
+    /// Selects the best path that is alive, or else the best method if nothing shows that it fails.
     fn select_first(&mut self, context: &SelectionContext<'_>) {
         let alive = self.alive_paths().next();
         if let Some(id) = alive {
             self.select_alive(id);
+        } else if self.has_session_on_demand(context) {
+            let (id, path) = (PathId::SLEEVE, Path::direct(Method::Sleeve));
+            self.selected = Some(SelectedPath { id, path, basis: SelectionBasis::Assumed, mtu: None });
         } else {
             self.select_fastdp(SelectionBasis::Assumed, context);
         }
+    }
+
+    /// Returns whether the peer has a session only while it has traffic.
+    fn has_session_on_demand(&self, context: &SelectionContext<'_>) -> bool {
+        self.info.is_distant && context.encryption_required && self.permitted(PathId::SLEEVE, context).is_ok()
+    }
+
+    /// Updates whether the peer needs a session, and forgets the paths of an idle one. Returns whether `is_on_demand` has changed.
+    pub(super) fn update_demand(&mut self, context: &SelectionContext<'_>, now: Instant) -> bool {
+        let is_on_demand = self.has_session_on_demand(context);
+        let until = self.last_traffic().map(|last| last + SESSION_IDLE_TIMEOUT);
+        self.session_until = until.filter(|until| is_on_demand && now < *until);
+        if is_on_demand && self.session_until.is_none() && !self.needs_link(true, now) {
+            self.paths.clear();
+            self.selected.iter_mut().for_each(|selected| selected.basis = SelectionBasis::Assumed);
+        }
+        // Packets also wait for the session of a new link.
+        let is_on_demand = is_on_demand || self.selected.is_some_and(SelectedPath::is_assumed_sleeve);
+        std::mem::replace(&mut self.is_on_demand, is_on_demand) != is_on_demand
     }
 
     /// Selects `fastdp` without a reply, if it is permitted and this node has the device.
@@ -190,15 +216,20 @@ impl PeerState {
         }
     }
 
-    /// Returns whether `fastdp` is not selected, or its probes get no reply.
-    pub(super) fn needs_link(&self, now: Instant) -> bool {
+    /// Returns whether the best permitted method is not selected, cannot be probed, or gets no reply.
+    pub(super) fn needs_link(&self, encryption_required: bool, now: Instant) -> bool {
         let fails = |path: &PathState| {
             let late = path.health.late_probes(self.max_reply_wait(now), now);
             path.health.is_down() || (path.health.is_alive() && late >= FAILOVER_LOST_PROBES)
         };
-        self.selected.is_none_or(|selected| selected.id != PathId::FASTDP)
-            || self.is_transport_down(PathId::FASTDP)
-            || self.paths.get(&PathId::FASTDP).is_some_and(fails)
+        let (best, is_unavailable) = if encryption_required {
+            // A peer without traffic needs no session.
+            (PathId::SLEEVE, self.traffic_duration(now) >= DOWN_AFTER)
+        } else {
+            (PathId::FASTDP, self.is_transport_down(PathId::FASTDP))
+        };
+        self.selected.is_none_or(|selected| selected.id != best)
+            || self.paths.get(&best).map_or(is_unavailable, fails)
     }
 
     /// Updates whether a QUIC connection is needed: if it is in use, or no better path is sound. Otherwise it would only
@@ -212,7 +243,7 @@ impl PeerState {
     ) -> bool {
         let quic = PathId::Direct(Method::Quic);
         // Relayed packets cannot use fastdp, because they are encrypted.
-        let better: Vec<PathId> = [PathId::FASTDP, PathId::Direct(Method::Sleeve)]
+        let better: Vec<PathId> = [PathId::FASTDP, PathId::SLEEVE]
             .into_iter()
             .filter(|&id| self.permitted(id, context).is_ok())
             .filter(|id| id.is_encrypted() || !self.traffic.is_relaying)

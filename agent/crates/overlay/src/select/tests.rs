@@ -1,6 +1,7 @@
 //! Tests one node's path selection in a simulated network, whose paths can fail, lose packets and change their MTU.
 
 mod notifications;
+mod on_demand;
 mod probe_budget;
 mod properties;
 mod restart;

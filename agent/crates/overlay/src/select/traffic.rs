@@ -77,6 +77,15 @@ impl PeerState {
         Some(period.since)
     }
 
+    /// Returns how long the present traffic has lasted, up to its last sign.
+    pub(super) fn traffic_duration(&self, now: Instant) -> Duration {
+        self.traffic_since(now).zip(self.last_traffic()).map_or(Duration::ZERO, |(since, last)| last - since)
+    }
+
+    pub(super) fn last_traffic(&self) -> Option<Instant> {
+        self.traffic.period.map(|period| period.last)
+    }
+
     /// Returns whether any packets depend on the paths to the peer.
     pub(super) fn is_needed(&self, now: Instant) -> bool {
         self.has_traffic(now) || self.traffic.is_relaying
