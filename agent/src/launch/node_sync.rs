@@ -1,5 +1,6 @@
 //! Turns the router's snapshots into the desired state of the node's network, and reports the node's status.
 
+use std::cell::LazyCell;
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::path::PathBuf;
@@ -204,13 +205,21 @@ fn pod_label(pod: &PodPort) -> String {
 fn peers(table: &ForwardingTable) -> Vec<PeerSpec> {
     let accepted = table.vteps.iter().filter(|vtep| table.vxlan_from.contains(&vtep.underlay));
     let mut vteps: BTreeMap<PeerName, Vtep> = accepted.map(|vtep| (vtep.peer, *vtep)).collect();
+    // Most of these never get a session. The kernel is asked once for all of them.
+    let on_demand = table.routes.iter().filter(|route| route.is_on_demand);
+    let on_demand_mtu =
+        LazyCell::new(|| derived_mtu(&on_demand.filter_map(|it| it.underlay).collect::<Vec<_>>()));
     let mut peers: Vec<PeerSpec> = table
         .routes
         .iter()
         .map(|route| {
             let vtep = vteps.remove(&route.peer).map(|vtep| vtep.underlay);
             let uses_tun = route.path.is_encrypted();
-            let of_devices = || route.underlay.map(|underlay| derived_mtu(&[underlay]) - ENCRYPTION_OVERHEAD);
+            let of_devices = || {
+                let underlay = route.underlay?;
+                let mtu = if route.is_on_demand { *on_demand_mtu } else { derived_mtu(&[underlay]) };
+                Some(mtu - ENCRYPTION_OVERHEAD)
+            };
             PeerSpec {
                 peer: route.peer,
                 underlay: if uses_tun { vtep } else { route.underlay },

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use weave_overlay::ForwardingTable;
 use weave_proto::local::cni::PodPort;
-use weave_proto::{Cidr, PeerKey, PeerName};
+use weave_proto::{Cidr, PeerKey, PeerName, PeerUid};
 
 /// Delay before the node requests an address for itself again.
 pub(crate) const EXPOSE_RETRY: Duration = Duration::from_secs(2);
@@ -38,6 +38,9 @@ pub struct UnlinkedPeer {
     pub underlay: Option<IpAddr>,
     /// The neighbours that can relay to it.
     pub relays: Vec<PeerName>,
+    /// The UID of a distant peer, which changes when its agent restarts. Such a peer does not ask for keys unless it has
+    /// traffic. `None` for other peers.
+    pub distant_uid: Option<PeerUid>,
 }
 
 /// The state of the request for the node's own address.

@@ -500,13 +500,7 @@ impl Router {
                 let result = self.ipam.handle_directed(message.src, message.body, now);
                 self.count_rejected(message.src, result);
             }
-            From::Routed(message) => {
-                // A distant peer asks for keys because VXLAN fails. This node must find that out, too.
-                if self.topology.known_peer(message.src).is_some_and(|peer| self.topology.is_distant(peer)) {
-                    self.overlay.handle_urgent_probe(message.src, now);
-                }
-                self.outputs.push_back(Output::TunnelMessage { from: message.src, body: message.body });
-            }
+            From::Routed(message) => self.on_tunnel_message(message.src, message.body, now),
             From::Query(message) => self.queries.handle_message(message.src, message.body, now),
             From::Offer { link, from, offer } => {
                 self.outputs.push_back(Output::Offer { link, peer: from, offer });

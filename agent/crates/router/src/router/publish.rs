@@ -21,7 +21,7 @@ impl Router {
             let voters = if self.ranges.len() <= self.conn_limit { self.ipam.voters() } else { Vec::new() };
             self.topology.set_voters(voters, now);
         }
-        let peers = std::mem::take(&mut self.unpublished_peers);
+        let mut peers = std::mem::take(&mut self.unpublished_peers);
         let changed = std::mem::take(&mut self.state_changed) || ranges_changed || !peers.is_empty();
         if changed {
             let infos = peers.iter().map(|&peer| (peer, self.peer_info(peer)));
@@ -33,8 +33,9 @@ impl Router {
                 self.overlay.handle_changed_peers(infos.collect(), now);
             }
             self.send_terms();
-            self.publish_unlinked_peers(&peers);
         }
+        peers.extend(self.overlay.take_changed_sessions());
+        self.publish_unlinked_peers(&peers);
         self.forward_overlay_outputs();
         let table_changed = self.overlay.take_changed();
         if table_changed || changed {
@@ -106,6 +107,17 @@ impl Router {
         }
     }
 
+    /// Passes a message of another peer's data plane to that of this node.
+    pub(crate) fn on_tunnel_message(&mut self, from: PeerName, body: Vec<u8>, now: Instant) {
+        // A distant peer asks for keys because it has encrypted traffic, or because VXLAN fails. This node must probe, too.
+        if self.topology.known_peer(from).is_some_and(|peer| self.topology.is_distant(peer)) {
+            self.overlay.handle_urgent_probe(from, now);
+            // The data plane answers only the peers that were published.
+            self.publish_unlinked_peers(&BTreeSet::from([from]));
+        }
+        self.outputs.push_back(Output::TunnelMessage { from, body });
+    }
+
     /// Publishes the peers that need keys through the mesh, if one of the `changed` ones makes a difference.
     fn publish_unlinked_peers(&mut self, changed: &BTreeSet<PeerName>) {
         let mut has_changed = false;
@@ -123,16 +135,20 @@ impl Router {
     fn unlinked_peer(&self, name: PeerName) -> Option<UnlinkedPeer> {
         let has_tunnels = |features: Features| features.has(Features::SLEEVE) || features.has(Features::QUIC);
         let peer = self.topology.known_peer(name).filter(|_| name != self.me)?;
+        let is_distant = self.topology.is_distant(peer);
         let is_unlinked = has_tunnels(self.topology.own_record().features)
             && has_tunnels(peer.features)
             && self.topology.link_to(name).is_none()
             && self.topology.is_reachable(name)
-            && (!self.topology.is_distant(peer) || self.topology.needed_links().contains(&name));
+            && (!is_distant
+                || self.overlay.needs_session(name)
+                || self.topology.needed_links().contains(&name));
         is_unlinked.then(|| UnlinkedPeer {
             name,
             key: peer.key,
             underlay: peer.underlay.map(|addr| addr.ip()),
             relays: self.topology.relays(name),
+            distant_uid: self.topology.peer(name).filter(|_| is_distant).map(|peer| peer.record.uid),
         })
     }
 

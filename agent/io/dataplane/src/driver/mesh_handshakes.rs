@@ -11,12 +11,16 @@
 //! Instead, a peer without keys starts or requests a new handshake, at growing intervals. A requested handshake starts
 //! at once. So a peer that has lost its keys, for example after a crash, soon has new ones.
 //!
+//! A distant peer without traffic starts no handshake. So the other one does if that peer's agent has restarted, or if packets
+//! wait because the session receives nothing.
+//!
 //! Messages from other peers cause a limited effort. There is one handshake per peer, only with known peers without a
 //! link, and its rate is limited.
 //!
 //! TLS authenticates the peer: the key in its certificate must be the key in the peer's topology record.
 
 use std::collections::BTreeMap;
+use std::collections::btree_map::Entry;
 use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
@@ -24,6 +28,8 @@ use weave_peer::{HandshakeError, MeshOffer, MeshTls, MeshTrust, PeerCertificate,
 use weave_proto::peer::{HandshakeStep, MeshHandshake, Message, WireVersion};
 use weave_proto::{Backoff, PeerName, codec};
 use weave_router::UnlinkedPeer;
+
+use super::sessions::SILENCE_TIMEOUT;
 
 /// Delay before the first repetition. A handshake takes some round trips through the mesh.
 const FIRST_RETRY: Duration = Duration::from_secs(1);
@@ -97,13 +103,16 @@ impl MeshHandshakes {
         Self { me, trust, peers: BTreeMap::new() }
     }
 
-    /// Replaces the list of peers. Returns the own indices of the sessions with removed peers.
+    /// Replaces the list of peers. Returns the own indices of the sessions with removed and restarted peers.
     pub(super) fn set(&mut self, unlinked: Vec<UnlinkedPeer>, now: Instant) -> Vec<u32> {
         let mut before = std::mem::take(&mut self.peers);
+        let identity = |peer: &UnlinkedPeer| (peer.key, peer.distant_uid);
         for unlinked in unlinked {
-            let entry = match before.remove(&unlinked.name) {
-                Some(entry) if entry.unlinked.key == unlinked.key => PeerHandshake { unlinked, ..entry },
-                _ => self.fresh(unlinked, now),
+            let entry = match before.entry(unlinked.name) {
+                Entry::Occupied(old) if identity(&old.get().unlinked) == identity(&unlinked) => {
+                    PeerHandshake { unlinked, ..old.remove() }
+                }
+                Entry::Occupied(_) | Entry::Vacant(_) => self.fresh(unlinked, now),
             };
             self.peers.insert(entry.unlinked.name, entry);
         }
@@ -111,7 +120,8 @@ impl MeshHandshakes {
     }
 
     fn fresh(&self, unlinked: UnlinkedPeer, now: Instant) -> PeerHandshake {
-        let wait = if self.is_initiator(unlinked.name) { Duration::ZERO } else { RESPONDER_DELAY };
+        let is_first = self.is_initiator(unlinked.name) || unlinked.distant_uid.is_some();
+        let wait = if is_first { Duration::ZERO } else { RESPONDER_DELAY };
         let next = Some(now + wait);
         PeerHandshake {
             unlinked,
@@ -154,6 +164,14 @@ impl MeshHandshakes {
     pub(super) fn opened(&mut self, peer: PeerName, index: u32, certificate: PeerCertificate) {
         if let Some(entry) = self.peers.get_mut(&peer) {
             entry.session = Some((index, certificate));
+        }
+    }
+
+    /// Repeats the handshake with a peer whose session receives nothing, unless the session is new.
+    pub(super) fn renew(&mut self, peer: PeerName, now: Instant) {
+        let Some(entry) = self.peers.get_mut(&peer) else { return };
+        if entry.last.is_none_or(|last| now >= last + SILENCE_TIMEOUT) {
+            entry.next.get_or_insert(now);
         }
     }
 

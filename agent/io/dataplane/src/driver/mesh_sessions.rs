@@ -29,9 +29,16 @@ impl Driver {
         self.mark_dirty();
     }
 
+    /// Handles packets that wait for a session. The router lists a peer with traffic among those without a link.
+    pub(super) fn on_demand(&mut self, peer: PeerName) {
+        self.emit(DriverEvent::Traffic(vec![peer]));
+        self.mesh_handshakes.renew(peer, Instant::now());
+    }
+
     /// Closes sessions whose secret is no longer valid, and starts new handshakes.
     pub(super) fn on_secrets(&mut self) {
         let now = Instant::now();
+        self.sessions.withdraw_unlinked(|session| self.table.is_on_demand(session.peer), now);
         for index in self.mesh_handshakes.drop_untrusted(now) {
             self.sessions.unlink(index, true, now);
         }

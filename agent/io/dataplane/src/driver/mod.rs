@@ -151,7 +151,7 @@ pub enum DriverEvent {
     Transport(TransportEvent),
     /// A peer has answered a probe.
     ProbeReply(ProbeReply),
-    /// Pods have recently sent packets to these peers.
+    /// Pods have recently sent packets to these peers, or received packets in a session on demand.
     Traffic(Vec<PeerName>),
     /// This peer has sent an urgent probe: packets from its pods to this node may be lost.
     UrgentProbe(PeerName),
@@ -424,6 +424,7 @@ impl Driver {
             Event::Probe { peer, session, from, content, .. } => {
                 self.on_session_probe(peer, session, from, &content);
             }
+            Event::Demand(peer) => self.on_demand(peer),
             Event::Roamed { peer, to } => {
                 tracing::info!(%peer, %to, "peer has changed its address");
             }
@@ -464,11 +465,15 @@ impl Driver {
         let counts = |index| {
             Some(SessionCounts {
                 sealed_records: engine?.sealed_records(index)?,
+                opened_packets: engine?.opened_packets(index)?,
                 relayed: engine?.relayed(index)?,
             })
         };
         let sessions = self.sessions.all().filter_map(|(index, peer)| Some((index, peer, counts(index)?)));
-        let ActivePeers { sent, relayed } = self.traffic.sample(sessions, !self.table.vteps.is_empty(), now);
+        let ActivePeers { mut sent, received, relayed } =
+            self.traffic.sample(sessions, !self.table.vteps.is_empty(), now);
+        // Both peers must keep a session on demand, even if only one of them sends.
+        sent.extend(received.into_iter().filter(|&peer| self.table.is_on_demand(peer)));
         self.on_traffic(sent);
         if !relayed.is_empty() {
             self.emit(DriverEvent::Relayed(relayed));

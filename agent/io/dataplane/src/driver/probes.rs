@@ -51,6 +51,10 @@ impl Driver {
         // This record confirms the session.
         if !self.sessions.is_confirmed(session) {
             self.on_tick();
+            // The peer's packets wait for a record, and may have missed the first confirmation.
+            if self.table.is_on_demand(peer) {
+                self.send_key_confirmation(session);
+            }
         }
     }
 

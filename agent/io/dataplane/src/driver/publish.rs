@@ -59,8 +59,10 @@ impl Driver {
         let forwards: BTreeMap<PeerName, Path> =
             self.table.relay_routes.iter().map(|forward| (forward.peer, forward.path)).collect();
         let mut peers = Vec::with_capacity(names.len());
+        let now = Instant::now();
         for name in names {
             let route = routes.get(&name).copied();
+            let is_on_demand = route.is_some_and(|route| route.is_on_demand);
             let session = self.sessions.session_for(name).map(|(index, session)| (index, session.remote));
             let by_quic = |path: Path| path == Path::direct(Method::Quic);
             let (egress, overhead) = match route.map(|route| route.path) {
@@ -82,14 +84,17 @@ impl Driver {
             let largest = largest.map(|at| self.underlay.max_packet(at));
             let mtu = route.and_then(|route| route.mtu).or(largest).unwrap_or(MIN_PACKET);
             // Port 0 means that the peer receives nothing over UDP.
-            let sendable =
-                |&(_, remote): &(u32, std::net::SocketAddr)| egress != Egress::Udp || remote.port() != 0;
+            let sendable = |&(index, remote): &(u32, std::net::SocketAddr)| {
+                (egress != Egress::Udp || remote.port() != 0)
+                    && (!is_on_demand || self.sessions.get(index).is_some_and(|session| session.is_live(now)))
+            };
             let send_with =
                 session.filter(sendable).map(|(session, _)| SendVia { session, egress: egress.clone() });
             peers.push(PeerConfig {
                 peer: name,
                 ranges: route.map(|route| route.ranges.clone()).unwrap_or_default(),
                 send_with,
+                is_on_demand,
                 hop,
                 record_len: usize::try_from(mtu).unwrap_or(usize::MAX) + overhead,
             });

@@ -23,7 +23,10 @@
 //! secret reconnects before that.
 //!
 //! A session that was negotiated through the mesh never has a link. It becomes unlinked when its peer gets a link,
-//! leaves the mesh, or negotiates a newer session.
+//! leaves the mesh, negotiates a newer session, or no longer needs one.
+//!
+//! A peer with sessions on demand may close or lose a session without notice. So packets to it are sent only in a session
+//! that [is live](Session::is_live). Otherwise they wait for a new one.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -37,6 +40,9 @@ const RETIRED_LIFETIME: Duration = Duration::from_secs(10);
 
 /// How long an unlinked session without a successor may receive nothing. Its peer may only have lost the link.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// A session that has received nothing for so long may be unknown to its peer. Even an idle path gets two replies in this time.
+pub(super) const SILENCE_TIMEOUT: Duration = Duration::from_secs(12);
 
 /// Time between two key confirmations in a new session, at first. The other peer may open the session a little later.
 pub(super) const CONFIRM_INTERVAL: Duration = Duration::from_millis(200);
@@ -88,10 +94,19 @@ pub(super) struct Session {
     withdrawn: bool,
 }
 
+impl Session {
+    /// Returns true if the peer has recently proved that it has the keys.
+    pub(super) fn is_live(&self, now: Instant) -> bool {
+        self.last_received.is_some_and(|received| now < received + SILENCE_TIMEOUT)
+    }
+}
+
 /// All open sessions, by the own index.
 #[derive(Debug, Default)]
 pub(super) struct Sessions {
     all: BTreeMap<u32, Session>,
+    /// The keys of `all`, sorted by peer.
+    by_peer: BTreeSet<(PeerName, u32)>,
     opened: u64,
 }
 
@@ -113,7 +128,20 @@ impl Sessions {
             replaced_since: None,
             withdrawn: false,
         };
+        self.remove(index);
         self.all.insert(index, session);
+        self.by_peer.insert((peer, index));
+    }
+
+    fn remove(&mut self, index: u32) {
+        if let Some(session) = self.all.remove(&index) {
+            self.by_peer.remove(&(session.peer, index));
+        }
+    }
+
+    fn of(&self, peer: PeerName) -> impl Iterator<Item = (u32, &Session)> {
+        let indices = self.by_peer.range((peer, 0)..=(peer, u32::MAX));
+        indices.filter_map(|&(_, index)| Some((index, self.all.get(&index)?)))
     }
 
     pub(super) fn is_empty(&self) -> bool {
@@ -135,11 +163,11 @@ impl Sessions {
 
     pub(super) fn clear(&mut self) {
         self.all.clear();
+        self.by_peer.clear();
     }
 
     /// Returns the session to send with to a peer, and its own index.
     pub(super) fn session_for(&self, peer: PeerName) -> Option<(u32, &Session)> {
-        let theirs = self.all.iter().filter(|(_, session)| session.peer == peer);
         let rank = |session: &Session| {
             let is_vouched = session.unlinked_since.is_none();
             (
@@ -150,7 +178,7 @@ impl Sessions {
                 session.number,
             )
         };
-        theirs.max_by_key(|(_, session)| rank(session)).map(|(&index, session)| (index, session))
+        self.of(peer).max_by_key(|(_, session)| rank(session))
     }
 
     /// Returns all peers with an open session.
@@ -179,8 +207,16 @@ impl Sessions {
 
     /// Returns the own indices of a peer's sessions without a link.
     pub(super) fn without_link(&self, peer: PeerName) -> Vec<u32> {
-        let theirs = self.all.iter().filter(|(_, session)| session.peer == peer && session.link.is_none());
-        theirs.map(|(&index, _)| index).collect()
+        self.of(peer).filter(|(_, session)| session.link.is_none()).map(|(index, _)| index).collect()
+    }
+
+    /// Ends the unlinked sessions that `includes` selects soon. Their certificates are no longer known, so they cannot be checked.
+    pub(super) fn withdraw_unlinked(&mut self, includes: impl Fn(&Session) -> bool, now: Instant) {
+        for session in self.all.values_mut().filter(|session| !session.withdrawn && includes(session)) {
+            if session.unlinked_since.is_some() {
+                (session.unlinked_since, session.withdrawn) = (Some(now), true);
+            }
+        }
     }
 
     /// Updates what each session has received. Removes the sessions that are over, and returns their own indices.
@@ -210,8 +246,8 @@ impl Sessions {
                 over.push(index);
             }
         }
-        for index in &over {
-            self.all.remove(index);
+        for &index in &over {
+            self.remove(index);
         }
         over
     }
@@ -324,6 +360,22 @@ mod tests {
         assert!(sessions.expire(|_| Some(6), now + IDLE_TIMEOUT + RETIRED_LIFETIME).is_empty());
         assert_eq!(sessions.expire(|_| Some(6), now + IDLE_TIMEOUT * 2), [22]);
         assert!(sessions.is_empty());
+    }
+
+    #[test]
+    fn session_is_live_only_while_it_receives() {
+        let (sessions, now) = two();
+        let [confirmed, unconfirmed] = [11, 22].map(|index| sessions.get(index).unwrap());
+        assert!(confirmed.is_live(now) && !unconfirmed.is_live(now));
+        assert!(!confirmed.is_live(now + SILENCE_TIMEOUT));
+    }
+
+    #[test]
+    fn unlinked_session_ends_after_new_secrets_despite_traffic() {
+        let (mut sessions, now) = two();
+        sessions.link_down(LinkId(1), false, now);
+        sessions.withdraw_unlinked(|_| true, now);
+        assert_eq!(sessions.expire(|index| (index == 11).then_some(6), now + RETIRED_LIFETIME), [11]);
     }
 
     #[test]

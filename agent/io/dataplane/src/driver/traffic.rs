@@ -36,6 +36,8 @@ type KernelSample = (Option<VxlanUsage>, Vec<PeerName>);
 pub(super) struct SessionCounts {
     /// Encrypted records with packets.
     pub(super) sealed_records: u64,
+    /// Packets from the peer.
+    pub(super) opened_packets: u64,
     /// Relayed frames.
     pub(super) relayed: u64,
 }
@@ -45,6 +47,8 @@ pub(super) struct SessionCounts {
 pub(super) struct ActivePeers {
     /// Peers that encrypted packets of pods were sent to.
     pub(super) sent: Vec<PeerName>,
+    /// Other peers that encrypted packets of pods were received from.
+    pub(super) received: Vec<PeerName>,
     /// Peers that more frames were relayed to than probes can be.
     pub(super) relayed: Vec<PeerName>,
 }
@@ -88,6 +92,8 @@ impl Traffic {
             if let Some(before) = before.get(&session) {
                 if before.sealed_records != counts.sealed_records {
                     active.sent.push(peer);
+                } else if before.opened_packets != counts.opened_packets {
+                    active.received.push(peer);
                 }
                 if counts.relayed.saturating_sub(before.relayed) > max_probe_frames {
                     active.relayed.push(peer);
@@ -140,8 +146,8 @@ mod tests {
         let [one, other] = [7, 8].map(|last| PeerName::from_bits([2, 0, 0, 0, 0, last]));
         let mut look = |second, sealed_records, relayed| {
             let counts = [
-                (1, one, SessionCounts { sealed_records, relayed: 0 }),
-                (2, other, SessionCounts { sealed_records: 0, relayed }),
+                (1, one, SessionCounts { sealed_records, opened_packets: 0, relayed: 0 }),
+                (2, other, SessionCounts { sealed_records: 0, opened_packets: sealed_records, relayed }),
             ];
             traffic.sample(counts.into_iter(), false, start + Duration::from_secs(second))
         };
@@ -149,7 +155,7 @@ mod tests {
         assert_eq!(look(1, 5, 500 + MAX_PROBE_FRAMES), ActivePeers::default());
         assert_eq!(
             look(2, 6, 501 + 2 * MAX_PROBE_FRAMES),
-            ActivePeers { sent: vec![one], relayed: vec![other] }
+            ActivePeers { sent: vec![one], received: vec![other], relayed: vec![other] }
         );
     }
 }

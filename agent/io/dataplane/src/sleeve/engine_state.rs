@@ -29,6 +29,8 @@ pub struct PeerConfig {
     /// How packets are sent to the peer. `None` if another method carries them. Records from the peer are received in
     /// any case.
     pub send_with: Option<SendVia>,
+    /// Whether packets wait while `send_with` is `None`, and cause [`Event::Demand`](super::Event::Demand).
+    pub is_on_demand: bool,
     /// The next hop of relay frames to the peer. `None` if there is no route.
     pub hop: Option<NextHop>,
     /// Maximum length of a datagram that `send_with` can carry, in bytes. It includes the relay header, if there is
@@ -55,7 +57,8 @@ pub(super) struct EngineState {
     peers: BTreeMap<PeerName, PeerConfig>,
     sessions: BTreeMap<u32, SessionState>,
     pub(super) counters: PeerCounters,
-    prober: Encapsulator,
+    /// Encrypts probes, and packets that have waited.
+    pub(super) prober: Encapsulator,
     changed: bool,
 }
 
@@ -196,6 +199,11 @@ impl EngineState {
         self.sessions.get(&index).map(SessionState::sealed_records)
     }
 
+    /// Returns how many packets were received from the peer of a session, in all its sessions.
+    pub(super) fn opened_packets(&self, index: u32) -> Option<u64> {
+        Some(self.sessions.get(&index)?.status.count.packets_opened.now())
+    }
+
     /// Returns how many relay frames were forwarded to the peer of a session.
     pub(super) fn relayed(&self, index: u32) -> Option<u64> {
         Some(self.sessions.get(&index)?.status.relayed.load(Ordering::Relaxed))
@@ -228,10 +236,15 @@ impl EngineState {
     #[expect(clippy::cast_possible_truncation, reason = "there are fewer than 2^32 peers")]
     fn table(&mut self) -> Table {
         let counters: Vec<_> = self.peers.keys().map(|&peer| self.counters.of(peer)).collect();
-        let peer_slot = |(peer, count)| PeerSlot { route: self.send_route(peer), count };
+        let mut peers = Vec::with_capacity(counters.len());
+        for (peer, count) in self.peers.values().zip(counters) {
+            let on_demand = peer.is_on_demand.then_some(peer.peer);
+            peers.push(PeerSlot { route: self.send_route(peer), on_demand, count });
+        }
+        let names: Vec<PeerName> = self.peers.keys().copied().collect();
         let slots = || self.peers.values().zip(0_u32..);
         let prefixes = slots().flat_map(|(peer, slot)| peer.ranges.iter().map(move |&range| (range, slot)));
-        let slot_of = |name: PeerName| self.peers.keys().position(|&peer| peer == name).map(|at| at as u32);
+        let slot_of = |name: PeerName| names.binary_search(&name).ok().map(|at| at as u32);
         let opening = |(&index, session): (&u32, &SessionState)| ReceiveSession {
             index,
             peer: session.peer,
@@ -242,7 +255,7 @@ impl EngineState {
         };
         Table {
             ranges: PrefixTable::new(prefixes),
-            peers: self.peers.values().zip(counters).map(peer_slot).collect(),
+            peers,
             sessions: self.sessions.iter().map(opening).collect(),
             forwards: self
                 .peers

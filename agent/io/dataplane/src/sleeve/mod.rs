@@ -22,6 +22,9 @@
 //! with to each peer ([`Engine::set_peers`]). Records of all open sessions are decrypted. So a new session interrupts
 //! nothing. [`weave_sleeve::session`] changes the keys; the driver calls [`Engine::on_tick`] regularly for that.
 //!
+//! **Sessions on demand.** Packets to some peers wait if there is no session ([`waiting`]). The engine reports that, and sends
+//! them as soon as the driver selects a session.
+//!
 //! **Roaming.** UDP records are sent to the source address of the peer's newest authentic UDP record.
 //!
 //! **Transports.** Records travel over UDP, over a QUIC connection, or in relay frames through another node. The driver
@@ -41,6 +44,7 @@ mod record_receiver;
 mod shared;
 mod socket;
 mod table;
+mod waiting;
 mod worker;
 
 use std::collections::BTreeMap;
@@ -114,6 +118,7 @@ impl Engine {
             name,
             table: Arc::new(ArcSwap::from_pointee(Table::default())),
             state: Mutex::new(EngineState::new(name)),
+            waiting: Mutex::default(),
             count: Counters::default(),
             wake,
             stopping: AtomicBool::new(false),
@@ -137,9 +142,16 @@ impl Engine {
         Ok(())
     }
 
-    /// Replaces the peers, with their pods' addresses and the sessions to send with.
+    /// Replaces the peers, with their pods' addresses and the sessions to send with. Sends the packets that have waited for these.
     pub fn set_peers(&self, peers: Vec<PeerConfig>) {
-        self.shared.change(|state| state.set_peers(peers));
+        let mut state = self.shared.state();
+        state.set_peers(peers);
+        let Some((table, worker)) = state.take_table().zip(self.workers.first()) else { return };
+        // The threads get the table afterwards, so that newer packets do not overtake these.
+        let mut waiting = self.shared.waiting();
+        let send = |frame: &mut [u8]| outbound::send_now(frame, &table, 0, &worker.socket, &mut state.prober);
+        waiting.release(send, Instant::now());
+        self.shared.table.store(Arc::new(table));
     }
 
     /// Opens a session. Its records are decrypted at once. [`Engine::set_peers`] selects it for sending.
@@ -159,6 +171,7 @@ impl Engine {
     /// Changes the keys that are due. Returns when it must be called again. It should be called once per second,
     /// because only this function checks how often a key was used.
     pub fn on_tick(&self, now: Instant) -> Option<Instant> {
+        self.shared.waiting().release(|_| false, now);
         let mut deadline = None;
         self.shared.change(|state| {
             deadline = state.on_tick(now);
@@ -192,6 +205,12 @@ impl Engine {
     #[must_use]
     pub fn sealed_records(&self, session: u32) -> Option<u64> {
         self.shared.state().sealed_records(session)
+    }
+
+    /// Returns how many packets were received from the peer of a session, in all its sessions.
+    #[must_use]
+    pub fn opened_packets(&self, session: u32) -> Option<u64> {
+        self.shared.state().opened_packets(session)
     }
 
     /// Returns the counters of a session. `None` if it is not open.

@@ -5,6 +5,7 @@
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::time::Instant;
 
 use arc_swap::{ArcSwap, Cache};
 use weave_kernel::tun::Queue;
@@ -13,9 +14,9 @@ use weave_sleeve::segment::TunPacket;
 use weave_sleeve::vnet::VNET_LEN;
 
 use super::endpoint::EndpointWriter;
-use super::shared::{Shared, Worker};
+use super::shared::{Event, Shared, Worker};
 use super::socket::Socket;
-use super::table::{SendRoute, Table};
+use super::table::{PeerSlot, SendRoute, Table};
 
 /// Length of a virtio header and the longest packet. An IPv6 packet's length field does not count its header.
 const BUFFER_LEN: usize = VNET_LEN + 65_535 + 40;
@@ -88,11 +89,10 @@ impl Outbound {
         let count = &self.shared.count;
         let Ok(packet) = TunPacket::parse(frame) else { return count.not_taken.one() };
         let table = Arc::clone(&self.table);
-        let owner = table.ranges.lookup(packet.inner.destination(packet.bytes));
-        let Some(peer) = owner.and_then(|slot| table.peers.get(slot as usize)) else {
+        let Some(peer) = table.owner(packet.inner.destination(packet.bytes)) else {
             return count.no_route.one();
         };
-        let Some(route) = &peer.route else { return peer.count.no_route.one() };
+        let Some(route) = &peer.route else { return self.keep(peer, frame) };
         if !self.route.as_ref().is_some_and(|current| Arc::ptr_eq(current, route)) {
             self.flush();
             self.route = Some(Arc::clone(route));
@@ -102,6 +102,25 @@ impl Outbound {
             Ok(()) => {}
             Err(EncapsulateError::Segment(_)) => peer.count.not_taken.one(),
             Err(EncapsulateError::Exhausted(_)) => peer.count.exhausted.one(),
+        }
+    }
+
+    /// Lets a packet without a route wait for one, or drops it.
+    #[cold]
+    fn keep(&mut self, peer: &PeerSlot, frame: &[u8]) {
+        let Some(name) = peer.on_demand else { return peer.count.no_route.one() };
+        self.flush();
+        let (mut waiting, now) = (self.shared.waiting(), Instant::now());
+        if waiting.push(name, &peer.count, frame, now) {
+            self.shared.emit(Event::Demand(name));
+        }
+        // The route may have come since this thread read the table. Nothing else would send the packet then.
+        let newest = self.newest_table.load();
+        if !Arc::ptr_eq(newest, &self.table) {
+            waiting.release(
+                |frame| send_now(frame, newest, self.queue, &self.socket, &mut self.encapsulator),
+                now,
+            );
         }
     }
 
@@ -115,6 +134,29 @@ impl Outbound {
             route.status.count.exhausted.one();
         }
     }
+}
+
+/// Sends one packet that has waited, with an empty encapsulator. Returns false if it has no route.
+pub(super) fn send_now(
+    frame: &mut [u8],
+    table: &Table,
+    queue: usize,
+    socket: &Socket,
+    encapsulator: &mut Encapsulator,
+) -> bool {
+    let Ok(packet) = TunPacket::parse(frame) else { return false };
+    let Some(peer) = table.owner(packet.inner.destination(packet.bytes)) else { return false };
+    let Some((params, mut out)) = peer.route.as_ref().and_then(|route| on(route, queue, socket)) else {
+        return false;
+    };
+    let pushed = encapsulator.push(packet, &params, &mut out);
+    let flushed = encapsulator.flush(&params, &mut out);
+    match pushed.and(flushed) {
+        Ok(()) => {}
+        Err(EncapsulateError::Segment(_)) => peer.count.not_taken.one(),
+        Err(EncapsulateError::Exhausted(_)) => peer.count.exhausted.one(),
+    }
+    true
 }
 
 /// Returns the parameters to encrypt packets of this queue, and the writer for its batches. `None` if the session has

@@ -16,6 +16,7 @@ use super::engine_state::EngineState;
 use super::quic_link::QuicLink;
 use super::socket::Socket;
 use super::table::{ReceiveSession, Table};
+use super::waiting::WaitingPackets;
 
 /// An event from the engine. Except for probes, events are rare.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -33,6 +34,8 @@ pub enum Event {
         /// The decrypted content, with padding.
         content: Box<[u8]>,
     },
+    /// Packets to a peer wait for a session. Reported at most once per second and peer.
+    Demand(PeerName),
     /// The address of a peer has changed. Records to the peer are sent to the new one.
     Roamed {
         /// The peer.
@@ -76,6 +79,8 @@ pub(super) struct Shared {
     pub(super) name: PeerName,
     pub(super) table: Arc<ArcSwap<Table>>,
     pub(super) state: Mutex<EngineState>,
+    /// Locked after `state`, if both are.
+    pub(super) waiting: Mutex<WaitingPackets>,
     /// Counts the events without a known peer, and the reads and writes of the device.
     pub(super) count: Counters,
     pub(super) wake: OwnedFd,
@@ -89,6 +94,10 @@ pub(super) struct Shared {
 impl Shared {
     pub(super) fn state(&self) -> MutexGuard<'_, EngineState> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(super) fn waiting(&self) -> MutexGuard<'_, WaitingPackets> {
+        self.waiting.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Calls `change`, and publishes a new table if the state has changed.

@@ -1,6 +1,6 @@
 //! Tables that the packet threads use to send, receive and relay records. They are immutable and replaced as a whole.
 
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64};
 use std::sync::{Arc, Mutex};
 
@@ -29,8 +29,10 @@ pub(super) struct Table {
 
 /// A peer as the destination of packets.
 pub(super) struct PeerSlot {
-    /// `None` if the peer has no session. Its packets are dropped and counted.
+    /// `None` if the peer has no session. Its packets are dropped and counted, unless they wait.
     pub(super) route: Option<Arc<SendRoute>>,
+    /// The peer's name, if its packets wait for a route.
+    pub(super) on_demand: Option<PeerName>,
     pub(super) count: Arc<Counters>,
 }
 
@@ -106,6 +108,12 @@ impl ReceiveKeys {
 }
 
 impl Table {
+    /// Returns the peer that owns an address.
+    #[inline]
+    pub(super) fn owner(&self, address: IpAddr) -> Option<&PeerSlot> {
+        self.peers.get(self.ranges.lookup(address)? as usize)
+    }
+
     pub(super) fn session(&self, index: u32) -> Option<&ReceiveSession> {
         let at = self.sessions.binary_search_by_key(&index, |session| session.index).ok()?;
         self.sessions.get(at)

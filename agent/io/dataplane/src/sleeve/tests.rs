@@ -55,7 +55,7 @@ fn config(side: Side, remote_index: u32, record_len: usize) -> SessionConfig {
 fn peer_of(side: Side, session: u32, record_len: usize) -> PeerConfig {
     let ranges = vec![Cidr::host(inner(side.other()).into())];
     let send_with = Some(SendVia { session, egress: Egress::Udp });
-    PeerConfig { peer: name(side.other()), ranges, send_with, hop: None, record_len }
+    PeerConfig { peer: name(side.other()), ranges, send_with, is_on_demand: false, hop: None, record_len }
 }
 
 impl End {
@@ -131,6 +131,31 @@ fn tcp_stream_uses_gso_packets() {
     assert!(got.records_opened >= (16 << 20) / RECORD_LEN as u64);
     assert!(sent.batches_sent * 10 < got.records_opened, "the kernel segments batches: {sent:?}");
     assert!(got.device_writes * 10 < got.records_opened, "segments are coalesced: {got:?}");
+}
+
+#[test]
+fn packets_wait_for_a_session_on_demand() {
+    let lab = Lab::new();
+    let (a, b) = two_ends(&lab);
+    let (from, to) = (udp(&lab, Side::A), udp(&lab, Side::B));
+    let peer = PeerConfig { is_on_demand: true, ..peer_of(Side::A, 1, RECORD_LEN) };
+    a.engine.set_peers(vec![PeerConfig { send_with: None, ..peer.clone() }]);
+    for number in 0..70 {
+        from.send_to(&[number; 500], (inner(Side::B), 7000)).unwrap();
+    }
+    assert_eq!(a.events.recv_timeout(Duration::from_secs(5)), Ok(Event::Demand(name(Side::B))));
+    eventually("packets above the limit are dropped", || {
+        a.engine.peer_counters()[&name(Side::B)].no_route == 6
+    });
+    assert_eq!(a.engine.counters().bytes_sent, 0);
+    a.engine.set_peers(vec![peer]);
+    for number in 0..64 {
+        let mut buffer = [0; 2000];
+        let len = to.recv(&mut buffer).unwrap();
+        assert_eq!(buffer[..len], [number; 500]);
+    }
+    assert!(crosses(&from, &to, b"later"));
+    eventually("each packet has arrived once", || b.engine.counters().records_opened == 65);
 }
 
 #[test]

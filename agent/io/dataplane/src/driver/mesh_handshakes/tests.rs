@@ -27,7 +27,13 @@ impl End {
 
     fn unlinked(&self) -> UnlinkedPeer {
         let underlay = Some(IpAddr::from([192, 0, 2, 1]));
-        UnlinkedPeer { name: self.identity.name(), key: self.identity.key(), underlay, relays: Vec::new() }
+        UnlinkedPeer {
+            name: self.identity.name(),
+            key: self.identity.key(),
+            underlay,
+            relays: Vec::new(),
+            distant_uid: None,
+        }
     }
 
     fn change_secret(&self, secret: &str) {
@@ -176,6 +182,37 @@ fn peer_that_has_lost_its_keys_gets_new_ones_soon() {
         world.run(SECS * 2);
         assert_eq!(world.counts(), (2, 2));
         world.assert_agreed();
+    }
+}
+
+#[test]
+fn distant_peers_get_keys_at_once_and_after_a_restart() {
+    for first in [0, 1] {
+        let mut world = World::new(["common"; 2]);
+        let list = |world: &mut World, end: usize, uid| {
+            let other = UnlinkedPeer { distant_uid: Some(PeerUid(uid)), ..world.ends[1 - end].unlinked() };
+            world.ends[end].handshakes.set(vec![other], world.now).len()
+        };
+        assert_eq!([list(&mut world, 0, 1), list(&mut world, 1, 1)], [0, 0]);
+        world.run(SECS * 5);
+        assert_eq!((world.counts(), world.sent), ((1, 1), 5), "four flights and a request");
+        assert_eq!([list(&mut world, first, 1), list(&mut world, first, 2)], [0, 1]);
+        world.run(SECS / 4);
+        assert_eq!(world.counts(), (2, 2));
+        world.assert_agreed();
+    }
+}
+
+#[test]
+fn waiting_packets_repeat_the_handshake_at_a_limited_rate() {
+    for sender in [0, 1] {
+        let mut world = World::new(["common"; 2]);
+        let peer = world.ends[1 - sender].identity.name();
+        for _ in 0..60 {
+            world.ends[sender].handshakes.renew(peer, world.now);
+            world.run(SECS);
+        }
+        assert_eq!(world.counts(), (5, 5));
     }
 }
 

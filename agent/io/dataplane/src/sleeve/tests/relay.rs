@@ -50,6 +50,7 @@ fn neighbour(of: Side, side: Side) -> PeerConfig {
     let send_with = Some(SendVia { session, egress: Egress::Udp });
     let ranges = vec![Cidr::host(inner(side).into())];
     PeerConfig {
+        is_on_demand: false,
         peer: name(side),
         ranges,
         send_with,
