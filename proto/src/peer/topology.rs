@@ -37,7 +37,8 @@ impl Features {
     pub const CHECKPOINTS: Self = Self(64);
     /// Reads [`News`](super::Message::News), [`Summary`](super::Summary), and differences of the allocator's state.
     pub const NEWS: Self = Self(128);
-    /// In a large mesh, needs no link and no session with other such peers while VXLAN works between them.
+    /// In a large mesh, needs no link with other such peers while VXLAN works between them, or `sleeve` if one of them has
+    /// [`Self::ENCRYPT`]. With that feature, the peer allows unencrypted packets with no other.
     pub const SPARSE: Self = Self(256);
 
     /// Returns the union of both sets.

@@ -176,10 +176,9 @@ fn mesh_heals_after_partitions_and_after_the_loss_of_most_peers() {
 
 #[test]
 fn agents_that_need_all_links_get_them_until_they_are_updated() {
-    let encrypting =
-        Setup { encryption: EncryptionPolicy { required: true, trusted: Vec::new() }, ..default_setup() };
+    let trusted = vec!["198.51.100.0/24".parse().expect("a network")];
     let special = [
-        encrypting,
+        Setup { encryption: EncryptionPolicy { required: true, trusted }, ..default_setup() },
         Setup { conn_limit: None, ..default_setup() },
         Setup { is_outdated: true, ..default_setup() },
     ];

@@ -589,10 +589,16 @@ impl Router {
 fn features(config: &Config) -> Features {
     let weave_topology::Config { features, discovery, conn_limit, .. } = config.topology;
     let features = features.with(Features::CHECKPOINTS).with(Features::NEWS);
-    if config.encryption.required {
-        return features.with(Features::ENCRYPT);
-    }
-    let is_sparse = features.has(Features::FASTDP) && discovery && conn_limit.is_some();
+    let (features, needs_no_link) = if config.encryption.required {
+        // The terms for trusted subnets travel only on links.
+        (
+            features.with(Features::ENCRYPT),
+            features.has(Features::SLEEVE) && config.encryption.trusted.is_empty(),
+        )
+    } else {
+        (features, features.has(Features::FASTDP))
+    };
+    let is_sparse = needs_no_link && discovery && conn_limit.is_some();
     if is_sparse { features.with(Features::SPARSE) } else { features }
 }
 

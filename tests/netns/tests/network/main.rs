@@ -14,6 +14,7 @@ mod hosts;
 mod idle;
 mod impaired_networks;
 mod lab;
+mod large_encrypted;
 mod mesh;
 mod mtu;
 mod multihomed;

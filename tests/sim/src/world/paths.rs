@@ -24,8 +24,8 @@ impl World {
     pub fn report_transports(&mut self) {
         for at in self.nodes() {
             // Keys through the mesh need a handshake, which only a peer answers that expects one.
-            let (with_keys, asked): (Vec<_>, Vec<_>) =
-                self.unlinked(at).into_iter().partition(|&to| self.unlinked(to).contains(&at));
+            let (with_keys, asked): (Vec<_>, Vec<_>) = (self.unlinked(at).into_iter())
+                .partition(|&to| self.unlinked(to).contains(&at) || self.has_session_on_demand(at, to));
             asked.into_iter().for_each(|to| self.send_message(at, to, b"handshake"));
             let with_keys: Vec<_> = with_keys.into_iter().map(|to| self.name_of(to)).collect();
             let Some(agent) = &mut self.machines[at].agent else { continue };
@@ -51,6 +51,16 @@ impl World {
                 }
             });
         }
+    }
+
+    /// Returns whether a node has keys for a distant peer that needs encryption. They stay valid if the peer's timer ends first.
+    #[must_use]
+    pub fn has_session_on_demand(&self, at: NodeIndex, to: NodeIndex) -> bool {
+        let peer = self.name_of(to);
+        self.machines[at].agent.as_ref().is_some_and(|agent| {
+            agent.transports.contains(&(peer, Transport::Relay))
+                && agent.snapshot.as_ref().is_some_and(|snapshot| snapshot.table.is_on_demand(peer))
+        })
     }
 
     /// Makes the pods of one node send packets to those of another.
