@@ -501,13 +501,7 @@ impl Router {
                 let result = self.ipam.handle_directed(message.src, message.body, now);
                 self.count_rejected(message.src, result);
             }
-            From::Routed(message) => {
-                // A distant peer asks for keys because VXLAN fails. This node must find that out, too.
-                if self.topology.known_peer(message.src).is_some_and(|peer| self.topology.is_distant(peer)) {
-                    self.overlay.handle_urgent_probe(message.src, now);
-                }
-                self.outputs.push_back(Output::TunnelMessage { from: message.src, body: message.body });
-            }
+            From::Routed(message) => self.on_tunnel_message(message.src, message.body, now),
             From::Query(message) => self.queries.handle_message(message.src, message.body, now),
             From::Offer { link, from, offer } => {
                 self.outputs.push_back(Output::Offer { link, peer: from, offer });
@@ -596,10 +590,16 @@ impl Router {
 fn features(config: &Config) -> Features {
     let weave_topology::Config { features, discovery, conn_limit, .. } = config.topology;
     let features = features.with(Features::CHECKPOINTS).with(Features::NEWS);
-    if config.encryption.required {
-        return features.with(Features::ENCRYPT);
-    }
-    let is_sparse = features.has(Features::FASTDP) && discovery && conn_limit.is_some();
+    let (features, needs_no_link) = if config.encryption.required {
+        // The terms for trusted subnets travel only on links.
+        (
+            features.with(Features::ENCRYPT),
+            features.has(Features::SLEEVE) && config.encryption.trusted.is_empty(),
+        )
+    } else {
+        (features, features.has(Features::FASTDP))
+    };
+    let is_sparse = needs_no_link && discovery && conn_limit.is_some();
     if is_sparse { features.with(Features::SPARSE) } else { features }
 }
 
