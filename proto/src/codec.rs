@@ -154,9 +154,12 @@ fn encode_frame(message: &Message, version: WireVersion) -> Result<Vec<u8>, Enco
     if !kind.is_frozen() && !is_supported(version) {
         return Err(EncodeError::Version(version.0));
     }
-    frame(kind, kind.number(), |frame| match message {
-        Message::Refusal(refusal) | Message::Warning(refusal) => append(frame, kind, &shortened(refusal)),
-        _ => kind::append_payload(frame, message),
+    frame(kind, kind.number(), |frame| {
+        if let Message::Refusal(refusal) | Message::Warning(refusal) = message {
+            append(frame, kind, &shortened(refusal))
+        } else {
+            kind::append_payload(frame, message)
+        }
     })
 }
 

@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 
 use serde::Serialize;
 
-use super::{DecodeError, EncodeError, Kind, config, encode_frame, frame, limits, whole};
+use super::{DecodeError, EncodeError, Kind, append, config, encode_frame, frame, limits, whole};
 use crate::PeerUid;
 use crate::peer::{Message, PeerRecord, PodAddress, PodAnnouncement, WireVersion};
 
@@ -33,15 +33,15 @@ fn text(purpose: &str, content: &impl Serialize) -> Vec<u8> {
 
 /// Encodes `message` as one frame, with its seals if it has any.
 pub(super) fn encode_sealed(message: &Message, version: WireVersion) -> Result<Vec<u8>, EncodeError> {
-    match message {
-        Message::Topology(records) if records.iter().any(|record| record.seal.is_some()) => {
-            let sealed: Vec<_> = records.iter().map(|record| (record, record.seal)).collect();
-            frame(Kind::Topology, RECORDS, |frame| super::append(frame, Kind::Topology, &sealed))
-        }
-        Message::PodAddresses(pods @ PodAnnouncement { seal: Some(seal), .. }) => {
-            frame(Kind::PodAddresses, PODS, |frame| super::append(frame, Kind::PodAddresses, &(pods, seal)))
-        }
-        _ => encode_frame(message, version),
+    if let Message::Topology(records) = message
+        && records.iter().any(|record| record.seal.is_some())
+    {
+        let sealed: Vec<_> = records.iter().map(|record| (record, record.seal)).collect();
+        frame(Kind::Topology, RECORDS, |frame| append(frame, Kind::Topology, &sealed))
+    } else if let Message::PodAddresses(pods @ PodAnnouncement { seal: Some(seal), .. }) = message {
+        frame(Kind::PodAddresses, PODS, |frame| append(frame, Kind::PodAddresses, &(pods, seal)))
+    } else {
+        encode_frame(message, version)
     }
 }
 

@@ -137,6 +137,16 @@ fn peers_without_a_link_find_another_path_if_vxlan_fails() {
 }
 
 #[test]
+fn link_that_was_closed_as_a_surplus_returns_if_vxlan_fails() {
+    let mut world = large_mesh();
+    let other =
+        (1..PEERS).find(|&other| !are_linked(&world, 0, other)).expect("the first peer has closed some");
+    world.step(Step::BlockMethod(0, other, Method::FastDp));
+    assert!(seconds_until_connected(&mut world, 0, other) <= 15);
+    assert!(are_linked(&world, 0, other));
+}
+
+#[test]
 fn peers_that_cannot_reach_each_other_get_a_relay() {
     let mut world = large_mesh();
     let (one, other) = (5, far_from(&world, 5));

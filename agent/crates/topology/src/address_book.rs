@@ -189,7 +189,15 @@ impl AddressBook {
     pub(crate) fn set_intents(&mut self, intents: &BTreeMap<SocketAddr, DialIntent>, now: Instant) {
         self.entries
             .retain(|addr, entry| intents.contains_key(addr) || matches!(entry.phase, Phase::Dialing { .. }));
-        for entry in self.entries.values_mut() {
+        for (addr, entry) in &mut self.entries {
+            // A link that was closed as a surplus is needed now.
+            let needed = intents.get(addr).filter(|new| new.priority == DialPriority::Optional);
+            if let Some(needed) = needed.filter(|_| entry.intent.priority == DialPriority::Spare)
+                && entry.is_full()
+                && matches!(entry.phase, Phase::Waiting { .. })
+            {
+                entry.wait_until(now + needed.delay);
+            }
             entry.intent.priority = DialPriority::Linked;
             entry.intent.is_target = false;
         }
