@@ -91,7 +91,7 @@ impl QueryStep {
 #[serde(tag = "query", rename_all = "kebab-case")]
 pub enum Query {
     /// Requests the status document ([`Status`](crate::local::status::Status)). Of the other peers, it has no links, because
-    /// each peer reports its own.
+    /// each peer reports its own. Above 200 nodes, it lists only some of the other peers.
     Status {},
     /// Requests the newest lines of the agent's log, as a list of texts.
     Log {},

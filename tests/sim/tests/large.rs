@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use weave_overlay::{EncryptionPolicy, Method, Path, Via};
+use weave_proto::PeerUid;
 use weave_proto::peer::{Message, PeerRecord, RecordVersion};
 use weave_sim::gossip_mesh::GossipMesh;
 use weave_sim::large_mesh::default_setup;
@@ -80,6 +81,24 @@ fn member_cannot_make_a_running_peer_seem_away_and_have_it_removed() {
         assert!(reaches_all(&world, &world.nodes().collect()));
     }
     assert!(world.has_routes(PEERS - 1));
+}
+
+#[test]
+fn record_that_was_forged_during_a_start_gives_way_to_the_sealed_one() {
+    let (mut world, fooled) = (large_mesh(), 5);
+    let victim = far_from(&world, fooled);
+    let genuine = world.router(victim).expect("it runs").topology().own_record().clone();
+    let known = |world: &World| Some(world.router(fooled)?.topology().peer(genuine.name)?.record.uid);
+    let forged = PeerRecord { uid: PeerUid(genuine.uid.0 + 1), seal: None, ..genuine.clone() };
+    world.step(Step::CrashAfter(fooled, 0));
+    world.step(Step::Wait(5 * SECOND));
+    world.step(Step::Start(fooled));
+    world.step(Step::Wait(Duration::from_millis(1)));
+    world.nodes().for_each(|member| world.inject(member, fooled, &Message::Topology(vec![forged.clone()])));
+    world.step(Step::Wait(Duration::from_millis(1)));
+    assert_eq!(known(&world), Some(forged.uid));
+    world.step(Step::Wait(SECOND));
+    assert_eq!(known(&world), Some(genuine.uid));
 }
 
 #[test]

@@ -1,7 +1,6 @@
 //! Signs statements of this peer, and verifies those of others, which any peer may pass on.
 //!
-//! Each signed text begins with its kind and its universe. So a signature is valid for nothing else. The agent implements
-//! [`Signer`] with the key of its identity.
+//! Each signed text begins with its kind and its universe. So a signature is valid for nothing else.
 
 use std::sync::Arc;
 

@@ -179,7 +179,7 @@ impl Ipam {
         }
     }
 
-    fn lacks_room(&self) -> bool {
+    pub(super) fn lacks_room(&self) -> bool {
         self.allocations.space.own.is_empty()
             && self.founded().is_some_and(|it| it.ring.owners().len() >= MAX_PEERS)
     }

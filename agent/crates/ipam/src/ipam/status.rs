@@ -66,8 +66,8 @@ impl Ipam {
             return Some(RequestError::Removed { heir }.to_string());
         }
         let reserve = self.crowd().reserve();
-        let has_free = self.allocations.space.free() > 0
-            || self.donors.values().any(|donor| u128::from(donor.free) > reserve);
+        let has_donor = !self.lacks_room() && self.donors.values().any(|it| u128::from(it.free) > reserve);
+        let has_free = self.allocations.space.free() > 0 || has_donor;
         (self.founded().is_none() || !has_free).then(|| self.waiting_for_address().to_string())
     }
 

@@ -22,7 +22,6 @@ const PROPOSAL_DELAY: Duration = Duration::from_millis(500);
 
 /// The number of donations that make the first checkpoint due. Until then, the agents can go back to the release a583988.
 const DONATIONS_BEFORE_FIRST: usize = 256;
-
 /// The number of owners that make it due, too. That release is not made for more, and records must then have seals.
 const OWNERS_BEFORE_FIRST: usize = 200;
 

@@ -2,7 +2,9 @@
 
 use std::time::Instant;
 
-use weave_proto::peer::{Digest, Message, PeerRecord, RecordDigest, Refusal, RefusalCode, Summary, Unicast};
+use weave_proto::peer::{
+    Digest, Features, Message, PeerRecord, RecordDigest, Refusal, RefusalCode, Summary, Unicast,
+};
 use weave_proto::{Nickname, PeerKey, PeerName};
 
 use super::Topology;
@@ -58,6 +60,9 @@ impl Topology {
         }
         let is_new_neighbour = known.is_none() && name == from;
         let version = RecordDigest::from(&record);
+        if record.seal.is_some() && self.awaits_seal(name) {
+            self.peers.yield_to(&record);
+        }
         match self.peers.merge(record, from, now) {
             MergeOutcome::Newer => {
                 // Others wait for the next snapshot, but a new neighbour should not.
@@ -154,7 +159,8 @@ impl Topology {
     pub(super) fn on_news(&mut self, link: LinkId, versions: &[RecordDigest], now: Instant) {
         for &version in versions.iter().take(MAX_REPORTED) {
             let own = Some(self.own.record()).filter(|own| own.name == version.name);
-            let known = own.or_else(|| self.peers.record(version.name));
+            let known =
+                own.or_else(|| self.peers.record(version.name).filter(|_| !self.awaits_seal(version.name)));
             if known.is_none_or(|known| (known.uid, known.version) < (version.uid, version.version)) {
                 self.gossip.on_news(link, version, now);
             }
@@ -176,7 +182,9 @@ impl Topology {
 
     pub(super) fn on_digest(&mut self, link: LinkId, digest: &Digest, now: Instant) {
         let own = self.own.record();
-        let record = |name| if name == own.name { Some(own) } else { self.peers.record(name) };
+        let sends_seals = self.links.by_id(link).is_some_and(|link| link.hello.features.has(Features::NEWS));
+        let known = |name| self.peers.record(name).filter(|_| !(sends_seals && self.awaits_seal(name)));
+        let record = |name| if name == own.name { Some(own) } else { known(name) };
         let ours = self.peers.offered(now).chain([own]);
         let mut difference = gossip::compare(&digest.records, ours, record);
         difference.wanted.truncate(MAX_REPORTED);

@@ -92,7 +92,7 @@ impl Topology {
         }
         let me = self.me();
         if announcement.dst.contains(&me) {
-            if src == from || self.check_pod_seal(&announcement, from)? {
+            if self.check_pod_seal(&announcement, from)? || src == from {
                 self.outputs.push_back(Output::PodAddresses { src, pods: announcement.pods.clone() });
             }
             announcement.dst.retain(|&peer| peer != me);

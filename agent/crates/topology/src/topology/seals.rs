@@ -1,14 +1,14 @@
 //! Checks the seals of what neighbours pass on for other peers.
 //!
 //! Agents of the release a583988 make no seals, and drop those of others. So something without a seal counts until the mesh has no
-//! such agents for good. But in a large mesh, it does not replace the sealed record of a reachable peer: newer agents are linked with
-//! each other there, so the sealed version arrives, too.
+//! such agents for good. But in a large mesh, it does not replace the sealed record of a reachable peer, and is replaced by any sealed
+//! one: newer agents are linked with each other there, so the sealed version arrives, too.
 
 use std::time::Instant;
 
 use weave_proto::PeerName;
 use weave_proto::codec::{pods_text, record_text};
-use weave_proto::peer::{PeerRecord, PodAddress, PodAnnouncement, PodSeal};
+use weave_proto::peer::{Features, PeerRecord, PodAddress, PodAnnouncement, PodSeal};
 
 use super::Topology;
 use crate::RejectedGossip;
@@ -49,6 +49,13 @@ impl Topology {
         record.seal.is_none() && name != from && (self.requires_seals || is_protected())
     }
 
+    /// Returns whether any sealed record of a peer is better than the known one.
+    pub(super) fn awaits_seal(&self, peer: PeerName) -> bool {
+        self.connector.sparse.is_large()
+            && self.peers.record(peer).is_some_and(|known| known.seal.is_none())
+            && !self.links.has(peer)
+    }
+
     fn is_sealed(&self, peer: PeerName) -> bool {
         self.peers.record(peer).is_some_and(|known| known.seal.is_some())
     }
@@ -60,14 +67,18 @@ impl Topology {
         PodSeal { number, signature: self.own.signer.sign(&pods_text(pods, number)).into() }
     }
 
-    /// Returns whether an announcement counts that `from` has passed on.
+    /// Returns whether an announcement counts that `from` has sent. Notes its number.
     pub(super) fn check_pod_seal(
         &mut self,
         announcement: &PodAnnouncement,
         from: PeerName,
     ) -> Result<bool, RejectedGossip> {
         let src = announcement.src;
-        let Some(seal) = announcement.seal else { return Ok(!self.requires_seals && !self.is_sealed(src)) };
+        let Some(seal) = announcement.seal else {
+            // An agent that drops seals links with all others, and so it is on most routes.
+            let is_mixed = self.links.in_use().any(|link| !link.hello.features.has(Features::NEWS));
+            return Ok(!self.requires_seals && (is_mixed || !self.is_sealed(src)));
+        };
         let Some(record) = self.peers.record(src) else { return Ok(false) };
         let signature = seal.signature.with_key(record.key);
         if !self.own.signer.verify(src, &pods_text(&announcement.pods, seal.number), &signature) {

@@ -241,6 +241,8 @@ impl Reconciler {
 
     /// Runs a pass if one is due, or if the agent's nftables tables were changed.
     fn check(&mut self) {
+        // While requests keep coming, nothing else reads them.
+        self.read_notifications(&[]);
         self.delete_connections();
         let is_pass_due = self.schedule.start_check(Instant::now());
         let generation = self.kernel.generation().ok();

@@ -14,7 +14,9 @@ fn sealed(record: PeerRecord, signer: u8) -> PeerRecord {
 /// Returns a topology that reaches the peer 3 through its neighbour 2, and has the version 1 of its record.
 fn chain(start: Instant) -> Topology {
     let mut topology = Topology::new(config(), 1, start);
-    add_link(&mut topology, 2, start);
+    let mut up = link_up(2, Direction::Inbound, 2, 1, 2);
+    up.hello.features = Features::NEWS;
+    topology.handle_link_up(up, start);
     let records = vec![sealed(record(2, 1, 2, &[1, 3]), 2), sealed(record(3, 1, 1, &[2]), 3)];
     topology.handle_message(LinkId(2), Message::Topology(records), start).unwrap();
     topology.handle_timeout(start + Duration::from_secs(1));
