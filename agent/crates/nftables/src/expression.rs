@@ -27,7 +27,8 @@ const IPPROTO_UDP: u8 = 17;
 pub struct Field {
     source: Source,
     length: u32,
-    mask: Option<Vec<u8>>,
+    /// The bits to keep, and the bits to invert after that.
+    mask: Option<(Vec<u8>, Vec<u8>)>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -101,7 +102,14 @@ impl Field {
     /// Clears the bits that are not in `mask`, which is as long as the field.
     #[must_use]
     pub fn masked(mut self, mask: impl AsRef<[u8]>) -> Self {
-        self.mask = Some(mask.as_ref().to_vec());
+        self.mask = Some((mask.as_ref().to_vec(), vec![0; mask.as_ref().len()]));
+        self
+    }
+
+    /// Sets the bits that are in `bits`, which is as long as the field.
+    #[must_use]
+    pub fn filled(mut self, bits: &[u8]) -> Self {
+        self.mask = Some((bits.iter().map(|byte| !byte).collect(), bits.to_vec()));
         self
     }
 
@@ -352,13 +360,13 @@ fn load(list: &mut Message, field: &Field, to: Register) {
         }),
         Source::Zero => value(list, to, &vec![0; field.length as usize]),
     }
-    if let Some(mask) = &field.mask {
+    if let Some((mask, inverted)) = &field.mask {
         element(list, "bitwise", |data| {
             data.number(1, register);
             data.number(2, register);
             data.number(3, field.length);
             data.nest(4, |data| data.bytes(1, mask));
-            data.nest(5, |data| data.bytes(1, &vec![0; mask.len()]));
+            data.nest(5, |data| data.bytes(1, inverted));
         });
     }
 }

@@ -220,13 +220,6 @@ impl Element {
         Self { end: key.clone(), key, verdict: None, count: None }
     }
 
-    /// Returns whether two elements share a key. The last field of a range may have several values, the others only
-    /// one.
-    #[must_use]
-    pub fn overlaps(&self, other: &Self) -> bool {
-        self.key <= other.end && other.key <= self.end
-    }
-
     pub(crate) fn encode(&self, list: &mut Message) {
         list.nest(1, |item| {
             item.nest(1, |key| key.bytes(1, &self.key));

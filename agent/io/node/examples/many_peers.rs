@@ -201,8 +201,7 @@ fn row(name: &str, what: &str, value: f64, unit: &str, goal: f64) -> Value {
     json!({ "name": name, "what": what, "value": (value * 100.0).round() / 100.0, "unit": unit, "goal": goal })
 }
 
-/// Returns the index of a peer in the middle of the list. The kernel searches the set `sources` from its start for each
-/// element that it removes. So changes of these peers take the average time.
+/// Returns the index of a peer in the middle of the list.
 const fn middle(list: &[PeerSpec], round: u32) -> usize {
     (list.len() - ROUNDS as usize) / 2 + round as usize
 }

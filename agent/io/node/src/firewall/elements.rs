@@ -5,7 +5,6 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use weave_kernel::names::Mac;
 use weave_nftables::{Batch, Element as RawElement, KeyField, Layer, SetId, Verdict};
-use weave_proto::AddressRange;
 
 use super::render::device;
 
@@ -38,10 +37,11 @@ pub enum Set {
     Peers4,
     /// IPv6 underlay addresses of peers.
     Peers6,
-    /// MAC address and ranges of each peer, for the inner source addresses of VXLAN packets.
+    /// MAC address of each peer, and the first and last address of each network ([`super::source_prefixes`]) in its ranges,
+    /// for the inner source addresses of VXLAN packets.
     Sources,
     /// MAC address of each peer and the first address of each whole block ([`super::block_mask`]) in its ranges. These
-    /// addresses are also in [`Set::Sources`], but the lookup here is faster.
+    /// addresses are also in [`Set::Sources`], but one lookup finds them here.
     Blocks,
     /// MAC address of each peer. The elements count the VXLAN packets that are not in [`Set::Sources`].
     Senders,
@@ -129,7 +129,7 @@ impl Set {
             Self::Peers4 => (vec![Ipv4], Some(8192)),
             Self::ExternalPods | Self::Hidden | Self::Nodes => (vec![Ipv4], None),
             Self::Peers6 => (vec![Ipv6], None),
-            Self::Sources => (vec![Mac, Ipv4], None),
+            Self::Sources => (vec![Raw(Layer::Link, 6, 8), address, address], None),
             Self::Blocks => (vec![Raw(Layer::Link, 6, 8), address], Some(1024)),
             Self::Senders => (vec![Mac], None),
             Self::Origins => (vec![Device], Some(3)),
@@ -138,7 +138,6 @@ impl Set {
         };
         weave_nftables::Set {
             size,
-            has_ranges: self == Self::Sources,
             has_verdicts: self == Self::Origins,
             has_counters: Self::COUNTED.contains(&self),
             ..weave_nftables::Set::new(self.name(), key)
@@ -216,7 +215,7 @@ pub enum Element {
     Peer4(Ipv4Addr),
     /// A peer's IPv6 underlay address.
     Peer6(Ipv6Addr),
-    /// Overlay addresses of a peer.
+    /// A network of overlay addresses of a peer.
     Source {
         /// The MAC address of the peer's VXLAN device.
         mac: Mac,
@@ -263,15 +262,6 @@ impl Element {
         match underlay.to_canonical() {
             IpAddr::V4(v4) => Self::Peer4(v4),
             IpAddr::V6(v6) => Self::Peer6(v6),
-        }
-    }
-
-    /// Returns the element for a peer's overlay addresses. `None` for IPv6, which the overlay does not have.
-    #[must_use]
-    pub const fn source(mac: Mac, range: AddressRange) -> Option<Self> {
-        match (range.first(), range.last()) {
-            (IpAddr::V4(first), IpAddr::V4(last)) => Some(Self::Source { mac, first, last }),
-            _ => None,
         }
     }
 
@@ -323,8 +313,7 @@ impl Element {
             Self::Receiver(mac) | Self::Sender(mac) => mac.0.to_vec(),
             Self::AgentPort(port) | Self::HttpPort(port) => port.to_be_bytes().to_vec(),
             Self::Source { mac, first, last } => {
-                let field = |address: &Ipv4Addr| [mac_field(*mac), address.octets().to_vec()].concat();
-                return RawElement { end: field(last), ..RawElement::new(field(first)) };
+                [&mac.0[..], &IPV4, &first.octets(), &last.octets()].concat()
             }
             Self::Origin { device, chain } => {
                 let verdict = Some(Verdict::Goto((*chain).to_owned()));

@@ -172,16 +172,38 @@ fn peer_elements(spec: &NodeSpec) -> impl Iterator<Item = Element> + '_ {
         let blocks: Vec<_> = ranges.iter().flat_map(|&range| whole_blocks(spec.universe, range)).collect();
         ranges
             .into_iter()
-            .filter_map(move |range| Element::source(mac, range))
+            .flat_map(AddressRange::cidrs)
+            .flat_map(move |network| source_elements(mac, network))
             .chain(blocks.into_iter().map(move |first| Element::Block { mac, first }))
             .chain([Element::peer(underlay), Element::Sender(mac)])
     })
 }
 
+/// Returns the prefix lengths of the networks in the set `sources`, in the order in which rules look them up.
+///
+/// The set is a hash table, because the kernel copies a set with ranges for each change, and searches it for each removal. So
+/// each length needs a lookup, and only even ones are used. The first is the largest network that is no whole block.
+fn source_prefixes(universe: Cidr) -> impl Iterator<Item = u8> {
+    let block = (universe.prefix() + 8).min(32);
+    (block + 1..=32).chain(universe.prefix()..=block).filter(|prefix| prefix.is_multiple_of(2))
+}
+
+/// Returns the elements for a network of a peer: itself, or its halves if its prefix length is odd.
+fn source_elements(mac: Mac, network: Cidr) -> Vec<Element> {
+    let (IpAddr::V4(first), IpAddr::V4(last)) = (network.first(), network.last()) else { return Vec::new() };
+    let hosts = host_bits(network.prefix().next_multiple_of(2));
+    let element = |address| Element::Source { mac, first: address & !hosts, last: address | hosts };
+    if first | hosts == last { vec![element(first)] } else { vec![element(first), element(last)] }
+}
+
+/// Returns the mask for the bits of an address after a prefix.
+fn host_bits(prefix: u8) -> Ipv4Addr {
+    u32::MAX.checked_shr(prefix.into()).unwrap_or(0).into()
+}
+
 /// Returns the mask that yields the block of an address.
 ///
-/// The universe is divided into 256 blocks of equal size. A rule finds the owner of a whole block with a hash lookup.
-/// This is faster than the search in a set with ranges.
+/// The universe is divided into 256 blocks of equal size. A rule finds the owner of a whole block with one lookup.
 #[must_use]
 pub fn block_mask(universe: Cidr) -> Ipv4Addr {
     Ipv4Addr::from(!host_mask(universe))
@@ -189,7 +211,7 @@ pub fn block_mask(universe: Cidr) -> Ipv4Addr {
 
 /// Returns the mask for the bits of an address within its block.
 fn host_mask(universe: Cidr) -> u32 {
-    u32::MAX.checked_shr(u32::from(universe.prefix()) + 8).unwrap_or(0)
+    host_bits(universe.prefix() + 8).into()
 }
 
 /// Returns the first addresses of all blocks that are completely in a range.
@@ -204,7 +226,7 @@ fn whole_blocks(universe: Cidr, range: AddressRange) -> Vec<Ipv4Addr> {
         .collect()
 }
 
-/// Merges overlapping and adjacent ranges, because a set with ranges refuses overlapping elements.
+/// Merges overlapping and adjacent ranges, so that they need fewer elements.
 fn merged(mut ranges: Vec<AddressRange>) -> Vec<AddressRange> {
     use weave_proto::addr::position;
     ranges.sort_unstable();
@@ -226,7 +248,10 @@ fn merged(mut ranges: Vec<AddressRange>) -> Vec<AddressRange> {
 pub fn additions(desired: &Ruleset, observed: &ObservedRuleset) -> impl Iterator<Item = Change> + use<> {
     let change = match reason_to_replace(desired, observed) {
         Some(reason) => Some(Change::Replace { desired: Box::new(desired.clone()), reason }),
-        None => element_additions(desired, observed),
+        None => {
+            let add = differences(desired, observed, |wanted, found| wanted - found);
+            (!add.is_empty()).then_some(Change::Elements { add, remove: BTreeSet::new() })
+        }
     };
     change.into_iter()
 }
@@ -235,7 +260,10 @@ pub fn additions(desired: &Ruleset, observed: &ObservedRuleset) -> impl Iterator
 pub fn deletions(desired: &Ruleset, observed: &ObservedRuleset) -> impl Iterator<Item = Change> + use<> {
     let change = match reason_to_replace(desired, observed) {
         Some(_) => None,
-        None => element_deletions(desired, observed),
+        None => {
+            let remove = differences(desired, observed, |wanted, found| found - wanted);
+            (!remove.is_empty()).then_some(Change::Elements { add: BTreeSet::new(), remove })
+        }
     };
     change.into_iter()
 }
@@ -248,43 +276,18 @@ fn reason_to_replace(desired: &Ruleset, observed: &ObservedRuleset) -> Option<St
     difference(&wanted, &observed.objects).map(|object| format!("changed: {object}"))
 }
 
-/// The difference between a desired and an observed set.
-struct SetDifference {
-    set: Set,
-    missing: Vec<RawElement>,
-    /// Observed elements that are not desired, but overlap a missing one. They must be removed in the same transaction.
-    overlapping: Vec<RawElement>,
-    /// The other observed elements that are not desired.
-    obsolete: Vec<RawElement>,
-}
-
-fn set_differences(desired: &Ruleset, observed: &ObservedRuleset) -> impl Iterator<Item = SetDifference> {
-    desired.sets.keys().map(move |&set| {
-        let (wanted, none) = (desired.encoded(set).collect::<BTreeSet<_>>(), BTreeSet::new());
-        let found = observed.sets.get(&set).unwrap_or(&none);
-        let missing: Vec<_> = wanted.difference(found).cloned().collect();
-        // The missing elements are sorted, and do not overlap each other.
-        let (overlapping, obsolete) = found.difference(&wanted).cloned().partition(|old| {
-            missing.get(missing.partition_point(|new| new.end < old.key)).is_some_and(|new| old.overlaps(new))
-        });
-        SetDifference { set, missing, overlapping, obsolete }
-    })
-}
-
-fn element_additions(desired: &Ruleset, observed: &ObservedRuleset) -> Option<Change> {
-    let (mut add, mut remove) = (BTreeSet::new(), BTreeSet::new());
-    for SetDifference { set, missing, overlapping, .. } in set_differences(desired, observed) {
-        add.extend(missing.into_iter().map(|element| (set, element)));
-        remove.extend(overlapping.into_iter().map(|element| (set, element)));
+/// Returns the elements that `subtract` selects from the desired and the observed ones of each set.
+fn differences(
+    desired: &Ruleset,
+    observed: &ObservedRuleset,
+    subtract: fn(&BTreeSet<RawElement>, &BTreeSet<RawElement>) -> BTreeSet<RawElement>,
+) -> BTreeSet<(Set, RawElement)> {
+    let (mut selected, none) = (BTreeSet::new(), BTreeSet::new());
+    for &set in desired.sets.keys() {
+        let elements = subtract(&desired.encoded(set).collect(), observed.sets.get(&set).unwrap_or(&none));
+        selected.extend(elements.into_iter().map(|element| (set, element)));
     }
-    (!add.is_empty()).then_some(Change::Elements { add, remove })
-}
-
-fn element_deletions(desired: &Ruleset, observed: &ObservedRuleset) -> Option<Change> {
-    let obsolete = set_differences(desired, observed)
-        .flat_map(|difference| difference.obsolete.into_iter().map(move |element| (difference.set, element)));
-    let remove: BTreeSet<_> = obsolete.collect();
-    (!remove.is_empty()).then_some(Change::Elements { add: BTreeSet::new(), remove })
+    selected
 }
 
 impl Ruleset {

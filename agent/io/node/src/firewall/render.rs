@@ -59,9 +59,9 @@ use weave_nftables::{BaseHook, Chain, Field, Hook, Layer, Rule, Table};
 use weave_proto::Cidr;
 use weave_proto::ports::VXLAN_PORT;
 
-use super::block_mask;
 use super::elements::{Family, Set, TABLE};
 use super::recorded::RecordedSet;
+use super::{block_mask, host_bits, source_prefixes};
 use crate::spec::NodeSpec;
 
 /// kube-proxy's mark on packets to masquerade (`--iptables-masquerade-bit`, 14 by default).
@@ -253,7 +253,7 @@ impl SkeletonInputs {
         };
         let routed = [self.arriving()]
             .into_iter()
-            .chain(by_origin())
+            .chain(by_origin(self.universe))
             .chain([outgoing(), incoming(), self.to_agent(), self.containment(), self.to_other_agents()])
             .chain([loopback()])
             .chain(self.entering_overlay())
@@ -357,10 +357,18 @@ impl SkeletonInputs {
 }
 
 /// Returns the chains for packets from the bridge, from VXLAN devices, and for VXLAN packets themselves.
-fn by_origin() -> [Chain; 3] {
+fn by_origin(universe: Cidr) -> [Chain; 3] {
     let frame = || rule().equals(Field::INPUT_TYPE, ETHERNET.to_ne_bytes());
-    let from_tunnel = vec![
-        frame().equals(FRAME_TYPE, IP).within([FRAME_FROM, SOURCE], Set::Sources.name()).accept(),
+    let from_network = |prefix| {
+        let hosts = host_bits(prefix);
+        let [first, last] = if prefix < 32 {
+            [SOURCE.masked((!hosts).octets()), SOURCE.filled(&hosts.octets())]
+        } else {
+            [SOURCE; 2]
+        };
+        rule().within([FRAME_SENDER, first, last], Set::Sources.name()).accept()
+    };
+    let forged = [
         // The lookup counts the packet for its peer.
         count_and_drop(frame().within([FRAME_FROM], Set::Senders.name()), DropReason::ForgedSource),
         count_and_drop(rule(), DropReason::ForgedSource),
@@ -370,7 +378,7 @@ fn by_origin() -> [Chain; 3] {
             "from_bridge",
             vec![count_and_drop(rule().differs(Field::PACKET_TYPE, [0]), DropReason::NotUnicast)],
         ),
-        chain("from_tunnel", from_tunnel),
+        chain("from_tunnel", source_prefixes(universe).map(from_network).chain(forged).collect()),
         chain(
             "vxlan_in",
             vec![

@@ -65,18 +65,33 @@ fn tables_are_replaced_if_an_object_differs() {
 }
 
 #[test]
-fn an_element_that_overlaps_a_new_one_is_removed_with_its_addition() {
-    let (old, kept) = (source([10, 33, 0, 0], [10, 33, 255, 255]), source([10, 40, 0, 0], [10, 40, 0, 9]));
-    let gone = source([10, 41, 0, 0], [10, 41, 0, 9]);
-    let (_, observed) = applied(&[old.clone(), kept.clone(), gone.clone()]);
-    let half = source([10, 33, 0, 0], [10, 33, 127, 255]);
-    let (desired, _) = applied(&[half.clone(), kept]);
+fn new_elements_are_added_before_old_ones_are_removed() {
+    let (old, kept) = (source([10, 33, 0, 0], [10, 33, 255, 255]), source([10, 40, 0, 0], [10, 40, 0, 3]));
+    let (_, observed) = applied(&[old.clone(), kept.clone()]);
+    let quarter = source([10, 33, 0, 0], [10, 33, 63, 255]);
+    let (desired, _) = applied(&[quarter.clone(), kept]);
     let expected = |add: &[&Element], remove: &[&Element]| {
         let raw = |list: &[&Element]| list.iter().map(|element| (Set::Sources, element.encode())).collect();
         vec![Change::Elements { add: raw(add), remove: raw(remove) }]
     };
-    assert_eq!(additions(&desired, &observed).collect::<Vec<_>>(), expected(&[&half], &[&old]));
-    assert_eq!(deletions(&desired, &observed).collect::<Vec<_>>(), expected(&[], &[&gone]));
+    assert_eq!(additions(&desired, &observed).collect::<Vec<_>>(), expected(&[&quarter], &[]));
+    assert_eq!(deletions(&desired, &observed).collect::<Vec<_>>(), expected(&[], &[&old]));
+}
+
+#[test]
+fn elements_cover_each_network_exactly_and_have_a_rule() {
+    let network = |prefix| Cidr::new([10, 0, 0, 0].into(), prefix).unwrap();
+    for (universe, prefix) in (8..=29).flat_map(|universe| (universe..=32).map(move |it| (universe, it))) {
+        let mut next = 0x0a00_0000;
+        for element in source_elements(Mac([2, 0, 0, 0, 0, 1]), network(prefix)) {
+            let Element::Source { first, last, .. } = element else { panic!("{element:?}") };
+            let mut rules = source_prefixes(network(universe)).map(host_bits);
+            assert!(rules.any(|hosts| (last & !hosts, first | hosts) == (first, last)), "{element:?}");
+            assert_eq!(first.to_bits(), next);
+            next = last.to_bits() + 1;
+        }
+        assert_eq!(u128::from(next - 0x0a00_0000), network(prefix).len());
+    }
 }
 
 #[test]

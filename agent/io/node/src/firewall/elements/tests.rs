@@ -33,19 +33,7 @@ fn keys_have_the_layout_of_nft() {
         first: Ipv4Addr::new(10, 33, 0, 0),
         last: Ipv4Addr::new(10, 33, 255, 255),
     };
-    assert_eq!(hex(&source.encode().key), "7a00000000020000".to_owned() + "0a210000");
-    assert_eq!(hex(&source.encode().end), "7a00000000020000".to_owned() + "0a21ffff");
-}
-
-#[test]
-fn elements_overlap_if_they_share_an_address_of_the_same_peer() {
-    let source = |mac: u8, first: [u8; 4], last: [u8; 4]| {
-        Element::Source { mac: Mac([2, 0, 0, 0, 0, mac]), first: first.into(), last: last.into() }.encode()
-    };
-    let whole = source(1, [10, 33, 0, 0], [10, 33, 255, 255]);
-    assert!(whole.overlaps(&source(1, [10, 33, 9, 0], [10, 34, 0, 0])));
-    assert!(!whole.overlaps(&source(1, [10, 34, 0, 0], [10, 34, 0, 0])));
-    assert!(!whole.overlaps(&source(2, [10, 33, 9, 0], [10, 33, 9, 9])));
+    assert_eq!(hex(&source.encode().key), "7a0000000002 0800 0a210000 0a21ffff".replace(' ', ""));
 }
 
 #[test]

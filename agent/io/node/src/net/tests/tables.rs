@@ -47,11 +47,17 @@ fn tables_are_identical_to_those_of_the_golden_file() {
         let by_us = loaded(|host| {
             host.inside(move || Netlink::open(NETLINK_NETFILTER).unwrap().transaction(&transaction).unwrap());
         });
-        for (number, (ours, theirs)) in by_us.objects.iter().zip(&by_nft.objects).enumerate() {
-            assert_eq!(description(ours), description(theirs), "object {number}");
+        // The golden file has the prefix lengths and blocks of its own universe.
+        let is_own = universe == "10.32.0.0/12";
+        let [ours, theirs] = [&by_us, &by_nft].map(|tables| {
+            let objects = tables.objects.iter().filter(|object| is_own || object.name() != "from_tunnel");
+            objects.map(description).collect::<Vec<_>>()
+        });
+        for (number, (ours, theirs)) in ours.iter().zip(&theirs).enumerate() {
+            assert_eq!(ours, theirs, "object {number}");
         }
-        assert_eq!(by_us.objects.len(), by_nft.objects.len());
-        if universe == "10.32.0.0/12" {
+        assert_eq!(ours.len(), theirs.len());
+        if is_own {
             assert_eq!(by_us.sets, by_nft.sets);
         }
         assert_eq!(firewall::additions(&desired, &by_us).count(), 0);
