@@ -139,8 +139,12 @@ impl Joiner<'_> {
         let secret_file = self.cluster.secret_copy.clone();
         if *has_ring && secret_file.as_ref().is_none_or(|copy| copy.is_file()) {
             let is_unregistered = self.is_unregistered().await;
+            if is_unregistered {
+                self.cluster.needs_nodes.notify_one();
+            }
             return Ok(JoinResult { secret_file, is_unregistered, ..JoinResult::default() });
         }
+        self.cluster.needs_nodes.notify_one();
         let nodes = self.nodes()?;
         self.register(&nodes).await?;
         self.check_services().await?;

@@ -31,6 +31,7 @@ mod api;
 mod condition;
 mod context;
 mod join;
+mod list_delay;
 mod nodes;
 mod object_sync;
 mod peer_removal;
@@ -46,16 +47,18 @@ mod universe;
 mod watcher;
 
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::time::Duration;
 
-use api::ApiError;
+use api::{ApiError, random_delay};
 use k8s_openapi::NamespaceResourceScope;
 use k8s_openapi::api::core::v1;
 use kube::api::{Patch, PatchParams};
 use kube::{Api, Client, Resource};
+use list_delay::{MAX_NODE_LIST_DELAY, watch_nodes};
 use serde_json::Value;
-use tokio::sync::watch;
-use watcher::{ObjectCache, run_watcher};
+use tokio::sync::{Notify, watch};
+use watcher::ObjectCache;
 use weave_base::task::{self, Task};
 use weave_proto::{Cidr, PeerName};
 
@@ -89,6 +92,10 @@ pub(crate) struct Cluster {
     /// How long a peer must be gone before it is removed.
     reclaim_after: Duration,
     nodes: watch::Receiver<ObjectCache<nodes::Node>>,
+    /// The number of peers in the store at the start.
+    saved_peers: usize,
+    /// Ends the delay of the first list of Nodes.
+    needs_nodes: Arc<Notify>,
     _node_watcher: Task,
 }
 
@@ -121,6 +128,7 @@ impl Cluster {
         settings: &Settings,
         name: PeerName,
         has_ring: bool,
+        saved_peers: usize,
     ) -> Result<Option<Self>, ClusterError> {
         let config = &settings.kubernetes;
         if !config.kubernetes {
@@ -130,7 +138,8 @@ impl Cluster {
         let server = config.api_server().ok_or(ClusterError::NoServer)?;
         let client = api::connect(&server, &config.service_account)?;
         let (cache, nodes) = watch::channel(ObjectCache::default());
-        let nodes_api: Api<v1::Node> = Api::all(client.clone());
+        let (needs_nodes, delay) = (Arc::new(Notify::new()), random_delay(MAX_NODE_LIST_DELAY));
+        let watcher = watch_nodes(client.clone(), cache, delay, saved_peers, Arc::clone(&needs_nodes));
         let has_secret = settings.identity.secret_file.is_some();
         Ok(Some(Self {
             client,
@@ -144,7 +153,9 @@ impl Cluster {
             uses_node_targets: config.kube_peers.0.is_empty(),
             reclaim_after: config.reclaim_after,
             nodes,
-            _node_watcher: task::spawn("node watcher", run_watcher(nodes_api, None, cache)),
+            saved_peers,
+            needs_nodes,
+            _node_watcher: task::spawn("node watcher", watcher),
         }))
     }
 

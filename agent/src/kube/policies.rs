@@ -9,7 +9,6 @@
 //! each agent delays its lists of pods and namespaces. A new pod on its node ends the delay, and waits for the policies.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::ops::RangeInclusive;
 use std::time::Duration;
 
 use cluster_policy::{Availability, ClusterPolicyObject};
@@ -28,6 +27,7 @@ use super::context::{
     AgentContext, CLUSTER_NETWORK_POLICIES, NETWORK_POLICIES, POLICY_ACCESS, STALE_POLICIES,
     UNSUPPORTED_POLICIES,
 };
+use super::list_delay::{LARGE_CLUSTER, scale_delay};
 use super::nodes::Node;
 use super::tasks::OUTAGE_GRACE;
 use super::watcher::{ObjectCache, ObjectSink, run_delayed_watcher, run_watcher};
@@ -47,9 +47,6 @@ const NODE_KIND: &str = "Nodes";
 const POD_KIND: &str = "Pods";
 /// Longest delay of a list. In the largest cluster, 17 agents per second then begin to list 150,000 pods.
 const MAX_LIST_DELAY: Duration = Duration::from_secs(300);
-/// The numbers of Nodes from which lists are delayed at all, and by up to [`MAX_LIST_DELAY`]. Below the first, the delay would
-/// be at most a second. Kubernetes supports no more than the second.
-const LARGE_CLUSTER: RangeInclusive<u32> = 300..=5000;
 /// Maximum number of problems of policies in the status. The log has all.
 const MAX_SHOWN_PROBLEMS: usize = 3;
 
@@ -58,7 +55,8 @@ impl Cluster {
     pub(super) async fn watch_policies(&self, context: &AgentContext) {
         if let Some(changes) = &context.policy_changes {
             let (client, nodes) = (self.client.clone(), self.nodes.clone());
-            PolicyFeed::new(client, nodes, changes, &context.policies, &context.notes).run().await;
+            let feed = PolicyFeed::new(client, nodes, changes, &context.policies, &context.notes);
+            PolicyFeed { saved_peers: self.saved_peers, ..feed }.run().await;
         }
     }
 }
@@ -81,6 +79,8 @@ struct PolicyFeed<'a> {
     unused_pods_ttl: Duration,
     /// The delay of this agent's lists in the largest cluster.
     list_delay: Duration,
+    /// Shows a large cluster before its Nodes are listed.
+    saved_peers: usize,
 }
 
 impl<'a> PolicyFeed<'a> {
@@ -104,6 +104,7 @@ impl<'a> PolicyFeed<'a> {
             discovery_interval: DISCOVERY_INTERVAL,
             unused_pods_ttl: UNUSED_PODS_TTL,
             list_delay: random_delay(MAX_LIST_DELAY),
+            saved_peers: 0,
         }
     }
 
@@ -249,11 +250,10 @@ impl<'a> PolicyFeed<'a> {
     }
 
     /// Returns the number of Nodes as soon as they are listed.
-    async fn count_nodes(&self) -> u32 {
+    async fn count_nodes(&self) -> usize {
         let mut cache = self.nodes.clone();
         let listed = cache.wait_for(|cache| cache.objects.is_some()).await;
-        let count = listed.ok().and_then(|cache| cache.objects.as_ref().map(BTreeMap::len));
-        u32::try_from(count.unwrap_or_default()).unwrap_or(u32::MAX)
+        listed.ok().and_then(|cache| cache.objects.as_ref().map(BTreeMap::len)).unwrap_or_default()
     }
 
     /// Returns when there has been no policy for [`Self::unused_pods_ttl`].
@@ -274,7 +274,7 @@ impl<'a> PolicyFeed<'a> {
 
     /// Sends policies after the lists of the objects that they select. If these lists are delayed, new pods wait meanwhile.
     async fn send_policies(&self, change: Change) {
-        let is_large = self.count_nodes().await >= *LARGE_CLUSTER.start();
+        let is_large = self.saved_peers >= LARGE_CLUSTER || self.count_nodes().await >= LARGE_CLUSTER;
         let _hold = is_large.then(|| self.engine.gate().hold());
         let _ = self.listed.subscribe().wait_for(|listed| listed.len() == SELECTED_KINDS.len()).await;
         self.send(change).await;
@@ -308,17 +308,6 @@ impl<'a> PolicyFeed<'a> {
                 () = sleep_until(due.unwrap_or(now)), if due.is_some() => {}
             }
         }
-    }
-}
-
-/// Scales a delay of the largest cluster down to one with so many Nodes. The work of the API server grows with the number of
-/// agents times the number of pods, so with the square of the Nodes.
-fn scale_delay(delay: Duration, nodes: u32) -> Duration {
-    let largest = *LARGE_CLUSTER.end();
-    if nodes < *LARGE_CLUSTER.start() {
-        Duration::ZERO
-    } else {
-        delay * nodes.min(largest).pow(2) / largest.pow(2)
     }
 }
 

@@ -43,6 +43,7 @@ impl Cluster {
     pub(crate) async fn run(self, context: AgentContext) -> RemovedForGood {
         let tasks = async {
             tokio::join!(
+                self.list_nodes_for_new_pod(&context),
                 self.sync_targets(&context),
                 self.sync_registration(context.status.clone()),
                 sync_conflist(&context),
@@ -68,6 +69,12 @@ impl Cluster {
     /// Returns the addresses of the other Nodes' agents, unless the operator configured a list of peers.
     pub(super) fn targets(&self, nodes: &Nodes) -> BTreeSet<Target> {
         if self.uses_node_targets { nodes::targets(nodes, &self.node) } else { BTreeSet::new() }
+    }
+
+    /// Ends the delay of the first list of Nodes when a pod arrives, because its policies wait for that list.
+    async fn list_nodes_for_new_pod(&self, context: &AgentContext) {
+        context.policies.gate().wait_for_new_pod().await;
+        self.needs_nodes.notify_one();
     }
 
     /// Keeps the targets of the mesh equal to the Nodes.

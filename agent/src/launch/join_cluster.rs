@@ -44,7 +44,7 @@ pub(super) async fn join(
     control: &ControlSocket,
 ) -> Result<Option<ClusterMembership>> {
     let stored = loaded.ipam.state.as_ref().and_then(|state| Some(state.founded()?.founding.clone()));
-    let cluster = Cluster::open(settings, loaded.identity.name(), stored.is_some())?;
+    let cluster = Cluster::open(settings, loaded.identity.name(), stored.is_some(), loaded.peers.len())?;
     let Some(cluster) = cluster else { return Ok(None) };
     let (front, feed) = watch::channel(StatusSnapshot::from(first_status(settings, &loaded.identity)));
     let mut servers = task::TaskGroup::new("servers");

@@ -391,6 +391,6 @@ async fn new_pod_of_a_small_cluster_waits_for_no_list() {
 #[test]
 fn list_delay_grows_with_the_square_of_the_nodes() {
     let delays =
-        [0, 299, 300, 1000, 5000, u32::MAX].map(|nodes| scale_delay(MAX_LIST_DELAY, nodes).as_millis());
+        [0, 299, 300, 1000, 5000, usize::MAX].map(|nodes| scale_delay(MAX_LIST_DELAY, nodes).as_millis());
     assert_eq!(delays, [0, 0, 1080, 12_000, 300_000, 300_000]);
 }
