@@ -273,7 +273,7 @@ impl Wiring {
         let (status, event_loop) = (self.status.clone(), self.event_loop.clone());
         let checker = Arc::new(Checker::new(status.clone(), event_loop.clone()));
         let tracer = Tracer::new(status.clone(), node);
-        let responder = Responder { status, event_loop, checker, tracer };
+        let responder = Responder { status, event_loop, checker, tracer, traced: watch::Sender::default() };
         self.spawn_endless("the answers to other peers", "the executor has ended", responder.run(asked));
         let executor = Executor {
             store: Arc::new(store),

@@ -2,10 +2,11 @@
 
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
+use std::net::IpAddr;
 use std::sync::Arc;
 
 use weave_proto::PeerName;
-use weave_proto::local::status::{MethodStatus, Status};
+use weave_proto::local::status::{MethodStatus, PeerStatus, Status};
 
 /// The most nodes for which metrics, `weave check` and the bundle cover all pairs. These are 39,800.
 pub(crate) const MAX_ALL_PAIRS: usize = 200;
@@ -85,13 +86,15 @@ fn first<R: Ord>(mut ranked: Vec<(R, PeerName)>) -> Vec<PeerName> {
 }
 
 /// Returns the status for another agent. It has no links of other peers, because each reports its own. Of a mesh with many nodes,
-/// it has only the selected peers, and only targets with a problem.
-pub(crate) fn excerpt(status: &Status) -> Status {
+/// it has only the selected peers, the peer with the overlay address `traced`, and the targets with a problem.
+pub(crate) fn excerpt(status: &Status, traced: Option<IpAddr>) -> Status {
     let mut excerpt = status.clone();
     for peer in excerpt.router.peers.iter_mut().filter(|peer| peer.name != status.name) {
         peer.links = Arc::default();
     }
-    let Some(selected) = PeerSelection::new(status).map(PeerSelection::into_set) else { return excerpt };
+    let Some(mut selected) = PeerSelection::new(status).map(PeerSelection::into_set) else { return excerpt };
+    let is_traced = |peer: &&PeerStatus| traced.is_some() && peer.overlay == traced;
+    selected.extend(status.router.peers.iter().find(is_traced).map(|peer| peer.name));
     let is_listed = |peer: &PeerName| *peer == status.name || selected.contains(peer);
     excerpt.router.peers.retain(|peer| is_listed(&peer.name));
     excerpt.omitted_peers = Some(status.router.peers.len() - excerpt.router.peers.len());

@@ -17,10 +17,11 @@
 //! 4. Describe it in docs/wire.md.
 
 use std::collections::BTreeMap;
+use std::net::IpAddr;
 use std::sync::Arc;
 
 use serde::Serialize;
-use tokio::sync::mpsc;
+use tokio::sync::{mpsc, watch};
 use weave_base::task::{self, Task};
 use weave_base::time::unix_time;
 use weave_proto::PeerName;
@@ -45,6 +46,8 @@ pub(crate) struct Responder {
     pub checker: Arc<Checker>,
     /// Sends test packets.
     pub tracer: Tracer,
+    /// The destination of the last test packet. `weave trace` then reads the path to that node from the status.
+    pub traced: watch::Sender<Option<IpAddr>>,
 }
 
 impl Responder {
@@ -72,7 +75,10 @@ impl Responder {
         let query = serde_json::from_str(text)
             .map_err(|error| Failure::new(FailureCode::Invalid, format!("the query is invalid: {error}")))?;
         match query {
-            Query::Status {} => to_json(&selection::excerpt(&*complete_status(&self.status).await)),
+            Query::Status {} => {
+                let status = complete_status(&self.status).await;
+                to_json(&selection::excerpt(&status, *self.traced.borrow()))
+            }
             Query::Log {} => to_json(&logging::recent_lines()),
             Query::Clock {} => to_json(&unix_time()),
             Query::Check { peers, only } => to_json(&self.checker.check(peers, &only).await?),
@@ -82,7 +88,10 @@ impl Responder {
                 let found = render::containers(&status, &[container]);
                 to_json(&found.into_iter().flat_map(|(_, allocations)| allocations).collect::<Vec<_>>())
             }
-            Query::Send(packet) => to_json(&self.tracer.send(from, packet).await?),
+            Query::Send(packet) => {
+                self.traced.send_replace(Some(packet.to.into()));
+                to_json(&self.tracer.send(from, packet).await?)
+            }
             Query::Watch { source, content } => to_json(&self.tracer.watch(source, content).await?),
             Query::Unknown => Err(Failure::new(
                 FailureCode::Unsupported,

@@ -16,7 +16,8 @@ async fn status_has_the_own_links_only_and_unknown_queries_are_refused() {
     let (events, received) = mpsc::unbounded_channel();
     let checker = Arc::new(Checker::new(receiver.clone(), event_loop.clone()));
     let tracer = Tracer::new(receiver.clone(), NodeNetwork::start(NodeSettings::default()).unwrap());
-    let responder = Responder { status: receiver, event_loop, checker, tracer };
+    let responder =
+        Responder { status: receiver, event_loop, checker, tracer, traced: watch::Sender::default() };
     let _running = task::spawn("responder", responder.run(received));
 
     let mut ask = async |text: &str| {

@@ -164,14 +164,10 @@ fn collect(
         None => (to, content),
     };
     let receiver = to.peer.filter(|&receiver| receiver != sender);
-    let (method, between) = match receiver {
-        Some(receiver) => (
-            method(agent, status, sender, receiver),
-            ends::overlay_address(status, receiver)
-                .map(|address| send(sender, None, address, PacketContent::Ping)),
-        ),
-        None => (None, None),
-    };
+    let node = receiver.and_then(|receiver| ends::overlay_address(status, receiver));
+    let between = node.map(|address| send(sender, None, address, PacketContent::Ping));
+    // This must follow the ping: the sender's status of a large mesh has only some peers, and the one that it pinged last.
+    let method = receiver.and_then(|receiver| method(agent, status, sender, receiver));
     let ping_of = |end: &TraceEnd| {
         let peer = end.peer.filter(|_| end.kind == EndKind::Pod)?;
         Some(send(peer, None, end.address, PacketContent::Ping))
