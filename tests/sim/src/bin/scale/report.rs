@@ -3,11 +3,28 @@
 use std::io;
 use std::path::Path;
 
+use weave_proto::peer::MAX_PEERS;
+
 use crate::{Figures, Row, plot};
 
 /// The last figure of each measuring program. If it is missing, the program has failed.
 const LAST_FIGURES: [&str; 5] =
     ["sim_gossip_change_joins", "sim_change_joins", "kernel_at_rest", "agents_start", "cluster_memory"];
+
+/// Returns the memory of an agent with the objects of a cluster and the largest router. Two programs measure these parts.
+fn agent_memory(all: &[Row]) -> Row {
+    let largest = |name| all.iter().filter(|row| row.name == name).max_by_key(|row| row.peers)?.value;
+    Row {
+        name: "agent_memory".to_owned(),
+        what: "the same, plus one router with its status document".to_owned(),
+        peers: MAX_PEERS,
+        value: largest("cluster_memory")
+            .zip(largest("sim_router_memory"))
+            .map(|(cluster, router)| cluster + router),
+        goal: 150.0,
+        unit: "MB".to_owned(),
+    }
+}
 
 /// Returns whether all goals are met.
 pub(crate) fn report(file: &Path, plots: &Path) -> io::Result<bool> {
@@ -20,6 +37,7 @@ pub(crate) fn report(file: &Path, plots: &Path) -> io::Result<bool> {
             None => eprintln!("{line}"),
         }
     }
+    all.push(agent_memory(&all));
     for name in LAST_FIGURES {
         if all.iter().all(|row| row.name != name) {
             let (name, what) = (name.to_owned(), format!("the measurement {name} has failed"));
