@@ -64,6 +64,13 @@ pub fn steer_by_byte(fd: BorrowedFd<'_>, offset: u32, sockets: u32) -> io::Resul
 
 /// Attaches `fd`, an open `/dev/net/tun`, to the device `name` as a queue. Creates the device if it does not exist.
 pub(crate) fn tun_attach(fd: BorrowedFd<'_>, name: &str, flags: i32) -> io::Result<()> {
+    let mut request = request_for(name)?;
+    request.ifr_ifru.ifru_flags = flags as libc::c_short;
+    // SAFETY: TUNSETIFF reads and writes one ifreq, which lives until the call returns.
+    checked(unsafe { libc::ioctl(fd.as_raw_fd(), libc::TUNSETIFF, &raw mut request) })
+}
+
+fn request_for(name: &str) -> io::Result<libc::ifreq> {
     // SAFETY: all-zero is a valid value of this plain C structure.
     let mut request: libc::ifreq = unsafe { zeroed() };
     if name.is_empty() || name.len() >= request.ifr_name.len() {
@@ -72,9 +79,27 @@ pub(crate) fn tun_attach(fd: BorrowedFd<'_>, name: &str, flags: i32) -> io::Resu
     for (to, from) in request.ifr_name.iter_mut().zip(name.bytes()) {
         *to = from as libc::c_char;
     }
-    request.ifr_ifru.ifru_flags = flags as libc::c_short;
-    // SAFETY: TUNSETIFF reads and writes one ifreq, which lives until the call returns.
-    checked(unsafe { libc::ioctl(fd.as_raw_fd(), libc::TUNSETIFF, &raw mut request) })
+    Ok(request)
+}
+
+/// Returns the MTU of the network interface `name`. `socket` is any socket of its namespace.
+///
+/// Unlike a request by netlink, this does not wait while another program changes links.
+pub fn link_mtu(socket: BorrowedFd<'_>, name: &str) -> io::Result<u32> {
+    let mut request = request_for(name)?;
+    // SAFETY: SIOCGIFMTU reads and writes one ifreq, which lives until the call returns.
+    checked(unsafe { libc::ioctl(socket.as_raw_fd(), libc::SIOCGIFMTU as _, &raw mut request) })?;
+    // SAFETY: the call has set this field.
+    Ok(unsafe { request.ifr_ifru.ifru_mtu }.unsigned_abs())
+}
+
+/// Returns whether the network interface `name` is up. It waits as little as [`link_mtu`].
+pub fn is_link_up(socket: BorrowedFd<'_>, name: &str) -> io::Result<bool> {
+    let mut request = request_for(name)?;
+    // SAFETY: SIOCGIFFLAGS reads and writes one ifreq, which lives until the call returns.
+    checked(unsafe { libc::ioctl(socket.as_raw_fd(), libc::SIOCGIFFLAGS as _, &raw mut request) })?;
+    // SAFETY: the call has set this field.
+    Ok(i32::from(unsafe { request.ifr_ifru.ifru_flags }) & libc::IFF_UP != 0)
 }
 
 /// Returns the index of the network interface `name`.

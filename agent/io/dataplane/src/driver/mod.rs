@@ -241,9 +241,11 @@ impl Driver {
 
     /// Runs until the channel of commands is closed.
     pub async fn run(mut self) {
-        let mut underlay_watch = UnderlayWatch::open()
-            .inspect_err(|error| tracing::warn!(%error, "cannot watch the underlay's MTU"))
-            .ok();
+        // It lists the links, and so waits while other programs change any.
+        let opened = tokio::task::spawn_blocking(UnderlayWatch::open).await.ok();
+        let mut underlay_watch = opened.and_then(|it| {
+            it.inspect_err(|error| tracing::warn!(%error, "cannot watch the underlay's MTU")).ok()
+        });
         loop {
             match self.wait(&mut underlay_watch).await {
                 Wake::Command(None) => return,

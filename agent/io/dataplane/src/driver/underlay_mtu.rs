@@ -32,7 +32,6 @@ impl UnderlayMtu {
     pub(super) fn invalidate_one(&mut self, at: IpAddr) {
         self.max_packets.remove(&at.to_canonical());
         self.sources.remove(&at.to_canonical());
-        self.lookup = None;
     }
 
     /// Returns the source address of the VXLAN packets that the kernel sends to `at`. `None` if there is no route.

@@ -2,18 +2,22 @@
 //!
 //! VXLAN adds a header to each packet, and the result must fit into the MTU of the underlay device. All pods have the
 //! same MTU, so the peer with the smallest one decides. Without peers, the device of the default route decides.
+//!
+//! The threads that also serve the links to other peers call these functions. So none of them lists links by netlink: that waits
+//! for the kernel's lock, which other programs may hold for longer than a peer waits for a packet.
 
-use std::collections::BTreeMap;
 use std::net::IpAddr;
+use std::os::fd::AsFd;
 
 use netlink_packet_route::RouteNetlinkMessage;
 use netlink_packet_route::route::RouteAttribute;
+use rustix::net::netdevice::index_to_name;
 use weave_kernel::names::{VXLAN_OVERHEAD, VXLAN_OVERHEAD6};
-use weave_kernel::{KernelError, Netlink};
+use weave_kernel::{KernelError, Netlink, sys};
 
 use super::desired::MIN_MTU;
+use super::messages;
 use super::overlap::is_ours;
-use super::{messages, observe};
 
 /// The MTU of Ethernet, unless it is configured differently.
 pub const ETHERNET_MTU: u32 = 1500;
@@ -49,17 +53,11 @@ impl Underlay {
 /// the underlay of the default route.
 ///
 /// # Errors
-/// Returns an error if the kernel's links cannot be listed.
+/// Returns an error if no socket can be opened.
 pub fn underlay(peers: &[IpAddr]) -> Result<Underlay, KernelError> {
-    let route = Netlink::open_route()?;
-    let links = observe::links_named(&route, |name| !is_ours(name))?;
-    let towards = |address: IpAddr| {
-        let index = output_link(&route, address)?;
-        let (name, link) = links.iter().find(|(_, link)| link.index == index)?;
-        Some(Underlay::new(Some(name.clone()), link.mtu, address))
-    };
-    let devices = links.iter().filter(|(name, link)| link.up && *name != "lo");
-    let least = devices.map(|(_, link)| link.mtu).min();
+    let lookup = UnderlayLookup::new()?;
+    let towards = |address| lookup.towards(address).filter(|it| !it.device.as_deref().is_some_and(is_ours));
+    let least = lookup.least_mtu();
     let mut underlays = Vec::new();
     for is_ipv4 in [true, false] {
         let of_family = peers.iter().map(IpAddr::to_canonical).filter(|peer| peer.is_ipv4() == is_ipv4);
@@ -77,41 +75,49 @@ pub fn underlay(peers: &[IpAddr]) -> Result<Underlay, KernelError> {
     Ok(found.unwrap_or_else(|| Underlay::new(None, ETHERNET_MTU, DEFAULT_ROUTE_ADDRESSES[0])))
 }
 
-/// Finds the underlay towards many addresses, with one list of the node's links.
+/// Finds the underlay towards many addresses.
 #[derive(Debug)]
 pub struct UnderlayLookup {
     route: Netlink,
-    /// The MTU of each link, by its index.
-    mtus: BTreeMap<u32, u32>,
 }
 
 impl UnderlayLookup {
-    /// Reads the links as they are now.
+    /// Opens a socket in the network namespace of the calling thread.
     ///
     /// # Errors
-    /// Returns an error if they cannot be listed.
+    /// Returns an error if that fails.
     pub fn new() -> Result<Self, KernelError> {
-        let route = Netlink::open_route()?;
-        let mtus = observe::links(&route)?.values().map(|link| (link.index, link.mtu)).collect();
-        Ok(Self { route, mtus })
+        Ok(Self { route: Netlink::open_route()? })
     }
 
     /// Returns the MTU of the overlay towards an address, or else on the default route.
     #[must_use]
     pub fn overlay_mtu(&self, address: IpAddr) -> Option<u32> {
-        [address].into_iter().chain(DEFAULT_ROUTE_ADDRESSES).find_map(|address| {
-            let mtu = self.mtus.get(&output_link(&self.route, address)?)?;
-            Some(Underlay::new(None, *mtu, address).overlay_mtu)
-        })
+        let mut addresses = [address].into_iter().chain(DEFAULT_ROUTE_ADDRESSES);
+        addresses.find_map(|address| self.towards(address)).map(|underlay| underlay.overlay_mtu)
+    }
+
+    fn towards(&self, address: IpAddr) -> Option<Underlay> {
+        let device = index_to_name(&self.route, output_link(&self.route, address)?).ok()?;
+        let mtu = sys::link_mtu(self.route.as_fd(), &device).ok()?;
+        Some(Underlay::new(Some(device), mtu, address))
+    }
+
+    /// Returns the smallest MTU of the devices that may lead to a peer.
+    fn least_mtu(&self) -> Option<u32> {
+        let (socket, table) = (self.route.as_fd(), std::fs::read("/proc/thread-self/net/dev").ok()?);
+        let table = String::from_utf8_lossy(&table);
+        // A name has no colon.
+        let names = table.lines().filter_map(|line| Some(line.split_once(':')?.0.trim()));
+        let devices = names.filter(|name| *name != "lo" && !is_ours(name));
+        let up = devices.filter(|name| sys::is_link_up(socket, name).unwrap_or(false));
+        up.filter_map(|name| sys::link_mtu(socket, name).ok()).min()
     }
 }
 
 /// Returns the name of the link by which the node reaches an address. `None` if it has no route.
 pub fn output_device(address: IpAddr) -> Option<String> {
-    let route = Netlink::open_route().ok()?;
-    let index = output_link(&route, address)?;
-    let links = observe::links(&route).ok()?;
-    links.into_iter().find(|(_, link)| link.index == index).map(|(name, _)| name)
+    UnderlayLookup::new().ok()?.towards(address)?.device
 }
 
 /// Returns the index of the link by which the node reaches an address. `None` if it has no route.

@@ -219,20 +219,11 @@ pub(super) fn observe(
 
 /// Lists all links by name.
 pub fn links(route: &Netlink) -> Result<BTreeMap<String, ObservedLink>, KernelError> {
-    links_named(route, |_| true)
-}
-
-/// Lists the links whose names `is_wanted` selects.
-pub(super) fn links_named(
-    route: &Netlink,
-    is_wanted: impl Fn(&str) -> bool,
-) -> Result<BTreeMap<String, ObservedLink>, KernelError> {
-    let links = route.list_with("links", messages::list_links(), |kind, payload| {
-        match is_wanted(raw::link_name(payload)).then(|| decode(kind, payload))?? {
+    let links =
+        route.list_with("links", messages::list_links(), |kind, payload| match decode(kind, payload)? {
             RouteNetlinkMessage::NewLink(message) => link(&message),
             _ => None,
-        }
-    })?;
+        })?;
     Ok(links.into_iter().collect())
 }
 
