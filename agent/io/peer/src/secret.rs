@@ -213,8 +213,8 @@ impl Secrets {
         warnings
     }
 
-    /// Returns the seeds of the trusted authorities: one per secret as it is written, then one per secret in its other form,
-    /// with or without a byte order mark. Takes about 50 ms per seed, so it must run on a thread for blocking work.
+    /// Returns the seeds of the trusted authorities: one per secret as it is written, then one per saved secret in its other
+    /// form, with or without a byte order mark. Takes about 50 ms per seed, so it must run on a thread for blocking work.
     pub(super) fn stretch(&self) -> Result<Vec<[u8; 32]>, argon2::Error> {
         let params = Params::new(ARGON2_MEMORY_KIB, ARGON2_PASSES, ARGON2_LANES, Some(32))?;
         let mut memory = Vec::with_capacity(RESERVED_BLOCKS.max(params.block_count()));
@@ -228,7 +228,8 @@ impl Secrets {
         let other_form = |text: &String| {
             if text.starts_with(BOM) { trim(text).to_owned() } else { format!("{BOM}{text}") }
         };
-        self.texts.iter().cloned().chain(self.texts.iter().map(other_form)).map(stretch_one).collect()
+        let saved = self.texts.iter().filter(|text| *text != PUBLIC_SECRET);
+        self.texts.iter().cloned().chain(saved.map(other_form)).map(stretch_one).collect()
     }
 }
 
