@@ -2,7 +2,7 @@
 //!
 //! A peer without free addresses sends a request to a donor. The donor answers at once, with a part of its free addresses
 //! or with a denial. It never asks a third peer first. So peers cannot wait for each other in a circle, and a request waits
-//! for one answer at a time, at most [`DONOR_TIMEOUT`].
+//! for one answer at a time, at most [`DONOR_TIMEOUT`], or [`DISTANT_DONOR_TIMEOUT`] in a large mesh.
 //!
 //! Requests go in rounds:
 //!
@@ -12,8 +12,8 @@
 //! 4. If all have denied, wait for [`ROUND_DELAY`] and start again, until the container's request times out.
 //!
 //! A donation is one aligned block: one route, and at most two entries of the ring. A donor gives about half of its free
-//! addresses ([`block_to_donate`]), so it does not need them back soon. It gives less than twice an equal share of the range, so
-//! one donor can serve a thousand new peers.
+//! addresses ([`block_to_donate`]), so it does not need them back soon. It gives at most an equal share of the range, so
+//! one donor can serve all new peers at once.
 //!
 //! **Balance.** A peer that needs nothing also asks, if a reachable peer owns more than twice as much. The donor gives at
 //! most half of the difference, and nothing while it uses more than half of what it owns. So new peers own addresses before
@@ -37,12 +37,21 @@ use crate::space::Space;
 /// How long a donor may take to answer. Long enough for a round trip with some lost packets, and for one write to a disk.
 pub(crate) const DONOR_TIMEOUT: Duration = Duration::from_secs(2);
 
+/// The same for a request for space among more than [`FEW_PEERS`] others. It passes several of them, and each donor that answers
+/// late makes a donation that nobody needs.
+const DISTANT_DONOR_TIMEOUT: Duration = Duration::from_secs(6);
+
 /// How long to wait after all donors have denied.
 pub(crate) const ROUND_DELAY: Duration = Duration::from_secs(1);
 
 /// How long shares may be uneven before a peer asks for balance. The real time is up to twice as long, at random. A new
 /// peer with pods asks long before, because it needs addresses.
 pub(crate) const BALANCE_DELAY: Duration = Duration::from_secs(2);
+
+/// The same for a peer among more than [`FEW_PEERS`] others that owns enough for its pods. Each donation changes the routes of all
+/// peers, and in a mesh that starts, those of new peers come first.
+const PATIENT_BALANCE_DELAY: Duration = Duration::from_secs(30);
+const FEW_PEERS: usize = 32;
 
 /// How long a donor that has denied is not asked for balance again.
 pub(crate) const BALANCE_RETRY: Duration = Duration::from_secs(60);
@@ -77,7 +86,7 @@ pub(crate) fn block_to_donate(space: &Space, want: SpaceNeed, crowd: Crowd, now:
     // Small parts cut the ring into pieces that never join again. So a few absent owners among many change nothing.
     let parts = 2 + crowd.absent / crowd.present.max(1);
     let part = space.free().div_ceil(parts).min(space.free().saturating_sub(crowd.reserve()));
-    let part = part.min((2 * crowd.addresses).div_ceil(crowd.peers + 1));
+    let part = part.min(crowd.addresses.div_ceil(crowd.peers.max(2)));
     match want {
         SpaceNeed::Share => space.spare_block(part, now),
         SpaceNeed::Leftover => {
@@ -109,6 +118,8 @@ pub(crate) struct DonorView<'a> {
     pub(crate) donors: &'a BTreeMap<PeerName, Donor>,
     /// The number of addresses that this peer owns.
     pub(crate) owned: u128,
+    /// The number of other peers in reach.
+    pub(crate) peers: usize,
     /// A container waits for an address.
     pub(crate) need: bool,
     /// The address of this peer that has been in quarantine longest.
@@ -201,7 +212,11 @@ impl SpaceRequester {
         };
         let request =
             next.and_then(|(donor, want)| OpenRequest::repeat(&mut self.open, donor, want, rng, now));
-        request.map_or(RequestAction::Wait, |request| RequestAction::Request(*request))
+        let Some(&request) = request else { return RequestAction::Wait };
+        if view.peers > FEW_PEERS {
+            self.open = Some(OpenRequest { until: now + DISTANT_DONOR_TIMEOUT, ..request });
+        }
+        RequestAction::Request(request)
     }
 
     /// Handles a denial. Returns true if it answers the open request.
@@ -258,7 +273,9 @@ impl SpaceRequester {
             self.balance_at = larger.filter_map(|(peer, _)| self.balance_denied.get(peer)).min().copied();
             return None;
         }
-        let delay = BALANCE_DELAY.mul_f64(1.0 + rng.random::<f64>());
+        let is_patient = view.peers > FEW_PEERS && view.owned >= MAX_RESERVE;
+        let delay = if is_patient { PATIENT_BALANCE_DELAY } else { BALANCE_DELAY };
+        let delay = delay.mul_f64(1.0 + rng.random::<f64>());
         self.balance_at.get_or_insert(now + delay);
         self.balance_at.take_if(|at| *at <= now)?;
         let donor = among_largest(willing.map(|(peer, donor)| (*peer, donor.owned)), rng)?;

@@ -286,7 +286,8 @@ impl Ipam {
             self.is_unobserved = founded.effects.ring_changed;
             founded.effects.ring_changed |= ring_changed;
             if has_changed || self.is_unobserved {
-                let donor = |(peer, owned)| Some((peer, Donor { owned, free: self.peers.get(&peer)?.free }));
+                let free = |peer, owned| Some(self.peers.get(&peer)?.free.min(saturate(owned)));
+                let donor = |(peer, owned)| Some((peer, Donor { owned, free: free(peer, owned)? }));
                 self.donors = founded.ring.sizes().into_iter().filter_map(donor).collect();
             }
             self.heir = founded.effects.removed.get(&self.config.me).map(|(heir, _)| *heir).or(self.heir);
@@ -377,10 +378,12 @@ impl Ipam {
     }
 
     /// Reports the number of free addresses if it has changed by more than an eighth, or to or from zero or the reserve. So an
-    /// allocation rarely causes a message.
+    /// allocation rarely causes a message. Nor does a donation, because peers take the number for at most what this one owns.
     fn publish_free_hint(&mut self) {
         let free = saturate(self.allocations.space.free());
-        let last = self.hint.unwrap_or(0);
+        let limit =
+            if self.outdated.is_empty() { saturate(self.allocations.space.owned()) } else { u64::MAX };
+        let last = self.hint.unwrap_or(0).min(limit);
         let crosses = |limit: u128| (u128::from(free) <= limit) != (u128::from(last) <= limit);
         let close = free == last
             || (free.abs_diff(last) <= last / 8 && !crosses(0) && !crosses(self.crowd().reserve()));

@@ -56,7 +56,7 @@ fn size_of_a_donation_depends_on_proportions_and_not_on_the_number_of_absent_own
     };
     assert_eq!(size(40, 10, 41), size(50, 0, 51));
     assert!(size(1, 10, 2) <= size(50, 0, 51) / 4, "a lasting node keeps room");
-    assert_eq!(size(1, 0, 5000), 256, "one donor serves many new peers");
+    assert_eq!(size(1, 0, 5000), 128, "one donor serves all new peers");
 }
 
 #[test]
@@ -150,6 +150,16 @@ fn uneven_shares_are_balanced_with_the_largest_owner_after_a_delay() {
 }
 
 #[test]
+fn peer_of_a_large_mesh_balances_late_if_it_has_enough_for_its_pods() {
+    let donors: Vec<_> = (1..=33).map(|peer| (peer, 4096, 4000)).collect();
+    for (owned, delay) in [(255, BALANCE_DELAY), (256, PATIENT_BALANCE_DELAY)] {
+        let mut requester = SpaceRequester::default();
+        Mesh { need: false, owned, ..Mesh::new(&donors) }.next(&mut requester, start());
+        assert!((delay..=2 * delay).contains(&(requester.deadline().unwrap() - start())), "{owned}");
+    }
+}
+
+#[test]
 fn even_shares_need_no_balancing() {
     let mut requester = SpaceRequester::default();
     let mesh = Mesh { need: false, owned: 10, ..Mesh::new(&[(1, 20, 5), (2, 5, 5)]) };
@@ -187,7 +197,7 @@ impl Mesh {
 
     fn next(&self, requester: &mut SpaceRequester, now: Instant) -> RequestAction {
         let Self { donors, owned, need, oldest } = self;
-        let view = DonorView { donors, owned: *owned, need: *need, oldest: *oldest };
+        let view = DonorView { donors, owned: *owned, peers: donors.len(), need: *need, oldest: *oldest };
         requester.next(&view, &mut StdRng::seed_from_u64(1), now)
     }
 

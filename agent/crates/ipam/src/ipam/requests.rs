@@ -167,7 +167,8 @@ impl Ipam {
     fn request_space(&mut self, now: Instant) {
         while self.routes_until.is_none() {
             let (owned, oldest) = (self.allocations.space.owned(), self.allocations.space.oldest());
-            let view = DonorView { donors: &self.donors, owned, need: self.wants_address(), oldest };
+            let (donors, peers) = (&self.donors, self.peers.len());
+            let view = DonorView { donors, owned, peers, need: self.wants_address(), oldest };
             match self.space_requester.next(&view, &mut self.rng, now) {
                 RequestAction::Wait => return,
                 RequestAction::Request(request) => return self.send_request(&request),

@@ -81,7 +81,7 @@ impl Ipam {
                 nickname: None,
                 addresses: saturate(size),
                 active: (peer == me).then(|| self.allocations().len() as u64),
-                free: if peer == me { Some(own_free) } else { self.peers.get(&peer).map(|it| it.free) },
+                free: if peer == me { Some(own_free) } else { self.donors.get(&peer).map(|it| it.free) },
                 reachable: self.reaches(peer),
             })
             .collect();

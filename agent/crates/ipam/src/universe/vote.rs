@@ -27,6 +27,8 @@ const OWNERS_BEFORE_FIRST: usize = 200;
 
 /// The number of donations that make a later checkpoint due.
 const DONATIONS_BEFORE_NEXT: usize = 64;
+/// A vote takes time for each owner. So a checkpoint also waits for one donation per this many owners.
+const OWNERS_PER_DONATION: usize = 4;
 
 /// How many epochs a checkpoint skips if most voters are gone. So it is later than any that they made before they went.
 const FORCED_EPOCHS: u64 = 256;
@@ -137,6 +139,7 @@ impl Universe {
     /// Returns true if the ring needs a checkpoint.
     fn is_due(&self, heirs: &Heirs) -> bool {
         let donations = if self.epoch() == 0 { DONATIONS_BEFORE_FIRST } else { DONATIONS_BEFORE_NEXT };
+        let donations = donations.max(self.ring.owners().len() / OWNERS_PER_DONATION);
         // A ring in this many pieces keeps its room for the checkpoint that removes the peer that has cut it up.
         let has_room =
             || self.ring.ranges().values().map(Vec::len).sum::<usize>() <= MAX_ENTRIES - 2 * MAX_DONATIONS;
