@@ -207,7 +207,7 @@ impl Executor {
         match effect {
             Effect::Output(Output::Send {
                 link,
-                message: message @ (Message::Ipam(_) | Message::Directed(_)),
+                message: message @ (Message::Ipam(_) | Message::Donations(_) | Message::Directed(_)),
             }) => {
                 blocked.messages.entry(link).or_default().push(message);
             }

@@ -80,7 +80,12 @@ impl EventLoopHandle {
     /// # Errors
     /// Returns an error if the disk cannot be written or the agent is stopping.
     pub(crate) async fn connect(&self, targets: Vec<Target>, replace: bool) -> Result<(), Failure> {
-        self.submit(|done| Input::Connect { targets, replace, done }).await
+        self.submit(|done| Input::Connect { targets, replace, is_for_all_nodes: false, done }).await
+    }
+
+    /// As [`Self::connect`], for the Nodes of the cluster.
+    pub(crate) async fn connect_nodes(&self, targets: Vec<Target>, replace: bool) -> Result<(), Failure> {
+        self.submit(|done| Input::Connect { targets, replace, is_for_all_nodes: true, done }).await
     }
 
     /// Removes peers to connect to. Returns when the change is on the disk.

@@ -75,6 +75,8 @@ pub(crate) enum Input {
         targets: Vec<Target>,
         /// Removes all earlier targets.
         replace: bool,
+        /// All nodes get these targets, so each of a large mesh dials only a sample.
+        is_for_all_nodes: bool,
         /// Notified when the change is on the disk.
         done: Done,
     },
@@ -219,7 +221,8 @@ impl EventLoop {
                 self.callers.insert(id, caller);
                 self.router.handle_request(RequestId(id), request, now);
             }
-            Input::Connect { targets, replace, done } => {
+            Input::Connect { targets, replace, is_for_all_nodes, done } => {
+                self.router.insist(if is_for_all_nodes { &[] } else { &targets });
                 self.router.connect(targets, replace, now);
                 changes.push(done);
             }

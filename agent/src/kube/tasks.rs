@@ -190,13 +190,13 @@ async fn send_targets(
 ) -> Result<(), Failure> {
     let Some(last_sent) = last_sent else {
         let all = desired.iter().chain(&context.configured_peers).cloned().collect();
-        return context.event_loop.connect(all, true).await;
+        return context.event_loop.connect_nodes(all, true).await;
     };
     let new: Vec<_> = desired.difference(last_sent).cloned().collect();
     let mut gone: Vec<_> = last_sent.difference(desired).cloned().collect();
     gone.retain(|target| !context.configured_peers.contains(target));
     if !new.is_empty() {
-        context.event_loop.connect(new, false).await?;
+        context.event_loop.connect_nodes(new, false).await?;
     }
     if !gone.is_empty() {
         context.event_loop.forget(gone).await?;

@@ -56,6 +56,7 @@ payloads! {
     summary: Summary,
     want: RecordRequest,
     ipam: Ipam,
+    donations: Donations,
     directed: Directed,
     terms: Terms,
     vxlan_source: VxlanSource,

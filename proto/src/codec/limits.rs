@@ -20,6 +20,9 @@ pub(super) fn check_counts(message: &Message) -> Result<(), DecodeError> {
         Message::Directed(IpamUnicast { body: SpaceMessage::SpaceGranted { state, .. }, .. }) => {
             check_state(Kind::Directed, state)
         }
+        Message::Donations(donations) => {
+            at_most(Kind::Donations, "donations", donations.len(), MAX_DONATIONS)
+        }
         Message::Offer(offer) => at_most(Kind::Offer, "suites", offer.suites.len(), MAX_SUITES),
         Message::Routed(routed) => at_most(Kind::Routed, "bytes of body", routed.body.len(), MAX_TUNNEL_BODY),
         Message::Handshake(MeshHandshake { step: HandshakeStep::Flight { tls, .. }, .. }) => {

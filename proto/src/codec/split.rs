@@ -65,6 +65,7 @@ pub(super) fn halves(message: &Message) -> Option<(Message, Message)> {
         | Message::Warning(_)
         | Message::Digest(_)
         | Message::Summary(_)
+        | Message::Donations(_)
         | Message::Terms(_)
         | Message::Offer(_)
         | Message::Routed(_)

@@ -1,6 +1,6 @@
 //! Ownership of addresses: the first split, the ring and the removals.
 //!
-//! A peer always sends its whole state ([`IpamState`]). Merging is commutative, associative and idempotent, so states may be
+//! A peer sends its whole state ([`IpamState`]), or only some givers' donations. Merging is commutative, associative and idempotent, so states may be
 //! lost, repeated, reordered and forwarded. Each [`Donation`], [`RemovalOpinion`] and acknowledgement of a removal has its
 //! author's signature, because other peers repeat it. It is stored before it is sent.
 

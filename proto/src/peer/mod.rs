@@ -193,6 +193,8 @@ pub enum Message {
     News(Vec<RecordDigest>),
     /// What the sender knows, in two numbers. A receiver that knows something else replies with a [`Digest`].
     Summary(Summary),
+    /// The sender's ring has new donations. The list has all that their givers have made since its checkpoint.
+    Donations(Vec<ipam::Donation>),
 }
 
 /// The hashes of what a peer knows. Its size does not depend on the mesh.

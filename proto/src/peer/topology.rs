@@ -36,7 +36,8 @@ impl Features {
     pub const QUERIES: Self = Self(32);
     /// Reads checkpoints of the ring ([`checkpoint`](super::checkpoint)).
     pub const CHECKPOINTS: Self = Self(64);
-    /// Reads [`News`](super::Message::News), [`Summary`](super::Summary), seals, and differences of the allocator's state.
+    /// Reads [`News`](super::Message::News), [`Summary`](super::Summary), [`Donations`](super::Message::Donations), seals, and
+    /// differences of the allocator's state.
     pub const NEWS: Self = Self(128);
     /// In a large mesh, needs no link with other such peers while VXLAN works between them, or `sleeve` if one of them has
     /// [`Self::ENCRYPT`]. With that feature, the peer allows unencrypted packets with no other.

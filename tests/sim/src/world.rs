@@ -208,6 +208,8 @@ struct Agent {
     unlinked: Vec<UnlinkedPeer>,
     /// The transports that [`World::report_transports`] has reported as up.
     transports: BTreeSet<(PeerName, Transport)>,
+    /// The peers with links and with keys at that time. `None` after a new snapshot.
+    reported: Option<(Vec<PeerName>, Vec<PeerName>)>,
     /// Messages from other data planes.
     messages: Vec<(PeerName, Vec<u8>)>,
     /// The announced pods of other nodes.
@@ -512,6 +514,7 @@ impl World {
             snapshot: None,
             unlinked: Vec::new(),
             transports: BTreeSet::new(),
+            reported: None,
             messages: Vec::new(),
             pods: Vec::new(),
             query_results: Vec::new(),
@@ -589,7 +592,9 @@ pub(crate) fn addr(node: NodeIndex) -> SocketAddr {
     (Ipv4Addr::new(198, 18, high, low), PORT).into()
 }
 
-pub(crate) fn target(node: NodeIndex) -> Target {
+/// Returns a machine's address as a target.
+#[must_use]
+pub fn target(node: NodeIndex) -> Target {
     addr(node).to_string().parse().unwrap_or_else(|_| unreachable!("an address is a target"))
 }
 

@@ -13,8 +13,8 @@
 //!   received it last, in the order of the donations' numbers.
 //! * A [`Donation`] is signed by its giver. So only the owner can give an address away, and peers with the same base and
 //!   donations have the same ring. Every ring covers the range exactly: each entry reaches from its token to the next.
-//! * **Merging** is the union of the donations of both sides. Peers send all of them, so a peer that knows a donation knows
-//!   those that it depends on. Donations without an effect are forgotten.
+//! * **Merging** is the union of the donations of both sides. Peers send all of them, or all of some givers. So a peer that
+//!   knows a donation knows the giver's earlier ones. Donations without an effect are forgotten.
 //! * **A checkpoint need not contain every donation.** The numbers of one giver increase, and the checkpoint has the last that
 //!   it contains. So owners go on giving while others vote, or while they are cut off.
 //! * **Heirs** replace removed peers in the computation until the first checkpoint. Only a mesh with older agents has any.

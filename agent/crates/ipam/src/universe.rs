@@ -202,6 +202,25 @@ impl Universe {
         refused.map(Rejection::from).or(unproven).map_or(Ok(()), Err)
     }
 
+    /// Returns the donations that turn an `earlier` state into this one. `None` if more than donations differ.
+    pub(crate) fn donations_since(&self, earlier: &IpamPhase) -> Option<Vec<Donation>> {
+        let (universe, base, opinions) = match earlier {
+            IpamPhase::Electing(_) => return None,
+            IpamPhase::Founded(universe) => (&**universe, &Base::FirstSplit, &BTreeMap::new()),
+            IpamPhase::Checkpointed(state) => (&state.universe, &state.base, &state.opinions),
+        };
+        let is_same_base = match (base, &self.base) {
+            // Peers need not have the same evidence.
+            (Base::Checkpoint(one), Base::Checkpoint(other)) => {
+                (&one.checkpoint, &one.signatures) == (&other.checkpoint, &other.signatures)
+            }
+            (one, other) => one == other,
+        };
+        let has_removals = !universe.removals.is_empty() || !self.decisions.is_empty();
+        (is_same_base && *opinions == self.opinions && !has_removals && universe.founding == self.founding)
+            .then(|| self.ring.donations_since(&universe.donations))
+    }
+
     fn merge_donations(&mut self, theirs: &[Donation]) -> Option<Refused> {
         let merged = self.ring.merge(theirs, &self.notary);
         self.effects.learned |= merged.changed_here;

@@ -183,9 +183,10 @@ impl Router {
         let from = self.topology.peer_of(link);
         if let Message::Ipam(state) = message {
             if let Some(from) = from {
-                let result = self.ipam.handle_gossip(from, *state, now);
-                self.count_rejected(from, result);
+                self.on_ipam_state(from, *state, now);
             }
+        } else if let Message::Donations(donations) = message {
+            from.into_iter().for_each(|from| self.on_donations(from, &donations, now));
         } else {
             if let Message::Digest(Digest { ipam, .. }) | Message::Summary(Summary { ipam, .. }) = message {
                 self.ipam.handle_digest(ipam, now);
@@ -280,6 +281,11 @@ impl Router {
         self.run_until_idle(now);
     }
 
+    /// See [`Topology::insist`].
+    pub fn insist(&mut self, targets: &[Target]) {
+        self.topology.insist(targets);
+    }
+
     /// Removes targets.
     pub fn forget(&mut self, targets: &[Target], now: Instant) {
         self.topology.forget(targets, now);
@@ -368,7 +374,7 @@ impl Router {
     }
 
     /// Counts a rejected message by its reason. The link stays up.
-    fn count_rejected<E: ToString>(&mut self, from: PeerName, result: Result<(), E>) {
+    pub(crate) fn count_rejected<E: ToString>(&mut self, from: PeerName, result: Result<(), E>) {
         let Err(error) = result else { return };
         let key = (from, error.to_string());
         tracing::debug!(peer = %from, reason = key.1, "message rejected");

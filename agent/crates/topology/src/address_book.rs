@@ -177,9 +177,9 @@ impl AddressBook {
         self.dials.len()
     }
 
-    /// Returns the end of the [`UNANSWERED_PERIOD`] of each attempt that is still in it, sorted.
-    pub(crate) fn unanswered_until(&self, now: Instant) -> Vec<Instant> {
-        let ends = self.timeouts().map(|(until, _)| until - DIAL_TIMEOUT + UNANSWERED_PERIOD);
+    /// Returns the end of the first `period` of each attempt that is still in it, sorted.
+    pub(crate) fn unanswered_until(&self, period: Duration, now: Instant) -> Vec<Instant> {
+        let ends = self.timeouts().map(|(until, _)| until - DIAL_TIMEOUT + period);
         let mut ends: Vec<Instant> = ends.filter(|&end| end > now).collect();
         ends.sort_unstable();
         ends

@@ -47,6 +47,8 @@ const FULL_PEER_FACTOR: u32 = 10;
 pub(crate) struct Connector {
     me: PeerName,
     resolver: TargetResolver,
+    /// The targets that are dialled whatever the sample is.
+    exempt: BTreeSet<Target>,
     addresses: AddressBook,
     discovery: bool,
     limit: Option<NonZeroUsize>,
@@ -86,6 +88,7 @@ impl Connector {
         Self {
             me: config.name,
             resolver,
+            exempt: BTreeSet::new(),
             addresses: AddressBook::default(),
             discovery: config.discovery,
             limit: config.conn_limit,
@@ -123,6 +126,7 @@ impl Connector {
         let wanted: BTreeSet<Target> = targets.into_iter().collect();
         if replace {
             self.resolver.retain(|target| wanted.contains(target));
+            self.exempt.retain(|target| wanted.contains(target));
         }
         for target in wanted {
             for addr in self.resolver.addresses_of(&target) {
@@ -132,10 +136,16 @@ impl Connector {
         }
     }
 
+    /// Exempts targets from the sample, unless they are more than that has.
+    pub(crate) fn insist(&mut self, targets: &[Target]) {
+        self.exempt.extend(targets.iter().filter(|_| targets.len() <= sparse::SAMPLE_SIZE).cloned());
+    }
+
     /// Removes targets. Their links stay up.
     pub(crate) fn forget(&mut self, targets: &[Target]) {
         self.invalidate();
         self.resolver.retain(|target| !targets.contains(target));
+        self.exempt.retain(|target| !targets.contains(target));
     }
 
     pub(crate) fn on_resolved(
@@ -265,16 +275,21 @@ impl Connector {
         candidates.sort_unstable();
         let mut outputs = Vec::new();
         let mut free_links = link_limit::allowance(self.limit, links + self.addresses.dialing());
-        let mut unanswered = self.addresses.unanswered_until(now);
+        // An attempt at a peer that starts a moment later succeeds, so fast attempts would make many links.
+        let period = if self.sparse.is_large() { sparse::SEARCH_INTERVAL } else { UNANSWERED_PERIOD };
+        let mut unanswered = self.addresses.unanswered_until(period, now);
         self.due = None;
         let earliest = |due: Option<Instant>, at: Instant| Some(due.map_or(at, |due| due.min(at)));
         for Candidate { priority, addr, due, .. } in candidates {
             let is_searching_slowly = priority == DialPriority::Search && links >= sparse::ENTRY_LINKS;
             let due = if is_searching_slowly { due.max(self.search_after) } else { due };
+            let is_entry = priority == DialPriority::Search && !is_searching_slowly;
+            let may_pause = !is_entry && priority != DialPriority::Optional && self.sparse.is_large();
+            let due = if may_pause { due.max(self.sparse.grown_at) } else { due };
             let max_unanswered = match priority {
                 DialPriority::Optional | DialPriority::Spare if free_links == 0 => 0,
                 DialPriority::Spare => sparse::MIN_LINKS.saturating_sub(links),
-                DialPriority::Search if !is_searching_slowly => sparse::ENTRY_LINKS - links,
+                DialPriority::Search if is_entry => sparse::ENTRY_LINKS - links,
                 DialPriority::Required
                 | DialPriority::Search
                 | DialPriority::Optional
@@ -293,7 +308,7 @@ impl Connector {
                 if priority == DialPriority::Search {
                     self.search_after = self.search_after.max(now + sparse::SEARCH_INTERVAL);
                 }
-                unanswered.push(now + UNANSWERED_PERIOD);
+                unanswered.push(now + period);
                 outputs.push(Output::Dial { dial, addr });
             }
         }
@@ -324,8 +339,10 @@ impl Connector {
             let priority = priority(addr, Some(peer));
             let is_one_sided = priority == DialPriority::Spare
                 || (priority == DialPriority::Optional && self.sparse.is_large());
-            let side_delay = if self.me < peer { Duration::ZERO } else { SECOND_DIALER_DELAY };
-            let delay = delay + if is_one_sided { sparse::DIAL_DELAY } else { side_delay };
+            let is_second = !is_one_sided && self.me > peer;
+            let is_delayed = self.sparse.is_large() && priority != DialPriority::Search;
+            let delay =
+                delay + SECOND_DIALER_DELAY * is_second.into() + sparse::DIAL_DELAY * is_delayed.into();
             intents.entry(addr).or_insert(DialIntent { priority, is_target: false, peer: Some(peer), delay });
         }
         intents
@@ -334,7 +351,8 @@ impl Connector {
     /// Returns the addresses of the targets that may be dialled. In a large mesh, each has the reachable peer that is known there.
     fn considered_targets(&self, view: MeshView<'_>) -> BTreeMap<SocketAddr, Option<PeerName>> {
         let considered = self.resolver.addresses().filter(|&addr| self.sparse.considers_target(addr));
-        let mut targets: BTreeMap<_, _> = considered.map(|addr| (addr, None)).collect();
+        let exempt = self.exempt.iter().flat_map(|target| self.resolver.addresses_of(target));
+        let mut targets: BTreeMap<_, _> = considered.chain(exempt).map(|addr| (addr, None)).collect();
         if self.sparse.is_large() {
             for peer in view.peers.saved.expected() {
                 let known = peer.underlay.and_then(|addr| targets.get_mut(&addr));
@@ -369,10 +387,13 @@ impl Connector {
 
     /// Returns the peers whose links to close, because there are too many.
     pub(crate) fn links_to_close(&self, view: MeshView<'_>, now: Instant) -> Vec<PeerName> {
+        let spare = self.spare_links_to_close(view, now);
+        let Some(limit) = self.limit.filter(|_| spare.is_empty()) else { return spare };
         let tie_breaker = |peer| Some(link_limit::tie_breaker(self.salt, peer));
-        if let Some(limit) = self.limit.filter(|limit| view.links.count() > limit.get()) {
-            return link_limit::links_to_close(self.me, limit, view, tie_breaker, now);
-        }
+        link_limit::links_to_close(self.me, limit, view, tie_breaker, now)
+    }
+
+    fn spare_links_to_close(&self, view: MeshView<'_>, now: Instant) -> Vec<PeerName> {
         // Few peers can reach a neighbour that lacks its links in the ring. The others may have dialled this one as their relay.
         if !view.links.neighbours().all(|peer| link_limit::has_ring_links(peer, view.snapshot)) {
             return Vec::new();
@@ -383,13 +404,8 @@ impl Connector {
         };
         let needed = view.links.neighbours().filter(|&peer| !is_spare(peer)).count();
         let Some(limit) = self.sparse.limit(needed) else { return Vec::new() };
-        link_limit::links_to_close(
-            self.me,
-            limit,
-            view,
-            |peer| tie_breaker(peer).filter(|_| is_spare(peer)),
-            now,
-        )
+        let tie_breaker = |peer| is_spare(peer).then(|| link_limit::tie_breaker(self.salt, peer));
+        link_limit::links_to_close(self.me, limit, view, tie_breaker, now)
     }
 
     /// Returns whether [`Self::links_to_close`] may return a peer.

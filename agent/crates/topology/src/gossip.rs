@@ -27,6 +27,8 @@ pub(crate) const DIGEST_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The minimum interval between two announcements. While many peers join, one message announces many of them.
 const NEWS_INTERVAL: Duration = Duration::from_millis(20);
+/// The same in a large mesh, whose routes have few hops.
+const LARGE_NEWS_INTERVAL: Duration = Duration::from_millis(100);
 
 /// How long a requested record may take. Then the next neighbour that announces it is asked, too.
 const REQUEST_TIMEOUT: Duration = Duration::from_millis(500);
@@ -102,6 +104,7 @@ pub(crate) struct Gossip {
     requests: BTreeMap<PeerName, Request>,
     /// The links with agents that have [`Features::NEWS`].
     news_readers: BTreeSet<LinkId>,
+    pub(crate) is_mesh_large: bool,
     next_news: Instant,
     next_round: Instant,
 }
@@ -116,6 +119,7 @@ impl Gossip {
             summaries: BTreeSet::new(),
             requests: BTreeMap::new(),
             news_readers: BTreeSet::new(),
+            is_mesh_large: false,
             next_news: now,
             next_round: now + with_jitter(DIGEST_INTERVAL, rng),
         }
@@ -229,7 +233,7 @@ impl Gossip {
             outputs.push(Output::Send { link, message: Message::RecordRequest(names) });
         }
         if self.news_due().is_some_and(|at| at <= now) {
-            self.next_news = now + NEWS_INTERVAL;
+            self.next_news = now + if self.is_mesh_large { LARGE_NEWS_INTERVAL } else { NEWS_INTERVAL };
             for (link, names) in std::mem::take(&mut self.news) {
                 let versions = names.into_iter().filter_map(&record).map(RecordDigest::from).collect();
                 outputs.push(Output::Send { link, message: Message::News(versions) });

@@ -3,6 +3,7 @@
 //! **Rate.** Each version is sent to all neighbours. If a full mesh of n peers starts at once, each peer gets n links within
 //! a second. Without a limit, the peers would send n versions of n records over n² links. So the first change is published
 //! at once, and the next after a delay that grows with the number of links. The number of free addresses may be older.
+//! In a large mesh, each version costs every peer a message and a signature. So new links wait for [`NEW_LINKS_INTERVAL`] there.
 //!
 //! **Conflicts.** A record with this peer's key that is newer than this peer's own has one of three sources:
 //!
@@ -30,6 +31,8 @@ use crate::{Config, LocalInfo, peers};
 const MIN_INTERVAL: Duration = Duration::from_millis(50);
 /// The additional interval per link. With 200 links, this makes one version of about 8 KiB per second, to 200 neighbours.
 const INTERVAL_PER_LINK: Duration = Duration::from_millis(5);
+/// The minimum interval between two versions in a large mesh, if the second only adds links to those of the first.
+const NEW_LINKS_INTERVAL: Duration = Duration::from_secs(2);
 /// The minimum interval between two versions that differ only in the number of free addresses. Peers that need space compare
 /// numbers that differ by thousands, so an old number is good enough.
 const FREE_COUNT_INTERVAL: Duration = Duration::from_secs(5);
@@ -57,6 +60,7 @@ pub(crate) struct OwnRecord {
     pub(crate) signer: Arc<dyn Signer>,
     /// The address before any NAT, for the next version.
     pub(crate) local: Option<SocketAddr>,
+    pub(crate) is_mesh_large: bool,
     published: Option<Instant>,
     due: Option<Instant>,
     conflicts: VecDeque<Instant>,
@@ -85,8 +89,9 @@ impl OwnRecord {
             seal: None,
         };
         let (signer, conflicts) = (config.signer.clone(), VecDeque::new());
+        let (local, published, due, duplicate) = (None, None, None, None);
         let mut own =
-            Self { record, signer, local: None, published: None, due: None, conflicts, duplicate: None };
+            Self { record, signer, local, is_mesh_large: false, published, due, conflicts, duplicate };
         own.seal();
         own
     }
@@ -109,13 +114,18 @@ impl OwnRecord {
     pub(crate) fn update(&mut self, info: &LocalInfo, mut links: Vec<LinkRecord>, now: Instant) -> bool {
         links.truncate(MAX_LINKS);
         let runs_out = (info.free == 0) != (self.record.free == 0);
-        let is_urgent = info.overlay != self.record.overlay || links != self.record.links || runs_out;
+        let is_relinked = links != self.record.links;
+        let only_adds = || self.record.links.iter().all(|old| links.binary_search(old).is_ok());
+        let may_wait = self.is_mesh_large && !self.record.links.is_empty() && only_adds();
+        let is_urgent = info.overlay != self.record.overlay || (is_relinked && !may_wait) || runs_out;
         let interval = if is_urgent {
             MIN_INTERVAL + INTERVAL_PER_LINK * u32::try_from(links.len()).unwrap_or(u32::MAX)
+        } else if is_relinked {
+            NEW_LINKS_INTERVAL
         } else {
             FREE_COUNT_INTERVAL
         };
-        let has_changed = is_urgent || info.free != self.record.free;
+        let has_changed = is_urgent || is_relinked || info.free != self.record.free;
         let due = self.published.map(|published| published + interval);
         self.due = due.filter(|&due| has_changed && due > now);
         if !has_changed || self.due.is_some() {

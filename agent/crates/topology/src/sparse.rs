@@ -27,7 +27,7 @@ use crate::mesh_snapshot::MeshView;
 use crate::routes::MAX_RELAYS;
 
 /// The number of other peers up to which all are linked, and the average size of a sample.
-const SAMPLE_SIZE: usize = 32;
+pub(crate) const SAMPLE_SIZE: usize = 32;
 /// A peer with fewer links dials random peers. On average, a peer is dialled as often as it dials.
 pub(crate) const MIN_LINKS: usize = 4;
 /// The number of links that a peer keeps besides the needed ones.
@@ -40,8 +40,11 @@ pub(crate) const SEARCH_INTERVAL: Duration = Duration::from_secs(1);
 /// The same after a new link, through which the others may become reachable. On a busy node, that takes seconds, and more links would
 /// make it busier.
 pub(crate) const SEARCH_PAUSE: Duration = Duration::from_secs(5);
-/// The delay of a needed or random link. In this time, a restarted agent replies to probes, and a new peer gets its links in the ring.
+/// The delay of a link with a reachable peer. In this time, a restarted agent replies to probes, and a new peer gets its addresses.
 pub(crate) const DIAL_DELAY: Duration = Duration::from_secs(1);
+/// How long a peer adds no links to its first ones after the reachable peers have grown by an eighth. Each new one may
+/// change its neighbours in the ring, and each link changes two records.
+const GROWTH_PAUSE: Duration = Duration::from_secs(2);
 /// How long a peer keeps its sample while it reaches less than half of the mesh.
 const SAMPLE_LIFETIME: Duration = Duration::from_secs(60);
 
@@ -62,12 +65,29 @@ pub(crate) struct Sparse {
     relays: BTreeSet<PeerName>,
     /// This peer's neighbours in the ring of names.
     ring: Vec<PeerName>,
+    /// The fewest reachable peers since the last [`GROWTH_PAUSE`] began.
+    reached: usize,
+    /// The end of that pause.
+    pub(crate) grown_at: Instant,
 }
 
 impl Sparse {
     pub(crate) fn new(me: PeerName, features: Features, salt: u64, now: Instant) -> Self {
         let (needed, relays, is_enabled) = (BTreeSet::new(), BTreeSet::new(), features.has(Features::SPARSE));
-        Self { me, is_enabled, peers: 0, targets: 0, salt, sampled_at: now, needed, relays, ring: Vec::new() }
+        let (peers, targets, ring, reached) = (0, 0, Vec::new(), 0);
+        Self {
+            me,
+            is_enabled,
+            peers,
+            targets,
+            salt,
+            sampled_at: now,
+            needed,
+            relays,
+            ring,
+            reached,
+            grown_at: now,
+        }
     }
 
     /// Counts the mesh, and chooses the relays. `failed` are the peers whose last attempt has failed.
@@ -89,6 +109,10 @@ impl Sparse {
             (self.salt, self.sampled_at) = (tie_breaker(self.salt, self.me), now);
         }
         self.ring = snapshot.ring.neighbours(self.me);
+        self.reached = self.reached.min(snapshot.ring.len());
+        if snapshot.ring.len() > self.reached + self.reached / 8 {
+            (self.reached, self.grown_at) = (snapshot.ring.len(), now + GROWTH_PAUSE);
+        }
         let is_cut_off = |peer: &&PeerName| snapshot.graph.is_reachable(**peer) && !links.has(**peer);
         for &peer in self.needed.intersection(failed).filter(is_cut_off) {
             let mut relays: Vec<PeerName> =

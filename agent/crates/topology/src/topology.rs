@@ -267,7 +267,9 @@ impl Topology {
             Message::Offer(offer) => self.outputs.push_back(Output::Offer { link, from, offer }),
             Message::Hello(_) => result = unexpected("a second hello"),
             Message::Refusal(_) => result = unexpected("a refusal"),
-            Message::Ipam(_) => result = unexpected("the allocator's state to the topology"),
+            Message::Ipam(_) | Message::Donations(_) => {
+                result = unexpected("the allocator's state to the topology");
+            }
             Message::Handshake(_) => result = unexpected("a handshake for unlinked peers"),
         }
         result
@@ -305,6 +307,12 @@ impl Topology {
         self.connector.connect(targets, replace, now);
         self.outputs.push_back(Output::PersistTargets(self.connector.targets()));
         self.finish_update(now);
+    }
+
+    /// Makes the next [`Self::connect`] dial these targets also in a large mesh, if they are few. It is for targets that only
+    /// this peer gets.
+    pub fn insist(&mut self, targets: &[Target]) {
+        self.connector.insist(targets);
     }
 
     /// Removes targets. Their links stay up.
@@ -358,6 +366,8 @@ impl Topology {
     /// Does what follows from the event that was handled.
     fn finish_update(&mut self, now: Instant) {
         self.admit_contenders(now);
+        let was_large = self.connector.sparse.is_large();
+        (self.own.is_mesh_large, self.gossip.is_mesh_large) = (was_large, was_large);
         let own_due = self.own.due().is_some_and(|at| at <= now);
         if (std::mem::take(&mut self.deferred.own_changed) || own_due)
             && self.own.update(&self.local_info, self.links.records(), now)
@@ -372,7 +382,6 @@ impl Topology {
         {
             self.apply_snapshot(changed, now);
         }
-        let was_large = self.connector.sparse.is_large();
         let view = MeshView { links: &self.links, peers: &self.peers, snapshot: &self.snapshot };
         self.outputs.extend(self.connector.plan(view, &mut self.rng, now));
         if self.connector.sparse.is_large() != was_large {

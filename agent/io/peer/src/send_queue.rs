@@ -10,6 +10,7 @@
 //! | `Warning` | the newest | one |
 //! | `Routed` | all, in order; a full queue drops the oldest | [`MAX_ROUTED`] |
 //! | `Ipam` | the newest | one |
+//! | `Donations` | those since the last `Ipam`, in one message; a full list is dropped | [`MAX_DONATIONS`] |
 //! | `PodAddresses` | all, in order; a full queue drops the oldest | [`MAX_ANNOUNCEMENTS`] |
 //! | `Topology` | the newest record of each peer | [`MAX_PEERS`] |
 //! | `RecordRequest` | each name once | [`MAX_PEERS`] |
@@ -22,6 +23,7 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
+use weave_proto::peer::ipam::{Donation, MAX_DONATIONS};
 use weave_proto::peer::topology::MAX_RECORDS;
 use weave_proto::peer::{
     Digest, EncryptionTerms, IpamState, IpamUnicast, Message, PeerRecord, PodAnnouncement, QueryStep,
@@ -60,6 +62,7 @@ pub struct SendQueue {
     directed: VecDeque<IpamUnicast>,
     warning: Option<Refusal>,
     ipam: Option<Box<IpamState>>,
+    donations: BTreeSet<Donation>,
     announcements: VecDeque<PodAnnouncement>,
     /// By name and key, so that both peers are reported if two keys have the same name.
     records: BTreeMap<(PeerName, PeerKey), PeerRecord>,
@@ -92,7 +95,8 @@ impl SendQueue {
             Message::Terms(terms) => self.terms = Some(terms),
             Message::VxlanSource(source) => self.vxlan_source = Some(source),
             Message::Offer(offer) => self.offer = Some(offer),
-            Message::Ipam(state) => self.ipam = Some(state),
+            Message::Ipam(state) => (self.ipam, self.donations) = (Some(state), BTreeSet::new()),
+            Message::Donations(donations) => self.push_donations(donations),
             Message::Topology(records) => records.into_iter().for_each(|record| self.push_record(record)),
             Message::RecordRequest(names) => {
                 self.wanted.extend(names.into_iter().take(MAX_PEERS - self.wanted.len()))
@@ -117,6 +121,10 @@ impl SendQueue {
             .or_else(|| self.warning.take().map(Message::Warning))
             .or_else(|| self.routed.pop_front().map(Message::Routed))
             .or_else(|| self.ipam.take().map(Message::Ipam))
+            .or_else(|| {
+                let donations: Vec<_> = std::mem::take(&mut self.donations).into_iter().collect();
+                (!donations.is_empty()).then_some(Message::Donations(donations))
+            })
             .or_else(|| self.announcements.pop_front().map(Message::PodAddresses))
             .or_else(|| (!self.records.is_empty()).then(|| Message::Topology(self.pop_records())))
             .or_else(|| {
@@ -135,6 +143,14 @@ impl SendQueue {
     /// Returns the number of messages that a full queue has dropped.
     pub(super) const fn dropped(&self) -> u64 {
         self.dropped
+    }
+
+    fn push_donations(&mut self, donations: Vec<Donation>) {
+        if self.donations.len() + donations.len() > MAX_DONATIONS {
+            self.donations.clear();
+            self.dropped += 1;
+        }
+        self.donations.extend(donations);
     }
 
     /// Adds a query, and drops the oldest until all fit.

@@ -44,8 +44,8 @@ async fn delayed_messages_are_dropped_with_their_link() {
     let state = IpamState { universe, phase: IpamPhase::Electing(BTreeMap::new()) };
     let (mut blocked, mut lookups) = (None, task::TaskGroup::new("resolve"));
     executor.block(&mut blocked, "no space left".to_owned());
-    for link in [up.link, LinkId(up.link.0 + 1)] {
-        let message = Message::Ipam(Box::new(state.clone()));
+    let (closed, state) = (LinkId(up.link.0 + 1), Message::Ipam(Box::new(state)));
+    for (link, message) in [(up.link, Message::Donations(Vec::new())), (closed, state)] {
         let effect = Effect::Output(Output::Send { link, message });
         executor.perform_blocked(effect, blocked.as_mut().unwrap(), &mut lookups);
     }

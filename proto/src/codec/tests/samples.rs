@@ -41,6 +41,7 @@ pub(super) fn pinned() -> Vec<(&'static str, Message)> {
         ("news", Message::News(digest().records)),
         ("summary", Message::Summary(Summary { records: digest().records[0].hash(), ipam: 7 })),
         ("ipam", Message::Ipam(Box::new(state(IpamPhase::Founded(Box::new(founded())))))),
+        ("donations", Message::Donations(founded().donations)),
         ("ipam_checkpoint", Message::Ipam(Box::new(checkpointed(Base::Checkpoint(signed_checkpoint()))))),
         ("ipam_imported", Message::Ipam(Box::new(checkpointed(Base::Imported(vec![imported()]))))),
         ("ipam_electing", Message::Ipam(Box::new(electing()))),

@@ -94,7 +94,9 @@ impl World {
         }
         match output {
             Output::Persist(_)
-            | Output::Send { message: Message::Ipam(_) | Message::Directed(_), .. }
+            | Output::Send {
+                message: Message::Ipam(_) | Message::Donations(_) | Message::Directed(_), ..
+            }
             | Output::Rejoin => agent.held_back.push(output),
             Output::Reply {
                 request,
@@ -139,7 +141,9 @@ impl World {
             | Message::Directed(IpamUnicast { body: SpaceMessage::SpaceGranted { state, .. }, .. }) => {
                 assert!(!matches!(state.phase, IpamPhase::Checkpointed(_)), "node{at} cannot read {state:?}");
             }
-            Message::News(_) | Message::Summary(_) => panic!("node{at} cannot read {message:?}"),
+            Message::News(_) | Message::Summary(_) | Message::Donations(_) => {
+                panic!("node{at} cannot read {message:?}")
+            }
             _ => {}
         }
     }

@@ -19,6 +19,7 @@ pub(super) fn variants(message: &Message) -> Vec<Message> {
         Message::News(versions) => extremes(versions).into_iter().map(Message::News).collect(),
         Message::Summary(summary) => extremes(summary).into_iter().map(Message::Summary).collect(),
         Message::Ipam(state) => extremes(state).into_iter().map(Message::Ipam).collect(),
+        Message::Donations(donations) => extremes(donations).into_iter().map(Message::Donations).collect(),
         Message::Directed(directed) => extremes(directed).into_iter().map(Message::Directed).collect(),
         Message::Terms(terms) => extremes(terms).into_iter().map(Message::Terms).collect(),
         Message::Offer(offer) => extremes(offer).into_iter().map(Message::Offer).collect(),

@@ -34,10 +34,15 @@ impl World {
             asked.into_iter().for_each(|to| self.send_message(at, to, b"handshake"));
             let with_keys: Vec<_> = with_keys.into_iter().map(|to| self.name_of(to)).collect();
             let Some(agent) = &mut self.machines[at].agent else { continue };
+            let linked: Vec<_> = agent.router.topology().links().map(|(peer, _)| peer).collect();
+            // In a large mesh, comparing all transports would take most of the time.
+            let peers = (linked.clone(), with_keys.clone());
+            if agent.reported.replace(peers.clone()) == Some(peers) {
+                continue;
+            }
             let vteps = agent.snapshot.iter().flat_map(|snapshot| &snapshot.table.vteps);
             let mut up: BTreeSet<_> =
                 vteps.map(|vtep| (vtep.peer, Transport::Direct(Method::FastDp))).collect();
-            let linked: Vec<_> = agent.router.topology().links().map(|(peer, _)| peer).collect();
             up.extend(linked.iter().map(|&peer| (peer, Transport::Direct(Method::Quic))));
             for &peer in linked.iter().chain(&with_keys) {
                 up.extend([(peer, Transport::Direct(Method::Sleeve)), (peer, Transport::Relay)]);

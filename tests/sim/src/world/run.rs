@@ -189,7 +189,7 @@ impl World {
                 agent.router.answer(from, id, Ok(format!("node{at} answers {text}")), now);
             }
             Output::QueryAnswered { result, .. } => agent.query_results.push(result),
-            Output::Publish(snapshot) => agent.snapshot = Some(*snapshot),
+            Output::Publish(snapshot) => (agent.snapshot, agent.reported) = (Some(*snapshot), None),
             Output::Lost(lost) => self.machines[at].lost += lost.len(),
             Output::Rejoin => {
                 self.count(Fault::ReturnOfRemovedPeer);
@@ -225,6 +225,7 @@ impl World {
             Kind::Topology
                 | Kind::News
                 | Kind::Ipam
+                | Kind::Donations
                 | Kind::Directed
                 | Kind::Routed
                 | Kind::Query

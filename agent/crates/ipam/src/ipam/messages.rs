@@ -30,6 +30,36 @@ impl Ipam {
         result.map_err(|reason| self.reject(from, reason))
     }
 
+    /// Adds the donations that `from` has sent in place of its state. Returns false if they depend on something that this peer
+    /// lacks, or are outdated. Then the two must exchange their states.
+    ///
+    /// # Errors
+    /// As [`handle_gossip`](Self::handle_gossip).
+    pub fn handle_donations(
+        &mut self,
+        from: PeerName,
+        donations: &[Donation],
+        now: Instant,
+    ) -> Result<bool, RejectedUpdate> {
+        let Phase::Founded(founded) = &mut self.phase else { return Ok(false) };
+        match founded.ring.add(donations, &founded.notary) {
+            Ok(Some(true)) => {
+                (founded.effects.learned, founded.effects.ring_changed) = (true, true);
+                self.process(Some(from), now);
+                Ok(true)
+            }
+            Ok(has_changed) => Ok(has_changed.is_some()),
+            Err(refused) => Err(self.reject(from, refused.into())),
+        }
+    }
+
+    /// Returns what a peer with the `earlier` state lacks, for its [`handle_donations`](Self::handle_donations). `None` if it
+    /// needs the whole state.
+    #[must_use]
+    pub fn donations_since(&self, earlier: &IpamState) -> Option<Vec<Donation>> {
+        self.founded()?.donations_since(&earlier.phase)
+    }
+
     /// Handles a message from `from` to this peer alone.
     ///
     /// # Errors

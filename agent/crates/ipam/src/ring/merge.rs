@@ -69,6 +69,36 @@ impl Ring {
         Merged { changed_here, peer_is_behind, refused }
     }
 
+    /// Adds all donations of some givers. Returns whether the ring has changed, or `None` if it cannot use each of them.
+    ///
+    /// It takes all or none. A checkpoint settles a giver's donations up to the last one that it contains, so a ring must not
+    /// lack an earlier one.
+    pub(crate) fn add(&mut self, theirs: &[Donation], notary: &Notary) -> Result<Option<bool>, Refused> {
+        let new: Vec<Donation> = theirs.iter().copied().filter(|donation| !self.has(donation)).collect();
+        if new.is_empty() {
+            return Ok(Some(false));
+        }
+        let merged = self.with(&new);
+        if !new.iter().all(|donation| merged.has(donation)) {
+            return Ok(None);
+        }
+        merged.refusal(&new, notary).map_or(Ok(()), Err)?;
+        *self = merged;
+        Ok(Some(true))
+    }
+
+    /// Returns all donations of the givers that have made one which is not in `known`.
+    pub(crate) fn donations_since(&self, known: &[Donation]) -> Vec<Donation> {
+        let known: BTreeSet<_> = known.iter().map(|it| (key(it), it.number)).collect();
+        let new = self.donations().filter(|it| !known.contains(&(key(it), it.number)));
+        let givers: BTreeSet<PeerName> = new.map(|donation| donation.giver).collect();
+        self.donations().filter(|donation| givers.contains(&donation.giver)).copied().collect()
+    }
+
+    fn has(&self, donation: &Donation) -> bool {
+        self.donations.get(&key(donation)) == Some(donation)
+    }
+
     /// Returns this ring with more donations.
     pub(super) fn with(&self, new: &[Donation]) -> Self {
         let mut merged = self.clone();
@@ -82,8 +112,7 @@ impl Ring {
         if self.donations.len() > MAX_DONATIONS {
             return Some(Refused::Large);
         }
-        let has_effect = |donation: &&Donation| self.donations.get(&key(donation)) == Some(*donation);
-        let forged = new.iter().filter(has_effect).find(|donation| !notary.has_donated(donation));
+        let forged = new.iter().find(|donation| self.has(donation) && !notary.has_donated(donation));
         forged.map(Refused::forged)
     }
 

@@ -69,6 +69,35 @@ fn merge_reports_what_each_side_lacks() {
 }
 
 #[test]
+fn new_donation_is_sent_with_the_earlier_ones_of_its_giver() {
+    let mut ring = ring_of(&[("10.0.0.0", 1), ("10.0.0.128", 2)]);
+    let first = ring.grant(cidr("10.0.0.0/27"), name(3), &notary(1)).unwrap();
+    let other = ring.grant(cidr("10.0.0.128/27"), name(3), &notary(2)).unwrap();
+    let second = ring.grant(cidr("10.0.0.32/27"), name(4), &notary(1)).unwrap();
+
+    assert_eq!(ring.donations_since(&[first, other]), [first, second]);
+    assert_eq!(ring.donations_since(&[first, other, second]), []);
+}
+
+#[test]
+fn donations_without_a_state_are_added_all_or_not_at_all() {
+    let before = ring_of(&[("10.0.0.0", 1), ("10.0.0.128", 2)]);
+    let (mut ring, mut theirs) = (before.clone(), before.clone());
+    let received = theirs.grant(cidr("10.0.0.0/27"), name(2), &notary(1)).unwrap();
+    let passed_on = theirs.grant(cidr("10.0.0.0/28"), name(3), &notary(2)).unwrap();
+    let own = theirs.grant(cidr("10.0.0.128/27"), name(3), &notary(2)).unwrap();
+
+    assert_eq!(ring.add(&[passed_on, own], &notary(4)), Ok(None));
+    let forged = Donation { taker: name(4), ..own };
+    assert!(matches!(ring.add(&[received, forged], &notary(4)), Err(Refused::Forged { .. })));
+    assert_eq!(ring, before);
+
+    assert_eq!(ring.add(&[received, passed_on, own], &notary(4)), Ok(Some(true)));
+    assert_eq!(ring.add(&[passed_on, own], &notary(4)), Ok(Some(false)));
+    assert_eq!(ring, theirs);
+}
+
+#[test]
 fn forged_donation_is_refused() {
     let mut forged = notary(3).donate(1, cidr("10.0.0.0/25"), name(3));
     forged.giver = name(1);

@@ -1,15 +1,18 @@
 //! Sends changes of the allocator's state to the neighbours.
 //!
-//! A link sends only the difference from its last state, but the receiver merges the whole. The first split among two dozen peers
-//! changes the state a hundred times within seconds. So the first change is sent at once, and later ones together after an
-//! interval that grows with the number of neighbours. A neighbour gets nothing that it already received, from this peer or from
-//! the peer where the change came from.
+//! If only donations are new, only these are sent. A receiver that cannot use them sends its state, and gets what it lacks. Any
+//! other change is sent as the whole state, of which a link carries only the difference from the last.
+//!
+//! The first split among two dozen peers changes the state a hundred times within seconds. So the first change is sent at once, and
+//! later ones together after an interval that grows with the number of neighbours. A neighbour gets nothing that it already
+//! received, from this peer or from the peer where the change came from.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use weave_proto::PeerName;
-use weave_proto::peer::{Features, Message};
+use weave_proto::peer::ipam::{Donation, MAX_DONATIONS};
+use weave_proto::peer::{Features, IpamState, Message};
 use weave_topology::LinkId;
 
 use super::Router;
@@ -29,14 +32,20 @@ pub(crate) struct IpamGossip {
     changed_here: bool,
     /// The peers that sent other changes. They also send them to their own neighbours.
     learned_from: BTreeSet<PeerName>,
-    /// The neighbours that have sent a state which lacks a part of this one.
-    behind: BTreeSet<PeerName>,
-    /// When a change was last sent.
-    last: Option<Instant>,
+    /// The neighbours that lack a part of this state, with their state if it is known.
+    behind: BTreeMap<PeerName, Option<IpamState>>,
+    /// The sender of the state that is being merged, and that state.
+    received: Option<(PeerName, IpamState)>,
+    /// The donations that each neighbour has sent since the last changes were sent.
+    heard: BTreeMap<PeerName, BTreeSet<Donation>>,
+    /// When changes were last sent, and the state then.
+    last: Option<(Instant, IpamState)>,
     /// The digest of the last state that was sent on each link.
     last_sent: BTreeMap<LinkId, u64>,
     /// The links with agents that read no checkpoints.
     outdated: BTreeSet<LinkId>,
+    /// The links with agents that read [`Message::Donations`].
+    news_readers: BTreeSet<LinkId>,
 }
 
 impl IpamGossip {
@@ -50,17 +59,20 @@ impl IpamGossip {
 
     /// Records that a neighbour lacks a part of the state. If its link breaks first, the next one begins with a comparison.
     pub(crate) fn mark_behind(&mut self, peer: PeerName) {
-        self.behind.insert(peer);
+        let state = self.received.take().filter(|(sender, _)| *sender == peer).map(|(_, state)| state);
+        self.behind.insert(peer, state);
     }
 
     pub(crate) fn add_link(&mut self, link: LinkId, features: Features) {
         self.outdated.extend((!features.has(Features::CHECKPOINTS)).then_some(link));
+        self.news_readers.extend(features.has(Features::NEWS).then_some(link));
     }
 
     /// Forgets what was sent on a closed link, because it may not have arrived.
     pub(crate) fn drop_link(&mut self, link: LinkId) {
         self.last_sent.remove(&link);
         self.outdated.remove(&link);
+        self.news_readers.remove(&link);
     }
 
     /// Returns whether the state with this digest was the last one sent on the link.
@@ -74,12 +86,38 @@ impl IpamGossip {
 }
 
 impl Router {
+    pub(crate) fn on_ipam_state(&mut self, from: PeerName, state: IpamState, now: Instant) {
+        let result = self.ipam.handle_gossip(from, state.clone(), now);
+        self.count_rejected(from, result);
+        self.ipam_gossip.received = Some((from, state));
+        self.run_until_idle(now);
+        self.ipam_gossip.received = None;
+    }
+
+    pub(crate) fn on_donations(&mut self, from: PeerName, donations: &[Donation], now: Instant) {
+        let digest = self.ipam.digest();
+        let result = self.ipam.handle_donations(from, donations, now);
+        match result {
+            Ok(true) if self.ipam_gossip.has_changes() || self.ipam.digest() != digest => {
+                let heard = self.ipam_gossip.heard.entry(from).or_default();
+                heard.extend(donations.iter().take(MAX_DONATIONS - heard.len()));
+            }
+            Ok(false) => self.ipam_gossip.mark_behind(from),
+            Ok(true) | Err(_) => {}
+        }
+        self.count_rejected(from, result.map(drop));
+    }
+
     /// Returns when to send the changes. `None` if there are none, or if they can be sent at once.
     pub(crate) fn next_ipam_send(&self) -> Option<Instant> {
         let [links, owners] =
             [self.topology.neighbours(), self.ranges.len()].map(|it| u32::try_from(it).unwrap_or(u32::MAX));
         let interval = MIN_INTERVAL + INTERVAL_PER_LINK * links + INTERVAL_PER_OWNER * owners;
-        self.ipam_gossip.last.map(|last| last + interval).filter(|_| self.ipam_gossip.has_changes())
+        self.ipam_gossip
+            .last
+            .as_ref()
+            .map(|(at, _)| *at + interval)
+            .filter(|_| self.ipam_gossip.has_changes())
     }
 
     /// Sends the changes if the interval has passed. Call this after all outputs of the modules are queued, because the
@@ -89,20 +127,39 @@ impl Router {
         if !self.ipam_gossip.has_changes() || next.is_some_and(|next| next > now) {
             return;
         }
-        self.ipam_gossip.last = Some(now);
+        let last = self.ipam_gossip.last.replace((now, self.ipam.state()));
+        let new = last.and_then(|(_, state)| self.ipam.donations_since(&state));
         let learned_from = std::mem::take(&mut self.ipam_gossip.learned_from);
-        let mut links: BTreeSet<LinkId> = if std::mem::take(&mut self.ipam_gossip.changed_here) {
+        let links: BTreeSet<LinkId> = if std::mem::take(&mut self.ipam_gossip.changed_here) {
             self.topology.uninformed_links(&[]).into_iter().collect()
         } else {
             learned_from.iter().flat_map(|&peer| self.topology.uninformed_links(&[peer])).collect()
         };
-        let behind = std::mem::take(&mut self.ipam_gossip.behind);
-        links.extend(behind.into_iter().filter_map(|peer| Some(self.topology.link_to(peer)?.0)));
-        let digest = self.ipam.digest();
-        for link in links {
-            if !self.ipam_gossip.was_sent(link, digest) {
-                self.send_ipam_state(link);
-            }
+        let (mut behind, mut heard) =
+            (std::mem::take(&mut self.ipam_gossip.behind), std::mem::take(&mut self.ipam_gossip.heard));
+        for (peer, link) in self.topology.links().collect::<Vec<_>>() {
+            let lacking = match behind.remove(&peer) {
+                Some(state) => state.and_then(|state| self.ipam.donations_since(&state)),
+                None if links.contains(&link) => new.clone(),
+                None => continue,
+            };
+            self.send_lacking(link, lacking, &heard.remove(&peer).unwrap_or_default());
+        }
+    }
+
+    /// Sends the `lacking` donations, or the whole state if there are none. Leaves out the givers whose donations were all `heard`.
+    fn send_lacking(&mut self, link: LinkId, lacking: Option<Vec<Donation>>, heard: &BTreeSet<Donation>) {
+        if self.ipam_gossip.was_sent(link, self.ipam.digest()) {
+            return;
+        }
+        let Some(mut donations) = lacking.filter(|_| self.ipam_gossip.news_readers.contains(&link)) else {
+            return self.send_ipam_state(link);
+        };
+        let givers: BTreeSet<_> =
+            donations.iter().filter(|it| !heard.contains(it)).map(|it| it.giver).collect();
+        donations.retain(|donation| givers.contains(&donation.giver));
+        if !donations.is_empty() {
+            self.outputs.push_back(Output::Send { link, message: Message::Donations(donations) });
         }
     }
 

@@ -18,6 +18,16 @@ fn first_change_is_published_at_once_and_the_next_later() {
 }
 
 #[test]
+fn large_mesh_learns_late_of_added_links_but_soon_of_lost_ones() {
+    let (mut own, start, info) = (own(), now(), LocalInfo::default());
+    own.is_mesh_large = true;
+    assert!(own.update(&info, links(&[2]), start));
+    assert!(!own.update(&info, links(&[2, 3]), start + NEW_LINKS_INTERVAL / 2));
+    assert_eq!(own.due(), Some(start + NEW_LINKS_INTERVAL));
+    assert!(own.update(&info, links(&[3]), start + NEW_LINKS_INTERVAL / 2));
+}
+
+#[test]
 fn reverted_change_is_never_published() {
     let (mut own, start) = (own(), now());
     own.update(&LocalInfo::default(), links(&[2]), start);

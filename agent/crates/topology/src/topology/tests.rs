@@ -239,6 +239,19 @@ fn connect_resets_the_backoff() {
 }
 
 #[test]
+fn target_of_the_operator_is_dialled_whatever_the_sample_is() {
+    let many = (0..2000).map(|it| format!("198.18.{}.{}", it / 250, it % 250 + 1).parse().unwrap()).collect();
+    for is_insisted in [false, true] {
+        let config = Config { features: Features::SPARSE, targets: Vec::clone(&many), ..config() };
+        let (mut topology, now) = (Topology::new(config, 1, now()), now());
+        topology.insist(&[target(2)][..usize::from(is_insisted)]);
+        topology.connect(vec![target(2)], false, now);
+        let is_wanted = |(at, _): (SocketAddr, _)| at == addr(2);
+        assert_eq!(topology.connector.addresses().entries().any(is_wanted), is_insisted);
+    }
+}
+
+#[test]
 fn peer_with_the_smaller_name_dials_first() {
     for (me, waits) in [(1, false), (9, true)] {
         let start = now();

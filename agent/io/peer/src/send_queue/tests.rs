@@ -1,4 +1,4 @@
-use weave_proto::peer::ipam::{IpamPhase, SpaceNeed};
+use weave_proto::peer::ipam::{IpamPhase, Signature, SpaceNeed};
 use weave_proto::peer::topology::RecordVersion;
 use weave_proto::peer::{
     Features, LinkRecord, QueryMessage, QueryStep, Refusal, RefusalCode, SpaceMessage, UniverseId,
@@ -70,6 +70,24 @@ fn newest_state_and_digest_replace_older_ones_but_requests_and_news_add_up() {
     assert_eq!(queue.pop(), Some(Message::News(vec![version(0, 2), version(1, 3)])));
     assert_eq!(queue.pop(), Some(Message::Digest(Digest { records: vec![], ipam: 3 })));
     assert_eq!(queue.pop(), None);
+}
+
+#[test]
+fn donations_add_up_after_the_state_that_replaces_them() {
+    let signature = Signature { key: PeerKey([1; 32]), r: [0; 32], s: [0; 32] };
+    let donation =
+        |number| Donation { number, giver: name(1), block: state(0).universe, taker: name(2), signature };
+    let mut queue = SendQueue::default();
+    queue.push(Message::Donations(vec![donation(1)]));
+    queue.push(Message::Ipam(Box::new(state(1))));
+    queue.push(Message::Donations(vec![donation(2)]));
+    queue.push(Message::Donations(vec![donation(2), donation(3)]));
+    assert_eq!(queue.pop(), Some(Message::Ipam(Box::new(state(1)))));
+    assert_eq!(queue.pop(), Some(Message::Donations(vec![donation(2), donation(3)])));
+
+    queue.push(Message::Donations((1..=MAX_DONATIONS as u64).map(donation).collect()));
+    queue.push(Message::Donations(vec![donation(0)]));
+    assert_eq!((queue.pop(), queue.dropped()), (Some(Message::Donations(vec![donation(0)])), 1));
 }
 
 #[test]
