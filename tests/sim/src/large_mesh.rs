@@ -89,6 +89,25 @@ impl World {
         self.cost.clone()
     }
 
+    /// Returns whether the first node has a link with the other.
+    #[must_use]
+    pub fn are_linked(&self, one: NodeIndex, other: NodeIndex) -> bool {
+        self.router(one).is_some_and(|it| it.topology().link_to(self.name_of(other)).is_some())
+    }
+
+    /// Sends packets between two nodes until they arrive in both directions. Returns how many seconds that took.
+    ///
+    /// # Panics
+    /// Panics if it takes a minute.
+    pub fn seconds_until_connected(&mut self, one: NodeIndex, other: NodeIndex) -> u32 {
+        let is_connected = |_: &u32| {
+            self.send_packets(one, other);
+            self.run_with_probes(Duration::from_secs(1));
+            self.trace(one, other).is_some() && self.trace(other, one).is_some()
+        };
+        (1..60).find(is_connected).unwrap_or_else(|| panic!("node{one} finds no path to node{other}"))
+    }
+
     /// Adds a peer to a mesh at rest.
     pub fn measure_join(&mut self) -> JoinCost {
         let node = self.start_next(default_setup());

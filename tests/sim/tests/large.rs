@@ -2,15 +2,17 @@
 #![expect(clippy::expect_used, reason = "tests stop at the first error")]
 
 use std::collections::BTreeSet;
+use std::num::NonZeroU16;
 use std::time::Duration;
 
+use weave_ipam::Mode;
 use weave_overlay::{EncryptionPolicy, Method, Path, Via};
 use weave_proto::PeerUid;
 use weave_proto::peer::{Message, PeerRecord, RecordVersion};
 use weave_sim::gossip_mesh::GossipMesh;
 use weave_sim::large_mesh::default_setup;
 use weave_sim::lone_router::LoneRouter;
-use weave_sim::world::{NodeIndex, Setup};
+use weave_sim::world::{NodeIndex, Setup, target};
 use weave_sim::{Step, World, invariants};
 
 const PEERS: usize = 40;
@@ -32,10 +34,6 @@ fn large_mesh() -> World {
     mesh(std::iter::repeat_n(default_setup(), PEERS))
 }
 
-fn are_linked(world: &World, one: NodeIndex, other: NodeIndex) -> bool {
-    world.router(one).expect("it runs").topology().link_to(world.name_of(other)).is_some()
-}
-
 fn reaches_all(world: &World, group: &BTreeSet<NodeIndex>) -> bool {
     let reaches =
         |one, other| world.router(one).is_some_and(|it| it.topology().is_reachable(world.name_of(other)));
@@ -45,25 +43,41 @@ fn reaches_all(world: &World, group: &BTreeSet<NodeIndex>) -> bool {
 /// Returns a peer without a link to `from`, and without a common neighbour.
 fn far_from(world: &World, from: NodeIndex) -> NodeIndex {
     let is_near = |to| {
-        world.nodes().any(|via| are_linked(world, via, to) && (via == from || are_linked(world, from, via)))
+        world.nodes().any(|via| world.are_linked(via, to) && (via == from || world.are_linked(from, via)))
     };
     world.nodes().find(|&to| !is_near(to)).expect("a mesh of this size has one")
-}
-
-/// Sends packets between two nodes until they arrive in both directions. Returns how many seconds that took.
-fn seconds_until_connected(world: &mut World, one: NodeIndex, other: NodeIndex) -> u32 {
-    let is_connected = |_: &u32| {
-        world.send_packets(one, other);
-        world.run_with_probes(SECOND);
-        world.trace(one, other).is_some() && world.trace(other, one).is_some()
-    };
-    (1..60).find(is_connected).expect("a path is found")
 }
 
 #[test]
 fn mesh_of_33_peers_links_all() {
     let world = mesh(std::iter::repeat_n(default_setup(), 33));
     assert!(world.nodes().all(|node| world.links(node) == 32));
+}
+
+#[test]
+fn peers_that_start_together_make_few_links_records_and_donations() {
+    const MANY: usize = 60;
+    let mut world = World::large(1);
+    let founders = Mode::Consensus { founders: NonZeroU16::new(3) };
+    for node in 0..MANY {
+        let targets = (0..MANY).filter(|&other| other != node).map(target).collect();
+        world.add(if node < 3 { founders.clone() } else { Mode::Observer }, targets);
+        world.configure(node, default_setup());
+    }
+    for node in world.nodes() {
+        world.step(Step::Start(node));
+        world.step(Step::Wait(SECOND / 20));
+    }
+    assert!(world.run_to(SECOND, 10 * SECOND, |world| world.has_routes(MANY - 1)).is_some());
+    world.run_with_probes(20 * SECOND);
+
+    let routers = || world.nodes().filter_map(|node| world.router(node));
+    let links: usize = world.nodes().map(|node| world.links(node)).sum();
+    let versions: u64 = routers().map(|router| router.topology().own_record().version.0).sum();
+    let state = routers().next().expect("it runs").ipam().state();
+    let donations = state.founded().expect("the range is split").donations.len();
+    let counts = format!("{links} ends of links, {versions} versions, {donations} donations");
+    assert!(links <= 8 * MANY && versions <= 7 * MANY as u64 && donations <= 2 * MANY, "{counts}");
 }
 
 #[test]
@@ -131,12 +145,11 @@ fn links_and_messages_per_peer_are_few() {
     assert_eq!((at_rest.dials, at_rest.commits), (0, 0));
     assert!(at_rest.bytes() + at_rest.probes.1 < 60 * 3000 * PEERS as u64, "{at_rest:?}");
 
-    // The first change of the ring on a link sends all of it.
-    world.measure_join();
     let join = world.measure_join();
-    assert!(world.has_routes(PEERS + 1));
+    assert!(world.has_routes(PEERS));
+    assert!(join.in_all.sent["ipam"].0 <= 3, "only the new peer gets the whole ring: {join:?}");
     assert!(
-        join.in_all.bytes() < 10_000 * PEERS as u64 && join.to_joiner < 2500 * PEERS as u64,
+        join.in_all.bytes() < 5000 * PEERS as u64 && join.to_joiner < 2500 * PEERS as u64,
         "{join:?} {:?}",
         world.cost
     );
@@ -149,20 +162,20 @@ fn peers_without_a_link_find_another_path_if_vxlan_fails() {
     let (one, other) = (5, far_from(&world, 5));
     assert_eq!(world.trace(one, other), Some(vec![one, other]), "the first packet has a path");
     world.step(Step::BlockMethod(one, other, Method::FastDp));
-    let seconds = seconds_until_connected(&mut world, one, other);
+    let seconds = world.seconds_until_connected(one, other);
     assert!(seconds <= 15, "{seconds} s");
     assert_eq!(world.path(one, other), Some(Path::direct(Method::Sleeve)));
-    assert!(are_linked(&world, one, other));
+    assert!(world.are_linked(one, other));
 }
 
 #[test]
 fn link_that_was_closed_as_a_surplus_returns_if_vxlan_fails() {
     let mut world = large_mesh();
     let other =
-        (1..PEERS).find(|&other| !are_linked(&world, 0, other)).expect("the first peer has closed some");
+        (1..PEERS).find(|&other| !world.are_linked(0, other)).expect("the first peer has closed some");
     world.step(Step::BlockMethod(0, other, Method::FastDp));
-    assert!(seconds_until_connected(&mut world, 0, other) <= 15);
-    assert!(are_linked(&world, 0, other));
+    assert!(world.seconds_until_connected(0, other) <= 15);
+    assert!(world.are_linked(0, other));
 }
 
 #[test]
@@ -172,7 +185,7 @@ fn peers_that_cannot_reach_each_other_get_a_relay() {
     let without = |node| world.nodes().filter(|&it| it != node).collect();
     let groups = vec![without(one), without(other)];
     world.step(Step::Partition(groups));
-    let seconds = seconds_until_connected(&mut world, one, other);
+    let seconds = world.seconds_until_connected(one, other);
     assert!(seconds <= 20, "{seconds} s");
     assert!(matches!(world.path(one, other), Some(Path { via: Via::Relay(_), .. })));
     world.run_with_probes(120 * SECOND);

@@ -27,29 +27,15 @@ fn mesh(peers: usize, encrypts: impl Fn(NodeIndex) -> bool) -> World {
     world
 }
 
-fn are_linked(world: &World, one: NodeIndex, other: NodeIndex) -> bool {
-    world.router(one).expect("it runs").topology().link_to(world.name_of(other)).is_some()
-}
-
 /// Returns the peers that have neither a link nor keys with a node.
 fn strangers(world: &World, of: NodeIndex) -> Vec<NodeIndex> {
     let with_keys = world.unlinked(of);
-    world.nodes().filter(|&to| to != of && !are_linked(world, of, to) && !with_keys.contains(&to)).collect()
+    world.nodes().filter(|&to| to != of && !world.are_linked(of, to) && !with_keys.contains(&to)).collect()
 }
 
 /// Counts the ends of sessions between peers without a link.
 fn sessions(world: &World) -> usize {
     world.nodes().map(|node| world.unlinked(node).len()).sum()
-}
-
-/// Sends packets between two nodes until they arrive in both directions. Returns how many seconds that took.
-fn seconds_until_connected(world: &mut World, one: NodeIndex, other: NodeIndex) -> u32 {
-    let is_connected = |_: &u32| {
-        world.send_packets(one, other);
-        world.run_with_probes(SECOND);
-        world.trace(one, other).is_some() && world.trace(other, one).is_some()
-    };
-    (1..60).find(is_connected).expect("a path is found")
 }
 
 #[test]
@@ -107,7 +93,7 @@ fn peers_find_quic_or_a_relay_if_sleeve_fails() {
     let mut world = mesh(PEERS, |_| true);
     let other = strangers(&world, 5)[9];
     world.step(Step::BlockMethod(5, other, Method::Sleeve));
-    let seconds = seconds_until_connected(&mut world, 5, other);
+    let seconds = world.seconds_until_connected(5, other);
     assert!(seconds <= 15, "{seconds} s");
     world.run_with_probes(5 * SECOND);
     assert_eq!(world.path(5, other), Some(Path::direct(Method::Quic)));
@@ -116,7 +102,7 @@ fn peers_find_quic_or_a_relay_if_sleeve_fails() {
     let without = |node| world.nodes().filter(|&it| it != node).collect();
     let groups = vec![without(6), without(other)];
     world.step(Step::Partition(groups));
-    let seconds = seconds_until_connected(&mut world, 6, other);
+    let seconds = world.seconds_until_connected(6, other);
     assert!(seconds <= 20, "{seconds} s");
     world.run_with_probes(IDLE);
     assert!(matches!(world.path(6, other), Some(Path { via: Via::Relay(_), .. })));

@@ -92,8 +92,6 @@ pub(crate) fn whole_routers(peers: usize) {
     let at_rest = (cost.bytes() + cost.probes.1) as f64 / REST.as_secs_f64() / peers as f64 / 1000.0;
     print(("at_rest", "at rest, gossip and probes, per peer"), peers, Some(at_rest), (3.0, "kB/s"));
 
-    // The first change of the ring on a link sends all of it. That is a cost of the start, in which most links were made.
-    world.measure_join();
     let costs: Vec<_> = (0..JOINS).map(|_| world.measure_join()).collect();
     costs.iter().for_each(|cost| eprintln!("messages and bytes of a join: {:?}", cost.in_all.sent));
     let mean = |sum: u64| Some(sum as f64 / f64::from(JOINS) / MEGA);
