@@ -14,7 +14,7 @@ const MUTATIONS: u32 = 3000;
 
 type Target = (&'static str, fn(&[u8]));
 
-const TARGETS: [Target; 20] = [
+const TARGETS: [Target; 21] = [
     ("frames", targets::frames),
     ("hello", targets::hello),
     ("refusal", targets::refusal),
@@ -24,6 +24,7 @@ const TARGETS: [Target; 20] = [
     ("news", targets::news),
     ("summary", targets::summary),
     ("ipam", targets::ipam),
+    ("donations", targets::donations),
     ("directed", targets::directed),
     ("warning", targets::warning),
     ("terms", targets::terms),

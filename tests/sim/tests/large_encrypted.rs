@@ -1,5 +1,4 @@
 //! A large mesh that requires encryption has few links, and sessions only where there is traffic.
-#![expect(clippy::expect_used, reason = "tests stop at the first error")]
 
 use std::num::NonZeroUsize;
 use std::time::Duration;
