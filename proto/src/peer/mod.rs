@@ -193,7 +193,7 @@ pub enum Message {
     News(Vec<RecordDigest>),
     /// What the sender knows, in two numbers. A receiver that knows something else replies with a [`Digest`].
     Summary(Summary),
-    /// The sender's ring has new donations. The list has all that their givers have made since its checkpoint.
+    /// The sender's ring has new donations. The list has all that its givers and takers have made since the checkpoint.
     Donations(Vec<ipam::Donation>),
 }
 

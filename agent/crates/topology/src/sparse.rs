@@ -65,7 +65,7 @@ pub(crate) struct Sparse {
     relays: BTreeSet<PeerName>,
     /// This peer's neighbours in the ring of names.
     ring: Vec<PeerName>,
-    /// The fewest reachable peers since the last [`GROWTH_PAUSE`] began.
+    /// The number of reachable peers when the last [`GROWTH_PAUSE`] began, or the lowest since.
     reached: usize,
     /// The end of that pause.
     pub(crate) grown_at: Instant,
@@ -109,7 +109,10 @@ impl Sparse {
             (self.salt, self.sampled_at) = (tie_breaker(self.salt, self.me), now);
         }
         self.ring = snapshot.ring.neighbours(self.me);
-        self.reached = self.reached.min(snapshot.ring.len());
+        // Peers that come and go all the time must not make a pause endless.
+        if self.grown_at + GROWTH_PAUSE <= now {
+            self.reached = self.reached.min(snapshot.ring.len());
+        }
         if snapshot.ring.len() > self.reached + self.reached / 8 {
             (self.reached, self.grown_at) = (snapshot.ring.len(), now + GROWTH_PAUSE);
         }

@@ -1,6 +1,6 @@
 //! Merges the donations that another peer knows into the ring.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use weave_proto::peer::ipam::{Donation, MAX_DONATIONS};
 use weave_proto::{Cidr, PeerName};
@@ -79,7 +79,8 @@ impl Ring {
             return Ok(Some(false));
         }
         let merged = self.with(&new);
-        if !new.iter().all(|donation| merged.has(donation)) {
+        let is_replaced = |donation| self.donations.get(&key(donation)).is_some_and(|known| known > donation);
+        if new.iter().any(|donation| is_replaced(donation) || !merged.has(donation)) {
             return Ok(None);
         }
         merged.refusal(&new, notary).map_or(Ok(()), Err)?;
@@ -87,12 +88,20 @@ impl Ring {
         Ok(Some(true))
     }
 
-    /// Returns all donations of the givers that have made one which is not in `known`.
+    /// Returns all donations of the givers that have made one which is not in `known`. Their takers count as such givers, because a
+    /// checkpoint also settles a peer's donations up to the last one that it has received.
     pub(crate) fn donations_since(&self, known: &[Donation]) -> Vec<Donation> {
-        let known: BTreeSet<_> = known.iter().map(|it| (key(it), it.number)).collect();
-        let new = self.donations().filter(|it| !known.contains(&(key(it), it.number)));
-        let givers: BTreeSet<PeerName> = new.map(|donation| donation.giver).collect();
-        self.donations().filter(|donation| givers.contains(&donation.giver)).copied().collect()
+        let (known, mut by_giver) = (known.iter().collect::<BTreeSet<_>>(), BTreeMap::<_, Vec<_>>::new());
+        self.donations().for_each(|donation| by_giver.entry(donation.giver).or_default().push(*donation));
+        let mut givers: Vec<_> =
+            self.donations().filter(|it| !known.contains(it)).map(|it| it.giver).collect();
+        let mut donations = Vec::new();
+        while let Some(giver) = givers.pop() {
+            let given = by_giver.remove(&giver).unwrap_or_default();
+            givers.extend(given.iter().map(|donation| donation.taker));
+            donations.extend(given);
+        }
+        donations
     }
 
     fn has(&self, donation: &Donation) -> bool {

@@ -77,6 +77,22 @@ fn new_donation_is_sent_with_the_earlier_ones_of_its_giver() {
 
     assert_eq!(ring.donations_since(&[first, other]), [first, second]);
     assert_eq!(ring.donations_since(&[first, other, second]), []);
+    let to_giver = ring.grant(cidr("10.0.0.64/27"), name(2), &notary(1)).unwrap();
+    assert_eq!(ring.donations_since(&[first, other, second]), [first, second, to_giver, other]);
+}
+
+#[test]
+fn repeated_donation_does_not_replace_a_later_one_of_its_block() {
+    let (mut ring, block) = (ring_of(&[("10.0.0.0", 1)]), cidr("10.0.0.0/27"));
+    let first = ring.grant(block, name(2), &notary(1)).unwrap();
+    ring.grant(block, name(1), &notary(2)).unwrap();
+    let last = ring.grant(block, name(3), &notary(1)).unwrap();
+    let before = ring.clone();
+
+    for repeated in [&[first][..], &[first, last]] {
+        assert_eq!(ring.add(repeated, &notary(4)), Ok(None));
+    }
+    assert_eq!(ring, before);
 }
 
 #[test]
