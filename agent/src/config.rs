@@ -23,7 +23,7 @@ use weave_node::spec::ForwardAccept;
 use weave_peer::{JoinToken, TokenError};
 use weave_proto::peer::UniverseId;
 use weave_proto::ports::{DEFAULT_PORT, SLEEVE_PORT, VXLAN_PORT};
-use weave_proto::{Cidr, Nickname};
+use weave_proto::{Cidr, Ipv6Prefix, Nickname};
 
 pub(crate) use ipalloc_init::IpallocInit;
 pub(crate) use kubernetes::KubernetesSettings;
@@ -169,6 +169,13 @@ pub struct IpamSettings {
           value_parser = parse_range)]
     pub range: Cidr,
 
+    /// Also give each new pod an IPv6 address: a prefix of /96 or shorter, or auto. All peers need the same
+    ///
+    /// The address is the prefix followed by the pod's IPv4 address. auto derives a unique local prefix from the mesh. The
+    /// network between the nodes needs no IPv6.
+    #[arg(long, value_name = "PREFIX", env = "WEAVE_IPV6_PREFIX", value_parser = parse_ipv6_prefix)]
+    pub ipv6_prefix: Option<Ipv6Prefix>,
+
     /// Who takes part in the first split of the range: consensus[=N], seed=NAME,… or observer
     ///
     /// consensus=N: N peers split the range once a majority of them has agreed. All need the same N.
@@ -271,7 +278,7 @@ impl FromStr for ConnLimit {
     }
 }
 
-/// A list of IPv4 networks.
+/// A list of networks.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Networks(pub Vec<Cidr>);
 
@@ -284,11 +291,7 @@ impl FromStr for Networks {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
-        let parse = |item: &str| match item.parse::<Cidr>() {
-            Ok(network) if network.first().is_ipv4() => Ok(network),
-            Ok(_) => Err(format!("{item:?}: pods have only IPv4 addresses")),
-            Err(error) => Err(format!("{item:?}: {error}")),
-        };
+        let parse = |item: &str| item.parse::<Cidr>().map_err(|error| format!("{item:?}: {error}"));
         let items = text.split(',').map(trim).filter(|item| !item.is_empty());
         let networks: Vec<_> = items.map(parse).collect::<Result<_, _>>()?;
         if networks.len() > Self::MAX {
@@ -412,6 +415,14 @@ impl Settings {
     }
 }
 
+impl IpamSettings {
+    /// Returns the ranges of pods that are known before the first split: the IPv4 range, and that of a given IPv6 prefix.
+    pub fn ranges(&self) -> impl Iterator<Item = Cidr> + use<> {
+        let ipv6 = self.ipv6_prefix.and_then(|prefix| prefix.range(self.range, None));
+        [self.range].into_iter().chain(ipv6.map(Cidr::from))
+    }
+}
+
 impl MeshSettings {
     /// Returns the addresses to listen on. The second one is for machines without IPv6.
     #[must_use]
@@ -483,7 +494,9 @@ fn parse_machine_id(text: &str) -> Result<String, String> {
 fn parse_range(text: &str) -> Result<Cidr, String> {
     let range: Cidr = trim(text).parse().map_err(|error: weave_proto::CidrError| error.to_string())?;
     let IpAddr::V4(first) = range.first() else {
-        return Err("this version supports IPv4 addresses only, such as 10.32.0.0/12".to_owned());
+        return Err(
+            "the range has IPv4 addresses only, such as 10.32.0.0/12: --ipv6-prefix adds IPv6".to_owned()
+        );
     };
     if range.prefix() < 8 || range.prefix() > 29 {
         return Err("the range must be between a /8 and a /29".to_owned());
@@ -495,6 +508,10 @@ fn parse_range(text: &str) -> Result<Cidr, String> {
         return Err("hosts do not accept addresses from 240.0.0.0 on: use private ones".to_owned());
     }
     Ok(range)
+}
+
+fn parse_ipv6_prefix(text: &str) -> Result<Ipv6Prefix, String> {
+    trim(text).parse()
 }
 
 pub(crate) fn parse_port(text: &str) -> Result<NonZeroU16, String> {

@@ -74,15 +74,26 @@ impl Conf {
     /// CNI_ARGS (CONVENTIONS.md of CNI). A prefix length is ignored.
     ///
     /// # Errors
-    /// Returns code 7 for an invalid address, and for more than one.
+    /// Returns code 7 for an invalid address, and for more than one. An IPv4 address may come with its IPv6 address.
     pub(crate) fn requested_address(&self, argument: Option<&str>) -> Result<Option<IpAddr>, CniError> {
         let text = match (self.ips.as_slice(), argument) {
             ([], None) => return Ok(None),
             ([], Some(argument)) => argument.to_owned(),
             (ips, _) => ips.join(","),
         };
-        let with_prefix = text.split_once('/').filter(|(_, prefix)| prefix.parse::<u8>().is_ok());
-        with_prefix.map_or(text.as_str(), |(address, _)| address).parse().map(Some).map_err(|_| {
+        let parse = |text: &str| {
+            let with_prefix = text.split_once('/').filter(|(_, prefix)| prefix.parse::<u8>().is_ok());
+            with_prefix.map_or(text, |(address, _)| address).parse::<IpAddr>().ok()
+        };
+        let addresses: Option<Vec<_>> = text.split(',').map(parse).collect();
+        let address = match addresses.as_deref() {
+            Some(&[address]) => Some(address),
+            Some(&[IpAddr::V4(ipv4), IpAddr::V6(ipv6)] | &[IpAddr::V6(ipv6), IpAddr::V4(ipv4)]) => {
+                ipv6.octets().ends_with(&ipv4.octets()).then_some(ipv4.into())
+            }
+            Some(_) | None => None,
+        };
+        address.map(Some).ok_or_else(|| {
             invalid(format!("cannot use the requested address {text:?}"))
                 .with_details("request one address, such as 10.32.0.9")
         })

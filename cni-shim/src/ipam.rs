@@ -53,7 +53,10 @@ fn add(environment: &Environment, conf: &Conf) -> Result<serde_json::Value, CniE
         Answer::Allocated(allocated) => allocated.addresses,
         other @ (Answer::Attached(_) | Answer::Done | Answer::Refused(_)) => return Err(unexpected(&other)),
     };
-    let with_gateway = |address: Address| Address { gateway: conf.gateway.or(address.gateway), ..address };
+    let with_gateway = |address: Address| {
+        let configured = conf.gateway.filter(|gateway| gateway.is_ipv4() == address.address.is_ipv4());
+        Address { gateway: configured.or(address.gateway), ..address }
+    };
     let addresses: Vec<_> = addresses.into_iter().map(with_gateway).collect();
     let routes = conf.settings.routes.as_deref().unwrap_or_default();
     let mut result = CniResult::from_addresses(&addresses, routes);

@@ -133,12 +133,13 @@ fn setup(container: &Container, netns: String) -> Result<Value, CniError> {
     let interface = &container.network_options.interface_name;
     let interfaces = result["interfaces"].as_array().into_iter().flatten();
     let mac = interfaces.filter(|one| one["name"] == *interface).map(|one| &one["mac"]).next_back();
-    let address = &result["ips"][0];
-    let subnet = json!({ "ipnet": address["address"], "gateway": address["gateway"] });
+    let addresses = result["ips"].as_array().into_iter().flatten();
+    let subnets: Vec<_> =
+        addresses.map(|it| json!({ "ipnet": it["address"], "gateway": it["gateway"] })).collect();
     Ok(json!({
         "dns_search_domains": [],
         "dns_server_ips": [],
-        "interfaces": { interface: { "mac_address": mac, "subnets": [subnet] } },
+        "interfaces": { interface: { "mac_address": mac, "subnets": subnets } },
     }))
 }
 

@@ -2,6 +2,7 @@
 //!
 //! * [`name`]: identities of peers ([`PeerName`], [`PeerKey`], [`PeerUid`], [`Nickname`]);
 //! * [`addr`]: address blocks and ranges ([`Cidr`], [`AddressRange`]) of both families;
+//! * [`ipv6`]: the IPv6 addresses that follow from the IPv4 addresses of pods;
 //! * [`peer`]: the messages between agents;
 //! * [`codec`]: frames, wire versions and limits;
 //! * [`local`]: JSON between the CNI shim or the command line tool and the agent of the same node;
@@ -16,6 +17,7 @@ pub mod addr;
 mod backoff;
 pub mod codec;
 mod failure;
+pub mod ipv6;
 pub mod local;
 pub mod name;
 pub mod peer;
@@ -23,4 +25,5 @@ pub mod ports;
 
 pub use addr::{AddressRange, Cidr, CidrError};
 pub use backoff::Backoff;
+pub use ipv6::{Ipv6Prefix, Ipv6Range};
 pub use name::{Nickname, PeerKey, PeerName, PeerUid};

@@ -14,7 +14,7 @@ const MUTATIONS: u32 = 3000;
 
 type Target = (&'static str, fn(&[u8]));
 
-const TARGETS: [Target; 20] = [
+const TARGETS: [Target; 21] = [
     ("frames", targets::frames),
     ("hello", targets::hello),
     ("refusal", targets::refusal),
@@ -27,6 +27,7 @@ const TARGETS: [Target; 20] = [
     ("directed", targets::directed),
     ("warning", targets::warning),
     ("terms", targets::terms),
+    ("ipv6_range", targets::ipv6_range),
     ("offer", targets::offer),
     ("vxlan_source", targets::vxlan_source),
     ("pod_addresses", targets::pod_addresses),

@@ -427,7 +427,7 @@ fn environment_variables_of_weave_net_are_applied() {
     for part in [
         "secret_file: Some(\"/s\")",
         "ConnLimit(None)",
-        "range: 10.128.0.0/16, init: Consensus(Some(3))",
+        "range: 10.128.0.0/16, ipv6_prefix: None, init: Consensus(Some(3))",
         "Mtu(Some(1400)), no_masq_local: Some(true)",
         "expect_npc: false",
         "Tcp(127.0.0.1:7784), metrics_addr: Tcp(0.0.0.0:6782)",
@@ -447,6 +447,7 @@ fn empty_environment_variables_are_ignored() {
         "NO_MASQ_LOCAL",
         "EXPECT_NPC",
         "WEAVE_PASSWORD",
+        "WEAVE_IPV6_PREFIX",
     ];
     let settings = launched_with(&names.map(|name| (name, "")));
     for part in ["Done", "ConnLimit(Some(200))", "10.32.0.0/12", "no_masq_local: None", "expect_npc: true"] {

@@ -184,7 +184,7 @@ mod properties {
 fn networks_ignore_blanks_and_refuse_other_values() {
     let networks: Networks = "\u{feff}10.0.0.0/8 , 0.0.0.0/0,\r\n".parse().unwrap();
     assert_eq!(networks.0, ["10.0.0.0/8".parse().unwrap(), "0.0.0.0/0".parse().unwrap()]);
-    for text in ["true", "fd00::/8", "10.0.0.1/8", &"10.0.0.0/8,".repeat(65)] {
+    for text in ["true", "fd00::1/8", "10.0.0.1/8", &"10.0.0.0/8,".repeat(65)] {
         assert!(parse(&["--no-masquerade", text]).is_err(), "{text}");
     }
 }

@@ -177,7 +177,7 @@ impl Executor {
             Output::Resolve(target) => lookups.spawn(resolve(target, self.port, self.inputs.clone())),
             Output::Close { link, refusal } => self.peers.close(link, refusal),
             Output::Publish(view) => {
-                command(DriverCommand::Table(view.table.clone()));
+                command(DriverCommand::Table(view.dual_stack_table()));
                 self.view.send_replace(Some(*view));
             }
             Output::Probe(probe) => command(DriverCommand::Probe(probe)),

@@ -210,7 +210,12 @@ impl Joiner<'_> {
             }
             Err(error) => return Err(error.into()),
         };
-        match service_range::overlap(self.cluster.range, api_server.as_ref(), &cidrs) {
+        match self
+            .cluster
+            .pod_ranges
+            .iter()
+            .find_map(|&range| service_range::overlap(range, api_server.as_ref(), &cidrs))
+        {
             Some(refusal) => Err(JoinError::Wait(refusal)),
             None => Ok(()),
         }

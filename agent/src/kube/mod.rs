@@ -82,6 +82,8 @@ pub(crate) struct Cluster {
     /// Name of this peer.
     name: PeerName,
     range: Cidr,
+    /// The ranges of pods in both families, as far as the settings name them.
+    pod_ranges: Vec<Cidr>,
     init: IpallocInit,
     /// Whether the store contains a ring.
     has_ring: bool,
@@ -147,6 +149,7 @@ impl Cluster {
             node,
             name,
             range: settings.ipam.range,
+            pod_ranges: settings.ipam.ranges().collect(),
             init: settings.ipam.init.clone(),
             has_ring,
             secret_copy: (!has_secret).then(|| settings.paths.data_dir.join(secret::FILE)),

@@ -9,7 +9,8 @@ use weave_proto::Cidr;
 /// Returns why the range for pods cannot be used, with the remedy. `None` if it contains no Service. `api_server` is
 /// the Service `kubernetes`.
 pub(super) fn overlap(range: Cidr, api_server: Option<&Service>, cidrs: &[ServiceCIDR]) -> Option<String> {
-    let remedy = "choose another IPALLOC_RANGE, outside of the API server's --service-cluster-ip-range";
+    let variable = if range.first().is_ipv4() { "IPALLOC_RANGE" } else { "WEAVE_IPV6_PREFIX" };
+    let remedy = format!("choose another {variable}, outside of the API server's --service-cluster-ip-range");
     let texts = cidrs.iter().filter_map(|found| found.spec.as_ref()?.cidrs.as_ref()).flatten();
     for services in texts.filter_map(|text| text.parse::<Cidr>().ok()) {
         if services.overlaps(range) {
@@ -57,5 +58,7 @@ mod tests {
         for services in ["10.100.0.0/16", "10.0.0.0/8"] {
             assert!(overlap(range, None, &[cidr(&["fd00::/108", services])]).unwrap().contains(services));
         }
+        let found = overlap("fd00::a20:0/108".parse().unwrap(), None, &[cidr(&["fd00::/64"])]).unwrap();
+        assert!(found.contains("fd00::/64") && found.contains("WEAVE_IPV6_PREFIX"), "{found}");
     }
 }

@@ -133,6 +133,7 @@ impl weave_cni_server::PortManager for NodeAdapter {
             address: bridge.address,
             mtu: bridge.mtu,
             range: self.universe,
+            ipv6: bridge.ipv6,
         })
     }
 

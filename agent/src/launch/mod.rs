@@ -11,6 +11,7 @@
 
 mod adapters;
 mod hidden;
+mod ipv6;
 mod join_cluster;
 mod lost_pods;
 mod node_sync;
@@ -163,10 +164,12 @@ impl Agent {
         };
         let (store, mut loaded) = Store::open(&settings.paths.data_dir, &machine)?;
         // After the first split the range cannot be changed. Then the agent only warns of the route.
-        if loaded.ipam.state.as_ref().is_none_or(|state| state.founded().is_none())
-            && let Some(overlap) = overlap::find(settings.ipam.range)?
-        {
-            bail!(overlap);
+        if loaded.ipam.state.as_ref().is_none_or(|state| state.founded().is_none()) {
+            for range in settings.ipam.ranges() {
+                if let Some(overlap) = overlap::find(range)? {
+                    bail!(overlap);
+                }
+            }
         }
         let control = ControlSocket::bind(&settings.paths.run_dir)?;
         let joined = join_cluster::join(&mut settings, &loaded, &control).await?;

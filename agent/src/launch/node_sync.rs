@@ -19,6 +19,7 @@ use weave_proto::local::cni::PodPort;
 use weave_proto::local::status::{NodeStatus, PeerTraffic};
 use weave_router::NodeSnapshot;
 
+use super::ipv6::Ipv6Gate;
 use crate::event_loop::Input;
 use crate::status::problems::BAD_CHECKSUM;
 use crate::store::Presence;
@@ -51,6 +52,8 @@ pub(super) struct NodeSync {
     pub(super) has_tun: bool,
     /// The operator's settings for the host.
     pub(super) options: HostOptions,
+    /// Decides whether pods have IPv6. `options` has the range that was applied last.
+    pub(super) ipv6: Ipv6Gate,
     /// Whether the operator has hidden the node. `options` has the value that was applied last.
     pub(super) hidden: watch::Receiver<bool>,
     /// The router's snapshots.
@@ -90,6 +93,9 @@ impl NodeSync {
                         received = newest;
                     }
                     damaged = damaged_packets::count();
+                    if self.ipv6.is_outdated() {
+                        self.apply().await;
+                    }
                 }
             }
             self.report(&received, damaged).await;
@@ -100,7 +106,14 @@ impl NodeSync {
         self.options.is_hidden = *self.hidden.borrow_and_update();
         let snapshot = self.snapshots.borrow_and_update().clone();
         if let Some(snapshot) = snapshot {
-            let spec = self.spec(snapshot);
+            let wanted = snapshot.ipv6;
+            let mut spec = self.spec(snapshot);
+            if self.ipv6.admit(&mut spec, wanted, &self.policies).await {
+                self.node.set_spec(spec.clone());
+                // The status has the problems.
+                let _reported = self.node.wait_applied().await;
+            }
+            self.options.ipv6 = spec.options.ipv6;
             self.policies.list(spec.pods.clone()).await;
             self.node.set_spec(spec);
         }
@@ -160,6 +173,7 @@ impl NodeSync {
             bridge: names::BRIDGE.to_owned(),
             bridge_mac: bridge.as_ref().map(|bridge| bridge.bridge_mac.to_string()),
             address: bridge.as_ref().and_then(|bridge| bridge.address),
+            ipv6_range: bridge.as_ref().and_then(|bridge| bridge.ipv6).map(Into::into),
             hidden: self.options.is_hidden,
             extra_addresses: bridge.as_ref().map(|bridge| bridge.extra_addresses.clone()).unwrap_or_default(),
             mtu: bridge.map(|bridge| bridge.mtu),

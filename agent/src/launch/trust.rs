@@ -180,7 +180,8 @@ impl Inviter {
             );
         }
         let range = Some(settings.ipam.range.to_string()).filter(|range| range != DEFAULT_RANGE);
-        let range = range.map(|range| format!(" --ipalloc-range {range}")).unwrap_or_default();
+        let mut range = range.map(|range| format!(" --ipalloc-range {range}")).unwrap_or_default();
+        range.extend(settings.ipam.ipv6_prefix.map(|prefix| format!(" --ipv6-prefix {prefix}")));
         let secrets = secrets(settings)?;
         Ok(if secrets.is_public() {
             let peers: Vec<_> = peers.iter().map(ToString::to_string).collect();

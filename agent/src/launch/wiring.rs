@@ -31,6 +31,7 @@ use weave_topology::Direction;
 
 use super::adapters::{AllocatorAdapter, ControlAdapter, NodeAdapter};
 use super::hidden::HiddenSetting;
+use super::ipv6::Ipv6Gate;
 use super::node_sync::NodeSync;
 use super::trust::Inviter;
 use super::{Agent, EXECUTOR, NODE_SYNC, TaskExit, lost_pods};
@@ -115,7 +116,8 @@ impl Wiring {
         let tunnel = tunnel(settings, &identity);
         let has_tun = tunnel.is_ok();
         let config = router_config(settings, loaded, founding, has_tun)?;
-        let router = Router::new(config, u64::from_ne_bytes(random_bytes()), Instant::now())?;
+        let router = Router::new(config, u64::from_ne_bytes(random_bytes()), Instant::now())?
+            .with_ipv6(settings.ipam.ipv6_prefix);
         router.warnings().into_iter().for_each(|warning| tracing::warn!("{warning}"));
         let hello = router.topology().hello().clone();
 
@@ -320,7 +322,9 @@ impl Wiring {
                 control_port: self.port,
                 http_ports: settings.watch.ports(),
                 is_hidden: false,
+                ipv6: None,
             },
+            ipv6: Ipv6Gate::new(settings.paths.proc_sys.clone(), self.notes.clone()),
             hidden: self.hidden.subscribe(),
             snapshots: self.snapshots.1.clone(),
             status: self.node_status.clone(),
@@ -529,6 +533,7 @@ fn features(settings: &Settings, has_tun: bool) -> Features {
         (has_tun && tunnels.allows(Method::Quic), Features::QUIC),
         (has_tun && tunnels.allows_user_space(), Features::RELAY),
         (tunnels.wants_encryption(), Features::ENCRYPT),
+        (settings.ipam.ipv6_prefix.is_some(), Features::IPV6),
     ] {
         if has {
             features = features.with(feature);

@@ -19,7 +19,7 @@ use weave_proto::local::status::{
     MethodStatus, NodeStatus, PeerLinkStatus, PeerStatus, PolicyStatus, Problem, RemovalState, Severity,
     ShareStatus, Status, TunnelStatus,
 };
-use weave_proto::{Cidr, Nickname, PeerName};
+use weave_proto::{Cidr, Ipv6Range, Nickname, PeerName};
 
 /// A part of the state.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -305,6 +305,9 @@ fn node_summary(node: &NodeStatus, out: &mut String) {
         "Address",
         &node.address.map_or_else(|| "none yet".to_owned(), |address| format!("{address}{hidden}")),
     );
+    if let Some(range) = node.ipv6_range {
+        line("IPv6Range", &range.to_string());
+    }
     if !node.extra_addresses.is_empty() {
         let addresses: Vec<_> = node.extra_addresses.iter().map(IpAddr::to_string).collect();
         line("ExtraAddresses", &addresses.join(", "));
@@ -483,7 +486,7 @@ pub(crate) fn ps(status: &Status, wanted: &[String]) -> String {
             let has_several = allocations.len() > 1 && container != EXPOSE;
             let interface = if has_several { allocation.interface.as_str() } else { "" };
             let name = format!("{pod} {interface}").trim().to_owned();
-            table.row([short.clone(), mac, with_prefix(status, allocation.address), name]);
+            table.row([short.clone(), mac, both_addresses(status, allocation.address), name]);
         }
     }
     for lost in status.ipam.iter().flat_map(|ipam| &ipam.lost).filter(|lost| is_wanted(lost, wanted)) {
@@ -498,6 +501,14 @@ pub(crate) fn ps(status: &Status, wanted: &[String]) -> String {
         ]);
     }
     table.to_string()
+}
+
+/// Returns an address as [`with_prefix`] does, and the IPv6 address that belongs to it.
+fn both_addresses(status: &Status, address: IpAddr) -> String {
+    let range = status.node.ipv6_range.and_then(|range| Ipv6Range::try_from(range).ok());
+    let ipv6 =
+        range.and_then(|range| Some(format!(" {}/{}", range.address(address)?, range.cidr().prefix())));
+    with_prefix(status, address) + &ipv6.unwrap_or_default()
 }
 
 fn is_wanted(allocation: &AllocationStatus, wanted: &[String]) -> bool {

@@ -79,6 +79,7 @@ impl Node {
             mac: weave_proto::local::cni::mac_from_text(BRIDGE_MAC).unwrap(),
             address: Some(own.parse().unwrap()),
             mtu: 1450,
+            ipv6: None,
             range: range.parse().unwrap(),
         };
         let addresses = FakeAllocator::starting_at(first.parse().unwrap());

@@ -58,6 +58,7 @@ payloads! {
     ipam: Ipam,
     directed: Directed,
     terms: Terms,
+    ipv6_range: Ipv6Range,
     vxlan_source: VxlanSource,
     pod_addresses: PodAddresses,
     offer: Offer,

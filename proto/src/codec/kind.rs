@@ -80,6 +80,7 @@ kinds! {
     News = 16, "news", 256 * KIB;
     Summary = 17, "summary", 64;
     // The number 18 is a difference between two payloads of `Ipam`. 19 and 20 are `Topology` and `PodAddresses` with seals.
+    Ipv6Range = 25, "ipv6_range", 64;
 }
 
 impl Kind {

@@ -30,6 +30,7 @@ pub(super) fn check_counts(message: &Message) -> Result<(), DecodeError> {
         Message::Handshake(_)
         | Message::Terms(_)
         | Message::VxlanSource(_)
+        | Message::Ipv6Range(_)
         | Message::Directed(_)
         | Message::Hello(_)
         | Message::Refusal(_)

@@ -70,6 +70,7 @@ pub(super) fn halves(message: &Message) -> Option<(Message, Message)> {
         | Message::Routed(_)
         | Message::Handshake(_)
         | Message::VxlanSource(_)
+        | Message::Ipv6Range(_)
         | Message::PodAddresses(_)
         | Message::Query(_) => None,
     }

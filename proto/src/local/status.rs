@@ -181,6 +181,9 @@ pub struct NodeStatus {
     pub bridge_mac: Option<String>,
     /// The node's own address in the overlay, once it has one.
     pub address: Option<IpAddr>,
+    /// The IPv6 range of pods. Missing if this node gives them no IPv6 addresses.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub ipv6_range: Option<Cidr>,
     /// Whether that address is closed to containers (`weave hide`).
     #[serde(default)]
     pub hidden: bool,

@@ -25,7 +25,7 @@ pub mod tunnel;
 
 use serde::{Deserialize, Serialize};
 
-use crate::{Cidr, Nickname, PeerName, PeerUid};
+use crate::{Cidr, Ipv6Range, Nickname, PeerName, PeerUid};
 pub use ipam::{IpamState, SpaceMessage};
 pub use pods::{PodAddress, PodAnnouncement};
 pub use query::{Query, QueryMessage, QueryStep, QueryUnicast};
@@ -185,6 +185,8 @@ pub enum Message {
     Handshake(MeshHandshake),
     /// The address from which the sender's kernel sends VXLAN packets to the receiver.
     VxlanSource(VxlanSource),
+    /// The IPv6 addresses of the mesh, as the sender has them. It is sent on each new link if the sender has any.
+    Ipv6Range(Ipv6Range),
     /// Forwarded to several peers: the addresses of new pods.
     PodAddresses(PodAnnouncement),
     /// Forwarded to one peer: a question of the operator, or its answer.

@@ -15,7 +15,16 @@ const PURE_CRATES: &[(&str, &[&str])] = &[
     ("weave-overlay", &["serde", "weave-proto"]),
     (
         "weave-policy",
-        &["aws-lc-rs", "ipnetwork", "k8s-openapi", "serde", "serde_json", "thiserror", "weave-nftables"],
+        &[
+            "aws-lc-rs",
+            "ipnetwork",
+            "k8s-openapi",
+            "serde",
+            "serde_json",
+            "thiserror",
+            "weave-nftables",
+            "weave-proto",
+        ],
     ),
     ("weave-sleeve", &["aws-lc-rs", "etherparse", "thiserror", "weave-proto", "zeroize"]),
     ("weave-router", &["tracing", "weave-ipam", "weave-overlay", "weave-proto", "weave-topology"]),

@@ -4,7 +4,7 @@
 //! kernel ends the rule at the first match that fails.
 
 use std::cmp::Ordering;
-use std::net::Ipv4Addr;
+use std::net::IpAddr;
 
 use crate::message::Message;
 
@@ -21,6 +21,84 @@ const NFPROTO_IPV6: u8 = 10;
 const IPPROTO_ICMP: u8 = 1;
 const IPPROTO_TCP: u8 = 6;
 const IPPROTO_UDP: u8 = 17;
+const IPPROTO_ICMPV6: u8 = 58;
+
+/// A version of IP. Rules that apply to both are written once, in a loop over the versions.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum IpFamily {
+    /// IPv4.
+    V4,
+    /// IPv6.
+    V6,
+}
+
+impl IpFamily {
+    /// Returns the family of an address.
+    #[must_use]
+    pub const fn of(address: IpAddr) -> Self {
+        if address.is_ipv4() { Self::V4 } else { Self::V6 }
+    }
+
+    /// Returns IPv4, and then IPv6 if it is wanted.
+    #[must_use]
+    pub const fn enabled(has_ipv6: bool) -> &'static [Self] {
+        if has_ipv6 { &[Self::V4, Self::V6] } else { &[Self::V4] }
+    }
+
+    /// Returns the kernel's number (`NFPROTO_…`, which equals `AF_…`).
+    #[must_use]
+    pub const fn number(self) -> u8 {
+        match self {
+            Self::V4 => NFPROTO_IPV4,
+            Self::V6 => NFPROTO_IPV6,
+        }
+    }
+
+    /// Returns the source address of a packet.
+    #[must_use]
+    pub const fn source(self) -> Field {
+        match self {
+            Self::V4 => Field::IPV4_SOURCE,
+            Self::V6 => Field::IPV6_SOURCE,
+        }
+    }
+
+    /// Returns the destination address of a packet.
+    #[must_use]
+    pub const fn destination(self) -> Field {
+        match self {
+            Self::V4 => Field::IPV4_DESTINATION,
+            Self::V6 => Field::IPV6_DESTINATION,
+        }
+    }
+}
+
+/// Returns an address as packets and sets have it.
+#[must_use]
+pub fn octets(address: IpAddr) -> Vec<u8> {
+    match address {
+        IpAddr::V4(address) => address.octets().to_vec(),
+        IpAddr::V6(address) => address.octets().to_vec(),
+    }
+}
+
+/// Reads what [`octets`] returns. `None` for other lengths.
+#[must_use]
+pub fn address_from(octets: &[u8]) -> Option<IpAddr> {
+    let ipv4 = <[u8; 4]>::try_from(octets).map(IpAddr::from);
+    ipv4.or_else(|_| <[u8; 16]>::try_from(octets).map(IpAddr::from)).ok()
+}
+
+/// The messages of neighbour discovery (RFC 4861).
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[expect(missing_docs, reason = "the names are those of the RFC")]
+pub enum Icmpv6 {
+    RouterSolicitation = 133,
+    RouterAdvertisement = 134,
+    NeighbourSolicitation = 135,
+    NeighbourAdvertisement = 136,
+    Redirect = 137,
+}
 
 /// A part of a packet, or metadata of the packet.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -68,6 +146,10 @@ impl Field {
     pub const IPV4_SOURCE: Self = Self::payload(Layer::Network, 12, 4);
     /// The destination address of an IPv4 packet.
     pub const IPV4_DESTINATION: Self = Self::payload(Layer::Network, 16, 4);
+    /// The source address of an IPv6 packet.
+    pub const IPV6_SOURCE: Self = Self::payload(Layer::Network, 8, 16);
+    /// The destination address of an IPv6 packet.
+    pub const IPV6_DESTINATION: Self = Self::payload(Layer::Network, 24, 16);
     /// The destination port of TCP, UDP and SCTP.
     pub const DESTINATION_PORT: Self = Self::payload(Layer::Transport, 2, 2);
     /// The protocol family (IPv4 or IPv6).
@@ -235,7 +317,7 @@ pub enum Expression {
     /// Makes the kernel report the packet's way through all later chains ([`crate::TraceEvent`]).
     Trace,
     /// Translates the source address of the connection.
-    SourceNat(Ipv4Addr),
+    SourceNat(IpAddr),
     /// Translates the source address to that of the output device.
     Masquerade,
     /// Masquerades with a source port from the first to the last one.
@@ -387,12 +469,12 @@ fn trace(list: &mut Message) {
     });
 }
 
-fn source_nat(list: &mut Message, address: Ipv4Addr) {
-    value(list, Register::FIRST, &address.octets());
+fn source_nat(list: &mut Message, address: IpAddr) {
+    value(list, Register::FIRST, &octets(address));
     element(list, "nat", |data| {
         // `NFT_NAT_SNAT`
         data.number(1, 0);
-        data.number(2, u32::from(NFPROTO_IPV4));
+        data.number(2, u32::from(IpFamily::of(address).number()));
         data.number(3, Register::FIRST.number());
         data.number(7, FULLY_RANDOM | WITH_ADDRESS);
     });
@@ -454,16 +536,22 @@ impl Rule {
         self.load(fields).with(Expression::Lookup(Register::FIRST, false, set.to_owned()))
     }
 
+    /// Matches packets of one version of IP.
+    #[must_use]
+    pub fn ip(self, family: IpFamily) -> Self {
+        self.equals(Field::FAMILY, [family.number()])
+    }
+
     /// Matches IPv4 packets.
     #[must_use]
     pub fn ipv4(self) -> Self {
-        self.equals(Field::FAMILY, [NFPROTO_IPV4])
+        self.ip(IpFamily::V4)
     }
 
     /// Matches IPv6 packets.
     #[must_use]
     pub fn ipv6(self) -> Self {
-        self.equals(Field::FAMILY, [NFPROTO_IPV6])
+        self.ip(IpFamily::V6)
     }
 
     /// Matches TCP packets.
@@ -482,6 +570,13 @@ impl Rule {
     #[must_use]
     pub fn icmp(self) -> Self {
         self.equals(Field::PROTOCOL, [IPPROTO_ICMP])
+    }
+
+    /// Matches ICMPv6 messages of one type.
+    #[must_use]
+    pub fn icmpv6(self, kind: Icmpv6) -> Self {
+        self.equals(Field::PROTOCOL, [IPPROTO_ICMPV6])
+            .equals(Field::payload(Layer::Transport, 0, 1), [kind as u8])
     }
 
     /// Adds the fields to a set with a lifetime, and counts the packet there. Ends the rule if the set is full.
@@ -528,7 +623,7 @@ impl Rule {
 
     /// Translates the source address.
     #[must_use]
-    pub fn source_nat(self, address: Ipv4Addr) -> Self {
+    pub fn source_nat(self, address: IpAddr) -> Self {
         self.with(Expression::SourceNat(address))
     }
 

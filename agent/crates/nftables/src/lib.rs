@@ -29,7 +29,9 @@ mod table;
 mod trace;
 
 pub use batch::{Batch, describe};
-pub use expression::{Expression, Field, Layer, Register, Rule, Verdict};
+pub use expression::{
+    Expression, Field, Icmpv6, IpFamily, Layer, Register, Rule, Verdict, address_from, octets,
+};
 pub use message::{Message, attributes};
 pub use object::{Object, difference, kind};
 pub use set::{Count, Element, KeyField, Set};

@@ -3,7 +3,7 @@
 use std::borrow::Cow;
 use std::time::Duration;
 
-use crate::expression::{Layer, Verdict};
+use crate::expression::{IpFamily, Layer, Verdict};
 use crate::message::{Message, attributes};
 
 /// Flags of a set (`NFT_SET_…`): its elements are ranges, its elements have verdicts, its elements expire, rules add
@@ -38,6 +38,15 @@ pub enum KeyField {
 }
 
 impl KeyField {
+    /// Returns the field for an address of this family.
+    #[must_use]
+    pub const fn address(family: IpFamily) -> Self {
+        match family {
+            IpFamily::V4 => Self::Ipv4,
+            IpFamily::V6 => Self::Ipv6,
+        }
+    }
+
     /// Returns nft's type number (`enum datatypes`) and the length.
     const fn kind(self) -> (u32, u32) {
         match self {

@@ -10,6 +10,7 @@ use std::sync::Arc;
 
 use addresses::Addresses;
 use chains::{Chains, Side};
+use weave_proto::Ipv6Range;
 
 use crate::model::{
     Change, ClusterState, Direction, Endpoint, NamedPort, Node, ObjectName, Pod, Policy, Update,
@@ -56,7 +57,7 @@ impl Compiler {
         let mut cluster = self.cluster.clone();
         // Only pods whose addresses differ are copied.
         for (name, pod) in cluster.pods.iter_mut().filter(|(_, pod)| pod.is_selectable()) {
-            let is_own = |address: &IpAddr| ipv4(*address).and_then(|it| self.pod_name(it)) == Some(name);
+            let is_own = |address: &IpAddr| self.pod_name(*address) == Some(name);
             if !pod.addresses.iter().all(is_own) {
                 Arc::make_mut(pod).addresses.retain(is_own);
             }
@@ -74,8 +75,8 @@ impl Compiler {
 
     /// Returns the name of the pod that has this address. Its other properties may not be known yet.
     #[must_use]
-    pub fn pod_name(&self, address: Ipv4Addr) -> Option<&ObjectName> {
-        self.addresses.owner(address, &self.cluster.pods)
+    pub fn pod_name(&self, address: impl Into<IpAddr>) -> Option<&ObjectName> {
+        self.addresses.owner(self.ruleset.listed_as(address.into())?, &self.cluster.pods)
     }
 
     /// Returns whether the API server reports this address for this pod.
@@ -102,9 +103,29 @@ impl Compiler {
 
     /// Returns the pod or node that has this address.
     #[must_use]
-    pub fn endpoint(&self, address: Ipv4Addr) -> Endpoint<'_> {
-        let node = self.cluster.nodes.values().find(|node| node.addresses.contains(&address.into()));
-        Endpoint { pod: self.pod_at(address), node, address: Some(address.into()) }
+    pub fn endpoint(&self, address: impl Into<IpAddr>) -> Endpoint<'_> {
+        let address = address.into();
+        let listed = self.ruleset.listed_as(address);
+        let is_same = |other: &IpAddr| *other == address || Some(*other) == listed.map(IpAddr::V4);
+        let node = self.cluster.nodes.values().find(|node| node.addresses.iter().any(is_same));
+        Endpoint { pod: listed.and_then(|it| self.pod_at(it)), node, address: Some(address) }
+    }
+
+    /// Sets the IPv6 addresses of pods. With `None`, the rules apply only to IPv4.
+    pub fn set_ipv6(&mut self, range: Option<Ipv6Range>) {
+        if replace(&mut self.ruleset.ipv6, range) {
+            self.ruleset.ipv6_sets.clear();
+            self.update_ipv6_sets(|_, _| true);
+        }
+    }
+
+    /// Computes the IPv6 addresses of the sets that `is_outdated` selects by name and key.
+    fn update_ipv6_sets(&mut self, is_outdated: impl Fn(&str, &SetKey) -> bool) {
+        let Some(range) = self.ruleset.ipv6 else { return };
+        for (name, key) in self.keys.iter().filter(|(name, key)| is_outdated(name, key)) {
+            let elements = key.ipv6_elements(&self.cluster, range);
+            self.ruleset.ipv6_sets.extend(elements.map(|elements| (name.clone(), Arc::new(elements))));
+        }
     }
 
     /// Sets the pods of this node. The ruleset has chains for those to which policies apply.
@@ -193,6 +214,7 @@ impl Compiler {
         for (name, key) in self.keys.iter().filter(|(_, key)| is_changed && matches!(key, SetKey::Nodes(_))) {
             self.ruleset.sets.insert(name.clone(), key.elements(&self.cluster, &PodIndex::new()));
         }
+        self.update_ipv6_sets(|_, key| is_changed && matches!(key, SetKey::Nodes(_)));
         is_changed
     }
 
@@ -261,6 +283,7 @@ impl Compiler {
         let sets = self.ruleset.remove_unused_chains();
         self.keys.retain(|name, _| sets.contains(name));
         self.ruleset.sets.retain(|name, _| self.keys.contains_key(name));
+        self.ruleset.ipv6_sets.retain(|name, _| self.keys.contains_key(name));
         chains.sets.retain(|name, _| sets.contains(name) && !self.keys.contains_key(name));
         self.add_sets(chains.sets);
     }
@@ -278,7 +301,8 @@ impl Compiler {
         let elements = new.iter().map(|(name, key)| (name.clone(), key.elements(&self.cluster, &pods)));
         let elements: Vec<_> = elements.collect();
         self.ruleset.sets.extend(elements);
-        self.keys.extend(new);
+        self.keys.extend(new.clone());
+        self.update_ipv6_sets(|name, _| new.contains_key(name));
     }
 
     /// Returns the chain for one direction of a pod's connections. `None` if no policy applies to it.

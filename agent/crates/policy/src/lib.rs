@@ -43,5 +43,5 @@ pub use model::{
 pub use objects::OVERLAY_ANNOTATION;
 pub use ports::{Ports, Protocol};
 pub use problem::Problem;
-pub use ruleset::{Chain, ChainRule, ChainVerdict, Condition, Elements, Packet, Ruleset};
+pub use ruleset::{Chain, ChainRule, ChainVerdict, Condition, Elements, Ipv6Ranges, Packet, Ruleset};
 pub use selector::{Operator, Requirement, Selector};

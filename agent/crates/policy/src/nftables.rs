@@ -12,26 +12,27 @@
 //!   chains return instead of accepting.
 //! - `input` sees packets of pods to their own node. There is no chain in `output`: a node can always reach its pods.
 //! - Packets without connection tracking are judged one by one, in both directions.
+//! - With IPv6, each set and map with addresses has a twin ([`set_name`]), and each rule with addresses exists for both families.
 
 use std::collections::BTreeMap;
-use std::net::Ipv4Addr;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::time::Duration;
 
 use weave_nftables::{
-    BaseHook, Chain, Element, Family, Field, Hook, KeyField, Rule, Set, SetId, Table, Verdict,
+    BaseHook, Chain, Element, Family, Field, Hook, Icmpv6, IpFamily, KeyField, Rule, Set, SetId, Table,
+    Verdict, octets,
 };
+use weave_proto::Ipv6Range;
 
 use crate::{ChainRule, ChainVerdict, Condition, Direction, Elements, Protocol, Ruleset};
 
 mod changes;
 
-pub use changes::{difference, replacement};
+pub use changes::{difference, ipv6_closure, replacement};
 
 /// The name of the table. Its family is `inet`.
 pub const TABLE: &str = "weave_policy";
 
-const SOURCE: Field = Field::IPV4_SOURCE;
-const DESTINATION: Field = Field::IPV4_DESTINATION;
 const PORT: Field = Field::DESTINATION_PORT;
 
 /// The label of connections that a change of the policies has forbidden. Other programs that use labels count from 0.
@@ -51,6 +52,8 @@ const INGRESS: &str = "ingress";
 /// Each local pod's address twice. nftables cannot compare two fields of a packet.
 const ITSELF: &str = "itself";
 const PROTOCOLS_WITH_PORTS: &str = "protocols_with_ports";
+/// The first and the last IPv6 address of pods. No rule uses it: it shows a restarted agent to which range the rules apply.
+pub const IPV6_RANGE: &str = "ipv6_range";
 /// The protocols with ports, and their numbers.
 const PROTOCOLS: [(Protocol, u8); 3] = [(Protocol::Tcp, 6), (Protocol::Udp, 17), (Protocol::Sctp, 132)];
 
@@ -74,6 +77,19 @@ const fn deny(direction: Direction) -> &'static str {
     }
 }
 
+/// Returns the name of a set for the addresses of one family.
+pub fn set_name(set: &str, family: IpFamily) -> String {
+    match family {
+        IpFamily::V4 => set.to_owned(),
+        IpFamily::V6 => format!("{set}_ipv6"),
+    }
+}
+
+/// Returns the families to which a ruleset applies.
+pub const fn families(ruleset: &Ruleset) -> &'static [IpFamily] {
+    IpFamily::enabled(ruleset.ipv6.is_some())
+}
+
 /// Identifies a set of the table.
 pub const fn set_id(set: &str) -> SetId<'_> {
     SetId { family: Family::Inet, table: TABLE, set }
@@ -81,7 +97,7 @@ pub const fn set_id(set: &str) -> SetId<'_> {
 
 /// Returns the table for a ruleset, without the elements of its sets.
 pub fn table(ruleset: &Ruleset) -> Table {
-    let fixed = part(fixed_sets(), fixed_chains());
+    let fixed = part(fixed_sets(families(ruleset)), fixed_chains(families(ruleset)));
     let compiled = compiled(ruleset, |_| true, |_| true);
     part([fixed.sets, compiled.sets].concat(), [fixed.chains, compiled.chains].concat())
 }
@@ -95,10 +111,11 @@ pub fn compiled(
     let sets = ruleset.sets.iter().filter(|(name, _)| has_set(name));
     let chains = ruleset.chains.iter().filter(|(name, _)| has_chain(name));
     part(
-        sets.map(|(name, elements)| set(name, elements)).collect(),
+        sets.flat_map(|(name, elements)| kernel_sets(name, elements, families(ruleset))).collect(),
         chains
             .map(|(name, chain)| {
-                let rules = chain.rules.iter().map(|it| rule(chain.direction, it)).collect();
+                let rules =
+                    chain.rules.iter().flat_map(|it| rules(chain.direction, it, families(ruleset))).collect();
                 Chain { name: name.clone().into(), hook: None, rules }
             })
             .collect(),
@@ -109,85 +126,111 @@ const fn part(sets: Vec<Set>, chains: Vec<Chain>) -> Table {
     Table { family: Family::Inet, name: TABLE, counters: Vec::new(), sets, chains }
 }
 
-fn fixed_sets() -> Vec<Set> {
-    use KeyField::{Ipv4, Port, Protocol};
-    let map = |name| Set { has_verdicts: true, ..Set::new(name, vec![Ipv4]) };
-    let denials = |direction| Set {
-        size: Some(MAX_DENIALS),
-        lifetime: Some(DENIAL_LIFETIME),
-        ..Set::new(denied(direction), vec![Ipv4, Ipv4, Protocol, Port])
-    };
-    vec![
-        map(EGRESS),
-        map(INGRESS),
-        Set::new(ITSELF, vec![Ipv4, Ipv4]),
-        Set::new(PROTOCOLS_WITH_PORTS, vec![Protocol]),
-        denials(Direction::Egress),
-        denials(Direction::Ingress),
-    ]
+fn fixed_sets(families: &[IpFamily]) -> Vec<Set> {
+    use KeyField::{Port, Protocol};
+    let mut sets = Vec::new();
+    for &family in families {
+        let address = KeyField::address(family);
+        let set = |name, key| Set::new(set_name(name, family), key);
+        let map = |name| Set { has_verdicts: true, ..set(name, vec![address]) };
+        let denials = |direction| Set {
+            size: Some(MAX_DENIALS),
+            lifetime: Some(DENIAL_LIFETIME),
+            ..set(denied(direction), vec![address, address, Protocol, Port])
+        };
+        let other = match family {
+            IpFamily::V4 => Set::new(PROTOCOLS_WITH_PORTS, vec![Protocol]),
+            IpFamily::V6 => Set::new(IPV6_RANGE, vec![address, address]),
+        };
+        sets.extend([map(EGRESS), map(INGRESS), set(ITSELF, vec![address, address]), other]);
+        sets.extend([denials(Direction::Egress), denials(Direction::Ingress)]);
+    }
+    sets
 }
 
-fn fixed_chains() -> Vec<Chain> {
+fn fixed_chains(families: &[IpFamily]) -> Vec<Chain> {
     let chain = |name: &'static str, hook, rules| Chain { name: name.into(), hook, rules };
     let base = |name, hook, rules| chain(name, Some(BaseHook::filter(hook, PRIORITY)), rules);
     let state = Field::CONNECTION_STATE.masked(ESTABLISHED_OR_RELATED.to_ne_bytes());
-    let input = vec![
+    let mut input = vec![
         Rule::new().differs(Field::CONNECTION_LABELS.masked(FORBIDDEN), [0; 16]).drop(),
         Rule::new().differs(state, [0; 4]).accept(),
-        Rule::new().ipv4().map(SOURCE, EGRESS),
     ];
     let mut forward = input.clone();
-    forward.push(Rule::new().ipv4().map(DESTINATION, INGRESS));
+    for &family in families {
+        let egress = Rule::new().ip(family).map(family.source(), &set_name(EGRESS, family));
+        if family == IpFamily::V6 {
+            // Like ARP, this only finds the gateway.
+            input.push(Rule::new().ipv6().icmpv6(Icmpv6::NeighbourSolicitation).accept());
+        }
+        input.push(egress.clone());
+        forward
+            .extend([egress, Rule::new().ip(family).map(family.destination(), &set_name(INGRESS, family))]);
+    }
     vec![
         base("forward", Hook::Forward, forward),
         base("input", Hook::Input, input),
-        chain(deny(Direction::Egress), None, deny_rules(Direction::Egress)),
-        chain(deny(Direction::Ingress), None, deny_rules(Direction::Ingress)),
+        chain(deny(Direction::Egress), None, deny_rules(Direction::Egress, families)),
+        chain(deny(Direction::Ingress), None, deny_rules(Direction::Ingress, families)),
         // No packet comes here. The kernel reserves room for labels only while a rule sets them.
         chain("reserve_labels", None, vec![Rule::new().set_labels(FORBIDDEN)]),
     ]
 }
 
 /// Records the packet and drops it. If the list is full, the last rule drops it.
-fn deny_rules(direction: Direction) -> Vec<Rule> {
-    let record = |rule: Rule, port| {
-        let fields = [SOURCE, DESTINATION, Field::PROTOCOL, port];
-        rule.ipv4().record(fields, denied(direction)).drop()
-    };
-    vec![
-        record(Rule::new().within([Field::PROTOCOL], PROTOCOLS_WITH_PORTS), PORT),
-        record(Rule::new(), Field::NO_PORT),
-        Rule::new().drop(),
-    ]
+fn deny_rules(direction: Direction, families: &[IpFamily]) -> Vec<Rule> {
+    let mut rules = Vec::new();
+    for &family in families {
+        let with_port = Rule::new().within([Field::PROTOCOL], PROTOCOLS_WITH_PORTS);
+        for (rule, port) in [(with_port, PORT), (Rule::new(), Field::NO_PORT)] {
+            let fields = [family.source(), family.destination(), Field::PROTOCOL, port];
+            rules.push(rule.ip(family).record(fields, &set_name(denied(direction), family)).drop());
+        }
+    }
+    rules.push(Rule::new().drop());
+    rules
 }
 
-fn set(name: &str, elements: &Elements) -> Set {
-    use KeyField::{Ipv4, Port, Protocol};
-    let (key, has_ranges) = match elements {
-        Elements::Addresses(_) => (vec![Ipv4], false),
-        Elements::Ports(_) => (vec![Protocol, Port], true),
-        Elements::PodPorts(_) => (vec![Ipv4, Protocol, Port], false),
-        Elements::Blocks(_) => (vec![Ipv4, Protocol, Port], true),
+/// Returns the kernel's sets for a compiled one: one per family, or only one if it has no addresses.
+fn kernel_sets(name: &str, elements: &Elements, families: &[IpFamily]) -> Vec<Set> {
+    use KeyField::{Port, Protocol};
+    let has_addresses = !matches!(elements, Elements::Ports(_));
+    let set = |&family: &IpFamily| {
+        let address = KeyField::address(family);
+        let (key, has_ranges) = match elements {
+            Elements::Addresses(_) => (vec![address], false),
+            Elements::Ports(_) => (vec![Protocol, Port], true),
+            Elements::PodPorts(_) => (vec![address, Protocol, Port], false),
+            Elements::Blocks(_) => (vec![address, Protocol, Port], true),
+        };
+        Set { has_ranges, ..Set::new(set_name(name, family), key) }
     };
-    Set { has_ranges, ..Set::new(name.to_owned(), key) }
+    families.iter().filter(|&&family| has_addresses || family == IpFamily::V4).map(set).collect()
 }
 
-fn rule(direction: Direction, rule: &ChainRule) -> Rule {
+/// Returns the kernel's rules for a compiled one: one per family, or only one if it compares no addresses.
+fn rules(direction: Direction, compiled: &ChainRule, families: &[IpFamily]) -> Vec<Rule> {
+    let has_addresses = compiled.conditions.iter().any(|it| !matches!(it, Condition::Port(_)));
+    let families = families.iter().filter(|&&family| has_addresses || family == IpFamily::V4);
+    families.map(|&family| rule(direction, compiled, family)).collect()
+}
+
+fn rule(direction: Direction, rule: &ChainRule, family: IpFamily) -> Rule {
     let peer = match direction {
-        Direction::Egress => DESTINATION,
-        Direction::Ingress => SOURCE,
+        Direction::Egress => family.destination(),
+        Direction::Ingress => family.source(),
     };
-    let mut is_ipv4 = false;
+    let mut has_family = false;
     let matches = rule.conditions.iter().fold(Rule::new(), |rule, condition| {
         let (fields, set) = match condition {
             Condition::Port(set) => return rule.within([Field::PROTOCOL, PORT], set),
             Condition::Peer(set) => (vec![peer.clone()], set.as_str()),
             Condition::PeerAndPort(set) => (vec![peer.clone(), Field::PROTOCOL, PORT], set.as_str()),
-            Condition::Itself => (vec![SOURCE, DESTINATION], ITSELF),
+            Condition::Itself => (vec![family.source(), family.destination()], ITSELF),
         };
-        let rule = if is_ipv4 { rule } else { rule.ipv4() };
-        is_ipv4 = true;
-        rule.within(fields, set)
+        let rule = if has_family { rule } else { rule.ip(family) };
+        has_family = true;
+        rule.within(fields, &set_name(set, family))
     });
     match &rule.verdict {
         ChainVerdict::Allow => matches.verdict(Verdict::Return),
@@ -196,30 +239,68 @@ fn rule(direction: Direction, rule: &ChainRule) -> Rule {
     }
 }
 
+/// Returns the names and elements of all sets whose elements come from the ruleset.
+pub fn all_elements(ruleset: &Ruleset) -> impl Iterator<Item = (String, Vec<Element>)> {
+    let compiled = ruleset.sets.iter().flat_map(|(name, set)| {
+        let elements = elements(set);
+        let ipv6 = ruleset.ipv6.filter(|_| !matches!(set, Elements::Ports(_))).map(|range| {
+            let others = ruleset.ipv6_sets.get(name).into_iter().flat_map(|ranges| ranges.iter());
+            (set_name(name, IpFamily::V6), ipv6_elements(set, range, &elements, others))
+        });
+        [(name.clone(), elements)].into_iter().chain(ipv6)
+    });
+    fixed_elements(ruleset).into_iter().chain(compiled)
+}
+
 /// Returns the elements of those fixed sets that have any.
-pub fn fixed_elements(ruleset: &Ruleset) -> [(&'static str, Vec<Element>); 4] {
-    let map = |pods: &BTreeMap<Ipv4Addr, String>| {
-        let element = |(pod, chain): (&Ipv4Addr, &String)| Element {
-            verdict: Some(Verdict::Jump(chain.clone())),
-            ..Element::new(pod.octets().to_vec())
-        };
-        pods.iter().map(element).collect()
-    };
+fn fixed_elements(ruleset: &Ruleset) -> Vec<(String, Vec<Element>)> {
     let mut pods: Vec<&Ipv4Addr> = ruleset.egress.keys().chain(ruleset.ingress.keys()).collect();
     pods.sort_unstable();
     pods.dedup();
-    let itself = pods.into_iter().map(|pod| Element::new([pod.octets(), pod.octets()].concat())).collect();
     let protocols = PROTOCOLS.iter().map(|&(_, number)| Element::new(vec![number])).collect();
-    [
-        (EGRESS, map(&ruleset.egress)),
-        (INGRESS, map(&ruleset.ingress)),
-        (ITSELF, itself),
-        (PROTOCOLS_WITH_PORTS, protocols),
-    ]
+    let mut sets = vec![(PROTOCOLS_WITH_PORTS.to_owned(), protocols)];
+    for &family in families(ruleset) {
+        let key = |pod: &Ipv4Addr| match family {
+            IpFamily::V4 => Some(pod.octets().to_vec()),
+            IpFamily::V6 => Some(ruleset.ipv6?.address(*pod)?.octets().to_vec()),
+        };
+        let map = |pods: &BTreeMap<Ipv4Addr, String>| {
+            let elements = pods.iter().filter_map(|(pod, chain)| {
+                Some(Element { verdict: Some(Verdict::Jump(chain.clone())), ..Element::new(key(pod)?) })
+            });
+            elements.collect()
+        };
+        let itself = pods.iter().filter_map(|pod| Some(Element::new(key(pod)?.repeat(2)))).collect();
+        let elements = [(EGRESS, map(&ruleset.egress)), (INGRESS, map(&ruleset.ingress)), (ITSELF, itself)];
+        sets.extend(elements.into_iter().map(|(name, elements)| (set_name(name, family), elements)));
+    }
+    sets.extend(ruleset.ipv6.map(|range| (IPV6_RANGE.to_owned(), vec![range_element(range)])));
+    sets
+}
+
+/// Returns the element of the set [`IPV6_RANGE`].
+pub fn range_element(range: Ipv6Range) -> Element {
+    Element::new([octets(range.cidr().first()), octets(range.cidr().last())].concat())
+}
+
+/// Returns elements for the IPv6 twin of `set`: those that follow from its elements `ipv4`, and those of `others`.
+fn ipv6_elements<'a>(
+    set: &Elements,
+    range: Ipv6Range,
+    ipv4: &[Element],
+    others: impl Iterator<Item = &'a (Ipv6Addr, Ipv6Addr)>,
+) -> Vec<Element> {
+    let twins = ipv4.iter().filter(|_| set.applies_to_both_families()).filter_map(|element| {
+        let (address, rest) = element.key.split_first_chunk::<4>()?;
+        Some(Element::new([&range.address(*address)?.octets(), rest].concat()))
+    });
+    let is_block = matches!(set, Elements::Blocks(_));
+    let others = others.filter_map(|it| if is_block { block(it) } else { address(&it.0) });
+    twins.chain(others).collect()
 }
 
 /// Returns the elements of a compiled set.
-pub fn elements(elements: &Elements) -> Vec<Element> {
+fn elements(elements: &Elements) -> Vec<Element> {
     match elements {
         Elements::Addresses(list) => list.iter().filter_map(address).collect(),
         Elements::Ports(list) => list.iter().filter_map(ports).collect(),
@@ -239,8 +320,8 @@ fn port_fields(protocol: u8, port: u16) -> Vec<u8> {
     vec![protocol, 0, 0, 0, high, low, 0, 0]
 }
 
-fn address(address: &Ipv4Addr) -> Option<Element> {
-    Some(Element::new(address.octets().to_vec()))
+fn address<A: Into<IpAddr> + Copy>(address: &A) -> Option<Element> {
+    Some(Element::new(octets((*address).into())))
 }
 
 fn ports(&(protocol, first, last): &(Protocol, u16, u16)) -> Option<Element> {
@@ -252,8 +333,8 @@ fn pod_port(&(address, protocol, port): &(Ipv4Addr, Protocol, u16)) -> Option<El
 }
 
 /// Returns an element with all ports of all protocols.
-fn block(&(first, last): &(Ipv4Addr, Ipv4Addr)) -> Option<Element> {
-    let key = |address: Ipv4Addr, ports| [address.octets().to_vec(), ports].concat();
+fn block<A: Into<IpAddr> + Copy>(&(first, last): &(A, A)) -> Option<Element> {
+    let key = |address: A, ports| [octets(address.into()), ports].concat();
     let end = key(last, port_fields(u8::MAX, u16::MAX));
     Some(Element { end, ..Element::new(key(first, port_fields(0, 0))) })
 }

@@ -1,13 +1,14 @@
 //! The compiled policies for the pods of one node.
 //!
 //! The kernel runs them as chains, sets and maps of nftables, and [`Ruleset::allows`] returns what they decide.
-//! They have only IPv4 addresses, because pods have no others.
+//! Maps and sets list pods by their IPv4 addresses, from which their IPv6 addresses follow. So both families share the chains.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::Ipv4Addr;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::sync::Arc;
 
 use serde::Serialize;
+use weave_proto::Ipv6Range;
 
 use crate::model::Direction;
 use crate::ports::Protocol;
@@ -26,7 +27,14 @@ pub struct Ruleset {
     pub chains: BTreeMap<String, Arc<Chain>>,
     /// The sets by name.
     pub sets: BTreeMap<String, Elements>,
+    /// The IPv6 addresses of pods. With `None`, the rules apply only to IPv4.
+    pub ipv6: Option<Ipv6Range>,
+    /// The IPv6 addresses of nodes and of blocks, by the name of their set.
+    pub ipv6_sets: BTreeMap<String, Arc<Ipv6Ranges>>,
 }
+
+/// Ranges of addresses: first and last address. They do not overlap.
+pub type Ipv6Ranges = BTreeSet<(Ipv6Addr, Ipv6Addr)>;
 
 /// Rules in the order in which they decide. A chain allows what none of its rules matches.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
@@ -89,9 +97,9 @@ pub enum Elements {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Packet {
     /// The sender's address.
-    pub source: Ipv4Addr,
+    pub source: IpAddr,
     /// The receiver's address.
-    pub destination: Ipv4Addr,
+    pub destination: IpAddr,
     /// The protocol.
     pub protocol: Protocol,
     /// The destination port. 0 if the protocol has no ports.
@@ -102,8 +110,30 @@ impl Ruleset {
     /// Returns whether the chains of both ends allow the connection that this packet opens.
     #[must_use]
     pub fn allows(&self, packet: &Packet) -> bool {
-        let chains = [self.egress.get(&packet.source), self.ingress.get(&packet.destination)];
-        chains.into_iter().flatten().all(|chain| self.chain_allows(chain, packet))
+        let ends = [(&self.egress, packet.source), (&self.ingress, packet.destination)];
+        let mut chains = ends.into_iter().filter_map(|(map, end)| map.get(&self.listed_as(end)?));
+        chains.all(|chain| self.chain_allows(chain, packet))
+    }
+
+    /// Returns the IPv4 address under which maps and sets list an address. `None` for IPv6 outside the range of pods.
+    pub(crate) fn listed_as(&self, address: IpAddr) -> Option<Ipv4Addr> {
+        crate::ipv4(address).or_else(|| self.ipv6?.ipv4(address))
+    }
+
+    fn set_contains(&self, name: &str, peer: IpAddr, packet: &Packet) -> bool {
+        let Some(set) = self.sets.get(name) else { return false };
+        let contains = |address| set.contains(address, packet.protocol, packet.port);
+        match (peer, set) {
+            (IpAddr::V4(peer), _) => contains(peer),
+            (IpAddr::V6(_), Elements::Ports(_)) => contains(Ipv4Addr::UNSPECIFIED),
+            (IpAddr::V6(ipv6), _) => {
+                let ranges = self.ipv6_sets.get(name);
+                let before =
+                    ranges.and_then(|it| it.range(..=(ipv6, Ipv6Addr::from_bits(u128::MAX))).next_back());
+                before.is_some_and(|&(_, last)| ipv6 <= last)
+                    || set.applies_to_both_families() && self.listed_as(peer).is_some_and(contains)
+            }
+        }
     }
 
     /// Returns whether there is a chain for this pod.
@@ -142,7 +172,7 @@ impl Ruleset {
         let meets = |condition: &Condition| match condition {
             Condition::Itself => packet.source == packet.destination,
             Condition::Peer(set) | Condition::Port(set) | Condition::PeerAndPort(set) => {
-                self.sets.get(set).is_some_and(|set| set.contains(peer, packet.protocol, packet.port))
+                self.set_contains(set, peer, packet)
             }
         };
         let first_match = chain.rules.iter().find(|rule| rule.conditions.iter().all(meets));
@@ -166,6 +196,12 @@ impl Condition {
 }
 
 impl Elements {
+    /// Returns whether an element with an IPv4 address of the mesh also stands for the IPv6 address that belongs to it.
+    /// A block has only the family in which it is written.
+    pub(crate) const fn applies_to_both_families(&self) -> bool {
+        matches!(self, Self::Addresses(_) | Self::PodPorts(_))
+    }
+
     /// Returns whether the set has an element for this address, protocol and port. Each kind of set compares only some of
     /// them.
     #[must_use]

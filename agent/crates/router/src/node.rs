@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use weave_overlay::ForwardingTable;
 use weave_proto::local::cni::PodPort;
-use weave_proto::{Cidr, PeerKey, PeerName, PeerUid};
+use weave_proto::{Cidr, Ipv6Range, PeerKey, PeerName, PeerUid};
 
 /// Delay before the node requests an address for itself again.
 pub(crate) const EXPOSE_RETRY: Duration = Duration::from_secs(2);
@@ -15,6 +15,8 @@ pub(crate) const EXPOSE_RETRY: Duration = Duration::from_secs(2);
 pub struct NodeSnapshot {
     /// The range that the peers share.
     pub universe: Cidr,
+    /// The IPv6 addresses that belong to `universe`. `None` without a prefix.
+    pub ipv6: Option<Ipv6Range>,
     /// The node's own address, once it has one.
     pub address: Option<IpAddr>,
     /// The addresses that the operator has added to the node, in ascending order.
@@ -25,6 +27,19 @@ pub struct NodeSnapshot {
     pub table: ForwardingTable,
     /// The ports of this node's pods that have an address of this peer. A change of only this list is not published.
     pub pods: Vec<PodPort>,
+}
+
+impl NodeSnapshot {
+    /// Returns the forwarding table with the peers' ranges in both families.
+    #[must_use]
+    pub fn dual_stack_table(&self) -> ForwardingTable {
+        let mut table = self.table.clone();
+        let Some(ipv6) = self.ipv6 else { return table };
+        for (route, original) in table.routes.iter_mut().zip(&self.table.routes) {
+            route.ranges.extend(original.ranges.iter().filter_map(|&range| ipv6.part(range)));
+        }
+        table
+    }
 }
 
 /// A reachable peer without a link to this one. Keys can be negotiated with it only through other peers.

@@ -1,6 +1,7 @@
 //! The router: passes events to the three modules, and joins their outputs in one queue.
 
 mod ipam_gossip;
+mod ipv6;
 mod publish;
 mod queries;
 mod status;
@@ -45,6 +46,7 @@ pub struct Router {
     pub(crate) overlay: Overlay,
     pub(crate) queries: Queries,
     pub(crate) expose: ExposeState,
+    ipv6: ipv6::Ipv6State,
     /// The unanswered requests that give addresses away.
     address_requests: BTreeSet<RequestId>,
     /// The addresses of each owner, as of the last publication.
@@ -114,6 +116,7 @@ impl Router {
             overlay: Overlay::new(overlay, seed),
             queries: Queries::default(),
             expose: ExposeState::Requested,
+            ipv6: ipv6::Ipv6State::default(),
             address_requests: BTreeSet::new(),
             ranges: BTreeMap::new(),
             unlinked: BTreeMap::new(),
@@ -514,6 +517,7 @@ impl Router {
                 self.overlay.handle_vxlan_source(from, addr, now);
                 self.state_changed = true;
             }
+            From::Ipv6Range { from, range } => drop(self.ipv6.last_received.insert(from, range)),
             From::PodAddresses { src, mut pods } => {
                 // A member must not claim the addresses of other nodes' pods.
                 pods.retain(|pod| self.is_owner(src, pod));

@@ -195,6 +195,8 @@ pub enum Output {
     Terms { from: PeerName, terms: EncryptionTerms },
     /// A neighbour's kernel sends VXLAN packets to this node from this address.
     VxlanSource { from: PeerName, addr: IpAddr },
+    /// A neighbour has these IPv6 addresses for the mesh.
+    Ipv6Range { from: PeerName, range: weave_proto::Ipv6Range },
     /// A neighbour's data plane offers a session with the keys of this link.
     Offer { link: LinkId, from: PeerName, offer: SessionOffer },
     /// A peer has announced its new pods. It may not own their addresses.

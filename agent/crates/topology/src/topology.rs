@@ -264,6 +264,7 @@ impl Topology {
             Message::VxlanSource(source) => {
                 self.outputs.push_back(Output::VxlanSource { from, addr: source.addr });
             }
+            Message::Ipv6Range(range) => self.outputs.push_back(Output::Ipv6Range { from, range }),
             Message::Offer(offer) => self.outputs.push_back(Output::Offer { link, from, offer }),
             Message::Hello(_) => result = unexpected("a second hello"),
             Message::Refusal(_) => result = unexpected("a refusal"),

@@ -10,6 +10,7 @@ use rustix::io::Errno;
 use weave_ipam::PortPlan;
 use weave_kernel::names::BRIDGE_FULL;
 use weave_proto::addr::family_bits;
+use weave_proto::ipv6::IPV6_GATEWAY;
 use weave_proto::local::cni::{
     Add, AddResult, Address, AttachmentKey, CniError, ErrorCode, Link, PodPort, Route,
 };
@@ -18,7 +19,7 @@ use super::del::DetachRequest;
 use super::forwarding::wait_for_forwarding;
 use super::link::{HOST_NAMES, find_link, remove_host_end};
 use super::plan::{self, PodPlan};
-use super::pod::{CreateError, LinkPlan, PodNetns, configure, create_link};
+use super::pod::{CreateError, LinkPlan, PodNetns, add_ipv6, configure, create_link};
 use super::records::Record;
 use super::server::ShimConnection;
 use super::{AddressAllocator, BridgeInfo, Cni, PortManager, routes};
@@ -40,6 +41,8 @@ struct AddPlan<'a> {
     bridge: BridgeInfo,
     gateway: std::net::IpAddr,
     routes: Vec<Route>,
+    /// `None` if the pod gets no IPv6 address.
+    ipv6_routes: Option<Vec<Route>>,
     mtu: u32,
 }
 
@@ -79,7 +82,8 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
             .ok_or_else(|| not_ready(format!("the bridge {} has no address yet", bridge.name)))?;
         let routes = plan::routes(&add.settings, add.given.as_ref(), gateway, &bridge)?;
         let mtu = plan::mtu(&add.settings, &bridge);
-        Ok(AddPlan { add, bridge, gateway, routes, mtu })
+        let ipv6_routes = plan::ipv6_routes(&add.settings, add.given.as_ref(), &bridge)?;
+        Ok(AddPlan { add, bridge, gateway, routes, ipv6_routes, mtu })
     }
 
     /// Returns an error if the pod is already attached. If only a record is left, and the link is gone, removes the
@@ -121,13 +125,21 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
             routes: plan.routes.clone(),
             mtu: plan.mtu,
         };
-        let pod = Arc::clone(pod);
-        let routes = self.blocking(move || configure(&pod, &pod_plan)).await?;
+        let netns = Arc::clone(pod);
+        let routes = self.blocking(move || configure(&netns, &pod_plan)).await?;
+        let mut result = answer(plan, &port, routes);
+        if let Some(ipv6_plan) = ipv6_plan(plan, &port) {
+            let (pod, address, gateway) = (Arc::clone(pod), ipv6_plan.address, Some(ipv6_plan.gateway));
+            if let Some(routes) = self.blocking(move || add_ipv6(&pod, &ipv6_plan)).await? {
+                result.addresses.push(Address { address, prefix: family_bits(address), gateway });
+                result.routes.extend(routes);
+            }
+        }
         let (bridge, name) = (plan.bridge.name.clone(), port.host_interface.clone());
         if !self.with_netlink(move |host| wait_for_forwarding(host, &bridge, &name)).await? {
             tracing::warn!(container = %plan.add.key, "the bridge does not forward packets to the pod yet");
         }
-        Ok(answer(plan, &port, routes))
+        Ok(result)
     }
 
     async fn create_link_and_address(
@@ -214,8 +226,8 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
         let mut failures = Vec::new();
         // A pod with several networks has a routing rule for the address. It is not removed with the link.
         if let Some(address) = created.port.as_ref().map(|port| port.address) {
-            let pod = Arc::clone(pod);
-            let _missing_rule = self.blocking(move || routes::remove_rule(pod.netlink(), address)).await;
+            let (pod, ipv6) = (Arc::clone(pod), self.ipv6());
+            self.blocking(move || routes::remove_rules(pod.netlink(), address, ipv6)).await;
         }
         let mut link_removed = Ok(());
         if let Some(name) = created.link {
@@ -252,6 +264,20 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
             tracing::warn!(container = %add.key, %error, "cannot remove a pod whose ADD was cancelled");
         }
     }
+}
+
+/// Returns the IPv6 configuration of the pod's interface, if it gets one.
+fn ipv6_plan(plan: &AddPlan<'_>, port: &PodPort) -> Option<PodPlan> {
+    let range = plan.bridge.ipv6?;
+    Some(PodPlan {
+        interface: plan.add.key.interface.clone(),
+        address: range.address(port.address)?.into(),
+        gateway: IPV6_GATEWAY.into(),
+        gateway_mac: plan.bridge.mac,
+        subnet: Some(range.cidr()),
+        routes: plan.ipv6_routes.clone()?,
+        mtu: plan.mtu,
+    })
 }
 
 fn answer(plan: &AddPlan<'_>, port: &PodPort, routes: Vec<Route>) -> AddResult {

@@ -19,6 +19,7 @@ use netlink_packet_route::address::{AddressAttribute, AddressMessage};
 use weave_kernel::{KernelError, Netlink};
 use weave_proto::Cidr;
 use weave_proto::addr::family_bits;
+use weave_proto::ipv6::IPV6_GATEWAY;
 use weave_proto::local::cni::{
     Check, CniError, ErrorCode, ExpectedAttachment, PodPort, Route, Verify, mac_to_text,
 };
@@ -55,9 +56,10 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
         let reported = check.expected.addresses.iter().find(|one| one.address == port.address);
         let gateway = reported.and_then(|one| one.gateway).or(bridge.address);
         let (name, interface, address) = (port.host_interface.clone(), key.interface.clone(), port.address);
+        let netns = Arc::clone(&pod);
         let (host_end, pod_end) = self
             .with_netlink(move |host| {
-                let pod_end = read_interface(pod.netlink(), &interface, address, gateway)?;
+                let pod_end = read_interface(netns.netlink(), &interface, address, gateway)?;
                 Ok::<_, KernelError>((find_link(host, &name)?, pod_end))
             })
             .await?;
@@ -77,12 +79,35 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
             text(Some(key.host_mac())),
         )?;
         check_links(&host_end, &pod_end.link)?;
-        check_address(&pod_end, &port)?;
+        check_address(&pod_end, port.address)?;
         if let Some(gateway) = gateway {
             check_neighbour(&pod_end, &port, gateway, &bridge)?;
             check_gateway(&pod_end, &check.expected.routes, gateway)?;
         }
+        self.check_ipv6(check, pod, &port, &bridge).await?;
         self.ports.check(port).await.map_err(|reason| difference(&reason))
+    }
+
+    /// Checks the IPv6 address that ADD has reported. Pods from before `--ipv6-prefix` have none.
+    async fn check_ipv6(
+        &self,
+        check: &Check,
+        pod: Arc<PodNetns>,
+        port: &PodPort,
+        bridge: &BridgeInfo,
+    ) -> Result<(), CniError> {
+        let gateway = IpAddr::V6(IPV6_GATEWAY);
+        let Some(reported) = check.expected.addresses.iter().find(|one| one.gateway == Some(gateway)) else {
+            return Ok(());
+        };
+        let (name, address) = (check.key.interface.clone(), reported.address);
+        let pod_end =
+            self.blocking(move || read_interface(pod.netlink(), &name, address, Some(gateway))).await?;
+        let pod_end = pod_end
+            .ok_or_else(|| difference(&format!("interface {} in the pod is gone", check.key.interface)))?;
+        check_address(&pod_end, address)?;
+        check_neighbour(&pod_end, port, gateway, bridge)?;
+        check_gateway(&pod_end, &check.expected.routes, gateway)
     }
 
     /// Checks that an attachment still has the address that `weave-ipam` assigned.
@@ -130,25 +155,25 @@ fn check_links(host_end: &FoundLink, pod_end: &FoundLink) -> Result<(), CniError
     )))
 }
 
-fn check_address(pod_end: &PodInterface, port: &PodPort) -> Result<(), CniError> {
-    if pod_end.addresses.contains(&Cidr::host(port.address)) {
+fn check_address(pod_end: &PodInterface, address: IpAddr) -> Result<(), CniError> {
+    if pod_end.addresses.contains(&Cidr::host(address)) {
         return Ok(());
     }
     let found: Vec<_> = pod_end.addresses.iter().map(ToString::to_string).collect();
-    let (name, prefix) = (&pod_end.link.name, family_bits(port.address));
-    Err(difference(&format!("{name} in the pod lacks {}/{prefix}, it has {found:?}", port.address)))
+    let (name, prefix) = (&pod_end.link.name, family_bits(address));
+    Err(difference(&format!("{name} in the pod lacks {address}/{prefix}, it has {found:?}")))
 }
 
 /// Checks the gateway's neighbour entry. The kernel removes it when the interface gets another MAC address. The pod then
-/// uses ARP, which the bridge answers for its own address.
+/// uses ARP or neighbour discovery, which the bridge answers for its own address.
 fn check_neighbour(
     pod_end: &PodInterface,
     port: &PodPort,
     gateway: IpAddr,
     bridge: &BridgeInfo,
 ) -> Result<(), CniError> {
-    if pod_end.gateway_mac.is_none() && pod_end.link.mac != Some(port.mac) && bridge.address == Some(gateway)
-    {
+    let is_bridge = bridge.address == Some(gateway) || gateway == IPV6_GATEWAY;
+    if pod_end.gateway_mac.is_none() && pod_end.link.mac != Some(port.mac) && is_bridge {
         return Ok(());
     }
     let entry = format!("the permanent neighbour {gateway} of {} in the pod", pod_end.link.name);

@@ -8,6 +8,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use weave_kernel::{KernelError, Netlink};
+use weave_proto::Ipv6Range;
 use weave_proto::local::cni::{AttachmentKey, BootTime, CniError, Del, ErrorCode, PodPort};
 
 use super::link::{FoundLink, HOST_NAMES, find_link, remove_link};
@@ -71,7 +72,9 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
         let port = allocation.as_ref().and_then(|allocation| allocation.port.clone());
         let port = port.or_else(|| self.records.get(key)?.port);
         let search = LinkSearch::new(request, port.as_ref(), &self.boot);
-        if let LinkRemoval::Newer = self.with_netlink(move |host| search.remove(host, pod.as_deref())).await?
+        let ipv6 = self.ipv6();
+        if let LinkRemoval::Newer =
+            self.with_netlink(move |host| search.remove(host, pod.as_deref(), ipv6)).await?
         {
             tracing::info!(container = %key, "ignored a DEL that is older than the attachment");
             return Ok(());
@@ -122,12 +125,16 @@ impl LinkSearch {
         Self { key, begun: request.begun.clone(), boot: boot.to_owned(), names, address }
     }
 
-    fn remove(self, host: &Netlink, pod: Option<&PodNetns>) -> Result<LinkRemoval, KernelError> {
+    fn remove(
+        self,
+        host: &Netlink,
+        pod: Option<&PodNetns>,
+        ipv6: Option<Ipv6Range>,
+    ) -> Result<LinkRemoval, KernelError> {
         let removal = self.remove_link(host, pod)?;
-        // The kernel removes routes with their link, but not the routing rule of a pod with several networks. An error
-        // does not matter: without routes the rule has no effect.
+        // The kernel removes routes with their link, but not the routing rule of a pod with several networks.
         if let (LinkRemoval::Removed, Some(pod), Some(address)) = (&removal, pod, self.address) {
-            let _no_effect = routes::remove_rule(pod.netlink(), address);
+            routes::remove_rules(pod.netlink(), address, ipv6);
         }
         Ok(removal)
     }

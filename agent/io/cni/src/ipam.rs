@@ -43,8 +43,16 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
             Ok(allocation) => {
                 let (address, pod, netns) = (allocation.address, allocate.pod.as_deref(), &allocate.netns);
                 tracing::info!(container = %key, %address, pod, netns, "ipalloc: assigned an address for another CNI plugin");
+                let ipv6 = bridge.ipv6.and_then(|range| {
+                    let gateway = bridge.address.and_then(|own| range.address(own)).map(Into::into);
+                    Some(Address {
+                        address: range.address(address)?.into(),
+                        prefix: range.cidr().prefix(),
+                        gateway,
+                    })
+                });
                 let address = Address { address, prefix: bridge.range.prefix(), gateway: bridge.address };
-                Ok(Allocated { addresses: vec![address] })
+                Ok(Allocated { addresses: [address].into_iter().chain(ipv6).collect() })
             }
             Err(error) if existing.is_some() => Err(error),
             Err(error) => Err(match self.release_locked(key).await {

@@ -25,8 +25,8 @@ use std::sync::Arc;
 use tokio::sync::Semaphore;
 use weave_ipam::{Allocation, PortPlan};
 use weave_kernel::{KernelError, Netlink};
-use weave_proto::Cidr;
 use weave_proto::local::cni::{AttachmentKey, BootTime, CniError, DATA_DIR, ErrorCode, PodPort, RUN_DIR};
+use weave_proto::{Cidr, Ipv6Range};
 
 use self::locks::KeyLocks;
 use self::records::Records;
@@ -149,6 +149,8 @@ pub struct BridgeInfo {
     pub mtu: u32,
     /// The range that the peers share.
     pub range: Cidr,
+    /// The IPv6 addresses that belong to it, if pods have IPv6.
+    pub ipv6: Option<Ipv6Range>,
 }
 
 /// The directories of this crate's files.
@@ -207,6 +209,11 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
     /// Returns the port manager.
     pub const fn ports(&self) -> &P {
         &self.ports
+    }
+
+    /// Returns the IPv6 addresses of pods, if this node has any.
+    fn ipv6(&self) -> Option<Ipv6Range> {
+        self.ports.bridge().ok()?.ipv6
     }
 
     /// Runs `work` in a thread for blocking calls, with a new netlink socket of the node's namespace.

@@ -3,16 +3,19 @@
 //! A pod's interface has its address as a /32 or /128. One route leads to the gateway, which is the node's address on
 //! the bridge, and the default route leads through it. The configuration can name other routes instead of the default
 //! one. The network's own range is then routed too, because an interface is expected to reach its own subnet.
+//!
+//! The same holds for a pod's IPv6 address, whose gateway is [`IPV6_GATEWAY`].
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use weave_proto::Cidr;
+use weave_proto::ipv6::{IPV6_GATEWAY, IPV6_MIN_MTU};
 use weave_proto::local::cni::{CniError, DelegatedAddress, ErrorCode, Route, Settings};
 
 use super::BridgeInfo;
 
 /// The smallest MTU for IPv4 (RFC 791) and IPv6 (RFC 8200).
-const MIN_MTU: [u32; 2] = [68, 1280];
+const MIN_MTU: [u32; 2] = [68, IPV6_MIN_MTU];
 
 /// Checks that the configuration does not contradict the node.
 ///
@@ -66,7 +69,7 @@ pub(super) fn routes(
     };
     let own = subnet(given, bridge).map(|dst| Route { dst, gw: Some(gateway) });
     let mut routes: Vec<Route> = own.into_iter().collect();
-    for route in wanted {
+    for route in wanted.iter().filter(|route| route.dst.first().is_ipv4() == gateway.is_ipv4()) {
         if let Some(other) = route.gw.filter(|&other| other != gateway && Some(other) != bridge.address) {
             let msg = format!(
                 "the route to {} has the gateway {other}, but a pod's gateway is {gateway}",
@@ -75,14 +78,34 @@ pub(super) fn routes(
             return Err(CniError::new(ErrorCode::InvalidConfig, msg)
                 .with_details("pods are routed through their node: leave the gateway out"));
         }
-        if route.dst.first().is_ipv4() == gateway.is_ipv4()
-            && route.dst != Cidr::host(gateway)
-            && routes.iter().all(|earlier| earlier.dst != route.dst)
-        {
+        if route.dst != Cidr::host(gateway) && routes.iter().all(|earlier| earlier.dst != route.dst) {
             routes.push(Route { dst: route.dst, gw: Some(gateway) });
         }
     }
     Ok(routes)
+}
+
+/// Returns the IPv6 routes of a pod. `None` if it gets no IPv6 address: the node has none, another IPAM plugin has chosen
+/// the pod's address, or the configuration's MTU is too small.
+///
+/// # Errors
+/// As [`routes`].
+pub(super) fn ipv6_routes(
+    settings: &Settings,
+    given: Option<&DelegatedAddress>,
+    bridge: &BridgeInfo,
+) -> Result<Option<Vec<Route>>, CniError> {
+    let Some(range) = bridge.ipv6.filter(|_| given.is_none() && mtu(settings, bridge) >= IPV6_MIN_MTU) else {
+        return Ok(None);
+    };
+    let address = bridge.address.and_then(|address| range.address(address)).map(IpAddr::V6);
+    routes(
+        settings,
+        None,
+        IPV6_GATEWAY.into(),
+        &BridgeInfo { range: range.cidr(), address, ..bridge.clone() },
+    )
+    .map(Some)
 }
 
 /// Returns the range of the pod's network: that of the mesh, or that of the other IPAM plugin, if it has one.

@@ -22,14 +22,12 @@ use netlink_packet_route::neighbour::{
 use rustix::io::Errno;
 use weave_kernel::{ChangeRequest, KernelError, Netlink};
 use weave_proto::addr::family_bits;
+use weave_proto::ipv6::IPV6_MIN_MTU;
 use weave_proto::local::cni::{AttachmentKey, BootTime, Route};
 
 use super::link::{LinkAlias, remove_host_end};
 use super::plan::PodPlan;
 use super::routes::{self, family};
-
-/// The smallest MTU of a link with IPv6 (RFC 8200 section 5).
-const IPV6_MIN_MTU: u32 = 1280;
 
 /// A pod's network namespace, and a netlink socket inside it. The shim passes both.
 #[derive(Debug)]
@@ -167,15 +165,7 @@ fn arp_notify() -> LinkAttribute {
 /// Configures the pod's interface: address, state, the gateway's neighbour entry, and routes. Returns the routes in the
 /// main table. These are fewer than planned if the pod has other networks. After an error the caller removes the link.
 pub(super) fn configure(pod: &PodNetns, plan: &PodPlan) -> Result<Vec<Route>, KernelError> {
-    let (name, gateway) = (&plan.interface, plan.gateway);
-    let Some(link) = pod.netlink.link(name)? else {
-        return Err(KernelError::Step {
-            step: format!("find {name} in the pod"),
-            error: Errno::NODEV.into(),
-        });
-    };
-    let index = link.header.index;
-    let existing = routes::list(&pod.netlink)?;
+    let (name, index) = (&plan.interface, interface_index(pod, plan)?);
     let mut changes = Vec::new();
     if let Some(setting) = no_ipv6_addresses(plan.mtu) {
         let message = set_link(name, Some(setting), LinkFlags::empty());
@@ -190,9 +180,38 @@ pub(super) fn configure(pod: &PodNetns, plan: &PodPlan) -> Result<Vec<Route>, Ke
     // With this setting, setting the interface up would send ARP too.
     let notify = set_link(name, Some(arp_notify()), LinkFlags::empty());
     changes.push(ChangeRequest::modify(format!("set arp_notify on {name} of the pod"), notify));
-    let neighbour = neighbour(index, gateway, plan.gateway_mac);
-    changes.push(ChangeRequest::create(format!("add the neighbour {gateway} on {name}"), neighbour));
-    let planned = routes::plan(plan, index, existing);
+    add_gateway(pod, plan, index, changes)
+}
+
+/// Adds an IPv6 address to the interface that [`configure`] has set up, with its gateway and routes. Returns the routes in
+/// the main table. `None` if the pod's namespace has IPv6 disabled.
+pub(super) fn add_ipv6(pod: &PodNetns, plan: &PodPlan) -> Result<Option<Vec<Route>>, KernelError> {
+    let index = interface_index(pod, plan)?;
+    let step = format!("add the address {} to {}", plan.address, plan.interface);
+    match pod.netlink.apply(vec![ChangeRequest::create(step, address(index, plan.address))]) {
+        Ok(()) => add_gateway(pod, plan, index, Vec::new()).map(Some),
+        Err(error) if error.errno() == Some(Errno::ACCESS) => Ok(None),
+        Err(error) => Err(error),
+    }
+}
+
+fn interface_index(pod: &PodNetns, plan: &PodPlan) -> Result<u32, KernelError> {
+    let name = &plan.interface;
+    let missing =
+        || KernelError::Step { step: format!("find {name} in the pod"), error: Errno::NODEV.into() };
+    Ok(pod.netlink.link(name)?.ok_or_else(missing)?.header.index)
+}
+
+/// Makes the `changes`, and then adds the gateway's neighbour entry and the routes. Returns those in the main table.
+fn add_gateway(
+    pod: &PodNetns,
+    plan: &PodPlan,
+    index: u32,
+    mut changes: Vec<ChangeRequest>,
+) -> Result<Vec<Route>, KernelError> {
+    let step = format!("add the neighbour {} on {}", plan.gateway, plan.interface);
+    changes.push(ChangeRequest::create(step, neighbour(index, plan.gateway, plan.gateway_mac)));
+    let planned = routes::plan(plan, index, routes::list(&pod.netlink)?);
     changes.extend(planned.changes);
     pod.netlink.apply(changes).map(|()| planned.main_table)
 }

@@ -16,7 +16,7 @@
 //! higher metric. So the container keeps its network if the first address is detached.
 
 use std::collections::BTreeSet;
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv6Addr};
 
 use netlink_packet_route::route::{
     RouteAddress, RouteAttribute, RouteFlags, RouteHeader, RouteMessage, RouteProtocol, RouteScope, RouteType,
@@ -25,9 +25,9 @@ use netlink_packet_route::rule::{RuleAction, RuleAttribute, RuleMessage};
 use netlink_packet_route::{AddressFamily, RouteNetlinkMessage};
 use rustix::io::Errno;
 use weave_kernel::{ChangeRequest, KernelError, Netlink, errno};
-use weave_proto::Cidr;
 use weave_proto::addr::family_bits;
 use weave_proto::local::cni::Route;
+use weave_proto::{Cidr, Ipv6Range};
 
 use super::is_attached_interface;
 use super::plan::{PodPlan, additional_routes, default_destination};
@@ -38,6 +38,9 @@ const FIRST_TABLE: u32 = 678_400;
 
 /// The priority of the rules that select these tables. The rule for the main table has 32766, so it comes later.
 const RULE_PRIORITY: u32 = 6784;
+
+/// The metric that the kernel gives an IPv6 route without one.
+const IPV6_METRIC: u32 = 1024;
 
 /// A route that exists in a pod.
 pub(super) struct FoundRoute {
@@ -70,7 +73,12 @@ pub(super) fn plan(plan: &PodPlan, index: u32, existing: Vec<FoundRoute>) -> Rou
         )
     };
     let is_of_other_network = |one: &FoundRoute| {
-        one.is_in_main_table && one.interface != index && one.route.dst.first().is_ipv4() == gateway.is_ipv4()
+        let first = one.route.dst.first();
+        // Some kernels list ::1 in the main table.
+        one.is_in_main_table
+            && one.interface != index
+            && first.is_ipv4() == gateway.is_ipv4()
+            && first != Ipv6Addr::LOCALHOST
     };
     let others: Vec<Route> = existing.into_iter().filter(is_of_other_network).map(|one| one.route).collect();
     if others.is_empty() {
@@ -96,7 +104,9 @@ pub(super) fn plan(plan: &PodPlan, index: u32, existing: Vec<FoundRoute>) -> Rou
     for route in standby.into_iter().map(|dst| Route { dst, gw: Some(gateway) }) {
         let mut message = on_link(&route);
         // A later interface has a higher index.
-        message.attributes.push(RouteAttribute::Priority(index));
+        message
+            .attributes
+            .push(RouteAttribute::Priority(index + if gateway.is_ipv6() { IPV6_METRIC } else { 0 }));
         changes.push(create(&route, message));
     }
     let default = Route { dst: default_destination(gateway), gw: Some(gateway) };
@@ -112,8 +122,16 @@ pub(super) fn plan(plan: &PodPlan, index: u32, existing: Vec<FoundRoute>) -> Rou
     RoutePlan { changes, main_table }
 }
 
-/// Removes the rule for packets from an address. Returns an error if there is no such rule.
-pub(super) fn remove_rule(pod: &Netlink, address: IpAddr) -> Result<(), KernelError> {
+/// Removes the rules for packets from a pod's IPv4 address and from its IPv6 address. Most pods have none, and a rule
+/// without routes has no effect. So errors do not matter.
+pub(super) fn remove_rules(pod: &Netlink, address: IpAddr, ipv6: Option<Ipv6Range>) {
+    let twin = ipv6.and_then(|range| range.address(address)).map(IpAddr::V6);
+    for address in [address].into_iter().chain(twin) {
+        let _no_effect = remove_rule(pod, address);
+    }
+}
+
+fn remove_rule(pod: &Netlink, address: IpAddr) -> Result<(), KernelError> {
     let step = format!("remove the routing rule for packets from {address}");
     pod.apply(vec![ChangeRequest::modify(step, RouteNetlinkMessage::DelRule(rule_from(address)))])
 }

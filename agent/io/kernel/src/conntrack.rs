@@ -12,12 +12,12 @@
 
 use std::collections::BTreeSet;
 use std::io;
-use std::net::{Ipv4Addr, SocketAddrV4};
+use std::net::{IpAddr, Ipv4Addr, SocketAddrV4};
 
 use netlink_packet_core::{NLM_F_ACK, NLM_F_DUMP, NLM_F_REQUEST};
 use netlink_sys::protocols::NETLINK_NETFILTER;
 use rustix::io::Errno;
-use weave_nftables::Message;
+use weave_nftables::{IpFamily, Message, address_from};
 
 use crate::netlink::FAMILY_HEADER;
 use crate::{Netlink, attributes, errno};
@@ -27,7 +27,7 @@ const CHANGE: u16 = CONNTRACK;
 const GET: u16 = CONNTRACK | 1;
 const DELETE: u16 = CONNTRACK | 2;
 const GET_STATISTICS: u16 = CONNTRACK | 5;
-const AF_INET: u8 = 2;
+const AF_INET: u8 = IpFamily::V4.number();
 const TUPLE_ORIGINAL: u16 = 1;
 const TUPLE_REPLY: u16 = 2;
 const UDP: u8 = 17;
@@ -46,16 +46,20 @@ const FILTER_SOURCE: u32 = 1;
 const MAX_FILTERED_ADDRESSES: usize = 2;
 
 /// Deletes the entries of these addresses, and returns their number.
-pub fn delete_entries(netfilter: &Netlink, addresses: &BTreeSet<Ipv4Addr>) -> io::Result<usize> {
+pub fn delete_entries(netfilter: &Netlink, addresses: &BTreeSet<IpAddr>) -> io::Result<usize> {
     let mut requests = Vec::new();
-    if addresses.len() <= MAX_FILTERED_ADDRESSES {
-        for &address in addresses {
+    let ipv4: Vec<_> =
+        addresses.iter().filter_map(|&it| if let IpAddr::V4(it) = it { Some(it) } else { None }).collect();
+    if ipv4.len() <= MAX_FILTERED_ADDRESSES {
+        for &address in &ipv4 {
             requests.push(list(TUPLE_ORIGINAL, FILTER_ORIGINAL, address));
             requests.push(list(TUPLE_REPLY, FILTER_REPLY, address));
         }
     } else {
-        requests.push(list_all());
+        requests.push(list_all(IpFamily::V4));
     }
+    // The filter of some kernels inverts the comparison of IPv6 addresses.
+    requests.extend((ipv4.len() < addresses.len()).then(|| list_all(IpFamily::V6)));
     // Kernels before 5.8 ignore the filter and list all entries.
     delete_matching(netfilter, &requests, |entry| {
         let has_source = |direction| tuple(entry, direction).is_some_and(|it| addresses.contains(&it.source));
@@ -65,7 +69,7 @@ pub fn delete_entries(netfilter: &Netlink, addresses: &BTreeSet<Ipv4Addr>) -> io
 
 /// Deletes the entries of UDP with one of these ports, and returns their number.
 pub fn delete_udp_entries(netfilter: &Netlink, ports: &BTreeSet<u16>) -> io::Result<usize> {
-    delete_matching(netfilter, &[list_all()], |entry| has_port(entry, ports))
+    delete_matching(netfilter, &[list_all(IpFamily::V4)], |entry| has_port(entry, ports))
 }
 
 /// Requests lists of entries, and deletes those for which `matches` returns true.
@@ -128,7 +132,8 @@ pub fn translated_destination(
     });
     let entry = Netlink::open(NETLINK_NETFILTER).ok()?.get(&request.finish()).ok()?;
     let replies = tuple(entry.attributes(), TUPLE_REPLY)?;
-    let translated = SocketAddrV4::new(replies.source, replies.source_port);
+    let IpAddr::V4(address) = replies.source else { return None };
+    let translated = SocketAddrV4::new(address, replies.source_port);
     (translated != destination).then_some(translated)
 }
 
@@ -138,11 +143,12 @@ pub fn translated_destination(
 /// Entries without room for labels are deleted. The kernel reserves room if a rule sets labels when a connection begins.
 pub fn set_label(
     netfilter: &Netlink,
+    family: IpFamily,
     label: [u8; 16],
     is_labelled: impl Fn(Tuple, Tuple) -> bool,
 ) -> io::Result<(usize, usize)> {
     let (mut set, mut clear, mut deletions) = (Vec::new(), Vec::new(), Vec::new());
-    for_each_entry(netfilter, &list_all(), |entry| {
+    for_each_entry(netfilter, &list_all(family), |entry| {
         let (Some(original), Some(replies)) = (tuple(entry, TUPLE_ORIGINAL), tuple(entry, TUPLE_REPLY))
         else {
             return;
@@ -182,8 +188,8 @@ fn has_label(entry: &[u8], label: [u8; 16]) -> bool {
     found
 }
 
-fn list_all() -> Vec<u8> {
-    Message::new(GET, NLM_F_REQUEST | NLM_F_DUMP, AF_INET).finish()
+fn list_all(family: IpFamily) -> Vec<u8> {
+    Message::new(GET, NLM_F_REQUEST | NLM_F_DUMP, family.number()).finish()
 }
 
 fn list(tuple: u16, filter: u16, address: Ipv4Addr) -> Vec<u8> {
@@ -202,7 +208,7 @@ fn list(tuple: u16, filter: u16, address: Ipv4Addr) -> Vec<u8> {
 #[derive(Debug, Clone, Copy)]
 pub struct Tuple {
     /// The sender's address.
-    pub source: Ipv4Addr,
+    pub source: IpAddr,
     /// The IP protocol number.
     pub protocol: u8,
     /// 0 if the protocol has no ports.
@@ -220,7 +226,7 @@ fn tuple(entry: &[u8], direction: u16) -> Option<Tuple> {
         }
         attributes(tuple, |part, list| {
             attributes(list, |kind, value| match (part, kind) {
-                (1, 1) => source = <[u8; 4]>::try_from(value).ok().map(Ipv4Addr::from),
+                (1, 1 | 3) => source = address_from(value),
                 (2, 1) => protocol = value.first().copied(),
                 (2, 2 | 3) => {
                     ports[usize::from(kind - 2)] = value.try_into().map_or(0, u16::from_be_bytes);
@@ -246,7 +252,8 @@ fn deletion(entry: &[u8]) -> Vec<u8> {
 
 /// Starts a request for exactly this entry.
 fn request_for(entry: &[u8], kind: u16) -> Message {
-    let mut message = Message::new(kind, NLM_F_REQUEST | NLM_F_ACK, AF_INET);
+    let family = tuple(entry, TUPLE_ORIGINAL).map_or(IpFamily::V4, |it| IpFamily::of(it.source));
+    let mut message = Message::new(kind, NLM_F_REQUEST | NLM_F_ACK, family.number());
     attributes(entry, |kind, value| match kind {
         TUPLE_ORIGINAL => message.nest(kind, |tuple| tuple.raw(value)),
         ID | ZONE => message.bytes(kind, value),

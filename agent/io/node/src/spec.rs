@@ -6,7 +6,7 @@ use std::net::IpAddr;
 use weave_kernel::names::Mac;
 use weave_proto::local::cni::PodPort;
 use weave_proto::ports::DEFAULT_PORT;
-use weave_proto::{Cidr, PeerName};
+use weave_proto::{Cidr, Ipv6Range, PeerName};
 
 /// Everything that determines the node's kernel state. Objects of the agent that do not follow from it are removed.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -73,6 +73,8 @@ pub struct HostOptions {
     pub http_ports: BTreeSet<u16>,
     /// Whether the node's own address in the overlay is closed to pods (`weave hide`).
     pub is_hidden: bool,
+    /// The IPv6 addresses that belong to the universe. With `None`, the overlay carries only IPv4.
+    pub ipv6: Option<Ipv6Range>,
 }
 
 /// What to do when another firewall drops forwarded packets.
@@ -93,6 +95,7 @@ impl Default for HostOptions {
             control_port: DEFAULT_PORT,
             http_ports: BTreeSet::new(),
             is_hidden: false,
+            ipv6: None,
         }
     }
 }

@@ -5,7 +5,7 @@
 //!
 //! | message | kept | limit |
 //! |---|---|---|
-//! | `Terms`, `VxlanSource`, `Offer` | the newest of each | one of each |
+//! | `Terms`, `VxlanSource`, `Ipv6Range`, `Offer` | the newest of each | one of each |
 //! | `Directed` | all, in order; a full queue drops the oldest | [`MAX_DIRECTED`] |
 //! | `Warning` | the newest | one |
 //! | `Routed` | all, in order; a full queue drops the oldest | [`MAX_ROUTED`] |
@@ -27,7 +27,7 @@ use weave_proto::peer::{
     Digest, EncryptionTerms, IpamState, IpamUnicast, Message, PeerRecord, PodAnnouncement, QueryStep,
     QueryUnicast, RecordDigest, Refusal, SessionOffer, Summary, TunnelUnicast, VxlanSource,
 };
-use weave_proto::{PeerKey, PeerName};
+use weave_proto::{Ipv6Range, PeerKey, PeerName};
 
 /// Maximum number of waiting `Directed` messages. The allocator asks one peer at a time and repeats lost requests, so only
 /// a peer that does not read reaches this limit.
@@ -55,6 +55,7 @@ pub(super) const MAX_PEERS: usize = 2 * weave_proto::peer::MAX_PEERS;
 pub struct SendQueue {
     terms: Option<EncryptionTerms>,
     vxlan_source: Option<VxlanSource>,
+    ipv6_range: Option<Ipv6Range>,
     offer: Option<SessionOffer>,
     routed: VecDeque<TunnelUnicast>,
     directed: VecDeque<IpamUnicast>,
@@ -91,6 +92,7 @@ impl SendQueue {
             Message::Query(query) => self.push_query(query),
             Message::Terms(terms) => self.terms = Some(terms),
             Message::VxlanSource(source) => self.vxlan_source = Some(source),
+            Message::Ipv6Range(range) => self.ipv6_range = Some(range),
             Message::Offer(offer) => self.offer = Some(offer),
             Message::Ipam(state) => self.ipam = Some(state),
             Message::Topology(records) => records.into_iter().for_each(|record| self.push_record(record)),
@@ -112,6 +114,7 @@ impl SendQueue {
         let terms = self.terms.take().map(Message::Terms);
         terms
             .or_else(|| self.vxlan_source.take().map(Message::VxlanSource))
+            .or_else(|| self.ipv6_range.take().map(Message::Ipv6Range))
             .or_else(|| self.offer.take().map(Message::Offer))
             .or_else(|| self.directed.pop_front().map(Message::Directed))
             .or_else(|| self.warning.take().map(Message::Warning))

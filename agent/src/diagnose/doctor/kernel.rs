@@ -58,7 +58,7 @@ pub(super) fn features(_: &Node) -> Vec<Finding> {
         (
             "nft_nat",
             "translate the addresses of clients",
-            in_inet(Rule::new().source_nat(Ipv4Addr::LOCALHOST)),
+            in_inet(Rule::new().source_nat(Ipv4Addr::LOCALHOST.into())),
         ),
         ("nft_masq", "masquerade packets to other networks", in_inet(Rule::new().masquerade())),
     ];

@@ -171,6 +171,7 @@ pub(crate) fn sample() -> Status {
         bridge: "weave".to_owned(),
         bridge_mac: Some("02:77:65:61:76:65".to_owned()),
         address: Some("10.32.0.1".parse().unwrap()),
+        ipv6_range: None,
         mtu: Some(1450),
         pods: 2,
         problems: vec![],

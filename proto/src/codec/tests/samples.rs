@@ -54,6 +54,7 @@ pub(super) fn pinned() -> Vec<(&'static str, Message)> {
         ("terms", Message::Terms(EncryptionTerms { allows_plaintext: true })),
         ("offer", Message::Offer(offer())),
         ("vxlan_source", Message::VxlanSource(VxlanSource { addr: [192, 0, 2, 7].into() })),
+        ("ipv6_range", Message::Ipv6Range("fd00::a20:0/108".parse::<Cidr>().unwrap().try_into().unwrap())),
         ("routed", Message::Routed(routed())),
         ("pod_addresses", Message::PodAddresses(pods())),
         ("query", Message::Query(query(QueryStep::Ask("{\"query\":\"status\"}".to_owned())))),

@@ -30,6 +30,7 @@ pub(super) fn variants(message: &Message) -> Vec<Message> {
         | Message::Hello(_)
         | Message::Refusal(_)
         | Message::Handshake(_)
+        | Message::Ipv6Range(_)
         | Message::VxlanSource(_) => Vec::new(),
     }
 }

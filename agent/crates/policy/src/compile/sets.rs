@@ -7,10 +7,12 @@ use std::sync::Arc;
 use aws_lc_rs::digest::{SHA256, digest};
 use ipnetwork::IpNetwork;
 use serde::Serialize;
+use weave_proto::Ipv6Range;
+use weave_proto::addr::position;
 
 use crate::model::{ClusterState, IpBlock, NamedPort, Pod, PodSelector};
 use crate::ports::Protocol;
-use crate::ruleset::Elements;
+use crate::ruleset::{Elements, Ipv6Ranges};
 use crate::selector::Selector;
 
 /// Ranges of ports: protocol, first and last port. They do not overlap.
@@ -60,14 +62,31 @@ impl SetKey {
                 Elements::PodPorts(Arc::new(ports.collect()))
             }
             Self::Nodes(selector) => {
-                let nodes = cluster.nodes.values();
-                let selected = nodes.filter(|node| selector.matches(|key| node.labels.get(key)));
-                let addresses = selected.flat_map(|node| &node.addresses).copied();
-                Elements::Addresses(Arc::new(addresses.filter_map(ipv4).collect()))
+                Elements::Addresses(Arc::new(node_addresses(cluster, selector).filter_map(ipv4).collect()))
             }
             Self::Ports(ports) => Elements::Ports(Arc::new(ports.clone())),
-            Self::Blocks(blocks) => Elements::Blocks(Arc::new(ranges(blocks))),
+            Self::Blocks(blocks) => {
+                let address = |position| u32::try_from(position).ok().map(Ipv4Addr::from);
+                let ranges = ranges(blocks, IpNetwork::is_ipv4).into_iter();
+                Elements::Blocks(Arc::new(
+                    ranges.filter_map(|(first, last)| address(first).zip(address(last))).collect(),
+                ))
+            }
         }
+    }
+
+    /// Returns the IPv6 addresses that do not follow from IPv4 addresses. `None` for sets that never have any.
+    pub(super) fn ipv6_elements(&self, cluster: &ClusterState, pods: Ipv6Range) -> Option<Ipv6Ranges> {
+        let ranges = match self {
+            Self::Nodes(selector) => {
+                let addresses = node_addresses(cluster, selector);
+                let others = addresses.filter(|&address| address.is_ipv6() && pods.ipv4(address).is_none());
+                others.map(|address| (position(address), position(address))).collect()
+            }
+            Self::Blocks(blocks) => ranges(blocks, IpNetwork::is_ipv6),
+            Self::Pods(_) | Self::Ports(_) | Self::NamedPorts(..) => return None,
+        };
+        Some(ranges.into_iter().map(|(first, last)| (first.into(), last.into())).collect())
     }
 
     /// Updates the elements for an address that another pod has now, or whose pod has changed.
@@ -139,9 +158,15 @@ fn named_ports(
     pod.ports.iter().filter(is_named).map(move |port| (address, port.protocol, port.number))
 }
 
-/// Returns the IPv4 addresses of these blocks as ranges that do not overlap.
-fn ranges(blocks: &BTreeSet<IpBlock>) -> BTreeSet<(Ipv4Addr, Ipv4Addr)> {
-    let mut ranges: Vec<_> = blocks.iter().flat_map(block_ranges).collect();
+fn node_addresses<'a>(cluster: &'a ClusterState, selector: &'a Selector) -> impl Iterator<Item = IpAddr> {
+    let selected = cluster.nodes.values().filter(|node| selector.matches(|key| node.labels.get(key)));
+    selected.flat_map(|node| &node.addresses).copied()
+}
+
+/// Returns the addresses of the blocks of one family, as ranges that do not overlap.
+fn ranges(blocks: &BTreeSet<IpBlock>, has_family: fn(&IpNetwork) -> bool) -> Vec<(u128, u128)> {
+    let mut ranges: Vec<_> =
+        blocks.iter().filter(|block| has_family(&block.cidr)).flat_map(block_ranges).collect();
     ranges.sort_unstable();
     ranges.dedup_by(|next, range| {
         let overlaps = next.0 <= range.1;
@@ -150,17 +175,15 @@ fn ranges(blocks: &BTreeSet<IpBlock>) -> BTreeSet<(Ipv4Addr, Ipv4Addr)> {
         }
         overlaps
     });
-    ranges.into_iter().map(|(first, last)| (first.into(), last.into())).collect()
+    ranges
 }
 
 /// Returns the parts of a block between its exceptions.
-fn block_ranges(block: &IpBlock) -> Vec<(u32, u32)> {
-    let bounds = |network: &IpNetwork| match network {
-        IpNetwork::V4(network) => Some((u32::from(network.network()), u32::from(network.broadcast()))),
-        IpNetwork::V6(_) => None,
-    };
-    let Some((first, last)) = bounds(&block.cidr) else { return Vec::new() };
-    let mut excepted: Vec<_> = block.except.iter().filter_map(bounds).collect();
+fn block_ranges(block: &IpBlock) -> Vec<(u128, u128)> {
+    let bounds = |network: &IpNetwork| (position(network.network()), position(network.broadcast()));
+    let (first, last) = bounds(&block.cidr);
+    let of_family = block.except.iter().filter(|part| part.is_ipv4() == block.cidr.is_ipv4());
+    let mut excepted: Vec<_> = of_family.map(bounds).collect();
     excepted.sort_unstable();
     let mut ranges = Vec::new();
     // The next address that may belong to the block. `None` after the last address of all.
@@ -176,7 +199,7 @@ fn block_ranges(block: &IpBlock) -> Vec<(u32, u32)> {
     ranges
 }
 
-/// Returns the address if it is an IPv4 address. Policies apply to no others.
+/// Returns the address if it is an IPv4 address. The compiler knows pods by these.
 #[must_use]
 pub const fn ipv4(address: IpAddr) -> Option<Ipv4Addr> {
     if let IpAddr::V4(address) = address { Some(address) } else { None }

@@ -3,7 +3,8 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use weave_nftables::{Batch, Element, Family};
+use weave_nftables::{BaseHook, Batch, Chain, Element, Family, Field, Hook, IpFamily, Rule, octets};
+use weave_proto::Ipv6Range;
 
 use super::{TABLE, set_id};
 use crate::{Elements, Ruleset};
@@ -13,19 +14,38 @@ use crate::{Elements, Ruleset};
 pub fn replacement(ruleset: &Ruleset) -> Vec<Vec<u8>> {
     let mut batch = Batch::new();
     batch.replace_table(&super::table(ruleset), no_elements);
-    for (set, elements) in &super::fixed_elements(ruleset) {
-        batch.add_elements(set_id(set), elements);
-    }
-    for (set, elements) in &ruleset.sets {
-        batch.add_elements(set_id(set), &super::elements(elements));
+    for (set, elements) in super::all_elements(ruleset) {
+        batch.add_elements(set_id(&set), &elements);
     }
     batch.finish()
 }
 
+/// Returns the transaction that makes an existing table drop all IPv6 packets of pods, until it is replaced.
+#[must_use]
+pub fn ipv6_closure(range: Ipv6Range) -> Vec<Vec<u8>> {
+    let drop = |address: Field| {
+        let (field, value) = address.leading(&octets(range.cidr().first()), range.cidr().prefix());
+        Rule::new().ipv6().equals(field, value).differs(Field::INPUT_NAME, "lo\0").drop()
+    };
+    let chain = |name: &'static str, hook| Chain {
+        name: name.into(),
+        hook: Some(BaseHook::filter(hook, super::PRIORITY)),
+        rules: vec![drop(Field::IPV6_SOURCE), drop(Field::IPV6_DESTINATION)],
+    };
+    let chains = vec![chain("closed_forward", Hook::Forward), chain("closed_input", Hook::Input)];
+    let mut batch = Batch::new();
+    batch.extend_table(&super::part(Vec::new(), chains), no_elements);
+    batch.finish()
+}
+
 /// Returns the transaction that changes the table from one ruleset to another. `None` if a set has other keys than
-/// before, so that the table must be replaced.
+/// before, or the IPv6 range differs, so that the table must be replaced.
 #[must_use]
 pub fn difference(old: &Ruleset, new: &Ruleset) -> Option<Vec<Vec<u8>>> {
+    if old.ipv6 != new.ipv6 {
+        return None;
+    }
+    let none = crate::Ipv6Ranges::new();
     let mut batch = Batch::new();
     let additions =
         super::compiled(new, |set| !old.sets.contains_key(set), |chain| !old.chains.contains_key(chain));
@@ -37,18 +57,30 @@ pub fn difference(old: &Ruleset, new: &Ruleset) -> Option<Vec<Vec<u8>>> {
         };
         batch.remove_elements(set_id(name), &obsolete);
         batch.add_elements(set_id(name), &missing);
+        if let Some(range) = new.ipv6 {
+            let [old, new] = [old, new].map(|it| it.ipv6_sets.get(name).map_or(&none, Arc::as_ref));
+            let twin = super::set_name(name, IpFamily::V6);
+            batch.remove_elements(
+                set_id(&twin),
+                &super::ipv6_elements(elements, range, &obsolete, old.difference(new)),
+            );
+            batch.add_elements(
+                set_id(&twin),
+                &super::ipv6_elements(elements, range, &missing, new.difference(old)),
+            );
+        }
     }
     for ((name, old), (_, new)) in super::fixed_elements(old).into_iter().zip(super::fixed_elements(new)) {
         let (old, new): (BTreeSet<Element>, BTreeSet<Element>) =
             (old.into_iter().collect(), new.into_iter().collect());
-        batch.remove_elements(set_id(name), old.difference(&new));
-        batch.add_elements(set_id(name), new.difference(&old));
+        batch.remove_elements(set_id(&name), old.difference(&new));
+        batch.add_elements(set_id(&name), new.difference(&old));
     }
     let unused: Vec<&str> =
         old.chains.keys().filter(|chain| !new.chains.contains_key(*chain)).map(String::as_str).collect();
     batch.delete_chains(Family::Inet, TABLE, &unused);
-    for set in old.sets.keys().filter(|set| !new.sets.contains_key(*set)) {
-        batch.delete_set(set_id(set));
+    for set in super::compiled(old, |set| !new.sets.contains_key(set), |_| false).sets {
+        batch.delete_set(set_id(&set.name));
     }
     Some(batch.finish())
 }

@@ -1,7 +1,7 @@
 //! Compares the compiled rules with the decisions of [`evaluate`].
 
 use std::collections::BTreeMap;
-use std::net::Ipv4Addr;
+use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
 
 use proptest::prelude::*;
@@ -17,6 +17,10 @@ fn address(pod: &Pod) -> Ipv4Addr {
     pod.addresses[0].to_string().parse().unwrap()
 }
 
+fn ipv6_range() -> Option<weave_proto::Ipv6Range> {
+    "fd00::a00:0/104".parse::<weave_proto::Cidr>().unwrap().try_into().ok()
+}
+
 /// Compiles the policies for all pods whose index is in `attached`.
 fn compile(cluster: &ClusterState, attached: impl Fn(usize) -> bool) -> Compiler {
     let pods = cluster.pods.iter().enumerate().filter(|(index, _)| attached(*index));
@@ -30,8 +34,13 @@ fn check(compiler: &mut Compiler) -> Result<(), TestCaseError> {
     let ruleset = compiler.ruleset().clone();
     let others = ["192.0.2.2", "203.0.113.9", "10.9.9.9"].map(|text| text.parse().unwrap());
     let pods = compiler.cluster().pods.values().map(|pod| address(pod));
-    let ends: Vec<Ipv4Addr> = pods.chain(others).collect();
-    for (&source, &destination) in ends.iter().flat_map(|source| ends.iter().map(move |end| (source, end))) {
+    let ipv4: Vec<IpAddr> = pods.chain(others).map(IpAddr::V4).collect();
+    let twins = ipv4.iter().filter_map(|&address| ruleset.ipv6?.address(address));
+    let others = ["2001:db8::2", "2001:db8:1::9"].map(|text| text.parse().unwrap());
+    let ipv6: Vec<IpAddr> = twins.chain(others).filter(|_| ruleset.ipv6.is_some()).map(IpAddr::V6).collect();
+    let ends = ipv4.iter().chain(&ipv6);
+    let pairs = ends.clone().flat_map(|source| ends.clone().map(move |end| (source, end)));
+    for (&source, &destination) in pairs.filter(|(source, end)| source.is_ipv4() == end.is_ipv4()) {
         let ports = [0, 1, 49, 50, 53, 60, 61, 79, 80, 81, 8080, 65535];
         let ports = Protocol::WITH_PORTS.into_iter().flat_map(|protocol| ports.map(|port| (protocol, port)));
         for (protocol, port) in ports.chain([(Protocol::Other, 0)]) {
@@ -98,8 +107,10 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(100))]
 
     #[test]
-    fn compiled_rules_decide_like_the_specification(cluster in clusters()) {
-        check(&mut compile(&cluster, |_| true))?;
+    fn compiled_rules_decide_like_the_specification(cluster in clusters(), has_ipv6: bool) {
+        let mut compiler = compile(&cluster, |_| true);
+        compiler.set_ipv6(ipv6_range().filter(|_| has_ipv6));
+        check(&mut compiler)?;
     }
 
     #[test]
@@ -114,6 +125,7 @@ proptest! {
         let local = pods.iter().enumerate().filter(|(index, _)| is_attached(*index)).map(|(_, pod)| pod);
         let local: BTreeMap<_, _> = local.map(|(name, pod)| (address(pod), name.clone())).collect();
         compiler.set_attached(local.clone());
+        compiler.set_ipv6(ipv6_range());
         for (state, kind, index) in changes {
             compiler.update(change(&states[state % states.len()], kind, index));
             if index % 2 == 0 {
@@ -122,7 +134,35 @@ proptest! {
         }
         let mut new = Compiler::new(compiler.cluster().clone());
         new.set_attached(local);
+        new.set_ipv6(ipv6_range());
         prop_assert_eq!(compiler.ruleset(), new.ruleset());
+    }
+}
+
+#[test]
+fn ipv6_blocks_and_node_addresses_decide_like_the_specification() {
+    let mut cluster = nine_pods();
+    let blocks = "{ipBlock: {cidr: '::/0', except: ['fd00::a02:0/112', '2001:db8:1::/48']}}, {ipBlock: {cidr: 10.2.0.0/16}}";
+    restrict(&mut cluster, &format!("{{ingress: [{{from: [{blocks}]}}]}}"));
+    rule(&mut cluster, "Admin", 1, "egress: [{action: Deny, to: [{nodes: {matchLabels: {name: node2}}}]}]");
+    let mut compiler = compile(&cluster, |_| true);
+    compiler.ruleset();
+    compiler.set_ipv6(ipv6_range());
+    let mut node = cluster.nodes["node2"].clone();
+    node.addresses.extend(["2001:db8::2", "10.9.9.9"].map(|text| text.parse::<IpAddr>().unwrap()));
+    compiler.update(Change::Nodes(Update::One(node.name.clone(), Some(node))));
+    check(&mut compiler).unwrap();
+    for (source, destination, is_allowed) in [
+        ("fd00::a03:1", "fd00::a01:1", true),
+        ("fd00::a02:1", "fd00::a01:1", false),
+        ("2001:db8:1::9", "fd00::a01:1", false),
+        ("fd00::a01:1", "2001:db8::2", false),
+        ("fd00::a01:1", "fd00::a09:909", false),
+        ("fd00::a01:1", "2001:db8:1::9", true),
+    ] {
+        let [source, destination] = [source, destination].map(|text| text.parse().unwrap());
+        let packet = Packet { source, destination, protocol: Protocol::Tcp, port: 80 };
+        assert_eq!(compiler.ruleset().allows(&packet), is_allowed, "{packet:?}");
     }
 }
 
@@ -149,7 +189,8 @@ fn pod_that_the_api_server_has_not_reported_is_isolated_if_its_namespace_has_pol
     let [isolated, free, peer] = ["10.1.0.9", "10.2.0.9", "10.3.0.1"].map(|text| text.parse().unwrap());
     let pods = [(isolated, ObjectName::new("x", "new")), (free, ObjectName::new("y", "new"))];
     compiler.set_attached(pods.into());
-    let mut allows = |source, destination| {
+    let mut allows = |source: Ipv4Addr, destination: Ipv4Addr| {
+        let (source, destination) = (source.into(), destination.into());
         compiler.ruleset().allows(&Packet { source, destination, protocol: Protocol::Tcp, port: 80 })
     };
     assert!(!allows(isolated, peer) && !allows(peer, isolated));

@@ -29,7 +29,12 @@ fn attach_client(compiler: &mut Compiler) {
 }
 
 fn admits(compiler: &mut Compiler, source: Ipv4Addr) -> bool {
-    compiler.ruleset().allows(&Packet { source, destination: SERVER, protocol: Protocol::Tcp, port: 80 })
+    compiler.ruleset().allows(&Packet {
+        source: source.into(),
+        destination: SERVER.into(),
+        protocol: Protocol::Tcp,
+        port: 80,
+    })
 }
 
 fn report(compiler: &mut Compiler, pod: Pod) {

@@ -31,6 +31,7 @@ impl Router {
                 self.overlay.handle_changed_peers(infos.collect(), now);
             }
             self.send_terms();
+            self.send_ipv6_range();
         }
         peers.extend(self.overlay.take_changed_sessions());
         self.publish_unlinked_peers(&peers);
@@ -154,10 +155,12 @@ impl Router {
         let mut extra_addresses: Vec<_> = extra.map(|allocation| allocation.address).collect();
         extra_addresses.sort_unstable();
         let (address, own_ranges) = (self.expose.address(), self.ranges_of(self.me));
+        let ipv6 = self.ipv6_range();
         let table = table_changed.then(|| self.overlay.table());
         // Ignore changes of the pods: ADD and DEL configure the kernel themselves.
         let is_same = |old: &NodeSnapshot| {
             (old.address, &old.extra_addresses, &old.own_ranges) == (address, &extra_addresses, &own_ranges)
+                && old.ipv6 == ipv6
                 && table.as_ref().is_none_or(|table| *table == old.table)
         };
         if self.snapshot.as_ref().is_some_and(is_same) {
@@ -165,6 +168,7 @@ impl Router {
         }
         let new = NodeSnapshot {
             universe: self.universe,
+            ipv6,
             address,
             extra_addresses,
             own_ranges,

@@ -89,10 +89,10 @@ impl Router {
             .or_else(|| saved().map(|saved| saved.nickname.clone()))
     }
 
-    /// Returns what is wrong with the list of founders, with the ring, and with the versions of other agents.
+    /// Returns what is wrong with the list of founders, with the ring, and with the versions and prefixes of other agents.
     #[must_use]
     pub fn warnings(&self) -> Vec<String> {
-        let mut warnings = Vec::new();
+        let mut warnings = Vec::from_iter(self.ipv6_warning());
         if !self.seeds.is_empty() && !self.seeds.contains(&self.me) {
             warnings.push(format!(
                 "the list --ipalloc-init seed=… does not contain this peer, {}, so it only has the addresses that others \

@@ -373,6 +373,7 @@ impl World {
                 | Output::Routed(_)
                 | Output::Query(_)
                 | Output::Terms { .. }
+                | Output::Ipv6Range { .. }
                 | Output::PeersGivenUp(_)
                 | Output::VxlanSource { .. }
                 | Output::Offer { .. } => {}

@@ -7,6 +7,7 @@ fn bridge() -> BridgeInfo {
         mac: [2, 0, 0, 0, 0, 1],
         address: Some("10.32.0.1".parse().unwrap()),
         mtu: 1450,
+        ipv6: None,
         range: "10.32.0.0/12".parse().unwrap(),
     }
 }

@@ -4,7 +4,8 @@ use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use weave_kernel::names::Mac;
-use weave_nftables::{Batch, Element as RawElement, KeyField, Layer, SetId, Verdict};
+use weave_nftables::{Batch, Element as RawElement, KeyField, Layer, SetId, Verdict, octets};
+use weave_proto::Ipv6Range;
 
 use super::render::device;
 
@@ -18,6 +19,8 @@ pub const POLICY_TABLE: &str = weave_policy::nftables::TABLE;
 pub const FAMILIES: [Family; 2] = [Family::Inet, Family::Bridge];
 /// The type of a frame that carries an IPv4 packet (RFC 894).
 const IPV4: [u8; 2] = [8, 0];
+/// The same for IPv6 (RFC 2464).
+pub(super) const IPV6: [u8; 2] = [0x86, 0xdd];
 
 /// A set of the agent's tables.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -59,11 +62,21 @@ pub enum Set {
     Hidden,
     /// The other nodes' addresses in the overlay, which still reach a hidden one. Empty unless the node is hidden.
     Nodes,
+    /// [`Set::Pods`] for IPv6: the source of each pod's packets.
+    Pods6,
+    /// [`Set::Sources`] for IPv6, by the last 32 bits of the addresses.
+    Sources6,
+    /// [`Set::Blocks`] for IPv6, by the same bits.
+    Blocks6,
+    /// [`Set::Hidden`] for IPv6.
+    Hidden6,
+    /// [`Set::Nodes`] for IPv6.
+    Nodes6,
 }
 
 impl Set {
     /// All sets.
-    pub const ALL: [Self; 17] = [
+    pub const ALL: [Self; 22] = [
         Self::Frames,
         Self::Pods,
         Self::PortMacs,
@@ -81,14 +94,32 @@ impl Set {
         Self::HttpPorts,
         Self::Hidden,
         Self::Nodes,
+        Self::Pods6,
+        Self::Sources6,
+        Self::Blocks6,
+        Self::Hidden6,
+        Self::Nodes6,
     ];
 
+    /// The sets that exist only if pods have IPv6.
+    pub const OF_IPV6: [Self; 5] = [Self::Pods6, Self::Blocks6, Self::Sources6, Self::Hidden6, Self::Nodes6];
+
     /// The sets whose elements count the packets from peers. The keys start with the peer's MAC address.
-    pub const COUNTED: [Self; 3] = [Self::Blocks, Self::Sources, Self::Senders];
+    pub const COUNTED: [Self; 5] =
+        [Self::Blocks, Self::Blocks6, Self::Sources, Self::Sources6, Self::Senders];
 
     /// The sets that grow with the number of peers.
-    pub const OF_PEERS: [Self; 6] =
-        [Self::Peers4, Self::Peers6, Self::Sources, Self::Blocks, Self::Senders, Self::Nodes];
+    pub const OF_PEERS: [Self; 9] = [
+        Self::Blocks6,
+        Self::Peers4,
+        Self::Peers6,
+        Self::Sources,
+        Self::Blocks,
+        Self::Senders,
+        Self::Nodes,
+        Self::Sources6,
+        Self::Nodes6,
+    ];
 
     /// Returns the set's name in the kernel.
     #[must_use]
@@ -111,6 +142,11 @@ impl Set {
             Self::HttpPorts => "http_ports",
             Self::Hidden => "hidden",
             Self::Nodes => "nodes",
+            Self::Pods6 => "pods6",
+            Self::Sources6 => "sources6",
+            Self::Blocks6 => "blocks6",
+            Self::Hidden6 => "hidden6",
+            Self::Nodes6 => "nodes6",
         }
     }
 
@@ -119,7 +155,8 @@ impl Set {
     #[must_use]
     pub fn description(self) -> weave_nftables::Set {
         use KeyField::{Device, Ipv4, Ipv6, Mac, Port, Raw};
-        let address = Raw(Layer::Network, 12, 4);
+        let address =
+            Raw(Layer::Network, if matches!(self, Self::Sources6 | Self::Blocks6) { 20 } else { 12 }, 4);
         let (key, size) = match self {
             Self::Frames => (vec![Device, Raw(Layer::Link, 0, 14), address], None),
             Self::Pods => (vec![Device, Mac, Ipv4], None),
@@ -128,9 +165,10 @@ impl Set {
             Self::Ports => (vec![Device], None),
             Self::Peers4 => (vec![Ipv4], Some(8192)),
             Self::ExternalPods | Self::Hidden | Self::Nodes => (vec![Ipv4], None),
-            Self::Peers6 => (vec![Ipv6], None),
-            Self::Sources => (vec![Raw(Layer::Link, 6, 8), address, address], None),
-            Self::Blocks => (vec![Raw(Layer::Link, 6, 8), address], Some(1024)),
+            Self::Peers6 | Self::Hidden6 | Self::Nodes6 => (vec![Ipv6], None),
+            Self::Pods6 => (vec![Device, Mac, Ipv6], None),
+            Self::Sources | Self::Sources6 => (vec![Raw(Layer::Link, 6, 8), address, address], None),
+            Self::Blocks | Self::Blocks6 => (vec![Raw(Layer::Link, 6, 8), address], Some(1024)),
             Self::Senders => (vec![Mac], None),
             Self::Origins => (vec![Device], Some(3)),
             Self::Receivers => (vec![Mac], Some(2)),
@@ -150,6 +188,7 @@ impl Set {
         match self {
             Self::Frames
             | Self::Pods
+            | Self::Pods6
             | Self::PortMacs
             | Self::PortAddresses
             | Self::Ports
@@ -164,7 +203,11 @@ impl Set {
             | Self::AgentPorts
             | Self::HttpPorts
             | Self::Hidden
-            | Self::Nodes => Family::Inet,
+            | Self::Nodes
+            | Self::Sources6
+            | Self::Blocks6
+            | Self::Hidden6
+            | Self::Nodes6 => Family::Inet,
         }
     }
 }
@@ -190,7 +233,7 @@ pub enum Element {
         /// The pod's MAC address.
         mac: Mac,
         /// The pod's IP address.
-        address: Ipv4Addr,
+        address: IpAddr,
     },
     /// A pod's port and MAC address.
     PortMac {
@@ -231,6 +274,12 @@ pub enum Element {
         /// The block's first address.
         first: Ipv4Addr,
     },
+    /// The IPv6 addresses that belong to a [`Element::Source`].
+    #[expect(missing_docs, reason = "as in that variant")]
+    Source6 { mac: Mac, first: Ipv4Addr, last: Ipv4Addr },
+    /// The IPv6 addresses that belong to a [`Element::Block`].
+    #[expect(missing_docs, reason = "as in that variant")]
+    Block6 { mac: Mac, first: Ipv4Addr },
     /// The MAC address of a peer's VXLAN device.
     Sender(Mac),
     /// The address of an external pod of this node.
@@ -249,9 +298,9 @@ pub enum Element {
     /// A TCP port of the agent for status or metrics.
     HttpPort(u16),
     /// The node's own address in the overlay, which is closed to pods.
-    Hidden(Ipv4Addr),
+    Hidden(IpAddr),
     /// Another node's address in the overlay.
-    Node(Ipv4Addr),
+    Node(IpAddr),
 }
 
 impl Element {
@@ -265,10 +314,32 @@ impl Element {
         }
     }
 
+    /// Returns the same element for the IPv6 addresses. `None` if IPv6 needs none, or they are not in the range.
+    #[must_use]
+    #[expect(clippy::wildcard_enum_match_arm, reason = "only these sets have a twin")]
+    pub fn ipv6_twin(&self, range: Ipv6Range) -> Option<Self> {
+        let twin = |address: &IpAddr| range.address(*address).map(IpAddr::V6);
+        Some(match self {
+            Self::Pod { port, mac, address } => {
+                Self::Pod { port: port.clone(), mac: *mac, address: twin(address)? }
+            }
+            &Self::Source { mac, first, last } => Self::Source6 { mac, first, last },
+            &Self::Block { mac, first } => Self::Block6 { mac, first },
+            Self::Hidden(address) => Self::Hidden(twin(address)?),
+            Self::Node(address) => Self::Node(twin(address)?),
+            _ => return None,
+        })
+    }
+
     /// Returns the set to which the element belongs.
     #[must_use]
     pub const fn set(&self) -> Set {
         match self {
+            Self::Pod { address: IpAddr::V6(_), .. } => Set::Pods6,
+            Self::Source6 { .. } => Set::Sources6,
+            Self::Block6 { .. } => Set::Blocks6,
+            Self::Hidden(IpAddr::V6(_)) => Set::Hidden6,
+            Self::Node(IpAddr::V6(_)) => Set::Nodes6,
             Self::Frame { .. } => Set::Frames,
             Self::Pod { .. } => Set::Pods,
             Self::PortMac { .. } => Set::PortMacs,
@@ -298,16 +369,12 @@ impl Element {
                 let header = [&gateway.0[..], &mac.0, &IPV4, &[0, 0]].concat();
                 [name(port), header, address.octets().to_vec()].concat()
             }
-            Self::Pod { port, mac, address } => {
-                [name(port), mac_field(*mac), address.octets().to_vec()].concat()
-            }
+            Self::Pod { port, mac, address } => [name(port), mac_field(*mac), octets(*address)].concat(),
             Self::PortMac { port, mac } => [name(port), mac_field(*mac)].concat(),
             Self::PortAddress { port, address } => [name(port), address.octets().to_vec()].concat(),
             Self::Port { port } => name(port),
-            Self::Peer4(address)
-            | Self::ExternalPod(address)
-            | Self::Hidden(address)
-            | Self::Node(address) => address.octets().to_vec(),
+            Self::Peer4(address) | Self::ExternalPod(address) => address.octets().to_vec(),
+            Self::Hidden(address) | Self::Node(address) => octets(*address),
             Self::Peer6(address) => address.octets().to_vec(),
             Self::Block { mac, first } => [&mac.0[..], &IPV4, &first.octets()].concat(),
             Self::Receiver(mac) | Self::Sender(mac) => mac.0.to_vec(),
@@ -315,6 +382,10 @@ impl Element {
             Self::Source { mac, first, last } => {
                 [&mac.0[..], &IPV4, &first.octets(), &last.octets()].concat()
             }
+            Self::Source6 { mac, first, last } => {
+                [&mac.0[..], &IPV6, &first.octets(), &last.octets()].concat()
+            }
+            Self::Block6 { mac, first } => [&mac.0[..], &IPV6, &first.octets()].concat(),
             Self::Origin { device, chain } => {
                 let verdict = Some(Verdict::Goto((*chain).to_owned()));
                 return RawElement { verdict, ..RawElement::new(name(device)) };

@@ -34,8 +34,9 @@ use std::fmt;
 use std::net::{IpAddr, Ipv4Addr};
 
 use weave_nftables::{Batch, Object, Table, difference};
+use weave_proto::ipv6::IPV6_GATEWAY;
 use weave_proto::local::cni::PodPort;
-use weave_proto::{AddressRange, Cidr};
+use weave_proto::{AddressRange, Cidr, Ipv6Range};
 
 pub use elements::{Element, FAMILIES, Family, Set};
 pub use observe::Counters;
@@ -105,10 +106,10 @@ pub fn desired(spec: &NodeSpec) -> Ruleset {
         .chain(spec.vxlan_from.iter().copied().map(Element::peer))
         .chain(hiding_elements(spec))
         .chain(fixed_elements(&inputs));
-    for element in elements {
+    for element in with_ipv6(elements, inputs.ipv6) {
         sets.entry(element.set()).or_default().insert(element);
     }
-    if let Some(blocks) = sets.get_mut(&Set::Blocks) {
+    for (_, blocks) in sets.iter_mut().filter(|(set, _)| matches!(set, Set::Blocks | Set::Blocks6)) {
         // There can be more blocks while peers announce the same ranges. The set `sources` has the others, too.
         if let Some(first_surplus) = blocks.iter().nth(MAX_BLOCKS).cloned() {
             drop(blocks.split_off(&first_surplus));
@@ -119,10 +120,25 @@ pub fn desired(spec: &NodeSpec) -> Ruleset {
 
 /// Returns the elements that close a hidden node's address to pods. Other nodes need it for `weave check` and `weave trace`.
 fn hiding_elements(spec: &NodeSpec) -> Vec<Element> {
-    let ipv4 = |address| if let IpAddr::V4(address) = address { Some(address) } else { None };
-    let Some(own) = spec.address.filter(|_| spec.options.is_hidden).and_then(ipv4) else { return Vec::new() };
-    let nodes = spec.peers.iter().filter_map(|peer| ipv4(peer.overlay)).map(Element::Node);
-    nodes.chain([Element::Hidden(own)]).collect()
+    let Some(own) = spec.address.filter(|_| spec.options.is_hidden) else { return Vec::new() };
+    let gateway = spec.options.ipv6.map(|_| Element::Hidden(IPV6_GATEWAY.into()));
+    spec.peers
+        .iter()
+        .map(|peer| Element::Node(peer.overlay))
+        .chain([Element::Hidden(own)])
+        .chain(gateway)
+        .collect()
+}
+
+/// Returns the elements, and their twins if pods have IPv6.
+pub fn with_ipv6(
+    elements: impl Iterator<Item = Element>,
+    ipv6: Option<Ipv6Range>,
+) -> impl Iterator<Item = Element> {
+    elements.flat_map(move |element| {
+        let twin = ipv6.and_then(|range| element.ipv6_twin(range));
+        std::iter::once(element).chain(twin)
+    })
 }
 
 /// Returns the elements that do not depend on pods and peers.
@@ -146,7 +162,7 @@ pub fn pod_elements(pod: &PodPort, gateway: Mac) -> impl Iterator<Item = Element
     let IpAddr::V4(address) = pod.address else { return Vec::new().into_iter() };
     vec![
         Element::Frame { port: port.clone(), gateway, mac, address },
-        Element::Pod { port: port.clone(), mac, address },
+        Element::Pod { port: port.clone(), mac, address: pod.address },
         Element::PortMac { port: port.clone(), mac },
         Element::PortAddress { port: port.clone(), address },
         Element::Port { port },

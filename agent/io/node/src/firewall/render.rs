@@ -3,7 +3,8 @@
 //! `render/golden.nft` has the same rules in nft's language, as `nft list` shows them. A test loads that file with nft
 //! and compares the result in the kernel with the rules of this module. So change a rule in both places.
 //!
-//! [`guard`] has the rules of the table `bridge weave`.
+//! [`guard`] has the rules of the table `bridge weave`. If pods have IPv6, each rule about the universe exists for both
+//! families ([`PodFamily`]).
 //!
 //! # Routed packets (table `inet weave`)
 //!
@@ -50,14 +51,14 @@ mod masquerade;
 
 use std::borrow::Cow;
 use std::collections::BTreeSet;
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv6Addr};
 
 use weave_kernel::names::{
     BRIDGE, BRIDGE_GROUP, Mac, PORT_PREFIX, PROBE_ETHERTYPE, TUN, TUNNEL_GROUP, VXLAN, VXLAN6,
 };
-use weave_nftables::{BaseHook, Chain, Field, Hook, Layer, Rule, Table};
-use weave_proto::Cidr;
+use weave_nftables::{BaseHook, Chain, Field, Hook, Icmpv6, IpFamily, Layer, Rule, Table, octets};
 use weave_proto::ports::VXLAN_PORT;
+use weave_proto::{Cidr, Ipv6Range};
 
 use super::elements::{Family, Set, TABLE};
 use super::recorded::RecordedSet;
@@ -87,9 +88,10 @@ const FRAME_TYPE: Field = Field::payload(Layer::Link, 12, 2);
 const FRAME_SENDER: Field = Field::payload(Layer::Link, 6, 8);
 const SOURCE: Field = Field::IPV4_SOURCE;
 const DESTINATION: Field = Field::IPV4_DESTINATION;
-/// Addresses of an IPv6 header.
-const SOURCE6: Field = Field::payload(Layer::Network, 8, 16);
-const DESTINATION6: Field = Field::payload(Layer::Network, 24, 16);
+const SOURCE6: Field = Field::IPV6_SOURCE;
+const DESTINATION6: Field = Field::IPV6_DESTINATION;
+/// The IPv4 address at the end of an IPv6 source address.
+const EMBEDDED_SOURCE: Field = Field::payload(Layer::Network, 20, 4);
 const ICMP_TYPE: Field = Field::payload(Layer::Transport, 0, 1);
 /// The source port of UDP and TCP.
 const SOURCE_PORT: Field = Field::payload(Layer::Transport, 0, 2);
@@ -101,6 +103,8 @@ const VXLAN_PORT_BYTES: [u8; 2] = VXLAN_PORT.to_be_bytes();
 const INNER_TYPE: Field = Field::payload(Layer::Transport, 28, 2);
 /// The type of frames with IPv4 packets (RFC 7042).
 const IP: [u8; 2] = [8, 0];
+/// The addresses to which neighbour solicitations go (RFC 4291 section 2.7.1): the first 104 bits of this one.
+const SOLICITED_NODE: Ipv6Addr = Ipv6Addr::new(0xff02, 0, 0, 0, 0, 1, 0xff00, 0);
 /// The hardware type of Ethernet devices (ARPHRD_ETHER).
 const ETHERNET: u16 = 1;
 /// An address of this host (RTN_LOCAL).
@@ -117,6 +121,8 @@ pub struct SkeletonInputs {
     pub universe: Cidr,
     /// The node's overlay address.
     pub address: Option<IpAddr>,
+    /// The IPv6 addresses that belong to the universe, if pods have IPv6.
+    pub ipv6: Option<Ipv6Range>,
     /// The networks that see the addresses of pods.
     pub no_masquerade: Vec<Cidr>,
     /// Whether clients outside the overlay keep their address towards local pods.
@@ -125,6 +131,33 @@ pub struct SkeletonInputs {
     pub control_port: u16,
     /// The TCP ports on which the agent serves status and metrics.
     pub http_ports: BTreeSet<u16>,
+}
+
+/// What the rules need to know about one family of the pods' addresses.
+struct PodFamily {
+    ip: IpFamily,
+    /// The addresses of the mesh.
+    range: Cidr,
+    /// The node's own address in `range`.
+    address: Option<IpAddr>,
+    /// The first address and the prefix length of the loopback addresses, and of the multicast addresses.
+    loopback: (IpAddr, u8),
+    multicast: (IpAddr, u8),
+    peers: Set,
+    hidden: Set,
+    nodes: Set,
+}
+
+impl PodFamily {
+    /// Matches packets whose source is in the range.
+    fn sent_from_range(&self, rule: Rule) -> Rule {
+        equals_network(rule.ip(self.ip), self.ip.source(), self.range)
+    }
+
+    /// Matches packets whose destination is in the range.
+    fn sent_to_range(&self, rule: Rule) -> Rule {
+        equals_network(rule.ip(self.ip), self.ip.destination(), self.range)
+    }
 }
 
 /// Why a packet was dropped. Each reason has a counter.
@@ -140,7 +173,7 @@ pub enum DropReason {
     ToNeighbour,
     /// A pod sent multicast or broadcast.
     Multicast,
-    /// A pod sent IPv6.
+    /// A pod sent IPv6 without `--ipv6-prefix`. With it: IPv6 multicast, or neighbour discovery other than a solicitation.
     PodIpv6,
     /// A pod sent a frame that is neither IP nor ARP.
     OtherProtocol,
@@ -230,6 +263,7 @@ impl SkeletonInputs {
             mac: spec.bridge_mac,
             universe: spec.universe,
             address: spec.address,
+            ipv6: spec.options.ipv6,
             no_masquerade: spec.options.no_masquerade.clone(),
             keep_client_addresses: spec.options.keep_client_addresses,
             control_port: spec.options.control_port,
@@ -237,9 +271,35 @@ impl SkeletonInputs {
         }
     }
 
+    fn families(&self) -> Vec<PodFamily> {
+        let ipv4 = PodFamily {
+            ip: IpFamily::V4,
+            range: self.universe,
+            address: self.address,
+            loopback: ([127, 0, 0, 0].into(), 8),
+            multicast: ([224, 0, 0, 0].into(), 4),
+            peers: Set::Peers4,
+            hidden: Set::Hidden,
+            nodes: Set::Nodes,
+        };
+        let ipv6 = self.ipv6.map(|range| PodFamily {
+            ip: IpFamily::V6,
+            range: range.cidr(),
+            address: self.address.and_then(|address| range.address(address)).map(IpAddr::V6),
+            loopback: (Ipv6Addr::LOCALHOST.into(), 128),
+            multicast: ([0xff00, 0, 0, 0, 0, 0, 0, 0].into(), 8),
+            peers: Set::Peers6,
+            hidden: Set::Hidden6,
+            nodes: Set::Nodes6,
+        });
+        [ipv4].into_iter().chain(ipv6).collect()
+    }
+
     /// Returns both tables without the elements of their sets.
     #[must_use]
     pub fn tables(&self) -> [Table; 2] {
+        let has_ipv6 = self.ipv6.is_some();
+        let sets = || Set::ALL.into_iter().filter(|set| has_ipv6 || !Set::OF_IPV6.contains(set));
         let table = |family, chains| Table {
             family,
             name: TABLE,
@@ -248,17 +308,23 @@ impl SkeletonInputs {
                 .filter(|drop| drop.family() == family)
                 .map(|drop| drop.name())
                 .collect(),
-            sets: Set::ALL.iter().filter(|set| set.family() == family).map(|set| set.description()).collect(),
+            sets: sets().filter(|set| set.family() == family).map(Set::description).collect(),
             chains,
         };
         let routed = [self.arriving()]
             .into_iter()
-            .chain(by_origin(self.universe))
-            .chain([outgoing(), incoming(), self.to_agent(), self.containment(), self.to_other_agents()])
+            .chain(self.by_origin())
+            .chain([
+                outgoing(has_ipv6),
+                incoming(),
+                self.to_agent(),
+                self.containment(),
+                self.to_other_agents(),
+            ])
             .chain([loopback()])
             .chain(self.entering_overlay())
             .chain([masquerade::out_of_overlay(self)]);
-        let mut guard = table(Family::Bridge, guard::chains(self.mac));
+        let mut guard = table(Family::Bridge, guard::chains(self.mac, has_ipv6));
         guard.sets.extend(RecordedSet::ALL.map(RecordedSet::description));
         [table(Family::Inet, routed.collect()), guard]
     }
@@ -267,8 +333,7 @@ impl SkeletonInputs {
         let from_group = |group: u32| rule().equals(Field::INPUT_GROUP, group.to_ne_bytes());
         let block = SOURCE.masked(block_mask(self.universe).octets());
         let not_ours = Field::INPUT_GROUP.masked(GROUPS_MASK.to_ne_bytes());
-        let from_universe = equals_network(rule().ipv4(), SOURCE, self.universe);
-        let rules = vec![
+        let mut rules = vec![
             // Sender and type are one value, as in the guard.
             from_group(TUNNEL_GROUP).within([FRAME_SENDER, block], Set::Blocks.name()).accept(),
             from_group(BRIDGE_GROUP).equals(Field::PACKET_TYPE, [0]).accept(),
@@ -281,115 +346,136 @@ impl SkeletonInputs {
             from_group(BRIDGE_GROUP).goto("from_bridge"),
             rule().map(Field::INPUT_NAME, Set::Origins.name()),
             count_and_drop(rule().equals(Field::INPUT_NAME, PORT_PREFIX), DropReason::ForgedSource),
-            count_and_drop(by_none(from_universe, Field::INPUT_NAME, &["lo", TUN]), DropReason::ForgedSource),
-            // A packet from the TUN device can be a reply to a translated port. `to_agent` drops the others.
-            to_vxlan(rule())
-                .differs(Field::INPUT_NAME, device(TUN))
-                .equals(Field::DESTINATION_TYPE, LOCAL.to_ne_bytes())
-                .goto("vxlan_in"),
         ];
+        for family in self.families() {
+            let from_outside = by_none(family.sent_from_range(rule()), Field::INPUT_NAME, &["lo", TUN]);
+            rules.push(count_and_drop(from_outside, DropReason::ForgedSource));
+        }
+        // A packet from the TUN device can be a reply to a translated port. `to_agent` drops the others.
+        let vxlan = to_vxlan(rule()).differs(Field::INPUT_NAME, device(TUN));
+        rules.push(vxlan.equals(Field::DESTINATION_TYPE, LOCAL.to_ne_bytes()).goto("vxlan_in"));
         base("prerouting", BaseHook::filter(Hook::Prerouting, RAW), rules)
+    }
+
+    /// Returns the chains for packets from the bridge, from VXLAN devices, and for VXLAN packets themselves.
+    fn by_origin(&self) -> Vec<Chain> {
+        let (mut from_bridge, mut from_tunnel, mut ipv6) = (Vec::new(), Vec::new(), None);
+        if let Some(range) = self.ipv6 {
+            let (group, value) = DESTINATION6.leading(&SOLICITED_NODE.octets(), 104);
+            from_bridge
+                .push(rule().ipv6().equals(group, value).icmpv6(Icmpv6::NeighbourSolicitation).accept());
+            from_tunnel.push(equals_network(rule().ipv6(), SOURCE6, range.cidr()).goto("from_tunnel6"));
+            let block = EMBEDDED_SOURCE.masked(block_mask(self.universe).octets());
+            let in_block = rule().within([FRAME_SENDER, block], Set::Blocks6.name()).accept();
+            let others = source_checks(self.universe, EMBEDDED_SOURCE, Set::Sources6);
+            ipv6 = Some(chain("from_tunnel6", [in_block].into_iter().chain(others).collect()));
+        }
+        from_bridge.push(count_and_drop(rule().differs(Field::PACKET_TYPE, [0]), DropReason::NotUnicast));
+        from_tunnel.extend(source_checks(self.universe, SOURCE, Set::Sources));
+        let chains = [chain("from_bridge", from_bridge), chain("from_tunnel", from_tunnel), vxlan_in()];
+        chains.into_iter().chain(ipv6).collect()
     }
 
     /// Drops packets from pods to the agent of this node, and to a hidden node's address.
     fn to_agent(&self) -> Chain {
         let mut rules = vec![count_and_drop(agent_port(rule()), DropReason::PodToAgent)];
-        if !self.http_ports.is_empty() {
-            let (loopback, value) = DESTINATION.leading(&[127, 0, 0, 0], 8);
-            let http = rule().ipv4().equals(loopback, value).tcp().within([PORT], Set::HttpPorts.name());
-            rules.push(count_and_drop(http, DropReason::PodToAgent));
+        for PodFamily { ip, loopback, hidden, nodes, .. } in self.families() {
+            if !self.http_ports.is_empty() {
+                let (loopback, value) = ip.destination().leading(&octets(loopback.0), loopback.1);
+                let http = rule().ip(ip).equals(loopback, value).tcp().within([PORT], Set::HttpPorts.name());
+                rules.push(count_and_drop(http, DropReason::PodToAgent));
+            }
+            let to_hidden = rule().ip(ip).within([ip.destination()], hidden.name());
+            rules.push(count_and_drop(
+                to_hidden.outside([ip.source()], nodes.name()),
+                DropReason::ToHiddenNode,
+            ));
         }
-        let to_hidden = rule().ipv4().within([DESTINATION], Set::Hidden.name());
-        rules.push(count_and_drop(to_hidden.outside([SOURCE], Set::Nodes.name()), DropReason::ToHiddenNode));
         chain("to_agent", rules)
     }
 
     /// Drops packets to the universe that would leave by another device than the overlay's.
     fn containment(&self) -> Chain {
         let ours = Field::OUTPUT_GROUP.masked(GROUPS_MASK.to_ne_bytes());
-        let for_universe = equals_network(rule().ipv4(), DESTINATION, self.universe);
-        let rules = vec![
-            rule().equals(ours, BRIDGE_GROUP.to_ne_bytes()).accept(),
-            count_and_drop(outside(for_universe), DropReason::AroundOverlay),
-        ];
+        let mut rules = vec![rule().equals(ours, BRIDGE_GROUP.to_ne_bytes()).accept()];
+        for family in self.families() {
+            rules.push(count_and_drop(outside(family.sent_to_range(rule())), DropReason::AroundOverlay));
+        }
         base("postrouting", BaseHook::filter(Hook::Postrouting, RAW), rules)
     }
 
     /// Drops packets from pods to the agents of other nodes, which would arrive there with this node's address.
     fn to_other_agents(&self) -> Chain {
-        let of_universe = equals_network(rule().ipv4(), SOURCE, self.universe);
+        let families = self.families();
+        let of_universe = families.iter().map(|family| family.sent_from_range(rule()));
         // Matches external pods.
         let from_bridge = rule().equals(Field::INPUT_NAME, device(BRIDGE));
-        let from_agent = |prefix: &str| {
-            let from_peer =
-                rule().equals(Field::OUTPUT_NAME, prefix).ipv4().within([SOURCE], Set::Peers4.name());
-            from_peer.udp().within([SOURCE_PORT], Set::AgentPorts.name())
-        };
-        let rules = [
-            outside(agent_port(of_universe)),
-            outside(agent_port(from_bridge)),
-            from_agent(BRIDGE),
-            from_agent(PORT_PREFIX),
-        ];
+        let mut rules: Vec<_> = of_universe.chain([from_bridge]).map(agent_port).map(outside).collect();
+        for PodFamily { ip, peers, .. } in families {
+            for prefix in [BRIDGE, PORT_PREFIX] {
+                let from_peer =
+                    rule().equals(Field::OUTPUT_NAME, prefix).ip(ip).within([ip.source()], peers.name());
+                rules.push(from_peer.udp().within([SOURCE_PORT], Set::AgentPorts.name()));
+            }
+        }
         let rules = rules.into_iter().map(|rule| count_and_drop(rule, DropReason::PodToAgent)).collect();
         base("to_other_agents", BaseHook::nat(Hook::Postrouting, BEFORE_SNAT), rules)
     }
 
     /// Gives packets that enter the overlay the node's address. `None` if the node has none.
     fn entering_overlay(&self) -> Option<Chain> {
-        let Some(IpAddr::V4(address)) = self.address else { return None };
         let mark = MASQUERADE_MARK.to_ne_bytes();
         let mut rules = Vec::new();
-        for (name, is_local) in [
-            (TUNNEL_PREFIX.as_bytes().to_vec(), false),
-            (device(BRIDGE).to_vec(), true),
-            (PORT_PREFIX.as_bytes().to_vec(), true),
-        ] {
-            let entering =
-                equals_network(rule().equals(Field::OUTPUT_NAME, name).ipv4(), DESTINATION, self.universe);
-            if !(self.keep_client_addresses && is_local) {
-                rules.push(differs_network(entering.clone(), SOURCE, self.universe).source_nat(address));
+        for family in self.families() {
+            let address = family.address?;
+            for (name, is_local) in [
+                (TUNNEL_PREFIX.as_bytes().to_vec(), false),
+                (device(BRIDGE).to_vec(), true),
+                (PORT_PREFIX.as_bytes().to_vec(), true),
+            ] {
+                let entering = family.sent_to_range(rule().equals(Field::OUTPUT_NAME, name));
+                if !(self.keep_client_addresses && is_local) {
+                    rules.push(
+                        differs_network(entering.clone(), family.ip.source(), family.range)
+                            .source_nat(address),
+                    );
+                }
+                rules.push(entering.equals(Field::MARK.masked(mark), mark).source_nat(address));
             }
-            rules.push(entering.equals(Field::MARK.masked(mark), mark).source_nat(address));
         }
         Some(base("into_overlay", BaseHook::nat(Hook::Postrouting, SRCNAT - 10), rules))
     }
 }
 
-/// Returns the chains for packets from the bridge, from VXLAN devices, and for VXLAN packets themselves.
-fn by_origin(universe: Cidr) -> [Chain; 3] {
-    let frame = || rule().equals(Field::INPUT_TYPE, ETHERNET.to_ne_bytes());
-    let from_network = |prefix| {
+/// Returns the rules that accept a VXLAN packet if its sender has `source` in a set like [`Set::Sources`], and drop the others.
+fn source_checks(universe: Cidr, source: Field, set: Set) -> impl Iterator<Item = Rule> {
+    let frame = rule().equals(Field::INPUT_TYPE, ETHERNET.to_ne_bytes());
+    let from_network = move |prefix| {
         let hosts = host_bits(prefix);
         let [first, last] = if prefix < 32 {
-            [SOURCE.masked((!hosts).octets()), SOURCE.filled(&hosts.octets())]
+            [source.clone().masked((!hosts).octets()), source.clone().filled(&hosts.octets())]
         } else {
-            [SOURCE; 2]
+            [source.clone(), source.clone()]
         };
-        rule().within([FRAME_SENDER, first, last], Set::Sources.name()).accept()
+        rule().within([FRAME_SENDER, first, last], set.name()).accept()
     };
-    let forged = [
+    source_prefixes(universe).map(from_network).chain([
         // The lookup counts the packet for its peer.
-        count_and_drop(frame().within([FRAME_FROM], Set::Senders.name()), DropReason::ForgedSource),
+        count_and_drop(frame.within([FRAME_FROM], Set::Senders.name()), DropReason::ForgedSource),
         count_and_drop(rule(), DropReason::ForgedSource),
+    ])
+}
+
+/// Returns the chain for VXLAN packets themselves.
+fn vxlan_in() -> Chain {
+    let rules = vec![
+        rule().ipv4().within([SOURCE], Set::Peers4.name()).untrack().accept(),
+        rule().ipv6().within([SOURCE6], Set::Peers6.name()).untrack().accept(),
+        // A new peer may send probes before this node knows it. Do not count them as forged.
+        rule().equals(INNER_TYPE, PROBE_ETHERTYPE.to_be_bytes()).drop(),
+        count_and_drop(rule(), DropReason::ForgedVxlan),
     ];
-    [
-        chain(
-            "from_bridge",
-            vec![count_and_drop(rule().differs(Field::PACKET_TYPE, [0]), DropReason::NotUnicast)],
-        ),
-        chain("from_tunnel", source_prefixes(universe).map(from_network).chain(forged).collect()),
-        chain(
-            "vxlan_in",
-            vec![
-                rule().ipv4().within([SOURCE], Set::Peers4.name()).untrack().accept(),
-                rule().ipv6().within([SOURCE6], Set::Peers6.name()).untrack().accept(),
-                // A new peer may send probes before this node knows it. Do not count them as forged.
-                rule().equals(INNER_TYPE, PROBE_ETHERTYPE.to_be_bytes()).drop(),
-                count_and_drop(rule(), DropReason::ForgedVxlan),
-            ],
-        ),
-    ]
+    chain("vxlan_in", rules)
 }
 
 /// Sends packets from the overlay to `to_agent`. The rules match names, because another program may have changed the
@@ -399,15 +485,21 @@ fn incoming() -> Chain {
     base("input", BaseHook::nat(Hook::Input, BEFORE_SNAT), vec![from(BRIDGE), from(PORT_PREFIX)])
 }
 
-fn outgoing() -> Chain {
+fn outgoing(has_ipv6: bool) -> Chain {
     // Pods of one node must send to each other through the bridge's address; see the sysctl `send_redirects`.
     let redirect = rule().ipv4().icmp().equals(ICMP_TYPE, [REDIRECT]);
-    let rules = vec![
+    let mut rules = vec![
         to_vxlan(rule()).ipv4().within([DESTINATION], Set::Peers4.name()).untrack().accept(),
         to_vxlan(rule()).ipv6().within([DESTINATION6], Set::Peers6.name()).untrack().accept(),
         redirect.clone().equals(Field::OUTPUT_NAME, device(BRIDGE)).drop(),
         redirect.equals(Field::OUTPUT_NAME, PORT_PREFIX).drop(),
     ];
+    if has_ipv6 {
+        rules.push(rule().ipv6().icmpv6(Icmpv6::Redirect).equals(Field::OUTPUT_NAME, device(BRIDGE)).drop());
+        // The kernel reports its multicast groups on each device. No tunnel leads to a multicast address.
+        let (group, value) = DESTINATION6.leading(&[0xff], 8);
+        rules.push(rule().ipv6().equals(group, value).equals(Field::OUTPUT_NAME, TUNNEL_PREFIX).drop());
+    }
     base("output", BaseHook::filter(Hook::Output, RAW), rules)
 }
 
@@ -464,20 +556,13 @@ fn by_none(rule: Rule, field: Field, names: &[&str]) -> Rule {
 }
 
 fn equals_network(rule: Rule, address: Field, network: Cidr) -> Rule {
-    let (field, value) = address.leading(&octets(network), network.prefix());
+    let (field, value) = address.leading(&octets(network.first()), network.prefix());
     rule.equals(field, value)
 }
 
 fn differs_network(rule: Rule, address: Field, network: Cidr) -> Rule {
-    let (field, value) = address.leading(&octets(network), network.prefix());
+    let (field, value) = address.leading(&octets(network.first()), network.prefix());
     rule.differs(field, value)
-}
-
-fn octets(network: Cidr) -> Vec<u8> {
-    match network.first() {
-        IpAddr::V4(address) => address.octets().to_vec(),
-        IpAddr::V6(address) => address.octets().to_vec(),
-    }
 }
 
 #[cfg(test)]

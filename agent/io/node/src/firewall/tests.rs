@@ -15,6 +15,7 @@ fn applied(sources: &[Element]) -> (Ruleset, ObservedRuleset) {
         mac: Mac([2, 0, 0, 0, 0, 9]),
         universe: "10.32.0.0/12".parse().unwrap(),
         address: None,
+        ipv6: None,
         no_masquerade: Vec::new(),
         keep_client_addresses: true,
         control_port: 6783,

@@ -20,6 +20,8 @@
 //!
 //! An external pod has an address of another IPAM plugin, outside the universe. Only this node has a route to it. Other
 //! nodes see this node's address instead of the pod's.
+//!
+//! [`ipv6`] adds the objects for IPv6.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -28,11 +30,11 @@ use std::net::IpAddr;
 use weave_kernel::names::{
     BRIDGE, BRIDGE_GROUP, Mac, PORT_PREFIX, TUN, TUNNEL_GROUP, UNREACHABLE_METRIC, VXLAN, VXLAN6, probe_mac,
 };
-use weave_proto::Cidr;
 use weave_proto::local::cni::PodPort;
+use weave_proto::{Cidr, Ipv6Range};
 
 use super::error::Problem;
-use super::{NetError, sysctl};
+use super::{NetError, ipv6, sysctl};
 use crate::firewall;
 use crate::spec::{NodeSpec, PeerSpec};
 
@@ -55,6 +57,8 @@ pub(crate) struct DesiredState {
     pub addresses: BTreeSet<(&'static str, IpAddr)>,
     /// Addresses outside this range are not removed from the agent's links.
     pub universe: Cidr,
+    /// The IPv6 addresses that belong to the universe, if pods have IPv6.
+    pub ipv6: Option<Ipv6Range>,
     /// Routes of the main table.
     pub routes: BTreeMap<RouteKey, Route>,
     /// Permanent neighbours, by link and address.
@@ -222,8 +226,9 @@ pub(crate) fn desired(spec: &NodeSpec) -> Result<DesiredState, NetError> {
         neighbours.insert((BRIDGE, pod.address), Mac(pod.mac));
         ports.insert(pod.host_interface.clone(), PortPod::from(pod));
     }
-    Ok(DesiredState {
-        sysctls: sysctl::desired(links.keys().copied()),
+    let mut state = DesiredState {
+        sysctls: sysctl::desired(links.keys().copied(), spec.options.ipv6.is_some()),
+        ipv6: spec.options.ipv6,
         links,
         addresses,
         universe: spec.universe,
@@ -233,7 +238,11 @@ pub(crate) fn desired(spec: &NodeSpec) -> Result<DesiredState, NetError> {
         ports,
         firewall: firewall::desired(spec),
         skipped,
-    })
+    };
+    if let Some(range) = state.ipv6 {
+        ipv6::add_twins(&mut state, range);
+    }
+    Ok(state)
 }
 
 /// Returns the spec without invalid peers and pods, and why these are left out.
@@ -246,17 +255,19 @@ fn usable(spec: &NodeSpec) -> (NodeSpec, Vec<Problem>) {
         is_usable
     };
     for peer in usable.peers.iter_mut().filter(|peer| peer.uses_tun) {
-        peer.underlay = peer.underlay.filter(|&address| is_underlay(spec.universe, address));
+        peer.underlay = peer.underlay.filter(|&address| is_underlay(spec, address));
     }
     usable.peers.retain(|peer| keep(None, unusable_peer(spec, peer)));
-    usable.vxlan_from.retain(|&address| is_underlay(spec.universe, address) && !address.is_loopback());
+    usable.vxlan_from.retain(|&address| is_underlay(spec, address) && !address.is_loopback());
     usable.pods.retain(|pod| keep(Some(&pod.host_interface), unusable_pod(spec.universe, pod)));
     (usable, skipped)
 }
 
 /// Returns whether another node can have this address. Otherwise a pod or a process of this node could pose as a peer.
-pub(super) fn is_underlay(universe: Cidr, address: IpAddr) -> bool {
-    !address.is_unspecified() && !address.is_multicast() && !universe.contains(address)
+pub(super) fn is_underlay(spec: &NodeSpec, address: IpAddr) -> bool {
+    let is_overlay =
+        spec.universe.contains(address) || spec.options.ipv6.is_some_and(|it| it.cidr().contains(address));
+    !address.is_unspecified() && !address.is_multicast() && !is_overlay
 }
 
 /// Returns the VXLAN device for a peer with this underlay address.
@@ -319,7 +330,7 @@ fn validate(spec: &NodeSpec) -> Result<(), NetError> {
     let invalid = |text: String| Err(NetError::NotApplied(text));
     let universe = spec.universe;
     if universe.first().is_ipv6() {
-        return invalid(format!("the range {universe} is IPv6, but the overlay carries only IPv4"));
+        return invalid(format!("the range {universe} is IPv6, but the peers share only IPv4 ranges"));
     }
     if !(MIN_MTU..=MAX_MTU).contains(&spec.mtu) {
         return invalid(format!("the MTU {} is not between {MIN_MTU} and {MAX_MTU}", spec.mtu));
@@ -347,7 +358,7 @@ pub(super) fn unusable_peer(spec: &NodeSpec, peer: &PeerSpec) -> Option<String> 
         return Some(format!("peer {peer} announces the range {range}, which is not part of {universe}"));
     }
     match underlay {
-        Some(underlay) if !is_underlay(universe, *underlay) => {
+        Some(underlay) if !is_underlay(spec, *underlay) => {
             Some(format!("peer {peer} has the invalid underlay address {underlay}"))
         }
         None if !uses_tun => Some(format!("peer {peer} has no underlay address")),

@@ -56,7 +56,7 @@ impl ChangedKeys {
 /// Both excerpts of a change have the same other peers, so they add the same one.
 fn select_peers(spec: &NodeSpec, is_wanted: impl Fn(&PeerSpec) -> bool) -> Vec<PeerSpec> {
     let needs_ipv6 = |peer: &&PeerSpec| {
-        peer.underlay.is_some_and(|it| it.is_ipv6() && is_underlay(spec.universe, it))
+        peer.underlay.is_some_and(|it| it.is_ipv6() && is_underlay(spec, it))
             && unusable_peer(spec, peer).is_none()
     };
     let (wanted, others): (Vec<_>, Vec<_>) = spec.peers.iter().partition(|peer| is_wanted(peer));

@@ -9,10 +9,10 @@ use rustix::io::Errno;
 use weave_kernel::names::Mac;
 use weave_kernel::nftables::{count_of, generation};
 use weave_kernel::{KernelError, Netlink, conntrack, errno};
-use weave_proto::PeerName;
 use weave_proto::local::cni::PodPort;
 use weave_proto::local::status::PeerTraffic;
 use weave_proto::ports::VXLAN_PORT;
+use weave_proto::{Ipv6Range, PeerName};
 
 use super::desired::{DesiredState, PortPod};
 use super::error::Problem;
@@ -33,6 +33,8 @@ pub(super) struct Kernel {
     /// The values of the counters when their tables were last replaced.
     earlier_counters: Counters,
     received: VxlanTraffic,
+    /// The IPv6 addresses of the newest spec, for changes of single pods.
+    pub(super) ipv6: Option<Ipv6Range>,
 }
 
 impl Kernel {
@@ -46,6 +48,7 @@ impl Kernel {
             indices: Indices::new(),
             earlier_counters: Counters::new(),
             received: VxlanTraffic::default(),
+            ipv6: None,
         })
     }
 
@@ -250,14 +253,14 @@ impl Kernel {
 
     /// Adds pods to the guard in one transaction. `gateway` is the bridge's MAC address.
     pub(super) fn add_pod_elements(&mut self, pods: &[PodPort], gateway: Mac) -> Result<(), KernelError> {
-        let add = pods.iter().flat_map(|pod| guard_elements(pod, gateway)).collect();
+        let add = pods.iter().flat_map(|pod| guard_elements(pod, gateway, self.ipv6)).collect();
         let change = Change::Elements { add, remove: BTreeSet::new() };
         self.execute_step(&Step::Firewall(change))
     }
 
     /// Removes pods from the guard in one transaction, and then their routes, neighbours and forwarding entries.
     pub(super) fn remove_pods(&mut self, pods: &[PodPort], gateway: Mac) -> Result<(), KernelError> {
-        let remove = pods.iter().flat_map(|pod| guard_elements(pod, gateway)).collect();
+        let remove = pods.iter().flat_map(|pod| guard_elements(pod, gateway, self.ipv6)).collect();
         self.execute_step(&Step::Firewall(Change::Elements { add: BTreeSet::new(), remove }))?;
         for pod in pods {
             // Most pods are detached after their interface was deleted. Another link may have its index now.
@@ -266,7 +269,7 @@ impl Kernel {
                 Ok(index) => self.indices.insert(port.clone(), index),
                 Err(_) => self.indices.remove(port),
             };
-            for step in plan::detach_port(port, PortPod::from(pod)) {
+            for step in plan::detach_port(port, PortPod::from(pod), self.ipv6) {
                 if let Ok(messages) = self.messages(&step) {
                     send_messages(&self.route, &step, &messages)?;
                 }
@@ -275,10 +278,10 @@ impl Kernel {
         Ok(())
     }
 
-    /// Deletes the connection tracking entries of addresses.
+    /// Deletes the connection tracking entries of addresses, in both families.
     pub(super) fn delete_connections(&mut self, addresses: &BTreeSet<IpAddr>) {
-        let v4 = |address: &IpAddr| if let IpAddr::V4(v4) = address { Some(*v4) } else { None };
-        let addresses: BTreeSet<_> = addresses.iter().filter_map(v4).collect();
+        let twins = addresses.iter().filter_map(|&address| self.ipv6?.address(address)).map(IpAddr::V6);
+        let addresses: BTreeSet<_> = addresses.iter().copied().chain(twins).collect();
         if addresses.is_empty() {
             return;
         }
@@ -331,7 +334,7 @@ impl Kernel {
         let index = self.link_index(port)?;
         self.indices.insert(port.clone(), index);
         let mut prepared = Vec::new();
-        for step in plan::attach_port(port, PortPod::from(pod), source) {
+        for step in plan::attach_port(port, PortPod::from(pod), source, self.ipv6) {
             prepared.extend(self.messages(&step)?.into_iter().map(|message| (step.clone(), message)));
         }
         Ok(prepared)
@@ -348,8 +351,13 @@ fn send_messages(route: &Netlink, step: &Step, messages: &[Vec<u8>]) -> Result<(
     results.into_iter().try_for_each(|result| interpret(step, result))
 }
 
-fn guard_elements(pod: &PodPort, gateway: Mac) -> impl Iterator<Item = (Set, RawElement)> + use<> {
-    firewall::pod_elements(pod, gateway).map(|element| (element.set(), element.encode()))
+fn guard_elements(
+    pod: &PodPort,
+    gateway: Mac,
+    ipv6: Option<Ipv6Range>,
+) -> impl Iterator<Item = (Set, RawElement)> + use<> {
+    firewall::with_ipv6(firewall::pod_elements(pod, gateway), ipv6)
+        .map(|element| (element.set(), element.encode()))
 }
 
 /// Interprets the kernel's result of a step. An object to delete may already be gone. A route that exists, but was not

@@ -17,6 +17,7 @@ use netlink_packet_route::route::{
 use netlink_packet_route::{AddressFamily, RouteNetlinkMessage};
 use weave_kernel::names::{BRIDGE, Mac, PORT_GROUP, ROUTE_PROTOCOL, TOS_INHERIT, VXLAN_ID};
 use weave_kernel::netlink::route;
+use weave_nftables::IpFamily;
 use weave_proto::Cidr;
 use weave_proto::ports::VXLAN_PORT;
 
@@ -28,6 +29,9 @@ use super::rules;
 const CREATE: u16 = NLM_F_CREATE | NLM_F_EXCL;
 /// Flags of a request that creates an object, or replaces the one with the same key.
 const REPLACE: u16 = NLM_F_CREATE | NLM_F_REPLACE;
+
+/// The bit that locks the MTU of a route. Kernels before 5.14 ignore an unlocked one for forwarded IPv6 packets.
+const LOCK_MTU: u32 = 1 << 2;
 
 /// Interface indices by name.
 pub(super) type Indices = BTreeMap<String, u32>;
@@ -114,17 +118,17 @@ pub(super) fn list_links() -> RouteNetlinkMessage {
 }
 
 /// Requests the addresses of a link.
-pub(super) fn list_addresses(index: u32) -> RouteNetlinkMessage {
+pub(super) fn list_addresses(index: u32, family: IpFamily) -> RouteNetlinkMessage {
     let mut message = AddressMessage::default();
-    message.header.family = AddressFamily::Inet;
+    message.header.family = address_family(family);
     message.header.index = index;
     RouteNetlinkMessage::GetAddress(message)
 }
 
 /// Requests the agent's routes in the main table, or all routes.
-pub(super) fn list_routes(ours_only: bool) -> RouteNetlinkMessage {
+pub(super) fn list_routes(ours_only: bool, family: IpFamily) -> RouteNetlinkMessage {
     let mut message = RouteMessage::default();
-    message.header.address_family = AddressFamily::Inet;
+    message.header.address_family = address_family(family);
     if ours_only {
         message.header.protocol = RouteProtocol::Other(ROUTE_PROTOCOL);
         message.header.table = RouteHeader::RT_TABLE_MAIN;
@@ -133,9 +137,9 @@ pub(super) fn list_routes(ours_only: bool) -> RouteNetlinkMessage {
 }
 
 /// Requests the routes of one table.
-pub(super) fn list_table(table: u32) -> RouteNetlinkMessage {
+pub(super) fn list_table(table: u32, family: IpFamily) -> RouteNetlinkMessage {
     let mut message = RouteMessage::default();
-    message.header.address_family = AddressFamily::Inet;
+    message.header.address_family = address_family(family);
     message.attributes.push(RouteAttribute::Table(table));
     RouteNetlinkMessage::GetRoute(message)
 }
@@ -152,9 +156,9 @@ pub(super) fn route_to(address: IpAddr) -> RouteNetlinkMessage {
 }
 
 /// Requests the neighbours on all links. Each pod's neighbour is on its own port, so this saves one request per pod.
-pub(super) fn list_neighbours() -> RouteNetlinkMessage {
+pub(super) fn list_neighbours(family: IpFamily) -> RouteNetlinkMessage {
     let mut message = NeighbourMessage::default();
-    message.header.family = AddressFamily::Inet;
+    message.header.family = address_family(family);
     RouteNetlinkMessage::GetNeighbour(message)
 }
 
@@ -172,6 +176,13 @@ pub(super) fn list_bridge_entries(index: u32) -> RouteNetlinkMessage {
     message.header.family = AddressFamily::Bridge;
     message.attributes.push(NeighbourAttribute::Controller(index));
     RouteNetlinkMessage::GetNeighbour(message)
+}
+
+pub(super) const fn address_family(family: IpFamily) -> AddressFamily {
+    match family {
+        IpFamily::V4 => AddressFamily::Inet,
+        IpFamily::V6 => AddressFamily::Inet6,
+    }
 }
 
 fn encode(message: RouteNetlinkMessage, flags: u16) -> Vec<u8> {
@@ -311,10 +322,12 @@ fn address_message(index: u32, address: IpAddr) -> AddressMessage {
     message.header.family = if address.is_ipv4() { AddressFamily::Inet } else { AddressFamily::Inet6 };
     message.header.prefix_len = host.prefix();
     message.header.index = index;
+    // No duplicate address detection: the allocator assigns an address only once.
+    let no_detection = if address.is_ipv6() { AddressFlags::Nodad } else { AddressFlags::empty() };
     message.attributes = vec![
         AddressAttribute::Local(address),
         AddressAttribute::Address(address),
-        AddressAttribute::Flags(AddressFlags::Noprefixroute),
+        AddressAttribute::Flags(AddressFlags::Noprefixroute | no_detection),
     ];
     message
 }
@@ -357,7 +370,10 @@ fn route_message(
         Route::Via { source, mtu, .. } => (Some(*source), *mtu),
         Route::Unreachable | Route::Other(_) => (None, None),
     };
-    message.attributes.extend(mtu.map(|mtu| RouteAttribute::Metrics(vec![RouteMetric::Mtu(mtu)])));
+    let lock = key.destination.first().is_ipv6().then_some(RouteMetric::Lock(LOCK_MTU));
+    message.attributes.extend(
+        mtu.map(|mtu| RouteAttribute::Metrics(lock.into_iter().chain([RouteMetric::Mtu(mtu)]).collect())),
+    );
     message.attributes.extend(source.map(|source| RouteAttribute::PrefSource(source.into())));
     Ok(message)
 }

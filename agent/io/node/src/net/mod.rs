@@ -29,6 +29,7 @@
 //! One thread, `weave-net`, makes all changes, because netlink requests block. When it ends, the kernel's state stays
 //! as it is, and pods keep their connections.
 
+pub mod ipv6;
 pub mod mtu;
 pub mod observe;
 pub mod overlap;

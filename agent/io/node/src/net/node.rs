@@ -10,7 +10,7 @@ use tokio::time::Instant;
 use weave_kernel::names::Mac;
 use weave_proto::local::cni::PodPort;
 use weave_proto::local::status::PeerTraffic;
-use weave_proto::{Cidr, PeerName};
+use weave_proto::{Cidr, Ipv6Range, PeerName};
 
 use super::reconciler::requests::{AttachRequest, DetachRequest, Request};
 use super::reconciler::{self, ReconcilerChannels, SharedSpec};
@@ -49,6 +49,8 @@ pub struct BridgeState {
     pub mtu: u32,
     /// The range that the peers share.
     pub universe: Cidr,
+    /// The IPv6 addresses that belong to it, if pods have IPv6.
+    pub ipv6: Option<Ipv6Range>,
 }
 
 /// Whether the kernel's state matches the spec.

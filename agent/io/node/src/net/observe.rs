@@ -23,6 +23,7 @@ use weave_kernel::names::{
 };
 use weave_kernel::netlink::route::decode;
 use weave_kernel::{KernelError, Netlink};
+use weave_nftables::IpFamily;
 use weave_proto::Cidr;
 use weave_proto::ports::VXLAN_PORT;
 
@@ -48,12 +49,14 @@ pub(super) enum Scope {
 pub struct ObservedState {
     /// All links of the node, by name.
     pub links: BTreeMap<String, ObservedLink>,
-    /// IPv4 addresses of the agent's links.
+    /// Addresses of the agent's links.
     pub addresses: Vec<ObservedAddress>,
     /// The agent's routes in the main table.
     pub routes: BTreeMap<RouteKey, Route>,
-    /// The routing rules of all programs.
+    /// The IPv4 routing rules of all programs.
     pub rules: RoutingRules,
+    /// Their IPv6 routing rules.
+    pub ipv6_rules: RoutingRules,
     /// Neighbours on the agent's links. Only permanent ones have a MAC address here.
     pub neighbours: BTreeMap<(&'static str, IpAddr), Option<Mac>>,
     /// Permanent neighbours on pods' ports: port, address and MAC address.
@@ -181,11 +184,15 @@ pub(super) fn observe(
         ObservedState { links: links(route)?, ipv6: sysctls.has_ipv6(), ..ObservedState::default() };
     let names: BTreeMap<u32, String> =
         observed.links.iter().map(|(name, link)| (link.index, name.clone())).collect();
+    // Without IPv6 for pods, it is disabled on the agent's links. Only a route or a rule can be left.
+    let families = IpFamily::enabled(observed.ipv6 && desired.ipv6.is_some());
     for name in [BRIDGE, VXLAN, VXLAN6, TUN] {
         let Some(link) = observed.links.get(name) else { continue };
-        for reply in route.list_objects("addresses", messages::list_addresses(link.index))? {
-            if let RouteNetlinkMessage::NewAddress(message) = reply {
-                observed.addresses.extend(address(name, link.index, &message));
+        for &family in families {
+            for reply in route.list_objects("addresses", messages::list_addresses(link.index, family))? {
+                if let RouteNetlinkMessage::NewAddress(message) = reply {
+                    observed.addresses.extend(address(name, link.index, &message));
+                }
             }
         }
         if name == BRIDGE {
@@ -196,14 +203,21 @@ pub(super) fn observe(
     }
     let skipped = TUNNEL_LINKS.iter().filter(|_| scope == Scope::Local);
     let skipped: Vec<_> = skipped.filter_map(|&name| Some(observed.links.get(name)?.index)).collect();
-    for neighbour in neighbours(route, &skipped)? {
-        add_neighbour(neighbour, &names, &mut observed);
+    for &family in families {
+        for neighbour in neighbours(route, &skipped, family)? {
+            add_neighbour(neighbour, &names, &mut observed);
+        }
     }
-    observed.routes = routes(route, &names, &skipped)?;
+    for &family in IpFamily::enabled(observed.ipv6) {
+        observed.routes.extend(routes(route, &names, &skipped, family)?);
+    }
     if scope == Scope::Local {
         observed.assume_peers(desired);
     }
-    observed.rules = RoutingRules::observe(route)?;
+    observed.rules = RoutingRules::observe(route, IpFamily::V4)?;
+    if observed.ipv6 {
+        observed.ipv6_rules = RoutingRules::observe(route, IpFamily::V6)?;
+    }
     let all_reverse_path = sysctl::ALL_REVERSE_PATH;
     for key in desired.sysctls.keys().map(String::as_str).chain([all_reverse_path]) {
         let value =
@@ -349,6 +363,7 @@ fn address(link: &'static str, index: u32, message: &AddressMessage) -> Option<O
     for attribute in &message.attributes {
         match attribute {
             AddressAttribute::Local(address) => local = Some(*address),
+            AddressAttribute::Address(address @ IpAddr::V6(_)) => local = local.or(Some(*address)),
             AddressAttribute::Flags(flags) => no_prefix_route = flags.contains(AddressFlags::Noprefixroute),
             _ => {}
         }
@@ -363,8 +378,9 @@ fn routes(
     route: &Netlink,
     names: &BTreeMap<u32, String>,
     skipped: &[u32],
+    family: IpFamily,
 ) -> Result<BTreeMap<RouteKey, Route>, KernelError> {
-    let routes = route.list_with("routes", messages::list_routes(true), |kind, payload| {
+    let routes = route.list_with("routes", messages::list_routes(true, family), |kind, payload| {
         if raw::route_link(payload).is_some_and(|index| skipped.contains(&index)) {
             return None;
         }
@@ -382,8 +398,8 @@ struct Neighbour {
 }
 
 /// Lists the neighbours, except those of the links with the `skipped` indices.
-fn neighbours(route: &Netlink, skipped: &[u32]) -> Result<Vec<Neighbour>, KernelError> {
-    route.list_with("neighbours", messages::list_neighbours(), |kind, payload| {
+fn neighbours(route: &Netlink, skipped: &[u32], family: IpFamily) -> Result<Vec<Neighbour>, KernelError> {
+    route.list_with("neighbours", messages::list_neighbours(family), |kind, payload| {
         let link = raw::neighbour_link(payload).filter(|index| !skipped.contains(index))?;
         let RouteNetlinkMessage::NewNeighbour(message) = decode(kind, payload)? else { return None };
         let (address, mac) = neighbour_addresses(&message);
@@ -520,11 +536,12 @@ impl RouteAttributes {
         let plain = message.header.tos == 0 && message.header.source_prefix_length == 0;
         let onlink = message.header.flags.contains(RouteFlags::Onlink);
         let unicast = message.header.kind == RouteType::Unicast && plain;
+        // IPv6 routes have no scope, and unreachable ones have the loopback device.
+        let is_on_link = message.header.scope == RouteScope::Link
+            || self.destination.is_some_and(|it| it.first().is_ipv6());
         match (self.link, self.gateway, self.source) {
-            (None, None, None) if message.header.kind == RouteType::Unreachable && plain => {
-                Route::Unreachable
-            }
-            (Some(link), None, source) if unicast && message.header.scope == RouteScope::Link => {
+            (_, None, None) if message.header.kind == RouteType::Unreachable && plain => Route::Unreachable,
+            (Some(link), None, source) if unicast && is_on_link => {
                 Route::Direct { link, source, mtu: self.mtu }
             }
             (Some(link), Some(gateway), Some(source)) if unicast && onlink => {

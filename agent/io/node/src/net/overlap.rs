@@ -15,6 +15,7 @@ use netlink_packet_route::route::{RouteMessage, RouteType};
 use weave_kernel::names::{BRIDGE, PORT_PREFIX, TUN, VXLAN, VXLAN6};
 use weave_kernel::netlink::route::decode;
 use weave_kernel::{KernelError, Netlink};
+use weave_nftables::IpFamily;
 use weave_proto::Cidr;
 
 use super::observe::{self, RouteAttributes};
@@ -24,12 +25,14 @@ use super::{messages, mtu, raw};
 pub(super) const LOCAL_TABLE: u32 = 255;
 /// The longest prefix of a route that counts as a default route.
 const MAX_DEFAULT_PREFIX: u8 = 1;
+/// The same for IPv6, where routes for all global (2000::/3) or all unique local addresses (fd00::/8) are common.
+const MAX_DEFAULT_PREFIX6: u8 = 8;
 
 /// A route that shares addresses with the universe.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error(
     "the range {universe} overlaps the existing route {destination}{}{}: choose another range with \
-     --ipalloc-range, or remove the route", device_text(.device.as_ref()), table_text(*.table)
+     {}, or remove the route", device_text(.device.as_ref()), table_text(*.table), option(*.universe)
 )]
 pub struct Overlap {
     /// The range that the peers share.
@@ -67,6 +70,11 @@ impl fmt::Display for OverlappingRoute {
     }
 }
 
+/// Returns the option that sets a range.
+const fn option(range: Cidr) -> &'static str {
+    if range.first().is_ipv4() { "--ipalloc-range" } else { "--ipv6-prefix" }
+}
+
 fn device_text(device: Option<&String>) -> String {
     device.map(|device| format!(" on device {device}")).unwrap_or_default()
 }
@@ -82,6 +90,23 @@ fn table_text(table: u32) -> String {
 /// Returns an error if the kernel's state cannot be read.
 pub fn find(universe: Cidr) -> Result<Option<Overlap>, KernelError> {
     Ok(overlaps(&Netlink::open_route()?, universe)?.into_iter().next())
+}
+
+/// Like [`find`], but `None` if the node already has a route of the agent for the range. Pods may use it then.
+///
+/// # Errors
+/// Returns an error if the kernel's state cannot be read.
+pub fn find_if_unused(range: Cidr) -> Result<Option<Overlap>, KernelError> {
+    let request = messages::list_routes(true, IpFamily::of(range.first()));
+    let is_for_range = |reply: &RouteNetlinkMessage| {
+        let RouteNetlinkMessage::NewRoute(message) = reply else { return false };
+        observe::our_route(message, &BTreeMap::new()).is_some_and(|(key, _)| key.destination == range)
+    };
+    if Netlink::open_route()?.list_objects("routes", request)?.iter().any(is_for_range) {
+        Ok(None)
+    } else {
+        find(range)
+    }
 }
 
 /// Returns all such routes with their effects.
@@ -107,20 +132,25 @@ pub fn overlapping_routes(universe: Cidr) -> Result<Vec<OverlappingRoute>, Kerne
 fn overlaps(route: &Netlink, universe: Cidr) -> Result<Vec<Overlap>, KernelError> {
     let names: BTreeMap<u32, String> =
         observe::links(route)?.into_iter().map(|(name, link)| (link.index, name)).collect();
-    route.list_with("routes", messages::list_routes(false), |kind, payload| {
-        if raw::is_our_route(payload) {
-            return None;
-        }
-        let RouteNetlinkMessage::NewRoute(message) = decode(kind, payload)? else { return None };
-        overlap(universe, &message, &names)
-    })
+    route.list_with(
+        "routes",
+        messages::list_routes(false, IpFamily::of(universe.first())),
+        |kind, payload| {
+            if raw::is_our_route(payload) {
+                return None;
+            }
+            let RouteNetlinkMessage::NewRoute(message) = decode(kind, payload)? else { return None };
+            overlap(universe, &message, &names)
+        },
+    )
 }
 
 fn overlap(universe: Cidr, message: &RouteMessage, names: &BTreeMap<u32, String>) -> Option<Overlap> {
     let RouteAttributes { destination, link: device, table, .. } = RouteAttributes::new(message, names);
     let destination = destination?;
     let is_agents = device.as_deref().is_some_and(is_ours);
-    let is_relevant = destination.prefix() > MAX_DEFAULT_PREFIX
+    let max_default = if universe.first().is_ipv4() { MAX_DEFAULT_PREFIX } else { MAX_DEFAULT_PREFIX6 };
+    let is_relevant = destination.prefix() > max_default
         && table != LOCAL_TABLE
         && matches!(
             message.header.kind,

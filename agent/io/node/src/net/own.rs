@@ -8,6 +8,7 @@ use netlink_packet_route::RouteNetlinkMessage;
 use netlink_packet_route::route::RouteType;
 use weave_kernel::names::{BRIDGE, BRIDGE_MAC, Mac, PORT_PREFIX};
 use weave_kernel::{KernelError, Netlink};
+use weave_nftables::IpFamily;
 
 use super::messages;
 use super::observe::{self, RouteAttributes};
@@ -21,15 +22,28 @@ pub fn addresses() -> Result<Vec<IpAddr>, KernelError> {
     addresses_on(|link| link != "lo" && !is_ours(link))
 }
 
-/// Returns the node's IPv4 addresses on these links. Each is a route of the kernel's local table.
+/// Returns the node's IPv4 addresses on these links.
 ///
 /// # Errors
 /// Returns an error if the kernel's state cannot be read.
 pub fn addresses_on(is_wanted: impl Fn(&str) -> bool) -> Result<Vec<IpAddr>, KernelError> {
+    local_routes(is_wanted, &[IpFamily::V4])
+}
+
+/// Returns the node's IPv4 addresses on all links, and with `has_ipv6` also its IPv6 addresses.
+pub(crate) fn all_addresses(has_ipv6: bool) -> Result<Vec<IpAddr>, KernelError> {
+    local_routes(|_| true, IpFamily::enabled(has_ipv6))
+}
+
+/// Returns the node's addresses on these links. Each is a route of the kernel's local table.
+fn local_routes(is_wanted: impl Fn(&str) -> bool, families: &[IpFamily]) -> Result<Vec<IpAddr>, KernelError> {
     let route = Netlink::open_route()?;
     let names: BTreeMap<u32, String> =
         observe::links(&route)?.into_iter().map(|(name, link)| (link.index, name)).collect();
-    let routes = route.list_objects("routes", messages::list_table(LOCAL_TABLE))?;
+    let mut routes = Vec::new();
+    for &family in families {
+        routes.extend(route.list_objects("routes", messages::list_table(LOCAL_TABLE, family))?);
+    }
     let own_address = |route: &RouteNetlinkMessage| {
         let RouteNetlinkMessage::NewRoute(message) = route else { return None };
         let attributes = RouteAttributes::new(message, &names);

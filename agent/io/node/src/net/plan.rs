@@ -18,8 +18,8 @@ use std::net::IpAddr;
 
 use weave_kernel::KernelError;
 use weave_kernel::names::{BRIDGE, Mac, PORT_GROUP, PORT_PREFIX};
-use weave_proto::Cidr;
 use weave_proto::local::cni::PodPort;
+use weave_proto::{Cidr, Ipv6Range};
 
 use super::desired::{DesiredState, Link, LinkKind, PortPod, Route, RouteKey, TUNNEL_LINKS, to_pod};
 use super::observe::{ObservedLink, ObservedState, Shape};
@@ -67,6 +67,10 @@ pub(crate) fn plan(desired: &DesiredState, observed: &ObservedState) -> Plan {
     planner.tunnels();
     planner.routes();
     planner.plan.steps.extend(observed.rules.steps(desired.universe));
+    match desired.ipv6 {
+        Some(range) => planner.plan.steps.extend(observed.ipv6_rules.steps(range.cidr())),
+        None => planner.plan.steps.extend(observed.ipv6_rules.removals(None)),
+    }
     planner.ports();
     planner.removals();
     planner.plan
@@ -98,37 +102,53 @@ pub(crate) fn plan_update(applied: &DesiredState, desired: &DesiredState) -> Opt
 /// Returns the steps that configure one pod's port, if the rest of the state is applied. `source` is the node's
 /// address.
 #[must_use]
-pub(crate) fn attach_port(port: &str, pod: PortPod, source: Option<IpAddr>) -> [Step; 6] {
+pub(crate) fn attach_port(
+    port: &str,
+    pod: PortPod,
+    source: Option<IpAddr>,
+    ipv6: Option<Ipv6Range>,
+) -> Vec<Step> {
     let PortPod { mac, address } = pod;
     let name = || port.to_owned();
     let key = RouteKey { destination: Cidr::host(address), metric: 0 };
-    [
+    let mut steps = vec![
         Step::EnslavePort { port: name() },
         Step::SetPortFlags { port: name() },
         Step::PutPortMac { port: name(), mac },
         Step::PutNeighbour { link: BRIDGE.to_owned(), address, mac },
         Step::PutNeighbour { link: name(), address, mac },
         Step::AddRoute { key, route: to_pod(port, source) },
-    ]
+    ];
+    let twin = ipv6.and_then(|range| range.address(address));
+    steps.extend(twin.map(|twin| Step::PutNeighbour { link: BRIDGE.to_owned(), address: twin.into(), mac }));
+    steps
 }
 
 /// Returns the steps that remove what is left of a pod's port, except its elements in the guard's sets. If the
 /// interface is deleted, the kernel has removed most of it.
 #[must_use]
-pub(crate) fn detach_port(port: &str, pod: PortPod) -> [Step; 3] {
+pub(crate) fn detach_port(port: &str, pod: PortPod, ipv6: Option<Ipv6Range>) -> Vec<Step> {
     let PortPod { mac, address } = pod;
     let key = RouteKey { destination: Cidr::host(address), metric: 0 };
-    [
+    let mut steps = vec![
         Step::DeleteRoute { key, route: to_pod(port, None) },
         Step::DeleteNeighbour { link: BRIDGE, address },
         Step::DeletePortMac { port: port.to_owned(), mac },
-    ]
+    ];
+    let twin = ipv6.and_then(|range| range.address(address));
+    steps.extend(twin.map(|twin| Step::DeleteNeighbour { link: BRIDGE, address: twin.into() }));
+    steps
 }
 
 /// Returns those steps of a plan that the pod's port needs. `gateway` is the bridge's MAC address.
 #[must_use]
-pub(crate) fn steps_for_pod<'a>(steps: &'a [Step], pod: &PodPort, gateway: Mac) -> Vec<&'a Step> {
-    let elements: Vec<_> = firewall::pod_elements(pod, gateway)
+pub(crate) fn steps_for_pod<'a>(
+    steps: &'a [Step],
+    pod: &PodPort,
+    gateway: Mac,
+    ipv6: Option<Ipv6Range>,
+) -> Vec<&'a Step> {
+    let elements: Vec<_> = firewall::with_ipv6(firewall::pod_elements(pod, gateway), ipv6)
         .chain(firewall::external_pod_element(pod))
         .map(|element| (element.set(), element.encode()))
         .collect();
@@ -137,7 +157,9 @@ pub(crate) fn steps_for_pod<'a>(steps: &'a [Step], pod: &PodPort, gateway: Mac) 
         Step::EnslavePort { port } | Step::SetPortFlags { port } | Step::PutPortMac { port, .. } => {
             *port == pod.host_interface
         }
-        Step::PutNeighbour { address, .. } => *address == pod.address,
+        Step::PutNeighbour { address, .. } => {
+            ipv6.and_then(|range| range.ipv4(*address)).map_or(*address, IpAddr::V4) == pod.address
+        }
         Step::AddRoute { key, .. } | Step::ReplaceRoute { key, .. } => {
             key.destination == Cidr::host(pod.address)
         }
@@ -330,7 +352,8 @@ impl Planner<'_> {
             }
         }
         for &(link, address) in self.observed.neighbours.keys() {
-            let ours = self.is_kept(link) && self.desired.universe.contains(address);
+            // IPv6 neighbours and addresses may be those of an earlier prefix.
+            let ours = self.is_kept(link) && (self.desired.universe.contains(address) || address.is_ipv6());
             let permanent = self.observed.neighbours.get(&(link, address)).is_some_and(Option::is_some);
             if ours && permanent && !self.desired.neighbours.contains_key(&(link, address)) {
                 self.push(Step::DeleteNeighbour { link, address });
@@ -350,7 +373,9 @@ impl Planner<'_> {
         for found in &self.observed.addresses {
             let wanted =
                 self.desired.addresses.contains(&(found.link, found.address)) && found.has_our_form();
-            if self.is_kept(found.link) && self.desired.universe.contains(found.address) && !wanted {
+            let ours = self.desired.universe.contains(found.address)
+                || found.address.is_ipv6() && found.has_our_form();
+            if self.is_kept(found.link) && ours && !wanted {
                 let (link, address, prefix) = (found.link, found.address, found.prefix);
                 self.push(Step::DeleteAddress { link, address, prefix });
             }

@@ -327,6 +327,11 @@ impl Reconciler {
     /// Observes, plans and executes until no step is left. Returns what could not be done. `None` if a local pass must
     /// become a complete one.
     fn apply(&mut self, desired: &DesiredState, scope: Scope) -> Option<Vec<Problem>> {
+        if desired.ipv6.is_some()
+            && let Err(error) = self.route_watch.include_ipv6()
+        {
+            return Some(vec![Problem::of_node(&error)]);
+        }
         let mut errors = Vec::new();
         for attempt in 1..=MAX_ATTEMPTS {
             // The following observation includes all changes in its scope that were reported before it.
@@ -381,6 +386,7 @@ impl Reconciler {
             tunnels: TUNNEL_LINKS.iter().filter_map(|name| self.kernel.index(name)).collect(),
             neighbours: desired.ports.values().map(|pod| pod.address).collect(),
             universe: Some(desired.universe),
+            ipv6: desired.ipv6,
         };
     }
 
@@ -417,6 +423,7 @@ impl Reconciler {
             extra_addresses: extra.into_iter().collect(),
             mtu: desired_link.mtu,
             universe: desired.universe,
+            ipv6: desired.ipv6,
         });
         publish(&self.channels.bridge, bridge);
     }

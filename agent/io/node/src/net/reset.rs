@@ -7,13 +7,14 @@ use netlink_packet_route::RouteNetlinkMessage;
 use netlink_sys::protocols::NETLINK_NETFILTER;
 use weave_kernel::names::{BRIDGE, PORT_PREFIX, TUN, VXLAN, VXLAN6};
 use weave_kernel::{KernelError, Netlink};
-use weave_nftables::{Batch, Family};
+use weave_nftables::{Batch, Family, IpFamily};
 
 use super::desired::Route;
 use super::messages::{self, Indices};
 use super::observe;
 use super::plan::Step;
 use super::rules::RoutingRules;
+use super::sysctl::{self, Sysctls};
 use crate::firewall;
 use crate::firewall::elements::{POLICY_TABLE, TABLE};
 
@@ -50,11 +51,15 @@ pub fn reset() -> Result<ResetReport, KernelError> {
 
     let mut report = ResetReport::default();
     remove(&route, &link_removals, &indices, &mut report);
-    let (unreachable, others) = route_removals(&route, &mut report);
-    remove(&route, &others, &indices, &mut report);
-    match RoutingRules::observe(&route) {
-        Ok(rules) => remove(&route, &rules.removals(None).collect::<Vec<_>>(), &indices, &mut report),
-        Err(error) => report.errors.push(error),
+    let mut unreachable = Vec::new();
+    for &family in IpFamily::enabled(Sysctls::new(sysctl::ROOT.as_ref()).has_ipv6()) {
+        let (last, others) = route_removals(&route, family, &mut report);
+        unreachable.extend(last);
+        remove(&route, &others, &indices, &mut report);
+        match RoutingRules::observe(&route, family) {
+            Ok(rules) => remove(&route, &rules.removals(None).collect::<Vec<_>>(), &indices, &mut report),
+            Err(error) => report.errors.push(error),
+        }
     }
     remove_tables(&netfilter, &mut report);
     match firewall::foreign::remove_accepts(&netfilter) {
@@ -96,8 +101,8 @@ fn removed_object(step: &Step) -> String {
 }
 
 /// Returns the steps that delete the agent's routes: first those for `unreachable` routes, then the others.
-fn route_removals(route: &Netlink, report: &mut ResetReport) -> (Vec<Step>, Vec<Step>) {
-    let replies = match route.list_objects("routes", messages::list_routes(true)) {
+fn route_removals(route: &Netlink, family: IpFamily, report: &mut ResetReport) -> (Vec<Step>, Vec<Step>) {
+    let replies = match route.list_objects("routes", messages::list_routes(true, family)) {
         Ok(replies) => replies,
         Err(error) => {
             report.errors.push(error);

@@ -6,21 +6,23 @@
 
 #![expect(clippy::wildcard_enum_match_arm, reason = "the kernel adds messages and attributes")]
 
+use netlink_packet_route::RouteNetlinkMessage;
 use netlink_packet_route::route::{RouteHeader, RouteProtocol};
 use netlink_packet_route::rule::{RuleAction, RuleAttribute, RuleMessage};
-use netlink_packet_route::{AddressFamily, RouteNetlinkMessage};
 use rustix::io::Errno;
 use weave_kernel::names::ROUTE_PROTOCOL;
 use weave_kernel::{KernelError, Netlink};
+use weave_nftables::IpFamily;
 use weave_proto::Cidr;
 
+use super::messages::address_family;
 use super::overlap::LOCAL_TABLE;
 use super::plan::Step;
 
 /// The priority of the kernel's rule for the main table.
 const MAIN_PRIORITY: u32 = 32_766;
 
-/// The node's IPv4 routing rules.
+/// The node's routing rules of one family.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct RoutingRules {
     /// Destination and priority of the agent's rules.
@@ -32,9 +34,9 @@ pub struct RoutingRules {
 }
 
 impl RoutingRules {
-    pub(super) fn observe(route: &Netlink) -> Result<Self, KernelError> {
+    pub(super) fn observe(route: &Netlink, family: IpFamily) -> Result<Self, KernelError> {
         let mut request = RuleMessage::default();
-        request.header.family = AddressFamily::Inet;
+        request.header.family = address_family(family);
         let replies = match route.list_objects("routing rules", RouteNetlinkMessage::GetRule(request)) {
             // The kernel was built without policy routing.
             Err(error) if matches!(error.errno(), Some(Errno::OPNOTSUPP | Errno::AFNOSUPPORT)) => Vec::new(),
@@ -97,7 +99,7 @@ impl RoutingRules {
 /// Describes the agent's rule.
 pub(super) fn message(destination: Cidr, priority: u32) -> RuleMessage {
     let mut message = RuleMessage::default();
-    message.header.family = AddressFamily::Inet;
+    message.header.family = address_family(IpFamily::of(destination.first()));
     message.header.dst_len = destination.prefix();
     message.header.table = RouteHeader::RT_TABLE_MAIN;
     message.header.action = RuleAction::ToTable;

@@ -52,9 +52,20 @@ const IPV4_LINK: [(&str, DesiredSetting); 6] = [
     // Pods need ARP only for the bridge's address.
     ("arp_ignore", DesiredSetting::Value("1")),
 ];
-/// Settings under `net/ipv6/conf/LINK/`. The overlay has no IPv6.
-const IPV6_LINK: [(&str, DesiredSetting); 2] =
+/// Settings under `net/ipv6/conf/LINK/` if pods have no IPv6.
+const WITHOUT_IPV6: [(&str, DesiredSetting); 2] =
     [("accept_ra", DesiredSetting::Value("0")), ("disable_ipv6", DesiredSetting::Value("1"))];
+/// The same if pods have IPv6.
+const WITH_IPV6: [(&str, DesiredSetting); 5] = [
+    ("accept_ra", DesiredSetting::Value("0")),
+    ("accept_redirects", DesiredSetting::Value("0")),
+    ("addr_gen_mode", DesiredSetting::Value("1")),
+    ("disable_ipv6", DesiredSetting::Value("0")),
+    ("forwarding", DesiredSetting::Value("1")),
+];
+
+/// Lets the node forward IPv6. The setting of a single link does not.
+const IPV6_FORWARDING: &str = "net/ipv6/conf/all/forwarding";
 
 /// Lets replies of pods reach 127.0.0.1 on the node, for connections to a hostPort there. The firewall drops all other
 /// packets to that address.
@@ -62,12 +73,17 @@ const ROUTE_LOCALNET: &str = "net/ipv4/conf/weave/route_localnet";
 
 /// Returns the desired settings for these links, by their path under the root.
 #[must_use]
-pub(crate) fn desired<'a>(links: impl Iterator<Item = &'a str>) -> BTreeMap<String, DesiredSetting> {
+pub(crate) fn desired<'a>(
+    links: impl Iterator<Item = &'a str>,
+    has_ipv6: bool,
+) -> BTreeMap<String, DesiredSetting> {
     let mut settings = BTreeMap::from(
         ["net/ipv4/ip_forward", ROUTE_LOCALNET].map(|key| (key.to_owned(), DesiredSetting::Value("1"))),
     );
+    settings.extend(has_ipv6.then(|| (IPV6_FORWARDING.to_owned(), DesiredSetting::Value("1"))));
+    let ipv6 = if has_ipv6 { &WITH_IPV6[..] } else { &WITHOUT_IPV6[..] };
     for link in links {
-        for (family, list) in [("ipv4", &IPV4_LINK[..]), ("ipv6", &IPV6_LINK[..])] {
+        for (family, list) in [("ipv4", &IPV4_LINK[..]), ("ipv6", ipv6)] {
             settings.extend(
                 list.iter().map(|&(name, value)| (format!("net/{family}/conf/{link}/{name}"), value)),
             );
@@ -106,6 +122,10 @@ impl Sysctls {
     /// # Errors
     /// Returns an error if the setting cannot be written. If `/proc/sys` is read-only, the text has the remedy.
     pub(crate) fn write(&self, key: &str, value: &str) -> io::Result<()> {
+        // Switching on the forwarding of any one link deletes default routes, too.
+        if key.starts_with("net/ipv6/") && key.ends_with("/forwarding") {
+            self.keep_router_advertisements()?;
+        }
         let path = self.root.join(key);
         std::fs::write(&path, value).map_err(|error| {
             if error.kind() != io::ErrorKind::ReadOnlyFilesystem {
@@ -115,6 +135,24 @@ impl Sysctls {
                 format!("set it on the host, or give the agent a writable {}/net", self.root.display());
             io::Error::new(error.kind(), format!("{error}: {remedy}"))
         })
+    }
+
+    /// Lets the links that accept router advertisements now still accept them when the node forwards. With `accept_ra` 1,
+    /// the kernel would delete their default routes.
+    fn keep_router_advertisements(&self) -> io::Result<()> {
+        for entry in std::fs::read_dir(self.root.join("net/ipv6/conf"))? {
+            let link = entry?.file_name().to_string_lossy().into_owned();
+            let key = |name| format!("net/ipv6/conf/{link}/{name}");
+            let is_foreign =
+                !["all", "default", "lo"].contains(&link.as_str()) && !super::overlap::is_ours(&link);
+            if is_foreign
+                && self.read(&key("accept_ra"))?.as_deref() == Some("1")
+                && self.read(&key("forwarding"))?.as_deref() == Some("0")
+            {
+                self.write(&key("accept_ra"), "2")?;
+            }
+        }
+        Ok(())
     }
 
     /// Returns whether the kernel has IPv6.

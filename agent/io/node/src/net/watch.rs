@@ -18,8 +18,8 @@ use rustix::net::{RecvFlags, sockopt};
 use weave_kernel::KernelError;
 use weave_kernel::names::{BRIDGE, PORT_PREFIX};
 use weave_kernel::netlink::{Header, Netlink, attributes, read_u32, split};
-use weave_nftables::kind;
-use weave_proto::Cidr;
+use weave_nftables::{address_from, kind, octets};
+use weave_proto::{Cidr, Ipv6Range};
 
 use super::observe::{self, Scope};
 use super::overlap::is_ours;
@@ -28,6 +28,9 @@ use super::raw;
 
 /// Links, neighbours, IPv4 addresses, IPv4 routes, rules and settings (`RTNLGRP_…` in linux/rtnetlink.h).
 const ROUTE_GROUPS: [u32; 6] = [1, 3, 5, 7, 8, 24];
+
+/// IPv6 addresses, routes, rules and settings.
+const IPV6_GROUPS: [u32; 4] = [9, 11, 19, 25];
 
 /// Links, IPv4 and IPv6 addresses.
 const UNDERLAY_GROUPS: [u32; 3] = [1, 5, 9];
@@ -67,6 +70,8 @@ pub(super) struct WatchFilter {
     pub(super) neighbours: BTreeSet<IpAddr>,
     /// Routes that overlap this range are reported whichever program adds them.
     pub(super) universe: Option<Cidr>,
+    /// The same for IPv6.
+    pub(super) ipv6: Option<Ipv6Range>,
 }
 
 /// Waits for changes of links, addresses, routes, neighbours and settings.
@@ -83,6 +88,12 @@ impl RouteWatch {
         let socket = join(NETLINK_ROUTE, &ROUTE_GROUPS)
             .map_err(|error| KernelError::Socket { what: "route notification", error })?;
         Ok(Self { socket, buffer: Vec::with_capacity(RECEIVE_BUFFER), own_port })
+    }
+
+    /// Also receives notifications about IPv6 from now on.
+    pub(super) fn include_ipv6(&mut self) -> Result<(), KernelError> {
+        let joined = IPV6_GROUPS.iter().try_for_each(|&group| self.socket.socket_mut().add_membership(group));
+        joined.map_err(|error| KernelError::Socket { what: "route notification", error })
     }
 
     /// Waits for a notification that the filter matches. Returns which objects may have changed.
@@ -114,8 +125,7 @@ const fn is_own_route(own_port: u32, header: Header) -> bool {
 #[expect(clippy::wildcard_enum_match_arm, reason = "the other steps change no such object of a peer")]
 fn neighbour_key(step: &Step) -> Option<Vec<u8>> {
     match step {
-        Step::PutNeighbour { address: IpAddr::V4(address), .. }
-        | Step::DeleteNeighbour { address: IpAddr::V4(address), .. } => Some(address.octets().to_vec()),
+        Step::PutNeighbour { address, .. } | Step::DeleteNeighbour { address, .. } => Some(octets(*address)),
         Step::PutTunnel { mac, .. } | Step::DeleteTunnel { mac, .. } => Some(mac.0.to_vec()),
         _ => None,
     }
@@ -308,11 +318,16 @@ impl WatchFilter {
             NEWNEIGH | DELNEIGH if index.is_some_and(|index| self.tunnels.contains(&index)) => {
                 let is_in_universe =
                     self.universe.zip(destination(payload)).is_some_and(|(all, it)| all.contains(it));
-                (is_forwarding_entry || is_in_universe, Scope::Complete)
+                let is_next_hop =
+                    matches!(destination(payload), Some(IpAddr::V6(it)) if it.is_unicast_link_local());
+                (is_forwarding_entry || is_in_universe || is_next_hop, Scope::Complete)
             }
             // Other neighbours change whenever a program scans the range.
             NEWNEIGH | DELNEIGH => {
-                let is_pod = destination(payload).is_some_and(|address| self.neighbours.contains(&address));
+                let ipv4 =
+                    |address| self.ipv6.and_then(|range| range.ipv4(address)).map_or(address, IpAddr::V4);
+                let is_pod =
+                    destination(payload).is_some_and(|address| self.neighbours.contains(&ipv4(address)));
                 (has_our_index && (is_forwarding_entry || is_pod), Scope::Local)
             }
             NEWNETCONF => (self.has_our_setting(payload), Scope::Local),
@@ -336,13 +351,14 @@ impl WatchFilter {
         let route = destination(payload)
             .zip(payload.get(1))
             .and_then(|(first, &prefix)| Cidr::new(first, prefix).ok());
-        route.zip(self.universe).is_some_and(|(route, universe)| route.overlaps(universe))
+        let mut ranges = self.universe.into_iter().chain(self.ipv6.map(Cidr::from));
+        route.is_some_and(|route| ranges.any(|range| route.overlaps(range)))
     }
 }
 
-/// Returns the IPv4 destination of a route, or the IPv4 address of a neighbour.
+/// Returns the destination of a route, or the address of a neighbour.
 fn destination(payload: &[u8]) -> Option<IpAddr> {
-    <[u8; 4]>::try_from(raw::attribute(payload, raw::DESTINATION)?).ok().map(IpAddr::from)
+    address_from(raw::attribute(payload, raw::DESTINATION)?)
 }
 
 #[cfg(test)]

@@ -1,7 +1,7 @@
 //! Counts the packets that policies deny, and logs who sent them to whom.
 
 use std::collections::BTreeMap;
-use std::net::Ipv4Addr;
+use std::net::IpAddr;
 
 use weave_policy::{Compiler, Connection, Decision, Direction, Protocol, evaluate};
 use weave_proto::local::status::DeniedPackets;
@@ -17,7 +17,7 @@ const MAX_COUNTERS: usize = 1000;
 const MAX_NAMED: usize = 3;
 
 /// The identity of a denied connection.
-type Key = (Direction, Ipv4Addr, Ipv4Addr, Protocol, u16);
+type Key = (Direction, IpAddr, IpAddr, Protocol, u16);
 
 /// Counts denied packets by policy, direction and port.
 #[derive(Debug, Default)]
@@ -110,7 +110,7 @@ fn reason(compiler: &Compiler, denial: &Denial) -> String {
 }
 
 /// Returns the pod or node with this address, or the address.
-fn name(compiler: &Compiler, address: Ipv4Addr) -> String {
+fn name(compiler: &Compiler, address: IpAddr) -> String {
     match (compiler.pod_name(address), compiler.endpoint(address).node) {
         (Some(pod), _) => format!("{pod} ({address})"),
         (None, Some(node)) => format!("node {} ({address})", node.name),
@@ -127,8 +127,8 @@ mod tests {
     fn denial(port: u16, packets: u64) -> Denial {
         Denial {
             direction: Direction::Ingress,
-            source: Ipv4Addr::new(10, 32, 0, 2),
-            destination: Ipv4Addr::new(10, 32, 0, 3),
+            source: [10, 32, 0, 2].into(),
+            destination: [10, 32, 0, 3].into(),
             protocol: Protocol::Tcp,
             port,
             packets,
@@ -141,7 +141,7 @@ mod tests {
         let pod = Pod {
             namespace: "x".into(),
             name: "db".into(),
-            addresses: vec![denial(0, 0).destination.into()],
+            addresses: vec![denial(0, 0).destination],
             ..Pod::default()
         };
         let name = ObjectName::new("x", "deny");

@@ -20,6 +20,7 @@ use tokio::task::block_in_place;
 use tokio::time::{Instant, sleep_until, timeout_at};
 use weave_base::notes::{MISSING_POLICIES, Notes, REFUSED_RULES};
 use weave_policy::{Change, Compiler, ObjectName, Update, ipv4};
+use weave_proto::Ipv6Range;
 use weave_proto::local::cni::PodPort;
 use weave_proto::local::status::PolicyStatus;
 use weave_proto::peer::PodAddress;
@@ -68,6 +69,8 @@ enum Request {
     Detach(String),
     /// All pods of this node, as of some moments ago.
     List(Vec<PodPort>),
+    /// The IPv6 addresses of pods.
+    Ipv6(Option<Ipv6Range>, oneshot::Sender<io::Result<bool>>),
     /// Calls the function with the known objects.
     Read(Box<dyn FnOnce(&Compiler) + Send>),
 }
@@ -120,6 +123,22 @@ impl PolicyHandle {
     /// Sets the pods of this node. This may be some moments old: it does not undo a later [`Self::attach`].
     pub async fn list(&self, pods: Vec<PodPort>) {
         self.send(Request::List(pods)).await;
+    }
+
+    /// Sets the IPv6 addresses of pods. When this returns, no packet with these addresses bypasses the policies.
+    ///
+    /// Returns true if the kernel's rules apply to another IPv6 range. They stay until the first [`Self::list`], so the
+    /// node must stop forwarding that range before.
+    ///
+    /// # Errors
+    /// Returns an error if the kernel refuses. The node must not forward IPv6 then.
+    pub async fn set_ipv6(&self, range: Option<Ipv6Range>) -> io::Result<bool> {
+        if self.0.is_none() {
+            return Ok(false);
+        }
+        let (reply, result) = oneshot::channel();
+        self.send(Request::Ipv6(range, reply)).await;
+        result.await.map_err(|_| io::Error::other("the agent is stopping"))?
     }
 
     /// Returns what the function returns for the known objects. `None` if policies are not enforced.
@@ -318,6 +337,10 @@ impl PolicyEngine {
                 self.update_attached();
                 self.compiler.remove_unused_uids();
             }
+            Request::Ipv6(range, reply) => {
+                self.compiler.set_ipv6(range);
+                drop(reply.send(self.table.prepare_ipv6(range)));
+            }
             Request::Read(read) => read(&self.compiler),
         }
     }
@@ -465,9 +488,10 @@ impl PolicyEngine {
     fn cut(&mut self) {
         let start = processor_time();
         self.cut_due = None;
-        let result = own::addresses_on(|_| true).map_err(io::Error::other).and_then(|own| {
-            self.table.cut_forbidden(self.compiler.ruleset(), |address| own.contains(&address.into()))
-        });
+        let ruleset = self.compiler.ruleset();
+        let result = own::all_addresses(ruleset.ipv6.is_some())
+            .map_err(io::Error::other)
+            .and_then(|own| self.table.cut_forbidden(ruleset, |address| own.contains(&address)));
         // With many connections, a search takes long. It may use a tenth of a processor.
         self.next_cut = Instant::now() + ((processor_time() - start) * 9).max(CUT_INTERVAL);
         self.enforcement.cut_error = result.as_ref().err().map(ToString::to_string);

@@ -7,15 +7,16 @@
 
 use std::collections::BTreeSet;
 use std::io;
-use std::net::Ipv4Addr;
+use std::net::IpAddr;
 
 use netlink_sys::protocols::NETLINK_NETFILTER;
 use rustix::io::Errno;
 use weave_kernel::conntrack::{self, Tuple};
 use weave_kernel::nftables::{elements, list};
 use weave_kernel::{Netlink, errno};
-use weave_nftables::{Batch, Element, Family, Object, kind};
+use weave_nftables::{Batch, Element, Family, IpFamily, Object, address_from, kind};
 use weave_policy::{Direction, Packet, Protocol, Ruleset, nftables};
+use weave_proto::Ipv6Range;
 
 use crate::firewall::elements::POLICY_TABLE;
 use crate::net::FirewallWatch;
@@ -46,9 +47,9 @@ pub struct Denial {
     /// Whether the sender's or the receiver's policies denied them.
     pub direction: Direction,
     /// The sender's address.
-    pub source: Ipv4Addr,
+    pub source: IpAddr,
     /// The receiver's address.
-    pub destination: Ipv4Addr,
+    pub destination: IpAddr,
     /// The protocol.
     pub protocol: Protocol,
     /// The destination port. 0 if the protocol has no ports.
@@ -111,6 +112,25 @@ impl PolicyTable {
         Ok(!tables.map_err(io::Error::other)?.is_empty())
     }
 
+    /// Prepares the rules that the kernel has for the time until the next [`Self::apply`]. Unless they apply to `range`,
+    /// they drop its packets. Returns whether they apply to another IPv6 range, which loses its rules with that call.
+    ///
+    /// # Errors
+    /// Returns an error if the table cannot be read or changed.
+    pub fn prepare_ipv6(&mut self, range: Option<Ipv6Range>) -> io::Result<bool> {
+        let found = self.elements(nftables::IPV6_RANGE)?;
+        if found == range.map(nftables::range_element).into_iter().collect() {
+            return Ok(false);
+        }
+        self.applied = None;
+        if let Some(range) = range
+            && self.exists()?
+        {
+            self.netfilter.transaction(&nftables::ipv6_closure(range))?;
+        }
+        Ok(!found.is_empty())
+    }
+
     /// Returns a watch for changes of the table by other programs. Must be called in a tokio runtime.
     pub(super) fn watch(&self) -> io::Result<FirewallWatch> {
         FirewallWatch::open(POLICY_TABLE, self.netfilter.port()?).map_err(io::Error::other)
@@ -137,8 +157,10 @@ impl PolicyTable {
     pub fn denials(&self) -> io::Result<Vec<Denial>> {
         let mut denials = Vec::new();
         for direction in [Direction::Egress, Direction::Ingress] {
-            let elements = self.elements(nftables::denied(direction))?;
-            denials.extend(elements.iter().filter_map(|element| denial(direction, element)));
+            for family in [IpFamily::V4, IpFamily::V6] {
+                let elements = self.elements(&nftables::set_name(nftables::denied(direction), family))?;
+                denials.extend(elements.iter().filter_map(|element| denial(direction, element)));
+            }
         }
         Ok(denials)
     }
@@ -156,7 +178,7 @@ impl PolicyTable {
     pub fn cut_forbidden(
         &self,
         ruleset: &Ruleset,
-        is_local: impl Fn(Ipv4Addr) -> bool,
+        is_local: impl Fn(IpAddr) -> bool,
     ) -> io::Result<CutResult> {
         let is_forbidden = |original: Tuple, replies: Tuple| {
             // The table sees the translated destination, from which replies come, and the original source.
@@ -168,8 +190,14 @@ impl PolicyTable {
             };
             !is_local(packet.source) && !ruleset.allows(&packet)
         };
-        let (stopped, resumed) = conntrack::set_label(&self.netfilter, nftables::FORBIDDEN, is_forbidden)?;
-        Ok(CutResult { stopped, resumed })
+        let mut result = CutResult::default();
+        for &family in nftables::families(ruleset) {
+            let (stopped, resumed) =
+                conntrack::set_label(&self.netfilter, family, nftables::FORBIDDEN, is_forbidden)?;
+            result.stopped += stopped;
+            result.resumed += resumed;
+        }
+        Ok(result)
     }
 
     fn replace(&mut self, desired: &Ruleset) -> io::Result<()> {
@@ -189,11 +217,8 @@ impl PolicyTable {
         if weave_nftables::difference(&nftables::table(ruleset).objects(), &found).is_some() {
             return Ok(false);
         }
-        let fixed = nftables::fixed_elements(ruleset).into_iter();
-        let compiled =
-            ruleset.sets.iter().map(|(set, elements)| (set.as_str(), nftables::elements(elements)));
-        for (set, elements) in fixed.chain(compiled) {
-            if self.elements(set)? != elements.into_iter().collect() {
+        for (set, elements) in nftables::all_elements(ruleset) {
+            if self.elements(&set)? != elements.into_iter().collect() {
                 return Ok(false);
             }
         }
@@ -207,13 +232,12 @@ impl PolicyTable {
 
 /// Reads an element of a set of denials: source, destination, protocol and port, each padded to four bytes.
 fn denial(direction: Direction, element: &Element) -> Option<Denial> {
-    let &[s0, s1, s2, s3, d0, d1, d2, d3, protocol, _, _, _, high, low, ..] = element.key.as_slice() else {
-        return None;
-    };
+    let (addresses, &[protocol, _, _, _, high, low, _, _]) = element.key.split_last_chunk()?;
+    let (source, destination) = addresses.split_at(addresses.len() / 2);
     Some(Denial {
         direction,
-        source: Ipv4Addr::new(s0, s1, s2, s3),
-        destination: Ipv4Addr::new(d0, d1, d2, d3),
+        source: address_from(source)?,
+        destination: address_from(destination)?,
         protocol: nftables::protocol(protocol),
         port: u16::from_be_bytes([high, low]),
         packets: element.count?.packets,

@@ -10,7 +10,7 @@ fn keys_have_the_layout_of_nft() {
     let pod = Element::Pod {
         port: "vethwepl1234567".to_owned(),
         mac: Mac([0x5e, 0, 0, 0, 0, 1]),
-        address: Ipv4Addr::new(10, 32, 0, 2),
+        address: [10, 32, 0, 2].into(),
     };
     assert_eq!(
         hex(&pod.encode().key),

@@ -6,8 +6,11 @@
 //!   compares the port, the whole Ethernet header and the source address.
 //! - ARP messages to the bridge or to the broadcast address, if all their sender fields are the pod's.
 //!
-//! It drops all others and counts them by reason. Only these frames pass the rules that find the reason. IPv6 is
-//! dropped because the overlay has no IPv6: with link-local addresses, pods could bypass network policies. Frames with
+//! If pods have IPv6, it also accepts IPv6 packets to the bridge's MAC address and neighbour solicitations, both from the
+//! pod's own MAC and IPv6 address. The node's neighbour entries are permanent, so it needs no other message of neighbour
+//! discovery. Link-local source addresses are never accepted, because network policies do not know them.
+//!
+//! It drops all other frames and counts them by reason. Only these frames pass the rules that find the reason. Frames with
 //! a VLAN tag are dropped, too.
 //!
 //! Before it drops a frame with a wrong source address, the guard records the port for the status. It also records the
@@ -22,10 +25,11 @@
 //! and its ports' names.
 
 use weave_kernel::names::{Mac, PORT_PREFIX};
-use weave_nftables::{BaseHook, Chain, Field, Hook, Layer, Rule};
+use weave_nftables::{BaseHook, Chain, Field, Hook, Icmpv6, Layer, Rule};
 
-use super::{DropReason, FRAME_FROM, FRAME_TYPE, IP, SOURCE, base, chain, count_and_drop, rule};
+use super::{DropReason, FRAME_FROM, FRAME_TYPE, IP, SOURCE, SOURCE6, base, chain, count_and_drop, rule};
 use crate::firewall::Set;
+use crate::firewall::elements::IPV6 as IP6;
 use crate::firewall::recorded::RecordedSet;
 
 /// Before br_netfilter passes frames to the IP hooks.
@@ -39,12 +43,14 @@ const FRAME_HEADER: Field = Field::payload(Layer::Link, 0, 14);
 /// The sender of an ARP message.
 const ARP_MAC: Field = Field::payload(Layer::Network, 8, 6);
 const ARP_ADDRESS: Field = Field::payload(Layer::Network, 14, 4);
-/// Types of frames (RFC 7042).
-const IP6: [u8; 2] = [0x86, 0xdd];
+/// The type of frames with ARP (RFC 7042).
 const ARP: [u8; 2] = [8, 6];
+/// How the MAC addresses of IPv6 multicast begin (RFC 2464), and those to which neighbour solicitations go.
+const MULTICAST6: [u8; 2] = [0x33, 0x33];
+const SOLICITED_NODE: [u8; 3] = [0x33, 0x33, 0xff];
 
 /// Returns the guard's chains. `gateway` is the bridge's MAC address.
-pub(super) fn chains(gateway: Mac) -> Vec<Chain> {
+pub(super) fn chains(gateway: Mac, has_ipv6: bool) -> Vec<Chain> {
     let prerouting = vec![
         // The whole Ethernet header is one value. This costs half as much as separate comparisons.
         rule().within([PORT, FRAME_HEADER, SOURCE], Set::Frames.name()).accept(),
@@ -55,28 +61,33 @@ pub(super) fn chains(gateway: Mac) -> Vec<Chain> {
     let between = vec![count_and_drop(from_elsewhere, DropReason::UnknownPort)];
     vec![
         base("prerouting", BaseHook::filter(Hook::Prerouting, PRIORITY), prerouting),
-        chain("pod", pod_rules(gateway)),
+        chain("pod", pod_rules(gateway, has_ipv6)),
         base("forward", BaseHook::filter(Hook::Forward, PRIORITY), between),
     ]
 }
 
 /// Returns the rules for all frames of pods except valid IPv4 packets.
-fn pod_rules(gateway: Mac) -> Vec<Rule> {
+fn pod_rules(gateway: Mac, has_ipv6: bool) -> Vec<Rule> {
     let (receivers, group) = (Set::Receivers.name(), [1, 0, 0, 0, 0, 0]);
-    let of_type = |kind: [u8; 2]| rule().equals(FRAME_TYPE, kind);
     let other_mac = |rule: Rule| rule.outside([PORT, FRAME_FROM], Set::PortMacs.name());
     let announcement = other_mac(of_type(ARP).within([PORT, ARP_ADDRESS], Set::PortAddresses.name()))
         .outside([PORT], RecordedSet::NewMacPorts.name())
         .record([PORT], RecordedSet::NewMacPorts.name())
         .record([PORT, FRAME_FROM], RecordedSet::NewMacs.name());
-    vec![
+    let mut rules = vec![
         rule()
             .within([FRAME_TO], receivers)
             .equals(FRAME_TYPE, ARP)
             .within([PORT, FRAME_FROM, ARP_ADDRESS], Set::Pods.name())
             .within([PORT, ARP_MAC, ARP_ADDRESS], Set::Pods.name())
             .accept(),
-        count_and_drop(of_type(IP6), DropReason::PodIpv6),
+    ];
+    rules.extend(if has_ipv6 {
+        ipv6_rules(gateway)
+    } else {
+        vec![count_and_drop(of_type(IP6), DropReason::PodIpv6)]
+    });
+    rules.extend([
         count_and_drop(rule().outside([PORT], Set::Ports.name()), DropReason::UnknownPort),
         // The status reports `ForgedMac` as a problem, but one announcement per pod is normal.
         count_and_drop(announcement, DropReason::ForgedArp),
@@ -86,8 +97,36 @@ fn pod_rules(gateway: Mac) -> Vec<Rule> {
         count_and_drop(of_type(ARP).within([FRAME_TO], receivers), DropReason::ForgedArp),
         count_and_drop(rule().equals(FRAME_TO.masked(group), group), DropReason::Multicast),
         count_and_drop(rule().differs(FRAME_TO, gateway.0), DropReason::ToNeighbour),
-        of_type(IP).record([PORT], RecordedSet::ForgedAddressPorts.name()),
-        count_and_drop(of_type(IP), DropReason::ForgedAddress),
-        count_and_drop(rule(), DropReason::OtherProtocol),
-    ]
+    ]);
+    for kind in [IP].into_iter().chain(has_ipv6.then_some(IP6)) {
+        rules.push(of_type(kind).record([PORT], RecordedSet::ForgedAddressPorts.name()));
+        rules.push(count_and_drop(of_type(kind), DropReason::ForgedAddress));
+    }
+    rules.push(count_and_drop(rule(), DropReason::OtherProtocol));
+    rules
+}
+
+/// Returns the rules that accept valid IPv6 packets, and drop what the kernel of a pod sends to its link by itself.
+fn ipv6_rules(gateway: Mac) -> Vec<Rule> {
+    use Icmpv6::{
+        NeighbourAdvertisement, NeighbourSolicitation, Redirect, RouterAdvertisement, RouterSolicitation,
+    };
+    let to = |start: &[u8]| {
+        let (field, value) = FRAME_TO.leading(start, 8 * u8::try_from(start.len()).unwrap_or(0));
+        rule().equals(field, value).equals(FRAME_TYPE, IP6)
+    };
+    let from_pod = |rule: Rule| rule.within([PORT, FRAME_FROM, SOURCE6], Set::Pods6.name()).accept();
+    let refused = [RouterSolicitation, RouterAdvertisement, NeighbourAdvertisement, Redirect];
+    let mut rules =
+        refused.map(|kind| count_and_drop(of_type(IP6).icmpv6(kind), DropReason::PodIpv6)).to_vec();
+    rules.extend([
+        from_pod(to(&gateway.0)),
+        from_pod(to(&SOLICITED_NODE).icmpv6(NeighbourSolicitation)),
+        count_and_drop(to(&MULTICAST6), DropReason::PodIpv6),
+    ]);
+    rules
+}
+
+fn of_type(kind: [u8; 2]) -> Rule {
+    rule().equals(FRAME_TYPE, kind)
 }

@@ -1,35 +1,42 @@
 //! Masquerades packets from pods to addresses outside the overlay.
+//!
+//! Global IPv6 addresses are not masqueraded, except towards other nodes.
 
 use weave_kernel::names::{BRIDGE, PORT_PREFIX};
-use weave_nftables::{BaseHook, Chain, Field, Hook};
+use weave_nftables::{BaseHook, Chain, Field, Hook, IpFamily, Rule, octets};
 use weave_proto::ports::{SLEEVE_PORT, VXLAN_PORT};
 
 use super::{
-    DESTINATION, SOURCE, SOURCE_PORT, SRCNAT, SkeletonInputs, base, by_none, differs_network, equals_network,
+    PodFamily, SOURCE, SOURCE_PORT, SRCNAT, SkeletonInputs, base, by_none, differs_network, equals_network,
     rule,
 };
 use crate::firewall::Set;
 
-/// Multicast addresses. Packets from pods to these are not masqueraded.
-const MULTICAST: ([u8; 4], u8) = ([224, 0, 0, 0], 4);
 /// The bits that are zero in a port below 1024.
 const UNPRIVILEGED_MASK: [u8; 2] = [0xfc, 0];
 
 pub(super) fn out_of_overlay(inputs: &SkeletonInputs) -> Chain {
-    let mut rules = Vec::new();
-    for &network in &inputs.no_masquerade {
-        let ipv4 = rule().ipv4();
-        let exempt = if network.prefix() == 0 { ipv4 } else { equals_network(ipv4, DESTINATION, network) };
-        // Nodes drop packets from the underlay that have a pod's address.
-        rules.push(exempt.outside([DESTINATION], Set::Peers4.name()).accept());
+    let rules = inputs.families().iter().flat_map(|family| rules(inputs, family)).collect();
+    base("out_of_overlay", BaseHook::nat(Hook::Postrouting, SRCNAT + 10), rules)
+}
+
+fn rules(inputs: &SkeletonInputs, family: &PodFamily) -> Vec<Rule> {
+    let &PodFamily { ip, range, multicast, peers, .. } = family;
+    let mut exempt = Vec::new();
+    for &network in inputs.no_masquerade.iter().filter(|network| IpFamily::of(network.first()) == ip) {
+        let all = rule().ip(ip);
+        exempt.push(if network.prefix() == 0 { all } else { equals_network(all, ip.destination(), network) });
     }
+    let is_global = ip == IpFamily::V6 && inputs.ipv6.is_some_and(|range| !range.is_unique_local());
+    exempt.extend(is_global.then(|| rule().ipv6()));
+    // Nodes drop packets from the underlay that have a pod's address.
+    let mut rules: Vec<_> =
+        exempt.into_iter().map(|rule| rule.outside([ip.destination()], peers.name()).accept()).collect();
     let (first, last) = udp_ports(inputs.control_port);
-    for from_pod in [
-        equals_network(rule().ipv4(), SOURCE, inputs.universe),
-        rule().ipv4().within([SOURCE], Set::ExternalPods.name()),
-    ] {
-        let (group, value) = DESTINATION.leading(&MULTICAST.0, MULTICAST.1);
-        let unicast = differs_network(from_pod, DESTINATION, inputs.universe).differs(group, value);
+    let external = (ip == IpFamily::V4).then(|| rule().ipv4().within([SOURCE], Set::ExternalPods.name()));
+    for from_pod in [family.sent_from_range(rule())].into_iter().chain(external) {
+        let (group, value) = ip.destination().leading(&octets(multicast.0), multicast.1);
+        let unicast = differs_network(from_pod, ip.destination(), range).differs(group, value);
         // Packets to a port or to the bridge are for a pod of this node, possibly an external one.
         let leaving =
             by_none(unicast, Field::OUTPUT_NAME, &["lo", BRIDGE]).differs(Field::OUTPUT_NAME, PORT_PREFIX);
@@ -37,7 +44,7 @@ pub(super) fn out_of_overlay(inputs: &SkeletonInputs) -> Chain {
         let unprivileged = leaving.clone().udp().differs(SOURCE_PORT.masked(UNPRIVILEGED_MASK), [0, 0]);
         rules.extend([unprivileged.masquerade_to_ports(first, last), leaving.masquerade()]);
     }
-    base("out_of_overlay", BaseHook::nat(Hook::Postrouting, SRCNAT + 10), rules)
+    rules
 }
 
 /// Returns the first and last source port for UDP: the largest range above the data plane's ports without the control

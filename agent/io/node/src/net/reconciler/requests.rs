@@ -221,7 +221,7 @@ impl Reconciler {
             return Err(incomplete("the interface does not exist".to_owned()));
         }
         let steps = plan(&desired, &observed).steps;
-        let missing = steps_for_pod(&steps, pod, spec.bridge_mac);
+        let missing = steps_for_pod(&steps, pod, spec.bridge_mac, spec.options.ipv6);
         if missing.is_empty() {
             return Ok(());
         }

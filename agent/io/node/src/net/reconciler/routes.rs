@@ -10,8 +10,10 @@ impl Reconciler {
     /// Searches for such routes after a complete pass, which each of their changes triggers.
     pub(super) fn check_overlapping_routes(&mut self, universe: Cidr, scope: Scope) {
         if scope == Scope::Complete {
-            match overlap::overlapping_routes(universe) {
+            let ranges = [universe].into_iter().chain(self.kernel.ipv6.map(Cidr::from));
+            match ranges.map(overlap::overlapping_routes).collect::<Result<Vec<_>, _>>() {
                 Ok(found) => {
+                    let found = found.concat();
                     for route in found.iter().filter(|route| !self.overlapping_routes.contains(route)) {
                         tracing::warn!(reason = %route, "found a conflicting route");
                     }

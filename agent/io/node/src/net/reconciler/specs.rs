@@ -27,6 +27,7 @@ impl Reconciler {
         let newest = self.channels.spec.borrow_and_update().clone();
         let Some(SharedSpec { without_pods: spec, pods }) = newest else { return };
         let has_lost_pods = self.set_listed_pods(&pods);
+        self.kernel.ipv6 = spec.options.ipv6;
         let before = self.spec.replace(Arc::clone(&spec));
         let extra_before = before.iter().flat_map(|spec| &spec.extra_addresses);
         self.released_addresses

@@ -104,7 +104,7 @@ fn denied_connections_fail_and_are_listed() {
         .collect();
     let router = Ipv4Addr::new(10, 1, 0, 1);
     let expected = [(SERVER, Protocol::Tcp, 81), (router, Protocol::Tcp, 80), (SERVER, Protocol::Other, 0)];
-    assert_eq!(denied, expected.into());
+    assert_eq!(denied, expected.map(|(to, protocol, port)| (to.into(), protocol, port)).into());
 
     // The receiver's policies decide, too.
     let mut both = only_port_80();
@@ -152,7 +152,7 @@ fn a_forbidden_connection_stops_until_it_is_allowed_again() {
         (client, server)
     };
     let mut byte = [0];
-    let nobody = |_: Ipv4Addr| false;
+    let nobody = |_: IpAddr| false;
     let stopped = CutResult { stopped: 1, resumed: 0 };
     // The kernel tracks connections only if a rule needs it. Without the agent's table it has no room for labels.
     let tracking = "table ip other { chain forward { type filter hook forward priority 0; ct state new; }; }";
@@ -262,6 +262,7 @@ fn nft_lists_the_table_as_in_the_golden_file() {
         ingress: [(SERVER, "to_server".to_owned())].into(),
         chains: chains.map(|(name, chain)| (name.to_owned(), chain)).into(),
         sets: sets.map(|(name, elements)| (name.to_owned(), elements)).into(),
+        ..Ruleset::default()
     };
     network.table().apply(&ruleset).unwrap();
     let listed = network.router.run("nft list table inet weave_policy");

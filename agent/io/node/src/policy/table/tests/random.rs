@@ -121,8 +121,8 @@ fn arriving(senders: &[UdpSocket], receivers: &[UdpSocket], router: &UdpSocket) 
         }
     }
     let last_byte = |address: std::net::SocketAddr| match address.ip() {
-        std::net::IpAddr::V4(address) => address.octets()[3],
-        std::net::IpAddr::V6(_) => 0,
+        IpAddr::V4(address) => address.octets()[3],
+        IpAddr::V6(_) => 0,
     };
     for receiver in receivers {
         // Packets of the node always arrive. This one is the last, because a veth pair keeps the order.

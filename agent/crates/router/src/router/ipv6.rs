@@ -1,0 +1,80 @@
+//! Derives the IPv6 range of pods, and compares it with that of other peers.
+//!
+//! Each record shows by [`Features::IPV6`] whether its peer has a prefix. Neighbours also send each other their range.
+
+use std::collections::BTreeMap;
+
+use weave_proto::peer::{Features, Message};
+use weave_proto::{Ipv6Prefix, Ipv6Range, PeerName};
+use weave_topology::LinkId;
+
+use super::Router;
+use crate::Output;
+
+/// Most peers that a warning names.
+const MAX_NAMED: usize = 3;
+
+/// The setting of this peer, and what it has exchanged with its neighbours.
+#[derive(Debug, Default)]
+pub(crate) struct Ipv6State {
+    prefix: Option<Ipv6Prefix>,
+    /// The last link on which each neighbour got the range.
+    last_sent: BTreeMap<PeerName, LinkId>,
+    pub(super) last_received: BTreeMap<PeerName, Ipv6Range>,
+}
+
+impl Router {
+    /// Sets the operator's prefix. Call it before the first [`Self::poll_output`].
+    #[must_use]
+    pub const fn with_ipv6(mut self, prefix: Option<Ipv6Prefix>) -> Self {
+        self.ipv6.prefix = prefix;
+        self
+    }
+
+    pub(super) fn ipv6_range(&self) -> Option<Ipv6Range> {
+        self.ipv6.prefix?.range(self.universe, self.ipam.universe_id())
+    }
+
+    /// Sends the range on each new link, and forgets former neighbours.
+    pub(super) fn send_ipv6_range(&mut self) {
+        self.ipv6.last_received.retain(|&peer, _| self.topology.link_to(peer).is_some());
+        let Some(range) = self.ipv6_range() else { return };
+        let before = std::mem::replace(&mut self.ipv6.last_sent, self.topology.links().collect());
+        for (peer, &link) in &self.ipv6.last_sent {
+            if before.get(peer) != Some(&link) {
+                self.outputs.push_back(Output::Send { link, message: Message::Ipv6Range(range) });
+            }
+        }
+    }
+
+    /// Returns a warning if reachable peers have another prefix than this one, or only one side has one.
+    pub(super) fn ipv6_warning(&self) -> Option<String> {
+        let own = self.ipv6_range();
+        let others = self.topology.peers().filter(|peer| peer.reachable && peer.record.name != self.me);
+        let mut differing = others.filter_map(|peer| {
+            let has_prefix = peer.record.features.has(Features::IPV6);
+            let range = self.ipv6.last_received.get(&peer.record.name).filter(|_| has_prefix);
+            let differs = has_prefix != self.ipv6.prefix.is_some()
+                || own.zip(range).is_some_and(|(own, &other)| own != other);
+            differs.then_some((&peer.record.nickname, has_prefix, range))
+        });
+        let describe = |has_prefix: bool, range: Option<&Ipv6Range>| {
+            range.map_or_else(|| if has_prefix { "a prefix" } else { "none" }.to_owned(), ToString::to_string)
+        };
+        let named = differing.by_ref().take(MAX_NAMED);
+        let mut named: Vec<_> = named
+            .map(|(name, has_prefix, range)| format!("{name} has {}", describe(has_prefix, range)))
+            .collect();
+        if named.is_empty() {
+            return None;
+        }
+        let more = differing.count();
+        named.extend((more > 0).then(|| format!("{more} more differ")));
+        Some(format!(
+            "peers disagree about IPv6, so their pods reach each other only by IPv4: this peer has {}, {}; start all \
+             peers with the same --ipv6-prefix",
+            describe(self.ipv6.prefix.is_some(), own.as_ref()),
+            named.join(", ")
+        ))
+    }
+}

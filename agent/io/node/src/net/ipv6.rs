@@ -1,0 +1,79 @@
+//! Derives the node's IPv6 objects from its IPv4 objects, and finds what keeps a node from having IPv6.
+//!
+//! ```text
+//!   address  own and extra addresses     on the same links, and fe80::1 on the bridge as the pods' gateway
+//!   route    the range                   unreachable
+//!   route    own range                   dev weave
+//!   route    a peer's range              dev weave-tun, or dev weave-vx via fe80::PEER
+//!   neigh    fe80::PEER -> MAC of peer   on weave-vx
+//!   neigh    pod        -> MAC of pod    on weave
+//! ```
+//! Next hops are link-local, because the kernel refuses a global one while its route leads to another device. Packets to a
+//! pod pass the bridge, so ports need no IPv6.
+
+use std::net::IpAddr;
+use std::path::Path;
+
+use weave_kernel::names::{BRIDGE, PORT_PREFIX};
+use weave_proto::Ipv6Range;
+use weave_proto::ipv6::{IPV6_GATEWAY, IPV6_MIN_MTU, next_hop};
+
+use super::desired::{DesiredState, Route, RouteKey};
+use super::sysctl::Sysctls;
+
+/// The metric that the kernel gives an IPv6 route without one.
+const DEFAULT_METRIC: u32 = 1024;
+
+/// Adds the IPv6 twin of each address, neighbour and route.
+pub(super) fn add_twins(state: &mut DesiredState, range: Ipv6Range) {
+    let twin = |address: IpAddr| range.address(address).map(IpAddr::V6);
+    let addresses: Vec<_> =
+        state.addresses.iter().filter_map(|&(link, address)| Some((link, twin(address)?))).collect();
+    state.addresses.extend(addresses);
+    state.addresses.insert((BRIDGE, IPV6_GATEWAY.into()));
+    let neighbours = state.neighbours.iter().filter_map(|(&(link, address), &mac)| {
+        Some(((link, if link == BRIDGE { twin(address)? } else { next_hop(address)?.into() }), mac))
+    });
+    let neighbours: Vec<_> = neighbours.collect();
+    state.neighbours.extend(neighbours);
+    let routes = state.routes.iter().filter_map(|(key, route)| {
+        let key =
+            RouteKey { destination: range.part(key.destination)?, metric: key.metric.max(DEFAULT_METRIC) };
+        Some((key, twin_route(route, range)?))
+    });
+    let routes: Vec<_> = routes.collect();
+    state.routes.extend(routes);
+}
+
+fn twin_route(route: &Route, range: Ipv6Range) -> Option<Route> {
+    let twin = |address: &IpAddr| range.address(*address).map(IpAddr::V6);
+    let at_least = |mtu: &Option<u32>| mtu.map(|mtu| mtu.max(IPV6_MIN_MTU));
+    Some(match route {
+        Route::Direct { link, .. } if link.starts_with(PORT_PREFIX) => return None,
+        Route::Direct { link, source, mtu } => {
+            Route::Direct { link: link.clone(), source: source.as_ref().and_then(twin), mtu: at_least(mtu) }
+        }
+        Route::Via { link, gateway, source, mtu } => Route::Via {
+            link: link.clone(),
+            gateway: next_hop(*gateway)?.into(),
+            source: twin(source)?,
+            mtu: at_least(mtu),
+        },
+        Route::Unreachable | Route::Other(_) => route.clone(),
+    })
+}
+
+/// Returns why the node's kernel cannot carry IPv6 in an overlay with this MTU, and what helps.
+#[must_use]
+pub fn obstacle(sysctl_root: &Path, mtu: u32) -> Option<String> {
+    let sysctls = Sysctls::new(sysctl_root);
+    if !sysctls.has_ipv6() {
+        return Some("the kernel has no IPv6: boot it without ipv6.disable=1".to_owned());
+    }
+    if sysctls.read("net/ipv6/conf/all/disable_ipv6").ok().flatten().is_some_and(|value| value != "0") {
+        return Some("IPv6 is disabled: set net.ipv6.conf.all.disable_ipv6 to 0".to_owned());
+    }
+    (mtu < IPV6_MIN_MTU).then(|| {
+        format!("the MTU of pods is {mtu}, and IPv6 needs {IPV6_MIN_MTU}: raise --mtu or the MTU between the nodes")
+    })
+}

@@ -1,0 +1,102 @@
+//! Decides whether this node gives pods IPv6 addresses. If it cannot, the status says why, and IPv4 works as usual.
+
+use std::path::PathBuf;
+
+use weave_base::notes::Notes;
+use weave_node::net::{ipv6, overlap};
+use weave_node::policy::PolicyHandle;
+use weave_node::spec::NodeSpec;
+use weave_proto::Ipv6Range;
+use weave_proto::ipv6::IPV6_MIN_MTU;
+
+/// Topic of the note that pods get no IPv6 addresses.
+const NO_IPV6: &str = "IPv6 addresses of pods";
+/// Topic of the note that paths are too narrow for IPv6.
+const NARROW_PATHS: &str = "MTU for IPv6";
+
+/// The conditions for IPv6 on this node.
+pub(super) struct Ipv6Gate {
+    sysctl_root: PathBuf,
+    notes: Notes,
+    /// The range that no route overlapped. Later routes do not take it from the pods.
+    checked: Option<Ipv6Range>,
+    /// The range that the network policies cover. `None` before they have got one, or the information that there is none.
+    covered: Option<PolicyRange>,
+    /// The MTU for which the kernel was last examined, and the obstacle that was found. `None` if no range is wanted.
+    examined: Option<(u32, Option<String>)>,
+    is_refused: bool,
+}
+
+/// The argument of [`PolicyHandle::set_ipv6`].
+#[derive(Clone, Copy, PartialEq, Eq)]
+struct PolicyRange(Option<Ipv6Range>);
+
+impl Ipv6Gate {
+    pub(super) const fn new(sysctl_root: PathBuf, notes: Notes) -> Self {
+        Self { sysctl_root, notes, checked: None, covered: None, examined: None, is_refused: false }
+    }
+
+    /// Gives the spec the `wanted` range if the node can have it, and network policies cover it. Returns true if the spec
+    /// must be applied before the policies get the pods: see [`PolicyHandle::set_ipv6`].
+    pub(super) async fn admit(
+        &mut self,
+        spec: &mut NodeSpec,
+        wanted: Option<Ipv6Range>,
+        policies: &PolicyHandle,
+    ) -> bool {
+        let mut has_other_range = false;
+        let mut refusal = wanted.and_then(|range| self.obstacle(range, spec.mtu));
+        if self.covered != Some(PolicyRange(wanted)) {
+            match policies.set_ipv6(wanted).await {
+                Ok(found) => (has_other_range, self.covered) = (found, Some(PolicyRange(wanted))),
+                Err(error) => {
+                    refusal = wanted.map(|_| format!("network policies cannot cover them: {error}"))
+                }
+            }
+        }
+        self.is_refused = refusal.is_some();
+        spec.options.ipv6 = wanted.filter(|_| !self.is_refused);
+        self.notes
+            .set(NO_IPV6, refusal.map(|reason| format!("pods of this node have no IPv6, because {reason}")));
+        self.notes.show(NARROW_PATHS, narrow_paths(spec));
+        has_other_range
+    }
+
+    /// Returns whether [`Self::admit`] may decide differently now.
+    pub(super) fn is_outdated(&self) -> bool {
+        let has_changed = |(mtu, found): &(u32, _)| ipv6::obstacle(&self.sysctl_root, *mtu) != *found;
+        self.is_refused || self.examined.as_ref().is_some_and(has_changed)
+    }
+
+    fn obstacle(&mut self, range: Ipv6Range, mtu: u32) -> Option<String> {
+        let of_kernel = ipv6::obstacle(&self.sysctl_root, mtu);
+        self.examined = Some((mtu, of_kernel.clone()));
+        if of_kernel.is_some() || self.checked == Some(range) {
+            return of_kernel;
+        }
+        match overlap::find_if_unused(range.cidr()) {
+            Ok(None) => {
+                self.checked = Some(range);
+                None
+            }
+            Ok(Some(overlap)) => Some(overlap.to_string()),
+            Err(error) => Some(format!("the agent {error}")),
+        }
+    }
+}
+
+/// Returns a warning if paths cannot carry the packets that every IPv6 link must carry.
+fn narrow_paths(spec: &NodeSpec) -> Option<String> {
+    spec.options.ipv6?;
+    let mut narrow =
+        spec.peers.iter().filter_map(|peer| Some((peer.peer, peer.mtu.filter(|&mtu| mtu < IPV6_MIN_MTU)?)));
+    let (peer, mtu) = narrow.next()?;
+    let others = match narrow.count() {
+        0 => String::new(),
+        count => format!(" and {count} other peers"),
+    };
+    Some(format!(
+        "large IPv6 packets to {peer}{others} may be lost: the path carries {mtu} bytes, and IPv6 needs {IPV6_MIN_MTU}; raise \
+         the MTU between the nodes"
+    ))
+}
