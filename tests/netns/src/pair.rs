@@ -93,6 +93,11 @@ impl Pair {
 
     /// As [`Self::new`], with an underlay of this MTU.
     pub fn with_mtu(lab: &Lab, kind: PathKind, mtu: u32) -> Result<Self> {
+        Self::with_flags(lab, kind, mtu, &[])
+    }
+
+    /// As [`Self::with_mtu`], with more flags for the agents.
+    pub fn with_flags(lab: &Lab, kind: PathKind, mtu: u32, flags: &[&str]) -> Result<Self> {
         let names: &[&str] = if kind == PathKind::Relay { &["a", "b", "c"] } else { &["a", "b"] };
         let hosts: Vec<_> =
             names.iter().map(|name| lab.host_with(HostOptions::new(name).mtu(mtu))).collect::<Result<_>>()?;
@@ -109,7 +114,7 @@ impl Pair {
         }
         for host in &hosts {
             let options = AgentOptions::founder(hosts.len(), &others(&hosts, host));
-            host.launch(&options.flags(kind.flags()))?;
+            host.launch(&options.flags(kind.flags()).flags(flags))?;
         }
         let pair = Self::from_hosts(hosts)?;
         pair.wait_path_alive(kind)?;

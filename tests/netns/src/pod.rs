@@ -1,6 +1,6 @@
 //! A pod: a namespace that the shim has attached.
 
-use std::net::{Ipv4Addr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
 use anyhow::{Context as _, Result};
 use serde_json::Value;
@@ -64,6 +64,19 @@ impl Pod {
         self.address
     }
 
+    /// Returns the addresses in the result of ADD: one, or one of each family.
+    #[must_use]
+    pub fn addresses(&self) -> Vec<IpAddr> {
+        let ips = self.result["ips"].as_array().into_iter().flatten();
+        ips.filter_map(|ip| ip["address"].as_str()?.split('/').next()?.parse().ok()).collect()
+    }
+
+    /// Returns the pod's IPv6 address with [`PORT`].
+    pub fn ipv6_service(&self) -> Result<SocketAddr> {
+        let address = self.addresses().into_iter().find(IpAddr::is_ipv6);
+        Ok((address.with_context(|| format!("no IPv6 address in {}", self.result))?, PORT).into())
+    }
+
     /// Returns the pod's namespace.
     #[must_use]
     pub const fn ns(&self) -> &Netns {
@@ -94,9 +107,14 @@ impl Pod {
         self.namespace.mac(INTERFACE)
     }
 
-    /// Starts a server on the pod's [`Self::service`] address.
+    /// Starts a server on the pod's [`Self::service`] address. See also [`Self::serve_ipv6`].
     pub fn serve(&self) -> Result<Server> {
         Server::start(&self.namespace, &self.name, PORT)
+    }
+
+    /// Starts a server on the pod's [`Self::ipv6_service`] address.
+    pub fn serve_ipv6(&self) -> Result<Server> {
+        Server::start_at(&self.namespace, &self.name, self.ipv6_service()?)
     }
 
     /// Returns the pod's address with [`PORT`].

@@ -92,7 +92,7 @@ pub fn ask_tcp(from: &Netns, server: SocketAddr) -> Result<Answer> {
 /// Sends one request by UDP from inside a namespace.
 pub fn ask_udp(from: &Netns, server: SocketAddr) -> Result<Answer> {
     let answer = from.enter(|| -> Result<Answer> {
-        let socket = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0))?;
+        let socket = bind_for(server)?;
         socket.set_read_timeout(Some(REPLY_TIMEOUT))?;
         socket.connect(server).context("connecting")?;
         socket.send(b"?").context("sending")?;
@@ -103,10 +103,15 @@ pub fn ask_udp(from: &Netns, server: SocketAddr) -> Result<Answer> {
     answer.with_context(|| format!("UDP from {} to {server}", from.name()))
 }
 
+/// Opens a UDP socket of the destination's family.
+fn bind_for(destination: SocketAddr) -> std::io::Result<UdpSocket> {
+    UdpSocket::bind(if destination.is_ipv4() { "0.0.0.0:0" } else { "[::]:0" })
+}
+
 /// Sends one UDP datagram from inside a namespace.
 pub fn send_udp(from: &Netns, to: impl Into<SocketAddr>, payload: &[u8]) -> Result<()> {
     let to = to.into();
-    let sent = from.enter(|| UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0))?.send_to(payload, to))?;
+    let sent = from.enter(|| bind_for(to)?.send_to(payload, to))?;
     sent.with_context(|| format!("sending from {} to {to}", from.name())).map(drop)
 }
 
@@ -115,11 +120,12 @@ pub fn ping(from: &Netns, address: impl Into<IpAddr>) -> Result<()> {
     from.run(&format!("ping -n -q -c 1 -W 1 {}", address.into())).map(drop)
 }
 
-/// As [`ping`], with an IPv4 packet of `size` bytes that must not be fragmented. If a router refuses the packet, its ICMP
+/// As [`ping`], with a packet of `size` bytes that must not be fragmented. If a router refuses the packet, its ICMP
 /// message is part of the error.
 pub fn ping_sized(from: &Netns, address: impl Into<IpAddr>, size: u32) -> Result<()> {
-    let payload = size.saturating_sub(28);
-    from.run(&format!("ping -n -c 1 -W 1 -M do -s {payload} {}", address.into())).map(drop)
+    let address = address.into();
+    let payload = size.saturating_sub(if address.is_ipv4() { 28 } else { 48 });
+    from.run(&format!("ping -n -c 1 -W 1 -M do -s {payload} {address}")).map(drop)
 }
 
 /// Reaches a server by ping, TCP and UDP, and returns the answer by TCP.
@@ -242,7 +248,7 @@ fn udp_flow(
     stop: &AtomicBool,
     echoes: &AtomicU64,
 ) -> Result<FlowReport> {
-    let socket = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0))?;
+    let socket = bind_for(server)?;
     let (mut report, mut gaps) = (FlowReport::default(), GapTimer::new());
     let (mut echoed, mut next) = (BTreeSet::new(), Instant::now());
     let mut last_sent = next;

@@ -13,6 +13,7 @@ mod guard;
 mod hosts;
 mod idle;
 mod impaired_networks;
+mod ipv6;
 mod lab;
 mod large_encrypted;
 mod mesh;

@@ -40,12 +40,21 @@ fn list(node: &Netns, program: &Path, what: &str) -> Result<String> {
 
 #[test]
 fn all_nft_versions_can_list_and_load_the_agents_tables() {
+    list_and_load(&[]);
+}
+
+#[test]
+fn all_nft_versions_can_list_and_load_the_tables_with_ipv6() {
+    list_and_load(&["--ipv6-prefix=auto"]);
+}
+
+fn list_and_load(flags: &[&str]) {
     run_in_lab(|lab: &Lab| {
         let host = lab.host("a")?;
         let node: Arc<Netns> = host.ns()?;
         let newest = program(SUITES[2])?;
         node.succeed(command::words(&newest, ["-f", "-"]), OTHER_TABLE)?;
-        host.launch(&AgentOptions::founder(1, &[]))?;
+        host.launch(&AgentOptions::founder(1, &[]).flags(flags))?;
         host.wait_ready()?;
         let (one, two) = (host.pod("one")?, host.pod("two")?);
         let _server = two.serve()?;

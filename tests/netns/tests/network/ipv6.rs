@@ -1,0 +1,194 @@
+//! Pods with addresses of both families (`--ipv6-prefix`). The network between the nodes has only IPv4, unless a test says
+//! otherwise.
+
+mod attachment;
+mod guard;
+mod node;
+mod policies;
+
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::{Context as _, Result, ensure};
+use weave_netns::capture::Capture;
+use weave_netns::host::UPLINK;
+use weave_netns::probe::{self, PORT};
+use weave_netns::{AgentOptions, Host, Lab, Pair, PathKind, Pod, eventually, run_in_lab};
+
+const TIMEOUT: Duration = Duration::from_secs(20);
+const PREFIX: &str = "--ipv6-prefix=fd00:6::/64";
+/// The addresses that follow from [`PREFIX`] and the default range.
+const RANGE: &str = "fd00:6::a20:0/108";
+
+/// Returns the address that belongs to an IPv4 address with [`PREFIX`].
+fn twin(address: Ipv4Addr) -> Ipv6Addr {
+    Ipv6Addr::from_bits(0xfd00_0006 << 96 | u128::from(address.to_bits()))
+}
+
+fn mesh(lab: &Lab, names: &[&str]) -> Result<Vec<Arc<Host>>> {
+    lab.mesh_with(names, |options| options.flag(PREFIX))
+}
+
+/// Waits until one pod reaches the server of another by IPv6.
+fn wait_reach(from: &Pod, to: &Pod) -> Result<()> {
+    eventually(TIMEOUT, &format!("{} reaches {} by IPv6", from.name(), to.name()), || {
+        probe::reach(from.ns(), to.ipv6_service()?, to.name()).map(drop)
+    })
+}
+
+/// Waits until the node's warnings about IPv6 contain all of these texts. Without texts, until there are none.
+fn wait_warning(host: &Host, texts: &[&str]) -> Result<()> {
+    eventually(TIMEOUT, &format!("{} warns of {texts:?}", host.name()), || {
+        let warnings = host.status(&[])?["warnings"].to_string();
+        let is_expected = texts.iter().all(|text| warnings.contains(text));
+        ensure!(is_expected && warnings.contains("IPv6") != texts.is_empty(), "{warnings}");
+        Ok(())
+    })
+}
+
+/// Stops the agent, and starts it with these options.
+fn restart(host: &Host, options: &AgentOptions) -> Result<()> {
+    host.stop_agent()?;
+    host.launch(options)?;
+    host.wait_ready()
+}
+
+/// Checks the packets between pods, and from a node to a pod, in both families.
+fn both_families_pass(kind: PathKind) {
+    run_in_lab(|lab| {
+        let pair = Pair::with_flags(lab, kind, 1500, &["--ipv6-prefix=auto"])?;
+        let (a, one, other) = (&pair.hosts[0], &pair.one, &pair.other);
+        let _server = other.serve_ipv6()?;
+        let outside = Capture::start(&*a.ns()?, UPLINK, "net fd00::/8")?;
+        for (from, to) in one.addresses().into_iter().zip([other.service(), other.ipv6_service()?]) {
+            ensure!(probe::reach(one.ns(), to, "other")?.client.ip() == from, "{from} was translated");
+            probe::reach(&*a.ns()?, to, "other")?;
+            eventually(TIMEOUT, "the largest packet arrives", || {
+                let mtu = a.path_to(&pair.hosts[1])?["mtu"].as_u64().context("no MTU")?;
+                ensure!(mtu > 1300, "the MTU is {mtu}");
+                probe::ping_sized(one.ns(), to.ip(), u32::try_from(mtu)?)
+            })?;
+            probe::transfer(one.ns(), to, 1 << 20)?;
+        }
+        ensure!(outside.finish()?.is_empty(), "packets of pods left the overlay");
+        pair.ensure_methods([kind.method(); 2])?;
+        wait_warning(a, &[])?;
+        let status = a.status(&[])?;
+        ensure!(status["node"]["repairs"]["kernel state"] == 0, "{}", a.log());
+        Ok(())
+    });
+}
+
+#[test]
+fn both_families_pass_by_fastdp() {
+    both_families_pass(PathKind::Fastdp);
+}
+
+#[test]
+fn both_families_pass_by_sleeve() {
+    both_families_pass(PathKind::Sleeve);
+}
+
+#[test]
+fn both_families_pass_by_quic() {
+    both_families_pass(PathKind::Quic);
+}
+
+#[test]
+fn both_families_pass_by_a_relay() {
+    both_families_pass(PathKind::Relay);
+}
+
+#[test]
+fn both_families_pass_between_nodes_that_use_ipv6() {
+    run_in_lab(|lab| {
+        let hosts = vec![lab.host("a")?, lab.host("b")?];
+        for (host, (own, other)) in hosts.iter().zip([("a", "b"), ("b", "a")]) {
+            host.ns()?.ip(&format!("addr add 2001:db8::{own}/64 dev {UPLINK} nodad"))?;
+            host.ns()?.ip(&format!("addr add fe80::{own}/64 dev {UPLINK} nodad"))?;
+            host.launch(&AgentOptions::founder(2, &[]).flags(&[PREFIX, &format!("2001:db8::{other}")]))?;
+        }
+        let pair = Pair::from_hosts(hosts)?;
+        let _server = pair.other.serve_ipv6()?;
+        wait_reach(&pair.one, &pair.other)?;
+        pair.wait_path_alive(PathKind::Fastdp)?;
+        ensure!(pair.hosts[0].ns()?.ip("-6 route show dev weave-vx6")?.contains("fd00:6::"));
+        probe::transfer(pair.one.ns(), pair.other.ipv6_service()?, 1 << 20)?;
+        let peer: Ipv6Addr = "2001:db8::b".parse()?;
+        probe::ping(pair.one.ns(), peer)?;
+        probe::send_udp(pair.one.ns(), (peer, 6784), b"test")?;
+        guard::wait_drops(&pair.hosts[0], "inet", "pod_to_agent", 1)
+    });
+}
+
+#[test]
+fn ipv6_follows_a_change_of_the_path_and_its_mtu() {
+    run_in_lab(|lab| {
+        let pair = Pair::with_flags(lab, PathKind::Fastdp, 1500, &[PREFIX])?;
+        let (one, to) = (&pair.one, pair.other.ipv6_service()?);
+        let _server = pair.other.serve_ipv6()?;
+        probe::ping_sized(one.ns(), to.ip(), 1450)?;
+        lab.add_rules("block", "udp dport 6784 drop")?;
+        wait_reach(one, &pair.other)?;
+        pair.wait_methods(["sleeve"; 2])?;
+        let refused =
+            probe::ping_sized(one.ns(), to.ip(), 1450).err().context("1450 bytes fit into sleeve")?;
+        ensure!(format!("{refused:#}").contains("Packet too big: mtu=1440"), "{refused:#}");
+        probe::transfer(one.ns(), to, 1 << 20)?;
+        // A stopping agent leaves its routes to VXLAN.
+        lab.remove_rules("block")?;
+        pair.hosts.iter().try_for_each(|host| host.stop_agent().map(drop))?;
+        probe::reach(one.ns(), to, "other").map(drop)
+    });
+}
+
+#[test]
+fn prefix_is_added_changed_and_removed_node_by_node() {
+    run_in_lab(|lab| {
+        let hosts = lab.mesh(&["a", "b"])?;
+        let (a, b) = (&hosts[0], &hosts[1]);
+        let options = |other: &Host| AgentOptions::founder(2, &[other]);
+        let old = a.pod("old")?;
+        let _old_server = old.serve()?;
+        let objects = || -> Result<Vec<String>> {
+            Ok(a.fingerprint()?
+                .into_iter()
+                .filter(|line| !line.contains("addrgenmode") && !line.contains(UPLINK))
+                .collect())
+        };
+        let without = objects()?;
+
+        restart(a, &options(b).flag(PREFIX))?;
+        wait_warning(a, &[&format!("this peer has {RANGE}, b has none"), "--ipv6-prefix"])?;
+        wait_warning(b, &[&format!("this peer has none, a has {RANGE}")])?;
+        restart(b, &options(a).flag("--ipv6-prefix=fd00:7::/64"))?;
+        wait_warning(a, &["b has fd00:7::a20:0/108"])?;
+        wait_warning(b, &[&format!("a has {RANGE}")])?;
+        restart(b, &options(a).flag(PREFIX))?;
+        hosts.iter().try_for_each(|host| wait_warning(host, &[]))?;
+        let state = b.fingerprint()?;
+        ensure!(!state.iter().any(|line| line.contains("fd00:7:")), "the earlier prefix is left: {state:#?}");
+
+        let (new, far) = (a.pod("new")?, b.pod("far")?);
+        ensure!(far.ipv6_service()? == SocketAddr::new(IpAddr::V6(twin(far.address())), PORT));
+        let _server = far.serve_ipv6()?;
+        wait_reach(&new, &far)?;
+        old.call(a, "CHECK")?;
+        let listed = a.weave(&["ps"])?;
+        ensure!(listed.contains(&format!("{}/12 {}/108", new.address(), twin(new.address()))), "{listed}");
+        ensure!(a.weave(&["status"])?.contains(&format!("IPv6Range: {RANGE}")));
+        ensure!(a.weave(&["token"])?.contains(" --ipv6-prefix fd00:6::/96 "));
+
+        restart(a, &options(b))?;
+        new.call(a, "CHECK")?;
+        ensure!(probe::ping(new.ns(), twin(far.address())).is_err(), "IPv6 passes without the option");
+        new.detach(a)?;
+        probe::reach(far.ns(), old.service(), "old")?;
+        eventually(TIMEOUT, "nothing of IPv6 is left", || {
+            let now = objects()?;
+            ensure!(now == without, "{now:#?} instead of {without:#?}");
+            Ok(())
+        })
+    });
+}

@@ -1,0 +1,112 @@
+//! Pods, peers and other hosts cannot send from IPv6 addresses that are not theirs.
+
+use std::net::UdpSocket;
+
+use weave_netns::cni::INTERFACE;
+use weave_netns::lab::BRIDGE;
+use weave_netns::ns::{Netns, format_mac};
+
+use super::node::{icmpv6_frame, router_advertisement};
+use super::*;
+
+/// The port of the tests' datagrams.
+const TEST_PORT: u16 = 9999;
+
+/// Gives the namespace an address, and sends a datagram from it.
+fn send_from(namespace: &Netns, source: Ipv6Addr, to: IpAddr) -> Result<()> {
+    namespace.ip(&format!("addr replace {source}/128 dev lo nodad"))?;
+    namespace.enter(|| UdpSocket::bind((source, 0))?.send_to(b"test", (to, TEST_PORT)))??;
+    Ok(())
+}
+
+/// Waits until the node has dropped packets for a reason.
+pub(super) fn wait_drops(host: &Host, table: &str, reason: &str, packets: u32) -> Result<()> {
+    eventually(TIMEOUT, &format!("{} counts {packets} as {reason}", host.name()), || {
+        let counter = host.ns()?.run(&format!("nft list counter {table} weave {reason}"))?;
+        ensure!(counter.contains(&format!("packets {packets} ")), "{counter}");
+        Ok(())
+    })
+}
+
+/// Sends a valid datagram, and checks that it is the only one that has arrived.
+fn ensure_only_valid_arrives(capture: Capture, from: &Pod, to: IpAddr) -> Result<()> {
+    probe::send_udp(from.ns(), (to, TEST_PORT), b"valid")?;
+    capture.wait(TIMEOUT)?;
+    let lines = capture.finish()?;
+    ensure!(lines.len() == 1 && lines[0].contains("length 5"), "{lines:#?}");
+    Ok(())
+}
+
+#[test]
+fn pod_sends_only_from_its_address_and_is_no_router() {
+    run_in_lab(|lab| {
+        let host = &mesh(lab, &["a"])?[0];
+        let (node, pod, other) = (host.ns()?, host.pod("pod")?, host.pod("other")?);
+        let (own, to) = (twin(pod.address()), other.ipv6_service()?.ip());
+        let capture = Capture::inbound(other.ns(), INTERFACE, &format!("udp port {TEST_PORT}"))?;
+        for source in ["fd00:6::a2f:fffe", "2001:db8::1"] {
+            send_from(pod.ns(), source.parse()?, to)?;
+        }
+        wait_drops(host, "bridge", "forged_address", 2)?;
+        ensure_only_valid_arrives(capture, &pod, to)?;
+
+        let capture = Capture::inbound(&node, "weave", "icmp6")?;
+        let link = weave_netns::raw_link::RawLink::open(pod.ns(), INTERFACE)?;
+        let (macs, gateway) = ((node.mac("weave")?, pod.mac()?), "fe80::1".parse::<Ipv6Addr>()?);
+        let about = |kind: u8| [&[kind, 0, 0, 0, 0, 0, 0, 0][..], &gateway.octets()].concat();
+        for message in [router_advertisement(), about(136), about(137)] {
+            link.send(&icmpv6_frame(macs, own, gateway, &message))?;
+        }
+        link.send(&icmpv6_frame(macs, twin(other.address()), gateway, &about(135)))?;
+        link.send(&icmpv6_frame(macs, own, gateway, &about(135)))?;
+        capture.wait(TIMEOUT)?;
+        let lines = capture.finish()?;
+        ensure!(
+            lines.len() == 1 && lines[0].contains(&format!("{own} > fe80::1: ICMP6, neighbor sol")),
+            "{lines:#?}"
+        );
+
+        probe::send_udp(pod.ns(), (gateway_twin(host)?, 6783), b"test")?;
+        wait_drops(host, "inet", "pod_to_agent", 1)?;
+        probe::ping(pod.ns(), gateway_twin(host)?)?;
+        host.weave(&["hide"])?;
+        probe::send_udp(pod.ns(), (gateway_twin(host)?, TEST_PORT), b"test")?;
+        wait_drops(host, "inet", "to_hidden_node", 1)
+    });
+}
+
+/// Returns the IPv6 address of a node in the overlay.
+fn gateway_twin(host: &Host) -> Result<Ipv6Addr> {
+    Ok(twin(host.status(&[])?["node"]["address"].as_str().unwrap_or_default().parse()?))
+}
+
+fn peers_and_hosts_cannot_pose_as_pods(kind: PathKind) {
+    run_in_lab(|lab| {
+        let pair = Pair::with_flags(lab, kind, 1500, &[PREFIX])?;
+        let (a, b, to) = (&pair.hosts[0], &pair.hosts[1], pair.other.ipv6_service()?.ip());
+        let capture = Capture::inbound(pair.other.ns(), INTERFACE, &format!("udp port {TEST_PORT}"))?;
+        let neighbour = b.pod("neighbour")?;
+        send_from(&*a.ns()?, twin(neighbour.address()), to)?;
+        // The last 32 bits are the peer's own, but the prefix is wrong. The peer would translate a tracked packet's source.
+        a.ns()?.nft(&format!("table ip6 untracked {{ chain out {{ type filter hook output priority raw; udp dport {TEST_PORT} notrack; }}; }}"))?;
+        send_from(&*a.ns()?, Ipv6Addr::from_bits(twin(pair.one.address()).to_bits() ^ 1 << 64), to)?;
+
+        let mac = format_mac(b.ns()?.mac(UPLINK)?);
+        lab.underlay().ip(&format!("neigh add fe80::b lladdr {mac} dev {BRIDGE}"))?;
+        lab.underlay().ip(&format!("route add {RANGE} via fe80::b dev {BRIDGE}"))?;
+        send_from(lab.underlay(), twin(pair.one.address()), to)?;
+        // The data plane counts the packets of an encrypted path.
+        wait_drops(b, "inet", "forged_source", if kind == PathKind::Fastdp { 3 } else { 1 })?;
+        ensure_only_valid_arrives(capture, &pair.one, to)
+    });
+}
+
+#[test]
+fn peers_and_hosts_cannot_pose_as_pods_with_fastdp() {
+    peers_and_hosts_cannot_pose_as_pods(PathKind::Fastdp);
+}
+
+#[test]
+fn peers_and_hosts_cannot_pose_as_pods_with_sleeve() {
+    peers_and_hosts_cannot_pose_as_pods(PathKind::Sleeve);
+}

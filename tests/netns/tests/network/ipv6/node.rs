@@ -1,0 +1,218 @@
+//! The node's own IPv6: its router, other networks, repairs, and nodes that cannot have IPv6.
+
+use etherparse::{Icmpv6Type, PacketBuilder};
+use weave_netns::HostOptions;
+use weave_netns::lab::BRIDGE;
+use weave_netns::probe::Server;
+use weave_netns::raw_link::RawLink;
+
+use super::*;
+
+/// A host behind the underlay's router.
+const OUTSIDE: SocketAddr = SocketAddr::new(IpAddr::V6(Ipv6Addr::new(0x2001, 0xdb8, 9, 0, 0, 0, 0, 1)), PORT);
+
+/// Returns a frame with a message of neighbour discovery. `macs` are the frame's destination and source.
+pub(super) fn icmpv6_frame(
+    macs: ([u8; 6], [u8; 6]),
+    from: Ipv6Addr,
+    to: Ipv6Addr,
+    message: &[u8],
+) -> Vec<u8> {
+    let bytes5to8 = [message[4], message[5], message[6], message[7]];
+    let kind = Icmpv6Type::Unknown { type_u8: message[0], code_u8: 0, bytes5to8 };
+    let headers = PacketBuilder::ethernet2(macs.1, macs.0).ipv6(from.octets(), to.octets(), 255).icmpv6(kind);
+    let mut frame = Vec::new();
+    assert!(headers.write_to_vec(&mut frame, &message[8..]).is_ok());
+    frame
+}
+
+/// Returns the message by which a router offers itself as the default for 1800 s.
+pub(super) fn router_advertisement() -> Vec<u8> {
+    vec![134, 0, 0, 0, 64, 0, 7, 8, 0, 0, 0, 0, 0, 0, 0, 0]
+}
+
+/// Makes the underlay a router with the host [`OUTSIDE`], and gives the node an address.
+fn add_router(lab: &Lab, host: &Host) -> Result<()> {
+    lab.underlay().ip_batch(&format!(
+        "addr add fe80::fe/64 dev {BRIDGE} nodad\naddr add 2001:db8::fe/64 dev {BRIDGE} nodad\naddr add {}/128 dev lo nodad\n",
+        OUTSIDE.ip()
+    ))?;
+    lab.underlay().sysctl("net.ipv6.conf.all.forwarding", "1")?;
+    let node = host.ns()?;
+    node.ip(&format!("addr add 2001:db8::a/64 dev {UPLINK} nodad"))?;
+    // Without a link-local address, the node cannot find its router for forwarded packets.
+    node.ip(&format!("addr add fe80::a/64 dev {UPLINK} nodad"))?;
+    advertise(lab, host)
+}
+
+/// Sends router advertisements until the node has a default route.
+fn advertise(lab: &Lab, host: &Host) -> Result<()> {
+    let (link, node) = (RawLink::open(lab.underlay(), BRIDGE)?, host.ns()?);
+    let macs = ([0x33, 0x33, 0, 0, 0, 1], lab.underlay().mac(BRIDGE)?);
+    let frame = icmpv6_frame(macs, "fe80::fe".parse()?, "ff02::1".parse()?, &router_advertisement());
+    eventually(TIMEOUT, "the node accepts the router", || {
+        link.send(&frame)?;
+        ensure!(node.ip("-6 route show default")?.contains("proto ra"), "no default route");
+        Ok(())
+    })
+}
+
+#[test]
+fn node_keeps_its_router_and_masquerades_unique_local_addresses() {
+    run_in_lab(|lab| {
+        let host = lab.host("a")?;
+        add_router(lab, &host)?;
+        let (node, _server) = (host.ns()?, Server::start_at(lab.underlay(), "outside", OUTSIDE)?);
+        host.launch(&AgentOptions::founder(1, &[]).flag(PREFIX))?;
+        host.wait_ready()?;
+        let pod = host.pod("pod")?;
+        ensure!(probe::reach(pod.ns(), OUTSIDE, "outside")?.client.ip().to_string() == "2001:db8::a");
+        node.ip("-6 route del default")?;
+        advertise(lab, &host)?;
+
+        let tracked = |address: String| -> Result<bool> {
+            Ok(node.run("conntrack -L -f ipv6")?.contains(&format!("={address} ")))
+        };
+        let address = twin(pod.address()).to_string();
+        ensure!(tracked(address.clone())?, "no connection is tracked");
+        pod.detach(&host)?;
+        eventually(TIMEOUT, "the pod's connections are deleted", || {
+            ensure!(!tracked(address.clone())?, "they are still tracked");
+            Ok(())
+        })?;
+
+        lab.underlay().ip("route add 2001:db8:6::/64 via 2001:db8::a")?;
+        lab.underlay().ip("route add fd00:6::/64 via 2001:db8::a")?;
+        for flags in [&["--ipv6-prefix=2001:db8:6::/64"][..], &[PREFIX, "--no-masquerade=2001:db8:9::/48"]] {
+            restart(&host, &AgentOptions::founder(1, &[]).flags(flags))?;
+            let pod = host.pod(&format!("seen{}", flags.len()))?;
+            let seen = probe::reach(pod.ns(), OUTSIDE, "outside")?.client.ip();
+            ensure!(seen == pod.ipv6_service()?.ip(), "{flags:?}: the server sees {seen}");
+        }
+        Ok(())
+    });
+}
+
+#[test]
+fn translated_destinations_lead_to_local_and_remote_pods() {
+    run_in_lab(|lab| {
+        let pair = Pair::with_flags(lab, PathKind::Fastdp, 1500, &[PREFIX])?;
+        let (a, node) = (&pair.hosts[0], pair.hosts[0].ns()?);
+        add_router(lab, a)?;
+        let near = a.pod("near")?;
+        let pods = [&pair.one, &near, &pair.other];
+        let _servers = pods.map(Pod::serve_ipv6);
+        // As kube-proxy does for a Service and its NodePort: it marks packets of a pod to itself for masquerading.
+        let mut rules = String::new();
+        for (port, pod) in (30_000..).zip(pods) {
+            let to = pod.ipv6_service()?;
+            rules += &format!(
+                "ip6 saddr {} tcp dport {port} meta mark set 0x4000; tcp dport {port} dnat to {to}; ",
+                to.ip()
+            );
+        }
+        node.nft(&format!(
+            "table ip6 proxy {{ chain services {{ type nat hook prerouting priority dstnat; {rules} }}; }}"
+        ))?;
+        for bridge_netfilter in ["0", "1"] {
+            node.sysctl("net.bridge.bridge-nf-call-ip6tables", bridge_netfilter)?;
+            for (port, pod) in (30_000..).zip(pods) {
+                for (client, address) in [(pair.one.ns(), "fd00:96::1"), (lab.underlay(), "2001:db8::a")] {
+                    let answer = probe::ask_tcp(client, SocketAddr::new(address.parse()?, port))?;
+                    ensure!(answer.server == pod.name(), "{answer:?}");
+                }
+            }
+        }
+        Ok(())
+    });
+}
+
+#[test]
+fn ipv6_objects_are_repaired_kept_at_a_restart_and_reset() {
+    run_in_lab(|lab| {
+        let pair = Pair::with_flags(lab, PathKind::Fastdp, 1500, &[PREFIX])?;
+        let (a, node) = (&pair.hosts[0], pair.hosts[0].ns()?);
+        let _server = pair.other.serve_ipv6()?;
+        add_router(lab, a)?;
+        let outside = Capture::start(&node, UPLINK, &format!("net {RANGE}"))?;
+        let own_objects = || -> Result<Vec<String>> {
+            Ok(a.fingerprint()?.into_iter().filter(|line| !line.contains(UPLINK)).collect())
+        };
+        let before = own_objects()?;
+        for change in [
+            "ip -6 route flush proto 87",
+            "ip -6 neigh flush dev weave-vx nud permanent",
+            "ip -6 neigh flush dev weave nud permanent",
+            "ip -6 addr flush dev weave",
+            "ip link del weave-vx",
+            "sysctl -w net.ipv6.conf.all.forwarding=0",
+            "nft flush set inet weave sources6",
+        ] {
+            node.run(change)?;
+            eventually(TIMEOUT, &format!("`{change}` is undone"), || {
+                ensure!(own_objects()? == before, "the objects differ");
+                probe::ping(pair.one.ns(), pair.other.ipv6_service()?.ip())
+            })?;
+        }
+        node.ip("-6 rule add priority 100 lookup 7")?;
+        node.ip("-6 route add default via 2001:db8::fe table 7")?;
+        wait_reach(&pair.one, &pair.other)?;
+
+        let before = a.fingerprint()?;
+        a.kill_agent()?;
+        a.relaunch()?;
+        a.wait_ready()?;
+        ensure!(a.fingerprint()? == before, "the restart has changed the node");
+        a.kill_agent()?;
+        node.ip("-6 route flush proto 87")?;
+        ensure!(probe::ping(pair.one.ns(), pair.other.ipv6_service()?.ip()).is_err());
+        ensure!(outside.finish()?.is_empty(), "packets of pods left the overlay");
+
+        a.relaunch()?;
+        a.wait_ready()?;
+        a.reset()?;
+        let left = a.fingerprint()?;
+        ensure!(!left.iter().any(|line| line.contains("fd00:6:")), "{left:#?}");
+        Ok(())
+    });
+}
+
+#[test]
+fn node_that_cannot_have_ipv6_says_why_and_has_ipv4() {
+    run_in_lab(|lab| {
+        let (disabled, narrow) =
+            (lab.host("disabled")?, lab.host_with(HostOptions::new("narrow").mtu(1300))?);
+        disabled.ns()?.sysctl("net.ipv6.conf.all.disable_ipv6", "1")?;
+        let options = AgentOptions::founder(1, &[]).flag(PREFIX);
+
+        let overlapping = lab.host("overlapping")?;
+        overlapping.ns()?.ip(&format!("route add fd00:6::/48 dev {UPLINK}"))?;
+        overlapping.launch(&options)?;
+        let (status, log) = overlapping.wait_ended()?;
+        let overlap = "overlaps the existing route fd00:6::/48 on device eth0";
+        ensure!(!status.success() && log.contains(overlap) && log.contains("--ipv6-prefix"), "{log}");
+        // A node that has its share of the range must keep running.
+        overlapping.launch(&AgentOptions::founder(1, &[]))?;
+        overlapping.wait_ready()?;
+        overlapping.stop_agent()?;
+
+        for (host, reason) in
+            [(&disabled, "disable_ipv6"), (&narrow, "the MTU of pods is 1250"), (&overlapping, overlap)]
+        {
+            host.launch(&options)?;
+            host.wait_ready()?;
+            wait_warning(host, &["have no IPv6", reason])?;
+            let (one, other) = (host.pod("one")?, host.pod("other")?);
+            ensure!(one.addresses().len() == 1, "{}", one.result());
+            probe::ping(one.ns(), other.address())?;
+        }
+
+        disabled.ns()?.sysctl("net.ipv6.conf.all.disable_ipv6", "0")?;
+        wait_warning(&disabled, &[])?;
+        eventually(TIMEOUT, "the node has IPv6", || {
+            ensure!(disabled.status(&[])?["node"]["ipv6_range"] == RANGE, "no range in the status");
+            Ok(())
+        })?;
+        probe::ping(&*disabled.ns()?, disabled.pod("new")?.ipv6_service()?.ip())
+    });
+}

@@ -1,0 +1,191 @@
+//! Network policies hold for both families.
+
+use std::io::{Read as _, Write as _};
+use std::net::TcpStream;
+
+use serde_json::{Value, json};
+use weave_netns::api_server::ApiServer;
+use weave_netns::probe::Server;
+use weave_netns::wait::throughout;
+
+use super::*;
+
+/// How long a connection may take before it counts as denied.
+const CONNECT_TIMEOUT: Duration = Duration::from_millis(300);
+
+fn options(api: &ApiServer, host: &Host) -> Result<AgentOptions> {
+    Ok(AgentOptions {
+        flags: api.add_node(host)?,
+        ..AgentOptions::default().secret("Vn3pQe8sXk1dWz6tRb9mYf2hLc7gJa4u")
+    })
+}
+
+/// Starts a pod with the label `app` and the named port `web`.
+fn start_pod(api: &ApiServer, host: &Host, name: &str) -> Result<Pod> {
+    let containers = json!([{ "name": "main", "ports": [{ "name": "web", "containerPort": PORT }] }]);
+    let mut object = json!({
+        "metadata": { "namespace": "lab", "name": name, "labels": { "app": name } },
+        "spec": { "nodeName": host.name(), "containers": containers },
+    });
+    api.put("pods", object.clone());
+    let pod = host.pod(name)?;
+    let addresses: Vec<_> = pod.addresses().iter().map(|ip| json!({ "ip": ip })).collect();
+    object["status"] = json!({ "podIPs": addresses });
+    api.put("pods", object);
+    Ok(pod)
+}
+
+/// Replaces the only policy. It applies to one pod in one direction.
+fn restrict(api: &ApiServer, pod: &str, direction: &str, rules: Value) {
+    let mut spec = json!({ "podSelector": { "matchLabels": { "app": pod } }, "policyTypes": [direction] });
+    spec[direction.to_lowercase()] = rules;
+    api.put("networkpolicies", json!({ "metadata": { "namespace": "lab", "name": "only" }, "spec": spec }));
+}
+
+/// Returns a Service that leads to the pod. With br_netfilter, the kernel bridges its packets between pods of one node.
+fn add_service(host: &Host, pod: &Pod) -> Result<SocketAddr> {
+    let (node, rule) = (host.ns()?, format!("ip6 daddr fd00:96::1 dnat to {}", twin(pod.address())));
+    node.nft(&format!(
+        "table ip6 proxy {{ chain services {{ type nat hook prerouting priority dstnat; {rule}; }}; }}"
+    ))?;
+    node.sysctl("net.bridge.bridge-nf-call-ip6tables", "1")?;
+    Ok(SocketAddr::new("fd00:96::1".parse()?, PORT))
+}
+
+fn connects(from: &Pod, to: SocketAddr) -> Result<bool> {
+    from.ns().enter(|| TcpStream::connect_timeout(&to, CONNECT_TIMEOUT).is_ok())
+}
+
+/// Sends a byte, and returns whether it comes back.
+fn has_echo(stream: &mut TcpStream) -> Result<bool> {
+    stream.set_read_timeout(Some(Duration::from_secs(1)))?;
+    stream.write_all(&[0])?;
+    Ok(std::io::BufReader::new(stream).bytes().map_while(Result::ok).any(|byte| byte == 0))
+}
+
+/// Waits until each client connects to the server as expected: by IPv4, and by IPv6.
+fn wait_verdicts(server: &Pod, expected: &[(&Pod, [bool; 2])]) -> Result<()> {
+    eventually(TIMEOUT, "the policy is in force", || {
+        for &(client, expected) in expected {
+            let found = [connects(client, server.service())?, connects(client, server.ipv6_service()?)?];
+            ensure!(found == expected, "{} connects {found:?}, expected {expected:?}", client.name());
+        }
+        Ok(())
+    })
+}
+
+#[test]
+fn selectors_hold_for_both_families_and_blocks_for_their_own() {
+    run_in_lab(|lab| {
+        let (api, a, b) = (ApiServer::start(lab)?, lab.host("a")?, lab.host("b")?);
+        for host in [&a, &b] {
+            host.launch(&options(&api, host)?.flag(PREFIX))?;
+            host.wait_ready()?;
+        }
+        let (server, near, far) =
+            (start_pod(&api, &a, "server")?, start_pod(&api, &a, "near")?, start_pod(&api, &b, "far")?);
+        let _servers = [server.serve()?, server.serve_ipv6()?];
+        let (both, none) = ([true; 2], [false; 2]);
+        wait_verdicts(&server, &[(&near, both), (&far, both)])?;
+        let service = add_service(&a, &server)?;
+        let mut existing = near.ns().enter(|| TcpStream::connect_timeout(&service, TIMEOUT))??;
+        ensure!(has_echo(&mut existing)?);
+
+        let app = |name: &str| json!([{ "podSelector": { "matchLabels": { "app": name } } }]);
+        restrict(&api, "server", "Ingress", json!([{ "from": app("far") }]));
+        wait_verdicts(&server, &[(&near, none), (&far, both)])?;
+        ensure!(!connects(&near, service)?, "the Service bypasses the policy");
+        probe::reach(&*a.ns()?, server.ipv6_service()?, "server")?;
+        eventually(TIMEOUT, "the existing connection is stopped, and the denial is logged", || {
+            let log = a.log();
+            ensure!(
+                log.contains("stopped existing")
+                    && log.contains(&format!("lab/near ({})", twin(near.address())))
+            );
+            Ok(())
+        })?;
+        ensure!(!has_echo(&mut existing)?, "the forbidden connection continues");
+        let late = start_pod(&api, &b, "late")?;
+        let relabelled = json!({ "namespace": "lab", "name": "late", "labels": { "app": "far" } });
+        api.put("pods", json!({ "metadata": relabelled, "status": { "podIP": late.address() } }));
+        wait_verdicts(&server, &[(&late, both)])?;
+
+        let except = [format!("{}/128", twin(far.address()))];
+        restrict(
+            &api,
+            "server",
+            "Ingress",
+            json!([{ "from": [{ "ipBlock": { "cidr": "::/0", "except": except } }] }]),
+        );
+        wait_verdicts(&server, &[(&near, [false, true]), (&far, none)])?;
+        restrict(&api, "server", "Ingress", json!([{ "from": [{ "ipBlock": { "cidr": "0.0.0.0/0" } }] }]));
+        wait_verdicts(&server, &[(&far, [true, false])])?;
+
+        restrict(&api, "far", "Egress", json!([{ "to": app("server"), "ports": [{ "port": "web" }] }]));
+        let _servers = [near.serve()?, near.serve_ipv6()?];
+        wait_verdicts(&near, &[(&far, none), (&server, both)])?;
+        wait_verdicts(&server, &[(&far, both)])?;
+        let own = twin(b.status(&[])?["node"]["address"].as_str().unwrap_or_default().parse()?);
+        let _node_server = Server::start_at(&*b.ns()?, "b", (own, PORT).into())?;
+        ensure!(!connects(&far, (own, PORT).into())? && connects(&near, (own, PORT).into())?);
+
+        ensure!(
+            !b.log().contains("failed change") && !a.log().contains("failed change"),
+            "a difference was refused"
+        );
+        let table = b.ns()?.run("nft list table inet weave_policy")?;
+        lab.underlay().succeed(weave_netns::command::line("nft -c -f -"), &table).map(drop)
+    });
+}
+
+#[test]
+fn ipv6_stays_closed_until_the_policies_cover_it() {
+    run_in_lab(|lab| {
+        let (api, host) = (ApiServer::start(lab)?, lab.host("a")?);
+        let options = options(&api, &host)?;
+        host.launch(&options)?;
+        host.wait_ready()?;
+        let [server, friend, stranger] =
+            ["server", "friend", "stranger"].map(|name| start_pod(&api, &host, name));
+        let (server, friend, stranger) = (server?, friend?, stranger?);
+        restrict(
+            &api,
+            "server",
+            "Ingress",
+            json!([{ "from": [{ "podSelector": { "matchLabels": { "app": "friend" } } }] }]),
+        );
+        // Pods from before the option can give themselves their IPv6 addresses.
+        for pod in [&server, &friend, &stranger] {
+            pod.ns().ip(&format!("addr add {}/128 dev eth0 nodad", twin(pod.address())))?;
+            pod.ns().ip("route add ::/0 via fe80::1 dev eth0")?;
+        }
+        let to = SocketAddr::from((twin(server.address()), PORT));
+        let _servers = [server.serve()?, Server::start_at(server.ns(), "server", to)?];
+        eventually(TIMEOUT, "the policy is in force", || {
+            ensure!(!connects(&stranger, server.service())?);
+            Ok(())
+        })?;
+
+        // Without the API server, the restarted agent keeps the kernel's rules, which know only IPv4.
+        let node = host.ns()?;
+        node.nft(
+            "table ip offline { chain out { type filter hook output priority 0; meta l4proto tcp drop; }; }",
+        )?;
+        host.stop_agent()?;
+        host.launch(&options.flag(PREFIX))?;
+        eventually(TIMEOUT, "the node forwards IPv6", || {
+            ensure!(node.ip("-6 route show dev weave")?.contains("fd00:6::"));
+            Ok(())
+        })?;
+        throughout(Duration::from_secs(2), "the policy holds", || {
+            ensure!(!connects(&stranger, to)?, "the stranger has connected by IPv6");
+            Ok(())
+        })?;
+        ensure!(node.run("nft list table inet weave_policy")?.contains("closed_forward"));
+
+        node.run("nft delete table ip offline")?;
+        eventually(Duration::from_secs(60), "the policy allows IPv6", || probe::ask_tcp(friend.ns(), to))?;
+        ensure!(!connects(&stranger, to)?, "the stranger has connected by IPv6");
+        Ok(())
+    });
+}
