@@ -221,6 +221,9 @@ spec:
             # The range of pods. It must not overlap the range of Services or any network that the nodes use.
             - name: IPALLOC_RANGE
               value: 10.32.0.0/12
+            # Gives new pods an IPv6 address, too: auto, or a prefix such as fd12:3456:789a::/64. See docs/ipv6.md.
+            # - name: WEAVE_IPV6_PREFIX
+            #   value: auto
             # Where /proc/sys of the host is mounted. The container's own is read-only.
             - name: WEAVE_PROC_SYS
               value: /host/proc/sys

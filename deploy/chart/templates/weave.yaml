@@ -218,6 +218,14 @@ spec:
             # The range of pods. It must not overlap the range of Services or any network that the nodes use.
             - name: IPALLOC_RANGE
               value: {{ .Values.ipallocRange }}
+            # Gives new pods an IPv6 address, too: auto, or a prefix such as fd12:3456:789a::/64. See docs/ipv6.md.
+            {{- if .Values.ipv6Prefix }}
+            - name: WEAVE_IPV6_PREFIX
+              value: {{ .Values.ipv6Prefix | quote }}
+            {{- else }}
+            # - name: WEAVE_IPV6_PREFIX
+            #   value: auto
+            {{- end }}
             # Where /proc/sys of the host is mounted. The container's own is read-only.
             - name: WEAVE_PROC_SYS
               value: /host/proc/sys
