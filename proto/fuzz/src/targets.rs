@@ -59,6 +59,7 @@ payloads! {
     donations: Donations,
     directed: Directed,
     terms: Terms,
+    ipv6_range: Ipv6Range,
     vxlan_source: VxlanSource,
     pod_addresses: PodAddresses,
     offer: Offer,

@@ -81,6 +81,7 @@ kinds! {
     Summary = 17, "summary", 64;
     // The number 18 is a difference between two payloads of `Ipam`. 19 and 20 are `Topology` and `PodAddresses` with seals.
     Donations = 21, "donations", 4 * MIB;
+    Ipv6Range = 25, "ipv6_range", 64;
 }
 
 impl Kind {

@@ -31,6 +31,7 @@ pub(super) fn variants(message: &Message) -> Vec<Message> {
         | Message::Hello(_)
         | Message::Refusal(_)
         | Message::Handshake(_)
+        | Message::Ipv6Range(_)
         | Message::VxlanSource(_) => Vec::new(),
     }
 }
