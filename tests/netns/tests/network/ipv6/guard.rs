@@ -57,6 +57,10 @@ fn pod_sends_only_from_its_address_and_is_no_router() {
         for message in [router_advertisement(), about(136), about(137)] {
             link.send(&icmpv6_frame(macs, own, gateway, &message))?;
         }
+        // No policy knows these addresses of the node.
+        for to in [gateway, "ff02::1".parse()?] {
+            link.send(&icmpv6_frame(macs, own, to, &about(128)))?;
+        }
         link.send(&icmpv6_frame(macs, twin(other.address()), gateway, &about(135)))?;
         link.send(&icmpv6_frame(macs, own, gateway, &about(135)))?;
         capture.wait(TIMEOUT)?;

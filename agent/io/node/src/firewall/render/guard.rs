@@ -8,7 +8,7 @@
 //!
 //! If pods have IPv6, it also accepts IPv6 packets to the bridge's MAC address and neighbour solicitations, both from the
 //! pod's own MAC and IPv6 address. The node's neighbour entries are permanent, so it needs no other message of neighbour
-//! discovery. Link-local source addresses are never accepted, because network policies do not know them.
+//! discovery. Network policies know no link-local and no multicast addresses, so no other packet may have one.
 //!
 //! It drops all other frames and counts them by reason. Only these frames pass the rules that find the reason. Frames with
 //! a VLAN tag are dropped, too.
@@ -27,7 +27,9 @@
 use weave_kernel::names::{Mac, PORT_PREFIX};
 use weave_nftables::{BaseHook, Chain, Field, Hook, Icmpv6, Layer, Rule};
 
-use super::{DropReason, FRAME_FROM, FRAME_TYPE, IP, SOURCE, SOURCE6, base, chain, count_and_drop, rule};
+use super::{
+    DESTINATION6, DropReason, FRAME_FROM, FRAME_TYPE, IP, SOURCE, SOURCE6, base, chain, count_and_drop, rule,
+};
 use crate::firewall::Set;
 use crate::firewall::elements::IPV6 as IP6;
 use crate::firewall::recorded::RecordedSet;
@@ -119,9 +121,16 @@ fn ipv6_rules(gateway: Mac) -> Vec<Rule> {
     let refused = [RouterSolicitation, RouterAdvertisement, NeighbourAdvertisement, Redirect];
     let mut rules =
         refused.map(|kind| count_and_drop(of_type(IP6).icmpv6(kind), DropReason::PodIpv6)).to_vec();
+    let to_network = |start: u16, prefix| {
+        let (field, value) = DESTINATION6.leading(&(u128::from(start) << 112).to_be_bytes(), prefix);
+        count_and_drop(of_type(IP6).equals(field, value), DropReason::PodIpv6)
+    };
     rules.extend([
-        from_pod(to(&gateway.0)),
+        from_pod(to(&gateway.0).icmpv6(NeighbourSolicitation)),
         from_pod(to(&SOLICITED_NODE).icmpv6(NeighbourSolicitation)),
+        to_network(0xfe80, 10),
+        to_network(0xff00, 8),
+        from_pod(to(&gateway.0)),
         count_and_drop(to(&MULTICAST6), DropReason::PodIpv6),
     ]);
     rules
