@@ -110,12 +110,6 @@ impl Ipv6Range {
         let [.., a, b, c, d] = position(address).to_be_bytes();
         self.0.contains(address).then_some(Ipv4Addr::new(a, b, c, d))
     }
-
-    /// Returns whether the addresses are unique local ones, to which other networks have no route.
-    #[must_use]
-    pub const fn is_unique_local(self) -> bool {
-        matches!(self.0.first(), IpAddr::V6(first) if first.is_unique_local())
-    }
 }
 
 /// Returns the link-local address that stands for the node with this IPv4 address in routes. No device has it.
@@ -172,7 +166,6 @@ mod tests {
         assert_eq!((range.address([10, 48, 0, 0]), range.address(address)), (None, None));
         assert_eq!(range.ipv4([10, 47, 0, 9].into()), None);
         assert_eq!(range.ipv4("2001:db8:2::a2f:9".parse().unwrap()), None);
-        assert!(!range.is_unique_local());
     }
 
     #[test]
@@ -180,7 +173,6 @@ mod tests {
         assert_eq!(range("auto", None), None);
         let range = range("Auto", Some(0x1122_3344_5566_7788)).unwrap();
         assert_eq!(range.to_string(), "fd44:5566:7788::a20:0/108");
-        assert!(range.is_unique_local());
     }
 
     #[test]

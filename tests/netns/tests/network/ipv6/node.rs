@@ -58,7 +58,7 @@ fn advertise(lab: &Lab, host: &Host) -> Result<()> {
 }
 
 #[test]
-fn node_keeps_its_router_and_masquerades_unique_local_addresses() {
+fn node_keeps_its_router_and_masquerades_pods() {
     run_in_lab(|lab| {
         let host = lab.host("a")?;
         add_router(lab, &host)?;
@@ -81,13 +81,15 @@ fn node_keeps_its_router_and_masquerades_unique_local_addresses() {
             Ok(())
         })?;
 
-        lab.underlay().ip("route add 2001:db8:6::/64 via 2001:db8::a")?;
         lab.underlay().ip("route add fd00:6::/64 via 2001:db8::a")?;
-        for flags in [&["--ipv6-prefix=2001:db8:6::/64"][..], &[PREFIX, "--no-masquerade=2001:db8:9::/48"]] {
+        let (global, exempt) =
+            (["--ipv6-prefix=2001:db8:6::/64"], [PREFIX, "--no-masquerade=2001:db8:9::/48"]);
+        for (flags, is_masqueraded) in [(&global[..], true), (&exempt, false)] {
             restart(&host, &AgentOptions::founder(1, &[]).flags(flags))?;
             let pod = host.pod(&format!("seen{}", flags.len()))?;
             let seen = probe::reach(pod.ns(), OUTSIDE, "outside")?.client.ip();
-            ensure!(seen == pod.ipv6_service()?.ip(), "{flags:?}: the server sees {seen}");
+            let expected = if is_masqueraded { "2001:db8::a".parse()? } else { pod.ipv6_service()?.ip() };
+            ensure!(seen == expected, "{flags:?}: the server sees {seen}");
         }
         Ok(())
     });

@@ -1,6 +1,6 @@
 //! Masquerades packets from pods to addresses outside the overlay.
 //!
-//! Global IPv6 addresses are not masqueraded, except towards other nodes.
+//! That includes global IPv6 addresses. A reply must return by the pod's node, and routers do not know which node has which pods.
 
 use weave_kernel::names::{BRIDGE, PORT_PREFIX};
 use weave_nftables::{BaseHook, Chain, Field, Hook, IpFamily, Rule, octets};
@@ -27,8 +27,6 @@ fn rules(inputs: &SkeletonInputs, family: &PodFamily) -> Vec<Rule> {
         let all = rule().ip(ip);
         exempt.push(if network.prefix() == 0 { all } else { equals_network(all, ip.destination(), network) });
     }
-    let is_global = ip == IpFamily::V6 && inputs.ipv6.is_some_and(|range| !range.is_unique_local());
-    exempt.extend(is_global.then(|| rule().ipv6()));
     // Nodes drop packets from the underlay that have a pod's address.
     let mut rules: Vec<_> =
         exempt.into_iter().map(|rule| rule.outside([ip.destination()], peers.name()).accept()).collect();
