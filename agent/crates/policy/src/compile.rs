@@ -337,7 +337,8 @@ fn pod_at<'a>(cluster: &'a ClusterState, addresses: &Addresses, address: Ipv4Add
 fn has_other_uid(cluster: &ClusterState, addresses: &Addresses, address: Ipv4Addr, pod: &Pod) -> bool {
     let uid = cluster.sandbox_uids.get(&address).filter(|_| addresses.attached_pod(address).is_some());
     // The kubelet's report outweighs a saved UID, which a crash may have left outdated.
-    uid.is_some_and(|uid| !pod.uid.is_empty() && pod.uid != *uid) && !pod.addresses.contains(&address.into())
+    uid.is_some_and(|uid| !pod.uid.is_empty() && *pod.uid != **uid)
+        && !pod.addresses.contains(&address.into())
 }
 
 /// Applies a change, and returns whether anything has changed.

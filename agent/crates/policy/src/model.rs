@@ -5,6 +5,7 @@ use std::fmt;
 use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
 
+use arcstr::ArcStr;
 use ipnetwork::IpNetwork;
 use serde::{Deserialize, Serialize};
 
@@ -24,14 +25,15 @@ pub(crate) const NAMESPACE_NAME: &str = "kubernetes.io/metadata.name";
 
 /// The namespace and name of an object. The namespace is empty for objects that have none.
 ///
-/// Written as `namespace/name`, also as JSON.
+/// Written as `namespace/name`, also as JSON. Several maps have the name of each pod, and an [`ArcStr`] is half as large as an
+/// `Arc<str>`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(into = "String", from = "String")]
 pub struct ObjectName {
     /// The namespace.
-    pub namespace: Arc<str>,
+    pub namespace: ArcStr,
     /// The name.
-    pub name: Arc<str>,
+    pub name: ArcStr,
 }
 
 /// The objects of a cluster.
@@ -81,11 +83,11 @@ pub enum Update<K, V> {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Pod {
     /// Its namespace.
-    pub namespace: Arc<str>,
+    pub namespace: ArcStr,
     /// Its name.
-    pub name: Arc<str>,
+    pub name: ArcStr,
     /// The object that created the pod, as `name[Kind]`. For a single pod, the pod itself.
-    pub workload: Arc<str>,
+    pub workload: ArcStr,
     /// Its labels.
     pub labels: Labels,
     /// Its addresses. Empty if they are not known yet.
@@ -93,14 +95,14 @@ pub struct Pod {
     /// The named ports of its containers.
     pub ports: Arc<[NamedPort]>,
     /// The name of its node. Empty if it is not known yet.
-    pub node: Arc<str>,
+    pub node: ArcStr,
     /// The pod uses the node's network. Policies treat it as the node.
     pub host_network: bool,
     /// All containers have ended for good. Another pod may have the address now.
     pub finished: bool,
     /// The UID that the kubelet passes to the container runtime. Empty if it is not known.
     #[serde(default)]
-    pub uid: String,
+    pub uid: Box<str>,
     /// When the object was created, in seconds since 1970.
     #[serde(default)]
     pub created: i64,
@@ -267,7 +269,7 @@ impl Pod {
     /// Returns the pod's name.
     #[must_use]
     pub fn object_name(&self) -> ObjectName {
-        ObjectName { namespace: Arc::clone(&self.namespace), name: Arc::clone(&self.name) }
+        ObjectName { namespace: self.namespace.clone(), name: self.name.clone() }
     }
 
     /// Returns whether selectors can match the pod: it runs or will run, in a network of its own.

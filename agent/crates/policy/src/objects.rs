@@ -45,7 +45,7 @@ impl From<&core::Pod> for Pod {
             host_network: spec.is_some_and(|spec| spec.host_network == Some(true)),
             finished: status
                 .is_some_and(|status| matches!(status.phase.as_deref(), Some("Succeeded" | "Failed"))),
-            uid: mirrored.or(metadata.uid.as_ref()).cloned().unwrap_or_default(),
+            uid: mirrored.or(metadata.uid.as_ref()).map(|uid| uid.as_str().into()).unwrap_or_default(),
             created: metadata.creation_timestamp.as_ref().map_or(0, |time| time.0.as_second()),
             terminating: metadata.deletion_timestamp.is_some(),
         }

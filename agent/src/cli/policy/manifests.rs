@@ -184,7 +184,7 @@ fn convert(
     refuse_other_fields(&object, &[], &["apiVersion", "kind", "metadata", "spec", "status"])?;
     let mut name = complete_name(&mut object)?;
     if matches!(handling, Handling::Namespace | Handling::Node | Handling::ClusterNetworkPolicy) {
-        name.namespace = Arc::default();
+        name.namespace = "".into();
     }
     let policy = || json!({ "metadata": object["metadata"], "spec": object["spec"] });
     let to_policy = |(policy, problems)| Object::Policy(policy, problems);

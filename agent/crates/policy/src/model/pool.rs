@@ -7,6 +7,7 @@ use std::collections::BTreeSet;
 use std::fmt;
 use std::sync::Arc;
 
+use arcstr::ArcStr;
 use serde::Deserializer;
 use serde::de::{MapAccess, Visitor};
 
@@ -16,8 +17,9 @@ use crate::labels::Labels;
 /// One copy of each part that pods have in common.
 #[derive(Debug, Default)]
 pub struct PodPool {
-    texts: Interner<str>,
-    ports: Interner<[NamedPort]>,
+    texts: Interner<ArcStr>,
+    labels: Interner<Arc<str>>,
+    ports: Interner<Arc<[NamedPort]>>,
 }
 
 impl PodPool {
@@ -29,9 +31,9 @@ impl PodPool {
         let name = known.map(|known| &known.name).filter(|name| **name == pod.name).unwrap_or(&pod.name);
         Arc::new(Pod {
             namespace: self.texts.intern(&pod.namespace),
-            name: Arc::clone(name),
+            name: name.clone(),
             workload: self.texts.intern(&pod.workload),
-            labels: Labels(self.texts.intern(&pod.labels.0)),
+            labels: Labels(self.labels.intern(&pod.labels.0)),
             // The copy has no spare capacity.
             addresses: pod.addresses.clone(),
             ports: self.ports.intern(&pod.ports),
@@ -41,31 +43,48 @@ impl PodPool {
     }
 }
 
+/// A value that its copies share.
+trait Shared: Clone + Ord {
+    fn has_copies(&self) -> bool;
+}
+
+impl Shared for ArcStr {
+    fn has_copies(&self) -> bool {
+        Self::strong_count(self) > Some(1)
+    }
+}
+
+impl<T: Ord + ?Sized> Shared for Arc<T> {
+    fn has_copies(&self) -> bool {
+        Self::strong_count(self) > 1
+    }
+}
+
 /// A set of shared values. It drops the unused ones whenever it has doubled.
 #[derive(Debug)]
-struct Interner<T: ?Sized> {
-    values: BTreeSet<Arc<T>>,
+struct Interner<T> {
+    values: BTreeSet<T>,
     /// How many values were in use at the last check.
     used: usize,
 }
 
-impl<T: ?Sized> Default for Interner<T> {
+impl<T> Default for Interner<T> {
     fn default() -> Self {
         Self { values: BTreeSet::new(), used: 0 }
     }
 }
 
-impl<T: Ord + ?Sized> Interner<T> {
-    fn intern(&mut self, value: &Arc<T>) -> Arc<T> {
+impl<T: Shared> Interner<T> {
+    fn intern(&mut self, value: &T) -> T {
         if let Some(shared) = self.values.get(value) {
-            return Arc::clone(shared);
+            return shared.clone();
         }
         if self.values.len() > 2 * self.used {
-            self.values.retain(|value| Arc::strong_count(value) > 1);
+            self.values.retain(T::has_copies);
             self.used = self.values.len();
         }
-        self.values.insert(Arc::clone(value));
-        Arc::clone(value)
+        self.values.insert(value.clone());
+        value.clone()
     }
 }
 

@@ -15,7 +15,7 @@ const UNUSED: Ipv4Addr = Ipv4Addr::new(10, 1, 0, 9);
 /// Returns the compiler of a node with `x/a`, which admits only `x/b`.
 fn node_of_server() -> Compiler {
     let mut cluster = nine_pods();
-    pod_mut(&mut cluster, "x/b").uid = "first".to_owned();
+    pod_mut(&mut cluster, "x/b").uid = "first".into();
     let spec =
         "{podSelector: {matchLabels: {pod: a}}, ingress: [{from: [{podSelector: {matchLabels: {pod: b}}}]}]}";
     restrict(&mut cluster, spec);
@@ -48,7 +48,7 @@ fn old_sandbox_gets_no_rights_of_its_successor() {
     compiler.set_sandbox_uid(CLIENT, Some("first".to_owned()));
     assert!(admits(&mut compiler, CLIENT));
     assert_eq!(compiler.unknown_pods().count(), 0);
-    report(&mut compiler, Pod { uid: "second".to_owned(), ..pod("x", "b", "10.1.0.9") });
+    report(&mut compiler, Pod { uid: "second".into(), ..pod("x", "b", "10.1.0.9") });
     let mut restarted = Compiler::new(compiler.snapshot());
     attach_client(&mut restarted);
     for compiler in [&mut compiler, &mut restarted] {
@@ -69,7 +69,7 @@ fn reported_address_outweighs_an_outdated_uid() {
 fn static_pod_has_the_uid_of_its_annotation() {
     let object: core::Pod =
         yaml("{metadata: {uid: mirror, annotations: {kubernetes.io/config.mirror: hash}}}");
-    assert_eq!(Pod::from(&object).uid, "hash");
+    assert_eq!(&*Pod::from(&object).uid, "hash");
 }
 
 #[test]

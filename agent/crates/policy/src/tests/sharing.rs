@@ -2,6 +2,8 @@
 
 use std::sync::Arc;
 
+use arcstr::ArcStr;
+
 use super::cluster::{nine_pods, pod};
 use crate::{ClusterState, Compiler, Labels, ObjectName, Pod, PodPool};
 
@@ -10,11 +12,11 @@ fn replica(name: &str) -> Pod {
 }
 
 fn shares_parts(a: &Pod, b: &Pod) -> bool {
-    Arc::ptr_eq(&a.namespace, &b.namespace)
-        && Arc::ptr_eq(&a.workload, &b.workload)
+    ArcStr::ptr_eq(&a.namespace, &b.namespace)
+        && ArcStr::ptr_eq(&a.workload, &b.workload)
         && Arc::ptr_eq(&a.labels.0, &b.labels.0)
         && Arc::ptr_eq(&a.ports, &b.ports)
-        && Arc::ptr_eq(&a.node, &b.node)
+        && ArcStr::ptr_eq(&a.node, &b.node)
 }
 
 #[test]
