@@ -95,7 +95,7 @@ chaos: tools build ## run five nodes through ten minutes of random faults, and c
 test-install: build test-programs ## install the last commit with `cargo install`, and follow the README with it (root)
 	clone=$$PWD && outside=$$(mktemp -d) && trap 'rm -rf "$$outside"' EXIT && \
 	tests/copy-dependencies.sh target/release "$$outside/target/release" && \
-	(cd "$$outside" && cargo install --locked --root . --target-dir target --git "file://$$clone" $(PROGRAMS)) && \
+	(cd "$$outside" && AWS_LC_SYS_NO_JITTER_ENTROPY=1 cargo install --locked --root . --target-dir target --git "file://$$clone" $(PROGRAMS)) && \
 	WEAVE_BIN_DIR="$$outside/bin" cargo test $(LOCKED) --workspace --test operator readme::
 
 test-mir: ## check that the release build has no call that rustc translates wrongly: tests/mir/rustc.sh

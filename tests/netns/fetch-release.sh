@@ -32,8 +32,9 @@ in_clone archive "$commit" | tar -x -C "$work"
 "$clone/tests/copy-dependencies.sh" "$compiled" "$work/target/debug"
 
 # There are no examples. The flag selects the same features of dependencies as `--tests`, without building tests.
+# The copied aws-lc was built with the variable of .cargo/config.toml, which the release lacks.
 cd "$work"
-CARGO_INCREMENTAL=0 CARGO_BUILD_BUILD_DIR=$work/target \
+AWS_LC_SYS_NO_JITTER_ENTROPY=1 CARGO_INCREMENTAL=0 CARGO_BUILD_BUILD_DIR=$work/target \
     cargo build --locked --target-dir target --workspace --bin weave --bin weave-net --examples
 mv target/debug/weave target/debug/weave-net programs/
 rm -rf "${cache:?}/$commit"
