@@ -264,24 +264,28 @@ fn merged(mut ranges: Vec<AddressRange>) -> Vec<AddressRange> {
 pub fn additions(desired: &Ruleset, observed: &ObservedRuleset) -> impl Iterator<Item = Change> + use<> {
     let change = match reason_to_replace(desired, observed) {
         Some(reason) => Some(Change::Replace { desired: Box::new(desired.clone()), reason }),
-        None => {
-            let add = differences(desired, observed, |wanted, found| wanted - found);
-            (!add.is_empty()).then_some(Change::Elements { add, remove: BTreeSet::new() })
-        }
+        None => added_elements(desired, observed),
     };
     change.into_iter()
 }
 
+/// Returns the same for tables that differ at most in their elements. Comparing the other objects takes much longer.
+#[must_use]
+pub fn added_elements(desired: &Ruleset, observed: &ObservedRuleset) -> Option<Change> {
+    let add = differences(desired, observed, |wanted, found| wanted - found);
+    (!add.is_empty()).then_some(Change::Elements { add, remove: BTreeSet::new() })
+}
+
 /// Returns the change that must come after all other steps: the removal of elements.
 pub fn deletions(desired: &Ruleset, observed: &ObservedRuleset) -> impl Iterator<Item = Change> + use<> {
-    let change = match reason_to_replace(desired, observed) {
-        Some(_) => None,
-        None => {
-            let remove = differences(desired, observed, |wanted, found| found - wanted);
-            (!remove.is_empty()).then_some(Change::Elements { add: BTreeSet::new(), remove })
-        }
-    };
-    change.into_iter()
+    removed_elements(desired, observed).filter(|_| reason_to_replace(desired, observed).is_none()).into_iter()
+}
+
+/// Returns the same for tables that differ at most in their elements.
+#[must_use]
+pub fn removed_elements(desired: &Ruleset, observed: &ObservedRuleset) -> Option<Change> {
+    let remove = differences(desired, observed, |wanted, found| found - wanted);
+    (!remove.is_empty()).then_some(Change::Elements { add: BTreeSet::new(), remove })
 }
 
 fn reason_to_replace(desired: &Ruleset, observed: &ObservedRuleset) -> Option<String> {
@@ -321,12 +325,26 @@ impl Ruleset {
         self.sets.get(&set).into_iter().flatten().map(Element::encode)
     }
 
+    /// Returns whether the node has pods.
+    #[must_use]
+    pub fn has_pods(&self) -> bool {
+        self.sets.get(&Set::Ports).is_some_and(|ports| !ports.is_empty())
+    }
+
+    /// Returns the elements that are observed if the kernel has these tables, without the other objects.
+    #[must_use]
+    pub fn observed_elements(&self) -> ObservedRuleset {
+        let sets = Set::ALL.map(|set| (set, self.encoded(set).collect())).into();
+        ObservedRuleset { objects: Vec::new(), sets }
+    }
+
     /// Returns what is observed if the kernel has these tables.
+    #[cfg(test)]
     #[must_use]
     pub fn as_observed(&self) -> ObservedRuleset {
         ObservedRuleset {
             objects: self.inputs.tables().iter().flat_map(Table::objects).collect(),
-            sets: Set::ALL.map(|set| (set, self.encoded(set).collect())).into(),
+            ..self.observed_elements()
         }
     }
 

@@ -235,7 +235,10 @@ impl Kernel {
                 let counters = self.counters()?;
                 self.transact(&desired.transaction()).map_err(|error| step_error(step, error))?;
                 self.earlier_counters = counters;
-                if let Err(error) = conntrack::delete_udp_entries(&self.netfilter, &desired.agent_ports()) {
+                // The kernel searches the connections of the whole machine.
+                if desired.has_pods()
+                    && let Err(error) = conntrack::delete_udp_entries(&self.netfilter, &desired.agent_ports())
+                {
                     tracing::warn!(%error, "cannot delete older connections of pods to agents");
                 }
                 Ok(())

@@ -73,29 +73,40 @@ pub(crate) fn plan(desired: &DesiredState, observed: &ObservedState) -> Plan {
     }
     planner.ports();
     planner.removals();
+    planner.plan.steps.extend(firewall::deletions(&desired.firewall, &observed.firewall).map(Step::Firewall));
     planner.plan
 }
 
 /// Returns the steps to `desired` for a kernel that matches `applied`. Both have the same settings and pods. `None` if
-/// links or invalid peers differ.
+/// links, the firewall's rules or invalid peers differ.
 #[must_use]
 pub(crate) fn plan_update(applied: &DesiredState, desired: &DesiredState) -> Option<Vec<Step>> {
-    if applied.links != desired.links || applied.skipped != desired.skipped {
+    if applied.links != desired.links
+        || applied.firewall.inputs != desired.firewall.inputs
+        || applied.skipped != desired.skipped
+    {
         return None;
     }
     let observed = &ObservedState {
         routes: applied.routes.clone(),
         neighbours: applied.neighbours.iter().map(|(&key, &mac)| (key, Some(mac))).collect(),
         tunnels: applied.tunnels.clone(),
-        firewall: applied.firewall.as_observed(),
+        firewall: applied.firewall.observed_elements(),
         ..ObservedState::default()
     };
     let mut planner = Planner { desired, observed, plan: Plan::default(), new_links: Vec::new() };
-    planner.firewall_admissions();
+    planner
+        .plan
+        .steps
+        .extend(firewall::added_elements(&desired.firewall, &observed.firewall).map(Step::Firewall));
     planner.neighbours();
     planner.tunnels();
     planner.routes();
     planner.removals();
+    planner
+        .plan
+        .steps
+        .extend(firewall::removed_elements(&desired.firewall, &observed.firewall).map(Step::Firewall));
     Some(planner.plan.steps)
 }
 
@@ -390,8 +401,6 @@ impl Planner<'_> {
                 self.push(Step::DeleteLink { name: name.to_owned(), reason: "no peer needs it".to_owned() });
             }
         }
-        let changes = firewall::deletions(&self.desired.firewall, &self.observed.firewall);
-        self.plan.steps.extend(changes.map(Step::Firewall));
     }
 }
 
