@@ -168,7 +168,11 @@ impl Store {
     /// only describe other peers cause no error, because no answer depends on them.
     pub(crate) fn commit(&self, ops: Vec<StoreOp>) -> Result<(), StoreError> {
         let mut changes = Changes::new();
-        for op in ops {
+        // Each state of the allocator replaces the one before, and takes long to encode.
+        let is_state = |op: &StoreOp| matches!(op, StoreOp::Ipam(weave_ipam::StoreOp::PutState(_)));
+        let last_state = ops.iter().rposition(is_state);
+        for (_, op) in ops.into_iter().enumerate().filter(|(at, op)| !is_state(op) || Some(*at) == last_state)
+        {
             rows::add_changes(&mut changes, op)?;
         }
         self.apply(changes)
