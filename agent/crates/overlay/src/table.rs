@@ -22,6 +22,8 @@ pub struct PeerInfo {
     pub ranges: Vec<Cidr>,
     /// Neighbours of this node that may relay to the peer, best first.
     pub relays: Vec<PeerName>,
+    /// The peer is one of many in a large mesh. The first probe of `fastdp` waits for traffic, or for its turn.
+    pub is_sparse: bool,
     /// The mesh is large, and the peer has no link with this one. Once `fastdp` has replied, it is probed only with traffic.
     /// If encryption is required, it also has a session only with traffic.
     pub is_distant: bool,

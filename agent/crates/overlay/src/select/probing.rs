@@ -71,7 +71,8 @@ impl Overlay {
             self.budget.remove_paths(std::mem::take(&mut state.probed_paths));
             return self.timers.set(peer, state.turn.map(ProbeTimer::on_time));
         }
-        let rates = state.probe_rates(now);
+        let mut rates = state.probe_rates(now);
+        rates.retain(|(id, _)| *id != PathId::FASTDP || state.turn.is_none());
         let suspect_rate = if state.is_needed(now) { ProbeRate::Revalidate } else { ProbeRate::SuspectIdle };
         let suspect = SuspectPolicy {
             max_reply_wait: state.max_reply_wait(now),
@@ -96,20 +97,21 @@ impl Overlay {
                 timers.push(self.probe_size(peer, path_state, in_use, now));
             }
         }
-        timers.extend(state.session_until.map(ProbeTimer::on_time));
+        timers.extend([state.session_until, state.turn].into_iter().flatten().map(ProbeTimer::on_time));
         let at = timers.iter().map(|timer| timer.at).min();
         let wake = timers.iter().map(|timer| timer.wake).min();
         self.timers.set(peer, at.zip(wake).map(|(at, wake)| ProbeTimer { at, wake }));
     }
 
     /// Returns whether a peer gets no probes. A distant one without traffic is probed once when its turn has come, so that its
-    /// first packets find a path that works.
+    /// first packets find a path that works. A neighbour waits for its turn only with `fastdp`, because it may have to relay.
     fn rests(&mut self, state: &mut PeerState, now: Instant) -> bool {
-        let is_idle = state.info.is_distant && !state.is_needed(now) && !state.needs_link(false, now);
+        let is_idle = state.info.is_sparse && !state.is_needed(now) && !state.needs_link(false, now);
         let turn = state.turn.take();
         let Some(PathState { health, pmtu, .. }) = state.paths.get_mut(&PathId::FASTDP) else { return false };
         if health.was_probed() {
-            return is_idle && health.is_alive() && !health.has_unanswered() && pmtu.is_settled();
+            let is_proven = health.is_alive() && !health.has_unanswered() && pmtu.is_settled();
+            return is_idle && state.info.is_distant && is_proven;
         }
         if is_idle {
             let turn = turn.unwrap_or_else(|| {
@@ -123,7 +125,7 @@ impl Overlay {
             // The time of waiting is no silence of the path.
             *health = Health::new(now);
         }
-        state.turn.is_some()
+        state.turn.is_some() && state.info.is_distant
     }
 
     /// Sends a small probe if one is due.

@@ -249,7 +249,12 @@ impl PeerState {
             .filter(|id| id.is_encrypted() || !self.traffic.is_relaying)
             .collect();
         let health = |id: &PathId| self.paths.get(id).map(|state| &state.health);
+        // Late replies of an idle peer in a large mesh show a busy node, which a handshake would make busier.
+        let is_patient = self.info.is_sparse && !self.is_needed(now);
         let is_sound = |id: &PathId| {
+            if is_patient {
+                return !self.is_transport_down(*id) && health(id).is_none_or(|health| !health.is_down());
+            }
             health(id).is_some_and(|health| {
                 health.is_alive() && health.late_probes(self.max_reply_wait(now), now) < FAILOVER_LOST_PROBES
             })

@@ -41,6 +41,7 @@ fn underlay(peer: PeerName) -> IpAddr {
 
 fn peer_info(peer: PeerName) -> PeerInfo {
     PeerInfo {
+        is_sparse: false,
         is_distant: false,
         features: ALL,
         underlay: Some(underlay(peer)),

@@ -26,7 +26,7 @@ const READ_LEN: usize = 128;
 /// How long the reconciler may take to create the device. It learns of the first peer at the same time as the driver, and
 /// needs some hundred milliseconds on a busy node.
 const CREATION_TIMEOUT: Duration = Duration::from_secs(3);
-/// The same for a peer without a session. A node of a large mesh would link with all of them, and become still busier.
+/// The same if some peers have no session. A node of a large mesh would link with all of them, and become still busier.
 const UNLINKED_CREATION_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Sends and receives probes on one VXLAN device.
@@ -58,8 +58,8 @@ impl VxlanProber {
 
     /// Returns whether probes can be sent. `None` while the device may still be created: an error would move the packets of a
     /// new node to a slower method, which also ends with the agent.
-    pub(super) fn readiness(&mut self, has_session: bool, now: Instant) -> Option<io::Result<()>> {
-        let timeout = if has_session { CREATION_TIMEOUT } else { UNLINKED_CREATION_TIMEOUT };
+    pub(super) fn readiness(&mut self, all_have_sessions: bool, now: Instant) -> Option<io::Result<()>> {
+        let timeout = if all_have_sessions { CREATION_TIMEOUT } else { UNLINKED_CREATION_TIMEOUT };
         let is_early = now < *self.needed_since.get_or_insert(now) + timeout;
         match self.ensure() {
             Err(error) if is_early && error.raw_os_error() == Some(libc::ENODEV) => None,

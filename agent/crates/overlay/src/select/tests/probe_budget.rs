@@ -338,3 +338,31 @@ proptest! {
         prop_assert!(pause <= secs(30), "a path was not probed for {pause:?}");
     }
 }
+
+/// A node with a new idle neighbour in a large mesh, to which only `sleeve` works.
+fn sparse_neighbour() -> Simulation {
+    let mut sim = Simulation::new(EncryptionPolicy::default(), Vec::new());
+    sim.busy.clear();
+    sim.add_peer(PeerInfo { is_sparse: true, ..peer_info(PEER) }, PEER);
+    sim.open(SLEEVE);
+    sim.report_all_up();
+    sim
+}
+
+#[test]
+fn idle_neighbour_in_a_large_mesh_can_relay_before_fastdp_is_probed() {
+    let mut sim = sparse_neighbour();
+    sim.run(secs(29));
+    assert!(sim.sent.iter().all(|(_, probe)| probe.path != FASTDP));
+    let table = sim.table();
+    assert_eq!((sim.path(), table.relay_routes.len(), table.quic_requests.len()), (Some(FASTDP), 1, 0));
+    assert!(sim.until(SLEEVE) <= secs(15), "{:?}", sim.history);
+}
+
+#[test]
+fn neighbour_in_a_large_mesh_is_probed_as_soon_as_it_has_traffic() {
+    let mut sim = sparse_neighbour();
+    sim.run(secs(10));
+    sim.busy.push(PEER);
+    assert!(sim.until(SLEEVE) <= secs(5), "{:?}", sim.history);
+}
