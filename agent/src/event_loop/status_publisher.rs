@@ -32,6 +32,9 @@ const MAX_PUBLISHED_PEERS: usize = 33;
 /// Time between two brief updates for changes of the mesh. It is the precision of the times of problems.
 const BRIEF_INTERVAL: Duration = Duration::from_secs(5);
 
+/// The same while pods cannot be attached.
+const UNREADY_BRIEF_INTERVAL: Duration = Duration::from_secs(1);
+
 /// Capacity of the queue of requests for the complete status. Further callers wait.
 const MAX_REQUESTS: usize = 64;
 
@@ -156,13 +159,13 @@ impl StatusPublisher {
     /// Returns the time from the last update to the next. `None` if nothing has changed.
     fn interval(&self) -> Option<Duration> {
         let changed = self.changed || !self.is_brief && self.links.is_outdated();
-        // Other tasks wait for readiness, for warnings and for the node's state.
-        let is_awaited = || {
-            self.notes_changed || self.node.has_changed().unwrap_or(false) || !self.status.borrow().is_ready()
-        };
+        // Other tasks wait for warnings and for the node's state.
+        let is_awaited = || self.notes_changed || self.node.has_changed().unwrap_or(false);
         match (changed, self.figures_changed) {
             (false, false) => None,
-            _ if self.is_brief && !(changed && is_awaited()) => Some(BRIEF_INTERVAL),
+            _ if self.is_brief && !(changed && is_awaited()) => {
+                Some(if self.status.borrow().is_ready() { BRIEF_INTERVAL } else { UNREADY_BRIEF_INTERVAL })
+            }
             (true, _) => Some(STATUS_INTERVAL.max(pause_after(self.took))),
             (false, true) => Some(FIGURES_INTERVAL),
         }

@@ -75,7 +75,10 @@ impl GossipMesh {
     fn add(&mut self) -> NodeIndex {
         let node = self.world.add(Mode::Observer, Vec::new());
         let config = self.world.machine(node).config(node, self.world.range()).topology;
-        let config = Config { features: Features::NEWS, discovery: false, ..config };
+        // So many targets make the mesh large. Nobody answers there.
+        let targets = (1..=40).filter_map(|host| format!("192.0.2.{host}").parse().ok()).collect();
+        let features = Features::NEWS.with(Features::SPARSE);
+        let config = Config { features, targets, discovery: false, ..config };
         self.peers.push(Topology::new(config, node as u64, self.now));
         node
     }

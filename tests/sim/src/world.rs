@@ -142,6 +142,8 @@ pub struct Machine {
     pub lost: usize,
     /// How many bytes of messages were sent to it.
     pub received: u64,
+    /// How many snapshots its agents have published.
+    pub snapshots: u64,
     key: PeerKey,
     agent: Option<Agent>,
     wiped: u16,
@@ -324,6 +326,7 @@ impl World {
             setup: Setup::default(),
             lost: 0,
             received: 0,
+            snapshots: 0,
             key: key(node, 0),
             agent: None,
             wiped: 0,

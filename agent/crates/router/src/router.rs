@@ -61,6 +61,10 @@ pub struct Router {
     pub(crate) unpublished_peers: BTreeSet<PeerName>,
     /// Whether `ranges` is out of date.
     pub(crate) ranges_changed: bool,
+    /// Whether this peer's own ranges are among the changes.
+    own_ranges_changed: bool,
+    /// When the next whole burst of snapshots is allowed.
+    burst_until: Option<Instant>,
     /// Whether anything else has changed that the overlay or the kernel depends on.
     pub(crate) state_changed: bool,
     /// The time of the last event whose effects are not published.
@@ -69,6 +73,8 @@ pub struct Router {
     pub(crate) ipam_gossip: IpamGossip,
     /// The information about this peer that the topology last received.
     local_info: LocalInfo,
+    /// The number of free addresses. It is published together with the address that the same donation brings.
+    free_hint: u64,
     /// The reachable peers that the allocator last received.
     reachable: BTreeMap<PeerName, ReachablePeer>,
     /// The known peers that read no checkpoints.
@@ -124,11 +130,14 @@ impl Router {
             terms: BTreeMap::new(),
             unpublished_peers: BTreeSet::new(),
             ranges_changed: true,
+            own_ranges_changed: false,
+            burst_until: None,
             state_changed: true,
             unpublished: None,
             outputs: VecDeque::new(),
             ipam_gossip: IpamGossip::default(),
             local_info: LocalInfo::default(),
+            free_hint: 0,
             reachable: BTreeMap::new(),
             outdated: BTreeSet::new(),
             changed_peers: known,
@@ -332,7 +341,8 @@ impl Router {
     #[must_use]
     pub fn poll_timeout(&self) -> Option<(Instant, &'static str)> {
         let probes = self.overlay.poll_timeout().map(|at| (at, "probe the paths to a peer"));
-        [probes, self.poll_slow_timeout()].into_iter().flatten().min_by_key(|&(at, _)| at)
+        let peers = self.next_publication().map(|at| (at, "publish changes of other peers"));
+        [probes, peers, self.poll_slow_timeout()].into_iter().flatten().min_by_key(|&(at, _)| at)
     }
 
     /// Returns the next timer of all modules except the overlay.
@@ -424,7 +434,7 @@ impl Router {
     fn publish_local_info(&mut self, now: Instant) -> bool {
         let info = LocalInfo {
             overlay: self.expose.address(),
-            free: self.local_info.free,
+            free: self.free_hint,
             universe: self.ipam.universe_id(),
             founders: self.ipam.expected_founders(),
         };
@@ -583,11 +593,11 @@ impl Router {
                 }
                 self.outputs.push_back(Output::Lost(allocations));
             }
-            From::FreeHint(free) => {
-                self.local_info.free = free;
-                self.topology.set_own(self.local_info.clone(), now);
+            From::FreeHint(free) => self.free_hint = free,
+            From::Notify(notice) => {
+                self.own_ranges_changed |= matches!(notice, weave_ipam::Notice::OwnRanges(_));
+                self.outputs.push_back(Output::Notify(Notice::Ipam(notice)));
             }
-            From::Notify(notice) => self.outputs.push_back(Output::Notify(Notice::Ipam(notice))),
         }
     }
 

@@ -55,6 +55,7 @@ pub(crate) struct Connector {
     pub(crate) sparse: Sparse,
     /// When the next address of [`DialPriority::Search`] may be dialled.
     search_after: Instant,
+    searched_at: Instant,
     /// Makes the order of dials differ between peers.
     salt: u64,
     /// When the next address is due. Addresses that wait for an ended attempt or link are not counted.
@@ -94,6 +95,7 @@ impl Connector {
             limit: config.conn_limit,
             sparse: Sparse::new(config.name, config.features, salt, now),
             search_after: now,
+            searched_at: now,
             salt,
             due: None,
             optional_backoff: Backoff::default(),
@@ -166,6 +168,12 @@ impl Connector {
         let dialled = dial.and_then(|dial| self.addresses.take_dial(dial)).unwrap_or(link.addr);
         self.addresses.on_link(dialled, link.peer(), now);
         self.addresses.on_link(link.addr, link.peer(), now);
+    }
+
+    /// More peers are reachable than before.
+    pub(crate) fn on_growth(&mut self, now: Instant) {
+        let pause_end = (now + sparse::SEARCH_PAUSE).min(self.searched_at + sparse::MAX_SEARCH_PAUSE);
+        self.search_after = self.search_after.max(pause_end);
     }
 
     /// The other peer accepts the link too.
@@ -307,6 +315,7 @@ impl Connector {
                 free_links = free_links.saturating_sub(1);
                 if priority == DialPriority::Search {
                     self.search_after = self.search_after.max(now + sparse::SEARCH_INTERVAL);
+                    self.searched_at = now;
                 }
                 unanswered.push(now + period);
                 outputs.push(Output::Dial { dial, addr });

@@ -28,7 +28,7 @@ pub(crate) const DIGEST_INTERVAL: Duration = Duration::from_secs(10);
 /// The minimum interval between two announcements. While many peers join, one message announces many of them.
 const NEWS_INTERVAL: Duration = Duration::from_millis(20);
 /// The same in a large mesh, whose routes have few hops.
-const LARGE_NEWS_INTERVAL: Duration = Duration::from_millis(100);
+const LARGE_NEWS_INTERVAL: Duration = Duration::from_millis(200);
 
 /// How long a requested record may take. Then the next neighbour that announces it is asked, too.
 const REQUEST_TIMEOUT: Duration = Duration::from_millis(500);

@@ -3,7 +3,8 @@
 //! **Rate.** Each version is sent to all neighbours. If a full mesh of n peers starts at once, each peer gets n links within
 //! a second. Without a limit, the peers would send n versions of n records over n² links. So the first change is published
 //! at once, and the next after a delay that grows with the number of links. The number of free addresses may be older.
-//! In a large mesh, each version costs every peer a message and a signature. So new links wait for [`NEW_LINKS_INTERVAL`] there.
+//! In a large mesh, each version costs every peer a message and a signature. So new links wait for [`NEW_LINKS_INTERVAL`] there,
+//! or for [`SPARE_LINKS_INTERVAL`].
 //!
 //! **Conflicts.** A record with this peer's key that is newer than this peer's own has one of three sources:
 //!
@@ -33,6 +34,8 @@ const MIN_INTERVAL: Duration = Duration::from_millis(50);
 const INTERVAL_PER_LINK: Duration = Duration::from_millis(5);
 /// The minimum interval between two versions in a large mesh, if the second only adds links to those of the first.
 const NEW_LINKS_INTERVAL: Duration = Duration::from_secs(2);
+/// The same if these links lead only to peers that were reachable before.
+const SPARE_LINKS_INTERVAL: Duration = Duration::from_secs(8);
 /// The minimum interval between two versions that differ only in the number of free addresses. Peers that need space compare
 /// numbers that differ by thousands, so an old number is good enough.
 const FREE_COUNT_INTERVAL: Duration = Duration::from_secs(5);
@@ -61,6 +64,8 @@ pub(crate) struct OwnRecord {
     /// The address before any NAT, for the next version.
     pub(crate) local: Option<SocketAddr>,
     pub(crate) is_mesh_large: bool,
+    /// Whether the record lacks a link with a peer that was unreachable without it.
+    pub(crate) has_new_peer: bool,
     published: Option<Instant>,
     due: Option<Instant>,
     conflicts: VecDeque<Instant>,
@@ -90,8 +95,9 @@ impl OwnRecord {
         };
         let (signer, conflicts) = (config.signer.clone(), VecDeque::new());
         let (local, published, due, duplicate) = (None, None, None, None);
+        let (is_mesh_large, has_new_peer) = (false, false);
         let mut own =
-            Self { record, signer, local, is_mesh_large: false, published, due, conflicts, duplicate };
+            Self { record, signer, local, is_mesh_large, has_new_peer, published, due, conflicts, duplicate };
         own.seal();
         own
     }
@@ -121,7 +127,7 @@ impl OwnRecord {
         let interval = if is_urgent {
             MIN_INTERVAL + INTERVAL_PER_LINK * u32::try_from(links.len()).unwrap_or(u32::MAX)
         } else if is_relinked {
-            NEW_LINKS_INTERVAL
+            if self.has_new_peer { NEW_LINKS_INTERVAL } else { SPARE_LINKS_INTERVAL }
         } else {
             FREE_COUNT_INTERVAL
         };
@@ -136,7 +142,7 @@ impl OwnRecord {
         self.record.links = links;
         self.record.version.0 += 1;
         self.seal();
-        self.published = Some(now);
+        (self.published, self.has_new_peer) = (Some(now), false);
         true
     }
 

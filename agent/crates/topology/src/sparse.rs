@@ -37,9 +37,11 @@ pub(crate) const ENTRY_LINKS: usize = 2;
 /// The interval between two searches of other peers. A peer that starts would otherwise link with its whole sample, before it learns
 /// that these are reachable.
 pub(crate) const SEARCH_INTERVAL: Duration = Duration::from_secs(1);
-/// The same after a new link, through which the others may become reachable. On a busy node, that takes seconds, and more links would
-/// make it busier.
+/// The same after a new link or a new peer, through which the others may become reachable. On a busy node, that takes seconds, and more
+/// links would make it busier.
 pub(crate) const SEARCH_PAUSE: Duration = Duration::from_secs(5);
+/// The longest time without a search while new peers keep coming.
+pub(crate) const MAX_SEARCH_PAUSE: Duration = Duration::from_secs(30);
 /// The delay of a link with a reachable peer. In this time, a restarted agent replies to probes, and a new peer gets its addresses.
 pub(crate) const DIAL_DELAY: Duration = Duration::from_secs(1);
 /// How long a peer adds no links to its first ones after the reachable peers have grown by an eighth. Each new one may

@@ -100,6 +100,12 @@ impl Topology {
         relays
     }
 
+    /// Returns whether the mesh is too large for links between all peers.
+    #[must_use]
+    pub const fn is_large(&self) -> bool {
+        self.connector.sparse.is_large()
+    }
+
     /// Returns whether the mesh is large, and a peer has no link with this one because it needs none while VXLAN works.
     #[must_use]
     pub fn is_distant(&self, peer: &SavedPeer) -> bool {

@@ -378,10 +378,14 @@ impl Topology {
         if self.peers.has_relinked() {
             self.snapshot.invalidate();
         }
+        let reached = self.snapshot.ring.len();
         if self.snapshot.is_due(now)
             && let Some(changed) = self.snapshot.advance(self.hello.name, &self.links, &mut self.peers, now)
         {
             self.apply_snapshot(changed, now);
+        }
+        if self.snapshot.ring.len() > reached {
+            self.connector.on_growth(now);
         }
         let view = MeshView { links: &self.links, peers: &self.peers, snapshot: &self.snapshot };
         self.outputs.extend(self.connector.plan(view, &mut self.rng, now));

@@ -189,7 +189,10 @@ impl World {
                 agent.router.answer(from, id, Ok(format!("node{at} answers {text}")), now);
             }
             Output::QueryAnswered { result, .. } => agent.query_results.push(result),
-            Output::Publish(snapshot) => (agent.snapshot, agent.reported) = (Some(*snapshot), None),
+            Output::Publish(snapshot) => {
+                (agent.snapshot, agent.reported) = (Some(*snapshot), None);
+                self.machines[at].snapshots += 1;
+            }
             Output::Lost(lost) => self.machines[at].lost += lost.len(),
             Output::Rejoin => {
                 self.count(Fault::ReturnOfRemovedPeer);

@@ -24,6 +24,8 @@ const MIN_INTERVAL: Duration = Duration::from_millis(50);
 const INTERVAL_PER_LINK: Duration = Duration::from_millis(5);
 /// Each owner extends it by this. Differences are small, so nothing else keeps a sender slower than its receiver merges.
 const INTERVAL_PER_OWNER: Duration = Duration::from_micros(50);
+/// The interval after a message with donations in a large mesh. Each peer stores its whole ring after a message with a new one.
+const LARGE_DONATIONS_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The changes to send, and the states that were sent.
 #[derive(Debug, Default)]
@@ -40,6 +42,8 @@ pub(crate) struct IpamGossip {
     heard: BTreeMap<PeerName, BTreeSet<Donation>>,
     /// When changes were last sent, and the state then.
     last: Option<(Instant, IpamState)>,
+    /// Whether these changes were only donations.
+    were_donations: bool,
     /// The digest of the last state that was sent on each link.
     last_sent: BTreeMap<LinkId, u64>,
     /// The links with agents that read no checkpoints.
@@ -113,6 +117,8 @@ impl Router {
         let [links, owners] =
             [self.topology.neighbours(), self.ranges.len()].map(|it| u32::try_from(it).unwrap_or(u32::MAX));
         let interval = MIN_INTERVAL + INTERVAL_PER_LINK * links + INTERVAL_PER_OWNER * owners;
+        let is_patient = self.ipam_gossip.were_donations && self.topology.is_large();
+        let interval = if is_patient { interval.max(LARGE_DONATIONS_INTERVAL) } else { interval };
         self.ipam_gossip
             .last
             .as_ref()
@@ -129,6 +135,7 @@ impl Router {
         }
         let last = self.ipam_gossip.last.replace((now, self.ipam.state()));
         let new = last.and_then(|(_, state)| self.ipam.donations_since(&state));
+        self.ipam_gossip.were_donations = new.as_ref().is_some_and(|new| !new.is_empty());
         let learned_from = std::mem::take(&mut self.ipam_gossip.learned_from);
         let links: BTreeSet<LinkId> = if std::mem::take(&mut self.ipam_gossip.changed_here) {
             self.topology.uninformed_links(&[]).into_iter().collect()

@@ -1,7 +1,7 @@
 //! Publishes changes: peers to the overlay, the node's state to the kernel, and terms to the neighbours.
 
 use std::collections::BTreeSet;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use weave_overlay::PeerInfo;
 use weave_proto::local::cni::AttachmentKey;
@@ -12,15 +12,29 @@ use super::Router;
 use crate::node::{NodeSnapshot, UnlinkedPeer};
 use crate::{Notice, Output, StoreOp};
 
+/// In a large mesh, changes of other peers make one snapshot in this time, after a burst of [`SNAPSHOT_BURST`]. Each costs a write to
+/// the disk, and time for each peer. While many peers join, there would be one for each message.
+const SNAPSHOT_INTERVAL: Duration = Duration::from_secs(1);
+const SNAPSHOT_BURST: u32 = 4;
+
 impl Router {
-    /// Publishes everything that has changed since the last call.
+    /// Returns when changes of other peers may be published. `None` if there are none, or they need not wait.
+    pub(super) fn next_publication(&self) -> Option<Instant> {
+        let waits = self.topology.is_large() && (self.ranges_changed || !self.unpublished_peers.is_empty());
+        self.burst_until.filter(|_| waits)?.checked_sub(SNAPSHOT_INTERVAL * SNAPSHOT_BURST)
+    }
+
+    /// Publishes what has changed since the last call. Changes of paths and of this peer's addresses never wait.
     pub(crate) fn publish(&mut self, now: Instant) {
-        let ranges_changed = std::mem::take(&mut self.ranges_changed);
+        let is_due = std::mem::take(&mut self.own_ranges_changed)
+            || self.next_publication().is_none_or(|at| at <= now);
+        let ranges_changed = is_due && std::mem::take(&mut self.ranges_changed);
         if ranges_changed {
             self.update_ranges();
         }
-        let mut peers = std::mem::take(&mut self.unpublished_peers);
-        let changed = std::mem::take(&mut self.state_changed) || ranges_changed || !peers.is_empty();
+        let mut peers = if is_due { std::mem::take(&mut self.unpublished_peers) } else { BTreeSet::new() };
+        let has_peers = !peers.is_empty();
+        let changed = std::mem::take(&mut self.state_changed) || ranges_changed || has_peers;
         if changed {
             let infos = peers.iter().map(|&peer| (peer, self.peer_info(peer)));
             if self.snapshot.is_none() {
@@ -37,6 +51,10 @@ impl Router {
         self.publish_unlinked_peers(&peers);
         self.forward_overlay_outputs();
         let table_changed = self.overlay.take_changed();
+        if table_changed && has_peers {
+            let until = self.burst_until.map_or(now, |until| until.max(now)) + SNAPSHOT_INTERVAL;
+            self.burst_until = Some(until.min(now + SNAPSHOT_INTERVAL * (SNAPSHOT_BURST + 1)));
+        }
         if table_changed || changed {
             self.publish_snapshot(table_changed);
         }
@@ -68,6 +86,7 @@ impl Router {
             overlay: peer.overlay.filter(|it| self.ipam.owner_of(*it).is_none_or(|owner| owner == name)),
             ranges: self.ranges_of(name),
             relays: self.topology.relays(name),
+            is_sparse: self.topology.is_large() && peer.features.has(Features::SPARSE),
             is_distant: self.topology.is_distant(peer),
         })
     }

@@ -23,6 +23,9 @@ fn large_mesh_learns_late_of_added_links_but_soon_of_lost_ones() {
     own.is_mesh_large = true;
     assert!(own.update(&info, links(&[2]), start));
     assert!(!own.update(&info, links(&[2, 3]), start + NEW_LINKS_INTERVAL / 2));
+    assert_eq!(own.due(), Some(start + SPARE_LINKS_INTERVAL));
+    own.has_new_peer = true;
+    assert!(!own.update(&info, links(&[2, 3, 4]), start + NEW_LINKS_INTERVAL / 2));
     assert_eq!(own.due(), Some(start + NEW_LINKS_INTERVAL));
     assert!(own.update(&info, links(&[3]), start + NEW_LINKS_INTERVAL / 2));
 }

@@ -62,6 +62,7 @@ impl Topology {
     pub(super) fn on_link_confirmed(&mut self, link: LinkId, is_first: bool) {
         let Some(link) = self.links.by_id(link) else { return };
         self.connector.on_link_confirmed();
+        self.own.has_new_peer |= !self.snapshot.graph.is_reachable(link.peer());
         self.rejections.clear(link.addr);
         self.peers.saved.set_address(link.peer(), link.addr);
         if is_first {
