@@ -96,8 +96,10 @@ fn wait_for_all_routes(hosts: &[Arc<Host>], deadline: Instant) -> Result<()> {
     for host in hosts {
         let left = deadline.saturating_duration_since(Instant::now());
         eventually(left, &format!("{} has routes to all others", host.name()), || {
-            let routes = host.ns()?.run("ip route show dev weave-vx")?;
-            let hops: BTreeSet<_> = routes.lines().filter_map(|line| line.split(' ').nth(2)).collect();
+            // `ip route` would wait for the kernel's lock, together with all agents.
+            let routes = std::fs::read_to_string(format!("/proc/{}/net/route", host.pid()?))?;
+            let routes = routes.lines().filter(|line| line.starts_with("weave-vx\t"));
+            let hops: BTreeSet<_> = routes.filter_map(|line| line.split('\t').nth(2)).collect();
             if hops.len() < hosts.len() - 1 {
                 // More questions would take the processors from the agents.
                 pause(POLL_INTERVAL);

@@ -11,6 +11,7 @@ use weave_netns::lab::others;
 use weave_netns::pair::PASSWORD;
 use weave_netns::probe::{self, Flow, Server};
 use weave_netns::program::Version::{self, Released, Today};
+use weave_netns::wait::pause;
 use weave_netns::{AgentOptions, Host, HostOptions, Lab, Pod, eventually, run_in_lab};
 
 const TIMEOUT: Duration = Duration::from_secs(30);
@@ -179,6 +180,57 @@ fn update_and_going_back_lose_no_packet() {
             let report = flow.finish()?;
             ensure!(report.lost == 0 && report.sent > 0, "{report:?}");
         }
+        Ok(())
+    });
+}
+
+#[test]
+fn timed_large_mesh_updates_its_last_nodes_and_replaces_its_secret() {
+    const NODES: usize = 35;
+    const SECRETS: [&str; 2] = ["Zk8vQw3nRb6yTc1xLm5pHd9sJf2gVa7e", "Hq5wTz2vNc8xKe1rBy7pMd4sGf9jLa3o"];
+    run_in_lab(|lab| {
+        let hosts: Vec<_> =
+            (0..NODES).map(|number| lab.host(&format!("n{number}"))).collect::<Result<_>>()?;
+        for (number, host) in hosts.iter().enumerate() {
+            let version = if number < 2 { Released } else { Today };
+            host.install(version, version)?;
+            let options = match number {
+                0 => AgentOptions::founder(1, &[]),
+                _ => AgentOptions::with_peers(&[&hosts[number / 2]]).flag("--ipalloc-init=observer"),
+            };
+            host.launch(&options.secret(SECRETS[0]).flag("--encrypt"))?;
+            host.wait_ready()?;
+        }
+        let pods: Vec<_> = hosts.iter().step_by(4).map(|host| serving_pod(host)).collect::<Result<_>>()?;
+        let connect = |step: usize| {
+            pods.iter().zip(pods.iter().cycle().skip(step)).try_for_each(|((from, _), (to, _))| {
+                eventually(TIMEOUT, "the pods connect", || probe::reach(from.ns(), to.service(), to.name()))
+                    .map(drop)
+            })
+        };
+        connect(1)?;
+        let flow = Flow::tcp(pods[0].0.ns(), pods[8].0.service(), INTERVAL)?;
+        for host in &hosts[..2] {
+            host.stop_agent()?;
+            host.install(Today, Today)?;
+            host.relaunch()?;
+            host.wait_ready()?;
+            connect(2)?;
+        }
+        for secrets in [&[0, 1][..], &[1, 0], &[1]] {
+            let text: String = secrets.iter().flat_map(|&it| [SECRETS[it], "\n"]).collect();
+            for host in &hosts {
+                std::fs::write(host.data_dir().with_extension("secret"), &text)?;
+                // Each secret takes processor time, which the agents share.
+                pause(Duration::from_millis(150));
+            }
+            // Each agent reads its file every two seconds.
+            pause(Duration::from_secs(3));
+        }
+        // Most of these pairs have no link, and agree on keys only now.
+        connect(3)?;
+        let report = flow.finish()?;
+        ensure!(report.lost == 0 && report.sent > 0, "{report:?}");
         Ok(())
     });
 }
