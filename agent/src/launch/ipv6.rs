@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 
 use weave_base::notes::Notes;
-use weave_node::net::{ipv6, overlap};
+use weave_node::net::{NodeHealth, ipv6, overlap};
 use weave_node::policy::PolicyHandle;
 use weave_node::spec::NodeSpec;
 use weave_proto::Ipv6Range;
@@ -11,6 +11,8 @@ use weave_proto::ipv6::IPV6_MIN_MTU;
 
 /// Topic of the note that pods get no IPv6 addresses.
 const NO_IPV6: &str = "IPv6 addresses of pods";
+/// Topic of the note that the node may still be configured for an earlier prefix.
+const EARLIER_PREFIX: &str = "earlier IPv6 prefix";
 /// Topic of the note that paths are too narrow for IPv6.
 const NARROW_PATHS: &str = "MTU for IPv6";
 
@@ -25,6 +27,8 @@ pub(super) struct Ipv6Gate {
     /// The MTU for which the kernel was last examined, and the obstacle that was found. `None` if no range is wanted.
     examined: Option<(u32, Option<String>)>,
     is_refused: bool,
+    /// The last run had another range, and the node's network has not been applied completely since.
+    has_earlier_range: bool,
 }
 
 /// The argument of [`PolicyHandle::set_ipv6`].
@@ -33,22 +37,28 @@ struct PolicyRange(Option<Ipv6Range>);
 
 impl Ipv6Gate {
     pub(super) const fn new(sysctl_root: PathBuf, notes: Notes) -> Self {
-        Self { sysctl_root, notes, checked: None, covered: None, examined: None, is_refused: false }
+        Self {
+            sysctl_root,
+            notes,
+            checked: None,
+            covered: None,
+            examined: None,
+            is_refused: false,
+            has_earlier_range: false,
+        }
     }
 
-    /// Gives the spec the `wanted` range if the node can have it, and network policies cover it. Returns true if the spec
-    /// must be applied before the policies get the pods: see [`PolicyHandle::set_ipv6`].
+    /// Gives the spec the `wanted` range if the node can have it, and network policies cover it.
     pub(super) async fn admit(
         &mut self,
         spec: &mut NodeSpec,
         wanted: Option<Ipv6Range>,
         policies: &PolicyHandle,
-    ) -> bool {
-        let mut has_other_range = false;
+    ) {
         let mut refusal = wanted.and_then(|range| self.obstacle(range, spec.mtu));
         if self.covered != Some(PolicyRange(wanted)) {
             match policies.set_ipv6(wanted).await {
-                Ok(found) => (has_other_range, self.covered) = (found, Some(PolicyRange(wanted))),
+                Ok(found) => (self.has_earlier_range, self.covered) = (found, Some(PolicyRange(wanted))),
                 Err(error) => {
                     refusal = wanted.map(|_| format!("network policies cannot cover them: {error}"))
                 }
@@ -59,7 +69,15 @@ impl Ipv6Gate {
         self.notes
             .set(NO_IPV6, refusal.map(|reason| format!("pods of this node have no IPv6, because {reason}")));
         self.notes.show(NARROW_PATHS, narrow_paths(spec));
-        has_other_range
+    }
+
+    /// Warns while the kernel refuses to give up an earlier prefix. `health` must be that of the newest spec.
+    pub(super) fn report(&mut self, health: &NodeHealth) {
+        self.has_earlier_range &= !health.is_applied;
+        let warning = health.problems.first().filter(|_| self.has_earlier_range).map(|problem| {
+            format!("IPv6 packets of pods may be dropped, because the node cannot give up its earlier prefix: {problem}")
+        });
+        self.notes.set(EARLIER_PREFIX, warning);
     }
 
     /// Returns whether [`Self::admit`] may decide differently now.

@@ -108,11 +108,7 @@ impl NodeSync {
         if let Some(snapshot) = snapshot {
             let wanted = snapshot.ipv6;
             let mut spec = self.spec(snapshot);
-            if self.ipv6.admit(&mut spec, wanted, &self.policies).await {
-                self.node.set_spec(spec.clone());
-                // The status has the problems.
-                let _reported = self.node.wait_applied().await;
-            }
+            self.ipv6.admit(&mut spec, wanted, &self.policies).await;
             self.options.ipv6 = spec.options.ipv6;
             self.policies.list(spec.pods.clone()).await;
             self.node.set_spec(spec);
@@ -161,11 +157,12 @@ impl NodeSync {
 
     /// Updates the node's part of the status. `received` counts what peers have sent by VXLAN, and `damaged` is the
     /// number of packets with a wrong checksum.
-    async fn report(&self, received: &BTreeMap<PeerName, PeerTraffic>, damaged: u64) {
+    async fn report(&mut self, received: &BTreeMap<PeerName, PeerTraffic>, damaged: u64) {
         // The reconciler applies the newest spec before it answers. So the health includes that spec.
         let drops = self.node.counters().await.unwrap_or_default();
         let dropped_pods = self.node.dropped_pods().await.unwrap_or_default();
         let health = self.node.health();
+        self.ipv6.report(&health);
         self.notes.set(FULL_BRIDGE, health.is_bridge_full.then(|| names::BRIDGE_FULL.to_owned()));
         let bridge = self.node.bridge();
         let drops = drops.iter().map(|(drop, count)| (drop.name(), count.packets));

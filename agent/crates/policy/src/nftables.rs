@@ -13,6 +13,8 @@
 //! - `input` sees packets of pods to their own node. There is no chain in `output`: a node can always reach its pods.
 //! - Packets without connection tracking are judged one by one, in both directions.
 //! - With IPv6, each set and map with addresses has a twin ([`set_name`]), and each rule with addresses exists for both families.
+//! - `uncovered_ipv6` drops the IPv6 packets of pods whose address is outside the ruleset's range. The guard drops them too,
+//!   but it is in another table. That table still has an earlier prefix if the kernel refuses to change it.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -47,6 +49,9 @@ const DENIAL_LIFETIME: Duration = Duration::from_secs(300);
 /// Most denied connections that are listed per direction. Others are dropped as well.
 const MAX_DENIALS: u32 = 4096;
 
+/// The name of the pods' bridge, with the length that the kernel compares.
+const BRIDGE: &[u8; 16] = b"weave\0\0\0\0\0\0\0\0\0\0\0";
+const UNCOVERED_IPV6: &str = "uncovered_ipv6";
 const EGRESS: &str = "egress";
 const INGRESS: &str = "ingress";
 /// Each local pod's address twice. nftables cannot compare two fields of a packet.
@@ -97,7 +102,7 @@ pub const fn set_id(set: &str) -> SetId<'_> {
 
 /// Returns the table for a ruleset, without the elements of its sets.
 pub fn table(ruleset: &Ruleset) -> Table {
-    let fixed = part(fixed_sets(families(ruleset)), fixed_chains(families(ruleset)));
+    let fixed = part(fixed_sets(families(ruleset)), fixed_chains(ruleset));
     let compiled = compiled(ruleset, |_| true, |_| true);
     part([fixed.sets, compiled.sets].concat(), [fixed.chains, compiled.chains].concat())
 }
@@ -148,12 +153,14 @@ fn fixed_sets(families: &[IpFamily]) -> Vec<Set> {
     sets
 }
 
-fn fixed_chains(families: &[IpFamily]) -> Vec<Chain> {
+fn fixed_chains(ruleset: &Ruleset) -> Vec<Chain> {
+    let families = families(ruleset);
     let chain = |name: &'static str, hook, rules| Chain { name: name.into(), hook, rules };
     let base = |name, hook, rules| chain(name, Some(BaseHook::filter(hook, PRIORITY)), rules);
     let state = Field::CONNECTION_STATE.masked(ESTABLISHED_OR_RELATED.to_ne_bytes());
     let mut input = vec![
         Rule::new().differs(Field::CONNECTION_LABELS.masked(FORBIDDEN), [0; 16]).drop(),
+        Rule::new().ipv6().verdict(Verdict::Jump(UNCOVERED_IPV6.to_owned())),
         Rule::new().differs(state, [0; 4]).accept(),
     ];
     let mut forward = input.clone();
@@ -172,9 +179,26 @@ fn fixed_chains(families: &[IpFamily]) -> Vec<Chain> {
         base("input", Hook::Input, input),
         chain(deny(Direction::Egress), None, deny_rules(Direction::Egress, families)),
         chain(deny(Direction::Ingress), None, deny_rules(Direction::Ingress, families)),
+        chain(UNCOVERED_IPV6, None, uncovered_rules(ruleset.ipv6)),
         // No packet comes here. The kernel reserves room for labels only while a rule sets them.
         chain("reserve_labels", None, vec![Rule::new().set_labels(FORBIDDEN)]),
     ]
+}
+
+/// Returns the rules that drop IPv6 packets from and to the bridge, unless the pod's address is in `range`.
+fn uncovered_rules(range: Option<Ipv6Range>) -> Vec<Rule> {
+    let mut rules = Vec::new();
+    for (device, address) in
+        [(Field::INPUT_NAME, Field::IPV6_SOURCE), (Field::OUTPUT_NAME, Field::IPV6_DESTINATION)]
+    {
+        let mut rule = Rule::new().equals(device, BRIDGE);
+        if let Some(range) = range.map(Ipv6Range::cidr) {
+            let (field, value) = address.leading(&octets(range.first()), range.prefix());
+            rule = rule.ipv6().differs(field, value);
+        }
+        rules.push(rule.drop());
+    }
+    rules
 }
 
 /// Records the packet and drops it. If the list is full, the last rule drops it.

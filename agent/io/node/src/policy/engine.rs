@@ -127,8 +127,7 @@ impl PolicyHandle {
 
     /// Sets the IPv6 addresses of pods. When this returns, no packet with these addresses bypasses the policies.
     ///
-    /// Returns true if the kernel's rules apply to another IPv6 range. They stay until the first [`Self::list`], so the
-    /// node must stop forwarding that range before.
+    /// Returns true if the kernel's rules apply to another IPv6 range. The next rules drop its packets.
     ///
     /// # Errors
     /// Returns an error if the kernel refuses. The node must not forward IPv6 then.

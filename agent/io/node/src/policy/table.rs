@@ -113,7 +113,7 @@ impl PolicyTable {
     }
 
     /// Prepares the rules that the kernel has for the time until the next [`Self::apply`]. Unless they apply to `range`,
-    /// they drop its packets. Returns whether they apply to another IPv6 range, which loses its rules with that call.
+    /// they drop its packets. Returns whether they apply to another IPv6 range. After that call, they drop that range.
     ///
     /// # Errors
     /// Returns an error if the table cannot be read or changed.

@@ -1,10 +1,12 @@
 //! Network policies hold for both families.
 
 use std::io::{Read as _, Write as _};
-use std::net::TcpStream;
+use std::net::{TcpStream, UdpSocket};
+use std::process::Stdio;
 
 use serde_json::{Value, json};
 use weave_netns::api_server::ApiServer;
+use weave_netns::command::{self, ChildGuard};
 use weave_netns::probe::Server;
 use weave_netns::wait::throughout;
 
@@ -134,7 +136,7 @@ fn selectors_hold_for_both_families_and_blocks_for_their_own() {
             "a difference was refused"
         );
         let table = b.ns()?.run("nft list table inet weave_policy")?;
-        lab.underlay().succeed(weave_netns::command::line("nft -c -f -"), &table).map(drop)
+        lab.underlay().succeed(command::line("nft -c -f -"), &table).map(drop)
     });
 }
 
@@ -187,5 +189,54 @@ fn ipv6_stays_closed_until_the_policies_cover_it() {
         eventually(Duration::from_secs(60), "the policy allows IPv6", || probe::ask_tcp(friend.ns(), to))?;
         ensure!(!connects(&stranger, to)?, "the stranger has connected by IPv6");
         Ok(())
+    });
+}
+
+/// Makes the kernel refuse all changes of the guard, until the result is dropped: another program owns its table.
+fn freeze_guard(host: &Host) -> Result<ChildGuard> {
+    let (node, file) = (host.ns()?, host.folder().join("guard.nft"));
+    let owned = node.run("nft list table bridge weave")?.replacen('{', "{ flags owner;", 1);
+    std::fs::write(&file, owned)?;
+    node.run("nft delete table bridge weave")?;
+    let mut nft = command::line("nft -i");
+    nft.stdin(Stdio::piped()).stdout(Stdio::null());
+    let mut owner = ChildGuard(node.start(nft)?);
+    writeln!(owner.0.stdin.as_mut().context("nft has no input")?, "include {file:?}")?;
+    eventually(TIMEOUT, "nft owns the guard", || node.run("nft list table bridge weave"))?;
+    Ok(owner)
+}
+
+#[test]
+fn earlier_prefix_is_closed_if_the_kernel_keeps_the_guard() {
+    run_in_lab(|lab| {
+        let (api, host) = (ApiServer::start(lab)?, lab.host("a")?);
+        let (options, node) = (options(&api, &host)?, host.ns()?);
+        host.launch(&options.clone().flag(PREFIX))?;
+        host.wait_ready()?;
+        let pod = start_pod(&api, &host, "pod")?;
+        let own: Ipv6Addr = "2001:db8::a".parse()?;
+        node.ip(&format!("addr add {own}/64 dev {UPLINK} nodad"))?;
+        let server = node.enter(|| UdpSocket::bind((own, PORT)))??;
+        server.set_read_timeout(Some(CONNECT_TIMEOUT))?;
+        let arrives = || -> Result<bool> {
+            probe::send_udp(pod.ns(), (own, PORT), b"test")?;
+            Ok(server.recv(&mut [0; 8]).is_ok())
+        };
+        ensure!(arrives()?, "no packet arrives without a policy");
+        restrict(&api, "pod", "Egress", json!([]));
+        eventually(TIMEOUT, "the policy is in force", || Ok(ensure!(!arrives()?)))?;
+
+        host.stop_agent()?;
+        let owner = freeze_guard(&host)?;
+        host.launch(&options.flag("--ipv6-prefix=fd00:7::/64"))?;
+        eventually(TIMEOUT, "the policies cover the new prefix", || {
+            Ok(ensure!(node.run("nft list set inet weave_policy ipv6_range")?.contains("fd00:7::")))
+        })?;
+        throughout(Duration::from_secs(1), "the policy holds", || {
+            Ok(ensure!(!arrives()?, "it is bypassed"))
+        })?;
+        wait_warning(&host, &["cannot give up its earlier prefix", "nftables tables"])?;
+        drop(owner);
+        wait_warning(&host, &[])
     });
 }
