@@ -66,6 +66,9 @@ impl Ipv6Gate {
         }
         self.is_refused = refusal.is_some();
         spec.options.ipv6 = wanted.filter(|_| !self.is_refused);
+        // Otherwise the node's own packets to pods would take its default route, unencrypted.
+        spec.options.unreachable_ipv6 =
+            wanted.filter(|_| self.is_refused && self.checked == wanted && self.has_routes());
         self.notes
             .set(NO_IPV6, refusal.map(|reason| format!("pods of this node have no IPv6, because {reason}")));
         self.notes.show(NARROW_PATHS, narrow_paths(spec));
@@ -89,17 +92,22 @@ impl Ipv6Gate {
     fn obstacle(&mut self, range: Ipv6Range, mtu: u32) -> Option<String> {
         let of_kernel = ipv6::obstacle(&self.sysctl_root, mtu);
         self.examined = Some((mtu, of_kernel.clone()));
-        if of_kernel.is_some() || self.checked == Some(range) {
+        if !self.has_routes() || self.checked == Some(range) {
             return of_kernel;
         }
         match overlap::find_if_unused(range.cidr()) {
             Ok(None) => {
                 self.checked = Some(range);
-                None
+                of_kernel
             }
             Ok(Some(overlap)) => Some(overlap.to_string()),
             Err(error) => Some(format!("the agent {error}")),
         }
+    }
+
+    /// Returns whether the kernel accepts IPv6 routes.
+    fn has_routes(&self) -> bool {
+        ipv6::obstacle(&self.sysctl_root, IPV6_MIN_MTU).is_none()
     }
 }
 

@@ -109,7 +109,7 @@ impl NodeSync {
             let wanted = snapshot.ipv6;
             let mut spec = self.spec(snapshot);
             self.ipv6.admit(&mut spec, wanted, &self.policies).await;
-            self.options.ipv6 = spec.options.ipv6;
+            self.options.clone_from(&spec.options);
             self.policies.list(spec.pods.clone()).await;
             self.node.set_spec(spec);
         }

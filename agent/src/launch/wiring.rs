@@ -323,6 +323,7 @@ impl Wiring {
                 http_ports: settings.watch.ports(),
                 is_hidden: false,
                 ipv6: None,
+                unreachable_ipv6: None,
             },
             ipv6: Ipv6Gate::new(settings.paths.proc_sys.clone(), self.notes.clone()),
             hidden: self.hidden.subscribe(),

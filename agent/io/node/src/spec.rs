@@ -75,6 +75,8 @@ pub struct HostOptions {
     pub is_hidden: bool,
     /// The IPv6 addresses that belong to the universe. With `None`, the overlay carries only IPv4.
     pub ipv6: Option<Ipv6Range>,
+    /// The IPv6 addresses of other nodes' pods, if the overlay cannot carry IPv6 here. They get an unreachable route.
+    pub unreachable_ipv6: Option<Ipv6Range>,
 }
 
 /// What to do when another firewall drops forwarded packets.
@@ -96,6 +98,7 @@ impl Default for HostOptions {
             http_ports: BTreeSet::new(),
             is_hidden: false,
             ipv6: None,
+            unreachable_ipv6: None,
         }
     }
 }

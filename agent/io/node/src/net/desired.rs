@@ -311,7 +311,9 @@ fn routes(spec: &NodeSpec) -> BTreeMap<RouteKey, Route> {
     for pod in &spec.pods {
         routes.insert(key(Cidr::host(pod.address)), to_pod(&pod.host_interface, spec.address));
     }
-    routes.insert(RouteKey { destination: spec.universe, metric: UNREACHABLE_METRIC }, Route::Unreachable);
+    for destination in [spec.universe].into_iter().chain(spec.options.unreachable_ipv6.map(Cidr::from)) {
+        routes.insert(RouteKey { destination, metric: UNREACHABLE_METRIC }, Route::Unreachable);
+    }
     routes
 }
 

@@ -209,6 +209,11 @@ fn node_that_cannot_have_ipv6_says_why_and_has_ipv4() {
             probe::ping(one.ns(), other.address())?;
         }
 
+        add_router(lab, &narrow)?;
+        let lookup = |host: &Host| host.ns()?.ip("-6 route get fd00:6::a2f:9");
+        ensure!(lookup(&narrow).is_err(), "packets to pods take the default route");
+        ensure!(lookup(&overlapping)?.contains(UPLINK), "the other program's route is hidden");
+
         disabled.ns()?.sysctl("net.ipv6.conf.all.disable_ipv6", "0")?;
         wait_warning(&disabled, &[])?;
         eventually(TIMEOUT, "the node has IPv6", || {
