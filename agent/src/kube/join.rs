@@ -13,19 +13,19 @@
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use k8s_openapi::api::core::v1::{self, ConfigMap, Secret, Service};
-use k8s_openapi::api::networking::v1::ServiceCIDR;
+use k8s_openapi::api::core::v1::{self, ConfigMap, Secret};
 use kube::Api;
 use kube::api::ListParams;
 use tokio::time::{sleep, timeout};
 use weave_base::random::random_bytes;
+use weave_proto::Ipv6Prefix;
 use weave_proto::peer::ipam::Founding;
 
 use super::api::{self, ApiBackoff, ApiError, ApiErrorKind, random_delay};
 use super::nodes::{self, Node, Nodes};
 use super::object_sync::missing;
 use super::universe::{self, Decision, DecisionError, FoundingStep};
-use super::{Cluster, secret, service_range};
+use super::{Cluster, secret};
 use crate::config::{IpallocInit, Target};
 
 /// Mean delay before the steps begin again after a wait for other agents.
@@ -147,7 +147,7 @@ impl Joiner<'_> {
         self.cluster.needs_nodes.notify_one();
         let nodes = self.nodes()?;
         self.register(&nodes).await?;
-        self.check_services().await?;
+        self.check_services(None).await?;
         if let Some(copy) = &secret_file {
             self.fetch_secret(&nodes, copy).await?;
         }
@@ -155,6 +155,9 @@ impl Joiner<'_> {
             IpallocInit::Consensus(_) if !has_ring => Some(self.fetch_founding(&nodes).await?),
             IpallocInit::Consensus(_) | IpallocInit::Seed(_) | IpallocInit::Observer => None,
         };
+        if self.cluster.ipv6_prefix == Some(Ipv6Prefix::Auto) {
+            self.check_services(founding.as_ref()).await?;
+        }
         let targets = self.cluster.targets(&nodes).into_iter().collect();
         Ok(JoinResult { founding, targets, secret_file, is_unregistered: false })
     }
@@ -197,28 +200,16 @@ impl Joiner<'_> {
         Ok(())
     }
 
-    async fn check_services(&self) -> Result<(), JoinError> {
-        let client = &self.cluster.client;
-        let services: Api<Service> = Api::namespaced(client.clone(), "default");
-        let api_server = api::request("read the Service kubernetes", services.get_opt("kubernetes")).await?;
-        let cidrs: Api<ServiceCIDR> = Api::all(client.clone());
-        let cidrs = match api::request("list the ServiceCIDRs", cidrs.list(&ListParams::default())).await {
-            Ok(list) => list.items,
-            // Clusters before 1.33 do not have this kind of object.
-            Err(error) if matches!(error.kind, ApiErrorKind::NotFound | ApiErrorKind::Forbidden) => {
-                Vec::new()
-            }
-            Err(error) => return Err(error.into()),
-        };
-        match self
-            .cluster
-            .pod_ranges
-            .iter()
-            .find_map(|&range| service_range::overlap(range, api_server.as_ref(), &cidrs))
-        {
-            Some(refusal) => Err(JoinError::Wait(refusal)),
-            None => Ok(()),
-        }
+    /// Checks the ranges of pods that are known: with `founding`, also that of an automatic IPv6 prefix.
+    async fn check_services(&self, founding: Option<&Founding>) -> Result<(), JoinError> {
+        let Cluster { range, ipv6_prefix, .. } = *self.cluster;
+        let mesh = founding.map(|founding| weave_ipam::universe_id(range, founding));
+        let ipv6 = ipv6_prefix.and_then(|prefix| prefix.range(range, mesh));
+        let ranges: Vec<_> = [range].into_iter().chain(ipv6.map(Into::into)).collect();
+        self.cluster
+            .find_service_overlap(&ranges)
+            .await?
+            .map_or(Ok(()), |refusal| Err(JoinError::Wait(refusal)))
     }
 
     /// Copies the Secret to this node. Fills it first if it is empty.

@@ -60,7 +60,7 @@ use serde_json::Value;
 use tokio::sync::{Notify, watch};
 use watcher::ObjectCache;
 use weave_base::task::{self, Task};
-use weave_proto::{Cidr, PeerName};
+use weave_proto::{Cidr, Ipv6Prefix, PeerName};
 
 use crate::config::{IpallocInit, Settings};
 
@@ -82,8 +82,7 @@ pub(crate) struct Cluster {
     /// Name of this peer.
     name: PeerName,
     range: Cidr,
-    /// The ranges of pods in both families, as far as the settings name them.
-    pod_ranges: Vec<Cidr>,
+    ipv6_prefix: Option<Ipv6Prefix>,
     init: IpallocInit,
     /// Whether the store contains a ring.
     has_ring: bool,
@@ -149,7 +148,7 @@ impl Cluster {
             node,
             name,
             range: settings.ipam.range,
-            pod_ranges: settings.ipam.ranges().collect(),
+            ipv6_prefix: settings.ipam.ipv6_prefix,
             init: settings.ipam.init.clone(),
             has_ring,
             secret_copy: (!has_secret).then(|| settings.paths.data_dir.join(secret::FILE)),

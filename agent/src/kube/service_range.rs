@@ -4,11 +4,55 @@ use std::net::IpAddr;
 
 use k8s_openapi::api::core::v1::Service;
 use k8s_openapi::api::networking::v1::ServiceCIDR;
+use kube::Api;
+use kube::api::ListParams;
+use tokio::time::sleep;
 use weave_proto::Cidr;
+
+use super::Cluster;
+use super::api::{self, ApiBackoff, ApiError, ApiErrorKind};
+use super::context::AgentContext;
+
+/// Topic of the warning that the IPv6 addresses of pods and of Services overlap.
+const IPV6_SERVICES: &str = "IPv6 addresses of Services";
+
+impl Cluster {
+    /// Returns why one of these ranges for pods cannot be used. `None` if they contain no Service.
+    pub(super) async fn find_service_overlap(&self, ranges: &[Cidr]) -> Result<Option<String>, ApiError> {
+        let services: Api<Service> = Api::namespaced(self.client.clone(), "default");
+        let api_server = api::request("read the Service kubernetes", services.get_opt("kubernetes")).await?;
+        let cidrs: Api<ServiceCIDR> = Api::all(self.client.clone());
+        let cidrs = match api::request("list the ServiceCIDRs", cidrs.list(&ListParams::default())).await {
+            Ok(list) => list.items,
+            // Clusters before 1.33 do not have this kind of object.
+            Err(error) if matches!(error.kind, ApiErrorKind::NotFound | ApiErrorKind::Forbidden) => {
+                Vec::new()
+            }
+            Err(error) => return Err(error),
+        };
+        Ok(ranges.iter().find_map(|&range| overlap(range, api_server.as_ref(), &cidrs)))
+    }
+
+    /// Warns if the IPv6 range contains Services. A node that has joined before it got the prefix does not wait for the API
+    /// server, so it cannot refuse the range.
+    pub(super) async fn check_ipv6_range(&self, context: &AgentContext) {
+        let mut status = context.status.clone();
+        let range =
+            status.wait_for(|it| it.node.ipv6_range.is_some()).await.ok().and_then(|it| it.node.ipv6_range);
+        let Some(range) = range else { return };
+        let mut backoff = ApiBackoff::default();
+        loop {
+            match self.find_service_overlap(&[range]).await {
+                Ok(warning) => return context.notes.set(IPV6_SERVICES, warning),
+                Err(error) => sleep(error.retry_delay(&mut backoff)).await,
+            }
+        }
+    }
+}
 
 /// Returns why the range for pods cannot be used, with the remedy. `None` if it contains no Service. `api_server` is
 /// the Service `kubernetes`.
-pub(super) fn overlap(range: Cidr, api_server: Option<&Service>, cidrs: &[ServiceCIDR]) -> Option<String> {
+fn overlap(range: Cidr, api_server: Option<&Service>, cidrs: &[ServiceCIDR]) -> Option<String> {
     let variable = if range.first().is_ipv4() { "IPALLOC_RANGE" } else { "WEAVE_IPV6_PREFIX" };
     let remedy = format!("choose another {variable}, outside of the API server's --service-cluster-ip-range");
     let texts = cidrs.iter().filter_map(|found| found.spec.as_ref()?.cidrs.as_ref()).flatten();

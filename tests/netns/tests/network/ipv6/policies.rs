@@ -224,19 +224,49 @@ fn earlier_prefix_is_closed_if_the_kernel_keeps_the_guard() {
         };
         ensure!(arrives()?, "no packet arrives without a policy");
         restrict(&api, "pod", "Egress", json!([]));
-        eventually(TIMEOUT, "the policy is in force", || Ok(ensure!(!arrives()?)))?;
+        eventually(TIMEOUT, "the policy is in force", || {
+            ensure!(!arrives()?);
+            Ok(())
+        })?;
 
         host.stop_agent()?;
         let owner = freeze_guard(&host)?;
         host.launch(&options.flag("--ipv6-prefix=fd00:7::/64"))?;
         eventually(TIMEOUT, "the policies cover the new prefix", || {
-            Ok(ensure!(node.run("nft list set inet weave_policy ipv6_range")?.contains("fd00:7::")))
+            ensure!(node.run("nft list set inet weave_policy ipv6_range")?.contains("fd00:7::"));
+            Ok(())
         })?;
         throughout(Duration::from_secs(1), "the policy holds", || {
-            Ok(ensure!(!arrives()?, "it is bypassed"))
+            ensure!(!arrives()?, "it is bypassed");
+            Ok(())
         })?;
         wait_warning(&host, &["cannot give up its earlier prefix", "nftables tables"])?;
         drop(owner);
         wait_warning(&host, &[])
+    });
+}
+
+#[test]
+fn automatic_prefix_is_compared_with_the_services() {
+    run_in_lab(|lab| {
+        let (api, first, second) = (ApiServer::start(lab)?, lab.host("a")?, lab.host("b")?);
+        let overlap = "overlaps with the addresses of Services, fd00::/8: choose another WEAVE_IPV6_PREFIX";
+        api.put("servicecidrs", json!({ "metadata": { "name": "all" }, "spec": { "cidrs": ["fd00::/8"] } }));
+        let without = options(&api, &first)?;
+        first.launch(&without)?;
+        first.wait_ready()?;
+        restart(&first, &without.flag("--ipv6-prefix=auto"))?;
+        eventually(TIMEOUT, "the running node warns", || {
+            ensure!(first.status(&[])?["warnings"].to_string().contains(overlap));
+            Ok(())
+        })?;
+
+        second.launch(&options(&api, &second)?.flag("--ipv6-prefix=auto"))?;
+        eventually(TIMEOUT, "the new node waits", || {
+            ensure!(second.log().contains(overlap));
+            Ok(())
+        })?;
+        ensure!(!second.ns()?.has_link("weave")?, "the new node has joined");
+        Ok(())
     });
 }
