@@ -4,7 +4,7 @@
 //! is an error, because the operator would not notice that the setting has no effect.
 
 use std::io::Read;
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::path::{Path, PathBuf};
 
 use serde::de::DeserializeOwned;
@@ -70,14 +70,15 @@ pub(crate) struct Conf {
 }
 
 impl Conf {
-    /// Returns the address that the runtime requests by the capability `ips`, or else by `argument`, the value of `IP` in
-    /// CNI_ARGS (CONVENTIONS.md of CNI). A prefix length is ignored.
+    /// Returns the settings with the address that the runtime requests by the capability `ips`, or else by `argument`, the
+    /// value of `IP` in CNI_ARGS (CONVENTIONS.md of CNI). A prefix length is ignored.
     ///
     /// # Errors
     /// Returns code 7 for an invalid address, and for more than one. An IPv4 address may come with its IPv6 address.
-    pub(crate) fn requested_address(&self, argument: Option<&str>) -> Result<Option<IpAddr>, CniError> {
+    /// An IPv6 address alone stands for both.
+    pub(crate) fn requested_settings(&self, argument: Option<&str>) -> Result<Settings, CniError> {
         let text = match (self.ips.as_slice(), argument) {
-            ([], None) => return Ok(None),
+            ([], None) => return Ok(self.settings.clone()),
             ([], Some(argument)) => argument.to_owned(),
             (ips, _) => ips.join(","),
         };
@@ -86,16 +87,23 @@ impl Conf {
             with_prefix.map_or(text, |(address, _)| address).parse::<IpAddr>().ok()
         };
         let addresses: Option<Vec<_>> = text.split(',').map(parse).collect();
-        let address = match addresses.as_deref() {
-            Some(&[address]) => Some(address),
+        let embedded = |ipv6: Ipv6Addr| ipv6.octets().last_chunk::<4>().copied().map(Ipv4Addr::from);
+        let (ipv4, ipv6) = match addresses.as_deref() {
+            Some(&[IpAddr::V4(ipv4)]) => (Some(ipv4), None),
+            Some(&[IpAddr::V6(ipv6)]) => (embedded(ipv6), Some(ipv6)),
             Some(&[IpAddr::V4(ipv4), IpAddr::V6(ipv6)] | &[IpAddr::V6(ipv6), IpAddr::V4(ipv4)]) => {
-                ipv6.octets().ends_with(&ipv4.octets()).then_some(ipv4.into())
+                (embedded(ipv6).filter(|&found| found == ipv4), Some(ipv6))
             }
-            Some(_) | None => None,
+            Some(_) | None => (None, None),
         };
-        address.map(Some).ok_or_else(|| {
+        let ipv4 = ipv4.ok_or_else(|| {
             invalid(format!("cannot use the requested address {text:?}"))
                 .with_details("request one address, such as 10.32.0.9")
+        })?;
+        Ok(Settings {
+            address: Some(ipv4.into()),
+            ipv6_address: ipv6.map(IpAddr::V6),
+            ..self.settings.clone()
         })
     }
 }
@@ -227,6 +235,7 @@ pub(crate) fn parse(input: &[u8]) -> Result<Conf, CniError> {
             subnet: ipam.subnet.as_deref().map(|text| cidr("ipam.subnet", text)).transpose()?,
             routes: ipam.routes.map(routes).transpose()?,
             address: None,
+            ipv6_address: None,
         },
         gateway: ipam.gateway,
         delegate,

@@ -37,17 +37,14 @@ fn add(environment: &Environment, conf: &Conf) -> Result<serde_json::Value, CniE
     if let Some(error) = &conf.unsupported_request {
         return Err(error.clone());
     }
+    let Settings { subnet, address, ipv6_address, .. } = conf.requested_settings(environment.arg("IP"))?;
     let call = Allocate {
         key: environment.key.clone(),
         network: conf.network.clone(),
         netns: environment.netns.clone(),
         begun: now(),
         pod: environment.pod(),
-        settings: Settings {
-            subnet: conf.settings.subnet,
-            address: conf.requested_address(environment.arg("IP"))?,
-            ..Settings::default()
-        },
+        settings: Settings { subnet, address, ipv6_address, ..Settings::default() },
     };
     let addresses = match request_or_refuse(&conf.run_dir, Call::Allocate(call), &[])? {
         Answer::Allocated(allocated) => allocated.addresses,

@@ -107,7 +107,7 @@ fn add_call(
             settings.routes = Some(routes("route of the IPAM plugin", &lease.routes)?);
         }
     } else {
-        settings.address = conf.requested_address(environment.arg("IP"))?;
+        settings = conf.requested_settings(environment.arg("IP"))?;
     }
     Ok(Add {
         key: environment.key.clone(),

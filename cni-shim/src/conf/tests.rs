@@ -29,6 +29,7 @@ fn settings_for_the_agent_are_parsed() {
     }));
     let expected = Settings {
         address: None,
+        ipv6_address: None,
         bridge: Some("weave".to_owned()),
         hairpin: Some(true),
         mtu: Some(1400),
@@ -110,7 +111,7 @@ fn runtime_config_is_read_in_upper_and_lower_case() {
     }
     for name in ["ips", "Ips", "IPS"] {
         let conf = parsed(&json!({ "name": "w", "runtimeConfig": { name: ["10.32.0.9/12"] } }));
-        assert_eq!(conf.requested_address(None), Ok(Some([10, 32, 0, 9].into())));
+        assert_eq!(conf.requested_settings(None).unwrap().address, Some([10, 32, 0, 9].into()));
     }
 }
 
@@ -131,10 +132,13 @@ fn version_constants_match_the_list() {
 #[test]
 fn runtime_can_request_exactly_one_address() {
     let conf = parsed(&json!({ "name": "w" }));
-    assert_eq!(conf.requested_address(None), Ok(None));
-    assert_eq!(conf.requested_address(Some("10.32.0.9")), Ok(Some([10, 32, 0, 9].into())));
-    for text in ["web", "10.32.0.9/x", "10.32.0.9/12,10.32.0.10/12"] {
-        assert!(conf.requested_address(Some(text)).unwrap_err().msg.contains(text));
+    assert_eq!(conf.requested_settings(None).unwrap().address, None);
+    for text in ["10.32.0.9", "fd00::a20:9", "fd00::a20:9/108,10.32.0.9"] {
+        let Settings { address, ipv6_address, .. } = conf.requested_settings(Some(text)).unwrap();
+        assert_eq!((address, ipv6_address.is_some()), (Some([10, 32, 0, 9].into()), text.contains(':')));
+    }
+    for text in ["web", "10.32.0.9/x", "10.32.0.9/12,10.32.0.10/12", "10.32.0.9,fd00::a20:a"] {
+        assert!(conf.requested_settings(Some(text)).unwrap_err().msg.contains(text));
     }
 }
 

@@ -229,6 +229,9 @@ pub struct Settings {
     /// The address that the operator has chosen. With `None`, the agent chooses one.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub address: Option<IpAddr>,
+    /// The IPv6 address that the operator has chosen. It ends with `address`, and must have the prefix of the node.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub ipv6_address: Option<IpAddr>,
 }
 
 /// A route in the pod.

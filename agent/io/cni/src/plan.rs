@@ -37,6 +37,16 @@ pub(super) fn check_settings(settings: &Settings, bridge: &BridgeInfo) -> Result
         let msg = format!("ipam.subnet: the configuration wants {subnet}, the network's is {}", bridge.range);
         return refuse(msg, "leave it out, or start the agents with this --ipalloc-range");
     }
+    if let Some(wanted) = settings.ipv6_address {
+        let Some(range) = bridge.ipv6 else {
+            let msg = format!("cannot use the requested address {wanted}: pods of this node have no IPv6");
+            return refuse(msg, "request an IPv4 address, or start the agents with --ipv6-prefix");
+        };
+        if !range.cidr().contains(wanted) {
+            let msg = format!("cannot use the requested address {wanted}: the IPv6 range of pods is {range}");
+            return refuse(msg, "request an address of this range, or only an IPv4 address");
+        }
+    }
     let min_mtu = MIN_MTU[usize::from(!bridge.range.first().is_ipv4())];
     if let Some(mtu) = settings.mtu.filter(|&mtu| mtu < min_mtu) {
         return refuse(format!("mtu: {mtu} is below the minimum of {min_mtu}"), "leave it out");

@@ -35,6 +35,7 @@ fn only_settings_that_contradict_the_node_are_errors() {
     assert_eq!(check_settings(&settings, &bridge()), Ok(()));
     let all = Settings {
         address: None,
+        ipv6_address: None,
         bridge: Some("weave".to_owned()),
         hairpin: Some(true),
         mtu: Some(9000),

@@ -94,3 +94,23 @@ fn pod_with_another_mac_address_finds_its_ipv6_gateway() {
         pod.call(host, "CHECK").map(drop)
     });
 }
+
+#[test]
+fn fixed_ipv6_address_needs_the_prefix_of_the_node() {
+    run_in_lab(|lab| {
+        let host = &mesh(lab, &["a"])?[0];
+        let (node, pod, conf) = (host.ns()?, host.bare_pod("pod")?, cni::weave_conf("1.0.0", host));
+        let add = |addresses: &str| {
+            let mut call = Call::new(host.shim_program(), "ADD", &pod, &conf);
+            call.args = Some(format!("IP={addresses}"));
+            call.succeed(&node)
+        };
+        for wrong in ["10.44.0.3,fd00:7::a2c:3", "fd00:7::a2c:3"] {
+            let error = add(wrong).err().with_context(|| format!("{wrong} is accepted"))?.to_string();
+            ensure!(error.contains(&format!("fd00:7::a2c:3: the IPv6 range of pods is {RANGE}")), "{error}");
+        }
+        let result = add("fd00:6::a2c:3")?;
+        ensure!(result["ips"][1]["address"] == "fd00:6::a2c:3/128", "{result}");
+        Ok(())
+    });
+}
