@@ -111,11 +111,12 @@ impl Ipv6Gate {
     }
 }
 
-/// Returns a warning if paths cannot carry the packets that every IPv6 link must carry.
+/// Returns a warning if VXLAN paths cannot carry the packets that every IPv6 link must carry.
 fn narrow_paths(spec: &NodeSpec) -> Option<String> {
     spec.options.ipv6?;
+    let by_vxlan = spec.peers.iter().filter(|peer| !peer.uses_tun);
     let mut narrow =
-        spec.peers.iter().filter_map(|peer| Some((peer.peer, peer.mtu.filter(|&mtu| mtu < IPV6_MIN_MTU)?)));
+        by_vxlan.filter_map(|peer| Some((peer.peer, peer.mtu.filter(|&mtu| mtu < IPV6_MIN_MTU)?)));
     let (peer, mtu) = narrow.next()?;
     let others = match narrow.count() {
         0 => String::new(),
@@ -123,6 +124,6 @@ fn narrow_paths(spec: &NodeSpec) -> Option<String> {
     };
     Some(format!(
         "large IPv6 packets to {peer}{others} may be lost: the path carries {mtu} bytes, and IPv6 needs {IPV6_MIN_MTU}; raise \
-         the MTU between the nodes"
+         the MTU between the nodes, or allow sleeve (UDP 6785)"
     ))
 }

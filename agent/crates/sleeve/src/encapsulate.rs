@@ -18,11 +18,13 @@
 use etherparse::{Ipv4Header, UdpHeader};
 
 use crate::ack_filter::supersedes;
+use crate::fragment;
 use crate::header::{Flags, OVERHEAD, RecordKind};
-use crate::inner_headers::{InnerHeaders, Transport};
+use crate::inner_headers::{InnerHeaders, Transport, finish_checksum};
 use crate::relay::RELAYED_OVERHEAD;
 use crate::sealing_key::{KeyExhausted, RecordFields, SealingKey};
 use crate::segment::{SegmentError, Segmenter, TunPacket};
+use crate::vnet::VnetHeader;
 
 /// Maximum number of records in a batch. All kernels with `UDP_SEGMENT` accept as many.
 pub const MAX_RECORDS: usize = 64;
@@ -118,6 +120,8 @@ pub struct Encapsulator {
     traffic_class: u8,
     bundle: Bundle,
     udp_run: Option<UdpRun>,
+    /// The number of packets that were split into fragments.
+    fragmented: u32,
 }
 
 #[derive(Clone, Copy)]
@@ -179,6 +183,7 @@ impl Encapsulator {
             traffic_class: 0,
             bundle,
             udp_run: None,
+            fragmented: 0,
         }
     }
 
@@ -208,7 +213,11 @@ impl Encapsulator {
             self.udp_run = None;
             self.traffic_class = traffic_class;
         }
-        let mut segmenter = Segmenter::new(packet, params.capacity())?;
+        let mut segmenter =
+            match Segmenter::new(TunPacket { bytes: &mut *packet.bytes, ..packet }, params.capacity()) {
+                Err(SegmentError::TooLong) if !inner.v4 => return self.push_fragments(packet, params, out),
+                segmenter => segmenter?,
+            };
         if segmenter.segments() > 1 {
             self.close_bundle(false, params, out)?;
             self.udp_run = None;
@@ -223,6 +232,37 @@ impl Encapsulator {
         let counter = params.key.reserve(1)?;
         let flags = flags.with(self.continue_udp_run(&packet, Some(counter)));
         self.seal(params.fields(counter, RecordKind::Packet, flags), plaintext, params, out);
+        Ok(())
+    }
+
+    /// Adds an IPv6 packet that is too long for the path, if each link must carry its segments.
+    #[cold]
+    #[inline(never)]
+    fn push_fragments(
+        &mut self,
+        packet: TunPacket<'_>,
+        params: &SendParams<'_>,
+        out: &mut impl Transmit,
+    ) -> Result<(), EncapsulateError> {
+        let inner = packet.inner;
+        let mut segmenter = Segmenter::new(packet, fragment::MAX_LEN)?;
+        while let Some((flags, segment)) = segmenter.next_segment() {
+            if let Some(checksum) = inner.transport.checksum_offset().filter(|_| flags.has(Flags::PARTIAL)) {
+                inner.fill_in_headers(segment);
+                finish_checksum(segment, inner.ip_len, checksum).map_err(SegmentError::from)?;
+            }
+            self.fragmented = self.fragmented.wrapping_add(1);
+            let id = self.fragmented;
+            let mut push = |bytes: &mut [u8]| {
+                let inner = InnerHeaders::parse(bytes).map_err(SegmentError::from)?;
+                self.push(TunPacket { vnet: VnetHeader::default(), inner, bytes }, params, out)
+            };
+            if segment.len() <= params.capacity() {
+                push(segment)?;
+            } else {
+                fragment::split(segment, id, params.capacity(), push)?;
+            }
+        }
         Ok(())
     }
 

@@ -37,6 +37,7 @@ mod ack_filter;
 pub mod decapsulate;
 pub mod ecn;
 pub mod encapsulate;
+mod fragment;
 pub mod header;
 pub mod inner_headers;
 pub mod keys;

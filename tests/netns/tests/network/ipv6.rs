@@ -6,11 +6,12 @@ mod guard;
 mod node;
 mod policies;
 
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
+use quinn_udp::{Transmit, UdpSocketState};
 use weave_netns::capture::Capture;
 use weave_netns::host::UPLINK;
 use weave_netns::probe::{self, PORT};
@@ -140,6 +141,47 @@ fn ipv6_follows_a_change_of_the_path_and_its_mtu() {
         lab.remove_rules("block")?;
         pair.hosts.iter().try_for_each(|host| host.stop_agent().map(drop))?;
         probe::reach(one.ns(), to, "other").map(drop)
+    });
+}
+
+#[test]
+fn path_below_1280_bytes_carries_ipv6_by_sleeve() {
+    run_in_lab(|lab| {
+        // The network drops large packets without an ICMP error.
+        lab.add_rules("narrow", "ip length > 1280 drop")?;
+        let pair = Pair::from_hosts(mesh(lab, &["a", "b"])?)?;
+        for host in &pair.hosts {
+            // Otherwise the rule would see several packets as one.
+            host.ns()?.run(&format!("ethtool -K {UPLINK} tx off tso off gso off tx-udp-segmentation off"))?;
+        }
+        let (one, to) = (pair.one.ns(), pair.other.ipv6_service()?);
+        let _server = pair.other.serve_ipv6()?;
+        eventually(3 * TIMEOUT, "1280 bytes arrive", || probe::ping_sized(one, to.ip(), 1280))?;
+        pair.ensure_methods(["sleeve"; 2])?;
+        probe::transfer(one, to, 1 << 20)?;
+        eventually(TIMEOUT, "the pod's own fragments arrive", || {
+            one.run(&format!("ping -c1 -W1 -s3000 {}", to.ip()))
+        })?;
+
+        // One call sends two full datagrams and a short one, whose checksums are left to the agent.
+        let receiver = pair.other.ns().enter(|| UdpSocket::bind((to.ip(), PORT + 1)))??;
+        receiver.set_read_timeout(Some(TIMEOUT))?;
+        let (sender, sent) =
+            (one.enter(|| UdpSocket::bind("[::]:0"))??, (0..=250).cycle().take(2500).collect::<Vec<u8>>());
+        let transmit = Transmit {
+            destination: receiver.local_addr()?,
+            ecn: None,
+            contents: &sent,
+            segment_size: Some(1232),
+            src_ip: None,
+        };
+        UdpSocketState::new((&sender).into())?.try_send((&sender).into(), &transmit)?;
+        for expected in sent.chunks(1232) {
+            let mut received = [0; 2000];
+            let len = receiver.recv(&mut received)?;
+            ensure!(received[..len] == *expected, "{len} other bytes have arrived");
+        }
+        wait_warning(&pair.hosts[0], &[])
     });
 }
 

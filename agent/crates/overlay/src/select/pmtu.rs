@@ -48,6 +48,8 @@ pub(crate) struct Pmtu {
     max_packet: u32,
     /// The size in use.
     current: u32,
+    /// The size in use when no search was running last. A search begins with a smaller one.
+    last_result: u32,
     /// The largest size that has arrived since the path last shrank.
     confirmed: Option<u32>,
     /// The smallest size that was lost.
@@ -66,6 +68,7 @@ impl Pmtu {
         Self {
             max_packet,
             current: saved.unwrap_or(max_packet),
+            last_result: saved.unwrap_or(max_packet),
             confirmed: saved,
             too_large: saved.map(|saved| saved + 1),
             test: None,
@@ -78,6 +81,11 @@ impl Pmtu {
     /// Returns the largest packet that may be sent.
     pub(crate) const fn current(&self) -> u32 {
         self.current
+    }
+
+    /// Returns whether the devices allow packets of this size, but the last search has found that the path loses them.
+    pub(crate) const fn loses(&self, size: u32) -> bool {
+        self.last_result < size && size <= self.max_packet
     }
 
     pub(crate) const fn max_packet(&self) -> u32 {
@@ -94,6 +102,7 @@ impl Pmtu {
         self.confirmed = self.confirmed.map(|confirmed| confirmed.min(max_packet));
         self.too_large = self.too_large.filter(|too_large| *too_large <= max_packet);
         self.current = if is_trusted { max_packet } else { self.current.min(max_packet) };
+        self.last_result = if is_trusted { max_packet } else { self.last_result };
         self.raise_at = self.too_large.map(|_| now);
         (self.test, self.next_probe_at, self.raise_interval) = (None, now, MIN_RAISE_INTERVAL);
     }
@@ -177,6 +186,7 @@ impl Pmtu {
             self.next_probe_at = now + SIZE_PROBE_INTERVAL;
             return;
         }
+        self.last_result = self.current;
         // Jitter separates paths that became usable at the same time.
         let idle_interval = VERIFY_INTERVAL_IDLE * (48 + hashed_jitter(nonce)) / 64;
         self.next_probe_at = now + if in_use { VERIFY_INTERVAL } else { idle_interval };

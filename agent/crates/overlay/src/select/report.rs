@@ -172,6 +172,9 @@ fn rejection_reason(state: &PeerState, id: PathId, context: &SelectionContext<'_
             None => format!("no reply yet, probed for {silence} s"),
         };
     }
+    if state.is_too_narrow(id, context) {
+        return "carries less than the 1280 bytes that IPv6 needs".to_owned();
+    }
     let is_better = state.selected.is_none_or(|selected| id < selected.id);
     match state.hold_remaining(id).filter(|_| is_better) {
         Some(remaining) => {

@@ -17,10 +17,14 @@
 //!   the selected path, and does so for [`FAILOVER_CONFIRM_TIME`].
 //! * **A restart of this agent changes nothing.** The path from before the restart is replaced by the same rules.
 //! * **Better paths must be stable.** A better path is selected after its hold time, which doubles with each failure.
+//! * **IPv6 needs 1280 bytes.** If `fastdp` carries less, `sleeve` replaces it, because it can split packets.
 //! * **Encryption is not a preference.** If encryption is required, `fastdp` is given up at once, even without a
 //!   replacement.
 
 use std::time::{Duration, Instant};
+
+use weave_proto::ipv6::IPV6_MIN_MTU;
+use weave_proto::peer::Features;
 
 use super::peer::{PathId, PathState, PeerState, SelectedPath, SelectionBasis, SelectionContext};
 use super::schedule::{
@@ -47,7 +51,7 @@ impl PeerState {
         match self.selected {
             None => self.select_first(context),
             Some(selected) => {
-                if let Some(better) = self.find_upgrade(selected.id) {
+                if let Some(better) = self.find_upgrade(selected.id, context) {
                     self.select_alive(better);
                 } else if let Some(fallback) = self.find_fallback(selected, context, now) {
                     *self.failures.entry(selected.id).or_default() += 1;
@@ -124,9 +128,19 @@ impl PeerState {
     }
 
     /// Returns a better path than the selected one that has been alive for its hold time.
-    fn find_upgrade(&self, selected: PathId) -> Option<PathId> {
+    fn find_upgrade(&self, selected: PathId, context: &SelectionContext<'_>) -> Option<PathId> {
+        let rank = |id: PathId| (self.is_too_narrow(id, context), id);
         // Relays are equally good: none replaces another that works.
-        self.alive_paths().find(|&id| id.is_direct() && id < selected && self.hold_remaining(id).is_none())
+        self.alive_paths()
+            .find(|&id| id.is_direct() && rank(id) < rank(selected) && self.hold_remaining(id).is_none())
+    }
+
+    /// Returns whether both peers have IPv6 for pods, and the path loses packets that each IPv6 link must carry.
+    pub(super) fn is_too_narrow(&self, id: PathId, context: &SelectionContext<'_>) -> bool {
+        id == PathId::FASTDP
+            && context.own_features.has(Features::IPV6)
+            && self.info.features.has(Features::IPV6)
+            && self.paths.get(&id).is_some_and(|state| state.pmtu.loses(IPV6_MIN_MTU))
     }
 
     /// Returns how long a path must still reply until it is selected. `None` if it can be selected now.

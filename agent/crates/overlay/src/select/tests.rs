@@ -459,6 +459,25 @@ fn mtu_follows_a_path_that_shrinks_and_grows() {
 }
 
 #[test]
+fn fastdp_below_1280_bytes_is_replaced_only_for_ipv6() {
+    for (size, peer_features, expected) in
+        [(1250, Features::IPV6, SLEEVE), (1250, ALL, FASTDP), (1300, Features::IPV6, FASTDP)]
+    {
+        let mut sim = Simulation::with(&[SLEEVE]);
+        sim.overlay.own_features = ALL.with(Features::IPV6);
+        sim.add_peer(PeerInfo { features: ALL.with(peer_features), ..peer_info(PEER) }, PEER);
+        sim.open.insert((PEER, FASTDP), size);
+        sim.run(secs(600));
+        assert_eq!(sim.path(), Some(expected), "{size}");
+        assert_eq!(sim.logged.len(), usize::from(expected == SLEEVE), "{:?}", sim.logged);
+        assert_eq!(sim.reason().contains("1280 bytes"), expected == SLEEVE);
+        sim.open(FASTDP);
+        sim.run(secs(900));
+        assert_eq!(sim.path(), Some(FASTDP));
+    }
+}
+
+#[test]
 fn mtu_that_shrank_without_traffic_is_found_when_traffic_begins() {
     for phase in 0..10 {
         let mut sim = Simulation::with(&[FASTDP]);
