@@ -17,14 +17,14 @@ for variant in nft legacy; do
     program=usr/sbin/xtables-$variant-multi
     [ -x "$system/$program" ] || { echo "$system/$program is missing: run \`make tools\`" >&2; exit 1; }
     install -D "$system/$program" "$root/$program"
-    for verb in "" -save -restore; do ln -s "xtables-$variant-multi" "$root/usr/sbin/iptables-$variant$verb"; done
+    for name in ip{,6}tables-"$variant"{,-save,-restore}; do ln -s "xtables-$variant-multi" "$root/usr/sbin/$name"; done
 done
 ln -s xtables-nft-multi "$root/usr/sbin/iptables"
 
 # iptables needs its extensions to read rules of other programs.
 extensions=$(dirname "$(find "$system"/usr/lib* -name libxt_comment.so -print -quit)")
 mkdir -p "$root${extensions#"$system"}"
-cp "$extensions"/lib{xt,ipt}_*.so "$root${extensions#"$system"}/"
+cp "$extensions"/lib{xt,ipt,ip6t}_*.so "$root${extensions#"$system"}/"
 
 # The loader lists the libraries of a program instead of starting it if this variable is set. `ldd` does the same.
 if [ -n "$system" ]; then

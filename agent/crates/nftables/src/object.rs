@@ -70,6 +70,7 @@ impl Object {
             2 => "ip",
             5 => "netdev",
             7 => "bridge",
+            10 => "ip6",
             _ => "other",
         }
     }

@@ -2,7 +2,7 @@
 
 use std::borrow::Cow;
 
-use crate::expression::{COUNTER, Rule};
+use crate::expression::{COUNTER, IpFamily, Rule};
 use crate::message::Message;
 use crate::object::{Object, kind};
 use crate::set::Set;
@@ -14,8 +14,19 @@ pub enum Family {
     Inet,
     /// Routed and local IPv4 packets. iptables uses this family.
     Ipv4,
+    /// Routed and local IPv6 packets. ip6tables uses this family.
+    Ipv6,
     /// Frames on a bridge.
     Bridge,
+}
+
+impl From<IpFamily> for Family {
+    fn from(family: IpFamily) -> Self {
+        match family {
+            IpFamily::V4 => Self::Ipv4,
+            IpFamily::V6 => Self::Ipv6,
+        }
+    }
 }
 
 impl Family {
@@ -25,6 +36,7 @@ impl Family {
         match self {
             Self::Inet => "inet",
             Self::Ipv4 => "ip",
+            Self::Ipv6 => "ip6",
             Self::Bridge => "bridge",
         }
     }
@@ -35,6 +47,7 @@ impl Family {
         match self {
             Self::Inet => 1,
             Self::Ipv4 => 2,
+            Self::Ipv6 => 10,
             Self::Bridge => 7,
         }
     }

@@ -20,7 +20,7 @@ const MAX_ANSWER: u64 = 1 << 20;
 
 pub(super) fn check(node: &Node) -> Vec<Finding> {
     match configuration() {
-        Ok(configuration) => judge(&configuration, node.range),
+        Ok(configuration) => judge(&configuration, &node.ranges()),
         Err(error) => {
             let text = format!("its configuration cannot be read on 127.0.0.1:{PORT} ({error})");
             vec![Finding::skipped(CHECK, text)]
@@ -39,7 +39,8 @@ fn configuration() -> io::Result<Value> {
 }
 
 /// Judges kube-proxy's configuration. The names of its fields and their nesting differ between versions.
-pub(super) fn judge(configuration: &Value, range: Cidr) -> Vec<Finding> {
+pub(super) fn judge(configuration: &Value, ranges: &[Cidr]) -> Vec<Finding> {
+    let range = ranges.iter().map(Cidr::to_string).collect::<Vec<_>>().join(",");
     let mut found = Vec::new();
     if find(configuration, &["masqueradeall"]).contains(&&Value::Bool(true)) {
         let text =
@@ -63,8 +64,8 @@ pub(super) fn judge(configuration: &Value, range: Cidr) -> Vec<Finding> {
     });
     let blocks: Vec<_> =
         texts.flat_map(|text| text.split(',')).map(str::trim).filter(|it| !it.is_empty()).collect();
-    let is_range = |block: &&str| block.parse::<Cidr>().is_ok_and(|block| block == range);
-    if ["", "ClusterCIDR"].contains(&mode) && !blocks.iter().any(is_range) {
+    let is_listed = |range: &Cidr| blocks.iter().any(|block| block.parse().ok() == Some(*range));
+    if ["", "ClusterCIDR"].contains(&mode) && !ranges.iter().all(is_listed) {
         let shown = if blocks.is_empty() { "not set".to_owned() } else { blocks.join(",") };
         let text = format!("clusterCIDR is {shown}, but pods have addresses of {range}");
         found.push(Finding::warning(CHECK, text, format!("set clusterCIDR to {range}")));

@@ -66,6 +66,14 @@ pub struct Node {
 }
 
 impl Node {
+    /// Returns the range of pods, and their IPv6 range if the running agent has one.
+    fn ranges(&self) -> Vec<Cidr> {
+        [self.range]
+            .into_iter()
+            .chain(self.status.as_ref().and_then(|status| status.node.ipv6_range))
+            .collect()
+    }
+
     /// Returns the agent's UDP ports: control, VXLAN and encrypted packets.
     fn ports(&self) -> Vec<RangeInclusive<u16>> {
         match self.control_port {

@@ -5,6 +5,7 @@ use std::net::{Ipv4Addr, UdpSocket};
 
 use netlink_sys::protocols::NETLINK_NETFILTER;
 use weave_kernel::{KernelError, Netlink, names};
+use weave_nftables::IpFamily;
 use weave_node::firewall::foreign::{self, ForeignChain};
 use weave_node::net;
 use weave_node::net::overlap::{self, Overlap, OverlappingRoute};
@@ -63,13 +64,14 @@ pub(super) fn range(node: &Node) -> Vec<Finding> {
             (Some(_), false) => Finding::warning(CHECK, route.to_string(), remedy),
         }
     };
-    match overlap::overlapping_routes(node.range) {
+    let examine = |range| match overlap::overlapping_routes(range) {
         Ok(routes) if routes.is_empty() => {
-            vec![Finding::ok(CHECK, format!("no route overlaps {}, the range of pods", node.range))]
+            vec![Finding::ok(CHECK, format!("no route overlaps {range}, the range of pods"))]
         }
         Ok(routes) => routes.iter().map(judge).collect(),
         Err(error) => vec![Finding::from_error(CHECK, error.to_string())],
-    }
+    };
+    node.ranges().into_iter().flat_map(examine).collect()
 }
 
 fn open_netfilter() -> Result<Netlink, KernelError> {
@@ -144,26 +146,31 @@ fn has_unblocked_path(status: &Status) -> bool {
     paths.any(|path| path.round_trip_us.is_some() && path.via.is_none() && path.blocked.is_empty())
 }
 
-pub(super) fn iptables(_: &Node) -> Vec<Finding> {
+pub(super) fn iptables(node: &Node) -> Vec<Finding> {
+    node.ranges().into_iter().map(|range| iptables_variants(IpFamily::of(range.first()))).collect()
+}
+
+fn iptables_variants(family: IpFamily) -> Finding {
     const CHECK: &str = "iptables";
-    let chains = match open_netfilter().and_then(|it| foreign::forward_chains(&it)) {
+    let chains = match open_netfilter().and_then(|it| foreign::forward_chains(&it, family)) {
         Ok(chains) => chains,
-        Err(error) => return vec![Finding::from_error(CHECK, error.to_string())],
+        Err(error) => return Finding::from_error(CHECK, error.to_string()),
     };
-    let (legacy, new): (Vec<_>, Vec<_>) =
+    let (of_legacy, of_nft): (Vec<_>, Vec<_>) =
         chains.into_iter().filter(ForeignChain::is_iptables).partition(ForeignChain::is_legacy);
     let can_drop = |chains: &[ForeignChain]| chains.iter().any(ForeignChain::can_drop);
-    if can_drop(&legacy) && can_drop(&new) && !foreign::legacy_accepts_all() {
-        let text = "both iptables-legacy and iptables-nft have rules for forwarded packets, and a packet must pass both";
-        let remedy = "select iptables-nft with `update-alternatives --config iptables`, and restart the programs that write \
-                      rules. When iptables-nft has all rules that you need, remove the old ones: \
-                      `iptables-legacy -P FORWARD ACCEPT`, `iptables-legacy -F FORWARD`";
-        return vec![Finding::warning(CHECK, text, remedy)];
+    let (legacy, nft) = (foreign::legacy_program(family), foreign::nft_program(family));
+    if can_drop(&of_legacy) && can_drop(&of_nft) && !foreign::legacy_accepts_all(family) {
+        let text =
+            format!("both {legacy} and {nft} have rules for forwarded packets, and a packet must pass both");
+        let remedy = format!(
+            "select {nft} with `update-alternatives --config {}`, and restart the programs that write rules. When {nft} has \
+             all rules that you need, remove the old ones: `{legacy} -P FORWARD ACCEPT`, `{legacy} -F FORWARD`",
+            nft.trim_end_matches("-nft")
+        );
+        return Finding::warning(CHECK, text, remedy);
     }
-    vec![Finding::ok(
-        CHECK,
-        "at most one of iptables-legacy and iptables-nft has rules for forwarded packets",
-    )]
+    Finding::ok(CHECK, format!("at most one of {legacy} and {nft} has rules for forwarded packets"))
 }
 
 /// Looks for nodes to which large packets are lost. The agent sends smaller ones there, but only after a delay.

@@ -124,13 +124,16 @@ fn old_kernel_causes_a_warning() {
 #[test]
 fn settings_of_kube_proxy_that_hide_pods_are_problems() {
     let range = "10.32.0.0/12".parse().unwrap();
-    let judge = |settings| kube_proxy::judge(&json!({ "kubeproxy.config.k8s.io": settings }), range);
+    let judge = |settings| kube_proxy::judge(&json!({ "kubeproxy.config.k8s.io": settings }), &[range]);
     let worst = |settings| judge(settings).iter().map(|finding| finding.severity).max().unwrap();
     assert_eq!(
         worst(json!({ "ClusterCIDR": "10.32.0.0/12", "IPTables": { "MasqueradeAll": false } })),
         Severity::Ok
     );
     assert_eq!(worst(json!({ "ClusterCIDR": "fd00::/48,10.32.0.0/12" })), Severity::Ok);
+    let both = [range, "fd00::a20:0/108".parse().unwrap()];
+    let remedy = kube_proxy::judge(&json!({ "ClusterCIDR": "10.32.0.0/12" }), &both).remove(0).remedy;
+    assert_eq!(remedy.unwrap(), "set clusterCIDR to 10.32.0.0/12,fd00::a20:0/108");
     assert_eq!(worst(json!({ "ClusterCIDR": "10.244.0.0/16" })), Severity::Warning);
     assert_eq!(
         worst(json!({ "ClusterCIDR": "10.32.0.0/12", "DetectLocalMode": "NodeCIDR" })),

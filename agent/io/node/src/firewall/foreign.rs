@@ -7,7 +7,7 @@
 //!
 //! For iptables, the agent can add three rules at the start of FORWARD. They accept packets from the bridge, to the
 //! bridge and to pods' ports. The agent adds them only if a probe was dropped, marks them with a comment, and removes
-//! them in `weave reset`. For other firewalls it only warns.
+//! them in `weave reset`. For other firewalls it only warns. The same holds for ip6tables, if pods have IPv6.
 
 use std::ops::RangeInclusive;
 use std::process::{Command, Stdio};
@@ -15,7 +15,7 @@ use std::{fmt, io};
 
 use weave_kernel::names::BRIDGE;
 use weave_kernel::{KernelError, Netlink, attributes, nftables};
-use weave_nftables::{Batch, Family, Field, Object, Rule, kind};
+use weave_nftables::{Batch, Family, Field, IpFamily, Object, Rule, kind};
 use weave_proto::Cidr;
 
 use super::elements::{POLICY_TABLE, TABLE};
@@ -25,8 +25,6 @@ use super::legacy;
 const PORTS: &str = "vethwe+";
 /// The comment of the agent's rules, by which it finds them again. `iptables -S` does not quote a single word.
 const COMMENT: &str = "weave-forward-accept";
-/// The families whose `forward` hook sees IPv4 packets.
-const FAMILIES: [Family; 2] = [Family::Ipv4, Family::Inet];
 /// Table and chain in `iptables-legacy` and `iptables-nft`.
 const IPTABLES: (&str, &str) = ("filter", "FORWARD");
 /// The chain of the same table for packets to this node.
@@ -39,14 +37,32 @@ const INPUT: u32 = 1;
 const FORWARD: u32 = 2;
 /// The policy that drops (NF_DROP).
 const DROP: u32 = 0;
-/// The program for iptables rules outside nf_tables.
-const LEGACY: &str = "iptables-legacy";
 /// Seconds that iptables waits for another iptables process.
 const LOCK_TIMEOUT: &str = "5";
+
+/// Returns the program for iptables rules outside nf_tables.
+#[must_use]
+pub const fn legacy_program(family: IpFamily) -> &'static str {
+    match family {
+        IpFamily::V4 => "iptables-legacy",
+        IpFamily::V6 => "ip6tables-legacy",
+    }
+}
+
+/// Returns the program for iptables rules in nf_tables.
+#[must_use]
+pub const fn nft_program(family: IpFamily) -> &'static str {
+    match family {
+        IpFamily::V4 => "iptables-nft",
+        IpFamily::V6 => "ip6tables-nft",
+    }
+}
 
 /// A chain of another program that packets pass.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct ForeignChain {
+    /// The packets for which it was listed. A chain of the family `inet` is listed for each.
+    pub(crate) packets: IpFamily,
     family: &'static str,
     table: String,
     chain: String,
@@ -57,35 +73,36 @@ pub struct ForeignChain {
 
 impl ForeignChain {
     /// Returns the chain of `iptables-legacy` for forwarded packets, if the kernel has its filter table.
-    pub(crate) fn find_legacy() -> Option<Self> {
-        legacy::has_filter_table().then(|| match legacy::chain(FORWARD as usize) {
-            Ok(chain) => Self::new_legacy(chain.drops_by_policy, Some(chain.size)),
-            Err(_) => Self::new_legacy(false, None),
+    pub(crate) fn find_legacy(packets: IpFamily) -> Option<Self> {
+        legacy::has_filter_table(packets).then(|| match legacy::chain(packets, FORWARD as usize) {
+            Ok(chain) => Self::new_legacy(packets, chain.drops_by_policy, Some(chain.size)),
+            Err(_) => Self::new_legacy(packets, false, None),
         })
     }
 
     /// Returns the chain of `iptables-legacy` for packets to this node, if the kernel has its filter table.
     fn find_legacy_input() -> Option<Self> {
-        let found = legacy::has_filter_table().then(|| legacy::chain(INPUT as usize));
+        let found =
+            legacy::has_filter_table(IpFamily::V4).then(|| legacy::chain(IpFamily::V4, INPUT as usize));
         found?.ok().map(|chain| Self {
             chain: IPTABLES_INPUT.to_owned(),
-            ..Self::new_legacy(chain.drops_by_policy, Some(chain.size))
+            ..Self::new_legacy(IpFamily::V4, chain.drops_by_policy, Some(chain.size))
         })
     }
 
-    pub(crate) fn new_legacy(drops_by_policy: bool, size: Option<u32>) -> Self {
+    pub(crate) fn new_legacy(packets: IpFamily, drops_by_policy: bool, size: Option<u32>) -> Self {
         let (table, chain) = (IPTABLES.0.to_owned(), IPTABLES.1.to_owned());
-        Self { family: LEGACY, table, chain, drops_by_policy, size }
+        Self { packets, family: legacy_program(packets), table, chain, drops_by_policy, size }
     }
 
     /// Returns whether the chain belongs to `iptables-legacy`.
     pub fn is_legacy(&self) -> bool {
-        self.family == LEGACY
+        self.family == legacy_program(self.packets)
     }
 
     /// Returns whether the chain belongs to one of the two variants of iptables.
     pub fn is_iptables(&self) -> bool {
-        let is_nft = self.family == Family::Ipv4.name() && self.table == IPTABLES.0;
+        let is_nft = self.family == Family::from(self.packets).name() && self.table == IPTABLES.0;
         self.is_legacy() || (is_nft && self.chain.chars().all(|letter| letter.is_ascii_uppercase()))
     }
 
@@ -105,7 +122,8 @@ impl ForeignChain {
         let (first, last) = (ports.start(), ports.end());
         let ports = if first == last { first.to_string() } else { format!("{first}-{last}") };
         if self.is_iptables() {
-            let program = if self.is_legacy() { LEGACY } else { "iptables-nft" };
+            let program =
+                if self.is_legacy() { legacy_program(self.packets) } else { nft_program(self.packets) };
             format!("{program} -I {chain} -p udp --dport {} -j ACCEPT", ports.replace('-', ":"))
         } else if table == FIREWALLD {
             format!("firewall-cmd --add-port={ports}/udp && firewall-cmd --permanent --add-port={ports}/udp")
@@ -127,34 +145,38 @@ impl fmt::Display for ForeignChain {
     }
 }
 
-/// Returns the chains of other programs that forwarded packets pass, in stable order.
-pub fn forward_chains(netfilter: &Netlink) -> Result<Vec<ForeignChain>, KernelError> {
-    let mut chains = nftables_chains(netfilter, FORWARD)?;
-    chains.extend(ForeignChain::find_legacy());
+/// Returns the chains of other programs that forwarded packets of one family pass, in stable order.
+pub fn forward_chains(netfilter: &Netlink, packets: IpFamily) -> Result<Vec<ForeignChain>, KernelError> {
+    let mut chains = nftables_chains(netfilter, packets, FORWARD)?;
+    chains.extend(ForeignChain::find_legacy(packets));
     chains.sort();
     Ok(chains)
 }
 
-/// Returns the chains of other programs that packets to this node pass, in stable order.
+/// Returns the chains of other programs that IPv4 packets to this node pass, in stable order.
 pub fn input_chains(netfilter: &Netlink) -> Result<Vec<ForeignChain>, KernelError> {
-    let mut chains = nftables_chains(netfilter, INPUT)?;
+    let mut chains = nftables_chains(netfilter, IpFamily::V4, INPUT)?;
     chains.extend(ForeignChain::find_legacy_input());
     chains.sort();
     Ok(chains)
 }
 
-fn nftables_chains(netfilter: &Netlink, hook: u32) -> Result<Vec<ForeignChain>, KernelError> {
+fn nftables_chains(
+    netfilter: &Netlink,
+    packets: IpFamily,
+    hook: u32,
+) -> Result<Vec<ForeignChain>, KernelError> {
     let mut chains = Vec::new();
-    for family in FAMILIES {
+    for family in [packets.into(), Family::Inet] {
         for chain in nftables::list(netfilter, kind::CHAIN, family, &[])? {
             let is_foreign = |chain: &ForeignChain| ![TABLE, POLICY_TABLE].contains(&chain.table.as_str());
-            chains.extend(chain_of_hook(hook, family.name(), &chain.attributes).filter(is_foreign));
+            chains.extend(chain_of_hook(hook, packets, family.name(), &chain.attributes).filter(is_foreign));
         }
     }
     Ok(chains)
 }
 
-fn chain_of_hook(wanted: u32, family: &'static str, list: &[u8]) -> Option<ForeignChain> {
+fn chain_of_hook(wanted: u32, packets: IpFamily, family: &'static str, list: &[u8]) -> Option<ForeignChain> {
     let number = |value: &[u8]| value.try_into().ok().map(u32::from_be_bytes);
     let text = |value: &[u8]| String::from_utf8_lossy(value).trim_end_matches('\0').to_owned();
     let (mut table, mut chain, mut hook, mut policy, mut size) = (None, None, None, None, None);
@@ -171,7 +193,14 @@ fn chain_of_hook(wanted: u32, family: &'static str, list: &[u8]) -> Option<Forei
         _ => {}
     });
     hook.filter(|&hook| hook == wanted)?;
-    Some(ForeignChain { family, table: table?, chain: chain?, drops_by_policy: policy == Some(DROP), size })
+    Some(ForeignChain {
+        packets,
+        family,
+        table: table?,
+        chain: chain?,
+        drops_by_policy: policy == Some(DROP),
+        size,
+    })
 }
 
 /// Returns the warning for the operator when forwarded packets are dropped.
@@ -187,12 +216,17 @@ pub fn drop_warning(universe: Cidr, chains: &[ForeignChain]) -> String {
 
 /// Adds the accept rules to FORWARD of `iptables-nft` and `iptables-legacy`, if they have this chain. Returns the added
 /// rules.
-pub(crate) fn insert_accept_rules(netfilter: &Netlink, chains: &[ForeignChain]) -> io::Result<Vec<String>> {
+pub(crate) fn insert_accept_rules(
+    netfilter: &Netlink,
+    packets: IpFamily,
+    chains: &[ForeignChain],
+) -> io::Result<Vec<String>> {
     let has = |family| chains.iter().any(|it| it.family == family && (&*it.table, &*it.chain) == IPTABLES);
     let mut done = Vec::new();
-    if has(Family::Ipv4.name()) {
-        let found = our_rules(netfilter)?;
-        let missing = accept_rules().filter(|(_, rule)| !found.iter().any(|found| rule.is_covered_by(found)));
+    if has(Family::from(packets).name()) {
+        let found = our_rules(netfilter, packets)?;
+        let missing =
+            accept_rules(packets).filter(|(_, rule)| !found.iter().any(|found| rule.is_covered_by(found)));
         let mut batch = Batch::new();
         for (shown, rule) in missing {
             batch.insert_rule(&rule);
@@ -202,15 +236,15 @@ pub(crate) fn insert_accept_rules(netfilter: &Netlink, chains: &[ForeignChain]) 
             netfilter.transaction(&batch.finish())?;
         }
     }
-    if has(LEGACY) {
-        done.extend(accept_legacy()?);
+    if has(legacy_program(packets)) {
+        done.extend(accept_legacy(packets)?);
     }
     Ok(done)
 }
 
 /// Returns the accept rules, each with its text, as `iptables-nft` 1.8.9 to 1.8.13 writes them. The agent adds them by
 /// netlink, because iptables refuses to change a chain with rules that it does not understand.
-fn accept_rules() -> impl Iterator<Item = (String, Object)> {
+fn accept_rules(packets: IpFamily) -> impl Iterator<Item = (String, Object)> {
     let bridge = format!("{BRIDGE}\0");
     let prefix = PORTS.trim_end_matches('+').to_owned();
     let matches = [
@@ -218,61 +252,66 @@ fn accept_rules() -> impl Iterator<Item = (String, Object)> {
         ("-o", BRIDGE, Rule::new().equals(Field::OUTPUT_NAME, &bridge)),
         ("-o", PORTS, Rule::new().equals(Field::OUTPUT_NAME, &prefix)),
     ];
-    matches.into_iter().map(|(direction, device, rule)| {
-        let rule = rule.iptables_accept(COMMENT).object(Family::Ipv4, IPTABLES.0, IPTABLES.1);
-        (format!("iptables-nft -I FORWARD {direction} {device} -j ACCEPT"), rule)
+    matches.into_iter().map(move |(direction, device, rule)| {
+        let rule = rule.iptables_accept(COMMENT).object(packets.into(), IPTABLES.0, IPTABLES.1);
+        (format!("{} -I FORWARD {direction} {device} -j ACCEPT", nft_program(packets)), rule)
     })
 }
 
 /// Returns the rules in FORWARD with the agent's comment.
-fn our_rules(netfilter: &Netlink) -> io::Result<Vec<Object>> {
-    let mut rules = nftables::list(netfilter, kind::RULE, Family::Ipv4, &[IPTABLES.0, IPTABLES.1])
+fn our_rules(netfilter: &Netlink, packets: IpFamily) -> io::Result<Vec<Object>> {
+    let mut rules = nftables::list(netfilter, kind::RULE, packets.into(), &[IPTABLES.0, IPTABLES.1])
         .map_err(io::Error::other)?;
     rules.retain(|rule| rule.attributes.windows(COMMENT.len()).any(|bytes| bytes == COMMENT.as_bytes()));
     Ok(rules)
 }
 
-fn accept_legacy() -> io::Result<Vec<String>> {
-    let mut done = Vec::new();
+fn accept_legacy(packets: IpFamily) -> io::Result<Vec<String>> {
+    let (program, mut done) = (legacy_program(packets), Vec::new());
     for (direction, device) in [("-i", BRIDGE), ("-o", BRIDGE), ("-o", PORTS)] {
         let rule = [IPTABLES.1, direction, device, "-m", "comment", "--comment", COMMENT, "-j", "ACCEPT"];
-        if run(&[&["-C"], &rule[..]].concat())?.0 {
+        if run(program, &[&["-C"], &rule[..]].concat())?.0 {
             continue;
         }
-        let (accepted, complaint) = run(&[&["-I"], &rule[..]].concat())?;
+        let (accepted, complaint) = run(program, &[&["-I"], &rule[..]].concat())?;
         if !accepted {
-            return Err(io::Error::other(format!("{LEGACY}: {complaint}")));
+            return Err(io::Error::other(format!("{program}: {complaint}")));
         }
-        done.push(format!("{LEGACY} -I {}", rule.join(" ")));
+        done.push(format!("{program} -I {}", rule.join(" ")));
     }
     Ok(done)
 }
 
 /// Returns whether FORWARD of `iptables-legacy` accepts all packets: by its policy, and with no rules but the agent's.
-pub fn legacy_accepts_all() -> bool {
+pub fn legacy_accepts_all(packets: IpFamily) -> bool {
     let is_harmless =
         |line: &str| line == "-P FORWARD ACCEPT" || line.split_whitespace().any(|word| word == COMMENT);
     // Without this program the agent has added no rules.
-    run(&["-S", IPTABLES.1]).is_ok_and(|(listed, rules)| listed && rules.lines().all(is_harmless))
+    run(legacy_program(packets), &["-S", IPTABLES.1])
+        .is_ok_and(|(listed, rules)| listed && rules.lines().all(is_harmless))
 }
 
 /// Removes the accept rules. Returns the removed rules, as text for the operator.
 pub(crate) fn remove_accepts(netfilter: &Netlink) -> io::Result<Vec<String>> {
-    let mut done = Vec::new();
-    let rules = our_rules(netfilter)?;
+    Ok([remove_accepts_of(netfilter, IpFamily::V4)?, remove_accepts_of(netfilter, IpFamily::V6)?].concat())
+}
+
+fn remove_accepts_of(netfilter: &Netlink, packets: IpFamily) -> io::Result<Vec<String>> {
+    let (program, family, mut done) = (legacy_program(packets), Family::from(packets).name(), Vec::new());
+    let rules = our_rules(netfilter, packets)?;
     if !rules.is_empty() {
         let mut batch = Batch::new();
         rules.iter().for_each(|rule| batch.delete_rule(rule));
         netfilter.transaction(&batch.finish())?;
-        done.push(format!("{} rules with the comment {COMMENT} in ip filter FORWARD", rules.len()));
+        done.push(format!("{} rules with the comment {COMMENT} in {family} filter FORWARD", rules.len()));
     }
-    if legacy::has_filter_table() {
+    if legacy::has_filter_table(packets) {
         // Without this program the agent has added no rules.
-        let Ok((true, rules)) = run(&["-S", IPTABLES.1]) else { return Ok(done) };
+        let Ok((true, rules)) = run(program, &["-S", IPTABLES.1]) else { return Ok(done) };
         for rule in rules.lines().filter(|rule| rule.split_whitespace().any(|word| word == COMMENT)) {
             let words: Vec<&str> = rule.split_whitespace().skip(1).collect();
-            if run(&[&["-D"], &words[..]].concat()).is_ok_and(|(removed, _)| removed) {
-                done.push(format!("the rule {} of {LEGACY}", words.join(" ")));
+            if run(program, &[&["-D"], &words[..]].concat()).is_ok_and(|(removed, _)| removed) {
+                done.push(format!("the rule {} of {program}", words.join(" ")));
             }
         }
     }
@@ -280,9 +319,9 @@ pub(crate) fn remove_accepts(netfilter: &Netlink) -> io::Result<Vec<String>> {
 }
 
 /// Runs `iptables-legacy`, whose rules cannot be changed by netlink. Returns whether it succeeded, and its output.
-fn run(arguments: &[&str]) -> io::Result<(bool, String)> {
+fn run(program: &str, arguments: &[&str]) -> io::Result<(bool, String)> {
     let output =
-        Command::new(LEGACY).args(["-w", LOCK_TIMEOUT]).args(arguments).stdin(Stdio::null()).output()?;
+        Command::new(program).args(["-w", LOCK_TIMEOUT]).args(arguments).stdin(Stdio::null()).output()?;
     let printed = if output.status.success() { output.stdout } else { output.stderr };
     Ok((output.status.success(), String::from_utf8_lossy(&printed).trim_end().to_owned()))
 }

@@ -1,4 +1,4 @@
-//! Reads the chains INPUT and FORWARD of `iptables-legacy`.
+//! Reads the chains INPUT and FORWARD of `iptables-legacy` and `ip6tables-legacy`.
 //!
 //! Netlink shows neither these tables nor their changes. So the agent reads them once per second by the socket options
 //! that iptables itself uses (`linux/netfilter_ipv4/ip_tables.h`):
@@ -6,7 +6,7 @@
 //! ```text
 //!   IPT_SO_GET_INFO     name[32] hooks:u32 hook_entry[5]:u32 underflow[5]:u32 num_entries:u32 size:u32
 //!   IPT_SO_GET_ENTRIES  name[32] size:u32 pad:u32 rules[size]
-//!   last rule           header[112] target_header[32] verdict:i32
+//!   last rule           header[112 or 168] target_header[32] verdict:i32
 //! ```
 //! `hook_entry` is the offset of the first rule of a hook's chain. `underflow` is that of the last rule, which is the
 //! policy.
@@ -16,9 +16,8 @@ use std::os::fd::AsFd as _;
 
 use rustix::net::{AddressFamily, SocketType};
 use weave_kernel::{read_u32, sys};
+use weave_nftables::{Family, IpFamily};
 
-/// Lists the tables of `iptables-legacy`, in the network namespace of the calling thread.
-const TABLES: &str = "/proc/thread-self/net/ip_tables_names";
 const FILTER: &str = "filter";
 const IPT_SO_GET_INFO: i32 = 64;
 const IPT_SO_GET_ENTRIES: i32 = 65;
@@ -30,8 +29,9 @@ const UNDERFLOWS: usize = 56;
 const SIZE: usize = 80;
 /// Offset of the rules in the reply to `IPT_SO_GET_ENTRIES`.
 const RULES: usize = 40;
-/// Offset of the verdict in a rule without matches.
+/// Offset of the verdict in a rule without matches, for IPv4 and IPv6.
 const VERDICT: usize = 112 + 32;
+const VERDICT6: usize = 168 + 32;
 /// The verdict that drops (`-NF_DROP - 1`).
 const DROP: i32 = -1;
 /// Maximum size of a table that is read: about 300 rules, which take half a millisecond. The kernel returns only whole
@@ -46,8 +46,9 @@ pub(super) struct LegacyChain {
 }
 
 /// Returns whether there is a filter table. The kernel creates it when a program first uses it.
-pub(super) fn has_filter_table() -> bool {
-    let tables = std::fs::read_to_string(TABLES).unwrap_or_default();
+pub(super) fn has_filter_table(family: IpFamily) -> bool {
+    let list = format!("/proc/thread-self/net/{}_tables_names", Family::from(family).name());
+    let tables = std::fs::read_to_string(list).unwrap_or_default();
     tables.lines().any(|table| table == FILTER)
 }
 
@@ -55,11 +56,15 @@ pub(super) fn has_filter_table() -> bool {
 ///
 /// # Errors
 /// Returns an error if the kernel refuses, or if the table is longer than [`MAX_TABLE_LEN`].
-pub(super) fn chain(hook: usize) -> io::Result<LegacyChain> {
-    let socket = rustix::net::socket(AddressFamily::INET, SocketType::DGRAM, None)?;
+pub(super) fn chain(family: IpFamily, hook: usize) -> io::Result<LegacyChain> {
+    let (domain, level, verdict) = match family {
+        IpFamily::V4 => (AddressFamily::INET, libc::IPPROTO_IP, VERDICT),
+        IpFamily::V6 => (AddressFamily::INET6, libc::IPPROTO_IPV6, VERDICT6),
+    };
+    let socket = rustix::net::socket(domain, SocketType::DGRAM, None)?;
     let read = |option, request: &mut [u8]| {
         request[..FILTER.len()].copy_from_slice(FILTER.as_bytes());
-        sys::get_option(socket.as_fd(), libc::IPPROTO_IP, option, request)
+        sys::get_option(socket.as_fd(), level, option, request)
     };
     let mut info = [0; INFO_LEN];
     read(IPT_SO_GET_INFO, &mut info)?;
@@ -71,7 +76,7 @@ pub(super) fn chain(hook: usize) -> io::Result<LegacyChain> {
     let mut table = vec![0; RULES + len as usize];
     table[32..36].copy_from_slice(&len.to_ne_bytes());
     read(IPT_SO_GET_ENTRIES, &mut table)?;
-    let verdict = word(&table, RULES + policy as usize + VERDICT)?.cast_signed();
+    let verdict = word(&table, RULES + policy as usize + verdict)?.cast_signed();
     Ok(LegacyChain { drops_by_policy: verdict == DROP, size: policy.saturating_sub(first) })
 }
 

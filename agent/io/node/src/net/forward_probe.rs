@@ -11,14 +11,14 @@
 
 use std::borrow::Cow;
 use std::collections::BTreeSet;
-use std::net::{IpAddr, Ipv4Addr, SocketAddrV4};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::time::{Duration, Instant};
 
-use etherparse::{IpNumber, Ipv4Header};
+use etherparse::{IpNumber, Ipv4Header, Ipv6Header};
 use rustix::net::{AddressFamily, SendFlags, SocketType, ipproto};
 use weave_kernel::KernelError;
 use weave_kernel::names::{BRIDGE, Mac};
-use weave_nftables::{BaseHook, Batch, Chain, Element, Family, Field, Hook, Layer, Rule, Table};
+use weave_nftables::{BaseHook, Batch, Chain, Element, Family, Field, Hook, IpFamily, Rule, Table, octets};
 use weave_proto::Cidr;
 use weave_proto::addr::{address_at, position};
 use weave_proto::local::cni::PodPort;
@@ -43,6 +43,8 @@ const PRIORITY: i32 = -500;
 const PROTOCOL: u8 = 253;
 /// The packet's destination: an address for documentation (RFC 5737).
 const DESTINATION: Ipv4Addr = Ipv4Addr::new(192, 0, 2, 253);
+/// The same for IPv6 (RFC 3849).
+const DESTINATION6: Ipv6Addr = Ipv6Addr::new(0x2001, 0xdb8, 0xffff, 0, 0, 0, 0, 253);
 /// Longest time to wait for the packet, which does not leave the machine.
 const TIMEOUT: Duration = Duration::from_millis(500);
 /// Time between two reads of the counters.
@@ -59,9 +61,10 @@ pub(crate) enum Verdict {
     Lost,
 }
 
-/// Sends a probe from an address in `own` that is not in `used`.
+/// Sends a probe from an address in `own` that is not in `used`, or from its IPv6 twin.
 pub(super) fn probe_forwarding(
     kernel: &mut Kernel,
+    family: IpFamily,
     own: &[Cidr],
     used: &BTreeSet<IpAddr>,
 ) -> Result<Verdict, NetError> {
@@ -72,6 +75,10 @@ pub(super) fn probe_forwarding(
         address: IpAddr::V4(source),
         netns: String::new(),
         pod: None,
+    };
+    let source = match family {
+        IpFamily::V4 => pod.address,
+        IpFamily::V6 => kernel.ipv6.and_then(|range| range.address(source)).ok_or(NetError::NotReady)?.into(),
     };
     let gateway = kernel.mac(BRIDGE).ok_or(NetError::NotReady)?;
     let verdict = send_and_count(kernel, &pod, gateway, source);
@@ -94,15 +101,15 @@ fn send_and_count(
     kernel: &mut Kernel,
     pod: &PodPort,
     gateway: Mac,
-    source: Ipv4Addr,
+    source: IpAddr,
 ) -> Result<Verdict, NetError> {
+    let destination = if source.is_ipv4() { DESTINATION.into() } else { DESTINATION6.into() };
     kernel
-        .transact(&table())
+        .transact(&table(destination))
         .map_err(|error| KernelError::Step { step: format!("add the table {TABLE}"), error })?;
     kernel.create_veth(PORT, END)?;
     kernel.add_pod_elements(std::slice::from_ref(pod), gateway)?;
     kernel.configure_ports(std::slice::from_ref(pod), None).into_iter().collect::<Result<Vec<()>, _>>()?;
-    let destination = IpAddr::V4(DESTINATION);
     let key = RouteKey { destination: Cidr::host(destination), metric: 0 };
     let steps = [
         Step::AdjustLink { name: END, change: LinkChange { mac: Some(MAC), ..LinkChange::default() } },
@@ -131,13 +138,13 @@ fn send_and_count(
 ///
 /// This must not be a closure. rustc lets two calls of a closure share one `Rule::new()`, which the first call frees
 /// (rust-lang/rust#155241).
-fn match_probe(rule: Rule) -> Rule {
-    let protocol = Field::payload(Layer::Network, 9, 1);
-    rule.ipv4().equals(protocol, [PROTOCOL]).equals(Field::IPV4_DESTINATION, DESTINATION.octets())
+fn match_probe(rule: Rule, destination: IpAddr) -> Rule {
+    let family = IpFamily::of(destination);
+    rule.ip(family).equals(Field::PROTOCOL, [PROTOCOL]).equals(family.destination(), octets(destination))
 }
 
 /// Returns the transaction that creates the table.
-fn table() -> Vec<Vec<u8>> {
+fn table(destination: IpAddr) -> Vec<Vec<u8>> {
     let chain = |name, hook, rule| Chain {
         name: Cow::Borrowed(name),
         hook: Some(BaseHook::filter(hook, PRIORITY)),
@@ -150,9 +157,13 @@ fn table() -> Vec<Vec<u8>> {
         counters: vec!["early", "late"],
         sets: Vec::new(),
         chains: vec![
-            chain("output", Hook::Output, match_probe(Rule::new()).untrack()),
-            chain("forward", Hook::Forward, match_probe(Rule::new()).count("early")),
-            chain("postrouting", Hook::Postrouting, match_probe(from_bridge).count("late").drop()),
+            chain("output", Hook::Output, match_probe(Rule::new(), destination).untrack()),
+            chain("forward", Hook::Forward, match_probe(Rule::new(), destination).count("early")),
+            chain(
+                "postrouting",
+                Hook::Postrouting,
+                match_probe(from_bridge, destination).count("late").drop(),
+            ),
         ],
     };
     let mut batch = Batch::new();
@@ -167,20 +178,41 @@ fn removal() -> Vec<Vec<u8>> {
     batch.finish()
 }
 
-/// Sends the packet. The kernel fills in the length, the checksum and the identification of the header.
-fn send(source: Ipv4Addr) -> std::io::Result<()> {
+/// Sends the packet. The kernel fills in the length, the checksum and the identification of an IPv4 header.
+fn send(source: IpAddr) -> std::io::Result<()> {
     /// The packet is forwarded once.
     const TTL: u8 = 2;
-    let header = Ipv4Header {
-        time_to_live: TTL,
-        protocol: IpNumber(PROTOCOL),
-        source: source.octets(),
-        destination: DESTINATION.octets(),
-        ..Ipv4Header::default()
+    const PAYLOAD: &[u8; 12] = b"weave probe.";
+    let (header, domain, destination) = match source {
+        IpAddr::V4(source) => {
+            let header = Ipv4Header {
+                time_to_live: TTL,
+                protocol: IpNumber(PROTOCOL),
+                source: source.octets(),
+                destination: DESTINATION.octets(),
+                ..Ipv4Header::default()
+            };
+            (header.to_bytes().to_vec(), AddressFamily::INET, DESTINATION.into())
+        }
+        IpAddr::V6(source) => {
+            let header = Ipv6Header {
+                payload_length: PAYLOAD.len().try_into().unwrap_or_default(),
+                hop_limit: TTL,
+                next_header: IpNumber(PROTOCOL),
+                source: source.octets(),
+                destination: DESTINATION6.octets(),
+                ..Ipv6Header::default()
+            };
+            (header.to_bytes().to_vec(), AddressFamily::INET6, DESTINATION6.into())
+        }
     };
-    let packet = [&header.to_bytes()[..], b"weave probe."].concat();
-    let socket = rustix::net::socket(AddressFamily::INET, SocketType::RAW, Some(ipproto::RAW))?;
-    rustix::net::sendto(&socket, &packet, SendFlags::empty(), &SocketAddrV4::new(DESTINATION, 0))?;
+    let socket = rustix::net::socket(domain, SocketType::RAW, Some(ipproto::RAW))?;
+    rustix::net::sendto(
+        &socket,
+        &[&header[..], PAYLOAD].concat(),
+        SendFlags::empty(),
+        &SocketAddr::new(destination, 0),
+    )?;
     Ok(())
 }
 

@@ -9,6 +9,7 @@ use rustix::io::Errno;
 use weave_kernel::names::Mac;
 use weave_kernel::nftables::{count_of, generation};
 use weave_kernel::{KernelError, Netlink, conntrack, errno};
+use weave_nftables::IpFamily;
 use weave_proto::local::cni::PodPort;
 use weave_proto::local::status::PeerTraffic;
 use weave_proto::ports::VXLAN_PORT;
@@ -162,12 +163,19 @@ impl Kernel {
 
     /// Returns the chains of other programs that forwarded packets pass.
     pub(super) fn forward_chains(&mut self) -> Result<Vec<ForeignChain>, KernelError> {
-        foreign::forward_chains(&self.netfilter)
+        let families = IpFamily::enabled(self.ipv6.is_some()).iter();
+        let chains: Result<Vec<_>, _> =
+            families.map(|&it| foreign::forward_chains(&self.netfilter, it)).collect();
+        Ok(chains?.concat())
     }
 
     /// Adds rules to the FORWARD chain of iptables that accept packets of pods. Returns the added rules.
-    pub(super) fn accept_forwarding(&mut self, chains: &[ForeignChain]) -> io::Result<Vec<String>> {
-        foreign::insert_accept_rules(&self.netfilter, chains)
+    pub(super) fn accept_forwarding(
+        &mut self,
+        family: IpFamily,
+        chains: &[ForeignChain],
+    ) -> io::Result<Vec<String>> {
+        foreign::insert_accept_rules(&self.netfilter, family, chains)
     }
 
     /// Executes steps in order and returns the errors. An error does not stop the other steps, with two exceptions.

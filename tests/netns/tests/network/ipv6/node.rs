@@ -223,3 +223,35 @@ fn node_that_cannot_have_ipv6_says_why_and_has_ipv4() {
         probe::ping(&*disabled.ns()?, disabled.pod("new")?.ipv6_service()?.ip())
     });
 }
+
+#[test]
+fn ip6tables_that_drops_forwarded_packets_is_opened_or_named() {
+    run_in_lab(|lab| {
+        let pair = Pair::with_flags(lab, PathKind::Fastdp, 1500, &[PREFIX])?;
+        let (a, node) = (&pair.hosts[0], pair.hosts[0].ns()?);
+        let _server = pair.other.serve_ipv6()?;
+        let programs = ["ip6tables-nft", "ip6tables-legacy"];
+        for program in programs {
+            node.run(&format!("{program} -P FORWARD DROP"))?;
+            wait_reach(&pair.one, &pair.other)?;
+        }
+        node.nft("table ip6 other { chain passing { type filter hook forward priority 0; policy drop; }; }")?;
+        node.ip(&format!("route add fd00:6::/48 dev {UPLINK}"))?;
+        eventually(TIMEOUT, "the doctor names all three faults", || {
+            let shown = a.try_weave(&["doctor"])?.output();
+            let texts = [
+                "ip6 other passing (policy drop)",
+                "both ip6tables-legacy and ip6tables-nft",
+                "ip route delete fd00:6::/48",
+            ];
+            ensure!(texts.iter().all(|text| shown.contains(text)), "{shown}");
+            Ok(())
+        })?;
+        a.reset()?;
+        for program in programs {
+            let rules = node.run(&format!("{program} -S FORWARD"))?;
+            ensure!(rules.trim() == "-P FORWARD DROP", "{program} has {rules}");
+        }
+        Ok(())
+    });
+}

@@ -1,9 +1,8 @@
 //! Detects when another program's firewall drops forwarded packets of pods, and adds rules that accept them.
 
-use std::collections::BTreeSet;
-use std::net::IpAddr;
-
 use tokio::time::Instant;
+use weave_nftables::IpFamily;
+use weave_proto::Cidr;
 
 use super::Reconciler;
 use super::schedule::PASS_INTERVAL;
@@ -37,8 +36,9 @@ impl Reconciler {
     /// Returns whether the chain of `iptables-legacy` has changed since the last probe. The kernel reports no such
     /// change.
     pub(super) fn has_legacy_firewall_changed(&self) -> bool {
-        let before = self.foreign_firewall.chains.iter().find(|chain| chain.is_legacy());
-        ForeignChain::find_legacy().as_ref() != before
+        let before = self.foreign_firewall.chains.iter().filter(|chain| chain.is_legacy()).cloned();
+        let families = IpFamily::enabled(self.kernel.ipv6.is_some()).iter().copied();
+        families.filter_map(ForeignChain::find_legacy).ne(before)
     }
 
     /// Probes whether forwarded packets are dropped, if that may have changed. Accepts them if the operator allows it.
@@ -47,31 +47,48 @@ impl Reconciler {
         if spec.address.is_none() || self.foreign_firewall.is_valid(&chains, Instant::now()) {
             return;
         }
-        let used = spec.pods.iter().map(|pod| pod.address).chain(spec.address).collect();
-        let mut is_dropped = !chains.is_empty() && self.probe_forwarding(spec, &used);
-        if is_dropped && spec.options.forward_accept == ForwardAccept::Auto {
-            match self.kernel.accept_forwarding(&chains) {
-                Ok(rules) => {
-                    for rule in &rules {
-                        tracing::info!(%rule, "accepted forwarded packets of pods, which another firewall dropped");
-                    }
-                    // The new rules have changed the chains. That must not trigger another probe.
-                    chains = self.kernel.forward_chains().unwrap_or(chains);
-                    is_dropped = rules.is_empty() || self.probe_forwarding(spec, &used);
-                }
-                Err(error) => tracing::warn!(%error, "cannot add accept rules to another program's firewall"),
-            }
-        }
-        let warning = is_dropped.then(|| foreign::drop_warning(spec.universe, &chains));
+        let ranges = [spec.universe].into_iter().chain(spec.options.ipv6.map(Cidr::from));
+        let warnings: Vec<_> =
+            ranges.filter_map(|range| self.check_forwarding(spec, range, &mut chains)).collect();
+        let warning = (!warnings.is_empty()).then(|| warnings.join("; "));
         if let Some(reason) = warning.as_ref().filter(|_| warning != self.foreign_firewall.warning) {
             tracing::warn!(%reason, "pods cannot be reached");
         }
         self.foreign_firewall = ProbeResult { chains, warning, time: Some(Instant::now()) };
     }
 
+    /// Does so for one range of pods. Returns a warning if its packets are still dropped.
+    fn check_forwarding(
+        &mut self,
+        spec: &NodeSpec,
+        range: Cidr,
+        chains: &mut Vec<ForeignChain>,
+    ) -> Option<String> {
+        let family = IpFamily::of(range.first());
+        let passed: Vec<_> = chains.iter().filter(|chain| chain.packets == family).cloned().collect();
+        let mut is_dropped = !passed.is_empty() && self.probe_forwarding(spec, family);
+        if is_dropped && spec.options.forward_accept == ForwardAccept::Auto {
+            match self.kernel.accept_forwarding(family, &passed) {
+                Ok(rules) => {
+                    for rule in &rules {
+                        tracing::info!(%rule, "accepted forwarded packets of pods, which another firewall dropped");
+                    }
+                    // The new rules have changed the chains. That must not trigger another probe.
+                    if let Ok(changed) = self.kernel.forward_chains() {
+                        *chains = changed;
+                    }
+                    is_dropped = rules.is_empty() || self.probe_forwarding(spec, family);
+                }
+                Err(error) => tracing::warn!(%error, "cannot add accept rules to another program's firewall"),
+            }
+        }
+        is_dropped.then(|| foreign::drop_warning(range, &passed))
+    }
+
     /// Returns whether a probe was dropped.
-    fn probe_forwarding(&mut self, spec: &NodeSpec, used: &BTreeSet<IpAddr>) -> bool {
-        match forward_probe::probe_forwarding(&mut self.kernel, &spec.own_ranges, used) {
+    fn probe_forwarding(&mut self, spec: &NodeSpec, family: IpFamily) -> bool {
+        let used = spec.pods.iter().map(|pod| pod.address).chain(spec.address).collect();
+        match forward_probe::probe_forwarding(&mut self.kernel, family, &spec.own_ranges, &used) {
             Ok(verdict) => verdict == Verdict::Dropped,
             Err(error) => {
                 tracing::debug!(%error, "cannot probe whether packets are forwarded");
@@ -95,10 +112,10 @@ mod tests {
             result.is_valid(&chains, now + PASS_INTERVAL)
         };
         assert!(is_valid_later(&[], None));
-        assert!(is_valid_later(&[ForeignChain::new_legacy(false, Some(0))], None));
-        assert!(!is_valid_later(&[ForeignChain::new_legacy(false, None)], None));
+        assert!(is_valid_later(&[ForeignChain::new_legacy(IpFamily::V4, false, Some(0))], None));
+        assert!(!is_valid_later(&[ForeignChain::new_legacy(IpFamily::V4, false, None)], None));
         assert!(!is_valid_later(&[], Some("dropped")));
         let result = ProbeResult { time: Some(now), ..ProbeResult::default() };
-        assert!(!result.is_valid(&[ForeignChain::new_legacy(false, Some(0))], now));
+        assert!(!result.is_valid(&[ForeignChain::new_legacy(IpFamily::V4, false, Some(0))], now));
     }
 }
