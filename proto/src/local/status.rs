@@ -16,7 +16,7 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 
 use crate::peer::{SUPPORTED_VERSIONS, UniverseId, WireVersion};
-use crate::{AddressRange, Cidr, Nickname, PeerName, PeerUid};
+use crate::{AddressRange, Cidr, Ipv6Range, Nickname, PeerName, PeerUid};
 pub use counters::{PeerTraffic, ReceivedTraffic, SessionStatus, TunnelStatus};
 pub use problem::{Problem, ProblemKind, Severity};
 
@@ -212,6 +212,21 @@ pub struct NodeStatus {
     /// The network policies. `None` if the agent does not enforce them.
     #[serde(default)]
     pub policies: Option<PolicyStatus>,
+}
+
+impl NodeStatus {
+    /// Returns the IPv6 address that belongs to an IPv4 address of the overlay. `None` if pods of this node have no IPv6.
+    #[must_use]
+    pub fn ipv6_twin(&self, address: IpAddr) -> Option<IpAddr> {
+        Ipv6Range::try_from(self.ipv6_range?).ok()?.address(address).map(IpAddr::V6)
+    }
+
+    /// Returns the IPv4 address to which an IPv6 address of the overlay belongs. Returns other addresses unchanged.
+    #[must_use]
+    pub fn to_ipv4(&self, address: IpAddr) -> IpAddr {
+        let twin = self.ipv6_range.and_then(|range| Ipv6Range::try_from(range).ok()?.ipv4(address));
+        twin.map_or(address, IpAddr::V4)
+    }
 }
 
 /// The network policies of the cluster, as this node enforces them.

@@ -25,6 +25,9 @@ pub struct CheckReport {
     pub tested: usize,
     /// Number of these peers to which packets must be encrypted.
     pub encrypted: usize,
+    /// Number of these peers to which it has also sent IPv6 packets.
+    #[serde(default)]
+    pub ipv6: usize,
     /// The problems, by peer.
     pub findings: Vec<Finding>,
 }
@@ -52,6 +55,8 @@ pub enum PathProblem {
     LargePacketsLost,
     /// Packets are answered, but a TCP connection carries no data.
     NoData,
+    /// IPv4 packets are answered, but IPv6 packets are lost: all, or those of the largest size.
+    Ipv6Lost,
     /// No connection was tested, because the peer's agent did not take part or one node does not know the other's address.
     NotTested,
     /// Packets are answered, but the peer's node refuses connections to itself. Pods are not concerned.

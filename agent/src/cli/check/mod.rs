@@ -28,7 +28,7 @@ use crate::diagnose::check::schedule::longest_check;
 pub(super) const LONG_ABOUT: &str = "\
 Test the paths between all nodes. Each agent sends packets from its node to all others, on the way that packets of pods take: \
 small ones, packets of the largest size, and a TCP connection with data. Where packets must be encrypted, it also looks for \
-readable ones on the node's network devices.
+readable ones on the node's network devices. If pods have IPv6, it sends the packets in both families.
 
 The table names each problem with the nodes, the reason and what helps. The exit status is 1 if packets are lost or readable, or if an \
 agent did not answer. Warnings do not change it. A node sends at most 20 tests per second.
@@ -148,6 +148,7 @@ fn joined(
     let (mut report, answer) = (earlier?, answer?);
     report.tested += answer.tested.saturating_sub(chosen.saturating_sub(1));
     report.encrypted = report.tested.min(report.encrypted + answer.encrypted);
+    report.ipv6 = report.tested.min(report.ipv6 + answer.ipv6);
     report.findings.extend(answer.findings);
     Ok(report)
 }

@@ -239,6 +239,9 @@ const fn explain(problem: PathProblem) -> (&'static str, &'static str) {
             "raise the MTU of the network between the nodes, or start the agents with a smaller --mtu",
         ),
         PathProblem::NoData => ("connections carry no data", "see the logs of both agents"),
+        PathProblem::Ipv6Lost => {
+            ("IPv6 packets are lost", "see `weave status` on both nodes, and their rules in ip6tables")
+        }
         PathProblem::NodeFirewall => (
             "a node drops connections to itself",
             "nothing for pods, unless `weave status` reports wrong checksums; the node's firewall must accept the range if \
@@ -273,6 +276,10 @@ impl fmt::Display for Summary {
         });
         let nodes = self.reports().count();
         writeln!(f, "{nodes} of {} nodes tested {tested} paths.", self.answers.len())?;
+        let ipv6: usize = self.reports().map(|(_, report)| report.ipv6).sum();
+        if ipv6 > 0 {
+            writeln!(f, "{ipv6} paths were also tested with IPv6.")?;
+        }
         if self.plan.is_sample {
             writeln!(f, "{}", self.sample_note())?;
         }

@@ -10,6 +10,8 @@
 //!                                     wire <────────────── looks for readable test packets on the node's network devices
 //! ```
 //!
+//! If pods of this node have IPv6, the pings are sent in both families.
+//!
 //! [`schedule`] spreads the tests over time. [`outcome`] says what their results mean. An agent runs one check at a time, opens at
 //! most [`listener::MAX_PORTS`] ports, and leaves nothing behind: sockets close when the query ends.
 
@@ -28,11 +30,12 @@ use std::time::Duration;
 
 use futures_util::stream::{FuturesOrdered, StreamExt};
 use tokio::time::Instant;
-use weave_proto::PeerName;
+use weave_proto::ipv6::IPV6_MIN_MTU;
 use weave_proto::local::control::{Failure, FailureCode};
 use weave_proto::local::status::{MethodStatus, Status};
 use weave_proto::peer::Query;
 use weave_proto::peer::check::{CheckReport, PathProblem, ProbePort};
+use weave_proto::{Ipv6Range, PeerName};
 
 use self::listener::ProbePorts;
 use self::outcome::{Connection, Outcome};
@@ -115,6 +118,7 @@ impl Checker {
             address: own_address(&status)?,
             mtu: status.node.mtu.unwrap_or(ping::SMALL),
             packet: TestPacket::random(),
+            ipv6: status.node.ipv6_range.and_then(|range| range.try_into().ok()),
         };
         drop(status);
         let encrypted = targets.iter().filter(|target| target.must_encrypt()).count();
@@ -137,7 +141,12 @@ impl Checker {
             readable.into_iter().chain(outcome::evaluate(target, source.mtu, &outcome))
         });
         let tested = targets.iter().filter(|target| target.address.is_some()).count();
-        Ok(CheckReport { tested, encrypted, findings: findings.collect() })
+        Ok(CheckReport {
+            tested,
+            encrypted,
+            ipv6: source.ipv6.map_or(0, |_| tested),
+            findings: findings.collect(),
+        })
     }
 
     /// Tests each path after its delay. Returns the outcomes in order, and the numbers of the tests whose packets were readable.
@@ -173,15 +182,16 @@ impl Checker {
     async fn test(&self, from: &Source, target: &Target, number: usize) -> Outcome {
         let Some(address) = target.address else { return Outcome::Unknown };
         let size = target.path.as_ref().and_then(|path| path.mtu).unwrap_or(from.mtu);
-        let pings = async {
-            let pinger = Pinger::open(from.address, address).map_err(|error| error.to_string())?;
-            let small = pinger.ping(&from.packet, number, ping::SMALL).await;
-            Ok::<_, String>((small, small && pinger.ping(&from.packet, number, size).await))
-        };
-        let (pings, connection) = tokio::join!(pings, self.connect(from, target.peer, address));
+        let (pings, ipv6_loss, connection) = tokio::join!(
+            from.ping([from.address.into(), address.into()], number, size),
+            from.ipv6_loss(address, number, size),
+            self.connect(from, target.peer, address)
+        );
         match pings {
-            Ok((small, large)) => Outcome::Tested { small, large, size, connection },
-            Err(error) => Outcome::Failed(error),
+            Ok((small, large)) => {
+                Outcome::Tested { small, large, size, connection, ipv6_loss: ipv6_loss.filter(|_| large) }
+            }
+            Err(error) => Outcome::Failed(error.to_string()),
         }
     }
 
@@ -212,6 +222,28 @@ struct Source {
     /// The largest packet that a pod of this node can send, in bytes.
     mtu: u32,
     packet: TestPacket,
+    ipv6: Option<Ipv6Range>,
+}
+
+impl Source {
+    /// Sends a small packet, and then one of `size` bytes. Returns whether each was answered.
+    async fn ping(&self, ends: [IpAddr; 2], number: usize, size: u32) -> std::io::Result<(bool, bool)> {
+        let pinger = Pinger::open(ends[0], ends[1])?;
+        let small = pinger.ping(&self.packet, number, ping::SMALL).await;
+        Ok((small, small && pinger.ping(&self.packet, number, size).await))
+    }
+
+    /// Does the same with IPv6, if pods have it. Returns which packets are lost.
+    async fn ipv6_loss(&self, to: Ipv4Addr, number: usize, size: u32) -> Option<String> {
+        let (range, size) = (self.ipv6?, size.max(IPV6_MIN_MTU));
+        match self.ping([range.address(self.address)?.into(), range.address(to)?.into()], number, size).await
+        {
+            Ok((_, true)) => None,
+            Ok((true, false)) => Some(format!("packets of {size} bytes are lost, smaller ones arrive")),
+            Ok((false, false)) => Some(format!("no reply in {range}, although IPv4 works")),
+            Err(error) => Some(format!("cannot send: {error}")),
+        }
+    }
 }
 
 /// Returns this node's own address in the overlay.

@@ -31,6 +31,8 @@ pub(super) enum Outcome {
         size: u32,
         /// The TCP connection.
         connection: Connection,
+        /// Which IPv6 packets were lost, although those of IPv4 were answered.
+        ipv6_loss: Option<String>,
     },
 }
 
@@ -72,7 +74,7 @@ pub(super) fn finding(target: &Target, problem: PathProblem, reason: impl Into<S
 /// Returns the problems on the path to a peer. `mtu` is the largest packet of this node's pods, in bytes.
 pub(super) fn evaluate(target: &Target, mtu: u32, outcome: &Outcome) -> Vec<Finding> {
     let found = |problem, reason: &str| vec![finding(target, problem, reason)];
-    let (large, size, connection) = match outcome {
+    let (large, size, connection, ipv6_loss) = match outcome {
         // The other node's pods may well be connected.
         Outcome::Unknown => {
             return found(
@@ -85,9 +87,12 @@ pub(super) fn evaluate(target: &Target, mtu: u32, outcome: &Outcome) -> Vec<Find
             return found(PathProblem::NoReply, &path_reason(target));
         }
         // A node that ignores pings says nothing about large packets.
-        Outcome::Tested { small, large, size, connection } => (*large || !small, *size, connection),
+        Outcome::Tested { small, large, size, connection, ipv6_loss } => {
+            (*large || !small, *size, connection, ipv6_loss)
+        }
     };
-    let mut findings = Vec::new();
+    let mut findings: Vec<_> =
+        ipv6_loss.iter().map(|reason| finding(target, PathProblem::Ipv6Lost, reason)).collect();
     if !large {
         let reason = format!("packets of {size} bytes are lost, smaller ones arrive");
         findings.push(finding(target, PathProblem::LargePacketsLost, reason));

@@ -9,13 +9,14 @@
 //!
 //! The filler ends with the packet. So a readable copy has these bytes at its end, whatever headers are before it. [`super::wire`]
 //! looks for them. The kernel of the other node replies, so this works without an agent there.
+//! With IPv6, the headers are 20 bytes longer.
 
 use std::io;
-use std::net::{Ipv4Addr, SocketAddrV4};
+use std::net::{IpAddr, SocketAddr};
 use std::os::fd::{AsFd, OwnedFd};
 use std::time::Instant;
 
-use etherparse::{IcmpEchoHeader, Icmpv4Header, Icmpv4Type, Ipv4Header};
+use etherparse::{IcmpEchoHeader, Icmpv4Header, Icmpv4Type, Icmpv6Header, Icmpv6Type, Ipv4Header};
 use rustix::net::{AddressFamily, RecvFlags, SendFlags, SocketFlags, SocketType, ipproto};
 use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
@@ -31,8 +32,9 @@ pub(super) const SMALL: u32 = 92;
 /// How often a packet is sent until it counts as lost.
 const ATTEMPTS: u16 = 3;
 
-/// Length of the headers of IPv4 and ICMP in bytes.
+/// Length of the headers of IPv4 and ICMP in bytes, and of those of IPv6 and ICMPv6.
 const HEADERS: usize = 28;
+const HEADERS6: usize = 48;
 
 /// The length of the random number in a test packet.
 const RUN_LEN: usize = 12;
@@ -59,9 +61,9 @@ impl TestPacket {
         u16::from_be_bytes([self.run[0], self.run[1]])
     }
 
-    /// Returns the payload behind the ICMP header of a packet with `size` bytes.
-    fn payload(&self, number: usize, size: u32) -> Vec<u8> {
-        let len = usize::try_from(size).unwrap_or(usize::MAX).saturating_sub(HEADERS);
+    /// Returns the payload behind the ICMP header of a packet with `size` bytes, of which `headers` come before.
+    fn payload(&self, number: usize, size: u32, headers: usize) -> Vec<u8> {
+        let len = usize::try_from(size).unwrap_or(usize::MAX).saturating_sub(headers);
         let number = u32::try_from(number).unwrap_or(u32::MAX);
         let head = [&self.run[..], &number.to_be_bytes()].concat();
         let skipped = (4 - len % 4) % 4;
@@ -80,29 +82,41 @@ impl TestPacket {
 /// A socket for pings to one address.
 pub(super) struct Pinger {
     socket: AsyncFd<OwnedFd>,
+    is_ipv6: bool,
 }
 
 impl Pinger {
     /// Opens the socket. Needs a tokio runtime.
-    pub(super) fn open(from: Ipv4Addr, to: Ipv4Addr) -> io::Result<Self> {
+    pub(super) fn open(from: impl Into<IpAddr>, to: impl Into<IpAddr>) -> io::Result<Self> {
+        let (from, to) = (SocketAddr::new(from.into(), 0), SocketAddr::new(to.into(), 0));
+        let (family, protocol, level, option) = if to.is_ipv6() {
+            (AddressFamily::INET6, ipproto::ICMPV6, libc::IPPROTO_IPV6, libc::IPV6_MTU_DISCOVER)
+        } else {
+            (AddressFamily::INET, ipproto::ICMP, libc::IPPROTO_IP, libc::IP_MTU_DISCOVER)
+        };
         let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;
-        let kind = SocketType::RAW;
-        let socket = rustix::net::socket_with(AddressFamily::INET, kind, flags, Some(ipproto::ICMP))?;
-        rustix::net::bind(&socket, &SocketAddrV4::new(from, 0))?;
+        let socket = rustix::net::socket_with(family, SocketType::RAW, flags, Some(protocol))?;
+        rustix::net::bind(&socket, &from)?;
         // The socket then receives only packets from there.
-        rustix::net::connect(&socket, &SocketAddrV4::new(to, 0))?;
-        // Forbids fragments, and ignores what the kernel remembers about the path.
-        sys::set_option(socket.as_fd(), libc::IPPROTO_IP, libc::IP_MTU_DISCOVER, libc::IP_PMTUDISC_PROBE)?;
-        Ok(Self { socket: sys::register_for_reading(socket)? })
+        rustix::net::connect(&socket, &to)?;
+        // Forbids fragments, and ignores what the kernel remembers about the path. Both families have the same value.
+        sys::set_option(socket.as_fd(), level, option, libc::IP_PMTUDISC_PROBE)?;
+        Ok(Self { socket: sys::register_for_reading(socket)?, is_ipv6: to.is_ipv6() })
     }
 
     /// Sends a packet of `size` bytes up to three times. Returns whether it was answered.
     pub(super) async fn ping(&self, packet: &TestPacket, number: usize, size: u32) -> bool {
-        let payload = packet.payload(number, size);
+        let payload = packet.payload(number, size, if self.is_ipv6 { HEADERS6 } else { HEADERS });
         let begun = Instant::now();
         for attempt in 1..=ATTEMPTS {
-            let header = Icmpv4Type::EchoRequest(IcmpEchoHeader { id: packet.id(), seq: attempt });
-            let request = [&Icmpv4Header::with_checksum(header, &payload).to_bytes()[..], &payload].concat();
+            let echo = IcmpEchoHeader { id: packet.id(), seq: attempt };
+            let header = if self.is_ipv6 {
+                // The kernel computes the checksum.
+                Icmpv6Header::new(Icmpv6Type::EchoRequest(echo)).to_bytes().to_vec()
+            } else {
+                Icmpv4Header::with_checksum(Icmpv4Type::EchoRequest(echo), &payload).to_bytes().to_vec()
+            };
+            let request = [&header[..], &payload].concat();
             // If the kernel refuses the packet, no reply comes.
             let _ = rustix::net::send(self.socket.get_ref(), &request, SendFlags::DONTWAIT);
             let deadline = begun + REPLY_TIMEOUT / u32::from(ATTEMPTS) * u32::from(attempt);
@@ -115,6 +129,7 @@ impl Pinger {
 
     /// Waits for a reply with this payload.
     async fn reply(&self, id: u16, payload: &[u8]) {
+        let is_reply = if self.is_ipv6 { is_reply6 } else { is_reply };
         let mut packet = vec![0; payload.len() + 2 * HEADERS];
         loop {
             let read = self.socket.async_io(Interest::READABLE, |socket| {
@@ -137,6 +152,12 @@ fn is_reply(packet: &[u8], id: u16, payload: &[u8]) -> bool {
     matches!(header.icmp_type, Icmpv4Type::EchoReply(echo) if echo.id == id) && content == payload
 }
 
+/// A raw socket for IPv6 receives no IP header.
+fn is_reply6(message: &[u8], id: u16, payload: &[u8]) -> bool {
+    let Ok((header, content)) = Icmpv6Header::from_slice(message) else { return false };
+    matches!(header.icmp_type, Icmpv6Type::EchoReply(echo) if echo.id == id) && content == payload
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -145,7 +166,7 @@ mod tests {
     fn packets_of_any_size_end_with_the_filler_and_contain_the_number() {
         let packet = TestPacket { run: *b"random bytes", filler: *b"abcd" };
         for size in [SMALL, 1449, 1450, 1451, 8950] {
-            let payload = packet.payload(7, size);
+            let payload = packet.payload(7, size, HEADERS);
             assert_eq!(payload.len() + HEADERS, usize::try_from(size).unwrap());
             assert!(payload.ends_with(b"abcdabcdabcdabcd"), "{size}");
             assert_eq!(packet.find_number(&[b"headers", &payload[..]].concat()), Some(7));

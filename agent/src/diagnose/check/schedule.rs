@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use weave_proto::PeerName;
 
-/// Time between the starts of two tests. A test sends at most six pings and 32 KiB of data in each direction.
+/// Time between the starts of two tests. A test sends at most six pings per family, and 32 KiB of data in each direction.
 pub(super) const INTERVAL: Duration = Duration::from_millis(50);
 
 /// The longest time until a peer has opened a port.

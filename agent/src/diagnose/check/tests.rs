@@ -48,6 +48,7 @@ fn tested(size: u32, mtu: u32, result: Result<(), ConnectionError>) -> Outcome {
         large: true,
         size,
         connection: Connection::Tried { mtu: Some(mtu), result },
+        ipv6_loss: None,
     }
 }
 
@@ -60,7 +61,8 @@ fn each_result_has_its_problem() {
     let refused = Err(ConnectionError::NotConnected("refused".to_owned()));
     let stalled = Err(ConnectionError::NoData("late".to_owned()));
     let not_tried = || Connection::NotTried("too old".to_owned());
-    let outcome = |small, large, connection| Outcome::Tested { small, large, size: 1450, connection };
+    let outcome =
+        |small, large, connection| Outcome::Tested { small, large, size: 1450, connection, ipv6_loss: None };
 
     assert_eq!(problems(&target, &tested(1450, 1450, Ok(()))), []);
     assert_eq!(problems(&target, &Outcome::Unknown), [PathProblem::NotTested]);

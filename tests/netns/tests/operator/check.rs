@@ -6,7 +6,7 @@ use anyhow::{Result, ensure};
 use weave_netns::host::UPLINK;
 use weave_netns::pair::PASSWORD;
 use weave_netns::rules::firewalld;
-use weave_netns::{Host, eventually, run_in_lab};
+use weave_netns::{Host, Pair, PathKind, eventually, run_in_lab};
 
 const TIMEOUT: Duration = Duration::from_secs(15);
 
@@ -83,5 +83,22 @@ fn check_names_each_fault_between_nodes_and_what_helps() {
         let (code, output) = check(a, &["c"])?;
         ensure!(code == Some(1) && !output.contains("a <-> b"), "{output}");
         ensure_row(&output, &["FAILED", "c", "no answer from"])
+    });
+}
+
+#[test]
+fn check_finds_paths_that_lose_only_ipv6() {
+    run_in_lab(|lab| {
+        let pair = Pair::with_flags(lab, PathKind::Fastdp, 1500, &["--ipv6-prefix=auto"])?;
+        let (a, b) = (&pair.hosts[0], pair.hosts[1].ns()?);
+        let (code, output) = check(a, &[])?;
+        ensure!(code == Some(0) && output.contains("2 paths were also tested with IPv6"), "{output}");
+        for (length, reason) in [(1400, "packets of 1450 bytes are lost"), (0, "although IPv4 works")] {
+            b.nft(&format!("table ip6 other {{ chain input {{ type filter hook input priority 0; ip6 length > {length} drop; }}; }}"))?;
+            let (code, output) = check(a, &[])?;
+            ensure!(code == Some(1), "{output}");
+            ensure_row(&output, &["FAILED", "a <-> b", "IPv6 packets are lost", reason])?;
+        }
+        Ok(())
     });
 }
