@@ -1,5 +1,7 @@
 //! Finds a Service by its name, for `weave trace`. It does not use the cluster's DNS, which may be what is broken.
 
+use std::net::IpAddr;
+
 use k8s_openapi::api::core::v1::{Service, ServicePort};
 use kube::Api;
 use weave_proto::local::control::{Failure, FailureCode, ServiceAddress};
@@ -11,7 +13,7 @@ use crate::config::KubernetesSettings;
 /// Asks the API server for the address and ports of a Service.
 ///
 /// # Errors
-/// Returns an error outside of Kubernetes, if the request fails, and if the Service does not exist or has no IPv4 address.
+/// Returns an error outside of Kubernetes, if the request fails, and if the Service does not exist or has no address.
 pub(crate) async fn find_service(
     settings: &KubernetesSettings,
     namespace: &str,
@@ -29,11 +31,14 @@ pub(crate) async fn find_service(
         api::request("read the Service", services.get_opt(name)).await.map_err(|error| failed(&error))?;
     let spec = service.and_then(|service| service.spec);
     let spec = spec.ok_or_else(|| not_found("it does not exist; `kubectl get services -A` lists all"))?;
-    let address =
-        spec.cluster_ips.iter().flatten().chain(&spec.cluster_ip).find_map(|text| text.parse().ok());
-    let address =
-        address.ok_or_else(|| not_found("it has no IPv4 address of its own; name one of its pods"))?;
-    Ok(ServiceAddress { address, ports: spec.ports.iter().flatten().filter_map(port).collect() })
+    let texts = spec.cluster_ips.iter().flatten().chain(&spec.cluster_ip);
+    let mut addresses = texts.filter_map(|text| text.parse::<IpAddr>().ok());
+    let address = addresses
+        .clone()
+        .min()
+        .ok_or_else(|| not_found("it has no address of its own; name one of its pods"))?;
+    let ports = spec.ports.iter().flatten().filter_map(port).collect();
+    Ok(ServiceAddress { address, ipv6: addresses.find(IpAddr::is_ipv6), ports })
 }
 
 /// Returns a port. `None` for SCTP.

@@ -6,7 +6,7 @@
 //!                          or   {"failed":{"code":"invalid","message":"..."}}
 //! ```
 
-use std::net::{IpAddr, Ipv4Addr};
+use std::net::IpAddr;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
@@ -148,8 +148,11 @@ pub enum Answer {
 /// Where pods reach a Service.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ServiceAddress {
-    /// Its cluster IP.
-    pub address: Ipv4Addr,
+    /// Its cluster IP. Of two, that of IPv4.
+    pub address: IpAddr,
+    /// Its cluster IP of IPv6, if it has one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub ipv6: Option<IpAddr>,
     /// Its TCP and UDP ports.
     pub ports: Vec<PacketContent>,
 }

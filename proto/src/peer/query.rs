@@ -17,7 +17,7 @@
 //! answers.
 
 use std::collections::BTreeSet;
-use std::net::SocketAddrV4;
+use std::net::SocketAddr;
 
 use serde::{Deserialize, Serialize};
 
@@ -119,7 +119,7 @@ pub enum Query {
     /// ([`FirewallReport`](super::trace::FirewallReport)).
     Watch {
         /// The source that the packet's sender has reported.
-        source: SocketAddrV4,
+        source: SocketAddr,
         /// The packet's content.
         content: PacketContent,
     },

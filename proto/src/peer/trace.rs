@@ -4,7 +4,7 @@
 //! Later versions only add fields, with `#[serde(default)]`.
 
 use std::fmt;
-use std::net::{Ipv4Addr, SocketAddrV4};
+use std::net::{IpAddr, SocketAddr};
 
 use serde::{Deserialize, Serialize};
 
@@ -13,9 +13,9 @@ use serde::{Deserialize, Serialize};
 pub struct TracePacket {
     /// The address of the pod that it seems to come from. `None` for the node's own address in the overlay.
     #[serde(default)]
-    pub from: Option<Ipv4Addr>,
-    /// The destination.
-    pub to: Ipv4Addr,
+    pub from: Option<IpAddr>,
+    /// The destination. The source has the same family. Agents without IPv6 refuse an IPv6 address.
+    pub to: IpAddr,
     /// The content.
     pub content: PacketContent,
     /// Packets with the same number have the same source port, by which nodes recognise them. With `None`, the port is
@@ -56,10 +56,10 @@ pub struct TraceReport {
     /// The network device to which the route of the (translated) destination leads. `None` if there is no route.
     pub device: Option<String>,
     /// The address and port to which the node has translated the destination, such as a pod behind a Service.
-    pub translated: Option<SocketAddrV4>,
+    pub translated: Option<SocketAddr>,
     /// The source of the packet. For pings, the port is their identifier.
     #[serde(default)]
-    pub source: Option<SocketAddrV4>,
+    pub source: Option<SocketAddr>,
 }
 
 /// The answer to a [`TracePacket`].
@@ -71,7 +71,7 @@ pub enum TraceAnswer {
     /// The destination answered that nothing uses the port.
     Refused,
     /// The machine with this address reported that it cannot or must not deliver the packet.
-    Rejected(Ipv4Addr),
+    Rejected(IpAddr),
     /// There was no answer in time.
     Missing,
 }
@@ -84,7 +84,7 @@ pub struct FirewallReport {
     /// What happened to the reply.
     pub reply: PacketOutcome,
     /// The packet's destination after all translations. Pings have port 0. `None` if the packet was not seen.
-    pub destination: Option<SocketAddrV4>,
+    pub destination: Option<SocketAddr>,
 }
 
 /// What happened to a packet on one node. If it was sent several times, the greatest outcome counts.

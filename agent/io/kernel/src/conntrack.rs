@@ -12,12 +12,12 @@
 
 use std::collections::BTreeSet;
 use std::io;
-use std::net::{IpAddr, Ipv4Addr, SocketAddrV4};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
 use netlink_packet_core::{NLM_F_ACK, NLM_F_DUMP, NLM_F_REQUEST};
 use netlink_sys::protocols::NETLINK_NETFILTER;
 use rustix::io::Errno;
-use weave_nftables::{IpFamily, Message, address_from};
+use weave_nftables::{IpFamily, Message, address_from, octets};
 
 use crate::netlink::FAMILY_HEADER;
 use crate::{Netlink, attributes, errno};
@@ -114,15 +114,16 @@ pub fn probe(netfilter: &Netlink) -> io::Result<()> {
 /// kernel does not know the connection. It learns it only if the packet is not dropped on this node.
 pub fn translated_destination(
     protocol: u8,
-    source: SocketAddrV4,
-    destination: SocketAddrV4,
-) -> Option<SocketAddrV4> {
+    source: SocketAddr,
+    destination: SocketAddr,
+) -> Option<SocketAddr> {
     // The kernel marks the entry as a part of a list that it does not end. So the acknowledgement marks the end.
-    let mut request = Message::new(GET, NLM_F_REQUEST | NLM_F_ACK, AF_INET);
+    let mut request = Message::new(GET, NLM_F_REQUEST | NLM_F_ACK, IpFamily::of(source.ip()).number());
+    let first = if source.is_ipv4() { 1 } else { 3 };
     request.nest(TUPLE_ORIGINAL, |tuple| {
         tuple.nest(1, |addresses| {
-            addresses.bytes(1, &source.ip().octets());
-            addresses.bytes(2, &destination.ip().octets());
+            addresses.bytes(first, &octets(source.ip()));
+            addresses.bytes(first + 1, &octets(destination.ip()));
         });
         tuple.nest(2, |ports| {
             ports.bytes(1, &[protocol]);
@@ -132,8 +133,7 @@ pub fn translated_destination(
     });
     let entry = Netlink::open(NETLINK_NETFILTER).ok()?.get(&request.finish()).ok()?;
     let replies = tuple(entry.attributes(), TUPLE_REPLY)?;
-    let IpAddr::V4(address) = replies.source else { return None };
-    let translated = SocketAddrV4::new(address, replies.source_port);
+    let translated = SocketAddr::new(replies.source, replies.source_port);
     (translated != destination).then_some(translated)
 }
 

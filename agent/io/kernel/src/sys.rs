@@ -8,6 +8,7 @@
 
 use std::io;
 use std::mem::{size_of, zeroed};
+use std::net::IpAddr;
 use std::os::fd::{AsRawFd, BorrowedFd, FromRawFd, OwnedFd};
 use std::time::Duration;
 
@@ -161,17 +162,21 @@ pub fn accept_packets_with(fd: BorrowedFd<'_>, word: u32, except: &[u32]) -> io:
     SockRef::from(&fd).attach_filter(&program)
 }
 
-/// Lets a packet socket receive only ICMP messages, and IPv4 packets from one address.
-pub fn accept_packets_from(fd: BorrowedFd<'_>, source: std::net::Ipv4Addr) -> io::Result<()> {
+/// Lets a packet socket receive only ICMP messages, and packets from addresses that end like `source`.
+pub fn accept_packets_from(fd: BorrowedFd<'_>, source: IpAddr) -> io::Result<()> {
+    let (kind, icmp, protocol_at, source_at, end_of_source) = match source {
+        IpAddr::V4(source) => (libc::ETH_P_IP, libc::IPPROTO_ICMP, 23, 26, source.to_bits()),
+        IpAddr::V6(source) => (libc::ETH_P_IPV6, libc::IPPROTO_ICMPV6, 20, 34, source.to_bits() as u32),
+    };
     let load = |size: u32, offset| instruction(libc::BPF_LD | size | libc::BPF_ABS, offset);
     let end = |k| instruction(libc::BPF_RET | libc::BPF_K, k);
     let program = [
         load(libc::BPF_H, 12),
-        equals(libc::ETH_P_IP as u32, 0, 5),
-        load(libc::BPF_B, 23),
-        equals(libc::IPPROTO_ICMP as u32, 2, 0),
-        load(libc::BPF_W, 26),
-        equals(u32::from(source), 0, 1),
+        equals(kind as u32, 0, 5),
+        load(libc::BPF_B, protocol_at),
+        equals(icmp as u32, 2, 0),
+        load(libc::BPF_W, source_at),
+        equals(end_of_source, 0, 1),
         end(u32::MAX),
         end(0),
     ];

@@ -89,7 +89,7 @@ impl Responder {
                 to_json(&found.into_iter().flat_map(|(_, allocations)| allocations).collect::<Vec<_>>())
             }
             Query::Send(packet) => {
-                self.traced.send_replace(Some(packet.to.into()));
+                self.traced.send_replace(Some(self.status.borrow().node.to_ipv4(packet.to)));
                 to_json(&self.tracer.send(from, packet).await?)
             }
             Query::Watch { source, content } => to_json(&self.tracer.watch(source, content).await?),

@@ -1,6 +1,6 @@
 //! Finds the pods, containers, nodes, Services and addresses that the operator names.
 
-use std::net::{IpAddr, Ipv4Addr};
+use std::net::IpAddr;
 
 use weave_proto::PeerName;
 use weave_proto::local::control::PeerQuery;
@@ -8,7 +8,7 @@ use weave_proto::local::status::{AllocationStatus, Status};
 use weave_proto::peer::Query;
 use weave_proto::peer::trace::PacketContent;
 
-use super::{Destination, TIMEOUT};
+use super::{Destination, TIMEOUT, TraceArgs};
 use crate::api::control::{NoSuchPeer, resolve_peer};
 use crate::cli::check::names;
 use crate::cli::client::AgentClient;
@@ -23,7 +23,7 @@ const PARALLEL_FINDS: u32 = 500;
 pub(super) struct TraceEnd {
     /// The name of the pod or container, if known, and otherwise the address.
     pub(super) name: String,
-    pub(super) address: Ipv4Addr,
+    pub(super) address: IpAddr,
     pub(super) kind: EndKind,
     /// The peer of its node. `None` for addresses outside the mesh.
     pub(super) peer: Option<PeerName>,
@@ -42,11 +42,30 @@ pub(super) enum EndKind {
     Outside,
 }
 
+/// Finds both ends, with addresses of one family. Returns them with the packet to send.
+pub(super) fn find_both(
+    agent: &AgentClient,
+    status: &Status,
+    args: &TraceArgs,
+) -> Result<([TraceEnd; 2], PacketContent), CommandError> {
+    let from = find(agent, status, &args.from)?;
+    let wants_ipv6 = args.ipv6 || from.address.is_ipv6();
+    let (to, content) = find_destination(agent, status, &args.to, wants_ipv6)?;
+    let wants_ipv6 = wants_ipv6 || to.address.is_ipv6();
+    let mut ends = [from, to];
+    for end in ends.iter_mut().filter(|end| wants_ipv6 && end.address.is_ipv4()) {
+        let missing = || usage(format!("{} has no IPv6 address, or pods of this node have none", end.name));
+        end.address = status.node.ipv6_twin(end.address).ok_or_else(missing)?;
+    }
+    Ok((ends, content))
+}
+
 /// Finds the destination, and returns it with the packet to send there.
-pub(super) fn find_destination(
+fn find_destination(
     agent: &AgentClient,
     status: &Status,
     to: &Destination,
+    wants_ipv6: bool,
 ) -> Result<(TraceEnd, PacketContent), CommandError> {
     let is_label = |text: &&str| {
         !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'-')
@@ -64,11 +83,11 @@ pub(super) fn find_destination(
             if ports.is_empty() { "SCTP, which cannot be traced".to_owned() } else { ports.join(", ") };
         return Err(usage(format!("the Service {namespace}/{name} has only these ports: {ports}")));
     };
-    Ok((with_address(status, service.address), content))
+    Ok((with_address(status, service.ipv6.filter(|_| wants_ipv6).unwrap_or(service.address)), content))
 }
 
 /// Finds an end by its name or address.
-pub(super) fn find(agent: &AgentClient, status: &Status, name: &str) -> Result<TraceEnd, CommandError> {
+fn find(agent: &AgentClient, status: &Status, name: &str) -> Result<TraceEnd, CommandError> {
     if let Ok(address) = name.parse() {
         return Ok(with_address(status, address));
     }
@@ -84,16 +103,10 @@ pub(super) fn find(agent: &AgentClient, status: &Status, name: &str) -> Result<T
     let found = find_container(agent, status, name)?;
     let mut found: Vec<TraceEnd> = found
         .into_iter()
-        .filter_map(|(peer, allocation)| {
-            let IpAddr::V4(address) = allocation.address else { return None };
+        .map(|(peer, allocation)| {
+            let address = allocation.address;
             let name = allocation.pod.unwrap_or(allocation.container);
-            Some(TraceEnd {
-                name,
-                address,
-                kind: EndKind::Pod,
-                peer: Some(peer),
-                node: host_name(status, peer),
-            })
+            TraceEnd { name, address, kind: EndKind::Pod, peer: Some(peer), node: host_name(status, peer) }
         })
         .collect();
     let Some(end) = found.pop() else {
@@ -148,11 +161,11 @@ pub(in crate::cli) fn find_container(
 }
 
 /// Returns what has this address.
-pub(super) fn with_address(status: &Status, address: Ipv4Addr) -> TraceEnd {
-    let ip = IpAddr::V4(address);
+pub(super) fn with_address(status: &Status, address: IpAddr) -> TraceEnd {
+    let ip = status.node.to_ipv4(address);
     let claimed = status.router.peers.iter().filter(|peer| peer.overlay == Some(ip));
     let node = claimed.map(|peer| peer.name).chain([status.name]);
-    let node = node.into_iter().find(|&peer| overlay_address(status, peer) == Some(address));
+    let node = node.into_iter().find(|&peer| overlay_address(status, peer) == Some(ip));
     let ipam = status.ipam.as_ref().filter(|ipam| ipam.range.contains(ip));
     let owner = ipam.and_then(|ipam| ipam.entries.iter().find(|entry| entry.span.contains(ip)));
     let (kind, peer) = match (node, owner) {
@@ -169,16 +182,12 @@ pub(super) fn with_address(status: &Status, address: Ipv4Addr) -> TraceEnd {
     TraceEnd { name, address, kind, peer, node: peer.map(|peer| host_name(status, peer)).unwrap_or_default() }
 }
 
-/// Returns the address of a node in the overlay.
-pub(super) fn overlay_address(status: &Status, peer: PeerName) -> Option<Ipv4Addr> {
-    let address = if peer == status.name {
+/// Returns the IPv4 address of a node in the overlay.
+pub(super) fn overlay_address(status: &Status, peer: PeerName) -> Option<IpAddr> {
+    if peer == status.name {
         status.node.address
     } else {
         status.router.peers.iter().find(|known| known.name == peer)?.overlay
-    };
-    match address? {
-        IpAddr::V4(address) => Some(address),
-        IpAddr::V6(_) => None,
     }
 }
 

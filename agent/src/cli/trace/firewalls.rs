@@ -1,6 +1,6 @@
 //! Has both nodes watch their firewalls while a lost packet is sent again, and says what they saw.
 
-use std::net::SocketAddrV4;
+use std::net::SocketAddr;
 use std::thread;
 use std::time::Duration;
 
@@ -46,7 +46,7 @@ pub(super) fn watch(
     let Some(source) = sent.source.filter(|_| sent.answer != TraceAnswer::Accepted) else {
         return Firewalls::default();
     };
-    let destination = sent.translated.map_or(packet.to, |pod| *pod.ip());
+    let destination = sent.translated.map_or(packet.to, |pod| pod.ip());
     let receiver = ends::with_address(status, destination).peer.filter(|peer| *peer != sender);
     let mut is_answered = false;
     let [first, last] = thread::scope(|scope| {
@@ -65,7 +65,7 @@ pub(super) fn watch(
     });
     let mut firewalls = Firewalls { first, last };
     // A Service may have sent the repetitions to a pod on a third node.
-    if firewalls.destination().is_some_and(|seen| *seen.ip() != destination) {
+    if firewalls.destination().is_some_and(|seen| seen.ip() != destination) {
         firewalls.last = None;
     }
     if is_answered && firewalls.have_passed() {
@@ -87,7 +87,7 @@ fn has_passed(watched: &Watched) -> bool {
 
 impl Firewalls {
     /// Returns the packet's destination after the first node's translations.
-    pub(super) fn destination(&self) -> Option<SocketAddrV4> {
+    pub(super) fn destination(&self) -> Option<SocketAddr> {
         report(&self.first)?.destination
     }
 

@@ -9,11 +9,11 @@ mod steps;
 #[cfg(test)]
 mod tests;
 
-use std::net::{IpAddr, Ipv4Addr, SocketAddrV4};
+use std::net::{IpAddr, SocketAddr};
 use std::str::FromStr;
 
 use serde::de::DeserializeOwned;
-use weave_policy::{ClusterState, Connection, Protocol, evaluate};
+use weave_policy::{ClusterState, Connection, Endpoint, Protocol, evaluate};
 use weave_proto::PeerName;
 use weave_proto::local::control::{Failure, FailureCode, PeerQuery, PodSelection};
 use weave_proto::local::status::{MethodStatus, Status};
@@ -45,6 +45,7 @@ Examples:
   weave trace shop/web shop/db:5432
   weave trace shop/web db.shop.svc              the Service db in shop, at its first TCP port
   weave trace a1b2c3 192.0.2.7:443              from a container to an address outside
+  weave trace -6 shop/web shop/db:5432          by IPv6
   weave trace node1 node2";
 
 /// `weave trace`.
@@ -54,9 +55,13 @@ pub struct TraceArgs {
     #[arg(value_name = "FROM")]
     pub from: String,
 
-    /// Its destination: the same, a Service (NAME.NAMESPACE.svc), or any IPv4 address. The port is PORT or PORT/UDP
+    /// Its destination: the same, a Service (NAME.NAMESPACE.svc), or any address. The port is PORT or PORT/UDP. An IPv6 address with a port needs brackets
     #[arg(value_name = "TO[:PORT]")]
     pub to: Destination,
+
+    /// Send IPv6 packets. This is the default if one end has or is only an IPv6 address
+    #[arg(long, short = '6')]
+    pub ipv6: bool,
 
     /// How to print.
     #[command(flatten)]
@@ -76,11 +81,12 @@ impl FromStr for Destination {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        if text.parse::<IpAddr>().is_ok_and(|address| address.is_ipv6()) || text.starts_with('[') {
-            return Err("pods have only IPv4 addresses".to_owned());
-        }
-        let Some((name, port)) = text.rsplit_once(':') else {
-            return Ok(Self { name: text.to_owned(), port: None });
+        let bare = |name: &str| {
+            name.strip_prefix('[').and_then(|it| it.strip_suffix(']')).unwrap_or(name).to_owned()
+        };
+        let Some((name, port)) = text.rsplit_once(':').filter(|_| bare(text).parse::<IpAddr>().is_err())
+        else {
+            return Ok(Self { name: bare(text), port: None });
         };
         let port: PortArg = port.parse().map_err(|_| {
             format!("the port {port:?} is invalid: write a number from 1 to 65535, then /UDP if needed")
@@ -88,7 +94,7 @@ impl FromStr for Destination {
         if port.protocol == Protocol::Sctp {
             return Err("only TCP and UDP can be traced".to_owned());
         }
-        Ok(Self { name: name.to_owned(), port: Some(port) })
+        Ok(Self { name: bare(name), port: Some(port) })
     }
 }
 
@@ -112,8 +118,7 @@ pub(super) fn run(
     terminal: &mut Terminal<'_>,
 ) -> Result<(), CommandError> {
     let status = agent.status()?;
-    let from = ends::find(agent, &status, &args.from)?;
-    let (to, content) = ends::find_destination(agent, &status, &args.to)?;
+    let ([from, to], content) = ends::find_both(agent, &status, args)?;
     terminal.progress("sending test packets");
     let evidence = collect(agent, &status, from, to, content);
     terminal.progress("");
@@ -144,7 +149,7 @@ fn collect(
         );
         return Err(CommandError::Message(Exit::Usage, message));
     };
-    let send = |peer, from: Option<Ipv4Addr>, to, content| {
+    let send = |peer, from: Option<IpAddr>, to, content| {
         ask::<TraceReport>(agent, peer, Query::Send(TracePacket { from, to, content, flow: None }))
     };
     let pod = (from.kind == EndKind::Pod).then_some(from.address);
@@ -156,15 +161,17 @@ fn collect(
     })?;
     let firewalls = firewalls::watch(agent, status, sender, packet, &whole);
     // Behind a Service, the packet goes to a pod.
-    let named = SocketAddrV4::new(to.address, port_of(content));
+    let named = SocketAddr::new(to.address, port_of(content));
     let translated = firewalls.destination().filter(|seen| *seen != named).or(whole.translated);
     let service = translated.map(|_| named);
     let (to, content) = match translated {
-        Some(pod) => (ends::with_address(status, *pod.ip()), with_port(content, pod.port())),
+        Some(pod) => (ends::with_address(status, pod.ip()), with_port(content, pod.port())),
         None => (to, content),
     };
     let receiver = to.peer.filter(|&receiver| receiver != sender);
     let node = receiver.and_then(|receiver| ends::overlay_address(status, receiver));
+    let node =
+        node.and_then(|node| if to.address.is_ipv6() { status.node.ipv6_twin(node) } else { Some(node) });
     let between = node.map(|address| send(sender, None, address, PacketContent::Ping));
     // This must follow the ping: the sender's status of a large mesh has only some peers, and the one that it pinged last.
     let method = receiver.and_then(|receiver| method(agent, status, sender, receiver));
@@ -174,8 +181,10 @@ fn collect(
     };
     let (from_pod, to_pod) = (ping_of(&from), ping_of(&to));
     // Without Kubernetes, there are no policies.
-    let objects = agent.policies(PodSelection::Named(vec![from.address.to_string(), to.address.to_string()]));
-    let policies = objects.ok().and_then(|objects| verdict(&objects.cluster, &from, &to, content));
+    let objects = agent.policies(PodSelection::Named(
+        [&from, &to].map(|end| status.node.to_ipv4(end.address).to_string()).into(),
+    ));
+    let policies = objects.ok().and_then(|objects| verdict(&objects.cluster, status, &from, &to, content));
     Ok(Evidence { from, to, content, service, whole, from_pod, method, between, to_pod, policies, firewalls })
 }
 
@@ -197,6 +206,7 @@ const fn with_port(content: PacketContent, port: u16) -> PacketContent {
 /// Returns the decisions of the network policies. `None` if there are no policies.
 fn verdict(
     cluster: &ClusterState,
+    status: &Status,
     from: &TraceEnd,
     to: &TraceEnd,
     content: PacketContent,
@@ -204,9 +214,14 @@ fn verdict(
     if cluster.policies.is_empty() {
         return None;
     }
+    // Like the kernel's rules, this knows pods by their IPv4 addresses.
+    let endpoint = |end: &TraceEnd| Endpoint {
+        address: Some(end.address),
+        ..cluster.endpoint(status.node.to_ipv4(end.address))
+    };
     let connection = Connection {
-        source: cluster.endpoint(from.address.into()),
-        destination: cluster.endpoint(to.address.into()),
+        source: endpoint(from),
+        destination: endpoint(to),
         protocol: match content {
             PacketContent::Ping => Protocol::Other,
             PacketContent::Tcp(_) => Protocol::Tcp,

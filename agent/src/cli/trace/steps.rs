@@ -1,7 +1,7 @@
 //! Says what the answers to the test packets mean, step by step.
 
 use std::fmt::Write as _;
-use std::net::{Ipv4Addr, SocketAddrV4};
+use std::net::{IpAddr, SocketAddr};
 
 use serde::Serialize;
 use weave_proto::local::control::Failure;
@@ -20,7 +20,7 @@ pub(super) struct Evidence {
     pub(super) to: TraceEnd,
     pub(super) content: PacketContent,
     /// The address and port of the Service, if there is one.
-    pub(super) service: Option<SocketAddrV4>,
+    pub(super) service: Option<SocketAddr>,
     /// The packet from end to end.
     pub(super) whole: TraceReport,
     /// A ping from the first node to its pod. `None` if the packet starts at the node.
@@ -193,8 +193,9 @@ fn answer(evidence: &Evidence) -> TraceStep {
         TraceAnswer::Accepted => (format!("{content} is answered"), None),
         TraceAnswer::Refused => {
             let next = format!(
-                "check that a program in {} listens on this port, and not only on 127.0.0.1",
-                to.name
+                "check that a program in {} listens on this port, and not only on {}",
+                to.name,
+                if to.address.is_ipv6() { "::1 or IPv4" } else { "127.0.0.1" }
             );
             (format!("{content} is refused"), Some(next))
         }
@@ -236,7 +237,7 @@ fn silence(Evidence { from, to, firewalls, .. }: &Evidence) -> String {
     }
 }
 
-fn rejection(by: Ipv4Addr, evidence: &Evidence) -> String {
+fn rejection(by: IpAddr, evidence: &Evidence) -> String {
     if evidence.to.kind == EndKind::Outside {
         format!("see the routes and the firewall of {by}; a Service without ready pods is rejected, too")
     } else {

@@ -77,7 +77,7 @@ fn first_failed_step_is_the_place_of_the_loss() {
 
     let mut refused = evidence(TraceAnswer::Refused);
     assert!(printed(&refused).contains("listens on this port"), "{}", printed(&refused));
-    refused.whole = report(TraceAnswer::Rejected(Ipv4Addr::new(10, 0, 0, 2)));
+    refused.whole = report(TraceAnswer::Rejected([10, 0, 0, 2].into()));
     assert!(printed(&refused).contains("rejected by 10.0.0.2"), "{}", printed(&refused));
 }
 
@@ -126,7 +126,9 @@ fn destination_is_a_name_or_address_with_an_optional_port() {
     assert_eq!(parsed("shop/db:5432"), Ok(("shop/db".to_owned(), PacketContent::Tcp(5432))));
     assert_eq!(parsed("10.96.0.10:53/udp"), Ok(("10.96.0.10".to_owned(), PacketContent::Udp(53))));
     assert_eq!(parsed("node1"), Ok(("node1".to_owned(), PacketContent::Ping)));
-    for invalid in ["fd00::9", "[fd00::9]:80", "db:http", "db:0", "db:80/sctp"] {
+    assert_eq!(parsed("fd00::9:80"), Ok(("fd00::9:80".to_owned(), PacketContent::Ping)));
+    assert_eq!(parsed("[fd00::9]:80"), Ok(("fd00::9".to_owned(), PacketContent::Tcp(80))));
+    for invalid in ["[fd00::9]:0", "db:http", "db:0", "db:80/sctp"] {
         assert!(parsed(invalid).is_err(), "{invalid}");
     }
 }

@@ -13,7 +13,7 @@
 
 use std::collections::BTreeMap;
 use std::io;
-use std::net::{Ipv4Addr, SocketAddrV4};
+use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
 use netlink_sys::Socket;
@@ -21,7 +21,9 @@ use netlink_sys::protocols::NETLINK_NETFILTER;
 use rustix::io::Errno;
 use rustix::net::{RecvFlags, sockopt};
 use weave_kernel::{Netlink, split};
-use weave_nftables::{BaseHook, Batch, Chain, Family, Field, Hook, Layer, Rule, Table, TraceEvent};
+use weave_nftables::{
+    BaseHook, Batch, Chain, Family, Field, Hook, Layer, Rule, Table, TraceEvent, address_from, octets,
+};
 use weave_proto::peer::trace::{FirewallReport, FirewallRule, PacketContent, PacketOutcome};
 
 use super::packet::TestPacket;
@@ -46,20 +48,31 @@ const MAX_TRACED_RATE: u64 = 10;
 /// Larger than one report.
 const REPORT_BUFFER: usize = 8192;
 
-/// Positions in an IPv4 header without options (RFC 791), and in the headers that follow it. The identification follows the
-/// total length.
-const TOTAL_LENGTH: u8 = 2;
-const PROTOCOL: u8 = 9;
-const DESTINATION: u8 = 16;
-const DESTINATION_PORT: u8 = 22;
-const TCP_SEQUENCE: u8 = 24;
-const ECHO_IDENTIFIER: u8 = 24;
+/// The position of four bytes that identify a test packet: the total length and the identification of IPv4, or the end of the
+/// flow label and the payload length of IPv6.
+const IDENTITY: u8 = 2;
+/// Positions behind the IP header.
+const DESTINATION_PORT: u8 = 2;
+const TCP_SEQUENCE: u8 = 4;
+const ECHO_IDENTIFIER: u8 = 4;
+
+/// Positions in an IP header without options. The destination is its last field.
+#[derive(Clone, Copy)]
+struct IpLayout {
+    family: Family,
+    protocol: u8,
+    destination: u8,
+    end: u8,
+}
+
+const IPV4: IpLayout = IpLayout { family: Family::Ipv4, protocol: 9, destination: 16, end: 20 };
+const IPV6: IpLayout = IpLayout { family: Family::Ipv6, protocol: 6, destination: 24, end: 40 };
 
 /// Watches the firewalls for [`WATCH_TIME`]. Blocks the thread.
 ///
 /// # Errors
 /// Returns an error if the kernel refuses the table, or if reports were lost.
-pub(super) fn watch(source: SocketAddrV4, content: PacketContent) -> io::Result<FirewallReport> {
+pub(super) fn watch(source: SocketAddr, content: PacketContent) -> io::Result<FirewallReport> {
     let mut observer = Observer::new(source, content);
     let mut reports = Socket::new(NETLINK_NETFILTER)?;
     reports.bind_auto()?;
@@ -91,7 +104,7 @@ pub(super) fn watch(source: SocketAddrV4, content: PacketContent) -> io::Result<
     }
 }
 
-/// Bytes of an IPv4 packet by which it is recognised, each with its position.
+/// Bytes of a packet by which it is recognised, each with its position.
 struct Pattern(Vec<(u8, Vec<u8>)>);
 
 impl Pattern {
@@ -115,29 +128,31 @@ struct Observer {
     packet: Pattern,
     reply: Pattern,
     has_ports: bool,
+    ip: IpLayout,
     /// The newest headers of the test packets and replies, by the kernel's number for the packet.
     headers: BTreeMap<u32, Vec<u8>>,
     report: FirewallReport,
 }
 
 impl Observer {
-    fn new(source: SocketAddrV4, content: PacketContent) -> Self {
-        let sent = TestPacket { source, to: Ipv4Addr::UNSPECIFIED, content }.encode();
+    fn new(source: SocketAddr, content: PacketContent) -> Self {
+        let ip = if source.is_ipv4() { IPV4 } else { IPV6 };
+        let sent = TestPacket { source, to: source.ip(), content }.encode();
         let as_sent = |at: u8, length| (at, sent.iter().skip(at.into()).take(length).copied().collect());
         // Address translation changes none of these fields.
-        let mut packet = vec![as_sent(TOTAL_LENGTH, 4), as_sent(PROTOCOL, 1)];
-        packet.extend(matches!(content, PacketContent::Tcp(_)).then(|| as_sent(TCP_SEQUENCE, 4)));
+        let mut packet = vec![as_sent(IDENTITY, 4), as_sent(ip.protocol, 1)];
+        packet.extend(matches!(content, PacketContent::Tcp(_)).then(|| as_sent(ip.end + TCP_SEQUENCE, 4)));
         let has_ports = content != PacketContent::Ping;
         let reply = vec![
-            (DESTINATION, source.ip().octets().to_vec()),
-            as_sent(PROTOCOL, 1),
+            (ip.destination, octets(source.ip())),
+            as_sent(ip.protocol, 1),
             (
-                if has_ports { DESTINATION_PORT } else { ECHO_IDENTIFIER },
+                ip.end + if has_ports { DESTINATION_PORT } else { ECHO_IDENTIFIER },
                 source.port().to_be_bytes().to_vec(),
             ),
         ];
         let (packet, reply) = (Pattern(packet), Pattern(reply));
-        Self { packet, reply, has_ports, headers: BTreeMap::new(), report: FirewallReport::default() }
+        Self { packet, reply, has_ports, ip, headers: BTreeMap::new(), report: FirewallReport::default() }
     }
 
     fn table(&self) -> Table {
@@ -150,7 +165,7 @@ impl Observer {
         let marking = MARKING_CHAINS.map(|place| chain(place, -OUTER_PRIORITY, rules.clone()));
         let last = LAST_CHAINS.map(|place| chain(place, OUTER_PRIORITY, Vec::new()));
         let chains = marking.into_iter().chain(last).collect();
-        Table { family: Family::Ipv4, name: TABLE, counters: Vec::new(), sets: Vec::new(), chains }
+        Table { family: self.ip.family, name: TABLE, counters: Vec::new(), sets: Vec::new(), chains }
     }
 
     fn handle_event(&mut self, event: TraceEvent) {
@@ -177,9 +192,10 @@ impl Observer {
         }
     }
 
-    fn destination(&self, headers: &[u8]) -> Option<SocketAddrV4> {
-        let address: [u8; 4] = *headers.get(DESTINATION.into()..)?.first_chunk()?;
-        let port = u16::from_be_bytes(*headers.get(DESTINATION_PORT.into()..)?.first_chunk()?);
-        Some(SocketAddrV4::new(address.into(), if self.has_ports { port } else { 0 }))
+    fn destination(&self, headers: &[u8]) -> Option<SocketAddr> {
+        let address = address_from(headers.get(self.ip.destination.into()..self.ip.end.into())?)?;
+        let port =
+            u16::from_be_bytes(*headers.get((self.ip.end + DESTINATION_PORT).into()..)?.first_chunk()?);
+        Some(SocketAddr::new(address, if self.has_ports { port } else { 0 }))
     }
 }

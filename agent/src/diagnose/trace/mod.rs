@@ -12,7 +12,7 @@ mod tests;
 
 use std::hash::{BuildHasher as _, RandomState};
 use std::io;
-use std::net::{IpAddr, Ipv4Addr, SocketAddrV4};
+use std::net::{IpAddr, SocketAddr};
 use std::os::fd::{AsFd, OwnedFd};
 use std::pin::pin;
 use std::sync::Arc;
@@ -48,6 +48,9 @@ const ALL_TYPES: u16 = 3;
 /// The first of the source ports that the kernel gives to clients.
 const FIRST_SOURCE_PORT: u16 = 32_768;
 
+/// Why no IPv6 packet is sent.
+const NO_IPV6: &str = "the sender has no IPv6 address: see `weave status` on its node";
+
 /// The minimum interval between packets of pods. For each, the thread that also connects new pods is busy for some milliseconds.
 const POD_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -67,10 +70,10 @@ pub(crate) struct Tracer {
 /// Where a test packet starts.
 #[derive(Debug, PartialEq, Eq)]
 enum Sender {
-    /// The node itself, with this address in the overlay.
-    Node(Ipv4Addr),
-    /// A pod with this address and host interface.
-    Pod(Ipv4Addr, String),
+    /// The node itself, with this IPv4 address in the overlay.
+    Node(IpAddr),
+    /// A pod with this IPv4 address and host interface.
+    Pod(IpAddr, String),
 }
 
 impl Tracer {
@@ -89,7 +92,7 @@ impl Tracer {
     /// Reports what this node's firewalls do with a test packet in the next seconds.
     pub(crate) async fn watch(
         &self,
-        source: SocketAddrV4,
+        source: SocketAddr,
         content: PacketContent,
     ) -> Result<FirewallReport, Failure> {
         let turn = Arc::clone(&self.watching).lock_owned().await;
@@ -105,13 +108,18 @@ impl Tracer {
 
     /// Sends a packet for `asker`, and waits for the answer.
     pub(crate) async fn send(&self, asker: PeerName, request: TracePacket) -> Result<TraceReport, Failure> {
-        let sender = sender(&*complete_status(&self.status).await, asker, &request)?;
-        let (Sender::Node(address) | Sender::Pod(address, _)) = sender;
+        let (sender, address) = {
+            let status = complete_status(&self.status).await;
+            let sender = sender(&status, asker, &request)?;
+            let (Sender::Node(address) | Sender::Pod(address, _)) = sender;
+            let address = if request.to.is_ipv6() { status.node.ipv6_twin(address) } else { Some(address) };
+            (sender, address.ok_or_else(|| Failure::new(FailureCode::NotFound, NO_IPV6))?)
+        };
         let flow = request.flow.unwrap_or_else(|| u64::from_ne_bytes(random_bytes()));
         let [high, low, ..] = self.ports.hash_one((flow, address, request.to)).to_be_bytes();
         let port = FIRST_SOURCE_PORT | u16::from_be_bytes([high, low]);
         let packet =
-            TestPacket { source: SocketAddrV4::new(address, port), to: request.to, content: request.content };
+            TestPacket { source: SocketAddr::new(address, port), to: request.to, content: request.content };
         let failed = |error: io::Error| {
             Failure::new(FailureCode::Internal, format!("its agent cannot send a test packet: {error}"))
         };
@@ -129,12 +137,12 @@ impl Tracer {
                 let number = u8::try_from(protocol.as_raw().get()).ok()?;
                 conntrack::translated_destination(number, packet.source, packet.destination())
             });
-            let next = translated.map_or(request.to, |translated| *translated.ip());
+            let next = translated.map_or(request.to, |translated| translated.ip());
             let (answer, round_trip) = answered.unzip();
             Ok(TraceReport {
                 answer: answer.unwrap_or(TraceAnswer::Missing),
                 round_trip_us: round_trip.and_then(|time: Duration| u64::try_from(time.as_micros()).ok()),
-                device: mtu::output_device(next.into()),
+                device: mtu::output_device(next),
                 translated,
                 source: Some(packet.source),
             })
@@ -183,7 +191,7 @@ const fn protocol(content: PacketContent) -> Option<Protocol> {
 fn sender(status: &Status, asker: PeerName, request: &TracePacket) -> Result<Sender, Failure> {
     let refused = |message: &str| Err(Failure::new(FailureCode::Refused, message));
     let ipam = status.ipam.as_ref();
-    let to = IpAddr::V4(request.to);
+    let to = status.node.to_ipv4(request.to);
     let is_inside = ipam.is_some_and(|ipam| {
         // Pods with addresses of another IPAM plugin are outside the range.
         ipam.range.contains(to) || ipam.allocations.iter().any(|allocation| allocation.address == to)
@@ -193,14 +201,14 @@ fn sender(status: &Status, asker: PeerName, request: &TracePacket) -> Result<Sen
             "for other nodes, its agent sends packets only to pods: run `weave trace` on that node",
         );
     }
-    let Some(address) = request.from else {
+    let Some(address) = request.from.map(|from| status.node.to_ipv4(from)) else {
         if asker != status.name && request.content != PacketContent::Ping {
             return refused("for other nodes, its agent only pings: run `weave trace` on that node");
         }
-        return Ok(Sender::Node(own_address(status)?));
+        return Ok(Sender::Node(own_address(status)?.into()));
     };
     let mut allocations = ipam.iter().flat_map(|ipam| &ipam.allocations);
-    let pod = allocations.find(|allocation| allocation.address == IpAddr::V4(address));
+    let pod = allocations.find(|allocation| allocation.address == address);
     match pod.and_then(|pod| pod.host_interface.clone()) {
         Some(port) => Ok(Sender::Pod(address, port)),
         None => {
@@ -211,23 +219,27 @@ fn sender(status: &Status, asker: PeerName, request: &TracePacket) -> Result<Sen
 
 /// Sends a packet with the node's own address.
 fn send_from_node(packet: &TestPacket) -> io::Result<Instant> {
-    let socket = raw_socket(ipproto::RAW)?;
+    let socket = raw_socket(packet, ipproto::RAW)?;
     let now = Instant::now();
-    let to = SocketAddrV4::new(packet.to, 0);
+    let to = SocketAddr::new(packet.to, 0);
     rustix::net::sendto(&socket, &packet.encode(), SendFlags::empty(), &to)?;
     Ok(now)
 }
 
-fn raw_socket(protocol: Protocol) -> io::Result<OwnedFd> {
+/// Opens a raw socket at the packet's source.
+fn raw_socket(packet: &TestPacket, protocol: Protocol) -> io::Result<OwnedFd> {
+    let family = if packet.to.is_ipv6() { AddressFamily::INET6 } else { AddressFamily::INET };
     let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;
-    Ok(rustix::net::socket_with(AddressFamily::INET, SocketType::RAW, flags, Some(protocol))?)
+    let socket = rustix::net::socket_with(family, SocketType::RAW, flags, Some(protocol))?;
+    rustix::net::bind(&socket, &SocketAddr::new(packet.source.ip(), 0))?;
+    Ok(socket)
 }
 
 /// A socket that receives answers.
 struct Receiver {
     socket: AsyncFd<OwnedFd>,
-    /// Number of bytes before the IPv4 header.
-    skipped: usize,
+    /// The protocol of a raw socket. `None` for a packet socket, which receives whole frames.
+    protocol: Option<Protocol>,
 }
 
 /// Opens the sockets on which answers to `sender` arrive.
@@ -236,28 +248,42 @@ fn receivers(sender: &Sender, packet: &TestPacket) -> io::Result<Vec<Receiver>> 
         Sender::Pod(_, port) => {
             let socket = sys::packet_socket(sys::link_index(port)?, ALL_TYPES)?;
             sys::accept_packets_from(socket.get_ref().as_fd(), packet.to)?;
-            Ok(vec![Receiver { socket, skipped: ETHERNET_HEADER }])
+            Ok(vec![Receiver { socket, protocol: None }])
         }
         // These sockets get only packets that the node's firewall has accepted.
-        Sender::Node(_) => [Some(ipproto::ICMP), protocol(packet.content)]
-            .into_iter()
-            .flatten()
-            .map(|protocol| {
-                let socket = sys::register_for_reading(raw_socket(protocol)?)?;
-                Ok(Receiver { socket, skipped: 0 })
-            })
-            .collect(),
+        Sender::Node(_) => [
+            Some(if packet.to.is_ipv6() { ipproto::ICMPV6 } else { ipproto::ICMP }),
+            protocol(packet.content),
+        ]
+        .into_iter()
+        .flatten()
+        .map(|protocol| {
+            let socket = sys::register_for_reading(raw_socket(packet, protocol)?)?;
+            Ok(Receiver { socket, protocol: Some(protocol) })
+        })
+        .collect(),
     }
 }
 
 impl Receiver {
+    /// Returns what the received bytes say about a packet.
+    fn interpret(&self, sent: &TestPacket, received: &[u8], from: Option<SocketAddr>) -> Option<TraceAnswer> {
+        match self.protocol {
+            None => sent.answer(received.get(ETHERNET_HEADER..)?),
+            Some(_) if sent.to.is_ipv4() => sent.answer(received),
+            Some(protocol) => {
+                sent.answer_without_header(from?.ip(), protocol.as_raw().get().try_into().ok()?, received)
+            }
+        }
+    }
+
     /// Waits for an answer to a packet.
     async fn answer_to(&self, sent: &TestPacket) -> TraceAnswer {
         let mut packet = [0; 2048];
         loop {
             let received = self.socket.async_io(Interest::READABLE, |socket| {
-                let (len, _) = rustix::net::recv(socket, &mut packet[..], RecvFlags::DONTWAIT)?;
-                Ok(packet.get(self.skipped..len).and_then(|packet| sent.answer(packet)))
+                let (len, _, from) = rustix::net::recvfrom(socket, &mut packet[..], RecvFlags::DONTWAIT)?;
+                Ok(self.interpret(sent, &packet[..len], from.and_then(|from| from.try_into().ok())))
             });
             if let Ok(Some(answer)) = received.await {
                 return answer;

@@ -1,12 +1,14 @@
 //! Writes test packets, and recognises the answers.
 
-use std::net::{Ipv4Addr, SocketAddrV4};
+use std::net::{IpAddr, SocketAddr};
 
 use etherparse::icmpv4::DestUnreachableHeader;
+use etherparse::icmpv6::DestUnreachableCode;
 use etherparse::{
-    Icmpv4Type, IpHeaders, Ipv4Extensions, Ipv4Header, Ipv4HeaderSlice, NetSlice, PacketBuilder,
-    SlicedPacket, TransportSlice,
+    Icmpv4Type, Icmpv6Type, IpHeaders, IpNumber, Ipv4Extensions, Ipv4Header, Ipv4HeaderSlice, Ipv6Extensions,
+    Ipv6FlowLabel, Ipv6Header, Ipv6HeaderSlice, NetSlice, PacketBuilder, SlicedPacket, TransportSlice,
 };
+use weave_proto::addr::position;
 use weave_proto::peer::trace::{PacketContent, TraceAnswer};
 
 /// The usual number of hops that a packet may take.
@@ -18,26 +20,41 @@ const WINDOW: u16 = 64_240;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct TestPacket {
     /// The source. For pings, the port is their identifier.
-    pub(super) source: SocketAddrV4,
-    pub(super) to: Ipv4Addr,
+    pub(super) source: SocketAddr,
+    pub(super) to: IpAddr,
     pub(super) content: PacketContent,
 }
 
 impl TestPacket {
-    /// Returns the IPv4 packet.
+    /// Returns the IP packet.
     pub(super) fn encode(&self) -> Vec<u8> {
         let port = self.source.port();
-        let ip = Ipv4Header {
-            source: self.source.ip().octets(),
-            destination: self.to.octets(),
-            time_to_live: TTL,
-            // Identifies the packet after its addresses and ports were translated.
-            identification: port,
-            ..Ipv4Header::default()
-        };
-        let header = PacketBuilder::ip(IpHeaders::Ipv4(ip, Ipv4Extensions::default()));
+        // The identification or the flow label identifies the packet after its addresses and ports were translated.
+        let header = PacketBuilder::ip(match (self.source.ip(), self.to) {
+            (IpAddr::V4(source), IpAddr::V4(to)) => {
+                let (source, destination) = (source.octets(), to.octets());
+                let ip = Ipv4Header {
+                    source,
+                    destination,
+                    time_to_live: TTL,
+                    identification: port,
+                    ..Ipv4Header::default()
+                };
+                IpHeaders::Ipv4(ip, Ipv4Extensions::default())
+            }
+            (source, to) => {
+                let flow_label = Ipv6FlowLabel::try_new(port.into()).unwrap_or_default();
+                IpHeaders::Ipv6(
+                    Ipv6Header { flow_label, ..ipv6_header(source, to) },
+                    Ipv6Extensions::default(),
+                )
+            }
+        });
         let mut packet = Vec::new();
         let written = match self.content {
+            PacketContent::Ping if self.to.is_ipv6() => {
+                header.icmpv6_echo_request(port, 1).write(&mut packet, b"weave trace")
+            }
             PacketContent::Ping => header.icmpv4_echo_request(port, 1).write(&mut packet, b"weave trace"),
             PacketContent::Tcp(to) => header.tcp(port, to, port.into(), WINDOW).syn().write(&mut packet, &[]),
             PacketContent::Udp(to) => header.udp(port, to).write(&mut packet, &[]),
@@ -47,37 +64,54 @@ impl TestPacket {
     }
 
     /// Returns the destination with its port. Pings have port 0.
-    pub(super) const fn destination(&self) -> SocketAddrV4 {
+    pub(super) const fn destination(&self) -> SocketAddr {
         let port = match self.content {
             PacketContent::Ping => 0,
             PacketContent::Tcp(port) | PacketContent::Udp(port) => port,
         };
-        SocketAddrV4::new(self.to, port)
+        SocketAddr::new(self.to, port)
     }
 
-    /// Returns what a received IPv4 packet says about this one. `None` if it belongs to something else.
+    /// Returns what a received IP packet says about this one. `None` if it belongs to something else.
     #[expect(clippy::wildcard_enum_match_arm, reason = "all other messages belong to something else")]
     pub(super) fn answer(&self, packet: &[u8]) -> Option<TraceAnswer> {
         let packet = SlicedPacket::from_ip(packet).ok()?;
-        let Some(NetSlice::Ipv4(ip)) = &packet.net else { return None };
-        let (source, receiver) = (ip.header().source_addr(), ip.header().destination_addr());
+        let (source, receiver): (IpAddr, IpAddr) = match packet.net.as_ref()? {
+            NetSlice::Ipv4(ip) => (ip.header().source_addr().into(), ip.header().destination_addr().into()),
+            NetSlice::Ipv6(ip) => (ip.header().source_addr().into(), ip.header().destination_addr().into()),
+            _ => return None,
+        };
         let ports = (self.destination().port(), self.source.port());
-        if receiver != *self.source.ip() {
+        if receiver != self.source.ip() {
             return None;
         }
+        let echo = |id| {
+            (self.content == PacketContent::Ping && source == self.to && id == self.source.port())
+                .then_some(TraceAnswer::Accepted)
+        };
+        let error = |quote, is_about_port: bool| {
+            let is_refused = is_about_port && source == self.to;
+            self.is_quoted(quote).then_some(if is_refused {
+                TraceAnswer::Refused
+            } else {
+                TraceAnswer::Rejected(source)
+            })
+        };
         match (packet.transport?, self.content) {
-            (TransportSlice::Icmpv4(message), content) => match message.icmp_type() {
-                Icmpv4Type::EchoReply(echo) => {
-                    (content == PacketContent::Ping && source == self.to && echo.id == self.source.port())
-                        .then_some(TraceAnswer::Accepted)
+            (TransportSlice::Icmpv4(message), _) => match message.icmp_type() {
+                Icmpv4Type::EchoReply(reply) => echo(reply.id),
+                Icmpv4Type::DestinationUnreachable(reason) => {
+                    error(message.payload(), reason == DestUnreachableHeader::Port)
                 }
-                Icmpv4Type::DestinationUnreachable(reason) if self.is_quoted(message.payload()) => {
-                    let is_refused = reason == DestUnreachableHeader::Port && source == self.to;
-                    Some(if is_refused { TraceAnswer::Refused } else { TraceAnswer::Rejected(source) })
+                Icmpv4Type::TimeExceeded(_) => error(message.payload(), false),
+                _ => None,
+            },
+            (TransportSlice::Icmpv6(message), _) => match message.icmp_type() {
+                Icmpv6Type::EchoReply(reply) => echo(reply.id),
+                Icmpv6Type::DestinationUnreachable(reason) => {
+                    error(message.payload(), reason == DestUnreachableCode::Port)
                 }
-                Icmpv4Type::TimeExceeded(_) if self.is_quoted(message.payload()) => {
-                    Some(TraceAnswer::Rejected(source))
-                }
+                Icmpv6Type::TimeExceeded(_) => error(message.payload(), false),
                 _ => None,
             },
             _ if source != self.to => None,
@@ -95,26 +129,49 @@ impl TestPacket {
         }
     }
 
-    /// Returns whether an ICMP error quotes the beginning of this packet: the IPv4 header and 8 bytes (RFC 792).
+    /// Like [`Self::answer`], for what a raw socket for IPv6 receives: the content of a packet from `source`.
+    pub(super) fn answer_without_header(
+        &self,
+        source: IpAddr,
+        protocol: u8,
+        content: &[u8],
+    ) -> Option<TraceAnswer> {
+        let (next_header, payload_length) = (IpNumber(protocol), content.len().try_into().ok()?);
+        let header = Ipv6Header { next_header, payload_length, ..ipv6_header(source, self.source.ip()) };
+        self.answer(&[&header.to_bytes()[..], content].concat())
+    }
+
+    /// Returns whether an ICMP error quotes the beginning of this packet: the IP header and 8 bytes (RFC 792).
     fn is_quoted(&self, quote: &[u8]) -> bool {
-        let Ok(header) = Ipv4HeaderSlice::from_slice(quote) else { return false };
+        let (to, header_len): (IpAddr, _) =
+            match (Ipv4HeaderSlice::from_slice(quote), Ipv6HeaderSlice::from_slice(quote)) {
+                (Ok(header), _) => (header.destination_addr().into(), header.slice().len()),
+                (_, Ok(header)) => (header.destination_addr().into(), Ipv6Header::LEN),
+                (Err(_), Err(_)) => return false,
+            };
         // Ports are at the beginning of the content, and a ping's identifier after the checksum.
         let at = if self.content == PacketContent::Ping { 4 } else { 0 };
-        let port = quote.get(header.slice().len() + at..).and_then(|bytes| bytes.first_chunk());
-        header.destination_addr() == self.to
-            && port.copied().map(u16::from_be_bytes) == Some(self.source.port())
+        let port = quote.get(header_len + at..).and_then(|bytes| bytes.first_chunk());
+        to == self.to && port.copied().map(u16::from_be_bytes) == Some(self.source.port())
     }
+}
+
+fn ipv6_header(source: IpAddr, destination: IpAddr) -> Ipv6Header {
+    let [source, destination] = [source, destination].map(|address| position(address).to_be_bytes());
+    Ipv6Header { source, destination, hop_limit: TTL, ..Ipv6Header::default() }
 }
 
 #[cfg(test)]
 mod tests {
+    use std::net::Ipv4Addr;
+
     use super::*;
 
     const POD: Ipv4Addr = Ipv4Addr::new(10, 32, 0, 5);
     const OTHER: Ipv4Addr = Ipv4Addr::new(10, 37, 0, 9);
 
     fn packet(content: PacketContent) -> TestPacket {
-        TestPacket { source: SocketAddrV4::new(POD, 40_000), to: OTHER, content }
+        TestPacket { source: SocketAddr::new(POD.into(), 40_000), to: OTHER.into(), content }
     }
 
     fn from(source: Ipv4Addr) -> etherparse::PacketBuilderStep<IpHeaders> {
@@ -164,10 +221,10 @@ mod tests {
             let sent = packet(content);
             let quote = &sent.encode()[..28];
             let prohibited = error(router, DestUnreachableHeader::FilterProhibited, quote);
-            assert_eq!(sent.answer(&prohibited), Some(TraceAnswer::Rejected(router)));
+            assert_eq!(sent.answer(&prohibited), Some(TraceAnswer::Rejected(router.into())));
             let unused = error(OTHER, DestUnreachableHeader::Port, quote);
             assert_eq!(sent.answer(&unused), Some(TraceAnswer::Refused));
-            let another = TestPacket { source: SocketAddrV4::new(POD, 1), ..sent };
+            let another = TestPacket { source: SocketAddr::new(POD.into(), 1), ..sent };
             assert_eq!(another.answer(&unused), None);
         }
     }

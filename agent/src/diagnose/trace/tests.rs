@@ -1,14 +1,16 @@
+use std::net::Ipv4Addr;
+
 use super::*;
 use crate::status::render::tests::{peer, sample};
 
-const POD: Ipv4Addr = Ipv4Addr::new(10, 32, 0, 2);
-const OTHER_POD: Ipv4Addr = Ipv4Addr::new(10, 40, 0, 9);
-const OUTSIDE: Ipv4Addr = Ipv4Addr::new(192, 0, 2, 7);
+const POD: IpAddr = IpAddr::V4(Ipv4Addr::new(10, 32, 0, 2));
+const OTHER_POD: IpAddr = IpAddr::V4(Ipv4Addr::new(10, 40, 0, 9));
+const OUTSIDE: IpAddr = IpAddr::V4(Ipv4Addr::new(192, 0, 2, 7));
 
 fn status() -> Status {
     let mut status = sample();
     let ipam = status.ipam.as_mut().unwrap();
-    let pod = ipam.allocations.iter_mut().find(|it| it.address == IpAddr::V4(POD)).unwrap();
+    let pod = ipam.allocations.iter_mut().find(|it| it.address == POD).unwrap();
     pod.host_interface = Some("vethwe1".to_owned());
     status
 }
@@ -21,7 +23,7 @@ fn other_members_can_test_only_the_way_to_pods() {
         sender(&status, asker, &TracePacket { from, to, content, flow: None }).map_err(|failure| failure.code)
     };
     let pod = Ok(Sender::Pod(POD, "vethwe1".to_owned()));
-    let node = Ok(Sender::Node(Ipv4Addr::new(10, 32, 0, 1)));
+    let node = Ok(Sender::Node(IpAddr::V4(Ipv4Addr::new(10, 32, 0, 1))));
     let (tcp, ping) = (PacketContent::Tcp(80), PacketContent::Ping);
     assert_eq!(sender_for(own, Some(POD), OUTSIDE, tcp), pod);
     assert_eq!(sender_for(own, None, OUTSIDE, tcp), node);
@@ -36,4 +38,21 @@ fn packets_come_only_from_pods_of_this_node() {
     let status = status();
     let request = TracePacket { from: Some(OTHER_POD), to: POD, content: PacketContent::Ping, flow: None };
     assert_eq!(sender(&status, status.name, &request).unwrap_err().code, FailureCode::NotFound);
+}
+
+#[test]
+fn other_members_reach_only_pods_by_ipv6_too() {
+    let mut status = status();
+    status.node.ipv6_range = "fd00::a20:0/108".parse().ok();
+    let sender_for = |to: &str| {
+        let request = TracePacket {
+            from: "fd00::a20:2".parse().ok(),
+            to: to.parse().unwrap(),
+            content: PacketContent::Ping,
+            flow: None,
+        };
+        sender(&status, peer(2), &request).map_err(|failure| failure.code)
+    };
+    assert_eq!(sender_for("fd00::a28:9"), Ok(Sender::Pod(POD, "vethwe1".to_owned())));
+    assert_eq!(sender_for("2001:db8::a28:9"), Err(FailureCode::Refused));
 }

@@ -129,3 +129,34 @@ fn trace_names_the_firewall_rule_that_drops_a_packet() {
         Ok(())
     });
 }
+
+#[test]
+fn trace_follows_ipv6_packets() {
+    run_in_lab(|lab| {
+        let pair = Pair::with_flags(lab, PathKind::Fastdp, 1500, &["--ipv6-prefix=fd00:6::/64"])?;
+        let (a, b, to) = (&pair.hosts[0], &pair.hosts[1], pair.other.ipv6_service()?);
+        let _server = pair.other.serve_ipv6()?;
+        let unused = format!("[{}]:81/udp", to.ip());
+        for from in ["lab/one", "a"] {
+            for answered in [to.to_string(), format!("{to}/udp"), to.ip().to_string()] {
+                let output = trace(a, from, &answered, 0, &["ok", "answer"])?;
+                ensure!(!output.contains("unclear") && output.contains("a -> b by fastdp"), "{output}");
+            }
+            trace(a, from, &unused, 1, &["FAILED", "answer", "UDP 81 is refused"])?;
+        }
+        let output = b.weave(&["trace", "-6", "lab/one", "lab/other"])?;
+        ensure!(output.contains(&format!("lab/other ({})", to.ip())), "{output}");
+        trace(a, &to.ip().to_string(), "192.0.2.7", 2, &["192.0.2.7 has no IPv6 address"])?;
+
+        let rule = format!("ip6 daddr fd00:96::1 tcp dport 80 dnat to {to}");
+        a.ns()?.nft(&format!(
+            "table ip6 proxy {{ chain services {{ type nat hook prerouting priority dstnat; {rule}; }}; }}"
+        ))?;
+        trace(a, "lab/one", "[fd00:96::1]:80", 0, &["service", &format!("is translated to {}", to.ip())])?;
+        b.ns()?.nft(&firewall("meta nfproto ipv6 tcp dport 7000 drop"))?;
+        trace(a, "lab/one", "[fd00:96::1]:80", 1, &["FAILED", "b drops the packet", "inet other passing"])?;
+        a.ns()?.run("ip6tables-nft -A FORWARD -p udp --sport 7000 -j DROP")?;
+        trace(a, "lab/one", &format!("{to}/udp"), 1, &["FAILED", "a drops the reply", "ip6 filter FORWARD"])
+            .map(drop)
+    });
+}

@@ -20,7 +20,7 @@ pub const FAMILIES: [Family; 2] = [Family::Inet, Family::Bridge];
 /// The type of a frame that carries an IPv4 packet (RFC 894).
 const IPV4: [u8; 2] = [8, 0];
 /// The same for IPv6 (RFC 2464).
-pub(super) const IPV6: [u8; 2] = [0x86, 0xdd];
+pub(crate) const IPV6: [u8; 2] = [0x86, 0xdd];
 
 /// A set of the agent's tables.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]

@@ -1,7 +1,7 @@
 //! The handle by which other modules configure the node's network.
 
 use std::collections::BTreeMap;
-use std::net::Ipv4Addr;
+use std::net::IpAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
 
@@ -42,9 +42,9 @@ pub struct BridgeState {
     /// The bridge's MAC address. The bridge is the pods' gateway.
     pub bridge_mac: Mac,
     /// The bridge's address. `None` until the node has one.
-    pub address: Option<std::net::IpAddr>,
+    pub address: Option<IpAddr>,
     /// The extra addresses that the bridge has now, in ascending order.
-    pub extra_addresses: Vec<std::net::IpAddr>,
+    pub extra_addresses: Vec<IpAddr>,
     /// The MTU of pods.
     pub mtu: u32,
     /// The range that the peers share.
@@ -172,12 +172,12 @@ impl NodeNetwork {
         self.request(|reply| Request::VxlanTraffic { reply }).await?
     }
 
-    /// Sends an IPv4 packet as if it came from a pod of this node. The pod gets the answer. Returns the time at which the packet
+    /// Sends a packet as if it came from the pod with this IPv4 address. The pod gets the answer. Returns the time at which the packet
     /// was sent.
     ///
     /// # Errors
     /// Returns an error if the kernel refuses a step. Nothing stays behind.
-    pub async fn send_as_pod(&self, pod: Ipv4Addr, packet: Vec<u8>) -> Result<Instant, NetError> {
+    pub async fn send_as_pod(&self, pod: IpAddr, packet: Vec<u8>) -> Result<Instant, NetError> {
         self.request(|reply| Request::SendAsPod { pod, packet, reply }).await?
     }
 

@@ -9,7 +9,7 @@
 
 use std::collections::BTreeSet;
 use std::io;
-use std::net::Ipv4Addr;
+use std::net::IpAddr;
 
 use rustix::net::SendFlags;
 use tokio::time::Instant;
@@ -20,35 +20,38 @@ use weave_proto::local::cni::PodPort;
 use super::forward_probe::{END, MAC, PORT};
 use super::kernel::Kernel;
 use super::plan::Step;
+use crate::firewall::elements::IPV6;
 use crate::firewall::{self, Change};
 
 /// The type of frames with IPv4 packets.
 const IPV4: [u8; 2] = [0x08, 0x00];
 
-/// Sends `packet`, whose source is the address `pod`. `gateway` is the bridge's MAC address. Returns the time at which the packet was
+/// Sends `packet`, whose source is the address `pod` or its IPv6 twin. `gateway` is the bridge's MAC address. Returns the time at which the packet was
 /// sent.
 pub(super) fn send(
     kernel: &mut Kernel,
-    pod: Ipv4Addr,
+    pod: IpAddr,
     gateway: Mac,
     packet: &[u8],
 ) -> Result<Instant, KernelError> {
     let port = PodPort {
         host_interface: PORT.to_owned(),
         mac: MAC.0,
-        address: pod.into(),
+        address: pod,
         netns: String::new(),
         pod: None,
     };
-    let elements: BTreeSet<_> =
-        firewall::pod_elements(&port, gateway).map(|element| (element.set(), element.encode())).collect();
+    let elements: BTreeSet<_> = firewall::with_ipv6(firewall::pod_elements(&port, gateway), kernel.ipv6)
+        .map(|element| (element.set(), element.encode()))
+        .collect();
     let change = |add, remove| Step::Firewall(Change::Elements { add, remove });
     let mut connect_and_send = || {
         kernel.create_veth(PORT, END)?;
         kernel.execute_step(&change(elements.clone(), BTreeSet::new()))?;
         kernel.execute_step(&Step::EnslavePort { port: PORT.to_owned() })?;
         kernel.execute_step(&Step::SetPortFlags { port: PORT.to_owned() })?;
-        let frame = [&gateway.0[..], &MAC.0, &IPV4, packet].concat();
+        let kind = if packet.first().is_some_and(|byte| byte >> 4 == 6) { IPV6 } else { IPV4 };
+        let frame = [&gateway.0[..], &MAC.0, &kind, packet].concat();
         send_frame(&frame)
             .map_err(|error| KernelError::Step { step: format!("send a packet of {pod}"), error })
     };

@@ -4,7 +4,7 @@
 //! state first. If that fails, a pass repairs whatever is missing, and the change is tried again.
 
 use std::collections::BTreeMap;
-use std::net::Ipv4Addr;
+use std::net::IpAddr;
 
 use tokio::sync::oneshot;
 use tokio::time::Instant;
@@ -29,7 +29,7 @@ pub(in crate::net) enum Request {
     Counters { reply: oneshot::Sender<Result<Counters, NetError>> },
     DroppedPods { reply: oneshot::Sender<Result<BTreeMap<DropReason, Vec<PodPort>>, NetError>> },
     VxlanTraffic { reply: oneshot::Sender<Result<BTreeMap<PeerName, PeerTraffic>, NetError>> },
-    SendAsPod { pod: Ipv4Addr, packet: Vec<u8>, reply: oneshot::Sender<Result<Instant, NetError>> },
+    SendAsPod { pod: IpAddr, packet: Vec<u8>, reply: oneshot::Sender<Result<Instant, NetError>> },
     WaitApplied { reply: ReplySender },
 }
 
@@ -200,7 +200,7 @@ impl Reconciler {
         universe.is_some_and(|universe| pods.iter().any(|pod| desired::is_external_pod(universe, pod)))
     }
 
-    fn send_as_pod(&mut self, pod: Ipv4Addr, packet: &[u8]) -> Result<Instant, NetError> {
+    fn send_as_pod(&mut self, pod: IpAddr, packet: &[u8]) -> Result<Instant, NetError> {
         let gateway = self.spec.as_ref().ok_or(NetError::NotReady)?.bridge_mac;
         if !self.pods.current().iter().any(|attached| attached.address == pod) {
             return Err(NetError::NotApplied(format!("no attached pod has the address {pod}")));
