@@ -76,6 +76,18 @@ struct End<'a> {
     port: u16,
 }
 
+impl<'a> End<'a> {
+    /// Returns the end with its pod's address of one family. `None` if it has no such address.
+    fn in_family(&self, is_ipv6: bool) -> Option<Endpoint<'a>> {
+        let mut addresses = self
+            .endpoint
+            .address
+            .iter()
+            .chain(self.endpoint.pod.into_iter().flat_map(|pod| pod.addresses.iter()));
+        Some(Endpoint { address: Some(*addresses.find(|it| it.is_ipv6() == is_ipv6)?), ..self.endpoint })
+    }
+}
+
 /// Prints all pairs that may connect, or answers one question.
 pub(super) fn check(args: &CheckArgs, terminal: &mut Terminal<'_>) -> Result<(), CommandError> {
     let manifests = Manifests::read(&args.paths);
@@ -108,6 +120,8 @@ pub(super) fn check(args: &CheckArgs, terminal: &mut Terminal<'_>) -> Result<(),
 }
 
 /// Prints whether a connection is allowed, and the reasons. If pods of a workload differ, one allowed pair is enough.
+///
+/// The answer is for IPv4, unless the question has an IPv6 address. If IPv6 has another answer for two named pods, that is added.
 fn answer(
     objects: &Objects<'_>,
     question: &Question<'_>,
@@ -124,15 +138,15 @@ fn answer(
         destinations = pods_of_service(objects, to, port);
     }
     let protocol = port.protocol;
+    let decide =
+        |source, destination, port| evaluate(cluster, &Connection { source, destination, protocol, port });
+    let addresses = [from, to].map(|name| name.parse::<IpAddr>().ok());
+    let is_ipv6 = addresses.iter().flatten().any(IpAddr::is_ipv6);
     let verdicts = sources.iter().flat_map(|source| {
         destinations.iter().map(move |destination| {
-            let connection = Connection {
-                source: source.endpoint,
-                destination: destination.endpoint,
-                protocol,
-                port: destination.port,
-            };
-            (source, destination, evaluate(cluster, &connection))
+            let [one, other] =
+                [source, destination].map(|end| end.in_family(is_ipv6).unwrap_or(end.endpoint));
+            (source, destination, decide(one, other, destination.port))
         })
     });
     let Some((source, destination, verdict)) = verdicts.max_by_key(|(.., verdict)| verdict.is_allowed())
@@ -141,17 +155,29 @@ fn answer(
     };
     let (port, is_allowed) = (destination.port, verdict.is_allowed());
     let (egress, ingress) = (verdict.egress.to_string(), verdict.ingress.to_string());
+    let ipv6_ends =
+        source.in_family(true).zip(destination.in_family(true)).filter(|_| addresses == [None; 2]);
+    let ipv6 =
+        ipv6_ends.map(|(one, other)| decide(one, other, port)).filter(|it| it.is_allowed() != is_allowed);
     let text = if json {
-        let answer = json!({
+        let mut answer = json!({
             "src": source.name, "dst": destination.name, "conn": format!("{protocol} {port}"),
             "allowed": is_allowed, "egress": egress, "ingress": ingress,
         });
+        if let Some(ipv6) = ipv6 {
+            answer["ipv6"] = json!({ "allowed": !is_allowed, "egress": ipv6.egress.to_string(), "ingress": ipv6.ingress.to_string() });
+        }
         answer.to_string()
     } else {
-        let word = if is_allowed { "allowed" } else { "denied" };
+        let (word, other) = if is_allowed { ("allowed", "denied") } else { ("denied", "allowed") };
+        let ipv6 = ipv6.map(|it| {
+            format!("\nBy IPv6 it is {other}\n  egress:  {}\n  ingress: {}", it.egress, it.ingress)
+        });
         let text = format!(
-            "{} => {} : {protocol} {port} is {word}\n  egress:  {egress}\n  ingress: {ingress}",
-            source.name, destination.name
+            "{} => {} : {protocol} {port} is {word}\n  egress:  {egress}\n  ingress: {ingress}{}",
+            source.name,
+            destination.name,
+            ipv6.unwrap_or_default()
         );
         render::clean_lines(&text)
     };

@@ -1,9 +1,9 @@
 //! Lists which workloads may connect to each other, and by which ports.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::{IpAddr, Ipv4Addr};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
-use ipnetwork::IpNetwork;
+use weave_proto::addr::{address_at, position};
 
 use crate::evaluate::{Connection, decide};
 use crate::model::{ClusterState, Direction, Endpoint, Peer, Pod, Policy, PortMatch};
@@ -30,12 +30,12 @@ struct End<'a> {
 
 /// Returns the pairs that may connect, sorted by name. Connections within a workload and between external addresses are left out.
 ///
-/// If the pods of a workload differ, a port is listed if any of them may use it. External addresses are IPv4 ranges, divided
-/// where a policy divides them.
+/// If the pods of a workload differ, a port is listed if any of them may use it. The same holds for the two families of a pod. External
+/// addresses are ranges, divided where a policy divides them. Those of IPv6 are listed if a pod or a policy has IPv6.
 #[must_use]
 pub fn connectivity(cluster: &ClusterState) -> Vec<Reachable> {
     let pods: Vec<_> =
-        distinct_pods(cluster, None).into_iter().map(|pod| End::from_pod(cluster, pod)).collect();
+        distinct_pods(cluster, None).into_iter().flat_map(|pod| End::of_pod(cluster, pod)).collect();
     let sources = external_ranges(cluster, Direction::Ingress);
     let destinations = external_ranges(cluster, Direction::Egress);
     let pairs = pods.iter().flat_map(|source| pods.iter().chain(&destinations).map(move |end| (source, end)));
@@ -48,14 +48,24 @@ pub fn connectivity(cluster: &ClusterState) -> Vec<Reachable> {
 /// Returns who may connect to a pod, and then to whom it may connect. See [`connectivity`].
 #[must_use]
 pub fn connectivity_of(cluster: &ClusterState, pod: &Pod) -> [Vec<Reachable>; 2] {
-    let own = End { name: pod.object_name().to_string(), ..End::from_pod(cluster, pod) };
+    let own: Vec<_> =
+        End::of_pod(cluster, pod).map(|end| End { name: pod.object_name().to_string(), ..end }).collect();
     let others: Vec<_> =
-        distinct_pods(cluster, Some(pod)).into_iter().map(|pod| End::from_pod(cluster, pod)).collect();
+        distinct_pods(cluster, Some(pod)).into_iter().flat_map(|pod| End::of_pod(cluster, pod)).collect();
     let sources = external_ranges(cluster, Direction::Ingress);
     let destinations = external_ranges(cluster, Direction::Egress);
     [
-        reachable(cluster, others.iter().chain(&sources).map(|source| (source, &own))),
-        reachable(cluster, others.iter().chain(&destinations).map(|destination| (&own, destination))),
+        reachable(
+            cluster,
+            others.iter().chain(&sources).flat_map(|source| own.iter().map(move |own| (source, own))),
+        ),
+        reachable(
+            cluster,
+            others
+                .iter()
+                .chain(&destinations)
+                .flat_map(|destination| own.iter().map(move |own| (own, destination))),
+        ),
     ]
 }
 
@@ -64,7 +74,12 @@ fn reachable<'a>(
     pairs: impl Iterator<Item = (&'a End<'a>, &'a End<'a>)>,
 ) -> Vec<Reachable> {
     let mut found: BTreeMap<_, Ports> = BTreeMap::new();
-    for (source, destination) in pairs.filter(|(source, destination)| source.name != destination.name) {
+    let is_possible = |(source, destination): &(&End<'_>, &End<'_>)| {
+        let addresses = source.endpoint.address.zip(destination.endpoint.address);
+        source.name != destination.name
+            && addresses.is_none_or(|(one, other)| one.is_ipv4() == other.is_ipv4())
+    };
+    for (source, destination) in pairs.filter(is_possible) {
         let ports = allowed_ports(cluster, source, destination);
         if !ports.is_empty() {
             found.entry((&source.name, &destination.name)).or_default().extend(ports.ranges());
@@ -79,13 +94,14 @@ fn reachable<'a>(
 }
 
 impl<'a> End<'a> {
-    fn from_pod(cluster: &'a ClusterState, pod: &'a Pod) -> Self {
-        Self {
+    /// Returns an end for each address of a pod, or one without an address.
+    fn of_pod(cluster: &'a ClusterState, pod: &'a Pod) -> impl Iterator<Item = Self> {
+        (0..pod.addresses.len().max(1)).map(move |at| Self {
             name: pod.to_string(),
-            endpoint: pod.into(),
+            endpoint: Endpoint { address: pod.addresses.get(at).copied(), ..pod.into() },
             egress: cluster.policies_of(pod, Direction::Egress),
             ingress: cluster.policies_of(pod, Direction::Ingress),
-        }
+        })
     }
 }
 
@@ -94,9 +110,8 @@ fn distinct_pods<'a>(cluster: &'a ClusterState, except: Option<&Pod>) -> Vec<&'a
     let both = [Direction::Ingress, Direction::Egress];
     let starts: BTreeSet<_> =
         both.into_iter().flat_map(|direction| range_starts(cluster, direction)).collect();
-    let range_of = |pod: &Pod| match pod.addresses.first() {
-        Some(IpAddr::V4(address)) => starts.range(..=u32::from(*address)).next_back().copied(),
-        Some(IpAddr::V6(_)) | None => None,
+    let range_of = |pod: &Pod| -> Vec<_> {
+        pod.addresses.iter().map(|&address| starts.range(..=address).next_back()).collect()
     };
     let pods =
         cluster.pods.values().map(AsRef::<Pod>::as_ref).filter(|pod| !pod.finished && Some(*pod) != except);
@@ -105,31 +120,43 @@ fn distinct_pods<'a>(cluster: &'a ClusterState, except: Option<&Pod>) -> Vec<&'a
     keyed.collect::<BTreeMap<_, _>>().into_values().collect()
 }
 
-/// Returns the first address of each IPv4 range that policies may treat differently: where a block begins or ends.
-fn range_starts(cluster: &ClusterState, direction: Direction) -> BTreeSet<u32> {
+/// Returns the first address of each range that policies may treat differently: where a family or a block begins or ends.
+fn range_starts(cluster: &ClusterState, direction: Direction) -> BTreeSet<IpAddr> {
     let rules = cluster.policies.values().flat_map(|policy| policy.rules(direction).unwrap_or_default());
-    let mut starts = BTreeSet::from([0]);
+    let mut has_ipv6 = cluster.pods.values().any(|pod| pod.addresses.iter().any(IpAddr::is_ipv6));
+    let mut starts = BTreeSet::from([Ipv4Addr::UNSPECIFIED.into()]);
     for peer in rules.flat_map(|rule| rule.peers.iter().flatten()) {
         let Peer::Block(block) = peer else { continue };
-        let contains = |address: u32| block.contains(Some(Ipv4Addr::from(address).into()));
+        has_ipv6 |= block.cidr.is_ipv6();
         for network in block.except.iter().chain([&block.cidr]) {
-            let IpNetwork::V4(network) = network else { continue };
-            let borders = [Some(u32::from(network.network())), u32::from(network.broadcast()).checked_add(1)];
-            let is_border = |start: &u32| *start > 0 && contains(*start) != contains(*start - 1);
-            starts.extend(borders.into_iter().flatten().filter(is_border));
+            let (first, last) = (network.network(), network.broadcast());
+            let next = (last != last_of_family(last)).then(|| address_at(position(last) + 1, last));
+            let is_border = |&start: &IpAddr| {
+                position(start) > 0 && block.contains(Some(start)) != block.contains(Some(previous(start)))
+            };
+            starts.extend([first].into_iter().chain(next).filter(is_border));
         }
     }
+    starts.extend(has_ipv6.then_some(IpAddr::V6(Ipv6Addr::UNSPECIFIED)));
     starts
+}
+
+fn previous(address: IpAddr) -> IpAddr {
+    address_at(position(address) - 1, address)
+}
+
+fn last_of_family(address: IpAddr) -> IpAddr {
+    if address.is_ipv4() { [u8::MAX; 4].into() } else { [u8::MAX; 16].into() }
 }
 
 fn external_ranges(cluster: &ClusterState, direction: Direction) -> Vec<End<'_>> {
     let starts = range_starts(cluster, direction);
-    let ends = starts.iter().skip(1).map(|next| next - 1).chain([u32::MAX]);
-    let ranges = starts.iter().zip(ends).map(|(first, last)| {
-        let (first, last) = (Ipv4Addr::from(*first), Ipv4Addr::from(last));
+    let ranges = starts.iter().map(|&first| {
+        let next = starts.range(first..).nth(1).filter(|next| next.is_ipv4() == first.is_ipv4());
+        let last = next.map_or_else(|| last_of_family(first), |&next| previous(next));
         End {
             name: format!("{first}-{last}[External]"),
-            endpoint: Endpoint { address: Some(first.into()), ..Endpoint::default() },
+            endpoint: Endpoint { address: Some(first), ..Endpoint::default() },
             egress: Vec::new(),
             ingress: Vec::new(),
         }

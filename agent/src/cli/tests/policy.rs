@@ -179,3 +179,17 @@ fn folder_without_workloads_is_noted() {
         (Exit::Done, "note: the manifests have no pods or workloads\n")
     );
 }
+
+#[test]
+fn answer_says_if_ipv6_differs() {
+    let cluster = "
+kind: List
+items:
+- {kind: Pod, metadata: {name: web}, status: {podIPs: [{ip: 'fd00::a20:1'}, {ip: 10.32.0.1}]}}
+- {kind: Pod, metadata: {name: db}, status: {podIPs: [{ip: 'fd00::a20:2'}, {ip: 10.32.0.2}]}}
+- {kind: NetworkPolicy, metadata: {name: p}, spec: {ingress: [{from: [{ipBlock: {cidr: 0.0.0.0/0}}]}]}}";
+    let ask = |to| check(&[("a.yaml", cluster)], &["--from", "web", "--to", to, "--port", "80"]);
+    let output = ask("db");
+    assert!(output.exit == Exit::Done && output.out.contains("By IPv6 it is denied"), "{}", output.out);
+    assert_eq!((ask("10.32.0.2").exit, ask("fd00::a20:2").exit), (Exit::Done, Exit::Failed));
+}

@@ -94,3 +94,23 @@ fn pod_without_an_address_matches_only_the_block_of_all_addresses() {
         );
     }
 }
+
+#[test]
+fn each_family_has_its_own_ranges_and_blocks() {
+    let mut cluster = pair();
+    for (pod, address) in [("x/a", "fd00::a01:1"), ("y/b", "fd00::a02:2")] {
+        let pod = pod_mut(&mut cluster, pod);
+        pod.addresses = pod.addresses.iter().copied().chain(address.parse()).collect();
+    }
+    restrict(&mut cluster, "{ingress: [{from: [{ipBlock: {cidr: 'fd00::/16'}}], ports: [{port: 53}]}]}");
+    let found = lines(&cluster);
+    assert_eq!(
+        found.iter().filter(|line| line.contains("=> x/a")).collect::<Vec<_>>(),
+        [
+            "fd00::-fd00:ffff:ffff:ffff:ffff:ffff:ffff:ffff[External] => x/a[Pod] : TCP 53",
+            "y/b[Pod] => x/a[Pod] : TCP 53"
+        ]
+    );
+    let to_all = "x/a[Pod] => ::-ffff:ffff:ffff:ffff:ffff:ffff:ffff:ffff[External] : All Connections";
+    assert!(found.contains(&to_all.to_owned()), "{found:?}");
+}
