@@ -73,6 +73,14 @@ fn page_follows_three_real_agents() {
 }
 
 #[test]
+fn page_shows_the_ipv6_range_and_address() {
+    run_in_lab(|lab| {
+        let hosts = lab.mesh_with(&["node1"], |options| options.flag("--ipv6-prefix=fd00:6::/64"))?;
+        open(&hosts[0])?.wait_text("#detail", &["fd00:6::a20:1", "fd00:6::a20:0/108"])
+    });
+}
+
+#[test]
 fn report_enlarged_to_300_peers_stays_readable() {
     run_in_lab(|lab| {
         let hosts =
