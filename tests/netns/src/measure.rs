@@ -4,7 +4,7 @@
 //! Otherwise the scheduler's placement of the threads would change the result more than the networks under test do.
 
 use std::io::{Read as _, Write as _};
-use std::net::{Ipv4Addr, SocketAddr, TcpListener, TcpStream, UdpSocket};
+use std::net::{IpAddr, Ipv4Addr, TcpListener, TcpStream, UdpSocket};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::thread;
@@ -36,7 +36,7 @@ pub struct Path<'a> {
     /// The receiver's namespace.
     pub to: &'a Netns,
     /// The receiver's address.
-    pub address: Ipv4Addr,
+    pub address: IpAddr,
 }
 
 /// Returns the throughput of `streams` TCP connections together, in Gb/s.
@@ -255,8 +255,8 @@ struct TcpLoad {
 
 impl TcpLoad {
     fn start(path: Path<'_>, streams: usize) -> Result<Self> {
-        let listener = path.to.enter(|| TcpListener::bind((Ipv4Addr::UNSPECIFIED, 0)))??;
-        let target = SocketAddr::from((path.address, listener.local_addr()?.port()));
+        let listener = path.to.enter(|| TcpListener::bind((path.address, 0)))??;
+        let target = listener.local_addr()?;
         let mut load = Self { ending: Arc::default(), received: Arc::default(), threads: Vec::new() };
         let pinned = streams == 1;
         for _ in 0..streams {

@@ -104,11 +104,15 @@ impl HandMade {
     }
 
     fn path(&self) -> Path<'_> {
-        Path { from: &self.pods[0].namespace, to: &self.pods[1].namespace, address: self.pods[1].address }
+        Path {
+            from: &self.pods[0].namespace,
+            to: &self.pods[1].namespace,
+            address: self.pods[1].address.into(),
+        }
     }
 
     fn underlay(&self) -> Path<'_> {
-        Path { from: &self.nodes[0], to: &self.nodes[1], address: self.hosts[1].address() }
+        Path { from: &self.nodes[0], to: &self.nodes[1], address: self.hosts[1].address().into() }
     }
 }
 
@@ -145,13 +149,21 @@ impl WeaveNetwork {
         self.nodes.iter()
     }
 
-    /// Returns the address of the pod that sends.
-    pub(crate) const fn source(&self) -> Ipv4Addr {
-        self.pods[0].address()
+    /// Returns the addresses of the pod that receives, and of the one that sends.
+    pub(crate) const fn addresses(&self) -> [Ipv4Addr; 2] {
+        [self.pods[1].address(), self.pods[0].address()]
+    }
+
+    /// Returns the path between the pods' IPv6 addresses, and makes the nodes treat it like that of IPv4.
+    pub(crate) fn ipv6_path(&self) -> Result<Path<'_>> {
+        for node in &self.nodes {
+            node.sysctl("net.bridge.bridge-nf-call-ip6tables", "1")?;
+        }
+        Ok(Path { address: self.pods[1].ipv6_service()?.ip(), ..self.path() })
     }
 
     pub(crate) fn path(&self) -> Path<'_> {
-        Path { from: self.pods[0].ns(), to: self.pods[1].ns(), address: self.pods[1].address() }
+        Path { from: self.pods[0].ns(), to: self.pods[1].ns(), address: self.pods[1].address().into() }
     }
 }
 

@@ -60,7 +60,8 @@ parts: handmade   the hand-made network against the underlay (needs no agent; no
                   dataplane:floods, dataplane:trips
        cni        ADD and DEL against Debian's bridge and host-local plugins
        tunnels    sleeve, quic and relay against fastdp, boringtun and wireguard-go; subsets:
-                  tunnels:streams, tunnels:floods, tunnels:trips, tunnels:calls
+                  tunnels:streams, tunnels:floods, tunnels:trips, tunnels:calls,
+                  tunnels:ipv6 (IPv6 against IPv4, by fastdp and sleeve)
        tables     changes to nftables against their budgets
        policies   1,000 network policies for 10,000 pods against budgets, and against no policies
        rest       memory and processor time of an idle agent against budgets";

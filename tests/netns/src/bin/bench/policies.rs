@@ -40,7 +40,7 @@ pub(crate) fn measure(settings: &Settings, rounds: usize) -> Result<Vec<Row>> {
     ];
     let (with, without) = (WeaveNetwork::with(&lab, "some", |it| it)?, WeaveNetwork::set_up(&lab)?);
     for node in with.nodes() {
-        load(node, &cluster, &[with.path().address, with.source()])?;
+        load(node, &cluster, &with.addresses())?;
     }
     let (mut streams, mut rates) = ([Vec::new(), Vec::new()], [Vec::new(), Vec::new()]);
     for round in 0..rounds {

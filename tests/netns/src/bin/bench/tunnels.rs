@@ -30,6 +30,8 @@ const SLEEVE_SHARE_NO_OFFLOAD: f64 = 0.35;
 const QUIC_SHARE: f64 = 0.15;
 /// The part of sleeve's speed that a relay must reach.
 const RELAY_SHARE: f64 = 0.4;
+/// The part of its speed with IPv4 that a method must reach with IPv6.
+const IPV6_SHARE: f64 = 0.95;
 /// How many times faster than other VPNs sleeve must be. These values follow from [`SLEEVE_SHARE`] if fastdp meets its goal.
 const TIMES_BORINGTUN: f64 = 16.0;
 const TIMES_WIREGUARD_GO: f64 = 2.3;
@@ -82,10 +84,11 @@ pub(crate) enum Group {
     Floods,
     Trips,
     Calls,
+    Ipv6,
 }
 
 impl Group {
-    pub(crate) const ALL: [Self; 4] = [Self::Streams, Self::Floods, Self::Trips, Self::Calls];
+    pub(crate) const ALL: [Self; 5] = [Self::Streams, Self::Floods, Self::Trips, Self::Calls, Self::Ipv6];
 
     pub(crate) fn named(name: &str) -> Option<Self> {
         Some(match name {
@@ -93,6 +96,7 @@ impl Group {
             "floods" => Self::Floods,
             "trips" => Self::Trips,
             "calls" => Self::Calls,
+            "ipv6" => Self::Ipv6,
             _ => return None,
         })
     }
@@ -113,16 +117,19 @@ struct Networks {
     wireguard_go: Option<Tunnel>,
 }
 
+/// Returns two nodes that use only this method, with more flags for the agents.
+fn network_by(lab: &Lab, method: &str, flags: &[&str]) -> Result<WeaveNetwork> {
+    let ours =
+        WeaveNetwork::with(lab, method, |options| options.flag(&format!("--methods={method}")).flags(flags))?;
+    let [here, there] = ours.hosts();
+    here.wait_method(there, method, TIMEOUT)?;
+    there.wait_method(here, method, TIMEOUT)?;
+    Ok(ours)
+}
+
 impl Networks {
     fn set_up(lab: &Lab, all: bool) -> Result<Self> {
-        let by = |method: &str| {
-            let ours =
-                WeaveNetwork::with(lab, method, |options| options.flag(&format!("--methods={method}")))?;
-            let [here, there] = ours.hosts();
-            here.wait_method(there, method, TIMEOUT)?;
-            there.wait_method(here, method, TIMEOUT)?;
-            Ok::<_, anyhow::Error>(ours)
-        };
+        let by = |method| network_by(lab, method, &[]);
         let (fastdp, sleeve) = (by("fastdp")?, by("sleeve")?);
         let rest =
             all.then(|| Ok::<_, anyhow::Error>((by("quic")?, RelayNetwork::set_up(lab)?))).transpose()?;
@@ -174,6 +181,7 @@ pub(crate) fn measure(settings: &Settings, rounds: usize, groups: &[Group]) -> R
             Group::Floods => floods(&networks, rounds),
             Group::Trips => round_trips(&networks, rounds),
             Group::Calls => system_calls(&networks, rounds),
+            Group::Ipv6 => families(settings, rounds),
         }?);
     }
     Ok(rows)
@@ -197,6 +205,23 @@ fn throughput(networks: &Networks, rounds: usize) -> Result<Vec<Row>> {
         let goal = Goal::AtLeast(times);
         rows.push(row(&format!("sleeve_vs_{name}_tcp1"), goal, &with[1], &with[place]));
         rows.push(row(&format!("sleeve_vs_{name}_tcp1_nooffload"), Goal::None, &without[1], &without[place]));
+    }
+    Ok(rows)
+}
+
+/// Compares the two families on the same pods. These networks are separate, so that the other rows are without IPv6.
+fn families(settings: &Settings, rounds: usize) -> Result<Vec<Row>> {
+    let (lab, mut rows) = (Lab::new(settings)?, Vec::new());
+    for method in ["fastdp", "sleeve"] {
+        let network = network_by(&lab, method, &["--ipv6-prefix=auto"])?;
+        let speeds = measure_in_turns(rounds, &[network.ipv6_path()?, network.path()], tcp)?;
+        rows.push(Row::paired(
+            &format!("{method}6_tcp1"),
+            "Gb/s",
+            Goal::AtLeast(IPV6_SHARE),
+            &speeds[0],
+            &speeds[1],
+        ));
     }
     Ok(rows)
 }

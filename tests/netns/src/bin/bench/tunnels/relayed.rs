@@ -54,7 +54,7 @@ impl RelayNetwork {
     }
 
     pub(super) fn path(&self) -> Path<'_> {
-        Path { from: self.pods[0].ns(), to: self.pods[1].ns(), address: self.pods[1].address() }
+        Path { from: self.pods[0].ns(), to: self.pods[1].ns(), address: self.pods[1].address().into() }
     }
 }
 
