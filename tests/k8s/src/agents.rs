@@ -10,7 +10,7 @@ use weave_netns::{AgentOptions, Host, Lab};
 
 use crate::ControlPlane;
 use crate::cluster::manifest;
-use crate::control_plane::OLDEST_API_SERVER;
+use crate::control_plane::{Families, OLDEST_API_SERVER};
 use crate::wait::eventually;
 
 /// Timeout for changes that take seconds on an idle machine.
@@ -41,7 +41,7 @@ impl Agents {
     /// # Errors
     /// Returns an error unless that version refuses the two documents of the admission policy, and only those.
     pub fn start_oldest(lab: &Lab, names: &[&str]) -> Result<Self> {
-        let plane = ControlPlane::start_with(lab, names, OLDEST_API_SERVER)?;
+        let plane = ControlPlane::start_with(lab, names, OLDEST_API_SERVER, Families::Ipv4)?;
         let kubectl = plane.kubectl()?;
         let applied = kubectl.netns().finish(kubectl.command(&["apply", "-f", "-"]), &manifest()?)?;
         let errors: Vec<_> = applied.stderr.lines().filter(|line| !line.starts_with("ensure CRDs")).collect();

@@ -8,7 +8,7 @@ use anyhow::{Context as _, Result, anyhow, bail, ensure};
 use serde_json::{Value, json};
 use weave_netns::Lab;
 
-use crate::control_plane::ControlPlane;
+use crate::control_plane::{API_SERVER, ControlPlane, Families};
 use crate::image::{self, TOOLS};
 use crate::kubectl::Kubectl;
 use crate::node::{Node, ProxyMode};
@@ -36,8 +36,17 @@ impl Cluster {
     }
 
     /// Starts the control plane, and nodes that have these archives and the images of test pods.
-    pub fn with_images(lab: &Lab, names: &[&str], mut images: Vec<PathBuf>) -> Result<Self> {
-        let plane = ControlPlane::start(lab, names)?;
+    pub fn with_images(lab: &Lab, names: &[&str], images: Vec<PathBuf>) -> Result<Self> {
+        Self::around(ControlPlane::start(lab, names)?, lab, names, images)
+    }
+
+    /// Like [`Self::without_weave`], with [`Families::Ipv6First`].
+    pub fn dual_stack(lab: &Lab, names: &[&str]) -> Result<Self> {
+        let plane = ControlPlane::start_with(lab, names, API_SERVER, Families::Ipv6First)?;
+        Self::around(plane, lab, names, vec![image::weave(lab)?])
+    }
+
+    fn around(plane: ControlPlane, lab: &Lab, names: &[&str], mut images: Vec<PathBuf>) -> Result<Self> {
         plane.start_controllers()?;
         let kubectl = plane.kubectl()?;
         images.extend([image::tools(lab)?, weave_netns::containerd::image(lab)?]);

@@ -1,6 +1,7 @@
 //! The control plane of the test cluster: etcd and the API server, and controllers for tests with pods.
 
 use std::fs;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
@@ -8,6 +9,8 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, ensure};
 use serde_json::json;
 use weave_netns::command;
+use weave_netns::host::UPLINK;
+use weave_netns::lab::{BRIDGE, GATEWAY};
 use weave_netns::userland::Userland;
 use weave_netns::{Host, Lab};
 
@@ -19,10 +22,12 @@ use crate::wait::eventually;
 pub const SERVICE_RANGE: &str = "10.96.0.0/16";
 /// Address of the API server's Service: the first of the range.
 pub const API_SERVICE: &str = "10.96.0.1";
+/// The range of Services with [`Families::Ipv6First`].
+const SERVICE_RANGES: &str = "fd00:96::/112,10.96.0.0/16";
 pub const API_PORT: u16 = 6443;
 /// The API server of the oldest Kubernetes for which the manifest is valid.
 pub(crate) const OLDEST_API_SERVER: &str = "kube-apiserver-oldest";
-const API_SERVER: &str = "kube-apiserver";
+pub(crate) const API_SERVER: &str = "kube-apiserver";
 /// Port of [`ControlPlane::start_registry`].
 const REGISTRY_PORT: u16 = 5000;
 /// The API server starts within seconds on an idle machine.
@@ -36,6 +41,40 @@ const USERS: [(&str, &str); 4] = [
     ("system:kube-proxy", ""),
 ];
 
+/// The families of the addresses of nodes and Services.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Families {
+    Ipv4,
+    /// Both. The API server and the kubelets are reached by IPv6.
+    Ipv6First,
+}
+
+impl Families {
+    /// Returns a host's addresses in the cluster's order.
+    #[must_use]
+    pub fn addresses(self, host: &Host) -> Vec<IpAddr> {
+        let ipv6 = (self == Self::Ipv6First).then(|| underlay_ipv6(host.address()).into());
+        ipv6.into_iter().chain([host.address().into()]).collect()
+    }
+
+    /// Gives a host its IPv6 addresses and a default route, if it needs them.
+    pub(crate) fn configure(self, host: &Host) -> Result<()> {
+        if self == Self::Ipv6First {
+            let (own, gateway) = (underlay_ipv6(host.address()), underlay_ipv6(GATEWAY.parse()?));
+            host.ns()?.ip_batch(&format!(
+                "addr add {own}/64 dev {UPLINK} nodad\naddr add fe80::{}/64 dev {UPLINK} nodad\nroute add ::/0 via {gateway}\n",
+                host.address()
+            ))?;
+        }
+        Ok(())
+    }
+}
+
+/// Returns the IPv6 address of the host with this IPv4 address.
+fn underlay_ipv6(ipv4: Ipv4Addr) -> Ipv6Addr {
+    Ipv6Addr::from_bits(0x2001_0db8 << 96 | u128::from(ipv4.to_bits()))
+}
+
 /// A control plane. It stops when this is dropped.
 #[derive(Debug)]
 pub struct ControlPlane {
@@ -43,6 +82,7 @@ pub struct ControlPlane {
     folder: PathBuf,
     userland: Userland,
     api_server: &'static str,
+    families: Families,
     kubectl: PathBuf,
     api: Mutex<Option<Daemon>>,
     others: Mutex<Vec<Daemon>>,
@@ -51,12 +91,22 @@ pub struct ControlPlane {
 impl ControlPlane {
     /// Starts etcd and the API server on a new host `control`, and waits until they respond. `nodes` get credentials.
     pub fn start(lab: &Lab, nodes: &[&str]) -> Result<Self> {
-        Self::start_with(lab, nodes, API_SERVER)
+        Self::start_with(lab, nodes, API_SERVER, Families::Ipv4)
     }
 
-    /// Like [`Self::start`], with another program as API server.
-    pub(crate) fn start_with(lab: &Lab, nodes: &[&str], api_server: &'static str) -> Result<Self> {
+    /// Like [`Self::start`], with another program as API server, or other families.
+    pub(crate) fn start_with(
+        lab: &Lab,
+        nodes: &[&str],
+        api_server: &'static str,
+        families: Families,
+    ) -> Result<Self> {
         let host = lab.host("control")?;
+        if families == Families::Ipv6First {
+            lab.underlay()
+                .ip(&format!("addr add {}/64 dev {BRIDGE} nodad", underlay_ipv6(GATEWAY.parse()?)))?;
+        }
+        families.configure(&host)?;
         let folder = host.folder().join("kubernetes");
         fs::create_dir_all(folder.join("certificates")).context("creating the control plane's folder")?;
         let (userland, kubectl) = (programs::userland(&host)?, program("kubectl")?);
@@ -65,6 +115,7 @@ impl ControlPlane {
             folder,
             userland,
             api_server,
+            families,
             kubectl,
             api: Mutex::default(),
             others: Mutex::default(),
@@ -81,8 +132,17 @@ impl ControlPlane {
     }
 
     #[must_use]
+    pub const fn families(&self) -> Families {
+        self.families
+    }
+
+    fn address(&self) -> IpAddr {
+        self.families.addresses(&self.host)[0]
+    }
+
+    #[must_use]
     pub fn url(&self) -> String {
-        format!("https://{}:{API_PORT}", self.host.address())
+        format!("https://{}", SocketAddr::new(self.address(), API_PORT))
     }
 
     /// Returns the file with the API server's CA certificate.
@@ -254,8 +314,11 @@ impl ControlPlane {
             ("cert-dir", &path_text(&self.folder.join("certificates"))),
             ("bind-address", "0.0.0.0"),
             ("secure-port", &API_PORT.to_string()),
-            ("advertise-address", &self.host.address().to_string()),
-            ("service-cluster-ip-range", SERVICE_RANGE),
+            ("advertise-address", &self.address().to_string()),
+            (
+                "service-cluster-ip-range",
+                if self.families == Families::Ipv4 { SERVICE_RANGE } else { SERVICE_RANGES },
+            ),
             ("token-auth-file", &path_text(&self.folder.join("tokens.csv"))),
             ("authorization-mode", "Node,RBAC"),
             ("enable-admission-plugins", "NodeRestriction"),

@@ -16,12 +16,12 @@ impl Cluster {
 
     /// Returns the name of the pod that responds at the address or name.
     pub fn responding_pod(&self, from: &str, address: &str, port: u16) -> Result<String> {
-        self.http_get(from, &format!("{address}:{port}"), "/hostname")
+        self.http_get(from, &with_port(address, port), "/hostname")
     }
 
     /// Returns the source address of `from` that the server at the address sees.
     pub fn source_address(&self, from: &str, address: &str, port: u16) -> Result<String> {
-        self.http_get(from, &format!("{address}:{port}"), "/clientip")
+        self.http_get(from, &with_port(address, port), "/clientip")
     }
 
     pub fn service_address(&self, name: &str) -> Result<String> {
@@ -32,7 +32,13 @@ impl Cluster {
 
 /// Requests `path` from a host: `hostname` of the responding pod, or `clientip` as the pod sees it.
 pub fn http_get_from_host(host: &Host, address: &str, port: u16, path: &str) -> Result<String> {
-    let url = format!("http://{address}:{port}/{path}");
+    let url = format!("http://{}/{path}", with_port(address, port));
     let response = host.ns()?.succeed(command::words("curl", ["-sS", "-m", "5", &url]), "");
     response.with_context(|| format!("host {} requests {url}", host.name()))
+}
+
+/// Joins a name or an address with a port.
+#[must_use]
+pub fn with_port(address: &str, port: u16) -> String {
+    if address.contains(':') { format!("[{address}]:{port}") } else { format!("{address}:{port}") }
 }

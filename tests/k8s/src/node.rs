@@ -11,7 +11,7 @@ use weave_netns::Host;
 use weave_netns::agent::SYSTEM_PATH;
 use weave_netns::userland::Userland;
 
-use crate::control_plane::{ControlPlane, flags, path_text};
+use crate::control_plane::{ControlPlane, Families, flags, path_text};
 use crate::daemon::Daemon;
 use crate::programs::{self, PROGRAMS};
 use crate::wait::eventually;
@@ -19,6 +19,9 @@ use crate::wait::eventually;
 const CONTAINERD_TIMEOUT: Duration = Duration::from_secs(60);
 /// Default range of the manifest.
 pub const POD_RANGE: &str = "10.32.0.0/12";
+/// The value of `WEAVE_IPV6_PREFIX` for a cluster with IPv6, and the ranges of pods then.
+pub const IPV6_PREFIX: &str = "fd00:6::/64";
+const POD_RANGES: &str = "fd00:6::a20:0/108,10.32.0.0/12";
 
 /// Prepares a userland as a node: /etc, /opt, /var/log, /sys, /var/lib on the node's disk, and control groups.
 /// $1 is the folder for the disk, $2 the control group, $3 the machine id.
@@ -77,6 +80,7 @@ pub struct Node {
     images: Vec<PathBuf>,
     /// The mode in which kube-proxy starts with the node.
     mode: ProxyMode,
+    families: Families,
     kubeconfigs: [PathBuf; 2],
     running: Mutex<Option<Running>>,
 }
@@ -96,6 +100,7 @@ impl Node {
         let node = Self {
             images: images.to_vec(),
             mode,
+            families: plane.families(),
             kubeconfigs: [
                 plane.kubeconfig(&format!("system:node:{}", host.name()))?,
                 plane.kubeconfig("system:kube-proxy")?,
@@ -196,6 +201,7 @@ impl Node {
     }
 
     fn boot(&self) -> Result<()> {
+        self.families.configure(&self.host)?;
         let userland = programs::userland(&self.host)?;
         let (disk, group) = (path_text(self.host.folder()), userland.cgroup());
         let machine = format!("{:032x}", u128::from(u32::from(self.host.address())));
@@ -250,11 +256,12 @@ impl Node {
             "syncFrequency": "10s",
         });
         fs::write(&config, document.to_string()).context("writing the kubelet's configuration")?;
+        let addresses: Vec<_> = self.families.addresses(&self.host).iter().map(ToString::to_string).collect();
         let arguments = flags(&[
             ("config", &path_text(&config)),
             ("kubeconfig", &path_text(&self.kubeconfigs[0])),
             ("hostname-override", self.name()),
-            ("node-ip", &self.host.address().to_string()),
+            ("node-ip", &addresses.join(",")),
             ("cert-dir", "/var/lib/kubelet/pki"),
         ]);
         Daemon::start(userland, self.host.folder(), "kubelet", &format!("{PROGRAMS}/kubelet"), &arguments)
@@ -269,7 +276,7 @@ impl Node {
         arguments.extend(flags(&[
             ("kubeconfig", &path_text(&self.kubeconfigs[1])),
             ("proxy-mode", if mode == ProxyMode::Nftables { "nftables" } else { "iptables" }),
-            ("cluster-cidr", POD_RANGE),
+            ("cluster-cidr", if self.families == Families::Ipv4 { POD_RANGE } else { POD_RANGES }),
             // Do not change the limit of the machine.
             ("conntrack-max-per-core", "0"),
             ("hostname-override", self.name()),

@@ -9,7 +9,7 @@
 #![expect(clippy::print_stdout, reason = "the tests read the output")]
 
 use std::io::{BufRead as _, BufReader, Read as _, Write as _};
-use std::net::{Ipv4Addr, TcpListener, TcpStream, ToSocketAddrs as _};
+use std::net::{Ipv6Addr, TcpListener, TcpStream, ToSocketAddrs as _};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail};
@@ -32,7 +32,8 @@ fn main() -> Result<()> {
 }
 
 fn serve() -> Result<()> {
-    let listener = TcpListener::bind((Ipv4Addr::UNSPECIFIED, PORT))?;
+    // This socket accepts both families.
+    let listener = TcpListener::bind((Ipv6Addr::UNSPECIFIED, PORT))?;
     println!("listening on port {PORT}");
     loop {
         let (stream, _) = listener.accept()?;
@@ -46,7 +47,7 @@ fn respond(mut stream: &TcpStream) -> Result<()> {
     for line in BufReader::new(stream).lines() {
         let line = line?;
         if line.starts_with("GET /clientip ") {
-            body = stream.peer_addr()?.ip().to_string();
+            body = stream.peer_addr()?.ip().to_canonical().to_string();
         } else if line.starts_with("GET ") {
             body = std::fs::read_to_string("/proc/sys/kernel/hostname")?.trim().to_owned();
         } else if line.is_empty() {
