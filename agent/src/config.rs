@@ -176,6 +176,11 @@ pub struct IpamSettings {
     #[arg(long, value_name = "PREFIX", env = "WEAVE_IPV6_PREFIX", value_parser = parse_ipv6_prefix)]
     pub ipv6_prefix: Option<Ipv6Prefix>,
 
+    /// Give new Kubernetes pods only their IPv6 address, for a cluster without IPv4. Needs --ipv6-prefix
+    #[arg(long, value_name = "SWITCH", env = "WEAVE_IPV6_ONLY", num_args = 0..=1, require_equals = true, action = clap::ArgAction::Set,
+          default_value = "false", default_missing_value = "true", value_parser = parse_lenient_switch)]
+    pub ipv6_only: bool,
+
     /// Who takes part in the first split of the range: consensus[=N], seed=NAME,… or observer
     ///
     /// consensus=N: N peers split the range once a majority of them has agreed. All need the same N.
@@ -357,6 +362,11 @@ impl Settings {
             && (flag.starts_with("--token") || self.identity.open_to_anyone)
         {
             return Some(format!("remove {flag}: with --kubernetes, peers and secret come from the cluster"));
+        }
+        if self.ipam.ipv6_only && self.ipam.ipv6_prefix.is_none() {
+            return Some(
+                "--ipv6-only (or WEAVE_IPV6_ONLY) needs --ipv6-prefix (or WEAVE_IPV6_PREFIX)".to_owned(),
+            );
         }
         self.tunnels.refusal(self.identity.open_to_anyone)
     }

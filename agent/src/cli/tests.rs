@@ -427,7 +427,7 @@ fn environment_variables_of_weave_net_are_applied() {
     for part in [
         "secret_file: Some(\"/s\")",
         "ConnLimit(None)",
-        "range: 10.128.0.0/16, ipv6_prefix: None, init: Consensus(Some(3))",
+        "range: 10.128.0.0/16, ipv6_prefix: None, ipv6_only: false, init: Consensus(Some(3))",
         "Mtu(Some(1400)), no_masq_local: Some(true)",
         "expect_npc: false",
         "Tcp(127.0.0.1:7784), metrics_addr: Tcp(0.0.0.0:6782)",

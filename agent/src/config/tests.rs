@@ -105,6 +105,7 @@ fn password_enables_encryption_and_is_not_printed() {
 fn contradictory_tunnel_settings_are_refused_with_the_remedy() {
     for (args, part) in [
         ("--password p --secret-file /s", "not both"),
+        ("--ipv6-only", "needs --ipv6-prefix"),
         ("--password p --token weave-join-x", "not both"),
         ("--open-to-anyone --secret-file /s", "not both"),
         ("--kubernetes --token weave-join-x", "from the cluster"),

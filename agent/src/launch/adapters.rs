@@ -46,6 +46,7 @@ pub(super) struct NodeAdapter {
     pub(super) node: NodeNetwork,
     pub(super) policies: PolicyHandle,
     pub(super) universe: Cidr,
+    pub(super) is_ipv6_only: bool,
 }
 
 /// Gives the command line access to the event loop.
@@ -134,6 +135,7 @@ impl weave_cni_server::PortManager for NodeAdapter {
             mtu: bridge.mtu,
             range: self.universe,
             ipv6: bridge.ipv6,
+            is_ipv6_only: self.is_ipv6_only,
         })
     }
 

@@ -54,6 +54,8 @@ pub(super) struct NodeSync {
     pub(super) options: HostOptions,
     /// Decides whether pods have IPv6. `options` has the range that was applied last.
     pub(super) ipv6: Ipv6Gate,
+    /// Kubernetes pods that get an IPv6 address get no IPv4 address.
+    pub(super) is_ipv6_only: bool,
     /// Whether the operator has hidden the node. `options` has the value that was applied last.
     pub(super) hidden: watch::Receiver<bool>,
     /// The router's snapshots.
@@ -171,6 +173,7 @@ impl NodeSync {
             bridge_mac: bridge.as_ref().map(|bridge| bridge.bridge_mac.to_string()),
             address: bridge.as_ref().and_then(|bridge| bridge.address),
             ipv6_range: bridge.as_ref().and_then(|bridge| bridge.ipv6).map(Into::into),
+            ipv6_only: self.is_ipv6_only && self.options.ipv6.is_some(),
             hidden: self.options.is_hidden,
             extra_addresses: bridge.as_ref().map(|bridge| bridge.extra_addresses.clone()).unwrap_or_default(),
             mtu: bridge.map(|bridge| bridge.mtu),

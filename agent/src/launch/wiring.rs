@@ -326,6 +326,7 @@ impl Wiring {
                 unreachable_ipv6: None,
             },
             ipv6: Ipv6Gate::new(settings.paths.proc_sys.clone(), self.notes.clone()),
+            is_ipv6_only: settings.ipam.ipv6_only,
             hidden: self.hidden.subscribe(),
             snapshots: self.snapshots.1.clone(),
             status: self.node_status.clone(),
@@ -369,7 +370,12 @@ impl Wiring {
         self.spawn_endless("the operators' socket", "it has ended", async move {
             control.serve(status, adapter).await
         });
-        let ports = NodeAdapter { node, policies, universe: settings.ipam.range };
+        let ports = NodeAdapter {
+            node,
+            policies,
+            universe: settings.ipam.range,
+            is_ipv6_only: settings.ipam.ipv6_only,
+        };
         let paths =
             Paths { run_dir: settings.paths.run_dir.clone(), data_dir: settings.paths.data_dir.clone() };
         let cni = Arc::new(Cni::new(addresses, ports, paths));

@@ -306,7 +306,7 @@ fn node_summary(node: &NodeStatus, out: &mut String) {
         &node.address.map_or_else(|| "none yet".to_owned(), |address| format!("{address}{hidden}")),
     );
     if let Some(range) = node.ipv6_range {
-        line("IPv6Range", &range.to_string());
+        line("IPv6Range", &format!("{range}{}", if node.ipv6_only { " (pods have no IPv4)" } else { "" }));
     }
     if !node.extra_addresses.is_empty() {
         let addresses: Vec<_> = node.extra_addresses.iter().map(IpAddr::to_string).collect();

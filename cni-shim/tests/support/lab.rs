@@ -80,6 +80,7 @@ impl Node {
             address: Some(own.parse().unwrap()),
             mtu: 1450,
             ipv6: None,
+            is_ipv6_only: false,
             range: range.parse().unwrap(),
         };
         let addresses = FakeAllocator::starting_at(first.parse().unwrap());

@@ -184,6 +184,9 @@ pub struct NodeStatus {
     /// The IPv6 range of pods. Missing if this node gives them no IPv6 addresses.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ipv6_range: Option<Cidr>,
+    /// Whether new Kubernetes pods get no IPv4 address (`--ipv6-only`).
+    #[serde(default)]
+    pub ipv6_only: bool,
     /// Whether that address is closed to containers (`weave hide`).
     #[serde(default)]
     pub hidden: bool,

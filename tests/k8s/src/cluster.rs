@@ -40,9 +40,9 @@ impl Cluster {
         Self::around(ControlPlane::start(lab, names)?, lab, names, images)
     }
 
-    /// Like [`Self::without_weave`], with [`Families::Ipv6First`].
-    pub fn dual_stack(lab: &Lab, names: &[&str]) -> Result<Self> {
-        let plane = ControlPlane::start_with(lab, names, API_SERVER, Families::Ipv6First)?;
+    /// Like [`Self::without_weave`], with these families.
+    pub fn with_families(lab: &Lab, names: &[&str], families: Families) -> Result<Self> {
+        let plane = ControlPlane::start_with(lab, names, API_SERVER, families)?;
         Self::around(plane, lab, names, vec![image::weave(lab)?])
     }
 

@@ -22,8 +22,7 @@ use crate::wait::eventually;
 pub const SERVICE_RANGE: &str = "10.96.0.0/16";
 /// Address of the API server's Service: the first of the range.
 pub const API_SERVICE: &str = "10.96.0.1";
-/// The range of Services with [`Families::Ipv6First`].
-const SERVICE_RANGES: &str = "fd00:96::/112,10.96.0.0/16";
+const SERVICE_RANGE6: &str = "fd00:96::/112";
 pub const API_PORT: u16 = 6443;
 /// The API server of the oldest Kubernetes for which the manifest is valid.
 pub(crate) const OLDEST_API_SERVER: &str = "kube-apiserver-oldest";
@@ -47,19 +46,32 @@ pub enum Families {
     Ipv4,
     /// Both. The API server and the kubelets are reached by IPv6.
     Ipv6First,
+    /// The hosts have no IPv4 address.
+    Ipv6,
 }
 
 impl Families {
+    /// Returns the values for the cluster's families, in its order.
+    pub fn select<T>(self, ipv4: T, ipv6: T) -> Vec<T> {
+        match self {
+            Self::Ipv4 => vec![ipv4],
+            Self::Ipv6First => vec![ipv6, ipv4],
+            Self::Ipv6 => vec![ipv6],
+        }
+    }
+
     /// Returns a host's addresses in the cluster's order.
     #[must_use]
     pub fn addresses(self, host: &Host) -> Vec<IpAddr> {
-        let ipv6 = (self == Self::Ipv6First).then(|| underlay_ipv6(host.address()).into());
-        ipv6.into_iter().chain([host.address().into()]).collect()
+        self.select(host.address().into(), underlay_ipv6(host.address()).into())
     }
 
     /// Gives a host its IPv6 addresses and a default route, if it needs them.
     pub(crate) fn configure(self, host: &Host) -> Result<()> {
-        if self == Self::Ipv6First {
+        if self == Self::Ipv6 {
+            host.ns()?.ip(&format!("-4 addr flush dev {UPLINK}"))?;
+        }
+        if self != Self::Ipv4 {
             let (own, gateway) = (underlay_ipv6(host.address()), underlay_ipv6(GATEWAY.parse()?));
             host.ns()?.ip_batch(&format!(
                 "addr add {own}/64 dev {UPLINK} nodad\naddr add fe80::{}/64 dev {UPLINK} nodad\nroute add ::/0 via {gateway}\n",
@@ -102,7 +114,7 @@ impl ControlPlane {
         families: Families,
     ) -> Result<Self> {
         let host = lab.host("control")?;
-        if families == Families::Ipv6First {
+        if families != Families::Ipv4 {
             lab.underlay()
                 .ip(&format!("addr add {}/64 dev {BRIDGE} nodad", underlay_ipv6(GATEWAY.parse()?)))?;
         }
@@ -315,10 +327,7 @@ impl ControlPlane {
             ("bind-address", "0.0.0.0"),
             ("secure-port", &API_PORT.to_string()),
             ("advertise-address", &self.address().to_string()),
-            (
-                "service-cluster-ip-range",
-                if self.families == Families::Ipv4 { SERVICE_RANGE } else { SERVICE_RANGES },
-            ),
+            ("service-cluster-ip-range", &self.families.select(SERVICE_RANGE, SERVICE_RANGE6).join(",")),
             ("token-auth-file", &path_text(&self.folder.join("tokens.csv"))),
             ("authorization-mode", "Node,RBAC"),
             ("enable-admission-plugins", "NodeRestriction"),

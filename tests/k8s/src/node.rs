@@ -19,9 +19,9 @@ use crate::wait::eventually;
 const CONTAINERD_TIMEOUT: Duration = Duration::from_secs(60);
 /// Default range of the manifest.
 pub const POD_RANGE: &str = "10.32.0.0/12";
-/// The value of `WEAVE_IPV6_PREFIX` for a cluster with IPv6, and the ranges of pods then.
+/// The value of `WEAVE_IPV6_PREFIX` for a cluster with IPv6, and the IPv6 range of pods then.
 pub const IPV6_PREFIX: &str = "fd00:6::/64";
-const POD_RANGES: &str = "fd00:6::a20:0/108,10.32.0.0/12";
+const POD_RANGE6: &str = "fd00:6::a20:0/108";
 
 /// Prepares a userland as a node: /etc, /opt, /var/log, /sys, /var/lib on the node's disk, and control groups.
 /// $1 is the folder for the disk, $2 the control group, $3 the machine id.
@@ -276,7 +276,7 @@ impl Node {
         arguments.extend(flags(&[
             ("kubeconfig", &path_text(&self.kubeconfigs[1])),
             ("proxy-mode", if mode == ProxyMode::Nftables { "nftables" } else { "iptables" }),
-            ("cluster-cidr", if self.families == Families::Ipv4 { POD_RANGE } else { POD_RANGES }),
+            ("cluster-cidr", &self.families.select(POD_RANGE, POD_RANGE6).join(",")),
             // Do not change the limit of the machine.
             ("conntrack-max-per-core", "0"),
             ("hostname-override", self.name()),

@@ -64,7 +64,7 @@ impl Compiler {
         }
         for address in self.addresses.attached().chain(self.addresses.announced()) {
             let pod = self.pod_at(address).and_then(|pod| cluster.pods.get_mut(&pod.object_name()));
-            if let Some(pod) = pod.filter(|pod| !pod.addresses.contains(&address.into())) {
+            if let Some(pod) = pod.filter(|pod| !reports(pod, address)) {
                 let addresses = &mut Arc::make_mut(pod).addresses;
                 addresses.push(address.into());
                 addresses.sort_unstable();
@@ -82,7 +82,7 @@ impl Compiler {
     /// Returns whether the API server reports this address for this pod.
     #[must_use]
     pub fn is_reported(&self, address: Ipv4Addr, pod: &ObjectName) -> bool {
-        self.cluster.pods.get(pod).is_some_and(|pod| pod.addresses.contains(&address.into()))
+        self.cluster.pods.get(pod).is_some_and(|pod| reports(pod, address))
     }
 
     /// Returns whether the sandbox with this address belongs to another pod than the known one of its name.
@@ -333,11 +333,16 @@ fn pod_at<'a>(cluster: &'a ClusterState, addresses: &Addresses, address: Ipv4Add
     (pod.is_selectable() && !has_other_uid(cluster, addresses, address, pod)).then_some(pod)
 }
 
+/// Returns whether the API server reports this address for the pod, or only its IPv6 twin.
+fn reports(pod: &Pod, address: Ipv4Addr) -> bool {
+    sets::ipv4_addresses(pod).any(|reported| reported == address)
+}
+
 /// Returns whether this node's sandbox with this address belongs to a predecessor or a successor of the pod.
 fn has_other_uid(cluster: &ClusterState, addresses: &Addresses, address: Ipv4Addr, pod: &Pod) -> bool {
     let uid = cluster.sandbox_uids.get(&address).filter(|_| addresses.attached_pod(address).is_some());
     // The kubelet's report outweighs a saved UID, which a crash may have left outdated.
-    uid.is_some_and(|uid| !pod.uid.is_empty() && pod.uid != *uid) && !pod.addresses.contains(&address.into())
+    uid.is_some_and(|uid| !pod.uid.is_empty() && pod.uid != *uid) && !reports(pod, address)
 }
 
 /// Applies a change, and returns whether anything has changed.

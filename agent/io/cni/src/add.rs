@@ -116,7 +116,7 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
             let (name, key) = (&port.host_interface, &plan.add.key);
             CniError::new(ErrorCode::Kernel, format!("cannot set up the port {name} of {key}: {reason}"))
         })?;
-        let pod_plan = PodPlan {
+        let ipv4_plan = PodPlan {
             interface: plan.add.key.interface.clone(),
             address: port.address,
             gateway: plan.gateway,
@@ -125,10 +125,13 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
             routes: plan.routes.clone(),
             mtu: plan.mtu,
         };
-        let netns = Arc::clone(pod);
-        let routes = self.blocking(move || configure(&netns, &pod_plan)).await?;
-        let mut result = answer(plan, &port, routes);
-        if let Some(ipv6_plan) = ipv6_plan(plan, &port) {
+        let (first_plan, ipv6_plan) = match ipv6_plan(plan, &port) {
+            Some(ipv6_plan) if plan.bridge.is_ipv6_only && plan.add.pod.is_some() => (ipv6_plan, None),
+            ipv6_plan => (ipv4_plan, ipv6_plan),
+        };
+        let (netns, mut result) = (Arc::clone(pod), answer(plan, &port, &first_plan));
+        result.routes = self.blocking(move || configure(&netns, &first_plan)).await?;
+        if let Some(ipv6_plan) = ipv6_plan {
             let (pod, address, gateway) = (Arc::clone(pod), ipv6_plan.address, Some(ipv6_plan.gateway));
             if let Some(routes) = self.blocking(move || add_ipv6(&pod, &ipv6_plan)).await? {
                 result.addresses.push(Address { address, prefix: family_bits(address), gateway });
@@ -280,14 +283,15 @@ fn ipv6_plan(plan: &AddPlan<'_>, port: &PodPort) -> Option<PodPlan> {
     })
 }
 
-fn answer(plan: &AddPlan<'_>, port: &PodPort, routes: Vec<Route>) -> AddResult {
-    let AddPlan { add, bridge, gateway, mtu, .. } = plan;
-    let prefix = add.given.as_ref().map_or_else(|| family_bits(port.address), |given| given.prefix);
+/// Returns the result with the pod's first address, and without routes.
+fn answer(plan: &AddPlan<'_>, port: &PodPort, first: &PodPlan) -> AddResult {
+    let AddPlan { add, bridge, mtu, .. } = plan;
+    let prefix = add.given.as_ref().map_or_else(|| family_bits(first.address), |given| given.prefix);
     AddResult {
         bridge: Link { name: bridge.name.clone(), mac: bridge.mac, mtu: None },
         host: Link { name: port.host_interface.clone(), mac: add.key.host_mac(), mtu: Some(*mtu) },
         pod: Link { name: add.key.interface.clone(), mac: port.mac, mtu: Some(*mtu) },
-        addresses: vec![Address { address: port.address, prefix, gateway: Some(*gateway) }],
-        routes,
+        addresses: vec![Address { address: first.address, prefix, gateway: Some(first.gateway) }],
+        routes: Vec::new(),
     }
 }

@@ -52,10 +52,14 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
         let port = allocation.and_then(|allocation| allocation.port).or_else(|| self.records.get(key)?.port);
         let port = port
             .ok_or_else(|| difference(&format!("{key} has no record: it was never added, or was deleted")))?;
-        check_prev_result(&check.expected, &key.interface, &port)?;
-        let reported = check.expected.addresses.iter().find(|one| one.address == port.address);
+        let reported_as = |address| check.expected.addresses.iter().find(|one| one.address == address);
+        // With `--ipv6-only`, ADD has reported no IPv4 address.
+        let reported =
+            reported_as(port.address).or_else(|| reported_as(bridge.ipv6?.address(port.address)?.into()));
+        let address = reported.map_or(port.address, |one| one.address);
+        check_prev_result(&check.expected, &key.interface, &port, address)?;
         let gateway = reported.and_then(|one| one.gateway).or(bridge.address);
-        let (name, interface, address) = (port.host_interface.clone(), key.interface.clone(), port.address);
+        let (name, interface) = (port.host_interface.clone(), key.interface.clone());
         let netns = Arc::clone(&pod);
         let (host_end, pod_end) = self
             .with_netlink(move |host| {
@@ -79,7 +83,7 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
             text(Some(key.host_mac())),
         )?;
         check_links(&host_end, &pod_end.link)?;
-        check_address(&pod_end, port.address)?;
+        check_address(&pod_end, address)?;
         if let Some(gateway) = gateway {
             check_neighbour(&pod_end, &port, gateway, &bridge)?;
             check_gateway(&pod_end, &check.expected.routes, gateway)?;
@@ -127,13 +131,18 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
 }
 
 /// Compares the runtime's copy of ADD's result with the record.
-fn check_prev_result(expected: &ExpectedAttachment, interface: &str, port: &PodPort) -> Result<(), CniError> {
+fn check_prev_result(
+    expected: &ExpectedAttachment,
+    interface: &str,
+    port: &PodPort,
+    address: IpAddr,
+) -> Result<(), CniError> {
     let missing = if expected.pod.is_none() {
         format!("{interface} in the pod")
     } else if !expected.host.iter().any(|link| link.name == port.host_interface) {
         port.host_interface.clone()
-    } else if !expected.addresses.iter().any(|one| one.address == port.address) {
-        format!("the address {}", port.address)
+    } else if !expected.addresses.iter().any(|one| one.address == address) {
+        format!("the address {address}")
     } else {
         return Ok(());
     };

@@ -151,6 +151,8 @@ pub struct BridgeInfo {
     pub range: Cidr,
     /// The IPv6 addresses that belong to it, if pods have IPv6.
     pub ipv6: Option<Ipv6Range>,
+    /// Whether Kubernetes pods that get an IPv6 address get no IPv4 address.
+    pub is_ipv6_only: bool,
 }
 
 /// The directories of this crate's files.

@@ -171,12 +171,12 @@ pub(super) fn configure(pod: &PodNetns, plan: &PodPlan) -> Result<Vec<Route>, Ke
         let message = set_link(name, Some(setting), LinkFlags::empty());
         changes.push(ChangeRequest::modify(format!("disable IPv6 addresses on {name} of the pod"), message));
     }
+    let up = set_link(name, None, LinkFlags::Up);
+    changes.push(ChangeRequest::modify(format!("set {name} of the pod up"), up));
     changes.push(ChangeRequest::create(
         format!("add the address {} to {name}", plan.address),
         address(index, plan.address),
     ));
-    let up = set_link(name, None, LinkFlags::Up);
-    changes.push(ChangeRequest::modify(format!("set {name} of the pod up"), up));
     // With this setting, setting the interface up would send ARP too.
     let notify = set_link(name, Some(arp_notify()), LinkFlags::empty());
     changes.push(ChangeRequest::modify(format!("set arp_notify on {name} of the pod"), notify));

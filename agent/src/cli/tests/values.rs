@@ -16,6 +16,7 @@ fn variables_mean_the_same_with_blanks_and_in_capitals() {
         ("IPALLOC_RANGE", "10.128.0.0/16"),
         ("IPALLOC_INIT", "consensus=3"),
         ("WEAVE_IPV6_PREFIX", "auto"),
+        ("WEAVE_IPV6_ONLY", "true"),
         ("WEAVE_MTU", "1400"),
         ("WEAVE_HTTP_ADDR", "off"),
         ("WEAVE_METRICS_ADDR", ""),

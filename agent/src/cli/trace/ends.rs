@@ -1,6 +1,6 @@
 //! Finds the pods, containers, nodes, Services and addresses that the operator names.
 
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv4Addr};
 
 use weave_proto::PeerName;
 use weave_proto::local::control::PeerQuery;
@@ -49,7 +49,8 @@ pub(super) fn find_both(
     args: &TraceArgs,
 ) -> Result<([TraceEnd; 2], PacketContent), CommandError> {
     let from = find(agent, status, &args.from)?;
-    let wants_ipv6 = args.ipv6 || from.address.is_ipv6();
+    let names_ipv4 = [&args.from, &args.to.name].iter().any(|name| name.parse::<Ipv4Addr>().is_ok());
+    let wants_ipv6 = args.ipv6 || from.address.is_ipv6() || (status.node.ipv6_only && !names_ipv4);
     let (to, content) = find_destination(agent, status, &args.to, wants_ipv6)?;
     let wants_ipv6 = wants_ipv6 || to.address.is_ipv6();
     let mut ends = [from, to];

@@ -59,7 +59,7 @@ pub struct TraceArgs {
     #[arg(value_name = "TO[:PORT]")]
     pub to: Destination,
 
-    /// Send IPv6 packets. This is the default if one end has or is only an IPv6 address
+    /// Send IPv6 packets. This is the default for an IPv6 address, and where pods or a Service have no IPv4
     #[arg(long, short = '6')]
     pub ipv6: bool,
 
@@ -181,9 +181,8 @@ fn collect(
     };
     let (from_pod, to_pod) = (ping_of(&from), ping_of(&to));
     // Without Kubernetes, there are no policies.
-    let objects = agent.policies(PodSelection::Named(
-        [&from, &to].map(|end| status.node.to_ipv4(end.address).to_string()).into(),
-    ));
+    let addresses = [from.address, to.address].into_iter().flat_map(|it| [it, status.node.to_ipv4(it)]);
+    let objects = agent.policies(PodSelection::Named(addresses.map(|it| it.to_string()).collect()));
     let policies = objects.ok().and_then(|objects| verdict(&objects.cluster, status, &from, &to, content));
     Ok(Evidence { from, to, content, service, whole, from_pod, method, between, to_pod, policies, firewalls })
 }
@@ -214,10 +213,11 @@ fn verdict(
     if cluster.policies.is_empty() {
         return None;
     }
-    // Like the kernel's rules, this knows pods by their IPv4 addresses.
-    let endpoint = |end: &TraceEnd| Endpoint {
-        address: Some(end.address),
-        ..cluster.endpoint(status.node.to_ipv4(end.address))
+    let endpoint = |end: &TraceEnd| {
+        // The API server may report only one of a pod's addresses.
+        let (found, twin) =
+            (cluster.endpoint(end.address), cluster.endpoint(status.node.to_ipv4(end.address)));
+        Endpoint { pod: found.pod.or(twin.pod), node: found.node.or(twin.node), ..found }
     };
     let connection = Connection {
         source: endpoint(from),

@@ -19,8 +19,12 @@ const TIMEOUT: Duration = Duration::from_secs(2);
 const MAX_ANSWER: u64 = 1 << 20;
 
 pub(super) fn check(node: &Node) -> Vec<Finding> {
+    let mut ranges = node.ranges();
+    if node.status.as_ref().is_some_and(|status| status.node.ipv6_only) {
+        ranges.retain(|range| range.first().is_ipv6());
+    }
     match configuration() {
-        Ok(configuration) => judge(&configuration, &node.ranges()),
+        Ok(configuration) => judge(&configuration, &ranges),
         Err(error) => {
             let text = format!("its configuration cannot be read on 127.0.0.1:{PORT} ({error})");
             vec![Finding::skipped(CHECK, text)]

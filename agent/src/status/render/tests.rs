@@ -172,6 +172,7 @@ pub(crate) fn sample() -> Status {
         bridge_mac: Some("02:77:65:61:76:65".to_owned()),
         address: Some("10.32.0.1".parse().unwrap()),
         ipv6_range: None,
+        ipv6_only: false,
         mtu: Some(1450),
         pods: 2,
         problems: vec![],

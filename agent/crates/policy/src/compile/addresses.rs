@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet, btree_map};
 use std::net::Ipv4Addr;
 use std::sync::Arc;
 
-use super::sets::ipv4;
+use super::sets::ipv4_addresses;
 use crate::model::{ObjectName, Pod, Pods};
 
 /// Most announced addresses that are kept until the API server reports them. More would be the work of a faulty peer.
@@ -143,5 +143,5 @@ impl Addresses {
 /// Returns the IPv4 addresses that the pod has to itself.
 fn usable_addresses(pod: Option<&Pod>) -> BTreeSet<Ipv4Addr> {
     let pod = pod.filter(|pod| pod.is_selectable()).into_iter();
-    pod.flat_map(|pod| &pod.addresses).copied().filter_map(ipv4).collect()
+    pod.flat_map(ipv4_addresses).collect()
 }

@@ -8,6 +8,7 @@ fn bridge() -> BridgeInfo {
         address: Some("10.32.0.1".parse().unwrap()),
         mtu: 1450,
         ipv6: None,
+        is_ipv6_only: false,
         range: "10.32.0.0/12".parse().unwrap(),
     }
 }

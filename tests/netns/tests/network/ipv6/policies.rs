@@ -6,6 +6,7 @@ use std::process::Stdio;
 
 use serde_json::{Value, json};
 use weave_netns::api_server::ApiServer;
+use weave_netns::cni::{self, Call};
 use weave_netns::command::{self, ChildGuard};
 use weave_netns::probe::Server;
 use weave_netns::wait::throughout;
@@ -267,6 +268,36 @@ fn automatic_prefix_is_compared_with_the_services() {
             Ok(())
         })?;
         ensure!(!second.ns()?.has_link("weave")?, "the new node has joined");
+        Ok(())
+    });
+}
+
+#[test]
+fn pod_without_ipv4_reaches_other_nodes_and_passes_check() {
+    run_in_lab(|lab| {
+        let (api, a, b) = (ApiServer::start(lab)?, lab.host("a")?, lab.host("b")?);
+        for host in [&a, &b] {
+            host.launch(&options(&api, host)?.flags(&[PREFIX, "--ipv6-only"]))?;
+            host.wait_ready()?;
+        }
+        let (node, pod, mut conf) = (a.ns()?, a.bare_pod("pod")?, cni::weave_conf("1.0.0", &a));
+        let call = |verb, conf: &Value| {
+            let mut call = Call::new(a.shim_program(), verb, &pod, conf);
+            call.args = Some("K8S_POD_NAMESPACE=lab;K8S_POD_NAME=pod".to_owned());
+            call.succeed(&node)
+        };
+        let result = call("ADD", &conf)?;
+        ensure!(
+            result["ips"].as_array().is_some_and(|ips| ips.len() == 1 && ips[0]["gateway"] == "fe80::1"),
+            "{result}"
+        );
+        ensure!(pod.ip("-4 addr show dev eth0")?.is_empty() && pod.ip("-4 route")?.is_empty());
+        let own = b.status(&[])?["node"]["address"].as_str().unwrap_or_default().parse()?;
+        eventually(TIMEOUT, "the pod reaches the other node", || probe::ping(&pod, twin(own)))?;
+        conf["prevResult"] = result;
+        call("CHECK", &conf)?;
+        pod.ip("-6 route del default")?;
+        ensure!(call("CHECK", &conf).is_err(), "CHECK misses the lost route");
         Ok(())
     });
 }

@@ -1,10 +1,11 @@
-//! A cluster with both families, IPv6 first. Its two nodes run kube-proxy in different modes. Starting a cluster takes a
-//! minute, so one test checks everything.
+//! Clusters with both families, and with only IPv6. The two nodes run kube-proxy in different modes. Starting a cluster is
+//! expensive, so each test checks everything.
 
 use anyhow::{Context as _, Result, ensure};
 use serde_json::{Value, json};
 use weave_k8s::Cluster;
 use weave_k8s::cluster::{CLUSTER_TIMEOUT, pod};
+use weave_k8s::control_plane::Families;
 use weave_k8s::http_client::{HTTP_PORT, http_get_from_host, with_port};
 use weave_k8s::node::IPV6_PREFIX;
 use weave_k8s::wait::eventually;
@@ -17,9 +18,19 @@ const PODS: [(&str, &str); 3] = [("server", "node1"), ("near", "node1"), ("far",
 
 #[test]
 fn pods_services_and_policies_work_in_both_families() {
+    check_cluster(Families::Ipv6First);
+}
+
+#[test]
+fn pods_services_and_policies_work_without_ipv4() {
+    check_cluster(Families::Ipv6);
+}
+
+fn check_cluster(families: Families) {
     run_in_lab(|lab| {
-        let cluster = Cluster::dual_stack(lab, &["node1", "node2"])?;
-        cluster.install_with(&[("WEAVE_IPV6_PREFIX", IPV6_PREFIX)])?;
+        let cluster = Cluster::with_families(lab, &["node1", "node2"], families)?;
+        let is_ipv6_only = (families == Families::Ipv6).to_string();
+        cluster.install_with(&[("WEAVE_IPV6_PREFIX", IPV6_PREFIX), ("WEAVE_IPV6_ONLY", &is_ipv6_only)])?;
         cluster.wait_ready()?;
         for (name, node) in PODS {
             let mut pod = pod(name, node);
@@ -45,24 +56,27 @@ fn texts(list: &Value) -> Vec<String> {
     items.filter_map(|it| Some(it.get("ip").unwrap_or(it).as_str()?.to_owned())).collect()
 }
 
-/// Returns the IPv6 and the IPv4 address of a pod.
+/// Returns a pod's addresses, IPv6 first.
 fn pod_addresses(cluster: &Cluster, name: &str) -> Result<Vec<String>> {
     let first = cluster.pod_address(name)?;
     let all = texts(&cluster.kubectl().get(&["pod", name])?["status"]["podIPs"]);
+    let starts = cluster.plane().families().select("10.", "fd00:6::");
     let is_in_order =
-        matches!(&all[..], [ipv6, ipv4] if ipv6.starts_with("fd00:6::") && ipv4.starts_with("10."));
+        all.len() == starts.len() && all.iter().zip(starts).all(|(it, start)| it.starts_with(start));
     ensure!(is_in_order && all[0] == first, "{name} has {all:?}");
     Ok(all)
 }
 
 /// Creates Services of `server` with each policy and order of families. Returns all their addresses.
 fn create_services(cluster: &Cluster) -> Result<Vec<String>> {
-    let mut addresses = Vec::new();
+    let (mut addresses, reversed) = (Vec::new(), cluster.plane().families().select("IPv4", "IPv6"));
+    let reversed: Vec<_> = reversed.into_iter().rev().collect();
+    let both = if reversed.len() == 2 { "RequireDualStack" } else { "SingleStack" };
     for (name, policy, families, expected) in [
         ("ipv6", "SingleStack", json!(null), 1),
-        ("ipv4", "SingleStack", json!(["IPv4"]), 1),
-        ("preferred", "PreferDualStack", json!(null), 2),
-        ("required", "RequireDualStack", json!(["IPv4", "IPv6"]), 2),
+        ("last", "SingleStack", json!(reversed[..1]), 1),
+        ("preferred", "PreferDualStack", json!(null), reversed.len()),
+        ("required", both, json!(reversed), reversed.len()),
     ] {
         let mut spec = json!({
             "ipFamilyPolicy": policy, "ipFamilies": families, "selector": {"app": "server"},
@@ -123,8 +137,10 @@ fn check_policy(cluster: &Cluster, pods: &[Vec<String>]) -> Result<()> {
     let connect =
         |address: &String| format!("web connect {} && echo yes || echo no", with_port(address, HTTP_PORT));
     let script = pods[0].iter().map(connect).collect::<Vec<_>>().join("; ");
+    let answers = |ipv4, ipv6| cluster.plane().families().select(ipv4, ipv6).concat();
+    let (none, ipv6, all) = (answers("no\n", "no\n"), answers("no\n", "yes\n"), answers("yes\n", "yes\n"));
     for (rules, expected) in
-        [(json!([]), ["no\nno\n"; 2]), (json!([{"from": [far, near]}]), ["yes\nno\n", "yes\nyes\n"])]
+        [(json!([]), [none.clone(), none]), (json!([{"from": [far, near]}]), [ipv6, all])]
     {
         let policy = json!({
             "apiVersion": "networking.k8s.io/v1", "kind": "NetworkPolicy", "metadata": {"name": "server"},
@@ -142,12 +158,18 @@ fn check_policy(cluster: &Cluster, pods: &[Vec<String>]) -> Result<()> {
 
 /// Checks the commands that ask the API server or kube-proxy.
 fn check_tools(cluster: &Cluster) -> Result<()> {
+    let why = cluster
+        .plane()
+        .families()
+        .select("By IPv6 it is allowed", "8080 is allowed")
+        .pop()
+        .unwrap_or_default();
     for (command, expected) in [
         ("trace default/far ipv6.default.svc", "is translated to fd00:6::"),
         ("trace -6 default/near required.default.svc", "ingress: allowed by NetworkPolicy default/server"),
-        ("policy why near server 8080", "By IPv6 it is allowed"),
+        ("policy why near server 8080", why),
         ("doctor", "kube-proxy: its settings suit"),
-        ("status", "IPv6Range"),
+        ("check", "2 paths were also tested with IPv6"),
     ] {
         let node = if command.contains("far") { "node2" } else { "node1" };
         // If the command fails, the error has its output.
