@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 
 use weave_base::notes::Notes;
-use weave_node::net::{ipv6, overlap};
+use weave_node::net::{NodeHealth, ipv6, overlap};
 use weave_node::policy::PolicyHandle;
 use weave_node::spec::NodeSpec;
 use weave_proto::Ipv6Range;
@@ -11,6 +11,8 @@ use weave_proto::ipv6::IPV6_MIN_MTU;
 
 /// Topic of the note that pods get no IPv6 addresses.
 const NO_IPV6: &str = "IPv6 addresses of pods";
+/// Topic of the note that the node may still be configured for an earlier prefix.
+const EARLIER_PREFIX: &str = "earlier IPv6 prefix";
 /// Topic of the note that paths are too narrow for IPv6.
 const NARROW_PATHS: &str = "MTU for IPv6";
 
@@ -25,6 +27,8 @@ pub(super) struct Ipv6Gate {
     /// The MTU for which the kernel was last examined, and the obstacle that was found. `None` if no range is wanted.
     examined: Option<(u32, Option<String>)>,
     is_refused: bool,
+    /// The last run had another range, and the node's network has not been applied completely since.
+    has_earlier_range: bool,
 }
 
 /// The argument of [`PolicyHandle::set_ipv6`].
@@ -33,22 +37,28 @@ struct PolicyRange(Option<Ipv6Range>);
 
 impl Ipv6Gate {
     pub(super) const fn new(sysctl_root: PathBuf, notes: Notes) -> Self {
-        Self { sysctl_root, notes, checked: None, covered: None, examined: None, is_refused: false }
+        Self {
+            sysctl_root,
+            notes,
+            checked: None,
+            covered: None,
+            examined: None,
+            is_refused: false,
+            has_earlier_range: false,
+        }
     }
 
-    /// Gives the spec the `wanted` range if the node can have it, and network policies cover it. Returns true if the spec
-    /// must be applied before the policies get the pods: see [`PolicyHandle::set_ipv6`].
+    /// Gives the spec the `wanted` range if the node can have it, and network policies cover it.
     pub(super) async fn admit(
         &mut self,
         spec: &mut NodeSpec,
         wanted: Option<Ipv6Range>,
         policies: &PolicyHandle,
-    ) -> bool {
-        let mut has_other_range = false;
+    ) {
         let mut refusal = wanted.and_then(|range| self.obstacle(range, spec.mtu));
         if self.covered != Some(PolicyRange(wanted)) {
             match policies.set_ipv6(wanted).await {
-                Ok(found) => (has_other_range, self.covered) = (found, Some(PolicyRange(wanted))),
+                Ok(found) => (self.has_earlier_range, self.covered) = (found, Some(PolicyRange(wanted))),
                 Err(error) => {
                     refusal = wanted.map(|_| format!("network policies cannot cover them: {error}"))
                 }
@@ -56,10 +66,21 @@ impl Ipv6Gate {
         }
         self.is_refused = refusal.is_some();
         spec.options.ipv6 = wanted.filter(|_| !self.is_refused);
+        // Otherwise the node's own packets to pods would take its default route, unencrypted.
+        spec.options.unreachable_ipv6 =
+            wanted.filter(|_| self.is_refused && self.checked == wanted && self.has_routes());
         self.notes
             .set(NO_IPV6, refusal.map(|reason| format!("pods of this node have no IPv6, because {reason}")));
         self.notes.show(NARROW_PATHS, narrow_paths(spec));
-        has_other_range
+    }
+
+    /// Warns while the kernel refuses to give up an earlier prefix. `health` must be that of the newest spec.
+    pub(super) fn report(&mut self, health: &NodeHealth) {
+        self.has_earlier_range &= !health.is_applied;
+        let warning = health.problems.first().filter(|_| self.has_earlier_range).map(|problem| {
+            format!("IPv6 packets of pods may be dropped, because the node cannot give up its earlier prefix: {problem}")
+        });
+        self.notes.set(EARLIER_PREFIX, warning);
     }
 
     /// Returns whether [`Self::admit`] may decide differently now.
@@ -71,25 +92,31 @@ impl Ipv6Gate {
     fn obstacle(&mut self, range: Ipv6Range, mtu: u32) -> Option<String> {
         let of_kernel = ipv6::obstacle(&self.sysctl_root, mtu);
         self.examined = Some((mtu, of_kernel.clone()));
-        if of_kernel.is_some() || self.checked == Some(range) {
+        if !self.has_routes() || self.checked == Some(range) {
             return of_kernel;
         }
         match overlap::find_if_unused(range.cidr()) {
             Ok(None) => {
                 self.checked = Some(range);
-                None
+                of_kernel
             }
             Ok(Some(overlap)) => Some(overlap.to_string()),
             Err(error) => Some(format!("the agent {error}")),
         }
     }
+
+    /// Returns whether the kernel accepts IPv6 routes.
+    fn has_routes(&self) -> bool {
+        ipv6::obstacle(&self.sysctl_root, IPV6_MIN_MTU).is_none()
+    }
 }
 
-/// Returns a warning if paths cannot carry the packets that every IPv6 link must carry.
+/// Returns a warning if VXLAN paths cannot carry the packets that every IPv6 link must carry.
 fn narrow_paths(spec: &NodeSpec) -> Option<String> {
     spec.options.ipv6?;
+    let by_vxlan = spec.peers.iter().filter(|peer| !peer.uses_tun);
     let mut narrow =
-        spec.peers.iter().filter_map(|peer| Some((peer.peer, peer.mtu.filter(|&mtu| mtu < IPV6_MIN_MTU)?)));
+        by_vxlan.filter_map(|peer| Some((peer.peer, peer.mtu.filter(|&mtu| mtu < IPV6_MIN_MTU)?)));
     let (peer, mtu) = narrow.next()?;
     let others = match narrow.count() {
         0 => String::new(),
@@ -97,6 +124,6 @@ fn narrow_paths(spec: &NodeSpec) -> Option<String> {
     };
     Some(format!(
         "large IPv6 packets to {peer}{others} may be lost: the path carries {mtu} bytes, and IPv6 needs {IPV6_MIN_MTU}; raise \
-         the MTU between the nodes"
+         the MTU between the nodes, or allow sleeve (UDP 6785)"
     ))
 }

@@ -54,6 +54,8 @@ pub(super) struct NodeSync {
     pub(super) options: HostOptions,
     /// Decides whether pods have IPv6. `options` has the range that was applied last.
     pub(super) ipv6: Ipv6Gate,
+    /// Kubernetes pods that get an IPv6 address get no IPv4 address.
+    pub(super) is_ipv6_only: bool,
     /// Whether the operator has hidden the node. `options` has the value that was applied last.
     pub(super) hidden: watch::Receiver<bool>,
     /// The router's snapshots.
@@ -108,12 +110,8 @@ impl NodeSync {
         if let Some(snapshot) = snapshot {
             let wanted = snapshot.ipv6;
             let mut spec = self.spec(snapshot);
-            if self.ipv6.admit(&mut spec, wanted, &self.policies).await {
-                self.node.set_spec(spec.clone());
-                // The status has the problems.
-                let _reported = self.node.wait_applied().await;
-            }
-            self.options.ipv6 = spec.options.ipv6;
+            self.ipv6.admit(&mut spec, wanted, &self.policies).await;
+            self.options.clone_from(&spec.options);
             self.policies.list(spec.pods.clone()).await;
             self.node.set_spec(spec);
         }
@@ -161,11 +159,12 @@ impl NodeSync {
 
     /// Updates the node's part of the status. `received` counts what peers have sent by VXLAN, and `damaged` is the
     /// number of packets with a wrong checksum.
-    async fn report(&self, received: &BTreeMap<PeerName, PeerTraffic>, damaged: u64) {
+    async fn report(&mut self, received: &BTreeMap<PeerName, PeerTraffic>, damaged: u64) {
         // The reconciler applies the newest spec before it answers. So the health includes that spec.
         let drops = self.node.counters().await.unwrap_or_default();
         let dropped_pods = self.node.dropped_pods().await.unwrap_or_default();
         let health = self.node.health();
+        self.ipv6.report(&health);
         self.notes.set(FULL_BRIDGE, health.is_bridge_full.then(|| names::BRIDGE_FULL.to_owned()));
         let bridge = self.node.bridge();
         let drops = drops.iter().map(|(drop, count)| (drop.name(), count.packets));
@@ -174,6 +173,7 @@ impl NodeSync {
             bridge_mac: bridge.as_ref().map(|bridge| bridge.bridge_mac.to_string()),
             address: bridge.as_ref().and_then(|bridge| bridge.address),
             ipv6_range: bridge.as_ref().and_then(|bridge| bridge.ipv6).map(Into::into),
+            ipv6_only: self.is_ipv6_only && self.options.ipv6.is_some(),
             hidden: self.options.is_hidden,
             extra_addresses: bridge.as_ref().map(|bridge| bridge.extra_addresses.clone()).unwrap_or_default(),
             mtu: bridge.map(|bridge| bridge.mtu),

@@ -8,6 +8,7 @@ fn bridge() -> BridgeInfo {
         address: Some("10.32.0.1".parse().unwrap()),
         mtu: 1450,
         ipv6: None,
+        is_ipv6_only: false,
         range: "10.32.0.0/12".parse().unwrap(),
     }
 }
@@ -35,6 +36,7 @@ fn only_settings_that_contradict_the_node_are_errors() {
     assert_eq!(check_settings(&settings, &bridge()), Ok(()));
     let all = Settings {
         address: None,
+        ipv6_address: None,
         bridge: Some("weave".to_owned()),
         hairpin: Some(true),
         mtu: Some(9000),

@@ -209,6 +209,11 @@ fn node_that_cannot_have_ipv6_says_why_and_has_ipv4() {
             probe::ping(one.ns(), other.address())?;
         }
 
+        add_router(lab, &narrow)?;
+        let lookup = |host: &Host| host.ns()?.ip("-6 route get fd00:6::a2f:9");
+        ensure!(lookup(&narrow).is_err(), "packets to pods take the default route");
+        ensure!(lookup(&overlapping)?.contains(UPLINK), "the other program's route is hidden");
+
         disabled.ns()?.sysctl("net.ipv6.conf.all.disable_ipv6", "0")?;
         wait_warning(&disabled, &[])?;
         eventually(TIMEOUT, "the node has IPv6", || {
@@ -216,5 +221,37 @@ fn node_that_cannot_have_ipv6_says_why_and_has_ipv4() {
             Ok(())
         })?;
         probe::ping(&*disabled.ns()?, disabled.pod("new")?.ipv6_service()?.ip())
+    });
+}
+
+#[test]
+fn ip6tables_that_drops_forwarded_packets_is_opened_or_named() {
+    run_in_lab(|lab| {
+        let pair = Pair::with_flags(lab, PathKind::Fastdp, 1500, &[PREFIX])?;
+        let (a, node) = (&pair.hosts[0], pair.hosts[0].ns()?);
+        let _server = pair.other.serve_ipv6()?;
+        let programs = ["ip6tables-nft", "ip6tables-legacy"];
+        for program in programs {
+            node.run(&format!("{program} -P FORWARD DROP"))?;
+            wait_reach(&pair.one, &pair.other)?;
+        }
+        node.nft("table ip6 other { chain passing { type filter hook forward priority 0; policy drop; }; }")?;
+        node.ip(&format!("route add fd00:6::/48 dev {UPLINK}"))?;
+        eventually(TIMEOUT, "the doctor names all three faults", || {
+            let shown = a.try_weave(&["doctor"])?.output();
+            let texts = [
+                "ip6 other passing (policy drop)",
+                "both ip6tables-legacy and ip6tables-nft",
+                "ip route delete fd00:6::/48",
+            ];
+            ensure!(texts.iter().all(|text| shown.contains(text)), "{shown}");
+            Ok(())
+        })?;
+        a.reset()?;
+        for program in programs {
+            let rules = node.run(&format!("{program} -S FORWARD"))?;
+            ensure!(rules.trim() == "-P FORWARD DROP", "{program} has {rules}");
+        }
+        Ok(())
     });
 }

@@ -1,10 +1,13 @@
 //! Network policies hold for both families.
 
 use std::io::{Read as _, Write as _};
-use std::net::TcpStream;
+use std::net::{TcpStream, UdpSocket};
+use std::process::Stdio;
 
 use serde_json::{Value, json};
 use weave_netns::api_server::ApiServer;
+use weave_netns::cni::{self, Call};
+use weave_netns::command::{self, ChildGuard};
 use weave_netns::probe::Server;
 use weave_netns::wait::throughout;
 
@@ -134,7 +137,7 @@ fn selectors_hold_for_both_families_and_blocks_for_their_own() {
             "a difference was refused"
         );
         let table = b.ns()?.run("nft list table inet weave_policy")?;
-        lab.underlay().succeed(weave_netns::command::line("nft -c -f -"), &table).map(drop)
+        lab.underlay().succeed(command::line("nft -c -f -"), &table).map(drop)
     });
 }
 
@@ -186,6 +189,115 @@ fn ipv6_stays_closed_until_the_policies_cover_it() {
         node.run("nft delete table ip offline")?;
         eventually(Duration::from_secs(60), "the policy allows IPv6", || probe::ask_tcp(friend.ns(), to))?;
         ensure!(!connects(&stranger, to)?, "the stranger has connected by IPv6");
+        Ok(())
+    });
+}
+
+/// Makes the kernel refuse all changes of the guard, until the result is dropped: another program owns its table.
+fn freeze_guard(host: &Host) -> Result<ChildGuard> {
+    let (node, file) = (host.ns()?, host.folder().join("guard.nft"));
+    let owned = node.run("nft list table bridge weave")?.replacen('{', "{ flags owner;", 1);
+    std::fs::write(&file, owned)?;
+    node.run("nft delete table bridge weave")?;
+    let mut nft = command::line("nft -i");
+    nft.stdin(Stdio::piped()).stdout(Stdio::null());
+    let mut owner = ChildGuard(node.start(nft)?);
+    writeln!(owner.0.stdin.as_mut().context("nft has no input")?, "include {file:?}")?;
+    eventually(TIMEOUT, "nft owns the guard", || node.run("nft list table bridge weave"))?;
+    Ok(owner)
+}
+
+#[test]
+fn earlier_prefix_is_closed_if_the_kernel_keeps_the_guard() {
+    run_in_lab(|lab| {
+        let (api, host) = (ApiServer::start(lab)?, lab.host("a")?);
+        let (options, node) = (options(&api, &host)?, host.ns()?);
+        host.launch(&options.clone().flag(PREFIX))?;
+        host.wait_ready()?;
+        let pod = start_pod(&api, &host, "pod")?;
+        let own: Ipv6Addr = "2001:db8::a".parse()?;
+        node.ip(&format!("addr add {own}/64 dev {UPLINK} nodad"))?;
+        let server = node.enter(|| UdpSocket::bind((own, PORT)))??;
+        server.set_read_timeout(Some(CONNECT_TIMEOUT))?;
+        let arrives = || -> Result<bool> {
+            probe::send_udp(pod.ns(), (own, PORT), b"test")?;
+            Ok(server.recv(&mut [0; 8]).is_ok())
+        };
+        ensure!(arrives()?, "no packet arrives without a policy");
+        restrict(&api, "pod", "Egress", json!([]));
+        eventually(TIMEOUT, "the policy is in force", || {
+            ensure!(!arrives()?);
+            Ok(())
+        })?;
+
+        host.stop_agent()?;
+        let owner = freeze_guard(&host)?;
+        host.launch(&options.flag("--ipv6-prefix=fd00:7::/64"))?;
+        eventually(TIMEOUT, "the policies cover the new prefix", || {
+            ensure!(node.run("nft list set inet weave_policy ipv6_range")?.contains("fd00:7::"));
+            Ok(())
+        })?;
+        throughout(Duration::from_secs(1), "the policy holds", || {
+            ensure!(!arrives()?, "it is bypassed");
+            Ok(())
+        })?;
+        wait_warning(&host, &["cannot give up its earlier prefix", "nftables tables"])?;
+        drop(owner);
+        wait_warning(&host, &[])
+    });
+}
+
+#[test]
+fn automatic_prefix_is_compared_with_the_services() {
+    run_in_lab(|lab| {
+        let (api, first, second) = (ApiServer::start(lab)?, lab.host("a")?, lab.host("b")?);
+        let overlap = "overlaps with the addresses of Services, fd00::/8: choose another WEAVE_IPV6_PREFIX";
+        api.put("servicecidrs", json!({ "metadata": { "name": "all" }, "spec": { "cidrs": ["fd00::/8"] } }));
+        let without = options(&api, &first)?;
+        first.launch(&without)?;
+        first.wait_ready()?;
+        restart(&first, &without.flag("--ipv6-prefix=auto"))?;
+        eventually(TIMEOUT, "the running node warns", || {
+            ensure!(first.status(&[])?["warnings"].to_string().contains(overlap));
+            Ok(())
+        })?;
+
+        second.launch(&options(&api, &second)?.flag("--ipv6-prefix=auto"))?;
+        eventually(TIMEOUT, "the new node waits", || {
+            ensure!(second.log().contains(overlap));
+            Ok(())
+        })?;
+        ensure!(!second.ns()?.has_link("weave")?, "the new node has joined");
+        Ok(())
+    });
+}
+
+#[test]
+fn pod_without_ipv4_reaches_other_nodes_and_passes_check() {
+    run_in_lab(|lab| {
+        let (api, a, b) = (ApiServer::start(lab)?, lab.host("a")?, lab.host("b")?);
+        for host in [&a, &b] {
+            host.launch(&options(&api, host)?.flags(&[PREFIX, "--ipv6-only"]))?;
+            host.wait_ready()?;
+        }
+        let (node, pod, mut conf) = (a.ns()?, a.bare_pod("pod")?, cni::weave_conf("1.0.0", &a));
+        let call = |verb, conf: &Value| {
+            let mut call = Call::new(a.shim_program(), verb, &pod, conf);
+            call.args = Some("K8S_POD_NAMESPACE=lab;K8S_POD_NAME=pod".to_owned());
+            call.succeed(&node)
+        };
+        let result = call("ADD", &conf)?;
+        ensure!(
+            result["ips"].as_array().is_some_and(|ips| ips.len() == 1 && ips[0]["gateway"] == "fe80::1"),
+            "{result}"
+        );
+        ensure!(pod.ip("-4 addr show dev eth0")?.is_empty() && pod.ip("-4 route")?.is_empty());
+        let own = b.status(&[])?["node"]["address"].as_str().unwrap_or_default().parse()?;
+        eventually(TIMEOUT, "the pod reaches the other node", || probe::ping(&pod, twin(own)))?;
+        conf["prevResult"] = result;
+        call("CHECK", &conf)?;
+        pod.ip("-6 route del default")?;
+        ensure!(call("CHECK", &conf).is_err(), "CHECK misses the lost route");
         Ok(())
     });
 }
