@@ -6,7 +6,8 @@
 //!
 //! Requests go in rounds:
 //!
-//! 1. Ask each donor with free addresses once, the one with the most first. Of about equal ones, each peer takes another.
+//! 1. Ask each donor with free addresses once, the one with the most first. Of about equal ones, each peer takes another. A new
+//!    peer of a large mesh first asks those that own a surplus ([`by_surplus`]).
 //! 2. Use this peer's own addresses in quarantine.
 //! 3. Ask every owner for anything at all, addresses in quarantine included.
 //! 4. If all have denied, wait for [`ROUND_DELAY`] and start again, until the container's request times out.
@@ -28,7 +29,7 @@ use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
 use rand::Rng;
-use rand::seq::IteratorRandom;
+use rand::seq::{IndexedRandom, IteratorRandom};
 use weave_proto::peer::ipam::SpaceNeed;
 use weave_proto::{Cidr, PeerName};
 
@@ -242,7 +243,9 @@ impl SpaceRequester {
     fn next_generous(&self, view: &DonorView<'_>, rng: &mut impl Rng) -> Option<(PeerName, SpaceNeed)> {
         let untried =
             view.donors.iter().filter(|(peer, _)| !self.round.leftovers && !self.round.tried.contains(peer));
-        Some((among_largest(untried.map(|(peer, donor)| (*peer, donor.free.into())), rng)?, SpaceNeed::Share))
+        let free = untried.clone().map(|(peer, donor)| (*peer, donor.free.into()));
+        let donor = by_surplus(untried, view, rng).or_else(|| among_largest(free, rng))?;
+        Some((donor, SpaceNeed::Share))
     }
 
     fn next_for_leftovers(&mut self, view: &DonorView<'_>, now: Instant) -> Option<(PeerName, SpaceNeed)> {
@@ -292,6 +295,19 @@ impl SpaceRequester {
         }
         true
     }
+}
+
+/// Returns a donor for a new peer of a large mesh: one that owns more than twice an equal share, in proportion to the surplus.
+/// Many new peers ask at once, before they hear of each other's donations, or of all donors' free addresses. They would all exhaust one donor.
+fn by_surplus<'a>(
+    donors: impl Iterator<Item = (&'a PeerName, &'a Donor)>,
+    view: &DonorView<'_>,
+    rng: &mut impl Rng,
+) -> Option<PeerName> {
+    let peers = u128::try_from(view.peers).ok().filter(|_| view.peers > FEW_PEERS && view.owned == 0)?;
+    let limit = BALANCED_RATIO * view.donors.values().map(|donor| donor.owned).sum::<u128>() / peers;
+    let larger: Vec<_> = donors.filter(|(_, donor)| donor.owned > limit).collect();
+    larger.choose_weighted(rng, |(_, donor)| donor.owned - limit).ok().map(|(peer, _)| **peer)
 }
 
 /// Returns a random one of the peers whose number is within an eighth of the largest. `None` if that is zero.
