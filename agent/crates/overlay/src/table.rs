@@ -84,6 +84,8 @@ pub struct ForwardingTable {
     pub relay_routes: Vec<RelayRoute>,
     /// Peers with which there should be a QUIC connection for packets.
     pub quic_requests: Vec<QuicRequest>,
+    /// Whether the mesh is large.
+    pub is_large: bool,
 }
 
 impl ForwardingTable {

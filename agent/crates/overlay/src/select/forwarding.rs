@@ -25,6 +25,7 @@ impl Overlay {
             quic_requests: peers()
                 .filter_map(|(peer, state)| Some(QuicRequest { peer, immediate: state.quic_request? }))
                 .collect(),
+            is_large: peers().any(|(_, state)| state.info.is_sparse),
         }
     }
 

@@ -265,9 +265,12 @@ impl PeerState {
         let health = |id: &PathId| self.paths.get(id).map(|state| &state.health);
         // Late replies of an idle peer in a large mesh show a busy node, which a handshake would make busier.
         let is_patient = self.info.is_sparse && !self.is_needed(now);
+        let is_down = |id: &PathId| health(id).is_some_and(|health| health.is_down());
         let is_sound = |id: &PathId| {
             if is_patient {
-                return !self.is_transport_down(*id) && health(id).is_none_or(|health| !health.is_down());
+                // Before its turn, only `sleeve` shows whether UDP passes.
+                let probed = if self.turn.is_some() { &PathId::SLEEVE } else { id };
+                return !self.is_transport_down(*id) && !is_down(probed);
             }
             health(id).is_some_and(|health| {
                 health.is_alive() && health.late_probes(self.max_reply_wait(now), now) < FAILOVER_LOST_PROBES

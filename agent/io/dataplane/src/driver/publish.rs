@@ -153,8 +153,7 @@ impl Driver {
                 });
             }
         }
-        let with_session = self.session_peers();
-        let ready = self.ready(self.table.vteps.iter().all(|vtep| with_session.contains(&vtep.peer)));
+        let (with_session, ready) = (self.session_peers(), self.ready());
         for vtep in &self.table.vteps {
             let (peer, transport) = (vtep.peer, Transport::Direct(Method::FastDp));
             let Some(ready) = &ready[usize::from(vtep.underlay.is_ipv6())] else { continue };
@@ -183,10 +182,10 @@ impl Driver {
 
     /// Returns whether the VXLAN devices for IPv4 and IPv6 can be probed. `None` for a device without peers, and for one that
     /// is being created.
-    fn ready(&mut self, all_have_sessions: bool) -> [Option<std::io::Result<()>>; 2] {
+    fn ready(&mut self) -> [Option<std::io::Result<()>>; 2] {
         [false, true].map(|six| {
             let vtep = self.table.vteps.iter().find(|vtep| vtep.underlay.is_ipv6() == six)?;
-            prober(&mut self.probers, vtep.underlay).readiness(all_have_sessions, Instant::now())
+            prober(&mut self.probers, vtep.underlay).readiness(self.table.is_large, Instant::now())
         })
     }
 

@@ -26,8 +26,8 @@ const READ_LEN: usize = 128;
 /// How long the reconciler may take to create the device. It learns of the first peer at the same time as the driver, and
 /// needs some hundred milliseconds on a busy node.
 const CREATION_TIMEOUT: Duration = Duration::from_secs(3);
-/// The same if some peers have no session. A node of a large mesh would link with all of them, and become still busier.
-const UNLINKED_CREATION_TIMEOUT: Duration = Duration::from_secs(30);
+/// The same in a large mesh. The node would link with all peers, and become still busier.
+const LARGE_CREATION_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Sends and receives probes on one VXLAN device.
 pub(super) struct VxlanProber {
@@ -58,8 +58,8 @@ impl VxlanProber {
 
     /// Returns whether probes can be sent. `None` while the device may still be created: an error would move the packets of a
     /// new node to a slower method, which also ends with the agent.
-    pub(super) fn readiness(&mut self, all_have_sessions: bool, now: Instant) -> Option<io::Result<()>> {
-        let timeout = if all_have_sessions { CREATION_TIMEOUT } else { UNLINKED_CREATION_TIMEOUT };
+    pub(super) fn readiness(&mut self, is_mesh_large: bool, now: Instant) -> Option<io::Result<()>> {
+        let timeout = if is_mesh_large { LARGE_CREATION_TIMEOUT } else { CREATION_TIMEOUT };
         let is_early = now < *self.needed_since.get_or_insert(now) + timeout;
         match self.ensure() {
             Err(error) if is_early && error.raw_os_error() == Some(libc::ENODEV) => None,
@@ -139,10 +139,10 @@ mod tests {
     fn missing_device_is_an_error_only_after_its_creation_time() {
         let mut prober = VxlanProber::new("weave-missing", PeerName::from_bits([2, 0, 0, 0, 0, 1]));
         let start = Instant::now();
-        assert!(prober.readiness(true, start).is_none());
-        assert!(prober.readiness(true, start + CREATION_TIMEOUT / 2).is_none());
-        assert!(prober.readiness(true, start + CREATION_TIMEOUT).unwrap().is_err());
-        assert!(prober.readiness(false, start + CREATION_TIMEOUT).is_none());
-        assert!(prober.readiness(false, start + UNLINKED_CREATION_TIMEOUT).unwrap().is_err());
+        assert!(prober.readiness(false, start).is_none());
+        assert!(prober.readiness(false, start + CREATION_TIMEOUT / 2).is_none());
+        assert!(prober.readiness(false, start + CREATION_TIMEOUT).unwrap().is_err());
+        assert!(prober.readiness(true, start + CREATION_TIMEOUT).is_none());
+        assert!(prober.readiness(true, start + LARGE_CREATION_TIMEOUT).unwrap().is_err());
     }
 }

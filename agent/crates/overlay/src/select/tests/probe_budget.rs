@@ -366,3 +366,13 @@ fn neighbour_in_a_large_mesh_is_probed_as_soon_as_it_has_traffic() {
     sim.busy.push(PEER);
     assert!(sim.until(SLEEVE) <= secs(5), "{:?}", sim.history);
 }
+
+#[test]
+fn idle_neighbour_in_a_large_mesh_gets_quic_before_its_turn_if_sleeve_fails() {
+    let mut sim = Simulation::new(EncryptionPolicy::default(), Vec::new());
+    sim.busy.clear();
+    sim.add_peer(PeerInfo { is_sparse: true, ..peer_info(PEER) }, PEER);
+    sim.report_all_up();
+    sim.run(secs(20));
+    assert_eq!(sim.table().quic_requests.len(), 1);
+}
