@@ -34,7 +34,7 @@ const MIN_INTERVAL: Duration = Duration::from_millis(50);
 const INTERVAL_PER_LINK: Duration = Duration::from_millis(5);
 /// The minimum interval between two versions in a large mesh, if the second only adds links to those of the first.
 const NEW_LINKS_INTERVAL: Duration = Duration::from_secs(2);
-/// The same if these links lead only to peers that were reachable before.
+/// The same if these links lead only to peers that are reachable through others.
 const SPARE_LINKS_INTERVAL: Duration = Duration::from_secs(8);
 /// The minimum interval between two versions that differ only in the number of free addresses. Peers that need space compare
 /// numbers that differ by thousands, so an old number is good enough.
@@ -64,7 +64,7 @@ pub(crate) struct OwnRecord {
     /// The address before any NAT, for the next version.
     pub(crate) local: Option<SocketAddr>,
     pub(crate) is_mesh_large: bool,
-    /// Whether the record lacks a link with a peer that was unreachable without it.
+    /// Whether the record lacks a link with a peer that may be unreachable without it.
     pub(crate) has_new_peer: bool,
     published: Option<Instant>,
     due: Option<Instant>,

@@ -418,6 +418,9 @@ impl Topology {
         changed.append(&mut self.deferred.new_records);
         for &peer in &changed {
             self.peers.set_reachable(peer, self.snapshot.graph.is_reachable(peer), now);
+            if self.depends_on_unpublished_link(peer) {
+                (self.own.has_new_peer, self.deferred.own_changed) = (true, true);
+            }
             if let Some(addresses) =
                 self.snapshot.addresses.get(&peer).filter(|_| self.links.to(peer).is_none())
             {
@@ -426,6 +429,15 @@ impl Topology {
         }
         self.deferred.changed.append(&mut changed);
         self.connector.invalidate();
+    }
+
+    /// Returns whether a neighbour has only its first links, and the own record lacks this one. After a restart, such a peer was
+    /// still reachable when it linked.
+    fn depends_on_unpublished_link(&self, peer: PeerName) -> bool {
+        self.links.to(peer).is_some()
+            && !self.own.has_new_peer
+            && self.own.record().links.iter().all(|link| link.peer != peer)
+            && self.peers.record(peer).is_some_and(|record| record.links.len() <= crate::sparse::ENTRY_LINKS)
     }
 
     fn send_gossip(&mut self, now: Instant) {

@@ -127,6 +127,9 @@ impl Router {
     pub(crate) fn on_tunnel_message(&mut self, from: PeerName, body: Vec<u8>, now: Instant) {
         // A distant peer asks for keys because it has encrypted traffic, or because VXLAN fails. This node must probe, too.
         if self.topology.known_peer(from).is_some_and(|peer| self.topology.is_distant(peer)) {
+            if self.unpublished_peers.contains(&from) {
+                self.overlay.handle_changed_peers([(from, self.peer_info(from))].into(), now);
+            }
             self.overlay.handle_urgent_probe(from, now);
             // The data plane answers only the peers that were published.
             self.publish_unlinked_peers(&BTreeSet::from([from]));
