@@ -70,6 +70,7 @@ pub(crate) use join::JoinResult;
 pub(crate) use secret::FILE as SECRET_COPY;
 pub(crate) use secret::{random as random_secret, write as write_secret};
 pub(crate) use service_lookup::find_service;
+pub(crate) use service_range::IPV6_SERVICES;
 pub(crate) use tasks::{RemovedForGood, UNREGISTERED};
 
 /// The connection of this agent to its cluster.

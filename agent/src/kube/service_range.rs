@@ -13,8 +13,8 @@ use super::Cluster;
 use super::api::{self, ApiBackoff, ApiError, ApiErrorKind};
 use super::context::AgentContext;
 
-/// Topic of the warning that the IPv6 addresses of pods and of Services overlap.
-const IPV6_SERVICES: &str = "IPv6 addresses of Services";
+/// Topic of the warning that the IPv6 addresses of pods and of Services overlap. New pods get no IPv6 address while it is set.
+pub(crate) const IPV6_SERVICES: &str = "IPv6 addresses of Services";
 
 impl Cluster {
     /// Returns why one of these ranges for pods cannot be used. `None` if they contain no Service.
@@ -33,8 +33,8 @@ impl Cluster {
         Ok(ranges.iter().find_map(|&range| overlap(range, api_server.as_ref(), &cidrs)))
     }
 
-    /// Warns if the IPv6 range contains Services. A node that has joined before it got the prefix does not wait for the API
-    /// server, so it cannot refuse the range.
+    /// Refuses the IPv6 range for new pods if it contains Services. A node that has joined before it got the prefix does not wait
+    /// for the API server, and its running pods keep their addresses.
     pub(super) async fn check_ipv6_range(&self, context: &AgentContext) {
         let mut status = context.status.clone();
         let range =
@@ -43,7 +43,10 @@ impl Cluster {
         let mut backoff = ApiBackoff::default();
         loop {
             match self.find_service_overlap(&[range]).await {
-                Ok(warning) => return context.notes.set(IPV6_SERVICES, warning),
+                Ok(overlap) => {
+                    let warning = overlap.map(|it| format!("new pods get no IPv6 address, because {it}"));
+                    return context.notes.set(IPV6_SERVICES, warning);
+                }
                 Err(error) => sleep(error.retry_delay(&mut backoff)).await,
             }
         }

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use tokio::sync::watch;
 use tokio::time::timeout;
+use weave_base::notes::Notes;
 use weave_cni_server::{AddressAllocator as _, AddressError};
 use weave_ipam::{Allocation, Answer, PortPlan, Request, RequestError};
 use weave_kernel::names;
@@ -47,6 +48,7 @@ pub(super) struct NodeAdapter {
     pub(super) policies: PolicyHandle,
     pub(super) universe: Cidr,
     pub(super) is_ipv6_only: bool,
+    pub(super) notes: Notes,
 }
 
 /// Gives the command line access to the event loop.
@@ -145,7 +147,9 @@ impl weave_cni_server::PortManager for NodeAdapter {
             |bridge: &Option<net::BridgeState>| bridge.as_ref().is_some_and(|it| it.address.is_some());
         // After a timeout, `bridge()` returns the error.
         let _ = timeout(BRIDGE_TIMEOUT, bridge.wait_for(has_address)).await;
-        weave_cni_server::PortManager::bridge(self)
+        let mut bridge = weave_cni_server::PortManager::bridge(self)?;
+        bridge.ipv6.take_if(|_| self.notes.has(kube::IPV6_SERVICES));
+        Ok(bridge)
     }
 
     async fn attach(&self, port: PodPort, pod_uid: Option<String>) -> Result<(), String> {

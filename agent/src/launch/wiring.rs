@@ -375,6 +375,7 @@ impl Wiring {
             policies,
             universe: settings.ipam.range,
             is_ipv6_only: settings.ipam.ipv6_only,
+            notes: self.notes.clone(),
         };
         let paths =
             Paths { run_dir: settings.paths.run_dir.clone(), data_dir: settings.paths.data_dir.clone() };

@@ -31,6 +31,12 @@ impl Notes {
         self.notes.subscribe()
     }
 
+    /// Returns whether a topic has a warning.
+    #[must_use]
+    pub fn has(&self, topic: &str) -> bool {
+        self.notes.borrow().contains_key(topic)
+    }
+
     /// Sets the warning of a topic, or removes it with `None`. Logs a change.
     pub fn set(&self, topic: &'static str, note: Option<String>) {
         if self.show(topic, note.clone()) {

@@ -78,6 +78,9 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
         };
         let bridge = self.ports.wait_for_bridge().await.map_err(not_ready)?;
         plan::check_settings(&add.settings, &bridge)?;
+        if bridge.is_ipv6_only && bridge.ipv6.is_none() && add.pod.is_some() {
+            return Err(not_ready("pods of this node have no IPv6, and --ipv6-only is set".to_owned()));
+        }
         let gateway = plan::gateway(add.given.as_ref(), &bridge)
             .ok_or_else(|| not_ready(format!("the bridge {} has no address yet", bridge.name)))?;
         let routes = plan::routes(&add.settings, add.given.as_ref(), gateway, &bridge)?;
@@ -138,6 +141,7 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
                 result.routes.extend(routes);
             }
         }
+        plan::check_result(&plan.add.settings, &result.addresses)?;
         let (bridge, name) = (plan.bridge.name.clone(), port.host_interface.clone());
         if !self.with_netlink(move |host| wait_for_forwarding(host, &bridge, &name)).await? {
             tracing::warn!(container = %plan.add.key, "the bridge does not forward packets to the pod yet");

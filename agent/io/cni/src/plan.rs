@@ -10,7 +10,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use weave_proto::Cidr;
 use weave_proto::ipv6::{IPV6_GATEWAY, IPV6_MIN_MTU};
-use weave_proto::local::cni::{CniError, DelegatedAddress, ErrorCode, Route, Settings};
+use weave_proto::local::cni::{Address, CniError, DelegatedAddress, ErrorCode, Route, Settings};
 
 use super::BridgeInfo;
 
@@ -52,6 +52,15 @@ pub(super) fn check_settings(settings: &Settings, bridge: &BridgeInfo) -> Result
         return refuse(format!("mtu: {mtu} is below the minimum of {min_mtu}"), "leave it out");
     }
     Ok(())
+}
+
+/// Refuses a result without the requested IPv6 address.
+pub(super) fn check_result(settings: &Settings, addresses: &[Address]) -> Result<(), CniError> {
+    let is_missing = |wanted: &IpAddr| addresses.iter().all(|it| it.address != *wanted);
+    let Some(wanted) = settings.ipv6_address.filter(is_missing) else { return Ok(()) };
+    let msg = format!("cannot use the requested address {wanted}: the container can have no IPv6");
+    Err(CniError::new(ErrorCode::InvalidConfig, msg)
+        .with_details("enable IPv6 in its network namespace, with an MTU of at least 1280"))
 }
 
 /// Returns the MTU of a pod's link: that of the network, or a smaller one from the configuration.

@@ -239,9 +239,11 @@ const fn explain(problem: PathProblem) -> (&'static str, &'static str) {
             "raise the MTU of the network between the nodes, or start the agents with a smaller --mtu",
         ),
         PathProblem::NoData => ("connections carry no data", "see the logs of both agents"),
-        PathProblem::Ipv6Lost => {
-            ("IPv6 packets are lost", "see `weave status` on both nodes, and their rules in ip6tables")
-        }
+        PathProblem::Ipv6Lost => (
+            "IPv6 packets are lost",
+            "see `weave status` on both nodes, and their rules in ip6tables; pods are not affected if only the chain INPUT drops \
+             pings from the range",
+        ),
         PathProblem::NodeFirewall => (
             "a node drops connections to itself",
             "nothing for pods, unless `weave status` reports wrong checksums; the node's firewall must accept the range if \

@@ -109,6 +109,10 @@ fn fixed_ipv6_address_needs_the_prefix_of_the_node() {
             let error = add(wrong).err().with_context(|| format!("{wrong} is accepted"))?.to_string();
             ensure!(error.contains(&format!("fd00:7::a2c:3: the IPv6 range of pods is {RANGE}")), "{error}");
         }
+        pod.sysctl("net.ipv6.conf.default.disable_ipv6", "1")?;
+        let error = add("fd00:6::a2c:3").err().context("ADD has succeeded without the address")?.to_string();
+        ensure!(error.contains("the container can have no IPv6"), "{error}");
+        pod.sysctl("net.ipv6.conf.default.disable_ipv6", "0")?;
         let result = add("fd00:6::a2c:3")?;
         ensure!(result["ips"][1]["address"] == "fd00:6::a2c:3/128", "{result}");
         Ok(())

@@ -32,7 +32,7 @@ pub(super) fn router_advertisement() -> Vec<u8> {
 }
 
 /// Makes the underlay a router with the host [`OUTSIDE`], and gives the node an address.
-fn add_router(lab: &Lab, host: &Host) -> Result<()> {
+pub(super) fn add_router(lab: &Lab, host: &Host) -> Result<()> {
     lab.underlay().ip_batch(&format!(
         "addr add fe80::fe/64 dev {BRIDGE} nodad\naddr add 2001:db8::fe/64 dev {BRIDGE} nodad\naddr add {}/128 dev lo nodad\n",
         OUTSIDE.ip()

@@ -261,6 +261,7 @@ fn automatic_prefix_is_compared_with_the_services() {
             ensure!(first.status(&[])?["warnings"].to_string().contains(overlap));
             Ok(())
         })?;
+        ensure!(first.pod("pod")?.addresses().len() == 1, "a new pod has got an IPv6 address");
 
         second.launch(&options(&api, &second)?.flag("--ipv6-prefix=auto"))?;
         eventually(TIMEOUT, "the new node waits", || {
@@ -298,6 +299,10 @@ fn pod_without_ipv4_reaches_other_nodes_and_passes_check() {
         call("CHECK", &conf)?;
         pod.ip("-6 route del default")?;
         ensure!(call("CHECK", &conf).is_err(), "CHECK misses the lost route");
+
+        restart(&b, &options(&api, &b)?.flags(&[PREFIX, "--ipv6-only", "--mtu=1200"]))?;
+        let refused = b.pod("late").err().context("a pod has started with only IPv4")?;
+        ensure!(format!("{refused:#}").contains("--ipv6-only is set"), "{refused:#}");
         Ok(())
     });
 }
