@@ -4,6 +4,7 @@
 use anyhow::{Context as _, Result, ensure};
 use serde_json::{Value, json};
 use weave_k8s::Cluster;
+use weave_k8s::agents::cluster_policy_definition;
 use weave_k8s::cluster::{CLUSTER_TIMEOUT, pod};
 use weave_k8s::control_plane::Families;
 use weave_k8s::http_client::{HTTP_PORT, http_get_from_host, with_port};
@@ -29,6 +30,7 @@ fn pods_services_and_policies_work_without_ipv4() {
 fn check_cluster(families: Families) {
     run_in_lab(|lab| {
         let cluster = Cluster::with_families(lab, &["node1", "node2"], families)?;
+        cluster.kubectl().apply(&cluster_policy_definition().to_string())?;
         let is_ipv6_only = (families == Families::Ipv6).to_string();
         cluster.install_with(&[("WEAVE_IPV6_PREFIX", IPV6_PREFIX), ("WEAVE_IPV6_ONLY", &is_ipv6_only)])?;
         cluster.wait_ready()?;
@@ -130,7 +132,8 @@ fn check_from_hosts(cluster: &Cluster, services: &[String]) -> Result<()> {
     Ok(())
 }
 
-/// Denies all connections to the server. Then allows `far` by its label, and `near` only by its IPv6 address.
+/// Denies all connections to the server. Then allows `far` by its label, and `near` only by its IPv6 address. At last, a
+/// ClusterNetworkPolicy denies `far` the server's IPv6 address.
 fn check_policy(cluster: &Cluster, pods: &[Vec<String>]) -> Result<()> {
     let far = json!({"podSelector": {"matchLabels": {"app": "far"}}});
     let near = json!({"ipBlock": {"cidr": format!("{}/128", pods[1][0])}});
@@ -139,17 +142,30 @@ fn check_policy(cluster: &Cluster, pods: &[Vec<String>]) -> Result<()> {
     let script = pods[0].iter().map(connect).collect::<Vec<_>>().join("; ");
     let answers = |ipv4, ipv6| cluster.plane().families().select(ipv4, ipv6).concat();
     let (none, ipv6, all) = (answers("no\n", "no\n"), answers("no\n", "yes\n"), answers("yes\n", "yes\n"));
-    for (rules, expected) in
-        [(json!([]), [none.clone(), none]), (json!([{"from": [far, near]}]), [ipv6, all])]
-    {
-        let policy = json!({
+    let policy = |rules| {
+        json!({
             "apiVersion": "networking.k8s.io/v1", "kind": "NetworkPolicy", "metadata": {"name": "server"},
             "spec": {"podSelector": {"matchLabels": {"app": "server"}}, "ingress": rules},
-        });
+        })
+    };
+    let cluster_policy = |action| {
+        let subject = json!({"pods": {"namespaceSelector": {}, "podSelector": far["podSelector"]}});
+        let rule = json!({"action": action, "to": [{"networks": [format!("{}/128", pods[0][0])]}]});
+        json!({
+            "apiVersion": "policy.networking.k8s.io/v1alpha2", "kind": "ClusterNetworkPolicy", "metadata": {"name": "far"},
+            "spec": {"tier": "Admin", "priority": 1, "subject": subject, "egress": [rule]},
+        })
+    };
+    for (policy, expected) in [
+        (policy(json!([])), [&none, &none]),
+        (policy(json!([{"from": [far, near]}])), [&ipv6, &all]),
+        (cluster_policy("Deny"), [&ipv6, &answers("yes\n", "no\n")]),
+        (cluster_policy("Pass"), [&ipv6, &all]),
+    ] {
         cluster.kubectl().apply(&policy.to_string())?;
         eventually(CLUSTER_TIMEOUT, "the policy is in force", || {
             let found = [cluster.shell("near", &script)?, cluster.shell("far", &script)?];
-            ensure!(found == expected, "near and far connect {found:?}");
+            ensure!(found.each_ref() == expected, "near and far connect {found:?}");
             Ok(())
         })?;
     }
@@ -172,10 +188,11 @@ fn check_tools(cluster: &Cluster) -> Result<()> {
         ("check", "2 paths were also tested with IPv6"),
     ] {
         let node = if command.contains("far") { "node2" } else { "node1" };
-        // If the command fails, the error has its output.
-        let shown = cluster
-            .weave(node, &command.split(' ').collect::<Vec<_>>())
-            .unwrap_or_else(|error| format!("{error:#}"));
+        let shown = match cluster.weave(node, &command.split(' ').collect::<Vec<_>>()) {
+            // The connection is denied by IPv4. The error has the output.
+            Err(error) if command.starts_with("policy") => format!("{error:#}"),
+            shown => shown?,
+        };
         ensure!(shown.contains(expected) && !shown.contains("FAILED"), "{command}: {shown}");
     }
     Ok(())

@@ -14,6 +14,7 @@ use serde_json::Value;
 
 use crate::agent::{AgentNode, AgentOptions, AgentProcess, SYSTEM_PATH};
 use crate::command::{self, Finished};
+use crate::family::{Family, IPV6_PREFIX};
 use crate::lab::{BRIDGE, GATEWAY, Lab};
 use crate::ns::{self, Netns};
 use crate::pod::Pod;
@@ -80,6 +81,7 @@ pub struct Host {
     plugins: PathBuf,
     log_level: Option<String>,
     is_kept: bool,
+    pub(crate) family: Family,
     namespace: Mutex<Option<Arc<Netns>>>,
     agent: Mutex<Option<AgentProcess>>,
     launched: Mutex<AgentOptions>,
@@ -102,6 +104,7 @@ impl Host {
             plugins: settings.plugins.clone(),
             log_level: settings.log_level.clone(),
             is_kept: settings.keep,
+            family: settings.family,
             options,
             namespace: Mutex::default(),
             agent: Mutex::default(),
@@ -238,7 +241,8 @@ impl Host {
             log_level: self.log_level.clone(),
             is_detached: self.is_kept,
         };
-        let process = AgentProcess::start(&node, options)?;
+        let prefix = (self.family == Family::Ipv6).then_some(IPV6_PREFIX);
+        let process = AgentProcess::start(&node, &options.clone().flags(prefix.as_slice()))?;
         lock(&self.pids).push(process.pid());
         *lock(&self.agent) = Some(process);
         Ok(())

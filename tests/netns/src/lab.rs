@@ -247,9 +247,13 @@ pub fn others<'a>(hosts: &'a [Arc<Host>], one: &Host) -> Vec<&'a Host> {
 ///
 /// # Panics
 /// Panics without root privileges, and if the test fails or leaves anything behind.
-#[expect(clippy::panic, reason = "the test runner expects panics")]
 pub fn run_in_lab(test: impl FnOnce(&Lab) -> Result<()>) {
-    if let Err(error) = attempt(test) {
+    run_with(Settings::read(), test);
+}
+
+#[expect(clippy::panic, reason = "the test runner expects panics")]
+pub(crate) fn run_with(settings: Result<Settings>, test: impl FnOnce(&Lab) -> Result<()>) {
+    if let Err(error) = settings.and_then(|settings| attempt(&settings, test)) {
         panic!("{}", error_chain(&error));
     }
 }
@@ -269,9 +273,9 @@ fn summary(error: &anyhow::Error) -> String {
 }
 
 #[expect(clippy::print_stderr, reason = "prints why a test failed")]
-fn attempt(test: impl FnOnce(&Lab) -> Result<()>) -> Result<()> {
+fn attempt(settings: &Settings, test: impl FnOnce(&Lab) -> Result<()>) -> Result<()> {
     ensure!(rustix::process::geteuid().is_root(), "this test needs root: run `sudo -E make test`");
-    let mut lab = Lab::new(&Settings::read()?)?;
+    let mut lab = Lab::new(settings)?;
     let result = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| test(&lab)))
         .unwrap_or_else(|_| Err(anyhow::anyhow!("the test panicked; its message is above")));
     if let Err(error) = &result {

@@ -6,6 +6,7 @@ use anyhow::{Context as _, Result};
 use serde_json::Value;
 
 use crate::cni::{self, Call, INTERFACE};
+use crate::family::Family;
 use crate::host::Host;
 use crate::ns::Netns;
 use crate::probe::{PORT, Server};
@@ -19,6 +20,7 @@ pub struct Pod {
     name: String,
     namespace: Netns,
     address: Ipv4Addr,
+    ip: IpAddr,
     result: Value,
     conf: Value,
 }
@@ -31,7 +33,11 @@ impl Pod {
         call.args = Some(format!("IgnoreUnknown=1;K8S_POD_NAMESPACE=lab;K8S_POD_NAME={name}"));
         let result = call.succeed(&*host.ns()?)?;
         let address = cni::first_address(&result)?;
-        Ok(Self { name: name.to_owned(), namespace, address, result, conf })
+        let mut pod = Self { name: name.to_owned(), namespace, address, ip: address.into(), result, conf };
+        if host.family == Family::Ipv6 {
+            pod.ip = pod.ipv6_service()?.ip();
+        }
+        Ok(pod)
     }
 
     /// Calls the shim with another verb and the result of ADD as `prevResult`.
@@ -58,7 +64,13 @@ impl Pod {
         self.namespace.name()
     }
 
-    /// Returns the pod's address.
+    /// Returns the pod's address in the lab's family.
+    #[must_use]
+    pub const fn ip(&self) -> IpAddr {
+        self.ip
+    }
+
+    /// Returns the pod's IPv4 address.
     #[must_use]
     pub const fn address(&self) -> Ipv4Addr {
         self.address
@@ -109,7 +121,7 @@ impl Pod {
 
     /// Starts a server on the pod's [`Self::service`] address. See also [`Self::serve_ipv6`].
     pub fn serve(&self) -> Result<Server> {
-        Server::start(&self.namespace, &self.name, PORT)
+        if self.ip.is_ipv6() { self.serve_ipv6() } else { Server::start(&self.namespace, &self.name, PORT) }
     }
 
     /// Starts a server on the pod's [`Self::ipv6_service`] address.
@@ -117,10 +129,10 @@ impl Pod {
         Server::start_at(&self.namespace, &self.name, self.ipv6_service()?)
     }
 
-    /// Returns the pod's address with [`PORT`].
+    /// Returns [`Self::ip`] with [`PORT`].
     #[must_use]
     pub fn service(&self) -> SocketAddr {
-        SocketAddr::from((self.address, PORT))
+        SocketAddr::from((self.ip, PORT))
     }
 
     /// Prevents that the pod's namespace is deleted when the pod is dropped.

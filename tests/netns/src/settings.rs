@@ -4,6 +4,8 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result, ensure};
 
+use crate::Family;
+
 /// The settings of a run.
 #[derive(Debug, Clone)]
 pub struct Settings {
@@ -23,6 +25,8 @@ pub struct Settings {
     pub cache: PathBuf,
     /// `WEAVE_LOG_LEVEL`: the agent's log level.
     pub log_level: Option<String>,
+    /// The family of the pods' packets. Only a test changes it.
+    pub family: Family,
 }
 
 impl Settings {
@@ -45,6 +49,7 @@ impl Settings {
                 PathBuf::from,
             ),
             log_level: variable("WEAVE_LOG_LEVEL"),
+            family: Family::Ipv4,
         })
     }
 

@@ -12,13 +12,13 @@ use weave_netns::packet;
 use weave_netns::pair::PASSWORD;
 use weave_netns::probe::{self, Flow};
 use weave_netns::wait::throughout;
-use weave_netns::{AgentOptions, Host, Lab, Pair, eventually, run_in_lab};
+use weave_netns::{AgentOptions, Family, Host, Lab, Pair, eventually, in_both_families, run_in_lab};
 
 const TIMEOUT: Duration = Duration::from_secs(20);
 /// The interval of flows.
 const INTERVAL: Duration = Duration::from_millis(20);
 /// Unencrypted packets on an uplink: those of fastdp, and those of pods without a tunnel.
-const UNENCRYPTED: &str = "udp port 6784 or net 10.32.0.0/12";
+const UNENCRYPTED: &str = "udp port 6784 or net 10.32.0.0/12 or net fd00:6::/64";
 const SECRET: &str = "Vn3pQe8sXk1dWz6tRb9mYf2hLc7gJa4u";
 
 /// Creates two nodes with one pod each.
@@ -32,9 +32,9 @@ fn ensure_none(capture: Capture) -> Result<()> {
     Ok(())
 }
 
-#[test]
-fn packets_are_encrypted_with_a_password() {
-    run_in_lab(|lab| {
+in_both_families!(packets_are_encrypted_with_a_password);
+fn packets_are_encrypted_with_a_password(family: Family) {
+    family.run_in_lab(|lab| {
         let hosts = lab.mesh_with(&["a", "b"], |options| options.flag(PASSWORD))?;
         let node = hosts[0].ns()?;
         let unencrypted = Capture::start(&node, UPLINK, UNENCRYPTED)?;
@@ -51,11 +51,11 @@ fn packets_are_encrypted_with_a_password() {
     });
 }
 
-#[test]
-fn largest_encrypted_packet_passes_and_a_larger_one_is_refused() {
-    run_in_lab(|lab| {
+in_both_families!(largest_encrypted_packet_passes_and_a_larger_one_is_refused);
+fn largest_encrypted_packet_passes_and_a_larger_one_is_refused(family: Family) {
+    family.run_in_lab(|lab| {
         let pair = pair(lab, |options| options.flag(PASSWORD))?;
-        let (from, to) = (pair.one.ns(), pair.other.address());
+        let (from, to) = (pair.one.ns(), pair.other.ip());
         let mtu = from.mtu(INTERFACE)?;
         ensure!(mtu == 1440, "the pod's MTU is {mtu} instead of the uplink's 1500 bytes minus 60");
         eventually(TIMEOUT, "the largest packet passes", || probe::ping_sized(from, to, mtu))?;
@@ -64,11 +64,11 @@ fn largest_encrypted_packet_passes_and_a_larger_one_is_refused() {
     });
 }
 
-#[test]
-fn encrypted_flow_survives_agent_restarts_without_a_leak() {
-    run_in_lab(|lab| {
+in_both_families!(encrypted_flow_survives_agent_restarts_without_a_leak);
+fn encrypted_flow_survives_agent_restarts_without_a_leak(family: Family) {
+    family.run_in_lab(|lab| {
         let pair = pair(lab, |options| options.flag(PASSWORD))?;
-        let ping = || probe::ping(pair.one.ns(), pair.other.address());
+        let ping = || probe::ping(pair.one.ns(), pair.other.ip());
         let unencrypted = Capture::start(&*pair.hosts[0].ns()?, UPLINK, UNENCRYPTED)?;
         let flow = Flow::tcp(pair.one.ns(), pair.other.service(), INTERVAL)?;
         throughout(Duration::from_secs(1), "the flow runs", ping)?;
@@ -86,11 +86,11 @@ fn encrypted_flow_survives_agent_restarts_without_a_leak() {
     });
 }
 
-#[test]
-fn blocked_fastdp_is_replaced_by_sleeve_until_it_works_again() {
-    run_in_lab(|lab| {
+in_both_families!(blocked_fastdp_is_replaced_by_sleeve_until_it_works_again);
+fn blocked_fastdp_is_replaced_by_sleeve_until_it_works_again(family: Family) {
+    family.run_in_lab(|lab| {
         let pair = pair(lab, |options| options)?;
-        let ping = || probe::ping(pair.one.ns(), pair.other.address());
+        let ping = || probe::ping(pair.one.ns(), pair.other.ip());
         let [a, b] = [&pair.hosts[0], &pair.hosts[1]];
         a.wait_method(b, "fastdp", TIMEOUT)?;
         let flow = Flow::tcp(pair.one.ns(), pair.other.service(), INTERVAL)?;

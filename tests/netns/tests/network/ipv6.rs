@@ -13,12 +13,12 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, ensure};
 use quinn_udp::{Transmit, UdpSocketState};
 use weave_netns::capture::Capture;
+use weave_netns::family::IPV6_PREFIX as PREFIX;
 use weave_netns::host::UPLINK;
 use weave_netns::probe::{self, PORT};
 use weave_netns::{AgentOptions, Host, Lab, Pair, PathKind, Pod, eventually, run_in_lab};
 
 const TIMEOUT: Duration = Duration::from_secs(20);
-const PREFIX: &str = "--ipv6-prefix=fd00:6::/64";
 /// The addresses that follow from [`PREFIX`] and the default range.
 const RANGE: &str = "fd00:6::a20:0/108";
 
@@ -61,6 +61,7 @@ fn both_families_pass(kind: PathKind) {
         let pair = Pair::with_flags(lab, kind, 1500, &["--ipv6-prefix=auto"])?;
         let (a, one, other) = (&pair.hosts[0], &pair.one, &pair.other);
         let _server = other.serve_ipv6()?;
+        node::add_router(lab, a)?;
         let outside = Capture::start(&*a.ns()?, UPLINK, "net fd00::/8")?;
         for (from, to) in one.addresses().into_iter().zip([other.service(), other.ipv6_service()?]) {
             ensure!(probe::reach(one.ns(), to, "other")?.client.ip() == from, "{from} was translated");

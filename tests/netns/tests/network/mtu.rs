@@ -7,7 +7,10 @@ use anyhow::{Context as _, Result, ensure};
 use weave_netns::host::UPLINK;
 use weave_netns::probe::{self, Flow};
 use weave_netns::wait::throughout;
-use weave_netns::{AgentOptions, Host, HostOptions, Lab, Pair, PathKind, Pod, eventually, run_in_lab};
+use weave_netns::{
+    AgentOptions, Family, Host, HostOptions, Lab, Pair, PathKind, Pod, eventually, in_both_families,
+    run_in_lab,
+};
 
 const TIMEOUT: Duration = Duration::from_secs(20);
 /// Time between two packets of a flow.
@@ -37,7 +40,7 @@ fn wait_largest_packet(pair: &Pair, path: PathKind, mtu: u32) -> Result<()> {
     let (min, max) = (mtu - overhead(path).end(), mtu - overhead(path).start());
     for (from, to) in [(&pair.one, &pair.other), (&pair.other, &pair.one)] {
         eventually(TIMEOUT, &format!("a packet of {min} bytes arrives"), || {
-            probe::ping_sized(from.ns(), to.address(), min)
+            probe::ping_sized(from.ns(), to.ip(), min)
         })?;
         eventually(TIMEOUT, "a larger one is refused", || ensure_refused(from, to, max + 1))?;
     }
@@ -46,9 +49,9 @@ fn wait_largest_packet(pair: &Pair, path: PathKind, mtu: u32) -> Result<()> {
 
 /// Checks that a packet of this size is refused, and that its sender gets an error.
 fn ensure_refused(from: &Pod, to: &Pod, size: u32) -> Result<()> {
-    let ping = probe::ping_sized(from.ns(), to.address(), size);
+    let ping = probe::ping_sized(from.ns(), to.ip(), size);
     let error = format!("{:#}", ping.err().with_context(|| format!("a packet of {size} bytes arrived"))?);
-    ensure!(error.contains("too long") || error.contains("Frag needed"), "{error}");
+    ensure!(["too long", "Frag needed", "Packet too big"].iter().any(|text| error.contains(text)), "{error}");
     Ok(())
 }
 
@@ -72,14 +75,14 @@ fn small_underlay_mtu_limits_packets_with_relay() {
     run_in_lab(|lab| fits(lab, PathKind::Relay, SMALL));
 }
 
-#[test]
-fn jumbo_frames_are_used_with_fastdp() {
-    run_in_lab(|lab| fits(lab, PathKind::Fastdp, JUMBO));
+in_both_families!(jumbo_frames_are_used_with_fastdp);
+fn jumbo_frames_are_used_with_fastdp(family: Family) {
+    family.run_in_lab(|lab| fits(lab, PathKind::Fastdp, JUMBO));
 }
 
-#[test]
-fn jumbo_frames_are_used_with_sleeve() {
-    run_in_lab(|lab| fits(lab, PathKind::Sleeve, JUMBO));
+in_both_families!(jumbo_frames_are_used_with_sleeve);
+fn jumbo_frames_are_used_with_sleeve(family: Family) {
+    family.run_in_lab(|lab| fits(lab, PathKind::Sleeve, JUMBO));
 }
 
 fn fits(lab: &Lab, path: PathKind, underlay: u32) -> Result<()> {

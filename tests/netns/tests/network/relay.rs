@@ -12,7 +12,9 @@ use weave_netns::pair::{MAX_SWITCH_GAP, PASSWORD};
 use weave_netns::probe::{self, FLOW_MARKER, Flow};
 use weave_netns::recording::{self, Recording};
 use weave_netns::wait::throughout;
-use weave_netns::{AgentOptions, Host, Lab, Pair, PathKind, eventually, run_in_lab};
+use weave_netns::{
+    AgentOptions, Family, Host, Lab, Pair, PathKind, eventually, in_both_families, run_in_lab,
+};
 
 const TIMEOUT: Duration = Duration::from_secs(20);
 /// Agents replace a failed path within 3 s, as simulations of the overlay test. This leaves time for a slow machine.
@@ -20,7 +22,7 @@ const SWITCH_TIMEOUT: Duration = Duration::from_secs(10);
 /// Time between two packets of a flow.
 const INTERVAL: Duration = Duration::from_millis(20);
 /// Unencrypted packets of pods, without a tunnel or in VXLAN. Probes in VXLAN do not match.
-const UNENCRYPTED: &str = "net 10.32.0.0/12 or (udp dst port 6784 and udp[28:2] == 0x0800)";
+const UNENCRYPTED: &str = "net 10.32.0.0/12 or net fd00:6::/64 or (udp dst port 6784 and (udp[28:2] == 0x0800 or udp[28:2] == 0x86dd))";
 
 fn peer_name(host: &Host) -> Result<Value> {
     Ok(host.status(&["peers"])?[0]["name"].clone())
@@ -76,9 +78,9 @@ fn unlinked_nodes(lab: &Lab, choose: impl Fn(AgentOptions) -> AgentOptions) -> R
     Ok([a, b, c])
 }
 
-#[test]
-fn disconnected_nodes_use_a_relay_until_they_are_connected_again() {
-    run_in_lab(|lab| {
+in_both_families!(disconnected_nodes_use_a_relay_until_they_are_connected_again);
+fn disconnected_nodes_use_a_relay_until_they_are_connected_again(family: Family) {
+    family.run_in_lab(|lab| {
         let hosts = lab.mesh(&["a", "b", "c"])?;
         let (a, b, c) = (&hosts[0], &hosts[1], &hosts[2]);
         let (one, other) = (a.pod("one")?, c.pod("other")?);
@@ -89,14 +91,14 @@ fn disconnected_nodes_use_a_relay_until_they_are_connected_again() {
         let unencrypted = Capture::start(&*b.ns()?, UPLINK, UNENCRYPTED)?;
         lab.cut(&[a], &[c])?;
         eventually(SWITCH_TIMEOUT, "the pods connect despite the block", || {
-            probe::ping(one.ns(), other.address()).with_context(|| paths(a, c))
+            probe::ping(one.ns(), other.ip()).with_context(|| paths(a, c))
         })?;
         eventually(SWITCH_TIMEOUT, "the third node is the relay", || {
             ensure_relayed(a, c, b)?;
             ensure_relayed(c, a, b)
         })?;
         // The old keys expire a minute after the link. By then, the nodes have agreed on new ones through the mesh.
-        throughout(Duration::from_secs(3), "the pods connect", || probe::ping(one.ns(), other.address()))?;
+        throughout(Duration::from_secs(3), "the pods connect", || probe::ping(one.ns(), other.ip()))?;
         probe::transfer(one.ns(), other.service(), 4 << 20)?;
         let peers = a.weave(&["status", "peers"])?;
         ensure!(peers.contains("encrypted relay through") && peers.contains("(b) (sleeve)"), "{peers}");
@@ -107,7 +109,7 @@ fn disconnected_nodes_use_a_relay_until_they_are_connected_again() {
             ensure_method(a, c, "fastdp")?;
             ensure_method(c, a, "fastdp")
         })?;
-        throughout(Duration::from_secs(2), "the pods connect", || probe::ping(one.ns(), other.address()))?;
+        throughout(Duration::from_secs(2), "the pods connect", || probe::ping(one.ns(), other.ip()))?;
         let report = flow.finish()?;
         ensure!(report.lost == 0 && report.longest_gap < SWITCH_TIMEOUT, "{report:?}");
         let seen = unencrypted.finish()?;

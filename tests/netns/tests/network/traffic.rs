@@ -7,15 +7,15 @@ use weave_netns::host::UPLINK;
 use weave_netns::lab::OUTSIDE;
 use weave_netns::probe::{self, Flow, Server};
 use weave_netns::wait::throughout;
-use weave_netns::{AgentOptions, HostOptions, eventually, run_in_lab};
+use weave_netns::{AgentOptions, Family, HostOptions, eventually, in_both_families, run_in_lab};
 
 const TIMEOUT: Duration = Duration::from_secs(10);
 /// Time between two packets of a flow.
 const INTERVAL: Duration = Duration::from_millis(5);
 
-#[test]
-fn pods_reach_each_other_with_their_own_addresses() {
-    run_in_lab(|lab| {
+in_both_families!(pods_reach_each_other_with_their_own_addresses);
+fn pods_reach_each_other_with_their_own_addresses(family: Family) {
+    family.run_in_lab(|lab| {
         let hosts = lab.mesh(&["a", "b"])?;
         let pods = [hosts[0].pod("a1")?, hosts[0].pod("a2")?, hosts[1].pod("b1")?, hosts[1].pod("b2")?];
         let _servers: Vec<Server> = pods.iter().map(|pod| pod.serve()).collect::<Result<_>>()?;
@@ -25,12 +25,12 @@ fn pods_reach_each_other_with_their_own_addresses() {
                     probe::reach(from.ns(), to.service(), to.name())
                 })?;
                 ensure!(
-                    seen.client.ip() == from.address(),
+                    seen.client.ip() == from.ip(),
                     "{} sees {} instead of {} ({})",
                     to.name(),
                     seen.client.ip(),
                     from.name(),
-                    from.address()
+                    from.ip()
                 );
             }
         }
@@ -38,9 +38,9 @@ fn pods_reach_each_other_with_their_own_addresses() {
     });
 }
 
-#[test]
-fn large_transfers_between_pods_and_nodes_arrive_unchanged() {
-    run_in_lab(|lab| {
+in_both_families!(large_transfers_between_pods_and_nodes_arrive_unchanged);
+fn large_transfers_between_pods_and_nodes_arrive_unchanged(family: Family) {
+    family.run_in_lab(|lab| {
         const SIZE: usize = 8 << 20;
         let hosts = lab.mesh(&["a", "b"])?;
         let (one, neighbour, far) = (hosts[0].pod("one")?, hosts[0].pod("neighbour")?, hosts[1].pod("far")?);
@@ -95,18 +95,16 @@ fn pods_reach_external_hosts_with_their_nodes_address() {
     });
 }
 
-#[test]
-fn packets_up_to_the_mtu_arrive_and_larger_ones_fail() {
-    run_in_lab(|lab| {
+in_both_families!(packets_up_to_the_mtu_arrive_and_larger_ones_fail);
+fn packets_up_to_the_mtu_arrive_and_larger_ones_fail(family: Family) {
+    family.run_in_lab(|lab| {
         let hosts = lab.mesh(&["a", "b"])?;
         let (pod, other) = (hosts[0].pod("pod")?, hosts[1].pod("other")?);
         let mtu = pod.ns().mtu("eth0")?;
         ensure!((1280..=1450).contains(&mtu), "a pod's MTU over an uplink of 1500 bytes is {mtu}");
-        eventually(TIMEOUT, "a small packet arrives", || probe::ping(pod.ns(), other.address()))?;
-        eventually(TIMEOUT, "the largest packet arrives", || {
-            probe::ping_sized(pod.ns(), other.address(), mtu)
-        })?;
-        ensure!(probe::ping_sized(pod.ns(), other.address(), mtu + 1).is_err(), "a larger packet arrived");
+        eventually(TIMEOUT, "a small packet arrives", || probe::ping(pod.ns(), other.ip()))?;
+        eventually(TIMEOUT, "the largest packet arrives", || probe::ping_sized(pod.ns(), other.ip(), mtu))?;
+        ensure!(probe::ping_sized(pod.ns(), other.ip(), mtu + 1).is_err(), "a larger packet arrived");
         Ok(())
     });
 }
@@ -130,9 +128,9 @@ fn uplink_with_a_small_mtu_lowers_the_pods_mtu() {
     });
 }
 
-#[test]
-fn agent_restart_loses_no_packet() {
-    run_in_lab(|lab| {
+in_both_families!(agent_restart_loses_no_packet);
+fn agent_restart_loses_no_packet(family: Family) {
+    family.run_in_lab(|lab| {
         let hosts = lab.mesh(&["a", "b"])?;
         let (one, neighbour, other) =
             (hosts[0].pod("one")?, hosts[0].pod("neighbour")?, hosts[1].pod("other")?);
@@ -160,7 +158,7 @@ fn agent_restart_loses_no_packet() {
         }
         hosts[0].wait_connected(&[&hosts[1]])?;
         // The agents may still change kernel objects when they learn about their peers.
-        throughout(Duration::from_secs(2), "the flows run", || probe::ping(one.ns(), other.address()))?;
+        throughout(Duration::from_secs(2), "the flows run", || probe::ping(one.ns(), other.ip()))?;
         for flow in flows {
             let report = flow.finish()?;
             ensure!(report.lost == 0 && report.sent > 100, "{report:?}");
@@ -169,9 +167,9 @@ fn agent_restart_loses_no_packet() {
     });
 }
 
-#[test]
-fn pods_communicate_while_every_agent_is_down() {
-    run_in_lab(|lab| {
+in_both_families!(pods_communicate_while_every_agent_is_down);
+fn pods_communicate_while_every_agent_is_down(family: Family) {
+    family.run_in_lab(|lab| {
         let hosts = lab.mesh(&["a", "b"])?;
         let (one, other) = (hosts[0].pod("one")?, hosts[1].pod("other")?);
         let _servers = [one.serve()?, other.serve()?];

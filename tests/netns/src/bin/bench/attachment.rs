@@ -10,6 +10,7 @@ use std::time::Instant;
 use anyhow::{Context as _, Result, anyhow, ensure};
 use serde_json::{Value, json};
 use weave_netns::cni::{self, Call};
+use weave_netns::family::IPV6_PREFIX;
 use weave_netns::measure::median;
 use weave_netns::ns::Netns;
 use weave_netns::settings::Settings;
@@ -19,6 +20,8 @@ use crate::rows::{Goal, Row};
 
 /// The part of the reference's time that weave's ADD may take.
 const SHARE: f64 = 0.5;
+/// How much longer an ADD may take with addresses of both families.
+const IPV6_FACTOR: f64 = 1.15;
 /// The number of successive attachments per round.
 const ATTACHMENTS: usize = 12;
 /// The number of pods on a full Kubernetes node.
@@ -63,18 +66,26 @@ pub(crate) fn measure(settings: &Settings, rounds: usize) -> Result<Vec<Row>> {
     settings.scratch = settings.binaries.join("bench-nodes");
     std::fs::create_dir_all(&settings.scratch).context("creating a folder on disk")?;
     let lab = Lab::new(&settings)?;
-    let (ours, reference) = (ours(&lab)?, reference(&lab)?);
-    let mut rows = one_by_one(&ours, &reference, rounds)?;
+    let (ours, reference) = (ours(&lab, "weave", &[])?, reference(&lab)?);
+    let [[our_add, our_del], [reference_add, reference_del]] = one_by_one([&ours, &reference], rounds)?;
+    let dual_stack = self::ours(&lab, "dual", &[IPV6_PREFIX])?;
+    let [[both_add, _], [ipv4_add, _]] = one_by_one([&dual_stack, &ours], rounds)?;
+    let mut rows = vec![
+        Row::paired("cni_add_p50", "ms", Goal::AtMost(SHARE), &our_add, &reference_add),
+        Row::paired("cni_add6_p50", "ms", Goal::AtMost(IPV6_FACTOR), &both_add, &ipv4_add),
+        Row::paired("cni_del_p50", "ms", Goal::None, &our_del, &reference_del),
+    ];
     rows.push(full_node(&ours, &reference, rounds)?);
     Ok(rows)
 }
 
-fn one_by_one(ours: &Contender, reference: &Contender, rounds: usize) -> Result<Vec<Row>> {
+/// Returns each round's median times of ADD and DEL for both contenders.
+fn one_by_one(contenders: [&Contender; 2], rounds: usize) -> Result<[[Vec<f64>; 2]; 2]> {
     let mut times = [[Vec::new(), Vec::new()], [Vec::new(), Vec::new()]];
     for _ in 0..rounds {
         let mut round = [[Vec::new(), Vec::new()], [Vec::new(), Vec::new()]];
         for _ in 0..ATTACHMENTS {
-            for (place, contender) in [ours, reference].into_iter().enumerate() {
+            for (place, contender) in contenders.into_iter().enumerate() {
                 let pod = contender.host.bare_pod("bench")?;
                 for (verb, values) in ["ADD", "DEL"].iter().zip(&mut round[place]) {
                     values.push(contender.call(verb, &pod)?);
@@ -85,11 +96,7 @@ fn one_by_one(ours: &Contender, reference: &Contender, rounds: usize) -> Result<
             all.push(median(one));
         }
     }
-    let [[our_add, our_del], [reference_add, reference_del]] = &times;
-    Ok(vec![
-        Row::paired("cni_add_p50", "ms", Goal::AtMost(SHARE), our_add, reference_add),
-        Row::paired("cni_del_p50", "ms", Goal::None, our_del, reference_del),
-    ])
+    Ok(times)
 }
 
 /// The goal is a fixed time. The reference is measured for information.
@@ -111,9 +118,9 @@ fn full_node(ours: &Contender, reference: &Contender, rounds: usize) -> Result<R
     Ok(Row::paired("cni_add_110", "s", goal, &our_times, &reference_times))
 }
 
-fn ours(lab: &Lab) -> Result<Contender> {
-    let host = lab.host("weave")?;
-    host.launch(&AgentOptions::founder(1, &[]))?;
+fn ours(lab: &Lab, name: &str, flags: &[&str]) -> Result<Contender> {
+    let host = lab.host(name)?;
+    host.launch(&AgentOptions::founder(1, &[]).flags(flags))?;
     host.wait_ready()?;
     let conf = cni::weave_conf("1.0.0", &host);
     let plugin = lab.settings().binary("weave-net")?;
