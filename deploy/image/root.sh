@@ -43,6 +43,9 @@ done
 # Mount points must exist, because the container's root file system is read-only.
 mkdir -p "$root"/{etc/cni/net.d,opt/cni/bin,run/weave,var/lib/weave,dev,proc,sys,host/proc/sys/net}
 ln -s ../run "$root/var/run"
+# Scripts of Weave Net's users run the program by this path.
+mkdir -p "$root/home/weave"
+ln -s ../../usr/bin/weave "$root/home/weave/weave"
 touch "$root/etc/machine-id" "$root/run/xtables.lock"
 printf 'root:x:0:0:root:/:/nonexistent\n' > "$root/etc/passwd"
 printf 'hosts: files dns\n' > "$root/etc/nsswitch.conf"

@@ -19,7 +19,7 @@ use super::reset::{self, ResetArgs};
 use super::service_settings::{self, ServiceSettings};
 use super::trace::{self, TraceArgs};
 use super::ui::UiArgs;
-use super::{expose, values};
+use super::{expose, stop, values, weave_net};
 use crate::config::values::parse_switch;
 use crate::config::{DEFAULT_DATA_DIR, DEFAULT_RUN_DIR, Settings, Target};
 
@@ -35,6 +35,10 @@ pub struct CommandLine {
     #[arg(long, global = true, value_name = "DIR", env = "WEAVE_RUN_DIR", default_value = DEFAULT_RUN_DIR,
           help_heading = "Files")]
     pub run_dir: PathBuf,
+
+    /// Accepted for scripts of Weave Net: all commands run on this node
+    #[arg(long, global = true, hide = true)]
+    pub local: bool,
 
     /// The command.
     #[command(subcommand)]
@@ -115,6 +119,10 @@ pub enum Action {
     #[command(long_about = PRIME)]
     Prime(PrimeArgs),
 
+    /// Stop the agent; pods keep their network
+    #[command(long_about = stop::LONG_ABOUT)]
+    Stop,
+
     /// Remove weave from this node
     #[command(long_about = reset::LONG_ABOUT)]
     Reset(ResetArgs),
@@ -180,6 +188,9 @@ pub enum Part {
     Targets,
     /// Network policies: which apply to the pods of this node, and what they denied
     Policy,
+    /// Accepted for scripts of Weave Net: there are no names
+    #[value(hide = true)]
+    Dns,
 }
 
 /// `weave report`.
@@ -330,7 +341,7 @@ pub fn command() -> Command {
     let command = CommandLine::command();
     // Help does not depend on the terminal and the machine on which the tests run.
     let command = if cfg!(test) { command.term_width(100) } else { command };
-    values::with_common_rules(ServiceSettings::read().as_defaults(command))
+    weave_net::with_options(values::with_common_rules(ServiceSettings::read().as_defaults(command)))
 }
 
 /// Returns the environment variables of all options, EXTRA_ARGS, and the peers that the systemd unit passes as arguments.
@@ -397,52 +408,6 @@ pub(crate) fn variable_note(error: &clap::Error) -> Option<String> {
     let is_from_there = std::env::var_os(name).is_some_and(|found| found.to_string_lossy() == *value);
     is_from_there.then(|| format!("the value comes from the environment variable {}", name.to_string_lossy()))
 }
-
-/// Returns a note for an option or command of Weave Net that this version does not have.
-pub(crate) fn weave_net_note(error: &clap::Error) -> Option<&'static str> {
-    let named = |kind| match error.get(kind) {
-        Some(ContextValue::String(text)) => Some(text.split('=').next().unwrap_or_default().to_owned()),
-        Some(_) | None => None,
-    };
-    let word = named(ContextKind::InvalidArg).or_else(|| named(ContextKind::InvalidSubcommand))?;
-    let word = word.trim_start_matches('-');
-    WEAVE_NET_NAMES.iter().find(|(words, _)| words.contains(&word)).map(|(_, note)| *note)
-}
-
-/// Weave Net's options and commands that this version does not have, and what to use instead.
-const WEAVE_NET_NAMES: [(&[&str], &str); 10] = [
-    (&["name"], "a peer's name follows from its key; use --nickname for the name in status and logs"),
-    (
-        &[
-            "no-dns",
-            "dns-domain",
-            "dns-listen-address",
-            "dns-ttl",
-            "dns-add",
-            "dns-remove",
-            "dns-lookup",
-            "dns-args",
-            "without-dns",
-            "rewrite-hosts",
-            "add-host",
-        ],
-        "this version has no weaveDNS",
-    ),
-    (
-        &["plugin", "proxy", "env", "config", "plugin-v2"],
-        "there is no Docker proxy or plugin; use `weave attach` for containers of Docker",
-    ),
-    (&["no-bridged-fastdp"], "use --no-fastdp to switch VXLAN off"),
-    (&["awsvpc"], "this version has no AWS VPC mode"),
-    (&["status-addr"], "use --http-addr for the status and --metrics-addr for metrics"),
-    (&["db-prefix"], "use --data-dir"),
-    (&["run", "start", "restart"], "start the container as usual, then use `weave attach`"),
-    (
-        &["launch-router", "launch-proxy", "launch-plugin", "setup"],
-        "use `weave launch`, which does all of it",
-    ),
-    (&["stop"], "send SIGTERM to the agent, for example with `systemctl stop`; pods keep their network"),
-];
 
 const ABOUT: &str = "A network for containers on many hosts";
 

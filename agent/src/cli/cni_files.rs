@@ -24,6 +24,7 @@ pub(super) fn install(
     run_dir: &Path,
     terminal: &mut Terminal<'_>,
 ) -> Result<(), CommandError> {
+    legacy::ensure_stopped(&args.data_dir).map_err(|error| CommandError::Agent(error.into()))?;
     let source = args.plugin.clone().map_or_else(find_plugin, Ok)?;
     let CniDirs { bin_dir, conf_dir } = &args.dirs;
     fs::File::open(&source).map_err(failed_to("read the CNI plugin", &source))?;
@@ -81,7 +82,7 @@ fn install_network(
         Some(found) if found == network.render() => {
             writeln!(terminal.out, "{} is up to date", path.display())?;
         }
-        Some(found) if !network.is_earlier(&found) => {
+        Some(found) if !network.is_earlier(&found) && !legacy::is_stock_network(&found) => {
             writeln!(
                 terminal.out,
                 "{} was changed by hand and stays as it is. To replace it, remove it and run this command again",

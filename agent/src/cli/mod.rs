@@ -21,12 +21,14 @@ mod reset;
 mod secret_args;
 mod service_settings;
 mod status;
+mod stop;
 #[cfg(test)]
 mod tests;
 mod trace;
 mod ui;
 mod values;
 mod watch;
+mod weave_net;
 
 use std::ffi::OsString;
 use std::fmt;
@@ -207,10 +209,14 @@ pub fn run_on(
         Ok(parsed) => parsed,
         Err(error) => return show_usage(error, terminal),
     };
-    if let Action::Launch(settings) = &mut line.command {
+    let mut reviewed = Ok(());
+    if let (Action::Launch(settings), Some((_, options))) = (&mut line.command, matches.subcommand()) {
         settings.notes = values::unclear_switches(&command, &matches);
+        reviewed = weave_net::review(options, settings).map(|warnings| settings.notes.extend(warnings));
     }
-    match perform(line, &args::given(&matches), backend, terminal)
+    match reviewed
+        .map_err(|refusal| CommandError::Message(Exit::Usage, refusal))
+        .and_then(|()| perform(line, &args::given(&matches), backend, terminal))
         .and_then(|()| terminal.out.flush().map_err(CommandError::from))
     {
         Ok(()) => Exit::Done,
@@ -226,7 +232,7 @@ pub fn run_on(
 
 /// Prints clap's message. Help and version are successes and go to standard output.
 fn show_usage(mut error: clap::Error, terminal: &mut Terminal<'_>) -> Exit {
-    let note = args::weave_net_note(&error);
+    let note = weave_net::note(&error);
     if note.is_some() {
         // The note says what to use instead. clap's suggestion of a similar word would mislead.
         error.remove(ContextKind::SuggestedSubcommand);
@@ -253,7 +259,7 @@ fn perform(
     backend: &impl Backend,
     terminal: &mut Terminal<'_>,
 ) -> Result<(), CommandError> {
-    let CommandLine { run_dir, command } = line;
+    let CommandLine { run_dir, command, .. } = line;
     let agent = AgentClient::at(&run_dir);
     match command {
         Action::Launch(mut settings) => {
@@ -279,6 +285,7 @@ fn perform(
         Action::Prime(args) => prime(&agent, args),
         Action::Doctor(args) => examine::run(&agent, args, backend, terminal),
         Action::Ui(args) => ui::run(&args, terminal),
+        Action::Stop => stop::run(&agent, terminal),
         Action::Reset(args) => reset::reset(&agent, &args, &run_dir, backend, terminal),
         Action::SetupCni(args) => cni_files::install(&args, &run_dir, terminal),
         Action::Version(args) => version(&agent, args.json, terminal),

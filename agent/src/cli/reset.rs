@@ -4,7 +4,6 @@
 //! an interrupted reset can be repeated. A failure does not stop the rest.
 
 use std::path::{Path, PathBuf};
-use std::time::{Duration, Instant};
 use std::{fs, io};
 
 use clap::Args;
@@ -12,11 +11,11 @@ use weave_proto::local::control::{Request, SOCKET};
 use weave_proto::local::status::Status;
 
 use super::args::CniDirs;
-use super::client::{AgentClient, ClientError};
+use super::client::AgentClient;
 use super::netavark::NetavarkArgs;
-use super::{Backend, CommandError, Exit, Terminal, cni_files};
+use super::{Backend, CommandError, Exit, Terminal, cni_files, stop};
 use crate::config::DEFAULT_DATA_DIR;
-use crate::diagnose::legacy::LegacyPaths;
+use crate::diagnose::legacy::{self, LegacyPaths};
 use crate::status::render;
 
 /// `weave reset`.
@@ -58,8 +57,8 @@ With --force, a running agent first hands its addresses to another peer. Without
 other peers still reserve these addresses: run `weave rmpeer` on one of them.
 
 With --weave-net, the command removes only what Weave Net left: its devices, the iptables chains WEAVE* and the rules that \
-jump to them, its ipsets, plugin, network and database. Use it when Weave Net no longer runs on this node and no pod uses \
-its network. The agent may run. --dry-run lists what would be removed.";
+jump to them, its ipsets, plugin, network and database. Use it when no pod uses \
+its network. The agent may run, but Weave Net must not. --dry-run lists what would be removed.";
 
 /// The agent's directories.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -103,11 +102,6 @@ impl ResetItem {
     }
 }
 
-/// Time limit for the agent to stop.
-const STOP_TIMEOUT: Duration = Duration::from_secs(20);
-/// Time between two checks whether it has stopped.
-const POLL_INTERVAL: Duration = Duration::from_millis(50);
-
 pub(super) fn reset(
     agent: &AgentClient,
     args: &ResetArgs,
@@ -141,6 +135,9 @@ fn weave_net(
     backend: &impl Backend,
     terminal: &mut Terminal<'_>,
 ) -> Result<(), CommandError> {
+    if !args.dry_run {
+        legacy::ensure_stopped(&args.data_dir).map_err(|error| CommandError::Agent(error.into()))?;
+    }
     let paths = LegacyPaths {
         data_dir: args.data_dir.clone(),
         bin_dir: args.cni.bin_dir.clone(),
@@ -171,21 +168,7 @@ fn end_agent(agent: &AgentClient, force: bool) -> Result<Option<String>, Command
              one of them."
         ),
     });
-    match agent.execute(&Request::Shutdown {}) {
-        Ok(_) | Err(ClientError::NotRunning(_)) => {}
-        Err(error) => return Err(error.into()),
-    }
-    let started = Instant::now();
-    while agent.is_running() {
-        if started.elapsed() > STOP_TIMEOUT {
-            let message = format!(
-                "an agent still runs {} s after it was stopped: if a service manager restarts it, stop the service first",
-                STOP_TIMEOUT.as_secs()
-            );
-            return Err(CommandError::Message(Exit::Failed, message));
-        }
-        std::thread::sleep(POLL_INTERVAL);
-    }
+    stop::end(agent)?;
     Ok(farewell)
 }
 

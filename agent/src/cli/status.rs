@@ -30,6 +30,11 @@ fn show(agent: &AgentClient, args: &StatusArgs, terminal: &mut Terminal<'_>) -> 
             let message = "only `weave status policy` can show a single pod";
             return Err(CommandError::Message(Exit::Usage, message.to_owned()));
         }
+        (Some(Part::Dns), None) => {
+            agent.status()?;
+            writeln!(terminal.err, "note: this version has no weaveDNS")?;
+            return Ok(terminal.out.write_all(if args.output.json { b"[]\n" } else { b"" })?);
+        }
         (None, None) => View::Summary,
         (Some(Part::Connections), None) => View::Connections,
         (Some(Part::Peers), None) => View::Peers,

@@ -22,6 +22,7 @@ mod policy;
 mod policy_input;
 mod traces;
 mod values;
+mod weave_net;
 
 /// Records its calls.
 #[derive(Default)]
@@ -227,9 +228,7 @@ fn connect_and_forget_change_targets_and_print_the_answer() {
 
 #[test]
 fn weave_net_names_get_a_note_instead_of_a_suggestion() {
-    for args in
-        [&["setup"][..], &["start"], &["stop"], &["launch", "--status-addr=x"], &["launch", "--no-dns"]]
-    {
+    for args in [&["setup"][..], &["start"], &["env"], &["attach", "--without-dns", "web"]] {
         let output = weave(&FakeBackend::default(), args);
         assert_eq!(output.exit, Exit::Usage);
         assert!(output.err.contains("note: ") && !output.err.contains("tip: "), "{args:?}: {}", output.err);

@@ -1,24 +1,28 @@
 //! Finds what Weave Net left on this node, and removes it on request.
 //!
 //! Leftovers can disturb this agent. The device `vxlan-6784` occupies its UDP port, and rules of Weave Net's network policies
-//! drop packets to the bridge. The agent removes nothing by itself, because it belongs to another program. It recognizes
+//! drop packets to the bridge. The agent itself replaces only the bridge, whose name it needs. It recognizes
 //! leftovers by names that only Weave Net uses, or by their exact content.
 
 mod iptables;
 mod kernel;
 
 use std::fmt;
+use std::fs::{File, TryLockError};
 use std::io::{self, Write as _};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
 use iptables::Table;
 use kernel::Device;
-use serde_json::Value;
+pub(crate) use kernel::{detached_ports, remove_bridge};
+use serde_json::{Value, json};
 use weave_cni_server::conflist;
 
 /// The database of addresses, in the directory that Weave Net's DaemonSet mounts.
 const DATABASE: &str = "weave-netdata.db";
+/// The TCP port of the router. This agent uses the same number only for UDP.
+const ROUTER_PORT: u16 = 6783;
 /// Prefix of the plugin's program, before its version. The plugins are symbolic links to it.
 const PLUGIN: &str = "weave-plugin-";
 /// The plugins.
@@ -66,6 +70,50 @@ impl fmt::Display for Leftover {
             LeftoverKind::File(path) => write!(f, "file {}", path.display()),
         }
     }
+}
+
+/// Weave Net's router runs on this node.
+#[derive(Debug, thiserror::Error)]
+#[error(
+    "Weave Net is running on this node ({0}), and its pods would lose their network: drain the node, and delete Weave Net's pod or \
+     run its `weave stop`"
+)]
+pub(crate) struct Running(String);
+
+/// Checks that Weave Net does not run. Its router locks its database. With Docker that file is in a volume, so the router's port
+/// counts, too.
+pub(crate) fn ensure_stopped(data_dir: &Path) -> Result<(), Running> {
+    let database = data_dir.join(DATABASE);
+    if File::open(&database).is_ok_and(|file| matches!(file.try_lock_shared(), Err(TryLockError::WouldBlock)))
+    {
+        return Err(Running(format!("{} is locked", database.display())));
+    }
+    let is_open =
+        |file: &str| std::fs::read_to_string(file).is_ok_and(|sockets| has_listener(&sockets, ROUTER_PORT));
+    if kernel::has_router_port()
+        && ["/proc/thread-self/net/tcp", "/proc/thread-self/net/tcp6"].into_iter().any(is_open)
+    {
+        return Err(Running(format!("TCP port {ROUTER_PORT} is open")));
+    }
+    Ok(())
+}
+
+/// Returns whether the text of /proc/net/tcp has a listening socket with this port.
+fn has_listener(sockets: &str, port: u16) -> bool {
+    let ending = format!(":{port:04X}");
+    sockets.lines().any(|line| {
+        let words: Vec<_> = line.split_whitespace().take(4).collect();
+        matches!(words[..], [_, local, _, "0A"] if local.ends_with(&ending))
+    })
+}
+
+/// Returns whether a network configuration is the one that Weave Net writes.
+pub(crate) fn is_stock_network(found: &Value) -> bool {
+    [true, false].into_iter().any(|hairpin| {
+        let plugin = json!({ "name": "weave", "type": PLUGIN_LINKS[0], "hairpinMode": hairpin });
+        let portmap = json!({ "type": "portmap", "capabilities": { "portMappings": true }, "snat": true });
+        *found == json!({ "cniVersion": "0.3.0", "name": "weave", "plugins": [plugin, portmap] })
+    })
 }
 
 /// Returns all leftovers in the order in which they must be removed.

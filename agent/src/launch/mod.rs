@@ -17,6 +17,7 @@ mod lost_pods;
 mod node_sync;
 mod reset;
 mod trust;
+mod weave_net_pods;
 mod wiring;
 
 use std::collections::BTreeSet;
@@ -36,7 +37,7 @@ use crate::api::http::{MetricsServer, StatusServer};
 use crate::cli::{self, ResetItem, ResetPaths};
 use crate::config::Settings;
 use crate::diagnose::doctor;
-use crate::diagnose::legacy::LegacyPaths;
+use crate::diagnose::legacy::{self, LegacyPaths};
 use crate::kube::RemovedForGood;
 use crate::store::Store;
 #[cfg(test)]
@@ -158,6 +159,7 @@ struct TaskExit {
 impl Agent {
     /// Starts all modules. If it fails, the kernel's state is unchanged.
     async fn start(mut settings: Settings) -> Result<Self> {
+        legacy::ensure_stopped(&settings.paths.data_dir)?;
         let machine = match &settings.identity.machine_id {
             Some(id) => Machine::named(id),
             None => Machine::this(),
@@ -184,6 +186,9 @@ impl Agent {
                 MetricsServer::bind(&settings.watch.metrics_addr)?,
             ),
         };
+        if legacy::remove_bridge().context("cannot remove the bridge of Weave Net")? {
+            tracing::info!("removed the bridge of Weave Net");
+        }
         let node = NodeNetwork::start(NodeSettings { sysctl_root: settings.paths.proc_sys.clone() })?;
 
         let former = lost_pods::find(&settings, &store, &mut loaded)?;
@@ -201,6 +206,7 @@ impl Agent {
             wiring.spawn_address_takeover(former);
         }
         wiring.watch_networks(&settings);
+        wiring.watch_weave_net_pods();
         wiring.spawn_http(status_server, metrics_server);
         if let Some(joined) = joined {
             wiring.spawn_cluster(&settings, joined);
@@ -216,7 +222,7 @@ impl Agent {
         tokio::select! {
             () = signals.any() => {}
             _ = self.stop.recv() => {
-                tracing::info!("stopping for `weave reset`, which removes the network of this node's pods next");
+                tracing::info!("stopping for `weave stop` or `weave reset`");
             }
             Some(()) = self.rejoin.recv() => bail!(RemovedForGood),
             ended = self.tasks.next() => {

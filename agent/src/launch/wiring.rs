@@ -188,6 +188,11 @@ impl Wiring {
         self.spawn(task, work.map(move |()| bail!(reason)));
     }
 
+    pub(super) fn watch_weave_net_pods(&mut self) {
+        let watch = super::weave_net_pods::watch(self.notes.clone());
+        self.spawn("the search for pods of Weave Net", watch.then(|()| std::future::pending()));
+    }
+
     /// Opens the socket for links on the first address that works.
     pub(super) async fn bind_peers(
         &mut self,

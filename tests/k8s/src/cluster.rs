@@ -158,7 +158,7 @@ impl Cluster {
         })
     }
 
-    fn agent(&self, node: &str) -> Result<Value> {
+    pub fn agent(&self, node: &str) -> Result<Value> {
         self.agents()?
             .into_iter()
             .find(|pod| pod["spec"]["nodeName"] == node)

@@ -161,6 +161,10 @@ fn check_new_network(cluster: &Cluster, node: &Node) -> Result<()> {
         Ok(())
     })
     .with_context(|| cluster.diagnosis())?;
+    let agent = cluster.agent(node.name())?;
+    let pod = agent["metadata"]["name"].as_str().context("no name")?;
+    let script = format!("exec -n kube-system {pod} -c weave -- /home/weave/weave --local status peers");
+    cluster.kubectl().run(&script.split(' ').collect::<Vec<_>>())?;
     let left =
         node.run("bash", &["-c", "iptables-save | grep WEAVE || true; ls /opt/cni/bin /var/lib/weave"])?;
     let words = ["WEAVE", "weave-plugin", "netdata"];

@@ -35,6 +35,12 @@ const RULES: [(&str, &str); 13] = [
     ("OUTPUT", "! -p esp -m mark --mark 0x20000/0x20000 -m policy --dir out --pol none -j DROP"),
 ];
 
+/// The rules for weaveDNS. An administrator may write the same, so they count only next to other rules of Weave Net.
+const DNS_RULES: [&str; 2] = [
+    "INPUT -i docker0 -p udp -m udp --dport 53 -j ACCEPT",
+    "INPUT -i docker0 -p tcp -m tcp --dport 53 -j ACCEPT",
+];
+
 /// Returns what belongs to Weave Net in the output of `iptables-save`.
 pub(super) fn find(saved: &str) -> Vec<Table> {
     let mut tables: Vec<Table> = Vec::new();
@@ -46,11 +52,12 @@ pub(super) fn find(saved: &str) -> Vec<Table> {
         if let Some(chain) = line.strip_prefix(':').and_then(|rest| rest.split(' ').next()) {
             table.chains.extend(is_chain(chain).then(|| chain.to_owned()));
         }
-        if let Some(rule) = line.strip_prefix("-A ").filter(|rule| is_rule(rule)) {
+        if let Some(rule) = line.strip_prefix("-A ").filter(|rule| is_rule(rule) || DNS_RULES.contains(rule))
+        {
             table.rules.push(rule.to_owned());
         }
     }
-    tables.retain(|table| !table.rules.is_empty() || !table.chains.is_empty());
+    tables.retain(|table| table.rules.iter().any(|rule| is_rule(rule)) || !table.chains.is_empty());
     tables
 }
 
@@ -64,7 +71,10 @@ fn is_rule(rule: &str) -> bool {
     let words = without_comment(words);
     let target = words.split_once("-j ").or_else(|| words.split_once("-g ")).map(|(_, rest)| rest);
     let jumps_there = target.and_then(|rest| rest.split(' ').next()).is_some_and(is_chain);
-    !is_chain(chain) && (jumps_there || RULES.contains(&(chain, words.as_str())))
+    // The rules for Docker's bridge name its address.
+    let after_address = words.strip_prefix("-d ").and_then(|rest| Some(rest.split_once("/32 ")?.1));
+    let words = after_address.filter(|rest| rest.starts_with("-i docker0 -p ")).unwrap_or(&words);
+    !is_chain(chain) && (jumps_there || RULES.contains(&(chain, words)))
 }
 
 /// Removes the comment, which is a single word or quoted.
@@ -156,6 +166,15 @@ COMMIT
             "{removal}"
         );
         assert!(removal.ends_with("-X WEAVE-NPC\n-X WEAVE-NPC-EGRESS\nCOMMIT\n"), "{removal}");
+    }
+
+    #[test]
+    fn rules_for_weavedns_count_only_next_to_others() {
+        let dns = format!("*filter\n-A {}\n", DNS_RULES[0]);
+        assert!(find(&dns).is_empty());
+        let found =
+            find(&format!("{dns}-A INPUT -d 172.17.0.1/32 -i docker0 -p udp -m udp --dport 6784 -j DROP\n"));
+        assert_eq!(found[0].rules.len(), 2);
     }
 
     #[test]

@@ -6,14 +6,18 @@ use std::io;
 use netlink_packet_core::{NLM_F_ACK, NLM_F_DUMP, NLM_F_REQUEST};
 use netlink_sys::protocols::{NETLINK_GENERIC, NETLINK_NETFILTER, NETLINK_ROUTE};
 use rustix::io::Errno;
-use weave_kernel::names::{BRIDGE, BRIDGE_GROUP};
+use weave_kernel::names::{BRIDGE, BRIDGE_GROUP, PORT_GROUP};
 use weave_kernel::{Netlink, attributes, errno};
 use weave_nftables::Message;
 use weave_node::net::observe::{self, ObservedLink, Shape};
 use weave_node::net::reset;
 
 /// Devices with unique names: the pairs between bridge and datapath, the tunnel, and the one that set the bridge's MTU.
-const DEVICES: [&str; 5] = ["vethwe-bridge", "vethwe-datapath", "vethwe-pcap", "vxlan-6784", "vethwedu"];
+const DEVICES: [&str; 5] = [ROUTER_PORT, "vethwe-datapath", "vethwe-pcap", "vxlan-6784", "vethwedu"];
+/// The port of the bridge that leads to the router.
+const ROUTER_PORT: &str = "vethwe-bridge";
+/// Prefix of the ports of pods. This agent uses it, too.
+const POD_PORTS: &str = "vethwepl";
 /// The datapath next to the bridge. Without a bridge, the datapath has the name [`BRIDGE`].
 const DATAPATH: &str = "datapath";
 /// The kind of the device of a datapath.
@@ -47,8 +51,34 @@ pub(super) struct Device {
 
 /// Returns the devices in the order in which they must be removed.
 pub(super) fn devices() -> io::Result<Vec<Device>> {
-    let links = observe::links(&Netlink::open(NETLINK_ROUTE)?).map_err(io::Error::other)?;
-    Ok(select(&links))
+    Ok(select(&links()?))
+}
+
+fn links() -> io::Result<BTreeMap<String, ObservedLink>> {
+    observe::links(&Netlink::open(NETLINK_ROUTE)?).map_err(io::Error::other)
+}
+
+/// Returns whether the device between bridge and router exists.
+pub(super) fn has_router_port() -> bool {
+    links().is_ok_and(|links| links.contains_key(ROUTER_PORT))
+}
+
+/// Removes the bridge of Weave Net, with its addresses, routes and offload settings. Returns whether there was one.
+pub(crate) fn remove_bridge() -> io::Result<bool> {
+    let links = links()?;
+    let master = links.get(ROUTER_PORT).and_then(|port| port.master);
+    let bridge =
+        links.get(BRIDGE).filter(|bridge| bridge.group != BRIDGE_GROUP && Some(bridge.index) == master);
+    let Some(bridge) = bridge else { return Ok(false) };
+    reset::delete_link(BRIDGE, bridge.index).map(|()| true).map_err(io::Error::other)
+}
+
+/// Returns the number of Weave Net's pods that have lost their bridge.
+pub(crate) fn detached_ports() -> io::Result<usize> {
+    let is_detached = |(name, link): &(String, ObservedLink)| {
+        name.starts_with(POD_PORTS) && link.master.is_none() && link.group != PORT_GROUP
+    };
+    Ok(links()?.into_iter().filter(is_detached).count())
 }
 
 fn select(links: &BTreeMap<String, ObservedLink>) -> Vec<Device> {

@@ -2,6 +2,7 @@
 //! and users describe them, without Open vSwitch.
 
 use std::fs;
+use std::net::TcpListener;
 use std::os::unix::fs::symlink;
 use std::time::Duration;
 
@@ -29,6 +30,9 @@ const RULES: &str = "*filter\n:WEAVE-NPC -\n:WEAVE-NPC-DEFAULT -\n:WEAVE-NPC-EGR
     -A INPUT -d 127.0.0.1/32 -p tcp -m tcp --dport 6784 -m addrtype ! --src-type LOCAL -m conntrack ! --ctstate \
     RELATED,ESTABLISHED -m comment --comment \"Block non-local access to Weave Net control port\" -j DROP\n\
     -A INPUT -i weave -j WEAVE-NPC-EGRESS\n\
+    -A INPUT -i docker0 -p tcp --dst 172.17.0.1 --dport 6783 -j DROP\n\
+    -A INPUT -i docker0 -p udp --dst 172.17.0.1 --dport 6784 -j DROP\n\
+    -A INPUT -i docker0 -p udp --dport 53 -j ACCEPT\n\
     -A WEAVE-NPC -m conntrack --ctstate RELATED,ESTABLISHED -j ACCEPT\n\
     -A WEAVE-NPC -m conntrack --ctstate NEW -j WEAVE-NPC-DEFAULT\n\
     -A WEAVE-NPC-DEFAULT -m set --match-set weave-k?Z;25^M}|1s7P3|H9i;*;MhG dst -j ACCEPT\n\
@@ -57,6 +61,7 @@ fn create_leftovers(host: &Host) -> Result<()> {
     ] {
         node.ip(line)?;
     }
+    node.run("ethtool -K weave tx off")?;
     node.succeed(command::line("ipset restore"), SETS)?;
     for program in ["iptables-nft-restore", "iptables-legacy-restore"] {
         node.succeed(command::words(program, ["--noflush"]), RULES).context(program)?;
@@ -69,7 +74,8 @@ fn create_leftovers(host: &Host) -> Result<()> {
     for name in ["weave-net", "weave-ipam"] {
         symlink("weave-plugin-2.8.1", host.cni_bin_dir().join(name))?;
     }
-    let network = r#"{"cniVersion":"0.3.0","name":"weave","plugins":[{"name":"weave","type":"weave-net"}]}"#;
+    let network = r#"{"cniVersion":"0.3.0","name":"weave","plugins":[{"name":"weave","type":"weave-net","hairpinMode":true},
+        {"type":"portmap","capabilities":{"portMappings":true},"snat":true}]}"#;
     fs::write(host.cni_conf_dir().join("10-weave.conflist"), network)?;
     Ok(())
 }
@@ -171,5 +177,67 @@ fn agent_that_started_over_leftovers_works_after_their_removal() {
             ensure!(methods.contains("fastdp"), "{methods}");
             Ok(())
         })
+    });
+}
+
+#[test]
+fn nothing_changes_while_weave_net_runs() {
+    run_in_lab(|lab| {
+        let host = lab.host("node")?;
+        create_leftovers(&host)?;
+        let (before, [data, bin, conf]) = (snapshot(&host)?, host.folder_flags());
+        let ensure_refused = |reason: &str| {
+            for command in [&["reset", "--weave-net"][..], &["setup-cni"]] {
+                let error =
+                    host.weave(&[command, &[&data, &bin, &conf]].concat()).err().context("it is accepted")?;
+                ensure!(format!("{error:#}").contains(reason), "{command:?}: {error:#}");
+            }
+            host.launch(&AgentOptions::founder(1, &[]).flag("--port=7783"))?;
+            ensure!(host.wait_ready().is_err() && host.log().contains(reason), "{}", host.log());
+            reset_weave_net(&host, &["--dry-run"])?;
+            let after = snapshot(&host)?;
+            ensure!(after == before, "{}", difference(&before, &after));
+            Ok(())
+        };
+        let router = host.ns()?.enter(|| TcpListener::bind("[::]:6783"))??;
+        ensure_refused("Weave Net is running on this node (TCP port 6783 is open)")?;
+        drop(router);
+        let database = fs::File::open(host.data_dir().join("weave-netdata.db"))?;
+        database.lock()?;
+        ensure_refused("weave-netdata.db is locked")
+    });
+}
+
+#[test]
+fn agent_replaces_the_bridge_and_names_the_pods_that_stayed() {
+    run_in_lab(|lab| {
+        let host = lab.host("node")?;
+        create_leftovers(&host)?;
+        let (node, [data, bin, conf]) = (host.ns()?, host.folder_flags());
+        node.ip("link add vethwepl1234567 master weave type veth peer name old-pod")?;
+        let installed = host.weave(&["setup-cni", &data, &bin, &conf])?;
+        ensure!(installed.contains("updated ") && !installed.contains("by hand"), "{installed}");
+        let wait_warning = |is_expected: bool| {
+            eventually(TIMEOUT, "the status knows the old pods", || {
+                let status = host.try_weave(&["status", "--json"])?.stdout;
+                let is_shown = status.contains("Weave Net attached have no network (1 on this node)");
+                ensure!(status.contains("warnings") && is_shown == is_expected, "{status}");
+                Ok(())
+            })
+        };
+        for _ in 0..2 {
+            host.launch(&AgentOptions::founder(1, &[]).flag("--ipalloc-range=10.64.0.0/16"))?;
+            wait_warning(true)?;
+            host.weave(&["--local", "stop"])?;
+            ensure!(!host.is_running()?, "the agent has not ended");
+        }
+        host.relaunch()?;
+        reset_weave_net(&host, &[])?;
+        host.wait_ready()?;
+        ensure!(host.cni_conf_dir().join("10-weave.conflist").exists(), "no network is left");
+        ensure!(!node.ip("route")?.contains("10.32.0.0/12"), "the old range is left");
+        ensure!(node.run("ethtool -k weave")?.contains("tx-checksumming: on"));
+        node.ip("link del old-pod")?;
+        wait_warning(false)
     });
 }

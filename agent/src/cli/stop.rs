@@ -1,0 +1,55 @@
+//! `weave stop`: stops the agent, and leaves the pods' network in the kernel.
+
+use std::time::{Duration, Instant};
+
+use weave_proto::local::control::Request;
+
+use super::client::{AgentClient, ClientError};
+use super::{CommandError, Exit, Terminal};
+
+pub(super) const LONG_ABOUT: &str = "\
+Stop the agent of this node, as SIGTERM does. Pods keep their network, but encrypted packets do not pass until the next `weave launch`. \
+It is no error if no agent runs.
+
+With systemd, use `systemctl stop weave`, because the unit starts the agent again.";
+
+/// Time limit for the agent to stop.
+const STOP_TIMEOUT: Duration = Duration::from_secs(20);
+/// How long an agent must stay away. The systemd unit starts it again after a second.
+const RESTART_TIME: Duration = Duration::from_secs(2);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
+
+/// Runs the command.
+pub(super) fn run(agent: &AgentClient, terminal: &mut Terminal<'_>) -> Result<(), CommandError> {
+    if !end(agent)? {
+        return Ok(writeln!(terminal.err, "note: no agent is running")?);
+    }
+    std::thread::sleep(RESTART_TIME);
+    if agent.is_running() {
+        let message =
+            "the agent has stopped, and was started again: with systemd, use `systemctl stop weave`";
+        return Err(CommandError::Message(Exit::Failed, message.to_owned()));
+    }
+    Ok(())
+}
+
+/// Stops the agent, and waits for its end. Returns whether it was running.
+pub(super) fn end(agent: &AgentClient) -> Result<bool, CommandError> {
+    match agent.execute(&Request::Shutdown {}) {
+        Ok(_) => {}
+        Err(ClientError::NotRunning(_)) => return Ok(false),
+        Err(error) => return Err(error.into()),
+    }
+    let started = Instant::now();
+    while agent.is_running() {
+        if started.elapsed() > STOP_TIMEOUT {
+            let message = format!(
+                "an agent still runs {} s after it was stopped: if a service manager restarts it, stop the service first",
+                STOP_TIMEOUT.as_secs()
+            );
+            return Err(CommandError::Message(Exit::Failed, message));
+        }
+        std::thread::sleep(POLL_INTERVAL);
+    }
+    Ok(true)
+}

@@ -1,0 +1,166 @@
+//! The options and commands of Weave Net that weave lacks. `weave launch` accepts the harmless options, and refuses the others with
+//! the reason.
+
+use clap::error::{ContextKind, ContextValue};
+use clap::{Arg, ArgAction, ArgMatches, Command};
+
+use crate::config::values::parse_lenient_switch;
+use crate::config::{IpallocInit, Settings};
+
+/// What `weave launch` does if an option is set.
+#[derive(Clone, Copy)]
+enum Verdict {
+    /// It starts: the option asks for what the agent does anyway.
+    Accept,
+    /// It starts with a warning.
+    Warn,
+    Refuse,
+    /// It refuses if this returns true for the value, and warns otherwise.
+    RefuseIf(fn(&str, &Settings) -> bool),
+}
+
+const NO_DNS: &str = "this version has no weaveDNS";
+const NO_DOCKER: &str = "there is no Docker proxy or plugin; use `weave attach` for containers of Docker";
+
+/// Options of `weave launch`, and why they have no effect. Those that end with `=` take a value, and the others are switches.
+const OPTIONS: &[(&[&str], Verdict, &str)] = &[
+    (
+        &["no-dns", "without-dns", "no-rewrite-hosts", "no-multicast-route", "no-detect-tls"],
+        Verdict::Accept,
+        "",
+    ),
+    (&["no-restart"], Verdict::Accept, ""),
+    (
+        &["name="],
+        Verdict::RefuseIf(|_, settings| matches!(settings.ipam.init, IpallocInit::Seed(_))),
+        "a peer's name follows from its key; use --nickname for the name in status and logs, and --ipalloc-init consensus=N",
+    ),
+    (
+        &["ipalloc-default-subnet="],
+        Verdict::RefuseIf(|subnet, settings| subnet.parse().ok() != Some(settings.ipam.range)),
+        "all containers get addresses of the whole --ipalloc-range, and subnets do not isolate them",
+    ),
+    (
+        &["weave-bridge="],
+        Verdict::RefuseIf(|name, _| name != "weave"),
+        "the bridge always has the name weave",
+    ),
+    (&["status-addr="], Verdict::Warn, "use --http-addr for the status and --metrics-addr for metrics"),
+    (
+        &["datapath=", "no-bridged-fastdp"],
+        Verdict::Warn,
+        "fastdp needs no Open vSwitch; --no-fastdp switches VXLAN off",
+    ),
+    (&["bufsz="], Verdict::Warn, "the agent captures no packets"),
+    (&["pkt-debug"], Verdict::Warn, "use `weave trace` to follow a packet"),
+    (&["profile="], Verdict::Warn, "use a profiler such as perf"),
+    (&["min-protocol-version="], Verdict::Warn, "peers agree on the version themselves"),
+    (
+        &["host-root=", "proc-path="],
+        Verdict::Warn,
+        "use --machine-id and --proc-sys if the host's files are elsewhere",
+    ),
+    (&["docker-api=", "docker-bridge="], Verdict::Warn, "the agent does not use Docker"),
+    (&["dns-listen-address=", "dns-ttl=", "dns-fallback-timeout=", "resolv-conf="], Verdict::Warn, NO_DNS),
+    (&["dns-domain="], Verdict::Refuse, NO_DNS),
+    (
+        &[
+            "plugin-socket=",
+            "plugin-mesh-socket=",
+            "plugin-v2-multicast",
+            "hostname-from-label=",
+            "hostname-match=",
+            "hostname-replacement=",
+            "rewrite-inspect",
+            "no-default-ipalloc",
+            "tls",
+            "tlsverify",
+            "tlscacert=",
+            "tlscert=",
+            "tlskey=",
+        ],
+        Verdict::Warn,
+        NO_DOCKER,
+    ),
+    (&["plugin", "plugin-v2", "proxy", "H="], Verdict::Refuse, NO_DOCKER),
+    (&["awsvpc"], Verdict::Refuse, "this version has no AWS VPC mode; remove the option to use tunnels"),
+    (&["db-prefix="], Verdict::Refuse, "use --data-dir"),
+    (
+        &["peer-discovery-url=", "advertise-address="],
+        Verdict::Refuse,
+        "name a peer, or use the command that `weave token` prints",
+    ),
+    (&["print-peer-name"], Verdict::Refuse, "use `weave report -f /name`"),
+    (&["version"], Verdict::Refuse, "use `weave version`"),
+];
+
+/// Commands, and options of other commands than `weave launch`, and what to use instead.
+const NAMES: [(&[&str], &str); 4] = [
+    (
+        &["dns-add", "dns-remove", "dns-lookup", "dns-args", "without-dns", "rewrite-hosts", "add-host"],
+        NO_DNS,
+    ),
+    (&["env", "config"], NO_DOCKER),
+    (&["run", "start", "restart"], "start the container as usual, then use `weave attach`"),
+    (
+        &["launch-router", "launch-proxy", "launch-plugin", "setup"],
+        "use `weave launch`, which does all of it",
+    ),
+];
+
+/// Adds the options to `weave launch`. Its help does not show them.
+pub(super) fn with_options(command: Command) -> Command {
+    let option = |word: &&'static str| {
+        let name = word.trim_end_matches('=');
+        let option = Arg::new(name).hide(true).action(ArgAction::Append);
+        let option = if name == "H" { option.short('H') } else { option.long(name) };
+        if word.ends_with('=') {
+            return option;
+        }
+        option.num_args(0..=1).require_equals(true).default_missing_value("true")
+    };
+    command.mut_subcommand("launch", |launch| {
+        launch.args(OPTIONS.iter().flat_map(|(words, ..)| *words).map(option))
+    })
+}
+
+/// Returns a warning for each option of `weave launch` that has no effect.
+///
+/// # Errors
+/// Returns the reason if the agent must not start without an option's effect.
+pub(super) fn review(launch: &ArgMatches, settings: &Settings) -> Result<Vec<String>, String> {
+    let mut warnings = Vec::new();
+    for (words, verdict, reason) in OPTIONS {
+        for word in *words {
+            let name = word.trim_end_matches('=');
+            let value = launch.get_many::<String>(name).and_then(Iterator::last).map(|value| value.trim());
+            let is_set = |value: &&str| {
+                !value.is_empty() && (word.ends_with('=') || parse_lenient_switch(value) != Ok(false))
+            };
+            let Some(value) = value.filter(is_set) else { continue };
+            let option = format!("Weave Net's option {}{name}", if name == "H" { "-" } else { "--" });
+            let is_refused = match verdict {
+                Verdict::Accept => continue,
+                Verdict::Warn => false,
+                Verdict::Refuse => true,
+                Verdict::RefuseIf(refuses) => refuses(value, settings),
+            };
+            if is_refused {
+                return Err(format!("{option} is not supported: {reason}"));
+            }
+            warnings.push(format!("{option} has no effect: {reason}"));
+        }
+    }
+    Ok(warnings)
+}
+
+/// Returns what to use instead of an unknown command or option.
+pub(super) fn note(error: &clap::Error) -> Option<&'static str> {
+    let named = |kind| match error.get(kind) {
+        Some(ContextValue::String(text)) => text.split('=').next(),
+        Some(_) | None => None,
+    };
+    let word = named(ContextKind::InvalidArg).or_else(|| named(ContextKind::InvalidSubcommand))?;
+    let word = word.trim_start_matches('-');
+    NAMES.iter().find(|(words, _)| words.contains(&word)).map(|(_, note)| *note)
+}
