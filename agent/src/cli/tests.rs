@@ -228,7 +228,7 @@ fn connect_and_forget_change_targets_and_print_the_answer() {
 
 #[test]
 fn weave_net_names_get_a_note_instead_of_a_suggestion() {
-    for args in [&["setup"][..], &["start"], &["env"], &["attach", "--without-dns", "web"]] {
+    for args in [&["setup"][..], &["start"], &["env"]] {
         let output = weave(&FakeBackend::default(), args);
         assert_eq!(output.exit, Exit::Usage);
         assert!(output.err.contains("note: ") && !output.err.contains("tip: "), "{args:?}: {}", output.err);
@@ -469,7 +469,7 @@ fn variable_0_disables_a_switch_and_errors_name_the_variable() {
 fn usage_errors_name_the_invalid_argument() {
     for (args, parts) in [
         (&["stauts"][..], &["stauts", "status"][..]),
-        (&["status", "dns"], &["dns", "connections"]),
+        (&["status", "pods"], &["pods", "connections"]),
         (&["connect"], &["PEER"]),
         (&["connect", "10.0.0.300"], &["10.0.0.300", "neither an IP address"]),
         (&["rmpeer"], &["PEER"]),

@@ -158,6 +158,7 @@ impl Cluster {
         })
     }
 
+    /// Returns the pod of the agent on a node.
     pub fn agent(&self, node: &str) -> Result<Value> {
         self.agents()?
             .into_iter()
