@@ -16,6 +16,7 @@ const PURE_CRATES: &[(&str, &[&str])] = &[
     (
         "weave-policy",
         &[
+            "arcstr",
             "aws-lc-rs",
             "ipnetwork",
             "k8s-openapi",

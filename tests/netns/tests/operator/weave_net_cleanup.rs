@@ -193,7 +193,10 @@ fn nothing_changes_while_weave_net_runs() {
                 ensure!(format!("{error:#}").contains(reason), "{command:?}: {error:#}");
             }
             host.launch(&AgentOptions::founder(1, &[]).flag("--port=7783"))?;
-            ensure!(host.wait_ready().is_err() && host.log().contains(reason), "{}", host.log());
+            eventually(TIMEOUT, "the agent refuses to start", || {
+                ensure!(!host.is_running()? && host.log().contains(reason), "{}", host.log());
+                Ok(())
+            })?;
             reset_weave_net(&host, &["--dry-run"])?;
             let after = snapshot(&host)?;
             ensure!(after == before, "{}", difference(&before, &after));
