@@ -186,9 +186,6 @@ impl Agent {
                 MetricsServer::bind(&settings.watch.metrics_addr)?,
             ),
         };
-        if legacy::remove_bridge().context("cannot remove the bridge of Weave Net")? {
-            tracing::info!("removed the bridge of Weave Net");
-        }
         let node = NodeNetwork::start(NodeSettings { sysctl_root: settings.paths.proc_sys.clone() })?;
 
         let former = lost_pods::find(&settings, &store, &mut loaded)?;
@@ -196,6 +193,9 @@ impl Agent {
         let (mut wiring, parts) = Wiring::new(&settings, loaded, founding, &secrets)?;
         wiring.is_member.send_replace(joined.as_ref().is_none_or(|joined| !joined.is_unregistered));
         let peers = wiring.bind_peers(&settings, secrets, parts.tunnel).await?;
+        if legacy::remove_bridge().context("cannot remove the bridge of Weave Net")? {
+            tracing::info!("removed the bridge of Weave Net");
+        }
         let presence = store.presence();
         wiring.spawn_policies(&settings, parts.announced)?;
         wiring.spawn_event_loop(store, peers, node.clone(), parts.event_loop);

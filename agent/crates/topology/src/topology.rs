@@ -369,12 +369,7 @@ impl Topology {
         self.admit_contenders(now);
         let was_large = self.connector.sparse.is_large();
         (self.own.is_mesh_large, self.gossip.is_mesh_large) = (was_large, was_large);
-        let own_due = self.own.due().is_some_and(|at| at <= now);
-        if (std::mem::take(&mut self.deferred.own_changed) || own_due)
-            && self.own.update(&self.local_info, self.links.records(), now)
-        {
-            self.publish_own_record();
-        }
+        self.update_own_record(now);
         if self.peers.has_relinked() {
             self.snapshot.invalidate();
         }
@@ -383,6 +378,7 @@ impl Topology {
             && let Some(changed) = self.snapshot.advance(self.hello.name, &self.links, &mut self.peers, now)
         {
             self.apply_snapshot(changed, now);
+            self.update_own_record(now);
         }
         if self.snapshot.ring.len() > reached {
             self.connector.on_growth(now);
@@ -409,6 +405,15 @@ impl Topology {
         }
         if !self.deferred.changed.is_empty() {
             self.outputs.push_back(Output::PeersChanged(std::mem::take(&mut self.deferred.changed)));
+        }
+    }
+
+    fn update_own_record(&mut self, now: Instant) {
+        let is_due = self.own.due().is_some_and(|at| at <= now);
+        if (std::mem::take(&mut self.deferred.own_changed) || is_due)
+            && self.own.update(&self.local_info, self.links.records(), now)
+        {
+            self.publish_own_record();
         }
     }
 

@@ -22,7 +22,7 @@ use super::plan::{self, PodPlan};
 use super::pod::{CreateError, LinkPlan, PodNetns, add_ipv6, configure, create_link};
 use super::records::Record;
 use super::server::ShimConnection;
-use super::{AddressAllocator, BridgeInfo, Cni, PortManager, routes};
+use super::{AddressAllocator, BridgeInfo, Cni, NO_IPV6, PortManager, routes};
 
 /// What an ADD has created so far.
 #[derive(Debug, Default)]
@@ -78,14 +78,14 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
         };
         let bridge = self.ports.wait_for_bridge().await.map_err(not_ready)?;
         plan::check_settings(&add.settings, &bridge)?;
-        if bridge.is_ipv6_only && bridge.ipv6.is_none() && add.pod.is_some() {
-            return Err(not_ready("pods of this node have no IPv6, and --ipv6-only is set".to_owned()));
-        }
         let gateway = plan::gateway(add.given.as_ref(), &bridge)
             .ok_or_else(|| not_ready(format!("the bridge {} has no address yet", bridge.name)))?;
         let routes = plan::routes(&add.settings, add.given.as_ref(), gateway, &bridge)?;
         let mtu = plan::mtu(&add.settings, &bridge);
         let ipv6_routes = plan::ipv6_routes(&add.settings, add.given.as_ref(), &bridge)?;
+        if bridge.is_ipv6_only && ipv6_routes.is_none() && add.pod.is_some() && add.given.is_none() {
+            return Err(not_ready(NO_IPV6.to_owned()));
+        }
         Ok(AddPlan { add, bridge, gateway, routes, ipv6_routes, mtu })
     }
 

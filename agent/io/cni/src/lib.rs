@@ -49,6 +49,9 @@ pub mod server;
 mod status;
 pub mod unrecorded;
 
+/// Why a pod cannot start.
+const NO_IPV6: &str = "the pod can have no IPv6 address, and --ipv6-only is set";
+
 /// The interface that `weave attach` creates in a container, as in Weave Net.
 pub const ATTACHED_INTERFACE: &str = "ethwe";
 

@@ -12,6 +12,9 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
     pub(super) fn status(&self) -> Result<(), CniError> {
         let not_ready = |reason: String| CniError::new(ErrorCode::NotAvailable, reason);
         let bridge = self.ports.bridge().map_err(not_ready)?;
+        if bridge.is_ipv6_only && bridge.ipv6.is_none() {
+            return Err(not_ready(super::NO_IPV6.to_owned()));
+        }
         if bridge.address.is_none() {
             return Err(not_ready(format!("the bridge {} has no address yet", bridge.name)));
         }
