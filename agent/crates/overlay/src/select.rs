@@ -88,7 +88,7 @@ struct EarlyState {
 pub struct Overlay {
     own_features: Features,
     encryption: EncryptionPolicy,
-    peers: BTreeMap<PeerName, PeerState>,
+    peers: BTreeMap<PeerName, Box<PeerState>>,
     early: BTreeMap<PeerName, EarlyState>,
     /// The best encrypted direct method to each peer that can relay.
     relays: BTreeMap<PeerName, Method>,
@@ -120,7 +120,7 @@ impl Overlay {
             .into_iter()
             .map(|saved| (saved.peer, without_unsupported(saved, config.own_features)))
             .collect();
-        let peers = saved.iter().map(|(&peer, &saved)| (peer, PeerState::restored(saved))).collect();
+        let peers = saved.iter().map(|(&peer, &saved)| (peer, PeerState::restored(saved).into())).collect();
         let mut peers_by_relay: BTreeMap<PeerName, BTreeSet<PeerName>> = BTreeMap::new();
         for saved in saved.values() {
             if let Some(Via::Relay(hop)) = saved.path.map(|path| path.via) {

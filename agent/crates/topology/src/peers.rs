@@ -169,7 +169,7 @@ impl Entry {
 /// The other peers. This one is not among them.
 #[derive(Debug, Default)]
 pub(crate) struct Peers {
-    entries: BTreeMap<PeerName, Entry>,
+    entries: BTreeMap<PeerName, Box<Entry>>,
     pub(crate) saved: SavedPeers,
     /// The number of peers that each neighbour has reported. `None` if it must be counted again.
     reported: Option<BTreeMap<PeerName, usize>>,
@@ -210,9 +210,12 @@ impl Peers {
         self.relinked.extend(has_other_links.then_some(name));
         let reachability = Reachability::Unseen { since: now };
         let entry = match self.entries.entry(name) {
-            btree_map::Entry::Vacant(vacant) => {
-                vacant.insert(Entry { record, from, reachability, last_announcement: (PeerUid(0), 0) })
-            }
+            btree_map::Entry::Vacant(vacant) => vacant.insert(Box::new(Entry {
+                record,
+                from,
+                reachability,
+                last_announcement: (PeerUid(0), 0),
+            })),
             btree_map::Entry::Occupied(known) => {
                 let entry = known.into_mut();
                 entry.record = record;
@@ -273,13 +276,16 @@ impl Peers {
 
     /// Returns the records of the peers that have not departed.
     pub(crate) fn active(&self) -> impl Iterator<Item = &PeerRecord> {
-        self.entries.values().filter_map(Entry::active_record)
+        self.entries.values().filter_map(|entry| entry.active_record())
     }
 
     /// Returns the records that digests list, and that neighbours get without a request.
     pub(crate) fn offered(&self, now: Instant) -> impl Iterator<Item = &PeerRecord> {
         let is_withheld = move |entry: &Entry| matches!(entry.reachability, Reachability::Unseen { since } if since + UNSEEN_OFFERED <= now);
-        self.entries.values().filter(move |entry| !is_withheld(entry)).filter_map(Entry::active_record)
+        self.entries
+            .values()
+            .filter(move |entry| !is_withheld(entry))
+            .filter_map(|entry| entry.active_record())
     }
 
     /// Returns the record of a peer. `None` if it has departed.
@@ -336,7 +342,7 @@ impl Peers {
         if self.entries.len() < before {
             self.reported = None;
         }
-        let entries = self.entries.values().filter_map(Entry::expires_at);
+        let entries = self.entries.values().filter_map(|entry| entry.expires_at());
         self.next_expiry = entries.chain(self.saved.next_expiry()).min();
         departed
     }

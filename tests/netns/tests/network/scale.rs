@@ -6,7 +6,6 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
-use rustix::process::Signal;
 use serde_json::{Value, json};
 use weave_netns::lab::others;
 use weave_netns::wait::{eventually, pause};
@@ -66,10 +65,7 @@ fn timed_large_mesh_has_few_links_and_finds_other_paths_where_vxlan_fails() {
                 AgentOptions::with_peers(&targets).flag("--ipalloc-init=observer")
             };
             host.launch(&options)?;
-            // Otherwise the first agents take the processors from this loop, and the last ones start seconds later.
-            host.signal(Signal::STOP)?;
         }
-        hosts.iter().try_for_each(|host| host.signal(Signal::CONT))?;
         wait_for_all_routes(&hosts, start + 2 * TIMEOUT)?;
         let (what, value) =
             ("agents that start together, until all have all routes", start.elapsed().as_secs_f64());

@@ -108,7 +108,8 @@ pub(crate) struct PeerState {
     /// The source address of the peer's VXLAN packets, as the peer reports it.
     pub(crate) vxlan_source: Option<IpAddr>,
     pub(crate) transports: BTreeMap<Transport, TransportState>,
-    pub(crate) paths: BTreeMap<PathId, PathState>,
+    /// Boxed, because a map reserves room for eleven values, and most peers of a large mesh have one path.
+    pub(crate) paths: BTreeMap<PathId, Box<PathState>>,
     pub(crate) selected: Option<SelectedPath>,
     pub(super) traffic: Traffic,
     /// The number of probed paths, as the budget knows it.
@@ -218,10 +219,12 @@ impl PeerState {
         self.paths.retain(|id, _| usable.contains_key(id));
         for (id, (path, max_packet)) in usable {
             let saved_mtu = self.saved_mtu.filter(|(saved, _)| *saved == id).map(|(_, mtu)| mtu);
-            let state = self.paths.entry(id).or_insert_with(|| PathState {
-                path,
-                health: Health::new(now),
-                pmtu: Pmtu::new(max_packet, saved_mtu, now),
+            let state = self.paths.entry(id).or_insert_with(|| {
+                Box::new(PathState {
+                    path,
+                    health: Health::new(now),
+                    pmtu: Pmtu::new(max_packet, saved_mtu, now),
+                })
             });
             state.path = path;
             state.pmtu.set_max_packet(max_packet, now);

@@ -108,7 +108,8 @@ impl Overlay {
     fn rests(&mut self, state: &mut PeerState, now: Instant) -> bool {
         let is_idle = state.info.is_sparse && !state.is_needed(now) && !state.needs_link(false, now);
         let turn = state.turn.take();
-        let Some(PathState { health, pmtu, .. }) = state.paths.get_mut(&PathId::FASTDP) else { return false };
+        let path = state.paths.get_mut(&PathId::FASTDP).map(Box::as_mut);
+        let Some(PathState { health, pmtu, .. }) = path else { return false };
         if health.was_probed() {
             let is_proven = health.is_alive() && !health.has_unanswered() && pmtu.is_settled();
             return is_idle && state.info.is_distant && is_proven;

@@ -243,7 +243,7 @@ impl PeerState {
             (PathId::FASTDP, self.is_transport_down(PathId::FASTDP))
         };
         self.selected.is_none_or(|selected| selected.id != best)
-            || self.paths.get(&best).map_or(is_unavailable, fails)
+            || self.paths.get(&best).map_or(is_unavailable, |path| fails(path))
     }
 
     /// Updates whether a QUIC connection is needed: if it is in use, or no better path is sound. Otherwise it would only
