@@ -224,6 +224,9 @@ spec:
             # Gives new pods an IPv6 address, too: auto, or a prefix such as fd12:3456:789a::/64. See docs/ipv6.md.
             # - name: WEAVE_IPV6_PREFIX
             #   value: auto
+            # Carries multicast and broadcast between pods. See docs/multicast.md.
+            # - name: WEAVE_MULTICAST
+            #   value: "true"
             # Where /proc/sys of the host is mounted. The container's own is read-only.
             - name: WEAVE_PROC_SYS
               value: /host/proc/sys

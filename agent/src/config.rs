@@ -7,6 +7,7 @@
 mod ipalloc_init;
 mod kubernetes;
 mod listen;
+mod services;
 mod tunnels;
 mod unused_variables;
 pub(crate) mod values;
@@ -28,6 +29,7 @@ use weave_proto::{Cidr, Ipv6Prefix, Nickname};
 pub(crate) use ipalloc_init::IpallocInit;
 pub(crate) use kubernetes::KubernetesSettings;
 pub(crate) use listen::ListenAddress;
+pub(crate) use services::{DnsSettings, MulticastSettings};
 use tunnels::Password;
 pub(crate) use tunnels::TunnelSettings;
 use values::{parse_lenient_switch, parse_switch, parse_trimmed};
@@ -60,6 +62,12 @@ pub struct Settings {
     /// The node's network.
     #[command(flatten)]
     pub node: NodeSettings,
+    /// Multicast and broadcast.
+    #[command(flatten)]
+    pub multicast: MulticastSettings,
+    /// The names of containers.
+    #[command(flatten)]
+    pub dns: DnsSettings,
     /// Kubernetes.
     #[command(flatten)]
     pub kubernetes: KubernetesSettings,
@@ -399,6 +407,12 @@ impl Settings {
     #[must_use]
     pub fn keeps_client_addresses(&self) -> bool {
         self.node.no_masq_local.unwrap_or(self.kubernetes.kubernetes)
+    }
+
+    /// Returns whether the agent answers DNS queries. Kubernetes has its own DNS.
+    #[must_use]
+    pub const fn serves_dns(&self) -> bool {
+        !self.dns.no_dns && !self.kubernetes.kubernetes
     }
 
     /// Collects warnings about variables that are set but have no effect. `known` are the variables of options.

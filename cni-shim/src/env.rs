@@ -30,6 +30,9 @@ pub(crate) struct Environment {
     pub(crate) path: Vec<PathBuf>,
 }
 
+/// The key in CNI_ARGS of a container's DNS names, with commas between them.
+pub(crate) const DNS_NAMES: &str = "DNS_NAMES";
+
 /// Longest interface name in bytes: IFNAMSIZ without the final zero.
 const MAX_INTERFACE_NAME: usize = 15;
 
@@ -99,6 +102,12 @@ impl Environment {
     /// Returns the pod as `namespace/name`. `None` if the runtime does not pass it, as without Kubernetes.
     pub(crate) fn pod(&self) -> Option<String> {
         Some(format!("{}/{}", self.arg("K8S_POD_NAMESPACE")?, self.arg("K8S_POD_NAME")?))
+    }
+
+    /// Returns the container's DNS names. podman passes the name of a container as that of a pod.
+    pub(crate) fn names(&self) -> Vec<String> {
+        let names = self.arg(DNS_NAMES).or_else(|| self.arg("K8S_POD_NAME"));
+        names.into_iter().flat_map(|names| names.split(',')).map(str::to_owned).collect()
     }
 }
 

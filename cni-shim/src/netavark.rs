@@ -41,6 +41,7 @@ const PLUGIN_DIRS: [&str; 3] = ["/opt/cni/bin", "/usr/lib/cni", "/usr/libexec/cn
 #[derive(Debug, Deserialize)]
 struct Container {
     container_id: String,
+    container_name: Option<String>,
     port_mappings: Option<Vec<PortMapping>>,
     network: Map<String, Value>,
     network_options: NetworkOptions,
@@ -49,6 +50,7 @@ struct Container {
 #[derive(Debug, Deserialize)]
 struct NetworkOptions {
     interface_name: String,
+    aliases: Option<Vec<String>>,
     static_ips: Option<Vec<String>>,
     static_mac: Option<String>,
 }
@@ -173,7 +175,11 @@ fn environment(container: &Container, verb: Verb, netns: String) -> Environment 
     let program = std::env::current_exe().ok();
     let own_dir = program.as_deref().and_then(Path::parent).map(Path::to_owned);
     let path = own_dir.into_iter().chain(PLUGIN_DIRS.map(PathBuf::from)).collect();
-    Environment { verb, key, netns, args: Vec::new(), path }
+    // One alias is the start of the container's ID.
+    let aliases = container.network_options.aliases.iter().flatten();
+    let aliases = aliases.filter(|alias| container.container_id.get(..12) != Some(alias));
+    let names: Vec<_> = container.container_name.iter().chain(aliases).map(String::as_str).collect();
+    Environment { verb, key, netns, args: vec![(crate::env::DNS_NAMES.to_owned(), names.join(","))], path }
 }
 
 /// Calls the CNI plugin `portmap` if the container publishes ports.

@@ -116,6 +116,7 @@ fn add_call(
         begun,
         pod: environment.pod(),
         pod_uid: environment.arg("K8S_POD_UID").map(str::to_owned),
+        names: environment.names(),
         settings,
         given: lease.map(|lease| lease.given.clone()),
     })

@@ -7,6 +7,9 @@ ipallocRange: 10.32.0.0/12
 # Gives new pods an IPv6 address, too: auto, or a prefix such as fd12:3456:789a::/64. See docs/ipv6.md.
 ipv6Prefix: ""
 
+# Carries multicast and broadcast between pods. See docs/multicast.md.
+multicast: false
+
 # Networks that see the addresses of pods, for example [192.168.0.0/16]. docs/configuration.md explains --no-masquerade.
 noMasquerade: []
 

@@ -14,7 +14,7 @@ const MUTATIONS: u32 = 3000;
 
 type Target = (&'static str, fn(&[u8]));
 
-const TARGETS: [Target; 22] = [
+const TARGETS: [Target; 23] = [
     ("frames", targets::frames),
     ("hello", targets::hello),
     ("refusal", targets::refusal),
@@ -32,6 +32,7 @@ const TARGETS: [Target; 22] = [
     ("offer", targets::offer),
     ("vxlan_source", targets::vxlan_source),
     ("pod_addresses", targets::pod_addresses),
+    ("directory", targets::directory),
     ("routed", targets::routed),
     ("query", targets::query),
     ("handshake", targets::handshake),

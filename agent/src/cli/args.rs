@@ -10,8 +10,10 @@ use clap::{Arg, ArgAction, ArgMatches, Args, Command, CommandFactory, Id, Parser
 use clap_complete::Shell;
 use weave_base::text::trim;
 
-use super::attach::{self, ContainerArgs};
+use super::attach::{self, AttachArgs, ContainerArgs};
 use super::check::{self, CheckArgs};
+use super::dns::{self, NameArgs};
+use super::docker::DockerArgs;
 use super::examine::{self, DoctorArgs};
 use super::netavark::NetavarkArgs;
 use super::policy::PolicyAction;
@@ -85,7 +87,7 @@ pub enum Action {
 
     /// Attach a container that has no network of weave yet
     #[command(long_about = attach::ATTACH, after_long_help = attach::ATTACH_EXAMPLES, allow_missing_positional = true)]
-    Attach(ContainerArgs),
+    Attach(AttachArgs),
 
     /// Remove what `weave attach` created
     #[command(long_about = attach::DETACH, allow_missing_positional = true)]
@@ -98,6 +100,24 @@ pub enum Action {
     /// Close this node's address in the network to containers
     #[command(long_about = expose::HIDE)]
     Hide(expose::ExposeArgs),
+
+    /// Add a DNS name
+    #[command(long_about = dns::ADD, after_long_help = dns::ADD_EXAMPLES)]
+    DnsAdd(NameArgs),
+
+    /// Remove DNS names
+    #[command(long_about = dns::REMOVE)]
+    DnsRemove(NameArgs),
+
+    /// Print the addresses of a name, as containers find them
+    DnsLookup {
+        /// The name, such as web or web.weave.local
+        name: String,
+    },
+
+    /// Print the options that let a container find others by name
+    #[command(long_about = dns::ARGS)]
+    DnsArgs,
 
     /// Connect to further peers
     #[command(long_about = CONNECT, after_long_help = CONNECT_EXAMPLES)]
@@ -188,9 +208,10 @@ pub enum Part {
     Targets,
     /// Network policies: which apply to the pods of this node, and what they denied
     Policy,
-    /// Accepted for scripts of Weave Net: there are no names
-    #[value(hide = true)]
+    /// The DNS names of all nodes
     Dns,
+    /// Multicast groups and their members
+    Multicast,
 }
 
 /// `weave report`.
@@ -304,6 +325,10 @@ pub struct SetupCniArgs {
     /// The directory of podman's network drivers.
     #[command(flatten)]
     pub netavark: NetavarkArgs,
+
+    /// The directory of Docker's plugins.
+    #[command(flatten)]
+    pub docker: DockerArgs,
 
     /// The plugin's program [default: weave-net in the directory of this program]
     #[arg(long, value_name = "FILE")]
@@ -444,7 +469,7 @@ Files:
 
 const LAUNCH: &str = "\
 Run the agent of this node in the foreground until SIGTERM or SIGINT. Needs root, or the capabilities NET_ADMIN and \
-NET_RAW.
+NET_RAW, and NET_BIND_SERVICE for DNS.
 
 The agent connects to the given peers, and listens for others on UDP port 6783. Packets of pods use UDP ports 6784 and \
 6785. Pods keep their network while the agent is stopped, and the next launch takes over without losing a packet. \
@@ -543,7 +568,8 @@ other. If no agent runs yet, the command waits for it too: as long as --timeout 
 
 const SETUP_CNI: &str = "\
 Install the CNI plugins weave-net and weave-ipam, and the network 10-weave.conflist. A network file that was changed by \
-hand is not replaced. If podman uses netavark instead of CNI, install the network driver `weave` for it, too.
+hand is not replaced. If podman uses netavark instead of CNI, install the network driver `weave` for it, too. \
+If Docker is installed, do the same for Docker.
 
 The network includes the standard plugins portmap (hostPort) and bandwidth if they are installed in the plugins' \
 directory, because a runtime refuses a network with a missing plugin. The command names missing plugins and what pods \

@@ -32,6 +32,9 @@ const NAMED_NAMESPACES: &str = "/run/netns";
 /// The programs that know containers. Both have the same command for it.
 const RUNTIMES: [&str; 2] = ["podman", "docker"];
 
+/// What they must print. The last word is the host name.
+const INSPECT_FORMAT: &str = "{{.Id}} {{.State.Pid}} {{.Name}} {{.Config.Hostname}}";
+
 /// Time limit for their answer. Docker's client waits without end for a daemon that hangs.
 const INSPECT_TIMEOUT: Duration = Duration::from_secs(15);
 /// Time between two checks whether they have answered.
@@ -58,15 +61,27 @@ pub struct ContainerArgs {
     pub output: JsonArgs,
 }
 
+/// `weave attach`.
+#[derive(Debug, Clone, PartialEq, Eq, Args)]
+pub struct AttachArgs {
+    /// The container and its addresses.
+    #[command(flatten)]
+    pub target: ContainerArgs,
+
+    /// Give the container no DNS name
+    #[arg(long)]
+    pub without_dns: bool,
+}
+
 pub(super) const ATTACH: &str = "\
 Give a container an address and the interface `ethwe`, and print the address. This is for containers that have no network \
-of weave yet: those of Docker, and network namespaces that you created yourself.
+of weave yet: those on other networks of Docker, and network namespaces that you created yourself.
 
 A container with other networks keeps its default route, and reaches only the range of weave through the new interface. \
 A container without any gets a default route, too. If the container is attached already, the command changes nothing and \
 prints its address. An ADDRESS that it does not have yet is added, with the interface `ethwe1`, `ethwe2` and so on.
 
-The address is freed when the container ends. A restarted container must be attached again.";
+The container gets its name in DNS. Name and address are freed when it ends. A restarted container must be attached again.";
 
 pub(super) const ATTACH_EXAMPLES: &str = "\
 Examples:
@@ -84,11 +99,13 @@ struct Container {
     id: String,
     /// The path of its network namespace.
     netns: PathBuf,
+    /// Its DNS names: see [`Add::names`].
+    names: Vec<String>,
 }
 
 pub(super) fn attach(
     agent: &AgentClient,
-    args: &ContainerArgs,
+    AttachArgs { target: args, without_dns }: &AttachArgs,
     run_dir: &Path,
     terminal: &mut Terminal<'_>,
 ) -> Result<(), CommandError> {
@@ -97,6 +114,7 @@ pub(super) fn attach(
         wanted.push(None);
     }
     let mut container = Attachments::open(agent, &args.container, run_dir)?;
+    container.container.names.retain(|_| !without_dns);
     container.stale.iter().try_for_each(|stale| container.del(stale))?;
     let before = container.present.len();
     let mut attached = Vec::new();
@@ -144,6 +162,21 @@ pub(super) fn detach(
     };
     detached.iter().try_for_each(|one| container.del(one))?;
     address::print(detached.iter().map(|one| (one.address, one)), args.output, terminal)
+}
+
+/// Returns the interfaces of a container that have an address of this node, and its own names.
+pub(super) fn find_attached(
+    agent: &AgentClient,
+    name: &str,
+    run_dir: &Path,
+) -> Result<(Vec<AttachmentKey>, Vec<String>), CommandError> {
+    let Attachments { present, container, .. } = Attachments::open(agent, name, run_dir)?;
+    if present.is_empty() {
+        return Err(failed(format!("{name} has no address of weave: attach it first")));
+    }
+    let keys =
+        present.into_iter().map(|one| AttachmentKey { container: one.container, interface: one.interface });
+    Ok((keys.collect(), container.names))
 }
 
 /// The interfaces by which one container is attached to the network.
@@ -201,6 +234,7 @@ impl<'a> Attachments<'a> {
         }
         let add = Add {
             pod_uid: None,
+            names: self.container.names.clone(),
             key: AttachmentKey { container: self.container.id.clone(), interface: interface.clone() },
             network: NETWORK.to_owned(),
             netns: self.container.netns.to_string_lossy().into_owned(),
@@ -244,14 +278,18 @@ fn allocations(agent: &AgentClient) -> Result<[Vec<AllocationStatus>; 2], Comman
 /// Returns whether the interface of an allocation is in this network namespace.
 fn is_inside(allocation: &AllocationStatus, netns: &PodNetns) -> bool {
     // An interface that cannot be read is not the agent's.
+    let has_mac = |interface: &str| netns.mac(interface).ok().flatten().map(mac_to_text) == allocation.mac;
+    // Docker numbers a container's interfaces itself.
+    let numbers = if allocation.container.ends_with("@docker") { 1..16 } else { 0..0 };
     allocation.mac.is_some()
-        && netns.mac(&allocation.interface).ok().flatten().map(mac_to_text) == allocation.mac
+        && (has_mac(&allocation.interface) || numbers.map(|it| format!("eth{it}")).any(|it| has_mac(&it)))
 }
 
 fn find(name: &str) -> Result<Container, CommandError> {
     let named = Path::new(NAMED_NAMESPACES).join(name);
     let is_path = name.contains('/');
     let is_process = name.bytes().all(|byte| byte.is_ascii_digit());
+    let names = if !is_path && named.exists() { vec![name.to_owned()] } else { Vec::new() };
     let netns = if is_path {
         PathBuf::from(name)
     } else if named.exists() {
@@ -263,7 +301,7 @@ fn find(name: &str) -> Result<Container, CommandError> {
     };
     match netns.metadata() {
         // The number that `lsns` shows. A name or path can belong to another namespace later.
-        Ok(file) => Ok(Container { id: file.ino().to_string(), netns }),
+        Ok(file) => Ok(Container { id: file.ino().to_string(), netns, names }),
         Err(error) if is_path => Err(failed(format!("cannot open the network namespace {name}: {error}"))),
         Err(_) => inspect(name, &RUNTIMES),
     }
@@ -274,7 +312,7 @@ fn inspect(name: &str, runtimes: &[&str]) -> Result<Container, CommandError> {
     let mut errors = Vec::new();
     for runtime in runtimes {
         let mut command = Command::new(runtime);
-        command.args(["container", "inspect", "--format", "{{.Id}} {{.State.Pid}}", "--", name]);
+        command.args(["container", "inspect", "--format", INSPECT_FORMAT, "--", name]);
         // The process ID must be one of this machine.
         for remote in ["DOCKER_HOST", "CONTAINER_HOST", "CONTAINER_CONNECTION"] {
             command.env_remove(remote);
@@ -289,17 +327,22 @@ fn inspect(name: &str, runtimes: &[&str]) -> Result<Container, CommandError> {
             }
         };
         let answer = String::from_utf8_lossy(&output.stdout);
-        match answer.trim().split_once(' ').filter(|_| output.status.success()) {
-            Some((_, "0")) => {
+        match answer.split_whitespace().filter(|_| output.status.success()).collect::<Vec<_>>()[..] {
+            [_, "0", ..] => {
                 return Err(failed(format!(
                     "the container {name} is not running, so it has no address. `weave attach` needs a running container"
                 )));
             }
-            Some((id, process)) => {
+            [id, process, own_name, ref host @ ..] => {
                 let netns = Path::new("/proc").join(process).join("ns/net");
-                return Ok(Container { id: id.to_owned(), netns });
+                let host = format!("{}.", host.concat().trim_end_matches('.'));
+                return Ok(Container {
+                    id: id.to_owned(),
+                    netns,
+                    names: vec![own_name.trim_start_matches('/').to_owned(), host],
+                });
             }
-            None => {
+            _ => {
                 let error = String::from_utf8_lossy(&output.stderr);
                 errors.push(format!("; {runtime}: {}", error.lines().last().unwrap_or("no answer")));
             }

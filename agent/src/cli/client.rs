@@ -9,6 +9,7 @@ use weave_proto::local::control::{
     Answer, Done, Failure, FailureCode, MAX_ANSWER, MAX_REQUEST, PeerAnswer, PeerQuery, PodSelection,
     Request, ServiceAddress,
 };
+use weave_proto::local::directory::{DnsRequest, DnsStatus, GroupStatus};
 use weave_proto::local::status::Status;
 
 use crate::api::control::policies::PolicyObjects;
@@ -98,6 +99,18 @@ impl AgentClient {
         if let Answer::Service(service) = answer { Ok(service) } else { Err(self.unexpected(&answer)) }
     }
 
+    /// Reads or changes DNS names.
+    pub(crate) fn dns(&self, request: DnsRequest) -> Result<DnsStatus, ClientError> {
+        let answer = self.request(&Request::Dns { request })?;
+        if let Answer::Dns(status) = answer { Ok(status) } else { Err(self.unexpected(&answer)) }
+    }
+
+    /// Requests the multicast groups.
+    pub(crate) fn groups(&self) -> Result<Vec<GroupStatus>, ClientError> {
+        let answer = self.request(&Request::Groups {})?;
+        if let Answer::Groups(groups) = answer { Ok(groups) } else { Err(self.unexpected(&answer)) }
+    }
+
     /// Executes a request in the agent. Returns what it did.
     pub(crate) fn execute(&self, request: &Request) -> Result<Done, ClientError> {
         let answer = self.request(request)?;
@@ -125,8 +138,12 @@ impl AgentClient {
             match self.read(&mut answers)? {
                 Answer::Peer(answer) => on_answer(answer),
                 Answer::Done(_) => return Ok(()),
-                other
-                @ (Answer::Status(_) | Answer::Policies(_) | Answer::Service(_) | Answer::Failed(_)) => {
+                other @ (Answer::Status(_)
+                | Answer::Policies(_)
+                | Answer::Service(_)
+                | Answer::Dns(_)
+                | Answer::Groups(_)
+                | Answer::Failed(_)) => {
                     return Err(self.unexpected(&other));
                 }
             }
@@ -143,6 +160,8 @@ impl AgentClient {
             Answer::Status(_) => "a status",
             Answer::Policies(_) => "policies",
             Answer::Service(_) => "a Service",
+            Answer::Dns(_) => "names",
+            Answer::Groups(_) => "groups",
             Answer::Peer(_) => "an answer of another peer",
             Answer::Done(_) => "a confirmation",
             Answer::Failed(_) => "a failure",

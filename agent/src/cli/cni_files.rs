@@ -32,19 +32,24 @@ pub(super) fn install(
     for name in [PLUGIN, IPAM_PLUGIN] {
         writeln!(terminal.out, "installed {}", bin_dir.join(name).display())?;
     }
-    let driver = args.netavark.driver();
-    match args.netavark.install(&driver, &bin_dir.join(PLUGIN)) {
-        Ok(false) => {}
-        Ok(true) => writeln!(terminal.out, "installed {}, a network driver for podman", driver.display())?,
-        Err(error) => {
-            let error = failed_to("install podman's network driver", &driver)(error);
-            if args.netavark.netavark_dir.is_some() {
-                return Err(error);
-            }
-            // The network for CNI does not need it.
-            writeln!(terminal.err, "note: {error}")?;
-        }
-    }
+    let (driver, file) = (args.netavark.driver(), args.docker.file());
+    let installed = args
+        .netavark
+        .install(&driver, &bin_dir.join(PLUGIN))
+        .map_err(failed_to("install podman's network driver", &driver));
+    show_driver(
+        installed,
+        &format!("{}, a network driver for podman", driver.display()),
+        args.netavark.netavark_dir.is_some(),
+        terminal,
+    )?;
+    let installed = args.docker.install(run_dir).map_err(failed_to("install Docker's network driver", &file));
+    show_driver(
+        installed,
+        &format!("{}, a network driver for Docker", file.display()),
+        args.docker.docker_plugin_dir.is_some(),
+        terminal,
+    )?;
     let (chained, missing) = conflist::find_standard_plugins(bin_dir);
     for consequence in missing {
         writeln!(terminal.err, "note: {consequence}")?;
@@ -63,6 +68,21 @@ pub(super) fn install(
     let paths = Paths { run_dir: absolute(run_dir)?, data_dir: absolute(&args.data_dir)? };
     let network = Conflist { paths, chained };
     install_network(&network, conf_dir, terminal)
+}
+
+/// Prints whether a driver was installed. The network for CNI does not need it, so an error counts only if the driver `is_requested`.
+fn show_driver(
+    installed: Result<bool, CommandError>,
+    driver: &str,
+    is_requested: bool,
+    terminal: &mut Terminal<'_>,
+) -> Result<(), CommandError> {
+    match installed {
+        Ok(false) => Ok(()),
+        Ok(true) => Ok(writeln!(terminal.out, "installed {driver}")?),
+        Err(error) if is_requested => Err(error),
+        Err(error) => Ok(writeln!(terminal.err, "note: {error}")?),
+    }
 }
 
 /// Writes the network file. This comes last, because the container runtime uses the plugin as soon as the file exists.

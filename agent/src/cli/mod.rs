@@ -13,6 +13,8 @@ mod bundle;
 mod check;
 mod client;
 mod cni_files;
+mod dns;
+mod docker;
 mod examine;
 mod expose;
 mod netavark;
@@ -276,6 +278,10 @@ fn perform(
         Action::Detach(args) => attach::detach(&agent, &args, &run_dir, terminal),
         Action::Expose(args) => expose::expose(&agent, &args, terminal),
         Action::Hide(args) => expose::hide(&agent, &args, terminal),
+        Action::DnsAdd(args) => dns::add(&agent, &args, &run_dir),
+        Action::DnsRemove(args) => dns::remove(&agent, &args, &run_dir),
+        Action::DnsLookup { name } => dns::lookup(&agent, &name, terminal),
+        Action::DnsArgs => dns::args(&agent, terminal),
         Action::Connect(args) => connect(&agent, &args, terminal),
         Action::Forget(args) => forget(&agent, &args, terminal),
         Action::Token(args) => token(&agent, &args, terminal),

@@ -12,6 +12,7 @@ use weave_proto::local::status::Status;
 
 use super::args::CniDirs;
 use super::client::AgentClient;
+use super::docker::DockerArgs;
 use super::netavark::NetavarkArgs;
 use super::{Backend, CommandError, Exit, Terminal, cni_files, stop};
 use crate::config::DEFAULT_DATA_DIR;
@@ -44,6 +45,10 @@ pub struct ResetArgs {
     /// The directory of podman's network drivers.
     #[command(flatten)]
     pub netavark: NetavarkArgs,
+
+    /// The directory of Docker's plugins.
+    #[command(flatten)]
+    pub docker: DockerArgs,
 }
 
 pub(super) const LONG_ABOUT: &str = "\
@@ -51,7 +56,7 @@ Remove weave from this node: the bridge, tunnel devices, routes, firewall table,
 network. Pods that are still attached lose their network. The sysctl net.ipv4.ip_forward stays on, because other programs \
 may need it.
 
-Before this, remove podman's containers and networks with the driver `weave`: podman cannot do so without the driver.
+Before this, remove the containers and networks of podman and Docker with the driver `weave`. Both need the driver for that.
 
 With --force, a running agent first hands its addresses to another peer. Without a running agent, or if no peer is in reach, the \
 other peers still reserve these addresses: run `weave rmpeer` on one of them.
@@ -115,8 +120,9 @@ pub(super) fn reset(
     let farewell = end_agent(agent, args.force)?;
     let paths = ResetPaths { data_dir: args.data_dir.clone(), run_dir: run_dir.to_owned() };
     let mut items = cni_files::remove(&args.cni, &args.netavark);
+    items.extend(args.docker.remove(run_dir));
     items.extend(backend.reset(&paths));
-    for socket in [SOCKET, "cni.sock"].map(|socket| run_dir.join(socket)) {
+    for socket in [SOCKET, "cni.sock", crate::api::docker::SOCKET].map(|socket| run_dir.join(socket)) {
         items.push(ResetItem::of_file(socket.display().to_string(), fs::remove_file(&socket)));
     }
     for dir in [run_dir, &args.data_dir] {

@@ -2,10 +2,12 @@
 
 use std::time::Duration;
 
+use weave_proto::local::directory::{GroupStatus, MemberNode};
+
 use super::args::{Part, StatusArgs};
 use super::client::AgentClient;
-use super::{CommandError, Exit, Terminal, policy, watch};
-use crate::status::render::{self, View};
+use super::{CommandError, Exit, Terminal, dns, policy, watch};
+use crate::status::render::{self, Table, View};
 
 /// Runs the command.
 pub(super) fn run(
@@ -30,11 +32,8 @@ fn show(agent: &AgentClient, args: &StatusArgs, terminal: &mut Terminal<'_>) -> 
             let message = "only `weave status policy` can show a single pod";
             return Err(CommandError::Message(Exit::Usage, message.to_owned()));
         }
-        (Some(Part::Dns), None) => {
-            agent.status()?;
-            writeln!(terminal.err, "note: this version has no weaveDNS")?;
-            return Ok(terminal.out.write_all(if args.output.json { b"[]\n" } else { b"" })?);
-        }
+        (Some(Part::Dns), None) => return dns::status(agent, args.output.json, terminal),
+        (Some(Part::Multicast), None) => return show_groups(agent, args.output.json, terminal),
         (None, None) => View::Summary,
         (Some(Part::Connections), None) => View::Connections,
         (Some(Part::Peers), None) => View::Peers,
@@ -52,4 +51,20 @@ fn show(agent: &AgentClient, args: &StatusArgs, terminal: &mut Terminal<'_>) -> 
         return Err(CommandError::Printed(Exit::Problems));
     }
     Ok(())
+}
+
+/// Prints one line per group and member: a pod of this node, or another node with members.
+fn show_groups(agent: &AgentClient, is_json: bool, terminal: &mut Terminal<'_>) -> Result<(), CommandError> {
+    let groups = agent.groups()?;
+    if is_json {
+        return Ok(writeln!(terminal.out, "{}", serde_json::to_string_pretty(&groups)?)?);
+    }
+    let mut table = Table::default();
+    for GroupStatus { group, pods, nodes } in groups {
+        let node = |MemberNode { peer, nickname }| ("node", render::named(peer, nickname.as_ref()));
+        for (kind, member) in pods.into_iter().map(|pod| ("pod", pod)).chain(nodes.into_iter().map(node)) {
+            table.row([group.to_string(), kind.to_owned(), member]);
+        }
+    }
+    Ok(write!(terminal.out, "{table}")?)
 }

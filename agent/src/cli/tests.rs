@@ -473,7 +473,6 @@ fn usage_errors_name_the_invalid_argument() {
         (&["connect"], &["PEER"]),
         (&["connect", "10.0.0.300"], &["10.0.0.300", "neither an IP address"]),
         (&["rmpeer"], &["PEER"]),
-        (&["dns-lookup"], &["dns-lookup", "no weaveDNS"]),
         (&["launch", "--ipalloc-range", "10.32.0.1/12"], &["host bits"]),
         (&[], &["Usage"]),
     ] {

@@ -19,17 +19,13 @@ enum Verdict {
     RefuseIf(fn(&str, &Settings) -> bool),
 }
 
-const NO_DNS: &str = "this version has no weaveDNS";
-const NO_DOCKER: &str = "there is no Docker proxy or plugin; use `weave attach` for containers of Docker";
+const NO_PROXY: &str = "there is no proxy for Docker's API; run `docker network create --driver weave --ipam-driver weave weave` \
+    once, then `docker run --network weave $(weave dns-args) …`";
 
 /// Options of `weave launch`, and why they have no effect. Those that end with `=` take a value, and the others are switches.
 const OPTIONS: &[(&[&str], Verdict, &str)] = &[
-    (
-        &["no-dns", "without-dns", "no-rewrite-hosts", "no-multicast-route", "no-detect-tls"],
-        Verdict::Accept,
-        "",
-    ),
-    (&["no-restart"], Verdict::Accept, ""),
+    (&["without-dns", "no-rewrite-hosts", "no-multicast-route", "no-detect-tls"], Verdict::Accept, ""),
+    (&["no-restart", "plugin"], Verdict::Accept, ""),
     (
         &["name="],
         Verdict::RefuseIf(|_, settings| matches!(settings.ipam.init, IpallocInit::Seed(_))),
@@ -60,14 +56,25 @@ const OPTIONS: &[(&[&str], Verdict, &str)] = &[
         Verdict::Warn,
         "use --machine-id and --proc-sys if the host's files are elsewhere",
     ),
-    (&["docker-api=", "docker-bridge="], Verdict::Warn, "the agent does not use Docker"),
-    (&["dns-listen-address=", "dns-ttl=", "dns-fallback-timeout=", "resolv-conf="], Verdict::Warn, NO_DNS),
-    (&["dns-domain="], Verdict::Refuse, NO_DNS),
+    (
+        &["docker-bridge=", "dns-listen-address="],
+        Verdict::Warn,
+        "DNS is at the node's own address, which `weave dns-args` prints",
+    ),
+    (&["dns-fallback-timeout="], Verdict::Warn, "each of the host's resolvers has two seconds"),
+    (
+        &["plugin-socket=", "plugin-mesh-socket="],
+        Verdict::Warn,
+        "`weave setup-cni` tells Docker where the drivers listen",
+    ),
+    (&["plugin-v2-multicast"], Verdict::Warn, "use --multicast"),
+    (
+        &["plugin-v2"],
+        Verdict::Refuse,
+        "the drivers are not for Docker's swarm mode; remove the option, and create a network on each node",
+    ),
     (
         &[
-            "plugin-socket=",
-            "plugin-mesh-socket=",
-            "plugin-v2-multicast",
             "hostname-from-label=",
             "hostname-match=",
             "hostname-replacement=",
@@ -80,9 +87,9 @@ const OPTIONS: &[(&[&str], Verdict, &str)] = &[
             "tlskey=",
         ],
         Verdict::Warn,
-        NO_DOCKER,
+        NO_PROXY,
     ),
-    (&["plugin", "plugin-v2", "proxy", "H="], Verdict::Refuse, NO_DOCKER),
+    (&["proxy", "H="], Verdict::Refuse, NO_PROXY),
     (&["awsvpc"], Verdict::Refuse, "this version has no AWS VPC mode; remove the option to use tunnels"),
     (&["db-prefix="], Verdict::Refuse, "use --data-dir"),
     (
@@ -96,11 +103,8 @@ const OPTIONS: &[(&[&str], Verdict, &str)] = &[
 
 /// Commands, and options of other commands than `weave launch`, and what to use instead.
 const NAMES: [(&[&str], &str); 4] = [
-    (
-        &["dns-add", "dns-remove", "dns-lookup", "dns-args", "without-dns", "rewrite-hosts", "add-host"],
-        NO_DNS,
-    ),
-    (&["env", "config"], NO_DOCKER),
+    (&["rewrite-hosts", "add-host"], "weave does not change /etc/hosts; use `weave dns-add`"),
+    (&["env", "config"], NO_PROXY),
     (&["run", "start", "restart"], "start the container as usual, then use `weave attach`"),
     (
         &["launch-router", "launch-proxy", "launch-plugin", "setup"],

@@ -31,9 +31,9 @@ const WEAVE_NET_VARIABLES: &[(&[&str], Option<&str>)] = &[
     (&["IPTABLES_BACKEND"], Some("the agent's own rules are one nftables table")),
     (
         &["WEAVE_DOCKER_ARGS", "WEAVEEXEC_DOCKER_ARGS", "WEAVE_CONTAINER_NAME", "WEAVE_CIDR"],
-        Some("there is no Docker proxy or plugin"),
+        Some("there is no Docker proxy; use a network with the driver weave"),
     ),
-    (&["WEAVE_VERSION", "WEAVE_MULTICAST"], Some("this version does not support it")),
+    (&["WEAVE_VERSION"], Some("this version does not support it")),
 ];
 
 /// The prefixes of this agent's variables.

@@ -195,6 +195,7 @@ impl Executor {
             | Output::Reply { .. }
             | Output::QueryAnswered { .. }
             | Output::PodAddresses(_)
+            | Output::Listed(..)
             | Output::Lost(_)
             | Output::Notify(_) => {}
         }

@@ -24,13 +24,14 @@ pub(crate) mod status_publisher;
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::{mpsc, oneshot, watch};
 use weave_base::recorder::recorder;
 use weave_dataplane::driver::DriverEvent;
 use weave_ipam::{Answer, Request, RequestId};
 use weave_peer::PeerEvent;
 use weave_proto::PeerName;
 use weave_proto::peer::PodAddress;
+use weave_proto::peer::directory::{Directory, Entries};
 use weave_router::{Output, QueryId, QueryResult, Question, Router};
 use weave_topology::Target;
 
@@ -100,6 +101,8 @@ pub(crate) enum Input {
     },
     /// Requests all allocations of this node.
     List(oneshot::Sender<Vec<weave_ipam::Allocation>>),
+    /// The names and multicast groups of this node.
+    Entries(Entries),
     /// Another module has changed something that the status shows.
     Refresh,
 }
@@ -123,6 +126,7 @@ pub(crate) struct EventLoop {
     inbox: Inbox,
     effects: mpsc::Sender<Vec<Effect>>,
     pods: mpsc::Sender<PodAddress>,
+    directory: watch::Sender<Directory>,
     callers: BTreeMap<u64, ReplySender>,
     next_request: u64,
     /// The callers that wait for answers of other peers.
@@ -134,7 +138,7 @@ impl EventLoop {
     /// Creates the event loop for a new router. [`Self::run`] carries out the router's first outputs. `pods` gets the new pods
     /// of other nodes. What it cannot hold is dropped, because the API server reports the same addresses later.
     #[must_use]
-    pub(crate) const fn new(
+    pub(crate) fn new(
         router: Router,
         inbox: Inbox,
         effects: mpsc::Sender<Vec<Effect>>,
@@ -146,11 +150,17 @@ impl EventLoop {
             inbox,
             effects,
             pods,
+            directory: watch::Sender::default(),
             callers: BTreeMap::new(),
             next_request: 1,
             asking: BTreeMap::new(),
             status,
         }
+    }
+
+    /// Subscribes to the names and multicast groups of all nodes.
+    pub(crate) fn directory(&self) -> watch::Receiver<Directory> {
+        self.directory.subscribe()
     }
 
     /// Runs until all senders of inputs are gone or the executor has ended. It can be cancelled at any time, because no caller
@@ -237,6 +247,7 @@ impl EventLoop {
             Input::Answer { from, id, result } => self.router.answer(from, id, result, now),
             // Sending fails only if the caller has gone.
             Input::List(caller) => drop(caller.send(self.router.ipam().allocations().cloned().collect())),
+            Input::Entries(entries) => self.router.set_entries(entries, now),
             Input::Refresh => self.status.mark_changed(),
         }
     }
@@ -321,6 +332,13 @@ impl EventLoop {
             Output::PodAddresses(pods) => {
                 // Sending fails if nothing enforces policies, or too many pods are new.
                 pods.into_iter().for_each(|pod| drop(self.pods.try_send(pod)));
+                None
+            }
+            Output::Listed(peer, listed) => {
+                self.directory.send_modify(|directory| {
+                    directory.remove(&peer);
+                    directory.extend(listed.map(|listed| (peer, listed)));
+                });
                 None
             }
             Output::QueryAnswered { id, result } => {

@@ -14,10 +14,12 @@ use weave_node::policy::PolicyHandle;
 use weave_policy::{ClusterState, Compiler};
 use weave_proto::local::cni::{AttachmentKey, PodPort};
 use weave_proto::local::control::{Failure, FailureCode, ServiceAddress};
+use weave_proto::local::directory::{DnsRequest, DnsStatus, GroupStatus};
 use weave_proto::peer::Query;
 use weave_proto::{Cidr, PeerName};
 use weave_topology::Target;
 
+use super::directory::DirectoryAdapter;
 use super::hidden::HiddenSetting;
 use super::trust::Inviter;
 use crate::api::control::Control;
@@ -48,6 +50,7 @@ pub(super) struct NodeAdapter {
     pub(super) policies: PolicyHandle,
     pub(super) universe: Cidr,
     pub(super) is_ipv6_only: bool,
+    pub(super) has_multicast: bool,
     pub(super) notes: Notes,
 }
 
@@ -57,6 +60,7 @@ pub(super) struct ControlAdapter {
     pub(super) event_loop: EventLoopHandle,
     pub(super) policies: PolicyHandle,
     pub(super) addresses: AllocatorAdapter,
+    pub(super) directory: DirectoryAdapter,
     pub(super) inviter: Inviter,
     pub(super) kubernetes: KubernetesSettings,
     pub(super) hidden: HiddenSetting,
@@ -138,6 +142,7 @@ impl weave_cni_server::PortManager for NodeAdapter {
             range: self.universe,
             ipv6: bridge.ipv6,
             is_ipv6_only: self.is_ipv6_only,
+            has_multicast: self.has_multicast,
         })
     }
 
@@ -147,7 +152,11 @@ impl weave_cni_server::PortManager for NodeAdapter {
             |bridge: &Option<net::BridgeState>| bridge.as_ref().is_some_and(|it| it.address.is_some());
         // After a timeout, `bridge()` returns the error.
         let _ = timeout(BRIDGE_TIMEOUT, bridge.wait_for(has_address)).await;
-        let mut bridge = weave_cni_server::PortManager::bridge(self)?;
+        self.bridge_for_new_pods()
+    }
+
+    fn bridge_for_new_pods(&self) -> Result<weave_cni_server::BridgeInfo, String> {
+        let mut bridge = self.bridge()?;
         bridge.ipv6.take_if(|_| self.notes.has(kube::IPV6_SERVICES));
         Ok(bridge)
     }
@@ -243,6 +252,14 @@ impl Control for ControlAdapter {
             let message = "this agent enforces no network policies: it runs outside of Kubernetes, or they are disabled";
             Failure::new(FailureCode::NotReady, message)
         })
+    }
+
+    async fn dns(&self, request: DnsRequest) -> Result<DnsStatus, Failure> {
+        self.directory.dns(request, &self.addresses).await
+    }
+
+    async fn groups(&self) -> Result<Vec<GroupStatus>, Failure> {
+        self.directory.groups(&self.addresses).await
     }
 
     async fn service(&self, namespace: &str, name: &str) -> Result<ServiceAddress, Failure> {

@@ -9,6 +9,7 @@ use weave_base::task;
 use weave_policy::ClusterState;
 use weave_proto::PeerName;
 use weave_proto::local::control::{Failure, FailureCode, ServiceAddress};
+use weave_proto::local::directory::{DnsRequest, DnsStatus, GroupStatus};
 use weave_proto::peer::Query;
 use weave_proto::peer::ipam::Founding;
 use weave_topology::Target;
@@ -125,6 +126,14 @@ impl Control for NotJoined {
     }
 
     async fn policies(&self) -> Result<ClusterState, Failure> {
+        Err(Self::failure())
+    }
+
+    async fn dns(&self, _: DnsRequest) -> Result<DnsStatus, Failure> {
+        Err(Self::failure())
+    }
+
+    async fn groups(&self) -> Result<Vec<GroupStatus>, Failure> {
         Err(Self::failure())
     }
 

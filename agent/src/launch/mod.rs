@@ -10,6 +10,7 @@
 //! Tasks can be cancelled at any `await`: whatever a caller was promised is on the disk by then.
 
 mod adapters;
+mod directory;
 mod hidden;
 mod ipv6;
 mod join_cluster;

@@ -13,7 +13,8 @@ use crate::{kube, store};
 const DATA: [&str; 1] = ["cni"];
 
 /// The agent's files in the data directory, except the store.
-const FILES: [&str; 3] = [kube::SECRET_COPY, policy::SAVED_FILE, super::hidden::FILE];
+const FILES: [&str; 5] =
+    [kube::SECRET_COPY, policy::SAVED_FILE, super::hidden::FILE, weave_dns::FILE, weave_dns::DAMAGED_FILE];
 
 /// Removes everything, also after failures. Returns the outcome for each object.
 pub(super) fn reset(paths: &ResetPaths) -> Vec<ResetItem> {

@@ -14,17 +14,19 @@ const INTERVAL: Duration = Duration::from_secs(5);
 /// Shows the warning until these pods are gone. No new ones can appear.
 pub(super) async fn watch(notes: Notes) {
     loop {
-        let count = tokio::task::spawn_blocking(legacy::detached_ports).await.ok().and_then(Result::ok);
-        if count == Some(0) {
-            return notes.set(TOPIC, None);
-        }
-        if let Some(count) = count {
-            let warning = format!(
+        let counted = tokio::task::spawn_blocking(legacy::detached_ports).await;
+        let warning = match counted
+            .map_err(|error| error.to_string())
+            .and_then(|it| it.map_err(|error| error.to_string()))
+        {
+            Ok(0) => return notes.set(TOPIC, None),
+            Ok(count) => format!(
                 "pods that Weave Net attached have no network ({count} on this node): delete those that are older than the switch, \
                  also the pods of DaemonSets"
-            );
-            notes.set(TOPIC, Some(warning));
-        }
+            ),
+            Err(error) => format!("cannot look for pods that Weave Net attached: {error}"),
+        };
+        notes.set(TOPIC, Some(warning));
         tokio::time::sleep(INTERVAL).await;
     }
 }

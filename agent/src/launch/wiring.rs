@@ -24,6 +24,7 @@ use weave_peer::{DataConfig, DataConnectionEvent, PeerEvent, PeerNet, Secrets};
 use weave_policy::Change;
 use weave_proto::PeerName;
 use weave_proto::local::status::{ControlTrust, DataEncryption, EncryptionStatus, NodeStatus, Status};
+use weave_proto::peer::directory::Directory;
 use weave_proto::peer::ipam::Founding;
 use weave_proto::peer::{Features, Hello, PodAddress, RefusalCode, SUPPORTED_VERSIONS};
 use weave_router::{NodeSnapshot, Router};
@@ -36,6 +37,7 @@ use super::node_sync::NodeSync;
 use super::trust::Inviter;
 use super::{Agent, EXECUTOR, NODE_SYNC, TaskExit, lost_pods};
 use crate::api::control::ControlSocket;
+use crate::api::docker::DockerPlugin;
 use crate::api::http::{MetricsServer, StatusServer};
 use crate::api::queries::Responder;
 use crate::config::{IpallocInit, Settings};
@@ -49,6 +51,7 @@ use crate::status::problems::ProblemTracker;
 use crate::store::{Loaded, Presence, Store};
 
 mod kubernetes;
+mod services;
 
 /// Capacity of the event loop's queue. It holds a burst of a few hundred requests. Further senders wait.
 const INPUTS: usize = 1024;
@@ -76,6 +79,7 @@ pub(super) struct Wiring {
     /// The receiver is created together with the sender, so that it misses no snapshot.
     snapshots: (watch::Sender<Option<NodeSnapshot>>, watch::Receiver<Option<NodeSnapshot>>),
     node_status: watch::Sender<NodeStatus>,
+    directory: watch::Receiver<Directory>,
     hidden: HiddenSetting,
     notes: Notes,
     new_pods: mpsc::Sender<Vec<PodAddress>>,
@@ -114,8 +118,7 @@ impl Wiring {
         let nickname = settings.nickname();
         tracing::info!(name = %identity.name(), %nickname, uid = %identity.uid(), "starting this peer");
         let tunnel = tunnel(settings, &identity);
-        let has_tun = tunnel.is_ok();
-        let config = router_config(settings, loaded, founding, has_tun)?;
+        let config = router_config(settings, loaded, founding, tunnel.is_ok())?;
         let router = Router::new(config, u64::from_ne_bytes(random_bytes()), Instant::now())?
             .with_ipv6(settings.ipam.ipv6_prefix);
         router.warnings().into_iter().for_each(|warning| tracing::warn!("{warning}"));
@@ -160,6 +163,7 @@ impl Wiring {
             reports,
             snapshots: watch::channel(None),
             node_status,
+            directory: running.0.directory(),
             hidden: HiddenSetting::load(&settings.paths.data_dir),
             notes,
             new_pods,
@@ -169,7 +173,7 @@ impl Wiring {
             status,
             shutdown,
             commands,
-            has_tun,
+            has_tun: tunnel.is_ok(),
         };
         Ok((wiring, Parts { event_loop: running, tunnel: (tunnel, command_queue), announced }))
     }
@@ -329,6 +333,7 @@ impl Wiring {
                 is_hidden: false,
                 ipv6: None,
                 unreachable_ipv6: None,
+                multicast_rate: settings.multicast.rate(),
             },
             ipv6: Ipv6Gate::new(settings.paths.proc_sys.clone(), self.notes.clone()),
             is_ipv6_only: settings.ipam.ipv6_only,
@@ -363,7 +368,9 @@ impl Wiring {
             status: self.status.clone(),
             is_member: self.is_member.subscribe(),
         };
+        let (directory, names) = self.spawn_directory(settings)?;
         let adapter = ControlAdapter {
+            directory,
             addresses: addresses.clone(),
             event_loop,
             policies: policies.clone(),
@@ -380,11 +387,27 @@ impl Wiring {
             policies,
             universe: settings.ipam.range,
             is_ipv6_only: settings.ipam.ipv6_only,
+            has_multicast: settings.multicast.rate().is_some(),
             notes: self.notes.clone(),
         };
         let paths =
             Paths { run_dir: settings.paths.run_dir.clone(), data_dir: settings.paths.data_dir.clone() };
-        let cni = Arc::new(Cni::new(addresses, ports, paths));
+        self.spawn_runtime_sockets(settings, Arc::new(Cni::new(addresses, ports, paths).with_names(names)))
+    }
+
+    /// Starts the sockets for container runtimes.
+    fn spawn_runtime_sockets(
+        &mut self,
+        settings: &Settings,
+        cni: Arc<Cni<AllocatorAdapter, NodeAdapter>>,
+    ) -> Result<()> {
+        if !settings.kubernetes.kubernetes {
+            let (run_dir, engine) = (&settings.paths.run_dir, settings.dns.docker_api.0.clone());
+            let plugin = DockerPlugin::bind(Arc::clone(&cni), run_dir, engine, self.notes.clone());
+            let plugin =
+                plugin.with_context(|| format!("cannot create Docker's socket in {}", run_dir.display()))?;
+            self.spawn_endless("the drivers for Docker", "they have ended", plugin);
+        }
         let mut shutdown = self.shutdown.clone();
         let watched = Arc::clone(&cni);
         let server = Server::bind(cni).with_context(|| {

@@ -33,7 +33,12 @@ pub(crate) const BAD_CHECKSUM: &str = "bad_checksum";
 
 /// The reasons for dropped packets that point at a fault: the problem and the remedy. Others are caused by harmless packets,
 /// such as IPv6 of pods.
-const DROPS: [(&str, &str, &str); 7] = [
+const DROPS: [(&str, &str, &str); 8] = [
+    (
+        DropReason::MulticastRate.name(),
+        "a pod's multicast and broadcast packets are dropped, because it sends too many",
+        "raise --multicast-rate on this node, or let the pod send less",
+    ),
     (
         DropReason::ForgedAddress.name(),
         "a pod's packets are dropped, because they have another source address than the pod",

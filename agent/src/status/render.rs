@@ -550,7 +550,8 @@ pub(crate) fn containers<'a>(
         .collect()
 }
 
-fn named(peer: PeerName, nickname: Option<&Nickname>) -> String {
+/// Returns a peer as Weave Net printed it: its name, and its host name in brackets.
+pub(crate) fn named(peer: PeerName, nickname: Option<&Nickname>) -> String {
     nickname.map_or_else(|| peer.to_string(), |nickname| format!("{peer}({nickname})"))
 }
 

@@ -81,6 +81,7 @@ impl Node {
             mtu: 1450,
             ipv6: None,
             is_ipv6_only: false,
+            has_multicast: false,
             range: range.parse().unwrap(),
         };
         let addresses = FakeAllocator::starting_at(first.parse().unwrap());

@@ -226,6 +226,14 @@ spec:
             # - name: WEAVE_IPV6_PREFIX
             #   value: auto
             {{- end }}
+            # Carries multicast and broadcast between pods. See docs/multicast.md.
+            {{- if .Values.multicast }}
+            - name: WEAVE_MULTICAST
+              value: "true"
+            {{- else }}
+            # - name: WEAVE_MULTICAST
+            #   value: "true"
+            {{- end }}
             # Where /proc/sys of the host is mounted. The container's own is read-only.
             - name: WEAVE_PROC_SYS
               value: /host/proc/sys

@@ -60,6 +60,7 @@ payloads! {
     directed: Directed,
     terms: Terms,
     ipv6_range: Ipv6Range,
+    directory: Directory,
     vxlan_source: VxlanSource,
     pod_addresses: PodAddresses,
     offer: Offer,

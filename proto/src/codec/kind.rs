@@ -82,6 +82,8 @@ kinds! {
     // The number 18 is a difference between two payloads of `Ipam`. 19 and 20 are `Topology` and `PodAddresses` with seals.
     Donations = 21, "donations", 4 * MIB;
     Ipv6Range = 25, "ipv6_range", 64;
+    // The most names take 632 KiB if all are as long as possible.
+    Directory = 26, "directory", MIB;
 }
 
 impl Kind {

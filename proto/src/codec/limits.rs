@@ -8,8 +8,8 @@ use crate::peer::query::{MAX_ANSWER, MAX_PART, MAX_QUERY};
 use crate::peer::topology::{MAX_LINKS, MAX_RECORDS};
 use crate::peer::tunnel::{MAX_FLIGHT, MAX_SUITES, MAX_TUNNEL_BODY};
 use crate::peer::{
-    HandshakeStep, IpamState, IpamUnicast, MeshHandshake, Message, PeerRecord, PodAddress, PodAnnouncement,
-    QueryStep, SpaceMessage,
+    DirectoryMessage, HandshakeStep, IpamState, IpamUnicast, MeshHandshake, Message, PeerRecord, PodAddress,
+    PodAnnouncement, QueryStep, SpaceMessage,
 };
 
 /// Returns an error if a list of the message is longer than its maximum, or a pod's name is invalid.
@@ -30,7 +30,12 @@ pub(super) fn check_counts(message: &Message) -> Result<(), DecodeError> {
         }
         Message::PodAddresses(announcement) => check_pods(announcement),
         Message::Query(query) => check_query(&query.body.step),
+        Message::Directory(DirectoryMessage::Listing(listing)) if !listing.entries.is_valid() => {
+            let reason = "a listing has invalid or too many entries".to_owned();
+            Err(DecodeError::Malformed { kind: Kind::Directory, reason })
+        }
         Message::Handshake(_)
+        | Message::Directory(_)
         | Message::Terms(_)
         | Message::VxlanSource(_)
         | Message::Ipv6Range(_)

@@ -6,7 +6,8 @@ use serde::Serialize;
 
 use super::{DecodeError, EncodeError, Kind, append, config, encode_frame, frame, limits, whole};
 use crate::PeerUid;
-use crate::peer::{Message, PeerRecord, PodAddress, PodAnnouncement, WireVersion};
+use crate::peer::directory::Entries;
+use crate::peer::{Message, PeerRecord, PodAddress, PodAnnouncement, RecordDigest, WireVersion};
 
 /// The number of a frame with records and their seals.
 pub(super) const RECORDS: u16 = 19;
@@ -24,6 +25,12 @@ pub fn record_text(record: &PeerRecord, local: Option<SocketAddr>) -> Vec<u8> {
 #[must_use]
 pub fn pods_text(pods: &[PodAddress], number: (PeerUid, u64)) -> Vec<u8> {
     text("weave pods", &(pods, number))
+}
+
+/// Returns the text that the signature of a listing signs.
+#[must_use]
+pub fn listing_text(version: RecordDigest, entries: &Entries) -> Vec<u8> {
+    text("weave listing", &(version, entries))
 }
 
 fn text(purpose: &str, content: &impl Serialize) -> Vec<u8> {

@@ -72,6 +72,7 @@ pub(super) fn halves(message: &Message) -> Option<(Message, Message)> {
         | Message::Handshake(_)
         | Message::VxlanSource(_)
         | Message::Ipv6Range(_)
+        | Message::Directory(_)
         | Message::PodAddresses(_)
         | Message::Query(_) => None,
     }

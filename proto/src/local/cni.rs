@@ -207,6 +207,9 @@ pub struct Add {
     /// The pod's UID, if Kubernetes passed it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub pod_uid: Option<String>,
+    /// The container's DNS names. One that ends with a dot counts only if it is in the agent's domain.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub names: Vec<String>,
     /// The settings in the configuration.
     pub settings: Settings,
     /// The address from a delegated IPAM plugin.

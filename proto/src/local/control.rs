@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
+use super::directory::{DnsRequest, DnsStatus, GroupStatus};
 use super::status::Status;
 use crate::PeerName;
 pub use crate::failure::{Failure, FailureCode};
@@ -86,6 +87,13 @@ pub enum Request {
     /// Sends a query to each of these peers. The answer has a line per peer, in the order in which they answer, and then
     /// [`Answer::Done`]. If the client closes the connection, the peers stop their work.
     Query(PeerQuery),
+    /// Reads or changes DNS names.
+    Dns {
+        /// What to do.
+        request: DnsRequest,
+    },
+    /// Returns the multicast groups with their members.
+    Groups {},
     /// Gives all addresses of this peer to another one. The node's pods lose their network.
     Leave {},
     /// Stops the agent, and leaves the data path as it is.
@@ -137,6 +145,10 @@ pub enum Answer {
     Policies(serde_json::Value),
     /// The requested Service.
     Service(ServiceAddress),
+    /// The state of the DNS server.
+    Dns(DnsStatus),
+    /// The multicast groups.
+    Groups(Vec<GroupStatus>),
     /// A peer has answered a query, or not.
     Peer(PeerAnswer),
     /// The request succeeded.

@@ -3,4 +3,5 @@
 
 pub mod cni;
 pub mod control;
+pub mod directory;
 pub mod status;

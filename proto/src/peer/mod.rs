@@ -15,6 +15,7 @@
 
 pub mod check;
 pub mod checkpoint;
+pub mod directory;
 pub mod ipam;
 pub mod pods;
 pub mod query;
@@ -26,6 +27,7 @@ pub mod tunnel;
 use serde::{Deserialize, Serialize};
 
 use crate::{Cidr, Ipv6Range, Nickname, PeerName, PeerUid};
+pub use directory::DirectoryMessage;
 pub use ipam::{IpamState, SpaceMessage};
 pub use pods::{PodAddress, PodAnnouncement};
 pub use query::{Query, QueryMessage, QueryStep, QueryUnicast};
@@ -197,6 +199,8 @@ pub enum Message {
     Summary(Summary),
     /// The sender's ring has new donations. The list has all that its givers and takers have made since the checkpoint.
     Donations(Vec<ipam::Donation>),
+    /// The names and multicast groups of peers.
+    Directory(DirectoryMessage),
 }
 
 /// The hashes of what a peer knows. Its size does not depend on the mesh.

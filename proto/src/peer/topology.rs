@@ -42,6 +42,8 @@ impl Features {
     /// In a large mesh, needs no link with other such peers while VXLAN works between them, or `sleeve` if one of them has
     /// [`Self::ENCRYPT`]. With that feature, the peer allows unencrypted packets with no other.
     pub const SPARSE: Self = Self(256);
+    /// Keeps the [`directory`](super::directory), and passes it on.
+    pub const DIRECTORY: Self = Self(512);
     /// Has an IPv6 prefix for pods.
     pub const IPV6: Self = Self(2048);
 

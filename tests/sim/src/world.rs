@@ -17,6 +17,7 @@ use weave_ipam::{Answer, Mode, Request, RequestError, RequestId};
 use weave_overlay::{EncryptionPolicy, Method, ProbeReply, Transport};
 use weave_proto::codec::{Encoder, Framer};
 use weave_proto::local::cni::AttachmentKey;
+use weave_proto::peer::directory::{Directory, Entries, ListedPeer};
 use weave_proto::peer::query::MAX_ANSWER;
 use weave_proto::peer::{Features, Hello, Message, PodAddress, SUPPORTED_VERSIONS};
 use weave_proto::{Cidr, Nickname, PeerKey, PeerName, PeerUid};
@@ -216,6 +217,7 @@ struct Agent {
     messages: Vec<(PeerName, Vec<u8>)>,
     /// The announced pods of other nodes.
     pods: Vec<PodAddress>,
+    directory: Directory,
     /// The results of its queries.
     query_results: Vec<QueryResult>,
 }
@@ -390,6 +392,17 @@ impl World {
         self.machines[node].agent.as_ref().map_or(&[], |agent| &agent.pods)
     }
 
+    /// Sets the names and groups of an agent.
+    pub fn set_entries(&mut self, node: NodeIndex, entries: Entries) {
+        self.drive(node, |router, now| router.set_entries(entries, now));
+    }
+
+    /// Returns what an agent has published of another peer's listing.
+    #[must_use]
+    pub fn listed(&self, at: NodeIndex, owner: NodeIndex) -> Option<&ListedPeer> {
+        self.machines[at].agent.as_ref()?.directory.get(&self.name_of(owner))
+    }
+
     /// Sends a query from one agent to another, and returns the result after at most a minute. The other agent answers at once.
     pub fn ask(&mut self, from: NodeIndex, to: NodeIndex, text: &str) -> Option<QueryResult> {
         let (peer, text) = (name(&self.machines[to].key), text.to_owned());
@@ -520,6 +533,7 @@ impl World {
             reported: None,
             messages: Vec::new(),
             pods: Vec::new(),
+            directory: Directory::new(),
             query_results: Vec::new(),
         });
         self.perform(at);

@@ -22,6 +22,7 @@ const PURE_CRATES: &[(&str, &[&str])] = &[
             "k8s-openapi",
             "serde",
             "serde_json",
+            "smallvec",
             "thiserror",
             "weave-nftables",
             "weave-proto",

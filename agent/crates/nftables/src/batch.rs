@@ -37,6 +37,12 @@ impl Batch {
         Self(Vec::new())
     }
 
+    /// Returns whether the transaction has no changes.
+    #[must_use]
+    pub const fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
     /// Deletes a table with its contents. The transaction fails if the table does not exist.
     pub fn delete_table(&mut self, family: Family, name: &str) {
         let mut message = Message::new(DELETE_TABLE, REQUEST, family.number());

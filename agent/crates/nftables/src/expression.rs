@@ -302,6 +302,10 @@ pub enum Expression {
     Map(Register, String),
     /// Adds the value to a set with a lifetime, and counts the packet there. Ends the rule if the set is full.
     Record(Register, String),
+    /// Matches if the value has had more than this number of packets per second. A set with a lifetime counts them.
+    RateAbove(Register, String, u32),
+    /// Replaces the first bytes of the frame: its destination.
+    SetFrameDestination([u8; 6]),
     /// Replaces the labels of the packet's connection.
     SetLabels([u8; 16]),
     /// Counts the packet in the counter with this name.
@@ -356,13 +360,9 @@ impl Expression {
                     counter.nest(2, |_| {});
                 });
             }),
-            Self::SetLabels(labels) => {
-                value(list, Register::FIRST, labels);
-                element(list, "ct", |data| {
-                    data.number(2, 13);
-                    data.number(4, Register::FIRST.number());
-                });
-            }
+            Self::RateAbove(register, set, per_second) => rate_above(list, *register, set, *per_second),
+            Self::SetFrameDestination(mac) => set_frame_destination(list, *mac),
+            Self::SetLabels(labels) => set_labels(list, labels),
             Self::Count(counter) => element(list, "objref", |data| {
                 data.number(1, COUNTER);
                 data.text(2, counter);
@@ -387,6 +387,42 @@ impl Expression {
             }),
         }
     }
+}
+
+fn set_labels(list: &mut Message, labels: &[u8; 16]) {
+    value(list, Register::FIRST, labels);
+    element(list, "ct", |data| {
+        data.number(2, 13);
+        data.number(4, Register::FIRST.number());
+    });
+}
+
+fn rate_above(list: &mut Message, key: Register, set: &str, per_second: u32) {
+    element(list, "dynset", |data| {
+        data.text(1, set);
+        data.number(3, 1);
+        data.number(4, key.number());
+        data.nest(7, |expression| {
+            expression.text(1, "limit");
+            expression.nest(2, |limit| {
+                limit.bytes(1, &u64::from(per_second).to_be_bytes());
+                limit.bytes(2, &1_u64.to_be_bytes());
+                // The burst, and `NFT_LIMIT_F_INV`.
+                limit.number(3, per_second);
+                limit.number(5, 1);
+            });
+        });
+    });
+}
+
+fn set_frame_destination(list: &mut Message, mac: [u8; 6]) {
+    value(list, Register::FIRST, &mac);
+    element(list, "payload", |data| {
+        data.number(2, Layer::Link as u32);
+        data.number(3, 0);
+        data.number(4, 6);
+        data.number(5, Register::FIRST.number());
+    });
 }
 
 fn masquerade_to_ports(list: &mut Message, first: u16, last: u16) {
@@ -583,6 +619,34 @@ impl Rule {
     #[must_use]
     pub fn record(self, fields: impl IntoIterator<Item = Field>, set: &str) -> Self {
         self.load(fields).with(Expression::Record(Register::FIRST, set.to_owned()))
+    }
+
+    /// Matches packets whose field has had more than `per_second` packets per second, after a burst of as many.
+    #[must_use]
+    pub fn rate_above(self, field: Field, set: &str, per_second: u32) -> Self {
+        self.load([field]).with(Expression::RateAbove(Register::FIRST, set.to_owned(), per_second))
+    }
+
+    /// Replaces the destination of the frame.
+    #[must_use]
+    pub fn set_frame_destination(self, mac: [u8; 6]) -> Self {
+        self.with(Expression::SetFrameDestination(mac))
+    }
+
+    /// Returns the rule for a table of the family `bridge`, where the type of the frame shows the version of IP.
+    #[must_use]
+    pub fn for_frames(mut self) -> Self {
+        let mut is_family = false;
+        for expression in &mut self.0 {
+            if let (true, Expression::Compare(_, _, value)) = (is_family, &mut *expression) {
+                *value = if *value == [NFPROTO_IPV4] { vec![0x08, 0x00] } else { vec![0x86, 0xdd] };
+            }
+            is_family = *expression == Expression::Load(Field::FAMILY, Register::FIRST);
+            if is_family {
+                *expression = Expression::Load(Field::payload(Layer::Link, 12, 2), Register::FIRST);
+            }
+        }
+        self
     }
 
     /// Replaces the labels of the packet's connection.

@@ -59,7 +59,7 @@ impl Compiler {
         for (name, pod) in cluster.pods.iter_mut().filter(|(_, pod)| pod.is_selectable()) {
             let is_own = |address: &IpAddr| self.pod_name(*address) == Some(name);
             if !pod.addresses.iter().all(is_own) {
-                Arc::make_mut(pod).addresses.retain(is_own);
+                Arc::make_mut(pod).addresses.retain(|address| is_own(address));
             }
         }
         for address in self.addresses.attached().chain(self.addresses.announced()) {
@@ -131,6 +131,11 @@ impl Compiler {
     /// Sets the pods of this node. The ruleset has chains for those to which policies apply.
     pub fn set_attached(&mut self, pods: BTreeMap<Ipv4Addr, ObjectName>) {
         self.addresses.set_attached(pods).into_iter().for_each(|address| self.update_address(address));
+    }
+
+    /// Sets the ports of this node's pods. Then the rules also apply to multicast.
+    pub fn set_ports(&mut self, ports: BTreeMap<Ipv4Addr, String>) {
+        self.ruleset.ports = Some(ports);
     }
 
     /// Sets the UID of the pod for which this node has attached a sandbox. Without one, the pod's name decides.
@@ -342,7 +347,7 @@ fn reports(pod: &Pod, address: Ipv4Addr) -> bool {
 fn has_other_uid(cluster: &ClusterState, addresses: &Addresses, address: Ipv4Addr, pod: &Pod) -> bool {
     let uid = cluster.sandbox_uids.get(&address).filter(|_| addresses.attached_pod(address).is_some());
     // The kubelet's report outweighs a saved UID, which a crash may have left outdated.
-    uid.is_some_and(|uid| !pod.uid.is_empty() && *pod.uid != **uid) && !reports(pod, address)
+    uid.is_some_and(|uid| pod.uid.differs_from(uid)) && !reports(pod, address)
 }
 
 /// Applies a change, and returns whether anything has changed.

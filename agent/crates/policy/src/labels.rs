@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 use std::fmt;
-use std::sync::Arc;
 
+use arcstr::ArcStr;
 use serde::{Deserialize, Serialize, Serializer};
 
 /// Ends each key and each value. Kubernetes allows it in neither.
@@ -14,7 +14,7 @@ const END: char = '\0';
 /// A `BTreeMap` of five labels takes 1 kB, and every Node and every pod of a StatefulSet has labels of its own.
 #[derive(Clone, Default, PartialEq, Eq, PartialOrd, Ord, Deserialize)]
 #[serde(from = "BTreeMap<String, String>")]
-pub struct Labels(pub(crate) Arc<str>);
+pub struct Labels(pub(crate) ArcStr);
 
 impl Labels {
     /// Returns the value of the label with this key.

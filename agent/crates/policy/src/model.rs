@@ -8,14 +8,17 @@ use std::sync::Arc;
 use arcstr::ArcStr;
 use ipnetwork::IpNetwork;
 use serde::{Deserialize, Serialize};
+use smallvec::SmallVec;
 
 use crate::labels::Labels;
 use crate::ports::Protocol;
 use crate::selector::Selector;
 
 mod pool;
+mod uid;
 
 pub use pool::PodPool;
+pub use uid::PodUid;
 
 /// Pods by name. A copy of the map shares the pods.
 pub type Pods = BTreeMap<ObjectName, Arc<Pod>>;
@@ -91,7 +94,7 @@ pub struct Pod {
     /// Its labels.
     pub labels: Labels,
     /// Its addresses. Empty if they are not known yet.
-    pub addresses: Vec<IpAddr>,
+    pub addresses: SmallVec<[IpAddr; 1]>,
     /// The named ports of its containers.
     pub ports: Arc<[NamedPort]>,
     /// The name of its node. Empty if it is not known yet.
@@ -100,9 +103,9 @@ pub struct Pod {
     pub host_network: bool,
     /// All containers have ended for good. Another pod may have the address now.
     pub finished: bool,
-    /// The UID that the kubelet passes to the container runtime. Empty if it is not known.
+    /// The UID that the kubelet passes to the container runtime.
     #[serde(default)]
-    pub uid: Box<str>,
+    pub uid: PodUid,
     /// When the object was created, in seconds since 1970.
     #[serde(default)]
     pub created: i64,

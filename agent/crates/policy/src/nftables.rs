@@ -29,10 +29,11 @@ use weave_proto::Ipv6Range;
 use crate::{ChainRule, ChainVerdict, Condition, Direction, Elements, Protocol, Ruleset};
 
 mod changes;
+mod multicast;
 
-pub use changes::{difference, ipv6_closure, replacement};
+pub use changes::{difference, ipv6_closure, multicast_closure, replacement};
 
-/// The name of the table. Its family is `inet`.
+/// The name of the table of the family `inet`, and of that of the family `bridge` for multicast.
 pub const TABLE: &str = "weave_policy";
 
 const PORT: Field = Field::DESTINATION_PORT;
@@ -95,36 +96,52 @@ pub const fn families(ruleset: &Ruleset) -> &'static [IpFamily] {
     IpFamily::enabled(ruleset.ipv6.is_some())
 }
 
-/// Identifies a set of the table.
-pub const fn set_id(set: &str) -> SetId<'_> {
-    SetId { family: Family::Inet, table: TABLE, set }
+/// Returns the families of the tables that a ruleset has.
+pub const fn table_families(ruleset: &Ruleset) -> &'static [Family] {
+    if ruleset.ports.is_some() { &[Family::Inet, Family::Bridge] } else { &[Family::Inet] }
 }
 
-/// Returns the table for a ruleset, without the elements of its sets.
-pub fn table(ruleset: &Ruleset) -> Table {
-    let fixed = part(fixed_sets(families(ruleset)), fixed_chains(ruleset));
-    let compiled = compiled(ruleset, |_| true, |_| true);
-    part([fixed.sets, compiled.sets].concat(), [fixed.chains, compiled.chains].concat())
+/// Identifies a set of the table of this family.
+pub const fn set_id(family: Family, set: &str) -> SetId<'_> {
+    SetId { family, table: TABLE, set }
+}
+
+/// Returns a table for a ruleset, without the elements of its sets.
+pub fn table(ruleset: &Ruleset, family: Family) -> Table {
+    let fixed = if family == Family::Bridge {
+        multicast::fixed(ruleset)
+    } else {
+        part(fixed_sets(families(ruleset)), fixed_chains(ruleset))
+    };
+    let compiled = compiled(ruleset, family, |_| true, |_| true);
+    Table { family, ..part([fixed.sets, compiled.sets].concat(), [fixed.chains, compiled.chains].concat()) }
 }
 
 /// Returns those sets and chains of a ruleset whose names match.
-pub fn compiled(
+fn compiled(
     ruleset: &Ruleset,
+    family: Family,
     has_set: impl Fn(&str) -> bool,
     has_chain: impl Fn(&str) -> bool,
 ) -> Table {
     let sets = ruleset.sets.iter().filter(|(name, _)| has_set(name));
     let chains = ruleset.chains.iter().filter(|(name, _)| has_chain(name));
-    part(
+    let table = part(
         sets.flat_map(|(name, elements)| kernel_sets(name, elements, families(ruleset))).collect(),
         chains
             .map(|(name, chain)| {
-                let rules =
-                    chain.rules.iter().flat_map(|it| rules(chain.direction, it, families(ruleset))).collect();
+                let rules = chain.rules.iter().flat_map(|it| match (family, chain.direction) {
+                    (Family::Bridge, Direction::Egress) => multicast::egress_rules(it, ruleset),
+                    (_, direction) => {
+                        rules(direction, it, &verdict(direction, &it.verdict), families(ruleset))
+                    }
+                });
+                let rules = rules.collect();
                 Chain { name: name.clone().into(), hook: None, rules }
             })
             .collect(),
-    )
+    );
+    if family == Family::Bridge { multicast::for_frames(table) } else { table }
 }
 
 const fn part(sets: Vec<Set>, chains: Vec<Chain>) -> Table {
@@ -179,15 +196,20 @@ fn fixed_chains(ruleset: &Ruleset) -> Vec<Chain> {
         base("input", Hook::Input, input),
         chain(deny(Direction::Egress), None, deny_rules(Direction::Egress, families)),
         chain(deny(Direction::Ingress), None, deny_rules(Direction::Ingress, families)),
-        chain(UNCOVERED_IPV6, None, uncovered_rules(ruleset.ipv6)),
+        chain(UNCOVERED_IPV6, None, uncovered_rules(ruleset)),
         // No packet comes here. The kernel reserves room for labels only while a rule sets them.
         chain("reserve_labels", None, vec![Rule::new().set_labels(FORBIDDEN)]),
     ]
 }
 
-/// Returns the rules that drop IPv6 packets from and to the bridge, unless the pod's address is in `range`.
-fn uncovered_rules(range: Option<Ipv6Range>) -> Vec<Rule> {
-    let mut rules = Vec::new();
+/// Returns the rules that drop IPv6 packets from and to the bridge, unless the pod's address is in the ruleset's range.
+fn uncovered_rules(ruleset: &Ruleset) -> Vec<Rule> {
+    let (range, mut rules) = (ruleset.ipv6, Vec::new());
+    if ruleset.ports.is_some() {
+        // With br_netfilter, multicast comes here after the table for multicast has judged it.
+        let (field, value) = Field::IPV6_DESTINATION.leading(&[0xff], 8);
+        rules.push(Rule::new().ipv6().equals(field, value).verdict(Verdict::Return));
+    }
     for (device, address) in
         [(Field::INPUT_NAME, Field::IPV6_SOURCE), (Field::OUTPUT_NAME, Field::IPV6_DESTINATION)]
     {
@@ -233,19 +255,27 @@ fn kernel_sets(name: &str, elements: &Elements, families: &[IpFamily]) -> Vec<Se
 }
 
 /// Returns the kernel's rules for a compiled one: one per family, or only one if it compares no addresses.
-fn rules(direction: Direction, compiled: &ChainRule, families: &[IpFamily]) -> Vec<Rule> {
+fn rules(direction: Direction, compiled: &ChainRule, verdict: &Verdict, families: &[IpFamily]) -> Vec<Rule> {
     let has_addresses = compiled.conditions.iter().any(|it| !matches!(it, Condition::Port(_)));
     let families = families.iter().filter(|&&family| has_addresses || family == IpFamily::V4);
-    families.map(|&family| rule(direction, compiled, family)).collect()
+    families.map(|&family| matches(direction, compiled, family).verdict(verdict.clone())).collect()
 }
 
-fn rule(direction: Direction, rule: &ChainRule, family: IpFamily) -> Rule {
+fn verdict(direction: Direction, verdict: &ChainVerdict) -> Verdict {
+    match verdict {
+        ChainVerdict::Allow => Verdict::Return,
+        ChainVerdict::Deny => Verdict::Goto(deny(direction).to_owned()),
+        ChainVerdict::Goto(chain) => Verdict::Goto(chain.clone()),
+    }
+}
+
+fn matches(direction: Direction, rule: &ChainRule, family: IpFamily) -> Rule {
     let peer = match direction {
         Direction::Egress => family.destination(),
         Direction::Ingress => family.source(),
     };
     let mut has_family = false;
-    let matches = rule.conditions.iter().fold(Rule::new(), |rule, condition| {
+    rule.conditions.iter().fold(Rule::new(), |rule, condition| {
         let (fields, set) = match condition {
             Condition::Port(set) => return rule.within([Field::PROTOCOL, PORT], set),
             Condition::Peer(set) => (vec![peer.clone()], set.as_str()),
@@ -255,16 +285,11 @@ fn rule(direction: Direction, rule: &ChainRule, family: IpFamily) -> Rule {
         let rule = if has_family { rule } else { rule.ip(family) };
         has_family = true;
         rule.within(fields, &set_name(set, family))
-    });
-    match &rule.verdict {
-        ChainVerdict::Allow => matches.verdict(Verdict::Return),
-        ChainVerdict::Deny => matches.goto(deny(direction)),
-        ChainVerdict::Goto(chain) => matches.goto(chain),
-    }
+    })
 }
 
 /// Returns the names and elements of all sets whose elements come from the ruleset.
-pub fn all_elements(ruleset: &Ruleset) -> impl Iterator<Item = (String, Vec<Element>)> {
+pub fn all_elements(ruleset: &Ruleset, table: Family) -> impl Iterator<Item = (String, Vec<Element>)> {
     let compiled = ruleset.sets.iter().flat_map(|(name, set)| {
         let elements = elements(set);
         let ipv6 = ruleset.ipv6.filter(|_| !matches!(set, Elements::Ports(_))).map(|range| {
@@ -273,11 +298,12 @@ pub fn all_elements(ruleset: &Ruleset) -> impl Iterator<Item = (String, Vec<Elem
         });
         [(name.clone(), elements)].into_iter().chain(ipv6)
     });
-    fixed_elements(ruleset).into_iter().chain(compiled)
+    let compiled = compiled.map(move |(name, elements)| (name, multicast::for_table(table, elements)));
+    fixed_elements(ruleset, table).into_iter().chain(compiled)
 }
 
 /// Returns the elements of those fixed sets that have any.
-fn fixed_elements(ruleset: &Ruleset) -> Vec<(String, Vec<Element>)> {
+fn fixed_elements(ruleset: &Ruleset, table: Family) -> Vec<(String, Vec<Element>)> {
     let mut pods: Vec<&Ipv4Addr> = ruleset.egress.keys().chain(ruleset.ingress.keys()).collect();
     pods.sort_unstable();
     pods.dedup();
@@ -299,6 +325,9 @@ fn fixed_elements(ruleset: &Ruleset) -> Vec<(String, Vec<Element>)> {
         sets.extend(elements.into_iter().map(|(name, elements)| (set_name(name, family), elements)));
     }
     sets.extend(ruleset.ipv6.map(|range| (IPV6_RANGE.to_owned(), vec![range_element(range)])));
+    sets.extend(
+        (table == Family::Bridge).then(|| (multicast::RECEIVERS.to_owned(), multicast::receivers(ruleset))),
+    );
     sets
 }
 

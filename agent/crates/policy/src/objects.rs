@@ -39,7 +39,7 @@ impl From<&core::Pod> for Pod {
             name: name.into(),
             workload: workload.into(),
             labels: metadata.labels.iter().flatten().collect(),
-            addresses,
+            addresses: addresses.into(),
             ports: spec.map(named_ports).unwrap_or_default().into(),
             node: spec.and_then(|spec| spec.node_name.as_deref()).unwrap_or_default().into(),
             host_network: spec.is_some_and(|spec| spec.host_network == Some(true)),

@@ -31,6 +31,8 @@ pub struct Ruleset {
     pub ipv6: Option<Ipv6Range>,
     /// The IPv6 addresses of nodes and of blocks, by the name of their set.
     pub ipv6_sets: BTreeMap<String, Arc<Ipv6Ranges>>,
+    /// The port of the bridge behind which each pod of this node is. `None` if multicast is off.
+    pub ports: Option<BTreeMap<Ipv4Addr, String>>,
 }
 
 /// Ranges of addresses: first and last address. They do not overlap.

@@ -5,6 +5,7 @@ use std::net::SocketAddr;
 use weave_ipam::{Answer, RequestError, RequestId};
 use weave_overlay::{EncryptionPolicy, Probe, SavedPath};
 use weave_proto::local::control::Failure;
+use weave_proto::peer::directory::ListedPeer;
 use weave_proto::peer::{Hello, Message, PodAddress, Refusal, SessionOffer};
 use weave_proto::{Nickname, PeerName};
 use weave_topology::{DialId, LinkId, SavedPeer, Target};
@@ -70,6 +71,8 @@ pub enum Output {
     TunnelMessage { from: PeerName, body: Vec<u8> },
     /// Other nodes have these new pods. The API server may not know their addresses yet.
     PodAddresses(Vec<PodAddress>),
+    /// Replace this peer in the [`Directory`](weave_proto::peer::directory::Directory), or remove it.
+    Listed(PeerName, Option<ListedPeer>),
     /// Work on a query of another agent, and pass the result to [`Router::answer`](crate::Router::answer). The text is a
     /// [`Query`](weave_proto::peer::Query) in JSON.
     Query { from: PeerName, id: QueryId, text: String },

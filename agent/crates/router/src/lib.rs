@@ -14,8 +14,8 @@
 //! So an address is stored before it is returned, and a vote before it is sent. The simulator in `tests/sim` checks this by
 //! crashing peers between any two outputs.
 //!
-//! The router itself only requests the node's own address ([`node`]), limits the gossip of the allocator (`ipam_gossip`), and
-//! passes on queries of the operator (`queries`).
+//! The router itself only requests the node's own address ([`node`]), limits the gossip of the allocator (`ipam_gossip`),
+//! replicates names and multicast groups (`directory`), and passes on queries of the operator (`queries`).
 //! All other protocol rules belong to the three crates.
 
 mod api;

@@ -1,5 +1,6 @@
 //! The router: passes events to the three modules, and joins their outputs in one queue.
 
+mod directory;
 mod ipam_gossip;
 mod ipv6;
 mod publish;
@@ -20,6 +21,7 @@ use weave_proto::peer::{
 use weave_proto::{AddressRange, Cidr, PeerName};
 use weave_topology::{DialId, LinkId, LinkUp, LocalInfo, Reason, Target, Topology};
 
+use self::directory::DirectoryState;
 use self::ipam_gossip::IpamGossip;
 use self::queries::Queries;
 pub use self::queries::Question;
@@ -47,6 +49,7 @@ pub struct Router {
     pub(crate) queries: Queries,
     pub(crate) expose: ExposeState,
     ipv6: ipv6::Ipv6State,
+    directory: DirectoryState,
     /// The unanswered requests that give addresses away.
     address_requests: BTreeSet<RequestId>,
     /// The addresses of each owner, as of the last publication.
@@ -114,6 +117,7 @@ impl Router {
         };
         let ipam = Ipam::new(config.ipam, config.restored, seed, now)?;
         let mut router = Self {
+            directory: DirectoryState::new(config.topology.signer.clone(), now),
             me,
             universe,
             seeds,
@@ -155,6 +159,7 @@ impl Router {
     /// Handles a new link. Both ends have sent their hello.
     pub fn handle_link_up(&mut self, up: LinkUp, now: Instant) {
         self.ipam_gossip.add_link(up.link, up.hello.features);
+        self.directory.add_link(up.link, up.hello.features);
         self.topology.handle_link_up(up, now);
         self.run_until_idle(now);
     }
@@ -169,6 +174,7 @@ impl Router {
         }
         self.topology.handle_link_down(link, reason, now);
         self.ipam_gossip.drop_link(link);
+        self.directory.drop_link(link, now);
         self.run_until_idle(now);
     }
 
@@ -199,6 +205,10 @@ impl Router {
             }
         } else if let Message::Donations(donations) = message {
             from.into_iter().for_each(|from| self.on_donations(from, &donations, now));
+        } else if let Message::Directory(message) = message {
+            if let Some(from) = from {
+                self.on_directory(link, from, message, now);
+            }
         } else {
             if let Message::Digest(Digest { ipam, .. }) | Message::Summary(Summary { ipam, .. }) = message {
                 self.ipam.handle_digest(ipam, now);
@@ -354,7 +364,9 @@ impl Router {
         let gossip = self.next_ipam_send();
         let gossip = gossip.map(|at| (at, "send the allocator's state"));
         let queries = self.queries.poll_timeout().map(|at| (at, "repeat or expire a query"));
-        let timers = [self.topology.poll_timeout(), self.ipam.poll_timeout(), expose, gossip, queries];
+        let directory = self.directory.poll_timeout().map(|at| (at, "send or compare names and groups"));
+        let timers =
+            [self.topology.poll_timeout(), self.ipam.poll_timeout(), expose, gossip, queries, directory];
         timers.into_iter().flatten().min_by_key(|&(at, _)| at)
     }
 }
@@ -414,6 +426,7 @@ impl Router {
             }
         }
         self.send_ipam_changes(now);
+        self.sync_directory(now);
         self.unpublished = Some(now);
         if self.ipam.removed().is_some() && !self.is_rejoining {
             self.is_rejoining = true;
@@ -457,6 +470,7 @@ impl Router {
                 self.topology.known_peer(name).is_some_and(|it| !it.features.has(Features::CHECKPOINTS));
             has_changed |= if is_outdated { self.outdated.insert(name) } else { self.outdated.remove(&name) };
             self.unpublished_peers.insert(name);
+            self.update_listed_peer(name, now);
         }
         if has_changed {
             self.ipam.set_outdated(self.outdated.clone());
@@ -498,6 +512,7 @@ impl Router {
             From::Resolve(target) => self.outputs.push_back(Output::Resolve(target)),
             From::Close { link, refusal } => {
                 self.ipam_gossip.drop_link(link);
+                self.directory.drop_link(link, now);
                 self.outputs.push_back(Output::Close { link, refusal });
             }
             From::PersistTargets(targets) => self.persist(StoreOp::Targets(targets)),
@@ -609,7 +624,7 @@ impl Router {
 /// Returns the features of the data plane, and those that follow from the configuration.
 fn features(config: &Config) -> Features {
     let weave_topology::Config { features, discovery, conn_limit, .. } = config.topology;
-    let features = features.with(Features::CHECKPOINTS).with(Features::NEWS);
+    let features = features.with(Features::CHECKPOINTS).with(Features::NEWS).with(Features::DIRECTORY);
     let (features, needs_no_link) = if config.encryption.required {
         // The terms for trusted subnets travel only on links.
         (

@@ -271,6 +271,7 @@ impl Topology {
             Message::Ipam(_) | Message::Donations(_) => {
                 result = unexpected("the allocator's state to the topology");
             }
+            Message::Directory(_) => result = unexpected("the directory to the topology"),
             Message::Handshake(_) => result = unexpected("a handshake for unlinked peers"),
         }
         result

@@ -19,10 +19,10 @@ use super::del::DetachRequest;
 use super::forwarding::wait_for_forwarding;
 use super::link::{HOST_NAMES, find_link, remove_host_end};
 use super::plan::{self, PodPlan};
-use super::pod::{CreateError, LinkPlan, PodNetns, add_ipv6, configure, create_link};
+use super::pod::{CreateError, LinkPlan, PodNetns, add_ipv6, add_multicast_routes, configure, create_link};
 use super::records::Record;
 use super::server::ShimConnection;
-use super::{AddressAllocator, BridgeInfo, Cni, NO_IPV6, PortManager, routes};
+use super::{AddressAllocator, BridgeInfo, Cni, NO_IPV6, PortManager, is_attached_interface, routes};
 
 /// What an ADD has created so far.
 #[derive(Debug, Default)]
@@ -65,7 +65,16 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
         let mut created = CreatedObjects::default();
         let attached = self.attach(&plan, pod, &mut created).await;
         match attached.and_then(|attached| shim.check_connected().map(|()| attached)) {
-            Ok(attached) => Ok(attached),
+            Ok(attached) => {
+                let addresses: Vec<_> = attached.addresses.iter().map(|it| it.address).collect();
+                // Other nodes cannot reach an external pod.
+                let names = self.names.iter().filter(|_| add.given.is_none());
+                names.for_each(|names| names.set_container(&add.key, &addresses, &add.names));
+                if is_attached_interface(&add.key.interface) {
+                    self.attached.notify_one();
+                }
+                Ok(attached)
+            }
             Err(error) => Err(self.undo(&add.key, pod, created, error).await),
         }
     }
@@ -142,6 +151,11 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
             }
         }
         plan::check_result(&plan.add.settings, &result.addresses)?;
+        if plan.bridge.has_multicast {
+            let (pod, interface) = (Arc::clone(pod), plan.add.key.interface.clone());
+            let addresses: Vec<_> = result.addresses.iter().map(|it| it.address).collect();
+            self.blocking(move || add_multicast_routes(&pod, &interface, &addresses)).await?;
+        }
         let (bridge, name) = (plan.bridge.name.clone(), port.host_interface.clone());
         if !self.with_netlink(move |host| wait_for_forwarding(host, &bridge, &name)).await? {
             tracing::warn!(container = %plan.add.key, "the bridge does not forward packets to the pod yet");
@@ -169,11 +183,13 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
                 network: network.clone(),
                 begun: begun.clone(),
                 host_interface: host_interface.clone(),
+                pod_interface: key.interface.clone(),
+                pod_mac: key.pod_mac(),
                 bridge: plan.bridge.index,
                 mtu: plan.mtu,
             };
             let pod = Arc::clone(pod);
-            let create = self.with_netlink(move |host| create_link(host, &pod, &link));
+            let create = self.with_netlink(move |host| create_link(host, Some(&pod), &link));
             let (link, port) = tokio::join!(create, self.assign_address(plan, port, created));
             match link {
                 Ok(()) => {

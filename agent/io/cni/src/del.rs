@@ -79,6 +79,7 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
             tracing::info!(container = %key, "ignored a DEL that is older than the attachment");
             return Ok(());
         }
+        self.names.iter().for_each(|names| names.remove_container(key));
         if let Some(port) = port {
             let name = port.host_interface.clone();
             self.ports.detach(port).await.map_err(|reason| {

@@ -8,20 +8,31 @@
 //! after a reboot. A pod with a link keeps its address.
 //!
 //! No runtime deletes what `weave attach` has attached. So the agent regularly looks for such containers that are gone.
+//! It also looks for interfaces that Docker has moved back to the node while the agent was down.
 
 use std::collections::BTreeSet;
+use std::time::Duration;
 
 use futures_util::future::join_all;
+use tokio::time::{sleep, timeout};
 use weave_ipam::Allocation;
 use weave_proto::local::cni::{AttachmentKey, BootTime, CniError, Gc};
 
 use super::del::DetachRequest;
+use super::endpoints::is_endpoint;
 use super::link::{FoundLink, links_with_alias};
 use super::records::Record;
 use super::{AddressAllocator, Cni, PortManager, is_attached_interface};
 
 /// Attachments that are removed at the same time.
 const MAX_PARALLEL: usize = 16;
+
+/// How often the agent looks for containers that are gone. Their addresses are rarely needed sooner.
+const CLEANUP_INTERVAL: Duration = Duration::from_secs(10);
+/// The same while there are containers of `weave attach`. Their names must end with them.
+const ATTACHED_INTERVAL: Duration = Duration::from_secs(1);
+/// How long Docker may take to move a new interface into its container.
+const DOCKER_START_NANOSECONDS: u64 = 60_000_000_000;
 
 impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
     /// Removes the network's pods that are not in the list. Continues after an error.
@@ -89,16 +100,49 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
         }
     }
 
-    /// Frees the addresses of containers that `weave attach` has attached and that are gone.
-    pub(super) async fn free_ended_containers(&self) {
+    /// Removes the names of containers that have lost their address while the agent was down.
+    pub(super) async fn remove_stale_names(&self) {
+        if let (Some(names), Ok(allocations)) = (&self.names, self.addresses.list().await) {
+            names.retain_containers(&allocations.into_iter().map(|allocation| allocation.key).collect());
+        }
+    }
+
+    /// Frees the addresses and names of containers that are gone without a DEL. Never returns.
+    pub(super) async fn watch_ended_containers(&self) {
+        loop {
+            if self.free_ended_containers().await {
+                sleep(ATTACHED_INTERVAL).await;
+            } else {
+                let _ = timeout(CLEANUP_INTERVAL, self.attached.notified()).await;
+            }
+        }
+    }
+
+    /// Frees the containers of `weave attach` and of Docker that are gone. Returns whether there were any of `weave attach`.
+    async fn free_ended_containers(&self) -> bool {
+        let is_watched = |key: &AttachmentKey| is_attached_interface(&key.interface) || is_endpoint(key);
         // This fails while the agent stops. Its next start frees the addresses.
-        let Ok(containers) = self.pods(|key| is_attached_interface(&key.interface)).await else { return };
-        let ended = containers.into_iter().filter(|(_, link)| link.is_none()).map(|(key, _)| key);
+        let Ok(containers) = self.pods(is_watched).await else { return false };
+        let has_attached = containers.iter().any(|(key, _)| is_attached_interface(&key.interface));
+        let (mut ended, mut returned) = (Vec::new(), Vec::new());
+        for (key, link) in containers {
+            match link {
+                None => ended.push(key),
+                Some(link) if is_endpoint(&key) && !link.has_foreign_peer => returned.push(key),
+                Some(_) => {}
+            }
+        }
         // The link of a container that is attached again at this moment is newer than the boot, so it stays.
         let boot = BootTime { boot: self.boot.clone(), nanoseconds: 0 };
-        if let Err(error) = self.detach_all(ended, &boot).await {
+        let started = BootTime {
+            nanoseconds: self.now().nanoseconds.saturating_sub(DOCKER_START_NANOSECONDS),
+            ..boot.clone()
+        };
+        if let Err(error) = self.detach_all(ended, &boot).await.and(self.detach_all(returned, &started).await)
+        {
             tracing::warn!(%error, "ipalloc: cannot free the address of a container that has ended");
         }
+        has_attached
     }
 
     /// Returns the recorded pods whose key is wanted, and their links.
@@ -110,7 +154,13 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
         let allocations = self.addresses.list().await?;
         let has_port = |allocation: &Allocation| allocation.port.is_some() && !allocation.key.is_reserved();
         let keys = allocations.into_iter().filter(has_port).map(|allocation| allocation.key);
-        let records = self.records.list().into_iter().filter(|record| record.port.is_some());
+        // An endpoint counts, too, if Docker has requested only its address long ago, or if that address is lost.
+        let now = self.now();
+        let is_old = |it: &BootTime| {
+            it.boot != now.boot || now.nanoseconds.saturating_sub(it.nanoseconds) > DOCKER_START_NANOSECONDS
+        };
+        let records = self.records.list().into_iter();
+        let records = records.filter(|it| it.port.is_some() || is_endpoint(&it.key) && is_old(&it.begun));
         let keys: BTreeSet<_> = keys.chain(records.map(|record| record.key)).filter(is_wanted).collect();
         if keys.is_empty() {
             return Ok(Vec::new());

@@ -22,7 +22,8 @@ use std::net::IpAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use tokio::sync::Semaphore;
+use tokio::sync::{Notify, Semaphore, watch};
+use weave_dns::NameRegistry;
 use weave_ipam::{Allocation, PortPlan};
 use weave_kernel::{KernelError, Netlink};
 use weave_proto::local::cni::{AttachmentKey, BootTime, CniError, DATA_DIR, ErrorCode, PodPort, RUN_DIR};
@@ -35,6 +36,7 @@ mod add;
 mod check;
 pub mod conflist;
 mod del;
+pub mod endpoints;
 mod forwarding;
 mod gc;
 mod ipam;
@@ -99,7 +101,12 @@ pub trait PortManager: Send + Sync + 'static {
     /// Returns the bridge, or why there is none yet.
     fn bridge(&self) -> Result<BridgeInfo, String>;
 
-    /// Waits a limited time until the bridge has an address. Returns the bridge, or why there is none yet.
+    /// As [`Self::bridge`], but without an IPv6 range from which new pods must get no address.
+    fn bridge_for_new_pods(&self) -> Result<BridgeInfo, String> {
+        self.bridge()
+    }
+
+    /// Waits a limited time until the bridge has an address. Returns [`Self::bridge_for_new_pods`].
     fn wait_for_bridge(&self) -> impl Future<Output = Result<BridgeInfo, String>> + Send;
 
     /// Writes the port's state. It is active when the method returns. Network policies know the pod by `pod_uid`.
@@ -156,6 +163,8 @@ pub struct BridgeInfo {
     pub ipv6: Option<Ipv6Range>,
     /// Whether Kubernetes pods that get an IPv6 address get no IPv4 address.
     pub is_ipv6_only: bool,
+    /// Whether pods can use multicast.
+    pub has_multicast: bool,
 }
 
 /// The directories of this crate's files.
@@ -188,6 +197,12 @@ pub struct Cni<A, P> {
     locks: KeyLocks,
     records: Records,
     kernel_threads: Arc<Semaphore>,
+    /// `None` in Kubernetes, which has its own DNS.
+    names: Option<NameRegistry>,
+    /// Notified after `weave attach`.
+    attached: Notify,
+    /// True when the stale addresses of the last run are freed.
+    has_started: watch::Sender<bool>,
 }
 
 impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
@@ -202,8 +217,17 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
             locks: KeyLocks::default(),
             records: Records::new(&paths.data_dir),
             kernel_threads: Arc::new(Semaphore::new(KERNEL_THREADS)),
+            names: None,
+            attached: Notify::new(),
+            has_started: watch::Sender::new(false),
             paths,
         }
+    }
+
+    /// Registers the names of containers from now on.
+    #[must_use]
+    pub fn with_names(self, names: Option<NameRegistry>) -> Self {
+        Self { names, ..self }
     }
 
     /// Returns the allocator.

@@ -97,6 +97,8 @@ pub(super) struct FoundLink {
     pub(super) bridge: Option<u32>,
     /// The index of the other end.
     pub(super) peer: Option<u32>,
+    /// Whether the other end is in another network namespace.
+    pub(super) has_foreign_peer: bool,
     /// `None` if the link has no alias, or one of another program.
     pub(super) alias: Option<LinkAlias>,
 }
@@ -124,6 +126,7 @@ impl From<&LinkMessage> for FoundLink {
                 LinkAttribute::Mtu(mtu) => link.mtu = *mtu,
                 LinkAttribute::Controller(bridge) => link.bridge = Some(*bridge),
                 LinkAttribute::Link(peer) => link.peer = Some(*peer),
+                LinkAttribute::LinkNetNsId(_) => link.has_foreign_peer = true,
                 LinkAttribute::IfAlias(alias) => link.alias = LinkAlias::parse(alias),
                 LinkAttribute::LinkInfo(info) => {
                     link.is_veth = info.contains(&LinkInfo::Kind(InfoKind::Veth));

@@ -56,6 +56,9 @@ pub(super) struct LinkPlan {
     pub(super) begun: BootTime,
     /// The name of the end on the node.
     pub(super) host_interface: String,
+    /// The name and the MAC address of the other end.
+    pub(super) pod_interface: String,
+    pub(super) pod_mac: [u8; 6],
     /// The index of the bridge.
     pub(super) bridge: u32,
     pub(super) mtu: u32,
@@ -77,16 +80,20 @@ impl From<KernelError> for CreateError {
     }
 }
 
-/// Creates a pod's link. The end on the node is up and a port of the bridge. The pod's end is down. After an error
-/// there is no link.
-pub(super) fn create_link(host: &Netlink, pod: &PodNetns, plan: &LinkPlan) -> Result<(), CreateError> {
+/// Creates a pod's link. The end on the node is up and a port of the bridge. The pod's end is down. Without `pod`, it
+/// stays on the node. After an error there is no link.
+pub(super) fn create_link(
+    host: &Netlink,
+    pod: Option<&PodNetns>,
+    plan: &LinkPlan,
+) -> Result<(), CreateError> {
     let name = &plan.host_interface;
     let alias = LinkAlias::new(&plan.key, &plan.network, &plan.begun).to_string();
     let settings = [LinkAttribute::IfAlias(alias)].into_iter().chain(no_ipv6_addresses(plan.mtu));
     let changes = vec![
         ChangeRequest::create(
             format!("create the link {name} for {}", plan.key),
-            RouteNetlinkMessage::NewLink(veth(plan, pod.namespace.as_fd().as_raw_fd())),
+            RouteNetlinkMessage::NewLink(veth(plan, pod.map(|pod| pod.namespace.as_fd().as_raw_fd()))),
         ),
         ChangeRequest::modify(
             format!("set the alias of the link {name}"),
@@ -98,7 +105,7 @@ pub(super) fn create_link(host: &Netlink, pod: &PodNetns, plan: &LinkPlan) -> Re
         Ok(()) => Ok(()),
         Err(error) if error.errno() == Some(Errno::EXIST) => {
             // The kernel does not report which of the two names is taken.
-            if pod.netlink.link(&plan.key.interface)?.is_some() {
+            if pod.map_or(host, PodNetns::netlink).link(&plan.pod_interface)?.is_some() {
                 return Err(CreateError::PodNameTaken);
             }
             Err(if host.link(name)?.is_some() { CreateError::HostNameTaken } else { error.into() })
@@ -111,14 +118,14 @@ pub(super) fn create_link(host: &Netlink, pod: &PodNetns, plan: &LinkPlan) -> Re
     }
 }
 
-fn veth(plan: &LinkPlan, namespace: std::os::fd::RawFd) -> LinkMessage {
+fn veth(plan: &LinkPlan, namespace: Option<std::os::fd::RawFd>) -> LinkMessage {
     let mut peer = LinkMessage::default();
     peer.attributes = vec![
-        LinkAttribute::IfName(plan.key.interface.clone()),
-        LinkAttribute::Address(plan.key.pod_mac().to_vec()),
+        LinkAttribute::IfName(plan.pod_interface.clone()),
+        LinkAttribute::Address(plan.pod_mac.to_vec()),
         LinkAttribute::Mtu(plan.mtu),
-        LinkAttribute::NetNsFd(namespace),
     ];
+    peer.attributes.extend(namespace.map(LinkAttribute::NetNsFd));
     let mut message = LinkMessage::default();
     message.attributes = vec![
         LinkAttribute::IfName(plan.host_interface.clone()),
@@ -165,7 +172,7 @@ fn arp_notify() -> LinkAttribute {
 /// Configures the pod's interface: address, state, the gateway's neighbour entry, and routes. Returns the routes in the
 /// main table. These are fewer than planned if the pod has other networks. After an error the caller removes the link.
 pub(super) fn configure(pod: &PodNetns, plan: &PodPlan) -> Result<Vec<Route>, KernelError> {
-    let (name, index) = (&plan.interface, interface_index(pod, plan)?);
+    let (name, index) = (&plan.interface, interface_index(pod, &plan.interface)?);
     let mut changes = Vec::new();
     if let Some(setting) = no_ipv6_addresses(plan.mtu) {
         let message = set_link(name, Some(setting), LinkFlags::empty());
@@ -186,7 +193,7 @@ pub(super) fn configure(pod: &PodNetns, plan: &PodPlan) -> Result<Vec<Route>, Ke
 /// Adds an IPv6 address to the interface that [`configure`] has set up, with its gateway and routes. Returns the routes in
 /// the main table. `None` if the pod's namespace has IPv6 disabled.
 pub(super) fn add_ipv6(pod: &PodNetns, plan: &PodPlan) -> Result<Option<Vec<Route>>, KernelError> {
-    let index = interface_index(pod, plan)?;
+    let index = interface_index(pod, &plan.interface)?;
     let step = format!("add the address {} to {}", plan.address, plan.interface);
     match pod.netlink.apply(vec![ChangeRequest::create(step, address(index, plan.address))]) {
         Ok(()) => add_gateway(pod, plan, index, Vec::new()).map(Some),
@@ -195,8 +202,25 @@ pub(super) fn add_ipv6(pod: &PodNetns, plan: &PodPlan) -> Result<Option<Vec<Rout
     }
 }
 
-fn interface_index(pod: &PodNetns, plan: &PodPlan) -> Result<u32, KernelError> {
-    let name = &plan.interface;
+/// Routes the pod's multicast through the interface, in the families of its `addresses`.
+pub(super) fn add_multicast_routes(
+    pod: &PodNetns,
+    interface: &str,
+    addresses: &[IpAddr],
+) -> Result<(), KernelError> {
+    let index = interface_index(pod, interface)?;
+    let add = |address: &IpAddr| match pod
+        .netlink
+        .apply(routes::multicast(index, *address).into_iter().collect())
+    {
+        // An earlier interface keeps the route.
+        Err(error) if error.errno() == Some(Errno::EXIST) => Ok(()),
+        result => result,
+    };
+    addresses.iter().try_for_each(add)
+}
+
+fn interface_index(pod: &PodNetns, name: &str) -> Result<u32, KernelError> {
     let missing =
         || KernelError::Step { step: format!("find {name} in the pod"), error: Errno::NODEV.into() };
     Ok(pod.netlink.link(name)?.ok_or_else(missing)?.header.index)

@@ -19,13 +19,15 @@ use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv6Addr};
 
 use netlink_packet_route::route::{
-    RouteAddress, RouteAttribute, RouteFlags, RouteHeader, RouteMessage, RouteProtocol, RouteScope, RouteType,
+    RouteAddress, RouteAttribute, RouteFlags, RouteHeader, RouteMessage, RouteMetric, RouteProtocol,
+    RouteScope, RouteType,
 };
 use netlink_packet_route::rule::{RuleAction, RuleAttribute, RuleMessage};
 use netlink_packet_route::{AddressFamily, RouteNetlinkMessage};
 use rustix::io::Errno;
 use weave_kernel::{ChangeRequest, KernelError, Netlink, errno};
 use weave_proto::addr::family_bits;
+use weave_proto::ipv6::IPV6_MIN_MTU;
 use weave_proto::local::cni::Route;
 use weave_proto::{Cidr, Ipv6Range};
 
@@ -38,6 +40,9 @@ const FIRST_TABLE: u32 = 678_400;
 
 /// The priority of the rules that select these tables. The rule for the main table has 32766, so it comes later.
 const RULE_PRIORITY: u32 = 6784;
+
+/// The table in which the kernel has its routes for IPv6 multicast (`RT_TABLE_LOCAL`).
+const LOCAL_TABLE: u8 = 255;
 
 /// The metric that the kernel gives an IPv6 route without one.
 const IPV6_METRIC: u32 = 1024;
@@ -79,6 +84,7 @@ pub(super) fn plan(plan: &PodPlan, index: u32, existing: Vec<FoundRoute>) -> Rou
             && one.interface != index
             && first.is_ipv4() == gateway.is_ipv4()
             && first != Ipv6Addr::LOCALHOST
+            && !first.is_multicast()
     };
     let others: Vec<Route> = existing.into_iter().filter(is_of_other_network).map(|one| one.route).collect();
     if others.is_empty() {
@@ -120,6 +126,23 @@ pub(super) fn plan(plan: &PodPlan, index: u32, existing: Vec<FoundRoute>) -> Rou
     let step = format!("route packets from {} through {name}", plan.address);
     changes.push(ChangeRequest::create(step, RouteNetlinkMessage::NewRule(rule)));
     RoutePlan { changes, main_table }
+}
+
+/// Returns the change that routes multicast in the family of `address` through the interface with this index.
+///
+/// The route for IPv6 precedes the kernel's own, and has the smallest MTU. A VXLAN device in a bridge fragments larger
+/// multicast only for IPv4, and encrypted multicast needs that.
+pub(super) fn multicast(index: u32, address: IpAddr) -> Option<ChangeRequest> {
+    let dst = if address.is_ipv4() { "224.0.0.0/4" } else { "ff00::/8" }.parse().ok()?;
+    let mut route = message(index, &Route { dst, gw: None });
+    if address.is_ipv6() {
+        route.header.table = LOCAL_TABLE;
+        route.attributes.extend([
+            RouteAttribute::Priority(1),
+            RouteAttribute::Metrics(vec![RouteMetric::Mtu(IPV6_MIN_MTU)]),
+        ]);
+    }
+    Some(ChangeRequest::create(format!("add a route to {dst}"), RouteNetlinkMessage::NewRoute(route)))
 }
 
 /// Removes the rules for packets from a pod's IPv4 address and from its IPv6 address. Most pods have none, and a rule

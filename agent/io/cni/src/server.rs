@@ -34,10 +34,6 @@ const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(10);
 /// Pause after an error of `accept`. The usual cause is a lack of file descriptors, which end with other requests.
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 
-/// How often the agent looks for containers that were attached by `weave attach` and are gone. Their addresses are
-/// rarely needed sooner.
-const CLEANUP_INTERVAL: Duration = Duration::from_secs(10);
-
 /// Requests that run at the same time. Further connections wait in the kernel's queue.
 const MAX_REQUESTS: usize = 512;
 
@@ -83,17 +79,16 @@ impl<A: AddressAllocator, P: PortManager> Server<A, P> {
     pub async fn run(self, stop: impl Future<Output = ()>) {
         self.cni.run_pending_dels().await;
         self.cni.free_stale_addresses().await;
+        self.cni.remove_stale_names().await;
+        self.cni.has_started.send_replace(true);
         let mut requests = JoinSet::new();
-        let mut cleanup = tokio::time::interval(CLEANUP_INTERVAL);
-        tokio::pin!(stop);
+        let cleanup = self.cni.watch_ended_containers();
+        tokio::pin!(stop, cleanup);
         loop {
             tokio::select! {
                 () = &mut stop => break,
                 Some(finished) = requests.join_next() => log_panic(finished),
-                _ = cleanup.tick() => {
-                    let cni = Arc::clone(&self.cni);
-                    requests.spawn(async move { cni.free_ended_containers().await });
-                }
+                () = &mut cleanup => break,
                 accepted = self.listener.accept(), if requests.len() < MAX_REQUESTS => match accepted {
                     Ok((stream, _)) => {
                         let cni = Arc::clone(&self.cni);

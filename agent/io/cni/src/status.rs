@@ -11,7 +11,7 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
     /// Returns code 50 with the reason if ADD would fail.
     pub(super) fn status(&self) -> Result<(), CniError> {
         let not_ready = |reason: String| CniError::new(ErrorCode::NotAvailable, reason);
-        let bridge = self.ports.bridge().map_err(not_ready)?;
+        let bridge = self.ports.bridge_for_new_pods().map_err(not_ready)?;
         if bridge.is_ipv6_only && bridge.ipv6.is_none() {
             return Err(not_ready(super::NO_IPV6.to_owned()));
         }

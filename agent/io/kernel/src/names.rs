@@ -1,6 +1,7 @@
 //! Names and numbers of the agent's kernel objects.
 
 use std::fmt;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 /// The bridge. Pods are its ports, and it has the node's own overlay address.
 pub const BRIDGE: &str = "weave";
@@ -9,6 +10,8 @@ pub const VXLAN: &str = "weave-vx";
 /// The VXLAN device towards peers with an IPv6 underlay address. The socket of a VXLAN device has one address family,
 /// so IPv6 needs a second device. It exists only if a peer needs it.
 pub const VXLAN6: &str = "weave-vx6";
+/// The VXLAN device for multicast. It is a port of the bridge.
+pub const MULTICAST_VXLAN: &str = "weave-mc";
 /// The TUN device of the encrypted methods. The data plane creates it.
 pub const TUN: &str = "weave-tun";
 /// The prefix of the names of pods' host interfaces.
@@ -34,6 +37,18 @@ pub const PORT_GROUP: u32 = BRIDGE_GROUP + 2;
 
 /// The VXLAN network identifier. Any value would do, because no other program uses the port.
 pub const VXLAN_ID: u32 = 6784;
+
+/// The network identifier of [`MULTICAST_VXLAN`].
+pub const MULTICAST_VXLAN_ID: u32 = VXLAN_ID + 1;
+/// The TTL of its packets. Only a packet that no host has forwarded still has it (RFC 5082).
+pub const MULTICAST_VXLAN_TTL: u8 = 255;
+/// The first address and the prefix length of the groups that reach all pods, like broadcasts (RFC 5771, RFC 4291).
+pub const LINK_LOCAL_GROUPS: [(IpAddr, u8); 2] = [
+    (IpAddr::V4(Ipv4Addr::new(224, 0, 0, 0)), 24),
+    (IpAddr::V6(Ipv6Addr::new(0xff02, 0, 0, 0, 0, 0, 0, 0)), 16),
+];
+/// The most multicast groups of one pod.
+pub const MAX_GROUPS_PER_POD: u32 = 64;
 
 /// The TOS of a VXLAN device that copies the inner packet's DSCP to the outer header.
 pub const TOS_INHERIT: u8 = 1;

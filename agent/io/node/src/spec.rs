@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
+use std::num::NonZeroU32;
 
 use weave_kernel::names::Mac;
 use weave_proto::local::cni::PodPort;
@@ -77,6 +78,8 @@ pub struct HostOptions {
     pub ipv6: Option<Ipv6Range>,
     /// The IPv6 addresses of other nodes' pods, if the overlay cannot carry IPv6 here. They get an unreachable route.
     pub unreachable_ipv6: Option<Ipv6Range>,
+    /// How many multicast and broadcast packets each pod may send per second. `None` if multicast is off.
+    pub multicast_rate: Option<NonZeroU32>,
 }
 
 /// What to do when another firewall drops forwarded packets.
@@ -99,6 +102,7 @@ impl Default for HostOptions {
             is_hidden: false,
             ipv6: None,
             unreachable_ipv6: None,
+            multicast_rate: None,
         }
     }
 }

@@ -16,13 +16,15 @@
 //! | `RecordRequest` | each name once | [`MAX_PEERS`] |
 //! | `News` | the last version of each peer | [`MAX_PEERS`] |
 //! | `Digest`, `Summary` | the newest of each | one of each |
+//! | `Directory` | the newest listing and version of each peer, each request once, the newest summary | [`MAX_PEERS`] |
 //! | `Query` | all, in order; a full queue drops the oldest | [`MAX_QUERY_BYTES`] |
 //!
-//! They are sent in this order: first requests that a pod may wait for, then the ring, new pods, the topology, and queries of the
-//! operator. `Directed` messages cannot block the others for long, because each is a reply or is repeated only after seconds.
+//! They are sent in this order: first requests that a pod may wait for, then the ring, new pods, the topology, the directory, and
+//! queries of the operator. `Directed` messages cannot block the others for long, because each is a reply or is repeated only after seconds.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
+use weave_proto::peer::directory::{DirectoryMessage, Listing};
 use weave_proto::peer::ipam::{Donation, MAX_DONATIONS};
 use weave_proto::peer::topology::MAX_RECORDS;
 use weave_proto::peer::{
@@ -71,10 +73,51 @@ pub struct SendQueue {
     news: BTreeMap<PeerName, RecordDigest>,
     digest: Option<Digest>,
     summary: Option<Summary>,
+    directory: DirectoryQueue,
     queries: VecDeque<QueryUnicast>,
     /// Memory that `queries` take, in bytes.
     query_bytes: usize,
     dropped: u64,
+}
+
+/// The waiting messages about the directory.
+#[derive(Debug, Default)]
+struct DirectoryQueue {
+    listings: BTreeMap<PeerName, Box<Listing>>,
+    wanted: BTreeSet<PeerName>,
+    news: BTreeMap<PeerName, RecordDigest>,
+    summary: Option<u64>,
+}
+
+impl DirectoryQueue {
+    fn push(&mut self, message: DirectoryMessage) {
+        match message {
+            DirectoryMessage::Listing(listing) if self.listings.len() < MAX_PEERS => {
+                self.listings.insert(listing.owner, listing);
+            }
+            DirectoryMessage::Listing(_) => {}
+            DirectoryMessage::Request(names) => {
+                self.wanted.extend(names.into_iter().take(MAX_PEERS - self.wanted.len()))
+            }
+            DirectoryMessage::News(versions) => {
+                self.news
+                    .extend(versions.into_iter().take(MAX_PEERS - self.news.len()).map(|it| (it.name, it)));
+            }
+            DirectoryMessage::Summary(hash) => self.summary = Some(hash),
+        }
+    }
+
+    fn pop(&mut self) -> Option<DirectoryMessage> {
+        if !self.wanted.is_empty() {
+            Some(DirectoryMessage::Request(std::mem::take(&mut self.wanted).into_iter().collect()))
+        } else if let Some((_, listing)) = self.listings.pop_first() {
+            Some(DirectoryMessage::Listing(listing))
+        } else if !self.news.is_empty() {
+            Some(DirectoryMessage::News(std::mem::take(&mut self.news).into_values().collect()))
+        } else {
+            self.summary.take().map(DirectoryMessage::Summary)
+        }
+    }
 }
 
 impl SendQueue {
@@ -92,6 +135,7 @@ impl SendQueue {
             Message::PodAddresses(pods) => {
                 self.dropped += push_limited(&mut self.announcements, pods, MAX_ANNOUNCEMENTS);
             }
+            Message::Directory(message) => self.directory.push(message),
             Message::Query(query) => self.push_query(query),
             Message::Terms(terms) => self.terms = Some(terms),
             Message::VxlanSource(source) => self.vxlan_source = Some(source),
@@ -140,6 +184,7 @@ impl SendQueue {
             })
             .or_else(|| self.digest.take().map(Message::Digest))
             .or_else(|| self.summary.take().map(Message::Summary))
+            .or_else(|| self.directory.pop().map(Message::Directory))
             .or_else(|| self.pop_query().map(Message::Query))
     }
 

@@ -8,6 +8,7 @@ use tokio::sync::{oneshot, watch};
 use weave_policy::ClusterState;
 use weave_proto::PeerName;
 use weave_proto::local::control::{Failure, FailureCode, ServiceAddress};
+use weave_proto::local::directory::{DnsRequest, DnsStatus, GroupStatus, MemberNode, NameStatus};
 use weave_proto::local::status::{Status, TargetStatus};
 use weave_proto::peer::Query;
 use weave_proto::peer::check::CheckReport;
@@ -128,6 +129,39 @@ impl Control for FakeAgent {
 
     async fn policies(&self) -> Result<ClusterState, Failure> {
         self.policies.clone().ok_or_else(|| Failure::new(FailureCode::NotReady, "no policies"))
+    }
+
+    async fn dns(&self, request: DnsRequest) -> Result<DnsStatus, Failure> {
+        self.record(format!("dns {}", serde_json::to_string(&request).unwrap())).await;
+        let status = self.status.borrow();
+        let names = [("db", 2, Some("4f2a9c81d3e7")), ("printer", 7, None), ("web", 3, Some("b71e05c9aa42"))];
+        let names = names.map(|(name, last, container): (&str, u8, Option<&str>)| NameStatus {
+            name: name.to_owned(),
+            address: if container.is_some() { [10, 32, 0, last] } else { [192, 0, 2, last] }.into(),
+            container: container.map(str::to_owned),
+            peer: status.name,
+        });
+        Ok(DnsStatus {
+            domain: Some("weave.local".to_owned()),
+            address: status.node.address,
+            names: names.into(),
+        })
+    }
+
+    async fn groups(&self) -> Result<Vec<GroupStatus>, Failure> {
+        let status = self.status.borrow();
+        let others = status.router.peers.iter().filter(|peer| peer.name != status.name).take(1);
+        let nodes: Vec<_> = others
+            .map(|peer| MemberNode { peer: peer.name, nickname: Some(peer.nickname.clone()) })
+            .collect();
+        Ok(vec![
+            GroupStatus {
+                group: [224, 2, 2, 3].into(),
+                pods: vec!["shop/cache-0".to_owned()],
+                nodes: nodes.clone(),
+            },
+            GroupStatus { group: [239, 255, 0, 1].into(), pods: Vec::new(), nodes },
+        ])
     }
 
     async fn service(&self, _: &str, _: &str) -> Result<ServiceAddress, Failure> {

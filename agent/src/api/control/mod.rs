@@ -26,6 +26,7 @@ use std::time::Duration;
 use weave_policy::ClusterState;
 use weave_proto::PeerName;
 use weave_proto::local::control::{Failure, ServiceAddress};
+use weave_proto::local::directory::{DnsRequest, DnsStatus, GroupStatus};
 use weave_proto::peer::Query;
 
 use crate::config::Target;
@@ -67,6 +68,12 @@ pub(crate) trait Control: Send + Sync + 'static {
 
     /// Returns the objects on which network policies depend.
     fn policies(&self) -> impl Future<Output = Result<ClusterState, Failure>> + Send;
+
+    /// Reads or changes DNS names.
+    fn dns(&self, request: DnsRequest) -> impl Future<Output = Result<DnsStatus, Failure>> + Send;
+
+    /// Returns the multicast groups with their members.
+    fn groups(&self) -> impl Future<Output = Result<Vec<GroupStatus>, Failure>> + Send;
 
     /// Asks the API server of Kubernetes for a Service.
     fn service(

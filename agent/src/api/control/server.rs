@@ -241,6 +241,8 @@ async fn handle_request<C: Control>(
             Request::Service { namespace, name } => {
                 return control.service(&namespace, &name).await.map(Answer::Service);
             }
+            Request::Dns { request } => return control.dns(request).await.map(Answer::Dns),
+            Request::Groups {} => return control.groups().await.map(Answer::Groups),
             Request::Connect { peers, replace } => connect(control, &peers, replace).await,
             Request::Forget { peers } => forget(control, &peers, &*status().await).await,
             Request::RmPeer { peer } => remove(control, &peer, &*status().await).await,

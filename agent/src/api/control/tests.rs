@@ -52,6 +52,8 @@ fn done(answer: Answer) -> String {
         other @ (Answer::Status(_)
         | Answer::Policies(_)
         | Answer::Service(_)
+        | Answer::Dns(_)
+        | Answer::Groups(_)
         | Answer::Peer(_)
         | Answer::Failed(_)) => {
             panic!("{other:?}")
@@ -65,6 +67,8 @@ fn failed(answer: Answer) -> (FailureCode, String) {
         other @ (Answer::Status(_)
         | Answer::Policies(_)
         | Answer::Service(_)
+        | Answer::Dns(_)
+        | Answer::Groups(_)
         | Answer::Peer(_)
         | Answer::Done(_)) => {
             panic!("{other:?}")
@@ -93,7 +97,12 @@ fn query_returns_one_line_per_peer_in_any_order() {
         .filter_map(|line| match serde_json::from_str(line).unwrap() {
             Answer::Peer(answer) => Some((answer.peer, answer.result.map_err(|failure| failure.code))),
             Answer::Done(_) => None,
-            other @ (Answer::Status(_) | Answer::Policies(_) | Answer::Service(_) | Answer::Failed(_)) => {
+            other @ (Answer::Status(_)
+            | Answer::Policies(_)
+            | Answer::Service(_)
+            | Answer::Dns(_)
+            | Answer::Groups(_)
+            | Answer::Failed(_)) => {
                 panic!("{other:?}")
             }
         })

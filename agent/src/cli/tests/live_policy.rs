@@ -18,7 +18,7 @@ fn node_with(more_pods: u32) -> Node {
         name: name.into(),
         workload: format!("{name}[Pod]").into(),
         labels: [("app".to_owned(), name.to_owned())].into(),
-        addresses: vec![address.parse().unwrap()],
+        addresses: [address.parse().unwrap()].into(),
         ..Pod::default()
     };
     let object = r#"{"metadata": {"namespace": "shop", "name": "db"}, "spec": {
@@ -33,7 +33,7 @@ fn node_with(more_pods: u32) -> Node {
     let models: Vec<_> =
         (0..more_pods / 1000).map(|number| pod(&format!("job{number}"), "10.0.0.0")).collect();
     for (number, model) in (0..more_pods).zip(models.iter().cycle()) {
-        let addresses = vec![std::net::Ipv4Addr::from_bits(0x0a24_0000 + number).into()];
+        let addresses = [std::net::Ipv4Addr::from_bits(0x0a24_0000 + number).into()].into();
         let pod = Pod { name: format!("pod{number}").into(), addresses, ..model.clone() };
         cluster.pods.insert(pod.object_name(), pod.into());
     }

@@ -78,7 +78,12 @@ fn cni_dirs() -> (TempDir, Vec<String>) {
     let dir = tempfile::tempdir().unwrap();
     let path = |name: &str| dir.path().join(name).to_str().unwrap().to_owned();
     fs::write(path("plugin"), "the plugin").unwrap();
-    let dirs = [("--bin-dir", "bin"), ("--conf-dir", "conf"), ("--netavark-dir", "drivers")];
+    let dirs = [
+        ("--bin-dir", "bin"),
+        ("--conf-dir", "conf"),
+        ("--docker-plugin-dir", "docker"),
+        ("--netavark-dir", "drivers"),
+    ];
     let dirs = dirs.into_iter().flat_map(|(option, name)| [option.to_owned(), path(name)]).collect();
     (dir, dirs)
 }

@@ -6,15 +6,16 @@ use super::*;
 const SILENT: &str = "--host=10.0.0.1 --port=7000 --resume --expect-npc --nickname=a --password=p --log-level=debug --conn-limit=9 \
     --no-discovery --mtu=1376 --http-addr=127.0.0.1:6784 --metrics-addr=0.0.0.0:6782 --ipalloc-init=observer \
     --ipalloc-range=10.2.0.0/16 --no-dns --no-fastdp --trusted-subnets=10.0.0.0/8 --token= --no-masq-local --no-rewrite-hosts \
-    --without-dns --no-multicast-route --no-restart --no-detect-tls";
+    --without-dns --no-multicast-route --no-restart --no-detect-tls --docker-api=unix:///d --dns-ttl=5 --resolv-conf=/r \
+    --dns-domain=example. --plugin";
 const WARNED: &str = "--min-protocol-version=2 --weave-bridge=weave --docker-bridge=docker0 --name=00:00:00:00:00:01 --pkt-debug \
-    --profile=/p --bufsz=16 --status-addr=127.0.0.1:6782 --ipalloc-default-subnet=10.32.0.0/12 --docker-api=unix:///d \
-    --dns-listen-address=:53 --dns-ttl=5 --dns-fallback-timeout=1s --resolv-conf=/r --datapath=datapath --no-bridged-fastdp \
+    --profile=/p --bufsz=16 --status-addr=127.0.0.1:6782 --ipalloc-default-subnet=10.32.0.0/12 \
+    --dns-listen-address=:53 --dns-fallback-timeout=1s --datapath=datapath --no-bridged-fastdp \
     --proc-path=/host/proc --host-root=/host --plugin-v2-multicast --plugin-socket=/s --plugin-mesh-socket=/s \
     --hostname-from-label=l --hostname-match=m --hostname-replacement=r --rewrite-inspect --no-default-ipalloc --tlscacert=/c \
     --tlscert=/c --tls --tlskey=/k --tlsverify";
-const REFUSED: &str = "--version --print-peer-name --dns-domain=example. --db-prefix=/weavedb/weave --awsvpc \
-    --peer-discovery-url=u --advertise-address=10.0.0.1 --plugin --plugin-v2 --proxy -H=unix:///s";
+const REFUSED: &str = "--version --print-peer-name --db-prefix=/weavedb/weave --awsvpc \
+    --peer-discovery-url=u --advertise-address=10.0.0.1 --plugin-v2 --proxy -H=unix:///s";
 
 /// Returns the agent's warnings about Weave Net's options, or the refusal.
 fn launch_with(options: &str) -> Result<Vec<String>, String> {
@@ -53,7 +54,7 @@ fn each_launch_option_works_or_warns_or_is_refused_with_the_reason() {
 fn value_decides_whether_an_option_is_harmless() {
     for options in [
         "--proxy=false --plugin=false --awsvpc=0 node2",
-        "--docker-api= --dns-domain=",
+        "--docker-api= --db-prefix=",
         "--proxy --proxy=false",
     ] {
         assert_eq!(launch_with(options), Ok(Vec::new()), "{options}");
@@ -69,11 +70,24 @@ fn value_decides_whether_an_option_is_harmless() {
 }
 
 #[test]
-fn status_of_dns_lists_no_names() {
+fn names_are_added_with_the_arguments_of_weave_net() {
     let node = node();
-    let (text, json) = (node.weave(&["--local", "status", "dns"]), node.weave(&["status", "dns", "--json"]));
-    assert_eq!((text.exit, text.out.as_str(), json.out.as_str()), (Exit::Done, "", "[]\n"));
-    assert!(text.err.contains("no weaveDNS"), "{}", text.err);
+    assert_eq!(
+        node.weave(&["--local", "dns-add", "192.0.2.7", "10.32.0.9/12", "-h", "db.weave.local"]).exit,
+        Exit::Done
+    );
+    assert_eq!(node.weave(&["dns-remove", "192.0.2.7"]).exit, Exit::Done);
+    let expected = [
+        r#"dns {"add":{"attachment":null,"addresses":["192.0.2.7","10.32.0.9"],"names":["db.weave.local."]}}"#,
+        r#"dns {"remove":{"attachment":null,"addresses":["192.0.2.7"],"names":[]}}"#,
+    ];
+    assert_eq!(node.agent.requests(), expected);
+    for words in
+        [&["dns-add", "192.0.2.7"][..], &["dns-add", "192.0.2.300", "web", "-h", "db"], &["dns-remove"]]
+    {
+        assert_eq!(node.weave(words).exit, Exit::Usage, "{words:?}");
+    }
+    assert!(node.weave(&["env"]).err.contains("docker network create --driver weave"));
 }
 
 #[test]

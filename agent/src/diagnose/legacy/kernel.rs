@@ -13,9 +13,9 @@ use weave_node::net::observe::{self, ObservedLink, Shape};
 use weave_node::net::reset;
 
 /// Devices with unique names: the pairs between bridge and datapath, the tunnel, and the one that set the bridge's MTU.
-const DEVICES: [&str; 5] = [ROUTER_PORT, "vethwe-datapath", "vethwe-pcap", "vxlan-6784", "vethwedu"];
+const DEVICES: [&str; 5] = [ROUTER_DEVICE, "vethwe-datapath", "vethwe-pcap", "vxlan-6784", "vethwedu"];
 /// The port of the bridge that leads to the router.
-const ROUTER_PORT: &str = "vethwe-bridge";
+const ROUTER_DEVICE: &str = "vethwe-bridge";
 /// Prefix of the ports of pods. This agent uses it, too.
 const POD_PORTS: &str = "vethwepl";
 /// The datapath next to the bridge. Without a bridge, the datapath has the name [`BRIDGE`].
@@ -60,13 +60,13 @@ fn links() -> io::Result<BTreeMap<String, ObservedLink>> {
 
 /// Returns whether the device between bridge and router exists.
 pub(super) fn has_router_port() -> bool {
-    links().is_ok_and(|links| links.contains_key(ROUTER_PORT))
+    links().is_ok_and(|links| links.contains_key(ROUTER_DEVICE))
 }
 
 /// Removes the bridge of Weave Net, with its addresses, routes and offload settings. Returns whether there was one.
 pub(crate) fn remove_bridge() -> io::Result<bool> {
     let links = links()?;
-    let master = links.get(ROUTER_PORT).and_then(|port| port.master);
+    let master = links.get(ROUTER_DEVICE).and_then(|port| port.master);
     let bridge =
         links.get(BRIDGE).filter(|bridge| bridge.group != BRIDGE_GROUP && Some(bridge.index) == master);
     let Some(bridge) = bridge else { return Ok(false) };

@@ -44,7 +44,10 @@ impl Wiring {
         let (sender, changes) = mpsc::channel(POLICY_CHANGES);
         let (new_pods, notes) = (self.new_pods.clone(), self.notes.clone());
         let inputs = policy::Inputs { changes, announced, new_pods, notes };
-        let (engine, handle) = PolicyEngine::new(&settings.paths.data_dir, inputs).context(failed)?;
+        let (mut engine, handle) = PolicyEngine::new(&settings.paths.data_dir, inputs).context(failed)?;
+        if settings.multicast.rate().is_some() {
+            engine.cover_multicast().context(failed)?;
+        }
         (self.policies, self.policy_changes) = (handle, Some(sender));
         self.spawn_endless(POLICIES, "it has ended", engine.run(self.shutdown.clone()));
         self.agent.closing.insert(POLICIES);

@@ -5,7 +5,7 @@
 
 use std::path::{Path, PathBuf};
 
-use super::samples::{pinned, sealed};
+use super::samples::{listing, pinned, sealed};
 use super::*;
 
 #[test]
@@ -53,6 +53,28 @@ fn seals_reach_only_agents_that_read_them() {
 #[test]
 fn signed_texts_never_change() {
     assert_eq!(hex(&signed_texts()), hex(&std::fs::read(golden("signed_texts")).unwrap()));
+    assert_eq!(hex(&signed_listing()), hex(&std::fs::read(golden("signed_listing")).unwrap()));
+}
+
+fn signed_listing() -> Vec<u8> {
+    listing_text(listing().digest(), &listing().entries)
+}
+
+#[test]
+fn listing_with_invalid_entries_is_refused() {
+    let changes: [fn(&mut crate::peer::directory::Entries); 5] = [
+        |entries| entries.names[0].name = "Web".to_owned(),
+        |entries| entries.names[0].name = "web..db".to_owned(),
+        |entries| entries.names[0].container = "x".repeat(13),
+        |entries| entries.names = vec![entries.names[0].clone(); 4097],
+        |entries| entries.groups = Some([[10, 0, 0, 1].into()].into()),
+    ];
+    for change in changes {
+        let mut listing = Box::new(listing());
+        change(&mut listing.entries);
+        let frame = encode(&Message::Directory(crate::peer::DirectoryMessage::Listing(listing)), V1).unwrap();
+        assert!(matches!(decode_frame(V1, &frame), Err(DecodeError::Malformed { .. })));
+    }
 }
 
 fn signed_texts() -> Vec<u8> {
@@ -105,6 +127,7 @@ fn golden_files_that_are_missing_are_written() {
         write_if_missing(&root().join(format!("fuzz/corpus/frames/{name}")), &[&[7], &frame[..]].concat());
     }
     write_if_missing(&golden("signed_texts"), &signed_texts());
+    write_if_missing(&golden("signed_listing"), &signed_listing());
     let states = pinned().into_iter().filter(|(name, _)| ["ipam", "ipam_checkpoint"].contains(name));
     let frames: Vec<_> = states.map(|(_, state)| encoder.encode(&state).unwrap()).collect();
     write_if_missing(&golden("ipam_difference"), &frames[1]);

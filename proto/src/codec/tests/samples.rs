@@ -11,6 +11,7 @@ use crate::local::control::{Failure, FailureCode};
 use crate::peer::checkpoint::{
     Base, Checkpoint, CheckpointState, ImportedEntry, Opinion, Owner, SignedCheckpoint, Stance,
 };
+use crate::peer::directory::{DirectoryMessage, Entries, Listing, NameEntry};
 use crate::peer::ipam::{
     Accepted, Ballot, Candidacy, Decision, Donation, Electorate, Founding, HeirProposal, IpamPhase, Removal,
     RemovalOpinion, Signature, SpaceNeed, UniverseState, Vote,
@@ -56,6 +57,10 @@ pub(super) fn pinned() -> Vec<(&'static str, Message)> {
         ("offer", Message::Offer(offer())),
         ("vxlan_source", Message::VxlanSource(VxlanSource { addr: [192, 0, 2, 7].into() })),
         ("ipv6_range", Message::Ipv6Range("fd00::a20:0/108".parse::<Cidr>().unwrap().try_into().unwrap())),
+        ("directory", Message::Directory(DirectoryMessage::Listing(Box::new(listing())))),
+        ("directory_news", Message::Directory(DirectoryMessage::News(digest().records))),
+        ("directory_request", Message::Directory(DirectoryMessage::Request(vec![name(1)]))),
+        ("directory_summary", Message::Directory(DirectoryMessage::Summary(7))),
         ("routed", Message::Routed(routed())),
         ("pod_addresses", Message::PodAddresses(pods())),
         ("query", Message::Query(query(QueryStep::Ask("{\"query\":\"status\"}".to_owned())))),
@@ -184,6 +189,13 @@ pub(super) fn directed(body: SpaceMessage) -> IpamUnicast {
 
 pub(super) fn state(phase: IpamPhase) -> IpamState {
     IpamState { universe: "10.32.0.0/12".parse().unwrap(), phase }
+}
+
+pub(super) fn listing() -> Listing {
+    let web =
+        NameEntry { name: "web".to_owned(), address: [10, 32, 0, 9].into(), container: "4f2a".to_owned() };
+    let entries = Entries { names: vec![web], groups: Some([[239, 1, 1, 1].into()].into()) };
+    Listing { owner: name(1), uid: PeerUid(3), version: RecordVersion(700), entries, signature: signature(1) }
 }
 
 fn signature(signer: u8) -> Signature {

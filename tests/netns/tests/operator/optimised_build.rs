@@ -82,7 +82,7 @@ fn cluster(pods: &[&Pod]) -> Result<ClusterState> {
         namespace: NAMESPACE.into(),
         name: pod.name().into(),
         labels: Labels::from([("name".to_owned(), pod.name().to_owned())]),
-        addresses: vec![pod.address().into()],
+        addresses: std::iter::once(pod.address().into()).collect(),
         ports: [NamedPort { name: "web".to_owned(), protocol: Protocol::Tcp, number: PORT }].into(),
         ..weave_policy::Pod::default()
     });

@@ -16,7 +16,8 @@ use super::{DEAD_LINK_TIMEOUT, Event, NodeIndex, World};
 const MAX_DETOUR: Duration = Duration::from_secs(1);
 
 /// The features that the last release lacks.
-const NEW_FEATURES: Features = Features::CHECKPOINTS.with(Features::NEWS).with(Features::SPARSE);
+const NEW_FEATURES: Features =
+    Features::CHECKPOINTS.with(Features::NEWS).with(Features::SPARSE).with(Features::DIRECTORY);
 
 /// Inside an outdated agent, those features of other peers are in unassigned bits, so many higher.
 const HIDING_SHIFT: u32 = 16;
@@ -141,7 +142,7 @@ impl World {
             | Message::Directed(IpamUnicast { body: SpaceMessage::SpaceGranted { state, .. }, .. }) => {
                 assert!(!matches!(state.phase, IpamPhase::Checkpointed(_)), "node{at} cannot read {state:?}");
             }
-            Message::News(_) | Message::Summary(_) | Message::Donations(_) => {
+            Message::News(_) | Message::Summary(_) | Message::Donations(_) | Message::Directory(_) => {
                 panic!("node{at} cannot read {message:?}")
             }
             _ => {}

@@ -26,6 +26,7 @@ pub(super) fn variants(message: &Message) -> Vec<Message> {
         Message::Routed(routed) => extremes(routed).into_iter().map(Message::Routed).collect(),
         Message::PodAddresses(pods) => extremes(pods).into_iter().map(Message::PodAddresses).collect(),
         Message::Query(query) => extremes(query).into_iter().map(Message::Query).collect(),
+        Message::Directory(message) => extremes(message).into_iter().map(Message::Directory).collect(),
         Message::RecordRequest(_)
         | Message::Warning(_)
         | Message::Hello(_)

@@ -185,6 +185,8 @@ impl World {
             Output::UnlinkedPeers(unlinked) => agent.unlinked = unlinked,
             Output::TunnelMessage { from, body } => agent.messages.push((from, body)),
             Output::PodAddresses(pods) => agent.pods.extend(pods),
+            Output::Listed(peer, Some(listed)) => drop(agent.directory.insert(peer, listed)),
+            Output::Listed(peer, None) => drop(agent.directory.remove(&peer)),
             Output::Query { from, id, text } => {
                 agent.router.answer(from, id, Ok(format!("node{at} answers {text}")), now);
             }

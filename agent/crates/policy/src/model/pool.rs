@@ -10,6 +10,7 @@ use std::sync::Arc;
 use arcstr::ArcStr;
 use serde::Deserializer;
 use serde::de::{MapAccess, Visitor};
+use smallvec::SmallVec;
 
 use super::{NamedPort, ObjectName, Pod, Pods};
 use crate::labels::Labels;
@@ -18,7 +19,7 @@ use crate::labels::Labels;
 #[derive(Debug, Default)]
 pub struct PodPool {
     texts: Interner<ArcStr>,
-    labels: Interner<Arc<str>>,
+    labels: Interner<ArcStr>,
     ports: Interner<Arc<[NamedPort]>>,
 }
 
@@ -35,7 +36,7 @@ impl PodPool {
             workload: self.texts.intern(&pod.workload),
             labels: Labels(self.labels.intern(&pod.labels.0)),
             // The copy has no spare capacity.
-            addresses: pod.addresses.clone(),
+            addresses: SmallVec::from_slice(&pod.addresses),
             ports: self.ports.intern(&pod.ports),
             node: self.texts.intern(&pod.node),
             ..pod

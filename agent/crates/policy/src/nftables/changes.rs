@@ -1,4 +1,4 @@
-//! The transactions that create and change the table `inet weave_policy`.
+//! The transactions that create and change the tables `weave_policy`.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -9,14 +9,25 @@ use weave_proto::Ipv6Range;
 use super::{TABLE, set_id};
 use crate::{Elements, Ruleset};
 
-/// Returns the transaction that creates the table, and deletes an existing one.
+/// Returns the transaction that creates the tables, and deletes existing ones.
 #[must_use]
 pub fn replacement(ruleset: &Ruleset) -> Vec<Vec<u8>> {
     let mut batch = Batch::new();
-    batch.replace_table(&super::table(ruleset), no_elements);
-    for (set, elements) in super::all_elements(ruleset) {
-        batch.add_elements(set_id(&set), &elements);
+    batch.clear_table(Family::Bridge, TABLE);
+    for &family in super::table_families(ruleset) {
+        batch.replace_table(&super::table(ruleset, family), no_elements);
+        for (set, elements) in super::all_elements(ruleset, family) {
+            batch.add_elements(set_id(family, &set), &elements);
+        }
     }
+    batch.finish()
+}
+
+/// Returns the transaction that drops all multicast until the tables are replaced.
+#[must_use]
+pub fn multicast_closure() -> Vec<Vec<u8>> {
+    let mut batch = Batch::new();
+    batch.replace_table(&super::multicast::closure(), no_elements);
     batch.finish()
 }
 
@@ -39,50 +50,62 @@ pub fn ipv6_closure(range: Ipv6Range) -> Vec<Vec<u8>> {
 }
 
 /// Returns the transaction that changes the table from one ruleset to another. `None` if a set has other keys than
-/// before, or the IPv6 range differs, so that the table must be replaced.
+/// before, or the IPv6 range or multicast differs, so that the tables must be replaced.
 #[must_use]
 pub fn difference(old: &Ruleset, new: &Ruleset) -> Option<Vec<Vec<u8>>> {
-    if old.ipv6 != new.ipv6 {
+    if (old.ipv6, old.ports.is_some()) != (new.ipv6, new.ports.is_some()) {
         return None;
     }
-    let none = crate::Ipv6Ranges::new();
     let mut batch = Batch::new();
-    let additions =
-        super::compiled(new, |set| !old.sets.contains_key(set), |chain| !old.chains.contains_key(chain));
+    super::table_families(new).iter().try_for_each(|&family| add_difference(&mut batch, family, old, new))?;
+    Some(batch.finish())
+}
+
+fn add_difference(batch: &mut Batch, family: Family, old: &Ruleset, new: &Ruleset) -> Option<()> {
+    let none = crate::Ipv6Ranges::new();
+    let for_table = |elements| super::multicast::for_table(family, elements);
+    let additions = super::compiled(
+        new,
+        family,
+        |set| !old.sets.contains_key(set),
+        |chain| !old.chains.contains_key(chain),
+    );
     batch.extend_table(&additions, no_elements);
     for (name, elements) in &new.sets {
         let (obsolete, missing) = match old.sets.get(name) {
             Some(old) => element_difference(old, elements)?,
             None => (Vec::new(), super::elements(elements)),
         };
-        batch.remove_elements(set_id(name), &obsolete);
-        batch.add_elements(set_id(name), &missing);
         if let Some(range) = new.ipv6 {
             let [old, new] = [old, new].map(|it| it.ipv6_sets.get(name).map_or(&none, Arc::as_ref));
             let twin = super::set_name(name, IpFamily::V6);
             batch.remove_elements(
-                set_id(&twin),
-                &super::ipv6_elements(elements, range, &obsolete, old.difference(new)),
+                set_id(family, &twin),
+                &for_table(super::ipv6_elements(elements, range, &obsolete, old.difference(new))),
             );
             batch.add_elements(
-                set_id(&twin),
-                &super::ipv6_elements(elements, range, &missing, new.difference(old)),
+                set_id(family, &twin),
+                &for_table(super::ipv6_elements(elements, range, &missing, new.difference(old))),
             );
         }
+        batch.remove_elements(set_id(family, name), &for_table(obsolete));
+        batch.add_elements(set_id(family, name), &for_table(missing));
     }
-    for ((name, old), (_, new)) in super::fixed_elements(old).into_iter().zip(super::fixed_elements(new)) {
+    for ((name, old), (_, new)) in
+        super::fixed_elements(old, family).into_iter().zip(super::fixed_elements(new, family))
+    {
         let (old, new): (BTreeSet<Element>, BTreeSet<Element>) =
             (old.into_iter().collect(), new.into_iter().collect());
-        batch.remove_elements(set_id(&name), old.difference(&new));
-        batch.add_elements(set_id(&name), new.difference(&old));
+        batch.remove_elements(set_id(family, &name), old.difference(&new));
+        batch.add_elements(set_id(family, &name), new.difference(&old));
     }
     let unused: Vec<&str> =
         old.chains.keys().filter(|chain| !new.chains.contains_key(*chain)).map(String::as_str).collect();
-    batch.delete_chains(Family::Inet, TABLE, &unused);
-    for set in super::compiled(old, |set| !new.sets.contains_key(set), |_| false).sets {
-        batch.delete_set(set_id(&set.name));
+    batch.delete_chains(family, TABLE, &unused);
+    for set in super::compiled(old, family, |set| !new.sets.contains_key(set), |_| false).sets {
+        batch.delete_set(set_id(family, &set.name));
     }
-    Some(batch.finish())
+    Some(())
 }
 
 fn no_elements(_: &str) -> std::iter::Empty<&'static Element> {

@@ -142,7 +142,7 @@ proptest! {
 #[test]
 fn pod_that_reports_only_ipv6_is_selected() {
     let mut cluster = nine_pods();
-    pod_mut(&mut cluster, "y/b").addresses = vec!["fd00::a02:2".parse().unwrap()];
+    pod_mut(&mut cluster, "y/b").addresses = ["fd00::a02:2".parse().unwrap()].into();
     restrict(&mut cluster, "{ingress: [{from: [{namespaceSelector: {matchLabels: {ns: y}}}]}]}");
     let mut compiler = Compiler::new(cluster);
     compiler.set_attached([([10, 1, 0, 1].into(), ObjectName::new("x", "a"))].into());

@@ -69,7 +69,7 @@ fn reported_address_outweighs_an_outdated_uid() {
 fn static_pod_has_the_uid_of_its_annotation() {
     let object: core::Pod =
         yaml("{metadata: {uid: mirror, annotations: {kubernetes.io/config.mirror: hash}}}");
-    assert_eq!(&*Pod::from(&object).uid, "hash");
+    assert_eq!(Pod::from(&object).uid, "hash".into());
 }
 
 #[test]

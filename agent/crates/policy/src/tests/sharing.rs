@@ -14,7 +14,7 @@ fn replica(name: &str) -> Pod {
 fn shares_parts(a: &Pod, b: &Pod) -> bool {
     ArcStr::ptr_eq(&a.namespace, &b.namespace)
         && ArcStr::ptr_eq(&a.workload, &b.workload)
-        && Arc::ptr_eq(&a.labels.0, &b.labels.0)
+        && ArcStr::ptr_eq(&a.labels.0, &b.labels.0)
         && Arc::ptr_eq(&a.ports, &b.ports)
         && ArcStr::ptr_eq(&a.node, &b.node)
 }
@@ -43,10 +43,14 @@ fn known_pod_is_reused_only_if_it_is_unchanged() {
 #[test]
 fn parts_of_deleted_pods_are_freed() {
     let mut pool = PodPool::default();
-    let labels: Vec<_> = (0..1000)
-        .map(|job| Arc::downgrade(&pool.share(pod("x", &format!("job-{job}"), "10.1.0.9"), None).labels.0))
+    let ports: Vec<_> = (0..1000)
+        .map(|number| {
+            let mut job = pod("x", "job", "10.1.0.9");
+            Arc::make_mut(&mut job.ports)[0].number = number;
+            Arc::downgrade(&pool.share(job, None).ports)
+        })
         .collect();
-    assert!(labels.iter().filter(|labels| labels.strong_count() > 0).count() < 10);
+    assert!(ports.iter().filter(|ports| ports.strong_count() > 0).count() < 10);
 }
 
 #[test]

@@ -9,6 +9,7 @@ fn bridge() -> BridgeInfo {
         mtu: 1450,
         ipv6: None,
         is_ipv6_only: false,
+        has_multicast: false,
         range: "10.32.0.0/12".parse().unwrap(),
     }
 }

@@ -4,7 +4,8 @@ use std::io;
 use std::os::fd::OwnedFd;
 
 use netlink_packet_core::{
-    NLM_F_ACK, NLM_F_CREATE, NLM_F_DUMP, NLM_F_EXCL, NLM_F_REQUEST, NetlinkMessage, NetlinkPayload,
+    NLM_F_ACK, NLM_F_APPEND, NLM_F_CREATE, NLM_F_DUMP, NLM_F_EXCL, NLM_F_REQUEST, NetlinkMessage,
+    NetlinkPayload,
 };
 use netlink_packet_route::RouteNetlinkMessage;
 use netlink_packet_route::link::{LinkAttribute, LinkExtentMask, LinkMessage};
@@ -27,6 +28,11 @@ impl ChangeRequest {
     /// Creates an object. The kernel refuses it if the object exists.
     pub fn create(step: impl Into<String>, message: RouteNetlinkMessage) -> Self {
         Self { step: step.into(), message: encode(message, NLM_F_ACK | NLM_F_CREATE | NLM_F_EXCL) }
+    }
+
+    /// Creates an object, or adds a value to the one with the same key.
+    pub fn append(step: impl Into<String>, message: RouteNetlinkMessage) -> Self {
+        Self { step: step.into(), message: encode(message, NLM_F_ACK | NLM_F_CREATE | NLM_F_APPEND) }
     }
 
     /// Changes or removes an object that exists.

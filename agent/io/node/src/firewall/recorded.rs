@@ -36,9 +36,17 @@ pub(super) enum RecordedSet {
     ForgedMacPorts,
     /// The ports with drops for [`DropReason::ForgedAddress`].
     ForgedAddressPorts,
+    /// The ports with drops for [`DropReason::MulticastRate`].
+    FastPorts,
+    /// The ports that send multicast. Each element measures the rate of its port.
+    MulticastRates,
 }
 
 impl RecordedSet {
+    /// The sets that exist only with multicast.
+    pub(super) const OF_MULTICAST: [Self; 2] = [Self::FastPorts, Self::MulticastRates];
+
+    /// The sets that always exist.
     pub(super) const ALL: [Self; 4] =
         [Self::NewMacs, Self::NewMacPorts, Self::ForgedMacPorts, Self::ForgedAddressPorts];
 
@@ -49,6 +57,8 @@ impl RecordedSet {
             Self::NewMacPorts => "new_mac_ports",
             Self::ForgedMacPorts => "forged_mac_ports",
             Self::ForgedAddressPorts => "forged_address_ports",
+            Self::FastPorts => "fast_ports",
+            Self::MulticastRates => "multicast_rates",
         }
     }
 
@@ -56,8 +66,10 @@ impl RecordedSet {
     pub(super) fn description(self) -> weave_nftables::Set {
         let (key, lifetime) = match self {
             Self::NewMacs => (vec![KeyField::Device, KeyField::Mac], ANNOUNCEMENT_LIFETIME),
-            Self::NewMacPorts => (vec![KeyField::Device], ANNOUNCEMENT_LIFETIME),
-            Self::ForgedMacPorts | Self::ForgedAddressPorts => (vec![KeyField::Device], DROP_LIFETIME),
+            Self::NewMacPorts | Self::MulticastRates => (vec![KeyField::Device], ANNOUNCEMENT_LIFETIME),
+            Self::ForgedMacPorts | Self::ForgedAddressPorts | Self::FastPorts => {
+                (vec![KeyField::Device], DROP_LIFETIME)
+            }
         };
         weave_nftables::Set {
             size: Some(MAX_ELEMENTS),
@@ -82,11 +94,14 @@ pub(crate) fn announced_macs(netfilter: &Netlink) -> Result<BTreeMap<String, Mac
     Ok(elements.filter_map(|(port, rest)| Some((port, Mac(*rest.first_chunk()?)))).collect())
 }
 
-/// Returns the ports whose packets were dropped for their source address in the last minute.
+/// Returns the ports whose packets were dropped for their source address or their rate in the last minute.
 pub(crate) fn dropped_ports(netfilter: &Netlink) -> Result<DroppedPorts, KernelError> {
     let ports = |set: RecordedSet| set.read(netfilter).map(|elements| elements.into_keys().collect());
-    Ok(DroppedPorts::from([
+    let mut dropped = DroppedPorts::from([
         (DropReason::ForgedAddress, ports(RecordedSet::ForgedAddressPorts)?),
         (DropReason::ForgedMac, ports(RecordedSet::ForgedMacPorts)?),
-    ]))
+    ]);
+    let fast: BTreeSet<String> = ports(RecordedSet::FastPorts)?;
+    dropped.extend((!fast.is_empty()).then_some((DropReason::MulticastRate, fast)));
+    Ok(dropped)
 }

@@ -4,7 +4,7 @@
 //! and compares the result in the kernel with the rules of this module. So change a rule in both places.
 //!
 //! [`guard`] has the rules of the table `bridge weave`. If pods have IPv6, each rule about the universe exists for both
-//! families ([`PodFamily`]).
+//! families ([`PodFamily`]). With `--multicast`, [`multicast`] adds rules to both tables.
 //!
 //! # Routed packets (table `inet weave`)
 //!
@@ -48,10 +48,12 @@
 
 mod guard;
 mod masquerade;
+mod multicast;
 
 use std::borrow::Cow;
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv6Addr};
+use std::num::NonZeroU32;
 
 use weave_kernel::names::{
     BRIDGE, BRIDGE_GROUP, Mac, PORT_PREFIX, PROBE_ETHERTYPE, TUN, TUNNEL_GROUP, VXLAN, VXLAN6,
@@ -131,6 +133,8 @@ pub struct SkeletonInputs {
     pub control_port: u16,
     /// The TCP ports on which the agent serves status and metrics.
     pub http_ports: BTreeSet<u16>,
+    /// How many multicast packets each pod may send per second. `None` if multicast is off.
+    pub multicast_rate: Option<NonZeroU32>,
 }
 
 /// What the rules need to know about one family of the pods' addresses.
@@ -171,8 +175,10 @@ pub enum DropReason {
     ForgedArp,
     /// A pod sent a frame to another MAC address than the bridge's.
     ToNeighbour,
-    /// A pod sent multicast or broadcast.
+    /// A pod sent multicast or broadcast without `--multicast`. With it: an invalid packet, or a query for groups.
     Multicast,
+    /// A pod sent more multicast and broadcast than `--multicast-rate` allows.
+    MulticastRate,
     /// A pod sent IPv6 without `--ipv6-prefix`. With it: IPv6 multicast, or neighbour discovery other than a solicitation.
     PodIpv6,
     /// A pod sent a frame that is neither IP nor ARP.
@@ -198,12 +204,13 @@ pub enum DropReason {
 
 impl DropReason {
     /// All reasons, those of the guard first.
-    pub const ALL: [Self; 15] = [
+    pub const ALL: [Self; 16] = [
         Self::ForgedAddress,
         Self::ForgedMac,
         Self::ForgedArp,
         Self::ToNeighbour,
         Self::Multicast,
+        Self::MulticastRate,
         Self::PodIpv6,
         Self::OtherProtocol,
         Self::UnknownPort,
@@ -225,6 +232,7 @@ impl DropReason {
             Self::ForgedArp => "forged_arp",
             Self::ToNeighbour => "to_neighbour",
             Self::Multicast => "multicast",
+            Self::MulticastRate => "multicast_rate",
             Self::PodIpv6 => "pod_ipv6",
             Self::OtherProtocol => "other_protocol",
             Self::UnknownPort => "unknown_port",
@@ -268,6 +276,7 @@ impl SkeletonInputs {
             keep_client_addresses: spec.options.keep_client_addresses,
             control_port: spec.options.control_port,
             http_ports: spec.options.http_ports.clone(),
+            multicast_rate: spec.options.multicast_rate,
         }
     }
 
@@ -305,7 +314,7 @@ impl SkeletonInputs {
             name: TABLE,
             counters: DropReason::ALL
                 .iter()
-                .filter(|drop| drop.family() == family)
+                .filter(|&&drop| drop.family() == family && drop != DropReason::MulticastRate)
                 .map(|drop| drop.name())
                 .collect(),
             sets: sets().filter(|set| set.family() == family).map(Set::description).collect(),
@@ -326,7 +335,12 @@ impl SkeletonInputs {
             .chain([masquerade::out_of_overlay(self)]);
         let mut guard = table(Family::Bridge, guard::chains(self.mac, has_ipv6));
         guard.sets.extend(RecordedSet::ALL.map(RecordedSet::description));
-        [table(Family::Inet, routed.collect()), guard]
+        let mut routed = table(Family::Inet, routed.collect());
+        if let Some(rate) = self.multicast_rate {
+            multicast::extend_routed(&mut routed, self);
+            multicast::extend_guard(&mut guard, self, rate);
+        }
+        [routed, guard]
     }
 
     fn arriving(&self) -> Chain {

@@ -20,6 +20,7 @@ fn applied(sources: &[Element]) -> (Ruleset, ObservedRuleset) {
         keep_client_addresses: true,
         control_port: 6783,
         http_ports: BTreeSet::new(),
+        multicast_rate: None,
     };
     let sets: BTreeMap<Set, BTreeSet<Element>> = [(Set::Sources, sources.iter().cloned().collect())].into();
     let observed = ObservedRuleset {

@@ -99,6 +99,8 @@ pub(crate) struct Link {
     pub mac: Mac,
     /// The MTU.
     pub mtu: u32,
+    /// Whether it is a bridge that carries multicast.
+    pub has_multicast: bool,
 }
 
 /// The kind of a link.
@@ -276,8 +278,9 @@ const fn vxlan_device(underlay: IpAddr) -> &'static str {
 }
 
 fn links(spec: &NodeSpec) -> BTreeMap<&'static str, Link> {
-    let link = |kind| Link { kind, mac: Mac(spec.name.mac()), mtu: spec.mtu };
-    let bridge = Link { mac: spec.bridge_mac, ..link(LinkKind::Bridge) };
+    let link = |kind| Link { kind, mac: Mac(spec.name.mac()), mtu: spec.mtu, has_multicast: false };
+    let has_multicast = spec.options.multicast_rate.is_some();
+    let bridge = Link { mac: spec.bridge_mac, has_multicast, ..link(LinkKind::Bridge) };
     let mut links = BTreeMap::from([(BRIDGE, bridge), (VXLAN, link(LinkKind::Vxlan))]);
     if spec.peers.iter().filter_map(|peer| peer.underlay).any(|underlay| underlay.is_ipv6()) {
         links.insert(VXLAN6, link(LinkKind::Vxlan6));

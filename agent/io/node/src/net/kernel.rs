@@ -36,6 +36,8 @@ pub(super) struct Kernel {
     received: VxlanTraffic,
     /// The IPv6 addresses of the newest spec, for changes of single pods.
     pub(super) ipv6: Option<Ipv6Range>,
+    /// Whether the newest spec has multicast.
+    pub(super) has_multicast: bool,
 }
 
 impl Kernel {
@@ -50,6 +52,7 @@ impl Kernel {
             earlier_counters: Counters::new(),
             received: VxlanTraffic::default(),
             ipv6: None,
+            has_multicast: false,
         })
     }
 
@@ -345,7 +348,7 @@ impl Kernel {
         let index = self.link_index(port)?;
         self.indices.insert(port.clone(), index);
         let mut prepared = Vec::new();
-        for step in plan::attach_port(port, PortPod::from(pod), source, self.ipv6) {
+        for step in plan::attach_port(port, PortPod::from(pod), source, self.ipv6, self.has_multicast) {
             prepared.extend(self.messages(&step)?.into_iter().map(|message| (step.clone(), message)));
         }
         Ok(prepared)

@@ -6,16 +6,18 @@ use std::net::{IpAddr, Ipv6Addr};
 use netlink_packet_core::{NLM_F_ACK, NLM_F_CREATE, NLM_F_EXCL, NLM_F_REPLACE};
 use netlink_packet_route::address::{AddressAttribute, AddressFlags, AddressMessage};
 use netlink_packet_route::link::{
-    AfSpecInet6, AfSpecUnspec, BridgeStpState, In6AddrGenMode, InfoBridge, InfoBridgePort, InfoData,
-    InfoKind, InfoPortData, InfoPortKind, InfoVeth, InfoVxlan, LinkAttribute, LinkExtentMask, LinkFlags,
-    LinkInfo, LinkMessage,
+    AfSpecInet6, AfSpecUnspec, BridgeMulticastRouterType, BridgeStpState, In6AddrGenMode, InfoBridge,
+    InfoBridgePort, InfoData, InfoKind, InfoPortData, InfoPortKind, InfoVeth, InfoVxlan, LinkAttribute,
+    LinkExtentMask, LinkFlags, LinkInfo, LinkMessage,
 };
 use netlink_packet_route::neighbour::{NeighbourAttribute, NeighbourFlags, NeighbourMessage, NeighbourState};
 use netlink_packet_route::route::{
     RouteAttribute, RouteFlags, RouteHeader, RouteMessage, RouteMetric, RouteProtocol, RouteScope, RouteType,
 };
 use netlink_packet_route::{AddressFamily, RouteNetlinkMessage};
-use weave_kernel::names::{BRIDGE, Mac, PORT_GROUP, ROUTE_PROTOCOL, TOS_INHERIT, VXLAN_ID};
+use weave_kernel::names::{
+    BRIDGE, MAX_GROUPS_PER_POD, Mac, PORT_GROUP, ROUTE_PROTOCOL, TOS_INHERIT, VXLAN_ID,
+};
 use weave_kernel::netlink::route;
 use weave_nftables::IpFamily;
 use weave_proto::Cidr;
@@ -94,7 +96,7 @@ pub(super) fn messages(step: &Step, indices: &Indices, ipv6: bool) -> Result<Vec
             vec![encode(RouteNetlinkMessage::DelNeighbour(tunnel(index(link)?, *mac, None)), 0)]
         }
         Step::EnslavePort { port } => vec![enslave(index(port)?, index(BRIDGE)?, ipv6)],
-        Step::SetPortFlags { port } => vec![port_flags(index(port)?)],
+        Step::SetPortFlags { port, has_multicast } => vec![port_flags(index(port)?, *has_multicast)],
         Step::PutPortMac { port, mac } => {
             vec![encode(RouteNetlinkMessage::NewNeighbour(port_mac(index(port)?, *mac)), REPLACE)]
         }
@@ -200,7 +202,7 @@ fn link_by_index(index: u32, attributes: impl IntoIterator<Item = LinkAttribute>
     message
 }
 
-pub(super) fn link_by_name(name: &str, attributes: impl IntoIterator<Item = LinkAttribute>) -> LinkMessage {
+pub(crate) fn link_by_name(name: &str, attributes: impl IntoIterator<Item = LinkAttribute>) -> LinkMessage {
     link_by_index(0, [LinkAttribute::IfName(name.to_owned())].into_iter().chain(attributes))
 }
 
@@ -225,7 +227,10 @@ fn create_link(name: &str, link: &Link) -> Vec<Vec<u8>> {
         // A bridge has the smallest MTU of its ports, until its MTU is changed once. Setting it at creation, or to the
         // current value, does not count. So create the bridge with another MTU, and then change it.
         LinkKind::Bridge => vec![
-            create(link_info(InfoKind::Bridge, InfoData::Bridge(bridge_settings())), link.mtu - 1),
+            create(
+                link_info(InfoKind::Bridge, InfoData::Bridge(bridge_settings(link.has_multicast))),
+                link.mtu - 1,
+            ),
             new_link(link_by_name(name, [LinkAttribute::Mtu(link.mtu)]), 0),
         ],
         LinkKind::Vxlan => vec![create(vxlan_info(None), link.mtu)],
@@ -236,13 +241,13 @@ fn create_link(name: &str, link: &Link) -> Vec<Vec<u8>> {
     }
 }
 
-/// Turns off spanning tree and multicast snooping. Behind each port is only one pod, and the guard drops multicast.
+/// Turns off spanning tree, because behind each port is only one pod. With multicast, the bridge asks the pods for their groups.
 /// VLAN filtering is off by default. Kernels without it refuse the attribute, so it is set only if it is on.
-fn bridge_settings() -> Vec<InfoBridge> {
+fn bridge_settings(has_multicast: bool) -> Vec<InfoBridge> {
     vec![
         InfoBridge::StpState(BridgeStpState::Disabled),
-        InfoBridge::MulticastSnooping(false),
-        InfoBridge::MulticastQuerier(false),
+        InfoBridge::MulticastSnooping(has_multicast),
+        InfoBridge::MulticastQuerier(has_multicast),
     ]
 }
 
@@ -251,14 +256,18 @@ fn bridge_settings() -> Vec<InfoBridge> {
 /// Outer UDP checksums are on. The sender computes them with little extra work from the checksum of the inner packet.
 /// The receiver merges segments (GRO) only if the checksum is verified. Over IPv6, packets without a checksum are
 /// dropped by default.
-fn vxlan_info(local: Option<Ipv6Addr>) -> LinkAttribute {
-    let mut settings = vec![
-        InfoVxlan::Id(VXLAN_ID),
+pub(crate) fn vxlan_settings(id: u32) -> Vec<InfoVxlan> {
+    vec![
+        InfoVxlan::Id(id),
         InfoVxlan::Port(VXLAN_PORT),
         InfoVxlan::Learning(false),
         InfoVxlan::UDPCsum(true),
         InfoVxlan::Tos(TOS_INHERIT),
-    ];
+    ]
+}
+
+fn vxlan_info(local: Option<Ipv6Addr>) -> LinkAttribute {
+    let mut settings = vxlan_settings(VXLAN_ID);
     settings.extend(local.map(InfoVxlan::Local6));
     link_info(InfoKind::Vxlan, InfoData::Vxlan(settings))
 }
@@ -277,7 +286,7 @@ fn inherit_tos(index: u32) -> Vec<u8> {
 
 /// Changes attributes of an existing link, and sets it up.
 fn adjust_link(index: u32, change: &LinkChange) -> Vec<u8> {
-    let mut bridge = if change.bridge_settings { bridge_settings() } else { Vec::new() };
+    let mut bridge = if change.bridge_settings { bridge_settings(change.has_multicast) } else { Vec::new() };
     bridge.extend(change.filters_vlans.then_some(InfoBridge::VlanFiltering(false)));
     let info = (!bridge.is_empty()).then(|| link_info(InfoKind::Bridge, InfoData::Bridge(bridge)));
     let mut message = up(link_by_index(index, info));
@@ -299,18 +308,25 @@ fn enslave(port: u32, bridge: u32, ipv6: bool) -> Vec<u8> {
     new_link(message, 0)
 }
 
-/// Sets the flags of a pod's port. Hairpin mode lets a pod reach itself through a Service. Learning and flooding are
-/// off, so a pod receives only frames to its own address. The port is not isolated: with `bridge-nf-call-iptables`, the
+/// Sets the flags of a pod's port. Hairpin mode lets a pod reach itself through a Service. Learning and flooding of unicast are
+/// off, so a pod receives no frames to other pods. The port is not isolated: with `bridge-nf-call-iptables`, the
 /// kernel bridges packets that DNAT redirects to a pod on the same bridge, and isolation would drop them.
-fn port_flags(port: u32) -> Vec<u8> {
-    let flags = InfoPortData::BridgePort(vec![
+fn port_flags(port: u32, has_multicast: bool) -> Vec<u8> {
+    let mut flags = vec![
         InfoBridgePort::HairpinMode(true),
         InfoBridgePort::Learning(false),
         InfoBridgePort::UnicastFlood(false),
-        InfoBridgePort::MulticastFlood(false),
-        InfoBridgePort::BroadcastFlood(false),
+        InfoBridgePort::MulticastFlood(has_multicast),
+        InfoBridgePort::BroadcastFlood(has_multicast),
         InfoBridgePort::Isolated(false),
-    ]);
+    ];
+    // Kernels before 6.3 ignore this limit.
+    flags.extend(has_multicast.then_some(InfoBridgePort::MulticastMaxGroups(MAX_GROUPS_PER_POD)));
+    // Otherwise a pod that sends PIM gets all groups.
+    flags.extend(
+        has_multicast.then_some(InfoBridgePort::MulticastRouter(BridgeMulticastRouterType::Disabled)),
+    );
+    let flags = InfoPortData::BridgePort(flags);
     let info = vec![LinkInfo::PortKind(InfoPortKind::Bridge), LinkInfo::PortData(flags)];
     new_link(link_by_index(port, [LinkAttribute::LinkInfo(info)]), 0)
 }
@@ -389,7 +405,7 @@ fn neighbour(index: u32, address: IpAddr, mac: Option<Mac>) -> NeighbourMessage 
 }
 
 /// Describes a forwarding entry of a VXLAN device, by which frames to `mac` go to `underlay`.
-fn tunnel(index: u32, mac: Mac, underlay: Option<IpAddr>) -> NeighbourMessage {
+pub(crate) fn tunnel(index: u32, mac: Mac, underlay: Option<IpAddr>) -> NeighbourMessage {
     let mut message = bridge_entry(index, mac);
     message.header.state = NeighbourState::Permanent;
     message.header.flags = NeighbourFlags::Own;

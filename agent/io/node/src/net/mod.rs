@@ -43,7 +43,7 @@ mod error;
 mod excerpt;
 mod forward_probe;
 mod kernel;
-mod messages;
+pub(crate) mod messages;
 mod node;
 mod plan;
 mod pod_packet;
@@ -61,8 +61,8 @@ pub use node::{BridgeState, NodeHealth, NodeNetwork, NodeSettings};
 
 pub(crate) use pods::Pods;
 pub use vxlan_usage::VxlanUsage;
-pub(crate) use watch::FirewallWatch;
 pub use watch::UnderlayWatch;
+pub(crate) use watch::{FirewallWatch, GroupWatch};
 
 #[cfg(test)]
 pub(crate) mod tests;

@@ -94,6 +94,8 @@ pub struct ObservedLink {
     pub shape: Shape,
     /// Whether it is a bridge port with the flags of a pod's port.
     pub has_port_flags: bool,
+    /// Whether it is a bridge with multicast snooping, or a port to which multicast is flooded.
+    pub has_multicast: bool,
 }
 
 /// The settings of a link of one of the kinds that the agent creates.
@@ -101,7 +103,7 @@ pub struct ObservedLink {
 pub enum Shape {
     /// A bridge.
     Bridge {
-        /// Whether it has no spanning tree, VLAN filtering and multicast snooping.
+        /// Whether it has no spanning tree and no VLAN filtering, and is the querier exactly if it has multicast snooping.
         plain: bool,
         /// Whether it filters VLANs.
         filters_vlans: bool,
@@ -198,7 +200,9 @@ pub(super) fn observe(
         if name == BRIDGE {
             observed.port_macs = port_macs(route, link.index, &names)?;
         } else if scope == Scope::Complete && matches!(link.shape, Shape::Vxlan { .. }) {
-            observed.tunnels.extend(tunnels(route, name, link.index)?);
+            observed
+                .tunnels
+                .extend(tunnels(route, link.index)?.into_iter().map(|(mac, to)| ((name, mac), to)));
         }
     }
     let skipped = TUNNEL_LINKS.iter().filter(|_| scope == Scope::Local);
@@ -241,6 +245,11 @@ pub fn links(route: &Netlink) -> Result<BTreeMap<String, ObservedLink>, KernelEr
     Ok(links.into_iter().collect())
 }
 
+/// Returns the link with this name. `None` if there is none.
+pub(crate) fn link_by_name(route: &Netlink, name: &str) -> Result<Option<ObservedLink>, KernelError> {
+    Ok(route.link(name)?.as_ref().and_then(link).map(|(_, link)| link))
+}
+
 /// Returns a link's name and attributes.
 pub(super) fn link(message: &LinkMessage) -> Option<(String, ObservedLink)> {
     let mut name = None;
@@ -273,10 +282,14 @@ fn link_info(link: &mut ObservedLink, info: &LinkInfo) {
         }
         LinkInfo::Data(InfoData::Bridge(list)) => {
             let filters_vlans = list.contains(&InfoBridge::VlanFiltering(true));
-            link.shape = Shape::Bridge { plain: is_plain(list), filters_vlans };
+            link.has_multicast = list.contains(&InfoBridge::MulticastSnooping(true));
+            link.shape = Shape::Bridge { plain: is_plain(list, link.has_multicast), filters_vlans };
         }
         LinkInfo::Data(InfoData::Vxlan(list)) => link.shape = vxlan_shape(list),
-        LinkInfo::PortData(InfoPortData::BridgePort(list)) => link.has_port_flags = has_port_flags(list),
+        LinkInfo::PortData(InfoPortData::BridgePort(list)) => {
+            link.has_multicast = list.contains(&InfoBridgePort::MulticastFlood(true));
+            link.has_port_flags = has_port_flags(list, link.has_multicast);
+        }
         _ => {}
     }
 }
@@ -288,12 +301,11 @@ fn kind_name(kind: &InfoKind) -> String {
     }
 }
 
-fn is_plain(list: &[InfoBridge]) -> bool {
+fn is_plain(list: &[InfoBridge], has_multicast: bool) -> bool {
     list.iter().all(|info| match info {
         InfoBridge::StpState(state) => *state == BridgeStpState::Disabled,
-        InfoBridge::VlanFiltering(on)
-        | InfoBridge::MulticastSnooping(on)
-        | InfoBridge::MulticastQuerier(on) => !on,
+        InfoBridge::VlanFiltering(on) => !on,
+        InfoBridge::MulticastQuerier(on) => *on == has_multicast,
         _ => true,
     })
 }
@@ -331,18 +343,15 @@ fn vxlan_shape(list: &[InfoVxlan]) -> Shape {
     Shape::Vxlan { difference, inherits_tos: list.contains(&InfoVxlan::Tos(TOS_INHERIT)) }
 }
 
-fn has_port_flags(list: &[InfoBridgePort]) -> bool {
+fn has_port_flags(list: &[InfoBridgePort], has_multicast: bool) -> bool {
     let mut hairpin = false;
     let rest = list.iter().all(|info| match info {
         InfoBridgePort::HairpinMode(on) => {
             hairpin = *on;
             true
         }
-        InfoBridgePort::Learning(on)
-        | InfoBridgePort::UnicastFlood(on)
-        | InfoBridgePort::MulticastFlood(on)
-        | InfoBridgePort::BroadcastFlood(on)
-        | InfoBridgePort::Isolated(on) => !on,
+        InfoBridgePort::Learning(on) | InfoBridgePort::UnicastFlood(on) | InfoBridgePort::Isolated(on) => !on,
+        InfoBridgePort::BroadcastFlood(on) => *on == has_multicast,
         _ => true,
     });
     hairpin && rest
@@ -435,18 +444,13 @@ fn neighbour_address(address: &NeighbourAddress) -> Option<IpAddr> {
     }
 }
 
-fn tunnels(
-    route: &Netlink,
-    link: &'static str,
-    index: u32,
-) -> Result<BTreeMap<(&'static str, Mac), IpAddr>, KernelError> {
-    let entries =
-        route.list_with("tunnel forwarding entries", messages::list_tunnels(index), |kind, payload| {
-            let RouteNetlinkMessage::NewNeighbour(message) = decode(kind, payload)? else { return None };
-            let (address, mac) = neighbour_addresses(&message);
-            (message.header.ifindex == index).then_some(((link, mac?), address?))
-        })?;
-    Ok(entries.into_iter().collect())
+/// Lists the forwarding entries of the VXLAN device with this index.
+pub(crate) fn tunnels(route: &Netlink, index: u32) -> Result<Vec<(Mac, IpAddr)>, KernelError> {
+    route.list_with("tunnel forwarding entries", messages::list_tunnels(index), |kind, payload| {
+        let RouteNetlinkMessage::NewNeighbour(message) = decode(kind, payload)? else { return None };
+        let (address, mac) = neighbour_addresses(&message);
+        (message.header.ifindex == index).then_some((mac?, address?))
+    })
 }
 
 fn port_macs(

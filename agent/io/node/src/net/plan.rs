@@ -118,13 +118,14 @@ pub(crate) fn attach_port(
     pod: PortPod,
     source: Option<IpAddr>,
     ipv6: Option<Ipv6Range>,
+    has_multicast: bool,
 ) -> Vec<Step> {
     let PortPod { mac, address } = pod;
     let name = || port.to_owned();
     let key = RouteKey { destination: Cidr::host(address), metric: 0 };
     let mut steps = vec![
         Step::EnslavePort { port: name() },
-        Step::SetPortFlags { port: name() },
+        Step::SetPortFlags { port: name(), has_multicast },
         Step::PutPortMac { port: name(), mac },
         Step::PutNeighbour { link: BRIDGE.to_owned(), address, mac },
         Step::PutNeighbour { link: name(), address, mac },
@@ -165,7 +166,7 @@ pub(crate) fn steps_for_pod<'a>(
         .collect();
     #[expect(clippy::wildcard_enum_match_arm, reason = "the other steps do not concern a pod's port")]
     let concerns = |step: &&Step| match step {
-        Step::EnslavePort { port } | Step::SetPortFlags { port } | Step::PutPortMac { port, .. } => {
+        Step::EnslavePort { port } | Step::SetPortFlags { port, .. } | Step::PutPortMac { port, .. } => {
             *port == pod.host_interface
         }
         Step::PutNeighbour { address, .. } => {
@@ -333,6 +334,7 @@ impl Planner<'_> {
         if !self.is_usable(BRIDGE) {
             return;
         }
+        let has_multicast = self.desired.links.get(BRIDGE).is_some_and(|bridge| bridge.has_multicast);
         for (port, &PortPod { mac, address }) in &self.desired.ports {
             // While a pod is created or removed, its interface does not exist.
             let Some(found) = self.observed.links.get(port) else { continue };
@@ -340,8 +342,8 @@ impl Planner<'_> {
             if !enslaved || found.group != PORT_GROUP {
                 self.push(Step::EnslavePort { port: port.clone() });
             }
-            if !enslaved || !found.has_port_flags {
-                self.push(Step::SetPortFlags { port: port.clone() });
+            if !enslaved || !found.has_port_flags || found.has_multicast != has_multicast {
+                self.push(Step::SetPortFlags { port: port.clone(), has_multicast });
             }
             if !enslaved || !self.observed.port_macs.contains(&(port.clone(), mac)) {
                 self.push(Step::PutPortMac { port: port.clone(), mac });
@@ -422,7 +424,8 @@ impl LinkMatch {
         };
         match (desired.kind, &found.shape) {
             (LinkKind::Bridge, Shape::Bridge { plain, filters_vlans }) => {
-                change.bridge_settings = !plain;
+                change.bridge_settings = !plain || found.has_multicast != desired.has_multicast;
+                change.has_multicast = change.bridge_settings && desired.has_multicast;
                 change.filters_vlans = *filters_vlans;
             }
             (LinkKind::Vxlan | LinkKind::Vxlan6, Shape::Vxlan { difference: Some(difference), .. }) => {

@@ -49,7 +49,7 @@ pub(super) fn send(
         kernel.create_veth(PORT, END)?;
         kernel.execute_step(&change(elements.clone(), BTreeSet::new()))?;
         kernel.execute_step(&Step::EnslavePort { port: PORT.to_owned() })?;
-        kernel.execute_step(&Step::SetPortFlags { port: PORT.to_owned() })?;
+        kernel.execute_step(&Step::SetPortFlags { port: PORT.to_owned(), has_multicast: false })?;
         let kind = if packet.first().is_some_and(|byte| byte >> 4 == 6) { IPV6 } else { IPV4 };
         let frame = [&gateway.0[..], &MAC.0, &kind, packet].concat();
         send_frame(&frame)

@@ -5,9 +5,9 @@
 
 use netlink_packet_route::RouteNetlinkMessage;
 use netlink_sys::protocols::NETLINK_NETFILTER;
-use weave_kernel::names::{BRIDGE, PORT_PREFIX, TUN, VXLAN, VXLAN6};
+use weave_kernel::names::{BRIDGE, MULTICAST_VXLAN, PORT_PREFIX, TUN, VXLAN, VXLAN6};
 use weave_kernel::{KernelError, Netlink};
-use weave_nftables::{Batch, Family, IpFamily};
+use weave_nftables::{Batch, IpFamily};
 
 use super::desired::Route;
 use super::messages::{self, Indices};
@@ -43,8 +43,10 @@ pub fn reset() -> Result<ResetReport, KernelError> {
         name.starts_with(PORT_PREFIX) && bridge.is_some() && master == bridge
     };
     let ports = links.keys().filter(|name| is_port(name)).cloned();
-    let devices =
-        [TUN, VXLAN, VXLAN6, BRIDGE].map(str::to_owned).into_iter().filter(|name| links.contains_key(name));
+    let devices = [MULTICAST_VXLAN, TUN, VXLAN, VXLAN6, BRIDGE]
+        .map(str::to_owned)
+        .into_iter()
+        .filter(|name| links.contains_key(name));
     let link_removals: Vec<Step> =
         ports.chain(devices).map(|name| Step::DeleteLink { name, reason: "reset".to_owned() }).collect();
     let indices: Indices = links.iter().map(|(name, link)| (name.clone(), link.index)).collect();
@@ -118,8 +120,8 @@ fn route_removals(route: &Netlink, family: IpFamily, report: &mut ResetReport) -
 }
 
 fn remove_tables(netfilter: &Netlink, report: &mut ResetReport) {
-    let tables = firewall::FAMILIES.map(|family| (family, TABLE));
-    for (family, name) in tables.into_iter().chain([(Family::Inet, POLICY_TABLE)]) {
+    let tables = [TABLE, POLICY_TABLE].map(|name| firewall::FAMILIES.map(|family| (family, name)));
+    for (family, name) in tables.into_iter().flatten() {
         let mut batch = Batch::new();
         batch.delete_table(family, name);
         match netfilter.transaction(&batch.finish()) {

@@ -35,6 +35,9 @@ const IPV6_GROUPS: [u32; 4] = [9, 11, 19, 25];
 /// Links, IPv4 and IPv6 addresses.
 const UNDERLAY_GROUPS: [u32; 3] = [1, 5, 9];
 
+/// The multicast database of bridges.
+const MDB_GROUP: u32 = 26;
+
 /// nftables (`NFNLGRP_NFTABLES` in linux/nfnetlink.h).
 const FIREWALL_GROUP: u32 = 7;
 
@@ -179,6 +182,25 @@ impl UnderlayWatch {
         };
         let classify = &mut |header, payload: &[u8]| is_relevant(header, payload).then_some(());
         wait(&mut self.socket, &mut self.buffer, (), classify).await;
+    }
+}
+
+/// Waits until a port of any bridge joins or leaves a multicast group.
+pub(crate) struct GroupWatch {
+    socket: TokioSocket,
+    buffer: Vec<u8>,
+}
+
+impl GroupWatch {
+    /// Must be called in a tokio runtime.
+    pub(crate) fn open() -> Result<Self, KernelError> {
+        let socket = join(NETLINK_ROUTE, &[MDB_GROUP])
+            .map_err(|error| KernelError::Socket { what: "multicast notification", error })?;
+        Ok(Self { socket, buffer: Vec::with_capacity(RECEIVE_BUFFER) })
+    }
+
+    pub(crate) async fn changed(&mut self) {
+        wait(&mut self.socket, &mut self.buffer, (), &mut |_, _| Some(())).await;
     }
 }
 

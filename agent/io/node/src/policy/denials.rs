@@ -141,7 +141,7 @@ mod tests {
         let pod = Pod {
             namespace: "x".into(),
             name: "db".into(),
-            addresses: vec![denial(0, 0).destination],
+            addresses: [denial(0, 0).destination].into(),
             ..Pod::default()
         };
         let name = ObjectName::new("x", "deny");

@@ -174,6 +174,7 @@ pub struct PolicyEngine {
     table_watch: FirewallWatch,
     saved: SavedState,
     pods: Pods,
+    covers_multicast: bool,
     /// The lists of policies that the API server has not sent yet.
     missing_lists: Vec<fn(&Change) -> bool>,
     /// The policies are known, from the API server or from the last run.
@@ -227,6 +228,7 @@ impl PolicyEngine {
             table,
             saved,
             pods: Pods::default(),
+            covers_multicast: false,
             missing_lists: vec![
                 |change| matches!(change, Change::NetworkPolicies(Update::All(_))),
                 |change| {
@@ -253,6 +255,16 @@ impl PolicyEngine {
         };
         let handle = Connection { requests: sender, status: engine.status.subscribe() };
         Ok((engine, PolicyHandle(Some(handle), AttachGate::default())))
+    }
+
+    /// Applies the policies to multicast, too. Until they are known, the kernel drops it.
+    ///
+    /// # Errors
+    /// Returns an error if the kernel refuses.
+    pub fn cover_multicast(&mut self) -> io::Result<()> {
+        self.covers_multicast = true;
+        self.update_attached();
+        self.table.prepare_multicast()
     }
 
     /// Runs until the agent ends or `shutdown` is true. The kernel's rules stay.
@@ -352,9 +364,14 @@ impl PolicyEngine {
     }
 
     fn update_attached(&mut self) {
-        let pods = self.pods.current().into_iter();
+        let pods = self.pods.current();
         self.compiler
-            .set_attached(pods.filter_map(|pod| Some((ipv4(pod.address)?, name_of(&pod)?))).collect());
+            .set_attached(pods.iter().filter_map(|pod| Some((ipv4(pod.address)?, name_of(pod)?))).collect());
+        if self.covers_multicast {
+            self.compiler.set_ports(
+                pods.into_iter().filter_map(|pod| Some((ipv4(pod.address)?, pod.host_interface))).collect(),
+            );
+        }
     }
 
     fn update(&mut self, change: Change) {

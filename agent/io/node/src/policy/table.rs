@@ -10,10 +10,9 @@ use std::io;
 use std::net::IpAddr;
 
 use netlink_sys::protocols::NETLINK_NETFILTER;
-use rustix::io::Errno;
+use weave_kernel::Netlink;
 use weave_kernel::conntrack::{self, Tuple};
 use weave_kernel::nftables::{elements, list};
-use weave_kernel::{Netlink, errno};
 use weave_nftables::{Batch, Element, Family, IpFamily, Object, address_from, kind};
 use weave_policy::{Direction, Packet, Protocol, Ruleset, nftables};
 use weave_proto::Ipv6Range;
@@ -77,7 +76,11 @@ impl PolicyTable {
             Some(applied) if applied == desired => return Ok(false),
             Some(applied) => {
                 let difference = nftables::difference(applied, desired);
-                match difference.map(|changes| self.netfilter.transaction(&changes)) {
+                // A transaction without changes, only with its two edges, would get no reply.
+                let send = |changes: Vec<Vec<u8>>| {
+                    if changes.len() > 2 { self.netfilter.transaction(&changes) } else { Ok(()) }
+                };
+                match difference.map(send) {
                     Some(Ok(())) => self.applied = Some(desired.clone()),
                     Some(Err(error)) => {
                         tracing::warn!(%error, "replacing the policy table after a failed change");
@@ -108,8 +111,23 @@ impl PolicyTable {
     /// # Errors
     /// Returns an error if the kernel's tables cannot be listed.
     pub fn exists(&self) -> io::Result<bool> {
-        let tables = list(&self.netfilter, kind::TABLE, Family::Inet, &[POLICY_TABLE]);
-        Ok(!tables.map_err(io::Error::other)?.is_empty())
+        self.has_table(Family::Inet)
+    }
+
+    fn has_table(&self, family: Family) -> io::Result<bool> {
+        Ok(!list(&self.netfilter, kind::TABLE, family, &[POLICY_TABLE]).map_err(io::Error::other)?.is_empty())
+    }
+
+    /// Drops all multicast until the next [`Self::apply`], unless the kernel has policies for it.
+    ///
+    /// # Errors
+    /// Returns an error if the tables cannot be read or changed.
+    pub fn prepare_multicast(&mut self) -> io::Result<()> {
+        if self.has_table(Family::Bridge)? {
+            Ok(())
+        } else {
+            self.netfilter.transaction(&nftables::multicast_closure())
+        }
     }
 
     /// Prepares the rules that the kernel has for the time until the next [`Self::apply`]. Unless they apply to `range`,
@@ -118,7 +136,7 @@ impl PolicyTable {
     /// # Errors
     /// Returns an error if the table cannot be read or changed.
     pub fn prepare_ipv6(&mut self, range: Option<Ipv6Range>) -> io::Result<bool> {
-        let found = self.elements(nftables::IPV6_RANGE)?;
+        let found = self.elements(Family::Inet, nftables::IPV6_RANGE)?;
         if found == range.map(nftables::range_element).into_iter().collect() {
             return Ok(false);
         }
@@ -143,11 +161,12 @@ impl PolicyTable {
     pub fn remove(&mut self) -> io::Result<()> {
         self.applied = None;
         let mut batch = Batch::new();
-        batch.delete_table(Family::Inet, POLICY_TABLE);
-        match self.netfilter.transaction(&batch.finish()) {
-            Err(error) if errno(&error) != Some(Errno::NOENT) => Err(error),
-            _ => Ok(()),
+        for family in [Family::Inet, Family::Bridge] {
+            if self.has_table(family)? {
+                batch.delete_table(family, POLICY_TABLE);
+            }
         }
+        if batch.is_empty() { Ok(()) } else { self.netfilter.transaction(&batch.finish()) }
     }
 
     /// Lists the connections that policies have denied in the last minutes.
@@ -156,9 +175,13 @@ impl PolicyTable {
     /// Returns an error if the kernel's lists cannot be read.
     pub fn denials(&self) -> io::Result<Vec<Denial>> {
         let mut denials = Vec::new();
-        for direction in [Direction::Egress, Direction::Ingress] {
+        let tables = self.applied.as_ref().map_or(&[Family::Inet][..], nftables::table_families);
+        for (&table, direction) in
+            tables.iter().flat_map(|table| [(table, Direction::Egress), (table, Direction::Ingress)])
+        {
             for family in [IpFamily::V4, IpFamily::V6] {
-                let elements = self.elements(&nftables::set_name(nftables::denied(direction), family))?;
+                let elements =
+                    self.elements(table, &nftables::set_name(nftables::denied(direction), family))?;
                 denials.extend(elements.iter().filter_map(|element| denial(direction, element)));
             }
         }
@@ -208,25 +231,32 @@ impl PolicyTable {
     }
 
     fn is_in_kernel(&self, ruleset: &Ruleset) -> io::Result<bool> {
+        let is_bridge_right = if ruleset.ports.is_some() {
+            self.has_content(ruleset, Family::Bridge)?
+        } else {
+            !self.has_table(Family::Bridge)?
+        };
+        Ok(is_bridge_right && self.has_content(ruleset, Family::Inet)?)
+    }
+
+    fn has_content(&self, ruleset: &Ruleset, family: Family) -> io::Result<bool> {
         let mut found: Vec<Object> = Vec::new();
         for kind in [kind::TABLE, kind::COUNTER, kind::SET, kind::CHAIN, kind::RULE] {
-            found.extend(
-                list(&self.netfilter, kind, Family::Inet, &[POLICY_TABLE]).map_err(io::Error::other)?,
-            );
+            found.extend(list(&self.netfilter, kind, family, &[POLICY_TABLE]).map_err(io::Error::other)?);
         }
-        if weave_nftables::difference(&nftables::table(ruleset).objects(), &found).is_some() {
+        if weave_nftables::difference(&nftables::table(ruleset, family).objects(), &found).is_some() {
             return Ok(false);
         }
-        for (set, elements) in nftables::all_elements(ruleset) {
-            if self.elements(&set)? != elements.into_iter().collect() {
+        for (set, elements) in nftables::all_elements(ruleset, family) {
+            if self.elements(family, &set)? != elements.into_iter().collect() {
                 return Ok(false);
             }
         }
         Ok(true)
     }
 
-    fn elements(&self, set: &str) -> io::Result<BTreeSet<Element>> {
-        elements(&self.netfilter, nftables::set_id(set)).map_err(io::Error::other)
+    fn elements(&self, family: Family, set: &str) -> io::Result<BTreeSet<Element>> {
+        elements(&self.netfilter, nftables::set_id(family, set)).map_err(io::Error::other)
     }
 }
 

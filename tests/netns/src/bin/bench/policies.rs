@@ -100,7 +100,7 @@ fn load(node: &Netns, cluster: &ClusterState, measured: &[Ipv4Addr]) -> Result<(
     let mut cluster = cluster.clone();
     let mut attached = BTreeMap::new();
     for (number, address) in (0..).zip(measured) {
-        let pod = Pod { addresses: vec![(*address).into()], ..pod(0, 0, &format!("measured-{number}")) };
+        let pod = Pod { addresses: [(*address).into()].into(), ..pod(0, 0, &format!("measured-{number}")) };
         attached.insert(*address, pod.object_name());
         cluster.pods.insert(pod.object_name(), pod.into());
     }
@@ -145,7 +145,7 @@ fn cluster() -> Result<ClusterState> {
         cluster.namespaces.insert(format!("team-{team}"), Labels::from([group]));
         for number in 0..PODS {
             let mut pod = pod(team, number % POLICIES, &format!("pod-{number}"));
-            pod.addresses = vec![Ipv4Addr::from(0x0a28_0000 + team * 256 + number).into()];
+            pod.addresses = [Ipv4Addr::from(0x0a28_0000 + team * 256 + number).into()].into();
             cluster.pods.insert(pod.object_name(), pod.into());
         }
         for number in 0..POLICIES {

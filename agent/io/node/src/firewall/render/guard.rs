@@ -35,18 +35,18 @@ use crate::firewall::elements::IPV6 as IP6;
 use crate::firewall::recorded::RecordedSet;
 
 /// Before br_netfilter passes frames to the IP hooks.
-const PRIORITY: i32 = -250;
+pub(super) const PRIORITY: i32 = -250;
 
 /// The port by which a frame arrives.
 const PORT: Field = Field::INPUT_NAME;
 /// The destination of a frame, and the whole header as one value.
-const FRAME_TO: Field = Field::payload(Layer::Link, 0, 6);
+pub(super) const FRAME_TO: Field = Field::payload(Layer::Link, 0, 6);
 const FRAME_HEADER: Field = Field::payload(Layer::Link, 0, 14);
 /// The sender of an ARP message.
 const ARP_MAC: Field = Field::payload(Layer::Network, 8, 6);
 const ARP_ADDRESS: Field = Field::payload(Layer::Network, 14, 4);
 /// The type of frames with ARP (RFC 7042).
-const ARP: [u8; 2] = [8, 6];
+pub(super) const ARP: [u8; 2] = [8, 6];
 /// How the MAC addresses of IPv6 multicast begin (RFC 2464), and those to which neighbour solicitations go.
 const MULTICAST6: [u8; 2] = [0x33, 0x33];
 const SOLICITED_NODE: [u8; 3] = [0x33, 0x33, 0xff];

@@ -48,7 +48,7 @@ pub(crate) enum Step {
     /// Makes a pod's host interface a port of the bridge, and sets it up.
     EnslavePort { port: String },
     /// Sets the flags of a pod's port.
-    SetPortFlags { port: String },
+    SetPortFlags { port: String, has_multicast: bool },
     /// Adds the bridge's forwarding entry for a pod.
     PutPortMac { port: String, mac: Mac },
     /// Deletes the bridge's forwarding entry for a pod.
@@ -110,7 +110,7 @@ impl Step {
     pub(crate) fn port(&self) -> Option<&str> {
         match self {
             Self::EnslavePort { port }
-            | Self::SetPortFlags { port }
+            | Self::SetPortFlags { port, .. }
             | Self::PutPortMac { port, .. }
             | Self::DeletePortMac { port, .. } => Some(port.as_str()),
             Self::PutNeighbour { link, .. } => Some(link.as_str()),
@@ -133,8 +133,10 @@ pub(crate) struct LinkChange {
     pub mtu: Option<u32>,
     /// The new device group.
     pub group: Option<u32>,
-    /// Whether spanning tree and multicast snooping must be turned off.
+    /// Whether spanning tree must be turned off, and multicast snooping be set.
     pub bridge_settings: bool,
+    /// Whether these settings are those for multicast.
+    pub has_multicast: bool,
     /// Whether VLAN filtering must be turned off.
     pub filters_vlans: bool,
     /// Whether a VXLAN device must begin to copy the DSCP to the outer header.
@@ -148,7 +150,8 @@ impl fmt::Display for LinkChange {
         self.mtu.map_or(Ok(()), |mtu| write!(f, ", MTU {mtu}"))?;
         self.group.map_or(Ok(()), |group| write!(f, ", group {group}"))?;
         f.write_str(if self.inherit_tos { ", TOS inherit" } else { "" })?;
-        f.write_str(if self.bridge_settings { ", plain bridge" } else { "" })
+        let settings = if self.has_multicast { ", multicast snooping" } else { ", plain bridge" };
+        f.write_str(if self.bridge_settings { settings } else { "" })
     }
 }
 
@@ -184,7 +187,7 @@ impl fmt::Display for Step {
             }
             Self::DeleteTunnel { link, mac } => write!(f, "remove the forwarding entry of {mac} from {link}"),
             Self::EnslavePort { port } => write!(f, "make {port} a port of {BRIDGE}"),
-            Self::SetPortFlags { port } => write!(f, "set the port flags of {port}"),
+            Self::SetPortFlags { port, .. } => write!(f, "set the port flags of {port}"),
             Self::PutPortMac { port, mac } => write!(f, "bind {mac} to port {port}"),
             Self::DeletePortMac { port, mac } => write!(f, "unbind {mac} from port {port}"),
         }

@@ -28,6 +28,7 @@ impl Reconciler {
         let Some(SharedSpec { without_pods: spec, pods }) = newest else { return };
         let has_lost_pods = self.set_listed_pods(&pods);
         self.kernel.ipv6 = spec.options.ipv6;
+        self.kernel.has_multicast = spec.options.multicast_rate.is_some();
         let before = self.spec.replace(Arc::clone(&spec));
         let extra_before = before.iter().flat_map(|spec| &spec.extra_addresses);
         self.released_addresses

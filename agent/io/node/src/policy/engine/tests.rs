@@ -81,7 +81,7 @@ impl Task {
         eventually("the address is known", || {
             let read = self.handle.read(|compiler| compiler.snapshot().pods);
             let pods = self.runtime.block_on(read).unwrap();
-            pods.values().any(|pod| pod.addresses == [IpAddr::from(POD)])
+            pods.values().any(|pod| *pod.addresses == [IpAddr::from(POD)])
         });
     }
 

@@ -1,0 +1,316 @@
+//! Replicates the directory: one signed listing per peer, with its DNS names and multicast groups.
+//!
+//! * **Publish.** A peer sends its new listing to all neighbours.
+//! * **Announce.** They send its version to their other neighbours, which request the listing from the first that has it.
+//! * **Compare.** A new link gets all versions. At intervals, a summary checks that one neighbour has the same.
+//!
+//! A listing stays as long as the topology knows its owner, because pods run on while their agent is down. A mesh without
+//! names and groups sends none of these messages.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use weave_proto::PeerName;
+use weave_proto::codec::listing_text;
+use weave_proto::peer::directory::{Directory, Entries, ListedPeer, Listing};
+use weave_proto::peer::{
+    DirectoryMessage, Features, MAX_PEERS, Message, RecordDigest, RecordVersion, Signer,
+};
+use weave_topology::LinkId;
+
+use super::Router;
+use crate::Output;
+
+/// The minimum interval between two listings that a peer sends. One has all containers that have started meanwhile.
+const PUBLISH_INTERVAL: Duration = Duration::from_millis(100);
+/// The interval between two summaries. Links are reliable, so listings are rarely lost.
+const SUMMARY_INTERVAL: Duration = Duration::from_secs(10);
+/// The most names and groups of all other peers: two per pod of the largest Kubernetes cluster.
+const MAX_ENTRIES: usize = 300_000;
+
+/// The listings, and what to exchange with the neighbours.
+#[derive(Debug)]
+pub(crate) struct DirectoryState {
+    signer: Arc<dyn Signer>,
+    peers: Directory,
+    /// The number of names and groups of other peers.
+    entries: usize,
+    /// What this peer lists. `None` until the agent knows it.
+    own: Option<Entries>,
+    /// Whether other peers have a listing of an earlier run. Then an empty one must replace it.
+    has_earlier_listing: bool,
+    /// Whether the neighbours lack the newest own listing.
+    is_unsent: bool,
+    next_send: Instant,
+    next_summary: Instant,
+    /// The link that got the last summary.
+    last_compared: Option<LinkId>,
+    /// The links with agents that read the directory.
+    readers: BTreeSet<LinkId>,
+    /// Those of them that have not got all versions yet.
+    new_links: BTreeSet<LinkId>,
+    /// The versions that neighbours have announced. Each is requested once its owner is known.
+    wanted: BTreeMap<PeerName, (RecordDigest, LinkId)>,
+}
+
+impl DirectoryState {
+    pub(crate) fn new(signer: Arc<dyn Signer>, now: Instant) -> Self {
+        Self {
+            signer,
+            peers: Directory::new(),
+            entries: 0,
+            own: None,
+            has_earlier_listing: false,
+            is_unsent: false,
+            next_send: now,
+            next_summary: now + SUMMARY_INTERVAL,
+            last_compared: None,
+            readers: BTreeSet::new(),
+            new_links: BTreeSet::new(),
+            wanted: BTreeMap::new(),
+        }
+    }
+
+    pub(crate) fn add_link(&mut self, link: LinkId, features: Features) {
+        if features.has(Features::DIRECTORY) {
+            self.readers.insert(link);
+            self.new_links.insert(link);
+        }
+    }
+
+    /// Forgets a closed link. If requests on it are open, the next summary is sent at once.
+    pub(crate) fn drop_link(&mut self, link: LinkId, now: Instant) {
+        self.readers.remove(&link);
+        self.new_links.remove(&link);
+        if self.wanted.values().any(|&(_, asked)| asked == link) {
+            self.next_summary = now;
+        }
+    }
+
+    /// Returns when to call [`Router::sync_directory`].
+    pub(crate) fn poll_timeout(&self) -> Option<Instant> {
+        let summary = self.is_used().then_some(self.next_summary);
+        summary.into_iter().chain(self.is_unsent.then_some(self.next_send)).min()
+    }
+
+    fn is_used(&self) -> bool {
+        !self.wanted.is_empty() || self.versions().next().is_some()
+    }
+
+    /// Returns the versions of reachable peers. Neighbours may not know the others.
+    fn versions(&self) -> impl Iterator<Item = RecordDigest> {
+        self.peers.values().filter(|peer| peer.unreachable_since.is_none()).map(|peer| peer.listing.digest())
+    }
+
+    fn summary(&self) -> u64 {
+        self.versions().map(|version| version.hash()).fold(0, u64::wrapping_add)
+    }
+
+    fn lacks(&self, version: RecordDigest) -> bool {
+        self.peers.get(&version.name).is_none_or(|peer| is_newer(version, peer.listing.digest()))
+    }
+}
+
+fn is_newer(one: RecordDigest, other: RecordDigest) -> bool {
+    (one.uid, one.version) > (other.uid, other.version)
+}
+
+impl Router {
+    /// Sets the names and groups of this node. They must be [valid](Entries::is_valid).
+    pub fn set_entries(&mut self, entries: Entries, now: Instant) {
+        self.directory.own = Some(entries);
+        self.sign_listing();
+        self.run_until_idle(now);
+    }
+
+    /// Makes a new own listing if the entries or the incarnation have changed.
+    fn sign_listing(&mut self) {
+        let (state, uid) = (&mut self.directory, self.topology.own_record().uid);
+        let Some(entries) = &state.own else { return };
+        let last = state.peers.get(&self.me).map(|peer| &peer.listing);
+        let is_current = match last {
+            Some(last) => (last.uid, &last.entries) == (uid, entries),
+            None => *entries == Entries::default() && !state.has_earlier_listing,
+        };
+        if is_current {
+            return;
+        }
+        let version = RecordVersion(last.map_or(1, |last| last.version.0 + 1));
+        let signature =
+            state.signer.sign(&listing_text(RecordDigest { name: self.me, uid, version }, entries));
+        let listing = Arc::new(Listing { owner: self.me, uid, version, entries: entries.clone(), signature });
+        state.is_unsent = true;
+        self.set_listed(self.me, Some(ListedPeer { listing, unreachable_since: None }));
+    }
+
+    /// Sends what is due: all versions on new links, the own listing, and a summary.
+    pub(super) fn sync_directory(&mut self, now: Instant) {
+        if !self.directory.new_links.is_empty() {
+            for link in self.reading_links(&[]) {
+                if self.directory.new_links.remove(&link) {
+                    self.send_versions(link);
+                }
+            }
+        }
+        if self.directory.next_summary <= now {
+            self.sign_listing();
+            self.send_summary();
+            self.directory.next_summary = now + SUMMARY_INTERVAL;
+        }
+        if self.directory.is_unsent && self.directory.next_send <= now {
+            (self.directory.is_unsent, self.directory.next_send) = (false, now + PUBLISH_INTERVAL);
+            self.reading_links(&[]).into_iter().for_each(|link| self.send_listing(link, self.me));
+        }
+    }
+
+    /// Sends a summary on the next link in turn. Its answer repeats the announcements that are still needed.
+    fn send_summary(&mut self) {
+        if !self.directory.is_used() {
+            return;
+        }
+        self.directory.wanted.clear();
+        let links = BTreeSet::from_iter(self.reading_links(&[]));
+        let later = links.iter().find(|&&link| Some(link) > self.directory.last_compared);
+        self.directory.last_compared = later.or_else(|| links.first()).copied();
+        if let Some(link) = self.directory.last_compared {
+            self.send_directory(link, DirectoryMessage::Summary(self.directory.summary()));
+        }
+    }
+
+    pub(super) fn on_directory(
+        &mut self,
+        link: LinkId,
+        from: PeerName,
+        message: DirectoryMessage,
+        now: Instant,
+    ) {
+        match message {
+            DirectoryMessage::Listing(listing) if self.is_listable(listing.owner) => {
+                let result = self.on_listing(from, *listing, now);
+                self.count_rejected(from, result);
+            }
+            DirectoryMessage::Listing(listing) => self.on_news(link, &[listing.digest()]),
+            DirectoryMessage::News(versions) => self.on_news(link, &versions),
+            DirectoryMessage::Request(owners) => {
+                BTreeSet::from_iter(owners).into_iter().for_each(|owner| self.send_listing(link, owner));
+            }
+            DirectoryMessage::Summary(hash) if hash == self.directory.summary() => {}
+            DirectoryMessage::Summary(_) if self.directory.versions().next().is_some() => {
+                self.send_versions(link)
+            }
+            // A peer without listings sends no summary by itself.
+            DirectoryMessage::Summary(_) => self.send_directory(link, DirectoryMessage::Summary(0)),
+        }
+    }
+
+    fn on_news(&mut self, link: LinkId, versions: &[RecordDigest]) {
+        let mut requests = Vec::new();
+        for &version in versions {
+            let state = &mut self.directory;
+            if version.name == self.me {
+                state.has_earlier_listing = true;
+                continue;
+            }
+            let is_new = match state.wanted.get(&version.name) {
+                Some(&(wanted, _)) => is_newer(version, wanted),
+                None => state.wanted.len() < 2 * MAX_PEERS,
+            };
+            if is_new && state.lacks(version) {
+                state.wanted.insert(version.name, (version, link));
+                requests.extend(self.is_listable(version.name).then_some(version.name));
+            }
+        }
+        if !requests.is_empty() {
+            self.send_directory(link, DirectoryMessage::Request(requests));
+        }
+        self.sign_listing();
+    }
+
+    fn on_listing(&mut self, from: PeerName, listing: Listing, now: Instant) -> Result<(), &'static str> {
+        let (state, owner, version) = (&mut self.directory, listing.owner, listing.digest());
+        if !state.lacks(version) {
+            return Ok(());
+        }
+        if !state.signer.verify(owner, &listing_text(version, &listing.entries), &listing.signature) {
+            return Err("a listing of names and groups has a wrong signature");
+        }
+        let known = state.peers.get(&owner);
+        if state.entries + listing.entries.count()
+            > MAX_ENTRIES + known.map_or(0, |it| it.listing.entries.count())
+        {
+            return Err("the mesh has too many names and multicast groups");
+        }
+        let unreachable_since = self.unreachable_since(owner, now);
+        if self.directory.wanted.get(&owner).is_some_and(|&(wanted, _)| !is_newer(wanted, version)) {
+            self.directory.wanted.remove(&owner);
+        }
+        self.set_listed(owner, Some(ListedPeer { listing: Arc::new(listing), unreachable_since }));
+        // The owner informs all its neighbours. `from` may have left some out, so they are informed again.
+        let sender = self.topology.link_to(from).map(|(link, _)| link);
+        for link in self.reading_links(&[owner]).into_iter().filter(|&link| Some(link) != sender) {
+            self.send_directory(link, DirectoryMessage::News(vec![version]));
+        }
+        Ok(())
+    }
+
+    /// Updates the directory for a peer that may have become known, reachable, unreachable or forgotten.
+    pub(super) fn update_listed_peer(&mut self, peer: PeerName, now: Instant) {
+        let is_listable = self.is_listable(peer);
+        if let Some(&(_, link)) = self.directory.wanted.get(&peer).filter(|_| is_listable) {
+            self.send_directory(link, DirectoryMessage::Request(vec![peer]));
+        }
+        let Some(listed) = self.directory.peers.get(&peer).filter(|_| peer != self.me) else { return };
+        let unreachable_since = self.unreachable_since(peer, now);
+        if !is_listable || unreachable_since != listed.unreachable_since {
+            let listing = Arc::clone(&listed.listing);
+            self.set_listed(peer, is_listable.then_some(ListedPeer { listing, unreachable_since }));
+        }
+    }
+
+    fn unreachable_since(&self, peer: PeerName, now: Instant) -> Option<Instant> {
+        let known = self.directory.peers.get(&peer).and_then(|listed| listed.unreachable_since);
+        (!self.topology.is_reachable(peer)).then(|| known.unwrap_or(now))
+    }
+
+    /// Returns whether another peer is known, and has an agent that keeps its listing up to date.
+    fn is_listable(&self, peer: PeerName) -> bool {
+        peer != self.me
+            && self.topology.known_peer(peer).is_some_and(|it| it.features.has(Features::DIRECTORY))
+    }
+
+    fn set_listed(&mut self, peer: PeerName, listed: Option<ListedPeer>) {
+        let state = &mut self.directory;
+        let count = |listed: Option<&ListedPeer>| listed.map_or(0, |it| it.listing.entries.count());
+        let old = state.peers.remove(&peer);
+        if peer != self.me {
+            state.entries = state.entries + count(listed.as_ref()) - count(old.as_ref());
+        }
+        state.peers.extend(listed.clone().map(|listed| (peer, listed)));
+        self.outputs.push_back(Output::Listed(peer, listed));
+    }
+
+    /// Returns the links with agents that read the directory, and that none of the `senders` informs.
+    fn reading_links(&self, senders: &[PeerName]) -> Vec<LinkId> {
+        let mut links = self.topology.uninformed_links(senders);
+        links.retain(|link| self.directory.readers.contains(link));
+        links
+    }
+
+    fn send_versions(&mut self, link: LinkId) {
+        let versions: Vec<_> = self.directory.versions().collect();
+        if !versions.is_empty() {
+            self.send_directory(link, DirectoryMessage::News(versions));
+        }
+    }
+
+    fn send_listing(&mut self, link: LinkId, owner: PeerName) {
+        if let Some(listed) = self.directory.peers.get(&owner) {
+            self.send_directory(link, DirectoryMessage::Listing(Box::new(Listing::clone(&listed.listing))));
+        }
+    }
+
+    fn send_directory(&mut self, link: LinkId, message: DirectoryMessage) {
+        self.send_on_link(link, Message::Directory(message));
+    }
+}

@@ -1,0 +1,259 @@
+//! Attaches containers of Docker, whose interfaces are called endpoints.
+//!
+//! Docker requests an address, then an interface, and then moves the interface into the container and configures it itself.
+//! The first request names only the MAC address. So the key of the attachment follows from it, and the port has the endpoint's ID in
+//! place of a network namespace.
+
+use std::net::IpAddr;
+
+use weave_ipam::{Allocation, PortPlan};
+use weave_proto::local::cni::{AttachmentKey, CniError, ErrorCode, HOST_INTERFACE_PREFIX, mac_to_text};
+
+use super::del::DetachRequest;
+use super::link::{HOST_NAMES, find_link};
+use super::pod::{CreateError, LinkPlan, create_link};
+use super::records::Record;
+use super::{AddressAllocator, BridgeInfo, Cni, PortManager};
+
+/// The network's name in records and aliases. A container runtime that cleans up its own networks keeps these attachments.
+const NETWORK: &str = "weave-docker";
+/// How the container ID of an endpoint ends. No ID of CNI has an `@`.
+const ID_SUFFIX: &str = "@docker";
+/// The prefix of an interface's name until Docker moves it into the container.
+const TEMPORARY_PREFIX: &str = "vethdock";
+
+/// Returns whether an attachment belongs to Docker.
+pub(super) fn is_endpoint(key: &AttachmentKey) -> bool {
+    key.container.ends_with(ID_SUFFIX)
+}
+
+fn key_of(mac: [u8; 6]) -> AttachmentKey {
+    AttachmentKey { container: mac_to_text(mac).replace(':', "") + ID_SUFFIX, interface: "eth0".to_owned() }
+}
+
+fn temporary_name(host_interface: &str) -> String {
+    host_interface.replacen(HOST_INTERFACE_PREFIX, TEMPORARY_PREFIX, 1)
+}
+
+fn failed(message: String) -> CniError {
+    CniError::new(ErrorCode::Internal, message)
+}
+
+impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
+    /// Waits until containers can be attached, and returns the bridge with the node's address.
+    ///
+    /// # Errors
+    /// Returns an error that says what the agent waits for.
+    pub async fn ready_bridge(&self) -> Result<(BridgeInfo, IpAddr), CniError> {
+        // The sender is a part of `self`.
+        let _ = self.has_started.subscribe().wait_for(|has_started| *has_started).await;
+        let not_ready =
+            |reason| CniError::new(ErrorCode::TryAgain, self.addresses.ready().err().unwrap_or(reason));
+        let bridge = self.ports.wait_for_bridge().await.map_err(not_ready)?;
+        let address = bridge.address.ok_or_else(|| not_ready("the bridge has no address yet".to_owned()))?;
+        Ok((bridge, address))
+    }
+
+    /// Assigns an address to the interface with this MAC address: `wanted`, or any.
+    ///
+    /// # Errors
+    /// Returns an error if the address is not available, or a running container has the MAC address.
+    pub async fn request_address(&self, mac: [u8; 6], wanted: Option<IpAddr>) -> Result<IpAddr, CniError> {
+        let key = key_of(mac);
+        let _lock = self.locks.lock(&key).await;
+        if let Some(earlier) = self.addresses.lookup(key.clone()).await? {
+            let name = earlier.port.map(|port| port.host_interface).unwrap_or_default();
+            if !name.is_empty()
+                && self
+                    .with_netlink(move |host| find_link(host, &name))
+                    .await?
+                    .is_some_and(|it| it.has_foreign_peer)
+            {
+                return Err(failed(format!(
+                    "another container of this node has the MAC address {}",
+                    mac_to_text(mac)
+                )));
+            }
+            self.remove_endpoint(&key).await?;
+        }
+        // With the record, the address is freed after a reboot, also if no interface follows.
+        self.records.put(&Record {
+            key: key.clone(),
+            network: NETWORK.to_owned(),
+            begun: self.now(),
+            port: None,
+        })?;
+        match self.addresses.allocate(key.clone(), wanted, None).await {
+            Ok(allocation) => Ok(allocation.address),
+            Err(error) => {
+                self.remove_endpoint(&key).await?;
+                Err(error.into())
+            }
+        }
+    }
+
+    /// Returns the address that [`Self::request_address`] has assigned.
+    ///
+    /// # Errors
+    /// Returns an error if there is none.
+    pub async fn requested_address(&self, mac: [u8; 6]) -> Result<IpAddr, CniError> {
+        let allocation = self.addresses.lookup(key_of(mac)).await?;
+        allocation
+            .map(|it| it.address)
+            .ok_or_else(|| failed("the container has no IPv4 address of weave, which it needs".to_owned()))
+    }
+
+    /// Frees an address for which no interface was created. Any other address was freed with its endpoint, and may belong to another
+    /// container now.
+    ///
+    /// # Errors
+    /// Returns an error if the change cannot be written to the disk.
+    pub async fn release_address(&self, address: IpAddr) -> Result<(), CniError> {
+        self.remove_endpoint_if(|allocation| allocation.address == address && allocation.port.is_none()).await
+    }
+
+    /// Creates the link of an endpoint whose address was requested with this MAC address, and activates its guard.
+    ///
+    /// # Errors
+    /// Returns an error if there is no such address, or the kernel refuses. Then the address is free.
+    pub async fn create_endpoint(&self, id: &str, address: IpAddr, mac: [u8; 6]) -> Result<(), CniError> {
+        let (key, (bridge, _)) = (key_of(mac), self.ready_bridge().await?);
+        let _lock = self.locks.lock(&key).await;
+        match self.addresses.lookup(key.clone()).await?.filter(|it| it.address == address).map(|it| it.port) {
+            None => Err(failed(format!("weave has not assigned {address} to this container"))),
+            // Docker repeats a request if the agent has restarted meanwhile.
+            Some(Some(port)) if port.netns == id => self.ports.attach(port, None).await.map_err(failed),
+            Some(Some(_)) => Err(failed(format!("another container has {address}"))),
+            Some(None) => match self.create_port(&key, id, mac, &bridge).await {
+                Ok(()) => Ok(()),
+                Err(error) => self.remove_endpoint(&key).await.and(Err(error)),
+            },
+        }
+    }
+
+    async fn create_port(
+        &self,
+        key: &AttachmentKey,
+        id: &str,
+        mac: [u8; 6],
+        bridge: &BridgeInfo,
+    ) -> Result<(), CniError> {
+        for attempt in 0..HOST_NAMES {
+            let host_interface = key.host_interface(attempt);
+            let link = LinkPlan {
+                key: key.clone(),
+                network: NETWORK.to_owned(),
+                begun: self.now(),
+                pod_interface: temporary_name(&host_interface),
+                host_interface: host_interface.clone(),
+                pod_mac: mac,
+                bridge: bridge.index,
+                mtu: bridge.mtu,
+            };
+            match self.with_netlink(move |host| create_link(host, None, &link)).await {
+                Ok(()) => {}
+                Err(CreateError::HostNameTaken | CreateError::PodNameTaken) => continue,
+                Err(CreateError::Kernel(error)) => return Err(error.into()),
+            }
+            let port = PortPlan { host_interface, mac, netns: id.to_owned(), pod: None };
+            let allocation = self.addresses.allocate(key.clone(), None, Some(port.clone())).await?;
+            tracing::info!(container = %key, address = %allocation.address, "attached a container of Docker");
+            return self.ports.attach(port.at(allocation.address), None).await.map_err(failed);
+        }
+        Err(failed(format!("all {HOST_NAMES} names for the link of {key} are taken")))
+    }
+
+    /// Returns the name of the interface that Docker must move into the container.
+    ///
+    /// # Errors
+    /// Returns an error if there is no such endpoint.
+    pub async fn endpoint_interface(&self, id: &str) -> Result<String, CniError> {
+        let port = self
+            .find_endpoint(|allocation| has_id(allocation, id))
+            .await?
+            .and_then(|allocation| allocation.port);
+        let port = port.ok_or_else(|| failed(format!("weave has no endpoint {id}")))?;
+        Ok(temporary_name(&port.host_interface))
+    }
+
+    /// Removes an endpoint with its names and its address. Succeeds if there is none.
+    ///
+    /// # Errors
+    /// Returns an error if something could not be removed.
+    pub async fn delete_endpoint(&self, id: &str) -> Result<(), CniError> {
+        self.remove_endpoint_if(|allocation| has_id(allocation, id)).await
+    }
+
+    /// Returns the IDs of the endpoints whose container is not known yet.
+    ///
+    /// # Errors
+    /// Returns an error if the agent is stopping.
+    pub async fn unnamed_endpoints(&self) -> Result<Vec<String>, CniError> {
+        let endpoints =
+            self.addresses.list().await?.into_iter().filter(|allocation| is_endpoint(&allocation.key));
+        Ok(endpoints
+            .filter_map(|allocation| allocation.port)
+            .filter(|port| port.pod.is_none())
+            .map(|port| port.netns)
+            .collect())
+    }
+
+    /// Sets the DNS names of an endpoint's `addresses`. `weave ps` shows the first name.
+    ///
+    /// # Errors
+    /// Returns an error if the change cannot be written to the disk.
+    pub async fn name_endpoint(
+        &self,
+        id: &str,
+        addresses: &[IpAddr],
+        names: &[String],
+    ) -> Result<(), CniError> {
+        let Some(Allocation { key, .. }) = self.find_endpoint(|allocation| has_id(allocation, id)).await?
+        else {
+            return Ok(());
+        };
+        let _lock = self.locks.lock(&key).await;
+        let allocation =
+            self.addresses.lookup(key.clone()).await?.filter(|allocation| has_id(allocation, id));
+        let Some(port) = allocation.and_then(|allocation| allocation.port) else { return Ok(()) };
+        if let Some(registry) = &self.names {
+            registry.add_container(&key, addresses, names);
+            // Docker is not asked again. The status names a failure.
+            let _ = registry.save().await;
+        }
+        let pod = Some(format!("docker/{}", names.first().map_or(id, String::as_str)));
+        let port = PortPlan { host_interface: port.host_interface, mac: port.mac, netns: port.netns, pod };
+        self.addresses.allocate(key.clone(), None, Some(port)).await?;
+        Ok(())
+    }
+
+    async fn find_endpoint(
+        &self,
+        matches: impl Fn(&Allocation) -> bool,
+    ) -> Result<Option<Allocation>, CniError> {
+        Ok(self
+            .addresses
+            .list()
+            .await?
+            .into_iter()
+            .find(|allocation| is_endpoint(&allocation.key) && matches(allocation)))
+    }
+
+    async fn remove_endpoint_if(&self, matches: impl Fn(&Allocation) -> bool) -> Result<(), CniError> {
+        let Some(Allocation { key, .. }) = self.find_endpoint(&matches).await? else { return Ok(()) };
+        let _lock = self.locks.lock(&key).await;
+        if self.addresses.lookup(key.clone()).await?.as_ref().is_some_and(matches) {
+            self.remove_endpoint(&key).await?;
+        }
+        Ok(())
+    }
+
+    /// The caller holds the attachment's lock.
+    async fn remove_endpoint(&self, key: &AttachmentKey) -> Result<(), CniError> {
+        self.detach_locked(DetachRequest { key, begun: &self.now(), host_interface: None }, None).await
+    }
+}
+
+fn has_id(allocation: &Allocation, id: &str) -> bool {
+    allocation.port.as_ref().is_some_and(|port| port.netns == id)
+}

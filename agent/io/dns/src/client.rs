@@ -1,0 +1,113 @@
+//! Sends queries to other DNS servers.
+
+use std::io;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::path::Path;
+use std::time::Duration;
+
+use hickory_proto::op::{Message, Query, ResponseCode};
+use hickory_proto::rr::{Name, RecordType};
+use resolv_conf::ScopedIp;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::{TcpStream, UdpSocket};
+use tokio::time::timeout;
+
+use crate::PORT;
+
+/// How long [`lookup`] waits. The server may ask three resolvers.
+const LOOKUP_TIMEOUT: Duration = Duration::from_secs(10);
+/// The C library uses so many resolvers.
+const MAX_RESOLVERS: usize = 3;
+
+/// How a query travels.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Transport {
+    /// UDP, with the longest answer that the client accepts.
+    Udp(u16),
+    Tcp,
+}
+
+/// Returns the resolvers in a file like `/etc/resolv.conf`. Without any, the C library asks the host itself.
+pub(crate) fn resolvers(path: &Path) -> io::Result<Vec<SocketAddr>> {
+    let text = std::fs::read(path)?;
+    let (config, _skipped_lines) =
+        resolv_conf::Config::parse_with_errors(text.strip_prefix(b"\xef\xbb\xbf").unwrap_or(&text));
+    let socket = |resolver: ScopedIp| match resolver {
+        ScopedIp::V6(address, Some(link)) => {
+            std::net::SocketAddrV6::new(address, PORT, 0, link_index(&link)).into()
+        }
+        ScopedIp::V4(_) | ScopedIp::V6(_, None) => SocketAddr::new(resolver.into(), PORT),
+    };
+    Ok(config.get_nameservers_or_local().into_iter().take(MAX_RESOLVERS).map(socket).collect())
+}
+
+/// Returns the index of the link after the `%` of an IPv6 address. 0 if there is no such link.
+fn link_index(link: &str) -> u32 {
+    let by_name = || {
+        let socket = std::os::unix::net::UnixDatagram::unbound().ok()?;
+        rustix::net::netdevice::name_to_index(socket, link).ok()
+    };
+    link.parse().ok().or_else(by_name).unwrap_or(0)
+}
+
+/// Sends a request, and returns the answer with the same ID. Each request has its own socket, and so a random port.
+pub(crate) async fn exchange(
+    server: SocketAddr,
+    request: &[u8],
+    transport: Transport,
+) -> io::Result<Vec<u8>> {
+    let Transport::Udp(max_len) = transport else {
+        let mut stream = TcpStream::connect(server).await?;
+        write_message(&mut stream, request).await?;
+        return read_message(&mut stream).await;
+    };
+    let any: IpAddr =
+        if server.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
+    let socket = UdpSocket::bind((any, 0)).await?;
+    socket.connect(server).await?;
+    socket.send(request).await?;
+    let mut answer = vec![0; max_len.into()];
+    loop {
+        let len = socket.recv(&mut answer).await?;
+        if len > 2 && answer.get(..2) == request.get(..2) {
+            answer.truncate(len);
+            return Ok(answer);
+        }
+    }
+}
+
+/// Reads a message that begins with its length (RFC 1035 section 4.2.2).
+pub(crate) async fn read_message(stream: &mut TcpStream) -> io::Result<Vec<u8>> {
+    let mut message = vec![0; stream.read_u16().await?.into()];
+    stream.read_exact(&mut message).await?;
+    Ok(message)
+}
+
+pub(crate) async fn write_message(stream: &mut TcpStream, message: &[u8]) -> io::Result<()> {
+    let len = u16::try_from(message.len()).map_err(io::Error::other)?;
+    stream.write_all(&[&len.to_be_bytes(), message].concat()).await
+}
+
+/// Asks a server for the addresses of a name, those of IPv4 first.
+///
+/// # Errors
+/// Returns an error if the name is invalid, or the server does not answer or reports a failure.
+pub async fn lookup(server: IpAddr, name: &str) -> io::Result<Vec<IpAddr>> {
+    let name = Name::from_labels(name.strip_suffix('.').unwrap_or(name).split('.').map(str::as_bytes));
+    let name = name.map_err(|error| io::Error::new(io::ErrorKind::InvalidInput, error))?;
+    let mut addresses = Vec::new();
+    for kind in [RecordType::A, RecordType::AAAA] {
+        let mut request = Message::query();
+        request.add_query(Query::query(name.clone(), kind)).metadata.recursion_desired = true;
+        let request = request.to_vec().map_err(io::Error::other)?;
+        let answer =
+            timeout(LOOKUP_TIMEOUT, exchange((server, PORT).into(), &request, Transport::Tcp)).await??;
+        let answer = Message::from_vec(&answer).map_err(io::Error::other)?;
+        let code = answer.metadata.response_code;
+        if ![ResponseCode::NoError, ResponseCode::NXDomain].contains(&code) {
+            return Err(io::Error::other(format!("the server answers: {code}")));
+        }
+        addresses.extend(answer.answers.iter().filter_map(|record| record.data.ip_addr()));
+    }
+    Ok(addresses)
+}

@@ -1,0 +1,104 @@
+//! The domain of the containers' names, and the names in it.
+
+use std::fmt;
+use std::str::FromStr;
+
+use weave_proto::peer::directory::{MAX_NAME_LEN, MAX_NAMES, is_valid_name};
+
+/// The longest domain in bytes. With the longest name, it has the 253 bytes that DNS allows.
+const MAX_DOMAIN_LEN: usize = 252 - MAX_NAME_LEN;
+
+/// A domain in lower case, without a final dot.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Domain(String);
+
+/// Why a name cannot be added.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum NameError {
+    /// It has other characters, or is too long.
+    #[error(
+        "{0:?} is not a valid name: use letters, digits, '-' and '_', at most 63 between two dots and {MAX_NAME_LEN} before the domain"
+    )]
+    Invalid(String),
+    /// It has another domain.
+    #[error("{0:?} is not in the domain {1}")]
+    OutsideDomain(String, Domain),
+    /// The node has too many.
+    #[error(
+        "this node has {MAX_NAMES} addresses with names, which is the limit: remove some with `weave dns-remove`"
+    )]
+    TooMany,
+}
+
+impl Domain {
+    /// Returns a name in lower case and without this domain. A name with a final dot must be in the domain.
+    ///
+    /// # Errors
+    /// Returns an error if the name is invalid or has another domain.
+    pub fn relative(&self, name: &str) -> Result<String, NameError> {
+        let lower = name.to_ascii_lowercase();
+        let absolute = lower.strip_suffix('.');
+        let relative = match (self.strip(absolute.unwrap_or(&lower)), absolute) {
+            (Some(relative), _) => relative,
+            (None, Some(_)) => {
+                return Err(NameError::OutsideDomain(name.trim_end_matches('.').to_owned(), self.clone()));
+            }
+            (None, None) => &lower,
+        };
+        if is_valid_name(relative) {
+            Ok(relative.to_owned())
+        } else {
+            Err(NameError::Invalid(name.to_owned()))
+        }
+    }
+
+    /// Returns the part of a name before this domain. It is empty for the domain itself. `None` for names outside.
+    pub(crate) fn strip<'a>(&self, name: &'a str) -> Option<&'a str> {
+        let rest = name.strip_suffix(self.0.as_str())?;
+        if rest.is_empty() { Some(rest) } else { rest.strip_suffix('.') }
+    }
+}
+
+impl FromStr for Domain {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, Self::Err> {
+        let domain = text.strip_suffix('.').unwrap_or(text).to_ascii_lowercase();
+        if is_valid_name(&domain) && domain.len() <= MAX_DOMAIN_LEN {
+            Ok(Self(domain))
+        } else {
+            Err(format!(
+                "write a domain such as weave.local, with at most {MAX_DOMAIN_LEN} letters, digits, '-', '_' and dots"
+            ))
+        }
+    }
+}
+
+impl fmt::Display for Domain {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.0)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn names_lose_their_domain_and_letter_case() {
+        let domain: Domain = "Weave.Local.".parse().unwrap();
+        for (name, relative) in [
+            ("Web", "web"),
+            ("a.b.WEAVE.local.", "a.b"),
+            ("db.weave.local", "db"),
+            ("xweave.local", "xweave.local"),
+        ] {
+            assert_eq!(domain.relative(name).as_deref(), Ok(relative));
+        }
+        for name in ["", "weave.local", "a b", "a..b", "wéb", &"x".repeat(64), &["x"; 65].join(".")] {
+            assert_eq!(domain.relative(name), Err(NameError::Invalid(name.to_owned())));
+        }
+        assert!(matches!(domain.relative("web.example.com."), Err(NameError::OutsideDomain(..))));
+        assert!(["", ".", "a..b", "a b"].iter().all(|text| text.parse::<Domain>().is_err()));
+    }
+}

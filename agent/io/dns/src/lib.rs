@@ -1,0 +1,23 @@
+//! Gives containers DNS names, as Weave Net's weaveDNS did.
+//!
+//! ```text
+//!   ADD, DEL, dns-add ──> NameRegistry ──> this peer's listing ══ gossip ══> Directory ──> Zone ─┐
+//!   container ── UDP or TCP 53 ──> Server ── a name of the domain ───────────────────────────────┘
+//!                                     └───── any other name ──> the host's resolvers
+//! ```
+//! Each node answers from its own copy of the directory. So a query never waits for another node.
+
+mod client;
+mod domain;
+mod registry;
+mod server;
+mod zone;
+
+pub use client::lookup;
+pub use domain::{Domain, NameError};
+pub use registry::{DAMAGED_FILE, FILE, NameRegistry};
+pub use server::{Network, Server};
+pub use zone::{Zone, live_listings};
+
+/// The port of DNS, for UDP and TCP.
+pub const PORT: u16 = 53;

@@ -1,0 +1,249 @@
+//! Keeps the names of this node, in memory and in a file.
+
+use std::collections::BTreeSet;
+use std::io;
+use std::net::IpAddr;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+use tokio::sync::watch;
+use weave_base::notes::Notes;
+use weave_proto::local::cni::AttachmentKey;
+use weave_proto::local::directory::NameSelection;
+use weave_proto::peer::directory::{CONTAINER_LEN, MAX_NAMES, NameEntry, is_valid_name};
+
+use crate::domain::{Domain, NameError};
+
+/// Name of the file in the data directory.
+pub const FILE: &str = "dns-names.json";
+/// The name that the file gets if it cannot be read.
+pub const DAMAGED_FILE: &str = "dns-names.damaged";
+
+/// The minimum interval between two writes. An ADD does not wait for them, and containers that start together share one.
+const SAVE_INTERVAL: Duration = Duration::from_millis(200);
+/// Time until a failed write is repeated.
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
+/// Topics of warnings.
+const UNREAD: &str = "saved DNS names";
+const UNSAVED: &str = "file of DNS names";
+const FULL: &str = "number of DNS names";
+
+/// One address of a name.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+struct Registration {
+    name: String,
+    address: IpAddr,
+    /// The interface with which the name ends.
+    attachment: Option<AttachmentKey>,
+}
+
+/// The names of this node. Cheap to clone.
+#[derive(Debug, Clone)]
+pub struct NameRegistry {
+    domain: Domain,
+    names: watch::Sender<BTreeSet<Registration>>,
+    /// Locked during a write, so that an older state cannot replace a newer one.
+    path: Arc<Mutex<PathBuf>>,
+    notes: Notes,
+}
+
+impl NameRegistry {
+    /// Reads the names of the last run. A file that cannot be read is renamed, and the status says so.
+    #[must_use]
+    pub fn open(data_dir: &Path, domain: Domain, notes: Notes) -> Self {
+        let path = data_dir.join(FILE);
+        let names = read(&path).unwrap_or_else(|error| {
+            let kept = data_dir.join(DAMAGED_FILE);
+            let kept = weave_files::rename(&path, &kept).map_or_else(|_| path.clone(), |()| kept);
+            let warning = format!(
+                "the DNS names of the last run are lost, because {} cannot be read: {error}. Add them with `weave dns-add`",
+                kept.display()
+            );
+            notes.set(UNREAD, Some(warning));
+            BTreeSet::new()
+        });
+        Self { domain, names: watch::Sender::new(names), path: Arc::new(Mutex::new(path)), notes }
+    }
+
+    /// Gives each name each address. Adds all or nothing.
+    ///
+    /// # Errors
+    /// Returns an error if a name is invalid, or the node would have too many.
+    pub fn add(&self, selection: &NameSelection) -> Result<(), NameError> {
+        let names = self.relative(&selection.names)?;
+        if names.len().saturating_mul(selection.addresses.len()) > MAX_NAMES {
+            return Err(NameError::TooMany);
+        }
+        let mut new = BTreeSet::new();
+        for name in names {
+            let registration = |&address| Registration {
+                name: name.clone(),
+                address,
+                attachment: selection.attachment.clone(),
+            };
+            new.extend(selection.addresses.iter().map(registration));
+        }
+        let mut fits = true;
+        self.names.send_if_modified(|all| {
+            new.retain(|registration| !all.contains(registration));
+            fits = all.len() + new.len() <= MAX_NAMES;
+            let is_changed = fits && !new.is_empty();
+            all.extend(new.into_iter().filter(|_| fits));
+            is_changed
+        });
+        if fits { Ok(()) } else { Err(NameError::TooMany) }
+    }
+
+    /// Replaces the names of a container's interface.
+    pub fn set_container(&self, attachment: &AttachmentKey, addresses: &[IpAddr], names: &[String]) {
+        self.remove_container(attachment);
+        self.add_container(attachment, addresses, names);
+    }
+
+    /// Adds names of a container's interface. Skips those that cannot be added, because the container must still start.
+    pub fn add_container(&self, attachment: &AttachmentKey, addresses: &[IpAddr], names: &[String]) {
+        for name in names {
+            let selection = NameSelection {
+                attachment: Some(attachment.clone()),
+                addresses: addresses.to_vec(),
+                names: vec![name.clone()],
+            };
+            match self.add(&selection) {
+                Ok(()) | Err(NameError::OutsideDomain(..)) => {}
+                Err(error @ NameError::Invalid(_)) => {
+                    tracing::warn!(container = %attachment, %error, "skipping a DNS name")
+                }
+                Err(error @ NameError::TooMany) => {
+                    self.notes.set(FULL, Some(format!("new containers get no DNS names: {error}")))
+                }
+            }
+        }
+    }
+
+    /// Removes the selected addresses of the selected names. Returns whether there were any.
+    ///
+    /// # Errors
+    /// Returns an error if a name is invalid.
+    pub fn remove(&self, selection: &NameSelection) -> Result<bool, NameError> {
+        let (names, addresses) = (self.relative(&selection.names)?, &selection.addresses);
+        Ok(self.remove_if(|one| {
+            one.attachment == selection.attachment
+                && (names.is_empty() || names.contains(&one.name))
+                && (addresses.is_empty() || addresses.contains(&one.address))
+        }))
+    }
+
+    /// Removes the names of a container's interface.
+    pub fn remove_container(&self, attachment: &AttachmentKey) {
+        self.remove_if(|one| one.attachment.as_ref() == Some(attachment));
+    }
+
+    /// Removes the names of all containers but these.
+    pub fn retain_containers(&self, existing: &BTreeSet<AttachmentKey>) {
+        self.remove_if(|one| one.attachment.as_ref().is_some_and(|key| !existing.contains(key)));
+    }
+
+    fn remove_if(&self, is_selected: impl Fn(&Registration) -> bool) -> bool {
+        let is_changed = self.names.send_if_modified(|all| {
+            let before = all.len();
+            all.retain(|one| !is_selected(one));
+            all.len() < before
+        });
+        if is_changed {
+            self.notes.set(FULL, None);
+        }
+        is_changed
+    }
+
+    /// Returns the addresses to which the names of a container's interface lead.
+    #[must_use]
+    pub fn addresses_of(&self, attachment: &AttachmentKey) -> BTreeSet<IpAddr> {
+        self.names
+            .borrow()
+            .iter()
+            .filter(|one| one.attachment.as_ref() == Some(attachment))
+            .map(|one| one.address)
+            .collect()
+    }
+
+    fn relative(&self, names: &[String]) -> Result<BTreeSet<String>, NameError> {
+        names.iter().map(|name| self.domain.relative(name)).collect()
+    }
+
+    /// Returns the names for this peer's listing.
+    #[must_use]
+    pub fn entries(&self) -> Vec<NameEntry> {
+        let entry = |Registration { name, address, attachment }: &Registration| {
+            let id = attachment.iter().flat_map(|key| key.container.chars()).filter(char::is_ascii_graphic);
+            NameEntry { name: name.clone(), address: *address, container: id.take(CONTAINER_LEN).collect() }
+        };
+        self.names.borrow().iter().map(entry).collect::<BTreeSet<_>>().into_iter().collect()
+    }
+
+    /// Returns a receiver that reports each later change.
+    #[must_use]
+    pub fn subscribe(&self) -> watch::Receiver<impl Send + Sync + use<>> {
+        self.names.subscribe()
+    }
+
+    /// Writes the names to the disk.
+    ///
+    /// # Errors
+    /// Returns an error if the file cannot be written. The status shows it, too.
+    pub async fn save(&self) -> Result<(), String> {
+        let (names, path) = (self.names.clone(), Arc::clone(&self.path));
+        let write = move || {
+            let path = path.lock().unwrap_or_else(PoisonError::into_inner);
+            let text = serde_json::to_vec(&*names.borrow()).map_err(io::Error::from);
+            let written = text.and_then(|text| weave_files::replace(&path, &text, 0o600));
+            written.map_err(|error| {
+                format!("a restart would lose DNS names: cannot write {}: {error}", path.display())
+            })
+        };
+        let result = tokio::task::spawn_blocking(write).await.unwrap_or_else(|error| Err(error.to_string()));
+        self.notes.set(UNSAVED, result.clone().err());
+        result
+    }
+
+    /// Returns a task that saves the names after each later change, and ends when `shutdown` is true.
+    pub fn keep_saved(self, mut shutdown: watch::Receiver<bool>) -> impl Future<Output = ()> {
+        let mut changes = self.names.subscribe();
+        async move {
+            let mut is_stopping = false;
+            while !is_stopping {
+                let mut pause = SAVE_INTERVAL;
+                tokio::select! {
+                    biased;
+                    _ = changes.changed() => {}
+                    () = stop(&mut shutdown) => return,
+                }
+                if self.save().await.is_err() {
+                    changes.mark_changed();
+                    (pause, is_stopping) = (RETRY_INTERVAL, *shutdown.borrow());
+                }
+                let _ = tokio::time::timeout(pause, stop(&mut shutdown)).await;
+            }
+        }
+    }
+}
+
+async fn stop(shutdown: &mut watch::Receiver<bool>) {
+    let _ = shutdown.wait_for(|stops| *stops).await;
+}
+
+fn read(path: &Path) -> io::Result<BTreeSet<Registration>> {
+    let names: BTreeSet<Registration> = match std::fs::read(path) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => BTreeSet::new(),
+        text => serde_json::from_slice(&text?)?,
+    };
+    // Other peers close a link on which an invalid listing arrives.
+    if names.len() > MAX_NAMES || !names.iter().all(|one| is_valid_name(&one.name)) {
+        return Err(io::Error::other("it has invalid or too many names"));
+    }
+    Ok(names)
+}
+
+#[cfg(test)]
+mod tests;

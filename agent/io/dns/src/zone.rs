@@ -1,0 +1,131 @@
+//! Answers DNS queries from the directory. It has no socket and no clock.
+
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+use std::time::{Duration, Instant};
+
+use hickory_proto::op::{Edns, Message, Metadata, OpCode, Query, ResponseCode};
+use hickory_proto::rr::rdata::PTR;
+use hickory_proto::rr::{DNSClass, Name, RData, Record, RecordType};
+use weave_proto::Cidr;
+use weave_proto::addr::family_bits;
+use weave_proto::peer::directory::{Directory, ListedPeer, Listing};
+
+use crate::domain::Domain;
+
+/// How long the names of an unreachable node still count. Its containers run on while its agent restarts.
+const UNREACHABLE_LIFETIME: Duration = Duration::from_secs(10);
+/// The longest answer by UDP with EDNS in bytes. It fits into the smallest packet of IPv6.
+pub(crate) const MAX_UDP_ANSWER: u16 = 1232;
+
+/// Returns the listings whose names count.
+pub fn live_listings(directory: &Directory, now: Instant) -> impl Iterator<Item = &Listing> {
+    let is_live = move |peer: &&ListedPeer| {
+        peer.unreachable_since.is_none_or(|since| now < since + UNREACHABLE_LIFETIME)
+    };
+    directory.values().filter(is_live).map(|peer| peer.listing.as_ref())
+}
+
+/// The settings of the containers' domain.
+#[derive(Debug, Clone)]
+pub struct Zone {
+    /// The domain.
+    pub domain: Domain,
+    /// How many seconds a client may keep an answer.
+    pub ttl: u32,
+}
+
+impl Zone {
+    /// Returns the answer to a request. `None` if the host's resolvers must answer.
+    /// `ranges` are the addresses of containers, which these resolvers do not know.
+    pub(crate) fn answer(
+        &self,
+        request: &Message,
+        listings: &[&Listing],
+        ranges: &[Cidr],
+    ) -> Option<Message> {
+        if request.metadata.op_code != OpCode::Query {
+            return Some(response(request, ResponseCode::NotImp));
+        }
+        let [query] = &request.queries[..] else { return Some(response(request, ResponseCode::FormErr)) };
+        if request.version() > 0 {
+            return Some(response(request, ResponseCode::BADVERS));
+        }
+        let (found, is_own) = self.find(query, listings, ranges);
+        let is_asked = |data: &RData| [data.record_type(), RecordType::ANY].contains(&query.query_type);
+        let records = found.iter().filter(|data| query.query_class == DNSClass::IN && is_asked(data));
+        let answers: Vec<_> =
+            records.map(|data| Record::from_rdata(query.name.clone(), self.ttl, data.clone())).collect();
+        if answers.is_empty() && !is_own {
+            return None;
+        }
+        // NXDOMAIN would say that no name below this one exists either (RFC 8020).
+        let exists = !found.is_empty() || self.has_names_below(&query.name, listings);
+        let mut answer =
+            response(request, if exists { ResponseCode::NoError } else { ResponseCode::NXDomain });
+        (answer.metadata.authoritative, answer.answers) = (true, answers);
+        Some(answer)
+    }
+
+    /// Returns the records of all types for a name, and whether the host's resolvers cannot know the name.
+    fn find(&self, query: &Query, listings: &[&Listing], ranges: &[Cidr]) -> (Vec<RData>, bool) {
+        let reverse =
+            query.name.parse_arpa_name().ok().filter(|net| net.prefix_len() == family_bits(net.addr()));
+        if let Some(address) = reverse.map(|net| net.addr()) {
+            let entries = listings.iter().flat_map(|listing| &listing.entries.names);
+            let names: BTreeSet<_> =
+                entries.filter(|entry| entry.address == address).map(|entry| &entry.name).collect();
+            let names = names.into_iter().filter_map(|name| self.absolute(name));
+            let is_own = ranges.iter().any(|range| range.contains(address));
+            return (names.map(|name| RData::PTR(PTR(name))).collect(), is_own);
+        }
+        let text = text(&query.name);
+        // As in Weave Net, a single label is also found without a search domain.
+        let (name, is_own) = match self.domain.strip(&text) {
+            Some(name) => (name, true),
+            None if !text.contains('.') => (text.as_str(), false),
+            None => return (Vec::new(), false),
+        };
+        let addresses: BTreeSet<IpAddr> =
+            listings.iter().flat_map(|it| it.entries.named(name)).map(|it| it.address).collect();
+        // A name with only IPv4 must not get the IPv6 address of another host from the host's resolvers.
+        let is_address = matches!(query.query_type, RecordType::A | RecordType::AAAA);
+        let is_own = is_own || is_address && !addresses.is_empty();
+        (addresses.into_iter().map(RData::from).collect(), is_own)
+    }
+
+    fn has_names_below(&self, name: &Name, listings: &[&Listing]) -> bool {
+        let text = text(name);
+        let Some(parent) = self.domain.strip(&text) else { return false };
+        let is_below = |name: &str| name.strip_suffix(parent).is_some_and(|rest| rest.ends_with('.'));
+        parent.is_empty()
+            || listings.iter().flat_map(|it| &it.entries.names).any(|entry| is_below(&entry.name))
+    }
+
+    fn absolute(&self, name: &str) -> Option<Name> {
+        Name::from_labels(format!("{name}.{}", self.domain).split('.').map(str::as_bytes)).ok()
+    }
+}
+
+/// Returns a name in lower case and without the final dot. A dot inside a label becomes a character that no name has.
+fn text(name: &Name) -> String {
+    let label = |label| String::from_utf8_lossy(label).replace('.', "?").to_ascii_lowercase();
+    name.iter().map(label).collect::<Vec<_>>().join(".")
+}
+
+/// Returns a response without records.
+pub(crate) fn response(request: &Message, code: ResponseCode) -> Message {
+    let mut response = Message::response(request.metadata.id, request.metadata.op_code);
+    response.metadata = Metadata::response_from_request(&request.metadata);
+    (response.metadata.response_code, response.metadata.recursion_available) = (code, true);
+    response.queries.clone_from(&request.queries);
+    if request.edns.is_some() {
+        let mut edns = Edns::new();
+        edns.set_max_payload(MAX_UDP_ANSWER);
+        response.set_edns(edns);
+    }
+    response
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,95 @@
+use std::sync::Arc;
+
+use weave_proto::peer::RecordVersion;
+use weave_proto::peer::directory::{Entries, NameEntry};
+use weave_proto::peer::ipam::Signature;
+use weave_proto::{PeerKey, PeerName, PeerUid};
+
+use super::*;
+
+fn listing(names: &[(&str, &str)]) -> Listing {
+    let entry = |&(name, address): &(&str, &str)| NameEntry {
+        name: name.into(),
+        address: address.parse().unwrap(),
+        container: String::new(),
+    };
+    Listing {
+        owner: PeerName::from_bits([2; 6]),
+        uid: PeerUid(1),
+        version: RecordVersion(1),
+        entries: Entries { names: names.iter().map(entry).collect(), groups: None },
+        signature: Signature { key: PeerKey([0; 32]), r: [0; 32], s: [0; 32] },
+    }
+}
+
+fn request(name: &str, kind: RecordType) -> Message {
+    let mut request = Message::query();
+    request.add_query(Query::query(Name::from_ascii(name).unwrap(), kind));
+    request
+}
+
+/// Returns the records of the answer, or else its code.
+fn answer(request: &Message) -> String {
+    let one = listing(&[
+        ("a.shop", "10.32.0.4"),
+        ("printer", "192.0.2.7"),
+        ("web", "10.32.0.2"),
+        ("web", "fd00::2"),
+    ]);
+    let other = listing(&[("db", "10.40.0.3"), ("web", "10.32.0.2"), ("web", "10.40.0.3")]);
+    let zone = Zone { domain: "weave.local".parse().unwrap(), ttl: 1 };
+    let Some(answer) = zone.answer(request, &[&one, &other], &["10.32.0.0/12".parse().unwrap()]) else {
+        return "forwarded".to_owned();
+    };
+    assert_eq!((answer.metadata.id, &answer.queries), (request.metadata.id, &request.queries));
+    let records: Vec<_> = answer.answers.iter().map(|record| record.data.to_string()).collect();
+    if records.is_empty() { format!("{:?}", answer.metadata.response_code) } else { records.join(" ") }
+}
+
+#[test]
+fn each_query_is_answered_or_forwarded() {
+    use RecordType::{A, AAAA, MX, NS, PTR};
+    for (name, kind, expected) in [
+        ("web.weave.local.", A, "10.32.0.2 10.40.0.3"),
+        ("WeB.Weave.LOCAL.", AAAA, "fd00::2"),
+        ("a.shop.weave.local.", A, "10.32.0.4"),
+        ("db.", A, "10.40.0.3"),
+        ("db.", AAAA, "NoError"),
+        ("db.", NS, "forwarded"),
+        ("db.weave.local.", AAAA, "NoError"),
+        ("db.weave.local.", MX, "NoError"),
+        ("shop.weave.local.", A, "NoError"),
+        ("weave.local.", A, "NoError"),
+        ("hop.weave.local.", A, "NXDomain"),
+        ("a\\.shop.weave.local.", A, "NXDomain"),
+        ("other.", A, "forwarded"),
+        ("web.example.", A, "forwarded"),
+        ("web.xweave.local.", A, "forwarded"),
+        ("3.0.40.10.in-addr.arpa.", PTR, "db.weave.local. web.weave.local."),
+        ("7.2.0.192.in-addr.arpa.", PTR, "printer.weave.local."),
+        (
+            "2.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.d.f.ip6.arpa.",
+            PTR,
+            "web.weave.local.",
+        ),
+        ("9.0.32.10.in-addr.arpa.", PTR, "NXDomain"),
+        ("8.2.0.192.in-addr.arpa.", PTR, "forwarded"),
+    ] {
+        assert_eq!(answer(&request(name, kind)), expected, "{name} {kind}");
+    }
+}
+
+#[test]
+fn updates_and_requests_without_a_question_are_refused() {
+    let mut update = request("web.example.", RecordType::A);
+    update.metadata.op_code = OpCode::Update;
+    assert_eq!([answer(&update), answer(&Message::query())], ["NotImp", "FormErr"]);
+}
+
+#[test]
+fn names_outlast_a_restart_of_their_agent_but_not_their_node() {
+    let (listing, lost) = (Arc::new(listing(&[])), Instant::now());
+    let directory = Directory::from([(listing.owner, ListedPeer { listing, unreachable_since: Some(lost) })]);
+    let count = |seconds| live_listings(&directory, lost + Duration::from_secs(seconds)).count();
+    assert_eq!([count(9), count(10)], [1, 0]);
+}

@@ -1,0 +1,194 @@
+//! The rules that `--multicast` adds to both tables. [`crate::multicast`] shows the way of a packet.
+//!
+//! | chain of `bridge weave` | sees | decides |
+//! |---|---|---|
+//! | `pod_group`, `pod_rate` | a pod's packets to groups, with its own source | the rate. Queries are dropped: only the bridge asks |
+//! | `from_nodes` | frames of `weave-mc` | only packets from the range to groups pass |
+//! | `copies` | each copy that the bridge makes | messages about groups and neighbours stay on their link |
+//! | `input`, `output` | the node's own multicast | the node is no member of groups, and sends to no other node |
+
+use std::num::NonZeroU32;
+
+use weave_kernel::names::{
+    LINK_LOCAL_GROUPS, MULTICAST_VXLAN, MULTICAST_VXLAN_ID, MULTICAST_VXLAN_TTL, PORT_PREFIX,
+};
+use weave_nftables::{BaseHook, Field, Hook, Icmpv6, IpFamily, Layer, Rule, Table, octets};
+
+use super::guard::{ARP, FRAME_TO, PRIORITY};
+use super::{
+    DESTINATION, DropReason, FRAME_FROM, FRAME_TYPE, ICMP_TYPE, LOCAL, PodFamily, SkeletonInputs,
+    TUNNEL_PREFIX, base, chain, count_and_drop, device, equals_network, rule, to_vxlan,
+};
+use crate::firewall::Set;
+use crate::firewall::recorded::RecordedSet;
+
+const IGMP: [u8; 1] = [2];
+const ICMPV6: [u8; 1] = [58];
+/// The types of reports and leave messages of IGMP (RFC 2236, RFC 3376) and of MLD (RFC 2710, RFC 3810).
+const IGMP_REPORTS: [u8; 4] = [0x12, 0x16, 0x17, 0x22];
+const MLD_REPORTS: [u8; 3] = [131, 132, 143];
+/// The bit of a MAC address that marks multicast and broadcast.
+const GROUP_BIT: [u8; 6] = [1, 0, 0, 0, 0, 0];
+const BROADCAST: [u8; 4] = [0xff; 4];
+const TTL: Field = Field::payload(Layer::Network, 8, 1);
+/// The network identifier in a VXLAN packet, after the UDP header and the flags.
+const VXLAN_ID: Field = Field::payload(Layer::Transport, 12, 3);
+
+/// Lets multicast pass the table `inet weave`.
+///
+/// With br_netfilter, bridged frames pass its hooks. And encrypted multicast is VXLAN between the nodes' own addresses, which the
+/// tunnels carry. Packets of pods and other hosts to these addresses were forwarded, so their TTL is lower.
+pub(super) fn extend_routed(table: &mut Table, inputs: &SkeletonInputs) {
+    let [_, id @ ..] = MULTICAST_VXLAN_ID.to_be_bytes();
+    let vxlan = |rule: Rule| to_vxlan(rule).ipv4().equals(TTL, [MULTICAST_VXLAN_TTL]).equals(VXLAN_ID, id);
+    let arriving = vxlan(rule().equals(Field::INPUT_NAME, TUNNEL_PREFIX))
+        .equals(Field::DESTINATION_TYPE, LOCAL.to_ne_bytes());
+    prepend(table, "prerouting", [arriving.untrack().accept()]);
+    // An old forwarding entry must not send unencrypted packets to a peer that encrypts now.
+    let in_overlay = equals_network(vxlan(rule()), DESTINATION, inputs.universe).untrack().accept();
+    prepend(table, "output", [in_overlay, vxlan(rule()).outside([DESTINATION], Set::Peers4.name()).drop()]);
+    let families = inputs.families();
+    let to_groups =
+        families.iter().flat_map(|family| to_groups(rule().differs(Field::PACKET_TYPE, [0]), family));
+    prepend(table, "from_bridge", to_groups.map(|rule| rule.untrack().accept()));
+}
+
+/// Lets multicast pass the table `bridge weave`.
+pub(super) fn extend_guard(table: &mut Table, inputs: &SkeletonInputs, rate: NonZeroU32) {
+    let families = inputs.families();
+    let (from_pods, from_nodes) = (
+        rule().equals(Field::INPUT_NAME, PORT_PREFIX),
+        rule().equals(Field::INPUT_NAME, device(MULTICAST_VXLAN)),
+    );
+    let to_nodes = rule().equals(Field::OUTPUT_NAME, device(MULTICAST_VXLAN));
+    let (mut pod, mut nodes) = (Vec::new(), Vec::new());
+    for family in &families {
+        let pods = if family.ip == IpFamily::V4 { Set::Pods } else { Set::Pods6 };
+        for to_group in to_groups(with_group_bit(rule()), family) {
+            pod.push(
+                to_group
+                    .clone()
+                    .within([Field::INPUT_NAME, FRAME_FROM, family.ip.source()], pods.name())
+                    .goto("pod_group"),
+            );
+            let (source, range) =
+                family.ip.source().leading(&octets(family.range.first()), family.range.prefix());
+            nodes.push(to_group.equals(source, range).accept());
+        }
+    }
+    if inputs.ipv6.is_some() {
+        // The kernel sends reports from no address or a link-local one.
+        let from_port =
+            || with_group_bit(rule()).ipv6().within([Field::INPUT_NAME, FRAME_FROM], Set::PortMacs.name());
+        let reports = MLD_REPORTS.map(|kind| {
+            from_port().equals(Field::PROTOCOL, ICMPV6).equals(ICMP_TYPE, [kind]).goto("pod_rate")
+        });
+        pod.splice(..0, reports);
+    }
+    let input = vec![from_pods.clone().goto("to_node"), from_nodes.clone().drop()];
+    prepend(table, "prerouting", [from_nodes.clone().goto("from_nodes")]);
+    prepend(table, "pod", pod);
+    let copies = [from_pods, from_nodes].map(|from| with_group_bit(from).goto("copies"));
+    prepend(table, "forward", copies.into_iter().chain([to_nodes.clone().drop()]));
+    let nodes = control_messages()
+        .map(Rule::drop)
+        .chain(nodes)
+        .chain([count_and_drop(rule(), DropReason::Multicast)]);
+    table.chains.extend([
+        chain("pod_group", pod_group_rules()),
+        chain("pod_rate", rate_rules(rate)),
+        chain("too_fast", too_fast_rules()),
+        chain("from_nodes", nodes.collect()),
+        chain("copies", copy_rules(&to_nodes)),
+        chain("to_node", to_node_rules()),
+        base("input", BaseHook::filter(Hook::Input, PRIORITY), input),
+        base("output", BaseHook::filter(Hook::Output, PRIORITY), vec![to_nodes.drop()]),
+    ]);
+    table
+        .chains
+        .iter_mut()
+        .flat_map(|chain| &mut chain.rules)
+        .for_each(|rule| *rule = std::mem::take(rule).for_frames());
+    table.sets.extend(RecordedSet::OF_MULTICAST.map(RecordedSet::description));
+    table.counters.push(DropReason::MulticastRate.name());
+}
+
+/// Returns the rules that refuse a pod's queries, and let the rate decide on all else.
+fn pod_group_rules() -> Vec<Rule> {
+    let igmp = || rule().ipv4().equals(Field::PROTOCOL, IGMP);
+    let reports = IGMP_REPORTS.map(|kind| igmp().equals(ICMP_TYPE, [kind]).goto("pod_rate"));
+    let solicitation = rule().ipv6().icmpv6(Icmpv6::NeighbourSolicitation).accept();
+    let others = control_messages().map(|message| count_and_drop(message, DropReason::Multicast));
+    reports.into_iter().chain([solicitation]).chain(others).chain([rule().goto("pod_rate")]).collect()
+}
+
+fn rate_rules(rate: NonZeroU32) -> Vec<Rule> {
+    vec![
+        rule().rate_above(Field::INPUT_NAME, RecordedSet::MulticastRates.name(), rate.get()).goto("too_fast"),
+        rule().accept(),
+    ]
+}
+
+fn too_fast_rules() -> Vec<Rule> {
+    vec![
+        rule().record([Field::INPUT_NAME], RecordedSet::FastPorts.name()),
+        count_and_drop(rule(), DropReason::MulticastRate),
+    ]
+}
+
+/// Returns the rules for each copy to a pod or to the other nodes.
+fn copy_rules(to_nodes: &Rule) -> Vec<Rule> {
+    // In hairpin mode, the bridge also makes a copy for the sender.
+    let to_sender = rule().within([Field::OUTPUT_NAME, FRAME_FROM], Set::PortMacs.name());
+    let mut rules: Vec<_> = [to_sender, rule().equals(FRAME_TYPE, ARP)]
+        .into_iter()
+        .chain(control_messages())
+        .map(Rule::drop)
+        .collect();
+    rules.push(rule().within([Field::OUTPUT_NAME], Set::Ports.name()).accept());
+    // No node lists link-local groups. They use the forwarding entry for broadcasts.
+    for (first, prefix) in LINK_LOCAL_GROUPS {
+        let family = IpFamily::of(first);
+        let (destination, value) = family.destination().leading(&octets(first), prefix);
+        rules.push(rule().ip(family).equals(destination, value).set_frame_destination([0xff; 6]));
+    }
+    rules.extend([to_nodes.clone().equals(Field::INPUT_NAME, PORT_PREFIX).accept(), rule().drop()]);
+    rules
+}
+
+/// Returns the rules for frames from pods to the node. Of multicast, it needs only what finds the gateway.
+fn to_node_rules() -> Vec<Rule> {
+    let needed = [
+        rule().equals(FRAME_TO.masked(GROUP_BIT), [0; 6]),
+        rule().equals(FRAME_TYPE, ARP),
+        rule().ipv6().icmpv6(Icmpv6::NeighbourSolicitation),
+    ];
+    needed.into_iter().map(Rule::accept).chain([rule().drop()]).collect()
+}
+
+/// Matches IGMP, and all informational messages of ICMPv6 except echoes: MLD, neighbour discovery, and those of routers.
+fn control_messages() -> impl Iterator<Item = Rule> {
+    let informational =
+        rule().ipv6().equals(Field::PROTOCOL, ICMPV6).equals(ICMP_TYPE.masked([0x80]), [0x80]);
+    [rule().ipv4().equals(Field::PROTOCOL, IGMP), informational.differs(ICMP_TYPE.masked([0xfe]), [128])]
+        .into_iter()
+}
+
+/// Matches packets to the groups of a family, and to the broadcast address.
+fn to_groups(rule: Rule, family: &PodFamily) -> Vec<Rule> {
+    let (rule, (first, prefix)) = (rule.ip(family.ip), family.multicast);
+    let (groups, value) = family.ip.destination().leading(&octets(first), prefix);
+    let broadcast =
+        (family.ip == IpFamily::V4).then(|| rule.clone().equals(Field::IPV4_DESTINATION, BROADCAST));
+    [rule.equals(groups, value)].into_iter().chain(broadcast).collect()
+}
+
+fn with_group_bit(rule: Rule) -> Rule {
+    rule.equals(FRAME_TO.masked(GROUP_BIT), GROUP_BIT)
+}
+
+fn prepend(table: &mut Table, chain: &str, rules: impl IntoIterator<Item = Rule>) {
+    if let Some(chain) = table.chains.iter_mut().find(|it| it.name == chain) {
+        chain.rules.splice(..0, rules);
+    }
+}

@@ -1,0 +1,113 @@
+//! Derives which nodes get a copy of each frame.
+
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+
+use weave_kernel::names::{LINK_LOCAL_GROUPS, Mac};
+use weave_proto::Cidr;
+use weave_proto::peer::directory::Directory;
+
+use super::Remotes;
+
+const BROADCAST: Mac = Mac([0xff; 6]);
+
+/// The forwarding entries of the VXLAN device: a frame to the MAC address is sent to the IP address. A frame without an entry is dropped.
+pub(super) type ForwardingEntries = BTreeSet<(Mac, IpAddr)>;
+
+/// Returns the entries for all peers with multicast. A peer without a listing keeps its `earlier` entries.
+pub(super) fn desired(
+    directory: &Directory,
+    remotes: &Remotes,
+    earlier: Option<&ForwardingEntries>,
+) -> ForwardingEntries {
+    let (mut entries, mut unlisted) = (ForwardingEntries::new(), BTreeSet::new());
+    for (peer, &remote) in remotes {
+        match directory.get(peer).map(|listed| &listed.listing.entries.groups) {
+            Some(Some(groups)) => entries
+                .extend(groups.iter().map(|&group| mac(group)).chain([BROADCAST]).map(|mac| (mac, remote))),
+            Some(None) => {}
+            None => drop(unlisted.insert(remote)),
+        }
+    }
+    entries.extend(earlier.into_iter().flatten().filter(|(_, remote)| unlisted.contains(remote)));
+    entries
+}
+
+/// Returns whether a group reaches all nodes, so that none lists it.
+pub(super) fn is_link_local(group: IpAddr) -> bool {
+    LINK_LOCAL_GROUPS
+        .iter()
+        .any(|&(first, prefix)| Cidr::new(first, prefix).is_ok_and(|groups| groups.contains(group)))
+}
+
+/// Returns the MAC address of a group (RFC 1112, RFC 2464). Several groups have the same.
+fn mac(group: IpAddr) -> Mac {
+    match group {
+        IpAddr::V4(group) => {
+            let [_, high, middle, low] = group.octets();
+            Mac([0x01, 0x00, 0x5e, high & 0x7f, middle, low])
+        }
+        IpAddr::V6(group) => {
+            let [.., a, b, c, d] = group.octets();
+            Mac([0x33, 0x33, a, b, c, d])
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use weave_proto::peer::RecordVersion;
+    use weave_proto::peer::directory::{Entries, ListedPeer, Listing};
+    use weave_proto::peer::ipam::Signature;
+    use weave_proto::{PeerKey, PeerName, PeerUid};
+
+    use super::*;
+
+    #[test]
+    fn only_nodes_with_members_get_a_group_and_unlisted_ones_keep_theirs() {
+        let (name, remote) = (
+            |number| PeerName::from_bits([2, 0, 0, 0, 0, number]),
+            |number| IpAddr::from([192, 0, 2, number]),
+        );
+        let listed = |number, groups: Option<&[&str]>| {
+            let entries = Entries {
+                names: Vec::new(),
+                groups: groups.map(|all| all.iter().map(|it| it.parse().unwrap()).collect()),
+            };
+            let signature = Signature { key: PeerKey([0; 32]), r: [0; 32], s: [0; 32] };
+            let listing = Listing {
+                owner: name(number),
+                uid: PeerUid(1),
+                version: RecordVersion(1),
+                entries,
+                signature,
+            };
+            (name(number), ListedPeer { listing: Arc::new(listing), unreachable_since: None })
+        };
+        let directory = [
+            listed(1, Some(&["239.129.2.3", "ff05::1:3"])),
+            listed(2, Some(&[])),
+            listed(3, None),
+            listed(5, Some(&[])),
+        ]
+        .into();
+        let remotes = (1..=4).map(|number| (name(number), remote(number))).collect();
+        let earlier = (3..=5).map(|number| (BROADCAST, remote(number))).collect();
+        let shown = |earlier| {
+            desired(&directory, &remotes, earlier)
+                .iter()
+                .map(|(mac, to)| format!("{mac} {to}"))
+                .collect::<Vec<_>>()
+        };
+        let expected = [
+            "01:00:5e:01:02:03 192.0.2.1",
+            "33:33:00:01:00:03 192.0.2.1",
+            "ff:ff:ff:ff:ff:ff 192.0.2.1",
+            "ff:ff:ff:ff:ff:ff 192.0.2.2",
+        ];
+        assert_eq!(shown(None), expected);
+        assert_eq!(shown(Some(&earlier)), [&expected[..], &["ff:ff:ff:ff:ff:ff 192.0.2.4"]].concat());
+    }
+}

@@ -1,0 +1,146 @@
+//! Reads the bridge's multicast database, and changes the VXLAN device for multicast.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+
+use netlink_packet_core::{NLM_F_DUMP, NLM_F_REQUEST};
+use netlink_packet_route::link::{
+    AfSpecInet6, AfSpecUnspec, BridgeMulticastRouterType, In6AddrGenMode, InfoBridgePort, InfoData, InfoKind,
+    InfoPortData, InfoPortKind, InfoVxlan, LinkAttribute, LinkFlags, LinkInfo, LinkMessage,
+};
+use netlink_packet_route::neighbour::NeighbourMessage;
+use netlink_packet_route::{AddressFamily, RouteNetlinkMessage};
+use weave_kernel::names::{MULTICAST_VXLAN, MULTICAST_VXLAN_ID, MULTICAST_VXLAN_TTL, PORT_PREFIX};
+use weave_kernel::{ChangeRequest, KernelError, Netlink, attributes, read_u32};
+use weave_nftables::Message;
+use weave_proto::ipv6::IPV6_MIN_MTU;
+
+use super::entries::ForwardingEntries;
+use crate::net::messages::{link_by_name, tunnel, vxlan_settings};
+use crate::net::observe::{self, ObservedLink};
+
+/// `RTM_GETMDB`.
+const GET_DATABASE: u16 = 86;
+/// The type of the attributes that lead to an entry: `MDBA_MDB`, `MDBA_MDB_ENTRY` and `MDBA_MDB_ENTRY_INFO`.
+const NESTED_ENTRY: u16 = 1;
+
+/// Returns the groups that each pod's port has joined.
+pub(super) fn groups_by_port(
+    netlink: &Netlink,
+    bridge: u32,
+) -> Result<BTreeMap<String, BTreeSet<IpAddr>>, KernelError> {
+    let mut request = Message::new(GET_DATABASE, NLM_F_REQUEST | NLM_F_DUMP, AddressFamily::Bridge.into());
+    // `struct br_port_msg` has the family, and then the index of a bridge. A request cannot select one.
+    request.raw(&[0; 4]);
+    let replies = netlink
+        .dump(&request.finish())
+        .map_err(|error| KernelError::Observe { what: "multicast groups", error })?;
+    let mut groups: BTreeMap<u32, BTreeSet<IpAddr>> = BTreeMap::new();
+    for reply in
+        replies.iter().map(|reply| reply.attributes()).filter(|reply| read_u32(reply, 0) == Some(bridge))
+    {
+        let entries = nested(reply.get(4..).unwrap_or_default()).flat_map(nested).flat_map(nested);
+        for (port, group) in entries.filter_map(member) {
+            groups.entry(port).or_default().insert(group);
+        }
+    }
+    if groups.keys().all(|&port| port == bridge) {
+        return Ok(BTreeMap::new());
+    }
+    let ports = observe::links(netlink)?.into_iter().filter(|(name, _)| name.starts_with(PORT_PREFIX));
+    Ok(ports.filter_map(|(name, link)| Some((name, groups.remove(&link.index)?))).collect())
+}
+
+fn nested(list: &[u8]) -> impl Iterator<Item = &[u8]> {
+    let mut found = Vec::new();
+    attributes(list, |kind, value| found.extend((kind == NESTED_ENTRY).then_some(value)));
+    found.into_iter()
+}
+
+/// Reads the port and the group of a `struct br_mdb_entry`.
+fn member(entry: &[u8]) -> Option<(u32, IpAddr)> {
+    let (address, protocol) = entry.get(8..)?.split_first_chunk::<16>()?;
+    let group = match protocol.first_chunk()? {
+        [0x08, 0x00] => IpAddr::from(*address.first_chunk::<4>()?),
+        [0x86, 0xdd] => IpAddr::from(*address),
+        _ => return None,
+    };
+    read_u32(entry, 0).zip(group.is_multicast().then_some(group))
+}
+
+/// Creates the device or repairs its settings. Returns its index, and whether it has changed.
+pub(super) fn ensure_device(netlink: &Netlink, bridge: &ObservedLink) -> Result<(u32, bool), KernelError> {
+    let found = observe::link_by_name(netlink, MULTICAST_VXLAN)?;
+    let is_right =
+        |link: &&ObservedLink| link.up && link.master == Some(bridge.index) && link.mtu == bridge.mtu;
+    if let Some(link) = found.as_ref().filter(is_right) {
+        return Ok((link.index, false));
+    }
+    let step = format!("set up the device {MULTICAST_VXLAN}");
+    let change = |message| ChangeRequest::modify(&step, RouteNetlinkMessage::NewLink(message));
+    let mut changes = Vec::new();
+    if found.is_none() {
+        let mut settings = vxlan_settings(MULTICAST_VXLAN_ID);
+        settings.push(InfoVxlan::Ttl(MULTICAST_VXLAN_TTL));
+        let info = LinkAttribute::LinkInfo(vec![
+            LinkInfo::Kind(InfoKind::Vxlan),
+            LinkInfo::Data(InfoData::Vxlan(settings)),
+        ]);
+        changes.push(ChangeRequest::create(
+            &step,
+            RouteNetlinkMessage::NewLink(link_by_name(MULTICAST_VXLAN, [info])),
+        ));
+    }
+    changes.push(change(link_by_name(
+        MULTICAST_VXLAN,
+        [LinkAttribute::Mtu(bridge.mtu), LinkAttribute::Controller(bridge.index)],
+    )));
+    // With an address, the device would send to the other nodes by itself. The file exists if the kernel supports IPv6.
+    if bridge.mtu >= IPV6_MIN_MTU && std::path::Path::new("/proc/net/if_inet6").exists() {
+        let none = AfSpecUnspec::Inet6(vec![AfSpecInet6::AddrGenMode(In6AddrGenMode::None)]);
+        changes.push(change(link_by_name(MULTICAST_VXLAN, [LinkAttribute::AfSpecUnspec(vec![none])])));
+    }
+    changes.push(change(port_settings()));
+    netlink.apply(changes)?;
+    let missing = || KernelError::Step { step, error: std::io::ErrorKind::NotFound.into() };
+    Ok((observe::link_by_name(netlink, MULTICAST_VXLAN)?.ok_or_else(missing)?.index, true))
+}
+
+/// Returns the request that sets the port up. As a router's port, it gets the packets of all groups, and no unicast.
+fn port_settings() -> LinkMessage {
+    let flags = InfoPortData::BridgePort(vec![
+        InfoBridgePort::Learning(false),
+        InfoBridgePort::UnicastFlood(false),
+        InfoBridgePort::MulticastRouter(BridgeMulticastRouterType::Permanent),
+    ]);
+    let info = vec![LinkInfo::PortKind(InfoPortKind::Bridge), LinkInfo::PortData(flags)];
+    let mut message = link_by_name(MULTICAST_VXLAN, [LinkAttribute::LinkInfo(info)]);
+    (message.header.flags, message.header.change_mask) = (LinkFlags::Up, LinkFlags::Up);
+    message
+}
+
+/// Reads the forwarding entries of the device with this index.
+pub(super) fn entries(netlink: &Netlink, device: u32) -> Result<ForwardingEntries, KernelError> {
+    Ok(observe::tunnels(netlink, device)?.into_iter().collect())
+}
+
+/// Changes the forwarding entries from `found` to `desired`. Removals come first, so that no node gets a packet twice.
+pub(super) fn change_entries(
+    netlink: &Netlink,
+    device: u32,
+    found: &ForwardingEntries,
+    desired: &ForwardingEntries,
+) -> Result<(), KernelError> {
+    let entry = |&(mac, remote): &(_, IpAddr)| -> (String, NeighbourMessage) {
+        (format!("the forwarding entry from {mac} to {remote}"), tunnel(device, mac, Some(remote)))
+    };
+    let removals = found.difference(desired).map(entry);
+    let removals = removals.map(|(name, entry)| {
+        ChangeRequest::modify(format!("remove {name}"), RouteNetlinkMessage::DelNeighbour(entry))
+    });
+    let additions = desired.difference(found).map(entry);
+    let additions = additions.map(|(name, entry)| {
+        ChangeRequest::append(format!("add {name}"), RouteNetlinkMessage::NewNeighbour(entry))
+    });
+    netlink.apply(removals.chain(additions).collect())
+}

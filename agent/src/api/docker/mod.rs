@@ -1,0 +1,279 @@
+//! The network driver and the IPAM driver `weave` for Docker: JSON over HTTP on a unix socket.
+//!
+//! ```text
+//!   docker network create ── RequestPool, CreateNetwork ──> checks only: all networks share the range of the agents
+//!   docker run ───────────── RequestAddress, CreateEndpoint, Join ──> weave_cni_server::endpoints
+//!                       <─── which container has this endpoint? ───── names
+//! ```
+//! The calls are those of libnetwork's `docs/remote.md` and `docs/ipam.md`. The drivers have local scope, so they need no swarm.
+
+mod names;
+
+use std::collections::BTreeSet;
+use std::io;
+use std::net::IpAddr;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use anyhow::{Context as _, Result, bail, ensure};
+use axum::body::Bytes;
+use axum::extract::State;
+use http::{StatusCode, Uri, header};
+use serde_json::{Value, json};
+use tokio::net::UnixListener;
+use tokio::sync::Notify;
+use weave_base::notes::Notes;
+use weave_cni_server::{AddressAllocator, BridgeInfo, Cni, PortManager};
+use weave_proto::Cidr;
+use weave_proto::local::cni::{CniError, mac_from_text};
+
+/// File name of the socket in the run directory.
+pub(crate) const SOCKET: &str = "docker.sock";
+
+/// The name of both drivers, and of their address space.
+const NAME: &str = "weave";
+/// The ID of the pool with IPv6 addresses. That of the other is [`NAME`].
+const IPV6_POOL: &str = "weave-ipv6";
+const GATEWAY: &str = "com.docker.network.gateway";
+/// The option of Weave Net's plugin for multicast. `--multicast` decides here.
+const MULTICAST_OPTION: &str = "works.weave.multicast";
+/// The kinds of routes in the answer to `Join`.
+const NEXT_HOP: u8 = 0;
+const CONNECTED: u8 = 1;
+
+/// The drivers.
+pub(crate) struct DockerPlugin<A, P> {
+    cni: Arc<Cni<A, P>>,
+    /// Notified when a container has joined, so that its names are looked up.
+    joined: Notify,
+    /// The endpoints with an IPv6 address that have not joined yet. `Join` does not repeat the addresses.
+    ipv6_endpoints: Mutex<BTreeSet<String>>,
+}
+
+impl<A: AddressAllocator, P: PortManager> DockerPlugin<A, P> {
+    /// Opens the socket, for root only. Returns a task that serves it. `engine` is the socket of Docker's API.
+    ///
+    /// # Errors
+    /// Returns an error if the socket cannot be created.
+    pub(crate) fn bind(
+        cni: Arc<Cni<A, P>>,
+        run_dir: &Path,
+        engine: Option<PathBuf>,
+        notes: Notes,
+    ) -> io::Result<impl Future<Output = ()> + use<A, P>> {
+        let listener = weave_files::listen(&run_dir.join(SOCKET))?;
+        listener.set_nonblocking(true)?;
+        let listener = UnixListener::from_std(listener)?;
+        let plugin = Arc::new(Self { cni, joined: Notify::new(), ipv6_endpoints: Mutex::default() });
+        let routes = axum::Router::new().fallback(Self::respond).with_state(Arc::clone(&plugin));
+        Ok(async move {
+            tokio::select! {
+                _ = axum::serve(listener, routes).into_future() => {}
+                () = names::watch(&plugin.cni, &plugin.joined, engine.as_deref(), &notes) => {}
+            }
+        })
+    }
+
+    async fn respond(
+        State(plugin): State<Arc<Self>>,
+        uri: Uri,
+        body: Bytes,
+    ) -> impl axum::response::IntoResponse {
+        let call = uri.path().trim_start_matches('/');
+        // Some calls have no body.
+        let request = serde_json::from_slice(&body).unwrap_or(Value::Null);
+        let answer = match call.split_once('.') {
+            Some(("Plugin", "Activate")) => {
+                Ok(Some(json!({ "Implements": ["NetworkDriver", "IpamDriver"] })))
+            }
+            Some(("IpamDriver", method)) => plugin.ipam_call(method, &request).await,
+            Some(("NetworkDriver", method)) => plugin.network_call(method, &request).await,
+            Some(_) | None => Ok(None),
+        };
+        let (status, answer) = match answer {
+            Ok(Some(answer)) => (StatusCode::OK, answer),
+            Ok(None) => (StatusCode::NOT_FOUND, json!({ "Err": format!("weave has no call {call}") })),
+            Err(error) => {
+                tracing::warn!(call, %error, "refusing a call of Docker");
+                (StatusCode::INTERNAL_SERVER_ERROR, json!({ "Err": format!("{error:#}") }))
+            }
+        };
+        (status, [(header::CONTENT_TYPE, "application/vnd.docker.plugins.v1+json")], answer.to_string())
+    }
+
+    fn ipv6_endpoints(&self) -> MutexGuard<'_, BTreeSet<String>> {
+        self.ipv6_endpoints.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Performs a call of the IPAM driver. `None` if it is unknown.
+    async fn ipam_call(&self, method: &str, request: &Value) -> Result<Option<Value>> {
+        Ok(Some(match method {
+            "GetCapabilities" => json!({ "RequiresMACAddress": true, "RequiresRequestReplay": false }),
+            "GetDefaultAddressSpaces" => {
+                json!({ "LocalDefaultAddressSpace": NAME, "GlobalDefaultAddressSpace": NAME })
+            }
+            "RequestPool" => {
+                let (bridge, gateway) = self.cni.ready_bridge().await.map_err(refusal)?;
+                pool(request, &bridge, gateway)?
+            }
+            "RequestAddress" => json!({ "Address": self.request_address(request).await?.to_string() }),
+            "ReleaseAddress" => {
+                self.cni.release_address(address(&request["Address"])?).await.map_err(refusal)?;
+                json!({})
+            }
+            "ReleasePool" => json!({}),
+            _ => return Ok(None),
+        }))
+    }
+
+    async fn request_address(&self, request: &Value) -> Result<Cidr> {
+        let Some(mac) =
+            request["Options"]["com.docker.network.endpoint.macaddress"].as_str().and_then(mac_from_text)
+        else {
+            bail!(
+                "weave does not support --gateway and --aux-address: the gateway is the node's own address"
+            );
+        };
+        let wanted = (!is_unset(&request["Address"])).then(|| address(&request["Address"])).transpose()?;
+        let (bridge, _) = self.cni.ready_bridge().await.map_err(refusal)?;
+        if request["PoolID"] != IPV6_POOL {
+            return Ok(Cidr::host(self.cni.request_address(mac, wanted).await.map_err(refusal)?));
+        }
+        let assigned = ipv6_twin(&bridge, self.cni.requested_address(mac).await.map_err(refusal)?)?;
+        ensure!(
+            wanted.is_none_or(|it| it == assigned),
+            "a container's IPv6 address ends with its IPv4 address: use only --ip"
+        );
+        Ok(Cidr::host(assigned))
+    }
+
+    /// Performs a call of the network driver. `None` if it is unknown.
+    async fn network_call(&self, method: &str, request: &Value) -> Result<Option<Value>> {
+        let id = || {
+            request["EndpointID"]
+                .as_str()
+                .filter(|id| !id.is_empty())
+                .context("the request has no EndpointID")
+        };
+        match method {
+            "GetCapabilities" => return Ok(Some(json!({ "Scope": "local", "ConnectivityScope": "global" }))),
+            "EndpointOperInfo" => return Ok(Some(json!({ "Value": {} }))),
+            "CreateNetwork" => check_network(request)?,
+            "CreateEndpoint" => {
+                let interface = &request["Interface"];
+                let mac = interface["MacAddress"]
+                    .as_str()
+                    .and_then(mac_from_text)
+                    .context("the request has no MacAddress")?;
+                self.cni
+                    .create_endpoint(id()?, address(&interface["Address"])?, mac)
+                    .await
+                    .map_err(refusal)?;
+                if !is_unset(&interface["AddressIPv6"]) {
+                    self.ipv6_endpoints().insert(id()?.to_owned());
+                }
+            }
+            "Join" => {
+                let (bridge, gateway) = self.cni.ready_bridge().await.map_err(refusal)?;
+                let interface = self.cni.endpoint_interface(id()?).await.map_err(refusal)?;
+                let has_ipv6 = self.ipv6_endpoints().remove(id()?);
+                self.joined.notify_one();
+                let publishes_ports = !is_unset(&request["Options"]["com.docker.network.portmap"]);
+                let mut answer = routes(&bridge, gateway, has_ipv6, publishes_ports)?;
+                answer["InterfaceName"] = json!({ "SrcName": interface, "DstPrefix": "eth" });
+                return Ok(Some(answer));
+            }
+            "DeleteEndpoint" => {
+                self.ipv6_endpoints().remove(id()?);
+                self.cni.delete_endpoint(id()?).await.map_err(refusal)?;
+            }
+            "DeleteNetwork" | "Leave" | "DiscoverNew" | "DiscoverDelete" => {}
+            "ProgramExternalConnectivity" | "RevokeExternalConnectivity" => {}
+            _ => return Ok(None),
+        }
+        Ok(Some(json!({})))
+    }
+}
+
+/// Answers `RequestPool`.
+fn pool(request: &Value, bridge: &BridgeInfo, gateway: IpAddr) -> Result<Value> {
+    ensure!(
+        is_unset(&request["SubPool"]),
+        "weave does not support --ip-range: each node has its own share of the range"
+    );
+    let is_ipv6 = request["V6"] == true;
+    let (id, range, gateway) = match bridge.ipv6.filter(|_| is_ipv6) {
+        Some(range) => (IPV6_POOL, range.cidr(), ipv6_twin(bridge, gateway)?),
+        None if is_ipv6 => bail!(NO_IPV6),
+        None => (NAME, bridge.range, gateway),
+    };
+    let pool = match request["Pool"].as_str().filter(|pool| !pool.is_empty()) {
+        Some(subnet) if subnet.parse().ok() == Some(range) => range.to_string(),
+        Some(subnet) => {
+            bail!("cannot use the subnet {subnet}: all containers are in {range} and reach each other")
+        }
+        None if is_ipv6 => range.to_string(),
+        // Docker asks again without end if a pool overlaps a route of the node, as the range does. It does not check this pool.
+        None => "0.0.0.0/0".to_owned(),
+    };
+    Ok(json!({ "PoolID": id, "Pool": pool, "Data": { GATEWAY: Cidr::host(gateway).to_string() } }))
+}
+
+/// Refuses a network whose addresses or options the driver cannot honour.
+fn check_network(request: &Value) -> Result<()> {
+    ensure!(
+        request["IPv4Data"][0]["AddressSpace"] == NAME,
+        "the agents choose the IPv4 addresses: add --ipam-driver {NAME}, or in Compose `ipam: {{driver: {NAME}}}`"
+    );
+    let options = &request["Options"];
+    ensure!(
+        is_unset(&options["com.docker.network.internal"]),
+        "weave does not support --internal: all its containers reach each other"
+    );
+    let mut given =
+        options["com.docker.network.generic"].as_object().into_iter().flatten().map(|(name, _)| name);
+    given
+        .find(|name| *name != MULTICAST_OPTION)
+        .map_or(Ok(()), |name| bail!("a network of weave has no option {name:?}"))
+}
+
+/// Returns the gateways and routes for `Join`. Without a gateway, Docker adds its own bridge, on which it publishes the ports.
+fn routes(bridge: &BridgeInfo, gateway: IpAddr, has_ipv6: bool, publishes_ports: bool) -> Result<Value> {
+    let mut families = vec![("Gateway", bridge.range, gateway)];
+    if let Some(range) = bridge.ipv6.filter(|_| has_ipv6) {
+        families.push(("GatewayIPv6", range.cidr(), ipv6_twin(bridge, gateway)?));
+    }
+    let (mut answer, mut routes) = (json!({}), Vec::new());
+    for (field, range, gateway) in families {
+        routes.push(json!({ "Destination": Cidr::host(gateway).to_string(), "RouteType": CONNECTED }));
+        routes.push(json!({ "Destination": range.to_string(), "RouteType": NEXT_HOP, "NextHop": gateway }));
+        if !publishes_ports {
+            answer[field] = json!(gateway);
+        }
+    }
+    routes.extend(
+        bridge.has_multicast.then(|| json!({ "Destination": "224.0.0.0/4", "RouteType": CONNECTED })),
+    );
+    answer["StaticRoutes"] = routes.into();
+    Ok(answer)
+}
+
+const NO_IPV6: &str = "containers of this node have no IPv6: start the agents with --ipv6-prefix";
+
+fn ipv6_twin(bridge: &BridgeInfo, address: IpAddr) -> Result<IpAddr> {
+    Ok(bridge.ipv6.and_then(|range| range.address(address)).context(NO_IPV6)?.into())
+}
+
+/// Parses an address, with or without a prefix length.
+fn address(value: &Value) -> Result<IpAddr> {
+    let text = value.as_str().and_then(|text| text.split('/').next());
+    text.and_then(|text| text.parse().ok()).with_context(|| format!("{value} is not an address"))
+}
+
+fn is_unset(value: &Value) -> bool {
+    [Value::Null, json!(false), json!(""), json!([])].contains(value)
+}
+
+fn refusal(error: CniError) -> anyhow::Error {
+    anyhow::anyhow!("{error}")
+}

@@ -1,0 +1,162 @@
+//! `weave dns-add`, `dns-remove`, `dns-lookup`, `dns-args` and `weave status dns`, with the arguments of Weave Net.
+
+use std::net::IpAddr;
+use std::path::Path;
+
+use clap::{ArgAction, Args};
+use weave_base::text::trim;
+use weave_proto::local::cni::AttachmentKey;
+use weave_proto::local::directory::{DnsRequest, DnsStatus, NameSelection, NameStatus};
+
+use super::attach::find_attached;
+use super::client::AgentClient;
+use super::{CommandError, Exit, Terminal};
+use crate::status::render::Table;
+
+/// `weave dns-add` and `weave dns-remove`.
+#[derive(Debug, Clone, PartialEq, Eq, Args)]
+#[command(disable_help_flag = true)]
+pub struct NameArgs {
+    /// IP addresses, and then a container as for `weave attach`. Without an address, those of the container count
+    #[arg(value_name = "ADDRESS|CONTAINER", required = true)]
+    pub words: Vec<String>,
+
+    /// The name, such as db or db.weave.local
+    #[arg(short = 'h', long, value_name = "NAME")]
+    pub name: Option<String>,
+
+    /// Print help
+    #[arg(long, action = ArgAction::Help)]
+    help: Option<bool>,
+}
+
+pub(super) const ADD: &str = "\
+Add a name that containers on all nodes can look up. A container's names end with the container. A name without a container \
+stays until `weave dns-remove`, also after a reboot. A name can have several addresses, on any nodes.";
+
+pub(super) const ADD_EXAMPLES: &str = "\
+Examples:
+  weave dns-add web -h shop.weave.local       a further name of the container web
+  weave dns-add 192.0.2.7 -h printer          a name for another host";
+
+pub(super) const REMOVE: &str = "\
+Remove names on the node that has them. Without --name, all names of the container or of the addresses are removed.";
+
+pub(super) const ARGS: &str = "\
+Print the options with which a container of Docker or podman finds others by name. If DNS is off, print nothing.
+
+  docker run --network weave $(weave dns-args) …";
+
+const OFF: &str = "this agent has no DNS: it runs in Kubernetes, or with --no-dns";
+
+pub(super) fn add(agent: &AgentClient, args: &NameArgs, run_dir: &Path) -> Result<(), CommandError> {
+    let (selections, own_names) = selections(agent, args, run_dir)?;
+    for mut selection in selections {
+        if selection.names.is_empty() {
+            // Of these, only the host name may be in another domain.
+            selection.names.extend(own_names.iter().filter(|name| !name.ends_with('.')).cloned());
+        }
+        if selection.names.is_empty() {
+            return Err(CommandError::Message(Exit::Usage, "add the name: -h NAME".to_owned()));
+        }
+        agent.dns(DnsRequest::Add(selection))?;
+    }
+    Ok(())
+}
+
+pub(super) fn remove(agent: &AgentClient, args: &NameArgs, run_dir: &Path) -> Result<(), CommandError> {
+    for selection in selections(agent, args, run_dir)?.0 {
+        agent.dns(DnsRequest::Remove(selection))?;
+    }
+    Ok(())
+}
+
+/// Returns one selection per interface of the container, or one without a container. Also returns the container's own names.
+fn selections(
+    agent: &AgentClient,
+    args: &NameArgs,
+    run_dir: &Path,
+) -> Result<(Vec<NameSelection>, Vec<String>), CommandError> {
+    let addresses: Vec<IpAddr> =
+        args.words.iter().map_while(|word| trim(word).split('/').next()?.parse().ok()).collect();
+    // With a final dot, the agent refuses a name of another domain.
+    let absolute = |name: &str| {
+        if name.contains('.') { format!("{}.", name.trim_end_matches('.')) } else { name.to_owned() }
+    };
+    let names = args.name.iter().map(|name| absolute(trim(name))).collect();
+    let selection = NameSelection { attachment: None, names, addresses };
+    match args.words.get(selection.addresses.len()..).unwrap_or_default() {
+        [] => Ok((vec![selection], Vec::new())),
+        [container] => {
+            let (attachments, names) = find_attached(agent, container, run_dir)?;
+            let selection = |key: AttachmentKey| NameSelection { attachment: Some(key), ..selection.clone() };
+            Ok((attachments.into_iter().map(selection).collect(), names))
+        }
+        [word, ..] => Err(CommandError::Message(
+            Exit::Usage,
+            format!("{word:?} is not an IP address, and only the last word can be a container"),
+        )),
+    }
+}
+
+/// Prints the addresses of a name, one per line. As in Weave Net, an unknown name is no failure.
+pub(super) fn lookup(
+    agent: &AgentClient,
+    name: &str,
+    terminal: &mut Terminal<'_>,
+) -> Result<(), CommandError> {
+    let failed = |message| CommandError::Message(Exit::Failed, message);
+    let (server, _) = server(agent)?.ok_or_else(|| failed(OFF.to_owned()))?;
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
+    let found = runtime.and_then(|runtime| runtime.block_on(weave_dns::lookup(server, trim(name))));
+    let addresses = found.map_err(|error| failed(format!("cannot look up {name:?} at {server}: {error}")))?;
+    if addresses.is_empty() {
+        writeln!(terminal.err, "note: {name:?} has no address")?;
+    }
+    Ok(addresses.iter().try_for_each(|address| writeln!(terminal.out, "{address}"))?)
+}
+
+pub(super) fn args(agent: &AgentClient, terminal: &mut Terminal<'_>) -> Result<(), CommandError> {
+    let Some((server, domain)) = server(agent)? else { return Ok(writeln!(terminal.err, "note: {OFF}")?) };
+    if agent.status()?.node.hidden {
+        writeln!(terminal.err, "note: containers cannot reach {server} until `weave expose`")?;
+    }
+    Ok(writeln!(terminal.out, "--dns={server} --dns-search={domain}.")?)
+}
+
+/// Returns the server's address and its domain. `None` if DNS is off.
+fn server(agent: &AgentClient) -> Result<Option<(IpAddr, String)>, CommandError> {
+    let DnsStatus { domain, address, .. } = agent.dns(DnsRequest::Settings)?;
+    let not_ready = || {
+        CommandError::Message(
+            Exit::NotReady,
+            "the DNS server does not listen: `weave status` shows the reason".to_owned(),
+        )
+    };
+    domain.map(|domain| Ok((address.ok_or_else(not_ready)?, domain))).transpose()
+}
+
+/// Lists the names of all nodes, in the columns of Weave Net.
+pub(super) fn status(
+    agent: &AgentClient,
+    is_json: bool,
+    terminal: &mut Terminal<'_>,
+) -> Result<(), CommandError> {
+    let DnsStatus { domain, names, .. } = agent.dns(DnsRequest::List)?;
+    if domain.is_none() {
+        writeln!(terminal.err, "note: {OFF}")?;
+    }
+    if is_json {
+        return Ok(writeln!(terminal.out, "{}", serde_json::to_string_pretty(&names)?)?);
+    }
+    let mut table = Table::default();
+    for NameStatus { name, address, container, peer } in names {
+        table.row([
+            name,
+            address.to_string(),
+            container.unwrap_or_else(|| "weave:extern".to_owned()),
+            peer.to_string(),
+        ]);
+    }
+    Ok(write!(terminal.out, "{table}")?)
+}

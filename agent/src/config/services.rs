@@ -1,0 +1,76 @@
+//! The settings of DNS, of the drivers for Docker, and of multicast.
+
+use std::num::NonZeroU32;
+use std::path::PathBuf;
+
+use clap::{ArgAction, Args};
+use weave_base::text::trim;
+use weave_dns::Domain;
+
+use super::values::{parse_lenient_switch, parse_switch, parse_trimmed};
+
+/// The names of containers, and Docker. Both are off in Kubernetes.
+#[derive(Debug, Clone, PartialEq, Eq, Args)]
+#[command(next_help_heading = "Names and Docker, without Kubernetes")]
+pub struct DnsSettings {
+    /// Answer no DNS queries, and publish no names of containers
+    #[arg(long, value_name = "SWITCH", env = "WEAVE_NO_DNS", num_args = 0..=1, require_equals = true, action = ArgAction::Set,
+          default_value = "false", default_missing_value = "true", value_parser = parse_switch)]
+    pub no_dns: bool,
+
+    /// The domain of the containers' names
+    #[arg(long, value_name = "DOMAIN", env = "WEAVE_DNS_DOMAIN", default_value = "weave.local", value_parser = parse_trimmed::<Domain>)]
+    pub dns_domain: Domain,
+
+    /// How long a client may keep an answer
+    #[arg(long, value_name = "SECONDS", default_value_t = 1, value_parser = clap::value_parser!(u32).range(..=86_400))]
+    pub dns_ttl: u32,
+
+    /// File with the resolvers for all other names
+    #[arg(long, value_name = "FILE", default_value = "/etc/resolv.conf")]
+    pub resolv_conf: PathBuf,
+
+    /// The socket of Docker's API, from which the agent gets the names of containers
+    #[arg(long, value_name = "SOCKET", env = "WEAVE_DOCKER_API", default_value = "unix:///var/run/docker.sock", value_parser = parse_docker_api)]
+    pub docker_api: DockerApi,
+}
+
+/// The path of Docker's socket. `None` if the agent must not use Docker's API.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct DockerApi(pub Option<PathBuf>);
+
+/// Multicast and broadcast.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Args)]
+#[command(next_help_heading = "Multicast")]
+pub struct MulticastSettings {
+    /// Carry multicast and broadcast between pods. Only nodes with this option take part
+    #[arg(long, value_name = "SWITCH", env = "WEAVE_MULTICAST", num_args = 0..=1, require_equals = true, action = ArgAction::Set,
+          default_value = "false", default_missing_value = "true", value_parser = parse_lenient_switch)]
+    multicast: bool,
+
+    /// The most multicast and broadcast packets that each pod may send per second
+    #[arg(long, value_name = "PACKETS", env = "WEAVE_MULTICAST_RATE", default_value = "10000", value_parser = parse_rate)]
+    multicast_rate: NonZeroU32,
+}
+
+impl MulticastSettings {
+    /// Returns the rate of each pod. `None` if multicast is off.
+    #[must_use]
+    pub fn rate(self) -> Option<NonZeroU32> {
+        self.multicast.then_some(self.multicast_rate)
+    }
+}
+
+fn parse_rate(text: &str) -> Result<NonZeroU32, &'static str> {
+    let rate = trim(text).parse::<NonZeroU32>().ok().filter(|rate| rate.get() <= 10_000_000);
+    rate.ok_or("write a number from 1 to 10000000")
+}
+
+/// Parses a socket. As in Weave Net, an empty text switches Docker's API off.
+fn parse_docker_api(text: &str) -> Result<DockerApi, &'static str> {
+    match trim(text).trim_start_matches("unix://") {
+        "" => Ok(DockerApi(None)),
+        path if path.starts_with('/') => Ok(DockerApi(Some(path.into()))),
+        _ => Err("write the path of a unix socket, such as unix:///var/run/docker.sock"),
+    }
+}

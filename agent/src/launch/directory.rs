@@ -1,0 +1,224 @@
+//! Connects the DNS names and the multicast groups of this node to the mesh's directory, and answers the operator about them.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::time::Instant;
+
+use tokio::sync::{mpsc, watch};
+use weave_cni_server::AddressAllocator as _;
+use weave_dns::{Domain, NameError, NameRegistry, Network, Server, live_listings};
+use weave_node::multicast::{Members, Remotes};
+use weave_proto::local::control::{Failure, FailureCode};
+use weave_proto::local::directory::{
+    DnsRequest, DnsStatus, GroupStatus, MemberNode, NameSelection, NameStatus,
+};
+use weave_proto::peer::directory::{Directory, Entries, NameEntry};
+use weave_router::NodeSnapshot;
+
+use super::adapters::AllocatorAdapter;
+use crate::event_loop::Input;
+use crate::status::complete_status;
+
+/// The parts of the agent that have names and groups. Cheap to clone.
+#[derive(Debug, Clone)]
+pub(super) struct DirectoryAdapter {
+    pub(super) directory: watch::Receiver<Directory>,
+    /// `None` if DNS is off.
+    pub(super) dns: Option<DnsParts>,
+    /// `None` if multicast is off.
+    pub(super) members: Option<watch::Receiver<Option<Members>>>,
+}
+
+/// The DNS server and its names.
+#[derive(Debug, Clone)]
+pub(super) struct DnsParts {
+    pub(super) domain: Domain,
+    pub(super) names: NameRegistry,
+    pub(super) server: Arc<Server>,
+}
+
+impl DirectoryAdapter {
+    /// Sends the entries of this node to the event loop, whenever they change. Returns when the event loop has ended.
+    pub(super) async fn publish(mut self, inputs: mpsc::Sender<Input>) {
+        let mut name_changes = self.dns.as_ref().map(|dns| dns.names.subscribe());
+        loop {
+            let names = self.dns.as_ref().map(|dns| dns.names.entries()).unwrap_or_default();
+            let groups = self
+                .members
+                .as_mut()
+                .map(|members| members.borrow_and_update().as_ref().map(|it| it.keys().copied().collect()));
+            // A listing without the groups that the kernel has would interrupt them.
+            if groups != Some(None)
+                && inputs.send(Input::Entries(Entries { names, groups: groups.flatten() })).await.is_err()
+            {
+                return;
+            }
+            tokio::select! {
+                () = changed(name_changes.as_mut()) => {}
+                () = changed(self.members.as_mut()) => {}
+            }
+        }
+    }
+
+    /// Performs a request about names.
+    pub(super) async fn dns(
+        &self,
+        request: DnsRequest,
+        addresses: &AllocatorAdapter,
+    ) -> Result<DnsStatus, Failure> {
+        let mut status = DnsStatus::default();
+        let Some(DnsParts { domain, names, server }) = &self.dns else {
+            let is_change = matches!(request, DnsRequest::Add(_) | DnsRequest::Remove(_));
+            let refusal = Failure::new(
+                FailureCode::Refused,
+                "this agent has no DNS: it runs in Kubernetes, or with --no-dns",
+            );
+            return if is_change { Err(refusal) } else { Ok(status) };
+        };
+        (status.domain, status.address) = (Some(domain.to_string()), server.address());
+        match request {
+            DnsRequest::Settings => return Ok(status),
+            DnsRequest::List => return Ok(DnsStatus { names: self.names(), ..status }),
+            DnsRequest::Add(selection) => add_names(names, selection, addresses).await?,
+            DnsRequest::Remove(selection) => drop(names.remove(&selection).map_err(|error| invalid(&error))?),
+        }
+        names.save().await.map(|()| status).map_err(|error| Failure::new(FailureCode::Internal, error))
+    }
+
+    fn names(&self) -> Vec<NameStatus> {
+        let mut all = Vec::new();
+        for listing in live_listings(&self.directory.borrow(), Instant::now()) {
+            all.extend(listing.entries.names.iter().cloned().map(
+                |NameEntry { name, address, container }| NameStatus {
+                    name,
+                    address,
+                    container: Some(container).filter(|id| !id.is_empty()),
+                    peer: listing.owner,
+                },
+            ));
+        }
+        all.sort_unstable();
+        all
+    }
+
+    /// Returns the groups with their members.
+    pub(super) async fn groups(&self, addresses: &AllocatorAdapter) -> Result<Vec<GroupStatus>, Failure> {
+        let Some(members) = &self.members else {
+            return Err(Failure::new(
+                FailureCode::Refused,
+                "multicast is off on this node: start the agents with --multicast",
+            ));
+        };
+        let status = complete_status(&addresses.status).await;
+        let pod = |port: &String| {
+            let mut allocations = status.ipam.iter().flat_map(|ipam| &ipam.allocations);
+            let found = allocations.find(|it| it.host_interface.as_ref() == Some(port));
+            found.map_or_else(|| port.clone(), |it| it.pod.clone().unwrap_or_else(|| it.address.to_string()))
+        };
+        let nicknames: BTreeMap<_, _> =
+            status.router.peers.iter().map(|peer| (peer.name, &peer.nickname)).collect();
+        let mut groups = BTreeMap::new();
+        let empty = |group| GroupStatus { group, pods: Vec::new(), nodes: Vec::new() };
+        for (&group, ports) in members.borrow().iter().flatten() {
+            groups.insert(
+                group,
+                GroupStatus {
+                    pods: ports.iter().map(pod).collect::<BTreeSet<_>>().into_iter().collect(),
+                    ..empty(group)
+                },
+            );
+        }
+        for (&peer, listed) in self.directory.borrow().iter().filter(|(peer, _)| **peer != status.name) {
+            for &group in listed.listing.entries.groups.iter().flatten() {
+                let nickname = nicknames.get(&peer).map(|&nickname| nickname.clone());
+                groups.entry(group).or_insert_with(|| empty(group)).nodes.push(MemberNode { peer, nickname });
+            }
+        }
+        Ok(groups.into_values().collect())
+    }
+}
+
+/// Adds names. Those of a container lead to its own addresses, unless the selection has others.
+async fn add_names(
+    names: &NameRegistry,
+    mut selection: NameSelection,
+    addresses: &AllocatorAdapter,
+) -> Result<(), Failure> {
+    let Some(key) = selection.attachment.clone() else {
+        return names.add(&selection).map_err(|error| invalid(&error));
+    };
+    let own_address = async || {
+        let found = addresses
+            .lookup(key.clone())
+            .await
+            .map_err(|error| Failure::new(FailureCode::Internal, error.to_string()))?;
+        found
+            .map(|it| it.address)
+            .ok_or_else(|| Failure::new(FailureCode::NotFound, "the container has no address of this node"))
+    };
+    let address = own_address().await?;
+    if selection.addresses.is_empty() {
+        // Only its other names show whether the container has IPv6.
+        let twin = addresses
+            .status
+            .borrow()
+            .node
+            .ipv6_range
+            .and_then(|range| weave_proto::Ipv6Range::try_from(range).ok()?.address(address));
+        let twin = twin.map(IpAddr::V6).filter(|twin| names.addresses_of(&key).contains(twin));
+        selection.addresses = [address].into_iter().chain(twin).collect();
+    }
+    names.add(&selection).map_err(|error| invalid(&error))?;
+    // The container may have ended meanwhile.
+    own_address().await.map(drop).inspect_err(|_| names.remove_container(&key))
+}
+
+fn invalid(error: &NameError) -> Failure {
+    Failure::new(FailureCode::Invalid, error.to_string())
+}
+
+/// Waits for a change. Never returns without a receiver, or without a sender.
+async fn changed<T>(receiver: Option<&mut watch::Receiver<T>>) {
+    if let Some(receiver) = receiver
+        && receiver.changed().await.is_ok()
+    {
+        return;
+    }
+    std::future::pending().await
+}
+
+/// Sends what `derive` returns for each snapshot, if it has changed. Returns when the event loop has ended.
+pub(super) async fn follow<T: PartialEq>(
+    mut snapshots: watch::Receiver<Option<NodeSnapshot>>,
+    derive: fn(&NodeSnapshot) -> T,
+    sender: watch::Sender<T>,
+) {
+    snapshots.mark_changed();
+    while snapshots.changed().await.is_ok() {
+        if let Some(new) = snapshots.borrow_and_update().as_ref().map(derive) {
+            sender.send_if_modified(|old| std::mem::replace(old, new) != *old);
+        }
+    }
+}
+
+/// Returns the addresses that the DNS server needs.
+pub(super) fn dns_network(snapshot: &NodeSnapshot) -> Network {
+    let ranges = [snapshot.universe].into_iter().chain(snapshot.ipv6.map(Into::into)).collect();
+    Network { address: snapshot.address, clients: snapshot.own_ranges.clone(), ranges }
+}
+
+/// Returns where multicast for each peer goes. Unless plain VXLAN over IPv4 reaches a peer, that is its own address in the overlay.
+/// So the packets take the same path as unicast, with its encryption and its relays.
+pub(super) fn multicast_remotes(snapshot: &NodeSnapshot) -> Option<Remotes> {
+    let remote = |route: &weave_overlay::PeerRoute| {
+        (
+            route.peer,
+            route
+                .underlay
+                .filter(|address| address.is_ipv4() && !route.path.is_encrypted())
+                .unwrap_or(route.overlay),
+        )
+    };
+    snapshot.address.map(|_| snapshot.table.routes.iter().map(remote).collect())
+}

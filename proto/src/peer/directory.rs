@@ -1,0 +1,128 @@
+//! The directory: the DNS names and the multicast groups of all nodes.
+//!
+//! Each peer signs one [`Listing`] with its own entries. The other peers keep the newest one, and pass it on unchanged.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::time::Instant;
+
+use serde::{Deserialize, Serialize};
+
+use super::ipam::Signature;
+use super::{RecordDigest, RecordVersion};
+use crate::{PeerName, PeerUid};
+
+/// The most names in a listing: four for each port of a full bridge.
+pub const MAX_NAMES: usize = 4096;
+/// The most multicast groups in a listing.
+pub const MAX_GROUPS: usize = 1024;
+/// The longest name without the domain, in bytes. With the longest domain, it still fits into a DNS message.
+pub const MAX_NAME_LEN: usize = 127;
+/// The longest label of a name in bytes (RFC 1035).
+const MAX_LABEL_LEN: usize = 63;
+/// How many bytes of a container's ID an entry has.
+pub const CONTAINER_LEN: usize = 12;
+
+/// A message about the directory.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum DirectoryMessage {
+    /// The listing of one peer.
+    Listing(Box<Listing>),
+    /// The sender has these listings. The receiver requests those that it lacks.
+    News(Vec<RecordDigest>),
+    /// Requests the listings of these peers.
+    Request(Vec<PeerName>),
+    /// The wrapping sum of [`RecordDigest::hash`] over the sender's listings of reachable peers.
+    Summary(u64),
+}
+
+/// The entries of one peer, with its signature.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Listing {
+    /// The peer.
+    pub owner: PeerName,
+    /// Its incarnation.
+    pub uid: PeerUid,
+    /// Counts the listings of that incarnation.
+    pub version: RecordVersion,
+    /// The entries.
+    pub entries: Entries,
+    /// Signs [`listing_text`](crate::codec::listing_text).
+    pub signature: Signature,
+}
+
+/// What a peer lists.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Entries {
+    /// The names in ascending order, at most [`MAX_NAMES`].
+    pub names: Vec<NameEntry>,
+    /// The groups that its pods have joined, at most [`MAX_GROUPS`]. `None` if the peer has no multicast.
+    pub groups: Option<BTreeSet<IpAddr>>,
+}
+
+/// One address of a name.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct NameEntry {
+    /// The name without the domain: see [`is_valid_name`].
+    pub name: String,
+    /// The address.
+    pub address: IpAddr,
+    /// The start of the container's ID, for the status. Empty if the name belongs to no container.
+    pub container: String,
+}
+
+/// The listings that a peer knows, including its own.
+pub type Directory = BTreeMap<PeerName, ListedPeer>;
+
+/// A peer of the [`Directory`].
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ListedPeer {
+    /// Its newest listing.
+    pub listing: Arc<Listing>,
+    /// `None` while links lead to the peer.
+    pub unreachable_since: Option<Instant>,
+}
+
+/// Returns whether a name consists of labels with letters in lower case, digits, `-` and `_`, and is not too long.
+#[must_use]
+pub fn is_valid_name(name: &str) -> bool {
+    let is_allowed = |byte: u8| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'-' | b'_');
+    let is_label = |label: &str| (1..=MAX_LABEL_LEN).contains(&label.len()) && label.bytes().all(is_allowed);
+    name.len() <= MAX_NAME_LEN && name.split('.').all(is_label)
+}
+
+impl Listing {
+    /// Returns the owner and the version.
+    #[must_use]
+    pub const fn digest(&self) -> RecordDigest {
+        RecordDigest { name: self.owner, uid: self.uid, version: self.version }
+    }
+}
+
+impl Entries {
+    /// Returns the number of names and groups.
+    #[must_use]
+    pub fn count(&self) -> usize {
+        self.names.len() + self.groups.as_ref().map_or(0, BTreeSet::len)
+    }
+
+    /// Returns the entries with this name.
+    pub fn named<'a>(&'a self, name: &'a str) -> impl Iterator<Item = &'a NameEntry> {
+        let first = self.names.partition_point(|entry| entry.name.as_str() < name);
+        self.names.iter().skip(first).take_while(move |entry| entry.name == name)
+    }
+
+    /// Returns whether the entries are valid, in order, and within the limits.
+    #[must_use]
+    pub fn is_valid(&self) -> bool {
+        let is_valid =
+            |entry: &NameEntry| is_valid_name(&entry.name) && entry.container.len() <= CONTAINER_LEN;
+        let are_groups =
+            |groups: &BTreeSet<IpAddr>| groups.len() <= MAX_GROUPS && groups.iter().all(IpAddr::is_multicast);
+        self.names.len() <= MAX_NAMES
+            && self.names.is_sorted()
+            && self.names.iter().all(is_valid)
+            && self.groups.as_ref().is_none_or(are_groups)
+    }
+}
