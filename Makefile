@@ -22,7 +22,8 @@ TOOLS := cc:gcc make:make ip:iproute2 nft:nftables iptables-restore:iptables tcp
          conntrack:conntrack ethtool:ethtool strace:strace /usr/lib/cni/bridge:containernetworking-plugins \
          containerd:containerd runc:runc podman:podman busybox:busybox-static nsenter:util-linux tc:iproute2 \
          openssl:openssl curl:curl ipset:ipset skopeo:skopeo systemd-analyze:systemd \
-         chromium:chromium valgrind:valgrind shellcheck:shellcheck git:git
+         chromium:chromium valgrind:valgrind shellcheck:shellcheck git:git \
+         dig:bind9-dnsutils dnsmasq:dnsmasq-base iperf:iperf
 
 .PHONY: help chaos demo demo-clean test test-unit test-netns test-install test-mir test-programs downloads k8s-downloads last-release k8s-test k8s-ci k8s manifest push push-check image lint churn scale scale-agents bench bench-instructions bench-tools release release-tools test-arm64 tools build clean
 

@@ -30,12 +30,13 @@ unpack() {
     rm -rf "$apt"
 }
 
-# Usage: open_cache NAME [FOLDER]
-# Sets `cache` to FOLDER, or to NAME in the user's cache folder, and locks it. Ends the script if the file `complete` is there.
+# Usage: [NEEDS=FILE] open_cache NAME [FOLDER]
+# Sets `cache` to FOLDER, or to NAME in the user's cache folder, and locks it. Ends the script if the file `complete` is there,
+# and FILE, which a cache of an older version lacks.
 open_cache() {
     cache=${2:-${XDG_CACHE_HOME:-${HOME:-/root}/.cache}/$1}
     mkdir -p "$cache"
     exec 9> "$cache.lock"
     flock 9
-    [ ! -e "$cache/complete" ] || exit 0
+    [ ! -e "$cache/complete" ] || [ ! -e "$cache/${NEEDS:-complete}" ] || exit 0
 }

@@ -365,6 +365,7 @@ impl Host {
         let mut command =
             command::words(self.agent_program(), [format!("--run-dir={}", self.run_dir().display())]);
         command.args(arguments).env_clear().env("PATH", SYSTEM_PATH);
+        command.env("WEAVE_DOCKER_PLUGIN_DIR", self.docker_plugin_dir());
         self.ns()?.finish(command, "")
     }
 
@@ -396,6 +397,12 @@ impl Host {
         }
         let [data, bin, conf] = self.folder_flags();
         self.weave(&["setup-cni", &data, &bin, &conf, &self.netavark_flag()])
+    }
+
+    /// Returns the folder of Docker's plugins.
+    #[must_use]
+    pub fn docker_plugin_dir(&self) -> PathBuf {
+        self.folder.join("docker-plugins")
     }
 
     /// Returns the folder of podman's network drivers.

@@ -38,6 +38,7 @@ pub mod cni;
 pub mod command;
 pub mod containerd;
 pub mod disk;
+pub mod docker;
 pub mod family;
 pub mod faulty_card;
 pub mod fingerprint;
@@ -67,6 +68,7 @@ pub mod wait;
 
 pub use agent::AgentOptions;
 pub use containerd::Containerd;
+pub use docker::Docker;
 pub use family::Family;
 pub use host::{Host, HostOptions};
 pub use lab::{Lab, run_in_lab};

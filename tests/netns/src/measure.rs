@@ -225,6 +225,11 @@ pub fn median(values: &[f64]) -> f64 {
 fn udp_sockets(path: Path<'_>) -> Result<(UdpSocket, UdpSocket)> {
     let receiver = path.to.enter(|| UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0)))??;
     receiver.set_read_timeout(Some(Duration::from_millis(100)))?;
+    if let IpAddr::V4(group) = path.address
+        && group.is_multicast()
+    {
+        receiver.join_multicast_v4(&group, &Ipv4Addr::UNSPECIFIED)?;
+    }
     let sender = path.from.enter(|| UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0)))??;
     sender.connect((path.address, receiver.local_addr()?.port()))?;
     Ok((sender, receiver))

@@ -18,6 +18,7 @@ mod lab;
 mod large_encrypted;
 mod mesh;
 mod mtu;
+mod multicast;
 mod multihomed;
 mod nft_versions;
 mod own_mac;

@@ -7,16 +7,13 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use weave_netns::command::{self, ChildGuard};
-use weave_netns::containerd::{IMAGE, image};
+use weave_netns::containerd::IMAGE;
 use weave_netns::lab::OUTSIDE;
 use weave_netns::ns::Netns;
 use weave_netns::probe::{Server, ping, reach};
-use weave_netns::userland::Userland;
-use weave_netns::{Host, eventually, run_in_lab};
+use weave_netns::{Docker, Host, eventually, run_in_lab};
 
 const TIMEOUT: Duration = Duration::from_secs(15);
-/// How long Docker's daemon may take to start on a busy machine.
-const DOCKER_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Runs a command that prints an address.
 fn address(host: &Host, arguments: &[&str]) -> Result<Ipv4Addr> {
@@ -84,17 +81,10 @@ fn docker_container_is_attached_and_keeps_its_own_network() {
     run_in_lab(|lab| {
         let hosts = lab.mesh(&["a", "b"])?;
         let (host, far) = (&hosts[0], hosts[1].pod("far")?);
-        let userland = Userland::start(host)?;
-        userland.replace_usr("runtimes")?;
-        // Only inside the userland can `env` find the programs of Docker.
-        let run = |line: &str| userland.run("env", &line.split(' ').collect::<Vec<_>>());
-        let mut daemon = userland.command("env")?;
-        daemon.args(["dockerd", "--config-file=/dev/null", "--storage-driver=vfs", "--log-level=error"]);
-        let _daemon = ChildGuard(daemon.args(["--cgroup-parent", &userland.cgroup()]).spawn()?);
-        eventually(DOCKER_TIMEOUT, "Docker has started", || run("docker version"))?;
+        let docker = Docker::start(lab, host)?;
+        let run = |line: &str| docker.run(line);
         // Docker does this if it starts before the agent.
         run("iptables -P FORWARD DROP")?;
-        run(&format!("docker load --input {}", image(lab)?.display()))?;
         run(&format!("docker run --detach --name web --security-opt apparmor=unconfined {IMAGE}"))?;
 
         let weave = format!("{} --run-dir={}", host.agent_program().display(), host.run_dir().display());

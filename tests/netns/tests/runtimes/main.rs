@@ -3,5 +3,7 @@
 mod attach;
 mod attachment;
 mod containerd;
+mod dns;
+mod docker;
 mod external_ipam;
 mod podman;

@@ -202,7 +202,7 @@ pub(crate) fn hand_made(settings: &Settings, rounds: usize) -> Result<Vec<Row>> 
 }
 
 /// Returns the values by row, path and round.
-fn take_turns(
+pub(crate) fn take_turns(
     measurement: Measurement,
     paths: &[Path<'_>],
     nodes: &[&Netns],
@@ -232,7 +232,7 @@ fn take_turns(
 }
 
 /// Creates two nodes, connected by a veth pair.
-fn pair(lab: &Lab, name: &str) -> Result<[Arc<Host>; 2]> {
+pub(crate) fn pair(lab: &Lab, name: &str) -> Result<[Arc<Host>; 2]> {
     let make = |end: &str| lab.host_with(HostOptions::new(&format!("{name}-{end}")).without_uplink());
     let hosts = [make("a")?, make("b")?];
     wire(&hosts[0], &hosts[1])?;

@@ -9,6 +9,7 @@
 mod attachment;
 mod dataplane;
 mod idle;
+mod multicast;
 mod policies;
 mod rows;
 mod tables;
@@ -48,6 +49,8 @@ enum Part {
     Tables,
     /// Network policies against budgets, and against no policies.
     Policies,
+    /// Multicast against a VXLAN that floods.
+    Multicast,
     /// Tunnels in user space against fastdp and other VPNs.
     Tunnels(Vec<Group>),
 }
@@ -62,6 +65,7 @@ parts: handmade   the hand-made network against the underlay (needs no agent; no
        tunnels    sleeve, quic and relay against fastdp, boringtun and wireguard-go; subsets:
                   tunnels:streams, tunnels:floods, tunnels:trips, tunnels:calls,
                   tunnels:ipv6 (IPv6 against IPv4, by fastdp and sleeve)
+       multicast  packets to a group against a hand-made VXLAN that floods
        tables     changes to nftables against their budgets
        policies   1,000 network policies for 10,000 pods against budgets, and against no policies
        rest       memory and processor time of an idle agent against budgets";
@@ -89,6 +93,7 @@ fn run() -> Result<()> {
             Part::HandMade => dataplane::hand_made(&settings, plan.rounds),
             Part::DataPlane(measurements) => dataplane::ours(&settings, plan.rounds, measurements),
             Part::Attachment => attachment::measure(&settings, plan.rounds),
+            Part::Multicast => multicast::measure(&settings, plan.rounds),
             Part::Idle => idle::measure(&settings, plan.rounds),
             Part::Tables => tables::measure(&settings, plan.rounds),
             Part::Policies => policies::measure(&settings, plan.rounds),
@@ -115,6 +120,7 @@ fn plan(mut arguments: impl Iterator<Item = String>) -> Result<Plan> {
             "handmade" => plan.parts.push(Part::HandMade),
             "dataplane" => plan.parts.push(Part::DataPlane(&Measurement::ALL)),
             "cni" => plan.parts.push(Part::Attachment),
+            "multicast" => plan.parts.push(Part::Multicast),
             "rest" => plan.parts.push(Part::Idle),
             "tables" => plan.parts.push(Part::Tables),
             "policies" => plan.parts.push(Part::Policies),
@@ -129,6 +135,7 @@ fn plan(mut arguments: impl Iterator<Item = String>) -> Result<Plan> {
         plan.parts = vec![
             Part::DataPlane(&Measurement::ALL),
             tunnels,
+            Part::Multicast,
             Part::Attachment,
             Part::Tables,
             Part::Policies,

@@ -1,0 +1,213 @@
+//! Containers find each other by name. `dig` asks, and `dnsmasq` is the host's resolver.
+
+use std::collections::BTreeSet;
+use std::fmt::Display;
+use std::net::UdpSocket;
+use std::time::Duration;
+
+use anyhow::{Context as _, Result, ensure};
+use weave_netns::command::{self, ChildGuard};
+use weave_netns::family::IPV6_PREFIX;
+use weave_netns::ns::Netns;
+use weave_netns::wait::throughout;
+use weave_netns::{AgentOptions, Host, eventually, run_in_lab};
+
+const TIMEOUT: Duration = Duration::from_secs(15);
+/// The names of a node that is gone last 10 s after the mesh has noticed it.
+const NODE_TIMEOUT: Duration = Duration::from_secs(45);
+const NOTHING: [&str; 0] = [];
+
+/// A client, and the address of the server that it asks.
+pub(crate) struct Client<'a> {
+    ns: &'a Netns,
+    server: String,
+}
+
+impl<'a> Client<'a> {
+    pub(crate) fn new(ns: &'a Netns, host: &Host) -> Result<Self> {
+        let arguments = eventually(TIMEOUT, "the DNS server listens", || host.weave(&["dns-args"]))?;
+        let server = arguments.split(' ').find_map(|it| it.strip_prefix("--dns=")).context("no --dns")?;
+        Ok(Self { ns, server: server.to_owned() })
+    }
+
+    fn dig(&self, query: &str) -> Result<String> {
+        self.ns.run(&format!("dig -r +tries=1 +timeout=3 @{} {query}", self.server))
+    }
+
+    fn check(&self, query: &str, expected: &BTreeSet<String>) -> Result<()> {
+        let found = self.dig(&format!("+short {query}"))?;
+        ensure!(found.lines().map(str::to_owned).collect::<BTreeSet<_>>() == *expected, "{found}");
+        Ok(())
+    }
+
+    pub(crate) fn wait(&self, query: &str, expected: &[impl Display]) -> Result<()> {
+        let expected = expected.iter().map(ToString::to_string).collect();
+        eventually(TIMEOUT, &format!("{query} is {expected:?}"), || self.check(query, &expected))
+    }
+
+    fn ensure_shows(&self, query: &str, text: &str) -> Result<()> {
+        let answer = self.dig(query)?;
+        ensure!(answer.contains(text), "no {text:?} in {answer}");
+        Ok(())
+    }
+}
+
+fn wait_warning(host: &Host, text: &str, is_expected: bool) -> Result<()> {
+    eventually(TIMEOUT, &format!("the status has {text:?}: {is_expected}"), || {
+        let status = host.try_weave(&["status"])?.output();
+        ensure!(
+            status.split_whitespace().collect::<Vec<_>>().join(" ").contains(text) == is_expected,
+            "{status}"
+        );
+        Ok(())
+    })
+}
+
+#[test]
+fn container_has_its_name_on_all_nodes_until_it_or_its_node_is_gone() {
+    run_in_lab(|lab| {
+        let hosts = lab.mesh_with(&["a", "b", "c"], |options| options.flag(IPV6_PREFIX))?;
+        let [a, b, c] = [0, 1, 2].map(|it| &hosts[it]);
+        let (asker, web) = (a.pod("asker")?, b.pod("web")?);
+        let client = Client::new(asker.ns(), a)?;
+        let web6 = web.ipv6_service()?.ip();
+        client.wait("web.weave.local", &[web.address()])?;
+        client.wait("+tcp WEB.Weave.Local", &[web.address()])?;
+        client.wait("web.weave.local AAAA", &[web6])?;
+        for address in [web.address().into(), web6] {
+            client.wait(&format!("-x {address}"), &["web.weave.local."])?;
+        }
+        client.ensure_shows("web.weave.local MX", "status: NOERROR")?;
+        client.ensure_shows("none.weave.local", "status: NXDOMAIN")?;
+        ensure!(a.weave(&["dns-lookup", "web"])? == format!("{}\n{web6}\n", web.address()));
+        let listed = a.weave(&["status", "dns"])?;
+        ensure!(
+            listed.lines().any(|it| it.starts_with("web ") && it.contains(&web6.to_string())),
+            "{listed}"
+        );
+
+        let twin = c.pod("web")?;
+        client.wait("web.weave.local", &[web.address(), twin.address()])?;
+        web.detach(b)?;
+        client.wait("web.weave.local", &[twin.address()])?;
+
+        let expected = [twin.address().to_string()].into();
+        c.kill_agent()?;
+        c.relaunch()?;
+        throughout(Duration::from_secs(3), "the name outlasts a restart", || {
+            client.check("web.weave.local", &expected)
+        })?;
+        Client::new(twin.ns(), c)?.wait("asker.weave.local", &[asker.address()])?;
+        c.power_off()?;
+        eventually(NODE_TIMEOUT, "the name is gone", || client.ensure_shows("web.weave.local", "NXDOMAIN"))
+    });
+}
+
+#[test]
+fn operator_adds_and_removes_names_in_a_chosen_domain() {
+    run_in_lab(|lab| {
+        let hosts = lab.mesh_with(&["a", "b"], |options| {
+            options.flags(&["--dns-domain=Shop.Example.", "--dns-ttl=7"])
+        })?;
+        let (a, b) = (&hosts[0], &hosts[1]);
+        let (asker, db) = (a.pod("asker")?, b.bare_pod("db")?);
+        let client = Client::new(asker.ns(), a)?;
+        ensure!(a.weave(&["dns-args"])?.ends_with(" --dns-search=shop.example.\n"));
+        let address = b.weave(&["attach", db.name()])?;
+        b.weave(&["dns-add", db.name(), "-h", "store.shop.example"])?;
+        client.wait("store.shop.example", &[address.trim()])?;
+        client.ensure_shows("store.shop.example", "\t7\tIN\tA\t")?;
+        let refused = b.try_weave(&["dns-add", db.name(), "-h", "store.weave.local"])?;
+        ensure!(
+            !refused.success() && refused.stderr.contains("is not in the domain shop.example"),
+            "{refused:?}"
+        );
+
+        // The answer is too long for UDP, so `dig` repeats the query by TCP.
+        let many: Vec<_> = (1..=200).map(|it| format!("192.0.2.{it}")).collect();
+        let words = ["dns-add", "-h", "many"].into_iter().chain(many.iter().map(String::as_str));
+        b.weave(&words.collect::<Vec<_>>())?;
+        client.wait("many.shop.example", &many)?;
+        client.ensure_shows("+ignore +noedns many.shop.example", " tc ")?;
+        b.weave(&["dns-remove", "192.0.2.1", "-h", "many"])?;
+        b.stop_agent()?;
+        b.relaunch()?;
+        drop(db);
+        client.wait("store.shop.example", &NOTHING)?;
+        client.wait("many.shop.example", &many[1..])
+    });
+}
+
+#[test]
+fn other_names_go_to_the_resolvers_of_the_host() {
+    run_in_lab(|lab| {
+        let host = lab.host("a")?;
+        let file = host.folder().join("resolv.conf");
+        // Nothing listens at the first address.
+        std::fs::write(&file, "\u{feff}nameserver 127.0.0.52\r\n# a comment\r\nnameserver 127.0.0.53\r\n")?;
+        host.launch(&AgentOptions::founder(1, &[]).flag(&format!("--resolv-conf={}", file.display())))?;
+        host.wait_ready()?;
+        let asker = host.pod("asker")?;
+        let client = Client::new(asker.ns(), &host)?;
+        let failing = "because no resolver of";
+        (0..10).try_for_each(|_| client.ensure_shows("www.example", "SERVFAIL"))?;
+        wait_warning(&host, failing, true)?;
+
+        let resolver = "dnsmasq --keep-in-foreground --conf-file=/dev/null --pid-file= --no-resolv --no-hosts --bind-interfaces \
+                        --listen-address=127.0.0.53 --host-record=www.example,192.0.2.80 --host-record=none.weave.local,192.0.2.81";
+        let _resolver = ChildGuard(host.ns()?.start(command::words("env", resolver.split_whitespace()))?);
+        for query in ["www.example", "+tcp www.example"] {
+            client.wait(query, &["192.0.2.80"])?;
+        }
+        client.wait("-x 192.0.2.80", &["www.example."])?;
+        client.ensure_shows("none.weave.local", "NXDOMAIN")?;
+        wait_warning(&host, failing, false)
+    });
+}
+
+#[test]
+fn only_the_node_and_its_containers_get_answers() {
+    run_in_lab(|lab| {
+        let (hosts, outsider) = (lab.mesh(&["a", "b"])?, lab.host("outsider")?);
+        let (near, far) = (hosts[0].pod("near")?, hosts[1].pod("far")?);
+        let (node, outside) = (hosts[0].ns()?, outsider.ns()?);
+        for ns in [near.ns(), &node] {
+            Client::new(ns, &hosts[0])?.wait("far.weave.local", &[far.address()])?;
+        }
+        outside.ip(&format!("route add 10.32.0.0/12 via {}", hosts[0].address()))?;
+        let at_uplink = Client { ns: &outside, server: hosts[0].address().to_string() };
+        for client in [Client::new(&outside, &hosts[0])?, Client::new(far.ns(), &hosts[0])?, at_uplink] {
+            for transport in ["+notcp", "+tcp"] {
+                let answer = client.dig(&format!("+timeout=1 {transport} far.weave.local"));
+                ensure!(answer.is_err(), "{} got {answer:?}", client.ns.name());
+            }
+        }
+        Ok(())
+    });
+}
+
+#[test]
+fn taken_port_is_a_problem_until_it_is_free_and_no_dns_opens_none() {
+    run_in_lab(|lab| {
+        let host = lab.host("a")?;
+        let node = host.ns()?;
+        let take_port = || node.enter(|| UdpSocket::bind("0.0.0.0:53"))?.context("port 53 is taken");
+        let rival = take_port()?;
+        host.launch(&AgentOptions::founder(1, &[]))?;
+        host.wait_ready()?;
+        let pod = host.pod("web")?;
+        wait_warning(&host, "sport = 53", true)?;
+        ensure!(!host.try_weave(&["dns-args"])?.success(), "containers would ask the other program");
+        drop(rival);
+        Client::new(pod.ns(), &host)?.wait("web.weave.local", &[pod.address()])?;
+        wait_warning(&host, "sport = 53", false)?;
+
+        host.stop_agent()?;
+        host.launch(&AgentOptions::founder(1, &[]).flag("--no-dns"))?;
+        host.wait_ready()?;
+        take_port()?;
+        ensure!(host.weave(&["dns-args"])?.is_empty() && host.weave(&["status", "dns"])?.is_empty());
+        ensure!(!host.try_weave(&["dns-add", "192.0.2.1", "-h", "printer"])?.success());
+        Ok(())
+    });
+}

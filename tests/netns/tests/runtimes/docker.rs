@@ -1,0 +1,201 @@
+//! Docker and Compose use the drivers `weave`.
+
+use std::collections::BTreeMap;
+use std::net::{IpAddr, Ipv4Addr};
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::{Context as _, Result, ensure};
+use weave_netns::containerd::IMAGE;
+use weave_netns::family::IPV6_PREFIX;
+use weave_netns::lab::OUTSIDE;
+use weave_netns::probe::ping;
+use weave_netns::{AgentOptions, Docker, Host, Lab, Pod, eventually, run_in_lab};
+
+use crate::dns::Client;
+
+const TIMEOUT: Duration = Duration::from_secs(30);
+const CREATE: &str = "docker network create --driver weave --ipam-driver weave";
+const RUN: &str = "docker run --security-opt apparmor=unconfined --stop-timeout 0";
+
+/// A node with Docker, and one with a pod.
+struct Scene {
+    docker: Docker,
+    host: Arc<Host>,
+    other: Arc<Host>,
+    far: Pod,
+}
+
+impl Scene {
+    fn new(lab: &Lab, flags: &[&str]) -> Result<Self> {
+        let (host, other) = (lab.host("a")?, lab.host("b")?);
+        host.launch(&AgentOptions::founder(2, &[&other]).flags(flags).flag(&Docker::agent_flag(&host)))?;
+        other.launch(&AgentOptions::founder(2, &[&host]).flags(flags))?;
+        host.wait_ready()?;
+        other.wait_ready()?;
+        host.wait_connected(&[&other])?;
+        host.setup_cni()?;
+        Ok(Self { docker: Docker::start(lab, &host)?, far: other.pod("far")?, host, other })
+    }
+
+    /// Returns a field of a container's endpoint, such as `IPAddress`.
+    fn address(&self, container: &str, field: &str) -> Result<IpAddr> {
+        let described: serde_json::Value =
+            serde_json::from_str(&self.docker.run(&format!("docker inspect {container}"))?)?;
+        let mut endpoints = described[0]["NetworkSettings"]["Networks"].as_object().into_iter().flatten();
+        endpoints
+            .find_map(|(_, it)| it[field].as_str()?.parse().ok())
+            .with_context(|| format!("{container} has no {field}"))
+    }
+
+    /// Waits until the other node's pod finds a container by this name, and reaches it.
+    fn wait_found(&self, name: &str, container: &str) -> Result<IpAddr> {
+        let address = eventually(TIMEOUT, "the container runs", || self.address(container, "IPAddress"))?;
+        Client::new(self.far.ns(), &self.other)?.wait(&format!("{name}.weave.local"), &[address])?;
+        ping(self.far.ns(), address).map(|()| address)
+    }
+
+    fn ensure_refused(&self, line: &str, text: &str) -> Result<()> {
+        let finished = self.docker.try_run(line)?;
+        ensure!(
+            !finished.success() && finished.stderr.contains(text),
+            "{line} should fail with {text:?}: {finished:?}"
+        );
+        Ok(())
+    }
+
+    fn wait_empty(&self) -> Result<()> {
+        self.host.wait_allocations(&BTreeMap::new(), TIMEOUT)?;
+        let (links, names) = (self.host.links()?, self.host.weave(&["status", "dns"])?);
+        ensure!(!links.iter().any(|it| it.starts_with("vethwe")), "{links:?}");
+        eventually(TIMEOUT, "only the pod has a name", || {
+            ensure!(self.host.weave(&["status", "dns"])?.lines().all(|it| it.starts_with("far ")), "{names}");
+            Ok(())
+        })
+    }
+}
+
+#[test]
+fn containers_have_an_address_from_their_first_packet_on_and_a_name() {
+    run_in_lab(|lab| {
+        let scene = Scene::new(lab, &[IPV6_PREFIX])?;
+        let (docker, far) = (&scene.docker, &scene.far);
+        scene.ensure_refused("docker network create --driver weave plain", "add --ipam-driver weave")?;
+        scene.ensure_refused(&format!("{CREATE} --subnet 10.40.0.0/24 small"), "cannot use the subnet")?;
+        scene.ensure_refused(&format!("{CREATE} --internal closed"), "does not support --internal")?;
+        docker.run(&format!("{CREATE} one"))?;
+        docker.run(&format!("{CREATE} --ipv6 --subnet 10.32.0.0/12 both"))?;
+        // Docker does this if it starts before the agent.
+        docker.run("iptables -P FORWARD DROP")?;
+        eventually(TIMEOUT, "the agent has opened the firewall", || {
+            ensure!(docker.run("iptables -S FORWARD")?.contains("weave-forward-accept"));
+            Ok(())
+        })?;
+
+        let dns = scene.host.weave(&["dns-args"])?;
+        for (network, target) in
+            [("one", "far"), ("one", OUTSIDE), ("both", &far.ipv6_service()?.ip().to_string())]
+        {
+            docker.run(&format!(
+                "{RUN} --rm --network {network} {dns} --entrypoint ping {IMAGE} -c1 -W5 {target}"
+            ))?;
+        }
+
+        docker.run(&format!(
+            "{RUN} -d --network both --name db --network-alias store --ip 10.44.3.9 {IMAGE}"
+        ))?;
+        ensure!(scene.wait_found("store", "db")? == Ipv4Addr::new(10, 44, 3, 9));
+        let db6 = scene.address("db", "GlobalIPv6Address")?;
+        Client::new(far.ns(), &scene.other)?.wait("db.weave.local AAAA", &[db6])?;
+        ping(far.ns(), db6)?;
+        scene.ensure_refused(
+            &format!("{RUN} --rm --network both --ip {} {IMAGE} 0", far.address()),
+            "keeps it",
+        )?;
+
+        docker.run(&format!(
+            "{RUN} -d --network one --name web -p 8080:80 --entrypoint httpd {IMAGE} -f -h /etc"
+        ))?;
+        let web = scene.wait_found("web", "web")?;
+        for (from, server) in
+            [(lab.underlay(), format!("{}:8080", scene.host.address())), (far.ns(), web.to_string())]
+        {
+            eventually(TIMEOUT, "the server answers", || {
+                from.run(&format!("curl -fs --noproxy * -m 2 http://{server}/hostname"))
+            })?;
+        }
+        docker.run(&format!("docker exec db ping -c1 -W5 {web}"))?;
+        docker.run("docker rm --force web db")?;
+        docker.run("docker network rm one both")?;
+        scene.wait_empty()
+    });
+}
+
+#[test]
+fn containers_outlast_restarts_of_the_agent_and_of_docker() {
+    run_in_lab(|lab| {
+        let mut scene = Scene::new(lab, &[])?;
+        scene.docker.run(&format!("{CREATE} net"))?;
+        scene.docker.run(&format!("{RUN} -d --network net --name web --restart always {IMAGE}"))?;
+        scene.docker.run(&format!("{RUN} -d --network net --name once {IMAGE}"))?;
+        let web = scene.wait_found("web", "web")?;
+
+        scene.host.kill_agent()?;
+        ping(scene.far.ns(), web)?;
+        scene.host.relaunch()?;
+        scene.host.wait_ready()?;
+        ensure!(scene.wait_found("web", "web")? == web);
+        scene.docker.run("docker restart once")?;
+        ensure!(scene.wait_found("once", "once")? != web, "two containers have the same address");
+
+        for signal in ["TERM", "KILL"] {
+            scene.docker.stop_daemon(signal)?;
+            scene.docker.start_daemon()?;
+            scene.wait_found("web", "web").with_context(|| format!("after {signal}"))?;
+            let allocations = scene.host.allocations()?;
+            ensure!(allocations.len() == 1, "after {signal}: {allocations:?}");
+        }
+
+        // As after a reboot, Docker starts the container before the agent runs.
+        scene.docker.stop_daemon("TERM")?;
+        scene.host.stop_agent()?;
+        std::thread::scope(|scope| {
+            let started = scope.spawn(|| scene.docker.start_daemon());
+            weave_netns::wait::pause(Duration::from_secs(3));
+            scene.host.relaunch()?;
+            started.join().ok().context("the thread has panicked")?
+        })?;
+        scene.wait_found("web", "web")?;
+        scene.docker.run("docker rm --force web once")?;
+        scene.wait_empty()
+    });
+}
+
+#[test]
+fn services_of_a_compose_file_are_found_from_other_nodes() {
+    run_in_lab(|lab| {
+        let scene = Scene::new(lab, &[])?;
+        let file = scene.host.folder().join("compose.yaml");
+        let service =
+            format!("{{image: {IMAGE}, security_opt: [apparmor=unconfined], stop_grace_period: 0s}}");
+        let network = "{driver: weave, ipam: {driver: weave}}";
+        std::fs::write(
+            &file,
+            format!(
+                "name: shop\nservices: {{web: {service}, db: {service}}}\nnetworks: {{default: {network}}}\n"
+            ),
+        )?;
+        let compose =
+            |line: &str| scene.docker.run(&format!("docker compose --file {} {line}", file.display()));
+
+        compose("up --detach --scale web=2")?;
+
+        scene.wait_found("db", "shop-db-1")?;
+        let replicas =
+            [scene.wait_found("shop-web-1", "shop-web-1")?, scene.wait_found("shop-web-2", "shop-web-2")?];
+        Client::new(scene.far.ns(), &scene.other)?.wait("web.weave.local", &replicas)?;
+        compose("exec -T web ping -c1 -W5 db")?;
+        compose("down")?;
+        scene.wait_empty()
+    });
+}
