@@ -209,7 +209,12 @@ impl<K, S: ObjectSink<K>> Updates<K, S> {
                 self.listed.get_or_insert_default().push(self.sink.trim(object));
                 return;
             }
-            Event::InitDone => Update::All(BTreeMap::from_iter(self.listed.take().unwrap_or_default())),
+            Event::InitDone => {
+                let mut listed = self.listed.take().unwrap_or_default();
+                // The map would sort them with a buffer of the same size.
+                listed.sort_unstable_by(|one, other| one.0.cmp(&other.0));
+                Update::All(BTreeMap::from_iter(listed))
+            }
             Event::Apply(object) => {
                 let (name, object) = self.sink.trim(object);
                 Update::One(name, Some(object))

@@ -54,16 +54,26 @@ impl Compiler {
     /// Returns the known objects. Pods have the addresses that decide here, also those that the API server has not reported yet.
     #[must_use]
     pub fn snapshot(&self) -> ClusterState {
-        let mut cluster = self.cluster.clone();
+        self.small_snapshot().into()
+    }
+
+    /// As [`Self::snapshot`], for writing it.
+    #[must_use]
+    pub fn small_snapshot(&self) -> crate::Snapshot {
+        let mut cluster = crate::Snapshot::from(&self.cluster);
         // Only pods whose addresses differ are copied.
-        for (name, pod) in cluster.pods.iter_mut().filter(|(_, pod)| pod.is_selectable()) {
+        for (name, pod) in
+            self.cluster.pods.keys().zip(&mut cluster.pods).filter(|(_, pod)| pod.is_selectable())
+        {
             let is_own = |address: &IpAddr| self.pod_name(*address) == Some(name);
             if !pod.addresses.iter().all(is_own) {
                 Arc::make_mut(pod).addresses.retain(|address| is_own(address));
             }
         }
         for address in self.addresses.attached().chain(self.addresses.announced()) {
-            let pod = self.pod_at(address).and_then(|pod| cluster.pods.get_mut(&pod.object_name()));
+            let position =
+                |pod: &Pod| cluster.pods.binary_search_by_key(&pod.object_name(), |it| it.object_name()).ok();
+            let pod = self.pod_at(address).and_then(position).and_then(|at| cluster.pods.get_mut(at));
             if let Some(pod) = pod.filter(|pod| !reports(pod, address)) {
                 let addresses = &mut Arc::make_mut(pod).addresses;
                 addresses.push(address.into());

@@ -38,7 +38,7 @@ pub use evaluate::{Connection, Decision, RuleId, Verdict, evaluate};
 pub use labels::Labels;
 pub use model::{
     Action, Change, ClusterState, Direction, Endpoint, IpBlock, NamedPort, Node, ObjectName, Peer, Pod,
-    PodPool, PodSelector, PodUid, Pods, Policy, PortMatch, Rule, Tier, Update,
+    PodPool, PodSelector, PodUid, Pods, Policy, PortMatch, Rule, Snapshot, Tier, Update,
 };
 pub use objects::OVERLAY_ANNOTATION;
 pub use ports::{Ports, Protocol};

@@ -15,9 +15,11 @@ use crate::ports::Protocol;
 use crate::selector::Selector;
 
 mod pool;
+mod snapshot;
 mod uid;
 
 pub use pool::PodPool;
+pub use snapshot::Snapshot;
 pub use uid::PodUid;
 
 /// Pods by name. A copy of the map shares the pods.

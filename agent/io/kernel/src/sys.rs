@@ -34,6 +34,15 @@ pub fn share_heap_between_threads() {
     }
 }
 
+/// Makes glibc's allocator return all free pages to the kernel. By itself, it returns only those at the end of the heap.
+pub fn release_free_memory() {
+    #[cfg(target_env = "gnu")]
+    // SAFETY: the call has no pointers, and changes no block that is in use.
+    unsafe {
+        libc::malloc_trim(0);
+    }
+}
+
 /// Sets an integer socket option.
 pub fn set_option(fd: BorrowedFd<'_>, level: i32, name: i32, value: i32) -> io::Result<()> {
     let len = size_of::<libc::c_int>() as libc::socklen_t;

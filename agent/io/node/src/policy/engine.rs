@@ -283,7 +283,7 @@ impl PolicyEngine {
                 }
                 () = sleep_until(due) => {}
                 () = async { drop(shutdown.wait_for(|stops| *stops).await) } => {
-                    return block_in_place(|| self.saved.finish(self.compiler.snapshot()));
+                    return block_in_place(|| self.saved.finish(|| self.compiler.small_snapshot()));
                 }
             }
             self.handle_queued();
@@ -378,8 +378,13 @@ impl PolicyEngine {
         let is_policy = matches!(change, Change::NetworkPolicies(_) | Change::ClusterNetworkPolicies(_));
         self.missing_lists.retain(|is_list| !is_list(&change));
         let is_first = is_policy && self.compiler.cluster().policies.is_empty();
+        let is_list_of_pods = matches!(change, Change::Pods(Update::All(_)));
         if self.compiler.update(change) {
             self.schedule_save(is_policy);
+        }
+        if is_list_of_pods {
+            // Its pages and the former list have left megabytes between the pods.
+            weave_kernel::sys::release_free_memory();
         }
         if is_first {
             self.announce(&self.pods.current());
@@ -438,7 +443,7 @@ impl PolicyEngine {
             self.update_warnings(now);
         }
         if self.saved.due().is_some_and(|due| due <= now) {
-            self.saved.write(self.compiler.snapshot());
+            self.saved.write(|| self.compiler.small_snapshot());
         }
     }
 

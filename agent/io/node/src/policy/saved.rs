@@ -8,13 +8,16 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use tokio::time::Instant;
-use weave_policy::ClusterState;
+use weave_policy::{ClusterState, Snapshot};
 
 /// How long a change of a policy may wait, so that many changes cause one write.
 const POLICY_DELAY: Duration = Duration::from_secs(1);
 
 /// Time until a failed write is repeated, for example because the disk was full.
 const RETRY_INTERVAL: Duration = Duration::from_secs(10);
+
+/// Time until the next attempt while a write is in progress.
+const BUSY_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Name of the file in the data directory.
 pub const FILE: &str = "network-policies.json";
@@ -36,8 +39,8 @@ pub(super) struct SavedState {
 #[derive(Debug)]
 struct SavedFile {
     path: PathBuf,
-    /// The state to write. A newer one replaces it.
-    newest: Mutex<Option<ClusterState>>,
+    /// The state to write, until a thread takes it.
+    newest: Mutex<Option<Snapshot>>,
     /// Locked during a write.
     writing: Mutex<()>,
     /// The length of the last written state in bytes.
@@ -90,23 +93,26 @@ impl SavedState {
     }
 
     /// Writes the state in another thread, because ADDs wait for the caller. Ten thousand pods take 50 ms, and a slow disk
-    /// takes longer.
-    pub(super) fn write(&mut self, cluster: ClusterState) {
-        (self.due, self.last_write) = (None, Instant::now());
-        // If a state still waits, so does the thread that writes it. That thread now takes the newer one.
-        if lock(&self.file.newest).replace(cluster).is_none() {
-            let file = Arc::clone(&self.file);
-            drop(tokio::task::spawn_blocking(move || file.write_newest()));
+    /// takes longer. Until the last write has ended, the next one only becomes due again: each has a copy of the state.
+    pub(super) fn write(&mut self, snapshot: impl FnOnce() -> Snapshot) {
+        if Arc::strong_count(&self.file) > 1 {
+            self.due = Some(Instant::now() + BUSY_INTERVAL);
+            return;
         }
+        (self.due, self.last_write) = (None, Instant::now());
+        *lock(&self.file.newest) = Some(snapshot());
+        let file = Arc::clone(&self.file);
+        drop(tokio::task::spawn_blocking(move || file.write_newest()));
     }
 
     /// Writes changes that still wait, before the agent ends. They are in force after a reboot, also without the API server.
-    pub(super) fn finish(&mut self, cluster: ClusterState) {
-        if self.due().is_some() {
-            *lock(&self.file.newest) = Some(cluster);
-        }
-        // Also waits for a write in another thread.
+    pub(super) fn finish(&mut self, snapshot: impl FnOnce() -> Snapshot) {
+        // Waits for a write in another thread.
         self.file.write_newest();
+        if self.due().is_some() {
+            *lock(&self.file.newest) = Some(snapshot());
+            self.file.write_newest();
+        }
     }
 }
 
@@ -157,7 +163,7 @@ mod tests {
         let (policy, _) = Policy::from_network_policy(&object.unwrap());
         let cluster =
             ClusterState { policies: [(policy.object_name(), policy)].into(), ..cluster_with_pod("a") };
-        *lock(&saved.file.newest) = Some(cluster.clone());
+        *lock(&saved.file.newest) = Some((&cluster).into());
         saved.file.write_newest();
         assert_eq!(SavedState::open(dir.path()).1, Some(cluster));
         std::fs::write(dir.path().join(FILE), "{").unwrap();
@@ -169,7 +175,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let (saved, _) = SavedState::open(&dir.path().join("missing"));
         assert_eq!(saved.due(), None);
-        *lock(&saved.file.newest) = Some(cluster_with_pod("a"));
+        *lock(&saved.file.newest) = Some((&cluster_with_pod("a")).into());
         saved.file.write_newest();
         assert!(saved.due().is_some());
     }
@@ -177,18 +183,13 @@ mod tests {
     #[test]
     fn slow_disk_delays_no_caller_and_the_newest_state_is_written() {
         let dir = tempfile::tempdir().unwrap();
-        let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).build().unwrap();
         let (mut saved, _) = SavedState::open(dir.path());
         let file = Arc::clone(&saved.file);
         let slow_write = lock(&file.writing);
-        runtime.block_on(async {
-            for pod in ["a", "b", "c"] {
-                saved.write(cluster_with_pod(pod));
-            }
-        });
+        *lock(&file.newest) = Some((&cluster_with_pod("a")).into());
+        saved.write(|| panic!("a second copy of the state is made"));
         drop(slow_write);
-        // Waits for the threads that write.
-        drop(runtime);
+        saved.finish(|| (&cluster_with_pod("c")).into());
         assert_eq!(SavedState::open(dir.path()).1, Some(cluster_with_pod("c")));
     }
 

@@ -21,9 +21,9 @@ const DEFAULT_PODS: u32 = 600;
 const PODS_PER_NODE: u32 = 30;
 const PODS_PER_NAMESPACE: u32 = 150;
 const REPLICAS: u32 = 10;
-/// An agent may use 150 MB, and an idle one without Kubernetes takes 27.1 MiB.
+/// An agent may use 150 MB, and an idle one without Kubernetes takes 25.3 MiB.
 const MAX_ANONYMOUS_KIB: u64 = 150_000_000 / 1024 - IDLE_AGENT_KIB;
-const IDLE_AGENT_KIB: u64 = 27_750;
+const IDLE_AGENT_KIB: u64 = 25_900;
 
 fn address(pod: u32) -> Ipv4Addr {
     Ipv4Addr::from(0x0a20_0001 + pod)
@@ -231,7 +231,7 @@ fn pods_are_in_memory_once_across_restarts_and_lists() {
     let pods = variable("PODS").map_or(DEFAULT_PODS, |pods| pods.parse().unwrap());
     let (what, value) = (
         format!("an idle agent and the policies of {pods} pods"),
-        (peak + IDLE_AGENT_KIB) * 1024 / 1_000_000,
+        f64::from(u32::try_from(peak + IDLE_AGENT_KIB).unwrap()) * 1024.0 / 1e6,
     );
     let row = json!({ "name": "cluster_memory", "what": what, "value": value, "unit": "MB", "goal": 150 });
     println!("{}", json!({ "peers": pods / PODS_PER_NODE, "rows": [row] }));

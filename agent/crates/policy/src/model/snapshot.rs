@@ -1,0 +1,46 @@
+//! A copy of the cluster's state that is cheap to hold while it is written to the disk.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use serde::{Serialize, Serializer};
+
+use super::{ClusterState, Node, ObjectName, Pod, Policy};
+use crate::labels::Labels;
+
+/// A [`ClusterState`] whose pods are a list, which takes a quarter of the memory of a map. It is serialised like that state.
+#[derive(Debug, Serialize)]
+pub struct Snapshot {
+    /// Sorted by name.
+    #[serde(serialize_with = "by_name")]
+    pub(crate) pods: Vec<Arc<Pod>>,
+    namespaces: BTreeMap<String, Labels>,
+    nodes: BTreeMap<String, Node>,
+    policies: BTreeMap<ObjectName, Policy>,
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    sandbox_uids: BTreeMap<std::net::Ipv4Addr, String>,
+}
+
+fn by_name<S: Serializer>(pods: &[Arc<Pod>], serializer: S) -> Result<S::Ok, S::Error> {
+    serializer.collect_map(pods.iter().map(|pod| (pod.object_name(), pod)))
+}
+
+impl From<&ClusterState> for Snapshot {
+    fn from(ClusterState { pods, namespaces, nodes, policies, sandbox_uids }: &ClusterState) -> Self {
+        let (namespaces, nodes, policies) = (namespaces.clone(), nodes.clone(), policies.clone());
+        Self {
+            pods: pods.values().cloned().collect(),
+            namespaces,
+            nodes,
+            policies,
+            sandbox_uids: sandbox_uids.clone(),
+        }
+    }
+}
+
+impl From<Snapshot> for ClusterState {
+    fn from(Snapshot { pods, namespaces, nodes, policies, sandbox_uids }: Snapshot) -> Self {
+        let pods = pods.into_iter().map(|pod| (pod.object_name(), pod)).collect();
+        Self { pods, namespaces, nodes, policies, sandbox_uids }
+    }
+}
