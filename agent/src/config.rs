@@ -7,6 +7,7 @@
 mod ipalloc_init;
 mod kubernetes;
 mod listen;
+mod migration;
 mod services;
 mod tunnels;
 mod unused_variables;
@@ -23,12 +24,13 @@ use weave_base::text::{self, MAX_SETTINGS_MIB, trim};
 use weave_node::spec::ForwardAccept;
 use weave_peer::{JoinToken, TokenError};
 use weave_proto::peer::UniverseId;
-use weave_proto::ports::{DEFAULT_PORT, SLEEVE_PORT, VXLAN_PORT};
+use weave_proto::ports::{DEFAULT_PORT, SLEEVE_PORT, vxlan_port};
 use weave_proto::{Cidr, Ipv6Prefix, Nickname};
 
 pub(crate) use ipalloc_init::IpallocInit;
 pub(crate) use kubernetes::KubernetesSettings;
 pub(crate) use listen::ListenAddress;
+pub(crate) use migration::MigrationSettings;
 pub(crate) use services::{DnsSettings, MulticastSettings};
 use tunnels::Password;
 pub(crate) use tunnels::TunnelSettings;
@@ -68,6 +70,9 @@ pub struct Settings {
     /// The names of containers.
     #[command(flatten)]
     pub dns: DnsSettings,
+    /// The network that the cluster leaves.
+    #[command(flatten)]
+    pub migration: MigrationSettings,
     /// Kubernetes.
     #[command(flatten)]
     pub kubernetes: KubernetesSettings,
@@ -376,7 +381,7 @@ impl Settings {
                 "--ipv6-only (or WEAVE_IPV6_ONLY) needs --ipv6-prefix (or WEAVE_IPV6_PREFIX)".to_owned(),
             );
         }
-        self.tunnels.refusal(self.identity.open_to_anyone)
+        self.migration.refusal(self).or_else(|| self.tunnels.refusal(self.identity.open_to_anyone))
     }
 
     /// Returns whether the settings name a source of the secret, or allow every host to join.
@@ -540,7 +545,7 @@ fn parse_ipv6_prefix(text: &str) -> Result<Ipv6Prefix, String> {
 
 pub(crate) fn parse_port(text: &str) -> Result<NonZeroU16, String> {
     match trim(text).parse::<NonZeroU16>() {
-        Ok(port) if [VXLAN_PORT, SLEEVE_PORT].contains(&port.get()) => {
+        Ok(port) if [vxlan_port(), SLEEVE_PORT].contains(&port.get()) => {
             Err(format!("packets of pods use UDP {port}: choose another port, such as {DEFAULT_PORT}"))
         }
         Ok(port) => Ok(port),

@@ -5,8 +5,9 @@ use std::os::fd::BorrowedFd;
 use weave_proto::Cidr;
 use weave_proto::local::cni::{
     Add, AddResult, Address, Answer, BootTime, Call, Check, CniError, Del, ErrorCode, ExpectedAttachment, Gc,
-    HOST_INTERFACE_PREFIX, Link, PendingDel, Route, mac_from_text,
+    Link, PendingDel, Route, mac_from_text,
 };
+use weave_proto::names::{SECOND, USUAL};
 
 use crate::agent::{expect_done, now, perform, request, request_or_refuse, unexpected};
 use crate::conf::{Conf, Version, cidr};
@@ -183,7 +184,8 @@ fn host_interface(prev_result: &serde_json::Value) -> Option<String> {
 }
 
 fn is_host_end(interface: &Interface) -> bool {
-    interface.sandbox.is_empty() && interface.name.starts_with(HOST_INTERFACE_PREFIX)
+    interface.sandbox.is_empty()
+        && [USUAL, SECOND].iter().any(|names| interface.name.starts_with(names.host_interface_prefix))
 }
 
 fn check(environment: &Environment, conf: &Conf, delegate: Option<&Delegate<'_>>) -> Result<(), CniError> {

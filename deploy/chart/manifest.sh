@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # Prints deploy/weave-daemonset.yaml: the chart with its default values. Needs Helm 3.13 or newer.
-# usage: manifest.sh [HELM]
+# usage: manifest.sh [HELM [--set VALUE=…]…]
 set -euo pipefail
 helm=${1:-helm}
 command -v "$helm" > /dev/null || { echo "helm is missing: install it, or name the program: manifest.sh HELM" >&2; exit 1; }
@@ -14,5 +14,5 @@ cat << 'EOF'
 # Remove the last two documents (ValidatingAdmissionPolicy) before Kubernetes 1.30. Otherwise kubectl applies all others,
 # reports an error for these two and exits with 1.
 EOF
-"$helm" template weave-net "$(dirname "${BASH_SOURCE[0]}")" --namespace kube-system --kube-version 1.30.0 |
+"$helm" template weave-net "$(dirname "${BASH_SOURCE[0]}")" --namespace kube-system --kube-version 1.30.0 "${@:2}" |
     sed -e 1d -e '/^# Source: /d'

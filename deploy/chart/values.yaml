@@ -10,6 +10,13 @@ ipv6Prefix: ""
 # Carries multicast and broadcast between pods. See docs/multicast.md.
 multicast: false
 
+# The network that the cluster leaves: weave-net or flannel, and =RANGE unless it has its usual range. See
+# docs/migrating-from-weave-net.md.
+migrateFrom: ""
+
+# Keeps the names and ports with which weave has run next to Weave Net. Set it when you remove `migrateFrom: weave-net`.
+secondNames: false
+
 # Networks that see the addresses of pods, for example [192.168.0.0/16]. docs/configuration.md explains --no-masquerade.
 noMasquerade: []
 

@@ -20,6 +20,7 @@ mod failure;
 pub mod ipv6;
 pub mod local;
 pub mod name;
+pub mod names;
 pub mod peer;
 pub mod ports;
 

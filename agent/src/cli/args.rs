@@ -15,6 +15,7 @@ use super::check::{self, CheckArgs};
 use super::dns::{self, NameArgs};
 use super::docker::DockerArgs;
 use super::examine::{self, DoctorArgs};
+use super::migrate::{self, MigrateArgs};
 use super::netavark::NetavarkArgs;
 use super::policy::PolicyAction;
 use super::reset::{self, ResetArgs};
@@ -37,6 +38,13 @@ pub struct CommandLine {
     #[arg(long, global = true, value_name = "DIR", env = "WEAVE_RUN_DIR", default_value = DEFAULT_RUN_DIR,
           help_heading = "Files")]
     pub run_dir: PathBuf,
+
+    /// Use the bridge weave2, the CNI plugin weave-net2 and the ports 6786 to 6788, so that Weave Net can run on the same node
+    ///
+    /// All agents of a mesh need the same setting, also after Weave Net is gone.
+    #[arg(long, global = true, env = "WEAVE_SECOND_NAMES", action = ArgAction::SetTrue, value_parser = crate::config::values::parse_switch,
+          help_heading = "Migration")]
+    pub second_names: bool,
 
     /// Accepted for scripts of Weave Net: all commands run on this node
     #[arg(long, global = true, hide = true)]
@@ -118,6 +126,10 @@ pub enum Action {
     /// Print the options that let a container find others by name
     #[command(long_about = dns::ARGS)]
     DnsArgs,
+
+    /// Show how far the migration from another network is, and the next step
+    #[command(long_about = migrate::ABOUT)]
+    Migrate(MigrateArgs),
 
     /// Connect to further peers
     #[command(long_about = CONNECT, after_long_help = CONNECT_EXAMPLES)]

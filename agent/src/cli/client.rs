@@ -10,6 +10,7 @@ use weave_proto::local::control::{
     Request, ServiceAddress,
 };
 use weave_proto::local::directory::{DnsRequest, DnsStatus, GroupStatus};
+use weave_proto::local::migration::MigrationStatus;
 use weave_proto::local::status::Status;
 
 use crate::api::control::policies::PolicyObjects;
@@ -111,6 +112,12 @@ impl AgentClient {
         if let Answer::Groups(groups) = answer { Ok(groups) } else { Err(self.unexpected(&answer)) }
     }
 
+    /// Requests how far the migration from another network is.
+    pub(crate) fn migration(&self) -> Result<MigrationStatus, ClientError> {
+        let answer = self.request(&Request::Migration {})?;
+        if let Answer::Migration(status) = answer { Ok(status) } else { Err(self.unexpected(&answer)) }
+    }
+
     /// Executes a request in the agent. Returns what it did.
     pub(crate) fn execute(&self, request: &Request) -> Result<Done, ClientError> {
         let answer = self.request(request)?;
@@ -143,6 +150,7 @@ impl AgentClient {
                 | Answer::Service(_)
                 | Answer::Dns(_)
                 | Answer::Groups(_)
+                | Answer::Migration(_)
                 | Answer::Failed(_)) => {
                     return Err(self.unexpected(&other));
                 }
@@ -162,6 +170,7 @@ impl AgentClient {
             Answer::Service(_) => "a Service",
             Answer::Dns(_) => "names",
             Answer::Groups(_) => "groups",
+            Answer::Migration(_) => "a migration",
             Answer::Peer(_) => "an answer of another peer",
             Answer::Done(_) => "a confirmation",
             Answer::Failed(_) => "a failure",

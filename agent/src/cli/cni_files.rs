@@ -6,15 +6,14 @@ use std::{fs, io};
 use serde_json::Value;
 use weave_cni_server::Paths;
 use weave_cni_server::conflist::{self, Conflist};
+use weave_proto::names;
 
 use super::args::{CniDirs, SetupCniArgs};
 use super::netavark::NetavarkArgs;
 use super::{CommandError, Exit, ResetItem, Terminal};
 use crate::diagnose::legacy;
 
-/// The plugin's program.
-const PLUGIN: &str = "weave-net";
-/// The same program as an IPAM plugin for other networks.
+/// The plugin's program as an IPAM plugin for other networks.
 const IPAM_PLUGIN: &str = "weave-ipam";
 /// Weave Net's network file. It sorts before ours, so the container runtime would use it instead.
 const WEAVE_NET_CONFLIST: &str = "10-weave.conf";
@@ -24,18 +23,21 @@ pub(super) fn install(
     run_dir: &Path,
     terminal: &mut Terminal<'_>,
 ) -> Result<(), CommandError> {
-    legacy::ensure_stopped(&args.data_dir).map_err(|error| CommandError::Agent(error.into()))?;
+    let replaces_weave_net = !names::has_second_names();
+    if replaces_weave_net {
+        legacy::ensure_stopped(&args.data_dir).map_err(|error| CommandError::Agent(error.into()))?;
+    }
     let source = args.plugin.clone().map_or_else(find_plugin, Ok)?;
     let CniDirs { bin_dir, conf_dir } = &args.dirs;
     fs::File::open(&source).map_err(failed_to("read the CNI plugin", &source))?;
     conflist::install_shim(&source, bin_dir).map_err(failed_to("install the CNI plugin in", bin_dir))?;
-    for name in [PLUGIN, IPAM_PLUGIN] {
+    for name in programs() {
         writeln!(terminal.out, "installed {}", bin_dir.join(name).display())?;
     }
     let (driver, file) = (args.netavark.driver(), args.docker.file());
     let installed = args
         .netavark
-        .install(&driver, &bin_dir.join(PLUGIN))
+        .install(&driver, &bin_dir.join(names::chosen().plugin))
         .map_err(failed_to("install podman's network driver", &driver));
     show_driver(
         installed,
@@ -57,7 +59,7 @@ pub(super) fn install(
     if !args.hairpin_mode {
         writeln!(terminal.err, "note: hairpin mode stays on, because Services need it")?;
     }
-    for old in legacy::programs(bin_dir) {
+    for old in legacy::programs(bin_dir).into_iter().filter(|_| replaces_weave_net) {
         fs::remove_file(&old).map_err(failed_to("remove Weave Net's plugin", &old))?;
         writeln!(terminal.out, "removed {}, Weave Net's plugin", old.display())?;
     }
@@ -92,7 +94,7 @@ fn install_network(
     terminal: &mut Terminal<'_>,
 ) -> Result<(), CommandError> {
     remove_legacy_network(conf_dir, terminal)?;
-    let path = conf_dir.join(conflist::FILE);
+    let path = conflist::path(conf_dir);
     let found = match fs::read(&path) {
         Ok(found) => Some(serde_json::from_slice::<Value>(&found).unwrap_or_default()),
         Err(error) if error.kind() == io::ErrorKind::NotFound => None,
@@ -136,22 +138,27 @@ fn remove_legacy_network(conf_dir: &Path, terminal: &mut Terminal<'_>) -> Result
 }
 
 pub(super) fn remove(dirs: &CniDirs, netavark: &NetavarkArgs) -> Vec<ResetItem> {
-    let network = dirs.conf_dir.join(conflist::FILE);
-    let mut items: Vec<_> = netavark.remove(&dirs.bin_dir.join(PLUGIN)).into_iter().collect();
+    let network = conflist::path(&dirs.conf_dir);
+    let mut items: Vec<_> = netavark.remove(&dirs.bin_dir.join(names::chosen().plugin)).into_iter().collect();
     if conflist::uses_shim(&network) || !network.exists() {
         items.push(ResetItem::of_file(network.display().to_string(), fs::remove_file(&network)));
     }
-    for program in [IPAM_PLUGIN, PLUGIN] {
+    for program in programs().rev() {
         let path = dirs.bin_dir.join(program);
         items.push(ResetItem::of_file(path.display().to_string(), fs::remove_file(&path)));
     }
     items
 }
 
+/// Returns the names of the installed programs.
+fn programs() -> impl DoubleEndedIterator<Item = &'static str> {
+    [names::chosen().plugin].into_iter().chain((!names::has_second_names()).then_some(IPAM_PLUGIN))
+}
+
 fn find_plugin() -> Result<PathBuf, CommandError> {
     let program =
         std::env::current_exe().map_err(failed_to("find the directory of", Path::new("this program")))?;
-    Ok(program.with_file_name(PLUGIN))
+    Ok(program.with_file_name(names::USUAL.plugin))
 }
 
 fn failed_to(action: &'static str, path: &Path) -> impl Fn(io::Error) -> CommandError {

@@ -83,7 +83,8 @@ pub(super) fn run(
         Err(error) => (None, Some(error.to_string())),
     };
     let range = status.as_ref().and_then(|it| Some(it.ipam.as_ref()?.range)).unwrap_or(ipalloc_range);
-    let control_port = status.as_ref().map_or(port, |status| status.router.port);
+    let control_port =
+        status.as_ref().map_or_else(|| weave_proto::names::port(port), |status| status.router.port);
     let paths = LegacyPaths { data_dir, bin_dir: cni.bin_dir, conf_dir: cni.conf_dir };
     let clocks = status.as_ref().map(|status| read_clocks(agent, status)).unwrap_or_default();
     let node = Node {

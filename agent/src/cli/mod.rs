@@ -17,6 +17,7 @@ mod dns;
 mod docker;
 mod examine;
 mod expose;
+mod migrate;
 mod netavark;
 mod policy;
 mod reset;
@@ -45,10 +46,11 @@ use serde_json::json;
 use weave_base::VERSION;
 use weave_proto::local::control::{Done, Failure, FailureCode, Request};
 use weave_proto::local::status::Status;
+use weave_proto::names;
 
 use crate::config::{Settings, Target};
 use crate::diagnose::doctor;
-use crate::diagnose::legacy::LegacyPaths;
+use crate::diagnose::legacy::{self, LegacyPaths};
 use crate::logging;
 use crate::status::render::{self, View};
 
@@ -261,11 +263,22 @@ fn perform(
     backend: &impl Backend,
     terminal: &mut Terminal<'_>,
 ) -> Result<(), CommandError> {
-    let CommandLine { run_dir, command, .. } = line;
+    let CommandLine { run_dir, command, second_names, .. } = line;
+    // These commands also run outside of the agent's pod, which has the variable.
+    let has_traces = |dirs: &args::CniDirs| {
+        dirs.bin_dir.join(names::SECOND.plugin).exists() || legacy::has_second_bridge()
+    };
+    if second_names
+        || matches!(&command, Action::Reset(args) if has_traces(&args.cni))
+        || matches!(command, Action::Doctor(_)) && legacy::has_second_bridge()
+    {
+        names::use_second_names();
+    }
     let agent = AgentClient::at(&run_dir);
     match command {
         Action::Launch(mut settings) => {
             settings.paths.run_dir = run_dir;
+            settings.replace_usual_ports();
             settings.note_variables(&args::variables());
             launch(*settings, given, backend)
         }
@@ -282,6 +295,7 @@ fn perform(
         Action::DnsRemove(args) => dns::remove(&agent, &args, &run_dir),
         Action::DnsLookup { name } => dns::lookup(&agent, &name, terminal),
         Action::DnsArgs => dns::args(&agent, terminal),
+        Action::Migrate(args) => migrate::run(&agent, &args, terminal),
         Action::Connect(args) => connect(&agent, &args, terminal),
         Action::Forget(args) => forget(&agent, &args, terminal),
         Action::Token(args) => token(&agent, &args, terminal),

@@ -117,6 +117,9 @@ pub(super) fn reset(
     if args.weave_net {
         return weave_net(args, backend, terminal);
     }
+    if !weave_proto::names::has_second_names() {
+        legacy::ensure_stopped(&args.data_dir).map_err(|error| CommandError::Agent(error.into()))?;
+    }
     let farewell = end_agent(agent, args.force)?;
     let paths = ResetPaths { data_dir: args.data_dir.clone(), run_dir: run_dir.to_owned() };
     let mut items = cni_files::remove(&args.cni, &args.netavark);

@@ -20,14 +20,14 @@ pub struct UiArgs {
 }
 
 pub(super) fn run(args: &UiArgs, terminal: &mut Terminal<'_>) -> Result<(), CommandError> {
-    const REMEDY: &str = "start the agent with --http-addr 127.0.0.1:6784";
+    let remedy = weave_proto::names::with_ports("start the agent with --http-addr 127.0.0.1:6784");
     let mut address = match &args.http_addr {
         ListenAddress::Tcp(address) => *address,
         ListenAddress::Off => {
-            return Err(CommandError::Message(Exit::Failed, format!("the agent serves no status: {REMEDY}")));
+            return Err(CommandError::Message(Exit::Failed, format!("the agent serves no status: {remedy}")));
         }
         ListenAddress::Unix(path) => {
-            let message = format!("a browser cannot open the unix socket {}: {REMEDY}", path.display());
+            let message = format!("a browser cannot open the unix socket {}: {remedy}", path.display());
             return Err(CommandError::Message(Exit::Failed, message));
         }
     };

@@ -15,7 +15,7 @@ use std::process::{Command, Stdio};
 
 use iptables::Table;
 use kernel::Device;
-pub(crate) use kernel::{detached_ports, remove_bridge};
+pub(crate) use kernel::{detached_ports, has_second_bridge, remove_bridge};
 use serde_json::{Value, json};
 use weave_cni_server::conflist;
 
@@ -81,7 +81,7 @@ impl fmt::Display for Leftover {
 pub(crate) struct Running(String);
 
 /// Checks that Weave Net does not run. Its router locks its database. With Docker that file is in a volume, so the router's port
-/// counts, too.
+/// and its process count, too.
 pub(crate) fn ensure_stopped(data_dir: &Path) -> Result<(), Running> {
     let database = data_dir.join(DATABASE);
     if File::open(&database).is_ok_and(|file| matches!(file.try_lock_shared(), Err(TryLockError::WouldBlock)))
@@ -95,7 +95,18 @@ pub(crate) fn ensure_stopped(data_dir: &Path) -> Result<(), Running> {
     {
         return Err(Running(format!("TCP port {ROUTER_PORT} is open")));
     }
-    Ok(())
+    router_process().map_or(Ok(()), |process| Err(Running(format!("its router is {}", process.display()))))
+}
+
+/// Returns the directory of a router that runs in this network namespace, whatever its port is.
+fn router_process() -> Option<PathBuf> {
+    let network = |process: &Path| std::fs::read_link(process.join("ns/net")).ok();
+    let own = network(Path::new("/proc/thread-self")).filter(|_| kernel::has_router_port())?;
+    let is_router = |process: &PathBuf| {
+        std::fs::read(process.join("comm")).is_ok_and(|name| name == b"weaver\n")
+            && network(process).as_ref() == Some(&own)
+    };
+    std::fs::read_dir("/proc").ok()?.flatten().map(|entry| entry.path()).find(is_router)
 }
 
 /// Returns whether the text of /proc/net/tcp has a listening socket with this port.

@@ -40,6 +40,8 @@ pub(crate) struct AgentContext {
     pub conflist: Conflist,
     /// The directory from which the container runtime reads network configurations.
     pub cni_conf_dir: PathBuf,
+    /// Whether the cluster migrates from another network. Then only a Node with a label gets the configuration.
+    pub is_migrating: bool,
     /// The first split of the range, if this agent knows it.
     pub founding: Option<Founding>,
     /// Warnings for the status, by topic.

@@ -7,17 +7,19 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::time::Duration;
 
+use tokio::sync::watch;
 use tokio::time::{interval, sleep};
 use weave_base::notes::{MEMBERSHIP, UNWRITTEN_CONFLIST};
+use weave_cni_server::conflist;
 use weave_proto::local::control::Failure;
 use weave_proto::local::status::Status;
 
-use super::Cluster;
 use super::api::ApiBackoff;
 use super::condition::{Condition, NETWORK_UNAVAILABLE};
 use super::context::{API_SERVER, AgentContext};
 use super::nodes::{self, Node, Nodes};
 use super::watcher::ObjectCache;
+use super::{Cluster, migration};
 use crate::config::Target;
 use crate::status::StatusReceiver;
 
@@ -46,7 +48,7 @@ impl Cluster {
                 self.list_nodes_for_new_pod(&context),
                 self.sync_targets(&context),
                 self.sync_registration(context.status.clone()),
-                sync_conflist(&context),
+                sync_conflist(&context, self.nodes.clone(), &self.node),
                 self.clear_network_unavailable(context.status.clone()),
                 self.watch_api_server(&context),
                 self.sync_secret(&context),
@@ -229,15 +231,23 @@ fn is_confirmed(status: &Status) -> bool {
 
 /// Writes the network configuration for the container runtime once pods can be attached, and restores weave's
 /// own entries if another program changes them.
-async fn sync_conflist(context: &AgentContext) {
+async fn sync_conflist(context: &AgentContext, mut nodes: watch::Receiver<ObjectCache<Node>>, own: &str) {
     let dir = &context.cni_conf_dir;
     if context.status.clone().wait_for(|status| status.is_ready()).await.is_err() {
         return;
     }
     let mut interval = interval(CONFLIST_INTERVAL);
     loop {
-        interval.tick().await;
-        let problem = context.conflist.install_for_kubelet(dir).err().map(|error| {
+        tokio::select! {
+            _ = interval.tick() => {}
+            Ok(()) = nodes.changed(), if context.is_migrating => {}
+        }
+        let written = if context.is_migrating {
+            migration::switch(context, nodes.borrow_and_update().current(), own)
+        } else {
+            context.conflist.install_for_kubelet(&conflist::path(dir))
+        };
+        let problem = written.err().map(|error| {
             format!(
                 "cannot write the network configuration into {}: {error}; check the folder's owner, its mount and \
                  the free space",

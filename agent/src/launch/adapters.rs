@@ -15,6 +15,7 @@ use weave_policy::{ClusterState, Compiler};
 use weave_proto::local::cni::{AttachmentKey, PodPort};
 use weave_proto::local::control::{Failure, FailureCode, ServiceAddress};
 use weave_proto::local::directory::{DnsRequest, DnsStatus, GroupStatus};
+use weave_proto::local::migration::{MigrationStatus, OldNetwork};
 use weave_proto::peer::Query;
 use weave_proto::{Cidr, PeerName};
 use weave_topology::Target;
@@ -61,6 +62,7 @@ pub(super) struct ControlAdapter {
     pub(super) policies: PolicyHandle,
     pub(super) addresses: AllocatorAdapter,
     pub(super) directory: DirectoryAdapter,
+    pub(super) old_network: Option<OldNetwork>,
     pub(super) inviter: Inviter,
     pub(super) kubernetes: KubernetesSettings,
     pub(super) hidden: HiddenSetting,
@@ -134,7 +136,7 @@ impl weave_cni_server::PortManager for NodeAdapter {
     fn bridge(&self) -> Result<weave_cni_server::BridgeInfo, String> {
         let bridge = self.node.bridge().ok_or("the bridge is not up yet")?;
         Ok(weave_cni_server::BridgeInfo {
-            name: names::BRIDGE.to_owned(),
+            name: names::bridge_name().to_owned(),
             index: bridge.bridge_index,
             mac: bridge.bridge_mac.0,
             address: bridge.address,
@@ -260,6 +262,10 @@ impl Control for ControlAdapter {
 
     async fn groups(&self) -> Result<Vec<GroupStatus>, Failure> {
         self.directory.groups(&self.addresses).await
+    }
+
+    async fn migration(&self) -> Result<MigrationStatus, Failure> {
+        kube::migration_status(&self.kubernetes, self.old_network).await
     }
 
     async fn service(&self, namespace: &str, name: &str) -> Result<ServiceAddress, Failure> {

@@ -10,6 +10,7 @@ use weave_policy::ClusterState;
 use weave_proto::PeerName;
 use weave_proto::local::control::{Failure, FailureCode, ServiceAddress};
 use weave_proto::local::directory::{DnsRequest, DnsStatus, GroupStatus};
+use weave_proto::local::migration::MigrationStatus;
 use weave_proto::peer::Query;
 use weave_proto::peer::ipam::Founding;
 use weave_topology::Target;
@@ -134,6 +135,10 @@ impl Control for NotJoined {
     }
 
     async fn groups(&self) -> Result<Vec<GroupStatus>, Failure> {
+        Err(Self::failure())
+    }
+
+    async fn migration(&self) -> Result<MigrationStatus, Failure> {
         Err(Self::failure())
     }
 

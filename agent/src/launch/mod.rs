@@ -16,6 +16,7 @@ mod ipv6;
 mod join_cluster;
 mod lost_pods;
 mod node_sync;
+mod old_network;
 mod reset;
 mod trust;
 mod weave_net_pods;
@@ -160,7 +161,7 @@ struct TaskExit {
 impl Agent {
     /// Starts all modules. If it fails, the kernel's state is unchanged.
     async fn start(mut settings: Settings) -> Result<Self> {
-        legacy::ensure_stopped(&settings.paths.data_dir)?;
+        old_network::check_names(&settings)?;
         let machine = match &settings.identity.machine_id {
             Some(id) => Machine::named(id),
             None => Machine::this(),
@@ -194,7 +195,9 @@ impl Agent {
         let (mut wiring, parts) = Wiring::new(&settings, loaded, founding, &secrets)?;
         wiring.is_member.send_replace(joined.as_ref().is_none_or(|joined| !joined.is_unregistered));
         let peers = wiring.bind_peers(&settings, secrets, parts.tunnel).await?;
-        if legacy::remove_bridge().context("cannot remove the bridge of Weave Net")? {
+        if !weave_proto::names::has_second_names()
+            && legacy::remove_bridge().context("cannot remove the bridge of Weave Net")?
+        {
             tracing::info!("removed the bridge of Weave Net");
         }
         let presence = store.presence();
@@ -207,7 +210,7 @@ impl Agent {
             wiring.spawn_address_takeover(former);
         }
         wiring.watch_networks(&settings);
-        wiring.watch_weave_net_pods();
+        wiring.watch_old_network(&settings);
         wiring.spawn_http(status_server, metrics_server);
         if let Some(joined) = joined {
             wiring.spawn_cluster(&settings, joined);

@@ -169,7 +169,7 @@ impl NodeSync {
         let bridge = self.node.bridge();
         let drops = drops.iter().map(|(drop, count)| (drop.name(), count.packets));
         let status = NodeStatus {
-            bridge: names::BRIDGE.to_owned(),
+            bridge: names::bridge_name().to_owned(),
             bridge_mac: bridge.as_ref().map(|bridge| bridge.bridge_mac.to_string()),
             address: bridge.as_ref().and_then(|bridge| bridge.address),
             ipv6_range: bridge.as_ref().and_then(|bridge| bridge.ipv6).map(Into::into),

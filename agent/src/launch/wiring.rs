@@ -192,7 +192,15 @@ impl Wiring {
         self.spawn(task, work.map(move |()| bail!(reason)));
     }
 
-    pub(super) fn watch_weave_net_pods(&mut self) {
+    pub(super) fn watch_old_network(&mut self, settings: &Settings) {
+        if let Some(old) = settings.migration.migrate_from {
+            let task = super::old_network::keep_reverse_path_loose(
+                old,
+                settings.paths.proc_sys.clone(),
+                self.notes.clone(),
+            );
+            self.spawn_endless("the settings of the old network", "it has ended", task);
+        }
         let watch = super::weave_net_pods::watch(self.notes.clone());
         self.spawn("the search for pods of Weave Net", watch.then(|()| std::future::pending()));
     }
@@ -334,6 +342,7 @@ impl Wiring {
                 ipv6: None,
                 unreachable_ipv6: None,
                 multicast_rate: settings.multicast.rate(),
+                old_network: settings.migration.migrate_from,
             },
             ipv6: Ipv6Gate::new(settings.paths.proc_sys.clone(), self.notes.clone()),
             is_ipv6_only: settings.ipam.ipv6_only,
@@ -371,6 +380,7 @@ impl Wiring {
         let (directory, names) = self.spawn_directory(settings)?;
         let adapter = ControlAdapter {
             directory,
+            old_network: settings.migration.migrate_from,
             addresses: addresses.clone(),
             event_loop,
             policies: policies.clone(),
@@ -529,7 +539,12 @@ fn driver_command(event: &PeerEvent) -> Option<DriverCommand> {
 
 fn driver_settings(settings: &Settings, identity: &Identity) -> driver::DriverSettings {
     let by_udp = settings.tunnels.allows(Method::Sleeve);
-    driver::DriverSettings { name: identity.name(), host: settings.mesh.host, accepts_udp: by_udp }
+    driver::DriverSettings {
+        name: identity.name(),
+        host: settings.mesh.host,
+        old_range: settings.migration.migrate_from.map(|old| old.range),
+        accepts_udp: by_udp,
+    }
 }
 
 /// Returns the settings of QUIC connections for packets, and the queue of their events. `None` if `quic` is not used.

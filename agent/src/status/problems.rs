@@ -16,6 +16,7 @@ use weave_proto::PeerName;
 use weave_proto::local::status::{
     ConnectionState, ConnectionStatus, MethodStatus, NodeStatus, Problem, ProblemKind, Status,
 };
+use weave_proto::names::with_ports;
 
 /// Maximum number of objects that a problem names. The detailed views of `weave status` list all.
 const MAX_NAMED: usize = 5;
@@ -164,7 +165,7 @@ impl ProblemTracker {
                     kind: ProblemKind::DroppedPackets,
                     summary: summary.to_owned(),
                     affected: pods.iter().map(affected).collect(),
-                    remedy: Some(remedy.to_owned()),
+                    remedy: Some(with_ports(remedy)),
                 });
             }
         }
@@ -313,7 +314,8 @@ fn unanswered_dials(status: &Status) -> Option<(String, String)> {
     }
     let ports = ports.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ");
     let remedy = format!(
-        "open UDP {ports} between the nodes, and 6784 and 6785 for packets of pods; check that an agent runs on each node"
+        "open UDP {ports} between the nodes, and {} and 6785 for packets of pods; check that an agent runs on each node",
+        weave_proto::ports::vxlan_port()
     );
     Some((format!("no answer on UDP {ports} from {}", named.join(", ")), remedy))
 }
@@ -360,7 +362,7 @@ fn unreachable_peers(status: &Status, peers: &[OtherPeer<'_>]) -> Option<Finding
     let summary = format!("{} of {} peers unreachable", affected.len(), peers.len());
     let remedy = "check that an agent runs there and that UDP 6783 is open; remove peers that will never return with \
                   `weave rmpeer`";
-    finding(ProblemKind::UnreachablePeers, summary, affected, Some(remedy))
+    finding(ProblemKind::UnreachablePeers, summary, affected, Some(&with_ports(remedy)))
 }
 
 fn failed_connections(status: &Status, peers: &[OtherPeer<'_>]) -> Option<Finding> {
@@ -407,7 +409,7 @@ fn slow_path(status: &Status, peers: &[OtherPeer<'_>]) -> Option<Finding> {
     let affected: Vec<_> = affected.collect();
     let summary = format!("packets to {} of {} peers take a slower path", affected.len(), peers.len());
     let remedy = "open UDP 6783 to 6785 between these nodes and this one";
-    finding(ProblemKind::SlowPath, summary, affected, Some(remedy))
+    finding(ProblemKind::SlowPath, summary, affected, Some(&with_ports(remedy)))
 }
 
 fn few_addresses(status: &Status) -> Option<Finding> {

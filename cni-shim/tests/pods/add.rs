@@ -53,7 +53,7 @@ fn add_configures_both_ends_of_the_link() {
 
     let name = host["name"].as_str().unwrap();
     let outside = node.host.link(name);
-    assert!(name.starts_with(HOST_INTERFACE_PREFIX) && name.len() == 15);
+    assert!(name.starts_with("vethwepl") && name.len() == 15);
     assert_eq!((&outside["master"], &outside["address"]), (&json!("weave"), &host["mac"]));
     assert_eq!((&outside["mtu"], &host["mtu"]), (&json!(1450), &json!(1450)));
     assert!(outside["ifalias"].as_str().unwrap().starts_with("weave weave pod/eth0 "), "{outside}");

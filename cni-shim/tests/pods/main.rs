@@ -19,7 +19,7 @@ use support::{Ran, VERSIONS};
 use weave_cni_server::conflist::{self, Conflist};
 use weave_cni_server::{AddressAllocator, Paths};
 use weave_lab::eventually;
-use weave_proto::local::cni::{AttachmentKey, BootTime, Del, HOST_INTERFACE_PREFIX, PendingDel};
+use weave_proto::local::cni::{AttachmentKey, BootTime, Del, PendingDel};
 
 fn key(id: &str) -> AttachmentKey {
     AttachmentKey { container: id.to_owned(), interface: "eth0".to_owned() }

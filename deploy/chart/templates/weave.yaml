@@ -1,10 +1,15 @@
+{{- $second := or .Values.secondNames (hasPrefix "weave-net" .Values.migrateFrom) -}}
+{{- $name := $second | ternary "weave-net2" "weave-net" -}}
+{{- if and (eq .Values.migrateFrom "weave-net") (eq .Values.ipallocRange "10.32.0.0/12") -}}
+{{- fail "Weave Net has the range 10.32.0.0/12: set ipallocRange to another one, such as 10.48.0.0/12" -}}
+{{- end -}}
 apiVersion: v1
 kind: ServiceAccount
 metadata:
-  name: weave-net
+  name: {{ $name }}
   namespace: kube-system
   labels:
-    name: weave-net
+    name: {{ $name }}
 ---
 # The cluster secret. The first agent writes it. If you apply this file again, the data stays.
 apiVersion: v1
@@ -13,7 +18,7 @@ metadata:
   name: weave-net-secret
   namespace: kube-system
   labels:
-    name: weave-net
+    name: {{ $name }}
 type: Opaque
 ---
 # The first split of the range. The first agent writes it, and then it cannot be changed.
@@ -23,14 +28,14 @@ metadata:
   name: weave-net-universe
   namespace: kube-system
   labels:
-    name: weave-net
+    name: {{ $name }}
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRole
 metadata:
-  name: weave-net
+  name: {{ $name }}
   labels:
-    name: weave-net
+    name: {{ $name }}
 rules:
   # Each Node is a peer.
   - apiGroups: [""]
@@ -67,25 +72,25 @@ rules:
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRoleBinding
 metadata:
-  name: weave-net
+  name: {{ $name }}
   labels:
-    name: weave-net
+    name: {{ $name }}
 roleRef:
   apiGroup: rbac.authorization.k8s.io
   kind: ClusterRole
-  name: weave-net
+  name: {{ $name }}
 subjects:
   - kind: ServiceAccount
-    name: weave-net
+    name: {{ $name }}
     namespace: kube-system
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: Role
 metadata:
-  name: weave-net
+  name: {{ $name }}
   namespace: kube-system
   labels:
-    name: weave-net
+    name: {{ $name }}
 rules:
   # The two objects above, by name. There is no `create`, because an account that can create Secrets here can become any node.
   - apiGroups: [""]
@@ -100,10 +105,10 @@ rules:
 apiVersion: rbac.authorization.k8s.io/v1
 kind: Role
 metadata:
-  name: weave-net
+  name: {{ $name }}
   namespace: default
   labels:
-    name: weave-net
+    name: {{ $name }}
 rules:
   # Events of Nodes are in this namespace.
   - apiGroups: [""]
@@ -113,46 +118,46 @@ rules:
 apiVersion: rbac.authorization.k8s.io/v1
 kind: RoleBinding
 metadata:
-  name: weave-net
+  name: {{ $name }}
   namespace: kube-system
   labels:
-    name: weave-net
+    name: {{ $name }}
 roleRef:
   apiGroup: rbac.authorization.k8s.io
   kind: Role
-  name: weave-net
+  name: {{ $name }}
 subjects:
   - kind: ServiceAccount
-    name: weave-net
+    name: {{ $name }}
     namespace: kube-system
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: RoleBinding
 metadata:
-  name: weave-net
+  name: {{ $name }}
   namespace: default
   labels:
-    name: weave-net
+    name: {{ $name }}
 roleRef:
   apiGroup: rbac.authorization.k8s.io
   kind: Role
-  name: weave-net
+  name: {{ $name }}
 subjects:
   - kind: ServiceAccount
-    name: weave-net
+    name: {{ $name }}
     namespace: kube-system
 ---
 apiVersion: apps/v1
 kind: DaemonSet
 metadata:
-  name: weave-net
+  name: {{ $name }}
   namespace: kube-system
   labels:
-    name: weave-net
+    name: {{ $name }}
 spec:
   selector:
     matchLabels:
-      name: weave-net
+      name: {{ $name }}
   minReadySeconds: 5
   updateStrategy:
     type: RollingUpdate
@@ -161,9 +166,9 @@ spec:
   template:
     metadata:
       labels:
-        name: weave-net
+        name: {{ $name }}
     spec:
-      serviceAccountName: weave-net
+      serviceAccountName: {{ $name }}
       {{- with .Values.image.pullSecrets }}
       imagePullSecrets: {{- toYaml . | nindent 8 }}
       {{- end }}
@@ -188,7 +193,7 @@ spec:
           image: {{ .Values.image.repository }}:{{ .Values.image.tag | default .Chart.AppVersion }}
           imagePullPolicy: {{ .Values.image.pullPolicy }}
           # The agent writes the network's configuration later, as soon as pods can be attached.
-          args: [setup-cni, --no-network]
+          args: [setup-cni, --no-network{{ if $second }}, --second-names{{ end }}]
           resources:
             requests:
               cpu: 10m
@@ -256,6 +261,14 @@ spec:
                   name: {{ . }}
                   key: weave-passwd
             {{- end }}
+            {{- with .Values.migrateFrom }}
+            - name: WEAVE_MIGRATE_FROM
+              value: {{ . | quote }}
+            {{- end }}
+            {{- if $second }}
+            - name: WEAVE_SECOND_NAMES
+              value: "true"
+            {{- end }}
             {{- with .Values.noMasquerade }}
             - name: WEAVE_NO_MASQUERADE
               value: {{ join "," . | quote }}
@@ -279,14 +292,14 @@ spec:
             httpGet:
               host: 127.0.0.1
               path: /healthz
-              port: 6784
+              port: {{ $second | ternary 6786 6784 }}
             periodSeconds: 1
             failureThreshold: 60
           livenessProbe:
             httpGet:
               host: 127.0.0.1
               path: /healthz
-              port: 6784
+              port: {{ $second | ternary 6786 6784 }}
             periodSeconds: 10
             timeoutSeconds: 5
             failureThreshold: 6
@@ -294,7 +307,7 @@ spec:
             httpGet:
               host: 127.0.0.1
               path: /readyz
-              port: 6784
+              port: {{ $second | ternary 6786 6784 }}
             periodSeconds: 3
             timeoutSeconds: 3
           volumeMounts:
@@ -304,7 +317,8 @@ spec:
               mountPath: /run/weave
             - name: cni-bin
               mountPath: /opt/cni/bin
-              readOnly: true
+              {{- /* `weave reset --weave-net` removes the old plugins. */}}
+              readOnly: {{ not (hasPrefix "weave-net" .Values.migrateFrom) }}
             - name: cni-conf
               mountPath: /etc/cni/net.d
             - name: proc-sys-net
@@ -356,9 +370,9 @@ spec:
 apiVersion: admissionregistration.k8s.io/v1
 kind: ValidatingAdmissionPolicy
 metadata:
-  name: weave-net
+  name: {{ $name }}
   labels:
-    name: weave-net
+    name: {{ $name }}
 spec:
   failurePolicy: Fail
   matchConstraints:
@@ -369,7 +383,7 @@ spec:
         resources: [nodes/status, secrets, configmaps]
   matchConditions:
     - name: is-an-agent
-      expression: request.userInfo.username == 'system:serviceaccount:kube-system:weave-net'
+      expression: request.userInfo.username == 'system:serviceaccount:kube-system:{{ $name }}'
   variables:
     # The Node of the pod that the token was issued for.
     - name: node
@@ -400,10 +414,10 @@ spec:
 apiVersion: admissionregistration.k8s.io/v1
 kind: ValidatingAdmissionPolicyBinding
 metadata:
-  name: weave-net
+  name: {{ $name }}
   labels:
-    name: weave-net
+    name: {{ $name }}
 spec:
-  policyName: weave-net
+  policyName: {{ $name }}
   validationActions: [Deny]
 {{- end }}

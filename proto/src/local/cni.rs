@@ -32,9 +32,6 @@ pub const PENDING_DELS: &str = "cni/del";
 /// The longest request or answer in bytes. A GC request with a thousand attachments takes about a tenth.
 pub const MAX_LINE: usize = 1 << 20;
 
-/// Prefix of the host interface's name, before seven hexadecimal digits. Weave Net uses the same.
-pub const HOST_INTERFACE_PREFIX: &str = "vethwepl";
-
 /// Identifies one interface of one container, which has one address. Reserved container ids start with `weave:`, such as
 /// `weave:expose` for the node's own address. A CNI container id cannot contain a colon.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
@@ -75,7 +72,11 @@ impl AttachmentKey {
     /// attachment has the same name, try the next `attempt`.
     #[must_use]
     pub fn host_interface(&self, attempt: u8) -> String {
-        format!("{HOST_INTERFACE_PREFIX}{:07x}", self.digest(u64::from(attempt)) >> 36)
+        format!(
+            "{}{:07x}",
+            crate::names::chosen().host_interface_prefix,
+            self.digest(u64::from(attempt)) >> 36
+        )
     }
 
     /// Returns the MAC address of the pod's interface. It is always the same, locally administered and unicast.

@@ -12,6 +12,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use super::directory::{DnsRequest, DnsStatus, GroupStatus};
+use super::migration::MigrationStatus;
 use super::status::Status;
 use crate::PeerName;
 pub use crate::failure::{Failure, FailureCode};
@@ -94,6 +95,8 @@ pub enum Request {
     },
     /// Returns the multicast groups with their members.
     Groups {},
+    /// Asks the API server of Kubernetes how far the migration from another network is.
+    Migration {},
     /// Gives all addresses of this peer to another one. The node's pods lose their network.
     Leave {},
     /// Stops the agent, and leaves the data path as it is.
@@ -149,6 +152,8 @@ pub enum Answer {
     Dns(DnsStatus),
     /// The multicast groups.
     Groups(Vec<GroupStatus>),
+    /// How far the migration is.
+    Migration(MigrationStatus),
     /// A peer has answered a query, or not.
     Peer(PeerAnswer),
     /// The request succeeded.

@@ -4,4 +4,5 @@
 pub mod cni;
 pub mod control;
 pub mod directory;
+pub mod migration;
 pub mod status;

@@ -9,6 +9,7 @@ use anyhow::{Context as _, Result, ensure};
 use serde_json::json;
 use weave_netns::Host;
 use weave_netns::agent::SYSTEM_PATH;
+use weave_netns::ns::Netns;
 use weave_netns::userland::Userland;
 
 use crate::control_plane::{ControlPlane, Families, flags, path_text};
@@ -125,6 +126,16 @@ impl Node {
     /// Runs a program in the userland, which must succeed. Returns its output.
     pub fn run(&self, program: &str, arguments: &[&str]) -> Result<String> {
         self.lock().as_ref().context("the node is off")?.userland.run(program, arguments)
+    }
+
+    /// Opens the network namespace of the pod with this address.
+    pub fn pod_namespace(&self, address: &str) -> Result<Netns> {
+        let find = r#"for ns in /run/netns/*; do nsenter --net="$ns" ip -o address | grep -q " $1/" && echo "$ns"; done; true"#;
+        let path = self.run("bash", &["-c", find, "find", address])?;
+        Netns::at(
+            &self.lock().as_ref().context("the node is off")?.userland.machine_path(path.trim())?,
+            address,
+        )
     }
 
     /// Runs `weave reset` from an image, on a node without an agent. Returns its output.

@@ -1,4 +1,4 @@
-//! The procedure of docs/migrating-from-weave-net.md on a cluster. The image of Weave Net is not available offline. The
+//! Replaces Weave Net with an outage, under the same names. The image of Weave Net is not available offline. The
 //! reference plugin `bridge` replaces it, with the names, devices, chains and files of Weave Net, and a DaemonSet that
 //! only sleeps.
 

@@ -322,6 +322,8 @@ pub enum Expression {
     Trace,
     /// Translates the source address of the connection.
     SourceNat(IpAddr),
+    /// Translates the source to the IPv4 address in the first register, and keeps the port if it can.
+    SourceNatToRegister,
     /// Translates the source address to that of the output device.
     Masquerade,
     /// Masquerades with a source port from the first to the last one.
@@ -378,7 +380,11 @@ impl Expression {
             Self::Untrack => list.nest(1, |item| item.text(1, "notrack")),
             Self::Limit(rate) => limit(list, *rate),
             Self::Trace => trace(list),
-            Self::SourceNat(address) => source_nat(list, *address),
+            Self::SourceNat(address) => {
+                value(list, Register::FIRST, &octets(*address));
+                source_nat(list, IpFamily::of(*address), FULLY_RANDOM | WITH_ADDRESS);
+            }
+            Self::SourceNatToRegister => source_nat(list, IpFamily::V4, WITH_ADDRESS),
             Self::Masquerade => element(list, "masq", |data| data.number(1, FULLY_RANDOM)),
             Self::MasqueradeToPorts(first, last) => masquerade_to_ports(list, *first, *last),
             Self::Verdict(verdict) => element(list, "immediate", |data| {
@@ -505,14 +511,13 @@ fn trace(list: &mut Message) {
     });
 }
 
-fn source_nat(list: &mut Message, address: IpAddr) {
-    value(list, Register::FIRST, &octets(address));
+fn source_nat(list: &mut Message, family: IpFamily, flags: u32) {
     element(list, "nat", |data| {
         // `NFT_NAT_SNAT`
         data.number(1, 0);
-        data.number(2, u32::from(IpFamily::of(address).number()));
+        data.number(2, u32::from(family.number()));
         data.number(3, Register::FIRST.number());
-        data.number(7, FULLY_RANDOM | WITH_ADDRESS);
+        data.number(7, flags);
     });
 }
 
@@ -689,6 +694,12 @@ impl Rule {
     #[must_use]
     pub fn source_nat(self, address: IpAddr) -> Self {
         self.with(Expression::SourceNat(address))
+    }
+
+    /// Translates the source address to itself, so that no later rule translates it.
+    #[must_use]
+    pub fn keep_ipv4_source(self) -> Self {
+        self.load([Field::IPV4_SOURCE]).with(Expression::SourceNatToRegister)
     }
 
     /// Translates the source address to that of the output device.

@@ -2,6 +2,8 @@
 
 use std::fmt;
 
+use weave_proto::names::with_ports;
+
 /// Why a peer's pods cannot be reached.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum NoPath {
@@ -26,14 +28,22 @@ impl fmt::Display for NoPath {
         f.write_str(match self {
             Self::OwnsNothing => "owns no addresses yet",
             Self::NoOverlayAddress => "has not announced its bridge address yet",
-            Self::NoDirectLink => "no direct link yet: open UDP 6783 and 6784 between the two nodes",
+            Self::NoDirectLink => {
+                return f.write_str(&with_ports(
+                    "no direct link yet: open UDP 6783 and 6784 between the two nodes",
+                ));
+            }
             Self::NoCommonMethod => "no common method: one of the two kernels has no VXLAN",
             Self::NoEncryptedMethod => {
                 "encryption is required, and the two nodes have no encrypted method in common: allow \
                 sleeve or quic on both (--methods), and make /dev/net/tun available"
             }
             Self::NotReady => "no method is ready yet",
-            Self::NoReply => "no reply on any method yet: open UDP 6783 to 6785 between the two nodes",
+            Self::NoReply => {
+                return f.write_str(&with_ports(
+                    "no reply on any method yet: open UDP 6783 to 6785 between the two nodes",
+                ));
+            }
         })
     }
 }
@@ -61,7 +71,11 @@ impl fmt::Display for Unusable {
             Self::UnsupportedHere => "disabled on this node, or not supported by its kernel",
             Self::UnsupportedByPeer => "disabled on the peer, or not supported by its kernel",
             Self::Unencrypted => "not encrypted, but encryption is required with this peer",
-            Self::NoAddress => "no direct link yet: open UDP 6783 and 6784 between the two nodes",
+            Self::NoAddress => {
+                return f.write_str(&with_ports(
+                    "no direct link yet: open UDP 6783 and 6784 between the two nodes",
+                ));
+            }
             Self::NoRelay => "no encrypted path to the relay",
             Self::NotReported => "not ready yet: no session with the peer",
             Self::Down(reason) => reason,

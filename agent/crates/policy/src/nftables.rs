@@ -50,8 +50,6 @@ const DENIAL_LIFETIME: Duration = Duration::from_secs(300);
 /// Most denied connections that are listed per direction. Others are dropped as well.
 const MAX_DENIALS: u32 = 4096;
 
-/// The name of the pods' bridge, with the length that the kernel compares.
-const BRIDGE: &[u8; 16] = b"weave\0\0\0\0\0\0\0\0\0\0\0";
 const UNCOVERED_IPV6: &str = "uncovered_ipv6";
 const EGRESS: &str = "egress";
 const INGRESS: &str = "ingress";
@@ -213,7 +211,7 @@ fn uncovered_rules(ruleset: &Ruleset) -> Vec<Rule> {
     for (device, address) in
         [(Field::INPUT_NAME, Field::IPV6_SOURCE), (Field::OUTPUT_NAME, Field::IPV6_DESTINATION)]
     {
-        let mut rule = Rule::new().equals(device, BRIDGE);
+        let mut rule = Rule::new().equals(device, format!("{:\0<16}", weave_proto::names::chosen().bridge));
         if let Some(range) = range.map(Ipv6Range::cidr) {
             let (field, value) = address.leading(&octets(range.first()), range.prefix());
             rule = rule.ipv6().differs(field, value);

@@ -17,11 +17,15 @@ use std::time::{Duration, Instant};
 use serde_json::{Value, json};
 use weave_proto::local::cni::{DATA_DIR, RUN_DIR};
 
+use weave_proto::names;
+
 use super::Paths;
 
 /// The configuration's file name. Runtimes use the file whose name sorts first.
 pub const FILE: &str = "10-weave.conflist";
 
+/// Its name on a node that has switched from another network. It sorts before those of Flannel and Weave Net.
+pub const EARLY_FILE: &str = "05-weave-migrated.conflist";
 /// File name extensions that container runtimes accept for a network.
 const NETWORK_EXTENSIONS: [&str; 3] = ["conf", "conflist", "json"];
 
@@ -40,7 +44,6 @@ const VERSION_TIMEOUT: Duration = Duration::from_secs(2);
 /// The network's name.
 const NAME: &str = "weave";
 
-const SHIM: &str = "weave-net";
 const IPAM_SHIM: &str = "weave-ipam";
 
 /// The network configuration.
@@ -183,7 +186,7 @@ impl Conflist {
     /// Returns the JSON document, without keys that have their default value.
     #[must_use]
     pub fn render(&self) -> Value {
-        let mut shim = json!({ "type": SHIM, "hairpinMode": true });
+        let mut shim = json!({ "type": names::chosen().plugin, "hairpinMode": true });
         if self.paths.run_dir != Path::new(RUN_DIR) {
             shim["runDir"] = json!(self.paths.run_dir);
         }
@@ -221,34 +224,36 @@ impl Conflist {
     /// # Errors
     /// Returns an error if the directory cannot be created or written to.
     pub fn install(&self, conf_dir: &Path) -> io::Result<()> {
-        write(conf_dir, &self.render())
+        write(&path(conf_dir), &self.render())
     }
 
-    /// Like [`Self::install`], for a node of Kubernetes. Keeps the plugins that other programs have added to the file.
+    /// Like [`Self::install`], for a node of Kubernetes, and into this file. Keeps the plugins that other programs have added to the file.
     ///
     /// # Errors
     /// Returns an error if the directory cannot be created or written to.
-    pub fn install_for_kubelet(&self, conf_dir: &Path) -> io::Result<()> {
+    pub fn install_for_kubelet(&self, path: &Path) -> io::Result<()> {
         let mut document = self.render();
         // CNI 1.1.0 has STATUS, which fails while the agent is down or the range is full. containerd then makes the Node
         // NotReady, and Kubernetes evicts its healthy pods.
         document["cniVersions"] = json!(COMMON_VERSIONS);
         // A restarting CRI-O checks each sandbox. If that fails because the agent is down, the kubelet replaces the pod.
         document["disableCheck"] = json!(true);
-        if let (Some(found), Some(own)) = (read(&conf_dir.join(FILE)), document["plugins"].as_array_mut()) {
+        if let (Some(found), Some(own)) = (read(path), document["plugins"].as_array_mut()) {
             insert_foreign_plugins(own, found["plugins"].as_array().map_or(&[], Vec::as_slice));
         }
-        write(conf_dir, &document)
+        write(path, &document)
     }
 }
 
 /// Inserts the plugins of other programs, such as Istio, into weave's own. Each follows the plugin that it follows in `found`.
 fn insert_foreign_plugins(own: &mut Vec<Value>, found: &[Value]) {
     // A chain without the shim is that of another network.
-    if !found.iter().any(|plugin| plugin["type"] == SHIM) {
+    if !found.iter().any(|plugin| plugin["type"] == names::chosen().plugin) {
         return;
     }
-    let is_own = |kind: &str| kind == SHIM || StandardPlugin::ALL.iter().any(|plugin| plugin.name() == kind);
+    let is_own = |kind: &str| {
+        kind == names::chosen().plugin || StandardPlugin::ALL.iter().any(|plugin| plugin.name() == kind)
+    };
     let mut next = 0;
     for plugin in found {
         match plugin["type"].as_str() {
@@ -270,24 +275,31 @@ fn read(path: &Path) -> Option<Value> {
     serde_json::from_slice(&std::fs::read(path).ok()?).ok()
 }
 
-/// Writes a configuration into `conf_dir`, unless the file already has it in any layout.
-fn write(conf_dir: &Path, document: &Value) -> io::Result<()> {
-    let path = conf_dir.join(FILE);
-    if read(&path).as_ref() == Some(document) {
+/// Returns the file with the configuration. A node that has switched from another network keeps [`EARLY_FILE`].
+#[must_use]
+pub fn path(conf_dir: &Path) -> PathBuf {
+    let early = conf_dir.join(EARLY_FILE);
+    if names::has_second_names() || early.exists() { early } else { conf_dir.join(FILE) }
+}
+
+/// Writes a configuration, unless the file already has it in any layout.
+fn write(path: &Path, document: &Value) -> io::Result<()> {
+    if read(path).as_ref() == Some(document) {
         return Ok(());
     }
-    DirBuilder::new().recursive(true).mode(0o755).create(conf_dir)?;
-    weave_files::replace(&path, format!("{document:#}\n").as_bytes(), 0o644)
+    path.parent().map_or(Ok(()), |dir| DirBuilder::new().recursive(true).mode(0o755).create(dir))?;
+    weave_files::replace(path, format!("{document:#}\n").as_bytes(), 0o644)
 }
 
 /// A configuration of another network, which the container runtime uses instead of weave's.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "new pods get the network of {}, which sorts before {FILE}: remove that file if its network is no longer used, or \
+    "new pods get the network of {}, which sorts before {}: remove that file if its network is no longer used, or \
      rename it so that it sorts after",
-    .0.display()
+    .0.display(),
+    .1.file_name().unwrap_or_default().display()
 )]
-pub struct Hidden(PathBuf);
+pub struct Hidden(PathBuf, PathBuf);
 
 /// Returns the configuration that the container runtime uses instead of weave's. `None` if it uses weave's, or if
 /// `conf_dir` does not have weave's.
@@ -299,16 +311,16 @@ pub fn hidden_by(conf_dir: &Path) -> Option<Hidden> {
     };
     let mut files: Vec<_> = files.filter(is_network).collect();
     files.sort();
-    let ours = files.iter().position(|path| path.ends_with(FILE))?;
-    files.truncate(ours);
-    files.into_iter().next().filter(|first| !uses_shim(first)).map(Hidden)
+    let ours = path(conf_dir);
+    files.truncate(files.iter().position(|path| *path == ours)?);
+    files.into_iter().next().filter(|first| !uses_shim(first)).map(|first| Hidden(first, ours))
 }
 
 /// Returns true if the file is a network configuration with the shim.
 #[must_use]
 pub fn uses_shim(path: &Path) -> bool {
     let Some(found) = read(path) else { return false };
-    let uses = |plugin: &Value| plugin["type"] == SHIM;
+    let uses = |plugin: &Value| plugin["type"] == names::chosen().plugin;
     uses(&found) || found["plugins"].as_array().is_some_and(|plugins| plugins.iter().any(uses))
 }
 
@@ -319,16 +331,19 @@ pub fn uses_shim(path: &Path) -> bool {
 pub fn install_shim(shim: &Path, bin_dir: &Path) -> io::Result<()> {
     DirBuilder::new().recursive(true).mode(0o755).create(bin_dir)?;
     let binary = std::fs::read(shim)?;
-    let path = bin_dir.join(SHIM);
+    let path = bin_dir.join(names::chosen().plugin);
     let is_same = std::fs::read(&path).is_ok_and(|installed| installed == binary);
     if !is_same || std::fs::metadata(&path)?.permissions().mode() & 0o111 != 0o111 {
         weave_files::replace(&path, &binary, 0o755)?;
     }
     let ipam = bin_dir.join(IPAM_SHIM);
-    if std::fs::read_link(&ipam).is_ok_and(|target| target == Path::new(SHIM)) {
+    // With second names, this program belongs to Weave Net.
+    if names::has_second_names()
+        || std::fs::read_link(&ipam).is_ok_and(|target| target == Path::new(names::chosen().plugin))
+    {
         return Ok(());
     }
-    weave_files::replace_with_link(&ipam, Path::new(SHIM))
+    weave_files::replace_with_link(&ipam, Path::new(names::chosen().plugin))
 }
 
 #[cfg(test)]

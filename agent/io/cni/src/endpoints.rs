@@ -7,7 +7,7 @@
 use std::net::IpAddr;
 
 use weave_ipam::{Allocation, PortPlan};
-use weave_proto::local::cni::{AttachmentKey, CniError, ErrorCode, HOST_INTERFACE_PREFIX, mac_to_text};
+use weave_proto::local::cni::{AttachmentKey, CniError, ErrorCode, mac_to_text};
 
 use super::del::DetachRequest;
 use super::link::{HOST_NAMES, find_link};
@@ -32,7 +32,7 @@ fn key_of(mac: [u8; 6]) -> AttachmentKey {
 }
 
 fn temporary_name(host_interface: &str) -> String {
-    host_interface.replacen(HOST_INTERFACE_PREFIX, TEMPORARY_PREFIX, 1)
+    host_interface.replacen(weave_proto::names::chosen().host_interface_prefix, TEMPORARY_PREFIX, 1)
 }
 
 fn failed(message: String) -> CniError {

@@ -3,8 +3,14 @@
 use std::fmt;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
-/// The bridge. Pods are its ports, and it has the node's own overlay address.
-pub const BRIDGE: &str = "weave";
+/// Returns the name of the bridge. Pods are its ports, and it has the node's own overlay address.
+#[must_use]
+pub fn bridge_name() -> &'static str {
+    weave_proto::names::chosen().bridge
+}
+
+/// The prefix of the names of the bridge and of the tunnel devices.
+pub const DEVICE_PREFIX: &str = "weave";
 /// The VXLAN device towards peers with an IPv4 underlay address.
 pub const VXLAN: &str = "weave-vx";
 /// The VXLAN device towards peers with an IPv6 underlay address. The socket of a VXLAN device has one address family,
@@ -14,8 +20,12 @@ pub const VXLAN6: &str = "weave-vx6";
 pub const MULTICAST_VXLAN: &str = "weave-mc";
 /// The TUN device of the encrypted methods. The data plane creates it.
 pub const TUN: &str = "weave-tun";
-/// The prefix of the names of pods' host interfaces.
-pub const PORT_PREFIX: &str = "vethwe";
+/// Returns the prefix of the names of pods' host interfaces.
+#[must_use]
+pub fn port_prefix() -> &'static str {
+    weave_proto::names::chosen().port_prefix
+}
+
 /// Most ports of a Linux bridge (`BR_MAX_PORTS`, without the reserved number 0).
 pub const MAX_PORTS: usize = 1023;
 /// Why a bridge with [`MAX_PORTS`] refuses a pod, and what helps.

@@ -6,6 +6,7 @@ use std::num::NonZeroU32;
 
 use weave_kernel::names::Mac;
 use weave_proto::local::cni::PodPort;
+use weave_proto::local::migration::OldNetwork;
 use weave_proto::ports::DEFAULT_PORT;
 use weave_proto::{Cidr, Ipv6Range, PeerName};
 
@@ -80,6 +81,8 @@ pub struct HostOptions {
     pub unreachable_ipv6: Option<Ipv6Range>,
     /// How many multicast and broadcast packets each pod may send per second. `None` if multicast is off.
     pub multicast_rate: Option<NonZeroU32>,
+    /// The network from which the cluster migrates.
+    pub old_network: Option<OldNetwork>,
 }
 
 /// What to do when another firewall drops forwarded packets.
@@ -103,6 +106,7 @@ impl Default for HostOptions {
             ipv6: None,
             unreachable_ipv6: None,
             multicast_rate: None,
+            old_network: None,
         }
     }
 }

@@ -9,6 +9,7 @@ use weave_policy::ClusterState;
 use weave_proto::PeerName;
 use weave_proto::local::control::{Failure, FailureCode, ServiceAddress};
 use weave_proto::local::directory::{DnsRequest, DnsStatus, GroupStatus, MemberNode, NameStatus};
+use weave_proto::local::migration::{MigratingNode, MigrationStatus};
 use weave_proto::local::status::{Status, TargetStatus};
 use weave_proto::peer::Query;
 use weave_proto::peer::check::CheckReport;
@@ -162,6 +163,19 @@ impl Control for FakeAgent {
             },
             GroupStatus { group: [239, 255, 0, 1].into(), pods: Vec::new(), nodes },
         ])
+    }
+
+    async fn migration(&self) -> Result<MigrationStatus, Failure> {
+        let node = |(name, is_labelled, old_pods, new_pods): (&str, _, _, _)| MigratingNode {
+            name: name.to_owned(),
+            is_ready: true,
+            is_labelled,
+            old_pods,
+            new_pods,
+        };
+        let nodes =
+            [("node1", true, 0, 9), ("node2", false, 14, 0), ("node3", false, 11, 0)].map(node).into();
+        Ok(MigrationStatus { from: "flannel".parse().unwrap(), nodes })
     }
 
     async fn service(&self, _: &str, _: &str) -> Result<ServiceAddress, Failure> {

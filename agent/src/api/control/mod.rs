@@ -27,6 +27,7 @@ use weave_policy::ClusterState;
 use weave_proto::PeerName;
 use weave_proto::local::control::{Failure, ServiceAddress};
 use weave_proto::local::directory::{DnsRequest, DnsStatus, GroupStatus};
+use weave_proto::local::migration::MigrationStatus;
 use weave_proto::peer::Query;
 
 use crate::config::Target;
@@ -74,6 +75,9 @@ pub(crate) trait Control: Send + Sync + 'static {
 
     /// Returns the multicast groups with their members.
     fn groups(&self) -> impl Future<Output = Result<Vec<GroupStatus>, Failure>> + Send;
+
+    /// Asks the API server of Kubernetes how far the migration from another network is.
+    fn migration(&self) -> impl Future<Output = Result<MigrationStatus, Failure>> + Send;
 
     /// Asks the API server of Kubernetes for a Service.
     fn service(

@@ -242,6 +242,7 @@ async fn handle_request<C: Control>(
                 return control.service(&namespace, &name).await.map(Answer::Service);
             }
             Request::Dns { request } => return control.dns(request).await.map(Answer::Dns),
+            Request::Migration {} => return control.migration().await.map(Answer::Migration),
             Request::Groups {} => return control.groups().await.map(Answer::Groups),
             Request::Connect { peers, replace } => connect(control, &peers, replace).await,
             Request::Forget { peers } => forget(control, &peers, &*status().await).await,

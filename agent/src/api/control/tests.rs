@@ -54,6 +54,7 @@ fn done(answer: Answer) -> String {
         | Answer::Service(_)
         | Answer::Dns(_)
         | Answer::Groups(_)
+        | Answer::Migration(_)
         | Answer::Peer(_)
         | Answer::Failed(_)) => {
             panic!("{other:?}")
@@ -69,6 +70,7 @@ fn failed(answer: Answer) -> (FailureCode, String) {
         | Answer::Service(_)
         | Answer::Dns(_)
         | Answer::Groups(_)
+        | Answer::Migration(_)
         | Answer::Peer(_)
         | Answer::Done(_)) => {
             panic!("{other:?}")
@@ -102,6 +104,7 @@ fn query_returns_one_line_per_peer_in_any_order() {
             | Answer::Service(_)
             | Answer::Dns(_)
             | Answer::Groups(_)
+            | Answer::Migration(_)
             | Answer::Failed(_)) => {
                 panic!("{other:?}")
             }

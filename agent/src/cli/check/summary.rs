@@ -10,6 +10,7 @@ use std::fmt;
 use serde_json::{Value, json};
 use weave_proto::PeerName;
 use weave_proto::local::control::{Failure, FailureCode};
+use weave_proto::names::with_ports;
 use weave_proto::peer::check::{CheckReport, Finding, PathProblem};
 
 use super::plan::{CheckPlan, SAMPLE_GROUP};
@@ -40,7 +41,7 @@ struct Line {
     nodes: String,
     problem: &'static str,
     reason: String,
-    help: &'static str,
+    help: String,
 }
 
 impl Summary {
@@ -130,7 +131,7 @@ impl Summary {
                 nodes: self.list(&nodes),
                 problem: problem_of_missing(code, is_silent),
                 reason: message.to_owned(),
-                help: help_for_missing(code, is_silent),
+                help: with_ports(help_for_missing(code, is_silent)),
             };
         groups.into_iter().map(line).collect()
     }
@@ -163,7 +164,7 @@ impl Summary {
                 nodes,
                 problem: what,
                 reason: reason.to_owned(),
-                help,
+                help: with_ports(help),
             });
             paths.retain(|ends, _| !is_last && !ends.contains(&node));
         }
@@ -268,7 +269,7 @@ impl fmt::Display for Summary {
             table.row(["", "NODES", "PROBLEM", "REASON", "WHAT HELPS"].map(str::to_owned));
             for line in &lines {
                 let severity = if line.is_warning { "warning" } else { "FAILED" };
-                let cells = [severity, &line.nodes, line.problem, &line.reason, line.help];
+                let cells = [severity, &line.nodes, line.problem, &line.reason, &line.help];
                 table.row(cells.map(str::to_owned));
             }
             writeln!(f, "{table}")?;

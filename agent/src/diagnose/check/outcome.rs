@@ -136,7 +136,7 @@ fn slow_method(target: &Target) -> Option<Finding> {
     let better = METHODS.iter().take_while(|(name, _)| *name != path.name);
     let silent: Vec<String> = better
         .filter(|(name, _)| is_silent(path, name))
-        .map(|(name, port)| format!("{name} (UDP {port})"))
+        .map(|(name, port)| format!("{name} (UDP {})", weave_proto::names::port(*port)))
         .collect();
     let reason = format!("packets take {}; no reply by {}", path.name, silent.join(" and "));
     (!silent.is_empty()).then(|| finding(target, PathProblem::SlowMethod, reason))

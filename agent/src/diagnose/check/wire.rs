@@ -10,13 +10,10 @@ use std::os::fd::{AsFd, OwnedFd};
 use rustix::net::RecvFlags;
 use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
-use weave_kernel::names::{BRIDGE, TUN, VXLAN, VXLAN6};
+use weave_kernel::names::{TUN, VXLAN, VXLAN6, bridge_name};
 use weave_kernel::sys;
 
 use super::ping::TestPacket;
-
-/// The devices on which packets are readable by design: those of the overlay, and the loopback device.
-const INNER_DEVICES: [&str; 5] = ["lo", BRIDGE, VXLAN, VXLAN6, TUN];
 
 /// Number of bytes that are read of a packet: all headers, and the beginning of the test packet.
 const READ_LEN: usize = 256;
@@ -34,7 +31,10 @@ impl WireWatch {
     /// Starts to look for packets with this content. Needs a tokio runtime.
     pub(super) fn open(packet: TestPacket) -> io::Result<Self> {
         let socket = sys::packet_socket(0, ALL_TYPES)?;
-        let inner: Vec<u32> = INNER_DEVICES.iter().filter_map(|name| sys::link_index(name).ok()).collect();
+        let inner: Vec<u32> = ["lo", bridge_name(), VXLAN, VXLAN6, TUN]
+            .iter()
+            .filter_map(|name| sys::link_index(name).ok())
+            .collect();
         sys::accept_packets_with(socket.get_ref().as_fd(), packet.last_word(), &inner)?;
         Ok(Self { socket, packet })
     }

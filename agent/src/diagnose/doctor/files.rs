@@ -25,7 +25,7 @@ pub(super) fn tun(node: &Node) -> Vec<Finding> {
 pub(super) fn cni(node: &Node) -> Vec<Finding> {
     const CHECK: &str = "cni";
     let (bin_dir, conf_dir) = (&node.paths.bin_dir, &node.paths.conf_dir);
-    let plugin = bin_dir.join("weave-net");
+    let plugin = bin_dir.join(weave_proto::names::chosen().plugin);
     if !plugin.is_file() {
         let text = format!("the plugin {} is missing, so containers cannot be attached", plugin.display());
         let remedy =
@@ -33,8 +33,13 @@ pub(super) fn cni(node: &Node) -> Vec<Finding> {
         return vec![Finding::problem(CHECK, text, remedy)];
     }
     let mut found = Vec::new();
-    let network = conf_dir.join(conflist::FILE);
-    if !network.is_file() {
+    let network = conflist::path(conf_dir);
+    if !network.is_file() && std::env::var_os("WEAVE_MIGRATE_FROM").is_some() {
+        found.push(Finding::ok(
+            CHECK,
+            "containers get the old network until this node is switched: see `weave migrate`",
+        ));
+    } else if !network.is_file() {
         let text = format!("the network {} is missing, so containers get none", network.display());
         let remedy = "run `weave setup-cni`. In Kubernetes, the agent writes it when it is ready";
         found.push(Finding::problem(CHECK, text, remedy));

@@ -45,7 +45,7 @@ pub(super) fn features(_: &Node) -> Vec<Finding> {
     let filter = Some(BaseHook::filter(Hook::Prerouting, 0));
     let nat = Some(BaseHook::nat(Hook::Postrouting, 0));
     let accept = || Rule::new().accept();
-    let from_port = Rule::new().equals(Field::INPUT_NAME, names::PORT_PREFIX);
+    let from_port = Rule::new().equals(Field::INPUT_NAME, names::port_prefix());
     let load = |field| in_inet(Rule::new().equals(field, [0; 4]));
     // The agent writes its tables in one transaction, so it needs all of these.
     let required = [

@@ -4,13 +4,15 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use weave_kernel::names::{BRIDGE, TUN, VXLAN};
+use weave_kernel::names::{DEVICE_PREFIX, TUN, VXLAN, bridge_name, port_prefix};
 
 use super::files::read;
 use super::{Finding, Fix, Node};
 
 /// The devices of the agent, as patterns of NetworkManager and systemd.
-const DEVICES: [&str; 2] = ["weave*", "vethwe*"];
+fn devices() -> [String; 2] {
+    [DEVICE_PREFIX, port_prefix()].map(|prefix| format!("{prefix}*"))
+}
 
 /// Where these programs look for files, the most important directory first.
 const CONFIGURATION: [&str; 3] = ["etc", "run", "usr/lib"];
@@ -39,7 +41,7 @@ fn network_manager(root: &Path) -> Option<Finding> {
     let own = root.join("etc/NetworkManager/NetworkManager.conf");
     let mut files = directories.iter().flat_map(|it| files_in(it, "conf")).chain([own]);
     // Other patterns that include the ports of pods, and all devices.
-    let excluded = ["vethwe", "interface-name:veth*", "interface-name:*", "=*"];
+    let excluded = [port_prefix(), "interface-name:veth*", "interface-name:*", "=*"];
     let leaves_ours = |text: &str| {
         text.lines()
             .any(|line| line.starts_with("unmanaged-devices") && excluded.iter().any(|it| line.contains(it)))
@@ -48,7 +50,7 @@ fn network_manager(root: &Path) -> Option<Finding> {
         return None;
     }
     let path = root.join("etc/NetworkManager/conf.d/weave.conf");
-    let patterns = DEVICES.map(|device| format!("interface-name:{device}")).join(";");
+    let patterns = devices().map(|device| format!("interface-name:{device}")).join(";");
     let text = "NetworkManager may change the addresses and routes of the agent's devices";
     let remedy = "run `weave doctor --fix`, then `nmcli general reload`";
     let content = format!("[keyfile]\nunmanaged-devices+={patterns}\n");
@@ -69,7 +71,7 @@ fn networkd(root: &Path) -> Option<Finding> {
     let text = format!("systemd-networkd configures the agent's devices by {}", file.path.display());
     let fix = Fix {
         path: root.join("etc/systemd/network/00-weave.network"),
-        content: format!("[Match]\nName={}\n\n[Link]\nUnmanaged=yes\n", DEVICES.join(" ")),
+        content: format!("[Match]\nName={}\n\n[Link]\nUnmanaged=yes\n", devices().join(" ")),
         reload: Some("networkctl reload"),
     };
     Some(file.warn("network managers", text, fix))
@@ -104,7 +106,7 @@ pub(super) fn udev(node: &Node) -> Vec<Finding> {
             path: node.root.join("etc/systemd/network/00-weave.link"),
             content: format!(
                 "[Match]\nOriginalName={}\n\n[Link]\nMACAddressPolicy=none\n",
-                DEVICES.join(" ")
+                devices().join(" ")
             ),
             reload: Some("udevadm control --reload"),
         };
@@ -114,12 +116,14 @@ pub(super) fn udev(node: &Node) -> Vec<Finding> {
 }
 
 /// Name, kind and type of one device per kind, as systemd sees them. The driver has the name of the kind.
-const SAMPLES: [[&str; 3]; 4] = [
-    ["vethwe0", "veth", "ether"],
-    [BRIDGE, "bridge", "bridge"],
-    [VXLAN, "vxlan", "vxlan"],
-    [TUN, "tun", "none"],
-];
+fn samples() -> [[&'static str; 3]; 4] {
+    [
+        [weave_proto::names::chosen().probe_port, "veth", "ether"],
+        [bridge_name(), "bridge", "bridge"],
+        [VXLAN, "vxlan", "vxlan"],
+        [TUN, "tun", "none"],
+    ]
+}
 
 /// A `.network` or `.link` file.
 #[derive(Clone)]
@@ -138,7 +142,7 @@ impl SystemdFile {
             Some(Self { path, text: texts.join("\n") })
         };
         let files: Vec<_> = systemd_files(root, "", extension).into_iter().filter_map(load).collect();
-        SAMPLES
+        samples()
             .into_iter()
             .filter_map(|device| files.iter().find(|file| file.matches(device)))
             .cloned()
@@ -195,7 +199,7 @@ impl SystemdFile {
                 .fixed_by(fix);
         }
         let remedy =
-            format!("exclude {} in the file's section [Match], then run `{reload}`", DEVICES.join(" and "));
+            format!("exclude {} in the file's section [Match], then run `{reload}`", devices().join(" and "));
         Finding::warning(check, text, remedy)
     }
 }

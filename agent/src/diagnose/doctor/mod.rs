@@ -40,7 +40,7 @@ use weave_proto::Cidr;
 use weave_proto::local::status::{self, Status};
 
 pub(crate) use self::clock::PeerClock;
-use weave_proto::ports::{DEFAULT_PORT, SLEEVE_PORT, VXLAN_PORT};
+use weave_proto::ports::{SLEEVE_PORT, vxlan_port};
 
 use crate::diagnose::legacy::LegacyPaths;
 
@@ -76,9 +76,11 @@ impl Node {
 
     /// Returns the agent's UDP ports: control, VXLAN and encrypted packets.
     fn ports(&self) -> Vec<RangeInclusive<u16>> {
+        // The two ports for packets are neighbours.
+        let (first, last) = (vxlan_port().min(SLEEVE_PORT), vxlan_port().max(SLEEVE_PORT));
         match self.control_port {
-            DEFAULT_PORT => vec![DEFAULT_PORT..=SLEEVE_PORT],
-            other => vec![other..=other, VXLAN_PORT..=SLEEVE_PORT],
+            port if port == first - 1 => vec![port..=last],
+            other => vec![other..=other, first..=last],
         }
     }
 

@@ -6,7 +6,7 @@ use std::io;
 use netlink_packet_core::{NLM_F_ACK, NLM_F_DUMP, NLM_F_REQUEST};
 use netlink_sys::protocols::{NETLINK_GENERIC, NETLINK_NETFILTER, NETLINK_ROUTE};
 use rustix::io::Errno;
-use weave_kernel::names::{BRIDGE, BRIDGE_GROUP, PORT_GROUP};
+use weave_kernel::names::{BRIDGE_GROUP, PORT_GROUP};
 use weave_kernel::{Netlink, attributes, errno};
 use weave_nftables::Message;
 use weave_node::net::observe::{self, ObservedLink, Shape};
@@ -14,6 +14,8 @@ use weave_node::net::reset;
 
 /// Devices with unique names: the pairs between bridge and datapath, the tunnel, and the one that set the bridge's MTU.
 const DEVICES: [&str; 5] = [ROUTER_DEVICE, "vethwe-datapath", "vethwe-pcap", "vxlan-6784", "vethwedu"];
+/// The bridge. This agent uses the name, too, unless it has second names.
+const BRIDGE: &str = weave_proto::names::USUAL.bridge;
 /// The port of the bridge that leads to the router.
 const ROUTER_DEVICE: &str = "vethwe-bridge";
 /// Prefix of the ports of pods. This agent uses it, too.
@@ -61,6 +63,13 @@ fn links() -> io::Result<BTreeMap<String, ObservedLink>> {
 /// Returns whether the device between bridge and router exists.
 pub(super) fn has_router_port() -> bool {
     links().is_ok_and(|links| links.contains_key(ROUTER_DEVICE))
+}
+
+/// Returns whether an agent with second names has run on this node.
+pub(crate) fn has_second_bridge() -> bool {
+    links().is_ok_and(|links| {
+        links.get(weave_proto::names::SECOND.bridge).is_some_and(|it| it.group == BRIDGE_GROUP)
+    })
 }
 
 /// Removes the bridge of Weave Net, with its addresses, routes and offload settings. Returns whether there was one.

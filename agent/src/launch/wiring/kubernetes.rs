@@ -78,6 +78,7 @@ impl Wiring {
             configured_peers: given,
             conflist,
             cni_conf_dir,
+            is_migrating: settings.migration.migrate_from.is_some(),
             founding,
             notes: self.notes.clone(),
             is_member: self.is_member.clone(),

@@ -205,6 +205,11 @@ fn nothing_changes_while_weave_net_runs() {
         let router = host.ns()?.enter(|| TcpListener::bind("[::]:6783"))??;
         ensure_refused("Weave Net is running on this node (TCP port 6783 is open)")?;
         drop(router);
+        let program = host.folder().join("weaver");
+        symlink("/bin/sleep", &program)?;
+        let router = command::ChildGuard(host.ns()?.start(command::words(program, ["600"]))?);
+        ensure_refused("its router is /proc/")?;
+        drop(router);
         let database = fs::File::open(host.data_dir().join("weave-netdata.db"))?;
         database.lock()?;
         ensure_refused("weave-netdata.db is locked")

@@ -26,8 +26,6 @@ const CHAIN: &str = "forward";
 const PRIORITY: i32 = -200;
 /// The bit of a MAC address that marks multicast and broadcast.
 const GROUP_BIT: [u8; 6] = [1, 0, 0, 0, 0, 0];
-/// The names of the ports from which multicast comes: those of pods, and the one that leads to other nodes.
-const SENDERS: [&str; 2] = ["vethwe", "weave-mc\0"];
 
 /// Returns the sets and chains that do not depend on the policies.
 pub(super) fn fixed(ruleset: &Ruleset) -> Table {
@@ -131,7 +129,9 @@ pub(super) fn closure() -> Table {
 
 fn hook(verdict: Verdict) -> Chain {
     let to_group = Rule::new().equals(Field::payload(Layer::Link, 0, 6).masked(GROUP_BIT), GROUP_BIT);
-    let rules = SENDERS.map(|port| to_group.clone().equals(Field::INPUT_NAME, port).verdict(verdict.clone()));
+    // Multicast comes from the ports of pods, and from the one that leads to other nodes.
+    let senders = [weave_proto::names::chosen().port_prefix, "weave-mc\0"];
+    let rules = senders.map(|port| to_group.clone().equals(Field::INPUT_NAME, port).verdict(verdict.clone()));
     Chain { name: CHAIN.into(), hook: Some(BaseHook::filter(Hook::Forward, PRIORITY)), rules: rules.into() }
 }
 

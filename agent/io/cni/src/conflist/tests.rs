@@ -154,7 +154,7 @@ fn runtime_of_a_kubelet_sends_neither_status_nor_check() {
     let dir = tempfile::tempdir().unwrap();
     let newest = conflist(vec![ChainedPlugin { plugin: StandardPlugin::Portmap, supports_newest: true }]);
     newest.install(dir.path()).unwrap();
-    newest.install_for_kubelet(dir.path()).unwrap();
+    newest.install_for_kubelet(&dir.path().join(FILE)).unwrap();
     let written = read(&dir.path().join(FILE)).unwrap();
     assert_eq!(written["cniVersions"], json!(["0.3.1", "0.4.0", "1.0.0"]));
     assert_eq!(written["disableCheck"], true);
@@ -168,7 +168,7 @@ fn plugins_of_other_programs_keep_their_place() {
     let repaired = |found: &str| {
         let plugins: Vec<_> = found.split(' ').map(|kind| json!({ "type": kind, "edited": true })).collect();
         std::fs::write(&path, json!({ "plugins": plugins }).to_string()).unwrap();
-        own.install_for_kubelet(dir.path()).unwrap();
+        own.install_for_kubelet(&dir.path().join(FILE)).unwrap();
         let name = |plugin: &Value| {
             format!("{}{}", plugin["type"].as_str().unwrap(), if plugin["edited"] == true { "*" } else { "" })
         };
@@ -182,12 +182,12 @@ fn plugins_of_other_programs_keep_their_place() {
     // Istio installs itself again whenever the file changes.
     let compact = read(&path).unwrap().to_string();
     std::fs::write(&path, &compact).unwrap();
-    own.install_for_kubelet(dir.path()).unwrap();
+    own.install_for_kubelet(&dir.path().join(FILE)).unwrap();
     assert_eq!(std::fs::read_to_string(&path).unwrap(), compact);
 
     for invalid in ["{", "[]", r#"{"plugins": [{"type": "weave-net"}, 7, {}]}"#] {
         std::fs::write(&path, invalid).unwrap();
-        own.install_for_kubelet(dir.path()).unwrap();
+        own.install_for_kubelet(&dir.path().join(FILE)).unwrap();
         assert_eq!(read(&path).unwrap()["plugins"], own.render()["plugins"], "{invalid}");
     }
 }

@@ -79,6 +79,8 @@ pub struct DriverSettings {
     pub host: Option<IpAddr>,
     /// Whether this node receives records over UDP.
     pub accepts_udp: bool,
+    /// Source addresses that all peers may use: those of the network from which the cluster migrates.
+    pub old_range: Option<weave_proto::Cidr>,
 }
 
 /// What the driver needs of the module [`peer`](weave_peer).

@@ -43,6 +43,7 @@ impl Tunnel {
         let engine = Engine::start(settings.name, tun, listen(host), sink).map_err(|error| {
             format!("{error}: is another agent running, or does something else use UDP {SLEEVE_PORT}?")
         })?;
+        settings.old_range.into_iter().for_each(|range| engine.accept_sources(range));
         tracing::info!("Listening for encrypted packets of pods on UDP {}", listen(host));
         Ok(Self { engine, probes, changes, queues })
     }

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use weave_kernel::names;
 use weave_node::net::mtu;
-use weave_proto::ports::VXLAN_PORT;
+use weave_proto::ports::vxlan_port;
 
 /// How many more bytes a record adds to a packet than VXLAN: 60 instead of 50 over IPv4, 80 instead of 70 over IPv6.
 pub const SLEEVE_EXTRA_OVERHEAD: u32 = 10;
@@ -56,6 +56,6 @@ impl UnderlayMtu {
 fn source(at: IpAddr) -> std::io::Result<IpAddr> {
     let any: IpAddr = if at.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
     let socket = UdpSocket::bind((any, 0))?;
-    socket.connect((at, VXLAN_PORT))?;
+    socket.connect((at, vxlan_port()))?;
     Ok(socket.local_addr()?.ip())
 }

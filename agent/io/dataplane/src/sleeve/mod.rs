@@ -120,6 +120,7 @@ impl Engine {
             state: Mutex::new(EngineState::new(name)),
             waiting: Mutex::default(),
             count: Counters::default(),
+            old_range: std::sync::OnceLock::new(),
             wake,
             stopping: AtomicBool::new(false),
             events,
@@ -140,6 +141,11 @@ impl Engine {
         let thread = std::thread::Builder::new().name(name).spawn(move || worker::run(&worker));
         self.threads.push(thread.map_err(EngineError::Start)?);
         Ok(())
+    }
+
+    /// Accepts these source addresses from all peers. Only the first call counts.
+    pub fn accept_sources(&self, range: weave_proto::Cidr) {
+        self.shared.old_range.get_or_init(|| range);
     }
 
     /// Replaces the peers, with their pods' addresses and the sessions to send with. Sends the packets that have waited for these.

@@ -68,6 +68,7 @@ struct DeviceWriter<'a> {
     count: &'a Counters,
     table: &'a Table,
     slot: u32,
+    old_range: Option<&'a weave_proto::Cidr>,
     /// Number of packets with a source address of the peer.
     accepted: u64,
     /// Disabled for the types of GSO packets that the device refuses.
@@ -78,7 +79,8 @@ struct DeviceWriter<'a> {
 impl PacketSink for DeviceWriter<'_> {
     #[inline]
     fn accepts_source(&mut self, source: IpAddr) -> bool {
-        let is_of_peer = self.table.ranges.lookup(source) == Some(self.slot);
+        let is_of_peer = self.table.ranges.lookup(source) == Some(self.slot)
+            || self.old_range.is_some_and(|range| range.contains(source));
         self.accepted += u64::from(is_of_peer);
         is_of_peer
     }
@@ -135,6 +137,7 @@ pub(super) fn refuse_gso(tun: &Queue, count: &Counters, frame: &mut [u8]) -> Coa
         count,
         table: &table,
         slot: 0,
+        old_range: None,
         accepted: 0,
         coalescing: &mut coalescing,
         delivered: &mut delivered,
@@ -196,6 +199,7 @@ impl RecordReceiver {
             count,
             table: &table,
             slot: u32::MAX,
+            old_range: None,
             accepted: 0,
             coalescing,
             delivered,
@@ -294,8 +298,9 @@ impl RecordReceiver {
         };
         let Self { tun, shared, coalescing, delivered, .. } = self;
         let slot = session.slot;
+        let (engine, old_range) = (&shared.count, shared.old_range.get());
         let mut device =
-            DeviceWriter { tun, count: &shared.count, table, slot, accepted: 0, coalescing, delivered };
+            DeviceWriter { tun, count: engine, table, slot, old_range, accepted: 0, coalescing, delivered };
         let mut window = queue.window.lock().unwrap_or_else(PoisonError::into_inner);
         let newest_before = window.next_counter();
         let outer = Ecn::of(meta.traffic_class);

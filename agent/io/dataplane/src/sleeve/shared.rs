@@ -83,6 +83,8 @@ pub(super) struct Shared {
     pub(super) waiting: Mutex<WaitingPackets>,
     /// Counts the events without a known peer, and the reads and writes of the device.
     pub(super) count: Counters,
+    /// Source addresses that all peers may use: those of the network from which the cluster migrates.
+    pub(super) old_range: std::sync::OnceLock<weave_proto::Cidr>,
     pub(super) wake: OwnedFd,
     pub(super) stopping: AtomicBool,
     pub(super) events: EventSink,

@@ -13,7 +13,7 @@ use std::ops::RangeInclusive;
 use std::process::{Command, Stdio};
 use std::{fmt, io};
 
-use weave_kernel::names::BRIDGE;
+use weave_kernel::names::{bridge_name, port_prefix};
 use weave_kernel::{KernelError, Netlink, attributes, nftables};
 use weave_nftables::{Batch, Family, Field, IpFamily, Object, Rule, kind};
 use weave_proto::Cidr;
@@ -21,8 +21,6 @@ use weave_proto::Cidr;
 use super::elements::{POLICY_TABLE, TABLE};
 use super::legacy;
 
-/// The pods' ports, in the syntax of iptables.
-const PORTS: &str = "vethwe+";
 /// The comment of the agent's rules, by which it finds them again. `iptables -S` does not quote a single word.
 const COMMENT: &str = "weave-forward-accept";
 /// Table and chain in `iptables-legacy` and `iptables-nft`.
@@ -245,17 +243,29 @@ pub(crate) fn insert_accept_rules(
 /// Returns the accept rules, each with its text, as `iptables-nft` 1.8.9 to 1.8.13 writes them. The agent adds them by
 /// netlink, because iptables refuses to change a chain with rules that it does not understand.
 fn accept_rules(packets: IpFamily) -> impl Iterator<Item = (String, Object)> {
-    let bridge = format!("{BRIDGE}\0");
-    let prefix = PORTS.trim_end_matches('+').to_owned();
-    let matches = [
-        ("-i", BRIDGE, Rule::new().equals(Field::INPUT_NAME, &bridge)),
-        ("-o", BRIDGE, Rule::new().equals(Field::OUTPUT_NAME, &bridge)),
-        ("-o", PORTS, Rule::new().equals(Field::OUTPUT_NAME, &prefix)),
-    ];
-    matches.into_iter().map(move |(direction, device, rule)| {
+    accepted_devices().into_iter().map(move |words| {
+        let (mut rule, mut is_negated) = (Rule::new(), false);
+        let mut rest = words.split(' ');
+        while let Some(word) = rest.next() {
+            if word != "!" {
+                let field = if word == "-i" { Field::INPUT_NAME } else { Field::OUTPUT_NAME };
+                let device = rest.next().unwrap_or_default();
+                let name = device.strip_suffix('+').map_or_else(|| format!("{device}\0"), str::to_owned);
+                rule = if is_negated { rule.differs(field, name) } else { rule.equals(field, name) };
+            }
+            is_negated = word == "!";
+        }
         let rule = rule.iptables_accept(COMMENT).object(packets.into(), IPTABLES.0, IPTABLES.1);
-        (format!("{} -I FORWARD {direction} {device} -j ACCEPT", nft_program(packets)), rule)
+        (format!("{} -I FORWARD {words} -j ACCEPT", nft_program(packets)), rule)
     })
+}
+
+/// Returns the matches of the accept rules. With second names, Weave Net's own rules and policies decide on packets of its bridge.
+fn accepted_devices() -> [String; 3] {
+    let (not_from, not_to) =
+        if weave_proto::names::has_second_names() { ("! -i weave ", " ! -o weave") } else { ("", "") };
+    let (bridge, ports) = (bridge_name(), port_prefix());
+    [format!("-i {bridge}{not_to}"), format!("{not_from}-o {bridge}"), format!("{not_from}-o {ports}+")]
 }
 
 /// Returns the rules in FORWARD with the agent's comment.
@@ -268,8 +278,9 @@ fn our_rules(netfilter: &Netlink, packets: IpFamily) -> io::Result<Vec<Object>> 
 
 fn accept_legacy(packets: IpFamily) -> io::Result<Vec<String>> {
     let (program, mut done) = (legacy_program(packets), Vec::new());
-    for (direction, device) in [("-i", BRIDGE), ("-o", BRIDGE), ("-o", PORTS)] {
-        let rule = [IPTABLES.1, direction, device, "-m", "comment", "--comment", COMMENT, "-j", "ACCEPT"];
+    for devices in accepted_devices() {
+        let rule = format!("{} {devices} -m comment --comment {COMMENT} -j ACCEPT", IPTABLES.1);
+        let rule: Vec<_> = rule.split(' ').collect();
         if run(program, &[&["-C"], &rule[..]].concat())?.0 {
             continue;
         }

@@ -49,6 +49,7 @@
 mod guard;
 mod masquerade;
 mod multicast;
+mod old_network;
 
 use std::borrow::Cow;
 use std::collections::BTreeSet;
@@ -56,10 +57,12 @@ use std::net::{IpAddr, Ipv6Addr};
 use std::num::NonZeroU32;
 
 use weave_kernel::names::{
-    BRIDGE, BRIDGE_GROUP, Mac, PORT_PREFIX, PROBE_ETHERTYPE, TUN, TUNNEL_GROUP, VXLAN, VXLAN6,
+    BRIDGE_GROUP, DEVICE_PREFIX, Mac, PROBE_ETHERTYPE, TUN, TUNNEL_GROUP, VXLAN, VXLAN6, bridge_name,
+    port_prefix,
 };
 use weave_nftables::{BaseHook, Chain, Field, Hook, Icmpv6, IpFamily, Layer, Rule, Table, octets};
-use weave_proto::ports::VXLAN_PORT;
+use weave_proto::local::migration::OldNetwork;
+use weave_proto::ports::vxlan_port;
 use weave_proto::{Cidr, Ipv6Range};
 
 use super::elements::{Family, Set, TABLE};
@@ -99,8 +102,6 @@ const ICMP_TYPE: Field = Field::payload(Layer::Transport, 0, 1);
 const SOURCE_PORT: Field = Field::payload(Layer::Transport, 0, 2);
 const PORT: Field = Field::DESTINATION_PORT;
 
-/// The VXLAN port in network byte order.
-const VXLAN_PORT_BYTES: [u8; 2] = VXLAN_PORT.to_be_bytes();
 /// The type of the frame in a VXLAN packet, after the headers of UDP and VXLAN and two MAC addresses.
 const INNER_TYPE: Field = Field::payload(Layer::Transport, 28, 2);
 /// The type of frames with IPv4 packets (RFC 7042).
@@ -135,6 +136,8 @@ pub struct SkeletonInputs {
     pub http_ports: BTreeSet<u16>,
     /// How many multicast packets each pod may send per second. `None` if multicast is off.
     pub multicast_rate: Option<NonZeroU32>,
+    /// The network from which the cluster migrates.
+    pub old_network: Option<OldNetwork>,
 }
 
 /// What the rules need to know about one family of the pods' addresses.
@@ -277,6 +280,7 @@ impl SkeletonInputs {
             control_port: spec.options.control_port,
             http_ports: spec.options.http_ports.clone(),
             multicast_rate: spec.options.multicast_rate,
+            old_network: spec.options.old_network,
         }
     }
 
@@ -340,6 +344,9 @@ impl SkeletonInputs {
             multicast::extend_routed(&mut routed, self);
             multicast::extend_guard(&mut guard, self, rate);
         }
+        if let Some(old) = self.old_network {
+            old_network::extend(&mut routed, old, self.universe);
+        }
         [routed, guard]
     }
 
@@ -359,7 +366,7 @@ impl SkeletonInputs {
             from_group(TUNNEL_GROUP).goto("from_tunnel"),
             from_group(BRIDGE_GROUP).goto("from_bridge"),
             rule().map(Field::INPUT_NAME, Set::Origins.name()),
-            count_and_drop(rule().equals(Field::INPUT_NAME, PORT_PREFIX), DropReason::ForgedSource),
+            count_and_drop(rule().equals(Field::INPUT_NAME, port_prefix()), DropReason::ForgedSource),
         ];
         for family in self.families() {
             let from_outside = by_none(family.sent_from_range(rule()), Field::INPUT_NAME, &["lo", TUN]);
@@ -423,10 +430,10 @@ impl SkeletonInputs {
         let families = self.families();
         let of_universe = families.iter().map(|family| family.sent_from_range(rule()));
         // Matches external pods.
-        let from_bridge = rule().equals(Field::INPUT_NAME, device(BRIDGE));
+        let from_bridge = rule().equals(Field::INPUT_NAME, device(bridge_name()));
         let mut rules: Vec<_> = of_universe.chain([from_bridge]).map(agent_port).map(outside).collect();
         for PodFamily { ip, peers, .. } in families {
-            for prefix in [BRIDGE, PORT_PREFIX] {
+            for prefix in [DEVICE_PREFIX, port_prefix()] {
                 let from_peer =
                     rule().equals(Field::OUTPUT_NAME, prefix).ip(ip).within([ip.source()], peers.name());
                 rules.push(from_peer.udp().within([SOURCE_PORT], Set::AgentPorts.name()));
@@ -444,8 +451,8 @@ impl SkeletonInputs {
             let address = family.address?;
             for (name, is_local) in [
                 (TUNNEL_PREFIX.as_bytes().to_vec(), false),
-                (device(BRIDGE).to_vec(), true),
-                (PORT_PREFIX.as_bytes().to_vec(), true),
+                (device(bridge_name()).to_vec(), true),
+                (port_prefix().as_bytes().to_vec(), true),
             ] {
                 let entering = family.sent_to_range(rule().equals(Field::OUTPUT_NAME, name));
                 if !(self.keep_client_addresses && is_local) {
@@ -493,10 +500,10 @@ fn vxlan_in() -> Chain {
 }
 
 /// Sends packets from the overlay to `to_agent`. The rules match names, because another program may have changed the
-/// device groups. The names of the VXLAN and TUN devices start with the bridge's name.
+/// device groups.
 fn incoming() -> Chain {
     let from = |prefix: &str| rule().equals(Field::INPUT_NAME, prefix).goto("to_agent");
-    base("input", BaseHook::nat(Hook::Input, BEFORE_SNAT), vec![from(BRIDGE), from(PORT_PREFIX)])
+    base("input", BaseHook::nat(Hook::Input, BEFORE_SNAT), vec![from(DEVICE_PREFIX), from(port_prefix())])
 }
 
 fn outgoing(has_ipv6: bool) -> Chain {
@@ -505,11 +512,13 @@ fn outgoing(has_ipv6: bool) -> Chain {
     let mut rules = vec![
         to_vxlan(rule()).ipv4().within([DESTINATION], Set::Peers4.name()).untrack().accept(),
         to_vxlan(rule()).ipv6().within([DESTINATION6], Set::Peers6.name()).untrack().accept(),
-        redirect.clone().equals(Field::OUTPUT_NAME, device(BRIDGE)).drop(),
-        redirect.equals(Field::OUTPUT_NAME, PORT_PREFIX).drop(),
+        redirect.clone().equals(Field::OUTPUT_NAME, device(bridge_name())).drop(),
+        redirect.equals(Field::OUTPUT_NAME, port_prefix()).drop(),
     ];
     if has_ipv6 {
-        rules.push(rule().ipv6().icmpv6(Icmpv6::Redirect).equals(Field::OUTPUT_NAME, device(BRIDGE)).drop());
+        rules.push(
+            rule().ipv6().icmpv6(Icmpv6::Redirect).equals(Field::OUTPUT_NAME, device(bridge_name())).drop(),
+        );
         // The kernel reports its multicast groups on each device. No tunnel leads to a multicast address.
         let (group, value) = DESTINATION6.leading(&[0xff], 8);
         rules.push(rule().ipv6().equals(group, value).equals(Field::OUTPUT_NAME, TUNNEL_PREFIX).drop());
@@ -533,6 +542,12 @@ const fn chain(name: &'static str, rules: Vec<Rule>) -> Chain {
     Chain { name: Cow::Borrowed(name), hook: None, rules }
 }
 
+fn prepend(table: &mut Table, chain: &str, rules: impl IntoIterator<Item = Rule>) {
+    if let Some(chain) = table.chains.iter_mut().find(|it| it.name == chain) {
+        chain.rules.splice(..0, rules);
+    }
+}
+
 const fn base(name: &'static str, hook: BaseHook, rules: Vec<Rule>) -> Chain {
     Chain { name: Cow::Borrowed(name), hook: Some(hook), rules }
 }
@@ -543,8 +558,8 @@ fn count_and_drop(rule: Rule, reason: DropReason) -> Rule {
 
 /// Matches packets that leave by a device outside the overlay.
 fn outside(rule: Rule) -> Rule {
-    by_none(rule, Field::OUTPUT_NAME, &["lo", BRIDGE, VXLAN, VXLAN6, TUN])
-        .differs(Field::OUTPUT_NAME, PORT_PREFIX)
+    by_none(rule, Field::OUTPUT_NAME, &["lo", bridge_name(), VXLAN, VXLAN6, TUN])
+        .differs(Field::OUTPUT_NAME, port_prefix())
 }
 
 /// Matches UDP packets to an agent's port.
@@ -553,7 +568,7 @@ fn agent_port(rule: Rule) -> Rule {
 }
 
 fn to_vxlan(rule: Rule) -> Rule {
-    rule.udp().equals(PORT, VXLAN_PORT_BYTES)
+    rule.udp().equals(PORT, vxlan_port().to_be_bytes())
 }
 
 /// Returns the value that matches exactly this device name. Without the zeros it would match longer names, too.

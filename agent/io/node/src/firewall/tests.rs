@@ -21,6 +21,7 @@ fn applied(sources: &[Element]) -> (Ruleset, ObservedRuleset) {
         control_port: 6783,
         http_ports: BTreeSet::new(),
         multicast_rate: None,
+        old_network: None,
     };
     let sets: BTreeMap<Set, BTreeSet<Element>> = [(Set::Sources, sources.iter().cloned().collect())].into();
     let observed = ObservedRuleset {

@@ -10,7 +10,7 @@ use netlink_packet_route::link::{
 };
 use netlink_packet_route::neighbour::NeighbourMessage;
 use netlink_packet_route::{AddressFamily, RouteNetlinkMessage};
-use weave_kernel::names::{MULTICAST_VXLAN, MULTICAST_VXLAN_ID, MULTICAST_VXLAN_TTL, PORT_PREFIX};
+use weave_kernel::names::{MULTICAST_VXLAN, MULTICAST_VXLAN_ID, MULTICAST_VXLAN_TTL, port_prefix};
 use weave_kernel::{ChangeRequest, KernelError, Netlink, attributes, read_u32};
 use weave_nftables::Message;
 use weave_proto::ipv6::IPV6_MIN_MTU;
@@ -47,7 +47,7 @@ pub(super) fn groups_by_port(
     if groups.keys().all(|&port| port == bridge) {
         return Ok(BTreeMap::new());
     }
-    let ports = observe::links(netlink)?.into_iter().filter(|(name, _)| name.starts_with(PORT_PREFIX));
+    let ports = observe::links(netlink)?.into_iter().filter(|(name, _)| name.starts_with(port_prefix()));
     Ok(ports.filter_map(|(name, link)| Some((name, groups.remove(&link.index)?))).collect())
 }
 

@@ -20,7 +20,7 @@ use tokio::sync::watch;
 use tokio::task::block_in_place;
 use tokio::time::{Instant, sleep, sleep_until};
 use weave_base::notes::Notes;
-use weave_kernel::names::{BRIDGE, MAX_GROUPS_PER_POD, MULTICAST_VXLAN};
+use weave_kernel::names::{MAX_GROUPS_PER_POD, MULTICAST_VXLAN, bridge_name};
 use weave_kernel::{KernelError, Netlink};
 use weave_proto::PeerName;
 use weave_proto::peer::directory::{Directory, MAX_GROUPS};
@@ -100,7 +100,7 @@ impl Multicast {
         applied: Option<ForwardingEntries>,
         keeps_earlier: bool,
     ) -> Result<Option<ForwardingEntries>, KernelError> {
-        let Some(bridge) = observe::link_by_name(netlink, BRIDGE)? else { return Ok(None) };
+        let Some(bridge) = observe::link_by_name(netlink, bridge_name())? else { return Ok(None) };
         let (members, warning) = limited(kernel::groups_by_port(netlink, bridge.index)?);
         self.notes.set(LIMITS, warning);
         self.members.send_if_modified(|old| old.replace(members.clone()) != Some(members));

@@ -7,7 +7,7 @@
 
 use std::fs;
 
-use weave_proto::ports::VXLAN_PORT;
+use weave_proto::ports::vxlan_port;
 
 /// The sockets of the network namespace, with their drops in the last column.
 const SOCKETS: [&str; 2] = ["/proc/thread-self/net/udp", "/proc/thread-self/net/udp6"];
@@ -19,7 +19,7 @@ pub fn count() -> u64 {
 }
 
 fn drops(table: &str) -> u64 {
-    let port = format!(":{VXLAN_PORT:04X}");
+    let port = format!(":{:04X}", vxlan_port());
     let of_socket = |line: &str| {
         let mut fields = line.split_whitespace();
         fields.nth(1).filter(|address| address.ends_with(&port))?;

@@ -28,7 +28,8 @@ use std::fmt;
 use std::net::IpAddr;
 
 use weave_kernel::names::{
-    BRIDGE, BRIDGE_GROUP, Mac, PORT_PREFIX, TUN, TUNNEL_GROUP, UNREACHABLE_METRIC, VXLAN, VXLAN6, probe_mac,
+    BRIDGE_GROUP, Mac, TUN, TUNNEL_GROUP, UNREACHABLE_METRIC, VXLAN, VXLAN6, bridge_name, port_prefix,
+    probe_mac,
 };
 use weave_proto::local::cni::PodPort;
 use weave_proto::{Cidr, Ipv6Range};
@@ -213,7 +214,7 @@ pub(crate) fn desired(spec: &NodeSpec) -> Result<DesiredState, NetError> {
     let spec = &spec;
     let links = links(spec);
     let own = spec.address.iter().flat_map(|&address| links.keys().map(move |&link| (link, address)));
-    let addresses = own.chain(spec.extra_addresses.iter().map(|&address| (BRIDGE, address))).collect();
+    let addresses = own.chain(spec.extra_addresses.iter().map(|&address| (bridge_name(), address))).collect();
     let mut neighbours = BTreeMap::new();
     let mut tunnels = BTreeMap::new();
     for peer in &spec.peers {
@@ -225,7 +226,7 @@ pub(crate) fn desired(spec: &NodeSpec) -> Result<DesiredState, NetError> {
     }
     let mut ports = BTreeMap::new();
     for pod in &spec.pods {
-        neighbours.insert((BRIDGE, pod.address), Mac(pod.mac));
+        neighbours.insert((bridge_name(), pod.address), Mac(pod.mac));
         ports.insert(pod.host_interface.clone(), PortPod::from(pod));
     }
     let mut state = DesiredState {
@@ -281,7 +282,7 @@ fn links(spec: &NodeSpec) -> BTreeMap<&'static str, Link> {
     let link = |kind| Link { kind, mac: Mac(spec.name.mac()), mtu: spec.mtu, has_multicast: false };
     let has_multicast = spec.options.multicast_rate.is_some();
     let bridge = Link { mac: spec.bridge_mac, has_multicast, ..link(LinkKind::Bridge) };
-    let mut links = BTreeMap::from([(BRIDGE, bridge), (VXLAN, link(LinkKind::Vxlan))]);
+    let mut links = BTreeMap::from([(bridge_name(), bridge), (VXLAN, link(LinkKind::Vxlan))]);
     if spec.peers.iter().filter_map(|peer| peer.underlay).any(|underlay| underlay.is_ipv6()) {
         links.insert(VXLAN6, link(LinkKind::Vxlan6));
     }
@@ -307,7 +308,7 @@ fn routes(spec: &NodeSpec) -> BTreeMap<RouteKey, Route> {
             routes.extend(peer.ranges.iter().map(|&range| (key(range), route.clone())));
         }
         for &range in &spec.own_ranges {
-            let link = BRIDGE.to_owned();
+            let link = bridge_name().to_owned();
             routes.insert(key(range), Route::Direct { link, source: Some(source), mtu: None });
         }
     }
@@ -409,16 +410,17 @@ fn is_subrange(universe: Cidr, range: Cidr) -> bool {
 pub(super) fn check_port_name(name: &str) -> Result<(), NetError> {
     let printable =
         name.bytes().all(|byte| byte.is_ascii_graphic() && !matches!(byte, b'/' | b':' | b'"' | b'\\'));
-    if name.starts_with(PORT_PREFIX)
-        && name.len() > PORT_PREFIX.len()
+    if name.starts_with(port_prefix())
+        && name.len() > port_prefix().len()
         && name.len() <= MAX_NAME_LEN
         && printable
     {
         Ok(())
     } else {
         Err(NetError::NotApplied(format!(
-            "{name:?} is not a valid name for a pod's host interface: it must start with {PORT_PREFIX} and have at most \
-             {MAX_NAME_LEN} characters"
+            "{name:?} is not a valid name for a pod's host interface: it must start with {} and have at most \
+             {MAX_NAME_LEN} characters",
+            port_prefix()
         )))
     }
 }

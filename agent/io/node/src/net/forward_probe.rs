@@ -17,7 +17,7 @@ use std::time::{Duration, Instant};
 use etherparse::{IpNumber, Ipv4Header, Ipv6Header};
 use rustix::net::{AddressFamily, SendFlags, SocketType, ipproto};
 use weave_kernel::KernelError;
-use weave_kernel::names::{BRIDGE, Mac};
+use weave_kernel::names::{Mac, bridge_name};
 use weave_nftables::{BaseHook, Batch, Chain, Element, Family, Field, Hook, IpFamily, Rule, Table, octets};
 use weave_proto::Cidr;
 use weave_proto::addr::{address_at, position};
@@ -30,7 +30,10 @@ use super::plan::{LinkChange, Step};
 use crate::firewall;
 
 /// The end that is a port of the bridge.
-pub(super) const PORT: &str = "vethweprobe";
+pub(super) fn probe_port() -> &'static str {
+    weave_proto::names::chosen().probe_port
+}
+
 /// The end from which the packet is sent.
 pub(super) const END: &str = "weaveprobe";
 /// The MAC address of [`END`]. No peer and no pod has this first byte.
@@ -70,7 +73,7 @@ pub(super) fn probe_forwarding(
 ) -> Result<Verdict, NetError> {
     let Some(source) = unused_address(own, used) else { return Ok(Verdict::Lost) };
     let pod = PodPort {
-        host_interface: PORT.to_owned(),
+        host_interface: probe_port().to_owned(),
         mac: MAC.0,
         address: IpAddr::V4(source),
         netns: String::new(),
@@ -80,7 +83,7 @@ pub(super) fn probe_forwarding(
         IpFamily::V4 => pod.address,
         IpFamily::V6 => kernel.ipv6.and_then(|range| range.address(source)).ok_or(NetError::NotReady)?.into(),
     };
-    let gateway = kernel.mac(BRIDGE).ok_or(NetError::NotReady)?;
+    let gateway = kernel.mac(bridge_name()).ok_or(NetError::NotReady)?;
     let verdict = send_and_count(kernel, &pod, gateway, source);
     clean_up(kernel, &pod, gateway);
     verdict
@@ -107,7 +110,7 @@ fn send_and_count(
     kernel
         .transact(&table(destination))
         .map_err(|error| KernelError::Step { step: format!("add the table {TABLE}"), error })?;
-    kernel.create_veth(PORT, END)?;
+    kernel.create_veth(probe_port(), END)?;
     kernel.add_pod_elements(std::slice::from_ref(pod), gateway)?;
     kernel.configure_ports(std::slice::from_ref(pod), None).into_iter().collect::<Result<Vec<()>, _>>()?;
     let key = RouteKey { destination: Cidr::host(destination), metric: 0 };
@@ -150,7 +153,7 @@ fn table(destination: IpAddr) -> Vec<Vec<u8>> {
         hook: Some(BaseHook::filter(hook, PRIORITY)),
         rules: vec![rule],
     };
-    let from_bridge = Rule::new().equals(Field::INPUT_NAME, firewall::device(BRIDGE));
+    let from_bridge = Rule::new().equals(Field::INPUT_NAME, firewall::device(bridge_name()));
     let table = Table {
         family: Family::Inet,
         name: TABLE,
@@ -220,7 +223,7 @@ fn send(source: IpAddr) -> std::io::Result<()> {
 fn clean_up(kernel: &mut Kernel, pod: &PodPort, gateway: Mac) {
     let removals = [
         kernel.remove_pods(std::slice::from_ref(pod), gateway),
-        kernel.delete_link(PORT),
+        kernel.delete_link(probe_port()),
         kernel
             .transact(&removal())
             .map_err(|error| KernelError::Step { step: format!("remove the table {TABLE}"), error }),

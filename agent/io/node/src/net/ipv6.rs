@@ -14,7 +14,7 @@
 use std::net::IpAddr;
 use std::path::Path;
 
-use weave_kernel::names::{BRIDGE, PORT_PREFIX};
+use weave_kernel::names::{bridge_name, port_prefix};
 use weave_proto::Ipv6Range;
 use weave_proto::ipv6::{IPV6_GATEWAY, IPV6_MIN_MTU, next_hop};
 
@@ -30,9 +30,9 @@ pub(super) fn add_twins(state: &mut DesiredState, range: Ipv6Range) {
     let addresses: Vec<_> =
         state.addresses.iter().filter_map(|&(link, address)| Some((link, twin(address)?))).collect();
     state.addresses.extend(addresses);
-    state.addresses.insert((BRIDGE, IPV6_GATEWAY.into()));
+    state.addresses.insert((bridge_name(), IPV6_GATEWAY.into()));
     let neighbours = state.neighbours.iter().filter_map(|(&(link, address), &mac)| {
-        Some(((link, if link == BRIDGE { twin(address)? } else { next_hop(address)?.into() }), mac))
+        Some(((link, if link == bridge_name() { twin(address)? } else { next_hop(address)?.into() }), mac))
     });
     let neighbours: Vec<_> = neighbours.collect();
     state.neighbours.extend(neighbours);
@@ -49,7 +49,7 @@ fn twin_route(route: &Route, range: Ipv6Range) -> Option<Route> {
     let twin = |address: &IpAddr| range.address(*address).map(IpAddr::V6);
     let at_least = |mtu: &Option<u32>| mtu.map(|mtu| mtu.max(IPV6_MIN_MTU));
     Some(match route {
-        Route::Direct { link, .. } if link.starts_with(PORT_PREFIX) => return None,
+        Route::Direct { link, .. } if link.starts_with(port_prefix()) => return None,
         Route::Direct { link, source, mtu } => {
             Route::Direct { link: link.clone(), source: source.as_ref().and_then(twin), mtu: at_least(mtu) }
         }

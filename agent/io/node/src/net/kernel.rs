@@ -12,7 +12,7 @@ use weave_kernel::{KernelError, Netlink, conntrack, errno};
 use weave_nftables::IpFamily;
 use weave_proto::local::cni::PodPort;
 use weave_proto::local::status::PeerTraffic;
-use weave_proto::ports::VXLAN_PORT;
+use weave_proto::ports::vxlan_port;
 use weave_proto::{Ipv6Range, PeerName};
 
 use super::desired::{DesiredState, PortPod};
@@ -397,7 +397,7 @@ fn interpret(step: &Step, result: io::Result<()>) -> Result<(), KernelError> {
                 .to_owned(),
         }),
         (Some(Errno::ADDRINUSE), Step::CreateLink { name, .. }) => Err(KernelError::Foreign {
-            object: format!("another user of UDP {VXLAN_PORT}"),
+            object: format!("another user of UDP {}", vxlan_port()),
             reason: format!(
                 "{name} needs this port; find the user with `ip -d link show type vxlan` and `ss -lunp` (`weave reset \
                  --weave-net` removes the device of Weave Net)"

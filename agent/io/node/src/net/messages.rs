@@ -16,12 +16,12 @@ use netlink_packet_route::route::{
 };
 use netlink_packet_route::{AddressFamily, RouteNetlinkMessage};
 use weave_kernel::names::{
-    BRIDGE, MAX_GROUPS_PER_POD, Mac, PORT_GROUP, ROUTE_PROTOCOL, TOS_INHERIT, VXLAN_ID,
+    MAX_GROUPS_PER_POD, Mac, PORT_GROUP, ROUTE_PROTOCOL, TOS_INHERIT, VXLAN_ID, bridge_name,
 };
 use weave_kernel::netlink::route;
 use weave_nftables::IpFamily;
 use weave_proto::Cidr;
-use weave_proto::ports::VXLAN_PORT;
+use weave_proto::ports::vxlan_port;
 
 use super::desired::{Link, LinkKind, Route, RouteKey};
 use super::plan::{LinkChange, Step};
@@ -95,7 +95,7 @@ pub(super) fn messages(step: &Step, indices: &Indices, ipv6: bool) -> Result<Vec
         Step::DeleteTunnel { link, mac } => {
             vec![encode(RouteNetlinkMessage::DelNeighbour(tunnel(index(link)?, *mac, None)), 0)]
         }
-        Step::EnslavePort { port } => vec![enslave(index(port)?, index(BRIDGE)?, ipv6)],
+        Step::EnslavePort { port } => vec![enslave(index(port)?, index(bridge_name())?, ipv6)],
         Step::SetPortFlags { port, has_multicast } => vec![port_flags(index(port)?, *has_multicast)],
         Step::PutPortMac { port, mac } => {
             vec![encode(RouteNetlinkMessage::NewNeighbour(port_mac(index(port)?, *mac)), REPLACE)]
@@ -259,7 +259,7 @@ fn bridge_settings(has_multicast: bool) -> Vec<InfoBridge> {
 pub(crate) fn vxlan_settings(id: u32) -> Vec<InfoVxlan> {
     vec![
         InfoVxlan::Id(id),
-        InfoVxlan::Port(VXLAN_PORT),
+        InfoVxlan::Port(vxlan_port()),
         InfoVxlan::Learning(false),
         InfoVxlan::UDPCsum(true),
         InfoVxlan::Tos(TOS_INHERIT),

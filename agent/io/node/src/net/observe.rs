@@ -19,13 +19,13 @@ use netlink_packet_route::route::{
     RouteScope, RouteType,
 };
 use weave_kernel::names::{
-    BRIDGE, Mac, PORT_PREFIX, ROUTE_PROTOCOL, TOS_INHERIT, TUN, VXLAN, VXLAN_ID, VXLAN6,
+    Mac, ROUTE_PROTOCOL, TOS_INHERIT, TUN, VXLAN, VXLAN_ID, VXLAN6, bridge_name, port_prefix,
 };
 use weave_kernel::netlink::route::decode;
 use weave_kernel::{KernelError, Netlink};
 use weave_nftables::IpFamily;
 use weave_proto::Cidr;
-use weave_proto::ports::VXLAN_PORT;
+use weave_proto::ports::vxlan_port;
 
 use super::desired::{DesiredState, Route, RouteKey, TUNNEL_LINKS};
 use super::messages::{self, Indices};
@@ -151,7 +151,7 @@ impl ObservedState {
 
     /// Returns whether the bridge has no room for another port.
     pub(super) fn is_bridge_full(&self) -> bool {
-        let Some(bridge) = self.links.get(BRIDGE) else { return false };
+        let Some(bridge) = self.links.get(bridge_name()) else { return false };
         self.links.values().filter(|link| link.master == Some(bridge.index)).count()
             >= weave_kernel::names::MAX_PORTS
     }
@@ -188,7 +188,7 @@ pub(super) fn observe(
         observed.links.iter().map(|(name, link)| (link.index, name.clone())).collect();
     // Without IPv6 for pods, it is disabled on the agent's links. Only a route or a rule can be left.
     let families = IpFamily::enabled(observed.ipv6 && desired.ipv6.is_some());
-    for name in [BRIDGE, VXLAN, VXLAN6, TUN] {
+    for name in [bridge_name(), VXLAN, VXLAN6, TUN] {
         let Some(link) = observed.links.get(name) else { continue };
         for &family in families {
             for reply in route.list_objects("addresses", messages::list_addresses(link.index, family))? {
@@ -197,7 +197,7 @@ pub(super) fn observe(
                 }
             }
         }
-        if name == BRIDGE {
+        if name == bridge_name() {
             observed.port_macs = port_macs(route, link.index, &names)?;
         } else if scope == Scope::Complete && matches!(link.shape, Shape::Vxlan { .. }) {
             observed
@@ -320,7 +320,7 @@ fn vxlan_shape(list: &[InfoVxlan]) -> Shape {
                 id = *found;
                 None
             }
-            InfoVxlan::Port(port) if *port != VXLAN_PORT => Some(format!("its UDP port is {port}")),
+            InfoVxlan::Port(port) if *port != vxlan_port() => Some(format!("its UDP port is {port}")),
             InfoVxlan::Learning(true) => Some("it learns from packets".to_owned()),
             InfoVxlan::UDPCsum(false) => Some("it sends no UDP checksums".to_owned()),
             InfoVxlan::CollectMetadata(true) => Some("it has the option external".to_owned()),
@@ -412,9 +412,9 @@ fn neighbours(route: &Netlink, skipped: &[u32], family: IpFamily) -> Result<Vec<
 fn add_neighbour(neighbour: Neighbour, names: &BTreeMap<u32, String>, observed: &mut ObservedState) {
     let Neighbour { link, address, mac } = neighbour;
     let Some(link) = names.get(&link) else { return };
-    if let Some(name) = [BRIDGE, VXLAN, VXLAN6, TUN].into_iter().find(|name| name == link) {
+    if let Some(name) = [bridge_name(), VXLAN, VXLAN6, TUN].into_iter().find(|name| name == link) {
         observed.neighbours.insert((name, address), mac);
-    } else if link.starts_with(PORT_PREFIX) {
+    } else if link.starts_with(port_prefix()) {
         observed.port_neighbours.extend(mac.map(|mac| (link.clone(), address, mac)));
     }
 }

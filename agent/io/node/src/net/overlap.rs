@@ -12,7 +12,7 @@ use std::fmt;
 
 use netlink_packet_route::RouteNetlinkMessage;
 use netlink_packet_route::route::{RouteMessage, RouteType};
-use weave_kernel::names::{BRIDGE, PORT_PREFIX, TUN, VXLAN, VXLAN6};
+use weave_kernel::names::{TUN, VXLAN, VXLAN6, bridge_name, port_prefix};
 use weave_kernel::netlink::route::decode;
 use weave_kernel::{KernelError, Netlink};
 use weave_nftables::IpFamily;
@@ -166,5 +166,5 @@ fn overlap(universe: Cidr, message: &RouteMessage, names: &BTreeMap<u32, String>
 
 /// Returns whether a link is one of the agent's, by its name.
 pub(super) fn is_ours(link: &str) -> bool {
-    [BRIDGE, VXLAN, VXLAN6, TUN].contains(&link) || link.starts_with(PORT_PREFIX)
+    [bridge_name(), VXLAN, VXLAN6, TUN].contains(&link) || link.starts_with(port_prefix())
 }

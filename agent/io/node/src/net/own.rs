@@ -6,7 +6,7 @@ use std::os::unix::net::UnixDatagram;
 
 use netlink_packet_route::RouteNetlinkMessage;
 use netlink_packet_route::route::RouteType;
-use weave_kernel::names::{BRIDGE, BRIDGE_MAC, Mac, PORT_PREFIX};
+use weave_kernel::names::{BRIDGE_MAC, Mac, bridge_name, port_prefix};
 use weave_kernel::{KernelError, Netlink};
 use weave_nftables::IpFamily;
 
@@ -68,8 +68,8 @@ pub fn has_link(name: &str) -> bool {
 /// Returns an error if the kernel's state cannot be read.
 pub fn bridge_mac() -> Result<Mac, KernelError> {
     let links = observe::links(&Netlink::open_route()?)?;
-    let with_pods = links.get(BRIDGE).filter(|bridge| {
-        links.iter().any(|(name, link)| name.starts_with(PORT_PREFIX) && link.master == Some(bridge.index))
+    let with_pods = links.get(bridge_name()).filter(|bridge| {
+        links.iter().any(|(name, link)| name.starts_with(port_prefix()) && link.master == Some(bridge.index))
     });
     Ok(with_pods.and_then(|bridge| bridge.mac).unwrap_or(BRIDGE_MAC))
 }

@@ -17,7 +17,7 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 use weave_kernel::KernelError;
-use weave_kernel::names::{BRIDGE, Mac, PORT_GROUP, PORT_PREFIX};
+use weave_kernel::names::{Mac, PORT_GROUP, bridge_name, port_prefix};
 use weave_proto::local::cni::PodPort;
 use weave_proto::{Cidr, Ipv6Range};
 
@@ -127,12 +127,16 @@ pub(crate) fn attach_port(
         Step::EnslavePort { port: name() },
         Step::SetPortFlags { port: name(), has_multicast },
         Step::PutPortMac { port: name(), mac },
-        Step::PutNeighbour { link: BRIDGE.to_owned(), address, mac },
+        Step::PutNeighbour { link: bridge_name().to_owned(), address, mac },
         Step::PutNeighbour { link: name(), address, mac },
         Step::AddRoute { key, route: to_pod(port, source) },
     ];
     let twin = ipv6.and_then(|range| range.address(address));
-    steps.extend(twin.map(|twin| Step::PutNeighbour { link: BRIDGE.to_owned(), address: twin.into(), mac }));
+    steps.extend(twin.map(|twin| Step::PutNeighbour {
+        link: bridge_name().to_owned(),
+        address: twin.into(),
+        mac,
+    }));
     steps
 }
 
@@ -144,11 +148,11 @@ pub(crate) fn detach_port(port: &str, pod: PortPod, ipv6: Option<Ipv6Range>) -> 
     let key = RouteKey { destination: Cidr::host(address), metric: 0 };
     let mut steps = vec![
         Step::DeleteRoute { key, route: to_pod(port, None) },
-        Step::DeleteNeighbour { link: BRIDGE, address },
+        Step::DeleteNeighbour { link: bridge_name(), address },
         Step::DeletePortMac { port: port.to_owned(), mac },
     ];
     let twin = ipv6.and_then(|range| range.address(address));
-    steps.extend(twin.map(|twin| Step::DeleteNeighbour { link: BRIDGE, address: twin.into() }));
+    steps.extend(twin.map(|twin| Step::DeleteNeighbour { link: bridge_name(), address: twin.into() }));
     steps
 }
 
@@ -175,7 +179,8 @@ pub(crate) fn steps_for_pod<'a>(
         Step::AddRoute { key, .. } | Step::ReplaceRoute { key, .. } => {
             key.destination == Cidr::host(pod.address)
         }
-        Step::CreateLink { name: BRIDGE, .. } | Step::Firewall(firewall::Change::Replace { .. }) => true,
+        Step::CreateLink { name, .. } => *name == bridge_name(),
+        Step::Firewall(firewall::Change::Replace { .. }) => true,
         Step::Firewall(firewall::Change::Elements { add, .. }) => {
             elements.iter().any(|element| add.contains(element))
         }
@@ -330,11 +335,16 @@ impl Planner<'_> {
     }
 
     fn ports(&mut self) {
-        let bridge = self.observed.links.get(BRIDGE).filter(|_| self.is_kept(BRIDGE)).map(|link| link.index);
-        if !self.is_usable(BRIDGE) {
+        let bridge = self
+            .observed
+            .links
+            .get(bridge_name())
+            .filter(|_| self.is_kept(bridge_name()))
+            .map(|link| link.index);
+        if !self.is_usable(bridge_name()) {
             return;
         }
-        let has_multicast = self.desired.links.get(BRIDGE).is_some_and(|bridge| bridge.has_multicast);
+        let has_multicast = self.desired.links.get(bridge_name()).is_some_and(|bridge| bridge.has_multicast);
         for (port, &PortPod { mac, address }) in &self.desired.ports {
             // While a pod is created or removed, its interface does not exist.
             let Some(found) = self.observed.links.get(port) else { continue };
@@ -378,7 +388,7 @@ impl Planner<'_> {
             }
         }
         for (port, mac) in &self.observed.port_macs {
-            let ours = port.starts_with(PORT_PREFIX) && self.is_kept(BRIDGE);
+            let ours = port.starts_with(port_prefix()) && self.is_kept(bridge_name());
             if ours && self.desired.ports.get(port).map(|pod| pod.mac) != Some(*mac) {
                 self.push(Step::DeletePortMac { port: port.clone(), mac: *mac });
             }

@@ -38,7 +38,7 @@ use std::sync::Arc;
 use tokio::sync::{mpsc, watch};
 use tokio::time::Instant;
 use weave_kernel::KernelError;
-use weave_kernel::names::BRIDGE;
+use weave_kernel::names::bridge_name;
 use weave_proto::local::cni::PodPort;
 
 use self::macs::ChosenMacs;
@@ -412,10 +412,10 @@ impl Reconciler {
     fn publish_bridge(&self, desired: &DesiredState, observed: &ObservedState) {
         let own = desired.firewall.inputs.address;
         let on_bridge =
-            observed.addresses.iter().filter(|found| found.link == BRIDGE).map(|found| found.address);
+            observed.addresses.iter().filter(|found| found.link == bridge_name()).map(|found| found.address);
         let extra: BTreeSet<_> =
             on_bridge.filter(|&it| desired.universe.contains(it) && Some(it) != own).collect();
-        let bridge = desired.links.get(BRIDGE).zip(observed.links.get(BRIDGE));
+        let bridge = desired.links.get(bridge_name()).zip(observed.links.get(bridge_name()));
         let bridge = bridge.map(|(desired_link, found)| BridgeState {
             bridge_index: found.index,
             bridge_mac: desired_link.mac,

@@ -5,7 +5,7 @@
 
 use netlink_packet_route::RouteNetlinkMessage;
 use netlink_sys::protocols::NETLINK_NETFILTER;
-use weave_kernel::names::{BRIDGE, MULTICAST_VXLAN, PORT_PREFIX, TUN, VXLAN, VXLAN6};
+use weave_kernel::names::{MULTICAST_VXLAN, TUN, VXLAN, VXLAN6, bridge_name, port_prefix};
 use weave_kernel::{KernelError, Netlink};
 use weave_nftables::{Batch, IpFamily};
 
@@ -37,13 +37,13 @@ pub fn reset() -> Result<ResetReport, KernelError> {
     let netfilter = Netlink::open(NETLINK_NETFILTER)
         .map_err(|error| KernelError::Socket { what: "netfilter netlink", error })?;
     let links = observe::links(&route)?;
-    let bridge = links.get(BRIDGE).map(|bridge| bridge.index);
+    let bridge = links.get(bridge_name()).map(|bridge| bridge.index);
     let is_port = |name: &str| {
         let master = links.get(name).and_then(|link| link.master);
-        name.starts_with(PORT_PREFIX) && bridge.is_some() && master == bridge
+        name.starts_with(port_prefix()) && bridge.is_some() && master == bridge
     };
     let ports = links.keys().filter(|name| is_port(name)).cloned();
-    let devices = [MULTICAST_VXLAN, TUN, VXLAN, VXLAN6, BRIDGE]
+    let devices = [MULTICAST_VXLAN, TUN, VXLAN, VXLAN6, bridge_name()]
         .map(str::to_owned)
         .into_iter()
         .filter(|name| links.contains_key(name));
@@ -96,7 +96,7 @@ pub fn delete_link(name: &str, index: u32) -> Result<(), KernelError> {
 /// Describes the object that a step removes.
 fn removed_object(step: &Step) -> String {
     if let Step::DeleteLink { name, .. } = step {
-        let kind = if name == BRIDGE { "bridge" } else { "device" };
+        let kind = if name == bridge_name() { "bridge" } else { "device" };
         return format!("{kind} {name}");
     }
     step.to_string().trim_start_matches("remove ").to_owned()

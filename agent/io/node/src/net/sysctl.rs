@@ -67,9 +67,11 @@ const WITH_IPV6: [(&str, DesiredSetting); 5] = [
 /// Lets the node forward IPv6. The setting of a single link does not.
 const IPV6_FORWARDING: &str = "net/ipv6/conf/all/forwarding";
 
-/// Lets replies of pods reach 127.0.0.1 on the node, for connections to a hostPort there. The firewall drops all other
+/// Returns the setting that lets replies of pods reach 127.0.0.1 on the node, for connections to a hostPort there. The firewall drops all other
 /// packets to that address.
-const ROUTE_LOCALNET: &str = "net/ipv4/conf/weave/route_localnet";
+fn route_localnet() -> String {
+    format!("net/ipv4/conf/{}/route_localnet", weave_kernel::names::bridge_name())
+}
 
 /// Returns the desired settings for these links, by their path under the root.
 #[must_use]
@@ -78,7 +80,7 @@ pub(crate) fn desired<'a>(
     has_ipv6: bool,
 ) -> BTreeMap<String, DesiredSetting> {
     let mut settings = BTreeMap::from(
-        ["net/ipv4/ip_forward", ROUTE_LOCALNET].map(|key| (key.to_owned(), DesiredSetting::Value("1"))),
+        ["net/ipv4/ip_forward", &route_localnet()].map(|key| (key.to_owned(), DesiredSetting::Value("1"))),
     );
     settings.extend(has_ipv6.then(|| (IPV6_FORWARDING.to_owned(), DesiredSetting::Value("1"))));
     let ipv6 = if has_ipv6 { &WITH_IPV6[..] } else { &WITHOUT_IPV6[..] };

@@ -16,7 +16,7 @@ use netlink_sys::{AsyncSocket, SocketAddr, TokioSocket};
 use rustix::io::Errno;
 use rustix::net::{RecvFlags, sockopt};
 use weave_kernel::KernelError;
-use weave_kernel::names::{BRIDGE, PORT_PREFIX};
+use weave_kernel::names::{bridge_name, port_prefix};
 use weave_kernel::netlink::{Header, Netlink, attributes, read_u32, split};
 use weave_nftables::{address_from, kind, octets};
 use weave_proto::{Cidr, Ipv6Range};
@@ -326,7 +326,7 @@ impl WatchFilter {
         let is_forwarding_entry = payload.first() == Some(&AF_BRIDGE);
         let (matches, scope) = match header.kind {
             NEWLINK | DELLINK => match raw::link_name(payload) {
-                name if name == BRIDGE || name.starts_with(PORT_PREFIX) => (true, Scope::Local),
+                name if name == bridge_name() || name.starts_with(port_prefix()) => (true, Scope::Local),
                 name => (has_our_index || is_ours(name), Scope::Complete),
             },
             NEWADDR | DELADDR => (has_our_index, Scope::Complete),

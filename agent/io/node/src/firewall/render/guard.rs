@@ -24,7 +24,7 @@
 //! kernel can match the name of the bridge in this family. The rules recognise the agent's bridge by its MAC address
 //! and its ports' names.
 
-use weave_kernel::names::{Mac, PORT_PREFIX};
+use weave_kernel::names::{Mac, port_prefix};
 use weave_nftables::{BaseHook, Chain, Field, Hook, Icmpv6, Layer, Rule};
 
 use super::{
@@ -56,10 +56,10 @@ pub(super) fn chains(gateway: Mac, has_ipv6: bool) -> Vec<Chain> {
     let prerouting = vec![
         // The whole Ethernet header is one value. This costs half as much as separate comparisons.
         rule().within([PORT, FRAME_HEADER, SOURCE], Set::Frames.name()).accept(),
-        rule().equals(PORT, PORT_PREFIX).goto("pod"),
+        rule().equals(PORT, port_prefix()).goto("pod"),
         count_and_drop(rule().equals(FRAME_TO, gateway.0), DropReason::UnknownPort),
     ];
-    let from_elsewhere = rule().equals(Field::OUTPUT_NAME, PORT_PREFIX).differs(PORT, PORT_PREFIX);
+    let from_elsewhere = rule().equals(Field::OUTPUT_NAME, port_prefix()).differs(PORT, port_prefix());
     let between = vec![count_and_drop(from_elsewhere, DropReason::UnknownPort)];
     vec![
         base("prerouting", BaseHook::filter(Hook::Prerouting, PRIORITY), prerouting),

@@ -2,9 +2,9 @@
 //!
 //! That includes global IPv6 addresses. A reply must return by the pod's node, and routers do not know which node has which pods.
 
-use weave_kernel::names::{BRIDGE, PORT_PREFIX};
+use weave_kernel::names::{bridge_name, port_prefix};
 use weave_nftables::{BaseHook, Chain, Field, Hook, IpFamily, Rule, octets};
-use weave_proto::ports::{SLEEVE_PORT, VXLAN_PORT};
+use weave_proto::ports::{SLEEVE_PORT, vxlan_port};
 
 use super::{
     PodFamily, SOURCE, SOURCE_PORT, SRCNAT, SkeletonInputs, base, by_none, differs_network, equals_network,
@@ -36,8 +36,8 @@ fn rules(inputs: &SkeletonInputs, family: &PodFamily) -> Vec<Rule> {
         let (group, value) = ip.destination().leading(&octets(multicast.0), multicast.1);
         let unicast = differs_network(from_pod, ip.destination(), range).differs(group, value);
         // Packets to a port or to the bridge are for a pod of this node, possibly an external one.
-        let leaving =
-            by_none(unicast, Field::OUTPUT_NAME, &["lo", BRIDGE]).differs(Field::OUTPUT_NAME, PORT_PREFIX);
+        let leaving = by_none(unicast, Field::OUTPUT_NAME, &["lo", bridge_name()])
+            .differs(Field::OUTPUT_NAME, port_prefix());
         // The kernel maps a port below 1024 to another such port. NFS servers require that.
         let unprivileged = leaving.clone().udp().differs(SOURCE_PORT.masked(UNPRIVILEGED_MASK), [0, 0]);
         rules.extend([unprivileged.masquerade_to_ports(first, last), leaving.masquerade()]);
@@ -48,7 +48,7 @@ fn rules(inputs: &SkeletonInputs, family: &PodFamily) -> Vec<Rule> {
 /// Returns the first and last source port for UDP: the largest range above the data plane's ports without the control
 /// port. Other rules take a packet from or to one of these ports for an agent's, and would drop the flow.
 fn udp_ports(control_port: u16) -> (u16, u16) {
-    let first = VXLAN_PORT.max(SLEEVE_PORT) + 1;
+    let first = vxlan_port().max(SLEEVE_PORT) + 1;
     match control_port.checked_sub(first) {
         None => (first, u16::MAX),
         Some(below) if below > u16::MAX - control_port => (first, control_port - 1),

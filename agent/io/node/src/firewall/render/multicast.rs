@@ -10,14 +10,14 @@
 use std::num::NonZeroU32;
 
 use weave_kernel::names::{
-    LINK_LOCAL_GROUPS, MULTICAST_VXLAN, MULTICAST_VXLAN_ID, MULTICAST_VXLAN_TTL, PORT_PREFIX,
+    LINK_LOCAL_GROUPS, MULTICAST_VXLAN, MULTICAST_VXLAN_ID, MULTICAST_VXLAN_TTL, port_prefix,
 };
 use weave_nftables::{BaseHook, Field, Hook, Icmpv6, IpFamily, Layer, Rule, Table, octets};
 
 use super::guard::{ARP, FRAME_TO, PRIORITY};
 use super::{
     DESTINATION, DropReason, FRAME_FROM, FRAME_TYPE, ICMP_TYPE, LOCAL, PodFamily, SkeletonInputs,
-    TUNNEL_PREFIX, base, chain, count_and_drop, device, equals_network, rule, to_vxlan,
+    TUNNEL_PREFIX, base, chain, count_and_drop, device, equals_network, prepend, rule, to_vxlan,
 };
 use crate::firewall::Set;
 use crate::firewall::recorded::RecordedSet;
@@ -39,8 +39,6 @@ const VXLAN_ID: Field = Field::payload(Layer::Transport, 12, 3);
 /// With br_netfilter, bridged frames pass its hooks. And encrypted multicast is VXLAN between the nodes' own addresses, which the
 /// tunnels carry. Packets of pods and other hosts to these addresses were forwarded, so their TTL is lower.
 pub(super) fn extend_routed(table: &mut Table, inputs: &SkeletonInputs) {
-    let [_, id @ ..] = MULTICAST_VXLAN_ID.to_be_bytes();
-    let vxlan = |rule: Rule| to_vxlan(rule).ipv4().equals(TTL, [MULTICAST_VXLAN_TTL]).equals(VXLAN_ID, id);
     let arriving = vxlan(rule().equals(Field::INPUT_NAME, TUNNEL_PREFIX))
         .equals(Field::DESTINATION_TYPE, LOCAL.to_ne_bytes());
     prepend(table, "prerouting", [arriving.untrack().accept()]);
@@ -53,11 +51,17 @@ pub(super) fn extend_routed(table: &mut Table, inputs: &SkeletonInputs) {
     prepend(table, "from_bridge", to_groups.map(|rule| rule.untrack().accept()));
 }
 
+/// Matches VXLAN packets with multicast that no host has forwarded.
+fn vxlan(rule: Rule) -> Rule {
+    let [_, id @ ..] = MULTICAST_VXLAN_ID.to_be_bytes();
+    to_vxlan(rule).ipv4().equals(TTL, [MULTICAST_VXLAN_TTL]).equals(VXLAN_ID, id)
+}
+
 /// Lets multicast pass the table `bridge weave`.
 pub(super) fn extend_guard(table: &mut Table, inputs: &SkeletonInputs, rate: NonZeroU32) {
     let families = inputs.families();
     let (from_pods, from_nodes) = (
-        rule().equals(Field::INPUT_NAME, PORT_PREFIX),
+        rule().equals(Field::INPUT_NAME, port_prefix()),
         rule().equals(Field::INPUT_NAME, device(MULTICAST_VXLAN)),
     );
     let to_nodes = rule().equals(Field::OUTPUT_NAME, device(MULTICAST_VXLAN));
@@ -152,7 +156,7 @@ fn copy_rules(to_nodes: &Rule) -> Vec<Rule> {
         let (destination, value) = family.destination().leading(&octets(first), prefix);
         rules.push(rule().ip(family).equals(destination, value).set_frame_destination([0xff; 6]));
     }
-    rules.extend([to_nodes.clone().equals(Field::INPUT_NAME, PORT_PREFIX).accept(), rule().drop()]);
+    rules.extend([to_nodes.clone().equals(Field::INPUT_NAME, port_prefix()).accept(), rule().drop()]);
     rules
 }
 
@@ -185,10 +189,4 @@ fn to_groups(rule: Rule, family: &PodFamily) -> Vec<Rule> {
 
 fn with_group_bit(rule: Rule) -> Rule {
     rule.equals(FRAME_TO.masked(GROUP_BIT), GROUP_BIT)
-}
-
-fn prepend(table: &mut Table, chain: &str, rules: impl IntoIterator<Item = Rule>) {
-    if let Some(chain) = table.chains.iter_mut().find(|it| it.name == chain) {
-        chain.rules.splice(..0, rules);
-    }
 }

@@ -3,7 +3,7 @@
 use std::fmt;
 use std::net::IpAddr;
 
-use weave_kernel::names::{BRIDGE, Mac, PORT_PREFIX};
+use weave_kernel::names::{Mac, bridge_name, port_prefix};
 use weave_proto::Cidr;
 
 use crate::firewall;
@@ -79,7 +79,7 @@ impl Step {
             Self::EnslavePort { .. }
             | Self::SetPortFlags { .. }
             | Self::PutPortMac { .. }
-            | Self::DeletePortMac { .. } => Some(BRIDGE),
+            | Self::DeletePortMac { .. } => Some(bridge_name()),
             Self::Sysctl { key, .. } => {
                 let link_setting =
                     key.strip_prefix("net/ipv4/conf/").or_else(|| key.strip_prefix("net/ipv6/conf/"));
@@ -99,7 +99,11 @@ impl Step {
     pub(crate) fn is_for_pod(&self) -> bool {
         match self {
             Self::Firewall(firewall::Change::Elements { .. }) => true,
-            Self::PutNeighbour { .. } | Self::DeleteNeighbour { .. } if self.link() == Some(BRIDGE) => true,
+            Self::PutNeighbour { .. } | Self::DeleteNeighbour { .. }
+                if self.link() == Some(bridge_name()) =>
+            {
+                true
+            }
             _ => self.port().is_some(),
         }
     }
@@ -119,7 +123,7 @@ impl Step {
             | Self::DeleteRoute { route, .. } => route.link(),
             _ => None,
         }
-        .filter(|link| link.starts_with(PORT_PREFIX))
+        .filter(|link| link.starts_with(port_prefix()))
     }
 }
 
@@ -186,7 +190,7 @@ impl fmt::Display for Step {
                 write!(f, "send frames for {mac} to {underlay} on {link}")
             }
             Self::DeleteTunnel { link, mac } => write!(f, "remove the forwarding entry of {mac} from {link}"),
-            Self::EnslavePort { port } => write!(f, "make {port} a port of {BRIDGE}"),
+            Self::EnslavePort { port } => write!(f, "make {port} a port of {}", bridge_name()),
             Self::SetPortFlags { port, .. } => write!(f, "set the port flags of {port}"),
             Self::PutPortMac { port, mac } => write!(f, "bind {mac} to port {port}"),
             Self::DeletePortMac { port, mac } => write!(f, "unbind {mac} from port {port}"),

@@ -8,7 +8,7 @@ use std::net::IpAddr;
 
 use tokio::sync::oneshot;
 use tokio::time::Instant;
-use weave_kernel::names::BRIDGE;
+use weave_kernel::names::bridge_name;
 use weave_proto::PeerName;
 use weave_proto::local::cni::PodPort;
 use weave_proto::local::status::PeerTraffic;
@@ -158,7 +158,7 @@ impl Reconciler {
             return pods.iter().map(|_| Err(NetError::NotReady)).collect();
         };
         let mut guarded = self.kernel.add_pod_elements(pods, spec.bridge_mac);
-        if guarded.is_err() || self.kernel.index(BRIDGE).is_none() {
+        if guarded.is_err() || self.kernel.index(bridge_name()).is_none() {
             self.reconcile();
             guarded = self.kernel.add_pod_elements(pods, spec.bridge_mac);
         }

@@ -1,0 +1,33 @@
+//! The rules that `--migrate-from` adds, so that pods of two networks reach each other with their own addresses.
+//!
+//! Both networks run on all nodes. A packet changes the network on its sender's node, by the routes of the receiver's network:
+//!
+//! ```text
+//!   old pod ── old bridge ──┐   ┌── weave's tunnel ── bridge ── new pod
+//!                           ├───┤
+//!   new pod ── bridge ──────┘   └── old tunnel ── old bridge ── old pod
+//! ```
+
+use weave_nftables::{Field, Rule, Table};
+use weave_proto::Cidr;
+use weave_proto::local::migration::OldNetwork;
+
+use super::{DESTINATION, MASQUERADE_MARK, SOURCE, TUNNEL_PREFIX, device, equals_network, prepend, rule};
+
+/// Extends the table `inet weave`.
+pub(super) fn extend(table: &mut Table, old: OldNetwork, universe: Cidr) {
+    let from_old_devices = || old.devices().iter().map(|name| rule().equals(Field::INPUT_NAME, device(name)));
+    prepend(table, "prerouting", from_old_devices().map(|rule| between(rule, universe, old.range).accept()));
+    prepend(table, "from_tunnel", [between(rule(), old.range, universe).accept()]);
+
+    // Both networks would masquerade these connections. Only the first translation counts, and this one changes nothing.
+    let from_tunnels = rule().equals(Field::INPUT_NAME, TUNNEL_PREFIX);
+    let to_new_pods = from_old_devices().chain([from_tunnels]).map(|rule| between(rule, old.range, universe));
+    let unmarked = |rule: Rule| rule.equals(Field::MARK.masked(MASQUERADE_MARK.to_ne_bytes()), [0; 4]);
+    let both_ways = to_new_pods.chain([between(rule(), universe, old.range)]);
+    prepend(table, "into_overlay", both_ways.map(|rule| unmarked(rule).keep_ipv4_source()));
+}
+
+fn between(rule: Rule, from: Cidr, to: Cidr) -> Rule {
+    equals_network(equals_network(rule.ipv4(), SOURCE, from), DESTINATION, to)
+}

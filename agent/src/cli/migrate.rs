@@ -1,0 +1,204 @@
+//! `weave migrate`: shows where a cluster stands, and prints the commands of a step if it is safe.
+//!
+//! The agents may neither label nor drain Nodes, so the operator runs these commands.
+
+use clap::{Args, Subcommand};
+use weave_proto::local::migration::{LABEL, MigratingNode, MigrationStatus, OldNetworkKind};
+
+use super::client::AgentClient;
+use super::{CommandError, Exit, Terminal};
+use crate::status::render::{Table, clean_lines};
+
+/// `weave migrate`.
+#[derive(Debug, Clone, PartialEq, Eq, Args)]
+pub struct MigrateArgs {
+    /// A step other than the next one.
+    #[command(subcommand)]
+    pub step: Option<Step>,
+
+    /// Print the Nodes as JSON
+    #[arg(long)]
+    pub json: bool,
+}
+
+/// A step of the migration.
+#[derive(Debug, Clone, PartialEq, Eq, Subcommand)]
+pub enum Step {
+    /// Print the commands that give a Node's new pods the network of weave
+    Switch {
+        /// The Node
+        node: String,
+    },
+    /// Print the commands that return a Node to the old network
+    Back {
+        /// The Node
+        node: String,
+    },
+    /// Print the commands that remove the old network
+    Finish,
+}
+
+pub(super) const ABOUT: &str = "\
+Show how far the migration from Weave Net or Flannel is, and the commands of the next step. The agents must run in Kubernetes with \
+--migrate-from. The command changes nothing. For a step that would cut pods off, it prints the reason and ends with the status 1.";
+
+/// The most Nodes that a reason names.
+const MAX_NAMES: usize = 5;
+
+pub(super) fn run(
+    agent: &AgentClient,
+    args: &MigrateArgs,
+    terminal: &mut Terminal<'_>,
+) -> Result<(), CommandError> {
+    let status = agent.migration()?;
+    let text = match &args.step {
+        Some(step) => {
+            commands(&status, step).map_err(|reason| CommandError::Message(Exit::Failed, reason))?
+        }
+        None if args.json => serde_json::to_string_pretty(&status)?,
+        None => overview(&status),
+    };
+    Ok(writeln!(terminal.out, "{}", clean_lines(&text).trim_end())?)
+}
+
+fn overview(status: &MigrationStatus) -> String {
+    let mut table = Table::default();
+    table.row(["NODE", "AGENT", "SWITCHED", "OLD PODS", "NEW PODS"].map(str::to_owned));
+    for node in &status.nodes {
+        let (agent, switched) =
+            (if node.is_ready { "ready" } else { "not ready" }, if node.is_labelled { "yes" } else { "no" });
+        table.row([
+            node.name.clone(),
+            agent.to_owned(),
+            switched.to_owned(),
+            node.old_pods.to_string(),
+            node.new_pods.to_string(),
+        ]);
+    }
+    // A Node that has begun comes first.
+    let next = status.nodes.iter().filter(|node| is_unfinished(node)).min_by_key(|node| !node.is_labelled);
+    let step = next.map_or(Step::Finish, |node| Step::Switch { node: node.name.clone() });
+    let next = commands(status, &step).unwrap_or_else(|reason| format!("Wait: {reason}"));
+    format!("From {} to weave\n\n{table}\n{next}", status.from)
+}
+
+const fn is_unfinished(node: &MigratingNode) -> bool {
+    !node.is_labelled || node.old_pods > 0
+}
+
+/// Returns the commands of a step, or why it is not safe.
+fn commands(status: &MigrationStatus, step: &Step) -> Result<String, String> {
+    let ensure_none = |is_wrong: fn(&MigratingNode) -> bool, reason: &str| {
+        let names: Vec<_> =
+            status.nodes.iter().filter(|node| is_wrong(node)).map(|node| node.name.as_str()).collect();
+        let more = if names.len() > MAX_NAMES {
+            format!(" and {} more", names.len() - MAX_NAMES)
+        } else {
+            String::new()
+        };
+        if names.is_empty() {
+            Ok(())
+        } else {
+            Err(format!("{reason}: {}{more}", names[..names.len().min(MAX_NAMES)].join(", ")))
+        }
+    };
+    let find = |name: &str| {
+        status.nodes.iter().find(|node| node.name == name).ok_or_else(|| format!("there is no Node {name:?}"))
+    };
+    let all_ready = || {
+        ensure_none(|node| !node.is_ready, "pods of weave cannot be reached from Nodes without a ready agent")
+    };
+    let (label, value) = LABEL;
+    match step {
+        Step::Switch { node } => match find(node)? {
+            found if !is_unfinished(found) => Ok(format!("{node} has switched.")),
+            found if found.is_labelled => Ok(format!(
+                "Next, delete the pods of {node} that have an address of {}:\n  kubectl get pods -A -o wide --field-selector spec.nodeName={node}",
+                status.from
+            )),
+            _ => all_ready()
+                .map(|()| format!("Next, switch {node}:\n{}", relabel(node, &format!("{label}={value}")))),
+        },
+        Step::Back { node } => find(node).map(|_| {
+            format!(
+                "To return {node} to {}, run these commands, and then delete its pods of DaemonSets:\n{}",
+                status.from,
+                relabel(node, &format!("{label}-"))
+            )
+        }),
+        Step::Finish => {
+            ensure_none(is_unfinished, "these Nodes still need the old network")?;
+            all_ready().map(|()| finish(status.from.kind).to_owned())
+        }
+    }
+}
+
+fn relabel(node: &str, label: &str) -> String {
+    format!(
+        "  kubectl drain {node} --ignore-daemonsets --delete-emptydir-data\n  kubectl label --overwrite node {node} {label}\n  kubectl uncordon {node}"
+    )
+}
+
+const fn finish(kind: OldNetworkKind) -> &'static str {
+    match kind {
+        OldNetworkKind::WeaveNet => {
+            "Next, remove Weave Net. After that, no Node can go back:
+  1. kubectl -n kube-system delete daemonset weave-net
+  2. In each pod of weave-net2, run `weave reset --weave-net`.
+  3. In the chart's values, replace migrateFrom by `secondNames: true`."
+        }
+        OldNetworkKind::Flannel => {
+            "Next, remove Flannel. After that, no Node can go back:
+  1. Delete Flannel's DaemonSet.
+  2. On each node, remove its file from /etc/cni/net.d, and its devices cni0 and flannel.1.
+  3. In the chart's values, remove migrateFrom."
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Returns a cluster with these Nodes: whether each is ready and labelled, and its old pods.
+    fn cluster(nodes: &[(bool, bool, usize)]) -> MigrationStatus {
+        let node = |(number, &(is_ready, is_labelled, old_pods)): (usize, _)| MigratingNode {
+            name: format!("n{number}"),
+            is_ready,
+            is_labelled,
+            old_pods,
+            new_pods: 0,
+        };
+        MigrationStatus {
+            from: "weave-net".parse().unwrap(),
+            nodes: nodes.iter().enumerate().map(node).collect(),
+        }
+    }
+
+    #[test]
+    fn next_step_follows_from_the_nodes() {
+        for (nodes, next) in [
+            (
+                [(true, false, 3), (false, false, 0)],
+                "Wait: pods of weave cannot be reached from Nodes without a ready agent: n1",
+            ),
+            ([(true, true, 0), (true, false, 3)], "label --overwrite node n1 weave-net/migrated=true"),
+            ([(true, false, 3), (true, true, 1)], "delete the pods of n1"),
+            ([(true, true, 0), (true, true, 0)], "remove Weave Net"),
+        ] {
+            let text = overview(&cluster(&nodes));
+            assert!(text.contains(next), "{text}");
+        }
+    }
+
+    #[test]
+    fn unsafe_steps_are_refused_and_going_back_is_not() {
+        let status = cluster(&[(false, true, 1); 7]);
+        let refusal = commands(&status, &Step::Finish).unwrap_err();
+        assert_eq!(refusal, "these Nodes still need the old network: n0, n1, n2, n3, n4 and 2 more");
+        assert!(commands(&status, &Step::Switch { node: "other".to_owned() }).is_err());
+        assert!(
+            commands(&status, &Step::Back { node: "n1".to_owned() }).unwrap().contains("weave-net/migrated-")
+        );
+    }
+}

@@ -1,0 +1,52 @@
+//! The setting for a migration from another network.
+
+use clap::Args;
+use weave_proto::local::migration::{OldNetwork, OldNetworkKind};
+use weave_proto::names;
+
+use super::values::parse_trimmed;
+use super::{ListenAddress, Settings};
+
+/// The network that the cluster leaves.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Args)]
+#[command(next_help_heading = "Migration")]
+pub struct MigrationSettings {
+    /// Run next to this network, and connect its pods with those of weave: weave-net or flannel, and =RANGE unless it has its usual range
+    ///
+    /// In Kubernetes, new pods then get weave only on Nodes with a label. `weave migrate` shows the steps.
+    #[arg(long, value_name = "NETWORK", env = "WEAVE_MIGRATE_FROM", value_parser = parse_trimmed::<OldNetwork>)]
+    pub migrate_from: Option<OldNetwork>,
+}
+
+impl Settings {
+    /// With second names, replaces the ports that Weave Net has.
+    pub fn replace_usual_ports(&mut self) {
+        self.mesh.port = names::port(self.mesh.port.get()).try_into().unwrap_or(self.mesh.port);
+        for address in [&mut self.watch.http_addr, &mut self.watch.metrics_addr] {
+            if let ListenAddress::Tcp(address) = address {
+                address.set_port(names::port(address.port()));
+            }
+        }
+    }
+}
+
+impl MigrationSettings {
+    /// Returns why the agent cannot run next to the old network.
+    pub(super) fn refusal(self, settings: &Settings) -> Option<String> {
+        if settings.mesh.port.get() == names::chosen().vxlan_port {
+            return Some(format!("choose another --port: packets of pods use {}", settings.mesh.port));
+        }
+        let (old, range) = (self.migrate_from?, settings.ipam.range);
+        if old.range.contains(range.first()) || range.contains(old.range.first()) {
+            return Some(format!(
+                "the range {range} overlaps that of {old}: choose another with --ipalloc-range (or IPALLOC_RANGE)"
+            ));
+        }
+        if settings.ipam.ipv6_only {
+            return Some(format!("remove --ipv6-only: pods need IPv4 to reach those of {old}"));
+        }
+        (old.kind == OldNetworkKind::WeaveNet && !names::has_second_names()).then(|| {
+            "add --second-names (or WEAVE_SECOND_NAMES): Weave Net has the usual names and ports".to_owned()
+        })
+    }
+}

@@ -1,0 +1,116 @@
+//! Switches a Node from another network to weave when it has the label, and reports where the cluster stands.
+
+use std::collections::BTreeMap;
+use std::fmt::Debug;
+use std::net::IpAddr;
+use std::{fs, io};
+
+use k8s_openapi::api::core::v1;
+use kube::api::ListParams;
+use kube::{Api, Client, Resource};
+use serde::de::DeserializeOwned;
+use weave_cni_server::conflist::EARLY_FILE;
+use weave_proto::local::control::{Failure, FailureCode};
+use weave_proto::local::migration::{LABEL, MigratingNode, MigrationStatus, OldNetwork};
+
+use super::api;
+use super::context::AgentContext;
+use super::nodes::{Node, Nodes};
+use crate::config::KubernetesSettings;
+
+/// Topic of the warning.
+const TOPIC: &str = "migration";
+/// The number of objects per answer of the API server. It limits the agent's memory.
+const PAGE: u32 = 500;
+
+fn is_labelled(node: &Node) -> bool {
+    node.selectable.labels.get(LABEL.0) == Some(LABEL.1)
+}
+
+fn is_ready(node: &Node) -> bool {
+    node.weave_ready.as_ref().is_some_and(|(is_ready, _)| *is_ready)
+}
+
+/// Writes the network configuration if the own Node has the label, and removes it if not. Without current `nodes`, nothing changes.
+pub(super) fn switch(context: &AgentContext, nodes: Option<&Nodes>, own: &str) -> io::Result<()> {
+    let Some((nodes, node)) = nodes.and_then(|nodes| Some((nodes, nodes.get(own)?))) else { return Ok(()) };
+    let path = context.cni_conf_dir.join(EARLY_FILE);
+    // The pods of a node without an agent could not reach the new ones.
+    let missing =
+        nodes.iter().find(|(_, node)| !is_ready(node)).filter(|_| is_labelled(node) && !path.exists());
+    let warning = missing.map(|(name, _)| {
+        format!("this node keeps the old network until all Nodes have a ready agent, and {name} has none: `weave migrate` lists them")
+    });
+    context.notes.set(TOPIC, warning);
+    if missing.is_none() && is_labelled(node) {
+        context.conflist.install_for_kubelet(&path)
+    } else if path.exists() {
+        fs::remove_file(&path)
+    } else {
+        Ok(())
+    }
+}
+
+/// Asks the API server for the Nodes, and counts their pods.
+///
+/// # Errors
+/// Returns an error if this agent takes part in no migration of a cluster, or a request fails.
+pub(crate) async fn status(
+    settings: &KubernetesSettings,
+    from: Option<OldNetwork>,
+) -> Result<MigrationStatus, Failure> {
+    let Some((server, from)) = settings.api_server().filter(|_| settings.kubernetes).zip(from) else {
+        let message = "no migration is in progress: it needs Kubernetes, and agents with --migrate-from (in the chart migrateFrom)";
+        return Err(Failure::new(FailureCode::Refused, message));
+    };
+    let client = api::connect(&server, &settings.service_account).map_err(|error| failed(&error))?;
+    let mut nodes = BTreeMap::new();
+    for_each(&client, "list the Nodes", |node: v1::Node| {
+        let node = Node::from(node);
+        let name = node.selectable.name.clone();
+        let found = MigratingNode {
+            name: name.clone(),
+            is_ready: is_ready(&node),
+            is_labelled: is_labelled(&node),
+            ..MigratingNode::default()
+        };
+        nodes.insert(name, found);
+    })
+    .await?;
+    for_each(&client, "list the Pods", |pod: v1::Pod| {
+        match running(pod).and_then(|(node, address)| Some((nodes.get_mut(&node)?, address))) {
+            Some((node, address)) if from.range.contains(address) => node.old_pods += 1,
+            Some((node, _)) => node.new_pods += 1,
+            None => {}
+        }
+    })
+    .await?;
+    Ok(MigrationStatus { from, nodes: nodes.into_values().collect() })
+}
+
+/// Returns the Node and the address of a pod, that of IPv4 if it has two. `None` unless it has a network of its own now.
+fn running(pod: v1::Pod) -> Option<(String, IpAddr)> {
+    let spec = pod.spec.filter(|spec| spec.host_network != Some(true))?;
+    let status =
+        pod.status.filter(|status| !matches!(status.phase.as_deref(), Some("Succeeded" | "Failed")))?;
+    spec.node_name.zip(status.pod_ips?.iter().filter_map(|it| it.ip.parse().ok()).min())
+}
+
+async fn for_each<K>(client: &Client, action: &str, mut found: impl FnMut(K)) -> Result<(), Failure>
+where
+    K: Resource<DynamicType = ()> + Clone + DeserializeOwned + Debug,
+{
+    let (objects, mut page) = (Api::<K>::all(client.clone()), ListParams::default().limit(PAGE));
+    loop {
+        let list = api::request(action, objects.list(&page)).await.map_err(|error| failed(&error))?;
+        list.items.into_iter().for_each(&mut found);
+        page.continue_token = list.metadata.continue_.filter(|token| !token.is_empty());
+        if page.continue_token.is_none() {
+            return Ok(());
+        }
+    }
+}
+
+fn failed(error: &dyn std::error::Error) -> Failure {
+    Failure::new(FailureCode::Internal, error.to_string())
+}

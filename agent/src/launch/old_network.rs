@@ -1,0 +1,51 @@
+//! Lets the agent run next to the network from which its cluster migrates.
+
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+use std::{fs, io};
+
+use anyhow::{Result, ensure};
+use weave_base::notes::Notes;
+use weave_proto::local::migration::OldNetwork;
+use weave_proto::names;
+
+use crate::config::Settings;
+use crate::diagnose::legacy;
+
+/// Topic of the warning.
+const TOPIC: &str = "reverse path filter of the old network";
+/// Time between two checks. The old network creates its devices again after a reboot.
+const INTERVAL: Duration = Duration::from_secs(1);
+
+/// Refuses the usual names if running pods depend on them, or on the second ones.
+pub(super) fn check_names(settings: &Settings) -> Result<()> {
+    if names::has_second_names() {
+        return Ok(());
+    }
+    ensure!(
+        !legacy::has_second_bridge(),
+        "the pods of this node are on the bridge {}: add --second-names (or WEAVE_SECOND_NAMES, in the chart secondNames)",
+        names::SECOND.bridge
+    );
+    Ok(legacy::ensure_stopped(&settings.paths.data_dir)?)
+}
+
+/// Lets packets of weave's pods arrive by the devices of the old network, although the route back uses another one. Never returns.
+pub(super) async fn keep_reverse_path_loose(old: OldNetwork, proc_sys: PathBuf, notes: Notes) {
+    loop {
+        let warning = old.devices().iter().find_map(|device| {
+            let error =
+                loosen(&proc_sys, device).err().filter(|error| error.kind() != io::ErrorKind::NotFound)?;
+            Some(format!("pods may not reach those of {old}: cannot set rp_filter of {device} to 2: {error}"))
+        });
+        notes.set(TOPIC, warning);
+        tokio::time::sleep(INTERVAL).await;
+    }
+}
+
+/// The kernel uses the higher one of a device's value and that for all. 1 is strict, and 2 is loose.
+fn loosen(proc_sys: &Path, device: &str) -> io::Result<()> {
+    let file = |device| proc_sys.join("net/ipv4/conf").join(device).join("rp_filter");
+    let value = fs::read_to_string(file(device))?.max(fs::read_to_string(file("all"))?);
+    if value.trim() == "1" { fs::write(file(device), "2") } else { Ok(()) }
+}

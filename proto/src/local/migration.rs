@@ -1,0 +1,117 @@
+//! The network that a cluster leaves, and how far the migration is.
+
+use std::fmt;
+use std::str::FromStr;
+
+use serde::{Deserialize, Serialize};
+
+use crate::Cidr;
+
+/// The label with which the operator switches a Node, and its value.
+pub const LABEL: (&str, &str) = ("weave-net/migrated", "true");
+
+/// A network that runs next to weave on all nodes.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct OldNetwork {
+    /// Which one it is.
+    pub kind: OldNetworkKind,
+    /// The IPv4 addresses of its pods.
+    pub range: Cidr,
+}
+
+/// The networks from which a cluster can migrate.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum OldNetworkKind {
+    /// Weave Net.
+    WeaveNet,
+    /// Flannel with a tunnel device: the backends vxlan and wireguard.
+    Flannel,
+}
+
+impl OldNetwork {
+    /// Returns the devices by which packets of this network arrive.
+    #[must_use]
+    pub const fn devices(self) -> &'static [&'static str] {
+        match self.kind {
+            OldNetworkKind::WeaveNet => &["weave"],
+            OldNetworkKind::Flannel => &["cni0", "flannel.1", "flannel-wg"],
+        }
+    }
+}
+
+impl FromStr for OldNetwork {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, Self::Err> {
+        let (name, range) = text.split_once('=').map_or((text, None), |(name, range)| (name, Some(range)));
+        let (kind, usual) =
+            match name.trim().to_ascii_lowercase().as_str() {
+                "weave-net" => (OldNetworkKind::WeaveNet, "10.32.0.0/12"),
+                "flannel" => (OldNetworkKind::Flannel, "10.244.0.0/16"),
+                _ => return Err(
+                    "write weave-net or flannel, and =RANGE if its pods have another range than by default"
+                        .to_owned(),
+                ),
+            };
+        let range: Cidr = range
+            .unwrap_or(usual)
+            .trim()
+            .parse()
+            .map_err(|error| format!("its range is invalid: {error}"))?;
+        if range.first().is_ipv4() && range.prefix() > 0 {
+            Ok(Self { kind, range })
+        } else {
+            Err("write the IPv4 range of its pods".to_owned())
+        }
+    }
+}
+
+impl fmt::Display for OldNetwork {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self.kind {
+            OldNetworkKind::WeaveNet => write!(f, "Weave Net ({})", self.range),
+            OldNetworkKind::Flannel => write!(f, "Flannel ({})", self.range),
+        }
+    }
+}
+
+/// Where a cluster stands.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct MigrationStatus {
+    /// The network that it leaves.
+    pub from: OldNetwork,
+    /// Its Nodes, by name.
+    pub nodes: Vec<MigratingNode>,
+}
+
+/// Where a Node stands.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct MigratingNode {
+    /// Its name.
+    pub name: String,
+    /// Whether its agent has reported that it is ready.
+    pub is_ready: bool,
+    /// Whether it has the [`LABEL`].
+    pub is_labelled: bool,
+    /// The number of its running pods in the old network.
+    pub old_pods: usize,
+    /// The number of those in weave.
+    pub new_pods: usize,
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn old_network_has_its_usual_range_unless_one_is_given() {
+        let shown = |text: &str| text.parse::<OldNetwork>().map(|it| it.to_string()).ok();
+        assert_eq!(shown("weave-net").unwrap(), "Weave Net (10.32.0.0/12)");
+        assert_eq!(shown("Flannel = 10.42.0.0/16").unwrap(), "Flannel (10.42.0.0/16)");
+        assert_eq!(
+            ["calico", "flannel=", "flannel=fd00::/64", "flannel=0.0.0.0/0"].map(shown),
+            [None, None, None, None]
+        );
+    }
+}
