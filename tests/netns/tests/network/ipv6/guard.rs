@@ -33,7 +33,8 @@ fn ensure_only_valid_arrives(capture: Capture, from: &Pod, to: IpAddr) -> Result
     probe::send_udp(from.ns(), (to, TEST_PORT), b"valid")?;
     capture.wait(TIMEOUT)?;
     let lines = capture.finish()?;
-    ensure!(lines.len() == 1 && lines[0].contains("length 5"), "{lines:#?}");
+    // The length of the frame. tcpdump omits that of the payload if it knows a protocol for the random source port.
+    ensure!(lines.len() == 1 && lines[0].contains("length 67:"), "{lines:#?}");
     Ok(())
 }
 
