@@ -125,6 +125,7 @@ fn containers_have_an_address_from_their_first_packet_on_and_a_name() {
             })?;
         }
         docker.run(&format!("docker exec db ping -c1 -W5 {web}"))?;
+        ping(far.ns(), db6).context("the fixed address has lost its IPv6 route")?;
         docker.run("docker rm --force web db")?;
         docker.run("docker network rm one both")?;
         scene.wait_empty()

@@ -243,7 +243,7 @@ pub(crate) fn desired(spec: &NodeSpec) -> Result<DesiredState, NetError> {
         skipped,
     };
     if let Some(range) = state.ipv6 {
-        ipv6::add_twins(&mut state, range);
+        ipv6::add_twins(&mut state, range, &spec.own_ranges);
     }
     Ok(state)
 }

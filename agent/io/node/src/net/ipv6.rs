@@ -15,8 +15,8 @@ use std::net::IpAddr;
 use std::path::Path;
 
 use weave_kernel::names::{bridge_name, port_prefix};
-use weave_proto::Ipv6Range;
 use weave_proto::ipv6::{IPV6_GATEWAY, IPV6_MIN_MTU, next_hop};
+use weave_proto::{Cidr, Ipv6Range};
 
 use super::desired::{DesiredState, Route, RouteKey};
 use super::sysctl::Sysctls;
@@ -25,7 +25,7 @@ use super::sysctl::Sysctls;
 const DEFAULT_METRIC: u32 = 1024;
 
 /// Adds the IPv6 twin of each address, neighbour and route.
-pub(super) fn add_twins(state: &mut DesiredState, range: Ipv6Range) {
+pub(super) fn add_twins(state: &mut DesiredState, range: Ipv6Range, own_ranges: &[Cidr]) {
     let twin = |address: IpAddr| range.address(address).map(IpAddr::V6);
     let addresses: Vec<_> =
         state.addresses.iter().filter_map(|&(link, address)| Some((link, twin(address)?))).collect();
@@ -37,21 +37,28 @@ pub(super) fn add_twins(state: &mut DesiredState, range: Ipv6Range) {
     let neighbours: Vec<_> = neighbours.collect();
     state.neighbours.extend(neighbours);
     let routes = state.routes.iter().filter_map(|(key, route)| {
+        let is_own_range = own_ranges.contains(&key.destination);
         let key =
             RouteKey { destination: range.part(key.destination)?, metric: key.metric.max(DEFAULT_METRIC) };
-        Some((key, twin_route(route, range)?))
+        Some((key, twin_route(route, range, is_own_range)?))
     });
     let routes: Vec<_> = routes.collect();
     state.routes.extend(routes);
 }
 
-fn twin_route(route: &Route, range: Ipv6Range) -> Option<Route> {
+fn twin_route(route: &Route, range: Ipv6Range, is_own_range: bool) -> Option<Route> {
     let twin = |address: &IpAddr| range.address(*address).map(IpAddr::V6);
     let at_least = |mtu: &Option<u32>| mtu.map(|mtu| mtu.max(IPV6_MIN_MTU));
     Some(match route {
-        Route::Direct { link, .. } if link.starts_with(port_prefix()) => return None,
+        Route::Direct { link, .. } if link.starts_with(port_prefix()) && !is_own_range => return None,
         Route::Direct { link, source, mtu } => {
-            Route::Direct { link: link.clone(), source: source.as_ref().and_then(twin), mtu: at_least(mtu) }
+            // If a range has one address, such as a fixed one, its pod's route has replaced that to the bridge.
+            let link = if is_own_range { bridge_name() } else { link };
+            Route::Direct {
+                link: link.to_owned(),
+                source: source.as_ref().and_then(twin),
+                mtu: at_least(mtu),
+            }
         }
         Route::Via { link, gateway, source, mtu } => Route::Via {
             link: link.clone(),
