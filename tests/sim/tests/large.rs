@@ -195,7 +195,23 @@ fn link_that_was_closed_as_a_surplus_returns_if_vxlan_fails() {
 
 #[test]
 fn peers_that_cannot_reach_each_other_get_a_relay() {
-    let mut world = large_mesh();
+    check_relay(large_mesh());
+}
+
+#[test]
+fn peers_that_have_each_other_as_targets_get_a_relay() {
+    let mut world = World::large(1);
+    for node in 0..PEERS {
+        let mode = if node == 0 { Mode::Consensus { founders: NonZeroU16::new(1) } } else { Mode::Observer };
+        world.add(mode, (0..PEERS).filter(|&other| other != node).map(target).collect());
+        world.configure(node, default_setup());
+    }
+    (0..PEERS).for_each(|node| world.step(Step::Start(node)));
+    world.run_with_probes(45 * SECOND);
+    check_relay(world);
+}
+
+fn check_relay(mut world: World) {
     let (one, other) = (5, far_from(&world, 5));
     let without = |node| world.nodes().filter(|&it| it != node).collect();
     let groups = vec![without(one), without(other)];

@@ -231,8 +231,8 @@ impl Connector {
         }
         let outdated = std::mem::take(&mut self.outdated);
         if outdated {
-            let failed =
-                self.addresses.entries().filter_map(|(_, it)| it.peer.filter(|_| it.last_error.is_some()));
+            let failed = self.addresses.entries().filter(|(_, it)| it.last_error.is_some());
+            let failed = failed.filter_map(|(_, it)| it.intent.peer.or(it.peer));
             self.sparse.update(view, self.resolver.addresses().count(), &failed.collect(), now);
             let intents = self.dial_intents(view);
             self.addresses.set_intents(&intents, now);
@@ -352,7 +352,8 @@ impl Connector {
             let is_delayed = self.sparse.is_large() && priority != DialPriority::Search;
             let delay =
                 delay + SECOND_DIALER_DELAY * is_second.into() + sparse::DIAL_DELAY * is_delayed.into();
-            intents.entry(addr).or_insert(DialIntent { priority, is_target: false, peer: Some(peer), delay });
+            let intent = DialIntent { priority, is_target: false, peer: None, delay };
+            intents.entry(addr).or_insert(intent).peer.get_or_insert(peer);
         }
         intents
     }
