@@ -487,7 +487,15 @@ impl Host {
             text.push_str(&format!("\n---- {} containerd\n{}", self.name(), last_lines(&log, LOG_LINES)));
         }
         let Ok(node) = self.ns() else { return text + "\n(powered off)\n" };
-        for line in ["ip -br addr", "ip route show table all type unicast", "ip neigh", "nft list ruleset"] {
+        for line in [
+            "ip -br addr",
+            "ip route show table all type unicast",
+            "ip neigh",
+            "bridge fdb show dev weave-vx",
+            "ip -s -s link show weave-vx",
+            "nstat -as",
+            "nft list ruleset",
+        ] {
             let shown = node.run(line).unwrap_or_else(|error| format!("{error:#}"));
             text.push_str(&format!("\n---- {} # {line}\n{shown}", self.name()));
         }
