@@ -25,7 +25,7 @@ TOOLS := cc:gcc make:make ip:iproute2 nft:nftables iptables-restore:iptables tcp
          chromium:chromium valgrind:valgrind shellcheck:shellcheck git:git \
          dig:bind9-dnsutils dnsmasq:dnsmasq-base iperf:iperf
 
-.PHONY: help chaos demo demo-clean test test-unit test-netns test-install test-mir test-programs downloads k8s-downloads last-release k8s-test k8s-ci k8s manifest push push-check image lint churn scale scale-agents bench bench-instructions bench-tools release release-tools test-arm64 tools build clean
+.PHONY: help chaos demo demo-clean test test-unit test-netns test-install test-mir test-programs downloads k8s-downloads last-release k8s-test k8s-ci k8s manifest bpf bpf-tools push push-check image lint churn scale scale-agents bench bench-instructions bench-tools release release-tools test-arm64 tools build clean
 
 help: ## show this text
 	@echo "weave: an overlay network for containers"
@@ -121,6 +121,13 @@ manifest: ## write deploy/weave-daemonset.yaml from the Helm chart
 	@helm=$$(command -v helm) || helm=$$(tests/k8s/fetch-kubernetes.sh)/helm; deploy/chart/manifest.sh "$$helm" > target/manifest.yaml
 	@cp target/manifest.yaml deploy/weave-daemonset.yaml
 
+bpf: bpf-tools ## compile the BPF programs that the agent embeds
+	agent/io/flows/bpf/compile.sh
+
+# Only these targets need clang. Another version would make other objects.
+bpf-tools: tools
+	@$(MAKE) -s tools TOOLS=clang-14:clang-14
+
 PUSHED_MANIFEST := target/weave-daemonset.yaml
 
 push: push-check image ## push the image to REGISTRY=host/path, and write a manifest for it: target/weave-daemonset.yaml
@@ -143,7 +150,8 @@ image: build ## build the container image offline: target/weave-image.tar
 # These two scripts are older than the check.
 SCRIPTS = .ci/run $(filter-out deploy/release/sbom.sh tests/netns/debian.sh,$(shell git ls-files '*.sh'))
 
-lint: tools ## check formatting, clippy, scripts, documentation and dependencies; warnings are errors
+lint: bpf-tools ## check formatting, clippy, scripts, BPF objects, documentation and dependencies; warnings are errors
+	agent/io/flows/bpf/compile.sh --check
 	cargo fmt --all --check
 	shellcheck --external-sources --source-path=SCRIPTDIR $(SCRIPTS)
 	cargo clippy $(LOCKED) --workspace --all-targets -- -D warnings

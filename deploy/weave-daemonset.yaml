@@ -246,7 +246,8 @@ spec:
               drop: [ALL]
               # NET_ADMIN configures the node's network. NET_RAW sends probes between nodes, and through other firewalls.
               # DAC_OVERRIDE writes the network's configuration into a folder of another user.
-              add: [NET_ADMIN, NET_RAW, DAC_OVERRIDE]
+              # BPF loads the flow cache, without which packets only take longer.
+              add: [NET_ADMIN, NET_RAW, DAC_OVERRIDE, BPF]
           # An agent that waits for others counts as alive. Its log and `weave status` say what it waits for.
           startupProbe:
             httpGet:

@@ -235,6 +235,19 @@ pub struct NodeSettings {
     /// What to do when another firewall drops forwarded packets
     #[arg(long, value_name = "WHEN", default_value = "auto", value_parser = values::forward_accept())]
     pub forward_accept: ForwardAccept,
+
+    /// Whether packets of busy connections between pods may skip the firewall
+    #[arg(long, value_name = "WHEN", env = "WEAVE_ACCELERATE", default_value = "auto")]
+    pub accelerate: Accelerate,
+}
+
+/// Whether to use the flow cache.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
+pub enum Accelerate {
+    /// Repeat the firewall's verdict for 100 ms, with Linux 6.6 and the capability BPF
+    Auto,
+    /// Pass each packet through the firewall
+    Never,
 }
 
 /// Status and metrics over HTTP.

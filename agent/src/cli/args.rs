@@ -481,7 +481,7 @@ Files:
 
 const LAUNCH: &str = "\
 Run the agent of this node in the foreground until SIGTERM or SIGINT. Needs root, or the capabilities NET_ADMIN and \
-NET_RAW, and NET_BIND_SERVICE for DNS.
+NET_RAW, NET_BIND_SERVICE for DNS, and BPF for the flow cache.
 
 The agent connects to the given peers, and listens for others on UDP port 6783. Packets of pods use UDP ports 6784 and \
 6785. Pods keep their network while the agent is stopped, and the next launch takes over without losing a packet. \

@@ -9,6 +9,7 @@ use std::time::Duration;
 use tokio::sync::{mpsc, watch};
 use weave_base::notes::{FULL_BRIDGE, Notes};
 use weave_cni_server::records::external_ports;
+use weave_flows::FlowCache;
 use weave_kernel::names::{self, Mac};
 use weave_node::net::{NodeNetwork, damaged_packets, mtu};
 use weave_node::policy::PolicyHandle;
@@ -38,6 +39,8 @@ pub(super) struct NodeSync {
     pub(super) bridge_mac: Mac,
     /// The node's network.
     pub(super) node: NodeNetwork,
+    /// Forwards packets that the firewall does not count.
+    pub(super) flow_cache: FlowCache,
     /// Enforces network policies for the node's pods.
     pub(super) policies: PolicyHandle,
     /// The directory with the records of pods that have addresses from other IPAM plugins.
@@ -86,13 +89,18 @@ impl NodeSync {
                 },
                 Ok(()) = self.hidden.changed() => self.apply().await,
                 changed = health.changed() => if changed.is_err() { return },
+                () = self.flow_cache.changed() => {}
                 // The node's address can arrive later, without a change of health.
                 changed = bridge.changed() => if changed.is_err() { return },
-                () = async { drop(shutdown.wait_for(|stops| *stops).await) } => return self.hand_over().await,
+                () = async { drop(shutdown.wait_for(|stops| *stops).await) } => {
+                    self.hand_over().await;
+                    return self.flow_cache.stop().await;
+                }
                 // In a large mesh this takes milliseconds, in which no pod is attached.
                 _ = interval.tick() => {
                     if let Ok(newest) = self.node.vxlan_traffic().await {
                         received = newest;
+                        self.flow_cache.add_received(&mut received);
                     }
                     damaged = damaged_packets::count();
                     if self.ipv6.is_outdated() {
@@ -184,10 +192,12 @@ impl NodeSync {
                 .foreign_firewall
                 .into_iter()
                 .chain(health.foreign_routes)
+                .chain(self.flow_cache.warning())
                 .chain(self.missing_store_warning())
                 .collect(),
             repairs: BTreeMap::from([("kernel state".to_owned(), health.repairs)]),
             policies: self.policies.status(),
+            flow_cache: Some(self.flow_cache.status()),
             drops: drops
                 .chain([(BAD_CHECKSUM, damaged)])
                 .map(|(name, count)| (name.to_owned(), count))

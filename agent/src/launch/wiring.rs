@@ -16,6 +16,8 @@ use weave_cni_server::server::Server;
 use weave_cni_server::{Cni, Paths, pending_dels};
 use weave_dataplane::driver::{self, Driver, DriverCommand, DriverEvent, PeerServices, QuicDialer, Tunnel};
 use weave_dataplane::sleeve;
+use weave_flows::FlowCache;
+use weave_kernel::tun::Steering;
 use weave_node::net::{NodeNetwork, own};
 use weave_node::policy::PolicyHandle;
 use weave_node::spec::HostOptions;
@@ -40,7 +42,7 @@ use crate::api::control::ControlSocket;
 use crate::api::docker::DockerPlugin;
 use crate::api::http::{MetricsServer, StatusServer};
 use crate::api::queries::Responder;
-use crate::config::{IpallocInit, Settings};
+use crate::config::{Accelerate, IpallocInit, Settings};
 use crate::diagnose::check::Checker;
 use crate::diagnose::trace::Tracer;
 use crate::event_loop::{
@@ -92,6 +94,8 @@ pub(super) struct Wiring {
     shutdown: watch::Receiver<bool>,
     commands: mpsc::UnboundedSender<DriverCommand>,
     has_tun: bool,
+    /// `None` once the flow cache has it.
+    steering: Option<Steering>,
 }
 
 /// The parts that [`Wiring::new`] creates, and that one task each owns later.
@@ -117,13 +121,13 @@ impl Wiring {
         let identity = loaded.identity.clone();
         let nickname = settings.nickname();
         tracing::info!(name = %identity.name(), %nickname, uid = %identity.uid(), "starting this peer");
-        let tunnel = tunnel(settings, &identity);
+        let mut tunnel = tunnel(settings, &identity);
         let config = router_config(settings, loaded, founding, tunnel.is_ok())?;
         let router = Router::new(config, u64::from_ne_bytes(random_bytes()), Instant::now())?
             .with_ipv6(settings.ipam.ipv6_prefix);
         router.warnings().into_iter().for_each(|warning| tracing::warn!("{warning}"));
-        let hello = router.topology().hello().clone();
 
+        let hello = watch::Sender::new(router.topology().hello().clone());
         let (inputs, requests) = mpsc::channel(INPUTS);
         let (events, event_queue) = mpsc::channel(PEER_EVENTS);
         // These two are unbounded, because the driver and the event loop must never wait for each other. Both send little.
@@ -135,7 +139,6 @@ impl Wiring {
         let (rejoin_sender, rejoin) = mpsc::channel(1);
         let (shutdown_sender, shutdown) = watch::channel(false);
         let (node_status, node) = watch::channel(NodeStatus::default());
-        let event_loop = EventLoopHandle::new(inputs.clone(), stop_sender);
         let notes = Notes::default();
         let base = first_status(settings, &identity);
         let fixed = fixed(settings, secrets, tunnel.as_ref().err());
@@ -156,8 +159,8 @@ impl Wiring {
             rejoin: rejoin_sender,
             identity,
             port: settings.mesh.port.get(),
-            hello: watch::Sender::new(hello),
-            event_loop,
+            hello,
+            event_loop: EventLoopHandle::new(inputs.clone(), stop_sender),
             inputs,
             events,
             reports,
@@ -174,6 +177,7 @@ impl Wiring {
             shutdown,
             commands,
             has_tun: tunnel.is_ok(),
+            steering: tunnel.as_mut().ok().and_then(|tunnel| tunnel.steering.take()),
         };
         Ok((wiring, Parts { event_loop: running, tunnel: (tunnel, command_queue), announced }))
     }
@@ -322,10 +326,17 @@ impl Wiring {
         node: NodeNetwork,
         presence: Option<Presence>,
     ) -> Result<()> {
+        let flow_cache = match settings.node.accelerate {
+            Accelerate::Auto => {
+                FlowCache::start(self.steering.take()).context("cannot start the flow cache")?
+            }
+            Accelerate::Never => FlowCache::off(),
+        };
         let node_sync = NodeSync {
             name: self.identity.name(),
             bridge_mac: own::bridge_mac()?,
             node,
+            flow_cache,
             policies: self.policies.clone(),
             data_dir: settings.paths.data_dir.clone(),
             presence,
@@ -544,6 +555,7 @@ fn driver_settings(settings: &Settings, identity: &Identity) -> driver::DriverSe
         host: settings.mesh.host,
         old_range: settings.migration.migrate_from.map(|old| old.range),
         accepts_udp: by_udp,
+        has_express_queue: settings.node.accelerate == Accelerate::Auto && weave_flows::is_permitted(),
     }
 }
 

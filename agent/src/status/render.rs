@@ -15,9 +15,9 @@ pub(crate) use table::Table;
 use table::clean;
 use weave_base::time::timestamp;
 use weave_proto::local::status::{
-    AllocationStatus, ConnectionState, ConnectionStatus, ControlTrust, DataEncryption, IpamStatus,
-    MethodStatus, NodeStatus, PeerLinkStatus, PeerStatus, PolicyStatus, Problem, RemovalState, Severity,
-    ShareStatus, Status, TunnelStatus,
+    AllocationStatus, CacheState, ConnectionState, ConnectionStatus, ControlTrust, DataEncryption,
+    FlowCacheStatus, IpamStatus, MethodStatus, NodeStatus, PeerLinkStatus, PeerStatus, PolicyStatus, Problem,
+    RemovalState, Severity, ShareStatus, Status, TunnelStatus,
 };
 use weave_proto::{Cidr, Ipv6Range, Nickname, PeerName};
 
@@ -317,6 +317,14 @@ fn node_summary(node: &NodeStatus, out: &mut String) {
     if let Some(PolicyStatus { policies, pods, denied, .. }) = &node.policies {
         let packets: u64 = denied.iter().map(|denied| denied.packets).sum();
         line("Policies", &format!("{policies}, for {pods} pods of this node ({packets} packets denied)"));
+    }
+    if let Some(FlowCacheStatus { state, reason, flows, packets }) = &node.flow_cache {
+        let state = match state {
+            CacheState::On => format!("{flows} flows ({packets} packets forwarded)"),
+            CacheState::Off => "off (--accelerate=never)".to_owned(),
+            CacheState::Unavailable => "unavailable".to_owned(),
+        };
+        line("FlowCache", &reason.iter().fold(state, |state, reason| format!("{state}: {reason}")));
     }
     for (label, counters) in [("Repairs", &node.repairs), ("Drops", &node.drops)] {
         let total: u64 = counters.values().sum();

@@ -215,6 +215,9 @@ pub struct NodeStatus {
     /// The network policies. `None` if the agent does not enforce them.
     #[serde(default)]
     pub policies: Option<PolicyStatus>,
+    /// The cache that lets packets of busy flows skip the firewall. `None` if the agent has none.
+    #[serde(default)]
+    pub flow_cache: Option<FlowCacheStatus>,
 }
 
 impl NodeStatus {
@@ -230,6 +233,34 @@ impl NodeStatus {
         let twin = self.ipv6_range.and_then(|range| Ipv6Range::try_from(range).ok()?.ipv4(address));
         twin.map_or(address, IpAddr::V4)
     }
+}
+
+/// The cache that lets packets of busy flows skip the firewall.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+pub struct FlowCacheStatus {
+    /// Whether it works.
+    pub state: CacheState,
+    /// Why it is unavailable, or why it has recently failed to take a flow.
+    pub reason: Option<String>,
+    /// Number of flows in it. A connection has one for each busy direction.
+    pub flows: usize,
+    /// Number of packets that it has forwarded since the agent started.
+    pub packets: u64,
+}
+
+/// Whether the flow cache works.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[serde(rename_all = "snake_case")]
+pub enum CacheState {
+    /// It takes busy flows.
+    On,
+    /// The operator has switched it off.
+    #[default]
+    Off,
+    /// The kernel or the agent's rights do not allow it.
+    Unavailable,
 }
 
 /// The network policies of the cluster, as this node enforces them.

@@ -17,10 +17,14 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use netlink_packet_core::{NLM_F_ACK, NLM_F_DUMP, NLM_F_REQUEST};
 use netlink_sys::protocols::NETLINK_NETFILTER;
 use rustix::io::Errno;
-use weave_nftables::{IpFamily, Message, address_from, octets};
+use weave_nftables::{IpFamily, Message, address_from};
 
 use crate::netlink::FAMILY_HEADER;
 use crate::{Netlink, attributes, errno};
+
+mod connection;
+
+pub use connection::Connection;
 
 const CONNTRACK: u16 = 1 << 8;
 const CHANGE: u16 = CONNTRACK;
@@ -117,22 +121,10 @@ pub fn translated_destination(
     source: SocketAddr,
     destination: SocketAddr,
 ) -> Option<SocketAddr> {
-    // The kernel marks the entry as a part of a list that it does not end. So the acknowledgement marks the end.
-    let mut request = Message::new(GET, NLM_F_REQUEST | NLM_F_ACK, IpFamily::of(source.ip()).number());
-    let first = if source.is_ipv4() { 1 } else { 3 };
-    request.nest(TUPLE_ORIGINAL, |tuple| {
-        tuple.nest(1, |addresses| {
-            addresses.bytes(first, &octets(source.ip()));
-            addresses.bytes(first + 1, &octets(destination.ip()));
-        });
-        tuple.nest(2, |ports| {
-            ports.bytes(1, &[protocol]);
-            ports.bytes(2, &source.port().to_be_bytes());
-            ports.bytes(3, &destination.port().to_be_bytes());
-        });
-    });
-    let entry = Netlink::open(NETLINK_NETFILTER).ok()?.get(&request.finish()).ok()?;
-    let replies = tuple(entry.attributes(), TUPLE_REPLY)?;
+    let (source_port, destination_port) = (source.port(), destination.port());
+    let tuple =
+        Tuple { source: source.ip(), destination: destination.ip(), protocol, source_port, destination_port };
+    let replies = Connection::find(&Netlink::open(NETLINK_NETFILTER).ok()?, tuple).ok()??.replies;
     let translated = SocketAddr::new(replies.source, replies.source_port);
     (translated != destination).then_some(translated)
 }
@@ -205,10 +197,12 @@ fn list(tuple: u16, filter: u16, address: Ipv4Addr) -> Vec<u8> {
 }
 
 /// The addresses of one direction of a connection.
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Tuple {
     /// The sender's address.
     pub source: IpAddr,
+    /// The receiver's address.
+    pub destination: IpAddr,
     /// The IP protocol number.
     pub protocol: u8,
     /// 0 if the protocol has no ports.
@@ -219,7 +213,7 @@ pub struct Tuple {
 
 /// Reads one direction of an entry.
 fn tuple(entry: &[u8], direction: u16) -> Option<Tuple> {
-    let (mut source, mut protocol, mut ports) = (None, None, [0; 2]);
+    let (mut source, mut destination, mut protocol, mut ports) = (None, None, None, [0; 2]);
     attributes(entry, |kind, tuple| {
         if kind != direction {
             return;
@@ -227,6 +221,7 @@ fn tuple(entry: &[u8], direction: u16) -> Option<Tuple> {
         attributes(tuple, |part, list| {
             attributes(list, |kind, value| match (part, kind) {
                 (1, 1 | 3) => source = address_from(value),
+                (1, 2 | 4) => destination = address_from(value),
                 (2, 1) => protocol = value.first().copied(),
                 (2, 2 | 3) => {
                     ports[usize::from(kind - 2)] = value.try_into().map_or(0, u16::from_be_bytes);
@@ -236,7 +231,13 @@ fn tuple(entry: &[u8], direction: u16) -> Option<Tuple> {
         });
     });
     let [source_port, destination_port] = ports;
-    Some(Tuple { source: source?, protocol: protocol?, source_port, destination_port })
+    Some(Tuple {
+        source: source?,
+        destination: destination?,
+        protocol: protocol?,
+        source_port,
+        destination_port,
+    })
 }
 
 fn has_port(entry: &[u8], ports: &BTreeSet<u16>) -> bool {

@@ -57,12 +57,16 @@ pub fn get_option(fd: BorrowedFd<'_>, level: i32, name: i32, value: &mut [u8]) -
     checked(unsafe { libc::getsockopt(fd.as_raw_fd(), level, name, value.as_mut_ptr().cast(), &raw mut len) })
 }
 
-/// Distributes received datagrams over a group of sockets, by one byte of the payload: `payload[offset] % sockets`.
+/// Distributes received datagrams over a group of sockets, by one byte of the payload. The first socket gets those
+/// with 0, and the others share the rest in turn. There must be at least two.
 pub fn steer_by_byte(fd: BorrowedFd<'_>, offset: u32, sockets: u32) -> io::Result<()> {
     let instruction = |code: u32, k| libc::sock_filter { code: code as u16, jt: 0, jf: 0, k };
     let mut program = [
         instruction(libc::BPF_LD | libc::BPF_B | libc::BPF_ABS, offset),
-        instruction(libc::BPF_ALU | libc::BPF_MOD | libc::BPF_K, sockets),
+        libc::sock_filter { jt: 3, ..instruction(libc::BPF_JMP | libc::BPF_JEQ | libc::BPF_K, 0) },
+        instruction(libc::BPF_ALU | libc::BPF_SUB | libc::BPF_K, 1),
+        instruction(libc::BPF_ALU | libc::BPF_MOD | libc::BPF_K, sockets.saturating_sub(1)),
+        instruction(libc::BPF_ALU | libc::BPF_ADD | libc::BPF_K, 1),
         instruction(libc::BPF_RET | libc::BPF_A, 0),
     ];
     let program = libc::sock_fprog { len: program.len() as u16, filter: program.as_mut_ptr() };
@@ -206,6 +210,13 @@ const fn equals(k: u32, jt: u8, jf: u8) -> SockFilter {
 pub(crate) fn tun_set_offload(fd: BorrowedFd<'_>, mask: u32) -> io::Result<()> {
     // SAFETY: TUNSETOFFLOAD takes its argument by value.
     checked(unsafe { libc::ioctl(fd.as_raw_fd(), libc::TUNSETOFFLOAD, libc::c_ulong::from(mask)) })
+}
+
+/// Sets the eBPF program that chooses the queue for each packet. With `None`, the kernel distributes flows by their hash.
+pub(crate) fn tun_set_steering(fd: BorrowedFd<'_>, program: Option<BorrowedFd<'_>>) -> io::Result<()> {
+    let program = program.map_or(-1, |program| program.as_raw_fd());
+    // SAFETY: TUNSETSTEERINGEBPF reads one int, which lives until the call returns.
+    checked(unsafe { libc::ioctl(fd.as_raw_fd(), libc::TUNSETSTEERINGEBPF, &raw const program) })
 }
 
 /// Requests a short time slice for this thread (Linux 6.12). The scheduler then runs it earlier after a wake-up. The

@@ -2,7 +2,7 @@
 //!
 //! Packets have a virtio header (`IFF_VNET_HDR`). So the kernel can pass GSO packets of up to 64 KiB, and leave
 //! checksums to the agent. Each [`Queue`] is one file. The kernel distributes flows over the queues and keeps a flow on
-//! its queue.
+//! its queue, unless a program chooses the queues ([`Steering`]).
 //!
 //! The device is persistent: only `weave reset` removes it. If it disappeared when the agent stops, its routes would
 //! disappear, too. Packets for peers would then leave unencrypted by the default route.
@@ -88,7 +88,32 @@ pub struct Queue {
     file: OwnedFd,
 }
 
+/// The right to give the device a program that chooses the queue for each packet.
+#[derive(Debug)]
+pub struct Steering {
+    queue: OwnedFd,
+    /// The number of queues.
+    pub queues: u8,
+}
+
+impl Steering {
+    /// Gives the device a socket filter that returns the number of a queue.
+    ///
+    /// # Errors
+    /// Returns an error if the kernel refuses.
+    pub fn attach(self, program: BorrowedFd<'_>) -> io::Result<()> {
+        sys::tun_set_steering(self.queue.as_fd(), Some(program))
+    }
+}
+
 impl Tun {
+    /// Returns the right to choose the queues. `None` if there is only one, or no file descriptor is free.
+    #[must_use]
+    pub fn steering(&self) -> Option<Steering> {
+        let queues = u8::try_from(self.queues.len()).ok()?;
+        Some(Steering { queue: self.queues.get(1)?.file.try_clone().ok()?, queues })
+    }
+
     /// Creates the device, or attaches to it if it exists.
     ///
     /// # Errors
@@ -100,6 +125,8 @@ impl Tun {
             sys::tun_set_persistent(queue.as_fd(), true)
                 .map_err(|source| TunError::Persist { name: name.to_owned(), source })?;
             offloads = queue.enable_offloads();
+            // The program of an earlier process may expect other queues. It can fail only where there is none.
+            drop(sys::tun_set_steering(queue.as_fd(), None));
         }
         Ok(Self { queues, offloads })
     }

@@ -184,6 +184,7 @@ pub(crate) fn sample() -> Status {
             errors: 0,
             denied: vec![denied("NetworkPolicy shop/db", 5432)],
         }),
+        flow_cache: Some(FlowCacheStatus { state: CacheState::On, reason: None, flows: 4, packets: 9000 }),
         ..NodeStatus::default()
     };
     with_problems(status)
@@ -245,6 +246,7 @@ fn summary_of_a_working_node() {
             MTU: 1450
            Pods: 2
        Policies: 3, for 1 pods of this node (7 packets denied)
+      FlowCache: 4 flows (9000 packets forwarded)
         Repairs: 3 (1 firewall, 2 route)
           Drops: 12 (12 pod_ipv6)
 "

@@ -81,6 +81,8 @@ pub struct DriverSettings {
     pub accepts_udp: bool,
     /// Source addresses that all peers may use: those of the network from which the cluster migrates.
     pub old_range: Option<weave_proto::Cidr>,
+    /// Whether to add a queue for flows with few and small packets. See [`Tunnel::steering`].
+    pub has_express_queue: bool,
 }
 
 /// What the driver needs of the module [`peer`](weave_peer).

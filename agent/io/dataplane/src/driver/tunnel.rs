@@ -4,7 +4,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
 use tokio::sync::mpsc;
 use weave_kernel::names;
-use weave_kernel::tun::Tun;
+use weave_kernel::tun::{Steering, Tun};
 use weave_proto::ports::SLEEVE_PORT;
 
 use super::DriverSettings;
@@ -20,6 +20,8 @@ pub struct Tunnel {
     /// All other events. They are rare and must not be lost.
     changes: mpsc::UnboundedReceiver<Event>,
     pub(super) queues: u8,
+    /// Lets the caller send the right flows to the express queue, which is the first. `None` without one.
+    pub steering: Option<Steering>,
 }
 
 impl Tunnel {
@@ -28,7 +30,9 @@ impl Tunnel {
     /// # Errors
     /// Returns an error if the device cannot be opened or UDP 6785 is in use.
     pub fn start(settings: &DriverSettings) -> Result<Self, String> {
-        let tun = Tun::open(names::TUN, queues()).map_err(|error| error.to_string())?;
+        let tun = Tun::open(names::TUN, queues() + u8::from(settings.has_express_queue))
+            .map_err(|error| error.to_string())?;
+        let steering = tun.steering().filter(|_| settings.has_express_queue);
         let queues = u8::try_from(tun.queues.len()).unwrap_or(1);
         let (to_probes, probes) = mpsc::channel(MAX_QUEUED_PROBES);
         let (to_changes, changes) = mpsc::unbounded_channel();
@@ -45,7 +49,7 @@ impl Tunnel {
         })?;
         settings.old_range.into_iter().for_each(|range| engine.accept_sources(range));
         tracing::info!("Listening for encrypted packets of pods on UDP {}", listen(host));
-        Ok(Self { engine, probes, changes, queues })
+        Ok(Self { engine, probes, changes, queues, steering })
     }
 
     /// Waits for the engine's next event. Returns `None` if the engine has ended. Cancel-safe.
@@ -58,7 +62,7 @@ impl Tunnel {
     }
 }
 
-/// Returns the number of queues: half of the processors, because pods need the others. More than four are not faster.
+/// Returns the number of queues for streams: half of the processors, because pods need the others. More than four are not faster.
 fn queues() -> u8 {
     const MAX_QUEUES: usize = 4;
     let processors = std::thread::available_parallelism().map_or(1, usize::from);

@@ -7,8 +7,8 @@ use prometheus_client::metrics::counter::ConstCounter;
 use weave_base::recorder::Recorder;
 use weave_proto::PeerName;
 use weave_proto::local::status::{
-    CLAIM, ConnectionState, DataEncryption, IpamStatus, MethodStatus, NodeStatus, PeerStatus, PeerTraffic,
-    PolicyStatus, ProblemKind, RouterStatus, ShareStatus, Status, TunnelStatus,
+    CLAIM, CacheState, ConnectionState, DataEncryption, IpamStatus, MethodStatus, NodeStatus, PeerStatus,
+    PeerTraffic, PolicyStatus, ProblemKind, RouterStatus, ShareStatus, Status, TunnelStatus,
 };
 
 use super::process::Process;
@@ -161,6 +161,11 @@ impl Writer<'_> {
         self.gauge(&table::PROBLEMS, float(node.problems.len()))?;
         self.reasons(&table::REPAIRS, &node.repairs)?;
         self.reasons(&table::DROPS, &node.drops)?;
+        if let Some(cache) = &node.flow_cache {
+            self.gauge(&table::CACHE_ENABLED, flag(cache.state == CacheState::On))?;
+            self.gauge(&table::CACHED_FLOWS, float(cache.flows))?;
+            self.counter(&table::CACHED_PACKETS, cache.packets)?;
+        }
         node.policies.iter().try_for_each(|policies| self.policies(policies))
     }
 

@@ -116,6 +116,9 @@ weave_node_repairs_total{object="firewall"} 1
 weave_node_repairs_total{object="route"} 2
 weave_dropped_packets_total{reason="forged_arp"} 0
 weave_dropped_packets_total{reason="pod_ipv6"} 12
+weave_flow_cache_enabled 1.0
+weave_flow_cache_flows 4.0
+weave_flow_cache_packets_total 9000
 weave_policies 3.0
 weave_policy_pods 1.0
 weavenpc_policy_enforcement_errors 0.0

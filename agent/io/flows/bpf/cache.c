@@ -1,0 +1,285 @@
+// The programs of the flow cache. ../src/lib.rs explains the design, and ../src/layout.rs reads and writes the maps.
+//
+// Without CAP_PERFMON, the kernel puts a speculation barrier behind the first write to each slot of the stack. So the
+// headers are copied into a map, not onto the stack.
+
+#include "common.h"
+
+// How long the cache repeats what happened to a packet, in nanoseconds.
+#define LEASE 100000000
+// A flow is reported after so many packets within 2^WINDOW_BITS nanoseconds, and again whenever the number has doubled.
+#define BUSY_PACKETS 64
+#define WINDOW_BITS 31
+// A flow is reported again after 2^RENEWAL_BITS bytes. Connection tracking compares sequence numbers of 32 bits.
+#define RENEWAL_BITS 30
+#define SLOT_BITS 12
+// MAX_FLOWS in ../src/admission.rs.
+#define MAX_FLOWS 8192
+
+// The verdicts of TCX.
+enum { NEXT = -1, DROP = 2 };
+enum { ETHERNET_LEN = 14, UDP_LEN = 8, TCP_LEN = 20, UDP_CHECKSUM = 6, TCP_CHECKSUM = 16 };
+
+static long (*const report)(void *ring, const void *data, __u64 len, __u64 flags) = (void *)BPF_FUNC_ringbuf_output;
+static long (*const redirect)(__u32 device, __u64 flags) = (void *)BPF_FUNC_redirect;
+static long (*const store)(struct __sk_buff *, __u32 at, const void *from, __u32 len, __u64 flags) =
+    (void *)BPF_FUNC_skb_store_bytes;
+static __s64 (*const checksum_difference)(const void *from, __u32 from_len, const void *to, __u32 to_len, __u32 seed) =
+    (void *)BPF_FUNC_csum_diff;
+static long (*const update_checksum)(struct __sk_buff *, __u32 at, __u64 from, __u64 to, __u64 flags) =
+    (void *)BPF_FUNC_l4_csum_replace;
+
+struct macs {
+    __u16 words[6];
+};
+
+struct ends {
+    struct addresses addresses;
+    __u32 ports;
+};
+
+// One direction of a connection, as its packets arrive. It has all fields that the guard and the check of sources read.
+struct flow {
+    __u32 device;
+    struct macs macs;
+    __u16 type, protocol;
+    struct ends ends;
+};
+
+struct entry {
+    __u64 packets, bytes;
+    // The agent sets this to what connection tracking makes of the flow's ends.
+    struct ends translated;
+    __u32 is_closed;
+    // The rest describes a packet that has passed the ordinary way.
+    __u64 lease_end;
+    __u32 device, priority, max_segment, dscp;
+    struct macs macs;
+    // By how much the TTL falls. A packet that br_netfilter translates and bridges keeps it.
+    __u32 hops;
+};
+
+struct packet {
+    struct flow flow;
+    // The length of the largest packet that this one becomes on a wire.
+    __u32 segment;
+    __u8 ttl, dscp, flags, padding[3];
+    // A copy of the headers.
+    struct macs macs;
+    __u16 type;
+    union {
+        struct ipv4 v4;
+        struct ipv6 v6;
+    };
+};
+
+// A processor forwards one packet after the other. So `witness` sees the packet that `repeat` has passed on last.
+struct scratch {
+    struct packet arrived, later;
+    __u32 awaits_witness;
+};
+
+struct slot {
+    __u32 hash, packets;
+};
+
+_Static_assert(sizeof(struct flow) == 56 && sizeof(struct entry) == 96, "see layout.rs");
+_Static_assert(offsetof(struct packet, v4) - offsetof(struct packet, macs) == ETHERNET_LEN, "no gap in the headers");
+
+struct map SECTION("maps") weave_flows = {
+    BPF_MAP_TYPE_HASH, sizeof(struct flow), sizeof(struct entry), MAX_FLOWS, BPF_F_NO_PREALLOC};
+struct map SECTION("maps") weave_slots = {BPF_MAP_TYPE_ARRAY, sizeof(__u32), sizeof(struct slot), 1 << SLOT_BITS, 0};
+struct map SECTION("maps") weave_scratch = {BPF_MAP_TYPE_PERCPU_ARRAY, sizeof(__u32), sizeof(struct scratch), 1, 0};
+struct map SECTION("maps") weave_reports = {BPF_MAP_TYPE_RINGBUF, 0, 0, 1 << 16, 0};
+
+INLINE struct scratch *own_scratch(void) {
+    __u32 first = 0;
+    return lookup(&weave_scratch, &first);
+}
+
+INLINE int are_equal(const struct ends *one, const struct ends *other) {
+    __u32 difference = one->ports ^ other->ports;
+#pragma unroll
+    for (int word = 0; word < 4; word++) {
+        difference |= one->addresses.source[word] ^ other->addresses.source[word];
+        difference |= one->addresses.destination[word] ^ other->addresses.destination[word];
+    }
+    return !difference;
+}
+
+INLINE int read_transport(struct __sk_buff *skb, struct packet *packet, const struct transport *header, __u32 ip_len) {
+    __u32 len = skb->len - ETHERNET_LEN, header_len = UDP_LEN;
+    packet->flags = 0;
+    if (packet->flow.protocol == TCP) {
+        header_len = (header->offset >> 4) * 4;
+        packet->flags = header->flags;
+        if (header_len < TCP_LEN)
+            return 0;
+    } else if (packet->flow.protocol != UDP) {
+        return 0;
+    }
+    packet->flow.ends.ports = header->ports;
+    packet->segment = skb->gso_size ? ip_len + header_len + skb->gso_size : len;
+    return len >= ip_len + header_len;
+}
+
+// Returns whether this is TCP or UDP without a VLAN tag, IP options, extension headers and fragments.
+INLINE int read_packet(struct __sk_buff *skb, struct packet *packet) {
+    const __u32 longest = ETHERNET_LEN + offsetof(struct ipv6, transport.flags) + 1;
+    __u64 len = skb->len;
+    if (len > longest)
+        len = longest;
+    if (len < ETHERNET_LEN || skb->vlan_present || load(skb, 0, &packet->macs, len))
+        return 0;
+    struct flow *flow = &packet->flow;
+    flow->device = skb->ifindex;
+    flow->macs = packet->macs;
+    flow->type = packet->type;
+    if (packet->type == BIG_ENDIAN16(IPV4)) {
+        const struct ipv4 *ip = &packet->v4;
+        if (ip->version != VERSION4_WITHOUT_OPTIONS || ip->fragment & BIG_ENDIAN16(FRAGMENT_BITS))
+            return 0;
+        flow->protocol = ip->protocol;
+        __builtin_memset(&flow->ends.addresses, 0, sizeof(struct addresses));
+        flow->ends.addresses.source[0] = ip->source;
+        flow->ends.addresses.destination[0] = ip->destination;
+        packet->ttl = ip->ttl;
+        packet->dscp = ip->tos >> 2;
+        return read_transport(skb, packet, &ip->transport, offsetof(struct ipv4, transport));
+    }
+    const struct ipv6 *ip = &packet->v6;
+    const __u16 start = BIG_ENDIAN16(ip->version_and_class);
+    if (packet->type != BIG_ENDIAN16(IPV6) || start >> 12 != 6)
+        return 0;
+    flow->protocol = ip->protocol;
+    flow->ends.addresses = ip->addresses;
+    packet->ttl = ip->ttl;
+    packet->dscp = start >> 6 & 0x3f;
+    return read_transport(skb, packet, &ip->transport, offsetof(struct ipv6, transport));
+}
+
+// Reports a busy flow to the agent. Flows that share a slot reset each other's count, but only for one window.
+INLINE void count(const struct flow *flow) {
+    const struct addresses *addresses = &flow->ends.addresses;
+    __u32 hash = ((__u32)(coarse_time() >> WINDOW_BITS) * GOLDEN_RATIO ^ flow->ends.ports) * GOLDEN_RATIO;
+    hash = (__builtin_bswap32(hash) ^ addresses->source[0] ^ addresses->source[3]) * GOLDEN_RATIO;
+    hash = (__builtin_bswap32(hash) ^ addresses->destination[0] ^ addresses->destination[3]) * GOLDEN_RATIO;
+    hash = (hash ^ flow->device) * GOLDEN_RATIO;
+    __u32 index = hash >> (32 - SLOT_BITS);
+    struct slot *slot = lookup(&weave_slots, &index);
+    if (!slot)
+        return;
+    const __u32 packets = slot->hash == hash ? slot->packets + 1 : 1;
+    *slot = (struct slot){hash, packets};
+    if (packets >= BUSY_PACKETS && !(packets & (packets - 1)))
+        report(&weave_reports, flow, sizeof(*flow), 0);
+}
+
+// Changes the ports, and the checksum of TCP or UDP. `difference` is that of the addresses.
+INLINE long translate(struct __sk_buff *skb, const struct flow *flow, const struct ends *to, __u32 difference) {
+    const int is_ipv4 = flow->type == BIG_ENDIAN16(IPV4), is_udp = flow->protocol == UDP;
+    const __u32 start = ETHERNET_LEN + (is_ipv4 ? offsetof(struct ipv4, transport) : offsetof(struct ipv6, transport));
+    const __u32 checksum = start + (is_udp ? UDP_CHECKSUM : TCP_CHECKSUM);
+    const __u64 flags = is_udp ? BPF_F_MARK_MANGLED_0 : 0;
+    return update_checksum(skb, checksum, 0, difference, flags | BPF_F_PSEUDO_HDR) ||
+           update_checksum(skb, checksum, flow->ends.ports, to->ports, flags | sizeof(to->ports)) ||
+           store(skb, start, &to->ports, sizeof(to->ports), 0);
+}
+
+// Changes a packet as the ordinary way does. Fails only if the kernel has no memory.
+INLINE long rewrite(struct __sk_buff *skb, struct packet *packet, const struct entry *entry) {
+    const struct addresses *from = &packet->flow.ends.addresses, *to = &entry->translated.addresses;
+    __u32 difference = 0;
+    if (!are_equal(&packet->flow.ends, &entry->translated)) {
+        difference = checksum_difference(from, sizeof(*from), to, sizeof(*to), 0);
+        if (translate(skb, &packet->flow, &entry->translated, difference))
+            return 1;
+    }
+    packet->macs = entry->macs;
+    if (packet->type == BIG_ENDIAN16(IPV6)) {
+        packet->v6.ttl -= entry->hops;
+        packet->v6.addresses = *to;
+        // A network card may have summed up the whole packet. In IPv4, the header's checksum makes up for the changes.
+        return store(skb, 0, &packet->macs, sizeof(packet->macs), 0) ||
+               store(skb, ETHERNET_LEN, &packet->v6, offsetof(struct ipv6, transport), BPF_F_RECOMPUTE_CSUM);
+    }
+    struct ipv4 *ip = &packet->v4;
+    // RFC 1624, equation 3.
+    __u32 sum = (__u16)~ip->checksum + (__u16)~BIG_ENDIAN16(entry->hops << 8) + (difference & 0xffff) + (difference >> 16);
+    sum = (sum & 0xffff) + (sum >> 16);
+    ip->checksum = ~(sum + (sum >> 16));
+    ip->ttl -= entry->hops;
+    ip->source = to->source[0];
+    ip->destination = to->destination[0];
+    return store(skb, 0, &packet->macs, ETHERNET_LEN + offsetof(struct ipv4, transport), 0);
+}
+
+// Runs where packets arrive from a pod or a peer.
+SECTION("classifier") int weave_repeat(struct __sk_buff *skb) {
+    struct scratch *scratch = own_scratch();
+    if (!scratch)
+        return NEXT;
+    struct packet *packet = &scratch->arrived;
+    scratch->awaits_witness = 0;
+    if (!read_packet(skb, packet))
+        return NEXT;
+    struct entry *entry = lookup(&weave_flows, &packet->flow);
+    if (packet->flags & FIN_SYN_RST) {
+        // The next connection with these ends has its own verdict and translation.
+        if (entry)
+            entry->is_closed = 1;
+        return NEXT;
+    }
+    if (!entry || entry->is_closed) {
+        count(&packet->flow);
+        return NEXT;
+    }
+    if (packet->ttl <= 1 || skb->mark)
+        return NEXT;
+    if (coarse_time() >= entry->lease_end || packet->segment > entry->max_segment || packet->dscp != entry->dscp) {
+        scratch->awaits_witness = 1;
+        return NEXT;
+    }
+    if (rewrite(skb, packet, entry))
+        return DROP;
+    const __u64 bytes = entry->bytes, len = skb->len - ETHERNET_LEN;
+    __sync_fetch_and_add(&entry->packets, 1);
+    __sync_fetch_and_add(&entry->bytes, len);
+    if ((bytes ^ (bytes + len)) >> RENEWAL_BITS)
+        report(&weave_reports, &packet->flow, sizeof(packet->flow), 0);
+    skb->priority = entry->priority;
+    return redirect(entry->device, 0);
+}
+
+// Runs where packets leave to a pod or a peer. It grants a lease if nothing but the expected has happened to the packet.
+SECTION("classifier") int weave_witness(struct __sk_buff *skb) {
+    struct scratch *scratch = own_scratch();
+    if (!scratch || !scratch->awaits_witness)
+        return NEXT;
+    const struct packet *arrived = &scratch->arrived;
+    struct packet *left = &scratch->later;
+    struct entry *entry = lookup(&weave_flows, &arrived->flow);
+    scratch->awaits_witness = 0;
+    if (!entry || !read_packet(skb, left) || !are_equal(&left->flow.ends, &entry->translated))
+        return NEXT;
+    const __u32 hops = arrived->ttl - left->ttl;
+    if (left->flow.protocol != arrived->flow.protocol || left->segment != arrived->segment || hops > 1 ||
+        left->dscp != arrived->dscp || skb->mark)
+        return NEXT;
+    entry->hops = hops;
+    entry->device = skb->ifindex;
+    entry->macs = left->macs;
+    entry->priority = skb->priority;
+    entry->dscp = left->dscp;
+    entry->max_segment = left->segment;
+    entry->lease_end = coarse_time() + LEASE;
+    return NEXT;
+}
+
+// Runs on the bridge, and finds the pods whose ports need `repeat`.
+SECTION("classifier") int weave_notice(struct __sk_buff *skb) {
+    struct scratch *scratch = own_scratch();
+    if (scratch && read_packet(skb, &scratch->later) && !(scratch->later.flags & FIN_SYN_RST))
+        count(&scratch->later.flow);
+    return NEXT;
+}

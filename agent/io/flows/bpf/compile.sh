@@ -1,0 +1,21 @@
+#!/usr/bin/env bash
+# Compiles the BPF programs. The objects are the same on each machine, but differ between versions of clang.
+#
+# usage: compile.sh [--check]     --check fails if the objects do not come from their sources
+set -euo pipefail
+cd "$(dirname "${BASH_SOURCE[0]}")"
+
+compile() {
+    clang-14 -target bpfel -mcpu=v3 -O2 -fno-ident -fno-addrsig -Wall -Wextra -Werror \
+        -I "/usr/include/$(cc -dumpmachine)" -c "$1" -o -
+}
+
+for source in *.c; do
+    object=${source%.c}.o
+    if [ "${1:-}" != --check ]; then
+        compile "$source" > "$object"
+    elif ! compile "$source" | cmp -s - "$object"; then
+        echo "$object does not come from $source: run make bpf" >&2
+        exit 1
+    fi
+done

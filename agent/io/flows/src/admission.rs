@@ -1,0 +1,232 @@
+//! Gives busy flows their permits, and ends these.
+//!
+//! A permit requires what the witness cannot see:
+//!
+//! - The flow arrives by the device of the route to its source. Otherwise a forged packet could get the lease of a true one.
+//! - That device has no qdisc for arriving packets.
+//! - The flow leaves to a pod, or to a peer by VXLAN.
+//! - No other program has marked or labelled the connection, or translates its content.
+//!
+//! Connection tracking misses most packets of such a connection. So it is prepared at the start of each permit
+//! ([`Connection::tolerate_gaps`]), and corrected at the end ([`Connection::end_gaps`]).
+
+use std::collections::BTreeMap;
+use std::io::PipeReader;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context as _, Result, ensure};
+use netlink_sys::protocols::NETLINK_NETFILTER;
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
+use tokio::sync::watch;
+use weave_kernel::Netlink;
+use weave_kernel::conntrack::Connection;
+use weave_kernel::names::bridge_name;
+use weave_proto::local::status::ReceivedTraffic;
+
+use crate::Published;
+use crate::devices::{Device, Devices, TUNNELS};
+use crate::layout::{Entry, Flow};
+use crate::programs::{Program, Programs};
+
+/// The size of the map. Further flows take the ordinary way.
+const MAX_FLOWS: usize = 8192;
+/// After this time, a flow must be busy again, and still meet the requirements.
+const PERMIT_LIFETIME: Duration = Duration::from_secs(10);
+/// How often permits end, counters are read, and new devices get their programs.
+const TICK: Duration = Duration::from_secs(1);
+/// The same while there are no permits.
+const IDLE_TICK: Duration = Duration::from_secs(5);
+/// So many reports of one device are examined per tick. So a pod has less than a third of all permits.
+const MAX_REPORTS_PER_DEVICE: usize = 250;
+/// Further reports wait for the next tick, or are lost. So pods cannot keep the agent busy.
+const MAX_REPORTS: usize = 4000;
+const TOO_MANY: &str = "there are too many busy flows, and some take the ordinary way";
+
+struct Permit {
+    end: Instant,
+    is_from_peer: bool,
+    /// What the entry had counted when it was last read.
+    counted: ReceivedTraffic,
+}
+
+pub(crate) struct Admission<'a> {
+    programs: Programs,
+    devices: Devices,
+    tracking: Netlink,
+    published: &'a watch::Sender<Published>,
+    permits: BTreeMap<Flow, Permit>,
+    /// The index of the bridge.
+    bridge: Option<u32>,
+    /// The devices with a qdisc for arriving packets, and when they were listed.
+    limited: Option<(Vec<u32>, Instant)>,
+    /// The number of reports since the last tick, by device.
+    reports: BTreeMap<u32, usize>,
+    /// Whether the permits of a killed agent are ended.
+    has_cleaned_up: bool,
+}
+
+impl<'a> Admission<'a> {
+    pub(crate) fn new(programs: Programs, published: &'a watch::Sender<Published>) -> Result<Self> {
+        Ok(Self {
+            programs,
+            devices: Devices::open()?,
+            tracking: Netlink::open(NETLINK_NETFILTER)?,
+            published,
+            permits: BTreeMap::new(),
+            bridge: None,
+            limited: None,
+            reports: BTreeMap::new(),
+            has_cleaned_up: false,
+        })
+    }
+
+    /// Runs until the other end of `handle` is closed, and then ends all permits.
+    pub(crate) fn run(mut self, handle: &PipeReader) -> Result<()> {
+        let (mut ticked_at, mut failure) = (Instant::now(), None);
+        loop {
+            let is_idle = self.permits.is_empty() && self.reports.is_empty() && self.bridge.is_some();
+            let left = (ticked_at + if is_idle { IDLE_TICK } else { TICK })
+                .saturating_duration_since(Instant::now());
+            let takes_reports = self.reports.values().sum::<usize>() < MAX_REPORTS;
+            let mut awaited =
+                [PollFd::new(handle, PollFlags::IN), PollFd::new(&self.programs.reports, PollFlags::IN)];
+            let timeout = Timespec::try_from(left)?;
+            rustix::io::retry_on_intr(|| poll(&mut awaited[..=usize::from(takes_reports)], Some(&timeout)))?;
+            if !awaited[0].revents().is_empty() {
+                return self.end_permits(Instant::now() + PERMIT_LIFETIME);
+            }
+            let mut result = Ok(());
+            if left.is_zero() {
+                ticked_at = Instant::now();
+                result = self.tick(ticked_at);
+            } else if takes_reports && let Some(flow) = self.next_report() {
+                result = self.on_report(flow, Instant::now());
+            }
+            let newest = result.err().map(|error| (format!("{error:#}"), Instant::now() + PERMIT_LIFETIME));
+            failure = newest.or_else(|| failure.filter(|(_, until)| Instant::now() < *until));
+            self.publish(failure.as_ref().map(|(reason, _)| reason));
+        }
+    }
+
+    fn next_report(&mut self) -> Option<Flow> {
+        Some(Flow(self.programs.reports.next()?.as_ref().try_into().ok()?))
+    }
+
+    fn publish(&self, reason: Option<&String>) {
+        self.published.send_if_modified(|Published { status, .. }| {
+            status.flows = self.permits.len();
+            let is_new = status.reason.as_ref() != reason;
+            if is_new && let Some(reason) = reason {
+                tracing::info!(reason, "some flows are not cached");
+            }
+            status.reason = reason.cloned();
+            is_new
+        });
+    }
+
+    /// Ends the permits of closed connections, and those that end until `time`.
+    fn end_permits(&mut self, time: Instant) -> Result<()> {
+        let mut result = Ok(());
+        for (flow, end) in self.permits.iter().map(|(&flow, permit)| (flow, permit.end)).collect::<Vec<_>>() {
+            if self.count(flow).is_none_or(|entry| entry.is_closed()) || end <= time {
+                let ended = self.end_permit(flow);
+                result = result.and(ended);
+            }
+        }
+        result
+    }
+
+    /// Ends the gaps of connections that had a permit when an earlier agent was killed.
+    fn clean_up(&mut self) -> Result<()> {
+        if !self.has_cleaned_up && self.devices.has_port()? {
+            let is_pod = |address| self.devices.towards(address).is_some_and(|device| device.is_port());
+            let connections =
+                Connection::with_gaps(&self.tracking).context("cannot list the tracked connections")?;
+            for connection in
+                connections.iter().filter(|it| is_pod(it.original.source) || is_pod(it.replies.source))
+            {
+                connection.end_gaps(&self.tracking).context("cannot change a tracked connection")?;
+            }
+        }
+        self.has_cleaned_up = true;
+        Ok(())
+    }
+
+    fn tick(&mut self, now: Instant) -> Result<()> {
+        self.reports.clear();
+        let (cleaned, ended) = (self.clean_up(), self.end_permits(now));
+        if let Some(bridge) = Device::named(bridge_name()) {
+            self.bridge = Some(bridge.index);
+            self.programs.attach(Program::Notice, &bridge, now)?;
+        }
+        for tunnel in TUNNELS.into_iter().filter_map(Device::named) {
+            self.programs.attach(Program::Repeat, &tunnel, now)?;
+        }
+        self.programs.detach_unused(now);
+        cleaned.and(ended)
+    }
+
+    fn on_report(&mut self, flow: Flow, now: Instant) -> Result<()> {
+        let reports = self.reports.entry(flow.device()).or_default();
+        *reports += 1;
+        ensure!(*reports <= MAX_REPORTS_PER_DEVICE, TOO_MANY);
+        let tuple = flow.tuple();
+        let Some(input) = self.devices.towards(tuple.source) else { return Ok(()) };
+        if self.is_limited(&input, now)? {
+            return Ok(());
+        }
+        if Some(flow.device()) == self.bridge && input.is_port() {
+            return self.programs.attach(Program::Repeat, &input, now);
+        }
+        let is_new = !self.permits.contains_key(&flow);
+        if flow.device() != input.index {
+            return Ok(());
+        }
+        ensure!(!is_new || self.permits.len() < MAX_FLOWS, TOO_MANY);
+        let found = Connection::find(&self.tracking, tuple).context("cannot read a tracked connection")?;
+        let Some(connection) = found.filter(|connection| connection.is_plain) else { return Ok(()) };
+        let translated = connection.translate(tuple);
+        let Some(output) = self.devices.towards(translated.destination) else { return Ok(()) };
+        self.programs.attach(Program::Repeat, &input, now)?;
+        self.programs.attach(Program::Witness, &output, now)?;
+        connection.tolerate_gaps(&self.tracking).context("cannot change a tracked connection")?;
+        if is_new || self.count(flow).is_none_or(|entry| entry.is_closed()) {
+            self.programs.flows.insert(flow.0, Entry::new(translated).0, 0).context("cannot add a flow")?;
+            let (end, counted) = (now + PERMIT_LIFETIME, ReceivedTraffic::default());
+            self.permits.insert(flow, Permit { end, is_from_peer: !input.is_port(), counted });
+        }
+        Ok(())
+    }
+
+    fn is_limited(&mut self, device: &Device, now: Instant) -> Result<bool> {
+        let known = self.limited.take().filter(|(_, listed_at)| now < *listed_at + TICK);
+        let listed = known.map_or_else(|| self.devices.with_ingress_qdisc().map(|found| (found, now)), Ok)?;
+        Ok(self.limited.insert(listed).0.contains(&device.index))
+    }
+
+    fn end_permit(&mut self, flow: Flow) -> Result<()> {
+        self.permits.remove(&flow);
+        self.programs.flows.remove(&flow.0).context("cannot remove a flow")?;
+        let found =
+            Connection::find(&self.tracking, flow.tuple()).context("cannot read a tracked connection")?;
+        found.map_or(Ok(()), |it| it.end_gaps(&self.tracking)).context("cannot change a tracked connection")
+    }
+
+    /// Adds what a flow's entry has counted since the last call to the sums. Returns the entry.
+    fn count(&mut self, flow: Flow) -> Option<Entry> {
+        let permit = self.permits.get_mut(&flow)?;
+        let entry = Entry(self.programs.flows.get(&flow.0, 0).ok()?);
+        let (before, now) = (std::mem::replace(&mut permit.counted, entry.traffic()), entry.traffic());
+        let (packets, bytes) =
+            (now.packets.saturating_sub(before.packets), now.bytes.saturating_sub(before.bytes));
+        self.published.send_if_modified(|published| {
+            published.status.packets += packets;
+            if permit.is_from_peer && packets > 0 {
+                let sum = published.received.entry(flow.peer()).or_default();
+                (sum.packets, sum.bytes) = (sum.packets + packets, sum.bytes + bytes);
+            }
+            false
+        });
+        Some(entry)
+    }
+}

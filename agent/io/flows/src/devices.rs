@@ -1,0 +1,96 @@
+//! Finds the devices by which packets arrive and leave.
+
+use std::io;
+use std::net::IpAddr;
+use std::os::fd::AsFd as _;
+
+use netlink_packet_route::link::LinkMessage;
+use netlink_packet_route::route::{RouteAttribute, RouteMessage};
+use netlink_packet_route::tc::{TcHandle, TcMessage};
+use netlink_packet_route::{AddressFamily, RouteNetlinkMessage};
+use weave_kernel::names::{VXLAN, VXLAN6, bridge_name, port_prefix};
+use weave_kernel::{KernelError, Netlink, read_u32, sys};
+
+/// The VXLAN devices between pods of different nodes.
+pub(crate) const TUNNELS: [&str; 2] = [VXLAN, VXLAN6];
+
+/// Where the index is in `struct ifinfomsg` and `struct tcmsg`.
+const DEVICE_INDEX: usize = 4;
+/// Where the parent is in `struct tcmsg`.
+const QDISC_PARENT: usize = 12;
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct Device {
+    pub(crate) index: u32,
+    pub(crate) name: String,
+}
+
+impl Device {
+    pub(crate) fn named(name: &str) -> Option<Self> {
+        Some(Self { index: sys::link_index(name).ok()?, name: name.to_owned() })
+    }
+
+    /// Returns whether a pod is behind the device.
+    pub(crate) fn is_port(&self) -> bool {
+        self.name.starts_with(port_prefix())
+    }
+}
+
+/// Asks the kernel about routes and devices.
+pub(crate) struct Devices(Netlink);
+
+impl Devices {
+    pub(crate) fn open() -> Result<Self, KernelError> {
+        Netlink::open_route().map(Self)
+    }
+
+    /// Returns the device of the route to an address, if that is a pod's port or one of the [`TUNNELS`].
+    pub(crate) fn towards(&self, address: IpAddr) -> Option<Device> {
+        let mut request = RouteMessage::default();
+        (request.header.address_family, request.header.destination_prefix_length) =
+            if address.is_ipv4() { (AddressFamily::Inet, 32) } else { (AddressFamily::Inet6, 128) };
+        request.attributes.push(RouteAttribute::Destination(address.into()));
+        // The kernel answers with an error if there is no route.
+        let RouteNetlinkMessage::NewRoute(route) =
+            self.0.find(RouteNetlinkMessage::GetRoute(request)).ok()?
+        else {
+            return None;
+        };
+        let index = route.attributes.iter().find_map(|attribute| {
+            if let RouteAttribute::Oif(index) = attribute { Some(*index) } else { None }
+        })?;
+        let name = rustix::net::netdevice::index_to_name(self.0.as_fd(), index).ok()?;
+        if let IpAddr::V6(address) = address
+            && name == bridge_name()
+        {
+            // A pod's IPv6 address ends with its IPv4 address, and only that has a route to the port.
+            return self.towards(IpAddr::from(*address.octets().last_chunk::<4>()?)).filter(Device::is_port);
+        }
+        Some(Device { index, name })
+            .filter(|device| device.is_port() || TUNNELS.contains(&device.name.as_str()))
+    }
+
+    /// Returns whether the node has a pod.
+    pub(crate) fn has_port(&self) -> Result<bool, KernelError> {
+        let is_port = |_, link: &[u8]| {
+            let name =
+                rustix::net::netdevice::index_to_name(self.0.as_fd(), read_u32(link, DEVICE_INDEX)?).ok()?;
+            name.starts_with(port_prefix()).then_some(())
+        };
+        Ok(!self
+            .0
+            .list_with("links", RouteNetlinkMessage::GetLink(LinkMessage::default()), is_port)?
+            .is_empty())
+    }
+
+    /// Returns the indices of the devices that have a qdisc for arriving packets. The plugin `bandwidth` limits a pod there, and
+    /// the cache comes before it.
+    pub(crate) fn with_ingress_qdisc(&self) -> io::Result<Vec<u32>> {
+        let device = |_, qdisc: &[u8]| {
+            read_u32(qdisc, DEVICE_INDEX)
+                .filter(|_| read_u32(qdisc, QDISC_PARENT) == Some(TcHandle::INGRESS.into()))
+        };
+        let request = RouteNetlinkMessage::GetQueueDiscipline(TcMessage::default());
+        self.0.list_with("qdiscs", request, device).map_err(io::Error::other)
+    }
+}

@@ -1,0 +1,151 @@
+//! The flow cache: lets most packets of a busy flow skip the bridge, the routes and netfilter. A *flow* is one direction of a TCP
+//! or UDP connection.
+//!
+//! ```text
+//!   port or weave-vx ── repeat ─┬─ no lease: guard, bridge, NAT, policies, routes, other firewalls ── witness ─┬─ port or weave-vx
+//!                               └─ lease: the changes that the witness has seen ───────────────────────────────┘
+//! ```
+//! The cache decides nothing, and knows neither policies nor peers. Its programs are in `bpf/cache.c`.
+//!
+//! 1. `repeat` counts the packets of each flow, and reports a busy one.
+//! 2. The agent gives the flow a *permit* for ten seconds, with the translation that connection tracking has for it ([`admission`]).
+//! 3. The next packet takes the ordinary way. If it reaches `witness` as expected, the flow has a *lease* for 100 ms.
+//! 4. `repeat` changes and forwards packets like that one, unless they are larger. After the lease, step 3 follows again.
+//!
+//! So each change of the ordinary way applies within 100 ms, whoever makes it. The programs end with the agent's process.
+//! docs/adr/0023 has the reasons.
+//!
+//! The crate also loads the agent's only other program, which serves encrypted tunnels ([`steering`]).
+
+mod admission;
+mod devices;
+mod layout;
+mod programs;
+mod steering;
+
+use std::collections::BTreeMap;
+use std::io::{self, PipeWriter};
+
+use anyhow::{Result, ensure};
+use aya::{EbpfLoader, VerifierLogLevel};
+use rustix::thread::{CapabilitySet, capabilities};
+use tokio::sync::{oneshot, watch};
+use weave_kernel::tun::Steering;
+use weave_proto::PeerName;
+use weave_proto::local::status::{CacheState, FlowCacheStatus, PeerTraffic, ReceivedTraffic};
+
+use self::admission::Admission;
+use self::programs::Programs;
+
+/// What the cache's thread publishes. Receivers are notified only of a new state or problem.
+#[derive(Debug, Default)]
+struct Published {
+    status: FlowCacheStatus,
+    /// The cached packets that arrived by VXLAN.
+    received: BTreeMap<PeerName, ReceivedTraffic>,
+    /// Why encrypted tunnels have no express queue.
+    warning: Option<String>,
+}
+
+/// The handle of the cache's thread. The cache ends when it is dropped.
+#[derive(Debug)]
+pub struct FlowCache {
+    published: watch::Sender<Published>,
+    changes: watch::Receiver<Published>,
+    /// The end of the pipe ends the thread, and the end of the thread closes the channel.
+    thread: Option<(PipeWriter, oneshot::Receiver<()>)>,
+}
+
+impl FlowCache {
+    /// Returns a cache that the operator has switched off.
+    #[must_use]
+    pub fn off() -> Self {
+        let (published, changes) = watch::channel(Published::default());
+        Self { published, changes, thread: None }
+    }
+
+    /// Starts the thread in the network namespace of the caller. If the kernel refuses the cache, the status says why.
+    ///
+    /// # Errors
+    /// Returns an error if no thread can be created.
+    pub fn start(steering: Option<Steering>) -> io::Result<Self> {
+        let (cache, (handle, alive), (running, ended)) = (Self::off(), io::pipe()?, oneshot::channel());
+        let published = cache.published.clone();
+        published.send_modify(|it| it.status.state = CacheState::On);
+        std::thread::Builder::new().name("weave-flows".to_owned()).spawn(move || {
+            let programs = load(steering, &published);
+            // The loader has read the descriptions of all types of the kernel.
+            weave_kernel::sys::release_free_memory();
+            if let Err(error) =
+                programs.and_then(|programs| Admission::new(programs, &published)?.run(&handle))
+            {
+                let reason = format!("{error:#}");
+                tracing::info!(reason, "all packets take the ordinary way, without the flow cache");
+                published.send_modify(|Published { status, .. }| {
+                    (status.state, status.reason, status.flows) = (CacheState::Unavailable, Some(reason), 0);
+                });
+            }
+            drop(running);
+        })?;
+        Ok(Self { thread: Some((alive, ended)), ..cache })
+    }
+
+    /// Returns when all flows take the ordinary way, and connection tracking is corrected.
+    pub async fn stop(&mut self) {
+        if let Some((alive, ended)) = self.thread.take() {
+            drop(alive);
+            drop(ended.await);
+        }
+    }
+
+    /// Returns the status. Its counters are up to a second old.
+    #[must_use]
+    pub fn status(&self) -> FlowCacheStatus {
+        self.changes.borrow().status.clone()
+    }
+
+    /// Returns a warning if encrypted tunnels lack their program.
+    #[must_use]
+    pub fn warning(&self) -> Option<String> {
+        self.changes.borrow().warning.clone()
+    }
+
+    /// Waits until the status has changed in more than its counters. Cancel-safe.
+    pub async fn changed(&mut self) {
+        // `self` has a sender, so the channel stays open.
+        let _ = self.changes.changed().await;
+    }
+
+    /// Adds the cached packets to those that the firewall has counted. Forgets the peers that are not listed.
+    pub fn add_received(&self, peers: &mut BTreeMap<PeerName, PeerTraffic>) {
+        self.published.send_if_modified(|published| {
+            published.received.retain(|peer, cached| {
+                let Some(sum) = peers.get_mut(peer) else { return false };
+                sum.received_packets += cached.packets;
+                sum.received_bytes += cached.bytes;
+                true
+            });
+            false
+        });
+    }
+}
+
+/// Returns whether the agent has the right to load programs.
+#[must_use]
+pub fn is_permitted() -> bool {
+    capabilities(None).is_ok_and(|it| it.effective.intersects(CapabilitySet::BPF | CapabilitySet::SYS_ADMIN))
+}
+
+/// Loads all programs, and returns those of the cache.
+fn load(steering: Option<Steering>, published: &watch::Sender<Published>) -> Result<Programs> {
+    ensure!(is_permitted(), "the agent lacks the capability BPF");
+    let mut loader = EbpfLoader::new();
+    loader.btf(None).verifier_log_level(VerifierLogLevel::DISABLE);
+    if let Some(Err(error)) = steering.map(|steering| steering::attach(&mut loader, steering)) {
+        let warning = format!(
+            "requests in encrypted tunnels wait behind streams, because the kernel refuses a BPF program: {error:#}"
+        );
+        published.send_modify(|it| it.warning = Some(warning));
+    }
+    Programs::load(&mut loader)
+}

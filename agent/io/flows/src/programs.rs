@@ -1,0 +1,101 @@
+//! Loads the programs into the kernel, and attaches them to devices.
+
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context as _, Result, ensure};
+use aya::maps::{HashMap, MapData, RingBuf};
+use aya::programs::tc::{SchedClassifierLink, TcAttachOptions};
+use aya::programs::{LinkOrder, ProgramError, SchedClassifier, TcAttachType};
+use aya::{Ebpf, EbpfLoader, include_bytes_aligned};
+
+use crate::devices::Device;
+use crate::layout::{EntryBytes, FlowBytes};
+
+/// How long a program stays on a device after it was last needed.
+const LINK_LIFETIME: Duration = Duration::from_secs(60);
+
+/// The programs of `bpf/cache.c`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Program {
+    Repeat,
+    Witness,
+    Notice,
+}
+
+impl Program {
+    const fn name(self) -> &'static str {
+        match self {
+            Self::Repeat => "weave_repeat",
+            Self::Witness => "weave_witness",
+            Self::Notice => "weave_notice",
+        }
+    }
+}
+
+/// The loaded programs and their maps.
+pub(crate) struct Programs {
+    object: Ebpf,
+    pub(crate) flows: HashMap<MapData, FlowBytes, EntryBytes>,
+    /// The busy flows.
+    pub(crate) reports: RingBuf<MapData>,
+    /// By the device's index, with the time when they were last needed. A link detaches its program when it is dropped.
+    links: BTreeMap<(u32, Program), (SchedClassifierLink, Instant)>,
+}
+
+impl Programs {
+    /// Loads the programs, and attaches none.
+    pub(crate) fn load(loader: &mut EbpfLoader<'_>) -> Result<Self> {
+        let object = loader.load(include_bytes_aligned!("../bpf/cache.o"));
+        let mut object = object.context("the kernel or a seccomp profile refuses BPF maps")?;
+        for program in [Program::Repeat, Program::Witness, Program::Notice] {
+            let loaded = classifier(&mut object, program)?.load();
+            loaded.with_context(|| format!("the kernel refuses the program {}", program.name()))?;
+        }
+        let mut map = |name| object.take_map(name).with_context(|| format!("the map {name} is missing"));
+        let (flows, reports) = (map("weave_flows")?.try_into()?, map("weave_reports")?.try_into()?);
+        check_support()?;
+        Ok(Self { object, flows, reports, links: BTreeMap::new() })
+    }
+
+    /// Attaches a program behind those of others, unless the device has it. That takes the kernel some milliseconds, in which
+    /// no pod can be attached. So only busy pods get programs.
+    pub(crate) fn attach(&mut self, program: Program, device: &Device, now: Instant) -> Result<()> {
+        if let Some((_, needed_at)) = self.links.get_mut(&(device.index, program)) {
+            *needed_at = now;
+            return Ok(());
+        }
+        let hook = if program == Program::Witness { TcAttachType::Egress } else { TcAttachType::Ingress };
+        let classifier = classifier(&mut self.object, program)?;
+        match classifier.attach_with_options(&device.name, hook, TcAttachOptions::TcxOrder(LinkOrder::last()))
+        {
+            Ok(link) => drop(self.links.insert((device.index, program), (classifier.take_link(link)?, now))),
+            Err(_) if Device::named(&device.name).as_ref() != Some(device) => {}
+            Err(error) => {
+                return Err(error).with_context(|| format!("cannot attach a program to {}", device.name));
+            }
+        }
+        Ok(())
+    }
+
+    /// Detaches the programs that are no longer needed.
+    pub(crate) fn detach_unused(&mut self, now: Instant) {
+        self.links.retain(|_, (_, needed_at)| now < *needed_at + LINK_LIFETIME);
+    }
+}
+
+fn classifier(object: &mut Ebpf, program: Program) -> Result<&mut SchedClassifier> {
+    let found = object.program_mut(program.name());
+    Ok(found.with_context(|| format!("the program {} is missing", program.name()))?.try_into()?)
+}
+
+/// Returns an error unless the kernel has TCX. A filter of tc would outlast the agent, and take the place that the plugin
+/// `bandwidth` needs.
+fn check_support() -> Result<()> {
+    let found = SchedClassifier::query_tcx("lo", TcAttachType::Ingress);
+    // Later calls fail if the device has programs that the agent may not inspect.
+    let is_missing =
+        matches!(found, Err(ProgramError::SyscallError(error)) if error.call == "bpf_prog_query");
+    ensure!(!is_missing, "the kernel lacks TCX, which Linux has since 6.6");
+    Ok(())
+}

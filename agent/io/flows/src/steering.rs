@@ -1,0 +1,29 @@
+//! Keeps requests in encrypted tunnels from waiting behind streams.
+//!
+//! Queue 0 of `weave-tun` is the *express* queue, and the others are *bulk* queues. Each has its own thread and socket on both
+//! nodes, and on a relay. `bpf/steering.c` chooses the queue:
+//!
+//! - A flow begins in the express queue, like a new flow of fq_codel (RFC 8290).
+//! - With its first large packet, it moves to the bulk queue of its hash. So it does if the express queue has too many packets.
+//! - It returns after a pause. So only the packets just before the move can be overtaken.
+//! - TCP segments that only acknowledge always take the bulk queue.
+
+use std::os::fd::AsFd as _;
+
+use anyhow::{Context as _, Result};
+use aya::maps::Array;
+use aya::programs::SocketFilter;
+use aya::{EbpfLoader, include_bytes_aligned};
+use weave_kernel::tun::Steering;
+
+/// Loads the program, and gives it to the device. It stays there until the next agent opens the device.
+pub(crate) fn attach(loader: &mut EbpfLoader<'_>, steering: Steering) -> Result<()> {
+    let mut object = loader.load(include_bytes_aligned!("../bpf/steering.o"))?;
+    let mut express: Array<_, [u32; 3]> =
+        object.map_mut("weave_express").context("the map is missing")?.try_into()?;
+    express.set(0, [u32::from(steering.queues) - 1, 0, 0], 0)?;
+    let program: &mut SocketFilter =
+        object.program_mut("weave_steer").context("the program is missing")?.try_into()?;
+    program.load()?;
+    Ok(steering.attach(program.fd()?.as_fd())?)
+}
