@@ -21,6 +21,9 @@ const STOP_TIMEOUT: Duration = Duration::from_secs(10);
 /// The `PATH` of daemons.
 pub const SYSTEM_PATH: &str = "/usr/sbin:/usr/bin:/sbin:/bin";
 
+/// The agent's capabilities in the manifest. The kernel makes BPF programs slower if their loader has no more than these.
+pub const SHIPPED_CAPABILITIES: [&str; 4] = ["net_admin", "net_raw", "dac_override", "bpf"];
+
 /// The flags of `weave launch` that a test chooses.
 #[derive(Debug, Clone, Default)]
 pub struct AgentOptions {
@@ -41,6 +44,13 @@ pub struct AgentOptions {
 }
 
 impl AgentOptions {
+    /// Leaves the agent only these capabilities, in the words of `setpriv`.
+    #[must_use]
+    pub fn capabilities(self, names: &[&str]) -> Self {
+        let kept = format!("--bounding-set=-all,+{}", names.join(",+"));
+        Self { wrapper: vec!["setpriv".to_owned(), kept], ..self }
+    }
+
     /// An agent that dials `peers` and takes part in the first split of the range among `founders` peers.
     #[must_use]
     pub fn founder(founders: usize, peers: &[&Host]) -> Self {

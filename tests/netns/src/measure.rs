@@ -4,7 +4,7 @@
 //! Otherwise the scheduler's placement of the threads would change the result more than the networks under test do.
 
 use std::io::{Read as _, Write as _};
-use std::net::{IpAddr, Ipv4Addr, TcpListener, TcpStream, UdpSocket};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpListener, TcpStream, UdpSocket};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::thread;
@@ -37,6 +37,20 @@ pub struct Path<'a> {
     pub to: &'a Netns,
     /// The receiver's address.
     pub address: IpAddr,
+    /// The address of a Service that leads to the receiver, if the sender uses it.
+    pub service: Option<IpAddr>,
+}
+
+impl<'a> Path<'a> {
+    /// Creates a path without a Service.
+    pub fn new(from: &'a Netns, to: &'a Netns, address: impl Into<IpAddr>) -> Self {
+        Self { from, to, address: address.into(), service: None }
+    }
+
+    /// Returns where to send, in order to reach a socket of the receiver.
+    fn target(self, socket: SocketAddr) -> SocketAddr {
+        SocketAddr::new(self.service.unwrap_or(self.address), socket.port())
+    }
 }
 
 /// Returns the throughput of `streams` TCP connections together, in Gb/s.
@@ -137,7 +151,7 @@ pub fn udp_flood(path: Path<'_>, flood: Flood, period: Duration) -> Result<Flood
 /// Returns how many TCP connections per second a client can open, one after the other.
 pub fn connections_per_second(path: Path<'_>, period: Duration) -> Result<f64> {
     let listener = path.to.enter(|| TcpListener::bind((path.address, 0)))?.context("listening")?;
-    let server = listener.local_addr()?;
+    let server = path.target(listener.local_addr()?);
     let ending = AtomicBool::new(false);
     thread::scope(|scope| {
         scope.spawn(|| {
@@ -231,7 +245,7 @@ fn udp_sockets(path: Path<'_>) -> Result<(UdpSocket, UdpSocket)> {
         receiver.join_multicast_v4(&group, &Ipv4Addr::UNSPECIFIED)?;
     }
     let sender = path.from.enter(|| UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0)))??;
-    sender.connect((path.address, receiver.local_addr()?.port()))?;
+    sender.connect(path.target(receiver.local_addr()?))?;
     Ok((sender, receiver))
 }
 
@@ -261,7 +275,7 @@ struct TcpLoad {
 impl TcpLoad {
     fn start(path: Path<'_>, streams: usize) -> Result<Self> {
         let listener = path.to.enter(|| TcpListener::bind((path.address, 0)))??;
-        let target = listener.local_addr()?;
+        let target = path.target(listener.local_addr()?);
         let mut load = Self { ending: Arc::default(), received: Arc::default(), threads: Vec::new() };
         let pinned = streams == 1;
         for _ in 0..streams {

@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Result;
+use weave_netns::agent::SHIPPED_CAPABILITIES;
 use weave_netns::host::{UPLINK, wire};
 use weave_netns::measure::{self, Flood, Path};
 use weave_netns::ns::Netns;
@@ -23,8 +24,10 @@ pub(crate) const PERIOD: Duration = Duration::from_millis(700);
 const SLICE: Duration = Duration::from_millis(230);
 /// The number of slices per network and round. The round's value is their mean.
 const SLICES: u8 = 3;
-/// The part of the hand-made network's speed that fastdp must reach.
+/// The part of the hand-made network's speed that fastdp must reach where the flow cache cannot help.
 const SHARE: f64 = 0.95;
+/// The address of a Service that leads to the receiving pod.
+const SERVICE: Ipv4Addr = Ipv4Addr::new(10, 96, 0, 20);
 /// Weave's address range.
 pub(crate) const UNIVERSE: &str = "10.32.0.0/12";
 
@@ -37,11 +40,21 @@ pub(crate) enum Measurement {
     RoundTrip,
     RoundTripLoaded,
     Tcp1NoOffload,
+    Connections,
 }
 
 impl Measurement {
-    pub(crate) const ALL: [Self; 6] =
-        [Self::Tcp1, Self::Tcp4, Self::Udp, Self::RoundTrip, Self::RoundTripLoaded, Self::Tcp1NoOffload];
+    pub(crate) const ALL: [Self; 7] = [
+        Self::Tcp1,
+        Self::Tcp4,
+        Self::Udp,
+        Self::RoundTrip,
+        Self::RoundTripLoaded,
+        Self::Tcp1NoOffload,
+        Self::Connections,
+    ];
+    /// What is also measured through a Service.
+    pub(crate) const OF_SERVICES: [Self; 2] = [Self::Tcp1, Self::RoundTrip];
 
     /// Returns the measurements of a subset.
     pub(crate) fn named(name: &str) -> Option<&'static [Self]> {
@@ -49,22 +62,24 @@ impl Measurement {
             "streams" => Some(&[Self::Tcp1, Self::Tcp4, Self::Tcp1NoOffload]),
             "floods" => Some(&[Self::Udp]),
             "trips" => Some(&[Self::RoundTrip, Self::RoundTripLoaded]),
+            "connections" => Some(&[Self::Connections]),
             _ => None,
         }
     }
 
     /// Returns the name, unit and goal of each row.
-    fn rows(self) -> Vec<(&'static str, &'static str, Goal)> {
+    pub(crate) fn rows(self) -> Vec<(&'static str, &'static str, Goal)> {
         let (high, low) = (Goal::AtLeast(SHARE), Goal::AtMost(1.0 / SHARE));
         match self {
-            Self::Tcp1 => vec![("tcp1", "Gb/s", high)],
-            Self::Tcp4 => vec![("tcp4", "Gb/s", high)],
-            Self::Udp => vec![("udp_pps", "kpps", high), ("udp_cpu", "ns", Goal::None)],
-            Self::RoundTrip => vec![("rtt_p50", "us", low), ("rtt_p99", "us", Goal::None)],
+            Self::Tcp1 => vec![("tcp1", "Gb/s", Goal::AtLeast(1.1))],
+            Self::Tcp4 => vec![("tcp4", "Gb/s", Goal::AtLeast(1.1))],
+            Self::Udp => vec![("udp_pps", "kpps", Goal::AtLeast(1.25)), ("udp_cpu", "ns", Goal::None)],
+            Self::RoundTrip => vec![("rtt_p50", "us", Goal::AtMost(0.8)), ("rtt_p99", "us", Goal::None)],
             Self::RoundTripLoaded => {
                 vec![("rtt_p50_loaded", "us", low), ("rtt_p99_loaded", "us", Goal::None)]
             }
             Self::Tcp1NoOffload => vec![("tcp1_nooffload", "Gb/s", high)],
+            Self::Connections => vec![("connect_rate", "1/s", high)],
         }
     }
 
@@ -78,6 +93,7 @@ impl Measurement {
                 let flood = measure::udp_flood(path, Flood::SMALLEST, SLICE)?;
                 vec![flood.kilopackets, flood.nanoseconds]
             }
+            Self::Connections => vec![measure::connections_per_second(path, SLICE)?],
             Self::RoundTrip => both(measure::round_trips(path, SLICE)?),
             Self::RoundTripLoaded => both(measure::round_trips_loaded(path, SLICE)?),
         })
@@ -100,19 +116,16 @@ impl HandMade {
         let pods = [made[0].pod(&hosts[0], "a")?, made[1].pod(&hosts[1], "b")?];
         let nodes = [hosts[0].ns()?, hosts[1].ns()?];
         nodes.iter().try_for_each(|node| load_nat(node, reference::UNIVERSE))?;
+        add_service(&nodes[0], pods[1].address)?;
         Ok(Self { hosts, nodes, pods })
     }
 
     fn path(&self) -> Path<'_> {
-        Path {
-            from: &self.pods[0].namespace,
-            to: &self.pods[1].namespace,
-            address: self.pods[1].address.into(),
-        }
+        Path::new(&self.pods[0].namespace, &self.pods[1].namespace, self.pods[1].address)
     }
 
     fn underlay(&self) -> Path<'_> {
-        Path { from: &self.nodes[0], to: &self.nodes[1], address: self.hosts[1].address().into() }
+        Path::new(&self.nodes[0], &self.nodes[1], self.hosts[1].address())
     }
 }
 
@@ -131,13 +144,15 @@ impl WeaveNetwork {
     /// As [`Self::set_up`], with another name and with agent options that `choose` changes.
     pub(crate) fn with(lab: &Lab, name: &str, choose: impl Fn(AgentOptions) -> AgentOptions) -> Result<Self> {
         let hosts = pair(lab, name)?;
-        hosts[0].launch(&choose(AgentOptions::founder(2, &[&hosts[1]])))?;
-        hosts[1].launch(&choose(AgentOptions::founder(2, &[&hosts[0]])))?;
+        for (host, peer) in [(&hosts[0], &hosts[1]), (&hosts[1], &hosts[0])] {
+            host.launch(&choose(AgentOptions::founder(2, &[peer]).capabilities(&SHIPPED_CAPABILITIES)))?;
+        }
         hosts.iter().try_for_each(|host| host.wait_ready())?;
         hosts[0].wait_connected(&[&hosts[1]])?;
         let pods = [hosts[0].pod("a")?, hosts[1].pod("b")?];
         let nodes = [hosts[0].ns()?, hosts[1].ns()?];
         nodes.iter().try_for_each(|node| load_nat(node, UNIVERSE))?;
+        add_service(&nodes[0], pods[1].address())?;
         Ok(Self { hosts, nodes, pods })
     }
 
@@ -163,7 +178,7 @@ impl WeaveNetwork {
     }
 
     pub(crate) fn path(&self) -> Path<'_> {
-        Path { from: self.pods[0].ns(), to: self.pods[1].ns(), address: self.pods[1].address().into() }
+        Path::new(self.pods[0].ns(), self.pods[1].ns(), self.pods[1].address())
     }
 }
 
@@ -180,6 +195,12 @@ pub(crate) fn ours(settings: &Settings, rounds: usize, measurements: &[Measureme
             let [ours, hand_made, underlay] = values.as_slice() else { continue };
             rows.push(Row::paired(&format!("fastdp_{name}"), unit, goal, ours, hand_made));
             rows.push(Row::paired(&format!("fastdp_{name}_to_underlay"), unit, Goal::None, ours, underlay));
+        }
+        if Measurement::OF_SERVICES.contains(&measurement) {
+            let samples =
+                take_turns(measurement, &[paths[0], paths[1]].map(through_service), &nodes, rounds)?;
+            let ((name, unit, goal), values) = (measurement.rows()[0], &samples[0]);
+            rows.push(Row::paired(&format!("service_{name}"), unit, goal, &values[0], &values[1]));
         }
     }
     Ok(rows)
@@ -251,6 +272,15 @@ pub(crate) fn load_nat(node: &Netns, universe: &str) -> Result<()> {
            ip saddr {universe} ip daddr != {universe} masquerade; }}\n}}\n"
     ))
     .map(drop)
+}
+
+/// Makes a node translate [`SERVICE`] to a pod's address, as kube-proxy does.
+fn add_service(node: &Netns, pod: Ipv4Addr) -> Result<()> {
+    node.nft(&format!("add rule ip cluster_nat services ip daddr {SERVICE} dnat to {pod}")).map(drop)
+}
+
+pub(crate) fn through_service(path: Path<'_>) -> Path<'_> {
+    Path { service: Some(SERVICE.into()), ..path }
 }
 
 /// Switches the uplink's segmentation of tunnel packets `on` or `off`. If it is off, the kernel must segment them.

@@ -19,9 +19,9 @@ use crate::rows::Row;
 const PEERS: usize = 3;
 const PODS: usize = 20;
 /// The budget of resident memory.
-const MEMORY_MIB: f64 = 25.0;
+const MEMORY_MIB: f64 = 20.0;
 /// The budget of processor time, in percent of one processor.
-const PERCENT: f64 = 0.3;
+const PERCENT: f64 = 0.2;
 /// How long after the last change the measurement starts.
 const SETTLE_TIME: Duration = Duration::from_secs(10);
 /// The duration of a round.

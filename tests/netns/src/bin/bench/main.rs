@@ -60,7 +60,7 @@ usage: bench [--rounds N] [--output FILE] [PART…]
 
 parts: handmade   the hand-made network against the underlay (needs no agent; not among the defaults)
        dataplane  TCP, UDP and round trips against the hand-made network; subsets: dataplane:streams,
-                  dataplane:floods, dataplane:trips
+                  dataplane:floods, dataplane:trips, dataplane:connections
        cni        ADD and DEL against Debian's bridge and host-local plugins
        tunnels    sleeve, quic and relay against fastdp, boringtun and wireguard-go; subsets:
                   tunnels:streams, tunnels:floods, tunnels:trips, tunnels:calls,

@@ -21,8 +21,7 @@ pub(crate) fn measure(settings: &Settings, rounds: usize) -> Result<Vec<Row>> {
     })?;
     let [a, b] = pair(&lab, "hand")?;
     let (from, to) = (flooded_pod(&a, &b, 1)?, flooded_pod(&b, &a, 2)?);
-    let paths =
-        [Path { address: GROUP.into(), ..ours.path() }, Path { from: &from, to: &to, address: GROUP.into() }];
+    let paths = [Path { address: GROUP.into(), ..ours.path() }, Path::new(&from, &to, GROUP)];
     // The pod stays a member between the samples.
     let member = paths[0].to.enter(|| UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0)))??;
     member.join_multicast_v4(&GROUP, &Ipv4Addr::UNSPECIFIED)?;

@@ -8,7 +8,6 @@ use std::time::Instant;
 
 use anyhow::{Context as _, Result, ensure};
 use weave_netns::Lab;
-use weave_netns::measure;
 use weave_netns::netfilter;
 use weave_netns::ns::Netns;
 use weave_netns::settings::Settings;
@@ -16,7 +15,8 @@ use weave_policy::{
     Change, ClusterState, Compiler, Labels, NamedPort, Pod, Policy, Protocol, Update, nftables,
 };
 
-use crate::dataplane::{PERIOD, WeaveNetwork};
+use crate::dataplane::Measurement::{self, Connections, RoundTrip, Tcp1, Tcp4, Udp};
+use crate::dataplane::{WeaveNetwork, take_turns, through_service};
 use crate::rows::{Goal, Row};
 
 const NAMESPACES: u32 = 100;
@@ -28,6 +28,8 @@ const LOCAL_STEP: usize = 91;
 const LOAD_MS: f64 = 500.0;
 /// The budget for a change of one pod or policy, in milliseconds.
 const CHANGE_MS: f64 = 30.0;
+/// The part of the speed that policies may cost.
+const COST: f64 = 0.03;
 
 pub(crate) fn measure(settings: &Settings, rounds: usize) -> Result<Vec<Row>> {
     let lab = Lab::new(settings)?;
@@ -42,19 +44,19 @@ pub(crate) fn measure(settings: &Settings, rounds: usize) -> Result<Vec<Row>> {
     for node in with.nodes() {
         load(node, &cluster, &with.addresses())?;
     }
-    let (mut streams, mut rates) = ([Vec::new(), Vec::new()], [Vec::new(), Vec::new()]);
-    for round in 0..rounds {
-        for turn in 0..2 {
-            let index = (round + turn) % 2;
-            let path = if index == 0 { with.path() } else { without.path() };
-            streams[index].push(measure::tcp_gigabits(path, 1, PERIOD)?);
-            rates[index].push(measure::connections_per_second(path, PERIOD)?);
-        }
+    let direct = [with.path(), without.path()];
+    let of_pods = [Tcp1, Tcp4, Udp, RoundTrip, Connections].map(|it| ("policy", it, direct));
+    let of_services = Measurement::OF_SERVICES.map(|it| ("policy_service", it, direct.map(through_service)));
+    for (prefix, measurement, paths) in of_pods.into_iter().chain(of_services) {
+        let ((name, unit, goal), values) =
+            (measurement.rows()[0], &take_turns(measurement, &paths, &[], rounds)?[0]);
+        let goal = if matches!(goal, Goal::AtMost(_)) {
+            Goal::AtMost(1.0 + COST)
+        } else {
+            Goal::AtLeast(1.0 - COST)
+        };
+        rows.push(Row::paired(&format!("{prefix}_{name}"), unit, goal, &values[0], &values[1]));
     }
-    let ([ours, reference], goal) = (&streams, Goal::AtLeast(0.97));
-    rows.push(Row::paired("policy_tcp1", "Gb/s", goal, ours, reference));
-    let ([ours, reference], goal) = (&rates, Goal::AtLeast(0.9));
-    rows.push(Row::paired("policy_connect_rate", "1/s", goal, ours, reference));
     Ok(rows)
 }
 

@@ -27,7 +27,7 @@ use crate::rows::{Goal, Row};
 const SLEEVE_SHARE: f64 = 0.6;
 const SLEEVE_SHARE_NO_OFFLOAD: f64 = 0.35;
 /// The part of fastdp's speed that QUIC must reach.
-const QUIC_SHARE: f64 = 0.15;
+const QUIC_SHARE: f64 = 0.25;
 /// The part of sleeve's speed that a relay must reach.
 const RELAY_SHARE: f64 = 0.4;
 /// The part of its speed with IPv4 that a method must reach with IPv6.
@@ -41,6 +41,8 @@ const UDP_SHARE_GSO: f64 = 1.0;
 /// How many microseconds sleeve may add to the median round trip when idle, and to the 99th percentile under load.
 const ADDED_IDLE: f64 = 50.0;
 const ADDED_LOADED: f64 = 2000.0;
+/// How many times the round trip of fastdp that of sleeve may take, both beside a stream.
+const TIMES_LOADED: f64 = 3.0;
 /// How many system calls a node may need per thousand packets of a stream.
 const MAX_CALLS: f64 = 60.0;
 
@@ -130,7 +132,8 @@ fn network_by(lab: &Lab, method: &str, flags: &[&str]) -> Result<WeaveNetwork> {
 impl Networks {
     fn set_up(lab: &Lab, all: bool) -> Result<Self> {
         let by = |method| network_by(lab, method, &[]);
-        let (fastdp, sleeve) = (by("fastdp")?, by("sleeve")?);
+        // The flow cache does not apply to tunnels, so they are compared with fastdp without it.
+        let (fastdp, sleeve) = (network_by(lab, "fastdp", &["--accelerate=never"])?, by("sleeve")?);
         let rest =
             all.then(|| Ok::<_, anyhow::Error>((by("quic")?, RelayNetwork::set_up(lab)?))).transpose()?;
         let other = |vpn: Vpn| {
@@ -252,7 +255,8 @@ fn round_trips(networks: &Networks, rounds: usize) -> Result<Vec<Row>> {
         |trips: &[RoundTrips], value: fn(&RoundTrips) -> f64| trips.iter().map(value).collect::<Vec<_>>();
     let row = |name: &str, trips: &[Vec<RoundTrips>], place: usize, value| {
         let (ours, fastdp) = (values(&trips[place], value), values(&trips[0], value));
-        Row::paired(name, "us", Goal::None, &ours, &fastdp)
+        let goal = if name == "sleeve_rtt_loaded" { Goal::AtMost(TIMES_LOADED) } else { Goal::None };
+        Row::paired(name, "us", goal, &ours, &fastdp)
     };
     let added = |name, trips: &[Vec<RoundTrips>], value: fn(&RoundTrips) -> f64, budget| {
         let pairs = trips[1].iter().zip(&trips[0]);

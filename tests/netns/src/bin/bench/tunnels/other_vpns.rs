@@ -74,7 +74,7 @@ impl Tunnel {
     }
 
     pub(super) fn path(&self) -> Path<'_> {
-        Path { from: &self.pods[0], to: &self.pods[1], address: pod_address(2).into() }
+        Path::new(&self.pods[0], &self.pods[1], pod_address(2))
     }
 }
 

@@ -54,7 +54,7 @@ impl RelayNetwork {
     }
 
     pub(super) fn path(&self) -> Path<'_> {
-        Path { from: self.pods[0].ns(), to: self.pods[1].ns(), address: self.pods[1].address().into() }
+        Path::new(self.pods[0].ns(), self.pods[1].ns(), self.pods[1].address())
     }
 }
 
