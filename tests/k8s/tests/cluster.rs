@@ -51,7 +51,8 @@ fn rolling_update_of_the_agent_loses_no_packet() {
             let (ping, echo) = (join(ping), join(echo));
             updated.and(ping).and(echo).with_context(|| cluster.diagnosis())
         })?;
-        cluster.wait_ready()
+        cluster.wait_ready()?;
+        check_flow_cache(&cluster)
     });
 }
 
@@ -451,6 +452,28 @@ fn send_lines_during_update(cluster: &Cluster, server: &str) -> Result<()> {
          busybox timeout 300 nc {server} 9000 > /tmp/echoed && [ -e /tmp/end ] && busybox cmp /tmp/sent /tmp/echoed"
     );
     cluster.shell("client", &script).map(drop).context("not all lines came back")
+}
+
+/// Sends streams through a Service to the echo server, until both nodes have cached packets.
+fn check_flow_cache(cluster: &Cluster) -> Result<()> {
+    let kubectl = cluster.kubectl();
+    kubectl.run(&["label", "pod", "server", "role=echo"])?;
+    kubectl.run(&["expose", "pod", "server", "--port=90", "--target-port=9000"])?;
+    let service = kubectl.get(&["service", "server"])?;
+    let address = service["spec"]["clusterIP"].as_str().context("no address")?;
+    let script = format!(
+        "busybox seq 2000000 > /tmp/sent; busybox timeout 60 nc {address} 90 < /tmp/sent | busybox cmp - /tmp/sent"
+    );
+    eventually(CLUSTER_TIMEOUT, "the flow cache works with the rights of the manifest", || {
+        cluster.shell("client", &script)?;
+        for node in ["node1", "node2"] {
+            let status: serde_json::Value =
+                serde_json::from_str(&cluster.weave(node, &["status", "--json"])?)?;
+            let cache = &status["node"]["flow_cache"];
+            ensure!(cache["packets"].as_u64() > Some(0), "{node}: {cache}");
+        }
+        Ok(())
+    })
 }
 
 /// Sends a ping every 10 ms, until the client has the file `/tmp/end`.

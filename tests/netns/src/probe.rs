@@ -213,6 +213,12 @@ impl Flow {
         })
     }
 
+    /// Returns the number of echoes so far.
+    #[must_use]
+    pub fn echoes(&self) -> u64 {
+        self.echoes.load(Ordering::Relaxed)
+    }
+
     /// Ends the flow and returns its report.
     ///
     /// # Errors

@@ -19,7 +19,9 @@ pub(super) const GUARDED_PORT: u16 = 7101;
 /// No policy opens this port.
 pub(super) const CLOSED_PORT: u16 = 7102;
 const PORTS: [u16; 3] = [OPEN_PORT, GUARDED_PORT, CLOSED_PORT];
-/// Time between two datagrams of a flow. Ten pods send 2,700 per second.
+/// So many more datagrams go to [`GUARDED_PORT`] each time. Its flows are then busy enough for the flow cache.
+const COPIES: usize = 3;
+/// Time between two datagrams of a flow. Ten pods send 5,400 per second.
 pub(super) const SEND_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The flows between all pods. They end when this is dropped.
@@ -94,7 +96,7 @@ impl Flows {
         for (from, own) in &self.sockets {
             let message = format!("{from} {micros}");
             for (_, other) in self.sockets.iter().filter(|(to, _)| *to != from) {
-                for port in PORTS {
+                for port in PORTS.into_iter().chain([GUARDED_PORT; COPIES]) {
                     // During a fault, the pod may have no route.
                     let _ = own.sender.send_to(message.as_bytes(), (other.address, port));
                 }
