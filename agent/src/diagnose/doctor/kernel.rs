@@ -53,6 +53,13 @@ pub(super) fn features(_: &Node) -> Vec<Finding> {
         ("nf_tables", "guard the pods' ports (family bridge)", try_chain(Family::Bridge, filter, accept())),
         ("nft_meta_bridge", "recognize the pods' ports", try_chain(Family::Bridge, None, from_port)),
         ("nft_fib_inet", "recognize VXLAN packets for this node", load(Field::DESTINATION_TYPE)),
+        // Linux 6.2 has these two in nf_tables.
+        ("nft_counter", "count packets", try_table(Family::Inet, None, accept(), vec![CHECK])),
+        (
+            "nft_objref",
+            "count dropped packets by reason",
+            try_table(Family::Inet, None, Rule::new().count(CHECK), vec![CHECK]),
+        ),
         ("nft_ct", "track connections", load(Field::CONNECTION_STATE)),
         ("nft_chain_nat", "translate addresses", try_chain(Family::Inet, nat, accept())),
         (
@@ -106,8 +113,18 @@ fn missing(modules: &str, text: String) -> Finding {
 
 /// Lets the kernel check a chain with one rule, as `nft --check` does.
 fn try_chain(family: Family, hook: Option<BaseHook>, rule: Rule) -> io::Result<()> {
+    try_table(family, hook, rule, Vec::new())
+}
+
+/// As [`try_chain`], in a table with these counters.
+fn try_table(
+    family: Family,
+    hook: Option<BaseHook>,
+    rule: Rule,
+    counters: Vec<&'static str>,
+) -> io::Result<()> {
     let chains = vec![Chain { name: "probe".into(), hook, rules: vec![rule] }];
-    let table = Table { family, name: "weave-doctor", counters: Vec::new(), sets: Vec::new(), chains };
+    let table = Table { family, name: "weave-doctor", counters, sets: Vec::new(), chains };
     let mut batch = Batch::new();
     batch.extend_table(&table, |_| std::iter::empty::<&Element>());
     let mut messages = batch.finish();
