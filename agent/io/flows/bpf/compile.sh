@@ -5,8 +5,9 @@
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")"
 
+# Version 3 would put 32-bit registers on the stack. Without CAP_PERFMON, older verifiers refuse to overwrite these.
 compile() {
-    clang-14 -target bpfel -mcpu=v3 -O2 -fno-ident -fno-addrsig -Wall -Wextra -Werror \
+    clang-14 -target bpfel -mcpu=v2 -O2 -fno-ident -fno-addrsig -Wall -Wextra -Werror \
         -I "/usr/include/$(cc -dumpmachine)" -c "$1" -o -
 }
 

@@ -27,7 +27,7 @@ use std::collections::BTreeMap;
 use std::io::{self, PipeWriter};
 
 use anyhow::{Result, ensure};
-use aya::{EbpfLoader, VerifierLogLevel};
+use aya::EbpfLoader;
 use rustix::thread::{CapabilitySet, capabilities};
 use tokio::sync::{oneshot, watch};
 use weave_kernel::tun::Steering;
@@ -140,7 +140,7 @@ pub fn is_permitted() -> bool {
 fn load(steering: Option<Steering>, published: &watch::Sender<Published>) -> Result<Programs> {
     ensure!(is_permitted(), "the agent lacks the capability BPF");
     let mut loader = EbpfLoader::new();
-    loader.btf(None).verifier_log_level(VerifierLogLevel::DISABLE);
+    loader.btf(None);
     if let Some(Err(error)) = steering.map(|steering| steering::attach(&mut loader, steering)) {
         let warning = format!(
             "requests in encrypted tunnels wait behind streams, because the kernel refuses a BPF program: {error:#}"

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use anyhow::{Context as _, Result, ensure};
+use anyhow::{Context as _, Result, anyhow, ensure};
 use aya::maps::{HashMap, MapData, RingBuf};
 use aya::programs::tc::{SchedClassifierLink, TcAttachOptions};
 use aya::programs::{LinkOrder, ProgramError, SchedClassifier, TcAttachType};
@@ -49,7 +49,7 @@ impl Programs {
         let object = loader.load(include_bytes_aligned!("../bpf/cache.o"));
         let mut object = object.context("the kernel or a seccomp profile refuses BPF maps")?;
         for program in [Program::Repeat, Program::Witness, Program::Notice] {
-            let loaded = classifier(&mut object, program)?.load();
+            let loaded = classifier(&mut object, program)?.load().map_err(shorten);
             loaded.with_context(|| format!("the kernel refuses the program {}", program.name()))?;
         }
         let mut map = |name| object.take_map(name).with_context(|| format!("the map {name} is missing"));
@@ -81,6 +81,19 @@ impl Programs {
     /// Detaches the programs that are no longer needed.
     pub(crate) fn detach_unused(&mut self, now: Instant) {
         self.links.retain(|_, (_, needed_at)| now < *needed_at + LINK_LIFETIME);
+    }
+}
+
+/// Returns an error with only the verdict of the verifier. Its log lists each instruction before, and statistics afterwards.
+pub(crate) fn shorten(error: ProgramError) -> anyhow::Error {
+    let ProgramError::LoadError { io_error, verifier_log } = error else { return error.into() };
+    let log = verifier_log.to_string();
+    let is_statistics = |line: &&str| {
+        ["processed ", "verification time", "stack depth"].iter().any(|it| line.starts_with(it))
+    };
+    match log.lines().rfind(|line| !is_statistics(line)) {
+        Some(verdict) => anyhow!("{io_error}: {verdict}"),
+        None => io_error.into(),
     }
 }
 

@@ -24,6 +24,6 @@ pub(crate) fn attach(loader: &mut EbpfLoader<'_>, steering: Steering) -> Result<
     express.set(0, [u32::from(steering.queues) - 1, 0, 0], 0)?;
     let program: &mut SocketFilter =
         object.program_mut("weave_steer").context("the program is missing")?.try_into()?;
-    program.load()?;
+    program.load().map_err(crate::programs::shorten)?;
     Ok(steering.attach(program.fd()?.as_fd())?)
 }

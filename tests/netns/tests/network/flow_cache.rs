@@ -403,8 +403,8 @@ fn timed_kernels_of_debian_12_and_13_accept_the_programs() {
     let script = format!(
         "weave doctor | grep -o 'modprobe [^`]*' | sh
         /setpriv --bounding-set=-all,+{} weave launch --open-to-anyone --machine-id=vm --nickname=vm &
-        until weave status > /dev/null; do sleep 1; done
-        until weave status | grep 'FlowCache: unavailable' || [ $(ls -l /proc/$!/fd | grep -c bpf.link) = 2 ]; do sleep 1; done
+        is_decided() {{ weave status | grep -q 'FlowCache: unavailable' || [ $(ls -l /proc/$!/fd | grep -c bpf.link) = 2 ]; }}
+        for second in $(seq 40); do weave status > /dev/null && is_decided && echo DECIDED && break; sleep 1; done
         weave status",
         SHIPPED_CAPABILITIES.join(",+")
     );
@@ -419,7 +419,7 @@ fn timed_kernels_of_debian_12_and_13_accept_the_programs() {
                 [cache.clone(), program.clone(), lab.scratch().join(format!("vm{kernel}")), kernel.into()];
             let shown = command::succeed(command::words(RUN, arguments), &script)?;
             ensure!(
-                shown.contains(expected) && shown.contains("Ready: yes") && !shown.contains("refuses"),
+                shown.contains(expected) && shown.contains("DECIDED") && !shown.contains("refuses"),
                 "{shown}"
             );
         }
