@@ -57,11 +57,19 @@ pub fn get_option(fd: BorrowedFd<'_>, level: i32, name: i32, value: &mut [u8]) -
     checked(unsafe { libc::getsockopt(fd.as_raw_fd(), level, name, value.as_mut_ptr().cast(), &raw mut len) })
 }
 
+/// `struct sock_fprog`. Its padding is a field, so that the kernel copies no uninitialised bytes.
+#[repr(C)]
+struct FilterProgram {
+    len: u16,
+    padding: [u8; size_of::<usize>() - size_of::<u16>()],
+    filter: *const libc::sock_filter,
+}
+
 /// Distributes received datagrams over a group of sockets, by one byte of the payload. The first socket gets those
 /// with 0, and the others share the rest in turn. There must be at least two.
 pub fn steer_by_byte(fd: BorrowedFd<'_>, offset: u32, sockets: u32) -> io::Result<()> {
     let instruction = |code: u32, k| libc::sock_filter { code: code as u16, jt: 0, jf: 0, k };
-    let mut program = [
+    let program = [
         instruction(libc::BPF_LD | libc::BPF_B | libc::BPF_ABS, offset),
         libc::sock_filter { jt: 3, ..instruction(libc::BPF_JMP | libc::BPF_JEQ | libc::BPF_K, 0) },
         instruction(libc::BPF_ALU | libc::BPF_SUB | libc::BPF_K, 1),
@@ -69,8 +77,9 @@ pub fn steer_by_byte(fd: BorrowedFd<'_>, offset: u32, sockets: u32) -> io::Resul
         instruction(libc::BPF_ALU | libc::BPF_ADD | libc::BPF_K, 1),
         instruction(libc::BPF_RET | libc::BPF_A, 0),
     ];
-    let program = libc::sock_fprog { len: program.len() as u16, filter: program.as_mut_ptr() };
-    let len = size_of::<libc::sock_fprog>() as libc::socklen_t;
+    let program =
+        FilterProgram { len: program.len() as u16, padding: Default::default(), filter: program.as_ptr() };
+    let len = size_of::<FilterProgram>() as libc::socklen_t;
     let (level, name) = (libc::SOL_SOCKET, libc::SO_ATTACH_REUSEPORT_CBPF);
     // SAFETY: the kernel copies the program, whose length is stated, during the call.
     checked(unsafe { libc::setsockopt(fd.as_raw_fd(), level, name, (&raw const program).cast(), len) })
