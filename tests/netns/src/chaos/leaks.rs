@@ -16,6 +16,8 @@ use crate::{Host, eventually};
 
 /// How long the nodes may take to return to their best paths. An agent avoids a path that has failed often for 64 s.
 const PATH_TIMEOUT: Duration = Duration::from_secs(90);
+/// How long the flow cache may keep the programs of flows that have ended. It detaches them after a minute.
+const PROGRAM_TIMEOUT: Duration = Duration::from_secs(90);
 /// How long no node may change before it is measured. After a node has joined, peers donate ranges every 5 s for a while.
 const QUIET_PERIOD: Duration = Duration::from_secs(11);
 /// How long a rebooted node may take to reach its earlier state, once its paths are alive.
@@ -69,6 +71,9 @@ impl Cluster<'_> {
             self.detach_terminating(position)?;
         }
         self.wait_for_best_paths()?;
+        eventually(PROGRAM_TIMEOUT, "the programs of deleted pods are detached", || {
+            self.nodes.iter().try_for_each(|node| check_programs(&node.host))
+        })?;
         let usage = eventually(PATH_TIMEOUT, "no node changes", || self.measure_at_rest())?;
         self.nodes.iter().try_for_each(|node| node.host.power_off())?;
         // The new uplinks have other MAC addresses.
@@ -130,6 +135,16 @@ fn without_path_mtu(line: String) -> String {
 
 fn descriptors(host: &Host) -> Result<usize> {
     Ok(std::fs::read_dir(format!("/proc/{}/fd", host.pid()?))?.count())
+}
+
+/// Checks that the agent holds no BPF link of a deleted device, and no witness. Only a witness sees packets that leave.
+fn check_programs(host: &Host) -> Result<()> {
+    for entry in std::fs::read_dir(format!("/proc/{}/fdinfo", host.pid()?))? {
+        let about = std::fs::read_to_string(entry?.path())?;
+        let is_unused = about.contains("ifindex:\t0\n") || about.contains("(egress)");
+        ensure!(!is_unused, "{} holds this link:\n{about}", host.name());
+    }
+    Ok(())
 }
 
 fn sockets(host: &Host) -> Result<String> {
