@@ -10,7 +10,7 @@ use std::sync::Arc;
 
 use addresses::Addresses;
 use chains::{Chains, Side};
-use weave_proto::Ipv6Range;
+use weave_proto::{Cidr, Ipv6Range};
 
 use crate::model::{
     Change, ClusterState, Direction, Endpoint, NamedPort, Node, ObjectName, Pod, Policy, Update,
@@ -74,7 +74,7 @@ impl Compiler {
             let position =
                 |pod: &Pod| cluster.pods.binary_search_by_key(&pod.object_name(), |it| it.object_name()).ok();
             let pod = self.pod_at(address).and_then(position).and_then(|at| cluster.pods.get_mut(at));
-            if let Some(pod) = pod.filter(|pod| !reports(pod, address)) {
+            if let Some(pod) = pod.filter(|pod| !self.addresses.is_reported(pod, address)) {
                 let addresses = &mut Arc::make_mut(pod).addresses;
                 addresses.push(address.into());
                 addresses.sort_unstable();
@@ -92,7 +92,7 @@ impl Compiler {
     /// Returns whether the API server reports this address for this pod.
     #[must_use]
     pub fn is_reported(&self, address: Ipv4Addr, pod: &ObjectName) -> bool {
-        self.cluster.pods.get(pod).is_some_and(|pod| reports(pod, address))
+        self.cluster.pods.get(pod).is_some_and(|pod| self.addresses.is_reported(pod, address))
     }
 
     /// Returns whether the sandbox with this address belongs to another pod than the known one of its name.
@@ -124,6 +124,9 @@ impl Compiler {
     /// Sets the IPv6 addresses of pods. With `None`, the rules apply only to IPv4.
     pub fn set_ipv6(&mut self, range: Option<Ipv6Range>) {
         if replace(&mut self.ruleset.ipv6, range) {
+            if self.addresses.set_ipv6(range, &self.cluster.pods) {
+                self.outdate_all();
+            }
             self.ruleset.ipv6_sets.clear();
             self.update_ipv6_sets(|_, _| true);
         }
@@ -143,9 +146,9 @@ impl Compiler {
         self.addresses.set_attached(pods).into_iter().for_each(|address| self.update_address(address));
     }
 
-    /// Sets the ports of this node's pods. Then the rules also apply to multicast.
-    pub fn set_ports(&mut self, ports: BTreeMap<Ipv4Addr, String>) {
-        self.ruleset.ports = Some(ports);
+    /// Applies the rules also to multicast between the pods of `range`. `ports` are those of this node's pods.
+    pub fn cover_multicast(&mut self, range: Cidr, ports: BTreeMap<Ipv4Addr, String>) {
+        (self.ruleset.multicast_range, self.ruleset.ports) = (Some(range), ports);
     }
 
     /// Sets the UID of the pod for which this node has attached a sandbox. Without one, the pod's name decides.
@@ -197,11 +200,15 @@ impl Compiler {
             Change::Nodes(update) => return self.set_nodes(update),
         };
         if is_changed {
-            // All chains and the elements of all sets are compiled again.
-            self.keys.clear();
-            self.outdated.extend(self.addresses.attached());
+            self.outdate_all();
         }
         is_changed
+    }
+
+    /// Makes [`Self::ruleset`] compile all chains and the elements of all sets again.
+    fn outdate_all(&mut self) {
+        self.keys.clear();
+        self.outdated.extend(self.addresses.attached());
     }
 
     /// Returns the rules for all changes so far.
@@ -348,16 +355,11 @@ fn pod_at<'a>(cluster: &'a ClusterState, addresses: &Addresses, address: Ipv4Add
     (pod.is_selectable() && !has_other_uid(cluster, addresses, address, pod)).then_some(pod)
 }
 
-/// Returns whether the API server reports this address for the pod, or only its IPv6 twin.
-fn reports(pod: &Pod, address: Ipv4Addr) -> bool {
-    sets::ipv4_addresses(pod).any(|reported| reported == address)
-}
-
 /// Returns whether this node's sandbox with this address belongs to a predecessor or a successor of the pod.
 fn has_other_uid(cluster: &ClusterState, addresses: &Addresses, address: Ipv4Addr, pod: &Pod) -> bool {
     let uid = cluster.sandbox_uids.get(&address).filter(|_| addresses.attached_pod(address).is_some());
     // The kubelet's report outweighs a saved UID, which a crash may have left outdated.
-    uid.is_some_and(|uid| pod.uid.differs_from(uid)) && !reports(pod, address)
+    uid.is_some_and(|uid| pod.uid.differs_from(uid)) && !addresses.is_reported(pod, address)
 }
 
 /// Applies a change, and returns whether anything has changed.

@@ -96,7 +96,7 @@ pub const fn families(ruleset: &Ruleset) -> &'static [IpFamily] {
 
 /// Returns the families of the tables that a ruleset has.
 pub const fn table_families(ruleset: &Ruleset) -> &'static [Family] {
-    if ruleset.ports.is_some() { &[Family::Inet, Family::Bridge] } else { &[Family::Inet] }
+    if ruleset.multicast_range.is_some() { &[Family::Inet, Family::Bridge] } else { &[Family::Inet] }
 }
 
 /// Identifies a set of the table of this family.
@@ -203,7 +203,7 @@ fn fixed_chains(ruleset: &Ruleset) -> Vec<Chain> {
 /// Returns the rules that drop IPv6 packets from and to the bridge, unless the pod's address is in the ruleset's range.
 fn uncovered_rules(ruleset: &Ruleset) -> Vec<Rule> {
     let (range, mut rules) = (ruleset.ipv6, Vec::new());
-    if ruleset.ports.is_some() {
+    if ruleset.multicast_range.is_some() {
         // With br_netfilter, multicast comes here after the table for multicast has judged it.
         let (field, value) = Field::IPV6_DESTINATION.leading(&[0xff], 8);
         rules.push(Rule::new().ipv6().equals(field, value).verdict(Verdict::Return));

@@ -8,7 +8,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::sync::Arc;
 
 use serde::Serialize;
-use weave_proto::Ipv6Range;
+use weave_proto::{Cidr, Ipv6Range};
 
 use crate::model::Direction;
 use crate::ports::Protocol;
@@ -31,8 +31,10 @@ pub struct Ruleset {
     pub ipv6: Option<Ipv6Range>,
     /// The IPv6 addresses of nodes and of blocks, by the name of their set.
     pub ipv6_sets: BTreeMap<String, Arc<Ipv6Ranges>>,
-    /// The port of the bridge behind which each pod of this node is. `None` if multicast is off.
-    pub ports: Option<BTreeMap<Ipv4Addr, String>>,
+    /// The IPv4 addresses of the pods that multicast can reach. `None` if multicast is off.
+    pub multicast_range: Option<Cidr>,
+    /// The port of the bridge behind which each pod of this node is. Empty if multicast is off.
+    pub ports: BTreeMap<Ipv4Addr, String>,
 }
 
 /// Ranges of addresses: first and last address. They do not overlap.

@@ -46,7 +46,7 @@ impl Wiring {
         let inputs = policy::Inputs { changes, announced, new_pods, notes };
         let (mut engine, handle) = PolicyEngine::new(&settings.paths.data_dir, inputs).context(failed)?;
         if settings.multicast.rate().is_some() {
-            engine.cover_multicast().context(failed)?;
+            engine.cover_multicast(settings.ipam.range).context(failed)?;
         }
         (self.policies, self.policy_changes) = (handle, Some(sender));
         self.spawn_endless(POLICIES, "it has ended", engine.run(self.shutdown.clone()));

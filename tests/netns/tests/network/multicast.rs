@@ -137,8 +137,11 @@ fn members_receive_their_group_and_other_nodes_get_no_copy(family: Family) {
             far_member.wait(&sender, 100).and_then(|()| ensure_silent(copies))
         })?;
         wait_output(a, &["status", "multicast"], &format!("{group} pod lab/near"))?;
-        let listed = c.status(&["multicast"])?;
-        ensure!(listed[0]["nodes"].as_array().is_some_and(|it| it.len() == 2), "{listed}");
+        eventually(TIMEOUT, "the third node knows both members", || {
+            let listed = c.status(&["multicast"])?;
+            ensure!(listed[0]["nodes"].as_array().is_some_and(|it| it.len() == 2), "{listed}");
+            Ok(())
+        })?;
         a.ns()?.run("nft list ruleset")?;
 
         // The kernel carries the packets. A restart changes no entry.
@@ -157,6 +160,20 @@ fn members_receive_their_group_and_other_nodes_get_no_copy(family: Family) {
             let copies = Capture::inbound(&*b.ns()?, UPLINK, COPIES)?;
             near_member.wait(&sender, 100).and_then(|()| ensure_silent(copies))
         })
+    });
+}
+
+#[test]
+fn timed_group_arrives_within_a_second_of_the_join() {
+    Family::Ipv6.run_in_lab(|lab| {
+        let pair = Pair::with_flags(lab, PathKind::Fastdp, 1500, &[MULTICAST])?;
+        Member::join(&pair.other, Ipv4Addr::BROADCAST)?.wait(&pair.one, 100)?;
+        for group in [GROUP.into(), groups(&pair.one)?[0]] {
+            let member = Member::join(&pair.other, group)?;
+            pause(Duration::from_secs(1));
+            ensure!(member.copies(&pair.one, 100)? == 1, "{group} does not arrive");
+        }
+        Ok(())
     });
 }
 
@@ -250,12 +267,11 @@ fn forged_multicast_of_pods_and_of_outsiders_is_dropped() {
             }
             link.send(&frame((GROUP_MAC, mac), sender.address(), GROUP, "honest"))?;
             for member in members {
-                let received: Vec<_> = member
-                    .received()
-                    .into_iter()
-                    .filter(|it| it.len() != 100)
-                    .map(String::from_utf8)
-                    .collect();
+                let received = eventually(TIMEOUT, "a datagram arrives", || {
+                    let texts =
+                        member.received().into_iter().filter(|it| it.len() != 100).map(String::from_utf8);
+                    Some(texts.collect::<Vec<_>>()).filter(|texts| !texts.is_empty()).context("none")
+                })?;
                 ensure!(received == [Ok("honest".to_owned())], "{kind:?}: {received:?}");
             }
             Ok(())

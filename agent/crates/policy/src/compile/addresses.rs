@@ -1,10 +1,12 @@
 //! Knows which pod has which address.
 
 use std::collections::{BTreeMap, BTreeSet, btree_map};
-use std::net::Ipv4Addr;
+use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
 
-use super::sets::ipv4_addresses;
+use weave_proto::Ipv6Range;
+use weave_proto::addr::position;
+
 use crate::model::{ObjectName, Pod, Pods};
 
 /// Most announced addresses that are kept until the API server reports them. More would be the work of a faulty peer.
@@ -20,9 +22,25 @@ pub(super) struct Addresses {
     /// Pods of which the API server reports the address. A pod can get the address of one that is still reported, so the
     /// key also has a number that orders the reports of an address.
     reported: BTreeMap<(Ipv4Addr, u32), ObjectName>,
+    ipv6: Option<Ipv6Range>,
 }
 
 impl Addresses {
+    /// Sets the IPv6 addresses of pods. Returns whether an address may have another pod now.
+    pub(super) fn set_ipv6(&mut self, range: Option<Ipv6Range>, pods: &Pods) -> bool {
+        let old = std::mem::replace(&mut self.ipv6, range);
+        let is_changed = pods.values().any(|pod| ipv4_addresses(pod, old).ne(ipv4_addresses(pod, range)));
+        if is_changed {
+            self.report_all(pods);
+        }
+        is_changed
+    }
+
+    /// Returns whether the API server reports this address for the pod, or only its IPv6 twin.
+    pub(super) fn is_reported(&self, pod: &Pod, address: Ipv4Addr) -> bool {
+        ipv4_addresses(pod, self.ipv6).any(|reported| reported == address)
+    }
+
     /// Returns the pod that has this address.
     pub(super) fn owner(&self, address: Ipv4Addr, pods: &Pods) -> Option<&ObjectName> {
         let names = self.reporters(address).map(|(_, name)| name);
@@ -85,7 +103,7 @@ impl Addresses {
         new: Option<&Pod>,
     ) -> BTreeSet<Ipv4Addr> {
         let is_running = new.is_some_and(Pod::is_selectable);
-        let (old, new) = (usable_addresses(old), usable_addresses(new));
+        let (old, new) = (usable_addresses(old, self.ipv6), usable_addresses(new, self.ipv6));
         let mut changed: BTreeSet<_> = old.union(&new).copied().collect();
         for address in old.difference(&new) {
             let key = self.reporters(*address).find(|(_, pod)| *pod == name).map(|(key, _)| *key);
@@ -111,12 +129,14 @@ impl Addresses {
     /// Keeps the addresses of pods that had some in the old list and have none in the new one. They were announced, and the agent
     /// has restarted since.
     pub(super) fn keep_unreported(&mut self, old: &Pods, new: &Pods) {
-        let reported: BTreeSet<_> = new.values().flat_map(|pod| usable_addresses(Some(pod))).collect();
+        let reported: BTreeSet<_> =
+            new.values().flat_map(|pod| usable_addresses(Some(pod), self.ipv6)).collect();
         self.announced.retain(|address, name| !reported.contains(address) && new.contains_key(name));
         for (name, pod) in new.iter().filter(|(_, pod)| pod.is_selectable() && pod.addresses.is_empty()) {
             // A pod with the same name on another node is a new one.
             let same = old.get(name).map(Arc::as_ref).filter(|old| old.node == pod.node);
-            let addresses = usable_addresses(same).into_iter().filter(|address| !reported.contains(address));
+            let addresses =
+                usable_addresses(same, self.ipv6).into_iter().filter(|address| !reported.contains(address));
             self.announced.extend(addresses.map(|address| (address, name.clone())));
         }
     }
@@ -124,9 +144,12 @@ impl Addresses {
     /// Uses a complete list of pods.
     pub(super) fn report_all(&mut self, pods: &Pods) {
         self.reported.clear();
-        self.announced.retain(|_, name| usable_addresses(pods.get(name).map(Arc::as_ref)).is_empty());
+        self.announced
+            .retain(|_, name| usable_addresses(pods.get(name).map(Arc::as_ref), self.ipv6).is_empty());
         let reports = pods.iter().zip(0..).flat_map(|((name, pod), order)| {
-            usable_addresses(Some(pod)).into_iter().map(move |address| ((address, order), name.clone()))
+            usable_addresses(Some(pod), self.ipv6)
+                .into_iter()
+                .map(move |address| ((address, order), name.clone()))
         });
         let mut reports: Vec<_> = reports.collect();
         // The map would sort them with a buffer of the same size.
@@ -141,7 +164,16 @@ impl Addresses {
 }
 
 /// Returns the IPv4 addresses that the pod has to itself.
-fn usable_addresses(pod: Option<&Pod>) -> BTreeSet<Ipv4Addr> {
+fn usable_addresses(pod: Option<&Pod>, range: Option<Ipv6Range>) -> BTreeSet<Ipv4Addr> {
     let pod = pod.filter(|pod| pod.is_selectable()).into_iter();
-    pod.flat_map(ipv4_addresses).collect()
+    pod.flat_map(|pod| ipv4_addresses(pod, range)).collect()
+}
+
+/// Returns the IPv4 addresses of a pod. One that reports only IPv6 has the address with which that ends, unless it is outside
+/// the range. A node without a range accepts any prefix, because other nodes may have one already.
+fn ipv4_addresses(pod: &Pod, range: Option<Ipv6Range>) -> impl Iterator<Item = Ipv4Addr> {
+    let is_ipv6_only = pod.addresses.iter().all(IpAddr::is_ipv6);
+    let is_twin = move |address| is_ipv6_only && range.is_none_or(|range| range.ipv4(address).is_some());
+    let addresses = pod.addresses.iter().filter(move |&&address| address.is_ipv4() || is_twin(address));
+    addresses.filter_map(|&address| Some(Ipv4Addr::from(*position(address).to_be_bytes().last_chunk::<4>()?)))
 }

@@ -199,13 +199,6 @@ fn block_ranges(block: &IpBlock) -> Vec<(u128, u128)> {
     ranges
 }
 
-/// Returns the IPv4 addresses of a pod. One that reports only IPv6 has the address with which that ends.
-pub(super) fn ipv4_addresses(pod: &Pod) -> impl Iterator<Item = Ipv4Addr> {
-    let is_ipv6_only = pod.addresses.iter().all(IpAddr::is_ipv6);
-    let addresses = pod.addresses.iter().filter(move |address| is_ipv6_only || address.is_ipv4());
-    addresses.filter_map(|&address| Some(Ipv4Addr::from(*position(address).to_be_bytes().last_chunk::<4>()?)))
-}
-
 /// Returns the address if it is an IPv4 address. The compiler knows pods by these.
 #[must_use]
 pub const fn ipv4(address: IpAddr) -> Option<Ipv4Addr> {

@@ -53,7 +53,7 @@ pub fn ipv6_closure(range: Ipv6Range) -> Vec<Vec<u8>> {
 /// before, or the IPv6 range or multicast differs, so that the tables must be replaced.
 #[must_use]
 pub fn difference(old: &Ruleset, new: &Ruleset) -> Option<Vec<Vec<u8>>> {
-    if (old.ipv6, old.ports.is_some()) != (new.ipv6, new.ports.is_some()) {
+    if (old.ipv6, old.multicast_range) != (new.ipv6, new.multicast_range) {
         return None;
     }
     let mut batch = Batch::new();

@@ -4,11 +4,13 @@
 //! sets of `inet weave_policy`. It judges each copy without connection tracking: the sender's chain sees the group as the
 //! destination, and the receiver's chain sees the sender.
 
+use std::net::IpAddr;
 use std::time::Duration;
 
 use weave_nftables::{
     BaseHook, Chain, Element, Family, Field, Hook, IpFamily, KeyField, Layer, Rule, Set, Table, Verdict,
 };
+use weave_proto::{Cidr, Ipv6Range};
 
 use super::{EGRESS, TABLE, deny, deny_rules, families, fixed_sets, set_name};
 use crate::{ChainRule, ChainVerdict, Condition, Direction, Elements, Ruleset};
@@ -81,25 +83,45 @@ pub(super) fn egress_rules(rule: &ChainRule, ruleset: &Ruleset) -> Vec<Rule> {
     let verdict = super::verdict(Direction::Egress, &rule.verdict);
     let mut rules = super::rules(Direction::Egress, rule, &verdict, families);
     let peers = |it: &Condition| match it {
-        Condition::Peer(set) | Condition::PeerAndPort(set) => ruleset.sets.get(set),
+        Condition::Peer(set) | Condition::PeerAndPort(set) => ruleset.sets.get_key_value(set),
         Condition::Port(_) | Condition::Itself => None,
     };
-    let (set, verdict) = match (rule.conditions.iter().find_map(peers), &rule.verdict) {
+    let ((name, set), verdict) = match (rule.conditions.iter().find_map(peers), &rule.verdict) {
         (None, _) | (_, ChainVerdict::Allow) => return rules,
         (Some(set), ChainVerdict::Deny) => (set, verdict),
         // If that chain allows the packet, the next rules decide for the other receivers.
         (Some(set), ChainVerdict::Goto(chain)) => (set, Verdict::Jump(chain.clone())),
     };
-    // A block has pods if it has the sender.
-    let is_block = matches!(set, Elements::Blocks(_));
-    let conditions = rule.conditions.iter().filter(|it| is_block || peers(it).is_none()).cloned().collect();
-    rules.extend(super::rules(
-        Direction::Ingress,
-        &ChainRule { conditions, ..rule.clone() },
-        &verdict,
-        families,
-    ));
+    let on_ports = |start: Rule| {
+        let ports = rule
+            .conditions
+            .iter()
+            .filter_map(|it| if let Condition::Port(set) = it { Some(set) } else { None });
+        ports
+            .fold(start, |rule, set| rule.within([Field::PROTOCOL, Field::DESTINATION_PORT], set))
+            .verdict(verdict.clone())
+    };
+    let Elements::Blocks(ipv4) = set else {
+        rules.push(on_ports(Rule::new()));
+        return rules;
+    };
+    if ipv4.iter().any(|&(first, last)| covers_groups(first.into(), last.into(), ruleset.multicast_range)) {
+        rules.push(on_ports(Rule::new().ipv4()));
+    }
+    let mut ipv6 = ruleset.ipv6_sets.get(name).into_iter().flat_map(|ranges| ranges.iter());
+    if ipv6.any(|&(first, last)| covers_groups(first.into(), last.into(), ruleset.ipv6.map(Ipv6Range::cidr)))
+    {
+        rules.push(on_ports(Rule::new().ipv6()));
+    }
     rules
+}
+
+/// Returns whether a denied range of addresses stands for all groups: it has pods, or groups that [`for_table`] cuts off.
+fn covers_groups(first: IpAddr, last: IpAddr, pods: Option<Cidr>) -> bool {
+    let groups: IpAddr =
+        if first.is_ipv4() { [224, 0, 0, 0].into() } else { [0xff00, 0, 0, 0, 0, 0, 0, 0].into() };
+    pods.is_some_and(|pods| first <= pods.last() && pods.first() <= last)
+        || (first < groups && groups <= last)
 }
 
 /// Returns the elements for the table of this family.
@@ -155,12 +177,39 @@ pub(super) fn receivers(ruleset: &Ruleset) -> Vec<Element> {
             ..Element::new(key)
         })
     };
-    ruleset.ports.iter().flatten().filter_map(element).collect()
+    ruleset.ports.iter().filter_map(element).collect()
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn denied_block_applies_to_groups_if_it_has_pods_or_reaches_them() {
+        for (block, applies) in [
+            ("10.40.0.0/16", true),
+            ("10.0.0.0/8", true),
+            ("128.0.0.0/1", true),
+            ("192.0.2.0/24", false),
+            ("239.1.0.0/16", false),
+        ] {
+            let block: ipnetwork::Ipv4Network = block.parse().unwrap();
+            let ranges = std::sync::Arc::new([(block.network(), block.broadcast())].into());
+            let ruleset = Ruleset {
+                sets: [("blocks".to_owned(), Elements::Blocks(ranges))].into(),
+                multicast_range: "10.32.0.0/12".parse().ok(),
+                ..Ruleset::default()
+            };
+            let conditions = vec![Condition::PeerAndPort("blocks".to_owned())];
+            let added =
+                egress_rules(&ChainRule { conditions, verdict: ChainVerdict::Deny }, &ruleset).split_off(1);
+            assert_eq!(
+                added,
+                Vec::from_iter(applies.then(|| Rule::new().ipv4().goto("deny_egress"))),
+                "{block}"
+            );
+        }
+    }
 
     #[test]
     fn rule_that_denies_or_passes_pods_also_applies_to_groups() {

@@ -155,6 +155,22 @@ fn pod_that_reports_only_ipv6_is_selected() {
 }
 
 #[test]
+fn pod_with_a_foreign_ipv6_address_lends_its_permissions_to_no_other() {
+    let mut cluster = nine_pods();
+    pod_mut(&mut cluster, "y/b").addresses = ["2001:db8::a09:909".parse().unwrap()].into();
+    restrict(&mut cluster, "{ingress: [{from: [{namespaceSelector: {matchLabels: {ns: y}}}]}]}");
+    let mut compiler = Compiler::new(cluster);
+    compiler.set_attached([([10, 1, 0, 1].into(), ObjectName::new("x", "a"))].into());
+    compiler.ruleset();
+    compiler.set_ipv6(ipv6_range());
+    for (source, is_allowed) in [("fd00::a02:1", true), ("fd00::a09:909", false)] {
+        let [source, destination] = [source, "fd00::a01:1"].map(|text| text.parse().unwrap());
+        let packet = Packet { source, destination, protocol: Protocol::Tcp, port: 80 };
+        assert_eq!(compiler.ruleset().allows(&packet), is_allowed, "{packet:?}");
+    }
+}
+
+#[test]
 fn ipv6_blocks_and_node_addresses_decide_like_the_specification() {
     let mut cluster = nine_pods();
     let blocks = "{ipBlock: {cidr: '::/0', except: ['fd00::a02:0/112', '2001:db8:1::/48']}}, {ipBlock: {cidr: 10.2.0.0/16}}";

@@ -20,10 +20,10 @@ use tokio::task::block_in_place;
 use tokio::time::{Instant, sleep_until, timeout_at};
 use weave_base::notes::{MISSING_POLICIES, Notes, REFUSED_RULES};
 use weave_policy::{Change, Compiler, ObjectName, Update, ipv4};
-use weave_proto::Ipv6Range;
 use weave_proto::local::cni::PodPort;
 use weave_proto::local::status::PolicyStatus;
 use weave_proto::peer::PodAddress;
+use weave_proto::{Cidr, Ipv6Range};
 
 use super::denials::DenialCounter;
 use super::gate::AttachGate;
@@ -174,7 +174,8 @@ pub struct PolicyEngine {
     table_watch: FirewallWatch,
     saved: SavedState,
     pods: Pods,
-    covers_multicast: bool,
+    /// `None` if multicast is off.
+    multicast_range: Option<Cidr>,
     /// The lists of policies that the API server has not sent yet.
     missing_lists: Vec<fn(&Change) -> bool>,
     /// The policies are known, from the API server or from the last run.
@@ -228,7 +229,7 @@ impl PolicyEngine {
             table,
             saved,
             pods: Pods::default(),
-            covers_multicast: false,
+            multicast_range: None,
             missing_lists: vec![
                 |change| matches!(change, Change::NetworkPolicies(Update::All(_))),
                 |change| {
@@ -257,12 +258,12 @@ impl PolicyEngine {
         Ok((engine, PolicyHandle(Some(handle), AttachGate::default())))
     }
 
-    /// Applies the policies to multicast, too. Until they are known, the kernel drops it.
+    /// Applies the policies to multicast between the pods of `range`, too. Until they are known, the kernel drops it.
     ///
     /// # Errors
     /// Returns an error if the kernel refuses.
-    pub fn cover_multicast(&mut self) -> io::Result<()> {
-        self.covers_multicast = true;
+    pub fn cover_multicast(&mut self, range: Cidr) -> io::Result<()> {
+        self.multicast_range = Some(range);
         self.update_attached();
         self.table.prepare_multicast()
     }
@@ -367,8 +368,9 @@ impl PolicyEngine {
         let pods = self.pods.current();
         self.compiler
             .set_attached(pods.iter().filter_map(|pod| Some((ipv4(pod.address)?, name_of(pod)?))).collect());
-        if self.covers_multicast {
-            self.compiler.set_ports(
+        if let Some(range) = self.multicast_range {
+            self.compiler.cover_multicast(
+                range,
                 pods.into_iter().filter_map(|pod| Some((ipv4(pod.address)?, pod.host_interface))).collect(),
             );
         }

@@ -231,7 +231,7 @@ impl PolicyTable {
     }
 
     fn is_in_kernel(&self, ruleset: &Ruleset) -> io::Result<bool> {
-        let is_bridge_right = if ruleset.ports.is_some() {
+        let is_bridge_right = if ruleset.multicast_range.is_some() {
             self.has_content(ruleset, Family::Bridge)?
         } else {
             !self.has_table(Family::Bridge)?
