@@ -40,7 +40,8 @@ Examples:
   weave dns-add 192.0.2.7 -h printer          a name for another host";
 
 pub(super) const REMOVE: &str = "\
-Remove names on the node that has them. Without --name, all names of the container or of the addresses are removed.";
+Remove names on the node that has them. Without --name, all names of the container are removed. Addresses without a container \
+lose only the names that `weave dns-add` gave them.";
 
 pub(super) const ARGS: &str = "\
 Print the options with which a container of Docker or podman finds others by name. If DNS is off, print nothing.

@@ -24,6 +24,9 @@ use super::link::{FoundLink, links_with_alias};
 use super::records::Record;
 use super::{AddressAllocator, Cni, PortManager, is_attached_interface};
 
+/// Topic of the warning that such containers keep their addresses.
+const ENDED_CONTAINERS: &str = "containers that have ended";
+
 /// Attachments that are removed at the same time.
 const MAX_PARALLEL: usize = 16;
 
@@ -100,10 +103,17 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
         }
     }
 
-    /// Removes the names of containers that have lost their address while the agent was down.
+    /// Removes the names of containers that have lost their address: while the agent was down, or because this peer was removed.
     pub(super) async fn remove_stale_names(&self) {
-        if let (Some(names), Ok(allocations)) = (&self.names, self.addresses.list().await) {
-            names.retain_containers(&allocations.into_iter().map(|allocation| allocation.key).collect());
+        let Some(names) = &self.names else { return };
+        let Ok(allocations) = self.addresses.list().await else { return };
+        let allocated = allocations.into_iter().map(|allocation| allocation.key).collect();
+        for key in names.containers().difference(&allocated) {
+            // An ADD may have followed the list.
+            let _lock = self.locks.lock(key).await;
+            if matches!(self.addresses.lookup(key.clone()).await, Ok(None)) {
+                names.remove_container(key);
+            }
         }
     }
 
@@ -115,6 +125,7 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
             } else {
                 let _ = timeout(CLEANUP_INTERVAL, self.attached.notified()).await;
             }
+            self.remove_stale_names().await;
         }
     }
 
@@ -138,10 +149,9 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
             nanoseconds: self.now().nanoseconds.saturating_sub(DOCKER_START_NANOSECONDS),
             ..boot.clone()
         };
-        if let Err(error) = self.detach_all(ended, &boot).await.and(self.detach_all(returned, &started).await)
-        {
-            tracing::warn!(%error, "ipalloc: cannot free the address of a container that has ended");
-        }
+        let freed = self.detach_all(ended, &boot).await.and(self.detach_all(returned, &started).await);
+        let warning = |error| format!("cannot free the address of a container that has ended: {error}");
+        self.notes.set(ENDED_CONTAINERS, freed.err().map(warning));
         has_attached
     }
 

@@ -23,6 +23,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use tokio::sync::{Notify, Semaphore, watch};
+use weave_base::notes::Notes;
 use weave_dns::NameRegistry;
 use weave_ipam::{Allocation, PortPlan};
 use weave_kernel::{KernelError, Netlink};
@@ -199,6 +200,7 @@ pub struct Cni<A, P> {
     kernel_threads: Arc<Semaphore>,
     /// `None` in Kubernetes, which has its own DNS.
     names: Option<NameRegistry>,
+    notes: Notes,
     /// Notified after `weave attach`.
     attached: Notify,
     /// True when the stale addresses of the last run are freed.
@@ -218,6 +220,7 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
             records: Records::new(&paths.data_dir),
             kernel_threads: Arc::new(Semaphore::new(KERNEL_THREADS)),
             names: None,
+            notes: Notes::default(),
             attached: Notify::new(),
             has_started: watch::Sender::new(false),
             paths,
@@ -228,6 +231,12 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
     #[must_use]
     pub fn with_names(self, names: Option<NameRegistry>) -> Self {
         Self { names, ..self }
+    }
+
+    /// Reports failures of the regular clean-up there.
+    #[must_use]
+    pub fn with_notes(self, notes: Notes) -> Self {
+        Self { notes, ..self }
     }
 
     /// Returns the allocator.

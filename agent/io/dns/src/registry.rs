@@ -1,6 +1,6 @@
 //! Keeps the names of this node, in memory and in a file.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
@@ -28,6 +28,7 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// Topics of warnings.
 const UNREAD: &str = "saved DNS names";
 const UNSAVED: &str = "file of DNS names";
+const INVALID: &str = "invalid DNS name";
 const FULL: &str = "number of DNS names";
 
 /// One address of a name.
@@ -46,6 +47,8 @@ pub struct NameRegistry {
     names: watch::Sender<BTreeSet<Registration>>,
     /// Locked during a write, so that an older state cannot replace a newer one.
     path: Arc<Mutex<PathBuf>>,
+    /// The interfaces of which a name was skipped.
+    invalid: Arc<Mutex<BTreeMap<AttachmentKey, NameError>>>,
     notes: Notes,
 }
 
@@ -64,7 +67,13 @@ impl NameRegistry {
             notes.set(UNREAD, Some(warning));
             BTreeSet::new()
         });
-        Self { domain, names: watch::Sender::new(names), path: Arc::new(Mutex::new(path)), notes }
+        Self {
+            domain,
+            names: watch::Sender::new(names),
+            path: Arc::new(Mutex::new(path)),
+            invalid: Arc::default(),
+            notes,
+        }
     }
 
     /// Gives each name each address. Adds all or nothing.
@@ -112,9 +121,7 @@ impl NameRegistry {
             };
             match self.add(&selection) {
                 Ok(()) | Err(NameError::OutsideDomain(..)) => {}
-                Err(error @ NameError::Invalid(_)) => {
-                    tracing::warn!(container = %attachment, %error, "skipping a DNS name")
-                }
+                Err(error @ NameError::Invalid(_)) => self.set_invalid(attachment, Some(error)),
                 Err(error @ NameError::TooMany) => {
                     self.notes.set(FULL, Some(format!("new containers get no DNS names: {error}")))
                 }
@@ -137,12 +144,24 @@ impl NameRegistry {
 
     /// Removes the names of a container's interface.
     pub fn remove_container(&self, attachment: &AttachmentKey) {
+        self.set_invalid(attachment, None);
         self.remove_if(|one| one.attachment.as_ref() == Some(attachment));
     }
 
-    /// Removes the names of all containers but these.
-    pub fn retain_containers(&self, existing: &BTreeSet<AttachmentKey>) {
-        self.remove_if(|one| one.attachment.as_ref().is_some_and(|key| !existing.contains(key)));
+    /// Returns the interfaces that have names.
+    #[must_use]
+    pub fn containers(&self) -> BTreeSet<AttachmentKey> {
+        self.names.borrow().iter().filter_map(|one| one.attachment.clone()).collect()
+    }
+
+    /// Records why a container lacks a name, or forgets that. The status shows one such container.
+    fn set_invalid(&self, attachment: &AttachmentKey, error: Option<NameError>) {
+        let mut invalid = self.invalid.lock().unwrap_or_else(PoisonError::into_inner);
+        invalid.remove(attachment);
+        invalid.extend(error.map(|error| (attachment.clone(), error)));
+        let first = invalid.first_key_value();
+        self.notes
+            .set(INVALID, first.map(|(key, error)| format!("the container {key} lacks a DNS name: {error}")));
     }
 
     fn remove_if(&self, is_selected: impl Fn(&Registration) -> bool) -> bool {

@@ -285,6 +285,11 @@ fn removed_peer_returns_as_new_and_disconnects_its_old_pods() {
             status.contains("no connectivity") && status.contains(&lost.address().to_string()),
             "{status}"
         );
+        eventually(TIMEOUT, "the lost address has no name", || {
+            let names = returned.weave(&["status", "dns"])?;
+            ensure!(names.contains("near ") && !names.contains("lost "), "{names}");
+            Ok(())
+        })?;
         let new = returned.pod("new")?;
         eventually(TIMEOUT, "a new pod has a network", || probe::reach(new.ns(), near.service(), "near"))?;
         returned.weave(&["attach", attached.name()])?;

@@ -211,3 +211,35 @@ fn taken_port_is_a_problem_until_it_is_free_and_no_dns_opens_none() {
         Ok(())
     });
 }
+
+#[test]
+fn timed_name_is_known_on_other_nodes_within_a_second() {
+    run_in_lab(|lab| {
+        let hosts = lab.mesh(&["a", "b"])?;
+        let asker = hosts[0].pod("asker")?;
+        let client = Client::new(asker.ns(), &hosts[0])?;
+        let mut pods = Vec::new();
+        for name in ["one", "two", "three"] {
+            let pod = hosts[1].pod(name)?;
+            let (query, expected) = (format!("{name}.weave.local"), [pod.address().to_string()].into());
+            eventually(Duration::from_secs(1), "the name is known", || client.check(&query, &expected))?;
+            pods.push(pod);
+        }
+        Ok(())
+    });
+}
+
+#[test]
+fn container_can_start_without_a_name_or_lose_it() {
+    run_in_lab(|lab| {
+        let host = &lab.mesh(&["a"])?[0];
+        let (hidden, named) = (host.bare_pod("hidden")?, host.bare_pod("named")?);
+        let without = host.weave(&["attach", "--without-dns", hidden.name()])?;
+        let with = host.weave(&["attach", named.name()])?;
+        let client = Client::new(&hidden, host)?;
+        client.wait(&format!("{}.weave.local", named.name()), &[with.trim()])?;
+        client.wait(&format!("-x {}", without.trim()), &NOTHING)?;
+        host.weave(&["dns-remove", named.name()])?;
+        client.wait(&format!("-x {}", with.trim()), &NOTHING)
+    });
+}

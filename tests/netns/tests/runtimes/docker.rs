@@ -83,6 +83,10 @@ fn containers_have_an_address_from_their_first_packet_on_and_a_name() {
         scene.ensure_refused("docker network create --driver weave plain", "add --ipam-driver weave")?;
         scene.ensure_refused(&format!("{CREATE} --subnet 10.40.0.0/24 small"), "cannot use the subnet")?;
         scene.ensure_refused(&format!("{CREATE} --internal closed"), "does not support --internal")?;
+        scene.ensure_refused(
+            &format!("{CREATE} --subnet 10.32.0.0/12 --ip-range 10.40.0.0/24 part"),
+            "does not support --ip-range",
+        )?;
         docker.run(&format!("{CREATE} one"))?;
         docker.run(&format!("{CREATE} --ipv6 --subnet 10.32.0.0/12 both"))?;
         // Docker does this if it starts before the agent.
@@ -137,7 +141,9 @@ fn containers_outlast_restarts_of_the_agent_and_of_docker() {
     run_in_lab(|lab| {
         let mut scene = Scene::new(lab, &[])?;
         scene.docker.run(&format!("{CREATE} net"))?;
-        scene.docker.run(&format!("{RUN} -d --network net --name web --restart always {IMAGE}"))?;
+        scene.docker.run(&format!(
+            "{RUN} -d --network net --name web -h shop.weave.local --restart always {IMAGE}"
+        ))?;
         scene.docker.run(&format!("{RUN} -d --network net --name once {IMAGE}"))?;
         let web = scene.wait_found("web", "web")?;
 
@@ -146,6 +152,7 @@ fn containers_outlast_restarts_of_the_agent_and_of_docker() {
         scene.host.relaunch()?;
         scene.host.wait_ready()?;
         ensure!(scene.wait_found("web", "web")? == web);
+        ensure!(scene.wait_found("shop", "web")? == web);
         scene.docker.run("docker restart once")?;
         ensure!(scene.wait_found("once", "once")? != web, "two containers have the same address");
 

@@ -37,7 +37,8 @@ async fn names_survive_a_restart_and_end_with_their_container() {
     saving.await;
     let registry = open(dir.path(), &notes);
     assert_eq!(names(&registry), ["db", "printer", "web"]);
-    registry.retain_containers(&[key("a")].into());
+    assert_eq!(registry.containers(), [key("a"), key("b")].into());
+    registry.remove_container(&key("b"));
     assert_eq!(registry.remove(&selection(&["web"])), Ok(false), "it belongs to a container");
     registry.remove_container(&key("a"));
     assert_eq!(names(&registry), ["printer"]);
@@ -78,4 +79,15 @@ async fn full_registry_and_failed_write_are_warnings() {
     assert!(notes.has(FULL) && registry.entries().len() == MAX_NAMES);
     registry.remove_container(&key("a"));
     assert!(registry.save().await.is_err() && notes.has(UNSAVED) && !notes.has(FULL));
+}
+
+#[test]
+fn invalid_name_is_a_warning_until_its_container_ends() {
+    let (dir, notes) = (tempfile::tempdir().unwrap(), Notes::default());
+    let registry = open(dir.path(), &notes);
+    registry.set_container(&key("a"), &[ADDRESS], &["a".repeat(64)]);
+    registry.set_container(&key("b"), &[ADDRESS], &selection(&["web", "web.example.", "host.", "."]).names);
+    assert!(notes.has(INVALID));
+    registry.remove_container(&key("a"));
+    assert!(!notes.has(INVALID));
 }
