@@ -1,6 +1,7 @@
 //! Checks that the addresses of pods and of Services differ. Otherwise one of them would be unreachable.
 
 use std::net::IpAddr;
+use std::time::Duration;
 
 use k8s_openapi::api::core::v1::Service;
 use k8s_openapi::api::networking::v1::ServiceCIDR;
@@ -15,6 +16,8 @@ use super::context::AgentContext;
 
 /// Topic of the warning that the IPv6 addresses of pods and of Services overlap. New pods get no IPv6 address while it is set.
 pub(crate) const IPV6_SERVICES: &str = "IPv6 addresses of Services";
+/// How often an overlap is checked again. The operator may delete the ServiceCIDR.
+const OVERLAP_INTERVAL: Duration = Duration::from_secs(30);
 
 impl Cluster {
     /// Returns why one of these ranges for pods cannot be used. `None` if they contain no Service.
@@ -33,7 +36,7 @@ impl Cluster {
         Ok(ranges.iter().find_map(|&range| overlap(range, api_server.as_ref(), &cidrs)))
     }
 
-    /// Refuses the IPv6 range for new pods if it contains Services. A node that has joined before it got the prefix does not wait
+    /// Refuses the IPv6 range for new pods while it contains Services. A node that has joined before it got the prefix does not wait
     /// for the API server, and its running pods keep their addresses.
     pub(super) async fn check_ipv6_range(&self, context: &AgentContext) {
         let mut status = context.status.clone();
@@ -43,9 +46,12 @@ impl Cluster {
         let mut backoff = ApiBackoff::default();
         loop {
             match self.find_service_overlap(&[range]).await {
-                Ok(overlap) => {
-                    let warning = overlap.map(|it| format!("new pods get no IPv6 address, because {it}"));
-                    return context.notes.set(IPV6_SERVICES, warning);
+                Ok(None) => return context.notes.set(IPV6_SERVICES, None),
+                Ok(Some(overlap)) => {
+                    context
+                        .notes
+                        .set(IPV6_SERVICES, Some(format!("new pods get no IPv6 address, because {overlap}")));
+                    sleep(OVERLAP_INTERVAL).await;
                 }
                 Err(error) => sleep(error.retry_delay(&mut backoff)).await,
             }
