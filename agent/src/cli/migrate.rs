@@ -105,19 +105,23 @@ fn commands(status: &MigrationStatus, step: &Step) -> Result<String, String> {
     let find = |name: &str| {
         status.nodes.iter().find(|node| node.name == name).ok_or_else(|| format!("there is no Node {name:?}"))
     };
-    let all_ready = || {
+    let ensure_safe = || {
+        let reason = format!(
+            "correct the range in migrateFrom, because these Nodes have pods in neither {} nor weave",
+            status.from
+        );
+        ensure_none(|node| node.other_pods > 0, &reason)?;
         ensure_none(|node| !node.is_ready, "pods of weave cannot be reached from Nodes without a ready agent")
     };
     let (label, value) = LABEL;
     match step {
-        Step::Switch { node } => match find(node)? {
+        Step::Switch { node } => match find(node).and_then(|found| ensure_safe().map(|()| found))? {
             found if !is_unfinished(found) => Ok(format!("{node} has switched.")),
             found if found.is_labelled => Ok(format!(
                 "Next, delete the pods of {node} that have an address of {}:\n  kubectl get pods -A -o wide --field-selector spec.nodeName={node}",
                 status.from
             )),
-            _ => all_ready()
-                .map(|()| format!("Next, switch {node}:\n{}", relabel(node, &format!("{label}={value}")))),
+            _ => Ok(format!("Next, switch {node}:\n{}", relabel(node, &format!("{label}={value}")))),
         },
         Step::Back { node } => find(node).map(|_| {
             format!(
@@ -128,7 +132,7 @@ fn commands(status: &MigrationStatus, step: &Step) -> Result<String, String> {
         }),
         Step::Finish => {
             ensure_none(is_unfinished, "these Nodes still need the old network")?;
-            all_ready().map(|()| finish(status.from.kind).to_owned())
+            ensure_safe().map(|()| finish(status.from.kind).to_owned())
         }
     }
 }
@@ -167,7 +171,7 @@ mod tests {
             is_ready,
             is_labelled,
             old_pods,
-            new_pods: 0,
+            ..MigratingNode::default()
         };
         MigrationStatus {
             from: "weave-net".parse().unwrap(),
@@ -184,10 +188,24 @@ mod tests {
             ),
             ([(true, true, 0), (true, false, 3)], "label --overwrite node n1 weave-net/migrated=true"),
             ([(true, false, 3), (true, true, 1)], "delete the pods of n1"),
+            ([(false, false, 3), (true, true, 1)], "without a ready agent: n0"),
             ([(true, true, 0), (true, true, 0)], "remove Weave Net"),
         ] {
             let text = overview(&cluster(&nodes));
             assert!(text.contains(next), "{text}");
+        }
+    }
+
+    #[test]
+    fn pods_outside_both_ranges_stop_the_migration() {
+        for is_labelled in [false, true] {
+            let mut status = cluster(&[(true, is_labelled, 0); 2]);
+            status.nodes[1].other_pods = 1;
+            let text = overview(&status);
+            assert!(
+                text.contains("Wait: correct the range in migrateFrom") && text.ends_with(": n1"),
+                "{text}"
+            );
         }
     }
 

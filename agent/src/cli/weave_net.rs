@@ -24,8 +24,9 @@ const NO_PROXY: &str = "there is no proxy for Docker's API; run `docker network 
 
 /// Options of `weave launch`, and why they have no effect. Those that end with `=` take a value, and the others are switches.
 const OPTIONS: &[(&[&str], Verdict, &str)] = &[
-    (&["without-dns", "no-rewrite-hosts", "no-multicast-route", "no-detect-tls"], Verdict::Accept, ""),
-    (&["no-restart", "plugin"], Verdict::Accept, ""),
+    (&["no-rewrite-hosts", "no-detect-tls", "no-restart", "plugin"], Verdict::Accept, ""),
+    (&["without-dns"], Verdict::Warn, "use --no-dns, or `weave attach --without-dns`"),
+    (&["no-multicast-route"], Verdict::Warn, "containers get this route if and only if --multicast is set"),
     (
         &["name="],
         Verdict::RefuseIf(|_, settings| matches!(settings.ipam.init, IpallocInit::Seed(_))),
@@ -39,7 +40,7 @@ const OPTIONS: &[(&[&str], Verdict, &str)] = &[
     (
         &["weave-bridge="],
         Verdict::RefuseIf(|name, _| name != "weave"),
-        "the bridge always has the name weave",
+        "the name of the bridge cannot be chosen",
     ),
     (&["status-addr="], Verdict::Warn, "use --http-addr for the status and --metrics-addr for metrics"),
     (

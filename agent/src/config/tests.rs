@@ -105,6 +105,9 @@ fn password_enables_encryption_and_is_not_printed() {
 fn contradictory_tunnel_settings_are_refused_with_the_remedy() {
     for (args, part) in [
         ("--password p --secret-file /s", "not both"),
+        ("--migrate-from flannel=10.40.0.0/16", "overlaps that of Flannel"),
+        ("--migrate-from flannel=10.0.0.0/8", "overlaps that of Flannel"),
+        ("--migrate-from weave-net --ipalloc-range 10.48.0.0/12", "add --second-names"),
         ("--ipv6-only", "needs --ipv6-prefix"),
         ("--password p --token weave-join-x", "not both"),
         ("--open-to-anyone --secret-file /s", "not both"),

@@ -10,6 +10,7 @@ mod kernel;
 use std::fmt;
 use std::fs::{File, TryLockError};
 use std::io::{self, Write as _};
+use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
@@ -100,11 +101,12 @@ pub(crate) fn ensure_stopped(data_dir: &Path) -> Result<(), Running> {
 
 /// Returns the directory of a router that runs in this network namespace, whatever its port is.
 fn router_process() -> Option<PathBuf> {
-    let network = |process: &Path| std::fs::read_link(process.join("ns/net")).ok();
+    // The files in `net` have one inode per namespace. To read `ns/net` of a privileged process, the agent would need CAP_SYS_PTRACE.
+    let network = |process: &Path| process.join("net/dev").metadata().ok().map(|file| file.ino());
     let own = network(Path::new("/proc/thread-self")).filter(|_| kernel::has_router_port())?;
     let is_router = |process: &PathBuf| {
         std::fs::read(process.join("comm")).is_ok_and(|name| name == b"weaver\n")
-            && network(process).as_ref() == Some(&own)
+            && network(process) == Some(own)
     };
     std::fs::read_dir("/proc").ok()?.flatten().map(|entry| entry.path()).find(is_router)
 }

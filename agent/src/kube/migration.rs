@@ -9,7 +9,8 @@ use k8s_openapi::api::core::v1;
 use kube::api::ListParams;
 use kube::{Api, Client, Resource};
 use serde::de::DeserializeOwned;
-use weave_cni_server::conflist::EARLY_FILE;
+use weave_cni_server::conflist::{self, EARLY_FILE};
+use weave_proto::Cidr;
 use weave_proto::local::control::{Failure, FailureCode};
 use weave_proto::local::migration::{LABEL, MigratingNode, MigrationStatus, OldNetwork};
 
@@ -28,7 +29,8 @@ fn is_labelled(node: &Node) -> bool {
 }
 
 fn is_ready(node: &Node) -> bool {
-    node.weave_ready.as_ref().is_some_and(|(is_ready, _)| *is_ready)
+    // The condition outlasts the removal of weave from a Node, and the annotation does not.
+    node.peer.is_some() && node.weave_ready.as_ref().is_some_and(|(is_ready, _)| *is_ready)
 }
 
 /// Writes the network configuration if the own Node has the label, and removes it if not. Without current `nodes`, nothing changes.
@@ -41,8 +43,12 @@ pub(super) fn switch(context: &AgentContext, nodes: Option<&Nodes>, own: &str) -
     let warning = missing.map(|(name, _)| {
         format!("this node keeps the old network until all Nodes have a ready agent, and {name} has none: `weave migrate` lists them")
     });
-    context.notes.set(TOPIC, warning);
-    if missing.is_none() && is_labelled(node) {
+    let cannot_return =
+        !is_labelled(node) && conflist::networks(&context.cni_conf_dir) == std::slice::from_ref(&path);
+    let no_return =
+        || format!("this node keeps weave without the label {}, because it has no other network", LABEL.0);
+    context.notes.set(TOPIC, warning.or_else(|| cannot_return.then(no_return)));
+    if cannot_return || (missing.is_none() && is_labelled(node)) {
         context.conflist.install_for_kubelet(&path)
     } else if path.exists() {
         fs::remove_file(&path)
@@ -51,13 +57,14 @@ pub(super) fn switch(context: &AgentContext, nodes: Option<&Nodes>, own: &str) -
     }
 }
 
-/// Asks the API server for the Nodes, and counts their pods.
+/// Asks the API server for the Nodes, and counts their pods. `range` is that of weave.
 ///
 /// # Errors
 /// Returns an error if this agent takes part in no migration of a cluster, or a request fails.
 pub(crate) async fn status(
     settings: &KubernetesSettings,
     from: Option<OldNetwork>,
+    range: Cidr,
 ) -> Result<MigrationStatus, Failure> {
     let Some((server, from)) = settings.api_server().filter(|_| settings.kubernetes).zip(from) else {
         let message = "no migration is in progress: it needs Kubernetes, and agents with --migrate-from (in the chart migrateFrom)";
@@ -80,7 +87,8 @@ pub(crate) async fn status(
     for_each(&client, "list the Pods", |pod: v1::Pod| {
         match running(pod).and_then(|(node, address)| Some((nodes.get_mut(&node)?, address))) {
             Some((node, address)) if from.range.contains(address) => node.old_pods += 1,
-            Some((node, _)) => node.new_pods += 1,
+            Some((node, address)) if range.contains(address) => node.new_pods += 1,
+            Some((node, _)) => node.other_pods += 1,
             None => {}
         }
     })

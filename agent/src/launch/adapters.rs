@@ -63,6 +63,7 @@ pub(super) struct ControlAdapter {
     pub(super) addresses: AllocatorAdapter,
     pub(super) directory: DirectoryAdapter,
     pub(super) old_network: Option<OldNetwork>,
+    pub(super) range: Cidr,
     pub(super) inviter: Inviter,
     pub(super) kubernetes: KubernetesSettings,
     pub(super) hidden: HiddenSetting,
@@ -265,7 +266,7 @@ impl Control for ControlAdapter {
     }
 
     async fn migration(&self) -> Result<MigrationStatus, Failure> {
-        kube::migration_status(&self.kubernetes, self.old_network).await
+        kube::migration_status(&self.kubernetes, self.old_network, self.range).await
     }
 
     async fn service(&self, namespace: &str, name: &str) -> Result<ServiceAddress, Failure> {

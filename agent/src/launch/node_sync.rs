@@ -53,6 +53,8 @@ pub(super) struct NodeSync {
     pub(super) encrypts: bool,
     /// There is a device for tunnels in user space.
     pub(super) has_tun: bool,
+    /// The last run had multicast, and this one has not removed it yet.
+    pub(super) ends_multicast: bool,
     /// The operator's settings for the host.
     pub(super) options: HostOptions,
     /// Decides whether pods have IPv6. `options` has the range that was applied last.
@@ -120,6 +122,11 @@ impl NodeSync {
             let mut spec = self.spec(snapshot);
             self.ipv6.admit(&mut spec, wanted, &self.policies).await;
             self.options.clone_from(&spec.options);
+            if std::mem::take(&mut self.ends_multicast) {
+                // The guard must drop multicast before its policies go. The status names a failure.
+                self.node.set_spec(spec.clone());
+                let _ = self.node.wait_applied().await;
+            }
             self.policies.list(spec.pods.clone()).await;
             self.node.set_spec(spec);
         }

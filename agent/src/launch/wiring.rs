@@ -343,6 +343,8 @@ impl Wiring {
             mtu: settings.node.mtu.0.map(|mtu| u32::from(mtu.get())),
             encrypts: settings.tunnels.wants_encryption() || !settings.tunnels.allows(Method::FastDp),
             has_tun: self.has_tun,
+            ends_multicast: settings.multicast.rate().is_none()
+                && weave_kernel::sys::link_index(weave_kernel::names::MULTICAST_VXLAN).is_ok(),
             options: HostOptions {
                 no_masquerade: settings.node.no_masquerade.clone().unwrap_or_default().0,
                 keep_client_addresses: settings.keeps_client_addresses(),
@@ -391,6 +393,7 @@ impl Wiring {
         let (directory, names) = self.spawn_directory(settings)?;
         let adapter = ControlAdapter {
             directory,
+            range: settings.ipam.range,
             old_network: settings.migration.migrate_from,
             addresses: addresses.clone(),
             event_loop,
@@ -413,7 +416,8 @@ impl Wiring {
         };
         let paths =
             Paths { run_dir: settings.paths.run_dir.clone(), data_dir: settings.paths.data_dir.clone() };
-        self.spawn_runtime_sockets(settings, Arc::new(Cni::new(addresses, ports, paths).with_names(names)))
+        let cni = Cni::new(addresses, ports, paths).with_names(names).with_notes(self.notes.clone());
+        self.spawn_runtime_sockets(settings, Arc::new(cni))
     }
 
     /// Starts the sockets for container runtimes.

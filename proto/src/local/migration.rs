@@ -98,6 +98,8 @@ pub struct MigratingNode {
     pub old_pods: usize,
     /// The number of those in weave.
     pub new_pods: usize,
+    /// The number of those in neither range.
+    pub other_pods: usize,
 }
 
 #[cfg(test)]

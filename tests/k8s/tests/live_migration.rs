@@ -3,11 +3,11 @@
 //! The images of the old networks are not available offline. The reference plugin `bridge` and a VXLAN device replace them, with their
 //! names, ports, routes and rules for masquerading. The nodes filter reverse paths strictly.
 
-use std::net::{IpAddr, SocketAddr};
+use std::net::{IpAddr, SocketAddr, UdpSocket};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
-use serde_json::json;
+use serde_json::{Value, json};
 use weave_k8s::Cluster;
 use weave_k8s::cluster::{CLUSTER_TIMEOUT, PROXY_MODES, condition, name};
 use weave_k8s::http_client::HTTP_PORT;
@@ -178,11 +178,24 @@ impl Migration {
         self.cluster.kubectl().delete(&policy.to_string()).map(drop)
     }
 
+    /// Checks that an old pod of the first node cannot send to the tunnel of the second.
+    fn check_agents_closed(&self, pod: &str) -> Result<()> {
+        let (near, far) = (self.cluster.node("node1")?, self.cluster.node("node2")?);
+        let socket = near.pod_namespace(pod)?.enter(|| UdpSocket::bind("0.0.0.0:0"))??;
+        eventually(CLUSTER_TIMEOUT, "the old pod's packet is dropped", || {
+            socket.send_to(b"forged", (far.host().address(), 6785))?;
+            let status: Value = serde_json::from_str(&self.weave("node1", "status --json")?)?;
+            ensure!(status["node"]["drops"]["pod_to_agent"].as_u64() > Some(0), "{}", status["node"]);
+            Ok(())
+        })
+    }
+
     /// Moves all pods. `remove` removes the old network from a node. `values` are those of the chart during and after the migration.
     fn run(&self, values: [&str; 2], remove: impl Fn(&str) -> Result<()>) -> Result<()> {
         let (old1, old2) = (self.pod("old1", "node1", "10.33.")?, self.pod("old2", "node2", "10.33.")?);
         let old_flow = self.flow(("node1", &old1.1), ("node2", &old2.1))?;
         self.install(values[0])?;
+        self.check_agents_closed(&old1.1)?;
         self.wait_shown("node1", "migrate", &format!("label --overwrite node node1 {LABEL}=true"))?;
 
         // No node is drained, so that old and new pods share nodes, as those of a DaemonSet do.
@@ -203,8 +216,9 @@ impl Migration {
         self.kubectl("delete pod old1 old2 back")?;
         self.wait_shown("node2", "migrate", "After that, no Node can go back")?;
         NODES.into_iter().try_for_each(remove)?;
-        self.install(values[1])?;
         self.kubectl(&format!("label node node1 node2 {LABEL}-"))?;
+        self.wait_shown("node1", "status --json", "because it has no other network")?;
+        self.install(values[1])?;
         self.check_all_pairs(&[&new1, &new2, &self.pod("last", "node1", "10.48.")?])?;
         self.wait_shown("node1", "status", "No problems")?;
         finish(new_flow)
@@ -222,7 +236,12 @@ fn finish((flow, _server): (Flow, Server)) -> Result<()> {
 fn cluster_leaves_weave_net_without_a_lost_connection() {
     run_in_lab(|lab| {
         let migration = Migration::start(lab, WEAVE_NET, "weave-net2")?;
+        migration.kubectl("create clusterrole weave-net --verb get --resource namespaces")?;
+        migration.kubectl("-n kube-system create role weave-net --verb get --resource configmaps")?;
+        let roles = || migration.kubectl("-n kube-system get -o json clusterrole/weave-net role/weave-net");
+        let old_roles = roles()?;
         let remove = |node: &str| {
+            ensure!(roles()? == old_roles, "the chart has changed the roles of Weave Net");
             let rules = migration.cluster.node(node)?.run("iptables", &["-S", "FORWARD"])?;
             ensure!(
                 rules.contains("-i weave2 ! -o weave -m comment"),

@@ -305,15 +305,23 @@ pub struct Hidden(PathBuf, PathBuf);
 /// `conf_dir` does not have weave's.
 #[must_use]
 pub fn hidden_by(conf_dir: &Path) -> Option<Hidden> {
-    let files = std::fs::read_dir(conf_dir).ok()?.filter_map(|entry| Some(entry.ok()?.path()));
+    let mut files = networks(conf_dir);
+    let ours = path(conf_dir);
+    files.truncate(files.iter().position(|path| *path == ours)?);
+    files.into_iter().next().filter(|first| !uses_shim(first)).map(|first| Hidden(first, ours))
+}
+
+/// Returns the network configurations in the order in which a container runtime prefers them.
+#[must_use]
+pub fn networks(conf_dir: &Path) -> Vec<PathBuf> {
+    let files =
+        std::fs::read_dir(conf_dir).into_iter().flatten().filter_map(|entry| Some(entry.ok()?.path()));
     let is_network = |path: &PathBuf| {
         path.extension().is_some_and(|kind| NETWORK_EXTENSIONS.iter().any(|network| kind == *network))
     };
     let mut files: Vec<_> = files.filter(is_network).collect();
     files.sort();
-    let ours = path(conf_dir);
-    files.truncate(files.iter().position(|path| *path == ours)?);
-    files.into_iter().next().filter(|first| !uses_shim(first)).map(|first| Hidden(first, ours))
+    files
 }
 
 /// Returns true if the file is a network configuration with the shim.

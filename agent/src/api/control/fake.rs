@@ -167,6 +167,7 @@ impl Control for FakeAgent {
 
     async fn migration(&self) -> Result<MigrationStatus, Failure> {
         let node = |(name, is_labelled, old_pods, new_pods): (&str, _, _, _)| MigratingNode {
+            other_pods: 0,
             name: name.to_owned(),
             is_ready: true,
             is_labelled,

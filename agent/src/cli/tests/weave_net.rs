@@ -6,14 +6,14 @@ use super::*;
 const SILENT: &str = "--host=10.0.0.1 --port=7000 --resume --expect-npc --nickname=a --password=p --log-level=debug --conn-limit=9 \
     --no-discovery --mtu=1376 --http-addr=127.0.0.1:6784 --metrics-addr=0.0.0.0:6782 --ipalloc-init=observer \
     --ipalloc-range=10.2.0.0/16 --no-dns --no-fastdp --trusted-subnets=10.0.0.0/8 --token= --no-masq-local --no-rewrite-hosts \
-    --without-dns --no-multicast-route --no-restart --no-detect-tls --docker-api=unix:///d --dns-ttl=5 --resolv-conf=/r \
+    --no-restart --no-detect-tls --docker-api=unix:///d --dns-ttl=5 --resolv-conf=/r \
     --dns-domain=example. --plugin";
 const WARNED: &str = "--min-protocol-version=2 --weave-bridge=weave --docker-bridge=docker0 --name=00:00:00:00:00:01 --pkt-debug \
     --profile=/p --bufsz=16 --status-addr=127.0.0.1:6782 --ipalloc-default-subnet=10.32.0.0/12 \
     --dns-listen-address=:53 --dns-fallback-timeout=1s --datapath=datapath --no-bridged-fastdp \
     --proc-path=/host/proc --host-root=/host --plugin-v2-multicast --plugin-socket=/s --plugin-mesh-socket=/s \
     --hostname-from-label=l --hostname-match=m --hostname-replacement=r --rewrite-inspect --no-default-ipalloc --tlscacert=/c \
-    --tlscert=/c --tls --tlskey=/k --tlsverify";
+    --tlscert=/c --tls --tlskey=/k --tlsverify --without-dns --no-multicast-route";
 const REFUSED: &str = "--version --print-peer-name --db-prefix=/weavedb/weave --awsvpc \
     --peer-discovery-url=u --advertise-address=10.0.0.1 --plugin-v2 --proxy -H=unix:///s";
 

@@ -7,6 +7,7 @@ use std::os::unix::fs::symlink;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
+use weave_netns::agent::SHIPPED_CAPABILITIES;
 use weave_netns::fingerprint::difference;
 use weave_netns::wait::eventually;
 use weave_netns::{AgentOptions, Host, command, run_in_lab};
@@ -192,7 +193,9 @@ fn nothing_changes_while_weave_net_runs() {
                     host.weave(&[command, &[&data, &bin, &conf]].concat()).err().context("it is accepted")?;
                 ensure!(format!("{error:#}").contains(reason), "{command:?}: {error:#}");
             }
-            host.launch(&AgentOptions::founder(1, &[]).flag("--port=7783"))?;
+            host.launch(
+                &AgentOptions::founder(1, &[]).flag("--port=7783").capabilities(&SHIPPED_CAPABILITIES),
+            )?;
             eventually(TIMEOUT, "the agent refuses to start", || {
                 ensure!(!host.is_running()? && host.log().contains(reason), "{}", host.log());
                 Ok(())

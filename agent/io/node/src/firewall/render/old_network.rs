@@ -8,17 +8,26 @@
 //!   new pod ── bridge ──────┘   └── old tunnel ── old bridge ── old pod
 //! ```
 
-use weave_nftables::{Field, Rule, Table};
+use weave_nftables::{Field, Rule, Table, octets};
 use weave_proto::Cidr;
 use weave_proto::local::migration::OldNetwork;
 
-use super::{DESTINATION, MASQUERADE_MARK, SOURCE, TUNNEL_PREFIX, device, equals_network, prepend, rule};
+use super::{
+    DESTINATION, DropReason, MASQUERADE_MARK, SOURCE, TUNNEL_PREFIX, agent_port, count_and_drop, device,
+    equals_network, outside, prepend, rule,
+};
 
 /// Extends the table `inet weave`.
 pub(super) fn extend(table: &mut Table, old: OldNetwork, universe: Cidr) {
     let from_old_devices = || old.devices().iter().map(|name| rule().equals(Field::INPUT_NAME, device(name)));
     prepend(table, "prerouting", from_old_devices().map(|rule| between(rule, universe, old.range).accept()));
     prepend(table, "from_tunnel", [between(rule(), old.range, universe).accept()]);
+
+    // The old network would give these packets the node's address, from which other nodes accept VXLAN.
+    let from_old_pods = agent_port(equals_network(rule().ipv4(), SOURCE, old.range));
+    let (destination, old_pods) = DESTINATION.leading(&octets(old.range.first()), old.range.prefix());
+    let to_agents = outside(from_old_pods.differs(destination, old_pods));
+    prepend(table, "to_other_agents", [count_and_drop(to_agents, DropReason::PodToAgent)]);
 
     // Both networks would masquerade these connections. Only the first translation counts, and this one changes nothing.
     let from_tunnels = rule().equals(Field::INPUT_NAME, TUNNEL_PREFIX);
