@@ -22,6 +22,7 @@ enum { ETHERNET_LEN = 14, UDP_LEN = 8, TCP_LEN = 20, UDP_CHECKSUM = 6, TCP_CHECK
 
 static long (*const report)(void *ring, const void *data, __u64 len, __u64 flags) = (void *)BPF_FUNC_ringbuf_output;
 static long (*const redirect)(__u32 device, __u64 flags) = (void *)BPF_FUNC_redirect;
+static long (*const prepend)(struct __sk_buff *, __u32 len, __u64 flags) = (void *)BPF_FUNC_skb_change_head;
 static long (*const store)(struct __sk_buff *, __u32 at, const void *from, __u32 len, __u64 flags) =
     (void *)BPF_FUNC_skb_store_bytes;
 static __s64 (*const checksum_difference)(const void *from, __u32 from_len, const void *to, __u32 to_len, __u32 seed) =
@@ -61,10 +62,12 @@ struct entry {
 
 struct packet {
     struct flow flow;
+    // The key of `weave_tun`. On the stack, it would cost a barrier.
+    __u32 zero;
     // The length of the largest packet that this one becomes on a wire.
     __u32 segment;
-    __u8 ttl, dscp, flags, padding[3];
-    // A copy of the headers.
+    __u8 ttl, dscp, flags, link_len, padding[2];
+    // A copy of the headers. A packet of `weave-tun` has no Ethernet header, so its MAC addresses are zero.
     struct macs macs;
     __u16 type;
     union {
@@ -91,6 +94,8 @@ struct map SECTION("maps") weave_flows = {
 struct map SECTION("maps") weave_slots = {BPF_MAP_TYPE_ARRAY, sizeof(__u32), sizeof(struct slot), 1 << SLOT_BITS, 0};
 struct map SECTION("maps") weave_scratch = {BPF_MAP_TYPE_PERCPU_ARRAY, sizeof(__u32), sizeof(struct scratch), 1, 0};
 struct map SECTION("maps") weave_reports = {BPF_MAP_TYPE_RINGBUF, 0, 0, 1 << 16, 0};
+// The index of `weave-tun`. The agent sets it.
+struct map SECTION("maps") weave_tun = {BPF_MAP_TYPE_ARRAY, sizeof(__u32), sizeof(__u32), 1, 0};
 
 INLINE struct scratch *own_scratch(void) {
     __u32 first = 0;
@@ -108,7 +113,7 @@ INLINE int are_equal(const struct ends *one, const struct ends *other) {
 }
 
 INLINE int read_transport(struct __sk_buff *skb, struct packet *packet, const struct transport *header, __u32 ip_len) {
-    __u32 len = skb->len - ETHERNET_LEN, header_len = UDP_LEN;
+    __u32 len = skb->len - packet->link_len, header_len = UDP_LEN;
     packet->flags = 0;
     if (packet->flow.protocol == TCP) {
         header_len = (header->offset >> 4) * 4;
@@ -123,13 +128,29 @@ INLINE int read_transport(struct __sk_buff *skb, struct packet *packet, const st
     return len >= ip_len + header_len;
 }
 
+INLINE int copy_start(struct __sk_buff *skb, void *to, __u32 max_len) {
+    __u64 len = skb->len;
+    if (len > max_len)
+        len = max_len;
+    return len >= ETHERNET_LEN && !load(skb, 0, to, len);
+}
+
+INLINE int copy_headers(struct __sk_buff *skb, struct packet *packet) {
+    const __u32 longest = offsetof(struct ipv6, transport.flags) + 1;
+    const __u32 *tun = lookup(&weave_tun, &packet->zero);
+    if (tun && *tun == skb->ifindex) {
+        packet->link_len = 0;
+        packet->macs = (struct macs){0};
+        packet->type = skb->protocol;
+        return copy_start(skb, &packet->v6, longest);
+    }
+    packet->link_len = ETHERNET_LEN;
+    return copy_start(skb, &packet->macs, ETHERNET_LEN + longest);
+}
+
 // Returns whether this is TCP or UDP without a VLAN tag, IP options, extension headers and fragments.
 INLINE int read_packet(struct __sk_buff *skb, struct packet *packet) {
-    const __u32 longest = ETHERNET_LEN + offsetof(struct ipv6, transport.flags) + 1;
-    __u64 len = skb->len;
-    if (len > longest)
-        len = longest;
-    if (len < ETHERNET_LEN || skb->vlan_present || load(skb, 0, &packet->macs, len))
+    if (skb->vlan_present || !copy_headers(skb, packet))
         return 0;
     struct flow *flow = &packet->flow;
     flow->device = skb->ifindex;
@@ -190,6 +211,9 @@ INLINE long translate(struct __sk_buff *skb, const struct flow *flow, const stru
 INLINE long rewrite(struct __sk_buff *skb, struct packet *packet, const struct entry *entry) {
     const struct addresses *from = &packet->flow.ends.addresses, *to = &entry->translated.addresses;
     __u32 difference = 0;
+    // In the other direction, the kernel removes the Ethernet header.
+    if (!packet->link_len && prepend(skb, ETHERNET_LEN, 0))
+        return 1;
     if (!are_equal(&packet->flow.ends, &entry->translated)) {
         difference = checksum_difference(from, sizeof(*from), to, sizeof(*to), 0);
         if (translate(skb, &packet->flow, &entry->translated, difference))
@@ -200,7 +224,7 @@ INLINE long rewrite(struct __sk_buff *skb, struct packet *packet, const struct e
         packet->v6.ttl -= entry->hops;
         packet->v6.addresses = *to;
         // A network card may have summed up the whole packet. In IPv4, the header's checksum makes up for the changes.
-        return store(skb, 0, &packet->macs, sizeof(packet->macs), 0) ||
+        return store(skb, 0, &packet->macs, ETHERNET_LEN, 0) ||
                store(skb, ETHERNET_LEN, &packet->v6, offsetof(struct ipv6, transport), BPF_F_RECOMPUTE_CSUM);
     }
     struct ipv4 *ip = &packet->v4;

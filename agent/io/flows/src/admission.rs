@@ -4,7 +4,7 @@
 //!
 //! - The flow arrives by the device of the route to its source. Otherwise a forged packet could get the lease of a true one.
 //! - That device has no qdisc for arriving packets.
-//! - The flow leaves to a pod, or to a peer by VXLAN.
+//! - The flow leaves to a pod, or to a peer.
 //! - No other program has marked or labelled the connection, or translates its content.
 //!
 //! Connection tracking misses most packets of such a connection. So it is prepared at the start of each permit
@@ -24,7 +24,7 @@ use weave_kernel::names::bridge_name;
 use weave_proto::local::status::ReceivedTraffic;
 
 use crate::Published;
-use crate::devices::{Device, Devices, TUNNELS};
+use crate::devices::{Device, Devices, TUNNELS, has_port};
 use crate::layout::{Entry, Flow};
 use crate::programs::{Program, Programs};
 
@@ -44,7 +44,7 @@ const TOO_MANY: &str = "there are too many busy flows, and some take the ordinar
 
 struct Permit {
     end: Instant,
-    is_from_peer: bool,
+    is_from_vxlan: bool,
     /// What the entry had counted when it was last read.
     counted: ReceivedTraffic,
 }
@@ -138,7 +138,7 @@ impl<'a> Admission<'a> {
 
     /// Ends the gaps of connections that had a permit when an earlier agent was killed.
     fn clean_up(&mut self) -> Result<()> {
-        if !self.has_cleaned_up && self.devices.has_port()? {
+        if !self.has_cleaned_up {
             let is_pod = |address| self.devices.towards(address).is_some_and(|device| device.is_port());
             let connections =
                 Connection::with_gaps(&self.tracking).context("cannot list the tracked connections")?;
@@ -154,6 +154,10 @@ impl<'a> Admission<'a> {
 
     fn tick(&mut self, now: Instant) -> Result<()> {
         self.reports.clear();
+        // Attaching a program delays all changes of links. So a node joins the mesh without any, until it has its first pod.
+        if self.bridge.is_none() && !has_port().context("cannot list the devices")? {
+            return Ok(());
+        }
         let (cleaned, ended) = (self.clean_up(), self.end_permits(now));
         if let Some(bridge) = Device::named(bridge_name()) {
             self.bridge = Some(bridge.index);
@@ -193,7 +197,8 @@ impl<'a> Admission<'a> {
         if is_new || self.count(flow).is_none_or(|entry| entry.is_closed()) {
             self.programs.flows.insert(flow.0, Entry::new(translated).0, 0).context("cannot add a flow")?;
             let (end, counted) = (now + PERMIT_LIFETIME, ReceivedTraffic::default());
-            self.permits.insert(flow, Permit { end, is_from_peer: !input.is_port(), counted });
+            self.permits
+                .insert(flow, Permit { end, is_from_vxlan: !input.is_port() && !input.is_tun(), counted });
         }
         Ok(())
     }
@@ -221,7 +226,7 @@ impl<'a> Admission<'a> {
             (now.packets.saturating_sub(before.packets), now.bytes.saturating_sub(before.bytes));
         self.published.send_if_modified(|published| {
             published.status.packets += packets;
-            if permit.is_from_peer && packets > 0 {
+            if permit.is_from_vxlan && packets > 0 {
                 let sum = published.received.entry(flow.peer()).or_default();
                 (sum.packets, sum.bytes) = (sum.packets + packets, sum.bytes + bytes);
             }

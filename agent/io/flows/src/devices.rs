@@ -4,17 +4,16 @@ use std::io;
 use std::net::IpAddr;
 use std::os::fd::AsFd as _;
 
-use netlink_packet_route::link::LinkMessage;
 use netlink_packet_route::route::{RouteAttribute, RouteMessage};
 use netlink_packet_route::tc::{TcHandle, TcMessage};
 use netlink_packet_route::{AddressFamily, RouteNetlinkMessage};
-use weave_kernel::names::{VXLAN, VXLAN6, bridge_name, port_prefix};
+use weave_kernel::names::{TUN, VXLAN, VXLAN6, bridge_name, port_prefix};
 use weave_kernel::{KernelError, Netlink, read_u32, sys};
 
-/// The VXLAN devices between pods of different nodes.
-pub(crate) const TUNNELS: [&str; 2] = [VXLAN, VXLAN6];
+/// The devices between pods of different nodes.
+pub(crate) const TUNNELS: [&str; 3] = [VXLAN, VXLAN6, TUN];
 
-/// Where the index is in `struct ifinfomsg` and `struct tcmsg`.
+/// Where the index is in `struct tcmsg`.
 const DEVICE_INDEX: usize = 4;
 /// Where the parent is in `struct tcmsg`.
 const QDISC_PARENT: usize = 12;
@@ -34,6 +33,17 @@ impl Device {
     pub(crate) fn is_port(&self) -> bool {
         self.name.starts_with(port_prefix())
     }
+
+    /// Returns whether the device leads to the tunnels in user space.
+    pub(crate) fn is_tun(&self) -> bool {
+        self.name == TUN
+    }
+}
+
+/// Returns whether the node has a pod. Unlike a request by netlink, this does not wait for the kernel's lock for links.
+pub(crate) fn has_port() -> io::Result<bool> {
+    let devices = std::fs::read("/proc/thread-self/net/dev")?;
+    Ok(String::from_utf8_lossy(&devices).lines().any(|line| line.trim_start().starts_with(port_prefix())))
 }
 
 /// Asks the kernel about routes and devices.
@@ -68,19 +78,6 @@ impl Devices {
         }
         Some(Device { index, name })
             .filter(|device| device.is_port() || TUNNELS.contains(&device.name.as_str()))
-    }
-
-    /// Returns whether the node has a pod.
-    pub(crate) fn has_port(&self) -> Result<bool, KernelError> {
-        let is_port = |_, link: &[u8]| {
-            let name =
-                rustix::net::netdevice::index_to_name(self.0.as_fd(), read_u32(link, DEVICE_INDEX)?).ok()?;
-            name.starts_with(port_prefix()).then_some(())
-        };
-        Ok(!self
-            .0
-            .list_with("links", RouteNetlinkMessage::GetLink(LinkMessage::default()), is_port)?
-            .is_empty())
     }
 
     /// Returns the indices of the devices that have a qdisc for arriving packets. The plugin `bandwidth` limits a pod there, and

@@ -2,7 +2,7 @@
 //! or UDP connection.
 //!
 //! ```text
-//!   port or weave-vx ── repeat ─┬─ no lease: guard, bridge, NAT, policies, routes, other firewalls ── witness ─┬─ port or weave-vx
+//!   port or a tunnel ── repeat ─┬─ no lease: guard, bridge, NAT, policies, routes, other firewalls ── witness ─┬─ port or a tunnel
 //!                               └─ lease: the changes that the witness has seen ───────────────────────────────┘
 //! ```
 //! The cache decides nothing, and knows neither policies nor peers. Its programs are in `bpf/cache.c`.

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, anyhow, ensure};
-use aya::maps::{HashMap, MapData, RingBuf};
+use aya::maps::{Array, HashMap, MapData, RingBuf};
 use aya::programs::tc::{SchedClassifierLink, TcAttachOptions};
 use aya::programs::{LinkOrder, ProgramError, SchedClassifier, TcAttachType};
 use aya::{Ebpf, EbpfLoader, include_bytes_aligned};
@@ -64,6 +64,10 @@ impl Programs {
         if let Some((_, needed_at)) = self.links.get_mut(&(device.index, program)) {
             *needed_at = now;
             return Ok(());
+        }
+        if device.is_tun() {
+            let index = self.object.map_mut("weave_tun").context("the map weave_tun is missing")?;
+            Array::<_, u32>::try_from(index)?.set(0, device.index, 0)?;
         }
         let hook = if program == Program::Witness { TcAttachType::Egress } else { TcAttachType::Ingress };
         let classifier = classifier(&mut self.object, program)?;

@@ -40,9 +40,15 @@ const COUNTERS: &str = "table inet other {
 
 /// Starts two agents with the rights of the manifest.
 fn pair(lab: &Lab) -> Result<Pair> {
+    pair_with(lab, &[])
+}
+
+fn pair_with(lab: &Lab, flags: &[&str]) -> Result<Pair> {
     let hosts = vec![lab.host("a")?, lab.host("b")?];
     for host in &hosts {
-        host.launch(&AgentOptions::founder(2, &others(&hosts, host)).capabilities(&SHIPPED_CAPABILITIES))?;
+        host.launch(
+            &AgentOptions::founder(2, &others(&hosts, host)).capabilities(&SHIPPED_CAPABILITIES).flags(flags),
+        )?;
         host.ns()?.nft(COUNTERS)?;
     }
     Pair::from_hosts(hosts)
@@ -103,8 +109,17 @@ fn cache_status(host: &Host) -> Result<Value> {
 
 in_both_families!(busy_flows_skip_the_firewall_and_arrive_unchanged);
 fn busy_flows_skip_the_firewall_and_arrive_unchanged(family: Family) {
+    check_busy_flows(family, &[]);
+}
+
+in_both_families!(encrypted_flows_skip_the_firewall_and_arrive_unchanged);
+fn encrypted_flows_skip_the_firewall_and_arrive_unchanged(family: Family) {
+    check_busy_flows(family, &["--methods=sleeve"]);
+}
+
+fn check_busy_flows(family: Family, flags: &[&str]) {
     family.run_in_lab(|lab| {
-        let pair = pair(lab)?;
+        let pair = pair_with(lab, flags)?;
         let (a, b, client) = (&pair.hosts[0], &pair.hosts[1], pair.one.ns());
         let near = a.pod("near")?;
         let _server = near.serve()?;
@@ -403,8 +418,11 @@ fn timed_kernels_of_debian_12_and_13_accept_the_programs() {
     let script = format!(
         "weave doctor | grep -o 'modprobe [^`]*' | sh
         /setpriv --bounding-set=-all,+{} weave launch --open-to-anyone --machine-id=vm --nickname=vm &
-        is_decided() {{ weave status | grep -q 'FlowCache: unavailable' || [ $(ls -l /proc/$!/fd | grep -c bpf.link) = 2 ]; }}
-        for second in $(seq 40); do weave status > /dev/null && is_decided && echo DECIDED && break; sleep 1; done
+        is_decided() {{ weave status | grep -q 'FlowCache: unavailable' || [ $(ls -l /proc/$agent/fd | grep -c bpf.link) = 3 ]; }}
+        agent=$!
+        modprobe veth
+        unshare -n sleep 600 &
+        for second in $(seq 40); do weave attach $! && is_decided && echo DECIDED && break; sleep 1; done
         weave status",
         SHIPPED_CAPABILITIES.join(",+")
     );

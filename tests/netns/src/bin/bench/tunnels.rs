@@ -132,7 +132,7 @@ fn network_by(lab: &Lab, method: &str, flags: &[&str]) -> Result<WeaveNetwork> {
 impl Networks {
     fn set_up(lab: &Lab, all: bool) -> Result<Self> {
         let by = |method| network_by(lab, method, &[]);
-        // The flow cache does not apply to tunnels, so they are compared with fastdp without it.
+        // The goals of the tunnels refer to fastdp without the flow cache.
         let (fastdp, sleeve) = (network_by(lab, "fastdp", &["--accelerate=never"])?, by("sleeve")?);
         let rest =
             all.then(|| Ok::<_, anyhow::Error>((by("quic")?, RelayNetwork::set_up(lab)?))).transpose()?;
