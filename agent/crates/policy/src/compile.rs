@@ -190,6 +190,7 @@ impl Compiler {
                 let old = std::mem::replace(&mut cluster.pods, pods);
                 self.addresses.keep_unreported(&old, &cluster.pods);
                 let is_changed = old != cluster.pods;
+                drop(old);
                 if is_changed {
                     self.addresses.report_all(&cluster.pods);
                 }
@@ -341,7 +342,7 @@ impl Compiler {
             return self.cluster.has_policies_for(&name.namespace).then(|| chains.add_isolation(direction));
         };
         let policies = self.cluster.policies_of(pod, direction);
-        let ports = if direction == Direction::Ingress { &*pod.ports } else { &[] };
+        let ports = if direction == Direction::Ingress { pod.ports.as_slice() } else { &[] };
         let names = policies.iter().map(|policy| policy.object_name()).collect();
         let add = || chains.add_pod(Side { direction, ports }, &policies);
         (!policies.is_empty())

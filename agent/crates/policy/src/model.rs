@@ -98,7 +98,7 @@ pub struct Pod {
     /// Its addresses. Empty if they are not known yet.
     pub addresses: SmallVec<[IpAddr; 1]>,
     /// The named ports of its containers.
-    pub ports: Arc<[NamedPort]>,
+    pub ports: Arc<Vec<NamedPort>>,
     /// The name of its node. Empty if it is not known yet.
     pub node: ArcStr,
     /// The pod uses the node's network. Policies treat it as the node.
@@ -110,11 +110,14 @@ pub struct Pod {
     pub uid: PodUid,
     /// When the object was created, in seconds since 1970.
     #[serde(default)]
-    pub created: i64,
+    pub created: u32,
     /// The object is being deleted. On a lost node, it keeps its address in the API for a long time.
     #[serde(default)]
     pub terminating: bool,
 }
+
+// With the counters of its `Arc`, a pod fills a block of 128 bytes. One more byte would cost the largest cluster 2.4 MB.
+const _: () = assert!(size_of::<Pod>() <= 104);
 
 /// A named port of a container.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -284,7 +287,7 @@ impl Pod {
     }
 
     /// Returns the pod's rank among those that report the same address. The highest one has the address.
-    pub(crate) const fn rank(&self) -> (bool, i64) {
+    pub(crate) const fn rank(&self) -> (bool, u32) {
         (!self.terminating, self.created)
     }
 }

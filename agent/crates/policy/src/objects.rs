@@ -46,7 +46,11 @@ impl From<&core::Pod> for Pod {
             finished: status
                 .is_some_and(|status| matches!(status.phase.as_deref(), Some("Succeeded" | "Failed"))),
             uid: mirrored.or(metadata.uid.as_ref()).map(|uid| uid.as_str().into()).unwrap_or_default(),
-            created: metadata.creation_timestamp.as_ref().map_or(0, |time| time.0.as_second()),
+            created: metadata
+                .creation_timestamp
+                .as_ref()
+                .and_then(|time| time.0.as_second().try_into().ok())
+                .unwrap_or(0),
             terminating: metadata.deletion_timestamp.is_some(),
         }
     }

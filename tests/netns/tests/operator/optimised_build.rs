@@ -83,7 +83,7 @@ fn cluster(pods: &[&Pod]) -> Result<ClusterState> {
         name: pod.name().into(),
         labels: Labels::from([("name".to_owned(), pod.name().to_owned())]),
         addresses: std::iter::once(pod.address().into()).collect(),
-        ports: [NamedPort { name: "web".to_owned(), protocol: Protocol::Tcp, number: PORT }].into(),
+        ports: vec![NamedPort { name: "web".to_owned(), protocol: Protocol::Tcp, number: PORT }].into(),
         ..weave_policy::Pod::default()
     });
     Ok(ClusterState {

@@ -20,7 +20,7 @@ use crate::labels::Labels;
 pub struct PodPool {
     texts: Interner<ArcStr>,
     labels: Interner<ArcStr>,
-    ports: Interner<Arc<[NamedPort]>>,
+    ports: Interner<Arc<Vec<NamedPort>>>,
 }
 
 impl PodPool {
@@ -55,7 +55,7 @@ impl Shared for ArcStr {
     }
 }
 
-impl<T: Ord + ?Sized> Shared for Arc<T> {
+impl<T: Ord> Shared for Arc<T> {
     fn has_copies(&self) -> bool {
         Self::strong_count(self) > 1
     }

@@ -22,7 +22,7 @@ pub(crate) fn pod(namespace: &str, name: &str, address: &str) -> Pod {
         workload: format!("{name}[Pod]").into(),
         labels: [("pod", name), ("tier", namespace)].into(),
         addresses: [address.parse().unwrap()].into(),
-        ports: [port("web", Protocol::Tcp, 80), port("dns", Protocol::Udp, 53)].into(),
+        ports: vec![port("web", Protocol::Tcp, 80), port("dns", Protocol::Udp, 53)].into(),
         node: "node1".into(),
         ..Pod::default()
     }

@@ -124,7 +124,7 @@ fn named_port_has_the_protocol_that_the_pod_gives_it() {
                  {action: Deny, from: [{namespaces: {}}]}]";
     rule(&mut cluster, "Admin", 10, rules);
     assert_ports(&cluster, "y/a x/a", "--+---");
-    pod_mut(&mut cluster, "x/a").ports = [].into();
+    pod_mut(&mut cluster, "x/a").ports = Vec::new().into();
     assert_ports(&cluster, "y/a x/a", "------");
 }
 

@@ -108,7 +108,7 @@ fn node_local_dns_needs_a_block_with_its_address() {
 fn named_port_is_resolved_for_each_destination() {
     let mut cluster = nine_pods();
     restrict(&mut cluster, "{policyTypes: [Egress], egress: [{ports: [{port: web}]}]}");
-    pod_mut(&mut cluster, "x/b").ports = [].into();
+    pod_mut(&mut cluster, "x/b").ports = Vec::new().into();
     std::sync::Arc::make_mut(&mut pod_mut(&mut cluster, "x/c").ports)[0].number = 8080;
     assert_eq!(destinations(&cluster, "TCP 80"), "y/a y/b y/c z/a z/b z/c");
     assert_eq!(destinations(&cluster, "TCP 8080"), "x/c");

@@ -21,9 +21,9 @@ const DEFAULT_PODS: u32 = 600;
 const PODS_PER_NODE: u32 = 30;
 const PODS_PER_NAMESPACE: u32 = 150;
 const REPLICAS: u32 = 10;
-/// An agent may use 150 MB, and an idle one without Kubernetes takes 25.3 MiB.
+/// An agent may use 150 MB, and an idle one without Kubernetes takes 25.7 MiB.
 const MAX_ANONYMOUS_KIB: u64 = 150_000_000 / 1024 - IDLE_AGENT_KIB;
-const IDLE_AGENT_KIB: u64 = 25_900;
+const IDLE_AGENT_KIB: u64 = 26_300;
 
 fn address(pod: u32) -> Ipv4Addr {
     Ipv4Addr::from(0x0a20_0001 + pod)

@@ -178,7 +178,7 @@ fn pod(team: u32, app: u32, name: &str) -> Pod {
         namespace: format!("team-{team}").into(),
         name: name.into(),
         labels: labels.into(),
-        ports: [NamedPort { name: "http".to_owned(), protocol: Protocol::Tcp, number: 8080 }].into(),
+        ports: vec![NamedPort { name: "http".to_owned(), protocol: Protocol::Tcp, number: 8080 }].into(),
         ..Pod::default()
     }
 }
