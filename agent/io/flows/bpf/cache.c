@@ -129,6 +129,8 @@ INLINE int read_transport(struct __sk_buff *skb, struct packet *packet, const st
 }
 
 INLINE int copy_start(struct __sk_buff *skb, void *to, __u32 max_len) {
+    // Otherwise clang merges both calls, and computes `to` from a variable. Older verifiers allow that only with CAP_PERFMON.
+    asm volatile("" : "+r"(to));
     __u64 len = skb->len;
     if (len > max_len)
         len = max_len;

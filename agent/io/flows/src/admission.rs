@@ -55,7 +55,7 @@ pub(crate) struct Admission<'a> {
     tracking: Netlink,
     published: &'a watch::Sender<Published>,
     permits: BTreeMap<Flow, Permit>,
-    /// The index of the bridge.
+    /// The index of the bridge. `None` while the node has no pods.
     bridge: Option<u32>,
     /// The devices with a qdisc for arriving packets, and when they were listed.
     limited: Option<(Vec<u32>, Instant)>,
@@ -154,11 +154,18 @@ impl<'a> Admission<'a> {
 
     fn tick(&mut self, now: Instant) -> Result<()> {
         self.reports.clear();
-        // Attaching a program delays all changes of links. So a node joins the mesh without any, until it has its first pod.
-        if self.bridge.is_none() && !has_port().context("cannot list the devices")? {
+        let (attached, ended) = (self.attach_to_node(now), self.end_permits(now));
+        self.programs.detach_unused(now);
+        attached.and(ended)
+    }
+
+    /// Keeps the programs on the bridge and the tunnels while the node has pods. Attaching them delays all changes of links, so
+    /// a new node joins the mesh without.
+    fn attach_to_node(&mut self, now: Instant) -> Result<()> {
+        self.bridge = None;
+        if !has_port().context("cannot list the devices")? {
             return Ok(());
         }
-        let (cleaned, ended) = (self.clean_up(), self.end_permits(now));
         if let Some(bridge) = Device::named(bridge_name()) {
             self.bridge = Some(bridge.index);
             self.programs.attach(Program::Notice, &bridge, now)?;
@@ -166,8 +173,7 @@ impl<'a> Admission<'a> {
         for tunnel in TUNNELS.into_iter().filter_map(Device::named) {
             self.programs.attach(Program::Repeat, &tunnel, now)?;
         }
-        self.programs.detach_unused(now);
-        cleaned.and(ended)
+        self.clean_up()
     }
 
     fn on_report(&mut self, flow: Flow, now: Instant) -> Result<()> {

@@ -1,6 +1,7 @@
 //! Finds the devices by which packets arrive and leave.
 
-use std::io;
+use std::fs::File;
+use std::io::{self, BufRead as _, BufReader};
 use std::net::IpAddr;
 use std::os::fd::AsFd as _;
 
@@ -42,8 +43,12 @@ impl Device {
 
 /// Returns whether the node has a pod. Unlike a request by netlink, this does not wait for the kernel's lock for links.
 pub(crate) fn has_port() -> io::Result<bool> {
-    let devices = std::fs::read("/proc/thread-self/net/dev")?;
-    Ok(String::from_utf8_lossy(&devices).lines().any(|line| line.trim_start().starts_with(port_prefix())))
+    for line in BufReader::new(File::open("/proc/thread-self/net/dev")?).split(b'\n') {
+        if line?.trim_ascii_start().starts_with(port_prefix().as_bytes()) {
+            return Ok(true);
+        }
+    }
+    Ok(false)
 }
 
 /// Asks the kernel about routes and devices.

@@ -137,12 +137,11 @@ fn descriptors(host: &Host) -> Result<usize> {
     Ok(std::fs::read_dir(format!("/proc/{}/fd", host.pid()?))?.count())
 }
 
-/// Checks that the agent holds no BPF link of a deleted device, and no witness. Only a witness sees packets that leave.
+/// Checks that an agent without pods holds no BPF link.
 fn check_programs(host: &Host) -> Result<()> {
     for entry in std::fs::read_dir(format!("/proc/{}/fdinfo", host.pid()?))? {
         let about = std::fs::read_to_string(entry?.path())?;
-        let is_unused = about.contains("ifindex:\t0\n") || about.contains("(egress)");
-        ensure!(!is_unused, "{} holds this link:\n{about}", host.name());
+        ensure!(!about.contains("link_type:"), "{} holds this link:\n{about}", host.name());
     }
     Ok(())
 }
