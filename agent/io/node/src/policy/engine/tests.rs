@@ -87,7 +87,8 @@ impl Task {
 
     /// Returns the pods for which the kernel has rules, after the task has handled all requests.
     fn isolated_pods(&self) -> String {
-        for _ in 0..2 {
+        // The task writes the rules after each batch. These requests do not fit into the batch of the last change.
+        for _ in 0..MAX_BATCH + 3 {
             self.runtime.block_on(self.handle.read(|_| ()));
         }
         let listed = self.host.shell(
