@@ -51,7 +51,8 @@ struct entry {
     __u64 packets, bytes;
     // The agent sets this to what connection tracking makes of the flow's ends.
     struct ends translated;
-    __u32 is_closed;
+    // `is_reset` holds while the last packet is a reset.
+    __u16 is_closed, is_reset;
     // The rest describes a packet that has passed the ordinary way.
     __u64 lease_end;
     __u32 device, priority, max_segment, dscp;
@@ -250,12 +251,13 @@ SECTION("classifier") int weave_repeat(struct __sk_buff *skb) {
     if (!read_packet(skb, packet))
         return NEXT;
     struct entry *entry = lookup(&weave_flows, &packet->flow);
-    if (packet->flags & FIN_SYN_RST) {
+    if (entry && (entry->is_closed || packet->flags & FIN_SYN_RST)) {
         // The next connection with these ends has its own verdict and translation.
-        if (entry)
-            entry->is_closed = 1;
-        return NEXT;
+        entry->is_closed = 1;
+        entry->is_reset = packet->flags & RST;
     }
+    if (packet->flags & FIN_SYN_RST)
+        return NEXT;
     if (!entry || entry->is_closed) {
         count(&packet->flow);
         return NEXT;

@@ -128,8 +128,9 @@ impl<'a> Admission<'a> {
     fn end_permits(&mut self, time: Instant) -> Result<()> {
         let mut result = Ok(());
         for (flow, end) in self.permits.iter().map(|(&flow, permit)| (flow, permit.end)).collect::<Vec<_>>() {
-            if self.count(flow).is_none_or(|entry| entry.is_closed()) || end <= time {
-                let ended = self.end_permit(flow);
+            let entry = self.count(flow);
+            if entry.as_ref().is_none_or(Entry::is_closed) || end <= time {
+                let ended = self.end_permit(flow, entry.as_ref().is_some_and(Entry::is_reset));
                 result = result.and(ended);
             }
         }
@@ -215,12 +216,13 @@ impl<'a> Admission<'a> {
         Ok(self.limited.insert(listed).0.contains(&device.index))
     }
 
-    fn end_permit(&mut self, flow: Flow) -> Result<()> {
+    fn end_permit(&mut self, flow: Flow, is_reset: bool) -> Result<()> {
         self.permits.remove(&flow);
         self.programs.flows.remove(&flow.0).context("cannot remove a flow")?;
         let found =
             Connection::find(&self.tracking, flow.tuple()).context("cannot read a tracked connection")?;
-        found.map_or(Ok(()), |it| it.end_gaps(&self.tracking)).context("cannot change a tracked connection")
+        let end = if is_reset { Connection::end_after_reset } else { Connection::end_gaps };
+        found.map_or(Ok(()), |it| end(&it, &self.tracking)).context("cannot change a tracked connection")
     }
 
     /// Adds what a flow's entry has counted since the last call to the sums. Returns the entry.

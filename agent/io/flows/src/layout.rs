@@ -18,6 +18,7 @@ pub(crate) type EntryBytes = [u8; 96];
 const BYTES: usize = 8;
 const TRANSLATED: usize = 16;
 const IS_CLOSED: usize = 52;
+const IS_RESET: usize = 54;
 
 /// Where the fields of `struct ends` begin.
 const DESTINATION: usize = 16;
@@ -87,6 +88,11 @@ impl Entry {
     /// Returns whether a packet has opened or closed a TCP connection with these ends.
     pub(crate) const fn is_closed(&self) -> bool {
         self.0[IS_CLOSED] != 0
+    }
+
+    /// Returns whether the flow's last packet was a reset of TCP.
+    pub(crate) const fn is_reset(&self) -> bool {
+        self.0[IS_RESET] != 0
     }
 }
 

@@ -32,7 +32,7 @@ const CHECKS_RESETS: u8 = 0x20;
 
 /// How the files with the timeouts of TCP's states begin.
 const TIMEOUTS: &str = "/proc/sys/net/netfilter/nf_conntrack_tcp_timeout_";
-/// A reset with an unexpected sequence number leaves the state as it is, but shortens the timeout to so many seconds.
+/// How many seconds a connection is tracked after a reset.
 const RESET_TIMEOUT: u32 = 10;
 
 /// What the kernel knows about a TCP connection.
@@ -149,6 +149,12 @@ impl Connection {
         let timeout =
             std::fs::read_to_string(format!("{TIMEOUTS}{name}"))?.trim().parse().map_err(io::Error::other)?;
         self.change_tcp(netfilter, Some((state, timeout)))
+    }
+
+    /// Lets the kernel forget a TCP connection soon, unless another packet follows. After a gap, a reset has an unexpected sequence
+    /// number. The connection then stays established, and newer kernels give it the same timeout as an open one with gaps.
+    pub fn end_after_reset(&self, netfilter: &Netlink) -> io::Result<()> {
+        self.change_tcp(netfilter, Some((None, RESET_TIMEOUT)))
     }
 
     /// Sets the flags that tolerate gaps, and maybe the state and the timeout.
