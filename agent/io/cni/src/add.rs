@@ -233,7 +233,7 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
         let port = port.at(given.address);
         let (network, begun) = (plan.add.network.clone(), plan.add.begun.clone());
         created.record = true;
-        self.records.put(&Record { key: key.clone(), network, begun, port: Some(port.clone()) })?;
+        self.records.put(&Record::new(key.clone(), network, begun, Some(port.clone())))?;
         Ok(port)
     }
 

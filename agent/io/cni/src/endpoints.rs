@@ -77,12 +77,7 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
             self.remove_endpoint(&key).await?;
         }
         // With the record, the address is freed after a reboot, also if no interface follows.
-        self.records.put(&Record {
-            key: key.clone(),
-            network: NETWORK.to_owned(),
-            begun: self.now(),
-            port: None,
-        })?;
+        self.records.put(&self.endpoint_record(&key))?;
         match self.addresses.allocate(key.clone(), wanted, None).await {
             Ok(allocation) => Ok(allocation.address),
             Err(error) => {
@@ -92,15 +87,22 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
         }
     }
 
-    /// Returns the address that [`Self::request_address`] has assigned.
+    /// Records that an interface also gets IPv6. Returns the address that [`Self::request_address`] has assigned.
     ///
     /// # Errors
-    /// Returns an error if there is none.
-    pub async fn requested_address(&self, mac: [u8; 6]) -> Result<IpAddr, CniError> {
-        let allocation = self.addresses.lookup(key_of(mac)).await?;
-        allocation
-            .map(|it| it.address)
-            .ok_or_else(|| failed("the container has no IPv4 address of weave, which it needs".to_owned()))
+    /// Returns an error if there is none, or the record cannot be written.
+    pub async fn request_ipv6(&self, mac: [u8; 6]) -> Result<IpAddr, CniError> {
+        let key = key_of(mac);
+        let _lock = self.locks.lock(&key).await;
+        let Some(allocation) = self.addresses.lookup(key.clone()).await? else {
+            return Err(failed("the container has no IPv4 address of weave, which it needs".to_owned()));
+        };
+        self.records.put(&Record { has_ipv6: true, ..self.endpoint_record(&key) })?;
+        Ok(allocation.address)
+    }
+
+    fn endpoint_record(&self, key: &AttachmentKey) -> Record {
+        Record::new(key.clone(), NETWORK.to_owned(), self.now(), None)
     }
 
     /// Frees an address for which no interface was created. Any other address was freed with its endpoint, and may belong to another
@@ -163,17 +165,19 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
         Err(failed(format!("all {HOST_NAMES} names for the link of {key} are taken")))
     }
 
-    /// Returns the name of the interface that Docker must move into the container.
+    /// Returns the name of the interface that Docker must move into the container, and whether it has an IPv6 address.
     ///
     /// # Errors
     /// Returns an error if there is no such endpoint.
-    pub async fn endpoint_interface(&self, id: &str) -> Result<String, CniError> {
-        let port = self
-            .find_endpoint(|allocation| has_id(allocation, id))
-            .await?
-            .and_then(|allocation| allocation.port);
-        let port = port.ok_or_else(|| failed(format!("weave has no endpoint {id}")))?;
-        Ok(temporary_name(&port.host_interface))
+    pub async fn endpoint_interface(&self, id: &str) -> Result<(String, bool), CniError> {
+        let found = self.find_endpoint(|allocation| has_id(allocation, id)).await?;
+        let Some(Allocation { key, port: Some(port), .. }) = found else {
+            return Err(failed(format!("weave has no endpoint {id}")));
+        };
+        Ok((
+            temporary_name(&port.host_interface),
+            self.records.get(&key).is_some_and(|record| record.has_ipv6),
+        ))
     }
 
     /// Removes an endpoint with its names and its address. Succeeds if there is none.
@@ -198,13 +202,14 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
             .collect())
     }
 
-    /// Sets the DNS names of an endpoint's `addresses`. `weave ps` shows the first name.
+    /// Sets the DNS names of an endpoint's `addresses`. `container` is Docker's ID. `weave ps` shows the first name.
     ///
     /// # Errors
     /// Returns an error if the change cannot be written to the disk.
     pub async fn name_endpoint(
         &self,
         id: &str,
+        container: &str,
         addresses: &[IpAddr],
         names: &[String],
     ) -> Result<(), CniError> {
@@ -217,7 +222,7 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
             self.addresses.lookup(key.clone()).await?.filter(|allocation| has_id(allocation, id));
         let Some(port) = allocation.and_then(|allocation| allocation.port) else { return Ok(()) };
         if let Some(registry) = &self.names {
-            registry.add_container(&key, addresses, names);
+            registry.add_container(&key, Some(container), addresses, names);
             // Docker is not asked again. The status names a failure.
             let _ = registry.save().await;
         }

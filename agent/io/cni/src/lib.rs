@@ -18,6 +18,8 @@
 //!   agent was down ([`pending_dels`]).
 //! * DEL succeeds whatever a container has changed in its own namespace.
 
+pub use routes::IPV4_GROUPS;
+
 use std::net::IpAddr;
 use std::path::PathBuf;
 use std::sync::Arc;

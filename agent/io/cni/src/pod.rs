@@ -209,15 +209,12 @@ pub(super) fn add_multicast_routes(
     addresses: &[IpAddr],
 ) -> Result<(), KernelError> {
     let index = interface_index(pod, interface)?;
-    let add = |address: &IpAddr| match pod
-        .netlink
-        .apply(routes::multicast(index, *address).into_iter().collect())
-    {
+    let add = |route| match pod.netlink.apply(vec![route]) {
         // An earlier interface keeps the route.
         Err(error) if error.errno() == Some(Errno::EXIST) => Ok(()),
         result => result,
     };
-    addresses.iter().try_for_each(add)
+    addresses.iter().flat_map(|&address| routes::multicast(index, address)).try_for_each(add)
 }
 
 fn interface_index(pod: &PodNetns, name: &str) -> Result<u32, KernelError> {

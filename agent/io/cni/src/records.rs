@@ -24,6 +24,20 @@ pub struct Record {
     pub(crate) begun: BootTime,
     /// `None` if the interface belongs to another plugin.
     pub port: Option<PodPort>,
+    /// Whether Docker has requested an IPv6 address. Its `Join` does not repeat the addresses.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) has_ipv6: bool,
+}
+
+impl Record {
+    pub(crate) const fn new(
+        key: AttachmentKey,
+        network: String,
+        begun: BootTime,
+        port: Option<PodPort>,
+    ) -> Self {
+        Self { key, network, begun, port, has_ipv6: false }
+    }
 }
 
 /// A record could not be written or removed.

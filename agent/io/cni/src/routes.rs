@@ -16,7 +16,7 @@
 //! higher metric. So the container keeps its network if the first address is detached.
 
 use std::collections::BTreeSet;
-use std::net::{IpAddr, Ipv6Addr};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use netlink_packet_route::route::{
     RouteAddress, RouteAttribute, RouteFlags, RouteHeader, RouteMessage, RouteMetric, RouteProtocol,
@@ -41,6 +41,8 @@ const FIRST_TABLE: u32 = 678_400;
 /// The priority of the rules that select these tables. The rule for the main table has 32766, so it comes later.
 const RULE_PRIORITY: u32 = 6784;
 
+/// The destinations of multicast and broadcast in IPv4. Without a route of their own, they follow a pod's default route.
+pub const IPV4_GROUPS: [&str; 2] = ["224.0.0.0/4", "255.255.255.255/32"];
 /// The table in which the kernel has its routes for IPv6 multicast (`RT_TABLE_LOCAL`).
 const LOCAL_TABLE: u8 = 255;
 
@@ -85,6 +87,7 @@ pub(super) fn plan(plan: &PodPlan, index: u32, existing: Vec<FoundRoute>) -> Rou
             && first.is_ipv4() == gateway.is_ipv4()
             && first != Ipv6Addr::LOCALHOST
             && !first.is_multicast()
+            && first != Ipv4Addr::BROADCAST
     };
     let others: Vec<Route> = existing.into_iter().filter(is_of_other_network).map(|one| one.route).collect();
     if others.is_empty() {
@@ -128,21 +131,23 @@ pub(super) fn plan(plan: &PodPlan, index: u32, existing: Vec<FoundRoute>) -> Rou
     RoutePlan { changes, main_table }
 }
 
-/// Returns the change that routes multicast in the family of `address` through the interface with this index.
+/// Returns the changes that route multicast and broadcast in the family of `address` through the interface with this index.
 ///
 /// The route for IPv6 precedes the kernel's own, and has the smallest MTU. A VXLAN device in a bridge fragments larger
 /// multicast only for IPv4, and encrypted multicast needs that.
-pub(super) fn multicast(index: u32, address: IpAddr) -> Option<ChangeRequest> {
-    let dst = if address.is_ipv4() { "224.0.0.0/4" } else { "ff00::/8" }.parse().ok()?;
-    let mut route = message(index, &Route { dst, gw: None });
-    if address.is_ipv6() {
-        route.header.table = LOCAL_TABLE;
-        route.attributes.extend([
-            RouteAttribute::Priority(1),
-            RouteAttribute::Metrics(vec![RouteMetric::Mtu(IPV6_MIN_MTU)]),
-        ]);
-    }
-    Some(ChangeRequest::create(format!("add a route to {dst}"), RouteNetlinkMessage::NewRoute(route)))
+pub(super) fn multicast(index: u32, address: IpAddr) -> impl Iterator<Item = ChangeRequest> {
+    let groups: &[&str] = if address.is_ipv4() { &IPV4_GROUPS } else { &["ff00::/8"] };
+    groups.iter().filter_map(|groups| groups.parse().ok()).map(move |dst| {
+        let mut route = message(index, &Route { dst, gw: None });
+        if address.is_ipv6() {
+            route.header.table = LOCAL_TABLE;
+            route.attributes.extend([
+                RouteAttribute::Priority(1),
+                RouteAttribute::Metrics(vec![RouteMetric::Mtu(IPV6_MIN_MTU)]),
+            ]);
+        }
+        ChangeRequest::create(format!("add a route to {dst}"), RouteNetlinkMessage::NewRoute(route))
+    })
 }
 
 /// Removes the rules for packets from a pod's IPv4 address and from its IPv6 address. Most pods have none, and a rule

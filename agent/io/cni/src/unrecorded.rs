@@ -26,7 +26,7 @@ pub fn unrecorded(known: &BTreeSet<AttachmentKey>) -> Result<Vec<Record>, Kernel
         let mac = key.pod_mac();
         let port = PodPort { host_interface: link.name, mac, address, netns: String::new(), pod: None };
         let (network, begun) = (alias.network().to_owned(), BootTime { boot: String::new(), nanoseconds: 0 });
-        Some(Record { key, network, begun, port: Some(port) })
+        Some(Record::new(key, network, begun, Some(port)))
     };
     Ok(links_with_alias(&host)?.into_iter().filter_map(record).collect())
 }

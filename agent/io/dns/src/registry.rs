@@ -38,6 +38,9 @@ struct Registration {
     address: IpAddr,
     /// The interface with which the name ends.
     attachment: Option<AttachmentKey>,
+    /// The container's ID, if the attachment has another.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    container: Option<String>,
 }
 
 /// The names of this node. Cheap to clone.
@@ -81,6 +84,12 @@ impl NameRegistry {
     /// # Errors
     /// Returns an error if a name is invalid, or the node would have too many.
     pub fn add(&self, selection: &NameSelection) -> Result<(), NameError> {
+        let is_sibling = |one: &&Registration| one.attachment == selection.attachment;
+        let container = self.names.borrow().iter().find(is_sibling).and_then(|one| one.container.clone());
+        self.register(selection, container.as_deref())
+    }
+
+    fn register(&self, selection: &NameSelection, container: Option<&str>) -> Result<(), NameError> {
         let names = self.relative(&selection.names)?;
         if names.len().saturating_mul(selection.addresses.len()) > MAX_NAMES {
             return Err(NameError::TooMany);
@@ -91,6 +100,7 @@ impl NameRegistry {
                 name: name.clone(),
                 address,
                 attachment: selection.attachment.clone(),
+                container: container.map(ToOwned::to_owned),
             };
             new.extend(selection.addresses.iter().map(registration));
         }
@@ -108,18 +118,25 @@ impl NameRegistry {
     /// Replaces the names of a container's interface.
     pub fn set_container(&self, attachment: &AttachmentKey, addresses: &[IpAddr], names: &[String]) {
         self.remove_container(attachment);
-        self.add_container(attachment, addresses, names);
+        self.add_container(attachment, None, addresses, names);
     }
 
     /// Adds names of a container's interface. Skips those that cannot be added, because the container must still start.
-    pub fn add_container(&self, attachment: &AttachmentKey, addresses: &[IpAddr], names: &[String]) {
+    /// `container` replaces the attachment's ID in lists.
+    pub fn add_container(
+        &self,
+        attachment: &AttachmentKey,
+        container: Option<&str>,
+        addresses: &[IpAddr],
+        names: &[String],
+    ) {
         for name in names {
             let selection = NameSelection {
                 attachment: Some(attachment.clone()),
                 addresses: addresses.to_vec(),
                 names: vec![name.clone()],
             };
-            match self.add(&selection) {
+            match self.register(&selection, container) {
                 Ok(()) | Err(NameError::OutsideDomain(..)) => {}
                 Err(error @ NameError::Invalid(_)) => self.set_invalid(attachment, Some(error)),
                 Err(error @ NameError::TooMany) => {
@@ -194,8 +211,9 @@ impl NameRegistry {
     /// Returns the names for this peer's listing.
     #[must_use]
     pub fn entries(&self) -> Vec<NameEntry> {
-        let entry = |Registration { name, address, attachment }: &Registration| {
-            let id = attachment.iter().flat_map(|key| key.container.chars()).filter(char::is_ascii_graphic);
+        let entry = |Registration { name, address, attachment, container }: &Registration| {
+            let id = container.as_ref().or_else(|| Some(&attachment.as_ref()?.container));
+            let id = id.into_iter().flat_map(|id| id.chars()).filter(char::is_ascii_graphic);
             NameEntry { name: name.clone(), address: *address, container: id.take(CONTAINER_LEN).collect() }
         };
         self.names.borrow().iter().map(entry).collect::<BTreeSet<_>>().into_iter().collect()

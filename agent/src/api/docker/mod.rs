@@ -9,11 +9,10 @@
 
 mod names;
 
-use std::collections::BTreeSet;
 use std::io;
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use anyhow::{Context as _, Result, bail, ensure};
 use axum::body::Bytes;
@@ -23,7 +22,7 @@ use serde_json::{Value, json};
 use tokio::net::UnixListener;
 use tokio::sync::Notify;
 use weave_base::notes::Notes;
-use weave_cni_server::{AddressAllocator, BridgeInfo, Cni, PortManager};
+use weave_cni_server::{AddressAllocator, BridgeInfo, Cni, IPV4_GROUPS, PortManager};
 use weave_proto::Cidr;
 use weave_proto::local::cni::{CniError, mac_from_text};
 
@@ -46,8 +45,6 @@ pub(crate) struct DockerPlugin<A, P> {
     cni: Arc<Cni<A, P>>,
     /// Notified when a container has joined, so that its names are looked up.
     joined: Notify,
-    /// The endpoints with an IPv6 address that have not joined yet. `Join` does not repeat the addresses.
-    ipv6_endpoints: Mutex<BTreeSet<String>>,
 }
 
 impl<A: AddressAllocator, P: PortManager> DockerPlugin<A, P> {
@@ -64,7 +61,7 @@ impl<A: AddressAllocator, P: PortManager> DockerPlugin<A, P> {
         let listener = weave_files::listen(&run_dir.join(SOCKET))?;
         listener.set_nonblocking(true)?;
         let listener = UnixListener::from_std(listener)?;
-        let plugin = Arc::new(Self { cni, joined: Notify::new(), ipv6_endpoints: Mutex::default() });
+        let plugin = Arc::new(Self { cni, joined: Notify::new() });
         let routes = axum::Router::new().fallback(Self::respond).with_state(Arc::clone(&plugin));
         Ok(async move {
             tokio::select! {
@@ -101,10 +98,6 @@ impl<A: AddressAllocator, P: PortManager> DockerPlugin<A, P> {
         (status, [(header::CONTENT_TYPE, "application/vnd.docker.plugins.v1+json")], answer.to_string())
     }
 
-    fn ipv6_endpoints(&self) -> MutexGuard<'_, BTreeSet<String>> {
-        self.ipv6_endpoints.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Performs a call of the IPAM driver. `None` if it is unknown.
     async fn ipam_call(&self, method: &str, request: &Value) -> Result<Option<Value>> {
         Ok(Some(match method {
@@ -139,7 +132,7 @@ impl<A: AddressAllocator, P: PortManager> DockerPlugin<A, P> {
         if request["PoolID"] != IPV6_POOL {
             return Ok(Cidr::host(self.cni.request_address(mac, wanted).await.map_err(refusal)?));
         }
-        let assigned = ipv6_twin(&bridge, self.cni.requested_address(mac).await.map_err(refusal)?)?;
+        let assigned = ipv6_twin(&bridge, self.cni.request_ipv6(mac).await.map_err(refusal)?)?;
         ensure!(
             wanted.is_none_or(|it| it == assigned),
             "a container's IPv6 address ends with its IPv4 address: use only --ip"
@@ -158,7 +151,7 @@ impl<A: AddressAllocator, P: PortManager> DockerPlugin<A, P> {
         match method {
             "GetCapabilities" => return Ok(Some(json!({ "Scope": "local", "ConnectivityScope": "global" }))),
             "EndpointOperInfo" => return Ok(Some(json!({ "Value": {} }))),
-            "CreateNetwork" => check_network(request)?,
+            "CreateNetwork" => check_network(request, &self.cni.ready_bridge().await.map_err(refusal)?.0)?,
             "CreateEndpoint" => {
                 let interface = &request["Interface"];
                 let mac = interface["MacAddress"]
@@ -169,24 +162,17 @@ impl<A: AddressAllocator, P: PortManager> DockerPlugin<A, P> {
                     .create_endpoint(id()?, address(&interface["Address"])?, mac)
                     .await
                     .map_err(refusal)?;
-                if !is_unset(&interface["AddressIPv6"]) {
-                    self.ipv6_endpoints().insert(id()?.to_owned());
-                }
             }
             "Join" => {
                 let (bridge, gateway) = self.cni.ready_bridge().await.map_err(refusal)?;
-                let interface = self.cni.endpoint_interface(id()?).await.map_err(refusal)?;
-                let has_ipv6 = self.ipv6_endpoints().remove(id()?);
+                let (interface, has_ipv6) = self.cni.endpoint_interface(id()?).await.map_err(refusal)?;
                 self.joined.notify_one();
                 let publishes_ports = !is_unset(&request["Options"]["com.docker.network.portmap"]);
                 let mut answer = routes(&bridge, gateway, has_ipv6, publishes_ports)?;
                 answer["InterfaceName"] = json!({ "SrcName": interface, "DstPrefix": "eth" });
                 return Ok(Some(answer));
             }
-            "DeleteEndpoint" => {
-                self.ipv6_endpoints().remove(id()?);
-                self.cni.delete_endpoint(id()?).await.map_err(refusal)?;
-            }
+            "DeleteEndpoint" => self.cni.delete_endpoint(id()?).await.map_err(refusal)?,
             "DeleteNetwork" | "Leave" | "DiscoverNew" | "DiscoverDelete" => {}
             "ProgramExternalConnectivity" | "RevokeExternalConnectivity" => {}
             _ => return Ok(None),
@@ -220,7 +206,7 @@ fn pool(request: &Value, bridge: &BridgeInfo, gateway: IpAddr) -> Result<Value> 
 }
 
 /// Refuses a network whose addresses or options the driver cannot honour.
-fn check_network(request: &Value) -> Result<()> {
+fn check_network(request: &Value, bridge: &BridgeInfo) -> Result<()> {
     ensure!(
         request["IPv4Data"][0]["AddressSpace"] == NAME,
         "the agents choose the IPv4 addresses: add --ipam-driver {NAME}, or in Compose `ipam: {{driver: {NAME}}}`"
@@ -230,8 +216,12 @@ fn check_network(request: &Value) -> Result<()> {
         is_unset(&options["com.docker.network.internal"]),
         "weave does not support --internal: all its containers reach each other"
     );
-    let mut given =
-        options["com.docker.network.generic"].as_object().into_iter().flatten().map(|(name, _)| name);
+    let generic = &options["com.docker.network.generic"];
+    ensure!(
+        bridge.has_multicast || generic.get(MULTICAST_OPTION).is_none_or(|value| value == "false"),
+        "containers of this node have no multicast: start the agents with --multicast"
+    );
+    let mut given = generic.as_object().into_iter().flatten().map(|(name, _)| name);
     given
         .find(|name| *name != MULTICAST_OPTION)
         .map_or(Ok(()), |name| bail!("a network of weave has no option {name:?}"))
@@ -251,9 +241,9 @@ fn routes(bridge: &BridgeInfo, gateway: IpAddr, has_ipv6: bool, publishes_ports:
             answer[field] = json!(gateway);
         }
     }
-    routes.extend(
-        bridge.has_multicast.then(|| json!({ "Destination": "224.0.0.0/4", "RouteType": CONNECTED })),
-    );
+    if bridge.has_multicast {
+        routes.extend(IPV4_GROUPS.map(|groups| json!({ "Destination": groups, "RouteType": CONNECTED })));
+    }
     answer["StaticRoutes"] = routes.into();
     Ok(answer)
 }

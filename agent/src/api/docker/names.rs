@@ -68,12 +68,12 @@ async fn name_endpoints<A: AddressAllocator, P: PortManager>(cni: &Cni<A, P>, en
         };
         // The list has no aliases.
         let container = get(engine, &format!("/containers/{id}/json")).await?;
-        for (id, endpoint) in endpoints(&container) {
-            let Some(at) = unnamed.iter().position(|other| other == id) else { continue };
+        for (endpoint_id, endpoint) in endpoints(&container) {
+            let Some(at) = unnamed.iter().position(|other| other == endpoint_id) else { continue };
             let address = |field| endpoint[field].as_str()?.parse::<IpAddr>().ok();
             let addresses: Vec<_> =
                 ["IPAddress", "GlobalIPv6Address"].into_iter().filter_map(address).collect();
-            cni.name_endpoint(&unnamed.swap_remove(at), &addresses, &names(&container, endpoint))
+            cni.name_endpoint(&unnamed.swap_remove(at), id, &addresses, &names(&container, endpoint))
                 .await
                 .map_err(refusal)?;
         }

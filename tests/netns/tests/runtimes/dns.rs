@@ -34,7 +34,7 @@ impl<'a> Client<'a> {
         self.ns.run(&format!("dig -r +tries=1 +timeout=3 @{} {query}", self.server))
     }
 
-    fn check(&self, query: &str, expected: &BTreeSet<String>) -> Result<()> {
+    pub(crate) fn check(&self, query: &str, expected: &BTreeSet<String>) -> Result<()> {
         let found = self.dig(&format!("+short {query}"))?;
         ensure!(found.lines().map(str::to_owned).collect::<BTreeSet<_>>() == *expected, "{found}");
         Ok(())

@@ -1,11 +1,12 @@
 //! Docker and Compose use the drivers `weave`.
 
 use std::collections::BTreeMap;
-use std::net::{IpAddr, Ipv4Addr};
+use std::net::{IpAddr, Ipv4Addr, UdpSocket};
 use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
+use serde_json::{Value, json};
 use weave_netns::containerd::IMAGE;
 use weave_netns::family::IPV6_PREFIX;
 use weave_netns::lab::OUTSIDE;
@@ -40,7 +41,7 @@ impl Scene {
 
     /// Returns a field of a container's endpoint, such as `IPAddress`.
     fn address(&self, container: &str, field: &str) -> Result<IpAddr> {
-        let described: serde_json::Value =
+        let described: Value =
             serde_json::from_str(&self.docker.run(&format!("docker inspect {container}"))?)?;
         let mut endpoints = described[0]["NetworkSettings"]["Networks"].as_object().into_iter().flatten();
         endpoints
@@ -87,6 +88,8 @@ fn containers_have_an_address_from_their_first_packet_on_and_a_name() {
             &format!("{CREATE} --subnet 10.32.0.0/12 --ip-range 10.40.0.0/24 part"),
             "does not support --ip-range",
         )?;
+        scene
+            .ensure_refused(&format!("{CREATE} -o works.weave.multicast=true groups"), "with --multicast")?;
         docker.run(&format!("{CREATE} one"))?;
         docker.run(&format!("{CREATE} --ipv6 --subnet 10.32.0.0/12 both"))?;
         // Docker does this if it starts before the agent.
@@ -109,6 +112,12 @@ fn containers_have_an_address_from_their_first_packet_on_and_a_name() {
             "{RUN} -d --network both --name db --network-alias store --ip 10.44.3.9 {IMAGE}"
         ))?;
         ensure!(scene.wait_found("store", "db")? == Ipv4Addr::new(10, 44, 3, 9));
+        let id = docker.run("docker ps --quiet --filter name=db")?;
+        let listed = scene.other.weave(&["status", "dns"])?;
+        ensure!(
+            listed.lines().any(|it| it.starts_with("store ") && it.contains(id.trim())),
+            "no {id} in {listed}"
+        );
         let db6 = scene.address("db", "GlobalIPv6Address")?;
         Client::new(far.ns(), &scene.other)?.wait("db.weave.local AAAA", &[db6])?;
         ping(far.ns(), db6)?;
@@ -205,5 +214,72 @@ fn services_of_a_compose_file_are_found_from_other_nodes() {
         compose("exec -T web ping -c1 -W5 db")?;
         compose("down")?;
         scene.wait_empty()
+    });
+}
+
+#[test]
+fn container_with_another_default_route_sends_multicast_and_broadcast() {
+    run_in_lab(|lab| {
+        let Scene { docker, far, .. } = &Scene::new(lab, &["--multicast"])?;
+        docker.run(&format!("{CREATE} -o works.weave.multicast=true net"))?;
+        docker.run(&format!("{RUN} -d --network net --name web -p 8080:80 {IMAGE}"))?;
+        let group = Ipv4Addr::new(239, 1, 2, 3);
+        let member = far.ns().enter(|| UdpSocket::bind("0.0.0.0:0"))??;
+        member.join_multicast_v4(&group, &Ipv4Addr::UNSPECIFIED)?;
+        far.ns().sysctl("net.ipv4.icmp_echo_ignore_broadcasts", "0")?;
+        for target in [group, Ipv4Addr::BROADCAST] {
+            eventually(TIMEOUT, &format!("the other node's pod replies for {target}"), || {
+                let replies = docker.run(&format!("docker exec web ping -c1 -W1 {target}"))?;
+                ensure!(replies.contains(&format!("from {}:", far.address())), "{replies}");
+                Ok(())
+            })?;
+        }
+        Ok(())
+    });
+}
+
+#[test]
+fn endpoint_gets_its_ipv6_routes_after_a_restart_of_the_agent() {
+    run_in_lab(|lab| {
+        let host = &lab.mesh_with(&["a"], |options| options.flag(IPV6_PREFIX))?[0];
+        let call = |name: &str, request: Value| -> Result<Value> {
+            let socket = host.run_dir().join("docker.sock");
+            let line =
+                format!("curl -s --unix-socket {} -d {request} http://plugin/{name}", socket.display());
+            Ok(serde_json::from_str(&host.ns()?.run(&line)?)?)
+        };
+        for (id, pools) in [("01", &["weave"][..]), ("02", &["weave", "weave-ipv6"])] {
+            let mac = format!("02:42:00:00:00:{id}");
+            let mut interface = json!({ "MacAddress": mac });
+            for (pool, field) in pools.iter().zip(["Address", "AddressIPv6"]) {
+                let request =
+                    json!({ "PoolID": pool, "Options": { "com.docker.network.endpoint.macaddress": mac } });
+                interface[field] = call("IpamDriver.RequestAddress", request)?["Address"].take();
+            }
+            call("NetworkDriver.CreateEndpoint", json!({ "EndpointID": id, "Interface": interface }))?;
+        }
+        host.kill_agent()?;
+        host.relaunch()?;
+        host.wait_ready()?;
+        for (id, has_ipv6) in [("01", false), ("02", true)] {
+            let joined = call("NetworkDriver.Join", json!({ "EndpointID": id }))?;
+            ensure!(
+                joined["Gateway"].is_string() && joined["GatewayIPv6"].is_string() == has_ipv6,
+                "{joined}"
+            );
+        }
+        Ok(())
+    });
+}
+
+#[test]
+fn timed_container_is_found_within_a_second_of_its_start() {
+    run_in_lab(|lab| {
+        let scene = Scene::new(lab, &[])?;
+        let client = Client::new(scene.far.ns(), &scene.other)?;
+        scene.docker.run(&format!("{CREATE} --subnet 10.32.0.0/12 net"))?;
+        scene.docker.run(&format!("{RUN} -d --network net --name web --ip 10.44.3.9 {IMAGE}"))?;
+        let expected = ["10.44.3.9".to_owned()].into();
+        eventually(Duration::from_secs(1), "the name is known", || client.check("web.weave.local", &expected))
     });
 }

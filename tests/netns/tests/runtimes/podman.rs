@@ -12,6 +12,8 @@ use weave_netns::containerd::image;
 use weave_netns::probe::{self, Server};
 use weave_netns::{Host, Podman, eventually, run_in_lab};
 
+use crate::dns::Client;
+
 const TIMEOUT: Duration = Duration::from_secs(15);
 /// An address that the operator chooses.
 const CHOSEN: Ipv4Addr = Ipv4Addr::new(10, 33, 4, 5);
@@ -79,6 +81,7 @@ fn use_containers(hosts: &[Arc<Host>], podmans: &[Podman]) -> Result<()> {
     let namespace = podmans[0].ns("left")?;
     let _server = Server::start(&namespace, "left", probe::PORT)?;
     probe::reach(&podmans[1].ns("right")?, (left, probe::PORT).into(), "left")?;
+    Client::new(&namespace, one)?.wait("right.weave.local", &[right])?;
     let response = eventually(TIMEOUT, "the published port responds", || {
         probe::ask_tcp(&*two.ns()?, (one.address(), 8080).into())
     })?;
