@@ -137,6 +137,12 @@ fn kubernetes_keeps_client_addresses_by_default() {
 }
 
 #[test]
+fn dns_is_served_only_outside_kubernetes() {
+    assert!(parse(&[]).unwrap().serves_dns());
+    assert!(!parse(&["--kubernetes"]).unwrap().serves_dns());
+}
+
+#[test]
 fn network_policies_are_enforced_unless_switched_off() {
     assert!(parse(&["--kubernetes"]).unwrap().kubernetes.expect_npc);
     assert!(!parse(&["--kubernetes", "--expect-npc=0"]).unwrap().kubernetes.expect_npc);

@@ -190,6 +190,17 @@ impl Migration {
         })
     }
 
+    /// Labels the first node, and checks that it keeps the old network while another Node has no agent.
+    fn check_early_label(&self) -> Result<()> {
+        let node = json!({"apiVersion": "v1", "kind": "Node", "metadata": {"name": "node3"}}).to_string();
+        self.cluster.kubectl().apply(&node)?;
+        self.kubectl(&format!("label node node1 {LABEL}=true"))?;
+        self.wait_shown("node1", "status --json", "until all Nodes have a ready agent, and node3 has none")?;
+        let networks = self.cluster.node("node1")?.run("ls", &["/etc/cni/net.d"])?;
+        ensure!(!networks.contains("migrated"), "{networks}");
+        self.cluster.kubectl().delete(&node).map(drop)
+    }
+
     /// Moves all pods. `remove` removes the old network from a node. `values` are those of the chart during and after the migration.
     fn run(&self, values: [&str; 2], remove: impl Fn(&str) -> Result<()>) -> Result<()> {
         let (old1, old2) = (self.pod("old1", "node1", "10.33.")?, self.pod("old2", "node2", "10.33.")?);
@@ -199,7 +210,7 @@ impl Migration {
         self.wait_shown("node1", "migrate", &format!("label --overwrite node node1 {LABEL}=true"))?;
 
         // No node is drained, so that old and new pods share nodes, as those of a DaemonSet do.
-        self.kubectl(&format!("label node node1 {LABEL}=true"))?;
+        self.check_early_label()?;
         let new1 = self.pod("new1", "node1", "10.48.")?;
         let mixed_flow = self.flow(("node2", &old2.1), ("node1", &new1.1))?;
         self.wait_shown("node2", "migrate finish", "these Nodes still need the old network: node1, node2")?;
@@ -233,7 +244,7 @@ fn finish((flow, _server): (Flow, Server)) -> Result<()> {
 }
 
 #[test]
-fn cluster_leaves_weave_net_without_a_lost_connection() {
+fn cluster_leaves_weave_net_for_encrypted_tunnels_without_a_lost_connection() {
     run_in_lab(|lab| {
         let migration = Migration::start(lab, WEAVE_NET, "weave-net2")?;
         migration.kubectl("create clusterrole weave-net --verb get --resource namespaces")?;
@@ -268,18 +279,21 @@ fn cluster_leaves_weave_net_without_a_lost_connection() {
             );
             Ok(())
         };
-        let values = ["migrateFrom=weave-net=10.33.0.0/16", "secondNames=true"];
+        let values = [
+            "migrateFrom=weave-net=10.33.0.0/16,env.WEAVE_ENCRYPT=true",
+            "secondNames=true,env.WEAVE_ENCRYPT=true",
+        ];
         migration.run(values, remove).with_context(|| migration.cluster.diagnosis())
     });
 }
 
 #[test]
-fn cluster_leaves_flannel_for_encrypted_tunnels_without_a_lost_connection() {
+fn cluster_leaves_flannel_without_a_lost_connection() {
     run_in_lab(|lab| {
         let migration = Migration::start(lab, FLANNEL, "weave-net")?;
         let remove = "rm /etc/cni/net.d/10-flannel.conflist; ip link delete cni0; ip link delete flannel.1";
         let remove = |node: &str| migration.cluster.node(node)?.run("bash", &["-ec", remove]).map(drop);
-        let values = ["migrateFrom=flannel=10.33.0.0/16,env.WEAVE_ENCRYPT=true", "env.WEAVE_ENCRYPT=true"];
+        let values = ["migrateFrom=flannel=10.33.0.0/16", "secondNames=false"];
         migration.run(values, remove).with_context(|| migration.cluster.diagnosis())
     });
 }
