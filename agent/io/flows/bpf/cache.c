@@ -18,10 +18,13 @@
 
 // The verdicts of TCX.
 enum { NEXT = -1, DROP = 2 };
+enum { PACKET_HOST = 0 };
 enum { ETHERNET_LEN = 14, UDP_LEN = 8, TCP_LEN = 20, UDP_CHECKSUM = 6, TCP_CHECKSUM = 16 };
 
 static long (*const report)(void *ring, const void *data, __u64 len, __u64 flags) = (void *)BPF_FUNC_ringbuf_output;
 static long (*const redirect)(__u32 device, __u64 flags) = (void *)BPF_FUNC_redirect;
+static long (*const redirect_to_peer)(__u32 device, __u64 flags) = (void *)BPF_FUNC_redirect_peer;
+static long (*const set_packet_type)(struct __sk_buff *, __u32 type) = (void *)BPF_FUNC_skb_change_type;
 static long (*const prepend)(struct __sk_buff *, __u32 len, __u64 flags) = (void *)BPF_FUNC_skb_change_head;
 static long (*const store)(struct __sk_buff *, __u32 at, const void *from, __u32 len, __u64 flags) =
     (void *)BPF_FUNC_skb_store_bytes;
@@ -53,12 +56,16 @@ struct entry {
     struct ends translated;
     // `is_reset` holds while the last packet is a reset.
     __u16 is_closed, is_reset;
-    // The rest describes a packet that has passed the ordinary way.
+    // The agent sets this to the port that the packets may skip, or to 0.
+    __u32 skipped_port;
+    // The rest describes a packet that has passed the ordinary way. This is what its translation adds to checksums.
+    __u32 difference;
     __u64 lease_end;
     __u32 device, priority, max_segment, dscp;
     struct macs macs;
     // By how much the TTL falls. A packet that br_netfilter translates and bridges keeps it.
-    __u32 hops;
+    __u16 hops;
+    __u16 is_translated;
 };
 
 struct packet {
@@ -87,7 +94,7 @@ struct slot {
     __u32 hash, packets;
 };
 
-_Static_assert(sizeof(struct flow) == 56 && sizeof(struct entry) == 96, "see layout.rs");
+_Static_assert(sizeof(struct flow) == 56 && sizeof(struct entry) == 104, "see layout.rs");
 _Static_assert(offsetof(struct packet, v4) - offsetof(struct packet, macs) == ETHERNET_LEN, "no gap in the headers");
 
 struct map SECTION("maps") weave_flows = {
@@ -199,29 +206,26 @@ INLINE void count(const struct flow *flow) {
         report(&weave_reports, flow, sizeof(*flow), 0);
 }
 
-// Changes the ports, and the checksum of TCP or UDP. `difference` is that of the addresses.
-INLINE long translate(struct __sk_buff *skb, const struct flow *flow, const struct ends *to, __u32 difference) {
+// Changes the ports, and the checksum of TCP or UDP.
+INLINE long translate(struct __sk_buff *skb, const struct flow *flow, const struct entry *entry) {
+    const struct ends *to = &entry->translated;
     const int is_ipv4 = flow->type == BIG_ENDIAN16(IPV4), is_udp = flow->protocol == UDP;
     const __u32 start = ETHERNET_LEN + (is_ipv4 ? offsetof(struct ipv4, transport) : offsetof(struct ipv6, transport));
     const __u32 checksum = start + (is_udp ? UDP_CHECKSUM : TCP_CHECKSUM);
     const __u64 flags = is_udp ? BPF_F_MARK_MANGLED_0 : 0;
-    return update_checksum(skb, checksum, 0, difference, flags | BPF_F_PSEUDO_HDR) ||
+    return update_checksum(skb, checksum, 0, entry->difference, flags | BPF_F_PSEUDO_HDR) ||
            update_checksum(skb, checksum, flow->ends.ports, to->ports, flags | sizeof(to->ports)) ||
            store(skb, start, &to->ports, sizeof(to->ports), 0);
 }
 
 // Changes a packet as the ordinary way does. Fails only if the kernel has no memory.
 INLINE long rewrite(struct __sk_buff *skb, struct packet *packet, const struct entry *entry) {
-    const struct addresses *from = &packet->flow.ends.addresses, *to = &entry->translated.addresses;
-    __u32 difference = 0;
+    const struct addresses *to = &entry->translated.addresses;
     // In the other direction, the kernel removes the Ethernet header.
     if (!packet->link_len && prepend(skb, ETHERNET_LEN, 0))
         return 1;
-    if (!are_equal(&packet->flow.ends, &entry->translated)) {
-        difference = checksum_difference(from, sizeof(*from), to, sizeof(*to), 0);
-        if (translate(skb, &packet->flow, &entry->translated, difference))
-            return 1;
-    }
+    if (entry->is_translated && translate(skb, &packet->flow, entry))
+        return 1;
     packet->macs = entry->macs;
     if (packet->type == BIG_ENDIAN16(IPV6)) {
         packet->v6.ttl -= entry->hops;
@@ -231,6 +235,7 @@ INLINE long rewrite(struct __sk_buff *skb, struct packet *packet, const struct e
                store(skb, ETHERNET_LEN, &packet->v6, offsetof(struct ipv6, transport), BPF_F_RECOMPUTE_CSUM);
     }
     struct ipv4 *ip = &packet->v4;
+    const __u32 difference = entry->difference;
     // RFC 1624, equation 3.
     __u32 sum = (__u16)~ip->checksum + (__u16)~BIG_ENDIAN16(entry->hops << 8) + (difference & 0xffff) + (difference >> 16);
     sum = (sum & 0xffff) + (sum >> 16);
@@ -264,7 +269,8 @@ SECTION("classifier") int weave_repeat(struct __sk_buff *skb) {
     }
     if (packet->ttl <= 1 || skb->mark)
         return NEXT;
-    if (coarse_time() >= entry->lease_end || packet->segment > entry->max_segment || packet->dscp != entry->dscp) {
+    const __u64 now = coarse_time();
+    if (now >= entry->lease_end || packet->segment > entry->max_segment || packet->dscp != entry->dscp) {
         scratch->awaits_witness = 1;
         return NEXT;
     }
@@ -275,6 +281,13 @@ SECTION("classifier") int weave_repeat(struct __sk_buff *skb) {
     __sync_fetch_and_add(&entry->bytes, len);
     if ((bytes ^ (bytes + len)) >> RENEWAL_BITS)
         report(&weave_reports, &packet->flow, sizeof(packet->flow), 0);
+    // The witnessed packet waits in the processor's backlog. Until the clock's next tick, the others follow it there.
+    if (entry->device == entry->skipped_port && now + LEASE > entry->lease_end) {
+        // Before Linux 6.15, the packet keeps the type that it had at the sender's port.
+        if (skb->pkt_type != PACKET_HOST)
+            set_packet_type(skb, PACKET_HOST);
+        return redirect_to_peer(entry->device, 0);
+    }
     skb->priority = entry->priority;
     return redirect(entry->device, 0);
 }
@@ -294,6 +307,9 @@ SECTION("classifier") int weave_witness(struct __sk_buff *skb) {
     if (left->flow.protocol != arrived->flow.protocol || left->segment != arrived->segment || hops > 1 ||
         left->dscp != arrived->dscp || skb->mark)
         return NEXT;
+    const struct addresses *from = &arrived->flow.ends.addresses, *to = &left->flow.ends.addresses;
+    entry->difference = checksum_difference(from, sizeof(*from), to, sizeof(*to), 0);
+    entry->is_translated = !are_equal(&arrived->flow.ends, &left->flow.ends);
     entry->hops = hops;
     entry->device = skb->ifindex;
     entry->macs = left->macs;

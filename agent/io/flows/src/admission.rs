@@ -7,6 +7,8 @@
 //! - The flow leaves to a pod, or to a peer.
 //! - No other program has marked or labelled the connection, or translates its content.
 //!
+//! Packets to a pod also skip its port, unless that has a qdisc.
+//!
 //! Connection tracking misses most packets of such a connection. So it is prepared at the start of each permit
 //! ([`Connection::tolerate_gaps`]), and corrected at the end ([`Connection::end_gaps`]).
 
@@ -24,7 +26,7 @@ use weave_kernel::names::bridge_name;
 use weave_proto::local::status::ReceivedTraffic;
 
 use crate::Published;
-use crate::devices::{Device, Devices, TUNNELS, has_port};
+use crate::devices::{Device, Devices, Qdiscs, TUNNELS, has_port};
 use crate::layout::{Entry, Flow};
 use crate::programs::{Program, Programs};
 
@@ -33,7 +35,7 @@ const MAX_FLOWS: usize = 8192;
 /// After this time, a flow must be busy again, and still meet the requirements.
 const PERMIT_LIFETIME: Duration = Duration::from_secs(10);
 /// How often permits end, counters are read, and new devices get their programs.
-const TICK: Duration = Duration::from_secs(1);
+pub(crate) const TICK: Duration = Duration::from_secs(1);
 /// The same while there are no permits.
 const IDLE_TICK: Duration = Duration::from_secs(5);
 /// So many reports of one device are examined per tick. So a pod has less than a third of all permits.
@@ -57,8 +59,8 @@ pub(crate) struct Admission<'a> {
     permits: BTreeMap<Flow, Permit>,
     /// The index of the bridge. `None` while the node has no pods.
     bridge: Option<u32>,
-    /// The devices with a qdisc for arriving packets, and when they were listed.
-    limited: Option<(Vec<u32>, Instant)>,
+    /// The qdiscs by device. The first report after each tick lists them again.
+    qdiscs: BTreeMap<u32, Qdiscs>,
     /// The number of reports since the last tick, by device.
     reports: BTreeMap<u32, usize>,
     /// Whether the permits of a killed agent are ended.
@@ -74,7 +76,7 @@ impl<'a> Admission<'a> {
             published,
             permits: BTreeMap::new(),
             bridge: None,
-            limited: None,
+            qdiscs: BTreeMap::new(),
             reports: BTreeMap::new(),
             has_cleaned_up: false,
         })
@@ -155,6 +157,7 @@ impl<'a> Admission<'a> {
 
     fn tick(&mut self, now: Instant) -> Result<()> {
         self.reports.clear();
+        self.qdiscs.clear();
         let (attached, ended) = (self.attach_to_node(now), self.end_permits(now));
         self.programs.detach_unused(now);
         attached.and(ended)
@@ -183,7 +186,7 @@ impl<'a> Admission<'a> {
         ensure!(*reports <= MAX_REPORTS_PER_DEVICE, TOO_MANY);
         let tuple = flow.tuple();
         let Some(input) = self.devices.towards(tuple.source) else { return Ok(()) };
-        if self.is_limited(&input, now)? {
+        if self.qdiscs_of(&input)? == Qdiscs::Ingress {
             return Ok(());
         }
         if Some(flow.device()) == self.bridge && input.is_port() {
@@ -202,7 +205,9 @@ impl<'a> Admission<'a> {
         self.programs.attach(Program::Witness, &output, now)?;
         connection.tolerate_gaps(&self.tracking).context("cannot change a tracked connection")?;
         if is_new || self.count(flow).is_none_or(|entry| entry.is_closed()) {
-            self.programs.flows.insert(flow.0, Entry::new(translated).0, 0).context("cannot add a flow")?;
+            let skips_port = output.is_port() && self.qdiscs_of(&output)? == Qdiscs::Default;
+            let entry = Entry::new(translated, skips_port.then_some(output.index));
+            self.programs.flows.insert(flow.0, entry.0, 0).context("cannot add a flow")?;
             let (end, counted) = (now + PERMIT_LIFETIME, ReceivedTraffic::default());
             self.permits
                 .insert(flow, Permit { end, is_from_vxlan: !input.is_port() && !input.is_tun(), counted });
@@ -210,10 +215,11 @@ impl<'a> Admission<'a> {
         Ok(())
     }
 
-    fn is_limited(&mut self, device: &Device, now: Instant) -> Result<bool> {
-        let known = self.limited.take().filter(|(_, listed_at)| now < *listed_at + TICK);
-        let listed = known.map_or_else(|| self.devices.with_ingress_qdisc().map(|found| (found, now)), Ok)?;
-        Ok(self.limited.insert(listed).0.contains(&device.index))
+    fn qdiscs_of(&mut self, device: &Device) -> Result<Qdiscs> {
+        if !self.qdiscs.contains_key(&device.index) {
+            self.qdiscs = self.devices.qdiscs()?;
+        }
+        Ok(*self.qdiscs.entry(device.index).or_insert(Qdiscs::Default))
     }
 
     fn end_permit(&mut self, flow: Flow, is_reset: bool) -> Result<()> {

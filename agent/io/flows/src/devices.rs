@@ -1,5 +1,6 @@
 //! Finds the devices by which packets arrive and leave.
 
+use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::{self, BufRead as _, BufReader};
 use std::net::IpAddr;
@@ -16,8 +17,20 @@ pub(crate) const TUNNELS: [&str; 3] = [VXLAN, VXLAN6, TUN];
 
 /// Where the index is in `struct tcmsg`.
 const DEVICE_INDEX: usize = 4;
-/// Where the parent is in `struct tcmsg`.
+/// Where the handle and the parent are in `struct tcmsg`.
+const QDISC_HANDLE: usize = 8;
 const QDISC_PARENT: usize = 12;
+
+/// Which packets of a device other programs can limit or filter. The plugin `bandwidth` adds a qdisc for each direction.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Qdiscs {
+    /// The device has only its default qdisc.
+    Default,
+    /// Those that leave.
+    Egress,
+    /// Those that arrive, and possibly those that leave.
+    Ingress,
+}
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Device {
@@ -85,14 +98,21 @@ impl Devices {
             .filter(|device| device.is_port() || TUNNELS.contains(&device.name.as_str()))
     }
 
-    /// Returns the indices of the devices that have a qdisc for arriving packets. The plugin `bandwidth` limits a pod there, and
-    /// the cache comes before it.
-    pub(crate) fn with_ingress_qdisc(&self) -> io::Result<Vec<u32>> {
-        let device = |_, qdisc: &[u8]| {
-            read_u32(qdisc, DEVICE_INDEX)
-                .filter(|_| read_u32(qdisc, QDISC_PARENT) == Some(TcHandle::INGRESS.into()))
+    /// Returns the qdiscs of the devices that are up, by index.
+    pub(crate) fn qdiscs(&self) -> io::Result<BTreeMap<u32, Qdiscs>> {
+        let parse = |_, qdisc: &[u8]| {
+            let kind = match (read_u32(qdisc, QDISC_HANDLE)?, read_u32(qdisc, QDISC_PARENT)?) {
+                (_, parent) if parent == u32::from(TcHandle::INGRESS) => Qdiscs::Ingress,
+                (0, _) => Qdiscs::Default,
+                (_, _) => Qdiscs::Egress,
+            };
+            Some((read_u32(qdisc, DEVICE_INDEX)?, kind))
         };
         let request = RouteNetlinkMessage::GetQueueDiscipline(TcMessage::default());
-        self.0.list_with("qdiscs", request, device).map_err(io::Error::other)
+        let mut devices = BTreeMap::new();
+        for (device, kind) in self.0.list_with("qdiscs", request, parse).map_err(io::Error::other)? {
+            devices.entry(device).and_modify(|known| *known = kind.max(*known)).or_insert(kind);
+        }
+        Ok(devices)
     }
 }

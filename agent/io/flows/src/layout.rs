@@ -14,11 +14,12 @@ const PROTOCOL: usize = 18;
 const ENDS: usize = 20;
 
 /// `struct entry`, and where its fields begin.
-pub(crate) type EntryBytes = [u8; 96];
+pub(crate) type EntryBytes = [u8; 104];
 const BYTES: usize = 8;
 const TRANSLATED: usize = 16;
 const IS_CLOSED: usize = 52;
 const IS_RESET: usize = 54;
+const SKIPPED_PORT: usize = 56;
 
 /// Where the fields of `struct ends` begin.
 const DESTINATION: usize = 16;
@@ -64,8 +65,9 @@ pub(crate) struct Entry(pub(crate) EntryBytes);
 
 impl Entry {
     /// Creates the entry of a flow whose packets leave with these addresses and ports. It has no lease.
-    pub(crate) fn new(translated: Tuple) -> Self {
+    pub(crate) fn new(translated: Tuple, skipped_port: Option<u32>) -> Self {
         let mut bytes = [0; size_of::<EntryBytes>()];
+        bytes[SKIPPED_PORT..][..4].copy_from_slice(&skipped_port.unwrap_or(0).to_ne_bytes());
         let mut put =
             |at: usize, value: &[u8]| bytes[TRANSLATED + at..][..value.len()].copy_from_slice(value);
         for (at, address) in [(0, translated.source), (DESTINATION, translated.destination)] {

@@ -10,7 +10,8 @@
 //! 1. `repeat` counts the packets of each flow, and reports a busy one.
 //! 2. The agent gives the flow a *permit* for ten seconds, with the translation that connection tracking has for it ([`admission`]).
 //! 3. The next packet takes the ordinary way. If it reaches `witness` as expected, the flow has a *lease* for 100 ms.
-//! 4. `repeat` changes and forwards packets like that one, unless they are larger. After the lease, step 3 follows again.
+//! 4. `repeat` changes and forwards packets like that one, unless they are larger. It puts those for a pod directly into the pod.
+//!    After the lease, step 3 follows again.
 //!
 //! So each change of the ordinary way applies within 100 ms, whoever makes it. The programs end with the agent's process.
 //! docs/adr/0023 has the reasons.
@@ -24,17 +25,19 @@ mod programs;
 mod steering;
 
 use std::collections::BTreeMap;
-use std::io::{self, PipeWriter};
+use std::io::{self, PipeReader, PipeWriter};
 
-use anyhow::{Result, ensure};
+use anyhow::{Context as _, Result, ensure};
 use aya::EbpfLoader;
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::thread::{CapabilitySet, capabilities};
 use tokio::sync::{oneshot, watch};
 use weave_kernel::tun::Steering;
 use weave_proto::PeerName;
 use weave_proto::local::status::{CacheState, FlowCacheStatus, PeerTraffic, ReceivedTraffic};
 
-use self::admission::Admission;
+use self::admission::{Admission, TICK};
+use self::devices::has_port;
 use self::programs::Programs;
 
 /// What the cache's thread publishes. Receivers are notified only of a new state or problem.
@@ -64,7 +67,8 @@ impl FlowCache {
         Self { published, changes, thread: None }
     }
 
-    /// Starts the thread in the network namespace of the caller. If the kernel refuses the cache, the status says why.
+    /// Starts the thread in the network namespace of the caller. It loads the programs when the node has its first pod. If the
+    /// kernel refuses them, the status says why.
     ///
     /// # Errors
     /// Returns an error if no thread can be created.
@@ -73,12 +77,7 @@ impl FlowCache {
         let published = cache.published.clone();
         published.send_modify(|it| it.status.state = CacheState::On);
         std::thread::Builder::new().name("weave-flows".to_owned()).spawn(move || {
-            let programs = load(steering, &published);
-            // The loader has read the descriptions of all types of the kernel.
-            weave_kernel::sys::release_free_memory();
-            if let Err(error) =
-                programs.and_then(|programs| Admission::new(programs, &published)?.run(&handle))
-            {
+            if let Err(error) = run(steering, &published, &handle) {
                 let reason = format!("{error:#}");
                 tracing::info!(reason, "all packets take the ordinary way, without the flow cache");
                 published.send_modify(|Published { status, .. }| {
@@ -136,9 +135,24 @@ pub fn is_permitted() -> bool {
     capabilities(None).is_ok_and(|it| it.effective.intersects(CapabilitySet::BPF | CapabilitySet::SYS_ADMIN))
 }
 
+/// Runs the cache until the other end of `handle` is closed.
+fn run(steering: Option<Steering>, published: &watch::Sender<Published>, handle: &PipeReader) -> Result<()> {
+    ensure!(is_permitted(), "the agent lacks the capability BPF");
+    // Loading takes about 50 ms of processor time. A new node needs that time to join the mesh.
+    while !has_port().context("cannot list the devices")? {
+        let (mut awaited, timeout) = ([PollFd::new(handle, PollFlags::IN)], Timespec::try_from(TICK)?);
+        if rustix::io::retry_on_intr(|| poll(&mut awaited, Some(&timeout)))? > 0 {
+            return Ok(());
+        }
+    }
+    let programs = load(steering, published);
+    // The loader has read the descriptions of all types of the kernel.
+    weave_kernel::sys::release_free_memory();
+    Admission::new(programs?, published)?.run(handle)
+}
+
 /// Loads all programs, and returns those of the cache.
 fn load(steering: Option<Steering>, published: &watch::Sender<Published>) -> Result<Programs> {
-    ensure!(is_permitted(), "the agent lacks the capability BPF");
     let mut loader = EbpfLoader::new();
     loader.btf(None);
     if let Some(Err(error)) = steering.map(|steering| steering::attach(&mut loader, steering)) {

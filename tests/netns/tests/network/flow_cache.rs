@@ -4,15 +4,18 @@ mod policies;
 
 use std::io::{ErrorKind, Read as _, Write as _};
 use std::net::{Shutdown, SocketAddr, SocketAddrV4, TcpListener, TcpStream, UdpSocket};
+use std::ops::RangeInclusive;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
+use quinn_udp::{Transmit, UdpSockRef, UdpSocketState};
 use rustix::net::sockopt;
 use serde_json::Value;
 use weave_netns::agent::SHIPPED_CAPABILITIES;
 use weave_netns::capture::Capture;
 use weave_netns::host::UPLINK;
 use weave_netns::lab::others;
+use weave_netns::ns::Netns;
 use weave_netns::probe::{self, Flow, PORT};
 use weave_netns::raw_link::RawLink;
 use weave_netns::wait::{pause, throughout};
@@ -195,6 +198,84 @@ fn pod_with_a_limit_of_its_bandwidth_is_not_cached() {
         eventually(TIMEOUT, "the permit ends", passes_qdisc)?;
         throughout(Duration::from_secs(2), "there is no new permit", passes_qdisc)?;
         wait_cached(b, &flow)
+    });
+}
+
+#[test]
+fn packets_to_a_pod_skip_its_port_unless_that_has_a_qdisc() {
+    run_in_lab(|lab| {
+        let pair = pair(lab)?;
+        let (node, port) = (pair.hosts[1].ns()?, pair.other.host_interface()?);
+        let packets = |ns: &Netns, device: &str, direction: &str| -> Result<f64> {
+            let shown: Value = serde_json::from_str(&ns.run(&format!("ip -j -s link show {device}"))?)?;
+            shown[0]["stats64"][direction]["packets"].as_f64().context("no counter")
+        };
+        let wait_share = |expected: RangeInclusive<f64>| {
+            let flow = Flow::udp(pair.one.ns(), pair.other.service(), INTERVAL)?;
+            wait_cached(&pair.hosts[1], &flow)?;
+            eventually(TIMEOUT, &format!("the port sends {expected:?} of what the pod receives"), || {
+                let (received, sent) =
+                    (packets(pair.other.ns(), "eth0", "rx")?, packets(&node, &port, "tx")?);
+                flow.wait_echoes(SAMPLE)?;
+                let sent = packets(&node, &port, "tx")? - sent;
+                let received = packets(pair.other.ns(), "eth0", "rx")? - received;
+                ensure!(
+                    received >= SAMPLE as f64 && expected.contains(&(sent / received)),
+                    "{sent} of {received}"
+                );
+                Ok(())
+            })
+        };
+        wait_share(0.0..=0.3)?;
+        node.run(&format!("tc qdisc add dev {port} root pfifo"))?;
+        wait_share(0.9..=1.0)
+    });
+}
+
+/// A burst waits in the kernel's queues. So a packet that skips the port could overtake the one that renews the lease.
+#[test]
+fn timed_renewed_leases_keep_the_order_of_bursts() {
+    const BURSTS: u32 = 1000;
+    const BURST_LEN: u32 = 8;
+    run_in_lab(|lab| {
+        let pair = pair(lab)?;
+        let to = SocketAddr::new(pair.other.ip(), BACKEND_PORT);
+        let (sender, receiver) = (
+            pair.one.ns().enter(|| UdpSocket::bind("0.0.0.0:0"))??,
+            pair.other.ns().enter(|| UdpSocket::bind(to))??,
+        );
+        receiver.set_read_timeout(Some(TIMEOUT))?;
+        // The node then segments each burst, and the other node receives its packets together.
+        pair.hosts[0].ns()?.run("ethtool -K weave-vx tx-udp-segmentation off")?;
+        let segmenting = UdpSocketState::new(UdpSockRef::from(&sender))?;
+        let count_disordered = || -> Result<u32> {
+            let (numbers, mut disordered): (Vec<_>, _) =
+                ((0..BURST_LEN).flat_map(u32::to_be_bytes).collect(), 0);
+            let burst = Transmit {
+                destination: to,
+                ecn: None,
+                contents: &numbers,
+                segment_size: Some(4),
+                src_ip: None,
+            };
+            for _ in 0..BURSTS {
+                segmenting.try_send(UdpSockRef::from(&sender), &burst)?;
+                let mut arrived = vec![0; numbers.len()];
+                arrived.chunks_mut(4).try_for_each(|number| receiver.recv(number).map(drop))?;
+                disordered += u32::from(arrived != numbers);
+                pause(INTERVAL);
+            }
+            Ok(disordered)
+        };
+        eventually(TIMEOUT, "the bursts are cached", || {
+            let before = counter(&pair.hosts[1], "ordinary")?;
+            let disordered = count_disordered()?;
+            let ordinary = counter(&pair.hosts[1], "ordinary")? - before;
+            ensure!(ordinary < u64::from(BURSTS), "{ordinary} packets take the ordinary way");
+            // More than twenty leases have ended. A burst may meet the tick of the clock.
+            ensure!(disordered <= 2, "{disordered} bursts have another order");
+            Ok(())
+        })
     });
 }
 
