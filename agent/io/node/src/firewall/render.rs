@@ -355,16 +355,17 @@ impl SkeletonInputs {
         let block = SOURCE.masked(block_mask(self.universe).octets());
         let not_ours = Field::INPUT_GROUP.masked(GROUPS_MASK.to_ne_bytes());
         let mut rules = vec![
-            // Sender and type are one value, as in the guard.
-            from_group(TUNNEL_GROUP).within([FRAME_SENDER, block], Set::Blocks.name()).accept(),
-            from_group(BRIDGE_GROUP).equals(Field::PACKET_TYPE, [0]).accept(),
+            // Of cached flows, only the outer packets come here.
             to_vxlan(rule().differs(not_ours, BRIDGE_GROUP.to_ne_bytes()))
                 .ipv4()
                 .within([SOURCE], Set::Peers4.name())
                 .untrack()
                 .accept(),
-            from_group(TUNNEL_GROUP).goto("from_tunnel"),
+            // Sender and type are one value, as in the guard.
+            from_group(TUNNEL_GROUP).within([FRAME_SENDER, block], Set::Blocks.name()).accept(),
+            from_group(BRIDGE_GROUP).equals(Field::PACKET_TYPE, [0]).accept(),
             from_group(BRIDGE_GROUP).goto("from_bridge"),
+            from_group(TUNNEL_GROUP).goto("from_tunnel"),
             rule().map(Field::INPUT_NAME, Set::Origins.name()),
             count_and_drop(rule().equals(Field::INPUT_NAME, port_prefix()), DropReason::ForgedSource),
         ];
@@ -439,7 +440,8 @@ impl SkeletonInputs {
                 rules.push(from_peer.udp().within([SOURCE_PORT], Set::AgentPorts.name()));
             }
         }
-        let rules = rules.into_iter().map(|rule| count_and_drop(rule, DropReason::PodToAgent)).collect();
+        let drops = rules.into_iter().map(|rule| count_and_drop(rule, DropReason::PodToAgent));
+        let rules = [rule().tcp().accept()].into_iter().chain(drops).collect();
         base("to_other_agents", BaseHook::nat(Hook::Postrouting, BEFORE_SNAT), rules)
     }
 
@@ -449,6 +451,7 @@ impl SkeletonInputs {
         let mut rules = Vec::new();
         for family in self.families() {
             let address = family.address?;
+            rules.push(family.sent_from_range(rule()).equals(Field::MARK.masked(mark), [0; 4]).accept());
             for (name, is_local) in [
                 (TUNNEL_PREFIX.as_bytes().to_vec(), false),
                 (device(bridge_name()).to_vec(), true),

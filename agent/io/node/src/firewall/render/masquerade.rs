@@ -6,10 +6,7 @@ use weave_kernel::names::{bridge_name, port_prefix};
 use weave_nftables::{BaseHook, Chain, Field, Hook, IpFamily, Rule, octets};
 use weave_proto::ports::{SLEEVE_PORT, vxlan_port};
 
-use super::{
-    PodFamily, SOURCE, SOURCE_PORT, SRCNAT, SkeletonInputs, base, by_none, differs_network, equals_network,
-    rule,
-};
+use super::{PodFamily, SOURCE, SOURCE_PORT, SRCNAT, SkeletonInputs, base, by_none, equals_network, rule};
 use crate::firewall::Set;
 
 /// The bits that are zero in a port below 1024.
@@ -21,20 +18,21 @@ pub(super) fn out_of_overlay(inputs: &SkeletonInputs) -> Chain {
 }
 
 fn rules(inputs: &SkeletonInputs, family: &PodFamily) -> Vec<Rule> {
-    let &PodFamily { ip, range, multicast, peers, .. } = family;
+    let &PodFamily { ip, multicast, peers, .. } = family;
     let mut exempt = Vec::new();
     for &network in inputs.no_masquerade.iter().filter(|network| IpFamily::of(network.first()) == ip) {
         let all = rule().ip(ip);
         exempt.push(if network.prefix() == 0 { all } else { equals_network(all, ip.destination(), network) });
     }
     // Nodes drop packets from the underlay that have a pod's address.
+    let exempt = exempt.into_iter().map(|rule| rule.outside([ip.destination()], peers.name()));
     let mut rules: Vec<_> =
-        exempt.into_iter().map(|rule| rule.outside([ip.destination()], peers.name()).accept()).collect();
+        [family.sent_to_range(rule())].into_iter().chain(exempt).map(Rule::accept).collect();
     let (first, last) = udp_ports(inputs.control_port);
     let external = (ip == IpFamily::V4).then(|| rule().ipv4().within([SOURCE], Set::ExternalPods.name()));
     for from_pod in [family.sent_from_range(rule())].into_iter().chain(external) {
         let (group, value) = ip.destination().leading(&octets(multicast.0), multicast.1);
-        let unicast = differs_network(from_pod, ip.destination(), range).differs(group, value);
+        let unicast = from_pod.differs(group, value);
         // Packets to a port or to the bridge are for a pod of this node, possibly an external one.
         let leaving = by_none(unicast, Field::OUTPUT_NAME, &["lo", bridge_name()])
             .differs(Field::OUTPUT_NAME, port_prefix());

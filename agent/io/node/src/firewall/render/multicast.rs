@@ -4,7 +4,8 @@
 //! |---|---|---|
 //! | `pod_group`, `pod_rate` | a pod's packets to groups, with its own source | the rate. Queries are dropped: only the bridge asks |
 //! | `from_nodes` | frames of `weave-mc` | only packets from the range to groups pass |
-//! | `copies` | each copy that the bridge makes | messages about groups and neighbours stay on their link |
+//! | `copies` | each copy that the bridge makes | it goes to another pod, or from a pod to the other nodes |
+//! | `link_only` | frames of these two chains, except UDP | messages about groups and neighbours stay on their link |
 //! | `input`, `output` | the node's own multicast | the node is no member of groups, and sends to no other node |
 
 use std::num::NonZeroU32;
@@ -12,7 +13,7 @@ use std::num::NonZeroU32;
 use weave_kernel::names::{
     LINK_LOCAL_GROUPS, MULTICAST_VXLAN, MULTICAST_VXLAN_ID, MULTICAST_VXLAN_TTL, port_prefix,
 };
-use weave_nftables::{BaseHook, Field, Hook, Icmpv6, IpFamily, Layer, Rule, Table, octets};
+use weave_nftables::{BaseHook, Field, Hook, Icmpv6, IpFamily, Layer, Rule, Table, Verdict, octets};
 
 use super::guard::{ARP, FRAME_TO, PRIORITY};
 use super::{
@@ -23,6 +24,7 @@ use crate::firewall::Set;
 use crate::firewall::recorded::RecordedSet;
 
 const IGMP: [u8; 1] = [2];
+const UDP: [u8; 1] = [17];
 const ICMPV6: [u8; 1] = [58];
 /// The types of reports and leave messages of IGMP (RFC 2236, RFC 3376) and of MLD (RFC 2710, RFC 3810).
 const IGMP_REPORTS: [u8; 4] = [0x12, 0x16, 0x17, 0x22];
@@ -94,16 +96,15 @@ pub(super) fn extend_guard(table: &mut Table, inputs: &SkeletonInputs, rate: Non
     prepend(table, "pod", pod);
     let copies = [from_pods, from_nodes].map(|from| with_group_bit(from).goto("copies"));
     prepend(table, "forward", copies.into_iter().chain([to_nodes.clone().drop()]));
-    let nodes = control_messages()
-        .map(Rule::drop)
-        .chain(nodes)
-        .chain([count_and_drop(rule(), DropReason::Multicast)]);
+    let nodes =
+        [check_link_only()].into_iter().chain(nodes).chain([count_and_drop(rule(), DropReason::Multicast)]);
     table.chains.extend([
         chain("pod_group", pod_group_rules()),
         chain("pod_rate", rate_rules(rate)),
         chain("too_fast", too_fast_rules()),
         chain("from_nodes", nodes.collect()),
         chain("copies", copy_rules(&to_nodes)),
+        chain("link_only", control_messages().map(Rule::drop).collect()),
         chain("to_node", to_node_rules()),
         base("input", BaseHook::filter(Hook::Input, PRIORITY), input),
         base("output", BaseHook::filter(Hook::Output, PRIORITY), vec![to_nodes.drop()]),
@@ -123,7 +124,9 @@ fn pod_group_rules() -> Vec<Rule> {
     let reports = IGMP_REPORTS.map(|kind| igmp().equals(ICMP_TYPE, [kind]).goto("pod_rate"));
     let solicitation = rule().ipv6().icmpv6(Icmpv6::NeighbourSolicitation).accept();
     let others = control_messages().map(|message| count_and_drop(message, DropReason::Multicast));
-    reports.into_iter().chain([solicitation]).chain(others).chain([rule().goto("pod_rate")]).collect()
+    let rest = reports.into_iter().chain([solicitation]).chain(others).chain([rule().goto("pod_rate")]);
+    // Nearly all packets are UDP.
+    [rule().udp().goto("pod_rate")].into_iter().chain(rest).collect()
 }
 
 fn rate_rules(rate: NonZeroU32) -> Vec<Rule> {
@@ -144,12 +147,12 @@ fn too_fast_rules() -> Vec<Rule> {
 fn copy_rules(to_nodes: &Rule) -> Vec<Rule> {
     // In hairpin mode, the bridge also makes a copy for the sender.
     let to_sender = rule().within([Field::OUTPUT_NAME, FRAME_FROM], Set::PortMacs.name());
-    let mut rules: Vec<_> = [to_sender, rule().equals(FRAME_TYPE, ARP)]
-        .into_iter()
-        .chain(control_messages())
-        .map(Rule::drop)
-        .collect();
-    rules.push(rule().within([Field::OUTPUT_NAME], Set::Ports.name()).accept());
+    let mut rules = vec![
+        to_sender.drop(),
+        rule().equals(FRAME_TYPE, ARP).drop(),
+        check_link_only(),
+        rule().within([Field::OUTPUT_NAME], Set::Ports.name()).accept(),
+    ];
     // No node lists link-local groups. They use the forwarding entry for broadcasts.
     for (first, prefix) in LINK_LOCAL_GROUPS {
         let family = IpFamily::of(first);
@@ -168,6 +171,10 @@ fn to_node_rules() -> Vec<Rule> {
         rule().ipv6().icmpv6(Icmpv6::NeighbourSolicitation),
     ];
     needed.into_iter().map(Rule::accept).chain([rule().drop()]).collect()
+}
+
+fn check_link_only() -> Rule {
+    rule().differs(Field::PROTOCOL, UDP).verdict(Verdict::Jump("link_only".to_owned()))
 }
 
 /// Matches IGMP, and all informational messages of ICMPv6 except echoes: MLD, neighbour discovery, and those of routers.
