@@ -155,11 +155,13 @@ pub fn connections_per_second(path: Path<'_>, period: Duration) -> Result<f64> {
     let ending = AtomicBool::new(false);
     thread::scope(|scope| {
         scope.spawn(|| {
+            pin_to_processor(1);
             while !ending.load(Ordering::Relaxed) {
                 drop(listener.accept());
             }
         });
         let counted = path.from.enter(|| -> Result<f64> {
+            pin_to_processor(0);
             let (mut count, start) = (0, Instant::now());
             while start.elapsed() < period {
                 let stream = TcpStream::connect_timeout(&server, CONNECT_TIMEOUT).context("connecting")?;
@@ -238,7 +240,7 @@ pub fn median(values: &[f64]) -> f64 {
 /// Returns a socket at the path's start that is connected to the other, which is at its end.
 fn udp_sockets(path: Path<'_>) -> Result<(UdpSocket, UdpSocket)> {
     let receiver = path.to.enter(|| UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0)))??;
-    receiver.set_read_timeout(Some(Duration::from_millis(100)))?;
+    receiver.set_read_timeout(Some(Duration::from_millis(20)))?;
     if let IpAddr::V4(group) = path.address
         && group.is_multicast()
     {

@@ -21,9 +21,9 @@ use crate::rows::{Goal, Row};
 /// The duration of one sample of a tunnel.
 pub(crate) const PERIOD: Duration = Duration::from_millis(700);
 /// How long a network is measured before the next one. Short, because other work slows a machine down for seconds at a time.
-const SLICE: Duration = Duration::from_millis(230);
+const SLICE: Duration = Duration::from_millis(70);
 /// The number of slices per network and round. The round's value is their mean.
-const SLICES: u8 = 3;
+const SLICES: u8 = 10;
 /// The part of the hand-made network's speed that fastdp must reach where the flow cache cannot help.
 const SHARE: f64 = 0.95;
 /// The address of a Service that leads to the receiving pod.
