@@ -58,7 +58,8 @@ struct entry {
     __u16 is_closed, is_reset;
     // The agent sets this to the port that the packets may skip, or to 0.
     __u32 skipped_port;
-    // The rest describes a packet that has passed the ordinary way. This is what its translation adds to checksums.
+    // The rest describes a packet that has passed the ordinary way.
+    // What the translation of its addresses adds to a checksum.
     __u32 difference;
     __u64 lease_end;
     __u32 device, priority, max_segment, dscp;

@@ -26,9 +26,9 @@ const QDISC_PARENT: usize = 12;
 pub(crate) enum Qdiscs {
     /// The device has only its default qdisc.
     Default,
-    /// Those that leave.
+    /// A qdisc gets the packets that leave.
     Egress,
-    /// Those that arrive, and possibly those that leave.
+    /// A qdisc gets the packets that arrive. With `clsact`, it also gets those that leave.
     Ingress,
 }
 

@@ -26,6 +26,7 @@ mod steering;
 
 use std::collections::BTreeMap;
 use std::io::{self, PipeReader, PipeWriter};
+use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
 use aya::EbpfLoader;
@@ -39,6 +40,10 @@ use weave_proto::local::status::{CacheState, FlowCacheStatus, PeerTraffic, Recei
 use self::admission::{Admission, TICK};
 use self::devices::has_port;
 use self::programs::Programs;
+
+/// How long a node without pods waits before it loads the programs. That takes about 50 ms of processor time, which a new node
+/// needs to join the mesh.
+const LOAD_DELAY: Duration = Duration::from_secs(60);
 
 /// What the cache's thread publishes. Receivers are notified only of a new state or problem.
 #[derive(Debug, Default)]
@@ -67,8 +72,8 @@ impl FlowCache {
         Self { published, changes, thread: None }
     }
 
-    /// Starts the thread in the network namespace of the caller. It loads the programs when the node has its first pod. If the
-    /// kernel refuses them, the status says why.
+    /// Starts the thread in the network namespace of the caller. It loads the programs when the node has a pod, or after a
+    /// minute. If the kernel refuses them, the status says why.
     ///
     /// # Errors
     /// Returns an error if no thread can be created.
@@ -138,8 +143,8 @@ pub fn is_permitted() -> bool {
 /// Runs the cache until the other end of `handle` is closed.
 fn run(steering: Option<Steering>, published: &watch::Sender<Published>, handle: &PipeReader) -> Result<()> {
     ensure!(is_permitted(), "the agent lacks the capability BPF");
-    // Loading takes about 50 ms of processor time. A new node needs that time to join the mesh.
-    while !has_port().context("cannot list the devices")? {
+    let latest = Instant::now() + LOAD_DELAY;
+    while Instant::now() < latest && !has_port().context("cannot list the devices")? {
         let (mut awaited, timeout) = ([PollFd::new(handle, PollFlags::IN)], Timespec::try_from(TICK)?);
         if rustix::io::retry_on_intr(|| poll(&mut awaited, Some(&timeout)))? > 0 {
             return Ok(());

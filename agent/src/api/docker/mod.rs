@@ -34,7 +34,7 @@ const NAME: &str = "weave";
 /// The ID of the pool with IPv6 addresses. That of the other is [`NAME`].
 const IPV6_POOL: &str = "weave-ipv6";
 const GATEWAY: &str = "com.docker.network.gateway";
-/// The option of Weave Net's plugin for multicast. `--multicast` decides here.
+/// The option of Weave Net's plugin for multicast. It needs `--multicast`, and has no other effect.
 const MULTICAST_OPTION: &str = "works.weave.multicast";
 /// The kinds of routes in the answer to `Join`.
 const NEXT_HOP: u8 = 0;

@@ -65,6 +65,17 @@ impl Scene {
         Ok(())
     }
 
+    fn check_refused_networks(&self) -> Result<()> {
+        self.ensure_refused("docker network create --driver weave plain", "add --ipam-driver weave")?;
+        self.ensure_refused(&format!("{CREATE} --subnet 10.40.0.0/24 small"), "cannot use the subnet")?;
+        self.ensure_refused(&format!("{CREATE} --internal closed"), "does not support --internal")?;
+        self.ensure_refused(
+            &format!("{CREATE} --subnet 10.32.0.0/12 --ip-range 10.40.0.0/24 part"),
+            "does not support --ip-range",
+        )?;
+        self.ensure_refused(&format!("{CREATE} -o works.weave.multicast=true groups"), "with --multicast")
+    }
+
     fn wait_empty(&self) -> Result<()> {
         self.host.wait_allocations(&BTreeMap::new(), TIMEOUT)?;
         let (links, names) = (self.host.links()?, self.host.weave(&["status", "dns"])?);
@@ -81,15 +92,7 @@ fn containers_have_an_address_from_their_first_packet_on_and_a_name() {
     run_in_lab(|lab| {
         let scene = Scene::new(lab, &[IPV6_PREFIX])?;
         let (docker, far) = (&scene.docker, &scene.far);
-        scene.ensure_refused("docker network create --driver weave plain", "add --ipam-driver weave")?;
-        scene.ensure_refused(&format!("{CREATE} --subnet 10.40.0.0/24 small"), "cannot use the subnet")?;
-        scene.ensure_refused(&format!("{CREATE} --internal closed"), "does not support --internal")?;
-        scene.ensure_refused(
-            &format!("{CREATE} --subnet 10.32.0.0/12 --ip-range 10.40.0.0/24 part"),
-            "does not support --ip-range",
-        )?;
-        scene
-            .ensure_refused(&format!("{CREATE} -o works.weave.multicast=true groups"), "with --multicast")?;
+        scene.check_refused_networks()?;
         docker.run(&format!("{CREATE} one"))?;
         docker.run(&format!("{CREATE} --ipv6 --subnet 10.32.0.0/12 both"))?;
         // Docker does this if it starts before the agent.
