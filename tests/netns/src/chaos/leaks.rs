@@ -16,7 +16,7 @@ use crate::{Host, eventually};
 
 /// How long the nodes may take to return to their best paths. An agent avoids a path that has failed often for 64 s.
 const PATH_TIMEOUT: Duration = Duration::from_secs(90);
-/// How long the flow cache may keep the programs of flows that have ended. It detaches them after a minute.
+/// How long the flow cache may take to detach or to load its programs. Without pods, it does both after a minute.
 const PROGRAM_TIMEOUT: Duration = Duration::from_secs(90);
 /// How long no node may change before it is measured. After a node has joined, peers donate ranges every 5 s for a while.
 const QUIET_PERIOD: Duration = Duration::from_secs(11);
@@ -72,7 +72,7 @@ impl Cluster<'_> {
         }
         self.wait_for_best_paths()?;
         eventually(PROGRAM_TIMEOUT, "the programs of deleted pods are detached", || {
-            self.nodes.iter().try_for_each(|node| check_programs(&node.host))
+            self.nodes.iter().try_for_each(|node| check_bpf(&node.host, "link_type:", false))
         })?;
         let usage = eventually(PATH_TIMEOUT, "no node changes", || self.measure_at_rest())?;
         self.nodes.iter().try_for_each(|node| node.host.power_off())?;
@@ -83,6 +83,9 @@ impl Cluster<'_> {
             node.host.relaunch()?;
         }
         self.wait_for_best_paths()?;
+        eventually(PROGRAM_TIMEOUT, "agents without pods load their programs", || {
+            self.nodes.iter().try_for_each(|node| check_bpf(&node.host, "prog_type:", true))
+        })?;
         Ok(usage)
     }
 
@@ -137,12 +140,13 @@ fn descriptors(host: &Host) -> Result<usize> {
     Ok(std::fs::read_dir(format!("/proc/{}/fd", host.pid()?))?.count())
 }
 
-/// Checks that an agent without pods holds no BPF link.
-fn check_programs(host: &Host) -> Result<()> {
+/// Checks whether an agent holds a BPF object whose description has this field.
+fn check_bpf(host: &Host, field: &str, is_expected: bool) -> Result<()> {
+    let mut found = Vec::new();
     for entry in std::fs::read_dir(format!("/proc/{}/fdinfo", host.pid()?))? {
-        let about = std::fs::read_to_string(entry?.path())?;
-        ensure!(!about.contains("link_type:"), "{} holds this link:\n{about}", host.name());
+        found.extend(Some(std::fs::read_to_string(entry?.path())?).filter(|about| about.contains(field)));
     }
+    ensure!(found.is_empty() != is_expected, "{} holds these objects with {field} {found:?}", host.name());
     Ok(())
 }
 
