@@ -51,6 +51,8 @@ use wiring::Wiring;
 const EXECUTOR: &str = "the store";
 /// The task that passes on the desired state of the node's network.
 const NODE_SYNC: &str = "the node's network";
+/// The task that finishes the running requests of container runtimes. A refused ADD must remove its link.
+const CNI_SOCKET: &str = "the CNI socket";
 
 /// Time limit for closing the links. A single link gives up after a second.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(2);
@@ -116,8 +118,7 @@ async fn run(settings: Settings) -> Result<()> {
         () = signals.any() => return Ok(()),
     };
     let ended = agent.run(&mut signals).await;
-    agent.end().await;
-    ended
+    agent.end().await.and(ended)
 }
 
 /// The signals that stop the agent.
@@ -238,16 +239,23 @@ impl Agent {
     }
 
     /// Closes the links, so that the peers need not wait for a timeout, and leaves the pods' packets to the kernel.
-    async fn end(mut self) {
+    ///
+    /// Returns an error if the store has failed. Other tasks end because of that, and one of them may have been the first.
+    async fn end(mut self) -> Result<()> {
         self.shutdown.send_replace(true);
+        let mut stored = Ok(());
         let end = async {
             while !self.closing.is_empty()
                 && let Some(ended) = self.tasks.next().await
             {
                 self.closing.remove(ended.task);
+                if ended.task == EXECUTOR {
+                    stored = ended.result.with_context(|| format!("{EXECUTOR} failed"));
+                }
             }
         };
         // Peers that do not respond in time notice by their own timeout.
         let _ = tokio::time::timeout(SHUTDOWN_TIMEOUT, end).await;
+        stored
     }
 }

@@ -37,7 +37,7 @@ use super::hidden::HiddenSetting;
 use super::ipv6::Ipv6Gate;
 use super::node_sync::NodeSync;
 use super::trust::Inviter;
-use super::{Agent, EXECUTOR, NODE_SYNC, TaskExit, lost_pods};
+use super::{Agent, CNI_SOCKET, EXECUTOR, NODE_SYNC, TaskExit, lost_pods};
 use crate::api::control::ControlSocket;
 use crate::api::docker::DockerPlugin;
 use crate::api::http::{MetricsServer, StatusServer};
@@ -438,7 +438,8 @@ impl Wiring {
         let server = Server::bind(cni).with_context(|| {
             format!("cannot create the CNI socket in {}", settings.paths.run_dir.display())
         })?;
-        self.spawn("the CNI socket", async move {
+        self.agent.closing.insert(CNI_SOCKET);
+        self.spawn(CNI_SOCKET, async move {
             server.run(async move { drop(shutdown.wait_for(|end| *end).await) }).await;
             bail!("it has ended")
         });
