@@ -7,10 +7,10 @@
 //! - The flow leaves to a pod, or to a peer.
 //! - No other program has marked or labelled the connection, or translates its content.
 //!
-//! Packets to a pod also skip its port, unless that has a qdisc.
-//!
 //! Connection tracking misses most packets of such a connection. So it is prepared at the start of each permit
 //! ([`Connection::tolerate_gaps`]), and corrected at the end ([`Connection::end_gaps`]).
+//!
+//! Cached packets to a pod also skip its port, unless the port has a qdisc.
 
 use std::collections::BTreeMap;
 use std::io::PipeReader;
