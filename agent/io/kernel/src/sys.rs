@@ -7,7 +7,7 @@
 #![expect(unsafe_code, reason = "ioctls, control messages and one socket filter have no safe wrapper")]
 
 use std::io;
-use std::mem::{size_of, zeroed};
+use std::mem::{MaybeUninit, size_of, zeroed};
 use std::net::IpAddr;
 use std::os::fd::{AsRawFd, BorrowedFd, FromRawFd, OwnedFd};
 use std::time::Duration;
@@ -40,6 +40,17 @@ pub fn release_free_memory() {
     // SAFETY: the call has no pointers, and changes no block that is in use.
     unsafe {
         libc::malloc_trim(0);
+    }
+}
+
+/// Asks the kernel to use huge pages for memory that is not written yet. That saves page faults and misses of the TLB.
+pub fn prefer_huge_pages<T>(memory: &mut [MaybeUninit<T>]) {
+    const HUGE_PAGE: usize = 2 << 20;
+    let (start, len) = (memory.as_mut_ptr().cast::<u8>(), size_of_val(memory));
+    let skipped = start.align_offset(HUGE_PAGE);
+    if skipped < len {
+        // SAFETY: the advice changes no content. If it fails, the pages stay small.
+        unsafe { libc::madvise(start.wrapping_add(skipped).cast(), len - skipped, libc::MADV_HUGEPAGE) };
     }
 }
 

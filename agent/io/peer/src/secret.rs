@@ -218,6 +218,7 @@ impl Secrets {
     pub(super) fn stretch(&self) -> Result<Vec<[u8; 32]>, argon2::Error> {
         let params = Params::new(ARGON2_MEMORY_KIB, ARGON2_PASSES, ARGON2_LANES, Some(32))?;
         let mut memory = Vec::with_capacity(RESERVED_BLOCKS.max(params.block_count()));
+        weave_kernel::sys::prefer_huge_pages(memory.spare_capacity_mut());
         memory.resize(params.block_count(), Block::default());
         let argon2 = Argon2::new(Algorithm::Argon2id, Version::V0x13, params);
         let stretch_one = |text: String| {
