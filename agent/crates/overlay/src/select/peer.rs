@@ -174,6 +174,10 @@ impl PeerState {
     /// Returns why the path cannot be probed.
     pub(crate) fn usable(&self, id: PathId, context: &SelectionContext<'_>) -> Result<(Path, u32), Unusable> {
         let path = self.permitted(id, context)?;
+        // The session of a new link may be ready before the peer's address is published. Its reply would replace `fastdp`.
+        if id.is_direct() && self.info.underlay.is_none() {
+            return Err(Unusable::NoAddress);
+        }
         match self.transports.get(&id.transport()) {
             Some(TransportState::Up { max_packet }) => Ok((path, *max_packet)),
             Some(TransportState::Down { reason }) => Err(Unusable::Down(reason.clone())),

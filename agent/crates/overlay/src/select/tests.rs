@@ -254,6 +254,17 @@ fn fastdp_is_selected_before_any_transport_is_reported() {
 }
 
 #[test]
+fn fastdp_is_selected_first_if_a_session_is_ready_before_the_address() {
+    let mut sim = Simulation::new(EncryptionPolicy::default(), Vec::new());
+    sim.add_peer(PeerInfo { underlay: None, ..peer_info(OTHER) }, OTHER);
+    sim.up(OTHER, Transport::Direct(Method::Sleeve));
+    sim.open.insert((OTHER, SLEEVE), MAX_PACKET);
+    sim.run(secs(1));
+    sim.add_peer(peer_info(OTHER), OTHER);
+    assert_eq!(sim.overlay.report(OTHER, sim.now).unwrap().path, Some(FASTDP));
+}
+
+#[test]
 fn transport_failure_is_remembered_until_the_mesh_knows_the_peer() {
     let mut sim = Simulation::new(EncryptionPolicy::default(), Vec::new());
     sim.down(OTHER, Transport::Direct(Method::Quic));
