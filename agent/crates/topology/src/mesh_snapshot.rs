@@ -16,6 +16,8 @@ use crate::routes::{Graph, RouteChanges};
 
 /// The minimum interval between two updates in a small mesh.
 pub(crate) const MIN_INTERVAL: Duration = Duration::from_millis(50);
+/// The same in a large mesh. After each update, the peers to dial are selected from all known ones.
+const LARGE_MIN_INTERVAL: Duration = Duration::from_millis(250);
 /// The minimum interval per link in a record. An update of all links takes a fraction of this.
 const INTERVAL_PER_LINK: Duration = Duration::from_micros(2);
 /// The number of links that are read in one step, which takes about a millisecond.
@@ -32,6 +34,7 @@ pub(crate) struct MeshSnapshot {
     pub(crate) ring: NameRing,
     /// The addresses at which others see each peer, the best first.
     pub(crate) addresses: BTreeMap<PeerName, Vec<SocketAddr>>,
+    pub(crate) is_mesh_large: bool,
     /// The earliest time of the next update. `None` before the first one.
     next: Option<Instant>,
     outdated: bool,
@@ -141,7 +144,8 @@ impl MeshSnapshot {
         // Links that the other end does not confirm take as much time as others.
         let reported = peers.all().map(|record| record.links.len()).sum::<usize>();
         let reported = u32::try_from(reported).unwrap_or(u32::MAX);
-        self.next = Some(now + MIN_INTERVAL.max(INTERVAL_PER_LINK.saturating_mul(reported)));
+        let least = if self.is_mesh_large { LARGE_MIN_INTERVAL } else { MIN_INTERVAL };
+        self.next = Some(now + least.max(INTERVAL_PER_LINK.saturating_mul(reported)));
     }
 
     /// Returns the addresses at which reachable neighbours of `peer` see it. Addresses that a neighbour has dialled come

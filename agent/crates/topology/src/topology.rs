@@ -370,6 +370,7 @@ impl Topology {
         self.admit_contenders(now);
         let was_large = self.connector.sparse.is_large();
         (self.own.is_mesh_large, self.gossip.is_mesh_large) = (was_large, was_large);
+        self.snapshot.is_mesh_large = was_large;
         self.update_own_record(now);
         if self.peers.has_relinked() {
             self.snapshot.invalidate();

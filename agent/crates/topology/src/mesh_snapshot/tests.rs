@@ -25,3 +25,13 @@ fn links_that_no_other_end_confirms_delay_the_next_update() {
     snapshot.invalidate();
     assert_eq!(snapshot.due(), Some(start + INTERVAL_PER_LINK * 100_000));
 }
+
+#[test]
+fn large_mesh_is_updated_at_once_and_then_less_often() {
+    let (mut snapshot, start) = (MeshSnapshot { is_mesh_large: true, ..MeshSnapshot::default() }, now());
+    snapshot.invalidate();
+    assert!(snapshot.is_due(start));
+    snapshot.advance(name(1), &Links::default(), &mut Peers::default(), start);
+    snapshot.invalidate();
+    assert_eq!(snapshot.due(), Some(start + LARGE_MIN_INTERVAL));
+}
