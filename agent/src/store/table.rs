@@ -47,12 +47,15 @@ pub(super) fn write(database: &Database, changes: &Changes) -> Result<(), redb::
     // One fdatasync per commit is enough: see docs/adr/0005-redb.md.
     transaction.set_durability(Durability::Immediate)?;
     transaction.set_two_phase_commit(false);
-    for ((table, key), value) in changes {
-        let mut table = transaction.open_table(table.definition())?;
-        match value {
-            Some(value) => table.insert(key.as_str(), value.as_slice())?,
-            None => table.remove(key.as_str())?,
-        };
+    let mut rows = changes.iter().peekable();
+    while let Some(&(&(name, _), _)) = rows.peek() {
+        let mut table = transaction.open_table(name.definition())?;
+        while let Some(((_, key), value)) = rows.next_if(|((other, _), _)| *other == name) {
+            match value {
+                Some(value) => table.insert(key.as_str(), value.as_slice())?,
+                None => table.remove(key.as_str())?,
+            };
+        }
     }
     transaction.commit()?;
     Ok(())
