@@ -18,7 +18,6 @@ use rustix::time::{ClockId, clock_gettime};
 use serde_json::{Value, json};
 use tokio::time::{interval, sleep};
 use weave_kernel::names::{BRIDGE_MAC, VXLAN};
-use weave_kernel::sys::link_index;
 use weave_lab::{Netns, enter, sh};
 use weave_node::net::{NodeNetwork, NodeSettings, VxlanUsage, mtu};
 use weave_node::spec::{HostOptions, NodeSpec, PeerSpec};
@@ -124,7 +123,7 @@ impl Node {
     /// Returns the percentage of a processor at rest, from one periodic complete pass to the end of the next. Another
     /// program changes nftables every second, as kube-proxy does in a large cluster.
     async fn rest(&self) -> Result<f64> {
-        let (usage, device) = (VxlanUsage::open()?, link_index(VXLAN)?);
+        let usage = VxlanUsage::open()?;
         // A new routing rule triggers a complete pass. This one comes after the main table, and changes no route.
         sh("ip rule add priority 40000 lookup 100");
         sleep(SETTLE_TIME).await;
@@ -137,7 +136,7 @@ impl Node {
             let before = milliseconds(ClockId::ThreadCPUTime);
             sh(&format!("nft add table ip other{second}"));
             start += milliseconds(ClockId::ThreadCPUTime) - before;
-            usage.peers_used_within(device, Duration::from_secs(1))?;
+            usage.peers_used_within(VXLAN, Duration::from_secs(1))?;
             if second % 10 == 0 {
                 self.network.vxlan_traffic().await?;
                 self.network.counters().await?;

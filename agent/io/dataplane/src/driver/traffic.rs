@@ -11,7 +11,7 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use tokio::task::JoinHandle;
-use weave_kernel::{KernelError, names, sys};
+use weave_kernel::{KernelError, names};
 use weave_node::net::VxlanUsage;
 use weave_proto::PeerName;
 
@@ -123,9 +123,7 @@ fn read_kernel(kernel: Option<VxlanUsage>, span: Duration) -> KernelSample {
             None => VxlanUsage::open()?,
         };
         let mut sent = Vec::new();
-        // A missing device has no traffic.
-        for device in [names::VXLAN, names::VXLAN6].into_iter().filter_map(|name| sys::link_index(name).ok())
-        {
+        for device in [names::VXLAN, names::VXLAN6] {
             sent.extend(kernel.peers_used_within(device, span)?);
         }
         Ok((Some(kernel), sent))

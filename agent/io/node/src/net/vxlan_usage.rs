@@ -5,6 +5,7 @@
 
 use std::time::Duration;
 
+use rustix::net::netdevice::name_to_index;
 use weave_kernel::netlink::read_u32;
 use weave_kernel::{KernelError, Netlink};
 use weave_proto::PeerName;
@@ -28,12 +29,13 @@ impl VxlanUsage {
         Ok(Self { route: Netlink::open_route()? })
     }
 
-    /// Returns the peers to which the device with index `device` sent packets within the last `span`. Blocks while
+    /// Returns the peers to which a device sent packets within the last `span`. A missing device has none. Blocks while
     /// another program changes links.
     ///
     /// # Errors
     /// Returns an error if the kernel cannot be queried.
-    pub fn peers_used_within(&self, device: u32, span: Duration) -> Result<Vec<PeerName>, KernelError> {
+    pub fn peers_used_within(&self, device: &str, span: Duration) -> Result<Vec<PeerName>, KernelError> {
+        let Ok(device) = name_to_index(&self.route, device) else { return Ok(Vec::new()) };
         let span = u32::try_from(span.as_millis() * TICKS_PER_SECOND / 1000).unwrap_or(u32::MAX);
         let parse = |_, entry: &[u8]| recently_used_peer(entry, span);
         self.route.list_with("tunnel forwarding entries", messages::list_tunnels(device), parse)
