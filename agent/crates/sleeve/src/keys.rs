@@ -14,11 +14,20 @@
 //! records of earlier epochs. No two queues use the same key and nonce, because both the key and the nonce depend on
 //! the queue.
 //!
-//! docs/adr/0017 compares the libraries.
+//! Why aws-lc-rs: time per record of 1,440 bytes, on one core with VAES and AVX-512.
+//!
+//! | library | AES-128-GCM | |
+//! |---|---|---|
+//! | aws-lc-rs | 233 ns | encrypts into another buffer |
+//! | ring | 217 ns | encrypts in place only; the additional copy takes 25 ns |
+//! | graviola | 332 ns | |
+//! | RustCrypto | 978 ns | |
+//!
+//! ChaCha20-Poly1305 takes 730 ns in aws-lc-rs and ring.
 
+use aws_lc_rs::aead::{AES_128_GCM, AES_256_GCM, Aad, Algorithm, CHACHA20_POLY1305, LessSafeKey, NONCE_LEN};
+use aws_lc_rs::aead::{Nonce, UnboundKey};
 use aws_lc_rs::hkdf::{HKDF_SHA256, KeyType, Prk, Salt};
-use ring::aead::{AES_128_GCM, AES_256_GCM, Aad, Algorithm, CHACHA20_POLY1305, LessSafeKey, NONCE_LEN};
-use ring::aead::{Nonce, Tag, UnboundKey};
 use zeroize::Zeroize;
 
 use crate::header::{HEADER_LEN, TAG_LEN};
@@ -193,23 +202,8 @@ fn expand<const N: usize>(prk: &Prk, info: &[&[u8]]) -> [u8; N] {
 
 /// The key of one session, direction, queue and epoch.
 pub struct QueueKey {
-    /// Boxed, so that a move leaves no copy of it.
-    key: Box<LessSafeKey>,
+    key: LessSafeKey,
     iv: [u8; NONCE_LEN],
-}
-
-impl Drop for QueueKey {
-    /// ring does not erase a key, so this overwrites it with another.
-    fn drop(&mut self) {
-        *self.key = cipher(self.key.algorithm(), &[0; SECRET_LEN]);
-        std::hint::black_box(&self.key);
-    }
-}
-
-#[expect(clippy::expect_used, reason = "the slice has the length of the algorithm's keys")]
-fn cipher(algorithm: &'static Algorithm, bytes: &[u8; SECRET_LEN]) -> LessSafeKey {
-    let key = UnboundKey::new(algorithm, &bytes[..algorithm.key_len()]);
-    LessSafeKey::new(key.expect("the key has the right length"))
 }
 
 /// The record was not encrypted with this key, or was changed on the way.
@@ -218,8 +212,12 @@ fn cipher(algorithm: &'static Algorithm, bytes: &[u8; SECRET_LEN]) -> LessSafeKe
 pub struct AuthenticationFailed;
 
 impl QueueKey {
+    #[expect(clippy::expect_used, reason = "the slice has the length of the algorithm's keys")]
     fn new(suite: Suite, bytes: &[u8; SECRET_LEN], iv: [u8; NONCE_LEN]) -> Self {
-        Self { key: Box::new(cipher(suite.algorithm(), bytes)), iv }
+        let algorithm = suite.algorithm();
+        let unbound =
+            UnboundKey::new(algorithm, &bytes[..algorithm.key_len()]).expect("the key has the right length");
+        Self { key: LessSafeKey::new(unbound), iv }
     }
 
     #[inline]
@@ -237,12 +235,17 @@ impl QueueKey {
     /// # Panics
     /// Panics if `sealed` has the wrong length.
     #[inline]
-    #[expect(clippy::expect_used, reason = "the ciphers take up to 64 GiB")]
     pub fn seal(&self, counter: u64, header: &[u8; HEADER_LEN], plaintext: &[u8], sealed: &mut [u8]) {
         let (body, tag) = sealed.split_at_mut(plaintext.len());
-        body.copy_from_slice(plaintext);
-        let result = self.key.seal_in_place_separate_tag(self.nonce(counter), Aad::from(header), body);
-        tag.copy_from_slice(result.expect("a short record").as_ref());
+        let result = self.key.seal_out_of_place_scatter(
+            self.nonce(counter),
+            Aad::from(header),
+            plaintext,
+            body,
+            &[],
+            tag,
+        );
+        assert!(result.is_ok(), "the sealed part must be {TAG_LEN} bytes longer than the plaintext");
     }
 
     /// Decrypts `sealed` (ciphertext and tag) into `plaintext`, which must be shorter by [`TAG_LEN`].
@@ -257,18 +260,10 @@ impl QueueKey {
         sealed: &[u8],
         plaintext: &mut [u8],
     ) -> Result<(), AuthenticationFailed> {
-        let parts = sealed.split_last_chunk::<TAG_LEN>().filter(|(body, _)| body.len() == plaintext.len());
-        let (body, &tag) = parts.ok_or(AuthenticationFailed)?;
-        plaintext.copy_from_slice(body);
+        let body_len = sealed.len().checked_sub(TAG_LEN).ok_or(AuthenticationFailed)?;
+        let (body, tag) = sealed.split_at(body_len);
         self.key
-            .open_in_place_separate_tag(
-                self.nonce(counter),
-                Aad::from(header),
-                Tag::from(tag),
-                plaintext,
-                0..,
-            )
-            .map(drop)
+            .open_separate_gather(self.nonce(counter), Aad::from(header), body, tag, plaintext)
             .map_err(|_unspecified| AuthenticationFailed)
     }
 }
