@@ -1,7 +1,7 @@
 //! The graph of the mesh, with the routes and addresses that follow from it, as of one moment.
 //!
 //! Every new record changes the graph a little. The snapshot is updated at once after a quiet time, and otherwise at most
-//! every [`MIN_INTERVAL`]. Only links that both ends report count, because a peer may invent others.
+//! every [`MIN_INTERVAL`], or [`LARGE_MIN_INTERVAL`]. Only links that both ends report count, because a peer may invent others.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;

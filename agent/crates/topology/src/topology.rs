@@ -428,9 +428,10 @@ impl Topology {
             if self.depends_on_unpublished_link(peer) {
                 (self.own.has_new_peer, self.deferred.own_changed) = (true, true);
             }
-            if let Some(addresses) =
-                self.snapshot.addresses.get(&peer).filter(|_| self.links.to(peer).is_none())
-            {
+            // A peer may be saved only now, if another one has sent its record before its link came up.
+            if let Some(link) = self.links.to(peer) {
+                self.peers.saved.set_address(peer, link.addr);
+            } else if let Some(addresses) = self.snapshot.addresses.get(&peer) {
                 self.peers.saved.update_address(peer, addresses);
             }
         }

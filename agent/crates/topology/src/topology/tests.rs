@@ -104,6 +104,19 @@ fn new_topology_publishes_its_hello_and_dials_its_targets() {
 }
 
 #[test]
+fn neighbour_has_its_address_if_another_peer_has_sent_its_record() {
+    let mut now = now();
+    let mut topology = Topology::new(config(), 1, now);
+    let record = |link, about| Event::Records { link, about, uid: 1, version: 1, links: Vec::new() };
+    let up = |link, other| Event::Up { link, other, inbound: false, uid: 1 };
+    let events = [up(1, 2), record(1, 2), record(1, 3), up(2, 3), record(2, 3)];
+    for event in events.into_iter().chain([Event::Later { millis: 1000 }, Event::Timeout]) {
+        apply(&mut topology, event, &mut now);
+    }
+    assert_eq!(topology.known_peer(name(3)).unwrap().underlay, Some(addr(3)));
+}
+
+#[test]
 fn many_targets_are_dialled_a_few_at_a_time_in_random_order() {
     let dialled = |topology: &mut Topology| -> Vec<(DialId, SocketAddr)> {
         let dial = |output| {
