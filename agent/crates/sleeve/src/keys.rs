@@ -13,23 +13,16 @@
 //! Each chain key is erased after the next one has been derived. So an attacker who gets a node's memory cannot decrypt
 //! records of earlier epochs. No two queues use the same key and nonce, because both the key and the nonce depend on
 //! the queue.
-//!
-//! Why aws-lc-rs: time per record of 1,440 bytes, on one core with VAES and AVX-512.
-//!
-//! | library | AES-128-GCM | |
-//! |---|---|---|
-//! | aws-lc-rs | 233 ns | encrypts into another buffer |
-//! | ring | 217 ns | encrypts in place only; the additional copy takes 25 ns |
-//! | graviola | 332 ns | |
-//! | RustCrypto | 978 ns | |
-//!
-//! ChaCha20-Poly1305 takes 730 ns in aws-lc-rs and ring.
+
+mod ring_key;
 
 use aws_lc_rs::aead::{AES_128_GCM, AES_256_GCM, Aad, Algorithm, CHACHA20_POLY1305, LessSafeKey, NONCE_LEN};
 use aws_lc_rs::aead::{Nonce, UnboundKey};
 use aws_lc_rs::hkdf::{HKDF_SHA256, KeyType, Prk, Salt};
 use zeroize::Zeroize;
 
+use self::ring_key::RingKey;
+pub use self::ring_key::is_ring_faster;
 use crate::header::{HEADER_LEN, TAG_LEN};
 
 const SECRET_LEN: usize = 32;
@@ -174,7 +167,7 @@ impl ChainKey {
         for (byte, queue_byte) in iv.iter_mut().zip(u32::from(queue).to_be_bytes()) {
             *byte ^= queue_byte;
         }
-        let key = QueueKey::new(self.suite, &bytes, iv);
+        let key = QueueKey { cipher: Cipher::new(self.suite, &bytes), iv };
         bytes.zeroize();
         key
     }
@@ -202,8 +195,31 @@ fn expand<const N: usize>(prk: &Prk, info: &[&[u8]]) -> [u8; N] {
 
 /// The key of one session, direction, queue and epoch.
 pub struct QueueKey {
-    key: LessSafeKey,
+    cipher: Cipher,
     iv: [u8; NONCE_LEN],
+}
+
+/// A key in one of two libraries. Both write the same records.
+enum Cipher {
+    AwsLc(LessSafeKey),
+    Ring(RingKey),
+}
+
+impl Cipher {
+    fn new(suite: Suite, bytes: &[u8; SECRET_LEN]) -> Self {
+        if is_ring_faster() {
+            Self::Ring(RingKey::new(suite, bytes))
+        } else {
+            Self::AwsLc(aws_lc_key(suite, bytes))
+        }
+    }
+}
+
+#[expect(clippy::expect_used, reason = "the slice has the length of the algorithm's keys")]
+fn aws_lc_key(suite: Suite, bytes: &[u8; SECRET_LEN]) -> LessSafeKey {
+    let algorithm = suite.algorithm();
+    let key = UnboundKey::new(algorithm, &bytes[..algorithm.key_len()]);
+    LessSafeKey::new(key.expect("the key has the right length"))
 }
 
 /// The record was not encrypted with this key, or was changed on the way.
@@ -212,21 +228,13 @@ pub struct QueueKey {
 pub struct AuthenticationFailed;
 
 impl QueueKey {
-    #[expect(clippy::expect_used, reason = "the slice has the length of the algorithm's keys")]
-    fn new(suite: Suite, bytes: &[u8; SECRET_LEN], iv: [u8; NONCE_LEN]) -> Self {
-        let algorithm = suite.algorithm();
-        let unbound =
-            UnboundKey::new(algorithm, &bytes[..algorithm.key_len()]).expect("the key has the right length");
-        Self { key: LessSafeKey::new(unbound), iv }
-    }
-
     #[inline]
-    fn nonce(&self, counter: u64) -> Nonce {
+    fn nonce(&self, counter: u64) -> [u8; NONCE_LEN] {
         let mut nonce = self.iv;
         for (byte, counter_byte) in nonce[4..].iter_mut().zip(counter.to_be_bytes()) {
             *byte ^= counter_byte;
         }
-        Nonce::assume_unique_for_key(nonce)
+        nonce
     }
 
     /// Encrypts `plaintext` into `sealed`, which must be longer by [`TAG_LEN`]. The counter must not have been used
@@ -237,15 +245,18 @@ impl QueueKey {
     #[inline]
     pub fn seal(&self, counter: u64, header: &[u8; HEADER_LEN], plaintext: &[u8], sealed: &mut [u8]) {
         let (body, tag) = sealed.split_at_mut(plaintext.len());
-        let result = self.key.seal_out_of_place_scatter(
-            self.nonce(counter),
-            Aad::from(header),
-            plaintext,
-            body,
-            &[],
-            tag,
-        );
-        assert!(result.is_ok(), "the sealed part must be {TAG_LEN} bytes longer than the plaintext");
+        match &self.cipher {
+            Cipher::AwsLc(key) => {
+                let nonce = Nonce::assume_unique_for_key(self.nonce(counter));
+                let result =
+                    key.seal_out_of_place_scatter(nonce, Aad::from(header), plaintext, body, &[], tag);
+                assert!(result.is_ok(), "the sealed part must be {TAG_LEN} bytes longer than the plaintext");
+            }
+            Cipher::Ring(key) => {
+                body.copy_from_slice(plaintext);
+                tag.copy_from_slice(key.seal(self.nonce(counter), header, body).as_ref());
+            }
+        }
     }
 
     /// Decrypts `sealed` (ciphertext and tag) into `plaintext`, which must be shorter by [`TAG_LEN`].
@@ -260,11 +271,19 @@ impl QueueKey {
         sealed: &[u8],
         plaintext: &mut [u8],
     ) -> Result<(), AuthenticationFailed> {
-        let body_len = sealed.len().checked_sub(TAG_LEN).ok_or(AuthenticationFailed)?;
-        let (body, tag) = sealed.split_at(body_len);
-        self.key
-            .open_separate_gather(self.nonce(counter), Aad::from(header), body, tag, plaintext)
-            .map_err(|_unspecified| AuthenticationFailed)
+        let parts = sealed.split_last_chunk::<TAG_LEN>().filter(|(body, _)| body.len() == plaintext.len());
+        let (body, tag) = parts.ok_or(AuthenticationFailed)?;
+        match &self.cipher {
+            Cipher::AwsLc(key) => {
+                let nonce = Nonce::assume_unique_for_key(self.nonce(counter));
+                let result = key.open_separate_gather(nonce, Aad::from(header), body, tag, plaintext);
+                result.map_err(|_unspecified| AuthenticationFailed)
+            }
+            Cipher::Ring(key) => {
+                plaintext.copy_from_slice(body);
+                key.open(self.nonce(counter), header, plaintext, *tag)
+            }
+        }
     }
 }
 
