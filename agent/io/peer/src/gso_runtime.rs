@@ -1,9 +1,9 @@
 //! Sends quinn's datagrams in larger batches, by UDP segmentation offload (GSO).
 //!
 //! quinn sends at most ten datagrams per system call, and at most twenty per poll of a task. A system call costs more than
-//! ten packets in it. So this module collects what one poll of a quinn task sends with segmentation. It sends the batch
-//! when the poll returns, or when 64 KiB are full. Single datagrams, and datagrams that are sent outside of such a poll,
-//! are not delayed.
+//! ten packets in it. So this module collects what a quinn task sends with segmentation, and polls a busy one twice. It sends
+//! the batch when the polls return, or when 64 KiB are full. Single datagrams, and datagrams that are sent outside of such
+//! a poll, are not delayed.
 //!
 //! The batch belongs to the thread during the poll, so connections on other threads do not wait. If the socket is full at
 //! the end, the task keeps the batch and sends it later.
@@ -26,6 +26,9 @@ const MAX_BATCH_BYTES: usize = 65_535 - 40 - 8;
 
 /// Maximum number of datagrams per batch, in every kernel with `UDP_SEGMENT`.
 const MAX_SEGMENTS: usize = 64;
+
+/// The number of datagrams after which quinn ends a poll.
+const DATAGRAMS_PER_POLL: usize = 20;
 
 /// A task of quinn's.
 type Driver = Pin<Box<dyn Future<Output = ()> + Send>>;
@@ -147,6 +150,12 @@ impl GsoBatch {
         Ok(())
     }
 
+    /// Returns true if quinn has probably stopped at its limit, and as many datagrams fit again.
+    fn has_one_full_poll(&self) -> bool {
+        let len = self.bytes.len();
+        self.key.is_some_and(|key| len >= DATAGRAMS_PER_POLL * key.segment) && self.has_room(len)
+    }
+
     /// Returns true if `len` more bytes fit. A shorter datagram ends the batch.
     fn has_room(&self, len: usize) -> bool {
         let Some(BatchKey { segment, .. }) = self.key else { return true };
@@ -196,10 +205,9 @@ impl Future for BatchingTask {
         if self.unsent.is_none() {
             BATCH.set(Some(GsoBatch { bytes: BUFFER.take(), key: None }));
         }
-        if let Some(driver) = &mut self.driver
-            && driver.as_mut().poll(cx).is_ready()
-        {
-            self.driver = None;
+        self.poll_driver(cx);
+        if BATCH.with_borrow(|batch| batch.as_ref().is_some_and(GsoBatch::has_one_full_poll)) {
+            self.poll_driver(cx);
         }
         if let Some(mut batch) = BATCH.take() {
             if batch.send(&*self.socket).is_ok() {
@@ -214,6 +222,10 @@ impl Future for BatchingTask {
 }
 
 impl BatchingTask {
+    fn poll_driver(&mut self, cx: &mut Context<'_>) {
+        self.driver.take_if(|driver| driver.as_mut().poll(cx).is_ready());
+    }
+
     /// Sends the batch that is left. If the socket is still full, the task wakes up when it has room.
     fn send_unsent(&mut self, cx: &mut Context<'_>) {
         while let Some(batch) = &mut self.unsent {

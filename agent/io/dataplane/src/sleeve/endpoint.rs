@@ -92,7 +92,7 @@ impl Endpoint {
     pub(super) fn send(&self, socket: &Socket, batches: &[Batch<'_>], count: &Counters) {
         match self {
             Self::Udp(remote) => socket.send(remote, batches, count),
-            Self::Quic(link) => batches.iter().for_each(|batch| link.send(batch, count)),
+            Self::Quic(link) => batches.iter().for_each(|batch| link.send(socket.queue, batch, count)),
         }
     }
 }

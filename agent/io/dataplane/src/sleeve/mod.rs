@@ -34,6 +34,7 @@
 //!
 //! The crate `weave-sleeve` has the packet formats and the cryptography. This module has the files, threads and tables.
 
+mod backlog;
 mod counters;
 mod endpoint;
 mod engine_state;
@@ -198,8 +199,8 @@ impl Engine {
     pub fn attach_quic(&self, peer: PeerName, connection: quinn::Connection) -> Option<(QuicLink, Task)> {
         let receiver = RecordReceiver::new(self.workers.first()?);
         let link = QuicLink::new(peer, connection);
-        let reading = quic::read(link.clone(), Arc::clone(&self.shared), receiver);
-        Some((link, task::spawn("QUIC transport", reading)))
+        let running = quic::run(link.clone(), Arc::clone(&self.shared), receiver);
+        Some((link, task::spawn("QUIC transport", running)))
     }
 
     /// Returns how many authentic records were received in a session, with probes.

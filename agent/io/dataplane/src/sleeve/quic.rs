@@ -1,11 +1,11 @@
 //! Sends and receives records as datagrams of a QUIC connection, for networks that block all other transports.
 //!
 //! The connection is separate from the link, so that pods' packets do not delay gossip (docs/adr/0007).
-//! [`super::Engine::attach_quic`] returns a [`QuicLink`], which the tables use to send, and a task that receives.
+//! [`super::Engine::attach_quic`] returns a [`QuicLink`], which the tables use to send, and a task that sends and receives.
 //!
-//! **Sending.** The packet threads encrypt a batch as for UDP, and put its records into the connection's short queue.
-//! If the queue is full, the batch is dropped and counted. The pods' flows notice the loss and slow down. quinn's task
-//! wakes once per batch.
+//! **Sending.** The packet threads encrypt a batch as for UDP, and put it into the link's [`super::backlog`].
+//! If its queue is full, the batch is dropped and counted. The pods' flows notice the loss and slow down. The task
+//! passes the batches to quinn, whose own queue is short.
 //!
 //! **Receiving.** The task collects datagrams into a run, as the kernel does for UDP. So the same code decrypts,
 //! coalesces and forwards them.
@@ -26,8 +26,8 @@ use super::quic_link::QuicLink;
 use super::record_receiver::{RecordReceiver, RecvMeta};
 use super::shared::{Event, Shared};
 
-/// Maximum size of a connection's send queue in bytes: a dozen GSO packets. A longer queue would only add delay.
-const SEND_BUFFER: usize = 1 << 20;
+/// Maximum size of quinn's send queue in bytes: what two system calls send. All flows wait in it together.
+const SEND_BUFFER: usize = 128 << 10;
 
 /// Maximum size of a connection's receive queue in bytes. It must hold the bursts that arrive while the task is not
 /// running.
@@ -72,8 +72,15 @@ pub fn configure_transport(config: &mut TransportConfig) {
         .congestion_controller_factory(Arc::new(congestion::TunnelControllerFactory));
 }
 
-/// Receives datagrams until the connection ends.
-pub(super) async fn read(link: QuicLink, shared: Arc<Shared>, mut receiver: RecordReceiver) {
+/// Sends and receives datagrams until the connection ends.
+pub(super) async fn run(link: QuicLink, shared: Arc<Shared>, receiver: RecordReceiver) {
+    tokio::select! {
+        () = link.send_backlog(&shared.count) => {}
+        () = read(link.clone(), &shared, receiver) => {}
+    }
+}
+
+async fn read(link: QuicLink, shared: &Shared, mut receiver: RecordReceiver) {
     let mut run = DatagramBatch {
         bytes: Vec::with_capacity(RUN_LEN),
         segment: 0,

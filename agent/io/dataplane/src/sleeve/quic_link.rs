@@ -1,14 +1,16 @@
 //! A QUIC connection as a transport of records: sends batches as datagrams.
 
 use std::fmt;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use bytes::Bytes;
 use quinn::{Connection, SendDatagramError, VarInt};
+use tokio::sync::Notify;
 use weave_proto::PeerName;
 use weave_sleeve::encapsulate::Batch;
 
+use super::backlog::Backlog;
 use super::counters::Counters;
 
 /// A QUIC connection with a peer that carries records. It is equal only to its clones.
@@ -19,12 +21,20 @@ struct Inner {
     connection: Connection,
     peer: PeerName,
     max_datagram: AtomicUsize,
+    backlog: Mutex<Backlog>,
+    has_backlog: Notify,
 }
 
 impl QuicLink {
     pub(super) fn new(peer: PeerName, connection: Connection) -> Self {
         let max_datagram = AtomicUsize::new(connection.max_datagram_size().unwrap_or(0));
-        Self(Arc::new(Inner { connection, peer, max_datagram }))
+        Self(Arc::new(Inner {
+            connection,
+            peer,
+            max_datagram,
+            backlog: Mutex::default(),
+            has_backlog: Notify::new(),
+        }))
     }
 
     /// Returns the peer at the other end.
@@ -50,26 +60,44 @@ impl QuicLink {
         self.0.connection.close(VarInt::from_u32(0), reason.as_bytes());
     }
 
-    pub(super) fn send(&self, batch: &Batch<'_>, count: &Counters) {
+    /// Adds a batch to the backlog of a queue, or counts why it is dropped.
+    pub(super) fn send(&self, queue: u8, batch: &Batch<'_>, count: &Counters) {
         let Batch { datagrams, segment, .. } = *batch;
-        let Self(link) = self;
-        let records_from = |at: usize| (datagrams.len() - at).div_ceil(segment) as u64;
-        if link.connection.datagram_send_buffer_space() < datagrams.len() {
-            return count.quic_queue_full.add(records_from(0));
+        let records = datagrams.len().div_ceil(segment) as u64;
+        if segment.min(datagrams.len()) > self.max_datagram() {
+            return count.too_long_sent.add(records);
         }
-        let whole = Bytes::copy_from_slice(datagrams);
-        let mut at = 0;
-        while at < whole.len() {
-            let end = whole.len().min(at + segment);
-            match link.connection.send_datagram(whole.slice(at..end)) {
-                Ok(()) => {}
-                Err(SendDatagramError::TooLarge) => count.too_long_sent.one(),
-                Err(_) => return count.send_failures.add(records_from(at)),
-            }
-            at = end;
+        let copy = Bytes::copy_from_slice(datagrams);
+        if !self.backlog().push(queue, (copy, segment)) {
+            return count.quic_queue_full.add(records);
         }
+        self.0.has_backlog.notify_one();
         count.batches_sent.one();
-        count.bytes_sent.add(whole.len() as u64);
+        count.bytes_sent.add(datagrams.len() as u64);
+    }
+
+    /// Passes the backlog to quinn as fast as that sends. Never returns.
+    pub(super) async fn send_backlog(&self, count: &Counters) {
+        loop {
+            let Some((mut datagrams, segment)) = self.backlog().pop() else {
+                self.0.has_backlog.notified().await;
+                continue;
+            };
+            while !datagrams.is_empty() {
+                let datagram = datagrams.split_to(segment.min(datagrams.len()));
+                match self.connection().send_datagram_wait(datagram).await {
+                    Ok(()) => {}
+                    Err(SendDatagramError::TooLarge) => count.too_long_sent.one(),
+                    Err(_) => count.send_failures.one(),
+                }
+            }
+            // Errors come without a wait, and the receiving half must still run.
+            tokio::task::consume_budget().await;
+        }
+    }
+
+    fn backlog(&self) -> MutexGuard<'_, Backlog> {
+        self.0.backlog.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     pub(super) fn connection(&self) -> &Connection {

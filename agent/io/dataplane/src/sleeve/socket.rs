@@ -22,6 +22,7 @@ const SEND_BUFFER: i32 = 4 << 20;
 /// One queue's socket.
 #[derive(Debug)]
 pub(super) struct Socket {
+    pub(super) queue: u8,
     fd: OwnedFd,
     v6: bool,
     segmentation: AtomicBool,
@@ -34,14 +35,15 @@ impl Socket {
     /// Binds one socket per queue to the same address. The kernel selects the socket by the queue byte of a record. So
     /// all records of a queue arrive at one thread, and no flow is reordered.
     pub(super) fn bind_group(listen: SocketAddr, queues: u8) -> io::Result<Vec<Self>> {
-        let group: Vec<Self> = (0..queues.max(1)).map(|_| Self::bind(listen)).collect::<io::Result<_>>()?;
+        let group: Vec<Self> =
+            (0..queues.max(1)).map(|queue| Self::bind(listen, queue)).collect::<io::Result<_>>()?;
         if let (Some(first), true) = (group.first(), group.len() > 1) {
             sys::steer_by_byte(first.as_fd(), QUEUE_OFFSET as u32, u32::from(queues))?;
         }
         Ok(group)
     }
 
-    fn bind(listen: SocketAddr) -> io::Result<Self> {
+    fn bind(listen: SocketAddr, queue: u8) -> io::Result<Self> {
         let v6 = listen.is_ipv6();
         let family = if v6 { AddressFamily::INET6 } else { AddressFamily::INET };
         let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;
@@ -69,6 +71,7 @@ impl Socket {
         drop(option(libc::SOL_UDP, libc::UDP_GRO, 1));
         rustix::net::bind(&fd, &listen)?;
         Ok(Self {
+            queue,
             fd,
             v6,
             segmentation: AtomicBool::new(true),

@@ -142,12 +142,19 @@ fn datagrams_of_one_poll_are_sent_in_full_batches() {
 #[test]
 fn batch_is_sent_when_the_poll_ends() {
     let socket = RecordingSocket::new(usize::MAX, 64);
-    let mut task = task(&socket, vec![vec![full(10), full(10)]; 2]);
+    let mut task = task(&socket, vec![vec![full(10), full(9)]; 2]);
     let mut cx = Context::from_waker(Waker::noop());
     assert!(Pin::new(&mut task).poll(&mut cx).is_pending());
-    assert_eq!(socket.calls(), [vec![1472; 20]]);
+    assert_eq!(socket.calls(), [vec![1472; 19]]);
     assert!(Pin::new(&mut task).poll(&mut cx).is_ready());
-    assert_eq!(socket.calls(), [vec![1472; 20], vec![1472; 20]]);
+    assert_eq!(socket.calls(), [vec![1472; 19], vec![1472; 19]]);
+}
+
+#[test]
+fn two_full_polls_share_a_batch() {
+    let socket = RecordingSocket::new(usize::MAX, 64);
+    finish(task(&socket, vec![vec![full(10), full(10)]; 3]));
+    assert_eq!(socket.calls(), [vec![1472; 40], vec![1472; 20]]);
 }
 
 #[test]

@@ -1,0 +1,80 @@
+//! Keeps the batches that wait for a QUIC connection. The queues of the tunnel take turns.
+//!
+//! The packet threads encrypt faster than quinn sends, so a stream fills its queue here. A request comes from the express
+//! queue, and waits here for no more than one batch of each other queue.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::ops::Bound::{Excluded, Unbounded};
+
+use bytes::Bytes;
+
+/// Maximum number of bytes that wait per queue: a dozen GSO packets. More would only add delay.
+const MAX_BYTES: usize = 1 << 20;
+
+/// Datagrams without gaps, and the length of each but the last.
+pub(super) type Datagrams = (Bytes, usize);
+
+#[derive(Default)]
+pub(super) struct Backlog {
+    queues: BTreeMap<u8, Queue>,
+    last_served: u8,
+}
+
+#[derive(Default)]
+struct Queue {
+    batches: VecDeque<Datagrams>,
+    bytes: usize,
+}
+
+impl Backlog {
+    /// Adds a batch. Returns false if its queue is full.
+    pub(super) fn push(&mut self, queue: u8, batch: Datagrams) -> bool {
+        let queue = self.queues.entry(queue).or_default();
+        let fits = queue.bytes + batch.0.len() <= MAX_BYTES;
+        if fits {
+            queue.bytes += batch.0.len();
+            queue.batches.push_back(batch);
+        }
+        fits
+    }
+
+    /// Takes the oldest batch of the next queue that has one.
+    pub(super) fn pop(&mut self) -> Option<Datagrams> {
+        let mut in_turn = self.queues.range((Excluded(self.last_served), Unbounded)).chain(&self.queues);
+        self.last_served = *in_turn.find(|(_, queue)| !queue.batches.is_empty())?.0;
+        let queue = self.queues.get_mut(&self.last_served)?;
+        queue.batches.pop_front().inspect(|(datagrams, _)| queue.bytes -= datagrams.len())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The segment length identifies the batch.
+    fn batch(number: usize) -> Datagrams {
+        (Bytes::from(vec![0; MAX_BYTES / 4]), number)
+    }
+
+    #[test]
+    fn queues_take_turns_and_keep_their_order() {
+        let mut backlog = Backlog::default();
+        for (queue, number) in [(1, 10), (1, 11), (1, 12), (2, 20), (2, 21)] {
+            assert!(backlog.push(queue, batch(number)));
+        }
+        assert_eq!(backlog.pop(), Some(batch(10)));
+        assert!(backlog.push(0, batch(1)));
+        let rest: Vec<_> = std::iter::from_fn(|| backlog.pop()).map(|(_, number)| number).collect();
+        assert_eq!(rest, [20, 1, 11, 21, 12]);
+    }
+
+    #[test]
+    fn full_queue_refuses_only_its_own_batches() {
+        let mut backlog = Backlog::default();
+        assert!((0..4).all(|number| backlog.push(1, batch(number))));
+        assert!(!backlog.push(1, batch(4)));
+        assert!(backlog.push(0, batch(5)));
+        assert_eq!(backlog.pop(), Some(batch(0)));
+        assert!(backlog.push(1, batch(6)));
+    }
+}
