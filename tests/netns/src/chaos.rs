@@ -92,6 +92,7 @@ fn play(lab: &Lab, rounds: &[Round], score: &mut Score) -> Result<()> {
         score.record("no packet leaves the overlay", underlay.check());
         pause(end.saturating_sub(start.elapsed()));
     }
+    score.record("the flow cache carries packets", cluster.check_flow_cache());
     announce(&cluster, &format!("{:4} s: reboot, to find leaks", start.elapsed().as_secs()))?;
     for (usage, node) in cluster.drain_and_reboot()?.iter().zip(&cluster.nodes) {
         let (host, name) = (&node.host, node.host.name());

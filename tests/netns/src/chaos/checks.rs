@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
 
-use super::cluster::{Cluster, colour};
+use super::cluster::{Cluster, Node, colour};
 use super::schedule::Fault;
 use super::traffic::{CLOSED_PORT, GUARDED_PORT, OPEN_PORT, SEND_INTERVAL};
 use crate::capture::Capture;
@@ -17,6 +17,8 @@ use crate::{Lab, Pod, eventually, probe};
 const HEALING_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long the flows are compared with the policy. Each sends several datagrams in this time.
 const POLICY_WINDOW: Duration = SEND_INTERVAL.saturating_mul(4);
+/// How long an agent may take to cache a flow and to report that.
+const CACHE_TIMEOUT: Duration = Duration::from_secs(30);
 /// The size of a TCP transfer: many packets of the full MTU.
 const TRANSFER_BYTES: usize = 256 << 10;
 /// Packets of pods without a tunnel, and VXLAN packets from or to the nodes that encrypt, whose addresses are even.
@@ -44,6 +46,15 @@ impl UnderlayWatch {
 }
 
 impl Cluster<'_> {
+    /// Checks that an agent has cached packets since its start.
+    pub(super) fn check_flow_cache(&self) -> Result<()> {
+        eventually(CACHE_TIMEOUT, "a status counts cached packets", || {
+            let cached = |node: &Node| node.host.status(&[]).ok()?["node"]["flow_cache"]["packets"].as_u64();
+            ensure!(self.nodes.iter().any(|node| cached(node) > Some(0)), "none does");
+            Ok(())
+        })
+    }
+
     /// Checks that a datagram of each pod reaches each other pod within [`HEALING_TIMEOUT`] after `healed`.
     pub(super) fn check_reachability(&self, healed: Instant) -> Result<()> {
         eventually(HEALING_TIMEOUT.saturating_sub(healed.elapsed()), "all pods reach each other", || {

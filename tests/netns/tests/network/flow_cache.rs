@@ -183,6 +183,33 @@ fn rules_of_other_programs_apply_to_cached_flows() {
 }
 
 #[test]
+fn flow_to_a_host_port_is_cached_and_a_trace_passes_beside_it() {
+    run_in_lab(|lab| {
+        let pair = pair(lab)?;
+        let (a, b) = (&pair.hosts[0], &pair.hosts[1]);
+        let near = a.pod("near")?;
+        let _server = near.serve()?;
+        a.ns()?.nft(&format!(
+            "table ip portmap {{ chain ports {{ type nat hook prerouting priority dstnat;
+             fib daddr type local tcp dport 80 dnat to {}; }}; }}",
+            near.service()
+        ))?;
+        let flow = Flow::tcp(pair.one.ns(), SocketAddr::from((a.address(), 80)), INTERVAL)?;
+        wait_cached(a, &flow)?;
+        ensure!(flow.finish()?.lost == 0);
+
+        let flow = Flow::tcp(pair.one.ns(), pair.other.service(), INTERVAL)?;
+        let trace =
+            || a.weave(&["trace", &pair.one.address().to_string(), &pair.other.service().to_string()]);
+        pair.hosts.iter().try_for_each(|host| wait_cached(host, &flow))?;
+        trace()?;
+        add_rule(b, "ct state new drop")?;
+        ensure!(trace().is_err(), "the trace misses a rule that the cached flow does not meet");
+        wait_cached(b, &flow)
+    });
+}
+
+#[test]
 fn pod_with_a_limit_of_its_bandwidth_is_not_cached() {
     run_in_lab(|lab| {
         let pair = pair(lab)?;
@@ -441,6 +468,9 @@ fn cached_flow_follows_to_another_method() {
         let plain = Capture::start(&*pair.hosts[0].ns()?, UPLINK, "udp dst port 6784 and udp[28:2] = 0x800")?;
         flow.wait_echoes(SAMPLE)?;
         ensure!(plain.finish()?.is_empty(), "packets of pods still take VXLAN");
+        lab.add_rules("no-sleeve", "udp dport 6785 drop")?;
+        pair.wait_methods(["quic"; 2])?;
+        pair.hosts.iter().try_for_each(|host| wait_cached(host, &flow))?;
         flow.finish().map(drop)
     });
 }

@@ -1,6 +1,7 @@
 //! Network policies stay in charge of cached flows.
 
 use std::collections::BTreeMap;
+use std::collections::btree_map::Entry;
 use std::sync::Arc;
 
 use serde_json::json;
@@ -47,11 +48,12 @@ impl Cluster {
         });
     }
 
-    /// Starts the pod at a place, instead of the one that is there.
+    /// Starts the pod at a place. It gets the address of the one that is there, and the flows to that address continue.
     fn replace_pod(&mut self, place: usize, name: &str, colour: &str) -> Result<()> {
-        self.end_flows(|(from, to)| from == place || to == place);
-        let host = &self.hosts[place % 2];
+        self.end_flows(|(from, _)| from == place);
+        let (host, mut arguments) = (&self.hosts[place % 2], String::new());
         if let Some((old, _)) = self.pods.remove(&place) {
+            arguments = format!(";IP={}", old.address());
             self.api.delete("pods", old.name());
             old.detach(host)?;
         }
@@ -60,7 +62,7 @@ impl Cluster {
             "spec": { "nodeName": host.name(), "containers": [] },
         });
         self.api.put("pods", object.clone());
-        let pod = host.pod(name)?;
+        let pod = Pod::attach_with(host, host.bare_pod(name)?, name, &arguments)?;
         object["status"] =
             json!({ "podIPs": pod.addresses().iter().map(|ip| json!({ "ip": ip })).collect::<Vec<_>>() });
         self.api.put("pods", object);
@@ -76,7 +78,9 @@ impl Cluster {
         let server = pod.serve()?;
         for (&other, (peer, _)) in &self.pods {
             self.flows.insert((place, other), Flow::udp(pod.ns(), peer.service(), 3 * INTERVAL)?);
-            self.flows.insert((other, place), Flow::udp(peer.ns(), pod.service(), 3 * INTERVAL)?);
+            if let Entry::Vacant(entry) = self.flows.entry((other, place)) {
+                entry.insert(Flow::udp(peer.ns(), pod.service(), 3 * INTERVAL)?);
+            }
         }
         self.pods.insert(place, (pod, server));
         Ok(())
@@ -149,6 +153,27 @@ fn cached_flows_agree_with_the_evaluator_after_random_changes(family: Family) {
             }
             Ok(())
         })
+    });
+}
+
+#[test]
+fn pod_that_gets_the_address_of_a_cached_flow_has_its_own_policy() {
+    run_in_lab(|lab| {
+        let mut cluster = Cluster::start(lab)?;
+        cluster.replace_pod(0, "far", "red")?;
+        cluster.replace_pod(3, "near", "red")?;
+        cluster.replace_pod(1, "open", "green")?;
+        cluster.restrict(true, ["blue", "green"])?;
+        cluster.end_flows(|(_, to)| to != 1);
+        wait_cached(&cluster.hosts[1], &cluster.flows[&(0, 1)])?;
+        cluster.replace_pod(1, "isolated", "blue")?;
+        cluster.end_flows(|(from, _)| from == 1);
+        cluster.check_flows()?;
+        // No server listens in the first moments of the pod, so the kernel counts what arrives then.
+        let counters = cluster.pods[&1].0.ns().run("nstat -as UdpNoPorts")?;
+        ensure!(!counters.contains("UdpNoPorts"), "{counters}");
+        cluster.restrict(true, ["blue", "red"])?;
+        eventually(TIMEOUT, "the flows reach the new pod", || cluster.check_flows())
     });
 }
 
