@@ -67,10 +67,6 @@ fn timed_large_mesh_has_few_links_and_finds_other_paths_where_vxlan_fails() {
             host.launch(&options)?;
         }
         wait_for_all_routes(&hosts, start + 2 * TIMEOUT)?;
-        let (what, value) =
-            ("agents that start together, until all have all routes", start.elapsed().as_secs_f64());
-        let row = json!({ "name": "agents_start", "what": what, "value": value, "unit": "s", "goal": 30 });
-        println!("{}", json!({ "peers": nodes, "rows": [row] }));
         let pods: Vec<Pod> = hosts.iter().map(|host| host.pod("pod")).collect::<Result<_>>()?;
         for (number, from) in pods.iter().enumerate() {
             for step in [1, 7, nodes / 2] {
@@ -78,6 +74,10 @@ fn timed_large_mesh_has_few_links_and_finds_other_paths_where_vxlan_fails() {
                     .context("the first packet")?;
             }
         }
+        let (what, value) =
+            ("agents that start together, until their pods communicate", start.elapsed().as_secs_f64());
+        let row = json!({ "name": "agents_start", "what": what, "value": value, "unit": "s", "goal": 30 });
+        println!("{}", json!({ "peers": nodes, "rows": [row] }));
         check_idle_load(&hosts)?;
         eventually(TIMEOUT, "most pairs have no link, and that is no problem", || {
             let links: usize = hosts.iter().map(|host| Ok(linked_names(host)?.len())).sum::<Result<_>>()?;

@@ -1,6 +1,7 @@
 //! The agent's web page in a real browser. With `WEAVE_UPDATE_DOCS=1`, the tests write the screenshots in docs/.
 
 use std::path::Path;
+use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
@@ -85,10 +86,7 @@ fn report_enlarged_to_300_peers_stays_readable() {
     run_in_lab(|lab| {
         let hosts =
             lab.mesh_with(&["node1", "node2"], |options| options.range("10.32.0.0/16").flag(PASSWORD))?;
-        hosts[0].wait_path_alive(&hosts[1], "sleeve", TIMEOUT)?;
-        let mut page = open(&hosts[0])?;
-        page.evaluate(include_str!("ui/enlarge.js"))?;
-        page.evaluate(INTERCEPT)?;
+        let mut page = open_enlarged(&hosts, 300)?;
         page.wait_true("document.querySelectorAll('#map [data-peer]').length === 299")?;
         page.wait_text("#peers tr", &["ams-77", "unreachable"])?;
         page.wait_text("#legend", &["291 direct", "4 fallback", "2 relayed", "2 unreachable"])?;
@@ -99,6 +97,29 @@ fn report_enlarged_to_300_peers_stays_readable() {
         page.wait_text("#detail", &["nyc-238", "via nyc-250"])?;
         check_drops(&mut page)
     });
+}
+
+#[test]
+fn page_of_5000_peers_draws_those_in_trouble_and_finds_the_others() {
+    run_in_lab(|lab| {
+        let hosts = lab.mesh_with(&["node1", "node2"], |options| options.flag(PASSWORD))?;
+        let mut page = open_enlarged(&hosts, 5000)?;
+        page.wait_true("document.querySelectorAll('#map [data-peer]').length === 300")?;
+        page.wait_text("#peers tr", &["ams-77", "unreachable"])?;
+        page.wait_text("#legend", &["991 direct", "4 fallback", "2 relayed", "2 unreachable"])?;
+        page.wait_true(IS_READABLE)?;
+        page.press(&["Tab", "Tab", "c", "-", "4", "9", "9", "9", "Tab", "Enter"])?;
+        page.wait_text("#detail", &["nyc-4999"])
+    });
+}
+
+/// Opens the first node's page, and gives it reports with so many peers.
+fn open_enlarged(hosts: &[Arc<Host>], peers: usize) -> Result<Browser> {
+    hosts[0].wait_path_alive(&hosts[1], "sleeve", TIMEOUT)?;
+    let mut page = open(&hosts[0])?;
+    page.evaluate(&format!("{{ const PEERS = {peers};\n{} }}", include_str!("ui/enlarge.js")))?;
+    page.evaluate(INTERCEPT)?;
+    Ok(page)
 }
 
 /// Opens the page that `weave ui` names.

@@ -1,6 +1,5 @@
-// Runs in the page. Enlarges each report of the real agent to 300 peers at three sites, some of them in trouble.
+// Runs in the page. Enlarges each report of the real agent to `PEERS` peers at three sites, some of them in trouble.
 {
-  const PEERS = 300;
   const SHARE = 218;
   const SITES = [["ams", 7000], ["fra", 250], ["nyc", 60000]];
   const [SLOW, RELAYED, DOWN] = [[31, 32, 33, 164], [238, 275], [77, 210]];
