@@ -170,7 +170,7 @@ scale: build test-programs ## measure large meshes and clusters against their go
 	  PODS=150000 cargo test $(LOCKED) --workspace --lib policies::tests::scale -- --nocapture; \
 	} | target/release/scale report target/scale.json docs
 
-scale-agents: build test-programs ## start NODES=100 real agents together, and show when all have routes (root)
+scale-agents: build test-programs ## start NODES=100 real agents together, and show when their pods communicate (root)
 	NODES=$${NODES:-100} cargo test $(LOCKED) --workspace --test network timed_large_mesh_has -- --nocapture
 
 PARTS ?=

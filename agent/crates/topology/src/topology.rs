@@ -428,7 +428,7 @@ impl Topology {
             if self.depends_on_unpublished_link(peer) {
                 (self.own.has_new_peer, self.deferred.own_changed) = (true, true);
             }
-            // A peer may be saved only now, if another one has sent its record before its link came up.
+            // When the link came up, the peer may have had no saved entry that could take the address.
             if let Some(link) = self.links.to(peer) {
                 self.peers.saved.set_address(peer, link.addr);
             } else if let Some(addresses) = self.snapshot.addresses.get(&peer) {
