@@ -302,6 +302,8 @@ impl Reconciler {
             self.complete_passes += 1;
             (self.are_routes_known, self.are_elements_known) = (false, false);
             self.run_pass(Scope::Complete);
+            // The desired and the observed objects have taken 4 kB per peer.
+            weave_kernel::sys::release_free_memory();
         }
     }
 
