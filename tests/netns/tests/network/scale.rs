@@ -67,13 +67,12 @@ fn timed_large_mesh_has_few_links_and_finds_other_paths_where_vxlan_fails() {
             host.launch(&options)?;
         }
         wait_for_all_routes(&hosts, start + 2 * TIMEOUT)?;
-        let pods: Vec<Pod> = hosts.iter().map(|host| host.pod("pod")).collect::<Result<_>>()?;
-        for (number, from) in pods.iter().enumerate() {
-            for step in [1, 7, nodes / 2] {
-                probe::ping(from.ns(), pods[(number + step) % nodes].address())
-                    .context("the first packet")?;
-            }
-        }
+        println!("all agents have all routes after {:.1?}", start.elapsed());
+        let pods = on_all_nodes(nodes, |number| hosts[number].pod("pod"))?;
+        on_all_nodes(nodes, |number| {
+            let ping = |step: usize| probe::ping(pods[number].ns(), pods[(number + step) % nodes].address());
+            [1, 7, nodes / 2].into_iter().try_for_each(ping).context("the first packet")
+        })?;
         let (what, value) =
             ("agents that start together, until their pods communicate", start.elapsed().as_secs_f64());
         let row = json!({ "name": "agents_start", "what": what, "value": value, "unit": "s", "goal": 30 });
@@ -90,6 +89,14 @@ fn timed_large_mesh_has_few_links_and_finds_other_paths_where_vxlan_fails() {
         check_fallback(lab, &hosts, &pods, "udp dport 6784", "sleeve")?;
         check_fallback(lab, &hosts, &pods, "meta l4proto udp", "relay")
     });
+}
+
+/// Calls `work` with the number of each node. As in a cluster, no node waits for another.
+fn on_all_nodes<T: Send>(nodes: usize, work: impl Fn(usize) -> Result<T> + Copy + Send) -> Result<Vec<T>> {
+    std::thread::scope(|scope| {
+        let threads: Vec<_> = (0..nodes).map(|number| scope.spawn(move || work(number))).collect();
+        threads.into_iter().map(|thread| thread.join().ok().context("a thread has panicked")?).collect()
+    })
 }
 
 fn wait_for_all_routes(hosts: &[Arc<Host>], deadline: Instant) -> Result<()> {
