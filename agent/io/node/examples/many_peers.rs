@@ -3,7 +3,7 @@
 //! usage: many_peers [PEERS]
 //!
 //! The reconciler and the kernel are real. The peers exist only in the spec, with three separate ranges each. The program
-//! makes the same calls as the agent. All figures are processor time, including the kernel's, so other load changes
+//! makes the same calls as the agent. All times are processor time, including the kernel's, so other load changes
 //! them only through the caches. The network namespaces have no names, and end with the program.
 
 use std::collections::BTreeSet;
@@ -121,8 +121,9 @@ impl Node {
     }
 
     /// Returns the percentage of a processor at rest, from one periodic complete pass to the end of the next. Another
-    /// program changes nftables every second, as kube-proxy does in a large cluster.
-    async fn rest(&self) -> Result<f64> {
+    /// program changes nftables every second, as kube-proxy does in a large cluster. Also returns the most megabytes
+    /// between the passes.
+    async fn rest(&self) -> Result<(f64, f64)> {
         let usage = VxlanUsage::open()?;
         // A new routing rule triggers a complete pass. This one comes after the main table, and changes no route.
         sh("ip rule add priority 40000 lookup 100");
@@ -130,7 +131,7 @@ impl Node {
         self.network.wait_applied().await?;
         let mut seconds = interval(Duration::from_secs(1));
         let (mut start, began) = (process_time(), seconds.tick().await);
-        let passes = self.network.health().complete_passes;
+        let (passes, mut memory) = (self.network.health().complete_passes, 0.0);
         for second in (0_u32..).take_while(|_| self.network.health().complete_passes == passes) {
             // Starting the other program is not the agent's work.
             let before = milliseconds(ClockId::ThreadCPUTime);
@@ -141,10 +142,11 @@ impl Node {
                 self.network.vxlan_traffic().await?;
                 self.network.counters().await?;
                 self.network.dropped_pods().await?;
+                memory = megabytes("RssAnon:")?.max(memory);
             }
             seconds.tick().await;
         }
-        Ok((process_time() - start) / began.elapsed().as_secs_f64() / 10.0)
+        Ok(((process_time() - start) / began.elapsed().as_secs_f64() / 10.0, memory))
     }
 
     /// Returns the milliseconds that the reconciler has run.
@@ -166,6 +168,13 @@ fn threads() -> Result<BTreeSet<PathBuf>> {
 /// Returns the milliseconds that all threads have run.
 fn process_time() -> f64 {
     milliseconds(ClockId::ProcessCPUTime)
+}
+
+/// Returns a figure of this process's memory.
+fn megabytes(key: &str) -> Result<f64> {
+    let status = std::fs::read_to_string("/proc/self/status")?;
+    let kib = status.lines().find_map(|line| line.strip_prefix(key)?.split_whitespace().next());
+    Ok(kib.ok_or_else(|| format!("the kernel does not report {key}"))?.parse::<f64>()? * 1024.0 / 1e6)
 }
 
 fn milliseconds(clock: ClockId) -> f64 {
@@ -253,12 +262,19 @@ async fn main() -> Result<()> {
     let peers = std::env::args().nth(1).map_or(Ok(5000), |text| text.parse());
     let peers = peers.ok().filter(|peers| (1..=MAX_PEERS).contains(peers));
     let peers = peers.ok_or_else(|| format!("usage: many_peers [PEERS], with 1 to {MAX_PEERS} peers"))?;
+    // As in an agent for Kubernetes.
+    weave_kernel::sys::share_heap_between_threads();
+    let (anonymous, resident) = (megabytes("RssAnon:")?, megabytes("VmRSS:")?);
     let mut node = Node::start(peers)?;
     let mut rows = vec![row("kernel_first_load", "first load", node.apply().await? / 1e3, "s", 5.0)];
     let ratio = add_ratio(&mut node).await?;
     rows.extend(peer_rows(&mut node, peers).await?);
     rows.push(row("kernel_add", "work that an ADD waits for, relative to 3 peers", ratio, "times", 1.25));
-    rows.push(row("kernel_at_rest", "share of a processor at rest", node.rest().await?, "%", 2.0));
+    let (share, memory) = node.rest().await?;
+    rows.push(row("kernel_at_rest", "share of a processor at rest", share, "%", 2.0));
+    let (kept, peak) = (memory - anonymous, megabytes("VmHWM:")? - resident);
+    rows.push(row("kernel_memory", "the reconciler's memory at rest", kept, "MB", 150.0));
+    rows.push(row("kernel_memory_peak", "the same during a complete comparison", peak, "MB", 150.0));
     if node.network.health().repairs > 0 {
         return Err("the reconciler had to repair its own changes".into());
     }

@@ -21,9 +21,9 @@ const DEFAULT_PODS: u32 = 600;
 const PODS_PER_NODE: u32 = 30;
 const PODS_PER_NAMESPACE: u32 = 150;
 const REPLICAS: u32 = 10;
-/// An agent may use 150 MB, and an idle one without Kubernetes takes 25.7 MiB.
+/// An agent may use 150 MB, and an idle one without Kubernetes takes about 24 MiB.
 const MAX_ANONYMOUS_KIB: u64 = 150_000_000 / 1024 - IDLE_AGENT_KIB;
-const IDLE_AGENT_KIB: u64 = 26_300;
+const IDLE_AGENT_KIB: u64 = 25_000;
 
 fn address(pod: u32) -> Ipv4Addr {
     Ipv4Addr::from(0x0a20_0001 + pod)
@@ -212,7 +212,7 @@ fn agent_process() {
 #[test]
 fn pods_are_in_memory_once_across_restarts_and_lists() {
     let dir = tempfile::tempdir().unwrap();
-    let mut peak = 0;
+    let (mut peak, mut kept) = (0, 0);
     for last_step in ["after the first list", "after another list"] {
         let agent = std::process::Command::new(std::env::current_exe().unwrap())
             .args(["--exact", "kube::policies::tests::scale::agent_process", "--ignored", "--nocapture"])
@@ -224,15 +224,18 @@ fn pods_are_in_memory_once_across_restarts_and_lists() {
         let printed = String::from_utf8_lossy(&agent.stdout);
         printed.lines().filter(|line| line.contains("KiB")).for_each(|line| println!("{line}"));
         assert!(agent.status.success() && printed.contains(last_step), "{agent:?}");
-        let peaks = printed.split("peak ").filter_map(|rest| rest.split(' ').next()?.parse::<u64>().ok());
-        peak = peaks.fold(peak, u64::max);
+        let after = |text| printed.split(text).filter_map(|rest| rest.split(' ').next()?.parse::<u64>().ok());
+        (peak, kept) = (after("peak ").fold(peak, u64::max), after(": ").fold(kept, u64::max));
     }
-    // The figure of `make scale`.
+    // The figures of `make scale`.
     let pods = variable("PODS").map_or(DEFAULT_PODS, |pods| pods.parse().unwrap());
-    let (what, value) = (
-        format!("an idle agent and the policies of {pods} pods"),
-        f64::from(u32::try_from(peak + IDLE_AGENT_KIB).unwrap()) * 1024.0 / 1e6,
-    );
-    let row = json!({ "name": "cluster_memory", "what": what, "value": value, "unit": "MB", "goal": 150 });
-    println!("{}", json!({ "peers": pods / PODS_PER_NODE, "rows": [row] }));
+    let rows = [
+        ("cluster_memory_at_rest", format!("an idle agent and the policies of {pods} pods"), kept),
+        ("cluster_memory", "the same during a list of pods".to_owned(), peak),
+    ];
+    let rows = rows.map(|(name, what, kib)| {
+        let value = f64::from(u32::try_from(kib + IDLE_AGENT_KIB).unwrap()) * 1024.0 / 1e6;
+        json!({ "name": name, "what": what, "value": value, "unit": "MB", "goal": 150 })
+    });
+    println!("{}", json!({ "peers": pods / PODS_PER_NODE, "rows": rows }));
 }

@@ -11,16 +11,17 @@ use crate::{Figures, Row, plot};
 const LAST_FIGURES: [&str; 5] =
     ["sim_gossip_change_joins", "sim_change_joins", "kernel_at_rest", "agents_start", "cluster_memory"];
 
-/// Returns the memory of an agent with the objects of a cluster and the largest router. Two programs measure these parts.
+/// Returns the memory of an agent in the largest cluster. Three programs measure its parts.
 fn agent_memory(all: &[Row]) -> Row {
     let largest = |name| all.iter().filter(|row| row.name == name).max_by_key(|row| row.peers)?.value;
     Row {
         name: "agent_memory".to_owned(),
-        what: "the same, plus one router with its status document".to_owned(),
+        what: "a whole agent at rest: policies, router and reconciler".to_owned(),
         peers: MAX_PEERS,
-        value: largest("cluster_memory")
-            .zip(largest("sim_router_memory"))
-            .map(|(cluster, router)| cluster + router),
+        value: ["cluster_memory_at_rest", "sim_router_memory", "kernel_memory"]
+            .into_iter()
+            .map(largest)
+            .sum(),
         goal: 150.0,
         unit: "MB".to_owned(),
     }
