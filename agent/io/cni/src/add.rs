@@ -233,7 +233,7 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
         let port = port.at(given.address);
         let (network, begun) = (plan.add.network.clone(), plan.add.begun.clone());
         created.record = true;
-        self.records.put(&Record::new(key.clone(), network, begun, Some(port.clone())))?;
+        self.put_record(Record::new(key.clone(), network, begun, Some(port.clone()))).await?;
         Ok(port)
     }
 
@@ -264,7 +264,7 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
             Err(error) => failures.push(error.to_string()),
             Ok(()) => {
                 if created.record {
-                    failures.extend(self.records.remove(key).err().map(|error| error.to_string()));
+                    failures.extend(self.remove_record(key).await.err().map(|error| error.to_string()));
                 }
                 if let Some(generation) = created.generation {
                     let freed = self.addresses.free(key.clone(), Some(generation)).await;

@@ -86,7 +86,7 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
                 CniError::new(ErrorCode::Kernel, format!("cannot remove the port {name} of {key}: {reason}"))
             })?;
         }
-        self.records.remove(key)?;
+        self.remove_record(key).await?;
         match allocation {
             // Reserved keys have the agent's own addresses.
             _ if key.is_reserved() => {}

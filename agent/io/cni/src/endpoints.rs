@@ -77,7 +77,7 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
             self.remove_endpoint(&key).await?;
         }
         // With the record, the address is freed after a reboot, also if no interface follows.
-        self.records.put(&self.endpoint_record(&key))?;
+        self.put_record(self.endpoint_record(&key)).await?;
         match self.addresses.allocate(key.clone(), wanted, None).await {
             Ok(allocation) => Ok(allocation.address),
             Err(error) => {
@@ -97,7 +97,7 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
         let Some(allocation) = self.addresses.lookup(key.clone()).await? else {
             return Err(failed("the container has no IPv4 address of weave, which it needs".to_owned()));
         };
-        self.records.put(&Record { has_ipv6: true, ..self.endpoint_record(&key) })?;
+        self.put_record(Record { has_ipv6: true, ..self.endpoint_record(&key) }).await?;
         Ok(allocation.address)
     }
 

@@ -34,7 +34,7 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
             return Err(CniError::new(ErrorCode::AlreadyAttached, msg).with_details("DEL must come first"));
         }
         let (network, begun) = (allocate.network.clone(), allocate.begun.clone());
-        self.records.put(&Record::new(key.clone(), network, begun, None))?;
+        self.put_record(Record::new(key.clone(), network, begun, None)).await?;
         let allocation = match self.addresses.allocate(key.clone(), allocate.settings.address, None).await {
             Ok(allocation) => shim.check_connected().map(|()| allocation),
             Err(error) => Err(error.into()),

@@ -33,7 +33,7 @@ use weave_proto::local::cni::{AttachmentKey, BootTime, CniError, DATA_DIR, Error
 use weave_proto::{Cidr, Ipv6Range};
 
 use self::locks::KeyLocks;
-use self::records::Records;
+use self::records::{Record, RecordError, Records};
 
 mod add;
 mod check;
@@ -187,7 +187,7 @@ impl Default for Paths {
 
 /// Threads that configure the kernel at the same time. A thread that removes a link waits most of the time, without the
 /// kernel's network lock. Fifty DELs took 0.5 s with four threads and 0.25 s with sixteen. More made no difference.
-const KERNEL_THREADS: usize = 16;
+pub const KERNEL_THREADS: usize = 16;
 
 /// Performs CNI requests. The methods are in the module of each verb.
 #[derive(Debug)]
@@ -262,6 +262,18 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
         work: impl FnOnce(&Netlink) -> Result<T, E> + Send + 'static,
     ) -> Result<T, E> {
         self.blocking(move || work(&Netlink::open_route()?)).await
+    }
+
+    /// Writes a record. Other tasks continue while the disk works.
+    async fn put_record(&self, record: Record) -> Result<(), RecordError> {
+        let records = self.records.clone();
+        self.blocking(move || records.put(&record)).await
+    }
+
+    /// Removes the record of an attachment, if there is one. Other tasks continue while the disk works.
+    async fn remove_record(&self, key: &AttachmentKey) -> Result<(), RecordError> {
+        let (records, key) = (self.records.clone(), key.clone());
+        self.blocking(move || records.remove(&key)).await
     }
 
     /// Runs `work` in a thread for blocking calls. If it panics, so does the caller.

@@ -40,9 +40,9 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
         tracing::info!(container = %key, "performed a DEL from the time when the agent was down");
         // The removal must be on the disk. If the file came back after a crash, it could free an address that the
         // container got since.
-        weave_files::remove(&path).map_err(|error| {
-            CniError::new(ErrorCode::Io, format!("cannot remove the pending DEL {}: {error}", path.display()))
-        })
+        let failure = format!("cannot remove the pending DEL {}", path.display());
+        let removed = self.blocking(move || weave_files::remove(&path)).await;
+        removed.map_err(|error| CniError::new(ErrorCode::Io, format!("{failure}: {error}")))
     }
 
     fn pending_dels_dir(&self) -> PathBuf {

@@ -56,7 +56,7 @@ impl From<RecordError> for CniError {
 }
 
 /// The directory of records.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub struct Records(PathBuf);
 
 impl Records {
