@@ -17,8 +17,9 @@ use weave_peer::send_queue::SendQueue;
 use weave_proto::PeerName;
 use weave_proto::peer::{Hello, Message};
 use weave_router::{NodeSnapshot, Output, QueryId, StoreOp};
-use weave_topology::{LinkId, Target};
+use weave_topology::LinkId;
 
+use super::lookup::resolve;
 use super::{Done, EventLoopError, Input, ReplySender};
 use crate::store::{RETRY_INTERVAL, Store, StoreError};
 
@@ -109,6 +110,8 @@ pub(crate) async fn run_executor(
         tokio::select! {
             taken = effects.recv_many(&mut batches, MAX_BATCHES) => if taken == 0 { break },
             _ = shutdown.changed() => break,
+            // A task keeps its memory until its result is taken.
+            Some(()) = lookups.next() => {}
             () = tokio::time::sleep(RETRY_INTERVAL), if blocked.is_some() => {}
         }
         let (ops, rest) = split(batches.drain(..).flatten());
@@ -267,16 +270,6 @@ async fn refuse(caller: ReplySender, reason: String, free: Option<Request>, inpu
         let _ = inputs.send(Input::Request(free, oneshot::channel().0)).await;
     }
     drop(caller.send(Err(EventLoopError::NotStored(reason))));
-}
-
-/// Resolves a host name, and sends the result to the event loop.
-async fn resolve(target: Target, port: u16, inputs: mpsc::Sender<Input>) {
-    let Some(name) = target.name().map(str::to_owned) else { return };
-    let port = target.port().unwrap_or(port);
-    let found = tokio::net::lookup_host((name, port)).await;
-    let found = found.map(Iterator::collect).map_err(|error| error.to_string());
-    // Fails only if the event loop has ended.
-    let _ = inputs.send(Input::Resolved(target, found)).await;
 }
 
 #[cfg(test)]

@@ -19,6 +19,7 @@
 mod executor;
 mod handle;
 mod log;
+pub(crate) mod lookup;
 pub(crate) mod status_publisher;
 
 use std::collections::BTreeMap;

@@ -40,6 +40,7 @@ use crate::cli::{self, ResetItem, ResetPaths};
 use crate::config::Settings;
 use crate::diagnose::doctor;
 use crate::diagnose::legacy::{self, LegacyPaths};
+use crate::event_loop::lookup::MAX_LOOKUPS;
 use crate::kube::RemovedForGood;
 use crate::store::Store;
 #[cfg(test)]
@@ -57,18 +58,19 @@ const CNI_SOCKET: &str = "the CNI socket";
 /// Time limit for closing the links. A single link gives up after a second.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(2);
 
+/// Limit of threads for blocking calls. Pods and lookups have their own limits, so that the store never waits for them.
+const MAX_BLOCKING_THREADS: usize = weave_cni_server::KERNEL_THREADS + MAX_LOOKUPS + 8;
+
 /// Runs and resets the agent on this machine.
 #[derive(Debug, Clone, Copy)]
 pub struct LocalBackend;
 
 impl cli::Backend for LocalBackend {
     fn launch(&self, settings: Settings) -> Result<()> {
-        if settings.kubernetes.kubernetes {
-            weave_kernel::sys::share_heap_between_threads();
-        }
+        weave_kernel::sys::share_heap_between_threads();
         let runtime = tokio::runtime::Builder::new_multi_thread()
             .worker_threads(2)
-            .max_blocking_threads(8)
+            .max_blocking_threads(MAX_BLOCKING_THREADS)
             .thread_name("weave")
             .enable_all()
             .build()

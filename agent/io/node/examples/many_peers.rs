@@ -262,7 +262,7 @@ async fn main() -> Result<()> {
     let peers = std::env::args().nth(1).map_or(Ok(5000), |text| text.parse());
     let peers = peers.ok().filter(|peers| (1..=MAX_PEERS).contains(peers));
     let peers = peers.ok_or_else(|| format!("usage: many_peers [PEERS], with 1 to {MAX_PEERS} peers"))?;
-    // As in an agent for Kubernetes.
+    // As in the agent.
     weave_kernel::sys::share_heap_between_threads();
     let (anonymous, resident) = (megabytes("RssAnon:")?, megabytes("VmRSS:")?);
     let mut node = Node::start(peers)?;

@@ -1,6 +1,6 @@
 //! Agents form a mesh and share the range. They refuse peers with other settings, and name the reason.
 
-use std::net::Ipv4Addr;
+use std::net::{Ipv4Addr, UdpSocket};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -430,6 +430,30 @@ fn renumbered_nodes_reconnect_within_seconds_after_dns_is_updated() {
         ensure!(check().is_err(), "the pods connect before the names are updated");
         names.write(new)?;
         eventually(Duration::from_secs(10), "the pods connect again", check)
+    });
+}
+
+#[test]
+fn silent_name_server_does_not_delay_pods() {
+    run_in_lab(|lab| {
+        let hosts = [lab.host("a")?];
+        let (host, files) = (&hosts[0], HostsFiles::new(&hosts)?);
+        std::fs::write(files.folders[0].join("resolv.conf"), "nameserver 127.0.0.1\noptions timeout:30\n")?;
+        let server = host.ns()?.enter(|| UdpSocket::bind("127.0.0.1:53"))??;
+        server.set_read_timeout(Some(TIMEOUT))?;
+        host.launch(&AgentOptions::founder(1, &[]))?;
+        host.wait_ready()?;
+        let names: Vec<_> = (0..100).map(|number| format!("node-{number}.example")).collect();
+        host.weave(&["connect"].into_iter().chain(names.iter().map(String::as_str)).collect::<Vec<_>>())?;
+        server.recv(&mut [0]).context("the agent looks up no name")?;
+        let start = Instant::now();
+        host.pod("pod")?.detach(host)?;
+        ensure!(start.elapsed() < TIMEOUT, "the pod has waited for the lookups");
+        eventually(2 * TIMEOUT, "the status names the cause", || {
+            let shown = host.weave(&["status", "connections"])?;
+            ensure!(shown.contains("the name server is too slow"), "{shown}");
+            Ok(())
+        })
     });
 }
 
