@@ -43,11 +43,7 @@ pub(crate) fn resolvers(path: &Path) -> io::Result<Vec<SocketAddr>> {
 
 /// Returns the index of the link after the `%` of an IPv6 address. 0 if there is no such link.
 fn link_index(link: &str) -> u32 {
-    let by_name = || {
-        let socket = std::os::unix::net::UnixDatagram::unbound().ok()?;
-        rustix::net::netdevice::name_to_index(socket, link).ok()
-    };
-    link.parse().ok().or_else(by_name).unwrap_or(0)
+    link.parse().or_else(|_| weave_kernel::sys::link_index(link)).unwrap_or(0)
 }
 
 /// Sends a request, and returns the answer with the same ID. Each request has its own socket, and so a random port.

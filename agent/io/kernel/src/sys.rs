@@ -9,11 +9,10 @@
 use std::io;
 use std::mem::{MaybeUninit, size_of, zeroed};
 use std::net::IpAddr;
-use std::os::fd::{AsRawFd, BorrowedFd, FromRawFd, OwnedFd};
+use std::os::fd::{AsFd as _, AsRawFd, BorrowedFd, FromRawFd, OwnedFd};
 use std::time::Duration;
 
-use rustix::net::{AddressFamily, SocketFlags, SocketType};
-use socket2::{SockFilter, SockRef};
+use socket2::{Domain, SockFilter, SockRef, Socket, Type};
 use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
 
@@ -136,11 +135,16 @@ pub fn is_link_up(socket: BorrowedFd<'_>, name: &str) -> io::Result<bool> {
     Ok(i32::from(unsafe { request.ifr_ifru.ifru_flags }) & libc::IFF_UP != 0)
 }
 
-/// Returns the index of the network interface `name`.
+/// Returns the index of the network interface `name`, or the error ENODEV. It waits as little as [`link_mtu`].
+///
+/// This binds a socket to the interface. With the usual ioctl, the kernel runs `modprobe` for each missing name (`dev_load`).
 pub fn link_index(name: &str) -> io::Result<u32> {
-    let socket =
-        rustix::net::socket_with(AddressFamily::INET, SocketType::DGRAM, SocketFlags::CLOEXEC, None)?;
-    Ok(rustix::net::netdevice::name_to_index(socket, name)?)
+    // The kernel would shorten a long name.
+    request_for(name)?;
+    let (socket, mut index) = (Socket::new(Domain::IPV4, Type::DGRAM, None)?, [0; 4]);
+    socket.bind_device(Some(name.as_bytes()))?;
+    get_option(socket.as_fd(), libc::SOL_SOCKET, libc::SO_BINDTOIFINDEX, &mut index)?;
+    Ok(u32::from_ne_bytes(index))
 }
 
 /// Opens a packet socket for Ethernet frames of one type on one interface. Needs a tokio runtime.

@@ -13,7 +13,6 @@ use std::os::fd::OwnedFd;
 use std::time::{Duration, Instant};
 
 use etherparse::{EtherType, Ethernet2Header};
-use rustix::net::netdevice::name_to_index;
 use tokio::io::unix::AsyncFd;
 use weave_kernel::names::{Mac, PROBE_ETHERTYPE, probe_mac};
 use weave_kernel::sys;
@@ -73,10 +72,7 @@ impl VxlanProber {
     /// # Errors
     /// Returns an error if the device does not exist or CAP_NET_RAW is missing.
     fn ensure(&mut self) -> io::Result<()> {
-        let index = match &self.open {
-            Some(open) => name_to_index(&open.socket, self.device)?,
-            None => sys::link_index(self.device)?,
-        };
+        let index = sys::link_index(self.device)?;
         if self.open.as_ref().is_none_or(|open| open.index != index) {
             self.open = None;
             self.open = Some(Open { index, socket: sys::packet_socket(index, PROBE_ETHERTYPE)? });

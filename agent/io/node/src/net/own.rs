@@ -2,12 +2,11 @@
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
-use std::os::unix::net::UnixDatagram;
 
 use netlink_packet_route::RouteNetlinkMessage;
 use netlink_packet_route::route::RouteType;
 use weave_kernel::names::{BRIDGE_MAC, Mac, bridge_name, port_prefix};
-use weave_kernel::{KernelError, Netlink};
+use weave_kernel::{KernelError, Netlink, sys};
 use weave_nftables::IpFamily;
 
 use super::messages;
@@ -57,8 +56,7 @@ fn local_routes(is_wanted: impl Fn(&str) -> bool, families: &[IpFamily]) -> Resu
 /// Returns whether the node has a device with this name.
 #[must_use]
 pub fn has_link(name: &str) -> bool {
-    // Any socket can ask. Unlike a dump of all links, this costs the same with any number of pods.
-    UnixDatagram::unbound().is_ok_and(|socket| rustix::net::netdevice::name_to_index(socket, name).is_ok())
+    sys::link_index(name).is_ok()
 }
 
 /// Returns the MAC address that the bridge must have. Pods have it as a permanent neighbour entry. So a bridge with

@@ -5,9 +5,8 @@
 
 use std::time::Duration;
 
-use rustix::net::netdevice::name_to_index;
 use weave_kernel::netlink::read_u32;
-use weave_kernel::{KernelError, Netlink};
+use weave_kernel::{KernelError, Netlink, sys};
 use weave_proto::PeerName;
 
 use super::{messages, raw};
@@ -35,7 +34,7 @@ impl VxlanUsage {
     /// # Errors
     /// Returns an error if the kernel cannot be queried.
     pub fn peers_used_within(&self, device: &str, span: Duration) -> Result<Vec<PeerName>, KernelError> {
-        let Ok(device) = name_to_index(&self.route, device) else { return Ok(Vec::new()) };
+        let Ok(device) = sys::link_index(device) else { return Ok(Vec::new()) };
         let span = u32::try_from(span.as_millis() * TICKS_PER_SECOND / 1000).unwrap_or(u32::MAX);
         let parse = |_, entry: &[u8]| recently_used_peer(entry, span);
         self.route.list_with("tunnel forwarding entries", messages::list_tunnels(device), parse)
