@@ -26,7 +26,7 @@ use weave_kernel::names::bridge_name;
 use weave_proto::local::status::ReceivedTraffic;
 
 use crate::Published;
-use crate::devices::{Device, Devices, Qdiscs, TUNNELS, has_port};
+use crate::devices::{Device, Devices, Qdiscs, TUNNELS, has_port_with};
 use crate::layout::{Entry, Flow};
 use crate::programs::{Program, Programs};
 
@@ -167,7 +167,7 @@ impl<'a> Admission<'a> {
     /// a new node joins the mesh without.
     fn attach_to_node(&mut self, now: Instant) -> Result<()> {
         self.bridge = None;
-        if !has_port().context("cannot list the devices")? {
+        if !has_port_with(0).context("cannot list the devices")? {
             return Ok(());
         }
         if let Some(bridge) = Device::named(bridge_name()) {

@@ -54,14 +54,23 @@ impl Device {
     }
 }
 
-/// Returns whether the node has a pod. Unlike a request by netlink, this does not wait for the kernel's lock for links.
-pub(crate) fn has_port() -> io::Result<bool> {
+/// Returns whether the node has a pod that has sent or received so many packets. Unlike a request by netlink, this does not wait for the
+/// kernel's lock for links.
+pub(crate) fn has_port_with(min_packets: u64) -> io::Result<bool> {
     for line in BufReader::new(File::open("/proc/thread-self/net/dev")?).split(b'\n') {
-        if line?.trim_ascii_start().starts_with(port_prefix().as_bytes()) {
+        if port_packets(&line?).is_some_and(|packets| packets >= min_packets) {
             return Ok(true);
         }
     }
     Ok(false)
+}
+
+/// Returns the packets of the busier direction in a line of `/proc/net/dev`. `None` unless the device is a pod's port.
+fn port_packets(line: &[u8]) -> Option<u64> {
+    let (_, counters) =
+        str::from_utf8(line).ok()?.trim_start().strip_prefix(port_prefix())?.split_once(':')?;
+    // Each direction has eight counters, and the packets are the second.
+    counters.split_whitespace().skip(1).step_by(8).filter_map(|packets| packets.parse().ok()).max()
 }
 
 /// Asks the kernel about routes and devices.

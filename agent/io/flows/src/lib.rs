@@ -38,11 +38,14 @@ use weave_proto::PeerName;
 use weave_proto::local::status::{CacheState, FlowCacheStatus, PeerTraffic, ReceivedTraffic};
 
 use self::admission::{Admission, TICK};
-use self::devices::has_port;
+use self::devices::has_port_with;
 use self::programs::Programs;
 
-/// How long a node without pods waits before it loads the programs. That takes about 50 ms of processor time, which a new node
-/// needs to join the mesh.
+/// No flow is busy before a pod has had so many packets. `bpf/cache.c` has the same constant.
+const BUSY_PACKETS: u64 = 64;
+
+/// How long a node without such a pod waits before it loads the programs. That takes about 50 ms of processor time and the kernel's
+/// lock for links. A new node needs both to join the mesh and to attach its first pods.
 const LOAD_DELAY: Duration = Duration::from_secs(60);
 
 /// What the cache's thread publishes. Receivers are notified only of a new state or problem.
@@ -72,7 +75,7 @@ impl FlowCache {
         Self { published, changes, thread: None }
     }
 
-    /// Starts the thread in the network namespace of the caller. It loads the programs when the node has a pod, or after a
+    /// Starts the thread in the network namespace of the caller. It loads the programs when a pod has traffic, or after a
     /// minute. If the kernel refuses them, the status says why.
     ///
     /// # Errors
@@ -144,7 +147,7 @@ pub fn is_permitted() -> bool {
 fn run(steering: Option<Steering>, published: &watch::Sender<Published>, handle: &PipeReader) -> Result<()> {
     ensure!(is_permitted(), "the agent lacks the capability BPF");
     let latest = Instant::now() + LOAD_DELAY;
-    while Instant::now() < latest && !has_port().context("cannot list the devices")? {
+    while Instant::now() < latest && !has_port_with(BUSY_PACKETS).context("cannot list the devices")? {
         let (mut awaited, timeout) = ([PollFd::new(handle, PollFlags::IN)], Timespec::try_from(TICK)?);
         if rustix::io::retry_on_intr(|| poll(&mut awaited, Some(&timeout)))? > 0 {
             return Ok(());

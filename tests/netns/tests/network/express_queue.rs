@@ -51,6 +51,8 @@ fn flow_leaves_the_express_queue_with_a_large_packet_until_it_pauses(family: Fam
                 Ok(())
             })
         };
+        // The agents load their programs when a pod has traffic.
+        (0..100).try_for_each(|_| send(1))?;
         wait_use(true, &|| send(SMALL))?;
         wait_use(false, &|| {
             send(LARGE)?;

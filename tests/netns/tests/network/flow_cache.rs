@@ -1,5 +1,6 @@
 //! The flow cache forwards the packets of busy flows as the ordinary way does, and only as long as that does.
 
+mod limits;
 mod policies;
 
 use std::io::{ErrorKind, Read as _, Write as _};
@@ -433,11 +434,18 @@ fn killed_agents_lose_no_cached_connection() {
         let flows =
             [Flow::tcp(pair.one.ns(), service, INTERVAL)?, Flow::udp(pair.one.ns(), service, INTERVAL)?];
         wait_cached(&pair.hosts[0], &flows[0])?;
+        let (mut sender, mut receiver) = bypass_tracking(&pair, 16)?;
         std::thread::scope(|scope| {
-            let stream = scope.spawn(|| probe::transfer(pair.one.ns(), service, 64 << 20));
-            pair.hosts.iter().try_for_each(|host| host.kill_agent())?;
-            stream.join().ok().context("the stream's thread panicked")?
+            let mut buffer = vec![0; 1 << 16];
+            let mut send = || sender.write_all(&buffer).and_then(|()| receiver.read_exact(&mut buffer));
+            let kills = scope.spawn(|| pair.hosts.iter().try_for_each(|host| host.kill_agent()));
+            while !kills.is_finished() {
+                send()?;
+            }
+            (0..SAMPLE).try_for_each(|_| send())?;
+            kills.join().ok().context("the thread has panicked")?
         })?;
+        probe::transfer(pair.one.ns(), service, 8 << 20)?;
         client.write_all(&[0]).and_then(|()| server.read_exact(&mut [0]))?;
         for host in &pair.hosts {
             host.relaunch()?;
@@ -498,6 +506,32 @@ fn counters_include_cached_packets() {
 }
 
 #[test]
+fn programs_are_loaded_when_a_pod_has_traffic() {
+    run_in_lab(|lab| {
+        let pair = pair(lab)?;
+        let check_loaded = |is_expected: bool| {
+            pair.hosts.iter().try_for_each(|host| {
+                let open = std::fs::read_dir(format!("/proc/{}/fd", host.pid()?))?;
+                let mut targets = open.filter_map(|entry| entry.ok()?.path().read_link().ok());
+                ensure!(
+                    targets.any(|it| it.ends_with("anon_inode:bpf-prog")) == is_expected,
+                    "on {}",
+                    host.name()
+                );
+                Ok(())
+            })
+        };
+        pause(Duration::from_secs(3));
+        check_loaded(false)?;
+        // One pod only sends, and the other only receives.
+        let to = SocketAddr::new(pair.other.ip(), BACKEND_PORT);
+        let _receiver = pair.other.ns().enter(|| UdpSocket::bind(to))??;
+        (0..SAMPLE).try_for_each(|_| probe::send_udp(pair.one.ns(), to, b"x"))?;
+        eventually(TIMEOUT, "both agents load their programs", || check_loaded(true))
+    });
+}
+
+#[test]
 fn without_the_capability_or_the_option_all_packets_take_the_ordinary_way() {
     run_in_lab(|lab| {
         let (a, b) = (lab.host("a")?, lab.host("b")?);
@@ -528,12 +562,16 @@ fn timed_kernels_of_debian_12_and_13_accept_the_programs() {
     const RUN: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/run-in-vm.sh");
     let script = format!(
         "weave doctor | grep -o 'modprobe [^`]*' | sh
+        printf '#!/bin/sh\\necho requested $3 > /dev/console' > /requested && chmod +x /requested
+        echo /requested > /proc/sys/kernel/modprobe
         /setpriv --bounding-set=-all,+{} weave launch --open-to-anyone --machine-id=vm --nickname=vm &
         is_decided() {{ weave status | grep -q 'FlowCache: unavailable' || [ $(ls -l /proc/$agent/fd | grep -c bpf.link) = 3 ]; }}
         agent=$!
         modprobe veth
         unshare -n sleep 600 &
-        for second in $(seq 40); do weave attach $! && is_decided && echo DECIDED && break; sleep 1; done
+        send() {{ ping -q -A -c 70 -w 5 $(echo $1 | cut -d/ -f1); }}
+        for second in $(seq 40); do address=$(weave attach $!) && send $address && is_decided && echo DECIDED && break; sleep 1; done
+        ifconfig missing
         weave status",
         SHIPPED_CAPABILITIES.join(",+")
     );
@@ -551,6 +589,8 @@ fn timed_kernels_of_debian_12_and_13_accept_the_programs() {
                 shown.contains(expected) && shown.contains("DECIDED") && !shown.contains("refuses"),
                 "{shown}"
             );
+            // Unlike `ifconfig`, the agent looks for missing devices without making the kernel run `modprobe`.
+            ensure!(shown.contains("requested netdev-missing") && !shown.contains("netdev-weave"), "{shown}");
         }
         Ok(())
     });

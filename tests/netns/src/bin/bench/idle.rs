@@ -12,7 +12,7 @@ use anyhow::{Context as _, Result};
 use rustix::process::Signal;
 use weave_netns::settings::Settings;
 use weave_netns::wait::{eventually, pause};
-use weave_netns::{AgentOptions, Host, Lab, Pod};
+use weave_netns::{AgentOptions, Host, Lab, Pod, probe};
 
 use crate::rows::Row;
 
@@ -37,8 +37,10 @@ pub(crate) fn measure(settings: &Settings, rounds: usize) -> Result<Vec<Row>> {
         host.launch(&AgentOptions::founder(PEERS, &peers))?;
     }
     hosts.iter().try_for_each(|host| host.wait_ready())?;
-    let _pods: Vec<Pod> =
+    let pods: Vec<Pod> =
         (0..PODS).map(|number| hosts[0].pod(&format!("p{number}"))).collect::<Result<_>>()?;
+    // The figures include the flow cache, which the agent loads when a pod has traffic.
+    (0..100).try_for_each(|_| probe::send_udp(pods[0].ns(), pods[1].service(), b"x"))?;
     pause(SETTLE_TIME);
     let (mut memory, mut own, mut interrupts) = (Vec::new(), Vec::new(), Vec::new());
     let pid = hosts[0].pid()?;

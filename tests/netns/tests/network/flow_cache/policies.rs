@@ -15,6 +15,8 @@ use super::*;
 const COLOURS: [&str; 3] = ["red", "green", "blue"];
 const PODS: usize = 4;
 const ROUNDS: usize = 16;
+/// Time limit for a change. Shorter than a permit, whose end would hide a lease that never ends.
+const CHANGE_TIMEOUT: Duration = Duration::from_secs(6);
 
 /// Two nodes, their pods, and a flow from each pod to each other.
 struct Cluster {
@@ -142,7 +144,7 @@ fn cached_flows_agree_with_the_evaluator_after_random_changes(family: Family) {
                 0 => cluster.replace_pod(below(PODS), &format!("later{round}"), colours[0])?,
                 kind => cluster.restrict(kind > 1, colours)?,
             }
-            eventually(TIMEOUT, &format!("round {round} is in force"), || cluster.check_flows())?;
+            eventually(CHANGE_TIMEOUT, &format!("round {round} is in force"), || cluster.check_flows())?;
         }
         let echoes: u64 = cluster.flows.values().map(Flow::echoes).sum();
         cluster.end_flows(|_| true);
