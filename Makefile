@@ -25,7 +25,7 @@ TOOLS := cc:gcc make:make ip:iproute2 nft:nftables iptables-restore:iptables tcp
          chromium:chromium valgrind:valgrind shellcheck:shellcheck git:git \
          dig:bind9-dnsutils dnsmasq:dnsmasq-base iperf:iperf
 
-.PHONY: help chaos demo demo-clean test test-unit test-netns test-install test-mir test-programs downloads k8s-downloads last-release k8s-test k8s-ci k8s manifest bpf bpf-tools push push-check image lint churn scale scale-agents bench bench-instructions bench-tools release release-tools test-arm64 tools build clean
+.PHONY: help chaos demo demo-clean test test-unit test-netns test-install test-mir test-programs downloads k8s-downloads last-release k8s-test k8s-ci k8s manifest bpf bpf-tools layout push push-check image lint churn scale scale-agents bench bench-instructions bench-tools release release-tools test-arm64 tools build clean
 
 help: ## show this text
 	@echo "weave: an overlay network for containers"
@@ -128,6 +128,9 @@ bpf: bpf-tools ## compile the BPF programs that the agent embeds
 bpf-tools: tools
 	@$(MAKE) -s tools TOOLS=clang-14:clang-14
 
+layout: tools build ## find the functions that an ordinary agent does not run, and write agent/bin/rare.ld (root)
+	cargo run $(LOCKED) --quiet -p weave-netns --bin layout -- agent/bin/rare.ld
+
 PUSHED_MANIFEST := target/weave-daemonset.yaml
 
 push: push-check image ## push the image to REGISTRY=host/path, and write a manifest for it: target/weave-daemonset.yaml
@@ -162,12 +165,13 @@ churn: ## simulate a mesh whose nodes are replaced: NODES=50 REPLACEMENTS=10000 
 	NODES=$${NODES:-50} REPLACEMENTS=$${REPLACEMENTS:-10000} AT_ONCE=$${AT_ONCE:-10} DELAY_MS=$${DELAY_MS:-1} \
 		cargo test $(LOCKED) --release -p weave-sim --test churn -- --nocapture
 
-# A measurement that fails prints no figures, and the report counts that as a missed goal.
+# A measurement that fails prints no figures, and the report counts that as a missed goal. The later ones still run.
 scale: build test-programs ## measure large meshes and clusters against their goals; writes target/scale.json and plots (root)
 	cargo build $(LOCKED) --release -p weave-sim --bin scale -p weave-node --example many_peers
-	{ target/release/scale largest; target/release/scale routers $${PEERS:-1000}; target/release/examples/many_peers; \
+	{ set +e; failed=0; trap 'failed=1' ERR; \
+	  target/release/scale largest; target/release/scale routers $${PEERS:-1000}; target/release/examples/many_peers; \
 	  $(MAKE) -s scale-agents; \
-	  PODS=150000 cargo test $(LOCKED) --workspace --lib policies::tests::scale -- --nocapture; \
+	  PODS=150000 cargo test $(LOCKED) --workspace --lib policies::tests::scale -- --nocapture; exit $$failed; \
 	} | target/release/scale report target/scale.json docs
 
 scale-agents: build test-programs ## start NODES=100 real agents together, and show when their pods communicate (root)

@@ -14,6 +14,8 @@ set -euo pipefail
 
 # Cargo also asks for versions and file names.
 [[ " $* " == *" --emit="* ]] || exec "$@"
+# A build script must run, and is no part of the program.
+[[ " $* " != *" --crate-name build_script_build "* ]] || exec "$@"
 
 mir=$(mktemp)
 trap 'rm -f "$mir"' EXIT

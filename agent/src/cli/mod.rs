@@ -218,6 +218,8 @@ pub fn run_on(
         settings.notes = values::unclear_switches(&command, &matches);
         reviewed = weave_net::review(options, settings).map(|warnings| settings.notes.extend(warnings));
     }
+    // An agent would keep the descriptions of all commands for as long as it runs.
+    drop(command);
     match reviewed
         .map_err(|refusal| CommandError::Message(Exit::Usage, refusal))
         .and_then(|()| perform(line, &args::given(&matches), backend, terminal))
