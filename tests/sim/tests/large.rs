@@ -178,9 +178,15 @@ fn peers_without_a_link_find_another_path_if_vxlan_fails() {
     assert_eq!(world.trace(one, other), Some(vec![one, other]), "the first packet has a path");
     world.step(Step::BlockMethod(one, other, Method::FastDp));
     let seconds = world.seconds_until_connected(one, other);
-    assert!(seconds <= 15, "{seconds} s");
+    assert!(seconds <= 6, "{seconds} s");
     assert_eq!(world.path(one, other), Some(Path::direct(Method::Sleeve)));
     assert!(world.are_linked(one, other));
+
+    world.run_with_probes(35 * SECOND);
+    world.step(Step::UnblockMethod(one, other, Method::FastDp));
+    world.run_with_probes(25 * SECOND);
+    let paths = [world.path(one, other), world.path(other, one)];
+    assert_eq!(paths, [Some(Path::direct(Method::FastDp)); 2], "idle peers return to VXLAN");
 }
 
 #[test]
@@ -189,7 +195,7 @@ fn link_that_was_closed_as_a_surplus_returns_if_vxlan_fails() {
     let other =
         (1..PEERS).find(|&other| !world.are_linked(0, other)).expect("the first peer has closed some");
     world.step(Step::BlockMethod(0, other, Method::FastDp));
-    assert!(world.seconds_until_connected(0, other) <= 15);
+    assert!(world.seconds_until_connected(0, other) <= 6);
     assert!(world.are_linked(0, other));
 }
 
@@ -217,7 +223,7 @@ fn check_relay(mut world: World) {
     let groups = vec![without(one), without(other)];
     world.step(Step::Partition(groups));
     let seconds = world.seconds_until_connected(one, other);
-    assert!(seconds <= 20, "{seconds} s");
+    assert!(seconds <= 10, "{seconds} s");
     assert!(matches!(world.path(one, other), Some(Path { via: Via::Relay(_), .. })));
     world.run_with_probes(120 * SECOND);
     assert_eq!(world.trace(one, other).map(|nodes| nodes.len()), Some(3), "the relay stays without traffic");
@@ -259,6 +265,23 @@ fn agents_that_need_all_links_get_them_until_they_are_updated() {
     world.run_with_probes(90 * SECOND);
     assert!(world.links(PEERS - 1) <= 24, "{}", world.links(PEERS - 1));
     assert!(world.has_routes(PEERS - 1));
+}
+
+#[test]
+fn rolling_update_keeps_all_paths_and_ends_with_few_links() {
+    const NODES: usize = 35;
+    let mut world = mesh(std::iter::repeat_n(Setup { is_outdated: true, ..default_setup() }, NODES));
+    for updated in [0..1, 1..NODES / 2, NODES / 2..NODES - 1, NODES - 1..NODES] {
+        updated.clone().for_each(|node| world.step(Step::Update(node)));
+        world.run_with_probes(2 * SECOND);
+        let mut pairs = world.nodes().flat_map(|from| world.nodes().map(move |to| (from, to)));
+        let lost = pairs.find(|&(from, to)| from != to && world.trace(from, to).is_none());
+        assert_eq!(lost, None, "after the update of {updated:?}");
+    }
+    world.run_with_probes(90 * SECOND);
+    invariants::rings_agree(&world);
+    let links: Vec<usize> = world.nodes().map(|node| world.links(node)).collect();
+    assert!(world.has_routes(NODES - 1) && links.iter().all(|links| (4..=18).contains(links)), "{links:?}");
 }
 
 #[test]

@@ -2,7 +2,7 @@
 
 #![expect(clippy::tests_outside_test_module, reason = "integration tests have no module")]
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use weave_overlay::{Method, Path};
@@ -28,13 +28,17 @@ fn mesh(count: usize, groups: &[&[NodeIndex]]) -> World {
     world
 }
 
-/// Checks that no frame passes a node twice.
-fn check_no_loops(world: &World) {
-    for (from, to) in world.nodes().flat_map(|from| world.nodes().map(move |to| (from, to))) {
-        if let Some(passed) = (from != to).then(|| world.trace(from, to)).flatten() {
-            let nodes: BTreeSet<_> = passed.iter().collect();
-            assert_eq!(nodes.len(), passed.len(), "{passed:?}");
-        }
+/// Runs with traffic, and checks that no loop of relays lasts longer than the 3 s in which probes find it.
+fn run_without_lasting_loops(world: &mut World, seconds: u32) {
+    const STEPS_PER_SECOND: u32 = 5;
+    let mut ages = BTreeMap::new();
+    for _ in 0..seconds * STEPS_PER_SECOND {
+        world.step(Step::Traffic);
+        world.step(Step::Wait(Duration::from_secs(1) / STEPS_PER_SECOND));
+        let pairs = world.nodes().flat_map(|from| world.nodes().map(move |to| (from, to)));
+        let looping = pairs.filter(|&(from, to)| world.has_loop(from, to));
+        ages = looping.map(|pair| (pair, ages.get(&pair).unwrap_or(&0) + 1)).collect();
+        assert!(ages.values().all(|&steps| steps <= 3 * STEPS_PER_SECOND), "{ages:?}");
     }
 }
 
@@ -80,17 +84,29 @@ fn unreachable_peers_use_relays_without_loops() {
         for method in Method::ALL {
             world.step(Step::BlockMethod(lost, 3, method));
         }
-        for _ in 0..60 {
-            world.step(Step::Traffic);
-            world.step(Step::Wait(Duration::from_millis(200)));
-            check_no_loops(&world);
-        }
+        run_without_lasting_loops(&mut world, 12);
         assert_eq!(world.trace(2, 3).map(|passed| passed[1]), Some(1 - lost));
         for method in Method::ALL {
             world.step(Step::UnblockMethod(lost, 3, method));
         }
-        world.run_with_traffic(20);
-        check_no_loops(&world);
+        run_without_lasting_loops(&mut world, 20);
+    }
+}
+
+#[test]
+fn relays_that_lose_a_peer_together_form_no_lasting_loop() {
+    const EDGE: NodeIndex = 4;
+    let mut world = mesh(EDGE + 1, &[]);
+    for hub in [0, 2, 1, 3, 0] {
+        for (node, method) in (0..EDGE).flat_map(|node| Method::ALL.map(|method| (node, method))) {
+            let step = if node == hub { Step::UnblockMethod } else { Step::BlockMethod };
+            world.step(step(node, EDGE, method));
+        }
+        run_without_lasting_loops(&mut world, 30);
+        for node in 0..EDGE {
+            let passed = world.trace(node, EDGE).unwrap_or_default();
+            assert!(passed.ends_with(&[hub, EDGE]), "from node{node} through node{hub}: {passed:?}");
+        }
     }
 }
 

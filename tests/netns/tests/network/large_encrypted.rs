@@ -78,7 +78,7 @@ fn launch(hosts: &[Arc<Host>]) -> Result<()> {
     hosts.iter().try_for_each(|host| wait_for_routes(host))?;
     eventually(TIMEOUT, "most pairs have no link", || {
         let links: usize = hosts.iter().map(|host| Ok(linked_names(host)?.len())).sum::<Result<_>>()?;
-        ensure!(links < NODES * NODES * 2 / 3, "{links} ends of links");
+        ensure!(links <= 18 * NODES, "{links} ends of links");
         println!("{NODES} agents have all routes and {} links after {:.1?}", links / 2, start.elapsed());
         Ok(())
     })

@@ -79,8 +79,10 @@ fn timed_large_mesh_has_few_links_and_finds_other_paths_where_vxlan_fails() {
         println!("{}", json!({ "peers": nodes, "rows": [row] }));
         check_idle_load(&hosts)?;
         eventually(TIMEOUT, "most pairs have no link, and that is no problem", || {
+            // Each round starts a program per node, which takes the processors from the agents.
+            pause(Duration::from_secs(2));
             let links: usize = hosts.iter().map(|host| Ok(linked_names(host)?.len())).sum::<Result<_>>()?;
-            ensure!(links < nodes * nodes * 2 / 3, "{links} ends of links");
+            ensure!(links <= 18 * nodes, "{links} ends of links");
             let problems = hosts[0].status(&[])?["problems"].clone();
             // The only one is the warning of --open-to-anyone.
             ensure!(problems.as_array().is_some_and(|all| all.len() == 1), "{problems}");

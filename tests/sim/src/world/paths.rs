@@ -100,6 +100,24 @@ impl World {
         self.trace_path(from, to, self.path(from, to)?)
     }
 
+    /// Returns whether the tables of relays lead such a packet to a node that it has passed.
+    #[must_use]
+    pub fn has_loop(&self, from: NodeIndex, to: NodeIndex) -> bool {
+        let relay = |path: Path| match path.via {
+            Via::Direct => None,
+            Via::Relay(hop) => self.node_of(hop),
+        };
+        let first = self.path(from, to).and_then(relay);
+        let mut relays = std::iter::successors(first, |&at| relay(self.relay_path(at, to)?));
+        relays.nth(self.nodes().len()).is_some()
+    }
+
+    /// Returns the path on which a relay forwards frames to a node.
+    fn relay_path(&self, at: NodeIndex, to: NodeIndex) -> Option<Path> {
+        let (snapshot, peer) = (self.machines[at].agent.as_ref()?.snapshot.as_ref()?, self.name_of(to));
+        Some(snapshot.table.relay_routes.iter().find(|route| route.peer == peer)?.path)
+    }
+
     /// Returns the last published peers without a link.
     #[must_use]
     pub fn unlinked(&self, at: NodeIndex) -> Vec<NodeIndex> {
@@ -215,13 +233,12 @@ impl World {
             let arrives = self.can_reach(at, next)
                 && !self.blocked.contains(&(at, next, path.method))
                 && (path.method != Method::FastDp || self.accepts_vxlan(next, at));
-            let snapshot = self.machines[next].agent.as_ref().filter(|_| arrives)?.snapshot.as_ref()?;
+            self.machines[next].agent.as_ref().filter(|_| arrives)?.snapshot.as_ref()?;
             nodes.push(next);
             if next == to {
                 return Some(nodes);
             }
-            let peer = self.name_of(to);
-            path = snapshot.table.relay_routes.iter().find(|route| route.peer == peer)?.path;
+            path = self.relay_path(next, to)?;
         }
         None
     }
