@@ -6,15 +6,13 @@ use std::env::var_os;
 use std::path::PathBuf;
 use std::process::Command;
 
-const SCRIPT: &str = concat!("-T", env!("CARGO_MANIFEST_DIR"), "/rare.ld");
-
 fn main() {
     println!("cargo::rerun-if-changed=rare.ld");
     if var_os("PROFILE").is_none_or(|profile| profile != "release") {
         return;
     }
-    if can_link_with_script() == Some(true) {
-        println!("cargo::rustc-link-arg-bins={SCRIPT}");
+    if let Some(argument) = script_argument() {
+        println!("cargo::rustc-link-arg-bins={argument}");
     } else {
         println!(
             "cargo::warning=the linker refuses rare.ld, so the agent will take more memory; GNU ld and LLD accept it"
@@ -22,13 +20,16 @@ fn main() {
     }
 }
 
-/// Links an empty program with cargo's settings. Returns `None` if the compiler cannot be run.
-fn can_link_with_script() -> Option<bool> {
-    let source = PathBuf::from(var_os("OUT_DIR")?).join("empty.rs");
+/// Returns the linker's argument for the script. `None` if an empty program cannot be linked with it.
+fn script_argument() -> Option<String> {
+    // Cargo corrects paths in this folder when the checkout moves.
+    let script = PathBuf::from(var_os("OUT_DIR")?).join("rare.ld");
+    std::fs::write(&script, include_str!("rare.ld")).ok()?;
+    let (argument, source) = (format!("-T{}", script.display()), script.with_file_name("empty.rs"));
     std::fs::write(&source, "fn main() {}").ok()?;
     let mut rustc = Command::new(var_os("RUSTC")?);
     rustc.arg(&source).arg("-o").arg(source.with_extension("")).arg("--target").arg(var_os("TARGET")?);
     rustc.args(var_os("CARGO_ENCODED_RUSTFLAGS")?.to_str()?.split_terminator('\x1f'));
     rustc.args(var_os("RUSTC_LINKER").map(|linker| format!("-Clinker={}", linker.display())));
-    Some(rustc.arg(format!("-Clink-arg={SCRIPT}")).status().ok()?.success())
+    rustc.arg(format!("-Clink-arg={argument}")).status().ok()?.success().then_some(argument)
 }
