@@ -54,7 +54,7 @@ impl Device {
     }
 }
 
-/// Returns whether the node has a pod that has sent or received so many packets. Unlike a request by netlink, this does not wait for the
+/// Returns whether the node has a pod that has sent or received at least `min_packets`. Unlike a request by netlink, this does not wait for the
 /// kernel's lock for links.
 pub(crate) fn has_port_with(min_packets: u64) -> io::Result<bool> {
     for line in BufReader::new(File::open("/proc/thread-self/net/dev")?).split(b'\n') {

@@ -44,7 +44,7 @@ use self::programs::Programs;
 /// No flow is busy before a pod has had so many packets. `bpf/cache.c` has the same constant.
 const BUSY_PACKETS: u64 = 64;
 
-/// How long a node without such a pod waits before it loads the programs. That takes about 50 ms of processor time and the kernel's
+/// How long a node without a busy pod waits before it loads the programs. That takes about 50 ms of processor time and the kernel's
 /// lock for links. A new node needs both to join the mesh and to attach its first pods.
 const LOAD_DELAY: Duration = Duration::from_secs(60);
 

@@ -135,7 +135,7 @@ pub fn is_link_up(socket: BorrowedFd<'_>, name: &str) -> io::Result<bool> {
     Ok(i32::from(unsafe { request.ifr_ifru.ifru_flags }) & libc::IFF_UP != 0)
 }
 
-/// Returns the index of the network interface `name`, or the error ENODEV. It waits as little as [`link_mtu`].
+/// Returns the index of the network interface `name`, or ENODEV if it is missing. Does not wait for the kernel's lock for links.
 ///
 /// This binds a socket to the interface. With the usual ioctl, the kernel runs `modprobe` for each missing name (`dev_load`).
 pub fn link_index(name: &str) -> io::Result<u32> {

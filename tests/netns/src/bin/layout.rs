@@ -75,7 +75,7 @@ fn functions_by_address(symbols: &str) -> BTreeMap<&str, Function<'_>> {
     functions
 }
 
-/// Returns the profiles of three agents that found a mesh, and have pods with traffic. Each has its own role in the mesh.
+/// Returns the profiles of three agents that form a mesh, and have pods with traffic. Each has its own role in the mesh.
 fn profile_agents(lab: &Lab) -> Result<String> {
     let hosts = [lab.host("a")?, lab.host("b")?, lab.host("c")?];
     let file = |name: &str| lab.scratch().join(format!("{name}.callgrind"));

@@ -370,9 +370,11 @@ fn bypass_tracking(pair: &Pair, mebibytes: u64) -> Result<(TcpStream, TcpStream)
         Ok(())
     };
     eventually(TIMEOUT, "the stream is cached", || {
-        let before = counter(a, "ordinary")?;
-        send(SAMPLE)?;
-        ensure!(counter(a, "ordinary")? - before < SAMPLE / 4);
+        for host in &pair.hosts {
+            let before = counter(host, "ordinary")?;
+            send(SAMPLE)?;
+            ensure!(counter(host, "ordinary")? - before < SAMPLE / 4);
+        }
         Ok(())
     })?;
     send(mebibytes * 16)?;
@@ -569,7 +571,7 @@ fn timed_kernels_of_debian_12_and_13_accept_the_programs() {
         agent=$!
         modprobe veth
         unshare -n sleep 600 &
-        send() {{ ping -q -A -c 70 -w 5 $(echo $1 | cut -d/ -f1); }}
+        send() {{ ping -q -A -c 70 -w 2 $(echo $1 | cut -d/ -f1) || true; }}
         for second in $(seq 40); do address=$(weave attach $!) && send $address && is_decided && echo DECIDED && break; sleep 1; done
         ifconfig missing
         weave status",

@@ -117,7 +117,7 @@ metrics! {
     REPAIRS = Weave Counter "weave_node_repairs" ["object"]
         "Number of kernel objects that were changed or missing and have been restored.";
     DROPS = Weave Counter "weave_dropped_packets" ["reason"] "Number of packets that this node dropped.";
-    CACHE_ENABLED = Weave Gauge "weave_flow_cache_enabled" [] "1 if the flow cache works.";
+    CACHE_ENABLED = Weave Gauge "weave_flow_cache_enabled" [] "1 unless the flow cache is off or has failed.";
     CACHED_FLOWS = Weave Gauge "weave_flow_cache_flows" [] "Number of flows in the flow cache.";
     CACHED_PACKETS = Weave Counter "weave_flow_cache_packets" [] "Number of packets that the flow cache forwarded.";
 

@@ -47,7 +47,7 @@ fn timed_too_many_busy_flows_lose_no_packet_and_are_reported() {
         let receiver = pair.other.ns().enter(|| UdpSocket::bind(to))??;
         receiver.set_read_timeout(Some(TIMEOUT))?;
         let open = || (0..FLOWS).map(|_| UdpSocket::bind("0.0.0.0:0")).collect::<Result<Vec<_>, _>>();
-        // A lost packet takes the whole time.
+        // If a packet is lost, the receiver waits for TIMEOUT, and no further attempt follows.
         eventually(TIMEOUT, "the status names the limit", || {
             for sender in pair.one.ns().enter(open)??.iter().cycle().take(100 * FLOWS) {
                 sender.send_to(&[0], to).and_then(|_| receiver.recv(&mut [0]))?;

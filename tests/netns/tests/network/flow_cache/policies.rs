@@ -15,7 +15,7 @@ use super::*;
 const COLOURS: [&str; 3] = ["red", "green", "blue"];
 const PODS: usize = 4;
 const ROUNDS: usize = 16;
-/// Time limit for a change. Shorter than a permit, whose end would hide a lease that never ends.
+/// Time limit for a change. It is shorter than a permit, so the leases must end by themselves.
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(6);
 
 /// Two nodes, their pods, and a flow from each pod to each other.
