@@ -93,9 +93,10 @@ chaos: tools build ## run five nodes through ten minutes of random faults, and c
 	@cargo run $(LOCKED) --quiet -p weave-netns --bin chaos -- $(DURATION) $(SEED)
 
 # Cargo takes the last commit, not the files of the clone. It reuses the dependencies that `make build` has compiled.
-test-install: build test-programs ## install the last commit with `cargo install`, and follow the README with it (root)
+# With COMPILED, another folder that has them, it does not wait for that build.
+test-install: $(if $(COMPILED),,build) test-programs ## install the last commit with `cargo install`, and follow the README with it (root)
 	clone=$$PWD && outside=$$(mktemp -d) && trap 'rm -rf "$$outside"' EXIT && \
-	tests/copy-dependencies.sh target/release "$$outside/target/release" && \
+	tests/copy-dependencies.sh "$(or $(COMPILED),target/release)" "$$outside/target/release" && \
 	(cd "$$outside" && AWS_LC_SYS_NO_JITTER_ENTROPY=1 cargo install --locked --root . --target-dir target --git "file://$$clone" $(PROGRAMS)) && \
 	WEAVE_BIN_DIR="$$outside/bin" cargo test $(LOCKED) --workspace --test operator readme::
 
