@@ -121,11 +121,16 @@ pub fn ping(from: &Netns, address: impl Into<IpAddr>) -> Result<()> {
 }
 
 /// As [`ping`], with a packet of `size` bytes that must not be fragmented. If a router refuses the packet, its ICMP
-/// message is part of the error.
+/// message is part of the error. The sender would refuse such packets for ten minutes. It does so once, so a caller can wait for a
+/// path's MTU to grow.
 pub fn ping_sized(from: &Netns, address: impl Into<IpAddr>, size: u32) -> Result<()> {
     let address = address.into();
-    let payload = size.saturating_sub(if address.is_ipv4() { 28 } else { 48 });
-    from.run(&format!("ping -n -c 1 -W 1 -M do -s {payload} {address}")).map(drop)
+    let (headers, family) = if address.is_ipv4() { (28, "-4") } else { (48, "-6") };
+    let result = from.run(&format!("ping -n -c 1 -W 1 -M do -s {} {address}", size.saturating_sub(headers)));
+    if result.as_ref().is_err_and(|error| format!("{error:#}").contains("too long")) {
+        from.ip(&format!("{family} route flush cache"))?;
+    }
+    result.map(drop)
 }
 
 /// Reaches a server by ping, TCP and UDP, and returns the answer by TCP.

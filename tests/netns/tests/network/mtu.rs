@@ -148,6 +148,9 @@ fn changes(lab: &Lab, path: PathKind) -> Result<()> {
     eventually(timeout, "a jumbo frame arrives", || {
         probe::ping_sized(new.ns(), far.address(), JUMBO - overhead(path).end())
     })?;
+    eventually(TIMEOUT, "an old pod sends a packet that was too large", || {
+        probe::ping_sized(pair.one.ns(), pair.other.address(), SMALL)
+    })?;
     pair.transfer(1 << 20)?;
     run()?;
     let report = flow.finish()?;
