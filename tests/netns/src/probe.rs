@@ -121,8 +121,8 @@ pub fn ping(from: &Netns, address: impl Into<IpAddr>) -> Result<()> {
 }
 
 /// As [`ping`], with a packet of `size` bytes that must not be fragmented. If a router refuses the packet, its ICMP
-/// message is part of the error. The sender would refuse such packets for ten minutes. It does so once, so a caller can wait for a
-/// path's MTU to grow.
+/// message is part of the error. Linux then caches the path MTU for ten minutes. A refusal by that cache flushes it, so a
+/// caller can wait for the MTU to grow.
 pub fn ping_sized(from: &Netns, address: impl Into<IpAddr>, size: u32) -> Result<()> {
     let address = address.into();
     let (headers, family) = if address.is_ipv4() { (28, "-4") } else { (48, "-6") };
