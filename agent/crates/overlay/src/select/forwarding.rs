@@ -14,19 +14,26 @@ impl Overlay {
     /// Returns how every peer is reached. Equal knowledge gives equal tables.
     #[must_use]
     pub fn table(&self) -> ForwardingTable {
-        let peers = || self.peers.iter().map(|(&peer, state)| (peer, state));
-        ForwardingTable {
-            routes: peers().filter_map(|(peer, state)| self.route_to(peer, state).ok()).collect(),
-            vteps: peers().filter_map(|(peer, state)| self.vtep(peer, state)).collect(),
-            vxlan_from: self.vxlan_from(),
-            relay_routes: peers()
-                .filter_map(|(peer, state)| Some(RelayRoute { peer, path: relay_path(state)? }))
-                .collect(),
-            quic_requests: peers()
-                .filter_map(|(peer, state)| Some(QuicRequest { peer, immediate: state.quic_request? }))
-                .collect(),
-            is_large: peers().any(|(_, state)| state.info.is_sparse),
+        let mut table = ForwardingTable::default();
+        let (mut sources, mut encrypting) = (Vec::new(), BTreeSet::new());
+        for (&peer, state) in &self.peers {
+            table.routes.extend(self.route_to(peer, state).ok());
+            table.relay_routes.extend(relay_path(state).map(|path| RelayRoute { peer, path }));
+            table.quic_requests.extend(state.quic_request.map(|immediate| QuicRequest { peer, immediate }));
+            table.is_large |= state.info.is_sparse;
+            if self.requires_encryption(state) {
+                encrypting.extend(state.info.underlay);
+            } else if let Some(vtep) = self.vtep(peer, state) {
+                table.vteps.push(vtep);
+                sources.extend([vtep.underlay].into_iter().chain(state.vxlan_source));
+            }
         }
+        // An address that a peer reports must be trusted by this node. One that an encrypting peer also has is left out: both may
+        // be behind one router.
+        let is_trusted = |addr: &IpAddr| !self.encryption.required || self.encryption.trusts(*addr);
+        table.vxlan_from =
+            sources.into_iter().filter(|addr| is_trusted(addr) && !encrypting.contains(addr)).collect();
+        table
     }
 
     /// Returns the route to a peer's pods.
@@ -54,18 +61,7 @@ impl Overlay {
         let is_supported =
             self.own_features.has(Features::FASTDP) && state.info.features.has(Features::FASTDP);
         let (underlay, overlay) = (state.info.underlay?, state.info.overlay?);
-        (is_supported && !self.requires_encryption(state)).then_some(Vtep { peer, underlay, overlay })
-    }
-
-    /// Returns the addresses of all peers that may send VXLAN packets. An address that an encrypting peer also has is
-    /// left out: both may be behind one router. An address that a peer reports must be trusted by this node.
-    fn vxlan_from(&self) -> BTreeSet<IpAddr> {
-        let encrypting = self.peers.values().filter(|state| self.requires_encryption(state));
-        let excluded: BTreeSet<IpAddr> = encrypting.filter_map(|state| state.info.underlay).collect();
-        let is_trusted = |addr: &IpAddr| !self.encryption.required || self.encryption.trusts(*addr);
-        let senders = self.peers.iter().filter(|(peer, state)| self.vtep(**peer, state).is_some());
-        let addresses = senders.flat_map(|(_, state)| [state.info.underlay, state.vxlan_source]).flatten();
-        addresses.filter(|addr| is_trusted(addr) && !excluded.contains(addr)).collect()
+        is_supported.then_some(Vtep { peer, underlay, overlay })
     }
 
     pub(super) fn context(&self, state: &PeerState) -> SelectionContext<'_> {
