@@ -29,6 +29,7 @@ mod probing;
 mod report;
 mod schedule;
 mod selection;
+mod survey;
 mod traffic;
 
 pub use report::{PathReport, RejectedPath};
@@ -43,6 +44,7 @@ use weave_proto::peer::{EncryptionTerms, Features};
 use self::budget::Budget;
 use self::peer::{PathId, PeerState, TransportState};
 use self::probing::Timers;
+use self::survey::Survey;
 use self::traffic::TrafficSign;
 use crate::{
     EncryptionPolicy, Method, Path, PathChange, PeerInfo, Probe, ProbeReply, SavedPath, Transport,
@@ -93,8 +95,7 @@ pub struct Overlay {
     /// The best encrypted direct method to each peer that can relay.
     relays: BTreeMap<PeerName, Method>,
     timers: Timers,
-    /// When the next distant peer may get its first probe.
-    next_turn: Option<Instant>,
+    survey: Survey,
     needed_links: BTreeSet<PeerName>,
     /// The peers for which the result of [`Self::needs_session`] has changed.
     changed_sessions: BTreeSet<PeerName>,
@@ -134,7 +135,7 @@ impl Overlay {
             early: BTreeMap::new(),
             relays: BTreeMap::new(),
             timers: Timers::default(),
-            next_turn: None,
+            survey: Survey::default(),
             needed_links: BTreeSet::new(),
             changed_sessions: BTreeSet::new(),
             budget: Budget::new(),
@@ -219,6 +220,9 @@ impl Overlay {
             peers.remove(&name);
         }
         self.timers.set(name, None);
+        if let Some(since) = state.awaits_turn_since {
+            self.survey.remove(name, since);
+        }
         self.needed_links.remove(&name);
         self.relays.remove(&name);
         self.changed = true;
@@ -265,6 +269,9 @@ impl Overlay {
             .or_else(|| path.pmtu.on_reply(reply.nonce, reply.packet_len, in_use, now));
         if let Some(sent) = sent {
             path.health.on_reply(sent, now);
+            if id == PathId::FASTDP {
+                self.survey.on_reply(reply.peer);
+            }
             self.update_peer(reply.peer, now);
         }
     }
@@ -337,12 +344,13 @@ impl Overlay {
     /// Sends the probes that are due. The peer that has waited longest comes first.
     pub fn handle_timeout(&mut self, now: Instant) {
         self.timers.due(now).into_iter().for_each(|(_, peer)| self.update_peer(peer, now));
+        self.survey.take_turn(now).into_iter().for_each(|peer| self.update_peer(peer, now));
     }
 
     /// Returns when to call [`Self::handle_timeout`].
     #[must_use]
     pub fn poll_timeout(&self) -> Option<Instant> {
-        self.timers.next()
+        self.timers.next().into_iter().chain(self.survey.due()).min()
     }
 
     /// Returns the next output.

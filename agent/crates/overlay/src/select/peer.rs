@@ -120,8 +120,8 @@ pub(crate) struct PeerState {
     pub(super) failures: BTreeMap<PathId, u32>,
     /// Since when each other path proves that the peer's agent runs, although the path in use does not reply.
     pub(super) agent_proven_since: BTreeMap<PathId, Instant>,
-    /// When an idle peer of a large mesh gets its first probe of `fastdp`.
-    pub(super) turn: Option<Instant>,
+    /// Since when an idle peer of a large mesh waits for its first probe of `fastdp`.
+    pub(super) awaits_turn_since: Option<Instant>,
     /// Whether packets wait for a session if there is none.
     pub(super) is_on_demand: bool,
     /// Until when a distant peer needs a session because of its traffic.

@@ -7,7 +7,7 @@ use weave_proto::PeerName;
 
 use super::health::{Health, SuspectPolicy};
 use super::peer::{PathId, PathState, PeerState};
-use super::schedule::{DISTANT_PEER_DELAY, DISTANT_PEER_INTERVAL, ProbeRate};
+use super::schedule::ProbeRate;
 use super::{Output, Overlay};
 use crate::{Path, Probe};
 
@@ -67,12 +67,12 @@ struct LivenessProbing {
 impl Overlay {
     /// Sends the probes of one peer that are due, and sets its timer.
     pub(super) fn probe(&mut self, peer: PeerName, state: &mut PeerState, now: Instant) {
-        if self.rests(state, now) {
+        if self.rests(peer, state, now) {
             self.budget.remove_paths(std::mem::take(&mut state.probed_paths));
-            return self.timers.set(peer, state.turn.map(ProbeTimer::on_time));
+            return self.timers.set(peer, None);
         }
         let mut rates = state.probe_rates(now);
-        rates.retain(|(id, _)| *id != PathId::FASTDP || state.turn.is_none());
+        rates.retain(|(id, _)| *id != PathId::FASTDP || state.awaits_turn_since.is_none());
         let suspect_rate = if state.is_needed(now) { ProbeRate::Revalidate } else { ProbeRate::SuspectIdle };
         let suspect = SuspectPolicy {
             max_reply_wait: state.max_reply_wait(now),
@@ -97,7 +97,7 @@ impl Overlay {
                 timers.push(self.probe_size(peer, path_state, in_use, now));
             }
         }
-        timers.extend([state.session_until, state.turn].into_iter().flatten().map(ProbeTimer::on_time));
+        timers.extend(state.session_until.map(ProbeTimer::on_time));
         let at = timers.iter().map(|timer| timer.at).min();
         let wake = timers.iter().map(|timer| timer.wake).min();
         self.timers.set(peer, at.zip(wake).map(|(at, wake)| ProbeTimer { at, wake }));
@@ -105,28 +105,24 @@ impl Overlay {
 
     /// Returns whether a peer gets no probes. A distant one without traffic is probed once when its turn has come, so that its
     /// first packets find a path that works. A neighbour waits for its turn only with `fastdp`, because it may have to relay.
-    fn rests(&mut self, state: &mut PeerState, now: Instant) -> bool {
+    fn rests(&mut self, peer: PeerName, state: &mut PeerState, now: Instant) -> bool {
         let is_idle = state.info.is_sparse && !state.is_needed(now) && !state.needs_link(false, now);
-        let turn = state.turn.take();
+        let since = state.awaits_turn_since.take();
+        let has_turn = since.is_some_and(|since| !self.survey.remove(peer, since));
         let path = state.paths.get_mut(&PathId::FASTDP).map(Box::as_mut);
         let Some(PathState { health, pmtu, .. }) = path else { return false };
         if health.was_probed() {
             let is_proven = health.is_alive() && !health.has_unanswered() && pmtu.is_settled();
             return is_idle && state.info.is_distant && is_proven;
         }
-        if is_idle {
-            let turn = turn.unwrap_or_else(|| {
-                let turn = self.next_turn.unwrap_or(now).max(now + DISTANT_PEER_DELAY);
-                self.next_turn = Some(turn + DISTANT_PEER_INTERVAL);
-                turn
-            });
-            state.turn = Some(turn).filter(|turn| now < *turn);
+        if is_idle && !has_turn {
+            self.survey.add(peer, *state.awaits_turn_since.insert(since.unwrap_or(now)));
         }
-        if turn.is_some() {
+        if since.is_some() {
             // The time of waiting is no silence of the path.
             *health = Health::new(now);
         }
-        state.turn.is_some() && state.info.is_distant
+        state.awaits_turn_since.is_some() && state.info.is_distant
     }
 
     /// Sends a small probe if one is due.

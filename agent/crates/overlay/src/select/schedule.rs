@@ -96,12 +96,17 @@ pub(crate) const REGULAR_PERCENT: u32 = 83;
 /// Minimum delay until a refused probe is tried again, so that waiting peers are served in groups.
 pub(crate) const MIN_RETRY_DELAY: Duration = Duration::from_millis(50);
 
-/// The interval between the first probes of two idle peers of a large mesh. Their probes for size take half of [`SIZE_PROBE_LIMIT`].
-pub(crate) const DISTANT_PEER_INTERVAL: Duration = Duration::from_millis(40);
+/// The least interval between the first probes of two idle peers of a large mesh. Their probes for size take half of [`SIZE_PROBE_LIMIT`].
+pub(crate) const SURVEY_INTERVAL: Duration = Duration::from_millis(40);
 
-/// The delay of such a first probe. While a mesh starts, the other peer may not know this one yet, or be too busy to reply. All such pairs
-/// would then link or change their paths, and make each other busier.
-pub(crate) const DISTANT_PEER_DELAY: Duration = Duration::from_secs(30);
+/// The interval if the last of them gets no reply.
+pub(crate) const SURVEY_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// The delay of such probes after a new peer. While a mesh starts, the other peer may not know this one yet, or be too busy to reply.
+pub(crate) const SURVEY_DELAY: Duration = Duration::from_secs(30);
+
+/// Limits that delay while new peers keep coming.
+pub(crate) const MAX_SURVEY_DELAY: Duration = Duration::from_secs(120);
 
 // Liveness of one path.
 

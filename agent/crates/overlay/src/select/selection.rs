@@ -269,7 +269,7 @@ impl PeerState {
         let is_sound = |id: &PathId| {
             if is_patient {
                 // Before its turn, only `sleeve` shows whether UDP passes.
-                let probed = if self.turn.is_some() { &PathId::SLEEVE } else { id };
+                let probed = if self.awaits_turn_since.is_some() { &PathId::SLEEVE } else { id };
                 return !self.is_transport_down(*id) && !is_down(probed);
             }
             health(id).is_some_and(|health| {

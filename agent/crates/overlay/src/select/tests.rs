@@ -5,6 +5,7 @@ mod on_demand;
 mod probe_budget;
 mod properties;
 mod restart;
+mod survey;
 mod urgent_probes;
 
 use std::collections::BTreeMap;

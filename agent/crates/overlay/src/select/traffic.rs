@@ -139,7 +139,7 @@ impl PeerState {
     /// Returns whether the selected path may not work.
     fn is_selected_suspect(&self, now: Instant) -> bool {
         let Some(selected) = self.selected else { return true };
-        let Some(state) = self.paths.get(&selected.id).filter(|_| self.turn.is_none()) else {
+        let Some(state) = self.paths.get(&selected.id).filter(|_| self.awaits_turn_since.is_none()) else {
             // The kernel may forward by fastdp although it cannot be probed.
             return selected.id.is_encrypted() || self.is_transport_down(selected.id);
         };
