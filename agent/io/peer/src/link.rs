@@ -43,6 +43,10 @@ const REFUSAL_TIMEOUT: Duration = Duration::from_millis(500);
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 /// Maximum number of bytes read from the stream before the frame's header is checked.
 const READ_SIZE: usize = 16 * 1024;
+/// After [news](super::send_queue), the next ones wait for this multiple of what load adds to the link's round trip. So busy nodes
+/// get fewer and larger messages, and distance alone delays nothing.
+const NEWS_PAUSE_FACTOR: u32 = 8;
+const MAX_NEWS_PAUSE: Duration = Duration::from_secs(2);
 
 /// The label of secrets that are exported for the data plane (RFC 8446, section 7.5).
 pub(super) const EXPORT_LABEL: &[u8] = b"EXPORTER-weave-sleeve";
@@ -98,6 +102,28 @@ impl LinkHandle {
         let mut secret = [0; 32];
         self.connection.export_keying_material(&mut secret, EXPORT_LABEL, context).ok()?;
         Some(secret)
+    }
+
+    /// Waits for the next message to send. News wait until `pause_end`, and set it anew.
+    async fn next_message(&self, pause_end: &mut Instant) -> Message {
+        loop {
+            let now = Instant::now();
+            let (had_news, message, has_news) = {
+                let mut queue = lock(&self.queue);
+                (queue.has_news(), queue.pop_next(*pause_end <= now), queue.has_news())
+            };
+            if had_news && !has_news {
+                let delay = self.connection.rtt().saturating_sub(self.connection.min_rtt());
+                *pause_end = now + (delay * NEWS_PAUSE_FACTOR).min(MAX_NEWS_PAUSE);
+            }
+            if let Some(message) = message {
+                return message;
+            }
+            tokio::select! {
+                () = self.queued.notified() => {}
+                () = sleep_until(*pause_end), if has_news => {}
+            }
+        }
     }
 
     /// Waits until [`close`](Self::close) is called.
@@ -293,12 +319,9 @@ impl MessageWriter {
 
     /// Writes the queued messages and waits for more.
     async fn run(&mut self, handle: &LinkHandle) -> LinkEnd {
+        let mut pause_end = Instant::now();
         loop {
-            let next = lock(&handle.queue).pop();
-            let Some(message) = next else {
-                handle.queued.notified().await;
-                continue;
-            };
+            let message = handle.next_message(&mut pause_end).await;
             let frame = match self.encoder.encode(&message) {
                 Ok(frame) => frame,
                 Err(error) => {

@@ -21,6 +21,8 @@
 //!
 //! They are sent in this order: first requests that a pod may wait for, then the ring, new pods, the topology, the directory, and
 //! queries of the operator. `Directed` messages cannot block the others for long, because each is a reply or is repeated only after seconds.
+//!
+//! Donations and the versions of records and listings are *news*. A link can hold them back, so that one message has more of them.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -107,12 +109,12 @@ impl DirectoryQueue {
         }
     }
 
-    fn pop(&mut self) -> Option<DirectoryMessage> {
+    fn pop(&mut self, with_news: bool) -> Option<DirectoryMessage> {
         if !self.wanted.is_empty() {
             Some(DirectoryMessage::Request(std::mem::take(&mut self.wanted).into_iter().collect()))
         } else if let Some((_, listing)) = self.listings.pop_first() {
             Some(DirectoryMessage::Listing(listing))
-        } else if !self.news.is_empty() {
+        } else if with_news && !self.news.is_empty() {
             Some(DirectoryMessage::News(std::mem::take(&mut self.news).into_values().collect()))
         } else {
             self.summary.take().map(DirectoryMessage::Summary)
@@ -159,6 +161,15 @@ impl SendQueue {
 
     /// Removes and returns the next message.
     pub fn pop(&mut self) -> Option<Message> {
+        self.pop_next(true)
+    }
+
+    pub(super) fn has_news(&self) -> bool {
+        !(self.donations.is_empty() && self.news.is_empty() && self.directory.news.is_empty())
+    }
+
+    /// Does the same as [`Self::pop`], but may leave the news in the queue.
+    pub(super) fn pop_next(&mut self, with_news: bool) -> Option<Message> {
         let terms = self.terms.take().map(Message::Terms);
         terms
             .or_else(|| self.vxlan_source.take().map(Message::VxlanSource))
@@ -169,8 +180,8 @@ impl SendQueue {
             .or_else(|| self.routed.pop_front().map(Message::Routed))
             .or_else(|| self.ipam.take().map(Message::Ipam))
             .or_else(|| {
-                let donations: Vec<_> = std::mem::take(&mut self.donations).into_iter().collect();
-                (!donations.is_empty()).then_some(Message::Donations(donations))
+                (with_news && !self.donations.is_empty())
+                    .then(|| Message::Donations(std::mem::take(&mut self.donations).into_iter().collect()))
             })
             .or_else(|| self.announcements.pop_front().map(Message::PodAddresses))
             .or_else(|| (!self.records.is_empty()).then(|| Message::Topology(self.pop_records())))
@@ -179,12 +190,12 @@ impl SendQueue {
                 (!names.is_empty()).then_some(Message::RecordRequest(names))
             })
             .or_else(|| {
-                let versions: Vec<_> = std::mem::take(&mut self.news).into_values().collect();
-                (!versions.is_empty()).then_some(Message::News(versions))
+                (with_news && !self.news.is_empty())
+                    .then(|| Message::News(std::mem::take(&mut self.news).into_values().collect()))
             })
             .or_else(|| self.digest.take().map(Message::Digest))
             .or_else(|| self.summary.take().map(Message::Summary))
-            .or_else(|| self.directory.pop().map(Message::Directory))
+            .or_else(|| self.directory.pop(with_news).map(Message::Directory))
             .or_else(|| self.pop_query().map(Message::Query))
     }
 

@@ -8,6 +8,21 @@ use weave_proto::{Nickname, PeerUid};
 use super::*;
 
 #[test]
+fn news_that_are_held_back_add_up_and_delay_no_request() {
+    let version = |peer| RecordDigest { name: name(peer), uid: PeerUid(1), version: RecordVersion(1) };
+    for news in [Message::News, |versions| Message::Directory(DirectoryMessage::News(versions))] {
+        let mut queue = SendQueue::default();
+        queue.push(news(vec![version(1)]));
+        queue.push(Message::RecordRequest(vec![name(3)]));
+        assert_eq!(queue.pop_next(false), Some(Message::RecordRequest(vec![name(3)])));
+        assert_eq!((queue.pop_next(false), queue.has_news()), (None, true));
+
+        queue.push(news(vec![version(2)]));
+        assert_eq!((queue.pop(), queue.has_news()), (Some(news(vec![version(1), version(2)])), false));
+    }
+}
+
+#[test]
 fn newest_record_of_each_peer_is_kept() {
     let mut queue = SendQueue::default();
     queue.push(Message::Topology(vec![record(1, 5, 0), record(2, 1, 0)]));
