@@ -115,7 +115,7 @@ impl LoneRouter {
             }
             self.version += 1;
             self.receive(Message::Topology(vec![self.record(from)]));
-            self.run_for(Duration::from_millis(200));
+            self.run_for(Duration::from_millis(500));
         }
     }
 

@@ -31,7 +31,7 @@ const NEWS_INTERVAL: Duration = Duration::from_millis(20);
 const LARGE_NEWS_INTERVAL: Duration = Duration::from_millis(200);
 
 /// How long a requested record may take. Then the next neighbour that announces it is asked, too.
-const REQUEST_TIMEOUT: Duration = Duration::from_millis(500);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Returns how many neighbours get a digest in each round. It grows with the logarithm of their number. So a difference is
 /// found within a few rounds in a mesh of any size.

@@ -17,7 +17,7 @@ use crate::routes::{Graph, RouteChanges};
 /// The minimum interval between two updates in a small mesh.
 pub(crate) const MIN_INTERVAL: Duration = Duration::from_millis(50);
 /// The same in a large mesh. After each update, the peers to dial are selected from all known ones.
-const LARGE_MIN_INTERVAL: Duration = Duration::from_millis(250);
+const LARGE_MIN_INTERVAL: Duration = Duration::from_millis(500);
 /// The minimum interval per link in a record. An update of all links takes a fraction of this.
 const INTERVAL_PER_LINK: Duration = Duration::from_micros(2);
 /// The number of links that are read in one step, which takes about a millisecond.

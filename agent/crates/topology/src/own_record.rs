@@ -35,7 +35,7 @@ const INTERVAL_PER_LINK: Duration = Duration::from_millis(5);
 /// The minimum interval between two versions in a large mesh, if the second only adds links to those of the first.
 const NEW_LINKS_INTERVAL: Duration = Duration::from_secs(2);
 /// The same if these links lead only to peers that are reachable through others.
-const SPARE_LINKS_INTERVAL: Duration = Duration::from_secs(8);
+const SPARE_LINKS_INTERVAL: Duration = Duration::from_secs(15);
 /// The minimum interval between two versions that differ only in the number of free addresses. Peers that need space compare
 /// numbers that differ by thousands, so an old number is good enough.
 const FREE_COUNT_INTERVAL: Duration = Duration::from_secs(5);

@@ -46,7 +46,7 @@ pub(crate) const MAX_SEARCH_PAUSE: Duration = Duration::from_secs(30);
 pub(crate) const DIAL_DELAY: Duration = Duration::from_secs(1);
 /// How long a peer adds no links to its first ones after the reachable peers have grown by an eighth. Each new one may
 /// change its neighbours in the ring, and each link changes two records.
-const GROWTH_PAUSE: Duration = Duration::from_secs(2);
+const GROWTH_PAUSE: Duration = Duration::from_secs(5);
 /// How long a peer keeps its sample while it reaches less than half of the mesh.
 const SAMPLE_LIFETIME: Duration = Duration::from_secs(60);
 

@@ -148,6 +148,16 @@ impl Topology {
 
     /// Does what is due at `now`.
     pub fn handle_timeout(&mut self, now: Instant) {
+        // The other timers are frequent while peers join, and do not by themselves change whom to dial.
+        let timers = [
+            Some(self.gossip.next_round()),
+            self.links.next_expiry(),
+            self.peers.next_expiry(),
+            self.connector.next_timeout(),
+        ];
+        if timers.into_iter().flatten().any(|at| at <= now) {
+            self.connector.invalidate();
+        }
         for link in self.links.take_expired(now) {
             let text = format!("there is another link between {} and {}", self.me(), link.peer());
             self.close(&link, Refusal { code: RefusalCode::Duplicate, text });
@@ -163,7 +173,6 @@ impl Topology {
             self.outputs.push_back(Output::Notify(Notice::PeerDeparted { peer, nickname }));
             self.deferred.changed.insert(peer);
         }
-        self.connector.invalidate();
         self.rejections.expire(now);
         if self.own.expire_duplicate(now) {
             self.outputs.push_back(Output::Notify(Notice::DuplicateIdentityGone));

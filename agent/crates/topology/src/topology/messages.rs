@@ -28,6 +28,9 @@ impl Topology {
     ) -> Result<(), RejectedGossip> {
         let mut result = Ok(());
         for record in records {
+            if self.is_replaced(&record, from) {
+                continue;
+            }
             let is_misnamed = (self.name_of)(&record.key) != record.name;
             let problem = validate(&record)
                 .or_else(|| is_misnamed.then_some("has a name that does not follow from its key"))

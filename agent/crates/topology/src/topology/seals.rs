@@ -33,6 +33,12 @@ impl Topology {
         true
     }
 
+    /// Returns whether `from` passes on a record whose peer has sealed a later one. It has no effect, so its seal needs no check.
+    pub(super) fn is_replaced(&self, record: &PeerRecord, from: PeerName) -> bool {
+        let known = self.peers.record(record.name).filter(|it| it.seal.is_some() && it.key == record.key);
+        record.name != from && known.is_some_and(|it| (it.uid, it.version) > (record.uid, record.version))
+    }
+
     /// Returns whether the record has a seal that its peer has not made.
     pub(super) fn is_forged(&self, record: &PeerRecord) -> bool {
         let is_known = self.peers.record(record.name) == Some(record) || record == self.own.record();

@@ -48,6 +48,15 @@ fn record_counts_only_with_the_seal_of_its_peer_once_seals_are_required() {
 }
 
 #[test]
+fn replaced_record_is_ignored_whatever_its_seal() {
+    let later = now() + Duration::from_secs(2);
+    let mut topology = chain(now());
+    assert_eq!(pass_on(&mut topology, sealed(record(3, 1, 5, &[2]), 3), later), (false, Some(5)));
+    assert_eq!(pass_on(&mut topology, sealed(record(3, 1, 4, &[]), 2), later), (false, Some(5)));
+    assert_eq!(pass_on(&mut topology, sealed(record(3, 1, 5, &[]), 2), later), (true, Some(5)));
+}
+
+#[test]
 fn record_without_a_seal_counts_until_then_and_is_fetched_again() {
     let later = now() + Duration::from_secs(2);
     let mut topology = chain(now());
