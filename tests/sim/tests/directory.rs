@@ -79,6 +79,16 @@ fn large_mesh_and_a_joiner_exchange_entries_within_seconds() {
     world.set_entries(joiner, entries("db"));
     wait(&mut world, 2000);
     assert_eq!([lacking(&world, 7, &entries("web")), lacking(&world, joiner, &entries("db"))], [[0; 0]; 2]);
+
+    let before = messages(&world);
+    for node in world.nodes() {
+        world.set_entries(node, entries("job"));
+        wait(&mut world, 10);
+    }
+    wait(&mut world, 2000);
+    assert!(world.nodes().all(|node| lacking(&world, node, &entries("job")).is_empty()));
+    let per_pair = (messages(&world) - before) as f64 / (61.0 * 60.0);
+    assert!(per_pair < 2.5, "{per_pair} messages per listing and receiver");
 }
 
 #[test]

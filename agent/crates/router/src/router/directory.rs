@@ -24,6 +24,8 @@ use crate::Output;
 
 /// The minimum interval between two listings that a peer sends. One has all containers that have started meanwhile.
 const PUBLISH_INTERVAL: Duration = Duration::from_millis(100);
+/// The minimum interval between two announcements in a large mesh. While containers start on many nodes, one message announces many.
+const LARGE_NEWS_INTERVAL: Duration = Duration::from_millis(500);
 /// The interval between two summaries. Links are reliable, so listings are rarely lost.
 const SUMMARY_INTERVAL: Duration = Duration::from_secs(10);
 /// The most names and groups of all other peers: two per pod of the largest Kubernetes cluster.
@@ -44,6 +46,9 @@ pub(crate) struct DirectoryState {
     is_unsent: bool,
     next_send: Instant,
     next_summary: Instant,
+    /// The versions to announce on each link.
+    news: BTreeMap<LinkId, BTreeMap<PeerName, RecordDigest>>,
+    next_news: Instant,
     /// The link that got the last summary.
     last_compared: Option<LinkId>,
     /// The links with agents that read the directory.
@@ -65,6 +70,8 @@ impl DirectoryState {
             is_unsent: false,
             next_send: now,
             next_summary: now + SUMMARY_INTERVAL,
+            news: BTreeMap::new(),
+            next_news: now,
             last_compared: None,
             readers: BTreeSet::new(),
             new_links: BTreeSet::new(),
@@ -91,7 +98,8 @@ impl DirectoryState {
     /// Returns when to call [`Router::sync_directory`].
     pub(crate) fn poll_timeout(&self) -> Option<Instant> {
         let summary = self.is_used().then_some(self.next_summary);
-        summary.into_iter().chain(self.is_unsent.then_some(self.next_send)).min()
+        let news = (!self.news.is_empty()).then_some(self.next_news);
+        [summary, news, self.is_unsent.then_some(self.next_send)].into_iter().flatten().min()
     }
 
     fn is_used(&self) -> bool {
@@ -144,7 +152,7 @@ impl Router {
         self.set_listed(self.me, Some(ListedPeer { listing, unreachable_since: None }));
     }
 
-    /// Sends what is due: all versions on new links, the own listing, and a summary.
+    /// Sends what is due: all versions on new links, the own listing, news, and a summary.
     pub(super) fn sync_directory(&mut self, now: Instant) {
         if !self.directory.new_links.is_empty() {
             for link in self.reading_links(&[]) {
@@ -161,6 +169,12 @@ impl Router {
         if self.directory.is_unsent && self.directory.next_send <= now {
             (self.directory.is_unsent, self.directory.next_send) = (false, now + PUBLISH_INTERVAL);
             self.reading_links(&[]).into_iter().for_each(|link| self.send_listing(link, self.me));
+        }
+        if !self.directory.news.is_empty() && self.directory.next_news <= now {
+            self.directory.next_news = now + LARGE_NEWS_INTERVAL * self.topology.is_large().into();
+            for (link, versions) in std::mem::take(&mut self.directory.news) {
+                self.send_directory(link, DirectoryMessage::News(versions.into_values().collect()));
+            }
         }
     }
 
@@ -249,7 +263,7 @@ impl Router {
         // The owner informs all its neighbours. `from` may have left some out, so they are informed again.
         let sender = self.topology.link_to(from).map(|(link, _)| link);
         for link in self.reading_links(&[owner]).into_iter().filter(|&link| Some(link) != sender) {
-            self.send_directory(link, DirectoryMessage::News(vec![version]));
+            self.directory.news.entry(link).or_default().insert(owner, version);
         }
         Ok(())
     }
