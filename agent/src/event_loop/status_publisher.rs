@@ -35,6 +35,9 @@ const BRIEF_INTERVAL: Duration = Duration::from_secs(5);
 /// The same while pods cannot be attached.
 const UNREADY_BRIEF_INTERVAL: Duration = Duration::from_secs(1);
 
+/// The same if only figures have changed. A caller that asks gets the newest.
+const BRIEF_FIGURES_INTERVAL: Duration = Duration::from_secs(15);
+
 /// Capacity of the queue of requests for the complete status. Further callers wait.
 const MAX_REQUESTS: usize = 64;
 
@@ -163,6 +166,7 @@ impl StatusPublisher {
         let is_awaited = || self.notes_changed || self.node.has_changed().unwrap_or(false);
         match (changed, self.figures_changed) {
             (false, false) => None,
+            (false, true) if self.is_brief && self.status.borrow().is_ready() => Some(BRIEF_FIGURES_INTERVAL),
             _ if self.is_brief && !(changed && is_awaited()) => {
                 Some(if self.status.borrow().is_ready() { BRIEF_INTERVAL } else { UNREADY_BRIEF_INTERVAL })
             }

@@ -27,6 +27,8 @@ use crate::store::Presence;
 
 /// How often the kernel's counters are read. Prometheus usually reads them every 15 s.
 const COUNTERS_INTERVAL: Duration = Duration::from_secs(10);
+/// The counters of the peers are read one interval later for so many peers. Those of 5,000 take a tenth of a second.
+const PEERS_PER_INTERVAL: usize = 1000;
 
 /// Bytes that an encrypted record adds to a packet, beyond those of VXLAN.
 const ENCRYPTION_OVERHEAD: u32 = weave_dataplane::driver::SLEEVE_EXTRA_OVERHEAD;
@@ -82,11 +84,15 @@ impl NodeSync {
         let mut health = self.node.watch_health();
         let mut bridge = self.node.watch_bridge();
         let mut interval = tokio::time::interval(COUNTERS_INTERVAL);
-        let (mut received, mut damaged) = (BTreeMap::new(), 0);
+        let (mut received, mut damaged, mut intervals) = (BTreeMap::new(), 0, 0);
         loop {
             tokio::select! {
                 changed = self.snapshots.changed() => match changed {
-                    Ok(()) => self.apply().await,
+                    // What this changes in the status has its own events.
+                    Ok(()) => {
+                        self.apply().await;
+                        continue;
+                    }
                     Err(_) => return,
                 },
                 Ok(()) = self.hidden.changed() => self.apply().await,
@@ -100,8 +106,11 @@ impl NodeSync {
                 }
                 // In a large mesh this takes milliseconds, in which no pod is attached.
                 _ = interval.tick() => {
-                    if let Ok(newest) = self.node.vxlan_traffic().await {
-                        received = newest;
+                    intervals += 1;
+                    if intervals > received.len() / PEERS_PER_INTERVAL
+                        && let Ok(newest) = self.node.vxlan_traffic().await
+                    {
+                        (received, intervals) = (newest, 0);
                         self.flow_cache.add_received(&mut received);
                     }
                     damaged = damaged_packets::count();
@@ -160,7 +169,7 @@ impl NodeSync {
             own_ranges: view.own_ranges,
             mtu,
             peers: peers(&view.table),
-            vxlan_from: view.table.vxlan_from.into_iter().collect(),
+            vxlan_from: view.table.vxlan_from.iter().copied().collect(),
             has_tun: self.has_tun,
             pods: view.pods.into_iter().chain(external_ports(&self.data_dir)).collect(),
             options: self.options.clone(),
@@ -235,7 +244,7 @@ fn pod_label(pod: &PodPort) -> String {
 /// Returns how the kernel reaches the peers of the forwarding table.
 fn peers(table: &ForwardingTable) -> Vec<PeerSpec> {
     let accepted = table.vteps.iter().filter(|vtep| table.vxlan_from.contains(&vtep.underlay));
-    let mut vteps: BTreeMap<PeerName, Vtep> = accepted.map(|vtep| (vtep.peer, *vtep)).collect();
+    let (mut vteps, mut without_route) = (accepted.copied().peekable(), Vec::new());
     // Most of these never get a session. The kernel is asked once for all of them.
     let on_demand = table.routes.iter().filter(|route| route.is_on_demand);
     let on_demand_mtu =
@@ -244,7 +253,8 @@ fn peers(table: &ForwardingTable) -> Vec<PeerSpec> {
         .routes
         .iter()
         .map(|route| {
-            let vtep = vteps.remove(&route.peer).map(|vtep| vtep.underlay);
+            without_route.extend(std::iter::from_fn(|| vteps.next_if(|vtep| vtep.peer < route.peer)));
+            let vtep = vteps.next_if(|vtep| vtep.peer == route.peer).map(|vtep| vtep.underlay);
             let uses_tun = route.path.is_encrypted();
             let of_devices = || {
                 let underlay = route.underlay?;
@@ -262,7 +272,7 @@ fn peers(table: &ForwardingTable) -> Vec<PeerSpec> {
         })
         .collect();
     // Peers without addresses, such as relays, receive probes.
-    peers.extend(vteps.into_values().map(|Vtep { peer, underlay, overlay }| PeerSpec {
+    peers.extend(without_route.into_iter().chain(vteps).map(|Vtep { peer, underlay, overlay }| PeerSpec {
         peer,
         underlay: Some(underlay),
         overlay,

@@ -81,7 +81,7 @@ fn peers_that_start_together_make_few_links_records_and_donations() {
 }
 
 #[test]
-fn many_joins_make_one_snapshot_per_second_and_all_routes() {
+fn many_joins_make_few_snapshots_and_all_routes() {
     let mut world = large_mesh();
     let before: Vec<u64> = world.nodes().map(|node| world.machine(node).snapshots).collect();
     for _ in 0..20 {
@@ -91,7 +91,7 @@ fn many_joins_make_one_snapshot_per_second_and_all_routes() {
     // The first peer is the donor. Its own addresses never wait.
     let counts: Vec<u64> = (1..PEERS).map(|node| world.machine(node).snapshots - before[node]).collect();
     let mean = counts.iter().sum::<u64>() / counts.len() as u64;
-    assert!(mean <= 11, "{counts:?}");
+    assert!(mean <= 8, "{counts:?}");
     assert!(world.run_to(SECOND / 10, 5 * SECOND, |world| world.has_routes(PEERS + 19)).is_some());
 }
 

@@ -1,6 +1,7 @@
 //! The state of this node for the kernel and the data plane.
 
 use std::net::IpAddr;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use weave_overlay::ForwardingTable;
@@ -24,7 +25,7 @@ pub struct NodeSnapshot {
     /// The ranges that this peer owns, in aligned blocks and ascending order.
     pub own_ranges: Vec<Cidr>,
     /// The routes to the other peers.
-    pub table: ForwardingTable,
+    pub table: Arc<ForwardingTable>,
     /// The ports of this node's pods that have an address of this peer. A change of only this list is not published.
     pub pods: Vec<PodPort>,
 }
@@ -32,10 +33,10 @@ pub struct NodeSnapshot {
 impl NodeSnapshot {
     /// Returns the forwarding table with the peers' ranges in both families.
     #[must_use]
-    pub fn dual_stack_table(&self) -> ForwardingTable {
-        let mut table = self.table.clone();
+    pub fn dual_stack_table(&self) -> Arc<ForwardingTable> {
+        let mut table = Arc::clone(&self.table);
         let Some(ipv6) = self.ipv6 else { return table };
-        for (route, original) in table.routes.iter_mut().zip(&self.table.routes) {
+        for (route, original) in Arc::make_mut(&mut table).routes.iter_mut().zip(&self.table.routes) {
             route.ranges.extend(original.ranges.iter().filter_map(|&range| ipv6.part(range)));
         }
         table

@@ -14,8 +14,8 @@ use crate::{Notice, Output, StoreOp};
 
 /// In a large mesh, changes of other peers make one snapshot in this time, after a burst of [`SNAPSHOT_BURST`]. Each costs a write to
 /// the disk, and time for each peer. While many peers join, there would be one for each message.
-const SNAPSHOT_INTERVAL: Duration = Duration::from_secs(1);
-const SNAPSHOT_BURST: u32 = 4;
+const SNAPSHOT_INTERVAL: Duration = Duration::from_secs(2);
+const SNAPSHOT_BURST: u32 = 3;
 
 impl Router {
     /// Returns when changes of other peers may be published. `None` if there are none, or they need not wait.
@@ -183,7 +183,7 @@ impl Router {
         let is_same = |old: &NodeSnapshot| {
             (old.address, &old.extra_addresses, &old.own_ranges) == (address, &extra_addresses, &own_ranges)
                 && old.ipv6 == ipv6
-                && table.as_ref().is_none_or(|table| *table == old.table)
+                && table.as_ref().is_none_or(|table| *table == *old.table)
         };
         if self.snapshot.as_ref().is_some_and(is_same) {
             return;
@@ -194,7 +194,7 @@ impl Router {
             address,
             extra_addresses,
             own_ranges,
-            table: table.unwrap_or_else(|| self.overlay.table()),
+            table: table.unwrap_or_else(|| self.overlay.table()).into(),
             pods: self.ipam.allocations().filter_map(|allocation| allocation.port.clone()).collect(),
         };
         self.outputs.push_back(Output::Publish(Box::new(new.clone())));

@@ -33,6 +33,7 @@ mod vxlan_prober;
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use tokio::sync::mpsc;
@@ -60,7 +61,7 @@ pub use self::stats::tunnel_status;
 use self::traffic::{ActivePeers, SessionCounts, Traffic};
 pub use self::tunnel::Tunnel;
 pub use self::underlay_mtu::SLEEVE_EXTRA_OVERHEAD;
-use self::underlay_mtu::{REFRESH_INTERVAL, UnderlayMtu};
+use self::underlay_mtu::UnderlayMtu;
 use self::vxlan_prober::{ReceivedProbe, VxlanProber};
 use super::sleeve::{Egress, Event, PeerConfig};
 
@@ -139,7 +140,7 @@ pub enum DriverCommand {
     /// Sends a probe.
     Probe(Probe),
     /// Replaces the forwarding table.
-    Table(ForwardingTable),
+    Table(Arc<ForwardingTable>),
 }
 
 /// An event from the driver.
@@ -179,9 +180,10 @@ pub struct Driver {
     quic: Option<QuicDialer>,
     quic_connector: QuicConnector<TunnelConnection>,
     probers: [VxlanProber; 2],
-    table: ForwardingTable,
+    table: Arc<ForwardingTable>,
     pending_probes: BTreeMap<u64, (Probe, Instant)>,
     reported_transports: BTreeMap<(PeerName, weave_overlay::Transport), TransportEvent>,
+    reported_vxlan: publish::ReportedVxlan,
     engine_peers: Vec<PeerConfig>,
     /// Whether changes have to be published.
     is_dirty: bool,
@@ -230,9 +232,10 @@ impl Driver {
             quic,
             quic_connector: QuicConnector::default(),
             probers,
-            table: ForwardingTable::default(),
+            table: Arc::default(),
             pending_probes: BTreeMap::new(),
             reported_transports: BTreeMap::new(),
+            reported_vxlan: publish::ReportedVxlan::default(),
             engine_peers: Vec::new(),
             is_dirty: false,
             underlay: UnderlayMtu::default(),
@@ -459,7 +462,7 @@ impl Driver {
         self.offer(now);
         self.run_quic_actions(now);
         self.start_handshakes(now);
-        if now >= self.underlay_checked + REFRESH_INTERVAL {
+        if now >= self.underlay_checked + self.underlay.refresh_interval() {
             self.underlay_checked = now;
             self.underlay.invalidate();
         }
@@ -477,7 +480,7 @@ impl Driver {
         };
         let sessions = self.sessions.all().filter_map(|(index, peer)| Some((index, peer, counts(index)?)));
         let ActivePeers { mut sent, received, relayed } =
-            self.traffic.sample(sessions, !self.table.vteps.is_empty(), now);
+            self.traffic.sample(sessions, self.table.vteps.len(), now);
         // Both peers must keep a session on demand, even if only one of them sends.
         sent.extend(received.into_iter().filter(|&peer| self.table.is_on_demand(peer)));
         self.on_traffic(sent);

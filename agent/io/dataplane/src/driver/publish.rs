@@ -1,9 +1,10 @@
 //! Publishes the driver's state: peers to the engine, transport events to the router.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
 use std::time::Instant;
 
-use weave_overlay::{Method, Path, Transport, TransportEvent, Via};
+use weave_overlay::{Method, Path, PeerRoute, Transport, TransportEvent, Via};
 use weave_proto::PeerName;
 use weave_proto::peer::{Message, VxlanSource};
 use weave_sleeve::header::OVERHEAD;
@@ -16,6 +17,16 @@ use crate::sleeve::{Egress, NextHop, PeerConfig, SendVia};
 
 /// Assumed size of the largest packet if the MTU is unknown: the minimum MTU of IPv6, minus the largest overhead.
 pub(super) const MIN_PACKET: u32 = 1280 - 100;
+
+const FASTDP: Transport = Transport::Direct(Method::FastDp);
+
+/// What the last reports about `fastdp` were made from. They change rarely, and take time for each peer.
+#[derive(Default)]
+pub(super) struct ReportedVxlan {
+    /// Each peer and its underlay address, sorted.
+    peers: Vec<(PeerName, IpAddr)>,
+    devices: [Option<Result<(), String>>; 2],
+}
 
 impl Driver {
     /// Requests [`Self::publish_changes`] before the next wait.
@@ -41,21 +52,41 @@ impl Driver {
         }
         // Forget what was reported about peers that are gone. If they return, it is reported again.
         let with_session = self.session_peers();
-        let vteps: BTreeSet<PeerName> = self.table.vteps.iter().map(|vtep| vtep.peer).collect();
-        self.reported_transports.retain(|(peer, transport), _| match transport {
-            Transport::Direct(Method::FastDp) => vteps.contains(peer),
-            Transport::Direct(Method::Sleeve | Method::Quic) | Transport::Relay => {
-                with_session.contains(peer)
-            }
-        });
+        self.reported_transports
+            .retain(|(peer, transport), _| *transport == FASTDP || with_session.contains(peer));
+        self.report_vxlan();
+    }
+
+    /// Reports the state of `fastdp` for the peers whose address, device or MTU may have changed.
+    fn report_vxlan(&mut self) {
+        let peers: Vec<_> = self.table.vteps.iter().map(|vtep| (vtep.peer, vtep.underlay)).collect();
+        let (last, devices) = (std::mem::take(&mut self.reported_vxlan), self.ready());
+        let concerns_all = self.underlay.take_invalidated() || devices != last.devices;
+        for (peer, _) in difference(&last.peers, &peers) {
+            self.reported_transports.remove(&(peer, FASTDP));
+        }
+        for (peer, underlay) in difference(&peers, if concerns_all { &[] } else { &last.peers }) {
+            let event = match devices[usize::from(underlay.is_ipv6())].clone() {
+                Some(Ok(())) => {
+                    let max_packet = self.underlay.max_packet(underlay) + SLEEVE_EXTRA_OVERHEAD;
+                    TransportEvent::Up { peer, transport: FASTDP, max_packet }
+                }
+                Some(Err(reason)) => TransportEvent::Down { peer, transport: FASTDP, reason },
+                None => continue,
+            };
+            self.report_transport(event);
+        }
+        self.reported_vxlan = ReportedVxlan { peers, devices };
     }
 
     fn build_engine_peers(&mut self) -> Vec<PeerConfig> {
-        let mut names = self.sessions.peers();
-        names.extend(self.table.routes.iter().map(|route| route.peer));
-        names.extend(self.table.relay_routes.iter().map(|forward| forward.peer));
+        // In a large mesh, most peers have only VXLAN.
+        let mut names = self.session_peers();
+        let is_needed = |route: &&PeerRoute| route.path.is_encrypted() || names.contains(&route.peer);
         let routes: BTreeMap<PeerName, _> =
-            self.table.routes.iter().map(|route| (route.peer, route)).collect();
+            self.table.routes.iter().filter(is_needed).map(|route| (route.peer, route)).collect();
+        names.extend(routes.keys());
+        names.extend(self.table.relay_routes.iter().map(|forward| forward.peer));
         let forwards: BTreeMap<PeerName, Path> =
             self.table.relay_routes.iter().map(|forward| (forward.peer, forward.path)).collect();
         let mut peers = Vec::with_capacity(names.len());
@@ -129,7 +160,7 @@ impl Driver {
         }
     }
 
-    /// Returns the present state of each transport to each peer.
+    /// Returns the present state of each encrypted transport to each peer.
     fn transport_events(&mut self) -> Vec<TransportEvent> {
         let mut events = Vec::new();
         for peer in self.session_peers() {
@@ -153,24 +184,11 @@ impl Driver {
                 });
             }
         }
-        let (with_session, ready) = (self.session_peers(), self.ready());
-        for vtep in &self.table.vteps {
-            let (peer, transport) = (vtep.peer, Transport::Direct(Method::FastDp));
-            let Some(ready) = &ready[usize::from(vtep.underlay.is_ipv6())] else { continue };
-            events.push(match ready {
-                Ok(()) => {
-                    let largest = self.underlay.max_packet(vtep.underlay) + SLEEVE_EXTRA_OVERHEAD;
-                    TransportEvent::Up { peer, transport, max_packet: largest }
-                }
-                Err(error) => {
-                    let reason = format!("cannot send VXLAN probes: {error}");
-                    TransportEvent::Down { peer, transport, reason }
-                }
-            });
-        }
-        let gone = self.reported_transports.keys().filter(|(peer, transport)| {
-            *transport != Transport::Direct(Method::FastDp) && !with_session.contains(peer)
-        });
+        let with_session = self.session_peers();
+        let gone = self
+            .reported_transports
+            .keys()
+            .filter(|(peer, transport)| *transport != FASTDP && !with_session.contains(peer));
         let reason = "no session with this peer".to_owned();
         events.extend(gone.map(|&(peer, transport)| TransportEvent::Down {
             peer,
@@ -182,10 +200,12 @@ impl Driver {
 
     /// Returns whether the VXLAN devices for IPv4 and IPv6 can be probed. `None` for a device without peers, and for one that
     /// is being created.
-    fn ready(&mut self) -> [Option<std::io::Result<()>>; 2] {
+    fn ready(&mut self) -> [Option<Result<(), String>>; 2] {
         [false, true].map(|six| {
             let vtep = self.table.vteps.iter().find(|vtep| vtep.underlay.is_ipv6() == six)?;
-            prober(&mut self.probers, vtep.underlay).readiness(self.table.is_large, Instant::now())
+            let ready =
+                prober(&mut self.probers, vtep.underlay).readiness(self.table.is_large, Instant::now())?;
+            Some(ready.map_err(|error| format!("cannot send VXLAN probes: {error}")))
         })
     }
 
@@ -222,5 +242,27 @@ impl Driver {
     pub(super) fn emit(&self, event: DriverEvent) {
         // Fails only if the agent is stopping.
         let _ = self.events.send(event);
+    }
+}
+
+/// Returns the items of one sorted list that another lacks.
+fn difference<T: Ord + Copy>(one: &[T], other: &[T]) -> impl Iterator<Item = T> {
+    let mut other = other.iter().peekable();
+    one.iter().copied().filter(move |item| {
+        while other.next_if(|it| *it < item).is_some() {}
+        other.next_if_eq(&item).is_none()
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn difference_agrees_with_that_of_bits() {
+        let list = |bits: u8| (0..4).filter(|bit| bits >> bit & 1 == 1).collect::<Vec<u8>>();
+        for (one, other) in (0..=255).map(|both| (both >> 4, both & 15)) {
+            assert_eq!(difference(&list(one), &list(other)).collect::<Vec<_>>(), list(one & !other));
+        }
     }
 }

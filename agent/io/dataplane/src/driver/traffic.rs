@@ -19,6 +19,9 @@ use weave_proto::PeerName;
 /// interval plus the two seconds after which a path with traffic is down.
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
 
+/// With more VXLAN peers, the kernel is asked only at every second sample. Its answer takes about 2 µs per peer.
+const MANY_PEERS: usize = 2000;
+
 /// How much earlier a sample may be taken if the driver is awake anyway.
 const EARLY: Duration = Duration::from_millis(300);
 
@@ -59,18 +62,20 @@ pub(super) struct Traffic {
     last_sample: Option<Instant>,
     kernel_request: Option<JoinHandle<KernelSample>>,
     kernel: Option<VxlanUsage>,
+    /// The time that the samples since the last request cover.
+    skipped: Duration,
     /// The counts of the last sample, by session.
     last_counts: BTreeMap<u32, SessionCounts>,
 }
 
 impl Traffic {
-    /// Takes a sample if one is due, and returns the peers with encrypted or relayed traffic. If `by_kernel` is true,
+    /// Takes a sample if one is due, and returns the peers with encrypted or relayed traffic. If there are `vxlan_peers`,
     /// it also starts a request to the kernel, whose result [`Self::kernel_sample`] returns. That needs a tokio
     /// runtime.
     pub(super) fn sample(
         &mut self,
         sessions: impl Iterator<Item = (u32, PeerName, SessionCounts)>,
-        by_kernel: bool,
+        vxlan_peers: usize,
         now: Instant,
     ) -> ActivePeers {
         if self.last_sample.is_some_and(|last_sample| now < last_sample + SAMPLE_INTERVAL - EARLY) {
@@ -80,8 +85,10 @@ impl Traffic {
             .last_sample
             .map_or(SAMPLE_INTERVAL, |last_sample| now.saturating_duration_since(last_sample));
         self.last_sample = Some(now);
-        if by_kernel && self.kernel_request.is_none() {
-            let kernel = self.kernel.take();
+        if self.kernel_request.is_some() || (vxlan_peers > MANY_PEERS && self.skipped.is_zero()) {
+            self.skipped += span;
+        } else if vxlan_peers > 0 {
+            let (kernel, span) = (self.kernel.take(), span + std::mem::take(&mut self.skipped));
             self.kernel_request =
                 Some(tokio::task::spawn_blocking(move || read_kernel(kernel, span + KERNEL_AGE_RESOLUTION)));
         }
@@ -147,7 +154,7 @@ mod tests {
                 (1, one, SessionCounts { sealed_records, opened_packets: 0, relayed: 0 }),
                 (2, other, SessionCounts { sealed_records: 0, opened_packets: sealed_records, relayed }),
             ];
-            traffic.sample(counts.into_iter(), false, start + Duration::from_secs(second))
+            traffic.sample(counts.into_iter(), 0, start + Duration::from_secs(second))
         };
         assert_eq!(look(0, 5, 500), ActivePeers::default(), "nothing to compare with");
         assert_eq!(look(1, 5, 500 + MAX_PROBE_FRAMES), ActivePeers::default());

@@ -12,7 +12,9 @@ use weave_proto::ports::vxlan_port;
 pub const SLEEVE_EXTRA_OVERHEAD: u32 = 10;
 
 /// How long the answers of the kernel are used.
-pub(super) const REFRESH_INTERVAL: Duration = Duration::from_secs(10);
+const REFRESH_INTERVAL: Duration = Duration::from_secs(10);
+/// The same per address, if that is longer. The kernel reports a device's new MTU by itself.
+const REFRESH_INTERVAL_PER_ADDRESS: Duration = Duration::from_millis(30);
 
 /// Caches MTU and source address by underlay address.
 #[derive(Debug, Default)]
@@ -20,9 +22,21 @@ pub(super) struct UnderlayMtu {
     max_packets: BTreeMap<IpAddr, u32>,
     sources: BTreeMap<IpAddr, Option<IpAddr>>,
     lookup: Option<mtu::UnderlayLookup>,
+    /// Whether no answer was forgotten since the last [`Self::take_invalidated`].
+    is_valid: bool,
 }
 
 impl UnderlayMtu {
+    /// Returns how often to call [`Self::invalidate`].
+    pub(super) fn refresh_interval(&self) -> Duration {
+        REFRESH_INTERVAL.max(REFRESH_INTERVAL_PER_ADDRESS * self.max_packets.len() as u32)
+    }
+
+    /// Returns whether an answer may have changed since the last call.
+    pub(super) const fn take_invalidated(&mut self) -> bool {
+        !std::mem::replace(&mut self.is_valid, true)
+    }
+
     /// Forgets all cached answers.
     pub(super) fn invalidate(&mut self) {
         *self = Self::default();
@@ -30,6 +44,7 @@ impl UnderlayMtu {
 
     /// Forgets the cached answers for one address.
     pub(super) fn invalidate_one(&mut self, at: IpAddr) {
+        self.is_valid = false;
         self.max_packets.remove(&at.to_canonical());
         self.sources.remove(&at.to_canonical());
     }
