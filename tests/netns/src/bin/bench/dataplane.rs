@@ -14,7 +14,8 @@ use weave_netns::measure::{self, Flood, Path};
 use weave_netns::ns::Netns;
 use weave_netns::reference::{self, ReferenceNode, ReferencePod};
 use weave_netns::settings::Settings;
-use weave_netns::{AgentOptions, Host, HostOptions, Lab, Pod};
+use weave_netns::wait::pause;
+use weave_netns::{AgentOptions, Host, HostOptions, Lab, Pod, probe};
 
 use crate::rows::{Goal, Row};
 
@@ -22,6 +23,8 @@ use crate::rows::{Goal, Row};
 pub(crate) const PERIOD: Duration = Duration::from_millis(700);
 /// How long a network is measured before the next one. Short, because other work slows a machine down for seconds at a time.
 const SLICE: Duration = Duration::from_millis(70);
+/// The time in which an agent notices traffic and loads its BPF programs.
+const LOAD_TIME: Duration = Duration::from_secs(3);
 /// The number of slices per network and round. The round's value is their mean.
 const SLICES: u8 = 10;
 /// The part of the hand-made network's speed that fastdp must reach where the flow cache cannot help.
@@ -153,6 +156,9 @@ impl WeaveNetwork {
         let nodes = [hosts[0].ns()?, hosts[1].ns()?];
         nodes.iter().try_for_each(|node| load_nat(node, UNIVERSE))?;
         add_service(&nodes[0], pods[1].address())?;
+        // An agent loads its BPF programs when a pod has traffic.
+        (0..100).try_for_each(|_| probe::send_udp(pods[0].ns(), pods[1].service(), b"x"))?;
+        pause(LOAD_TIME);
         Ok(Self { hosts, nodes, pods })
     }
 
