@@ -5,14 +5,13 @@ use std::process::{Command, Stdio};
 
 use serde_json::json;
 
-const FIGURES: [&str; 8] = [
+const FIGURES: [&str; 7] = [
     "sim_gossip_change_joins",
     "sim_change_joins",
-    "sim_router_memory",
-    "kernel_at_rest",
-    "kernel_memory",
+    "kernel_peer_removed",
+    "agent_mesh_memory",
     "cluster_memory",
-    "cluster_memory_at_rest",
+    "policies_memory",
     "agents_start",
 ];
 
@@ -32,9 +31,9 @@ fn report(names: &[&str], value: u32, goal: u32) -> std::io::Result<(Option<i32>
 
 #[test]
 fn missed_goal_or_missing_figure_fails_the_report() {
-    assert_eq!(report(&FIGURES, 50, 50).unwrap(), (Some(0), 0));
+    assert_eq!(report(&FIGURES, 75, 75).unwrap(), (Some(0), 0));
     assert_eq!(report(&FIGURES, 50, 49).unwrap(), (Some(1), FIGURES.len()));
-    assert_eq!(report(&FIGURES, 51, 51).unwrap(), (Some(1), 1), "three parts of an agent exceed 150 MB");
+    assert_eq!(report(&FIGURES, 76, 76).unwrap(), (Some(1), 1), "the parts of an agent exceed 150 MB");
     for missing in FIGURES {
         let others: Vec<_> = FIGURES.into_iter().filter(|&name| name != missing).collect();
         assert_eq!(report(&others, 1, 1).unwrap().0, Some(1), "{missing}");

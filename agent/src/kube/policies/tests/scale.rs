@@ -230,11 +230,15 @@ fn pods_are_in_memory_once_across_restarts_and_lists() {
     // The figures of `make scale`.
     let pods = variable("PODS").map_or(DEFAULT_PODS, |pods| pods.parse().unwrap());
     let rows = [
-        ("cluster_memory_at_rest", format!("an idle agent and the policies of {pods} pods"), kept),
-        ("cluster_memory", "the same during a list of pods".to_owned(), peak),
+        ("policies_memory", format!("the policies of {pods} pods"), kept),
+        (
+            "cluster_memory",
+            "these and an idle agent, during a list of pods".to_owned(),
+            peak + IDLE_AGENT_KIB,
+        ),
     ];
     let rows = rows.map(|(name, what, kib)| {
-        let value = f64::from(u32::try_from(kib + IDLE_AGENT_KIB).unwrap()) * 1024.0 / 1e6;
+        let value = f64::from(u32::try_from(kib).unwrap()) * 1024.0 / 1e6;
         json!({ "name": name, "what": what, "value": value, "unit": "MB", "goal": 150 })
     });
     println!("{}", json!({ "peers": pods / PODS_PER_NODE, "rows": rows }));

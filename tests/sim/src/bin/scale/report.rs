@@ -8,20 +8,23 @@ use weave_proto::peer::MAX_PEERS;
 use crate::{Figures, Row, plot};
 
 /// The last figure of each measuring program. If it is missing, the program has failed.
-const LAST_FIGURES: [&str; 5] =
-    ["sim_gossip_change_joins", "sim_change_joins", "kernel_at_rest", "agents_start", "cluster_memory"];
+const LAST_FIGURES: [&str; 6] = [
+    "sim_gossip_change_joins",
+    "sim_change_joins",
+    "kernel_peer_removed",
+    "agent_mesh_memory",
+    "agents_start",
+    "cluster_memory",
+];
 
-/// Returns the memory of an agent in the largest cluster. Three programs measure its parts.
+/// Returns the memory of an agent in the largest cluster. Two programs measure its parts.
 fn agent_memory(all: &[Row]) -> Row {
     let largest = |name| all.iter().filter(|row| row.name == name).max_by_key(|row| row.peers)?.value;
     Row {
         name: "agent_memory".to_owned(),
-        what: "a whole agent at rest: policies, router and reconciler".to_owned(),
+        what: "the sum of a whole agent and the policies, at rest".to_owned(),
         peers: MAX_PEERS,
-        value: ["cluster_memory_at_rest", "sim_router_memory", "kernel_memory"]
-            .into_iter()
-            .map(largest)
-            .sum(),
+        value: ["policies_memory", "agent_mesh_memory"].into_iter().map(largest).sum(),
         goal: 150.0,
         unit: "MB".to_owned(),
     }
