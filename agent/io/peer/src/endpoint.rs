@@ -27,8 +27,6 @@ use super::tls::Trust;
 /// A probe also restarts the other side's timer. So an idle link costs about 1.1 probes and as many acknowledgements
 /// per second, 90 bytes. 200 links cost 18 kB/s and less than 1 % of a core.
 const KEEP_ALIVE_INTERVAL: Duration = Duration::from_millis(900);
-/// How much earlier the dialling end of a link probes. With equal timers, both ends would, which takes a third packet.
-const DIALER_LEAD: Duration = Duration::from_millis(20);
 /// Time without a packet from the peer after which a probed link is closed. See [`KEEP_ALIVE_INTERVAL`].
 const PROBE_TIMEOUT: Duration = Duration::from_millis(2000);
 
@@ -94,9 +92,7 @@ pub(super) fn server_config(tls: Arc<QuicServerConfig>) -> quinn::ServerConfig {
 /// Returns the settings for outbound links with these certificates.
 pub(super) fn client_config(tls: Arc<QuicClientConfig>) -> quinn::ClientConfig {
     let mut config = quinn::ClientConfig::new(tls);
-    let mut transport = link_transport_config();
-    transport.keep_alive_interval(KEEP_ALIVE_INTERVAL.checked_sub(DIALER_LEAD));
-    config.transport_config(Arc::new(transport)).token_store(Arc::new(quinn::NoneTokenStore));
+    config.transport_config(Arc::new(link_transport_config())).token_store(Arc::new(quinn::NoneTokenStore));
     config
 }
 
