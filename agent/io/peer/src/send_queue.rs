@@ -180,7 +180,9 @@ impl SendQueue {
             .or_else(|| self.routed.pop_front().map(Message::Routed))
             .or_else(|| self.ipam.take().map(Message::Ipam))
             .or_else(|| {
-                (with_news && !self.donations.is_empty())
+                // The receiver ignores a pod whose address it takes for another peer's.
+                let is_due = with_news || !self.announcements.is_empty();
+                (is_due && !self.donations.is_empty())
                     .then(|| Message::Donations(std::mem::take(&mut self.donations).into_iter().collect()))
             })
             .or_else(|| self.announcements.pop_front().map(Message::PodAddresses))

@@ -106,6 +106,21 @@ fn donations_add_up_after_the_state_that_replaces_them() {
 }
 
 #[test]
+fn announcement_does_not_overtake_a_held_donation() {
+    let signature = Signature { key: PeerKey([1; 32]), r: [0; 32], s: [0; 32] };
+    let donation =
+        Donation { number: 1, giver: name(1), block: state(0).universe, taker: name(2), signature };
+    let pods = PodAnnouncement { src: name(2), dst: Vec::new(), hops_left: 0, pods: Vec::new(), seal: None };
+    let mut queue = SendQueue::default();
+    queue.push(Message::Donations(vec![donation]));
+    assert_eq!(queue.pop_next(false), None);
+
+    queue.push(Message::PodAddresses(pods.clone()));
+    assert_eq!(queue.pop_next(false), Some(Message::Donations(vec![donation])));
+    assert_eq!(queue.pop_next(false), Some(Message::PodAddresses(pods)));
+}
+
+#[test]
 fn directed_messages_go_first_in_order_up_to_a_limit() {
     let mut queue = SendQueue::default();
     queue.push(Message::Digest(Digest { records: vec![], ipam: 1 }));
