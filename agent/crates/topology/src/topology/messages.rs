@@ -29,6 +29,7 @@ impl Topology {
         let mut result = Ok(());
         for record in records {
             if self.is_replaced(&record, from) {
+                self.gossip.ask_next(record.name, link);
                 continue;
             }
             let is_misnamed = (self.name_of)(&record.key) != record.name;

@@ -57,6 +57,23 @@ fn replaced_record_is_ignored_whatever_its_seal() {
 }
 
 #[test]
+fn next_announcer_is_asked_if_the_first_sends_a_replaced_record() {
+    let later = now() + Duration::from_secs(2);
+    let mut topology = chain(now());
+    topology.handle_link_up(link_up(4, Direction::Inbound, 4, 1, 4), later);
+    pass_on(&mut topology, sealed(record(3, 1, 5, &[2]), 3), later);
+    for link in [2, 4] {
+        let news = Message::News(vec![(&record(3, 1, 6, &[2])).into()]);
+        topology.handle_message(LinkId(link), news, later).unwrap();
+    }
+    drain(&mut topology);
+
+    pass_on(&mut topology, record(3, 1, 4, &[2]), later);
+    let request = Output::Send { link: LinkId(4), message: Message::RecordRequest(vec![name(3)]) };
+    assert!(drain(&mut topology).contains(&request));
+}
+
+#[test]
 fn record_without_a_seal_counts_until_then_and_is_fetched_again() {
     let later = now() + Duration::from_secs(2);
     let mut topology = chain(now());
