@@ -69,6 +69,9 @@ fn peers_that_start_together_make_few_links_records_and_donations() {
         world.step(Step::Wait(SECOND / 20));
     }
     assert!(world.run_to(SECOND, 10 * SECOND, |world| world.has_routes(MANY - 1)).is_some());
+    let ranges = world.router(0).expect("it runs").ipam().ranges();
+    let shares: Vec<u128> = ranges.values().map(|it| it.iter().map(|range| range.len()).sum()).collect();
+    assert!(shares.iter().filter(|&&share| share > (1 << 20) / MANY as u128).count() <= 3, "{shares:?}");
     world.run_with_probes(20 * SECOND);
 
     let routers = || world.nodes().filter_map(|node| world.router(node));

@@ -71,7 +71,7 @@ pub(crate) struct Crowd {
     /// The number of owners in reach, with the donor.
     pub(crate) present: u128,
     pub(crate) absent: u128,
-    /// The number of peers in reach, with the donor and those that own nothing.
+    /// The number of peers in reach, with the donor and those that own nothing. At least the expected number.
     pub(crate) peers: u128,
 }
 
@@ -119,7 +119,7 @@ pub(crate) struct DonorView<'a> {
     pub(crate) donors: &'a BTreeMap<PeerName, Donor>,
     /// The number of addresses that this peer owns.
     pub(crate) owned: u128,
-    /// The number of other peers in reach.
+    /// The number of other peers in reach, or the expected number if that is larger.
     pub(crate) peers: usize,
     /// A container waits for an address.
     pub(crate) need: bool,

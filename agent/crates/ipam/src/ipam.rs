@@ -63,6 +63,8 @@ pub struct Ipam {
     /// The token of each peer's last request that got addresses. If the request arrives again, it gets no more.
     granted: BTreeMap<PeerName, u64>,
     peers: BTreeMap<PeerName, ReachablePeer>,
+    /// The number of peers that the mesh will have, or 0.
+    expected_peers: usize,
     /// The reachable owners.
     donors: BTreeMap<PeerName, Donor>,
     /// The peers or the ring have changed since the owners were last visited. Other events take no time per owner.
@@ -127,6 +129,7 @@ impl Ipam {
             space_requester: SpaceRequester::default(),
             granted: BTreeMap::new(),
             peers: BTreeMap::new(),
+            expected_peers: 0,
             donors: BTreeMap::new(),
             is_unobserved: true,
             rejections: RejectionCounts::default(),
@@ -156,6 +159,11 @@ impl Ipam {
         // The request of a peer out of reach has timed out there.
         self.granted.retain(|peer, _| self.peers.contains_key(peer));
         self.process(None, now);
+    }
+
+    /// Sets the number of peers that the mesh will have. Donations leave a share for each of them.
+    pub const fn set_expected_peers(&mut self, peers: usize) {
+        self.expected_peers = peers;
     }
 
     /// Sets the known peers that read no checkpoints. That takes effect with the next event.
@@ -432,7 +440,7 @@ impl Ipam {
             addresses: self.config.universe.len(),
             present: present as u128,
             absent: owners.map_or(0, BTreeSet::len).saturating_sub(present) as u128,
-            peers: self.peers.len() as u128 + 1,
+            peers: self.expected_peers.max(self.peers.len() + 1) as u128,
         }
     }
 

@@ -474,6 +474,7 @@ impl Router {
         }
         if has_changed {
             self.ipam.set_outdated(self.outdated.clone());
+            self.ipam.set_expected_peers(self.topology.expected_peers());
             self.ipam.handle_peers(self.reachable.clone(), now);
             self.run_until_idle(now);
         }

@@ -58,7 +58,7 @@ pub(crate) struct Sparse {
     /// The number of expected peers with the feature.
     peers: usize,
     /// The number of addresses of the targets.
-    targets: usize,
+    pub(crate) targets: usize,
     salt: u64,
     sampled_at: Instant,
     /// The peers that VXLAN does not reach.

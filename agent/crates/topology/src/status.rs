@@ -106,6 +106,12 @@ impl Topology {
         self.connector.sparse.is_large()
     }
 
+    /// Returns the number of the targets' addresses in a large mesh, and 0 in a small one.
+    #[must_use]
+    pub const fn expected_peers(&self) -> usize {
+        if self.is_large() { self.connector.sparse.targets } else { 0 }
+    }
+
     /// Returns whether the mesh is large, and a peer has no link with this one because it needs none while VXLAN works.
     #[must_use]
     pub fn is_distant(&self, peer: &SavedPeer) -> bool {

@@ -167,7 +167,7 @@ impl Ipam {
     fn request_space(&mut self, now: Instant) {
         while self.routes_until.is_none() {
             let (owned, oldest) = (self.allocations.space.owned(), self.allocations.space.oldest());
-            let (donors, peers) = (&self.donors, self.peers.len());
+            let (donors, peers) = (&self.donors, self.peers.len().max(self.expected_peers));
             let view = DonorView { donors, owned, peers, need: self.wants_address(), oldest };
             match self.space_requester.next(&view, &mut self.rng, now) {
                 RequestAction::Wait => return,
