@@ -42,6 +42,7 @@ mod name_ring;
 mod own_record;
 mod peers;
 mod rejections;
+mod return_links;
 mod routes;
 mod saved_peers;
 mod sparse;

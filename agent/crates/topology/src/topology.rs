@@ -22,6 +22,7 @@ use crate::mesh_snapshot::{MeshSnapshot, MeshView};
 use crate::own_record::OwnRecord;
 use crate::peers::Peers;
 use crate::rejections::{Rejection, Rejections};
+use crate::return_links::ReturnLinks;
 use crate::{
     Config, DialId, LinkId, LinkUp, LocalInfo, Notice, Output, Reason, RejectedGossip, Target, Unroutable,
     link_limit,
@@ -49,6 +50,7 @@ pub struct Topology {
     pub(crate) connector: Connector,
     pub(crate) rejections: Rejections,
     gossip: Gossip,
+    return_links: ReturnLinks,
     ipam_digest: u64,
     announcement_limit: pods::AnnouncementLimit,
     /// The number of this peer's announcements of pods.
@@ -106,6 +108,7 @@ impl Topology {
             snapshot: MeshSnapshot::default(),
             rejections: Rejections::default(),
             gossip: Gossip::new(&mut rng, now),
+            return_links: ReturnLinks::default(),
             ipam_digest: 0,
             announcement_limit: pods::AnnouncementLimit::default(),
             announcements: 0,
@@ -256,6 +259,7 @@ impl Topology {
                 names.into_iter().for_each(|name| self.gossip.queue_record(link, name));
             }
             Message::Directed(unicast) => {
+                self.return_links.on_received(link, &unicast);
                 let received = self.receive_unicast(unicast, Message::Directed);
                 self.outputs.extend(received.map(Output::Directed));
             }
@@ -356,8 +360,10 @@ impl Topology {
         unicast: Unicast<Body>,
         wrap: fn(Unicast<Body>) -> Message,
     ) -> Result<(), Unroutable> {
-        let link = self.link_towards(unicast.dst).ok_or(Unroutable(unicast.dst))?.id;
-        self.outputs.push_back(Output::Send { link, message: wrap(unicast) });
+        let (dst, message) = (unicast.dst, wrap(unicast));
+        let neighbour = self.return_links.take(&message).and_then(|link| self.peer_of(link));
+        let link = self.link_towards(neighbour.unwrap_or(dst)).ok_or(Unroutable(dst))?.id;
+        self.outputs.push_back(Output::Send { link, message });
         Ok(())
     }
 

@@ -1,3 +1,4 @@
+mod answers;
 mod seals;
 
 use proptest::prelude::*;

@@ -1,0 +1,37 @@
+//! Remembers the link of each request for addresses, so that the answer returns the same way.
+//!
+//! A new peer has routes to the others before its record reaches them. On their routes, its first answer would be lost.
+
+use std::collections::VecDeque;
+
+use weave_proto::PeerName;
+use weave_proto::peer::{IpamUnicast, Message, SpaceMessage};
+
+use crate::LinkId;
+
+/// The most requests without an answer. The answers to older ones follow the routes.
+const MAX_REQUESTS: usize = 256;
+
+/// The sender, the token and the link of each request, the oldest first.
+#[derive(Debug, Default)]
+pub(crate) struct ReturnLinks(VecDeque<(PeerName, u64, LinkId)>);
+
+impl ReturnLinks {
+    pub(crate) fn on_received(&mut self, link: LinkId, unicast: &IpamUnicast) {
+        let SpaceMessage::SpaceRequest { token, .. } = unicast.body else { return };
+        if self.0.len() == MAX_REQUESTS {
+            self.0.pop_front();
+        }
+        self.0.push_back((unicast.src, token, link));
+    }
+
+    /// Forgets the request that a message answers, and returns its link.
+    pub(crate) fn take(&mut self, message: &Message) -> Option<LinkId> {
+        let Message::Directed(IpamUnicast { dst, body, .. }) = message else { return None };
+        let (SpaceMessage::SpaceGranted { token, .. } | SpaceMessage::SpaceDenied { token }) = body else {
+            return None;
+        };
+        let at = self.0.iter().position(|(src, asked, _)| (src, asked) == (dst, token))?;
+        self.0.remove(at).map(|(_, _, link)| link)
+    }
+}
