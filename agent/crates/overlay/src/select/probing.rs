@@ -67,6 +67,7 @@ struct LivenessProbing {
 impl Overlay {
     /// Sends the probes of one peer that are due, and sets its timer.
     pub(super) fn probe(&mut self, peer: PeerName, state: &mut PeerState, now: Instant) {
+        let waiting_since = state.awaits_turn_since;
         if self.rests(peer, state, now) {
             self.budget.remove_paths(std::mem::take(&mut state.probed_paths));
             return self.timers.set(peer, None);
@@ -96,6 +97,11 @@ impl Overlay {
             if path_state.health.is_alive() {
                 timers.push(self.probe_size(peer, path_state, in_use, now));
             }
+        }
+        let is_unprobed = state.paths.get(&PathId::FASTDP).is_some_and(|path| !path.health.was_probed());
+        if is_unprobed && !state.is_needed(now) {
+            // If the budget has refused the probe, the peer keeps its turn.
+            state.awaits_turn_since = state.awaits_turn_since.or(waiting_since);
         }
         timers.extend(state.session_until.map(ProbeTimer::on_time));
         let at = timers.iter().map(|timer| timer.at).min();

@@ -1,6 +1,7 @@
 //! The first probes of the idle peers of a large mesh.
 
 use super::*;
+use crate::select::schedule::ProbeRate;
 
 fn idle_node() -> Simulation {
     let mut sim = Simulation::new(EncryptionPolicy::default(), Vec::new());
@@ -57,4 +58,18 @@ fn new_peers_delay_the_probes_for_up_to_two_minutes() {
     assert_eq!(probed(&sim).len(), 1);
     sim.run(secs(10));
     assert_eq!(probed(&sim).len(), 5);
+}
+
+#[test]
+fn probe_that_the_budget_refuses_delays_no_other() {
+    let mut sim = idle_node();
+    for number in 0..10 {
+        add_distant(&mut sim, number, true);
+    }
+    sim.run(secs(29));
+    for rate in [ProbeRate::Active, ProbeRate::ActiveIdle] {
+        while sim.overlay.budget.take_probe(rate, sim.now + secs(2)).is_ok() {}
+    }
+    sim.run(secs(4));
+    assert_eq!(probed(&sim).len(), 10);
 }
