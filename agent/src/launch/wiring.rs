@@ -279,7 +279,7 @@ impl Wiring {
         let services = PeerServices { keys: peers.keys(), trust: peers.mesh_trust(), quic };
         let driver =
             Driver::new(driver_settings(settings, &self.identity), tunnel, services, commands, reports);
-        self.spawn_endless("the tunnel driver", "the event loop has ended", driver.run());
+        self.spawn_endless("the tunnel driver", "the event loop has ended", driver.run(self.notes.clone()));
     }
 
     /// Starts the event loop and the executor.

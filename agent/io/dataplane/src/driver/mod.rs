@@ -37,6 +37,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use tokio::sync::mpsc;
+use weave_base::notes::Notes;
 use weave_kernel::names;
 use weave_node::net::UnderlayWatch;
 use weave_overlay::{ForwardingTable, Probe, ProbeReply, TransportEvent};
@@ -246,15 +247,19 @@ impl Driver {
         }
     }
 
-    /// Runs until the channel of commands is closed.
-    pub async fn run(mut self) {
+    /// Runs until the channel of commands is closed. `notes` gets the warnings.
+    pub async fn run(mut self, notes: Notes) {
         // It lists the links, and so waits while other programs change any.
         let opened = tokio::task::spawn_blocking(UnderlayWatch::open).await.ok();
-        let mut underlay_watch = opened.and_then(|it| {
-            it.inspect_err(|error| tracing::warn!(%error, "cannot watch the underlay's MTU")).ok()
-        });
+        let warn = |error| {
+            notes.set(
+                "underlay's MTU",
+                Some(format!("a new MTU of the node's devices is noticed late: {error}")),
+            )
+        };
+        let mut underlay_watch = opened.and_then(|it| it.map_err(warn).ok());
         loop {
-            match self.wait(&mut underlay_watch).await {
+            match self.wait(&mut underlay_watch, &notes).await {
                 Wake::Command(None) => return,
                 Wake::Command(Some(command)) => {
                     self.handle_command(command);
@@ -284,7 +289,7 @@ impl Driver {
         }
     }
 
-    async fn wait(&mut self, underlay_watch: &mut Option<UnderlayWatch>) -> Wake {
+    async fn wait(&mut self, underlay_watch: &mut Option<UnderlayWatch>, notes: &Notes) -> Wake {
         // A point in time, not a duration: frequent events must not postpone it.
         let next = self.next_tick();
         let [four, six] = &mut self.probers;
@@ -318,7 +323,7 @@ impl Driver {
             probe = four.recv() => Wake::VxlanProbe(probe),
             probe = six.recv() => Wake::VxlanProbe(probe),
             () = underlay_change => Wake::UnderlayChanged,
-            peers = self.traffic.kernel_sample() => Wake::Traffic(peers),
+            peers = self.traffic.kernel_sample(notes) => Wake::Traffic(peers),
             event = data => Wake::QuicConnection(event),
             () = self.mesh_handshakes.trust_changed() => Wake::SecretsChanged,
             () = time => Wake::Tick,

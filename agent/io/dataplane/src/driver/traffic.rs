@@ -11,6 +11,7 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use tokio::task::JoinHandle;
+use weave_base::notes::Notes;
 use weave_kernel::{KernelError, names};
 use weave_node::net::VxlanUsage;
 use weave_proto::PeerName;
@@ -32,7 +33,10 @@ const KERNEL_AGE_RESOLUTION: Duration = Duration::from_millis(50);
 /// paths send 7 requests and 7 replies each.
 const MAX_PROBE_FRAMES: u64 = 30;
 
-type KernelSample = (Option<VxlanUsage>, Vec<PeerName>);
+/// Topic of the warning that the kernel does not answer.
+const TOPIC: &str = "traffic by VXLAN";
+
+type KernelSample = Result<(VxlanUsage, Vec<PeerName>), KernelError>;
 
 /// What the engine has counted for a session.
 #[derive(Debug, Clone, Copy)]
@@ -112,38 +116,43 @@ impl Traffic {
     }
 
     /// Waits for the peers that the kernel has sent VXLAN packets to. Cancel-safe.
-    pub(super) async fn kernel_sample(&mut self) -> Vec<PeerName> {
+    pub(super) async fn kernel_sample(&mut self, notes: &Notes) -> Vec<PeerName> {
         let Some(kernel_request) = &mut self.kernel_request else { return std::future::pending().await };
         let result = kernel_request.await;
         self.kernel_request = None;
-        let (kernel, sent) = result.unwrap_or_default();
+        let Ok(sample) = result else { return Vec::new() };
+        let warning = |error| format!("a failure of VXLAN is noticed late or not at all: {error}");
+        notes.set(TOPIC, sample.as_ref().err().map(warning));
+        let (kernel, sent) = sample.ok().unzip();
         self.kernel = kernel;
-        sent
+        sent.unwrap_or_default()
     }
 }
 
 /// Asks the kernel about both VXLAN devices. Returns the socket, for the next request, and the peers with traffic.
 fn read_kernel(kernel: Option<VxlanUsage>, span: Duration) -> KernelSample {
-    let read = || -> Result<KernelSample, KernelError> {
-        let kernel = match kernel {
-            Some(kernel) => kernel,
-            None => VxlanUsage::open()?,
-        };
-        let mut sent = Vec::new();
-        for device in [names::VXLAN, names::VXLAN6] {
-            sent.extend(kernel.peers_used_within(device, span)?);
-        }
-        Ok((Some(kernel), sent))
-    };
-    read().unwrap_or_else(|error| {
-        tracing::debug!(%error, "cannot read the use of VXLAN forwarding entries");
-        KernelSample::default()
-    })
+    let kernel = kernel.map_or_else(VxlanUsage::open, Ok)?;
+    let mut sent = Vec::new();
+    for device in [names::VXLAN, names::VXLAN6] {
+        sent.extend(kernel.peers_used_within(device, span)?);
+    }
+    Ok((kernel, sent))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[tokio::test]
+    async fn failed_sample_is_a_warning_until_the_next_one() {
+        let (mut traffic, notes) = (Traffic::default(), Notes::default());
+        let failure = KernelError::Socket { what: "route", error: std::io::ErrorKind::OutOfMemory.into() };
+        for (sample, warns) in [(Err(failure), true), (read_kernel(None, SAMPLE_INTERVAL), false)] {
+            traffic.kernel_request = Some(tokio::task::spawn_blocking(|| sample));
+            traffic.kernel_sample(&notes).await;
+            assert_eq!(notes.has(TOPIC), warns);
+        }
+    }
 
     #[test]
     fn relayed_frames_count_as_traffic_only_above_the_probe_rate() {

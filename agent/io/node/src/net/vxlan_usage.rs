@@ -5,6 +5,7 @@
 
 use std::time::Duration;
 
+use rustix::io::Errno;
 use weave_kernel::netlink::read_u32;
 use weave_kernel::{KernelError, Netlink, sys};
 use weave_proto::PeerName;
@@ -34,7 +35,10 @@ impl VxlanUsage {
     /// # Errors
     /// Returns an error if the kernel cannot be queried.
     pub fn peers_used_within(&self, device: &str, span: Duration) -> Result<Vec<PeerName>, KernelError> {
-        let Ok(device) = sys::link_index(device) else { return Ok(Vec::new()) };
+        let device = match sys::link_index(device) {
+            Err(error) if Errno::from_io_error(&error) == Some(Errno::NODEV) => return Ok(Vec::new()),
+            index => index.map_err(|error| KernelError::Step { step: format!("find {device}"), error })?,
+        };
         let span = u32::try_from(span.as_millis() * TICKS_PER_SECOND / 1000).unwrap_or(u32::MAX);
         let parse = |_, entry: &[u8]| recently_used_peer(entry, span);
         self.route.list_with("tunnel forwarding entries", messages::list_tunnels(device), parse)
