@@ -312,7 +312,13 @@ impl Planner<'_> {
     }
 
     fn routes(&mut self) {
-        for (&key, route) in self.desired.routes.iter().filter(|(_, route)| **route != Route::Unreachable) {
+        let mut routes: Vec<_> =
+            self.desired.routes.iter().filter(|(_, route)| **route != Route::Unreachable).collect();
+        // For each new route, the kernel searches all gateways of the device, the newest first (`fib_find_info`).
+        routes.sort_by_key(
+            |(_, route)| if let Route::Via { gateway, .. } = route { Some(gateway) } else { None },
+        );
+        for (&key, route) in routes {
             // The routes to pods come with their ports.
             let to_port = route.link().is_some_and(|link| self.desired.ports.contains_key(link));
             if !to_port && route.link().is_none_or(|link| self.is_usable(link)) {
