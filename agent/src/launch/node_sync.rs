@@ -4,6 +4,7 @@ use std::cell::LazyCell;
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::sync::{mpsc, watch};
@@ -243,7 +244,7 @@ fn pod_label(pod: &PodPort) -> String {
 
 /// Returns how the kernel reaches the peers of the forwarding table.
 fn peers(table: &ForwardingTable) -> Vec<PeerSpec> {
-    let accepted = table.vteps.iter().filter(|vtep| table.vxlan_from.contains(&vtep.underlay));
+    let accepted = table.vteps.iter().filter(|vtep| vtep.is_accepted);
     let (mut vteps, mut without_route) = (accepted.copied().peekable(), Vec::new());
     // Most of these never get a session. The kernel is asked once for all of them.
     let on_demand = table.routes.iter().filter(|route| route.is_on_demand);
@@ -265,20 +266,22 @@ fn peers(table: &ForwardingTable) -> Vec<PeerSpec> {
                 peer: route.peer,
                 underlay: if uses_tun { vtep } else { route.underlay },
                 overlay: route.overlay,
-                ranges: route.ranges.clone(),
+                ranges: Arc::clone(&route.ranges),
                 uses_tun,
                 mtu: if uses_tun { route.mtu.or_else(of_devices) } else { route.mtu },
             }
         })
         .collect();
     // Peers without addresses, such as relays, receive probes.
-    peers.extend(without_route.into_iter().chain(vteps).map(|Vtep { peer, underlay, overlay }| PeerSpec {
-        peer,
-        underlay: Some(underlay),
-        overlay,
-        ranges: Vec::new(),
-        uses_tun: false,
-        mtu: None,
+    peers.extend(without_route.into_iter().chain(vteps).map(|Vtep { peer, underlay, overlay, .. }| {
+        PeerSpec {
+            peer,
+            underlay: Some(underlay),
+            overlay,
+            ranges: Arc::default(),
+            uses_tun: false,
+            mtu: None,
+        }
     }));
     peers
 }

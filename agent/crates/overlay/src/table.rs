@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
+use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 use weave_proto::peer::Features;
@@ -18,8 +19,8 @@ pub struct PeerInfo {
     pub underlay: Option<IpAddr>,
     /// The address of the peer's bridge: the next hop of its routes.
     pub overlay: Option<IpAddr>,
-    /// The addresses that the peer owns.
-    pub ranges: Vec<Cidr>,
+    /// The addresses that the peer owns, ascending. Each new table shares them.
+    pub ranges: Arc<[Cidr]>,
     /// Neighbours of this node that may relay to the peer, best first.
     pub relays: Vec<PeerName>,
     /// The peer is one of many in a large mesh. The first probe of `fastdp` waits for traffic, or for its turn.
@@ -92,8 +93,13 @@ impl ForwardingTable {
     /// Returns whether the route to a peer [is on demand](PeerRoute::is_on_demand).
     #[must_use]
     pub fn is_on_demand(&self, peer: PeerName) -> bool {
-        let at = self.routes.binary_search_by_key(&peer, |route| route.peer);
-        at.is_ok_and(|at| self.routes[at].is_on_demand)
+        self.route(peer).is_some_and(|route| route.is_on_demand)
+    }
+
+    /// Returns the route to a peer.
+    #[must_use]
+    pub fn route(&self, peer: PeerName) -> Option<&PeerRoute> {
+        self.routes.get(self.routes.binary_search_by_key(&peer, |route| route.peer).ok()?)
     }
 }
 
@@ -109,7 +115,7 @@ pub struct PeerRoute {
     /// The next hop of the kernel's routes.
     pub overlay: IpAddr,
     /// The destinations, ascending.
-    pub ranges: Vec<Cidr>,
+    pub ranges: Arc<[Cidr]>,
     /// The largest pod packet that fits the path. `None` if only the devices limit it.
     pub mtu: Option<u32>,
     /// The peer may have no session. Packets must then wait for one, and be reported as traffic.
@@ -125,6 +131,8 @@ pub struct Vtep {
     pub underlay: IpAddr,
     /// The address of the peer's bridge.
     pub overlay: IpAddr,
+    /// Whether `underlay` is in [`ForwardingTable::vxlan_from`].
+    pub is_accepted: bool,
 }
 
 /// Where this node forwards encrypted records of other peers.

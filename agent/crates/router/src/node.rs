@@ -36,8 +36,9 @@ impl NodeSnapshot {
     pub fn dual_stack_table(&self) -> Arc<ForwardingTable> {
         let mut table = Arc::clone(&self.table);
         let Some(ipv6) = self.ipv6 else { return table };
-        for (route, original) in Arc::make_mut(&mut table).routes.iter_mut().zip(&self.table.routes) {
-            route.ranges.extend(original.ranges.iter().filter_map(|&range| ipv6.part(range)));
+        for route in &mut Arc::make_mut(&mut table).routes {
+            let twins = route.ranges.iter().filter_map(|&range| ipv6.part(range));
+            route.ranges = route.ranges.iter().copied().chain(twins).collect();
         }
         table
     }

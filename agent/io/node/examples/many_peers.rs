@@ -134,8 +134,9 @@ async fn peer_rows(node: &mut Node, peers: u32) -> Result<[Value; 4]> {
     let path = node.change(change_path).await?;
     let move_range = |list: &mut Vec<PeerSpec>, round| {
         let index = middle(list, round);
-        let range = list[index].ranges.pop();
-        list[index + 1].ranges.splice(1..1, range);
+        let [mut giver, mut taker] = [index, index + 1].map(|at| list[at].ranges.to_vec());
+        taker.splice(1..1, giver.pop());
+        (list[index].ranges, list[index + 1].ranges) = (giver.into(), taker.into());
         Ok(())
     };
     let moved = node.change(move_range).await?;

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::num::NonZeroU32;
+use std::sync::Arc;
 
 use weave_kernel::names::Mac;
 use weave_proto::local::cni::PodPort;
@@ -52,7 +53,7 @@ pub struct PeerSpec {
     /// Its own address in the overlay, which is the next hop of routes to the VXLAN device.
     pub overlay: IpAddr,
     /// The ranges that the peer owns: the destinations of the routes.
-    pub ranges: Vec<Cidr>,
+    pub ranges: Arc<[Cidr]>,
     /// Whether the routes lead to the TUN device of the encrypted methods. Otherwise they lead to the VXLAN device.
     pub uses_tun: bool,
     /// The path's MTU, if it is smaller than the overlay's.

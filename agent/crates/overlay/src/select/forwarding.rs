@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
+use std::sync::Arc;
 
 use weave_proto::PeerName;
 use weave_proto::peer::Features;
@@ -14,7 +15,8 @@ impl Overlay {
     /// Returns how every peer is reached. Equal knowledge gives equal tables.
     #[must_use]
     pub fn table(&self) -> ForwardingTable {
-        let mut table = ForwardingTable::default();
+        let (routes, vteps) = (Vec::with_capacity(self.peers.len()), Vec::with_capacity(self.peers.len()));
+        let mut table = ForwardingTable { routes, vteps, ..ForwardingTable::default() };
         let (mut sources, mut encrypting) = (Vec::new(), BTreeSet::new());
         for (&peer, state) in &self.peers {
             table.routes.extend(self.route_to(peer, state).ok());
@@ -31,8 +33,9 @@ impl Overlay {
         // An address that a peer reports must be trusted by this node. One that an encrypting peer also has is left out: both may
         // be behind one router.
         let is_trusted = |addr: &IpAddr| !self.encryption.required || self.encryption.trusts(*addr);
-        table.vxlan_from =
-            sources.into_iter().filter(|addr| is_trusted(addr) && !encrypting.contains(addr)).collect();
+        let is_accepted = |addr: &IpAddr| is_trusted(addr) && !encrypting.contains(addr);
+        table.vxlan_from = sources.into_iter().filter(is_accepted).collect();
+        table.vteps.iter_mut().for_each(|vtep| vtep.is_accepted = is_accepted(&vtep.underlay));
         table
     }
 
@@ -51,8 +54,7 @@ impl Overlay {
         if underlay.is_none() && selected.path == Path::direct(Method::FastDp) {
             return Err(NoPath::NoDirectLink);
         }
-        let mut ranges = state.info.ranges.clone();
-        ranges.sort_unstable();
+        let ranges = Arc::clone(&state.info.ranges);
         let (path, mtu, is_on_demand) = (selected.path, selected.mtu, state.is_on_demand);
         Ok(PeerRoute { peer, path, underlay, overlay, ranges, mtu, is_on_demand })
     }
@@ -61,7 +63,7 @@ impl Overlay {
         let is_supported =
             self.own_features.has(Features::FASTDP) && state.info.features.has(Features::FASTDP);
         let (underlay, overlay) = (state.info.underlay?, state.info.overlay?);
-        is_supported.then_some(Vtep { peer, underlay, overlay })
+        is_supported.then_some(Vtep { peer, underlay, overlay, is_accepted: false })
     }
 
     pub(super) fn context(&self, state: &PeerState) -> SelectionContext<'_> {

@@ -247,8 +247,8 @@ impl PeerState {
 
     /// Returns the best encrypted direct method that is alive. Relayed packets use it.
     pub(crate) fn encrypted_method(&self) -> Option<Method> {
-        self.alive_paths().find_map(|id| match id {
-            PathId::Direct(method) if method.is_encrypted() => Some(method),
+        self.paths.iter().find_map(|(&id, state)| match id {
+            PathId::Direct(method) if method.is_encrypted() && state.health.is_alive() => Some(method),
             PathId::Direct(_) | PathId::Relay(_) => None,
         })
     }

@@ -47,7 +47,7 @@ fn peer_info(peer: PeerName) -> PeerInfo {
         features: ALL,
         underlay: Some(underlay(peer)),
         overlay: Some(format!("10.40.0.{}", peer.mac()[5]).parse().unwrap()),
-        ranges: vec!["10.40.0.0/14".parse().unwrap()],
+        ranges: ["10.40.0.0/14".parse().unwrap()].into(),
         relays: Vec::new(),
     }
 }
@@ -337,10 +337,10 @@ fn quic_is_not_requested_with_a_peer_that_receives_no_packets() {
         sim.table().quic_requests.iter().map(|wanted| (wanted.peer, wanted.immediate)).collect::<Vec<_>>()
     };
     assert_eq!(wanted(&sim), [(PEER, false)]);
-    sim.add_peer(PeerInfo { ranges: Vec::new(), ..peer_info(PEER) }, PEER);
+    sim.add_peer(PeerInfo { ranges: [].into(), ..peer_info(PEER) }, PEER);
     assert_eq!(wanted(&sim), []);
     // A possible relay to an owner of addresses may receive packets.
-    sim.add_peer(PeerInfo { ranges: Vec::new(), ..peer_info(HOP) }, HOP);
+    sim.add_peer(PeerInfo { ranges: [].into(), ..peer_info(HOP) }, HOP);
     sim.add_peer(PeerInfo { relays: vec![HOP], ..peer_info(PEER) }, PEER);
     sim.run(secs(2));
     assert_eq!(wanted(&sim), [(PEER, false), (HOP, false)]);
@@ -350,7 +350,7 @@ fn quic_is_not_requested_with_a_peer_that_receives_no_packets() {
 fn peer_without_required_information_has_no_route_but_a_reason() {
     type Change = fn(&mut PeerInfo);
     let changes: [(Change, crate::NoPath); 4] = [
-        (|info| info.ranges.clear(), crate::NoPath::OwnsNothing),
+        (|info| info.ranges = [].into(), crate::NoPath::OwnsNothing),
         (|info| info.overlay = None, crate::NoPath::NoOverlayAddress),
         (|info| info.underlay = None, crate::NoPath::NoDirectLink),
         (|info| info.features = Features::default(), crate::NoPath::NoCommonMethod),

@@ -84,7 +84,7 @@ impl Router {
             underlay: peer.underlay.map(|addr| addr.ip()),
             // The address of a removed peer may be another node's or a pod's by now.
             overlay: peer.overlay.filter(|it| self.ipam.owner_of(*it).is_none_or(|owner| owner == name)),
-            ranges: self.ranges_of(name),
+            ranges: self.ranges_of(name).into(),
             relays: self.topology.relays(name),
             is_sparse: self.topology.is_large() && peer.features.has(Features::SPARSE),
             is_distant: self.topology.is_distant(peer),

@@ -2,9 +2,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
+use std::sync::Arc;
 use std::time::Instant;
 
-use weave_overlay::{Method, Path, PeerRoute, Transport, TransportEvent, Via};
+use weave_overlay::{Method, Path, Transport, TransportEvent, Via};
 use weave_proto::PeerName;
 use weave_proto::peer::{Message, VxlanSource};
 use weave_sleeve::header::OVERHEAD;
@@ -20,12 +21,13 @@ pub(super) const MIN_PACKET: u32 = 1280 - 100;
 
 const FASTDP: Transport = Transport::Direct(Method::FastDp);
 
-/// What the last reports about `fastdp` were made from. They change rarely, and take time for each peer.
+/// The last reports about `fastdp`, and what they were made from. They change rarely, and take time for each peer.
 #[derive(Default)]
 pub(super) struct ReportedVxlan {
     /// Each peer and its underlay address, sorted.
     peers: Vec<(PeerName, IpAddr)>,
     devices: [Option<Result<(), String>>; 2],
+    events: BTreeMap<PeerName, TransportEvent>,
 }
 
 impl Driver {
@@ -52,18 +54,17 @@ impl Driver {
         }
         // Forget what was reported about peers that are gone. If they return, it is reported again.
         let with_session = self.session_peers();
-        self.reported_transports
-            .retain(|(peer, transport), _| *transport == FASTDP || with_session.contains(peer));
+        self.reported_transports.retain(|(peer, _), _| with_session.contains(peer));
         self.report_vxlan();
     }
 
     /// Reports the state of `fastdp` for the peers whose address, device or MTU may have changed.
     fn report_vxlan(&mut self) {
         let peers: Vec<_> = self.table.vteps.iter().map(|vtep| (vtep.peer, vtep.underlay)).collect();
-        let (last, devices) = (std::mem::take(&mut self.reported_vxlan), self.ready());
+        let (mut last, devices) = (std::mem::take(&mut self.reported_vxlan), self.ready());
         let concerns_all = self.underlay.take_invalidated() || devices != last.devices;
         for (peer, _) in difference(&last.peers, &peers) {
-            self.reported_transports.remove(&(peer, FASTDP));
+            last.events.remove(&peer);
         }
         for (peer, underlay) in difference(&peers, if concerns_all { &[] } else { &last.peers }) {
             let event = match devices[usize::from(underlay.is_ipv6())].clone() {
@@ -74,17 +75,20 @@ impl Driver {
                 Some(Err(reason)) => TransportEvent::Down { peer, transport: FASTDP, reason },
                 None => continue,
             };
-            self.report_transport(event);
+            if last.events.insert(peer, event.clone()).as_ref() != Some(&event) {
+                self.emit(DriverEvent::Transport(event));
+            }
         }
-        self.reported_vxlan = ReportedVxlan { peers, devices };
+        self.reported_vxlan = ReportedVxlan { peers, devices, events: last.events };
     }
 
     fn build_engine_peers(&mut self) -> Vec<PeerConfig> {
         // In a large mesh, most peers have only VXLAN.
         let mut names = self.session_peers();
-        let is_needed = |route: &&PeerRoute| route.path.is_encrypted() || names.contains(&route.peer);
+        let encrypted = self.table.routes.iter().filter(|route| route.path.is_encrypted());
+        let with_session = names.iter().filter_map(|&name| self.table.route(name));
         let routes: BTreeMap<PeerName, _> =
-            self.table.routes.iter().filter(is_needed).map(|route| (route.peer, route)).collect();
+            encrypted.chain(with_session).map(|route| (route.peer, route)).collect();
         names.extend(routes.keys());
         names.extend(self.table.relay_routes.iter().map(|forward| forward.peer));
         let forwards: BTreeMap<PeerName, Path> =
@@ -123,7 +127,7 @@ impl Driver {
                 session.filter(sendable).map(|(session, _)| SendVia { session, egress: egress.clone() });
             peers.push(PeerConfig {
                 peer: name,
-                ranges: route.map(|route| route.ranges.clone()).unwrap_or_default(),
+                ranges: route.map(|route| Arc::clone(&route.ranges)).unwrap_or_default(),
                 send_with,
                 is_on_demand,
                 hop,
@@ -185,10 +189,7 @@ impl Driver {
             }
         }
         let with_session = self.session_peers();
-        let gone = self
-            .reported_transports
-            .keys()
-            .filter(|(peer, transport)| *transport != FASTDP && !with_session.contains(peer));
+        let gone = self.reported_transports.keys().filter(|(peer, _)| !with_session.contains(peer));
         let reason = "no session with this peer".to_owned();
         events.extend(gone.map(|&(peer, transport)| TransportEvent::Down {
             peer,

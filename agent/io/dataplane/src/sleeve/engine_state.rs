@@ -25,7 +25,7 @@ pub struct PeerConfig {
     pub peer: PeerName,
     /// The addresses of the peer's pods. Packets to them are sent to the peer, and packets from it must have such a
     /// source address.
-    pub ranges: Vec<Cidr>,
+    pub ranges: Arc<[Cidr]>,
     /// How packets are sent to the peer. `None` if another method carries them. Records from the peer are received in
     /// any case.
     pub send_with: Option<SendVia>,

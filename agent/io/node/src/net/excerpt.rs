@@ -28,7 +28,7 @@ impl ChangedKeys {
         for peer in changed(&before.peers, &after.peers) {
             keys.names.insert(peer.peer);
             keys.addresses.extend(addresses(peer));
-            keys.ranges.extend(&peer.ranges);
+            keys.ranges.extend(peer.ranges.iter());
         }
         keys.addresses.extend(changed(&before.vxlan_from, &after.vxlan_from).map(IpAddr::to_canonical));
         keys.ranges.extend(changed(&before.own_ranges, &after.own_ranges));

@@ -48,7 +48,7 @@ fn start(lab: &Lab, side: Side, sessions: &[Side], peers: Vec<PeerConfig>) -> En
 fn neighbour(of: Side, side: Side) -> PeerConfig {
     let session = index(of, side);
     let send_with = Some(SendVia { session, egress: Egress::Udp });
-    let ranges = vec![Cidr::host(inner(side).into())];
+    let ranges = [Cidr::host(inner(side).into())].into();
     PeerConfig {
         is_on_demand: false,
         peer: name(side),
@@ -159,7 +159,7 @@ fn b_among_sockets(lab: &Lab) -> (End, UdpSocket, UdpSocket) {
     let beyond = PeerName::from_bits([2, 0, 0, 0, 0, 9]);
     let mut behind_c = neighbour(Side::B, Side::C);
     behind_c.peer = beyond;
-    behind_c.ranges.clear();
+    behind_c.ranges = [].into();
     behind_c.send_with = None;
     behind_c.hop = Some(NextHop::Next(name(Side::C)));
     let peers = vec![neighbour(Side::B, Side::A), neighbour(Side::B, Side::C), behind_c];

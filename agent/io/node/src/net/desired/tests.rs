@@ -7,7 +7,7 @@ fn spec() -> NodeSpec {
             peer: name(2),
             underlay: Some(ip("192.168.0.2")),
             overlay: ip("10.34.0.1"),
-            ranges: vec![cidr("10.34.0.0/16")],
+            ranges: [cidr("10.34.0.0/16")].into(),
             uses_tun: false,
             mtu: None,
         }],
@@ -102,14 +102,14 @@ fn an_invalid_peer_is_skipped_and_reported() {
         |path| path.overlay = ip("192.168.9.9"),
         |path| path.underlay = Some(ip("10.40.0.1")),
         |path| path.underlay = Some(ip("0.0.0.0")),
-        |path| path.ranges.push(cidr("10.0.0.0/8")),
+        |path| path.ranges = [path.ranges[0], cidr("10.0.0.0/8")].into(),
     ];
     for spoil in wrong {
         let mut spec = spec();
         let mut good = spec.peers[0].clone();
         good.peer = name(3);
         good.overlay = ip("10.35.0.1");
-        good.ranges = vec![cidr("10.35.0.0/16")];
+        good.ranges = [cidr("10.35.0.0/16")].into();
         spoil(&mut spec.peers[0]);
         spec.peers.push(good);
         let desired = desired(&spec).unwrap();

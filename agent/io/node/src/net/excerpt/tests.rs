@@ -6,7 +6,7 @@ use crate::net::tests::lab::{cidr, ip, name, port, route_to, spec};
 /// Returns peers of which some share a name, an address or a range, and some are invalid.
 fn candidates() -> Vec<PeerSpec> {
     let underlay = |number, address| PeerSpec { underlay: Some(ip(address)), ..route_to(number) };
-    let ranges = |number, range| PeerSpec { ranges: vec![cidr(range)], ..route_to(number) };
+    let ranges = |number, range| PeerSpec { ranges: [cidr(range)].into(), ..route_to(number) };
     vec![
         route_to(2),
         PeerSpec { peer: name(2), ..route_to(3) },

@@ -118,8 +118,8 @@ fn a_split_range_has_routes_for_all_addresses() {
     let mut desired = spec(1);
     desired.peers = vec![route_to(2), route_to(3)];
     apply(&node, desired.clone());
-    desired.peers[0].ranges = vec![cidr("10.34.0.0/17")];
-    desired.peers[1].ranges.push(cidr("10.34.128.0/17"));
+    desired.peers[0].ranges = [cidr("10.34.0.0/17")].into();
+    desired.peers[1].ranges = [desired.peers[1].ranges[0], cidr("10.34.128.0/17")].into();
     apply(&node, desired);
     let routes = host.run("ip route show proto 87");
     assert!(routes.contains("10.34.0.0/17 via 10.34.0.1"), "{routes}");
@@ -197,7 +197,7 @@ fn an_invalid_peer_does_not_affect_others() {
     let node = host.node();
     let mut desired = spec(1);
     desired.peers = vec![route_to(2), route_to(3)];
-    desired.peers[0].ranges.push(cidr("192.168.0.0/16"));
+    desired.peers[0].ranges = [desired.peers[0].ranges[0], cidr("192.168.0.0/16")].into();
     let error = try_apply(&node, desired).unwrap_err().to_string();
     assert!(error.contains("192.168.0.0/16") && error.contains("7a:00:00:00:00:02"), "{error}");
     let routes = host.run("ip route show proto 87");

@@ -141,7 +141,7 @@ pub(crate) fn route_to(number: u8) -> PeerSpec {
         peer: name(number),
         underlay: Some(ip(&format!("192.168.77.{number}"))),
         overlay: ip(&format!("10.{}.0.1", 32 + number)),
-        ranges: vec![cidr(&format!("10.{}.0.0/16", 32 + number))],
+        ranges: [cidr(&format!("10.{}.0.0/16", 32 + number))].into(),
         uses_tun: false,
         mtu: None,
     }

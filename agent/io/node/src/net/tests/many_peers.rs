@@ -19,7 +19,7 @@ fn peer(number: u16) -> PeerSpec {
         peer: PeerName::from_bits([0x7a, 0, 0, 1, high, low]),
         underlay: Some(Ipv4Addr::new(172, 16, high, low).into()),
         overlay: Ipv4Addr::new(10, 40 + high, low, 1).into(),
-        ranges: vec![Cidr::new(Ipv4Addr::new(10, 40 + high, low, 0).into(), 24).unwrap()],
+        ranges: [Cidr::new(Ipv4Addr::new(10, 40 + high, low, 0).into(), 24).unwrap()].into(),
         uses_tun: false,
         mtu: None,
     }
@@ -72,7 +72,7 @@ fn changes_of_peers_and_pods_need_no_complete_pass() {
         |spec| spec.peers[1].underlay = Some(ip("172.17.0.1")),
         |spec| spec.peers[2].mtu = Some(1300),
         |spec| spec.peers[3].ranges = std::mem::take(&mut spec.peers[4].ranges),
-        |spec| spec.own_ranges.append(&mut spec.peers[5].ranges),
+        |spec| spec.own_ranges.extend_from_slice(&std::mem::take(&mut spec.peers[5].ranges)),
         |spec| drop(spec.peers.remove(6)),
     ];
     for change in changes {
