@@ -54,6 +54,11 @@ const STRONG_BITS: f64 = 64.0;
 const MIN_DISTINCT: usize = 8;
 /// The secret of a mesh without one, so that two commands are enough to try weave. Everybody knows it.
 const PUBLIC_SECRET: &str = "weave public secret: anyone may join this mesh";
+/// Its seed. Nobody needs to guess this secret, so the time for Argon2id would be wasted.
+const PUBLIC_SEED: [u8; 32] = [
+    0x60, 0xee, 0x3d, 0x3b, 0x80, 0x25, 0x80, 0xab, 0x36, 0xc3, 0xd1, 0xef, 0xfc, 0xf5, 0xe7, 0x9b, 0xbe,
+    0x18, 0x09, 0x71, 0x45, 0x90, 0xba, 0xb5, 0xa6, 0xb6, 0xb1, 0x8d, 0x67, 0x7f, 0xd4, 0x1a,
+];
 
 /// Why a text or file has no usable secrets.
 #[derive(Debug, thiserror::Error)]
@@ -216,6 +221,9 @@ impl Secrets {
     /// Returns the seeds of the trusted authorities: one per secret as it is written, then one per saved secret in its other
     /// form, with or without a byte order mark. Takes about 50 ms per seed, so it must run on a thread for blocking work.
     pub(super) fn stretch(&self) -> Result<Vec<[u8; 32]>, argon2::Error> {
+        if self.texts == [PUBLIC_SECRET] {
+            return Ok(vec![PUBLIC_SEED]);
+        }
         let params = Params::new(ARGON2_MEMORY_KIB, ARGON2_PASSES, ARGON2_LANES, Some(32))?;
         let mut memory = Vec::with_capacity(RESERVED_BLOCKS.max(params.block_count()));
         weave_kernel::sys::prefer_huge_pages(memory.spare_capacity_mut());

@@ -100,3 +100,10 @@ fn derived_seed_never_changes() {
     let hex: String = seeds[0].iter().map(|byte| format!("{byte:02x}")).collect();
     assert_eq!(hex, "825b51b513d195c9dc75209f3eac55e61c11fcd9a558810b44896dfba3c6501e");
 }
+
+#[test]
+fn public_seed_is_the_derived_one() {
+    let first_seed = |lines: &str| Secrets::from_lines(lines, "a test").unwrap().stretch().unwrap()[0];
+
+    assert_eq!(first_seed(PUBLIC_SECRET), first_seed(&format!("{PUBLIC_SECRET}\nsesame")));
+}
