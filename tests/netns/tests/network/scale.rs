@@ -2,7 +2,7 @@
 #![expect(clippy::print_stdout, reason = "`make scale-agents` shows the times")]
 
 use std::collections::BTreeSet;
-use std::sync::Arc;
+use std::sync::{Arc, Barrier};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
@@ -55,21 +55,28 @@ fn timed_large_mesh_has_few_links_and_finds_other_paths_where_vxlan_fails() {
         let nodes = std::env::var("NODES").map_or(Ok(LARGE_MESH), |nodes| nodes.parse())?;
         let hosts: Vec<_> =
             (0..nodes).map(|number| lab.host(&format!("n{number}"))).collect::<Result<_>>()?;
+        // A pod's namespace is the runtime's work, so it is not timed.
+        let sandboxes: Vec<_> = hosts.iter().map(|host| host.bare_pod("pod")).collect::<Result<_>>()?;
         let start = Instant::now();
-        // As in Kubernetes, each node has all others as targets.
-        for (number, host) in hosts.iter().enumerate() {
+        let together = Barrier::new(nodes);
+        let pods = in_parallel(sandboxes.into_iter().enumerate(), |(number, sandbox)| {
+            let host = &hosts[number];
+            // As in Kubernetes, each node has all others as targets.
             let targets = others(&hosts, host);
             let options = if number < FOUNDERS {
                 AgentOptions::founder(FOUNDERS, &targets)
             } else {
                 AgentOptions::with_peers(&targets).flag("--ipalloc-init=observer")
             };
+            together.wait();
             host.launch(&options)?;
-        }
-        wait_for_all_routes(&hosts, start + 2 * TIMEOUT)?;
-        println!("all agents have all routes after {:.1?}", start.elapsed());
-        let pods = on_all_nodes(nodes, |number| hosts[number].pod("pod"))?;
-        on_all_nodes(nodes, |number| {
+            wait_for_routes(host, 1)?;
+            let pod = Pod::attach(host, sandbox, "pod")?;
+            wait_for_routes(host, nodes - 1)?;
+            Ok(pod)
+        })?;
+        println!("all agents have a pod and all routes after {:.1?}", start.elapsed());
+        in_parallel(0..nodes, |number| {
             let ping = |step: usize| probe::ping(pods[number].ns(), pods[(number + step) % nodes].address());
             [1, 7, nodes / 2].into_iter().try_for_each(ping).context("the first packet")
         })?;
@@ -93,31 +100,30 @@ fn timed_large_mesh_has_few_links_and_finds_other_paths_where_vxlan_fails() {
     });
 }
 
-/// Calls `work` with the number of each node. As in a cluster, no node waits for another.
-fn on_all_nodes<T: Send>(nodes: usize, work: impl Fn(usize) -> Result<T> + Copy + Send) -> Result<Vec<T>> {
+/// Does the `work` of all nodes. As in a cluster, no node waits for another.
+fn in_parallel<N: Send, T: Send>(
+    nodes: impl Iterator<Item = N>,
+    work: impl Fn(N) -> Result<T> + Copy + Send,
+) -> Result<Vec<T>> {
     std::thread::scope(|scope| {
-        let threads: Vec<_> = (0..nodes).map(|number| scope.spawn(move || work(number))).collect();
+        let threads: Vec<_> = nodes.map(|node| scope.spawn(move || work(node))).collect();
         threads.into_iter().map(|thread| thread.join().ok().context("a thread has panicked")?).collect()
     })
 }
 
-fn wait_for_all_routes(hosts: &[Arc<Host>], deadline: Instant) -> Result<()> {
-    for host in hosts {
-        let left = deadline.saturating_duration_since(Instant::now());
-        eventually(left, &format!("{} has routes to all others", host.name()), || {
-            // `ip route` would wait for the kernel's lock, together with all agents.
-            let routes = std::fs::read_to_string(format!("/proc/{}/net/route", host.pid()?))?;
-            let routes = routes.lines().filter(|line| line.starts_with("weave-vx\t"));
-            let hops: BTreeSet<_> = routes.filter_map(|line| line.split('\t').nth(2)).collect();
-            if hops.len() < hosts.len() - 1 {
-                // More questions would take the processors from the agents.
-                pause(POLL_INTERVAL);
-            }
-            ensure!(hops.len() == hosts.len() - 1, "it has routes to {}", hops.len());
-            Ok(())
-        })?;
-    }
-    Ok(())
+fn wait_for_routes(host: &Host, peers: usize) -> Result<()> {
+    eventually(2 * TIMEOUT, &format!("{} has routes to {peers} peers", host.name()), || {
+        // `ip route` would wait for the kernel's lock, together with all agents.
+        let routes = std::fs::read_to_string(format!("/proc/{}/net/route", host.pid()?))?;
+        let routes = routes.lines().filter(|line| line.starts_with("weave-vx\t"));
+        let hops: BTreeSet<_> = routes.filter_map(|line| line.split('\t').nth(2)).collect();
+        if hops.len() < peers {
+            // More questions would take the processors from the agents.
+            pause(Duration::from_secs(1));
+        }
+        ensure!(hops.len() >= peers, "it has routes to {}", hops.len());
+        Ok(())
+    })
 }
 
 /// Returns the host names of a node's neighbours.
