@@ -25,7 +25,7 @@ TOOLS := cc:gcc make:make ip:iproute2 nft:nftables iptables-restore:iptables tcp
          chromium:chromium valgrind:valgrind shellcheck:shellcheck git:git \
          dig:bind9-dnsutils dnsmasq:dnsmasq-base iperf:iperf
 
-.PHONY: help chaos demo demo-clean test test-unit test-netns test-install test-mir test-programs downloads k8s-downloads last-release k8s-test k8s-ci k8s manifest bpf bpf-tools layout push push-check image lint churn scale scale-agents bench bench-instructions bench-tools release release-tools test-arm64 tools build clean
+.PHONY: help chaos demo demo-clean test test-unit test-netns installed test-install test-mir test-programs downloads k8s-downloads last-release k8s-test k8s-ci k8s manifest bpf bpf-tools layout push push-check image lint churn scale scale-agents bench bench-instructions bench-tools release release-tools test-arm64 tools build clean
 
 help: ## show this text
 	@echo "weave: an overlay network for containers"
@@ -93,12 +93,21 @@ chaos: tools build ## run five nodes through ten minutes of random faults, and c
 	@cargo run $(LOCKED) --quiet -p weave-netns --bin chaos -- $(DURATION) $(SEED)
 
 # Cargo takes the last commit, not the files of the clone. It reuses the dependencies that `make build` has compiled.
-# With COMPILED, another folder that has them, it does not wait for that build.
-test-install: $(if $(COMPILED),,build) test-programs ## install the last commit with `cargo install`, and follow the README with it (root)
+# NEW_CLONE=1 says that both are the same. Then it compiles in `target`, and `make build` reuses the agent.
+ifdef NEW_CLONE
+build: installed
+else
+installed: build
+endif
+
+installed: tools
 	clone=$$PWD && outside=$$(mktemp -d) && trap 'rm -rf "$$outside"' EXIT && \
-	tests/copy-dependencies.sh "$(or $(COMPILED),target/release)" "$$outside/target/release" && \
-	(cd "$$outside" && AWS_LC_SYS_NO_JITTER_ENTROPY=1 cargo install --locked --root . --target-dir target --git "file://$$clone" $(PROGRAMS)) && \
-	WEAVE_BIN_DIR="$$outside/bin" cargo test $(LOCKED) --workspace --test operator readme::
+	$(if $(NEW_CLONE),into=$$clone/target,into=$$outside/target && tests/copy-dependencies.sh target/release "$$into/release") && \
+	cd "$$outside" && AWS_LC_SYS_NO_JITTER_ENTROPY=1 \
+	cargo install --locked --force --root "$$clone/target/installed" --target-dir "$$into" --git "file://$$clone" $(PROGRAMS)
+
+test-install: installed test-programs ## install the last commit with `cargo install`, and follow the README with it (root)
+	WEAVE_BIN_DIR="$$PWD/target/installed/bin" cargo test $(LOCKED) --workspace --test operator readme::
 
 test-mir: ## check that the release build has no call that rustc translates wrongly: tests/mir/rustc.sh
 	MAKEFLAGS= tests/mir/self-test.sh
