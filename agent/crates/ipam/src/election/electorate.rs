@@ -118,7 +118,9 @@ impl ElectionView<'_> {
         });
         let could_complete =
             |lock: &&Electorate| lock.members.is_subset(self.candidates) && self.could_complete(lock);
-        locks.filter(could_complete).max_by_key(|lock| attraction(lock)).cloned()
+        // Most candidates have the same lock, and each check compares it with those of all members.
+        let distinct: BTreeSet<&Electorate> = locks.collect();
+        distinct.into_iter().filter(could_complete).max_by_key(|lock| attraction(lock)).cloned()
     }
 
     /// Returns true if `lock` has the right size, and every member has locked on it or may still do so.
