@@ -96,6 +96,8 @@ chaos: tools build ## run five nodes through ten minutes of random faults, and c
 # NEW_CLONE=1 says that both are the same. Then it compiles in `target`, and `make build` reuses the agent.
 ifdef NEW_CLONE
 build: installed
+# Half of this build uses one processor. If it goes first, parallel jobs still have work for the others then.
+PRIORITY := nice -n -15
 else
 installed: build
 endif
@@ -104,7 +106,7 @@ installed: tools
 	clone=$$PWD && outside=$$(mktemp -d) && trap 'rm -rf "$$outside"' EXIT && \
 	$(if $(NEW_CLONE),into=$$clone/target,into=$$outside/target && tests/copy-dependencies.sh target/release "$$into/release") && \
 	cd "$$outside" && AWS_LC_SYS_NO_JITTER_ENTROPY=1 \
-	cargo install --locked --force --root "$$clone/target/installed" --target-dir "$$into" --git "file://$$clone" $(PROGRAMS)
+	$(PRIORITY) cargo install --locked --force --root "$$clone/target/installed" --target-dir "$$into" --git "file://$$clone" $(PROGRAMS)
 
 test-install: installed test-programs ## install the last commit with `cargo install`, and follow the README with it (root)
 	WEAVE_BIN_DIR="$$PWD/target/installed/bin" cargo test $(LOCKED) --workspace --test operator readme::
