@@ -93,7 +93,7 @@ chaos: tools build ## run five nodes through ten minutes of random faults, and c
 	@cargo run $(LOCKED) --quiet -p weave-netns --bin chaos -- $(DURATION) $(SEED)
 
 # Cargo takes the last commit, not the files of the clone. It reuses the dependencies that `make build` has compiled.
-# NEW_CLONE=1 says that both are the same. Then it compiles in `target`, and `make build` reuses the agent.
+# NEW_CLONE=1 says that no file differs from that commit. Then cargo compiles in `target`, and `make build` reuses the agent.
 ifdef NEW_CLONE
 build: installed
 # Half of this build uses one processor. If it goes first, parallel jobs still have work for the others then.
