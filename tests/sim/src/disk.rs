@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use weave_overlay::SavedPath;
 use weave_proto::PeerName;
+use weave_proto::peer::IpamState;
 use weave_router::StoreOp;
 use weave_topology::{SavedPeer, Target};
 
@@ -22,6 +23,12 @@ pub struct Disk {
 }
 
 impl Disk {
+    /// Returns the allocator's stored state.
+    #[must_use]
+    pub const fn ipam_state(&self) -> Option<&IpamState> {
+        self.ipam.state.as_ref()
+    }
+
     /// Stores the changes of one transaction.
     pub fn commit(&mut self, ops: Vec<StoreOp>) {
         for op in ops {

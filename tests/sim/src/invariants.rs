@@ -7,6 +7,8 @@ use weave_ipam::Answer;
 use weave_proto::AddressRange;
 use weave_proto::addr::position;
 use weave_proto::local::cni::AttachmentKey;
+use weave_proto::peer::{IpamState, IpamUnicast, Message, SpaceMessage};
+use weave_router::Output;
 
 use crate::World;
 use crate::world::NodeIndex;
@@ -74,6 +76,42 @@ pub fn rings_agree(world: &World) {
     for (node, other) in rings {
         assert_eq!(other, ring, "node{node} and node{first} have different rings");
     }
+}
+
+/// Checks that a power cut after this output would lose nothing that other peers or the kernel have received with it.
+#[expect(clippy::wildcard_enum_match_arm, reason = "few outputs have stored state")]
+pub(crate) fn output_is_stored(world: &World, node: NodeIndex, output: &Output) {
+    let disk = &world.machine(node).disk;
+    let stored = disk.ipam_state();
+    // An outdated agent gets the state in another form.
+    let is_stored = |state: &IpamState| match stored.and_then(IpamState::founded).zip(state.founded()) {
+        Some((stored, sent)) => stored.donations == sent.donations,
+        None => stored.map_or_else(|| state.founded().is_none(), |stored| stored == state),
+    };
+    let holds = match output {
+        Output::Send { message: Message::Ipam(state), .. } => is_stored(state),
+        Output::Send {
+            message:
+                Message::Directed(IpamUnicast { src, body: SpaceMessage::SpaceGranted { state, .. }, .. }),
+            ..
+        } => *src != world.name_of(node) || is_stored(state),
+        Output::Send { message: Message::Donations(donations), .. } => {
+            let (me, universe) = (world.name_of(node), stored.and_then(IpamState::founded));
+            let mut own = donations.iter().filter(|donation| donation.giver == me);
+            own.all(|donation| universe.is_some_and(|it| it.donations.contains(donation)))
+        }
+        Output::Publish(snapshot) => {
+            let removed = world.router(node).map(|router| router.ipam().removed_peers()).unwrap_or_default();
+            let mut routes = snapshot
+                .table
+                .routes
+                .iter()
+                .filter(|it| it.underlay.is_some() && !removed.contains(&it.peer));
+            routes.all(|route| disk.peers.contains_key(&route.peer))
+        }
+        _ => true,
+    };
+    assert!(holds, "node{node} has not stored what {output:?} depends on");
 }
 
 /// Checks that every returned address is on its peer's disk, unless it was freed. Do not use it after a [`crate::Step::Wipe`].

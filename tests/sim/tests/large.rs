@@ -55,7 +55,7 @@ fn mesh_of_33_peers_links_all() {
 }
 
 #[test]
-fn peers_that_start_together_make_few_links_records_and_donations() {
+fn peers_that_start_together_make_few_links_records_donations_and_commits() {
     const MANY: usize = 60;
     let mut world = World::large(1);
     let founders = Mode::Consensus { founders: NonZeroU16::new(3) };
@@ -69,6 +69,7 @@ fn peers_that_start_together_make_few_links_records_and_donations() {
         world.step(Step::Wait(SECOND / 20));
     }
     assert!(world.run_to(SECOND, 10 * SECOND, |world| world.has_routes(MANY - 1)).is_some());
+    assert!(world.cost.commits <= 16 * MANY as u64, "{} commits", world.cost.commits);
     let ranges = world.router(0).expect("it runs").ipam().ranges();
     let shares: Vec<u128> = ranges.values().map(|it| it.iter().map(|range| range.len()).sum()).collect();
     assert!(shares.iter().filter(|&&share| share > (1 << 20) / MANY as u128).count() <= 3, "{shares:?}");
@@ -96,6 +97,29 @@ fn many_joins_make_few_snapshots_and_all_routes() {
     let mean = counts.iter().sum::<u64>() / counts.len() as u64;
     assert!(mean <= 8, "{counts:?}");
     assert!(world.run_to(SECOND / 10, 5 * SECOND, |world| world.has_routes(PEERS + 19)).is_some());
+}
+
+#[test]
+fn power_cuts_during_many_joins_lose_only_what_the_mesh_sends_again() {
+    let (mut world, mut losses) = (large_mesh(), 0);
+    let lags = |world: &World, node| {
+        world.router(node).is_some_and(|it| world.machine(node).disk.ipam_state() != Some(&it.ipam().state()))
+    };
+    for _ in 0..20 {
+        world.start_next(default_setup());
+        world.step(Step::Wait(SECOND / 4));
+        if let Some(node) = (0..PEERS).find(|&node| lags(&world, node)) {
+            world.step(Step::CrashAfter(node, 0));
+            world.step(Step::Start(node));
+            losses += 1;
+        }
+        invariants::check(&world);
+    }
+    assert!(losses >= 5, "{losses} peers have lost donations");
+    world.run_with_probes(30 * SECOND);
+    assert!(world.has_routes(PEERS + 19));
+    invariants::rings_agree(&world);
+    assert_eq!(world.nodes().find(|&node| lags(&world, node)), None);
 }
 
 #[test]

@@ -12,7 +12,8 @@
 //! > An output after an [`Output::Persist`] may be performed only when the changes are on the disk.
 //!
 //! So an address is stored before it is returned, and a vote before it is sent. The simulator in `tests/sim` checks this by
-//! crashing peers between any two outputs.
+//! crashing peers between any two outputs. Changes that only describe other peers wait until an output depends on them
+//! (`unstored`).
 //!
 //! The router itself only requests the node's own address ([`node`]), limits the gossip of the allocator (`ipam_gossip`),
 //! replicates names and multicast groups (`directory`), and passes on queries of the operator (`queries`).

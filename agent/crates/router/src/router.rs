@@ -6,6 +6,7 @@ mod ipv6;
 mod publish;
 mod queries;
 mod status;
+mod unstored;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::{IpAddr, SocketAddr};
@@ -25,6 +26,7 @@ use self::directory::DirectoryState;
 use self::ipam_gossip::IpamGossip;
 use self::queries::Queries;
 pub use self::queries::Question;
+use self::unstored::Unstored;
 use crate::api::{Config, Notice, Output, StoreOp};
 use crate::node::{EXPOSE_RETRY, ExposeState, NodeSnapshot, UnlinkedPeer};
 
@@ -73,6 +75,9 @@ pub struct Router {
     /// The time of the last event whose effects are not published.
     unpublished: Option<Instant>,
     pub(crate) outputs: VecDeque<Output>,
+    unstored: Unstored,
+    /// The time of the last publication.
+    published_at: Instant,
     pub(crate) ipam_gossip: IpamGossip,
     /// The information about this peer that the topology last received.
     local_info: LocalInfo,
@@ -139,6 +144,8 @@ impl Router {
             state_changed: true,
             unpublished: None,
             outputs: VecDeque::new(),
+            unstored: Unstored::default(),
+            published_at: now,
             ipam_gossip: IpamGossip::default(),
             local_info: LocalInfo::default(),
             free_hint: 0,
@@ -334,17 +341,20 @@ impl Router {
     /// Returns the next output. The allocator's peers and the published state are updated here, once for many events,
     /// because that takes time for each peer.
     pub fn poll_output(&mut self) -> Option<Output> {
-        while self.outputs.is_empty()
-            && let Some(now) = self.unpublished.take()
-        {
+        loop {
+            if let Some(output) = self.unstored.next(&mut self.outputs, self.me) {
+                return Some(output);
+            }
+            let Some(now) = self.unpublished else {
+                return self.unstored.take_due(self.topology.is_large(), self.published_at);
+            };
             if self.changed_peers.is_empty() {
+                (self.unpublished, self.published_at) = (None, now);
                 self.publish(now);
             } else {
-                self.unpublished = Some(now);
                 self.update_ipam_peers(now);
             }
         }
-        self.outputs.pop_front()
     }
 
     /// Returns the time of the next [`Self::handle_timeout`], and its purpose.
@@ -352,7 +362,8 @@ impl Router {
     pub fn poll_timeout(&self) -> Option<(Instant, &'static str)> {
         let probes = self.overlay.poll_timeout().map(|at| (at, "probe the paths to a peer"));
         let peers = self.next_publication().map(|at| (at, "publish changes of other peers"));
-        [probes, peers, self.poll_slow_timeout()].into_iter().flatten().min_by_key(|&(at, _)| at)
+        let store = self.unstored.deadline().map(|at| (at, "store changes of other peers"));
+        [probes, peers, store, self.poll_slow_timeout()].into_iter().flatten().min_by_key(|&(at, _)| at)
     }
 
     /// Returns the next timer of all modules except the overlay.

@@ -29,7 +29,7 @@ use crate::{
 };
 
 /// The minimum interval between two writes of the known peers, because a mesh that starts changes them often. A new path to
-/// a peer's pods is written at once. If it were lost in a crash, the next start would interrupt the traffic.
+/// a peer's pods does not wait for it. If a crash lost a path in use, the next start would interrupt the traffic.
 const PERSIST_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The mesh as one peer sees it.

@@ -149,6 +149,9 @@ impl World {
                 Self::translate_output(&mut output);
             }
             if let Some(output) = self.hold_back(at, output) {
+                if !self.machines[at].is_disk_full {
+                    crate::invariants::output_is_stored(self, at, &output);
+                }
                 self.perform_one(at, output);
             }
         }

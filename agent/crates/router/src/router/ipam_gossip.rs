@@ -24,7 +24,7 @@ const MIN_INTERVAL: Duration = Duration::from_millis(50);
 const INTERVAL_PER_LINK: Duration = Duration::from_millis(5);
 /// Each owner extends it by this. Differences are small, so nothing else keeps a sender slower than its receiver merges.
 const INTERVAL_PER_OWNER: Duration = Duration::from_micros(50);
-/// The interval after a message with donations in a large mesh. Each peer stores its whole ring after a message with a new one.
+/// The interval after a message with donations in a large mesh. Each peer computes its whole ring after a message with a new one.
 const LARGE_DONATIONS_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The changes to send, and the states that were sent.

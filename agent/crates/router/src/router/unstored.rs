@@ -1,0 +1,99 @@
+//! Holds back changes of the store until an output depends on them.
+//!
+//! While a large mesh starts, nearly each message has news of other peers: an address, or a donation. A peer that loses these in
+//! a crash receives them again. So it passes them on at once, and stores many in one transaction.
+
+use std::collections::VecDeque;
+use std::time::{Duration, Instant};
+
+use weave_proto::PeerName;
+use weave_proto::peer::Message;
+
+use crate::{Output, StoreOp};
+
+/// How long a change waits in a large mesh if no output depends on it.
+const MAX_DELAY: Duration = Duration::from_secs(3);
+
+/// The changes that wait.
+#[derive(Debug, Default)]
+pub(super) struct Unstored {
+    ops: Vec<StoreOp>,
+    deadline: Option<Instant>,
+}
+
+impl Unstored {
+    /// Returns the next of the `outputs` of the peer `me`, or the changes that must be stored before it.
+    pub(super) fn next(&mut self, outputs: &mut VecDeque<Output>, me: PeerName) -> Option<Output> {
+        loop {
+            let output = outputs.pop_front()?;
+            let is_dependent = depends_on_store(&output, me);
+            if let Output::Persist(ops) = output {
+                if ops.iter().any(is_ipam_state) {
+                    self.ops.retain(|op| !is_ipam_state(op));
+                }
+                self.ops.extend(ops);
+            } else if is_dependent && !self.ops.is_empty() {
+                outputs.push_front(output);
+            } else {
+                return Some(output);
+            }
+            if is_dependent {
+                return self.take();
+            }
+        }
+    }
+
+    /// Returns the changes if they have waited long enough. Call this when no output is left.
+    pub(super) fn take_due(&mut self, is_large: bool, now: Instant) -> Option<Output> {
+        let waits = is_large && !self.ops.is_empty() && now < *self.deadline.get_or_insert(now + MAX_DELAY);
+        if waits { None } else { self.take() }
+    }
+
+    pub(super) const fn deadline(&self) -> Option<Instant> {
+        self.deadline
+    }
+
+    fn take(&mut self) -> Option<Output> {
+        let Self { ops, .. } = std::mem::take(self);
+        (!ops.is_empty()).then_some(Output::Persist(ops))
+    }
+}
+
+const fn is_ipam_state(op: &StoreOp) -> bool {
+    matches!(op, StoreOp::Ipam(weave_ipam::StoreOp::PutState(_)))
+}
+
+/// Returns whether all changes up to this output must be stored.
+fn depends_on_store(output: &Output, me: PeerName) -> bool {
+    match output {
+        Output::Persist(ops) => {
+            !ops.iter().all(|op| is_ipam_state(op) || matches!(op, StoreOp::Peers(_) | StoreOp::Path(_)))
+        }
+        Output::Send { message: Message::Donations(donations), .. } => {
+            donations.iter().any(|it| it.giver == me)
+        }
+        Output::Send { message: Message::Directed(message), .. } => message.src == me,
+        // A whole state has this peer's votes, and a peer that leaves takes it as a receipt. A snapshot becomes routes, which
+        // the next start deletes unless the store has them.
+        Output::Send { message: Message::Ipam(_), .. }
+        | Output::Publish(_)
+        | Output::Reply { .. }
+        | Output::Rejoin => true,
+        Output::Send { .. }
+        | Output::Hello(_)
+        | Output::Dial { .. }
+        | Output::Resolve(_)
+        | Output::Close { .. }
+        | Output::Probe(_)
+        | Output::Offer { .. }
+        | Output::UnlinkedPeers(_)
+        | Output::TunnelMessage { .. }
+        | Output::PodAddresses(_)
+        | Output::Listed(..)
+        | Output::Query { .. }
+        | Output::QueryEnded { .. }
+        | Output::QueryAnswered { .. }
+        | Output::Lost(_)
+        | Output::Notify(_) => false,
+    }
+}
