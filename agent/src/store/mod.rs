@@ -169,9 +169,9 @@ impl Store {
     pub(crate) fn commit(&self, ops: Vec<StoreOp>) -> Result<(), StoreError> {
         let mut changes = Changes::new();
         // Each state of the allocator replaces the one before, and takes long to encode.
-        let is_state = |op: &StoreOp| matches!(op, StoreOp::Ipam(weave_ipam::StoreOp::PutState(_)));
-        let last_state = ops.iter().rposition(is_state);
-        for (_, op) in ops.into_iter().enumerate().filter(|(at, op)| !is_state(op) || Some(*at) == last_state)
+        let last_state = ops.iter().rposition(StoreOp::is_ipam_state);
+        for (_, op) in
+            ops.into_iter().enumerate().filter(|(at, op)| !op.is_ipam_state() || Some(*at) == last_state)
         {
             rows::add_changes(&mut changes, op)?;
         }

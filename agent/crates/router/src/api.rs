@@ -41,6 +41,14 @@ pub enum StoreOp {
     ForgetPeers(Vec<PeerName>),
 }
 
+impl StoreOp {
+    /// Returns whether this is a whole state of the allocator, which replaces the one before.
+    #[must_use]
+    pub const fn is_ipam_state(&self) -> bool {
+        matches!(self, Self::Ipam(weave_ipam::StoreOp::PutState(_)))
+    }
+}
+
 /// What the agent must do, in this order.
 #[derive(Debug)]
 #[expect(missing_docs, reason = "the comment on each variant explains its fields")]

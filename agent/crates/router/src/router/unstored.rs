@@ -28,8 +28,8 @@ impl Unstored {
             let output = outputs.pop_front()?;
             let is_dependent = depends_on_store(&output, me);
             if let Output::Persist(ops) = output {
-                if ops.iter().any(is_ipam_state) {
-                    self.ops.retain(|op| !is_ipam_state(op));
+                if ops.iter().any(StoreOp::is_ipam_state) {
+                    self.ops.retain(|op| !op.is_ipam_state());
                 }
                 self.ops.extend(ops);
             } else if is_dependent && !self.ops.is_empty() {
@@ -59,15 +59,11 @@ impl Unstored {
     }
 }
 
-const fn is_ipam_state(op: &StoreOp) -> bool {
-    matches!(op, StoreOp::Ipam(weave_ipam::StoreOp::PutState(_)))
-}
-
 /// Returns whether all changes up to this output must be stored.
 fn depends_on_store(output: &Output, me: PeerName) -> bool {
     match output {
         Output::Persist(ops) => {
-            !ops.iter().all(|op| is_ipam_state(op) || matches!(op, StoreOp::Peers(_) | StoreOp::Path(_)))
+            !ops.iter().all(|op| op.is_ipam_state() || matches!(op, StoreOp::Peers(_) | StoreOp::Path(_)))
         }
         Output::Send { message: Message::Donations(donations), .. } => {
             donations.iter().any(|it| it.giver == me)
@@ -97,3 +93,6 @@ fn depends_on_store(output: &Output, me: PeerName) -> bool {
         | Output::Notify(_) => false,
     }
 }
+
+#[cfg(test)]
+mod tests;
