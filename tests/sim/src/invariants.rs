@@ -7,6 +7,7 @@ use weave_ipam::Answer;
 use weave_proto::AddressRange;
 use weave_proto::addr::position;
 use weave_proto::local::cni::AttachmentKey;
+use weave_proto::peer::ipam::IpamPhase;
 use weave_proto::peer::{IpamState, IpamUnicast, Message, SpaceMessage};
 use weave_router::Output;
 
@@ -83,8 +84,9 @@ pub fn rings_agree(world: &World) {
 pub(crate) fn output_is_stored(world: &World, node: NodeIndex, output: &Output) {
     let disk = &world.machine(node).disk;
     let stored = disk.ipam_state();
-    // An outdated agent gets the state in another form.
     let is_stored = |state: &IpamState| match stored.and_then(IpamState::founded).zip(state.founded()) {
+        Some(_) if matches!(state.phase, IpamPhase::Checkpointed(_)) => stored == Some(state),
+        // An outdated agent gets the state without checkpoints and votes.
         Some((stored, sent)) => stored.donations == sent.donations,
         None => stored.map_or_else(|| state.founded().is_none(), |stored| stored == state),
     };
