@@ -10,6 +10,8 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, anyhow, ensure};
+use etherparse::{IcmpEchoHeader, Icmpv4Header, Icmpv4Type, Ipv4Header};
+use rustix::net::{AddressFamily, SocketFlags, SocketType, ipproto, socket_with};
 
 use crate::ns::Netns;
 use crate::wait::{eventually_true, pause};
@@ -118,6 +120,29 @@ pub fn send_udp(from: &Netns, to: impl Into<SocketAddr>, payload: &[u8]) -> Resu
 /// Sends one ICMP echo request, and waits for the reply for a second.
 pub fn ping(from: &Netns, address: impl Into<IpAddr>) -> Result<()> {
     from.run(&format!("ping -n -q -c 1 -W 1 {}", address.into())).map(drop)
+}
+
+/// As [`ping`], for measurements: on a busy machine, it takes seconds to start hundreds of programs.
+pub fn ping_by_socket(from: &Netns, address: Ipv4Addr) -> Result<()> {
+    let echo = IcmpEchoHeader { id: 1, seq: 1 };
+    let result = from.enter(|| -> Result<()> {
+        let raw =
+            socket_with(AddressFamily::INET, SocketType::RAW, SocketFlags::CLOEXEC, Some(ipproto::ICMP));
+        let socket = UdpSocket::from(raw?);
+        socket.set_read_timeout(Some(REPLY_TIMEOUT))?;
+        socket.connect((address, 0))?;
+        socket.send(&Icmpv4Header::with_checksum(Icmpv4Type::EchoRequest(echo), &[]).to_bytes())?;
+        let mut packet = [0; 128];
+        // The socket also receives the other side's requests.
+        loop {
+            let length = socket.recv(&mut packet).context("waiting for the reply")?;
+            let (_, message) = Ipv4Header::from_slice(&packet[..length])?;
+            if Icmpv4Header::from_slice(message)?.0.icmp_type == Icmpv4Type::EchoReply(echo) {
+                return Ok(());
+            }
+        }
+    })?;
+    result.with_context(|| format!("ping from {} to {address}", from.name()))
 }
 
 /// As [`ping`], with a packet of `size` bytes that must not be fragmented. If a router refuses the packet, its ICMP

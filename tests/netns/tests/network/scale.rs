@@ -77,7 +77,9 @@ fn timed_large_mesh_has_few_links_and_finds_other_paths_where_vxlan_fails() {
         })?;
         println!("all agents have a pod and all routes after {:.1?}", start.elapsed());
         in_parallel(0..nodes, |number| {
-            let ping = |step: usize| probe::ping(pods[number].ns(), pods[(number + step) % nodes].address());
+            let ping = |step: usize| {
+                probe::ping_by_socket(pods[number].ns(), pods[(number + step) % nodes].address())
+            };
             [1, 7, nodes / 2].into_iter().try_for_each(ping).context("the first packet")
         })?;
         let (what, value) =
@@ -85,6 +87,8 @@ fn timed_large_mesh_has_few_links_and_finds_other_paths_where_vxlan_fails() {
         let row = json!({ "name": "agents_start", "what": what, "value": value, "unit": "s", "goal": 30 });
         println!("{}", json!({ "peers": nodes, "rows": [row] }));
         check_idle_load(&hosts)?;
+        let unused = (u32::from(pods[1].address()) + 1).into();
+        ensure!(probe::ping_by_socket(pods[0].ns(), unused).is_err(), "{unused} has replied");
         eventually(TIMEOUT, "most pairs have no link, and that is no problem", || {
             // Each round starts a program per node, which takes the processors from the agents.
             pause(Duration::from_secs(2));
