@@ -26,12 +26,12 @@
 //! 4. Golden files in `proto/golden/` fix the bytes of every kind and version.
 //!
 //! A list that exceeds one frame is sent in several frames: see [`encode`]. A link's [`Encoder`] shortens the allocator's
-//! state, and adds the seals. Only this module uses bincode (docs/adr/0003).
+//! state. Only this module uses bincode (docs/adr/0003).
 
 mod difference;
 mod kind;
 mod limits;
-mod sealed;
+mod signed_texts;
 mod split;
 
 use serde::Serialize;
@@ -39,7 +39,7 @@ use serde::de::DeserializeOwned;
 
 pub use self::difference::Encoder;
 pub use self::kind::Kind;
-pub use self::sealed::{listing_text, pods_text, record_text};
+pub use self::signed_texts::{listing_text, pods_text, record_text};
 pub use self::split::encode;
 
 use crate::peer::{Hello, Message, Refusal, SUPPORTED_VERSIONS, WireVersion};
@@ -154,28 +154,17 @@ fn encode_frame(message: &Message, version: WireVersion) -> Result<Vec<u8>, Enco
     if !kind.is_frozen() && !is_supported(version) {
         return Err(EncodeError::Version(version.0));
     }
-    frame(kind, kind.number(), |frame| {
-        if let Message::Refusal(refusal) | Message::Warning(refusal) = message {
-            append(frame, kind, &shortened(refusal))
-        } else {
-            kind::append_payload(frame, message)
-        }
-    })
-}
-
-/// Returns a frame with this number, and with the payload that `write` appends. It has the maximum of `kind`.
-fn frame(
-    kind: Kind,
-    number: u16,
-    write: impl FnOnce(&mut Vec<u8>) -> Result<(), EncodeError>,
-) -> Result<Vec<u8>, EncodeError> {
     let mut frame = vec![0; HEADER_LEN];
-    write(&mut frame)?;
+    if let Message::Refusal(refusal) = message {
+        append(&mut frame, kind, &shortened(refusal))?;
+    } else {
+        kind::append_payload(&mut frame, message)?;
+    }
     let len = frame.len() - HEADER_LEN;
     let announced = u32::try_from(len).ok().filter(|_| len <= kind.max_payload());
     let announced = announced.ok_or(EncodeError::TooLong { kind, len })?;
     frame[..4].copy_from_slice(&announced.to_be_bytes());
-    frame[4..HEADER_LEN].copy_from_slice(&number.to_be_bytes());
+    frame[4..HEADER_LEN].copy_from_slice(&kind.number().to_be_bytes());
     Ok(frame)
 }
 
@@ -290,12 +279,7 @@ impl Framer {
     pub fn poll(&mut self) -> Result<Option<Message>, DecodeError> {
         while let Some((len, number)) = self.header() {
             let is_difference = number == difference::KIND;
-            let kind = match number {
-                difference::KIND => Some(Kind::Ipam),
-                sealed::RECORDS => Some(Kind::Topology),
-                sealed::PODS => Some(Kind::PodAddresses),
-                _ => Kind::from_number(number),
-            };
+            let kind = if is_difference { Some(Kind::Ipam) } else { Kind::from_number(number) };
             let Some(kind) = kind else {
                 if len > MAX_UNKNOWN_PAYLOAD {
                     return Err(DecodeError::TooLong { kind: number, len, max: MAX_UNKNOWN_PAYLOAD });
@@ -323,10 +307,7 @@ impl Framer {
                 self.last_state = payload.to_vec();
             }
             let payload = if is_difference { &self.last_state } else { payload };
-            let message = match number {
-                sealed::RECORDS | sealed::PODS => sealed::decode_sealed(kind, payload)?,
-                _ => decode(kind, version, payload)?,
-            };
+            let message = decode(kind, version, payload)?;
             (self.frame_len, self.message_len) = (HEADER_LEN + len, HEADER_LEN + payload.len());
             self.take(self.frame_len);
             return Ok(Some(message));

@@ -14,7 +14,7 @@ const MUTATIONS: u32 = 3000;
 
 type Target = (&'static str, fn(&[u8]));
 
-const TARGETS: [Target; 23] = [
+const TARGETS: [Target; 22] = [
     ("frames", targets::frames),
     ("hello", targets::hello),
     ("refusal", targets::refusal),
@@ -26,7 +26,6 @@ const TARGETS: [Target; 23] = [
     ("ipam", targets::ipam),
     ("donations", targets::donations),
     ("directed", targets::directed),
-    ("warning", targets::warning),
     ("terms", targets::terms),
     ("ipv6_range", targets::ipv6_range),
     ("offer", targets::offer),

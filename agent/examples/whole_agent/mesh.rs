@@ -21,8 +21,7 @@ use weave_topology::{DialId, LinkId};
 pub(crate) const SECRET: &str = "the secret of a mesh that is only measured";
 const AGENT: Ipv4Addr = Ipv4Addr::new(172, 16, 0, 1);
 const PORT: u16 = 6783;
-const FEATURES: Features =
-    Features::FASTDP.with(Features::CHECKPOINTS).with(Features::NEWS).with(Features::SPARSE);
+const FEATURES: Features = Features::REQUIRED.with(Features::FASTDP).with(Features::SPARSE);
 /// A peer has links with those at these distances in the ring of names. The agent has only the first two on each side.
 const DISTANCES: [usize; 4] = [1, 2, 31, 409];
 const RANGES_PER_PEER: usize = 3;

@@ -6,8 +6,8 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use weave_proto::local::control::{
-    Answer, Done, Failure, FailureCode, MAX_ANSWER, MAX_REQUEST, PeerAnswer, PeerQuery, PodSelection,
-    Request, ServiceAddress,
+    Answer, Done, Failure, MAX_ANSWER, MAX_REQUEST, PeerAnswer, PeerQuery, PodSelection, Request,
+    ServiceAddress,
 };
 use weave_proto::local::directory::{DnsRequest, DnsStatus, GroupStatus};
 use weave_proto::local::migration::MigrationStatus;
@@ -82,13 +82,7 @@ impl AgentClient {
             socket: self.socket.clone(),
             error: error.to_string(),
         };
-        let answer = match self.request(&Request::Policies { pods: Some(pods) }) {
-            // An older agent knows no selection.
-            Err(ClientError::Refused(failure)) if failure.code == FailureCode::Invalid => {
-                self.request(&Request::Policies { pods: None })?
-            }
-            result => result?,
-        };
+        let answer = self.request(&Request::Policies { pods: Some(pods) })?;
         let Answer::Policies(cluster) = answer else { return Err(self.unexpected(&answer)) };
         serde_json::from_value(cluster).map_err(malformed)
     }

@@ -116,7 +116,7 @@ fn read_clocks(agent: &AgentClient, status: &Status) -> Vec<PeerClock> {
     let peers = others().take(CLOCK_PEERS as usize).map(|peer| peer.name).collect();
     let query = PeerQuery { peers, query: Query::Clock {}, timeout: CLOCK_TIMEOUT, parallel: CLOCK_PEERS };
     let (start, mut clocks) = (unix_time(), Vec::new());
-    // An older agent refuses the query. The other checks must still run.
+    // The other checks must still run if the agent refuses the query.
     let _refused = agent.ask(query, |PeerAnswer { peer, result }| {
         if let Some(time) = result.ok().and_then(|time| time.as_u64())
             && let Some(peer) = others().find(|it| it.name == peer)

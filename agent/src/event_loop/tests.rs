@@ -5,13 +5,14 @@ use weave_base::identity::{self, Identity};
 use weave_base::task;
 use weave_ipam::Mode;
 use weave_overlay::EncryptionPolicy;
+use weave_proto::codec::{pods_text, record_text};
 use weave_proto::local::cni::AttachmentKey;
 use weave_proto::local::status::{EncryptionStatus, NodeStatus, Problem, Status};
 use weave_proto::peer::{
-    Features, Hello, LinkRecord, Message, PeerRecord, PodAnnouncement, RecordVersion, SUPPORTED_VERSIONS,
-    VxlanSource,
+    Features, Hello, LinkRecord, Message, PeerRecord, PodAnnouncement, PodSeal, RecordSeal, RecordVersion,
+    SUPPORTED_VERSIONS, Signer as _, VxlanSource,
 };
-use weave_proto::{Cidr, Nickname, PeerKey, PeerName, PeerUid};
+use weave_proto::{Cidr, Nickname, PeerName, PeerUid};
 use weave_topology::{Direction, LinkId, LinkUp};
 
 use super::status_publisher::StaticStatus;
@@ -33,8 +34,9 @@ async fn a_request_waits_for_one_portion_of_a_flood() {
     let me = Identity::generate(PeerUid(1)).unwrap();
     let link = link_up();
     inputs.try_send(Input::Peer(PeerEvent::LinkUp(Box::new(link.clone())))).ok().unwrap();
-    for number in 0..RECORDS {
-        let message = Message::Topology(vec![invented(number)]);
+    let record = invented(Vec::new());
+    for _ in 0..RECORDS {
+        let message = Message::Topology(vec![record.clone()]);
         events.try_send(PeerEvent::Message { link: link.link, message }).unwrap();
         let message = Message::VxlanSource(VxlanSource { addr: Ipv4Addr::LOCALHOST.into() });
         reports.send(DriverEvent::Link(link.link, message)).unwrap();
@@ -70,7 +72,7 @@ fn large_router(me: &Identity, peers: usize, links: u16, now: Instant) -> Router
     let links: Vec<LinkRecord> = (0..links).map(link_record).collect();
     let mut router = router(me, &[]);
     router.handle_link_up(link.clone(), now);
-    let records = (0..peers).map(|number| PeerRecord { links: links.clone(), ..invented(number) });
+    let records = (0..peers).map(|_| invented(links.clone()));
     router.handle_message(link.link, Message::Topology(records.collect()), now);
     router
 }
@@ -145,7 +147,8 @@ async fn announced_pods_are_sent_and_received_through_the_event_loop() {
     let (effects, mut performed) = mpsc::channel(8);
     let (pods, mut announced) = mpsc::channel(1);
     let me = Identity::generate(PeerUid(1)).unwrap();
-    let link = link_up();
+    let member = Identity::generate(PeerUid(1)).unwrap();
+    let link = link_with(&member);
     let (src, id) = (link.hello.name, link.link);
     let router = router(&me, &[src]);
     let owned_by = |peer| match router.ipam().ranges()[&peer][0].first() {
@@ -160,11 +163,14 @@ async fn announced_pods_are_sent_and_received_through_the_event_loop() {
 
     inputs.send(Input::Peer(PeerEvent::LinkUp(Box::new(link)))).await.ok().unwrap();
     // The queue holds only the first of the two pods.
-    let dst = vec![me.name()];
-    let message =
-        PodAnnouncement { src, dst, hops_left: 0, pods: vec![other.clone(), other.clone()], seal: None };
-    let message = Message::PodAddresses(message);
-    events.send(PeerEvent::Message { link: id, message }).await.unwrap();
+    let (pods, number) = (vec![other.clone(), other.clone()], (member.uid(), 1));
+    let seal = PodSeal { number, signature: member.sign(&pods_text(&pods, number)).into() };
+    let announcement = PodAnnouncement { src, dst: vec![me.name()], hops_left: 0, pods, seal };
+    for message in
+        [Message::Topology(vec![record_of(&member, Vec::new())]), Message::PodAddresses(announcement)]
+    {
+        events.send(PeerEvent::Message { link: id, message }).await.unwrap();
+    }
     assert_eq!(announced.recv().await, Some(other));
     assert!(announced.try_recv().is_err());
 
@@ -251,11 +257,14 @@ fn publisher_of(
 
 /// Returns a new link with a member.
 fn link_up() -> LinkUp {
-    let member = Identity::generate(PeerUid(1)).unwrap();
+    link_with(&Identity::generate(PeerUid(1)).unwrap())
+}
+
+fn link_with(member: &Identity) -> LinkUp {
     let hello = Hello {
         nonce: 1,
         instance: 2,
-        features: Features::FASTDP,
+        features: Features::REQUIRED.with(Features::FASTDP),
         ..weave_lab::hello(member.name(), member.uid())
     };
     let addr = (Ipv4Addr::LOCALHOST, 6783).into();
@@ -271,19 +280,25 @@ fn link_up() -> LinkUp {
     }
 }
 
-fn invented(number: usize) -> PeerRecord {
-    let mut key = [0; 32];
-    key[..8].copy_from_slice(&number.to_le_bytes());
-    PeerRecord {
-        name: identity::name_of(&PeerKey(key)),
-        key: PeerKey(key),
+/// Returns the record of a new peer with these links.
+fn invented(links: Vec<LinkRecord>) -> PeerRecord {
+    record_of(&Identity::generate(PeerUid(1)).unwrap(), links)
+}
+
+fn record_of(identity: &Identity, links: Vec<LinkRecord>) -> PeerRecord {
+    let mut record = PeerRecord {
+        name: identity.name(),
+        key: identity.key(),
         uid: PeerUid(1),
         version: RecordVersion(1),
         nickname: Nickname::lossy("invented"),
         overlay: None,
         free: 0,
         features: Features::FASTDP,
-        links: Vec::new(),
+        links,
         seal: None,
-    }
+    };
+    let signature = identity.sign(&record_text(&record, None)).into();
+    record.seal = Some(RecordSeal { local: None, signature });
+    record
 }

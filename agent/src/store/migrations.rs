@@ -4,10 +4,9 @@
 //! |---|---|---|
 //! | 1 | 43ffc2c | an unsigned `ring` |
 //! | 1 | a583988 and later | signed `donations` |
-//! | 2 | later releases | also a checkpoint, a vote on one, or an imported ring |
+//! | 2 | 0.1.0 and later | also a checkpoint, a vote on one, or an imported ring |
 //!
-//! The other rows are the same in all. A store keeps the schema 1 until its state needs 2, so that the agent can go back to
-//! a583988 for as long as possible.
+//! The other rows are the same in all. A store keeps the schema 1 until its state needs 2.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -28,7 +27,7 @@ pub(super) const SCHEMA: u32 = 2;
 
 const KEY: &str = "schema";
 
-/// A universe of the release 43ffc2c.
+/// A universe with the unsigned ring.
 #[derive(Deserialize)]
 struct UnsignedUniverse {
     founding: Founding,

@@ -67,20 +67,10 @@ payloads! {
     routed: Routed,
 }
 
-/// Decodes the payload of a refusal.
+/// Decodes the payload of a refusal. The first encoding may cut the text, and the second changes nothing.
 pub fn refusal(data: &[u8]) {
-    text(Kind::Refusal, data);
-}
-
-/// Decodes the payload of a warning.
-pub fn warning(data: &[u8]) {
-    text(Kind::Warning, data);
-}
-
-/// The first encoding may cut the text, the second changes nothing.
-fn text(kind: Kind, data: &[u8]) {
-    if let Ok(message) = decode(kind, V1, data) {
-        payload(kind, &encoded(&message)[HEADER_LEN..]);
+    if let Ok(message) = decode(Kind::Refusal, V1, data) {
+        payload(Kind::Refusal, &encoded(&message)[HEADER_LEN..]);
     }
 }
 

@@ -5,10 +5,8 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::sealed::encode_sealed;
-use super::split::encode_parts;
 use super::{DecodeError, EncodeError, HEADER_LEN, KIB, Kind, append, encode, whole};
-use crate::peer::{Features, Message, WireVersion};
+use crate::peer::{Message, WireVersion};
 
 /// The number of a frame with a difference.
 pub(super) const KIND: u16 = 18;
@@ -31,15 +29,15 @@ struct Piece {
 #[derive(Debug)]
 pub struct Encoder {
     version: WireVersion,
-    /// The payload of the last state. `None` if the receiver reads no differences and no seals.
-    last: Option<Vec<u8>>,
+    /// The payload of the last state.
+    last: Vec<u8>,
 }
 
 impl Encoder {
-    /// Creates an encoder for a receiver with these features.
+    /// Creates an encoder for a new link.
     #[must_use]
-    pub fn new(version: WireVersion, receiver: Features) -> Self {
-        Self { version, last: receiver.has(Features::NEWS).then(Vec::new) }
+    pub const fn new(version: WireVersion) -> Self {
+        Self { version, last: Vec::new() }
     }
 
     /// Returns the frames of `message`. All of them must be sent.
@@ -47,18 +45,17 @@ impl Encoder {
     /// # Errors
     /// As [`encode`].
     pub fn encode(&mut self, message: &Message) -> Result<Vec<u8>, EncodeError> {
-        let Some(last) = &mut self.last else { return encode(message, self.version) };
-        let frames = encode_parts(message, self.version, encode_sealed)?;
+        let frames = encode(message, self.version)?;
         let Message::Ipam(_) = message else { return Ok(frames) };
         let payload = &frames[HEADER_LEN..];
         if frames[..HEADER_LEN] != header(payload.len(), Kind::Ipam.number()) {
             // The state was divided into several frames.
-            *last = Vec::new();
+            self.last = Vec::new();
             return Ok(frames);
         }
         let mut difference = Vec::new();
-        append(&mut difference, Kind::Ipam, &pieces(last, payload))?;
-        *last = payload.to_vec();
+        append(&mut difference, Kind::Ipam, &pieces(&self.last, payload))?;
+        self.last = payload.to_vec();
         if difference.len() >= payload.len().min(MAX_PAYLOAD) {
             return Ok(frames);
         }

@@ -57,8 +57,7 @@ kinds! {
     // Fixed fields and a nickname of 253 bytes take less than 400.
     Hello = 1, "hello", KIB;
     Refusal = 2, "refusal", MAX_REFUSAL_TEXT + 16;
-    // One record with 1,024 links takes up to 29 KiB.
-    Topology = 3, "topology", MIB;
+    // The numbers 3, 9 and 14 belong to messages from before 0.1.0.
     // 26 bytes per peer.
     Digest = 4, "digest", MIB;
     // 6 bytes per peer, for as many peers as a digest can contain.
@@ -68,18 +67,19 @@ kinds! {
     // A grant of space contains the giver's whole state.
     Directed = 7, "directed", MAX_PAYLOAD;
     Terms = 8, "terms", 64;
-    Warning = 9, "warning", MAX_REFUSAL_TEXT + 16;
     Offer = 10, "offer", 64;
     Routed = 11, "routed", MAX_TUNNEL_BODY + 32;
     Handshake = 12, "handshake", MAX_FLIGHT + 32;
     VxlanSource = 13, "vxlan_source", 64;
-    // The most pods with the longest names take 16 KiB, the most receivers 6 KiB.
-    PodAddresses = 14, "pod_addresses", 24 * KIB;
     Query = 15, "query", MAX_PART + 64;
     // Up to 24 bytes per peer.
     News = 16, "news", 256 * KIB;
     Summary = 17, "summary", 64;
-    // The number 18 is a difference between two payloads of `Ipam`. 19 and 20 are `Topology` and `PodAddresses` with seals.
+    // The number 18 is a difference between two payloads of `Ipam`.
+    // One record with 1,024 links takes up to 29 KiB.
+    Topology = 19, "topology", MIB;
+    // The most pods with the longest names take 16 KiB, the most receivers 6 KiB.
+    PodAddresses = 20, "pod_addresses", 24 * KIB;
     Donations = 21, "donations", 4 * MIB;
     Ipv6Range = 25, "ipv6_range", 64;
     // The most names take 632 KiB if all are as long as possible.

@@ -42,7 +42,6 @@ pub(super) fn check_counts(message: &Message) -> Result<(), DecodeError> {
         | Message::Directed(_)
         | Message::Hello(_)
         | Message::Refusal(_)
-        | Message::Warning(_)
         | Message::Digest(_)
         | Message::News(_)
         | Message::Summary(_)

@@ -6,9 +6,8 @@
 use std::collections::BTreeMap;
 
 use super::{EncodeError, encode_frame};
-use crate::PeerName;
 use crate::peer::checkpoint::CheckpointState;
-use crate::peer::ipam::{IpamPhase, Removal, UniverseState};
+use crate::peer::ipam::{IpamPhase, UniverseState};
 use crate::peer::topology::MAX_RECORDS;
 use crate::peer::{IpamState, IpamUnicast, Message, SpaceMessage, WireVersion};
 
@@ -18,25 +17,13 @@ use crate::peer::{IpamState, IpamUnicast, Message, SpaceMessage, WireVersion};
 /// # Errors
 /// Returns an error if the version is not supported, or if the message exceeds its maximum and cannot be divided.
 pub fn encode(message: &Message, version: WireVersion) -> Result<Vec<u8>, EncodeError> {
-    encode_parts(message, version, encode_frame)
-}
-
-/// As [`encode`], with this function for one frame.
-pub(super) fn encode_parts(
-    message: &Message,
-    version: WireVersion,
-    encode_part: fn(&Message, WireVersion) -> Result<Vec<u8>, EncodeError>,
-) -> Result<Vec<u8>, EncodeError> {
-    let frame = encode_part(message, version);
+    let frame = encode_frame(message, version);
     let has_too_many = matches!(message, Message::Topology(records) if records.len() > MAX_RECORDS);
     if !has_too_many && !matches!(frame, Err(EncodeError::TooLong { .. })) {
         return frame;
     }
     match halves(message) {
-        Some((first, second)) => {
-            Ok([encode_parts(&first, version, encode_part)?, encode_parts(&second, version, encode_part)?]
-                .concat())
-        }
+        Some((first, second)) => Ok([encode(&first, version)?, encode(&second, version)?].concat()),
         None => frame,
     }
 }
@@ -62,7 +49,6 @@ pub(super) fn halves(message: &Message) -> Option<(Message, Message)> {
         }
         Message::Hello(_)
         | Message::Refusal(_)
-        | Message::Warning(_)
         | Message::Digest(_)
         | Message::Summary(_)
         | Message::Donations(_)
@@ -90,7 +76,7 @@ fn states(state: &IpamState) -> Option<(Box<IpamState>, Box<IpamState>)> {
             (IpamPhase::Electing(first), IpamPhase::Electing(second))
         }
         IpamPhase::Founded(founded) => {
-            let (first, second) = removals(&founded.removals)?;
+            let (first, second) = map(&founded.removals)?;
             let with =
                 |removals| IpamPhase::Founded(Box::new(UniverseState { removals, ..(**founded).clone() }));
             (with(first), with(second))
@@ -105,19 +91,6 @@ fn states(state: &IpamState) -> Option<(Box<IpamState>, Box<IpamState>)> {
     };
     let state = |phase| Box::new(IpamState { universe: state.universe, phase });
     Some((state(first), state(second)))
-}
-
-type Removals = BTreeMap<PeerName, Removal>;
-
-fn removals(removals: &Removals) -> Option<(Removals, Removals)> {
-    match removals.iter().next() {
-        Some((&peer, Removal::Pending(opinions))) if removals.len() == 1 => {
-            let (first, second) = map(opinions)?;
-            let with = |opinions| BTreeMap::from([(peer, Removal::Pending(opinions))]);
-            Some((with(first), with(second)))
-        }
-        _ => map(removals),
-    }
 }
 
 fn map<K: Ord + Copy, V: Clone>(items: &BTreeMap<K, V>) -> Option<(BTreeMap<K, V>, BTreeMap<K, V>)> {

@@ -5,11 +5,11 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use proptest::prelude::*;
 use samples::{
-    any_message, directed, founded, hello, largest_record, numbered, opinion_of, pods, query, record,
-    refusal, state,
+    any_message, directed, founded, hello, largest_record, numbered, pods, query, record, refusal, state,
 };
 
 use super::*;
+use crate::PeerUid;
 use crate::peer::ipam::{
     Decision, Donation, IpamPhase, MAX_ACKNOWLEDGEMENTS, MAX_DONATIONS, Removal, Signature, UniverseState,
 };
@@ -17,10 +17,9 @@ use crate::peer::pods::{MAX_POD_NAME, MAX_PODS, MAX_RECEIVERS};
 use crate::peer::query::{MAX_ANSWER, MAX_PART, MAX_QUERY};
 use crate::peer::topology::{MAX_LINKS, MAX_RECORDS};
 use crate::peer::{
-    Digest, Features, IpamUnicast, PodAddress, PodAnnouncement, QueryStep, RecordDigest, RecordVersion,
-    RefusalCode, SpaceMessage,
+    Digest, IpamUnicast, PodAddress, PodAnnouncement, QueryStep, RecordDigest, RecordVersion, RefusalCode,
+    SpaceMessage,
 };
-use crate::{PeerName, PeerUid};
 
 const V1: WireVersion = WireVersion(1);
 
@@ -54,14 +53,11 @@ proptest! {
     }
 
     #[test]
-    fn encoder_sends_differences_only_to_those_that_read_them(
-        messages in prop::collection::vec(any_message(), 0..6),
-        features in prop::sample::select(vec![Features::default(), Features::NEWS]),
-    ) {
-        let (mut encoder, mut framer) = (Encoder::new(V1, features), v1_framer());
+    fn encoder_sends_a_difference_only_if_it_is_shorter(messages in prop::collection::vec(any_message(), 0..6)) {
+        let (mut encoder, mut framer) = (Encoder::new(V1), v1_framer());
         for message in messages.iter().flat_map(|message| [message, message]) {
             let (frame, whole) = (encoder.encode(message).unwrap(), encode(message, V1).unwrap());
-            prop_assert!(frame == whole || (features == Features::NEWS && frame.len() < whole.len()));
+            prop_assert!(frame == whole || frame.len() < whole.len());
             framer.feed(&frame);
             prop_assert_eq!(framer.poll(), Ok(Some(message.clone())));
             prop_assert_eq!(framer.message_len(), whole.len());
@@ -292,15 +288,14 @@ fn a_topology_beyond_one_frame_is_sent_in_several() {
 }
 
 #[test]
-fn an_allocators_state_is_divided_down_to_single_opinions() {
-    let voters: BTreeSet<PeerName> = (0..9).map(numbered).collect();
-    let opinions: BTreeMap<_, _> = voters.iter().map(|&voter| (voter, opinion_of(&voters))).collect();
-    let removals = BTreeMap::from([20, 21].map(|peer| (numbered(peer), Removal::Pending(opinions.clone()))));
+fn an_allocators_state_is_divided_down_to_single_removals() {
+    let removal = Removal::Decided(signed_by(2, founded().donations[0].signature));
+    let removals: BTreeMap<_, _> = (20..29).map(|peer| (numbered(peer), removal.clone())).collect();
     let whole = Box::new(state(IpamPhase::Founded(Box::new(UniverseState { removals, ..founded() }))));
     let grant = |state| Message::Directed(directed(SpaceMessage::SpaceGranted { token: 1, state }));
 
     for message in [Message::Ipam(whole.clone()), grant(whole)] {
-        let (mut parts, mut votes) = (vec![message], BTreeSet::new());
+        let (mut parts, mut removed) = (vec![message], BTreeSet::new());
         while let Some(part) = parts.pop() {
             if let Some((first, second)) = split::halves(&part) {
                 parts.extend([first, second]);
@@ -313,12 +308,10 @@ fn an_allocators_state_is_divided_down_to_single_opinions() {
             };
             let IpamPhase::Founded(part) = state.phase else { panic!("it was founded") };
             assert_eq!(part.donations, founded().donations, "each part has all donations");
-            for (peer, removal) in part.removals {
-                let Removal::Pending(opinions) = removal else { panic!("it was pending") };
-                votes.extend(opinions.into_keys().map(|voter| (peer, voter)));
-            }
+            assert_eq!(part.removals.len(), 1);
+            removed.extend(part.removals.into_keys());
         }
-        assert_eq!(votes.len(), 2 * voters.len());
+        assert_eq!(removed.len(), 9);
     }
 }
 

@@ -74,7 +74,7 @@ pub enum Request {
     },
     /// Returns the objects on which network policies depend.
     Policies {
-        /// The pods that the answer must have. `None` for all. Agents of the release a583988 refuse a selection.
+        /// The pods that the answer must have. `None` for all.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         pods: Option<PodSelection>,
     },

@@ -1,7 +1,6 @@
 //! Checkpoints of the ring, and the vote on the next one.
 //!
-//! A checkpoint lists who owns which addresses, and replaces the donations and removals before it. Peers send these types only
-//! to peers with [`Features::CHECKPOINTS`](super::Features::CHECKPOINTS).
+//! A checkpoint lists who owns which addresses, and replaces the donations and removals before it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -36,7 +35,7 @@ pub struct CheckpointState {
 pub enum Base {
     /// The founders have equal shares.
     FirstSplit,
-    /// The unsigned ring of the release 43ffc2c, in ascending order. Owners merge it only if their own base is one.
+    /// The unsigned ring of the oldest store format, in ascending order. Owners merge it only if their own base is one.
     Imported(Vec<ImportedEntry>),
     /// The last checkpoint.
     Checkpoint(SignedCheckpoint),

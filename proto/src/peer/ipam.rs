@@ -47,7 +47,7 @@ pub enum IpamPhase {
     Electing(BTreeMap<PeerName, Candidacy>),
     /// The founders are known, and so is the ring. This phase replaces every election.
     Founded(Box<UniverseState>),
-    /// As `Founded`, with statements that the release a583988 cannot read.
+    /// As `Founded`, with a checkpoint, an imported ring, or votes on a checkpoint.
     Checkpointed(Box<CheckpointState>),
 }
 
@@ -68,7 +68,7 @@ pub struct UniverseState {
     pub founding: Founding,
     /// The donations since the first split, ordered by number. Together with the removals they determine the ring.
     pub donations: Vec<Donation>,
-    /// The removals in a mesh with agents that read no checkpoints.
+    /// The removals that were decided before 0.1.0. The first checkpoint replaces them.
     pub removals: BTreeMap<PeerName, Removal>,
 }
 
@@ -157,10 +157,10 @@ pub struct Candidacy {
     pub vote: Vote<Founding>,
 }
 
-/// The removal of a peer, in a mesh with agents that read no checkpoints.
+/// The removal of a peer, as stores from before 0.1.0 contain it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Removal {
-    /// An operator has requested it. Only agents of the release a583988 send this, and vote for an heir.
+    /// An operator has requested it. No agent sends this, but a store may contain it.
     Pending(BTreeMap<PeerName, RemovalOpinion>),
     /// The heir is chosen.
     Decided(Decision),

@@ -7,7 +7,6 @@
 //!      |      (both check it; either may send a Refusal and close)
 //!      | <---- Topology, Ipam, … -----> |     state, sent on change and forwarded when new
 //!      | <---- Summary, Digest -------> |     sometimes, to find lost messages
-//!      | <---- Warning ---------------> |     a problem that the other side cannot see
 //! ```
 //!
 //! All messages except [`IpamUnicast`], [`TunnelUnicast`], [`PodAnnouncement`] and [`QueryUnicast`] contain *state*, which may be
@@ -175,8 +174,6 @@ pub enum Message {
     Ipam(Box<IpamState>),
     /// Forwarded to one peer: a request for addresses or its reply.
     Directed(IpamUnicast),
-    /// Another agent with the receiver's identity has connected. The connection stays open.
-    Warning(Refusal),
     /// Whether the sender requires encryption of packets between the two peers.
     Terms(EncryptionTerms),
     /// How to send encrypted records to the sender with the keys of this connection.

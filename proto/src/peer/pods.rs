@@ -2,7 +2,6 @@
 //!
 //! Kubernetes reports a pod's address up to seconds after the pod has started. With an announcement, other nodes apply their
 //! network policies to the pod at once. It may be lost, because the API server reports the same address later.
-//! Agents that do not know this kind skip it.
 
 use std::net::Ipv4Addr;
 
@@ -52,7 +51,6 @@ pub struct PodAnnouncement {
     pub hops_left: u8,
     /// The pods, at most [`MAX_PODS`].
     pub pods: Vec<PodAddress>,
-    /// `None` if an agent without [`Features::NEWS`](super::Features::NEWS) has made the announcement or passed it on.
-    #[serde(skip)]
-    pub seal: Option<PodSeal>,
+    /// The signature of `src`.
+    pub seal: PodSeal,
 }

@@ -1,6 +1,4 @@
 //! Signatures of what one peer says and others pass on: its record, and its new pods.
-//!
-//! Seals travel only between agents with [`Features::NEWS`](super::Features::NEWS). Other agents pass on the rest without them.
 
 use std::fmt;
 use std::net::SocketAddr;

@@ -47,6 +47,9 @@ impl Features {
     /// Has an IPv6 prefix for pods.
     pub const IPV6: Self = Self(2048);
 
+    /// What every agent since 0.1.0 has. An agent without these features is refused.
+    pub const REQUIRED: Self = Self::CHECKPOINTS.with(Self::NEWS).with(Self::DIRECTORY);
+
     /// Returns the union of both sets.
     #[must_use]
     pub const fn with(self, other: Self) -> Self {
@@ -81,8 +84,7 @@ pub struct PeerRecord {
     pub features: Features,
     /// Its established links, ordered by name. At most [`MAX_LINKS`].
     pub links: Vec<LinkRecord>,
-    /// `None` if an agent without [`Features::NEWS`] has made the record or passed it on.
-    #[serde(skip)]
+    /// The peer's signature. Without it, the record counts only if the peer itself sends it.
     pub seal: Option<RecordSeal>,
 }
 

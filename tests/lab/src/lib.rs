@@ -133,9 +133,9 @@ pub fn eventually(what: &str, mut condition: impl FnMut() -> bool) {
     }
 }
 
-/// Returns the hello of a peer without features and without a range.
+/// Returns the hello of a peer without a data plane and without a range.
 pub fn hello(name: PeerName, uid: PeerUid) -> Hello {
     let ((lowest, highest), nickname) = (SUPPORTED_VERSIONS, Nickname::lossy("a-host"));
-    let (range, universe, founders, features) = (None, None, None, Features::default());
+    let (range, universe, founders, features) = (None, None, None, Features::REQUIRED);
     Hello { lowest, highest, name, uid, instance: 1, nickname, nonce: 0, range, universe, founders, features }
 }

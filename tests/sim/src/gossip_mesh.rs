@@ -77,7 +77,7 @@ impl GossipMesh {
         let config = self.world.machine(node).config(node, self.world.range()).topology;
         // So many targets make the mesh large. Nobody answers there.
         let targets = (1..=40).filter_map(|host| format!("192.0.2.{host}").parse().ok()).collect();
-        let features = Features::NEWS.with(Features::SPARSE);
+        let features = Features::REQUIRED.with(Features::SPARSE);
         let config = Config { features, targets, discovery: false, ..config };
         self.peers.push(Topology::new(config, node as u64, self.now));
         node
@@ -125,7 +125,7 @@ impl GossipMesh {
 }
 
 fn encode_and_decode(message: &Message) -> Vec<Message> {
-    let (mut encoder, mut framer) = (Encoder::new(SUPPORTED_VERSIONS.1, Features::NEWS), Framer::new());
+    let (mut encoder, mut framer) = (Encoder::new(SUPPORTED_VERSIONS.1), Framer::new());
     framer.set_version(SUPPORTED_VERSIONS.1);
     framer.feed(&encoder.encode(message).unwrap_or_else(|error| panic!("{error}")));
     std::iter::from_fn(|| framer.poll().unwrap_or_else(|error| panic!("{error}"))).collect()

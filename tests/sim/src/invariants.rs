@@ -86,7 +86,7 @@ pub(crate) fn output_is_stored(world: &World, node: NodeIndex, output: &Output) 
     let stored = disk.ipam_state();
     let is_stored = |state: &IpamState| match stored.and_then(IpamState::founded).zip(state.founded()) {
         Some(_) if matches!(state.phase, IpamPhase::Checkpointed(_)) => stored == Some(state),
-        // An outdated agent gets the state without checkpoints and votes.
+        // The stored state may have a vote already.
         Some((stored, sent)) => stored.donations == sent.donations,
         None => stored.map_or_else(|| state.founded().is_none(), |stored| stored == state),
     };

@@ -77,8 +77,6 @@ pub enum Step {
     FreeDisk(NodeIndex),
     /// The second machine is switched off, and gets a copy of the first one's disk.
     CloneDisk(NodeIndex, NodeIndex),
-    /// An outdated agent is stopped, and replaced by one that reads checkpoints.
-    Update(NodeIndex),
     /// Time passes.
     Wait(Duration),
 }
@@ -112,18 +110,11 @@ pub struct Setup {
     pub encryption: EncryptionPolicy,
     /// The soft limit of its links.
     pub conn_limit: Option<NonZeroUsize>,
-    /// Whether it lacks [`Features::CHECKPOINTS`] and later features, as the release a583988 does.
-    pub is_outdated: bool,
 }
 
 impl Default for Setup {
     fn default() -> Self {
-        Self {
-            features: Features::FASTDP,
-            encryption: EncryptionPolicy::default(),
-            conn_limit: None,
-            is_outdated: false,
-        }
+        Self { features: Features::FASTDP, encryption: EncryptionPolicy::default(), conn_limit: None }
     }
 }
 
@@ -162,10 +153,7 @@ impl Machine {
             Mode::Consensus { founders } => founders.map(NonZeroU16::get),
             Mode::Seed(_) | Mode::Decided(_) | Mode::Observer | Mode::Join(_) => None,
         };
-        let mut known: Vec<_> = self.disk.peers.values().cloned().collect();
-        if self.setup.is_outdated {
-            known.iter_mut().for_each(|peer| faults::hide_new_features(&mut peer.features));
-        }
+        let known = self.disk.peers.values().cloned().collect();
         Config {
             topology: weave_topology::Config {
                 name: me,
@@ -483,13 +471,6 @@ impl World {
                 self.crash(to);
                 self.machines[to].disk = self.machines[from].disk.clone();
                 self.machines[to].key = self.machines[from].key;
-            }
-            Step::Update(at) => {
-                if std::mem::take(&mut self.machines[at].setup.is_outdated) {
-                    self.crash(at);
-                    self.count(Fault::Update);
-                    self.start(at);
-                }
             }
             Step::Wait(time) => self.run_until(self.now + time),
         }

@@ -1,4 +1,4 @@
-//! Random faults in a mesh whose nodes are updated, are removed, return, and start from copies of their disks.
+//! Random faults in a mesh whose nodes are removed, return, and start from copies of their disks.
 #![expect(clippy::expect_used, reason = "tests stop at the first error")]
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -8,7 +8,7 @@ use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
 use rand::{Rng, SeedableRng};
 use weave_ipam::{Answer, RequestError};
-use weave_sim::world::{NodeIndex, Setup};
+use weave_sim::world::NodeIndex;
 use weave_sim::{Fault, Step, World, invariants};
 
 const NODES: usize = 5;
@@ -19,7 +19,7 @@ const SPARE: NodeIndex = NODES;
 /// The number of seeds of `make test`. Each fault occurs in them.
 const SEEDS: u64 = 6;
 
-const FAULTS: [Fault; 19] = [
+const FAULTS: [Fault; 17] = [
     Fault::LostMessage,
     Fault::DoubledMessage,
     Fault::OvertakenMessage,
@@ -35,8 +35,6 @@ const FAULTS: [Fault; 19] = [
     Fault::RolledBackRing,
     Fault::RefusedClone,
     Fault::ClockJump,
-    Fault::MixedLink,
-    Fault::Update,
     Fault::ConcurrentRemovals,
     Fault::ReturnOfRemovedPeer,
 ];
@@ -66,7 +64,7 @@ fn common_step(rng: &mut StdRng, nodes: &[NodeIndex]) -> Step {
         18 => Step::BreakLinks(at, pick(rng, nodes)),
         19 => Step::FillDisk(at),
         20 => Step::FreeDisk(at),
-        21 => Step::Update(at),
+        21 => Step::Wait(Duration::ZERO),
         22 => Step::Traffic,
         _ => Step::Wait(Duration::from_millis(rng.random_range(0..8000))),
     }
@@ -101,8 +99,6 @@ fn settle(world: &mut World, nodes: &[NodeIndex]) {
 /// Removes some nodes while the faults go on, and starts them again. Another node may start from an old copy of its disk.
 fn remove_and_return(world: &mut World, rng: &mut StdRng, all: &[NodeIndex]) {
     let restored = pick(rng, all);
-    // An outdated agent is simulated only while it knows another owner.
-    world.step(Step::Update(restored));
     let copy = (world.machine(restored).disk.clone(), world.name_of(restored));
     world.step(Step::TransportsUp);
     let (off, on): (Vec<_>, Vec<_>) = all.iter().partition(|node| **node != restored && rng.random_bool(0.4));
@@ -130,17 +126,6 @@ fn remove_and_return(world: &mut World, rng: &mut StdRng, all: &[NodeIndex]) {
         on.iter().filter(|it| **it != restored).map(|&it| world.machine(it).lost).sum::<usize>()
     };
     let before = lost(world);
-    let has_checkpoint = world.router(restored).expect("it runs").ipam().outdated_state().is_none();
-    for &node in &off {
-        if has_checkpoint {
-            // An outdated agent cannot read the checkpoint that has removed it.
-            world.step(Step::Update(node));
-        } else {
-            // Removals of the release a583988 are not final if most voters return together.
-            world.step(Step::Start(node));
-            world.step(Step::Wait(Duration::from_secs(30)));
-        }
-    }
     if on.len() > 1 && rng.random() {
         assert_eq!(copy.1, world.name_of(restored));
         world.roll_back(restored, copy.0);
@@ -174,12 +159,8 @@ fn run(seed: u64) -> BTreeMap<Fault, u64> {
     let mut rng = StdRng::seed_from_u64(seed);
     let mut world = World::with_founders(NODES + 1, 5, seed);
     let all: Vec<NodeIndex> = (0..NODES).collect();
-    for &node in &all {
-        world.configure(node, Setup { is_outdated: seed % 2 == 1 && rng.random(), ..Setup::default() });
-    }
     settle(&mut world, &all);
     remove_and_return(&mut world, &mut rng, &all);
-    all.iter().for_each(|&node| world.step(Step::Update(node)));
     settle(&mut world, &all);
     for _ in 0..2 {
         remove_and_return(&mut world, &mut rng, &all);

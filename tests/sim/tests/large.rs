@@ -140,7 +140,7 @@ fn member_cannot_make_a_running_peer_seem_away_and_have_it_removed() {
 }
 
 #[test]
-fn record_that_was_forged_during_a_start_gives_way_to_the_sealed_one() {
+fn record_without_a_seal_is_ignored_also_during_a_start() {
     let (mut world, fooled) = (large_mesh(), 5);
     let victim = far_from(&world, fooled);
     let genuine = world.router(victim).expect("it runs").topology().own_record().clone();
@@ -152,7 +152,7 @@ fn record_that_was_forged_during_a_start_gives_way_to_the_sealed_one() {
     world.step(Step::Wait(Duration::from_millis(1)));
     world.nodes().for_each(|member| world.inject(member, fooled, &Message::Topology(vec![forged.clone()])));
     world.step(Step::Wait(Duration::from_millis(1)));
-    assert_eq!(known(&world), Some(forged.uid));
+    assert_ne!(known(&world), Some(forged.uid));
     world.step(Step::Wait(SECOND));
     assert_eq!(known(&world), Some(genuine.uid));
 }
@@ -277,29 +277,28 @@ fn mesh_heals_after_partitions_and_after_the_loss_of_most_peers() {
 }
 
 #[test]
-fn agents_that_need_all_links_get_them_until_they_are_updated() {
+fn agents_that_need_all_links_get_them() {
     let trusted = vec!["198.51.100.0/24".parse().expect("a network")];
     let special = [
         Setup { encryption: EncryptionPolicy { required: true, trusted }, ..default_setup() },
         Setup { conn_limit: None, ..default_setup() },
-        Setup { is_outdated: true, ..default_setup() },
     ];
-    let mut world = mesh(std::iter::repeat_n(default_setup(), PEERS - special.len()).chain(special));
-    for node in PEERS - 3..PEERS {
+    let world = mesh(std::iter::repeat_n(default_setup(), PEERS - special.len()).chain(special));
+    for node in PEERS - 2..PEERS {
         assert_eq!(world.links(node), PEERS - 1, "node{node}");
     }
-    world.step(Step::Update(PEERS - 1));
-    world.run_with_probes(90 * SECOND);
-    assert!(world.links(PEERS - 1) <= 24, "{}", world.links(PEERS - 1));
-    assert!(world.has_routes(PEERS - 1));
 }
 
 #[test]
-fn rolling_update_keeps_all_paths_and_ends_with_few_links() {
+fn rolling_change_to_few_links_keeps_all_paths() {
     const NODES: usize = 35;
-    let mut world = mesh(std::iter::repeat_n(Setup { is_outdated: true, ..default_setup() }, NODES));
+    let mut world = mesh(std::iter::repeat_n(Setup { conn_limit: None, ..default_setup() }, NODES));
     for updated in [0..1, 1..NODES / 2, NODES / 2..NODES - 1, NODES - 1..NODES] {
-        updated.clone().for_each(|node| world.step(Step::Update(node)));
+        for node in updated.clone() {
+            world.step(Step::CrashAfter(node, 0));
+            world.configure(node, default_setup());
+            world.step(Step::Start(node));
+        }
         world.run_with_probes(2 * SECOND);
         let mut pairs = world.nodes().flat_map(|from| world.nodes().map(move |to| (from, to)));
         let lost = pairs.find(|&(from, to)| from != to && world.trace(from, to).is_none());

@@ -6,8 +6,7 @@ use std::net::{IpAddr, Ipv4Addr};
 use std::time::Duration;
 
 use weave_ipam::Answer;
-use weave_proto::PeerName;
-use weave_proto::peer::{Message, PodAddress, PodAnnouncement};
+use weave_proto::peer::{Message, PodAddress};
 use weave_sim::world::NodeIndex;
 use weave_sim::{Step, World};
 
@@ -40,13 +39,7 @@ fn member_cannot_claim_addresses_of_other_nodes() {
     assert!(!world.cost.sent.contains_key("pod_addresses"), "an honest agent does not even send it");
     for src in [0, 1, 2] {
         let pods = vec![stolen.clone(), own.clone()];
-        let message = PodAnnouncement {
-            src: name(&world, src),
-            dst: vec![name(&world, 2)],
-            hops_left: 9,
-            pods,
-            seal: None,
-        };
+        let message = world.announcement(src, 2, pods);
         world.inject(1, 2, &Message::PodAddresses(message));
     }
     world.step(Step::Wait(Duration::from_secs(1)));
@@ -58,10 +51,6 @@ fn start(world: &mut World) {
         world.step(Step::Start(node));
     }
     world.step(Step::Wait(Duration::from_secs(20)));
-}
-
-fn name(world: &World, node: NodeIndex) -> PeerName {
-    world.router(node).expect("the agent runs").topology().own_record().name
 }
 
 fn allocate(world: &mut World, node: NodeIndex) -> Ipv4Addr {

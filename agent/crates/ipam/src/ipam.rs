@@ -69,8 +69,6 @@ pub struct Ipam {
     donors: BTreeMap<PeerName, Donor>,
     /// The peers or the ring have changed since the owners were last visited. Other events take no time per owner.
     is_unobserved: bool,
-    /// The known peers that read no checkpoints.
-    outdated: BTreeSet<PeerName>,
     /// Set if this peer was removed.
     heir: Option<PeerName>,
     /// Set once this peer has given all its addresses away to leave.
@@ -119,7 +117,6 @@ impl Ipam {
         }
         let mut ipam = Self {
             heir: restored.heir_of(config.me),
-            outdated: BTreeSet::new(),
             departure: None,
             catch_up_until: None,
             routes_until: None,
@@ -166,12 +163,6 @@ impl Ipam {
         self.expected_peers = peers;
     }
 
-    /// Sets the known peers that read no checkpoints. That takes effect with the next event.
-    pub fn set_outdated(&mut self, peers: BTreeSet<PeerName>) {
-        (self.outdated, self.is_unobserved) = (peers, true);
-        self.outdated.remove(&self.config.me);
-    }
-
     /// Handles the hash of a neighbour's state.
     pub fn handle_digest(&mut self, digest: u64, now: Instant) {
         if digest == self.digest && self.catch_up_until.take().is_some() {
@@ -203,13 +194,6 @@ impl Ipam {
             Phase::Founded(founded) => founded.phase(),
         };
         IpamState { universe: self.config.universe, phase }
-    }
-
-    /// Returns the state for a peer that reads no checkpoints. `None` if the ring has one.
-    #[must_use]
-    pub fn outdated_state(&self) -> Option<IpamState> {
-        let Some(founded) = self.founded() else { return Some(self.state()) };
-        Some(IpamState { universe: self.config.universe, phase: founded.outdated_phase()? })
     }
 
     /// Returns a hash of the state. It is equal on peers with the same state.
@@ -318,8 +302,7 @@ impl Ipam {
     fn observe(&mut self, now: Instant) -> bool {
         let Phase::Founded(founded) = &mut self.phase else { return false };
         let has_changed = self.is_unobserved || founded.effects.ring_changed;
-        founded
-            .observe(has_changed.then(|| (self.peers.keys().copied().collect(), self.outdated.clone())), now);
+        founded.observe(has_changed.then(|| self.peers.keys().copied().collect()), now);
         has_changed
     }
 
@@ -389,9 +372,7 @@ impl Ipam {
     /// allocation rarely causes a message. Nor does a donation, because peers take the number for at most what this one owns.
     fn publish_free_hint(&mut self) {
         let free = saturate(self.allocations.space.free());
-        let limit =
-            if self.outdated.is_empty() { saturate(self.allocations.space.owned()) } else { u64::MAX };
-        let last = self.hint.unwrap_or(0).min(limit);
+        let last = self.hint.unwrap_or(0).min(saturate(self.allocations.space.owned()));
         let crosses = |limit: u128| (u128::from(free) <= limit) != (u128::from(last) <= limit);
         let close = free == last
             || (free.abs_diff(last) <= last / 8 && !crosses(0) && !crosses(self.crowd().reserve()));

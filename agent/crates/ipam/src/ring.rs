@@ -17,7 +17,7 @@
 //!   knows a donation knows the giver's earlier ones. Donations without an effect are forgotten.
 //! * **A checkpoint need not contain every donation.** The numbers of one giver increase, and the checkpoint has the last that
 //!   it contains. So owners go on giving while others vote, or while they are cut off.
-//! * **Heirs** replace removed peers in the computation until the first checkpoint. Only a mesh with older agents has any.
+//! * **Heirs** replace removed peers in the computation until the first checkpoint. Only a store from before 0.1.0 has any.
 //! * **A malicious owner** can give the same addresses to two peers, one after the other. It cannot take addresses from
 //!   others.
 

@@ -10,7 +10,7 @@
 //!
 //! An adopted checkpoint is final. A peer that it removes reports the allocations that it loses, and starts again as a new peer.
 //!
-//! A mesh with agents that read no checkpoints removes peers in their way: `decisions`.
+//! A store from before 0.1.0 has its removals in another form, until the first checkpoint: `decisions`.
 
 mod adoption;
 mod decisions;
@@ -50,12 +50,10 @@ pub(crate) struct Universe {
     base: Base,
     opinions: BTreeMap<PeerName, Opinion>,
     decisions: BTreeMap<PeerName, Decision>,
-    /// The heirs of the peers whose removal this peer requests, or an older agent.
-    requests: BTreeMap<PeerName, PeerName>,
+    /// The peers whose removal this peer requests, with itself as the heir.
+    requests: BTreeSet<PeerName>,
     offer: Option<Offer>,
     presence: Presence,
-    /// The known peers that read no checkpoints.
-    outdated: BTreeSet<PeerName>,
     proposer: Proposer,
     pub(crate) effects: Effects,
 }
@@ -92,10 +90,9 @@ impl Universe {
             base,
             opinions: BTreeMap::new(),
             decisions: BTreeMap::new(),
-            requests: BTreeMap::new(),
+            requests: BTreeSet::new(),
             offer: None,
             presence: Presence::new(*me, now),
-            outdated: BTreeSet::new(),
             proposer: Proposer::default(),
             effects: Effects::default(),
         })
@@ -111,7 +108,7 @@ impl Universe {
             stored;
         let mut universe = Self::new(config, founding, base, now)?;
         let requested = opinions.get(&config.me).into_iter().flat_map(|mine| &mine.stance.removes);
-        universe.requests = requested.map(|peer| (*peer, config.me)).collect();
+        universe.requests = requested.copied().collect();
         universe.opinions = opinions;
         universe.restore_decisions(removals);
         match universe.ring.merge(&donations, &universe.notary).refused {
@@ -120,7 +117,7 @@ impl Universe {
         }
     }
 
-    /// Returns the state, in the form that older agents read if it has nothing else.
+    /// Returns the state. It has the short form while there is neither a checkpoint nor a vote.
     pub(crate) fn phase(&self) -> IpamPhase {
         let universe = self.universe_state();
         if self.base == Base::FirstSplit && self.opinions.is_empty() {
@@ -128,11 +125,6 @@ impl Universe {
         }
         let (base, opinions) = (self.base.clone(), self.opinions.clone());
         IpamPhase::Checkpointed(Box::new(CheckpointState { universe, base, opinions }))
-    }
-
-    /// Returns the part of the state that older agents read. `None` if they would compute another ring from it.
-    pub(crate) fn outdated_phase(&self) -> Option<IpamPhase> {
-        (self.base == Base::FirstSplit).then(|| IpamPhase::Founded(Box::new(self.universe_state())))
     }
 
     fn universe_state(&self) -> UniverseState {
@@ -145,13 +137,11 @@ impl Universe {
         }
     }
 
-    /// Sets the time, and after a change the reachable and the outdated peers. Call it before [`merge`](Self::merge) and
-    /// [`step`](Self::step).
-    pub(crate) fn observe(&mut self, peers: Option<(BTreeSet<PeerName>, BTreeSet<PeerName>)>, now: Instant) {
+    /// Sets the time, and after a change the reachable peers. Call it before [`merge`](Self::merge) and [`step`](Self::step).
+    pub(crate) fn observe(&mut self, reachable: Option<BTreeSet<PeerName>>, now: Instant) {
         self.presence.set_time(now);
-        if let Some((reachable, outdated)) = peers {
+        if let Some(reachable) = reachable {
             self.presence.update(&self.ring.members(), reachable);
-            self.outdated = outdated;
         }
     }
 
@@ -240,16 +230,14 @@ impl Universe {
 
     /// Advances the removals and the next checkpoint as far as possible.
     pub(crate) fn step(&mut self, rng: &mut impl Rng) {
-        let (me, owners) = (self.notary.me, self.ring.owners());
-        self.requests.retain(|peer, heir| {
+        self.requests.retain(|peer| {
             let is_seen = self.presence.reaches(*peer);
-            if is_seen && *heir == me {
+            if is_seen {
                 self.effects.notify(Notice::RemovalWithdrawn(*peer));
             }
-            owners.contains(peer) && !is_seen && self.presence.reaches(*heir)
+            self.ring.owners().contains(peer) && !is_seen
         });
         self.review_offer();
-        self.review_decisions();
         self.vote(rng);
     }
 
@@ -261,7 +249,7 @@ impl Universe {
 
     /// Requests the removal of `peer`, with this peer as the heir.
     pub(crate) fn request_removal(&mut self, peer: PeerName) {
-        self.requests.insert(peer, self.notary.me);
+        self.requests.insert(peer);
     }
 
     /// Returns the owners whose removal a peer in reach requests, with their heirs.
@@ -270,8 +258,7 @@ impl Universe {
             self.opinions.iter().filter(|(by, _)| **by != self.notary.me && self.presence.reaches(**by));
         let others =
             others.flat_map(|(by, opinion)| opinion.stance.removes.iter().map(move |peer| (*peer, *by)));
-        let decided = self.decisions.iter().map(|(peer, decision)| (*peer, decision.heir));
-        let all = decided.chain(others).chain(self.requests.clone());
+        let all = others.chain(self.requests.iter().map(|peer| (*peer, self.notary.me)));
         all.filter(|(peer, _)| self.ring.owners().contains(peer) && !self.presence.reaches(*peer)).collect()
     }
 
@@ -310,16 +297,6 @@ impl Universe {
     /// or from its options. So it trusts the ring of others.
     fn is_new(&self) -> bool {
         !self.ring.owners().contains(&self.notary.me)
-    }
-
-    /// Returns true while the first checkpoint must wait for the update of an agent that is in reach or may return.
-    fn is_mixed(&self) -> bool {
-        if self.epoch() > 0 || self.outdated.is_empty() {
-            return false;
-        }
-        let (owners, requested) = (self.ring.owners(), self.requested());
-        let may_return = |peer: &PeerName| owners.contains(peer) && !requested.contains_key(peer);
-        self.outdated.iter().any(|peer| self.presence.reaches(*peer) || may_return(peer))
     }
 }
 

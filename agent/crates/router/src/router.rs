@@ -85,9 +85,7 @@ pub struct Router {
     free_hint: u64,
     /// The reachable peers that the allocator last received.
     reachable: BTreeMap<PeerName, ReachablePeer>,
-    /// The known peers that read no checkpoints.
-    outdated: BTreeSet<PeerName>,
-    /// The peers for which these two may be out of date.
+    /// The peers for which `reachable` may be out of date.
     changed_peers: BTreeSet<PeerName>,
     /// The removed peers that the topology has forgotten.
     pub(crate) removed: BTreeSet<PeerName>,
@@ -150,7 +148,6 @@ impl Router {
             local_info: LocalInfo::default(),
             free_hint: 0,
             reachable: BTreeMap::new(),
-            outdated: BTreeSet::new(),
             changed_peers: known,
             removed: BTreeSet::new(),
             removed_at_digest: None,
@@ -165,8 +162,7 @@ impl Router {
 
     /// Handles a new link. Both ends have sent their hello.
     pub fn handle_link_up(&mut self, up: LinkUp, now: Instant) {
-        self.ipam_gossip.add_link(up.link, up.hello.features);
-        self.directory.add_link(up.link, up.hello.features);
+        self.directory.add_link(up.link);
         self.topology.handle_link_up(up, now);
         self.run_until_idle(now);
     }
@@ -448,10 +444,6 @@ impl Router {
     /// Informs the topology of changes in the allocator. Returns whether there were any.
     fn sync_modules(&mut self, now: Instant) -> bool {
         self.topology.set_ipam_digest(self.ipam.digest());
-        // Agents that drop seals cannot read a ring with a checkpoint.
-        if self.ipam.epoch() > 0 && self.topology.require_seals(now) {
-            return true;
-        }
         self.apply_removals(now) | self.publish_local_info(now)
     }
 
@@ -477,14 +469,10 @@ impl Router {
             let reachable = peer.map(|peer| ReachablePeer { free: peer.record.free });
             has_changed |= self.reachable.remove(&name) != reachable;
             self.reachable.extend(reachable.map(|peer| (name, peer)));
-            let is_outdated =
-                self.topology.known_peer(name).is_some_and(|it| !it.features.has(Features::CHECKPOINTS));
-            has_changed |= if is_outdated { self.outdated.insert(name) } else { self.outdated.remove(&name) };
             self.unpublished_peers.insert(name);
             self.update_listed_peer(name, now);
         }
         if has_changed {
-            self.ipam.set_outdated(self.outdated.clone());
             self.ipam.set_expected_peers(self.topology.expected_peers());
             self.ipam.handle_peers(self.reachable.clone(), now);
             self.run_until_idle(now);
@@ -636,7 +624,7 @@ impl Router {
 /// Returns the features of the data plane, and those that follow from the configuration.
 fn features(config: &Config) -> Features {
     let weave_topology::Config { features, discovery, conn_limit, .. } = config.topology;
-    let features = features.with(Features::CHECKPOINTS).with(Features::NEWS).with(Features::DIRECTORY);
+    let features = features.with(Features::REQUIRED);
     let (features, needs_no_link) = if config.encryption.required {
         // The terms for trusted subnets travel only on links.
         (

@@ -6,8 +6,6 @@
 //!   left out. A full mesh announces nothing, a chain everything.
 //! * **Compare.** On each new link, a peer sends a [`Digest`] of the versions that it has. The receiver sends its newer records
 //!   and requests the older ones. So one exchange makes both peers equal. At intervals, a [`Summary`] checks that they still are.
-//!
-//! Agents without [`Features::NEWS`] get the records instead of their versions, and digests instead of summaries.
 
 use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet};
@@ -16,7 +14,7 @@ use std::time::{Duration, Instant};
 use rand::Rng;
 use rand::seq::IteratorRandom;
 use weave_proto::PeerName;
-use weave_proto::peer::{Digest, Features, Message, PeerRecord, RecordDigest, Summary};
+use weave_proto::peer::{Digest, Message, PeerRecord, RecordDigest, Summary};
 
 use crate::backoff::with_jitter;
 use crate::peers::MAX_REPORTED;
@@ -102,8 +100,6 @@ pub(crate) struct Gossip {
     digests: BTreeSet<LinkId>,
     summaries: BTreeSet<LinkId>,
     requests: BTreeMap<PeerName, Request>,
-    /// The links with agents that have [`Features::NEWS`].
-    news_readers: BTreeSet<LinkId>,
     pub(crate) is_mesh_large: bool,
     next_news: Instant,
     next_round: Instant,
@@ -118,21 +114,15 @@ impl Gossip {
             digests: BTreeSet::new(),
             summaries: BTreeSet::new(),
             requests: BTreeMap::new(),
-            news_readers: BTreeSet::new(),
             is_mesh_large: false,
             next_news: now,
             next_round: now + with_jitter(DIGEST_INTERVAL, rng),
         }
     }
 
-    pub(crate) fn add_link(&mut self, link: LinkId, features: Features) {
-        self.news_readers.extend(features.has(Features::NEWS).then_some(link));
-    }
-
     /// Informs a neighbour of another peer's new record.
     pub(crate) fn queue_news(&mut self, link: LinkId, about: PeerName) {
-        let queues = if self.news_readers.contains(&link) { &mut self.news } else { &mut self.records };
-        queues.entry(link).or_default().insert(about);
+        self.news.entry(link).or_default().insert(about);
     }
 
     /// Handles the announcement of a record that this peer lacks.
@@ -169,7 +159,6 @@ impl Gossip {
         self.wanted.remove(&link);
         self.digests.remove(&link);
         self.summaries.remove(&link);
-        self.news_readers.remove(&link);
         for name in self.requests.keys().copied().collect::<Vec<_>>() {
             self.ask_next(name, link);
         }
@@ -207,11 +196,7 @@ impl Gossip {
     ) {
         self.next_round = now + with_jitter(DIGEST_INTERVAL, rng);
         self.requests.retain(|_, request| now < request.at + REQUEST_TIMEOUT);
-        for link in in_use.iter().copied().choose_multiple(rng, fan_out(in_use.len())) {
-            let queue =
-                if self.news_readers.contains(&link) { &mut self.summaries } else { &mut self.digests };
-            queue.insert(link);
-        }
+        self.summaries.extend(in_use.iter().copied().choose_multiple(rng, fan_out(in_use.len())));
         self.digests.extend(pending);
     }
 

@@ -4,13 +4,13 @@
 //! ends get the same result and the same text. There is one exception: if a peer knows the other's name with another key,
 //! only this peer can object.
 //!
-//! The result is the first problem in this order: identity, wire version, address range, first split, number of founders.
+//! The result is the first problem in this order: identity, wire version, release, address range, first split, number of founders.
 
 use std::fmt;
 use std::net::SocketAddr;
 
 use weave_proto::PeerKey;
-use weave_proto::peer::{Hello, Refusal, RefusalCode, WireVersion};
+use weave_proto::peer::{Features, Hello, Refusal, RefusalCode, WireVersion};
 
 /// What the operator does about two running agents with the same identity.
 pub(crate) const CLONE_REMEDY: &str =
@@ -36,6 +36,7 @@ pub fn check_hellos(
     check_identity(mine, theirs, known)?;
     let (one, other) = in_order(mine, theirs);
     let version = common_version(one, other)?;
+    check_release(one, other)?;
     check_range(one, other)?;
     check_universe(one, other)?;
     check_founders(one, other)?;
@@ -117,6 +118,20 @@ fn common_version(one: HelloSide<'_>, other: HelloSide<'_>) -> Result<WireVersio
             Versions(other.hello)
         ),
     ))
+}
+
+fn check_release(one: HelloSide<'_>, other: HelloSide<'_>) -> Result<(), Refusal> {
+    match [one, other].into_iter().find(|side| !side.hello.features.has(Features::REQUIRED)) {
+        Some(old) => Err(refusal(
+            RefusalCode::Version,
+            format!(
+                "{} runs a preview of weave 0.1.0, which cannot be in one mesh with 0.2.0 or later; update all nodes \
+                 to the release 0.1.0 first",
+                Named(old)
+            ),
+        )),
+        None => Ok(()),
+    }
 }
 
 fn check_range(one: HelloSide<'_>, other: HelloSide<'_>) -> Result<(), Refusal> {

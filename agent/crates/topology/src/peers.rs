@@ -21,7 +21,7 @@ use std::collections::{BTreeMap, BTreeSet, btree_map};
 use std::time::{Duration, Instant};
 
 use weave_proto::peer::topology::MAX_LINKS;
-use weave_proto::peer::{LinkRecord, MAX_PEERS, PeerRecord, RecordVersion};
+use weave_proto::peer::{LinkRecord, MAX_PEERS, PeerRecord};
 use weave_proto::{PeerKey, PeerName, PeerUid};
 
 use crate::SavedPeer;
@@ -368,22 +368,6 @@ impl Peers {
         let is_new = number > entry.last_announcement && number.0 >= entry.record.uid;
         entry.last_announcement = entry.last_announcement.max(number);
         is_new
-    }
-
-    /// Makes the known record of the same key older than this one.
-    pub(crate) fn yield_to(&mut self, record: &PeerRecord) {
-        if let Some(known) = self.entries.get_mut(&record.name).filter(|known| known.record.key == record.key)
-        {
-            (known.record.uid, known.record.version) = (record.uid, RecordVersion(0));
-        }
-    }
-
-    /// Drops a peer's record, but not what is stored about it.
-    pub(crate) fn drop_record(&mut self, name: PeerName, now: Instant) {
-        self.set_reachable(name, false, now);
-        self.entries.remove(&name);
-        self.relinked.insert(name);
-        self.reported = None;
     }
 
     /// Drops all information about a peer that was removed from the mesh.

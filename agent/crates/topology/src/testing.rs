@@ -7,7 +7,10 @@ mod signer;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::time::Instant;
 
-use weave_proto::peer::{Features, Hello, LinkRecord, PeerRecord, RecordVersion, WireVersion};
+use weave_proto::codec::record_text;
+use weave_proto::peer::{
+    Features, Hello, LinkRecord, PeerRecord, RecordSeal, RecordVersion, Signer as _, WireVersion,
+};
 use weave_proto::{Nickname, PeerKey, PeerName, PeerUid};
 
 pub(crate) use self::signer::Named;
@@ -39,7 +42,7 @@ pub(crate) fn record(number: u8, uid: u64, version: u64, links: &[u8]) -> PeerRe
     let link = |&peer: &u8| LinkRecord { peer: name(peer), addr: addr(peer), outbound: number < peer };
     let mut links: Vec<LinkRecord> = links.iter().map(link).collect();
     links.sort();
-    PeerRecord {
+    let record = PeerRecord {
         name: name(number),
         key: key(number),
         uid: PeerUid(uid),
@@ -47,10 +50,17 @@ pub(crate) fn record(number: u8, uid: u64, version: u64, links: &[u8]) -> PeerRe
         nickname: Nickname::lossy(&format!("host{number}")),
         overlay: None,
         free: 0,
-        features: Features::default(),
+        features: Features::REQUIRED,
         links,
         seal: None,
-    }
+    };
+    sealed(record, number)
+}
+
+/// Returns the record with a seal of the peer `signer`.
+pub(crate) fn sealed(record: PeerRecord, signer: u8) -> PeerRecord {
+    let signature = Named(name(signer)).sign(&record_text(&record, None)).into();
+    PeerRecord { seal: Some(RecordSeal { local: None, signature }), ..record }
 }
 
 pub(crate) fn hello(number: u8, uid: u64, nonce: u64) -> Hello {
@@ -65,7 +75,7 @@ pub(crate) fn hello(number: u8, uid: u64, nonce: u64) -> Hello {
         range: None,
         universe: None,
         founders: None,
-        features: Features::default(),
+        features: Features::REQUIRED,
     }
 }
 

@@ -55,8 +55,6 @@ pub struct Topology {
     announcement_limit: pods::AnnouncementLimit,
     /// The number of this peer's announcements of pods.
     announcements: u64,
-    /// Whether the mesh has no agents that pass on records without their seals.
-    requires_seals: bool,
     /// Collisions of names that were reported.
     collisions: BTreeSet<(PeerName, PeerKey)>,
     deferred: PendingWork,
@@ -112,7 +110,6 @@ impl Topology {
             ipam_digest: 0,
             announcement_limit: pods::AnnouncementLimit::default(),
             announcements: 0,
-            requires_seals: false,
             collisions: BTreeSet::new(),
             deferred: PendingWork::default(),
             rng,
@@ -272,7 +269,6 @@ impl Topology {
                 self.outputs.extend(received.map(Output::Query));
             }
             Message::PodAddresses(announcement) => result = self.on_announcement(from, announcement, now),
-            Message::Warning(warning) => self.on_warning(&warning, now),
             Message::Terms(terms) => self.outputs.push_back(Output::Terms { from, terms }),
             Message::VxlanSource(source) => {
                 self.outputs.push_back(Output::VxlanSource { from, addr: source.addr });

@@ -5,8 +5,9 @@ mod world;
 
 use std::time::Duration;
 
+use weave_proto::codec::record_text;
 use weave_proto::local::status::ConnectionState;
-use weave_proto::peer::{Message, PodAddress, RefusalCode, WireVersion};
+use weave_proto::peer::{Message, PodAddress, RecordSeal, RefusalCode, Signer as _, WireVersion};
 use weave_topology::Notice;
 use world::{Options, World, message, name};
 
@@ -383,7 +384,8 @@ fn invalid_record_is_refused_and_the_others_are_taken() {
     good.name = stranger;
     good.key = weave_proto::PeerKey([99; 32]);
     good.links.clear();
-    good.seal = None;
+    let signature = world::signer::Named(stranger).sign(&record_text(&good, None)).into();
+    good.seal = Some(RecordSeal { local: None, signature });
     let mut bad = world.topology(0).own_record().clone();
     bad.name = name(98);
     bad.links = vec![bad.links[0].clone(), bad.links[0].clone()];

@@ -24,7 +24,7 @@ use weave_base::random::random_bytes;
 use weave_base::recorder::recorder;
 use weave_proto::PeerKey;
 use weave_proto::codec::{self, Encoder, Framer, Kind};
-use weave_proto::peer::{Features, Hello, Message, Refusal, RefusalCode, WireVersion};
+use weave_proto::peer::{Hello, Message, Refusal, RefusalCode, WireVersion};
 use weave_topology::{LinkId, Reason};
 
 use super::event::PeerEvent;
@@ -169,7 +169,7 @@ pub(super) async fn exchange_hellos(
     let own = Hello { nonce: u64::from_ne_bytes(random_bytes()), ..hello.borrow().clone() };
     let frame = codec::encode(&Message::Hello(own.clone()), own.highest)
         .map_err(|error| Reason::from(format!("cannot encode this peer's hello: {error}")))?;
-    let encoder = Encoder::new(own.highest, Features::default());
+    let encoder = Encoder::new(own.highest);
     let mut writer = MessageWriter { connection: connection.clone(), stream: send, encoder, in_frame: false };
     let mut reader = MessageReader {
         connection: connection.clone(),
@@ -185,7 +185,7 @@ pub(super) async fn exchange_hellos(
         Ok(VerifiedHello { certificate, key, hello, version }) => {
             reader.framer.set_version(version);
             reader.established = true;
-            writer.encoder = Encoder::new(version, hello.features);
+            writer.encoder = Encoder::new(version);
             let handle = Arc::new(LinkHandle::new(certificate, connection));
             Ok(EstablishedLink { reader, writer, key, hello, nonce: own.nonce, handle })
         }

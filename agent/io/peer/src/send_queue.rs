@@ -7,7 +7,6 @@
 //! |---|---|---|
 //! | `Terms`, `VxlanSource`, `Ipv6Range`, `Offer` | the newest of each | one of each |
 //! | `Directed` | all, in order; a full queue drops the oldest | [`MAX_DIRECTED`] |
-//! | `Warning` | the newest | one |
 //! | `Routed` | all, in order; a full queue drops the oldest | [`MAX_ROUTED`] |
 //! | `Ipam` | the newest | one |
 //! | `Donations` | those since the last `Ipam`, in one message; a full list is dropped | [`MAX_DONATIONS`] |
@@ -31,7 +30,7 @@ use weave_proto::peer::ipam::{Donation, MAX_DONATIONS};
 use weave_proto::peer::topology::MAX_RECORDS;
 use weave_proto::peer::{
     Digest, EncryptionTerms, IpamState, IpamUnicast, Message, PeerRecord, PodAnnouncement, QueryStep,
-    QueryUnicast, RecordDigest, Refusal, SessionOffer, Summary, TunnelUnicast, VxlanSource,
+    QueryUnicast, RecordDigest, SessionOffer, Summary, TunnelUnicast, VxlanSource,
 };
 use weave_proto::{Ipv6Range, PeerKey, PeerName};
 
@@ -65,7 +64,6 @@ pub struct SendQueue {
     offer: Option<SessionOffer>,
     routed: VecDeque<TunnelUnicast>,
     directed: VecDeque<IpamUnicast>,
-    warning: Option<Refusal>,
     ipam: Option<Box<IpamState>>,
     donations: BTreeSet<Donation>,
     announcements: VecDeque<PodAnnouncement>,
@@ -130,7 +128,6 @@ impl SendQueue {
             Message::Directed(directed) => {
                 self.dropped += push_limited(&mut self.directed, directed, MAX_DIRECTED);
             }
-            Message::Warning(warning) => self.warning = Some(warning),
             Message::Routed(routed) => {
                 self.dropped += push_limited(&mut self.routed, routed, MAX_ROUTED);
             }
@@ -176,7 +173,6 @@ impl SendQueue {
             .or_else(|| self.ipv6_range.take().map(Message::Ipv6Range))
             .or_else(|| self.offer.take().map(Message::Offer))
             .or_else(|| self.directed.pop_front().map(Message::Directed))
-            .or_else(|| self.warning.take().map(Message::Warning))
             .or_else(|| self.routed.pop_front().map(Message::Routed))
             .or_else(|| self.ipam.take().map(Message::Ipam))
             .or_else(|| {

@@ -5,7 +5,7 @@
 
 use std::path::{Path, PathBuf};
 
-use super::samples::{listing, pinned, sealed};
+use super::samples::{listing, pinned};
 use super::*;
 
 #[test]
@@ -39,15 +39,12 @@ fn difference_of_a_release_gives_the_state() {
 }
 
 #[test]
-fn seals_reach_only_agents_that_read_them() {
-    for (name, message) in sealed() {
-        let bytes = std::fs::read(golden(name)).unwrap();
-        assert_eq!(hex(&Encoder::new(V1, Features::NEWS).encode(&message).unwrap()), hex(&bytes), "{name}");
-        assert_eq!(Encoder::new(V1, Features::default()).encode(&message), encode(&message, V1));
-        let mut framer = v1_framer();
-        framer.feed(&bytes);
-        assert_eq!(framer.poll(), Ok(Some(message)), "{name}");
+fn messages_from_before_the_last_release_are_skipped() {
+    let mut framer = v1_framer();
+    for name in ["topology", "pod_addresses", "warning"] {
+        framer.feed(&std::fs::read(golden(name)).unwrap());
     }
+    assert_eq!((framer.poll(), framer.skipped()), (Ok(None), 3));
 }
 
 #[test]
@@ -86,13 +83,10 @@ fn signed_texts() -> Vec<u8> {
 }
 
 #[test]
-fn every_kind_has_a_golden_file_in_every_supported_version() {
-    for version in SUPPORTED_VERSIONS.0.0..=SUPPORTED_VERSIONS.1.0 {
-        for kind in Kind::ALL {
-            let path = root().join(format!("golden/v{version}/{}.bin", kind.name()));
-            assert!(path.exists(), "{} is missing", path.display());
-        }
-    }
+fn every_kind_has_a_golden_file() {
+    let kinds: BTreeSet<Kind> = pinned().iter().map(|(_, message)| Kind::of(message)).collect();
+    assert_eq!(kinds, BTreeSet::from(Kind::ALL));
+    assert_eq!(SUPPORTED_VERSIONS, (V1, V1), "another version needs its own files");
 }
 
 #[test]
@@ -102,7 +96,7 @@ fn the_protocol_description_shows_the_actual_bytes() {
     let bytes = description.lines().filter_map(|line| line.split("  ").next());
     let shown: String = bytes.flat_map(str::split_whitespace).collect();
 
-    let described = "hello refusal digest want directed terms offer routed handshake vxlan_source pod_addresses query ipv6_range";
+    let described = "hello refusal digest want directed terms offer routed handshake vxlan_source pod_addresses_sealed query ipv6_range";
     for (name, message) in pinned().iter().filter(|(name, _)| described.split(' ').any(|one| one == *name)) {
         let frame = hex(&encode(message, V1).unwrap());
         assert!(shown.contains(&frame), "docs/wire.md does not show {name}: {frame}");
@@ -120,12 +114,7 @@ fn golden_files_that_are_missing_are_written() {
         write_if_missing(&root().join(format!("fuzz/corpus/frames/{name}")), &[&[7], &frame[..]].concat());
         write_if_missing(&root().join(format!("fuzz/corpus/{kind}/{name}")), &frame[HEADER_LEN..]);
     }
-    let mut encoder = Encoder::new(V1, Features::NEWS);
-    for (name, message) in sealed() {
-        let frame = encoder.encode(&message).unwrap();
-        write_if_missing(&golden(name), &frame);
-        write_if_missing(&root().join(format!("fuzz/corpus/frames/{name}")), &[&[7], &frame[..]].concat());
-    }
+    let mut encoder = Encoder::new(V1);
     write_if_missing(&golden("signed_texts"), &signed_texts());
     write_if_missing(&golden("signed_listing"), &signed_listing());
     let states = pinned().into_iter().filter(|(name, _)| ["ipam", "ipam_checkpoint"].contains(name));

@@ -19,10 +19,10 @@ use crate::peer::ipam::{
 use crate::peer::query::MAX_ANSWER;
 use crate::peer::topology::RecordVersion;
 use crate::peer::{
-    Digest, EncryptionTerms, Features, HandshakeStep, Hello, IpamState, IpamUnicast, LinkRecord,
-    MeshHandshake, Message, PeerRecord, PodAddress, PodAnnouncement, PodSeal, QueryMessage, QueryStep,
-    QueryUnicast, RecordDigest, RecordSeal, Refusal, RefusalCode, SessionOffer, SpaceMessage, Summary,
-    TunnelUnicast, UniverseId, VxlanSource, WireVersion,
+    BareSignature, Digest, EncryptionTerms, Features, HandshakeStep, Hello, IpamState, IpamUnicast,
+    LinkRecord, MeshHandshake, Message, PeerRecord, PodAddress, PodAnnouncement, PodSeal, QueryMessage,
+    QueryStep, QueryUnicast, RecordDigest, RecordSeal, Refusal, RefusalCode, SessionOffer, SpaceMessage,
+    Summary, TunnelUnicast, UniverseId, VxlanSource, WireVersion,
 };
 use crate::{Cidr, Nickname, PeerKey, PeerName, PeerUid};
 
@@ -36,7 +36,7 @@ pub(super) fn pinned() -> Vec<(&'static str, Message)> {
         ("hello", Message::Hello(hello())),
         ("hello_without_options", Message::Hello(stranger)),
         ("refusal", Message::Refusal(refusal())),
-        ("topology", Message::Topology(vec![record(2), record(0)])),
+        ("topology_sealed", Message::Topology(vec![sealed_record(), record(0)])),
         ("digest", Message::Digest(digest())),
         ("want", Message::RecordRequest(vec![name(1), name(2)])),
         ("news", Message::News(digest().records)),
@@ -52,7 +52,6 @@ pub(super) fn pinned() -> Vec<(&'static str, Message)> {
         ("directed_leftover", Message::Directed(directed(request(SpaceNeed::Leftover)))),
         ("directed_granted", Message::Directed(directed(granted))),
         ("directed_denied", Message::Directed(directed(SpaceMessage::SpaceDenied { token: 7 }))),
-        ("warning", Message::Warning(refusal())),
         ("terms", Message::Terms(EncryptionTerms { allows_plaintext: true })),
         ("offer", Message::Offer(offer())),
         ("vxlan_source", Message::VxlanSource(VxlanSource { addr: [192, 0, 2, 7].into() })),
@@ -62,7 +61,7 @@ pub(super) fn pinned() -> Vec<(&'static str, Message)> {
         ("directory_request", Message::Directory(DirectoryMessage::Request(vec![name(1)]))),
         ("directory_summary", Message::Directory(DirectoryMessage::Summary(7))),
         ("routed", Message::Routed(routed())),
-        ("pod_addresses", Message::PodAddresses(pods())),
+        ("pod_addresses_sealed", Message::PodAddresses(pods())),
         ("query", Message::Query(query(QueryStep::Ask("{\"query\":\"status\"}".to_owned())))),
         ("query_fetch", Message::Query(query(QueryStep::Fetch(65_536)))),
         ("query_end", Message::Query(query(QueryStep::End))),
@@ -111,7 +110,7 @@ pub(super) fn pods() -> PodAnnouncement {
         dst: vec![name(2), name(3)],
         hops_left: IpamUnicast::MAX_HOPS,
         pods: vec![pod],
-        seal: None,
+        seal: PodSeal { number: (PeerUid(3), 700), signature: bare_signature() },
     }
 }
 
@@ -168,7 +167,7 @@ pub(super) fn largest_record() -> PeerRecord {
 }
 
 /// The opinion of a voter that has accepted a proposal with these electors.
-pub(super) fn opinion_of(electors: &BTreeSet<PeerName>) -> RemovalOpinion {
+fn opinion_of(electors: &BTreeSet<PeerName>) -> RemovalOpinion {
     let value = HeirProposal { heir: name(1), electors: electors.clone() };
     let vote = Vote { promised: Some(ballot()), accepted: Some(Accepted { ballot: ballot(), value }) };
     RemovalOpinion { version: u64::MAX, asks: true, vote, signature: signature(1) }
@@ -297,8 +296,6 @@ pub(super) fn any_message() -> impl Strategy<Value = Message> {
         any_hello().prop_map(Message::Hello),
         (any::<u32>(), ".{0,200}")
             .prop_map(|(code, text)| Message::Refusal(Refusal { code: RefusalCode::from(code), text })),
-        (any::<u32>(), ".{0,200}")
-            .prop_map(|(code, text)| Message::Warning(Refusal { code: RefusalCode::from(code), text })),
         vec(any_record(), 0..5).prop_map(Message::Topology),
         (vec(any_digest(), 0..20), any::<u64>())
             .prop_map(|(records, ipam)| Message::Digest(Digest { records, ipam })),
@@ -318,8 +315,8 @@ pub(super) fn any_message() -> impl Strategy<Value = Message> {
             |(src, dst, hops_left, body)| Message::Routed(TunnelUnicast { src, dst, hops_left, body })
         ),
         (any_name(), vec(any_name(), 0..20), any::<u8>(), vec(any_pod(), 0..=32)).prop_map(
-            |(src, dst, hops_left, pods)| {
-                Message::PodAddresses(PodAnnouncement { src, dst, hops_left, pods, seal: None })
+            |(src, dst, hops_left, announced)| {
+                Message::PodAddresses(PodAnnouncement { src, dst, hops_left, pods: announced, ..pods() })
             }
         ),
         (any_name(), any_name(), any::<u8>(), any::<u64>(), any_query_step()).prop_map(
@@ -502,13 +499,11 @@ fn any_vote<V: std::fmt::Debug + Clone>(value: impl Strategy<Value = V>) -> impl
     (option::of(ballot()), option::of(accepted)).prop_map(|(promised, accepted)| Vote { promised, accepted })
 }
 
-/// Returns the messages that have seals, with the names of their golden files.
-pub(super) fn sealed() -> [(&'static str, Message); 2] {
-    let signature = Signature { key: PeerKey([0; 32]), r: [0x11; 32], s: [0x22; 32] }.into();
-    let seal = Some(RecordSeal { local: Some(([192, 168, 0, 1], 6783).into()), signature });
-    let pod_seal = Some(PodSeal { number: (PeerUid(3), 700), signature });
-    [
-        ("topology_sealed", Message::Topology(vec![PeerRecord { seal, ..record(2) }, record(0)])),
-        ("pod_addresses_sealed", Message::PodAddresses(PodAnnouncement { seal: pod_seal, ..pods() })),
-    ]
+fn sealed_record() -> PeerRecord {
+    let seal = RecordSeal { local: Some(([192, 168, 0, 1], 6783).into()), signature: bare_signature() };
+    PeerRecord { seal: Some(seal), ..record(2) }
+}
+
+fn bare_signature() -> BareSignature {
+    Signature { key: PeerKey([0; 32]), r: [0x11; 32], s: [0x22; 32] }.into()
 }

@@ -1,12 +1,10 @@
-//! Simulates faults of the network and of disks, and agents of the last release.
+//! Simulates faults of the network and of disks.
 #![expect(clippy::wildcard_enum_match_arm, reason = "a fault concerns few kinds of outputs")]
 
 use std::time::Duration;
 
 use rand::Rng;
 use weave_ipam::{Answer, Request, RequestId};
-use weave_proto::peer::ipam::IpamPhase;
-use weave_proto::peer::{Features, IpamUnicast, Message, SpaceMessage};
 use weave_router::{Output, StoreOp};
 use weave_topology::Reason;
 
@@ -14,13 +12,6 @@ use super::{DEAD_LINK_TIMEOUT, Event, NodeIndex, World};
 
 /// The longest additional delay of a message that others overtake.
 const MAX_DETOUR: Duration = Duration::from_secs(1);
-
-/// The features that the last release lacks.
-const NEW_FEATURES: Features =
-    Features::CHECKPOINTS.with(Features::NEWS).with(Features::SPARSE).with(Features::DIRECTORY);
-
-/// Inside an outdated agent, those features of other peers are in unassigned bits, so many higher.
-const HIDING_SHIFT: u32 = 16;
 
 /// A fault that has had an effect on a router.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -41,8 +32,6 @@ pub enum Fault {
     RolledBackRing,
     RefusedClone,
     ClockJump,
-    MixedLink,
-    Update,
     ConcurrentRemovals,
     ReturnOfRemovedPeer,
 }
@@ -126,53 +115,4 @@ impl World {
             .sort_by_key(|output| (!matches!(output, Output::Persist(_)), matches!(output, Output::Rejoin)));
         outputs.into_iter().for_each(|output| self.perform_one(at, output));
     }
-
-    /// Translates a message for an outdated agent.
-    ///
-    /// That is a router of today for which all peers seem outdated. So it acts as it does next to agents of the last release.
-    ///
-    /// # Panics
-    /// Panics if the last release cannot decode the message.
-    pub(super) fn translate_received(at: NodeIndex, message: &mut Message) {
-        match message {
-            Message::Topology(records) => {
-                records.iter_mut().for_each(|it| hide_new_features(&mut it.features))
-            }
-            Message::Ipam(state)
-            | Message::Directed(IpamUnicast { body: SpaceMessage::SpaceGranted { state, .. }, .. }) => {
-                assert!(!matches!(state.phase, IpamPhase::Checkpointed(_)), "node{at} cannot read {state:?}");
-            }
-            Message::News(_) | Message::Summary(_) | Message::Donations(_) | Message::Directory(_) => {
-                panic!("node{at} cannot read {message:?}")
-            }
-            _ => {}
-        }
-    }
-
-    /// Translates an output of an outdated agent: it announces no new features, and passes on the features of others.
-    pub(super) fn translate_output(output: &mut Output) {
-        match output {
-            Output::Hello(hello) => reveal_new_features(&mut hello.features),
-            Output::Send { message: Message::Topology(records), .. } => {
-                records.iter_mut().for_each(|record| reveal_new_features(&mut record.features));
-            }
-            Output::Persist(ops) => {
-                for op in ops {
-                    if let StoreOp::Peers(peers) = op {
-                        peers.iter_mut().for_each(|peer| reveal_new_features(&mut peer.features));
-                    }
-                }
-            }
-            _ => {}
-        }
-    }
-}
-
-pub(super) const fn hide_new_features(features: &mut Features) {
-    features.0 = features.0 & !NEW_FEATURES.0 | (features.0 & NEW_FEATURES.0) << HIDING_SHIFT;
-}
-
-const fn reveal_new_features(features: &mut Features) {
-    let hidden = features.0 & NEW_FEATURES.0 << HIDING_SHIFT;
-    features.0 = features.0 & !NEW_FEATURES.0 & !hidden | hidden >> HIDING_SHIFT;
 }

@@ -28,7 +28,6 @@ pub(super) fn variants(message: &Message) -> Vec<Message> {
         Message::Query(query) => extremes(query).into_iter().map(Message::Query).collect(),
         Message::Directory(message) => extremes(message).into_iter().map(Message::Directory).collect(),
         Message::RecordRequest(_)
-        | Message::Warning(_)
         | Message::Hello(_)
         | Message::Refusal(_)
         | Message::Handshake(_)

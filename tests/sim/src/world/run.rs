@@ -4,12 +4,14 @@ use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
 use rand::Rng;
-use weave_proto::codec::{Encoder, Framer, Kind};
-use weave_proto::peer::{Message, SUPPORTED_VERSIONS};
+use weave_proto::PeerUid;
+use weave_proto::codec::{Encoder, Framer, Kind, pods_text};
+use weave_proto::peer::{Message, PodAddress, PodAnnouncement, PodSeal, SUPPORTED_VERSIONS, Signer as _};
 use weave_router::{Output, Router};
 use weave_topology::{DialId, Direction, LinkId, LinkUp, Reason};
 
-use super::{Event, Fault, Link, NodeIndex, World, addr, faults, hostile};
+use super::{Event, Fault, Link, NodeIndex, World, addr, hostile};
+use crate::signer::Named;
 
 impl World {
     /// Runs until this time.
@@ -76,13 +78,10 @@ impl World {
         if !self.links_between(from, other).is_empty() {
             self.count(Fault::DuplicateLink);
         }
-        if self.machines[from].setup.is_outdated != self.machines[other].setup.is_outdated {
-            self.count(Fault::MixedLink);
-        }
         self.counter += 2;
         let (link, ids) = (self.counter, [LinkId(self.counter - 1), LinkId(self.counter)]);
         let nonces: [u64; 2] = [self.rng.random(), self.rng.random()];
-        let codecs = [self.codec(from, other), self.codec(other, from)];
+        let codecs = [codec(), codec()];
         self.links.insert(
             link,
             Link { ends: [(from, ids[0]), (other, ids[1])], last_arrival: [self.now; 2], codecs },
@@ -91,9 +90,6 @@ impl World {
         for (end, (me, peer, dial, direction)) in ends.into_iter().enumerate() {
             let Some(mut hello) = self.hello_of(peer) else { continue };
             hello.nonce = nonces[1 - end];
-            if self.machines[me].setup.is_outdated {
-                faults::hide_new_features(&mut hello.features);
-            }
             let now = self.clock(me);
             let up = LinkUp {
                 link: ids[end],
@@ -118,12 +114,9 @@ impl World {
         self.machines[node].agent.as_ref()?.hello.clone()
     }
 
-    fn receive(&mut self, link: u64, to: NodeIndex, mut message: Message) {
+    fn receive(&mut self, link: u64, to: NodeIndex, message: Message) {
         let end = self.links.get(&link).and_then(|link| link.ends.into_iter().find(|&(node, _)| node == to));
         let Some((_, id)) = end else { return self.count(Fault::MessageOnBrokenLink) };
-        if self.machines[to].setup.is_outdated {
-            Self::translate_received(to, &mut message);
-        }
         self.drive(to, |router, now| router.handle_message(id, message, now));
     }
 
@@ -138,15 +131,12 @@ impl World {
                 }
                 return self.crash(at);
             }
-            let Some(mut output) = agent.router.poll_output() else {
+            let Some(output) = agent.router.poll_output() else {
                 let deadline = agent.router.poll_timeout().map(|(due, _)| due);
                 return self.set_deadline(at, deadline);
             };
             if let Some(left) = &mut agent.crash_after {
                 *left -= 1;
-            }
-            if self.machines[at].setup.is_outdated {
-                Self::translate_output(&mut output);
             }
             if let Some(output) = self.hold_back(at, output) {
                 if !self.machines[at].is_disk_full {
@@ -218,6 +208,14 @@ impl World {
         }
     }
 
+    /// Returns an announcement of any pods for one receiver, with the seal of `src`.
+    #[must_use]
+    pub fn announcement(&self, src: NodeIndex, to: NodeIndex, pods: Vec<PodAddress>) -> PodAnnouncement {
+        let (src, number) = (self.name_of(src), (PeerUid(u64::MAX), 1));
+        let seal = PodSeal { number, signature: Named(src).sign(&pods_text(&pods, number)).into() };
+        PodAnnouncement { src, dst: vec![self.name_of(to)], hops_left: 9, pods, seal }
+    }
+
     fn send(&mut self, at: NodeIndex, link: LinkId, message: &Message) {
         let agent = self.machines[at].agent.as_ref();
         let Some(&id) = agent.and_then(|agent| agent.links.get(&link)) else { return };
@@ -265,16 +263,14 @@ impl World {
         std::iter::from_fn(|| framer.poll().unwrap_or_else(|error| panic!("{error}"))).collect()
     }
 
-    /// Returns the two halves of the codec for the messages from one machine to another.
-    fn codec(&self, from: NodeIndex, to: NodeIndex) -> (Encoder, Framer) {
-        let receiver = self.hello_of(to).filter(|_| !self.machines[from].setup.is_outdated);
-        let features = receiver.map(|hello| hello.features).unwrap_or_default();
-        let mut framer = Framer::new();
-        framer.set_version(SUPPORTED_VERSIONS.1);
-        (Encoder::new(SUPPORTED_VERSIONS.1, features), framer)
-    }
-
     pub(super) fn delay(&mut self) -> Duration {
         self.rng.random_range(self.min_delay..=self.max_delay)
     }
+}
+
+/// Returns the two halves of the codec for one direction of a link.
+fn codec() -> (Encoder, Framer) {
+    let mut framer = Framer::new();
+    framer.set_version(SUPPORTED_VERSIONS.1);
+    (Encoder::new(SUPPORTED_VERSIONS.1), framer)
 }

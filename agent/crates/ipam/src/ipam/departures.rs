@@ -1,6 +1,6 @@
 //! Handles requests to remove another peer, and the request of this one to leave.
 //!
-//! A peer leaves by donating all that it owns. That needs no vote, and older agents understand it.
+//! A peer leaves by donating all that it owns. That needs no vote.
 
 use std::net::Ipv4Addr;
 use std::time::Instant;
@@ -65,9 +65,7 @@ impl Ipam {
         // The heir gets this peer's state. It answers a request for an address that it does not own with its own state.
         let want = SpaceNeed::Address(Ipv4Addr::UNSPECIFIED.into());
         let request = OpenRequest::repeat(&mut waiting.asked, heir, want, &mut self.rng, now)?;
-        if let Some(state) = self.state_for(heir) {
-            self.send(heir, SpaceMessage::SpaceGranted { token: 0, state: Box::new(state) });
-        }
+        self.send(heir, SpaceMessage::SpaceGranted { token: 0, state: Box::new(self.state()) });
         self.send_request(request);
         None
     }

@@ -73,12 +73,10 @@ impl Ipam {
         let result = match body {
             SpaceMessage::SpaceRequest { token, universe, want } => {
                 let result = self.check_universe(universe);
-                let may_read = self.state_for(from).is_some();
-                let is_granted =
-                    result.is_ok() && may_read && self.answer_space_request(from, token, want, now);
-                let body = match self.state_for(from).filter(|_| is_granted) {
-                    Some(state) => SpaceMessage::SpaceGranted { token, state: Box::new(state) },
-                    None => SpaceMessage::SpaceDenied { token },
+                let body = if result.is_ok() && self.answer_space_request(from, token, want, now) {
+                    SpaceMessage::SpaceGranted { token, state: Box::new(self.state()) }
+                } else {
+                    SpaceMessage::SpaceDenied { token }
                 };
                 self.send(from, body);
                 result
@@ -101,11 +99,6 @@ impl Ipam {
 
     pub(super) fn send(&mut self, to: PeerName, body: SpaceMessage) {
         self.effects_mut().outputs.push(Output::Directed { to, body });
-    }
-
-    /// Returns the state in the form that `peer` reads, if there is one.
-    pub(super) fn state_for(&self, peer: PeerName) -> Option<IpamState> {
-        if self.outdated.contains(&peer) { self.outdated_state() } else { Some(self.state()) }
     }
 
     pub(super) fn reject(&mut self, from: PeerName, reason: Rejection) -> RejectedUpdate {

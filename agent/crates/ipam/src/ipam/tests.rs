@@ -2,6 +2,7 @@
 
 mod claims;
 mod hostile;
+mod stored_removals;
 
 use std::net::IpAddr;
 use std::num::NonZeroU16;

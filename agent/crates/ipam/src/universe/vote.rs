@@ -20,11 +20,8 @@ use crate::rejection::Rejection;
 /// How long the first voter waits before it opens a ballot. Requests of one command arrive in this time, and get one checkpoint.
 const PROPOSAL_DELAY: Duration = Duration::from_millis(500);
 
-/// The number of donations that make the first checkpoint due. Until then, the agents can go back to the release a583988.
+/// The number of donations that make the first checkpoint due. Each node that joins gets one, so most meshes start without a vote.
 const DONATIONS_BEFORE_FIRST: usize = 256;
-/// The number of owners that make it due, too. That release is not made for more, and records must then have seals.
-const OWNERS_BEFORE_FIRST: usize = 200;
-
 /// The number of donations that make a later checkpoint due.
 const DONATIONS_BEFORE_NEXT: usize = 64;
 /// A vote takes time for each owner. So a checkpoint also waits for one donation per this many owners.
@@ -78,11 +75,8 @@ impl Universe {
         let me = self.notary.me;
         let (version, before) =
             self.opinions.get(&me).map(|it| (it.version, it.stance.clone())).unwrap_or_default();
-        let mut mine = Stance { removes: BTreeSet::new(), yields: self.yields(), ..before.clone() };
-        if !self.is_mixed() {
-            mine.removes.extend(self.requests.iter().filter(|(_, heir)| **heir == me).map(|(peer, _)| *peer));
-            self.take_part(&mut mine.vote, rng);
-        }
+        let mut mine = Stance { removes: self.requests.clone(), yields: self.yields(), ..before.clone() };
+        self.take_part(&mut mine.vote, rng);
         if mine != before {
             self.opinions.insert(me, self.notary.sign_opinion(self.epoch(), version.saturating_add(1), mine));
             self.effects.changed = true;
@@ -147,7 +141,6 @@ impl Universe {
         let is_complete = || self.ring.owners().iter().copied().all(|owner| self.presence.reaches(owner));
         !heirs.is_empty()
             || !self.ring.heirs().is_empty()
-            || (self.epoch() == 0 && self.ring.owners().len() > OWNERS_BEFORE_FIRST)
             || (matches!(self.base, Base::Imported(_)) && self.presence.is_steady() && is_complete())
             || ((self.ring.donations().len() > donations || self.ring.lacks_numbers()) && has_room())
     }

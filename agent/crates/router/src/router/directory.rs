@@ -14,9 +14,7 @@ use std::time::{Duration, Instant};
 use weave_proto::PeerName;
 use weave_proto::codec::listing_text;
 use weave_proto::peer::directory::{Directory, Entries, ListedPeer, Listing};
-use weave_proto::peer::{
-    DirectoryMessage, Features, MAX_PEERS, Message, RecordDigest, RecordVersion, Signer,
-};
+use weave_proto::peer::{DirectoryMessage, MAX_PEERS, Message, RecordDigest, RecordVersion, Signer};
 use weave_topology::LinkId;
 
 use super::Router;
@@ -51,9 +49,7 @@ pub(crate) struct DirectoryState {
     next_news: Instant,
     /// The link that got the last summary.
     last_compared: Option<LinkId>,
-    /// The links with agents that read the directory.
-    readers: BTreeSet<LinkId>,
-    /// Those of them that have not got all versions yet.
+    /// The links that have not got all versions yet.
     new_links: BTreeSet<LinkId>,
     /// The versions that neighbours have announced. Each is requested once its owner is known.
     wanted: BTreeMap<PeerName, (RecordDigest, LinkId)>,
@@ -73,22 +69,17 @@ impl DirectoryState {
             news: BTreeMap::new(),
             next_news: now,
             last_compared: None,
-            readers: BTreeSet::new(),
             new_links: BTreeSet::new(),
             wanted: BTreeMap::new(),
         }
     }
 
-    pub(crate) fn add_link(&mut self, link: LinkId, features: Features) {
-        if features.has(Features::DIRECTORY) {
-            self.readers.insert(link);
-            self.new_links.insert(link);
-        }
+    pub(crate) fn add_link(&mut self, link: LinkId) {
+        self.new_links.insert(link);
     }
 
     /// Forgets a closed link. If requests on it are open, the next summary is sent at once.
     pub(crate) fn drop_link(&mut self, link: LinkId, now: Instant) {
-        self.readers.remove(&link);
         self.new_links.remove(&link);
         if self.wanted.values().any(|&(_, asked)| asked == link) {
             self.next_summary = now;
@@ -155,7 +146,7 @@ impl Router {
     /// Sends what is due: all versions on new links, the own listing, news, and a summary.
     pub(super) fn sync_directory(&mut self, now: Instant) {
         if !self.directory.new_links.is_empty() {
-            for link in self.reading_links(&[]) {
+            for link in self.topology.uninformed_links(&[]) {
                 if self.directory.new_links.remove(&link) {
                     self.send_versions(link);
                 }
@@ -168,7 +159,7 @@ impl Router {
         }
         if self.directory.is_unsent && self.directory.next_send <= now {
             (self.directory.is_unsent, self.directory.next_send) = (false, now + PUBLISH_INTERVAL);
-            self.reading_links(&[]).into_iter().for_each(|link| self.send_listing(link, self.me));
+            self.topology.uninformed_links(&[]).into_iter().for_each(|link| self.send_listing(link, self.me));
         }
         if !self.directory.news.is_empty() && self.directory.next_news <= now {
             self.directory.next_news = now + LARGE_NEWS_INTERVAL * self.topology.is_large().into();
@@ -184,7 +175,7 @@ impl Router {
             return;
         }
         self.directory.wanted.clear();
-        let links = BTreeSet::from_iter(self.reading_links(&[]));
+        let links = BTreeSet::from_iter(self.topology.uninformed_links(&[]));
         let later = links.iter().find(|&&link| Some(link) > self.directory.last_compared);
         self.directory.last_compared = later.or_else(|| links.first()).copied();
         if let Some(link) = self.directory.last_compared {
@@ -262,7 +253,8 @@ impl Router {
         self.set_listed(owner, Some(ListedPeer { listing: Arc::new(listing), unreachable_since }));
         // The owner informs all its neighbours. `from` may have left some out, so they are informed again.
         let sender = self.topology.link_to(from).map(|(link, _)| link);
-        for link in self.reading_links(&[owner]).into_iter().filter(|&link| Some(link) != sender) {
+        for link in self.topology.uninformed_links(&[owner]).into_iter().filter(|&link| Some(link) != sender)
+        {
             self.directory.news.entry(link).or_default().insert(owner, version);
         }
         Ok(())
@@ -287,10 +279,9 @@ impl Router {
         (!self.topology.is_reachable(peer)).then(|| known.unwrap_or(now))
     }
 
-    /// Returns whether another peer is known, and has an agent that keeps its listing up to date.
+    /// Returns whether the name belongs to another peer that is known.
     fn is_listable(&self, peer: PeerName) -> bool {
-        peer != self.me
-            && self.topology.known_peer(peer).is_some_and(|it| it.features.has(Features::DIRECTORY))
+        peer != self.me && self.topology.known_peer(peer).is_some()
     }
 
     fn set_listed(&mut self, peer: PeerName, listed: Option<ListedPeer>) {
@@ -302,13 +293,6 @@ impl Router {
         }
         state.peers.extend(listed.clone().map(|listed| (peer, listed)));
         self.outputs.push_back(Output::Listed(peer, listed));
-    }
-
-    /// Returns the links with agents that read the directory, and that none of the `senders` informs.
-    fn reading_links(&self, senders: &[PeerName]) -> Vec<LinkId> {
-        let mut links = self.topology.uninformed_links(senders);
-        links.retain(|link| self.directory.readers.contains(link));
-        links
     }
 
     fn send_versions(&mut self, link: LinkId) {

@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 
 use weave_proto::PeerName;
 use weave_proto::peer::ipam::{Donation, MAX_DONATIONS};
-use weave_proto::peer::{Features, IpamState, Message};
+use weave_proto::peer::{IpamState, Message};
 use weave_topology::LinkId;
 
 use super::Router;
@@ -46,10 +46,6 @@ pub(crate) struct IpamGossip {
     were_donations: bool,
     /// The digest of the last state that was sent on each link.
     last_sent: BTreeMap<LinkId, u64>,
-    /// The links with agents that read no checkpoints.
-    outdated: BTreeSet<LinkId>,
-    /// The links with agents that read [`Message::Donations`].
-    news_readers: BTreeSet<LinkId>,
 }
 
 impl IpamGossip {
@@ -67,16 +63,9 @@ impl IpamGossip {
         self.behind.insert(peer, state);
     }
 
-    pub(crate) fn add_link(&mut self, link: LinkId, features: Features) {
-        self.outdated.extend((!features.has(Features::CHECKPOINTS)).then_some(link));
-        self.news_readers.extend(features.has(Features::NEWS).then_some(link));
-    }
-
     /// Forgets what was sent on a closed link, because it may not have arrived.
     pub(crate) fn drop_link(&mut self, link: LinkId) {
         self.last_sent.remove(&link);
-        self.outdated.remove(&link);
-        self.news_readers.remove(&link);
     }
 
     /// Returns whether the state with this digest was the last one sent on the link.
@@ -159,7 +148,7 @@ impl Router {
         if self.ipam_gossip.was_sent(link, self.ipam.digest()) {
             return;
         }
-        let Some(mut donations) = lacking.filter(|_| self.ipam_gossip.news_readers.contains(&link)) else {
+        let Some(mut donations) = lacking else {
             return self.send_ipam_state(link);
         };
         let givers: BTreeSet<_> =
@@ -170,12 +159,9 @@ impl Router {
         }
     }
 
-    /// Sends the allocator's state on a link, as far as the other agent can read it.
+    /// Sends the allocator's state on a link.
     pub(crate) fn send_ipam_state(&mut self, link: LinkId) {
         self.ipam_gossip.last_sent.insert(link, self.ipam.digest());
-        let is_outdated = self.ipam_gossip.outdated.contains(&link);
-        let state = if is_outdated { self.ipam.outdated_state() } else { Some(self.ipam.state()) };
-        self.outputs
-            .extend(state.map(|state| Output::Send { link, message: Message::Ipam(Box::new(state)) }));
+        self.outputs.push_back(Output::Send { link, message: Message::Ipam(Box::new(self.ipam.state())) });
     }
 }

@@ -8,9 +8,8 @@ use weave_overlay::{PathReport, RejectedPath, Via};
 use weave_proto::local::status::{
     ConnectionState, ConnectionStatus, IpamStatus, MethodStatus, PeerStatus, RejectedMethod, TargetStatus,
 };
-use weave_proto::peer::Features;
 use weave_proto::{Nickname, PeerName};
-use weave_topology::{PeerView, Target, Topology};
+use weave_topology::{Target, Topology};
 
 use super::Router;
 
@@ -89,7 +88,7 @@ impl Router {
             .or_else(|| saved().map(|saved| saved.nickname.clone()))
     }
 
-    /// Returns what is wrong with the list of founders, with the ring, and with the versions and prefixes of other agents.
+    /// Returns what is wrong with the list of founders, with the ring, and with the prefixes of other agents.
     #[must_use]
     pub fn warnings(&self) -> Vec<String> {
         let mut warnings = Vec::from_iter(self.ipv6_warning());
@@ -115,16 +114,6 @@ impl Router {
                  again, and they join as new peers; if nobody ran it, a member is malicious (SECURITY.md)"
             )
         }));
-        let is_outdated =
-            |peer: &PeerView<'_>| peer.reachable && !peer.record.features.has(Features::CHECKPOINTS);
-        for peer in
-            self.topology.peers().filter(|peer| is_outdated(peer) && self.ipam.outdated_state().is_none())
-        {
-            warnings.push(format!(
-                "{} runs an older release, which cannot read the ring of this mesh and gets no addresses: update it",
-                peer.record.nickname
-            ));
-        }
         warnings
     }
 

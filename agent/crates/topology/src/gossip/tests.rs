@@ -76,8 +76,8 @@ fn each_round_includes_all_pending_links() {
     let due = gossip.next_round();
     assert!(due > start);
     gossip.start_round(&links, [LinkId(500)].into_iter(), &mut rng, due);
-    assert_eq!(gossip.digests.len(), fan_out(100) + 1);
-    assert!(gossip.digests.contains(&LinkId(500)));
+    assert_eq!(gossip.summaries.len(), fan_out(100));
+    assert_eq!(gossip.digests, BTreeSet::from([LinkId(500)]));
     assert!(gossip.next_round() > due);
     assert_eq!([fan_out(0), fan_out(1), fan_out(4), fan_out(200)], [0, 1, 2, 4]);
 }

@@ -29,6 +29,18 @@ fn versions_must_overlap() {
 }
 
 #[test]
+fn agent_from_before_the_last_release_is_told_where_to_update() {
+    let old = Hello { features: Features::FASTDP.with(Features::QUERIES), ..hello(2) };
+    let refusal = check(&hello(1), &old).unwrap_err();
+    assert_eq!(refusal.code, RefusalCode::Version);
+    assert!(
+        refusal.text.contains("(host2) runs") && refusal.text.contains("release 0.1.0 first"),
+        "{}",
+        refusal.text
+    );
+}
+
+#[test]
 fn self_connection_differs_from_a_cloned_agent() {
     let mine = hello(1);
     assert_eq!(check(&mine, &mine).unwrap_err().code, RefusalCode::SelfConnection);
@@ -121,6 +133,6 @@ fn hello(number: u8) -> Hello {
         range: Some("10.32.0.0/12".parse().unwrap()),
         universe: None,
         founders: Some(3),
-        features: Features::default(),
+        features: Features::REQUIRED,
     }
 }

@@ -51,7 +51,6 @@ impl Topology {
         }
         let link = Link::new(self.me(), up, version, now);
         self.connector.on_link(dial, &link, now);
-        self.gossip.add_link(link.id, link.hello.features);
         self.gossip.queue_record(link.id, self.me());
         self.gossip.queue_digest(link.id);
         self.links.add(link, now);

@@ -2,9 +2,7 @@
 
 use std::time::Instant;
 
-use weave_proto::peer::{
-    Digest, Features, Message, PeerRecord, RecordDigest, Refusal, RefusalCode, Summary, Unicast,
-};
+use weave_proto::peer::{Digest, Message, PeerRecord, RecordDigest, RefusalCode, Summary, Unicast};
 use weave_proto::{Nickname, PeerKey, PeerName};
 
 use super::Topology;
@@ -38,7 +36,8 @@ impl Topology {
                 .or_else(|| self.is_forged(&record).then_some("has a wrong signature"));
             if let Some(what) = problem {
                 result = Err(RejectedGossip::Malformed { from, about: record.name, what });
-            } else if self.lacks_seal(&record, from) {
+            } else if record.seal.is_none() && record.name != from {
+                // Nothing proves who has made this record.
                 self.gossip.ask_next(record.name, link);
             } else if record.name == self.me() {
                 self.refuse_contenders(link, now);
@@ -64,9 +63,6 @@ impl Topology {
         }
         let is_new_neighbour = known.is_none() && name == from;
         let version = RecordDigest::from(&record);
-        if record.seal.is_some() && self.awaits_seal(name) {
-            self.peers.yield_to(&record);
-        }
         match self.peers.merge(record, from, now) {
             MergeOutcome::Newer => {
                 // Others wait for the next snapshot, but a new neighbour should not.
@@ -137,16 +133,6 @@ impl Topology {
         }
     }
 
-    /// Handles the warning of an older release, which has refused another agent with this peer's identity.
-    ///
-    /// Such a peer prefers the larger UID, so it may have refused the original. This agent goes on only if its links are older
-    /// than the conflict.
-    pub(super) fn on_warning(&mut self, warning: &Refusal, now: Instant) {
-        if !self.links.is_settled(now) || self.own.duplicate_holder(now).is_some() {
-            self.check_refusal(&Reason::from(warning), now);
-        }
-    }
-
     /// Learns from a refusal that another agent runs with this peer's identity.
     pub(super) fn check_refusal(&mut self, reason: &Reason, now: Instant) {
         if reason.refused == Some(RefusalCode::NameCollision) {
@@ -163,8 +149,7 @@ impl Topology {
     pub(super) fn on_news(&mut self, link: LinkId, versions: &[RecordDigest], now: Instant) {
         for &version in versions.iter().take(MAX_REPORTED) {
             let own = Some(self.own.record()).filter(|own| own.name == version.name);
-            let known =
-                own.or_else(|| self.peers.record(version.name).filter(|_| !self.awaits_seal(version.name)));
+            let known = own.or_else(|| self.peers.record(version.name));
             if known.is_none_or(|known| (known.uid, known.version) < (version.uid, version.version)) {
                 self.gossip.on_news(link, version, now);
             }
@@ -186,9 +171,7 @@ impl Topology {
 
     pub(super) fn on_digest(&mut self, link: LinkId, digest: &Digest, now: Instant) {
         let own = self.own.record();
-        let sends_seals = self.links.by_id(link).is_some_and(|link| link.hello.features.has(Features::NEWS));
-        let known = |name| self.peers.record(name).filter(|_| !(sends_seals && self.awaits_seal(name)));
-        let record = |name| if name == own.name { Some(own) } else { known(name) };
+        let record = |name| if name == own.name { Some(own) } else { self.peers.record(name) };
         let ours = self.peers.offered(now).chain([own]);
         let mut difference = gossip::compare(&digest.records, ours, record);
         difference.wanted.truncate(MAX_REPORTED);

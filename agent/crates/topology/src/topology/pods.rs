@@ -60,7 +60,7 @@ impl Topology {
     pub fn announce_pods(&mut self, pods: &[PodAddress]) {
         let peers: Vec<PeerName> = self.snapshot.graph.reachable_peers().collect();
         for pods in pods.chunks(MAX_PODS) {
-            let seal = Some(self.seal_pods(pods));
+            let seal = self.seal_pods(pods);
             for dst in peers.chunks(MAX_RECEIVERS) {
                 let (src, dst, pods) = (self.me(), dst.to_vec(), pods.to_vec());
                 self.send_announcement(&PodAnnouncement {
@@ -85,7 +85,7 @@ impl Topology {
         if !self.announcement_limit.accept(from, &announcement, now) {
             return Err(RejectedGossip::TooManyPods { from });
         }
-        // The link with `src` proves who has sent this, also without a seal. While that link is new, a copy may still come from another peer.
+        // A neighbour sends its announcements on its own link. While that link is new, a copy may still come from another peer.
         if src == self.me() || (src != from && self.links.to(src).is_some()) {
             tracing::debug!(%from, %src, "dropping an announcement that came by a detour");
             return Ok(());

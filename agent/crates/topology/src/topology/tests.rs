@@ -2,15 +2,17 @@ mod answers;
 mod seals;
 
 use proptest::prelude::*;
+use weave_proto::codec::pods_text;
 use weave_proto::local::status::ConnectionState;
 use weave_proto::peer::{
-    Features, IpamUnicast, PeerRecord, PodAddress, PodAnnouncement, SUPPORTED_VERSIONS, UniverseId,
+    Features, IpamUnicast, PeerRecord, PodAddress, PodAnnouncement, PodSeal, SUPPORTED_VERSIONS, Signer as _,
+    UniverseId,
 };
 use weave_proto::{Nickname, PeerUid};
 
 use super::*;
 use crate::address_book::{MAX_UNANSWERED_DIALS, UNANSWERED_PERIOD};
-use crate::testing::{addr, key, link_up, name, now, record};
+use crate::testing::{Named, addr, key, link_up, name, now, record, sealed};
 use crate::{Direction, connector};
 
 /// An event, which may be impossible in practice.
@@ -256,7 +258,11 @@ fn connect_resets_the_backoff() {
 fn target_of_the_operator_is_dialled_whatever_the_sample_is() {
     let many = (0..2000).map(|it| format!("198.18.{}.{}", it / 250, it % 250 + 1).parse().unwrap()).collect();
     for is_insisted in [false, true] {
-        let config = Config { features: Features::SPARSE, targets: Vec::clone(&many), ..config() };
+        let config = Config {
+            features: Features::REQUIRED.with(Features::SPARSE),
+            targets: Vec::clone(&many),
+            ..config()
+        };
         let (mut topology, now) = (Topology::new(config, 1, now()), now());
         topology.insist(&[target(2)][..usize::from(is_insisted)]);
         topology.connect(vec![target(2)], false, now);
@@ -313,7 +319,7 @@ fn changed_peers_are_published_once_per_snapshot() {
     let mut published = 0;
     for version in 1..=1000 {
         let at = start + Duration::from_millis(version);
-        let record = PeerRecord { free: version, ..record(3, 1, version, &[2]) };
+        let record = sealed(PeerRecord { free: version, ..record(3, 1, version, &[2]) }, 3);
         topology.handle_message(LinkId(2), Message::Topology(vec![record]), at).unwrap();
         published +=
             drain(&mut topology).iter().filter(|output| matches!(output, Output::PeersChanged(_))).count();
@@ -384,6 +390,7 @@ fn announcement_of_a_linked_peer_is_accepted_only_on_its_link() {
     for other in [2, 3] {
         add_link(&mut topology, other, start);
     }
+    topology.handle_message(LinkId(2), Message::Topology(vec![record(9, 1, 1, &[2])]), start).unwrap();
     drain(&mut topology);
     for (src, is_accepted) in [(1, false), (2, true), (3, false), (9, true)] {
         let message = Message::PodAddresses(announcement(src, &[1], 1));
@@ -473,19 +480,6 @@ fn only_the_reply_to_the_probe_refuses_a_contender() {
     }
 }
 
-#[test]
-fn warning_stops_only_an_agent_whose_links_are_new() {
-    for (seconds, stops) in [(1, true), (10, false)] {
-        let start = now();
-        let mut topology = Topology::new(config(), 1, start);
-        add_link(&mut topology, 2, start);
-        let warning = Refusal { code: RefusalCode::NameCollision, text: "two agents".to_owned() };
-        let later = start + Duration::from_secs(seconds);
-        topology.handle_message(LinkId(2), Message::Warning(warning), later).unwrap();
-        assert_eq!(topology.duplicate_identity(later).is_some(), stops);
-    }
-}
-
 fn apply(topology: &mut Topology, event: Event, now: &mut Instant) {
     let refused =
         |code: Option<u32>| Reason { refused: code.map(RefusalCode::from), ..Reason::from("failed") };
@@ -548,13 +542,9 @@ fn add_link(topology: &mut Topology, other: u8, now: Instant) {
 fn announcement(src: u8, dst: &[u8], pods: usize) -> PodAnnouncement {
     let (namespace, name_of_pod) = ("shop".to_owned(), "web-0".to_owned());
     let pod = PodAddress { namespace, name: name_of_pod, address: [10, 32, 0, 5].into() };
-    PodAnnouncement {
-        src: name(src),
-        dst: dst.iter().copied().map(name).collect(),
-        hops_left: 1,
-        pods: vec![pod; pods],
-        seal: None,
-    }
+    let (pods, number) = (vec![pod; pods], (PeerUid(1), 1));
+    let seal = PodSeal { number, signature: Named(name(src)).sign(&pods_text(&pods, number)).into() };
+    PodAnnouncement { src: name(src), dst: dst.iter().copied().map(name).collect(), hops_left: 1, pods, seal }
 }
 
 fn drain(topology: &mut Topology) -> Vec<Output> {
@@ -573,7 +563,7 @@ fn config() -> Config {
         signer: std::sync::Arc::new(crate::testing::Named(name(1))),
         uid: PeerUid(1),
         nickname: Nickname::lossy("host1"),
-        features: Features::default(),
+        features: Features::REQUIRED,
         wire: SUPPORTED_VERSIONS,
         targets: Vec::new(),
         discovery: true,

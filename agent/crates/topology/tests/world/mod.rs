@@ -2,7 +2,7 @@
 #![expect(clippy::unwrap_used, reason = "a panic fails the test")]
 
 #[path = "../../../ipam/tests/support/signer.rs"]
-mod signer;
+pub(crate) mod signer;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -190,7 +190,7 @@ impl World {
             signer: std::sync::Arc::new(signer::Named(name(node.key))),
             uid: PeerUid(node.uid),
             nickname: Nickname::lossy(&format!("host{}", node.key)),
-            features: Features::FASTDP,
+            features: Features::REQUIRED.with(Features::FASTDP),
             wire: node.options.wire.unwrap_or(SUPPORTED_VERSIONS),
             targets,
             discovery: !node.options.no_discovery,

@@ -110,7 +110,7 @@ fn announcement_does_not_overtake_a_held_donation() {
     let signature = Signature { key: PeerKey([1; 32]), r: [0; 32], s: [0; 32] };
     let donation =
         Donation { number: 1, giver: name(1), block: state(0).universe, taker: name(2), signature };
-    let pods = PodAnnouncement { src: name(2), dst: Vec::new(), hops_left: 0, pods: Vec::new(), seal: None };
+    let pods = announcement_to(Vec::new());
     let mut queue = SendQueue::default();
     queue.push(Message::Donations(vec![donation]));
     assert_eq!(queue.pop_next(false), None);
@@ -138,16 +138,7 @@ fn directed_messages_go_first_in_order_up_to_a_limit() {
 fn announcements_follow_the_ring_in_order_up_to_a_limit() {
     let mut queue = SendQueue::default();
     let count = MAX_ANNOUNCEMENTS + 10;
-    let announcement = |number| {
-        let dst = vec![name(number)];
-        Message::PodAddresses(PodAnnouncement {
-            src: name(1),
-            dst,
-            hops_left: 0,
-            pods: Vec::new(),
-            seal: None,
-        })
-    };
+    let announcement = |number| Message::PodAddresses(announcement_to(vec![name(number)]));
     let numbers = 0..u16::try_from(count).unwrap();
     numbers.clone().for_each(|number| queue.push(announcement(number)));
     queue.push(Message::Ipam(Box::new(state(1))));
@@ -201,6 +192,12 @@ fn hello_and_refusal_are_not_queued() {
 fn name(number: u16) -> PeerName {
     let [high, low] = number.to_be_bytes();
     PeerName::from_bits([2, 0, 0, 0, high, low])
+}
+
+fn announcement_to(dst: Vec<PeerName>) -> PodAnnouncement {
+    let signature = Signature { key: PeerKey([1; 32]), r: [0; 32], s: [0; 32] }.into();
+    let seal = weave_proto::peer::PodSeal { number: (PeerUid(1), 1), signature };
+    PodAnnouncement { src: name(1), dst, hops_left: 0, pods: Vec::new(), seal }
 }
 
 fn record(number: u16, version: u64, links: u16) -> PeerRecord {

@@ -1,23 +1,12 @@
 //! The member 2 passes on, changes and invents what the peer 3 says.
 
-use weave_proto::codec::{pods_text, record_text};
-use weave_proto::peer::{PodSeal, RecordSeal, Signer};
-
 use super::*;
-use crate::testing::Named;
-
-fn sealed(record: PeerRecord, signer: u8) -> PeerRecord {
-    let signature = Named(name(signer)).sign(&record_text(&record, None)).into();
-    PeerRecord { seal: Some(RecordSeal { local: None, signature }), ..record }
-}
 
 /// Returns a topology that reaches the peer 3 through its neighbour 2, and has the version 1 of its record.
 fn chain(start: Instant) -> Topology {
     let mut topology = Topology::new(config(), 1, start);
-    let mut up = link_up(2, Direction::Inbound, 2, 1, 2);
-    up.hello.features = Features::NEWS;
-    topology.handle_link_up(up, start);
-    let records = vec![sealed(record(2, 1, 2, &[1, 3]), 2), sealed(record(3, 1, 1, &[2]), 3)];
+    topology.handle_link_up(link_up(2, Direction::Inbound, 2, 1, 2), start);
+    let records = vec![record(2, 1, 2, &[1, 3]), record(3, 1, 1, &[2])];
     topology.handle_message(LinkId(2), Message::Topology(records), start).unwrap();
     topology.handle_timeout(start + Duration::from_secs(1));
     assert!(topology.is_reachable(name(3)));
@@ -32,13 +21,12 @@ fn pass_on(topology: &mut Topology, record: PeerRecord, now: Instant) -> (bool, 
 }
 
 #[test]
-fn record_counts_only_with_the_seal_of_its_peer_once_seals_are_required() {
+fn record_counts_only_with_the_seal_of_its_peer() {
     let later = now() + Duration::from_secs(2);
     let mut topology = chain(now());
-    let genuine = sealed(record(3, 1, 2, &[2]), 3);
-    topology.require_seals(later);
+    let genuine = record(3, 1, 2, &[2]);
 
-    assert_eq!(pass_on(&mut topology, record(3, 1, 2, &[]), later), (false, Some(1)));
+    assert_eq!(pass_on(&mut topology, PeerRecord { seal: None, ..genuine.clone() }, later), (false, Some(1)));
     assert_eq!(pass_on(&mut topology, sealed(record(3, 1, 2, &[]), 2), later), (true, Some(1)));
     assert_eq!(
         pass_on(&mut topology, PeerRecord { links: vec![], ..genuine.clone() }, later),
@@ -51,7 +39,7 @@ fn record_counts_only_with_the_seal_of_its_peer_once_seals_are_required() {
 fn replaced_record_is_ignored_whatever_its_seal() {
     let later = now() + Duration::from_secs(2);
     let mut topology = chain(now());
-    assert_eq!(pass_on(&mut topology, sealed(record(3, 1, 5, &[2]), 3), later), (false, Some(5)));
+    assert_eq!(pass_on(&mut topology, record(3, 1, 5, &[2]), later), (false, Some(5)));
     assert_eq!(pass_on(&mut topology, sealed(record(3, 1, 4, &[]), 2), later), (false, Some(5)));
     assert_eq!(pass_on(&mut topology, sealed(record(3, 1, 5, &[]), 2), later), (true, Some(5)));
 }
@@ -61,7 +49,7 @@ fn next_announcer_is_asked_if_the_first_sends_a_replaced_record() {
     let later = now() + Duration::from_secs(2);
     let mut topology = chain(now());
     topology.handle_link_up(link_up(4, Direction::Inbound, 4, 1, 4), later);
-    pass_on(&mut topology, sealed(record(3, 1, 5, &[2]), 3), later);
+    pass_on(&mut topology, record(3, 1, 5, &[2]), later);
     for link in [2, 4] {
         let news = Message::News(vec![(&record(3, 1, 6, &[2])).into()]);
         topology.handle_message(LinkId(link), news, later).unwrap();
@@ -74,19 +62,6 @@ fn next_announcer_is_asked_if_the_first_sends_a_replaced_record() {
 }
 
 #[test]
-fn record_without_a_seal_counts_until_then_and_is_fetched_again() {
-    let later = now() + Duration::from_secs(2);
-    let mut topology = chain(now());
-    assert_eq!(pass_on(&mut topology, record(3, 1, 9, &[2]), later), (false, Some(9)));
-
-    assert!(topology.require_seals(later));
-
-    let is_digest = |output: &Output| matches!(output, Output::Send { message: Message::Digest(_), .. });
-    assert!(drain(&mut topology).iter().any(is_digest));
-    assert_eq!(pass_on(&mut topology, sealed(record(3, 1, 2, &[2]), 3), later), (false, Some(2)));
-}
-
-#[test]
 fn announcement_of_a_peer_without_a_link_cannot_be_invented_changed_or_repeated() {
     let later = now() + Duration::from_secs(2);
     let mut topology = chain(now());
@@ -94,11 +69,10 @@ fn announcement_of_a_peer_without_a_link_cannot_be_invented_changed_or_repeated(
     let signed = |uid, number, signer| {
         let number = (PeerUid(uid), number);
         let signature = Named(name(signer)).sign(&pods_text(&plain.pods, number)).into();
-        PodAnnouncement { seal: Some(PodSeal { number, signature }), ..plain.clone() }
+        PodAnnouncement { seal: PodSeal { number, signature }, ..plain.clone() }
     };
     let changed = PodAnnouncement { pods: announcement(3, &[1], 2).pods, ..signed(1, 5, 3) };
     for (what, message, counts) in [
-        ("no seal", plain.clone(), false),
         ("the member's seal", signed(1, 5, 2), false),
         ("other pods", changed, false),
         ("an earlier start", signed(0, 9, 3), false),
