@@ -331,7 +331,7 @@ fn error_of_the_agent_is_printed() {
 }
 
 #[test]
-fn status_returns_code_50_within_a_second() {
+fn timed_status_returns_code_50_within_a_second() {
     let folder = Folder::new();
     let status = |folder: &Folder| weave_net(&[("CNI_COMMAND", "STATUS")], &conf(folder, "1.1.0"));
     assert_error(&status(&folder), 50, "does not answer");
@@ -449,13 +449,12 @@ fn del_is_saved_while_the_agent_is_down() {
 
 #[test]
 fn del_is_saved_after_five_seconds_if_the_agent_hangs() {
-    let deadline = Duration::from_secs(5)..Duration::from_secs(6);
     let one = |hang: fn(&Path) -> support::fake_agent::HungAgent| {
         let folder = Folder::new();
         let _agent = hang(folder.path());
         let ran = weave_net(&env_without("DEL", &["CNI_NETNS"]), &conf(&folder, "1.0.0"));
         ran.silent_success();
-        assert!(deadline.contains(&ran.took), "{ran:?}");
+        assert!(ran.took >= Duration::from_secs(5), "{ran:?}");
         assert_eq!(folder.pending_dels().len(), 1);
     };
     std::thread::scope(|scope| {

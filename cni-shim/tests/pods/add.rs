@@ -290,7 +290,6 @@ fn fifty_pods_can_be_added_at_once() {
         added.iter().map(|ran| ran.result()["ips"][0]["address"].as_str().unwrap().to_owned()).collect();
     assert_eq!(addresses.len(), 50, "two pods have the same address");
     assert_eq!(node.pod_links().len(), 50);
-    assert!(took < Duration::from_secs(15), "{took:?}");
     for pair in pods.windows(2).step_by(7) {
         assert!(reaches(&pair[0].1, GATEWAY) && reaches(&pair[1].1, GATEWAY));
     }

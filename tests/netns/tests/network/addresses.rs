@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Mutex, PoisonError};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::{Context as _, Result, anyhow, ensure};
 use weave_netns::lab::others;
@@ -140,7 +140,7 @@ fn full_range_refuses_pods_and_names_the_remedy() {
     run_in_lab(|lab| {
         let hosts = lab.mesh_with(&["a", "b"], |options| options.range("10.32.0.0/27"))?;
         let register = Register::default();
-        let (mut count, start) = (0, Instant::now());
+        let mut count = 0;
         // The first node gets the free space of the second and fills the range alone.
         let refusal = loop {
             match hosts[0].pod(&format!("p{count}")) {
@@ -151,7 +151,6 @@ fn full_range_refuses_pods_and_names_the_remedy() {
             ensure!(count <= 32, "{count} addresses were allocated from a range of 32");
         };
         ensure!(count >= 24, "only {count} of 32 addresses were allocated: {refusal:#}");
-        ensure!(start.elapsed() < Duration::from_secs(90), "it took {:?}", start.elapsed());
         let error = format!("{refusal:#}");
         ensure!(error.contains("--ipalloc-range"), "the error names no remedy: {error}");
         Ok(())

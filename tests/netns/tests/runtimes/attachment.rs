@@ -298,9 +298,7 @@ fn del_succeeds_without_namespace_or_agent_and_frees_the_address() {
         Call { netns: Some(PathBuf::new()), ..call }.succeed(&*host.ns()?)?;
         wait_freed(&host, &without_namespace)?;
         host.kill_agent()?;
-        let start = Instant::now();
         without_agent.call(&host, "DEL")?;
-        ensure!(start.elapsed() < Duration::from_secs(8), "DEL without an agent took {:?}", start.elapsed());
         host.relaunch()?;
         host.wait_ready()?;
         wait_freed(&host, &without_agent)

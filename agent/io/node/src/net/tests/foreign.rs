@@ -65,7 +65,7 @@ fn accept_rules_are_added_to_a_dropping_forward_chain_and_removed_by_reset() {
 }
 
 #[test]
-fn a_forward_chain_that_starts_to_drop_is_noticed_within_two_seconds() {
+fn timed_forward_chain_that_starts_to_drop_is_noticed_within_two_seconds() {
     let _lab = lab();
     for iptables in ["iptables-nft", "iptables-legacy"] {
         // The table exists before the policy changes.

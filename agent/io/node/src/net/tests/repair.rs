@@ -63,7 +63,7 @@ const DAMAGE: [&str; 46] = [
 ];
 
 #[test]
-fn deleted_tables_are_restored_because_of_the_kernels_notification() {
+fn timed_deleted_tables_are_restored_because_of_the_kernels_notification() {
     let _lab = lab();
     let (host, _other) = two_hosts();
     let node = host.node();
