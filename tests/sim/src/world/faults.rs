@@ -5,7 +5,8 @@ use std::time::Duration;
 
 use rand::Rng;
 use weave_ipam::{Answer, Request, RequestId};
-use weave_router::{Output, StoreOp};
+use weave_proto::peer::Message;
+use weave_router::Output;
 use weave_topology::Reason;
 
 use super::{DEAD_LINK_TIMEOUT, Event, NodeIndex, World};

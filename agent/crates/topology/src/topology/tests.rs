@@ -560,7 +560,7 @@ fn config() -> Config {
         name: name(1),
         key: key(1),
         name_of: crate::testing::name_of,
-        signer: std::sync::Arc::new(crate::testing::Named(name(1))),
+        signer: std::sync::Arc::new(Named(name(1))),
         uid: PeerUid(1),
         nickname: Nickname::lossy("host1"),
         features: Features::REQUIRED,
