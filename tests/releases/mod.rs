@@ -19,11 +19,11 @@ pub(crate) fn folders() -> Vec<PathBuf> {
 
 /// Fails if a release offered a name of this kind that is not among today's `names`.
 ///
-/// With `WEAVE_RECORD_RELEASE=COMMIT`, first adds the names to the list of that release.
+/// With `WEAVE_RECORD_RELEASE=VERSION`, first adds the names to the list of that release.
 pub(crate) fn assert_kept(kind: &str, names: impl IntoIterator<Item = String>) {
     let today: BTreeSet<_> = names.into_iter().map(|name| format!("{kind}: {name}")).collect();
-    if let Some(commit) = std::env::var_os("WEAVE_RECORD_RELEASE") {
-        let list = Path::new(FOLDER).join(commit).join("names.txt");
+    if let Some(version) = std::env::var_os("WEAVE_RECORD_RELEASE") {
+        let list = Path::new(FOLDER).join(version).join("names.txt");
         let text: String = today.iter().flat_map(|line| [line, "\n"]).collect();
         let mut list = fs::OpenOptions::new().create(true).append(true).open(list).unwrap();
         list.write_all(text.as_bytes()).unwrap();

@@ -5,7 +5,9 @@ use std::sync::Arc;
 use serde::Serialize;
 use serde_json::{Value, json};
 use weave_base::identity::Identity;
+use weave_base::notes::Notes;
 use weave_cni_server::records::Records;
+use weave_dns::NameRegistry;
 use weave_ipam::{Config, Ipam, Mode};
 use weave_node::policy;
 use weave_peer::Secrets;
@@ -87,13 +89,16 @@ fn released_stores_open_with_identity_ring_and_pods() {
         let before: IpamStatus = serde_json::from_value(report["ipam"].clone()).unwrap();
         let now = Instant::now();
         let after = allocator(loaded, &before, now).status(now);
-        assert_eq!((after.universe, after.entries), (before.universe, before.entries));
+        assert_eq!(
+            (after.universe, after.epoch, after.entries),
+            (before.universe, before.epoch, before.entries)
+        );
         assert_eq!((after.allocations, after.removed), (before.allocations, before.removed));
     }
 }
 
-#[test]
-fn released_files_next_to_the_store_are_read_whole() {
+#[tokio::test]
+async fn released_files_next_to_the_store_are_read_whole() {
     for Golden { dir, .. } in unpack(|_| true) {
         let records: Vec<_> = Records::new(dir.path()).list().iter().map(|record| json!(record)).collect();
         for path in files_below(dir.path()) {
@@ -101,6 +106,14 @@ fn released_files_next_to_the_store_are_read_whole() {
                 FILE_NAME | "report.json" | launch::HIDDEN_FILE => continue,
                 kube::SECRET_COPY => {
                     Secrets::from_file(&path).unwrap();
+                    continue;
+                }
+                weave_dns::FILE => {
+                    let stored = read_json(&path);
+                    let names =
+                        NameRegistry::open(dir.path(), "weave.local".parse().unwrap(), Notes::default());
+                    names.save().await.unwrap();
+                    assert_contains(&read_json(&path), &stored);
                     continue;
                 }
                 policy::SAVED_FILE => json!(policy::read_saved(&path).unwrap()),

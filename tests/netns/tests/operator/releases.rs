@@ -121,41 +121,19 @@ fn mixed_mesh_splits_donates_checks_and_removes() {
         for host in &mesh.hosts[..2] {
             eventually(TIMEOUT, "the check passes", || host.weave(&["check"]))?;
         }
-        // The removal needs the signatures of both versions.
-        mesh.pods.pop();
-        mesh.hosts.remove(3).power_off()?;
-        eventually(TIMEOUT, "the peer is removed", || mesh.hosts[1].weave(&["rmpeer", "node3"]))?;
-        eventually(TIMEOUT, "the released agent knows the removal", || {
-            let removed = &mesh.hosts[0].status(&["ipam"])?["removed"];
-            ensure!(removed[0]["state"] == "acknowledged", "{removed}");
-            Ok(())
-        })?;
-        mesh.wait_working("fastdp")?;
-        // The release requests a removal, and needs the signature of today's agent.
-        mesh.pods.pop();
-        mesh.hosts.remove(2).power_off()?;
-        eventually(TIMEOUT, "the peer is removed", || mesh.hosts[0].weave(&["rmpeer", "node2"]))?;
-        mesh.wait_working("fastdp")?;
-        ensure!(mesh.hosts[1].status(&["ipam"])?["epoch"] == 0, "the release cannot read a checkpoint");
-
-        mesh.hosts[0].stop_agent()?;
-        mesh.hosts[0].install(Today, Today)?;
-        mesh.hosts[0].relaunch()?;
-        eventually(TIMEOUT, "a checkpoint replaces the removals", || {
-            let ipam = mesh.hosts[0].status(&["ipam"])?;
-            ensure!(ipam["epoch"] == 1, "{ipam}");
-            Ok(())
-        })?;
-        mesh.wait_working("fastdp")?;
-
-        let late = lab.host("late")?;
-        late.install(Released, Released)?;
-        late.launch(&AgentOptions::with_peers(&[&mesh.hosts[0]]).flag("--ipalloc-init=observer"))?;
-        eventually(TIMEOUT, "the status names the older agent", || {
-            let warnings = mesh.hosts[0].status(&[])?["warnings"].to_string();
-            ensure!(warnings.contains("late runs an older release"), "{warnings}");
-            Ok(())
-        })
+        // Each version requests a removal, which needs the votes of both.
+        for (lost, requester) in [(3, 1), (2, 0)] {
+            mesh.pods.pop();
+            let host = mesh.hosts.remove(lost);
+            host.power_off()?;
+            eventually(TIMEOUT, "the peer is removed", || {
+                mesh.hosts[requester].weave(&["rmpeer", host.name()])
+            })?;
+            mesh.wait_working("fastdp")?;
+        }
+        // The release must also read a store with a checkpoint that today's agent has written.
+        ensure!(mesh.hosts[1].status(&["ipam"])?["epoch"] == 2, "each removal makes a checkpoint");
+        mesh.replace(Released, "fastdp")
     });
 }
 
@@ -277,7 +255,7 @@ fn plugin_and_agent_of_different_versions_attach_pods() {
 }
 
 #[test]
-fn nodes_with_stores_of_43ffc2c_form_their_mesh_again() {
+fn nodes_with_the_unsigned_ring_form_their_mesh_again() {
     run_in_lab(|lab| {
         let host = |name: &str| lab.host_with(HostOptions::new(name).machine_id("golden"));
         let hosts = [host("founder")?, host("joiner")?];
