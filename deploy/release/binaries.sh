@@ -7,7 +7,7 @@ cd "$(dirname "${BASH_SOURCE[0]}")/../.."
 machine=$1 folder=$2
 target=$machine-unknown-linux-gnu
 linker=CARGO_TARGET_$(tr 'a-z-' 'A-Z_' <<< "$target")_LINKER
-export "$linker=$machine-linux-gnu-gcc" CARGO_PROFILE_RELEASE_STRIP=symbols
+export "$linker=$machine-linux-gnu-gcc"
 
 # Paths of this machine must not get into the binaries.
 flags="--remap-path-prefix=$PWD=/weave --remap-path-prefix=${CARGO_HOME:-$HOME/.cargo}=/cargo"
@@ -22,3 +22,5 @@ RUSTFLAGS=$flags cargo build --locked --release --target "$target" -p weave-agen
 RUSTFLAGS="$flags -C target-feature=+crt-static" cargo build --locked --release --target "$target" -p weave-cni
 mkdir -p "$folder"
 cp "target/$target/release/weave" "target/$target/release/weave-net" "$folder/"
+OBJCOPY=$machine-linux-gnu-objcopy deploy/split-debug.sh "$folder/weave" "$folder/weave-net"
+"$machine-linux-gnu-strip" "$folder/weave" "$folder/weave-net"

@@ -62,6 +62,8 @@ for machine in aarch64 x86_64; do
     architecture=$(sed 's/x86_64/amd64/; s/aarch64/arm64/' <<< "$machine")
     binaries=$work/$machine/weave-$version
     deploy/release/binaries.sh "$machine" "$binaries"
+    pack "weave-$version-debug-$architecture.tar.gz" -C "$binaries" weave.debug weave-net.debug
+    rm "$binaries"/*.debug
     cp "$work/LICENSES.txt" "$binaries/"
     package=$new/weave_${version}_$architecture.deb
     deploy/debian/build.sh "$binaries" "$package" "$version" "$machine"

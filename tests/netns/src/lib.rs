@@ -67,7 +67,6 @@ pub mod userland;
 pub mod wait;
 
 pub use agent::AgentOptions;
-pub use containerd::Containerd;
 pub use docker::Docker;
 pub use family::Family;
 pub use host::{Host, HostOptions};

@@ -22,6 +22,7 @@ const GOLDEN_POLICIES: &str = include_str!("../../../../agent/io/node/src/policy
 const FIXED_CHAINS: [&str; 5] = ["forward", "input", "deny_egress", "deny_ingress", "reserve_labels"];
 /// The namespace that the lab names in CNI_ARGS.
 const NAMESPACE: &str = "lab";
+const SUPPRESSIONS: &str = concat!("--suppressions=", env!("CARGO_MANIFEST_DIR"), "/valgrind.supp");
 /// Long enough for an agent under valgrind on a busy machine.
 const TIMEOUT: Duration = Duration::from_secs(90);
 
@@ -143,7 +144,7 @@ fn rules_in_the_kernel_are_those_of_the_golden_files() {
 fn timed_valgrind_finds_no_fault_in_start_policies_trace_and_stop() {
     run_in_lab(|lab| {
         let Scene { hosts, server, friend, stranger, .. } =
-            &Scene::new(lab, &["valgrind", "--fair-sched=yes"])?;
+            &Scene::new(lab, &["valgrind", "--fair-sched=yes", SUPPRESSIONS])?;
         let host = &hosts[0];
         let _serves = server.serve()?;
         eventually(TIMEOUT, "the friend connects", || probe::ask_tcp(friend.ns(), server.service()))?;

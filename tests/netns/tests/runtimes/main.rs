@@ -3,6 +3,7 @@
 mod attach;
 mod attachment;
 mod containerd;
+mod cri;
 mod dns;
 mod docker;
 mod external_ipam;

@@ -4,7 +4,7 @@
 //! so their labels are unique. The others belong to Deployments of ten replicas. This measures the largest cluster:
 //!
 //! ```text
-//! PODS=150000 cargo test -p weave-agent-lib --lib policies::tests::scale -- --nocapture
+//! PODS=150000 cargo test -p weave-agent --lib policies::tests::scale -- --nocapture
 //! ```
 
 use std::net::Ipv4Addr;

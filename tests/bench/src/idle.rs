@@ -14,12 +14,12 @@ use weave_netns::settings::Settings;
 use weave_netns::wait::{eventually, pause};
 use weave_netns::{AgentOptions, Host, Lab, Pod, probe};
 
-use crate::rows::Row;
+use crate::rows::{Goal, Row};
 
 const PEERS: usize = 3;
 const PODS: usize = 20;
-/// The budget of resident memory.
-const MEMORY_MIB: f64 = 20.0;
+/// The budget of private memory. The other resident pages are those of the program's file, which the kernel can drop.
+const PRIVATE_MIB: f64 = 8.0;
 /// The budget of processor time, in percent of one processor.
 const PERCENT: f64 = 0.2;
 /// How long after the last change the measurement starts.
@@ -42,7 +42,8 @@ pub(crate) fn measure(settings: &Settings, rounds: usize) -> Result<Vec<Row>> {
     // The figures include the flow cache, which the agent loads when a pod has traffic.
     (0..100).try_for_each(|_| probe::send_udp(pods[0].ns(), pods[1].service(), b"x"))?;
     pause(SETTLE_TIME);
-    let (mut memory, mut own, mut interrupts) = (Vec::new(), Vec::new(), Vec::new());
+    let (mut private, mut resident, mut own, mut interrupts) =
+        (Vec::new(), Vec::new(), Vec::new(), Vec::new());
     let pid = hosts[0].pid()?;
     for _ in 0..rounds.max(5) {
         let (before, soft, start) = (run_time(pid)?, soft_ticks()?, Instant::now());
@@ -50,13 +51,15 @@ pub(crate) fn measure(settings: &Settings, rounds: usize) -> Result<Vec<Row>> {
         let seconds = start.elapsed().as_secs_f64();
         own.push((run_time(pid)? - before) / 1e9 / seconds * 100.0);
         interrupts.push((soft_ticks()? - soft) / TICKS_PER_SECOND / seconds * 100.0);
-        memory.push(resident_mib(pid)?);
+        private.push(memory_mib(pid, "RssAnon:")?);
+        resident.push(memory_mib(pid, "VmRSS:")?);
     }
     let quiet = quiet_interrupts(&hosts, rounds)?;
     let share = |while_running: &f64| f64::max(0.0, while_running - quiet) / 3.0;
     let total: Vec<_> = own.iter().zip(&interrupts).map(|(own, soft)| own + share(soft)).collect();
     Ok(vec![
-        Row::budget("agent_rss", "MiB", &memory, MEMORY_MIB),
+        Row::budget("agent_rss_anon", "MiB", &private, PRIVATE_MIB),
+        Row::paired("agent_rss", "MiB", Goal::None, &resident, &private),
         Row::budget("agent_idle_cpu", "%", &total, PERCENT),
         Row::budget("agent_idle_cpu_own", "%", &own, PERCENT),
     ])
@@ -97,9 +100,11 @@ fn soft_ticks() -> Result<f64> {
     all.split_whitespace().nth(7).context("no softirq in /proc/stat")?.parse().context("reading /proc/stat")
 }
 
-fn resident_mib(pid: u32) -> Result<f64> {
+/// Returns the amount in the line of /proc/PID/status that starts with `label`.
+fn memory_mib(pid: u32, label: &str) -> Result<f64> {
     let status = fs::read_to_string(format!("/proc/{pid}/status")).context("reading the agent's status")?;
-    let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:")).context("no VmRSS")?;
-    let kib: f64 = line.trim().trim_end_matches(" kB").parse().context("reading VmRSS")?;
+    let line =
+        status.lines().find_map(|line| line.strip_prefix(label)).with_context(|| format!("no {label}"))?;
+    let kib: f64 = line.trim().trim_end_matches(" kB").parse().with_context(|| format!("reading {label}"))?;
     Ok(kib / 1024.0)
 }

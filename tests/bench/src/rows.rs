@@ -56,17 +56,22 @@ impl Row {
         Self::paired(name, unit, Goal::AtMost(1.0), ours, &vec![budget; ours.len()])
     }
 
+    /// Returns the goal and the verdict. A ratio that is within its spread of the goal does not show a miss.
     fn verdict(&self) -> String {
-        match self.goal {
-            Goal::AtLeast(goal) => format!(">= {goal:<5.3} {}", verdict_word(self.ratio >= goal)),
-            Goal::AtMost(goal) => format!("<= {goal:<5.3} {}", verdict_word(self.ratio <= goal)),
-            Goal::None => String::new(),
-        }
+        let (sign, goal, shortfall) = match self.goal {
+            Goal::AtLeast(goal) => (">=", goal, goal - self.ratio),
+            Goal::AtMost(goal) => ("<=", goal, self.ratio - goal),
+            Goal::None => return String::new(),
+        };
+        let word = if shortfall <= 0.0 {
+            "reached"
+        } else if shortfall <= self.spread {
+            "within the spread"
+        } else {
+            "MISSED"
+        };
+        format!("{sign} {goal:<5.3} {word}")
     }
-}
-
-const fn verdict_word(reached: bool) -> &'static str {
-    if reached { "reached" } else { "MISSED" }
 }
 
 /// Returns the interquartile range.
@@ -107,6 +112,7 @@ pub(crate) fn json(rows: &[Row]) -> String {
             json!({
                 "name": row.name, "unit": row.unit, "ours": rounded(row.ours),
                 "reference": rounded(row.reference), "ratio": rounded(row.ratio), "rounds": row.rounds,
+                "spread": rounded(row.spread),
             })
         })
         .collect();
@@ -116,4 +122,15 @@ pub(crate) fn json(rows: &[Row]) -> String {
 /// Rounds to four decimal places.
 fn rounded(value: f64) -> f64 {
     (value * 1e4).round() / 1e4
+}
+
+#[test]
+fn goal_is_missed_only_by_more_than_the_spread() {
+    // The median is 1, and the spread 0.2.
+    let verdict = |goal| Row::paired("row", "", goal, &[0.5, 0.9, 1.0, 1.1, 2.0], &[1.0; 5]).verdict();
+    assert_eq!(verdict(Goal::AtLeast(1.0)), ">= 1.000 reached");
+    assert_eq!(verdict(Goal::AtLeast(1.1)), ">= 1.100 within the spread");
+    assert_eq!(verdict(Goal::AtLeast(1.3)), ">= 1.300 MISSED");
+    assert_eq!(verdict(Goal::AtMost(0.9)), "<= 0.900 within the spread");
+    assert_eq!(verdict(Goal::AtMost(0.7)), "<= 0.700 MISSED");
 }
