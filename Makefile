@@ -18,14 +18,18 @@ PROGRAMS := weave-agent weave-cni
 HAVE_NEXTEST := $(shell command -v cargo-nextest 2>/dev/null)
 
 # Program and its Debian package. `make tools` installs only missing ones.
-TOOLS := cc:gcc make:make ip:iproute2 nft:nftables iptables-restore:iptables tcpdump:tcpdump ping:iputils-ping \
+DEMO_TOOLS := cc:gcc ip:iproute2 nft:nftables ping:iputils-ping
+TOOLS := $(DEMO_TOOLS) make:make iptables-restore:iptables tcpdump:tcpdump \
          conntrack:conntrack ethtool:ethtool strace:strace /usr/lib/cni/bridge:containernetworking-plugins \
          containerd:containerd runc:runc podman:podman busybox:busybox-static nsenter:util-linux tc:iproute2 \
          openssl:openssl curl:curl ipset:ipset skopeo:skopeo systemd-analyze:systemd \
          chromium:chromium valgrind:valgrind shellcheck:shellcheck git:git \
          dig:bind9-dnsutils dnsmasq:dnsmasq-base iperf:iperf
 
-.PHONY: help chaos demo demo-clean test test-unit test-netns installed test-install test-mir test-programs downloads k8s-downloads last-release k8s-test k8s-ci k8s manifest bpf bpf-tools layout push push-check image lint churn scale scale-agents bench bench-instructions bench-tools release release-tools test-arm64 tools build clean
+# The demonstration and the bench add their package to this command. So cargo selects the same features, and compiles no dependency again.
+BUILD_RELEASE := cargo build $(LOCKED) --release $(addprefix -p ,$(PROGRAMS))
+
+.PHONY: help chaos check demo demo-clean test test-all test-vm test-unit test-netns installed test-install test-programs downloads k8s-downloads last-release k8s-test k8s-ci k8s manifest bpf bpf-tools push push-check image lint churn scale scale-agents bench bench-instructions bench-tools release release-tools test-arm64 tools build clean
 
 help: ## show this text
 	@echo "weave: an overlay network for containers"
@@ -39,13 +43,26 @@ help: ## show this text
 	@echo "  make chaos SEED=7           repeat a schedule of faults; DURATION=60 runs only its first minute"
 	@echo "  make bench PARTS=cni        run only one part: dataplane tunnels cni tables policies rest handmade"
 
-demo: tools build ## start three nodes with six pods, kill an agent, switch off a node, and clean up (root)
-	@cargo run $(LOCKED) --quiet -p weave-netns --bin demo
+demo: ## start three nodes with six pods, kill an agent, switch off a node, and clean up (root)
+	@[ "$$(id -u)" = 0 ] || { echo "the demonstration creates network namespaces: run it as root" >&2; exit 1; }
+	@[ -e target/release/weave ] || echo "The first build takes about eight minutes on two cores. The demonstration then takes some seconds."
+	@$(MAKE) --no-print-directory tools TOOLS="$(DEMO_TOOLS)"
+	@$(MAKE) --no-print-directory build
+	$(BUILD_RELEASE) -p weave-netns --bin demo
+	@target/release/demo
 
 demo-clean: ## remove the nodes that `make demo KEEP=1` kept
-	@cargo run $(LOCKED) --quiet -p weave-netns --bin demo -- --clean
+	@$(BUILD_RELEASE) --quiet -p weave-netns --bin demo
+	@target/release/demo --clean
 
-test: test-unit test-netns ## run all tests except those on Kubernetes (root)
+check: ## check format and clippy, and run the unit tests of the crates that differ from BASE (default: the last commit)
+	cargo fmt --all --check
+	cargo clippy $(LOCKED) --workspace --all-targets -- -D warnings
+	tests/test-changed.sh $(BASE)
+
+test: test-unit test-netns ## run all tests except those on Kubernetes and in virtual machines (root)
+
+test-all: lint test test-install k8s-test test-vm ## run all checks and tests, as a release requires (root)
 
 test-programs: tools
 	cargo build $(LOCKED) --workspace --bins --tests
@@ -56,7 +73,6 @@ downloads: tools
 	tests/netns/fetch-runtimes.sh
 	tests/netns/fetch-prometheus.sh
 	tests/netns/fetch-system.sh
-	tests/netns/fetch-kernel.sh
 
 k8s-downloads: tools
 	tests/k8s/fetch-kubernetes.sh
@@ -69,7 +85,8 @@ test-unit: test-programs ## run the unit, property and documentation tests
 ifdef HAVE_NEXTEST
 	cargo nextest run $(LOCKED) --workspace
 else
-	cargo test $(LOCKED) --workspace --lib --bins
+	cargo test $(LOCKED) --workspace --lib --bins -- --skip ::timed_
+	cargo test $(LOCKED) --workspace --lib --bins -- --test-threads=1 ::timed_
 	cargo test $(LOCKED) --workspace --exclude weave-netns --exclude weave-k8s --test '*' -- --test-threads=1
 endif
 	cargo test $(LOCKED) --workspace --doc
@@ -82,9 +99,13 @@ test-netns: build downloads last-release ## run the tests in network namespaces 
 ifdef HAVE_NEXTEST
 	cargo nextest run $(LOCKED) --workspace --profile netns $(ONLY)
 else
-	$(NETNS_TESTS) --test-threads=4 --skip ::timed_ $(ONLY)
+	$(NETNS_TESTS) --test-threads=8 --skip ::timed_ --skip ::vm_ $(ONLY)
 	$(NETNS_TESTS) --test-threads=1 $(or $(ONLY),::timed_)
 endif
+
+test-vm: build test-programs ## run the tests that boot the kernels of Debian in virtual machines (root)
+	tests/netns/fetch-kernel.sh
+	$(NETNS_TESTS) --test-threads=1 ::vm_
 
 # In seconds. Without SEED, each run has another schedule.
 DURATION ?= 600
@@ -96,24 +117,20 @@ chaos: tools build ## run five nodes through ten minutes of random faults, and c
 # NEW_CLONE=1 says that no file differs from that commit. Then cargo compiles in `target`, and `make build` reuses the agent.
 ifdef NEW_CLONE
 build: installed
-# Half of this build uses one processor. If it goes first, parallel jobs still have work for the others then.
-PRIORITY := nice -n -15
 else
 installed: build
 endif
 
+# This build also checks that it has no call that rustc translates wrongly: tests/mir/rustc.sh.
 installed: tools
+	MAKEFLAGS= tests/mir/self-test.sh
 	clone=$$PWD && outside=$$(mktemp -d) && trap 'rm -rf "$$outside"' EXIT && \
 	$(if $(NEW_CLONE),into=$$clone/target,into=$$outside/target && tests/copy-dependencies.sh target/release "$$into/release") && \
-	cd "$$outside" && AWS_LC_SYS_NO_JITTER_ENTROPY=1 \
-	$(PRIORITY) cargo install --locked --force --root "$$clone/target/installed" --target-dir "$$into" --git "file://$$clone" $(PROGRAMS)
+	cd "$$outside" && AWS_LC_SYS_NO_JITTER_ENTROPY=1 RUSTC_WRAPPER="$$clone/tests/mir/rustc.sh" \
+	cargo install --locked --force --root "$$clone/target/installed" --target-dir "$$into" --git "file://$$clone" $(PROGRAMS)
 
 test-install: installed test-programs ## install the last commit with `cargo install`, and follow the README with it (root)
 	WEAVE_BIN_DIR="$$PWD/target/installed/bin" cargo test $(LOCKED) --workspace --test operator readme::
-
-test-mir: ## check that the release build has no call that rustc translates wrongly: tests/mir/rustc.sh
-	MAKEFLAGS= tests/mir/self-test.sh
-	RUSTC_WORKSPACE_WRAPPER="$$PWD/tests/mir/rustc.sh" cargo build $(LOCKED) --release $(addprefix -p ,$(PROGRAMS))
 
 k8s-test: k8s-downloads image ## run the tests on a real Kubernetes, which is downloaded once outside the clone (root)
 ifdef HAVE_NEXTEST
@@ -140,9 +157,6 @@ bpf: bpf-tools ## compile the BPF programs that the agent embeds
 bpf-tools: tools
 	@$(MAKE) -s tools TOOLS=clang-14:clang-14
 
-layout: tools build ## find the functions that an ordinary agent does not run, and write agent/bin/rare.ld (root)
-	cargo run $(LOCKED) --quiet -p weave-netns --bin layout -- agent/bin/rare.ld
-
 PUSHED_MANIFEST := target/weave-daemonset.yaml
 
 push: push-check image ## push the image to REGISTRY=host/path, and write a manifest for it: target/weave-daemonset.yaml
@@ -162,7 +176,6 @@ image: build ## build the container image offline: target/weave-image.tar
 	@cp target/release/weave target/$(IMAGE_TARGET)/release/weave-net target/image/
 	@deploy/image/build.sh target/image $(IMAGE)
 
-# These two scripts are older than the check.
 SCRIPTS = .ci/run $(filter-out deploy/release/sbom.sh tests/netns/debian.sh,$(shell git ls-files '*.sh'))
 
 lint: bpf-tools ## check formatting, clippy, scripts, BPF objects, documentation and dependencies; warnings are errors
@@ -194,7 +207,7 @@ PARTS ?=
 ROUNDS ?= 7
 
 bench: tools build ## compare the speed with hand-made networks; writes target/bench.json (root)
-	cargo build $(LOCKED) --release -p weave-netns
+	$(BUILD_RELEASE) -p weave-bench --bin bench
 	PATH="$(BENCH_TOOLS)/bin:$$PATH" target/release/bench --rounds $(ROUNDS) $(PARTS)
 
 bench-instructions: ## count the instructions per packet of encrypted tunnels, and compare them with budgets
@@ -232,7 +245,8 @@ test-arm64: ## run the unit tests of the pure crates for arm64, under qemu
 	cargo test $(LOCKED) --quiet --target $(ARM64) --lib $(addprefix -p weave-,$(PURE_CRATES))
 
 build: ## build the programs `weave` and `weave-net` in target/release
-	cargo build $(LOCKED) --release $(addprefix -p ,$(PROGRAMS))
+	$(BUILD_RELEASE)
+	@deploy/split-debug.sh target/release/weave target/release/weave-net
 
 tools: ## install missing programs (Debian and Ubuntu, root)
 	@missing=""; \

@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# Runs rustc, and fails if the crate's optimised MIR has a call that rustc may translate wrongly. `make test-mir` lets cargo
-# run it for every crate of the workspace. The result is no usable program.
+# Runs rustc, and fails if the crate's optimised MIR has a call that rustc may translate wrongly. `make test-install` builds
+# the programs through it.
 #
 # rustc passes the arguments of a closure as one tuple, and lets the closure change large ones in place. That is wrong if the
 # tuple is used again (rust-lang/rust#155241), which MIR shows as `copy`. The optimiser does that when two calls have equal
@@ -14,14 +14,12 @@ set -euo pipefail
 
 # Cargo also asks for versions and file names.
 [[ " $* " == *" --emit="* ]] || exec "$@"
-# A build script must run, and is no part of the program.
-[[ " $* " != *" --crate-name build_script_build "* ]] || exec "$@"
+# Only weave's own crates can be mended here.
+[[ ${CARGO_PKG_NAME:-weave} == weave* ]] || exec "$@"
 
 mir=$(mktemp)
 trap 'rm -f "$mir"' EXIT
-# Other crates need a library. A program is not linked, because that takes long and would replace the one of `make build`.
-[[ " $* " != *" --crate-type bin "* ]] || set -- "${@/#--emit=*/--emit=dep-info}"
-"$@" --emit=mir="$mir" -C no-prepopulate-passes
+"$@" --emit=mir="$mir"
 
 grep -q '^fn ' "$mir" || { echo "error: the MIR has no functions" >&2; exit 1; }
 call='Fn(Mut|Once)?<\('

@@ -6,6 +6,9 @@ use anyhow::{Context as _, Result, anyhow};
 
 /// Time between two checks of a condition.
 const POLL_INTERVAL: Duration = Duration::from_millis(25);
+/// The longest time between two checks of [`eventually`]. Most checks start a program, which takes processor time from other
+/// tests. So the interval grows to a tenth of the time that has passed.
+const MAX_POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Calls `attempt` until it succeeds, and returns its value. Once `timeout` has passed, returns the last error.
 /// `what` names the condition in that error.
@@ -17,7 +20,7 @@ pub fn eventually<T>(timeout: Duration, what: &str, mut attempt: impl FnMut() ->
             Err(error) if start.elapsed() >= timeout => {
                 return Err(error).with_context(|| format!("not within {timeout:?}: {what}"));
             }
-            Err(_) => pause(POLL_INTERVAL),
+            Err(_) => pause((start.elapsed() / 10).clamp(POLL_INTERVAL, MAX_POLL_INTERVAL)),
         }
     }
 }

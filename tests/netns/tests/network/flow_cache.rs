@@ -559,7 +559,7 @@ fn without_the_capability_or_the_option_all_packets_take_the_ordinary_way() {
 /// The verifier of each kernel has its own limits, and stricter ones for the rights of the manifest.
 #[test]
 #[cfg(target_arch = "x86_64")]
-fn timed_kernels_of_debian_12_and_13_accept_the_programs() {
+fn vm_kernels_of_debian_12_and_13_accept_the_programs() {
     use weave_netns::command;
     const RUN: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/run-in-vm.sh");
     let script = format!(

@@ -473,7 +473,7 @@ fn doctor_finds_a_wrong_clock_from_both_sides() {
 /// Loads only the modules that the advice names. So the test also fails if the agent needs one that no check knows.
 #[test]
 #[cfg(target_arch = "x86_64")]
-fn timed_advice_mends_missing_modules_and_a_full_connection_table() {
+fn vm_advice_mends_missing_modules_and_a_full_connection_table() {
     use weave_netns::command;
     const RUN: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/run-in-vm.sh");
     const SCRIPT: &str = "weave doctor | tee advice

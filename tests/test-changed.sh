@@ -1,0 +1,26 @@
+#!/usr/bin/env bash
+# Runs the unit tests of the crates that have a file which differs from a commit.
+#
+# usage: test-changed.sh [COMMIT]     default: HEAD
+set -euo pipefail
+cd "$(dirname "${BASH_SOURCE[0]}")/.."
+
+# Prints the name of the package to which a file belongs, or nothing.
+package_of() {
+    local folder
+    folder=$(dirname "$1")
+    while [ ! -e "$folder/Cargo.toml" ]; do folder=$(dirname "$folder"); done
+    [[ $folder == */fuzz ]] || sed -n '/^\[package\]/,/^$/ s/^name = "\(.*\)"/\1/p' "$folder/Cargo.toml"
+}
+
+files=$(git diff --name-only "${1:-HEAD}" -- && git ls-files --others --exclude-standard)
+packages=$(while read -r file; do package_of "$file"; done <<< "$files" | sort -u)
+if [ -z "$packages" ]; then
+    echo "no crate differs from ${1:-HEAD}; \`make check BASE=COMMIT\` compares with another commit"
+elif command -v cargo-nextest > /dev/null; then
+    # `--package` would select other features than `make test`, and cargo would compile the dependencies again.
+    filter=$(xargs printf 'package(=%s)\n' <<< "$packages" | paste -sd '|')
+    cargo nextest run --locked --workspace --lib --bins --no-tests=pass --filterset "$filter"
+else
+    xargs printf -- '--package=%s\n' <<< "$packages" | xargs cargo test --locked
+fi
