@@ -1,5 +1,4 @@
 //! Simulates announcements of new pods.
-#![expect(clippy::expect_used, reason = "tests stop at the first error")]
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr};
