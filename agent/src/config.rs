@@ -360,7 +360,6 @@ pub enum LogFormat {
 
 impl Settings {
     /// Returns why the settings contradict each other.
-    #[must_use]
     pub fn refusal(&self) -> Option<String> {
         let sources = [
             ("--token (or WEAVE_TOKEN)", self.identity.token.is_some()),
@@ -390,7 +389,6 @@ impl Settings {
     }
 
     /// Returns whether the settings name a source of the secret, or allow every host to join.
-    #[must_use]
     pub fn has_secret_source(&self) -> bool {
         let identity = &self.identity;
         identity.secret_file.is_some() || identity.open_to_anyone || self.tunnels.password().is_some()
@@ -412,13 +410,11 @@ impl Settings {
     }
 
     /// Returns whether connections from outside to pods of this node keep the client's address.
-    #[must_use]
     pub fn keeps_client_addresses(&self) -> bool {
         self.node.no_masq_local.unwrap_or(self.kubernetes.kubernetes)
     }
 
     /// Returns whether the agent answers DNS queries. Kubernetes has its own DNS.
-    #[must_use]
     pub const fn serves_dns(&self) -> bool {
         !self.dns.no_dns && !self.kubernetes.kubernetes
     }
@@ -433,7 +429,6 @@ impl Settings {
     }
 
     /// Returns the given nickname, or else the Node's name or the host name.
-    #[must_use]
     pub fn nickname(&self) -> Nickname {
         let node = self.kubernetes.node_name().filter(|_| self.kubernetes.kubernetes);
         let given = self.identity.nickname.clone();
@@ -451,7 +446,6 @@ impl IpamSettings {
 
 impl MeshSettings {
     /// Returns the addresses to listen on. The second one is for machines without IPv6.
-    #[must_use]
     pub fn listen(&self) -> Vec<SocketAddr> {
         let port = self.port.get();
         match self.host {
@@ -465,7 +459,6 @@ impl MeshSettings {
 
 impl HttpSettings {
     /// Returns the TCP ports on which the agent listens.
-    #[must_use]
     pub fn ports(&self) -> BTreeSet<u16> {
         let port = |address: &ListenAddress| match address {
             ListenAddress::Tcp(address) => Some(address.port()),

@@ -43,7 +43,6 @@ pub enum CidrError {
 }
 
 /// Returns the length in bits of an address of this family: 32 or 128.
-#[must_use]
 pub const fn family_bits(addr: IpAddr) -> u8 {
     match addr {
         IpAddr::V4(_) => 32,
@@ -52,7 +51,6 @@ pub const fn family_bits(addr: IpAddr) -> u8 {
 }
 
 /// Returns the address as a number.
-#[must_use]
 pub fn position(addr: IpAddr) -> u128 {
     match addr {
         IpAddr::V4(v4) => u128::from(u32::from(v4)),
@@ -61,7 +59,6 @@ pub fn position(addr: IpAddr) -> u128 {
 }
 
 /// Returns the address with this number in the family of `like`. Higher bits are cut off.
-#[must_use]
 pub fn address_at(position: u128, like: IpAddr) -> IpAddr {
     match like {
         #[expect(clippy::cast_possible_truncation, reason = "the number of an IPv4 address is below 2^32")]
@@ -81,7 +78,6 @@ impl Cidr {
     }
 
     /// Returns the block of length `prefix` that contains `addr`. `None` if the prefix is longer than the address.
-    #[must_use]
     pub fn containing(addr: IpAddr, prefix: u8) -> Option<Self> {
         let host_bits = family_bits(addr).checked_sub(prefix)?;
         let cleared = if host_bits == 128 { 0 } else { (position(addr) >> host_bits) << host_bits };
@@ -89,25 +85,21 @@ impl Cidr {
     }
 
     /// Returns the block that contains only this address.
-    #[must_use]
     pub const fn host(addr: IpAddr) -> Self {
         Self { first: addr, prefix: family_bits(addr) }
     }
 
     /// Returns the first address.
-    #[must_use]
     pub const fn first(self) -> IpAddr {
         self.first
     }
 
     /// Returns the prefix length in bits.
-    #[must_use]
     pub const fn prefix(self) -> u8 {
         self.prefix
     }
 
     /// Returns the last address.
-    #[must_use]
     pub fn last(self) -> IpAddr {
         let host_bits = family_bits(self.first) - self.prefix;
         let host_mask = u128::MAX.checked_shr(128 - u32::from(host_bits)).unwrap_or(0);
@@ -115,7 +107,6 @@ impl Cidr {
     }
 
     /// Returns the number of addresses. For `::/0` it is one too low.
-    #[must_use]
     pub const fn len(self) -> u128 {
         match 1_u128.checked_shl((family_bits(self.first) - self.prefix) as u32) {
             Some(len) => len,
@@ -124,19 +115,16 @@ impl Cidr {
     }
 
     /// Returns false: a block contains at least one address.
-    #[must_use]
     pub const fn is_empty(self) -> bool {
         false
     }
 
     /// Returns whether the block contains `addr`.
-    #[must_use]
     pub fn contains(self, addr: IpAddr) -> bool {
         Self::containing(addr, self.prefix.min(family_bits(addr))) == Some(self)
     }
 
     /// Returns whether the blocks have an address in common. One of them then contains the other.
-    #[must_use]
     pub fn overlaps(self, other: Self) -> bool {
         self.contains(other.first) || other.contains(self.first)
     }
@@ -209,43 +197,36 @@ pub struct AddressRange {
 
 impl AddressRange {
     /// Returns the range from `first` to `last`. `None` if it is empty or mixes families.
-    #[must_use]
     pub fn new(first: IpAddr, last: IpAddr) -> Option<Self> {
         (first.is_ipv4() == last.is_ipv4() && first <= last).then_some(Self { first, last })
     }
 
     /// Returns the first address.
-    #[must_use]
     pub const fn first(self) -> IpAddr {
         self.first
     }
 
     /// Returns the last address.
-    #[must_use]
     pub const fn last(self) -> IpAddr {
         self.last
     }
 
     /// Returns the number of addresses. For all of IPv6 it is one too low.
-    #[must_use]
     pub fn len(self) -> u128 {
         (position(self.last) - position(self.first)).saturating_add(1)
     }
 
     /// Returns false: a range contains at least one address.
-    #[must_use]
     pub const fn is_empty(self) -> bool {
         false
     }
 
     /// Returns whether the range contains `addr`.
-    #[must_use]
     pub fn contains(self, addr: IpAddr) -> bool {
         addr.is_ipv4() == self.first.is_ipv4() && self.first <= addr && addr <= self.last
     }
 
     /// Returns the smallest set of aligned blocks that cover the range, in ascending order.
-    #[must_use]
     pub fn cidrs(self) -> Vec<Cidr> {
         let bits = family_bits(self.first);
         let (mut at, last) = (position(self.first), position(self.last));

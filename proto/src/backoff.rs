@@ -12,7 +12,6 @@ pub struct Backoff {
 
 impl Backoff {
     /// Creates delays that grow from `min` to `max`.
-    #[must_use]
     pub const fn new(min: Duration, max: Duration) -> Self {
         Self { min, max, failures: 0 }
     }

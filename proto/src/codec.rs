@@ -140,7 +140,6 @@ pub enum DecodeError {
 }
 
 /// Returns the highest version in both ranges (lowest, highest). `None` if they do not overlap.
-#[must_use]
 pub fn negotiate(
     ours: (WireVersion, WireVersion),
     theirs: (WireVersion, WireVersion),
@@ -225,7 +224,6 @@ pub struct Framer {
 
 impl Framer {
     /// Creates a framer for a new stream. It accepts only a hello or a refusal until [`set_version`](Self::set_version).
-    #[must_use]
     pub fn new() -> Self {
         Self::default()
     }
@@ -236,25 +234,21 @@ impl Framer {
     }
 
     /// Returns how many frames of unknown kinds were skipped.
-    #[must_use]
     pub fn skipped(&self) -> u64 {
         self.skipped
     }
 
     /// Returns the length in bytes of the frame from which [`poll`](Self::poll) returned the last message.
-    #[must_use]
     pub fn frame_len(&self) -> usize {
         self.frame_len
     }
 
     /// Like [`frame_len`](Self::frame_len), but for a difference returns the length of a frame with the whole rebuilt state.
-    #[must_use]
     pub fn message_len(&self) -> usize {
         self.message_len
     }
 
     /// Returns how many bytes are buffered.
-    #[must_use]
     pub fn buffered(&self) -> usize {
         self.buffer.len() - self.taken
     }
@@ -385,7 +379,6 @@ fn shortened(refusal: &Refusal) -> Refusal {
 
 impl Hello {
     /// Returns the lowest and highest version that the sender supports.
-    #[must_use]
     pub const fn version_range(&self) -> (WireVersion, WireVersion) {
         (self.lowest, self.highest)
     }

@@ -14,7 +14,6 @@ pub struct Failure {
 
 impl Failure {
     /// Creates a failure of this kind.
-    #[must_use]
     pub fn new(code: FailureCode, message: impl Into<String>) -> Self {
         Self { code, message: message.into() }
     }

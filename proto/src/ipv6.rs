@@ -33,7 +33,6 @@ pub enum Ipv6Prefix {
 
 impl Ipv6Prefix {
     /// Returns the IPv6 addresses for an IPv4 range. `None` for [`Self::Auto`] before the first split, when there is no universe.
-    #[must_use]
     pub fn range(self, ipv4: Cidr, mesh: Option<UniverseId>) -> Option<Ipv6Range> {
         let prefix = match self {
             // The byte `fd` is followed by the lowest 40 bits of the universe.
@@ -89,25 +88,21 @@ pub struct Ipv6Range(Cidr);
 
 impl Ipv6Range {
     /// Returns the addresses as a block.
-    #[must_use]
     pub const fn cidr(self) -> Cidr {
         self.0
     }
 
     /// Returns the IPv6 address that belongs to an IPv4 address. `None` outside the mesh's IPv4 range.
-    #[must_use]
     pub fn address(self, ipv4: impl Into<IpAddr>) -> Option<Ipv6Addr> {
         embed(position(self.0.first()), ipv4.into()).filter(|&address| self.0.contains(address.into()))
     }
 
     /// Returns the IPv6 addresses that belong to a part of the mesh's IPv4 range.
-    #[must_use]
     pub fn part(self, ipv4: Cidr) -> Option<Cidr> {
         Cidr::new(self.address(ipv4.first())?.into(), PREFIX_BITS + ipv4.prefix()).ok()
     }
 
     /// Returns the IPv4 address to which an address of this range belongs. `None` for other addresses.
-    #[must_use]
     pub fn ipv4(self, address: IpAddr) -> Option<Ipv4Addr> {
         let [.., a, b, c, d] = position(address).to_be_bytes();
         self.0.contains(address).then_some(Ipv4Addr::new(a, b, c, d))
@@ -115,13 +110,11 @@ impl Ipv6Range {
 }
 
 /// Returns the IPv4 twin of an address in `range`. Returns other addresses unchanged.
-#[must_use]
 pub fn to_ipv4(range: Option<Ipv6Range>, address: IpAddr) -> IpAddr {
     range.and_then(|range| range.ipv4(address)).map_or(address, IpAddr::V4)
 }
 
 /// Returns the link-local address that stands for the node with this IPv4 address in routes. No device has it.
-#[must_use]
 pub fn next_hop(ipv4: IpAddr) -> Option<Ipv6Addr> {
     embed(IPV6_GATEWAY.to_bits(), ipv4)
 }

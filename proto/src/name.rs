@@ -45,20 +45,17 @@ impl PartialOrd for PeerName {
 
 impl PeerName {
     /// Returns the name from the first 48 bits of `digest`, the hash of a [`PeerKey`].
-    #[must_use]
     pub const fn from_digest(digest: &[u8; 32]) -> Self {
         Self::from_bits([digest[0], digest[1], digest[2], digest[3], digest[4], digest[5]])
     }
 
     /// Returns the name with these bits, after setting the local bit and clearing the group bit.
-    #[must_use]
     pub const fn from_bits(mut bits: [u8; 6]) -> Self {
         bits[0] = (bits[0] | 0b10) & !0b1;
         Self(bits)
     }
 
     /// Returns the name as a MAC address.
-    #[must_use]
     pub const fn mac(self) -> [u8; 6] {
         self.0
     }
@@ -149,7 +146,6 @@ impl Nickname {
     pub const MAX_LEN: usize = 253;
 
     /// Returns the nickname for `text`. Control characters become `?`, long text is cut, and empty text becomes `unnamed`.
-    #[must_use]
     pub fn lossy(text: &str) -> Self {
         let mut clean = String::new();
         for letter in text.chars().map(|letter| if letter.is_control() { '?' } else { letter }) {
@@ -162,7 +158,6 @@ impl Nickname {
     }
 
     /// Returns the text.
-    #[must_use]
     pub fn as_str(&self) -> &str {
         &self.0
     }

@@ -55,25 +55,21 @@ pub const SECOND: Names = Names {
 
 impl Names {
     /// Returns whether these are the [`SECOND`] names. Then the usual ones may belong to Weave Net.
-    #[must_use]
     pub fn are_second(&self) -> bool {
         *self == SECOND
     }
 
     /// Returns whether a device has the name of a port of the bridge.
-    #[must_use]
     pub fn is_port(&self, device: &str) -> bool {
         device.starts_with(self.port_prefix)
     }
 
     /// Returns the three UDP ports that must be open between nodes: for links, for VXLAN and for the method `sleeve`.
-    #[must_use]
     pub fn udp_ports(&self) -> RangeInclusive<u16> {
         self.control_port.min(SLEEVE_PORT)..=self.control_port.max(SLEEVE_PORT)
     }
 
     /// Translates a port of [`USUAL`] to its counterpart in this set, such as 6783 to 6787. Returns other ports unchanged.
-    #[must_use]
     pub const fn in_place_of(&self, port: u16) -> u16 {
         match port {
             _ if port == USUAL.control_port => self.control_port,

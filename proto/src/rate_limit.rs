@@ -21,7 +21,6 @@ pub struct TokenBucket {
 
 impl TokenBucket {
     /// Creates a full bucket.
-    #[must_use]
     pub const fn new(limit: RateLimit) -> Self {
         Self { limit, full_at: None }
     }
@@ -50,7 +49,6 @@ impl TokenBucket {
     }
 
     /// Returns whether the bucket is full. It then behaves like a new one, and need not be stored.
-    #[must_use]
     pub fn is_full(&self, now: Instant) -> bool {
         self.full_at.is_none_or(|full_at| full_at <= now)
     }

@@ -66,7 +66,6 @@ pub enum ResetOutcome {
 
 impl ResetItem {
     /// Returns the outcome of removing a file.
-    #[must_use]
     pub fn of_file(what: impl Into<String>, result: io::Result<()>) -> Self {
         let outcome = match result {
             Ok(()) => Ok(ResetOutcome::Removed),

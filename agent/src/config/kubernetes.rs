@@ -91,13 +91,11 @@ impl FromStr for TargetList {
 
 impl KubernetesSettings {
     /// Returns the name of this Node, if it is known.
-    #[must_use]
     pub fn node_name(&self) -> Option<&str> {
         self.node_name.as_deref().or(self.hostname.as_deref())
     }
 
     /// Returns the URL of the API server.
-    #[must_use]
     pub fn api_server(&self) -> Option<String> {
         if let Some(given) = self.api_server.clone() {
             return Some(given);

@@ -55,7 +55,6 @@ pub struct MulticastSettings {
 
 impl MulticastSettings {
     /// Returns the rate of each pod. `None` if multicast is off.
-    #[must_use]
     pub fn rate(self) -> Option<NonZeroU32> {
         self.multicast.then_some(self.multicast_rate)
     }

@@ -83,25 +83,21 @@ impl fmt::Debug for Password {
 
 impl TunnelSettings {
     /// Returns the password, if one is set.
-    #[must_use]
     pub fn password(&self) -> Option<&str> {
         self.password.as_ref().map(|password| password.0.as_str()).filter(|text| !text.is_empty())
     }
 
     /// Returns whether this peer requires encryption.
-    #[must_use]
     pub fn wants_encryption(&self) -> bool {
         self.encrypt || self.password().is_some()
     }
 
     /// Returns whether the method is allowed.
-    #[must_use]
     pub fn allows(&self, method: Method) -> bool {
         self.methods.contains(&method) && !(self.no_fastdp && method == Method::FastDp)
     }
 
     /// Returns whether a method in user space is allowed.
-    #[must_use]
     pub fn allows_user_space(&self) -> bool {
         self.allows(Method::Sleeve) || self.allows(Method::Quic)
     }

@@ -149,7 +149,6 @@ pub(crate) fn find(paths: &LegacyPaths) -> io::Result<Vec<Leftover>> {
 }
 
 /// Removes the leftovers, and returns the result of each. A failure does not stop the others.
-#[must_use]
 pub(crate) fn remove(found: Vec<Leftover>) -> Vec<(Leftover, io::Result<()>)> {
     let mut results: Vec<_> = found.iter().map(Leftover::remove).collect();
     for _ in 1..SET_ROUNDS {
@@ -217,7 +216,6 @@ fn files(paths: &LegacyPaths) -> Vec<PathBuf> {
 }
 
 /// Returns the plugin's programs in a directory.
-#[must_use]
 pub(crate) fn programs(bin_dir: &Path) -> Vec<PathBuf> {
     let entries = std::fs::read_dir(bin_dir).into_iter().flatten().flatten();
     let mut found: Vec<_> = entries

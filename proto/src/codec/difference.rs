@@ -35,7 +35,6 @@ pub struct Encoder {
 
 impl Encoder {
     /// Creates an encoder for a new link.
-    #[must_use]
     pub const fn new(version: WireVersion) -> Self {
         Self { version, last: Vec::new() }
     }

@@ -21,25 +21,21 @@ macro_rules! kinds {
             pub const ALL: [Self; [$($number),+].len()] = [$(Self::$kind),+];
 
             /// Returns the number on the wire. It is never changed or used again.
-            #[must_use]
             pub const fn number(self) -> u16 {
                 match self { $(Self::$kind => $number,)+ }
             }
 
             /// Returns the name in lower case, as in errors and in names of golden files.
-            #[must_use]
             pub const fn name(self) -> &'static str {
                 match self { $(Self::$kind => $name,)+ }
             }
 
             /// Returns the longest accepted payload in bytes.
-            #[must_use]
             pub const fn max_payload(self) -> usize {
                 match self { $(Self::$kind => $max_payload,)+ }
             }
 
             /// Returns the kind of a message.
-            #[must_use]
             pub const fn of(message: &Message) -> Self {
                 match message { $(Message::$kind(_) => Self::$kind,)+ }
             }
@@ -90,13 +86,11 @@ kinds! {
 
 impl Kind {
     /// Returns the kind with this number. `None` if it is unknown.
-    #[must_use]
     pub fn from_number(number: u16) -> Option<Self> {
         Self::ALL.into_iter().find(|kind| kind.number() == number)
     }
 
     /// Returns whether the layout is the same in every version. Only such kinds are read before the version is known.
-    #[must_use]
     pub const fn is_frozen(self) -> bool {
         matches!(self, Self::Hello | Self::Refusal)
     }

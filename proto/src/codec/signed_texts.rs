@@ -12,7 +12,6 @@ use crate::peer::directory::Entries;
 use crate::peer::{Advertisement, PodAddress, VersionStamp};
 
 /// Returns the text that is signed for an advertisement. `local` is the address from which the peer connects, before any NAT.
-#[must_use]
 pub fn advertisement_text(advertisement: &Advertisement, local: Option<SocketAddr>) -> Vec<u8> {
     let Advertisement { name, key, uid, version, nickname, overlay, free, features, links, signature: _ } =
         advertisement;
@@ -20,13 +19,11 @@ pub fn advertisement_text(advertisement: &Advertisement, local: Option<SocketAdd
 }
 
 /// Returns the text that is signed for new pods. `number` is the sender's UID and its count of announcements.
-#[must_use]
 pub fn pods_text(pods: &[PodAddress], number: (PeerUid, u64)) -> Vec<u8> {
     text("weave pods", &(pods, number))
 }
 
 /// Returns the text that is signed for a listing.
-#[must_use]
 pub fn listing_text(version: VersionStamp, entries: &Entries) -> Vec<u8> {
     text("weave listing", &(version, entries))
 }

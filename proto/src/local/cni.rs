@@ -44,25 +44,21 @@ pub struct AttachmentKey {
 
 impl AttachmentKey {
     /// Returns the key of the node's own address on the bridge.
-    #[must_use]
     pub fn expose() -> Self {
         Self { container: "weave:expose".to_owned(), interface: "weave".to_owned() }
     }
 
     /// Returns the key of an extra address of the node (`weave expose ADDRESS`).
-    #[must_use]
     pub fn extra(address: IpAddr) -> Self {
         Self { interface: format!("weave-{address}"), ..Self::expose() }
     }
 
     /// Returns whether the address belongs to the agent, not to a container.
-    #[must_use]
     pub fn is_reserved(&self) -> bool {
         self.container.starts_with("weave:")
     }
 
     /// Returns the key as text without blanks. A key of more than 150 bytes is replaced by its digest.
-    #[must_use]
     pub fn label(&self) -> String {
         let plain = self.to_string();
         if plain.len() <= 150 { plain } else { format!("digest:{:016x}", self.digest(u64::MAX)) }
@@ -70,27 +66,23 @@ impl AttachmentKey {
 
     /// Returns the name of the host interface: the node's end of the veth pair. It is 15 bytes long, the kernel's limit. The same
     /// key and `attempt` always give the same name. If another attachment has that name, try the next `attempt`.
-    #[must_use]
     pub fn host_interface(&self, names: &Names, attempt: u8) -> String {
         // The highest 28 bits of the digest make seven digits.
         format!("{}{:07x}", names.host_interface_prefix, self.digest(u64::from(attempt)) >> 36)
     }
 
     /// Returns the MAC address of the pod's interface. It is always the same, locally administered and unicast.
-    #[must_use]
     pub fn pod_mac(&self) -> [u8; 6] {
         self.mac(POD_END)
     }
 
     /// Returns true if `mac` is the address of the pod's interface. podman requests the addresses of the last ADD for
     /// `podman network reload`.
-    #[must_use]
     pub fn is_own_mac(&self, mac: &str) -> bool {
         mac_from_text(mac) == Some(self.pod_mac())
     }
 
     /// Returns the MAC address of the host interface. It is always the same, locally administered and unicast.
-    #[must_use]
     pub fn host_mac(&self) -> [u8; 6] {
         self.mac(HOST_END)
     }
@@ -144,7 +136,6 @@ pub struct BootTime {
 
 impl BootTime {
     /// Returns whether this time is later than `other`. False if they are of different boots.
-    #[must_use]
     pub fn is_after(&self, other: &Self) -> bool {
         self.boot == other.boot && self.nanoseconds > other.nanoseconds
     }
@@ -488,7 +479,6 @@ impl From<ErrorCode> for u32 {
 
 impl CniError {
     /// Creates an error without details.
-    #[must_use]
     pub fn new(code: ErrorCode, msg: impl Into<String>) -> Self {
         Self { code, msg: msg.into(), details: String::new() }
     }
@@ -523,21 +513,18 @@ pub struct PendingDel {
 
 impl PendingDel {
     /// Returns the name of the file: the key with a colon as separator, or a digest if it is too long.
-    #[must_use]
     pub fn file_name(key: &AttachmentKey) -> String {
         key.label().replace('/', ":")
     }
 }
 
 /// Returns the MAC address in the usual notation.
-#[must_use]
 pub fn mac_to_text(mac: [u8; 6]) -> String {
     let [a, b, c, d, e, f] = mac;
     format!("{a:02x}:{b:02x}:{c:02x}:{d:02x}:{e:02x}:{f:02x}")
 }
 
 /// Parses a MAC address: six bytes with colons between.
-#[must_use]
 pub fn mac_from_text(text: &str) -> Option<[u8; 6]> {
     let mut mac = [0; 6];
     let mut parts = text.split(':');

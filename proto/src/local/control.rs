@@ -130,7 +130,6 @@ pub struct PeerQuery {
 
 impl PeerQuery {
     /// Returns how long the whole query takes if every peer times out, plus ten seconds.
-    #[must_use]
     pub fn time_limit(&self) -> Duration {
         let rounds = self.peers.len().div_ceil(usize::try_from(self.parallel).unwrap_or(usize::MAX).max(1));
         let per_peer = Duration::from_secs(self.timeout.into());

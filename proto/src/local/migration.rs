@@ -31,7 +31,6 @@ pub enum OldNetworkKind {
 
 impl OldNetwork {
     /// Returns the devices by which packets of this network arrive.
-    #[must_use]
     pub const fn devices(self) -> &'static [&'static str] {
         match self.kind {
             OldNetworkKind::WeaveNet => &["weave"],

@@ -63,7 +63,6 @@ pub struct Status {
 
 impl Status {
     /// Returns the status of an agent that has just started, as the base of others.
-    #[must_use]
     pub fn starting(name: PeerName, nickname: Nickname, uid: PeerUid) -> Self {
         Self {
             version: String::new(),
@@ -85,7 +84,6 @@ impl Status {
     }
 
     /// Returns whether a pod can be attached now.
-    #[must_use]
     pub fn is_ready(&self) -> bool {
         self.waiting_for.is_empty()
     }
@@ -222,13 +220,11 @@ pub struct NodeStatus {
 
 impl NodeStatus {
     /// Returns the IPv6 address that belongs to an IPv4 address of the overlay. `None` if pods of this node have no IPv6.
-    #[must_use]
     pub fn ipv6_twin(&self, address: IpAddr) -> Option<IpAddr> {
         Ipv6Range::try_from(self.ipv6_range?).ok()?.address(address).map(IpAddr::V6)
     }
 
     /// Returns the IPv4 address to which an IPv6 address of the overlay belongs. Returns other addresses unchanged.
-    #[must_use]
     pub fn to_ipv4(&self, address: IpAddr) -> IpAddr {
         crate::ipv6::to_ipv4(self.ipv6_range.and_then(|range| range.try_into().ok()), address)
     }
@@ -340,7 +336,6 @@ impl ConnectionState {
         [Self::Established, Self::Pending, Self::Retrying, Self::Failed, Self::Connecting];
 
     /// Returns Weave Net's name of the state.
-    #[must_use]
     pub const fn name(self) -> &'static str {
         match self {
             Self::Established => "established",

@@ -72,7 +72,6 @@ pub enum PathProblem {
 
 impl PathProblem {
     /// Returns whether pods can use the path although it has this problem.
-    #[must_use]
     pub const fn is_warning(self) -> bool {
         matches!(self, Self::NodeFirewall | Self::SmallPackets | Self::SlowMethod)
     }

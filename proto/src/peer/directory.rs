@@ -85,7 +85,6 @@ pub struct ListedPeer {
 }
 
 /// Returns whether a name consists of labels with letters in lower case, digits, `-` and `_`, and is not too long.
-#[must_use]
 pub fn is_valid_name(name: &str) -> bool {
     let is_allowed = |byte: u8| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'-' | b'_');
     let is_label = |label: &str| (1..=MAX_LABEL_LEN).contains(&label.len()) && label.bytes().all(is_allowed);
@@ -94,7 +93,6 @@ pub fn is_valid_name(name: &str) -> bool {
 
 impl Listing {
     /// Returns the owner and the version.
-    #[must_use]
     pub const fn digest(&self) -> VersionStamp {
         VersionStamp { name: self.owner, uid: self.uid, version: self.version }
     }
@@ -102,7 +100,6 @@ impl Listing {
 
 impl Entries {
     /// Returns the number of names and groups.
-    #[must_use]
     pub fn count(&self) -> usize {
         self.names.len() + self.groups.as_ref().map_or(0, BTreeSet::len)
     }
@@ -114,7 +111,6 @@ impl Entries {
     }
 
     /// Returns whether the entries are valid, in order, and within the limits.
-    #[must_use]
     pub fn is_valid(&self) -> bool {
         let is_valid =
             |entry: &NameEntry| is_valid_name(&entry.name) && entry.container.len() <= CONTAINER_LEN;

@@ -35,7 +35,6 @@ pub struct IpamState {
 
 impl IpamState {
     /// Returns the founders and the donations, or `None` before the first split.
-    #[must_use]
     pub fn founded(&self) -> Option<&UniverseState> {
         match &self.phase {
             IpamPhase::Electing(_) => None,

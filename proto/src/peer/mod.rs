@@ -50,7 +50,6 @@ pub const MAX_PEERS: usize = 5_000;
 pub const MAX_OTHERS_IN_SMALL_MESH: usize = 32;
 
 /// Returns whether a mesh is *large* for a peer that counts so many `others`. Then it has few links, and changes travel in batches.
-#[must_use]
 pub const fn is_large_mesh(others: usize) -> bool {
     others > MAX_OTHERS_IN_SMALL_MESH
 }

@@ -30,7 +30,6 @@ pub struct PodAddress {
 
 impl PodAddress {
     /// Returns whether both names consist of the characters that Kubernetes allows, and are not too long.
-    #[must_use]
     pub fn has_valid_names(&self) -> bool {
         let is_allowed = |byte: u8| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'-' | b'.');
         [&self.namespace, &self.name]

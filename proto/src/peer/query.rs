@@ -73,14 +73,12 @@ pub enum QueryStep {
 
 impl QueryStep {
     /// Returns the message for a failure.
-    #[must_use]
     pub fn failed(failure: &Failure) -> Self {
         // A failure consists of texts, so it can always be written.
         Self::Failed(serde_json::to_string(failure).unwrap_or_default())
     }
 
     /// Returns the failure in a received text.
-    #[must_use]
     pub fn parse_failure(text: &str) -> Failure {
         serde_json::from_str(text).unwrap_or_else(|_| Failure::new(FailureCode::Other, text))
     }
@@ -130,7 +128,6 @@ pub enum Query {
 
 impl Query {
     /// Returns the longest answer that the asking agent accepts, in bytes. A thousand peers may answer at the same time.
-    #[must_use]
     pub const fn max_answer(&self) -> usize {
         match self {
             Self::Status {} | Self::Unknown => 4 * 1024 * 1024,

@@ -23,7 +23,6 @@ pub struct BareSignature([u8; 32], [u8; 32]);
 
 impl BareSignature {
     /// Returns the whole signature.
-    #[must_use]
     pub const fn with_key(self, key: PeerKey) -> Signature {
         Signature { key, r: self.0, s: self.1 }
     }

@@ -61,7 +61,6 @@ impl Features {
     }
 
     /// Returns whether the set contains all of `other`.
-    #[must_use]
     pub const fn has(self, other: Self) -> bool {
         self.0 & other.0 == other.0
     }
@@ -94,7 +93,6 @@ pub struct Advertisement {
 
 impl Advertisement {
     /// Returns the name, the incarnation and the version.
-    #[must_use]
     pub const fn stamp(&self) -> VersionStamp {
         VersionStamp { name: self.name, uid: self.uid, version: self.version }
     }
@@ -125,7 +123,6 @@ pub struct VersionStamp {
 
 impl VersionStamp {
     /// Returns FNV-1a with 64 bits of the name, and of both numbers in little endian.
-    #[must_use]
     pub fn hash(&self) -> u64 {
         let numbers = [self.uid.0, self.version.0].into_iter().flat_map(u64::to_le_bytes);
         fnv1a(self.name.mac().into_iter().chain(numbers))

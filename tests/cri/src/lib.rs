@@ -33,7 +33,6 @@ pub struct Socket(PathBuf);
 
 impl Socket {
     /// Uses the socket at `path`. It need not exist yet.
-    #[must_use]
     pub fn new(path: &Path) -> Self {
         Self(path.to_owned())
     }

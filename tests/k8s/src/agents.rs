@@ -158,14 +158,12 @@ pub fn peer_name(host: &Host) -> Result<String> {
 }
 
 /// Returns status and reason of a Node's condition.
-#[must_use]
 pub fn condition(node: &Value, kind: &str) -> Option<(String, String)> {
     let found = node["status"]["conditions"].as_array()?.iter().find(|found| found["type"] == kind)?;
     Some((found["status"].as_str()?.to_owned(), found["reason"].as_str()?.to_owned()))
 }
 
 /// Returns the CustomResourceDefinition of ClusterNetworkPolicies, without the schema of the specification.
-#[must_use]
 pub fn cluster_policy_definition() -> Value {
     let schema = json!({"type": "object", "x-kubernetes-preserve-unknown-fields": true});
     let version =

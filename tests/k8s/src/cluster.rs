@@ -188,17 +188,14 @@ impl Cluster {
     }
 
     /// Returns kubectl with administrator rights.
-    #[must_use]
     pub const fn kubectl(&self) -> &Kubectl {
         &self.kubectl
     }
 
-    #[must_use]
     pub const fn plane(&self) -> &ControlPlane {
         &self.plane
     }
 
-    #[must_use]
     pub fn nodes(&self) -> &[Node] {
         &self.nodes
     }
@@ -211,7 +208,6 @@ impl Cluster {
     }
 
     /// Returns the state and the logs for the message of a failed test.
-    #[must_use]
     pub fn diagnosis(&self) -> String {
         let run = |arguments: &[&str]| {
             self.kubectl
@@ -249,7 +245,6 @@ pub fn manifest() -> Result<String> {
 }
 
 /// Returns the document of a pod with an HTTP server on a node.
-#[must_use]
 pub fn pod(name: &str, node: &str) -> Value {
     json!({
         "apiVersion": "v1",
@@ -264,7 +259,6 @@ pub fn pod(name: &str, node: &str) -> Value {
 }
 
 /// Returns the document of a container with an HTTP server.
-#[must_use]
 pub fn container() -> Value {
     json!({
         "name": "web",
@@ -276,13 +270,11 @@ pub fn container() -> Value {
 }
 
 /// Returns the status of a condition.
-#[must_use]
 pub fn condition<'a>(object: &'a Value, kind: &str) -> Option<&'a str> {
     let conditions = object["status"]["conditions"].as_array()?;
     conditions.iter().find(|condition| condition["type"] == kind)?["status"].as_str()
 }
 
-#[must_use]
 pub fn name(object: &Value) -> &str {
     object["metadata"]["name"].as_str().unwrap_or_default()
 }

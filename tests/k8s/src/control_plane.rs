@@ -61,7 +61,6 @@ impl Families {
     }
 
     /// Returns a host's addresses in the cluster's order.
-    #[must_use]
     pub fn addresses(self, host: &Host) -> Vec<IpAddr> {
         self.select(host.address().into(), underlay_ipv6(host.address()).into())
     }
@@ -138,12 +137,10 @@ impl ControlPlane {
         Ok(plane)
     }
 
-    #[must_use]
     pub fn host(&self) -> &Host {
         &self.host
     }
 
-    #[must_use]
     pub const fn families(&self) -> Families {
         self.families
     }
@@ -152,13 +149,11 @@ impl ControlPlane {
         self.families.addresses(&self.host)[0]
     }
 
-    #[must_use]
     pub fn url(&self) -> String {
         format!("https://{}", SocketAddr::new(self.address(), API_PORT))
     }
 
     /// Returns the file with the API server's CA certificate.
-    #[must_use]
     pub fn ca_certificate(&self) -> PathBuf {
         self.folder.join("certificates/apiserver.crt")
     }
@@ -277,7 +272,6 @@ impl ControlPlane {
     }
 
     /// Returns the ends of all logs.
-    #[must_use]
     pub fn diagnosis(&self) -> String {
         let api = self.api.lock().unwrap_or_else(PoisonError::into_inner);
         let others = self.others.lock().unwrap_or_else(PoisonError::into_inner);
@@ -354,7 +348,6 @@ impl Drop for PausedApi<'_> {
     }
 }
 
-#[must_use]
 pub fn token(user: &str) -> String {
     format!("token-of-{}", user.replace(':', "-"))
 }

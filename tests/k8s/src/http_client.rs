@@ -38,7 +38,6 @@ pub fn http_get_from_host(host: &Host, address: &str, port: u16, path: &str) -> 
 }
 
 /// Joins a name or an address with a port.
-#[must_use]
 pub fn with_port(address: &str, port: u16) -> String {
     if address.contains(':') { format!("[{address}]:{port}") } else { format!("{address}:{port}") }
 }

@@ -19,7 +19,6 @@ pub struct Kubectl {
 
 impl Kubectl {
     /// Returns the command with these arguments. It must run inside of [`Self::netns`].
-    #[must_use]
     pub fn command(&self, arguments: &[&str]) -> Command {
         // kubectl caches the API server's resources in its home directory. Another lab may have another server.
         let home = self.kubeconfig.parent().unwrap_or(&self.kubeconfig);
@@ -32,7 +31,6 @@ impl Kubectl {
         command
     }
 
-    #[must_use]
     pub fn netns(&self) -> &Netns {
         &self.netns
     }

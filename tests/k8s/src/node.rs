@@ -119,12 +119,10 @@ impl Node {
         Ok(node)
     }
 
-    #[must_use]
     pub fn name(&self) -> &str {
         self.host.name()
     }
 
-    #[must_use]
     pub fn host(&self) -> &Host {
         &self.host
     }
@@ -207,7 +205,6 @@ impl Node {
     }
 
     /// Returns the ends of the logs of kubelet, kube-proxy and containerd.
-    #[must_use]
     pub fn diagnosis(&self) -> String {
         let running = self.lock();
         let Some(Running { kubelet, proxy, containerd, .. }) = &*running else {

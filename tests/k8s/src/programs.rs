@@ -19,7 +19,6 @@ pub fn program(name: &str) -> Result<PathBuf> {
 }
 
 /// Returns the path of a file of this repository.
-#[must_use]
 pub fn in_repository(file: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("../..").join(file)
 }

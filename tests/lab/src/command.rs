@@ -20,13 +20,11 @@ pub struct Finished {
 
 impl Finished {
     /// Returns whether the exit code is zero.
-    #[must_use]
     pub const fn success(&self) -> bool {
         matches!(self.code, Some(0))
     }
 
     /// Returns standard output followed by standard error.
-    #[must_use]
     pub fn output(&self) -> String {
         format!("{}{}", self.stdout, self.stderr).trim().to_owned()
     }
@@ -62,7 +60,6 @@ impl Drop for ChildGuard {
 }
 
 /// Returns a command with these arguments.
-#[must_use]
 pub fn words<S: AsRef<OsStr>>(program: impl AsRef<OsStr>, args: impl IntoIterator<Item = S>) -> Command {
     let mut command = Command::new(program);
     command.args(args);
@@ -70,7 +67,6 @@ pub fn words<S: AsRef<OsStr>>(program: impl AsRef<OsStr>, args: impl IntoIterato
 }
 
 /// Returns the command of a line, which is split at white space. Quotes have no meaning.
-#[must_use]
 pub fn line(text: &str) -> Command {
     let mut parts = text.split_whitespace();
     words(parts.next().unwrap_or_default(), parts)

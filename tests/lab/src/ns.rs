@@ -42,13 +42,11 @@ impl Netns {
     }
 
     /// Returns the name that `ip netns` shows.
-    #[must_use]
     pub fn name(&self) -> &str {
         &self.name
     }
 
     /// Returns the path that a container runtime passes to a CNI plugin.
-    #[must_use]
     pub fn path(&self) -> PathBuf {
         self.path.clone()
     }
@@ -195,7 +193,6 @@ pub fn delete(name: &str) -> Result<()> {
 }
 
 /// Returns a MAC address as text, for example `02:00:00:00:00:09`.
-#[must_use]
 pub fn format_mac(mac: [u8; 6]) -> String {
     mac.map(|byte| format!("{byte:02x}")).join(":")
 }

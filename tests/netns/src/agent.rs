@@ -52,25 +52,21 @@ impl AgentOptions {
     }
 
     /// An agent that dials `peers` and takes part in the first split of the range among `founders` peers.
-    #[must_use]
     pub fn founder(founders: usize, peers: &[&Host]) -> Self {
         Self { init: Some(format!("consensus={founders}")), ..Self::with_peers(peers) }
     }
 
     /// An agent that dials `peers`.
-    #[must_use]
     pub fn with_peers(peers: &[&Host]) -> Self {
         Self { peers: peers.iter().map(|host| host.address().to_string()).collect(), ..Self::default() }
     }
 
     /// An agent that generates a secret at its first start.
-    #[must_use]
     pub fn secured() -> Self {
         Self { chooses_secret: true, ..Self::default() }
     }
 
     /// An agent that joins a mesh with a token.
-    #[must_use]
     pub fn joining(token: &str) -> Self {
         Self::secured().flag(&format!("--token={token}"))
     }

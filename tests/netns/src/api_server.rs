@@ -73,7 +73,6 @@ impl ApiServer {
     }
 
     /// Returns the address of the server in any lab.
-    #[must_use]
     pub fn url() -> String {
         format!("http://{GATEWAY}:{PORT}")
     }

@@ -59,7 +59,6 @@ impl Browser {
     }
 
     /// Returns the URLs that the tab has requested.
-    #[must_use]
     pub fn requests(&self) -> &[String] {
         &self.requests
     }

@@ -51,7 +51,6 @@ impl Capture {
     }
 
     /// Returns the packets so far, one per line.
-    #[must_use]
     pub fn lines(&self) -> Vec<String> {
         self.lines.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }

@@ -7,7 +7,6 @@ use std::path::{Path, PathBuf};
 const ROOT: &str = "/sys/fs/cgroup";
 
 /// Returns the top-level groups of all hierarchies whose names start with `prefix`.
-#[must_use]
 pub fn starting_with(prefix: &str) -> Vec<PathBuf> {
     let (mut found, others) = partition(Path::new(ROOT), prefix);
     // In version 1, each hierarchy is a folder of its own.

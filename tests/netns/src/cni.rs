@@ -39,7 +39,6 @@ pub struct Call<'a> {
 
 impl<'a> Call<'a> {
     /// Returns a call for [`INTERFACE`] of a pod. The namespace's name is the container id.
-    #[must_use]
     pub fn new(plugin: &Path, verb: &'a str, pod: &'a Netns, conf: &'a Value) -> Self {
         Self {
             plugin: plugin.to_owned(),
@@ -98,7 +97,6 @@ impl<'a> Call<'a> {
 }
 
 /// Returns the shim's configuration for a node. Without its folders, the shim would use the machine's.
-#[must_use]
 pub fn weave_conf(version: &str, host: &Host) -> Value {
     let (run_dir, data_dir) = (host.run_dir(), host.data_dir());
     json!({ "cniVersion": version, "name": NETWORK, "type": "weave-net", "runDir": run_dir, "dataDir": data_dir })

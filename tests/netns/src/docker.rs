@@ -23,7 +23,6 @@ pub struct Docker {
 
 impl Docker {
     /// Returns the option with which the node's agent finds this daemon.
-    #[must_use]
     pub fn agent_flag(host: &Host) -> String {
         format!("--docker-api={}", socket(host).display())
     }

@@ -101,7 +101,6 @@ fn is_index(word: &str) -> bool {
 }
 
 /// Returns the lines that only one of two fingerprints contains, marked with `-` and `+`.
-#[must_use]
 pub fn difference(before: &BTreeSet<String>, after: &BTreeSet<String>) -> String {
     let removed = before.difference(after).map(|line| format!("- {line}"));
     let added = after.difference(before).map(|line| format!("+ {line}"));

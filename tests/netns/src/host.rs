@@ -41,7 +41,6 @@ pub struct HostOptions {
 
 impl HostOptions {
     /// A node whose uplink has an MTU of 1500.
-    #[must_use]
     pub fn new(name: &str) -> Self {
         Self { name: name.to_owned(), uplink: true, mtu: 1500, machine_id: None }
     }
@@ -117,13 +116,11 @@ impl Host {
     }
 
     /// Returns the node's name.
-    #[must_use]
     pub fn name(&self) -> &str {
         &self.options.name
     }
 
     /// Returns the node's address in the underlay.
-    #[must_use]
     pub const fn address(&self) -> Ipv4Addr {
         Ipv4Addr::new(172, 30, 0, self.index)
     }
@@ -137,43 +134,36 @@ impl Host {
     }
 
     /// Returns the folder of all files of the node.
-    #[must_use]
     pub fn folder(&self) -> &Path {
         &self.folder
     }
 
     /// Returns the folder of CNI plugins.
-    #[must_use]
     pub fn cni_bin_dir(&self) -> PathBuf {
         self.folder.join("cni-bin")
     }
 
     /// Returns the folder of CNI network configurations.
-    #[must_use]
     pub fn cni_conf_dir(&self) -> PathBuf {
         self.folder.join("cni-conf")
     }
 
     /// Returns the name of the node's namespace and control groups. The names of its pods start with it.
-    #[must_use]
     pub fn label(&self) -> String {
         format!("{}-{}", self.tag, self.name())
     }
 
     /// Returns the folder of the agent's store.
-    #[must_use]
     pub fn data_dir(&self) -> PathBuf {
         self.folder.join("data")
     }
 
     /// Returns the folder of the agent's sockets.
-    #[must_use]
     pub fn run_dir(&self) -> PathBuf {
         self.folder.join("run")
     }
 
     /// Returns the agent's output so far.
-    #[must_use]
     pub fn log(&self) -> String {
         std::fs::read(self.log_file())
             .map(|bytes| String::from_utf8_lossy(&bytes).into_owned())
@@ -181,7 +171,6 @@ impl Host {
     }
 
     /// Returns the file of the agent's output.
-    #[must_use]
     pub fn log_file(&self) -> PathBuf {
         self.folder.join("agent.log")
     }
@@ -400,13 +389,11 @@ impl Host {
     }
 
     /// Returns the folder of Docker's plugins.
-    #[must_use]
     pub fn docker_plugin_dir(&self) -> PathBuf {
         self.folder.join("docker-plugins")
     }
 
     /// Returns the folder of podman's network drivers.
-    #[must_use]
     pub fn netavark_dir(&self) -> PathBuf {
         self.folder.join("netavark")
     }
@@ -461,13 +448,11 @@ impl Host {
     }
 
     /// Returns the path of the program `weave`.
-    #[must_use]
     pub fn agent_program(&self) -> &Path {
         self.agent_program.path()
     }
 
     /// Returns the path of the shim `weave-net`.
-    #[must_use]
     pub fn shim_program(&self) -> &Path {
         self.shim_program.path()
     }
@@ -479,7 +464,6 @@ impl Host {
     }
 
     /// Returns the ends of the logs, and the kernel's network state.
-    #[must_use]
     pub fn diagnosis(&self) -> String {
         let mut text = format!("==== {} ({})\n", self.name(), self.address());
         text.push_str(&last_lines(&self.log(), LOG_LINES));

@@ -76,25 +76,21 @@ impl Lab {
     }
 
     /// Returns the first part of all names of this lab.
-    #[must_use]
     pub fn tag(&self) -> &str {
         &self.tag
     }
 
     /// Returns the folder of this lab's files.
-    #[must_use]
     pub const fn scratch(&self) -> &PathBuf {
         &self.scratch
     }
 
     /// Returns the settings of this run.
-    #[must_use]
     pub const fn settings(&self) -> &Settings {
         &self.settings
     }
 
     /// Returns the namespace that connects the nodes.
-    #[must_use]
     pub const fn underlay(&self) -> &Netns {
         &self.underlay
     }
@@ -145,7 +141,6 @@ impl Lab {
     }
 
     /// Returns all nodes.
-    #[must_use]
     pub fn hosts(&self) -> Vec<Arc<Host>> {
         self.hosts.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
@@ -209,7 +204,6 @@ impl Lab {
     }
 
     /// Returns the ends of the logs, and the kernel's network state, of all nodes.
-    #[must_use]
     pub fn diagnosis(&self) -> String {
         self.hosts().iter().map(|host| host.diagnosis()).collect::<Vec<_>>().join("\n")
     }
@@ -238,7 +232,6 @@ impl Drop for Lab {
 }
 
 /// Returns all of `hosts` except `one`.
-#[must_use]
 pub fn others<'a>(hosts: &'a [Arc<Host>], one: &Host) -> Vec<&'a Host> {
     hosts.iter().map(Arc::as_ref).filter(|host| host.name() != one.name()).collect()
 }
@@ -259,7 +252,6 @@ pub(crate) fn run_with(settings: Result<Settings>, test: impl FnOnce(&Lab) -> Re
 }
 
 /// Returns an error and its causes, one per line, without a backtrace.
-#[must_use]
 pub fn error_chain(error: &anyhow::Error) -> String {
     error.chain().map(ToString::to_string).collect::<Vec<_>>().join("\n  because: ")
 }

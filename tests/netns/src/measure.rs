@@ -225,7 +225,6 @@ pub fn round_trips_loaded(path: Path<'_>, period: Duration) -> Result<RoundTrips
 }
 
 /// Returns the median. NaN if there are no values.
-#[must_use]
 pub fn median(values: &[f64]) -> f64 {
     let mut sorted = values.to_vec();
     sorted.sort_by(f64::total_cmp);

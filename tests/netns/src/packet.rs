@@ -19,14 +19,12 @@ pub struct Station {
 }
 
 /// Returns an Ethernet frame.
-#[must_use]
 pub fn ethernet(destination: [u8; 6], source: [u8; 6], ether_type: EtherType, payload: &[u8]) -> Vec<u8> {
     let header = Ethernet2Header { destination, source, ether_type };
     [&header.to_bytes()[..], payload].concat()
 }
 
 /// Returns a frame from `sender` to the MAC address `destination`, with an ARP packet about `sender` and `target`.
-#[must_use]
 pub fn arp(operation: ArpOperation, sender: Station, target: Station, destination: [u8; 6]) -> Vec<u8> {
     let packet = ArpEthIpv4Packet {
         operation,
@@ -52,7 +50,6 @@ pub fn udp_frame(macs: ([u8; 6], [u8; 6]), from: SocketAddrV4, to: SocketAddrV4,
 }
 
 /// Returns what a VXLAN tunnel sends in a UDP datagram for `frame`.
-#[must_use]
 pub fn vxlan(network: u32, frame: &[u8]) -> Vec<u8> {
     let [_, high, middle, low] = network.to_be_bytes();
     [&[0x08, 0, 0, 0, high, middle, low, 0][..], frame].concat()

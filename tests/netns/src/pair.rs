@@ -43,7 +43,6 @@ pub enum PathKind {
 
 impl PathKind {
     /// Returns the method's name in `weave status`.
-    #[must_use]
     pub const fn method(self) -> &'static str {
         match self {
             Self::Fastdp => "fastdp",
@@ -54,7 +53,6 @@ impl PathKind {
     }
 
     /// Returns the destination port of its UDP packets.
-    #[must_use]
     pub const fn port(self) -> u16 {
         match self {
             Self::Fastdp => 6784,
@@ -64,7 +62,6 @@ impl PathKind {
     }
 
     /// Returns the agent's flags for this kind of path.
-    #[must_use]
     pub const fn flags(self) -> &'static [&'static str] {
         match self {
             Self::Fastdp => &[],
@@ -182,7 +179,6 @@ impl Pair {
     }
 
     /// Returns the first node's next hop on the path to the second: the relay or the second node itself.
-    #[must_use]
     pub fn next_hop(&self) -> &Host {
         self.hosts.get(2).unwrap_or(&self.hosts[1])
     }

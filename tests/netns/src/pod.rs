@@ -58,31 +58,26 @@ impl Pod {
     }
 
     /// Returns the pod's name.
-    #[must_use]
     pub fn name(&self) -> &str {
         &self.name
     }
 
     /// Returns the container id.
-    #[must_use]
     pub fn container(&self) -> &str {
         self.namespace.name()
     }
 
     /// Returns the pod's address in the lab's family.
-    #[must_use]
     pub const fn ip(&self) -> IpAddr {
         self.ip
     }
 
     /// Returns the pod's IPv4 address.
-    #[must_use]
     pub const fn address(&self) -> Ipv4Addr {
         self.address
     }
 
     /// Returns the addresses in the result of ADD: one, or one of each family.
-    #[must_use]
     pub fn addresses(&self) -> Vec<IpAddr> {
         let ips = self.result["ips"].as_array().into_iter().flatten();
         ips.filter_map(|ip| ip["address"].as_str()?.split('/').next()?.parse().ok()).collect()
@@ -95,13 +90,11 @@ impl Pod {
     }
 
     /// Returns the pod's namespace.
-    #[must_use]
     pub const fn ns(&self) -> &Netns {
         &self.namespace
     }
 
     /// Returns the CNI result of ADD.
-    #[must_use]
     pub const fn result(&self) -> &Value {
         &self.result
     }
@@ -135,7 +128,6 @@ impl Pod {
     }
 
     /// Returns [`Self::ip`] with [`PORT`].
-    #[must_use]
     pub fn service(&self) -> SocketAddr {
         SocketAddr::from((self.ip, PORT))
     }

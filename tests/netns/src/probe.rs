@@ -244,7 +244,6 @@ impl Flow {
     }
 
     /// Returns the number of echoes so far.
-    #[must_use]
     pub fn echoes(&self) -> u64 {
         self.echoes.load(Ordering::Relaxed)
     }

@@ -34,7 +34,6 @@ impl Recording {
 }
 
 /// Returns how often `pattern` occurs in `bytes`.
-#[must_use]
 pub fn count(bytes: &[u8], pattern: &[u8]) -> usize {
     let Some(&first) = pattern.first() else { return 0 };
     let starts = bytes.iter().enumerate().filter(|(_, byte)| **byte == first);

@@ -73,7 +73,6 @@ impl ReorderingLink {
     }
 
     /// Returns how many packets have been overtaken.
-    #[must_use]
     pub fn overtaken(&self) -> u64 {
         self.overtaken.load(Ordering::Relaxed)
     }

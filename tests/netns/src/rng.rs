@@ -8,13 +8,11 @@ pub struct SeededRng(u64);
 
 impl SeededRng {
     /// Creates a generator from a seed.
-    #[must_use]
     pub const fn new(seed: u64) -> Self {
         Self(seed)
     }
 
     /// Creates a generator from `WEAVE_TEST_SEED`, or from `default` if that is unset.
-    #[must_use]
     pub fn from_settings(settings: &Settings, default: u64) -> Self {
         Self(settings.seed.unwrap_or(default))
     }

@@ -103,13 +103,11 @@ impl Userland {
     }
 
     /// Returns the node's network namespace.
-    #[must_use]
     pub fn node(&self) -> &Netns {
         &self.node
     }
 
     /// Returns the control group for containers.
-    #[must_use]
     pub fn cgroup(&self) -> String {
         format!("/{}", self.label)
     }

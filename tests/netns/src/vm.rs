@@ -127,13 +127,11 @@ impl<'a> Vm<'a> {
     }
 
     /// Returns the machine's name.
-    #[must_use]
     pub fn name(&self) -> &str {
         &self.name
     }
 
     /// Returns the address of its card.
-    #[must_use]
     pub const fn address(&self) -> Ipv4Addr {
         self.address
     }
@@ -145,7 +143,6 @@ impl<'a> Vm<'a> {
     }
 
     /// Returns the output of the kernel, and of programs that write to `/dev/console`.
-    #[must_use]
     pub fn console(&self) -> String {
         fs::read_to_string(self.folder.join("console")).unwrap_or_default()
     }

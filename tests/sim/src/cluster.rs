@@ -57,7 +57,6 @@ pub struct Cluster {
 
 impl Cluster {
     /// Creates a cluster whose first Nodes are the founders. Their agents start at the first tick.
-    #[must_use]
     pub fn new(range: Cidr, founders: usize, grace_period: Duration, seed: u64) -> Self {
         let names = (0..founders).map(|node| crate::world::name(&crate::world::key(node, 0)));
         let mut cluster = Self {
@@ -112,13 +111,11 @@ impl Cluster {
     }
 
     /// Returns the machines that have a Node.
-    #[must_use]
     pub fn nodes(&self) -> Vec<NodeIndex> {
         self.nodes.keys().copied().collect()
     }
 
     /// Returns what an agent has last decided about gone peers.
-    #[must_use]
     pub fn last_step(&self, node: NodeIndex) -> Option<&ReclaimStep> {
         self.agents.get(&node).map(|agent| &agent.last_step)
     }

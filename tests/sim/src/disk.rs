@@ -23,7 +23,6 @@ pub struct Disk {
 
 impl Disk {
     /// Returns the allocator's stored state.
-    #[must_use]
     pub const fn ipam_state(&self) -> Option<&IpamState> {
         self.ipam.state.as_ref()
     }

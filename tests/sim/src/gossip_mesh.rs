@@ -39,7 +39,6 @@ pub struct GossipMesh {
 
 impl GossipMesh {
     /// Links so many peers in a circle and at random.
-    #[must_use]
     pub fn new(peers: usize, seed: u64) -> Self {
         let (world, network) = (World::large(seed), Network::new(CONDITIONS, seed));
         let mut mesh = Self { world, peers: Vec::new(), network, is_started: false };

@@ -33,7 +33,6 @@ pub struct JoinCost {
 }
 
 /// Returns the default configuration of an agent.
-#[must_use]
 pub fn default_setup() -> Setup {
     let features = Features::FASTDP.with(Features::SLEEVE).with(Features::QUIC).with(Features::RELAY);
     Setup { features, conn_limit: NonZeroUsize::new(200), ..Setup::default() }
@@ -44,7 +43,6 @@ impl World {
     ///
     /// # Panics
     /// Panics if [`RANGE`] is none.
-    #[must_use]
     pub fn large(seed: u64) -> Self {
         let mut world = Self::new(RANGE.parse().unwrap_or_else(|error| panic!("{error}")), seed);
         *world.conditions() = CONDITIONS;
@@ -78,7 +76,6 @@ impl World {
     }
 
     /// Returns whether each running node has routes to the pods of so many others.
-    #[must_use]
     pub fn has_routes(&self, count: usize) -> bool {
         self.nodes().all(|node| self.router(node).is_none() || self.routes(node) == count)
     }
@@ -95,7 +92,6 @@ impl World {
     }
 
     /// Returns whether the first node has a link with the other.
-    #[must_use]
     pub fn are_linked(&self, one: NodeIndex, other: NodeIndex) -> bool {
         self.router(one).is_some_and(|it| it.topology().link_to(self.name_of(other)).is_some())
     }

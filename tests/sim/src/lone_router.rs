@@ -65,7 +65,6 @@ impl LoneRouter {
     ///
     /// # Panics
     /// Panics if the router does not start.
-    #[must_use]
     pub fn new(peers: usize, seed: u64) -> Self {
         let (mut world, mut rng) = (World::large(seed), StdRng::seed_from_u64(seed));
         world.add(Mode::Observer, Vec::new());

@@ -225,7 +225,6 @@ pub struct TrafficCost {
 
 impl TrafficCost {
     /// Returns the bytes of all messages.
-    #[must_use]
     pub fn bytes(&self) -> u64 {
         self.sent.values().map(|(_, bytes)| bytes).sum()
     }
@@ -255,7 +254,6 @@ pub struct World {
 
 impl World {
     /// Creates a world without machines.
-    #[must_use]
     pub fn new(range: Cidr, seed: u64) -> Self {
         Self {
             network: Network::new(RELIABLE, seed),
@@ -273,7 +271,6 @@ impl World {
     }
 
     /// Creates `count` machines that expect this number of founders. All others connect to the first one.
-    #[must_use]
     pub fn with_founders(count: usize, founders: u16, seed: u64) -> Self {
         let range = Cidr::new(Ipv4Addr::new(10, 32, 0, 0).into(), 22).unwrap_or_else(|_| unreachable!());
         let mut world = Self::new(range, seed);
@@ -285,7 +282,6 @@ impl World {
     }
 
     /// Returns the virtual time.
-    #[must_use]
     pub const fn now(&self) -> Instant {
         self.network.now()
     }
@@ -327,13 +323,11 @@ impl World {
     }
 
     /// Returns a machine.
-    #[must_use]
     pub fn machine(&self, node: NodeIndex) -> &Machine {
         &self.machines[node]
     }
 
     /// Returns the name of a machine's present peer.
-    #[must_use]
     pub fn name_of(&self, node: NodeIndex) -> PeerName {
         name(&self.machines[node].key)
     }
@@ -348,7 +342,6 @@ impl World {
     }
 
     /// Returns the range that the peers share.
-    #[must_use]
     pub const fn range(&self) -> Cidr {
         self.range
     }
@@ -359,13 +352,11 @@ impl World {
     }
 
     /// Returns the router of a machine, if its agent runs.
-    #[must_use]
     pub fn router(&self, node: NodeIndex) -> Option<&Router> {
         self.machines[node].agent.as_ref().map(|agent| &agent.router)
     }
 
     /// Returns the pods that an agent has learned from announcements of other nodes.
-    #[must_use]
     pub fn announced_pods(&self, node: NodeIndex) -> &[PodAddress] {
         self.machines[node].agent.as_ref().map_or(&[], |agent| &agent.pods)
     }
@@ -376,7 +367,6 @@ impl World {
     }
 
     /// Returns what an agent has published of another peer's listing.
-    #[must_use]
     pub fn listed(&self, at: NodeIndex, owner: NodeIndex) -> Option<&ListedPeer> {
         self.machines[at].agent.as_ref()?.directory.get(&self.name_of(owner))
     }
@@ -398,13 +388,11 @@ impl World {
     }
 
     /// Returns the number of links that an agent has.
-    #[must_use]
     pub fn links(&self, node: NodeIndex) -> usize {
         self.machines[node].agent.as_ref().map_or(0, |agent| agent.links.len())
     }
 
     /// Returns whether the network connects two machines.
-    #[must_use]
     pub fn can_reach(&self, a: NodeIndex, b: NodeIndex) -> bool {
         self.network.can_reach(a, b)
     }
@@ -581,7 +569,6 @@ pub(crate) fn addr(node: NodeIndex) -> SocketAddr {
 }
 
 /// Returns a machine's address as a target.
-#[must_use]
 pub fn target(node: NodeIndex) -> Target {
     addr(node).to_string().parse().unwrap_or_else(|_| unreachable!("an address is a target"))
 }

@@ -67,7 +67,6 @@ pub struct Restored {
 
 impl Restored {
     /// Returns the heir of this node's peer, which has this `name`, if it was removed.
-    #[must_use]
     pub fn heir_of(&self, name: PeerName) -> Option<PeerName> {
         match self.state.as_ref()?.founded()?.removals.get(&name) {
             Some(Removal::Decided(decision)) if decision.in_force => Some(decision.heir),
@@ -114,7 +113,6 @@ pub struct PortPlan {
 
 impl PortPlan {
     /// Returns the port with its address.
-    #[must_use]
     pub fn at(self, address: IpAddr) -> PodPort {
         let Self { host_interface, mac, netns, pod } = self;
         PodPort { host_interface, mac, address, netns, pod }

@@ -16,7 +16,6 @@ use weave_proto::peer::ipam::{
 use weave_proto::{Cidr, PeerName};
 
 /// Returns the ID of the universe that `founding` made of `range`: the first 8 bytes of SHA-256.
-#[must_use]
 pub fn universe_id(range: Cidr, founding: &Founding) -> UniverseId {
     let mut text = Bytes::default();
     text.cidr(range);
@@ -26,7 +25,6 @@ pub fn universe_id(range: Cidr, founding: &Founding) -> UniverseId {
 }
 
 /// Returns a hash of the state, to compare it with that of another peer.
-#[must_use]
 pub fn digest(state: &IpamState) -> u64 {
     let mut text = Bytes::default();
     text.cidr(state.universe);

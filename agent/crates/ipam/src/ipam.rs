@@ -187,13 +187,11 @@ impl Ipam {
     }
 
     /// Returns when to call [`handle_timeout`](Self::handle_timeout) if nothing happens before, and for what reason.
-    #[must_use]
     pub const fn poll_timeout(&self) -> Option<(Instant, &'static str)> {
         self.deadline
     }
 
     /// Returns the whole state, as it is stored and sent.
-    #[must_use]
     pub fn state(&self) -> IpamState {
         let phase = match &self.phase {
             Phase::Electing(election) => IpamPhase::Electing(election.candidacies.clone()),
@@ -203,19 +201,16 @@ impl Ipam {
     }
 
     /// Returns a hash of the state. It is equal on peers with the same state.
-    #[must_use]
     pub const fn digest(&self) -> u64 {
         self.digest
     }
 
     /// Returns the ranges of each owner, or nothing before the first split.
-    #[must_use]
     pub fn ranges(&self) -> BTreeMap<PeerName, Vec<AddressRange>> {
         self.founded().map(|founded| founded.ring.ranges()).unwrap_or_default()
     }
 
     /// Returns the owner of `address`. `None` before the first split, or if the address is not in the range.
-    #[must_use]
     pub fn owner_of(&self, address: IpAddr) -> Option<PeerName> {
         self.founded()?.ring.owner_of(address)
     }
@@ -231,13 +226,11 @@ impl Ipam {
     }
 
     /// Returns the ID of the universe, or `None` before the first split.
-    #[must_use]
     pub fn universe_id(&self) -> Option<UniverseId> {
         self.founded().map(|founded| founded.notary.universe)
     }
 
     /// Returns the number of founders that this peer expects, or `None` if it is unknown or after the first split.
-    #[must_use]
     pub fn expected_founders(&self) -> Option<u16> {
         match &self.phase {
             Phase::Electing(election) => election.expected(),
@@ -246,13 +239,11 @@ impl Ipam {
     }
 
     /// Returns the heir of this peer if it was removed.
-    #[must_use]
     pub const fn removed(&self) -> Option<PeerName> {
         self.heir
     }
 
     /// Returns the last removed peers. The only reason to connect to them is to send them this state.
-    #[must_use]
     pub fn removed_peers(&self) -> BTreeSet<PeerName> {
         self.founded().map(|founded| founded.removed().into_keys().collect()).unwrap_or_default()
     }

@@ -87,7 +87,6 @@ pub struct Reclaimer {
 
 impl Reclaimer {
     /// Creates the state of the peer `me`. It removes its `former` peer without the grace period, and so becomes its heir.
-    #[must_use]
     pub const fn new(me: PeerName, former: Option<PeerName>, grace_period: Duration) -> Self {
         Self { me, former, grace_period, gone_since: BTreeMap::new(), unblocked_since: None }
     }

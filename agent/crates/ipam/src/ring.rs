@@ -102,7 +102,6 @@ impl Ring {
     }
 
     /// Returns the owner of `address`, or `None` if it is not in the range.
-    #[must_use]
     pub fn owner_of(&self, address: IpAddr) -> Option<PeerName> {
         if !self.universe.contains(address) {
             return None;
@@ -188,7 +187,6 @@ impl Ring {
     }
 
     /// Returns the heir of each removed peer.
-    #[must_use]
     pub const fn heirs(&self) -> &BTreeMap<PeerName, PeerName> {
         &self.heirs
     }

@@ -31,7 +31,6 @@ pub struct Notary {
 
 impl Notary {
     /// Returns a signed donation of `block` from this peer to `taker`.
-    #[must_use]
     pub fn donate(&self, number: u64, block: Cidr, taker: PeerName) -> Donation {
         let giver = self.me;
         let signature = self.signer.sign(&self.donation_text(number, giver, block, taker));
@@ -39,20 +38,17 @@ impl Notary {
     }
 
     /// Returns true if the giver has signed the donation.
-    #[must_use]
     pub fn has_donated(&self, donation: &Donation) -> bool {
         let Donation { number, giver, block, taker, signature } = donation;
         self.signer.verify(*giver, &self.donation_text(*number, *giver, *block, *taker), signature)
     }
 
     /// Returns this peer's signature on the decision that `heir` inherits from `removed`.
-    #[must_use]
     pub fn acknowledge(&self, removed: PeerName, heir: PeerName) -> Signature {
         self.signer.sign(&self.removal_text(removed, heir))
     }
 
     /// Returns true if `peer` has signed the decision that `heir` inherits from `removed`.
-    #[must_use]
     pub fn has_acknowledged(
         &self,
         peer: PeerName,
@@ -64,26 +60,22 @@ impl Notary {
     }
 
     /// Returns this peer's signature of the checkpoint.
-    #[must_use]
     pub fn approve(&self, checkpoint: &Checkpoint) -> Signature {
         self.signer.sign(&self.checkpoint_text(checkpoint))
     }
 
     /// Returns true if `peer` has signed the checkpoint.
-    #[must_use]
     pub fn has_approved(&self, peer: PeerName, checkpoint: &Checkpoint, signature: &Signature) -> bool {
         self.signer.verify(peer, &self.checkpoint_text(checkpoint), signature)
     }
 
     /// Returns this peer's signed opinion on the checkpoint that follows the one with the number `base`.
-    #[must_use]
     pub fn sign_opinion(&self, base: u64, version: u64, mut stance: Stance) -> Opinion {
         stance.approval = stance.vote.accepted.as_ref().map(|accepted| self.approve(&accepted.value));
         Opinion { version, signature: self.signer.sign(&self.stance_text(base, version, &stance)), stance }
     }
 
     /// Returns true if `peer` has signed this opinion after the checkpoint `base`, and the checkpoint that it accepts.
-    #[must_use]
     pub fn has_opinion(&self, peer: PeerName, base: u64, opinion: &Opinion) -> bool {
         let Opinion { version, stance, signature } = opinion;
         let is_approved = |accepted: &Accepted<Checkpoint>| {

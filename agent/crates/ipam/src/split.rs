@@ -17,7 +17,6 @@ pub const BLOCKS_PER_FOUNDER: u128 = 16;
 
 /// Returns the first address of each founder's share, in ascending order. Each share ends where the next begins. If there
 /// are fewer addresses than founders, the last founders get none.
-#[must_use]
 pub fn equal_shares(range: Cidr, founders: &BTreeSet<PeerName>) -> Vec<(IpAddr, PeerName)> {
     let count = founders.len() as u128;
     // For the whole IPv6 address space, `len` is one too small: 2^128 does not fit. Every other length is a power of two already.

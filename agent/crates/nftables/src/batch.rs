@@ -32,13 +32,11 @@ pub struct Batch(Vec<Vec<u8>>);
 
 impl Batch {
     /// Starts an empty transaction.
-    #[must_use]
     pub const fn new() -> Self {
         Self(Vec::new())
     }
 
     /// Returns whether the transaction has no changes.
-    #[must_use]
     pub const fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
@@ -181,7 +179,6 @@ impl Batch {
 
     /// Returns the messages of the whole transaction. Only the last change asks for an acknowledgement. The kernel
     /// reports errors of all of them.
-    #[must_use]
     pub fn finish(mut self) -> Vec<Vec<u8>> {
         if let Some(flags) = self.0.last_mut().and_then(|last| last.get_mut(6..8)) {
             let with_ack = u16::from_ne_bytes([flags[0], flags[1]]) | ACKNOWLEDGE;
@@ -197,7 +194,6 @@ impl Batch {
 }
 
 /// Returns the object that a message of a transaction is about.
-#[must_use]
 pub fn describe(message: &[u8]) -> Object {
     let kind = message.get(4..6).map_or(0, |kind| u16::from_ne_bytes([kind[0], kind[1]]));
     let kind = match kind {

@@ -37,19 +37,16 @@ pub enum IpFamily {
 
 impl IpFamily {
     /// Returns the family of an address.
-    #[must_use]
     pub const fn of(address: IpAddr) -> Self {
         if address.is_ipv4() { Self::V4 } else { Self::V6 }
     }
 
     /// Returns IPv4, and then IPv6 if it is wanted.
-    #[must_use]
     pub const fn enabled(has_ipv6: bool) -> &'static [Self] {
         if has_ipv6 { &[Self::V4, Self::V6] } else { &[Self::V4] }
     }
 
     /// Returns the kernel's number (`NFPROTO_…`, which equals `AF_…`).
-    #[must_use]
     pub const fn number(self) -> u8 {
         match self {
             Self::V4 => NFPROTO_IPV4,
@@ -75,7 +72,6 @@ impl IpFamily {
 }
 
 /// Returns an address as packets and sets have it.
-#[must_use]
 pub fn octets(address: IpAddr) -> Vec<u8> {
     match address {
         IpAddr::V4(address) => address.octets().to_vec(),
@@ -84,7 +80,6 @@ pub fn octets(address: IpAddr) -> Vec<u8> {
 }
 
 /// Reads what [`octets`] returns. `None` for other lengths.
-#[must_use]
 pub fn address_from(octets: &[u8]) -> Option<IpAddr> {
     let ipv4 = <[u8; 4]>::try_from(octets).map(IpAddr::from);
     ipv4.or_else(|_| <[u8; 16]>::try_from(octets).map(IpAddr::from)).ok()
@@ -347,7 +342,6 @@ impl Rule {
     }
 
     /// Returns the expressions in order.
-    #[must_use]
     pub fn expressions(&self) -> &[Expression] {
         &self.0
     }

@@ -16,13 +16,11 @@ pub struct Message(Vec<u8>);
 
 impl Message {
     /// Starts a netfilter message for a table family, or for IPv4 or IPv6. The socket's code fills in the sequence number.
-    #[must_use]
     pub fn new(kind: u16, flags: u16, family: u8) -> Self {
         Self::with_header(kind, flags, [family, 0, 0, 0])
     }
 
     /// Starts a message with the four bytes that follow the header in netfilter netlink and generic netlink.
-    #[must_use]
     pub fn with_header(kind: u16, flags: u16, header: [u8; 4]) -> Self {
         let mut bytes = vec![0; 20];
         bytes[4..6].copy_from_slice(&kind.to_ne_bytes());
@@ -88,7 +86,6 @@ impl Message {
     }
 
     /// Returns the whole message.
-    #[must_use]
     pub fn finish(mut self) -> Vec<u8> {
         let length = u32::try_from(self.0.len()).unwrap_or(u32::MAX);
         self.0[..4].copy_from_slice(&length.to_ne_bytes());

@@ -43,7 +43,6 @@ pub struct Object {
 
 impl Object {
     /// Returns the value of an attribute.
-    #[must_use]
     pub fn value(&self, wanted: u16) -> Option<&[u8]> {
         let mut found = None;
         attributes(&self.attributes, |kind, value| {
@@ -55,14 +54,12 @@ impl Object {
     }
 
     /// Returns the text of an attribute. Empty if it is missing.
-    #[must_use]
     pub fn text(&self, wanted: u16) -> &str {
         let value = self.value(wanted).unwrap_or_default();
         std::str::from_utf8(value).unwrap_or_default().trim_end_matches('\0')
     }
 
     /// Returns the object's name, or the chain's name for a rule.
-    #[must_use]
     pub fn name(&self) -> &str {
         self.text(match self.kind {
             kind::TABLE => TABLE_NAME,
@@ -85,7 +82,6 @@ impl Object {
     }
 
     /// Returns whether `found`, as the kernel lists it, is this object. It may have more attributes.
-    #[must_use]
     pub fn is_covered_by(&self, found: &Self) -> bool {
         is_covered(&self.attributes, &found.attributes)
     }
@@ -107,7 +103,6 @@ impl std::fmt::Display for Object {
 }
 
 /// Returns the first missing, changed or obsolete object. `None` if the kernel has exactly the desired ones.
-#[must_use]
 pub fn difference<'a>(desired: &'a [Object], found: &'a [Object]) -> Option<&'a Object> {
     let (desired_groups, found_groups) = (grouped(desired), grouped(found));
     for (key, group) in &desired_groups {

@@ -48,7 +48,6 @@ pub enum KeyField {
 
 impl KeyField {
     /// Returns the field for an address of this family.
-    #[must_use]
     pub const fn address(family: IpFamily) -> Self {
         match family {
             IpFamily::V4 => Self::Ipv4,
@@ -248,7 +247,6 @@ pub struct Count {
 
 impl Element {
     /// Creates an element with a single key and no verdict.
-    #[must_use]
     pub fn new(key: Vec<u8>) -> Self {
         Self { end: key.clone(), key, verdict: None, count: None }
     }
@@ -296,7 +294,6 @@ impl Element {
 
 impl Count {
     /// Reads the attributes of a counter.
-    #[must_use]
     pub fn decode(data: &[u8]) -> Self {
         let mut count = Self::default();
         attributes(data, |kind, value| {

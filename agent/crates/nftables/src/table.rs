@@ -31,7 +31,6 @@ impl From<IpFamily> for TableFamily {
 
 impl TableFamily {
     /// Returns the name in nft.
-    #[must_use]
     pub const fn name(self) -> &'static str {
         match self {
             Self::Inet => "inet",
@@ -42,7 +41,6 @@ impl TableFamily {
     }
 
     /// Returns the kernel's number (`NFPROTO_…`).
-    #[must_use]
     pub const fn number(self) -> u8 {
         match self {
             Self::Inet => 1,
@@ -103,13 +101,11 @@ pub struct BaseHook {
 
 impl BaseHook {
     /// Returns the hook of a chain that accepts and drops packets.
-    #[must_use]
     pub const fn filter(hook: Hook, priority: i32) -> Self {
         Self { hook_type: HookType::Filter, hook, priority }
     }
 
     /// Returns the hook of a chain that translates addresses.
-    #[must_use]
     pub const fn nat(hook: Hook, priority: i32) -> Self {
         Self { hook_type: HookType::Nat, hook, priority }
     }
@@ -141,7 +137,6 @@ pub enum Hook {
 
 impl Table {
     /// Returns the table and its contents. Each object refers only to earlier ones.
-    #[must_use]
     pub fn objects(&self) -> Vec<Object> {
         let mut objects = vec![self.object(kind::TABLE, |table| table.number(2, 0))]; // NFTA_TABLE_FLAGS
         objects.extend(self.counters.iter().map(|counter| {
@@ -174,7 +169,6 @@ impl Table {
 
 impl Rule {
     /// Returns the rule as an object of a chain.
-    #[must_use]
     pub fn object(&self, table_family: TableFamily, table: &str, chain: &str) -> Object {
         object(table_family, table, kind::RULE, |object| {
             object.text(RULE_CHAIN, chain);

@@ -43,7 +43,6 @@ impl TraceEvent {
     pub const GROUP: u32 = 9;
 
     /// Reads the payload of a netlink message. `None` for other types of messages.
-    #[must_use]
     pub fn decode(kind: u16, payload: &[u8]) -> Option<Self> {
         if kind != MESSAGE {
             return None;

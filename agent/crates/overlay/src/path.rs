@@ -26,7 +26,6 @@ impl Method {
     pub const ALL: [Self; 3] = [Self::FastDp, Self::Sleeve, Self::Quic];
 
     /// Returns whether packets are encrypted and authenticated between the two nodes.
-    #[must_use]
     pub const fn is_encrypted(self) -> bool {
         match self {
             Self::FastDp => false,
@@ -76,19 +75,16 @@ pub struct Path {
 
 impl Path {
     /// A path straight to the peer.
-    #[must_use]
     pub const fn direct(method: Method) -> Self {
         Self { method, via: Via::Direct }
     }
 
     /// A path through another peer.
-    #[must_use]
     pub const fn relay(method: Method, hop: PeerName) -> Self {
         Self { method, via: Via::Relay(hop) }
     }
 
     /// Returns whether packets are encrypted between the two ends.
-    #[must_use]
     pub const fn is_encrypted(self) -> bool {
         matches!(self.via, Via::Relay(_)) || self.method.is_encrypted()
     }

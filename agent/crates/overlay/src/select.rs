@@ -120,7 +120,6 @@ pub struct Overlay {
 
 impl Overlay {
     /// Starts with the saved paths that this node still supports. `seed` is the first nonce.
-    #[must_use]
     pub fn new(config: Config, seed: u64) -> Self {
         let mut saved = BTreeMap::new();
         let mut peers = BTreeMap::new();
@@ -200,13 +199,11 @@ impl Overlay {
     }
 
     /// Returns the peers whose best method does not carry their packets, or soon may not. They need a link and a session.
-    #[must_use]
     pub const fn needed_links(&self) -> &BTreeSet<PeerName> {
         &self.needed_links
     }
 
     /// Returns whether a distant peer needs a session because of its encrypted traffic.
-    #[must_use]
     pub fn needs_session(&self, peer: PeerName) -> bool {
         self.peers.get(&peer).is_some_and(|state| state.session_until.is_some())
     }
@@ -357,7 +354,6 @@ impl Overlay {
     }
 
     /// Returns when to call [`Self::handle_timeout`].
-    #[must_use]
     pub fn poll_timeout(&self) -> Option<Instant> {
         self.timers.next().into_iter().chain(self.survey.due()).min()
     }
@@ -373,7 +369,6 @@ impl Overlay {
     }
 
     /// Returns what to send to a peer about unencrypted packets. `None` if this node requires no encryption.
-    #[must_use]
     pub fn terms(&self, peer: PeerName) -> Option<EncryptionTerms> {
         let underlay = self.peers.get(&peer).and_then(|state| state.info.underlay);
         self.encryption.required.then(|| EncryptionTerms {

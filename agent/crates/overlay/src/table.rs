@@ -70,7 +70,6 @@ pub struct EncryptionPolicy {
 
 impl EncryptionPolicy {
     /// Returns whether an address is in a trusted network.
-    #[must_use]
     pub fn trusts(&self, addr: IpAddr) -> bool {
         self.trusted.iter().any(|network| network.contains(addr))
     }
@@ -95,13 +94,11 @@ pub struct ForwardingTable {
 
 impl ForwardingTable {
     /// Returns whether the route to a peer [is on demand](PeerRoute::is_on_demand).
-    #[must_use]
     pub fn is_on_demand(&self, peer: PeerName) -> bool {
         self.route(peer).is_some_and(|route| route.is_on_demand)
     }
 
     /// Returns the route to a peer.
-    #[must_use]
     pub fn route(&self, peer: PeerName) -> Option<&PeerRoute> {
         self.routes.get(self.routes.binary_search_by_key(&peer, |route| route.peer).ok()?)
     }

@@ -105,7 +105,6 @@ struct PortRange {
 impl Policy {
     /// Makes a policy of a ClusterNetworkPolicy. A rule that has a problem fails closed. If the tier or the priority has one, the
     /// policy denies everything to its pods. If the subject has one, the policy has no pods.
-    #[must_use]
     pub fn from_cluster_network_policy(object: &ClusterNetworkPolicy) -> (Self, Vec<Problem>) {
         let spec = &object.spec;
         let mut errors = Vec::new();

@@ -46,7 +46,6 @@ pub struct Compiler {
 
 impl Compiler {
     /// Starts with the objects that were known last.
-    #[must_use]
     pub fn new(cluster: ClusterState) -> Self {
         let mut addresses = Addresses::default();
         addresses.report_all(&cluster.pods);
@@ -61,19 +60,16 @@ impl Compiler {
     }
 
     /// Returns the known objects.
-    #[must_use]
     pub const fn cluster(&self) -> &ClusterState {
         &self.cluster
     }
 
     /// Returns the known objects. Pods have the addresses that the rules use, even if the API server has not reported them yet.
-    #[must_use]
     pub fn snapshot(&self) -> ClusterState {
         self.small_snapshot().into()
     }
 
     /// Returns [`Self::snapshot`] in a form that needs less memory, and that can only be serialised.
-    #[must_use]
     pub fn small_snapshot(&self) -> crate::Snapshot {
         let mut cluster = crate::Snapshot::from(&self.cluster);
         // First, pods lose the reported addresses that now belong to others. Only pods that change are copied.
@@ -97,19 +93,16 @@ impl Compiler {
     }
 
     /// Returns the name of the pod that has this address. Its other properties may not be known yet.
-    #[must_use]
     pub fn pod_name(&self, address: impl Into<IpAddr>) -> Option<&ObjectName> {
         self.addresses.owner(self.ruleset.listed_as(address.into())?, &self.cluster.pods)
     }
 
     /// Returns whether the API server reports this address for this pod.
-    #[must_use]
     pub fn is_reported(&self, address: Ipv4Addr, pod: &ObjectName) -> bool {
         self.cluster.pods.get(pod).is_some_and(|pod| self.addresses.is_reported(pod, address))
     }
 
     /// Returns whether this node's sandbox with this address belongs to a predecessor or a successor of the known pod.
-    #[must_use]
     pub fn has_other_uid(&self, address: Ipv4Addr) -> bool {
         let pod = self.pod_name(address).and_then(|name| self.cluster.pods.get(name));
         pod.is_some_and(|pod| has_other_uid(&self.cluster, &self.addresses, address, pod))
@@ -125,7 +118,6 @@ impl Compiler {
     }
 
     /// Returns the pod or node that has this address.
-    #[must_use]
     pub fn endpoint(&self, address: impl Into<IpAddr>) -> Endpoint<'_> {
         let address = address.into();
         let listed = self.ruleset.listed_as(address);

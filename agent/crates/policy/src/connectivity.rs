@@ -43,7 +43,6 @@ struct End<'a> {
 ///
 /// A port is listed if any pod of the workload may use it, in any family. External addresses are listed as ranges, divided
 /// where a policy divides them. IPv6 ranges are listed only if a pod or a policy has IPv6.
-#[must_use]
 pub fn connectivity(cluster: &ClusterState) -> Vec<Reachable> {
     let pods = pod_ends(cluster, &distinct_pods(cluster, None));
     let sources = external_ranges(cluster, Direction::Ingress);
@@ -53,7 +52,6 @@ pub fn connectivity(cluster: &ClusterState) -> Vec<Reachable> {
 }
 
 /// Returns who may connect to a pod, and then to whom it may connect. See [`connectivity`].
-#[must_use]
 pub fn connectivity_of(cluster: &ClusterState, pod: &Pod) -> [Vec<Reachable>; 2] {
     let mut own = pod_ends(cluster, &[pod]);
     own.iter_mut().for_each(|end| end.name = pod.object_name().to_string());

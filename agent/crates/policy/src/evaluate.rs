@@ -33,7 +33,6 @@ pub struct Verdict<'a> {
 
 impl Verdict<'_> {
     /// Returns whether the connection is allowed.
-    #[must_use]
     pub fn is_allowed(&self) -> bool {
         self.egress.is_allowed() && self.ingress.is_allowed()
     }
@@ -58,7 +57,6 @@ pub enum Decision<'a> {
 
 impl Decision<'_> {
     /// Returns whether the connection is allowed in this direction.
-    #[must_use]
     pub fn is_allowed(&self) -> bool {
         match self {
             Self::Unrestricted | Self::OwnNode | Self::Itself | Self::Accepted(_) => true,
@@ -105,7 +103,6 @@ impl fmt::Display for RuleId<'_> {
 }
 
 /// Decides on a connection in both directions.
-#[must_use]
 pub fn evaluate<'a>(cluster: &'a ClusterState, connection: &Connection<'_>) -> Verdict<'a> {
     let decision = |direction, endpoint: Endpoint<'_>| {
         let policies = endpoint.pod.map(|pod| cluster.policies_of(pod, direction)).unwrap_or_default();

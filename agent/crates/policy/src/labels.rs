@@ -18,7 +18,6 @@ pub struct Labels(pub(crate) ArcStr);
 
 impl Labels {
     /// Returns the value of the label with this key.
-    #[must_use]
     pub fn get(&self, key: &str) -> Option<&str> {
         self.iter().find_map(|(found, value)| (found == key).then_some(value))
     }

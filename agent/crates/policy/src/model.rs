@@ -260,7 +260,6 @@ impl<K: Ord, V: PartialEq> Update<K, V> {
 
 impl ObjectName {
     /// Returns the name of an object in a namespace.
-    #[must_use]
     pub fn new(namespace: &str, name: &str) -> Self {
         Self { namespace: namespace.into(), name: name.into() }
     }
@@ -290,7 +289,6 @@ impl fmt::Display for ObjectName {
 
 impl Pod {
     /// Returns the pod's name.
-    #[must_use]
     pub fn object_name(&self) -> ObjectName {
         ObjectName { namespace: self.namespace.clone(), name: self.name.clone() }
     }
@@ -314,13 +312,11 @@ impl fmt::Display for Pod {
 
 impl Policy {
     /// Returns the policy's name.
-    #[must_use]
     pub fn object_name(&self) -> ObjectName {
         ObjectName::new(&self.namespace, &self.name)
     }
 
     /// Returns the rules for a direction. `None` if the policy does not apply to it.
-    #[must_use]
     pub fn rules(&self, direction: Direction) -> Option<&[Rule]> {
         match direction {
             Direction::Ingress => self.ingress.as_deref(),
@@ -340,7 +336,6 @@ impl fmt::Display for Policy {
 
 impl IpBlock {
     /// Returns whether the address belongs to the block. An unknown address belongs only to the block of all addresses.
-    #[must_use]
     pub fn contains(&self, address: Option<IpAddr>) -> bool {
         match address {
             Some(address) => {
@@ -366,7 +361,6 @@ impl ClusterState {
     }
 
     /// Returns the policies that apply to the pod in this direction, in the order in which they decide.
-    #[must_use]
     pub fn policies_of(&self, pod: &Pod, direction: Direction) -> Vec<&Policy> {
         let applies =
             |policy: &&Policy| policy.rules(direction).is_some() && self.selects(&policy.subject, pod);
@@ -393,7 +387,6 @@ impl ClusterState {
     }
 
     /// Returns the pod or node with this address. For other addresses, the endpoint has neither.
-    #[must_use]
     pub fn endpoint(&self, address: IpAddr) -> Endpoint<'_> {
         let pods = self.pods.values().filter(|pod| pod.is_selectable() && pod.addresses.contains(&address));
         let pod = pods.max_by_key(|pod| pod.rank()).map(Arc::as_ref);

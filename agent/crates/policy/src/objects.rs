@@ -93,7 +93,6 @@ impl From<&core::Node> for Node {
 impl Policy {
     /// Makes a policy of a NetworkPolicy. A rule that has a problem matches nothing. If the pod selector has one, the policy
     /// isolates all pods of its namespace.
-    #[must_use]
     pub fn from_network_policy(object: &NetworkPolicy) -> (Self, Vec<Problem>) {
         let metadata = &object.metadata;
         let namespace = metadata.namespace.clone().unwrap_or_else(|| "default".to_owned());

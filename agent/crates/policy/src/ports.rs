@@ -22,7 +22,6 @@ impl Protocol {
     pub const WITH_PORTS: [Self; 3] = [Self::Sctp, Self::Tcp, Self::Udp];
 
     /// Returns the protocol with this name in Kubernetes.
-    #[must_use]
     pub fn from_name(name: &str) -> Option<Self> {
         Self::WITH_PORTS.into_iter().find(|protocol| protocol.to_string() == name)
     }
@@ -66,7 +65,6 @@ impl Ports {
     }
 
     /// Returns whether the set has no ports.
-    #[must_use]
     pub fn is_empty(&self) -> bool {
         self.ranges.is_empty()
     }

@@ -114,7 +114,6 @@ pub struct Packet {
 
 impl Ruleset {
     /// Returns whether the chains of both ends allow the connection that this packet opens.
-    #[must_use]
     pub fn allows(&self, packet: &Packet) -> bool {
         let ends = [(&self.egress, packet.source), (&self.ingress, packet.destination)];
         let mut chains = ends.into_iter().filter_map(|(map, end)| map.get(&self.listed_as(end)?));

@@ -43,7 +43,6 @@ pub enum StoreOp {
 
 impl StoreOp {
     /// Returns whether this is a whole state of the allocator, which replaces the one before.
-    #[must_use]
     pub const fn is_ipam_state(&self) -> bool {
         matches!(self, Self::Ipam(weave_ipam::StoreOp::PutState(_)))
     }

@@ -32,7 +32,6 @@ pub struct NodeSnapshot {
 
 impl NodeSnapshot {
     /// Returns the forwarding table with the peers' ranges in both families.
-    #[must_use]
     pub fn dual_stack_table(&self) -> Arc<ForwardingTable> {
         let mut table = Arc::clone(&self.table);
         let Some(ipv6) = self.ipv6 else { return table };

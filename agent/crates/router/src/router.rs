@@ -333,7 +333,6 @@ impl Router {
     }
 
     /// Returns the time of the next [`Self::handle_timeout`], and its purpose.
-    #[must_use]
     pub fn poll_timeout(&self) -> Option<(Instant, &'static str)> {
         let probes = self.overlay.poll_timeout().map(|at| (at, "probe the paths to a peer"));
         let peers = self.next_publication().map(|at| (at, "publish changes of other peers"));

@@ -137,7 +137,6 @@ struct HeldPacket {
 
 impl Decapsulator {
     /// Creates a decapsulator without a held packet.
-    #[must_use]
     pub fn new(coalescing: Coalescing) -> Self {
         let zeros = |len| vec![0; len].into_boxed_slice();
         let (buffer, scratch) = (zeros(START + MAX_PACKET_LEN + MAX_BATCH_LEN), zeros(MAX_BATCH_LEN));

@@ -21,7 +21,6 @@ pub enum Ecn {
 impl Ecn {
     /// Returns the codepoint in a TOS or traffic class byte.
     #[inline]
-    #[must_use]
     pub const fn of(traffic_class: u8) -> Self {
         match traffic_class & 0b11 {
             0b00 => Self::NotEct,
@@ -34,7 +33,6 @@ impl Ecn {
     /// Returns the new codepoint of an inner packet with the codepoint `self`, by the table in RFC 6040 section 4.2.
     /// Returns `None` if the packet must be dropped.
     #[inline]
-    #[must_use]
     pub const fn decapsulated(self, outer: Self) -> Option<Self> {
         match (self, outer) {
             (Self::NotEct, Self::Ce) => None,

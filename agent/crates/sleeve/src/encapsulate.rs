@@ -169,7 +169,6 @@ impl Default for Encapsulator {
 
 impl Encapsulator {
     /// Creates an encapsulator without packets.
-    #[must_use]
     pub fn new() -> Self {
         let zeros = |len| vec![0; len].into_boxed_slice();
         let bundle = Bundle { bytes: zeros(usize::from(CHUNK_LEN_MASK)), ..Bundle::empty() };
@@ -189,7 +188,6 @@ impl Encapsulator {
     }
 
     /// Returns true if no packet waits to be sent.
-    #[must_use]
     pub const fn is_empty(&self) -> bool {
         self.complete == 0 && self.records == 0 && self.bundle.packets == 0
     }

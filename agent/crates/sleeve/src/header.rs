@@ -108,7 +108,6 @@ impl Header {
 
     /// Encodes the header.
     #[inline]
-    #[must_use]
     pub fn to_bytes(self) -> [u8; HEADER_LEN] {
         let [r0, r1, r2, r3] = self.receiver.to_be_bytes();
         let [_, c0, c1, c2, c3, c4, c5, c6] = self.counter.to_be_bytes();

@@ -111,28 +111,24 @@ impl InnerHeaders {
 
     /// Returns the packet's ECN codepoint.
     #[inline]
-    #[must_use]
     pub fn ecn(&self, packet: &[u8]) -> Ecn {
         Ecn::of(self.traffic_class(packet))
     }
 
     /// Returns the packet's IPv4 TOS or IPv6 traffic class byte: its DSCP and ECN codepoint.
     #[inline]
-    #[must_use]
     pub fn traffic_class(&self, packet: &[u8]) -> u8 {
         if self.v4 { packet[1] } else { (packet[0] << 4) | (packet[1] >> 4) }
     }
 
     /// Returns the packet's source address.
     #[inline]
-    #[must_use]
     pub fn source(&self, packet: &[u8]) -> IpAddr {
         self.address(packet, 0)
     }
 
     /// Returns the packet's destination address.
     #[inline]
-    #[must_use]
     pub fn destination(&self, packet: &[u8]) -> IpAddr {
         self.address(packet, 1)
     }

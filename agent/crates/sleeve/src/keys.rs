@@ -41,7 +41,6 @@ pub enum Suite {
 
 impl Suite {
     /// Returns the suites that this node offers to its peers, best first.
-    #[must_use]
     pub const fn offered(has_aes_instructions: bool) -> &'static [Self] {
         if has_aes_instructions {
             &[Self::Aes128Gcm, Self::Aes256Gcm, Self::ChaCha20Poly1305]
@@ -54,7 +53,6 @@ impl Suite {
     ///
     /// For each common suite, take the worse of its two ranks. The suite whose worse rank is best is selected. If two
     /// are equal, it is the one with the lower number.
-    #[must_use]
     pub fn agreed(mine: &[Self], theirs: &[Self]) -> Option<Self> {
         let rank = |offer: &[Self], suite: Self| offer.iter().position(|&offered| offered == suite);
         let worse_rank = |suite: Self| Some(rank(mine, suite)?.max(rank(theirs, suite)?));
@@ -63,7 +61,6 @@ impl Suite {
     }
 
     /// Returns the suite with this number on the wire.
-    #[must_use]
     pub const fn from_number(number: u8) -> Option<Self> {
         match number {
             1 => Some(Self::Aes128Gcm),
@@ -77,7 +74,6 @@ impl Suite {
     ///
     /// RFC 9001 allows 2^28 packets of at most 2^11 bytes for a key of AES-GCM (appendix B.1), and 2^23 packets of any
     /// size (section 6.6). This is half as many, because the peer may confirm the current epoch late.
-    #[must_use]
     pub const fn record_limit(self, record_len: usize) -> u64 {
         match self {
             Self::Aes128Gcm | Self::Aes256Gcm if record_len > 1 << 11 => 1 << 22,
@@ -137,7 +133,6 @@ impl Drop for ChainKey {
 impl ChainKey {
     /// Derives the first chain key for the records that `sender` sends, from the secret that the connection has
     /// exported.
-    #[must_use]
     pub fn first(exported: &[u8], sender: Role, suite: Suite) -> Self {
         let root = Salt::new(HKDF_SHA256, SALT).extract(exported);
         let secret = expand(&root, &[sender.label(), &[suite as u8]]);
@@ -145,20 +140,17 @@ impl ChainKey {
     }
 
     /// Derives the chain key of the next epoch.
-    #[must_use]
     pub fn next_epoch(&self) -> Self {
         let secret = expand(&self.prk(), &[b"next epoch"]);
         Self { secret, suite: self.suite, epoch: self.epoch + 1 }
     }
 
     /// Returns the epoch. The first one of a session is 0.
-    #[must_use]
     pub const fn epoch(&self) -> u64 {
         self.epoch
     }
 
     /// Derives the key of a queue. Both peers derive the same: one encrypts with it, the other decrypts.
-    #[must_use]
     pub fn queue_key(&self, queue: u8) -> QueueKey {
         let prk = self.prk();
         let mut bytes: [u8; SECRET_LEN] = expand(&prk, &[b"key", &[queue]]);

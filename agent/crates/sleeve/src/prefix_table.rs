@@ -30,7 +30,6 @@ impl<T> Default for PrefixTable<T> {
 
 impl<T: Copy + Eq> PrefixTable<T> {
     /// Creates the table. If a prefix occurs twice, the last owner is used.
-    #[must_use]
     pub fn new(prefixes: impl IntoIterator<Item = (Cidr, T)>) -> Self {
         let (v4, v6): (Vec<_>, Vec<_>) =
             prefixes.into_iter().partition(|(prefix, _)| prefix.first().is_ipv4());
@@ -45,7 +44,6 @@ impl<T: Copy + Eq> PrefixTable<T> {
 
     /// Returns the owner of an address.
     #[inline]
-    #[must_use]
     pub fn lookup(&self, addr: IpAddr) -> Option<T> {
         match addr {
             IpAddr::V4(v4) => find(&self.v4, u32::from(v4)),

@@ -50,7 +50,6 @@ pub struct RelayHeader {
 impl RelayHeader {
     /// Returns true if the datagram is a relay frame, and not a record.
     #[inline]
-    #[must_use]
     pub const fn is_relay_frame(datagram: &[u8]) -> bool {
         matches!(datagram.first(), Some(&FIRST))
     }
@@ -79,7 +78,6 @@ impl RelayHeader {
 
     /// Encodes the header.
     #[inline]
-    #[must_use]
     pub const fn to_bytes(self) -> [u8; RELAY_LEN] {
         let [r0, r1, r2, r3] = self.receiver.to_be_bytes();
         let [t0, t1, t2, t3, t4, t5] = self.to.mac();
@@ -90,7 +88,6 @@ impl RelayHeader {
 
     /// Returns true if a relay can forward both frames in one batch: they differ in the queue at most.
     #[inline]
-    #[must_use]
     pub fn has_same_next_hop(&self, other: &Self) -> bool {
         Self { queue: 0, ..*self } == Self { queue: 0, ..*other }
     }

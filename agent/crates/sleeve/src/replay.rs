@@ -29,7 +29,6 @@ impl Default for ReplayWindow {
 impl ReplayWindow {
     /// Returns true if the counter is not marked and not too old.
     #[inline]
-    #[must_use]
     pub const fn is_fresh(&self, counter: u64) -> bool {
         if counter >= self.next {
             return true;
@@ -54,7 +53,6 @@ impl ReplayWindow {
     }
 
     /// Returns the highest marked counter plus one, or 0 if none is marked.
-    #[must_use]
     pub const fn next_counter(&self) -> u64 {
         self.next
     }

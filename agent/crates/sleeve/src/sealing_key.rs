@@ -46,7 +46,6 @@ impl SealingKey {
     }
 
     /// Returns the number of reserved counters.
-    #[must_use]
     pub fn used(&self) -> u64 {
         self.next.load(Ordering::Relaxed)
     }

@@ -148,7 +148,6 @@ impl<'p> Segmenter<'p> {
     }
 
     /// Returns the number of all segments.
-    #[must_use]
     pub const fn segments(&self) -> usize {
         self.segments
     }

@@ -95,7 +95,6 @@ pub struct Session {
 impl Session {
     /// Creates the session of a connection. `exported` is the secret that both peers have exported from it, with at
     /// least 32 bytes.
-    #[must_use]
     pub fn new(config: SessionConfig, exported: &[u8], now: Instant) -> Self {
         let sending = ChainKey::first(exported, config.role, config.suite);
         let receiving = ChainKey::first(exported, config.role.other(), config.suite);
@@ -155,13 +154,11 @@ impl Session {
     }
 
     /// Returns the epoch of the records that this peer sends.
-    #[must_use]
     pub const fn sending_epoch(&self) -> u64 {
         self.sending.epoch()
     }
 
     /// Returns the low byte of the newest received epoch: the field `confirmed` of the records that this peer sends.
-    #[must_use]
     pub const fn opened_epoch(&self) -> u8 {
         low_byte(self.expected.epoch()).wrapping_sub(1)
     }

@@ -75,7 +75,6 @@ impl VnetHeader {
 
     /// Encodes the header.
     #[inline]
-    #[must_use]
     pub const fn to_bytes(self) -> [u8; VNET_LEN] {
         let [h0, h1] = self.header_len.to_ne_bytes();
         let [g0, g1] = self.gso_size.to_ne_bytes();

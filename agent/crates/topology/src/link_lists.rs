@@ -30,7 +30,6 @@ impl LinkLists {
     }
 
     /// Returns whether the last update has left outdated lists.
-    #[must_use]
     pub const fn is_outdated(&self) -> bool {
         self.outdated > 0
     }

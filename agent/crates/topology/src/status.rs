@@ -28,13 +28,11 @@ impl Topology {
     }
 
     /// Returns this peer's advertisement.
-    #[must_use]
     pub const fn own_advertisement(&self) -> &Advertisement {
         self.own.advertisement()
     }
 
     /// Returns a peer of the mesh, or this one.
-    #[must_use]
     pub fn peer(&self, name: PeerName) -> Option<PeerView<'_>> {
         if name == self.me() {
             return Some(self.view_of(self.own.advertisement()));
@@ -48,43 +46,36 @@ impl Topology {
     }
 
     /// Returns what is stored about a peer.
-    #[must_use]
     pub fn known_peer(&self, name: PeerName) -> Option<&SavedPeer> {
         self.peers.saved.get(name)
     }
 
     /// Returns whether links lead to a peer, directly or through other peers.
-    #[must_use]
     pub fn is_reachable(&self, peer: PeerName) -> bool {
         peer == self.me() || self.links.to(peer).is_some() || self.peers.is_reachable(peer)
     }
 
     /// Returns the link in use with a neighbour, and the neighbour's address.
-    #[must_use]
     pub fn link_to(&self, peer: PeerName) -> Option<(LinkId, SocketAddr)> {
         self.links.to(peer).map(|link| (link.id, link.addr))
     }
 
     /// Returns the number of peers with a link, including links that the other end has not accepted yet.
-    #[must_use]
     pub fn neighbours(&self) -> usize {
         self.links.count()
     }
 
     /// Returns the peer at the other end of a link.
-    #[must_use]
     pub fn peer_of(&self, link: LinkId) -> Option<PeerName> {
         self.links.by_id(link).map(Link::peer)
     }
 
     /// Returns the neighbour through which messages to a peer are sent. This is the peer itself if it is a neighbour.
-    #[must_use]
     pub fn next_hop(&self, peer: PeerName) -> Option<PeerName> {
         self.link_towards(peer).map(Link::peer)
     }
 
     /// Returns the neighbours that may relay packets to a peer: those with a link to it, or else the next hop.
-    #[must_use]
     pub fn relays(&self, peer: PeerName) -> Vec<PeerName> {
         let mut relays = self.snapshot.graph.relays(self.me(), peer);
         if relays.is_empty() {
@@ -94,26 +85,22 @@ impl Topology {
     }
 
     /// Returns whether the mesh is too large for links between all peers.
-    #[must_use]
     pub const fn is_large(&self) -> bool {
         self.connector.sparse.is_large()
     }
 
     /// Returns the number of the targets' addresses in a large mesh, and 0 in a small one.
-    #[must_use]
     pub const fn expected_peers(&self) -> usize {
         if self.is_large() { self.connector.sparse.targets } else { 0 }
     }
 
     /// Returns whether a peer is *distant*: the mesh is large, and the peer has no link with this one, because it needs none
     /// while VXLAN works.
-    #[must_use]
     pub fn is_distant(&self, peer: &SavedPeer) -> bool {
         self.connector.sparse.includes(peer.features) && self.links.to(peer.name).is_none()
     }
 
     /// Returns the peers of the last [`Self::set_needed_links`].
-    #[must_use]
     pub const fn needed_links(&self) -> &BTreeSet<PeerName> {
         &self.connector.sparse.needed
     }
@@ -124,26 +111,22 @@ impl Topology {
     }
 
     /// Returns the operator's targets.
-    #[must_use]
     pub fn targets(&self) -> Vec<Target> {
         self.connector.resolver.targets()
     }
 
     /// Returns a text for the operator if another running agent has this peer's identity. Then this peer must not give out
     /// addresses.
-    #[must_use]
     pub fn duplicate_identity(&self, now: Instant) -> Option<&str> {
         self.own.duplicate_holder(now)
     }
 
     /// Returns the hello for new connections, without the nonce.
-    #[must_use]
     pub const fn hello(&self) -> &Hello {
         &self.hello
     }
 
     /// Returns the links, the attempts to connect, and the refused inbound connections.
-    #[must_use]
     pub fn connections(&self, now: Instant) -> Vec<ConnectionStatus> {
         let mut connections: Vec<ConnectionStatus> = self.links.in_use().map(established).collect();
         connections.extend(self.links.pending().map(|link| ConnectionStatus {
@@ -167,7 +150,6 @@ impl Topology {
     }
 
     /// Returns the error of the last lookup of a target's name. `None` if it succeeded.
-    #[must_use]
     pub fn lookup_error(&self, target: &Target) -> Option<&str> {
         self.connector.resolver.errors().find(|(other, ..)| *other == target).map(|(_, error, _)| error)
     }
@@ -176,7 +158,6 @@ impl Topology {
     /// them.
     ///
     /// [`LinkLists`]: crate::LinkLists
-    #[must_use]
     pub fn peers_status(&self) -> Vec<PeerStatus> {
         let status = |PeerView { advertisement, reachable }: PeerView<'_>| PeerStatus {
             name: advertisement.name,
@@ -194,7 +175,6 @@ impl Topology {
     }
 
     /// Returns the links in a peer's advertisement.
-    #[must_use]
     pub fn links_of(&self, peer: PeerName) -> Vec<PeerLinkStatus> {
         // A search for each link would take too long if a member reports a million.
         let mut established = SortedNames::new(self.snapshot.graph.neighbours(peer));

@@ -42,7 +42,6 @@ pub enum TargetError {
 
 impl Target {
     /// Returns the address, with `port` if the target has none. Returns `None` if the target is a name.
-    #[must_use]
     pub fn literal(&self, port: u16) -> Option<SocketAddr> {
         match &self.host {
             Host::Ip(ip) => Some(SocketAddr::new(*ip, self.port.unwrap_or(port))),
@@ -51,7 +50,6 @@ impl Target {
     }
 
     /// Returns the name to resolve. `None` if the target is an address.
-    #[must_use]
     pub fn name(&self) -> Option<&str> {
         match &self.host {
             Host::Ip(_) => None,
@@ -60,7 +58,6 @@ impl Target {
     }
 
     /// Returns the port, if the target has one.
-    #[must_use]
     pub const fn port(&self) -> Option<u16> {
         self.port
     }

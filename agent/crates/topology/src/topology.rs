@@ -83,7 +83,6 @@ struct PendingWork {
 
 impl Topology {
     /// Starts without links, and dials the targets. `seed` must differ between starts.
-    #[must_use]
     pub fn new(config: Config, seed: u64, now: Instant) -> Self {
         let mut rng = StdRng::seed_from_u64(seed);
         let (lowest, highest) = config.wire;
@@ -133,7 +132,6 @@ impl Topology {
     }
 
     /// Returns when to call [`Self::handle_timeout`], and the reason.
-    #[must_use]
     pub fn poll_timeout(&self) -> Option<(Instant, &'static str)> {
         let last_persisted = self.deferred.last_persisted.filter(|_| self.peers.saved.has_unsaved());
         let timers = [

@@ -73,25 +73,21 @@ impl Identity {
     }
 
     /// Returns the public key.
-    #[must_use]
     pub const fn key(&self) -> PeerKey {
         self.key
     }
 
     /// Returns the name, which is derived from the key.
-    #[must_use]
     pub fn name(&self) -> PeerName {
         name_of(&self.key)
     }
 
     /// Returns the UID, which increases at each start.
-    #[must_use]
     pub const fn uid(&self) -> PeerUid {
         self.uid
     }
 
     /// Returns the secret that the key pair is derived from. Only the store may have a copy.
-    #[must_use]
     pub const fn seed(&self) -> &[u8; 32] {
         &self.seed
     }
@@ -102,7 +98,6 @@ impl Identity {
     }
 
     /// Returns a secret for one purpose. It is the same at each start, and does not reveal the key.
-    #[must_use]
     pub fn derived(&self, purpose: &str) -> [u8; 32] {
         sha256(&[b"weave derived secret\0", purpose.as_bytes(), b"\0", &self.seed])
     }
@@ -137,7 +132,6 @@ impl fmt::Debug for Identity {
 }
 
 /// Returns the name of the peer with this key.
-#[must_use]
 pub fn name_of(key: &PeerKey) -> PeerName {
     PeerName::from_digest(&sha256(&[&key.0]))
 }
@@ -153,13 +147,11 @@ pub struct Machine {
 
 impl Machine {
     /// Reads the numbers of this machine.
-    #[must_use]
     pub fn this() -> Self {
         Self::at(Path::new(PRODUCT_UUID), Path::new(MACHINE_ID))
     }
 
     /// Returns the machine that the operator identifies by a text (`--machine-id`).
-    #[must_use]
     pub fn named(text: &str) -> Self {
         Self { product: fingerprint(text), installation: fingerprint(text) }
     }
@@ -170,13 +162,11 @@ impl Machine {
     }
 
     /// Returns true if both numbers are missing. Then a copy of the store cannot be detected.
-    #[must_use]
     pub const fn is_unknown(&self) -> bool {
         self.product.is_none() && self.installation.is_none()
     }
 
     /// Returns true if both may be the same machine: each part is equal, or is missing in one of them.
-    #[must_use]
     pub fn may_be(&self, other: &Self) -> bool {
         let same =
             |mine: &Option<String>, its: &Option<String>| mine.is_none() || its.is_none() || mine == its;

@@ -16,13 +16,11 @@ pub struct Notes {
 
 impl Notes {
     /// Subscribes to all warnings.
-    #[must_use]
     pub fn subscribe(&self) -> watch::Receiver<BTreeMap<Topic, String>> {
         self.notes.subscribe()
     }
 
     /// Returns whether a topic has a warning.
-    #[must_use]
     pub fn has(&self, topic: Topic) -> bool {
         self.notes.borrow().contains_key(&topic)
     }

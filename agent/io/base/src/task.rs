@@ -31,7 +31,6 @@ impl Task {
     }
 
     /// Returns whether the task has ended.
-    #[must_use]
     pub fn is_finished(&self) -> bool {
         self.handle.is_finished()
     }
@@ -52,7 +51,6 @@ pub struct TaskGroup<T> {
 
 impl<T: Send + 'static> TaskGroup<T> {
     /// Creates an empty group. Its tasks will have this name.
-    #[must_use]
     pub fn new(name: &'static str) -> Self {
         Self { name, tasks: JoinSet::new() }
     }
@@ -63,13 +61,11 @@ impl<T: Send + 'static> TaskGroup<T> {
     }
 
     /// Returns the number of tasks whose result [`next`](Self::next) has not returned.
-    #[must_use]
     pub fn len(&self) -> usize {
         self.tasks.len()
     }
 
     /// Returns whether there is no such task.
-    #[must_use]
     pub fn is_empty(&self) -> bool {
         self.tasks.is_empty()
     }

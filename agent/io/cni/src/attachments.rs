@@ -102,7 +102,6 @@ impl AttachmentFiles {
 
 /// Returns the ports of pods whose address another IPAM plugin assigned. The node's desired state needs them in
 /// addition to those in the store.
-#[must_use]
 pub fn external_ports(data_dir: &Path) -> Vec<PodPort> {
     AttachmentFiles::new(data_dir).list().into_iter().filter_map(|attachment| attachment.port).collect()
 }

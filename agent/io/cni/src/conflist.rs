@@ -158,7 +158,6 @@ fn installed_plugins(bin_dir: &Path) -> impl Iterator<Item = StandardPlugin> {
 }
 
 /// Returns the standard plugins that the configuration must leave out.
-#[must_use]
 pub fn missing_chained_plugins(bin_dir: &Path) -> Vec<(StandardPlugin, MissingPlugin)> {
     let missing = |plugin: StandardPlugin| {
         Some((plugin, MissingPlugin::find(bin_dir, plugin.name(), plugin.consequence())?))
@@ -168,7 +167,6 @@ pub fn missing_chained_plugins(bin_dir: &Path) -> Vec<(StandardPlugin, MissingPl
 
 /// Returns the installed standard plugins, and the missing ones. The configuration must name only installed plugins, or
 /// the runtime refuses it.
-#[must_use]
 pub fn find_standard_plugins(bin_dir: &Path) -> (Vec<ChainedPlugin>, Vec<MissingPlugin>) {
     let chained = installed_plugins(bin_dir).map(|plugin| ChainedPlugin {
         plugin,
@@ -213,7 +211,6 @@ fn versions(plugin: &Path) -> io::Result<Vec<String>> {
 
 impl Conflist {
     /// Returns the JSON document, without keys that have their default value.
-    #[must_use]
     pub fn render(&self) -> Value {
         let mut shim = json!({ "type": self.paths.names.plugin, "hairpinMode": true });
         if self.paths.run_dir != Path::new(RUN_DIR) {
@@ -235,7 +232,6 @@ impl Conflist {
 
     /// Returns true if `found` differs from this configuration only in the standard plugins. Then `weave setup-cni` wrote
     /// it earlier, when a different set of plugins was installed.
-    #[must_use]
     pub fn is_earlier(&self, found: &Value) -> bool {
         use StandardPlugin::{Bandwidth, Portmap};
         let chains: [&[StandardPlugin]; 4] = [&[Portmap, Bandwidth], &[Portmap], &[Bandwidth], &[]];
@@ -309,7 +305,6 @@ fn read(path: &Path) -> Option<Value> {
 }
 
 /// Returns the file with the configuration. A node that has switched from another network keeps [`EARLY_FILE`].
-#[must_use]
 pub fn path(names: &Names, conf_dir: &Path) -> PathBuf {
     let early = conf_dir.join(EARLY_FILE);
     if names.are_second() || early.exists() { early } else { conf_dir.join(FILE) }
@@ -336,7 +331,6 @@ pub struct Hidden(PathBuf, PathBuf);
 
 /// Returns the configuration that the container runtime uses instead of weave's. `None` if it uses weave's, or if
 /// `conf_dir` does not have weave's.
-#[must_use]
 pub fn hidden_by(names: &Names, conf_dir: &Path) -> Option<Hidden> {
     let (files, ours) = (networks(conf_dir), path(names, conf_dir));
     let first = files.first()?.clone();
@@ -344,7 +338,6 @@ pub fn hidden_by(names: &Names, conf_dir: &Path) -> Option<Hidden> {
 }
 
 /// Returns the network configurations in the order in which a container runtime prefers them.
-#[must_use]
 pub fn networks(conf_dir: &Path) -> Vec<PathBuf> {
     let files =
         std::fs::read_dir(conf_dir).into_iter().flatten().filter_map(|entry| Some(entry.ok()?.path()));
@@ -357,7 +350,6 @@ pub fn networks(conf_dir: &Path) -> Vec<PathBuf> {
 }
 
 /// Returns true if the file is a network configuration with the shim.
-#[must_use]
 pub fn uses_shim(names: &Names, path: &Path) -> bool {
     let Some(found) = read(path) else { return false };
     let uses = |plugin: &Value| plugin["type"] == names.plugin;
@@ -365,7 +357,6 @@ pub fn uses_shim(names: &Names, path: &Path) -> bool {
 }
 
 /// Returns the plugin `loopback` in `bin_dir` if it is a copy of the installed shim.
-#[must_use]
 pub fn own_loopback(names: &Names, bin_dir: &Path) -> Option<PathBuf> {
     let (loopback, shim) = (bin_dir.join(LOOPBACK), bin_dir.join(names.plugin));
     let is_copy = !loopback.is_symlink() && std::fs::read(&loopback).ok()? == std::fs::read(shim).ok()?;

@@ -66,7 +66,6 @@ const NO_IPV6: &str = "the pod can have no IPv6 address, and --ipv6-only is set"
 pub const ATTACHED_INTERFACE: &str = "ethwe";
 
 /// Returns whether `weave attach` has created an interface. Further addresses of a container have `ethwe1`, `ethwe2`, ….
-#[must_use]
 pub fn is_attached_interface(name: &str) -> bool {
     name.strip_prefix(ATTACHED_INTERFACE)
         .is_some_and(|number| number.bytes().all(|byte| byte.is_ascii_digit()))
@@ -218,7 +217,6 @@ pub struct Cni<A, P> {
 
 impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
     /// Creates the service. [`server::Server`] accepts requests for it.
-    #[must_use]
     pub fn new(addresses: A, ports: P, paths: Paths) -> Self {
         let boot = std::fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap_or_default();
         Self {

@@ -56,7 +56,6 @@ pub struct NameRegistry {
 
 impl NameRegistry {
     /// Reads the names of the last run. A file that cannot be read is renamed, and the status says so.
-    #[must_use]
     pub fn open(data_dir: &Path, domain: Domain, notes: Notes) -> Self {
         let path = data_dir.join(FILE);
         let names = read(&path).unwrap_or_else(|error| {
@@ -173,7 +172,6 @@ impl NameRegistry {
     }
 
     /// Returns the interfaces that have names.
-    #[must_use]
     pub fn containers(&self) -> BTreeSet<AttachmentKey> {
         self.names.borrow().iter().filter_map(|one| one.attachment.clone()).collect()
     }
@@ -201,7 +199,6 @@ impl NameRegistry {
     }
 
     /// Returns the addresses to which the names of a container's interface lead.
-    #[must_use]
     pub fn addresses_of(&self, attachment: &AttachmentKey) -> BTreeSet<IpAddr> {
         let names = self.names.borrow();
         names
@@ -229,7 +226,6 @@ impl NameRegistry {
     }
 
     /// Returns the names for this peer's listing.
-    #[must_use]
     pub fn entries(&self) -> Vec<NameEntry> {
         let entry = |Registration { name, address, attachment, container }: &Registration| {
             let id = container.as_ref().or_else(|| Some(&attachment.as_ref()?.container));
@@ -240,7 +236,6 @@ impl NameRegistry {
     }
 
     /// Returns a receiver that reports each later change.
-    #[must_use]
     pub fn subscribe(&self) -> watch::Receiver<impl Send + Sync + use<>> {
         self.names.subscribe()
     }

@@ -85,7 +85,6 @@ pub struct Server {
 
 impl Server {
     /// Creates a server that forwards queries to the resolvers in the file `resolv_conf`.
-    #[must_use]
     pub fn new(
         zone: Zone,
         resolv_conf: PathBuf,
@@ -110,13 +109,11 @@ impl Server {
     }
 
     /// Returns where the server listens.
-    #[must_use]
     pub fn address(&self) -> Option<IpAddr> {
         *self.address.borrow()
     }
 
     /// Returns the peers whose names are served: the reachable ones, and those that `liveness.rs` still keeps.
-    #[must_use]
     pub fn live_peers(&self) -> Vec<ListedPeer> {
         let directory = self.directory.borrow();
         live_peers(&directory, &self.replies.borrow(), Instant::now()).into_iter().cloned().collect()

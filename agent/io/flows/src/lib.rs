@@ -70,7 +70,6 @@ pub struct FlowCache {
 
 impl FlowCache {
     /// Returns a cache that the operator has switched off.
-    #[must_use]
     pub fn off() -> Self {
         let (published, changes) = watch::channel(Published::default());
         Self { published, changes, thread: None }
@@ -109,13 +108,11 @@ impl FlowCache {
     }
 
     /// Returns the status. Its counters are up to a second old.
-    #[must_use]
     pub fn status(&self) -> FlowCacheStatus {
         self.changes.borrow().status.clone()
     }
 
     /// Returns a warning if encrypted tunnels lack their program.
-    #[must_use]
     pub fn warning(&self) -> Option<String> {
         self.changes.borrow().warning.clone()
     }
@@ -141,7 +138,6 @@ impl FlowCache {
 }
 
 /// Returns whether the agent has the right to load programs.
-#[must_use]
 pub fn is_permitted() -> bool {
     capabilities(None).is_ok_and(|it| it.effective.intersects(CapabilitySet::BPF | CapabilitySet::SYS_ADMIN))
 }

@@ -18,13 +18,11 @@ pub const MULTICAST_VXLAN: &str = "weave-mc";
 pub const TUN: &str = "weave-tun";
 
 /// Returns the agent's devices that have routes: the bridge, and the tunnel devices.
-#[must_use]
 pub const fn routed_devices(names: &Names) -> [&'static str; 4] {
     [names.bridge, VXLAN, VXLAN6, TUN]
 }
 
 /// Returns whether a device is one of the [`routed_devices`], or a port of the bridge.
-#[must_use]
 pub fn is_own_device(names: &Names, device: &str) -> bool {
     routed_devices(names).contains(&device) || names.is_port(device)
 }
@@ -83,7 +81,6 @@ pub const PROBE_ETHERTYPE: u16 = 0x88b5;
 /// Returns the MAC address to which probes for a peer are sent: the peer's own without the bit "locally administered".
 /// All peers' names have this bit, so no peer has this address. Probes thus use their own FDB entry. So the time
 /// when the peer's main entry was last used shows whether pods send packets to the peer.
-#[must_use]
 pub const fn probe_mac(peer: weave_proto::PeerName) -> Mac {
     let mut mac = peer.mac();
     mac[0] ^= 0x02;

@@ -293,7 +293,6 @@ pub fn split(mut datagram: &[u8], on_message: &mut impl FnMut(Header, &[u8])) {
 }
 
 /// Returns the value of the attribute with this type.
-#[must_use]
 pub fn attribute(list: &[u8], wanted: u16) -> Option<&[u8]> {
     let mut found = None;
     attributes(list, |kind, value| {

@@ -108,7 +108,6 @@ impl Steering {
 
 impl Tun {
     /// Returns the handle for a program that chooses the queues. `None` if there is only one, or no file descriptor is free.
-    #[must_use]
     pub fn steering(&self) -> Option<Steering> {
         let queues = u8::try_from(self.queues.len()).ok()?;
         Some(Steering { queue: self.queues.get(1)?.file.try_clone().ok()?, queues })

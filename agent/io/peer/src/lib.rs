@@ -102,7 +102,6 @@ pub struct LinkKeys {
 impl LinkKeys {
     /// Returns a secret that only the two ends of a link know. Each context gives another one. Returns `None` if the
     /// link is gone.
-    #[must_use]
     pub fn export(&self, link: LinkId, context: &[u8]) -> Option<[u8; 32]> {
         lock(&self.shared.links).get(&link)?.export(context)
     }
@@ -183,13 +182,11 @@ impl PeerNet {
     }
 
     /// Returns the source of the data plane's secrets.
-    #[must_use]
     pub fn keys(&self) -> LinkKeys {
         LinkKeys { shared: Arc::clone(&self.handle.shared) }
     }
 
     /// Returns the TLS settings for peers without a link. They follow changes of the secrets.
-    #[must_use]
     pub fn mesh_trust(&self) -> MeshTrust {
         MeshTrust::new(self.handle.trust.subscribe())
     }
@@ -200,7 +197,6 @@ impl PeerNet {
     }
 
     /// Returns the dialer of connections for pods' packets.
-    #[must_use]
     pub fn data_dialer(&self) -> DataDialer {
         DataDialer { commands: self.handle.commands.clone() }
     }
@@ -214,7 +210,6 @@ impl PeerNet {
     }
 
     /// Returns true if the link is up.
-    #[must_use]
     pub fn has(&self, link: LinkId) -> bool {
         lock(&self.handle.shared.links).contains_key(&link)
     }

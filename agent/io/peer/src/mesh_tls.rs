@@ -126,7 +126,6 @@ impl MeshTrust {
     }
 
     /// Returns true if one of the current secrets has signed the certificate.
-    #[must_use]
     pub fn is_trusted(&self, certificate: &PeerCertificate) -> bool {
         self.trust.borrow().is_trusted(&certificate.0)
     }
@@ -207,14 +206,12 @@ impl MeshTls {
     }
 
     /// Returns this end's offer.
-    #[must_use]
     pub const fn own(&self) -> &MeshOffer {
         &self.own
     }
 
     /// Ends the handshake. `offer` is the result of [`read_flight`](Self::read_flight). Returns `None` if the other end's
     /// certificate has no Ed25519 key.
-    #[must_use]
     pub fn finish(self, offer: MeshOffer) -> Option<VerifiedPeer> {
         let certificate = self.tls.peer_certificates()?.first()?.clone().into_owned();
         let key = tls::key_of(&certificate)?;
@@ -224,7 +221,6 @@ impl MeshTls {
 
 impl VerifiedPeer {
     /// Returns a secret that only the two ends know. Each context gives another one.
-    #[must_use]
     pub fn export(&self, context: &[u8]) -> Option<[u8; 32]> {
         self.tls.export_keying_material([0; 32], EXPORT_LABEL, Some(context)).ok()
     }

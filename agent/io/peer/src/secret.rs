@@ -160,32 +160,27 @@ impl Secrets {
     }
 
     /// Returns the well-known secret of a mesh without a secret.
-    #[must_use]
     pub fn public() -> Self {
         let texts = vec![PUBLIC_SECRET.to_owned()];
         Self { texts, origin: "no secret".to_owned(), public: true, has_marked_comment: false }
     }
 
     /// Returns true if this is the well-known secret.
-    #[must_use]
     pub const fn is_public(&self) -> bool {
         self.public
     }
 
     /// Returns true if both have a secret in common.
-    #[must_use]
     pub fn overlaps(&self, other: &Self) -> bool {
         self.texts.iter().any(|text| other.texts.iter().any(|other| trim(other) == trim(text)))
     }
 
     /// Returns the secrets in the format of the file.
-    #[must_use]
     pub fn to_lines(&self) -> String {
         self.texts.iter().flat_map(|text| [text, "\n"]).collect()
     }
 
     /// Returns a warning for each weak secret and each harmful byte order mark, without the secret itself.
-    #[must_use]
     pub fn warnings(&self) -> Vec<String> {
         if self.public {
             return vec![

@@ -72,7 +72,6 @@ pub enum TokenError {
 
 impl JoinToken {
     /// Returns whether a text contains a token, also a damaged one. Such a text must not be printed.
-    #[must_use]
     pub fn is_in(text: &str) -> bool {
         let is_long = |rest: &str| {
             rest.chars().take_while(|&it| it != '/').filter(|&it| is_base64url(it)).count() >= MIN_LEN

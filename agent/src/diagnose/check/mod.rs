@@ -73,7 +73,6 @@ impl Target {
 
 impl Checker {
     /// Creates the checker. It does nothing until a query arrives.
-    #[must_use]
     pub(crate) fn new(names: &'static Names, status: StatusReceiver, event_loop: EventLoopHandle) -> Self {
         Self {
             names,

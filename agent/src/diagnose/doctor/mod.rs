@@ -187,7 +187,6 @@ fn or_ok(faults: Vec<Finding>, check: &'static str, text: impl Into<String>) -> 
 }
 
 /// Runs all checks. A fault that two of them find is listed once.
-#[must_use]
 pub(crate) fn examine(node: &Node) -> Vec<Finding> {
     let checks = [
         kernel::version,

@@ -79,7 +79,6 @@ enum Sender {
 
 impl Tracer {
     /// Creates the tracer. It does nothing until a query arrives.
-    #[must_use]
     pub(crate) fn new(status: StatusReceiver, node: NodeNetwork) -> Self {
         Self {
             status,

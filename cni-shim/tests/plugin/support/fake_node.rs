@@ -23,7 +23,6 @@ struct AllocatorState {
 
 impl FakeAllocator {
     /// Creates an allocator whose first address is `first`.
-    #[must_use]
     pub(crate) fn starting_at(first: IpAddr) -> Self {
         let allocations = BTreeMap::new();
         Self(Mutex::new(AllocatorState { next: first, generation: 0, allocations, error: None }))
@@ -35,7 +34,6 @@ impl FakeAllocator {
     }
 
     /// Returns all allocations.
-    #[must_use]
     pub(crate) fn allocations(&self) -> Vec<Allocation> {
         self.state().allocations.values().cloned().collect()
     }
@@ -112,7 +110,6 @@ struct PortState {
 
 impl FakePorts {
     /// Creates a port manager with this bridge, or the reason why there is none.
-    #[must_use]
     pub(crate) fn new(bridge: Result<BridgeInfo, String>) -> Self {
         let (attached, without_guard) = (BTreeMap::new(), BTreeSet::new());
         let state = Mutex::new(PortState { bridge, attached, without_guard, error: None });
@@ -135,7 +132,6 @@ impl FakePorts {
     }
 
     /// Returns the attached ports by the name of the link on the node.
-    #[must_use]
     pub(crate) fn attached(&self) -> BTreeMap<String, PodPort> {
         self.state().attached.clone()
     }

@@ -36,7 +36,6 @@ impl TunnelStatus {
     pub const RELAY_NO_ROUTE: &str = "relay without a route";
 
     /// Returns the drops for JSON and metrics. They also have [`Self::RELAY_NO_ROUTE`] under its name in an earlier release.
-    #[must_use]
     pub fn drops_with_former_names(&self) -> BTreeMap<String, u64> {
         let former =
             self.drops.get(Self::RELAY_NO_ROUTE).map(|&count| ("relay without a way".to_owned(), count));

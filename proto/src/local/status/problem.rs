@@ -33,7 +33,6 @@ pub enum Severity {
 
 impl Severity {
     /// Returns the severity as in the JSON document.
-    #[must_use]
     pub const fn name(self) -> &'static str {
         match self {
             Self::Error => "error",
@@ -88,7 +87,6 @@ impl ProblemKind {
     ];
 
     /// Returns the kind as in the JSON document.
-    #[must_use]
     pub const fn name(self) -> &'static str {
         match self {
             Self::NotReady => "not_ready",
@@ -106,7 +104,6 @@ impl ProblemKind {
     }
 
     /// Returns how bad problems of this kind are.
-    #[must_use]
     pub const fn severity(self) -> Severity {
         match self {
             Self::NotReady | Self::NodeNotConfigured | Self::LostContainers | Self::NoPath => Severity::Error,

@@ -9,7 +9,6 @@ use super::{MASQUERADE_MARK, Service};
 use crate::ns::Netns;
 
 /// Returns the node port of a variant of the Service whose `externalTrafficPolicy` is `Local`.
-#[must_use]
 pub const fn local_port(service: &Service) -> u16 {
     service.node_port + 100
 }

@@ -43,7 +43,6 @@ pub(crate) struct SandboxSpec {
 
 impl SandboxSpec {
     /// A sandbox for a pod of this name.
-    #[must_use]
     pub(crate) fn new(name: &str) -> Self {
         Self { name: name.to_owned(), ..Self::default() }
     }
@@ -140,7 +139,6 @@ impl Containerd {
     }
 
     /// Returns whether containerd has a status for the sandbox.
-    #[must_use]
     pub(crate) fn knows(&self, sandbox: &Sandbox) -> bool {
         self.socket.status(&sandbox.id).is_ok()
     }
@@ -173,19 +171,16 @@ pub(crate) struct Sandbox {
 
 impl Sandbox {
     /// Returns the sandbox's id, which is also CNI's container id.
-    #[must_use]
     pub(crate) fn id(&self) -> &str {
         &self.id
     }
 
     /// Returns the address that containerd reports.
-    #[must_use]
     pub(crate) const fn address(&self) -> Ipv4Addr {
         self.address
     }
 
     /// Returns the network namespace.
-    #[must_use]
     pub(crate) const fn ns(&self) -> &Netns {
         &self.namespace
     }
@@ -196,7 +191,6 @@ impl Sandbox {
     }
 
     /// Returns the sandbox's address with [`PORT`].
-    #[must_use]
     pub(crate) fn service(&self) -> SocketAddr {
         SocketAddr::from((self.address, PORT))
     }

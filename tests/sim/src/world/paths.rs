@@ -64,7 +64,6 @@ impl World {
     }
 
     /// Returns whether a node has keys for a distant peer that needs encryption. They stay valid if the peer's timer ends first.
-    #[must_use]
     pub fn has_session_on_demand(&self, at: NodeIndex, to: NodeIndex) -> bool {
         let peer = self.name_of(to);
         self.machines[at].agent.as_ref().is_some_and(|agent| {
@@ -80,14 +79,12 @@ impl World {
     }
 
     /// Returns the number of peers whose pods a node has routes to.
-    #[must_use]
     pub fn routes(&self, at: NodeIndex) -> usize {
         let snapshot = self.machines[at].agent.as_ref().and_then(|agent| agent.snapshot.as_ref());
         snapshot.map_or(0, |snapshot| snapshot.table.routes.len())
     }
 
     /// Returns the path that a node uses for packets to another node's pods.
-    #[must_use]
     pub fn path(&self, from: NodeIndex, to: NodeIndex) -> Option<Path> {
         let peer = self.name_of(to);
         let snapshot = self.machines[from].agent.as_ref()?.snapshot.as_ref()?;
@@ -95,13 +92,11 @@ impl World {
     }
 
     /// Returns the nodes that such a packet passes. `None` if it is lost.
-    #[must_use]
     pub fn trace(&self, from: NodeIndex, to: NodeIndex) -> Option<Vec<NodeIndex>> {
         self.trace_path(from, to, self.path(from, to)?)
     }
 
     /// Returns whether the tables of relays lead such a packet to a node that it has passed.
-    #[must_use]
     pub fn has_loop(&self, from: NodeIndex, to: NodeIndex) -> bool {
         let relay = |path: Path| match path.via {
             Via::Direct => None,
@@ -119,7 +114,6 @@ impl World {
     }
 
     /// Returns the last published peers without a link.
-    #[must_use]
     pub fn unlinked(&self, at: NodeIndex) -> Vec<NodeIndex> {
         let agent = self.machines[at].agent.as_ref();
         let names = agent.into_iter().flat_map(|agent| &agent.unlinked);

@@ -194,7 +194,6 @@ impl World {
     }
 
     /// Returns an announcement of any pods for one receiver, with the signature of `src`.
-    #[must_use]
     pub fn announcement(&self, src: NodeIndex, to: NodeIndex, pods: Vec<PodAddress>) -> PodAnnouncement {
         let (src, number) = (self.name_of(src), (PeerUid(u64::MAX), 1));
         let signature =

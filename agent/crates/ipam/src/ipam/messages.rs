@@ -58,7 +58,6 @@ impl Ipam {
 
     /// Returns what a peer with the `earlier` state lacks, for its [`handle_donations`](Self::handle_donations). `None` if it
     /// needs the whole state.
-    #[must_use]
     pub fn donations_since(&self, earlier: &IpamState) -> Option<Vec<Donation>> {
         self.founded()?.donations_since(&earlier.phase)
     }

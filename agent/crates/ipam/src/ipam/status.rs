@@ -16,7 +16,6 @@ use crate::universe::Universe;
 
 impl Ipam {
     /// Returns the content of `weave status ipam`, without nicknames, which this crate does not know.
-    #[must_use]
     pub fn status(&self, now: Instant) -> IpamStatus {
         let not_ready = self.not_ready_reason();
         let spans = self.founded().into_iter().flat_map(|founded| founded.ring.spans());
@@ -44,7 +43,6 @@ impl Ipam {
     }
 
     /// Returns what a [`Reclaimer`](crate::reclaim::Reclaimer) needs to know.
-    #[must_use]
     pub fn ring_snapshot(&self) -> RingSnapshot {
         let Some(founded) = self.founded() else { return RingSnapshot::default() };
         RingSnapshot {
@@ -57,13 +55,11 @@ impl Ipam {
     }
 
     /// Returns the number of the last checkpoint, or 0.
-    #[must_use]
     pub fn checkpoint_number(&self) -> u64 {
         self.founded().map_or(0, Universe::checkpoint_number)
     }
 
     /// Returns why this peer refuses the checkpoint that other peers use.
-    #[must_use]
     pub fn conflict(&self) -> Option<Rejection> {
         self.founded()?.conflict()
     }

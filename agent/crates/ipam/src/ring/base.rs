@@ -69,7 +69,6 @@ impl Ring {
     }
 
     /// Returns the ring before the donations.
-    #[must_use]
     pub const fn base(&self) -> &Checkpoint {
         &self.base
     }
@@ -104,7 +103,6 @@ impl Ring {
 
     /// Returns this ring as a checkpoint with a higher `number`, without the removed peers. `heirs` maps each of these to the
     /// peer that takes over its addresses.
-    #[must_use]
     pub fn checkpoint(&self, number: u64, heirs: &BTreeMap<PeerName, PeerName>) -> Checkpoint {
         let next_owner = |entry: &Entry| heirs.get(&entry.owner).copied().unwrap_or(entry.owner);
         let mut entries: Vec<_> =

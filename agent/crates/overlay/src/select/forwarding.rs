@@ -35,7 +35,6 @@ impl From<&PeerState> for TableInputs {
 
 impl Overlay {
     /// Returns how every peer is reached. Equal knowledge gives equal tables.
-    #[must_use]
     pub fn table(&self) -> ForwardingTable {
         let (routes, vteps) = (Vec::with_capacity(self.peers.len()), Vec::with_capacity(self.peers.len()));
         let mut table = ForwardingTable { routes, vteps, ..ForwardingTable::default() };

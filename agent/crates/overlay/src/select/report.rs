@@ -47,7 +47,6 @@ impl Overlay {
     }
 
     /// Returns how a peer is reached. `None` if the peer is unknown.
-    #[must_use]
     pub fn report(&self, peer: PeerName, now: Instant) -> Option<PathReport> {
         let state = self.peers.get(&peer)?;
         let context = self.context(state);

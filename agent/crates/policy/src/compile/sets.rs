@@ -209,7 +209,6 @@ fn block_ranges(block: &IpBlock) -> Vec<(u128, u128)> {
 }
 
 /// Returns the address if it is an IPv4 address. The compiler knows pods by these.
-#[must_use]
 pub const fn ipv4(address: IpAddr) -> Option<Ipv4Addr> {
     if let IpAddr::V4(address) = address { Some(address) } else { None }
 }

@@ -17,7 +17,6 @@ use super::{
 use crate::{Elements, Ipv6Ranges, Ruleset};
 
 /// Returns the transaction that creates the tables, and deletes existing ones.
-#[must_use]
 pub fn replacement(ruleset: &Ruleset) -> Vec<Vec<u8>> {
     let mut batch = Batch::new();
     // An earlier ruleset may have had multicast.
@@ -32,7 +31,6 @@ pub fn replacement(ruleset: &Ruleset) -> Vec<Vec<u8>> {
 }
 
 /// Returns the transaction that drops all multicast until the tables are replaced.
-#[must_use]
 pub fn drop_all_multicast(names: &Names) -> Vec<Vec<u8>> {
     let mut batch = Batch::new();
     batch.replace_table(&multicast::dropping_table(names), no_elements);
@@ -40,7 +38,6 @@ pub fn drop_all_multicast(names: &Names) -> Vec<Vec<u8>> {
 }
 
 /// Returns the transaction that makes an existing table drop all IPv6 packets of pods, until it is replaced.
-#[must_use]
 pub fn drop_all_ipv6(range: Ipv6Range) -> Vec<Vec<u8>> {
     let drop = |address: Field| {
         let (field, prefix) = ipv6_prefix(address, range);
@@ -58,7 +55,6 @@ pub fn drop_all_ipv6(range: Ipv6Range) -> Vec<Vec<u8>> {
 }
 
 /// Returns the transaction that changes the tables from one ruleset to another. `None` if they must be replaced.
-#[must_use]
 pub fn difference(old: &Ruleset, new: &Ruleset) -> Option<Vec<Vec<u8>>> {
     // The fixed chains depend on both ranges, and the kernel cannot change the type of a set's key.
     let changes_type = |(name, set): (&String, &Elements)| {

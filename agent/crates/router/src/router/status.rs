@@ -22,7 +22,6 @@ impl Router {
     }
 
     /// Returns connections and attempts, with the methods to their peers. `mtu` is the largest packet on this node.
-    #[must_use]
     pub fn connections(&self, mtu: Option<u32>, now: Instant) -> Vec<ConnectionStatus> {
         let mut connections = self.topology.connections(now);
         for connection in &mut connections {
@@ -39,7 +38,6 @@ impl Router {
 
     /// Returns all known peers with their methods, this one first. `mtu` is the largest packet on this node. The lists of
     /// their links are left empty: see [`Topology::peers_status`].
-    #[must_use]
     pub fn peers(&self, mtu: Option<u32>, now: Instant) -> Vec<PeerStatus> {
         let mut peers = self.topology.peers_status();
         for peer in &mut peers {
@@ -49,7 +47,6 @@ impl Router {
     }
 
     /// Returns the targets of the configuration and the operator.
-    #[must_use]
     pub fn targets(&self) -> Vec<TargetStatus> {
         let targets = self.topology.targets();
         let status = |target: &Target| TargetStatus {
@@ -60,25 +57,21 @@ impl Router {
     }
 
     /// Returns the allocator.
-    #[must_use]
     pub const fn ipam(&self) -> &Ipam {
         &self.ipam
     }
 
     /// Returns the topology.
-    #[must_use]
     pub const fn topology(&self) -> &Topology {
         &self.topology
     }
 
     /// Returns how many established links have ended.
-    #[must_use]
     pub const fn terminations(&self) -> u64 {
         self.terminations
     }
 
     /// Returns the number of rejected messages by reason.
-    #[must_use]
     pub fn refused(&self) -> BTreeMap<String, u64> {
         let mut reasons = BTreeMap::new();
         for ((_, reason), count) in &self.refused {
@@ -96,7 +89,6 @@ impl Router {
     }
 
     /// Returns what is wrong with the list of founders, with the ring, and with the IPv6 prefixes of other agents.
-    #[must_use]
     pub fn warnings(&self) -> Vec<String> {
         let mut warnings = Vec::from_iter(self.ipv6_warning());
         if !self.seeds.is_empty() && !self.seeds.contains(&self.me) {
@@ -126,7 +118,6 @@ impl Router {
     }
 
     /// Returns the allocator's state.
-    #[must_use]
     pub fn ipam_status(&self, now: Instant) -> IpamStatus {
         let mut status = self.ipam.status(now);
         for share in &mut status.shares {

@@ -112,7 +112,6 @@ impl Topology {
 
     /// Returns the links with neighbours that do not get a message from any of the `senders`. Each sender sends it to all its
     /// neighbours.
-    #[must_use]
     pub fn uninformed_links(&self, senders: &[PeerName]) -> Vec<LinkId> {
         let mut links: Vec<&Link> =
             self.links.in_use().filter(|link| !senders.contains(&link.peer())).collect();

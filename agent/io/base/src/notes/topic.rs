@@ -104,7 +104,6 @@ pub enum Severity {
 
 impl Topic {
     /// Returns what a warning of this topic means for the node.
-    #[must_use]
     pub const fn severity(self) -> Severity {
         match self {
             Self::UnwrittenConflist
@@ -198,7 +197,6 @@ pub enum Reason {
 
 impl Reason {
     /// Returns the text for the Node's condition and its Events.
-    #[must_use]
     pub const fn as_str(self) -> &'static str {
         match self {
             Self::UnreachableNodes => "WeaveUnreachableNodes",

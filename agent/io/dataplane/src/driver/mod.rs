@@ -216,7 +216,6 @@ enum Wake {
 impl Driver {
     /// Creates a driver. If `tunnel` is an error, only VXLAN is available, and the error is reported for all other
     /// methods.
-    #[must_use]
     pub fn new(
         settings: DriverSettings,
         tunnel: Result<Tunnel, String>,

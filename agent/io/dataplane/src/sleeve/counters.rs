@@ -28,7 +28,6 @@ macro_rules! counters {
 
         impl Counters {
             /// Returns the current values.
-            #[must_use]
             pub fn snapshot(&self) -> CountersSnapshot {
                 CountersSnapshot { $($name: self.$name.get(),)+ }
             }

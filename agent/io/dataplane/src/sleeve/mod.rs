@@ -202,19 +202,16 @@ impl Engine {
     }
 
     /// Returns the counters of a session. `None` if it is not open.
-    #[must_use]
     pub fn session_counts(&self, session: u32) -> Option<SessionCounts> {
         self.shared.state().session_counts(session)
     }
 
     /// Returns the totals since the engine was started.
-    #[must_use]
     pub fn counters(&self) -> CountersSnapshot {
         self.shared.count.snapshot() + self.shared.state().counters.total()
     }
 
     /// Returns each peer's part of [`Self::counters`].
-    #[must_use]
     pub fn peer_counters(&self) -> BTreeMap<PeerName, CountersSnapshot> {
         self.shared.state().counters.by_peer().collect()
     }

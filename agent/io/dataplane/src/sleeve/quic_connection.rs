@@ -41,13 +41,11 @@ impl QuicConnection {
     }
 
     /// Returns the peer at the other end.
-    #[must_use]
     pub fn peer(&self) -> PeerName {
         self.0.peer
     }
 
     /// Returns the present maximum length of a datagram in bytes. 0 if the peer accepts none.
-    #[must_use]
     pub fn max_datagram(&self) -> usize {
         self.0.max_datagram.load(Ordering::Relaxed)
     }

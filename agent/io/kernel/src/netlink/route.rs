@@ -122,7 +122,6 @@ pub fn encode(message: RouteNetlinkMessage, flags: u16) -> Vec<u8> {
 }
 
 /// Decodes a message from its type and payload. `None` if this program does not know a part of it.
-#[must_use]
 pub fn decode(kind: u16, payload: &[u8]) -> Option<RouteNetlinkMessage> {
     let length = u32::try_from(HEADER + payload.len()).ok()?;
     let mut bytes = [&[0; HEADER], payload].concat();

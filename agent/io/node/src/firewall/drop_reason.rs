@@ -75,7 +75,6 @@ impl DropReason {
     ];
 
     /// Returns the counter's name.
-    #[must_use]
     pub const fn name(self) -> &'static str {
         match self {
             Self::ForgedAddress => "forged_address",
@@ -99,7 +98,6 @@ impl DropReason {
     }
 
     /// Returns the table family of the table with the counter.
-    #[must_use]
     pub const fn table_family(self) -> TableFamily {
         let is_routed = matches!(
             self,

@@ -125,7 +125,6 @@ impl Set {
     ];
 
     /// Returns the set's name in the kernel.
-    #[must_use]
     pub const fn name(self) -> &'static str {
         match self {
             Self::Frames => "frames",
@@ -156,7 +155,6 @@ impl Set {
 
     /// Describes the set for the kernel. A full set refuses elements. So the sizes are larger than the largest mesh,
     /// and leave room for new blocks before old ones are removed.
-    #[must_use]
     pub fn description(self) -> weave_nftables::Set {
         use KeyField::{Device, Ipv4, Ipv6, Mac, Port, Raw};
         // `Raw` has the offset and the length of a field in a header. These are the fields that the rules look up: the
@@ -191,7 +189,6 @@ impl Set {
     }
 
     /// Returns the table family of the set's table.
-    #[must_use]
     pub const fn table_family(self) -> TableFamily {
         match self {
             Self::Frames
@@ -316,7 +313,6 @@ pub enum Element {
 
 impl Element {
     /// Returns the element for a peer's underlay address.
-    #[must_use]
     pub fn peer(underlay: IpAddr) -> Self {
         // A dual-stack socket reports IPv4 addresses as IPv6-mapped ones. The firewall sees the IPv4 address.
         match underlay.to_canonical() {
@@ -343,7 +339,6 @@ impl Element {
     }
 
     /// Returns the set to which the element belongs.
-    #[must_use]
     pub const fn set(&self) -> Set {
         match self {
             Self::Pod { address: IpAddr::V6(_), .. } => Set::Pods6,
@@ -373,7 +368,6 @@ impl Element {
     }
 
     /// Returns the element as the kernel stores it.
-    #[must_use]
     pub fn encode(&self) -> RawElement {
         // Each field of a key is padded to a multiple of four bytes.
         let name = |port: &str| device(port).to_vec();
@@ -420,7 +414,6 @@ fn mac_field(mac: Mac) -> Vec<u8> {
 }
 
 /// Returns the messages of a transaction that first removes and then adds elements.
-#[must_use]
 pub fn transaction(add: &BTreeSet<(Set, RawElement)>, remove: &BTreeSet<(Set, RawElement)>) -> Vec<Vec<u8>> {
     let mut batch = Batch::new();
     let id = |set: Set| SetId { table_family: set.table_family(), table: TABLE, set: set.name() };

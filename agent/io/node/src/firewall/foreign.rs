@@ -39,7 +39,6 @@ const DROP: u32 = 0;
 const LOCK_TIMEOUT: &str = "5";
 
 /// Returns the program for iptables rules outside nf_tables.
-#[must_use]
 pub const fn legacy_program(family: IpFamily) -> &'static str {
     match family {
         IpFamily::V4 => "iptables-legacy",
@@ -48,7 +47,6 @@ pub const fn legacy_program(family: IpFamily) -> &'static str {
 }
 
 /// Returns the program for iptables rules in nf_tables.
-#[must_use]
 pub const fn nft_program(family: IpFamily) -> &'static str {
     match family {
         IpFamily::V4 => "iptables-nft",
@@ -207,7 +205,6 @@ fn chain_of_hook(
 }
 
 /// Returns the warning for the operator when forwarded packets are dropped.
-#[must_use]
 pub fn drop_warning(universe: Cidr, chains: &[ForeignChain]) -> String {
     let suspects: Vec<String> = chains.iter().map(ToString::to_string).collect();
     format!(

@@ -11,7 +11,6 @@ use std::fs;
 const SOCKETS: [&str; 2] = ["/proc/thread-self/net/udp", "/proc/thread-self/net/udp6"];
 
 /// Returns the number of dropped packets. It starts again at 0 if the VXLAN device is replaced.
-#[must_use]
 pub fn count(vxlan_port: u16) -> u64 {
     SOCKETS
         .iter()

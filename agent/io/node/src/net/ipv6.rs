@@ -76,7 +76,6 @@ fn twin_route(names: &Names, route: &Route, range: Ipv6Range, is_own_range: bool
 }
 
 /// Returns why the node's kernel cannot carry IPv6 in an overlay with this MTU, and what helps.
-#[must_use]
 pub fn obstacle(sysctl_root: &Path, mtu: u32) -> Option<String> {
     let sysctls = Sysctls::new(sysctl_root);
     if !sysctls.has_ipv6() {

@@ -92,7 +92,6 @@ impl UnderlayLookup {
     }
 
     /// Returns the MTU of the overlay towards an address, or else on the default route.
-    #[must_use]
     pub fn overlay_mtu(&self, address: IpAddr) -> Option<u32> {
         let mut addresses = [address].into_iter().chain(DEFAULT_ROUTE_ADDRESSES);
         addresses.find_map(|address| self.towards(address)).map(|underlay| underlay.overlay_mtu)

@@ -158,25 +158,21 @@ impl NodeNetwork {
     }
 
     /// Returns the bridge's state. `None` until the bridge exists.
-    #[must_use]
     pub fn bridge(&self) -> Option<BridgeState> {
         self.inner.bridge.borrow().clone()
     }
 
     /// Returns a receiver of the bridge's state.
-    #[must_use]
     pub fn watch_bridge(&self) -> watch::Receiver<Option<BridgeState>> {
         self.inner.bridge.clone()
     }
 
     /// Returns whether the kernel's state matches the spec, and what is wrong.
-    #[must_use]
     pub fn health(&self) -> NodeHealth {
         self.inner.health.borrow().clone()
     }
 
     /// Returns a receiver of the health.
-    #[must_use]
     pub fn watch_health(&self) -> watch::Receiver<NodeHealth> {
         self.inner.health.clone()
     }

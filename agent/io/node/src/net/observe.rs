@@ -142,7 +142,6 @@ pub struct ObservedAddress {
 
 impl ObservedAddress {
     /// Returns whether it has the prefix length and the flag of the agent's addresses.
-    #[must_use]
     pub fn has_our_form(&self) -> bool {
         self.prefix == Cidr::host(self.address).prefix() && self.no_prefix_route
     }

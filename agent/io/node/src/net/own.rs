@@ -44,7 +44,6 @@ fn local_routes(is_wanted: impl Fn(&str) -> bool, families: &[IpFamily]) -> Resu
 }
 
 /// Returns whether the node has a device with this name.
-#[must_use]
 pub fn has_device(name: &str) -> bool {
     sys::device_index(name).is_ok()
 }

@@ -54,7 +54,6 @@ impl From<DeviceConflict> for KernelError {
 }
 
 /// Returns the steps from the observed to the desired state.
-#[must_use]
 pub(crate) fn plan(desired: &DesiredState, observed: &ObservedState) -> Plan {
     let mut planner = Planner::new(desired, observed);
     planner.unreachable_routes();
@@ -78,7 +77,6 @@ pub(crate) fn plan(desired: &DesiredState, observed: &ObservedState) -> Plan {
 
 /// Returns the steps to `desired` for a kernel that matches `applied`. Both have the same settings and pods. `None` if
 /// devices, the firewall's rules or invalid peers differ.
-#[must_use]
 pub(crate) fn plan_update(applied: &DesiredState, desired: &DesiredState) -> Option<Vec<Step>> {
     if applied.devices != desired.devices
         || applied.firewall.inputs != desired.firewall.inputs
@@ -105,7 +103,6 @@ pub(crate) fn plan_update(applied: &DesiredState, desired: &DesiredState) -> Opt
 
 /// Returns the steps that configure one pod's port, if the rest of the state is applied. `source` is the node's
 /// address.
-#[must_use]
 pub(crate) fn attach_port(options: &HostOptions, pod: &PodPort, source: Option<IpAddr>) -> Vec<Step> {
     let (port, mac, address) = (&pod.host_interface, Mac(pod.mac), pod.address);
     let bridge = options.names.bridge;
@@ -125,7 +122,6 @@ pub(crate) fn attach_port(options: &HostOptions, pod: &PodPort, source: Option<I
 
 /// Returns the steps that remove what is left of a pod's port, except its elements in the guard's sets. If the
 /// interface is deleted, the kernel has removed most of it.
-#[must_use]
 pub(crate) fn detach_port(options: &HostOptions, pod: &PodPort) -> Vec<Step> {
     let (port, address, bridge) = (&pod.host_interface, pod.address, options.names.bridge);
     let mut steps = vec![
@@ -140,7 +136,6 @@ pub(crate) fn detach_port(options: &HostOptions, pod: &PodPort) -> Vec<Step> {
 }
 
 /// Returns those steps of a plan that the pod's port needs. `gateway` is the bridge's MAC address.
-#[must_use]
 pub(crate) fn steps_for_pod<'a>(
     steps: &'a [Step],
     pod: &PodPort,

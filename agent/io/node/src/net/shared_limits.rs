@@ -46,7 +46,6 @@ pub enum Shortage {
 
 /// Returns the limits of which at least `percent` per cent are used. `sysctl_root` is the directory of the kernel's settings.
 /// The list has an error for each limit that cannot be checked, so that this does not hide the others.
-#[must_use]
 pub fn shortages(sysctl_root: &Path, percent: u64) -> Vec<io::Result<Shortage>> {
     let sysctls = Sysctls::new(sysctl_root);
     let setting = |key| sysctls.read(key).ok()??.parse::<u64>().ok();

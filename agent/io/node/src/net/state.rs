@@ -87,7 +87,6 @@ pub(crate) enum DeviceKind {
 
 impl DeviceKind {
     /// Returns the device group, by which the firewall's rules match it.
-    #[must_use]
     pub(crate) const fn group(self) -> u32 {
         match self {
             Self::Bridge => BRIDGE_GROUP,
@@ -150,7 +149,6 @@ impl Route {
     }
 
     /// Returns the route's output device. `None` for an unreachable route.
-    #[must_use]
     pub(crate) fn device(&self) -> Option<&str> {
         match self {
             Self::Direct { device, .. } | Self::Via { device, .. } => Some(device),

@@ -65,7 +65,6 @@ impl Step {
     }
 
     /// Returns the device that must exist for this step, if it is one of the agent's.
-    #[must_use]
     pub(crate) fn device(&self, names: &Names) -> Option<&str> {
         match self {
             Self::CreateDevice { name, .. } | Self::AdjustDevice { name, .. } => Some(name),

@@ -31,7 +31,6 @@ pub(crate) enum DesiredSetting {
 
 impl DesiredSetting {
     /// Returns the value. `all_reverse_path` is the value of [`ALL_REVERSE_PATH`].
-    #[must_use]
     pub(crate) fn value(self, all_reverse_path: Option<&str>) -> &'static str {
         match self {
             Self::Value(value) => value,
@@ -77,7 +76,6 @@ fn route_localnet(bridge: &str) -> String {
 }
 
 /// Returns the desired settings for these devices, by their path under the root.
-#[must_use]
 pub(crate) fn desired<'a>(
     bridge: &str,
     devices: impl Iterator<Item = &'a str>,
@@ -107,7 +105,6 @@ pub(crate) struct Sysctls {
 
 impl Sysctls {
     /// `root` is the directory with the settings.
-    #[must_use]
     pub(crate) fn new(root: &Path) -> Self {
         Self { root: root.to_owned() }
     }
@@ -163,13 +160,11 @@ impl Sysctls {
     }
 
     /// Returns whether the kernel has IPv6.
-    #[must_use]
     pub(crate) fn has_ipv6(&self) -> bool {
         self.root.join("net/ipv6").exists()
     }
 
     /// Returns whether a device has IPv6. The kernel disables it on devices with an MTU below 1280 bytes.
-    #[must_use]
     pub(crate) fn has_device_ipv6(&self, device: &str) -> bool {
         self.root.join("net/ipv6/conf").join(device).exists()
     }

@@ -117,7 +117,6 @@ impl PolicyHandle {
     }
 
     /// Returns the gate at which [`Self::attach`] waits.
-    #[must_use]
     pub const fn gate(&self) -> &AttachGate {
         &self.gate
     }
@@ -159,7 +158,6 @@ impl PolicyHandle {
     }
 
     /// Returns the status. `None` if policies are not enforced.
-    #[must_use]
     pub fn status(&self) -> Option<PolicyStatus> {
         Some(self.connection.as_ref()?.status.borrow().clone())
     }

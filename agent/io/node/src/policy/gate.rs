@@ -22,7 +22,6 @@ pub struct AttachGate {
 
 impl AttachGate {
     /// Closes the gate until the result is dropped.
-    #[must_use]
     pub fn hold(&self) -> impl Send + use<> {
         self.holds.subscribe()
     }
