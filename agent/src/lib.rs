@@ -12,5 +12,6 @@ mod http_client;
 mod kube;
 pub mod launch;
 mod logging;
+mod manifests;
 mod status;
 mod store;

@@ -5,12 +5,7 @@
 //! A *workload* is the object that controls pods, such as a Deployment. It is written as `NAME[KIND]`.
 
 mod args;
-mod fields;
-mod files;
-mod kinds;
 mod live;
-mod manifests;
-mod mistakes;
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -22,11 +17,11 @@ use weave_policy::{ClusterState, Connection, Endpoint, Pod, Protocol, Verdict, c
 
 use super::error::{CommandError, CommandResult, Exit};
 use super::terminal::Terminal;
+use crate::manifests::Manifests;
 use crate::status::render;
 use args::CheckArgs;
 pub(super) use args::{PolicyAction, PortArg};
 pub(super) use live::{status, why};
-use manifests::Manifests;
 
 /// The objects from which a question is answered: those in manifests, or those of the agent.
 struct Objects<'a> {

@@ -3,6 +3,11 @@
 //! Scripts rely on the answer of `weave policy check`. So an input that could change the answer is never skipped silently: it is
 //! read, refused with an error, or named in a note. A *workload* is an object with a template of pods, such as a Deployment.
 
+mod fields;
+mod files;
+mod kinds;
+mod mistakes;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -12,24 +17,24 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, OwnerReference}
 use serde_json::{Value, json};
 use weave_policy::{ClusterState, ObjectName, Policy, Problem};
 
-use super::fields::{Refuse, refuse_other_fields, typed};
-use super::files::{self, FoundFile};
-use super::kinds::{self, Handling};
-use super::mistakes::Mistake;
+use self::fields::{Refuse, refuse_other_fields, typed};
+use self::files::{self, FoundFile};
+use self::kinds::{self, Handling};
+use self::mistakes::Mistake;
 
 /// How many controllers are followed from a pod upwards. The chain pod, Job, CronJob has two. The limit ends cycles.
 const MAX_CONTROLLERS: usize = 4;
 
 /// The content of the manifests.
 #[derive(Debug, Default)]
-pub(super) struct Manifests {
+pub(crate) struct Manifests {
     /// The pods, namespaces and policies. A workload has one pod, made from its template.
-    pub(super) cluster: ClusterState,
-    pub(super) services: Vec<Service>,
+    pub(crate) cluster: ClusterState,
+    pub(crate) services: Vec<Service>,
     /// The errors, with file, object and field.
-    pub(super) errors: Vec<String>,
+    pub(crate) errors: Vec<String>,
     /// What was skipped or may not mean what the operator expects.
-    pub(super) notes: Vec<String>,
+    pub(crate) notes: Vec<String>,
     /// The objects that were read and their files, by kind and name.
     objects: BTreeMap<(String, ObjectName), (Object, PathBuf)>,
     /// File and title of each NetworkPolicy that names no namespace.
@@ -50,7 +55,7 @@ enum Object {
 
 impl Manifests {
     /// Reads files, and all manifests below folders.
-    pub(super) fn read(paths: &[PathBuf]) -> Self {
+    pub(crate) fn read(paths: &[PathBuf]) -> Self {
         let (mut manifests, mut folders) = (Self::default(), BTreeSet::new());
         for path in paths {
             files::walk(path, &mut folders, &mut |file, found| match found {
