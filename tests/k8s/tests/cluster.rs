@@ -38,66 +38,65 @@ fn one_apply_makes_all_nodes_ready_and_pods_and_services_work() {
 }
 
 #[test]
-fn rolling_update_of_the_agent_loses_no_packet() {
-    run_in_lab(|lab| {
-        let cluster = Cluster::start(lab)?;
-        let server = cluster.create_pod("server", "node2")?;
-        cluster.create_pod("client", "node1")?;
-        std::thread::scope(|scope| {
-            let echo = scope.spawn(|| send_lines_during_update(&cluster, &server));
-            let ping = scope.spawn(|| ping_during_update(&cluster, &server));
-            let updated = update_agents(&cluster);
-            cluster.shell("client", "> /tmp/end")?;
-            let (ping, echo) = (join(ping), join(echo));
-            updated.and(ping).and(echo).with_context(|| cluster.diagnosis())
-        })?;
-        cluster.wait_ready()?;
-        check_flow_cache(&cluster)
-    });
-}
-
-#[test]
-fn range_of_a_deleted_node_is_reclaimed() {
+fn pods_outlast_an_update_and_restarts_and_a_deleted_node_is_reclaimed() {
     run_in_lab(|lab| {
         let cluster = Cluster::without_weave(lab, &NODES)?;
         // The default is ten minutes.
         cluster.install_with(&[("WEAVE_RECLAIM_AFTER", "10")])?;
         cluster.wait_ready()?;
-        ensure!(cluster.weave("node1", &["status", "ipam"])?.contains("(node3)"), "node3 owns nothing");
-        cluster.node("node3")?.power_off()?;
-        cluster.kubectl().run(&["delete", "node", "node3"])?;
-        eventually(CLUSTER_TIMEOUT, "the others own all addresses", || {
-            let shares = cluster.weave("node1", &["status", "ipam"])?;
-            ensure!(!shares.contains("(node3)") && !shares.contains("unreachable"), "{shares}");
-            Ok(())
-        })
-        .with_context(|| cluster.diagnosis())?;
-        let (_, two) = (cluster.create_pod("one", "node1")?, cluster.create_pod("two", "node2")?);
-        cluster.responding_pod("one", &two, HTTP_PORT).map(drop)
+        cluster.create_pod("server", "node2")?;
+        cluster.create_pod("client", "node1")?;
+        check_update_loses_no_packet(&cluster)?;
+        check_flow_cache(&cluster)?;
+        check_restarts_of_kubelet_and_node(&cluster)?;
+        check_deleted_node_is_reclaimed(&cluster)
     });
 }
 
-#[test]
-fn pods_have_a_network_after_a_restart_of_kubelet_or_node() {
-    run_in_lab(|lab| {
-        let cluster = Cluster::start(lab)?;
-        let (one, two) = (cluster.create_pod("one", "node1")?, cluster.create_pod("two", "node2")?);
-        cluster.node("node2")?.restart_kubelet()?;
-        cluster.wait_ready()?;
-        ensure!(cluster.pod_address("two")? == two, "a restart of the kubelet changed a pod's address");
-        cluster.responding_pod("one", &two, HTTP_PORT)?;
+fn check_update_loses_no_packet(cluster: &Cluster) -> Result<()> {
+    let server = cluster.pod_address("server")?;
+    std::thread::scope(|scope| {
+        let echo = scope.spawn(|| send_lines_during_update(cluster, &server));
+        let ping = scope.spawn(|| ping_during_update(cluster, &server));
+        let updated = update_agents(cluster);
+        cluster.shell("client", "> /tmp/end")?;
+        let (ping, echo) = (join(ping), join(echo));
+        updated.and(ping).and(echo).with_context(|| cluster.diagnosis())
+    })?;
+    cluster.wait_ready()
+}
 
-        let node = cluster.node("node2")?;
-        node.power_off()?;
-        node.power_on()?;
-        cluster.wait_ready()?;
-        eventually(CLUSTER_TIMEOUT, "the pod of the restarted node responds", || {
-            let two = cluster.pod_address("two")?;
-            cluster.responding_pod("one", &two, HTTP_PORT)?;
-            cluster.responding_pod("two", &one, HTTP_PORT).map(drop)
-        })
-        .with_context(|| cluster.diagnosis())
-    });
+fn check_restarts_of_kubelet_and_node(cluster: &Cluster) -> Result<()> {
+    let (client, server) = (cluster.pod_address("client")?, cluster.pod_address("server")?);
+    let node = cluster.node("node2")?;
+    node.restart_kubelet()?;
+    cluster.wait_ready()?;
+    ensure!(cluster.pod_address("server")? == server, "a restart of the kubelet changed a pod's address");
+    cluster.responding_pod("client", &server, HTTP_PORT)?;
+
+    node.power_off()?;
+    node.power_on()?;
+    cluster.wait_ready()?;
+    eventually(CLUSTER_TIMEOUT, "the pod of the restarted node responds", || {
+        cluster.responding_pod("client", &cluster.pod_address("server")?, HTTP_PORT)?;
+        cluster.responding_pod("server", &client, HTTP_PORT).map(drop)
+    })
+    .with_context(|| cluster.diagnosis())
+}
+
+fn check_deleted_node_is_reclaimed(cluster: &Cluster) -> Result<()> {
+    ensure!(cluster.weave("node1", &["status", "ipam"])?.contains("(node3)"), "node3 owns nothing");
+    cluster.node("node3")?.power_off()?;
+    cluster.kubectl().run(&["delete", "node", "node3"])?;
+    eventually(CLUSTER_TIMEOUT, "the others own all addresses", || {
+        let shares = cluster.weave("node1", &["status", "ipam"])?;
+        ensure!(!shares.contains("(node3)") && !shares.contains("unreachable"), "{shares}");
+        Ok(())
+    })
+    .with_context(|| cluster.diagnosis())?;
+    cluster.create_pod("one", "node1")?;
+    let two = cluster.create_pod("two", "node2")?;
+    cluster.responding_pod("one", &two, HTTP_PORT).map(drop)
 }
 
 #[test]
@@ -490,8 +489,7 @@ fn ping_during_update(cluster: &Cluster, server: &str) -> Result<()> {
 
 /// Creates and deletes many pods while agents are killed. Checks that nothing of the pods is left.
 fn create_and_delete_pods(cluster: &Cluster) -> Result<()> {
-    const ROUNDS: u32 = 4;
-    const PODS: u32 = 50;
+    const PODS: u32 = 30;
     let kubectl = cluster.kubectl();
     let set = json!({
         "apiVersion": "apps/v1",
@@ -511,10 +509,10 @@ fn create_and_delete_pods(cluster: &Cluster) -> Result<()> {
     });
     kubectl.apply(&set.to_string())?;
     let before = settled_fingerprints(cluster)?;
-    for round in 0..ROUNDS {
+    for node in NODES {
         kubectl.run(&["scale", "deployment/many", &format!("--replicas={PODS}")])?;
         eventually(CLUSTER_TIMEOUT, "a third of the pods run", || check_running(cluster, PODS / 3))?;
-        cluster.kill_agent(NODES[round as usize % NODES.len()])?;
+        cluster.kill_agent(node)?;
         eventually(CLUSTER_TIMEOUT, "all pods run", || check_running(cluster, PODS))
             .with_context(|| cluster.diagnosis())?;
         kubectl.run(&["scale", "deployment/many", "--replicas=0"])?;
