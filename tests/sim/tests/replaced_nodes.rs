@@ -195,7 +195,20 @@ fn run_history(seed: u64) {
     check_all_start_pods(&mut cluster, "last");
     check_unique_addresses(&cluster);
     cluster.run(RECOVERY_SECONDS);
+    wait_for_donations(&mut cluster);
     invariants::rings_agree(&cluster.world);
+}
+
+/// Waits up to a second until all nodes have the same ring. New nodes still ask for their share, so a donation can be on its way.
+fn wait_for_donations(cluster: &mut Cluster) {
+    for _ in 0..50 {
+        let routers = cluster.nodes().into_iter().filter_map(|node| cluster.world.router(node));
+        let rings: BTreeSet<_> = routers.map(|router| router.ipam().ranges()).collect();
+        if rings.len() == 1 {
+            return;
+        }
+        cluster.world.step(Step::Wait(Duration::from_millis(20)));
+    }
 }
 
 #[test]
