@@ -10,7 +10,8 @@ use weave_proto::local::control::PodSelection;
 use weave_proto::local::status::{PolicyStatus, Status};
 
 use super::args::WhyArgs;
-use super::{Objects, Question, answer};
+use super::ends::{Objects, split_name};
+use super::question::{Question, answer};
 use crate::api::control::policies::{Connectivity, PolicyObjects, connectivity};
 use crate::cli::client::AgentClient;
 use crate::cli::container::find_in_mesh;
@@ -23,7 +24,7 @@ const NO_POLICIES: &str = "The cluster has no network policies, so all connectio
 /// Explains the decision about one connection.
 pub(in crate::cli) fn why(agent: &AgentClient, args: &WhyArgs, terminal: &mut Terminal<'_>) -> CommandResult {
     let with_namespace = |name: &String| {
-        let (namespace, short_name) = super::split_name(name);
+        let (namespace, short_name) = split_name(name);
         if name.parse::<IpAddr>().is_ok() { name.clone() } else { format!("{namespace}/{short_name}") }
     };
     let cluster =
@@ -50,7 +51,7 @@ pub(in crate::cli) fn status(
     json: bool,
     terminal: &mut Terminal<'_>,
 ) -> CommandResult {
-    let name = pod.map(super::split_name).map(|(namespace, name)| ObjectName::new(namespace, name));
+    let name = pod.map(split_name).map(|(namespace, name)| ObjectName::new(namespace, name));
     let selection =
         name.as_ref().map_or(PodSelection::Local, |name| PodSelection::Connectivity(name.to_string()));
     let PolicyObjects { mut cluster, connectivity: from_agent } = agent.policies(selection)?;
@@ -99,7 +100,7 @@ fn add_attached_pods(
         allocations = found.into_iter().map(|(_, allocation)| allocation).collect();
     }
     for full_name in allocations.into_iter().filter_map(|allocation| allocation.pod) {
-        let (namespace, name) = super::split_name(&full_name);
+        let (namespace, name) = split_name(&full_name);
         let workload = format!("{name}[Pod]").into();
         let pod = Pod { namespace: namespace.into(), name: name.into(), workload, ..Pod::default() };
         cluster.pods.entry(pod.object_name()).or_insert_with(|| pod.into());

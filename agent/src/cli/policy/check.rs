@@ -1,0 +1,47 @@
+//! `weave policy check`: reads manifests, and prints what their policies allow.
+
+use serde_json::json;
+use weave_policy::{ClusterState, connectivity};
+
+use super::args::CheckArgs;
+use super::ends::Objects;
+use super::question::{Question, answer};
+use crate::cli::error::{CommandError, CommandResult};
+use crate::cli::terminal::Terminal;
+use crate::manifests::Manifests;
+use crate::status::render;
+
+/// Prints all pairs that may connect, or answers one question.
+pub(in crate::cli) fn check(args: &CheckArgs, terminal: &mut Terminal<'_>) -> CommandResult {
+    let manifests = Manifests::read(&args.paths);
+    for note in &manifests.notes {
+        // A closed standard error must not change the exit status.
+        let _ = writeln!(terminal.err, "note: {}", render::clean_lines(note));
+    }
+    if !manifests.errors.is_empty() {
+        return Err(CommandError::usage(manifests.errors.join("\n")));
+    }
+    if let (Some(from), Some(to), Some(port)) = (&args.from, &args.to, args.port) {
+        let objects = Objects { cluster: &manifests.cluster, services: Some(&manifests.services) };
+        return answer(&objects, &Question { from, to, port }, args.output.json, terminal);
+    }
+    print_pairs(&manifests.cluster, args.output.json, terminal)
+}
+
+fn print_pairs(cluster: &ClusterState, json: bool, terminal: &mut Terminal<'_>) -> CommandResult {
+    let pairs = connectivity(cluster);
+    if json {
+        let documents: Vec<_> = pairs
+            .iter()
+            .map(
+                |pair| json!({ "src": pair.source, "dst": pair.destination, "conn": pair.ports.to_string() }),
+            )
+            .collect();
+        return terminal.print_json(&documents);
+    }
+    for pair in &pairs {
+        let line = format!("{} => {} : {}", pair.source, pair.destination, pair.ports);
+        writeln!(terminal.out, "{}", render::clean_lines(&line))?;
+    }
+    Ok(())
+}

@@ -1,0 +1,137 @@
+//! Finds the ends of a connection by what the operator has written: an address, a pod, a workload or a Service.
+
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use k8s_openapi::api::core::v1::{Service, ServicePort};
+use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
+use weave_policy::{ClusterState, Endpoint, Pod, Protocol};
+
+use super::args::PortArg;
+use crate::cli::error::{CommandError, CommandResult};
+
+/// The objects from which a question is answered: those in manifests, or those of the agent.
+pub(super) struct Objects<'a> {
+    pub(super) cluster: &'a ClusterState,
+    /// The Services in manifests. `None` if the agent answers, which knows no Services.
+    pub(super) services: Option<&'a [Service]>,
+}
+
+impl<'a> Objects<'a> {
+    /// Returns the ends that the source of a question names. An error if there is none.
+    pub(super) fn sources(&self, name: &str, port: PortArg) -> CommandResult<Vec<End<'a>>> {
+        let found = ends(self.cluster, name, port);
+        if found.is_empty() { Err(self.no_source(name)) } else { Ok(found) }
+    }
+
+    /// Returns the ends that the destination of a question names. Unlike the source, it may be a Service.
+    pub(super) fn destinations(&self, name: &str, port: PortArg) -> Vec<End<'a>> {
+        let found = ends(self.cluster, name, port);
+        if found.is_empty() { pods_of_service(self, name, port) } else { found }
+    }
+
+    /// Returns the error for the source of a connection that does not exist.
+    fn no_source(&self, name: &str) -> CommandError {
+        let message = match self.services {
+            Some(_) => format!("the manifests have no workload {name:?}"),
+            None => {
+                format!("the cluster has no pod or workload {name:?}; write NAMESPACE/NAME or an address")
+            }
+        };
+        CommandError::usage(message)
+    }
+
+    /// Returns the error for a destination that does not exist.
+    pub(super) fn no_destination(&self, name: &str, PortArg { protocol, number }: PortArg) -> CommandError {
+        let message = match self.services {
+            Some(_) => format!(
+                "the manifests have no workload {name:?}, and no Service of that name with port {number}/{protocol}"
+            ),
+            None => {
+                let (namespace, short_name) = split_name(name);
+                format!(
+                    "the cluster has no pod or workload {name:?}; write NAMESPACE/NAME or an address. For a Service, \
+                     use the address and port of one of its pods: kubectl -n {namespace} get endpointslices \
+                     -l kubernetes.io/service-name={short_name}"
+                )
+            }
+        };
+        CommandError::usage(message)
+    }
+}
+
+/// One end of a connection.
+pub(super) struct End<'a> {
+    pub(super) name: String,
+    pub(super) endpoint: Endpoint<'a>,
+    /// The port to connect to. A Service translates the port that was asked for.
+    pub(super) port: u16,
+}
+
+impl<'a> End<'a> {
+    /// Returns the end with its pod's address of one family. `None` if it has no such address.
+    pub(super) fn in_family(&self, is_ipv6: bool) -> Option<Endpoint<'a>> {
+        let of_pod = self.endpoint.pod.into_iter().flat_map(|pod| pod.addresses.iter());
+        let address = self.endpoint.address.iter().chain(of_pod).find(|it| it.is_ipv6() == is_ipv6)?;
+        Some(Endpoint { address: Some(*address), ..self.endpoint })
+    }
+}
+
+/// Returns the address with this text, or the pods of the workload with this name.
+fn ends<'a>(cluster: &'a ClusterState, name: &str, port: PortArg) -> Vec<End<'a>> {
+    if let Ok(address) = name.parse::<IpAddr>() {
+        let endpoint = cluster.endpoint(address);
+        let name = endpoint.pod.map_or_else(|| name.to_owned(), Pod::to_string);
+        return vec![End { name, endpoint, port: port.number }];
+    }
+    let (namespace, name) = split_name(name);
+    let is_named = |pod: &&Pod| {
+        // A workload is written as NAME[KIND], and the operator may leave out the kind.
+        let kindless = pod.workload.split('[').next();
+        &*pod.namespace == namespace
+            && !pod.finished
+            && [Some(&*pod.name), Some(&*pod.workload), kindless].contains(&Some(name))
+    };
+    let pods = cluster.pods.values().map(Arc::as_ref).filter(is_named);
+    pods.map(|pod| End { name: pod.to_string(), endpoint: pod.into(), port: port.number }).collect()
+}
+
+/// Returns the pods behind a Service, with the ports to which it translates `port`.
+fn pods_of_service<'a>(objects: &Objects<'a>, name: &str, port: PortArg) -> Vec<End<'a>> {
+    let (namespace, name) = split_name(name.trim_end_matches("[Service]"));
+    let service = objects.services.unwrap_or_default().iter().find(|service| {
+        let metadata = &service.metadata;
+        metadata.name.as_deref() == Some(name)
+            && metadata.namespace.as_deref().unwrap_or("default") == namespace
+    });
+    let Some(spec) = service.and_then(|service| service.spec.as_ref()) else { return Vec::new() };
+    let is_asked = |candidate: &&ServicePort| {
+        let protocol = candidate.protocol.as_deref().unwrap_or("TCP");
+        candidate.port == i32::from(port.number) && Protocol::from_name(protocol) == Some(port.protocol)
+    };
+    let (Some(selector), Some(service_port)) = (&spec.selector, spec.ports.iter().flatten().find(is_asked))
+    else {
+        return Vec::new();
+    };
+    let is_selected = |pod: &&Pod| {
+        &*pod.namespace == namespace
+            && !pod.finished
+            && selector.iter().all(|(key, value)| pod.labels.get(key) == Some(value.as_str()))
+    };
+    let pods = objects.cluster.pods.values().map(Arc::as_ref).filter(is_selected).filter_map(|pod| {
+        let number = match &service_port.target_port {
+            None => port.number,
+            Some(IntOrString::Int(number)) => (*number).try_into().ok()?,
+            Some(IntOrString::String(name)) => {
+                pod.ports.iter().find(|named| named.name == *name && named.protocol == port.protocol)?.number
+            }
+        };
+        Some(End { name: pod.to_string(), endpoint: pod.into(), port: number })
+    });
+    pods.collect()
+}
+
+/// Splits `NAMESPACE/NAME`. As in kubectl, a name alone is in the namespace `default`.
+pub(super) fn split_name(name: &str) -> (&str, &str) {
+    name.split_once('/').unwrap_or(("default", name))
+}
