@@ -18,8 +18,8 @@ use serde_json::{Value, json};
 use weave_policy::{ClusterState, ObjectName, Policy, Problem};
 
 use self::fields::{Refuse, refuse_other_fields, typed};
-use self::files::{self, FoundFile};
-use self::kinds::{self, Handling};
+use self::files::FoundFile;
+use self::kinds::Handling;
 use self::mistakes::Mistake;
 
 /// How many controllers are followed from a pod upwards. The chain pod, Job, CronJob has two. The limit ends cycles.
