@@ -26,13 +26,13 @@ pub(crate) struct Version(usize);
 
 impl Version {
     /// The first version with chains of plugins, and with interfaces in a result.
-    pub(crate) const LISTS: Self = Self(2);
+    pub(crate) const V0_3: Self = Self(2);
     /// The first version with CHECK.
-    pub(crate) const CHECK: Self = Self(4);
+    pub(crate) const V0_4: Self = Self(4);
     /// The first version whose results do not name the address family.
-    pub(crate) const FAMILY_IMPLIED: Self = Self(5);
+    pub(crate) const V1_0: Self = Self(5);
     /// The first version with GC, STATUS and the MTU of an interface.
-    pub(crate) const GC: Self = Self(6);
+    pub(crate) const V1_1: Self = Self(6);
     pub(crate) const NEWEST: Self = Self(VERSIONS.len() - 1);
 
     /// Parses a version, which must be one of [`VERSIONS`]. An empty text means the oldest.
@@ -84,12 +84,8 @@ impl Conf {
             ([], Some(argument)) => argument.to_owned(),
             (ips, _) => ips.join(","),
         };
-        let parse = |text: &str| {
-            let with_prefix = text.split_once('/').filter(|(_, prefix)| prefix.parse::<u8>().is_ok());
-            with_prefix.map_or(text, |(address, _)| address).parse::<IpAddr>().ok()
-        };
+        let parse = |text: &str| text.parse::<IpAddr>().ok().or_else(|| Some(split_prefix(text)?.0));
         let addresses: Option<Vec<_>> = text.split(',').map(parse).collect();
-        // A pod's IPv6 address ends with its IPv4 address.
         let embedded = |ipv6: Ipv6Addr| ipv6.octets().last_chunk::<4>().copied().map(IpAddr::from);
         let (address, ipv6_address) = match addresses.as_deref() {
             Some(&[ipv4 @ IpAddr::V4(_)]) => (Some(ipv4), None),
@@ -141,11 +137,11 @@ const OWN_KEYS: [&str; 7] = ["bridge", "mtu", "hairpinMode", "isGateway", "ipMas
 pub(crate) fn warnings(input: &[u8]) -> Vec<String> {
     let Ok(object) = serde_json::from_slice::<Map<String, Value>>(input) else { return Vec::new() };
     let unknown = object.keys().filter(|key| !OWN_KEYS.contains(&key.as_str()));
-    let similar = |key: &str| OWN_KEYS.into_iter().find(|own| resembles(key, own));
-    unknown
-        .filter_map(|key| Some((key, similar(key)?)))
-        .map(|(key, own)| format!("the key {key:?} of the configuration is ignored: did you mean {own:?}?"))
-        .collect()
+    let warning = |key: &String| {
+        let own = OWN_KEYS.into_iter().find(|own| resembles(key, own))?;
+        Some(format!("the key {key:?} of the configuration is ignored: did you mean {own:?}?"))
+    };
+    unknown.filter_map(warning).collect()
 }
 
 /// Returns true if two keys differ only in case, `_` and `-`, or if one contains the other.
@@ -156,6 +152,7 @@ fn resembles(key: &str, own: &str) -> bool {
     key == own || (key.len() > 4 && (key.contains(&own) || own.contains(&key)))
 }
 
+/// The section `ipam`, if the agent assigns the address.
 #[derive(Debug, Default)]
 struct RawIpam {
     subnet: Option<String>,
@@ -293,12 +290,8 @@ fn unsupported(key: &str, value: &Value, remedy: &str) -> CniError {
 
 /// Converts all keys to lower case. containerd writes `Servers` where CRI-O writes `servers`.
 fn lower_case(object: Map<String, Value>) -> Map<String, Value> {
-    let lower = |value| match value {
-        Value::Object(inner) => Value::Object(lower_case(inner)),
-        other @ (Value::Null | Value::Bool(_) | Value::Number(_) | Value::String(_) | Value::Array(_)) => {
-            other
-        }
-    };
+    let lower =
+        |value| if let Value::Object(inner) = value { Value::Object(lower_case(inner)) } else { value };
     object.into_iter().map(|(key, value)| (key.to_lowercase(), lower(value))).collect()
 }
 
@@ -322,21 +315,24 @@ fn routes(raw: Vec<RawRoute>) -> Result<Vec<Route>, CniError> {
     raw.into_iter().map(route).collect()
 }
 
+/// Parses `ADDRESS/PREFIX`. The prefix length may be too large for the address.
+pub(crate) fn split_prefix(text: &str) -> Option<(IpAddr, u8)> {
+    let (address, prefix) = text.split_once('/')?;
+    Some((address.parse().ok()?, prefix.parse().ok()?))
+}
+
 /// Parses an address range and clears its host bits, as the reference library does.
 pub(crate) fn cidr(field: &str, text: &str) -> Result<Cidr, CniError> {
-    let parsed = text
-        .split_once('/')
-        .and_then(|(address, prefix)| Cidr::containing(address.parse().ok()?, prefix.parse().ok()?));
+    let parsed = split_prefix(text).and_then(|(address, prefix)| Cidr::containing(address, prefix));
     parsed.ok_or_else(|| invalid(format!("{field}: {text:?} is not an address range such as 10.32.0.0/12")))
 }
 
 fn absolute(field: &str, path: Option<PathBuf>, default: &str) -> Result<PathBuf, CniError> {
     let path = path.unwrap_or_else(|| Path::new(default).to_owned());
-    if path.is_absolute() {
-        Ok(path)
-    } else {
-        Err(invalid(format!("{field}: {path:?} is not an absolute path")))
+    if !path.is_absolute() {
+        return Err(invalid(format!("{field}: {path:?} is not an absolute path")));
     }
+    Ok(path)
 }
 
 fn invalid(msg: String) -> CniError {

@@ -11,7 +11,7 @@ use serde::Deserialize;
 use serde_json::Value;
 use weave_proto::local::cni::{CniError, DelegatedAddress, ErrorCode};
 
-use crate::conf::Dns;
+use crate::conf::{Dns, split_prefix};
 use crate::env::Environment;
 use crate::result::{CniResult, ResultRoute};
 
@@ -55,10 +55,10 @@ impl<'a> Delegate<'a> {
                 format!("required environment variable missing: CNI_PATH, to find the CNI plugin {name:?}");
             return Err(CniError::new(ErrorCode::InvalidEnvironment, msg));
         }
-        let program = environment.path.iter().map(|dir| dir.join(name)).find(|program| {
-            program.metadata().is_ok_and(|file| file.is_file() && file.permissions().mode() & 0o111 != 0)
-        });
-        let program = program.ok_or_else(|| {
+        let is_executable =
+            |file: std::fs::Metadata| file.is_file() && file.permissions().mode() & 0o111 != 0;
+        let mut candidates = environment.path.iter().map(|dir| dir.join(name));
+        let program = candidates.find(|path| path.metadata().is_ok_and(is_executable)).ok_or_else(|| {
             let dirs: Vec<_> = environment.path.iter().map(|dir| dir.display().to_string()).collect();
             let msg = format!("there is no CNI plugin {name:?} in CNI_PATH {}", dirs.join(":"));
             CniError::new(ErrorCode::Io, msg)
@@ -102,13 +102,9 @@ impl<'a> Delegate<'a> {
             );
             return Err(CniError::new(ErrorCode::InvalidConfig, msg));
         };
-        let parsed = ip.address.split_once('/');
-        let parsed = parsed.and_then(|(address, prefix)| Some((address.parse().ok()?, prefix.parse().ok()?)));
-        let Some((address, prefix)) = parsed else {
-            return Err(
-                self.invalid_answer(&format!("{:?} is not an address with a prefix length", ip.address))
-            );
-        };
+        let invalid =
+            || self.invalid_answer(&format!("{:?} is not an address with a prefix length", ip.address));
+        let (address, prefix) = split_prefix(&ip.address).ok_or_else(invalid)?;
         let given = DelegatedAddress { address, prefix, gateway: ip.gateway };
         Ok(Lease { given, routes: result.routes, dns: result.dns })
     }

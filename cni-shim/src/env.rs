@@ -44,7 +44,6 @@ impl Environment {
         has_command.then(|| Self::parse(&variables).map_err(Into::into))
     }
 
-    /// Parses the variables.
     pub(crate) fn parse(variables: &[(OsString, OsString)]) -> Result<Self, CniError> {
         let value = |name: &str| {
             let found = variables.iter().find(|(key, _)| key == name);

@@ -35,12 +35,9 @@ pub(crate) fn run(environment: &Environment, conf: &Conf) -> Result<ShimOutput, 
 
 /// Returns the interface with its IPv4 address. The kernel adds `::1` only if the pod has IPv6.
 fn result(netns: &str) -> CniResult {
+    let loopback = Interface { name: "lo".to_owned(), sandbox: netns.to_owned(), ..Interface::default() };
     CniResult {
-        interfaces: vec![Interface {
-            name: "lo".to_owned(),
-            sandbox: netns.to_owned(),
-            ..Interface::default()
-        }],
+        interfaces: vec![loopback],
         ips: vec![Ip { address: "127.0.0.1/8".to_owned(), gateway: None, interface: Some(0) }],
         ..CniResult::default()
     }

@@ -129,14 +129,15 @@ fn setup(container: &Container, netns: String) -> Result<Value, CniError> {
     }
     let conf = Conf { ips: static_ips.clone().unwrap_or_default(), ..conf(&container.network)? };
     let result = verbs::run(&environment, &conf, &[])?.unwrap_or_default();
-    if let Err(error) = publish_ports(container, &environment, &result) {
+    if let Err(error) = call_portmap(container, &environment, &result) {
         // netavark calls no teardown after a failed setup.
         let _first_error_counts = teardown(container, environment.netns);
         return Err(error);
     }
+    // Convert the CNI result to netavark's form. The pod's interface is the last one in the result.
     let interface = &container.network_options.interface_name;
-    let interfaces = result["interfaces"].as_array().into_iter().flatten();
-    let mac = interfaces.filter(|one| one["name"] == *interface).map(|one| &one["mac"]).next_back();
+    let mut interfaces = result["interfaces"].as_array().into_iter().flatten();
+    let mac = interfaces.rfind(|one| one["name"] == *interface).map(|one| &one["mac"]);
     let addresses = result["ips"].as_array().into_iter().flatten();
     let subnets: Vec<_> =
         addresses.map(|it| json!({ "ipnet": it["address"], "gateway": it["gateway"] })).collect();
@@ -150,7 +151,7 @@ fn setup(container: &Container, netns: String) -> Result<Value, CniError> {
 /// Removes the published ports and the attachment. An error of one step does not prevent the other.
 fn teardown(container: &Container, netns: String) -> Result<Value, CniError> {
     let environment = environment(container, Verb::Del, netns);
-    let unpublished = publish_ports(container, &environment, &Value::Null);
+    let unpublished = call_portmap(container, &environment, &Value::Null);
     verbs::run(&environment, &conf(&container.network)?, &[])?;
     unpublished.map(|()| Value::Null)
 }
@@ -184,8 +185,8 @@ fn environment(container: &Container, verb: Verb, netns: String) -> Environment 
     Environment { verb, key, netns, args: vec![(crate::env::DNS_NAMES.to_owned(), names.join(","))], path }
 }
 
-/// Calls the CNI plugin `portmap` if the container publishes ports.
-fn publish_ports(container: &Container, environment: &Environment, result: &Value) -> Result<(), CniError> {
+/// Publishes the container's ports for ADD, or removes them for DEL. `result` is that of ADD, and null for DEL.
+fn call_portmap(container: &Container, environment: &Environment, result: &Value) -> Result<(), CniError> {
     let mappings: Vec<_> = container.port_mappings.iter().flatten().flat_map(PortMapping::to_cni).collect();
     if mappings.is_empty() {
         return Ok(());
@@ -206,14 +207,16 @@ fn publish_ports(container: &Container, environment: &Environment, result: &Valu
 impl PortMapping {
     /// Returns one mapping per protocol and port.
     fn to_cni(&self) -> Vec<Value> {
-        let ports = (0..self.range.max(1)).filter_map(|offset| {
-            Some((self.host_port.checked_add(offset)?, self.container_port.checked_add(offset)?))
-        });
-        let with_protocols = |(host, container): (u16, u16)| {
-            let mapping = move |protocol: &str| json!({ "hostPort": host, "containerPort": container, "protocol": protocol, "hostIP": self.host_ip });
-            self.protocol.split(',').map(mapping).collect::<Vec<_>>()
-        };
-        ports.flat_map(with_protocols).collect()
+        let mut mappings = Vec::new();
+        let port_pairs = (self.host_port..=u16::MAX).zip(self.container_port..=u16::MAX);
+        for (host, container) in port_pairs.take(self.range.max(1).into()) {
+            for protocol in self.protocol.split(',') {
+                mappings.push(json!({
+                    "hostPort": host, "containerPort": container, "protocol": protocol, "hostIP": self.host_ip,
+                }));
+            }
+        }
+        mappings
     }
 }
 

@@ -76,7 +76,7 @@ impl PodNetns {
     /// Sets the pod's loopback interface up.
     pub fn set_loopback_up(&self) -> std::io::Result<()> {
         let mut request = device_request(RTM_SETLINK, LOOPBACK);
-        // The flags, and the mask of those that change.
+        // Set `ifi_flags`, and the same bit in `ifi_change`, the mask of the flags that change.
         request[FLAGS_OFFSET..HEADERS].copy_from_slice([IFF_UP.to_ne_bytes(); 2].as_flattened());
         exchange(&self.netlink, &request).map(drop)
     }
@@ -131,8 +131,10 @@ const NLM_F_REQUEST: u16 = 1;
 const NLM_F_ACK: u16 = 4;
 const IFLA_ADDRESS: u16 = 1;
 const IFLA_IFNAME: u16 = 3;
-/// Length of `struct nlmsghdr` and `struct ifinfomsg`.
+/// Length of `struct nlmsghdr` and `struct ifinfomsg`. Attributes follow them.
 const HEADERS: usize = 16 + 16;
+/// Each attribute begins with its length and its type, in two bytes each. Attributes are also aligned to this length.
+const ATTRIBUTE_HEADER: usize = 4;
 /// Offset of `ifi_flags` in a message. Only `ifi_change` follows it in the headers.
 const FLAGS_OFFSET: usize = HEADERS - 8;
 const IFF_UP: u32 = 1;
@@ -140,8 +142,9 @@ const LOOPBACK: &str = "lo";
 
 /// Encodes a request for a device (rtnetlink(7)): header, empty `ifinfomsg`, and the device's name as an attribute.
 fn device_request(kind: u16, name: &str) -> Vec<u8> {
-    let attribute = 4 + name.len() + 1;
-    let length = HEADERS + attribute.next_multiple_of(4);
+    // The name ends with a zero byte.
+    let attribute = ATTRIBUTE_HEADER + name.len() + 1;
+    let length = HEADERS + attribute.next_multiple_of(ATTRIBUTE_HEADER);
     let mut message = Vec::with_capacity(length);
     message.extend_from_slice(&u32::try_from(length).unwrap_or(u32::MAX).to_ne_bytes());
     message.extend_from_slice(&kind.to_ne_bytes());
@@ -174,17 +177,16 @@ fn exchange(socket: &OwnedFd, request: &[u8]) -> std::io::Result<Vec<u8>> {
 
 /// Returns the MAC address in a reply about a device.
 fn device_mac(reply: &[u8]) -> Option<[u8; 6]> {
-    // Each attribute begins with its length and its type, in two bytes each.
     let mut offset = HEADERS;
     loop {
-        let length = usize::from(read_u16(reply, offset)?);
-        if length < 4 {
+        let (length, kind) = (usize::from(read_u16(reply, offset)?), read_u16(reply, offset + 2)?);
+        if length < ATTRIBUTE_HEADER {
             return None;
         }
-        if read_u16(reply, offset + 2)? == IFLA_ADDRESS {
-            return reply.get(offset + 4..offset + length)?.try_into().ok();
+        if kind == IFLA_ADDRESS {
+            return reply.get(offset + ATTRIBUTE_HEADER..offset + length)?.try_into().ok();
         }
-        offset += length.next_multiple_of(4);
+        offset += length.next_multiple_of(ATTRIBUTE_HEADER);
     }
 }
 

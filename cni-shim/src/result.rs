@@ -130,7 +130,8 @@ impl CniResult {
     /// Returns the JSON document in the format of `version`.
     pub(crate) fn to_json(&self, version: Version) -> Value {
         let mut document = json!({ "cniVersion": version.text() });
-        if version < Version::LISTS {
+        if version < Version::V0_3 {
+            // The oldest versions have no lists, but one address per family.
             for (key, v6) in [("ip4", false), ("ip6", true)] {
                 if let Some(ip) = self.ips.iter().find(|ip| is_v6(&ip.address) == v6) {
                     document[key] = self.to_old_json(ip);
@@ -160,7 +161,7 @@ impl CniResult {
         let is_same_family = |route: &&ResultRoute| is_v6(&route.dst) == is_v6(&ip.address);
         let routes: Vec<_> = self.routes.iter().filter(is_same_family).collect();
         if !routes.is_empty() {
-            old["routes"] = routes.iter().map(|route| route.to_json(Version::LISTS)).collect();
+            old["routes"] = routes.iter().map(|route| route.to_json(Version::V0_3)).collect();
         }
         old
     }
@@ -174,7 +175,7 @@ impl Ip {
 
     fn to_json(&self, version: Version) -> Value {
         let mut document = json!({ "address": self.address });
-        if version < Version::FAMILY_IMPLIED {
+        if version < Version::V1_0 {
             document["version"] = json!(if is_v6(&self.address) { "6" } else { "4" });
         }
         if let Some(gateway) = self.gateway {
@@ -190,7 +191,7 @@ impl Ip {
 impl Interface {
     fn to_json(&self, version: Version) -> Value {
         let mut one = self.clone();
-        if version < Version::GC {
+        if version < Version::V1_1 {
             one.mtu = None;
             one.others.retain(|key, _| key != "socketPath" && key != "pciID");
         }
@@ -207,9 +208,9 @@ impl From<&Route> for ResultRoute {
 impl ResultRoute {
     fn to_json(&self, version: Version) -> Value {
         let mut one = self.clone();
-        if version < Version::GC {
-            one.others
-                .retain(|key, _| !["mtu", "advmss", "priority", "table", "scope"].contains(&key.as_str()));
+        if version < Version::V1_1 {
+            let new_fields = ["mtu", "advmss", "priority", "table", "scope"];
+            one.others.retain(|key, _| !new_fields.contains(&key.as_str()));
         }
         json!(one)
     }

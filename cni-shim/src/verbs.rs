@@ -13,7 +13,7 @@ use weave_proto::local::cni::{
 use weave_proto::names::{SECOND, USUAL};
 
 use crate::agent::{expect_done, now, perform, request, request_or_refuse, unexpected};
-use crate::conf::{Conf, Version, cidr};
+use crate::conf::{Conf, Version, cidr, split_prefix};
 use crate::delegate::{Delegate, Lease};
 use crate::env::{Environment, Verb};
 use crate::netns::{NetnsError, PodNetns};
@@ -23,6 +23,7 @@ use crate::{ShimOutput, pending_del};
 /// Performs the verb.
 pub(crate) fn run(environment: &Environment, conf: &Conf, input: &[u8]) -> Result<ShimOutput, CniError> {
     check_version(environment.verb, conf.version)?;
+    // DEL and GC do their own work even if the delegate is not found, so they get the error, too.
     let delegate = conf.delegate.as_deref().map(|name| Delegate::find(name, environment, input)).transpose();
     match environment.verb {
         Verb::Add => return add(environment, conf, delegate?.as_ref()).map(Some),
@@ -39,12 +40,11 @@ pub(crate) fn run(environment: &Environment, conf: &Conf, input: &[u8]) -> Resul
     Ok(None)
 }
 
-/// Returns an error if the configuration's CNI version does not have the verb. CHECK exists since 0.4.0, GC and STATUS
-/// since 1.1.0.
+/// Returns an error if the configuration's CNI version does not have the verb.
 pub(crate) fn check_version(verb: Verb, version: Version) -> Result<(), CniError> {
     let since = match verb {
-        Verb::Check => Version::CHECK,
-        Verb::Gc | Verb::Status => Version::GC,
+        Verb::Check => Version::V0_4,
+        Verb::Gc | Verb::Status => Version::V1_1,
         Verb::Add | Verb::Del | Verb::Version => return Ok(()),
     };
     if version >= since {
@@ -231,11 +231,12 @@ fn device(interface: &Interface) -> Result<Device, CniError> {
 
 /// Parses an address of a prevResult.
 pub(crate) fn address(ip: &crate::result::Ip) -> Result<Address, CniError> {
-    let parsed = ip.address.split_once('/').and_then(|(address, prefix)| {
-        let (address, prefix) = (address.parse().ok()?, prefix.parse().ok()?);
-        Cidr::containing(address, prefix).map(|_| Address { address, prefix, gateway: ip.gateway })
-    });
-    parsed.ok_or_else(|| invalid_result(&format!("address {:?}", ip.address)))
+    match split_prefix(&ip.address) {
+        Some((address, prefix)) if Cidr::containing(address, prefix).is_some() => {
+            Ok(Address { address, prefix, gateway: ip.gateway })
+        }
+        Some(_) | None => Err(invalid_result(&format!("address {:?}", ip.address))),
+    }
 }
 
 fn invalid_result(what: &str) -> CniError {

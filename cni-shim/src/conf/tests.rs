@@ -119,10 +119,10 @@ fn configured_dns_is_used_if_the_runtime_passes_none() {
 
 #[test]
 fn version_constants_match_the_list() {
-    assert_eq!(Version::LISTS.text(), "0.3.0");
-    assert_eq!(Version::CHECK.text(), "0.4.0");
-    assert_eq!(Version::FAMILY_IMPLIED.text(), "1.0.0");
-    assert_eq!(Version::GC.text(), "1.1.0");
+    assert_eq!(Version::V0_3.text(), "0.3.0");
+    assert_eq!(Version::V0_4.text(), "0.4.0");
+    assert_eq!(Version::V1_0.text(), "1.0.0");
+    assert_eq!(Version::V1_1.text(), "1.1.0");
 }
 
 #[test]

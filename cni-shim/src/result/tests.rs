@@ -96,7 +96,7 @@ fn previous_result_comes_first_and_keeps_unknown_fields() {
         "dns": { "domain": "d" },
     });
     let result = CniResult::from_attached(&attached(), "/n").appended_to(CniResult::read(&earlier).unwrap());
-    let document = result.to_json(Version::GC);
+    let document = result.to_json(Version::V1_1);
     assert_eq!(
         document["interfaces"][0],
         json!({ "name": "net1", "sandbox": "/n", "socketPath": "/s", "pciID": "0:1", "x": 1 })
@@ -110,7 +110,7 @@ fn previous_result_comes_first_and_keeps_unknown_fields() {
     assert_eq!(document["routes"][0], json!({ "dst": "192.0.2.0/24", "priority": 7 }));
     assert_eq!(document["dns"], json!({ "domain": "d" }));
 
-    let older = result.to_json(Version::FAMILY_IMPLIED);
+    let older = result.to_json(Version::V1_0);
     assert_eq!(older["interfaces"][0], json!({ "name": "net1", "sandbox": "/n", "x": 1 }));
     assert_eq!(older["routes"][0], json!({ "dst": "192.0.2.0/24" }));
 }
