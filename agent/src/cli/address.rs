@@ -12,9 +12,17 @@ use super::terminal::{JsonArgs, Terminal};
 /// An address in the notation of Weave Net: `[ip:]ADDRESS[/PREFIX]`, `net:CIDR` or `net:default`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct AddressArg {
-    /// `None` if the agent chooses the address.
-    address: Option<IpAddr>,
+    choice: AddressChoice,
+    /// The subnet, if the text has a prefix length.
     subnet: Option<Cidr>,
+}
+
+/// Who chooses an address.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum AddressChoice {
+    /// The agent chooses (`net:…`).
+    Any,
+    Fixed(IpAddr),
 }
 
 impl FromStr for AddressArg {
@@ -29,43 +37,42 @@ impl AddressArg {
     fn parse(text: &str) -> Option<Self> {
         if let Some(subnet) = text.strip_prefix("net:") {
             let subnet = if subnet == "default" { None } else { Some(subnet.parse().ok()?) };
-            return Some(Self { address: None, subnet });
+            return Some(Self { choice: AddressChoice::Any, subnet });
         }
         let text = text.strip_prefix("ip:").unwrap_or(text);
         let Some((address, prefix)) = text.split_once('/') else {
-            return Some(Self { address: Some(text.parse().ok()?), subnet: None });
+            return Some(Self { choice: AddressChoice::Fixed(text.parse().ok()?), subnet: None });
         };
         let address = address.parse().ok()?;
-        Some(Self { address: Some(address), subnet: Some(Cidr::containing(address, prefix.parse().ok()?)?) })
+        let subnet = Cidr::containing(address, prefix.parse().ok()?)?;
+        Some(Self { choice: AddressChoice::Fixed(address), subnet: Some(subnet) })
     }
+}
 
-    /// Returns the addresses that the operator has chosen, each once. `None` stands for the agent's choice.
-    ///
-    /// # Errors
-    /// Returns an error for another subnet than the agents' range. In Weave Net, subnets isolated containers. Here they do
-    /// not (docs/adr/0015), and the operator must notice that.
-    pub(super) fn resolve(args: &[Self], agent: &AgentClient) -> CommandResult<Vec<Option<IpAddr>>> {
-        let mut addresses = Vec::new();
-        for arg in args {
-            let address = arg.check_subnet(agent)?;
-            if !addresses.contains(&address) {
-                addresses.push(address);
-            }
+/// Checks the subnets of the arguments, and returns their choices without duplicates.
+pub(super) fn choices(args: &[AddressArg], agent: &AgentClient) -> CommandResult<Vec<AddressChoice>> {
+    let mut choices = Vec::new();
+    for arg in args {
+        if let Some(subnet) = arg.subnet {
+            ensure_is_range(subnet, agent)?;
         }
-        Ok(addresses)
+        if !choices.contains(&arg.choice) {
+            choices.push(arg.choice);
+        }
     }
+    Ok(choices)
+}
 
-    fn check_subnet(self, agent: &AgentClient) -> CommandResult<Option<IpAddr>> {
-        let Self { address, subnet } = self;
-        let Some(subnet) = subnet else { return Ok(address) };
-        match agent.status()?.ipam.map(|ipam| ipam.range) {
-            Some(range) if range == subnet => Ok(address),
-            Some(range) => Err(CommandError::usage(format!(
-                "cannot use the subnet {subnet}: all containers are in {range} and reach each other. Write an address \
-                     of that range without a prefix length"
-            ))),
-            None => Err(CommandError::not_ready("the agent is still starting")),
-        }
+/// Refuses another subnet than the agents' range. In Weave Net, subnets isolated containers. Here they do not
+/// (docs/adr/0015), and the operator must notice that.
+fn ensure_is_range(subnet: Cidr, agent: &AgentClient) -> CommandResult {
+    match agent.status()?.ipam.map(|ipam| ipam.range) {
+        Some(range) if range == subnet => Ok(()),
+        Some(range) => Err(CommandError::usage(format!(
+            "cannot use the subnet {subnet}: all containers are in {range} and reach each other. Write an address \
+             of that range without a prefix length"
+        ))),
+        None => Err(CommandError::not_ready("the agent is still starting")),
     }
 }
 

@@ -7,7 +7,6 @@
 //! The operator can name one container in several ways, so names cannot show whether it is attached. It is attached if one of
 //! its interfaces has the MAC address that the agent lists for an allocation.
 
-use std::net::IpAddr;
 use std::path::Path;
 
 use clap::Args;
@@ -18,7 +17,7 @@ use weave_cni_server::{ATTACHED_INTERFACE, is_attached_interface};
 use weave_proto::local::cni::{Add, AttachmentKey, Call, Del, Settings};
 use weave_proto::local::status::AllocationStatus;
 
-use super::address::{self, AddressArg};
+use super::address::{self, AddressArg, AddressChoice};
 use super::client::AgentClient;
 use super::container::{self, Container, is_inside};
 use super::error::{CommandError, CommandResult};
@@ -81,9 +80,9 @@ pub(super) fn attach(
     run_dir: &Path,
     terminal: &mut Terminal<'_>,
 ) -> CommandResult {
-    let mut wanted = AddressArg::resolve(&args.addresses, agent)?;
+    let mut wanted = address::choices(&args.addresses, agent)?;
     if wanted.is_empty() {
-        wanted.push(None);
+        wanted.push(AddressChoice::Any);
     }
     let mut attachments = Attachments::open(agent, &args.container, run_dir)?;
     if *without_dns {
@@ -92,12 +91,12 @@ pub(super) fn attach(
     attachments.stale.iter().try_for_each(|stale| attachments.del(stale))?;
     let count_before = attachments.present.len();
     let mut attached = Vec::new();
-    for &address in &wanted {
-        if let Some(existing) = attachments.find(address, &wanted) {
+    for &choice in &wanted {
+        if let Some(existing) = attachments.find(choice, &wanted) {
             attached.push(existing.clone());
             continue;
         }
-        match attachments.add(agent, address) {
+        match attachments.add(agent, choice) {
             Ok(new) => attached.push(new),
             Err(error) => {
                 // Attach all or none. The first error is the one that explains the failure.
@@ -115,7 +114,7 @@ pub(super) fn detach(
     run_dir: &Path,
     terminal: &mut Terminal<'_>,
 ) -> CommandResult {
-    let (wanted, name) = (AddressArg::resolve(&args.addresses, agent)?, &args.container);
+    let (wanted, name) = (address::choices(&args.addresses, agent)?, &args.container);
     let mut attachments = Attachments::open(agent, name, run_dir)?;
     // Remove only interfaces of `weave attach`. The container runtime removes its own.
     attachments.present.retain(|one| is_attached_interface(&one.interface));
@@ -125,21 +124,31 @@ pub(super) fn detach(
             "`weave attach` has not attached {name}: it has no interface {ATTACHED_INTERFACE}"
         )));
     }
-    let present: Vec<_> = attachments.present.iter().map(|one| one.address.to_string()).collect();
-    let has = format!("{name} has {}", present.join(" and "));
-    if let Some(other) = wanted.iter().flatten().find(|&&it| attachments.find(Some(it), &[]).is_none()) {
-        return Err(CommandError::failed(format!("{has}, not {other}")));
-    }
-    if wanted.contains(&None) && present.len() > wanted.len() {
-        return Err(CommandError::failed(format!("{has}: name the address instead of net:default")));
-    }
+    ensure_selectable(&wanted, &attachments.present, name)?;
     let detached: Vec<_> = if wanted.is_empty() {
         attachments.present.iter().collect()
     } else {
-        wanted.iter().filter_map(|&address| attachments.find(address, &wanted)).collect()
+        wanted.iter().filter_map(|&choice| attachments.find(choice, &wanted)).collect()
     };
     detached.iter().try_for_each(|one| attachments.del(one))?;
     address::print(detached.iter().map(|one| (one.address, one)), args.output, terminal)
+}
+
+/// Refuses an address that the container `name` does not have, and `net:default` if that could mean several addresses.
+fn ensure_selectable(wanted: &[AddressChoice], present: &[AllocationStatus], name: &str) -> CommandResult {
+    let addresses = present.iter().map(|one| one.address.to_string()).collect::<Vec<_>>().join(" and ");
+    for choice in wanted {
+        if let AddressChoice::Fixed(address) = choice
+            && present.iter().all(|one| one.address != *address)
+        {
+            return Err(CommandError::failed(format!("{name} has {addresses}, not {address}")));
+        }
+    }
+    if wanted.contains(&AddressChoice::Any) && present.len() > wanted.len() {
+        let message = format!("{name} has {addresses}: name the address instead of net:default");
+        return Err(CommandError::failed(message));
+    }
+    Ok(())
 }
 
 /// Returns the interfaces of a container that have an address of this node, and the container's DNS names.
@@ -185,15 +194,15 @@ impl<'a> Attachments<'a> {
         Ok(Self { run_dir, container, netns, present, stale })
     }
 
-    /// Returns the interface with this address. For `None`, returns the first one whose address is not among `named`.
-    fn find(&self, address: Option<IpAddr>, named: &[Option<IpAddr>]) -> Option<&AllocationStatus> {
-        self.present.iter().find(|one| match address {
-            Some(address) => one.address == address,
-            None => !named.contains(&Some(one.address)),
+    /// Returns the interface that `choice` selects. `Any` selects the first one whose address is not fixed in `all_choices`.
+    fn find(&self, choice: AddressChoice, all_choices: &[AddressChoice]) -> Option<&AllocationStatus> {
+        self.present.iter().find(|one| match choice {
+            AddressChoice::Fixed(address) => one.address == address,
+            AddressChoice::Any => !all_choices.contains(&AddressChoice::Fixed(one.address)),
         })
     }
 
-    fn add(&mut self, agent: &AgentClient, address: Option<IpAddr>) -> CommandResult<AllocationStatus> {
+    fn add(&mut self, agent: &AgentClient, choice: AddressChoice) -> CommandResult<AllocationStatus> {
         // Network policies would not apply to a further address of a pod.
         if let Some(other) = self.present.iter().find(|one| !is_attached_interface(&one.interface)) {
             let address = other.address;
@@ -206,6 +215,7 @@ impl<'a> Attachments<'a> {
             number += 1;
             interface = format!("{ATTACHED_INTERFACE}{number}");
         }
+        let address = if let AddressChoice::Fixed(address) = choice { Some(address) } else { None };
         let add = Add {
             pod_uid: None,
             names: self.container.names.clone(),

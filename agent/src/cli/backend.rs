@@ -15,9 +15,6 @@ pub trait Backend {
     fn is_privileged(&self) -> bool;
 
     /// Runs the agent until it is stopped. Logging is set up already.
-    ///
-    /// # Errors
-    /// Returns an error if the agent cannot start or continue.
     fn launch(&self, settings: Settings) -> anyhow::Result<()>;
 
     /// Removes the agent's kernel state and files while no agent runs. Continues after failures.

@@ -60,13 +60,9 @@ impl AgentClient {
 
     /// Requests the objects on which network policies depend, with at least the selected pods.
     pub(crate) fn policies(&self, pods: PodSelection) -> Result<PolicyObjects, ClientError> {
-        let malformed = |error: serde_json::Error| ClientError::Malformed {
-            socket: self.socket.clone(),
-            error: error.to_string(),
-        };
         let answer = self.request(&Request::Policies { pods: Some(pods) })?;
         let Answer::Policies(cluster) = answer else { return Err(self.unexpected(&answer)) };
-        serde_json::from_value(cluster).map_err(malformed)
+        serde_json::from_value(cluster).map_err(|error| self.malformed(error))
     }
 
     /// Requests the address and ports of a Service.
@@ -105,12 +101,11 @@ impl AgentClient {
         query: PeerQuery,
         mut on_answer: impl FnMut(PeerAnswer),
     ) -> Result<(), ClientError> {
-        query.peers.chunks(MAX_PEERS_PER_REQUEST).try_for_each(|peers| {
-            self.ask_once(
-                PeerQuery { peers: peers.to_vec(), query: query.query.clone(), ..query },
-                &mut on_answer,
-            )
-        })
+        for peers in query.peers.chunks(MAX_PEERS_PER_REQUEST) {
+            let part = PeerQuery { peers: peers.to_vec(), query: query.query.clone(), ..query };
+            self.ask_once(part, &mut on_answer)?;
+        }
+        Ok(())
     }
 
     fn ask_once(&self, query: PeerQuery, on_answer: &mut impl FnMut(PeerAnswer)) -> Result<(), ClientError> {
@@ -143,7 +138,11 @@ impl AgentClient {
             Answer::Done(_) => "a confirmation",
             Answer::Failed(_) => "a failure",
         };
-        ClientError::Malformed { socket: self.socket.clone(), error: format!("it sent {kind}") }
+        self.malformed(format!("it sent {kind}"))
+    }
+
+    fn malformed(&self, error: impl ToString) -> ClientError {
+        ClientError::Malformed { socket: self.socket.clone(), error: error.to_string() }
     }
 
     fn request(&self, request: &Request) -> Result<Answer, ClientError> {
@@ -175,13 +174,8 @@ impl AgentClient {
         if line.last() != Some(&b'\n') {
             return Err(self.broken(io::Error::new(io::ErrorKind::UnexpectedEof, "the answer is incomplete")));
         }
-        match serde_json::from_slice(&line) {
-            Ok(Answer::Failed(failure)) => Err(ClientError::Refused(failure)),
-            Ok(answer) => Ok(answer),
-            Err(error) => {
-                Err(ClientError::Malformed { socket: self.socket.clone(), error: error.to_string() })
-            }
-        }
+        let answer = serde_json::from_slice(&line).map_err(|error| self.malformed(error))?;
+        if let Answer::Failed(failure) = answer { Err(ClientError::Refused(failure)) } else { Ok(answer) }
     }
 
     fn unreachable(&self, error: io::Error) -> ClientError {

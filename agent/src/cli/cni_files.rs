@@ -92,7 +92,7 @@ pub(super) fn install(
 ) -> CommandResult {
     let replaces_weave_net = !names.are_second();
     if replaces_weave_net {
-        legacy::ensure_stopped(&args.data_dir).map_err(|error| CommandError::Agent(error.into()))?;
+        legacy::ensure_stopped(&args.data_dir)?;
         if args.no_network && !args.replace_weave_net {
             ensure_no_weave_net()?;
         }
@@ -103,14 +103,23 @@ pub(super) fn install(
     if !args.no_network {
         ensure_writable(conf_dir)?;
     }
-    let source = args.plugin.clone().map_or_else(find_plugin, Ok)?;
+    let source = args.plugin.clone().map_or_else(plugin_next_to_this_program, Ok)?;
+    // Open the file first, so that an error names it and not the directory.
     fs::File::open(&source).map_err(failed_to("read the CNI plugin", &source))?;
     conflist::install_shim(names, &source, bin_dir)
         .map_err(failed_to("install the CNI plugin in", bin_dir))?;
     for path in programs(names, bin_dir) {
         writeln!(terminal.out, "installed {}", path.display())?;
     }
-    install_drivers(args, names, run_dir, terminal)?;
+    let SetupCniArgs { netavark, docker, .. } = args;
+    if netavark.needs_driver() {
+        let result = netavark.install(&bin_dir.join(names.plugin));
+        report_driver("podman", &netavark.driver(), result, netavark.netavark_dir.is_some(), terminal)?;
+    }
+    if docker.needs_driver() {
+        let result = docker.install(run_dir);
+        report_driver("Docker", &docker.file(), result, docker.docker_plugin_dir.is_some(), terminal)?;
+    }
     let (chained, missing) = conflist::find_standard_plugins(bin_dir);
     // Docker does not use the standard plugins.
     if cfg!(test) || !doctor::has_only_docker(Path::new("/")) {
@@ -130,8 +139,7 @@ pub(super) fn install(
     }
     let absolute = |dir: &Path| std::path::absolute(dir).map_err(failed_to("find the directory", dir));
     let paths = Paths { run_dir: absolute(run_dir)?, data_dir: absolute(&args.data_dir)?, names };
-    let network = Conflist { paths, chained };
-    install_network(&network, conf_dir, terminal)
+    install_network(&Conflist { paths, chained }, conf_dir, terminal)
 }
 
 /// Returns an error if this node has the bridge of Weave Net. Both DaemonSets have the same name, so applying weave's manifest
@@ -139,15 +147,15 @@ pub(super) fn install(
 ///
 /// A node without pods is refused too: its new pods would get addresses that Weave Net uses on other nodes.
 fn ensure_no_weave_net() -> CommandResult {
-    let message = match legacy::bridge_index() {
-        Ok(None) => return Ok(()),
-        Ok(Some(_)) => "this node has the bridge of Weave Net, and weave is no update of it: all pods would lose their network. \
-             Apply Weave Net's manifest again now, and follow docs/migrating-from-weave-net.md. To replace it with an outage, run \
-             `kubectl -n kube-system set env daemonset/weave-net -c weave-init WEAVE_REPLACE_WEAVE_NET=true`"
-            .to_owned(),
-        Err(error) => format!("cannot look for the bridge of Weave Net: {error}"),
-    };
-    Err(CommandError::failed(message))
+    let failed = |error| CommandError::failed(format!("cannot look for the bridge of Weave Net: {error}"));
+    if legacy::bridge_index().map_err(failed)?.is_none() {
+        return Ok(());
+    }
+    Err(CommandError::failed(
+        "this node has the bridge of Weave Net, and weave is no update of it: all pods would lose their network. \
+         Apply Weave Net's manifest again now, and follow docs/migrating-from-weave-net.md. To replace it with an outage, run \
+         `kubectl -n kube-system set env daemonset/weave-net -c weave-init WEAVE_REPLACE_WEAVE_NET=true`",
+    ))
 }
 
 /// Refuses a user other than root who may neither write to the directory nor create it.
@@ -160,30 +168,21 @@ fn ensure_writable(dir: &Path) -> CommandResult {
     Ok(())
 }
 
-/// Installs the network drivers for podman and Docker, if these are installed.
-fn install_drivers(
-    args: &SetupCniArgs,
-    names: &Names,
-    run_dir: &Path,
+/// Prints the `result` of installing a runtime's network driver. The network for CNI works without a driver. So a failure is an
+/// error only if the driver `is_requested` by an option.
+fn report_driver(
+    runtime: &str,
+    path: &Path,
+    result: io::Result<()>,
+    is_requested: bool,
     terminal: &mut Terminal<'_>,
 ) -> CommandResult {
-    let mut show =
-        |installed: CommandResult<bool>, path: &Path, runtime: &str, is_requested: bool| match installed {
-            Ok(false) => Ok(()),
-            Ok(true) => {
-                Ok(writeln!(terminal.out, "installed {}, a network driver for {runtime}", path.display())?)
-            }
-            Err(error) if is_requested => Err(error),
-            // The network for CNI works without a driver.
-            Err(error) => Ok(writeln!(terminal.err, "note: {error}")?),
-        };
-    let driver = args.netavark.driver();
-    let installed = args.netavark.install(&driver, &args.dirs.bin_dir.join(names.plugin));
-    let installed = installed.map_err(failed_to("install podman's network driver", &driver));
-    show(installed, &driver, "podman", args.netavark.netavark_dir.is_some())?;
-    let file = args.docker.file();
-    let installed = args.docker.install(run_dir).map_err(failed_to("install Docker's network driver", &file));
-    show(installed, &file, "Docker", args.docker.docker_plugin_dir.is_some())
+    match result.map_err(failed_to(&format!("install {runtime}'s network driver"), path)) {
+        Ok(()) => writeln!(terminal.out, "installed {}, a network driver for {runtime}", path.display())?,
+        Err(error) if is_requested => return Err(error),
+        Err(error) => writeln!(terminal.err, "note: {error}")?,
+    }
+    Ok(())
 }
 
 /// Writes the network file. This comes last, because the container runtime uses the plugin as soon as the file exists.
@@ -223,16 +222,13 @@ fn remove_legacy_network(names: &Names, conf_dir: &Path, terminal: &mut Terminal
     let old = conf_dir.join(WEAVE_NET_CONFLIST);
     if conflist::uses_shim(names, &old) {
         fs::remove_file(&old).map_err(failed_to("remove Weave Net's network", &old))?;
-        writeln!(
-            terminal.out,
-            "removed {}, which would be used instead of {}",
-            old.display(),
-            conflist::FILE
-        )?;
+        let (old, ours) = (old.display(), conflist::FILE);
+        writeln!(terminal.out, "removed {old}, which would be used instead of {ours}")?;
     }
     Ok(())
 }
 
+/// Removes podman's driver, the network file unless it belongs to another plugin, and the plugins.
 pub(super) fn remove(names: &Names, dirs: &CniDirs, netavark: &NetavarkArgs) -> Vec<ResetItem> {
     let network = conflist::path(names, &dirs.conf_dir);
     let mut items: Vec<_> = netavark.remove(&dirs.bin_dir.join(names.plugin)).into_iter().collect();
@@ -251,13 +247,13 @@ fn programs(names: &Names, bin_dir: &Path) -> Vec<PathBuf> {
     own.map(|name| bin_dir.join(name)).chain(conflist::own_loopback(names, bin_dir)).collect()
 }
 
-fn find_plugin() -> CommandResult<PathBuf> {
+fn plugin_next_to_this_program() -> CommandResult<PathBuf> {
     let program =
         std::env::current_exe().map_err(failed_to("find the directory of", Path::new("this program")))?;
     Ok(program.with_file_name(names::USUAL.plugin))
 }
 
-fn failed_to(action: &'static str, path: &Path) -> impl Fn(io::Error) -> CommandError {
+fn failed_to(action: &str, path: &Path) -> impl Fn(io::Error) -> CommandError {
     move |error| {
         let exit =
             if error.kind() == io::ErrorKind::PermissionDenied { Exit::NotPermitted } else { Exit::Failed };

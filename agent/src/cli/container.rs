@@ -1,8 +1,13 @@
 //! Finds the container that the operator names, for all commands.
 //!
-//! A name is looked up in two places. The agent's status lists the IDs and names of attached containers ([`containers`]). The
-//! node has network namespaces, processes, and the containers of podman and Docker. An entry of the status belongs to a network
-//! namespace if an interface in that namespace has the entry's MAC address.
+//! A name is looked up in two places:
+//!
+//! * *In the status* of the agent, which has an *allocation* for each attached interface: its address, its MAC address, and the
+//!   ID and names of its container.
+//! * *On the node*, which has network namespaces, processes, and the containers of podman and Docker.
+//!
+//! The two may know a container by different names. An allocation belongs to a network namespace if an interface in that
+//! namespace has the allocation's MAC address.
 
 use std::io::{self, ErrorKind};
 use std::os::unix::fs::MetadataExt;
@@ -24,7 +29,7 @@ use crate::status::{containers, render};
 /// The directory in which `ip netns` keeps its network namespaces.
 const NAMED_NAMESPACES: &str = "/run/netns";
 
-/// The programs that know containers. Both have the same command for it. Unit tests do not ask those of their machine.
+/// The container runtimes, which have the same command `container inspect`. Unit tests do not ask those of their machine.
 const RUNTIMES: &[&str] = if cfg!(test) { &[] } else { &["podman", "docker"] };
 
 /// The values that a runtime must print about a container.
@@ -52,17 +57,14 @@ pub(super) struct Container {
     pub(super) names: Vec<String>,
 }
 
-/// Returns the IDs under which the agent lists a container. Empty if it has no address.
+/// Returns the IDs under which the status lists a container. Empty if the container has no address.
 pub(super) fn ids<'a>(status: &'a Status, name: &str) -> Vec<&'a str> {
-    let mut ids = containers::find(status, name);
-    if ids.is_empty()
-        && let Ok((_, netns)) = open_on_node(name)
-    {
-        ids.extend(
-            containers::all(status).filter(|it| is_inside(it, &netns)).map(|it| it.container.as_str()),
-        );
+    let in_status = containers::find(status, name);
+    if !in_status.is_empty() {
+        return in_status;
     }
-    ids
+    let Ok((_, netns)) = open_on_node(name) else { return Vec::new() };
+    containers::all(status).filter(|it| is_inside(it, &netns)).map(|it| it.container.as_str()).collect()
 }
 
 /// Returns the allocations of a pod or container of this node.
@@ -71,70 +73,70 @@ pub(super) fn own_allocations(status: &Status, name: &str) -> Vec<(PeerName, All
     allocations.map(|allocation| (status.name, allocation.clone())).collect()
 }
 
-/// Returns the allocations of a pod or container, with the peers that have them. A match of a whole name wins over one of the
-/// beginning of an ID. Among equal matches, those of this node win.
+/// Returns the allocations of a pod or container, with the peers that have them. An exact name wins over the beginning of an
+/// ID. Among equal matches, those of this node win.
 pub(super) fn find_in_mesh(
     agent: &AgentClient,
     status: &Status,
     name: &str,
 ) -> CommandResult<Vec<(PeerName, AllocationStatus)>> {
-    let is_whole = |(_, allocation): &(PeerName, AllocationStatus)| containers::is_called(allocation, name);
+    let is_exact = |allocation: &AllocationStatus| containers::is_called(allocation, name);
     let mut found = own_allocations(status, name);
-    if !found.iter().any(is_whole) {
+    if !found.iter().any(|(_, allocation)| is_exact(allocation)) {
         let others = status.router.peers.iter().filter(|peer| peer.reachable && peer.name != status.name);
-        let query = PeerQuery {
-            peers: others.map(|peer| peer.name).collect(),
-            query: Query::Find { container: name.to_owned() },
-            timeout: FIND_TIMEOUT,
-            parallel: PARALLEL_FINDS,
-        };
-        agent.ask(query, |answer| {
-            // Agents that do not answer may have the container. Then the operator can name its address.
-            let allocations = answer.result.ok().and_then(|it| serde_json::from_value(it).ok());
-            let allocations: Vec<AllocationStatus> = allocations.unwrap_or_default();
+        let peers = others.map(|peer| peer.name).collect();
+        let query = Query::Find { container: name.to_owned() };
+        agent.ask(PeerQuery { peers, query, timeout: FIND_TIMEOUT, parallel: PARALLEL_FINDS }, |answer| {
+            // An agent that does not answer may have the container. Then the operator can name its address.
+            let Ok(json) = answer.result else { return };
+            let allocations: Vec<AllocationStatus> = serde_json::from_value(json).unwrap_or_default();
             found.extend(allocations.into_iter().map(|allocation| (answer.peer, allocation)));
         })?;
     }
-    let rank = |one: &(PeerName, AllocationStatus)| (is_whole(one), one.0 == status.name);
-    let best = found.iter().map(rank).max();
-    found.retain(|one| Some(rank(one)) == best);
+    if found.iter().any(|(_, allocation)| is_exact(allocation)) {
+        found.retain(|(_, allocation)| is_exact(allocation));
+    }
+    if found.iter().any(|(peer, _)| *peer == status.name) {
+        found.retain(|(peer, _)| *peer == status.name);
+    }
     Ok(found)
 }
 
 /// Finds a container, which need not be attached, and opens its network namespace.
 pub(super) fn open(status: &Status, name: &str) -> CommandResult<(Container, PodNetns)> {
-    open_on_node(name).or_else(|error| open_listed(status, name).ok_or(error))
+    open_on_node(name).or_else(|error| open_by_other_name(status, name).ok_or(error))
 }
 
-/// Opens the only container that the agent knows by this name. The node may know it by its ID or by another name.
-fn open_listed(status: &Status, name: &str) -> Option<(Container, PodNetns)> {
-    let ids = containers::find(status, name);
-    let id = *ids.first()?;
-    if ids.iter().any(|other| *other != id) {
-        return None;
-    }
-    let listed = containers::all(status).find(|it| it.container == id)?;
-    // A mistyped name or process ID must not select another container.
-    if !containers::is_called(listed, name) && containers::short_id(listed) != name {
-        return None;
-    }
-    let mut other_names = Vec::new();
-    for entry in std::fs::read_dir(NAMED_NAMESPACES).into_iter().flatten().flatten() {
-        // The ID of a network namespace is its inode.
-        if entry.path().metadata().is_ok_and(|file| file.ino().to_string() == id) {
-            other_names.extend(entry.file_name().into_string());
-        }
-    }
-    other_names.push(containers::id(listed).to_owned());
+/// Opens a container that the status knows by `name`, but the node only by its ID or by the name of its network namespace.
+fn open_by_other_name(status: &Status, name: &str) -> Option<(Container, PodNetns)> {
+    let allocation = sole_match(status, name)?;
+    let mut other_names = namespace_names(&allocation.container);
+    other_names.push(containers::id(allocation).to_owned());
     other_names.retain(|other| other != name);
-    other_names
-        .iter()
-        .filter_map(|other| open_on_node(other).ok())
-        .find(|(_, netns)| is_inside(listed, netns))
+    let mut opened = other_names.iter().filter_map(|other| open_on_node(other).ok());
+    opened.find(|(_, netns)| is_inside(allocation, netns))
+}
+
+/// Returns an allocation of the container that the status knows by this name. `None` unless there is exactly one such container.
+fn sole_match<'a>(status: &'a Status, name: &str) -> Option<&'a AllocationStatus> {
+    let ids = containers::find(status, name);
+    let first = *ids.first()?;
+    let allocation = containers::all(status).find(|it| it.container == first)?;
+    // Any beginning of an ID is not enough, because a mistyped name or process ID must not select another container.
+    let is_exact = containers::is_called(allocation, name) || containers::short_id(allocation) == name;
+    (is_exact && ids.iter().all(|id| *id == first)).then_some(allocation)
+}
+
+/// Returns the names that `ip netns` has for the network namespace with this ID, which is the number of its inode.
+fn namespace_names(id: &str) -> Vec<String> {
+    let entries = std::fs::read_dir(NAMED_NAMESPACES).into_iter().flatten().flatten();
+    let matching =
+        entries.filter(|entry| entry.path().metadata().is_ok_and(|file| file.ino().to_string() == id));
+    matching.filter_map(|entry| entry.file_name().into_string().ok()).collect()
 }
 
 fn open_on_node(name: &str) -> CommandResult<(Container, PodNetns)> {
-    let container = find(name)?;
+    let container = find_on_node(name)?;
     let netns = PodNetns::open(&container.netns.to_string_lossy()).map_err(CniError::from)?;
     Ok((container, netns))
 }
@@ -153,76 +155,75 @@ pub(super) fn is_inside(allocation: &AllocationStatus, netns: &PodNetns) -> bool
         && (1..MAX_DOCKER_INTERFACES).any(|number| has_mac(&format!("eth{number}")))
 }
 
-/// Finds a container without the agent.
-fn find(name: &str) -> CommandResult<Container> {
-    let named = Path::new(NAMED_NAMESPACES).join(name);
-    let is_path = name.contains('/');
-    let is_process = name.bytes().all(|byte| byte.is_ascii_digit());
-    let names = if !is_path && named.exists() { vec![name.to_owned()] } else { Vec::new() };
-    let netns = if is_path {
-        PathBuf::from(name)
-    } else if named.exists() {
-        named
-    } else if is_process {
-        Path::new("/proc").join(name).join("ns/net")
-    } else {
-        return inspect(name, RUNTIMES);
-    };
-    match netns.metadata() {
-        // The number that `lsns` shows. A name or path can belong to another namespace later.
-        Ok(file) => Ok(Container { id: file.ino().to_string(), netns, names }),
-        Err(error) if is_path => {
-            Err(CommandError::failed(format!("cannot open the network namespace {name}: {error}")))
-        }
-        Err(_) => inspect(name, RUNTIMES),
+/// Tries `name` as the path of a network namespace, as a name of `ip netns`, as a process ID, and as a container of a runtime.
+fn find_on_node(name: &str) -> CommandResult<Container> {
+    if name.contains('/') {
+        let failed =
+            |error| CommandError::failed(format!("cannot open the network namespace {name}: {error}"));
+        return bare_namespace(name.into()).map_err(failed);
     }
+    if let Ok(container) = bare_namespace(Path::new(NAMED_NAMESPACES).join(name)) {
+        return Ok(Container { names: vec![name.to_owned()], ..container });
+    }
+    let is_number = name.bytes().all(|byte| byte.is_ascii_digit());
+    if is_number && let Ok(container) = bare_namespace(namespace_of_process(name)) {
+        return Ok(container);
+    }
+    inspect(name, RUNTIMES)
 }
 
-/// Asks container runtimes for a container.
+/// Returns a network namespace as a container. Its ID is the number of its inode, as `lsns` shows it, because a name or a path
+/// can belong to another namespace later.
+fn bare_namespace(netns: PathBuf) -> io::Result<Container> {
+    Ok(Container { id: netns.metadata()?.ino().to_string(), netns, names: Vec::new() })
+}
+
+fn namespace_of_process(process_id: &str) -> PathBuf {
+    Path::new("/proc").join(process_id).join("ns/net")
+}
+
+/// Asks the container runtimes for a container, until one knows it.
 fn inspect(name: &str, runtimes: &[&str]) -> CommandResult<Container> {
-    let mut errors = Vec::new();
+    let mut errors = String::new();
     for runtime in runtimes {
-        let mut command = Command::new(runtime);
-        command.args(["container", "inspect", "--format", INSPECT_FORMAT, "--", name]);
-        // The process ID must be one of this machine.
-        for remote in ["DOCKER_HOST", "CONTAINER_HOST", "CONTAINER_CONNECTION"] {
-            command.env_remove(remote);
-        }
-        command.env("DOCKER_CONTEXT", "default");
-        let output = match output_within(command, INSPECT_TIMEOUT) {
+        let output = match output_within(inspect_command(runtime, name), INSPECT_TIMEOUT) {
             Ok(output) => output,
             Err(error) if error.kind() == ErrorKind::NotFound => continue,
             Err(error) => {
-                errors.push(format!("; cannot run {runtime}: {error}"));
+                errors += &format!("; cannot run {runtime}: {error}");
                 continue;
             }
         };
         let answer = String::from_utf8_lossy(&output.stdout);
         let words = if output.status.success() { answer.split_whitespace().collect() } else { Vec::new() };
+        // The words are those of `INSPECT_FORMAT`. A container that is not running has the process ID 0.
         match words[..] {
-            // A container that is not running has the process ID 0.
             [_, "0", ..] => {
                 return Err(CommandError::failed(format!(
                     "the container {name} is not running, so it has no address. `weave attach` needs a running container"
                 )));
             }
-            [id, process, own_name, ref host @ ..] => {
-                let netns = Path::new("/proc").join(process).join("ns/net");
-                let host = format!("{}.", host.concat().trim_end_matches('.'));
-                return Ok(Container {
-                    id: id.to_owned(),
-                    netns,
-                    names: vec![own_name.trim_start_matches('/').to_owned(), host],
-                });
+            [id, process_id, container_name, ref host @ ..] => {
+                let absolute_host_name = format!("{}.", host.concat().trim_end_matches('.'));
+                let names = vec![container_name.trim_start_matches('/').to_owned(), absolute_host_name];
+                return Ok(Container { id: id.to_owned(), netns: namespace_of_process(process_id), names });
             }
             _ => {
                 let error = String::from_utf8_lossy(&output.stderr);
-                errors.push(format!("; {runtime}: {}", error.lines().last().unwrap_or("no answer")));
+                errors += &format!("; {runtime}: {}", error.lines().last().unwrap_or("no answer"));
             }
         }
     }
-    let errors = errors.concat();
     Err(CommandError::failed(format!("there is no network namespace, process or container {name:?}{errors}")))
+}
+
+fn inspect_command(runtime: &str, name: &str) -> Command {
+    let mut command = Command::new(runtime);
+    command.args(["container", "inspect", "--format", INSPECT_FORMAT, "--", name]);
+    // Ask the runtime of this machine, because the process ID of a remote container would be useless.
+    command.env_remove("DOCKER_HOST").env_remove("CONTAINER_HOST").env_remove("CONTAINER_CONNECTION");
+    command.env("DOCKER_CONTEXT", "default");
+    command
 }
 
 /// Runs a program whose output fits into a pipe. Kills it after `limit`.

@@ -5,7 +5,6 @@ use std::path::Path;
 
 use clap::{ArgAction, Args};
 use weave_base::text::trim;
-use weave_proto::local::cni::AttachmentKey;
 use weave_proto::local::directory::{DnsRequest, DnsStatus, NameSelection, NameStatus};
 
 use super::attach::find_attached;
@@ -52,11 +51,11 @@ Print the options with which a container of Docker or podman finds others by nam
 const OFF: &str = "this agent has no DNS: it runs in Kubernetes, or with --no-dns";
 
 pub(super) fn add(agent: &AgentClient, args: &NameArgs, run_dir: &Path) -> CommandResult {
-    let (selections, own_names) = selections(agent, args, run_dir)?;
+    let NamedObjects { selections, container_names } = named_objects(agent, args, run_dir)?;
     for mut selection in selections {
         if selection.names.is_empty() {
             // Leave out the container's host name, which ends with a dot: it may be in another domain.
-            selection.names.extend(own_names.iter().filter(|name| !name.ends_with('.')).cloned());
+            selection.names.extend(container_names.iter().filter(|name| !name.ends_with('.')).cloned());
         }
         if selection.names.is_empty() {
             return Err(CommandError::usage("add the name: -h NAME"));
@@ -67,32 +66,40 @@ pub(super) fn add(agent: &AgentClient, args: &NameArgs, run_dir: &Path) -> Comma
 }
 
 pub(super) fn remove(agent: &AgentClient, args: &NameArgs, run_dir: &Path) -> CommandResult {
-    for selection in selections(agent, args, run_dir)?.0 {
+    for selection in named_objects(agent, args, run_dir)?.selections {
         agent.dns(DnsRequest::Remove(selection))?;
     }
     Ok(())
 }
 
-/// Returns one selection per interface of the container, or one without a container. Also returns the container's own names.
-fn selections(
-    agent: &AgentClient,
-    args: &NameArgs,
-    run_dir: &Path,
-) -> CommandResult<(Vec<NameSelection>, Vec<String>)> {
+/// The addresses, the container and the DNS name of a command line, in the form of requests to the agent.
+struct NamedObjects {
+    /// One selection per interface of the container, or a single one without a container.
+    selections: Vec<NameSelection>,
+    /// The names that the container has from its runtime.
+    container_names: Vec<String>,
+}
+
+fn named_objects(agent: &AgentClient, args: &NameArgs, run_dir: &Path) -> CommandResult<NamedObjects> {
+    // The first words are addresses. A prefix length is ignored.
     let addresses: Vec<IpAddr> =
         args.words.iter().map_while(|word| trim(word).split('/').next()?.parse().ok()).collect();
+    let other_words = &args.words[addresses.len()..];
     // Make a name with dots absolute, by a final dot. The agent then refuses it if it is in another domain.
     let absolute = |name: &str| {
         if name.contains('.') { format!("{}.", name.trim_end_matches('.')) } else { name.to_owned() }
     };
     let names = args.name.iter().map(|name| absolute(trim(name))).collect();
     let selection = NameSelection { attachment: None, names, addresses };
-    match args.words.get(selection.addresses.len()..).unwrap_or_default() {
-        [] => Ok((vec![selection], Vec::new())),
+    match other_words {
+        [] => Ok(NamedObjects { selections: vec![selection], container_names: Vec::new() }),
         [container] => {
-            let (attachments, names) = find_attached(agent, container, run_dir)?;
-            let selection = |key: AttachmentKey| NameSelection { attachment: Some(key), ..selection.clone() };
-            Ok((attachments.into_iter().map(selection).collect(), names))
+            let (attachments, container_names) = find_attached(agent, container, run_dir)?;
+            let for_interface = |key| NameSelection { attachment: Some(key), ..selection.clone() };
+            Ok(NamedObjects {
+                selections: attachments.into_iter().map(for_interface).collect(),
+                container_names,
+            })
         }
         [word, ..] => Err(CommandError::usage(format!(
             "{word:?} is not an IP address, and only the last word can be a container"
@@ -145,12 +152,8 @@ pub(super) fn status(agent: &AgentClient, is_json: bool, terminal: &mut Terminal
     }
     let mut table = Table::default();
     for NameStatus { name, address, container, peer } in names {
-        table.row([
-            name,
-            address.to_string(),
-            container.unwrap_or_else(|| "weave:extern".to_owned()),
-            peer.to_string(),
-        ]);
+        let container = container.unwrap_or_else(|| "weave:extern".to_owned());
+        table.row([name, address.to_string(), container, peer.to_string()]);
     }
     Ok(write!(terminal.out, "{table}")?)
 }

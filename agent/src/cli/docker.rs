@@ -26,14 +26,15 @@ pub(super) struct DockerArgs {
 }
 
 impl DockerArgs {
-    /// Writes the file. Returns false if this node has no Docker.
-    pub(super) fn install(&self, run_dir: &Path) -> io::Result<bool> {
-        if self.docker_plugin_dir.is_none() && !DAEMONS.iter().any(|path| Path::new(path).exists()) {
-            return Ok(false);
-        }
+    /// Returns whether Docker is installed, or the operator has named its directory.
+    pub(super) fn needs_driver(&self) -> bool {
+        self.docker_plugin_dir.is_some() || DAEMONS.iter().any(|path| Path::new(path).exists())
+    }
+
+    pub(super) fn install(&self, run_dir: &Path) -> io::Result<()> {
         let file = self.file();
         file.parent().map_or(Ok(()), fs::create_dir_all)?;
-        weave_files::replace(&file, content(run_dir)?.as_bytes(), 0o644).map(|()| true)
+        weave_files::replace(&file, content(run_dir)?.as_bytes(), 0o644)
     }
 
     /// Removes the file if it names the socket in `run_dir`.

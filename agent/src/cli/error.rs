@@ -7,6 +7,8 @@ use weave_proto::local::cni::{CniError, ErrorCode};
 use weave_proto::local::control::FailureCode;
 
 use super::client::ClientError;
+use crate::diagnose::legacy;
+use crate::status::peers::NoSuchPeer;
 
 pub(super) type CommandResult<T = ()> = Result<T, CommandError>;
 
@@ -14,9 +16,7 @@ pub(super) type CommandResult<T = ()> = Result<T, CommandError>;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 #[repr(u8)]
 pub(super) enum Exit {
-    /// Success.
     Done = 0,
-    /// Failure.
     Failed = 1,
     /// The command line is invalid.
     Usage = 2,
@@ -36,11 +36,14 @@ impl From<Exit> for ExitCode {
     }
 }
 
-/// A command that failed.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum CommandError {
     #[error(transparent)]
     Client(#[from] ClientError),
+    #[error(transparent)]
+    NoSuchPeer(#[from] NoSuchPeer),
+    #[error(transparent)]
+    WeaveNetRuns(#[from] legacy::Running),
     #[error("{1}")]
     Message(Exit, String),
     /// The message is printed already.
@@ -76,23 +79,16 @@ impl CommandError {
         match self {
             Self::Client(ClientError::NotRunning(_)) => Exit::NotRunning,
             Self::Client(ClientError::NotPermitted(_)) => Exit::NotPermitted,
-            Self::Client(ClientError::Refused(failure)) => match failure.code {
-                FailureCode::NotReady => Exit::NotReady,
-                FailureCode::Denied => Exit::NotPermitted,
-                FailureCode::Invalid
-                | FailureCode::NotFound
-                | FailureCode::Ambiguous
-                | FailureCode::Refused
-                | FailureCode::TimedOut
-                | FailureCode::Unreachable
-                | FailureCode::Unsupported
-                | FailureCode::Busy
-                | FailureCode::Internal
-                | FailureCode::Other => Exit::Failed,
-            },
+            Self::Client(ClientError::Refused(failure)) if failure.code == FailureCode::NotReady => {
+                Exit::NotReady
+            }
+            Self::Client(ClientError::Refused(failure)) if failure.code == FailureCode::Denied => {
+                Exit::NotPermitted
+            }
             Self::Message(exit, _) | Self::Printed(exit) => *exit,
             Self::Output(error) if error.kind() == io::ErrorKind::BrokenPipe => Exit::Done,
-            Self::Client(_) | Self::Output(_) | Self::Json(_) | Self::Agent(_) => Exit::Failed,
+            Self::Client(_) | Self::NoSuchPeer(_) | Self::WeaveNetRuns(_) => Exit::Failed,
+            Self::Output(_) | Self::Json(_) | Self::Agent(_) => Exit::Failed,
         }
     }
 }

@@ -1,6 +1,6 @@
 //! `weave doctor`: prints what the checks of [`crate::diagnose::doctor`] have found.
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 use clap::Args;
 use weave_base::time::unix_time;
@@ -82,23 +82,17 @@ pub(super) fn run(
         Err(error @ ClientError::NotPermitted(_)) => return Err(error.into()),
         Err(error) => (None, Some(error.to_string())),
     };
-    let range = status.as_ref().and_then(|it| Some(it.ipam.as_ref()?.range)).unwrap_or(ipalloc_range);
+    // A running agent knows its range and its port better than the options do.
+    let ipam = status.as_ref().and_then(|status| status.ipam.as_ref());
+    let range = ipam.map_or(ipalloc_range, |ipam| ipam.range);
     let control_port = status.as_ref().map_or_else(|| names.in_place_of(port), |status| status.router.port);
     let paths = LegacyPaths { data_dir, bin_dir: cni.bin_dir, conf_dir: cni.conf_dir };
     let clocks = status.as_ref().map(|status| read_clocks(agent, status)).unwrap_or_default();
-    let node = Node {
-        root: Path::new("/").to_owned(),
-        proc_sys,
-        paths,
-        range,
-        names,
-        control_port,
-        status,
-        agent_error,
-        clocks,
-    };
+    let root = PathBuf::from("/");
+    let node = Node { root, proc_sys, paths, range, names, control_port, status, agent_error, clocks };
     let mut findings = backend.examine(&node);
-    if fix && repair(&findings, terminal) {
+    if fix && findings.iter().any(|finding| finding.fix.is_some()) {
+        repair(&findings, terminal);
         findings = backend.examine(&node);
     }
     if output.json {
@@ -127,10 +121,9 @@ fn read_clocks(agent: &AgentClient, status: &Status) -> Vec<PeerClock> {
     clocks
 }
 
-/// Applies the fixes, and reports each on standard error. Returns whether there were any.
-fn repair(findings: &[Finding], terminal: &mut Terminal<'_>) -> bool {
-    let fixes: Vec<_> = findings.iter().filter_map(|finding| finding.fix.as_ref()).collect();
-    for fix in &fixes {
+/// Applies the fixes, and reports each on standard error.
+fn repair(findings: &[Finding], terminal: &mut Terminal<'_>) {
+    for fix in findings.iter().filter_map(|finding| finding.fix.as_ref()) {
         let path = fix.path.display();
         let _ = match fix.apply() {
             Ok(()) => {
@@ -140,7 +133,6 @@ fn repair(findings: &[Finding], terminal: &mut Terminal<'_>) -> bool {
             Err(error) => writeln!(terminal.err, "weave: cannot write {path}: {error}"),
         };
     }
-    !fixes.is_empty()
 }
 
 /// Returns problems first, then warnings, and last the checks without a fault.
@@ -163,14 +155,10 @@ fn text(findings: &[Finding]) -> String {
     }
     let count = |severity| findings.iter().filter(|finding| finding.severity == severity).count();
     let fixes = findings.iter().filter(|finding| finding.fix.is_some()).count();
-    out.push_str(&format!(
-        "\nProblems: {}, warnings: {}.",
-        count(Severity::Problem),
-        count(Severity::Warning)
-    ));
+    let (problems, warnings) = (count(Severity::Problem), count(Severity::Warning));
+    out.push_str(&format!("\nProblems: {problems}, warnings: {warnings}."));
     if fixes > 0 {
         out.push_str(&format!(" `weave doctor --fix` repairs {fixes} of them."));
     }
-    out.push('\n');
-    out
+    out + "\n"
 }

@@ -11,7 +11,7 @@ use weave_proto::local::cni::AttachmentKey;
 use weave_proto::local::control::Request;
 use weave_proto::local::status::{NodeStatus, Status};
 
-use super::address::{self, AddressArg};
+use super::address::{self, AddressArg, AddressChoice};
 use super::client::{AgentClient, ClientError};
 use super::error::{CommandError, CommandResult};
 use super::prime::{POLL_INTERVAL, START_TIMEOUT};
@@ -56,7 +56,7 @@ firewall: published ports and the node's other addresses stay open, and containe
 
 pub(super) fn expose(agent: &AgentClient, args: &ExposeArgs, terminal: &mut Terminal<'_>) -> CommandResult {
     let (own, extra) = wait_for_addresses(agent)?;
-    let named = named_addresses(agent, args, own)?.unwrap_or_else(|| vec![own]);
+    let named = named_or(&[own], agent, args, own)?;
     let mut added = Vec::new();
     for &address in named.iter().filter(|&address| *address != own) {
         if !extra.contains(&address) {
@@ -77,9 +77,9 @@ pub(super) fn expose(agent: &AgentClient, args: &ExposeArgs, terminal: &mut Term
 pub(super) fn hide(agent: &AgentClient, args: &ExposeArgs, terminal: &mut Terminal<'_>) -> CommandResult {
     let (own, extra) = wait_for_addresses(agent)?;
     let all = [vec![own], extra].concat();
-    let named = named_addresses(agent, args, own)?.unwrap_or_else(|| all.clone());
+    let named = named_or(&all, agent, args, own)?;
     let (present, absent): (Vec<_>, Vec<_>) = named.into_iter().partition(|address| all.contains(address));
-    // No error, because scripts for Weave Net repeat the command.
+    // An absent address is no error, because scripts for Weave Net repeat the command.
     for address in absent {
         writeln!(terminal.err, "weave: this node does not have {address}; `weave ps` lists its addresses")?;
     }
@@ -91,14 +91,18 @@ pub(super) fn hide(agent: &AgentClient, args: &ExposeArgs, terminal: &mut Termin
     print(present, args, terminal)
 }
 
-/// Returns the addresses on the command line. `None` if there are none.
-fn named_addresses(
+/// Returns the addresses on the command line, or `default` if there are none. `net:default` stands for the node's `own` address.
+fn named_or(
+    default: &[IpAddr],
     agent: &AgentClient,
     args: &ExposeArgs,
     own: IpAddr,
-) -> CommandResult<Option<Vec<IpAddr>>> {
-    let named = AddressArg::resolve(&args.addresses, agent)?;
-    Ok((!named.is_empty()).then(|| named.into_iter().map(|address| address.unwrap_or(own)).collect()))
+) -> CommandResult<Vec<IpAddr>> {
+    if args.addresses.is_empty() {
+        return Ok(default.to_vec());
+    }
+    let to_address = |choice| if let AddressChoice::Fixed(address) = choice { address } else { own };
+    Ok(address::choices(&args.addresses, agent)?.into_iter().map(to_address).collect())
 }
 
 fn print(addresses: Vec<IpAddr>, args: &ExposeArgs, terminal: &mut Terminal<'_>) -> CommandResult {
@@ -106,11 +110,11 @@ fn print(addresses: Vec<IpAddr>, args: &ExposeArgs, terminal: &mut Terminal<'_>)
     address::print(with_details, args.output, terminal)
 }
 
-/// Returns the node's own address and its extra ones.
+/// Returns the node's own address and its extra ones. Waits for an agent that is starting.
 fn wait_for_addresses(agent: &AgentClient) -> CommandResult<(IpAddr, Vec<IpAddr>)> {
     let started = Instant::now();
     loop {
-        let error = match agent.status() {
+        let temporary_error = match agent.status() {
             Ok(Status { node: NodeStatus { address: Some(own), .. }, ipam, .. }) => {
                 // The allocator also knows addresses that the kernel does not have yet.
                 let node = AttachmentKey::expose().container;
@@ -126,7 +130,7 @@ fn wait_for_addresses(agent: &AgentClient) -> CommandResult<(IpAddr, Vec<IpAddr>
             Err(error) => return Err(error.into()),
         };
         if started.elapsed() > START_TIMEOUT {
-            return Err(error);
+            return Err(temporary_error);
         }
         std::thread::sleep(POLL_INTERVAL);
     }

@@ -63,13 +63,8 @@ fn overview(status: &MigrationStatus) -> String {
     for node in &status.nodes {
         let agent = if node.is_ready { "ready" } else { "not ready" };
         let switched = if node.is_labelled { "yes" } else { "no" };
-        table.row([
-            node.name.clone(),
-            agent.to_owned(),
-            switched.to_owned(),
-            node.old_pods.to_string(),
-            node.new_pods.to_string(),
-        ]);
+        let (old_pods, new_pods) = (node.old_pods.to_string(), node.new_pods.to_string());
+        table.row([node.name.as_str(), agent, switched, &old_pods, &new_pods].map(str::to_owned));
     }
     // Finish a Node that is switched already before the next one is switched.
     let next = status.nodes.iter().filter(|node| is_unfinished(node)).min_by_key(|node| !node.is_labelled);
@@ -129,10 +124,10 @@ fn ensure_safe(status: &MigrationStatus) -> Result<(), String> {
         ));
     }
     if let Some(nodes) = nodes_where(status, |node| !node.is_ready) {
+        let (label, _) = LABEL;
         return Err(format!(
             "pods of weave cannot be reached from Nodes without a ready agent: {nodes}. Give a Node that never gets one the \
-             label {}={SKIP_MIGRATION}",
-            LABEL.0
+             label {label}={SKIP_MIGRATION}"
         ));
     }
     Ok(())

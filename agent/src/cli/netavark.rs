@@ -33,22 +33,22 @@ pub(super) struct NetavarkArgs {
 }
 
 impl NetavarkArgs {
-    /// Installs the driver. Returns false if podman does not use netavark on this node.
-    pub(super) fn install(&self, driver: &Path, plugin: &Path) -> io::Result<bool> {
-        if self.netavark_dir.is_none() && !NETAVARK.iter().any(|path| Path::new(path).exists()) {
-            return Ok(false);
-        }
+    /// Returns whether netavark is installed, or the operator has named its directory.
+    pub(super) fn needs_driver(&self) -> bool {
+        self.netavark_dir.is_some() || NETAVARK.iter().any(|path| Path::new(path).exists())
+    }
+
+    pub(super) fn install(&self, plugin: &Path) -> io::Result<()> {
+        let driver = self.driver();
         driver.parent().map_or(Ok(()), fs::create_dir_all)?;
-        weave_files::replace_with_link(driver, &std::path::absolute(plugin)?)?;
-        Ok(true)
+        weave_files::replace_with_link(&driver, &std::path::absolute(plugin)?)
     }
 
     /// Removes the driver if it is a link to `plugin`.
     pub(super) fn remove(&self, plugin: &Path) -> Option<ResetItem> {
         let driver = self.driver();
-        let target = fs::read_link(&driver).ok()?;
-        (target == std::path::absolute(plugin).ok()?)
-            .then(|| ResetItem::of_file(driver.display().to_string(), fs::remove_file(&driver)))
+        let is_ours = fs::read_link(&driver).ok()? == std::path::absolute(plugin).ok()?;
+        is_ours.then(|| ResetItem::of_file(driver.display().to_string(), fs::remove_file(&driver)))
     }
 
     pub(super) fn driver(&self) -> PathBuf {

@@ -103,35 +103,33 @@ Examples:
   weave rmpeer 7a:3f:00:00:00:07";
 
 pub(super) fn connect(agent: &AgentClient, args: &ConnectArgs, terminal: &mut Terminal<'_>) -> CommandResult {
-    let request = Request::Connect { peers: texts(&args.peers), replace: args.replace };
-    let done = agent.execute(&request)?;
-    acknowledge(&done, args.output.json, terminal)
+    let done = agent.execute(&Request::Connect { peers: texts(&args.peers), replace: args.replace })?;
+    print_done(&done, args.output, terminal)
 }
 
 pub(super) fn forget(agent: &AgentClient, args: &ForgetArgs, terminal: &mut Terminal<'_>) -> CommandResult {
     let done = agent.execute(&Request::Forget { peers: texts(&args.peers) })?;
-    acknowledge(&done, args.output.json, terminal)
+    print_done(&done, args.output, terminal)
 }
 
 pub(super) fn token(agent: &AgentClient, args: &TokenArgs, terminal: &mut Terminal<'_>) -> CommandResult {
     let done = agent.execute(&Request::Token { addresses: texts(&args.addresses) })?;
-    acknowledge(&done, args.output.json, terminal)
+    print_done(&done, args.output, terminal)
 }
 
 fn texts(targets: &[Target]) -> Vec<String> {
     targets.iter().map(ToString::to_string).collect()
 }
 
-/// Prints the agent's confirmation.
-fn acknowledge(done: &Done, json: bool, terminal: &mut Terminal<'_>) -> CommandResult {
-    let text = if json { serde_json::to_string(done)? } else { render::clean_lines(&done.message) };
+fn print_done(done: &Done, output: JsonArgs, terminal: &mut Terminal<'_>) -> CommandResult {
+    let text = if output.json { serde_json::to_string(done)? } else { render::clean_lines(&done.message) };
     Ok(writeln!(terminal.out, "{text}")?)
 }
 
 /// How many removals are requested at the same time. The agent accepts 32 connections.
 const PARALLEL_REMOVALS: usize = 24;
 
-/// Requests the removals together, so that one checkpoint has all. If one is refused, the others are still removed.
+/// Requests the removals together, so that one checkpoint of the ring has all. If one is refused, the others are still removed.
 fn request_removals(agent: &AgentClient, peers: &[String]) -> Vec<Result<Done, ClientError>> {
     let request = |peer: &String| agent.execute(&Request::RmPeer { peer: peer.clone() });
     let mut results = Vec::new();
@@ -156,17 +154,15 @@ fn request_removals(agent: &AgentClient, peers: &[String]) -> Vec<Result<Done, C
 
 pub(super) fn rmpeer(agent: &AgentClient, args: &RmpeerArgs, terminal: &mut Terminal<'_>) -> CommandResult {
     if args.force {
-        writeln!(
-            terminal.err,
-            "note: --force has no effect: a removal needs the signatures of the other peers"
-        )?;
+        let note = "--force has no effect: a removal needs the signatures of the other peers";
+        writeln!(terminal.err, "note: {note}")?;
     }
     let mut outcomes = Vec::new();
     let mut worst = Exit::Done;
     for (peer, result) in args.peers.iter().zip(request_removals(agent, &args.peers)) {
         match result {
             Ok(done) if args.output.json => outcomes.push(json!({ "peer": peer, "done": done })),
-            Ok(done) => acknowledge(&done, false, terminal)?,
+            Ok(done) => print_done(&done, args.output, terminal)?,
             Err(ClientError::Refused(failure)) => {
                 worst = worst.max(CommandError::Client(ClientError::Refused(failure.clone())).exit());
                 if args.output.json {

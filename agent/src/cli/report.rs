@@ -100,9 +100,12 @@ fn write_bundle(
         node["status"] = json!(render::completed(&own));
     }
     let nodes: Vec<_> = nodes.into_values().collect();
-    let document = json!({ "created": unix_time(), "version": VERSION, "omitted_nodes": mesh_size - names.len(), "nodes": nodes });
+    let omitted = mesh_size - names.len();
+    let document =
+        json!({ "created": unix_time(), "version": VERSION, "omitted_nodes": omitted, "nodes": nodes });
     let text = serde_json::to_string_pretty(&document)?;
-    let (messages, target): (&mut dyn Write, _) = if file == Path::new("-") {
+    // If the bundle goes to standard output, the confirmation must go elsewhere.
+    let (confirmation, target): (&mut dyn Write, _) = if file == Path::new("-") {
         writeln!(terminal.out, "{text}")?;
         (&mut *terminal.err, "standard output".into())
     } else {
@@ -111,12 +114,12 @@ fn write_bundle(
         (&mut *terminal.out, file.to_string_lossy())
     };
     writeln!(
-        messages,
+        confirmation,
         "wrote to {target}: the state and the newest log lines of {} of {} nodes, with names and addresses, but without secrets",
         names.len() - missing.len(),
         names.len()
     )?;
-    if names.len() < mesh_size && args.node.is_empty() {
+    if omitted > 0 && args.node.is_empty() {
         writeln!(
             terminal.err,
             "note: the mesh has {mesh_size} nodes. The file has this one, and those with faults, links or traffic; --node and --all \
@@ -163,11 +166,9 @@ fn collect(
 }
 
 /// Returns the other nodes of the bundle. `None` for all.
-fn chosen_nodes(status: &Status, args: &ReportArgs) -> Result<Option<BTreeSet<PeerName>>, ClientError> {
+fn chosen_nodes(status: &Status, args: &ReportArgs) -> CommandResult<Option<BTreeSet<PeerName>>> {
     if !args.node.is_empty() {
-        let resolve =
-            |node: &String| resolve_peer(status, node).map_err(|error| ClientError::Refused(error.into()));
-        return args.node.iter().map(resolve).collect::<Result<_, _>>().map(Some);
+        return Ok(Some(args.node.iter().map(|node| resolve_peer(status, node)).collect::<Result<_, _>>()?));
     }
     if args.all {
         return Ok(None);

@@ -75,14 +75,14 @@ pub(super) fn reset(
         return Err(CommandError::needs_root("reset this node, which needs the capability NET_ADMIN"));
     }
     if args.weave_net {
-        return weave_net(args, backend, terminal);
+        return reset_weave_net(args, backend, terminal);
     }
     let (names, run_dir) = (paths.names, paths.run_dir.as_path());
     // With the usual names, the bridge and the plugin may belong to a Weave Net that still runs.
     if !names.are_second() {
-        legacy::ensure_stopped(&args.data_dir).map_err(|error| CommandError::Agent(error.into()))?;
+        legacy::ensure_stopped(&args.data_dir)?;
     }
-    let farewell = end_agent(agent, args.force)?;
+    let handover = end_agent(agent, args.force)?;
     let mut items = cni_files::remove(names, &args.cni, &args.netavark);
     items.extend(args.docker.remove(run_dir));
     items.extend(backend.reset(paths));
@@ -92,27 +92,24 @@ pub(super) fn reset(
     for dir in [run_dir, &args.data_dir] {
         items.extend(remove_empty(dir));
     }
-    let failed = show(&items, terminal)?;
-    if let Some(farewell) = farewell {
-        writeln!(terminal.out, "{farewell}")?;
+    let result = show(&items, terminal);
+    if let Some(handover) = handover {
+        writeln!(terminal.out, "{handover}")?;
     }
-    if failed { Err(CommandError::Printed(Exit::Failed)) } else { Ok(()) }
+    result
 }
 
 /// Removes what Weave Net left, or shows it.
-fn weave_net(args: &ResetArgs, backend: &impl Backend, terminal: &mut Terminal<'_>) -> CommandResult {
+fn reset_weave_net(args: &ResetArgs, backend: &impl Backend, terminal: &mut Terminal<'_>) -> CommandResult {
     if !args.dry_run {
-        legacy::ensure_stopped(&args.data_dir).map_err(|error| CommandError::Agent(error.into()))?;
+        legacy::ensure_stopped(&args.data_dir)?;
     }
-    let paths = LegacyPaths {
-        data_dir: args.data_dir.clone(),
-        bin_dir: args.cni.bin_dir.clone(),
-        conf_dir: args.cni.conf_dir.clone(),
-    };
+    let CniDirs { bin_dir, conf_dir } = args.cni.clone();
+    let paths = LegacyPaths { data_dir: args.data_dir.clone(), bin_dir, conf_dir };
     let items = backend.weave_net(&paths, !args.dry_run).map_err(|error| {
         CommandError::failed(format!("cannot find out what Weave Net left on this node: {error}"))
     })?;
-    if show(&items, terminal)? { Err(CommandError::Printed(Exit::Failed)) } else { Ok(()) }
+    show(&items, terminal)
 }
 
 /// Makes the agent leave the mesh and stop, if `force` is set. Returns what became of its addresses if an agent was running.
@@ -121,12 +118,11 @@ fn end_agent(agent: &AgentClient, force: bool) -> CommandResult<Option<String>> 
         return Ok(None);
     }
     if !force {
-        let message = "the agent is running: stop it first, or use --force";
-        return Err(CommandError::failed(message));
+        return Err(CommandError::failed("the agent is running: stop it first, or use --force"));
     }
-    let farewell = agent.status().ok().map(|status| leave_mesh(agent, status.name));
+    let handover = agent.status().ok().map(|status| leave_mesh(agent, status.name));
     stop::end(agent)?;
-    Ok(farewell)
+    Ok(handover)
 }
 
 /// Lets the agent hand its addresses to another peer. Returns the result as a text for the operator.
@@ -149,29 +145,22 @@ fn remove_empty(dir: &Path) -> Option<ResetItem> {
     }
 }
 
-/// Prints what was removed, and the failures. Returns true if a removal failed.
-fn show(items: &[ResetItem], terminal: &mut Terminal<'_>) -> CommandResult<bool> {
-    let mut removed = 0_usize;
-    let mut failed = false;
+/// Prints what was removed, and the failures. Returns an error if a removal has failed.
+fn show(items: &[ResetItem], terminal: &mut Terminal<'_>) -> CommandResult {
     for ResetItem { what, outcome } in items {
         match outcome {
-            Ok(ResetOutcome::Removed) => {
-                removed += 1;
-                writeln!(terminal.out, "removed {what}")?;
-            }
-            Ok(ResetOutcome::Kept) => {
-                removed += 1;
-                writeln!(terminal.out, "would remove {what}")?;
-            }
+            Ok(ResetOutcome::Removed) => writeln!(terminal.out, "removed {what}")?,
+            Ok(ResetOutcome::Kept) => writeln!(terminal.out, "would remove {what}")?,
             Ok(ResetOutcome::Absent) => {}
-            Err(why) => {
-                failed = true;
-                let _ = writeln!(terminal.err, "weave: cannot remove {what}: {}", render::clean_lines(why));
+            Err(reason) => {
+                let _ =
+                    writeln!(terminal.err, "weave: cannot remove {what}: {}", render::clean_lines(reason));
             }
         }
     }
-    if removed == 0 && !failed {
+    if items.iter().all(|item| item.outcome == Ok(ResetOutcome::Absent)) {
         writeln!(terminal.out, "there was nothing to remove")?;
     }
-    Ok(failed)
+    let has_failed = items.iter().any(|item| item.outcome.is_err());
+    if has_failed { Err(CommandError::Printed(Exit::Failed)) } else { Ok(()) }
 }

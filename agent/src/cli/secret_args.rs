@@ -18,62 +18,72 @@ const TOKEN: &str = "WEAVE_TOKEN";
 /// Returns why the secrets of a command line or of the environment cannot be used. This must precede the parser, whose
 /// errors repeat the words. The text has no part of a secret.
 pub(super) fn refusal(words: &[OsString]) -> Option<String> {
-    let (rest, secrets) = split(words);
-    let has_token = |word: &OsStr| JoinToken::is_in(&word.to_string_lossy());
-    for (name, value) in &secrets {
-        let text = value.to_string_lossy();
-        if *name == TOKEN {
-            if let Err(error) = text.parse::<JoinToken>() {
-                return Some(token_refusal(&error, words));
-            }
-        } else if has_token(value) {
-            return Some("the password is a join token: write --token instead of --password".to_owned());
-        } else if trim(&text).is_empty() {
-            return Some(super::values::empty_option("password"));
-        }
-    }
-    // In `--password $UNSET --other`, the shell drops the variable. The next option would become the password.
-    if words.windows(2).any(|pair| pair[0] == "--password" && pair[1].as_bytes().starts_with(b"--")) {
-        return Some(
-            "--password is followed by an option: is a variable not set? Write --password=PASSWORD"
-                .to_owned(),
-        );
-    }
-    if let Some(word) = rest.iter().find(|word| has_token(word)) {
-        let space = word.to_string_lossy().chars().find(|it| it.is_whitespace() && !it.is_ascii());
-        return Some(match space.map(u32::from) {
-            Some(code) => {
-                format!("the command has a no-break or other special space (U+{code:04X}): type a normal one")
-            }
-            None => MISPLACED.to_owned(),
-        });
-    }
-    if is_cut(&rest) {
-        return Some(MISPLACED.to_owned());
-    }
-    // If the agent uses EXTRA_ARGS, its words were checked above, as a part of the command line.
-    let is_read =
-        |name: &str| ![TOKEN, "EXTRA_ARGS"].contains(&name) && super::args::variables().contains(name);
-    let names = std::env::vars_os().filter(|(_, value)| has_token(value)).map(|(name, _)| name);
-    let name = names.filter_map(|name| name.into_string().ok()).find(|name| is_read(name))?;
-    Some(format!("the variable {name} contains a join token: set {TOKEN} instead"))
+    let (other_words, secrets) = split(words);
+    let invalid_secret = secrets.iter().find_map(|(variable, value)| {
+        if *variable == TOKEN { token_refusal(value, words) } else { password_refusal(value) }
+    });
+    invalid_secret
+        .or_else(|| missing_password(words))
+        .or_else(|| misplaced_token(&other_words))
+        .or_else(token_in_wrong_variable)
 }
 
 pub(super) const MISPLACED: &str = "a join token is in the wrong place: write `weave launch --token TOKEN`, with two hyphens and the token as one word";
 
-fn token_refusal(error: &TokenError, words: &[OsString]) -> String {
-    match error {
-        TokenError::Damaged if is_cut(words) => {
-            "the join token is cut into several words: remove the blanks from it, or put it in quotes"
-                .to_owned()
-        }
-        TokenError::Missing if is_cut(words) => MISPLACED.to_owned(),
-        TokenError::Damaged
-        | TokenError::Missing
-        | TokenError::Empty
-        | TokenError::Character(_)
-        | TokenError::Unreadable(..) => error.to_string(),
+fn has_token(word: &OsStr) -> bool {
+    JoinToken::is_in(&word.to_string_lossy())
+}
+
+/// Checks the value of `--token`. `words` are the whole command line, which may have further pieces of the token.
+fn token_refusal(token: &OsStr, words: &[OsString]) -> Option<String> {
+    let error = token.to_string_lossy().parse::<JoinToken>().err()?;
+    Some(if matches!(error, TokenError::Damaged) && is_cut(words) {
+        "the join token is cut into several words: remove the blanks from it, or put it in quotes".to_owned()
+    } else if matches!(error, TokenError::Missing) && is_cut(words) {
+        MISPLACED.to_owned()
+    } else {
+        error.to_string()
+    })
+}
+
+fn password_refusal(password: &OsStr) -> Option<String> {
+    if has_token(password) {
+        return Some("the password is a join token: write --token instead of --password".to_owned());
     }
+    trim(&password.to_string_lossy()).is_empty().then(|| super::values::empty_option("password"))
+}
+
+/// Finds `--password $UNSET --other`. The shell drops the variable, and the next option would become the password.
+fn missing_password(words: &[OsString]) -> Option<String> {
+    let is_missing =
+        words.windows(2).any(|pair| pair[0] == "--password" && pair[1].as_bytes().starts_with(b"--"));
+    let message = "--password is followed by an option: is a variable not set? Write --password=PASSWORD";
+    is_missing.then(|| message.to_owned())
+}
+
+/// Finds a token among words that are not the value of `--token`.
+fn misplaced_token(words: &[OsString]) -> Option<String> {
+    let Some(word) = words.iter().find(|word| has_token(word)) else {
+        return is_cut(words).then(|| MISPLACED.to_owned());
+    };
+    // The shell does not split words at a special space, so the option and the token arrive as one word.
+    let special_space = word.to_string_lossy().chars().find(|it| it.is_whitespace() && !it.is_ascii());
+    Some(match special_space.map(u32::from) {
+        Some(code) => {
+            format!("the command has a no-break or other special space (U+{code:04X}): type a normal one")
+        }
+        None => MISPLACED.to_owned(),
+    })
+}
+
+/// Finds a token in the variable of another option. The words of EXTRA_ARGS are checked as a part of the command line.
+fn token_in_wrong_variable() -> Option<String> {
+    let is_of_other_option =
+        |name: &str| ![TOKEN, "EXTRA_ARGS"].contains(&name) && super::args::variables().contains(name);
+    let with_token = std::env::vars_os().filter(|(_, value)| has_token(value));
+    let name =
+        with_token.filter_map(|(name, _)| name.into_string().ok()).find(|name| is_of_other_option(name))?;
+    Some(format!("the variable {name} contains a join token: set {TOKEN} instead"))
 }
 
 /// Returns whether the words contain a valid token if they are joined, as when blanks have cut a token into pieces.

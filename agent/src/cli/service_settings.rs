@@ -8,7 +8,6 @@
 //!   To find such a line, the file is read twice: leniently, as the operator meant it, and strictly, as systemd reads it.
 
 use std::fs::File;
-use std::path::Path;
 
 use clap::{Arg, Command};
 use weave_base::text::{self, MAX_SETTINGS_MIB, trim};
@@ -30,18 +29,19 @@ impl ServiceSettings {
         if cfg!(test) {
             return Self::default();
         }
-        let bytes = File::open(Path::new(FILE)).and_then(|file| text::read_bytes(file, MAX_SETTINGS_MIB));
+        let bytes = File::open(FILE).and_then(|file| text::read_bytes(file, MAX_SETTINGS_MIB));
         Self(bytes.unwrap_or_default())
     }
 
     /// Makes the variables the defaults of their options.
     pub(super) fn as_defaults(&self, command: Command) -> Command {
         let text = self.text();
-        let with_default = |arg: Arg| match arg.get_env().and_then(|name| value(&text, name.to_str()?)) {
-            // clap accepts only static defaults.
-            Some(value) => arg.default_value(&*value.leak()),
-            None => arg,
-        };
+        let with_default =
+            |arg: Arg| match arg.get_env().and_then(|name| intended_value(&text, name.to_str()?)) {
+                // clap accepts only static defaults.
+                Some(value) => arg.default_value(&*value.leak()),
+                None => arg,
+            };
         command.mut_subcommands(|one| {
             if COMMANDS.contains(&one.get_name()) { one.mut_args(with_default) } else { one }
         })
@@ -50,16 +50,20 @@ impl ServiceSettings {
     /// Returns why the agent must not start: the file sets one of the `missing` variables in a form that systemd ignores.
     /// `missing` are those that the environment lacks. The agent could otherwise run without its token or without encryption.
     pub(super) fn refusal(&self, missing: impl IntoIterator<Item = String>) -> Option<String> {
-        let (text, raw) = (self.text(), String::from_utf8_lossy(&self.0));
-        // The strict reading: no `export`, no byte order mark, and the exact letter case.
-        let is_passed = |name: &str| {
-            raw.lines().filter_map(|line| line.split_once('=')).any(|(found, _)| found.trim() == name)
-        };
-        let name = missing.into_iter().find(|name| value(&text, name).is_some() && !is_passed(name))?;
+        let text = self.text();
+        let is_intended = |name: &str| intended_value(&text, name).is_some();
+        let name = missing.into_iter().find(|name| is_intended(name) && !self.is_read_by_systemd(name))?;
         Some(format!(
             "systemd does not pass on {name} from {FILE}: write {name}=VALUE without `export`, and save the file as UTF-8 \
              without a byte order mark"
         ))
+    }
+
+    /// Returns whether the file sets a variable by the strict reading: without `export` and a byte order mark, and in the exact
+    /// letter case.
+    fn is_read_by_systemd(&self, name: &str) -> bool {
+        let raw = String::from_utf8_lossy(&self.0);
+        raw.lines().filter_map(|line| line.split_once('=')).any(|(found, _)| found.trim() == name)
     }
 
     fn text(&self) -> String {
@@ -70,14 +74,14 @@ impl ServiceSettings {
 
 /// Returns the last value of a variable, without quotes (systemd.exec(5)). `None` if it is missing or empty.
 /// This is the lenient reading: it accepts `export` and any letter case.
-fn value(text: &str, name: &str) -> Option<String> {
-    let mut assignments = text.lines().rev().filter_map(|line| line.split_once('='));
-    let (_, value) = assignments
-        .find(|(found, _)| trim(trim(found).trim_start_matches("export ")).eq_ignore_ascii_case(name))?;
-    let value = trim(value);
-    let value =
-        if value.starts_with(['"', '\'']) { shlex::split(value)?.join(" ") } else { value.to_owned() };
-    Some(value).filter(|value| !value.is_empty())
+fn intended_value(text: &str, name: &str) -> Option<String> {
+    let is_name = |found: &str| trim(trim(found).trim_start_matches("export ")).eq_ignore_ascii_case(name);
+    let (_, written) =
+        text.lines().filter_map(|line| line.split_once('=')).rfind(|(found, _)| is_name(found))?;
+    let written = trim(written);
+    let is_quoted = written.starts_with(['"', '\'']);
+    let value = if is_quoted { shlex::split(written)?.join(" ") } else { written.to_owned() };
+    (!value.is_empty()).then_some(value)
 }
 
 #[cfg(test)]
@@ -89,15 +93,15 @@ mod tests {
     #[test]
     fn last_assignment_counts_without_its_quotes() {
         let text = "DIR=/first\nDIR=\"/my plugins\"\n#DIR=/comment\nDIRECTORY=/other\nEMPTY=\n";
-        assert_eq!(value(text, "DIR").as_deref(), Some("/my plugins"));
-        assert_eq!(value(text, "EMPTY"), None);
+        assert_eq!(intended_value(text, "DIR").as_deref(), Some("/my plugins"));
+        assert_eq!(intended_value(text, "EMPTY"), None);
     }
 
     #[test]
     fn encoding_and_blanks_do_not_change_a_value() {
         let latin1 = b"# gr\xfcn\nDIR=/it's #1\n".to_vec();
         for bytes in encodings(" DIR = /it's #1 \n").into_iter().chain([latin1]) {
-            assert_eq!(value(&ServiceSettings(bytes).text(), "DIR").as_deref(), Some("/it's #1"));
+            assert_eq!(intended_value(&ServiceSettings(bytes).text(), "DIR").as_deref(), Some("/it's #1"));
         }
     }
 

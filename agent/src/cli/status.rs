@@ -76,23 +76,19 @@ pub(super) fn run(agent: &AgentClient, args: &StatusArgs, terminal: &mut Termina
     watch::repeat(show, Duration::from_secs(seconds), changes, terminal)
 }
 
-/// Prints the state.
 fn show(agent: &AgentClient, args: &StatusArgs, terminal: &mut Terminal<'_>) -> CommandResult {
-    let view = match (args.part, &args.pod) {
-        (Some(Part::Policy), pod) => {
-            return policy::status(agent, pod.as_deref(), args.output.json, terminal);
-        }
-        (_, Some(_)) => {
-            let message = "only `weave status policy` can show a single pod";
-            return Err(CommandError::usage(message));
-        }
-        (Some(Part::Dns), None) => return dns::status(agent, args.output.json, terminal),
-        (Some(Part::Multicast), None) => return show_groups(agent, args.output.json, terminal),
-        (None, None) => View::Summary,
-        (Some(Part::Connections), None) => View::Connections,
-        (Some(Part::Peers), None) => View::Peers,
-        (Some(Part::Ipam), None) => View::Ipam,
-        (Some(Part::Targets), None) => View::Targets,
+    if args.pod.is_some() && args.part != Some(Part::Policy) {
+        return Err(CommandError::usage("only `weave status policy` can show a single pod"));
+    }
+    let view = match args.part {
+        Some(Part::Policy) => return policy::status(agent, args.pod.as_deref(), args.output.json, terminal),
+        Some(Part::Dns) => return dns::status(agent, args.output.json, terminal),
+        Some(Part::Multicast) => return show_groups(agent, args.output.json, terminal),
+        Some(Part::Connections) => View::Connections,
+        Some(Part::Peers) => View::Peers,
+        Some(Part::Ipam) => View::Ipam,
+        Some(Part::Targets) => View::Targets,
+        None => View::Summary,
     };
     let status = agent.status()?;
     let text = if args.output.json { render::json(&status, view)? } else { render::text(&status, view) };
@@ -115,9 +111,11 @@ fn show_groups(agent: &AgentClient, is_json: bool, terminal: &mut Terminal<'_>) 
     }
     let mut table = Table::default();
     for GroupStatus { group, pods, nodes } in groups {
-        let node = |MemberNode { peer, nickname }| ("node", render::named(peer, nickname.as_ref()));
-        for (kind, member) in pods.into_iter().map(|pod| ("pod", pod)).chain(nodes.into_iter().map(node)) {
-            table.row([group.to_string(), kind.to_owned(), member]);
+        for pod in pods {
+            table.row([group.to_string(), "pod".to_owned(), pod]);
+        }
+        for MemberNode { peer, nickname } in nodes {
+            table.row([group.to_string(), "node".to_owned(), render::named(peer, nickname.as_ref())]);
         }
     }
     Ok(write!(terminal.out, "{table}")?)

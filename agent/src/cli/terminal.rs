@@ -19,7 +19,6 @@ pub(super) struct JsonArgs {
 pub(super) struct Terminal<'a> {
     /// Standard output, for results.
     pub out: &'a mut dyn Write,
-    /// Standard error.
     pub err: &'a mut dyn Write,
     /// Whether standard error is a terminal, where a long command shows its progress.
     pub shows_progress: bool,

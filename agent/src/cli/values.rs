@@ -23,9 +23,10 @@ const MAY_BE_EMPTY: [&str; 5] = ["http-addr", "metrics-addr", "docker-api", "no-
 /// Applies the rules to all options of a command and of its subcommands.
 pub(super) fn with_common_rules(command: Command) -> Command {
     let with_rules = |arg: Arg| {
-        let arg = match arg.get_env() {
-            Some(name) if is_empty(name) => arg.env(None::<&'static str>),
-            Some(_) | None => arg.hide_env_values(true),
+        let arg = if arg.get_env().is_some_and(is_empty) {
+            arg.env(None::<&'static str>)
+        } else {
+            arg.hide_env_values(true)
         };
         if has_type::<PathBuf>(&arg) {
             return arg.value_parser(PathBufValueParser::new().try_map(trim_path));
@@ -57,7 +58,8 @@ pub(super) fn unclear_switches(command: &Command, matches: &ArgMatches) -> Vec<S
     let warning = |arg: &Arg| {
         let value = matches.get_raw(arg.get_id().as_str())?.next()?.to_str()?;
         let (flag, variable) = (arg.get_long()?, arg.get_env()?.to_str()?);
-        (!value.is_empty() && parse_switch(value).is_err()).then(|| {
+        let is_unclear = !value.is_empty() && parse_switch(value).is_err();
+        is_unclear.then(|| {
             format!("{variable} (or --{flag}) is {value:?}, which counts as true: write true or false")
         })
     };

@@ -103,7 +103,7 @@ const OPTIONS: &[(&[&str], Verdict, &str)] = &[
 ];
 
 /// Weave Net's commands, and its options of commands other than `launch`, that weave lacks. Each has advice on what to use.
-const NAMES: [(&[&str], &str); 4] = [
+const UNKNOWN_WORDS: [(&[&str], &str); 4] = [
     (&["rewrite-hosts", "add-host"], "weave does not change /etc/hosts; use `weave dns-add`"),
     (&["env", "config"], NO_PROXY),
     (&["run", "start", "restart"], "start the container as usual, then use `weave attach`"),
@@ -138,11 +138,7 @@ pub(super) fn review(launch: &ArgMatches, ipam: &IpamSettings) -> Result<Vec<Str
     for (words, verdict, reason) in OPTIONS {
         for word in *words {
             let name = word.trim_end_matches('=');
-            let value = launch.get_many::<String>(name).and_then(Iterator::last).map(|value| value.trim());
-            let is_set = |value: &&str| {
-                !value.is_empty() && (word.ends_with('=') || parse_lenient_switch(value) != Ok(false))
-            };
-            let Some(value) = value.filter(is_set) else { continue };
+            let Some(value) = set_value(launch, word) else { continue };
             let option = format!("Weave Net's option {}{name}", if name == "H" { "-" } else { "--" });
             let is_refused = match verdict {
                 Verdict::Accept => continue,
@@ -159,6 +155,14 @@ pub(super) fn review(launch: &ArgMatches, ipam: &IpamSettings) -> Result<Vec<Str
     Ok(warnings)
 }
 
+/// Returns the last value of an option of [`OPTIONS`]. `None` if it is missing or empty, or a switch that is off.
+fn set_value<'a>(launch: &'a ArgMatches, word: &str) -> Option<&'a str> {
+    let value = launch.get_many::<String>(word.trim_end_matches('='))?.next_back()?.trim();
+    let is_switch = !word.ends_with('=');
+    let is_off = is_switch && parse_lenient_switch(value) == Ok(false);
+    (!value.is_empty() && !is_off).then_some(value)
+}
+
 /// Returns what to use instead of an unknown command or option.
 pub(super) fn note(error: &clap::Error) -> Option<&'static str> {
     let named = |kind| match error.get(kind) {
@@ -167,5 +171,5 @@ pub(super) fn note(error: &clap::Error) -> Option<&'static str> {
     };
     let word = named(ContextKind::InvalidArg).or_else(|| named(ContextKind::InvalidSubcommand))?;
     let word = word.trim_start_matches('-');
-    NAMES.iter().find(|(words, _)| words.contains(&word)).map(|(_, note)| *note)
+    UNKNOWN_WORDS.iter().find(|(words, _)| words.contains(&word)).map(|(_, note)| *note)
 }

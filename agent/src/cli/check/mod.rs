@@ -1,7 +1,7 @@
 //! `weave check`: has all nodes test the paths between them, and says what is wrong.
 //!
 //! The agent of this node asks all others ([`Query::Check`]). Each tests the paths from its node, at the same time. [`plan`]
-//! chooses the paths, and [`summary`] joins the reports.
+//! divides the nodes into *groups*, whose members test the paths between them. [`summary`] joins the reports.
 
 mod plan;
 mod summary;
@@ -65,34 +65,32 @@ pub(super) fn check(
     terminal: &mut Terminal<'_>,
 ) -> CommandResult {
     let status = agent.status()?;
-    let names = host_names(&status);
-    let only = args
-        .nodes
-        .iter()
-        .map(|node| resolve_peer(&status, node).map_err(|error| ClientError::Refused(error.into())))
-        .collect::<Result<BTreeSet<_>, _>>()?;
-    let nodes: Vec<PeerName> = names.keys().copied().collect();
-    let plan = CheckPlan::new(&nodes, only, args.all).ok_or_else(|| {
-        let message = format!(
+    let labels = unique_labels(host_names(&status));
+    let chosen = args.nodes.iter().map(|node| resolve_peer(&status, node)).collect::<Result<_, _>>()?;
+    let nodes: Vec<PeerName> = labels.keys().copied().collect();
+    let Some(plan) = CheckPlan::new(&nodes, chosen, args.all) else {
+        return Err(CommandError::usage(format!(
             "cannot test all paths between {} nodes, only between {MAX_GROUP}: name nodes, or leave out --all for a sample",
             nodes.len()
-        );
-        CommandError::usage(message)
-    })?;
-    let answers = run(agent, &plan, terminal);
-    terminal.progress("");
-    let summary = Summary { names: unique(names), answers: answers?, plan, ports };
-    let text = if args.output.json {
-        serde_json::to_string_pretty(&summary.to_json())? + "\n"
-    } else {
-        summary.to_string()
+        )));
     };
-    terminal.out.write_all(text.as_bytes())?;
+    let answers = ask_groups(agent, &plan, terminal);
+    terminal.progress("");
+    let summary = Summary { labels, answers: answers?, plan, ports };
+    if args.output.json {
+        terminal.print_json(&summary.to_json())?;
+    } else {
+        write!(terminal.out, "{summary}")?;
+    }
     if summary.is_ok() { Ok(()) } else { Err(CommandError::Printed(Exit::Failed)) }
 }
 
-/// Has the nodes of each group test the paths between them (see `plan`). Returns the answer of each node.
-fn run(agent: &AgentClient, plan: &CheckPlan, terminal: &mut Terminal<'_>) -> Result<Answers, ClientError> {
+/// Lets the nodes of each group test the paths between them. Returns the answer of each node.
+fn ask_groups(
+    agent: &AgentClient,
+    plan: &CheckPlan,
+    terminal: &mut Terminal<'_>,
+) -> Result<Answers, ClientError> {
     let (nodes, seconds) = (plan.nodes(), plan.duration().as_secs());
     let paths = if plan.is_sample { "a sample of the paths" } else { "the paths" };
     terminal.progress(&format!("testing {paths} between {nodes} nodes; this takes about {seconds} s"));
@@ -103,57 +101,55 @@ fn run(agent: &AgentClient, plan: &CheckPlan, terminal: &mut Terminal<'_>) -> Re
         // Each thread takes one group after the other, and sends the answers to the calling thread.
         for sender in vec![sender; plan.parallel()] {
             scope.spawn(move || {
-                // Sending fails only after an error, which ends the check.
-                let result = std::iter::from_fn(next_group).try_for_each(|group| {
-                    agent.ask(query(group, &plan.only), |answer| drop(sender.send(Ok(answer))))
-                });
-                if let Err(error) = result {
-                    // Taking the remaining groups stops the other threads.
-                    while next_group().is_some() {}
-                    let _ = sender.send(Err(error));
+                while let Some(group) = next_group() {
+                    // Sending fails only after an error, which ends the check.
+                    let asked = agent.ask(query(group, &plan.chosen), |answer| drop(sender.send(Ok(answer))));
+                    if let Err(error) = asked {
+                        // Taking the remaining groups stops all threads.
+                        while next_group().is_some() {}
+                        let _ = sender.send(Err(error));
+                    }
                 }
             });
         }
         let mut answers = Answers::new();
         for result in results {
             let PeerAnswer { peer, result } = result?;
-            let earlier = answers.remove(&peer);
-            answers.insert(peer, joined(earlier, result.and_then(parse), plan.only.len()));
+            let mut answer = result.and_then(parse);
+            if let Some(earlier) = answers.remove(&peer) {
+                answer = earlier.and_then(|earlier| Ok(merged(earlier, answer?, plan.chosen.len())));
+            }
+            answers.insert(peer, answer);
             terminal.progress(&format!("{} of {nodes} nodes have finished", answers.len()));
         }
         Ok(answers)
     })
 }
 
-fn query(group: &BTreeSet<PeerName>, only: &BTreeSet<PeerName>) -> PeerQuery {
+fn query(group: &BTreeSet<PeerName>, chosen: &BTreeSet<PeerName>) -> PeerQuery {
     let timeout = longest_check(group.len()) + ANSWER_TIMEOUT;
     PeerQuery {
         peers: group.iter().copied().collect(),
-        query: Query::Check { peers: group.clone(), only: only.clone() },
+        query: Query::Check { peers: group.clone(), only: chosen.clone() },
         timeout: u32::try_from(timeout.as_secs()).unwrap_or(u32::MAX),
         parallel: u32::MAX,
     }
 }
 
-/// Adds a node's answer to its answers from earlier groups. `chosen` is the number of nodes that the operator has named.
-/// Only these nodes are in several groups.
-fn joined(
-    earlier: Option<Result<CheckReport, Failure>>,
-    answer: Result<CheckReport, Failure>,
-    chosen: usize,
-) -> Result<CheckReport, Failure> {
-    let Some(earlier) = earlier else { return answer };
-    let (mut report, answer) = (earlier?, answer?);
+/// Adds a node's report about a further group to its earlier one. Only the nodes that the operator has chosen are in several
+/// groups, and `chosen_nodes` is their number.
+fn merged(mut report: CheckReport, further: CheckReport, chosen_nodes: usize) -> CheckReport {
     // In each group, the node tests its paths to the other chosen nodes again. Count them only once.
-    report.tested += answer.tested.saturating_sub(chosen.saturating_sub(1));
-    report.encrypted = report.tested.min(report.encrypted + answer.encrypted);
-    report.ipv6 = report.tested.min(report.ipv6 + answer.ipv6);
-    report.findings.extend(answer.findings);
-    Ok(report)
+    let repeated_paths = chosen_nodes.saturating_sub(1);
+    report.tested += further.tested.saturating_sub(repeated_paths);
+    report.encrypted = report.tested.min(report.encrypted + further.encrypted);
+    report.ipv6 = report.tested.min(report.ipv6 + further.ipv6);
+    report.findings.extend(further.findings);
+    report
 }
 
 /// Adds the peer name to each host name that several nodes have.
-fn unique(names: BTreeMap<PeerName, String>) -> BTreeMap<PeerName, String> {
+fn unique_labels(names: BTreeMap<PeerName, String>) -> BTreeMap<PeerName, String> {
     let mut counts: BTreeMap<String, usize> = BTreeMap::new();
     for name in names.values() {
         *counts.entry(name.clone()).or_default() += 1;

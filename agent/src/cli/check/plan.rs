@@ -3,6 +3,8 @@
 //! The nodes of a *group* get the same query, and test the paths between them. A mesh of up to [`MAX_ALL_PAIRS`] nodes is one group.
 //! A larger one has too many paths, so the default is a sample. Names of peers are random, so a group has nodes from all over the
 //! network. The same mesh gets the same sample again, and a second check shows whether a repair has helped.
+//!
+//! The *chosen* nodes are those that the operator names on the command line. Only paths from and to them are then tested.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -21,28 +23,27 @@ pub(super) const MAX_GROUP: usize = 1000;
 /// How many groups of a sample are tested at the same time. Each takes one of the 32 connections of the control socket.
 const PARALLEL_GROUPS: usize = 16;
 
-/// The paths of a check.
 #[derive(Debug, Default)]
 pub(super) struct CheckPlan {
     pub(super) groups: Vec<BTreeSet<PeerName>>,
-    /// The nodes that the operator has chosen. They are in every group, and at one end of each path. Empty for all.
-    pub(super) only: BTreeSet<PeerName>,
+    /// The chosen nodes are in every group. If there are none, all paths within a group are tested.
+    pub(super) chosen: BTreeSet<PeerName>,
     /// Whether the check leaves out some of the requested paths, because the mesh is large.
     pub(super) is_sample: bool,
 }
 
 impl CheckPlan {
     /// Plans a check of `nodes`. Returns `None` if the operator `wants_all` paths, and these are too many.
-    pub(super) fn new(nodes: &[PeerName], only: BTreeSet<PeerName>, wants_all: bool) -> Option<Self> {
-        let others: Vec<_> = nodes.iter().copied().filter(|node| !only.contains(node)).collect();
-        let group = |others: &[PeerName]| others.iter().chain(&only).copied().collect();
+    pub(super) fn new(nodes: &[PeerName], chosen: BTreeSet<PeerName>, wants_all: bool) -> Option<Self> {
+        let others: Vec<_> = nodes.iter().copied().filter(|node| !chosen.contains(node)).collect();
+        let with_chosen = |others: &[PeerName]| others.iter().chain(&chosen).copied().collect();
         let limit = if wants_all { MAX_GROUP } else { MAX_ALL_PAIRS };
         let groups = if others.len() <= limit {
-            vec![group(&others)]
-        } else if !only.is_empty() {
+            vec![with_chosen(&others)]
+        } else if !chosen.is_empty() {
             // Each group has the chosen nodes and up to `limit` others. A sample has only the first of these groups.
-            let portions = if wants_all { usize::MAX } else { 1 };
-            others.chunks(limit).take(portions).map(group).collect()
+            let max_groups = if wants_all { usize::MAX } else { 1 };
+            others.chunks(limit).take(max_groups).map(with_chosen).collect()
         } else if wants_all {
             return None;
         } else {
@@ -50,12 +51,12 @@ impl CheckPlan {
             let count = others.len().div_ceil(SAMPLE_GROUP);
             (0..count).map(|first| others.iter().skip(first).step_by(count).copied().collect()).collect()
         };
-        Some(Self { groups, is_sample: !wants_all && others.len() > limit, only })
+        Some(Self { groups, is_sample: !wants_all && others.len() > limit, chosen })
     }
 
     /// Returns how many groups are tested at the same time. A chosen node takes part in one check at a time.
     pub(super) fn parallel(&self) -> usize {
-        if self.only.is_empty() { PARALLEL_GROUPS.min(self.groups.len()) } else { 1 }
+        if self.chosen.is_empty() { PARALLEL_GROUPS.min(self.groups.len()) } else { 1 }
     }
 
     /// Returns the number of nodes that take part.

@@ -28,10 +28,13 @@ const MAX_LINES: usize = 32;
 /// The report of each node, or the reason why there is none.
 pub(super) type Answers = BTreeMap<PeerName, Result<CheckReport, Failure>>;
 
+/// The paths with one problem: the two ends of each, in the order of their names, and the reason.
+type FaultyPaths<'a> = BTreeMap<[PeerName; 2], &'a str>;
+
 /// The result of a check.
 pub(super) struct Summary {
-    /// All nodes of the mesh, with unique names.
-    pub(super) names: BTreeMap<PeerName, String>,
+    /// All nodes of the mesh, each with the unique name by which the table shows it.
+    pub(super) labels: BTreeMap<PeerName, String>,
     pub(super) answers: Answers,
     pub(super) plan: CheckPlan,
     /// The ports that advice names.
@@ -55,19 +58,11 @@ impl Summary {
     }
 
     pub(super) fn to_json(&self) -> Value {
-        let lines: Vec<Value> = self
-            .lines()
-            .into_iter()
-            .map(|line| {
-                json!({
-                    "severity": if line.is_warning { "warning" } else { "error" },
-                    "nodes": line.nodes,
-                    "problem": line.problem,
-                    "reason": line.reason,
-                    "help": line.help,
-                })
-            })
-            .collect();
+        let to_json = |Line { is_warning, nodes, problem, reason, help }| {
+            let severity = if is_warning { "warning" } else { "error" };
+            json!({ "severity": severity, "nodes": nodes, "problem": problem, "reason": reason, "help": help })
+        };
+        let lines: Vec<Value> = self.lines().into_iter().map(to_json).collect();
         let reports: BTreeMap<String, Value> = self
             .answers
             .iter()
@@ -83,37 +78,37 @@ impl Summary {
         self.answers.iter().filter_map(|(&peer, answer)| Some((peer, answer.as_ref().ok()?)))
     }
 
-    fn name(&self, peer: PeerName) -> String {
-        self.names.get(&peer).cloned().unwrap_or_else(|| peer.to_string())
+    fn label(&self, peer: PeerName) -> String {
+        self.labels.get(&peer).cloned().unwrap_or_else(|| peer.to_string())
     }
 
-    /// Returns a list of names. A long one is cut.
+    /// Returns a list of the nodes' labels. A long one is cut.
     fn list(&self, peers: &BTreeSet<PeerName>) -> String {
-        let mut names: Vec<String> = peers.iter().map(|&peer| self.name(peer)).collect();
-        names.sort();
-        let others = names.len().saturating_sub(MAX_NAMES);
-        names.truncate(MAX_NAMES);
+        let mut labels: Vec<String> = peers.iter().map(|&peer| self.label(peer)).collect();
+        labels.sort();
+        let others = labels.len().saturating_sub(MAX_NAMES);
+        labels.truncate(MAX_NAMES);
         if others > 0 {
-            names.push(format!("{others} others"));
+            labels.push(format!("{others} others"));
         }
-        names.join(", ")
+        labels.join(", ")
     }
 
     fn lines(&self) -> Vec<Line> {
         let mut lines = self.missing_nodes();
-        let mut paths: BTreeMap<PathProblem, BTreeMap<[PeerName; 2], &str>> = BTreeMap::new();
+        let mut by_problem: BTreeMap<PathProblem, FaultyPaths<'_>> = BTreeMap::new();
         for (from, report) in self.reports() {
             for Finding { peer, problem, reason } in &report.findings {
                 // A missing node has its own line, which explains the problems on its paths. Readable packets still count.
                 let is_missing = matches!(self.answers.get(peer), Some(Err(_)));
                 if !is_missing || *problem == PathProblem::Readable {
                     let ends = [from.min(*peer), from.max(*peer)];
-                    paths.entry(*problem).or_default().insert(ends, reason);
+                    by_problem.entry(*problem).or_default().insert(ends, reason);
                 }
             }
         }
-        for (problem, paths) in paths {
-            lines.extend(self.grouped(problem, paths));
+        for (problem, paths) in by_problem {
+            lines.extend(self.lines_by_node(problem, paths));
         }
         lines.sort_by_key(|line| line.is_warning);
         lines
@@ -122,22 +117,21 @@ impl Summary {
     /// Returns a line per reason why nodes did not take part. If the operator has chosen nodes, it leaves out the others.
     fn missing_nodes(&self) -> Vec<Line> {
         let mut groups: BTreeMap<(FailureCode, &str, bool), BTreeSet<PeerName>> = BTreeMap::new();
-        let is_chosen = |peer: &PeerName| self.plan.only.is_empty() || self.plan.only.contains(peer);
+        let is_chosen = |peer: &PeerName| self.plan.chosen.is_empty() || self.plan.chosen.contains(peer);
         for (&peer, answer) in self.answers.iter().filter(|(peer, _)| is_chosen(peer)) {
             if let Err(failure) = answer {
                 let key = (failure.code, failure.message.as_str(), self.is_silent(peer));
                 groups.entry(key).or_default().insert(peer);
             }
         }
-        let line =
-            |((code, message, is_silent), nodes): ((FailureCode, &str, bool), BTreeSet<PeerName>)| Line {
-                is_warning: false,
-                nodes: self.list(&nodes),
-                problem: problem_of_missing(code, is_silent),
-                reason: message.to_owned(),
-                help: help_for_missing(code, is_silent, self.ports.control_port),
-            };
-        groups.into_iter().map(line).collect()
+        let mut lines = Vec::new();
+        for ((code, message, is_silent), peers) in groups {
+            let (nodes, reason) = (self.list(&peers), message.to_owned());
+            let problem = problem_of_missing(code, is_silent);
+            let help = help_for_missing(code, is_silent, self.ports.control_port);
+            lines.push(Line { is_warning: false, nodes, problem, reason, help });
+        }
+        lines
     }
 
     /// Returns whether other nodes have tested the path to this one, and none got a reply.
@@ -149,53 +143,40 @@ impl Summary {
     }
 
     /// Returns lines for the paths with one problem. Each names one node and the other ends of its paths.
-    fn grouped(&self, problem: PathProblem, mut paths: BTreeMap<[PeerName; 2], &str>) -> Vec<Line> {
+    fn lines_by_node(&self, problem: PathProblem, mut paths: FaultyPaths<'_>) -> Vec<Line> {
         let mut lines = Vec::new();
-        while let Some((node, others)) = self.most_affected(paths.keys()) {
-            let reason =
-                paths.iter().find(|(ends, _)| ends.contains(&node)).map_or("", |(_, &reason)| reason);
-            let is_all = others.len() > 1 && others.len() + 1 == self.names.len();
-            let others = if is_all { "all others".to_owned() } else { self.list(&others) };
-            let (what, help) = explain(problem, self.ports);
-            let is_last = lines.len() == MAX_LINES;
-            let nodes = if is_last {
-                format!("{} more pairs", paths.len())
-            } else {
-                format!("{} <-> {others}", self.name(node))
-            };
-            lines.push(Line {
-                is_warning: problem.is_warning(),
-                nodes,
-                problem: what,
-                reason: reason.to_owned(),
-                help,
-            });
-            if is_last {
+        while let Some((node, others)) = self.most_affected(&paths) {
+            let first_path = paths.iter().find(|(ends, _)| ends.contains(&node));
+            let reason = first_path.map_or("", |(_, &reason)| reason).to_owned();
+            let (name, help) = explain(problem, self.ports);
+            let line = |nodes| Line { is_warning: problem.is_warning(), nodes, problem: name, reason, help };
+            if lines.len() == MAX_LINES {
+                lines.push(line(format!("{} more pairs", paths.len())));
                 break;
             }
+            let affects_all = others.len() > 1 && others.len() + 1 == self.labels.len();
+            let other_ends = if affects_all { "all others".to_owned() } else { self.list(&others) };
+            lines.push(line(format!("{} <-> {other_ends}", self.label(node))));
             paths.retain(|ends, _| !ends.contains(&node));
         }
         lines
     }
 
-    /// Returns the node that is an end of the most paths, with the other ends. Of several, the first by name.
-    fn most_affected<'a>(
-        &self,
-        paths: impl Iterator<Item = &'a [PeerName; 2]> + Clone,
-    ) -> Option<(PeerName, BTreeSet<PeerName>)> {
+    /// Returns the node that is an end of the most paths, with the other ends. In a tie, the first label wins.
+    fn most_affected(&self, paths: &FaultyPaths<'_>) -> Option<(PeerName, BTreeSet<PeerName>)> {
         let mut counts: BTreeMap<PeerName, usize> = BTreeMap::new();
-        for &end in paths.clone().flatten() {
+        for &end in paths.keys().flatten() {
             *counts.entry(end).or_default() += 1;
         }
-        let (node, _) = counts.into_iter().max_by_key(|&(peer, count)| (count, Reverse(self.name(peer))))?;
+        let (node, _) = counts.into_iter().max_by_key(|&(peer, count)| (count, Reverse(self.label(peer))))?;
         let other_end = |&[one, other]: &[PeerName; 2]| if one == node { other } else { one };
-        Some((node, paths.filter(|ends| ends.contains(&node)).map(other_end).collect()))
+        Some((node, paths.keys().filter(|ends| ends.contains(&node)).map(other_end).collect()))
     }
 
     /// Says which paths a sample has, and how to test others.
     fn sample_note(&self) -> String {
-        let nodes = self.names.len();
-        if self.plan.only.is_empty() {
+        let nodes = self.labels.len();
+        if self.plan.chosen.is_empty() {
             format!(
                 "This is a sample of all {} paths: those within groups of up to {SAMPLE_GROUP} nodes. `weave check NODE…` tests \
                  more paths of certain nodes.",
@@ -205,7 +186,7 @@ impl Summary {
             format!(
                 "This is a sample: the paths between the named nodes, and those to {MAX_ALL_PAIRS} of the {} others. --all tests \
                  the rest, too.",
-                nodes - self.plan.only.len()
+                nodes - self.plan.chosen.len()
             )
         }
     }
@@ -299,9 +280,8 @@ impl fmt::Display for Summary {
         if self.plan.is_sample {
             writeln!(f, "{}", self.sample_note())?;
         }
-        if encrypted > 0
-            && !lines.iter().any(|line| line.problem == explain(PathProblem::Readable, self.ports).0)
-        {
+        let mut findings = self.reports().flat_map(|(_, report)| &report.findings);
+        if encrypted > 0 && findings.all(|finding| finding.problem != PathProblem::Readable) {
             writeln!(f, "{encrypted} paths must be encrypted, and no test packet on them was readable.")?;
         }
         let has_failed = lines.iter().any(|line| !line.is_warning);

@@ -15,7 +15,6 @@ use crate::cli::error::{CommandError, CommandResult};
 use crate::status::containers;
 use crate::status::peers::{NoSuchPeer, host_names, resolve_peer};
 
-/// One end of a trace.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct TraceEnd {
     /// The name of the pod or container, if known, and otherwise the address.
@@ -28,7 +27,6 @@ pub(super) struct TraceEnd {
     pub(super) node: String,
 }
 
-/// What kind of thing an end is.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum EndKind {
     /// A pod or another container.
@@ -46,12 +44,13 @@ pub(super) fn find_both(
     args: &TraceArgs,
 ) -> CommandResult<([TraceEnd; 2], PacketContent)> {
     let from = find(agent, status, &args.from)?;
-    let names_ipv4 = [&args.from, &args.to.name].iter().any(|name| name.parse::<Ipv4Addr>().is_ok());
-    let wants_ipv6 = args.ipv6 || from.address.is_ipv6() || (status.node.ipv6_only && !names_ipv4);
+    // Where pods have only IPv6, that is the default, unless the operator has written an IPv4 address.
+    let has_ipv4_argument = [&args.from, &args.to.name].iter().any(|name| name.parse::<Ipv4Addr>().is_ok());
+    let wants_ipv6 = args.ipv6 || from.address.is_ipv6() || (status.node.ipv6_only && !has_ipv4_argument);
     let (to, content) = find_destination(agent, status, &args.to, wants_ipv6)?;
-    let wants_ipv6 = wants_ipv6 || to.address.is_ipv6();
+    let uses_ipv6 = wants_ipv6 || to.address.is_ipv6();
     let mut ends = [from, to];
-    for end in ends.iter_mut().filter(|end| wants_ipv6 && end.address.is_ipv4()) {
+    for end in ends.iter_mut().filter(|end| uses_ipv6 && end.address.is_ipv4()) {
         let missing = || {
             CommandError::usage(format!("{} has no IPv6 address, or pods of this node have none", end.name))
         };
@@ -71,19 +70,22 @@ fn find_destination(
         !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'-')
     };
     // A Service is written NAME.NAMESPACE.svc, and the cluster's domain may follow.
-    let [name, namespace, "svc", ..] = to.name.split('.').take_while(is_label).collect::<Vec<_>>()[..] else {
+    let labels: Vec<_> = to.name.split('.').take_while(is_label).collect();
+    let [name, namespace, "svc", ..] = labels[..] else {
         return Ok((find(agent, status, &to.name)?, to.content()));
     };
     let service = agent.service(namespace, name)?;
     // Without a given port, take one of the Service's, and prefer TCP.
     // Services answer no pings, and many ignore an empty datagram.
-    let ports = service.ports.iter().copied().filter(|port| to.port.is_none() || *port == to.content());
-    let Some(content) = ports.min_by_key(|port| !matches!(port, PacketContent::Tcp(_))) else {
+    let mut candidates =
+        service.ports.iter().copied().filter(|port| to.port.is_none() || *port == to.content());
+    let first_tcp = candidates.clone().find(|port| matches!(port, PacketContent::Tcp(_)));
+    let Some(content) = first_tcp.or_else(|| candidates.next()) else {
         let ports: Vec<_> = service.ports.iter().map(ToString::to_string).collect();
-        let ports =
+        let list =
             if ports.is_empty() { "SCTP, which cannot be traced".to_owned() } else { ports.join(", ") };
         return Err(CommandError::usage(format!(
-            "the Service {namespace}/{name} has only these ports: {ports}"
+            "the Service {namespace}/{name} has only these ports: {list}"
         )));
     };
     let address = if wants_ipv6 { service.ipv6.unwrap_or(service.address) } else { service.address };
@@ -98,22 +100,22 @@ fn find(agent: &AgentClient, status: &Status, name: &str) -> CommandResult<Trace
     match resolve_peer(status, name) {
         Ok(peer) => {
             let node = host_name(status, peer);
-            let missing = || {
-                CommandError::usage(format!("{node} has no address in the overlay yet, or cannot be reached"))
-            };
-            return Ok(with_address(status, overlay_address(status, peer).ok_or_else(missing)?));
+            let message = format!("{node} has no address in the overlay yet, or cannot be reached");
+            let address = overlay_address(status, peer).ok_or_else(|| CommandError::usage(message))?;
+            Ok(with_address(status, address))
         }
-        Err(error @ NoSuchPeer::Ambiguous { .. }) => return Err(CommandError::usage(error.to_string())),
-        Err(NoSuchPeer::Unknown(_)) => {}
+        Err(error @ NoSuchPeer::Ambiguous { .. }) => Err(CommandError::usage(error.to_string())),
+        Err(NoSuchPeer::Unknown(_)) => find_container(agent, status, name),
     }
+}
+
+fn find_container(agent: &AgentClient, status: &Status, name: &str) -> CommandResult<TraceEnd> {
     let mut found = container::find_in_mesh(agent, status, name)?;
-    if found.is_empty() {
-        found.extend(
-            container::ids(status, name)
-                .into_iter()
-                .take(1)
-                .flat_map(|id| container::own_allocations(status, id)),
-        );
+    // If no agent knows the name, this node may know it, for example as a process ID.
+    if found.is_empty()
+        && let Some(id) = container::ids(status, name).first()
+    {
+        found = container::own_allocations(status, id);
     }
     let Some((peer, allocation)) = found.pop() else {
         return Err(CommandError::usage(format!(
@@ -135,24 +137,31 @@ fn find(agent: &AgentClient, status: &Status, name: &str) -> CommandResult<Trace
 
 /// Returns the end with this address: a node if it is a node's address in the overlay, a pod if a peer owns it, or else outside.
 pub(super) fn with_address(status: &Status, address: IpAddr) -> TraceEnd {
-    let ip = status.node.to_ipv4(address);
-    let claimed = status.router.peers.iter().filter(|peer| peer.overlay == Some(ip));
-    let mut candidates = claimed.map(|peer| peer.name).chain([status.name]);
-    let node = candidates.find(|&peer| overlay_address(status, peer) == Some(ip));
-    let ipam = status.ipam.as_ref().filter(|ipam| ipam.range.contains(ip));
-    let owner = ipam.and_then(|ipam| ipam.entries.iter().find(|entry| entry.span.contains(ip)));
-    let (kind, peer) = match (node, owner) {
-        (Some(peer), _) => (EndKind::Node, Some(peer)),
-        (None, Some(entry)) => (EndKind::Pod, Some(entry.owner)),
-        (None, None) => (EndKind::Outside, None),
-    };
-    let pod = status.ipam.iter().flat_map(|ipam| &ipam.allocations).find(|it| it.address == ip);
-    let name = match (kind, peer, pod.and_then(containers::label)) {
-        (EndKind::Node, Some(peer), _) => host_name(status, peer),
-        (_, _, Some(pod)) => pod,
-        _ => address.to_string(),
-    };
-    TraceEnd { name, address, kind, peer, node: peer.map(|peer| host_name(status, peer)).unwrap_or_default() }
+    // The status identifies nodes and pods by their IPv4 addresses.
+    let ipv4 = status.node.to_ipv4(address);
+    let mut allocations = status.ipam.iter().flat_map(|ipam| &ipam.allocations);
+    let own_pod = allocations.find(|it| it.address == ipv4).and_then(containers::label);
+    let name = own_pod.unwrap_or_else(|| address.to_string());
+    if let Some(peer) = node_at(status, ipv4) {
+        let node = host_name(status, peer);
+        TraceEnd { name: node.clone(), address, kind: EndKind::Node, peer: Some(peer), node }
+    } else if let Some(peer) = owner_of(status, ipv4) {
+        TraceEnd { name, address, kind: EndKind::Pod, peer: Some(peer), node: host_name(status, peer) }
+    } else {
+        TraceEnd { name, address, kind: EndKind::Outside, peer: None, node: String::new() }
+    }
+}
+
+/// Returns the peer whose node has this address in the overlay.
+fn node_at(status: &Status, address: IpAddr) -> Option<PeerName> {
+    let advertisers = status.router.peers.iter().filter(|peer| peer.overlay == Some(address));
+    let mut candidates = advertisers.map(|peer| peer.name).chain([status.name]);
+    candidates.find(|&peer| overlay_address(status, peer) == Some(address))
+}
+
+fn owner_of(status: &Status, address: IpAddr) -> Option<PeerName> {
+    let ipam = status.ipam.as_ref().filter(|ipam| ipam.range.contains(address))?;
+    ipam.entries.iter().find(|entry| entry.span.contains(address)).map(|entry| entry.owner)
 }
 
 /// Returns the IPv4 address of a node in the overlay.

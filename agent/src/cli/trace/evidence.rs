@@ -14,6 +14,9 @@ use super::ends::{EndKind, TraceEnd};
 use super::firewalls::Firewalls;
 use super::steps::{LossProof, StepResult, TraceStep};
 
+/// The report about a ping, or why its agent could not send it.
+type PingResult = Result<TraceReport, Failure>;
+
 /// What is known about the path of a packet.
 #[derive(Debug)]
 pub(super) struct Evidence {
@@ -26,13 +29,13 @@ pub(super) struct Evidence {
     /// The result of the packet that travels the whole path.
     pub(super) whole: TraceReport,
     /// A ping from the first node to its pod. `None` if the packet starts at the node.
-    pub(super) from_pod: Option<Result<TraceReport, Failure>>,
+    pub(super) from_pod: Option<PingResult>,
     /// The method between the nodes. `None` if both ends are on the same node, or it is not known.
     pub(super) method: Option<MethodStatus>,
     /// A ping from node to node. `None` if both ends are on the same node.
-    pub(super) between: Option<Result<TraceReport, Failure>>,
+    pub(super) between: Option<PingResult>,
     /// A ping from the last node to its pod. `None` if the packet ends elsewhere.
-    pub(super) to_pod: Option<Result<TraceReport, Failure>>,
+    pub(super) to_pod: Option<PingResult>,
     /// The network policies' decision. `None` if there are no policies.
     pub(super) policies: Option<Policies>,
     pub(super) firewalls: Firewalls,
@@ -53,14 +56,8 @@ impl Evidence {
     }
 
     /// Returns the step for a ping over one part of the path. A lost ping is no failure if the packet over the whole path has
-    /// reached its destination. `next` is the advice for a failure.
-    fn part(
-        &self,
-        step: &'static str,
-        text: String,
-        report: &Result<TraceReport, Failure>,
-        next: &str,
-    ) -> TraceStep {
+    /// reached its destination. `help` is the advice for a failure.
+    fn ping_step(&self, step: &'static str, text: String, report: &PingResult, help: &str) -> TraceStep {
         let is_reached = matches!(self.whole.answer, TraceAnswer::Accepted | TraceAnswer::Refused);
         let (result, reason) = match report {
             Ok(report) if report.answer == TraceAnswer::Accepted => (StepResult::Ok, String::new()),
@@ -68,7 +65,7 @@ impl Evidence {
             Ok(_) => (StepResult::Failed, ": no answer to a ping".to_owned()),
             Err(failure) => (StepResult::Unclear, format!(": not tested, {}", failure.message)),
         };
-        let next = (result == StepResult::Failed).then(|| next.to_owned());
+        let next = (result == StepResult::Failed).then(|| help.to_owned());
         let round_trip_us = report.as_ref().ok().and_then(|report| report.round_trip_us);
         TraceStep { result, step, text: text + &reason, round_trip_us, next, proof: LossProof::Ping }
     }
@@ -79,28 +76,32 @@ pub(super) fn steps(evidence: &Evidence) -> Vec<TraceStep> {
     let Evidence { from, to, .. } = evidence;
     let pod_help = "check that the container runs, and that no firewall in it drops packets; \
                     `weave doctor` on its node examines the node";
-    let from_pod = evidence.from_pod.as_ref();
-    let to_pod = evidence.to_pod.as_ref();
+    let pod_step = |step, end, report| evidence.ping_step(step, describe_end(end), report, pod_help);
     let [first_firewall, last_firewall, reply_firewall] = evidence.firewalls.steps(&from.node, &to.node);
-    let is_routed = first_firewall.as_ref().is_none_or(|step| step.result != StepResult::Failed);
-    let found = [
-        from_pod.map(|report| evidence.part("sender", described(from), report, pod_help)),
-        evidence.service.map(|service| fact("service", format!("{service} is translated to {}", to.address))),
-        evidence.policies.as_ref().map(policies),
-        first_firewall,
-        is_routed.then(|| fact("route", route(evidence))),
-        evidence.between.as_ref().map(|report| {
-            let method = evidence.method.as_ref().map_or_else(|| "unknown".to_owned(), by);
-            let text = format!("{} -> {} by {method}", from.node, to.node);
-            let help = format!("`weave check {}` tests the paths of this node", to.node);
-            evidence.part("path", text, report, &help)
-        }),
-        last_firewall,
-        to_pod.map(|report| evidence.part("receiver", described(to), report, pod_help)),
-        reply_firewall,
-        Some(answer(evidence)),
-    ];
-    found.into_iter().flatten().collect()
+    let has_passed_first_firewall =
+        first_firewall.as_ref().is_none_or(|step| step.result != StepResult::Failed);
+
+    let mut steps = Vec::new();
+    steps.extend(evidence.from_pod.as_ref().map(|report| pod_step("sender", from, report)));
+    if let Some(service) = evidence.service {
+        steps.push(fact("service", format!("{service} is translated to {}", to.address)));
+    }
+    steps.extend(evidence.policies.as_ref().map(policy_step));
+    steps.extend(first_firewall);
+    if has_passed_first_firewall {
+        steps.push(fact("route", describe_route(evidence)));
+    }
+    if let Some(report) = &evidence.between {
+        let method = evidence.method.as_ref().map_or_else(|| "unknown".to_owned(), describe_method);
+        let text = format!("{} -> {} by {method}", from.node, to.node);
+        let help = format!("`weave check {}` tests the paths of this node", to.node);
+        steps.push(evidence.ping_step("path", text, report, &help));
+    }
+    steps.extend(last_firewall);
+    steps.extend(evidence.to_pod.as_ref().map(|report| pod_step("receiver", to, report)));
+    steps.extend(reply_firewall);
+    steps.push(answer_step(evidence));
+    steps
 }
 
 /// Returns a successful step that needs no test packet.
@@ -108,7 +109,7 @@ fn fact(step: &'static str, text: String) -> TraceStep {
     TraceStep { result: StepResult::Ok, step, text, round_trip_us: None, next: None, proof: LossProof::Rule }
 }
 
-fn described(end: &TraceEnd) -> String {
+fn describe_end(end: &TraceEnd) -> String {
     let address = end.address.to_string();
     if end.name == address {
         format!("{address} on {}", end.node)
@@ -117,8 +118,7 @@ fn described(end: &TraceEnd) -> String {
     }
 }
 
-fn policies(policies: &Policies) -> TraceStep {
-    let Policies { is_allowed, egress, ingress } = policies;
+fn policy_step(Policies { is_allowed, egress, ingress }: &Policies) -> TraceStep {
     let text = format!("egress: {egress}; ingress: {ingress}");
     if *is_allowed {
         return fact("policy", text);
@@ -127,7 +127,7 @@ fn policies(policies: &Policies) -> TraceStep {
     TraceStep { result: StepResult::Failed, next: Some(next), ..fact("policy", text) }
 }
 
-fn route(evidence: &Evidence) -> String {
+fn describe_route(evidence: &Evidence) -> String {
     let device = evidence.whole.device.as_deref().unwrap_or("none");
     let from = &evidence.from.node;
     match evidence.to.kind {
@@ -136,8 +136,7 @@ fn route(evidence: &Evidence) -> String {
     }
 }
 
-/// Describes a method.
-fn by(method: &MethodStatus) -> String {
+fn describe_method(method: &MethodStatus) -> String {
     let name = match method.name.as_str() {
         "fastdp" => "fastdp (VXLAN)",
         "relay" => "a relay",
@@ -150,58 +149,47 @@ fn by(method: &MethodStatus) -> String {
 }
 
 /// Returns the step for the packet from end to end.
-fn answer(evidence: &Evidence) -> TraceStep {
+fn answer_step(evidence: &Evidence) -> TraceStep {
     let Evidence { to, content, whole, .. } = evidence;
     let (text, next) = match whole.answer {
         TraceAnswer::Accepted => (format!("{content} is answered"), None),
         TraceAnswer::Refused => {
-            let next = format!(
-                "check that a program in {} listens on this port, and not only on {}",
-                to.name,
-                if to.address.is_ipv6() { "::1 or IPv4" } else { "127.0.0.1" }
-            );
+            let local = if to.address.is_ipv6() { "::1 or IPv4" } else { "127.0.0.1" };
+            let next =
+                format!("check that a program in {} listens on this port, and not only on {local}", to.name);
             (format!("{content} is refused"), Some(next))
         }
         TraceAnswer::Rejected(by) => {
-            (format!("{content} is rejected by {by}"), Some(rejection(by, evidence)))
+            (format!("{content} is rejected by {by}"), Some(help_for_rejection(by, to)))
         }
-        TraceAnswer::Missing if matches!(content, PacketContent::Udp(_)) => {
-            let next =
-                "many UDP programs ignore an empty datagram; trace without the port, or try their own client";
-            (format!("{content} is not answered"), Some(next.to_owned()))
-        }
-        TraceAnswer::Missing => (format!("{content} is not answered"), Some(silence(evidence))),
+        TraceAnswer::Missing => (format!("{content} is not answered"), Some(help_for_silence(evidence))),
     };
-    let result = if next.is_none() { StepResult::Ok } else { StepResult::Failed };
-    TraceStep {
-        result,
-        step: "answer",
-        text,
-        round_trip_us: whole.round_trip_us,
-        next,
-        proof: LossProof::Silence,
-    }
+    let result = if evidence.is_answered() { StepResult::Ok } else { StepResult::Failed };
+    let round_trip_us = whole.round_trip_us;
+    TraceStep { result, step: "answer", text, round_trip_us, next, proof: LossProof::Silence }
 }
 
 /// Returns what helps if no step explains a missing answer.
-fn silence(Evidence { from, to, firewalls, .. }: &Evidence) -> String {
-    match (firewalls.have_passed() && !firewalls.have_seen_reply(), to.kind) {
-        (true, EndKind::Outside) => format!(
+fn help_for_silence(Evidence { from, to, content, firewalls, .. }: &Evidence) -> String {
+    let is_lost_behind_firewalls = firewalls.have_passed() && !firewalls.have_seen_reply();
+    if matches!(content, PacketContent::Udp(_)) {
+        "many UDP programs ignore an empty datagram; trace without the port, or try their own client"
+            .to_owned()
+    } else if !is_lost_behind_firewalls {
+        format!("run `weave check {}`, and `weave doctor` on the nodes of both ends", from.node)
+    } else if to.kind == EndKind::Outside {
+        format!(
             "no firewall on {} drops it: look at {} and at the network in between. If that is a Service, check the port and \
              that kube-proxy runs",
             from.node, to.address
-        ),
-        (true, EndKind::Pod | EndKind::Node) => {
-            format!("no firewall of the nodes drops it: look inside {}", to.name)
-        }
-        (false, _) => {
-            format!("run `weave check {}`, and `weave doctor` on the nodes of both ends", from.node)
-        }
+        )
+    } else {
+        format!("no firewall of the nodes drops it: look inside {}", to.name)
     }
 }
 
-fn rejection(by: IpAddr, evidence: &Evidence) -> String {
-    if evidence.to.kind == EndKind::Outside {
+fn help_for_rejection(by: IpAddr, to: &TraceEnd) -> String {
+    if to.kind == EndKind::Outside {
         format!("see the routes and the firewall of {by}; a Service without ready pods is rejected, too")
     } else {
         format!("see the routes and the firewall of {by}")

@@ -46,10 +46,10 @@ pub(super) fn watch(
     packet: TracePacket,
     sent: &TraceReport,
 ) -> Firewalls {
-    let source = match sent.source {
-        Some(source) if sent.answer != TraceAnswer::Accepted => source,
-        Some(_) | None => return Firewalls::default(),
-    };
+    if sent.answer == TraceAnswer::Accepted {
+        return Firewalls::default();
+    }
+    let Some(source) = sent.source else { return Firewalls::default() };
     let destination = sent.translated.map_or(packet.to, |pod| pod.ip());
     let receiver = ends::with_address(status, destination).peer.filter(|peer| *peer != sender);
     let mut is_answered = false;
@@ -73,7 +73,7 @@ pub(super) fn watch(
         firewalls.last = None;
     }
     if is_answered && firewalls.have_passed() {
-        // The reports may be about the packet that was answered.
+        // The reports may describe the repetition that was answered, so they do not explain the loss.
         let message =
             "a repetition was answered. The fault comes and goes, or only some pods of the Service have it";
         return Firewalls { first: Some(Err(Failure::new(FailureCode::Other, message))), last: None };
@@ -102,15 +102,14 @@ impl Firewalls {
 
     /// Returns whether a node has seen a reply.
     pub(super) fn have_seen_reply(&self) -> bool {
-        [&self.first, &self.last]
-            .into_iter()
-            .filter_map(report)
-            .any(|report| report.reply != PacketOutcome::Unseen)
+        let mut reports = [&self.first, &self.last].into_iter().filter_map(report);
+        reports.any(|report| report.reply != PacketOutcome::Unseen)
     }
 
-    /// Returns the steps on the first node, on the last node, and of the reply. Steps after the loss are `None`.
+    /// Returns the steps on the first node, on the last node, and of the reply. Steps after the loss are `None`. `first` and
+    /// `last` are the names of the nodes.
     pub(super) fn steps(&self, first: &str, last: &str) -> [Option<TraceStep>; 3] {
-        let reply = |watched, node| loss(node, "the reply", &report(watched)?.reply);
+        let reply = |watched, node| loss_step(node, "the reply", &report(watched)?.reply);
         let mut steps = [
             packet_step(&self.first, first),
             packet_step(&self.last, last),
@@ -134,13 +133,13 @@ fn packet_step(watched: &Watched, node: &str) -> Option<TraceStep> {
         Err(failure) => (StepResult::Unclear, format!("{node}: not tested, {}", failure.message)),
         Ok(PacketOutcome::Unseen) => (StepResult::Unclear, format!("{node} does not see the packet")),
         Ok(PacketOutcome::Passed) => (StepResult::Ok, format!("{node} lets the packet pass")),
-        Ok(outcome) => return loss(node, "the packet", outcome),
+        Ok(outcome) => return loss_step(node, "the packet", outcome),
     };
     Some(step(result, text, None))
 }
 
 /// Returns the failed step if `node` has dropped the packet, and otherwise `None`. `what` is "the packet" or "the reply".
-fn loss(node: &str, what: &str, outcome: &PacketOutcome) -> Option<TraceStep> {
+fn loss_step(node: &str, what: &str, outcome: &PacketOutcome) -> Option<TraceStep> {
     let (text, next) = match outcome {
         PacketOutcome::Unseen | PacketOutcome::Passed => return None,
         PacketOutcome::Lost => (
@@ -157,15 +156,10 @@ fn loss(node: &str, what: &str, outcome: &PacketOutcome) -> Option<TraceStep> {
             format!("{node} drops {what} by the agent's own {}", rule_name(rule)),
             format!("`weave status` on {node} has the reason in the line Drops"),
         ),
-        PacketOutcome::Dropped(rule)
-            if rule.table == "kube-proxy" || SERVICE_CHAINS.contains(&&*rule.chain) =>
-        {
-            (
-                format!("{node} drops {what} by kube-proxy's {}", rule_name(rule)),
-                "usually, the Service has no ready pod for this port: see `kubectl describe service`"
-                    .to_owned(),
-            )
-        }
+        PacketOutcome::Dropped(rule) if is_of_kube_proxy(rule) => (
+            format!("{node} drops {what} by kube-proxy's {}", rule_name(rule)),
+            "usually, the Service has no ready pod for this port: see `kubectl describe service`".to_owned(),
+        ),
         PacketOutcome::Dropped(rule) => (
             format!("{node} drops {what} by the {}", rule_name(rule)),
             format!("let that firewall accept it. `{}` on {node} shows the rules", list_command(rule)),
@@ -173,6 +167,10 @@ fn loss(node: &str, what: &str, outcome: &PacketOutcome) -> Option<TraceStep> {
     };
     let proof = if *outcome == PacketOutcome::Lost { LossProof::Silence } else { LossProof::Rule };
     Some(TraceStep { proof, ..step(StepResult::Failed, text, Some(next)) })
+}
+
+fn is_of_kube_proxy(rule: &FirewallRule) -> bool {
+    rule.table == "kube-proxy" || SERVICE_CHAINS.contains(&rule.chain.as_str())
 }
 
 fn rule_name(FirewallRule { family, table, chain, handle }: &FirewallRule) -> String {

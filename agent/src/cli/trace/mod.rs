@@ -16,7 +16,7 @@ use std::str::FromStr;
 
 use serde::de::DeserializeOwned;
 use weave_base::random::random_bytes;
-use weave_policy::{ClusterState, Connection, Endpoint, Protocol, evaluate};
+use weave_policy::{Connection, Endpoint, Protocol, evaluate};
 use weave_proto::PeerName;
 use weave_proto::local::control::{Failure, FailureCode, PeerQuery, PodSelection};
 use weave_proto::local::status::{MethodStatus, Status};
@@ -120,8 +120,7 @@ pub(super) fn run(agent: &AgentClient, args: &TraceArgs, terminal: &mut Terminal
     let evidence = evidence?;
     let steps = evidence::steps(&evidence);
     if args.output.json {
-        let document = steps::json(&steps, evidence.is_answered());
-        terminal.print_json(&document)?;
+        terminal.print_json(&steps::json(&steps, evidence.is_answered()))?;
     } else {
         terminal.out.write_all(steps::text(&steps, evidence.is_answered()).as_bytes())?;
     }
@@ -144,10 +143,7 @@ fn collect(
         );
         return Err(CommandError::usage(message));
     };
-    let ping = |peer, to| {
-        let packet = TracePacket { from: None, to, content: PacketContent::Ping, flow: None };
-        ask::<TraceReport>(agent, peer, Query::Send(packet))
-    };
+    // First, one packet travels the whole path.
     let pod = (from.kind == EndKind::Pod).then_some(from.address);
     let flow = Some(u64::from_ne_bytes(random_bytes()));
     let packet = TracePacket { from: pod, to: to.address, content, flow };
@@ -156,13 +152,20 @@ fn collect(
         ClientError::Refused(Failure { message, ..failure })
     })?;
     let firewalls = firewalls::watch(agent, status, sender, packet, &whole);
-    // Behind a Service, the packet goes to a pod.
-    let named = SocketAddr::new(to.address, port_of(content));
-    let translated = firewalls.destination().filter(|seen| *seen != named).or(whole.translated);
-    let service = translated.map(|_| named);
-    let (to, content) = match translated {
+
+    // If the destination was translated, it is a Service. The pod behind it is then the end of the path.
+    let addressed = SocketAddr::new(to.address, port_of(content));
+    let backend = firewalls.destination().filter(|seen| *seen != addressed).or(whole.translated);
+    let service = backend.is_some().then_some(addressed);
+    let (to, content) = match backend {
         Some(pod) => (ends::with_address(status, pod.ip()), with_port(content, pod.port())),
         None => (to, content),
+    };
+
+    // Then pings test the parts of the path.
+    let ping = |peer, to| {
+        let packet = TracePacket { from: None, to, content: PacketContent::Ping, flow: None };
+        ask::<TraceReport>(agent, peer, Query::Send(packet))
     };
     let receiver = to.peer.filter(|&receiver| receiver != sender);
     let mut last_node = receiver.and_then(|receiver| ends::overlay_address(status, receiver));
@@ -173,15 +176,12 @@ fn collect(
     // This must directly follow the ping between the nodes. In a large mesh, the sender's status lists only some peers, but it
     // includes the destination of the last test packet.
     let method = receiver.and_then(|receiver| method(agent, status, sender, receiver));
-    let ping_of = |end: &TraceEnd| match (end.kind, end.peer) {
+    let ping_pod = |end: &TraceEnd| match (end.kind, end.peer) {
         (EndKind::Pod, Some(peer)) => Some(ping(peer, end.address)),
         _ => None,
     };
-    let (from_pod, to_pod) = (ping_of(&from), ping_of(&to));
-    let addresses = [from.address, to.address].into_iter().flat_map(|it| [it, status.node.to_ipv4(it)]);
-    let objects = agent.policies(PodSelection::Named(addresses.map(|it| it.to_string()).collect()));
-    // The request fails without Kubernetes, where there are no policies.
-    let policies = objects.ok().and_then(|objects| verdict(&objects.cluster, status, &from, &to, content));
+    let (from_pod, to_pod) = (ping_pod(&from), ping_pod(&to));
+    let policies = verdict(agent, status, &from, &to, content);
     Ok(Evidence { from, to, content, service, whole, from_pod, method, between, to_pod, policies, firewalls })
 }
 
@@ -202,12 +202,16 @@ const fn with_port(content: PacketContent, port: u16) -> PacketContent {
 
 /// Returns the decisions of the network policies. `None` if there are no policies.
 fn verdict(
-    cluster: &ClusterState,
+    agent: &AgentClient,
     status: &Status,
     from: &TraceEnd,
     to: &TraceEnd,
     content: PacketContent,
 ) -> Option<Policies> {
+    let addresses = [from.address, to.address].into_iter().flat_map(|it| [it, status.node.to_ipv4(it)]);
+    let pods = PodSelection::Named(addresses.map(|it| it.to_string()).collect());
+    // The request fails without Kubernetes, where there are no policies.
+    let cluster = &agent.policies(pods).ok()?.cluster;
     if cluster.policies.is_empty() {
         return None;
     }
@@ -237,14 +241,10 @@ fn verdict(
 
 /// Returns the method that carries packets from one peer to another.
 fn method(agent: &AgentClient, status: &Status, from: PeerName, to: PeerName) -> Option<MethodStatus> {
-    let of = |status: &Status| status.router.peers.iter().find(|peer| peer.name == to)?.method.clone();
-    if from == status.name {
-        return of(status);
-    }
-    of(&ask(agent, from, Query::Status {}).ok()?)
+    let method_in = |status: &Status| status.router.peers.iter().find(|peer| peer.name == to)?.method.clone();
+    if from == status.name { method_in(status) } else { method_in(&ask(agent, from, Query::Status {}).ok()?) }
 }
 
-/// Asks one peer.
 fn ask<T: DeserializeOwned>(agent: &AgentClient, peer: PeerName, query: Query) -> Result<T, Failure> {
     let mut result = Err(Failure::new(FailureCode::TimedOut, "its agent did not answer"));
     let query = PeerQuery { peers: vec![peer], query, timeout: TIMEOUT, parallel: 1 };

@@ -12,7 +12,6 @@ pub(super) struct TraceStep {
     pub(super) result: StepResult,
     /// The name, such as `route` or `firewall`.
     pub(super) step: &'static str,
-    /// What was found.
     pub(super) text: String,
     /// The time until the answer to the test packet, in microseconds.
     pub(super) round_trip_us: Option<u64>,
@@ -33,7 +32,6 @@ pub(super) enum LossProof {
     Silence,
 }
 
-/// The result of a step.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "lowercase")]
 pub(super) enum StepResult {
@@ -62,10 +60,8 @@ pub(super) fn text(steps: &[TraceStep], is_answered: bool) -> String {
     }
     let mut out = format!("{table}\n");
     let failed = steps.iter().filter(|step| step.result == StepResult::Failed);
-    let lost = match failed.min_by_key(|step| step.proof) {
-        Some(lost) if !is_answered => lost,
-        Some(_) | None => return out + "The packet arrives, and the answer comes back.\n",
-    };
+    let cause = failed.min_by_key(|step| step.proof).filter(|_| !is_answered);
+    let Some(lost) = cause else { return out + "The packet arrives, and the answer comes back.\n" };
     let _ = writeln!(out, "The packet is lost or refused at the step \"{}\".", lost.step);
     if let Some(next) = &lost.next {
         let _ = writeln!(out, "next: {}", render::clean_lines(next));

@@ -21,7 +21,7 @@ fn summary(nodes: u8, findings: &[(u8, Finding)], failures: &[(u8, Failure)]) ->
     };
     Summary {
         ports: &USUAL,
-        names: (1..=nodes).map(|number| (peer(number), format!("node{number}"))).collect(),
+        labels: (1..=nodes).map(|number| (peer(number), format!("node{number}"))).collect(),
         answers: (1..=nodes).map(answer).collect(),
         plan: CheckPlan { groups: vec![(1..=nodes).map(peer).collect()], ..CheckPlan::default() },
     }
@@ -93,9 +93,9 @@ fn nodes_are_not_called_silent_if_no_other_has_tested_them() {
 fn check_of_chosen_nodes_is_silent_about_others_that_are_off() {
     let lost = (2, finding(3, PathProblem::NoReply, "by fastdp"));
     let mut summary = summary(3, &[lost], &[unreachable(3)]);
-    summary.plan.only = [peer(2)].into();
+    summary.plan.chosen = [peer(2)].into();
     assert!(summary.is_ok(), "{summary}");
-    summary.plan.only = [peer(3)].into();
+    summary.plan.chosen = [peer(3)].into();
     assert!(!summary.is_ok(), "{summary}");
 }
 
@@ -139,8 +139,8 @@ fn problem_on_all_paths_of_a_large_sample_has_few_lines() {
         }
     }
     answers.insert(name(7), Err(unreachable(7).1));
-    let names = nodes.iter().map(|&peer| (peer, peer.to_string())).collect();
-    let lines = Summary { names, answers, plan, ports: &USUAL }.lines();
+    let labels = nodes.iter().map(|&peer| (peer, peer.to_string())).collect();
+    let lines = Summary { labels, answers, plan, ports: &USUAL }.lines();
     assert_eq!(lines.len(), 1 + MAX_LINES + 1);
     assert_eq!(lines[0].problem, "no answer from node and agent", "only its group has tested the node");
     assert_eq!(lines[MAX_LINES + 1].nodes, "36945 more pairs");
