@@ -24,17 +24,16 @@ use weave_cni_server::conflist;
 const DATABASE: &str = "weave-netdata.db";
 /// The TCP port of Weave Net's daemon, which it calls the *router*. This agent uses the same number only for UDP.
 const ROUTER_PORT: u16 = 6783;
-/// Prefix of the plugin's program, before its version. The plugins are symbolic links to it.
-const PLUGIN: &str = "weave-plugin-";
-/// The plugins.
-const PLUGIN_LINKS: [&str; 2] = ["weave-net", "weave-ipam"];
+/// The name of the program of Weave Net's plugins, before its version.
+const PROGRAM_PREFIX: &str = "weave-plugin-";
+/// The CNI plugin. This agent's has the same name.
+const PLUGIN: &str = "weave-net";
+/// Weave Net's plugins are symbolic links to its program.
+const PLUGIN_LINKS: [&str; 2] = [PLUGIN, "weave-ipam"];
 /// The network configurations of old and new versions.
 const NETWORKS: [&str; 2] = ["10-weave.conf", conflist::FILE];
 /// A key that only this agent's network configuration has.
 const OWN_KEY: &str = "cniVersions";
-/// The variants of iptables. `iptables-legacy` would create tables, so it is called only if the file next to it lists some.
-const IPTABLES: [(&str, Option<&str>); 2] =
-    [("iptables-nft", None), ("iptables-legacy", Some("/proc/thread-self/net/ip_tables_names"))];
 /// How often removing the ipsets is tried. A set can be removed only after the sets that contain it.
 const SET_ROUNDS: usize = 3;
 
@@ -82,25 +81,24 @@ pub(crate) struct Running(String);
 /// and its process count, too.
 pub(crate) fn ensure_stopped(data_dir: &Path) -> Result<(), Running> {
     let database = data_dir.join(DATABASE);
-    if File::open(&database).is_ok_and(|file| matches!(file.try_lock_shared(), Err(TryLockError::WouldBlock)))
-    {
+    let is_locked = |file: File| matches!(file.try_lock_shared(), Err(TryLockError::WouldBlock));
+    if File::open(&database).is_ok_and(is_locked) {
         return Err(Running(format!("{} is locked", database.display())));
     }
-    let is_open =
-        |file: &str| std::fs::read_to_string(file).is_ok_and(|sockets| has_listener(&sockets, ROUTER_PORT));
-    if kernel::has_router_port()
-        && ["/proc/thread-self/net/tcp", "/proc/thread-self/net/tcp6"].into_iter().any(is_open)
-    {
+    // Without the router's device, the port and the process belong to another program.
+    if !kernel::has_router_port() {
+        return Ok(());
+    }
+    let listens =
+        |file| std::fs::read_to_string(file).is_ok_and(|sockets| has_listener(&sockets, ROUTER_PORT));
+    if listens("/proc/thread-self/net/tcp") || listens("/proc/thread-self/net/tcp6") {
         return Err(Running(format!("TCP port {ROUTER_PORT} is open")));
     }
     router_process().map_or(Ok(()), |process| Err(Running(format!("its router is {}", process.display()))))
 }
 
-/// Returns the directory of a router that runs in this network namespace, whatever its port is.
+/// Returns the directory in /proc of a router that runs in this network namespace, whatever its port is.
 fn router_process() -> Option<PathBuf> {
-    if !kernel::has_router_port() {
-        return None;
-    }
     // The files in `net` have one inode per namespace. To read `ns/net` of a privileged process, the agent would need CAP_SYS_PTRACE.
     let network = |process: &Path| process.join("net/dev").metadata().ok().map(|file| file.ino());
     let own = network(Path::new("/proc/thread-self"))?;
@@ -124,12 +122,13 @@ fn has_listener(sockets: &str, port: u16) -> bool {
 /// Returns whether a network configuration is one that Weave Net writes: up to 2.8, or since 2.9.
 pub(crate) fn is_stock_network(found: &Value) -> bool {
     [true, false].into_iter().any(|hairpin| {
-        let plugin = json!({ "name": "weave", "type": PLUGIN_LINKS[0], "hairpinMode": hairpin });
+        let plugin = json!({ "name": "weave", "type": PLUGIN, "hairpinMode": hairpin });
         let portmap = json!({ "type": "portmap", "capabilities": { "portMappings": true }, "snat": true });
         let plugins = json!([plugin, portmap]);
-        *found == json!({ "cniVersion": "0.3.0", "name": "weave", "plugins": plugins })
-            || *found
-                == json!({ "cniVersion": "1.0.0", "name": "weave", "disableCheck": true, "plugins": plugins })
+        let up_to_2_8 = json!({ "cniVersion": "0.3.0", "name": "weave", "plugins": plugins });
+        let since_2_9 =
+            json!({ "cniVersion": "1.0.0", "name": "weave", "disableCheck": true, "plugins": plugins });
+        *found == up_to_2_8 || *found == since_2_9
     })
 }
 
@@ -139,8 +138,8 @@ pub(crate) fn is_stock_network(found: &Value) -> bool {
 /// Returns an error if the kernel or a program does not answer, because the list would be incomplete.
 pub(crate) fn find(paths: &LegacyPaths) -> io::Result<Vec<Leftover>> {
     let mut found: Vec<Leftover> = kernel::devices()?.into_iter().map(Leftover::Device).collect();
-    for (program, tables) in IPTABLES {
-        let saved = saved_rules(program, tables)?;
+    for &program in iptables_variants() {
+        let saved = saved_rules(program)?;
         found.extend(iptables::find(&saved).into_iter().map(|table| Leftover::Rules { program, table }));
     }
     found.extend(kernel::sets()?.into_iter().map(Leftover::Set));
@@ -172,12 +171,15 @@ impl Leftover {
     }
 }
 
+/// Returns the variants of iptables that may have rules. `iptables-legacy` must not run unless it has tables already, because it
+/// would create them.
+fn iptables_variants() -> &'static [&'static str] {
+    let legacy_tables = std::fs::read_to_string("/proc/thread-self/net/ip_tables_names").unwrap_or_default();
+    if legacy_tables.trim().is_empty() { &["iptables-nft"] } else { &["iptables-nft", "iptables-legacy"] }
+}
+
 /// Returns the output of `iptables-save`. Empty if the program does not exist, because then it has left no rules.
-fn saved_rules(program: &str, tables: Option<&str>) -> io::Result<String> {
-    let is_used = |file: &str| std::fs::read_to_string(file).is_ok_and(|tables| !tables.trim().is_empty());
-    if !tables.is_none_or(is_used) {
-        return Ok(String::new());
-    }
+fn saved_rules(program: &str) -> io::Result<String> {
     let output = match Command::new(format!("{program}-save")).stdin(Stdio::null()).output() {
         Ok(output) => output,
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(String::new()),
@@ -219,7 +221,7 @@ fn files(paths: &LegacyPaths) -> Vec<PathBuf> {
 pub(crate) fn programs(bin_dir: &Path) -> Vec<PathBuf> {
     let entries = std::fs::read_dir(bin_dir).into_iter().flatten().flatten();
     let mut found: Vec<_> = entries
-        .filter(|entry| entry.file_name().to_string_lossy().starts_with(PLUGIN))
+        .filter(|entry| entry.file_name().to_string_lossy().starts_with(PROGRAM_PREFIX))
         .map(|entry| entry.path())
         .collect();
     found.sort();
@@ -228,17 +230,17 @@ pub(crate) fn programs(bin_dir: &Path) -> Vec<PathBuf> {
 
 /// Returns whether a file is a symbolic link to a program of Weave Net.
 fn is_plugin_symlink(path: &Path) -> bool {
-    let name =
-        std::fs::read_link(path).ok().and_then(|to| Some(to.file_name()?.to_string_lossy().into_owned()));
-    name.is_some_and(|name| name.starts_with(PLUGIN))
+    let Ok(target) = std::fs::read_link(path) else { return false };
+    target.file_name().is_some_and(|name| name.to_string_lossy().starts_with(PROGRAM_PREFIX))
 }
 
 /// Returns whether a file is a network configuration with Weave Net's plugin that this agent has not written.
 fn is_network(path: &Path) -> bool {
-    let found = std::fs::read(path).ok().and_then(|found| serde_json::from_slice::<Value>(&found).ok());
-    let Some(found) = found.filter(|found| found.get(OWN_KEY).is_none()) else { return false };
-    let uses = |plugin: &Value| plugin["type"] == PLUGIN_LINKS[0];
-    uses(&found) || found["plugins"].as_array().is_some_and(|plugins| plugins.iter().any(uses))
+    let Ok(bytes) = std::fs::read(path) else { return false };
+    let network: Value = serde_json::from_slice(&bytes).unwrap_or_default();
+    // The file has either one plugin, or a list of them.
+    let mut plugins = [&network].into_iter().chain(network["plugins"].as_array().into_iter().flatten());
+    network.get(OWN_KEY).is_none() && plugins.any(|plugin| plugin["type"] == PLUGIN)
 }
 
 #[cfg(test)]

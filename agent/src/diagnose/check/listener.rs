@@ -34,7 +34,7 @@ const PORT_TIMEOUT: Duration = Duration::from_secs(5);
 const TOKEN_LEN: usize = 32;
 
 /// Number of bytes that are sent in each direction: several packets of the largest size, also with jumbo frames.
-const DATA: usize = 32 * 1024;
+const DATA_LEN: usize = 32 * 1024;
 
 /// The open ports.
 #[derive(Debug, Default)]
@@ -79,7 +79,7 @@ async fn serve(listener: TcpListener, client: Ipv4Addr, token: &[u8]) -> io::Res
         }
         if let Ok(Ok(true)) = timeout(CONNECTION_TIMEOUT, has_token(&mut stream, token)).await {
             drop(listener);
-            let mut data = vec![0; DATA];
+            let mut data = vec![0; DATA_LEN];
             stream.read_exact(&mut data).await?;
             stream.write_all(&data).await?;
             return stream.shutdown().await;
@@ -110,10 +110,10 @@ pub(super) async fn connect(from: Ipv4Addr, to: SocketAddr, token: &str) -> Resu
     let refused = |error| ConnectionError::NotConnected(format!("TCP port {}: {error}", to.port()));
     let mut stream = connected.map_err(refused)?;
     let exchange = async {
-        let data: Vec<u8> = token.bytes().cycle().take(DATA).collect();
+        let data: Vec<u8> = token.bytes().cycle().take(DATA_LEN).collect();
         stream.write_all(token.as_bytes()).await?;
         stream.write_all(&data).await?;
-        let mut returned = vec![0; DATA];
+        let mut returned = vec![0; DATA_LEN];
         stream.read_exact(&mut returned).await?;
         if returned == data { Ok(()) } else { Err(io::Error::other("the data came back changed")) }
     };

@@ -38,7 +38,7 @@ use weave_proto::peer::check::{CheckReport, PathProblem, ProbePort};
 use weave_proto::{Ipv6Range, Names, PeerName};
 
 use self::listener::ProbePorts;
-use self::outcome::{Connection, Outcome};
+use self::outcome::{Connection, Outcome, Pings};
 use self::ping::{Pinger, TestPacket};
 use self::wire::WireWatch;
 use crate::event_loop::EventLoopHandle;
@@ -51,8 +51,9 @@ pub(crate) struct Checker {
     status: StatusReceiver,
     event_loop: EventLoopHandle,
     ports: ProbePorts,
+    /// Locked while a check runs.
     running: tokio::sync::Mutex<()>,
-    /// When the next test may begin, also that of another check.
+    /// The earliest start of the next test. It also holds for the next check, so that many short checks cannot flood a peer.
     next_test: Mutex<Instant>,
 }
 
@@ -72,7 +73,6 @@ impl Target {
 }
 
 impl Checker {
-    /// Creates the checker. It does nothing until a query arrives.
     pub(crate) fn new(names: &'static Names, status: StatusReceiver, event_loop: EventLoopHandle) -> Self {
         Self {
             names,
@@ -86,15 +86,14 @@ impl Checker {
 
     /// Opens a port for a test connection of `peer`.
     pub(crate) async fn open_port(&self, peer: PeerName) -> Result<ProbePort, Failure> {
-        let (address, client, mtu) = {
-            let status = complete_status(&self.status).await;
-            (own_address(&status)?, peer_address(&status, peer), status.node.mtu)
-        };
+        let status = complete_status(&self.status).await;
+        let address = own_address(&status)?;
         let unknown =
             "its agent does not know the other node's address in the overlay: try again in a minute";
-        let client = client.ok_or_else(|| Failure::new(FailureCode::NotReady, unknown))?;
+        let client =
+            peer_address(&status, peer).ok_or_else(|| Failure::new(FailureCode::NotReady, unknown))?;
         let (port, token) = self.ports.open(address, client)?;
-        Ok(ProbePort { port, token, mtu })
+        Ok(ProbePort { port, token, mtu: status.node.mtu })
     }
 
     fn next_test(&self) -> MutexGuard<'_, Instant> {
@@ -121,19 +120,16 @@ impl Checker {
             packet: TestPacket::random(),
             ipv6: status.node.ipv6_range.and_then(|range| range.try_into().ok()),
         };
+        // The status of a large mesh takes much memory, and the tests take long.
         drop(status);
         let encrypted = targets.iter().filter(|target| target.must_encrypt()).count();
-        let failed = |error| {
+        let watch = (encrypted > 0).then(|| WireWatch::open(self.names, source.packet)).transpose();
+        let watch = watch.map_err(|error| {
             Failure::new(
                 FailureCode::Internal,
                 format!("its agent cannot watch the network devices: {error}"),
             )
-        };
-        let watch = if encrypted > 0 {
-            Some(WireWatch::open(self.names, source.packet).map_err(failed)?)
-        } else {
-            None
-        };
+        })?;
         let (outcomes, readable) = self.test_all(&source, &targets, delays, watch.as_ref()).await;
         let mut findings = Vec::new();
         for (number, (target, outcome)) in targets.iter().zip(outcomes).enumerate() {
@@ -176,7 +172,7 @@ impl Checker {
         }
     }
 
-    /// Tests the path to one peer.
+    /// Tests the path to one peer. The packets carry `number`, so that a readable one can be traced back to its test.
     async fn test(&self, from: &Source, target: &Target, number: usize) -> Outcome {
         let Some(address) = target.address else { return Outcome::Unknown };
         let size = target.path.as_ref().and_then(|path| path.mtu).unwrap_or(from.mtu);
@@ -186,8 +182,10 @@ impl Checker {
             self.connect(from, target.peer, address)
         );
         match pings {
-            Ok((small, large)) => {
-                Outcome::Tested { small, large, size, connection, ipv6_loss: ipv6_loss.filter(|_| large) }
+            Ok(pings) => {
+                // A loss of IPv6 packets is a fault of its own only if IPv4 works.
+                let ipv6_loss = ipv6_loss.filter(|_| pings == Pings::AllAnswered);
+                Outcome::Tested { pings, size, connection, ipv6_loss }
             }
             Err(error) => Outcome::Failed(error.to_string()),
         }
@@ -224,17 +222,13 @@ struct Source {
 }
 
 impl Source {
-    /// Sends a small packet, and then one of `size` bytes. Returns whether each was answered.
-    async fn ping(
-        &self,
-        from: IpAddr,
-        to: IpAddr,
-        number: usize,
-        size: u32,
-    ) -> std::io::Result<(bool, bool)> {
+    /// Sends a small packet, and then one of `size` bytes.
+    async fn ping(&self, from: IpAddr, to: IpAddr, number: usize, size: u32) -> std::io::Result<Pings> {
         let pinger = Pinger::open(from, to)?;
-        let small = pinger.ping(&self.packet, number, ping::SMALL).await;
-        Ok((small, small && pinger.ping(&self.packet, number, size).await))
+        if !pinger.ping(&self.packet, number, ping::SMALL).await {
+            return Ok(Pings::AllLost);
+        }
+        Ok(if pinger.ping(&self.packet, number, size).await { Pings::AllAnswered } else { Pings::LargeLost })
     }
 
     /// Pings with IPv6, if pods have it. Returns which packets are lost.
@@ -242,9 +236,9 @@ impl Source {
         let range = self.ipv6?;
         let size = size.max(IPV6_MIN_MTU);
         match self.ping(range.address(self.address)?.into(), range.address(to)?.into(), number, size).await {
-            Ok((_, true)) => None,
-            Ok((true, false)) => Some(format!("packets of {size} bytes are lost, smaller ones arrive")),
-            Ok((false, false)) => Some(format!("no reply in {range}, although IPv4 works")),
+            Ok(Pings::AllAnswered) => None,
+            Ok(Pings::LargeLost) => Some(format!("packets of {size} bytes are lost, smaller ones arrive")),
+            Ok(Pings::AllLost) => Some(format!("no reply in {range}, although IPv4 works")),
             Err(error) => Some(format!("cannot send: {error}")),
         }
     }
@@ -252,14 +246,11 @@ impl Source {
 
 /// Returns this node's own address in the overlay.
 pub(crate) fn own_address(status: &Status) -> Result<Ipv4Addr, Failure> {
-    match status.node.address {
-        Some(IpAddr::V4(address)) => Ok(address),
-        Some(IpAddr::V6(_)) | None => {
-            let message =
-                "its node has no address in the overlay yet: `weave status` on it says what it waits for";
-            Err(Failure::new(FailureCode::NotReady, message))
-        }
+    if let Some(IpAddr::V4(address)) = status.node.address {
+        return Ok(address);
     }
+    let message = "its node has no address in the overlay yet: `weave status` on it says what it waits for";
+    Err(Failure::new(FailureCode::NotReady, message))
 }
 
 fn target(status: &Status, peer: PeerName) -> Target {
@@ -275,14 +266,12 @@ fn peer_address(status: &Status, peer: PeerName) -> Option<Ipv4Addr> {
     let known = status.router.peers.iter().find(|known| known.name == peer)?;
     let address = known.overlay?;
     let ipam = status.ipam.as_ref()?;
-    let is_owned = ipam.entries.iter().any(|entry| entry.owner == peer && entry.span.contains(address));
-    let is_own = peer == status.name
+    let belongs_to_peer = ipam.range.contains(address)
+        && ipam.entries.iter().any(|entry| entry.owner == peer && entry.span.contains(address));
+    let is_on_this_node = peer == status.name
+        || address.is_loopback()
         || status.node.address == Some(address)
         || ipam.allocations.iter().chain(&ipam.lost).any(|own| own.address == address);
-    match address {
-        IpAddr::V4(v4) if ipam.range.contains(address) && is_owned && !is_own && !v4.is_loopback() => {
-            Some(v4)
-        }
-        IpAddr::V4(_) | IpAddr::V6(_) => None,
-    }
+    let IpAddr::V4(ipv4) = address else { return None };
+    (belongs_to_peer && !is_on_this_node).then_some(ipv4)
 }

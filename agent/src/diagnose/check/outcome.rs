@@ -21,22 +21,25 @@ pub(super) enum Outcome {
     Unknown,
     /// The test cannot run on this node.
     Failed(String),
-    /// The test ran.
     Tested {
-        /// Whether a small packet was answered.
-        small: bool,
-        /// Whether a packet of `size` bytes was answered.
-        large: bool,
-        /// The size of the largest packet that the path should carry.
+        pings: Pings,
+        /// The size of the large ping: the largest packet that the path should carry.
         size: u32,
-        /// The TCP connection.
         connection: Connection,
         /// Which IPv6 packets were lost, although those of IPv4 were answered.
         ipv6_loss: Option<String>,
     },
 }
 
-/// The result of the test connection.
+/// The result of a small ping, and of the large one that follows it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Pings {
+    AllLost,
+    LargeLost,
+    AllAnswered,
+}
+
+/// The result of the TCP connection.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Connection {
     /// The peer's agent opened no port, for this reason.
@@ -60,13 +63,11 @@ impl Connection {
 /// Why the data did not come back.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum ConnectionError {
-    /// There was no connection.
     NotConnected(String),
     /// The connection carried no data, or not all.
     NoData(String),
 }
 
-/// Returns a finding about a peer.
 pub(super) fn finding(target: &Target, problem: PathProblem, reason: impl Into<String>) -> Finding {
     Finding { peer: target.peer, problem, reason: reason.into().chars().take(MAX_REASON).collect() }
 }
@@ -74,21 +75,20 @@ pub(super) fn finding(target: &Target, problem: PathProblem, reason: impl Into<S
 /// Returns the problems on the path to a peer. `mtu` is the largest packet of this node's pods, in bytes.
 pub(super) fn evaluate(names: &Names, target: &Target, mtu: u32, outcome: &Outcome) -> Vec<Finding> {
     let found = |problem, reason: &str| vec![finding(target, problem, reason)];
-    let (carries_large, size, connection, ipv6_loss) = match outcome {
-        // The other node's pods may well be connected.
+    let (pings, size, connection, ipv6_loss) = match outcome {
+        // This is no failure, because the other node's pods may well be connected.
         Outcome::Unknown => {
             let reason = "one node does not know the other's address in the overlay";
             return found(PathProblem::NotTested, reason);
         }
         Outcome::Failed(error) => return found(PathProblem::NotTested, &format!("cannot send: {error}")),
-        Outcome::Tested { small: false, connection, .. } if !connection.was_open() => {
-            return found(PathProblem::NoReply, &path_reason(target));
-        }
-        // If `small` is false here, TCP works and the node only ignores pings. Then assume that large packets arrive.
-        Outcome::Tested { small, large, size, connection, ipv6_loss } => {
-            (*large || !small, *size, connection, ipv6_loss)
-        }
+        Outcome::Tested { pings, size, connection, ipv6_loss } => (*pings, *size, connection, ipv6_loss),
     };
+    if pings == Pings::AllLost && !connection.was_open() {
+        return found(PathProblem::NoReply, &path_reason(target));
+    }
+    // If all pings are lost although TCP works, the node only ignores pings. Then assume that large packets arrive.
+    let carries_large = pings != Pings::LargeLost;
     let mut findings: Vec<_> =
         ipv6_loss.iter().map(|reason| finding(target, PathProblem::Ipv6Lost, reason)).collect();
     if !carries_large {
@@ -106,17 +106,21 @@ pub(super) fn evaluate(names: &Names, target: &Target, mtu: u32, outcome: &Outco
         Connection::Tried { .. } => {}
     }
     findings.extend(slow_method(names, target));
-    if let Connection::Tried { mtu: Some(other), .. } = connection
-        && carries_large
-        && findings.is_empty()
-        && target.path.as_ref().is_some_and(|path| ["fastdp", "sleeve"].contains(&path.name.as_str()))
-        && size + MTU_TOLERANCE < mtu.min(*other)
+    if findings.is_empty()
+        && let Connection::Tried { mtu: Some(peer_mtu), .. } = connection
     {
-        let expected = mtu.min(*other);
-        let reason = format!("the path carries {size} bytes, the nodes' devices {expected}");
-        findings.push(finding(target, PathProblem::SmallPackets, reason));
+        findings.extend(small_packets(target, size, mtu.min(*peer_mtu)));
     }
     findings
+}
+
+/// Returns a warning if the path carries only `size` bytes, although the devices of both nodes allow the `expected` size.
+fn small_packets(target: &Target, size: u32, expected: u32) -> Option<Finding> {
+    // The other methods always have smaller packets.
+    let should_carry_all = ["fastdp", "sleeve"].contains(&target.path.as_ref()?.name.as_str());
+    let reason = format!("the path carries {size} bytes, the nodes' devices {expected}");
+    (should_carry_all && size + MTU_TOLERANCE < expected)
+        .then(|| finding(target, PathProblem::SmallPackets, reason))
 }
 
 /// Returns what the agent knows about the path.

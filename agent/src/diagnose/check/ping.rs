@@ -62,7 +62,7 @@ impl TestPacket {
         u16::from_be_bytes([self.run[0], self.run[1]])
     }
 
-    /// Returns the payload behind the ICMP header of a packet with `size` bytes, of which `headers` come before.
+    /// Returns the payload behind the ICMP header. The whole packet has `size` bytes, and `headers` of them are headers.
     fn payload(&self, number: usize, size: u32, headers: usize) -> Vec<u8> {
         let len = usize::try_from(size).unwrap_or(usize::MAX).saturating_sub(headers);
         let number = u32::try_from(number).unwrap_or(u32::MAX);
@@ -139,8 +139,7 @@ impl Pinger {
                 Ok(rustix::net::recv(socket, packet.as_mut_slice(), RecvFlags::DONTWAIT)?.0)
             });
             // An error is an ICMP error about an earlier packet.
-            let read = read.await;
-            if let Ok(len) = read
+            if let Ok(len) = read.await
                 && is_reply(packet.get(..len).unwrap_or_default(), id, payload)
             {
                 return;

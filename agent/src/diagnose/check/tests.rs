@@ -45,8 +45,7 @@ fn target_by(method: &str, silent: &[&str]) -> Target {
 
 fn tested(size: u32, mtu: u32, result: Result<(), ConnectionError>) -> Outcome {
     Outcome::Tested {
-        small: true,
-        large: true,
+        pings: Pings::AllAnswered,
         size,
         connection: Connection::Tried { mtu: Some(mtu), result },
         ipv6_loss: None,
@@ -62,19 +61,18 @@ fn each_result_has_its_problem() {
     let refused = Err(ConnectionError::NotConnected("refused".to_owned()));
     let stalled = Err(ConnectionError::NoData("late".to_owned()));
     let not_tried = || Connection::NotTried("too old".to_owned());
-    let outcome =
-        |small, large, connection| Outcome::Tested { small, large, size: 1450, connection, ipv6_loss: None };
+    let outcome = |pings, connection| Outcome::Tested { pings, size: 1450, connection, ipv6_loss: None };
 
     assert_eq!(problems(&target, &tested(1450, 1450, Ok(()))), []);
     assert_eq!(problems(&target, &Outcome::Unknown), [PathProblem::NotTested]);
     assert_eq!(problems(&target, &Outcome::Failed("no route".to_owned())), [PathProblem::NotTested]);
-    assert_eq!(problems(&target, &outcome(false, false, not_tried())), [PathProblem::NoReply]);
+    assert_eq!(problems(&target, &outcome(Pings::AllLost, not_tried())), [PathProblem::NoReply]);
     // This node ignores pings.
     let returned = Connection::Tried { mtu: Some(1450), result: Ok(()) };
-    assert_eq!(problems(&target, &outcome(false, false, returned.clone())), []);
-    assert_eq!(problems(&target, &outcome(true, false, returned)), [PathProblem::LargePacketsLost]);
+    assert_eq!(problems(&target, &outcome(Pings::AllLost, returned.clone())), []);
+    assert_eq!(problems(&target, &outcome(Pings::LargeLost, returned)), [PathProblem::LargePacketsLost]);
     assert_eq!(
-        problems(&target, &outcome(true, false, not_tried())),
+        problems(&target, &outcome(Pings::LargeLost, not_tried())),
         [PathProblem::LargePacketsLost, PathProblem::NotTested]
     );
     assert_eq!(problems(&target, &tested(1450, 1450, refused)), [PathProblem::NodeFirewall]);

@@ -22,9 +22,13 @@ pub struct PeerClock {
 impl PeerClock {
     /// Describes how this node's clock differs from the peer's. `None` if they agree.
     fn difference(&self) -> Option<String> {
-        let ahead = (self.asked.start().saturating_sub(self.time), "ahead of");
-        let behind = (self.time.saturating_sub(*self.asked.end()), "behind");
-        let (seconds, direction) = ahead.max(behind);
+        let seconds_ahead = self.asked.start().saturating_sub(self.time);
+        let seconds_behind = self.time.saturating_sub(*self.asked.end());
+        let (seconds, direction) = if seconds_ahead > seconds_behind {
+            (seconds_ahead, "ahead of")
+        } else {
+            (seconds_behind, "behind")
+        };
         (seconds > TOLERANCE).then(|| format!("{seconds} s {direction} {}", self.nickname))
     }
 }

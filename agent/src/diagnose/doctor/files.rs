@@ -42,6 +42,7 @@ pub(super) fn cni(node: &Node) -> Vec<Finding> {
         let remedy = "run `weave setup-cni`. In Kubernetes, the agent writes it when it is ready";
         found.push(Finding::problem(CHECK, text, remedy));
     }
+    // The text of the next findings already contains the remedy.
     let hidden = conflist::hidden_by(node.names, conf_dir);
     found.extend(hidden.map(|hidden| Finding::problem(CHECK, hidden.to_string(), "")));
     if !has_only_docker(&node.root) {
@@ -61,7 +62,7 @@ pub(crate) fn has_only_docker(root: &Path) -> bool {
 }
 
 /// Share of the connection table above which new connections will soon fail, in percent.
-const FULL_TABLE: u64 = 90;
+const FULL_TABLE_PERCENT: u64 = 90;
 
 pub(super) fn connections(node: &Node) -> Vec<Finding> {
     const CHECK: &str = "connections";
@@ -72,7 +73,7 @@ pub(super) fn connections(node: &Node) -> Vec<Finding> {
     };
     let text = format!("the kernel tracks {used} connections, at most {max}");
     // 0 means no limit.
-    if max == 0 || used * 100 < max * FULL_TABLE {
+    if max == 0 || used * 100 < max * FULL_TABLE_PERCENT {
         return vec![Finding::ok(CHECK, text)];
     }
     let doubled = (max * 2).to_string();

@@ -20,7 +20,8 @@ const OLDEST_KERNEL: (u32, u32) = (5, 15);
 pub(super) fn version(node: &Node) -> Vec<Finding> {
     let release = read(&node.root.join("proc/sys/kernel/osrelease")).unwrap_or_default();
     let mut numbers = release.split(['.', '-']).map_while(|number| number.parse().ok());
-    if (numbers.next().unwrap_or_default(), numbers.next().unwrap_or_default()) >= OLDEST_KERNEL {
+    let (found_major, found_minor) = (numbers.next().unwrap_or(0), numbers.next().unwrap_or(0));
+    if (found_major, found_minor) >= OLDEST_KERNEL {
         return vec![Finding::ok(CHECK, format!("Linux {release}"))];
     }
     let (major, minor) = OLDEST_KERNEL;
@@ -50,7 +51,8 @@ pub(super) fn features(node: &Node) -> Vec<Finding> {
     let from_port = Rule::new().equals(Field::INPUT_NAME, node.names.port_prefix);
     let source_nat = Rule::new().source_nat(Ipv4Addr::LOCALHOST.into());
     let load = |field| in_inet(None, Rule::new().equals(field, [0; 4]));
-    // The agent writes its tables in one transaction, so it needs all of these.
+    // Each entry has a kernel module, its purpose, and the result of a request that needs it. The agent writes its tables in one
+    // transaction, so it needs all of these.
     let required = [
         ("nf_tables", "filter packets (family inet)", in_inet(filter, accept())),
         ("nf_tables", "guard the pods' ports (family bridge)", in_bridge(filter, accept())),
@@ -92,9 +94,10 @@ fn missing_optional_features() -> impl Iterator<Item = Finding> {
             try_chain(TableFamily::Ipv4, None, Rule::new().trace(1)),
         ),
     ];
-    optional.into_iter().filter(|(.., result)| result.is_err()).map(|(modules, loss, _)| Finding {
+    let failed = optional.into_iter().filter(|(.., result)| result.is_err());
+    failed.map(|(modules, effect, _)| Finding {
         severity: Severity::Warning,
-        ..missing(modules, loss.to_owned())
+        ..missing(modules, effect.to_owned())
     })
 }
 

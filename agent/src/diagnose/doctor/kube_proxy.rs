@@ -10,7 +10,7 @@ use tokio::net::TcpStream;
 use weave_node::policy::IPVS_PROBLEM;
 use weave_proto::Cidr;
 
-use super::{Finding, Node};
+use super::{Finding, Node, or_ok};
 use crate::http_client;
 
 const CHECK: &str = "kube-proxy";
@@ -68,25 +68,32 @@ pub(super) fn judge(configuration: &Value, ranges: &[Cidr]) -> Vec<Finding> {
         let remedy = format!("set detectLocalMode to ClusterCIDR, and clusterCIDR to {range}");
         found.push(Finding::problem(CHECK, text, remedy));
     }
+    // kube-proxy uses clusterCIDR only in this mode, which is the default.
+    let uses_cluster_cidr = ["", "ClusterCIDR"].contains(&mode);
+    let cidrs = cluster_cidrs(configuration);
+    let is_listed =
+        |range: &Cidr| cidrs.iter().any(|text| text.parse().is_ok_and(|cidr| suits(cidr, *range)));
+    if uses_cluster_cidr && !ranges.iter().all(is_listed) {
+        let shown = if cidrs.is_empty() { "not set".to_owned() } else { cidrs.join(",") };
+        let text = format!("clusterCIDR is {shown}, but pods have addresses of {range}");
+        found.push(Finding::warning(CHECK, text, format!("set clusterCIDR to {range}")));
+    }
+    or_ok(found, CHECK, "its settings suit the range of pods")
+}
+
+/// Returns the entries of clusterCIDR. Depending on the version, it is a list or a text with commas.
+fn cluster_cidrs(configuration: &Value) -> Vec<&str> {
     let texts = find(configuration, &["clustercidr", "clustercidrs"]).into_iter().flat_map(|value| {
         let list = value.as_array().map_or_else(|| std::slice::from_ref(value), Vec::as_slice);
         list.iter().filter_map(Value::as_str)
     });
-    let blocks: Vec<_> =
-        texts.flat_map(|text| text.split(',')).map(str::trim).filter(|it| !it.is_empty()).collect();
-    // For IPv6, a larger block is right too, because kubeadm refuses one as small as the range.
-    let suits = |block: Cidr, range: Cidr| {
-        block == range
-            || (range.first().is_ipv6() && block.contains(range.first()) && block.contains(range.last()))
-    };
-    let is_listed =
-        |range: &Cidr| blocks.iter().any(|block| block.parse().is_ok_and(|block| suits(block, *range)));
-    if ["", "ClusterCIDR"].contains(&mode) && !ranges.iter().all(is_listed) {
-        let shown = if blocks.is_empty() { "not set".to_owned() } else { blocks.join(",") };
-        let text = format!("clusterCIDR is {shown}, but pods have addresses of {range}");
-        found.push(Finding::warning(CHECK, text, format!("set clusterCIDR to {range}")));
-    }
-    if found.is_empty() { vec![Finding::ok(CHECK, "its settings suit the range of pods")] } else { found }
+    texts.flat_map(|text| text.split(',')).map(str::trim).filter(|it| !it.is_empty()).collect()
+}
+
+/// Returns whether a clusterCIDR is right for a range. For IPv6, a larger one is right too, because kubeadm refuses one as small
+/// as the range.
+fn suits(cidr: Cidr, range: Cidr) -> bool {
+    cidr == range || (range.first().is_ipv6() && cidr.contains(range.first()) && cidr.contains(range.last()))
 }
 
 /// Returns the values of all fields with one of these names, at any depth. Ignores the case of names.

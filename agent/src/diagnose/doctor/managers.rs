@@ -11,7 +11,7 @@ use weave_kernel::names::{DEVICE_PREFIX, TUN, VXLAN};
 use weave_proto::Names;
 
 use super::files::read;
-use super::{Finding, Fix, Node, or_ok};
+use super::{Finding, Fix, Node, matches_pattern, or_ok};
 
 /// The devices of the agent, as patterns of NetworkManager and systemd.
 fn devices(names: &Names) -> [String; 2] {
@@ -19,7 +19,7 @@ fn devices(names: &Names) -> [String; 2] {
 }
 
 /// Where these programs look for files, the most important directory first.
-const CONFIGURATION: [&str; 3] = ["etc", "run", "usr/lib"];
+const CONFIGURATION_DIRS: [&str; 3] = ["etc", "run", "usr/lib"];
 
 /// Returns the finding "skipped" if this program runs in a container. `None` on the host.
 fn skip_in_container(check: &'static str, node: &Node) -> Option<Finding> {
@@ -42,16 +42,14 @@ fn network_manager(node: &Node) -> Option<Finding> {
     if !root.join("run/NetworkManager").exists() {
         return None;
     }
-    let directories = CONFIGURATION.map(|directory| root.join(directory).join("NetworkManager/conf.d"));
-    let own = root.join("etc/NetworkManager/NetworkManager.conf");
-    let mut files = directories.iter().flat_map(|it| files_in(it, "conf")).chain([own]);
+    let directories = CONFIGURATION_DIRS.map(|directory| root.join(directory).join("NetworkManager/conf.d"));
+    let main_file = root.join("etc/NetworkManager/NetworkManager.conf");
+    let files = directories.iter().flat_map(|it| files_in(it, "conf")).chain([main_file]);
     // NetworkManager leaves the ports of pods alone if `unmanaged-devices` has one of these patterns.
-    let excluded = [node.names.port_prefix, "interface-name:veth*", "interface-name:*", "=*"];
-    let leaves_ours = |text: &str| {
-        text.lines()
-            .any(|line| line.starts_with("unmanaged-devices") && excluded.iter().any(|it| line.contains(it)))
-    };
-    if files.any(|file| read(&file).is_some_and(|text| leaves_ours(&text))) {
+    let patterns = [node.names.port_prefix, "interface-name:veth*", "interface-name:*", "=*"];
+    let excludes_ports =
+        |line: &str| line.starts_with("unmanaged-devices") && patterns.iter().any(|it| line.contains(it));
+    if files.filter_map(|file| read(&file)).any(|text| text.lines().any(excludes_ports)) {
         return None;
     }
     let path = root.join("etc/NetworkManager/conf.d/weave.conf");
@@ -88,15 +86,7 @@ pub(super) fn udev(node: &Node) -> Vec<Finding> {
         return vec![skipped];
     }
     for file in SystemdFile::find_applied(node, "link") {
-        // These policies take precedence over the fixed values.
-        let keeps_mac = file.link_setting("MACAddressPolicy").is_some_and(|policy| policy != "none");
-        let keeps_name = file.link_setting("NamePolicy").is_some_and(|policy| policy.contains("keep"));
-        let settings = [("MACAddress", keeps_mac), ("Name", keeps_name), ("MTUBytes", false)];
-        let changes: Vec<_> = settings
-            .into_iter()
-            .filter(|(_, is_kept)| !is_kept)
-            .filter_map(|(key, _)| Some(format!("{key}={}", file.link_setting(key)?)))
-            .collect();
+        let changes = file.device_changes();
         if changes.is_empty() {
             continue;
         }
@@ -118,13 +108,20 @@ pub(super) fn udev(node: &Node) -> Vec<Finding> {
     vec![Finding::ok(CHECK, "no .link file changes the MAC address, name or MTU of the agent's devices")]
 }
 
-/// Name, kind and type of one device per kind, as systemd sees them. The driver has the name of the kind.
-fn samples(names: &Names) -> [[&'static str; 3]; 4] {
+/// A device as systemd sees it. Its driver has the name of its kind.
+struct Device {
+    name: &'static str,
+    kind: &'static str,
+    device_type: &'static str,
+}
+
+/// Returns one device of the agent per kind.
+fn samples(names: &Names) -> [Device; 4] {
     [
-        [names.probe_port, "veth", "ether"],
-        [names.bridge, "bridge", "bridge"],
-        [VXLAN, "vxlan", "vxlan"],
-        [TUN, "tun", "none"],
+        Device { name: names.probe_port, kind: "veth", device_type: "ether" },
+        Device { name: names.bridge, kind: "bridge", device_type: "bridge" },
+        Device { name: VXLAN, kind: "vxlan", device_type: "vxlan" },
+        Device { name: TUN, kind: "tun", device_type: "none" },
     ]
 }
 
@@ -146,11 +143,8 @@ impl SystemdFile {
             Some(Self { path, text: texts.join("\n") })
         };
         let files: Vec<_> = systemd_files(root, "", extension).into_iter().filter_map(load).collect();
-        samples(node.names)
-            .into_iter()
-            .filter_map(|device| files.iter().find(|file| file.matches(device)))
-            .cloned()
-            .collect()
+        let first_match = |device| files.iter().find(|file| file.matches(device)).cloned();
+        samples(node.names).iter().filter_map(first_match).collect()
     }
 
     /// Returns the values of each key in the sections with this header.
@@ -177,26 +171,29 @@ impl SystemdFile {
         self.settings("[Link]").get(key)?.last().copied()
     }
 
-    fn matches(&self, [name, kind, device_type]: [&str; 3]) -> bool {
+    /// Returns the settings of a `.link` file that change a device, as `KEY=VALUE`.
+    fn device_changes(&self) -> Vec<String> {
+        // These policies take precedence over the fixed values.
+        let keeps_mac = self.link_setting("MACAddressPolicy").is_some_and(|policy| policy != "none");
+        let keeps_name = self.link_setting("NamePolicy").is_some_and(|policy| policy.contains("keep"));
+        let keys = [(!keeps_mac).then_some("MACAddress"), (!keeps_name).then_some("Name"), Some("MTUBytes")];
+        keys.into_iter()
+            .flatten()
+            .filter_map(|key| Some(format!("{key}={}", self.link_setting(key)?)))
+            .collect()
+    }
+
+    /// Returns whether the device meets all conditions of the section `[Match]`.
+    fn matches(&self, device: &Device) -> bool {
         let conditions = self.settings("[Match]");
-        let holds = |(key, lists): (&str, Vec<&str>)| {
-            let value = match key {
-                "Name" | "OriginalName" => name,
-                "Kind" | "Driver" => kind,
-                "Type" => device_type,
-                // Other conditions usually select hardware.
-                _ => return false,
-            };
-            let has_value = |list: &&str| {
-                list.trim_start_matches('!').split_whitespace().any(|pattern| {
-                    pattern.strip_suffix('*').map_or(pattern == value, |prefix| value.starts_with(prefix))
-                })
-            };
-            let (excluded, included): (Vec<_>, Vec<_>) =
-                lists.into_iter().partition(|list| list.starts_with('!'));
-            !excluded.iter().any(has_value) && (included.is_empty() || included.iter().any(has_value))
+        let is_met = |(key, lists): (&&str, &Vec<&str>)| match *key {
+            "Name" | "OriginalName" => is_selected(device.name, lists),
+            "Kind" | "Driver" => is_selected(device.kind, lists),
+            "Type" => is_selected(device.device_type, lists),
+            // Other conditions usually select hardware.
+            _ => false,
         };
-        !conditions.is_empty() && conditions.into_iter().all(holds)
+        !conditions.is_empty() && conditions.iter().all(is_met)
     }
 
     /// Returns a warning about this file. It has the fix only if systemd reads the new file first.
@@ -214,9 +211,17 @@ impl SystemdFile {
     }
 }
 
+/// Returns whether the values of a key in `[Match]` select `value`. Each is a list of patterns, and excludes if it begins with `!`.
+fn is_selected(value: &str, lists: &[&str]) -> bool {
+    let has_value =
+        |list: &&str| list.trim_start_matches('!').split_whitespace().any(|it| matches_pattern(value, it));
+    let (excluding, including): (Vec<&str>, Vec<&str>) = lists.iter().partition(|list| list.starts_with('!'));
+    !excluding.iter().any(has_value) && (including.is_empty() || including.iter().any(has_value))
+}
+
 /// Returns files below `systemd/network`, sorted by name. A file hides those with the same name in later directories.
 fn systemd_files(root: &Path, subdirectory: &str, extension: &str) -> Vec<PathBuf> {
-    let directories = CONFIGURATION.map(|it| root.join(it).join("systemd/network").join(subdirectory));
+    let directories = CONFIGURATION_DIRS.map(|it| root.join(it).join("systemd/network").join(subdirectory));
     let mut files: Vec<_> = directories.iter().flat_map(|it| files_in(it, extension)).collect();
     files.sort_by_key(|file| file.file_name().map(ToOwned::to_owned));
     files.dedup_by_key(|file| file.file_name().map(ToOwned::to_owned));

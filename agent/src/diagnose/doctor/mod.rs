@@ -37,12 +37,11 @@ use std::path::PathBuf;
 
 use serde::Serialize;
 use weave_proto::local::status::{self, Status};
+use weave_proto::ports::SLEEVE_PORT;
 use weave_proto::{Cidr, Names};
 
 pub(crate) use self::clock::PeerClock;
 pub(crate) use self::files::has_only_docker;
-use weave_proto::ports::SLEEVE_PORT;
-
 use crate::diagnose::legacy::LegacyPaths;
 
 /// The node to examine.
@@ -158,12 +157,10 @@ impl Finding {
         Self { severity: Severity::Skipped, ..Self::ok(check, reason) }
     }
 
+    /// Creates a warning. An empty `remedy` means that there is none.
     fn warning(check: &'static str, text: impl Into<String>, remedy: impl Into<String>) -> Self {
-        Self {
-            severity: Severity::Warning,
-            remedy: Some(remedy.into()).filter(|it| !it.is_empty()),
-            ..Self::ok(check, text)
-        }
+        let remedy = Some(remedy.into()).filter(|remedy| !remedy.is_empty());
+        Self { severity: Severity::Warning, remedy, ..Self::ok(check, text) }
     }
 
     fn problem(check: &'static str, text: impl Into<String>, remedy: impl Into<String>) -> Self {
@@ -184,6 +181,11 @@ impl Finding {
 /// Returns the faults that a check has found, or else one finding that says `text`.
 fn or_ok(faults: Vec<Finding>, check: &'static str, text: impl Into<String>) -> Vec<Finding> {
     if faults.is_empty() { vec![Finding::ok(check, text)] } else { faults }
+}
+
+/// Returns whether a name matches a pattern. A star at the pattern's end stands for any rest of the name.
+fn matches_pattern(name: &str, pattern: &str) -> bool {
+    pattern.strip_suffix('*').map_or(pattern == name, |prefix| name.starts_with(prefix))
 }
 
 /// Runs all checks. A fault that two of them find is listed once.

@@ -11,7 +11,7 @@ use weave_node::net;
 use weave_node::net::overlap::{self, Overlap, OverlappingRoute};
 use weave_proto::local::status::{ProblemKind, Status};
 
-use super::{Finding, Node, or_ok};
+use super::{Finding, Node, matches_pattern, or_ok};
 use crate::diagnose::check::outcome::MTU_TOLERANCE;
 use crate::diagnose::legacy;
 
@@ -91,48 +91,48 @@ pub(super) fn firewall(node: &Node) -> Vec<Finding> {
         Err(error) => return vec![Finding::from_error(CHECK, error.to_string())],
     };
     let dropping: Vec<_> = chains.iter().filter(|chain| chain.drops_by_default()).collect();
-    let names = dropping.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ");
-    let commands =
-        dropping.iter().flat_map(|chain| node.ports().into_iter().map(|ports| chain.accept_command(&ports)));
-    let commands = commands.map(|command| format!("`{command}`")).collect::<Vec<_>>().join(", ");
-    let ports = node.port_list();
-    // This is `None` without a running agent.
-    let misses_packets = node
-        .status
-        .as_ref()
-        .map(|status| status.problems.iter().any(|problem| BLOCKED.contains(&problem.kind)));
-    match (misses_packets, dropping.is_empty()) {
-        (Some(false), _) => vec![Finding::ok(CHECK, "the agent misses no packets of other nodes")],
-        (None, true) => vec![Finding::ok(CHECK, "none drops packets to this node by default")],
-        (Some(true), true) => {
-            let with_rules: Vec<_> =
-                chains.iter().filter(|chain| chain.can_drop()).map(ToString::to_string).collect();
-            let suspects = match with_rules.as_slice() {
-                [] => String::new(),
-                chains => format!(". If this node drops them, a rule does so in: {}", chains.join(", ")),
-            };
-            let text = format!("packets between this node and others are lost{suspects}");
-            let remedy =
-                format!("let UDP {ports} pass between the nodes, and run `weave doctor` on the other nodes");
-            vec![Finding::warning(CHECK, text, remedy)]
+    let (names, commands, ports) =
+        (chain_names(&dropping), accept_commands(&dropping, node), node.port_list());
+    let Some(status) = &node.status else {
+        if dropping.is_empty() {
+            return vec![Finding::ok(CHECK, "none drops packets to this node by default")];
         }
-        (Some(true), false) => {
-            let text = format!(
-                "packets between this node and others are lost, and this node's firewall may drop them: {names}"
-            );
-            let remedy = format!("accept the agent's ports, and save the rule for the next boot: {commands}");
-            // If the ports are open to one node, the other nodes may only be switched off.
-            if node.status.as_ref().is_some_and(has_unblocked_path) {
-                return vec![Finding::warning(CHECK, text, format!("if all nodes run, {remedy}"))];
-            }
-            vec![Finding::problem(CHECK, text, remedy)]
-        }
-        (None, false) => {
-            let text = format!("this node's firewall drops packets that no rule accepts: {names}");
-            let remedy = format!("if no rule accepts UDP {ports} from other nodes, add one: {commands}");
-            vec![Finding::warning(CHECK, text, remedy)]
-        }
+        let text = format!("this node's firewall drops packets that no rule accepts: {names}");
+        let remedy = format!("if no rule accepts UDP {ports} from other nodes, add one: {commands}");
+        return vec![Finding::warning(CHECK, text, remedy)];
+    };
+    let misses_packets = status.problems.iter().any(|problem| BLOCKED.contains(&problem.kind));
+    if !misses_packets {
+        return vec![Finding::ok(CHECK, "the agent misses no packets of other nodes")];
     }
+    let mut text = "packets between this node and others are lost".to_owned();
+    if dropping.is_empty() {
+        let suspects: Vec<_> = chains.iter().filter(|chain| chain.can_drop()).collect();
+        if !suspects.is_empty() {
+            text += &format!(". If this node drops them, a rule does so in: {}", chain_names(&suspects));
+        }
+        let remedy =
+            format!("let UDP {ports} pass between the nodes, and run `weave doctor` on the other nodes");
+        return vec![Finding::warning(CHECK, text, remedy)];
+    }
+    text += &format!(", and this node's firewall may drop them: {names}");
+    let remedy = format!("accept the agent's ports, and save the rule for the next boot: {commands}");
+    // If the ports are open to one node, the other nodes may only be switched off.
+    if has_unblocked_path(status) {
+        return vec![Finding::warning(CHECK, text, format!("if all nodes run, {remedy}"))];
+    }
+    vec![Finding::problem(CHECK, text, remedy)]
+}
+
+fn chain_names(chains: &[&ForeignChain]) -> String {
+    chains.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ")
+}
+
+/// Lists the commands that open the agent's ports in these chains.
+fn accept_commands(chains: &[&ForeignChain], node: &Node) -> String {
+    let commands =
+        chains.iter().flat_map(|chain| node.ports().into_iter().map(|ports| chain.accept_command(&ports)));
+    commands.map(|command| format!("`{command}`")).collect::<Vec<_>>().join(", ")
 }
 
 /// Returns whether the fastest method works with any neighbour. The last probe of another peer may be old.
@@ -198,7 +198,7 @@ pub(super) fn mtu(node: &Node) -> Vec<Finding> {
     vec![Finding::warning(CHECK, text, remedy)]
 }
 
-/// Devices by which other networks are recognized. A star stands for any end of the name.
+/// Other networks, with the patterns of the devices by which they are recognized.
 const OTHER_NETWORKS: [(&str, &[&str]); 6] = [
     ("flannel", &["flannel.1", "flannel-v6.1", "flannel-wg"]),
     ("Calico", &["cali*", "vxlan.calico", "wireguard.cali"]),
@@ -226,12 +226,7 @@ pub(super) fn leftovers(node: &Node) -> Vec<Finding> {
     }
     let all_devices = net::device_names().unwrap_or_default();
     for (network, patterns) in OTHER_NETWORKS {
-        let is_its = |device: &&String| {
-            patterns.iter().any(|pattern| match pattern.strip_suffix('*') {
-                Some(prefix) => device.starts_with(prefix),
-                None => device == pattern,
-            })
-        };
+        let is_its = |device: &&String| patterns.iter().any(|pattern| matches_pattern(device, pattern));
         let devices: Vec<_> = all_devices.iter().filter(is_its).collect();
         let Some(first) = devices.first() else { continue };
         let text = format!("{network} has {} devices on this node, such as {first}", devices.len());

@@ -3,8 +3,6 @@
 //! The agent keeps `ip_forward` and the settings of its own devices right (`weave_node::net::sysctl`). The settings below
 //! belong to the operator.
 
-use std::path::PathBuf;
-
 use weave_node::net::mtu;
 
 use super::files::read;
@@ -19,26 +17,27 @@ pub(super) fn check(node: &Node) -> Vec<Finding> {
         Ok(underlay) => underlay.device,
         Err(error) => return vec![Finding::from_error(CHECK, error.to_string())],
     };
-    let found: Vec<_> =
-        [uplink.and_then(|device| forwarding(node, &device)), ports(node)].into_iter().flatten().collect();
+    let mut found = Vec::from_iter(uplink.and_then(|device| forwarding(node, &device)));
+    found.extend(ports(node));
     or_ok(found, CHECK, "they suit the agent")
 }
 
-fn path(node: &Node, setting: &str) -> PathBuf {
-    node.proc_sys.join(setting)
+fn read_setting(node: &Node, setting: &str) -> Option<String> {
+    read(&node.proc_sys.join(setting))
 }
 
-/// Adds a fix to the finding, which writes `value` to the setting.
-fn fixed(node: &Node, finding: Finding, setting: &str, value: String) -> Finding {
-    finding.fixed_by(Fix { path: path(node, setting), content: value, reload: None })
+/// Returns the fix that writes `value` to a setting.
+fn fix(node: &Node, setting: &str, value: String) -> Fix {
+    Fix { path: node.proc_sys.join(setting), content: value, reload: None }
 }
 
 /// Finds out whether the kernel drops packets from other networks to pods. Each device has its own switch. The agent turns
 /// all of them on if `ip_forward` is off when it starts.
-pub(super) fn forwarding(node: &Node, device: &str) -> Option<Finding> {
+fn forwarding(node: &Node, device: &str) -> Option<Finding> {
     let setting = format!("net/ipv4/conf/{device}/forwarding");
-    let is = |setting: &str, value: &str| read(&path(node, setting)).as_deref() == Some(value);
-    if !is(&setting, "0") || !is("net/ipv4/ip_forward", "1") {
+    let is_off_for_device = read_setting(node, &setting)? == "0";
+    let is_on_for_node = read_setting(node, "net/ipv4/ip_forward")? == "1";
+    if !(is_off_for_device && is_on_for_node) {
         return None;
     }
     let text = format!(
@@ -48,23 +47,23 @@ pub(super) fn forwarding(node: &Node, device: &str) -> Option<Finding> {
         "run `sysctl -w {setting}=1`, and remove the setting from /etc/sysctl.d and IPv4Forwarding= from the files of \
          systemd-networkd"
     );
-    Some(fixed(node, Finding::problem(CHECK, text, remedy), &setting, "1".to_owned()))
+    Some(Finding::problem(CHECK, text, remedy).fixed_by(fix(node, &setting, "1".to_owned())))
 }
 
 /// Finds out whether any program can get one of the agent's ports by chance. Then the agent cannot start.
 pub(super) fn ports(node: &Node) -> Option<Finding> {
-    let range = read(&path(node, "net/ipv4/ip_local_port_range"))?;
+    let range = read_setting(node, "net/ipv4/ip_local_port_range")?;
     let (first, last) = range.split_once(char::is_whitespace)?;
     let given_out = first.parse::<u16>().ok()?..=last.trim().parse::<u16>().ok()?;
-    let reserved = read(&path(node, RESERVED_PORTS)).unwrap_or_default();
-    let is_reserved = |port: u16| {
-        reserved.split(',').any(|ports| {
-            let (first, last) = ports.split_once('-').unwrap_or((ports, ports));
-            first.parse::<u16>().is_ok_and(|first| first <= port)
-                && last.parse::<u16>().is_ok_and(|last| port <= last)
-        })
+    // The setting has the form `80,7000-7010`.
+    let reserved = read_setting(node, RESERVED_PORTS).unwrap_or_default();
+    let parse_range = |ports: &str| {
+        let (first, last) = ports.split_once('-').unwrap_or((ports, ports));
+        Some(first.parse::<u16>().ok()?..=last.parse::<u16>().ok()?)
     };
-    if !node.ports().into_iter().flatten().any(|port| given_out.contains(&port) && !is_reserved(port)) {
+    let is_reserved = |port| reserved.split(',').filter_map(parse_range).any(|ports| ports.contains(&port));
+    let is_at_risk = |port| given_out.contains(&port) && !is_reserved(port);
+    if !node.ports().into_iter().flatten().any(is_at_risk) {
         return None;
     }
     let own = node.port_list();
@@ -77,5 +76,5 @@ pub(super) fn ports(node: &Node) -> Option<Finding> {
     let remedy = format!(
         "run `sysctl -w {RESERVED_PORTS}={value}`, and write the setting to /etc/sysctl.d for the next boot"
     );
-    Some(fixed(node, Finding::warning(CHECK, text, remedy), RESERVED_PORTS, value))
+    Some(Finding::warning(CHECK, text, remedy).fixed_by(fix(node, RESERVED_PORTS, value)))
 }

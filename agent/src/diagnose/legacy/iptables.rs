@@ -45,37 +45,50 @@ const DNS_RULES: [&str; 2] = [
 /// Returns what belongs to Weave Net in the output of `iptables-save`.
 pub(super) fn find(saved: &str) -> Vec<Table> {
     let mut tables: Vec<Table> = Vec::new();
+    // A table begins with `*NAME`. Its chains follow as `:NAME POLICY`, and its rules as `-A CHAIN WORDS`.
     for line in saved.lines() {
         if let Some(name) = line.strip_prefix('*') {
             tables.push(Table { name: name.trim().to_owned(), rules: Vec::new(), chains: Vec::new() });
         }
         let Some(table) = tables.last_mut() else { continue };
-        if let Some(chain) = line.strip_prefix(':').and_then(|rest| rest.split(' ').next()) {
-            table.chains.extend(is_chain(chain).then(|| chain.to_owned()));
-        }
-        if let Some(rule) = line.strip_prefix("-A ").filter(|rule| is_rule(rule) || DNS_RULES.contains(rule))
+        if let Some(chain) = line.strip_prefix(':').map(first_word)
+            && is_legacy_chain(chain)
+        {
+            table.chains.push(chain.to_owned());
+        } else if let Some(rule) = line.strip_prefix("-A ")
+            && (is_legacy_rule(rule) || DNS_RULES.contains(&rule))
         {
             table.rules.push(rule.to_owned());
         }
     }
-    tables.retain(|table| table.rules.iter().any(|rule| is_rule(rule)) || !table.chains.is_empty());
+    tables.retain(|table| table.rules.iter().any(|rule| is_legacy_rule(rule)) || !table.chains.is_empty());
     tables
 }
 
-fn is_chain(name: &str) -> bool {
+fn first_word(text: &str) -> &str {
+    text.split(' ').next().unwrap_or_default()
+}
+
+fn is_legacy_chain(name: &str) -> bool {
     name == "WEAVE" || name.starts_with("WEAVE-")
 }
 
-/// Returns whether a rule belongs to Weave Net and is in another program's chain. Its form is `CHAIN words`.
-fn is_rule(rule: &str) -> bool {
+/// Returns whether a rule belongs to Weave Net and is in another program's chain. Its form is `CHAIN WORDS`.
+fn is_legacy_rule(rule: &str) -> bool {
     let Some((chain, words)) = rule.split_once(' ') else { return false };
     let words = without_comment(words);
-    let target = words.split_once("-j ").or_else(|| words.split_once("-g ")).map(|(_, rest)| rest);
-    let jumps_there = target.and_then(|rest| rest.split(' ').next()).is_some_and(is_chain);
-    // The rules for Docker's bridge begin with `-d ADDRESS/32`. The address varies, so `RULES` omits it.
-    let after_address = words.strip_prefix("-d ").and_then(|rest| Some(rest.split_once("/32 ")?.1));
-    let words = after_address.filter(|rest| rest.starts_with("-i docker0 -p ")).unwrap_or(&words);
-    !is_chain(chain) && (jumps_there || RULES.contains(&(chain, words)))
+    let jump = words.split_once("-j ").or_else(|| words.split_once("-g "));
+    let jumps_to_legacy_chain = jump.is_some_and(|(_, target)| is_legacy_chain(first_word(target)));
+    !is_legacy_chain(chain)
+        && (jumps_to_legacy_chain || RULES.contains(&(chain, without_docker_address(&words))))
+}
+
+/// Removes `-d ADDRESS/32` from the beginning of a rule for Docker's bridge. The address varies, so [`RULES`] omits it.
+fn without_docker_address(words: &str) -> &str {
+    match words.split_once("/32 ") {
+        Some((address, rest)) if address.starts_with("-d ") && rest.starts_with("-i docker0 -p ") => rest,
+        Some(_) | None => words,
+    }
 }
 
 /// Removes the comment, which is a single word or quoted.
@@ -89,26 +102,28 @@ fn without_comment(words: &str) -> String {
     format!("{before}{}", rest.trim_start())
 }
 
+/// Returns the text after the first quote that has no backslash before it.
 fn after_quote(quoted: &str) -> &str {
-    let mut escaped = false;
-    let end = quoted.char_indices().find(|(_, letter)| {
-        let ends = *letter == '"' && !escaped;
-        escaped = *letter == '\\' && !escaped;
-        ends
-    });
-    end.map_or("", |(at, _)| &quoted[at + 1..])
+    let mut letters = quoted.chars();
+    while let Some(letter) = letters.next() {
+        match letter {
+            '"' => break,
+            '\\' => drop(letters.next()),
+            _ => {}
+        }
+    }
+    letters.as_str()
 }
 
 impl Table {
     /// Returns the input for `iptables-restore --noflush`. It is one transaction.
     pub(super) fn removal(&self) -> String {
-        let lines = self
-            .chains
-            .iter()
-            .map(|chain| format!("-F {chain}\n"))
-            .chain(self.rules.iter().map(|rule| format!("-D {rule}\n")))
-            .chain(self.chains.iter().map(|chain| format!("-X {chain}\n")));
-        format!("*{}\n{}COMMIT\n", self.name, lines.collect::<String>())
+        // A chain can be deleted only when it is empty, and no rule jumps to it.
+        let flush_chains = self.chains.iter().map(|chain| format!("-F {chain}\n"));
+        let delete_rules = self.rules.iter().map(|rule| format!("-D {rule}\n"));
+        let delete_chains = self.chains.iter().map(|chain| format!("-X {chain}\n"));
+        let lines: String = flush_chains.chain(delete_rules).chain(delete_chains).collect();
+        format!("*{}\n{lines}COMMIT\n", self.name)
     }
 }
 

@@ -28,23 +28,24 @@ const DATAPATH: &str = "datapath";
 /// The kind of the device of a datapath.
 const OPEN_VSWITCH: &str = "openvswitch";
 
-/// The ipset subsystem of netfilter netlink (`NFNL_SUBSYS_IPSET`), as the high byte of a message's type.
-const IPSET: u16 = 6 << 8;
-const DESTROY: u16 = IPSET | 3;
-const LIST: u16 = IPSET | 7;
-/// The controller of generic netlink. It returns the number of a family (CTRL_ATTR_FAMILY_ID) for its name.
-const CONTROL: u16 = 16;
-const GET_FAMILY: u8 = 3;
-const FAMILY_ID: u16 = 1;
-const FAMILY_NAME: u16 = 2;
-/// Open vSwitch's netlink family for datapaths, with OVS_DP_CMD_DEL and OVS_DP_ATTR_NAME.
-const DATAPATHS: &str = "ovs_datapath";
-const DELETE: u8 = 2;
-const DATAPATH_NAME: u16 = 1;
-/// `IPSET_ATTR_PROTOCOL` with the version that all kernels since 2.6.39 support.
-const PROTOCOL: (u16, &[u8]) = (1, &[6]);
-/// `IPSET_ATTR_SETNAME`.
-const SET_NAME: u16 = 2;
+// These constants have their names from linux/netfilter/ipset/ip_set.h. The high byte of a command is the subsystem.
+const NFNL_SUBSYS_IPSET: u16 = 6;
+const IPSET_CMD_DESTROY: u16 = NFNL_SUBSYS_IPSET << 8 | 3;
+const IPSET_CMD_LIST: u16 = NFNL_SUBSYS_IPSET << 8 | 7;
+const IPSET_ATTR_PROTOCOL: u16 = 1;
+const IPSET_ATTR_SETNAME: u16 = 2;
+/// All kernels since 2.6.39 support this version of the protocol.
+const IPSET_PROTOCOL_MIN: u8 = 6;
+
+// These are from linux/genetlink.h and linux/openvswitch.h.
+const GENL_ID_CTRL: u16 = 16;
+const CTRL_CMD_GETFAMILY: u8 = 3;
+const CTRL_ATTR_FAMILY_ID: u16 = 1;
+const CTRL_ATTR_FAMILY_NAME: u16 = 2;
+const OVS_DATAPATH_FAMILY: &str = "ovs_datapath";
+const OVS_DATAPATH_VERSION: u8 = 2;
+const OVS_DP_CMD_DEL: u8 = 2;
+const OVS_DP_ATTR_NAME: u16 = 1;
 
 /// A device of Weave Net.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -81,7 +82,8 @@ pub(crate) fn bridge_index() -> io::Result<Option<u32>> {
     let (Some(bridge), Some(router)) = (devices.get(BRIDGE), devices.get(ROUTER_DEVICE)) else {
         return Ok(None);
     };
-    Ok((bridge.group != BRIDGE_GROUP && router.master == Some(bridge.index)).then_some(bridge.index))
+    let is_legacy = bridge.group != BRIDGE_GROUP && router.master == Some(bridge.index);
+    Ok(is_legacy.then_some(bridge.index))
 }
 
 /// Removes the bridge of Weave Net, with its addresses, routes and offload settings. Returns whether there was one.
@@ -133,21 +135,22 @@ pub(super) fn remove_device(device: &Device) -> io::Result<()> {
 /// Removes a datapath and its device. Only Open vSwitch's netlink family can do that.
 fn remove_datapath(name: &str) -> io::Result<()> {
     let socket = Netlink::open(NETLINK_GENERIC)?;
-    let mut request = generic(CONTROL, NLM_F_REQUEST, GET_FAMILY, 1);
-    request.text(FAMILY_NAME, DATAPATHS);
+    // Generic netlink numbers its families at run time, so ask for the number first.
+    let mut request = generic(GENL_ID_CTRL, NLM_F_REQUEST, CTRL_CMD_GETFAMILY, 1);
+    request.text(CTRL_ATTR_FAMILY_NAME, OVS_DATAPATH_FAMILY);
     let answer = socket.get(&request.finish())?;
     let mut family = None;
     attributes(answer.attributes(), |kind, value| {
-        if kind == FAMILY_ID {
+        if kind == CTRL_ATTR_FAMILY_ID {
             family = value.try_into().ok().map(u16::from_ne_bytes);
         }
     });
     let family =
         family.ok_or_else(|| io::Error::other("the kernel does not know the Open vSwitch family"))?;
-    let mut request = generic(family, NLM_F_REQUEST | NLM_F_ACK, DELETE, 2);
+    let mut request = generic(family, NLM_F_REQUEST | NLM_F_ACK, OVS_DP_CMD_DEL, OVS_DATAPATH_VERSION);
     // Open vSwitch's header: the index of the device, or 0 if the name follows.
     request.raw(&0_u32.to_ne_bytes());
-    request.text(DATAPATH_NAME, name);
+    request.text(OVS_DP_ATTR_NAME, name);
     execute(&socket, request)
 }
 
@@ -157,8 +160,8 @@ fn generic(family: u16, flags: u16, command: u8, version: u8) -> Message {
 
 /// Returns the names of Weave Net's ipsets.
 pub(super) fn sets() -> io::Result<Vec<String>> {
-    let mut request = Message::new(LIST, NLM_F_REQUEST | NLM_F_DUMP, 0);
-    request.bytes(PROTOCOL.0, PROTOCOL.1);
+    let mut request = Message::new(IPSET_CMD_LIST, NLM_F_REQUEST | NLM_F_DUMP, 0);
+    request.bytes(IPSET_ATTR_PROTOCOL, &[IPSET_PROTOCOL_MIN]);
     let answers = match Netlink::open(NETLINK_NETFILTER)?.dump(&request.finish()) {
         Ok(answers) => answers,
         // The kernel does not support ipsets.
@@ -171,7 +174,8 @@ pub(super) fn sets() -> io::Result<Vec<String>> {
     for answer in answers {
         attributes(answer.attributes(), |kind, value| {
             let name = String::from_utf8_lossy(value).trim_end_matches('\0').to_owned();
-            if kind == SET_NAME && is_set(&name) && !names.contains(&name) {
+            let is_legacy = name.starts_with("weave-") || name == "weaver-no-masq-local";
+            if kind == IPSET_ATTR_SETNAME && is_legacy && !names.contains(&name) {
                 names.push(name);
             }
         });
@@ -179,15 +183,11 @@ pub(super) fn sets() -> io::Result<Vec<String>> {
     Ok(names)
 }
 
-fn is_set(name: &str) -> bool {
-    name.starts_with("weave-") || name == "weaver-no-masq-local"
-}
-
 /// Destroys an ipset. This fails while a rule or another set uses it.
 pub(super) fn remove_set(name: &str) -> io::Result<()> {
-    let mut request = Message::new(DESTROY, NLM_F_REQUEST | NLM_F_ACK, 0);
-    request.bytes(PROTOCOL.0, PROTOCOL.1);
-    request.text(SET_NAME, name);
+    let mut request = Message::new(IPSET_CMD_DESTROY, NLM_F_REQUEST | NLM_F_ACK, 0);
+    request.bytes(IPSET_ATTR_PROTOCOL, &[IPSET_PROTOCOL_MIN]);
+    request.text(IPSET_ATTR_SETNAME, name);
     execute(&Netlink::open(NETLINK_NETFILTER)?, request)
 }
 

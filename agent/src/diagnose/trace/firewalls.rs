@@ -79,10 +79,10 @@ pub(super) fn watch(source: SocketAddr, content: PacketContent) -> io::Result<Fi
     let mut reports = Socket::new(NETLINK_NETFILTER)?;
     reports.bind_auto()?;
     reports.add_membership(TraceEvent::GROUP)?;
-    let owner = Netlink::open(NETLINK_NETFILTER)?;
+    let table_owner = Netlink::open(NETLINK_NETFILTER)?;
     let mut batch = Batch::new();
     batch.create_owned_table(&observer.table());
-    owner.transaction(&batch.finish())?;
+    table_owner.transaction(&batch.finish())?;
 
     let (end, mut buffer) = (Instant::now() + WATCH_TIME, [0; REPORT_BUFFER]);
     let mut is_complete = true;
@@ -99,11 +99,10 @@ pub(super) fn watch(source: SocketAddr, content: PacketContent) -> io::Result<Fi
             Err(error) => return Err(error.into()),
         }
     }
-    if is_complete {
-        Ok(observer.report)
-    } else {
-        Err(io::Error::other("the kernel reports too many traced packets"))
+    if !is_complete {
+        return Err(io::Error::other("the kernel reports too many traced packets"));
     }
+    Ok(observer.report)
 }
 
 /// Bytes of a packet by which it is recognised, each with its position.
@@ -139,11 +138,15 @@ struct Observer {
 impl Observer {
     fn new(source: SocketAddr, content: PacketContent) -> Self {
         let ip = if source.is_ipv4() { IPV4 } else { IPV6 };
+        // The packet is recognised by fields that address translation does not change. They do not depend on the destination,
+        // so any will do here. `as_sent` returns a field of the packet with its position.
         let sent = TestPacket { source, to: source.ip(), content }.encode();
         let as_sent = |at: u8, length| (at, sent.iter().skip(at.into()).take(length).copied().collect());
-        // Address translation changes none of these fields.
         let mut packet = vec![as_sent(IDENTITY, 4), as_sent(ip.protocol, 1)];
-        packet.extend(matches!(content, PacketContent::Tcp(_)).then(|| as_sent(ip.end + TCP_SEQUENCE, 4)));
+        if matches!(content, PacketContent::Tcp(_)) {
+            packet.push(as_sent(ip.end + TCP_SEQUENCE, 4));
+        }
+        // The reply is recognised by its destination: the packet's source address, and its source port or ping identifier.
         let has_ports = content != PacketContent::Ping;
         let port_position = ip.end + if has_ports { DESTINATION_PORT } else { ECHO_IDENTIFIER };
         let reply = vec![
@@ -183,10 +186,12 @@ impl Observer {
         } else if table == TABLE && LAST_CHAINS.iter().any(|(last, _)| *last == chain) {
             PacketOutcome::Passed
         } else {
+            // The packet counts as lost until a later event shows more.
             PacketOutcome::Lost
         };
-        // The report keeps the greatest outcome in the order of `PacketOutcome`, because each packet causes many events.
-        if !self.packet.matches(headers) {
+        // Each packet causes many events. The report keeps the greatest outcome in the order of `PacketOutcome`.
+        let is_reply = !self.packet.matches(headers);
+        if is_reply {
             self.report.reply = outcome.max(std::mem::take(&mut self.report.reply));
         } else if outcome >= self.report.packet {
             self.report.destination = self.destination(headers);

@@ -59,11 +59,11 @@ const POD_INTERVAL: Duration = Duration::from_millis(100);
 pub(crate) struct Tracer {
     status: StatusReceiver,
     node: NodeNetwork,
-    /// When the next packet of a pod may be sent. Locked until it is answered.
-    next: Arc<Mutex<Instant>>,
+    /// When the next packet of a pod may be sent. Locked until a packet is answered or lost.
+    next_send: Arc<Mutex<Instant>>,
     /// The secret hash that turns a request's `flow` number into a source port. So a member cannot choose a real connection's
     /// port.
-    ports: RandomState,
+    port_hash: RandomState,
     /// Locked while the firewalls are watched.
     watching: Arc<Mutex<()>>,
 }
@@ -78,15 +78,9 @@ enum Sender {
 }
 
 impl Tracer {
-    /// Creates the tracer. It does nothing until a query arrives.
     pub(crate) fn new(status: StatusReceiver, node: NodeNetwork) -> Self {
-        Self {
-            status,
-            node,
-            next: Arc::new(Mutex::new(Instant::now())),
-            ports: RandomState::new(),
-            watching: Arc::default(),
-        }
+        let next_send = Arc::new(Mutex::new(Instant::now()));
+        Self { status, node, next_send, port_hash: RandomState::new(), watching: Arc::default() }
     }
 
     /// Reports what this node's firewalls do with a test packet in the next seconds.
@@ -95,10 +89,10 @@ impl Tracer {
         source: SocketAddr,
         content: PacketContent,
     ) -> Result<FirewallReport, Failure> {
-        let turn = Arc::clone(&self.watching).lock_owned().await;
+        let lock = Arc::clone(&self.watching).lock_owned().await;
         // A cancelled query does not end the watch. So a member cannot make this node change its tables more often.
         let watched = spawn_blocking(move || {
-            let _turn = turn;
+            let _held_until_the_end = lock;
             firewalls::watch(source, content)
         });
         watched.await.map_err(io::Error::other).flatten().map_err(|error| {
@@ -108,18 +102,11 @@ impl Tracer {
 
     /// Sends a packet for `asker`, and waits for the answer.
     pub(crate) async fn send(&self, asker: PeerName, request: TracePacket) -> Result<TraceReport, Failure> {
-        let (sender, address) = {
-            let status = complete_status(&self.status).await;
-            let sender = sender(&status, asker, &request)?;
-            let (Sender::Node(address) | Sender::Pod(address, _)) = sender;
-            let address = if request.to.is_ipv6() { status.node.ipv6_twin(address) } else { Some(address) };
-            (sender, address.ok_or_else(|| Failure::new(FailureCode::NotFound, NO_IPV6))?)
-        };
-        let flow = request.flow.unwrap_or_else(|| u64::from_ne_bytes(random_bytes()));
-        let [high, low, ..] = self.ports.hash_one((flow, address, request.to)).to_be_bytes();
-        let port = FIRST_SOURCE_PORT | u16::from_be_bytes([high, low]);
-        let packet =
-            TestPacket { source: SocketAddr::new(address, port), to: request.to, content: request.content };
+        let status = complete_status(&self.status).await;
+        let sender = sender(&status, asker, &request)?;
+        let source = self.source(&status, &sender, &request)?;
+        drop(status);
+        let packet = TestPacket { source, to: request.to, content: request.content };
         let failed = |error: io::Error| {
             Failure::new(FailureCode::Internal, format!("its agent cannot send a test packet: {error}"))
         };
@@ -131,22 +118,18 @@ impl Tracer {
                 break;
             }
         }
-        // These calls wait for the kernel.
-        block_in_place(|| {
-            let translated = protocol(request.content).and_then(|protocol| {
-                let number = u8::try_from(protocol.as_raw().get()).ok()?;
-                conntrack::translated_destination(number, packet.source, packet.destination())
-            });
-            let next = translated.map_or(request.to, |translated| translated.ip());
-            let (answer, round_trip) = answered.unzip();
-            Ok(TraceReport {
-                answer: answer.unwrap_or(TraceAnswer::Missing),
-                round_trip_us: round_trip.and_then(|time: Duration| u64::try_from(time.as_micros()).ok()),
-                device: mtu::output_device(next),
-                translated,
-                source: Some(packet.source),
-            })
-        })
+        // The report waits for the kernel's answers.
+        Ok(block_in_place(|| report(&packet, answered)))
+    }
+
+    /// Returns the sender's address in the family of the destination, and a port. Packets of one `flow` have the same port.
+    fn source(&self, status: &Status, sender: &Sender, request: &TracePacket) -> Result<SocketAddr, Failure> {
+        let (Sender::Node(ipv4) | Sender::Pod(ipv4, _)) = *sender;
+        let address = if request.to.is_ipv6() { status.node.ipv6_twin(ipv4) } else { Some(ipv4) };
+        let address = address.ok_or_else(|| Failure::new(FailureCode::NotFound, NO_IPV6))?;
+        let flow = request.flow.unwrap_or_else(|| u64::from_ne_bytes(random_bytes()));
+        let [high, low, ..] = self.port_hash.hash_one((flow, address, request.to)).to_be_bytes();
+        Ok(SocketAddr::new(address, FIRST_SOURCE_PORT | u16::from_be_bytes([high, low])))
     }
 
     /// Sends the packet once, and waits for the answer. Returns it with the time that it took. `None` if there was none in time.
@@ -156,14 +139,14 @@ impl Tracer {
         packet: &TestPacket,
         receivers: &[Receiver],
     ) -> io::Result<Option<(TraceAnswer, Duration)>> {
-        let mut next = self.next.lock().await;
+        let mut next_send = self.next_send.lock().await;
         let answers = receivers.iter().map(|receiver| Box::pin(receiver.answer_to(packet)));
         let receiving = pin!(async { (select_all(answers).await.0, Instant::now()) });
         let sending = pin!(async {
             let Sender::Pod(address, _) = sender else { return send_from_node(packet) };
-            sleep_until(*next).await;
+            sleep_until(*next_send).await;
             let sent = self.node.send_as_pod(*address, packet.encode()).await;
-            *next = Instant::now() + POD_INTERVAL;
+            *next_send = Instant::now() + POD_INTERVAL;
             sent.map_err(|error| io::Error::other(error.to_string()))
         });
         // Sending as a pod returns only after a temporary port is removed, and the answer may arrive earlier. So both run
@@ -173,6 +156,22 @@ impl Tracer {
             Either::Right((received, sending)) => (sending.await?, Some(received)),
         };
         Ok(received.map(|(answer, received_at)| (answer, received_at.saturating_duration_since(sent_at))))
+    }
+}
+
+/// Returns the report about a packet: its answer and round-trip time, its translated destination, and the device by which it left.
+fn report(packet: &TestPacket, answered: Option<(TraceAnswer, Duration)>) -> TraceReport {
+    let translated = protocol(packet.content).and_then(|protocol| {
+        let number = u8::try_from(protocol.as_raw().get()).ok()?;
+        conntrack::translated_destination(number, packet.source, packet.destination())
+    });
+    let (answer, round_trip) = answered.unzip();
+    TraceReport {
+        answer: answer.unwrap_or(TraceAnswer::Missing),
+        round_trip_us: round_trip.and_then(|time| u64::try_from(time.as_micros()).ok()),
+        device: mtu::output_device(translated.map_or(packet.to, |translated| translated.ip())),
+        translated,
+        source: Some(packet.source),
     }
 }
 
@@ -210,12 +209,10 @@ fn sender(status: &Status, asker: PeerName, request: &TracePacket) -> Result<Sen
     };
     let mut allocations = ipam.iter().flat_map(|ipam| &ipam.allocations);
     let pod = allocations.find(|allocation| allocation.address == address);
-    match pod.and_then(|pod| pod.host_interface.clone()) {
-        Some(port) => Ok(Sender::Pod(address, port)),
-        None => {
-            Err(Failure::new(FailureCode::NotFound, format!("its node has no pod with address {address}")))
-        }
-    }
+    let no_pod =
+        || Failure::new(FailureCode::NotFound, format!("its node has no pod with address {address}"));
+    let port = pod.and_then(|pod| pod.host_interface.clone()).ok_or_else(no_pod)?;
+    Ok(Sender::Pod(address, port))
 }
 
 /// Sends a packet with the node's own address. Returns the time at which it left.
@@ -268,6 +265,7 @@ impl Receiver {
     fn interpret(&self, sent: &TestPacket, received: &[u8], from: Option<SocketAddr>) -> Option<TraceAnswer> {
         match self.protocol {
             None => sent.answer(received.get(ETHERNET_HEADER..)?),
+            // A raw socket receives the IP header only for IPv4.
             Some(_) if sent.to.is_ipv4() => sent.answer(received),
             Some(protocol) => {
                 sent.answer_without_header(from?.ip(), protocol.as_raw().get().try_into().ok()?, received)

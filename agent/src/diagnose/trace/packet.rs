@@ -26,30 +26,23 @@ pub(super) struct TestPacket {
 }
 
 impl TestPacket {
+    /// Returns the IP header. Its identification or flow label is the source port, by which the packet can be recognised after
+    /// its addresses and ports were translated.
+    fn ip_header(&self) -> IpHeaders {
+        let port = self.source.port();
+        if let (IpAddr::V4(source), IpAddr::V4(to)) = (self.source.ip(), self.to) {
+            let (source, destination) = (source.octets(), to.octets());
+            let header = Ipv4Header { source, destination, time_to_live: TTL, ..Ipv4Header::default() };
+            return IpHeaders::Ipv4(Ipv4Header { identification: port, ..header }, Ipv4Extensions::default());
+        }
+        let flow_label = Ipv6FlowLabel::try_new(port.into()).unwrap_or_default();
+        let header = Ipv6Header { flow_label, ..ipv6_header(self.source.ip(), self.to) };
+        IpHeaders::Ipv6(header, Ipv6Extensions::default())
+    }
+
     /// Returns the IP packet.
     pub(super) fn encode(&self) -> Vec<u8> {
-        let port = self.source.port();
-        // The identification or the flow label identifies the packet after its addresses and ports were translated.
-        let header = PacketBuilder::ip(match (self.source.ip(), self.to) {
-            (IpAddr::V4(source), IpAddr::V4(to)) => {
-                let (source, destination) = (source.octets(), to.octets());
-                let ip = Ipv4Header {
-                    source,
-                    destination,
-                    time_to_live: TTL,
-                    identification: port,
-                    ..Ipv4Header::default()
-                };
-                IpHeaders::Ipv4(ip, Ipv4Extensions::default())
-            }
-            (source, to) => {
-                let flow_label = Ipv6FlowLabel::try_new(port.into()).unwrap_or_default();
-                IpHeaders::Ipv6(
-                    Ipv6Header { flow_label, ..ipv6_header(source, to) },
-                    Ipv6Extensions::default(),
-                )
-            }
-        });
+        let (header, port) = (PacketBuilder::ip(self.ip_header()), self.source.port());
         let mut packet = Vec::new();
         let written = match self.content {
             PacketContent::Ping if self.to.is_ipv6() => {
@@ -81,21 +74,20 @@ impl TestPacket {
             NetSlice::Ipv6(ip) => (ip.header().source_addr().into(), ip.header().destination_addr().into()),
             _ => return None,
         };
-        let ports = (self.destination().port(), self.source.port());
         if receiver != self.source.ip() {
             return None;
         }
+        let reply_ports = (self.destination().port(), self.source.port());
         let echo = |id| {
-            (self.content == PacketContent::Ping && source == self.to && id == self.source.port())
-                .then_some(TraceAnswer::Accepted)
+            let is_reply =
+                self.content == PacketContent::Ping && source == self.to && id == self.source.port();
+            is_reply.then_some(TraceAnswer::Accepted)
         };
-        let error = |quote, is_about_port: bool| {
-            let is_refused = is_about_port && source == self.to;
-            self.is_quoted(quote).then_some(if is_refused {
-                TraceAnswer::Refused
-            } else {
-                TraceAnswer::Rejected(source)
-            })
+        // The destination *refuses* a packet to a closed port. Any other ICMP error *rejects* it.
+        let error = |quote, is_port_unreachable: bool| {
+            let is_refused = is_port_unreachable && source == self.to;
+            let answer = if is_refused { TraceAnswer::Refused } else { TraceAnswer::Rejected(source) };
+            self.is_quoted(quote).then_some(answer)
         };
         match (packet.transport?, self.content) {
             (TransportSlice::Icmpv4(message), _) => match message.icmp_type() {
@@ -116,12 +108,12 @@ impl TestPacket {
             },
             _ if source != self.to => None,
             (TransportSlice::Tcp(segment), PacketContent::Tcp(_))
-                if (segment.source_port(), segment.destination_port()) == ports =>
+                if (segment.source_port(), segment.destination_port()) == reply_ports =>
             {
                 Some(if segment.rst() { TraceAnswer::Refused } else { TraceAnswer::Accepted })
             }
             (TransportSlice::Udp(datagram), PacketContent::Udp(_))
-                if (datagram.source_port(), datagram.destination_port()) == ports =>
+                if (datagram.source_port(), datagram.destination_port()) == reply_ports =>
             {
                 Some(TraceAnswer::Accepted)
             }
@@ -143,12 +135,13 @@ impl TestPacket {
 
     /// Returns whether an ICMP error quotes the beginning of this packet: the IP header and 8 bytes (RFC 792).
     fn is_quoted(&self, quote: &[u8]) -> bool {
-        let (to, header_len): (IpAddr, _) =
-            match (Ipv4HeaderSlice::from_slice(quote), Ipv6HeaderSlice::from_slice(quote)) {
-                (Ok(header), _) => (header.destination_addr().into(), header.slice().len()),
-                (_, Ok(header)) => (header.destination_addr().into(), Ipv6Header::LEN),
-                (Err(_), Err(_)) => return false,
-            };
+        let (to, header_len) = if let Ok(header) = Ipv4HeaderSlice::from_slice(quote) {
+            (IpAddr::from(header.destination_addr()), header.slice().len())
+        } else if let Ok(header) = Ipv6HeaderSlice::from_slice(quote) {
+            (IpAddr::from(header.destination_addr()), Ipv6Header::LEN)
+        } else {
+            return false;
+        };
         // Ports are at the beginning of the content, and a ping's identifier after the checksum.
         let at = if self.content == PacketContent::Ping { 4 } else { 0 };
         let port = quote.get(header_len + at..).and_then(|bytes| bytes.first_chunk());
