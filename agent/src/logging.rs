@@ -84,7 +84,6 @@ const MODULE_NAMES: [(&str, &str); 15] = [
     ("weave", "agent"),
 ];
 
-/// Returns the module's name in the log.
 fn module_name(target: &str) -> &str {
     let belongs = |prefix: &str| {
         target
@@ -101,7 +100,6 @@ struct LineLayer<W> {
     writer: W,
 }
 
-/// The fields of a span.
 struct SpanFields(Vec<(String, Value)>);
 
 impl<S, W> Layer<S> for LineLayer<W>

@@ -97,8 +97,8 @@ impl KubernetesSettings {
 
     /// Returns the URL of the API server.
     pub fn api_server(&self) -> Option<String> {
-        if let Some(given) = self.api_server.clone() {
-            return Some(given);
+        if self.api_server.is_some() {
+            return self.api_server.clone();
         }
         let host = self.kubernetes_service_host.as_deref()?;
         let port = self.kubernetes_service_port.map_or(443, NonZeroU16::get);

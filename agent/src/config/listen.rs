@@ -7,12 +7,10 @@ use std::str::FromStr;
 
 use weave_base::text::trim;
 
-/// The address of a server.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ListenAddress {
     /// The server is off.
     Off,
-    /// An address and a TCP port.
     Tcp(SocketAddr),
     /// The absolute path of a unix socket.
     Unix(PathBuf),

@@ -33,13 +33,13 @@ impl Settings {
 }
 
 impl MigrationSettings {
-    /// Returns why the agent cannot run next to the old network.
+    /// Returns why the agent cannot use its port, or cannot run next to the old network.
     pub(super) fn refusal(self, settings: &Settings) -> Option<String> {
         if settings.mesh.port.get() == settings.names.vxlan_port {
             return Some(format!("choose another --port: packets of pods use {}", settings.mesh.port));
         }
         let (old, range) = (self.migrate_from?, settings.ipam.range);
-        if old.range.contains(range.first()) || range.contains(old.range.first()) {
+        if range.overlaps(old.range) {
             return Some(format!(
                 "the range {range} overlaps that of {old}: choose another with --ipalloc-range (or IPALLOC_RANGE)"
             ));
@@ -47,8 +47,12 @@ impl MigrationSettings {
         if settings.ipam.ipv6_only {
             return Some(format!("remove --ipv6-only: pods need IPv4 to reach those of {old}"));
         }
-        (old.kind == OldNetworkKind::WeaveNet && !settings.names.are_second()).then(|| {
-            "add --second-names (or WEAVE_SECOND_NAMES): Weave Net has the usual names and ports".to_owned()
-        })
+        if old.kind == OldNetworkKind::WeaveNet && !settings.names.are_second() {
+            return Some(
+                "add --second-names (or WEAVE_SECOND_NAMES): Weave Net has the usual names and ports"
+                    .to_owned(),
+            );
+        }
+        None
     }
 }

@@ -82,9 +82,8 @@ impl fmt::Debug for Password {
 }
 
 impl TunnelSettings {
-    /// Returns the password, if one is set.
     pub fn password(&self) -> Option<&str> {
-        self.password.as_ref().map(|password| password.0.as_str()).filter(|text| !text.is_empty())
+        self.password.as_ref().map(Password::text).filter(|text| !text.is_empty())
     }
 
     /// Returns whether this peer requires encryption.
@@ -92,30 +91,26 @@ impl TunnelSettings {
         self.encrypt || self.password().is_some()
     }
 
-    /// Returns whether the method is allowed.
     pub fn allows(&self, method: Method) -> bool {
         self.methods.contains(&method) && !(self.no_fastdp && method == Method::FastDp)
     }
 
-    /// Returns whether a method in user space is allowed.
+    /// Returns whether a method is allowed for which the agent itself moves the packets: `sleeve` or `quic`.
     pub fn allows_user_space(&self) -> bool {
         self.allows(Method::Sleeve) || self.allows(Method::Quic)
     }
 
     /// Returns why these settings contradict each other, or contradict `--open-to-anyone`.
     pub(super) fn refusal(&self, is_open_to_anyone: bool) -> Option<String> {
-        let nothing_left = !self.allows_user_space() && !self.allows(Method::FastDp);
-        if self.encrypt && is_open_to_anyone {
-            Some("--encrypt needs a secret: remove --open-to-anyone".to_owned())
+        let refusal = if self.encrypt && is_open_to_anyone {
+            "--encrypt needs a secret: remove --open-to-anyone"
         } else if self.wants_encryption() && !self.allows_user_space() {
-            Some(
-                "encryption is on, but --methods allows only fastdp, which cannot encrypt: add sleeve"
-                    .to_owned(),
-            )
-        } else if nothing_left {
-            Some("no method is left to carry packets: change --methods or remove --no-fastdp".to_owned())
+            "encryption is on, but --methods allows only fastdp, which cannot encrypt: add sleeve"
+        } else if !self.allows_user_space() && !self.allows(Method::FastDp) {
+            "no method is left to carry packets: change --methods or remove --no-fastdp"
         } else {
-            None
-        }
+            return None;
+        };
+        Some(refusal.to_owned())
     }
 }

@@ -9,31 +9,30 @@ use weave_base::text::trim;
 
 use super::values::parse_switch;
 
-/// Weave Net's variables without an effect, and the reason. `None` if no warning is needed.
-const WEAVE_NET_VARIABLES: &[(&[&str], Option<&str>)] = &[
-    (
-        &[
-            "CHECKPOINT_DISABLE",
-            "WEAVE_KUBERNETES_VERSION",
-            "WEAVE_KUBERNETES_UID",
-            "INIT_CONTAINER",
-            "WEAVE_DEBUG",
-        ],
-        None,
-    ),
+/// Weave Net's variables that need no warning, because no operator depends on their effect.
+const HARMLESS: [&str; 5] = [
+    "CHECKPOINT_DISABLE",
+    "WEAVE_KUBERNETES_VERSION",
+    "WEAVE_KUBERNETES_UID",
+    "INIT_CONTAINER",
+    "WEAVE_DEBUG",
+];
+
+/// Weave Net's other variables without an effect, and the reason.
+const WITHOUT_EFFECT: &[(&[&str], &str)] = &[
     (
         &["WEAVE_EXPOSE_IP"],
-        Some("the agent chooses the node's address; outside of Kubernetes, `weave expose ADDRESS` adds one"),
+        "the agent chooses the node's address; outside of Kubernetes, `weave expose ADDRESS` adds one",
     ),
-    (&["WEAVE_STATUS_ADDR"], Some("use WEAVE_HTTP_ADDR for the status and WEAVE_METRICS_ADDR for metrics")),
-    (&["WEAVE_NO_BRIDGED_FASTDP"], Some("use WEAVE_NO_FASTDP to switch VXLAN off")),
-    (&["WEAVE_PORT"], Some("use --port")),
-    (&["IPTABLES_BACKEND"], Some("the agent's own rules are one nftables table")),
+    (&["WEAVE_STATUS_ADDR"], "use WEAVE_HTTP_ADDR for the status and WEAVE_METRICS_ADDR for metrics"),
+    (&["WEAVE_NO_BRIDGED_FASTDP"], "use WEAVE_NO_FASTDP to switch VXLAN off"),
+    (&["WEAVE_PORT"], "use --port"),
+    (&["IPTABLES_BACKEND"], "the agent's own rules are one nftables table"),
     (
         &["WEAVE_DOCKER_ARGS", "WEAVEEXEC_DOCKER_ARGS", "WEAVE_CONTAINER_NAME", "WEAVE_CIDR"],
-        Some("there is no Docker proxy; use a network with the driver weave"),
+        "there is no Docker proxy; use a network with the driver weave",
     ),
-    (&["WEAVE_VERSION"], Some("this version does not support it")),
+    (&["WEAVE_VERSION"], "this version does not support it"),
 ];
 
 /// The prefixes of this agent's variables.
@@ -44,30 +43,30 @@ pub(super) fn notes<'a>(
     set: impl IntoIterator<Item = (&'a str, &'a str)>,
     known: &BTreeSet<String>,
 ) -> Vec<String> {
-    let mut notes = Vec::new();
-    for (name, value) in set {
-        if value.is_empty() || known.contains(name) || is_from_kubelet(name, value) {
-            continue;
-        }
-        // The name that the operator may have meant, such as `WEAVE_MTU` for `weave_mtu`.
-        let meant = trim(name).to_ascii_uppercase();
-        if name == "HAIRPIN_MODE" {
-            if parse_switch(value) == Ok(false) {
-                notes.push(
-                    "HAIRPIN_MODE=false has no effect: a pod can always reach itself through its Service"
-                        .to_owned(),
-                );
-            }
-        } else if let Some((_, why)) = WEAVE_NET_VARIABLES.iter().find(|(names, _)| names.contains(&name)) {
-            notes.extend(why.map(|why| format!("{name} has no effect: {why}")));
-        } else if known.contains(&meant) && OWN_PREFIXES.iter().any(|prefix| meant.starts_with(prefix)) {
-            notes.push(format!("{name:?} has no effect: write {meant}"));
-        } else if OWN_PREFIXES.iter().any(|prefix| name.starts_with(prefix)) {
-            notes.push(format!("{name} is unknown: is it misspelt? See `weave launch --help`"));
-        }
-    }
+    let mut notes: Vec<_> = set.into_iter().filter_map(|(name, value)| note(name, value, known)).collect();
     notes.sort();
     notes
+}
+
+fn note(name: &str, value: &str, known: &BTreeSet<String>) -> Option<String> {
+    if value.is_empty() || known.contains(name) || HARMLESS.contains(&name) || is_from_kubelet(name, value) {
+        return None;
+    }
+    if name == "HAIRPIN_MODE" && parse_switch(value) == Ok(false) {
+        return Some(
+            "HAIRPIN_MODE=false has no effect: a pod can always reach itself through its Service".to_owned(),
+        );
+    }
+    if let Some((_, reason)) = WITHOUT_EFFECT.iter().find(|(names, _)| names.contains(&name)) {
+        return Some(format!("{name} has no effect: {reason}"));
+    }
+    let has_own_prefix = |name: &str| OWN_PREFIXES.iter().any(|prefix| name.starts_with(prefix));
+    // The operator may have meant another name, such as `WEAVE_MTU` for `weave_mtu`.
+    let meant = trim(name).to_ascii_uppercase();
+    if known.contains(&meant) && has_own_prefix(&meant) {
+        return Some(format!("{name:?} has no effect: write {meant}"));
+    }
+    has_own_prefix(name).then(|| format!("{name} is unknown: is it misspelt? See `weave launch --help`"))
 }
 
 /// Returns whether the kubelet set the variable. It sets some for every Service of the namespace, and a Service's name can

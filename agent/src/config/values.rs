@@ -26,16 +26,11 @@ pub(crate) fn parse_lenient_switch(text: &str) -> Result<bool, Infallible> {
 /// Returns the path without blanks around it. If the path exists with the blanks, it is kept, because it may hold an agent's
 /// state.
 pub(crate) fn trim_path(path: PathBuf) -> Result<PathBuf, &'static str> {
-    match path.to_str().map(trim) {
-        Some(trimmed) if trimmed.len() < path.as_os_str().len() && !path.exists() => {
-            if trimmed.is_empty() {
-                Err("write a path")
-            } else {
-                Ok(trimmed.into())
-            }
-        }
-        Some(_) | None => Ok(path),
+    let Some(trimmed) = path.to_str().map(trim) else { return Ok(path) };
+    if path.as_os_str() == trimmed || path.exists() {
+        return Ok(path);
     }
+    if trimmed.is_empty() { Err("write a path") } else { Ok(trimmed.into()) }
 }
 
 /// Parses the name of a host or Node. Kubernetes has such names only in lower case.

@@ -1,8 +1,10 @@
 //! Carries out the router's outputs in order, changes of the store first.
 //!
-//! All queued changes are committed in one transaction before anything else is carried out, so a hundred pods that start
-//! together share a few commits. While the disk cannot be written, the executor refuses new addresses and delays messages about
-//! who owns which addresses. Everything else continues.
+//! An *effect* is one thing to do, such as a message to send or a reply to a caller. All queued changes of the store are committed
+//! in one transaction before any other effect, so a hundred pods that start together share a few commits.
+//!
+//! While the disk cannot be written, the executor is *blocked*: it refuses new addresses, and delays messages about who owns
+//! which addresses. Everything else continues.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -23,7 +25,6 @@ use super::lookup::resolve;
 use super::{Done, EventLoopError, Input, ReplySender};
 use crate::store::{RETRY_INTERVAL, Store, StoreError};
 
-/// An action that the event loop passes to the executor.
 pub(crate) enum Effect {
     /// An output of the router, other than a reply, a notice or lost allocations.
     Output(Output),
@@ -42,9 +43,7 @@ pub(crate) enum QueryEvent {
     Ended { from: PeerName, id: QueryId },
 }
 
-/// Carries out effects.
 pub(crate) struct Executor {
-    /// The state on the disk.
     pub store: Arc<Store>,
     /// The links with other peers.
     pub peers: PeerNet,
@@ -100,7 +99,7 @@ pub(crate) async fn run_executor(
             Some(()) = lookups.next() => {}
             () = tokio::time::sleep(RETRY_INTERVAL), if blocked.is_some() => {}
         }
-        let (ops, rest) = split(batches.drain(..).flatten());
+        let (ops, rest) = split_off_store_ops(batches.drain(..).flatten());
         if !ops.is_empty() || blocked.is_some() {
             let store = Arc::clone(&executor.store);
             match commit(store, ops).await {
@@ -124,7 +123,7 @@ pub(crate) async fn run_executor(
 }
 
 /// Splits effects into changes of the store and the rest. Both keep their order.
-fn split(effects: impl Iterator<Item = Effect>) -> (Vec<StoreOp>, Vec<Effect>) {
+fn split_off_store_ops(effects: impl Iterator<Item = Effect>) -> (Vec<StoreOp>, Vec<Effect>) {
     let (mut ops, mut rest) = (Vec::new(), Vec::new());
     for effect in effects {
         if let Effect::Output(Output::Persist(more)) = effect {
@@ -155,9 +154,7 @@ impl Executor {
         // Sending fails only while the agent ends.
         let command = |command| drop(self.tunnel.send(command));
         match output {
-            Output::Hello(hello) => {
-                self.hello.send_replace(hello);
-            }
+            Output::Hello(hello) => drop(self.hello.send_replace(hello)),
             Output::Send { link, message } => self.peers.send(link, message),
             Output::Dial { dial, addr } => self.peers.dial(dial, addr),
             Output::Resolve(target) => lookups.spawn(resolve(target, self.port, self.inputs.clone())),
@@ -176,7 +173,7 @@ impl Executor {
             Output::QueryEnded { from, id } => drop(self.queries.send(QueryEvent::Ended { from, id })),
             // If the queue is full, a restart is already requested.
             Output::Rejoin => drop(self.rejoin.try_send(())),
-            // `split` has removed `Persist`, and the event loop handles the others.
+            // `split_off_store_ops` has removed `Persist`, and the event loop handles the others.
             Output::Persist(_)
             | Output::Reply { .. }
             | Output::QueryAnswered { .. }
@@ -192,16 +189,14 @@ impl Executor {
     /// after a restart.
     fn perform_blocked(&self, effect: Effect, blocked: &mut Blocked, lookups: &mut task::TaskGroup<()>) {
         match effect {
-            Effect::Output(Output::Send {
-                link,
-                message: message @ (Message::Ipam(_) | Message::Donations(_) | Message::Directed(_)),
-            }) => {
+            Effect::Output(Output::Send { link, message }) if may_change_ownership(&message) => {
                 blocked.messages.entry(link).or_default().push(message);
             }
             Effect::Output(Output::Rejoin) => blocked.rejoin = true,
             Effect::Ack(done) => drop(done.send(Err(blocked.reason.clone()))),
             Effect::Reply(caller, result) => match *result {
                 Ok(Answer::Allocated { allocation, fresh }) => {
+                    // An address that the container had before this request stays with it.
                     let generation = Some(allocation.generation);
                     let free = fresh.then_some(Request::Free { key: allocation.key, generation });
                     lookups.spawn(refuse(caller, blocked.reason.clone(), free, self.inputs.clone()));
@@ -240,6 +235,10 @@ impl Executor {
             let _ = self.rejoin.try_send(());
         }
     }
+}
+
+const fn may_change_ownership(message: &Message) -> bool {
+    matches!(message, Message::Ipam(_) | Message::Donations(_) | Message::Directed(_))
 }
 
 /// Refuses a request. Frees its address before the caller can repeat the request.

@@ -31,13 +31,11 @@ pub(crate) enum EventLoopError {
     /// The change cannot be written to the disk, so a restart would forget it.
     #[error("{0}")]
     NotStored(String),
-    /// The agent is stopping.
     #[error("the agent is stopping: try again when it runs")]
     Stopping,
 }
 
 impl EventLoopHandle {
-    /// Creates a handle from the queues for inputs and for the request to stop.
     pub(crate) const fn new(inputs: mpsc::Sender<Input>, stop: mpsc::Sender<()>) -> Self {
         Self { inputs, stop }
     }
@@ -55,7 +53,7 @@ impl EventLoopHandle {
     }
 
     /// Sends a change of targets, and waits until it is on the disk.
-    async fn submit(&self, input: impl FnOnce(Done) -> Input) -> Result<(), Failure> {
+    async fn change_targets(&self, input: impl FnOnce(Done) -> Input) -> Result<(), Failure> {
         self.call(input).await.map_err(internal)?.map_err(internal)
     }
 
@@ -71,18 +69,18 @@ impl EventLoopHandle {
 
     /// Adds peers to connect to. With `replace`, removes all others. Returns when the change is on the disk.
     pub(crate) async fn connect(&self, targets: Vec<Target>, replace: bool) -> Result<(), Failure> {
-        self.submit(|done| Input::Connect { targets, replace, is_for_all_nodes: false, done }).await
+        self.change_targets(|done| Input::Connect { targets, replace, is_for_all_nodes: false, done }).await
     }
 
     /// Adds the Nodes of the cluster as peers to connect to. All agents get the same list, so in a large mesh each dials only
     /// some.
     pub(crate) async fn connect_nodes(&self, targets: Vec<Target>, replace: bool) -> Result<(), Failure> {
-        self.submit(|done| Input::Connect { targets, replace, is_for_all_nodes: true, done }).await
+        self.change_targets(|done| Input::Connect { targets, replace, is_for_all_nodes: true, done }).await
     }
 
     /// Removes peers to connect to. Returns when the change is on the disk.
     pub(crate) async fn forget(&self, targets: Vec<Target>) -> Result<(), Failure> {
-        self.submit(|done| Input::Forget { targets, done }).await
+        self.change_targets(|done| Input::Forget { targets, done }).await
     }
 
     /// Asks a peer, possibly this one. `timeout` limits the time until the whole answer is here. Returns the answer in JSON.
@@ -103,13 +101,13 @@ impl EventLoopHandle {
         let _ = self.inputs.send(Input::Answer { from, id, result }).await;
     }
 
-    /// Requests the agent to stop.
     pub(crate) fn stop(&self) {
         // If the queue is full, the agent is stopping already.
         let _ = self.stop.try_send(());
     }
 }
 
-fn internal(error: impl ToString) -> Failure {
+/// Returns the failure for an error that the caller cannot correct.
+pub(crate) fn internal(error: impl ToString) -> Failure {
     Failure::new(FailureCode::Internal, error.to_string())
 }

@@ -38,7 +38,7 @@ use weave_router::{Output, QueryId, QueryResult, Question, Router};
 use weave_topology::Target;
 
 pub(crate) use executor::{Effect, Executor, QueryEvent, run_executor};
-pub(crate) use handle::{EventLoopError, EventLoopHandle};
+pub(crate) use handle::{EventLoopError, EventLoopHandle, internal};
 
 /// Limit of inputs per turn. A burst of requests fits in one turn and shares one commit.
 const INPUTS_PER_TURN: usize = 64;
@@ -154,7 +154,7 @@ impl EventLoop {
     pub(crate) async fn run(mut self) {
         let mut batch = Vec::with_capacity(INPUTS_PER_TURN);
         loop {
-            if self.perform(Vec::new()).await.is_err() {
+            if self.send_effects(Vec::new()).await.is_err() {
                 return;
             }
             let wake = self.wake_at();
@@ -182,7 +182,7 @@ impl EventLoop {
                 self.router.handle_timeout(now);
             }
             self.drop_cancelled(now);
-            if self.perform(changes).await.is_err() {
+            if self.send_effects(changes).await.is_err() {
                 return;
             }
             recorder().turns.observe(now.elapsed().as_secs_f64());
@@ -233,6 +233,7 @@ impl EventLoop {
                 self.router.handle_request(RequestId(id), request, now);
             }
             Input::Connect { targets, replace, is_for_all_nodes, done } => {
+                // In a large mesh, the router dials only some targets, but always those on which the operator insists.
                 self.router.insist(if is_for_all_nodes { &[] } else { &targets });
                 self.router.connect(targets, replace, now);
                 changes.push(done);
@@ -295,7 +296,7 @@ impl EventLoop {
     }
 
     /// Passes the router's outputs to the executor, and then the confirmations of `changes`. Updates the status if it is due.
-    async fn perform(&mut self, changes: Vec<Done>) -> Result<(), ExecutorGone> {
+    async fn send_effects(&mut self, changes: Vec<Done>) -> Result<(), ExecutorGone> {
         let mut effects = Vec::new();
         while let Some(output) = self.router.poll_output() {
             effects.extend(self.effect(output));
@@ -317,14 +318,17 @@ impl EventLoop {
         } else if !effects.is_empty() {
             self.status.mark_figures_changed();
         }
+        // A brief status need not show the change, because callers then request the complete one.
         let must_show_change =
             !self.status.is_brief() && has(|effect| matches!(effect, Effect::Output(Output::Persist(_))));
         let confirms_targets = must_show_change && has(|effect| matches!(effect, Effect::Ack(_)));
         let confirms_addresses = must_show_change && has(|effect| matches!(effect, Effect::Reply(..)));
         // Only a whole update shows new targets. For addresses, a partial update is enough, and is cheaper.
         if confirms_targets {
-            self.status.publish(&self.router, Instant::now());
-        } else if !self.status.publish_if_due(&self.router, Instant::now()) && confirms_addresses {
+            return self.status.publish(&self.router, Instant::now());
+        }
+        let has_published = self.status.publish_if_due(&self.router, Instant::now());
+        if confirms_addresses && !has_published {
             self.status.publish_addresses(&self.router, Instant::now());
         }
     }

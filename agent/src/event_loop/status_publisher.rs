@@ -70,6 +70,7 @@ pub(crate) struct StaticStatus {
 
 /// Collects the state of all modules and publishes it.
 pub(crate) struct StatusPublisher {
+    /// The first status. Each update takes the peer's name, the version and the start time from it.
     base: Status,
     fixed: StaticStatus,
     node: watch::Receiver<NodeStatus>,
@@ -83,19 +84,18 @@ pub(crate) struct StatusPublisher {
     /// The earliest time for the next complete status. `None` before the first request.
     next_answer: Option<Instant>,
     is_brief: bool,
+    /// What has changed since the last update: a warning, anything but figures, and figures.
     notes_changed: bool,
     changed: bool,
     figures_changed: bool,
-    /// The time of the last update.
-    last: Option<Instant>,
-    /// The time that the last update took.
-    took: Duration,
+    last_update: Option<Instant>,
+    last_update_took: Duration,
     stats: Option<DataplaneStats>,
     links: LinkLists,
     problems: ProblemTracker,
     vxlan_total: TrafficTotal,
     tunnel_total: TrafficTotal,
-    names: Option<NameRegistry>,
+    dns_names: Option<NameRegistry>,
 }
 
 impl StatusPublisher {
@@ -123,40 +123,35 @@ impl StatusPublisher {
             notes_changed: false,
             changed: true,
             figures_changed: false,
-            last: None,
-            took: Duration::ZERO,
+            last_update: None,
+            last_update_took: Duration::ZERO,
             stats: None,
             links: LinkLists::default(),
             problems,
             vxlan_total: TrafficTotal::default(),
             tunnel_total: TrafficTotal::default(),
-            names: None,
+            dns_names: None,
         };
         (publisher, reader)
     }
 
-    /// Sets where the names of containers are.
     #[must_use]
-    pub(crate) fn with_names(self, names: Option<NameRegistry>) -> Self {
-        Self { names, ..self }
+    pub(crate) fn with_names(self, dns_names: Option<NameRegistry>) -> Self {
+        Self { dns_names, ..self }
     }
 
-    /// Notes that something has changed that the status shows.
     pub(super) const fn mark_changed(&mut self) {
         self.changed = true;
     }
 
-    /// Notes that a warning has changed.
     pub(super) const fn mark_notes_changed(&mut self) {
         (self.changed, self.notes_changed) = (true, true);
     }
 
-    /// Notes that only figures may have changed, such as round-trip times.
     pub(super) const fn mark_figures_changed(&mut self) {
         self.figures_changed = true;
     }
 
-    /// Sets the counters of the data plane.
     pub(super) fn set_stats(&mut self, stats: DataplaneStats) {
         self.stats = Some(stats);
         self.changed = true;
@@ -167,16 +162,14 @@ impl StatusPublisher {
         self.callers.push(request);
     }
 
-    /// Returns whether the published status is brief. Callers then request the complete one, which shows their changes in any
-    /// case.
     pub(super) const fn is_brief(&self) -> bool {
         self.is_brief
     }
 
     /// Returns the time of the next update, if something has changed since the last one or a caller waits.
     pub(super) fn due(&self) -> Option<Instant> {
-        let update = self.interval().and_then(|interval| Some(self.last? + interval));
-        update.into_iter().chain(self.answer_due()).min()
+        let update = self.last_update.zip(self.interval()).map(|(last, interval)| last + interval);
+        [update, self.answer_due()].into_iter().flatten().min()
     }
 
     /// Returns the time from the last update to the next. `None` if nothing has changed.
@@ -184,7 +177,7 @@ impl StatusPublisher {
         if self.is_brief {
             self.brief_interval()
         } else if self.changed || self.links.is_outdated() {
-            Some(STATUS_INTERVAL.max(pause_after(self.took)))
+            Some(STATUS_INTERVAL.max(pause_after(self.last_update_took)))
         } else {
             self.figures_changed.then_some(FIGURES_INTERVAL)
         }
@@ -198,7 +191,7 @@ impl StatusPublisher {
         // Other tasks wait for warnings and for the node's state.
         let is_awaited = self.notes_changed || self.node.has_changed().unwrap_or(false);
         Some(if self.changed && is_awaited {
-            STATUS_INTERVAL.max(pause_after(self.took))
+            STATUS_INTERVAL.max(pause_after(self.last_update_took))
         } else if !self.status.borrow().is_ready() {
             UNREADY_BRIEF_INTERVAL
         } else if self.changed {
@@ -210,12 +203,12 @@ impl StatusPublisher {
 
     /// Returns when to answer the callers. `None` if no caller waits.
     fn answer_due(&self) -> Option<Instant> {
-        if self.callers.is_empty() { None } else { self.next_answer.or(self.last) }
+        if self.callers.is_empty() { None } else { self.next_answer.or(self.last_update) }
     }
 
     /// Publishes the status if an update is due, and answers the callers if that is due. Returns whether it has published.
     pub(super) fn publish_if_due(&mut self, router: &Router, now: Instant) -> bool {
-        let is_due = self.last.is_none() || self.due().is_some_and(|at| at <= now);
+        let is_due = self.last_update.is_none() || self.due().is_some_and(|at| at <= now);
         if is_due {
             self.publish(router, now);
         }
@@ -225,25 +218,27 @@ impl StatusPublisher {
         is_due
     }
 
-    /// Publishes the status now.
     pub(super) fn publish(&mut self, router: &Router, now: Instant) {
         if self.changed || self.figures_changed {
             self.links.mark_changed();
         }
         (self.changed, self.notes_changed) = (false, false);
-        self.last = Some(now);
+        self.last_update = Some(now);
         let begun = Instant::now();
-        self.is_brief = is_large_mesh(router.topology().peers().count() - 1);
-        let mut document = Status { router: self.mesh(router, now), ..self.document(router, now) };
+        let other_peers = router.topology().peers().count() - 1;
+        self.is_brief = is_large_mesh(other_peers);
+        let mut document =
+            Status { router: self.router_status(router, now), ..self.without_mesh(router, now) };
         let snapshot = if self.is_brief {
             document.problems = self.problems.update_brief(&document, unix_time());
             StatusSnapshot::brief(document, self.request_sender.clone())
         } else {
             self.complete(document, router, now).into()
         };
+        // A problem about dropped packets ends only in a later update, so one must follow even without a change.
         self.figures_changed = self.problems.awaits_end_of_drops();
-        self.status.send_replace(snapshot.with_names(self.names.clone()));
-        self.took = begun.elapsed();
+        self.status.send_replace(snapshot.with_names(self.dns_names.clone()));
+        self.last_update_took = begun.elapsed();
     }
 
     /// Completes the status that was just published, and sends it to all callers.
@@ -256,13 +251,13 @@ impl StatusPublisher {
             // Sending fails only if the caller has gone.
             let _ = caller.send(Arc::clone(&document));
         }
-        let took = self.took + begun.elapsed();
+        let took = self.last_update_took + begun.elapsed();
         self.next_answer = Some(now + took + pause_after(took));
     }
 
     /// Publishes the current addresses, but keeps the last lists of peers and problems.
     pub(super) fn publish_addresses(&mut self, router: &Router, now: Instant) {
-        let mut document = self.document(router, now);
+        let mut document = self.without_mesh(router, now);
         self.status.send_modify(|last| {
             let last = last.make_mut();
             document.router = std::mem::take(&mut last.router);
@@ -272,7 +267,7 @@ impl StatusPublisher {
     }
 
     /// Returns the router's status without peers and targets.
-    fn mesh(&self, router: &Router, now: Instant) -> RouterStatus {
+    fn router_status(&self, router: &Router, now: Instant) -> RouterStatus {
         let mut connections = router.connections(self.node.borrow().mtu, now);
         self.add_sessions(connections.iter_mut().filter_map(|it| Some((it.peer?, it.method.as_mut()?))));
         RouterStatus {
@@ -319,8 +314,8 @@ impl StatusPublisher {
         totals
     }
 
-    /// Returns the status without the list of peers.
-    fn document(&mut self, router: &Router, now: Instant) -> Status {
+    /// Returns the status without the router's part and the problems.
+    fn without_mesh(&mut self, router: &Router, now: Instant) -> Status {
         let mut node = self.node.borrow_and_update().clone();
         let attached = router.ipam().allocations().filter(|allocation| allocation.port.is_some());
         node.pods =

@@ -41,22 +41,32 @@ const RETRY_DELAYS: Backoff = Backoff::new(Duration::from_secs(1), Duration::fro
 /// After so long without a failure, the delays start again at the shortest one.
 const BACKOFF_LIFETIME: Duration = Duration::from_secs(120);
 
-/// The delays after failed requests of one task, and the time of its last failure.
-#[derive(Debug, Default)]
-pub(super) struct ApiBackoff(Option<(Backoff, Instant)>);
+/// The delays after failed requests of one task.
+#[derive(Debug)]
+pub(super) struct ApiBackoff {
+    delays: Backoff,
+    last_failure: Instant,
+}
+
+impl Default for ApiBackoff {
+    fn default() -> Self {
+        Self { delays: RETRY_DELAYS, last_failure: Instant::now() }
+    }
+}
 
 impl ApiBackoff {
     fn next_delay(&mut self) -> Duration {
-        let recent = self.0.filter(|(_, last_failure)| last_failure.elapsed() < BACKOFF_LIFETIME);
-        let mut backoff = recent.map_or(RETRY_DELAYS, |(backoff, _)| backoff);
-        let delay = backoff.next_delay();
-        self.0 = Some((backoff, Instant::now()));
+        if self.last_failure.elapsed() >= BACKOFF_LIFETIME {
+            self.reset();
+        }
+        self.last_failure = Instant::now();
+        let delay = self.delays.next_delay();
         // The jitter is a quarter of the delay in both directions.
         delay * 3 / 4 + random_delay(delay / 2)
     }
 
     pub(super) const fn reset(&mut self) {
-        self.0 = None;
+        self.delays = RETRY_DELAYS;
     }
 }
 
@@ -136,6 +146,7 @@ impl ApiError {
     }
 }
 
+/// Returns the text of an error, followed by those of its causes that it does not contain yet.
 fn with_sources(error: &kube::Error) -> String {
     let mut text = error.to_string();
     let mut source = std::error::Error::source(error);

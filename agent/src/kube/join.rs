@@ -83,7 +83,6 @@ impl Cluster {
     }
 }
 
-/// The state of an agent that joins.
 struct Joiner<'a> {
     cluster: &'a Cluster,
     secret_empty_since: Option<Instant>,
@@ -138,6 +137,7 @@ impl Joiner<'_> {
     async fn try_join(&mut self) -> Result<JoinResult, JoinError> {
         let Cluster { has_ring, init, .. } = self.cluster;
         let secret_file = self.cluster.secret_copy.clone();
+        // Without a path for the copy, the operator has configured a secret.
         let has_secret = secret_file.as_ref().is_none_or(|copy| copy.is_file());
         if *has_ring && has_secret {
             let is_unregistered = self.is_unregistered().await;
@@ -146,6 +146,7 @@ impl Joiner<'_> {
             }
             return Ok(JoinResult { secret_file, is_unregistered, ..JoinResult::default() });
         }
+        // End the delay of the first list of Nodes.
         self.cluster.needs_nodes.notify_one();
         let nodes = self.nodes()?;
         self.register(&nodes).await?;
@@ -153,10 +154,8 @@ impl Joiner<'_> {
         if let Some(copy) = &secret_file {
             self.fetch_secret(&nodes, copy).await?;
         }
-        let founding = match init {
-            IpallocInit::Consensus(_) if !has_ring => Some(self.fetch_founding(&nodes).await?),
-            IpallocInit::Consensus(_) | IpallocInit::Seed(_) | IpallocInit::Observer => None,
-        };
+        let needs_founding = !has_ring && matches!(init, IpallocInit::Consensus(_));
+        let founding = if needs_founding { Some(self.fetch_founding(&nodes).await?) } else { None };
         if self.cluster.ipv6_prefix == Some(Ipv6Prefix::Auto) {
             self.check_services(founding.as_ref()).await?;
         }
@@ -223,17 +222,7 @@ impl Joiner<'_> {
         let text = match secret::read(&found).map_err(JoinError::Wait)? {
             Some(text) => text,
             None => {
-                let now = Instant::now();
-                let since = *self.secret_empty_since.get_or_insert(now);
-                let text = match secret::read_copy(copy) {
-                    Ok(text) => text,
-                    Err(_) => {
-                        if let Some(reason) = secret::reason_to_wait(nodes, &self.cluster.node, since, now) {
-                            return Err(JoinError::Wait(reason));
-                        }
-                        secret::random()
-                    }
-                };
+                let text = self.secret_for_empty_object(nodes, copy)?;
                 // If another agent is faster, this fails, and the next attempt reads what that agent wrote.
                 api::fill(&api, &found, secret::content(&text)).await?;
                 tracing::info!(name = secret::NAME, "wrote the cluster secret to the Secret");
@@ -243,6 +232,19 @@ impl Joiner<'_> {
         secret::write(copy, &text).map_err(|error| {
             JoinError::Wait(format!("cannot write the cluster secret to {}: {error}", copy.display()))
         })
+    }
+
+    /// Returns the secret with which to fill the Secret: this node's copy, or a new one if no other agent has a copy to offer.
+    fn secret_for_empty_object(&mut self, nodes: &Nodes, copy: &Path) -> Result<String, JoinError> {
+        let now = Instant::now();
+        let empty_since = *self.secret_empty_since.get_or_insert(now);
+        if let Ok(text) = secret::read_copy(copy) {
+            return Ok(text);
+        }
+        match secret::reason_to_wait(nodes, &self.cluster.node, empty_since, now) {
+            Some(reason) => Err(JoinError::Wait(reason)),
+            None => Ok(secret::random()),
+        }
     }
 
     /// Reads the first split from the ConfigMap. Decides it if the ConfigMap is empty.

@@ -48,8 +48,8 @@ pub(super) async fn watch_nodes(
 ) {
     let _ = timeout(scale_delay(delay, saved_peers), needs_nodes.notified()).await;
     let known = cache.subscribe();
-    let later_delay =
-        |added| sleep(added + scale_delay(delay, known.borrow().objects.as_ref().map_or(0, BTreeMap::len)));
+    let node_count = move || known.borrow().objects.as_ref().map_or(0, BTreeMap::len);
+    let later_delay = |added| sleep(added + scale_delay(delay, node_count()));
     run_delayed_watcher(Api::<v1::Node>::all(client), Config::default(), cache, later_delay).await;
 }
 

@@ -29,6 +29,13 @@ const REMOVAL_DELAY: Duration = Duration::from_secs(1);
 /// Interval between two reads of a ConfigMap that does not name this agent's first split.
 const FIRST_SPLIT_INTERVAL: Duration = Duration::from_secs(2);
 
+/// Where the first split in this agent's store comes from.
+#[derive(PartialEq, Eq)]
+enum FirstSplit {
+    OfThisCluster,
+    OfAnotherCluster,
+}
+
 /// Sets the membership, which decides about addresses for new pods, and shows the reason for a refusal in the status.
 fn set_membership(context: &AgentContext, membership: Membership) {
     context.membership.send_replace(membership);
@@ -43,8 +50,8 @@ impl Cluster {
         let (mut cache, mut status) = (self.nodes.clone(), context.status.clone());
         let (mut membership, mut backoff) = (context.membership.subscribe(), ApiBackoff::default());
         loop {
-            let registered = universe_and_address(&status.borrow_and_update());
-            let (universe, address) = &registered;
+            let known = universe_and_address(&status.borrow_and_update());
+            let (universe, address) = &known;
             let is_member = membership.borrow_and_update().is_confirmed();
             let universe = if is_member { universe.as_deref() } else { None };
             let patch = self
@@ -61,7 +68,7 @@ impl Cluster {
             tokio::select! {
                 changed = cache.changed() => if changed.is_err() { return },
                 changed = membership.changed() => if changed.is_err() { return },
-                changed = status.wait_for(|status| universe_and_address(status) != registered) => {
+                changed = status.wait_for(|status| universe_and_address(status) != known) => {
                     if changed.is_err() { return }
                 }
             }
@@ -84,7 +91,7 @@ impl Cluster {
         let mut membership = context.membership.subscribe();
         while membership.wait_for(|it| !it.is_confirmed()).await.is_ok() {
             set_membership(context, Membership::Unregistered);
-            if self.is_from_another_cluster(context).await {
+            if self.compare_first_split(context).await == FirstSplit::OfAnotherCluster {
                 tracing::warn!("the store belongs to another cluster");
                 return;
             }
@@ -100,19 +107,23 @@ impl Cluster {
         std::future::pending().await
     }
 
-    /// Returns false once the ConfigMap names this agent's first split, and true once it names another and the node has no pods.
-    async fn is_from_another_cluster(&self, context: &AgentContext) -> bool {
-        let Some(founding) = context.founding.clone() else { return false };
+    /// Waits until the ConfigMap has a first split, and compares it with this agent's. If they differ, also waits until the node
+    /// has no pods, and shows that wait in the status.
+    async fn compare_first_split(&self, context: &AgentContext) -> FirstSplit {
+        let Some(founding) = context.founding.clone() else { return FirstSplit::OfThisCluster };
         let own = Decision::new(self.range, founding);
         let objects = self.objects::<ConfigMap>();
         loop {
             // Other tasks report an object that is missing or malformed, and an API server that does not answer.
-            let found =
-                api::request("read the ConfigMap", objects.get_opt(universe::NAME)).await.ok().flatten();
-            match found.and_then(|found| Decision::read(&found, self.range).ok().flatten()) {
-                Some(decision) if decision == own => return false,
-                Some(_) => match has_pods() {
-                    Ok(false) => return true,
+            if let Ok(Some(object)) =
+                api::request("read the ConfigMap", objects.get_opt(universe::NAME)).await
+                && let Ok(Some(decision)) = Decision::read(&object, self.range)
+            {
+                if decision == own {
+                    return FirstSplit::OfThisCluster;
+                }
+                match has_pods() {
+                    Ok(false) => return FirstSplit::OfAnotherCluster,
                     Ok(true) => set_membership(context, Membership::OtherCluster),
                     Err(error) => {
                         let note = format!(
@@ -120,8 +131,7 @@ impl Cluster {
                         );
                         context.notes.set(Topic::Membership, Some(note));
                     }
-                },
-                None => {}
+                }
             }
             sleep(FIRST_SPLIT_INTERVAL).await;
         }

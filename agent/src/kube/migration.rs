@@ -26,17 +26,20 @@ use super::nodes::{Node, Nodes};
 use crate::config::KubernetesSettings;
 
 /// The number of objects per answer of the API server. It limits the agent's memory.
-const PAGE: u32 = 500;
+const PAGE_SIZE: u32 = 500;
 
+const LABEL_KEY: &str = LABEL.0;
+/// The value of the label for a Node that is to use weave.
+const MIGRATED: &str = LABEL.1;
 /// The value of the label for a Node that never gets an agent, such as one with Windows. The migration ignores it.
 pub(crate) const SKIP: &str = "skip";
 
 fn is_skipped(node: &Node) -> bool {
-    node.selectable.labels.get(LABEL.0) == Some(SKIP)
+    node.selectable.labels.get(LABEL_KEY) == Some(SKIP)
 }
 
 fn is_labelled(node: &Node) -> bool {
-    node.selectable.labels.get(LABEL.0) == Some(LABEL.1)
+    node.selectable.labels.get(LABEL_KEY) == Some(MIGRATED)
 }
 
 /// Returns whether the Node has an agent that can attach pods.
@@ -76,18 +79,21 @@ fn decide(nodes: &Nodes, node: &Node, networks: &[PathBuf], own: &Path) -> (bool
         });
         return (warning.is_none(), warning);
     }
-    let warning = match networks {
-        [] => Some(
-            "the folder of networks has no file of the old network, so the container runtime may use another folder and \
-             ignore the switch: check cni.confDir and cni.binDir of the chart"
-                .to_owned(),
-        ),
-        [_] if has_switched => {
-            Some(format!("this node keeps weave without the label {}, because it has no other network", LABEL.0))
+    // Without the label, the node returns to the old network, if it has one.
+    match networks {
+        [] => {
+            let warning = "the folder of networks has no file of the old network, so the container runtime may use another \
+                           folder and ignore the switch: check cni.confDir and cni.binDir of the chart";
+            (false, Some(warning.to_owned()))
         }
-        _ => None,
-    };
-    (has_switched && networks.len() == 1, warning)
+        [_] if has_switched => {
+            let warning = format!(
+                "this node keeps weave without the label {LABEL_KEY}, because it has no other network"
+            );
+            (true, Some(warning))
+        }
+        _ => (false, None),
+    }
 }
 
 /// Asks the API server for the Nodes, and counts their pods. `range` is that of weave.
@@ -107,20 +113,18 @@ pub(crate) async fn status(
     let mut nodes = BTreeMap::new();
     for_each(&client, "list the Nodes", |node: v1::Node| {
         let node = Node::from(node);
-        let name = node.selectable.name.clone();
-        let found = MigratingNode {
-            name: name.clone(),
-            is_ready: is_ready(&node),
-            is_labelled: is_labelled(&node),
-            ..MigratingNode::default()
-        };
         if !is_skipped(&node) {
-            nodes.insert(name, found);
+            let (name, is_ready, is_labelled) =
+                (node.selectable.name.clone(), is_ready(&node), is_labelled(&node));
+            nodes.insert(
+                name.clone(),
+                MigratingNode { name, is_ready, is_labelled, ..MigratingNode::default() },
+            );
         }
     })
     .await?;
     for_each(&client, "list the Pods", |pod: v1::Pod| {
-        let Some((name, address)) = running(pod) else { return };
+        let Some((name, address)) = node_and_address(pod) else { return };
         match nodes.get_mut(&name) {
             Some(node) if from.range.contains(address) => node.old_pods += 1,
             Some(node) if range.contains(address) => node.new_pods += 1,
@@ -133,7 +137,7 @@ pub(crate) async fn status(
 }
 
 /// Returns the Node and the address of a pod, that of IPv4 if it has two. `None` unless it has a network of its own now.
-fn running(pod: v1::Pod) -> Option<(String, IpAddr)> {
+fn node_and_address(pod: v1::Pod) -> Option<(String, IpAddr)> {
     let (spec, status) = (pod.spec?, pod.status?);
     if spec.host_network == Some(true) || matches!(status.phase.as_deref(), Some("Succeeded" | "Failed")) {
         return None;
@@ -142,11 +146,12 @@ fn running(pod: v1::Pod) -> Option<(String, IpAddr)> {
     Some((spec.node_name?, address))
 }
 
+/// Lists all objects of a kind, page by page. `action` completes the sentence "cannot …" in the error.
 async fn for_each<K>(client: &Client, action: &str, mut found: impl FnMut(K)) -> Result<(), Failure>
 where
     K: Resource<DynamicType = ()> + Clone + DeserializeOwned + Debug,
 {
-    let (objects, mut page) = (Api::<K>::all(client.clone()), ListParams::default().limit(PAGE));
+    let (objects, mut page) = (Api::<K>::all(client.clone()), ListParams::default().limit(PAGE_SIZE));
     loop {
         let list = api::request(action, objects.list(&page)).await.map_err(|error| failed(&error))?;
         list.items.into_iter().for_each(&mut found);

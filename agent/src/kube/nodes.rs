@@ -133,8 +133,8 @@ pub(super) fn registration_patch(
     let overlay = overlay.or(node.overlay);
     let is_correct =
         node.peer == Some(name) && node.universe.as_deref() == universe && node.overlay == overlay;
-    let annotations = || json!({ PEER: name.to_string(), UNIVERSE: universe, OVERLAY: overlay });
-    (!is_correct).then(|| json!({ "metadata": { "annotations": annotations() } }))
+    let annotations = json!({ PEER: name.to_string(), UNIVERSE: universe, OVERLAY: overlay });
+    (!is_correct).then(|| json!({ "metadata": { "annotations": annotations } }))
 }
 
 #[cfg(test)]

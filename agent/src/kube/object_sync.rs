@@ -28,8 +28,10 @@ const WRITE_JITTER: Duration = Duration::from_secs(3);
 
 /// How an agent reacts to the contents of an object.
 enum Reaction {
-    /// Leave the object unchanged, and show this warning if there is one.
-    Keep(Option<String>),
+    /// Leave the object unchanged, and end an earlier warning.
+    Accept,
+    /// Leave the object unchanged, and show this warning.
+    Warn(String),
     /// Write this content into the object.
     Fill(Value),
 }
@@ -39,18 +41,18 @@ impl Cluster {
     pub(super) async fn sync_secret(&self, context: &AgentContext) {
         let Some(copy) = &self.secret_copy else { return };
         let react = |found: &Secret| match secret::read(found) {
-            Err(error) => Reaction::Keep(Some(error)),
-            Ok(Some(text)) => Reaction::Keep(
-                secret::write(copy, &text)
-                    .err()
-                    .map(|error| format!("cannot write the cluster secret to {}: {error}", copy.display())),
-            ),
+            Err(error) => Reaction::Warn(error),
+            Ok(Some(text)) => match secret::write(copy, &text) {
+                Ok(()) => Reaction::Accept,
+                Err(error) => {
+                    Reaction::Warn(format!("cannot write the cluster secret to {}: {error}", copy.display()))
+                }
+            },
             Ok(None) => match secret::read_copy(copy) {
                 Ok(text) => Reaction::Fill(secret::content(&text)),
-                Err(error) => Reaction::Keep(Some(format!(
-                    "cannot read the cluster secret from {}: {error}",
-                    copy.display()
-                ))),
+                Err(error) => {
+                    Reaction::Warn(format!("cannot read the cluster secret from {}: {error}", copy.display()))
+                }
             },
         };
         sync(self.objects(), secret::NAME, Topic::ClusterSecret, context, react).await;
@@ -61,14 +63,14 @@ impl Cluster {
         let Some(founding) = context.founding.clone() else { return };
         let own = Decision::new(self.range, founding);
         let react = |found: &ConfigMap| match Decision::read(found, self.range) {
-            Err(error) => Reaction::Keep(Some(error.to_string())),
-            Ok(Some(other)) if other != own => Reaction::Keep(Some(format!(
+            Err(error) => Reaction::Warn(error.to_string()),
+            Ok(Some(other)) if other != own => Reaction::Warn(format!(
                 "the ConfigMap {} names another first split than the one that this agent's addresses come from: if it is \
                  wrong, delete it and apply weave-daemonset.yaml again; if this Node is wrong and its pods may be lost, \
                  stop the agent and run `weave reset`",
                 universe::NAME
-            ))),
-            Ok(Some(_)) if found.immutable == Some(true) => Reaction::Keep(None),
+            )),
+            Ok(Some(_)) if found.immutable == Some(true) => Reaction::Accept,
             // The object is empty, or has the right decision but is not immutable yet.
             Ok(_) => Reaction::Fill(own.content()),
         };
@@ -93,22 +95,22 @@ async fn sync<K>(
     loop {
         let reaction = cache.borrow_and_update().current().map(|objects| match objects.get(name) {
             Some(found) => react(found),
-            None => Reaction::Keep(Some(missing(name))),
+            None => Reaction::Warn(missing(name)),
         });
         match reaction {
             // The API server does not answer, so the last warning stays.
             None => {}
-            Some(Reaction::Keep(note)) => context.notes.set(topic, note),
+            Some(Reaction::Accept) => context.notes.set(topic, None),
+            Some(Reaction::Warn(warning)) => context.notes.set(topic, Some(warning)),
             Some(Reaction::Fill(_)) => {
                 sleep(random_delay(WRITE_JITTER)).await;
-                match fill_again(&api, name, &react).await {
-                    // After a conflict or a deletion, the watch reports the new state.
-                    Err(error) if !matches!(error.kind, ApiErrorKind::Conflict | ApiErrorKind::NotFound) => {
-                        tracing::debug!(%error, "cannot fill an object of the cluster");
-                        sleep(error.retry_delay(&mut backoff)).await;
-                        continue;
-                    }
-                    Ok(()) | Err(_) => {}
+                // A conflict or a deletion needs no retry, because the watch then reports the new state.
+                if let Err(error) = fill_again(&api, name, &react).await
+                    && !matches!(error.kind, ApiErrorKind::Conflict | ApiErrorKind::NotFound)
+                {
+                    tracing::debug!(%error, "cannot fill an object of the cluster");
+                    sleep(error.retry_delay(&mut backoff)).await;
+                    continue;
                 }
             }
         }

@@ -28,20 +28,18 @@ impl Cluster {
     pub(super) async fn reclaim_gone_peers(&self, context: &AgentContext) {
         let (mut cache, mut status) = (self.nodes.clone(), context.status.clone());
         let mut reclaimer = Reclaimer::new(self.name, context.former_peer, self.reclaim_after);
-        // When the agent last did not wait for other Nodes.
-        let mut last_unblocked = Instant::now();
+        // The agent has waited for other Nodes since then, if it waits now.
+        let mut waiting_since = Instant::now();
         loop {
             let last_owners = owners(&status.borrow_and_update());
             let Ok(mut ring) = context.event_loop.ring_snapshot().await else { return };
             ring.can_allocate &= context.membership.borrow().is_confirmed();
-            let (universe, port) = {
-                let status = status.borrow();
-                (status.ipam.as_ref().and_then(|ipam| ipam.universe), status.router.port)
-            };
+            let universe = status.borrow().ipam.as_ref().and_then(|ipam| ipam.universe);
+            let port = status.borrow().router.port;
             let registered = cache.borrow_and_update().current().map(|all| nodes::in_mesh(all, universe));
             let step = reclaimer.update(&ring, registered.as_ref(), Instant::now());
             if let ReclaimStep::WaitForNodes(awaited) = &step {
-                if last_unblocked.elapsed() >= WARNING_DELAY {
+                if waiting_since.elapsed() >= WARNING_DELAY {
                     context.notes.set(Topic::UnreachableNodes, Some(unreachable_warning(awaited, port)));
                 }
                 sleep(RECLAIM_INTERVAL).await;
@@ -60,7 +58,7 @@ impl Cluster {
                     }
                 }
             }
-            last_unblocked = Instant::now();
+            waiting_since = Instant::now();
         }
     }
 
@@ -71,9 +69,7 @@ impl Cluster {
                 tracing::info!(target: "weave_ipam", %peer, %heir, own_addresses = addresses, "removed a peer");
             }
             Ok(_) => {}
-            Err(error) => {
-                tracing::warn!(target: "weave_ipam", %error, %peer, "cannot remove a peer yet");
-            }
+            Err(error) => tracing::warn!(target: "weave_ipam", %error, %peer, "cannot remove a peer yet"),
         }
     }
 

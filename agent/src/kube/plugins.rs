@@ -79,16 +79,21 @@ impl ObjectSink<Pod> for PluginSink<'_> {
 
 /// Returns the plugins without which a setting of the pod has no effect.
 fn needed_plugins(pod: &Pod) -> Vec<StandardPlugin> {
+    let Some(spec) = &pod.spec else { return Vec::new() };
     let phase = pod.status.as_ref().and_then(|status| status.phase.as_deref());
     let is_finished = matches!(phase, Some("Succeeded" | "Failed"));
-    // The API server gives each port of a pod in the host's network a hostPort.
-    let spec = pod.spec.as_ref().filter(|spec| spec.host_network != Some(true) && !is_finished);
-    let Some(spec) = spec else { return Vec::new() };
+    // A pod in the host's network needs no plugin, although the API server gives each of its ports a hostPort.
+    if is_finished || spec.host_network == Some(true) {
+        return Vec::new();
+    }
+    let mut needed = Vec::new();
     let mut ports = spec.containers.iter().flat_map(|container| container.ports.iter().flatten());
-    let has_host_port = ports.any(|port| port.host_port > Some(0));
-    let has_limit = BANDWIDTH_ANNOTATIONS.iter().any(|key| pod.annotations().contains_key(*key));
-    let mut needed = Vec::from_iter(has_host_port.then_some(StandardPlugin::Portmap));
-    needed.extend(has_limit.then_some(StandardPlugin::Bandwidth));
+    if ports.any(|port| port.host_port.unwrap_or(0) > 0) {
+        needed.push(StandardPlugin::Portmap);
+    }
+    if BANDWIDTH_ANNOTATIONS.iter().any(|key| pod.annotations().contains_key(*key)) {
+        needed.push(StandardPlugin::Bandwidth);
+    }
     needed
 }
 

@@ -24,13 +24,9 @@ pub(super) fn find_problems(status: &Status, notes: &BTreeMap<Topic, String>) ->
         };
         found.insert(problem, ipam.state.clone());
     }
-    let mismatches: Vec<_> = status
-        .router
-        .connections
-        .iter()
-        .filter(|connection| connection.other_secret)
-        .map(|connection| format!("{}: {}", connection.address.ip(), connection.info))
-        .collect();
+    let with_other_secret = status.router.connections.iter().filter(|connection| connection.other_secret);
+    let mismatches: Vec<_> =
+        with_other_secret.map(|it| format!("{}: {}", it.address.ip(), it.info)).collect();
     if !mismatches.is_empty() {
         found.insert(Reason::SecretMismatch, mismatches.join("; "));
     }
@@ -44,10 +40,7 @@ pub(super) fn find_problems(status: &Status, notes: &BTreeMap<Topic, String>) ->
             Severity::Blocking(Reason::NodeNotReady) | Severity::Cluster => continue,
             Severity::Blocking(reason) | Severity::Warning(reason) => reason,
         };
-        found
-            .entry(problem)
-            .and_modify(|text| *text = format!("{text}; {note}"))
-            .or_insert_with(|| note.clone());
+        found.entry(problem).and_modify(|text| *text += &format!("; {note}")).or_insert_with(|| note.clone());
     }
     if !status.node.warnings.is_empty() {
         found.insert(Reason::NodeWarning, status.node.warnings.join("; "));

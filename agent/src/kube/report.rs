@@ -38,15 +38,17 @@ impl Cluster {
                 (ready_condition(&status, &problems), problems)
             };
             let (condition, problems) = current();
-            // Another program may have changed the condition, or created the Node again.
-            let shown = Some((condition.is_true, condition.reason.to_owned()));
-            let mut is_outdated = || {
-                self.own_node(&nodes.borrow_and_update()).is_some_and(|node| node.weave_ready != shown)
-                    || last_reported.as_ref() != Some(&condition)
+            let mut needs_report = || {
+                // Another program may have changed the condition, or created the Node again.
+                let expected = Some((condition.is_true, condition.reason.to_owned()));
+                let node_differs =
+                    self.own_node(&nodes.borrow_and_update()).is_some_and(|it| it.weave_ready != expected);
+                node_differs || last_reported.as_ref() != Some(&condition)
             };
-            if is_outdated() {
+            if needs_report() {
+                // Report only a state that is still the same after the delay.
                 sleep(PROBLEM_DEBOUNCE).await;
-                if !is_outdated() || current() != (condition.clone(), problems.clone()) {
+                if !needs_report() || current() != (condition.clone(), problems.clone()) {
                     continue;
                 }
                 if let Err(error) = self.report_change(&condition, &last_problems, &problems).await {

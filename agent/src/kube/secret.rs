@@ -6,7 +6,7 @@
 //!
 //! After `kubectl delete` and `apply` of the manifest, the Secret is empty again. Then agents fill it from their
 //! copies. An agent without a copy waits up to [`HOLDER_WAIT`] for them. After that it writes a random secret, which all
-//! agents then use.
+//! agents then use. A *holder* is another agent that probably has a copy, because its Node shows that it is in a mesh.
 
 use std::io;
 use std::path::Path;

@@ -32,13 +32,13 @@ pub(crate) async fn find_service(
     let spec = service.and_then(|service| service.spec);
     let spec = spec.ok_or_else(|| not_found("it does not exist; `kubectl get services -A` lists all"))?;
     let texts = spec.cluster_ips.iter().flatten().chain(&spec.cluster_ip);
-    let mut addresses = texts.filter_map(|text| text.parse::<IpAddr>().ok());
-    let address = addresses
-        .clone()
-        .min()
-        .ok_or_else(|| not_found("it has no address of its own; name one of its pods"))?;
+    let addresses: Vec<IpAddr> = texts.filter_map(|text| text.parse().ok()).collect();
+    // IPv4 addresses sort before IPv6 addresses.
+    let preferred = addresses.iter().min();
+    let address =
+        *preferred.ok_or_else(|| not_found("it has no address of its own; name one of its pods"))?;
     let ports = spec.ports.iter().flatten().filter_map(port).collect();
-    Ok(ServiceAddress { address, ipv6: addresses.find(IpAddr::is_ipv6), ports })
+    Ok(ServiceAddress { address, ipv6: addresses.into_iter().find(IpAddr::is_ipv6), ports })
 }
 
 /// Returns a port. `None` for SCTP.

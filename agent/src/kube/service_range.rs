@@ -64,12 +64,10 @@ fn overlap(range: Cidr, api_server: Option<&Service>, cidrs: &[ServiceCIDR]) -> 
     let variable = if range.first().is_ipv4() { "IPALLOC_RANGE" } else { "WEAVE_IPV6_PREFIX" };
     let remedy = format!("choose another {variable}, outside of the API server's --service-cluster-ip-range");
     let texts = cidrs.iter().filter_map(|found| found.spec.as_ref()?.cidrs.as_ref()).flatten();
-    for services in texts.filter_map(|text| text.parse::<Cidr>().ok()) {
-        if services.overlaps(range) {
-            return Some(format!(
-                "the range {range} overlaps with the addresses of Services, {services}: {remedy}"
-            ));
-        }
+    if let Some(services) = texts.filter_map(|text| text.parse::<Cidr>().ok()).find(|it| it.overlaps(range)) {
+        return Some(format!(
+            "the range {range} overlaps with the addresses of Services, {services}: {remedy}"
+        ));
     }
     let spec = api_server?.spec.as_ref()?;
     let addresses = spec.cluster_ips.iter().flatten().chain(&spec.cluster_ip);

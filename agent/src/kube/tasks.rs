@@ -110,12 +110,12 @@ impl Cluster {
                 context.conflist.install(&conflist::path(context.conflist.paths.names, dir))
             };
             let problem = written.err().map(|error| {
-            format!(
-                "cannot write the network configuration into {}: {error}; check the folder's owner, its mount and \
+                format!(
+                    "cannot write the network configuration into {}: {error}; check the folder's owner, its mount and \
                      the free space",
-                dir.display()
-            )
-        });
+                    dir.display()
+                )
+            });
             context.notes.set(Topic::UnwrittenConflist, problem);
         }
     }

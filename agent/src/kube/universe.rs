@@ -25,6 +25,7 @@ use super::nodes::{self, Nodes};
 
 /// The ConfigMap of Weave Net has another name, `weave-net`, and is not changed.
 pub(super) const NAME: &str = "weave-net-universe";
+/// The key of the decision in the ConfigMap.
 const DECISION: &str = "universe";
 
 /// How long an agent that finds the object empty waits for the agents of other Nodes to register. A DaemonSet's pods
@@ -47,7 +48,7 @@ pub(super) struct Decision {
 pub(super) enum FoundingStep {
     /// Waits for this reason.
     Wait(String),
-    /// Writes a decision with these founders.
+    /// Founds the universe: writes a decision with these founders.
     Found(BTreeSet<PeerName>),
 }
 

@@ -49,7 +49,7 @@ const MAX_LIST_SPREAD: Duration = Duration::from_secs(3600);
 /// is followed by 410 and the next list. So the spread doubles until a watch works.
 #[derive(Debug, Default)]
 struct ListSpread {
-    /// The time from the first request of the last list to its latest response. Zero once its watch works.
+    /// How long the last list has taken so far. Zero once its watch works.
     last_list: Duration,
     spread: Duration,
 }
@@ -130,14 +130,13 @@ pub(super) async fn run_delayed_watcher<K, S, F>(
     // The stream is large. Without optimization, the copies of all watchers in one task would overflow its stack.
     let mut events = Box::pin(watcher(api.clone(), config.clone()));
     let mut updates = Updates::new(sink);
-    let (mut backoff, mut spread) = (ApiBackoff::default(), ListSpread::default());
+    let mut retries = Retries::default();
     let (mut list_due, mut list_began) = (Instant::now(), Instant::now());
-    // Whether the last error was 410 Gone.
-    let mut was_gone = false;
+    let slow_list = ApiError::slow_list(&action, LIST_TIMEOUT);
     loop {
         let event = tokio::select! {
-            () = sleep_until(list_due), if updates.listed.is_some() && !updates.has_error => {
-                updates.set_error(Some(&ApiError::slow_list(&action, LIST_TIMEOUT)));
+            () = sleep_until(list_due), if updates.is_listing() && !updates.has_error => {
+                updates.set_error(Some(&slow_list));
                 continue;
             }
             event = events.next() => event,
@@ -146,48 +145,66 @@ pub(super) async fn run_delayed_watcher<K, S, F>(
                 continue;
             }
         };
-        if updates.listed.is_some() {
-            spread.last_list = list_began.elapsed();
+        if updates.is_listing() {
+            retries.spread.last_list = list_began.elapsed();
         }
-        match event {
+        let event = match event {
             None => return,
-            Some(Ok(event)) => {
-                match event {
-                    // kube's watcher requests the first page only when it is polled again. So waiting here delays the list.
-                    Event::Init => {
-                        list_due = Instant::now() + LIST_TIMEOUT;
-                        let mut delay = pin!(list_delay(random_delay(spread.spread)));
-                        if timeout_at(list_due, &mut delay).await.is_err() {
-                            updates.set_error(Some(&ApiError::slow_list(&action, LIST_TIMEOUT)));
-                            delay.await;
-                        }
-                        list_began = Instant::now();
-                    }
-                    Event::InitApply(_) | Event::InitDone => {}
-                    // Only an event shows that the watch works. A list succeeds also if the watch is forbidden.
-                    Event::Apply(_) | Event::Delete(_) => (backoff, spread) = Default::default(),
-                }
-                updates.apply(event).await;
-            }
+            Some(Ok(event)) => event,
             Some(Err(error)) => {
                 let error = ApiError::from_watcher(&action, error);
                 updates.set_error(Some(&error));
-                // After an outage, 410 shows that the API server responds again. If it is repeated, the delay grows.
-                let is_gone = error.kind == ApiErrorKind::Gone;
-                if is_gone && !was_gone {
-                    backoff.reset();
-                }
-                was_gone = is_gone;
-                let mut delay = error.retry_delay(&mut backoff);
-                if is_gone {
+                if error.kind == ApiErrorKind::Gone {
                     // Restart kube's watcher. It lists again after 410 in an event, but not after 410 as the HTTP status.
                     events.set(watcher(api.clone(), config.clone()));
-                    delay += random_delay(RELIST_JITTER);
-                    spread.on_gone();
                 }
-                sleep(delay).await;
+                sleep(retries.on_error(&error)).await;
+                continue;
             }
+        };
+        match event {
+            // kube's watcher requests the first page only when it is polled again. So waiting here delays the list.
+            Event::Init => {
+                list_due = Instant::now() + LIST_TIMEOUT;
+                let mut delay = pin!(list_delay(random_delay(retries.spread.spread)));
+                if timeout_at(list_due, &mut delay).await.is_err() {
+                    updates.set_error(Some(&slow_list));
+                    delay.await;
+                }
+                list_began = Instant::now();
+            }
+            Event::InitApply(_) | Event::InitDone => {}
+            // Only a change shows that the watch works. A list succeeds also if the watch is forbidden.
+            Event::Apply(_) | Event::Delete(_) => (retries.backoff, retries.spread) = Default::default(),
         }
+        updates.apply(event).await;
+    }
+}
+
+/// Decides how long a watcher waits after an error.
+#[derive(Default)]
+struct Retries {
+    backoff: ApiBackoff,
+    spread: ListSpread,
+    /// Whether the last error was 410 Gone.
+    was_gone: bool,
+}
+
+impl Retries {
+    /// Notes an error, and returns the delay before the next request.
+    fn on_error(&mut self, error: &ApiError) -> Duration {
+        let is_gone = error.kind == ApiErrorKind::Gone;
+        // After an outage, 410 shows that the API server responds again. If it is repeated, the delay grows.
+        if is_gone && !self.was_gone {
+            self.backoff.reset();
+        }
+        self.was_gone = is_gone;
+        let mut delay = error.retry_delay(&mut self.backoff);
+        if is_gone {
+            self.spread.on_gone();
+            delay += random_delay(RELIST_JITTER);
+        }
+        delay
     }
 }
 
@@ -230,9 +247,13 @@ impl<K, S: ObjectSink<K>> Updates<K, S> {
         Self { sink, listed: None, has_error: false }
     }
 
+    const fn is_listing(&self) -> bool {
+        self.listed.is_some()
+    }
+
     /// Returns true if the last request failed and kube's watcher now tries to resume the watch.
     const fn is_resuming(&self) -> bool {
-        self.has_error && self.listed.is_none()
+        self.has_error && !self.is_listing()
     }
 
     fn set_error(&mut self, error: Option<&ApiError>) {

@@ -9,7 +9,7 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::timeout;
 use weave_base::notes::{Notes, Topic};
-use weave_cni_server::AddressError;
+use weave_cni_server::{AddressError, BridgeInfo};
 use weave_ipam::{Allocation, Answer, PortPlan, Request, RequestError};
 use weave_node::net::{self, NodeNetwork};
 use weave_node::policy::PolicyHandle;
@@ -40,8 +40,7 @@ pub(super) struct NodeAdapter {
     pub(super) names: &'static Names,
     pub(super) node: NodeNetwork,
     pub(super) policies: PolicyHandle,
-    /// The range of all pods' addresses.
-    pub(super) universe: Cidr,
+    pub(super) range: Cidr,
     pub(super) is_ipv6_only: bool,
     pub(super) has_multicast: bool,
     pub(super) notes: Notes,
@@ -86,11 +85,8 @@ impl weave_cni_server::AddressAllocator for AllocatorAdapter {
             None => Request::Allocate { key, port },
         };
         let answer = self.request(request).await?;
-        if let Answer::Allocated { allocation, .. } = answer {
-            Ok(allocation)
-        } else {
-            Err(unexpected(&answer))
-        }
+        let Answer::Allocated { allocation, .. } = answer else { return Err(unexpected(&answer)) };
+        Ok(allocation)
     }
 
     async fn free(&self, key: AttachmentKey, generation: Option<u64>) -> Result<(), AddressError> {
@@ -113,22 +109,22 @@ impl weave_cni_server::AddressAllocator for AllocatorAdapter {
 }
 
 impl weave_cni_server::PortManager for NodeAdapter {
-    fn bridge(&self) -> Result<weave_cni_server::BridgeInfo, String> {
+    fn bridge(&self) -> Result<BridgeInfo, String> {
         let bridge = self.node.bridge().ok_or("the bridge is not up yet")?;
-        Ok(weave_cni_server::BridgeInfo {
+        Ok(BridgeInfo {
             name: self.names.bridge.to_owned(),
             index: bridge.bridge_index,
             mac: bridge.bridge_mac.0,
             address: bridge.address,
             mtu: bridge.mtu,
-            range: self.universe,
+            range: self.range,
             ipv6: bridge.ipv6,
             is_ipv6_only: self.is_ipv6_only,
             has_multicast: self.has_multicast,
         })
     }
 
-    async fn wait_for_bridge(&self) -> Result<weave_cni_server::BridgeInfo, String> {
+    async fn wait_for_bridge(&self) -> Result<BridgeInfo, String> {
         let mut bridge = self.node.watch_bridge();
         let has_address =
             |bridge: &Option<net::BridgeState>| bridge.as_ref().is_some_and(|it| it.address.is_some());
@@ -137,7 +133,7 @@ impl weave_cni_server::PortManager for NodeAdapter {
         self.bridge_for_new_pods()
     }
 
-    fn bridge_for_new_pods(&self) -> Result<weave_cni_server::BridgeInfo, String> {
+    fn bridge_for_new_pods(&self) -> Result<BridgeInfo, String> {
         let mut bridge = self.bridge()?;
         // New pods get no IPv6 address while the status warns that their range contains Services.
         if self.notes.has(Topic::Ipv6Services) {

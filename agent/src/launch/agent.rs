@@ -37,7 +37,6 @@ impl Signals {
     }
 }
 
-/// A running agent.
 pub(super) struct Agent {
     pub(super) tasks: TaskGroup<TaskExit>,
     /// The names of the tasks that have something to do when the agent ends. [`Self::end`] waits for them.
@@ -50,7 +49,6 @@ pub(super) struct Agent {
     pub(super) shutdown: watch::Sender<bool>,
 }
 
-/// A task that ended.
 pub(super) struct TaskExit {
     pub(super) task: &'static str,
     pub(super) result: Result<()>,
@@ -66,9 +64,7 @@ impl Agent {
     pub(super) async fn run(&mut self, signals: &mut Signals) -> Result<()> {
         tokio::select! {
             () = signals.any() => {}
-            _ = self.stop.recv() => {
-                tracing::info!("stopping for `weave stop` or `weave reset`");
-            }
+            _ = self.stop.recv() => tracing::info!("stopping for `weave stop` or `weave reset`"),
             Some(()) = self.rejoin.recv() => bail!(RemovedForGood),
             ended = self.tasks.next() => {
                 let Some(TaskExit { task, result }) = ended else { bail!("a task failed: see the log above") };

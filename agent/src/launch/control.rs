@@ -24,7 +24,7 @@ use super::hidden::HiddenSetting;
 use super::invitation::Inviter;
 use crate::api::control::Control;
 use crate::config::KubernetesSettings;
-use crate::event_loop::{EventLoopError, EventLoopHandle};
+use crate::event_loop::{EventLoopError, EventLoopHandle, internal};
 use crate::kube;
 use crate::status::StatusReceiver;
 
@@ -48,7 +48,7 @@ impl ControlAdapter {
     async fn remove(&self, request: Request) -> Result<(PeerName, u64), Failure> {
         match self.event_loop.request(request).await {
             Ok(Answer::Removed { heir, addresses }) => Ok((heir, addresses)),
-            Ok(other) => Err(Failure::new(FailureCode::Internal, unexpected(&other).to_string())),
+            Ok(other) => Err(internal(unexpected(&other))),
             Err(error) => Err(Failure::new(code(&error), error.to_string())),
         }
     }
@@ -77,17 +77,14 @@ impl Control for ControlAdapter {
     }
 
     async fn set_hidden(&self, is_hidden: bool) -> Result<(), Failure> {
-        let failed = |message: String| Failure::new(FailureCode::Internal, message);
-        self.hidden.set(is_hidden).map_err(|error| failed(format!("{error:#}")))?;
+        self.hidden.set(is_hidden).map_err(|error| internal(format!("{error:#}")))?;
         let mut status = self.status.clone();
         let reported = status.wait_for(|status| status.node.hidden == is_hidden).await;
-        let status = reported.map_err(|_| failed(EventLoopError::Stopping.to_string()))?;
-        match status.node.problems.first() {
-            Some(problem) if is_hidden => {
-                Err(failed(format!("the setting is saved, but may have no effect yet: {problem}")))
-            }
-            Some(_) | None => Ok(()),
+        let status = reported.map_err(|_| internal(EventLoopError::Stopping))?;
+        if is_hidden && let Some(problem) = status.node.problems.first() {
+            return Err(internal(format!("the setting is saved, but may have no effect yet: {problem}")));
         }
+        Ok(())
     }
 
     async fn set_extra_address(&self, address: IpAddr, is_wanted: bool) -> Result<(), Failure> {
@@ -110,9 +107,7 @@ impl Control for ControlAdapter {
         let mut status = self.status.clone();
         let applied =
             status.wait_for(|status| status.node.extra_addresses.contains(&address) == is_wanted).await;
-        applied
-            .map(drop)
-            .map_err(|_| Failure::new(FailureCode::Internal, EventLoopError::Stopping.to_string()))
+        applied.map(drop).map_err(|_| internal(EventLoopError::Stopping))
     }
 
     async fn policies(&self) -> Result<ClusterState, Failure> {
@@ -145,9 +140,7 @@ impl Control for ControlAdapter {
         timeout: Duration,
     ) -> Result<serde_json::Value, Failure> {
         let answer = self.event_loop.ask(peer, query, timeout).await?;
-        let malformed =
-            |error| Failure::new(FailureCode::Internal, format!("its agent sent no JSON: {error}"));
-        serde_json::from_str(&answer).map_err(malformed)
+        serde_json::from_str(&answer).map_err(|error| internal(format!("its agent sent no JSON: {error}")))
     }
 
     async fn shutdown(&self) -> Result<(), Failure> {

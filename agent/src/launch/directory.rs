@@ -53,9 +53,9 @@ impl DirectoryAdapter {
         let mut name_changes = self.dns.as_ref().map(|dns| dns.names.subscribe());
         loop {
             let names = self.dns.as_ref().map(|dns| dns.names.entries()).unwrap_or_default();
+            // The outer `None` means that multicast is off, and the inner one that the kernel's groups are not read yet. Wait for
+            // them, because entries without the groups would interrupt their traffic.
             let members = self.members.as_mut().map(|members| members.borrow_and_update().clone());
-            // If multicast is on, wait until the kernel's groups are read. Entries without the groups would interrupt their
-            // traffic.
             let awaits_groups = matches!(members, Some(None));
             let groups = members.flatten().map(|members| members.into_keys().collect());
             if !awaits_groups && inputs.send(Input::Entries(Entries { names, groups })).await.is_err() {
@@ -76,12 +76,11 @@ impl DirectoryAdapter {
     ) -> Result<DnsStatus, Failure> {
         let mut status = DnsStatus::default();
         let Some(DnsParts { domain, names, server }) = &self.dns else {
-            let is_change = matches!(request, DnsRequest::Add(_) | DnsRequest::Remove(_));
-            let refusal = Failure::new(
-                FailureCode::Refused,
-                "this agent has no DNS: it runs in Kubernetes, or with --no-dns",
-            );
-            return if is_change { Err(refusal) } else { Ok(status) };
+            if matches!(request, DnsRequest::Add(_) | DnsRequest::Remove(_)) {
+                let message = "this agent has no DNS: it runs in Kubernetes, or with --no-dns";
+                return Err(Failure::new(FailureCode::Refused, message));
+            }
+            return Ok(status);
         };
         (status.domain, status.address) = (Some(domain.to_string()), server.address());
         match request {
@@ -96,16 +95,17 @@ impl DirectoryAdapter {
     /// Returns the groups with their members.
     pub(super) async fn groups(&self, addresses: &AllocatorAdapter) -> Result<Vec<GroupStatus>, Failure> {
         let Some(members) = &self.members else {
-            return Err(Failure::new(
-                FailureCode::Refused,
-                "multicast is off on this node: start the agents with --multicast",
-            ));
+            let message = "multicast is off on this node: start the agents with --multicast";
+            return Err(Failure::new(FailureCode::Refused, message));
         };
         let status = complete_status(&addresses.status).await;
+        // A member is shown by the name of its pod, or else by its address, or else by its port.
         let pod = |port: &String| {
             let mut allocations = status.ipam.iter().flat_map(|ipam| &ipam.allocations);
-            let found = allocations.find(|it| it.host_interface.as_ref() == Some(port));
-            found.map_or_else(|| port.clone(), |it| it.pod.clone().unwrap_or_else(|| it.address.to_string()))
+            match allocations.find(|it| it.host_interface.as_ref() == Some(port)) {
+                Some(allocation) => allocation.pod.clone().unwrap_or_else(|| allocation.address.to_string()),
+                None => port.clone(),
+            }
         };
         let nicknames: BTreeMap<_, _> =
             status.router.peers.iter().map(|peer| (peer.name, &peer.nickname)).collect();
@@ -147,12 +147,13 @@ pub(super) async fn ping_lost_nodes(
 ) {
     let is_lost =
         |peer: &ListedPeer| peer.unreachable_since.is_some() && !peer.listing.entries.names.is_empty();
-    let addresses = |peer| {
+    // Returns no pinger for a node that no ping can reach.
+    let pinger = |peer| {
         let snapshot = snapshots.borrow();
         let NodeSnapshot { address, table, .. } = snapshot.as_ref()?;
-        let route = table.route(peer)?;
         // An encrypted path needs the agent.
-        if route.path.is_encrypted() { None } else { Some(((*address)?, route.overlay)) }
+        let route = table.route(peer).filter(|route| !route.path.is_encrypted())?;
+        Pinger::open((*address)?, route.overlay).ok()
     };
     loop {
         let lost: Vec<_> =
@@ -165,7 +166,7 @@ pub(super) async fn ping_lost_nodes(
             if pings.len() >= MAX_PINGS {
                 pings.next().await;
             }
-            let Some(Ok(pinger)) = addresses(peer).map(|(from, to)| Pinger::open(from, to)) else { continue };
+            let Some(pinger) = pinger(peer) else { continue };
             let server = Arc::clone(&server);
             pings.spawn(async move {
                 if pinger.ping(&TestPacket::random(), 0, SMALL).await {
@@ -231,7 +232,10 @@ pub(super) async fn follow<T: PartialEq>(
     snapshots.mark_changed();
     while snapshots.changed().await.is_ok() {
         if let Some(new) = snapshots.borrow_and_update().as_ref().map(derive) {
-            sender.send_if_modified(|old| std::mem::replace(old, new) != *old);
+            sender.send_if_modified(|value| {
+                let old = std::mem::replace(value, new);
+                old != *value
+            });
         }
     }
 }

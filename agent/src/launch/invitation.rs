@@ -75,10 +75,8 @@ impl Inviter {
         if addresses.is_empty() {
             addresses = own::addresses(self.names)?;
         }
-        Ok(addresses
-            .into_iter()
-            .filter_map(|ip| SocketAddr::new(ip, self.port).to_string().parse().ok())
-            .collect())
+        let to_target = |ip| SocketAddr::new(ip, self.port).to_string().parse().ok();
+        Ok(addresses.into_iter().filter_map(to_target).collect())
     }
 
     /// Prints the command to standard output once the mesh exists. The command holds a secret, so it must not get into

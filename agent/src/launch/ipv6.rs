@@ -19,19 +19,22 @@ pub(super) struct Ipv6Gate {
     /// The range that has passed the check for overlapping routes. It is not checked again, so pods keep it if such a route
     /// appears.
     free_range: Option<Ipv6Range>,
-    /// What the network policies have last accepted: a range, or that there is none. `None` before the first time.
-    policy_range: Option<PolicyRange>,
-    /// The MTU of the last check of the kernel's settings, and the obstacle that it found. `None` until a range is wanted.
-    kernel_check: Option<(u32, Option<String>)>,
+    /// Whether the network policies have accepted `policy_range` since the agent started.
+    are_policies_informed: bool,
+    policy_range: Option<Ipv6Range>,
+    /// The last check of the kernel's settings. `None` until a range is wanted.
+    kernel_check: Option<KernelCheck>,
     /// A range is wanted, but pods do not get it.
     is_refused: bool,
     /// The last run had another range, and the node's network has not been applied completely since.
     has_earlier_range: bool,
 }
 
-/// The argument of [`PolicyHandle::set_ipv6`].
-#[derive(Clone, Copy, PartialEq, Eq)]
-struct PolicyRange(Option<Ipv6Range>);
+struct KernelCheck {
+    mtu: u32,
+    /// Why the kernel does not allow IPv6 with that MTU.
+    obstacle: Option<String>,
+}
 
 impl Ipv6Gate {
     pub(super) const fn new(sysctl_root: PathBuf, notes: Notes) -> Self {
@@ -39,6 +42,7 @@ impl Ipv6Gate {
             sysctl_root,
             notes,
             free_range: None,
+            are_policies_informed: false,
             policy_range: None,
             kernel_check: None,
             is_refused: false,
@@ -53,17 +57,11 @@ impl Ipv6Gate {
         wanted: Option<Ipv6Range>,
         policies: &PolicyHandle,
     ) {
-        let mut refusal = wanted.and_then(|range| self.obstacle(spec.options.names, range, spec.mtu));
-        if self.policy_range != Some(PolicyRange(wanted)) {
-            match policies.set_ipv6(wanted).await {
-                Ok(has_earlier_range) => {
-                    self.has_earlier_range = has_earlier_range;
-                    self.policy_range = Some(PolicyRange(wanted));
-                }
-                Err(error) => {
-                    refusal = wanted.map(|_| format!("network policies cannot cover them: {error}"))
-                }
-            }
+        let mut refusal = wanted.and_then(|range| self.check(spec.options.names, range, spec.mtu));
+        if let Err(error) = self.inform_policies(wanted, policies).await
+            && wanted.is_some()
+        {
+            refusal = Some(format!("network policies cannot cover them: {error}"));
         }
         self.is_refused = refusal.is_some();
         spec.options.ipv6 = if self.is_refused { None } else { wanted };
@@ -71,11 +69,22 @@ impl Ipv6Gate {
         // unencrypted. The range must have passed the check for overlaps, or that route would block another network.
         let blocks_range = self.is_refused && self.free_range == wanted && self.accepts_routes();
         spec.options.unreachable_ipv6 = if blocks_range { wanted } else { None };
-        self.notes.set(
-            Topic::NoIpv6,
-            refusal.map(|reason| format!("pods of this node have no IPv6, because {reason}")),
-        );
+        let warning = refusal.map(|reason| format!("pods of this node have no IPv6, because {reason}"));
+        self.notes.set(Topic::NoIpv6, warning);
         self.notes.show(Topic::Ipv6Mtu, narrow_paths(spec));
+    }
+
+    /// Passes the range, or that there is none, to the network policies, unless they have it already.
+    async fn inform_policies(
+        &mut self,
+        range: Option<Ipv6Range>,
+        policies: &PolicyHandle,
+    ) -> std::io::Result<()> {
+        if !self.are_policies_informed || self.policy_range != range {
+            self.has_earlier_range = policies.set_ipv6(range).await?;
+            (self.are_policies_informed, self.policy_range) = (true, range);
+        }
+        Ok(())
     }
 
     /// Warns while the kernel refuses to give up an earlier prefix. `health` must be that of the newest spec.
@@ -92,25 +101,22 @@ impl Ipv6Gate {
 
     /// Returns whether [`Self::admit`] may decide differently now.
     pub(super) fn is_outdated(&self) -> bool {
-        let has_changed = |(mtu, found): &(u32, _)| ipv6::obstacle(&self.sysctl_root, *mtu) != *found;
+        let has_changed = |last: &KernelCheck| ipv6::obstacle(&self.sysctl_root, last.mtu) != last.obstacle;
         self.is_refused || self.kernel_check.as_ref().is_some_and(has_changed)
     }
 
-    /// Returns why pods cannot have this range: a setting of the kernel, or a route that overlaps it.
-    fn obstacle(&mut self, names: &Names, range: Ipv6Range, mtu: u32) -> Option<String> {
-        let of_kernel = ipv6::obstacle(&self.sysctl_root, mtu);
-        self.kernel_check = Some((mtu, of_kernel.clone()));
-        if !self.accepts_routes() || self.free_range == Some(range) {
-            return of_kernel;
-        }
-        match overlap::find_if_unused(names, range.cidr()) {
-            Ok(None) => {
-                self.free_range = Some(range);
-                of_kernel
+    /// Returns why pods cannot have this range: a route that overlaps it, or a setting of the kernel. Remembers both checks.
+    fn check(&mut self, names: &Names, range: Ipv6Range, mtu: u32) -> Option<String> {
+        let kernel_obstacle = ipv6::obstacle(&self.sysctl_root, mtu);
+        self.kernel_check = Some(KernelCheck { mtu, obstacle: kernel_obstacle.clone() });
+        if self.accepts_routes() && self.free_range != Some(range) {
+            match overlap::find_if_unused(names, range.cidr()) {
+                Ok(None) => self.free_range = Some(range),
+                Ok(Some(overlap)) => return Some(overlap.to_string()),
+                Err(error) => return Some(format!("the agent {error}")),
             }
-            Ok(Some(overlap)) => Some(overlap.to_string()),
-            Err(error) => Some(format!("the agent {error}")),
         }
+        kernel_obstacle
     }
 
     /// Returns whether the kernel accepts IPv6 routes.
@@ -123,8 +129,8 @@ impl Ipv6Gate {
 fn narrow_paths(spec: &NodeSpec) -> Option<String> {
     spec.options.ipv6?;
     let by_vxlan = spec.peers.iter().filter(|peer| !peer.uses_tun);
-    let mut narrow =
-        by_vxlan.filter_map(|peer| Some((peer.peer, peer.mtu.filter(|&mtu| mtu < IPV6_MIN_MTU)?)));
+    let measured = by_vxlan.filter_map(|peer| Some((peer.peer, peer.mtu?)));
+    let mut narrow = measured.filter(|(_, mtu)| *mtu < IPV6_MIN_MTU);
     let (peer, mtu) = narrow.next()?;
     let others = match narrow.count() {
         0 => String::new(),

@@ -101,7 +101,7 @@ struct NotJoined;
 impl NotJoined {
     fn failure() -> Failure {
         let message = "the agent has not joined its cluster yet: `weave status` says what it waits for";
-        Failure::new(FailureCode::NotReady, message.to_owned())
+        Failure::new(FailureCode::NotReady, message)
     }
 }
 

@@ -27,9 +27,6 @@ use crate::store::{Loaded, Store};
 const RETRY_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Returns the peer that this node was before, if the kernel knows another one than the loaded state.
-///
-/// # Errors
-/// Returns an error if the kernel cannot be queried.
 pub(super) fn other_peer(loaded: &Loaded) -> Result<Option<PeerName>> {
     let former = former_peer().context("cannot determine which peer this node was before")?;
     Ok(former.filter(|former| *former != loaded.identity.name()))
@@ -37,9 +34,6 @@ pub(super) fn other_peer(loaded: &Loaded) -> Result<Option<PeerName>> {
 
 /// Adds the pods that only the kernel knows to the loaded state. Returns the peer that this node was before, if some of
 /// them have its addresses.
-///
-/// # Errors
-/// Returns an error if the kernel cannot be queried or the store cannot be written.
 pub(super) fn find(
     data_dir: &Path,
     range: Cidr,
@@ -68,8 +62,8 @@ pub(super) fn find(
     if lost.is_empty() {
         return Ok(None);
     }
-    store
-        .commit(lost.iter().cloned().map(|one| StoreOp::Ipam(weave_ipam::StoreOp::PutLost(one))).collect())?;
+    let save = |allocation: &Allocation| StoreOp::Ipam(weave_ipam::StoreOp::PutLost(allocation.clone()));
+    store.commit(lost.iter().map(save).collect())?;
     loaded.ipam.lost.extend(lost);
     other_peer(loaded)
 }
@@ -86,17 +80,13 @@ pub(super) async fn take_over_addresses(
     }
     loop {
         match event_loop.request(Request::RemovePeer { peer: former }).await {
-            Ok(_) => {
-                tracing::info!(%former, "removed the former peer of this node");
-                return;
-            }
+            Ok(_) => return tracing::info!(%former, "removed the former peer of this node"),
             Err(EventLoopError::Refused(RequestError::StillAlive(_) | RequestError::TimedOut { .. })) => {
                 tokio::time::sleep(RETRY_INTERVAL).await;
             }
             // The former peer owned nothing, or the agent is stopping.
             Err(error) => {
-                tracing::debug!(%former, %error, "cannot remove the former peer of this node yet");
-                return;
+                return tracing::debug!(%former, %error, "cannot remove the former peer of this node yet");
             }
         }
     }

@@ -2,7 +2,10 @@
 //!
 //! A *snapshot* is what the router knows about this node's addresses, its pods, and the paths to peers. This task adds the
 //! operator's settings and the MTU. The result is the *spec*. The *reconciler* (`NodeNetwork`) changes the kernel until it
-//! matches the spec.
+//! matches the spec. Its *health* says whether it does, and what is wrong.
+//!
+//! The task applies a new spec after each snapshot. It reports the status when the health changes, and at intervals for the
+//! kernel's counters.
 
 use std::cell::LazyCell;
 use std::collections::BTreeMap;
@@ -44,39 +47,47 @@ pub(super) struct NodeSync {
     pub(super) name: PeerName,
     pub(super) bridge_mac: Mac,
     pub(super) node: NodeNetwork,
-    /// Its packets bypass the firewall's counters, so its own counts are added to those.
+    /// Packets that the flow cache forwards bypass the firewall's counters, so its own counts are added to those.
     pub(super) flow_cache: FlowCache,
-    /// Enforces network policies for the node's pods.
     pub(super) policies: PolicyHandle,
     /// The directory with the attachments of pods that have addresses from other IPAM plugins.
     pub(super) data_dir: PathBuf,
     /// Detects that the store was deleted.
-    pub(super) presence: Option<Presence>,
+    pub(super) presence: Presence,
     /// The operator's MTU. With `None`, it is derived from the underlay.
     pub(super) mtu: Option<u32>,
-    /// Packets are encrypted, so the MTU leaves room for that from the start.
+    /// Whether packets are encrypted. The MTU then leaves room for that from the start.
     pub(super) encrypts: bool,
-    /// There is a device for tunnels in user space.
+    /// Whether the node has the TUN device for encrypted tunnels.
     pub(super) has_tun: bool,
-    /// Multicast was on in the last run and is off now. The first spec must then reach the guard before the policies.
+    /// Whether multicast was on in the last run and is off now. Cleared by the first spec.
     pub(super) ends_multicast: bool,
-    /// The operator's settings for the host.
+    /// The options of the last spec. Only `is_hidden` and those for IPv6 change while the agent runs.
     pub(super) options: HostOptions,
-    /// Decides whether pods have IPv6. `options` has the range that was applied last.
     pub(super) ipv6: Ipv6Gate,
     /// Kubernetes pods that get an IPv6 address get no IPv4 address.
     pub(super) is_ipv6_only: bool,
-    /// Whether the operator has hidden the node. `options` has the value that was applied last.
+    /// Whether the operator has hidden the node (`weave hide`).
     pub(super) hidden: watch::Receiver<bool>,
     pub(super) snapshots: watch::Receiver<Option<NodeSnapshot>>,
     /// The node's part of the status.
     pub(super) status: watch::Sender<NodeStatus>,
     /// Receives the reason if no pod can start.
     pub(super) notes: Notes,
-    /// Requests status updates.
+    /// Asks the event loop to publish the status.
     pub(super) inputs: mpsc::Sender<Input>,
     /// Becomes true when the agent stops.
     pub(super) shutdown: watch::Receiver<bool>,
+}
+
+/// The kernel's counters, as they were last read.
+#[derive(Default)]
+struct Counters {
+    /// What each peer has sent by VXLAN.
+    received: BTreeMap<PeerName, PeerTraffic>,
+    intervals_since_received: usize,
+    /// The number of VXLAN packets with a wrong checksum.
+    damaged: u64,
 }
 
 impl NodeSync {
@@ -86,70 +97,68 @@ impl NodeSync {
         let mut health = self.node.watch_health();
         let mut bridge = self.node.watch_bridge();
         let mut interval = tokio::time::interval(COUNTERS_INTERVAL);
-        let mut received = BTreeMap::new();
-        let mut damaged = 0;
-        let mut intervals_since_read = 0;
+        let mut counters = Counters::default();
         loop {
             tokio::select! {
-                changed = self.snapshots.changed() => match changed {
+                changed = self.snapshots.changed() => {
+                    if changed.is_err() { return }
+                    self.apply().await;
                     // No report is needed here: the health or the bridge changes if the snapshot has an effect.
-                    Ok(()) => {
-                        self.apply().await;
-                        continue;
-                    }
-                    Err(_) => return,
-                },
+                    continue;
+                }
                 Ok(()) = self.hidden.changed() => self.apply().await,
                 changed = health.changed() => if changed.is_err() { return },
                 () = self.flow_cache.changed() => {}
                 // The node's address can arrive later, without a change of health.
                 changed = bridge.changed() => if changed.is_err() { return },
                 () = async { drop(shutdown.wait_for(|stops| *stops).await) } => {
-                    self.hand_over().await;
+                    self.leave_packets_to_kernel().await;
                     return self.flow_cache.stop().await;
                 }
-                // In a large mesh, reading the counters takes milliseconds, and new pods wait meanwhile.
                 _ = interval.tick() => {
-                    intervals_since_read += 1;
-                    if intervals_since_read > received.len() / PEERS_PER_INTERVAL
-                        && let Ok(newest) = self.node.vxlan_traffic().await
-                    {
-                        received = newest;
-                        intervals_since_read = 0;
-                        self.flow_cache.add_received(&mut received);
-                    }
-                    damaged = damaged_packets::count(self.options.names.vxlan_port);
+                    self.read_traffic(&mut counters).await;
                     if self.ipv6.is_outdated() {
                         self.apply().await;
                     }
                 }
             }
-            self.report(&received, damaged).await;
+            self.report(&counters).await;
         }
     }
 
+    /// Reads the counters of VXLAN. In a large mesh, those of the peers are read less often, because new pods wait meanwhile.
+    async fn read_traffic(&mut self, counters: &mut Counters) {
+        counters.intervals_since_received += 1;
+        let is_due = counters.intervals_since_received > counters.received.len() / PEERS_PER_INTERVAL;
+        if is_due && let Ok(mut received) = self.node.vxlan_traffic().await {
+            self.flow_cache.add_received(&mut received);
+            (counters.received, counters.intervals_since_received) = (received, 0);
+        }
+        counters.damaged = damaged_packets::count(self.options.names.vxlan_port);
+    }
+
+    /// Passes the spec for the newest snapshot to the network policies and to the reconciler.
     async fn apply(&mut self) {
         self.options.is_hidden = *self.hidden.borrow_and_update();
-        let snapshot = self.snapshots.borrow_and_update().clone();
-        if let Some(snapshot) = snapshot {
-            let wanted = snapshot.ipv6;
-            let mut spec = self.spec(snapshot);
-            self.ipv6.admit(&mut spec, wanted, &self.policies).await;
-            self.options.clone_from(&spec.options);
-            if std::mem::take(&mut self.ends_multicast) {
-                // Apply the spec first: the guard must drop multicast before the network policies stop filtering it.
-                // An error is ignored here, because the status shows it.
-                self.node.set_spec(spec.clone());
-                let _ = self.node.wait_applied().await;
-            }
-            self.policies.list(spec.pods.clone()).await;
-            self.node.set_spec(spec);
+        let Some(snapshot) = self.snapshots.borrow_and_update().clone() else { return };
+        let wanted_ipv6 = snapshot.ipv6;
+        let mut spec = self.spec(snapshot);
+        self.ipv6.admit(&mut spec, wanted_ipv6, &self.policies).await;
+        self.options.clone_from(&spec.options);
+        if self.ends_multicast {
+            self.ends_multicast = false;
+            // Apply the spec first: the guard must drop multicast before the network policies stop filtering it.
+            // An error is ignored here, because the status shows it.
+            self.node.set_spec(spec.clone());
+            let _ = self.node.wait_applied().await;
         }
+        self.policies.list(spec.pods.clone()).await;
+        self.node.set_spec(spec);
     }
 
     /// Moves the routes from encrypted tunnels to VXLAN, because the tunnels end with the agent. VXLAN may be blocked, but no
     /// other method works without an agent. Peers that require encryption have no VXLAN address, so their routes stay.
-    async fn hand_over(&mut self) {
+    async fn leave_packets_to_kernel(&mut self) {
         let Some(snapshot) = self.snapshots.borrow().clone() else { return };
         let mut spec = self.spec(snapshot);
         for peer in spec.peers.iter_mut().filter(|peer| peer.underlay.is_some()) {
@@ -162,10 +171,9 @@ impl NodeSync {
     }
 
     fn spec(&self, snapshot: NodeSnapshot) -> NodeSpec {
-        let towards: Vec<IpAddr> = snapshot.table.routes.iter().filter_map(|path| path.underlay).collect();
-        let mtu = self.mtu.unwrap_or_else(|| {
-            derived_mtu(self.options.names, &towards) - if self.encrypts { ENCRYPTION_OVERHEAD } else { 0 }
-        });
+        let underlay: Vec<IpAddr> = snapshot.table.routes.iter().filter_map(|route| route.underlay).collect();
+        let overhead = if self.encrypts { ENCRYPTION_OVERHEAD } else { 0 };
+        let mtu = self.mtu.unwrap_or_else(|| derived_mtu(self.options.names, &underlay) - overhead);
         NodeSpec {
             name: self.name,
             bridge_mac: self.bridge_mac,
@@ -182,14 +190,8 @@ impl NodeSync {
         }
     }
 
-    /// Returns a warning if the store was deleted.
-    fn missing_store_warning(&self) -> Option<String> {
-        self.presence.as_ref()?.check().err().map(|gone| gone.to_string())
-    }
-
-    /// Updates the node's part of the status. `received` counts what peers have sent by VXLAN, and `damaged` is the
-    /// number of packets with a wrong checksum.
-    async fn report(&mut self, received: &BTreeMap<PeerName, PeerTraffic>, damaged: u64) {
+    /// Updates the node's part of the status.
+    async fn report(&mut self, counters: &Counters) {
         // The reconciler applies the newest spec before it answers, so the health below includes that spec.
         let drops = self.node.counters().await.unwrap_or_default();
         let dropped_pods = self.node.dropped_pods().await.unwrap_or_default();
@@ -197,7 +199,11 @@ impl NodeSync {
         self.ipv6.report(&health);
         self.notes.set(Topic::FullBridge, health.is_bridge_full.then(|| names::BRIDGE_FULL.to_owned()));
         let bridge = self.node.bridge();
-        let drops = drops.iter().map(|(drop, count)| (drop.name(), count.packets));
+        let mut warnings = Vec::from_iter(health.foreign_firewall);
+        warnings.extend(health.foreign_routes);
+        warnings.extend(self.flow_cache.warning());
+        warnings.extend(self.presence.check().err().map(|store_is_gone| store_is_gone.to_string()));
+        let drops = drops.iter().map(|(reason, count)| (reason.name().to_owned(), count.packets));
         let status = NodeStatus {
             bridge: self.options.names.bridge.to_owned(),
             bridge_mac: bridge.as_ref().map(|bridge| bridge.bridge_mac.to_string()),
@@ -210,25 +216,16 @@ impl NodeSync {
             // The event loop counts the pods.
             pods: 0,
             problems: health.problems,
-            warnings: health
-                .foreign_firewall
-                .into_iter()
-                .chain(health.foreign_routes)
-                .chain(self.flow_cache.warning())
-                .chain(self.missing_store_warning())
-                .collect(),
+            warnings,
             repairs: BTreeMap::from([("kernel state".to_owned(), health.repairs)]),
             policies: self.policies.status(),
             flow_cache: Some(self.flow_cache.status()),
-            drops: drops
-                .chain([(BAD_CHECKSUM, damaged)])
-                .map(|(name, count)| (name.to_owned(), count))
-                .collect(),
+            drops: drops.chain([(BAD_CHECKSUM.to_owned(), counters.damaged)]).collect(),
             dropped_pods: dropped_pods
                 .iter()
                 .map(|(reason, pods)| (reason.name().to_owned(), pods.iter().map(dropped_label).collect()))
                 .collect(),
-            vxlan_peers: received.clone(),
+            vxlan_peers: counters.received.clone(),
         };
         if *self.status.borrow() != status {
             self.status.send_replace(status);
@@ -250,6 +247,7 @@ pub(super) fn pod_label(pod: &PodPort) -> String {
 
 /// Returns how the kernel reaches the peers of the forwarding table.
 fn peers(names: &Names, table: &ForwardingTable) -> Vec<PeerSpec> {
+    // A VTEP is the address at which a peer receives VXLAN. Only a peer that need not encrypt has an accepted one.
     let accepted = table.vteps.iter().filter(|vtep| vtep.is_accepted);
     let mut vteps: BTreeMap<PeerName, &Vtep> = accepted.map(|vtep| (vtep.peer, vtep)).collect();
     // In a large mesh, most peers get a session only on demand. The kernel is asked once for the MTU towards all of them.
@@ -267,14 +265,13 @@ fn peers(names: &Names, table: &ForwardingTable) -> Vec<PeerSpec> {
     for route in &table.routes {
         let vtep = vteps.remove(&route.peer);
         let uses_tun = route.path.is_encrypted();
-        peers.push(PeerSpec {
-            peer: route.peer,
-            underlay: if uses_tun { vtep.map(|vtep| vtep.underlay) } else { route.underlay },
-            overlay: route.overlay,
-            ranges: Arc::clone(&route.ranges),
-            uses_tun,
-            mtu: if uses_tun { route.mtu.or_else(|| unmeasured_mtu(route)) } else { route.mtu },
-        });
+        let (underlay, mtu) = if uses_tun {
+            (vtep.map(|vtep| vtep.underlay), route.mtu.or_else(|| unmeasured_mtu(route)))
+        } else {
+            (route.underlay, route.mtu)
+        };
+        let ranges = Arc::clone(&route.ranges);
+        peers.push(PeerSpec { peer: route.peer, underlay, overlay: route.overlay, ranges, uses_tun, mtu });
     }
     // The remaining peers have no route. An example is a relay that owns no addresses. Probes must still reach them by VXLAN.
     for &Vtep { peer, underlay, overlay, .. } in vteps.into_values() {

@@ -31,11 +31,11 @@ pub(super) fn check_names(chosen: &Names, data_dir: &Path) -> Result<()> {
 /// Lets packets of weave's pods arrive by the devices of the old network, although the route back uses another one. Never returns.
 pub(super) async fn keep_reverse_path_loose(old: OldNetwork, proc_sys: PathBuf, notes: Notes) {
     loop {
-        let warning = old.devices().iter().find_map(|device| match loosen(&proc_sys, device) {
-            Err(error) if error.kind() != io::ErrorKind::NotFound => Some(format!(
-                "pods may not reach those of {old}: cannot set rp_filter of {device} to 2: {error}"
-            )),
-            Ok(()) | Err(_) => None,
+        let warning = old.devices().iter().find_map(|device| {
+            // A device that does not exist yet is no fault.
+            let error =
+                loosen(&proc_sys, device).err().filter(|error| error.kind() != io::ErrorKind::NotFound)?;
+            Some(format!("pods may not reach those of {old}: cannot set rp_filter of {device} to 2: {error}"))
         });
         notes.set(Topic::OldNetworkFilter, warning);
         tokio::time::sleep(INTERVAL).await;

@@ -35,15 +35,13 @@ pub(super) fn reset(paths: &ResetPaths) -> Vec<ResetItem> {
 /// Finds what Weave Net left, and removes it if `remove` is set.
 pub(super) fn weave_net(paths: &LegacyPaths, remove: bool) -> io::Result<Vec<ResetItem>> {
     let found = legacy::find(paths)?;
-    let shown = |(it, outcome): (legacy::Leftover, io::Result<ResetOutcome>)| ResetItem {
-        what: it.to_string(),
-        outcome: outcome.map_err(|error| error.to_string()),
-    };
+    let item = |leftover: legacy::Leftover, outcome| ResetItem { what: leftover.to_string(), outcome };
     if !remove {
-        return Ok(found.into_iter().map(|it| shown((it, Ok(ResetOutcome::Kept)))).collect());
+        return Ok(found.into_iter().map(|leftover| item(leftover, Ok(ResetOutcome::Kept))).collect());
     }
-    let done = legacy::remove(found).into_iter();
-    Ok(done.map(|(it, outcome)| shown((it, outcome.map(|()| ResetOutcome::Removed)))).collect())
+    let outcome =
+        |result: io::Result<()>| result.map(|()| ResetOutcome::Removed).map_err(|error| error.to_string());
+    Ok(legacy::remove(found).into_iter().map(|(leftover, result)| item(leftover, outcome(result))).collect())
 }
 
 fn kernel(names: &Names) -> Vec<ResetItem> {

@@ -67,11 +67,11 @@ impl LimitWatch {
 
     /// Returns the part of a warning that says which pods use the limit.
     async fn users(&self, shortage: Shortage) -> String {
-        let is_about_fragments = shortage == Shortage::Fragments;
-        let introduction = if is_about_fragments {
-            "these pods send fragments:"
-        } else {
-            "the pod with the most entries is"
+        let introduction = match shortage {
+            Shortage::Fragments => "these pods send fragments:",
+            Shortage::Connections { .. } | Shortage::MasqueradePorts(_) | Shortage::Neighbours(_) => {
+                "the pod with the most entries is"
+            }
         };
         let pods = self.node.pods().await.unwrap_or_default();
         let ipv6 = self.node.bridge().and_then(|bridge| bridge.ipv6);

@@ -21,7 +21,7 @@
 use std::path::Path;
 
 use anyhow::{Context, Result, bail};
-use weave_peer::Secrets;
+use weave_peer::{JoinToken, Secrets};
 use weave_proto::peer::UniverseId;
 
 use crate::config::{IpallocInit, Settings};
@@ -47,66 +47,96 @@ const FOUNDS_TOGETHER: &str = "needs the same secret on all nodes that start the
                                --secret-file. Without --ipalloc-init, the first node starts the mesh alone, and the others \
                                join with the command that it prints";
 
-/// Applies the table above: adds the secret and the peers to settings that have no secret. Returns true if this node founds a
-/// mesh. `was_other` is true if the kernel has the tunnel device of another peer, so this node has lost its state.
+/// What a node without a configured secret does.
+enum Action {
+    /// Saves the token's addresses and, if needed, its secret.
+    Join(JoinToken),
+    /// Creates a secret, and founds a mesh.
+    Found,
+    /// Uses the saved secret, and connects to the peers of the command line.
+    ConnectToGiven,
+    /// Uses the saved secret, and connects to the peers in the store.
+    Resume,
+}
+
+/// Adds the secret and the peers to settings that have no secret. Returns true if this node founds a mesh. `has_lost_state` is
+/// true if the kernel has the tunnel device of another peer.
 pub(super) fn complete(
     settings: &mut Settings,
     store: &Store,
     loaded: &Loaded,
-    was_other: bool,
+    has_lost_state: bool,
 ) -> Result<bool> {
     if settings.has_secret_source() {
-        if was_other && universe(loaded).is_none() && founds_alone(settings) {
+        if has_lost_state && universe(loaded).is_none() && founds_alone(settings) {
             bail!(STATE_LOST);
         }
         return Ok(false);
     }
     let path = settings.paths.data_dir.join(SECRET_COPY);
-    let universe = universe(loaded);
     let token = settings.identity.join.take();
-    let has_saved_secret = path.exists();
-    let has_saved_peers =
-        loaded.targets.as_ref().is_some_and(|targets| !targets.is_empty()) || !loaded.peers.is_empty();
-    let has_given_peers = !settings.mesh.peers.is_empty();
-    let founds = token.is_none() && !has_saved_secret && !has_given_peers && !has_saved_peers;
-    if founds && was_other {
-        bail!(STATE_LOST);
-    }
-    if universe.is_none() {
-        check_init(&settings.ipam.init, founds)?;
-    }
-    match token {
-        Some(token) if universe.is_some_and(|own| own != token.universe) => bail!(OTHER_MESH),
-        Some(token) => {
+    let action = decide(token, settings, loaded, path.exists(), has_lost_state)?;
+    let founds = matches!(action, Action::Found);
+    match action {
+        Action::Join(token) => {
             // Save the addresses first. With only a secret, a restarted node would consider itself the founder.
             store.commit(vec![StoreOp::Targets(token.peers.clone())])?;
-            if universe.is_none() || !has_saved_secret {
+            if universe(loaded).is_none() || !path.exists() {
                 write(&path, &token.secrets.to_lines())?;
             } else if !Secrets::from_file(&path)?.overlaps(&token.secrets) {
                 // An old token must not bring back an old secret, and the agent cannot tell which one is newer.
-                let note = other_secret(&path);
+                let note = other_secret_warning(&path);
                 tracing::warn!("{note}");
                 settings.notes.push(note);
             }
             settings.mesh.peers.extend(token.peers);
             settings.ipam.joins = Some(token.universe);
         }
-        None if founds => {
+        Action::Found => {
             store.commit(vec![StoreOp::Targets(Vec::new())])?;
             write(&path, &random_secret())?;
         }
-        None if !has_saved_secret => bail!(NO_SECRET),
-        // From here on, the node has a saved secret. It connects to the given peers, or else to those in its store.
-        None if has_given_peers => {}
-        None if universe.is_none() && loaded.targets.is_none() => bail!(NO_ADDRESS),
-        None => settings.mesh.resume = true,
+        Action::ConnectToGiven => {}
+        Action::Resume => settings.mesh.resume = true,
     }
     settings.identity.secret_file = Some(path);
     // A node that knows of other peers waits for addresses from them, so that it never founds a second mesh.
-    if !settings.mesh.peers.is_empty() || has_saved_peers {
+    if !settings.mesh.peers.is_empty() || has_saved_peers(loaded) {
         settings.ipam.init = IpallocInit::Observer;
     }
     Ok(founds)
+}
+
+/// Applies the table above. Changes nothing.
+fn decide(
+    token: Option<JoinToken>,
+    settings: &Settings,
+    loaded: &Loaded,
+    has_saved_secret: bool,
+    has_lost_state: bool,
+) -> Result<Action> {
+    let universe = universe(loaded);
+    let has_given_peers = !settings.mesh.peers.is_empty();
+    let founds = token.is_none() && !has_saved_secret && !has_given_peers && !has_saved_peers(loaded);
+    if founds && has_lost_state {
+        bail!(STATE_LOST);
+    }
+    if universe.is_none() {
+        check_init(&settings.ipam.init, founds)?;
+    }
+    Ok(match token {
+        Some(token) if universe.is_some_and(|own| own != token.universe) => bail!(OTHER_MESH),
+        Some(token) => Action::Join(token),
+        None if founds => Action::Found,
+        None if !has_saved_secret => bail!(NO_SECRET),
+        None if has_given_peers => Action::ConnectToGiven,
+        None if universe.is_none() && loaded.targets.is_none() => bail!(NO_ADDRESS),
+        None => Action::Resume,
+    })
+}
+
+fn has_saved_peers(loaded: &Loaded) -> bool {
+    loaded.targets.as_ref().is_some_and(|targets| !targets.is_empty()) || !loaded.peers.is_empty()
 }
 
 /// Returns true if a new node with these settings founds a mesh at once. In Kubernetes the API server decides.
@@ -118,7 +148,7 @@ fn founds_alone(settings: &Settings) -> bool {
     is_alone && settings.mesh.peers.is_empty() && !settings.kubernetes.kubernetes
 }
 
-fn other_secret(path: &Path) -> String {
+fn other_secret_warning(path: &Path) -> String {
     format!(
         "the join token has another secret than {path}, and the agent uses the file: if the token is old, remove it from \
          this node's configuration; if the secret was changed while this node was away, delete the file and start again \

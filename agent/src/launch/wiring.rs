@@ -196,7 +196,7 @@ struct NodeParts {
     name: PeerName,
     has_tun: bool,
     steering: Option<Steering>,
-    presence: Option<Presence>,
+    presence: Presence,
     status: watch::Sender<NodeStatus>,
 }
 
@@ -397,7 +397,7 @@ impl Wiring {
             names: settings.names,
             node: self.node.clone(),
             policies: self.policies.clone(),
-            universe: settings.ipam.range,
+            range: settings.ipam.range,
             is_ipv6_only: settings.ipam.ipv6_only,
             has_multicast,
             notes: self.notes.clone(),

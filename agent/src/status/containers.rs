@@ -22,8 +22,10 @@ pub(crate) fn label(allocation: &AllocationStatus) -> Option<String> {
 /// Returns whether `name` is a whole ID or name of the container.
 pub(crate) fn is_called(allocation: &AllocationStatus, name: &str) -> bool {
     let pod = allocation.pod.as_deref();
-    let in_docker = pod.filter(|_| is_endpoint(allocation)).and_then(|pod| pod.strip_prefix("docker/"));
-    [Some(allocation.container.as_str()), Some(id(allocation)), pod, in_docker].contains(&Some(name))
+    // A container of Docker has `docker/NAME` in place of a pod's name.
+    let docker_name =
+        if is_endpoint(allocation) { pod.and_then(|pod| pod.strip_prefix("docker/")) } else { None };
+    [Some(allocation.container.as_str()), Some(id(allocation)), pod, docker_name].contains(&Some(name))
         || allocation.names.iter().any(|it| it.eq_ignore_ascii_case(name))
 }
 
@@ -40,10 +42,11 @@ pub(crate) fn all(status: &Status) -> impl Iterator<Item = &AllocationStatus> + 
 /// Returns the IDs, as in [`AllocationStatus::container`], of the containers with exactly this name or ID. Only if there are
 /// none, returns the containers whose ID begins with `name`. So the name `db` does not also select the ID `db41…`.
 pub(crate) fn find<'a>(status: &'a Status, name: &str) -> Vec<&'a str> {
-    let is_whole = all(status).any(|it| is_called(it, name));
-    let begins = |it: &AllocationStatus| {
+    let has_exact_match = all(status).any(|it| is_called(it, name));
+    let id_begins_with_name = |it: &AllocationStatus| {
         !name.is_empty() && (it.container.starts_with(name) || id(it).starts_with(name))
     };
-    let found = all(status).filter(|it| if is_whole { is_called(it, name) } else { begins(it) });
+    let found =
+        all(status).filter(|it| if has_exact_match { is_called(it, name) } else { id_begins_with_name(it) });
     found.map(|it| it.container.as_str()).collect()
 }

@@ -33,9 +33,6 @@ fn list(peers: &BTreeSet<PeerName>) -> String {
 
 /// Returns the peer with this peer name, or with this host name if only one peer has it. Also finds unreachable peers
 /// that own addresses, because the operator can remove them.
-///
-/// # Errors
-/// Returns an error if no peer has this name, or several have it.
 pub(crate) fn resolve_peer(status: &Status, text: &str) -> Result<PeerName, NoSuchPeer> {
     let known = known_peers(status);
     if let Ok(name) = text.to_ascii_lowercase().parse() {

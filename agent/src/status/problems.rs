@@ -7,6 +7,9 @@
 //! ```
 //! All readers use this list, so they agree. A new kind of problem needs a function here and a [`ProblemKind`].
 //!
+//! A problem affects *objects*, such as peers, pods or connections. The tracker remembers for each since when it is affected. All
+//! times are seconds since 1970.
+//!
 //! The tracker gets two kinds of status. A *complete* one lists all peers. A *brief* one, which the event loop publishes in a
 //! large mesh, lists none.
 
@@ -23,9 +26,8 @@ use weave_proto::{Names, PeerName};
 
 /// Maximum number of objects that a problem names. The detailed views of `weave status` list all.
 const MAX_NAMED: usize = 5;
-/// A problem shows when its first object was affected. An object that follows more than this many seconds later shows its own
-/// time.
-const SAME_TIME: u64 = 60;
+/// A problem shows the time of its first object. An object that follows more than this many seconds later also shows its own.
+const MAX_SAME_TIME: u64 = 60;
 /// Free addresses are few below 1/20 of the range. New pods then soon wait for donations of other peers.
 const FEW_ADDRESSES_RATIO: u128 = 20;
 /// Drops are a problem once they have lasted this many seconds. Shorter ones are normal when an agent starts or a path changes.
@@ -97,23 +99,44 @@ fn faulty_drops(names: &Names) -> [(&'static str, &'static str, String); 8] {
 pub(crate) struct ProblemTracker {
     /// The ports that remedies name.
     names: &'static Names,
-    /// Since when each object has a problem of a kind, in seconds since 1970.
+    /// Since when each object has a problem of a kind.
     began: BTreeMap<(ProblemKind, String), u64>,
     /// The value of `began` after the last complete status. A brief status lacks some problems, which must keep their times.
     began_in_complete: BTreeMap<(ProblemKind, String), u64>,
-    drops: BTreeMap<&'static str, Growth>,
+    drops: BTreeMap<&'static str, DropCounter>,
     has_run: bool,
 }
 
-/// A drop counter, and the current period in which it keeps increasing.
-///
-/// `began` and `last` are the times of the period's first and latest increase, in seconds since 1970. Both are 0 outside a
-/// period.
+/// The counter of packets that were dropped for one reason.
 #[derive(Debug, Default)]
-struct Growth {
+struct DropCounter {
     count: u64,
-    began: u64,
-    last: u64,
+    /// `None` unless packets were dropped within [`DROPS_PAUSE`].
+    period: Option<DropPeriod>,
+}
+
+/// The times of the first and the latest drop in a series without a pause.
+#[derive(Debug, Clone, Copy)]
+struct DropPeriod {
+    first: u64,
+    latest: u64,
+}
+
+impl DropCounter {
+    fn update(&mut self, count: u64, now: u64) {
+        self.period.take_if(|period| now > period.latest + DROPS_PAUSE);
+        if count > self.count {
+            let first = self.period.map_or(now, |period| period.first);
+            self.period = Some(DropPeriod { first, latest: now });
+        }
+        self.count = count;
+    }
+
+    /// Returns when the drops began, if they have lasted long enough to be a problem.
+    fn problem_since(&self) -> Option<u64> {
+        let DropPeriod { first, latest } = self.period?;
+        (latest >= first + MIN_DROPS_TIME).then_some(first)
+    }
 }
 
 impl ProblemTracker {
@@ -121,9 +144,7 @@ impl ProblemTracker {
         Self { names, ..Self::default() }
     }
 
-    /// Returns what is wrong, the worst first. `now` is in seconds since 1970.
-    ///
-    /// What is wrong at the first call may be older than the agent. It counts from the agent's start.
+    /// Returns what is wrong in a complete status, the worst first.
     pub(crate) fn update(&mut self, status: &Status, now: u64) -> Vec<Problem> {
         // Restore the times of problems that brief statuses since the last call could not show.
         for (key, began) in std::mem::take(&mut self.began_in_complete) {
@@ -136,23 +157,25 @@ impl ProblemTracker {
 
     /// Returns what is wrong in a brief status. It lists no peers, but its shares and connections show most problems with peers.
     pub(crate) fn update_brief(&mut self, status: &Status, now: u64) -> Vec<Problem> {
+        // A problem at the first call may be older than the agent. It counts from the agent's start.
         let noticed = if self.has_run { now } else { status.started_at };
         self.has_run = true;
         let mut findings = find(self.names, status);
-        findings.extend(self.find_drops(&status.node, now));
-        let before = std::mem::take(&mut self.began);
+        findings.extend(self.track_drops(&status.node, now));
+        // Only the objects that are still affected get their times back, so the others are forgotten.
+        let earlier = std::mem::take(&mut self.began);
         let mut problems = Vec::new();
         for Finding { kind, summary, affected, remedy } in findings {
-            // Returns since when the object has this problem, and remembers that time for the next call.
-            let mut date = |object: &str| {
+            let mut keep_time = |object: &str| {
                 let key = (kind, object.to_owned());
-                let began = before.get(&key).copied().unwrap_or(noticed);
+                let began = earlier.get(&key).copied().unwrap_or(noticed);
                 self.began.insert(key, began);
                 began
             };
-            let dated: Vec<_> = affected.iter().map(|affected| (affected, date(&affected.object))).collect();
-            let since = dated.iter().map(|(_, began)| *began).min().unwrap_or_else(|| date(&summary));
-            let detail = (!dated.is_empty()).then(|| listed(&dated, since));
+            let times: Vec<u64> = affected.iter().map(|one| keep_time(&one.object)).collect();
+            let since = times.iter().copied().min().unwrap_or_else(|| keep_time(&summary));
+            let texts = affected.iter().zip(times).map(|(one, began)| one.describe(began, since));
+            let detail = (!affected.is_empty()).then(|| abridged(texts, MAX_NAMED));
             problems.push(Problem { kind, severity: kind.severity(), since, summary, detail, remedy });
         }
         problems.sort_by_key(|problem| (problem.severity, problem.kind));
@@ -161,39 +184,24 @@ impl ProblemTracker {
 
     /// Returns whether packets were dropped recently. Then [`Self::update`] must be called again, even if nothing changes.
     pub(crate) fn awaits_end_of_drops(&self) -> bool {
-        self.drops.values().any(|growth| growth.last > 0)
+        self.drops.values().any(|counter| counter.period.is_some())
     }
 
-    /// Returns the reasons for which packets are dropped repeatedly, with the pods that send them.
-    fn find_drops(&mut self, node: &NodeStatus, now: u64) -> Vec<Finding> {
+    /// Updates the drop counters. Returns the reasons for which packets are dropped repeatedly, with the pods that send them.
+    fn track_drops(&mut self, node: &NodeStatus, now: u64) -> Vec<Finding> {
         let mut findings = Vec::new();
         for (reason, summary, remedy) in faulty_drops(self.names) {
-            let count = node.drops.get(reason).copied().unwrap_or(0);
-            let growth = self.drops.entry(reason).or_default();
-            if now > growth.last + DROPS_PAUSE {
-                (growth.began, growth.last) = (0, 0);
+            let counter = self.drops.entry(reason).or_default();
+            counter.update(node.drops.get(reason).copied().unwrap_or(0), now);
+            let Some(first_drop) = counter.problem_since() else { continue };
+            let (kind, summary) = (ProblemKind::DroppedPackets, summary.to_owned());
+            let pods = node.dropped_pods.get(reason).map(Vec::as_slice).unwrap_or_default();
+            // The problem dates from the first drop, not from the moment at which it is first reported.
+            for object in pods.iter().chain([&summary]) {
+                self.began.entry((kind, object.clone())).or_insert(first_drop);
             }
-            if count > growth.count {
-                growth.last = now;
-                if growth.began == 0 {
-                    growth.began = now;
-                }
-            }
-            growth.count = count;
-            if growth.last >= growth.began + MIN_DROPS_TIME {
-                let pods = node.dropped_pods.get(reason).map(Vec::as_slice).unwrap_or_default();
-                // The problem dates from the first drop, not from the moment at which it is first reported.
-                for object in pods.iter().cloned().chain([summary.to_owned()]) {
-                    self.began.entry((ProblemKind::DroppedPackets, object)).or_insert(growth.began);
-                }
-                let affected = |pod: &String| Affected { object: pod.clone(), reason: String::new() };
-                findings.push(Finding {
-                    kind: ProblemKind::DroppedPackets,
-                    summary: summary.to_owned(),
-                    affected: pods.iter().map(affected).collect(),
-                    remedy: Some(remedy),
-                });
-            }
+            let affected = pods.iter().map(Affected::without_reason).collect();
+            findings.push(Finding { kind, summary, affected, remedy: Some(remedy) });
         }
         findings
     }
@@ -208,27 +216,28 @@ struct Finding {
     remedy: Option<String>,
 }
 
-/// An affected object, such as a peer.
 struct Affected {
-    /// Identifies the object. Empty for the node itself.
+    /// The name of the object. Empty for the node itself.
     object: String,
     /// Why it is affected. Empty if unknown.
     reason: String,
 }
 
-/// Lists the objects with their reasons. `since` is the time of the first one.
-fn listed(affected: &[(&Affected, u64)], since: u64) -> String {
-    let text = |(Affected { object, reason }, began): &(&Affected, u64)| {
-        let later =
-            if *began > since + SAME_TIME { format!("since {}", timestamp(*began)) } else { String::new() };
-        let notes: Vec<&str> = [later.as_str(), reason].into_iter().filter(|note| !note.is_empty()).collect();
-        match (object.as_str(), notes.join(", ")) {
-            ("", notes) => notes,
-            (object, notes) if notes.is_empty() => object.to_owned(),
+impl Affected {
+    fn without_reason(object: impl Into<String>) -> Self {
+        Self { object: object.into(), reason: String::new() }
+    }
+
+    /// Returns `OBJECT (since TIME, REASON)`, without the parts that say nothing. `began` is when this object was affected.
+    fn describe(&self, began: u64, problem_began: u64) -> String {
+        let time = (began > problem_began + MAX_SAME_TIME).then(|| format!("since {}", timestamp(began)));
+        let reason = (!self.reason.is_empty()).then(|| self.reason.clone());
+        let notes = time.into_iter().chain(reason).collect::<Vec<_>>().join(", ");
+        match (self.object.as_str(), notes.as_str()) {
+            (only, "") | ("", only) => only.to_owned(),
             (object, notes) => format!("{object} ({notes})"),
         }
-    };
-    abridged(affected.iter().map(text), MAX_NAMED)
+    }
 }
 
 /// Joins the first `max` texts with commas, and counts the others: `a, b, 3 more`.
@@ -243,13 +252,14 @@ pub(crate) fn abridged(texts: impl ExactSizeIterator<Item = String>, max: usize)
 
 /// Another peer that is listed or owns addresses.
 struct OtherPeer<'a> {
-    name: PeerName,
     /// The host name, or the name if that is unknown.
     label: String,
     is_reachable: bool,
     owns_addresses: bool,
     method: Option<&'a MethodStatus>,
 }
+
+type OtherPeers<'a> = BTreeMap<PeerName, OtherPeer<'a>>;
 
 fn find(names: &Names, status: &Status) -> Vec<Finding> {
     let peers = other_peers(status);
@@ -286,14 +296,14 @@ fn owns_nothing(status: &Status, peer: PeerName) -> bool {
     !shares.is_empty() && shares.iter().all(|share| share.peer != peer)
 }
 
-/// Returns the other peers that have not left, sorted by name.
-fn other_peers(status: &Status) -> Vec<OtherPeer<'_>> {
+/// Returns the other peers that have not left.
+fn other_peers(status: &Status) -> OtherPeers<'_> {
     let mut peers = BTreeMap::new();
     // An unreachable peer is listed for a minute only, but it keeps its addresses.
     for share in status.ipam.iter().flat_map(|ipam| &ipam.shares).filter(|share| share.peer != status.name) {
         let label = share.nickname.as_ref().map_or_else(|| share.peer.to_string(), ToString::to_string);
-        let (name, is_reachable) = (share.peer, share.reachable);
-        peers.insert(name, OtherPeer { name, label, is_reachable, owns_addresses: true, method: None });
+        let owner = OtherPeer { label, is_reachable: share.reachable, owns_addresses: true, method: None };
+        peers.insert(share.peer, owner);
     }
     // A brief status lists no peers, but its connections show some of the methods.
     if status.router.peers.is_empty() {
@@ -303,23 +313,15 @@ fn other_peers(status: &Status) -> Vec<OtherPeer<'_>> {
             }
         }
     }
-    for peer in status.router.peers.iter().filter(|peer| peer.name != status.name && !has_left(status, peer))
-    {
-        let owns_addresses = peers.contains_key(&peer.name);
-        let other = OtherPeer {
-            name: peer.name,
-            label: peer.nickname.to_string(),
-            is_reachable: peer.reachable,
-            owns_addresses,
-            method: peer.method.as_ref(),
-        };
-        peers.insert(peer.name, other);
+    for peer in &status.router.peers {
+        if peer.name != status.name && !has_left(status, peer) {
+            let (label, method) = (peer.nickname.to_string(), peer.method.as_ref());
+            let owns_addresses = peers.contains_key(&peer.name);
+            peers
+                .insert(peer.name, OtherPeer { label, is_reachable: peer.reachable, owns_addresses, method });
+        }
     }
-    peers.into_values().collect()
-}
-
-fn other_peer<'a>(peers: &'a [OtherPeer<'a>], name: PeerName) -> Option<&'a OtherPeer<'a>> {
-    peers.get(peers.binary_search_by_key(&name, |peer| peer.name).ok()?)
+    peers
 }
 
 /// Returns the finding unless no object is affected.
@@ -334,6 +336,7 @@ fn finding(
 }
 
 fn not_ready(names: &Names, status: &Status) -> Option<Finding> {
+    // The node's own problems are a finding of their own.
     let reasons = status.waiting_for.iter().filter(|reason| !status.node.problems.contains(reason));
     let reason = reasons.map(String::as_str).collect::<Vec<_>>().join("; ");
     if reason.is_empty() {
@@ -369,8 +372,7 @@ fn unanswered_dials(names: &Names, status: &Status) -> Option<(String, String)> 
 }
 
 fn node_not_configured(status: &Status) -> Option<Finding> {
-    let problems = status.node.problems.iter();
-    let affected = problems.map(|text| Affected { object: text.clone(), reason: String::new() }).collect();
+    let affected = status.node.problems.iter().map(Affected::without_reason).collect();
     let remedy = "the agent tries again; if this stays, look for other programs that change the same objects";
     finding(ProblemKind::NodeNotConfigured, "the node is not fully configured", affected, Some(remedy))
 }
@@ -385,9 +387,9 @@ fn lost_containers(status: &Status) -> Option<Finding> {
     finding(ProblemKind::LostContainers, summary, affected.collect(), Some("restart them"))
 }
 
-fn no_path(peers: &[OtherPeer<'_>]) -> Option<Finding> {
-    let cut_off = peers.iter().filter(|peer| peer.is_reachable && peer.owns_addresses);
-    let affected: Vec<_> = cut_off
+fn no_path(peers: &OtherPeers<'_>) -> Option<Finding> {
+    let owners = peers.values().filter(|peer| peer.is_reachable && peer.owns_addresses);
+    let affected: Vec<_> = owners
         .filter_map(|peer| {
             let method = peer.method.filter(|method| method.name == "none")?;
             Some(Affected { object: peer.label.clone(), reason: method.reason.clone() })
@@ -397,96 +399,85 @@ fn no_path(peers: &[OtherPeer<'_>]) -> Option<Finding> {
     finding(ProblemKind::NoPath, summary, affected, None)
 }
 
-fn unreachable_peers(names: &Names, status: &Status, peers: &[OtherPeer<'_>]) -> Option<Finding> {
-    let last_error = |peer: PeerName| {
-        let connections = || status.router.connections.iter().filter(|it| !it.info.is_empty());
-        connections().find(|connection| connection.peer == Some(peer)).map(|connection| &connection.info)
-    };
-    let affected = peers.iter().filter(|peer| !peer.is_reachable).map(|peer| Affected {
-        object: peer.label.clone(),
-        reason: last_error(peer.name).map(|error| format!("last error: {error}")).unwrap_or_default(),
-    });
-    let affected: Vec<_> = affected.collect();
+fn unreachable_peers(names: &Names, status: &Status, peers: &OtherPeers<'_>) -> Option<Finding> {
+    let mut affected = Vec::new();
+    for (&name, peer) in peers.iter().filter(|(_, peer)| !peer.is_reachable) {
+        let failed = status.router.connections.iter().find(|it| it.peer == Some(name) && !it.info.is_empty());
+        let reason = failed.map(|connection| format!("last error: {}", connection.info)).unwrap_or_default();
+        affected.push(Affected { object: peer.label.clone(), reason });
+    }
     let summary = format!("{} of {} peers unreachable", affected.len(), peers.len());
     let remedy = format!(
-        "check that an agent runs there and that UDP {} is open; remove peers that will never return with \
-                  `weave rmpeer`",
+        "check that an agent runs there and that UDP {} is open; remove peers that will never return with `weave rmpeer`",
         names.control_port
     );
     finding(ProblemKind::UnreachablePeers, summary, affected, Some(&remedy))
 }
 
-fn failed_connections(status: &Status, peers: &[OtherPeer<'_>]) -> Option<Finding> {
-    let is_unreachable = |name| other_peer(peers, name).is_some_and(|peer| !peer.is_reachable);
-    // After a peer has left, the agent still dials it for an hour. These failures are no problem. At first the peer is still
-    // listed, and `info` is the error of the closed link. After a dial has timed out, `info` contains `NO_ANSWER`.
-    let seeks_former_peer = |connection: &ConnectionStatus| {
-        let is_gone = |name| other_peer(peers, name).is_none() && owns_nothing(status, name);
-        let is_listed = || status.router.peers.iter().any(|peer| Some(peer.name) == connection.peer);
-        connection.outbound
-            && connection.peer.is_some_and(is_gone)
-            && (connection.info.contains(NO_ANSWER) || is_listed())
-    };
-    let is_failing = |connection: &&ConnectionStatus| {
-        let is_up = matches!(connection.state, ConnectionState::Established | ConnectionState::Pending);
-        // `Failed` means that no attempt follows. For a dial, that happens only if the address is this peer's own.
-        let is_own_address = connection.outbound && connection.state == ConnectionState::Failed;
-        !is_up
-            && !is_own_address
-            && !connection.info.is_empty()
-            && !connection.peer.is_some_and(is_unreachable)
-            && !seeks_former_peer(connection)
-    };
-    let failing = status.router.connections.iter().filter(is_failing);
-    let affected = failing.map(|connection| {
-        let ConnectionStatus { address, outbound, info, .. } = connection;
-        let (object, reason) = match (address.ip().is_unspecified(), outbound) {
+fn failed_connections(status: &Status, peers: &OtherPeers<'_>) -> Option<Finding> {
+    let failing =
+        status.router.connections.iter().filter(|it| has_error(it) && !is_explained(it, status, peers));
+    let affected = failing.map(|ConnectionStatus { address, outbound, info, .. }| {
+        if address.ip().is_unspecified() {
             // The target's host name could not be resolved. `info` names it.
-            (true, _) => (info.clone(), String::new()),
-            (false, true) => (address.to_string(), info.clone()),
-            (false, false) => (format!("from {}", address.ip()), info.clone()),
-        };
-        Affected { object, reason }
+            return Affected::without_reason(info);
+        }
+        let object = if *outbound { address.to_string() } else { format!("from {}", address.ip()) };
+        Affected { object, reason: info.clone() }
     });
     let remedy =
         "`weave status connections` lists all attempts; `weave forget` ends those to a wrong address";
     finding(ProblemKind::FailedConnections, "connections fail", affected.collect(), Some(remedy))
 }
 
-fn slow_path(names: &Names, status: &Status, peers: &[OtherPeer<'_>]) -> Option<Finding> {
-    let label = |name: PeerName| {
-        other_peer(peers, name).map_or_else(|| name.to_string(), |relay| relay.label.clone())
-    };
-    let reason = |method: &MethodStatus| match method.via {
-        // Without discovery, the operator chooses which peers are connected directly.
-        Some(_) if method.blocked.is_empty() && !status.router.discovery => None,
-        Some(relay) => Some(format!("relayed by {}", label(relay))),
-        None if method.blocked.is_empty() => None,
-        None => Some(format!("{}, no reply on {}", method.name, method.blocked.join(" and "))),
-    };
-    let reachable = peers.iter().filter(|peer| peer.is_reachable);
-    let affected = reachable
-        .filter_map(|peer| Some(Affected { object: peer.label.clone(), reason: reason(peer.method?)? }));
-    let affected: Vec<_> = affected.collect();
+/// Returns whether a connection is down, and its `info` has an error.
+fn has_error(connection: &ConnectionStatus) -> bool {
+    let is_up = matches!(connection.state, ConnectionState::Established | ConnectionState::Pending);
+    // `Failed` means that no attempt follows. For a dial, that happens only if the address is this peer's own.
+    let is_own_address = connection.outbound && connection.state == ConnectionState::Failed;
+    !is_up && !is_own_address && !connection.info.is_empty()
+}
+
+/// Returns whether a connection fails because its peer is unreachable, which is another problem, or has left the mesh.
+fn is_explained(connection: &ConnectionStatus, status: &Status, peers: &OtherPeers<'_>) -> bool {
+    let Some(name) = connection.peer else { return false };
+    if let Some(peer) = peers.get(&name) {
+        return !peer.is_reachable;
+    }
+    // After a peer has left, the agent still dials it for an hour. At first the peer is still listed, and `info` is the error
+    // of the closed link. Later the dials get no answer.
+    let is_listed = status.router.peers.iter().any(|peer| peer.name == name);
+    connection.outbound && owns_nothing(status, name) && (is_listed || connection.info.contains(NO_ANSWER))
+}
+
+fn slow_path(names: &Names, status: &Status, peers: &OtherPeers<'_>) -> Option<Finding> {
+    let (mut affected, mut blocked_ports) = (Vec::new(), BTreeSet::new());
+    for peer in peers.values().filter(|peer| peer.is_reachable) {
+        let Some(method) = peer.method else { continue };
+        // Without discovery, the operator chooses which peers are connected directly. A relay alone is then no problem.
+        let is_slow = !method.blocked.is_empty() || (method.via.is_some() && status.router.discovery);
+        if !is_slow {
+            continue;
+        }
+        let reason = match method.via {
+            Some(relay) => {
+                let label = peers.get(&relay).map_or_else(|| relay.to_string(), |relay| relay.label.clone());
+                format!("relayed by {label}")
+            }
+            None => format!("{}, no reply on {}", method.name, method.blocked.join(" and ")),
+        };
+        affected.push(Affected { object: peer.label.clone(), reason });
+        for (name, port) in methods(names) {
+            // A relayed peer may never have been probed directly, so all methods count as blocked for it.
+            if method.via.is_some() || method.blocked.iter().any(|blocked| blocked == name) {
+                blocked_ports.insert(port.to_string());
+            }
+        }
+    }
     let summary = format!("packets to {} of {} peers take a slower path", affected.len(), peers.len());
-    let slow = || {
-        peers
-            .iter()
-            .filter(|peer| peer.is_reachable)
-            .filter_map(|peer| peer.method)
-            .filter(|it| reason(it).is_some())
-    };
-    // A relayed peer may never have been probed directly, so all methods count as blocked for it.
-    let is_blocked =
-        |name: &str| slow().any(|it| it.via.is_some() || it.blocked.iter().any(|other| other == name));
-    let ports: BTreeSet<_> = methods(names)
-        .iter()
-        .filter(|(name, _)| is_blocked(name))
-        .map(|(_, port)| port.to_string())
-        .collect();
     let remedy = format!(
         "open UDP {} in both directions between these nodes and this one; `weave doctor` on each names its firewall",
-        Vec::from_iter(ports).join(", ")
+        Vec::from_iter(blocked_ports).join(", ")
     );
     finding(ProblemKind::SlowPath, summary, affected, Some(&remedy))
 }
@@ -494,9 +485,11 @@ fn slow_path(names: &Names, status: &Status, peers: &[OtherPeer<'_>]) -> Option<
 fn few_addresses(status: &Status) -> Option<Finding> {
     let ipam = status.ipam.as_ref().filter(|ipam| ipam.ready)?;
     let (free, all) = (ipam.free?, ipam.range.len());
-    let is_few = u128::from(free) * FEW_ADDRESSES_RATIO < all;
+    if u128::from(free) * FEW_ADDRESSES_RATIO >= all {
+        return None;
+    }
     let reason = format!("{free} of {all} on the reachable peers");
-    let affected = if is_few { vec![Affected { object: String::new(), reason }] } else { vec![] };
+    let affected = vec![Affected { object: String::new(), reason }];
     let remedy =
         "delete pods that are not needed, and remove peers that will never return with `weave rmpeer`";
     finding(ProblemKind::FewAddresses, "few addresses are free", affected, Some(remedy))
@@ -506,7 +499,7 @@ fn few_addresses(status: &Status) -> Option<Finding> {
 /// because a pod rarely repeats the announcement.
 fn claimed_addresses(status: &Status) -> Option<Finding> {
     let pods = status.node.dropped_pods.get(DropReason::ForgedArp.name())?;
-    let affected = pods.iter().map(|pod| Affected { object: pod.clone(), reason: String::new() });
+    let affected = pods.iter().map(Affected::without_reason);
     let summary =
         "a pod has announced an IP address that is not its own, and other pods do not reach it there";
     let remedy = "a virtual address (VRRP, keepalived) cannot move between pods; use a Service or a DNS name";

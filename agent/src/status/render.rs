@@ -66,9 +66,6 @@ pub(crate) fn completed(status: &Status) -> Status {
 }
 
 /// Returns this part of the state as indented JSON.
-///
-/// # Errors
-/// Returns an error only if a key is not a text, which the type rules out.
 pub(crate) fn json(status: &Status, view: View) -> serde_json::Result<String> {
     let mut text = match view {
         View::Summary => serde_json::to_string_pretty(&completed(status)),
@@ -82,9 +79,7 @@ pub(crate) fn json(status: &Status, view: View) -> serde_json::Result<String> {
 }
 
 /// Returns the value at a JSON pointer: a text without quotes, anything else as JSON.
-///
-/// # Errors
-/// Returns an error if the pointer is malformed or there is no value. The message lists what exists.
+/// If there is none, the error lists what exists.
 pub(crate) fn value_at(status: &Status, pointer: &str) -> Result<String, String> {
     if !pointer.is_empty() && !pointer.starts_with('/') {
         return Err(format!(
@@ -180,10 +175,8 @@ fn summary(status: &Status) -> String {
     node_summary(&status.node, &mut out);
     if let Some(tunnels) = &status.tunnels {
         // Records of an unknown session are no sign of a fault. The JSON counts them.
-        out.counters(
-            "TunnelDrops",
-            tunnels.drops.iter().filter(|(kind, _)| *kind != TunnelStatus::UNKNOWN_SESSION),
-        );
+        let faults = tunnels.drops.iter().filter(|(kind, _)| *kind != TunnelStatus::UNKNOWN_SESSION);
+        out.counters("TunnelDrops", faults);
     }
     out.0
 }
@@ -322,15 +315,11 @@ fn node_summary(node: &NodeStatus, out: &mut Summary) {
     out.line("Service", "node");
     out.line("Bridge", if node.bridge.is_empty() { "none yet" } else { &node.bridge });
     let hidden = if node.hidden { " (hidden from containers until `weave expose`)" } else { "" };
-    out.line(
-        "Address",
-        &node.address.map_or_else(|| "none yet".to_owned(), |address| format!("{address}{hidden}")),
-    );
+    let address = node.address.map_or_else(|| "none yet".to_owned(), |address| format!("{address}{hidden}"));
+    out.line("Address", &address);
     if let Some(range) = node.ipv6_range {
-        out.line(
-            "IPv6Range",
-            &format!("{range}{}", if node.ipv6_only { " (pods have no IPv4)" } else { "" }),
-        );
+        let only = if node.ipv6_only { " (pods have no IPv4)" } else { "" };
+        out.line("IPv6Range", &format!("{range}{only}"));
     }
     if !node.extra_addresses.is_empty() {
         let addresses: Vec<_> = node.extra_addresses.iter().map(IpAddr::to_string).collect();
@@ -366,20 +355,14 @@ fn targets(status: &Status) -> String {
 fn connections(status: &Status) -> String {
     let mut table = Table::default();
     for connection in &status.router.connections {
-        let arrow = direction(connection.outbound);
-        table.row([
-            format!("{arrow} {}", address_text(connection)),
-            connection.state.name().to_owned(),
-            connection_info(status, connection),
-        ]);
+        // A target has no address if its host name cannot be resolved.
+        let address = connection.address;
+        let address =
+            if address.ip().is_unspecified() { "no address".to_owned() } else { address.to_string() };
+        let other_end = format!("{} {address}", direction(connection.outbound));
+        table.row([other_end, connection.state.name().to_owned(), connection_info(status, connection)]);
     }
     table.to_string()
-}
-
-/// Returns the peer's address. There is none if its host name cannot be resolved.
-fn address_text(connection: &ConnectionStatus) -> String {
-    let address = connection.address;
-    if address.ip().is_unspecified() { "no address".to_owned() } else { address.to_string() }
 }
 
 const fn direction(outbound: bool) -> &'static str {
@@ -390,23 +373,18 @@ const fn direction(outbound: bool) -> &'static str {
 /// the error and the time of the next attempt.
 fn connection_info(status: &Status, connection: &ConnectionStatus) -> String {
     let peer = connection.peer.map(|peer| named(peer, connection.nickname.as_ref())).unwrap_or_default();
+    let (info, relay) = (connection.info.clone(), relayed(status, connection.method.as_ref()));
     match connection.state {
-        ConnectionState::Established | ConnectionState::Pending => {
-            let Some(method) = &connection.method else {
-                return joined([peer, connection.info.clone()], " ");
-            };
-            let encrypted = if method.encrypted { "encrypted" } else { "unencrypted" };
-            let mtu = method.mtu.map(|mtu| format!("mtu={mtu}")).unwrap_or_default();
-            let reason =
-                if method.reason.is_empty() { String::new() } else { format!("({})", method.reason) };
-            if method.via.is_some() {
-                return joined([peer, relayed(status, Some(method)), connection.info.clone()], " ");
+        ConnectionState::Established | ConnectionState::Pending => match &connection.method {
+            Some(method) if method.via.is_none() => {
+                let encrypted = if method.encrypted { "encrypted" } else { "unencrypted" };
+                let mtu = method.mtu.map(|mtu| format!("mtu={mtu}")).unwrap_or_default();
+                let reason =
+                    if method.reason.is_empty() { String::new() } else { format!("({})", method.reason) };
+                joined([format!("{encrypted:<11} {:<6}", method.name), peer, mtu, reason, info], " ")
             }
-            joined(
-                [format!("{encrypted:<11} {:<6}", method.name), peer, mtu, reason, connection.info.clone()],
-                " ",
-            )
-        }
+            Some(_) | None => joined([peer, relay, info], " "),
+        },
         ConnectionState::Retrying | ConnectionState::Failed => {
             let retry = match connection.retry_in_seconds {
                 Some(seconds) => format!("retry: in {seconds} s"),
@@ -414,21 +392,15 @@ fn connection_info(status: &Status, connection: &ConnectionStatus) -> String {
                 // The other peer opens inbound connections, so this one does not know when.
                 None => String::new(),
             };
-            let relay = relayed(status, connection.method.as_ref());
-            joined([joined([peer, connection.info.clone()], ": "), retry, relay], ", ")
+            joined([joined([peer, info], ": "), retry, relay], ", ")
         }
-        ConnectionState::Connecting => {
-            let relay = relayed(status, connection.method.as_ref());
-            joined([joined([peer, connection.info.clone()], " "), relay], ", ")
-        }
+        ConnectionState::Connecting => joined([joined([peer, info], " "), relay], ", "),
     }
 }
 
 /// Describes the relay through which a peer is reached. Empty if it is reached directly.
 fn relayed(status: &Status, method: Option<&MethodStatus>) -> String {
-    let Some((method, via)) = method.and_then(|method| Some((method, method.via?))) else {
-        return String::new();
-    };
+    let Some(method @ &MethodStatus { via: Some(via), .. }) = method else { return String::new() };
     let peers = &status.router.peers;
     let relay = named(via, peers.iter().find(|peer| peer.name == via).map(|peer| &peer.nickname));
     let by = method.by.as_ref().map(|by| format!(" ({by})")).unwrap_or_default();
@@ -436,6 +408,7 @@ fn relayed(status: &Status, method: Option<&MethodStatus>) -> String {
     format!("encrypted relay through {relay}{by}, {mtu}({})", method.reason)
 }
 
+/// Joins the parts that are not empty.
 fn joined<const N: usize>(parts: [String; N], between: &str) -> String {
     parts.into_iter().filter(|part| !part.is_empty()).collect::<Vec<_>>().join(between)
 }
@@ -507,14 +480,9 @@ pub(crate) fn ps(status: &Status, wanted: &[String]) -> String {
         }
     }
     for lost in status.ipam.iter().flat_map(|ipam| &ipam.lost).filter(selection(status, wanted)) {
-        let pod = label(lost).unwrap_or_default();
-        let address = with_prefix(status, lost.address);
-        table.row([
-            short_id(lost),
-            lost.mac.clone().unwrap_or_else(|| "-".to_owned()),
-            address,
-            format!("{pod} (lost: cut off, restart it)"),
-        ]);
+        let mac = lost.mac.clone().unwrap_or_else(|| "-".to_owned());
+        let name = format!("{} (lost: cut off, restart it)", label(lost).unwrap_or_default());
+        table.row([short_id(lost), mac, with_prefix(status, lost.address), name]);
     }
     table.to_string()
 }
@@ -535,10 +503,8 @@ fn selection(status: &Status, wanted: &[String]) -> impl Fn(&&AllocationStatus) 
 
 /// Returns the address with the prefix length of the range, as Weave Net printed it.
 pub(crate) fn with_prefix(status: &Status, address: IpAddr) -> String {
-    status
-        .ipam
-        .as_ref()
-        .map_or_else(|| address.to_string(), |ipam| format!("{address}/{}", ipam.range.prefix()))
+    let Some(ipam) = &status.ipam else { return address.to_string() };
+    format!("{address}/{}", ipam.range.prefix())
 }
 
 /// The reserved container ID of the node's own address.

@@ -46,7 +46,9 @@ impl PeerSelection {
         for peer in others().filter(|peer| peer.reachable) {
             let has_path = peer.method.as_ref().is_some_and(|method| method.name != "none");
             let (is_linked, bytes) = (linked.contains(&peer.name), received_bytes(status, peer.name));
-            if peer.method.as_ref().is_some_and(is_slow) || (!has_path && owners.contains(&peer.name)) {
+            // Each list is sorted by a rank, and `false` sorts before `true`.
+            let is_cut_off = !has_path && owners.contains(&peer.name);
+            if is_cut_off || peer.method.as_ref().is_some_and(is_slow) {
                 impaired.push((has_path, peer.name));
             } else if is_linked || bytes > 0 {
                 active.push((Reverse((is_linked, bytes)), peer.name));
@@ -59,13 +61,11 @@ impl PeerSelection {
         })
     }
 
-    /// Returns all selected peers.
     pub(crate) fn into_set(self) -> BTreeSet<PeerName> {
         self.unreachable.into_iter().chain(self.impaired).chain(self.active).collect()
     }
 }
 
-/// Returns whether the mesh has more than [`MAX_ALL_PAIRS`] nodes.
 fn has_many_nodes(status: &Status) -> bool {
     let owners = status.ipam.as_ref().map_or(0, |ipam| ipam.shares.len());
     status.router.peers.len().max(owners) > MAX_ALL_PAIRS

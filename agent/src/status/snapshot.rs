@@ -32,7 +32,6 @@ pub(crate) struct StatusSnapshot {
 }
 
 impl StatusSnapshot {
-    /// Creates the snapshot of a brief status.
     pub(crate) fn brief(status: Status, requests: mpsc::Sender<StatusRequest>) -> Self {
         Self { status: Arc::new(status), requests: Some(requests), names: None }
     }

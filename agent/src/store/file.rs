@@ -73,7 +73,7 @@ pub(crate) struct Presence {
 }
 
 impl Presence {
-    fn new(path: &Path) -> Result<Self, StoreError> {
+    pub(super) fn new(path: &Path) -> Result<Self, StoreError> {
         let found = std::fs::metadata(path).map_err(|error| StoreError::unusable(path, error))?;
         Ok(Self { path: path.to_owned(), device: found.dev(), inode: found.ino() })
     }
@@ -82,10 +82,7 @@ impl Presence {
         &self.path
     }
 
-    /// Checks that the file still exists. Ignores other errors of the file system.
-    ///
-    /// # Errors
-    /// Returns [`StoreError::Gone`] if the file was deleted or replaced.
+    /// Returns [`StoreError::Gone`] if the file was deleted or replaced. Ignores other errors of the file system.
     pub(crate) fn check(&self) -> Result<(), StoreError> {
         let gone = match std::fs::metadata(&self.path) {
             Ok(found) => (found.dev(), found.ino()) != (self.device, self.inode),
@@ -137,29 +134,23 @@ pub(super) fn read_or_create(path: &Path) -> Result<Database, StoreError> {
     check(path)
 }
 
-/// Opens the file at `path`. If it can only be read, returns its `copy` and the reason. This happens if an error made the
+/// Opens the file at `path` for writing. The inner error says why the file can only be read. This happens if an error made the
 /// file system read-only.
-pub(super) fn open(path: &Path, copy: Database) -> Result<(Presence, Database, Option<String>), StoreError> {
-    let (database, failure) = match builder().open(path) {
-        Ok(database) => (database, None),
-        Err(DatabaseError::Storage(StorageError::Io(error))) => (copy, Some(error.to_string())),
-        Err(DatabaseError::DatabaseAlreadyOpen) => return Err(StoreError::InUse { path: path.to_owned() }),
-        Err(error) => return Err(StoreError::damaged(path, error)),
-    };
-    Ok((Presence::new(path)?, database, failure))
+pub(super) fn open(path: &Path) -> Result<io::Result<Database>, StoreError> {
+    match builder().open(path) {
+        Ok(database) => Ok(Ok(database)),
+        Err(DatabaseError::Storage(StorageError::Io(error))) => Ok(Err(error)),
+        Err(DatabaseError::DatabaseAlreadyOpen) => Err(StoreError::InUse { path: path.to_owned() }),
+        Err(error) => Err(StoreError::damaged(path, error)),
+    }
 }
 
 /// Opens a copy of the file in memory and checks all checksums. This takes about 10 ms for the few megabytes of a node.
 fn check(path: &Path) -> Result<Database, StoreError> {
     let damaged = |error: &dyn std::fmt::Display| StoreError::damaged(path, error);
     let bytes = std::fs::read(path).map_err(|error| StoreError::unusable(path, error))?;
-    // redb reports a later file format as damage. Tell them apart: damage would not raise the version in both slots alike.
-    if let [Some(&found), Some(&other)] = REDB_VERSION_OFFSETS.map(|at| bytes.get(at))
-        && bytes.starts_with(b"redb")
-        && found == other
-        && found > REDB_VERSION
-    {
-        let (found, supported) = (found.into(), REDB_VERSION.into());
+    if let Some(version) = later_format(&bytes) {
+        let (found, supported) = (version.into(), REDB_VERSION.into());
         return Err(StoreError::TooNew { path: path.to_owned(), layer: "file format", found, supported });
     }
     let copy = InMemoryBackend::new();
@@ -184,6 +175,14 @@ fn check(path: &Path) -> Result<Database, StoreError> {
     }
 }
 
+/// Returns the file format if it is later than [`REDB_VERSION`]. redb itself reports such a file as damaged. But damage would not
+/// raise the version in both commit slots alike.
+fn later_format(bytes: &[u8]) -> Option<u8> {
+    let [first, second] = REDB_VERSION_OFFSETS.map(|at| bytes.get(at).copied());
+    let version = first?;
+    (bytes.starts_with(b"redb") && second == Some(version) && version > REDB_VERSION).then_some(version)
+}
+
 /// Renames the store's file, with `suffix` in the new name. Returns the new path.
 pub(super) fn archive(data_dir: &Path, suffix: &str) -> Result<PathBuf, StoreError> {
     let path = data_dir.join(FILE_NAME);
@@ -201,16 +200,11 @@ pub(super) fn archive(data_dir: &Path, suffix: &str) -> Result<PathBuf, StoreErr
 fn create(path: &Path) -> Result<(), StoreError> {
     let new = path.with_file_name(format!("{FILE_NAME}.new"));
     let unusable = |error| StoreError::unusable(&new, error);
-    let file = OpenOptions::new()
-        .read(true)
-        .write(true)
-        .create(true)
-        .truncate(true)
-        .mode(FILE_MODE)
-        .open(&new)
-        .map_err(unusable)?;
+    let mut options = OpenOptions::new();
+    options.read(true).write(true).create(true).truncate(true).mode(FILE_MODE);
+    let file = options.open(&new).map_err(unusable)?;
     let database = builder().create_file(file).map_err(|error| StoreError::commit(&new, error))?;
-    table::write(&database, &migrations::first()).map_err(|error| StoreError::commit(&new, error))?;
+    table::write(&database, &migrations::initial_rows()).map_err(|error| StoreError::commit(&new, error))?;
     drop(database);
     weave_files::rename(&new, path).map_err(unusable)
 }

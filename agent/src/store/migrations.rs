@@ -1,13 +1,15 @@
 //! Reads the stores of earlier releases, and refuses those of later ones.
 //!
-//! | schema | written by | the row `state` has |
-//! |---|---|---|
-//! | 1 | preview 1 (43ffc2c) | an unsigned `ring` |
-//! | 1 | preview 2 (a583988) and later | signed `donations` |
-//! | 2 | 0.1.0 and later | also a checkpoint, a vote on one, or an imported ring |
+//! The *schema* is a number in the store that says which formats its rows may have. Only one row differs between releases: the
+//! row `state` of the table `ipam`, which holds the ring.
 //!
-//! The row `state` of the table `ipam` holds the ring. All other rows are the same in every schema. A store keeps schema 1
-//! until its state needs schema 2, so that earlier releases can open it for as long as possible.
+//! | schema | written by | the ring is stored as |
+//! |---|---|---|
+//! | 1 | preview 1 (43ffc2c) | a list of owners without signatures (`ring`), which this file converts |
+//! | 1 | preview 2 (a583988) and later | signed `donations` |
+//! | 2 | 0.1.0 and later | donations after a *base*: a checkpoint, or a converted ring of preview 1. A vote on a checkpoint also needs it |
+//!
+//! A store keeps schema 1 until its ring needs schema 2, so that earlier releases can open it for as long as possible.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -26,13 +28,15 @@ use super::table::{self, Changes, Table};
 /// The highest schema that this version reads and writes.
 pub(super) const SCHEMA: u32 = 2;
 
+/// The key of the schema's row in the table `meta`.
 const KEY: &str = "schema";
 
-/// The allocator's state after the first split, in the oldest format. Its ring has no signatures.
+/// The allocator's state after the first split, as preview 1 stored it.
 #[derive(Deserialize)]
 struct UnsignedUniverse {
     founding: Founding,
     ring: Vec<UnsignedEntry>,
+    /// The removals of peers. One that is decided names the *heir*: the peer that gets the removed one's addresses.
     removals: BTreeMap<PeerName, Value>,
 }
 
@@ -41,24 +45,51 @@ struct UnsignedUniverse {
 struct UnsignedEntry {
     token: IpAddr,
     owner: PeerName,
+    /// How often the entry has changed since the last takeover.
     version: u32,
     era: Era,
 }
 
 #[derive(Deserialize)]
 struct Era {
+    /// How often the addresses have passed from a removed owner to its heir.
     takeovers: u32,
 }
 
-/// Returns the rows of a new store. Its state is empty, so schema 1 is enough.
-pub(super) fn first() -> Changes {
-    Changes::from([number(1)])
+impl UnsignedUniverse {
+    fn heir_of(&self, peer: PeerName) -> Option<PeerName> {
+        PeerName::deserialize(self.removals.get(&peer)?.pointer("/Decided/heir")?).ok()
+    }
+
+    /// Converts an entry. A removed owner's addresses belong to its heir, but the stored entry may not show that yet.
+    fn import(&self, stored: &UnsignedEntry) -> ImportedEntry {
+        let UnsignedEntry { token, owner, version, era: Era { takeovers } } = *stored;
+        let mut entry = ImportedEntry { token, owner, takeovers, version };
+        // The heir may have been removed too. The limit ends a cycle of heirs.
+        for _ in 0..self.removals.len() {
+            let Some(heir) = self.heir_of(entry.owner) else { break };
+            entry = ImportedEntry {
+                token,
+                owner: heir,
+                takeovers: entry.takeovers.saturating_add(1),
+                version: 0,
+            };
+        }
+        entry
+    }
 }
 
-/// Checks the schema of the store at `path`. `copy` has its content.
-///
-/// # Errors
-/// Returns an error if the store has no schema, or one that this version cannot read.
+/// Returns the rows of a new store. It has no ring, so schema 1 is enough.
+pub(super) fn initial_rows() -> Changes {
+    schema_row(1)
+}
+
+/// Returns the change that sets the schema.
+pub(super) fn schema_row(schema: u32) -> Changes {
+    Changes::from([((Table::Meta, KEY.to_owned()), Some(schema.to_string().into_bytes()))])
+}
+
+/// Refuses a store that has no schema, or one that this version cannot read. `copy` has the content of the file at `path`.
 pub(super) fn check_schema(copy: &Database, path: &Path) -> Result<(), StoreError> {
     let rows = table::read(copy, Table::Meta).map_err(|error| StoreError::damaged(path, error))?;
     let row = rows.iter().find(|(key, _)| key == KEY);
@@ -71,41 +102,18 @@ pub(super) fn check_schema(copy: &Database, path: &Path) -> Result<(), StoreErro
     }
 }
 
-/// Returns the allocator's state from its row in any schema.
-///
-/// # Errors
-/// Returns an error if the row has none of the formats.
-pub(super) fn state(row: Value) -> serde_json::Result<IpamState> {
+/// Decodes the row `state` in any of its formats.
+pub(super) fn decode_state(row: Value) -> serde_json::Result<IpamState> {
     let founded = &row["phase"]["Founded"];
-    if founded.get("ring").is_none() {
+    let is_from_preview_1 = founded.get("ring").is_some();
+    if !is_from_preview_1 {
         return serde_json::from_value(row);
     }
-    // This is the oldest format. Its ring is imported as the base to which later donations apply.
-    let UnsignedUniverse { founding, ring, removals } = UnsignedUniverse::deserialize(founded)?;
-    let heir_of = |peer: &PeerName| PeerName::deserialize(removals.get(peer)?.pointer("/Decided/heir")?).ok();
-    let import = |UnsignedEntry { token, owner, version, era: Era { takeovers } }| {
-        // A removed owner's addresses belong to its heir, but the stored entry may not show that yet. The heir may have been
-        // removed too, so follow the chain of heirs. `take` ends a cycle.
-        let heirs = std::iter::successors(heir_of(&owner), heir_of).take(removals.len());
-        let mut entry = ImportedEntry { token, owner, takeovers, version };
-        for heir in heirs {
-            entry = ImportedEntry {
-                token,
-                owner: heir,
-                takeovers: entry.takeovers.saturating_add(1),
-                version: 0,
-            };
-        }
-        entry
-    };
-    let base = Base::Imported(ring.into_iter().map(import).collect());
-    let universe = UniverseState { founding, donations: Vec::new(), removals: BTreeMap::new() };
+    let old = UnsignedUniverse::deserialize(founded)?;
+    let base = Base::Imported(old.ring.iter().map(|entry| old.import(entry)).collect());
+    let universe = UniverseState { founding: old.founding, donations: Vec::new(), removals: BTreeMap::new() };
     let phase =
         IpamPhase::Checkpointed(Box::new(CheckpointState { universe, base, opinions: BTreeMap::new() }));
+    // The field `universe` of the row is the range of addresses.
     Ok(IpamState { universe: Deserialize::deserialize(&row["universe"])?, phase })
-}
-
-/// Returns the change that sets the number of the schema.
-pub(super) fn number(schema: u32) -> ((Table, String), Option<Vec<u8>>) {
-    ((Table::Meta, KEY.to_owned()), Some(schema.to_string().into_bytes()))
 }

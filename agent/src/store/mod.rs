@@ -59,13 +59,11 @@ pub(crate) const FILE_NAME: &str = "weave.redb";
 /// milliseconds.
 pub(crate) const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The open store.
 pub(crate) struct Store {
-    /// `None` for a store in memory.
-    presence: Option<Presence>,
+    presence: Presence,
     writer: Mutex<Writer>,
-    /// The lock on the data directory. `None` for a store in memory.
-    lock: Option<File>,
+    /// The lock on the data directory.
+    lock: File,
 }
 
 /// The open file, and the changes that are not in it.
@@ -87,7 +85,7 @@ impl Store {
     /// Returns an error if the store is in use, damaged, unusable or of another format. The file is then unchanged.
     pub(crate) fn open(data_dir: &Path, machine: &Machine) -> Result<(Self, Loaded), StoreError> {
         let store =
-            file::open_with_retry(data_dir, || Self::open_or_create(data_dir, Some(file::lock(data_dir)?)))?;
+            file::open_with_retry(data_dir, || Self::open_or_create(data_dir, file::lock(data_dir)?))?;
         let found = rows::load(&store)?;
         if let Some(identity) = found.identity.as_ref().filter(|known| !known.machine.may_be(machine)) {
             let old = identity.name()?;
@@ -108,7 +106,7 @@ impl Store {
     /// # Errors
     /// Returns an error if the store is in use, damaged or unusable.
     pub(crate) fn archive(data_dir: &Path) -> Result<Option<PathBuf>, StoreError> {
-        let store = Self::open_or_create(data_dir, Some(file::lock(data_dir)?))?;
+        let store = Self::open_or_create(data_dir, file::lock(data_dir)?)?;
         let found = rows::load(&store)?;
         let name = found.identity.as_ref().map(rows::IdentityRow::name).transpose()?;
         if name.is_some_and(|name| found.ipam.heir_of(name).is_some()) {
@@ -119,42 +117,21 @@ impl Store {
         file::archive(data_dir, &suffix).map(Some)
     }
 
-    /// Creates an empty store without a file, for tests.
-    #[cfg(test)]
-    pub(crate) fn in_memory(machine: &Machine) -> Result<(Self, Loaded), StoreError> {
-        let database = file::builder()
-            .create_with_backend(redb::backends::InMemoryBackend::new())
-            .map_err(|error| StoreError::damaged(Path::new("(in memory)"), error))?;
-        let store = Self::new(None, None, database, None);
-        store.apply(migrations::first())?;
-        let found = rows::load(&store)?;
-        rows::save_start(store, found, machine, None)
-    }
-
-    /// Opens the file, or creates it.
-    fn open_or_create(data_dir: &Path, lock: Option<File>) -> Result<Self, StoreError> {
+    fn open_or_create(data_dir: &Path, lock: File) -> Result<Self, StoreError> {
         let path = data_dir.join(FILE_NAME);
         let copy = file::read_or_create(&path)?;
         // redb writes to each file that it opens, so a store of another format must be refused before that.
         migrations::check_schema(&copy, &path)?;
-        let (presence, database, failure) = file::open(&path, copy)?;
-        Ok(Self::new(Some(presence), lock, database, failure))
-    }
-
-    /// If there is a `failure`, the file cannot be written at present, and `database` is a copy to read from.
-    fn new(
-        presence: Option<Presence>,
-        lock: Option<File>,
-        database: Database,
-        failure: Option<String>,
-    ) -> Self {
-        let failure = failure.map(|reason| (Instant::now(), reason));
+        let (database, failure) = match file::open(&path)? {
+            Ok(database) => (database, None),
+            Err(read_only) => (copy, Some((Instant::now(), read_only.to_string()))),
+        };
         let writer = Writer { database: Some(database), unsaved: Changes::new(), failure };
-        Self { presence, writer: Mutex::new(writer), lock }
+        Ok(Self { presence: Presence::new(&path)?, writer: Mutex::new(writer), lock })
     }
 
     /// Closes the file. Returns the lock on its directory.
-    fn close(self) -> Option<File> {
+    fn close(self) -> File {
         self.lock
     }
 
@@ -182,9 +159,7 @@ impl Store {
         if writer.unsaved.is_empty() {
             return Ok(());
         }
-        if let Some(presence) = &self.presence {
-            presence.check()?;
-        }
+        self.presence.check()?;
         let Err(reason) = writer.write(self.path()) else { return Ok(()) };
         // No answer depends on the saved peers and paths, so they can wait for the next commit.
         if writer.unsaved.keys().all(|(table, _)| matches!(table, Table::Peers | Table::Paths)) {
@@ -198,11 +173,11 @@ impl Store {
     }
 
     fn path(&self) -> &Path {
-        self.presence.as_ref().map_or_else(|| Path::new("(in memory)"), Presence::path)
+        self.presence.path()
     }
 
-    /// Returns a check whether the file still exists. `None` for a store in memory.
-    pub(crate) fn presence(&self) -> Option<Presence> {
+    /// Returns a check whether the file still exists.
+    pub(crate) fn presence(&self) -> Presence {
         self.presence.clone()
     }
 
@@ -225,26 +200,19 @@ impl Writer {
             // The database may be the copy in memory. The changes must go to the file.
             self.database = None;
         }
-        match self.try_write(path) {
-            Ok(()) => {
-                self.unsaved.clear();
-                self.failure = None;
-                Ok(())
-            }
-            Err(reason) => {
-                self.database = None;
-                self.failure = Some((Instant::now(), reason.clone()));
-                Err(reason)
-            }
-        }
+        let result = self.try_write(path);
+        self.failure = result.clone().err().map(|reason| (Instant::now(), reason));
+        result
     }
 
+    /// Opens the file if it is closed, and writes. After an error it stays closed.
     fn try_write(&mut self, path: &Path) -> Result<(), String> {
         let database = match self.database.take() {
             Some(database) => database,
             None => file::builder().open(path).map_err(|error| error.to_string())?,
         };
         table::write(&database, &self.unsaved).map_err(|error| error.to_string())?;
+        self.unsaved.clear();
         self.database = Some(database);
         Ok(())
     }

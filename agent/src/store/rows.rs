@@ -26,9 +26,6 @@ const ALL: &str = "all";
 pub(crate) struct Loaded {
     /// This peer's key pair. Its UID is the number of this start.
     pub identity: Identity,
-    /// The former peer of this node, if its store was made on another machine and has been archived.
-    #[cfg_attr(not(test), expect(dead_code, reason = "the agent logs it when it archives the store"))]
-    pub replaced: Option<PeerName>,
     /// The state of the address allocator.
     pub ipam: Restored,
     /// The targets that the operator set. `None` if the operator has never set any.
@@ -46,7 +43,6 @@ impl Loaded {
     }
 }
 
-/// The decoded rows.
 pub(super) struct StoredRows {
     pub(super) identity: Option<IdentityRow>,
     pub(super) ipam: Restored,
@@ -55,7 +51,6 @@ pub(super) struct StoredRows {
     paths: Vec<SavedPath>,
 }
 
-/// The identity's row.
 #[derive(Serialize, Deserialize)]
 pub(super) struct IdentityRow {
     /// The private key in hexadecimal.
@@ -148,7 +143,7 @@ pub(super) fn save_start(
         saved => saved?,
     }
     let StoredRows { ipam, targets, peers, paths, .. } = found;
-    Ok((store, Loaded { identity, replaced, ipam, targets, peers, paths }))
+    Ok((store, Loaded { identity, ipam, targets, peers, paths }))
 }
 
 /// Generates the identity of the peer that replaces a removed one on this node. The new peer keeps the old one's ring, so
@@ -183,7 +178,7 @@ fn add_ipam_changes(changes: &mut Changes, op: weave_ipam::StoreOp) -> Result<()
     match op {
         Op::PutState(state) => {
             if matches!(state.phase, IpamPhase::Checkpointed(_)) {
-                changes.extend([migrations::number(migrations::SCHEMA)]);
+                changes.extend(migrations::schema_row(migrations::SCHEMA));
             }
             put(changes, Table::Ipam, STATE, &state)?;
         }
@@ -223,7 +218,7 @@ fn read_state(store: &Store) -> Result<Option<IpamState>, StoreError> {
     let Some(row) = read_one::<serde_json::Value>(store, Table::Ipam, STATE)? else { return Ok(None) };
     let damaged =
         |error| StoreError::damaged(store.path(), format!("ipam {STATE:?} cannot be read: {error}"));
-    migrations::state(row).map(Some).map_err(damaged)
+    migrations::decode_state(row).map(Some).map_err(damaged)
 }
 
 fn read_one<T: DeserializeOwned>(store: &Store, table: Table, key: &str) -> Result<Option<T>, StoreError> {

@@ -49,8 +49,9 @@ pub(super) fn write(database: &Database, changes: &Changes) -> Result<(), redb::
     transaction.set_two_phase_commit(false);
     // The changes are sorted by table, so each table is opened once.
     let changes: Vec<_> = changes.iter().map(|((table, key), value)| (*table, key.as_str(), value)).collect();
-    for rows in changes.chunk_by(|one, next| one.0 == next.0) {
-        let mut table = transaction.open_table(rows[0].0.definition())?;
+    for rows in changes.chunk_by(|(table, ..), (next_table, ..)| table == next_table) {
+        let (table, ..) = rows[0];
+        let mut table = transaction.open_table(table.definition())?;
         for (_, key, value) in rows {
             match value {
                 Some(value) => table.insert(key, value.as_slice())?,

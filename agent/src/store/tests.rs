@@ -24,7 +24,6 @@ fn later_starts_keep_the_identity_and_count_up() {
     assert_eq!(first.identity.uid(), PeerUid(1));
     assert_eq!(second.identity.uid(), PeerUid(2), "each start is counted");
     assert_eq!(first.identity.key(), second.identity.key());
-    assert_eq!(second.replaced, None);
 }
 
 #[test]
@@ -38,18 +37,6 @@ fn committed_changes_are_loaded_at_the_next_start() {
     let loaded = open(&dir).1;
 
     assert_loaded(&loaded);
-}
-
-#[test]
-fn store_in_memory_behaves_like_a_file() {
-    let (store, first) = Store::in_memory(&machine()).unwrap();
-
-    store.commit(sample_ops()).unwrap();
-    let found = rows::load(&store).unwrap();
-    let again = rows::save_start(store, found, &machine(), None).unwrap().1;
-
-    assert_loaded(&again);
-    assert_eq!((first.identity.uid(), again.identity.uid()), (PeerUid(1), PeerUid(2)));
 }
 
 #[test]
@@ -118,7 +105,7 @@ fn open_waits_for_a_process_that_is_ending() {
 fn commit_to_a_deleted_or_replaced_file_fails() {
     let dir = TempDir::new().unwrap();
     let store = open(&dir).0;
-    let presence = store.presence().unwrap();
+    let presence = store.presence();
     presence.check().unwrap();
     let copy = std::fs::read(dir.path().join(FILE_NAME)).unwrap();
 
@@ -135,7 +122,7 @@ fn commit_to_a_deleted_or_replaced_file_fails() {
 fn store_of_a_later_schema_is_refused_and_unchanged() {
     let dir = TempDir::new().unwrap();
     let store = open(&dir).0;
-    store.apply([migrations::number(migrations::SCHEMA + 1)].into()).unwrap();
+    store.apply(migrations::schema_row(migrations::SCHEMA + 1)).unwrap();
     drop(store);
 
     let error = refused_unchanged(&dir);
@@ -193,7 +180,6 @@ fn store_from_another_machine_is_archived_and_replaced() {
     drop(store);
 
     let (store, new) = Store::open(dir.path(), &Machine::named("another")).unwrap();
-    assert_eq!(new.replaced, Some(old.identity.name()));
     assert_ne!(new.identity.key(), old.identity.key());
     assert_eq!(new.identity.uid(), PeerUid(1));
     assert_eq!((new.ipam.allocations, new.peers, new.targets), (vec![], vec![], None));
@@ -228,7 +214,7 @@ fn removed_peer_starts_with_a_new_identity_and_the_old_ring() {
 
     let (store, new) = open(&dir);
     assert_ne!(new.identity.key(), old.identity.key());
-    assert_eq!((new.identity.uid(), new.replaced), (PeerUid(1), None));
+    assert_eq!(new.identity.uid(), PeerUid(1));
     assert!(matches!(new.ipam.state.unwrap().phase, IpamPhase::Founded(_)));
     drop(store);
     let (store, again) = open(&dir);
@@ -247,9 +233,9 @@ fn unknown_machine_keeps_its_identity() {
     assert_eq!(unknown.identity.key(), old.identity.key());
     let moved = Store::open(dir.path(), &Machine::named("another")).unwrap().1;
 
-    assert_eq!(
-        moved.replaced,
-        Some(old.identity.name()),
+    assert_ne!(
+        moved.identity.key(),
+        old.identity.key(),
         "the store still has the machine of the first start"
     );
 }

@@ -39,15 +39,15 @@ impl PolicyObjects {
                 (vec![name.clone()], pod.map(|pod| connectivity(&cluster, pod)))
             }
         };
+        // Each name is an address, NAMESPACE/POD or NAMESPACE/WORKLOAD.
         let mut addresses: BTreeSet<IpAddr> = names.iter().filter_map(|name| name.parse().ok()).collect();
-        let names: BTreeSet<_> = names.iter().filter_map(|name| name.split_once('/')).collect();
+        let in_namespaces: BTreeSet<_> = names.iter().filter_map(|name| name.split_once('/')).collect();
         cluster.pods.retain(|_, pod| {
+            let is_named = |name: &str| in_namespaces.contains(&(&*pod.namespace, name));
             // A workload is written as NAME[KIND], and the operator may leave out the kind.
-            let kindless = pod.workload.split('[').next().unwrap_or_default();
-            [&*pod.name, &*pod.workload, kindless]
-                .iter()
-                .any(|&name| names.contains(&(&*pod.namespace, name)))
-                || pod.addresses.iter().any(|address| addresses.contains(address))
+            let without_kind = pod.workload.split('[').next().unwrap_or_default();
+            let has_address = pod.addresses.iter().any(|address| addresses.contains(address));
+            is_named(&pod.name) || is_named(&pod.workload) || is_named(without_kind) || has_address
         });
         addresses.extend(cluster.pods.values().flat_map(|pod| &pod.addresses));
         cluster.nodes.retain(|_, node| node.addresses.iter().any(|address| addresses.contains(address)));

@@ -97,7 +97,6 @@ impl ControlSocket {
         Ok(Self { listener, path, inode, timeouts: Timeouts::DEFAULT })
     }
 
-    /// Returns the socket's path.
     #[cfg(test)]
     pub(crate) fn path(&self) -> &Path {
         &self.path

@@ -40,11 +40,11 @@ const IPV6_POOL: &str = "weave-ipv6";
 const GATEWAY: &str = "com.docker.network.gateway";
 /// The option of Weave Net's plugin for multicast. It needs `--multicast`, and has no other effect.
 const MULTICAST_OPTION: &str = "works.weave.multicast";
-/// The kinds of routes in the answer to `Join`.
+/// The values of `RouteType` in the answer to `Join`.
 const NEXT_HOP: u8 = 0;
 const CONNECTED: u8 = 1;
+const NO_IPV6: &str = "containers of this node have no IPv6: start the agents with --ipv6-prefix";
 
-/// The drivers.
 pub(crate) struct DockerPlugin<A, P> {
     cni: Arc<Cni<A, P>>,
     /// Notified when a container has joined, so that its names are looked up.
@@ -55,9 +55,6 @@ pub(crate) struct DockerPlugin<A, P> {
 
 impl<A: AddressAllocator, P: PortManager> DockerPlugin<A, P> {
     /// Opens the socket, for root only. Returns a task that serves it. `engine` is the socket of Docker's API.
-    ///
-    /// # Errors
-    /// Returns an error if the socket cannot be created.
     pub(crate) fn bind(
         cni: Arc<Cni<A, P>>,
         run_dir: &Path,
@@ -125,14 +122,14 @@ impl<A: AddressAllocator, P: PortManager> DockerPlugin<A, P> {
         }))
     }
 
+    /// Answers `RequestAddress`. Docker calls it once per family.
     async fn request_address(&self, request: &Value) -> Result<Cidr> {
-        let Some(mac) =
-            request["Options"]["com.docker.network.endpoint.macaddress"].as_str().and_then(mac_from_text)
-        else {
-            bail!(
-                "weave does not support --gateway and --aux-address: the gateway is the node's own address"
-            );
-        };
+        // Only the request for a container has a MAC address.
+        let mac =
+            request["Options"]["com.docker.network.endpoint.macaddress"].as_str().and_then(mac_from_text);
+        let mac = mac.context(
+            "weave does not support --gateway and --aux-address: the gateway is the node's own address",
+        )?;
         let wanted = if is_unset(&request["Address"]) { None } else { Some(address(&request["Address"])?) };
         let (bridge, _) = self.cni.ready_bridge().await.map_err(refusal)?;
         if request["PoolID"] != IPV6_POOL {
@@ -158,38 +155,36 @@ impl<A: AddressAllocator, P: PortManager> DockerPlugin<A, P> {
         Ok(())
     }
 
+    /// Answers `Join` with the interface that Docker moves into the container, and with the container's routes.
+    async fn join(&self, request: &Value) -> Result<Value> {
+        let (bridge, gateway) = self.cni.ready_bridge().await.map_err(refusal)?;
+        let id = endpoint_id(request)?;
+        let (interface, has_ipv6) = self.cni.endpoint_interface(id).await.map_err(refusal)?;
+        self.enter_sandbox(id, request["SandboxKey"].as_str().unwrap_or_default()).await?;
+        self.joined.notify_one();
+        let publishes_ports = !is_unset(&request["Options"]["com.docker.network.portmap"]);
+        let mut answer = routes(&bridge, gateway, has_ipv6, publishes_ports)?;
+        answer["InterfaceName"] = json!({ "SrcName": interface, "DstPrefix": "eth" });
+        Ok(answer)
+    }
+
     /// Performs a call of the network driver. `None` if it is unknown.
     async fn network_call(&self, method: &str, request: &Value) -> Result<Option<Value>> {
-        let id = || {
-            request["EndpointID"]
-                .as_str()
-                .filter(|id| !id.is_empty())
-                .context("the request has no EndpointID")
-        };
+        let id = || endpoint_id(request);
         match method {
             "GetCapabilities" => return Ok(Some(json!({ "Scope": "local", "ConnectivityScope": "global" }))),
             "EndpointOperInfo" => return Ok(Some(json!({ "Value": {} }))),
-            "CreateNetwork" => check_network(request, &self.cni.ready_bridge().await.map_err(refusal)?.0)?,
+            "Join" => return self.join(request).await.map(Some),
+            "CreateNetwork" => {
+                let (bridge, _gateway) = self.cni.ready_bridge().await.map_err(refusal)?;
+                check_network(request, &bridge)?;
+            }
             "CreateEndpoint" => {
                 let interface = &request["Interface"];
-                let mac = interface["MacAddress"]
-                    .as_str()
-                    .and_then(mac_from_text)
-                    .context("the request has no MacAddress")?;
-                self.cni
-                    .create_endpoint(id()?, address(&interface["Address"])?, mac)
-                    .await
-                    .map_err(refusal)?;
-            }
-            "Join" => {
-                let (bridge, gateway) = self.cni.ready_bridge().await.map_err(refusal)?;
-                let (interface, has_ipv6) = self.cni.endpoint_interface(id()?).await.map_err(refusal)?;
-                self.enter_sandbox(id()?, request["SandboxKey"].as_str().unwrap_or_default()).await?;
-                self.joined.notify_one();
-                let publishes_ports = !is_unset(&request["Options"]["com.docker.network.portmap"]);
-                let mut answer = routes(&bridge, gateway, has_ipv6, publishes_ports)?;
-                answer["InterfaceName"] = json!({ "SrcName": interface, "DstPrefix": "eth" });
-                return Ok(Some(answer));
+                let mac = interface["MacAddress"].as_str().and_then(mac_from_text);
+                let mac = mac.context("the request has no MacAddress")?;
+                let created = self.cni.create_endpoint(id()?, address(&interface["Address"])?, mac).await;
+                created.map_err(refusal)?;
             }
             "Leave" => drop(self.sandboxes.lock().await.remove(id()?)),
             "DeleteEndpoint" => {
@@ -273,7 +268,9 @@ fn routes(bridge: &BridgeInfo, gateway: IpAddr, has_ipv6: bool, publishes_ports:
     Ok(answer)
 }
 
-const NO_IPV6: &str = "containers of this node have no IPv6: start the agents with --ipv6-prefix";
+fn endpoint_id(request: &Value) -> Result<&str> {
+    request["EndpointID"].as_str().filter(|id| !id.is_empty()).context("the request has no EndpointID")
+}
 
 /// Returns the IPv6 address that belongs to an IPv4 address of the range.
 fn ipv6_twin(bridge: &BridgeInfo, address: IpAddr) -> Result<IpAddr> {

@@ -36,6 +36,7 @@ const EVENTS: &str = "/events?filters=%7B%22event%22:%5B%22rename%22,%22disconne
 type Events = Lines<BodyReader>;
 
 /// Updates the names of the endpoints: now, whenever `joined` is notified, and after a container was renamed. Never returns.
+/// `engine` is the socket of Docker's API.
 pub(super) async fn watch<A: AddressAllocator, P: PortManager>(
     cni: &Cni<A, P>,
     joined: &Notify,
@@ -50,7 +51,7 @@ pub(super) async fn watch<A: AddressAllocator, P: PortManager>(
             format!("containers of Docker get no DNS names: {error:#}; if Docker has another socket than {}, set --docker-api", engine.display())
         });
         notes.set(Topic::DockerNames, warning);
-        if named.is_ok_and(|is_complete| is_complete) {
+        if matches!(named, Ok(true)) {
             tokio::select! {
                 () = joined.notified() => {}
                 () = wait_for_rename(cni, &mut events) => {}
@@ -90,8 +91,9 @@ async fn name_endpoints<A: AddressAllocator, P: PortManager>(
     engine: &Path,
     events: &mut Option<Events>,
 ) -> Result<bool> {
+    // These are weave's endpoints, each with its name if it has one. An endpoint leaves the map when it is updated below.
     let mut known = cni.endpoint_names().await.map_err(refusal)?;
-    let is_complete = |known: &BTreeMap<_, Option<_>>| known.values().all(Option::is_some);
+    let have_names = |endpoints: &BTreeMap<_, Option<_>>| endpoints.values().all(Option::is_some);
     if known.is_empty() {
         return Ok(true);
     }
@@ -99,29 +101,33 @@ async fn name_endpoints<A: AddressAllocator, P: PortManager>(
         *events = open_events(engine).await;
     }
     let list = match get(engine, "/containers/json").await {
-        Err(_) if is_complete(&known) => return Ok(true),
+        // Without the list, only a rename could be missed. That is not worth a warning.
+        Err(_) if have_names(&known) => return Ok(true),
         list => list?,
     };
     for listed in list.as_array().into_iter().flatten() {
-        let is_current = |name: &String| is_listed_only_as(listed, name);
-        let is_outdated = |(id, _)| known.get(id).is_some_and(|name| !name.as_ref().is_some_and(is_current));
-        if !endpoints(listed).any(is_outdated) {
+        let needs_update = |endpoint_id: &str| match known.get(endpoint_id) {
+            Some(Some(name)) => !is_listed_only_as(listed, name),
+            Some(None) => true,
+            None => false,
+        };
+        if !endpoints(listed).any(|(endpoint_id, _)| needs_update(endpoint_id)) {
             continue;
         }
         let Some(id) = listed["Id"].as_str() else { continue };
-        // The list has no aliases.
+        // Ask for the container's details, because the list has no aliases.
         let container = get(engine, &format!("/containers/{id}/json")).await?;
         for (endpoint_id, endpoint) in endpoints(&container) {
-            let Some(_) = known.remove(endpoint_id) else { continue };
-            let address = |field| endpoint[field].as_str()?.parse::<IpAddr>().ok();
-            let addresses: Vec<_> =
-                ["IPAddress", "GlobalIPv6Address"].into_iter().filter_map(address).collect();
-            cni.name_endpoint(endpoint_id, id, &addresses, &names(&container, endpoint))
-                .await
-                .map_err(refusal)?;
+            if known.remove(endpoint_id).is_some() {
+                let address = |field| endpoint[field].as_str()?.parse::<IpAddr>().ok();
+                let addresses: Vec<_> =
+                    ["IPAddress", "GlobalIPv6Address"].into_iter().filter_map(address).collect();
+                let names = names(&container, endpoint);
+                cni.name_endpoint(endpoint_id, id, &addresses, &names).await.map_err(refusal)?;
+            }
         }
     }
-    Ok(is_complete(&known))
+    Ok(have_names(&known))
 }
 
 /// Returns whether a container of Docker's list has this name and no other. Docker reports a rename before it releases the old

@@ -28,8 +28,9 @@ async fn delayed_messages_are_dropped_with_their_link() {
     let event = tokio::time::timeout(LINK_TIMEOUT, events.recv()).await.unwrap();
     let Some(PeerEvent::LinkUp(up)) = event else { panic!("expected a link, got {event:?}") };
     let (inputs, _inputs) = mpsc::channel(8);
+    let dir = tempfile::tempdir().unwrap();
     let executor = Executor {
-        store: Arc::new(Store::in_memory(&Machine::default()).unwrap().0),
+        store: Arc::new(Store::open(dir.path(), &Machine::default()).unwrap().0),
         peers,
         hello,
         snapshots: watch::Sender::default(),

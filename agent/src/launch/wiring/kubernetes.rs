@@ -112,10 +112,8 @@ impl Wiring {
             let mut interval = tokio::time::interval(NETWORKS_INTERVAL);
             loop {
                 interval.tick().await;
-                notes.set(
-                    Topic::OtherNetwork,
-                    conflist::hidden_by(names, &dir).map(|hidden| hidden.to_string()),
-                );
+                let warning = conflist::hidden_by(names, &dir).map(|hidden| hidden.to_string());
+                notes.set(Topic::OtherNetwork, warning);
             }
         });
     }

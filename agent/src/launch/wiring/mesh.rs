@@ -137,7 +137,12 @@ async fn distribute_events(
             events.send(event).await.is_ok()
         };
         // The driver comes second, because the router must know a link before the driver sends on it.
-        if !is_queued || command.is_some_and(|command| commands.send(command).is_err()) {
+        if !is_queued {
+            break;
+        }
+        if let Some(command) = command
+            && commands.send(command).is_err()
+        {
             break;
         }
     }

@@ -9,7 +9,6 @@ pub(crate) struct Table {
 }
 
 impl Table {
-    /// Adds a row.
     pub(crate) fn row(&mut self, cells: impl IntoIterator<Item = String>) {
         self.rows.push(cells.into_iter().collect());
     }
