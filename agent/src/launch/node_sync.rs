@@ -19,7 +19,8 @@ use weave_base::notes::{Notes, Topic};
 use weave_cni_server::attachments::external_ports;
 use weave_flows::FlowCache;
 use weave_kernel::names::{self, Mac};
-use weave_node::net::{NodeNetwork, damaged_packets, mtu};
+use weave_node::firewall;
+use weave_node::net::{NetError, NodeNetwork, damaged_packets, mtu};
 use weave_node::policy::PolicyHandle;
 use weave_node::spec::{HostOptions, NodeSpec, PeerSpec};
 use weave_overlay::{ForwardingTable, PeerRoute, Vtep};
@@ -84,10 +85,40 @@ pub(super) struct NodeSync {
 #[derive(Default)]
 struct Counters {
     /// What each peer has sent by VXLAN.
-    received: BTreeMap<PeerName, PeerTraffic>,
+    received: Reading<BTreeMap<PeerName, PeerTraffic>>,
     intervals_since_received: usize,
     /// The number of VXLAN packets with a wrong checksum.
     damaged: u64,
+    drops: Reading<firewall::Counters>,
+    dropped_pods: Reading<firewall::DroppedPods>,
+}
+
+/// The last value that could be read. A counter must not fall to zero after an error, because the next value would then look
+/// like new packets.
+#[derive(Default)]
+struct Reading<T> {
+    value: T,
+    /// Why the last attempt failed.
+    error: Option<NetError>,
+}
+
+impl<T> Reading<T> {
+    fn update(&mut self, result: Result<T, NetError>) {
+        match result {
+            Ok(value) => *self = Self { value, error: None },
+            Err(error) => self.error = Some(error),
+        }
+    }
+}
+
+impl Counters {
+    fn warning(&self) -> Option<String> {
+        let error = [&self.drops.error, &self.dropped_pods.error, &self.received.error]
+            .into_iter()
+            .flatten()
+            .next()?;
+        Some(format!("the counters of packets in the status and the metrics are outdated: {error}"))
+    }
 }
 
 impl NodeSync {
@@ -122,17 +153,21 @@ impl NodeSync {
                     }
                 }
             }
-            self.report(&counters).await;
+            self.report(&mut counters).await;
         }
     }
 
     /// Reads the counters of VXLAN. In a large mesh, those of the peers are read less often, because new pods wait meanwhile.
     async fn read_traffic(&mut self, counters: &mut Counters) {
         counters.intervals_since_received += 1;
-        let is_due = counters.intervals_since_received > counters.received.len() / PEERS_PER_INTERVAL;
-        if is_due && let Ok(mut received) = self.node.vxlan_traffic().await {
-            self.flow_cache.add_received(&mut received);
-            (counters.received, counters.intervals_since_received) = (received, 0);
+        let is_due = counters.intervals_since_received > counters.received.value.len() / PEERS_PER_INTERVAL;
+        if is_due {
+            let mut result = self.node.vxlan_traffic().await;
+            if let Ok(received) = &mut result {
+                self.flow_cache.add_received(received);
+                counters.intervals_since_received = 0;
+            }
+            counters.received.update(result);
         }
         counters.damaged = damaged_packets::count(self.options.names.vxlan_port);
     }
@@ -191,10 +226,10 @@ impl NodeSync {
     }
 
     /// Updates the node's part of the status.
-    async fn report(&mut self, counters: &Counters) {
+    async fn report(&mut self, counters: &mut Counters) {
         // The reconciler applies the newest spec before it answers, so the health below includes that spec.
-        let drops = self.node.counters().await.unwrap_or_default();
-        let dropped_pods = self.node.dropped_pods().await.unwrap_or_default();
+        counters.drops.update(self.node.counters().await);
+        counters.dropped_pods.update(self.node.dropped_pods().await);
         let health = self.node.health();
         self.ipv6.report(&health);
         self.notes.set(Topic::FullBridge, health.is_bridge_full.then(|| names::BRIDGE_FULL.to_owned()));
@@ -203,7 +238,10 @@ impl NodeSync {
         warnings.extend(health.foreign_routes);
         warnings.extend(self.flow_cache.warning());
         warnings.extend(self.presence.check().err().map(|store_is_gone| store_is_gone.to_string()));
-        let drops = drops.iter().map(|(reason, count)| (reason.name().to_owned(), count.packets));
+        warnings.extend(counters.warning());
+        let dropped_pods = &counters.dropped_pods.value;
+        let drops =
+            counters.drops.value.iter().map(|(reason, count)| (reason.name().to_owned(), count.packets));
         let status = NodeStatus {
             bridge: self.options.names.bridge.to_owned(),
             bridge_mac: bridge.as_ref().map(|bridge| bridge.bridge_mac.to_string()),
@@ -225,7 +263,7 @@ impl NodeSync {
                 .iter()
                 .map(|(reason, pods)| (reason.name().to_owned(), pods.iter().map(dropped_label).collect()))
                 .collect(),
-            vxlan_peers: counters.received.clone(),
+            vxlan_peers: counters.received.value.clone(),
         };
         if *self.status.borrow() != status {
             self.status.send_replace(status);
@@ -289,5 +327,27 @@ fn derived_mtu(names: &Names, towards: &[IpAddr]) -> u32 {
             tracing::warn!(%error, "cannot determine the MTU between the nodes; using that of Ethernet");
             mtu::ETHERNET_MTU - names::VXLAN_OVERHEAD
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use weave_nftables::Count;
+    use weave_node::firewall::DropReason;
+
+    use super::*;
+
+    #[test]
+    fn failed_read_keeps_the_last_counts_and_warns() {
+        let drops =
+            |packets| firewall::Counters::from([(DropReason::ForgedMac, Count { packets, bytes: 0 })]);
+        let mut counters = Counters::default();
+        counters.drops.update(Ok(drops(7)));
+        counters.drops.update(Err(NetError::Firewall("no buffer space".to_owned())));
+        counters.dropped_pods.update(Ok(firewall::DroppedPods::new()));
+        assert_eq!(counters.drops.value, drops(7));
+        assert!(counters.warning().unwrap().ends_with("outdated: no buffer space"));
+        counters.drops.update(Ok(drops(9)));
+        assert_eq!((counters.warning(), counters.drops.value), (None, drops(9)));
     }
 }
