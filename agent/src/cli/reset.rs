@@ -11,7 +11,7 @@ use weave_proto::PeerName;
 use weave_proto::local::control::{Request, SOCKET};
 
 use super::backend::{Backend, ResetItem, ResetOutcome, ResetPaths};
-use super::client::AgentClient;
+use super::client::{AgentClient, ClientError};
 use super::cni_files::{self, CniDirs};
 use super::docker::DockerArgs;
 use super::error::{CommandError, CommandResult, Exit};
@@ -121,8 +121,14 @@ fn end_agent(agent: &AgentClient, force: bool) -> CommandResult<Option<String>> 
         return Err(CommandError::failed("the agent is running: stop it first, or use --force"));
     }
     let handover = agent.status().ok().map(|status| leave_mesh(agent, status.name));
-    stop::end(agent)?;
-    Ok(handover)
+    match stop::end(agent) {
+        Ok(()) | Err(CommandError::Client(ClientError::NotRunning(_))) => Ok(handover),
+        // An agent that runs again would restore what the reset removes, and lose its store.
+        Err(error) => {
+            let message = format!("{error}. Nothing was removed\n{}", handover.unwrap_or_default());
+            Err(CommandError::Message(error.exit(), message))
+        }
+    }
 }
 
 /// Lets the agent hand its addresses to another peer. Returns the result as a text for the operator.

@@ -21,25 +21,17 @@ const RESTART_TIME: Duration = Duration::from_secs(2);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 pub(super) fn run(agent: &AgentClient, terminal: &mut Terminal<'_>) -> CommandResult {
-    if !end(agent)? {
-        return Ok(writeln!(terminal.err, "note: no agent is running")?);
+    match end(agent) {
+        Err(CommandError::Client(ClientError::NotRunning(_))) => {
+            Ok(writeln!(terminal.err, "note: no agent is running")?)
+        }
+        result => result,
     }
-    std::thread::sleep(RESTART_TIME);
-    if agent.is_running() {
-        let message =
-            "the agent has stopped, and was started again: with systemd, use `systemctl stop weave`";
-        return Err(CommandError::failed(message));
-    }
-    Ok(())
 }
 
-/// Stops the agent, and waits for its end. Returns whether it was running.
-pub(super) fn end(agent: &AgentClient) -> CommandResult<bool> {
-    match agent.execute(&Request::Shutdown {}) {
-        Ok(_) => {}
-        Err(ClientError::NotRunning(_)) => return Ok(false),
-        Err(error) => return Err(error.into()),
-    }
+/// Stops the agent, and waits for its end. Returns an error if a service manager starts it again.
+pub(super) fn end(agent: &AgentClient) -> CommandResult {
+    agent.execute(&Request::Shutdown {})?;
     let started = Instant::now();
     while agent.is_running() {
         if started.elapsed() > STOP_TIMEOUT {
@@ -51,5 +43,11 @@ pub(super) fn end(agent: &AgentClient) -> CommandResult<bool> {
         }
         std::thread::sleep(POLL_INTERVAL);
     }
-    Ok(true)
+    std::thread::sleep(RESTART_TIME);
+    if agent.is_running() {
+        let message =
+            "the agent has stopped, and was started again: with systemd, use `systemctl stop weave`";
+        return Err(CommandError::failed(message));
+    }
+    Ok(())
 }

@@ -32,6 +32,36 @@ fn forced_reset_stops_the_agent_and_names_the_next_step() {
 }
 
 #[test]
+fn forced_reset_removes_nothing_if_the_agent_is_restarted() {
+    let (node, backend) = (node(), FakeBackend::default());
+    let socket = node.dir.path().join(weave_proto::local::control::SOCKET);
+    let mut args = vec!["reset", "--force"];
+    for option in
+        ["--run-dir", "--data-dir", "--bin-dir", "--conf-dir", "--netavark-dir", "--docker-plugin-dir"]
+    {
+        args.extend([option, node.run_dir()]);
+    }
+    // As systemd does, this starts the agent again a moment after its end.
+    let restart = move || {
+        while socket.exists() {
+            std::thread::sleep(std::time::Duration::from_millis(10));
+        }
+        std::thread::sleep(std::time::Duration::from_millis(300));
+        std::os::unix::net::UnixListener::bind(socket).unwrap()
+    };
+    let restarted = std::thread::spawn(restart);
+    let output = weave(&backend, &args);
+    assert_eq!((output.exit, output.out.as_str()), (Exit::Failed, ""), "{}", output.err);
+    assert!(
+        output.err.contains("Nothing was removed") && output.err.contains("This peer was"),
+        "{}",
+        output.err
+    );
+    assert!(backend.reset.borrow().is_empty());
+    restarted.join().unwrap();
+}
+
+#[test]
 fn leftovers_of_weave_net_can_be_removed_while_the_agent_runs() {
     let node = node();
     let weave = |args: &[&str]| node.weave(&[&["reset", "--weave-net"], args].concat());
