@@ -46,7 +46,6 @@ impl Version {
     }
 }
 
-/// A valid configuration.
 #[derive(Debug)]
 pub(crate) struct Conf {
     pub(crate) version: Version,
@@ -194,7 +193,6 @@ pub(crate) fn read_input() -> Result<Vec<u8>, CniError> {
     Ok(input)
 }
 
-/// Parses the configuration.
 pub(crate) fn parse(input: &[u8]) -> Result<Conf, CniError> {
     let object = serde_json::from_slice(input).map_err(|error| {
         CniError::new(ErrorCode::Decode, format!("cannot read the configuration: {error}"))
@@ -339,7 +337,6 @@ fn invalid(msg: String) -> CniError {
     CniError::new(ErrorCode::InvalidConfig, msg)
 }
 
-/// DNS settings for the pod.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct Dns {

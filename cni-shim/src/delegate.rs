@@ -15,7 +15,6 @@ use crate::conf::{Dns, split_prefix};
 use crate::env::Environment;
 use crate::result::{CniResult, ResultRoute};
 
-/// Another CNI plugin.
 pub(crate) struct Delegate<'a> {
     name: &'a str,
     program: PathBuf,
@@ -30,7 +29,6 @@ pub(crate) struct Lease {
     pub(crate) dns: Dns,
 }
 
-/// The error document of a CNI plugin.
 #[derive(Deserialize)]
 struct PluginError {
     code: u32,

@@ -5,7 +5,6 @@ use std::path::PathBuf;
 
 use weave_proto::local::cni::{AttachmentKey, CniError, ErrorCode};
 
-/// The verb of CNI_COMMAND.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Verb {
     Add,

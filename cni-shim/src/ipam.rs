@@ -11,7 +11,6 @@ use crate::result::CniResult;
 use crate::verbs::{address, check_version};
 use crate::{ShimOutput, pending_del};
 
-/// Performs the verb.
 pub(crate) fn run(environment: &Environment, conf: &Conf) -> Result<ShimOutput, CniError> {
     check_version(environment.verb, conf.version)?;
     match environment.verb {

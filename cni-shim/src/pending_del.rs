@@ -9,7 +9,6 @@ use std::path::Path;
 
 use weave_proto::local::cni::{CniError, ErrorCode, PENDING_DELS, PendingDel};
 
-/// Saves a pending DEL in `data_dir`.
 pub(crate) fn save(data_dir: &Path, pending: &PendingDel) -> Result<(), CniError> {
     let dir = data_dir.join(PENDING_DELS);
     write(&dir, pending).map_err(|error| {

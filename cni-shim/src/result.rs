@@ -65,7 +65,6 @@ struct OldIp {
 }
 
 impl CniResult {
-    /// Converts the agent's answer to ADD.
     pub(crate) fn from_attached(attached: &AddResult, netns: &str) -> Self {
         let interface = |device: &Device, sandbox: &str| Interface {
             name: device.name.clone(),
@@ -127,7 +126,6 @@ impl CniResult {
         earlier
     }
 
-    /// Returns the JSON document in the format of `version`.
     pub(crate) fn to_json(&self, version: Version) -> Value {
         let mut document = json!({ "cniVersion": version.text() });
         if version < Version::V0_3 {

@@ -20,7 +20,6 @@ use crate::netns::{NetnsError, PodNetns};
 use crate::result::{CniResult, Interface, ResultRoute};
 use crate::{ShimOutput, pending_del};
 
-/// Performs the verb.
 pub(crate) fn run(environment: &Environment, conf: &Conf, input: &[u8]) -> Result<ShimOutput, CniError> {
     check_version(environment.verb, conf.version)?;
     // DEL and GC do their own work even if the delegate is not found, so they get the error, too.

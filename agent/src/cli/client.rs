@@ -21,7 +21,6 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(35);
 /// The most peers that one request sends a query to. Their names take 40 kB of [`MAX_REQUEST`].
 const MAX_PEERS_PER_REQUEST: usize = 2000;
 
-/// A request that failed.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum ClientError {
     #[error("cannot reach the agent at {}: is it running? Start it with `weave launch`, then wait for it with `weave prime`", .0.display())]
@@ -36,12 +35,10 @@ pub(crate) enum ClientError {
     Broken { socket: PathBuf, error: io::Error },
     #[error("cannot read the answer of the agent at {} ({error}): do both have the same version?", socket.display())]
     Malformed { socket: PathBuf, error: String },
-    /// The agent refused the request.
     #[error(transparent)]
     Refused(Failure),
 }
 
-/// The agent of this node.
 #[derive(Debug, Clone)]
 pub(crate) struct AgentClient {
     socket: PathBuf,
@@ -65,7 +62,6 @@ impl AgentClient {
         serde_json::from_value(cluster).map_err(|error| self.malformed(error))
     }
 
-    /// Requests the address and ports of a Service.
     pub(crate) fn service(&self, namespace: &str, name: &str) -> Result<ServiceAddress, ClientError> {
         let answer =
             self.request(&Request::Service { namespace: namespace.to_owned(), name: name.to_owned() })?;
@@ -83,7 +79,6 @@ impl AgentClient {
         if let Answer::Groups(groups) = answer { Ok(groups) } else { Err(self.unexpected(&answer)) }
     }
 
-    /// Requests how far the migration from another network is.
     pub(crate) fn migration(&self) -> Result<MigrationStatus, ClientError> {
         let answer = self.request(&Request::Migration {})?;
         if let Answer::Migration(status) = answer { Ok(status) } else { Err(self.unexpected(&answer)) }
@@ -121,7 +116,6 @@ impl AgentClient {
         }
     }
 
-    /// Returns true if an agent listens on the socket.
     pub(crate) fn is_running(&self) -> bool {
         UnixStream::connect(&self.socket).is_ok()
     }

@@ -48,10 +48,8 @@ const PARALLEL_FINDS: u32 = 500;
 /// Seconds for the answer of each of these peers.
 const FIND_TIMEOUT: u32 = 10;
 
-/// A container that the operator has named.
 pub(super) struct Container {
     pub(super) id: String,
-    /// The path of its network namespace.
     pub(super) netns: PathBuf,
     /// Its DNS names: see [`weave_proto::local::cni::Add::names`].
     pub(super) names: Vec<String>,

@@ -18,13 +18,9 @@ pub(super) type CommandResult<T = ()> = Result<T, CommandError>;
 pub(super) enum Exit {
     Done = 0,
     Failed = 1,
-    /// The command line is invalid.
     Usage = 2,
-    /// The agent is not running.
     NotRunning = 3,
-    /// The agent is not ready.
     NotReady = 4,
-    /// Only root can do that.
     NotPermitted = 5,
     /// The agent is ready, but there are problems. Only `weave status --strict` returns this.
     Problems = 6,

@@ -104,7 +104,6 @@ pub(super) fn run(
     if findings.iter().any(is_problem) { Err(CommandError::Printed(Exit::Failed)) } else { Ok(()) }
 }
 
-/// Asks a few peers for their time. Returns the answers.
 fn read_clocks(agent: &AgentClient, status: &Status) -> Vec<PeerClock> {
     let others = || status.router.peers.iter().filter(|peer| peer.reachable && peer.name != status.name);
     let peers = others().take(CLOCK_PEERS as usize).map(|peer| peer.name).collect();

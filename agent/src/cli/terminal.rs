@@ -15,7 +15,6 @@ pub(super) struct JsonArgs {
     pub json: bool,
 }
 
-/// The output streams of a command.
 pub(super) struct Terminal<'a> {
     /// Standard output, for results.
     pub out: &'a mut dyn Write,
@@ -27,7 +26,6 @@ pub(super) struct Terminal<'a> {
 }
 
 impl Terminal<'_> {
-    /// Prints a value as indented JSON.
     pub(super) fn print_json(&mut self, value: &impl Serialize) -> CommandResult {
         Ok(writeln!(self.out, "{}", serde_json::to_string_pretty(value)?)?)
     }

@@ -12,7 +12,6 @@ use crate::config::{IpallocInit, IpamSettings};
 enum Verdict {
     /// It starts: the option asks for what the agent does anyway.
     Accept,
-    /// It starts with a warning.
     Warn,
     Refuse,
     /// It refuses if this returns true for the value, and warns otherwise.

@@ -48,7 +48,6 @@ pub struct LegacyPaths {
     pub conf_dir: PathBuf,
 }
 
-/// An object that Weave Net left.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Leftover {
     Device(Device),
@@ -217,7 +216,6 @@ fn files(paths: &LegacyPaths) -> Vec<PathBuf> {
     networks.chain(links).chain(programs(&paths.bin_dir)).chain(database).collect()
 }
 
-/// Returns the plugin's programs in a directory.
 pub(crate) fn programs(bin_dir: &Path) -> Vec<PathBuf> {
     let entries = std::fs::read_dir(bin_dir).into_iter().flatten().flatten();
     let mut found: Vec<_> = entries

@@ -28,13 +28,11 @@ use crate::store::{RETRY_INTERVAL, Store, StoreError};
 pub(crate) enum Effect {
     /// An output of the router, other than a reply, a notice or lost allocations.
     Output(Output),
-    /// Answers a request.
     Reply(ReplySender, Box<Result<Answer, RequestError>>),
     /// Confirms that all changes before this one are on the disk.
     Ack(Done),
 }
 
-/// An event of a query that this agent should answer.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum QueryEvent {
     /// The peer `from` has sent a [`Query`](weave_proto::peer::Query). `text` is its JSON.
@@ -45,13 +43,10 @@ pub(crate) enum QueryEvent {
 
 pub(crate) struct Executor {
     pub store: Arc<Store>,
-    /// The links with other peers.
     pub peers: PeerNet,
-    /// The hello message for new links.
     pub hello: watch::Sender<Hello>,
     /// The desired state of the node's network.
     pub snapshots: watch::Sender<Option<NodeSnapshot>>,
-    /// Commands for the data plane.
     pub tunnel: mpsc::UnboundedSender<DriverCommand>,
     /// Queries that this agent should answer. The router limits their number.
     pub queries: mpsc::UnboundedSender<QueryEvent>,
@@ -61,7 +56,6 @@ pub(crate) struct Executor {
     pub rejoin: mpsc::Sender<()>,
     /// Returns resolved names to the event loop.
     pub inputs: mpsc::Sender<Input>,
-    /// The warnings of the status, by topic.
     pub notes: Notes,
 }
 

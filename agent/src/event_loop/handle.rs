@@ -22,10 +22,8 @@ pub(crate) struct EventLoopHandle {
     stop: mpsc::Sender<()>,
 }
 
-/// A request that failed.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum EventLoopError {
-    /// The allocator refused the request.
     #[error(transparent)]
     Refused(#[from] RequestError),
     /// The change cannot be written to the disk, so a restart would forget it.
@@ -57,7 +55,6 @@ impl EventLoopHandle {
         self.call(input).await.map_err(internal)?.map_err(internal)
     }
 
-    /// Returns all allocations of this node.
     pub(crate) async fn allocations(&self) -> Result<Vec<weave_ipam::Allocation>, EventLoopError> {
         self.call(Input::List).await
     }
@@ -85,9 +82,6 @@ impl EventLoopHandle {
 
     /// Asks a peer, possibly this one. `timeout` limits the time until the whole answer is here. Returns the answer in JSON.
     /// Dropping the future cancels the work.
-    ///
-    /// # Errors
-    /// Returns an error if the peer cannot be reached, does not know the query, or has no answer.
     pub(crate) async fn ask(&self, peer: PeerName, query: &Query, timeout: Duration) -> QueryResult {
         let text = serde_json::to_string(query).map_err(internal)?;
         let id = QueryId(u64::from_ne_bytes(random_bytes()));
@@ -95,7 +89,6 @@ impl EventLoopHandle {
         self.call(|caller| Input::Ask(question, caller)).await.map_err(internal)?
     }
 
-    /// Sends the answer to a query of another peer.
     pub(crate) async fn answer(&self, from: PeerName, id: QueryId, result: QueryResult) {
         // Fails only if the agent is stopping.
         let _ = self.inputs.send(Input::Answer { from, id, result }).await;

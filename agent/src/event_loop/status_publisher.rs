@@ -58,13 +58,10 @@ pub(crate) struct StaticStatus {
     pub names: &'static Names,
     /// The UDP port of the control plane.
     pub port: u16,
-    /// The agent connects to peers that others report.
     pub discovery: bool,
-    /// The soft limit of connections.
     pub conn_limit: Option<u32>,
     /// What is encrypted, and who can join.
     pub encryption: EncryptionStatus,
-    /// Warnings about the settings.
     pub warnings: Vec<String>,
 }
 
@@ -157,7 +154,6 @@ impl StatusPublisher {
         self.changed = true;
     }
 
-    /// Adds a caller that waits for the complete status.
     pub(super) fn add_request(&mut self, request: StatusRequest) {
         self.callers.push(request);
     }

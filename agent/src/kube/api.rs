@@ -41,7 +41,6 @@ const RETRY_DELAYS: Backoff = Backoff::new(Duration::from_secs(1), Duration::fro
 /// After so long without a failure, the delays start again at the shortest one.
 const BACKOFF_LIFETIME: Duration = Duration::from_secs(120);
 
-/// The delays after failed requests of one task.
 #[derive(Debug)]
 pub(super) struct ApiBackoff {
     delays: Backoff,
@@ -70,7 +69,6 @@ impl ApiBackoff {
     }
 }
 
-/// A failed request.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{message}")]
 pub(super) struct ApiError {
@@ -160,10 +158,8 @@ fn with_sources(error: &kube::Error) -> String {
     text
 }
 
-/// Why the API server cannot be used at all.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum AccessError {
-    /// A file of the service account is missing or malformed.
     #[error(
         "cannot use {path} of the service account: {reason}; outside of a pod, set --service-account to a folder with \
          token, ca.crt and namespace"
@@ -256,7 +252,6 @@ fn certificates(pem: &[u8]) -> Result<Vec<Vec<u8>>, String> {
     Ok(certificates.into_iter().map(|certificate| certificate.to_vec()).collect())
 }
 
-/// Returns the namespace of the service account.
 pub(super) fn namespace(account: &Path) -> Result<String, AccessError> {
     let path = account.join("namespace");
     match std::fs::read_to_string(&path) {

@@ -16,7 +16,6 @@ use crate::status::StatusReceiver;
 pub(crate) struct AgentContext {
     pub event_loop: EventLoopHandle,
     pub status: StatusReceiver,
-    /// Peers that the operator configured.
     pub configured_peers: Vec<Target>,
     /// The network configuration for the container runtime.
     pub conflist: KubeletConflist,
@@ -28,9 +27,7 @@ pub(crate) struct AgentContext {
     pub founding: Option<Founding>,
     /// The peer that this node was before it lost its store, if pods still have addresses of it.
     pub former_peer: Option<weave_proto::PeerName>,
-    /// Warnings for the status, by topic.
     pub notes: Notes,
-    /// Whether this peer may give out addresses.
     pub membership: watch::Sender<Membership>,
     /// The queue of the task that enforces network policies. `None` if they are not enforced.
     pub policy_changes: Option<mpsc::Sender<Change>>,

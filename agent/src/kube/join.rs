@@ -49,7 +49,6 @@ pub(crate) struct JoinResult {
     pub is_unregistered: bool,
 }
 
-/// Why a step is not complete.
 enum JoinError {
     /// The operator or another agent must act first.
     Wait(String),

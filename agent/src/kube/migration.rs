@@ -97,9 +97,6 @@ fn decide(nodes: &Nodes, node: &Node, networks: &[PathBuf], own: &Path) -> (bool
 }
 
 /// Asks the API server for the Nodes, and counts their pods. `range` is that of weave.
-///
-/// # Errors
-/// Returns an error if this agent takes part in no migration of a cluster, or a request fails.
 pub(crate) async fn status(
     settings: &KubernetesSettings,
     from: Option<OldNetwork>,

@@ -111,7 +111,6 @@ pub(crate) struct Cluster {
     _node_watcher: Task,
 }
 
-/// Why the agent cannot use the cluster.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum ClusterError {
     #[error(
@@ -123,16 +122,12 @@ pub(crate) enum ClusterError {
          --api-server https://HOST:PORT"
     )]
     NoServer,
-    /// The service account or the address is unusable.
     #[error(transparent)]
     Access(#[from] AccessError),
 }
 
 impl Cluster {
     /// Prepares access to the cluster that the settings name, and starts to watch its Nodes.
-    ///
-    /// # Errors
-    /// Returns an error if a setting is missing or the service account is unusable.
     pub(crate) fn open(
         config: &KubernetesSettings,
         ipam: &IpamSettings,

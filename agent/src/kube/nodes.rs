@@ -44,7 +44,6 @@ pub(super) struct Node {
     pub(super) selectable: weave_policy::Node,
 }
 
-/// All Nodes by name.
 pub(super) type Nodes = BTreeMap<String, Node>;
 
 impl Node {
@@ -79,7 +78,6 @@ impl From<v1::Node> for Node {
     }
 }
 
-/// Returns all Nodes except `own`.
 fn others<'a>(nodes: &'a Nodes, own: &str) -> impl Iterator<Item = (&'a String, &'a Node)> {
     nodes.iter().filter(move |(name, _)| name.as_str() != own)
 }

@@ -26,13 +26,11 @@ use super::{Cluster, secret};
 /// Agents that find the same object empty write at random times within this interval, because one write is enough.
 const WRITE_JITTER: Duration = Duration::from_secs(3);
 
-/// How an agent reacts to the contents of an object.
 enum Reaction {
     /// Leave the object unchanged, and end an earlier warning.
     Accept,
     /// Leave the object unchanged, and show this warning.
     Warn(String),
-    /// Write this content into the object.
     Fill(Value),
 }
 
@@ -134,7 +132,6 @@ where
     Ok(())
 }
 
-/// Returns the warning about an object that does not exist.
 pub(super) fn missing(name: &str) -> String {
     format!("{name} is missing in the namespace of the agents: apply weave-daemonset.yaml again to create it")
 }

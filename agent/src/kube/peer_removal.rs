@@ -24,7 +24,6 @@ const RECLAIM_INTERVAL: Duration = Duration::from_secs(1);
 const WARNING_DELAY: Duration = Duration::from_secs(10);
 
 impl Cluster {
-    /// Requests the removal of peers that are gone for good.
     pub(super) async fn reclaim_gone_peers(&self, context: &AgentContext) {
         let (mut cache, mut status) = (self.nodes.clone(), context.status.clone());
         let mut reclaimer = Reclaimer::new(self.name, context.former_peer, self.reclaim_after);

@@ -55,7 +55,6 @@ pub(super) fn reason_to_wait(nodes: &Nodes, own: &str, since: Instant, now: Inst
         .then(|| format!("waiting for the agent of {} to fill the Secret {NAME} again", some_of(&holders)))
 }
 
-/// Returns the text of the copy.
 pub(super) fn read_copy(path: &Path) -> io::Result<String> {
     text::read_file(path, MAX_SETTINGS_MIB)
 }

@@ -11,9 +11,6 @@ use super::api;
 use crate::config::KubernetesSettings;
 
 /// Asks the API server for the address and ports of a Service.
-///
-/// # Errors
-/// Returns an error outside of Kubernetes, if the request fails, and if the Service does not exist or has no address.
 pub(crate) async fn find_service(
     settings: &KubernetesSettings,
     namespace: &str,

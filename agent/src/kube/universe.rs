@@ -52,7 +52,6 @@ pub(super) enum FoundingStep {
     Found(BTreeSet<PeerName>),
 }
 
-/// Why an agent refuses a decision.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub(super) enum DecisionError {
     #[error(

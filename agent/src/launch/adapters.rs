@@ -26,7 +26,6 @@ const BRIDGE_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long an ADD waits until this peer may give out addresses. Connecting to the other peers takes a second or two.
 const MEMBERSHIP_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Gives `cni` access to the allocator.
 #[derive(Debug, Clone)]
 pub(super) struct AllocatorAdapter {
     pub(super) event_loop: EventLoopHandle,
@@ -34,7 +33,6 @@ pub(super) struct AllocatorAdapter {
     pub(super) membership: watch::Receiver<Membership>,
 }
 
-/// Gives `cni` access to the node's network.
 #[derive(Debug, Clone)]
 pub(super) struct NodeAdapter {
     pub(super) names: &'static Names,

@@ -16,7 +16,6 @@ pub(super) const EXECUTOR: &str = "the store";
 /// Time limit for closing the links. A single link gives up after a second.
 pub(super) const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The signals that stop the agent.
 pub(super) struct Signals {
     terminate: Signal,
     interrupt: Signal,
@@ -41,7 +40,6 @@ pub(super) struct Agent {
     pub(super) tasks: TaskGroup<TaskExit>,
     /// The names of the tasks that have something to do when the agent ends. [`Self::end`] waits for them.
     pub(super) closing: BTreeSet<&'static str>,
-    /// Receives the operator's request to stop.
     stop: mpsc::Receiver<()>,
     /// Receives the request to restart as a new peer, after the mesh has removed this one.
     pub(super) rejoin: mpsc::Receiver<()>,

@@ -28,7 +28,6 @@ use crate::event_loop::{EventLoopError, EventLoopHandle, internal};
 use crate::kube;
 use crate::status::StatusReceiver;
 
-/// The parts of the agent that the operator's requests need.
 #[derive(Debug, Clone)]
 pub(super) struct ControlAdapter {
     pub(super) event_loop: EventLoopHandle,

@@ -130,7 +130,6 @@ pub(super) fn host_options(settings: &Settings) -> HostOptions {
     }
 }
 
-/// Returns the first status of an agent that is starting.
 pub(super) fn first_status(settings: &Settings, identity: &Identity) -> Status {
     let status = Status {
         version: weave_base::VERSION.to_owned(),

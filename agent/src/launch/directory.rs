@@ -39,7 +39,6 @@ pub(super) struct DirectoryAdapter {
     pub(super) members: Option<watch::Receiver<Option<Members>>>,
 }
 
-/// The DNS server and its names.
 #[derive(Debug, Clone)]
 pub(super) struct DnsParts {
     pub(super) domain: Domain,
@@ -68,7 +67,6 @@ impl DirectoryAdapter {
         }
     }
 
-    /// Performs a request about names.
     pub(super) async fn dns(
         &self,
         request: DnsRequest,
@@ -92,7 +90,6 @@ impl DirectoryAdapter {
         names.save().await.map(|()| status).map_err(|error| Failure::new(FailureCode::Internal, error))
     }
 
-    /// Returns the groups with their members.
     pub(super) async fn groups(&self, addresses: &AllocatorAdapter) -> Result<Vec<GroupStatus>, Failure> {
         let Some(members) = &self.members else {
             let message = "multicast is off on this node: start the agents with --multicast";

@@ -18,7 +18,6 @@ use crate::status::{StatusReceiver, StatusSnapshot};
 /// Maximum number of addresses in a token. Some of the nodes may be down when it is used.
 const MAX_ADDRESSES: usize = 4;
 
-/// Creates the command that adds a node.
 #[derive(Debug, Clone)]
 pub(super) struct Inviter {
     pub(super) names: &'static Names,

@@ -12,7 +12,6 @@ use weave_node::spec::NodeSpec;
 use weave_proto::ipv6::IPV6_MIN_MTU;
 use weave_proto::{Ipv6Range, Names};
 
-/// The conditions for IPv6 on this node.
 pub(super) struct Ipv6Gate {
     sysctl_root: PathBuf,
     notes: Notes,
@@ -119,7 +118,6 @@ impl Ipv6Gate {
         kernel_obstacle
     }
 
-    /// Returns whether the kernel accepts IPv6 routes.
     fn accepts_routes(&self) -> bool {
         ipv6::obstacle(&self.sysctl_root, IPV6_MIN_MTU).is_none()
     }

@@ -107,7 +107,6 @@ fn restart_as_new_peer(data_dir: &Path) -> Result<()> {
         .context("cannot start this program again")
 }
 
-/// Runs an agent until it is stopped.
 async fn run(settings: Settings) -> Result<()> {
     let mut signals = Signals::new()?;
     let mut agent = tokio::select! {

@@ -43,7 +43,6 @@ const PEERS_PER_INTERVAL: usize = 1000;
 /// Bytes that an encrypted record adds to a packet, beyond those of VXLAN.
 const ENCRYPTION_OVERHEAD: u32 = weave_dataplane::driver::SLEEVE_EXTRA_OVERHEAD;
 
-/// Passes snapshots to the reconciler.
 pub(super) struct NodeSync {
     pub(super) name: PeerName,
     pub(super) bridge_mac: Mac,
@@ -53,7 +52,6 @@ pub(super) struct NodeSync {
     pub(super) policies: PolicyHandle,
     /// The directory with the attachments of pods that have addresses from other IPAM plugins.
     pub(super) data_dir: PathBuf,
-    /// Detects that the store was deleted.
     pub(super) presence: Presence,
     /// The operator's MTU. With `None`, it is derived from the underlay.
     pub(super) mtu: Option<u32>,
@@ -71,7 +69,6 @@ pub(super) struct NodeSync {
     /// Whether the operator has hidden the node (`weave hide`).
     pub(super) hidden: watch::Receiver<bool>,
     pub(super) snapshots: watch::Receiver<Option<NodeSnapshot>>,
-    /// The node's part of the status.
     pub(super) status: watch::Sender<NodeStatus>,
     /// Receives the reason if no pod can start.
     pub(super) notes: Notes,
@@ -225,7 +222,6 @@ impl NodeSync {
         }
     }
 
-    /// Updates the node's part of the status.
     async fn report(&mut self, counters: &mut Counters) {
         // The reconciler applies the newest spec before it answers, so the health below includes that spec.
         counters.drops.update(self.node.counters().await);

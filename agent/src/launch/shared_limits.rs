@@ -24,7 +24,6 @@ const MAX_NAMED_PODS: usize = 5;
 const TOPICS: [Topic; 4] =
     [Topic::TrackedConnections, Topic::MasqueradePorts, Topic::Neighbours, Topic::Fragments];
 
-/// Checks the limits at intervals.
 pub(super) struct LimitWatch {
     /// The directory of the kernel's settings.
     pub(super) sysctl_root: PathBuf,
@@ -33,7 +32,6 @@ pub(super) struct LimitWatch {
 }
 
 impl LimitWatch {
-    /// Runs until the task is dropped.
     pub(super) async fn run(self) {
         let mut is_warning = false;
         loop {

@@ -8,7 +8,6 @@ use weave_proto::{Nickname, PeerName};
 
 use super::problems::has_left;
 
-/// Why a text does not identify a peer.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum NoSuchPeer {
     #[error("no peer is called {0:?}: `weave status ipam` lists those that own addresses")]

@@ -24,7 +24,6 @@ use weave_proto::{Cidr, Ipv6Range, Nickname, PeerName};
 use super::containers::{find, label, short_id};
 use super::problems::has_left;
 
-/// A part of the state.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum View {
     /// A summary. As JSON, the whole state.
@@ -39,7 +38,6 @@ pub(crate) enum View {
     Ipam,
 }
 
-/// Returns this part of the state as text.
 pub(crate) fn text(status: &Status, view: View) -> String {
     match view {
         View::Summary => summary(status),
@@ -65,7 +63,6 @@ pub(crate) fn completed(status: &Status) -> Status {
     status
 }
 
-/// Returns this part of the state as indented JSON.
 pub(crate) fn json(status: &Status, view: View) -> serde_json::Result<String> {
     let mut text = match view {
         View::Summary => serde_json::to_string_pretty(&completed(status)),
@@ -131,7 +128,6 @@ pub(crate) fn clean_lines(text: &str) -> String {
     text.lines().map(clean).collect::<Vec<_>>().join("\n")
 }
 
-/// The lines of the summary.
 #[derive(Default)]
 struct Summary(String);
 

@@ -15,7 +15,6 @@ use weave_proto::local::status::{Problem, ProblemKind, Status};
 /// The longest wait for a complete status. A stalled disk can stop the event loop, and the operator then needs an answer most.
 const COMPLETE_TIMEOUT: Duration = Duration::from_secs(8);
 
-/// Receives the newest published status.
 pub(crate) type StatusReceiver = watch::Receiver<StatusSnapshot>;
 
 /// A request for the complete status: the channel on which the event loop answers.
@@ -36,7 +35,6 @@ impl StatusSnapshot {
         Self { status: Arc::new(status), requests: Some(requests), names: None }
     }
 
-    /// Sets where the names of containers are.
     pub(crate) fn with_names(self, names: Option<NameRegistry>) -> Self {
         Self { names, ..self }
     }

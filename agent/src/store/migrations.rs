@@ -7,7 +7,7 @@
 //! |---|---|---|
 //! | 1 | preview 1 (43ffc2c) | a list of owners without signatures (`ring`), which this file converts |
 //! | 1 | preview 2 (a583988) and later | signed `donations` |
-//! | 2 | 0.1.0 and later | donations after a *base*: a checkpoint, or a converted ring of preview 1. A vote on a checkpoint also needs it |
+//! | 2 | 0.1.0 and later | also with a checkpoint, a vote on one, or a converted list of preview 1 |
 //!
 //! A store keeps schema 1 until its ring needs schema 2, so that earlier releases can open it for as long as possible.
 
@@ -84,7 +84,6 @@ pub(super) fn initial_rows() -> Changes {
     schema_row(1)
 }
 
-/// Returns the change that sets the schema.
 pub(super) fn schema_row(schema: u32) -> Changes {
     Changes::from([((Table::Meta, KEY.to_owned()), Some(schema.to_string().into_bytes()))])
 }

@@ -70,7 +70,6 @@ pub(crate) struct Store {
 struct Writer {
     /// `None` after a failed write. A copy in memory if the file could not be written at the start.
     database: Option<Database>,
-    /// The changes that could not be written.
     unsaved: Changes,
     /// When the last write failed, and why.
     failure: Option<(Instant, String)>,
@@ -102,9 +101,6 @@ impl Store {
     ///
     /// If the mesh has removed the peer, returns `None` and keeps the file. The next start creates a new identity anyway, and
     /// needs the stored ring.
-    ///
-    /// # Errors
-    /// Returns an error if the store is in use, damaged or unusable.
     pub(crate) fn archive(data_dir: &Path) -> Result<Option<PathBuf>, StoreError> {
         let store = Self::open_or_create(data_dir, file::lock(data_dir)?)?;
         let found = rows::load(&store)?;

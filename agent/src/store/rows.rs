@@ -26,7 +26,6 @@ const ALL: &str = "all";
 pub(crate) struct Loaded {
     /// This peer's key pair. Its UID is the number of this start.
     pub identity: Identity,
-    /// The state of the address allocator.
     pub ipam: Restored,
     /// The targets that the operator set. `None` if the operator has never set any.
     pub targets: Option<Vec<Target>>,
@@ -81,7 +80,6 @@ impl IdentityRow {
     }
 }
 
-/// Reads and decodes all rows.
 pub(super) fn load(store: &Store) -> Result<StoredRows, StoreError> {
     Ok(StoredRows {
         identity: read_one(store, Table::Identity, SELF)?,

@@ -14,7 +14,6 @@ use weave_proto::local::status::Status;
 /// Two lists of (name, ports): the sources that may connect to a pod, and the destinations to which it may connect.
 pub(crate) type Connectivity = [Vec<(String, String)>; 2];
 
-/// The answer to a request for policies.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct PolicyObjects {
     #[serde(flatten)]

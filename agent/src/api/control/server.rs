@@ -61,7 +61,6 @@ pub(crate) struct ControlSocket {
     pub(super) timeouts: Timeouts,
 }
 
-/// Why the socket cannot be created.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum BindError {
     #[error(
@@ -75,9 +74,6 @@ pub(crate) enum BindError {
 
 impl ControlSocket {
     /// Creates the socket in `run_dir`, and the directory if needed. Replaces the socket of an agent that no longer runs.
-    ///
-    /// # Errors
-    /// Returns an error if another agent listens there, or the files cannot be created.
     pub(crate) fn bind(run_dir: &Path) -> Result<Self, BindError> {
         let path = run_dir.join(SOCKET);
         let failed = |action| {
@@ -102,7 +98,6 @@ impl ControlSocket {
         &self.path
     }
 
-    /// Serves requests until it is dropped.
     pub(crate) async fn serve<C: Control>(&self, status: StatusReceiver, control: C) {
         let mut connections = FuturesUnordered::new();
         loop {
@@ -129,7 +124,6 @@ impl Drop for ControlSocket {
     }
 }
 
-/// Reads a request and writes the answer.
 async fn serve_connection<C: Control>(
     mut stream: UnixStream,
     timeouts: Timeouts,

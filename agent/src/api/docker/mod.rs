@@ -199,7 +199,6 @@ impl<A: AddressAllocator, P: PortManager> DockerPlugin<A, P> {
     }
 }
 
-/// Answers `RequestPool`.
 fn pool(request: &Value, bridge: &BridgeInfo, gateway: IpAddr) -> Result<Value> {
     ensure!(
         is_unset(&request["SubPool"]),

@@ -35,15 +35,11 @@ use crate::event_loop::{EventLoopHandle, QueryEvent};
 use crate::logging;
 use crate::status::{StatusReceiver, complete_status, render, selection};
 
-/// What is needed to answer queries. Cheap to clone.
 #[derive(Debug, Clone)]
 pub(crate) struct Responder {
     pub status: StatusReceiver,
-    /// Sends the answers.
     pub event_loop: EventLoopHandle,
-    /// Tests paths to other nodes.
     pub checker: Arc<Checker>,
-    /// Sends test packets.
     pub tracer: Tracer,
     /// The destination of the last test packet. In a large mesh, the answer to `Query::Status` lists only some peers.
     /// It includes the peer of this address, because `weave trace` reads the path to that peer next.

@@ -59,7 +59,6 @@ impl CheckPlan {
         if self.chosen.is_empty() { PARALLEL_GROUPS.min(self.groups.len()) } else { 1 }
     }
 
-    /// Returns the number of nodes that take part.
     pub(super) fn nodes(&self) -> usize {
         self.groups.iter().flatten().collect::<BTreeSet<_>>().len()
     }

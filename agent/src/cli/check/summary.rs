@@ -31,7 +31,6 @@ pub(super) type Answers = BTreeMap<PeerName, Result<CheckReport, Failure>>;
 /// The paths with one problem: the two ends of each, in the order of their names, and the reason.
 type FaultyPaths<'a> = BTreeMap<[PeerName; 2], &'a str>;
 
-/// The result of a check.
 pub(super) struct Summary {
     /// All nodes of the mesh, each with the unique name by which the table shows it.
     pub(super) labels: BTreeMap<PeerName, String>,
@@ -41,7 +40,6 @@ pub(super) struct Summary {
     pub(super) ports: &'static Names,
 }
 
-/// A line of the table.
 #[derive(Debug, PartialEq, Eq)]
 struct Line {
     is_warning: bool,

@@ -92,7 +92,6 @@ fn find_destination(
     Ok((with_address(status, address), content))
 }
 
-/// Finds an end by its name or address.
 fn find(agent: &AgentClient, status: &Status, name: &str) -> CommandResult<TraceEnd> {
     if let Ok(address) = name.parse() {
         return Ok(with_address(status, address));

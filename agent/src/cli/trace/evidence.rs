@@ -41,7 +41,6 @@ pub(super) struct Evidence {
     pub(super) firewalls: Firewalls,
 }
 
-/// The decision of the network policies.
 #[derive(Debug)]
 pub(super) struct Policies {
     pub(super) is_allowed: bool,
@@ -50,7 +49,6 @@ pub(super) struct Policies {
 }
 
 impl Evidence {
-    /// Returns whether the packet from end to end was answered.
     pub(super) fn is_answered(&self) -> bool {
         self.whole.answer == TraceAnswer::Accepted
     }
@@ -71,7 +69,6 @@ impl Evidence {
     }
 }
 
-/// Returns the steps in their order on the path.
 pub(super) fn steps(evidence: &Evidence) -> Vec<TraceStep> {
     let Evidence { from, to, .. } = evidence;
     let pod_help = "check that the container runs, and that no firewall in it drops packets; \

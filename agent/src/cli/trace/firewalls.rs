@@ -100,7 +100,6 @@ impl Firewalls {
         has_passed(&self.first) && (self.last.is_none() || has_passed(&self.last))
     }
 
-    /// Returns whether a node has seen a reply.
     pub(super) fn have_seen_reply(&self) -> bool {
         let mut reports = [&self.first, &self.last].into_iter().filter_map(report);
         reports.any(|report| report.reply != PacketOutcome::Unseen)

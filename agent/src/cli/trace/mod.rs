@@ -66,7 +66,6 @@ pub(super) struct TraceArgs {
     pub output: JsonArgs,
 }
 
-/// The destination on the command line.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Destination {
     /// A pod, container, node or address.

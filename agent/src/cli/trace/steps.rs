@@ -41,7 +41,6 @@ pub(super) enum StepResult {
     Failed,
 }
 
-/// Returns the document that `--json` prints.
 pub(super) fn json(steps: &[TraceStep], is_answered: bool) -> serde_json::Value {
     serde_json::json!({ "answered": is_answered, "steps": steps })
 }

@@ -36,7 +36,6 @@ const TOKEN_LEN: usize = 32;
 /// Number of bytes that are sent in each direction: several packets of the largest size, also with jumbo frames.
 const DATA_LEN: usize = 32 * 1024;
 
-/// The open ports.
 #[derive(Debug, Default)]
 pub(super) struct ProbePorts(Mutex<Vec<Task>>);
 

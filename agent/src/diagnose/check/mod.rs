@@ -57,7 +57,6 @@ pub(crate) struct Checker {
     next_test: Mutex<Instant>,
 }
 
-/// A peer to test.
 #[derive(Debug, Clone)]
 struct Target {
     peer: PeerName,
@@ -84,7 +83,6 @@ impl Checker {
         }
     }
 
-    /// Opens a port for a test connection of `peer`.
     pub(crate) async fn open_port(&self, peer: PeerName) -> Result<ProbePort, Failure> {
         let status = complete_status(&self.status).await;
         let address = own_address(&status)?;
@@ -244,7 +242,6 @@ impl Source {
     }
 }
 
-/// Returns this node's own address in the overlay.
 pub(crate) fn own_address(status: &Status) -> Result<Ipv4Addr, Failure> {
     if let Some(IpAddr::V4(address)) = status.node.address {
         return Ok(address);

@@ -14,7 +14,6 @@ pub(crate) const MTU_TOLERANCE: u32 = 20;
 /// The longest reason in characters. It may contain a text of the other node, and a thousand reasons must fit into a report.
 const MAX_REASON: usize = 150;
 
-/// The results of one test.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Outcome {
     /// This node does not know the peer's address.
@@ -60,7 +59,6 @@ impl Connection {
     }
 }
 
-/// Why the data did not come back.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum ConnectionError {
     NotConnected(String),

@@ -57,7 +57,6 @@ impl TestPacket {
         u32::from_be_bytes(self.filler)
     }
 
-    /// Returns the identifier of the ICMP messages.
     const fn id(&self) -> u16 {
         u16::from_be_bytes([self.run[0], self.run[1]])
     }
@@ -129,7 +128,6 @@ impl Pinger {
         false
     }
 
-    /// Waits for a reply with this payload.
     async fn reply(&self, id: u16, payload: &[u8]) {
         let is_reply = if self.is_ipv6 { is_reply6 } else { is_reply };
         // The buffer also has room for options in the IP header.

@@ -22,7 +22,6 @@ const READ_LEN: usize = 256;
 /// All types of frames (`ETH_P_ALL`).
 const ALL_TYPES: u16 = 3;
 
-/// A packet socket that receives test packets only.
 pub(super) struct WireWatch {
     socket: AsyncFd<OwnedFd>,
     packet: TestPacket,

@@ -211,7 +211,7 @@ impl SystemdFile {
     }
 }
 
-/// Returns whether the values of a key in `[Match]` select `value`. Each is a list of patterns, and excludes if it begins with `!`.
+/// Returns whether the lists of patterns that a key has in `[Match]` select `value`. A list that begins with `!` excludes.
 fn is_selected(value: &str, lists: &[&str]) -> bool {
     let has_value =
         |list: &&str| list.trim_start_matches('!').split_whitespace().any(|it| matches_pattern(value, it));

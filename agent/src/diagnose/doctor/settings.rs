@@ -26,7 +26,6 @@ fn read_setting(node: &Node, setting: &str) -> Option<String> {
     read(&node.proc_sys.join(setting))
 }
 
-/// Returns the fix that writes `value` to a setting.
 fn fix(node: &Node, setting: &str, value: String) -> Fix {
     Fix { path: node.proc_sys.join(setting), content: value, reload: None }
 }

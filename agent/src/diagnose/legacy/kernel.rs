@@ -47,7 +47,6 @@ const OVS_DATAPATH_VERSION: u8 = 2;
 const OVS_DP_CMD_DEL: u8 = 2;
 const OVS_DP_ATTR_NAME: u16 = 1;
 
-/// A device of Weave Net.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Device {
     pub(super) name: String,
@@ -158,7 +157,6 @@ fn generic(family: u16, flags: u16, command: u8, version: u8) -> Message {
     Message::with_header(family, flags, [command, version, 0, 0])
 }
 
-/// Returns the names of Weave Net's ipsets.
 pub(super) fn sets() -> io::Result<Vec<String>> {
     let mut request = Message::new(IPSET_CMD_LIST, NLM_F_REQUEST | NLM_F_DUMP, 0);
     request.bytes(IPSET_ATTR_PROTOCOL, &[IPSET_PROTOCOL_MIN]);

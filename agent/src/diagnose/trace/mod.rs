@@ -100,7 +100,6 @@ impl Tracer {
         })
     }
 
-    /// Sends a packet for `asker`, and waits for the answer.
     pub(crate) async fn send(&self, asker: PeerName, request: TracePacket) -> Result<TraceReport, Failure> {
         let status = complete_status(&self.status).await;
         let sender = sender(&status, asker, &request)?;
@@ -224,7 +223,6 @@ fn send_from_node(packet: &TestPacket) -> io::Result<Instant> {
     Ok(now)
 }
 
-/// Opens a raw socket at the packet's source.
 fn raw_socket(packet: &TestPacket, protocol: Protocol) -> io::Result<OwnedFd> {
     let family = if packet.to.is_ipv6() { AddressFamily::INET6 } else { AddressFamily::INET };
     let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;
@@ -233,7 +231,6 @@ fn raw_socket(packet: &TestPacket, protocol: Protocol) -> io::Result<OwnedFd> {
     Ok(socket)
 }
 
-/// A socket that receives answers.
 struct Receiver {
     socket: AsyncFd<OwnedFd>,
     /// The protocol of a raw socket. `None` for a packet socket, which receives whole frames.
@@ -273,7 +270,6 @@ impl Receiver {
         }
     }
 
-    /// Waits for an answer to a packet.
     async fn answer_to(&self, sent: &TestPacket) -> TraceAnswer {
         let mut packet = [0; 2048];
         loop {

@@ -16,7 +16,6 @@ const TTL: u8 = 64;
 /// The usual size of a TCP receive window.
 const WINDOW: u16 = 64_240;
 
-/// A test packet with its source.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct TestPacket {
     /// The source. For pings, the port is their identifier.
@@ -40,7 +39,6 @@ impl TestPacket {
         IpHeaders::Ipv6(header, Ipv6Extensions::default())
     }
 
-    /// Returns the IP packet.
     pub(super) fn encode(&self) -> Vec<u8> {
         let (header, port) = (PacketBuilder::ip(self.ip_header()), self.source.port());
         let mut packet = Vec::new();

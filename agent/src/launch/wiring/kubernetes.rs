@@ -34,9 +34,6 @@ pub(super) struct PodChannels {
 
 impl Wiring {
     /// Starts the task that enforces network policies, or else removes the rules of an earlier run.
-    ///
-    /// # Errors
-    /// Returns an error if there is no access to the kernel's rules.
     pub(super) fn spawn_policies(
         &mut self,
         enforces: bool,

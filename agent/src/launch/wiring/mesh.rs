@@ -33,7 +33,6 @@ pub(super) struct MeshChannels {
     pub(super) hello: watch::Receiver<Hello>,
     /// Takes the events of links to the event loop, except `LinkUp`.
     pub(super) events: mpsc::Sender<PeerEvent>,
-    /// Takes the events of the tunnel driver.
     pub(super) reports: mpsc::UnboundedSender<DriverEvent>,
     /// Takes commands to the tunnel driver, which reads them from `command_queue`.
     pub(super) commands: mpsc::UnboundedSender<DriverCommand>,

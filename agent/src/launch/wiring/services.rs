@@ -20,9 +20,6 @@ impl Wiring {
     /// Starts the tasks for DNS names and multicast groups. Returns the adapter that connects them to the mesh's directory.
     ///
     /// Without `dns_settings`, the names are still saved, but no DNS server runs.
-    ///
-    /// # Errors
-    /// Returns an error if multicast is off, and the device of an earlier run cannot be removed.
     pub(super) fn spawn_directory(
         &mut self,
         dns_settings: Option<&DnsSettings>,

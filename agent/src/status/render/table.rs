@@ -21,7 +21,6 @@ impl fmt::Display for Table {
     }
 }
 
-/// Returns the width of each column.
 pub(crate) fn widths(rows: impl Iterator<Item = Vec<String>>) -> Vec<usize> {
     let mut widths: Vec<usize> = Vec::new();
     for row in rows {
