@@ -120,7 +120,7 @@ fn sole_match<'a>(status: &'a Status, name: &str) -> Option<&'a AllocationStatus
     let ids = containers::find(status, name);
     let first = *ids.first()?;
     let allocation = containers::all(status).find(|it| it.container == first)?;
-    // Any beginning of an ID is not enough, because a mistyped name or process ID must not select another container.
+    // The mere start of an ID is not enough, because a mistyped name or process ID must not select another container.
     let is_exact = containers::is_called(allocation, name) || containers::short_id(allocation) == name;
     (is_exact && ids.iter().all(|id| *id == first)).then_some(allocation)
 }

@@ -281,7 +281,7 @@ pub(super) fn pod_label(pod: &PodPort) -> String {
 
 /// Returns how the kernel reaches the peers of the forwarding table.
 fn peers(names: &Names, table: &ForwardingTable) -> Vec<PeerSpec> {
-    // A VTEP is the address at which a peer receives VXLAN. Only a peer that need not encrypt has an accepted one.
+    // A VTEP is the address at which a peer receives VXLAN. It is accepted if traffic from it need not be encrypted.
     let accepted = table.vteps.iter().filter(|vtep| vtep.is_accepted);
     let mut vteps: BTreeMap<PeerName, &Vtep> = accepted.map(|vtep| (vtep.peer, vtep)).collect();
     // In a large mesh, most peers get a session only on demand. The kernel is asked once for the MTU towards all of them.

@@ -114,7 +114,7 @@ pub(super) fn evaluate(names: &Names, target: &Target, mtu: u32, outcome: &Outco
 
 /// Returns a warning if the path carries only `size` bytes, although the devices of both nodes allow the `expected` size.
 fn small_packets(target: &Target, size: u32, expected: u32) -> Option<Finding> {
-    // The other methods always have smaller packets.
+    // Only these methods are expected to carry packets of the devices' size.
     let should_carry_all = ["fastdp", "sleeve"].contains(&target.path.as_ref()?.name.as_str());
     let reason = format!("the path carries {size} bytes, the nodes' devices {expected}");
     (should_carry_all && size + MTU_TOLERANCE < expected)

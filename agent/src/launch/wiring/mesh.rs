@@ -135,10 +135,10 @@ async fn distribute_events(
         } else {
             events.send(event).await.is_ok()
         };
-        // The driver comes second, because the router must know a link before the driver sends on it.
         if !is_queued {
             break;
         }
+        // The driver comes second, because the router must know a link before the driver sends on it.
         if let Some(command) = command
             && commands.send(command).is_err()
         {
