@@ -209,7 +209,7 @@ impl NodeSync {
         NodeSpec {
             name: self.name,
             bridge_mac: self.bridge_mac,
-            universe: snapshot.universe,
+            mesh_range: snapshot.universe,
             address: snapshot.address,
             extra_addresses: snapshot.extra_addresses,
             own_ranges: snapshot.own_ranges,

@@ -21,7 +21,7 @@ use weave_proto::local::cni::{
 
 use super::attachments::Attachment;
 use super::del::DetachRequest;
-use super::device::{HOST_NAMES, find_device, remove_host_end};
+use super::device::{MAX_NAME_ATTEMPTS, find_device, remove_host_end};
 use super::forwarding::wait_for_forwarding;
 use super::plan::{self, PodPlan};
 use super::pod::{CreateError, PodNetns, VethPlan, add_ipv6, add_multicast_routes, configure, create_veth};
@@ -66,28 +66,26 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
         let plan = self.plan_add(add).await?;
         self.refuse_attached(&add.key).await?;
         let mut created = CreatedObjects::default();
-        let attached = self.attach(&plan, pod, &mut created).await;
-        match attached.and_then(|attached| shim.check_connected().map(|()| attached)) {
-            Ok(attached) => {
-                // A pod with the address of another IPAM plugin gets no DNS names, because other nodes cannot reach it.
-                if let (Some(names), None) = (&self.names, &add.given) {
-                    let addresses: Vec<_> = attached.addresses.iter().map(|it| it.address).collect();
-                    names.set_container(&add.key, &addresses, &add.names);
-                }
-                if is_attached_interface(&add.key.interface) {
-                    self.attached.notify_one();
-                }
-                Ok(attached)
-            }
-            Err(error) => Err(self.undo(&add.key, pod, created, error).await),
+        let attached = match self.attach(&plan, pod, &mut created, shim).await {
+            Ok(attached) => attached,
+            Err(error) => return Err(self.undo(&add.key, pod, created, error).await),
+        };
+        // A pod with the address of another IPAM plugin gets no DNS names, because other nodes cannot reach it.
+        if add.given.is_none()
+            && let Some(names) = &self.names
+        {
+            let addresses: Vec<_> = attached.addresses.iter().map(|it| it.address).collect();
+            names.set_container(&add.key, &addresses, &add.names);
         }
+        if is_attached_interface(&add.key.interface) {
+            self.attached.notify_one();
+        }
+        Ok(attached)
     }
 
     async fn plan_add<'a>(&self, add: &'a Add) -> Result<AddPlan<'a>, CniError> {
-        let not_ready = |reason: String| {
-            // If the bridge has no address yet, the allocator knows the cause.
-            CniError::new(ErrorCode::TryAgain, self.addresses.ready().err().unwrap_or(reason))
-                .with_details("the agent is starting, or `weave status` shows the reason")
+        let not_ready = |reason| {
+            self.not_ready(reason).with_details("the agent is starting, or `weave status` shows the reason")
         };
         let bridge = self.ports.wait_for_bridge().await.map_err(not_ready)?;
         plan::check_settings(&add.settings, &bridge)?;
@@ -120,11 +118,13 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
         self.ports.detach(port).await.map_err(|reason| CniError::new(ErrorCode::Kernel, reason))
     }
 
+    /// Performs the steps of an ADD, and notes in `created` what must be undone if one fails.
     async fn attach(
         &self,
         plan: &AddPlan<'_>,
         pod: &Arc<PodNetns>,
         created: &mut CreatedObjects,
+        shim: ShimConnection<'_>,
     ) -> Result<AddResult, CniError> {
         let port = self.create_veth_and_address(plan, pod, created).await?;
         created.port = Some(port.clone());
@@ -132,14 +132,30 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
             let (name, key) = (&port.host_interface, &plan.add.key);
             CniError::new(ErrorCode::Kernel, format!("cannot set up the port {name} of {key}: {reason}"))
         })?;
-        let (first_plan, second_plan) = match ipv6_plan(plan, &port) {
+        let result = self.configure_pod(plan, pod, &port).await?;
+        let (bridge, name) = (plan.bridge.name.clone(), port.host_interface);
+        if !self.with_netlink(move |host| wait_for_forwarding(host, &bridge, &name)).await? {
+            tracing::warn!(container = %plan.add.key, "the bridge does not forward packets to the pod yet");
+        }
+        shim.check_connected()?;
+        Ok(result)
+    }
+
+    /// Gives the pod's interface its addresses and routes.
+    async fn configure_pod(
+        &self,
+        plan: &AddPlan<'_>,
+        pod: &Arc<PodNetns>,
+        port: &PodPort,
+    ) -> Result<AddResult, CniError> {
+        let (primary, additional_ipv6) = match ipv6_plan(plan, port) {
             Some(ipv6) if plan.is_ipv6_only => (ipv6, None),
-            ipv6 => (ipv4_plan(plan, &port), ipv6),
+            ipv6 => (ipv4_plan(plan, port), ipv6),
         };
-        let mut result = answer(plan, &port, &first_plan);
+        let mut result = answer(plan, port, &primary);
         let netns = Arc::clone(pod);
-        result.routes = self.blocking(move || configure(&netns, &first_plan)).await?;
-        if let Some(ipv6) = second_plan {
+        result.routes = self.blocking(move || configure(&netns, &primary)).await?;
+        if let Some(ipv6) = additional_ipv6 {
             let address = Address {
                 address: ipv6.address,
                 prefix: family_bits(ipv6.address),
@@ -157,10 +173,6 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
             let addresses: Vec<_> = result.addresses.iter().map(|it| it.address).collect();
             self.blocking(move || add_multicast_routes(&pod, &interface, &addresses)).await?;
         }
-        let (bridge, name) = (plan.bridge.name.clone(), port.host_interface.clone());
-        if !self.with_netlink(move |host| wait_for_forwarding(host, &bridge, &name)).await? {
-            tracing::warn!(container = %plan.add.key, "the bridge does not forward packets to the pod yet");
-        }
         Ok(result)
     }
 
@@ -172,7 +184,7 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
         created: &mut CreatedObjects,
     ) -> Result<PodPort, CniError> {
         let Add { key, network, netns, pod: pod_name, begun, .. } = plan.add;
-        for attempt in 0..HOST_NAMES {
+        for attempt in 0..MAX_NAME_ATTEMPTS {
             let host_interface = key.host_interface(self.paths.names, attempt);
             let port = PortPlan {
                 host_interface: host_interface.clone(),
@@ -212,8 +224,9 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
                 Err(CreateError::Kernel(error)) => return Err(error.into()),
             }
         }
-        let last = key.host_interface(self.paths.names, HOST_NAMES - 1);
-        let msg = format!("all {HOST_NAMES} names for the device of {key} are taken, the last is {last}");
+        let last = key.host_interface(self.paths.names, MAX_NAME_ATTEMPTS - 1);
+        let msg =
+            format!("all {MAX_NAME_ATTEMPTS} names for the device of {key} are taken, the last is {last}");
         Err(CniError::new(ErrorCode::Kernel, msg)
             .with_details("does another program create devices named vethwepl…?"))
     }
@@ -267,8 +280,8 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
             Err(error) => failures.push(error.to_string()),
             Ok(()) => {
                 if created.has_file {
-                    failures
-                        .extend(self.remove_attachment_file(key).await.err().map(|error| error.to_string()));
+                    let removed = self.remove_attachment_file(key).await;
+                    failures.extend(removed.err().map(|error| error.to_string()));
                 }
                 if let Some(generation) = created.generation {
                     let freed = self.addresses.free(key.clone(), Some(generation)).await;
@@ -293,7 +306,6 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
     }
 }
 
-/// Returns the IPv4 configuration of the pod's interface.
 fn ipv4_plan(plan: &AddPlan<'_>, port: &PodPort) -> PodPlan {
     PodPlan {
         interface: plan.add.key.interface.clone(),

@@ -21,7 +21,7 @@ use weave_proto::Cidr;
 use weave_proto::addr::family_bits;
 use weave_proto::ipv6::IPV6_GATEWAY;
 use weave_proto::local::cni::{
-    Check, CniError, ErrorCode, ExpectedAttachment, PodPort, Route, Verify, mac_to_text,
+    Address, Check, CniError, ErrorCode, ExpectedAttachment, PodPort, Route, Verify, mac_to_text,
 };
 
 use super::device::{FoundDevice, find_device, permanent_neighbours};
@@ -48,29 +48,20 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
         let Some(port) = self.stored_port(key).await? else {
             return Err(difference(&format!("{key} is not attached: it was never added, or was deleted")));
         };
-        let reported_as = |address| check.expected.addresses.iter().find(|one| one.address == address);
-        // With `--ipv6-only`, ADD has reported no IPv4 address.
-        let reported =
-            reported_as(port.address).or_else(|| reported_as(bridge.ipv6?.address(port.address)?.into()));
+        let reported = reported_address(&check.expected, &port, &bridge);
         let address = reported.map_or(port.address, |one| one.address);
         check_prev_result(&check.expected, &key.interface, &port, address)?;
         let gateway = reported.and_then(|one| one.gateway).or(bridge.address);
-        let (name, interface) = (port.host_interface.clone(), key.interface.clone());
-        let netns = Arc::clone(&pod);
-        let (host_end, pod_end) = self
-            .with_netlink(move |host| {
-                let pod_end = read_interface(netns.netlink(), &interface, address, gateway)?;
-                Ok::<_, KernelError>((find_device(host, &name)?, pod_end))
-            })
-            .await?;
-        let host_end = host_end
-            .filter(|device| device.is_host_end_of(key))
-            .ok_or_else(|| difference(&format!("device {} on the node is gone", port.host_interface)))?;
-        let pod_end =
-            pod_end.ok_or_else(|| difference(&format!("interface {} in the pod is gone", key.interface)))?;
+        let name = port.host_interface.clone();
+        let found = self.with_netlink(move |host| find_device(host, &name)).await?;
+        let Some(host_end) = found.filter(|device| device.is_host_end_of(key)) else {
+            return Err(difference(&format!("device {} on the node is gone", port.host_interface)));
+        };
+        let pod_end = self.read_pod_end(Arc::clone(&pod), &key.interface, address, gateway).await?;
         let host = &host_end.name;
         expect_equal(&format!("the bridge of {host}"), host_end.bridge.unwrap_or(0), bridge.index)?;
-        expect_equal(&format!("the MAC address of {host}"), text(host_end.mac), mac_to_text(key.host_mac()))?;
+        let host_mac = mac_or_empty(host_end.mac);
+        expect_equal(&format!("the MAC address of {host}"), host_mac, mac_to_text(key.host_mac()))?;
         check_ends(&host_end, &pod_end.device)?;
         check_address(&pod_end, address)?;
         if let Some(gateway) = gateway {
@@ -93,14 +84,22 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
         let Some(reported) = check.expected.addresses.iter().find(|one| one.gateway == Some(gateway)) else {
             return Ok(());
         };
-        let (name, address) = (check.key.interface.clone(), reported.address);
-        let pod_end =
-            self.blocking(move || read_interface(pod.netlink(), &name, address, Some(gateway))).await?;
-        let pod_end = pod_end
-            .ok_or_else(|| difference(&format!("interface {} in the pod is gone", check.key.interface)))?;
-        check_address(&pod_end, address)?;
+        let pod_end = self.read_pod_end(pod, &check.key.interface, reported.address, Some(gateway)).await?;
+        check_address(&pod_end, reported.address)?;
         check_neighbour(&pod_end, port, gateway, bridge)?;
         check_gateway(&pod_end, &check.expected.routes, gateway)
+    }
+
+    async fn read_pod_end(
+        &self,
+        pod: Arc<PodNetns>,
+        interface: &str,
+        address: IpAddr,
+        gateway: Option<IpAddr>,
+    ) -> Result<PodInterface, CniError> {
+        let name = interface.to_owned();
+        let found = self.blocking(move || read_interface(pod.netlink(), &name, address, gateway)).await?;
+        found.ok_or_else(|| difference(&format!("interface {interface} in the pod is gone")))
     }
 
     /// Checks that an attachment still has the address that `weave-ipam` assigned.
@@ -114,6 +113,17 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
         }
         Err(difference(&format!("{key} has the address {address}, which the prevResult does not list")))
     }
+}
+
+/// Returns the pod's address in the result of ADD: that of IPv4, or with `--ipv6-only` that of IPv6.
+fn reported_address<'a>(
+    result: &'a ExpectedAttachment,
+    port: &PodPort,
+    bridge: &BridgeInfo,
+) -> Option<&'a Address> {
+    let find = |address: IpAddr| result.addresses.iter().find(|one| one.address == address);
+    let ipv6 = bridge.ipv6.and_then(|range| range.address(port.address));
+    find(port.address).or_else(|| find(ipv6?.into()))
 }
 
 /// Compares the runtime's copy of ADD's result with the stored attachment.
@@ -168,11 +178,12 @@ fn check_neighbour(
     bridge: &BridgeInfo,
 ) -> Result<(), CniError> {
     let is_bridge = bridge.address == Some(gateway) || gateway == IPV6_GATEWAY;
-    if pod_end.gateway_mac.is_none() && pod_end.device.mac != Some(port.mac) && is_bridge {
+    let has_new_mac = pod_end.device.mac != Some(port.mac);
+    if pod_end.gateway_mac.is_none() && has_new_mac && is_bridge {
         return Ok(());
     }
     let entry = format!("the permanent neighbour {gateway} of {} in the pod", pod_end.device.name);
-    expect_equal(&entry, text(pod_end.gateway_mac), mac_to_text(bridge.mac))
+    expect_equal(&entry, mac_or_empty(pod_end.gateway_mac), mac_to_text(bridge.mac))
 }
 
 /// Checks the routes through the gateway, and that replies leave by the interface on which the requests arrive.
@@ -197,7 +208,7 @@ fn expect_equal<T: PartialEq + Debug>(what: &str, found: T, expected: T) -> Resu
     Err(difference(&format!("{what}: ADD set {expected:?}, now it is {found:?}")))
 }
 
-fn text(mac: Option<[u8; 6]>) -> String {
+fn mac_or_empty(mac: Option<[u8; 6]>) -> String {
     mac.map(mac_to_text).unwrap_or_default()
 }
 

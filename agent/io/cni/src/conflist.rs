@@ -38,13 +38,12 @@ const VERSION: &str = "1.0.0";
 const COMMON_VERSIONS: [&str; 3] = ["0.3.1", "0.4.0", VERSION];
 
 /// The CNI version with GC and STATUS. A runtime uses it only if all plugins of the chain support it.
-const NEWEST: &str = "1.1.0";
+const NEWEST_VERSION: &str = "1.1.0";
 
 /// How long a plugin may take to print the versions that it supports.
 const VERSION_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The network's name.
-const NAME: &str = "weave";
+const NETWORK_NAME: &str = "weave";
 
 const IPAM_SHIM: &str = "weave-ipam";
 
@@ -168,18 +167,13 @@ pub fn missing_chained_plugins(bin_dir: &Path) -> Vec<(StandardPlugin, MissingPl
 /// Returns the installed standard plugins, and the missing ones. The configuration must name only installed plugins, or
 /// the runtime refuses it.
 pub fn find_standard_plugins(bin_dir: &Path) -> (Vec<ChainedPlugin>, Vec<MissingPlugin>) {
-    let chained = installed_plugins(bin_dir).map(|plugin| ChainedPlugin {
-        plugin,
-        supports_newest: supports_version(&bin_dir.join(plugin.name()), NEWEST),
+    let chained = installed_plugins(bin_dir).map(|plugin| {
+        let versions = versions(&bin_dir.join(plugin.name())).unwrap_or_default();
+        ChainedPlugin { plugin, supports_newest: versions.iter().any(|version| version == NEWEST_VERSION) }
     });
     let missing = missing_chained_plugins(bin_dir).into_iter().map(|(_, missing)| missing);
     let loopback = MissingPlugin::find(bin_dir, LOOPBACK, "containerd cannot start any pod");
     (chained.collect(), missing.chain(loopback).collect())
-}
-
-/// Returns true if the plugin supports this CNI version.
-fn supports_version(plugin: &Path, version: &str) -> bool {
-    versions(plugin).is_ok_and(|versions| versions.iter().any(|supported| supported == version))
 }
 
 /// Calls a plugin with VERSION, and returns the versions that it supports. Ends a plugin that takes too long.
@@ -225,9 +219,9 @@ impl Conflist {
         // plugins of many distributions do not support 1.1.0.
         let mut versions = COMMON_VERSIONS.to_vec();
         if self.chained.iter().all(|one| one.supports_newest) {
-            versions.push(NEWEST);
+            versions.push(NEWEST_VERSION);
         }
-        json!({ "cniVersion": VERSION, "cniVersions": versions, "name": NAME, "plugins": plugins })
+        json!({ "cniVersion": VERSION, "cniVersions": versions, "name": NETWORK_NAME, "plugins": plugins })
     }
 
     /// Returns true if `found` differs from this configuration only in the standard plugins. Then `weave setup-cni` wrote
@@ -263,12 +257,11 @@ impl KubeletConflist {
         document["cniVersions"] = json!(COMMON_VERSIONS);
         // A restarting CRI-O checks each sandbox. If that fails because the agent is down, the kubelet replaces the pod.
         document["disableCheck"] = json!(true);
-        if let (Some(found), Some(own)) = (read(path), document["plugins"].as_array_mut()) {
-            insert_foreign_plugins(
-                self.paths.names,
-                own,
-                found["plugins"].as_array().map_or(&[], Vec::as_slice),
-            );
+        if let Some(installed) = read(path)
+            && let Some(found) = installed["plugins"].as_array()
+            && let Some(own) = document["plugins"].as_array_mut()
+        {
+            insert_foreign_plugins(self.paths.names, own, found);
         }
         write(path, &document)
     }
@@ -287,7 +280,9 @@ fn insert_foreign_plugins(names: &Names, own: &mut Vec<Value>, found: &[Value]) 
     for plugin in found {
         match plugin["type"].as_str() {
             Some(kind) if is_own(kind) => {
-                next = own.iter().position(|it| it["type"] == kind).map_or(next, |at| next.max(at + 1));
+                if let Some(position) = own.iter().position(|it| it["type"] == kind) {
+                    next = next.max(position + 1);
+                }
             }
             Some(_) => {
                 own.insert(next, plugin.clone());
@@ -333,8 +328,9 @@ pub struct Hidden(PathBuf, PathBuf);
 /// `conf_dir` does not have weave's.
 pub fn hidden_by(names: &Names, conf_dir: &Path) -> Option<Hidden> {
     let (files, ours) = (networks(conf_dir), path(names, conf_dir));
-    let first = files.first()?.clone();
-    (files.contains(&ours) && first != ours && !uses_shim(names, &first)).then_some(Hidden(first, ours))
+    let preferred = files.first()?.clone();
+    let is_hidden = files.contains(&ours) && preferred != ours && !uses_shim(names, &preferred);
+    is_hidden.then_some(Hidden(preferred, ours))
 }
 
 /// Returns the network configurations in the order in which a container runtime prefers them.

@@ -11,12 +11,11 @@ use weave_kernel::{KernelError, Netlink};
 use weave_proto::local::cni::{AttachmentKey, BootTime, CniError, Del, ErrorCode, PodPort};
 use weave_proto::{Ipv6Range, Names};
 
-use super::device::{FoundDevice, HOST_NAMES, find_device, remove_device};
+use super::device::{FoundDevice, MAX_NAME_ATTEMPTS, find_device, remove_device};
 use super::pod::PodNetns;
 use super::server::ShimConnection;
 use super::{AddressAllocator, Cni, PortManager, routes};
 
-/// The attachment to remove.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct DetachRequest<'a> {
     pub(super) key: &'a AttachmentKey,
@@ -26,6 +25,7 @@ pub(super) struct DetachRequest<'a> {
     pub(super) host_interface: Option<&'a str>,
 }
 
+#[derive(PartialEq)]
 enum VethRemoval {
     /// The veth pair does not exist any more.
     Removed,
@@ -79,7 +79,7 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
         let search = VethSearch::new(request, port.as_ref(), &self.boot, self.paths.names);
         let ipv6 = self.ipv6();
         let removal = self.with_netlink(move |host| search.remove(host, pod.as_deref(), ipv6)).await?;
-        if let VethRemoval::Newer = removal {
+        if removal == VethRemoval::Newer {
             tracing::info!(container = %key, "ignored a DEL that is older than the attachment");
             return Ok(());
         }
@@ -93,9 +93,11 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
             })?;
         }
         self.remove_attachment_file(key).await?;
+        // The node's own addresses have reserved keys, and no DEL frees them.
+        if key.is_reserved() {
+            return Ok(());
+        }
         match allocation {
-            // The node's own addresses have reserved keys, and no DEL frees them.
-            _ if key.is_reserved() => {}
             Some(allocation) => {
                 self.addresses.free(key.clone(), Some(allocation.generation)).await?;
                 tracing::info!(container = %key, address = %allocation.address, "ipalloc: address freed");
@@ -115,7 +117,6 @@ struct VethSearch {
     boot: String,
     /// Names that the veth pair may have on the node.
     names: Vec<String>,
-    /// The pod's address.
     address: Option<IpAddr>,
 }
 
@@ -125,7 +126,7 @@ impl VethSearch {
         let mut names = Vec::from_iter(port.map(|port| port.host_interface.clone()));
         names.extend(request.host_interface.map(str::to_owned));
         if port.is_none() {
-            names.extend((0..HOST_NAMES).map(|attempt| key.host_interface(own_names, attempt)));
+            names.extend((0..MAX_NAME_ATTEMPTS).map(|attempt| key.host_interface(own_names, attempt)));
         }
         let address = port.map(|port| port.address);
         Self { key, begun: request.begun.clone(), boot: boot.to_owned(), names, address }
@@ -137,15 +138,18 @@ impl VethSearch {
         pod: Option<&PodNetns>,
         ipv6: Option<Ipv6Range>,
     ) -> Result<VethRemoval, KernelError> {
-        let removal = self.remove_device(host, pod)?;
+        let removal = self.remove_veth(host, pod)?;
         // The kernel removes routes with their veth pair, but not the routing rule of a pod with several networks.
-        if let (VethRemoval::Removed, Some(pod), Some(address)) = (&removal, pod, self.address) {
+        if removal == VethRemoval::Removed
+            && let Some(pod) = pod
+            && let Some(address) = self.address
+        {
             routes::remove_rules(pod.netlink(), address, ipv6);
         }
         Ok(removal)
     }
 
-    fn remove_device(&self, host: &Netlink, pod: Option<&PodNetns>) -> Result<VethRemoval, KernelError> {
+    fn remove_veth(&self, host: &Netlink, pod: Option<&PodNetns>) -> Result<VethRemoval, KernelError> {
         for name in &self.names {
             let Some(device) = find_device(host, name)?.filter(|device| device.is_host_end_of(&self.key))
             else {

@@ -21,7 +21,7 @@ use weave_proto::local::cni::{AttachmentKey, BootTime};
 
 /// Number of names that an attachment's host end can have. Two attachments have the same first name with a
 /// probability of 2^-28. So more than two names are needed only if another program uses them.
-pub(super) const HOST_NAMES: u8 = 8;
+pub(super) const MAX_NAME_ATTEMPTS: u8 = 8;
 
 /// Longest part of a network's name in an alias. The kernel limits an alias to 255 bytes.
 const MAX_NETWORK_LEN: usize = 64;
@@ -98,8 +98,7 @@ pub(super) struct FoundDevice {
     pub(super) bridge: Option<u32>,
     /// The index of the other end.
     pub(super) peer: Option<u32>,
-    /// Whether the other end is in another network namespace.
-    pub(super) has_foreign_peer: bool,
+    pub(super) has_peer_in_other_netns: bool,
     /// `None` if the device has no alias, or one of another program.
     pub(super) alias: Option<DeviceAlias>,
 }
@@ -129,7 +128,7 @@ impl From<&LinkMessage> for FoundDevice {
                 LinkAttribute::Mtu(mtu) => device.mtu = *mtu,
                 LinkAttribute::Controller(bridge) => device.bridge = Some(*bridge),
                 LinkAttribute::Link(peer) => device.peer = Some(*peer),
-                LinkAttribute::LinkNetNsId(_) => device.has_foreign_peer = true,
+                LinkAttribute::LinkNetNsId(_) => device.has_peer_in_other_netns = true,
                 LinkAttribute::IfAlias(alias) => device.alias = DeviceAlias::parse(alias),
                 LinkAttribute::LinkInfo(info) => {
                     device.is_veth = info.contains(&LinkInfo::Kind(InfoKind::Veth));

@@ -12,7 +12,7 @@ use weave_proto::Names;
 use weave_proto::local::cni::{AttachmentKey, CniError, ErrorCode, PodPort, mac_to_text};
 
 use super::attachments::Attachment;
-use super::device::{HOST_NAMES, find_device};
+use super::device::{MAX_NAME_ATTEMPTS, find_device};
 use super::pod::{CreateError, VethPlan, create_veth};
 use super::{AddressAllocator, BridgeInfo, Cni, PortManager};
 
@@ -52,10 +52,9 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
     pub async fn ready_bridge(&self) -> Result<(BridgeInfo, IpAddr), CniError> {
         // This cannot fail, because the sender is a part of `self`.
         let _ = self.has_started.subscribe().wait_for(|has_started| *has_started).await;
-        let not_ready =
-            |reason| CniError::new(ErrorCode::TryAgain, self.addresses.ready().err().unwrap_or(reason));
-        let bridge = self.ports.wait_for_bridge().await.map_err(not_ready)?;
-        let address = bridge.address.ok_or_else(|| not_ready("the bridge has no address yet".to_owned()))?;
+        let bridge = self.ports.wait_for_bridge().await.map_err(|reason| self.not_ready(reason))?;
+        let address =
+            bridge.address.ok_or_else(|| self.not_ready("the bridge has no address yet".to_owned()))?;
         Ok((bridge, address))
     }
 
@@ -69,11 +68,10 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
         if let Some(earlier) = self.addresses.lookup(key.clone()).await? {
             if let Some(port) = earlier.port {
                 let device = self.with_netlink(move |host| find_device(host, &port.host_interface)).await?;
-                if device.is_some_and(|device| device.has_foreign_peer) {
-                    return Err(failed(format!(
-                        "another container of this node has the MAC address {}",
-                        mac_to_text(mac)
-                    )));
+                let is_in_container = device.is_some_and(|device| device.has_peer_in_other_netns);
+                if is_in_container {
+                    let mac = mac_to_text(mac);
+                    return Err(failed(format!("another container of this node has the MAC address {mac}")));
                 }
             }
             self.detach_now(&key).await?;
@@ -131,7 +129,10 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
             Some(_) => Err(failed(format!("another container has {address}"))),
             None => match self.create_port(&key, id, mac, &bridge).await {
                 Ok(()) => Ok(()),
-                Err(error) => self.detach_now(&key).await.and(Err(error)),
+                Err(error) => {
+                    self.detach_now(&key).await?;
+                    Err(error)
+                }
             },
         }
     }
@@ -143,7 +144,7 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
         mac: [u8; 6],
         bridge: &BridgeInfo,
     ) -> Result<(), CniError> {
-        for attempt in 0..HOST_NAMES {
+        for attempt in 0..MAX_NAME_ATTEMPTS {
             let host_interface = key.host_interface(self.paths.names, attempt);
             let device = VethPlan {
                 key: key.clone(),
@@ -165,7 +166,7 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
             tracing::info!(container = %key, address = %allocation.address, "attached a container of Docker");
             return self.ports.attach(port.at(allocation.address), None).await.map_err(failed);
         }
-        Err(failed(format!("all {HOST_NAMES} names for the device of {key} are taken")))
+        Err(failed(format!("all {MAX_NAME_ATTEMPTS} names for the device of {key} are taken")))
     }
 
     /// Returns the name of the interface that Docker must move into the container, and whether it has an IPv6 address.

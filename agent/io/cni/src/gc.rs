@@ -41,15 +41,13 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
         let valid: BTreeSet<_> = gc.valid.iter().cloned().collect();
         // Both sets come from one list of the veth pairs, because a veth pair can disappear at any time.
         let (mut stale, mut without_veth) = (BTreeSet::new(), BTreeSet::new());
-        for (key, device) in self.pods(|key| !valid.contains(key)).await? {
-            match device {
-                Some(device)
-                    if device.alias.as_ref().is_some_and(|alias| alias.is_in_network(&gc.network)) =>
-                {
-                    stale.insert(key);
-                }
-                Some(_) => {}
-                None => drop(without_veth.insert(key)),
+        for (key, device) in self.stored_pods(|key| !valid.contains(key)).await? {
+            let Some(device) = device else {
+                without_veth.insert(key);
+                continue;
+            };
+            if device.alias.is_some_and(|alias| alias.is_in_network(&gc.network)) {
+                stale.insert(key);
             }
         }
         let freed = self.detach_without_veth(without_veth).await;
@@ -70,7 +68,7 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
     /// Frees the addresses of pods whose veth pairs are gone, and those that `weave-ipam` assigned before a reboot. Runs at
     /// the start, before the first request. Logs errors.
     pub(super) async fn free_stale_addresses(&self) {
-        let mut stale: BTreeSet<_> = match self.pods(|_| true).await {
+        let mut stale: BTreeSet<_> = match self.stored_pods(|_| true).await {
             Ok(pods) => pods.into_iter().filter(|(_, device)| device.is_none()).map(|(key, _)| key).collect(),
             Err(error) => {
                 tracing::warn!(%error, "ipalloc: cannot find the addresses that no container uses");
@@ -108,7 +106,8 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
     /// Frees the addresses and names of containers that are gone without a DEL. Never returns.
     pub(super) async fn watch_ended_containers(&self) {
         loop {
-            if self.free_ended_containers().await {
+            let has_attached = self.free_ended_containers().await;
+            if has_attached {
                 sleep(ATTACHED_INTERVAL).await;
             } else {
                 let _ = timeout(CLEANUP_INTERVAL, self.attached.notified()).await;
@@ -121,28 +120,30 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
     async fn free_ended_containers(&self) -> bool {
         let is_watched = |key: &AttachmentKey| is_attached_interface(&key.interface) || is_endpoint(key);
         // This fails while the agent stops. Its next start frees the addresses.
-        let Ok(containers) = self.pods(is_watched).await else { return false };
+        let Ok(containers) = self.stored_pods(is_watched).await else { return false };
         let has_attached = containers.iter().any(|(key, _)| is_attached_interface(&key.interface));
-        let (mut ended, mut returned) = (Vec::new(), Vec::new());
+        let (mut ended, mut back_on_node) = (Vec::new(), Vec::new());
         for (key, device) in containers {
             match device {
                 None => ended.push(key),
-                Some(device) if is_endpoint(&key) && !device.has_foreign_peer => returned.push(key),
+                Some(device) if is_endpoint(&key) && !device.has_peer_in_other_netns => {
+                    back_on_node.push(key)
+                }
                 Some(_) => {}
             }
         }
         // A newer interface is on the node because Docker has not moved it into its container yet.
-        let mut docker_limit = self.now();
-        docker_limit.nanoseconds = docker_limit.nanoseconds.saturating_sub(DOCKER_START_NANOSECONDS);
+        let mut created_before = self.now();
+        created_before.nanoseconds = created_before.nanoseconds.saturating_sub(DOCKER_START_NANOSECONDS);
         let freed_ended = self.detach_without_veth(ended).await;
-        let freed = freed_ended.and(self.detach_all(returned, &docker_limit).await);
+        let freed = freed_ended.and(self.detach_all(back_on_node, &created_before).await);
         let warning = |error| format!("cannot free the address of a container that has ended: {error}");
         self.notes.set(Topic::EndedContainers, freed.err().map(warning));
         has_attached
     }
 
     /// Returns the stored pods whose key is wanted, and their veth pairs.
-    async fn pods(
+    async fn stored_pods(
         &self,
         is_wanted: impl Fn(&AttachmentKey) -> bool,
     ) -> Result<Vec<(AttachmentKey, Option<FoundDevice>)>, CniError> {
@@ -150,13 +151,13 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
         let allocations = self.addresses.list().await?;
         let has_port = |allocation: &Allocation| allocation.port.is_some() && !allocation.key.is_reserved();
         let allocated = allocations.into_iter().filter(has_port).map(|allocation| allocation.key);
-        // An old file of a Docker endpoint counts too: Docker may never have requested its interface, or its address is lost.
+        // An old file of a Docker endpoint counts as a pod, too: Docker may never have requested its interface, or its address is lost.
         let now = self.now();
         let is_old = |it: &BootTime| {
             it.boot != now.boot || now.nanoseconds.saturating_sub(it.nanoseconds) > DOCKER_START_NANOSECONDS
         };
-        let counts = |it: &Attachment| it.port.is_some() || (is_endpoint(&it.key) && is_old(&it.begun));
-        let in_files = self.files.list().into_iter().filter(counts).map(|it| it.key);
+        let is_pod = |it: &Attachment| it.port.is_some() || (is_endpoint(&it.key) && is_old(&it.begun));
+        let in_files = self.files.list().into_iter().filter(is_pod).map(|it| it.key);
         let keys: BTreeSet<_> = allocated.chain(in_files).filter(is_wanted).collect();
         if keys.is_empty() {
             return Ok(Vec::new());

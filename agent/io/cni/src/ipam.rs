@@ -48,10 +48,10 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
             }
             // The interface keeps the address that an earlier request has assigned.
             Err(error) if existing.is_some() => Err(error),
-            Err(error) => Err(match self.release_locked(key).await {
-                Ok(()) => error,
-                Err(release_error) => error.with_details(release_error.to_string()),
-            }),
+            Err(error) => match self.release_locked(key).await {
+                Ok(()) => Err(error),
+                Err(release_error) => Err(error.with_details(release_error.to_string())),
+            },
         }
     }
 

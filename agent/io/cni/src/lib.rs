@@ -261,6 +261,11 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
         self.ports.bridge().ok()?.ipv6
     }
 
+    /// Returns the error for a bridge that is not ready. If the allocator waits for something, that is the real cause.
+    fn not_ready(&self, reason: String) -> CniError {
+        CniError::new(ErrorCode::TryAgain, self.addresses.ready().err().unwrap_or(reason))
+    }
+
     /// Returns the port that is stored for an attachment: with its address, or in its file.
     async fn stored_port(&self, key: &AttachmentKey) -> Result<Option<PodPort>, AddressError> {
         let allocation = self.addresses.lookup(key.clone()).await?;

@@ -21,7 +21,6 @@ pub(super) struct KeyGuard {
 }
 
 impl KeyLocks {
-    /// Waits for the lock of `key`.
     pub(super) async fn lock(&self, key: &AttachmentKey) -> KeyGuard {
         let lock = {
             let mut locks = self.0.lock().unwrap_or_else(PoisonError::into_inner);

@@ -84,8 +84,8 @@ pub(super) fn routes(
     let Some(wanted) = &settings.routes else {
         return Ok(vec![Route { dst: default_destination(gateway), gw: Some(gateway) }]);
     };
-    let own = subnet(given, bridge).map(|dst| Route { dst, gw: Some(gateway) });
-    let mut routes: Vec<Route> = own.into_iter().collect();
+    let to_subnet = subnet(given, bridge).map(|dst| Route { dst, gw: Some(gateway) });
+    let mut routes = Vec::from_iter(to_subnet);
     for route in wanted.iter().filter(|route| route.dst.first().is_ipv4() == gateway.is_ipv4()) {
         if let Some(other) = route.gw.filter(|&other| other != gateway && Some(other) != bridge.address) {
             let msg = format!(
@@ -140,11 +140,11 @@ pub(super) fn additional_routes(
     others: &[Route],
 ) -> Vec<Route> {
     let has_same_gateway = others.contains(&Route { dst: Cidr::host(gateway), gw: None });
-    let own = subnet.map(|dst| Route { dst, gw: Some(gateway) });
+    let to_subnet = subnet.map(|dst| Route { dst, gw: Some(gateway) });
     let mut additional: Vec<Route> = Vec::new();
-    for route in own.iter().chain(routes) {
+    for route in to_subnet.iter().chain(routes) {
         let exists = others.iter().chain(&additional).any(|other| other.dst == route.dst);
-        let is_reached_already = has_same_gateway && own.as_ref() == Some(route);
+        let is_reached_already = has_same_gateway && to_subnet.as_ref() == Some(route);
         if !exists && !is_reached_already {
             additional.push(route.clone());
         }
@@ -152,7 +152,6 @@ pub(super) fn additional_routes(
     additional
 }
 
-/// Returns the destination of a default route, in the family of `gateway`.
 pub(super) fn default_destination(gateway: IpAddr) -> Cidr {
     let any = match gateway {
         IpAddr::V4(_) => IpAddr::from(Ipv4Addr::UNSPECIFIED),

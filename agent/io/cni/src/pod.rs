@@ -16,10 +16,9 @@ use netlink_packet_route::link::{
     AfSpecInet, AfSpecInet6, AfSpecUnspec, In6AddrGenMode, InetDevConf, InfoData, InfoKind, InfoVeth,
     LinkAttribute, LinkFlags, LinkInfo, LinkMessage,
 };
-use netlink_packet_route::neighbour::{
-    NeighbourAddress, NeighbourAttribute, NeighbourMessage, NeighbourState,
-};
+use netlink_packet_route::neighbour::{NeighbourAttribute, NeighbourMessage, NeighbourState};
 use rustix::io::Errno;
+use weave_kernel::netlink::route::family_of;
 use weave_kernel::{ChangeRequest, KernelError, Netlink};
 use weave_proto::addr::family_bits;
 use weave_proto::ipv6::IPV6_MIN_MTU;
@@ -28,7 +27,7 @@ use weave_proto::local::cni::{AttachmentKey, BootTime, Route};
 use super::device::{DeviceAlias, remove_host_end};
 use super::is_attached_interface;
 use super::plan::{PodPlan, default_destination};
-use super::routes::{self, family};
+use super::routes;
 
 /// A pod's network namespace, and a netlink socket inside it. The shim passes both.
 #[derive(Debug)]
@@ -181,18 +180,13 @@ pub(super) fn configure(pod: &PodNetns, plan: &PodPlan) -> Result<Vec<Route>, Ke
     }
     // A container runtime does this for its own namespaces, but `ip netns` does not.
     if is_attached_interface(name) {
-        changes.push(ChangeRequest::modify(
-            "set lo of the pod up".to_owned(),
-            set_device("lo", None, LinkFlags::Up),
-        ));
+        let loopback_up = set_device("lo", None, LinkFlags::Up);
+        changes.push(ChangeRequest::modify("set lo of the pod up", loopback_up));
     }
     let up = set_device(name, None, LinkFlags::Up);
     changes.push(ChangeRequest::modify(format!("set {name} of the pod up"), up));
     changes.extend(plan.broadcast.map(|address| routes::broadcast(index, address)));
-    changes.push(ChangeRequest::create(
-        format!("add the address {} to {name}", plan.address),
-        address(index, plan),
-    ));
+    changes.push(add_address(index, plan));
     // This comes after the interface is up, because with `arp_notify` going up would send ARP too.
     let notify = set_device(name, Some(arp_notify()), LinkFlags::empty());
     changes.push(ChangeRequest::modify(format!("set arp_notify on {name} of the pod"), notify));
@@ -203,8 +197,7 @@ pub(super) fn configure(pod: &PodNetns, plan: &PodPlan) -> Result<Vec<Route>, Ke
 /// the main table. `None` if the pod's namespace has IPv6 disabled.
 pub(super) fn add_ipv6(pod: &PodNetns, plan: &PodPlan) -> Result<Option<Vec<Route>>, KernelError> {
     let index = interface_index(pod, &plan.interface)?;
-    let step = format!("add the address {} to {}", plan.address, plan.interface);
-    match pod.netlink.apply(vec![ChangeRequest::create(step, address(index, plan))]) {
+    match pod.netlink.apply(vec![add_address(index, plan)]) {
         Ok(()) => add_gateway(pod, plan, index, Vec::new()).map(Some),
         Err(error) if error.errno() == Some(Errno::ACCESS) => Ok(None),
         Err(error) => Err(error),
@@ -220,9 +213,11 @@ pub(super) fn add_multicast_routes(
 ) -> Result<(), KernelError> {
     let index = interface_index(pod, interface)?;
     for groups in addresses.iter().flat_map(|&address| routes::groups(address)) {
-        let any = default_destination(groups.first()).first();
+        let any_source = default_destination(groups.first()).first();
+        let is_other_interface = |output: u32| output != index;
         if is_attached_interface(interface)
-            && routes::output_interface(&pod.netlink, any, groups.last())?.is_some_and(|other| other != index)
+            && routes::output_interface(&pod.netlink, any_source, groups.last())?
+                .is_some_and(is_other_interface)
         {
             continue;
         }
@@ -255,9 +250,9 @@ fn add_gateway(
     pod.netlink.apply(changes).map(|()| planned.main_table)
 }
 
-fn address(index: u32, plan: &PodPlan) -> RouteNetlinkMessage {
+fn add_address(index: u32, plan: &PodPlan) -> ChangeRequest {
     let (address, mut message) = (plan.address, AddressMessage::default());
-    message.header.family = family(address);
+    message.header.family = family_of(address);
     message.header.prefix_len = family_bits(address);
     message.header.index = index;
     message.header.scope = AddressScope::Universe;
@@ -267,19 +262,17 @@ fn address(index: u32, plan: &PodPlan) -> RouteNetlinkMessage {
     }
     message.attributes = vec![AddressAttribute::Address(address), AddressAttribute::Local(address)];
     message.attributes.extend(plan.broadcast.map(AddressAttribute::Broadcast));
-    RouteNetlinkMessage::NewAddress(message)
+    let step = format!("add the address {address} to {}", plan.interface);
+    ChangeRequest::create(step, RouteNetlinkMessage::NewAddress(message))
 }
 
 fn neighbour(index: u32, address: IpAddr, mac: [u8; 6]) -> RouteNetlinkMessage {
     let mut message = NeighbourMessage::default();
-    message.header.family = family(address);
+    message.header.family = family_of(address);
     message.header.ifindex = index;
     message.header.state = NeighbourState::Permanent;
     message.attributes = vec![
-        NeighbourAttribute::Destination(match address {
-            IpAddr::V4(v4) => NeighbourAddress::Inet(v4),
-            IpAddr::V6(v6) => NeighbourAddress::Inet6(v6),
-        }),
+        NeighbourAttribute::Destination(address.into()),
         NeighbourAttribute::LinkLayerAddress(mac.to_vec()),
     ];
     RouteNetlinkMessage::NewNeighbour(message)

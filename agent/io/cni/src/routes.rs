@@ -19,12 +19,12 @@ use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use netlink_packet_route::route::{
-    RouteAddress, RouteAttribute, RouteFlags, RouteHeader, RouteMessage, RouteMetric, RouteProtocol,
-    RouteScope, RouteType,
+    RouteAttribute, RouteFlags, RouteHeader, RouteMessage, RouteMetric, RouteProtocol, RouteScope, RouteType,
 };
 use netlink_packet_route::rule::{RuleAction, RuleAttribute, RuleMessage};
 use netlink_packet_route::{AddressFamily, RouteNetlinkMessage};
 use rustix::io::Errno;
+use weave_kernel::netlink::route::{family_of, ip_of, output_index_of};
 use weave_kernel::{ChangeRequest, KernelError, Netlink, errno};
 use weave_proto::addr::family_bits;
 use weave_proto::ipv6::IPV6_MIN_MTU;
@@ -51,7 +51,6 @@ const LOCK_MTU: u32 = 1 << 2;
 /// The metric that the kernel gives an IPv6 route without one.
 const IPV6_METRIC: u32 = 1024;
 
-/// A route that exists in a pod.
 pub(super) struct FoundRoute {
     pub(super) route: Route,
     /// The index of the interface.
@@ -74,24 +73,23 @@ pub(super) fn list(pod: &Netlink) -> Result<Vec<FoundRoute>, KernelError> {
 
 /// Plans the routes of the interface with this index. `existing` are the pod's routes.
 pub(super) fn plan(plan: &PodPlan, index: u32, existing: Vec<FoundRoute>) -> RoutePlan {
-    let (name, gateway) = (&plan.interface, plan.gateway);
-    let create = |route: &Route, message| {
-        ChangeRequest::create(
-            format!("add a route to {} on {name}", route.dst),
-            RouteNetlinkMessage::NewRoute(message),
-        )
-    };
-    let others = of_other_networks(existing, index, gateway);
-    if others.is_empty() {
-        let to_gateway = Route { dst: Cidr::host(gateway), gw: None };
-        let routes = std::iter::once(&to_gateway).chain(&plan.routes);
-        let changes = routes.map(|route| create(route, message(index, route))).collect();
-        return RoutePlan { changes, main_table: plan.routes.clone() };
+    let others = of_other_networks(existing, index, plan.gateway);
+    if !others.is_empty() {
+        return plan_next_to_others(plan, index, &others);
     }
+    let to_gateway = Route { dst: Cidr::host(plan.gateway), gw: None };
+    let routes = std::iter::once(&to_gateway).chain(&plan.routes);
+    let changes = routes.map(|route| create(plan, route, message(index, route))).collect();
+    RoutePlan { changes, main_table: plan.routes.clone() }
+}
+
+/// Plans the routes of a pod that already has other networks, with the routes `others`.
+fn plan_next_to_others(plan: &PodPlan, index: u32, others: &[Route]) -> RoutePlan {
+    let (name, gateway) = (&plan.interface, plan.gateway);
     let needs_standby = |other: &&Route| other.gw == Some(gateway) && is_attached_interface(name);
     let standby: BTreeSet<Cidr> = others.iter().filter(needs_standby).map(|other| other.dst).collect();
     let main_table = if standby.is_empty() {
-        additional_routes(&plan.routes, plan.subnet, gateway, &others)
+        additional_routes(&plan.routes, plan.subnet, gateway, others)
     } else {
         Vec::new()
     };
@@ -101,26 +99,32 @@ pub(super) fn plan(plan: &PodPlan, index: u32, existing: Vec<FoundRoute>) -> Rou
         message.header.flags = RouteFlags::Onlink;
         message
     };
-    let mut changes: Vec<_> = main_table.iter().map(|route| create(route, on_link(route))).collect();
+    let mut changes: Vec<_> = main_table.iter().map(|route| create(plan, route, on_link(route))).collect();
     for route in standby.into_iter().map(|dst| Route { dst, gw: Some(gateway) }) {
         let mut message = on_link(&route);
         // A later interface has a higher index, so the routes of earlier ones take precedence.
         let metric = if gateway.is_ipv6() { IPV6_METRIC + index } else { index };
         message.attributes.push(RouteAttribute::Priority(metric));
-        changes.push(create(&route, message));
+        changes.push(create(plan, &route, message));
     }
+
     // Packets from the interface's address use its own table.
     let default = Route { dst: default_destination(gateway), gw: Some(gateway) };
-    let mut own_table = on_link(&default);
-    own_table.header.table = RouteHeader::RT_TABLE_UNSPEC;
-    own_table.attributes.push(RouteAttribute::Table(FIRST_TABLE + index));
-    changes.push(create(&default, own_table));
+    let mut in_own_table = on_link(&default);
+    in_own_table.header.table = RouteHeader::RT_TABLE_UNSPEC;
+    in_own_table.attributes.push(RouteAttribute::Table(FIRST_TABLE + index));
+    changes.push(create(plan, &default, in_own_table));
     let mut rule = rule_from(plan.address);
     rule.header.action = RuleAction::ToTable;
     rule.attributes.push(RuleAttribute::Table(FIRST_TABLE + index));
     let step = format!("route packets from {} through {name}", plan.address);
     changes.push(ChangeRequest::create(step, RouteNetlinkMessage::NewRule(rule)));
     RoutePlan { changes, main_table }
+}
+
+fn create(plan: &PodPlan, route: &Route, message: RouteMessage) -> ChangeRequest {
+    let step = format!("add a route to {} on {}", route.dst, plan.interface);
+    ChangeRequest::create(step, RouteNetlinkMessage::NewRoute(message))
 }
 
 /// Returns the unicast routes of the main table that belong to other interfaces, in the family of `gateway`.
@@ -174,25 +178,16 @@ pub(super) fn broadcast(index: u32, address: Ipv4Addr) -> ChangeRequest {
 pub(super) fn remove_rules(pod: &Netlink, address: IpAddr, ipv6: Option<Ipv6Range>) {
     let twin = ipv6.and_then(|range| range.address(address)).map(IpAddr::V6);
     for address in [address].into_iter().chain(twin) {
-        let _no_effect = remove_rule(pod, address);
+        let step = format!("remove the routing rule for packets from {address}");
+        let removal = ChangeRequest::modify(step, RouteNetlinkMessage::DelRule(rule_from(address)));
+        let _no_effect = pod.apply(vec![removal]);
     }
-}
-
-fn remove_rule(pod: &Netlink, address: IpAddr) -> Result<(), KernelError> {
-    let step = format!("remove the routing rule for packets from {address}");
-    pod.apply(vec![ChangeRequest::modify(step, RouteNetlinkMessage::DelRule(rule_from(address)))])
 }
 
 /// Returns the index of the interface by which the pod sends packets from `from` to `to`. `None` without a route.
 pub(super) fn output_interface(pod: &Netlink, from: IpAddr, to: IpAddr) -> Result<Option<u32>, KernelError> {
-    let mut request = RouteMessage::default();
-    request.header.address_family = family(to);
-    request.header.destination_prefix_length = family_bits(to);
-    request.header.source_prefix_length = family_bits(from);
-    request.attributes = vec![RouteAttribute::Destination(to.into()), RouteAttribute::Source(from.into())];
-    match pod.find(RouteNetlinkMessage::GetRoute(request)) {
-        Ok(RouteNetlinkMessage::NewRoute(route)) => Ok(interface(&route)),
-        Ok(_) => Ok(None),
+    match pod.output_index(Some(from), to) {
+        Ok(index) => Ok(index),
         Err(error) if matches!(errno(&error), Some(Errno::NETUNREACH | Errno::HOSTUNREACH)) => Ok(None),
         Err(error) => Err(KernelError::Step { step: format!("look up the pod's route to {to}"), error }),
     }
@@ -200,7 +195,7 @@ pub(super) fn output_interface(pod: &Netlink, from: IpAddr, to: IpAddr) -> Resul
 
 fn rule_from(address: IpAddr) -> RuleMessage {
     let mut rule = RuleMessage::default();
-    rule.header.family = family(address);
+    rule.header.family = family_of(address);
     rule.header.src_len = family_bits(address);
     rule.attributes = vec![RuleAttribute::Source(address), RuleAttribute::Priority(RULE_PRIORITY)];
     rule
@@ -208,7 +203,7 @@ fn rule_from(address: IpAddr) -> RuleMessage {
 
 fn message(index: u32, route: &Route) -> RouteMessage {
     let mut message = RouteMessage::default();
-    message.header.address_family = family(route.dst.first());
+    message.header.address_family = family_of(route.dst.first());
     message.header.destination_prefix_length = route.dst.prefix();
     message.header.table = RouteHeader::RT_TABLE_MAIN;
     message.header.protocol = RouteProtocol::Static;
@@ -217,7 +212,7 @@ fn message(index: u32, route: &Route) -> RouteMessage {
     if route.dst.prefix() > 0 {
         message.attributes.push(RouteAttribute::Destination(route.dst.first().into()));
     }
-    message.attributes.extend(route.gw.map(|gateway| RouteAttribute::Gateway(RouteAddress::from(gateway))));
+    message.attributes.extend(route.gw.map(|gateway| RouteAttribute::Gateway(gateway.into())));
     message.attributes.push(RouteAttribute::Oif(index));
     message
 }
@@ -227,9 +222,9 @@ fn parse(message: &RouteNetlinkMessage) -> Option<FoundRoute> {
     let (mut destination, mut gateway) = (None, None);
     for attribute in &route.attributes {
         if let RouteAttribute::Destination(address) = attribute {
-            destination = ip(address);
+            destination = ip_of(address);
         } else if let RouteAttribute::Gateway(address) = attribute {
-            gateway = ip(address);
+            gateway = ip_of(address);
         }
     }
     let is_ipv6 = route.header.address_family == AddressFamily::Inet6;
@@ -237,31 +232,7 @@ fn parse(message: &RouteNetlinkMessage) -> Option<FoundRoute> {
     let dst = Cidr::new(destination.unwrap_or(any), route.header.destination_prefix_length).ok()?;
     (route.header.kind == RouteType::Unicast).then_some(FoundRoute {
         route: Route { dst, gw: gateway },
-        interface: interface(route)?,
+        interface: output_index_of(route)?,
         is_in_main_table: route.header.table == RouteHeader::RT_TABLE_MAIN,
     })
-}
-
-fn ip(address: &RouteAddress) -> Option<IpAddr> {
-    if let RouteAddress::Inet(v4) = address {
-        Some(IpAddr::from(*v4))
-    } else if let RouteAddress::Inet6(v6) = address {
-        Some(IpAddr::from(*v6))
-    } else {
-        None
-    }
-}
-
-fn interface(route: &RouteMessage) -> Option<u32> {
-    route
-        .attributes
-        .iter()
-        .find_map(|one| if let RouteAttribute::Oif(index) = one { Some(*index) } else { None })
-}
-
-pub(super) const fn family(address: IpAddr) -> AddressFamily {
-    match address {
-        IpAddr::V4(_) => AddressFamily::Inet,
-        IpAddr::V6(_) => AddressFamily::Inet6,
-    }
 }

@@ -139,7 +139,9 @@ async fn serve<A: AddressAllocator, P: PortManager>(cni: &Cni<A, P>, mut stream:
     recorder().count_cni(verb(&request.call), answer.is_ok(), started.elapsed());
     let answer = answer.unwrap_or_else(Answer::Refused);
     let is_delivered = send(&mut stream, &answer).await;
-    if let (Answer::Attached(_), Call::Add(add)) = (&answer, &request.call) {
+    if let Call::Add(add) = &request.call
+        && matches!(answer, Answer::Attached(_))
+    {
         if is_delivered {
             tracing::info!(container = %add.key, pod = add.pod.as_deref(), "attached a pod");
         } else {

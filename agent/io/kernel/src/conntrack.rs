@@ -22,9 +22,9 @@ pub use self::connection::Connection;
 pub use self::entry::Tuple;
 use self::entry::{
     ADDRESSES, CHANGE, DELETE, GET, GET_STATISTICS, IPV4_SOURCE, LABELS, TUPLE_ORIGINAL, TUPLE_REPLY, UDP,
-    change, for_each_entry, list_all, request_for, tuples,
+    change, for_each_entry, ignore_expired, list_all, request_for, tuples,
 };
-use crate::{Netlink, attribute};
+use crate::{Netlink, attribute, errno};
 
 mod connection;
 mod entry;
@@ -55,8 +55,10 @@ pub fn delete_entries(netfilter: &Netlink, addresses: &BTreeSet<IpAddr>) -> io::
     } else {
         requests.push(list_all(IpFamily::V4));
     }
-    // The filter of some kernels inverts the comparison of IPv6 addresses.
-    requests.extend((ipv4.len() < addresses.len()).then(|| list_all(IpFamily::V6)));
+    // The filter of some kernels inverts the comparison of IPv6 addresses, so these entries are listed without one.
+    if addresses.iter().any(IpAddr::is_ipv6) {
+        requests.push(list_all(IpFamily::V6));
+    }
     // Kernels before 5.8 ignore the filter and list all entries.
     delete_matching(netfilter, &requests, |direction| addresses.contains(&direction.source))
 }
@@ -70,13 +72,14 @@ pub fn delete_udp_entries(netfilter: &Netlink, ports: &BTreeSet<u16>) -> io::Res
 
 /// Calls `on_entry` with the original direction and the direction of the replies of each tracked connection.
 pub fn for_each_connection(netfilter: &Netlink, mut on_entry: impl FnMut(Tuple, Tuple)) -> io::Result<()> {
-    [IpFamily::V4, IpFamily::V6].into_iter().try_for_each(|family| {
+    for family in [IpFamily::V4, IpFamily::V6] {
         for_each_entry(netfilter, &list_all(family), |entry| {
             if let Some((original, replies)) = tuples(entry) {
                 on_entry(original, replies);
             }
-        })
-    })
+        })?;
+    }
+    Ok(())
 }
 
 /// Requests lists of entries, and deletes those for which `matches` returns true in one of the two directions.
@@ -94,7 +97,7 @@ fn delete_matching(
         })?;
     }
     let deletions: Vec<Vec<u8>> = deletions.into_iter().collect();
-    change(netfilter, &deletions, Errno::NOENT)?;
+    change(netfilter, &deletions)?;
     Ok(deletions.len())
 }
 
@@ -129,24 +132,27 @@ pub fn set_label(
     label: [u8; 16],
     is_labelled: impl Fn(Tuple, Tuple) -> bool,
 ) -> io::Result<(usize, usize)> {
-    let (mut set, mut clear, mut deletions) = (Vec::new(), Vec::new(), Vec::new());
+    // `deletions` has one request for each in `set`, for the case that it fails.
+    let (mut set, mut deletions, mut clear) = (Vec::new(), Vec::new(), Vec::new());
     for_each_entry(netfilter, &list_all(family), |entry| {
-        let Some((original, replies)) = tuples(entry) else {
-            return;
-        };
-        match (is_labelled(original, replies), has_label(entry, label)) {
-            (true, false) => {
-                set.push(label_change(entry, label, label));
-                deletions.push(deletion(entry));
-            }
-            (false, true) => clear.push(label_change(entry, [0; 16], label)),
-            _ => {}
+        let Some((original, replies)) = tuples(entry) else { return };
+        let needs_label = is_labelled(original, replies);
+        if needs_label && !has_label(entry, label) {
+            set.push(label_change(entry, label, label));
+            deletions.push(deletion(entry));
+        } else if !needs_label && has_label(entry, label) {
+            clear.push(label_change(entry, [0; 16], label));
         }
     })?;
-    change(netfilter, &clear, Errno::NOENT)?;
-    let without_room = change(netfilter, &set, Errno::NOSPC)?;
-    let deletions: Vec<Vec<u8>> = without_room.iter().filter_map(|&at| deletions.get(at).cloned()).collect();
-    change(netfilter, &deletions, Errno::NOENT)?;
+    change(netfilter, &clear)?;
+    let mut without_room = Vec::new();
+    for (result, deletion) in netfilter.requests(&set)?.into_iter().zip(deletions) {
+        match result {
+            Err(error) if errno(&error) == Some(Errno::NOSPC) => without_room.push(deletion),
+            other => ignore_expired(other)?,
+        }
+    }
+    change(netfilter, &without_room)?;
     Ok((set.len(), clear.len()))
 }
 

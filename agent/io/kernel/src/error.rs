@@ -60,30 +60,18 @@ impl From<KernelError> for CniError {
     }
 }
 
-pub(crate) fn with_text(error: io::Error, text: Option<String>) -> io::Error {
-    match text {
-        Some(text) => io::Error::new(error.kind(), ExplainedError { text, error }),
-        None => error,
-    }
+/// Adds an explanation to an error. [`errno`] still finds its number.
+pub(crate) fn with_text(error: io::Error, text: String) -> io::Error {
+    io::Error::new(error.kind(), ExplainedError { text, error })
 }
 
 /// An error number with the kernel's explanation, or with the object that was refused.
-#[derive(Debug)]
+#[derive(Debug, thiserror::Error)]
+#[error("{error} ({text})")]
 struct ExplainedError {
     text: String,
+    #[source]
     error: io::Error,
-}
-
-impl std::fmt::Display for ExplainedError {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "{} ({})", self.error, self.text)
-    }
-}
-
-impl std::error::Error for ExplainedError {
-    fn source(&self) -> Option<&(dyn std::error::Error + 'static)> {
-        Some(&self.error)
-    }
 }
 
 /// Returns the error number of an error of a netlink request.

@@ -116,12 +116,15 @@ impl Netlink {
         let mut results = Vec::with_capacity(messages.len());
         for chunk in messages.chunks(REQUESTS_PER_SEND) {
             let first = exchange.sequence.wrapping_add(1);
-            self.send(&exchange.datagram(chunk))?;
+            self.send(&exchange.next_datagram(chunk))?;
             let mut replies: Vec<Option<io::Result<()>>> = chunk.iter().map(|_| None).collect();
             while replies.iter().any(Option::is_none) {
                 self.receive(&mut exchange, |header, payload| {
                     let index = header.sequence.wrapping_sub(first) as usize;
-                    if let (Some(slot), NLMSG_ERROR) = (replies.get_mut(index), header.kind) {
+                    // An acknowledgement is an error message, too, with the error number 0.
+                    if header.kind == NLMSG_ERROR
+                        && let Some(slot) = replies.get_mut(index)
+                    {
                         *slot = Some(acknowledgement(header.flags, payload));
                     }
                 })?;
@@ -136,7 +139,7 @@ impl Netlink {
     pub fn transaction(&self, messages: &[Vec<u8>]) -> io::Result<()> {
         let mut exchange = self.exchange();
         let first = exchange.sequence.wrapping_add(1);
-        let datagram = exchange.datagram(messages);
+        let datagram = exchange.next_datagram(messages);
         if datagram.len() > SEND_BUFFER {
             // Needs CAP_NET_ADMIN, as do changes of the tables. Without it, `send` reports that the message is too
             // long.
@@ -147,10 +150,12 @@ impl Netlink {
         while result.is_none() {
             let received = self.receive(&mut exchange, |header, payload| {
                 let index = header.sequence.wrapping_sub(first) as usize;
-                if let (None, NLMSG_ERROR, Some(message)) = (&result, header.kind, messages.get(index)) {
-                    let reply = acknowledgement(header.flags, payload);
-                    result =
-                        Some(reply.map_err(|error| with_text(error, Some(describe(message).to_string()))));
+                if result.is_none()
+                    && header.kind == NLMSG_ERROR
+                    && let Some(message) = messages.get(index)
+                {
+                    let name_object = |error| with_text(error, describe(message).to_string());
+                    result = Some(acknowledgement(header.flags, payload).map_err(name_object));
                 }
             });
             // Each failed message has a reply. If they overflow the socket, the first ones are still queued.
@@ -174,7 +179,9 @@ impl Netlink {
     fn dump_with<T>(&self, message: &[u8], parse: impl Fn(u16, &[u8]) -> Option<T>) -> io::Result<Vec<T>> {
         for _ in 0..DUMP_ATTEMPTS {
             let mut list = Vec::new();
-            if self.for_each_reply(message, |kind, payload| list.extend(parse(kind, payload)))? {
+            let is_complete =
+                self.for_each_reply(message, |kind, payload| list.extend(parse(kind, payload)))?;
+            if is_complete {
                 return Ok(list);
             }
         }
@@ -195,7 +202,7 @@ impl Netlink {
         mut on_reply: impl FnMut(u16, &[u8]),
     ) -> io::Result<bool> {
         let mut exchange = self.exchange();
-        self.send(&exchange.datagram(&[message]))?;
+        self.send(&exchange.next_datagram(&[message]))?;
         let sequence = exchange.sequence;
         let mut interrupted = false;
         let mut end: Option<io::Result<()>> = None;
@@ -207,7 +214,7 @@ impl Netlink {
                 interrupted |= header.flags & NLM_F_DUMP_INTR != 0;
                 match header.kind {
                     NLMSG_NOOP => {}
-                    NLMSG_DONE => end = Some(status(payload)),
+                    NLMSG_DONE => end = Some(error_number(payload)),
                     NLMSG_ERROR => end = Some(acknowledgement(header.flags, payload)),
                     kind => {
                         on_reply(kind, payload);
@@ -244,7 +251,7 @@ impl Netlink {
 
 impl Exchange {
     /// Joins messages into one datagram, and numbers them.
-    fn datagram(&mut self, messages: &[impl AsRef<[u8]>]) -> Vec<u8> {
+    fn next_datagram(&mut self, messages: &[impl AsRef<[u8]>]) -> Vec<u8> {
         let mut datagram = Vec::new();
         for message in messages {
             self.sequence = self.sequence.wrapping_add(1);
@@ -313,7 +320,7 @@ fn read_u16(bytes: &[u8], at: usize) -> Option<u16> {
 }
 
 /// Reads the error number at the start of an error message, or at the end of a list.
-fn status(payload: &[u8]) -> io::Result<()> {
+fn error_number(payload: &[u8]) -> io::Result<()> {
     match read_u32(payload, 0).map_or(0, u32::cast_signed) {
         code if code < 0 => Err(io::Error::from_raw_os_error(-code)),
         _ => Ok(()),
@@ -324,15 +331,17 @@ fn status(payload: &[u8]) -> io::Result<()> {
 fn acknowledgement(flags: u16, payload: &[u8]) -> io::Result<()> {
     /// Length of the error number.
     const CODE: usize = 4;
-    let Err(error) = status(payload) else { return Ok(()) };
+    let Err(error) = error_number(payload) else { return Ok(()) };
     if flags & NLM_F_ACK_TLVS == 0 {
         return Err(error);
     }
     let request_len =
         if flags & NLM_F_CAPPED != 0 { HEADER } else { read_u32(payload, CODE).unwrap_or(0) as usize };
     let list = payload.get(CODE + request_len.next_multiple_of(4)..).unwrap_or_default();
-    let text = attribute(list, ERROR_TEXT).and_then(|value| std::str::from_utf8(value).ok());
-    Err(with_text(error, text.map(|text| text.trim_end_matches('\0').to_owned())))
+    match attribute(list, ERROR_TEXT).and_then(|value| std::str::from_utf8(value).ok()) {
+        Some(text) => Err(with_text(error, text.trim_end_matches('\0').to_owned())),
+        None => Err(error),
+    }
 }
 
 #[cfg(test)]

@@ -73,7 +73,7 @@ pub fn list(
         kind,
         attributes: reply.attributes().to_vec(),
     });
-    // The kernel filters only some lists.
+    // The kernel filters only some lists. The attributes 1 and 2 of an object name its table and its chain.
     Ok(objects.filter(|object| (1..).zip(within).all(|(at, name)| object.text(at) == *name)).collect())
 }
 

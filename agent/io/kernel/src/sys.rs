@@ -18,7 +18,8 @@ use tokio::io::unix::AsyncFd;
 
 pub mod udp;
 
-fn checked(result: libc::c_int) -> io::Result<()> {
+/// Turns the return value of a system call into a result.
+fn os_result(result: libc::c_int) -> io::Result<()> {
     if result < 0 { Err(io::Error::last_os_error()) } else { Ok(()) }
 }
 
@@ -57,14 +58,16 @@ pub fn prefer_huge_pages<T>(memory: &mut [MaybeUninit<T>]) {
 pub fn set_option(fd: BorrowedFd<'_>, level: i32, name: i32, value: i32) -> io::Result<()> {
     let len = size_of::<libc::c_int>() as libc::socklen_t;
     // SAFETY: the kernel reads `len` bytes of `value`, which lives until the call returns.
-    checked(unsafe { libc::setsockopt(fd.as_raw_fd(), level, name, (&raw const value).cast(), len) })
+    os_result(unsafe { libc::setsockopt(fd.as_raw_fd(), level, name, (&raw const value).cast(), len) })
 }
 
 /// Reads a socket option into `value`.
 pub fn get_option(fd: BorrowedFd<'_>, level: i32, name: i32, value: &mut [u8]) -> io::Result<()> {
     let mut len = libc::socklen_t::try_from(value.len()).map_err(|_| io::ErrorKind::InvalidInput)?;
     // SAFETY: the kernel writes at most `len` bytes to `value`, which is borrowed until the call returns.
-    checked(unsafe { libc::getsockopt(fd.as_raw_fd(), level, name, value.as_mut_ptr().cast(), &raw mut len) })
+    os_result(unsafe {
+        libc::getsockopt(fd.as_raw_fd(), level, name, value.as_mut_ptr().cast(), &raw mut len)
+    })
 }
 
 /// `struct sock_fprog`. Its padding is a field, so that the kernel copies no uninitialised bytes.
@@ -92,7 +95,7 @@ pub fn steer_by_byte(fd: BorrowedFd<'_>, offset: u32, sockets: u32) -> io::Resul
     let len = size_of::<FilterProgram>() as libc::socklen_t;
     let (level, name) = (libc::SOL_SOCKET, libc::SO_ATTACH_REUSEPORT_CBPF);
     // SAFETY: the kernel copies the program, whose length is stated, during the call.
-    checked(unsafe { libc::setsockopt(fd.as_raw_fd(), level, name, (&raw const program).cast(), len) })
+    os_result(unsafe { libc::setsockopt(fd.as_raw_fd(), level, name, (&raw const program).cast(), len) })
 }
 
 /// Returns how many BPF programs TCX runs for packets that leave by a device. Unlike listing them, this needs no CAP_SYS_ADMIN.
@@ -104,7 +107,7 @@ pub fn egress_programs(device: u32) -> io::Result<u32> {
     let mut query = [0; 16];
     query[..2].copy_from_slice(&[device, BPF_TCX_EGRESS]);
     // SAFETY: the kernel reads and writes only `query`, because the pointers in it are null.
-    checked(unsafe { libc::syscall(libc::SYS_bpf, BPF_PROG_QUERY, &raw mut query, size_of_val(&query)) }
+    os_result(unsafe { libc::syscall(libc::SYS_bpf, BPF_PROG_QUERY, &raw mut query, size_of_val(&query)) }
         as libc::c_int)?;
     Ok(query[COUNT])
 }
@@ -114,7 +117,7 @@ pub(crate) fn tun_attach(fd: BorrowedFd<'_>, name: &str, flags: i32) -> io::Resu
     let mut request = request_for(name)?;
     request.ifr_ifru.ifru_flags = flags as libc::c_short;
     // SAFETY: TUNSETIFF reads and writes one ifreq, which lives until the call returns.
-    checked(unsafe { libc::ioctl(fd.as_raw_fd(), libc::TUNSETIFF, &raw mut request) })
+    os_result(unsafe { libc::ioctl(fd.as_raw_fd(), libc::TUNSETIFF, &raw mut request) })
 }
 
 fn request_for(name: &str) -> io::Result<libc::ifreq> {
@@ -135,7 +138,7 @@ fn request_for(name: &str) -> io::Result<libc::ifreq> {
 pub fn device_mtu(socket: BorrowedFd<'_>, name: &str) -> io::Result<u32> {
     let mut request = request_for(name)?;
     // SAFETY: SIOCGIFMTU reads and writes one ifreq, which lives until the call returns.
-    checked(unsafe { libc::ioctl(socket.as_raw_fd(), libc::SIOCGIFMTU as _, &raw mut request) })?;
+    os_result(unsafe { libc::ioctl(socket.as_raw_fd(), libc::SIOCGIFMTU as _, &raw mut request) })?;
     // SAFETY: the call has set this field.
     Ok(unsafe { request.ifr_ifru.ifru_mtu }.unsigned_abs())
 }
@@ -144,7 +147,7 @@ pub fn device_mtu(socket: BorrowedFd<'_>, name: &str) -> io::Result<u32> {
 pub fn is_device_up(socket: BorrowedFd<'_>, name: &str) -> io::Result<bool> {
     let mut request = request_for(name)?;
     // SAFETY: SIOCGIFFLAGS reads and writes one ifreq, which lives until the call returns.
-    checked(unsafe { libc::ioctl(socket.as_raw_fd(), libc::SIOCGIFFLAGS as _, &raw mut request) })?;
+    os_result(unsafe { libc::ioctl(socket.as_raw_fd(), libc::SIOCGIFFLAGS as _, &raw mut request) })?;
     // SAFETY: the call has set this field.
     Ok(i32::from(unsafe { request.ifr_ifru.ifru_flags }) & libc::IFF_UP != 0)
 }
@@ -172,7 +175,7 @@ pub fn sending_packet_socket(device: u32, ethertype: u16) -> io::Result<OwnedFd>
     // With protocol 0, the socket receives nothing before it is bound to the interface.
     // SAFETY: takes no pointers.
     let fd = unsafe { libc::socket(libc::AF_PACKET, kind, 0) };
-    checked(fd)?;
+    os_result(fd)?;
     // SAFETY: the kernel has just created this descriptor, and nothing else owns it.
     let fd = unsafe { OwnedFd::from_raw_fd(fd) };
     // SAFETY: all-zero is a valid value of this plain C structure.
@@ -182,7 +185,7 @@ pub fn sending_packet_socket(device: u32, ethertype: u16) -> io::Result<OwnedFd>
     address.sll_ifindex = i32::try_from(device).map_err(|_| io::Error::from(io::ErrorKind::InvalidInput))?;
     let len = size_of::<libc::sockaddr_ll>() as libc::socklen_t;
     // SAFETY: the kernel reads `len` bytes of `address`, which lives until the call returns.
-    checked(unsafe { libc::bind(fd.as_raw_fd(), (&raw const address).cast(), len) })?;
+    os_result(unsafe { libc::bind(fd.as_raw_fd(), (&raw const address).cast(), len) })?;
     Ok(fd)
 }
 
@@ -196,7 +199,7 @@ pub fn register_for_reading(fd: OwnedFd) -> io::Result<AsyncFd<OwnedFd>> {
 pub fn accept_packets_with(fd: BorrowedFd<'_>, word: u32, except: &[u32]) -> io::Result<()> {
     let device = (libc::SKF_AD_OFF + libc::SKF_AD_IFINDEX) as u32;
     let mut program = vec![instruction(libc::BPF_LD | libc::BPF_W | libc::BPF_ABS, device)];
-    // Each comparison jumps over the following ones, and over the six instructions before the last.
+    // Each comparison jumps to `DROP`: over the following comparisons, and over six more instructions.
     program.extend(
         except.iter().enumerate().map(|(at, &index)| equals(index, (except.len() - at + 5) as u8, 0)),
     );
@@ -207,8 +210,8 @@ pub fn accept_packets_with(fd: BorrowedFd<'_>, word: u32, except: &[u32]) -> io:
         // In a shorter packet, the kernel stops here and drops it.
         instruction(libc::BPF_LD | libc::BPF_W | libc::BPF_IND, 0),
         equals(word, 0, 1),
-        instruction(libc::BPF_RET | libc::BPF_K, u32::MAX),
-        instruction(libc::BPF_RET | libc::BPF_K, 0),
+        ACCEPT,
+        DROP,
     ]);
     SockRef::from(&fd).attach_filter(&program)
 }
@@ -221,19 +224,22 @@ pub fn accept_packets_from(fd: BorrowedFd<'_>, source: IpAddr) -> io::Result<()>
         IpAddr::V6(source) => (libc::ETH_P_IPV6, libc::IPPROTO_ICMPV6, 20, 34, source.to_bits() as u32),
     };
     let load = |size: u32, offset| instruction(libc::BPF_LD | size | libc::BPF_ABS, offset);
-    let end = |k| instruction(libc::BPF_RET | libc::BPF_K, k);
     let program = [
         load(libc::BPF_H, 12),
-        equals(kind as u32, 0, 5),
+        equals(kind as u32, 0, 5), // Another family goes to `DROP`.
         load(libc::BPF_B, protocol_at),
-        equals(icmp as u32, 2, 0),
+        equals(icmp as u32, 2, 0), // ICMP goes to `ACCEPT`.
         load(libc::BPF_W, source_at),
         equals(end_of_source, 0, 1),
-        end(u32::MAX),
-        end(0),
+        ACCEPT,
+        DROP,
     ];
     SockRef::from(&fd).attach_filter(&program)
 }
+
+/// The instructions that end a filter. Each returns how many bytes of the packet the socket gets.
+const ACCEPT: SockFilter = instruction(libc::BPF_RET | libc::BPF_K, u32::MAX);
+const DROP: SockFilter = instruction(libc::BPF_RET | libc::BPF_K, 0);
 
 /// Returns a BPF instruction that does not jump.
 const fn instruction(code: u32, k: u32) -> SockFilter {
@@ -248,14 +254,14 @@ const fn equals(k: u32, jt: u8, jf: u8) -> SockFilter {
 /// Sets the offloads of the device: what the kernel may leave to the reader of its packets.
 pub(crate) fn tun_set_offload(fd: BorrowedFd<'_>, mask: u32) -> io::Result<()> {
     // SAFETY: TUNSETOFFLOAD takes its argument by value.
-    checked(unsafe { libc::ioctl(fd.as_raw_fd(), libc::TUNSETOFFLOAD, libc::c_ulong::from(mask)) })
+    os_result(unsafe { libc::ioctl(fd.as_raw_fd(), libc::TUNSETOFFLOAD, libc::c_ulong::from(mask)) })
 }
 
 /// Sets the eBPF program that chooses the queue for each packet. With `None`, the kernel distributes flows by their hash.
 pub(crate) fn tun_set_steering(fd: BorrowedFd<'_>, program: Option<BorrowedFd<'_>>) -> io::Result<()> {
     let program = program.map_or(-1, |program| program.as_raw_fd());
     // SAFETY: TUNSETSTEERINGEBPF reads one int, which lives until the call returns.
-    checked(unsafe { libc::ioctl(fd.as_raw_fd(), libc::TUNSETSTEERINGEBPF, &raw const program) })
+    os_result(unsafe { libc::ioctl(fd.as_raw_fd(), libc::TUNSETSTEERINGEBPF, &raw const program) })
 }
 
 /// Requests a short time slice for this thread (Linux 6.12). The scheduler then runs it earlier after a wake-up. The
@@ -269,13 +275,13 @@ pub fn set_sched_slice(slice: Duration) -> io::Result<()> {
     wanted.sched_runtime = u64::try_from(slice.as_nanos()).unwrap_or(u64::MAX);
     // SAFETY: the kernel reads `wanted.size` bytes of `wanted`. The first 0 is the calling thread.
     let result = unsafe { libc::syscall(libc::SYS_sched_setattr, 0, &raw const wanted, 0) };
-    checked(result as libc::c_int)
+    os_result(result as libc::c_int)
 }
 
 /// Sets whether the device remains when its last queue is closed.
 pub(crate) fn tun_set_persistent(fd: BorrowedFd<'_>, persistent: bool) -> io::Result<()> {
     // SAFETY: TUNSETPERSIST takes its argument by value.
-    checked(unsafe { libc::ioctl(fd.as_raw_fd(), libc::TUNSETPERSIST, libc::c_ulong::from(persistent)) })
+    os_result(unsafe { libc::ioctl(fd.as_raw_fd(), libc::TUNSETPERSIST, libc::c_ulong::from(persistent)) })
 }
 
 #[cfg(test)]

@@ -30,16 +30,6 @@ const TUN_F_USO6: u32 = 0x40;
 const TCP_OFFLOADS: u32 = TUN_F_CSUM | TUN_F_TSO4 | TUN_F_TSO6;
 const UDP_OFFLOADS: u32 = TUN_F_USO4 | TUN_F_USO6;
 
-/// The offloads of packets that are read from the device. GSO packets can be *written* without them, if the kernel
-/// supports their type. If it does not, the first write fails.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Offloads {
-    /// GSO packets of TCP, and packets without checksums.
-    pub tcp: bool,
-    /// GSO packets of UDP.
-    pub udp: bool,
-}
-
 /// An error while the device is opened.
 #[derive(Debug, thiserror::Error)]
 pub enum TunError {
@@ -78,8 +68,6 @@ fn remedy(error: &io::Error) -> &'static str {
 pub struct Tun {
     /// One file per queue.
     pub queues: Vec<Queue>,
-    /// The offloads that the kernel has accepted.
-    pub offloads: Offloads,
 }
 
 /// One queue of the device. Reads and writes never block.
@@ -98,9 +86,6 @@ pub struct Steering {
 
 impl Steering {
     /// Gives the device a socket filter that returns the number of a queue.
-    ///
-    /// # Errors
-    /// Returns an error if the kernel refuses.
     pub fn attach(self, program: BorrowedFd<'_>) -> io::Result<()> {
         sys::tun_set_steering(self.queue.as_fd(), Some(program))
     }
@@ -119,15 +104,14 @@ impl Tun {
     /// Returns an error if the TUN driver or the permission is missing, or if another type of device has the name.
     pub fn open(name: &str, queues: u8) -> Result<Self, TunError> {
         let queues = (0..queues.max(1)).map(|_| attach(name)).collect::<Result<Vec<_>, _>>()?;
-        let mut offloads = Offloads { tcp: false, udp: false };
         for queue in &queues {
             sys::tun_set_persistent(queue.as_fd(), true)
                 .map_err(|source| TunError::Persist { name: name.to_owned(), source })?;
-            offloads = queue.enable_offloads();
+            queue.enable_offloads();
             // The program of an earlier process may expect other queues. Removing it fails only if there can be none.
             drop(sys::tun_set_steering(queue.as_fd(), None));
         }
-        Ok(Self { queues, offloads })
+        Ok(Self { queues })
     }
 }
 
@@ -145,16 +129,15 @@ fn attach(name: &str) -> Result<Queue, TunError> {
 }
 
 impl Queue {
-    /// Enables the offloads that the kernel supports. The smaller set is requested first, because a refused request
-    /// leaves the previous one in force. That also replaces the offloads of an earlier process.
-    fn enable_offloads(&self) -> Offloads {
-        let tcp = sys::tun_set_offload(self.as_fd(), TCP_OFFLOADS).is_ok();
-        if !tcp {
-            // The other offloads require checksum offload. Without it, the kernel segments and computes checksums.
-            drop(sys::tun_set_offload(self.as_fd(), 0));
-        }
-        let udp = tcp && sys::tun_set_offload(self.as_fd(), TCP_OFFLOADS | UDP_OFFLOADS).is_ok();
-        Offloads { tcp, udp }
+    /// Enables the offloads that the kernel supports for packets that are read. Writing GSO packets needs none.
+    ///
+    /// The smaller set is requested first, because a refused request leaves the previous one in force. That also replaces the
+    /// offloads of an earlier process.
+    fn enable_offloads(&self) {
+        let has_tcp = sys::tun_set_offload(self.as_fd(), TCP_OFFLOADS).is_ok();
+        // The other offloads require checksum offload. Without it, the kernel segments and computes checksums.
+        let offloads = if has_tcp { TCP_OFFLOADS | UDP_OFFLOADS } else { 0 };
+        let _unsupported = sys::tun_set_offload(self.as_fd(), offloads);
     }
 
     /// Reads one packet with its virtio header.

@@ -21,7 +21,7 @@ use weave_proto::{Cidr, PeerName};
 
 type Result<T> = std::result::Result<T, Box<dyn Error>>;
 
-/// Most peers for which the universe has room.
+/// Most peers for which the mesh's range has room.
 const MAX_PEERS: u32 = 8000;
 /// How often each change of a peer is measured.
 const ROUNDS: u32 = 7;
@@ -44,7 +44,7 @@ impl Node {
         let spec = NodeSpec {
             name: PeerName::from_bits([2, 0, 0, 0, 0, 1]),
             bridge_mac: BRIDGE_MAC,
-            universe: "10.32.0.0/11".parse()?,
+            mesh_range: "10.32.0.0/11".parse()?,
             address: Some([10, 32, 0, 1].into()),
             extra_addresses: Vec::new(),
             own_ranges: vec!["10.32.0.0/24".parse()?],

@@ -20,8 +20,8 @@ pub struct NodeSpec {
     pub name: PeerName,
     /// The bridge's MAC address (see [`crate::net::own::bridge_mac`]).
     pub bridge_mac: Mac,
-    /// The range that the peers share. This crate calls it the *universe*, to tell it from the ranges that peers own.
-    pub universe: Cidr,
+    /// The range that the peers share. Each of them owns some parts of it.
+    pub mesh_range: Cidr,
     /// The node's own address in the overlay. Without it there are no routes to other peers, because these need a
     /// source address.
     pub address: Option<IpAddr>,
@@ -80,7 +80,7 @@ pub struct HostOptions {
     pub http_ports: BTreeSet<u16>,
     /// Whether the node's own address in the overlay is closed to pods (`weave hide`).
     pub is_hidden: bool,
-    /// The IPv6 addresses that belong to the universe. With `None`, the overlay carries only IPv4.
+    /// The IPv6 addresses that belong to the mesh's range. With `None`, the overlay carries only IPv4.
     pub ipv6: Option<Ipv6Range>,
     /// The IPv6 addresses of other nodes' pods, if the overlay cannot carry IPv6 here. They get an unreachable route.
     pub unreachable_ipv6: Option<Ipv6Range>,

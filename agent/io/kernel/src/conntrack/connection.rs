@@ -109,10 +109,10 @@ impl Connection {
         let (original, replies) = tuples(entry)?;
         let is_set = |kind| attribute(entry, kind).is_some_and(|value| value.iter().any(|&byte| byte != 0));
         let has_offsets = SEQUENCE_OFFSETS.into_iter().any(|kind| attribute(entry, kind).is_some());
-        let is_claimed = has_offsets || [MARK, LABELS, HELPER, ZONE].into_iter().any(is_set);
+        let is_used_by_others = has_offsets || [MARK, LABELS, HELPER, ZONE].into_iter().any(is_set);
         let tcp = Tcp::read(entry);
-        let is_plain =
-            !is_claimed && (original.protocol == UDP || tcp.is_some_and(|tcp| tcp.state == ESTABLISHED));
+        let is_plain = !is_used_by_others
+            && (original.protocol == UDP || tcp.is_some_and(|tcp| tcp.state == ESTABLISHED));
         Some(Self { original, replies, is_plain, tcp, entry: entry.to_vec() })
     }
 
@@ -182,7 +182,7 @@ impl Connection {
                 }
             });
         });
-        change(netfilter, &[request.finish()], Errno::NOENT).map(drop)
+        change(netfilter, &[request.finish()])
     }
 }
 

@@ -121,16 +121,15 @@ pub(super) fn request_for(entry: &[u8], kind: u16) -> Message {
     message
 }
 
-/// Sends requests about entries. Returns the positions of those that failed with the error `expected`. ENOENT is never an
-/// error, because an entry may have expired.
-pub(super) fn change(netfilter: &Netlink, requests: &[Vec<u8>], expected: Errno) -> io::Result<Vec<usize>> {
-    let mut failed = Vec::new();
-    for (position, result) in netfilter.requests(requests)?.into_iter().enumerate() {
-        match result.map_err(|error| (errno(&error), error)) {
-            Err((Some(errno), _)) if errno == expected => failed.push(position),
-            Ok(()) | Err((Some(Errno::NOENT), _)) => {}
-            Err((_, error)) => return Err(error),
-        }
+/// Sends requests that change or delete entries. An entry may have expired meanwhile, which is no error.
+pub(super) fn change(netfilter: &Netlink, requests: &[Vec<u8>]) -> io::Result<()> {
+    netfilter.requests(requests)?.into_iter().try_for_each(ignore_expired)
+}
+
+/// Turns the error for an entry that no longer exists into success.
+pub(super) fn ignore_expired(result: io::Result<()>) -> io::Result<()> {
+    match result {
+        Err(error) if errno(&error) == Some(Errno::NOENT) => Ok(()),
+        other => other,
     }
-    Ok(failed)
 }

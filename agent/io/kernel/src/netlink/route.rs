@@ -1,18 +1,20 @@
 //! Requests about devices, addresses, routes and neighbours (rtnetlink(7)), as types instead of bytes.
 
 use std::io;
+use std::net::IpAddr;
 use std::os::fd::OwnedFd;
 
 use netlink_packet_core::{
     NLM_F_ACK, NLM_F_APPEND, NLM_F_CREATE, NLM_F_DUMP, NLM_F_EXCL, NLM_F_REQUEST, NetlinkMessage,
     NetlinkPayload,
 };
-use netlink_packet_route::RouteNetlinkMessage;
 use netlink_packet_route::link::{LinkAttribute, LinkExtentMask, LinkMessage};
+use netlink_packet_route::route::{RouteAddress, RouteAttribute, RouteMessage};
+use netlink_packet_route::{AddressFamily, RouteNetlinkMessage};
 use netlink_sys::protocols::NETLINK_ROUTE;
 use rustix::io::Errno;
-use rustix::net::AddressFamily;
 use rustix::net::sockopt::{socket_domain, socket_protocol};
+use weave_proto::addr::family_bits;
 
 use super::{HEADER, Netlink, errno};
 use crate::KernelError;
@@ -50,7 +52,8 @@ impl Netlink {
     /// Uses a route netlink socket that another process opened, and thus that process's network namespace.
     pub fn from_passed(socket: OwnedFd) -> io::Result<Self> {
         // NETLINK_ROUTE is protocol 0, which rustix shows as `None`.
-        if socket_domain(&socket)? != AddressFamily::NETLINK || socket_protocol(&socket)?.is_some() {
+        let is_netlink = socket_domain(&socket)? == rustix::net::AddressFamily::NETLINK;
+        if !is_netlink || socket_protocol(&socket)?.is_some() {
             return Err(io::Error::new(io::ErrorKind::InvalidInput, "not a route netlink socket"));
         }
         Self::from_fd(socket)
@@ -60,13 +63,13 @@ impl Netlink {
     pub fn apply(&self, changes: Vec<ChangeRequest>) -> Result<(), KernelError> {
         let (steps, messages): (Vec<_>, Vec<_>) =
             changes.into_iter().map(|change| (change.step, change.message)).unzip();
-        let failed = |step: &String| {
-            let step = step.clone();
-            move |error| KernelError::Step { step, error }
-        };
         let Some(first) = steps.first() else { return Ok(()) };
-        let results = self.requests(&messages).map_err(failed(first))?;
-        steps.iter().zip(results).try_for_each(|(step, result)| result.map_err(failed(step)))
+        let results =
+            self.requests(&messages).map_err(|error| KernelError::Step { step: first.clone(), error })?;
+        for (step, result) in steps.into_iter().zip(results) {
+            result.map_err(|error| KernelError::Step { step, error })?;
+        }
+        Ok(())
     }
 
     /// Returns the objects of a list. Leaves out messages that this program cannot decode: they describe unusual
@@ -97,6 +100,21 @@ impl Netlink {
         decode(reply.kind, &reply.payload).ok_or_else(|| io::ErrorKind::InvalidData.into())
     }
 
+    /// Returns the index of the device by which packets to `to` leave. Without a route, the kernel answers with an error.
+    pub fn output_index(&self, from: Option<IpAddr>, to: IpAddr) -> io::Result<Option<u32>> {
+        let mut request = RouteMessage::default();
+        request.header.address_family = family_of(to);
+        request.header.destination_prefix_length = family_bits(to);
+        request.attributes.push(RouteAttribute::Destination(to.into()));
+        if let Some(from) = from {
+            request.header.source_prefix_length = family_bits(from);
+            request.attributes.push(RouteAttribute::Source(from.into()));
+        }
+        let reply = self.find(RouteNetlinkMessage::GetRoute(request))?;
+        let RouteNetlinkMessage::NewRoute(route) = reply else { return Ok(None) };
+        Ok(output_index_of(&route))
+    }
+
     /// Returns the device with this name. `None` if there is none.
     pub fn device(&self, name: &str) -> Result<Option<LinkMessage>, KernelError> {
         let mut request = LinkMessage::default();
@@ -109,6 +127,27 @@ impl Netlink {
             Err(error) => Err(KernelError::Step { step: format!("look up the device {name}"), error }),
         }
     }
+}
+
+/// Returns the index of a route's output device.
+pub fn output_index_of(route: &RouteMessage) -> Option<u32> {
+    let index = |it: &RouteAttribute| if let RouteAttribute::Oif(index) = it { Some(*index) } else { None };
+    route.attributes.iter().find_map(index)
+}
+
+/// Returns the IP address in an attribute of a route. `None` for another kind of address, such as an MPLS label.
+#[expect(clippy::wildcard_enum_match_arm, reason = "the library adds kinds of addresses")]
+pub fn ip_of(address: &RouteAddress) -> Option<IpAddr> {
+    match *address {
+        RouteAddress::Inet(v4) => Some(v4.into()),
+        RouteAddress::Inet6(v6) => Some(v6.into()),
+        _ => None,
+    }
+}
+
+/// Returns the family of an address, for the header of a message.
+pub const fn family_of(address: IpAddr) -> AddressFamily {
+    if address.is_ipv4() { AddressFamily::Inet } else { AddressFamily::Inet6 }
 }
 
 /// Encodes a request with `flags`.

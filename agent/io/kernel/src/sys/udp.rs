@@ -118,8 +118,7 @@ unsafe fn put_control(at: *mut libc::cmsghdr, level: i32, kind: i32, data: &[u8]
 /// The buffers for received runs. They are allocated once. The kernel provides memory pages only when they are written.
 pub struct ReceiveBuffers {
     bytes: Box<[u8]>,
-    /// Maximum length of a run in bytes.
-    room: usize,
+    max_run_len: usize,
     slots: Box<[ReceiveSlot]>,
 }
 
@@ -138,12 +137,13 @@ impl Default for ReceiveBuffers {
 }
 
 impl ReceiveBuffers {
-    fn with_room(room: usize) -> Self {
+    fn with_room(max_run_len: usize) -> Self {
         // SAFETY: all-zero is a valid value of this plain C structure.
         let name: libc::sockaddr_storage = unsafe { zeroed() };
         let slots =
             (0..MAX_RUNS).map(|_| ReceiveSlot { control: Control([0; 128]), name, received: None }).collect();
-        Self { bytes: vec![0; STRIDE * MAX_RUNS].into_boxed_slice(), room: room.min(STRIDE), slots }
+        let bytes = vec![0; STRIDE * MAX_RUNS].into_boxed_slice();
+        Self { bytes, max_run_len: max_run_len.min(STRIDE), slots }
     }
 
     /// Receives up to `max` runs with one call, and returns their number. If it is less than `max`, the socket is
@@ -157,7 +157,7 @@ impl ReceiveBuffers {
         for ((message, part), (bytes, slot)) in messages.iter_mut().zip(&mut parts).zip(buffers).take(max) {
             let message = &mut message.msg_hdr;
             part.iov_base = bytes.as_mut_ptr().cast();
-            part.iov_len = self.room;
+            part.iov_len = self.max_run_len;
             message.msg_name = (&raw mut slot.name).cast();
             message.msg_namelen = size_of::<libc::sockaddr_storage>() as libc::socklen_t;
             message.msg_iov = part;
@@ -167,7 +167,7 @@ impl ReceiveBuffers {
         }
         // SAFETY: the first `max` messages are filled in, and everything that they point to lives until the call
         // returns and may be written.
-        let got = unsafe {
+        let filled = unsafe {
             let count = max as libc::c_uint;
             libc::recvmmsg(
                 fd.as_raw_fd(),
@@ -177,11 +177,11 @@ impl ReceiveBuffers {
                 std::ptr::null_mut(),
             )
         };
-        let got = usize::try_from(got).map_err(|_| io::Error::last_os_error())?;
-        for (message, slot) in messages.iter().zip(&mut self.slots).take(got) {
+        let filled = usize::try_from(filled).map_err(|_| io::Error::last_os_error())?;
+        for (message, slot) in messages.iter().zip(&mut self.slots).take(filled) {
             slot.received = read_message(message, &slot.name);
         }
-        Ok(got)
+        Ok(filled)
     }
 
     /// Returns a run of the last call, and its metadata. `None` if the sender's address family is unknown.

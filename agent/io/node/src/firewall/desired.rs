@@ -1,6 +1,6 @@
 //! Derives the elements of the firewall's sets from a `NodeSpec`: those of pods, of peers, and a few fixed ones.
 //!
-//! `elements.rs` describes each set. The *universe* is the range that all peers share, and has 256 equal *blocks*.
+//! `elements.rs` describes each set. A *block* is one of 256 equal parts of the mesh's range.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -17,20 +17,16 @@ use super::ruleset::Ruleset;
 use super::sources::{merged, source_elements, whole_blocks};
 use crate::spec::NodeSpec;
 
-/// Most elements of the set `blocks`: twice the number of blocks of the universe, and half of the set's size.
+/// Most elements of the set `blocks`: twice the number of blocks of the mesh's range, and half of the set's size.
 const MAX_BLOCKS: usize = 512;
 
-/// Returns the desired tables.
 pub(crate) fn desired(spec: &NodeSpec) -> Ruleset {
     let inputs = SkeletonInputs::new(spec);
     let mut sets: BTreeMap<Set, BTreeSet<Element>> = Set::ALL.map(|set| (set, BTreeSet::new())).into();
-    let external_pods =
-        spec.pods.iter().filter(|pod| !spec.universe.contains(pod.address)).filter_map(external_pod_element);
-    let elements = spec
-        .pods
-        .iter()
-        .flat_map(|pod| pod_elements(pod, inputs.mac))
-        .chain(external_pods)
+    let external_pods = spec.pods.iter().filter(|pod| !spec.mesh_range.contains(pod.address));
+    let pods = spec.pods.iter().flat_map(|pod| pod_elements(pod, inputs.mac));
+    let elements = pods
+        .chain(external_pods.filter_map(external_pod_element))
         .chain(peer_elements(spec))
         .chain(spec.vxlan_from.iter().copied().map(Element::peer))
         .chain(hiding_elements(spec))
@@ -96,9 +92,9 @@ pub(crate) fn guard_elements(
 }
 
 /// Returns the elements by which the guard accepts a pod's packets. `gateway` is the bridge's MAC address.
-pub(super) fn pod_elements(pod: &PodPort, gateway: Mac) -> impl Iterator<Item = Element> + use<> {
+pub(super) fn pod_elements(pod: &PodPort, gateway: Mac) -> Vec<Element> {
     let (port, mac) = (pod.host_interface.clone(), Mac(pod.mac));
-    let IpAddr::V4(address) = pod.address else { return Vec::new().into_iter() };
+    let IpAddr::V4(address) = pod.address else { return Vec::new() };
     vec![
         Element::Frame { port: port.clone(), gateway, mac, address },
         Element::Pod { port: port.clone(), mac, address: pod.address },
@@ -107,7 +103,6 @@ pub(super) fn pod_elements(pod: &PodPort, gateway: Mac) -> impl Iterator<Item = 
         Element::Port { port },
         Element::OwnQuote(address),
     ]
-    .into_iter()
 }
 
 /// Returns the element by which an external pod's packets are masqueraded.
@@ -125,7 +120,7 @@ fn peer_elements(spec: &NodeSpec) -> impl Iterator<Item = Element> + '_ {
         // After a donation, the peer's own address may be outside its ranges.
         ranges.extend(AddressRange::new(peer.overlay, peer.overlay));
         let ranges = merged(ranges);
-        let blocks: Vec<_> = ranges.iter().flat_map(|&range| whole_blocks(spec.universe, range)).collect();
+        let blocks: Vec<_> = ranges.iter().flat_map(|&range| whole_blocks(spec.mesh_range, range)).collect();
         ranges
             .into_iter()
             .flat_map(AddressRange::cidrs)

@@ -72,7 +72,6 @@ impl DynamicSet {
         Self::FragmentingPorts,
     ];
 
-    /// Returns the set's name in the kernel.
     pub(super) const fn name(self) -> &'static str {
         match self {
             Self::NewMacs => "new_macs",
@@ -88,7 +87,6 @@ impl DynamicSet {
         }
     }
 
-    /// Describes the set for the kernel.
     pub(super) fn description(self) -> weave_nftables::Set {
         let (key, lifetime) = match self {
             Self::NewMacs => (vec![KeyField::Device, KeyField::Mac], ANNOUNCEMENT_LIFETIME),

@@ -157,13 +157,15 @@ impl Set {
     /// and leave room for new blocks before old ones are removed.
     pub fn description(self) -> weave_nftables::Set {
         use KeyField::{Device, Ipv4, Ipv6, Mac, Port, Raw};
-        // `Raw` has the offset and the length of a field in a header. These are the fields that the rules look up: the
-        // IPv4 source address or the end of the IPv6 one, a frame's source and type, and the destination in an ICMP quote.
-        let is_of_ipv6 = matches!(self, Self::Sources6 | Self::Blocks6);
-        let address = Raw(Layer::Network, if is_of_ipv6 { 20 } else { 12 }, 4);
-        let (sender, quoted_destination) = (Raw(Layer::Link, 6, 8), Raw(Layer::Transport, 24, 4));
+        // `Raw` has the offset and the length of a field in a header.
+        let ethernet_header = Raw(Layer::Link, 0, 14);
+        // This is a frame's source and its type.
+        let sender = Raw(Layer::Link, 6, 8);
+        // This is the IPv4 source address, or the end of the IPv6 one.
+        let address = Raw(Layer::Network, if Self::OF_IPV6.contains(&self) { 20 } else { 12 }, 4);
+        let quoted_destination = Raw(Layer::Transport, 24, 4);
         let (key, size) = match self {
-            Self::Frames => (vec![Device, Raw(Layer::Link, 0, 14), address], None),
+            Self::Frames => (vec![Device, ethernet_header, address], None),
             Self::Pods => (vec![Device, Mac, Ipv4], None),
             Self::PortMacs => (vec![Device, Mac], None),
             Self::PortAddresses => (vec![Device, Ipv4], None),
@@ -216,89 +218,46 @@ impl Set {
             | Self::Nodes6 => TableFamily::Inet,
         }
     }
+
+    /// Returns how requests to the kernel name the set.
+    pub(crate) const fn id(self) -> SetId<'static> {
+        SetId { table_family: self.table_family(), table: TABLE, set: self.name() }
+    }
 }
 
 /// An element of one of these sets.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Element {
-    /// Port, Ethernet header and source address of a pod's packets.
-    Frame {
-        /// The pod's host interface.
-        port: String,
-        /// The bridge's MAC address, which is the destination.
-        gateway: Mac,
-        /// The pod's MAC address.
-        mac: Mac,
-        /// The pod's IP address.
-        address: Ipv4Addr,
-    },
-    /// The addresses of a pod.
-    Pod {
-        /// The pod's host interface.
-        port: String,
-        /// The pod's MAC address.
-        mac: Mac,
-        /// The pod's IP address.
-        address: IpAddr,
-    },
+pub(crate) enum Element {
+    /// Port, Ethernet header and source address of a pod's packets. `gateway` is the bridge's MAC address.
+    Frame { port: String, gateway: Mac, mac: Mac, address: Ipv4Addr },
+    /// A pod's port and both of its addresses.
+    Pod { port: String, mac: Mac, address: IpAddr },
     /// A pod's port and MAC address.
-    PortMac {
-        /// The pod's host interface.
-        port: String,
-        /// The pod's MAC address.
-        mac: Mac,
-    },
+    PortMac { port: String, mac: Mac },
     /// A pod's port and IP address.
-    PortAddress {
-        /// The pod's host interface.
-        port: String,
-        /// The pod's IP address.
-        address: Ipv4Addr,
-    },
+    PortAddress { port: String, address: Ipv4Addr },
     /// A pod's port.
-    Port {
-        /// The pod's host interface.
-        port: String,
-    },
+    Port { port: String },
     /// A pod's address, about which it may send ICMP errors.
     OwnQuote(Ipv4Addr),
     /// A peer's IPv4 underlay address.
     Peer4(Ipv4Addr),
     /// A peer's IPv6 underlay address.
     Peer6(Ipv6Addr),
-    /// A network of overlay addresses of a peer.
-    Source {
-        /// The MAC address of the peer's VXLAN device.
-        mac: Mac,
-        /// The first address.
-        first: Ipv4Addr,
-        /// The last address.
-        last: Ipv4Addr,
-    },
-    /// A whole block of overlay addresses of a peer.
-    Block {
-        /// The MAC address of the peer's VXLAN device.
-        mac: Mac,
-        /// The block's first address.
-        first: Ipv4Addr,
-    },
+    /// A network of overlay addresses of the peer whose VXLAN device has this MAC address.
+    Source { mac: Mac, first: Ipv4Addr, last: Ipv4Addr },
+    /// A whole block of overlay addresses of that peer.
+    Block { mac: Mac, first: Ipv4Addr },
     /// The IPv6 addresses that belong to a [`Element::Source`].
-    #[expect(missing_docs, reason = "as in that variant")]
     Source6 { mac: Mac, first: Ipv4Addr, last: Ipv4Addr },
     /// The IPv6 addresses that belong to a [`Element::Block`].
-    #[expect(missing_docs, reason = "as in that variant")]
     Block6 { mac: Mac, first: Ipv4Addr },
     /// The MAC address of a peer's VXLAN device.
     Sender(Mac),
     /// The address of an external pod of this node.
     ExternalPod(Ipv4Addr),
     /// The chain for packets that arrive by a device.
-    Origin {
-        /// The device's name.
-        device: &'static str,
-        /// The chain's name.
-        chain: &'static str,
-    },
+    Origin { device: &'static str, chain: &'static str },
     /// A destination that ARP messages of pods may have.
     Receiver(Mac),
     /// A UDP port of the agents.
@@ -313,7 +272,7 @@ pub enum Element {
 
 impl Element {
     /// Returns the element for a peer's underlay address.
-    pub fn peer(underlay: IpAddr) -> Self {
+    pub(crate) fn peer(underlay: IpAddr) -> Self {
         // A dual-stack socket reports IPv4 addresses as IPv6-mapped ones. The firewall sees the IPv4 address.
         match underlay.to_canonical() {
             IpAddr::V4(v4) => Self::Peer4(v4),
@@ -322,9 +281,8 @@ impl Element {
     }
 
     /// Returns the same element for the IPv6 addresses. `None` if IPv6 needs none, or they are not in the range.
-    #[must_use]
     #[expect(clippy::wildcard_enum_match_arm, reason = "only these sets have a twin")]
-    pub fn ipv6_twin(&self, range: Ipv6Range) -> Option<Self> {
+    pub(crate) fn ipv6_twin(&self, range: Ipv6Range) -> Option<Self> {
         let twin = |address: &IpAddr| range.address(*address).map(IpAddr::V6);
         Some(match self {
             Self::Pod { port, mac, address } => {
@@ -339,7 +297,7 @@ impl Element {
     }
 
     /// Returns the set to which the element belongs.
-    pub const fn set(&self) -> Set {
+    pub(crate) const fn set(&self) -> Set {
         match self {
             Self::Pod { address: IpAddr::V6(_), .. } => Set::Pods6,
             Self::Source6 { .. } => Set::Sources6,
@@ -368,7 +326,7 @@ impl Element {
     }
 
     /// Returns the element as the kernel stores it.
-    pub fn encode(&self) -> RawElement {
+    pub(crate) fn encode(&self) -> RawElement {
         // Each field of a key is padded to a multiple of four bytes.
         let name = |port: &str| device(port).to_vec();
         RawElement::new(match self {
@@ -416,12 +374,11 @@ fn mac_field(mac: Mac) -> Vec<u8> {
 /// Returns the messages of a transaction that first removes and then adds elements.
 pub fn transaction(add: &BTreeSet<(Set, RawElement)>, remove: &BTreeSet<(Set, RawElement)>) -> Vec<Vec<u8>> {
     let mut batch = Batch::new();
-    let id = |set: Set| SetId { table_family: set.table_family(), table: TABLE, set: set.name() };
     for set in Set::ALL {
-        batch.remove_elements(id(set), elements_of(remove, set));
+        batch.remove_elements(set.id(), elements_of(remove, set));
     }
     for set in Set::ALL {
-        batch.add_elements(id(set), elements_of(add, set));
+        batch.add_elements(set.id(), elements_of(add, set));
     }
     batch.finish()
 }

@@ -10,7 +10,7 @@
 //! them in `weave reset`. For other firewalls it only warns. The same holds for ip6tables, if pods have IPv6.
 
 use std::ops::RangeInclusive;
-use std::process::{Command, Stdio};
+use std::process::{Command, Output, Stdio};
 use std::{fmt, io};
 
 use weave_kernel::{KernelError, Netlink, attribute, nftables};
@@ -167,15 +167,14 @@ fn nftables_chains(
     let mut chains = Vec::new();
     for table_family in [family.into(), TableFamily::Inet] {
         for chain in nftables::list(netfilter, kind::CHAIN, table_family, &[])? {
-            let is_foreign = |chain: &ForeignChain| ![TABLE, POLICY_TABLE].contains(&chain.table.as_str());
-            chains.extend(
-                chain_of_hook(hook, family, table_family.name(), &chain.attributes).filter(is_foreign),
-            );
+            let at_hook = chain_of_hook(hook, family, table_family.name(), &chain.attributes);
+            chains.extend(at_hook.filter(|chain| ![TABLE, POLICY_TABLE].contains(&chain.table.as_str())));
         }
     }
     Ok(chains)
 }
 
+/// Reads a chain from its attributes. `None` unless it is attached to the `wanted` hook.
 fn chain_of_hook(
     wanted: u32,
     family: IpFamily,
@@ -205,11 +204,11 @@ fn chain_of_hook(
 }
 
 /// Returns the warning for the operator when forwarded packets are dropped.
-pub fn drop_warning(universe: Cidr, chains: &[ForeignChain]) -> String {
+pub fn drop_warning(mesh_range: Cidr, chains: &[ForeignChain]) -> String {
     let suspects: Vec<String> = chains.iter().map(ToString::to_string).collect();
     format!(
-        "another firewall drops forwarded packets of pods, in one of the chains {}: accept forwarding from and to {universe} \
-         there (with firewalld: firewall-cmd --permanent --zone=trusted --add-source={universe}, then --reload)",
+        "another firewall drops forwarded packets of pods, in one of the chains {}: accept forwarding from and to {mesh_range} \
+         there (with firewalld: firewall-cmd --permanent --zone=trusted --add-source={mesh_range}, then --reload)",
         suspects.join(", ")
     )
 }
@@ -222,29 +221,29 @@ pub(crate) fn insert_accept_rules(
     family: IpFamily,
     chains: &[ForeignChain],
 ) -> io::Result<Vec<String>> {
-    let has = |table_family| {
+    let has_forward_chain = |table_family| {
         chains.iter().any(|it| {
             it.table_family == table_family && it.table == IPTABLES_TABLE && it.chain == IPTABLES_FORWARD
         })
     };
-    let mut done = Vec::new();
-    if has(TableFamily::from(family).name()) {
+    let mut changed = Vec::new();
+    if has_forward_chain(TableFamily::from(family).name()) {
         let found = our_rules(netfilter, family)?;
         let missing = accept_rules(names, family)
             .filter(|(_, rule)| !found.iter().any(|found| rule.is_covered_by(found)));
         let mut batch = Batch::new();
         for (shown, rule) in missing {
             batch.insert_rule(&rule);
-            done.push(shown);
+            changed.push(shown);
         }
-        if !done.is_empty() {
+        if !changed.is_empty() {
             netfilter.transaction(&batch.finish())?;
         }
     }
-    if has(legacy_program(family)) {
-        done.extend(accept_legacy(names, family)?);
+    if has_forward_chain(legacy_program(family)) {
+        changed.extend(accept_legacy(names, family)?);
     }
-    Ok(done)
+    Ok(changed)
 }
 
 /// Returns the accept rules, each with its text, as `iptables-nft` 1.8.9 to 1.8.13 writes them. The agent adds them by
@@ -253,7 +252,7 @@ fn accept_rules(names: &Names, family: IpFamily) -> impl Iterator<Item = (String
     accepted_devices(names).into_iter().map(move |devices| {
         let rule = devices.iter().fold(Rule::new(), |rule, device| device.add_to(rule));
         let object = rule.iptables_accept(COMMENT).object(family.into(), IPTABLES_TABLE, IPTABLES_FORWARD);
-        (format!("{} -I FORWARD {} -j ACCEPT", nft_program(family), words(&devices)), object)
+        (format!("{} -I FORWARD {} -j ACCEPT", nft_program(family), as_arguments(&devices)), object)
     })
 }
 
@@ -274,8 +273,7 @@ impl DeviceMatch {
     }
 }
 
-/// Returns the conditions as arguments of iptables.
-fn words(devices: &[DeviceMatch]) -> String {
+fn as_arguments(devices: &[DeviceMatch]) -> String {
     let word = |DeviceMatch { is_input, is_negated, pattern }: &DeviceMatch| {
         format!("{}{} {pattern}", if *is_negated { "! " } else { "" }, if *is_input { "-i" } else { "-o" })
     };
@@ -306,30 +304,28 @@ fn our_rules(netfilter: &Netlink, family: IpFamily) -> io::Result<Vec<Object>> {
 }
 
 fn accept_legacy(names: &Names, family: IpFamily) -> io::Result<Vec<String>> {
-    let (program, mut done) = (legacy_program(family), Vec::new());
+    let (program, mut changed) = (legacy_program(family), Vec::new());
     for devices in accepted_devices(names) {
-        let rule = format!("{IPTABLES_FORWARD} {} -m comment --comment {COMMENT} -j ACCEPT", words(&devices));
-        let rule: Vec<_> = rule.split(' ').collect();
-        let (exists, _) = run(program, &[&["-C"], &rule[..]].concat())?;
-        if exists {
-            continue;
+        let rule =
+            format!("{IPTABLES_FORWARD} {} -m comment --comment {COMMENT} -j ACCEPT", as_arguments(&devices));
+        let exists = run(program, "-C", &rule).is_ok();
+        if !exists {
+            run(program, "-I", &rule)?;
+            changed.push(format!("{program} -I {rule}"));
         }
-        let (accepted, complaint) = run(program, &[&["-I"], &rule[..]].concat())?;
-        if !accepted {
-            return Err(io::Error::other(format!("{program}: {complaint}")));
-        }
-        done.push(format!("{program} -I {}", rule.join(" ")));
     }
-    Ok(done)
+    Ok(changed)
 }
 
 /// Returns whether FORWARD of `iptables-legacy` accepts all packets: by its policy, and with no rules but the agent's.
 pub fn legacy_accepts_all(family: IpFamily) -> bool {
-    let is_harmless =
-        |line: &str| line == "-P FORWARD ACCEPT" || line.split_whitespace().any(|word| word == COMMENT);
-    // Without this program the agent has added no rules.
-    run(legacy_program(family), &["-S", IPTABLES_FORWARD])
-        .is_ok_and(|(listed, rules)| listed && rules.lines().all(is_harmless))
+    let is_harmless = |line: &str| line == "-P FORWARD ACCEPT" || has_our_comment(line);
+    run(legacy_program(family), "-S", IPTABLES_FORWARD).is_ok_and(|rules| rules.lines().all(is_harmless))
+}
+
+/// Returns whether a line of `iptables -S` is a rule of the agent.
+fn has_our_comment(line: &str) -> bool {
+    line.split_whitespace().any(|word| word == COMMENT)
 }
 
 /// Removes the accept rules. Returns the removed rules, as text for the operator.
@@ -338,37 +334,38 @@ pub(crate) fn remove_accepts(netfilter: &Netlink) -> io::Result<Vec<String>> {
 }
 
 fn remove_accepts_of(netfilter: &Netlink, family: IpFamily) -> io::Result<Vec<String>> {
-    let (program, table_family, mut done) =
-        (legacy_program(family), TableFamily::from(family).name(), Vec::new());
+    let (program, table_family) = (legacy_program(family), TableFamily::from(family).name());
+    let mut changed = Vec::new();
     let rules = our_rules(netfilter, family)?;
     if !rules.is_empty() {
         let mut batch = Batch::new();
         rules.iter().for_each(|rule| batch.delete_rule(rule));
         netfilter.transaction(&batch.finish())?;
-        done.push(format!(
-            "{} rules with the comment {COMMENT} in {table_family} filter FORWARD",
-            rules.len()
-        ));
+        let count = rules.len();
+        changed.push(format!("{count} rules with the comment {COMMENT} in {table_family} filter FORWARD"));
     }
     if legacy::has_filter_table(family) {
         // Without this program the agent has added no rules.
-        let Ok((true, rules)) = run(program, &["-S", IPTABLES_FORWARD]) else { return Ok(done) };
-        for rule in rules.lines().filter(|rule| rule.split_whitespace().any(|word| word == COMMENT)) {
-            let words: Vec<&str> = rule.split_whitespace().skip(1).collect();
-            if run(program, &[&["-D"], &words[..]].concat()).is_ok_and(|(removed, _)| removed) {
-                done.push(format!("the rule {} of {program}", words.join(" ")));
+        let listed = run(program, "-S", IPTABLES_FORWARD).unwrap_or_default();
+        for line in listed.lines().filter(|line| has_our_comment(line)) {
+            let rule = line.trim_start_matches("-A ").trim_end();
+            if run(program, "-D", rule).is_ok() {
+                changed.push(format!("the rule {rule} of {program}"));
             }
         }
     }
-    Ok(done)
+    Ok(changed)
 }
 
-/// Runs `iptables-legacy`, whose rules cannot be changed by netlink. Returns whether it succeeded, and its output.
-fn run(program: &str, arguments: &[&str]) -> io::Result<(bool, String)> {
-    let output =
-        Command::new(program).args(["-w", LOCK_TIMEOUT]).args(arguments).stdin(Stdio::null()).output()?;
-    let printed = if output.status.success() { output.stdout } else { output.stderr };
-    Ok((output.status.success(), String::from_utf8_lossy(&printed).trim_end().to_owned()))
+/// Runs a command of `iptables-legacy`, whose rules cannot be changed by netlink. Returns its output, or its error message.
+fn run(program: &str, command: &str, arguments: &str) -> io::Result<String> {
+    let mut process = Command::new(program);
+    process.args(["-w", LOCK_TIMEOUT, command]).args(arguments.split_whitespace()).stdin(Stdio::null());
+    let Output { status, stdout, stderr } = process.output()?;
+    if !status.success() {
+        return Err(io::Error::other(format!("{program}: {}", String::from_utf8_lossy(&stderr).trim_end())));
+    }
+    Ok(String::from_utf8_lossy(&stdout).trim_end().to_owned())
 }
 
 #[cfg(test)]
@@ -379,7 +376,7 @@ mod tests {
 
     #[test]
     fn accept_rules_of_second_names_leave_out_the_bridge_of_weave_net() {
-        let shown = |names| accepted_devices(names).map(|devices| words(&devices));
+        let shown = |names| accepted_devices(names).map(|devices| as_arguments(&devices));
         assert_eq!(shown(&USUAL), ["-i weave", "-o weave", "-o vethwe+"]);
         assert_eq!(shown(&SECOND), ["-i weave2 ! -o weave", "! -i weave -o weave2", "! -i weave -o vethw2+"]);
     }

@@ -39,7 +39,6 @@ const DROP: i32 = -1;
 /// tables.
 const MAX_TABLE_LEN: usize = 128 * 1024;
 
-/// Properties of a chain.
 pub(super) struct LegacyChain {
     pub(super) drops_by_policy: bool,
     /// Length of its rules in bytes.

@@ -39,7 +39,8 @@ pub(crate) use desired::{desired, external_pod_element, guard_elements};
 pub use drop_reason::{Counters, DropReason, DroppedPods};
 pub(crate) use received::VxlanTraffic;
 pub(crate) use ruleset::{
-    Change, ObservedRuleset, Ruleset, added_elements, additions, deletions, removed_elements,
+    Change, ObservedRuleset, Ruleset, element_additions, element_removals, removals_unless_replaced,
+    replacement_or_additions,
 };
 
 #[cfg(test)]

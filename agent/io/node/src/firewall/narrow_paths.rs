@@ -30,7 +30,6 @@ const MAX_ELEMENTS: u32 = 256;
 /// The destination port of the quoted packet, which is never sent.
 const DISCARD_PORT: u16 = 9;
 
-/// Describes the set for the kernel.
 pub(super) fn description() -> Set {
     // These are the destination of the quoted packet and the MTU, at their offsets in the ICMPv6 message.
     let key = vec![KeyField::Raw(Layer::Transport, 32, 16), KeyField::Raw(Layer::Transport, 4, 4)];
@@ -39,9 +38,8 @@ pub(super) fn description() -> Set {
 
 /// Repeats the errors of the last seconds to the node.
 pub(crate) fn learn(netfilter: &Netlink) -> Result<(), KernelError> {
-    for element in
-        nftables::elements(netfilter, SetId { table_family: TableFamily::Inet, table: TABLE, set: SET })?
-    {
+    let set = SetId { table_family: TableFamily::Inet, table: TABLE, set: SET };
+    for element in nftables::elements(netfilter, set)? {
         let Some((&destination, mtu)) = element.key.split_first_chunk::<16>() else { continue };
         let destination = Ipv6Addr::from(destination);
         if let Err(error) = report_to_node(destination, mtu) {

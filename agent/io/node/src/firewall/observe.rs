@@ -2,7 +2,7 @@
 
 use weave_kernel::nftables::{COUNTER_DATA, elements, list};
 use weave_kernel::{KernelError, Netlink};
-use weave_nftables::{Count, Element as RawElement, SetId, kind};
+use weave_nftables::{Count, Element as RawElement, kind};
 
 use super::drop_reason::{Counters, DropReason};
 use super::elements::{Set, TABLE, TABLE_FAMILIES};
@@ -29,9 +29,9 @@ fn observe_except(netfilter: &Netlink, skipped: &[Set]) -> Result<ObservedRulese
     }
     if !observed.objects.is_empty() {
         for set in Set::ALL.into_iter().filter(|set| !skipped.contains(set)) {
-            let id = SetId { table_family: set.table_family(), table: TABLE, set: set.name() };
             let without_count = |element| RawElement { count: None, ..element };
-            observed.sets.insert(set, elements(netfilter, id)?.into_iter().map(without_count).collect());
+            let found = elements(netfilter, set.id())?;
+            observed.sets.insert(set, found.into_iter().map(without_count).collect());
         }
     }
     Ok(observed)

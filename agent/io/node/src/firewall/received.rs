@@ -7,12 +7,12 @@
 use std::collections::{BTreeMap, HashMap};
 
 use weave_kernel::{KernelError, Netlink, nftables};
-use weave_nftables::{Count, Element as RawElement, SetId};
+use weave_nftables::{Count, Element as RawElement};
 use weave_proto::PeerName;
 use weave_proto::local::status::PeerTraffic;
 
 use super::drop_reason::DropReason;
-use super::elements::{Set, TABLE};
+use super::elements::Set;
 
 /// The sums by peer.
 #[derive(Debug, Default)]
@@ -30,10 +30,8 @@ impl VxlanTraffic {
     ) -> Result<BTreeMap<PeerName, PeerTraffic>, KernelError> {
         let mut elements = Vec::new();
         for set in Set::COUNTED {
-            let id = SetId { table_family: set.table_family(), table: TABLE, set: set.name() };
-            elements.extend(
-                nftables::unsorted_elements(netfilter, id)?.into_iter().map(|element| (set, element)),
-            );
+            let listed = nftables::unsorted_elements(netfilter, set.id())?;
+            elements.extend(listed.into_iter().map(|element| (set, element)));
         }
         self.update(elements);
         Ok(self.sums.clone())
@@ -72,6 +70,7 @@ fn increase(last: Count, now: Count) -> Option<Count> {
 }
 
 fn add(sum: &mut PeerTraffic, set: Set, count: Count) {
+    // The elements of `Senders` count dropped packets, and all others count accepted ones.
     if set != Set::Senders {
         sum.received_packets += count.packets;
         sum.received_bytes += count.bytes;

@@ -29,15 +29,10 @@ impl SkeletonInputs {
         let sets = || Set::ALL.into_iter().filter(|set| has_ipv6 || !Set::OF_IPV6.contains(set));
         // The rules for multicast add their counter themselves.
         let reasons = || DropReason::ALL.into_iter().filter(|&reason| reason != DropReason::MulticastRate);
-        let table = |table_family, chains| Table {
-            table_family,
-            name: TABLE,
-            counters: reasons()
-                .filter(|it| it.table_family() == table_family)
-                .map(DropReason::name)
-                .collect(),
-            sets: sets().filter(|set| set.table_family() == table_family).map(Set::description).collect(),
-            chains,
+        let table = |table_family, chains| {
+            let counters = reasons().filter(|it| it.table_family() == table_family).map(DropReason::name);
+            let sets = sets().filter(|set| set.table_family() == table_family).map(Set::description);
+            Table { table_family, name: TABLE, counters: counters.collect(), sets: sets.collect(), chains }
         };
         let mut guard = table(TableFamily::Bridge, guard::chains(self.names, self.mac, has_ipv6));
         guard.sets.extend(DynamicSet::ALL.map(DynamicSet::description));
@@ -50,7 +45,7 @@ impl SkeletonInputs {
             multicast::extend_guard(&mut guard, self, rate);
         }
         if let Some(old) = self.old_network {
-            old_network::extend(&mut routed, self.names, old, self.universe);
+            old_network::extend(&mut routed, self.names, old, self.mesh_range);
         }
         [routed, guard]
     }

@@ -16,64 +16,50 @@ use super::render::SkeletonInputs;
 /// The desired content of the tables.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Ruleset {
-    /// The inputs of the skeleton.
     pub inputs: SkeletonInputs,
-    /// The elements of each set.
     pub sets: BTreeMap<Set, BTreeSet<Element>>,
 }
 
-/// The observed content of the tables.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct ObservedRuleset {
-    /// The tables and their objects.
+    /// The skeleton: the tables, and their chains, rules, counters and sets.
     pub objects: Vec<Object>,
-    /// The elements of each set.
     pub sets: BTreeMap<Set, BTreeSet<RawElement>>,
 }
 
 /// A change of the tables in one transaction.
 #[derive(Clone, PartialEq, Eq)]
 pub(crate) enum Change {
-    /// Replaces both tables and all elements.
-    Replace {
-        /// The new content.
-        desired: Box<Ruleset>,
-        /// Why the existing tables must be replaced.
-        reason: String,
-    },
+    /// Replaces both tables and all elements. The reason is for the log.
+    Replace { desired: Box<Ruleset>, reason: String },
     /// Adds and removes elements.
-    Elements {
-        /// Elements to add.
-        add: BTreeSet<(Set, RawElement)>,
-        /// Elements to remove.
-        remove: BTreeSet<(Set, RawElement)>,
-    },
+    Elements { add: BTreeSet<(Set, RawElement)>, remove: BTreeSet<(Set, RawElement)> },
 }
 
 /// Returns the change that replaces the tables or adds the missing elements. It must precede the steps for ports and for routes
 /// to peers, because the firewall accepts their packets by these elements.
-pub(crate) fn additions(desired: &Ruleset, observed: &ObservedRuleset) -> Option<Change> {
+pub(crate) fn replacement_or_additions(desired: &Ruleset, observed: &ObservedRuleset) -> Option<Change> {
     match reason_to_replace(desired, observed) {
         Some(reason) => Some(Change::Replace { desired: Box::new(desired.clone()), reason }),
-        None => added_elements(desired, observed),
+        None => element_additions(desired, observed),
     }
 }
 
 /// Returns the elements to add, for tables that differ at most in their elements. Comparing the other objects takes much longer.
-pub(crate) fn added_elements(desired: &Ruleset, observed: &ObservedRuleset) -> Option<Change> {
+pub(crate) fn element_additions(desired: &Ruleset, observed: &ObservedRuleset) -> Option<Change> {
     let add = differences(desired, observed, |wanted, found| wanted - found);
     (!add.is_empty()).then_some(Change::Elements { add, remove: BTreeSet::new() })
 }
 
 /// Returns the change that must come after all other steps: the removal of elements.
-pub(crate) fn deletions(desired: &Ruleset, observed: &ObservedRuleset) -> Option<Change> {
-    let removal = removed_elements(desired, observed)?;
+pub(crate) fn removals_unless_replaced(desired: &Ruleset, observed: &ObservedRuleset) -> Option<Change> {
+    let removal = element_removals(desired, observed)?;
     // New tables have no obsolete elements.
     reason_to_replace(desired, observed).is_none().then_some(removal)
 }
 
 /// Returns the elements to remove, for tables that differ at most in their elements.
-pub(crate) fn removed_elements(desired: &Ruleset, observed: &ObservedRuleset) -> Option<Change> {
+pub(crate) fn element_removals(desired: &Ruleset, observed: &ObservedRuleset) -> Option<Change> {
     let remove = differences(desired, observed, |wanted, found| found - wanted);
     (!remove.is_empty()).then_some(Change::Elements { add: BTreeSet::new(), remove })
 }
@@ -106,7 +92,6 @@ impl Ruleset {
         self.sets.get(&set).into_iter().flatten().map(Element::encode)
     }
 
-    /// Returns whether the node has pods.
     pub(crate) fn has_pods(&self) -> bool {
         self.sets.get(&Set::Ports).is_some_and(|ports| !ports.is_empty())
     }

@@ -24,7 +24,7 @@ fn applied(sources: &[Element]) -> (Ruleset, ObservedRuleset) {
     let inputs = SkeletonInputs {
         names: &weave_proto::names::USUAL,
         mac: Mac([2, 0, 0, 0, 0, 9]),
-        universe: "10.32.0.0/12".parse().unwrap(),
+        mesh_range: "10.32.0.0/12".parse().unwrap(),
         address: None,
         ipv6: None,
         no_masquerade: Vec::new(),
@@ -72,9 +72,9 @@ fn tables_are_replaced_if_an_object_differs() {
     for spoil in bad {
         let mut observed = good.clone();
         spoil(&mut observed.objects);
-        let change = additions(&desired, &observed);
+        let change = replacement_or_additions(&desired, &observed);
         assert!(matches!(change, Some(Change::Replace { .. })), "{change:?}");
-        assert_eq!(deletions(&desired, &observed), None);
+        assert_eq!(removals_unless_replaced(&desired, &observed), None);
     }
 }
 
@@ -88,18 +88,20 @@ fn new_elements_are_added_before_old_ones_are_removed() {
         let raw = |list: &[&Element]| list.iter().map(|element| (Set::Sources, element.encode())).collect();
         Some(Change::Elements { add: raw(add), remove: raw(remove) })
     };
-    assert_eq!(additions(&desired, &observed), expected(&[&quarter], &[]));
-    assert_eq!(deletions(&desired, &observed), expected(&[], &[&old]));
+    assert_eq!(replacement_or_additions(&desired, &observed), expected(&[&quarter], &[]));
+    assert_eq!(removals_unless_replaced(&desired, &observed), expected(&[], &[&old]));
 }
 
 #[test]
 fn elements_cover_each_network_exactly_and_have_a_rule() {
     let network = |prefix| Cidr::new([10, 0, 0, 0].into(), prefix).unwrap();
-    for (universe, prefix) in (8..=29).flat_map(|universe| (universe..=32).map(move |it| (universe, it))) {
+    for (mesh_range, prefix) in
+        (8..=29).flat_map(|mesh_range| (mesh_range..=32).map(move |it| (mesh_range, it)))
+    {
         let mut next = 0x0a00_0000;
         for element in source_elements(Mac([2, 0, 0, 0, 0, 1]), network(prefix)) {
             let Element::Source { first, last, .. } = element else { panic!("{element:?}") };
-            let mut rules = source_prefixes(network(universe)).map(host_bits);
+            let mut rules = source_prefixes(network(mesh_range)).map(host_mask);
             assert!(rules.any(|hosts| (last & !hosts, first | hosts) == (first, last)), "{element:?}");
             assert_eq!(first.to_bits(), next);
             next = last.to_bits() + 1;
@@ -117,15 +119,16 @@ fn a_pod_has_an_element_in_each_set_of_the_guard() {
         netns: String::new(),
         pod: None,
     };
-    let sets: Vec<Set> = pod_elements(&pod, Mac([2, 0, 0, 0, 0, 9])).map(|element| element.set()).collect();
+    let sets: Vec<Set> =
+        pod_elements(&pod, Mac([2, 0, 0, 0, 0, 9])).into_iter().map(|element| element.set()).collect();
     assert_eq!(sets, [Set::Frames, Set::Pods, Set::PortMacs, Set::PortAddresses, Set::Ports, Set::OwnQuotes]);
 }
 
 #[test]
 fn only_blocks_completely_in_a_range_count() {
-    let universe: Cidr = "10.32.0.0/12".parse().unwrap();
-    assert_eq!(block_mask(universe), Ipv4Addr::new(255, 255, 240, 0));
-    let blocks = |first, last| whole_blocks(universe, range(first, last));
+    let mesh_range: Cidr = "10.32.0.0/12".parse().unwrap();
+    assert_eq!(block_netmask(mesh_range), Ipv4Addr::new(255, 255, 240, 0));
+    let blocks = |first, last| whole_blocks(mesh_range, range(first, last));
     let block = |third| Ipv4Addr::new(10, 33, third, 0);
     assert_eq!(blocks("10.33.0.0", "10.33.47.255"), [block(0), block(16), block(32)]);
     assert_eq!(blocks("10.33.0.1", "10.33.47.254"), [block(16)]);
@@ -135,9 +138,9 @@ fn only_blocks_completely_in_a_range_count() {
 }
 
 #[test]
-fn blocks_of_a_small_universe_are_single_addresses() {
-    let universe: Cidr = "10.32.0.0/24".parse().unwrap();
-    assert_eq!(block_mask(universe), Ipv4Addr::new(255, 255, 255, 255));
-    assert_eq!(whole_blocks(universe, range("10.32.0.0", "10.32.0.255")).len(), 256);
+fn blocks_of_a_small_range_are_single_addresses() {
+    let mesh_range: Cidr = "10.32.0.0/24".parse().unwrap();
+    assert_eq!(block_netmask(mesh_range), Ipv4Addr::new(255, 255, 255, 255));
+    assert_eq!(whole_blocks(mesh_range, range("10.32.0.0", "10.32.0.255")).len(), 256);
     assert_eq!(whole_blocks("0.0.0.0/0".parse().unwrap(), range("0.0.0.0", "255.255.255.255")).len(), 256);
 }

@@ -5,8 +5,8 @@ use std::net::IpAddr;
 
 use netlink_packet_core::{NLM_F_DUMP, NLM_F_REQUEST};
 use netlink_packet_route::link::{
-    AfSpecInet6, AfSpecUnspec, BridgeMulticastRouterType, In6AddrGenMode, InfoBridgePort, InfoData, InfoKind,
-    InfoPortData, InfoPortKind, InfoVxlan, LinkAttribute, LinkFlags, LinkInfo, LinkMessage,
+    BridgeMulticastRouterType, InfoBridgePort, InfoData, InfoKind, InfoPortData, InfoPortKind, InfoVxlan,
+    LinkAttribute, LinkInfo, LinkMessage,
 };
 use netlink_packet_route::{AddressFamily, RouteNetlinkMessage};
 use weave_kernel::names::{MULTICAST_VXLAN, MULTICAST_VXLAN_ID, MULTICAST_VXLAN_TTL};
@@ -15,7 +15,7 @@ use weave_nftables::Message;
 use weave_proto::Names;
 
 use super::entries::ForwardingEntries;
-use crate::net::messages::{by_name, tunnel, vxlan_settings};
+use crate::net::messages::{by_name, device_info, no_ipv6_addresses, tunnel, up, vxlan_settings};
 use crate::net::observe::{self, ObservedDevice};
 
 /// `RTM_GETMDB`.
@@ -95,23 +95,14 @@ pub(super) fn ensure_device(
     if found.is_none() {
         let mut settings = vxlan_settings(names, MULTICAST_VXLAN_ID);
         settings.push(InfoVxlan::Ttl(MULTICAST_VXLAN_TTL));
-        let info = LinkAttribute::LinkInfo(vec![
-            LinkInfo::Kind(InfoKind::Vxlan),
-            LinkInfo::Data(InfoData::Vxlan(settings)),
-        ]);
-        changes.push(ChangeRequest::create(
-            &step,
-            RouteNetlinkMessage::NewLink(by_name(MULTICAST_VXLAN, [info])),
-        ));
+        let message = by_name(MULTICAST_VXLAN, [device_info(InfoKind::Vxlan, InfoData::Vxlan(settings))]);
+        changes.push(ChangeRequest::create(&step, RouteNetlinkMessage::NewLink(message)));
     }
-    changes.push(change(by_name(
-        MULTICAST_VXLAN,
-        [LinkAttribute::Mtu(DEVICE_MTU), LinkAttribute::Controller(bridge)],
-    )));
+    let into_bridge = [LinkAttribute::Mtu(DEVICE_MTU), LinkAttribute::Controller(bridge)];
+    changes.push(change(by_name(MULTICAST_VXLAN, into_bridge)));
     // With an address, the device would send to the other nodes by itself. The file exists if the kernel supports IPv6.
     if std::path::Path::new("/proc/net/if_inet6").exists() {
-        let none = AfSpecUnspec::Inet6(vec![AfSpecInet6::AddrGenMode(In6AddrGenMode::None)]);
-        changes.push(change(by_name(MULTICAST_VXLAN, [LinkAttribute::AfSpecUnspec(vec![none])])));
+        changes.push(change(by_name(MULTICAST_VXLAN, [no_ipv6_addresses()])));
     }
     changes.push(change(port_settings()));
     netlink.apply(changes)?;
@@ -128,14 +119,7 @@ fn port_settings() -> LinkMessage {
         InfoBridgePort::MulticastRouter(BridgeMulticastRouterType::Permanent),
     ]);
     let info = vec![LinkInfo::PortKind(InfoPortKind::Bridge), LinkInfo::PortData(flags)];
-    let mut message = by_name(MULTICAST_VXLAN, [LinkAttribute::LinkInfo(info)]);
-    (message.header.flags, message.header.change_mask) = (LinkFlags::Up, LinkFlags::Up);
-    message
-}
-
-/// Reads the forwarding entries of the device with this index.
-pub(super) fn entries(netlink: &Netlink, device: u32) -> Result<ForwardingEntries, KernelError> {
-    Ok(observe::tunnels(netlink, device)?.into_iter().collect())
+    up(by_name(MULTICAST_VXLAN, [LinkAttribute::LinkInfo(info)]))
 }
 
 /// Changes the forwarding entries from `found` to `desired`. Removals come first, so that no node gets a packet twice.
@@ -148,17 +132,13 @@ pub(super) fn change_entries(
     let mut changes = Vec::new();
     for &(mac, remote) in found.difference(desired) {
         let step = format!("remove the forwarding entry from {mac} to {remote}");
-        changes.push(ChangeRequest::modify(
-            step,
-            RouteNetlinkMessage::DelNeighbour(tunnel(device, mac, Some(remote))),
-        ));
+        let message = RouteNetlinkMessage::DelNeighbour(tunnel(device, mac, Some(remote)));
+        changes.push(ChangeRequest::modify(step, message));
     }
     for &(mac, remote) in desired.difference(found) {
         let step = format!("add the forwarding entry from {mac} to {remote}");
-        changes.push(ChangeRequest::append(
-            step,
-            RouteNetlinkMessage::NewNeighbour(tunnel(device, mac, Some(remote))),
-        ));
+        let message = RouteNetlinkMessage::NewNeighbour(tunnel(device, mac, Some(remote)));
+        changes.push(ChangeRequest::append(step, message));
     }
     netlink.apply(changes)
 }

@@ -31,7 +31,7 @@ pub(super) struct Excess {
     /// The ports that have all the groups that a pod may have.
     full_ports: BTreeSet<String>,
     /// The ports with groups that the node's listing has no room for.
-    cut_ports: BTreeSet<String>,
+    unlisted_ports: BTreeSet<String>,
     /// When the bridge was last seen with a full multicast database.
     pub(super) bridge_full_at: Option<Instant>,
 }
@@ -41,11 +41,11 @@ pub(super) struct Excess {
 pub(super) fn members(groups_by_port: &BTreeMap<String, BTreeSet<IpAddr>>, excess: &mut Excess) -> Members {
     let full = groups_by_port.iter().filter(|(_, groups)| groups.len() >= MAX_PER_POD);
     excess.full_ports = full.map(|(port, _)| port.clone()).collect();
-    excess.cut_ports.clear();
+    excess.unlisted_ports.clear();
     let mut joins = Vec::new();
     for (port, groups) in groups_by_port {
         let listed = groups.iter().copied().filter(|&group| !is_link_local(group)).take(MAX_PER_POD);
-        joins.extend(listed.enumerate().map(|(turn, group)| (turn, group, port)));
+        joins.extend(listed.enumerate().map(|(position, group)| (position, group, port)));
     }
     joins.sort_unstable();
     let mut members = Members::new();
@@ -53,7 +53,7 @@ pub(super) fn members(groups_by_port: &BTreeMap<String, BTreeSet<IpAddr>>, exces
         if members.len() < MAX_GROUPS || members.contains_key(&group) {
             members.entry(group).or_default().insert(port.clone());
         } else {
-            excess.cut_ports.insert(port.clone());
+            excess.unlisted_ports.insert(port.clone());
         }
     }
     members
@@ -62,7 +62,7 @@ pub(super) fn members(groups_by_port: &BTreeMap<String, BTreeSet<IpAddr>>, exces
 impl Excess {
     /// Returns whether [`Self::warning`] names pods.
     pub(super) fn has_ports(&self) -> bool {
-        !(self.full_ports.is_empty() && self.cut_ports.is_empty())
+        !(self.full_ports.is_empty() && self.unlisted_ports.is_empty())
     }
 
     /// Returns the warning for the status. `None` if no limit is reached.
@@ -81,11 +81,11 @@ impl Excess {
                 "a pod has {MAX_PER_POD} multicast groups, and further ones do not reach it: {pods}"
             ));
         }
-        if !self.cut_ports.is_empty() {
+        if !self.unlisted_ports.is_empty() {
             parts.push(format!(
                 "the pods of this node have more than {MAX_GROUPS} multicast groups, so those with the most miss some from other \
                  nodes: {}",
-                labels(&self.cut_ports, pods)
+                labels(&self.unlisted_ports, pods)
             ));
         }
         (!parts.is_empty()).then(|| parts.join("; "))
@@ -94,12 +94,9 @@ impl Excess {
 
 /// Returns the names and addresses of the pods behind the first `MAX_NAMED` ports, and the number of the others.
 fn labels(ports: &BTreeSet<String>, pods: &[PodPort]) -> String {
-    let label = |port: &String| {
-        let pod = pods.iter().find(|pod| pod.host_interface == *port);
-        pod.map_or_else(
-            || port.clone(),
-            |pod| format!("{} at {}", pod.pod.as_ref().unwrap_or(port), pod.address),
-        )
+    let label = |port: &String| match pods.iter().find(|pod| pod.host_interface == *port) {
+        Some(pod) => format!("{} at {}", pod.pod.as_ref().unwrap_or(port), pod.address),
+        None => port.clone(),
     };
     let more = (ports.len() > MAX_NAMED).then(|| format!("and {} more", ports.len() - MAX_NAMED));
     ports.iter().take(MAX_NAMED).map(label).chain(more).collect::<Vec<_>>().join(", ")

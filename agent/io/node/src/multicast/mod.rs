@@ -85,9 +85,6 @@ pub struct Multicast {
 
 impl Multicast {
     /// Runs until the channel `directory` or `remotes` closes. The kernel's state stays.
-    ///
-    /// # Errors
-    /// Returns an error if the netlink sockets cannot be opened.
     pub async fn run(mut self) -> Result<(), KernelError> {
         let (netlink, mut groups) = (Netlink::open_route()?, GroupWatch::open()?);
         let keeps_earlier_until = Instant::now() + EARLIER_ENTRIES_LIFETIME;
@@ -99,18 +96,13 @@ impl Multicast {
             if verify_at <= Instant::now() {
                 (applied, verify_at) = (None, Instant::now() + VERIFY_INTERVAL);
             }
-            let result = block_in_place(|| {
-                self.update(&netlink, applied.take(), Instant::now() < keeps_earlier_until, &mut excess)
-            });
-            let pods = if excess.has_ports() { self.node.pods().await.ok() } else { None };
-            self.notes.set(
-                Topic::MulticastGroups,
-                excess.warning(self.names, &pods.unwrap_or_default(), Instant::now()),
-            );
-            self.notes.set(
-                Topic::MulticastForwarding,
-                result.as_ref().err().map(|error| format!("multicast between nodes may be lost: {error}")),
-            );
+            let keeps_earlier = Instant::now() < keeps_earlier_until;
+            let result = block_in_place(|| self.update(&netlink, applied.take(), keeps_earlier, &mut excess));
+            let pods =
+                if excess.has_ports() { self.node.pods().await.unwrap_or_default() } else { Vec::new() };
+            self.notes.set(Topic::MulticastGroups, excess.warning(self.names, &pods, Instant::now()));
+            let warning = |error| format!("multicast between nodes may be lost: {error}");
+            self.notes.set(Topic::MulticastForwarding, result.as_ref().err().map(warning));
             applied = result.ok().flatten();
             if applied.is_none() {
                 verify_at = Instant::now() + RETRY_INTERVAL;
@@ -148,10 +140,10 @@ impl Multicast {
             self.members.send_if_modified(|old| old.replace(members.clone()) != Some(members));
         }
         let Some(remotes) = self.remotes.borrow_and_update().clone() else { return Ok(None) };
-        let (device, is_new) = kernel::ensure_device(netlink, self.names, bridge.index)?;
+        let (device, has_changed) = kernel::ensure_device(netlink, self.names, bridge.index)?;
         let found = match applied {
-            Some(entries) if !is_new => entries,
-            _ => kernel::entries(netlink, device)?,
+            Some(entries) if !has_changed => entries,
+            _ => observe::tunnels(netlink, device)?.into_iter().collect(),
         };
         let earlier = keeps_earlier.then_some(&found);
         let remotes = remotes.into_iter().map(|(peer, remote)| (peer, remote.address(bridge.mtu))).collect();
@@ -162,9 +154,6 @@ impl Multicast {
 }
 
 /// Deletes the VXLAN device of a run with multicast, if it exists.
-///
-/// # Errors
-/// Returns an error if the kernel refuses.
 pub fn remove_device() -> Result<(), KernelError> {
     let found = observe::device_by_name(&Netlink::open_route()?, MULTICAST_VXLAN)?;
     found.map_or(Ok(()), |device| reset::delete_device(MULTICAST_VXLAN, device.index))

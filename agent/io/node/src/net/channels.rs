@@ -19,7 +19,6 @@ use super::error::NetError;
 use crate::firewall::{Counters, DroppedPods};
 use crate::spec::NodeSpec;
 
-/// The reconciler's ends of the channels.
 pub(super) struct ReconcilerChannels {
     pub(super) spec: watch::Receiver<Option<SharedSpec>>,
     pub(super) requests: mpsc::Receiver<Request>,
@@ -35,7 +34,6 @@ pub(super) struct SharedSpec {
     pub(super) pods: Vec<PodPort>,
 }
 
-/// A request to the reconciler.
 #[derive(Debug)]
 pub(super) enum Request {
     Attach(AttachRequest),
@@ -77,7 +75,7 @@ pub struct BridgeState {
     /// The MTU of pods.
     pub mtu: u32,
     /// The range that the peers share.
-    pub universe: Cidr,
+    pub mesh_range: Cidr,
     /// The IPv6 addresses that belong to it, if pods have IPv6.
     pub ipv6: Option<Ipv6Range>,
 }

@@ -3,10 +3,10 @@
 //! Objects have the same keys as in the kernel: a route its destination and metric, a neighbour its device and address. So each
 //! difference is a missing, a changed or an obsolete object.
 //!
-//! The *universe* is the whole range that the peers share. Below, `own` and `peer` are the nodes' addresses in the overlay.
+//! Below, `own` and `peer` are the nodes' addresses in the overlay.
 //!
 //! ```text
-//!                                 route   universe            unreachable, highest metric
+//!                                 route   mesh's range        unreachable, highest metric
 //!   pod A ── vethwe…A ─┐          route   own range           dev weave        src own
 //!                      ├─ weave   route   a peer's range      dev weave-vx     src own  via peer, onlink
 //!   pod B ── vethwe…B ─┘          route   or, if encrypted    dev weave-tun    src own
@@ -20,7 +20,7 @@
 //! Packets from a pod pass the bridge, where the guard checks them. If a pod's route is deleted, the route for the
 //! node's own range and the bridge's forwarding entry lead to the same port.
 //!
-//! An external pod has an address of another IPAM plugin, outside the universe. Only this node has a route to it. Other
+//! An external pod has an address of another IPAM plugin, outside the mesh's range. Only this node has a route to it. Other
 //! nodes see this node's address instead of the pod's.
 //!
 //! [`ipv6`] adds the objects for IPv6.
@@ -51,7 +51,7 @@ const MAX_NAME_LEN: usize = 15;
 /// Returns an error if the node's own part of the spec is invalid. Invalid peers and pods are skipped.
 pub(crate) fn desired(spec: &NodeSpec) -> Result<DesiredState, NetError> {
     validate(spec)?;
-    let (spec, skipped) = usable(spec);
+    let (spec, skipped) = without_invalid(spec);
     let (spec, names) = (&spec, spec.options.names);
     let devices = devices(spec);
     let mut addresses = BTreeSet::new();
@@ -79,7 +79,7 @@ pub(crate) fn desired(spec: &NodeSpec) -> Result<DesiredState, NetError> {
         ipv6: spec.options.ipv6,
         devices,
         addresses,
-        universe: spec.universe,
+        mesh_range: spec.mesh_range,
         routes: routes(spec),
         neighbours,
         tunnels,
@@ -94,35 +94,34 @@ pub(crate) fn desired(spec: &NodeSpec) -> Result<DesiredState, NetError> {
 }
 
 /// Returns the spec without invalid peers and pods, and why these are left out.
-fn usable(spec: &NodeSpec) -> (NodeSpec, Vec<Problem>) {
+fn without_invalid(spec: &NodeSpec) -> (NodeSpec, Vec<Problem>) {
     let mut usable = spec.clone();
     let mut skipped = Vec::new();
     // Encrypted packets need no underlay address, so such a peer stays even if its address is invalid.
     for peer in usable.peers.iter_mut().filter(|peer| peer.uses_tun) {
-        peer.underlay = peer.underlay.filter(|&address| is_underlay(spec, address));
+        peer.underlay = peer.underlay.filter(|&address| is_valid_underlay(spec, address));
     }
     usable.peers.retain(|peer| {
-        let Some(text) = unusable_peer(spec, peer) else { return true };
+        let Some(text) = peer_problem(spec, peer) else { return true };
         skipped.push(Problem { port: None, text });
         false
     });
     usable.pods.retain(|pod| {
-        let Some(text) = unusable_pod(spec, pod) else { return true };
+        let Some(text) = pod_problem(spec, pod) else { return true };
         skipped.push(Problem { port: Some(pod.host_interface.clone()), text });
         false
     });
-    usable.vxlan_from.retain(|&address| is_underlay(spec, address) && !address.is_loopback());
+    usable.vxlan_from.retain(|&address| is_valid_underlay(spec, address) && !address.is_loopback());
     (usable, skipped)
 }
 
 /// Returns whether another node can have this address. Otherwise a pod or a process of this node could pose as a peer.
-pub(super) fn is_underlay(spec: &NodeSpec, address: IpAddr) -> bool {
+pub(super) fn is_valid_underlay(spec: &NodeSpec, address: IpAddr) -> bool {
     let is_overlay =
-        spec.universe.contains(address) || spec.options.ipv6.is_some_and(|it| it.cidr().contains(address));
+        spec.mesh_range.contains(address) || spec.options.ipv6.is_some_and(|it| it.cidr().contains(address));
     !address.is_unspecified() && !address.is_multicast() && !is_overlay
 }
 
-/// Returns the VXLAN device for a peer with this underlay address.
 const fn vxlan_device(underlay: IpAddr) -> &'static str {
     if underlay.is_ipv4() { VXLAN } else { VXLAN6 }
 }
@@ -166,7 +165,7 @@ fn routes(spec: &NodeSpec) -> BTreeMap<RouteKey, Route> {
     for pod in &spec.pods {
         routes.insert(RouteKey::host(pod.address), Route::on_device(&pod.host_interface, spec.address));
     }
-    for destination in [spec.universe].into_iter().chain(spec.options.unreachable_ipv6.map(Cidr::from)) {
+    for destination in [spec.mesh_range].into_iter().chain(spec.options.unreachable_ipv6.map(Cidr::from)) {
         routes.insert(RouteKey { destination, metric: UNREACHABLE_METRIC }, Route::Unreachable);
     }
     routes
@@ -175,51 +174,49 @@ fn routes(spec: &NodeSpec) -> BTreeMap<RouteKey, Route> {
 /// Checks the node's own part of the spec.
 fn validate(spec: &NodeSpec) -> Result<(), NetError> {
     let invalid = |text: String| Err(NetError::NotApplied(text));
-    let universe = spec.universe;
-    if universe.first().is_ipv6() {
-        return invalid(format!("the range {universe} is IPv6, but the peers share only IPv4 ranges"));
+    let mesh_range = spec.mesh_range;
+    if mesh_range.first().is_ipv6() {
+        return invalid(format!("the range {mesh_range} is IPv6, but the peers share only IPv4 ranges"));
     }
     if !(MIN_MTU..=MAX_MTU).contains(&spec.mtu) {
         return invalid(format!("the MTU {} is not between {MIN_MTU} and {MAX_MTU}", spec.mtu));
     }
-    if let Some(address) = spec.address.filter(|&address| !universe.contains(address)) {
-        return invalid(format!("this node's address {address} is not in the range {universe}"));
+    if let Some(address) = spec.address.filter(|&address| !mesh_range.contains(address)) {
+        return invalid(format!("this node's address {address} is not in the range {mesh_range}"));
     }
-    match spec.own_ranges.iter().find(|&&range| !is_subrange(universe, range)) {
-        Some(range) => invalid(format!("this node's range {range} is not part of the range {universe}")),
+    match spec.own_ranges.iter().find(|&&range| !is_subrange(mesh_range, range)) {
+        Some(range) => invalid(format!("this node's range {range} is not part of the range {mesh_range}")),
         None => Ok(()),
     }
 }
 
 /// Returns why a peer cannot be reached. Most of these values come from the peer itself, so a wrong value must affect only that
 /// peer.
-pub(super) fn unusable_peer(spec: &NodeSpec, peer: &PeerSpec) -> Option<String> {
+pub(super) fn peer_problem(spec: &NodeSpec, peer: &PeerSpec) -> Option<String> {
     let PeerSpec { peer, underlay, overlay, ranges, uses_tun, .. } = peer;
-    let universe = spec.universe;
+    let mesh_range = spec.mesh_range;
     if *peer == spec.name {
         return Some(format!("another peer has this node's own name {peer}"));
     }
-    if !universe.contains(*overlay) || Some(*overlay) == spec.address {
+    if !mesh_range.contains(*overlay) || Some(*overlay) == spec.address {
         return Some(format!("peer {peer} announces the invalid overlay address {overlay}"));
     }
-    if let Some(range) = ranges.iter().find(|&&range| !is_subrange(universe, range)) {
-        return Some(format!("peer {peer} announces the range {range}, which is not part of {universe}"));
+    if let Some(range) = ranges.iter().find(|&&range| !is_subrange(mesh_range, range)) {
+        return Some(format!("peer {peer} announces the range {range}, which is not part of {mesh_range}"));
     }
-    match underlay {
-        Some(underlay) if !is_underlay(spec, *underlay) => {
-            Some(format!("peer {peer} has the invalid underlay address {underlay}"))
-        }
-        None if !uses_tun => Some(format!("peer {peer} has no underlay address")),
-        _ if *uses_tun && !spec.has_tun => {
-            Some(format!("peer {peer} needs the device {TUN}, which this node does not have"))
-        }
-        _ => None,
+    if let Some(underlay) = underlay.filter(|&address| !is_valid_underlay(spec, address)) {
+        return Some(format!("peer {peer} has the invalid underlay address {underlay}"));
     }
+    if underlay.is_none() && !uses_tun {
+        return Some(format!("peer {peer} has no underlay address"));
+    }
+    let lacks_tun = *uses_tun && !spec.has_tun;
+    lacks_tun.then(|| format!("peer {peer} needs the device {TUN}, which this node does not have"))
 }
 
 /// Returns why a pod cannot be attached.
-pub(super) fn unusable_pod(spec: &NodeSpec, pod: &PodPort) -> Option<String> {
-    if is_external_pod(spec.universe, pod) && !is_host_address(pod.address) {
+pub(super) fn pod_problem(spec: &NodeSpec, pod: &PodPort) -> Option<String> {
+    if is_external_pod(spec.mesh_range, pod) && !is_host_address(pod.address) {
         return Some(format!(
             "the pod at {} has the address {}, which is not an IPv4 unicast address: correct the range of the IPAM plugin \
              that assigned it",
@@ -229,23 +226,19 @@ pub(super) fn unusable_pod(spec: &NodeSpec, pod: &PodPort) -> Option<String> {
     check_port_name(spec.options.names.port_prefix, &pod.host_interface).err().map(|error| error.to_string())
 }
 
-/// Returns whether another IPAM plugin assigned the pod's address, from outside the universe.
-pub(super) fn is_external_pod(universe: Cidr, pod: &PodPort) -> bool {
-    !universe.contains(pod.address)
+/// Returns whether another IPAM plugin assigned the pod's address, from outside the mesh's range.
+pub(super) fn is_external_pod(mesh_range: Cidr, pod: &PodPort) -> bool {
+    !mesh_range.contains(pod.address)
 }
 
 /// Returns whether an address is an IPv4 unicast address that a host can have.
 fn is_host_address(address: IpAddr) -> bool {
-    match address {
-        IpAddr::V4(v4) => {
-            !(v4.is_unspecified() || v4.is_multicast() || v4.is_loopback() || v4.is_broadcast())
-        }
-        IpAddr::V6(_) => false,
-    }
+    let IpAddr::V4(v4) = address else { return false };
+    !(v4.is_unspecified() || v4.is_multicast() || v4.is_loopback() || v4.is_broadcast())
 }
 
-fn is_subrange(universe: Cidr, range: Cidr) -> bool {
-    universe.contains(range.first()) && universe.contains(range.last())
+fn is_subrange(mesh_range: Cidr, range: Cidr) -> bool {
+    mesh_range.contains(range.first()) && mesh_range.contains(range.last())
 }
 
 /// Checks the name of a pod's host interface. The guard recognises pods' ports by their names' prefix.

@@ -1,11 +1,9 @@
 //! Lists the node's devices, and finds the kinds of devices that the kernel lacks.
 
-use std::io::ErrorKind;
-
 use netlink_packet_route::RouteNetlinkMessage;
 use netlink_packet_route::link::{InfoKind, LinkAttribute, LinkInfo};
 use rustix::io::Errno;
-use weave_kernel::{ChangeRequest, KernelError, Netlink, errno};
+use weave_kernel::{ChangeRequest, KernelError, Netlink};
 
 use super::{messages, observe};
 
@@ -30,10 +28,8 @@ pub fn missing_devices() -> Result<Vec<&'static str>, KernelError> {
         message.attributes.push(LinkAttribute::Address(vec![0]));
         let step = format!("ask the kernel for devices of the kind {name}");
         match route.apply(vec![ChangeRequest::create(step, RouteNetlinkMessage::NewLink(message))]) {
-            Err(KernelError::Step { error, .. }) if errno(&error) == Some(Errno::OPNOTSUPP) => {
-                missing.push(name)
-            }
-            Err(KernelError::Step { error, .. }) if error.kind() == ErrorKind::InvalidInput => {}
+            Err(error) if error.errno() == Some(Errno::OPNOTSUPP) => missing.push(name),
+            Err(error) if error.errno() == Some(Errno::INVAL) => {}
             other => other?,
         }
     }

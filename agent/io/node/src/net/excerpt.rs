@@ -9,7 +9,7 @@ use std::net::IpAddr;
 use weave_proto::local::cni::PodPort;
 use weave_proto::{Cidr, PeerName};
 
-use super::desired::{is_underlay, unusable_peer};
+use super::desired::{is_valid_underlay, peer_problem};
 use crate::spec::{NodeSpec, PeerSpec};
 
 /// The keys of the kernel objects that may change. Several peers can claim the same key, such as a range while it moves. An
@@ -30,7 +30,8 @@ impl ChangedKeys {
             keys.addresses.extend(addresses(peer));
             keys.ranges.extend(peer.ranges.iter());
         }
-        keys.addresses.extend(changed(&before.vxlan_from, &after.vxlan_from).map(IpAddr::to_canonical));
+        keys.addresses
+            .extend(changed(&before.vxlan_from, &after.vxlan_from).into_iter().map(IpAddr::to_canonical));
         keys.ranges.extend(changed(&before.own_ranges, &after.own_ranges));
         keys
     }
@@ -58,17 +59,18 @@ impl ChangedKeys {
 /// is added, so that the device stays. Both excerpts of a change have the same unselected peers, and so add the same one.
 fn select_peers(spec: &NodeSpec, is_wanted: impl Fn(&PeerSpec) -> bool) -> Vec<PeerSpec> {
     let needs_ipv6 = |peer: &&PeerSpec| {
-        peer.underlay.is_some_and(|it| it.is_ipv6() && is_underlay(spec, it))
-            && unusable_peer(spec, peer).is_none()
+        peer.underlay.is_some_and(|it| it.is_ipv6() && is_valid_underlay(spec, it))
+            && peer_problem(spec, peer).is_none()
     };
     let (wanted, others): (Vec<_>, Vec<_>) = spec.peers.iter().partition(|peer| is_wanted(peer));
-    others.into_iter().filter(needs_ipv6).min().into_iter().chain(wanted).cloned().collect()
+    let keeps_ipv6_device = others.into_iter().filter(needs_ipv6).min();
+    keeps_ipv6_device.into_iter().chain(wanted).cloned().collect()
 }
 
 /// Returns the excerpt for the objects that do not belong to peers, with these pods. It keeps the invalid peers, so that the
 /// reconciler still reports them.
 pub(super) fn local(spec: &NodeSpec, pods: Vec<PodPort>) -> NodeSpec {
-    let peers = select_peers(spec, |peer| unusable_peer(spec, peer).is_some());
+    let peers = select_peers(spec, |peer| peer_problem(spec, peer).is_some());
     NodeSpec { peers, ..without_peers(spec, pods) }
 }
 
@@ -104,13 +106,13 @@ fn addresses(peer: &PeerSpec) -> impl Iterator<Item = IpAddr> {
 }
 
 /// Returns the items that only one of two lists has.
-fn changed<'a, T: Ord>(mut before: &'a [T], mut after: &'a [T]) -> impl Iterator<Item = &'a T> {
+fn changed<'a, T: Ord>(mut before: &'a [T], mut after: &'a [T]) -> Vec<&'a T> {
     // The lists keep their order, so most items are in an equal start and an equal end.
     let start = before.iter().zip(after).take_while(|(one, other)| one == other).count();
     (before, after) = (&before[start..], &after[start..]);
     let end = before.iter().rev().zip(after.iter().rev()).take_while(|(one, other)| one == other).count();
     let [before, after] = [before, after].map(|list| BTreeSet::from_iter(&list[..list.len() - end]));
-    (&before ^ &after).into_iter()
+    before.symmetric_difference(&after).copied().collect()
 }
 
 #[cfg(test)]

@@ -16,13 +16,12 @@ use std::time::{Duration, Instant};
 
 use etherparse::{IpNumber, Ipv4Header, Ipv6Header};
 use rustix::net::{AddressFamily, SendFlags, SocketType, ipproto};
-use weave_kernel::KernelError;
 use weave_kernel::names::Mac;
 use weave_kernel::nftables::count_of;
+use weave_kernel::{KernelError, Netlink};
 use weave_nftables::{
     BaseHook, Batch, Chain, Element, Field, Hook, IpFamily, Rule, Table, TableFamily, octets,
 };
-use weave_proto::addr::{address_at, position};
 use weave_proto::local::cni::PodPort;
 use weave_proto::{Cidr, Names};
 
@@ -34,8 +33,8 @@ use super::step::{DeviceChange, Step};
 use crate::firewall::elements::device;
 
 /// The name of the veth end from which the packet is sent. The other end is the port of the bridge.
-pub(super) const END: &str = "weaveprobe";
-/// The MAC address of [`END`]. No peer and no pod has this first byte.
+pub(super) const SENDING_END: &str = "weaveprobe";
+/// The MAC address of [`SENDING_END`]. No peer and no pod has this first byte.
 pub(super) const MAC: Mac = Mac([0x06, b'p', b'r', b'o', b'b', b'e']);
 /// The nftables table that counts the packet.
 const TABLE: &str = "weave_probe";
@@ -52,7 +51,6 @@ const TIMEOUT: Duration = Duration::from_millis(500);
 /// Time between two reads of the counters.
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
-/// The result of a probe.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Verdict {
     /// The packet was forwarded.
@@ -71,7 +69,7 @@ pub(super) fn probe_forwarding(
     used: &BTreeSet<IpAddr>,
 ) -> Result<Verdict, NetError> {
     let Some(source) = unused_address(own, used) else { return Ok(Verdict::Lost) };
-    let pod = stand_in(kernel.options.names, source.into());
+    let pod = stand_in_pod(kernel.options.names, source.into());
     let source = match family {
         IpFamily::V4 => pod.address,
         IpFamily::V6 => {
@@ -86,26 +84,16 @@ pub(super) fn probe_forwarding(
 }
 
 /// Returns the pod that the temporary veth pair stands for.
-pub(super) fn stand_in(names: &Names, address: IpAddr) -> PodPort {
-    PodPort {
-        host_interface: names.probe_port.to_owned(),
-        mac: MAC.0,
-        address,
-        netns: String::new(),
-        pod: None,
-    }
+pub(super) fn stand_in_pod(names: &Names, address: IpAddr) -> PodPort {
+    let host_interface = names.probe_port.to_owned();
+    PodPort { host_interface, mac: MAC.0, address, netns: String::new(), pod: None }
 }
 
-/// Returns the last unused address of the first range. `back` counts from the range's end. Among `used.len() + 1` addresses, at
-/// least one is unused.
+/// Returns the last unused address of the first range.
 fn unused_address(own: &[Cidr], used: &BTreeSet<IpAddr>) -> Option<Ipv4Addr> {
     let range = own.first()?;
-    let candidates = (0..=used.len() as u128).filter(|&back| back < range.len());
-    let mut addresses = candidates.map(|back| address_at(position(range.last()) - back, range.first()));
-    match addresses.find(|address| !used.contains(address))? {
-        IpAddr::V4(v4) => Some(v4),
-        IpAddr::V6(_) => None,
-    }
+    let (IpAddr::V4(first), IpAddr::V4(last)) = (range.first(), range.last()) else { return None };
+    (first..=last).rev().find(|&address| !used.contains(&address.into()))
 }
 
 fn send_and_count(
@@ -119,29 +107,37 @@ fn send_and_count(
         .netfilter
         .transaction(&table(kernel.options.names, destination))
         .map_err(|error| KernelError::Step { step: format!("add the table {TABLE}"), error })?;
-    kernel.create_veth(kernel.options.names.probe_port, END)?;
+    kernel.create_veth(kernel.options.names.probe_port, SENDING_END)?;
     kernel.add_pod_elements(std::slice::from_ref(pod), gateway)?;
     kernel.configure_ports(std::slice::from_ref(pod), None).into_iter().collect::<Result<Vec<()>, _>>()?;
     let steps = [
-        Step::AdjustDevice { name: END, change: DeviceChange { mac: Some(MAC), ..DeviceChange::default() } },
-        Step::AddRoute { key: RouteKey::host(destination), route: Route::on_device(END, None) },
-        Step::PutNeighbour { device: END.to_owned(), address: destination, mac: gateway },
+        Step::AdjustDevice {
+            name: SENDING_END,
+            change: DeviceChange { mac: Some(MAC), ..DeviceChange::default() },
+        },
+        Step::AddRoute { key: RouteKey::host(destination), route: Route::on_device(SENDING_END, None) },
+        Step::PutNeighbour { device: SENDING_END.to_owned(), address: destination, mac: gateway },
     ];
     steps.iter().try_for_each(|step| kernel.execute_step(step))?;
     send(source).map_err(|error| KernelError::Step { step: format!("send a probe from {source}"), error })?;
+    Ok(wait_for_verdict(&kernel.netfilter)?)
+}
+
+fn wait_for_verdict(netfilter: &Netlink) -> Result<Verdict, KernelError> {
+    let has_passed = |counter| count_of(netfilter, TABLE, counter).map(|packets| packets > 0);
     let deadline = Instant::now() + TIMEOUT;
     loop {
-        // Read `late` first. A packet that it has counted is then also in `early`.
-        let late = count_of(&kernel.netfilter, TABLE, "late")?;
-        let early = count_of(&kernel.netfilter, TABLE, "early")?;
-        match (early, late) {
-            (_, 1..) => return Ok(Verdict::Forwarded),
-            (0, 0) if Instant::now() < deadline => std::thread::sleep(POLL_INTERVAL),
-            (0, 0) => return Ok(Verdict::Lost),
-            // The kernel may still be processing the packet between the two hooks. Read `late` once more.
-            (_, 0) if count_of(&kernel.netfilter, TABLE, "late")? == 0 => return Ok(Verdict::Dropped),
-            (_, 0) => return Ok(Verdict::Forwarded),
+        if has_passed("late")? {
+            return Ok(Verdict::Forwarded);
         }
+        if has_passed("early")? {
+            // The kernel may have been processing the packet between the two hooks. Read `late` once more.
+            return Ok(if has_passed("late")? { Verdict::Forwarded } else { Verdict::Dropped });
+        }
+        if Instant::now() >= deadline {
+            return Ok(Verdict::Lost);
+        }
+        std::thread::sleep(POLL_INTERVAL);
     }
 }
 
@@ -162,6 +158,7 @@ fn table(names: &Names, destination: IpAddr) -> Vec<Vec<u8>> {
         rules: vec![rule],
     };
     let from_bridge = Rule::new().equals(Field::INPUT_NAME, device(names.bridge));
+    let late = match_probe(from_bridge, destination).count("late").drop();
     let table = Table {
         table_family: TableFamily::Inet,
         name: TABLE,
@@ -170,22 +167,11 @@ fn table(names: &Names, destination: IpAddr) -> Vec<Vec<u8>> {
         chains: vec![
             chain("output", Hook::Output, match_probe(Rule::new(), destination).untrack()),
             chain("forward", Hook::Forward, match_probe(Rule::new(), destination).count("early")),
-            chain(
-                "postrouting",
-                Hook::Postrouting,
-                match_probe(from_bridge, destination).count("late").drop(),
-            ),
+            chain("postrouting", Hook::Postrouting, late),
         ],
     };
     let mut batch = Batch::new();
     batch.replace_table(&table, |_| std::iter::empty::<&Element>());
-    batch.finish()
-}
-
-/// Returns the transaction that deletes the table.
-fn removal() -> Vec<Vec<u8>> {
-    let mut batch = Batch::new();
-    batch.clear_table(TableFamily::Inet, TABLE);
     batch.finish()
 }
 
@@ -218,24 +204,20 @@ fn send(source: IpAddr) -> std::io::Result<()> {
         }
     };
     let socket = rustix::net::socket(domain, SocketType::RAW, Some(ipproto::RAW))?;
-    rustix::net::sendto(
-        &socket,
-        &[&header[..], PAYLOAD].concat(),
-        SendFlags::empty(),
-        &SocketAddr::new(destination, 0),
-    )?;
+    let packet = [&header[..], PAYLOAD].concat();
+    rustix::net::sendto(&socket, &packet, SendFlags::empty(), &SocketAddr::new(destination, 0))?;
     Ok(())
 }
 
 /// Removes everything that the probe has created.
 fn clean_up(kernel: &mut Kernel, pod: &PodPort, gateway: Mac) {
+    let mut table_removal = Batch::new();
+    table_removal.clear_table(TableFamily::Inet, TABLE);
+    let table_error = |error| KernelError::Step { step: format!("remove the table {TABLE}"), error };
     let removals = [
         kernel.remove_pods(std::slice::from_ref(pod), gateway),
         kernel.delete_device(kernel.options.names.probe_port),
-        kernel
-            .netfilter
-            .transaction(&removal())
-            .map_err(|error| KernelError::Step { step: format!("remove the table {TABLE}"), error }),
+        kernel.netfilter.transaction(&table_removal.finish()).map_err(table_error),
     ];
     for error in removals.into_iter().filter_map(Result::err) {
         tracing::debug!(%error, "cannot clean up after a forwarding probe");

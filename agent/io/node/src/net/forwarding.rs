@@ -15,8 +15,8 @@ use super::kernel::Kernel;
 use crate::firewall::foreign::{self, ForeignChain};
 use crate::spec::{ForwardAccept, NodeSpec};
 
-/// Time after which a probe is repeated if its result can become wrong unnoticed (see `ProbeResult::is_valid`). It equals the
-/// longest time between two passes of the reconciler.
+/// Time after which a probe is repeated if its result can become wrong unnoticed. It equals the longest time between two passes
+/// of the reconciler. Probing in every pass would never end, because the probe's own devices trigger the next pass.
 const RESULT_LIFETIME: Duration = Duration::from_secs(30);
 
 /// The result of the last probe.
@@ -26,22 +26,22 @@ pub(super) struct ProbeResult {
     chains: Vec<ForeignChain>,
     /// What these chains do to pods' packets, and how to change that.
     pub(super) warning: Option<String>,
-    time: Option<Instant>,
+    probed_at: Option<Instant>,
 }
 
 impl ProbeResult {
-    /// Returns whether the last result still holds, so that no new probe is needed.
-    ///
-    /// A result holds while the chains are unchanged. In two cases, `chains` may not show a change, so the result also expires
-    /// after `RESULT_LIFETIME`. After a warning, the operator may correct a chain that the listed ones only jump to. And the
-    /// agent does not read long tables of `iptables-legacy`.
-    ///
-    /// Without that lifetime, probes would never stop: the probe's own devices trigger a pass of the reconciler, which probes
-    /// again.
-    fn is_valid(&self, chains: &[ForeignChain], now: Instant) -> bool {
-        let expires = self.warning.is_some() || !chains.iter().all(ForeignChain::shows_changes);
-        let is_recent = self.time.is_some_and(|time| now < time + RESULT_LIFETIME);
-        self.chains == chains && (!expires || is_recent)
+    fn needs_new_probe(&self, chains: &[ForeignChain], now: Instant) -> bool {
+        let is_old = self.probed_at.is_none_or(|time| now >= time + RESULT_LIFETIME);
+        self.chains != chains || (is_old && self.can_become_wrong_unnoticed())
+    }
+
+    /// Returns whether the result may be outdated although the list of chains is the same.
+    fn can_become_wrong_unnoticed(&self) -> bool {
+        // After a warning, the operator may correct a chain that the listed ones only jump to.
+        let awaits_correction = self.warning.is_some();
+        // The agent does not read long tables of `iptables-legacy`.
+        let has_unread_chain = !self.chains.iter().all(ForeignChain::shows_changes);
+        awaits_correction || has_unread_chain
     }
 
     /// Returns whether the chain of `iptables-legacy` has changed since the last probe. The kernel reports no such
@@ -55,19 +55,34 @@ impl ProbeResult {
     /// Probes whether forwarded packets are dropped, if that may have changed. Accepts them if the operator allows it.
     pub(super) fn update(&mut self, kernel: &mut Kernel, spec: &NodeSpec) {
         let Ok(mut chains) = forward_chains(kernel) else { return };
-        if spec.address.is_none() || self.is_valid(&chains, Instant::now()) {
+        if spec.address.is_none() || !self.needs_new_probe(&chains, Instant::now()) {
             return;
         }
-        let ranges = [spec.universe].into_iter().chain(spec.options.ipv6.map(Cidr::from));
-        let warnings: Vec<_> =
-            ranges.filter_map(|range| check_forwarding(kernel, spec, range, &mut chains)).collect();
+        let mut warnings = Vec::new();
+        for range in [spec.mesh_range].into_iter().chain(spec.options.ipv6.map(Cidr::from)) {
+            let family = IpFamily::of(range.first());
+            let suspects: Vec<_> = chains.iter().filter(|chain| chain.family == family).cloned().collect();
+            if suspects.is_empty() {
+                continue;
+            }
+            let mut verdict = probe(kernel, spec, family);
+            let may_add_rules = spec.options.forward_accept == ForwardAccept::Auto;
+            if verdict == Verdict::Dropped && may_add_rules && add_accept_rules(kernel, family, &suspects) {
+                // The new rules have changed the chains. That must not trigger another update.
+                chains = forward_chains(kernel).unwrap_or(chains);
+                verdict = probe(kernel, spec, family);
+            }
+            if verdict == Verdict::Dropped {
+                warnings.push(foreign::drop_warning(range, &suspects));
+            }
+        }
         let warning = (!warnings.is_empty()).then(|| warnings.join("; "));
         if warning != self.warning
             && let Some(reason) = &warning
         {
             tracing::warn!(%reason, "pods cannot be reached");
         }
-        *self = Self { chains, warning, time: Some(Instant::now()) };
+        *self = Self { chains, warning, probed_at: Some(Instant::now()) };
     }
 }
 
@@ -80,43 +95,26 @@ fn forward_chains(kernel: &Kernel) -> Result<Vec<ForeignChain>, KernelError> {
     Ok(chains)
 }
 
-/// Probes one range of pods, and accepts its packets if needed and allowed. Returns a warning if they are still dropped.
-fn check_forwarding(
-    kernel: &mut Kernel,
-    spec: &NodeSpec,
-    range: Cidr,
-    chains: &mut Vec<ForeignChain>,
-) -> Option<String> {
-    let family = IpFamily::of(range.first());
-    let of_family: Vec<_> = chains.iter().filter(|chain| chain.family == family).cloned().collect();
-    let mut is_dropped = !of_family.is_empty() && is_probe_dropped(kernel, spec, family);
-    if is_dropped && spec.options.forward_accept == ForwardAccept::Auto {
-        match foreign::insert_accept_rules(&kernel.netfilter, spec.options.names, family, &of_family) {
-            Ok(rules) => {
-                for rule in &rules {
-                    tracing::info!(%rule, "accepted forwarded packets of pods, which another firewall dropped");
-                }
-                // The new rules have changed the chains. That must not trigger another probe.
-                if let Ok(changed) = forward_chains(kernel) {
-                    *chains = changed;
-                }
-                is_dropped = rules.is_empty() || is_probe_dropped(kernel, spec, family);
-            }
-            Err(error) => tracing::warn!(%error, "cannot add accept rules to another program's firewall"),
-        }
+/// Adds the missing accept rules to those of `chains` that belong to iptables. Returns whether it has added any.
+fn add_accept_rules(kernel: &Kernel, family: IpFamily, chains: &[ForeignChain]) -> bool {
+    let added = foreign::insert_accept_rules(&kernel.netfilter, kernel.options.names, family, chains);
+    let rules = added.unwrap_or_else(|error| {
+        tracing::warn!(%error, "cannot add accept rules to another program's firewall");
+        Vec::new()
+    });
+    for rule in &rules {
+        tracing::info!(%rule, "accepted forwarded packets of pods, which another firewall dropped");
     }
-    is_dropped.then(|| foreign::drop_warning(range, &of_family))
+    !rules.is_empty()
 }
 
-fn is_probe_dropped(kernel: &mut Kernel, spec: &NodeSpec, family: IpFamily) -> bool {
+/// Sends the test packet. One that cannot be sent counts as lost.
+fn probe(kernel: &mut Kernel, spec: &NodeSpec, family: IpFamily) -> Verdict {
     let used = spec.pods.iter().map(|pod| pod.address).chain(spec.address).collect();
-    match forward_probe::probe_forwarding(kernel, family, &spec.own_ranges, &used) {
-        Ok(verdict) => verdict == Verdict::Dropped,
-        Err(error) => {
-            tracing::debug!(%error, "cannot probe whether packets are forwarded");
-            false
-        }
-    }
+    forward_probe::probe_forwarding(kernel, family, &spec.own_ranges, &used).unwrap_or_else(|error| {
+        tracing::debug!(%error, "cannot probe whether packets are forwarded");
+        Verdict::Lost
+    })
 }
 
 #[cfg(test)]
@@ -128,15 +126,15 @@ mod tests {
         let now = Instant::now();
         let is_valid_later = |chains: &[ForeignChain], warning: Option<&str>| {
             let (chains, warning) = (chains.to_vec(), warning.map(ToOwned::to_owned));
-            let result = ProbeResult { chains: chains.clone(), warning, time: Some(now) };
-            assert!(result.is_valid(&chains, now));
-            result.is_valid(&chains, now + RESULT_LIFETIME)
+            let result = ProbeResult { chains: chains.clone(), warning, probed_at: Some(now) };
+            assert!(!result.needs_new_probe(&chains, now));
+            !result.needs_new_probe(&chains, now + RESULT_LIFETIME)
         };
         assert!(is_valid_later(&[], None));
         assert!(is_valid_later(&[ForeignChain::new_legacy(IpFamily::V4, false, Some(0))], None));
         assert!(!is_valid_later(&[ForeignChain::new_legacy(IpFamily::V4, false, None)], None));
         assert!(!is_valid_later(&[], Some("dropped")));
-        let result = ProbeResult { time: Some(now), ..ProbeResult::default() };
-        assert!(!result.is_valid(&[ForeignChain::new_legacy(IpFamily::V4, false, Some(0))], now));
+        let result = ProbeResult { probed_at: Some(now), ..ProbeResult::default() };
+        assert!(result.needs_new_probe(&[ForeignChain::new_legacy(IpFamily::V4, false, Some(0))], now));
     }
 }

@@ -131,8 +131,9 @@ impl Kernel {
                 continue;
             }
             if let Err(error) = self.execute_step(step) {
-                is_guarded &= !matches!(step, Step::Firewall(_));
-                if let Step::CreateDevice { name, .. } = step {
+                if let Step::Firewall(_) = step {
+                    is_guarded = false;
+                } else if let Step::CreateDevice { name, .. } = step {
                     missing_devices.insert(*name);
                 }
                 errors.push(step.problem(self.options.names, error.to_string()));
@@ -147,7 +148,7 @@ impl Kernel {
             Step::Sysctl { key, value } => {
                 self.sysctls.write(self.options.names, key, value).map_err(|error| step_error(step, error))
             }
-            Step::Firewall(change) => self.firewall(step, change),
+            Step::Firewall(change) => self.change_firewall(step, change),
             Step::CreateDevice { name, .. } => {
                 self.send(step).map_err(|error| self.explain_taken_port(name, error))?;
                 self.update_index(name)
@@ -175,8 +176,9 @@ impl Kernel {
     }
 
     fn messages(&self, step: &Step) -> Result<Vec<Vec<u8>>, KernelError> {
-        let ipv6 = matches!(step, Step::EnslavePort { port, .. } if self.sysctls.has_device_ipv6(port));
-        messages::messages(self.options.names, step, &self.indices, ipv6).map_err(|missing| {
+        let port_has_ipv6 =
+            matches!(step, Step::EnslavePort { port, .. } if self.sysctls.has_device_ipv6(port));
+        messages::messages(self.options.names, step, &self.indices, port_has_ipv6).map_err(|missing| {
             let text = format!("there is no device {}", missing.0);
             step_error(step, io::Error::new(io::ErrorKind::NotFound, text))
         })
@@ -191,30 +193,25 @@ impl Kernel {
         Ok(())
     }
 
-    fn firewall(&mut self, step: &Step, change: &Change) -> Result<(), KernelError> {
-        match change {
-            Change::Replace { desired, .. } => {
-                let counters = self.counters()?;
-                self.netfilter
-                    .transaction(&desired.transaction())
-                    .map_err(|error| step_error(step, error))?;
-                self.earlier_counters = counters;
-                // The new rules see only the first packet of a connection. So delete the tracked connections to the agents'
-                // ports, which pods may have opened earlier. Skip this without pods, because the kernel searches all
-                // connections.
-                if desired.has_pods()
-                    && let Err(error) =
-                        conntrack::delete_udp_entries(&self.netfilter, &desired.inputs.agent_ports())
-                {
-                    tracing::warn!(%error, "cannot delete older connections of pods to agents");
-                }
-                Ok(())
+    fn change_firewall(&mut self, step: &Step, change: &Change) -> Result<(), KernelError> {
+        let failed = |error| step_error(step, error);
+        let desired = match change {
+            Change::Elements { add, remove } => {
+                return self.netfilter.transaction(&elements::transaction(add, remove)).map_err(failed);
             }
-            Change::Elements { add, remove } => self
-                .netfilter
-                .transaction(&elements::transaction(add, remove))
-                .map_err(|error| step_error(step, error)),
+            Change::Replace { desired, .. } => desired,
+        };
+        let counters = self.counters()?;
+        self.netfilter.transaction(&desired.transaction()).map_err(failed)?;
+        self.earlier_counters = counters;
+        // The new rules see only the first packet of a connection. So delete the tracked connections to the agents' ports,
+        // which pods may have opened earlier. Skip this without pods, because the kernel searches all connections.
+        if desired.has_pods()
+            && let Err(error) = conntrack::delete_udp_entries(&self.netfilter, &desired.inputs.agent_ports())
+        {
+            tracing::warn!(%error, "cannot delete older connections of pods to agents");
         }
+        Ok(())
     }
 
     /// Adds pods to the guard in one transaction. `gateway` is the bridge's MAC address.
@@ -266,15 +263,15 @@ impl Kernel {
         pods: &[PodPort],
         source: Option<IpAddr>,
     ) -> Vec<Result<(), KernelError>> {
-        // For each message, `purposes` has the position of its pod, and its step.
-        let (mut messages, mut purposes) = (Vec::new(), Vec::new());
+        // For each message, `origins` has the position of its pod, and its step.
+        let (mut messages, mut origins) = (Vec::new(), Vec::new());
         let mut results: Vec<_> = pods.iter().map(|_| Ok(())).collect();
         for (position, pod) in pods.iter().enumerate() {
             match self.port_messages(pod, source) {
                 Ok(prepared) => {
                     for (step, message) in prepared {
                         messages.push(message);
-                        purposes.push((position, step));
+                        origins.push((position, step));
                     }
                 }
                 Err(error) => results[position] = Err(error),
@@ -284,7 +281,7 @@ impl Kernel {
             let copy = || Err(io::Error::new(error.kind(), error.to_string()));
             messages.iter().map(|_| copy()).collect()
         });
-        for (reply, (position, step)) in replies.into_iter().zip(purposes) {
+        for (reply, (position, step)) in replies.into_iter().zip(origins) {
             if results[position].is_ok() {
                 results[position] = interpret(&step, reply);
             }
@@ -339,7 +336,7 @@ fn interpret(step: &Step, result: io::Result<()>) -> Result<(), KernelError> {
                      for the overlay"
                 .to_owned(),
         }),
-        (_, _) => Err(step_error(step, error)),
+        _ => Err(step_error(step, error)),
     }
 }
 

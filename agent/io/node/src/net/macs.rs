@@ -28,7 +28,7 @@ pub(super) struct ChosenMacs {
 
 impl ChosenMacs {
     /// Returns the pod with the MAC address that it uses now.
-    pub(super) fn apply(&self, mut pod: PodPort) -> PodPort {
+    pub(super) fn with_current_mac(&self, mut pod: PodPort) -> PodPort {
         pod.mac = self.accepted.get(&pod.host_interface).map_or(pod.mac, |mac| mac.0);
         pod
     }
@@ -60,18 +60,19 @@ impl ChosenMacs {
                 found.insert(port.clone(), *mac);
             }
         }
-        self.update(&found, pods, &observed.devices.values().filter_map(|device| device.mac).collect());
+        self.accept_free(&found, pods, &observed.devices.values().filter_map(|device| device.mac).collect());
     }
 
     /// Accepts the announced MAC addresses that are free. `pods` have the MAC addresses that ADD gave them, and `of_node` are
     /// those of the node's devices. Returns true if a pod's MAC address has changed.
-    pub(super) fn update(
+    pub(super) fn accept_free(
         &mut self,
         announced: &BTreeMap<String, Mac>,
         pods: &[PodPort],
         of_node: &BTreeSet<Mac>,
     ) -> bool {
-        let (before, logged) = (self.accepted.clone(), std::mem::take(&mut self.refused));
+        let before = self.accepted.clone();
+        let logged = std::mem::take(&mut self.refused);
         for pod in pods {
             let port = &pod.host_interface;
             let Some(&mac) = announced.get(port) else { continue };
@@ -111,7 +112,7 @@ mod tests {
     }
 
     fn announce(macs: &mut ChosenMacs, port: &str, mac: Mac) -> bool {
-        macs.update(&[(port.to_owned(), mac)].into(), &pods(), &[OF_NODE].into())
+        macs.accept_free(&[(port.to_owned(), mac)].into(), &pods(), &[OF_NODE].into())
     }
 
     #[test]
@@ -119,9 +120,9 @@ mod tests {
         let (mut macs, [one, _]) = (ChosenMacs::default(), pods());
         assert!(announce(&mut macs, "vethweone", FREE));
         assert!(!announce(&mut macs, "vethweone", FREE));
-        assert_eq!(macs.apply(one.clone()).mac, FREE.0);
+        assert_eq!(macs.with_current_mac(one.clone()).mac, FREE.0);
         assert!(announce(&mut macs, "vethweone", Mac(one.mac)));
-        assert_eq!(macs.apply(one.clone()), one);
+        assert_eq!(macs.with_current_mac(one.clone()), one);
     }
 
     #[test]
@@ -132,7 +133,7 @@ mod tests {
         {
             assert!(!announce(&mut macs, "vethwetwo", mac), "{mac}");
         }
-        assert_eq!(macs.apply(two.clone()), two);
+        assert_eq!(macs.with_current_mac(two.clone()), two);
         assert!(!announce(&mut macs, "vethwestray", Mac([2; 6])));
     }
 
@@ -143,7 +144,7 @@ mod tests {
             let mut macs = ChosenMacs::default();
             announce(&mut macs, "vethweone", FREE);
             macs.remove_obsolete(&remaining);
-            assert_eq!(macs.apply(one.clone()), one);
+            assert_eq!(macs.with_current_mac(one.clone()), one);
         }
     }
 }

@@ -5,6 +5,10 @@ use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv6Addr};
 
 use netlink_packet_core::{NLM_F_ACK, NLM_F_CREATE, NLM_F_EXCL, NLM_F_REPLACE};
+use netlink_packet_route::RouteNetlinkMessage::{
+    DelAddress, DelLink, DelNeighbour, DelRoute, DelRule, NewAddress, NewLink, NewNeighbour, NewRoute,
+    NewRule,
+};
 use netlink_packet_route::address::{AddressAttribute, AddressFlags, AddressMessage};
 use netlink_packet_route::link::{
     AfSpecInet6, AfSpecUnspec, BridgeMulticastRouterType, BridgeStpState, In6AddrGenMode, InfoBridge,
@@ -18,17 +22,12 @@ use netlink_packet_route::route::{
 use netlink_packet_route::rule::{RuleAction, RuleAttribute, RuleMessage};
 use netlink_packet_route::{AddressFamily, RouteNetlinkMessage};
 use weave_kernel::names::{MAX_GROUPS_PER_POD, Mac, PORT_GROUP, ROUTE_PROTOCOL, TOS_INHERIT, VXLAN_ID};
-use weave_kernel::netlink::route;
+use weave_kernel::netlink::route::{self, family_of};
 use weave_nftables::IpFamily;
 use weave_proto::{Cidr, Names};
 
 use super::state::{Device, DeviceKind, Route, RouteKey};
 use super::step::{DeviceChange, Step};
-
-/// Flags of a request that creates an object, and fails if it exists.
-const CREATE: u16 = NLM_F_CREATE | NLM_F_EXCL;
-/// Flags of a request that creates an object, or replaces the one with the same key.
-const REPLACE: u16 = NLM_F_CREATE | NLM_F_REPLACE;
 
 /// The kernel's table with the node's own addresses. The networks of these addresses are in the main table as well.
 pub(super) const LOCAL_TABLE: u32 = 255;
@@ -47,79 +46,60 @@ pub(super) type Indices = BTreeMap<String, u32>;
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct NoSuchDevice(pub(super) String);
 
-/// Returns the messages of a step, in order. Steps for settings and the firewall have none. `ipv6` says whether the
+/// Returns the messages of a step, in order. Steps for settings and the firewall have none. `has_ipv6` says whether the
 /// device has IPv6.
 pub(super) fn messages(
     names: &Names,
     step: &Step,
     indices: &Indices,
-    ipv6: bool,
+    has_ipv6: bool,
 ) -> Result<Vec<Vec<u8>>, NoSuchDevice> {
     let index = |device: &str| indices.get(device).copied().ok_or_else(|| NoSuchDevice(device.to_owned()));
-    Ok(match step {
-        Step::Sysctl { .. } | Step::Firewall(_) => Vec::new(),
-        Step::CreateDevice { name, device } => create_device(names, name, device),
-        Step::AdjustDevice { name, change } => change_device(index(name)?, change),
-        Step::DeleteDevice { name, .. } => {
-            vec![encode(RouteNetlinkMessage::DelLink(by_index(index(name)?, [])), 0)]
-        }
-        Step::AddAddress { device, address } => {
-            vec![encode(RouteNetlinkMessage::NewAddress(address_message(index(device)?, *address)), CREATE)]
-        }
+    let message = match step {
+        Step::Sysctl { .. } | Step::Firewall(_) => return Ok(Vec::new()),
+        Step::CreateDevice { name, device } => return Ok(create_device(names, name, device)),
+        Step::AdjustDevice { name, change } => return Ok(change_device(index(name)?, change)),
+        Step::DeleteDevice { name, .. } => delete(DelLink(by_index(index(name)?, []))),
+        Step::AddAddress { device, address } => create(NewAddress(address_message(index(device)?, *address))),
         Step::DeleteAddress { device, address, prefix } => {
             let mut message = address_message(index(device)?, *address);
             message.header.prefix_len = *prefix;
-            vec![encode(RouteNetlinkMessage::DelAddress(message), 0)]
+            delete(DelAddress(message))
         }
-        Step::AddRoute { key, route } => {
-            vec![encode(RouteNetlinkMessage::NewRoute(route_message(*key, route, &index)?), CREATE)]
-        }
-        Step::ReplaceRoute { key, route, .. } => {
-            vec![encode(RouteNetlinkMessage::NewRoute(route_message(*key, route, &index)?), REPLACE)]
-        }
+        Step::AddRoute { key, route } => create(NewRoute(route_message(*key, route, &index)?)),
+        Step::ReplaceRoute { key, route, .. } => put(NewRoute(route_message(*key, route, &index)?)),
         Step::DeleteRoute { key, route } => {
             let mut message = route_by_key(*key, RouteType::Unspec, RouteScope::NoWhere);
             // Another pod may have the address now. Its route uses another device.
             if let Some(device) = route.device() {
                 message.attributes.push(RouteAttribute::Oif(index(device)?));
             }
-            vec![encode(RouteNetlinkMessage::DelRoute(message), 0)]
+            delete(DelRoute(message))
         }
-        Step::AddRule { destination, priority } => {
-            vec![encode(RouteNetlinkMessage::NewRule(rule(*destination, *priority)), CREATE)]
-        }
-        Step::DeleteRule { destination, priority } => {
-            vec![encode(RouteNetlinkMessage::DelRule(rule(*destination, *priority)), 0)]
-        }
+        Step::AddRule { destination, priority } => create(NewRule(rule(*destination, *priority))),
+        Step::DeleteRule { destination, priority } => delete(DelRule(rule(*destination, *priority))),
         Step::PutNeighbour { device, address, mac } => {
-            let message = neighbour(index(device)?, *address, Some(*mac));
-            vec![encode(RouteNetlinkMessage::NewNeighbour(message), REPLACE)]
+            put(NewNeighbour(neighbour(index(device)?, *address, Some(*mac))))
         }
         Step::DeleteNeighbour { device, address } => {
-            vec![encode(RouteNetlinkMessage::DelNeighbour(neighbour(index(device)?, *address, None)), 0)]
+            delete(DelNeighbour(neighbour(index(device)?, *address, None)))
         }
         Step::PutTunnel { device, mac, underlay } => {
-            let message = tunnel(index(device)?, *mac, Some(*underlay));
-            vec![encode(RouteNetlinkMessage::NewNeighbour(message), REPLACE)]
+            put(NewNeighbour(tunnel(index(device)?, *mac, Some(*underlay))))
         }
-        Step::DeleteTunnel { device, mac } => {
-            vec![encode(RouteNetlinkMessage::DelNeighbour(tunnel(index(device)?, *mac, None)), 0)]
-        }
-        Step::EnslavePort { port, bridge } => vec![enslave(index(port)?, index(bridge)?, ipv6)],
-        Step::SetPortFlags { port, has_multicast } => vec![port_flags(index(port)?, *has_multicast)],
-        Step::PutPortMac { port, mac } => {
-            vec![encode(RouteNetlinkMessage::NewNeighbour(port_mac(index(port)?, *mac)), REPLACE)]
-        }
-        Step::DeletePortMac { port, mac } => {
-            vec![encode(RouteNetlinkMessage::DelNeighbour(port_mac(index(port)?, *mac)), 0)]
-        }
-    })
+        Step::DeleteTunnel { device, mac } => delete(DelNeighbour(tunnel(index(device)?, *mac, None))),
+        Step::EnslavePort { port, bridge } => enslave(index(port)?, index(bridge)?, has_ipv6),
+        Step::SetPortFlags { port, has_multicast } => port_flags(index(port)?, *has_multicast),
+        Step::PutPortMac { port, mac } => put(NewNeighbour(port_mac(index(port)?, *mac))),
+        Step::DeletePortMac { port, mac } => delete(DelNeighbour(port_mac(index(port)?, *mac))),
+    };
+    Ok(vec![message])
 }
 
 /// Returns the requests that create a veth pair and set both ends up.
 pub(super) fn create_veth(name: &str, peer: &str) -> [Vec<u8>; 2] {
     let veth = device_info(InfoKind::Veth, InfoData::Veth(InfoVeth::Peer(by_name(peer, []))));
-    [new_device(up(by_name(name, [veth])), CREATE), new_device(up(by_name(peer, [])), 0)]
+    [create(NewLink(up(by_name(name, [veth])))), modify_device(up(by_name(peer, [])))]
 }
 
 /// Requests all devices, without their statistics, which are most of the data.
@@ -129,7 +109,6 @@ pub(super) fn list_devices() -> RouteNetlinkMessage {
     RouteNetlinkMessage::GetLink(message)
 }
 
-/// Requests the addresses of a device.
 pub(super) fn list_addresses(index: u32, family: IpFamily) -> RouteNetlinkMessage {
     let mut message = AddressMessage::default();
     message.header.family = address_family(family);
@@ -137,31 +116,20 @@ pub(super) fn list_addresses(index: u32, family: IpFamily) -> RouteNetlinkMessag
     RouteNetlinkMessage::GetAddress(message)
 }
 
-/// Requests the agent's routes in the main table, or all routes.
-pub(super) fn list_routes(ours_only: bool, family: IpFamily) -> RouteNetlinkMessage {
+/// Requests the agent's routes in the main table.
+pub(super) fn list_own_routes(family: IpFamily) -> RouteNetlinkMessage {
     let mut message = RouteMessage::default();
     message.header.address_family = address_family(family);
-    if ours_only {
-        message.header.protocol = RouteProtocol::Other(ROUTE_PROTOCOL);
-        message.header.table = RouteHeader::RT_TABLE_MAIN;
-    }
+    message.header.protocol = RouteProtocol::Other(ROUTE_PROTOCOL);
+    message.header.table = RouteHeader::RT_TABLE_MAIN;
     RouteNetlinkMessage::GetRoute(message)
 }
 
-/// Requests the routes of one table.
-pub(super) fn list_table(table: u32, family: IpFamily) -> RouteNetlinkMessage {
+/// Requests the routes of one table, or with `None` those of all tables.
+pub(super) fn list_routes(table: Option<u32>, family: IpFamily) -> RouteNetlinkMessage {
     let mut message = RouteMessage::default();
     message.header.address_family = address_family(family);
-    message.attributes.push(RouteAttribute::Table(table));
-    RouteNetlinkMessage::GetRoute(message)
-}
-
-/// Requests the route to an address.
-pub(super) fn route_to(address: IpAddr) -> RouteNetlinkMessage {
-    let mut message = RouteMessage::default();
-    message.header.address_family = address_family(IpFamily::of(address));
-    message.header.destination_prefix_length = Cidr::host(address).prefix();
-    message.attributes.push(RouteAttribute::Destination(address.into()));
+    message.attributes.extend(table.map(RouteAttribute::Table));
     RouteNetlinkMessage::GetRoute(message)
 }
 
@@ -195,12 +163,22 @@ pub(super) const fn address_family(family: IpFamily) -> AddressFamily {
     }
 }
 
-fn encode(message: RouteNetlinkMessage, flags: u16) -> Vec<u8> {
-    route::encode(message, NLM_F_ACK | flags)
+/// Encodes a request that creates an object, and fails if it exists.
+fn create(message: RouteNetlinkMessage) -> Vec<u8> {
+    route::encode(message, NLM_F_ACK | NLM_F_CREATE | NLM_F_EXCL)
 }
 
-fn new_device(message: LinkMessage, flags: u16) -> Vec<u8> {
-    encode(RouteNetlinkMessage::NewLink(message), flags)
+/// Encodes a request that creates an object, or replaces the one with the same key.
+fn put(message: RouteNetlinkMessage) -> Vec<u8> {
+    route::encode(message, NLM_F_ACK | NLM_F_CREATE | NLM_F_REPLACE)
+}
+
+fn delete(message: RouteNetlinkMessage) -> Vec<u8> {
+    route::encode(message, NLM_F_ACK)
+}
+
+fn modify_device(message: LinkMessage) -> Vec<u8> {
+    route::encode(NewLink(message), NLM_F_ACK)
 }
 
 /// Starts a message about the device with this index.
@@ -217,35 +195,33 @@ pub(crate) fn by_name(name: &str, attributes: impl IntoIterator<Item = LinkAttri
 }
 
 /// Makes the message set its device up.
-const fn up(mut message: LinkMessage) -> LinkMessage {
+pub(crate) const fn up(mut message: LinkMessage) -> LinkMessage {
     message.header.flags = LinkFlags::Up;
     message.header.change_mask = LinkFlags::Up;
     message
 }
 
-fn device_info(kind: InfoKind, data: InfoData) -> LinkAttribute {
+pub(crate) fn device_info(kind: InfoKind, data: InfoData) -> LinkAttribute {
     LinkAttribute::LinkInfo(vec![LinkInfo::Kind(kind), LinkInfo::Data(data)])
 }
 
 fn create_device(names: &Names, name: &str, device: &Device) -> Vec<Vec<u8>> {
-    let create = |info, mtu| {
-        let (mac, group) =
-            (LinkAttribute::Address(device.mac.0.to_vec()), LinkAttribute::Group(device.kind.group()));
-        new_device(up(by_name(name, [mac, LinkAttribute::Mtu(mtu), group, info])), CREATE)
+    let create_with = |info, mtu| {
+        let mac = LinkAttribute::Address(device.mac.0.to_vec());
+        let group = LinkAttribute::Group(device.kind.group());
+        create(NewLink(up(by_name(name, [mac, LinkAttribute::Mtu(mtu), group, info]))))
     };
     match device.kind {
         // A bridge has the smallest MTU of its ports, until its MTU is changed once. Setting it at creation, or to the
         // current value, does not count. So create the bridge with another MTU, and then change it.
-        DeviceKind::Bridge => vec![
-            create(
-                device_info(InfoKind::Bridge, InfoData::Bridge(bridge_settings(device.has_multicast))),
-                device.mtu - 1,
-            ),
-            new_device(by_name(name, [LinkAttribute::Mtu(device.mtu)]), 0),
-        ],
-        DeviceKind::Vxlan => vec![create(vxlan_info(names, None), device.mtu)],
+        DeviceKind::Bridge => {
+            let info = device_info(InfoKind::Bridge, InfoData::Bridge(bridge_settings(device.has_multicast)));
+            let set_mtu = modify_device(by_name(name, [LinkAttribute::Mtu(device.mtu)]));
+            vec![create_with(info, device.mtu - 1), set_mtu]
+        }
+        DeviceKind::Vxlan => vec![create_with(vxlan_info(names, None), device.mtu)],
         // The local address `::` makes the device use an IPv6 socket.
-        DeviceKind::Vxlan6 => vec![create(vxlan_info(names, Some(Ipv6Addr::UNSPECIFIED)), device.mtu)],
+        DeviceKind::Vxlan6 => vec![create_with(vxlan_info(names, Some(Ipv6Addr::UNSPECIFIED)), device.mtu)],
         // The data plane creates it. A plan has no step for it.
         DeviceKind::Tun => Vec::new(),
     }
@@ -284,7 +260,6 @@ fn vxlan_info(names: &Names, local: Option<Ipv6Addr>) -> LinkAttribute {
     device_info(InfoKind::Vxlan, InfoData::Vxlan(settings))
 }
 
-/// Returns the messages that change an existing device.
 fn change_device(index: u32, change: &DeviceChange) -> Vec<Vec<u8>> {
     let tos = change.inherit_tos.then(|| inherit_tos(index));
     std::iter::once(adjust_device(index, change)).chain(tos).collect()
@@ -293,31 +268,36 @@ fn change_device(index: u32, change: &DeviceChange) -> Vec<Vec<u8>> {
 /// Lets an existing VXLAN device copy the DSCP. The kernel refuses this change in one message with an MTU.
 fn inherit_tos(index: u32) -> Vec<u8> {
     let info = device_info(InfoKind::Vxlan, InfoData::Vxlan(vec![InfoVxlan::Tos(TOS_INHERIT)]));
-    new_device(by_index(index, [info]), 0)
+    modify_device(by_index(index, [info]))
 }
 
 /// Changes attributes of an existing device, and sets it up.
 fn adjust_device(index: u32, change: &DeviceChange) -> Vec<u8> {
-    let mut bridge = if change.bridge_settings { bridge_settings(change.has_multicast) } else { Vec::new() };
-    bridge.extend(change.filters_vlans.then_some(InfoBridge::VlanFiltering(false)));
+    let mut bridge = if change.resets_bridge { bridge_settings(change.has_multicast) } else { Vec::new() };
+    bridge.extend(change.stops_vlan_filter.then_some(InfoBridge::VlanFiltering(false)));
     let info = (!bridge.is_empty()).then(|| device_info(InfoKind::Bridge, InfoData::Bridge(bridge)));
     let mut message = up(by_index(index, info));
     message.attributes.extend(change.mac.map(|mac| LinkAttribute::Address(mac.0.to_vec())));
     message.attributes.extend(change.mtu.map(LinkAttribute::Mtu));
     message.attributes.extend(change.group.map(LinkAttribute::Group));
-    new_device(message, 0)
+    modify_device(message)
 }
 
 /// Makes a veth a port of the bridge, in the ports' group, and sets it up. It gets no IPv6 address, because the kernel
 /// would send router solicitations from it to the pod.
-fn enslave(port: u32, bridge: u32, ipv6: bool) -> Vec<u8> {
+fn enslave(port: u32, bridge: u32, has_ipv6: bool) -> Vec<u8> {
     let mut message =
         up(by_index(port, [LinkAttribute::Controller(bridge), LinkAttribute::Group(PORT_GROUP)]));
-    if ipv6 {
-        let no_addresses = AfSpecInet6::AddrGenMode(In6AddrGenMode::None);
-        message.attributes.push(LinkAttribute::AfSpecUnspec(vec![AfSpecUnspec::Inet6(vec![no_addresses])]));
+    if has_ipv6 {
+        message.attributes.push(no_ipv6_addresses());
     }
-    new_device(message, 0)
+    modify_device(message)
+}
+
+/// Returns the attribute that keeps the kernel from giving a device IPv6 addresses.
+pub(crate) fn no_ipv6_addresses() -> LinkAttribute {
+    let mode = AfSpecInet6::AddrGenMode(In6AddrGenMode::None);
+    LinkAttribute::AfSpecUnspec(vec![AfSpecUnspec::Inet6(vec![mode])])
 }
 
 /// Sets the flags of a pod's port. Hairpin mode lets a pod reach itself through a Service. Learning and flooding of unicast are
@@ -340,13 +320,13 @@ fn port_flags(port: u32, has_multicast: bool) -> Vec<u8> {
     }
     let info =
         vec![LinkInfo::PortKind(InfoPortKind::Bridge), LinkInfo::PortData(InfoPortData::BridgePort(flags))];
-    new_device(by_index(port, [LinkAttribute::LinkInfo(info)]), 0)
+    modify_device(by_index(port, [LinkAttribute::LinkInfo(info)]))
 }
 
 /// Describes the node's address on a device. The kernel must not add a route for it, because the agent adds all routes.
 fn address_message(index: u32, address: IpAddr) -> AddressMessage {
     let mut message = AddressMessage::default();
-    message.header.family = address_family(IpFamily::of(address));
+    message.header.family = family_of(address);
     message.header.prefix_len = Cidr::host(address).prefix();
     message.header.index = index;
     // No duplicate address detection: the allocator assigns an address only once.
@@ -366,7 +346,7 @@ fn route_by_key(key: RouteKey, kind: RouteType, scope: RouteScope) -> RouteMessa
     message.header.protocol = RouteProtocol::Other(ROUTE_PROTOCOL);
     message.header.kind = kind;
     message.header.scope = scope;
-    message.header.address_family = address_family(IpFamily::of(key.destination.first()));
+    message.header.address_family = family_of(key.destination.first());
     message.header.destination_prefix_length = key.destination.prefix();
     message.attributes.push(RouteAttribute::Destination(key.destination.first().into()));
     message.attributes.push(RouteAttribute::Priority(key.metric));
@@ -400,9 +380,8 @@ fn route_message(
     };
     if let Some(mtu) = mtu {
         let lock = key.destination.first().is_ipv6().then_some(RouteMetric::Lock(LOCK_MTU));
-        message
-            .attributes
-            .push(RouteAttribute::Metrics(lock.into_iter().chain([RouteMetric::Mtu(mtu)]).collect()));
+        let metrics = lock.into_iter().chain([RouteMetric::Mtu(mtu)]).collect();
+        message.attributes.push(RouteAttribute::Metrics(metrics));
     }
     message.attributes.extend(source.map(|source| RouteAttribute::PrefSource(source.into())));
     Ok(message)
@@ -411,7 +390,7 @@ fn route_message(
 /// Describes the agent's routing rule.
 fn rule(destination: Cidr, priority: u32) -> RuleMessage {
     let mut message = RuleMessage::default();
-    message.header.family = address_family(IpFamily::of(destination.first()));
+    message.header.family = family_of(destination.first());
     message.header.dst_len = destination.prefix();
     message.header.table = RouteHeader::RT_TABLE_MAIN;
     message.header.action = RuleAction::ToTable;
@@ -425,7 +404,7 @@ fn rule(destination: Cidr, priority: u32) -> RuleMessage {
 
 fn neighbour(index: u32, address: IpAddr, mac: Option<Mac>) -> NeighbourMessage {
     let mut message = NeighbourMessage::default();
-    message.header.family = address_family(IpFamily::of(address));
+    message.header.family = family_of(address);
     message.header.ifindex = index;
     message.header.state = NeighbourState::Permanent;
     message.attributes.push(NeighbourAttribute::Destination(address.into()));

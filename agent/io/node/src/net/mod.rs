@@ -14,18 +14,16 @@
 //! [`NodeNetwork::detach`], because a container runtime waits for them. The other is a change of peers, because those of a
 //! large mesh change often, but few at a time ([`excerpt`]).
 //!
-//! In this module, *universe* means the whole range that the peers share.
-//!
 //! # The agent's objects
 //!
 //! The agent changes and removes only its own objects. It recognises devices and tables by their names, and routes and
-//! routing rules by the protocol number [`weave_kernel::names::ROUTE_PROTOCOL`]. Addresses in the universe, permanent neighbours and
+//! routing rules by the protocol number [`weave_kernel::names::ROUTE_PROTOCOL`]. Addresses in the mesh's range, permanent neighbours and
 //! forwarding entries belong to the agent if they are on its devices.
 //! If an object of another program prevents a step, the agent reports it.
 //!
 //! # No packet bypasses the overlay
 //!
-//! The agent first adds an `unreachable` route for the universe with a very high metric, and only `weave reset` removes
+//! The agent first adds an `unreachable` route for the mesh's range with a very high metric, and only `weave reset` removes
 //! it. Whichever other route is missing, a packet for a pod matches this route before the default route. The firewall
 //! drops such packets as well ([`crate::firewall::render`]).
 //!

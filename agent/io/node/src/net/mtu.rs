@@ -9,15 +9,12 @@
 use std::net::IpAddr;
 use std::os::fd::AsFd;
 
-use netlink_packet_route::RouteNetlinkMessage;
-use netlink_packet_route::route::RouteAttribute;
 use rustix::net::netdevice::index_to_name;
 use weave_kernel::names::{VXLAN_OVERHEAD, VXLAN_OVERHEAD6, is_own_device};
 use weave_kernel::{KernelError, Netlink, sys};
 use weave_proto::Names;
 
 use super::desired::MIN_MTU;
-use super::messages;
 
 /// The MTU of Ethernet, unless it is configured differently.
 pub const ETHERNET_MTU: u32 = 1500;
@@ -51,22 +48,19 @@ impl Underlay {
 
 /// Returns the underlay with the smallest MTU towards `peers`. Ignores peers without a route. Without peers, returns
 /// the underlay of the default route.
-///
-/// # Errors
-/// Returns an error if no socket can be opened.
 pub fn underlay(names: &Names, peers: &[IpAddr]) -> Result<Underlay, KernelError> {
     let lookup = UnderlayLookup::new()?;
     let is_own = |device: &str| is_own_device(names, device);
     let towards = |address| lookup.towards(address).filter(|it| !it.device.as_deref().is_some_and(is_own));
-    let least = lookup.least_mtu(names);
+    let smallest_mtu = lookup.smallest_device_mtu(names);
     let mut underlays = Vec::new();
     for is_ipv4 in [true, false] {
         let of_family = peers.iter().map(IpAddr::to_canonical).filter(|peer| peer.is_ipv4() == is_ipv4);
         for underlay in of_family.filter_map(towards) {
-            let is_least = Some(underlay.device_mtu) == least;
+            let is_smallest = Some(underlay.device_mtu) == smallest_mtu;
             underlays.push(underlay);
             // No further peer can lower the result. So most nodes need one lookup, with any number of peers.
-            if is_least {
+            if is_smallest {
                 break;
             }
         }
@@ -84,9 +78,6 @@ pub struct UnderlayLookup {
 
 impl UnderlayLookup {
     /// Opens a socket in the network namespace of the calling thread.
-    ///
-    /// # Errors
-    /// Returns an error if that fails.
     pub fn new() -> Result<Self, KernelError> {
         Ok(Self { route: Netlink::open_route()? })
     }
@@ -98,13 +89,14 @@ impl UnderlayLookup {
     }
 
     fn towards(&self, address: IpAddr) -> Option<Underlay> {
-        let device = index_to_name(&self.route, output_index(&self.route, address)?).ok()?;
+        let device =
+            index_to_name(&self.route, self.route.output_index(None, address).ok().flatten()?).ok()?;
         let mtu = sys::device_mtu(self.route.as_fd(), &device).ok()?;
         Some(Underlay::new(Some(device), mtu, address))
     }
 
     /// Returns the smallest MTU of the devices that may lead to a peer.
-    fn least_mtu(&self, names: &Names) -> Option<u32> {
+    fn smallest_device_mtu(&self, names: &Names) -> Option<u32> {
         let (socket, table) = (self.route.as_fd(), std::fs::read("/proc/thread-self/net/dev").ok()?);
         let table = String::from_utf8_lossy(&table);
         // A name has no colon.
@@ -118,15 +110,4 @@ impl UnderlayLookup {
 /// Returns the name of the device by which the node reaches an address. `None` if it has no route.
 pub fn output_device(address: IpAddr) -> Option<String> {
     UnderlayLookup::new().ok()?.towards(address)?.device
-}
-
-/// Returns the index of the device by which the node reaches an address. `None` if it has no route.
-pub(super) fn output_index(route: &Netlink, address: IpAddr) -> Option<u32> {
-    let RouteNetlinkMessage::NewRoute(message) = route.find(messages::route_to(address)).ok()? else {
-        return None;
-    };
-    message.attributes.iter().find_map(|attribute| {
-        let RouteAttribute::Oif(index) = attribute else { return None };
-        Some(*index)
-    })
 }

@@ -43,11 +43,6 @@ impl Default for NodeSettings {
 /// as it is.
 #[derive(Debug, Clone)]
 pub struct NodeNetwork {
-    inner: Arc<Inner>,
-}
-
-#[derive(Debug)]
-struct Inner {
     spec: watch::Sender<Option<SharedSpec>>,
     requests: mpsc::Sender<Request>,
     bridge: watch::Receiver<Option<BridgeState>>,
@@ -56,9 +51,6 @@ struct Inner {
 
 impl NodeNetwork {
     /// Starts the thread in the network namespace of the caller. It changes nothing before [`Self::set_spec`].
-    ///
-    /// # Errors
-    /// Returns an error if the thread or its sockets cannot be created.
     pub fn start(settings: NodeSettings) -> Result<Self, NetError> {
         let (spec, spec_receiver) = watch::channel(None);
         let (requests, request_receiver) = mpsc::channel(MAX_QUEUED_REQUESTS);
@@ -71,16 +63,16 @@ impl NodeNetwork {
             health: health_sender,
         };
         reconciler::start(Sysctls::new(&settings.sysctl_root), channels)?;
-        Ok(Self { inner: Arc::new(Inner { spec, requests, bridge, health }) })
+        Ok(Self { spec, requests, bridge, health })
     }
 
     /// Sets the desired state. If specs follow each other quickly, only the newest may be applied.
     pub fn set_spec(&self, mut spec: NodeSpec) {
         let pods = std::mem::take(&mut spec.pods);
         // If only the pods have changed, the reconciler gets the same `Arc` again, and need not compare the peers.
-        let last = self.inner.spec.borrow().as_ref().map(|last| Arc::clone(&last.without_pods));
+        let last = self.spec.borrow().as_ref().map(|last| Arc::clone(&last.without_pods));
         let without_pods = last.filter(|last| **last == spec).unwrap_or_else(|| Arc::new(spec));
-        publish(&self.inner.spec, Some(SharedSpec { without_pods, pods }));
+        publish(&self.spec, Some(SharedSpec { without_pods, pods }));
     }
 
     /// Waits until the reconciler has tried to apply the newest spec.
@@ -101,9 +93,6 @@ impl NodeNetwork {
     }
 
     /// Undoes [`Self::attach`]. Succeeds if the pod is not attached.
-    ///
-    /// # Errors
-    /// Returns an error if the kernel refuses a step.
     pub async fn detach(&self, host_interface: String) -> Result<(), NetError> {
         self.request(|reply| Request::Detach(DetachRequest { port: host_interface, reply })).await?
     }
@@ -125,25 +114,16 @@ impl NodeNetwork {
     }
 
     /// Returns the counters of dropped packets.
-    ///
-    /// # Errors
-    /// Returns an error if the kernel's state cannot be read.
     pub async fn counters(&self) -> Result<Counters, NetError> {
         self.request(|reply| Request::Counters { reply }).await?
     }
 
     /// Returns the pods whose packets the guard has recently dropped for their source address or their rate.
-    ///
-    /// # Errors
-    /// Returns an error if the kernel's state cannot be read.
     pub async fn dropped_pods(&self) -> Result<DroppedPods, NetError> {
         self.request(|reply| Request::DroppedPods { reply }).await?
     }
 
     /// Returns the counts of the packets that were received by VXLAN, by peer.
-    ///
-    /// # Errors
-    /// Returns an error if the kernel's state cannot be read.
     pub async fn vxlan_traffic(&self) -> Result<BTreeMap<PeerName, PeerTraffic>, NetError> {
         self.request(|reply| Request::VxlanTraffic { reply }).await?
     }
@@ -159,27 +139,27 @@ impl NodeNetwork {
 
     /// Returns the bridge's state. `None` until the bridge exists.
     pub fn bridge(&self) -> Option<BridgeState> {
-        self.inner.bridge.borrow().clone()
+        self.bridge.borrow().clone()
     }
 
     /// Returns a receiver of the bridge's state.
     pub fn watch_bridge(&self) -> watch::Receiver<Option<BridgeState>> {
-        self.inner.bridge.clone()
+        self.bridge.clone()
     }
 
     /// Returns whether the kernel's state matches the spec, and what is wrong.
     pub fn health(&self) -> NodeHealth {
-        self.inner.health.borrow().clone()
+        self.health.borrow().clone()
     }
 
     /// Returns a receiver of the health.
     pub fn watch_health(&self) -> watch::Receiver<NodeHealth> {
-        self.inner.health.clone()
+        self.health.clone()
     }
 
     async fn request<T>(&self, request: impl FnOnce(oneshot::Sender<T>) -> Request) -> Result<T, NetError> {
         let (sender, reply) = oneshot::channel();
-        self.inner.requests.send(request(sender)).await.map_err(|_| NetError::Ended)?;
+        self.requests.send(request(sender)).await.map_err(|_| NetError::Ended)?;
         reply.await.map_err(|_| NetError::Ended)
     }
 }

@@ -18,11 +18,10 @@ use netlink_packet_route::neighbour::{
     NeighbourAddress, NeighbourAttribute, NeighbourMessage, NeighbourState,
 };
 use netlink_packet_route::route::{
-    RouteAddress, RouteAttribute, RouteFlags, RouteHeader, RouteMessage, RouteMetric, RouteProtocol,
-    RouteScope, RouteType,
+    RouteAttribute, RouteFlags, RouteHeader, RouteMessage, RouteMetric, RouteProtocol, RouteScope, RouteType,
 };
 use weave_kernel::names::{Mac, ROUTE_PROTOCOL, TOS_INHERIT, VXLAN_ID, routed_devices};
-use weave_kernel::netlink::route::decode;
+use weave_kernel::netlink::route::{decode, ip_of};
 use weave_kernel::{KernelError, Netlink};
 use weave_nftables::IpFamily;
 use weave_proto::{Cidr, Names};
@@ -44,7 +43,6 @@ pub(super) enum Scope {
     Complete,
 }
 
-/// The observed kernel state.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct ObservedState {
     /// All devices of the node, by name.
@@ -67,8 +65,7 @@ pub(crate) struct ObservedState {
     pub port_macs: BTreeSet<(String, Mac)>,
     /// Those of the desired settings that exist.
     pub sysctls: BTreeMap<String, String>,
-    /// Whether the kernel has IPv6.
-    pub ipv6: bool,
+    pub kernel_has_ipv6: bool,
     /// The agent's nftables tables.
     pub firewall: firewall::ObservedRuleset,
 }
@@ -127,14 +124,10 @@ pub enum Shape {
     Other,
 }
 
-/// An address on a device.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct ObservedAddress {
-    /// The device.
+pub(crate) struct ObservedAddress {
     pub device: &'static str,
-    /// The address.
     pub address: IpAddr,
-    /// The prefix length.
     pub prefix: u8,
     /// Whether the kernel adds no route for the prefix (`noprefixroute`).
     pub no_prefix_route: bool,
@@ -142,7 +135,7 @@ pub struct ObservedAddress {
 
 impl ObservedAddress {
     /// Returns whether it has the prefix length and the flag of the agent's addresses.
-    pub fn has_our_form(&self) -> bool {
+    pub(crate) fn has_our_form(&self) -> bool {
         self.prefix == Cidr::host(self.address).prefix() && self.no_prefix_route
     }
 }
@@ -150,7 +143,7 @@ impl ObservedAddress {
 impl ObservedState {
     /// Returns whether this kernel can have a setting.
     pub(super) fn can_have(&self, key: &str) -> bool {
-        self.ipv6 || !key.starts_with("net/ipv6/")
+        self.kernel_has_ipv6 || !key.starts_with("net/ipv6/")
     }
 
     /// Returns whether the bridge has no room for another port.
@@ -172,7 +165,16 @@ impl ObservedState {
         self.tunnels.clone_from(&desired.tunnels);
     }
 
-    /// Returns the interface indices by name.
+    /// Adds a neighbour if its device is one of the agent's.
+    fn add_neighbour(&mut self, names: &Names, device: &str, neighbour: &Neighbour) {
+        let &Neighbour { address, mac, .. } = neighbour;
+        if let Some(name) = routed_devices(names).into_iter().find(|&name| name == device) {
+            self.neighbours.insert((name, address), mac);
+        } else if names.is_port(device) {
+            self.port_neighbours.extend(mac.map(|mac| (device.to_owned(), address, mac)));
+        }
+    }
+
     pub(super) fn indices(&self) -> Indices {
         self.devices.iter().map(|(name, device)| (name.clone(), device.index)).collect()
     }
@@ -181,32 +183,28 @@ impl ObservedState {
 /// Reads everything that the desired state is compared with, except the firewall. Objects outside the scope count
 /// as desired.
 pub(super) fn observe(
-    route: &Netlink,
+    netlink: &Netlink,
     sysctls: &Sysctls,
     desired: &DesiredState,
     scope: Scope,
 ) -> Result<ObservedState, KernelError> {
+    let kernel_has_ipv6 = sysctls.has_ipv6();
     let mut observed =
-        ObservedState { devices: devices(route)?, ipv6: sysctls.has_ipv6(), ..ObservedState::default() };
+        ObservedState { devices: devices(netlink)?, kernel_has_ipv6, ..ObservedState::default() };
     let by_index = names_by_index(&observed.devices);
     // If pods have no IPv6, it is disabled on the agent's devices, so these have no IPv6 addresses or neighbours. IPv6 routes
     // and rules can be left from an earlier run, and are read below.
-    let families = IpFamily::enabled(observed.ipv6 && desired.ipv6.is_some());
+    let families = IpFamily::enabled(kernel_has_ipv6 && desired.ipv6.is_some());
     for name in routed_devices(desired.names) {
         let Some(device) = observed.devices.get(name) else { continue };
         for &family in families {
-            for reply in route.list_objects("addresses", messages::list_addresses(device.index, family))? {
-                if let RouteNetlinkMessage::NewAddress(message) = reply {
-                    observed.addresses.extend(address(name, device.index, &message));
-                }
-            }
+            observed.addresses.extend(addresses(netlink, name, device.index, family)?);
         }
         if name == desired.names.bridge {
-            observed.port_macs = port_macs(route, device.index, &by_index)?;
+            observed.port_macs = port_macs(netlink, device.index, &by_index)?;
         } else if scope == Scope::Complete && matches!(device.shape, Shape::Vxlan { .. }) {
-            observed
-                .tunnels
-                .extend(tunnels(route, device.index)?.into_iter().map(|(mac, to)| ((name, mac), to)));
+            let entries = tunnels(netlink, device.index)?;
+            observed.tunnels.extend(entries.into_iter().map(|(mac, underlay)| ((name, mac), underlay)));
         }
     }
     // A local pass skips the routes and neighbours of the tunnel devices, because each peer has some.
@@ -217,19 +215,21 @@ pub(super) fn observe(
         Scope::Complete => Vec::new(),
     };
     for &family in families {
-        for neighbour in neighbours(route, &skipped, family)? {
-            add_neighbour(desired.names, neighbour, &by_index, &mut observed);
+        for neighbour in neighbours(netlink, &skipped, family)? {
+            if let Some(device) = by_index.get(&neighbour.index) {
+                observed.add_neighbour(desired.names, device, &neighbour);
+            }
         }
     }
-    for &family in IpFamily::enabled(observed.ipv6) {
-        observed.routes.extend(routes(route, &by_index, &skipped, family)?);
+    for &family in IpFamily::enabled(observed.kernel_has_ipv6) {
+        observed.routes.extend(own_routes(netlink, &by_index, &skipped, family)?);
     }
     if scope == Scope::Local {
         observed.assume_peers(desired);
     }
-    observed.rules = RoutingRules::observe(route, IpFamily::V4)?;
-    if observed.ipv6 {
-        observed.ipv6_rules = RoutingRules::observe(route, IpFamily::V6)?;
+    observed.rules = RoutingRules::observe(netlink, IpFamily::V4)?;
+    if observed.kernel_has_ipv6 {
+        observed.ipv6_rules = RoutingRules::observe(netlink, IpFamily::V6)?;
     }
     for key in desired.sysctls.keys().map(String::as_str).chain([sysctl::ALL_REVERSE_PATH]) {
         let value =
@@ -238,36 +238,30 @@ pub(super) fn observe(
     }
     // A pod may have been deleted while these lists were read. Later lists then lack its routes and neighbours. Leave
     // out its device, too, or these would look like changes by another program.
-    let devices = devices(route)?;
-    observed
-        .devices
-        .retain(|name, device| devices.get(name).is_some_and(|current| current.index == device.index));
+    let remaining = devices(netlink)?;
+    observed.devices.retain(|name, old| remaining.get(name).is_some_and(|new| new.index == old.index));
     Ok(observed)
 }
 
 /// Lists all devices by name.
-pub fn devices(route: &Netlink) -> Result<BTreeMap<String, ObservedDevice>, KernelError> {
-    let devices = route.list_with("devices", messages::list_devices(), |kind, payload| {
-        match decode(kind, payload)? {
-            RouteNetlinkMessage::NewLink(message) => device(&message),
-            _ => None,
-        }
+pub fn devices(netlink: &Netlink) -> Result<BTreeMap<String, ObservedDevice>, KernelError> {
+    let devices = netlink.list_with("devices", messages::list_devices(), |kind, payload| {
+        let RouteNetlinkMessage::NewLink(message) = decode(kind, payload)? else { return None };
+        parse_device(&message)
     })?;
     Ok(devices.into_iter().collect())
 }
 
-/// Returns the names of the devices by their index.
 pub(super) fn names_by_index(devices: &BTreeMap<String, ObservedDevice>) -> BTreeMap<u32, String> {
     devices.iter().map(|(name, device)| (device.index, name.clone())).collect()
 }
 
 /// Returns the device with this name. `None` if there is none.
-pub(crate) fn device_by_name(route: &Netlink, name: &str) -> Result<Option<ObservedDevice>, KernelError> {
-    Ok(route.device(name)?.as_ref().and_then(device).map(|(_, device)| device))
+pub(crate) fn device_by_name(netlink: &Netlink, name: &str) -> Result<Option<ObservedDevice>, KernelError> {
+    Ok(netlink.device(name)?.as_ref().and_then(parse_device).map(|(_, device)| device))
 }
 
-/// Returns a device's name and attributes.
-fn device(message: &LinkMessage) -> Option<(String, ObservedDevice)> {
+fn parse_device(message: &LinkMessage) -> Option<(String, ObservedDevice)> {
     let mut name = None;
     let mut device = ObservedDevice {
         index: message.header.index,
@@ -281,14 +275,14 @@ fn device(message: &LinkMessage) -> Option<(String, ObservedDevice)> {
             LinkAttribute::Mtu(mtu) => device.mtu = *mtu,
             LinkAttribute::Group(group) => device.group = *group,
             LinkAttribute::Controller(index) => device.master = Some(*index),
-            LinkAttribute::LinkInfo(info) => info.iter().for_each(|info| device_info(&mut device, info)),
+            LinkAttribute::LinkInfo(info) => info.iter().for_each(|info| add_device_info(&mut device, info)),
             _ => {}
         }
     }
     Some((name?, device))
 }
 
-fn device_info(device: &mut ObservedDevice, info: &LinkInfo) {
+fn add_device_info(device: &mut ObservedDevice, info: &LinkInfo) {
     match info {
         LinkInfo::Kind(kind) => {
             device.kind = kind_name(kind);
@@ -331,33 +325,34 @@ fn is_plain(list: &[InfoBridge], has_multicast: bool) -> bool {
 /// Compares a VXLAN device with those of the agent. The kernel does not show whether the device uses IPv6. The agent
 /// relies on the device's name for that.
 fn vxlan_shape(list: &[InfoVxlan]) -> Shape {
-    let (mut difference, mut id, mut port) = (None, 0, 0);
+    let (mut id, mut port) = (0, 0);
     for info in list {
-        let found = match info {
-            InfoVxlan::Id(found) => {
-                id = *found;
-                continue;
-            }
-            InfoVxlan::Port(found) => {
-                port = *found;
-                continue;
-            }
-            InfoVxlan::Learning(true) => "it learns from packets",
-            InfoVxlan::UDPCsum(false) => "it sends no UDP checksums",
-            InfoVxlan::CollectMetadata(true) => "it has the option external",
-            InfoVxlan::Proxy(true) => "it replies to ARP",
-            InfoVxlan::Group(_) | InfoVxlan::Group6(_) => "it has a default destination",
-            InfoVxlan::Link(index) if *index != 0 => "it is bound to a device",
-            InfoVxlan::Local(address) if !address.is_unspecified() => "it has a local address",
-            InfoVxlan::Local6(address) if !address.is_unspecified() => "it has a local address",
-            _ => continue,
-        };
-        difference.get_or_insert_with(|| found.to_owned());
+        match info {
+            InfoVxlan::Id(found) => id = *found,
+            InfoVxlan::Port(found) => port = *found,
+            _ => {}
+        }
     }
+    let mut difference = list.iter().find_map(unwanted_vxlan_setting).map(str::to_owned);
     if id != VXLAN_ID {
         difference = Some(format!("its network identifier is {id}"));
     }
     Shape::Vxlan { port, difference, inherits_tos: list.contains(&InfoVxlan::Tos(TOS_INHERIT)) }
+}
+
+/// Describes a setting that the agent's VXLAN devices do not have.
+fn unwanted_vxlan_setting(info: &InfoVxlan) -> Option<&'static str> {
+    match info {
+        InfoVxlan::Learning(true) => Some("it learns from packets"),
+        InfoVxlan::UDPCsum(false) => Some("it sends no UDP checksums"),
+        InfoVxlan::CollectMetadata(true) => Some("it has the option external"),
+        InfoVxlan::Proxy(true) => Some("it replies to ARP"),
+        InfoVxlan::Group(_) | InfoVxlan::Group6(_) => Some("it has a default destination"),
+        InfoVxlan::Link(index) if *index != 0 => Some("it is bound to a device"),
+        InfoVxlan::Local(address) if !address.is_unspecified() => Some("it has a local address"),
+        InfoVxlan::Local6(address) if !address.is_unspecified() => Some("it has a local address"),
+        _ => None,
+    }
 }
 
 /// Returns whether a port has the flags that [`messages`] gives the port of a pod.
@@ -370,7 +365,21 @@ fn has_port_flags(list: &[InfoBridgePort], has_multicast: bool) -> bool {
     list.contains(&InfoBridgePort::HairpinMode(true)) && list.iter().all(is_right)
 }
 
-fn address(device: &'static str, index: u32, message: &AddressMessage) -> Option<ObservedAddress> {
+/// Lists the addresses of the device with this name and index.
+fn addresses(
+    netlink: &Netlink,
+    device: &'static str,
+    index: u32,
+    family: IpFamily,
+) -> Result<Vec<ObservedAddress>, KernelError> {
+    netlink.list_with("addresses", messages::list_addresses(index, family), |kind, payload| {
+        let RouteNetlinkMessage::NewAddress(message) = decode(kind, payload)? else { return None };
+        // Kernels without strict checks of requests list the addresses of all devices.
+        if message.header.index == index { parse_address(device, &message) } else { None }
+    })
+}
+
+fn parse_address(device: &'static str, message: &AddressMessage) -> Option<ObservedAddress> {
     let mut no_prefix_route = false;
     let mut local = None;
     for attribute in &message.attributes {
@@ -381,28 +390,23 @@ fn address(device: &'static str, index: u32, message: &AddressMessage) -> Option
             _ => {}
         }
     }
-    // Kernels without strict checks of requests list the addresses of all devices.
-    if message.header.index != index {
-        return None;
-    }
     Some(ObservedAddress { device, address: local?, prefix: message.header.prefix_len, no_prefix_route })
 }
 
 /// Lists the agent's routes, except those of the devices with the `skipped` indices.
-fn routes(
-    route: &Netlink,
+pub(super) fn own_routes(
+    netlink: &Netlink,
     by_index: &BTreeMap<u32, String>,
     skipped: &[u32],
     family: IpFamily,
-) -> Result<BTreeMap<RouteKey, Route>, KernelError> {
-    let routes = route.list_with("routes", messages::list_routes(true, family), |kind, payload| {
+) -> Result<Vec<(RouteKey, Route)>, KernelError> {
+    netlink.list_with("routes", messages::list_own_routes(family), |kind, payload| {
         if raw::route_device(payload).is_some_and(|index| skipped.contains(&index)) {
             return None;
         }
         let RouteNetlinkMessage::NewRoute(message) = decode(kind, payload)? else { return None };
-        our_route(&message, by_index)
-    })?;
-    Ok(routes.into_iter().collect())
+        parse_own_route(&message, by_index)
+    })
 }
 
 struct Neighbour {
@@ -414,30 +418,14 @@ struct Neighbour {
 }
 
 /// Lists the neighbours, except those of the devices with the `skipped` indices.
-fn neighbours(route: &Netlink, skipped: &[u32], family: IpFamily) -> Result<Vec<Neighbour>, KernelError> {
-    route.list_with("neighbours", messages::list_neighbours(family), |kind, payload| {
+fn neighbours(netlink: &Netlink, skipped: &[u32], family: IpFamily) -> Result<Vec<Neighbour>, KernelError> {
+    netlink.list_with("neighbours", messages::list_neighbours(family), |kind, payload| {
         let index = raw::device_index(payload).filter(|index| !skipped.contains(index))?;
         let RouteNetlinkMessage::NewNeighbour(message) = decode(kind, payload)? else { return None };
         let (address, mac) = neighbour_addresses(&message);
         let mac = mac.filter(|_| message.header.state == NeighbourState::Permanent);
         Some(Neighbour { index, address: address?, mac })
     })
-}
-
-/// Adds a neighbour to the observed state if it is on one of the agent's devices.
-fn add_neighbour(
-    names: &Names,
-    neighbour: Neighbour,
-    by_index: &BTreeMap<u32, String>,
-    observed: &mut ObservedState,
-) {
-    let Neighbour { index, address, mac } = neighbour;
-    let Some(device) = by_index.get(&index) else { return };
-    if let Some(name) = routed_devices(names).into_iter().find(|name| name == device) {
-        observed.neighbours.insert((name, address), mac);
-    } else if names.is_port(device) {
-        observed.port_neighbours.extend(mac.map(|mac| (device.clone(), address, mac)));
-    }
 }
 
 fn neighbour_addresses(message: &NeighbourMessage) -> (Option<IpAddr>, Option<Mac>) {
@@ -466,8 +454,8 @@ fn neighbour_address(address: &NeighbourAddress) -> Option<IpAddr> {
 }
 
 /// Lists the forwarding entries of the VXLAN device with this index.
-pub(crate) fn tunnels(route: &Netlink, index: u32) -> Result<Vec<(Mac, IpAddr)>, KernelError> {
-    route.list_with("tunnel forwarding entries", messages::list_tunnels(index), |kind, payload| {
+pub(crate) fn tunnels(netlink: &Netlink, index: u32) -> Result<Vec<(Mac, IpAddr)>, KernelError> {
+    netlink.list_with("tunnel forwarding entries", messages::list_tunnels(index), |kind, payload| {
         let RouteNetlinkMessage::NewNeighbour(message) = decode(kind, payload)? else { return None };
         let (address, mac) = neighbour_addresses(&message);
         (message.header.ifindex == index).then_some((mac?, address?))
@@ -476,11 +464,11 @@ pub(crate) fn tunnels(route: &Netlink, index: u32) -> Result<Vec<(Mac, IpAddr)>,
 
 /// Lists the static forwarding entries of the bridge with this index.
 fn port_macs(
-    route: &Netlink,
+    netlink: &Netlink,
     bridge: u32,
     by_index: &BTreeMap<u32, String>,
 ) -> Result<BTreeSet<(String, Mac)>, KernelError> {
-    let replies = route.list_objects("bridge forwarding entries", messages::list_bridge_entries(bridge))?;
+    let replies = netlink.list_objects("bridge forwarding entries", messages::list_bridge_entries(bridge))?;
     let mut macs = BTreeSet::new();
     for reply in replies {
         if let RouteNetlinkMessage::NewNeighbour(message) = reply
@@ -496,23 +484,17 @@ fn port_macs(
 }
 
 /// Reads a route. `None` unless it is one of the agent's.
-pub(super) fn our_route(
-    message: &RouteMessage,
-    by_index: &BTreeMap<u32, String>,
-) -> Option<(RouteKey, Route)> {
-    let ours = message.header.protocol == RouteProtocol::Other(ROUTE_PROTOCOL)
+fn parse_own_route(message: &RouteMessage, by_index: &BTreeMap<u32, String>) -> Option<(RouteKey, Route)> {
+    let is_own = message.header.protocol == RouteProtocol::Other(ROUTE_PROTOCOL)
         && message.header.table == RouteHeader::RT_TABLE_MAIN;
-    if !ours {
+    if !is_own {
         return None;
     }
     let attributes = RouteAttributes::new(message, by_index);
-    Some((
-        RouteKey { destination: attributes.destination?, metric: attributes.metric },
-        attributes.route(message),
-    ))
+    let key = RouteKey { destination: attributes.destination?, metric: attributes.metric };
+    Some((key, attributes.into_route(message)))
 }
 
-/// The attributes of a route.
 #[derive(Debug, Clone, Default)]
 pub(super) struct RouteAttributes {
     pub(super) destination: Option<Cidr>,
@@ -530,9 +512,9 @@ impl RouteAttributes {
         let mut destination = None;
         for attribute in &message.attributes {
             match attribute {
-                RouteAttribute::Destination(address) => destination = ip(address),
-                RouteAttribute::Gateway(address) => attributes.gateway = ip(address),
-                RouteAttribute::PrefSource(address) => attributes.source = ip(address),
+                RouteAttribute::Destination(address) => destination = ip_of(address),
+                RouteAttribute::Gateway(address) => attributes.gateway = ip_of(address),
+                RouteAttribute::PrefSource(address) => attributes.source = ip_of(address),
                 RouteAttribute::Priority(metric) => attributes.metric = *metric,
                 RouteAttribute::Table(table) => attributes.table = *table,
                 RouteAttribute::Oif(index) => attributes.device = by_index.get(index).cloned(),
@@ -554,7 +536,9 @@ impl RouteAttributes {
         attributes
     }
 
-    fn route(self, message: &RouteMessage) -> Route {
+    /// Returns the route in one of the forms that the agent adds, or else as text.
+    fn into_route(self, message: &RouteMessage) -> Route {
+        // The agent's routes depend neither on a packet's TOS nor on its source.
         let plain = message.header.tos == 0 && message.header.source_prefix_length == 0;
         let onlink = message.header.flags.contains(RouteFlags::Onlink);
         let unicast = message.header.kind == RouteType::Unicast && plain;
@@ -571,14 +555,6 @@ impl RouteAttributes {
             }
             _ => Route::Other(format!("{:?} {:?}", message.header, message.attributes)),
         }
-    }
-}
-
-fn ip(address: &RouteAddress) -> Option<IpAddr> {
-    match address {
-        RouteAddress::Inet(v4) => Some(IpAddr::V4(*v4)),
-        RouteAddress::Inet6(v6) => Some(IpAddr::V6(*v6)),
-        _ => None,
     }
 }
 

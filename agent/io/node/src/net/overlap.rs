@@ -1,4 +1,4 @@
-//! Finds routes of other programs that overlap the range of the overlay, which is called `universe` here.
+//! Finds routes of other programs that overlap the range of the overlay.
 //!
 //! Such a route is a conflict. Either the node cannot reach the hosts behind the route, or the route diverts packets for pods.
 //! So at its first start, an agent refuses to run and names the route. After the first split the range cannot be changed. Then
@@ -20,22 +20,22 @@ use weave_proto::{Cidr, Names};
 
 use super::messages::{self, LOCAL_TABLE};
 use super::observe::{self, RouteAttributes};
-use super::{mtu, raw};
+use super::raw;
 
 /// The longest prefix of a route that counts as a default route.
 const MAX_DEFAULT_PREFIX: u8 = 1;
 /// That limit for IPv6, where routes for all global (2000::/3) or all unique local addresses (fd00::/8) are common.
 const MAX_DEFAULT_PREFIX6: u8 = 8;
 
-/// A route that shares addresses with the universe.
+/// A route that shares addresses with the mesh's range.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "the range {universe} overlaps the existing route {destination}{}{}: choose another range with \
-     {}, or remove the route", device_text(.device.as_ref()), table_text(*.table), option(*.universe)
+    "the range {mesh_range} overlaps the existing route {destination}{}{}: choose another range with \
+     {}, or remove the route", device_text(.device.as_ref()), table_text(*.table), option(*.mesh_range)
 )]
 pub struct Overlap {
     /// The range that the peers share.
-    pub universe: Cidr,
+    pub mesh_range: Cidr,
     /// The route's destination.
     pub destination: Cidr,
     /// The route's output device.
@@ -44,7 +44,7 @@ pub struct Overlap {
     pub table: u32,
 }
 
-/// A route of another program that overlaps the universe, and its effect on this node.
+/// A route of another program that overlaps the mesh's range, and its effect on this node.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct OverlappingRoute {
     /// The route.
@@ -55,14 +55,14 @@ pub struct OverlappingRoute {
 
 impl fmt::Display for OverlappingRoute {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Overlap { universe, destination, device, table } = &self.overlap;
+        let Overlap { mesh_range, destination, device, table } = &self.overlap;
         write!(f, "the route {destination}{}{} ", device_text(device.as_ref()), table_text(*table))?;
         if self.diverts_pods {
-            write!(f, "takes packets for pods of the range {universe} away: remove it")
+            write!(f, "takes packets for pods of the range {mesh_range} away: remove it")
         } else {
             write!(
                 f,
-                "overlaps the range {universe}: hosts behind that route cannot be reached at addresses in both, because \
+                "overlaps the range {mesh_range}: hosts behind that route cannot be reached at addresses in both, because \
                  these lead to pods"
             )
         }
@@ -83,48 +83,35 @@ fn table_text(table: u32) -> String {
     if table == MAIN { String::new() } else { format!(" in table {table}") }
 }
 
-/// Returns the first route of another program that overlaps the universe.
-///
-/// # Errors
-/// Returns an error if the kernel's state cannot be read.
-pub fn find(names: &Names, universe: Cidr) -> Result<Option<Overlap>, KernelError> {
-    Ok(overlaps(&Netlink::open_route()?, names, universe)?.into_iter().next())
+/// Returns the first route of another program that overlaps the mesh's range.
+pub fn find(names: &Names, mesh_range: Cidr) -> Result<Option<Overlap>, KernelError> {
+    Ok(overlaps(&Netlink::open_route()?, names, mesh_range)?.into_iter().next())
 }
 
 /// Like [`find`], but `None` if the node already has a route of the agent for the range. Pods may use it then.
-///
-/// # Errors
-/// Returns an error if the kernel's state cannot be read.
 pub fn find_if_unused(names: &Names, range: Cidr) -> Result<Option<Overlap>, KernelError> {
-    let request = messages::list_routes(true, IpFamily::of(range.first()));
-    let is_for_range = |reply: &RouteNetlinkMessage| {
-        let RouteNetlinkMessage::NewRoute(message) = reply else { return false };
-        observe::our_route(message, &BTreeMap::new()).is_some_and(|(key, _)| key.destination == range)
-    };
-    if Netlink::open_route()?.list_objects("routes", request)?.iter().any(is_for_range) {
-        Ok(None)
-    } else {
-        find(names, range)
-    }
+    let own =
+        observe::own_routes(&Netlink::open_route()?, &BTreeMap::new(), &[], IpFamily::of(range.first()))?;
+    if own.iter().any(|(key, _)| key.destination == range) { Ok(None) } else { find(names, range) }
 }
 
-/// Returns all routes of other programs that overlap the universe, with their effects.
-pub fn overlapping_routes(names: &Names, universe: Cidr) -> Result<Vec<OverlappingRoute>, KernelError> {
+/// Returns all routes of other programs that overlap the mesh's range, with their effects.
+pub fn overlapping_routes(names: &Names, mesh_range: Cidr) -> Result<Vec<OverlappingRoute>, KernelError> {
     let route = Netlink::open_route()?;
-    let overlaps = overlaps(&route, names, universe)?;
+    let overlaps = overlaps(&route, names, mesh_range)?;
     let devices = observe::devices(&route)?;
     let leads_to_overlay = |address| {
-        let index = mtu::output_index(&route, address)?;
+        let index = route.output_index(None, address).ok().flatten()?;
         devices.iter().find(|(_, device)| device.index == index).map(|(name, _)| is_own_device(names, name))
     };
     let with_effect = |overlap: Overlap| {
-        // Ask the kernel where it sends an address that is in both the route and the universe.
-        let is_inside = universe.contains(overlap.destination.first());
-        let address = if is_inside { overlap.destination.first() } else { universe.last() };
+        // Ask the kernel where it sends an address that is in both the route and the mesh's range.
+        let is_inside = mesh_range.contains(overlap.destination.first());
+        let address = if is_inside { overlap.destination.first() } else { mesh_range.last() };
         let diverts_pods = match leads_to_overlay(address) {
             Some(is_overlay) => !is_overlay,
             // An `unreachable` route or a similar one applies. It is the other program's if that one is more specific
-            // than the universe and has no device. Otherwise it is the agent's.
+            // than the mesh's range and has no device. Otherwise it is the agent's.
             None => is_inside && overlap.device.is_none(),
         };
         OverlappingRoute { overlap, diverts_pods }
@@ -132,41 +119,35 @@ pub fn overlapping_routes(names: &Names, universe: Cidr) -> Result<Vec<Overlappi
     Ok(overlaps.into_iter().map(with_effect).collect())
 }
 
-fn overlaps(route: &Netlink, names: &Names, universe: Cidr) -> Result<Vec<Overlap>, KernelError> {
+fn overlaps(route: &Netlink, names: &Names, mesh_range: Cidr) -> Result<Vec<Overlap>, KernelError> {
     let by_index = observe::names_by_index(&observe::devices(route)?);
-    route.list_with(
-        "routes",
-        messages::list_routes(false, IpFamily::of(universe.first())),
-        |kind, payload| {
-            if raw::is_our_route(payload) {
-                return None;
-            }
-            let RouteNetlinkMessage::NewRoute(message) = decode(kind, payload)? else { return None };
-            overlap(names, universe, &message, &by_index)
-        },
-    )
+    let request = messages::list_routes(None, IpFamily::of(mesh_range.first()));
+    route.list_with("routes", request, |kind, payload| {
+        if raw::is_our_route(payload) {
+            return None;
+        }
+        let RouteNetlinkMessage::NewRoute(message) = decode(kind, payload)? else { return None };
+        overlap(names, mesh_range, &message, &by_index)
+    })
 }
 
 fn overlap(
     names: &Names,
-    universe: Cidr,
+    mesh_range: Cidr,
     message: &RouteMessage,
     by_index: &BTreeMap<u32, String>,
 ) -> Option<Overlap> {
     let RouteAttributes { destination, device, table, .. } = RouteAttributes::new(message, by_index);
     let destination = destination?;
-    let is_agents = device.as_deref().is_some_and(|device| is_own_device(names, device));
-    let max_default = if universe.first().is_ipv4() { MAX_DEFAULT_PREFIX } else { MAX_DEFAULT_PREFIX6 };
-    let is_relevant = destination.prefix() > max_default
-        && table != LOCAL_TABLE
-        && matches!(
-            message.header.kind,
-            RouteType::Unicast | RouteType::BlackHole | RouteType::Unreachable | RouteType::Prohibit
-        );
-    (is_relevant && !is_agents && destination.overlaps(universe)).then_some(Overlap {
-        universe,
-        destination,
-        device,
-        table,
-    })
+    let is_on_own_device = device.as_deref().is_some_and(|device| is_own_device(names, device));
+    let max_default = if mesh_range.first().is_ipv4() { MAX_DEFAULT_PREFIX } else { MAX_DEFAULT_PREFIX6 };
+    let is_default = destination.prefix() <= max_default;
+    let diverts_packets = matches!(
+        message.header.kind,
+        RouteType::Unicast | RouteType::BlackHole | RouteType::Unreachable | RouteType::Prohibit
+    );
+    if is_on_own_device || is_default || table == LOCAL_TABLE || !diverts_packets {
+        return None;
+    }
+    destination.overlaps(mesh_range).then_some(Overlap { mesh_range, destination, device, table })
 }

@@ -13,9 +13,6 @@ use super::messages::{self, LOCAL_TABLE};
 use super::observe::{self, RouteAttributes};
 
 /// Returns the node's IPv4 addresses at which others can reach it, so not those on the agent's own devices.
-///
-/// # Errors
-/// Returns an error if the kernel's state cannot be read.
 pub fn addresses(names: &Names) -> Result<Vec<IpAddr>, KernelError> {
     local_routes(|device| device != "lo" && !is_own_device(names, device), &[IpFamily::V4])
 }
@@ -31,7 +28,7 @@ fn local_routes(is_wanted: impl Fn(&str) -> bool, families: &[IpFamily]) -> Resu
     let by_index = observe::names_by_index(&observe::devices(&route)?);
     let mut addresses = Vec::new();
     for &family in families {
-        for reply in route.list_objects("routes", messages::list_table(LOCAL_TABLE, family))? {
+        for reply in route.list_objects("routes", messages::list_routes(Some(LOCAL_TABLE), family))? {
             let RouteNetlinkMessage::NewRoute(message) = reply else { continue };
             let attributes = RouteAttributes::new(&message, &by_index);
             let is_own = attributes.table == LOCAL_TABLE && message.header.kind == RouteType::Local;
@@ -50,9 +47,6 @@ pub fn has_device(name: &str) -> bool {
 
 /// Returns the MAC address that the bridge must have. Pods have it as a permanent neighbour entry. So a bridge with
 /// pods keeps its address, which an earlier version may have chosen differently.
-///
-/// # Errors
-/// Returns an error if the kernel's state cannot be read.
 pub fn bridge_mac(names: &Names) -> Result<Mac, KernelError> {
     let devices = observe::devices(&Netlink::open_route()?)?;
     let Some(bridge) = devices.get(names.bridge) else { return Ok(BRIDGE_MAC) };

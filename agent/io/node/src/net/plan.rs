@@ -32,7 +32,6 @@ use crate::spec::HostOptions;
 /// The steps to execute, and the devices that the agent needs but cannot use.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct Plan {
-    /// The steps, in order.
     pub steps: Vec<Step>,
     /// The unusable devices. `steps` leaves out the addresses, neighbours, routes and ports that depend on them.
     pub conflicts: Vec<DeviceConflict>,
@@ -41,7 +40,6 @@ pub(crate) struct Plan {
 /// A device with a name of the agent's that the agent cannot use.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DeviceConflict {
-    /// The device's name.
     pub device: &'static str,
     /// Why it cannot be used, and what the operator can do.
     pub reason: String,
@@ -57,21 +55,21 @@ impl From<DeviceConflict> for KernelError {
 pub(crate) fn plan(desired: &DesiredState, observed: &ObservedState) -> Plan {
     let mut planner = Planner::new(desired, observed);
     planner.unreachable_routes();
-    planner.firewall(firewall::additions(&desired.firewall, &observed.firewall));
+    planner.push_firewall(firewall::replacement_or_additions(&desired.firewall, &observed.firewall));
     planner.devices();
     planner.sysctls();
     planner.addresses();
     planner.neighbours();
     planner.tunnels();
     planner.routes();
-    planner.plan.steps.extend(observed.rules.steps(desired.universe));
+    planner.plan.steps.extend(observed.rules.steps(desired.mesh_range));
     match desired.ipv6 {
         Some(range) => planner.plan.steps.extend(observed.ipv6_rules.steps(range.cidr())),
         None => planner.plan.steps.extend(observed.ipv6_rules.removals(None)),
     }
     planner.ports();
     planner.removals();
-    planner.firewall(firewall::deletions(&desired.firewall, &observed.firewall));
+    planner.push_firewall(firewall::removals_unless_replaced(&desired.firewall, &observed.firewall));
     planner.plan
 }
 
@@ -92,12 +90,12 @@ pub(crate) fn plan_update(applied: &DesiredState, desired: &DesiredState) -> Opt
         ..ObservedState::default()
     };
     let mut planner = Planner::new(desired, observed);
-    planner.firewall(firewall::added_elements(&desired.firewall, &observed.firewall));
+    planner.push_firewall(firewall::element_additions(&desired.firewall, &observed.firewall));
     planner.neighbours();
     planner.tunnels();
     planner.routes();
     planner.removals();
-    planner.firewall(firewall::removed_elements(&desired.firewall, &observed.firewall));
+    planner.push_firewall(firewall::element_removals(&desired.firewall, &observed.firewall));
     Some(planner.plan.steps)
 }
 
@@ -161,20 +159,15 @@ pub(crate) fn steps_for_pod<'a>(
     steps.iter().filter(concerns).collect()
 }
 
-/// Returns the steps of a plan that the status should list as open. If some have `failed`, it leaves out devices that
-/// could not be created and the steps that need them, because these are already reported as errors.
-pub(super) fn open_steps<'a>(
-    names: &'a Names,
-    steps: &'a [Step],
-    failed: bool,
-) -> impl Iterator<Item = &'a Step> {
+/// Returns the steps of a plan without those that create a device, and without those that need such a device.
+pub(super) fn steps_on_existing_devices<'a>(names: &Names, steps: &'a [Step]) -> Vec<&'a Step> {
     let mut missing = BTreeSet::new();
     for step in steps {
-        if failed && let Step::CreateDevice { name, .. } = step {
+        if let Step::CreateDevice { name, .. } = step {
             missing.insert(*name);
         }
     }
-    steps.iter().filter(move |step| step.device(names).is_none_or(|device| !missing.contains(device)))
+    steps.iter().filter(|step| step.device(names).is_none_or(|device| !missing.contains(device))).collect()
 }
 
 /// Collects the steps. Each method adds those for one kind of object.
@@ -192,7 +185,7 @@ impl<'a> Planner<'a> {
         Self { desired, observed, plan: Plan::default(), new_devices: Vec::new() }
     }
 
-    fn firewall(&mut self, change: Option<firewall::Change>) {
+    fn push_firewall(&mut self, change: Option<firewall::Change>) {
         self.plan.steps.extend(change.map(Step::Firewall));
     }
 
@@ -250,7 +243,8 @@ impl<'a> Planner<'a> {
             let value = desired.value(all_reverse_path);
             let step = Step::Sysctl { key: key.clone(), value: value.to_owned() };
             let device = step.device(self.desired.names);
-            let is_wrong = if device.is_some_and(|device| !self.is_kept(device)) {
+            let is_of_new_device = device.is_some_and(|device| !self.is_kept(device));
+            let is_wrong = if is_of_new_device {
                 self.observed.can_have(key)
             } else {
                 // A missing setting is no difference: the kernel may lack IPv6.
@@ -271,8 +265,8 @@ impl<'a> Planner<'a> {
     fn addresses(&mut self) {
         for &(device, address) in &self.desired.addresses {
             let mut found = self.observed.addresses.iter().filter(|found| found.has_our_form());
-            let there = self.is_kept(device) && found.any(|it| (it.device, it.address) == (device, address));
-            if !there && self.is_usable(device) {
+            let exists = self.is_kept(device) && found.any(|it| (it.device, it.address) == (device, address));
+            if !exists && self.is_usable(device) {
                 self.push(Step::AddAddress { device, address });
             }
         }
@@ -280,9 +274,9 @@ impl<'a> Planner<'a> {
 
     fn neighbours(&mut self) {
         for (&(device, address), &mac) in &self.desired.neighbours {
-            let there =
+            let exists =
                 self.is_kept(device) && self.observed.neighbours.get(&(device, address)) == Some(&Some(mac));
-            if !there && self.is_usable(device) {
+            if !exists && self.is_usable(device) {
                 self.push(Step::PutNeighbour { device: device.to_owned(), address, mac });
             }
         }
@@ -290,8 +284,8 @@ impl<'a> Planner<'a> {
 
     fn tunnels(&mut self) {
         for (&(device, mac), &underlay) in &self.desired.tunnels {
-            let there = self.is_kept(device) && self.observed.tunnels.get(&(device, mac)) == Some(&underlay);
-            if !there && self.is_usable(device) {
+            let exists = self.is_kept(device) && self.observed.tunnels.get(&(device, mac)) == Some(&underlay);
+            if !exists && self.is_usable(device) {
                 self.push(Step::PutTunnel { device, mac, underlay });
             }
         }
@@ -302,9 +296,7 @@ impl<'a> Planner<'a> {
             self.desired.routes.iter().filter(|(_, route)| **route != Route::Unreachable).collect();
         // For each new route, the kernel searches all gateways of the device, the newest first (`fib_find_info`).
         // So routes with the same gateway follow each other.
-        routes.sort_by_key(
-            |(_, route)| if let Route::Via { gateway, .. } = route { Some(gateway) } else { None },
-        );
+        routes.sort_by_key(|(_, route)| route.gateway());
         for (&key, route) in routes {
             // The routes to pods come with their ports.
             let to_port = route.device().is_some_and(|device| self.desired.ports.contains_key(device));
@@ -316,14 +308,11 @@ impl<'a> Planner<'a> {
 
     fn put_route(&mut self, key: RouteKey, route: &Route) {
         // The kernel removes a route together with its device.
-        let gone = |found: &Route| found.device().is_some_and(|device| !self.is_kept(device));
-        match self.observed.routes.get(&key) {
-            Some(found) if found == route && !gone(found) => {}
-            Some(found) if !gone(found) => {
-                let before = found.clone();
-                self.push(Step::ReplaceRoute { key, route: route.clone(), before });
-            }
-            _ => self.push(Step::AddRoute { key, route: route.clone() }),
+        let is_gone = |found: &Route| found.device().is_some_and(|device| !self.is_kept(device));
+        match self.observed.routes.get(&key).filter(|found| !is_gone(found)) {
+            Some(found) if found == route => {}
+            Some(found) => self.push(Step::ReplaceRoute { key, route: route.clone(), before: found.clone() }),
+            None => self.push(Step::AddRoute { key, route: route.clone() }),
         }
     }
 
@@ -369,8 +358,10 @@ impl<'a> Planner<'a> {
         }
         for (&(device, address), permanent_mac) in &self.observed.neighbours {
             // IPv6 neighbours and addresses may be those of an earlier prefix.
-            let ours = self.is_kept(device) && (self.desired.universe.contains(address) || address.is_ipv6());
-            if ours && permanent_mac.is_some() && !self.desired.neighbours.contains_key(&(device, address)) {
+            let is_own =
+                self.is_kept(device) && (self.desired.mesh_range.contains(address) || address.is_ipv6());
+            if is_own && permanent_mac.is_some() && !self.desired.neighbours.contains_key(&(device, address))
+            {
                 self.push(Step::DeleteNeighbour { device, address });
             }
         }
@@ -380,25 +371,25 @@ impl<'a> Planner<'a> {
             }
         }
         for (port, mac) in &self.observed.port_macs {
-            let ours = self.desired.names.is_port(port) && self.is_kept(self.desired.names.bridge);
-            if ours && self.desired.ports.get(port).map(|pod| pod.mac) != Some(*mac) {
+            let is_own = self.desired.names.is_port(port) && self.is_kept(self.desired.names.bridge);
+            if is_own && self.desired.ports.get(port).map(|pod| pod.mac) != Some(*mac) {
                 self.push(Step::DeletePortMac { port: port.clone(), mac: *mac });
             }
         }
         for found in &self.observed.addresses {
             let wanted =
                 self.desired.addresses.contains(&(found.device, found.address)) && found.has_our_form();
-            let ours = self.desired.universe.contains(found.address)
-                || found.address.is_ipv6() && found.has_our_form();
-            if self.is_kept(found.device) && ours && !wanted {
+            let is_own = self.desired.mesh_range.contains(found.address)
+                || (found.address.is_ipv6() && found.has_our_form());
+            if self.is_kept(found.device) && is_own && !wanted {
                 let (device, address, prefix) = (found.device, found.address, found.prefix);
                 self.push(Step::DeleteAddress { device, address, prefix });
             }
         }
         for name in TUNNEL_DEVICES {
             let Some(found) = self.observed.devices.get(name) else { continue };
-            let ours = matches!(found.shape, Shape::Vxlan { .. } | Shape::Tun);
-            if ours && !self.desired.devices.contains_key(name) {
+            let is_own = matches!(found.shape, Shape::Vxlan { .. } | Shape::Tun);
+            if is_own && !self.desired.devices.contains_key(name) {
                 let reason = "no peer needs it".to_owned();
                 self.push(Step::DeleteDevice { name: name.to_owned(), reason });
             }
@@ -425,17 +416,14 @@ impl DeviceMatch {
         };
         match (desired.kind, &found.shape) {
             (DeviceKind::Bridge, Shape::Bridge { plain, filters_vlans }) => {
-                change.bridge_settings = !plain || found.has_multicast != desired.has_multicast;
-                change.has_multicast = change.bridge_settings && desired.has_multicast;
-                change.filters_vlans = *filters_vlans;
+                change.resets_bridge = !plain || found.has_multicast != desired.has_multicast;
+                change.has_multicast = change.resets_bridge && desired.has_multicast;
+                change.stops_vlan_filter = *filters_vlans;
             }
-            (DeviceKind::Vxlan | DeviceKind::Vxlan6, Shape::Vxlan { difference: Some(difference), .. }) => {
-                return Self::Rebuild(difference.clone());
-            }
-            (
-                DeviceKind::Vxlan | DeviceKind::Vxlan6,
-                Shape::Vxlan { port, difference: None, inherits_tos },
-            ) => {
+            (DeviceKind::Vxlan | DeviceKind::Vxlan6, Shape::Vxlan { port, difference, inherits_tos }) => {
+                if let Some(difference) = difference {
+                    return Self::Rebuild(difference.clone());
+                }
                 if *port != names.vxlan_port {
                     return Self::Rebuild(format!("its UDP port is {port}"));
                 }

@@ -17,7 +17,7 @@ use tokio::time::Instant;
 use weave_kernel::names::Mac;
 use weave_kernel::{KernelError, sys};
 
-use super::forward_probe::{END, MAC, stand_in};
+use super::forward_probe::{MAC, SENDING_END, stand_in_pod};
 use super::kernel::Kernel;
 use super::step::Step;
 use crate::firewall::elements::{IPV4, IPV6, Set};
@@ -33,12 +33,12 @@ pub(super) fn send(
 ) -> Result<Instant, KernelError> {
     let names = kernel.options.names;
     let name = names.probe_port;
-    let mut elements = firewall::guard_elements(&[stand_in(names, pod)], gateway, kernel.options.ipv6);
+    let mut elements = firewall::guard_elements(&[stand_in_pod(names, pod)], gateway, kernel.options.ipv6);
     // The element of `OwnQuotes` names no port. It belongs to the real pod, and must outlast the temporary port.
     elements.retain(|(set, _)| *set != Set::OwnQuotes);
     let change = |add, remove| Step::Firewall(Change::Elements { add, remove });
     let mut connect_and_send = || {
-        kernel.create_veth(name, END)?;
+        kernel.create_veth(name, SENDING_END)?;
         kernel.execute_step(&change(elements.clone(), BTreeSet::new()))?;
         kernel.execute_step(&Step::EnslavePort { port: name.to_owned(), bridge: names.bridge })?;
         kernel.execute_step(&Step::SetPortFlags { port: name.to_owned(), has_multicast: false })?;
@@ -57,7 +57,7 @@ pub(super) fn send(
 }
 
 fn send_frame(frame: &[u8]) -> io::Result<Instant> {
-    let socket = sys::sending_packet_socket(sys::device_index(END)?, 0)?;
+    let socket = sys::sending_packet_socket(sys::device_index(SENDING_END)?, 0)?;
     let now = Instant::now();
     rustix::net::send(&socket, frame, SendFlags::empty())?;
     Ok(now)

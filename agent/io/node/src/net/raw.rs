@@ -16,7 +16,6 @@ pub(super) const DESTINATION: u16 = 1;
 pub(super) const NDA_LLADDR: u16 = 2;
 /// The ages of a neighbour or of a forwarding entry (`struct nda_cacheinfo`).
 pub(super) const NDA_CACHEINFO: u16 = 3;
-/// The name of a device.
 pub(super) const IFLA_IFNAME: u16 = 3;
 const IFLA_MTU: u16 = 4;
 const RTA_OIF: u16 = 4;
@@ -43,7 +42,6 @@ pub(super) fn destination(payload: &[u8]) -> Option<IpAddr> {
     address_from(attribute(payload, DESTINATION)?)
 }
 
-/// Returns the destination of a route.
 pub(super) fn route_destination(payload: &[u8]) -> Option<Cidr> {
     Cidr::new(destination(payload)?, *payload.get(ROUTE_PREFIX_AT)?).ok()
 }
@@ -74,13 +72,11 @@ pub(super) fn is_unresolved_neighbour(payload: &[u8]) -> bool {
     payload.get(8..10) == Some(&NUD_INCOMPLETE.to_ne_bytes())
 }
 
-/// Returns the name in a message about a device.
 pub(super) fn device_name(payload: &[u8]) -> Option<&str> {
     let name = weave_kernel::attribute(payload.get(DEVICE_HEADER_LEN..)?, IFLA_IFNAME)?;
     Some(std::str::from_utf8(name).ok()?.trim_end_matches('\0'))
 }
 
-/// Returns the MTU in a message about a device.
 pub(super) fn device_mtu(payload: &[u8]) -> Option<u32> {
     read_u32(weave_kernel::attribute(payload.get(DEVICE_HEADER_LEN..)?, IFLA_MTU)?, 0)
 }

@@ -51,7 +51,7 @@ use super::kernel::Kernel;
 use super::macs::ChosenMacs;
 use super::observe::{self, ObservedState, Scope};
 use super::overlap::{self, OverlappingRoute};
-use super::plan::{Plan, open_steps, plan};
+use super::plan::{Plan, plan, steps_on_existing_devices};
 use super::pods::Pods;
 use super::state::{DesiredState, TUNNEL_DEVICES};
 use super::step::Step;
@@ -132,6 +132,9 @@ struct Reconciler {
     foreign_firewall: forwarding::ProbeResult,
 }
 
+/// A local pass has ended early, because only a complete one can make the kernel match.
+struct NeedsCompletePass;
+
 /// Why the reconciler stopped waiting.
 enum Event {
     NewSpec,
@@ -186,7 +189,8 @@ impl Reconciler {
             if self.spec.is_some() && self.schedule.next_check() <= Instant::now() {
                 self.check();
             }
-            if self.spec.is_some() && self.schedule.start_mac_check(Instant::now()) {
+            if self.spec.is_some() && self.schedule.next_mac_check() <= Instant::now() {
+                self.schedule.on_mac_check(Instant::now());
                 self.follow_macs();
                 self.kernel.learn_narrow_paths();
             }
@@ -207,7 +211,9 @@ impl Reconciler {
     }
 
     fn on_route_change(&mut self, scope: Scope) {
-        self.are_routes_known &= scope == Scope::Local;
+        if scope == Scope::Complete {
+            self.are_routes_known = false;
+        }
         self.schedule.on_route_change(Instant::now());
     }
 
@@ -236,10 +242,16 @@ impl Reconciler {
         // `next_event` prefers requests, so it reads no notifications while requests keep coming.
         self.read_notifications(&[]);
         self.delete_connections();
-        let is_pass_due = self.schedule.start_check(Instant::now());
+        let now = Instant::now();
+        self.schedule.on_check(now);
         let latest = generation(&self.kernel.netfilter).ok();
-        let has_new_transaction = std::mem::replace(&mut self.generation, latest) != latest;
-        if is_pass_due || (has_new_transaction && !self.are_elements_known && self.firewall_differs()) {
+        let has_new_transaction = self.generation != latest;
+        self.generation = latest;
+        if has_new_transaction && !self.are_elements_known && !self.schedule.is_pass_due(now) {
+            self.are_elements_known = self.firewall_matches();
+        }
+        let firewall_differs = has_new_transaction && !self.are_elements_known;
+        if self.schedule.is_pass_due(now) || firewall_differs {
             self.reconcile();
         } else if self.is_applied
             && (has_new_transaction || self.foreign_firewall.has_legacy_firewall_changed(&self.kernel))
@@ -252,19 +264,19 @@ impl Reconciler {
 
     /// Runs a pass if a pod has announced a new MAC address that is free.
     fn follow_macs(&mut self) {
-        let announced = dynamic_sets::announced_macs(&self.kernel.netfilter)
-            .inspect_err(
-                |error| tracing::debug!(%error, "cannot read the MAC addresses that pods have announced"),
-            )
-            .unwrap_or_default();
+        let announced = match dynamic_sets::announced_macs(&self.kernel.netfilter) {
+            Ok(announced) => announced,
+            Err(error) => {
+                return tracing::debug!(%error, "cannot read the MAC addresses that pods have announced");
+            }
+        };
         if self.macs.has_accepted(&announced) {
             return;
         }
         let Ok(devices) = observe::devices(&self.kernel.route) else { return };
         let of_node = devices.into_values().filter_map(|device| device.mac).collect();
-        if self.macs.update(&announced, &self.pods.current(), &of_node) {
-            self.is_applied = false;
-            self.reconcile();
+        if self.macs.accept_free(&announced, &self.pods.current(), &of_node) {
+            self.apply_own_change();
         }
     }
 
@@ -274,20 +286,19 @@ impl Reconciler {
         self.kernel.delete_connections(&released);
     }
 
-    /// Returns whether the agent's nftables tables differ from the desired ones. Lost notifications are mostly about the
-    /// tables of other programs, such as kube-proxy.
-    fn firewall_differs(&mut self) -> bool {
-        let Some(spec) = self.current_spec(Scope::Complete) else { return true };
-        let Ok(DesiredState { firewall: desired, .. }) = desired::desired(&spec) else { return true };
-        let Ok(observed) = firewall::observe::observe(&self.kernel.netfilter) else { return true };
-        self.are_elements_known = firewall::additions(&desired, &observed).is_none()
-            && firewall::deletions(&desired, &observed).is_none();
-        !self.are_elements_known
+    /// Returns whether the agent's nftables tables are the desired ones. They often are after lost notifications, because most
+    /// of these are about the tables of other programs, such as kube-proxy.
+    fn firewall_matches(&self) -> bool {
+        let Some(spec) = self.current_spec(Scope::Complete) else { return false };
+        let Ok(DesiredState { firewall: desired, .. }) = desired::desired(&spec) else { return false };
+        let Ok(observed) = firewall::observe::observe(&self.kernel.netfilter) else { return false };
+        firewall::replacement_or_additions(&desired, &observed).is_none()
+            && firewall::removals_unless_replaced(&desired, &observed).is_none()
     }
 
     /// Returns the pods that the node has now, with the MAC addresses that they use.
     fn current_pods(&self) -> Vec<PodPort> {
-        self.pods.current().into_iter().map(|pod| self.macs.apply(pod)).collect()
+        self.pods.current().into_iter().map(|pod| self.macs.with_current_mac(pod)).collect()
     }
 
     /// Returns the newest spec with the current pods, or as much of it as the scope needs.
@@ -303,6 +314,12 @@ impl Reconciler {
         Some(excerpt::without_peers(self.spec.as_deref()?, self.current_pods()))
     }
 
+    /// Runs a pass after the desired state has changed. Its steps do not count as a repair.
+    fn apply_own_change(&mut self) {
+        self.is_applied = false;
+        self.reconcile();
+    }
+
     /// A pass: makes the kernel match the desired state, and publishes the result.
     fn reconcile(&mut self) {
         self.macs.remove_obsolete(&self.pods.current());
@@ -312,24 +329,22 @@ impl Reconciler {
         }
         let may_be_local =
             self.needed_scope() == Scope::Local && !self.schedule.is_complete_pass_due(Instant::now());
-        if may_be_local && self.run_pass(Scope::Local) {
+        if may_be_local && self.run_pass(Scope::Local).is_ok() {
             return;
         }
         self.complete_passes += 1;
         (self.are_routes_known, self.are_elements_known) = (false, false);
-        self.run_pass(Scope::Complete);
+        let _never_ends_early = self.run_pass(Scope::Complete);
         // The desired and the observed objects have taken 4 kB per peer.
         weave_kernel::sys::release_free_memory();
     }
 
-    /// Runs a pass with this scope. Returns false if a local pass has ended early, because a complete one is needed.
-    fn run_pass(&mut self, scope: Scope) -> bool {
-        let Some(spec) = self.current_spec(scope) else { return true };
+    fn run_pass(&mut self, scope: Scope) -> Result<(), NeedsCompletePass> {
+        let Some(spec) = self.current_spec(scope) else { return Ok(()) };
         let problems = match desired::desired(&spec) {
-            Ok(desired) => self.apply(&desired, scope),
-            Err(error) => Some(vec![Problem::of_node(&error)]),
+            Ok(desired) => self.apply(&desired, scope)?,
+            Err(error) => vec![Problem::of_node(&error)],
         };
-        let Some(problems) = problems else { return false };
         if problems.is_empty() {
             self.foreign_firewall.update(&mut self.kernel, &spec);
         }
@@ -342,13 +357,13 @@ impl Reconciler {
         let devices = self.overlapping_routes.iter().filter_map(|route| route.overlap.device.as_ref());
         self.watch_filter.devices.extend(devices.filter_map(|device| self.kernel.index(device)));
         self.publish_result(problems);
-        true
+        Ok(())
     }
 
     /// Warns of other programs' routes that overlap the range, for as long as they exist.
     fn find_overlapping_routes(&mut self, spec: &NodeSpec) {
         let mut found = Vec::new();
-        for range in [spec.universe].into_iter().chain(spec.options.ipv6.map(Cidr::from)) {
+        for range in [spec.mesh_range].into_iter().chain(spec.options.ipv6.map(Cidr::from)) {
             match overlap::overlapping_routes(spec.options.names, range) {
                 Ok(routes) => found.extend(routes),
                 Err(error) => return tracing::debug!(%error, "cannot list routes that overlap the range"),
@@ -360,25 +375,24 @@ impl Reconciler {
         self.overlapping_routes = found;
     }
 
-    /// Observes, plans and executes until no step is left. Returns what could not be done. `None` if a local pass must
-    /// become a complete one.
-    fn apply(&mut self, desired: &DesiredState, scope: Scope) -> Option<Vec<Problem>> {
+    /// Observes, plans and executes until no step is left. Returns what could not be done.
+    fn apply(&mut self, desired: &DesiredState, scope: Scope) -> Result<Vec<Problem>, NeedsCompletePass> {
         if desired.ipv6.is_some()
             && let Err(error) = self.route_watch.include_ipv6()
         {
-            return Some(vec![Problem::of_node(&error)]);
+            return Ok(vec![Problem::of_node(&error)]);
         }
         let mut errors = Vec::new();
         for attempt in 1..=MAX_ATTEMPTS {
             // The following observation includes all changes in its scope that were reported before it.
             self.read_notifications(&[]);
             if scope < self.needed_scope() {
-                return None;
+                return Err(NeedsCompletePass);
             }
             self.generation = generation(&self.kernel.netfilter).ok();
             let observed = match self.kernel.observe(desired, scope) {
                 Ok(observed) => observed,
-                Err(error) => return Some(vec![Problem::of_node(&error)]),
+                Err(error) => return Ok(vec![Problem::of_node(&error)]),
             };
             self.update_watch_filter(desired);
             self.is_bridge_full = observed.is_bridge_full(desired.names);
@@ -390,7 +404,7 @@ impl Reconciler {
             // A local pass may only complete the ports of pods, and only while it has attempts left.
             let is_possible = |step: &Step| attempt < MAX_ATTEMPTS && step.is_for_pod(desired.names);
             if scope == Scope::Local && !plan.steps.iter().all(is_possible) {
-                return None;
+                return Err(NeedsCompletePass);
             }
             if plan.steps.is_empty() || attempt == MAX_ATTEMPTS {
                 // The peers' objects are right if no device is unusable, and only steps for pods' ports are left.
@@ -398,23 +412,17 @@ impl Reconciler {
                     && plan.steps.iter().all(|step| step.port(desired.names).is_some());
                 (self.are_routes_known, self.are_elements_known) = (is_known, is_known);
                 self.publish_bridge(desired, &observed);
-                return Some(remaining_problems(errors, plan, desired));
+                return Ok(remaining_problems(errors, plan, desired));
             }
-            self.log_steps(&plan.steps, self.is_applied);
+            if self.is_applied {
+                self.repairs += 1;
+                log_repair(&plan.steps);
+            } else {
+                log_steps(&plan.steps);
+            }
             errors = self.kernel.execute(&plan.steps);
         }
-        Some(errors)
-    }
-
-    fn log_steps(&mut self, steps: &[Step], is_repair: bool) {
-        self.repairs += u64::from(is_repair);
-        let logged = if is_repair { steps.len().min(MAX_LISTED) } else { 0 };
-        for step in &steps[..logged] {
-            tracing::warn!(%step, steps = steps.len(), "restoring kernel state that another program changed");
-        }
-        for step in &steps[logged..] {
-            tracing::debug!(%step, "changing kernel state");
-        }
+        Ok(errors)
     }
 
     fn update_watch_filter(&mut self, desired: &DesiredState) {
@@ -424,7 +432,7 @@ impl Reconciler {
             devices: names.filter_map(|name| self.kernel.index(name)).collect(),
             tunnels: TUNNEL_DEVICES.iter().filter_map(|name| self.kernel.index(name)).collect(),
             neighbours: desired.ports.values().map(|pod| pod.address).collect(),
-            universe: Some(desired.universe),
+            mesh_range: Some(desired.mesh_range),
             ipv6: desired.ipv6,
         };
     }
@@ -455,7 +463,7 @@ impl Reconciler {
         let on_bridge =
             observed.addresses.iter().filter(|found| found.device == name).map(|found| found.address);
         let extra: BTreeSet<_> =
-            on_bridge.filter(|&it| desired.universe.contains(it) && Some(it) != own).collect();
+            on_bridge.filter(|&it| desired.mesh_range.contains(it) && Some(it) != own).collect();
         let bridge =
             desired.devices.get(name).zip(observed.devices.get(name)).map(|(wanted, found)| BridgeState {
                 bridge_index: found.index,
@@ -463,7 +471,7 @@ impl Reconciler {
                 address: own,
                 extra_addresses: extra.into_iter().collect(),
                 mtu: wanted.mtu,
-                universe: desired.universe,
+                mesh_range: desired.mesh_range,
                 ipv6: desired.ipv6,
             });
         publish(&self.channels.bridge, bridge);
@@ -483,11 +491,30 @@ impl Reconciler {
     }
 }
 
+fn log_steps(steps: &[Step]) {
+    for step in steps {
+        tracing::debug!(%step, "changing kernel state");
+    }
+}
+
+fn log_repair(steps: &[Step]) {
+    let (listed, others) = steps.split_at(steps.len().min(MAX_LISTED));
+    for step in listed {
+        tracing::warn!(%step, steps = steps.len(), "restoring kernel state that another program changed");
+    }
+    log_steps(others);
+}
+
 /// Returns what keeps the kernel from matching the desired state after the last attempt.
 fn remaining_problems(errors: Vec<Problem>, plan: Plan, desired: &DesiredState) -> Vec<Problem> {
-    let open: Vec<_> = open_steps(desired.names, &plan.steps, !errors.is_empty())
-        .map(|step| step.problem(desired.names, format!("still to do: {step}")))
-        .collect();
+    // The errors already name the devices that could not be created. The steps that need them would only repeat that.
+    let names = desired.names;
+    let steps = if errors.is_empty() {
+        plan.steps.iter().collect()
+    } else {
+        steps_on_existing_devices(names, &plan.steps)
+    };
+    let open = steps.into_iter().map(|step| step.problem(names, format!("still to do: {step}")));
     let conflicts = plan.conflicts.into_iter().map(|conflict| Problem::of_node(&KernelError::from(conflict)));
     errors.into_iter().chain(conflicts).chain(open).chain(desired.skipped.iter().cloned()).collect()
 }

@@ -1,7 +1,7 @@
 //! Keeps other programs' routing rules from taking packets to pods away.
 //!
-//! A VPN or a second uplink adds a rule that leads to a table with a default route. The agent then puts the rule `to UNIVERSE
-//! lookup main` before the first such rule. The *universe* is the whole range that the peers share.
+//! A VPN or a second uplink adds a rule that leads to a table with a default route. The agent then puts the rule `to RANGE
+//! lookup main` for the mesh's range before the first such rule.
 //!
 //! No fixed priority would stay first, because the kernel puts a new rule without a priority before all others. A node without
 //! rules of other programs gets no rule from the agent, because rules slow down every route lookup.
@@ -66,7 +66,7 @@ impl RoutingRules {
                 _ => {}
             }
         }
-        if let Some(destination) = destination.filter(|_| is_own) {
+        if is_own && let Some(destination) = destination {
             self.own.push((destination, priority));
         } else if u32::from(message.header.table) == LOCAL_TABLE {
             self.local.get_or_insert(priority);
@@ -77,18 +77,18 @@ impl RoutingRules {
 
     /// Returns the steps after which the agent has exactly one rule, before those of other programs. If other programs have no
     /// rules, the steps remove the agent's.
-    pub(super) fn steps(&self, universe: Cidr) -> Vec<Step> {
+    pub(super) fn steps(&self, mesh_range: Cidr) -> Vec<Step> {
         // Lower numbers apply first. The agent's rule must not precede the rule for the local table.
         let lowest = self.local.unwrap_or(0).max(1);
         let before_main =
             self.foreign.iter().copied().filter(|&other| other > lowest && other < MAIN_PRIORITY);
         let Some(first_foreign) = before_main.min() else { return self.removals(None).collect() };
         let is_in_place =
-            |(to, priority): &(Cidr, u32)| *to == universe && (lowest..first_foreign).contains(priority);
+            |(to, priority): &(Cidr, u32)| *to == mesh_range && (lowest..first_foreign).contains(priority);
         if let Some(kept) = self.own.iter().copied().find(is_in_place) {
             return self.removals(Some(kept)).collect();
         }
-        let addition = Step::AddRule { destination: universe, priority: first_foreign - 1 };
+        let addition = Step::AddRule { destination: mesh_range, priority: first_foreign - 1 };
         [addition].into_iter().chain(self.removals(None)).collect()
     }
 

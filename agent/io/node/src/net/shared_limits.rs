@@ -49,20 +49,20 @@ pub enum Shortage {
 pub fn shortages(sysctl_root: &Path, percent: u64) -> Vec<io::Result<Shortage>> {
     let sysctls = Sysctls::new(sysctl_root);
     let setting = |key| sysctls.read(key).ok()??.parse::<u64>().ok();
-    let is_short = |used: u64, max: u64| max > 0 && used * 100 >= max * percent;
+    let is_nearly_full = |used: u64, max: u64| max > 0 && used * 100 >= max * percent;
     let mut shortages = Vec::new();
 
     let connections = setting("net/netfilter/nf_conntrack_count").unwrap_or(0);
     let max = setting("net/netfilter/nf_conntrack_max").unwrap_or(0);
-    if is_short(connections, max) {
+    if is_nearly_full(connections, max) {
         shortages.push(Ok(Shortage::Connections { max }));
     }
 
     // Each masqueraded port and each address that a pod tries has a tracked connection. So with few connections, neither ports
     // nor neighbours can be short, and the slow listings are skipped.
-    if is_short(connections, MASQUERADE_PORTS) {
+    if is_nearly_full(connections, MASQUERADE_PORTS) {
         match busiest_masqueraded_destination() {
-            Ok(Some((destination, ports))) if is_short(ports, MASQUERADE_PORTS) => {
+            Ok(Some((destination, ports))) if is_nearly_full(ports, MASQUERADE_PORTS) => {
                 shortages.push(Ok(Shortage::MasqueradePorts(destination)));
             }
             Ok(_) => {}
@@ -72,14 +72,17 @@ pub fn shortages(sysctl_root: &Path, percent: u64) -> Vec<io::Result<Shortage>> 
 
     // The neighbours of other network namespaces fill the same table, and cannot be listed here. Half of it is left to them.
     let max_neighbours = setting("net/ipv4/neigh/default/gc_thresh3").unwrap_or(DEFAULT_MAX_NEIGHBOURS) / 2;
-    if is_short(connections, max_neighbours) {
+    if is_nearly_full(connections, max_neighbours) {
         match unresolved_neighbours() {
-            Ok(unresolved) if !is_short(unresolved.len() as u64, max_neighbours) => {}
-            listed => shortages.push(listed.map(Shortage::Neighbours)),
+            Ok(unresolved) if is_nearly_full(unresolved.len() as u64, max_neighbours) => {
+                shortages.push(Ok(Shortage::Neighbours(unresolved)));
+            }
+            Ok(_) => {}
+            Err(error) => shortages.push(Err(error)),
         }
     }
 
-    if is_short(fragment_memory().unwrap_or(0), setting("net/ipv4/ipfrag_high_thresh").unwrap_or(0)) {
+    if is_nearly_full(fragment_memory().unwrap_or(0), setting("net/ipv4/ipfrag_high_thresh").unwrap_or(0)) {
         shortages.push(Ok(Shortage::Fragments));
     }
     shortages
@@ -93,7 +96,7 @@ impl Shortage {
     /// Returns an error if the kernel does not list its connections, or the guard's set.
     pub fn users(&self, pods: &[PodPort], ipv6: Option<Ipv6Range>) -> io::Result<Vec<PodPort>> {
         let netfilter = Netlink::open(NETLINK_NETFILTER)?;
-        let busiest = |counts: &dyn Fn(Tuple) -> bool| busiest_pod(&netfilter, pods, ipv6, counts);
+        let busiest = |is_relevant: &dyn Fn(Tuple) -> bool| busiest_pod(&netfilter, pods, ipv6, is_relevant);
         match self {
             Self::Connections { .. } => busiest(&|_| true),
             Self::MasqueradePorts(destination) => busiest(&|replies| source(replies) == *destination),
@@ -106,18 +109,18 @@ impl Shortage {
     }
 }
 
-/// Returns the pod with the most connections, if it has more than a tenth of them. Only connections whose reply tuple `counts`
+/// Returns the pod with the most connections, if it has more than a tenth of them. Only connections whose reply tuple `is_relevant`
 /// accepts are considered. A connection between two of the pods counts for the client.
 fn busiest_pod(
     netfilter: &Netlink,
     pods: &[PodPort],
     ipv6: Option<Ipv6Range>,
-    counts: &dyn Fn(Tuple) -> bool,
+    is_relevant: &dyn Fn(Tuple) -> bool,
 ) -> io::Result<Vec<PodPort>> {
     let mut by_pod: BTreeMap<IpAddr, u64> = pods.iter().map(|pod| (pod.address, 0)).collect();
     let mut total = 0;
     conntrack::for_each_connection(netfilter, |original, replies| {
-        if !counts(replies) {
+        if !is_relevant(replies) {
             return;
         }
         total += 1;

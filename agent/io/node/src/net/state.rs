@@ -15,18 +15,16 @@ use crate::firewall;
 /// The devices that lead to peers.
 pub(super) const TUNNEL_DEVICES: [&str; 3] = [VXLAN, VXLAN6, TUN];
 
-/// The complete desired state.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct DesiredState {
     /// The names of the bridge and its ports.
     pub names: &'static Names,
-    /// Devices, by name.
     pub devices: BTreeMap<&'static str, Device>,
     /// The node's own address on each device, and its extra addresses on the bridge.
     pub addresses: BTreeSet<(&'static str, IpAddr)>,
-    /// The whole range that the peers share. IPv4 addresses outside it are not removed from the agent's devices.
-    pub universe: Cidr,
-    /// The IPv6 addresses that belong to the universe, if pods have IPv6.
+    /// IPv4 addresses outside this range are not removed from the agent's devices.
+    pub mesh_range: Cidr,
+    /// The IPv6 addresses that belong to the mesh's range, if pods have IPv6.
     pub ipv6: Option<Ipv6Range>,
     /// Routes of the main table.
     pub routes: BTreeMap<RouteKey, Route>,
@@ -38,18 +36,14 @@ pub(crate) struct DesiredState {
     pub ports: BTreeMap<String, PortPod>,
     /// Kernel settings, by their path under `/proc/sys`.
     pub sysctls: BTreeMap<String, sysctl::DesiredSetting>,
-    /// The nftables tables.
     pub firewall: firewall::Ruleset,
     /// Why peers and pods of the spec are left out.
     pub skipped: Vec<Problem>,
 }
 
-/// The pod behind a port.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct PortPod {
-    /// The pod's MAC address.
     pub mac: Mac,
-    /// The pod's address.
     pub address: IpAddr,
 }
 
@@ -62,20 +56,16 @@ impl From<&PodPort> for PortPod {
 /// A device of the agent. [`super::messages`] has the attributes that are always the same.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Device {
-    /// The kind of device.
     pub kind: DeviceKind,
     /// The MAC address. A VXLAN device has this peer's name as its address, and the bridge has `NodeSpec::bridge_mac`.
     pub mac: Mac,
-    /// The MTU.
     pub mtu: u32,
     /// Whether it is a bridge that carries multicast.
     pub has_multicast: bool,
 }
 
-/// The kind of a device.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum DeviceKind {
-    /// A bridge.
     Bridge,
     /// A VXLAN device over IPv4.
     Vxlan,
@@ -100,9 +90,7 @@ impl DeviceKind {
 /// The key of a route within a table.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct RouteKey {
-    /// The destination.
     pub destination: Cidr,
-    /// The metric.
     pub metric: u32,
 }
 
@@ -113,7 +101,6 @@ pub(crate) enum Route {
     Unreachable,
     /// The destination is a neighbour on the device.
     Direct {
-        /// The output device.
         device: String,
         /// The source address of the node's own packets. If `None`, the kernel chooses.
         source: Option<IpAddr>,
@@ -122,9 +109,7 @@ pub(crate) enum Route {
     },
     /// The gateway is a neighbour on the device, whatever the device's addresses are (`onlink`).
     Via {
-        /// The output device.
         device: String,
-        /// The gateway.
         gateway: IpAddr,
         /// The source address of the node's own packets.
         source: IpAddr,
@@ -146,6 +131,10 @@ impl Route {
     /// Returns the route to a neighbour on this device, such as the pod behind a port. `source` is the node's address.
     pub(super) fn on_device(device: &str, source: Option<IpAddr>) -> Self {
         Self::Direct { device: device.to_owned(), source, mtu: None }
+    }
+
+    pub(super) const fn gateway(&self) -> Option<IpAddr> {
+        if let Self::Via { gateway, .. } = self { Some(*gateway) } else { None }
     }
 
     /// Returns the route's output device. `None` for an unreachable route.

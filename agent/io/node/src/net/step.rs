@@ -93,7 +93,6 @@ impl Step {
     }
 
     /// Returns whether this step only adds or removes a part of a pod's port. Others may affect the objects of peers.
-    #[must_use]
     #[expect(clippy::wildcard_enum_match_arm, reason = "the other steps for pods name their port")]
     pub(crate) fn is_for_pod(&self, names: &Names) -> bool {
         match self {
@@ -105,21 +104,20 @@ impl Step {
     }
 
     /// Returns the pod port that this step changes. `None` for other steps.
-    #[must_use]
     #[expect(clippy::wildcard_enum_match_arm, reason = "the other steps concern the node")]
     pub(crate) fn port(&self, names: &Names) -> Option<&str> {
-        match self {
+        let device = match self {
             Self::EnslavePort { port, .. }
             | Self::SetPortFlags { port, .. }
             | Self::PutPortMac { port, .. }
-            | Self::DeletePortMac { port, .. } => Some(port.as_str()),
-            Self::PutNeighbour { device, .. } => Some(device.as_str()),
+            | Self::DeletePortMac { port, .. } => port.as_str(),
+            Self::PutNeighbour { device, .. } => device.as_str(),
             Self::AddRoute { route, .. }
             | Self::ReplaceRoute { route, .. }
-            | Self::DeleteRoute { route, .. } => route.device(),
-            _ => None,
-        }
-        .filter(|device| names.is_port(device))
+            | Self::DeleteRoute { route, .. } => route.device()?,
+            _ => return None,
+        };
+        names.is_port(device).then_some(device)
     }
 }
 
@@ -127,18 +125,14 @@ impl Step {
 /// the device's neighbours, even if the value is the same.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct DeviceChange {
-    /// The new MAC address.
     pub mac: Option<Mac>,
-    /// The new MTU.
     pub mtu: Option<u32>,
-    /// The new device group.
     pub group: Option<u32>,
     /// Whether spanning tree must be turned off, and multicast snooping be set.
-    pub bridge_settings: bool,
+    pub resets_bridge: bool,
     /// Whether these settings are those for multicast.
     pub has_multicast: bool,
-    /// Whether VLAN filtering must be turned off.
-    pub filters_vlans: bool,
+    pub stops_vlan_filter: bool,
     /// Whether a VXLAN device must begin to copy the DSCP to the outer header.
     pub inherit_tos: bool,
 }
@@ -151,7 +145,7 @@ impl fmt::Display for DeviceChange {
         self.group.map_or(Ok(()), |group| write!(f, ", group {group}"))?;
         f.write_str(if self.inherit_tos { ", TOS inherit" } else { "" })?;
         let settings = if self.has_multicast { ", multicast snooping" } else { ", plain bridge" };
-        f.write_str(if self.bridge_settings { settings } else { "" })
+        f.write_str(if self.resets_bridge { settings } else { "" })
     }
 }
 

@@ -17,7 +17,6 @@ pub(crate) const ROOT: &str = "/proc/sys";
 /// of this value and the device's own.
 pub(crate) const ALL_REVERSE_PATH: &str = "net/ipv4/conf/all/rp_filter";
 
-/// The desired value of a setting.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum DesiredSetting {
     /// A fixed value.
@@ -40,40 +39,37 @@ impl DesiredSetting {
     }
 }
 
+const ON: DesiredSetting = DesiredSetting::Value("1");
+const OFF: DesiredSetting = DesiredSetting::Value("0");
+
 /// Settings of each of the agent's devices, under `net/ipv4/conf/DEVICE/`.
 const IPV4_DEVICE: [(&str, DesiredSetting); 6] = [
     ("rp_filter", DesiredSetting::ReversePathNotStrict),
     // A new device gets this value from `default`, which can be 0 even if `ip_forward` is 1.
-    ("forwarding", DesiredSetting::Value("1")),
+    ("forwarding", ON),
     // Packets between pods of one node pass the bridge's address. A redirect would make a pod send directly to the
     // other pod, and the guard drops such packets. If this setting is on for `all` devices, it is on here. So the
     // firewall drops redirects as well.
-    ("send_redirects", DesiredSetting::Value("0")),
-    ("accept_redirects", DesiredSetting::Value("0")),
-    ("proxy_arp", DesiredSetting::Value("0")),
+    ("send_redirects", OFF),
+    ("accept_redirects", OFF),
+    ("proxy_arp", OFF),
     // Pods need ARP only for the bridge's address.
     ("arp_ignore", DesiredSetting::Value("1")),
 ];
 /// Settings under `net/ipv6/conf/DEVICE/` if pods have no IPv6.
-const WITHOUT_IPV6: [(&str, DesiredSetting); 2] =
-    [("accept_ra", DesiredSetting::Value("0")), ("disable_ipv6", DesiredSetting::Value("1"))];
+const WITHOUT_IPV6: [(&str, DesiredSetting); 2] = [("accept_ra", OFF), ("disable_ipv6", ON)];
 /// Settings under `net/ipv6/conf/DEVICE/` if pods have IPv6.
 const WITH_IPV6: [(&str, DesiredSetting); 5] = [
-    ("accept_ra", DesiredSetting::Value("0")),
-    ("accept_redirects", DesiredSetting::Value("0")),
+    ("accept_ra", OFF),
+    ("accept_redirects", OFF),
+    // The kernel generates no link-local address.
     ("addr_gen_mode", DesiredSetting::Value("1")),
-    ("disable_ipv6", DesiredSetting::Value("0")),
-    ("forwarding", DesiredSetting::Value("1")),
+    ("disable_ipv6", OFF),
+    ("forwarding", ON),
 ];
 
 /// The setting that lets the node forward IPv6. Unlike in IPv4, the setting of a single device is not enough.
 const IPV6_FORWARDING: &str = "net/ipv6/conf/all/forwarding";
-
-/// Returns the setting that lets replies of pods reach 127.0.0.1 on the node, for connections to a hostPort there. The firewall drops all other
-/// packets to that address.
-fn route_localnet(bridge: &str) -> String {
-    format!("net/ipv4/conf/{bridge}/route_localnet")
-}
 
 /// Returns the desired settings for these devices, by their path under the root.
 pub(crate) fn desired<'a>(
@@ -81,17 +77,19 @@ pub(crate) fn desired<'a>(
     devices: impl Iterator<Item = &'a str>,
     has_ipv6: bool,
 ) -> BTreeMap<String, DesiredSetting> {
-    let mut settings = BTreeMap::from(
-        ["net/ipv4/ip_forward", &route_localnet(bridge)]
-            .map(|key| (key.to_owned(), DesiredSetting::Value("1"))),
-    );
-    settings.extend(has_ipv6.then(|| (IPV6_FORWARDING.to_owned(), DesiredSetting::Value("1"))));
+    let mut settings = BTreeMap::from([("net/ipv4/ip_forward".to_owned(), ON)]);
+    // This lets replies of pods reach 127.0.0.1 on the node, for connections to a hostPort there. The firewall drops all other
+    // packets to that address.
+    settings.insert(format!("net/ipv4/conf/{bridge}/route_localnet"), ON);
+    if has_ipv6 {
+        settings.insert(IPV6_FORWARDING.to_owned(), ON);
+    }
     let ipv6 = if has_ipv6 { &WITH_IPV6[..] } else { &WITHOUT_IPV6[..] };
     for device in devices {
         for (family, list) in [("ipv4", &IPV4_DEVICE[..]), ("ipv6", ipv6)] {
-            settings.extend(
-                list.iter().map(|&(name, value)| (format!("net/{family}/conf/{device}/{name}"), value)),
-            );
+            for &(name, value) in list {
+                settings.insert(format!("net/{family}/conf/{device}/{name}"), value);
+            }
         }
     }
     settings
@@ -159,7 +157,6 @@ impl Sysctls {
         Ok(())
     }
 
-    /// Returns whether the kernel has IPv6.
     pub(crate) fn has_ipv6(&self) -> bool {
         self.root.join("net/ipv6").exists()
     }

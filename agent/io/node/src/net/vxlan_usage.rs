@@ -22,18 +22,12 @@ pub struct VxlanUsage {
 
 impl VxlanUsage {
     /// Opens a socket in the network namespace of the calling thread.
-    ///
-    /// # Errors
-    /// Returns an error if the socket cannot be opened.
     pub fn open() -> Result<Self, KernelError> {
         Ok(Self { route: Netlink::open_route()? })
     }
 
     /// Returns the peers to which a device sent packets within the last `span`. A missing device has none. Blocks while
     /// another program changes devices.
-    ///
-    /// # Errors
-    /// Returns an error if the kernel cannot be queried.
     pub fn peers_used_within(&self, device: &str, span: Duration) -> Result<Vec<PeerName>, KernelError> {
         let device = match sys::device_index(device) {
             Err(error) if Errno::from_io_error(&error) == Some(Errno::NODEV) => return Ok(Vec::new()),
@@ -54,7 +48,9 @@ fn recently_used_peer(entry: &[u8], span: u32) -> Option<PeerName> {
     let (used, updated) = (read_u32(ages, 4)?, read_u32(ages, 8)?);
     let peer = PeerName::from_bits(mac);
     // No peer has the MAC address of a probe entry.
-    (peer.mac() == mac && used <= span && used != updated).then_some(peer)
+    let is_probe_entry = peer.mac() != mac;
+    let was_used = used != updated && used <= span;
+    (was_used && !is_probe_entry).then_some(peer)
 }
 
 #[cfg(test)]

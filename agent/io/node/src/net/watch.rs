@@ -80,7 +80,7 @@ pub(super) struct WatchFilter {
     /// The addresses of the pods.
     pub(super) neighbours: BTreeSet<IpAddr>,
     /// Routes that overlap this range are reported whichever program adds them.
-    pub(super) universe: Option<Cidr>,
+    pub(super) mesh_range: Option<Cidr>,
     /// Routes that overlap this IPv6 range are reported, too.
     pub(super) ipv6: Option<Ipv6Range>,
 }
@@ -109,7 +109,7 @@ impl WatchFilter {
                 Some(Scope::Complete)
             }
             // If another program replaces a route of the agent, the kernel reports only the new one. Outside the
-            // universe, the agent has only routes to external pods.
+            // mesh's range, the agent has only routes to external pods.
             NEWROUTE if header.flags & NLM_F_REPLACE != 0 => Some(Scope::Local),
             NEWRULE | DELRULE => Some(Scope::Complete),
             NEWNEIGH | DELNEIGH if is_tunnel => {
@@ -130,7 +130,7 @@ impl WatchFilter {
     /// Returns whether routes to a peer can have this gateway.
     fn can_be_next_hop(&self, address: IpAddr) -> bool {
         match address {
-            IpAddr::V4(_) => self.universe.is_some_and(|universe| universe.contains(address)),
+            IpAddr::V4(_) => self.mesh_range.is_some_and(|mesh_range| mesh_range.contains(address)),
             IpAddr::V6(address) => address.is_unicast_link_local(),
         }
     }
@@ -140,10 +140,10 @@ impl WatchFilter {
         index.is_some_and(|index| index == ALL_DEVICES || self.devices.contains(&index))
     }
 
-    /// Returns whether a notification is about a route that overlaps the universe.
+    /// Returns whether a notification is about a route that overlaps the mesh's range.
     fn has_overlapping_route(&self, payload: &[u8]) -> bool {
         let Some(route) = raw::route_destination(payload) else { return false };
-        self.universe.into_iter().chain(self.ipv6.map(Cidr::from)).any(|range| route.overlaps(range))
+        self.mesh_range.into_iter().chain(self.ipv6.map(Cidr::from)).any(|range| route.overlaps(range))
     }
 }
 
@@ -307,7 +307,7 @@ fn notified_attribute(payload: &[u8], wanted: u16) -> Option<&[u8]> {
 /// A socket that receives the notifications of some groups.
 ///
 /// Its readers pass a function `classify`. It returns a notification's *class*, or `None` to ignore it. A higher class is more
-/// important.
+/// important. [`RouteWatch`] uses a [`Scope`] as the class. The other watches have only one class, `()`.
 struct Subscription {
     socket: TokioSocket,
     buffer: Vec<u8>,
@@ -326,10 +326,8 @@ impl Subscription {
     }
 
     fn join(&mut self, groups: &[u32]) -> Result<(), KernelError> {
-        groups
-            .iter()
-            .try_for_each(|&group| self.socket.socket_mut().add_membership(group))
-            .map_err(socket_error)
+        let socket = self.socket.socket_mut();
+        groups.iter().try_for_each(|&group| socket.add_membership(group)).map_err(socket_error)
     }
 
     /// Waits for a notification that is not ignored. Returns the highest class of all queued ones. Lost notifications count

@@ -3,6 +3,7 @@
 //! `Field::payload` takes a header, an offset and a length in bytes. A function that "matches" adds conditions to the given rule.
 
 use std::borrow::Cow;
+use std::net::IpAddr;
 
 use weave_kernel::names::{TUN, VXLAN, VXLAN6};
 use weave_nftables::{BaseHook, Chain, Field, Layer, Rule, Table, octets};
@@ -49,7 +50,6 @@ pub(super) const fn chain(name: &'static str, rules: Vec<Rule>) -> Chain {
     Chain { name: Cow::Borrowed(name), hook: None, rules }
 }
 
-/// Inserts rules at the start of a chain.
 pub(super) fn prepend(table: &mut Table, chain: &str, rules: impl IntoIterator<Item = Rule>) {
     if let Some(chain) = table.chains.iter_mut().find(|it| it.name == chain) {
         chain.rules.splice(..0, rules);
@@ -57,7 +57,7 @@ pub(super) fn prepend(table: &mut Table, chain: &str, rules: impl IntoIterator<I
 }
 
 /// Returns a chain at a hook of the kernel.
-pub(super) const fn base(name: &'static str, hook: BaseHook, rules: Vec<Rule>) -> Chain {
+pub(super) const fn base_chain(name: &'static str, hook: BaseHook, rules: Vec<Rule>) -> Chain {
     Chain { name: Cow::Borrowed(name), hook: Some(hook), rules }
 }
 
@@ -66,13 +66,13 @@ pub(super) fn count_and_drop(rule: Rule, reason: DropReason) -> Rule {
 }
 
 /// Matches packets that leave by a device outside the overlay.
-pub(super) fn outside(names: &Names, rule: Rule) -> Rule {
-    by_none(rule, Field::OUTPUT_NAME, &["lo", names.bridge, VXLAN, VXLAN6, TUN])
+pub(super) fn leaving_overlay(names: &Names, rule: Rule) -> Rule {
+    except_devices(rule, Field::OUTPUT_NAME, &["lo", names.bridge, VXLAN, VXLAN6, TUN])
         .differs(Field::OUTPUT_NAME, names.port_prefix)
 }
 
 /// Matches UDP packets to an agent's port.
-pub(super) fn agent_port(rule: Rule) -> Rule {
+pub(super) fn to_agent_port(rule: Rule) -> Rule {
     rule.udp().within([PORT], Set::AgentPorts.name())
 }
 
@@ -82,16 +82,26 @@ pub(super) fn to_vxlan(names: &Names, rule: Rule) -> Rule {
 
 /// Matches packets whose device, the input or output name in `field`, is none of `names`.
 /// List the most frequent device first, because the first equal name ends the rule.
-pub(super) fn by_none(rule: Rule, field: Field, names: &[&str]) -> Rule {
+pub(super) fn except_devices(rule: Rule, field: Field, names: &[&str]) -> Rule {
     names.iter().fold(rule, |rule, name| rule.differs(field.clone(), device(name)))
 }
 
+/// Matches packets whose `address` is in the network.
 pub(super) fn equals_network(rule: Rule, address: Field, network: Cidr) -> Rule {
-    let (field, value) = address.leading(&octets(network.first()), network.prefix());
-    rule.equals(field, value)
+    equals_prefix(rule, address, network.first(), network.prefix())
 }
 
 pub(super) fn differs_network(rule: Rule, address: Field, network: Cidr) -> Rule {
-    let (field, value) = address.leading(&octets(network.first()), network.prefix());
+    differs_prefix(rule, address, network.first(), network.prefix())
+}
+
+/// Matches packets whose `address` has the same leading `bits` as `first`.
+pub(super) fn equals_prefix(rule: Rule, address: Field, first: impl Into<IpAddr>, bits: u8) -> Rule {
+    let (field, value) = address.leading(&octets(first.into()), bits);
+    rule.equals(field, value)
+}
+
+pub(super) fn differs_prefix(rule: Rule, address: Field, first: impl Into<IpAddr>, bits: u8) -> Rule {
+    let (field, value) = address.leading(&octets(first.into()), bits);
     rule.differs(field, value)
 }

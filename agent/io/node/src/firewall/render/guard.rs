@@ -33,7 +33,8 @@ use weave_nftables::{BaseHook, Chain, Field, Hook, Icmpv6, Layer, Rule};
 use weave_proto::Names;
 
 use super::common::{
-    DESTINATION6, FRAME_FROM, FRAME_TYPE, SOURCE, SOURCE6, base, chain, count_and_drop, rule,
+    DESTINATION6, FRAME_FROM, FRAME_TYPE, SOURCE, SOURCE6, base_chain, chain, count_and_drop, differs_prefix,
+    equals_prefix, rule,
 };
 use crate::firewall::drop_reason::DropReason;
 use crate::firewall::dynamic_sets::DynamicSet;
@@ -77,11 +78,11 @@ pub(super) fn chains(names: &Names, gateway: Mac, has_ipv6: bool) -> Vec<Chain> 
     ];
     let from_elsewhere =
         rule().equals(Field::OUTPUT_NAME, names.port_prefix).differs(PORT, names.port_prefix);
-    let between = vec![count_and_drop(from_elsewhere, DropReason::UnknownPort)];
+    let forward = vec![count_and_drop(from_elsewhere, DropReason::UnknownPort)];
     vec![
-        base("prerouting", BaseHook::filter(Hook::Prerouting, PRIORITY), prerouting),
+        base_chain("prerouting", BaseHook::filter(Hook::Prerouting, PRIORITY), prerouting),
         chain("pod", pod_rules(gateway, has_ipv6)),
-        base("forward", BaseHook::filter(Hook::Forward, PRIORITY), between),
+        base_chain("forward", BaseHook::filter(Hook::Forward, PRIORITY), forward),
     ]
 }
 
@@ -96,11 +97,8 @@ fn pod_rules(gateway: Mac, has_ipv6: bool) -> Vec<Rule> {
         .add_to_set([PORT, FRAME_FROM], DynamicSet::NewMacs.name());
     // A *claim* is ARP from an IP address that is not the pod's.
     // Probes for a duplicate address have no sender. Link-local addresses are not meant for other pods.
-    let (network, link_local) = ARP_ADDRESS.leading(&[169, 254, 0, 0], 16);
-    let claim = of_type(ARP)
-        .outside([PORT, ARP_ADDRESS], Set::PortAddresses.name())
-        .differs(ARP_ADDRESS, [0; 4])
-        .differs(network, link_local);
+    let other_address = of_type(ARP).outside([PORT, ARP_ADDRESS], Set::PortAddresses.name());
+    let claim = differs_prefix(other_address.differs(ARP_ADDRESS, [0; 4]), ARP_ADDRESS, [169, 254, 0, 0], 16);
     let mut rules = vec![
         rule()
             .within([FRAME_TO], receivers)
@@ -139,35 +137,30 @@ fn ipv6_rules(gateway: Mac) -> Vec<Rule> {
     use Icmpv6::{
         NeighbourAdvertisement, NeighbourSolicitation, Redirect, RouterAdvertisement, RouterSolicitation,
     };
-    let to = |start: &[u8]| {
+    let to_mac = |start: &[u8]| {
         let (field, value) = FRAME_TO.leading(start, 8 * u8::try_from(start.len()).unwrap_or(0));
         rule().equals(field, value).equals(FRAME_TYPE, IPV6)
     };
-    let from_pod = |rule: Rule| rule.within([PORT, FRAME_FROM, SOURCE6], Set::Pods6.name()).accept();
-    let refused = [RouterSolicitation, RouterAdvertisement, NeighbourAdvertisement, Redirect];
-    let (network, link_local) = SOURCE6.leading(&LINK_LOCAL6.octets(), 10);
-    let claim = of_type(IPV6)
-        .icmpv6(NeighbourAdvertisement)
-        .differs(network.clone(), &link_local)
+    let accept_from_pod = |rule: Rule| rule.within([PORT, FRAME_FROM, SOURCE6], Set::Pods6.name()).accept();
+    let refuse = |rule: Rule| count_and_drop(rule, DropReason::PodIpv6);
+    let claim = differs_prefix(of_type(IPV6).icmpv6(NeighbourAdvertisement), SOURCE6, LINK_LOCAL6, 10)
         .within([PORT, FRAME_FROM], Set::PortMacs.name())
         .outside([PORT, FRAME_FROM, SOURCE6], Set::Pods6.name());
-    let mut rules = vec![note_claim(claim, SOURCE6, DynamicSet::Claims6)];
-    rules.extend(refused.map(|kind| count_and_drop(of_type(IPV6).icmpv6(kind), DropReason::PodIpv6)));
-    let to_network = |first: Ipv6Addr, prefix| {
-        let (field, value) = DESTINATION6.leading(&first.octets(), prefix);
-        count_and_drop(of_type(IPV6).equals(field, value), DropReason::PodIpv6)
-    };
-    rules.extend([
-        from_pod(to(&gateway.0).icmpv6(NeighbourSolicitation)),
-        from_pod(to(&SOLICITED_NODE).icmpv6(NeighbourSolicitation)),
-        to_network(LINK_LOCAL6, 10),
-        to_network(GROUPS6, 8),
-        from_pod(to(&gateway.0)),
-        count_and_drop(to(&MULTICAST6), DropReason::PodIpv6),
+    vec![
+        note_claim(claim, SOURCE6, DynamicSet::Claims6),
+        refuse(of_type(IPV6).icmpv6(RouterSolicitation)),
+        refuse(of_type(IPV6).icmpv6(RouterAdvertisement)),
+        refuse(of_type(IPV6).icmpv6(NeighbourAdvertisement)),
+        refuse(of_type(IPV6).icmpv6(Redirect)),
+        accept_from_pod(to_mac(&gateway.0).icmpv6(NeighbourSolicitation)),
+        accept_from_pod(to_mac(&SOLICITED_NODE).icmpv6(NeighbourSolicitation)),
+        refuse(equals_prefix(of_type(IPV6), DESTINATION6, LINK_LOCAL6, 10)),
+        refuse(equals_prefix(of_type(IPV6), DESTINATION6, GROUPS6, 8)),
+        accept_from_pod(to_mac(&gateway.0)),
+        refuse(to_mac(&MULTICAST6)),
         // Docker leaves a container its link-local address, from which the kernel probes the gateway.
-        count_and_drop(of_type(IPV6).equals(network, link_local), DropReason::PodIpv6),
-    ]);
-    rules
+        refuse(equals_prefix(of_type(IPV6), SOURCE6, LINK_LOCAL6, 10)),
+    ]
 }
 
 /// Notes the address that a matching frame announces, unless one is noted for the port already.

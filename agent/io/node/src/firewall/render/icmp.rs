@@ -54,14 +54,15 @@ pub(super) fn is_other_protocol(rule: Rule, has_ipv6: bool) -> Rule {
 /// Returns the last rules of the chain `from_bridge`, and the chains to which they lead.
 pub(super) fn from_pods(ipv6: Option<Ipv6Range>) -> (Vec<Rule>, Vec<Chain>) {
     let refuse = |rule| count_and_drop(rule, DropReason::ForgedIcmp);
-    let check = |name, fields: [Field; 2]| {
+    // This chain accepts an error whose source and quoted destination, the `fields`, are the same address of a pod.
+    let quote_check = |name, fields: [Field; 2]| {
         chain(name, vec![rule().within(fields, Set::OwnQuotes.name()).accept(), refuse(rule())])
     };
     let of_type = |kind| rule().ipv4().icmp().equals(ICMP_TYPE, [kind]);
     let mut rules =
         [UNREACHABLE, TIME_EXCEEDED, PARAMETER_PROBLEM].map(|kind| of_type(kind).goto("icmp_error")).to_vec();
     rules.extend([SOURCE_QUENCH, REDIRECT].map(of_type).map(refuse));
-    let mut chains = vec![check("icmp_error", [SOURCE, QUOTED_DESTINATION])];
+    let mut chains = vec![quote_check("icmp_error", [SOURCE, QUOTED_DESTINATION])];
     if let Some(range) = ipv6 {
         let icmpv6 = || rule().ipv6().equals(Field::PROTOCOL, ICMPV6);
         rules.extend([
@@ -71,7 +72,7 @@ pub(super) fn from_pods(ipv6: Option<Ipv6Range>) -> (Vec<Rule>, Vec<Chain>) {
             // This includes fragments inside of fragments, which can hide the protocol or the type.
             refuse(rule().ipv6()),
         ]);
-        chains.push(check("icmpv6_error", [EMBEDDED_SOURCE, EMBEDDED_QUOTED_DESTINATION]));
+        chains.push(quote_check("icmpv6_error", [EMBEDDED_SOURCE, EMBEDDED_QUOTED_DESTINATION]));
     }
     (rules, chains)
 }
@@ -87,10 +88,10 @@ pub(super) fn note_narrow_paths(table: &mut Table, range: Ipv6Range) {
     let to_pod = equals_network(too_big(IpFamily::V6), DESTINATION6, range.cidr())
         .differs(Field::CONNECTION_STATE.masked(RELATED), [0; 4]);
     prepend(table, "postrouting", [to_pod.verdict(Verdict::Jump("narrow_path".to_owned()))]);
-    let outside = differs_network(rule(), QUOTED_DESTINATION6, range.cidr()).differs(QUOTED_NEXT_HEADER, TCP);
-    table
-        .chains
-        .push(chain("narrow_path", vec![outside.add_to_set([QUOTED_DESTINATION6, MTU], narrow_paths::SET)]));
+    let from_outside =
+        differs_network(rule(), QUOTED_DESTINATION6, range.cidr()).differs(QUOTED_NEXT_HEADER, TCP);
+    let note = from_outside.add_to_set([QUOTED_DESTINATION6, MTU], narrow_paths::SET);
+    table.chains.push(chain("narrow_path", vec![note]));
     table.sets.push(narrow_paths::description());
 }
 

@@ -21,11 +21,10 @@ pub(crate) struct SkeletonInputs {
     pub names: &'static Names,
     /// The bridge's MAC address.
     pub mac: Mac,
-    /// The range that the peers share.
-    pub universe: Cidr,
+    pub mesh_range: Cidr,
     /// The node's overlay address.
     pub address: Option<IpAddr>,
-    /// The IPv6 addresses that belong to the universe, if pods have IPv6.
+    /// The IPv6 addresses that belong to the mesh's range, if pods have IPv6.
     pub ipv6: Option<Ipv6Range>,
     /// The destinations to which packets of pods are not masqueraded.
     pub no_masquerade: Vec<Cidr>,
@@ -75,7 +74,7 @@ impl SkeletonInputs {
         Self {
             names: spec.options.names,
             mac: spec.bridge_mac,
-            universe: spec.universe,
+            mesh_range: spec.mesh_range,
             address: spec.address,
             ipv6: spec.options.ipv6,
             no_masquerade: spec.options.no_masquerade.clone(),
@@ -96,7 +95,7 @@ impl SkeletonInputs {
     pub(super) fn families(&self) -> Vec<PodFamily> {
         let ipv4 = PodFamily {
             ip: IpFamily::V4,
-            range: self.universe,
+            range: self.mesh_range,
             address: self.address,
             loopback: ([127, 0, 0, 0].into(), 8),
             multicast: ([224, 0, 0, 0].into(), 4),

@@ -2,10 +2,12 @@
 //!
 //! That includes global IPv6 addresses. A reply must return by the pod's node, and routers do not know which node has which pods.
 
-use weave_nftables::{BaseHook, Chain, Field, Hook, IpFamily, Rule, octets};
+use weave_nftables::{BaseHook, Chain, Field, Hook, IpFamily, Rule};
 use weave_proto::ports::SLEEVE_PORT;
 
-use super::common::{SOURCE, SOURCE_PORT, SRCNAT, base, by_none, equals_network, rule};
+use super::common::{
+    SOURCE, SOURCE_PORT, SRCNAT, base_chain, differs_prefix, equals_network, except_devices, rule,
+};
 use super::inputs::{PodFamily, SkeletonInputs};
 use crate::firewall::elements::Set;
 
@@ -14,27 +16,25 @@ const UNPRIVILEGED_MASK: [u8; 2] = [0xfc, 0];
 
 pub(super) fn out_of_overlay(inputs: &SkeletonInputs) -> Chain {
     let rules = inputs.families().iter().flat_map(|family| rules(inputs, family)).collect();
-    base("out_of_overlay", BaseHook::nat(Hook::Postrouting, SRCNAT + 10), rules)
+    base_chain("out_of_overlay", BaseHook::nat(Hook::Postrouting, SRCNAT + 10), rules)
 }
 
 fn rules(inputs: &SkeletonInputs, family: &PodFamily) -> Vec<Rule> {
     let &PodFamily { ip, multicast: (first_group, group_prefix), peers, .. } = family;
-    let mut exempt = Vec::new();
+    // Accepting a packet here exempts it from masquerading.
+    let mut rules = vec![family.sent_to_range(rule()).accept()];
     for &network in inputs.no_masquerade.iter().filter(|network| IpFamily::of(network.first()) == ip) {
         let all = rule().ip(ip);
-        exempt.push(if network.prefix() == 0 { all } else { equals_network(all, ip.destination(), network) });
+        let exempt = if network.prefix() == 0 { all } else { equals_network(all, ip.destination(), network) };
+        // Packets to peers' underlay addresses are never exempt: nodes drop packets from the underlay with a pod's source address.
+        rules.push(exempt.outside([ip.destination()], peers.name()).accept());
     }
-    // Packets to peers' underlay addresses are never exempt: nodes drop packets from the underlay with a pod's source address.
-    let exempt = exempt.into_iter().map(|rule| rule.outside([ip.destination()], peers.name()));
-    let mut rules: Vec<_> =
-        [family.sent_to_range(rule())].into_iter().chain(exempt).map(Rule::accept).collect();
     let (first, last) = udp_ports(inputs.names.vxlan_port, inputs.control_port);
     let external = (ip == IpFamily::V4).then(|| rule().ipv4().within([SOURCE], Set::ExternalPods.name()));
     for from_pod in [family.sent_from_range(rule())].into_iter().chain(external) {
-        let (group, value) = ip.destination().leading(&octets(first_group), group_prefix);
-        let unicast = from_pod.differs(group, value);
+        let unicast = differs_prefix(from_pod, ip.destination(), first_group, group_prefix);
         // Packets to a port or to the bridge are for a pod of this node, possibly an external one.
-        let leaving = by_none(unicast, Field::OUTPUT_NAME, &["lo", inputs.names.bridge])
+        let leaving = except_devices(unicast, Field::OUTPUT_NAME, &["lo", inputs.names.bridge])
             .differs(Field::OUTPUT_NAME, inputs.names.port_prefix);
         // Only UDP ports from 1024 on are mapped to `udp_ports`. The kernel keeps lower ones below 1024, as NFS servers require.
         let unprivileged = leaving.clone().udp().differs(SOURCE_PORT.masked(UNPRIVILEGED_MASK), [0, 0]);
@@ -47,11 +47,11 @@ fn rules(inputs: &SkeletonInputs, family: &PodFamily) -> Vec<Rule> {
 /// port. Other rules take a packet from or to one of these ports for an agent's, and would drop the flow.
 fn udp_ports(vxlan_port: u16, control_port: u16) -> (u16, u16) {
     let first = vxlan_port.max(SLEEVE_PORT) + 1;
-    match control_port.checked_sub(first) {
-        None => (first, u16::MAX),
-        Some(below) if below > u16::MAX - control_port => (first, control_port - 1),
-        Some(_) => (control_port + 1, u16::MAX),
+    if control_port < first {
+        return (first, u16::MAX);
     }
+    let (ports_below, ports_above) = (control_port - first, u16::MAX - control_port);
+    if ports_below > ports_above { (first, control_port - 1) } else { (control_port + 1, u16::MAX) }
 }
 
 #[cfg(test)]

@@ -19,8 +19,8 @@ use weave_nftables::{BaseHook, Field, Hook, Icmpv6, IpFamily, Layer, Rule, Table
 use weave_proto::Names;
 
 use super::common::{
-    DESTINATION, FRAME_FROM, FRAME_TYPE, ICMP_TYPE, LOCAL, TO_HOST, TUNNEL_PREFIX, base, chain,
-    count_and_drop, equals_network, prepend, rule, to_vxlan,
+    DESTINATION, FRAME_FROM, FRAME_TYPE, ICMP_TYPE, LOCAL, TO_HOST, TUNNEL_PREFIX, base_chain, chain,
+    count_and_drop, equals_network, equals_prefix, prepend, rule, to_vxlan,
 };
 use super::guard::{ARP, FRAME_TO, GROUP_BIT, PRIORITY};
 use super::inputs::{PodFamily, SkeletonInputs};
@@ -49,12 +49,9 @@ pub(super) fn extend_routed(table: &mut Table, inputs: &SkeletonInputs) {
     prepend(table, "prerouting", [arriving.untrack().accept()]);
     // An old forwarding entry must not send unencrypted packets to a peer that encrypts now.
     let in_overlay =
-        equals_network(vxlan(inputs.names, rule()), DESTINATION, inputs.universe).untrack().accept();
-    prepend(
-        table,
-        "output",
-        [in_overlay, vxlan(inputs.names, rule()).outside([DESTINATION], Set::Peers4.name()).drop()],
-    );
+        equals_network(vxlan(inputs.names, rule()), DESTINATION, inputs.mesh_range).untrack().accept();
+    let to_others = vxlan(inputs.names, rule()).outside([DESTINATION], Set::Peers4.name()).drop();
+    prepend(table, "output", [in_overlay, to_others]);
     let families = inputs.families();
     let to_groups =
         families.iter().flat_map(|family| to_groups(rule().differs(Field::PACKET_TYPE, TO_HOST), family));
@@ -69,44 +66,22 @@ fn vxlan(names: &Names, rule: Rule) -> Rule {
 
 /// Lets multicast pass the table `bridge weave`.
 pub(super) fn extend_guard(table: &mut Table, inputs: &SkeletonInputs, rate: NonZeroU32) {
-    let families = inputs.families();
-    let (from_pods, from_nodes) = (
-        rule().equals(Field::INPUT_NAME, inputs.names.port_prefix),
-        rule().equals(Field::INPUT_NAME, device(MULTICAST_VXLAN)),
-    );
+    let from_pods = rule().equals(Field::INPUT_NAME, inputs.names.port_prefix);
+    let from_nodes = rule().equals(Field::INPUT_NAME, device(MULTICAST_VXLAN));
     let to_nodes = rule().equals(Field::OUTPUT_NAME, device(MULTICAST_VXLAN));
-    // These rules match packets to groups: those of a pod with its own source, and those with a source in the range.
-    let (mut pod, mut nodes) = (Vec::new(), Vec::new());
-    for family in &families {
-        let pods = if family.ip == IpFamily::V4 { Set::Pods } else { Set::Pods6 };
-        for to_group in to_groups(with_group_bit(rule()), family) {
-            pod.push(
-                to_group
-                    .clone()
-                    .within([Field::INPUT_NAME, FRAME_FROM, family.ip.source()], pods.name())
-                    .goto("pod_group"),
-            );
-            nodes.push(equals_network(to_group, family.ip.source(), family.range).accept());
-        }
-    }
-    if inputs.ipv6.is_some() {
-        // The kernel sends reports from no address or a link-local one.
-        let from_port =
-            || with_group_bit(rule()).ipv6().within([Field::INPUT_NAME, FRAME_FROM], Set::PortMacs.name());
-        let reports = MLD_REPORTS.map(|kind| {
-            from_port().equals(Field::PROTOCOL, ICMPV6).equals(ICMP_TYPE, [kind]).goto("pod_rate")
-        });
-        pod.splice(..0, reports);
-    }
     let input = vec![from_pods.clone().goto("to_node"), from_nodes.clone().drop()];
     prepend(table, "prerouting", [from_nodes.clone().goto("from_nodes")]);
-    prepend(table, "pod", pod);
+    prepend(table, "pod", pod_rules(inputs));
     let copies = [from_pods, from_nodes].map(|from| with_group_bit(from).goto("copies"));
     prepend(table, "forward", copies.into_iter().chain([to_nodes.clone().drop()]));
-    let own =
-        [check_link_only()].into_iter().chain(link_local_rules()).chain(nodes.clone()).chain([rule().drop()]);
-    let arriving =
-        [check_link_only()].into_iter().chain(nodes).chain([count_and_drop(rule(), DropReason::Multicast)]);
+    let from_range = accept_from_range(inputs);
+    let own = [check_link_only()]
+        .into_iter()
+        .chain(link_local_rules())
+        .chain(from_range.clone())
+        .chain([rule().drop()]);
+    let refuse = count_and_drop(rule(), DropReason::Multicast);
+    let arriving = [check_link_only()].into_iter().chain(from_range).chain([refuse]);
     table.chains.extend([
         chain("pod_group", pod_group_rules()),
         chain("pod_rate", rate_rules(rate)),
@@ -116,14 +91,45 @@ pub(super) fn extend_guard(table: &mut Table, inputs: &SkeletonInputs, rate: Non
         chain("link_only", control_messages().map(Rule::drop).collect()),
         chain("to_node", to_node_rules()),
         chain("from_node", own.collect()),
-        base("input", BaseHook::filter(Hook::Input, PRIORITY), input),
-        base("output", BaseHook::filter(Hook::Output, PRIORITY), vec![to_nodes.goto("from_node")]),
+        base_chain("input", BaseHook::filter(Hook::Input, PRIORITY), input),
+        base_chain("output", BaseHook::filter(Hook::Output, PRIORITY), vec![to_nodes.goto("from_node")]),
     ]);
     for rule in table.chains.iter_mut().flat_map(|chain| &mut chain.rules) {
         *rule = std::mem::take(rule).for_frames();
     }
     table.sets.extend(DynamicSet::OF_MULTICAST.map(DynamicSet::description));
     table.counters.push(DropReason::MulticastRate.name());
+}
+
+/// Returns the rules that pass on a pod's MLD reports, and its packets to groups if they have its own source.
+fn pod_rules(inputs: &SkeletonInputs) -> Vec<Rule> {
+    let mut rules = Vec::new();
+    if inputs.ipv6.is_some() {
+        // The kernel sends reports from no address or a link-local one.
+        let from_port =
+            with_group_bit(rule()).ipv6().within([Field::INPUT_NAME, FRAME_FROM], Set::PortMacs.name());
+        let icmpv6 = from_port.equals(Field::PROTOCOL, ICMPV6);
+        rules.extend(MLD_REPORTS.map(|kind| icmpv6.clone().equals(ICMP_TYPE, [kind]).goto("pod_rate")));
+    }
+    for family in inputs.families() {
+        let pods = if family.ip == IpFamily::V4 { Set::Pods } else { Set::Pods6 };
+        for to_group in to_groups(with_group_bit(rule()), &family) {
+            let sender = [Field::INPUT_NAME, FRAME_FROM, family.ip.source()];
+            rules.push(to_group.within(sender, pods.name()).goto("pod_group"));
+        }
+    }
+    rules
+}
+
+/// Returns the rules that accept packets from the mesh's range to groups.
+fn accept_from_range(inputs: &SkeletonInputs) -> Vec<Rule> {
+    let mut rules = Vec::new();
+    for family in inputs.families() {
+        for to_group in to_groups(with_group_bit(rule()), &family) {
+            rules.push(equals_network(to_group, family.ip.source(), family.range).accept());
+        }
+    }
+    rules
 }
 
 /// Returns the rules that refuse a pod's queries, and send its reports and data to the rate limit.
@@ -170,8 +176,7 @@ fn copy_rules(names: &Names, to_nodes: &Rule) -> Vec<Rule> {
 fn link_local_rules() -> [Rule; 2] {
     LINK_LOCAL_GROUPS.map(|(first, prefix)| {
         let family = IpFamily::of(first);
-        let (destination, value) = family.destination().leading(&octets(first), prefix);
-        rule().ip(family).equals(destination, value).set_frame_destination([0xff; 6])
+        equals_prefix(rule().ip(family), family.destination(), first, prefix).set_frame_destination([0xff; 6])
     })
 }
 
@@ -199,8 +204,7 @@ fn control_messages() -> impl Iterator<Item = Rule> {
 /// Matches packets to the groups of a family, and to the broadcast addresses: the limited one, and that of the range.
 fn to_groups(rule: Rule, family: &PodFamily) -> Vec<Rule> {
     let (rule, (first, prefix)) = (rule.ip(family.ip), family.multicast);
-    let (groups, value) = family.ip.destination().leading(&octets(first), prefix);
-    let mut rules = vec![rule.clone().equals(groups, value)];
+    let mut rules = vec![equals_prefix(rule.clone(), family.ip.destination(), first, prefix)];
     if family.ip == IpFamily::V4 {
         let broadcasts = [BROADCAST.to_vec(), octets(family.range.last())];
         rules.extend(broadcasts.map(|address| rule.clone().equals(DESTINATION, address)));

@@ -9,34 +9,35 @@
 //!   new pod ── bridge ──────┘   └── old tunnel ── old bridge ── old pod
 //! ```
 
-use weave_nftables::{Field, Rule, Table, octets};
+use weave_nftables::{Field, Rule, Table};
 use weave_proto::local::migration::OldNetwork;
 use weave_proto::{Cidr, Names};
 
 use super::common::{
-    DESTINATION, MASQUERADE_MARK, SOURCE, TUNNEL_PREFIX, agent_port, count_and_drop, equals_network, outside,
-    prepend, rule,
+    DESTINATION, MASQUERADE_MARK, SOURCE, TUNNEL_PREFIX, count_and_drop, differs_network, equals_network,
+    leaving_overlay, prepend, rule, to_agent_port,
 };
 use crate::firewall::drop_reason::DropReason;
 use crate::firewall::elements::device;
 
 /// Extends the table `inet weave`.
-pub(super) fn extend(table: &mut Table, names: &Names, old: OldNetwork, universe: Cidr) {
+pub(super) fn extend(table: &mut Table, names: &Names, old: OldNetwork, mesh_range: Cidr) {
     let from_old_devices = || old.devices().iter().map(|name| rule().equals(Field::INPUT_NAME, device(name)));
-    prepend(table, "prerouting", from_old_devices().map(|rule| between(rule, universe, old.range).accept()));
-    prepend(table, "from_tunnel", [between(rule(), old.range, universe).accept()]);
+    let to_old_range = from_old_devices().map(|rule| between(rule, mesh_range, old.range).accept());
+    prepend(table, "prerouting", to_old_range);
+    prepend(table, "from_tunnel", [between(rule(), old.range, mesh_range).accept()]);
 
     // The old network would give these packets the node's address, from which other nodes accept VXLAN.
-    let from_old_pods = agent_port(equals_network(rule().ipv4(), SOURCE, old.range));
-    let (destination, old_pods) = DESTINATION.leading(&octets(old.range.first()), old.range.prefix());
-    let to_agents = outside(names, from_old_pods.differs(destination, old_pods));
+    let from_old_pods = to_agent_port(equals_network(rule().ipv4(), SOURCE, old.range));
+    let to_agents = leaving_overlay(names, differs_network(from_old_pods, DESTINATION, old.range));
     prepend(table, "to_other_agents", [count_and_drop(to_agents, DropReason::PodToAgent)]);
 
     // Both networks would masquerade these connections. Only the first source NAT applies, so add one that keeps the source.
     let from_tunnels = rule().equals(Field::INPUT_NAME, TUNNEL_PREFIX);
-    let to_new_pods = from_old_devices().chain([from_tunnels]).map(|rule| between(rule, old.range, universe));
+    let to_new_pods =
+        from_old_devices().chain([from_tunnels]).map(|rule| between(rule, old.range, mesh_range));
     let unmarked = |rule: Rule| rule.equals(Field::MARK.masked(MASQUERADE_MARK.to_ne_bytes()), [0; 4]);
-    let both_ways = to_new_pods.chain([between(rule(), universe, old.range)]);
+    let both_ways = to_new_pods.chain([between(rule(), mesh_range, old.range)]);
     prepend(table, "into_overlay", both_ways.map(|rule| unmarked(rule).keep_ipv4_source()));
 }
 

@@ -1,6 +1,6 @@
 //! The rules of the table `inet weave`, which sees routed packets.
 //!
-//! The *universe* is the range that all peers share, and a *block* is one of its 256 equal parts (`sources.rs`).
+//! A *block* is one of 256 equal parts of the mesh's range (`sources.rs`).
 //!
 //! - VXLAN packets are accepted only from peers, before connection tracking. So other hosts can neither inject packets
 //!   nor fill the table of connections. VXLAN packets are not tracked: each inner connection has a different outer
@@ -18,9 +18,9 @@
 //!   address: the answer could reach the peer's agent as if this node had sent it. A pod could cause this, because
 //!   masquerading gives its connections random source ports. So such connections to pods are dropped.
 //! - The source address of a VXLAN packet's inner packet must belong to the sending peer, which is known by its MAC
-//!   address. Packets from other devices must not have a source address of the universe. Otherwise any host on the
+//!   address. Packets from other devices must not have a source address of the mesh's range. Otherwise any host on the
 //!   underlay could pose as a pod.
-//! - A packet to the universe may leave only by a device of the overlay. `postrouting` checks this for forwarded and
+//! - A packet to the mesh's range may leave only by a device of the overlay. `postrouting` checks this for forwarded and
 //!   local packets. `output` would be too early: a local packet to a Service gets its destination and its new route
 //!   only there.
 //! - Every packet of the node passes these chains. The cost depends less on the number of comparisons than on the
@@ -44,19 +44,20 @@
 use std::net::Ipv6Addr;
 
 use weave_kernel::names::{BRIDGE_GROUP, DEVICE_PREFIX, PROBE_ETHERTYPE, TUN, TUNNEL_GROUP};
-use weave_nftables::{BaseHook, Chain, Field, Hook, Icmpv6, Layer, Rule, octets};
+use weave_nftables::{BaseHook, Chain, Field, Hook, Icmpv6, Layer, Rule};
 use weave_proto::{Cidr, Names};
 
 use super::common::{
     DESTINATION, DESTINATION6, EMBEDDED_SOURCE, FRAME_FROM, ICMP_TYPE, LOCAL, MASQUERADE_MARK, PORT,
-    REDIRECT, SOURCE, SOURCE_PORT, SOURCE6, SRCNAT, TO_HOST, TUNNEL_PREFIX, agent_port, base, by_none, chain,
-    count_and_drop, differs_network, equals_network, outside, rule, to_vxlan,
+    REDIRECT, SOURCE, SOURCE_PORT, SOURCE6, SRCNAT, TO_HOST, TUNNEL_PREFIX, base_chain, chain,
+    count_and_drop, differs_network, equals_network, equals_prefix, except_devices, leaving_overlay, rule,
+    to_agent_port, to_vxlan,
 };
 use super::inputs::{PodFamily, SkeletonInputs};
 use super::{icmp, masquerade};
 use crate::firewall::drop_reason::DropReason;
 use crate::firewall::elements::{Set, device};
-use crate::firewall::sources::{block_mask, host_bits, source_prefixes};
+use crate::firewall::sources::{block_netmask, host_mask, source_prefixes};
 
 /// Matches the device groups of the bridge, the VXLAN devices and the pods' ports. They differ in the last two bits.
 const GROUPS_MASK: u32 = !3;
@@ -76,7 +77,6 @@ const SOLICITED_NODE: Ipv6Addr = Ipv6Addr::new(0xff02, 0, 0, 0, 0, 1, 0xff00, 0)
 const ETHERNET: u16 = 1;
 
 impl SkeletonInputs {
-    /// Returns all chains of the table.
     pub(super) fn routed_chains(&self) -> Vec<Chain> {
         let mut chains = vec![self.arriving()];
         chains.extend(self.by_origin());
@@ -90,8 +90,10 @@ impl SkeletonInputs {
     /// Returns the first chain of each arriving packet. It accepts the common cases, and sorts the others by their device.
     fn arriving(&self) -> Chain {
         let from_group = |group: u32| rule().equals(Field::INPUT_GROUP, group.to_ne_bytes());
-        let block = SOURCE.masked(block_mask(self.universe).octets());
+        let block = SOURCE.masked(block_netmask(self.mesh_range).octets());
         let our_groups = Field::INPUT_GROUP.masked(GROUPS_MASK.to_ne_bytes());
+        let unicast_from_bridge = from_group(BRIDGE_GROUP).equals(Field::PACKET_TYPE, TO_HOST);
+        let from_port = rule().equals(Field::INPUT_NAME, self.names.port_prefix);
         let mut rules = vec![
             // VXLAN from peers comes first: of flows in the flow cache, only these outer packets still pass this chain.
             to_vxlan(self.names, rule().differs(our_groups, BRIDGE_GROUP.to_ne_bytes()))
@@ -101,92 +103,83 @@ impl SkeletonInputs {
                 .accept(),
             // Sender and type are one value, as in the guard.
             from_group(TUNNEL_GROUP).within([FRAME_SENDER, block], Set::Blocks.name()).accept(),
-            icmp::is_other_protocol(
-                from_group(BRIDGE_GROUP).equals(Field::PACKET_TYPE, TO_HOST),
-                self.ipv6.is_some(),
-            )
-            .accept(),
+            icmp::is_other_protocol(unicast_from_bridge, self.ipv6.is_some()).accept(),
             from_group(BRIDGE_GROUP).goto("from_bridge"),
             from_group(TUNNEL_GROUP).goto("from_tunnel"),
             rule().map(Field::INPUT_NAME, Set::Origins.name()),
-            count_and_drop(
-                rule().equals(Field::INPUT_NAME, self.names.port_prefix),
-                DropReason::ForgedSource,
-            ),
+            count_and_drop(from_port, DropReason::ForgedSource),
         ];
         for family in self.families() {
-            let from_outside = by_none(family.sent_from_range(rule()), Field::INPUT_NAME, &["lo", TUN]);
+            let from_outside =
+                except_devices(family.sent_from_range(rule()), Field::INPUT_NAME, &["lo", TUN]);
             rules.push(count_and_drop(from_outside, DropReason::ForgedSource));
         }
         // A packet from the TUN device can be a reply to a translated port. `to_agent` drops the others.
         let vxlan = to_vxlan(self.names, rule()).differs(Field::INPUT_NAME, device(TUN));
         rules.push(vxlan.equals(Field::DESTINATION_TYPE, LOCAL.to_ne_bytes()).goto("vxlan_in"));
-        base("prerouting", BaseHook::filter(Hook::Prerouting, RAW), rules)
+        base_chain("prerouting", BaseHook::filter(Hook::Prerouting, RAW), rules)
     }
 
     /// Returns the chains for packets from the bridge, from VXLAN devices, and for VXLAN packets themselves.
     fn by_origin(&self) -> Vec<Chain> {
-        let (mut from_bridge, mut from_tunnel, mut ipv6) = (Vec::new(), Vec::new(), None);
+        let (mut from_bridge, mut from_tunnel, mut ipv6_chain) = (Vec::new(), Vec::new(), None);
         if let Some(range) = self.ipv6 {
-            let (group, value) = DESTINATION6.leading(&SOLICITED_NODE.octets(), 104);
-            from_bridge
-                .push(rule().ipv6().equals(group, value).icmpv6(Icmpv6::NeighbourSolicitation).accept());
+            let to_solicited_node = equals_prefix(rule().ipv6(), DESTINATION6, SOLICITED_NODE, 104);
+            from_bridge.push(to_solicited_node.icmpv6(Icmpv6::NeighbourSolicitation).accept());
             from_tunnel.push(equals_network(rule().ipv6(), SOURCE6, range.cidr()).goto("from_tunnel6"));
-            let block = EMBEDDED_SOURCE.masked(block_mask(self.universe).octets());
+            let block = EMBEDDED_SOURCE.masked(block_netmask(self.mesh_range).octets());
             let in_block = rule().within([FRAME_SENDER, block], Set::Blocks6.name()).accept();
-            let others = source_checks(self.universe, EMBEDDED_SOURCE, Set::Sources6);
-            ipv6 = Some(chain("from_tunnel6", [in_block].into_iter().chain(others).collect()));
+            let others = source_checks(self.mesh_range, EMBEDDED_SOURCE, Set::Sources6);
+            ipv6_chain = Some(chain("from_tunnel6", [in_block].into_iter().chain(others).collect()));
         }
         from_bridge.push(count_and_drop(rule().differs(Field::PACKET_TYPE, TO_HOST), DropReason::NotUnicast));
         let (icmp_rules, icmp_chains) = icmp::from_pods(self.ipv6);
         from_bridge.extend(icmp_rules);
-        from_tunnel.extend(source_checks(self.universe, SOURCE, Set::Sources));
+        from_tunnel.extend(source_checks(self.mesh_range, SOURCE, Set::Sources));
         let chains = [chain("from_bridge", from_bridge), chain("from_tunnel", from_tunnel), vxlan_in()];
-        chains.into_iter().chain(ipv6).chain(icmp_chains).collect()
+        chains.into_iter().chain(ipv6_chain).chain(icmp_chains).collect()
     }
 
     /// Drops packets from pods to the agent of this node, and to a hidden node's address.
     fn to_agent(&self) -> Chain {
-        let mut rules = vec![count_and_drop(agent_port(rule()), DropReason::PodToAgent)];
+        let mut rules = vec![count_and_drop(to_agent_port(rule()), DropReason::PodToAgent)];
         for PodFamily { ip, loopback, hidden, nodes, .. } in self.families() {
             if !self.http_ports.is_empty() {
                 let (first, prefix) = loopback;
-                let (network, value) = ip.destination().leading(&octets(first), prefix);
-                let http = rule().ip(ip).equals(network, value).tcp().within([PORT], Set::HttpPorts.name());
+                let to_loopback = equals_prefix(rule().ip(ip), ip.destination(), first, prefix);
+                let http = to_loopback.tcp().within([PORT], Set::HttpPorts.name());
                 rules.push(count_and_drop(http, DropReason::PodToAgent));
             }
             let to_hidden = rule().ip(ip).within([ip.destination()], hidden.name());
-            rules.push(count_and_drop(
-                to_hidden.outside([ip.source()], nodes.name()),
-                DropReason::ToHiddenNode,
-            ));
+            let from_pod = to_hidden.outside([ip.source()], nodes.name());
+            rules.push(count_and_drop(from_pod, DropReason::ToHiddenNode));
         }
         chain("to_agent", rules)
     }
 
-    /// Drops packets to the universe that would leave by another device than the overlay's, and pods' errors about the MTU
+    /// Drops packets to the mesh's range that would leave by another device than the overlay's, and pods' errors about the MTU
     /// between nodes.
     fn containment(&self) -> Chain {
         let ours = Field::OUTPUT_GROUP.masked(GROUPS_MASK.to_ne_bytes());
         let mut rules = vec![rule().equals(ours, BRIDGE_GROUP.to_ne_bytes()).accept()];
         for family in self.families() {
-            rules.push(count_and_drop(
-                outside(self.names, family.sent_to_range(rule())),
-                DropReason::AroundOverlay,
-            ));
+            let around_overlay = leaving_overlay(self.names, family.sent_to_range(rule()));
+            rules.push(count_and_drop(around_overlay, DropReason::AroundOverlay));
             rules.push(icmp::too_big_to_peers(&family));
         }
-        base("postrouting", BaseHook::filter(Hook::Postrouting, RAW), rules)
+        base_chain("postrouting", BaseHook::filter(Hook::Postrouting, RAW), rules)
     }
 
     /// Drops packets from pods to the agents of other nodes, which would arrive there with this node's address.
     fn to_other_agents(&self) -> Chain {
         let families = self.families();
-        let of_universe = families.iter().map(|family| family.sent_from_range(rule()));
+        let from_range = families.iter().map(|family| family.sent_from_range(rule()));
         // Matches external pods.
         let from_bridge = rule().equals(Field::INPUT_NAME, device(self.names.bridge));
-        let mut rules: Vec<_> =
-            of_universe.chain([from_bridge]).map(|rule| outside(self.names, agent_port(rule))).collect();
+        let mut rules: Vec<_> = from_range
+            .chain([from_bridge])
+            .map(|rule| leaving_overlay(self.names, to_agent_port(rule)))
+            .collect();
         for PodFamily { ip, peers, .. } in families {
             for prefix in [DEVICE_PREFIX, self.names.port_prefix] {
                 let from_peer =
@@ -196,7 +189,7 @@ impl SkeletonInputs {
         }
         let drops = rules.into_iter().map(|rule| count_and_drop(rule, DropReason::PodToAgent));
         let rules = [rule().tcp().accept()].into_iter().chain(drops).collect();
-        base("to_other_agents", BaseHook::nat(Hook::Postrouting, BEFORE_SNAT), rules)
+        base_chain("to_other_agents", BaseHook::nat(Hook::Postrouting, BEFORE_SNAT), rules)
     }
 
     /// Gives packets that enter the overlay the node's address. `None` if the node has none.
@@ -215,24 +208,22 @@ impl SkeletonInputs {
             ] {
                 let entering = family.sent_to_range(rule().equals(Field::OUTPUT_NAME, name));
                 if !(self.keep_client_addresses && is_local) {
-                    rules.push(
-                        differs_network(entering.clone(), family.ip.source(), family.range)
-                            .source_nat(address),
-                    );
+                    let from_outside = differs_network(entering.clone(), family.ip.source(), family.range);
+                    rules.push(from_outside.source_nat(address));
                 }
                 rules.push(entering.equals(Field::MARK.masked(mark), mark).source_nat(address));
             }
         }
-        Some(base("into_overlay", BaseHook::nat(Hook::Postrouting, SRCNAT - 10), rules))
+        Some(base_chain("into_overlay", BaseHook::nat(Hook::Postrouting, SRCNAT - 10), rules))
     }
 }
 
 /// Returns the rules that accept a VXLAN packet if its sender has `source` in a set like [`Set::Sources`], and drop the others.
-fn source_checks(universe: Cidr, source: Field, set: Set) -> impl Iterator<Item = Rule> {
+fn source_checks(mesh_range: Cidr, source: Field, set: Set) -> impl Iterator<Item = Rule> {
     let frame = rule().equals(Field::INPUT_TYPE, ETHERNET.to_ne_bytes());
     // One rule per prefix length: it looks up the first and last address of the network of that length around `source`.
     let from_network = move |prefix| {
-        let hosts = host_bits(prefix);
+        let hosts = host_mask(prefix);
         let [first, last] = if prefix < 32 {
             [source.clone().masked((!hosts).octets()), source.clone().filled(&hosts.octets())]
         } else {
@@ -240,7 +231,7 @@ fn source_checks(universe: Cidr, source: Field, set: Set) -> impl Iterator<Item 
         };
         rule().within([FRAME_SENDER, first, last], set.name()).accept()
     };
-    source_prefixes(universe).map(from_network).chain([
+    source_prefixes(mesh_range).map(from_network).chain([
         // The lookup counts the packet for its peer.
         count_and_drop(frame.within([FRAME_FROM], Set::Senders.name()), DropReason::ForgedSource),
         count_and_drop(rule(), DropReason::ForgedSource),
@@ -263,7 +254,11 @@ fn vxlan_in() -> Chain {
 /// device groups.
 fn incoming(names: &Names) -> Chain {
     let from = |prefix: &str| rule().equals(Field::INPUT_NAME, prefix).goto("to_agent");
-    base("input", BaseHook::nat(Hook::Input, BEFORE_SNAT), vec![from(DEVICE_PREFIX), from(names.port_prefix)])
+    base_chain(
+        "input",
+        BaseHook::nat(Hook::Input, BEFORE_SNAT),
+        vec![from(DEVICE_PREFIX), from(names.port_prefix)],
+    )
 }
 
 /// Exempts the node's own VXLAN packets from connection tracking, and drops its redirects to pods.
@@ -277,20 +272,19 @@ fn outgoing(names: &Names, has_ipv6: bool) -> Chain {
         redirect.equals(Field::OUTPUT_NAME, names.port_prefix).drop(),
     ];
     if has_ipv6 {
-        rules.push(
-            rule().ipv6().icmpv6(Icmpv6::Redirect).equals(Field::OUTPUT_NAME, device(names.bridge)).drop(),
-        );
+        let redirect6 = rule().ipv6().icmpv6(Icmpv6::Redirect);
+        rules.push(redirect6.equals(Field::OUTPUT_NAME, device(names.bridge)).drop());
         // The kernel reports its multicast groups on each device. No tunnel leads to a multicast address.
         let (group, value) = DESTINATION6.leading(&[0xff], 8);
         rules.push(rule().ipv6().equals(group, value).equals(Field::OUTPUT_NAME, TUNNEL_PREFIX).drop());
     }
-    base("output", BaseHook::filter(Hook::Output, RAW), rules)
+    base_chain("output", BaseHook::filter(Hook::Output, RAW), rules)
 }
 
 /// Drops connections from other hosts and pods to 127.0.0.0/8, before other rules translate their destination.
 fn loopback() -> Chain {
-    let (loopback, value) = DESTINATION.leading(&[127, 0, 0, 0], 8);
-    let from_outside = rule().ipv4().equals(loopback, value).differs(Field::INPUT_NAME, device("lo"));
+    let from_outside =
+        equals_prefix(rule().ipv4(), DESTINATION, [127, 0, 0, 0], 8).differs(Field::INPUT_NAME, device("lo"));
     let rules = vec![count_and_drop(from_outside, DropReason::ToLoopback)];
-    base("loopback", BaseHook::nat(Hook::Prerouting, DSTNAT - 10), rules)
+    base_chain("loopback", BaseHook::nat(Hook::Prerouting, DSTNAT - 10), rules)
 }

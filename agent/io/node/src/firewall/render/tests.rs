@@ -59,7 +59,7 @@ fn rules_depend_on_options_but_not_on_peers_and_pods() {
     let changes: [fn(&mut NodeSpec); 7] = [
         |spec| spec.address = None,
         |spec| spec.bridge_mac = Mac([0x7a, 0, 0, 0, 0, 1]),
-        |spec| spec.universe = "10.32.0.0/11".parse().unwrap(),
+        |spec| spec.mesh_range = "10.32.0.0/11".parse().unwrap(),
         |spec| spec.options.no_masquerade = vec!["0.0.0.0/0".parse().unwrap()],
         |spec| spec.options.keep_client_addresses = false,
         |spec| spec.options.control_port = 7000,

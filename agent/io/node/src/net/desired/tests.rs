@@ -82,7 +82,7 @@ fn an_external_pod_is_routed_guarded_and_masqueraded() {
 fn a_pod_without_an_ipv4_unicast_address_is_refused() {
     for wrong in ["0.0.0.0", "127.0.0.1", "224.0.0.5", "255.255.255.255", "fd00::5"] {
         let pod = PodPort { address: ip(wrong), ..spec().pods[0].clone() };
-        assert!(unusable_pod(&spec(), &pod).unwrap().contains(wrong));
+        assert!(pod_problem(&spec(), &pod).unwrap().contains(wrong));
     }
 }
 
@@ -143,7 +143,7 @@ fn an_invalid_node_is_an_error_that_names_the_value() {
         (|spec| spec.mtu = 70_000, "70000"),
         (|spec| spec.address = Some(ip("192.168.0.1")), "192.168.0.1"),
         (|spec| spec.own_ranges.push(cidr("10.0.0.0/24")), "10.0.0.0/24"),
-        (|spec| spec.universe = cidr("fd00::/64"), "fd00::/64"),
+        (|spec| spec.mesh_range = cidr("fd00::/64"), "fd00::/64"),
     ];
     for (spoil, word) in wrong {
         let mut spec = spec();

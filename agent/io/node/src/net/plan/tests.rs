@@ -51,7 +51,7 @@ fn satisfied(desired: &DesiredState) -> ObservedState {
             .map(|(key, wanted)| (key.clone(), wanted.value(Some("0")).to_owned()))
             .chain([(ALL_REVERSE_PATH.to_owned(), "0".to_owned())])
             .collect(),
-        ipv6: true,
+        kernel_has_ipv6: true,
         firewall: desired.firewall.as_observed(),
         ..ObservedState::default()
     };
@@ -107,7 +107,7 @@ fn a_matching_kernel_needs_no_step() {
 #[test]
 fn an_empty_kernel_is_configured_in_a_safe_order() {
     let desired = wanted();
-    let mut observed = ObservedState { ipv6: true, ..ObservedState::default() };
+    let mut observed = ObservedState { kernel_has_ipv6: true, ..ObservedState::default() };
     observed.devices.insert("vethweone".to_owned(), ObservedDevice { index: 5, ..ObservedDevice::default() });
     let steps = steps(&desired, &observed);
     let position = |text: &str| steps.iter().position(|step| step.starts_with(text)).unwrap();
@@ -351,7 +351,7 @@ fn reverse_path_check_is_off_or_loose_depending_on_the_global_setting() {
 fn a_kernel_without_ipv6_needs_no_ipv6_settings() {
     let desired = wanted();
     let mut observed = satisfied(&desired);
-    observed.ipv6 = false;
+    observed.kernel_has_ipv6 = false;
     observed.sysctls.retain(|key, _| !key.starts_with("net/ipv6"));
     assert_eq!(plan(&desired, &observed), Plan::default());
     observed.devices.remove(VXLAN);

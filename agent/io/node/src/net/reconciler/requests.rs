@@ -32,6 +32,7 @@ impl Reconciler {
         }
         let (mut attach, mut detach) = (Vec::new(), Vec::new());
         for request in requests {
+            // A request of another kind ends the group that was collected so far.
             if !matches!(request, Request::Attach(_)) {
                 self.attach(std::mem::take(&mut attach));
             }
@@ -51,23 +52,19 @@ impl Reconciler {
                 Request::VxlanTraffic { reply } => {
                     send(reply, self.kernel.vxlan_traffic().map_err(Into::into))
                 }
-                Request::SendAsPod { pod, packet, reply } => {
-                    send(reply, self.send_as_pod(pod, &packet));
-                }
-                Request::WaitApplied { reply } => send(reply, self.result()),
+                Request::SendAsPod { pod, packet, reply } => send(reply, self.send_as_pod(pod, &packet)),
+                Request::WaitApplied { reply } => send(reply, self.last_pass_result()),
             }
         }
         self.attach(attach);
         self.detach(detach);
     }
 
-    /// Returns the result of the last pass.
-    fn result(&self) -> Result<(), NetError> {
-        match (&self.spec, self.problems.first()) {
-            (None, _) => Err(NetError::NotReady),
-            (Some(_), Some(problem)) => Err(NetError::NotApplied(problem.text.clone())),
-            (Some(_), None) => Ok(()),
+    fn last_pass_result(&self) -> Result<(), NetError> {
+        if self.spec.is_none() {
+            return Err(NetError::NotReady);
         }
+        self.problems.first().map_or(Ok(()), |problem| Err(NetError::NotApplied(problem.text.clone())))
     }
 
     fn dropped_pods(&self) -> Result<DroppedPods, NetError> {
@@ -113,8 +110,7 @@ impl Reconciler {
         }
         if results.iter().any(Result::is_err) {
             // Removes what was configured for the failed pods.
-            self.is_applied = false;
-            self.reconcile();
+            self.apply_own_change();
         }
         self.configure_external_pods(&pods, &mut results);
         self.schedule.on_attach(Instant::now());
@@ -123,7 +119,7 @@ impl Reconciler {
 
     fn validate(&self, pod: &PodPort) -> Result<(), NetError> {
         let spec = self.spec.as_ref().ok_or(NetError::NotReady)?;
-        desired::unusable_pod(spec, pod).map_or(Ok(()), |reason| Err(NetError::NotApplied(reason)))
+        desired::pod_problem(spec, pod).map_or(Ok(()), |reason| Err(NetError::NotApplied(reason)))
     }
 
     /// Adds pods to the guard and configures their ports. Returns one result per pod.
@@ -159,8 +155,7 @@ impl Reconciler {
         if !self.has_external_pod(pods) {
             return;
         }
-        self.is_applied = false;
-        self.reconcile();
+        self.apply_own_change();
         for (pod, result) in pods.iter().zip(results).filter(|(_, result)| result.is_ok()) {
             *result = self.check_pod(pod);
             if result.is_err() {
@@ -171,7 +166,7 @@ impl Reconciler {
 
     fn has_external_pod(&self, pods: &[PodPort]) -> bool {
         let Some(spec) = &self.spec else { return false };
-        pods.iter().any(|pod| desired::is_external_pod(spec.universe, pod))
+        pods.iter().any(|pod| desired::is_external_pod(spec.mesh_range, pod))
     }
 
     fn send_as_pod(&mut self, pod: IpAddr, packet: &[u8]) -> Result<Instant, NetError> {
@@ -184,7 +179,7 @@ impl Reconciler {
 
     /// Returns an error that names what is missing for a pod.
     fn check_pod(&mut self, pod: &PodPort) -> Result<(), NetError> {
-        let pod = &self.macs.apply(pod.clone());
+        let pod = &self.macs.with_current_mac(pod.clone());
         let mut spec = self.spec_without_peers().ok_or(NetError::NotReady)?;
         spec.pods.retain(|other| other.host_interface != pod.host_interface);
         spec.pods.push(pod.clone());
@@ -208,7 +203,7 @@ impl Reconciler {
         let mut gone = Vec::new();
         for request in &requests {
             if let Some(pod) = self.pods.detach(&request.port, now) {
-                gone.push(self.macs.apply(pod));
+                gone.push(self.macs.with_current_mac(pod));
                 self.macs.remove(&request.port);
             }
         }
@@ -219,8 +214,7 @@ impl Reconciler {
             gone.is_empty() || gateway.is_some_and(|gateway| self.kernel.remove_pods(&gone, gateway).is_ok());
         let concerns = |problem: &Problem, port: &str| problem.port.as_deref() == Some(port);
         if !is_removed || self.has_external_pod(&gone) {
-            self.is_applied = false;
-            self.reconcile();
+            self.apply_own_change();
         } else {
             // A pass after the deletion of a pod's device may have reported that the port is incomplete.
             self.problems.retain(|problem| !requests.iter().any(|request| concerns(problem, &request.port)));

@@ -74,14 +74,10 @@ impl Schedule {
         self.next_mac_check = self.next_mac_check.min(now + MAC_INTERVAL);
     }
 
-    /// Returns whether the announced MAC addresses are to be read now, and schedules the next reading if so.
-    pub(super) fn start_mac_check(&mut self, now: Instant) -> bool {
-        let is_due = self.next_mac_check <= now;
-        if is_due {
-            let has_new_pod = now < self.new_pod_until;
-            self.next_mac_check = if has_new_pod { now + MAC_INTERVAL } else { self.next_generation_check };
-        }
-        is_due
+    /// Notes that a MAC check starts now, and schedules the next.
+    pub(super) fn on_mac_check(&mut self, now: Instant) {
+        let has_new_pod = now < self.new_pod_until;
+        self.next_mac_check = if has_new_pod { now + MAC_INTERVAL } else { self.next_generation_check };
     }
 
     pub(super) fn on_route_change(&mut self, now: Instant) {
@@ -93,13 +89,16 @@ impl Schedule {
         self.next_firewall_check.get_or_insert_with(|| earliest.max(now + FIREWALL_DELAY));
     }
 
-    /// Notes that a check starts now. Returns whether a pass is due.
-    pub(super) fn start_check(&mut self, now: Instant) -> bool {
+    /// Notes that a check starts now.
+    pub(super) fn on_check(&mut self, now: Instant) {
         self.next_generation_check = now + GENERATION_INTERVAL;
         if self.next_firewall_check.is_some_and(|check| check <= now) {
             self.next_firewall_check = None;
             self.last_firewall_check = now;
         }
+    }
+
+    pub(super) fn is_pass_due(&self, now: Instant) -> bool {
         self.next_pass <= now
     }
 

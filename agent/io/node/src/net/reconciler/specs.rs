@@ -11,7 +11,7 @@ use std::sync::Arc;
 use tokio::time::Instant;
 use weave_proto::local::cni::PodPort;
 
-use super::Reconciler;
+use super::{Reconciler, log_steps};
 use crate::net::channels::SharedSpec;
 use crate::net::desired::desired;
 use crate::net::excerpt;
@@ -26,19 +26,21 @@ impl Reconciler {
         let has_lost_pods = self.set_listed_pods(&pods);
         self.kernel.options.clone_from(&spec.options);
         self.watch_filter.names = spec.options.names;
-        let is_updated = if let Some(before) = self.spec.replace(Arc::clone(&spec)) {
+        let peers_match = if let Some(before) = self.spec.replace(Arc::clone(&spec)) {
             let removed =
                 before.extra_addresses.iter().filter(|address| !spec.extra_addresses.contains(address));
             self.released_addresses.extend(removed);
-            Arc::ptr_eq(&before, &spec) || self.update_peers(&before, &spec)
+            let differs_only_in_pods = Arc::ptr_eq(&before, &spec);
+            differs_only_in_pods || self.try_update_peers(&before, &spec)
         } else {
             self.restore_macs();
             false
         };
-        if !is_updated || has_lost_pods {
-            self.are_routes_known &= is_updated;
-            self.is_applied = false;
-            self.reconcile();
+        if !peers_match {
+            self.are_routes_known = false;
+        }
+        if !peers_match || has_lost_pods {
+            self.apply_own_change();
         }
     }
 
@@ -69,7 +71,7 @@ impl Reconciler {
 
     /// Changes the objects of the peers and ranges in which two specs differ, without reading the kernel's state.
     /// Returns false if a complete pass is needed.
-    fn update_peers(&mut self, before: &NodeSpec, after: &NodeSpec) -> bool {
+    fn try_update_peers(&mut self, before: &NodeSpec, after: &NodeSpec) -> bool {
         self.read_notifications(&[]);
         if self.needed_scope() == Scope::Complete {
             return false;
@@ -77,7 +79,7 @@ impl Reconciler {
         let Some([old, new]) = excerpt::of_change(before, after, &self.current_pods()) else { return false };
         let (Ok(applied), Ok(desired)) = (desired(&old), desired(&new)) else { return false };
         let Some(steps) = plan_update(&applied, &desired) else { return false };
-        self.log_steps(&steps, false);
+        log_steps(&steps);
         let errors = self.kernel.execute(&steps);
         self.read_notifications(&steps);
         errors.is_empty()

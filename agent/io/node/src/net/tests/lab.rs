@@ -118,7 +118,7 @@ pub(crate) fn spec(number: u8) -> NodeSpec {
     NodeSpec {
         name: name(number),
         bridge_mac: BRIDGE_MAC,
-        universe: cidr(UNIVERSE),
+        mesh_range: cidr(UNIVERSE),
         address: Some(ip(&format!("10.{}.0.1", 32 + number))),
         extra_addresses: Vec::new(),
         own_ranges: vec![cidr(&format!("10.{}.0.0/16", 32 + number))],

@@ -67,7 +67,7 @@ fn an_overlapping_route_is_named_with_its_device() {
     desired.peers = vec![route_to(2)];
     apply(&node, desired);
     assert_eq!(find(), None, "our own routes");
-    // An address inside the universe on a foreign device brings its network's route.
+    // An address inside the mesh's range on a foreign device brings its network's route.
     host.run("ip address add 10.44.0.1/24 dev up0");
     assert!(find().unwrap().to_string().contains("10.44.0.0/24 on device up0"));
 }

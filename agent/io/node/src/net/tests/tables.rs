@@ -36,19 +36,19 @@ fn description(object: &Object) -> (String, Vec<(u16, Vec<u8>)>) {
 #[test]
 fn tables_are_identical_to_those_of_the_golden_file() {
     let _lab = lab();
-    for universe in ["10.32.0.0/12", "10.0.0.0/8"] {
-        let golden = firewall::render::tests::GOLDEN.replace("10.32.0.0/12", universe);
-        let mask = if universe.ends_with("/8") { "0xffff0000" } else { "0xfffff000" };
+    for mesh_range in ["10.32.0.0/12", "10.0.0.0/8"] {
+        let golden = firewall::render::tests::GOLDEN.replace("10.32.0.0/12", mesh_range);
+        let mask = if mesh_range.ends_with("/8") { "0xffff0000" } else { "0xfffff000" };
         let golden = golden.replace("0xfffff000", mask);
         let by_nft = loaded(|host| drop(host.shell(&format!("nft -f - <<'end'\n{golden}\nend"))));
-        let spec = crate::spec::NodeSpec { universe: cidr(universe), ..firewall::render::tests::spec() };
+        let spec = crate::spec::NodeSpec { mesh_range: cidr(mesh_range), ..firewall::render::tests::spec() };
         let desired = firewall::desired(&spec);
         let transaction = desired.transaction();
         let by_us = loaded(|host| {
             host.inside(move || Netlink::open(NETLINK_NETFILTER).unwrap().transaction(&transaction).unwrap());
         });
-        // The golden file has the prefix lengths and blocks of its own universe.
-        let is_own = universe == "10.32.0.0/12";
+        // The golden file has the prefix lengths and blocks of its own range.
+        let is_own = mesh_range == "10.32.0.0/12";
         let [ours, theirs] = [&by_us, &by_nft].map(|tables| {
             let objects = tables.objects.iter().filter(|object| is_own || object.name() != "from_tunnel");
             objects.map(description).collect::<Vec<_>>()
@@ -60,7 +60,7 @@ fn tables_are_identical_to_those_of_the_golden_file() {
         if is_own {
             assert_eq!(by_us.sets, by_nft.sets);
         }
-        assert_eq!(firewall::additions(&desired, &by_us), None);
+        assert_eq!(firewall::replacement_or_additions(&desired, &by_us), None);
     }
 }
 

@@ -17,7 +17,7 @@ fn filter() -> WatchFilter {
         devices: [7, 8].into(),
         tunnels: [8].into(),
         neighbours: [IpAddr::from([10, 32, 0, 2])].into(),
-        universe: "10.32.0.0/12".parse().ok(),
+        mesh_range: "10.32.0.0/12".parse().ok(),
         ..WatchFilter::default()
     }
 }
