@@ -30,7 +30,7 @@ use anyhow::{Context as _, Result, ensure};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use tokio::sync::watch;
 use weave_kernel::Netlink;
-use weave_kernel::conntrack::Connection;
+use weave_kernel::conntrack::{Connection, Tuple};
 use weave_proto::Names;
 use weave_proto::local::status::ReceivedTraffic;
 
@@ -43,7 +43,7 @@ use crate::programs::{Program, Programs};
 pub(crate) const MAX_FLOWS: usize = 8192;
 /// After this time, a flow must be busy again, and still meet the requirements.
 const PERMIT_LIFETIME: Duration = Duration::from_secs(10);
-/// How often permits end, counters are read, and new devices get their programs.
+/// The interval between two *ticks*, at which permits end, counters are read, and new devices get their programs.
 pub(crate) const TICK: Duration = Duration::from_secs(1);
 /// The interval between two ticks while there are no permits.
 const IDLE_TICK: Duration = Duration::from_secs(5);
@@ -54,17 +54,33 @@ const MAX_REPORTS: usize = 4000;
 const TOO_MANY: &str = "there are too many busy flows, and some take the ordinary way";
 
 struct Permit {
-    end: Instant,
+    expires_at: Instant,
     is_from_vxlan: bool,
     /// What the entry had counted when it was last read.
     counted: ReceivedTraffic,
+}
+
+/// Why the thread has stopped waiting.
+enum Wake {
+    Stop,
+    Tick,
+    /// A report may have arrived.
+    Report,
+}
+
+/// How the packets of a flow that may be cached pass the node.
+struct Passage {
+    connection: Connection,
+    /// The addresses and ports with which the packets leave, after NAT.
+    translated: Tuple,
+    output: Device,
 }
 
 pub(crate) struct Admission<'a> {
     names: &'static Names,
     programs: Programs,
     devices: Devices,
-    tracking: Netlink,
+    conntrack: Netlink,
     published: &'a watch::Sender<Published>,
     permits: BTreeMap<Flow, Permit>,
     /// The index of the bridge. `None` while the node has no pods.
@@ -72,9 +88,9 @@ pub(crate) struct Admission<'a> {
     /// The qdiscs by device. The first report after each tick lists them again.
     qdiscs: BTreeMap<u32, Qdiscs>,
     /// The number of reports since the last tick, by device.
-    reports: BTreeMap<u32, usize>,
-    /// Whether `clean_up` has succeeded. It is needed only once.
-    has_cleaned_up: bool,
+    report_counts: BTreeMap<u32, usize>,
+    /// Whether `end_leftover_gaps` has succeeded. It is needed only once.
+    has_ended_leftover_gaps: bool,
 }
 
 impl<'a> Admission<'a> {
@@ -87,52 +103,55 @@ impl<'a> Admission<'a> {
             names,
             programs,
             devices: Devices::open(names)?,
-            tracking: Netlink::open_netfilter()?,
+            conntrack: Netlink::open_netfilter()?,
             published,
             permits: BTreeMap::new(),
             bridge: None,
             qdiscs: BTreeMap::new(),
-            reports: BTreeMap::new(),
-            has_cleaned_up: false,
+            report_counts: BTreeMap::new(),
+            has_ended_leftover_gaps: false,
         })
     }
 
-    /// Runs until the other end of `handle` is closed, and then ends all permits.
-    pub(crate) fn run(mut self, handle: &PipeReader) -> Result<()> {
+    /// Runs until the other end of `stop_pipe` is closed, and then ends all permits.
+    pub(crate) fn run(mut self, stop_pipe: &PipeReader) -> Result<()> {
         let mut ticked_at = Instant::now();
-        // The status shows the last failure until this time.
-        let mut failure: Option<(String, Instant)> = None;
+        let (mut last_error, mut shown_until) = (None, Instant::now());
         loop {
-            let is_idle = self.permits.is_empty() && self.reports.is_empty() && self.bridge.is_some();
-            let next_tick = ticked_at + if is_idle { IDLE_TICK } else { TICK };
-            let left = next_tick.saturating_duration_since(Instant::now());
-            let takes_reports = self.reports.values().sum::<usize>() < MAX_REPORTS;
-            let mut both =
-                [PollFd::new(handle, PollFlags::IN), PollFd::new(&self.programs.reports, PollFlags::IN)];
-            let awaited = if takes_reports { &mut both[..] } else { &mut both[..1] };
-            let timeout = Timespec::try_from(left)?;
-            rustix::io::retry_on_intr(|| poll(awaited, Some(&timeout)))?;
-            let is_closed = !awaited[0].revents().is_empty();
-            if is_closed {
-                return self.end_permits(Instant::now() + PERMIT_LIFETIME);
+            let result = match self.wait(stop_pipe, ticked_at)? {
+                // Every permit expires within its lifetime.
+                Wake::Stop => return self.end_permits(Instant::now() + PERMIT_LIFETIME),
+                Wake::Tick => {
+                    ticked_at = Instant::now();
+                    self.tick(ticked_at)
+                }
+                Wake::Report => self.read_report(Instant::now()),
+            };
+            if let Err(error) = result {
+                last_error = Some(format!("{error:#}"));
+                shown_until = Instant::now() + PERMIT_LIFETIME;
+            } else if Instant::now() >= shown_until {
+                last_error = None;
             }
-            let mut result = Ok(());
-            if left.is_zero() {
-                ticked_at = Instant::now();
-                result = self.tick(ticked_at);
-            } else if takes_reports && let Some(flow) = self.next_report() {
-                result = self.on_report(flow, Instant::now());
-            }
-            match result {
-                Ok(()) => failure = failure.filter(|(_, until)| Instant::now() < *until),
-                Err(error) => failure = Some((format!("{error:#}"), Instant::now() + PERMIT_LIFETIME)),
-            }
-            self.publish(failure.as_ref().map(|(reason, _)| reason));
+            self.publish(last_error.as_ref());
         }
     }
 
-    fn next_report(&mut self) -> Option<Flow> {
-        Flow::from_bytes(&self.programs.reports.next()?)
+    fn wait(&self, stop_pipe: &PipeReader, ticked_at: Instant) -> Result<Wake> {
+        let is_idle = self.permits.is_empty() && self.report_counts.is_empty() && self.bridge.is_some();
+        let next_tick = ticked_at + if is_idle { IDLE_TICK } else { TICK };
+        let until_tick = next_tick.saturating_duration_since(Instant::now());
+        let takes_reports = self.report_counts.values().sum::<usize>() < MAX_REPORTS;
+        let mut files = vec![PollFd::new(stop_pipe, PollFlags::IN)];
+        if takes_reports {
+            files.push(PollFd::new(&self.programs.reports, PollFlags::IN));
+        }
+        let timeout = Timespec::try_from(until_tick)?;
+        let ready_files = rustix::io::retry_on_intr(|| poll(&mut files, Some(&timeout)))?;
+        if !files[0].revents().is_empty() {
+            return Ok(Wake::Stop);
+        }
+        Ok(if until_tick.is_zero() || ready_files == 0 { Wake::Tick } else { Wake::Report })
     }
 
     fn publish(&self, reason: Option<&String>) {
@@ -150,9 +169,11 @@ impl<'a> Admission<'a> {
     /// Ends the permits of closed connections, and those that expire at or before `time`.
     fn end_permits(&mut self, time: Instant) -> Result<()> {
         let mut result = Ok(());
-        for (flow, end) in self.permits.iter().map(|(&flow, permit)| (flow, permit.end)).collect::<Vec<_>>() {
-            let state = self.collect_counts(flow).map_or(State::Closed, |entry| entry.state());
-            if !state.is_cached() || end <= time {
+        let expiries: Vec<_> = self.permits.iter().map(|(&flow, permit)| (flow, permit.expires_at)).collect();
+        for (flow, expires_at) in expiries {
+            self.collect_traffic(flow);
+            let state = self.state_of(flow);
+            if !state.is_cached() || expires_at <= time {
                 let ended = self.end_permit(flow, state);
                 result = result.and(ended);
             }
@@ -161,25 +182,23 @@ impl<'a> Admission<'a> {
     }
 
     /// Corrects the tracked state of connections that still had a permit when an earlier agent was killed.
-    fn clean_up(&mut self) -> Result<()> {
-        if !self.has_cleaned_up {
-            let is_pod = |address| self.devices.towards(address).is_some_and(|device| device.is_port);
-            let connections =
-                Connection::with_gaps(&self.tracking).context("cannot list the tracked connections")?;
-            for connection in
-                connections.iter().filter(|it| is_pod(it.original.source) || is_pod(it.replies.source))
-            {
-                connection.end_gaps(&self.tracking).context("cannot change a tracked connection")?;
+    fn end_leftover_gaps(&self) -> Result<()> {
+        let is_pod = |address| self.devices.towards(address).is_some_and(|device| device.is_port);
+        for connection in
+            Connection::with_gaps(&self.conntrack).context("cannot list the tracked connections")?
+        {
+            if is_pod(connection.original.source) || is_pod(connection.replies.source) {
+                connection.end_gaps(&self.conntrack).context("cannot change a tracked connection")?;
             }
         }
-        self.has_cleaned_up = true;
         Ok(())
     }
 
     fn tick(&mut self, now: Instant) -> Result<()> {
-        self.reports.clear();
+        self.report_counts.clear();
         self.qdiscs.clear();
-        let (attached, ended) = (self.attach_to_node(now), self.end_permits(now));
+        let attached = self.attach_to_node(now);
+        let ended = self.end_permits(now);
         self.programs.detach_unused(now);
         attached.and(ended)
     }
@@ -188,7 +207,8 @@ impl<'a> Admission<'a> {
     /// devices. So a node without pods attaches none, and joins the mesh sooner.
     fn attach_to_node(&mut self, now: Instant) -> Result<()> {
         self.bridge = None;
-        if !has_port_with(self.names, 0).context("cannot list the devices")? {
+        let has_pods = has_port_with(self.names, 0).context("cannot list the devices")?;
+        if !has_pods {
             return Ok(());
         }
         if let Some(bridge) = Device::named(self.names.bridge) {
@@ -198,45 +218,72 @@ impl<'a> Admission<'a> {
         for tunnel in TUNNELS.into_iter().filter_map(Device::named) {
             self.programs.attach(Program::Repeat, &tunnel, now)?;
         }
-        self.clean_up()
+        if !self.has_ended_leftover_gaps {
+            self.end_leftover_gaps()?;
+            self.has_ended_leftover_gaps = true;
+        }
+        Ok(())
     }
 
-    /// Gives a busy flow its permit, if it meets the requirements.
-    fn on_report(&mut self, flow: Flow, now: Instant) -> Result<()> {
-        let reports = self.reports.entry(flow.device).or_default();
+    /// Reads the next report, and gives its flow a permit if it meets the requirements.
+    fn read_report(&mut self, now: Instant) -> Result<()> {
+        let Some(flow) = self.programs.reports.next().and_then(|it| Flow::from_bytes(&it)) else {
+            return Ok(());
+        };
+        let reports = self.report_counts.entry(flow.device).or_default();
         *reports += 1;
         ensure!(*reports <= MAX_REPORTS_PER_DEVICE, TOO_MANY);
-        let tuple = flow.tuple();
-        let Some(input) = self.devices.towards(tuple.source) else { return Ok(()) };
+        let Some(input) = self.devices.towards(flow.tuple().source) else { return Ok(()) };
         if self.qdiscs_of(&input)? == Qdiscs::Ingress {
             return Ok(());
         }
-        // The bridge has noticed a busy pod. Its port gets the program now, and reports the flow again.
+        // `Notice` has found a busy pod. Its port gets `Repeat` now, which reports the flow again.
         if Some(flow.device) == self.bridge && input.is_port {
             return self.programs.attach(Program::Repeat, &input, now);
         }
         if flow.device != input.index {
             return Ok(());
         }
-        let is_new = !self.permits.contains_key(&flow);
-        ensure!(!is_new || self.permits.len() < MAX_FLOWS, TOO_MANY);
-        let found = Connection::find(&self.tracking, tuple).context("cannot read a tracked connection")?;
-        let Some(connection) = found.filter(|connection| connection.is_plain) else { return Ok(()) };
-        let translated = connection.translate(tuple);
-        let Some(output) = self.devices.towards(translated.destination) else { return Ok(()) };
-        self.programs.attach(Program::Repeat, &input, now)?;
-        self.programs.attach(Program::Witness, &output, now)?;
-        connection.tolerate_gaps(&self.tracking).context("cannot change a tracked connection")?;
-        if is_new || self.collect_counts(flow).is_none_or(|entry| !entry.state().is_cached()) {
-            let skips_port =
-                output.is_port && self.qdiscs_of(&output)? == Qdiscs::Default && output.has_only_witness();
-            let entry = Entry::new(translated, skips_port.then_some(output.index));
-            self.programs.flows.insert(flow, entry, 0).context("cannot add a flow")?;
-            let (end, counted) = (now + PERMIT_LIFETIME, ReceivedTraffic::default());
-            self.permits
-                .insert(flow, Permit { end, is_from_vxlan: !input.is_port && !input.is_tun(), counted });
+        ensure!(self.permits.contains_key(&flow) || self.permits.len() < MAX_FLOWS, TOO_MANY);
+        let Some(passage) = self.find_passage(flow)? else { return Ok(()) };
+        self.grant_permit(flow, &input, &passage, now)
+    }
+
+    /// Returns `None` if the flow must not be cached, because of its connection or its destination.
+    fn find_passage(&self, flow: Flow) -> Result<Option<Passage>> {
+        let Some(connection) = self.connection_of(flow)?.filter(|it| it.is_plain) else { return Ok(None) };
+        let translated = connection.translate(flow.tuple());
+        let output = self.devices.towards(translated.destination);
+        Ok(output.map(|output| Passage { connection, translated, output }))
+    }
+
+    /// Prepares the devices and connection tracking, and gives the flow a permit unless it has one that is in use.
+    fn grant_permit(&mut self, flow: Flow, input: &Device, passage: &Passage, now: Instant) -> Result<()> {
+        let Passage { connection, translated, output } = passage;
+        self.programs.attach(Program::Repeat, input, now)?;
+        self.programs.attach(Program::Witness, output, now)?;
+        connection.tolerate_gaps(&self.conntrack).context("cannot change a tracked connection")?;
+        self.collect_traffic(flow);
+        if self.permits.contains_key(&flow) && self.state_of(flow).is_cached() {
+            return Ok(());
         }
+        let skips_port =
+            output.is_port && self.qdiscs_of(output)? == Qdiscs::Default && output.has_only_witness();
+        let entry = Entry::new(*translated, skips_port.then_some(output.index));
+        self.programs.flows.insert(flow, entry, 0).context("cannot add a flow")?;
+        let is_from_vxlan = !input.is_port && !input.is_tun();
+        let counted = ReceivedTraffic::default();
+        self.permits.insert(flow, Permit { expires_at: now + PERMIT_LIFETIME, is_from_vxlan, counted });
         Ok(())
+    }
+
+    fn connection_of(&self, flow: Flow) -> Result<Option<Connection>> {
+        Connection::find(&self.conntrack, flow.tuple()).context("cannot read a tracked connection")
+    }
+
+    /// Returns what the programs have seen of a flow. One without an entry counts as closed.
+    fn state_of(&self, flow: Flow) -> State {
+        self.programs.flows.get(&flow, 0).map_or(State::Closed, |entry| entry.state())
     }
 
     fn qdiscs_of(&mut self, device: &Device) -> Result<Qdiscs> {
@@ -249,32 +296,31 @@ impl<'a> Admission<'a> {
     fn end_permit(&mut self, flow: Flow, state: State) -> Result<()> {
         self.permits.remove(&flow);
         self.programs.flows.remove(&flow).context("cannot remove a flow")?;
-        let found =
-            Connection::find(&self.tracking, flow.tuple()).context("cannot read a tracked connection")?;
-        let end = match state {
-            State::Reset => Connection::end_after_reset,
-            State::Stray => Connection::keep_open,
-            State::New | State::Open | State::Closed => Connection::end_gaps,
+        let Some(connection) = self.connection_of(flow)? else { return Ok(()) };
+        let corrected = match state {
+            State::Reset => connection.end_after_reset(&self.conntrack),
+            State::Stray => connection.keep_open(&self.conntrack),
+            State::New | State::Open | State::Closed => connection.end_gaps(&self.conntrack),
         };
-        found.map_or(Ok(()), |it| end(&it, &self.tracking)).context("cannot change a tracked connection")
+        corrected.context("cannot change a tracked connection")
     }
 
-    /// Reads and returns a flow's entry. Adds the packets that it has counted since the last call to the published sums.
-    fn collect_counts(&mut self, flow: Flow) -> Option<Entry> {
-        let permit = self.permits.get_mut(&flow)?;
-        let entry = self.programs.flows.get(&flow, 0).ok()?;
-        let now = entry.traffic();
-        let before = std::mem::replace(&mut permit.counted, now);
-        let (packets, bytes) =
-            (now.packets.saturating_sub(before.packets), now.bytes.saturating_sub(before.bytes));
+    /// Adds the packets that a flow's entry has counted since the last call to the published sums.
+    fn collect_traffic(&mut self, flow: Flow) {
+        let Some(permit) = self.permits.get_mut(&flow) else { return };
+        let Ok(entry) = self.programs.flows.get(&flow, 0) else { return };
+        let packets = entry.traffic().packets.saturating_sub(permit.counted.packets);
+        let bytes = entry.traffic().bytes.saturating_sub(permit.counted.bytes);
+        permit.counted = entry.traffic();
         self.published.send_if_modified(|published| {
             published.status.packets += packets;
             if permit.is_from_vxlan && packets > 0 {
                 let sum = published.received.entry(flow.peer()).or_default();
-                (sum.packets, sum.bytes) = (sum.packets + packets, sum.bytes + bytes);
+                sum.packets += packets;
+                sum.bytes += bytes;
             }
+            // New counts wake no receiver.
             false
         });
-        Some(entry)
     }
 }

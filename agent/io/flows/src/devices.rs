@@ -8,9 +8,8 @@ use std::io::{self, BufRead as _, BufReader};
 use std::net::IpAddr;
 use std::os::fd::AsFd as _;
 
-use netlink_packet_route::route::{RouteAttribute, RouteMessage};
+use netlink_packet_route::RouteNetlinkMessage;
 use netlink_packet_route::tc::{TcHandle, TcMessage};
-use netlink_packet_route::{AddressFamily, RouteNetlinkMessage};
 use weave_kernel::names::{TUN, VXLAN, VXLAN6};
 use weave_kernel::{KernelError, Netlink, read_u32, sys};
 use weave_proto::Names;
@@ -25,6 +24,7 @@ const QDISC_HANDLE: usize = 8;
 const QDISC_PARENT: usize = 12;
 
 /// Which packets of a device other programs can limit or filter. The plugin `bandwidth` adds a qdisc for each direction.
+/// A device with both kinds counts as `Ingress`, the highest variant.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Qdiscs {
     /// The device has only its default qdisc.
@@ -93,39 +93,28 @@ impl Devices {
 
     /// Returns the device of the route to an address, if that is a pod's port or one of the [`TUNNELS`].
     pub(crate) fn towards(&self, address: IpAddr) -> Option<Device> {
-        let mut request = RouteMessage::default();
-        (request.header.address_family, request.header.destination_prefix_length) =
-            if address.is_ipv4() { (AddressFamily::Inet, 32) } else { (AddressFamily::Inet6, 128) };
-        request.attributes.push(RouteAttribute::Destination(address.into()));
-        // The kernel answers with an error if there is no route.
-        let RouteNetlinkMessage::NewRoute(route) =
-            self.route.find(RouteNetlinkMessage::GetRoute(request)).ok()?
-        else {
-            return None;
-        };
-        let index = route.attributes.iter().find_map(|attribute| {
-            if let RouteAttribute::Oif(index) = attribute { Some(*index) } else { None }
-        })?;
+        let index = self.route.output_index(None, address).ok().flatten()?;
         let name = rustix::net::netdevice::index_to_name(self.route.as_fd(), index).ok()?;
         if let IpAddr::V6(address) = address
             && name == self.names.bridge
         {
             // A pod's IPv6 address ends with its IPv4 address, and only that has a route to the port.
-            return self
-                .towards(IpAddr::from(*address.octets().last_chunk::<4>()?))
-                .filter(|device| device.is_port);
+            let [.., a, b, c, d] = address.octets();
+            return self.towards([a, b, c, d].into()).filter(|device| device.is_port);
         }
-        Some(Device { index, is_port: self.names.is_port(&name), name })
-            .filter(|device| device.is_port || TUNNELS.contains(&device.name.as_str()))
+        let is_port = self.names.is_port(&name);
+        (is_port || TUNNELS.contains(&name.as_str())).then_some(Device { index, name, is_port })
     }
 
     /// Returns the qdiscs of the devices that are up, by index.
     pub(crate) fn qdiscs(&self) -> io::Result<BTreeMap<u32, Qdiscs>> {
         let parse = |_, qdisc: &[u8]| {
-            let kind = match (read_u32(qdisc, QDISC_HANDLE)?, read_u32(qdisc, QDISC_PARENT)?) {
-                (_, parent) if parent == u32::from(TcHandle::INGRESS) => Qdiscs::Ingress,
-                (0, _) => Qdiscs::Default,
-                (_, _) => Qdiscs::Egress,
+            let kind = if read_u32(qdisc, QDISC_PARENT)? == u32::from(TcHandle::INGRESS) {
+                Qdiscs::Ingress
+            } else if read_u32(qdisc, QDISC_HANDLE)? == 0 {
+                Qdiscs::Default
+            } else {
+                Qdiscs::Egress
             };
             Some((read_u32(qdisc, DEVICE_INDEX)?, kind))
         };

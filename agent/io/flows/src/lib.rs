@@ -77,17 +77,14 @@ impl FlowCache {
 
     /// Starts the thread in the network namespace of the caller. It loads the programs when a pod has traffic, or after a
     /// minute. If the kernel refuses them, the status says why.
-    ///
-    /// # Errors
-    /// Returns an error if no thread can be created.
     pub fn start(names: &'static Names, steering: Option<Steering>) -> io::Result<Self> {
         let cache = Self::off();
-        let (handle, alive) = io::pipe()?;
+        let (stop_pipe, writer) = io::pipe()?;
         let (running, ended) = oneshot::channel();
         let published = cache.published.clone();
         published.send_modify(|it| it.status.state = CacheState::On);
         std::thread::Builder::new().name("weave-flows".to_owned()).spawn(move || {
-            if let Err(error) = run(names, steering, &published, &handle) {
+            if let Err(error) = run(names, steering, &published, &stop_pipe) {
                 let reason = format!("{error:#}");
                 tracing::info!(reason, "all packets take the ordinary way, without the flow cache");
                 published.send_modify(|Published { status, .. }| {
@@ -96,13 +93,13 @@ impl FlowCache {
             }
             drop(running);
         })?;
-        Ok(Self { thread: Some((alive, ended)), ..cache })
+        Ok(Self { thread: Some((writer, ended)), ..cache })
     }
 
     /// Returns when all flows take the ordinary way, and connection tracking is corrected.
     pub async fn stop(&mut self) {
-        if let Some((alive, ended)) = self.thread.take() {
-            drop(alive);
+        if let Some((writer, ended)) = self.thread.take() {
+            drop(writer);
             drop(ended.await);
         }
     }
@@ -142,17 +139,19 @@ pub fn is_permitted() -> bool {
     capabilities(None).is_ok_and(|it| it.effective.intersects(CapabilitySet::BPF | CapabilitySet::SYS_ADMIN))
 }
 
-/// Runs the cache until the other end of `handle` is closed.
+/// Runs the cache until the other end of `stop_pipe` is closed.
 fn run(
     names: &'static Names,
     steering: Option<Steering>,
     published: &watch::Sender<Published>,
-    handle: &PipeReader,
+    stop_pipe: &PipeReader,
 ) -> Result<()> {
     ensure!(is_permitted(), "the agent lacks the capability BPF");
-    let latest = Instant::now() + LOAD_DELAY;
-    while Instant::now() < latest && !has_port_with(names, BUSY_PACKETS).context("cannot list the devices")? {
-        let (mut awaited, timeout) = ([PollFd::new(handle, PollFlags::IN)], Timespec::try_from(TICK)?);
+    let load_at = Instant::now() + LOAD_DELAY;
+    while Instant::now() < load_at
+        && !has_port_with(names, BUSY_PACKETS).context("cannot list the devices")?
+    {
+        let (mut awaited, timeout) = ([PollFd::new(stop_pipe, PollFlags::IN)], Timespec::try_from(TICK)?);
         if rustix::io::retry_on_intr(|| poll(&mut awaited, Some(&timeout)))? > 0 {
             return Ok(());
         }
@@ -160,14 +159,16 @@ fn run(
     let programs = load(steering, published);
     // The loader has read the descriptions of all types of the kernel.
     weave_kernel::sys::release_free_memory();
-    Admission::new(names, programs?, published)?.run(handle)
+    Admission::new(names, programs?, published)?.run(stop_pipe)
 }
 
 /// Loads all programs, and returns those of the cache.
 fn load(steering: Option<Steering>, published: &watch::Sender<Published>) -> Result<Programs> {
     let mut loader = EbpfLoader::new();
     loader.btf(None);
-    if let Some(Err(error)) = steering.map(|steering| steering::attach(&mut loader, steering)) {
+    if let Some(steering) = steering
+        && let Err(error) = steering::attach(&mut loader, steering)
+    {
         let warning = format!(
             "requests in encrypted tunnels wait behind streams, because the kernel refuses a BPF program: {error:#}"
         );

@@ -71,16 +71,17 @@ impl Programs {
             *needed_at = now;
             return Ok(());
         }
+        // Packets of the TUN device have no Ethernet header, so the programs must know its index.
         if device.is_tun() {
             let index = self.object.map_mut("weave_tun").context("the map weave_tun is missing")?;
             Array::<_, u32>::try_from(index)?.set(0, device.index, 0)?;
         }
         let hook = if program == Program::Witness { TcAttachType::Egress } else { TcAttachType::Ingress };
         let classifier = classifier(&mut self.object, program)?;
-        match classifier.attach_with_options(&device.name, hook, TcAttachOptions::TcxOrder(LinkOrder::last()))
-        {
-            Ok(link) => {
-                drop(self.attached.insert((device.index, program), (classifier.take_link(link)?, now)))
+        let after_others = TcAttachOptions::TcxOrder(LinkOrder::last());
+        match classifier.attach_with_options(&device.name, hook, after_others) {
+            Ok(id) => {
+                self.attached.insert((device.index, program), (classifier.take_link(id)?, now));
             }
             // The pod has ended in the meantime.
             Err(_) if sys::device_index(&device.name).ok() != Some(device.index) => {}
