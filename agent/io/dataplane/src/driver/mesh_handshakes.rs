@@ -54,13 +54,19 @@ const VERSION: WireVersion = WireVersion(1);
 /// A message to send through the mesh: the receiver and the encoded body.
 pub(super) type MeshMessage = (PeerName, Vec<u8>);
 
-/// The result of a handshake.
 pub(super) struct CompletedHandshake {
     pub(super) unlinked: UnlinkedPeer,
     pub(super) dialled: bool,
     /// This peer's offer.
     pub(super) own: MeshOffer,
     pub(super) verified: VerifiedPeer,
+}
+
+/// What a received message has led to.
+#[derive(Default)]
+pub(super) struct Progress {
+    pub(super) answer: Option<MeshMessage>,
+    pub(super) completed: Option<CompletedHandshake>,
 }
 
 /// The handshakes with all peers without a link.
@@ -72,26 +78,33 @@ pub(super) struct MeshHandshakes {
 
 struct PeerHandshake {
     unlinked: UnlinkedPeer,
+    /// Whether this node has the lower name, and so starts the handshakes.
+    is_initiator: bool,
     running: Option<HandshakeAttempt>,
-    /// The own index of the last session, and the certificate that the peer presented for it.
-    session: Option<(u32, PeerCertificate)>,
-    /// The source address of VXLAN packets that was sent in the handshake for it.
-    source: Option<IpAddr>,
+    session: Option<OpenedSession>,
+    /// The source address of VXLAN packets that was sent in the last handshake.
+    vxlan_source: Option<IpAddr>,
     /// When to start or request a handshake. `None` if there is a session.
-    next: Option<Instant>,
+    next_start: Option<Instant>,
     backoff: Backoff,
     /// When a handshake was last begun or answered.
-    last: Option<Instant>,
+    last_start: Option<Instant>,
     last_error: Option<String>,
 }
 
-/// A running handshake.
+/// The session that was opened after the last handshake.
+struct OpenedSession {
+    own_index: u32,
+    /// The peer's certificate. It is checked again when the secrets change.
+    certificate: PeerCertificate,
+}
+
 struct HandshakeAttempt {
+    /// A random number, by which the flights of different attempts are told apart.
     attempt: u64,
-    dialled: bool,
     flights_received: u8,
     flights_sent: u8,
-    handshake: MeshTls,
+    tls: MeshTls,
 }
 
 impl MeshHandshakes {
@@ -100,7 +113,7 @@ impl MeshHandshakes {
     }
 
     /// Replaces the list of peers. Returns the own indices of the sessions with removed and restarted peers.
-    pub(super) fn set(&mut self, unlinked: Vec<UnlinkedPeer>, now: Instant) -> Vec<u32> {
+    pub(super) fn set_peers(&mut self, unlinked: Vec<UnlinkedPeer>, now: Instant) -> Vec<u32> {
         let mut before = std::mem::take(&mut self.peers);
         let identity = |peer: &UnlinkedPeer| (peer.key, peer.distant_uid);
         for unlinked in unlinked {
@@ -108,31 +121,28 @@ impl MeshHandshakes {
                 Entry::Occupied(old) if identity(&old.get().unlinked) == identity(&unlinked) => {
                     PeerHandshake { unlinked, ..old.remove() }
                 }
-                Entry::Occupied(_) | Entry::Vacant(_) => self.fresh(unlinked, now),
+                Entry::Occupied(_) | Entry::Vacant(_) => self.new_entry(unlinked, now),
             };
             self.peers.insert(entry.unlinked.name, entry);
         }
-        before.into_values().filter_map(|entry| entry.session).map(|(index, _)| index).collect()
+        before.into_values().filter_map(|entry| entry.session).map(|session| session.own_index).collect()
     }
 
-    fn fresh(&self, unlinked: UnlinkedPeer, now: Instant) -> PeerHandshake {
-        let acts_at_once = self.is_initiator(unlinked.name) || unlinked.distant_uid.is_some();
-        let wait = if acts_at_once { Duration::ZERO } else { RESPONDER_DELAY };
+    fn new_entry(&self, unlinked: UnlinkedPeer, now: Instant) -> PeerHandshake {
+        let is_initiator = self.me < unlinked.name;
+        let is_distant = unlinked.distant_uid.is_some();
+        let wait = if is_initiator || is_distant { Duration::ZERO } else { RESPONDER_DELAY };
         PeerHandshake {
             unlinked,
+            is_initiator,
             running: None,
             session: None,
-            source: None,
-            next: Some(now + wait),
+            vxlan_source: None,
+            next_start: Some(now + wait),
             backoff: RETRY_DELAYS,
-            last: None,
+            last_start: None,
             last_error: None,
         }
-    }
-
-    /// Returns true if this peer starts the handshake.
-    fn is_initiator(&self, peer: PeerName) -> bool {
-        self.me < peer
     }
 
     /// Returns the names of all peers without a link.
@@ -154,23 +164,21 @@ impl MeshHandshakes {
         self.peers.get(&peer).map_or(&[], |entry| &entry.unlinked.relays)
     }
 
-    /// Returns when the next handshake is due.
-    pub(super) fn due(&self) -> Option<Instant> {
-        self.peers.values().filter_map(|entry| entry.next).min()
+    pub(super) fn next_due(&self) -> Option<Instant> {
+        self.peers.values().filter_map(|entry| entry.next_start).min()
     }
 
-    /// Notes the session that was opened after a handshake.
-    pub(super) fn opened(&mut self, peer: PeerName, index: u32, certificate: PeerCertificate) {
+    pub(super) fn on_session_opened(&mut self, peer: PeerName, own_index: u32, certificate: PeerCertificate) {
         if let Some(entry) = self.peers.get_mut(&peer) {
-            entry.session = Some((index, certificate));
+            entry.session = Some(OpenedSession { own_index, certificate });
         }
     }
 
     /// Repeats the handshake with a peer whose session receives nothing, unless the session is new.
     pub(super) fn renew(&mut self, peer: PeerName, now: Instant) {
         let Some(entry) = self.peers.get_mut(&peer) else { return };
-        if entry.last.is_none_or(|last| now >= last + SILENCE_TIMEOUT) {
-            entry.next.get_or_insert(now);
+        if entry.last_start.is_none_or(|last| now >= last + SILENCE_TIMEOUT) {
+            entry.next_start.get_or_insert(now);
         }
     }
 
@@ -188,12 +196,12 @@ impl MeshHandshakes {
         self.trust.changed().await;
     }
 
-    /// Returns the own indices of the sessions whose peer was admitted by a withdrawn secret.
+    /// Forgets the sessions whose peer was admitted by a withdrawn secret, and returns their own indices.
     pub(super) fn drop_untrusted(&mut self, now: Instant) -> Vec<u32> {
         let mut gone = Vec::new();
         for entry in self.peers.values_mut() {
-            let retired = entry.session.take_if(|(_, certificate)| !self.trust.is_trusted(certificate));
-            gone.extend(retired.map(|(index, _)| index));
+            let untrusted = entry.session.take_if(|session| !self.trust.is_trusted(&session.certificate));
+            gone.extend(untrusted.map(|session| session.own_index));
             // With the new secrets, a handshake that failed before may succeed.
             if entry.session.is_none() {
                 entry.restart(now);
@@ -207,8 +215,8 @@ impl MeshHandshakes {
     pub(super) fn update_sources(&mut self, mut source: impl FnMut(IpAddr) -> Option<IpAddr>, now: Instant) {
         for entry in self.peers.values_mut().filter(|entry| entry.session.is_some()) {
             let addr = entry.unlinked.underlay.and_then(&mut source);
-            if addr.is_some() && addr != entry.source {
-                (entry.source, entry.next) = (addr, Some(now));
+            if addr.is_some() && addr != entry.vxlan_source {
+                (entry.vxlan_source, entry.next_start) = (addr, Some(now));
             }
         }
     }
@@ -219,16 +227,14 @@ impl MeshHandshakes {
         mut offer: impl FnMut(&UnlinkedPeer) -> MeshOffer,
         now: Instant,
     ) -> Vec<MeshMessage> {
-        let (me, trust) = (self.me, &self.trust);
-        let due = self.peers.iter_mut().filter(|(_, entry)| entry.next.is_some_and(|next| next <= now));
+        let due = self.peers.iter_mut().filter(|(_, entry)| entry.next_start.is_some_and(|next| next <= now));
         let mut messages = Vec::new();
         for (&peer, entry) in due.take(MAX_STARTS) {
-            entry.next = Some(now + entry.backoff.next_delay());
-            let body = if me < peer {
+            entry.next_start = Some(now + entry.backoff.next_delay());
+            let body = if entry.is_initiator {
                 let attempt = u64::from_ne_bytes(weave_base::random::random_bytes());
-                entry
-                    .begin(attempt, true, trust.connect(offer(&entry.unlinked)), now)
-                    .and_then(HandshakeAttempt::flight)
+                entry.begin(attempt, self.trust.connect(offer(&entry.unlinked)), now);
+                entry.next_flight()
             } else {
                 frame(MeshHandshake { attempt: 0, step: HandshakeStep::Request })
             };
@@ -237,41 +243,38 @@ impl MeshHandshakes {
         messages
     }
 
-    /// Handles a message of a peer. Returns the answer, and the result if the handshake is complete.
+    /// Handles a message of a peer. `offer` makes this peer's offer.
     pub(super) fn handle_message(
         &mut self,
         from: PeerName,
         body: &[u8],
         offer: impl FnOnce(&UnlinkedPeer) -> MeshOffer,
         now: Instant,
-    ) -> (Option<MeshMessage>, Option<CompletedHandshake>) {
+    ) -> Progress {
         let Ok(Some(Message::Handshake(message))) = codec::decode_frame(VERSION, body) else {
             tracing::debug!(peer = %from, "ignoring an invalid message through the mesh");
-            return (None, None);
+            return Progress::default();
         };
-        let is_initiator = self.is_initiator(from);
         let Some(entry) = self.peers.get_mut(&from) else {
             tracing::debug!(peer = %from, "ignoring a handshake of an unknown peer");
-            return (None, None);
+            return Progress::default();
         };
         match message.step {
-            HandshakeStep::Request => {
-                if is_initiator {
-                    entry.on_request(now);
-                }
-                (None, None)
+            HandshakeStep::Request if entry.is_initiator => {
+                entry.on_request(now);
+                Progress::default()
             }
-            HandshakeStep::Flight { dialer, number, tls } => {
-                // `dialer` is the sender's role, which must be the opposite of this node's.
-                if dialer == is_initiator {
-                    return (None, None);
+            HandshakeStep::Flight { dialer: is_from_initiator, number, tls }
+                if is_from_initiator != entry.is_initiator =>
+            {
+                let starts_handshake = is_from_initiator && number == 0;
+                if starts_handshake && entry.last_start.is_none_or(|last| now >= last + MIN_ANSWER_INTERVAL) {
+                    entry.begin(message.attempt, self.trust.accept(offer(&entry.unlinked)), now);
                 }
-                if dialer && number == 0 && entry.last.is_none_or(|last| now >= last + MIN_ANSWER_INTERVAL) {
-                    entry.begin(message.attempt, false, self.trust.accept(offer(&entry.unlinked)), now);
-                }
-                let (flight, completed) = entry.handle_flight(message.attempt, number, &tls);
-                (flight.map(|body| (from, body)), completed)
+                entry.handle_flight(message.attempt, number, &tls)
             }
+            // The sender has claimed the wrong role.
+            HandshakeStep::Request | HandshakeStep::Flight { .. } => Progress::default(),
         }
     }
 }
@@ -280,35 +283,39 @@ impl PeerHandshake {
     /// Handles a request for a handshake. The time between attempts keeps growing, because a request does not make
     /// success more likely.
     fn on_request(&mut self, now: Instant) {
-        let soonest = self.last.map_or(now, |last| now.max(last + ATTEMPT_TIMEOUT));
-        if self.next.is_none_or(|next| next > soonest) {
-            self.next = Some(soonest);
+        let soonest = self.last_start.map_or(now, |last| now.max(last + ATTEMPT_TIMEOUT));
+        if self.next_start.is_none_or(|next| next > soonest) {
+            self.next_start = Some(soonest);
         }
     }
 
     /// Makes the next handshake due at once, whatever has failed before.
     const fn restart(&mut self, now: Instant) {
-        self.next = Some(now);
+        self.next_start = Some(now);
         self.backoff = RETRY_DELAYS;
     }
 
-    /// Replaces the running handshake. Returns the new one, unless TLS could not be set up.
-    fn begin(
-        &mut self,
-        attempt: u64,
-        dialled: bool,
-        tls: Result<MeshTls, HandshakeError>,
-        now: Instant,
-    ) -> Option<&mut HandshakeAttempt> {
-        self.last = Some(now);
-        let handshake = tls.inspect_err(|error| self.fail(error)).ok()?;
-        Some(self.running.insert(HandshakeAttempt {
-            attempt,
-            dialled,
-            flights_received: 0,
-            flights_sent: 0,
-            handshake,
-        }))
+    /// Replaces the running handshake, unless TLS could not be set up.
+    fn begin(&mut self, attempt: u64, tls: Result<MeshTls, HandshakeError>, now: Instant) {
+        self.last_start = Some(now);
+        match tls {
+            Ok(tls) => {
+                self.running = Some(HandshakeAttempt { attempt, flights_received: 0, flights_sent: 0, tls })
+            }
+            Err(error) => self.fail(&error),
+        }
+    }
+
+    /// Returns the next TLS flight of the running handshake, as the body of a message.
+    fn next_flight(&mut self) -> Option<Vec<u8>> {
+        let running = self.running.as_mut()?;
+        let tls = running.tls.write_flight();
+        if tls.is_empty() {
+            return None;
+        }
+        let step = HandshakeStep::Flight { dialer: self.is_initiator, number: running.flights_sent, tls };
+        running.flights_sent = running.flights_sent.saturating_add(1);
+        frame(MeshHandshake { attempt: running.attempt, step })
     }
 
     fn fail(&mut self, error: &HandshakeError) {
@@ -321,56 +328,38 @@ impl PeerHandshake {
     }
 
     /// Handles the next flight of the running handshake. Ignores all others.
-    fn handle_flight(
-        &mut self,
-        attempt: u64,
-        number: u8,
-        tls: &[u8],
-    ) -> (Option<Vec<u8>>, Option<CompletedHandshake>) {
-        let Some(running) = &mut self.running else { return (None, None) };
+    fn handle_flight(&mut self, attempt: u64, number: u8, flight: &[u8]) -> Progress {
+        let Some(running) = &mut self.running else { return Progress::default() };
         if running.attempt != attempt || running.flights_received != number {
-            return (None, None);
+            return Progress::default();
         }
         running.flights_received += 1;
-        let taken = running.handshake.read_flight(tls);
-        // If reading failed, this flight is an alert.
-        let flight = running.flight();
-        match taken {
-            Ok(None) => (flight, None),
-            Ok(Some(offer)) => (flight, self.complete(offer)),
-            Err(error) => {
-                self.fail(&error);
-                (flight, None)
-            }
+        let peer_offer = running.tls.read_flight(flight);
+        // If reading failed, the answer is an alert.
+        let answer = self.next_flight().map(|body| (self.unlinked.name, body));
+        let mut completed = None;
+        match peer_offer {
+            Ok(None) => {}
+            Ok(Some(offer)) => completed = self.complete(offer),
+            Err(error) => self.fail(&error),
         }
+        Progress { answer, completed }
     }
 
     fn complete(&mut self, offer: MeshOffer) -> Option<CompletedHandshake> {
-        let HandshakeAttempt { dialled, handshake, .. } = self.running.take()?;
-        let own = handshake.own().clone();
-        let verified = handshake.finish(offer).filter(|verified| verified.key == self.unlinked.key);
-        let Some(verified) = verified else {
+        let tls = self.running.take()?.tls;
+        let own = tls.own().clone();
+        let Some(verified) = tls.finish(offer).filter(|verified| verified.key == self.unlinked.key) else {
             self.fail(&HandshakeError::other_key());
             return None;
         };
-        (self.next, self.backoff, self.last_error) = (None, RETRY_DELAYS, None);
-        self.source = own.vxlan_source;
-        Some(CompletedHandshake { unlinked: self.unlinked.clone(), dialled, own, verified })
-    }
-}
-
-impl HandshakeAttempt {
-    /// Returns the next TLS flight as the body of a message.
-    fn flight(&mut self) -> Option<Vec<u8>> {
-        let tls = self.handshake.write_flight();
-        if tls.is_empty() {
-            return None;
-        }
-        let number = self.flights_sent;
-        self.flights_sent = self.flights_sent.saturating_add(1);
-        frame(MeshHandshake {
-            attempt: self.attempt,
-            step: HandshakeStep::Flight { dialer: self.dialled, number, tls },
+        (self.next_start, self.backoff, self.last_error) = (None, RETRY_DELAYS, None);
+        self.vxlan_source = own.vxlan_source;
+        Some(CompletedHandshake {
+            unlinked: self.unlinked.clone(),
+            dialled: self.is_initiator,
+            own,
+            verified,
         })
     }
 }

@@ -8,7 +8,8 @@
 //! ```
 //!
 //! The *engine* is the threads that encrypt and move packets. The *prober* sends and receives probes on the VXLAN device. An
-//! *offer* has one peer's parameters for a session, and a session opens when both peers have sent one.
+//! *offer* has one peer's parameters for a session, and a session opens when both peers have sent one. An *on-demand* peer
+//! gets a session only while it has traffic.
 //!
 //! Peers without a link negotiate keys through the mesh ([`mesh_handshakes`]). The router passes these messages on.
 //!
@@ -55,6 +56,7 @@ use weave_sleeve::keys::Suite;
 use weave_topology::LinkId;
 
 use self::mesh_handshakes::MeshHandshakes;
+use self::probes::PendingProbe;
 pub use self::quic::QuicDialer;
 use self::quic::TunnelConnection;
 pub use self::stats::DataplaneStats;
@@ -187,8 +189,8 @@ pub struct Driver {
     /// The probers for IPv4 and IPv6.
     probers: [VxlanProber; 2],
     table: Arc<ForwardingTable>,
-    /// The probes without a reply by their nonce, and when each was sent.
-    pending_probes: BTreeMap<u64, (Probe, Instant)>,
+    /// The probes without a reply by their nonce.
+    pending_probes: BTreeMap<u64, PendingProbe>,
     reported_transports: BTreeMap<(PeerName, weave_overlay::Transport), TransportEvent>,
     reported_vxlan: publish::ReportedVxlan,
     engine_peers: Vec<PeerConfig>,
@@ -255,14 +257,15 @@ impl Driver {
     /// Runs until the channel of commands is closed. `notes` gets the warnings.
     pub async fn run(mut self, notes: Notes) {
         // Opening the watch lists the devices, and so waits while other programs change any.
-        let opened = tokio::task::spawn_blocking(UnderlayWatch::open).await.ok();
-        let warn = |error| {
-            notes.set(
-                Topic::UnderlayMtu,
-                Some(format!("a new MTU of the node's devices is noticed late: {error}")),
-            )
-        };
-        let mut underlay_watch = opened.and_then(|it| it.map_err(warn).ok());
+        let mut underlay_watch = None;
+        match tokio::task::spawn_blocking(UnderlayWatch::open).await {
+            Ok(Ok(watch)) => underlay_watch = Some(watch),
+            Ok(Err(error)) => {
+                let warning = format!("a new MTU of the node's devices is noticed late: {error}");
+                notes.set(Topic::UnderlayMtu, Some(warning));
+            }
+            Err(_cancelled) => {}
+        }
         loop {
             match self.wait(&mut underlay_watch, &notes).await {
                 Wake::Command(None) => return,
@@ -274,14 +277,14 @@ impl Driver {
                         self.handle_command(command);
                     }
                 }
-                Wake::Engine(Some(event)) => self.on_event(event),
+                Wake::Engine(Some(event)) => self.on_engine_event(event),
                 Wake::Engine(None) => self.on_device_lost(),
                 Wake::VxlanProbe(probe) => self.on_vxlan_probe(probe),
                 Wake::UnderlayChanged => {
                     self.underlay.invalidate();
                     self.mark_dirty();
                 }
-                Wake::Traffic(peers) => self.on_traffic(peers),
+                Wake::Traffic(peers) => self.report_traffic(peers),
                 Wake::QuicConnection(event) => self.on_connection_event(event),
                 Wake::SecretsChanged => self.on_secrets(),
                 Wake::Tick => self.on_tick(),
@@ -295,7 +298,7 @@ impl Driver {
     async fn wait(&mut self, underlay_watch: &mut Option<UnderlayWatch>, notes: &Notes) -> Wake {
         // The tick is a point in time, not a duration, so that frequent events do not postpone it.
         let next = self.next_tick();
-        let [four, six] = &mut self.probers;
+        let [ipv4_prober, ipv6_prober] = &mut self.probers;
         let engine_event = or_pending(self.tunnel.as_mut().ok().map(Tunnel::event));
         let quic_event = or_pending(self.quic.as_mut().map(|quic| quic.events.recv()));
         let tick = or_pending(next.map(|next| tokio::time::sleep_until(next.into())));
@@ -303,8 +306,8 @@ impl Driver {
         tokio::select! {
             command = self.commands.recv() => Wake::Command(command),
             event = engine_event => Wake::Engine(event),
-            probe = four.recv() => Wake::VxlanProbe(probe),
-            probe = six.recv() => Wake::VxlanProbe(probe),
+            probe = ipv4_prober.recv() => Wake::VxlanProbe(probe),
+            probe = ipv6_prober.recv() => Wake::VxlanProbe(probe),
             () = underlay_change => Wake::UnderlayChanged,
             peers = self.traffic.kernel_sample(notes) => Wake::Traffic(peers),
             event = quic_event => Wake::QuicConnection(event),
@@ -320,8 +323,10 @@ impl Driver {
             return None;
         }
         let tick = self.last_tick + if self.sessions.has_unconfirmed() { CONFIRM_INTERVAL } else { TICK };
-        let handshake = self.mesh_handshakes.due().filter(|_| self.tunnel.is_ok());
-        Some(handshake.map_or(tick, |due| tick.min(due)))
+        match self.mesh_handshakes.next_due() {
+            Some(handshake) if self.tunnel.is_ok() => Some(tick.min(handshake)),
+            Some(_) | None => Some(tick),
+        }
     }
 
     fn handle_command(&mut self, command: DriverCommand) {
@@ -349,7 +354,7 @@ impl Driver {
             },
             DriverCommand::UnlinkedPeers(unlinked) => self.on_unlinked_peers(unlinked),
             DriverCommand::TunnelMessage { from, body } => self.on_tunnel_message(from, &body),
-            DriverCommand::Probe(probe) => self.probe(probe),
+            DriverCommand::Probe(probe) => self.send_probe(probe),
             DriverCommand::Table(table) => {
                 self.table = table;
                 self.update_wanted_quic(now);
@@ -358,7 +363,6 @@ impl Driver {
         }
     }
 
-    /// Sends the session offers that are due.
     fn send_offers(&mut self, now: Instant) {
         let Ok(tunnel) = &self.tunnel else { return };
         for (link, offer) in self.links.offers(self.offer_params(tunnel), &self.sessions, now) {
@@ -393,7 +397,7 @@ impl Driver {
         OfferParams { suites: suites(), queues: tunnel.queues, port }
     }
 
-    fn on_event(&mut self, event: Event) {
+    fn on_engine_event(&mut self, event: Event) {
         match event {
             Event::Probe { peer, session, from, content } => {
                 self.on_session_probe(peer, session, from, &content)
@@ -434,21 +438,19 @@ impl Driver {
 
     fn sample_traffic(&mut self, now: Instant) {
         let engine = self.tunnel.as_ref().ok().map(|tunnel| &tunnel.engine);
-        let sessions = self
-            .sessions
-            .all()
-            .filter_map(|(index, peer)| Some((index, peer, engine?.session_counts(index)?)));
+        let with_counts = |(index, peer)| Some((index, peer, engine?.session_counts(index)?));
+        let sessions = self.sessions.all().filter_map(with_counts);
         let ActivePeers { mut sent, received, relayed } =
             self.traffic.sample(sessions, self.table.vteps.len(), now);
         // Both peers must keep a session on demand, even if only one of them sends.
         sent.extend(received.into_iter().filter(|&peer| self.table.is_on_demand(peer)));
-        self.on_traffic(sent);
+        self.report_traffic(sent);
         if !relayed.is_empty() {
             self.emit(DriverEvent::Relayed(relayed));
         }
     }
 
-    fn on_traffic(&self, peers: Vec<PeerName>) {
+    fn report_traffic(&self, peers: Vec<PeerName>) {
         if !peers.is_empty() {
             self.emit(DriverEvent::Traffic(peers));
         }
@@ -506,7 +508,6 @@ async fn or_pending<T>(future: Option<impl Future<Output = T>>) -> T {
     }
 }
 
-/// Returns a random index for a session.
 fn random_index() -> u32 {
     u32::from_ne_bytes(weave_base::random::random_bytes())
 }

@@ -18,7 +18,6 @@ const VERSION: u8 = 1;
 /// Length of a probe packet without padding, in bytes.
 pub(super) const PROBE_LEN: usize = 16;
 
-/// The kind of a probe packet.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Kind {
     Request = 1,

@@ -17,6 +17,17 @@ use crate::sleeve::{Egress, RecordSource};
 /// How long a sent probe is remembered. The router waits less for a reply.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(10);
 
+/// A sent probe that waits for its reply.
+pub(super) struct PendingProbe {
+    probe: Probe,
+    expires_at: Instant,
+}
+
+enum ReplyVia {
+    Session,
+    Vxlan,
+}
+
 impl Driver {
     /// Handles a probe packet from a record of a session.
     pub(super) fn on_session_probe(
@@ -39,15 +50,16 @@ impl Driver {
                 };
                 // If the reply cannot be sent, the peer repeats its probe.
                 self.send_in_session(session, &egress, packet.reply(), 0);
-                self.on_probe_request(peer, packet);
+                self.report_if_urgent(peer, packet);
             }
-            Kind::Reply => self.on_probe_reply(peer, packet, true),
+            Kind::Reply => self.on_probe_reply(peer, packet, ReplyVia::Session),
             Kind::KeyConfirmation => {}
         }
         // This record confirms the session. The tick notices that, so run it now.
         if !self.sessions.is_confirmed(session) {
             self.on_tick();
-            // The peer's packets wait for a record, and may have missed the first confirmation.
+            // A peer that gets its session only on demand holds packets back until a record arrives. It
+            // may have missed the first confirmation.
             if self.table.is_on_demand(peer) {
                 self.send_key_confirmation(session);
             }
@@ -63,54 +75,48 @@ impl Driver {
                 if let Err(error) = prober(&mut self.probers, vtep.underlay).send(from, packet.reply(), 0) {
                     tracing::debug!(peer = %from, %error, "cannot answer a VXLAN probe");
                 }
-                self.on_probe_request(from, packet);
+                self.report_if_urgent(from, packet);
             }
-            Kind::Reply => self.on_probe_reply(from, packet, false),
+            Kind::Reply => self.on_probe_reply(from, packet, ReplyVia::Vxlan),
             Kind::KeyConfirmation => {}
         }
     }
 
-    /// Reports the request to the router if it is urgent.
-    fn on_probe_request(&self, peer: PeerName, packet: ProbePacket) {
+    fn report_if_urgent(&self, peer: PeerName, packet: ProbePacket) {
         if packet.urgent {
             self.emit(DriverEvent::UrgentProbe(peer));
         }
     }
 
     /// Reports a reply to the router, if it comes from the probed peer and is encrypted if and only if the probe was.
-    fn on_probe_reply(&mut self, peer: PeerName, packet: ProbePacket, is_encrypted: bool) {
-        let Some((probe, _)) = self.pending_probes.get(&packet.nonce) else { return };
-        if probe.peer == peer
-            && probe.packet_len == packet.len
-            && probe.path.method.is_encrypted() == is_encrypted
-        {
+    fn on_probe_reply(&mut self, peer: PeerName, packet: ProbePacket, via: ReplyVia) {
+        let Some(PendingProbe { probe, .. }) = self.pending_probes.get(&packet.nonce) else { return };
+        let is_same_way = match via {
+            ReplyVia::Session => probe.path.method.is_encrypted(),
+            ReplyVia::Vxlan => !probe.path.method.is_encrypted(),
+        };
+        if probe.peer == peer && probe.packet_len == packet.len && is_same_way {
             let reply = ProbeReply { peer, path: probe.path, nonce: packet.nonce, packet_len: packet.len };
             self.pending_probes.remove(&packet.nonce);
             self.emit(DriverEvent::ProbeReply(reply));
         }
     }
 
-    pub(super) fn probe(&mut self, probe: Probe) {
+    pub(super) fn send_probe(&mut self, probe: Probe) {
         let now = Instant::now();
         // Nonces increase, so the first probe is the oldest.
-        while let Some(first) =
-            self.pending_probes.first_entry().filter(|first| now >= first.get().1 + REPLY_TIMEOUT)
-        {
-            first.remove();
+        while self.pending_probes.first_key_value().is_some_and(|(_, oldest)| now >= oldest.expires_at) {
+            self.pending_probes.pop_first();
         }
-        let packet = ProbePacket {
-            kind: Kind::Request,
-            urgent: probe.urgent,
-            nonce: probe.nonce,
-            len: probe.packet_len,
-        };
-        let len = probe.packet_len.min(u16::MAX.into()) as usize;
+        let Probe { urgent, nonce, packet_len, .. } = probe;
+        let packet = ProbePacket { kind: Kind::Request, urgent, nonce, len: packet_len };
+        let len = packet_len.min(u16::MAX.into()) as usize;
         let is_sent = match probe.path.method {
             Method::FastDp => self.probe_vxlan(probe.peer, packet, len),
             Method::Sleeve | Method::Quic => self.probe_session(probe, packet, len),
         };
         if is_sent {
-            self.pending_probes.insert(probe.nonce, (probe, now));
+            self.pending_probes.insert(nonce, PendingProbe { probe, expires_at: now + REPLY_TIMEOUT });
         }
     }
 
@@ -159,6 +165,6 @@ impl Driver {
 
 /// Returns the prober of the VXLAN device for the address family of `underlay`.
 pub(super) fn prober(probers: &mut [VxlanProber; 2], underlay: IpAddr) -> &mut VxlanProber {
-    let [four, six] = probers;
-    if underlay.is_ipv4() { four } else { six }
+    let [ipv4, ipv6] = probers;
+    if underlay.is_ipv4() { ipv4 } else { ipv6 }
 }

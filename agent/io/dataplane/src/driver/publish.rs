@@ -14,7 +14,7 @@ use weave_proto::peer::{Message, VxlanSource};
 use weave_sleeve::header::OVERHEAD;
 
 use super::probes::prober;
-use super::underlay_mtu::{MIN_PACKET, SLEEVE_EXTRA_OVERHEAD};
+use super::underlay_mtu::{FALLBACK_MAX_PACKET, SLEEVE_EXTRA_OVERHEAD};
 use super::{Driver, DriverEvent};
 use crate::sleeve::{Egress, NextHop, PeerConfig, SendVia};
 
@@ -25,9 +25,19 @@ const FASTDP: Transport = Transport::Direct(Method::FastDp);
 pub(super) struct ReportedVxlan {
     /// Each peer and its underlay address, sorted.
     peers: Vec<(PeerName, IpAddr)>,
-    /// The result of [`Driver::vxlan_readiness`].
-    devices: [Option<Result<(), String>>; 2],
+    ipv4_device: DeviceState,
+    ipv6_device: DeviceState,
     events: BTreeMap<PeerName, TransportEvent>,
+}
+
+/// Whether probes can be sent on a VXLAN device.
+#[derive(Default, PartialEq)]
+enum DeviceState {
+    /// No peer needs the device, or it is being created. Nothing is reported.
+    #[default]
+    Unknown,
+    Ready,
+    Failed(String),
 }
 
 impl Driver {
@@ -45,10 +55,10 @@ impl Driver {
             tunnel.engine.set_peers(peers.clone());
             self.engine_peers = peers;
         }
-        for (link, addr) in self.links.new_sources(|at| self.underlay.source(at)) {
+        for (link, addr) in self.links.new_sources(|to| self.underlay.source(to)) {
             self.emit(DriverEvent::Link(link, Message::VxlanSource(VxlanSource { addr })));
         }
-        self.mesh_handshakes.update_sources(|at| self.underlay.source(at), Instant::now());
+        self.mesh_handshakes.update_sources(|to| self.underlay.source(to), Instant::now());
         let with_session = self.session_peers();
         for &peer in &with_session {
             self.report_encrypted_transports(peer);
@@ -67,21 +77,30 @@ impl Driver {
     /// Reports the state of `fastdp` for the peers whose address, device or MTU may have changed.
     fn report_vxlan(&mut self) {
         let peers: Vec<_> = self.table.vteps.iter().map(|vtep| (vtep.peer, vtep.underlay)).collect();
-        let (mut last, devices) = (std::mem::take(&mut self.reported_vxlan), self.vxlan_readiness());
-        let concerns_all = self.underlay.take_invalidated() || devices != last.devices;
-        for (peer, _) in difference(&last.peers, &peers) {
-            last.events.remove(&peer);
+        let (ipv4_device, ipv6_device) =
+            (self.device_state(IpAddr::is_ipv4), self.device_state(IpAddr::is_ipv6));
+        let mut last = std::mem::take(&mut self.reported_vxlan);
+        for (gone, _) in difference(&last.peers, &peers) {
+            last.events.remove(&gone);
         }
-        for (peer, underlay) in difference(&peers, if concerns_all { &[] } else { &last.peers }) {
-            let Some(readiness) = devices[usize::from(underlay.is_ipv6())].clone() else { continue };
-            // `max_packet` is the limit for a record, and VXLAN has less overhead.
-            let max_packet = readiness.map(|()| self.underlay.max_packet(underlay) + SLEEVE_EXTRA_OVERHEAD);
+        let has_new_mtus = self.underlay.take_invalidated();
+        let concerns_all = has_new_mtus || ipv4_device != last.ipv4_device || ipv6_device != last.ipv6_device;
+        let up_to_date: &[_] = if concerns_all { &[] } else { &last.peers };
+        for (peer, underlay) in difference(&peers, up_to_date) {
+            let device = if underlay.is_ipv4() { &ipv4_device } else { &ipv6_device };
+            let max_packet = match device {
+                DeviceState::Unknown => continue,
+                // `max_packet` is the limit for a record, and VXLAN has less overhead.
+                DeviceState::Ready => Ok(self.underlay.max_packet(underlay) + SLEEVE_EXTRA_OVERHEAD),
+                DeviceState::Failed(reason) => Err(reason.clone()),
+            };
             let event = transport_event(peer, FASTDP, max_packet);
-            if last.events.insert(peer, event.clone()).as_ref() != Some(&event) {
+            if last.events.get(&peer) != Some(&event) {
+                last.events.insert(peer, event.clone());
                 self.emit(DriverEvent::Transport(event));
             }
         }
-        self.reported_vxlan = ReportedVxlan { peers, devices, events: last.events };
+        self.reported_vxlan = ReportedVxlan { peers, ipv4_device, ipv6_device, events: last.events };
     }
 
     /// Returns the peers that the engine must know. In a large mesh, most peers have only VXLAN, and are left out.
@@ -103,7 +122,7 @@ impl Driver {
         let route = self.table.route(peer);
         let is_on_demand = route.is_some_and(|route| route.is_on_demand);
         let egress = route.and_then(|route| self.egress(peer, route.path)).unwrap_or(Egress::Udp);
-        let mtu = route.and_then(|route| route.mtu).or(direct_mtu).unwrap_or(MIN_PACKET);
+        let mtu = route.and_then(|route| route.mtu).or(direct_mtu).unwrap_or(FALLBACK_MAX_PACKET);
         let record_len = mtu as usize + egress.overhead();
         let send_with = self.sessions.session_for(peer).and_then(|(index, session)| {
             // Port 0 means that the peer receives nothing over UDP.
@@ -121,7 +140,7 @@ impl Driver {
     fn next_hop(&self, peer: PeerName, path: Path) -> Option<NextHop> {
         let session = self.sessions.session_for(peer).map(|(index, _)| index);
         Some(match self.egress(peer, path)? {
-            Egress::Relay(hop) => NextHop::Next(hop),
+            Egress::Relay(hop) => NextHop::Relay(hop),
             Egress::Quic(quic) => NextHop::Quic { session: session?, quic },
             Egress::Udp => NextHop::Udp { session: session? },
         })
@@ -142,7 +161,6 @@ impl Driver {
         peers
     }
 
-    /// Returns why there is no session with a peer.
     fn no_session_reason(&self, peer: PeerName) -> String {
         if let Err(reason) = &self.tunnel {
             return reason.clone();
@@ -163,27 +181,27 @@ impl Driver {
         if self.quic.is_some() {
             self.report_transport(peer, Transport::Direct(Method::Quic), self.max_quic_packet(peer));
         }
-        let (direct, relayed) = if self.sessions.session_for(peer).is_some() {
-            let largest = self.max_direct_packet(peer);
-            let no_address =
-                || "the address of the peer is unknown, because there is no link with it".to_owned();
-            (largest.ok_or_else(no_address), Ok(self.max_relayed_packet(peer, largest)))
-        } else {
-            (Err(self.no_session_reason(peer)), Err(self.no_session_reason(peer)))
-        };
-        self.report_transport(peer, Transport::Direct(Method::Sleeve), direct);
-        self.report_transport(peer, Transport::Relay, relayed);
+        if self.sessions.session_for(peer).is_none() {
+            self.report_transport(peer, Transport::Direct(Method::Sleeve), Err(self.no_session_reason(peer)));
+            self.report_transport(peer, Transport::Relay, Err(self.no_session_reason(peer)));
+            return;
+        }
+        let max_direct = self.max_direct_packet(peer);
+        let max_relayed = self.max_relayed_packet(peer, max_direct);
+        let no_address = || "the address of the peer is unknown, because there is no link with it".to_owned();
+        self.report_transport(peer, Transport::Direct(Method::Sleeve), max_direct.ok_or_else(no_address));
+        self.report_transport(peer, Transport::Relay, Ok(max_relayed));
     }
 
-    /// Returns whether the VXLAN devices for IPv4 and IPv6, in this order, can be probed. `None` for a device without peers, and
-    /// for one that is being created.
-    fn vxlan_readiness(&mut self) -> [Option<Result<(), String>>; 2] {
-        [false, true].map(|is_ipv6| {
-            let vtep = self.table.vteps.iter().find(|vtep| vtep.underlay.is_ipv6() == is_ipv6)?;
-            let ready =
-                prober(&mut self.probers, vtep.underlay).readiness(self.table.is_large, Instant::now())?;
-            Some(ready.map_err(|error| format!("cannot send VXLAN probes: {error}")))
-        })
+    /// Returns the state of the VXLAN device for the underlay addresses of one family.
+    fn device_state(&mut self, is_of_family: fn(&IpAddr) -> bool) -> DeviceState {
+        let mut underlays = self.table.vteps.iter().map(|vtep| vtep.underlay);
+        let Some(underlay) = underlays.find(is_of_family) else { return DeviceState::Unknown };
+        match prober(&mut self.probers, underlay).try_open(self.table.is_large, Instant::now()) {
+            None => DeviceState::Unknown,
+            Some(Ok(())) => DeviceState::Ready,
+            Some(Err(error)) => DeviceState::Failed(format!("cannot send VXLAN probes: {error}")),
+        }
     }
 
     /// Returns the largest packet that the QUIC connection with a peer carries, or why it carries none.

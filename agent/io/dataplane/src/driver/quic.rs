@@ -54,7 +54,6 @@ impl Driver {
         self.mark_dirty();
     }
 
-    /// Handles the loss of a connection.
     pub(super) fn on_quic_lost(&mut self, lost: &QuicConnection, reason: &str) {
         tracing::info!(peer = %lost.peer(), reason, "QUIC connection for packets is lost");
         let now = Instant::now();
@@ -73,7 +72,10 @@ impl Driver {
 
     /// Dials and closes the connections that are due.
     pub(super) fn run_quic_actions(&mut self, now: Instant) {
-        let (Ok(_), Some(QuicDialer { dialer, .. })) = (&self.tunnel, &self.quic) else { return };
+        let Some(QuicDialer { dialer, .. }) = &self.quic else { return };
+        if self.tunnel.is_err() {
+            return;
+        }
         for action in self.quic_connector.poll_actions(now) {
             match action {
                 QuicAction::Dial(addr, key) => dialer.open(addr, key),

@@ -86,7 +86,7 @@ fn drops(count: &CountersSnapshot) -> impl Iterator<Item = (&'static str, u64)> 
         ("foreign source", count.foreign_source),
         ("congestion", count.congestion_drops),
         ("no session", count.no_route),
-        ("not sendable", count.not_taken),
+        ("not sendable", count.unsendable),
         ("too long", count.too_long_sent),
         ("key used up", count.exhausted),
         ("send failed", count.send_failures),

@@ -26,7 +26,7 @@ const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
 const MANY_PEERS: usize = 2000;
 
 /// How much earlier a sample may be taken if the driver is awake anyway.
-const EARLY: Duration = Duration::from_millis(300);
+const MAX_ADVANCE: Duration = Duration::from_millis(300);
 
 /// Added to the time span that the kernel is asked about. Its ages are coarse, and the thread may start late.
 const KERNEL_AGE_RESOLUTION: Duration = Duration::from_millis(50);
@@ -53,7 +53,8 @@ pub(super) struct ActivePeers {
 pub(super) struct Traffic {
     last_sample: Option<Instant>,
     kernel_request: Option<JoinHandle<KernelSample>>,
-    kernel: Option<VxlanUsage>,
+    /// The socket for requests to the kernel. A running request has it, and returns it with its result.
+    socket: Option<VxlanUsage>,
     /// The time span of the samples that did not ask the kernel. The next request covers it, too.
     skipped: Duration,
     /// The counts of the last sample, by session.
@@ -70,18 +71,12 @@ impl Traffic {
         vxlan_peers: usize,
         now: Instant,
     ) -> ActivePeers {
-        if self.last_sample.is_some_and(|last_sample| now < last_sample + SAMPLE_INTERVAL - EARLY) {
+        if self.last_sample.is_some_and(|last_sample| now < last_sample + SAMPLE_INTERVAL - MAX_ADVANCE) {
             return ActivePeers::default();
         }
         let span = self.last_sample.map_or(SAMPLE_INTERVAL, |last| now.saturating_duration_since(last));
         self.last_sample = Some(now);
-        if self.kernel_request.is_some() || (vxlan_peers > MANY_PEERS && self.skipped.is_zero()) {
-            self.skipped += span;
-        } else if vxlan_peers > 0 {
-            let (kernel, span) = (self.kernel.take(), span + std::mem::take(&mut self.skipped));
-            self.kernel_request =
-                Some(tokio::task::spawn_blocking(move || read_kernel(kernel, span + KERNEL_AGE_RESOLUTION)));
-        }
+        self.start_kernel_request(span, vxlan_peers);
         let before = std::mem::take(&mut self.last_counts);
         let max_probe_frames = MAX_PROBE_FRAMES * u64::try_from(span.as_millis()).unwrap_or(u64::MAX) / 1000;
         let mut active = ActivePeers::default();
@@ -101,6 +96,18 @@ impl Traffic {
         active
     }
 
+    /// Asks the kernel about the last `span`, or leaves that to the next sample.
+    fn start_kernel_request(&mut self, span: Duration, vxlan_peers: usize) {
+        let skips_this_sample = vxlan_peers > MANY_PEERS && self.skipped.is_zero();
+        if self.kernel_request.is_some() || skips_this_sample {
+            self.skipped += span;
+        } else if vxlan_peers > 0 {
+            let covered = span + std::mem::take(&mut self.skipped) + KERNEL_AGE_RESOLUTION;
+            let socket = self.socket.take();
+            self.kernel_request = Some(tokio::task::spawn_blocking(move || read_kernel(socket, covered)));
+        }
+    }
+
     /// Waits for the peers that the kernel has sent VXLAN packets to. Cancel-safe.
     pub(super) async fn kernel_sample(&mut self, notes: &Notes) -> Vec<PeerName> {
         let Some(kernel_request) = &mut self.kernel_request else { return std::future::pending().await };
@@ -109,20 +116,20 @@ impl Traffic {
         let Ok(sample) = result else { return Vec::new() };
         let warning = |error| format!("a failure of VXLAN is noticed late or not at all: {error}");
         notes.set(Topic::VxlanTraffic, sample.as_ref().err().map(warning));
-        let Ok((kernel, sent)) = sample else { return Vec::new() };
-        self.kernel = Some(kernel);
+        let Ok((socket, sent)) = sample else { return Vec::new() };
+        self.socket = Some(socket);
         sent
     }
 }
 
 /// Asks the kernel about both VXLAN devices. Returns the socket, for the next request, and the peers with traffic.
-fn read_kernel(kernel: Option<VxlanUsage>, span: Duration) -> KernelSample {
-    let kernel = kernel.map_or_else(VxlanUsage::open, Ok)?;
+fn read_kernel(socket: Option<VxlanUsage>, span: Duration) -> KernelSample {
+    let socket = socket.map_or_else(VxlanUsage::open, Ok)?;
     let mut sent = Vec::new();
     for device in [names::VXLAN, names::VXLAN6] {
-        sent.extend(kernel.peers_used_within(device, span)?);
+        sent.extend(socket.peers_used_within(device, span)?);
     }
-    Ok((kernel, sent))
+    Ok((socket, sent))
 }
 
 #[cfg(test)]

@@ -33,25 +33,27 @@ impl Tunnel {
     /// # Errors
     /// Returns an error if the device cannot be opened or UDP 6785 is in use.
     pub fn start(settings: &DriverSettings) -> Result<Self, String> {
-        let tun = Tun::open(names::TUN, queues() + u8::from(settings.has_express_queue))
+        let tun = Tun::open(names::TUN, stream_queues() + u8::from(settings.has_express_queue))
             .map_err(|error| error.to_string())?;
         let steering = tun.steering().filter(|_| settings.has_express_queue);
         let queues = u8::try_from(tun.queues.len()).unwrap_or(1);
         let (to_probes, probes) = mpsc::channel(MAX_QUEUED_PROBES);
         let (to_changes, changes) = mpsc::unbounded_channel();
-        let sink = Box::new(move |event| match matches!(event, Event::Probe { .. }) {
-            true => drop(to_probes.try_send(event)),
-            // Fails only if the driver has ended.
-            false => drop(to_changes.send(event)),
+        let sink = Box::new(move |event| {
+            if matches!(event, Event::Probe { .. }) {
+                let _queue_full = to_probes.try_send(event);
+            } else {
+                let _driver_ended = to_changes.send(event);
+            }
         });
-        let listen = |host: IpAddr| SocketAddr::new(host, SLEEVE_PORT);
-        let all = [IpAddr::V6(Ipv6Addr::UNSPECIFIED), IpAddr::V4(Ipv4Addr::UNSPECIFIED)];
-        let host = settings.host.unwrap_or_else(|| if has_ipv6() { all[0] } else { all[1] });
-        let engine = Engine::start(settings.name, tun, listen(host), sink).map_err(|error| {
+        let listen = SocketAddr::new(settings.host.unwrap_or_else(any_address), SLEEVE_PORT);
+        let engine = Engine::start(settings.name, tun, listen, sink).map_err(|error| {
             format!("{error}: is another agent running, or does something else use UDP {SLEEVE_PORT}?")
         })?;
-        settings.old_range.into_iter().for_each(|range| engine.accept_sources(range));
-        tracing::info!("Listening for encrypted packets of pods on UDP {}", listen(host));
+        if let Some(range) = settings.old_range {
+            engine.accept_sources(range);
+        }
+        tracing::info!("Listening for encrypted packets of pods on UDP {listen}");
         Ok(Self { engine, probes, changes, queues, steering })
     }
 
@@ -66,12 +68,14 @@ impl Tunnel {
 }
 
 /// Returns the number of queues for streams: half of the processors, because pods need the others. More than four are not faster.
-fn queues() -> u8 {
+fn stream_queues() -> u8 {
     const MAX_QUEUES: usize = 4;
     let processors = std::thread::available_parallelism().map_or(1, usize::from);
     u8::try_from((processors / 2).clamp(1, MAX_QUEUES)).unwrap_or(1)
 }
 
-fn has_ipv6() -> bool {
-    std::net::UdpSocket::bind((Ipv6Addr::UNSPECIFIED, 0)).is_ok()
+/// Returns the address that stands for all of this node: those of both families, if the kernel has IPv6.
+fn any_address() -> IpAddr {
+    let has_ipv6 = std::net::UdpSocket::bind((Ipv6Addr::UNSPECIFIED, 0)).is_ok();
+    if has_ipv6 { Ipv6Addr::UNSPECIFIED.into() } else { Ipv4Addr::UNSPECIFIED.into() }
 }

@@ -13,7 +13,7 @@ use weave_node::net::mtu;
 pub const SLEEVE_EXTRA_OVERHEAD: u32 = 10;
 
 /// Assumed size of the largest packet if the MTU is unknown: the minimum MTU of IPv6, minus the largest overhead.
-pub(super) const MIN_PACKET: u32 = 1280 - 100;
+pub(super) const FALLBACK_MAX_PACKET: u32 = 1280 - 100;
 
 /// How long the answers of the kernel are used.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(10);
@@ -28,13 +28,13 @@ pub(super) struct UnderlayMtu {
     max_packets: BTreeMap<IpAddr, u32>,
     sources: BTreeMap<IpAddr, Option<IpAddr>>,
     lookup: Option<mtu::UnderlayLookup>,
-    /// False if an answer was forgotten since the last [`Self::take_invalidated`].
-    is_valid: bool,
+    /// Whether an answer was forgotten since the last [`Self::take_invalidated`].
+    was_invalidated: bool,
 }
 
 impl UnderlayMtu {
     pub(super) fn new(vxlan_port: u16) -> Self {
-        Self { vxlan_port, ..Self::default() }
+        Self { vxlan_port, was_invalidated: true, ..Self::default() }
     }
 
     /// Returns how often to call [`Self::invalidate`].
@@ -44,7 +44,7 @@ impl UnderlayMtu {
 
     /// Returns whether an answer may have changed since the last call.
     pub(super) const fn take_invalidated(&mut self) -> bool {
-        !std::mem::replace(&mut self.is_valid, true)
+        std::mem::replace(&mut self.was_invalidated, false)
     }
 
     /// Forgets all cached answers.
@@ -53,34 +53,36 @@ impl UnderlayMtu {
     }
 
     /// Forgets the cached answers for one address.
-    pub(super) fn invalidate_one(&mut self, at: IpAddr) {
-        self.is_valid = false;
-        self.max_packets.remove(&at.to_canonical());
-        self.sources.remove(&at.to_canonical());
+    pub(super) fn invalidate_one(&mut self, to: IpAddr) {
+        self.was_invalidated = true;
+        self.max_packets.remove(&to.to_canonical());
+        self.sources.remove(&to.to_canonical());
     }
 
-    /// Returns the source address of the VXLAN packets that the kernel sends to `at`. `None` if there is no route.
-    pub(super) fn source(&mut self, at: IpAddr) -> Option<IpAddr> {
-        let at = at.to_canonical();
-        *self.sources.entry(at).or_insert_with(|| source(self.vxlan_port, at).ok())
+    /// Returns the source address of the VXLAN packets that the kernel sends to this address. `None` if there is no route.
+    pub(super) fn source(&mut self, to: IpAddr) -> Option<IpAddr> {
+        let to = to.to_canonical();
+        *self.sources.entry(to).or_insert_with(|| source(self.vxlan_port, to).ok())
     }
 
-    /// Returns the largest packet that fits into a record to `at`, by the MTU of this node's devices and routes.
-    pub(super) fn max_packet(&mut self, at: IpAddr) -> u32 {
-        let at = at.to_canonical();
-        *self.max_packets.entry(at).or_insert_with(|| {
+    /// Returns the largest packet that fits into a record for this address, by the MTU of this node's devices and routes.
+    pub(super) fn max_packet(&mut self, to: IpAddr) -> u32 {
+        let to = to.to_canonical();
+        *self.max_packets.entry(to).or_insert_with(|| {
             let guess = mtu::ETHERNET_MTU - names::VXLAN_OVERHEAD;
-            self.lookup = self.lookup.take().or_else(|| mtu::UnderlayLookup::new().ok());
-            let found = self.lookup.as_ref().and_then(|lookup| lookup.overlay_mtu(at));
+            if self.lookup.is_none() {
+                self.lookup = mtu::UnderlayLookup::new().ok();
+            }
+            let found = self.lookup.as_ref().and_then(|lookup| lookup.overlay_mtu(to));
             found.unwrap_or(guess).saturating_sub(SLEEVE_EXTRA_OVERHEAD)
         })
     }
 }
 
-/// Returns the source address that the kernel selects for `at`. Connecting a UDP socket sends no packet.
-fn source(vxlan_port: u16, at: IpAddr) -> std::io::Result<IpAddr> {
-    let any: IpAddr = if at.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
+/// Returns the source address that the kernel selects for `to`. Connecting a UDP socket sends no packet.
+fn source(vxlan_port: u16, to: IpAddr) -> std::io::Result<IpAddr> {
+    let any: IpAddr = if to.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
     let socket = UdpSocket::bind((any, 0))?;
-    socket.connect((at, vxlan_port))?;
+    socket.connect((to, vxlan_port))?;
     Ok(socket.local_addr()?.ip())
 }

@@ -1,7 +1,7 @@
 //! Sends and receives probes over VXLAN. They are Ethernet frames on a packet socket, because the route to a peer may
 //! lead to another device.
 //!
-//! A probe has an EtherType that no protocol uses, and the MAC address that leads to a peer's VTEP ([`probe_mac`]). So
+//! A probe has an EtherType that no protocol uses, and the MAC address that leads to a peer's VXLAN device ([`probe_mac`]). So
 //! it is encapsulated like all VXLAN packets to that peer. The peer's agent receives it on its own `weave-vx` and
 //! answers. Only the firewall rules for UDP 6784 apply to it, so it tests exactly those.
 //!
@@ -33,13 +33,13 @@ const LARGE_CREATION_TIMEOUT: Duration = Duration::from_secs(30);
 pub(super) struct VxlanProber {
     device: &'static str,
     own: PeerName,
-    open: Option<Open>,
+    bound: Option<BoundSocket>,
     /// When a peer first needed the device.
     needed_since: Option<Instant>,
 }
 
 /// A packet socket, bound to the device with this interface index.
-struct Open {
+struct BoundSocket {
     index: u32,
     socket: AsyncFd<OwnedFd>,
 }
@@ -53,15 +53,15 @@ pub(super) struct ReceivedProbe {
 
 impl VxlanProber {
     pub(super) const fn new(device: &'static str, own: PeerName) -> Self {
-        Self { device, own, open: None, needed_since: None }
+        Self { device, own, bound: None, needed_since: None }
     }
 
-    /// Returns whether probes can be sent. `None` while the device may still be created. An error at that time would move the
+    /// Opens the socket if needed. Returns `None` while the device may still be created. An error at that time would move the
     /// packets of a new node to an encrypted method, which is slower and works only while the agent runs.
-    pub(super) fn readiness(&mut self, is_mesh_large: bool, now: Instant) -> Option<io::Result<()>> {
+    pub(super) fn try_open(&mut self, is_mesh_large: bool, now: Instant) -> Option<io::Result<()>> {
         let timeout = if is_mesh_large { LARGE_CREATION_TIMEOUT } else { CREATION_TIMEOUT };
         let is_early = now < *self.needed_since.get_or_insert(now) + timeout;
-        match self.ensure() {
+        match self.open_socket() {
             Err(error) if is_early && error.raw_os_error() == Some(libc::ENODEV) => None,
             result => Some(result),
         }
@@ -71,11 +71,11 @@ impl VxlanProber {
     ///
     /// # Errors
     /// Returns an error if the device does not exist or CAP_NET_RAW is missing.
-    fn ensure(&mut self) -> io::Result<()> {
+    fn open_socket(&mut self) -> io::Result<()> {
         let index = sys::device_index(self.device)?;
-        if self.open.as_ref().is_none_or(|open| open.index != index) {
-            self.open = None;
-            self.open = Some(Open { index, socket: sys::packet_socket(index, PROBE_ETHERTYPE)? });
+        if self.bound.as_ref().is_none_or(|bound| bound.index != index) {
+            self.bound = None;
+            self.bound = Some(BoundSocket { index, socket: sys::packet_socket(index, PROBE_ETHERTYPE)? });
         }
         Ok(())
     }
@@ -85,18 +85,18 @@ impl VxlanProber {
     /// # Errors
     /// Returns an error if the kernel refuses the frame. `EMSGSIZE` means that it exceeds the device's MTU.
     pub(super) fn send(&mut self, to: PeerName, packet: ProbePacket, len: usize) -> io::Result<()> {
-        if self.open.is_none() {
-            self.ensure()?;
+        if self.bound.is_none() {
+            self.open_socket()?;
         }
-        let Some(open) = &self.open else { return Err(io::ErrorKind::NotConnected.into()) };
+        let Some(bound) = &self.bound else { return Err(io::ErrorKind::NotConnected.into()) };
         let (Mac(destination), source) = (probe_mac(to), self.own.mac());
         let header = Ethernet2Header { destination, source, ether_type: EtherType(PROBE_ETHERTYPE) };
         let mut frame = [&header.to_bytes()[..], &packet.to_bytes()].concat();
         frame.resize(frame.len().max(Ethernet2Header::LEN + len), 0);
-        let sent = rustix::net::send(open.socket.get_ref(), &frame, rustix::net::SendFlags::DONTWAIT);
+        let sent = rustix::net::send(bound.socket.get_ref(), &frame, rustix::net::SendFlags::DONTWAIT);
         if let Err(rustix::io::Errno::NXIO | rustix::io::Errno::NETDOWN | rustix::io::Errno::NODEV) = sent {
             // The device is down or was replaced.
-            self.open = None;
+            self.bound = None;
         }
         sent?;
         Ok(())
@@ -105,22 +105,22 @@ impl VxlanProber {
     /// Waits for a probe packet for this node. Does not return while the socket is closed. Cancel-safe.
     pub(super) async fn recv(&mut self) -> ReceivedProbe {
         loop {
-            let Some(open) = &self.open else { return std::future::pending().await };
-            let received = open.socket.async_io(tokio::io::Interest::READABLE, |socket| {
+            let Some(bound) = &self.bound else { return std::future::pending().await };
+            let received = bound.socket.async_io(tokio::io::Interest::READABLE, |socket| {
                 let mut frame = [0; READ_LEN];
                 let (len, _) = rustix::net::recv(socket, &mut frame[..], rustix::net::RecvFlags::DONTWAIT)?;
-                Ok(self.read(&frame[..len.min(READ_LEN)]))
+                Ok(self.parse_frame(&frame[..len.min(READ_LEN)]))
             });
             match received.await {
                 Ok(Some(probe)) => return probe,
                 Ok(None) => {}
                 // The device is down or was removed. The next probe opens the socket again.
-                Err(_) => self.open = None,
+                Err(_) => self.bound = None,
             }
         }
     }
 
-    fn read(&self, frame: &[u8]) -> Option<ReceivedProbe> {
+    fn parse_frame(&self, frame: &[u8]) -> Option<ReceivedProbe> {
         let (header, content) = Ethernet2Header::from_slice(frame).ok()?;
         if Mac(header.destination) != probe_mac(self.own) {
             return None;
@@ -139,10 +139,10 @@ mod tests {
     fn missing_device_is_an_error_only_after_its_creation_time() {
         let mut prober = VxlanProber::new("weave-missing", PeerName::from_bits([2, 0, 0, 0, 0, 1]));
         let start = Instant::now();
-        assert!(prober.readiness(false, start).is_none());
-        assert!(prober.readiness(false, start + CREATION_TIMEOUT / 2).is_none());
-        assert!(prober.readiness(false, start + CREATION_TIMEOUT).unwrap().is_err());
-        assert!(prober.readiness(true, start + CREATION_TIMEOUT).is_none());
-        assert!(prober.readiness(true, start + LARGE_CREATION_TIMEOUT).unwrap().is_err());
+        assert!(prober.try_open(false, start).is_none());
+        assert!(prober.try_open(false, start + CREATION_TIMEOUT / 2).is_none());
+        assert!(prober.try_open(false, start + CREATION_TIMEOUT).unwrap().is_err());
+        assert!(prober.try_open(true, start + CREATION_TIMEOUT).is_none());
+        assert!(prober.try_open(true, start + LARGE_CREATION_TIMEOUT).unwrap().is_err());
     }
 }

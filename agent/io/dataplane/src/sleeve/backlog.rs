@@ -11,8 +11,13 @@ use bytes::Bytes;
 /// Maximum number of bytes that wait per queue: a dozen GSO packets. More would only add delay.
 const MAX_BYTES: usize = 1 << 20;
 
-/// A batch: its datagrams back to back, and the length of each. The last one may be shorter.
-pub(super) type Datagrams = (Bytes, usize);
+#[derive(Debug, PartialEq)]
+pub(super) struct QueuedBatch {
+    /// The datagrams, back to back.
+    pub(super) datagrams: Bytes,
+    /// The length of each datagram. The last one may be shorter.
+    pub(super) segment: usize,
+}
 
 #[derive(Default)]
 pub(super) struct Backlog {
@@ -22,28 +27,31 @@ pub(super) struct Backlog {
 
 #[derive(Default)]
 struct Queue {
-    batches: VecDeque<Datagrams>,
+    batches: VecDeque<QueuedBatch>,
     bytes: usize,
 }
 
 impl Backlog {
     /// Adds a batch. Returns false if its queue is full.
-    pub(super) fn push(&mut self, queue: u8, batch: Datagrams) -> bool {
+    pub(super) fn push(&mut self, queue: u8, batch: QueuedBatch) -> bool {
         let queue = self.queues.entry(queue).or_default();
-        let fits = queue.bytes + batch.0.len() <= MAX_BYTES;
+        let fits = queue.bytes + batch.datagrams.len() <= MAX_BYTES;
         if fits {
-            queue.bytes += batch.0.len();
+            queue.bytes += batch.datagrams.len();
             queue.batches.push_back(batch);
         }
         fits
     }
 
     /// Takes the oldest batch of the next queue that has one.
-    pub(super) fn pop(&mut self) -> Option<Datagrams> {
-        let mut in_turn = self.queues.range((Excluded(self.last_served), Unbounded)).chain(&self.queues);
-        self.last_served = *in_turn.find(|(_, queue)| !queue.batches.is_empty())?.0;
-        let queue = self.queues.get_mut(&self.last_served)?;
-        queue.batches.pop_front().inspect(|(datagrams, _)| queue.bytes -= datagrams.len())
+    pub(super) fn pop(&mut self) -> Option<QueuedBatch> {
+        let after_last = self.queues.range((Excluded(self.last_served), Unbounded));
+        let (&next, _) = after_last.chain(&self.queues).find(|(_, queue)| !queue.batches.is_empty())?;
+        self.last_served = next;
+        let queue = self.queues.get_mut(&next)?;
+        let batch = queue.batches.pop_front()?;
+        queue.bytes -= batch.datagrams.len();
+        Some(batch)
     }
 }
 
@@ -52,8 +60,8 @@ mod tests {
     use super::*;
 
     /// The segment length identifies the batch.
-    fn batch(number: usize) -> Datagrams {
-        (Bytes::from(vec![0; MAX_BYTES / 4]), number)
+    fn batch(number: usize) -> QueuedBatch {
+        QueuedBatch { datagrams: Bytes::from(vec![0; MAX_BYTES / 4]), segment: number }
     }
 
     #[test]
@@ -64,7 +72,7 @@ mod tests {
         }
         assert_eq!(backlog.pop(), Some(batch(10)));
         assert!(backlog.push(0, batch(1)));
-        let rest: Vec<_> = std::iter::from_fn(|| backlog.pop()).map(|(_, number)| number).collect();
+        let rest: Vec<_> = std::iter::from_fn(|| backlog.pop()).map(|batch| batch.segment).collect();
         assert_eq!(rest, [20, 1, 11, 21, 12]);
     }
 

@@ -75,7 +75,7 @@ counters! {
     /// Packets to an address without an owner, or whose owner has no session.
     no_route,
     /// Packets from the device that cannot be sent: malformed, or too long for the path.
-    not_taken,
+    unsendable,
     /// Packets not sent because a key has reached its limit.
     exhausted,
     /// Datagrams that are not records, or belong to an unknown session or epoch.
@@ -157,7 +157,6 @@ impl PeerCounters {
     }
 }
 
-/// One counter.
 #[derive(Debug, Default)]
 pub(super) struct Counter(AtomicU64);
 
@@ -168,7 +167,7 @@ impl Counter {
     }
 
     #[inline]
-    pub(super) fn one(&self) {
+    pub(super) fn increment(&self) {
         self.add(1);
     }
 

@@ -58,7 +58,7 @@ pub enum NextHop {
         quic: QuicConnection,
     },
     /// Another peer, which this node reaches directly.
-    Next(PeerName),
+    Relay(PeerName),
 }
 
 /// Where a record was received from.

@@ -62,17 +62,16 @@ struct SessionState {
     remote_index: u32,
     remote: SocketAddr,
     /// The keys for sending, one per queue.
-    seal: Option<Arc<SealEpoch>>,
+    send_keys: Option<Arc<SealEpoch>>,
     /// The keys for receiving, for each epoch that is accepted.
-    open: Vec<Arc<ReceiveKeys>>,
+    receive_keys: Vec<Arc<ReceiveKeys>>,
     status: Arc<SharedSessionState>,
-    /// Number of probes that were encrypted with the keys of `seal`.
+    /// Number of probes that were encrypted with `send_keys`.
     probes: u64,
     /// Number of records with packets that were encrypted with earlier keys.
     sealed_before: u64,
 }
 
-/// A probe to be sent.
 #[derive(Clone, Copy)]
 pub(super) struct ProbeRequest<'a> {
     pub(super) session: u32,
@@ -112,8 +111,8 @@ impl EngineState {
             peer,
             remote_index: config.remote_index,
             remote,
-            seal: None,
-            open: Vec::new(),
+            send_keys: None,
+            receive_keys: Vec::new(),
             status: Arc::new(SharedSessionState { count: self.counters.of(peer), ..Default::default() }),
             probes: 0,
             sealed_before: 0,
@@ -130,7 +129,7 @@ impl EngineState {
     pub(super) fn on_tick(&mut self, now: Instant) {
         self.counters.forget_unused();
         for session in self.sessions.values_mut() {
-            let busiest = session.seal.iter().flat_map(|seal| &seal.keys).map(|key| key.used()).max();
+            let busiest = session.send_keys.iter().flat_map(|epoch| &epoch.keys).map(|key| key.used()).max();
             session.protocol.handle_sealed(busiest.unwrap_or(0), now);
             session.protocol.handle_timeout(now);
             self.changed |= session.apply_outputs();
@@ -141,7 +140,7 @@ impl EngineState {
     pub(super) fn handle_opened(&mut self, index: u32, epoch: u8, now: Instant) {
         if let Some(session) = self.sessions.get_mut(&index) {
             session.protocol.handle_opened(epoch, now);
-            session.status.opened.store(session.protocol.opened_epoch(), Ordering::Relaxed);
+            session.status.opened_epoch.store(session.protocol.opened_epoch(), Ordering::Relaxed);
             self.changed |= session.apply_outputs();
         }
     }
@@ -150,7 +149,7 @@ impl EngineState {
     pub(super) fn handle_confirmed(&mut self, index: u32, epoch: u8) {
         if let Some(session) = self.sessions.get_mut(&index) {
             session.protocol.handle_confirmed(epoch);
-            session.status.confirmed.store(epoch, Ordering::Relaxed);
+            session.status.confirmed_epoch.store(epoch, Ordering::Relaxed);
             session.status.ever_confirmed.store(true, Ordering::Relaxed);
         }
     }
@@ -168,15 +167,16 @@ impl EngineState {
     pub(super) fn probe(&mut self, probe: ProbeRequest<'_>, socket: &Socket) -> bool {
         let ProbeRequest { session: index, egress, content, len } = probe;
         let Some(session) = self.sessions.get(&index) else { return false };
-        let Some(key) = session.seal.as_ref().and_then(|seal| seal.keys.first()) else { return false };
+        let Some(key) = session.send_keys.as_ref().and_then(|epoch| epoch.keys.first()) else { return false };
         let Some(ResolvedEgress { endpoint, relay_header }) = self.resolve_egress(session, egress) else {
             return false;
         };
         let relay_bytes = relay_header.map(RelayHeader::to_bytes);
         let relay_header = relay_bytes.as_slice().as_flattened();
-        let confirmed = session.status.opened.load(Ordering::Relaxed);
+        let confirmed = session.status.opened_epoch.load(Ordering::Relaxed);
         let params = SendParams { key, confirmed, datagram_len: len, relay_header };
         let count = &*session.status.count;
+        // The transport returns no result. It only counts the records that it could not send.
         let unsent_before = count.unsent();
         let mut out = EndpointWriter { socket, endpoint: &endpoint, count };
         let sealed = self.encapsulator.push_probe(content, len, &params, &mut out).is_ok();
@@ -200,21 +200,17 @@ impl EngineState {
 
     /// Returns a new table if anything has changed since the last call.
     pub(super) fn take_table(&mut self) -> Option<Table> {
-        std::mem::take(&mut self.changed).then(|| self.table())
+        std::mem::take(&mut self.changed).then(|| self.build_table())
     }
 
-    fn table(&mut self) -> Table {
+    fn build_table(&mut self) -> Table {
         let mut table = Table::default();
         let mut prefixes = Vec::new();
         let mut slots = BTreeMap::new();
         for (slot, (&name, peer)) in (0_u32..).zip(&self.peers) {
-            let count = self.counters.of(name);
-            table.peers.push(PeerSlot {
-                route: self.send_route(peer),
-                on_demand: peer.is_on_demand.then_some(name),
-                count,
-            });
-            table.forwards.extend(self.relay_route(peer).map(|route| (name, route)));
+            let (route, count) = (self.send_route(peer), self.counters.of(name));
+            table.peers.push(PeerSlot { route, on_demand: peer.is_on_demand.then_some(name), count });
+            table.relay_routes.extend(self.relay_route(peer).map(|route| (name, route)));
             prefixes.extend(peer.ranges.iter().map(|&range| (range, slot)));
             slots.insert(name, slot);
         }
@@ -225,7 +221,7 @@ impl EngineState {
                 peer: session.peer,
                 slot: slots.get(&session.peer).copied().unwrap_or(NO_SLOT),
                 remote: session.remote,
-                epochs: session.open.clone(),
+                epochs: session.receive_keys.clone(),
                 status: Arc::clone(&session.status),
             });
         }
@@ -235,14 +231,15 @@ impl EngineState {
     fn send_route(&self, peer: &PeerConfig) -> Option<Arc<SendRoute>> {
         let SendVia { session, egress } = peer.send_with.as_ref()?;
         let session = self.session_with(*session, peer.peer)?;
-        let seal = Arc::clone(session.seal.as_ref()?);
+        let send_keys = Arc::clone(session.send_keys.as_ref()?);
         let ResolvedEgress { endpoint, relay_header } = self.resolve_egress(session, egress)?;
-        let queues = (0..=u8::MAX).take(seal.keys.len());
+        let queues = (0..=u8::MAX).take(send_keys.keys.len());
         let relay_headers = relay_header.map_or_else(Vec::new, |relay| {
             queues.map(|queue| RelayHeader { queue, ..relay }.to_bytes()).collect()
         });
         let status = Arc::clone(&session.status);
-        Some(Arc::new(SendRoute { endpoint, datagram_len: peer.record_len, relay_headers, seal, status }))
+        let datagram_len = peer.record_len;
+        Some(Arc::new(SendRoute { endpoint, datagram_len, relay_headers, send_keys, status }))
     }
 
     fn session_with(&self, index: u32, peer: PeerName) -> Option<&SessionState> {
@@ -250,13 +247,10 @@ impl EngineState {
     }
 
     fn resolve_egress(&self, session: &SessionState, egress: &Egress) -> Option<ResolvedEgress> {
+        let direct = |endpoint| Some(ResolvedEgress { endpoint, relay_header: None });
         match egress {
-            Egress::Udp => {
-                Some(ResolvedEgress { endpoint: Endpoint::Udp(session.remote), relay_header: None })
-            }
-            Egress::Quic(quic) => {
-                Some(ResolvedEgress { endpoint: Endpoint::Quic(quic.clone()), relay_header: None })
-            }
+            Egress::Udp => direct(Endpoint::Udp(session.remote)),
+            Egress::Quic(quic) => direct(Endpoint::Quic(quic.clone())),
             Egress::Relay(next) => {
                 let RelayRoute { endpoint, receiver, .. } = self.direct_hop(*next)?;
                 let (to, from) = (session.peer, self.name);
@@ -269,7 +263,7 @@ impl EngineState {
     /// Returns the route of relay frames to `peer`, directly or through one other relay.
     fn relay_route(&self, peer: &PeerConfig) -> Option<RelayRoute> {
         match peer.hop.as_ref()? {
-            NextHop::Next(next) => self.direct_hop(*next),
+            NextHop::Relay(next) => self.direct_hop(*next),
             NextHop::Udp { .. } | NextHop::Quic { .. } => self.direct_hop(peer.peer),
         }
     }
@@ -285,39 +279,35 @@ impl EngineState {
             NextHop::Quic { session, quic } => {
                 (self.session_with(*session, next)?, Endpoint::Quic(quic.clone()))
             }
-            NextHop::Next(_) => return None,
+            NextHop::Relay(_) => return None,
         };
-        Some(RelayRoute {
-            next,
-            receiver: session.remote_index,
-            endpoint,
-            status: Arc::clone(&session.status),
-        })
+        let status = Arc::clone(&session.status);
+        Some(RelayRoute { next, receiver: session.remote_index, endpoint, status })
     }
 }
 
 impl SessionState {
     /// Returns how many records with packets were sent.
     fn sealed_records(&self) -> u64 {
-        let keys = self.seal.iter().flat_map(|seal| &seal.keys);
+        let keys = self.send_keys.iter().flat_map(|epoch| &epoch.keys);
         let all: u64 = keys.map(|key| key.used()).sum();
         self.sealed_before + all.saturating_sub(self.probes)
     }
 
     /// Applies the key changes of the session protocol. Returns true if there were any.
     fn apply_outputs(&mut self) -> bool {
-        let mut any = false;
+        let mut has_changed = false;
         while let Some(output) = self.protocol.poll_output() {
-            any = true;
+            has_changed = true;
             match output {
-                Output::Open(epoch) => self.open.push(Arc::new(ReceiveKeys::new(epoch))),
-                Output::Forget(number) => self.open.retain(|keys| keys.epoch != number),
+                Output::Open(epoch) => self.receive_keys.push(Arc::new(ReceiveKeys::new(epoch))),
+                Output::Forget(number) => self.receive_keys.retain(|keys| keys.epoch != number),
                 Output::Seal(epoch) => {
                     self.sealed_before = self.sealed_records();
-                    (self.seal, self.probes) = (Some(Arc::new(epoch)), 0);
+                    (self.send_keys, self.probes) = (Some(Arc::new(epoch)), 0);
                 }
             }
         }
-        any
+        has_changed
     }
 }

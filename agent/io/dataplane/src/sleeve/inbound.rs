@@ -5,10 +5,10 @@
 
 use std::io::ErrorKind;
 
-use weave_kernel::sys::udp::{MAX_RUNS, ReceiveBuffers};
+use weave_kernel::sys::udp::{MAX_RUNS, ReceiveBuffers, Received};
 
 use super::endpoint::RecordSource;
-use super::record_receiver::{RecordReceiver, RecvMeta};
+use super::record_receiver::{RecordReceiver, RunInfo};
 use super::shared::Worker;
 
 /// Maximum number of receive calls before the other direction is served.
@@ -58,12 +58,12 @@ impl Inbound {
 
     /// Receives datagrams, up to a limit, and writes their packets to the device. Returns true if the socket is empty.
     pub(super) fn turn(&mut self) -> bool {
-        let drained = self.receive();
-        if drained {
+        let is_empty = self.receive();
+        if is_empty {
             self.receiver.flush();
             self.after_burst = false;
         }
-        drained
+        is_empty
     }
 
     /// Returns how many packets were written to the device since the last call. A GSO packet counts as one.
@@ -100,18 +100,17 @@ impl Inbound {
 
     /// Handles a run of the last receive call, and returns its length.
     fn handle_run(&mut self, at: usize) -> usize {
-        let Some((received, run)) =
-            self.buffers.run(at).filter(|(received, _)| !received.truncated && received.len > 0)
-        else {
-            self.worker.shared.count.unknown_records.one();
+        let is_whole = |received: &Received| !received.truncated && received.len > 0;
+        let Some((received, run)) = self.buffers.run(at).filter(|(received, _)| is_whole(received)) else {
+            self.worker.shared.count.unknown_records.increment();
             return 0;
         };
-        let meta = RecvMeta {
+        let info = RunInfo {
             source: RecordSource::Udp(received.from),
             segment: received.segment,
             traffic_class: received.traffic_class,
         };
-        self.receiver.receive_run(run, &meta);
+        self.receiver.receive_run(run, &info);
         received.len
     }
 }

@@ -177,7 +177,8 @@ impl Engine {
     /// Changes the keys that are due, and drops packets that have waited too long. It must be called once per second, because
     /// only this function checks how often a key was used.
     pub fn on_tick(&self, now: Instant) {
-        self.shared.waiting().release(|_| false, now);
+        let send_none = |_: &mut [u8]| false;
+        self.shared.waiting().release(send_none, now);
         self.shared.change(|state| state.on_tick(now));
     }
 

@@ -43,17 +43,8 @@ impl Outbound {
         let Worker { queue, tun, socket, shared } = worker;
         let (table, newest_table) = (shared.table.load_full(), Cache::new(Arc::clone(&shared.table)));
         let buffer = vec![0; BUFFER_LEN].into_boxed_slice();
-        Self {
-            queue,
-            tun,
-            socket,
-            shared,
-            table,
-            newest_table,
-            encapsulator: Encapsulator::new(),
-            buffer,
-            route: None,
-        }
+        let encapsulator = Encapsulator::new();
+        Self { queue, tun, socket, shared, table, newest_table, encapsulator, buffer, route: None }
     }
 
     /// Reads up to `limit` packets from the device, and sends them. Returns true if the device is empty.
@@ -70,7 +61,7 @@ impl Outbound {
         for _ in 0..limit {
             match self.tun.read(buffer) {
                 Ok(len) => {
-                    self.shared.count.device_reads.one();
+                    self.shared.count.device_reads.increment();
                     self.push_packet(&mut buffer[..len]);
                 }
                 Err(error) if error.kind() == std::io::ErrorKind::Interrupted => {}
@@ -87,10 +78,10 @@ impl Outbound {
             self.table = Arc::clone(self.newest_table.load());
         }
         let count = &self.shared.count;
-        let Ok(packet) = TunPacket::parse(frame) else { return count.not_taken.one() };
+        let Ok(packet) = TunPacket::parse(frame) else { return count.unsendable.increment() };
         let table = Arc::clone(&self.table);
         let Some(peer) = table.owner(packet.inner.destination(packet.bytes)) else {
-            return count.no_route.one();
+            return count.no_route.increment();
         };
         let Some(route) = &peer.route else { return self.hold_back(peer, frame) };
         if !self.route.as_ref().is_some_and(|current| Arc::ptr_eq(current, route)) {
@@ -106,7 +97,7 @@ impl Outbound {
     /// Handles a packet without a route. It waits if the peer gets its session on demand, and is dropped otherwise.
     #[cold]
     fn hold_back(&mut self, peer: &PeerSlot, frame: &[u8]) {
-        let Some(name) = peer.on_demand else { return peer.count.no_route.one() };
+        let Some(name) = peer.on_demand else { return peer.count.no_route.increment() };
         self.flush();
         let (mut waiting, now) = (self.shared.waiting(), Instant::now());
         if waiting.push(name, &peer.count, frame, now) {
@@ -115,10 +106,9 @@ impl Outbound {
         // The route may have come since this thread read the table. Nothing else would send the packet then.
         let newest = self.newest_table.load();
         if !Arc::ptr_eq(newest, &self.table) {
-            waiting.release(
-                |frame| send_now(frame, newest, self.queue, &self.socket, &mut self.encapsulator),
-                now,
-            );
+            let send =
+                |frame: &mut [u8]| send_now(frame, newest, self.queue, &self.socket, &mut self.encapsulator);
+            waiting.release(send, now);
         }
     }
 
@@ -129,7 +119,7 @@ impl Outbound {
         }
         let Some((params, mut out)) = prepare_send(route, self.queue, &self.socket) else { return };
         if self.encapsulator.flush(&params, &mut out).is_err() {
-            route.status.count.exhausted.one();
+            route.status.count.exhausted.increment();
         }
     }
 }
@@ -158,8 +148,8 @@ pub(super) fn send_now(
 
 fn count_drop(error: EncapsulateError, peer: &PeerSlot) {
     match error {
-        EncapsulateError::Segment(_) => peer.count.not_taken.one(),
-        EncapsulateError::Exhausted(_) => peer.count.exhausted.one(),
+        EncapsulateError::Segment(_) => peer.count.unsendable.increment(),
+        EncapsulateError::Exhausted(_) => peer.count.exhausted.increment(),
     }
 }
 
@@ -171,10 +161,10 @@ fn prepare_send<'a>(
     queue: usize,
     socket: &'a Socket,
 ) -> Option<(SendParams<'a>, EndpointWriter<'a>)> {
-    let keys = &route.seal.keys;
+    let keys = &route.send_keys.keys;
     let at = queue % keys.len().max(1);
     let key = keys.get(at)?;
-    let confirmed = route.status.opened.load(Ordering::Relaxed);
+    let confirmed = route.status.opened_epoch.load(Ordering::Relaxed);
     let relay_header = route.relay_headers.get(at).map_or(&[][..], |relay_header| relay_header);
     let out = EndpointWriter { socket, endpoint: &route.endpoint, count: &route.status.count };
     let datagram_len = route.endpoint.max_datagram(route.datagram_len);

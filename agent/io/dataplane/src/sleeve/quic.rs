@@ -23,7 +23,7 @@ use quinn::{AckFrequencyConfig, MtuDiscoveryConfig, TransportConfig, VarInt};
 
 use super::endpoint::RecordSource;
 use super::quic_connection::QuicConnection;
-use super::record_receiver::{RecordReceiver, RecvMeta};
+use super::record_receiver::{RecordReceiver, RunInfo};
 use super::shared::{Event, Shared};
 
 /// Maximum size of quinn's send queue in bytes: what two system calls send. All flows wait in it together.
@@ -140,8 +140,8 @@ impl Run {
 
     fn deliver(&mut self, receiver: &mut RecordReceiver) {
         if !self.bytes.is_empty() {
-            let meta = RecvMeta { source: self.source, segment: self.segment, traffic_class: 0 };
-            receiver.receive_run(&mut self.bytes, &meta);
+            let info = RunInfo { source: self.source, segment: self.segment, traffic_class: 0 };
+            receiver.receive_run(&mut self.bytes, &info);
             self.bytes.clear();
         }
     }

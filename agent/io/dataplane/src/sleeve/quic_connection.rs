@@ -13,7 +13,7 @@ use tokio::sync::Notify;
 use weave_proto::PeerName;
 use weave_sleeve::encapsulate::Batch;
 
-use super::backlog::Backlog;
+use super::backlog::{Backlog, QueuedBatch};
 use super::counters::Counters;
 
 /// A QUIC connection with a peer that carries records. It is equal only to its clones.
@@ -31,13 +31,8 @@ struct Inner {
 impl QuicConnection {
     pub(super) fn new(peer: PeerName, connection: Connection) -> Self {
         let max_datagram = AtomicUsize::new(connection.max_datagram_size().unwrap_or(0));
-        Self(Arc::new(Inner {
-            connection,
-            peer,
-            max_datagram,
-            backlog: Mutex::default(),
-            has_backlog: Notify::new(),
-        }))
+        let (backlog, has_backlog) = (Mutex::default(), Notify::new());
+        Self(Arc::new(Inner { connection, peer, max_datagram, backlog, has_backlog }))
     }
 
     /// Returns the peer at the other end.
@@ -50,7 +45,6 @@ impl QuicConnection {
         self.0.max_datagram.load(Ordering::Relaxed)
     }
 
-    /// Returns quinn's statistics.
     #[cfg(test)]
     pub(super) fn stats(&self) -> quinn::ConnectionStats {
         self.0.connection.stats()
@@ -68,19 +62,19 @@ impl QuicConnection {
         if segment.min(datagrams.len()) > self.max_datagram() {
             return count.too_long_sent.add(records);
         }
-        let copy = Bytes::copy_from_slice(datagrams);
-        if !self.backlog().push(queue, (copy, segment)) {
+        let copy = QueuedBatch { datagrams: Bytes::copy_from_slice(datagrams), segment };
+        if !self.backlog().push(queue, copy) {
             return count.quic_queue_full.add(records);
         }
         self.0.has_backlog.notify_one();
-        count.batches_sent.one();
+        count.batches_sent.increment();
         count.bytes_sent.add(datagrams.len() as u64);
     }
 
     /// Passes the backlog to quinn as fast as that sends. Never returns.
     pub(super) async fn send_backlog(&self, count: &Counters) {
         loop {
-            let Some((mut datagrams, segment)) = self.backlog().pop() else {
+            let Some(QueuedBatch { mut datagrams, segment }) = self.backlog().pop() else {
                 self.0.has_backlog.notified().await;
                 continue;
             };
@@ -88,8 +82,8 @@ impl QuicConnection {
                 let datagram = datagrams.split_to(segment.min(datagrams.len()));
                 match self.connection().send_datagram_wait(datagram).await {
                     Ok(()) => {}
-                    Err(SendDatagramError::TooLarge) => count.too_long_sent.one(),
-                    Err(_) => count.send_failures.one(),
+                    Err(SendDatagramError::TooLarge) => count.too_long_sent.increment(),
+                    Err(_) => count.send_failures.increment(),
                 }
             }
             // A failed send returns at once. Yield now and then, so that the receiving half of this task still runs.

@@ -29,7 +29,7 @@ use super::table::{NO_SLOT, ReceiveSession, Table};
 
 /// The properties that all datagrams of a run share.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct RecvMeta {
+pub(super) struct RunInfo {
     pub(super) source: RecordSource,
     /// Length of each datagram in bytes. The last one may be shorter.
     pub(super) segment: usize,
@@ -49,7 +49,7 @@ pub(super) struct RecordReceiver {
     delivered: DeliveredCounts,
 }
 
-/// Number of packets written to the device since the last call.
+/// Numbers of packets that were written to the device.
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct DeliveredCounts {
     /// All packets. A GSO packet counts as one.
@@ -95,9 +95,9 @@ impl PacketSink for DeviceWriter<'_> {
         self.delivered.packets += 1;
         self.delivered.bursts += usize::from(is_burst(frame));
         match self.tun.write(frame) {
-            Ok(()) => self.count.device_writes.one(),
+            Ok(()) => self.count.device_writes.increment(),
             Err(error) if error.raw_os_error() == Some(libc::EINVAL) => self.deliver_segments(frame),
-            Err(_) => self.count.device_write_failures.one(),
+            Err(_) => self.count.device_write_failures.increment(),
         }
     }
 }
@@ -108,18 +108,18 @@ impl DeviceWriter<'_> {
         let Ok(packet) = TunPacket::parse(frame) else { return };
         let (vnet, inner) = (packet.vnet, packet.inner);
         match vnet.gso {
-            Gso::None => return self.count.device_write_failures.one(),
+            Gso::None => return self.count.device_write_failures.increment(),
             Gso::TcpV4 | Gso::TcpV6 => self.coalescing.tcp = false,
             Gso::Udp => self.coalescing.udp = false,
         }
         let single = VnetHeader { gso: Gso::None, gso_size: 0, ..vnet };
         let Ok(mut segmenter) = Segmenter::new(packet, usize::MAX) else { return };
-        self.count.device_splits.one();
+        self.count.device_splits.increment();
         while let Some((_, segment)) = segmenter.next_segment() {
             inner.fill_in_headers(segment);
             match self.tun.write_parts(&single.to_bytes(), segment) {
-                Ok(()) => self.count.device_writes.one(),
-                Err(_) => self.count.device_write_failures.one(),
+                Ok(()) => self.count.device_writes.increment(),
+                Err(_) => self.count.device_write_failures.increment(),
             }
         }
     }
@@ -157,40 +157,32 @@ impl RecordReceiver {
         let (table, newest_table) = (shared.table.load_full(), Cache::new(Arc::clone(&shared.table)));
         // Writing GSO packets needs no offload of the device. The first write shows whether the kernel supports them.
         let coalescing = Coalescing { tcp: true, udp: true };
-        Self {
-            tun,
-            socket,
-            shared,
-            table,
-            newest_table,
-            decapsulator: Decapsulator::new(coalescing),
-            coalescing,
-            delivered: DeliveredCounts::default(),
-        }
+        let (decapsulator, delivered) = (Decapsulator::new(coalescing), DeliveredCounts::default());
+        Self { tun, socket, shared, table, newest_table, decapsulator, coalescing, delivered }
     }
 
     /// Handles a run. Relay frames for other peers are changed in place and forwarded.
-    pub(super) fn receive_run(&mut self, datagrams: &mut [u8], meta: &RecvMeta) {
+    pub(super) fn receive_run(&mut self, datagrams: &mut [u8], info: &RunInfo) {
         if !Arc::ptr_eq(self.newest_table.load(), &self.table) {
             self.flush();
             self.table = Arc::clone(self.newest_table.load());
         }
         let count = &self.shared.count;
-        count.batches_received.one();
+        count.batches_received.increment();
         count.bytes_received.add(datagrams.len() as u64);
         let table = Arc::clone(&self.table);
         let mut rest = datagrams;
         while !rest.is_empty() {
             let is_relayed = RelayHeader::is_relay_frame(rest);
-            let len = leading_len(rest, meta.segment, |datagram| {
+            let len = leading_len(rest, info.segment, |datagram| {
                 RelayHeader::is_relay_frame(datagram) == is_relayed
             });
-            let (alike, behind) = rest.split_at_mut(len);
+            let (same_kind, behind) = rest.split_at_mut(len);
             rest = behind;
             if is_relayed {
-                self.receive_relay_frames(&table, alike, meta);
+                self.receive_relay_frames(&table, same_kind, info);
             } else {
-                self.receive_records(&table, alike.chunks(meta.segment), meta);
+                self.receive_records(&table, same_kind.chunks(info.segment), info);
             }
         }
     }
@@ -218,51 +210,50 @@ impl RecordReceiver {
     }
 
     /// Handles relay frames. Consecutive frames with the same next hop are handled together.
-    fn receive_relay_frames(&mut self, table: &Table, frames: &mut [u8], meta: &RecvMeta) {
+    fn receive_relay_frames(&mut self, table: &Table, frames: &mut [u8], info: &RunInfo) {
         let mut rest = frames;
         while !rest.is_empty() {
-            let segment = meta.segment;
+            let segment = info.segment;
             let first = RelayHeader::parse(rest.get(..segment).unwrap_or(rest));
-            let same = |frame: &[u8]| match (first, RelayHeader::parse(frame)) {
+            let has_same_hop = |frame: &[u8]| match (first, RelayHeader::parse(frame)) {
                 (Ok(first), Ok(this)) => first.has_same_next_hop(&this),
                 _ => false,
             };
             // The first frame is handled alone if it is malformed.
-            let len = leading_len(rest, segment, same).max(segment.min(rest.len()));
+            let len = leading_len(rest, segment, has_same_hop).max(segment.min(rest.len()));
             let (run, behind) = rest.split_at_mut(len);
             rest = behind;
             let frames = len.div_ceil(segment) as u64;
-            let accepted = first.ok().and_then(|header| {
-                let previous_hop = previous_hop(table, &header, &meta.source)?;
-                Some(AcceptedFrame { header, previous_hop })
-            });
-            match accepted {
-                None => self.shared.count.relay_refused.add(frames),
-                Some(frame) if frame.header.to == self.shared.name => {
-                    let meta = RecvMeta { source: RecordSource::Relay(frame.previous_hop.peer), ..*meta };
-                    let records = run.chunks(segment).filter_map(|frame| frame.get(RELAY_LEN..));
-                    self.receive_records(table, records, &meta);
-                }
-                Some(frame) => self.forward(table, run, &frame, meta),
+            let Some(frame) = first.ok().and_then(|header| accept_frame(table, header, &info.source)) else {
+                self.shared.count.relay_refused.add(frames);
+                continue;
+            };
+            if frame.header.to == self.shared.name {
+                let info = RunInfo { source: RecordSource::Relay(frame.previous_hop.peer), ..*info };
+                let records = run.chunks(segment).filter_map(|frame| frame.get(RELAY_LEN..));
+                self.receive_records(table, records, &info);
+            } else {
+                self.forward(table, run, &frame, info);
             }
         }
     }
 
     /// Forwards frames with the same next hop.
-    fn forward(&self, table: &Table, run: &mut [u8], frame: &AcceptedFrame<'_>, meta: &RecvMeta) {
+    fn forward(&self, table: &Table, run: &mut [u8], frame: &AcceptedFrame<'_>, info: &RunInfo) {
         let AcceptedFrame { header, previous_hop } = frame;
         let count = &previous_hop.status.count;
-        let frames = run.len().div_ceil(meta.segment) as u64;
-        let Some(forward) = table.forward(header.to) else { return count.relay_no_route.add(frames) };
-        let leads_back = forward.next == previous_hop.peer || forward.next == header.from;
-        let take_hop = |frame: &mut [u8]| RelayHeader::forward_in_place(frame, forward.receiver).is_ok();
-        if leads_back || !run.chunks_mut(meta.segment).all(take_hop) {
+        let frames = run.len().div_ceil(info.segment) as u64;
+        let Some(route) = table.relay_route(header.to) else { return count.relay_no_route.add(frames) };
+        let leads_back = route.next == previous_hop.peer || route.next == header.from;
+        let rewrite_header = |frame: &mut [u8]| RelayHeader::forward_in_place(frame, route.receiver).is_ok();
+        // Rewriting fails for a frame that has no hops left.
+        if leads_back || !run.chunks_mut(info.segment).all(rewrite_header) {
             return count.relay_loops.add(frames);
         }
         count.relayed.add(frames);
-        forward.status.relayed.fetch_add(frames, Ordering::Relaxed);
-        let batch = Batch { datagrams: run, segment: meta.segment, traffic_class: meta.traffic_class };
-        forward.endpoint.send(&self.socket, &[batch], &forward.status.count);
+        route.status.relayed.fetch_add(frames, Ordering::Relaxed);
+        let batch = Batch { datagrams: run, segment: info.segment, traffic_class: info.traffic_class };
+        route.endpoint.send(&self.socket, &[batch], &route.status.count);
     }
 
     /// Decrypts records.
@@ -270,17 +261,17 @@ impl RecordReceiver {
         &mut self,
         table: &Table,
         records: impl Iterator<Item = &'r [u8]>,
-        meta: &RecvMeta,
+        info: &RunInfo,
     ) {
         let mut rest = records.peekable();
         while let Some(record) = rest.peek() {
             let session = Header::parse(record).ok().and_then(|header| table.session(header.receiver));
             let Some(session) = session else {
-                self.shared.count.unknown_records.one();
+                self.shared.count.unknown_records.increment();
                 rest.next();
                 continue;
             };
-            self.open_records(table, session, meta, &mut rest);
+            self.open_records(table, session, info, &mut rest);
         }
     }
 
@@ -289,14 +280,14 @@ impl RecordReceiver {
         &mut self,
         table: &Table,
         session: &ReceiveSession,
-        meta: &RecvMeta,
+        info: &RunInfo,
         records: &mut std::iter::Peekable<impl Iterator<Item = &'r [u8]>>,
     ) {
         let count = &*session.status.count;
         let Some(Ok(first)) = records.peek().map(|record| Header::parse(record)) else { return };
         let queue = session.keys(first.epoch).and_then(|keys| keys.queues.get(usize::from(first.queue)));
         let Some(queue) = queue else {
-            count.unknown_records.one();
+            count.unknown_records.increment();
             records.next();
             return;
         };
@@ -307,7 +298,8 @@ impl RecordReceiver {
             DeviceWriter { tun, count: engine, table, slot, old_range, accepted: 0, coalescing, delivered };
         let mut window = queue.window.lock().unwrap_or_else(PoisonError::into_inner);
         let next_counter_before = window.next_counter();
-        let outer = Ecn::of(meta.traffic_class);
+        let outer = Ecn::of(info.traffic_class);
+        // Each record confirms the newest epoch that its sender has received from this node.
         let (mut opened, mut bytes, mut confirmed) = (0, 0, None);
         while let Some(record) = records.peek() {
             let Ok(record) = Record::parse(record, outer) else { break };
@@ -318,7 +310,7 @@ impl RecordReceiver {
             }
             records.next();
             if !window.is_fresh(header.counter) {
-                count.replayed.one();
+                count.replayed.increment();
                 continue;
             }
             match self.decapsulator.open(&record, &queue.key, &mut device) {
@@ -326,11 +318,11 @@ impl RecordReceiver {
                 Ok(Opened::Probe(plain)) => shared.emit(Event::Probe {
                     peer: session.peer,
                     session: session.index,
-                    from: meta.source,
+                    from: info.source,
                     content: plain.into(),
                 }),
                 Err(_) => {
-                    count.forged.one();
+                    count.forged.increment();
                     continue;
                 }
             }
@@ -349,7 +341,7 @@ impl RecordReceiver {
         self.decapsulator.set_coalescing(self.coalescing);
         if let Some(confirmed) = confirmed {
             session.status.received.fetch_add(opened, Ordering::Relaxed);
-            self.update_session(session, &first, confirmed, has_newest.then_some(meta.source));
+            self.update_session(session, &first, confirmed, has_newest.then_some(info.source));
         }
         count_drops(&mut self.decapsulator, count);
     }
@@ -364,12 +356,12 @@ impl RecordReceiver {
         source: Option<RecordSource>,
     ) {
         let status = &session.status;
-        if header.epoch != status.opened.load(Ordering::Relaxed) {
+        if header.epoch != status.opened_epoch.load(Ordering::Relaxed) {
             self.shared.on_opened(session.index, header.epoch);
         }
-        let known = status.ever_confirmed.load(Ordering::Relaxed)
-            && status.confirmed.load(Ordering::Relaxed) == confirmed;
-        if !known {
+        let is_confirmation_known = status.ever_confirmed.load(Ordering::Relaxed)
+            && status.confirmed_epoch.load(Ordering::Relaxed) == confirmed;
+        if !is_confirmation_known {
             self.shared.on_confirmed(session.index, confirmed);
         }
         if let Some(RecordSource::Udp(from)) = source
@@ -380,20 +372,20 @@ impl RecordReceiver {
     }
 }
 
-/// Returns the session with the peer that sent a relay frame. `None` if the frame names no session, or does not come from
+/// Finds the session with the peer that sent a relay frame. `None` if the frame names no session, or does not come from
 /// the address or connection of the session's peer.
-fn previous_hop<'t>(
+fn accept_frame<'t>(
     table: &'t Table,
-    relay: &RelayHeader,
+    header: RelayHeader,
     source: &RecordSource,
-) -> Option<&'t ReceiveSession> {
-    let session = table.session(relay.receiver)?;
+) -> Option<AcceptedFrame<'t>> {
+    let session = table.session(header.receiver)?;
     let is_from_peer = match source {
         RecordSource::Udp(from) => session.remote == *from,
         RecordSource::Quic(peer) => session.peer == *peer,
         RecordSource::Relay(_) => false,
     };
-    is_from_peer.then_some(session)
+    is_from_peer.then_some(AcceptedFrame { header, previous_hop: session })
 }
 
 /// Returns the length of the first datagrams of a run for which `holds` returns true, in bytes.

@@ -27,9 +27,9 @@ const SEND_BUFFER: i32 = 4 << 20;
 pub(super) struct Socket {
     pub(super) queue: u8,
     fd: OwnedFd,
-    v6: bool,
+    is_ipv6: bool,
     /// Whether batches are sent with GSO. It stays false once GSO has turned out not to work.
-    segmentation: AtomicBool,
+    uses_gso: AtomicBool,
     /// The error number that the next send with GSO returns. 0 for none.
     #[cfg(test)]
     pub(super) fault: std::sync::atomic::AtomicI32,
@@ -48,12 +48,12 @@ impl Socket {
     }
 
     fn bind(listen: SocketAddr, queue: u8) -> io::Result<Self> {
-        let v6 = listen.is_ipv6();
-        let family = if v6 { AddressFamily::INET6 } else { AddressFamily::INET };
+        let is_ipv6 = listen.is_ipv6();
+        let family = if is_ipv6 { AddressFamily::INET6 } else { AddressFamily::INET };
         let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;
         let fd = rustix::net::socket_with(family, SocketType::DGRAM, flags, None)?;
         let option = |level, name, value| sys::set_option(fd.as_fd(), level, name, value);
-        if v6 {
+        if is_ipv6 {
             option(libc::IPPROTO_IPV6, libc::IPV6_V6ONLY, 0)?;
             option(libc::IPPROTO_IPV6, libc::IPV6_RECVTCLASS, 1)?;
             option(libc::IPPROTO_IPV6, libc::IPV6_MTU_DISCOVER, libc::IPV6_PMTUDISC_DO)?;
@@ -77,8 +77,8 @@ impl Socket {
         Ok(Self {
             queue,
             fd,
-            v6,
-            segmentation: AtomicBool::new(true),
+            is_ipv6,
+            uses_gso: AtomicBool::new(true),
             #[cfg(test)]
             fault: Default::default(),
         })
@@ -93,7 +93,7 @@ impl Socket {
     /// Returns the address in the socket's family.
     pub(super) fn mapped(&self, addr: SocketAddr) -> SocketAddr {
         match addr {
-            SocketAddr::V4(v4) if self.v6 => SocketAddr::new(v4.ip().to_ipv6_mapped().into(), v4.port()),
+            SocketAddr::V4(v4) if self.is_ipv6 => SocketAddr::new(v4.ip().to_ipv6_mapped().into(), v4.port()),
             SocketAddr::V4(_) | SocketAddr::V6(_) => addr,
         }
     }
@@ -103,46 +103,51 @@ impl Socket {
     #[inline]
     pub(super) fn send(&self, to: &SocketAddr, batches: &[Batch<'_>], count: &Counters) {
         let mut rest = batches;
-        while let Some((first, behind)) = rest.split_first() {
-            let single = first.datagrams.len() <= first.segment;
-            if !single && !self.segmentation.load(Ordering::Relaxed) {
+        while let Some(first) = rest.first() {
+            let needs_gso = first.datagrams.len() > first.segment;
+            let mut handled = 1;
+            if needs_gso && !self.uses_gso.load(Ordering::Relaxed) {
                 self.send_unsegmented(to, first, count);
-                rest = behind;
-                continue;
-            }
-            match self.send_blocking(to, rest) {
-                Ok(sent) => {
-                    let (sent, behind) = rest.split_at(sent.clamp(1, rest.len()));
-                    count.batches_sent.add(sent.len() as u64);
-                    count.bytes_sent.add(sent.iter().map(|batch| batch.datagrams.len() as u64).sum());
-                    rest = behind;
-                }
-                Err(error) => {
-                    if !single && is_gso_error(&error) {
-                        // Before Linux 6.14, EINVAL also means that the segments exceed the path MTU. Then the single
-                        // datagrams fail, too, and GSO still works for other peers.
-                        let all_sent = self.send_unsegmented(to, first, count);
-                        if all_sent && error.raw_os_error() != Some(libc::EMSGSIZE) {
-                            self.segmentation.store(false, Ordering::Relaxed);
-                        }
-                    } else {
-                        failures(&error, count).add(first.datagrams.len().div_ceil(first.segment) as u64);
+            } else {
+                match self.send_blocking(to, rest) {
+                    Ok(sent) => {
+                        handled = sent.clamp(1, rest.len());
+                        count.batches_sent.add(handled as u64);
+                        let bytes = rest[..handled].iter().map(|it| it.datagrams.len() as u64).sum();
+                        count.bytes_sent.add(bytes);
                     }
-                    rest = behind;
+                    Err(error) if needs_gso && is_gso_error(&error) => {
+                        self.retry_without_gso(to, first, &error, count)
+                    }
+                    Err(error) => {
+                        let lost = first.datagrams.len().div_ceil(first.segment);
+                        failure_counter(&error, count).add(lost as u64);
+                    }
                 }
             }
+            rest = &rest[handled..];
+        }
+    }
+
+    /// Sends the datagrams of a refused batch one by one. If that works, GSO was the cause, and is not used again.
+    fn retry_without_gso(&self, to: &SocketAddr, batch: &Batch<'_>, error: &io::Error, count: &Counters) {
+        // Before Linux 6.14, EINVAL also means that the segments exceed the path MTU. Then the single datagrams fail, too,
+        // and GSO still works for other peers.
+        let all_sent = self.send_unsegmented(to, batch, count);
+        if all_sent && error.raw_os_error() != Some(libc::EMSGSIZE) {
+            self.uses_gso.store(false, Ordering::Relaxed);
         }
     }
 
     /// Sends the datagrams of a batch one by one. Returns true if the kernel has accepted all.
     fn send_unsegmented(&self, to: &SocketAddr, batch: &Batch<'_>, count: &Counters) -> bool {
         let mut all_sent = true;
-        count.unsegmented_batches.one();
+        count.unsegmented_batches.increment();
         for datagram in batch.datagrams.chunks(batch.segment) {
             match self.send_blocking(to, &[Batch { datagrams: datagram, ..*batch }]) {
                 Ok(_) => count.bytes_sent.add(datagram.len() as u64),
                 Err(error) => {
-                    failures(&error, count).one();
+                    failure_counter(&error, count).increment();
                     all_sent = false;
                 }
             }
@@ -159,12 +164,14 @@ impl Socket {
         {
             return Err(io::Error::from_raw_os_error(self.fault.swap(0, Ordering::Relaxed)));
         }
-        let mut tries = 0;
+        let mut was_refused = false;
         loop {
             match udp::send(self.fd.as_fd(), to, batches) {
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => self.wait_until_writable()?,
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
-                Err(error) if error.kind() == io::ErrorKind::ConnectionRefused && tries == 0 => tries += 1,
+                Err(error) if error.kind() == io::ErrorKind::ConnectionRefused && !was_refused => {
+                    was_refused = true
+                }
                 done => return done,
             }
         }
@@ -182,7 +189,7 @@ impl Socket {
 
     #[cfg(test)]
     pub(super) fn segments(&self) -> bool {
-        self.segmentation.load(Ordering::Relaxed)
+        self.uses_gso.load(Ordering::Relaxed)
     }
 }
 
@@ -197,7 +204,7 @@ fn is_gso_error(error: &io::Error) -> bool {
 }
 
 /// Returns the counter of the records that are lost by this error.
-fn failures<'c>(error: &io::Error, count: &'c Counters) -> &'c Counter {
+fn failure_counter<'c>(error: &io::Error, count: &'c Counters) -> &'c Counter {
     if error.raw_os_error() == Some(libc::EMSGSIZE) { &count.too_long_sent } else { &count.send_failures }
 }
 

@@ -1,6 +1,7 @@
 //! Tables that the packet threads use to send, receive and relay records. They are immutable and replaced as a whole.
 //!
-//! `engine_state.rs` builds them. A peer's *slot* is its index in `Table::peers`. The keys named *seal* encrypt records.
+//! `engine_state.rs` builds them. A peer's *slot* is its index in `Table::peers`. A session's *index* is the number by which
+//! its receiver identifies it.
 
 use std::net::{IpAddr, SocketAddr};
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64};
@@ -29,7 +30,7 @@ pub(super) struct Table {
     /// Sorted by index.
     pub(super) sessions: Vec<ReceiveSession>,
     /// Where to forward relay frames to, sorted by the name of their receiver.
-    pub(super) forwards: Vec<(PeerName, RelayRoute)>,
+    pub(super) relay_routes: Vec<(PeerName, RelayRoute)>,
 }
 
 /// A peer as the destination of packets.
@@ -58,7 +59,7 @@ pub(super) struct SendRoute {
     pub(super) datagram_len: usize,
     /// The relay header in front of each record, one per queue. Empty for a direct path.
     pub(super) relay_headers: Vec<[u8; RELAY_LEN]>,
-    pub(super) seal: Arc<SealEpoch>,
+    pub(super) send_keys: Arc<SealEpoch>,
     pub(super) status: Arc<SharedSessionState>,
 }
 
@@ -92,9 +93,9 @@ pub(super) struct ReceiveQueue {
 #[derive(Default)]
 pub(super) struct SharedSessionState {
     /// The low byte of the newest epoch in which a record was decrypted. Sent records confirm it.
-    pub(super) opened: AtomicU8,
+    pub(super) opened_epoch: AtomicU8,
     /// The low byte of the newest epoch that the peer has confirmed.
-    pub(super) confirmed: AtomicU8,
+    pub(super) confirmed_epoch: AtomicU8,
     /// Whether the peer has confirmed any epoch.
     pub(super) ever_confirmed: AtomicBool,
     /// Number of authentic records received.
@@ -124,9 +125,9 @@ impl Table {
         self.sessions.get(at)
     }
 
-    pub(super) fn forward(&self, to: PeerName) -> Option<&RelayRoute> {
-        let at = self.forwards.binary_search_by_key(&to, |(name, _)| *name).ok()?;
-        self.forwards.get(at).map(|(_, forward)| forward)
+    pub(super) fn relay_route(&self, to: PeerName) -> Option<&RelayRoute> {
+        let at = self.relay_routes.binary_search_by_key(&to, |(name, _)| *name).ok()?;
+        self.relay_routes.get(at).map(|(_, route)| route)
     }
 }
 

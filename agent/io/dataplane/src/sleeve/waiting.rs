@@ -34,7 +34,7 @@ pub(super) struct WaitingPackets {
 }
 
 struct PeerQueue {
-    /// The frames as they were read from the device, each with the end of its lifetime. The oldest comes first.
+    /// The frames as they were read from the device, each with the time when it expires. The oldest comes first.
     frames: VecDeque<(Instant, Box<[u8]>)>,
     bytes: usize,
     next_report: Instant,
@@ -53,7 +53,7 @@ impl WaitingPackets {
             queue.bytes += bytes;
             self.bytes += bytes;
         } else {
-            count.no_route.one();
+            count.no_route.increment();
         }
         let is_due = now >= queue.next_report;
         if is_due {
@@ -66,9 +66,9 @@ impl WaitingPackets {
     /// false for one. That frame and the following ones wait on.
     pub(super) fn release(&mut self, mut send: impl FnMut(&mut [u8]) -> bool, now: Instant) {
         for queue in self.peers.values_mut() {
-            while let Some((end, frame)) = queue.frames.front_mut() {
-                if now >= *end {
-                    queue.count.no_route.one();
+            while let Some((expires_at, frame)) = queue.frames.front_mut() {
+                if now >= *expires_at {
+                    queue.count.no_route.increment();
                 } else if !send(frame) {
                     break;
                 }

@@ -46,11 +46,13 @@ impl Ready {
     /// If the device was empty, it normally has at most one answer per written packet now, such as a TCP acknowledgement. Reading
     /// only so many saves the system call that finds it empty. A thread that `is_busy` receiving does not poll the device. So it
     /// reads at least once, to notice new packets.
-    const fn reads(self, written: usize, is_busy: bool) -> usize {
-        match (self.tun, written) {
-            (true, _) => READS_PER_TURN,
-            (false, 0) if is_busy => 1,
-            (false, written) => written,
+    const fn read_limit(self, written: usize, is_busy: bool) -> usize {
+        if self.tun {
+            READS_PER_TURN
+        } else if written == 0 && is_busy {
+            1
+        } else {
+            written
         }
     }
 }
@@ -68,9 +70,11 @@ pub(super) fn run(worker: &Worker) {
         #[cfg(test)]
         worker.shared.allocated.store(super::tests::allocations::of_this_thread(), Ordering::Relaxed);
         // Receive first: pods have often answered these packets by the time the device is read.
-        let more_to_receive = ready.socket && !inbound.turn();
-        let limit = ready.reads(inbound.take_delivered(), more_to_receive);
-        let more_to_read = !outbound.turn(limit) && (ready.tun || more_to_receive);
+        let is_socket_empty = if ready.socket { inbound.turn() } else { true };
+        let more_to_receive = !is_socket_empty;
+        let is_device_empty = outbound.turn(ready.read_limit(inbound.take_delivered(), more_to_receive));
+        // If only the expected answers were read, the thread sleeps. `poll` returns at once if the device has more.
+        let more_to_read = !is_device_empty && (ready.tun || more_to_receive);
         if more_to_receive || more_to_read {
             // If the device has more packets, check the socket again before sleeping, too.
             ready = Ready { tun: more_to_read, socket: true };
@@ -79,7 +83,8 @@ pub(super) fn run(worker: &Worker) {
         let sleep_start = Instant::now();
         let Some(woken) = sleep(worker) else { return worker.shared.emit(Event::DeviceLost) };
         ready = woken;
-        if detector.is_flood(sleep_start.elapsed(), ready) {
+        detector.on_wake(sleep_start.elapsed(), ready);
+        if detector.is_flood() {
             std::thread::sleep(GATHER_DELAY);
         }
     }
@@ -113,8 +118,8 @@ struct FloodDetector {
 }
 
 impl FloodDetector {
-    /// Returns true if the thread should collect packets, after a sleep of `slept` that ended with `ready`.
-    fn is_flood(&mut self, slept: Duration, ready: Ready) -> bool {
+    /// Notes a sleep of the length `slept` that ended with `ready`.
+    fn on_wake(&mut self, slept: Duration, ready: Ready) {
         let one_way = ready.tun != ready.socket;
         if slept < SHORT_SLEEP && one_way && self.direction == Some(ready) {
             self.streak = self.streak.saturating_add(1);
@@ -122,6 +127,10 @@ impl FloodDetector {
             self.streak = 0;
         }
         self.direction = Some(ready);
+    }
+
+    /// Returns true if the thread should collect packets.
+    const fn is_flood(&self) -> bool {
         self.streak >= FLOOD_SLEEPS
     }
 }

@@ -67,7 +67,7 @@ impl World {
     /// Tells a peer that the other one is in the mesh and has no link.
     fn add_unlinked(&mut self, end: usize) {
         let other = self.ends[1 - end].unlinked();
-        self.ends[end].handshakes.set(vec![other], self.now);
+        self.ends[end].handshakes.set_peers(vec![other], self.now);
     }
 
     fn send(&mut self, from: usize, sent: impl IntoIterator<Item = MeshMessage>) {
@@ -87,9 +87,14 @@ impl World {
         let (now, end) = (self.now, &mut self.ends[to]);
         end.index += 1;
         let index = end.index;
-        let (sent, completed) = end.handshakes.handle_message(from, body, |_| offer(index), now);
+        let Progress { answer: sent, completed } =
+            end.handshakes.handle_message(from, body, |_| offer(index), now);
         if let Some(completed) = completed {
-            end.handshakes.opened(from, completed.own.records.index, completed.verified.certificate.clone());
+            end.handshakes.on_session_opened(
+                from,
+                completed.own.records.index,
+                completed.verified.certificate.clone(),
+            );
             end.completed.push(completed);
         }
         self.send(to, sent);
@@ -153,7 +158,7 @@ fn one_handshake_is_enough() {
     world.assert_agreed();
     world.run(SECS * 300);
     assert_eq!((world.counts(), world.sent), ((1, 1), 4));
-    assert!(world.ends.iter().all(|end| end.handshakes.due().is_none()));
+    assert!(world.ends.iter().all(|end| end.handshakes.next_due().is_none()));
 }
 
 #[test]
@@ -191,7 +196,7 @@ fn distant_peers_get_keys_at_once_and_after_a_restart() {
         let mut world = World::new(["common"; 2]);
         let list = |world: &mut World, end: usize, uid| {
             let other = UnlinkedPeer { distant_uid: Some(PeerUid(uid)), ..world.ends[1 - end].unlinked() };
-            world.ends[end].handshakes.set(vec![other], world.now).len()
+            world.ends[end].handshakes.set_peers(vec![other], world.now).len()
         };
         assert_eq!([list(&mut world, 0, 1), list(&mut world, 1, 1)], [0, 0]);
         world.run(SECS * 5);
@@ -278,19 +283,19 @@ fn peer_with_the_name_of_another_is_refused() {
     let real = std::mem::replace(&mut world.ends[0], End::new(posing, "common"));
     let name = real.identity.name();
     let mut impostor = MeshHandshakes::new(name, world.ends[0].secrets.trust());
-    impostor.set(vec![world.ends[1].unlinked()], world.now);
+    impostor.set_peers(vec![world.ends[1].unlinked()], world.now);
     let mut in_flight: Vec<MeshMessage> = impostor.poll(|_| offer(1), world.now);
     for _ in 0..4 {
         let mut answers = Vec::new();
         for (_, body) in in_flight.drain(..) {
-            let (sent, completed) =
+            let Progress { answer: sent, completed } =
                 world.ends[1].handshakes.handle_message(name, &body, |_| offer(2), world.now);
             assert!(completed.is_none(), "the impostor is accepted");
             answers.extend(sent);
         }
         for (_, body) in answers {
             let from = world.ends[1].identity.name();
-            in_flight.extend(impostor.handle_message(from, &body, |_| offer(3), world.now).0);
+            in_flight.extend(impostor.handle_message(from, &body, |_| offer(3), world.now).answer);
         }
     }
     assert!(world.ends[1].handshakes.last_error(name).unwrap().contains("another key"));
@@ -305,12 +310,15 @@ fn rate_of_answered_handshakes_is_limited_and_unknown_peers_are_ignored() {
         let (now, handshakes) = (world.now, &mut world.ends[0].handshakes);
         handshakes.reset(now);
         let body = handshakes.poll(|_| offer(1), now).remove(0).1;
-        answered +=
-            usize::from(world.ends[1].handshakes.handle_message(name, &body, |_| offer(2), now).0.is_some());
+        answered += usize::from(
+            world.ends[1].handshakes.handle_message(name, &body, |_| offer(2), now).answer.is_some(),
+        );
         let malformed = [&body[..7], &[attempt; 40]].concat();
-        assert!(world.ends[1].handshakes.handle_message(name, &malformed, |_| offer(2), now).0.is_none());
+        assert!(
+            world.ends[1].handshakes.handle_message(name, &malformed, |_| offer(2), now).answer.is_none()
+        );
         let stranger = PeerName::from_bits([2, 9, 9, 9, 9, attempt]);
-        assert!(world.ends[1].handshakes.handle_message(stranger, &body, |_| offer(2), now).0.is_none());
+        assert!(world.ends[1].handshakes.handle_message(stranger, &body, |_| offer(2), now).answer.is_none());
     }
     assert_eq!(answered, 1);
     assert_eq!(world.ends[1].handshakes.peers.len(), 1);

@@ -56,7 +56,6 @@ impl RoundTrip {
         Self { began: now, acked: 0, lost: 0, marked: false }
     }
 
-    /// Returns the new limit.
     fn next_limit(self, before: u64) -> u64 {
         let Self { acked, lost, marked, .. } = self;
         let all = acked + lost;

@@ -62,7 +62,7 @@ fn neighbour(of: Side, side: Side) -> PeerConfig {
 /// Returns the configuration of `side`, which `of` reaches through B.
 fn behind_b(of: Side, side: Side) -> PeerConfig {
     let send_with = Some(SendVia { session: index(of, side), egress: Egress::Relay(name(Side::B)) });
-    PeerConfig { send_with, hop: Some(NextHop::Next(name(Side::B))), ..neighbour(of, side) }
+    PeerConfig { send_with, hop: Some(NextHop::Relay(name(Side::B))), ..neighbour(of, side) }
 }
 
 fn ends(lab: &Lab) -> [End; 3] {
@@ -163,7 +163,7 @@ fn b_among_sockets(lab: &Lab) -> (End, UdpSocket, UdpSocket) {
     behind_c.peer = beyond;
     behind_c.ranges = [].into();
     behind_c.send_with = None;
-    behind_c.hop = Some(NextHop::Next(name(Side::C)));
+    behind_c.hop = Some(NextHop::Relay(name(Side::C)));
     let peers = vec![neighbour(Side::B, Side::A), neighbour(Side::B, Side::C), behind_c];
     let b = start(lab, Side::B, &[Side::A, Side::C], peers);
     let at = |side| {
