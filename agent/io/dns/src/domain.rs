@@ -37,13 +37,12 @@ impl Domain {
     /// Returns an error if the name is invalid or has another domain.
     pub fn relative(&self, name: &str) -> Result<String, NameError> {
         let lower = name.to_ascii_lowercase();
-        let absolute = lower.strip_suffix('.');
-        let relative = match (self.strip(absolute.unwrap_or(&lower)), absolute) {
-            (Some(relative), _) => relative,
-            (None, Some(_)) => {
+        let relative = match self.strip(lower.strip_suffix('.').unwrap_or(&lower)) {
+            Some(relative) => relative,
+            None if lower.ends_with('.') => {
                 return Err(NameError::OutsideDomain(name.trim_end_matches('.').to_owned(), self.clone()));
             }
-            (None, None) => &lower,
+            None => &lower,
         };
         if is_valid_name(relative) {
             Ok(relative.to_owned())

@@ -49,13 +49,14 @@ impl Forwarder {
         own_address: watch::Receiver<Option<IpAddr>>,
         notes: Notes,
     ) -> Self {
-        let (down, failures, needs_probe) = Default::default();
+        let (down, failures, needs_probe) = (watch::Sender::default(), AtomicUsize::new(0), Notify::new());
         Self { resolv_conf, own_address, notes, down, failures, needs_probe }
     }
 
     /// Returns the first answer that is no failure, or else the last failure. `None` if no resolver answers.
     pub(crate) async fn forward(&self, request: &[u8], transport: Transport) -> Option<Vec<u8>> {
-        let (resolvers, mut last_answer) = (self.resolvers().unwrap_or_default(), None);
+        let resolvers = self.resolvers().unwrap_or_default();
+        let mut last_answer = None;
         for resolver in &resolvers {
             let limit = if Some(resolver) == resolvers.last() {
                 LAST_TIMEOUT

@@ -17,17 +17,15 @@ const MAX_LIFETIME: Duration = Duration::from_secs(3600);
 /// When the node of each unreachable peer has last replied to a ping.
 pub(crate) type LastReplies = BTreeMap<PeerName, Instant>;
 
-/// Returns the live peers.
 pub(crate) fn live_peers<'a>(
     directory: &'a Directory,
     replies: &LastReplies,
     now: Instant,
 ) -> Vec<&'a ListedPeer> {
     let is_live = |peer: &&ListedPeer| {
-        peer.unreachable_since.is_none_or(|since| {
-            let last_sign = replies.get(&peer.listing.owner).map_or(since, |&reply| reply.max(since));
-            now < (last_sign + SILENT_LIFETIME).min(since + MAX_LIFETIME)
-        })
+        let Some(since) = peer.unreachable_since else { return true };
+        let last_seen = replies.get(&peer.listing.owner).map_or(since, |&reply| reply.max(since));
+        now < last_seen + SILENT_LIFETIME && now < since + MAX_LIFETIME
     };
     directory.values().filter(is_live).collect()
 }

@@ -59,8 +59,8 @@ impl NameRegistry {
     pub fn open(data_dir: &Path, domain: Domain, notes: Notes) -> Self {
         let path = data_dir.join(FILE);
         let names = read(&path).unwrap_or_else(|error| {
-            let kept = data_dir.join(DAMAGED_FILE);
-            let kept = weave_files::rename(&path, &kept).map_or_else(|_| path.clone(), |()| kept);
+            let renamed = data_dir.join(DAMAGED_FILE);
+            let kept = if weave_files::rename(&path, &renamed).is_ok() { &renamed } else { &path };
             let warning = format!(
                 "the DNS names of the last run are lost, because {} cannot be read: {error}. Add them with `weave dns-add`",
                 kept.display()
@@ -82,8 +82,10 @@ impl NameRegistry {
     /// # Errors
     /// Returns an error if a name is invalid, or the node would have too many.
     pub fn add(&self, selection: &NameSelection) -> Result<(), NameError> {
-        let is_sibling = |one: &&Registration| one.attachment == selection.attachment;
-        let container = self.names.borrow().iter().find(is_sibling).and_then(|one| one.container.clone());
+        // The new names get the container's ID from an earlier name of the same interface.
+        let has_same_interface = |one: &&Registration| one.attachment == selection.attachment;
+        let container =
+            self.names.borrow().iter().find(has_same_interface).and_then(|one| one.container.clone());
         self.register(selection, container.as_deref())
     }
 
@@ -201,11 +203,8 @@ impl NameRegistry {
     /// Returns the addresses to which the names of a container's interface lead.
     pub fn addresses_of(&self, attachment: &AttachmentKey) -> BTreeSet<IpAddr> {
         let names = self.names.borrow();
-        names
-            .iter()
-            .filter(|one| one.attachment.as_ref() == Some(attachment))
-            .map(|one| one.address)
-            .collect()
+        let of_interface = names.iter().filter(|one| one.attachment.as_ref() == Some(attachment));
+        of_interface.map(|one| one.address).collect()
     }
 
     /// Fills in the DNS names and the runtime's container ID of each allocation.
@@ -228,9 +227,10 @@ impl NameRegistry {
     /// Returns the names for this peer's listing.
     pub fn entries(&self) -> Vec<NameEntry> {
         let entry = |Registration { name, address, attachment, container }: &Registration| {
-            let id = container.as_ref().or_else(|| Some(&attachment.as_ref()?.container));
-            let id = id.into_iter().flat_map(|id| id.chars()).filter(char::is_ascii_graphic);
-            NameEntry { name: name.clone(), address: *address, container: id.take(CONTAINER_LEN).collect() }
+            let id = container.as_ref().or_else(|| attachment.as_ref().map(|key| &key.container));
+            let printable = id.map_or("", String::as_str).chars().filter(char::is_ascii_graphic);
+            let container = printable.take(CONTAINER_LEN).collect();
+            NameEntry { name: name.clone(), address: *address, container }
         };
         self.names.borrow().iter().map(entry).collect::<BTreeSet<_>>().into_iter().collect()
     }
@@ -268,7 +268,7 @@ impl NameRegistry {
                 tokio::select! {
                     biased;
                     _ = changes.changed() => {}
-                    () = stop(&mut shutdown) => return,
+                    () = wait_for_shutdown(&mut shutdown) => return,
                 }
                 let pause = match self.save().await {
                     Ok(()) => SAVE_INTERVAL,
@@ -278,13 +278,13 @@ impl NameRegistry {
                         RETRY_INTERVAL
                     }
                 };
-                let _ = tokio::time::timeout(pause, stop(&mut shutdown)).await;
+                let _ = tokio::time::timeout(pause, wait_for_shutdown(&mut shutdown)).await;
             }
         }
     }
 }
 
-async fn stop(shutdown: &mut watch::Receiver<bool>) {
+async fn wait_for_shutdown(shutdown: &mut watch::Receiver<bool>) {
     let _ = shutdown.wait_for(|stops| *stops).await;
 }
 

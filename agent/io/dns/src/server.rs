@@ -3,9 +3,8 @@
 //! It serves only senders with an address of this node's share: its containers, and the node itself. The firewall ensures that no
 //! other host can send from such an address. Queries for other domains go to the host's resolvers unchanged.
 //!
-//! Each client has a [quota](crate::shares) of forwarded queries, TCP connections and queries per second. The code calls this a
-//! share, too. A busy client also gets its own UDP socket. So if it sends more than the server reads, the kernel drops only
-//! queries of that client.
+//! Each client has a [quota](crate::shares) of forwarded queries, TCP connections and queries per second. A busy client also
+//! gets its own UDP socket. So if it sends more than the server reads, the kernel drops only queries of that client.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -38,9 +37,9 @@ use crate::zone::{MAX_UDP_ANSWER, Zone, response, reverse_name};
 const BIND_INTERVAL: Duration = Duration::from_secs(2);
 /// How long a TCP connection may take for one query and its answer, or stay silent.
 const TCP_TIMEOUT: Duration = Duration::from_secs(10);
-/// The most queries that wait for a resolver. Each has a socket. Those above a client's share get SERVFAIL.
+/// The most queries that wait for a resolver. Each has a socket. Those above a client's quota get SERVFAIL.
 const MAX_FORWARDED: usize = 256;
-/// The most TCP connections. Those above a client's share are closed.
+/// The most TCP connections. Those above a client's quota are closed.
 const MAX_CONNECTIONS: u8 = 128;
 /// A client with so many queries in one [`RATE_INTERVAL`] gets its own UDP socket. A socket's buffer holds about 250.
 const BUSY_QUERIES: usize = 32;
@@ -49,7 +48,7 @@ const BUSY_QUERIES: usize = 32;
 const MAX_CLIENT_SOCKETS: usize = 128;
 /// The socket of a busy client is closed after so long without a query. By then, all forwarded queries have ended.
 const CLIENT_SOCKET_TIMEOUT: Duration = Duration::from_secs(10);
-/// The minimum time for which the status names a client that has used up a share.
+/// The minimum time for which the status names a client that has used up a quota.
 const EXCESS_LIFETIME: Duration = Duration::from_secs(30);
 /// Pause after an error of a socket. The usual cause is a lack of file descriptors.
 const ERROR_DELAY: Duration = Duration::from_millis(100);
@@ -152,11 +151,13 @@ impl Server {
                     None => std::future::pending().await,
                 }
             };
-            let next = tokio::select! {
+            let next_address =
+                async { network.wait_for(|it| it.address != address).await.map(|it| it.address) };
+            let changed = tokio::select! {
                 () = serve => return,
-                next = async { network.wait_for(|it| it.address != address).await.map(|it| it.address) } => next,
+                changed = next_address => changed,
             };
-            let Ok(next) = next else { return };
+            let Ok(next) = changed else { return };
             address = next;
             self.address.send_replace(None);
         }
@@ -190,8 +191,9 @@ impl Server {
             if !self.is_client(client) {
                 continue;
             }
-            let count = self.rates.count(client.ip(), Instant::now());
-            // Give a busy client its own socket. If that fails, the client keeps using the shared one.
+            let count = self.rates.add_query(client.ip(), Instant::now());
+            // Give a busy client its own socket. If that fails, the client keeps using the shared one. The next attempt
+            // follows after as many queries again.
             if count.is_multiple_of(BUSY_QUERIES)
                 && busy.len() < MAX_CLIENT_SOCKETS
                 && !busy.contains(&client.ip())
@@ -211,7 +213,7 @@ impl Server {
         while let Ok((bytes, sender)) = timeout(CLIENT_SOCKET_TIMEOUT, queue.receive()).await {
             // Queries of others may have arrived before the socket was connected.
             if self.is_client(sender) {
-                self.pace(sender.ip()).await;
+                self.throttle(sender.ip()).await;
                 self.serve_datagram(&mut queue, bytes, sender).await;
             }
         }
@@ -220,7 +222,7 @@ impl Server {
 
     async fn serve_datagram(self: &Arc<Self>, queue: &mut UdpQueue, bytes: Vec<u8>, client: SocketAddr) {
         let Some(request) = parse(&bytes) else { return };
-        match self.decide(&request, client.ip()) {
+        match self.answer_or_reserve(&request, client.ip()) {
             Decision::Answer(answer) => {
                 let answer = encode(&answer, request.max_payload().min(MAX_UDP_ANSWER));
                 send(&queue.socket, &answer, client).await;
@@ -254,31 +256,34 @@ impl Server {
     }
 
     async fn serve_connection(self: Arc<Self>, mut stream: TcpStream, client: IpAddr, slot: Slot) {
-        while timeout(TCP_TIMEOUT, self.serve_message(&mut stream, client)).await == Ok(Some(()))
-            && slot.is_within_share()
-        {}
+        while let Ok(Ok(())) = timeout(TCP_TIMEOUT, self.serve_message(&mut stream, client)).await {
+            if !slot.is_within_quota() {
+                return;
+            }
+        }
     }
 
-    /// Answers one query. `None` if the connection must end.
-    async fn serve_message(&self, stream: &mut TcpStream, client: IpAddr) -> Option<()> {
-        let bytes = read_message(stream).await.ok()?;
-        self.pace(client).await;
-        let request = parse(&bytes)?;
-        let answer = match self.decide(&request, client) {
+    /// Answers one query. After an error, the connection must end.
+    async fn serve_message(&self, stream: &mut TcpStream, client: IpAddr) -> io::Result<()> {
+        let bytes = read_message(stream).await?;
+        self.throttle(client).await;
+        let request = parse(&bytes).ok_or(io::ErrorKind::InvalidData)?;
+        let answer = match self.answer_or_reserve(&request, client) {
             Decision::Answer(answer) => encode(&answer, u16::MAX),
             Decision::Forward(slot) => self.forward(&request, &bytes, Transport::Tcp, slot).await,
         };
-        write_message(stream, &answer).await.ok()
+        write_message(stream, &answer).await
     }
 
     /// Counts a query, and waits if the client has sent too many.
-    async fn pace(&self, client: IpAddr) {
-        if self.rates.count(client, Instant::now()) > MAX_QUERIES {
+    async fn throttle(&self, client: IpAddr) {
+        if self.rates.add_query(client, Instant::now()) > MAX_QUERIES {
             sleep(RATE_INTERVAL).await;
         }
     }
 
-    fn decide(&self, request: &Message, client: IpAddr) -> Decision {
+    /// Answers from the directory if possible. Otherwise reserves a slot for a query to the host's resolvers.
+    fn answer_or_reserve(&self, request: &Message, client: IpAddr) -> Decision {
         if let Some(answer) = self.answer(request) {
             return Decision::Answer(answer);
         }

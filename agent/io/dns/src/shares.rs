@@ -1,7 +1,7 @@
 //! Limits what each client may use of the DNS server, so that one container cannot starve the others.
 //!
-//! A client's *share* is its quota here, and has nothing to do with addresses. A `Pool` limits what a client holds at one time:
-//! forwarded queries, or TCP connections. `QueryRates` counts how many queries it sends.
+//! A `Pool` limits what a client holds at one time: forwarded queries, or TCP connections. The part of it that a client may
+//! hold is its *quota*. `QueryRates` counts how many queries a client sends.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -15,7 +15,7 @@ pub(crate) const RATE_INTERVAL: Duration = Duration::from_millis(100);
 /// The most queries of one client in that time. They take about a fifth of a processor.
 pub(crate) const MAX_QUERIES: usize = 1000;
 
-/// The client that has last used up a share, and what it has too much of.
+/// The client that has last used up a quota, and what it has too much of.
 pub(crate) type Excess = watch::Sender<Option<(IpAddr, &'static str)>>;
 
 /// A number of slots. A client gets one while it holds fewer than are free.
@@ -42,7 +42,7 @@ impl Pool {
         Self { size, subject, held: Arc::default(), excess }
     }
 
-    /// Takes a slot. If the client has its share, returns `None` and reports the client that holds the most.
+    /// Takes a slot. If the client has its quota, returns `None` and reports the client that holds the most.
     pub(crate) fn take(&self, client: IpAddr) -> Option<Slot> {
         let mut held = lock(&self.held);
         if held.get(&client).copied().unwrap_or(0) >= self.free(&held) {
@@ -60,18 +60,19 @@ impl Pool {
 }
 
 impl Slot {
-    /// Returns whether the client would get this slot again. A share shrinks when other clients take slots.
-    pub(crate) fn is_within_share(&self) -> bool {
+    /// Returns whether the client would get this slot again. A quota shrinks when other clients take slots.
+    pub(crate) fn is_within_quota(&self) -> bool {
         let held = lock(&self.pool.held);
-        held.get(&self.client).is_none_or(|&count| count <= self.pool.free(&held) + 1)
+        let free_without_this = self.pool.free(&held) + 1;
+        held.get(&self.client).is_none_or(|&count| count <= free_without_this)
     }
 }
 
 impl Drop for Slot {
     fn drop(&mut self) {
         let mut held = lock(&self.pool.held);
-        // Decrement the client's count, and remove its entry with the last slot.
-        if let Some(count @ 2..) = held.remove(&self.client) {
+        let count = held.remove(&self.client).unwrap_or(0);
+        if count > 1 {
             held.insert(self.client, count - 1);
         }
     }
@@ -91,7 +92,7 @@ impl QueryRates {
     }
 
     /// Counts a query, and returns how many the client has sent in this interval. Reports a client above [`MAX_QUERIES`].
-    pub(crate) fn count(&self, client: IpAddr, now: Instant) -> usize {
+    pub(crate) fn add_query(&self, client: IpAddr, now: Instant) -> usize {
         let (start, counts) = &mut *lock(&self.counts);
         if now >= *start + RATE_INTERVAL {
             (*start, *counts) = (now, BTreeMap::new());
@@ -124,7 +125,7 @@ mod tests {
         let mut slots: Vec<_> = (0..5).map(take_all).collect();
         assert_eq!(slots[0].len(), 60);
         assert_eq!(*pool.excess.borrow(), Some((client(0), "slots")), "the last client holds the fewest");
-        assert!(!slots[0][0].is_within_share() && slots[4][0].is_within_share());
+        assert!(!slots[0][0].is_within_quota() && slots[4][0].is_within_quota());
         for number in (0..5).cycle().take(500) {
             slots[usize::from(number)].pop();
             slots[usize::from(number)].extend(take_all(number));
@@ -139,10 +140,10 @@ mod tests {
     fn queries_count_per_client_and_interval() {
         let now = Instant::now();
         let rates = QueryRates::new(Excess::default(), now);
-        assert!((1..=MAX_QUERIES).all(|count| rates.count(client(1), now) == count));
-        assert_eq!((rates.count(client(2), now), *rates.excess.borrow()), (1, None));
-        rates.count(client(1), now);
+        assert!((1..=MAX_QUERIES).all(|count| rates.add_query(client(1), now) == count));
+        assert_eq!((rates.add_query(client(2), now), *rates.excess.borrow()), (1, None));
+        rates.add_query(client(1), now);
         assert_eq!(*rates.excess.borrow(), Some((client(1), "queries per second")));
-        assert_eq!(rates.count(client(1), now + RATE_INTERVAL), 1);
+        assert_eq!(rates.add_query(client(1), now + RATE_INTERVAL), 1);
     }
 }

@@ -28,6 +28,14 @@ pub struct Zone {
     pub ttl: u32,
 }
 
+/// What the directory has for a name.
+struct Found {
+    /// The DNS records of all types.
+    records: Vec<RData>,
+    /// Whether this server answers even without a DNS record of the requested type. If not, the host's resolvers are asked.
+    is_authoritative: bool,
+}
+
 impl Zone {
     /// Returns the answer to a request. `None` if the host's resolvers must answer.
     /// `ranges` are the addresses of containers, which these resolvers do not know.
@@ -44,16 +52,16 @@ impl Zone {
         if request.version() > 0 {
             return Some(response(request, ResponseCode::BADVERS));
         }
-        let (found, is_own) = self.find(query, listings, ranges);
+        let Found { records, is_authoritative } = self.find(query, listings, ranges);
         let is_asked = |data: &RData| [data.record_type(), RecordType::ANY].contains(&query.query_type);
-        let records = found.iter().filter(|data| query.query_class == DNSClass::IN && is_asked(data));
+        let asked = records.iter().filter(|data| query.query_class == DNSClass::IN && is_asked(data));
         let answers: Vec<_> =
-            records.map(|data| Record::from_rdata(query.name.clone(), self.ttl, data.clone())).collect();
-        if answers.is_empty() && !is_own {
+            asked.map(|data| Record::from_rdata(query.name.clone(), self.ttl, data.clone())).collect();
+        if answers.is_empty() && !is_authoritative {
             return None;
         }
         // NXDOMAIN would say that no name below this one exists either (RFC 8020).
-        let exists = !found.is_empty() || self.has_names_below(&query.name, listings);
+        let exists = !records.is_empty() || self.has_names_below(&query.name, listings);
         let mut answer =
             response(request, if exists { ResponseCode::NoError } else { ResponseCode::NXDomain });
         // A caching resolver keeps a negative answer only with the SOA record (RFC 2308).
@@ -64,30 +72,31 @@ impl Zone {
         Some(answer)
     }
 
-    /// Returns the DNS records of all types for a name, and `is_own`: whether to answer even without a matching record.
-    fn find(&self, query: &Query, listings: &[&Listing], ranges: &[Cidr]) -> (Vec<RData>, bool) {
+    fn find(&self, query: &Query, listings: &[&Listing], ranges: &[Cidr]) -> Found {
         // A reverse query names one whole address, such as 9.0.32.10.in-addr.arpa.
-        let reverse =
-            query.name.parse_arpa_name().ok().filter(|net| net.prefix_len() == family_bits(net.addr()));
-        if let Some(address) = reverse.map(|net| net.addr()) {
-            let name = reverse_name(address, listings).and_then(|name| self.absolute(name));
-            let is_own = ranges.iter().any(|range| range.contains(address));
-            return (name.map(|name| RData::PTR(PTR(name))).into_iter().collect(), is_own);
+        if let Ok(network) = query.name.parse_arpa_name()
+            && network.prefix_len() == family_bits(network.addr())
+        {
+            let name = reverse_name(network.addr(), listings).and_then(|name| self.absolute(name));
+            let records = Vec::from_iter(name.map(|name| RData::PTR(PTR(name))));
+            let is_authoritative = ranges.iter().any(|range| range.contains(network.addr()));
+            return Found { records, is_authoritative };
         }
-        let text = text(&query.name);
-        let (name, is_own) = match self.domain.strip(&text) {
-            Some("") => return (self.soa().into_iter().map(|record| record.data).collect(), true),
-            Some(name) => (name, true),
+        let name = text(&query.name);
+        match self.domain.strip(&name) {
+            Some("") => {
+                Found { records: Vec::from_iter(self.soa().map(|soa| soa.data)), is_authoritative: true }
+            }
+            Some(relative) => Found { records: address_records(relative, listings), is_authoritative: true },
             // As in Weave Net, a single label is also found without a search domain.
-            None if !text.contains('.') => (text.as_str(), false),
-            None => return (Vec::new(), false),
-        };
-        let addresses: BTreeSet<IpAddr> =
-            listings.iter().flat_map(|it| it.entries.named(name)).map(|it| it.address).collect();
-        // A name with only IPv4 must not get the IPv6 address of another host from the host's resolvers.
-        let is_address = matches!(query.query_type, RecordType::A | RecordType::AAAA);
-        let is_own = is_own || (is_address && !addresses.is_empty());
-        (addresses.into_iter().map(RData::from).collect(), is_own)
+            None if !name.contains('.') => {
+                let records = address_records(&name, listings);
+                // A name with only IPv4 must not get the IPv6 address of another host from the host's resolvers.
+                let asks_for_address = matches!(query.query_type, RecordType::A | RecordType::AAAA);
+                Found { is_authoritative: asks_for_address && !records.is_empty(), records }
+            }
+            None => Found { records: Vec::new(), is_authoritative: false },
+        }
     }
 
     fn has_names_below(&self, name: &Name, listings: &[&Listing]) -> bool {
@@ -108,6 +117,13 @@ impl Zone {
     fn absolute(&self, name: &str) -> Option<Name> {
         Name::from_labels(format!("{name}.{}", self.domain).split('.').map(str::as_bytes)).ok()
     }
+}
+
+/// Returns an A or AAAA record for each address of a name, without duplicates.
+fn address_records(name: &str, listings: &[&Listing]) -> Vec<RData> {
+    let entries = listings.iter().flat_map(|listing| listing.entries.named(name));
+    let addresses: BTreeSet<IpAddr> = entries.map(|entry| entry.address).collect();
+    addresses.into_iter().map(RData::from).collect()
 }
 
 /// Returns the name for a reverse query. It is always the same one, because programs compare it with their configuration.

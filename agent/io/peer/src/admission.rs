@@ -50,9 +50,9 @@ pub(super) struct Admission {
 }
 
 impl Admission {
-    /// Decides about an attempt from `source` while `handshakes` others are in progress. `validated` is true if the source has
-    /// proven its address.
-    pub(super) fn check(
+    /// Decides about an attempt from `source` while `handshakes` others are in progress, and charges an admitted one to the
+    /// source's budget. `validated` is true if the source has proven its address.
+    pub(super) fn handle_attempt(
         &mut self,
         source: IpAddr,
         validated: bool,
@@ -85,7 +85,10 @@ impl Admission {
 fn network(source: IpAddr) -> IpAddr {
     match source {
         IpAddr::V4(_) => source,
-        IpAddr::V6(address) => Ipv6Addr::from_bits(address.to_bits() >> 64 << 64).into(),
+        IpAddr::V6(address) => {
+            let [a, b, c, d, ..] = address.segments();
+            Ipv6Addr::new(a, b, c, d, 0, 0, 0, 0).into()
+        }
     }
 }
 

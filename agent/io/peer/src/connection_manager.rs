@@ -21,7 +21,7 @@ use super::data::{self, DataConfig};
 use super::endpoint;
 use super::event::PeerEvent;
 use super::link::{self, EstablishedLink, HELLO_TIMEOUT, LinkHandle, lock};
-use super::reason::{explain, is_abandoned};
+use super::reason::{Stage, explain, is_abandoned};
 use super::tls::Trust;
 
 /// A request to the connection manager.
@@ -110,9 +110,9 @@ impl ConnectionManager {
         let source = incoming.remote_address().ip().to_canonical();
         let handshakes = self.handshakes.load(Ordering::Relaxed);
         let validated = incoming.remote_address_validated();
-        match self.admission.check(source, validated, handshakes, Instant::now()) {
+        match self.admission.handle_attempt(source, validated, handshakes, Instant::now()) {
             Verdict::Admit => self.accept(incoming),
-            // QUIC forbids a second Retry. The check returns `Retry` only for addresses that are not validated.
+            // QUIC forbids a second Retry. This verdict is given only for addresses that are not validated.
             Verdict::Retry => {
                 let _ = incoming.retry().map_err(|error| error.into_incoming().ignore());
             }
@@ -268,7 +268,7 @@ enum Failure {
 impl Failure {
     fn into_reason(self) -> Reason {
         match self {
-            Self::Handshake(error) => explain(&error, false),
+            Self::Handshake(error) => explain(&error, Stage::Connecting),
             Self::Hello(reason) => reason,
         }
     }

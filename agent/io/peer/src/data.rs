@@ -19,7 +19,7 @@ use weave_proto::{PeerKey, PeerName};
 use weave_topology::Reason;
 
 use super::endpoint;
-use super::reason::explain;
+use super::reason::{Stage, explain};
 use super::tls::{self, Trust};
 
 /// The first bytes of the initial destination connection id. A link's random id begins like this once in 2^64 dials. TLS
@@ -78,7 +78,8 @@ pub(super) async fn accept(incoming: Incoming, data: DataConfig, trust: Trust) {
     match connection {
         Ok(connection) => {
             if let Some((_, key)) = tls::peer_certificate(&connection) {
-                report_up(&data, identity::name_of(&key), false, connection);
+                let peer = identity::name_of(&key);
+                report(&data, DataConnectionEvent::Up { peer, dialled: false, connection });
             }
         }
         Err(error) => tracing::debug!(%addr, %error, "inbound data connection failed"),
@@ -96,7 +97,7 @@ pub(super) async fn dial(
     let peer = identity::name_of(&key);
     let reason = match connect(&endpoint, addr, &data, trust).await {
         Ok(connection) if tls::peer_certificate(&connection).is_some_and(|(_, found)| found == key) => {
-            return report_up(&data, peer, true, connection);
+            return report(&data, DataConnectionEvent::Up { peer, dialled: true, connection });
         }
         Ok(connection) => {
             connection.close(VarInt::from_u32(0), b"another peer was expected at this address");
@@ -104,7 +105,7 @@ pub(super) async fn dial(
         }
         Err(reason) => reason,
     };
-    let _ = data.events.send(DataConnectionEvent::Failed { peer, reason });
+    report(&data, DataConnectionEvent::Failed { peer, reason });
 }
 
 async fn connect(
@@ -115,7 +116,7 @@ async fn connect(
 ) -> Result<Connection, Reason> {
     let mut config = endpoint::client_config(trust.data_client);
     config.transport_config(transport_config(data)).initial_dst_cid_provider(Arc::new(data_connection_id));
-    endpoint::connect(endpoint, config, addr)?.await.map_err(|error| explain(&error, false))
+    endpoint::connect(endpoint, config, addr)?.await.map_err(|error| explain(&error, Stage::Connecting))
 }
 
 fn transport_config(data: &DataConfig) -> Arc<TransportConfig> {
@@ -128,7 +129,7 @@ fn data_connection_id() -> ConnectionId {
     ConnectionId::new(&[&CID_PREFIX[..], &random_bytes::<RANDOM_LEN>()].concat())
 }
 
-fn report_up(data: &DataConfig, peer: PeerName, dialled: bool, connection: Connection) {
+fn report(data: &DataConfig, event: DataConnectionEvent) {
     // Fails only if the data plane has ended. The connection is then dropped and closes.
-    let _ = data.events.send(DataConnectionEvent::Up { peer, dialled, connection });
+    let _ = data.events.send(event);
 }

@@ -70,6 +70,7 @@ pub(super) fn open(
 pub(super) fn server_config(tls: Arc<QuicServerConfig>) -> quinn::ServerConfig {
     let mut config = quinn::ServerConfig::with_crypto(tls);
     let mut tokens = quinn::ValidationTokenConfig::default();
+    // No client gets tokens by which its later connections could skip the proof of their address.
     tokens.sent(0);
     config
         .transport_config(Arc::new(link_transport_config()))
@@ -90,7 +91,6 @@ pub(super) fn client_config(tls: Arc<QuicClientConfig>) -> quinn::ClientConfig {
     config
 }
 
-/// Starts to connect to `addr`.
 pub(super) fn connect(
     endpoint: &quinn::Endpoint,
     config: quinn::ClientConfig,

@@ -174,9 +174,6 @@ impl PeerNet {
     }
 
     /// Returns the address of the socket, with the port that the system chose if port 0 was requested.
-    ///
-    /// # Errors
-    /// Returns an error if the system does not report the address.
     pub fn local_addr(&self) -> std::io::Result<SocketAddr> {
         self.handle.endpoint.local_addr()
     }

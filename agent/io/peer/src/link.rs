@@ -31,7 +31,7 @@ use weave_proto::{PeerKey, RateLimit, TokenBucket};
 use weave_topology::{LinkId, Reason};
 
 use super::event::PeerEvent;
-use super::reason::{closed_locally, explain, printable, refused};
+use super::reason::{Stage, closed_locally, explain, printable, refused};
 use super::send_queue::SendQueue;
 use super::{endpoint, tls};
 
@@ -72,14 +72,8 @@ pub(super) struct LinkHandle {
 
 impl LinkHandle {
     fn new(certificate: CertificateDer<'static>, connection: Connection) -> Self {
-        Self {
-            queue: Mutex::default(),
-            queued: Notify::new(),
-            refusal: Mutex::default(),
-            refused: Notify::new(),
-            certificate,
-            connection,
-        }
+        let (queued, refused) = (Notify::new(), Notify::new());
+        Self { queue: Mutex::default(), queued, refusal: Mutex::default(), refused, certificate, connection }
     }
 
     /// Queues a message.
@@ -94,7 +88,6 @@ impl LinkHandle {
         self.refused.notify_one();
     }
 
-    /// Returns the peer's certificate.
     pub(super) fn certificate(&self) -> &CertificateDer<'static> {
         &self.certificate
     }
@@ -115,11 +108,15 @@ impl LinkHandle {
     async fn next_message(&self, pause_end: &mut Instant) -> Message {
         loop {
             let now = Instant::now();
-            let (had_news, message, has_news) = {
+            let (message, had_news, has_news);
+            {
                 let mut queue = lock(&self.queue);
-                (queue.has_news(), queue.pop_next(*pause_end <= now), queue.has_news())
-            };
-            if had_news && !has_news {
+                had_news = queue.has_news();
+                message = queue.pop_next(*pause_end <= now);
+                has_news = queue.has_news();
+            }
+            let is_last_news = had_news && !has_news;
+            if is_last_news {
                 let load_delay = self.connection.rtt().saturating_sub(self.connection.min_rtt());
                 *pause_end = now + (load_delay * NEWS_PAUSE_FACTOR).min(MAX_NEWS_PAUSE);
             }
@@ -150,7 +147,6 @@ pub(super) struct EstablishedLink {
     writer: MessageWriter,
     /// The key that the peer has proven to hold.
     pub(super) key: PeerKey,
-    /// The peer's hello.
     pub(super) hello: Hello,
     /// The nonce of this peer's hello.
     pub(super) nonce: u64,
@@ -172,26 +168,27 @@ pub(super) async fn exchange_hellos(
     hello: &watch::Receiver<Hello>,
 ) -> Result<EstablishedLink, Reason> {
     let streams = if dialled { connection.open_bi().await } else { connection.accept_bi().await };
-    let (send, recv) = streams.map_err(|error| explain(&error, false))?;
+    let (send, recv) = streams.map_err(|error| explain(&error, Stage::Connecting))?;
     let own = Hello { nonce: u64::from_ne_bytes(random_bytes()), ..hello.borrow().clone() };
     let frame = codec::encode(&Message::Hello(own.clone()), own.highest)
         .map_err(|error| Reason::from(format!("cannot encode this peer's hello: {error}")))?;
     let encoder = Encoder::new(own.highest);
-    let mut writer = MessageWriter { connection: connection.clone(), stream: send, encoder, in_frame: false };
+    let mut writer =
+        MessageWriter { connection: connection.clone(), stream: send, encoder, is_mid_frame: false };
     let mut reader = MessageReader {
         connection: connection.clone(),
         stream: recv,
         framer: Framer::new(),
-        established: false,
+        stage: Stage::Connecting,
     };
     let written = writer.write(Kind::Hello, &frame).await;
-    written.map_err(|error| explain_write(&connection, &error, false))?;
+    written.map_err(|error| explain_write(&connection, &error, Stage::Connecting))?;
 
     let checked = reader.next().await.and_then(|message| check_hello(&connection, message, &own));
     match checked {
         Ok(VerifiedHello { certificate, key, hello, version }) => {
             reader.framer.set_version(version);
-            reader.established = true;
+            reader.stage = Stage::Established;
             writer.encoder = Encoder::new(version);
             let handle = Arc::new(LinkHandle::new(certificate, connection));
             Ok(EstablishedLink { reader, writer, key, hello, nonce: own.nonce, handle })
@@ -201,7 +198,6 @@ pub(super) async fn exchange_hellos(
 }
 
 impl EstablishedLink {
-    /// Returns the peer's address.
     pub(super) fn remote_addr(&self) -> SocketAddr {
         endpoint::canonical(self.handle.connection.remote_address())
     }
@@ -257,8 +253,7 @@ struct MessageReader {
     connection: Connection,
     stream: RecvStream,
     framer: Framer,
-    /// Whether the hellos have been exchanged.
-    established: bool,
+    stage: Stage,
 }
 
 impl MessageReader {
@@ -284,7 +279,6 @@ impl MessageReader {
         }
     }
 
-    /// Reads the next message.
     async fn next(&mut self) -> Result<Message, LinkEnd> {
         loop {
             match self.framer.poll() {
@@ -298,7 +292,7 @@ impl MessageReader {
             match self.stream.read_chunk(READ_SIZE, true).await {
                 Ok(Some(chunk)) => self.framer.feed(&chunk.bytes),
                 Err(ReadError::ConnectionLost(error)) => {
-                    return Err(LinkEnd::Lost(explain(&error, self.established)));
+                    return Err(LinkEnd::Lost(explain(&error, self.stage)));
                 }
                 Ok(None) | Err(_) => return Err(LinkEnd::Lost(self.await_close().await)),
             }
@@ -308,7 +302,7 @@ impl MessageReader {
     /// Waits for the closing packet with the reason, after the peer has ended its stream.
     async fn await_close(&self) -> Reason {
         match tokio::time::timeout(CLOSE_TIMEOUT, self.connection.closed()).await {
-            Ok(error) => explain(&error, self.established),
+            Ok(error) => explain(&error, self.stage),
             Err(_) => Reason::from("the other side stopped sending without a reason"),
         }
     }
@@ -319,7 +313,7 @@ struct MessageWriter {
     stream: SendStream,
     encoder: Encoder,
     /// Whether the stream ends within a frame, because a write was cancelled.
-    in_frame: bool,
+    is_mid_frame: bool,
 }
 
 impl MessageWriter {
@@ -341,11 +335,11 @@ impl MessageWriter {
                     continue;
                 }
             };
-            self.in_frame = true;
+            self.is_mid_frame = true;
             if let Err(error) = self.write(Kind::of(&message), &frame).await {
-                return LinkEnd::Lost(explain_write(&self.connection, &error, true));
+                return LinkEnd::Lost(explain_write(&self.connection, &error, Stage::Established));
             }
-            self.in_frame = false;
+            self.is_mid_frame = false;
         }
     }
 
@@ -358,7 +352,7 @@ impl MessageWriter {
                 reason
             }
             LinkEnd::Refuse(refusal) => {
-                if !self.in_frame {
+                if !self.is_mid_frame {
                     // If the time runs out, the closing packet still has the reason.
                     let _ = tokio::time::timeout(REFUSAL_TIMEOUT, self.send_refusal(&refusal)).await;
                 }
@@ -380,10 +374,10 @@ impl MessageWriter {
     }
 }
 
-fn explain_write(connection: &Connection, error: &WriteError, established: bool) -> Reason {
+fn explain_write(connection: &Connection, error: &WriteError, stage: Stage) -> Reason {
     match (error, connection.close_reason()) {
-        (WriteError::ConnectionLost(error), _) => explain(error, established),
-        (_, Some(error)) => explain(&error, established),
+        (WriteError::ConnectionLost(error), _) => explain(error, stage),
+        (_, Some(error)) => explain(&error, stage),
         (_, None) => Reason::from("the other side stopped reading without a reason"),
     }
 }

@@ -107,9 +107,6 @@ impl MeshTrust {
     }
 
     /// Starts a handshake. [`MeshTls::write_flight`] returns the first flight.
-    ///
-    /// # Errors
-    /// Returns an error if rustls refuses the settings.
     pub fn connect(&self, own: MeshOffer) -> Result<MeshTls, HandshakeError> {
         let name = ServerName::try_from(SERVER_NAME).map_err(HandshakeError::new)?;
         let config = self.trust.borrow().mesh_client.clone();
@@ -117,9 +114,6 @@ impl MeshTrust {
     }
 
     /// Accepts a handshake. [`MeshTls::read_flight`] must receive the other end's first flight next.
-    ///
-    /// # Errors
-    /// Returns an error if rustls refuses the settings.
     pub fn accept(&self, own: MeshOffer) -> Result<MeshTls, HandshakeError> {
         let config = self.trust.borrow().mesh_server.clone();
         Ok(MeshTls::new(Connection::Server(ServerConnection::new(config)?), own))
@@ -185,13 +179,15 @@ impl MeshTls {
 
     /// Adds this end's offer to the next flight, once.
     fn write_offer(&mut self) -> Result<(), HandshakeError> {
-        if !std::mem::replace(&mut self.offer_sent, true) {
-            let offer = Message::Offer(self.own.records.clone());
-            let source = self.own.vxlan_source.map(|addr| Message::VxlanSource(VxlanSource { addr }));
-            for message in [offer].into_iter().chain(source) {
-                let frame = codec::encode(&message, VERSION).map_err(HandshakeError::new)?;
-                self.tls.writer().write_all(&frame).map_err(HandshakeError::new)?;
-            }
+        if self.offer_sent {
+            return Ok(());
+        }
+        self.offer_sent = true;
+        let offer = Message::Offer(self.own.records.clone());
+        let source = self.own.vxlan_source.map(|addr| Message::VxlanSource(VxlanSource { addr }));
+        for message in [offer].into_iter().chain(source) {
+            let frame = codec::encode(&message, VERSION).map_err(HandshakeError::new)?;
+            self.tls.writer().write_all(&frame).map_err(HandshakeError::new)?;
         }
         Ok(())
     }

@@ -44,10 +44,18 @@ pub(super) fn closed_locally(refusal: &Refusal) -> Reason {
 pub const NO_ANSWER: &str =
     "no answer: is an agent running there, and does a firewall let this UDP port through?";
 
-/// Explains an error of QUIC. `established` is true if the hellos had been exchanged.
-pub(super) fn explain(error: &ConnectionError, established: bool) -> Reason {
+/// How far a connection has come.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Stage {
+    Connecting,
+    /// The peers have exchanged their first messages, the hellos.
+    Established,
+}
+
+/// Explains an error of QUIC.
+pub(super) fn explain(error: &ConnectionError, stage: Stage) -> Reason {
     match error {
-        ConnectionError::TimedOut if established => {
+        ConnectionError::TimedOut if stage == Stage::Established => {
             Reason::from("the other side is silent: no packet received for 3 seconds")
         }
         ConnectionError::TimedOut => Reason::from(NO_ANSWER),

@@ -27,7 +27,7 @@ use std::fmt;
 use std::path::{Path, PathBuf};
 
 use argon2::{Algorithm, Argon2, Block, Params, Version};
-use weave_base::text::{self, BOM, MAX_SETTINGS_MIB, trim};
+use weave_base::text::{self, BOM, MAX_SETTINGS_MIB, trim as without_mark};
 
 /// The salt. It is fixed, because nodes that have never met must derive the same key. It separates this use of a secret
 /// from others. A change would change the authority of every cluster.
@@ -135,8 +135,9 @@ impl Secrets {
         let mut texts: Vec<String> = Vec::new();
         let (mut seen, mut has_marked_comment) = (BTreeSet::new(), false);
         for (index, line) in text.lines().enumerate() {
+            // This removes blanks, but keeps a byte order mark.
             let line = line.trim();
-            if trim(line).is_empty() || trim(line).starts_with('#') {
+            if without_mark(line).is_empty() || without_mark(line).starts_with('#') {
                 has_marked_comment |= line.starts_with(BOM);
                 continue;
             }
@@ -144,11 +145,8 @@ impl Secrets {
                 continue;
             }
             if line.len() > MAX_SECRET_LEN {
-                return Err(SecretError::TooLong {
-                    origin: origin.to_owned(),
-                    line: index + 1,
-                    len: line.len(),
-                });
+                let origin = origin.to_owned();
+                return Err(SecretError::TooLong { origin, line: index + 1, len: line.len() });
             }
             texts.push(line.to_owned());
         }
@@ -172,7 +170,9 @@ impl Secrets {
 
     /// Returns true if both have a secret in common.
     pub fn overlaps(&self, other: &Self) -> bool {
-        self.texts.iter().any(|text| other.texts.iter().any(|other| trim(other) == trim(text)))
+        self.texts
+            .iter()
+            .any(|text| other.texts.iter().any(|other| without_mark(other) == without_mark(text)))
     }
 
     /// Returns the secrets in the format of the file.
@@ -188,25 +188,23 @@ impl Secrets {
                     .to_owned(),
             ];
         }
-        let weak = |(index, text): (usize, &String)| {
-            weakness(trim(text)).map(|weakness| {
-                format!(
-                    "secret {number} of {origin} {weakness}: a host that can reach this port can guess it; use the \
-                     output of `openssl rand -base64 32`",
-                    number = index + 1,
-                    origin = self.origin,
-                )
-            })
-        };
-        let mut warnings: Vec<_> = self.texts.iter().enumerate().filter_map(weak).collect();
         let origin = &self.origin;
+        let mut warnings = Vec::new();
+        for (number, text) in (1..).zip(&self.texts) {
+            if let Some(weakness) = weakness(without_mark(text)) {
+                warnings.push(format!(
+                    "secret {number} of {origin} {weakness}: a host that can reach this port can guess it; use the \
+                     output of `openssl rand -base64 32`"
+                ));
+            }
+        }
         if self.has_marked_comment {
             warnings.push(format!(
                 "{origin} has a byte order mark before a comment or an empty line: older agents use that line as their \
                  secret, and are refused; save it as UTF-8 without the mark on all nodes"
             ));
         }
-        if self.texts.iter().any(|text| text.strip_prefix(BOM).unwrap_or(text) != trim(text)) {
+        if self.texts.iter().any(|text| text.strip_prefix(BOM).unwrap_or(text) != without_mark(text)) {
             warnings.push(format!(
                 "{origin} has blanks between a byte order mark and a secret: peers without the same blanks are refused; \
                  save it as UTF-8 without the mark on all nodes"
@@ -233,7 +231,7 @@ impl Secrets {
             Ok(seed)
         };
         let other_form = |text: &String| {
-            if text.starts_with(BOM) { trim(text).to_owned() } else { format!("{BOM}{text}") }
+            if text.starts_with(BOM) { without_mark(text).to_owned() } else { format!("{BOM}{text}") }
         };
         // The public secret is in no file, so it never has a mark.
         let saved = self.texts.iter().filter(|text| *text != PUBLIC_SECRET);

@@ -157,7 +157,10 @@ impl SendQueue {
             Message::VxlanSource(source) => self.vxlan_source = Some(source),
             Message::Ipv6Range(range) => self.ipv6_range = Some(range),
             Message::Offer(offer) => self.offer = Some(offer),
-            Message::Ipam(state) => (self.ipam, self.donations) = (Some(state), BTreeSet::new()),
+            Message::Ipam(state) => {
+                self.ipam = Some(state);
+                self.donations.clear();
+            }
             Message::Donations(donations) => self.push_donations(donations),
             Message::Topology(list) => list.into_iter().for_each(|one| self.push_advertisement(one)),
             Message::AdvertisementRequest(names) => self.versions.push_request(names),
@@ -174,9 +177,9 @@ impl SendQueue {
     }
 
     pub(super) fn has_news(&self) -> bool {
-        !(self.donations.is_empty()
-            && self.versions.news.is_empty()
-            && self.directory.versions.news.is_empty())
+        !self.donations.is_empty()
+            || !self.versions.news.is_empty()
+            || !self.directory.versions.news.is_empty()
     }
 
     /// Removes and returns the next message. News stay in the queue unless `with_news` is true.
@@ -250,9 +253,8 @@ impl SendQueue {
         let mut links = 0;
         while let Some(next) = self.advertisements.first_entry() {
             links += next.get().links.len();
-            if !advertisements.is_empty()
-                && (advertisements.len() == MAX_ADVERTISEMENTS || links > LINKS_PER_MESSAGE)
-            {
+            let is_full = advertisements.len() == MAX_ADVERTISEMENTS || links > LINKS_PER_MESSAGE;
+            if is_full && !advertisements.is_empty() {
                 break;
             }
             advertisements.push(next.remove());

@@ -203,10 +203,9 @@ impl ClusterCa {
         let mut params = certificate_params();
         // Each secret gives another name, so the verifier finds the right authority by name. A certificate of another
         // secret then fails as "unknown issuer", not as a wrong signature.
-        let fingerprint = weave_base::identity::name_of(&PeerKey(
-            <[u8; 32]>::try_from(key.public_key_raw())
-                .map_err(|_| TrustError::Tls("the public key does not have 32 bytes".to_owned()))?,
-        ));
+        let public_key = key.public_key_raw().try_into();
+        let public_key = public_key.map_err(|_| tls_error("the public key does not have 32 bytes"))?;
+        let fingerprint = weave_base::identity::name_of(&PeerKey(public_key));
         params.distinguished_name = common_name(&format!("weave cluster {fingerprint}"));
         params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
         params.key_usages = vec![KeyUsagePurpose::KeyCertSign];

@@ -1,9 +1,9 @@
 //! The join token: everything that a node needs to join a mesh, as one argument of a command.
 //!
 //! ```text
-//!   weave-join-  base64url( check | text )
-//!   text  = universe, in hexadecimal \n addresses, separated by blanks \n secrets, one per line
-//!   check = the first four bytes of SHA-256(text)
+//!   weave-join-  base64url( checksum | text )
+//!   text     = universe, in hexadecimal \n addresses, separated by blanks \n secrets, one per line
+//!   checksum = the first four bytes of SHA-256(text)
 //! ```
 //!
 //! A node that already belongs to a mesh compares its *universe*, which identifies the first split of the range, with the token's.
@@ -73,6 +73,7 @@ pub enum TokenError {
 impl JoinToken {
     /// Returns whether a text contains a token, also a damaged one. Such a text must not be printed.
     pub fn is_in(text: &str) -> bool {
+        // A token has no slash. So in a path, only the rest of the file's or folder's name counts.
         let is_long = |rest: &str| {
             rest.chars().take_while(|&it| it != '/').filter(|&it| is_base64url(it)).count() >= MIN_LEN
         };
@@ -100,11 +101,11 @@ impl FromStr for JoinToken {
             return Err(TokenError::Character(other));
         }
         let bytes = URL_SAFE_NO_PAD.decode(token).map_err(|_| TokenError::Damaged)?;
-        let (found, text) = bytes.split_first_chunk().ok_or(TokenError::Damaged)?;
-        if *found != check(text) {
+        let (expected, content) = bytes.split_first_chunk().ok_or(TokenError::Damaged)?;
+        if *expected != checksum(content) {
             return Err(TokenError::Damaged);
         }
-        parse(text).ok_or(TokenError::Damaged)
+        parse(content).ok_or(TokenError::Damaged)
     }
 }
 
@@ -117,7 +118,7 @@ fn parse(text: &[u8]) -> Option<JoinToken> {
     })
 }
 
-fn check(text: &[u8]) -> [u8; 4] {
+fn checksum(text: &[u8]) -> [u8; 4] {
     let digest = digest(&SHA256, text);
     std::array::from_fn(|at| digest.as_ref()[at])
 }
@@ -126,7 +127,7 @@ impl fmt::Display for JoinToken {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let peers: Vec<_> = self.peers.iter().map(ToString::to_string).collect();
         let text = format!("{:x}\n{}\n{}", self.universe.0, peers.join(" "), self.secrets.to_lines());
-        let bytes = [&check(text.as_bytes())[..], text.as_bytes()].concat();
+        let bytes = [&checksum(text.as_bytes())[..], text.as_bytes()].concat();
         write!(f, "{PREFIX}{}", URL_SAFE_NO_PAD.encode(bytes))
     }
 }
