@@ -26,6 +26,8 @@ pub(super) struct ProbeResult {
     chains: Vec<ForeignChain>,
     /// What these chains do to pods' packets, and how to change that.
     pub(super) warning: Option<String>,
+    /// Whether a test packet was lost or could not be sent. Then it is unknown what the chains do.
+    is_inconclusive: bool,
     probed_at: Option<Instant>,
 }
 
@@ -41,7 +43,7 @@ impl ProbeResult {
         let awaits_correction = self.warning.is_some();
         // The agent does not read long tables of `iptables-legacy`.
         let has_unread_chain = !self.chains.iter().all(ForeignChain::shows_changes);
-        awaits_correction || has_unread_chain
+        self.is_inconclusive || awaits_correction || has_unread_chain
     }
 
     /// Returns whether the chain of `iptables-legacy` has changed since the last probe. The kernel reports no such
@@ -59,6 +61,7 @@ impl ProbeResult {
             return;
         }
         let mut warnings = Vec::new();
+        let mut is_inconclusive = false;
         for range in [spec.mesh_range].into_iter().chain(spec.options.ipv6.map(Cidr::from)) {
             let family = IpFamily::of(range.first());
             let suspects: Vec<_> = chains.iter().filter(|chain| chain.family == family).cloned().collect();
@@ -72,8 +75,10 @@ impl ProbeResult {
                 chains = forward_chains(kernel).unwrap_or(chains);
                 verdict = probe(kernel, spec, family);
             }
-            if verdict == Verdict::Dropped {
-                warnings.push(foreign::drop_warning(range, &suspects));
+            match verdict {
+                Verdict::Forwarded => {}
+                Verdict::Dropped => warnings.push(foreign::drop_warning(range, &suspects)),
+                Verdict::Lost => is_inconclusive = true,
             }
         }
         let warning = (!warnings.is_empty()).then(|| warnings.join("; "));
@@ -82,7 +87,7 @@ impl ProbeResult {
         {
             tracing::warn!(%reason, "pods cannot be reached");
         }
-        *self = Self { chains, warning, probed_at: Some(Instant::now()) };
+        *self = Self { chains, warning, is_inconclusive, probed_at: Some(Instant::now()) };
     }
 }
 
@@ -120,13 +125,34 @@ fn probe(kernel: &mut Kernel, spec: &NodeSpec, family: IpFamily) -> Verdict {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::net::sysctl::{self, Sysctls};
+    use crate::net::tests::lab::{Host, lab, spec};
+
+    #[test]
+    fn a_probe_that_failed_is_repeated() {
+        let _lab = lab();
+        let host = Host::new();
+        host.run("iptables-nft -P FORWARD DROP");
+        let result = host.inside(|| {
+            let mut kernel = Kernel::open(Sysctls::new(sysctl::ROOT.as_ref())).unwrap();
+            let mut result = ProbeResult::default();
+            // Without a bridge, the test packet cannot be sent.
+            result.update(&mut kernel, &spec(1));
+            result
+        });
+        let probed_at = result.probed_at.unwrap();
+        assert_eq!((result.chains.len(), &result.warning), (1, &None));
+        assert!(!result.needs_new_probe(&result.chains, probed_at));
+        assert!(result.needs_new_probe(&result.chains, probed_at + RESULT_LIFETIME));
+    }
 
     #[test]
     fn a_result_expires_if_chains_do_not_show_changes() {
         let now = Instant::now();
         let is_valid_later = |chains: &[ForeignChain], warning: Option<&str>| {
             let (chains, warning) = (chains.to_vec(), warning.map(ToOwned::to_owned));
-            let result = ProbeResult { chains: chains.clone(), warning, probed_at: Some(now) };
+            let result =
+                ProbeResult { chains: chains.clone(), warning, is_inconclusive: false, probed_at: Some(now) };
             assert!(!result.needs_new_probe(&chains, now));
             !result.needs_new_probe(&chains, now + RESULT_LIFETIME)
         };
