@@ -6,9 +6,8 @@
 #![expect(clippy::wildcard_enum_match_arm, reason = "the kernel adds messages and attributes")]
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
-use netlink_packet_route::RouteNetlinkMessage;
 use netlink_packet_route::address::{AddressAttribute, AddressFlags, AddressMessage};
 use netlink_packet_route::link::{
     BridgeStpState, InfoBridge, InfoBridgePort, InfoData, InfoKind, InfoPortData, InfoVxlan, LinkAttribute,
@@ -20,6 +19,7 @@ use netlink_packet_route::neighbour::{
 use netlink_packet_route::route::{
     RouteAttribute, RouteFlags, RouteHeader, RouteMessage, RouteMetric, RouteProtocol, RouteScope, RouteType,
 };
+use netlink_packet_route::{AddressFamily, RouteNetlinkMessage};
 use weave_kernel::names::{Mac, ROUTE_PROTOCOL, TOS_INHERIT, VXLAN_ID, routed_devices};
 use weave_kernel::netlink::route::{decode, ip_of};
 use weave_kernel::{KernelError, Netlink};
@@ -530,7 +530,9 @@ impl RouteAttributes {
         let prefix = message.header.destination_prefix_length;
         if prefix == 0 {
             // The default route has no destination attribute.
-            destination.get_or_insert_with(|| IpAddr::from([0, 0, 0, 0]));
+            let is_ipv6 = message.header.address_family == AddressFamily::Inet6;
+            let any = if is_ipv6 { Ipv6Addr::UNSPECIFIED.into() } else { Ipv4Addr::UNSPECIFIED.into() };
+            destination.get_or_insert(any);
         }
         attributes.destination = destination.and_then(|first| Cidr::new(first, prefix).ok());
         attributes
@@ -560,4 +562,19 @@ impl RouteAttributes {
 
 fn mac(bytes: &[u8]) -> Option<Mac> {
     bytes.try_into().ok().map(Mac)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_default_route_has_the_destination_of_its_family() {
+        for (family, destination) in [(AddressFamily::Inet, "0.0.0.0/0"), (AddressFamily::Inet6, "::/0")] {
+            let mut message = RouteMessage::default();
+            message.header.address_family = family;
+            let attributes = RouteAttributes::new(&message, &BTreeMap::new());
+            assert_eq!(attributes.destination, Some(destination.parse().unwrap()));
+        }
+    }
 }
