@@ -31,8 +31,8 @@ const CATCH_UP_DELAY: Duration = Duration::from_secs(5);
 const FORMER_PEERS_DELAY: Duration = Duration::from_secs(3);
 /// Delay between the turns of two agents. A removal among reachable peers is faster.
 const TURN_DELAY: Duration = Duration::from_secs(15);
-/// Limits the number of turns that an agent waits for. All later agents share the last turn.
-const MAX_TURNS: u32 = 8;
+/// Limits the wait for a turn while owners vote on the removal. All later agents share the last turn.
+const MAX_TURN_WAIT: Duration = Duration::from_secs(120);
 
 /// What a peer knows of the ring and the mesh at one moment.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -144,7 +144,7 @@ impl Reclaimer {
             // Pods of this node still use addresses of that peer, so this agent must be the first to request the removal.
             earliest
         } else if present.is_empty() {
-            // No owner is in reach to vote, so all Nodes take turns.
+            // No owner is in reach to vote, so all Nodes take turns, and no two may share one.
             earliest + FORMER_PEERS_DELAY + self.turn_delay(nodes.keys())
         } else if !ring.can_allocate {
             // New pods of this node get no address, so the agent waits neither for the grace period nor for a turn.
@@ -152,14 +152,14 @@ impl Reclaimer {
         } else {
             // The owner whose name follows that of the gone peer has the first turn. So removed peers have different heirs.
             let in_turn = present.range(peer..).chain(present.range(..peer));
-            earliest.max(gone_since + self.grace_period) + self.turn_delay(in_turn)
+            earliest.max(gone_since + self.grace_period) + self.turn_delay(in_turn).min(MAX_TURN_WAIT)
         }
     }
 
     /// Returns how long this agent waits for those before it. It is the last if it is not among them.
     fn turn_delay<'a>(&self, in_turn: impl Iterator<Item = &'a PeerName>) -> Duration {
         let before = in_turn.take_while(|peer| **peer != self.me).count();
-        TURN_DELAY * u32::try_from(before).unwrap_or(u32::MAX).min(MAX_TURNS)
+        TURN_DELAY * u32::try_from(before).unwrap_or(u32::MAX)
     }
 }
 

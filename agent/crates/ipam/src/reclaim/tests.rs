@@ -127,6 +127,17 @@ fn one_agent_takes_over_within_seconds_when_all_nodes_are_replaced() {
 }
 
 #[test]
+fn agents_share_a_turn_only_while_an_owner_votes() {
+    let nodes: Vec<u8> = (11..=22).collect();
+    let last_turns = |owners: &[u8]| {
+        let situation = Situation::new(owners, &nodes, &nodes);
+        [19, 20, 21, 22].map(|me| situation.first_request(me).unwrap().0)
+    };
+    assert_eq!(last_turns(&[1, 2]), [128, 143, 158, 173]);
+    assert_eq!(last_turns(&[&[1], &nodes[..]].concat()), [720; 4]);
+}
+
+#[test]
 fn node_with_running_pods_requests_its_former_peer_first() {
     let situation = Situation::new(&[1, 2], &[7, 8], &[7, 8]);
     let mut reclaimer = Reclaimer::new(peer(8), Some(peer(2)), GRACE_PERIOD);
