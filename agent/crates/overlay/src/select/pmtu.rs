@@ -94,8 +94,9 @@ impl Pmtu {
         if max_packet == self.max_packet {
             return;
         }
-        // The limit of the devices is trusted until a size is lost.
-        let is_trusted = self.too_large.is_none();
+        // The limit of the devices is trusted until a size is lost. The raise timer forgets that loss before a larger size has
+        // arrived, so the size in use must be checked, too.
+        let is_trusted = self.too_large.is_none() && self.current == self.max_packet;
         self.max_packet = max_packet;
         self.confirmed = self.confirmed.map(|confirmed| confirmed.min(max_packet));
         self.too_large = self.too_large.filter(|too_large| *too_large <= max_packet);

@@ -472,6 +472,22 @@ fn mtu_follows_a_path_that_shrinks_and_grows() {
 }
 
 #[test]
+fn new_device_limit_during_a_raise_keeps_the_confirmed_mtu() {
+    let mut sim = Simulation::with(&[]);
+    sim.open.insert((PEER, FASTDP), 1250);
+    sim.run(secs(20));
+    let confirmed = sim.mtu();
+    assert!((Some(1246)..=Some(1250)).contains(&confirmed), "{confirmed:?}");
+    // The first change makes the path try the largest size. The second comes before that test ends.
+    for max_packet in [1450, 8900] {
+        let transport = Transport::Direct(Method::FastDp);
+        sim.overlay.handle_transport(TransportEvent::Up { peer: PEER, transport, max_packet }, sim.now);
+        sim.handle_outputs();
+        assert_eq!(sim.mtu(), confirmed, "{max_packet}");
+    }
+}
+
+#[test]
 fn fastdp_below_1280_bytes_is_replaced_only_for_ipv6() {
     for (size, peer_features, expected) in
         [(1250, Features::IPV6, SLEEVE), (1250, ALL, FASTDP), (1300, Features::IPV6, FASTDP)]
