@@ -18,28 +18,14 @@ pub struct Cidr {
 
 /// The reason why a text or a pair is not a [`Cidr`].
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[expect(missing_docs, reason = "the text of each error explains it")]
 pub enum CidrError {
-    /// The text does not have the form address/length.
     #[error("{0:?} is not an address range; write it like 10.32.0.0/12")]
     Malformed(String),
-    /// The prefix is longer than the address.
     #[error("/{prefix} is too long for {first}")]
-    PrefixTooLong {
-        /// The address.
-        first: IpAddr,
-        /// The prefix length.
-        prefix: u8,
-    },
-    /// Bits behind the prefix are set.
+    PrefixTooLong { first: IpAddr, prefix: u8 },
     #[error("{first}/{prefix} has host bits set: did you mean {meant}?")]
-    HostBits {
-        /// The address.
-        first: IpAddr,
-        /// The prefix length.
-        prefix: u8,
-        /// The block that holds the address.
-        meant: Cidr,
-    },
+    HostBits { first: IpAddr, prefix: u8, meant: Cidr },
 }
 
 /// Returns the length in bits of an address of this family: 32 or 128.
@@ -67,6 +53,7 @@ pub fn address_at(position: u128, like: IpAddr) -> IpAddr {
     }
 }
 
+#[expect(missing_docs, reason = "the names explain the other methods")]
 impl Cidr {
     /// Returns the block `first/prefix`.
     ///
@@ -89,7 +76,6 @@ impl Cidr {
         Self { first: addr, prefix: family_bits(addr) }
     }
 
-    /// Returns the first address.
     pub const fn first(self) -> IpAddr {
         self.first
     }
@@ -99,7 +85,6 @@ impl Cidr {
         self.prefix
     }
 
-    /// Returns the last address.
     pub fn last(self) -> IpAddr {
         let host_bits = family_bits(self.first) - self.prefix;
         let host_mask = u128::MAX.checked_shr(128 - u32::from(host_bits)).unwrap_or(0);
@@ -119,7 +104,6 @@ impl Cidr {
         false
     }
 
-    /// Returns whether the block contains `addr`.
     pub fn contains(self, addr: IpAddr) -> bool {
         Self::containing(addr, self.prefix.min(family_bits(addr))) == Some(self)
     }
@@ -195,18 +179,17 @@ pub struct AddressRange {
     last: IpAddr,
 }
 
+#[expect(missing_docs, reason = "the names explain the other methods")]
 impl AddressRange {
     /// Returns the range from `first` to `last`. `None` if it is empty or mixes families.
     pub fn new(first: IpAddr, last: IpAddr) -> Option<Self> {
         (first.is_ipv4() == last.is_ipv4() && first <= last).then_some(Self { first, last })
     }
 
-    /// Returns the first address.
     pub const fn first(self) -> IpAddr {
         self.first
     }
 
-    /// Returns the last address.
     pub const fn last(self) -> IpAddr {
         self.last
     }
@@ -221,7 +204,6 @@ impl AddressRange {
         false
     }
 
-    /// Returns whether the range contains `addr`.
     pub fn contains(self, addr: IpAddr) -> bool {
         addr.is_ipv4() == self.first.is_ipv4() && self.first <= addr && addr <= self.last
     }
@@ -233,13 +215,9 @@ impl AddressRange {
         let mut blocks = Vec::new();
         loop {
             // The next block is the largest one that is aligned at `at`, and ends within the range.
-            let aligned = if at == 0 { u32::from(bits) } else { at.trailing_zeros().min(u32::from(bits)) };
-            let fitting = (0..=aligned).rev().find(|&host_bits| {
-                let size_less_one = 1_u128.checked_shl(host_bits).map_or(u128::MAX, |size| size - 1);
-                size_less_one <= last - at
-            });
-            // A block of one address (zero host bits) always fits.
-            let host_bits = fitting.unwrap_or(0);
+            let aligned_bits = at.trailing_zeros().min(u32::from(bits));
+            let fitting_bits = (last - at).checked_add(1).map_or(u128::BITS, u128::ilog2);
+            let host_bits = aligned_bits.min(fitting_bits);
             #[expect(clippy::cast_possible_truncation, reason = "at most 128")]
             let block = Cidr { first: address_at(at, self.first), prefix: bits - host_bits as u8 };
             blocks.push(block);

@@ -65,78 +65,35 @@ const KEPT_BUFFER: usize = 32 * KIB;
 
 /// The reason why a message cannot be encoded. It is always a fault of this program.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[expect(missing_docs, reason = "the text of each error explains it")]
 pub enum EncodeError {
-    /// The version is not supported.
     #[error("wire version {0} is not supported")]
     Version(u16),
-    /// The message exceeds the maximum of its kind.
     #[error("{kind} message of {len} bytes: at most {max} are allowed", kind = .kind.name(), max = .kind.max_payload())]
-    TooLong {
-        /// The message's kind.
-        kind: Kind,
-        /// The message's length in bytes.
-        len: usize,
-    },
-    /// The serializer returned an error.
+    TooLong { kind: Kind, len: usize },
     #[error("{kind} message cannot be encoded: {reason}", kind = .kind.name())]
-    Unencodable {
-        /// The message's kind.
-        kind: Kind,
-        /// The serializer's error.
-        reason: String,
-    },
+    Unencodable { kind: Kind, reason: String },
 }
 
 /// The reason why bytes cannot be decoded. It is always a fault of the sender.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[expect(missing_docs, reason = "the text of each error explains it")]
 pub enum DecodeError {
-    /// The version is not supported.
     #[error("wire version {0} is not supported")]
     Version(u16),
-    /// The length in the header exceeds the maximum of the kind.
     #[error("frame of kind {kind} has {len} bytes: at most {max} are allowed")]
-    TooLong {
-        /// The kind's number.
-        kind: u16,
-        /// The length in the header.
-        len: usize,
-        /// The maximum of that kind.
-        max: usize,
-    },
+    TooLong { kind: u16, len: usize, max: usize },
     /// The message's layout depends on the version, and no version is agreed on yet.
     #[error("{} message before the hello", .0.name())]
     BeforeHello(Kind),
-    /// The payload does not follow the kind's layout.
     #[error("malformed {kind} message: {reason}", kind = .kind.name())]
-    Malformed {
-        /// The message's kind.
-        kind: Kind,
-        /// The deserializer's error.
-        reason: String,
-    },
-    /// The bytes are less or more than one frame.
+    Malformed { kind: Kind, reason: String },
     #[error("the bytes are not exactly one frame")]
     NoFrame,
-    /// There are bytes after the message.
     #[error("{kind} message with {extra} bytes after its end", kind = .kind.name())]
-    TrailingBytes {
-        /// The message's kind.
-        kind: Kind,
-        /// Their number.
-        extra: usize,
-    },
-    /// A list exceeds its maximum.
+    TrailingBytes { kind: Kind, extra: usize },
     #[error("{kind} message lists {count} {what}: at most {max} are allowed", kind = .kind.name())]
-    TooMany {
-        /// The message's kind.
-        kind: Kind,
-        /// What the list contains.
-        what: &'static str,
-        /// Its length.
-        count: usize,
-        /// The longest length allowed.
-        max: usize,
-    },
+    TooMany { kind: Kind, what: &'static str, count: usize, max: usize },
 }
 
 /// Returns the highest version in both ranges (lowest, highest). `None` if they do not overlap.
@@ -190,9 +147,7 @@ pub fn decode(kind: Kind, version: WireVersion, payload: &[u8]) -> Result<Messag
 /// # Errors
 /// Returns an error unless the bytes are one frame with one valid message.
 pub fn decode_frame(version: WireVersion, frame: &[u8]) -> Result<Option<Message>, DecodeError> {
-    let Some((head, payload)) = frame.split_first_chunk::<HEADER_LEN>() else {
-        return Err(DecodeError::NoFrame);
-    };
+    let (head, payload) = frame.split_first_chunk::<HEADER_LEN>().ok_or(DecodeError::NoFrame)?;
     let (len, number) = read_header(*head);
     if len != payload.len() {
         return Err(DecodeError::NoFrame);
@@ -206,12 +161,12 @@ pub fn decode_frame(version: WireVersion, frame: &[u8]) -> Result<Option<Message
 pub struct Framer {
     /// The agreed version. `None` before the hello.
     version: Option<WireVersion>,
-    /// Received bytes. After the first `taken` and `skip` bytes, a frame begins.
+    /// Received bytes. After the first `consumed` and `to_skip` bytes, a frame begins.
     buffer: Vec<u8>,
     /// How many bytes at the front of `buffer` have been read.
-    taken: usize,
+    consumed: usize,
     /// How many bytes of an unknown frame are still to be skipped.
-    skip: usize,
+    to_skip: usize,
     /// How many unknown frames were skipped.
     skipped: u64,
     /// The length of the last message's frame in bytes.
@@ -250,19 +205,19 @@ impl Framer {
 
     /// Returns how many bytes are buffered.
     pub fn buffered(&self) -> usize {
-        self.buffer.len() - self.taken
+        self.buffer.len() - self.consumed
     }
 
     /// Adds received bytes, in pieces of any size.
     pub fn feed(&mut self, mut bytes: &[u8]) {
         if self.buffered() == 0 {
             // Do not store the rest of a skipped frame.
-            let discarded = self.skip.min(bytes.len());
-            self.skip -= discarded;
+            let discarded = self.to_skip.min(bytes.len());
+            self.to_skip -= discarded;
             bytes = &bytes[discarded..];
         }
-        self.buffer.drain(..self.taken);
-        self.taken = 0;
+        self.buffer.drain(..self.consumed);
+        self.consumed = 0;
         self.buffer.extend_from_slice(bytes);
     }
 
@@ -274,27 +229,26 @@ impl Framer {
         while let Some((len, number)) = self.next_header() {
             let is_difference = number == difference::KIND;
             let kind = if is_difference { Some(Kind::Ipam) } else { Kind::from_number(number) };
-            let Some(kind) = kind else {
-                if len > MAX_UNKNOWN_PAYLOAD {
-                    return Err(DecodeError::TooLong { kind: number, len, max: MAX_UNKNOWN_PAYLOAD });
-                }
-                self.skipped += 1;
-                self.skip = HEADER_LEN + len;
-                continue;
+            let max = match kind {
+                Some(_) if is_difference => difference::MAX_PAYLOAD,
+                Some(kind) => kind.max_payload(),
+                None => MAX_UNKNOWN_PAYLOAD,
             };
-            let max = if is_difference { difference::MAX_PAYLOAD } else { kind.max_payload() };
             if len > max {
                 return Err(DecodeError::TooLong { kind: number, len, max });
             }
+            let Some(kind) = kind else {
+                self.skipped += 1;
+                self.to_skip = HEADER_LEN + len;
+                continue;
+            };
             let version = match self.version {
                 Some(version) => version,
                 None if kind.is_frozen() => SUPPORTED_VERSIONS.1,
                 None => return Err(DecodeError::BeforeHello(kind)),
             };
-            let (from, to) = (self.taken + HEADER_LEN, self.taken + HEADER_LEN + len);
-            let Some(payload) = self.buffer.get(from..to) else {
-                return Ok(None);
-            };
+            let start = self.consumed + HEADER_LEN;
+            let Some(payload) = self.buffer.get(start..start + len) else { return Ok(None) };
             if is_difference {
                 self.last_state = difference::apply(&self.last_state, payload)?;
             } else if kind == Kind::Ipam {
@@ -303,7 +257,7 @@ impl Framer {
             let payload = if is_difference { &self.last_state } else { payload };
             let message = decode(kind, version, payload)?;
             (self.frame_len, self.message_len) = (HEADER_LEN + len, HEADER_LEN + payload.len());
-            self.take(self.frame_len);
+            self.consume(self.frame_len);
             return Ok(Some(message));
         }
         Ok(None)
@@ -311,17 +265,17 @@ impl Framer {
 
     /// Returns the length and kind of the next frame. `None` if its header has not arrived.
     fn next_header(&mut self) -> Option<(usize, u16)> {
-        let discarded = self.skip.min(self.buffered());
-        self.skip -= discarded;
-        self.take(discarded);
-        self.buffer[self.taken..].first_chunk().copied().map(read_header)
+        let discarded = self.to_skip.min(self.buffered());
+        self.to_skip -= discarded;
+        self.consume(discarded);
+        self.buffer[self.consumed..].first_chunk().copied().map(read_header)
     }
 
-    fn take(&mut self, count: usize) {
-        self.taken += count;
+    fn consume(&mut self, count: usize) {
+        self.consumed += count;
         if self.buffered() == 0 {
             self.buffer.clear();
-            self.taken = 0;
+            self.consumed = 0;
             if self.buffer.capacity() > KEPT_BUFFER {
                 self.buffer = Vec::new();
             }
@@ -359,7 +313,7 @@ fn append<T: Serialize>(frame: &mut Vec<u8>, kind: Kind, value: &T) -> Result<()
 }
 
 /// Decodes a value that must fill the payload exactly.
-fn whole<T: DeserializeOwned>(kind: Kind, payload: &[u8]) -> Result<T, DecodeError> {
+fn decode_exactly<T: DeserializeOwned>(kind: Kind, payload: &[u8]) -> Result<T, DecodeError> {
     let (value, used) = bincode::serde::decode_from_slice(payload, config())
         .map_err(|error| DecodeError::Malformed { kind, reason: error.to_string() })?;
     match payload.len() - used {
@@ -370,10 +324,7 @@ fn whole<T: DeserializeOwned>(kind: Kind, payload: &[u8]) -> Result<T, DecodeErr
 
 /// Returns the refusal with its text cut to [`MAX_REFUSAL_TEXT`], so that a long reason can always be sent.
 fn shortened(refusal: &Refusal) -> Refusal {
-    let mut end = refusal.text.len().min(MAX_REFUSAL_TEXT);
-    while !refusal.text.is_char_boundary(end) {
-        end -= 1;
-    }
+    let end = refusal.text.floor_char_boundary(MAX_REFUSAL_TEXT);
     Refusal { code: refusal.code, text: refusal.text[..end].to_owned() }
 }
 

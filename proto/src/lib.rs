@@ -17,6 +17,7 @@
 pub mod addr;
 mod backoff;
 pub mod codec;
+mod codes;
 mod failure;
 pub mod hash;
 pub mod ipv6;

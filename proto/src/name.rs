@@ -55,6 +55,13 @@ impl PeerName {
         Self(bits)
     }
 
+    /// Returns the name that is this MAC address. `None` unless the address is locally administered and unicast.
+    #[inline]
+    pub fn from_mac(mac: [u8; 6]) -> Option<Self> {
+        let name = Self::from_bits(mac);
+        (name.0 == mac).then_some(name)
+    }
+
     /// Returns the name as a MAC address.
     pub const fn mac(self) -> [u8; 6] {
         self.0
@@ -83,15 +90,7 @@ impl FromStr for PeerName {
     type Err = PeerNameError;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
-        let refused = || PeerNameError(text.to_owned());
-        let mut bits = [0; 6];
-        let mut parts = text.split(':');
-        for bit in &mut bits {
-            let part = parts.next().filter(|part| part.len() == 2).ok_or_else(refused)?;
-            *bit = u8::from_str_radix(part, 16).map_err(|_| refused())?;
-        }
-        let name = Self::from_bits(bits);
-        if parts.next().is_some() || name.0 != bits { Err(refused()) } else { Ok(name) }
+        mac_from_text(text).and_then(Self::from_mac).ok_or_else(|| PeerNameError(text.to_owned()))
     }
 }
 
@@ -110,15 +109,25 @@ impl<'de> Deserialize<'de> for PeerName {
         if deserializer.is_human_readable() {
             String::deserialize(deserializer)?.parse().map_err(serde::de::Error::custom)
         } else {
-            let bits = <[u8; 6]>::deserialize(deserializer)?;
-            let name = Self::from_bits(bits);
-            if name.0 == bits {
-                Ok(name)
-            } else {
-                Err(serde::de::Error::custom("peer name is not local unicast"))
-            }
+            let mac = <[u8; 6]>::deserialize(deserializer)?;
+            Self::from_mac(mac).ok_or_else(|| serde::de::Error::custom("peer name is not local unicast"))
         }
     }
+}
+
+/// Returns the MAC address in the usual notation.
+pub fn mac_to_text([a, b, c, d, e, f]: [u8; 6]) -> String {
+    format!("{a:02x}:{b:02x}:{c:02x}:{d:02x}:{e:02x}:{f:02x}")
+}
+
+/// Parses a MAC address: six bytes with colons between.
+pub fn mac_from_text(text: &str) -> Option<[u8; 6]> {
+    let mut mac = [0; 6];
+    let mut parts = text.split(':');
+    for byte in &mut mac {
+        *byte = u8::from_str_radix(parts.next().filter(|part| part.len() == 2)?, 16).ok()?;
+    }
+    parts.next().is_none().then_some(mac)
 }
 
 /// The number of a peer's start, also called its *incarnation*. An advertisement with a larger UID replaces older ones.
@@ -147,13 +156,8 @@ impl Nickname {
 
     /// Returns the nickname for `text`. Control characters become `?`, long text is cut, and empty text becomes `unnamed`.
     pub fn lossy(text: &str) -> Self {
-        let mut clean = String::new();
-        for letter in text.chars().map(|letter| if letter.is_control() { '?' } else { letter }) {
-            if clean.len() + letter.len_utf8() > Self::MAX_LEN {
-                break;
-            }
-            clean.push(letter);
-        }
+        let mut clean = text.replace(char::is_control, "?");
+        clean.truncate(clean.floor_char_boundary(Self::MAX_LEN));
         Self(if clean.is_empty() { "unnamed".to_owned() } else { clean })
     }
 

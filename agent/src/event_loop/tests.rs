@@ -231,7 +231,7 @@ fn router(me: &Identity, others: &[PeerName]) -> Router {
     let signer = std::sync::Arc::new(me.clone());
     let config = weave_router::Config {
         topology,
-        ipam: weave_ipam::Config { me: me.name(), signer, universe, mode, alone: true },
+        ipam: weave_ipam::Config { me: me.name(), signer, range: universe, mode, alone: true },
         restored: weave_ipam::Restored::default(),
         paths: Vec::new(),
         encryption: EncryptionPolicy::default(),

@@ -49,6 +49,8 @@ impl Cluster {
                 // The removal of one peer may need that of the others.
                 join_all(peers.into_iter().map(|peer| Self::remove(context, peer))).await;
                 sleep(RECLAIM_INTERVAL).await;
+            } else if step == ReclaimStep::NotDue {
+                sleep(RECLAIM_INTERVAL).await;
             } else {
                 tokio::select! {
                     changed = cache.changed() => if changed.is_err() { return },

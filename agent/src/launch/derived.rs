@@ -63,7 +63,7 @@ pub(super) fn router(
             founders,
             known: loaded.peers,
         },
-        ipam: weave_ipam::Config { me, signer, universe: settings.ipam.range, mode, alone },
+        ipam: weave_ipam::Config { me, signer, range: settings.ipam.range, mode, alone },
         restored: loaded.ipam,
         encryption: weave_overlay::EncryptionPolicy {
             required: settings.tunnels.wants_encryption(),

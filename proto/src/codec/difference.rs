@@ -5,7 +5,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::{DecodeError, EncodeError, HEADER_LEN, KIB, Kind, append, encode, header, whole};
+use super::{DecodeError, EncodeError, HEADER_LEN, KIB, Kind, append, decode_exactly, encode, header};
 use crate::peer::{Message, WireVersion};
 
 /// The kind number in the header of a frame with a difference.
@@ -88,7 +88,9 @@ fn pieces(old: &[u8], new: &[u8]) -> Vec<Piece> {
         at += after;
         done = at;
     }
-    pieces.extend((done < new.len()).then(|| Piece { new: new[done..].to_vec(), from: 0, len: 0 }));
+    if done < new.len() {
+        pieces.push(Piece { new: new[done..].to_vec(), from: 0, len: 0 });
+    }
     pieces
 }
 
@@ -101,7 +103,7 @@ fn hash(block: &[u8; BLOCK]) -> usize {
 /// Returns the payload that `difference` makes of the `last` one.
 pub(super) fn apply(last: &[u8], difference: &[u8]) -> Result<Vec<u8>, DecodeError> {
     let (kind, mut payload) = (Kind::Ipam, Vec::with_capacity(last.len() + difference.len()));
-    for Piece { new, from, len } in whole::<Vec<Piece>>(kind, difference)? {
+    for Piece { new, from, len } in decode_exactly::<Vec<Piece>>(kind, difference)? {
         let old =
             last.get(from..).and_then(|rest| rest.get(..len)).ok_or_else(|| DecodeError::Malformed {
                 kind,

@@ -2,7 +2,7 @@
 //!
 //! A comment above a row gives the sizes from which that limit follows. "The most" means as many as a message may contain.
 
-use super::{DecodeError, EncodeError, KIB, MAX_PAYLOAD, MAX_REFUSAL_TEXT, MIB, append, whole};
+use super::{DecodeError, EncodeError, KIB, MAX_PAYLOAD, MAX_REFUSAL_TEXT, MIB, append, decode_exactly};
 use crate::peer::Message;
 use crate::peer::query::MAX_PART;
 use crate::peer::tunnel::{MAX_FLIGHT, MAX_TUNNEL_BODY};
@@ -46,7 +46,7 @@ macro_rules! kinds {
         }
 
         pub(super) fn read_payload(kind: Kind, payload: &[u8]) -> Result<Message, DecodeError> {
-            Ok(match kind { $(Kind::$kind => Message::$kind(whole(kind, payload)?),)+ })
+            Ok(match kind { $(Kind::$kind => Message::$kind(decode_exactly(kind, payload)?),)+ })
         }
     };
 }

@@ -12,6 +12,8 @@ use std::net::IpAddr;
 
 use serde::{Deserialize, Serialize};
 
+use crate::codes::numbered_codes;
+pub use crate::name::{mac_from_text, mac_to_text};
 use crate::{Cidr, Names};
 
 /// The version of this protocol. It is increased when an old agent could misread a new request.
@@ -61,14 +63,14 @@ impl AttachmentKey {
     /// Returns the key as text without blanks. A key of more than 150 bytes is replaced by its digest.
     pub fn label(&self) -> String {
         let plain = self.to_string();
-        if plain.len() <= 150 { plain } else { format!("digest:{:016x}", self.digest(u64::MAX)) }
+        if plain.len() <= 150 { plain } else { format!("digest:{:016x}", self.salted_hash(u64::MAX)) }
     }
 
     /// Returns the name of the host interface: the node's end of the veth pair. It is 15 bytes long, the kernel's limit. The same
     /// key and `attempt` always give the same name. If another attachment has that name, try the next `attempt`.
     pub fn host_interface(&self, names: &Names, attempt: u8) -> String {
         // The highest 28 bits of the digest make seven digits.
-        format!("{}{:07x}", names.host_interface_prefix, self.digest(u64::from(attempt)) >> 36)
+        format!("{}{:07x}", names.host_interface_prefix, self.salted_hash(u64::from(attempt)) >> 36)
     }
 
     /// Returns the MAC address of the pod's interface. It is always the same, locally administered and unicast.
@@ -88,13 +90,13 @@ impl AttachmentKey {
     }
 
     fn mac(&self, end: u64) -> [u8; 6] {
-        let [a, b, c, d, e, f, ..] = self.digest(end).to_be_bytes();
+        let [a, b, c, d, e, f, ..] = self.salted_hash(end).to_be_bytes();
         [(a | 0b10) & !0b1, b, c, d, e, f]
     }
 
     /// FNV-1a over both names and a separator that neither can contain, then the finalizer of splitmix64, because FNV's high
     /// bits are weak for short inputs. The digest is not cryptographic.
-    fn digest(&self, salt: u64) -> u64 {
+    fn salted_hash(&self, salt: u64) -> u64 {
         let bytes = self.container.bytes().chain([b'/']).chain(self.interface.bytes());
         crate::hash::mix(crate::hash::fnv1a(bytes.chain(salt.to_be_bytes())))
     }
@@ -231,15 +233,7 @@ pub struct Route {
 }
 
 /// An address from another IPAM plugin.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct DelegatedAddress {
-    /// The address.
-    pub address: IpAddr,
-    /// The prefix length of its network.
-    pub prefix: u8,
-    /// The gateway, if the plugin returned one.
-    pub gateway: Option<IpAddr>,
-}
+pub type DelegatedAddress = Address;
 
 /// Detaches a pod.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -265,14 +259,11 @@ pub struct Check {
 
 /// The part of a prevResult that describes this attachment.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[expect(missing_docs, reason = "the names explain the other fields")]
 pub struct ExpectedAttachment {
-    /// Interfaces on the host.
     pub host: Vec<Device>,
-    /// The interface in the pod.
     pub pod: Option<Device>,
-    /// Addresses of the pod's interface.
     pub addresses: Vec<Address>,
-    /// Routes in the pod.
     pub routes: Vec<Route>,
 }
 
@@ -338,14 +329,11 @@ pub enum Answer {
 
 /// The interfaces, addresses and routes that ADD created.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[expect(missing_docs, reason = "the names explain the other fields")]
 pub struct AddResult {
-    /// The bridge.
     pub bridge: Device,
-    /// The host interface.
     pub host: Device,
-    /// The pod's interface.
     pub pod: Device,
-    /// The pod's addresses.
     pub addresses: Vec<Address>,
     /// The pod's routes, except those to the gateways.
     pub routes: Vec<Route>,
@@ -360,24 +348,21 @@ pub struct Allocated {
 
 /// A network interface.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[expect(missing_docs, reason = "the names explain the fields")]
 pub struct Device {
-    /// Its name.
     pub name: String,
-    /// Its MAC address.
     #[serde(with = "mac_text")]
     pub mac: [u8; 6],
-    /// Its MTU, if known.
     pub mtu: Option<u32>,
 }
 
 /// An address of an interface.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[expect(missing_docs, reason = "the names explain the other fields")]
 pub struct Address {
-    /// The address.
     pub address: IpAddr,
     /// The prefix length of its network.
     pub prefix: u8,
-    /// The gateway.
     pub gateway: Option<IpAddr>,
 }
 
@@ -393,87 +378,39 @@ pub struct CniError {
     pub details: String,
 }
 
-/// The error codes of the CNI specification, and those of the plugins from 100.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(from = "u32", into = "u32")]
-pub enum ErrorCode {
-    /// 1: this version of the specification, or this call in it, is not supported.
-    IncompatibleVersion,
-    /// 2: the value of a field is not supported.
-    UnsupportedField,
-    /// 3: the container is gone, and nothing is left to clean up.
-    UnknownContainer,
-    /// 4: a CNI_ variable is missing or invalid.
-    InvalidEnvironment,
-    /// 5: reading or writing failed.
-    Io,
-    /// 6: the JSON is invalid.
-    Decode,
-    /// 7: the configuration is invalid.
-    InvalidConfig,
-    /// 8: the network namespace is not a pod's.
-    InvalidNetns,
-    /// 11: the call may succeed later.
-    TryAgain,
-    /// 50: ADD is not possible.
-    NotAvailable,
-    /// 51: ADD is not possible, and pods may have no connectivity.
-    LimitedConnectivity,
-    /// 100: CHECK found a difference.
-    Differs,
-    /// 101: the pod already has such an interface.
-    AlreadyAttached,
-    /// 102: the kernel returned an error.
-    Kernel,
-    /// 999: another error.
-    Internal,
-    /// A code of another plugin.
-    Other(u32),
-}
-
-impl From<u32> for ErrorCode {
-    fn from(code: u32) -> Self {
-        match code {
-            1 => Self::IncompatibleVersion,
-            2 => Self::UnsupportedField,
-            3 => Self::UnknownContainer,
-            4 => Self::InvalidEnvironment,
-            5 => Self::Io,
-            6 => Self::Decode,
-            7 => Self::InvalidConfig,
-            8 => Self::InvalidNetns,
-            11 => Self::TryAgain,
-            50 => Self::NotAvailable,
-            51 => Self::LimitedConnectivity,
-            100 => Self::Differs,
-            101 => Self::AlreadyAttached,
-            102 => Self::Kernel,
-            999 => Self::Internal,
-            other => Self::Other(other),
-        }
-    }
-}
-
-impl From<ErrorCode> for u32 {
-    fn from(code: ErrorCode) -> Self {
-        match code {
-            ErrorCode::IncompatibleVersion => 1,
-            ErrorCode::UnsupportedField => 2,
-            ErrorCode::UnknownContainer => 3,
-            ErrorCode::InvalidEnvironment => 4,
-            ErrorCode::Io => 5,
-            ErrorCode::Decode => 6,
-            ErrorCode::InvalidConfig => 7,
-            ErrorCode::InvalidNetns => 8,
-            ErrorCode::TryAgain => 11,
-            ErrorCode::NotAvailable => 50,
-            ErrorCode::LimitedConnectivity => 51,
-            ErrorCode::Differs => 100,
-            ErrorCode::AlreadyAttached => 101,
-            ErrorCode::Kernel => 102,
-            ErrorCode::Internal => 999,
-            ErrorCode::Other(other) => other,
-        }
+numbered_codes! {
+    /// The error codes of the CNI specification, and those of the plugins from 100. `Other` is a code of another plugin.
+    pub enum ErrorCode {
+        /// This version of the specification, or this call in it, is not supported.
+        IncompatibleVersion = 1,
+        /// The value of a field is not supported.
+        UnsupportedField = 2,
+        /// The container is gone, and nothing is left to clean up.
+        UnknownContainer = 3,
+        /// A CNI_ variable is missing or invalid.
+        InvalidEnvironment = 4,
+        /// Reading or writing failed.
+        Io = 5,
+        /// The JSON is invalid.
+        Decode = 6,
+        /// The configuration is invalid.
+        InvalidConfig = 7,
+        /// The network namespace is not a pod's.
+        InvalidNetns = 8,
+        /// The call may succeed later.
+        TryAgain = 11,
+        /// ADD is not possible.
+        NotAvailable = 50,
+        /// ADD is not possible, and pods may have no connectivity.
+        LimitedConnectivity = 51,
+        /// CHECK found a difference.
+        Differs = 100,
+        /// The pod already has such an interface.
+        AlreadyAttached = 101,
+        /// The kernel returned an error.
+        Kernel = 102,
+        /// Another error.
+        Internal = 999,
     }
 }
 
@@ -516,22 +453,6 @@ impl PendingDel {
     pub fn file_name(key: &AttachmentKey) -> String {
         key.label().replace('/', ":")
     }
-}
-
-/// Returns the MAC address in the usual notation.
-pub fn mac_to_text(mac: [u8; 6]) -> String {
-    let [a, b, c, d, e, f] = mac;
-    format!("{a:02x}:{b:02x}:{c:02x}:{d:02x}:{e:02x}:{f:02x}")
-}
-
-/// Parses a MAC address: six bytes with colons between.
-pub fn mac_from_text(text: &str) -> Option<[u8; 6]> {
-    let mut mac = [0; 6];
-    let mut parts = text.split(':');
-    for byte in &mut mac {
-        *byte = u8::from_str_radix(parts.next().filter(|part| part.len() == 2)?, 16).ok()?;
-    }
-    parts.next().is_none().then_some(mac)
 }
 
 mod mac_text {

@@ -50,11 +50,8 @@ impl FromStr for OldNetwork {
             "flannel" => (OldNetworkKind::Flannel, "10.244.0.0/16"),
             _ => return Err(hint.to_owned()),
         };
-        let range: Cidr = given
-            .unwrap_or(usual)
-            .trim()
-            .parse()
-            .map_err(|error| format!("its range is invalid: {error}"))?;
+        let range_text = given.unwrap_or(usual).trim();
+        let range: Cidr = range_text.parse().map_err(|error| format!("its range is invalid: {error}"))?;
         if range.first().is_ipv4() && range.prefix() > 0 {
             Ok(Self { kind, range })
         } else {

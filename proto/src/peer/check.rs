@@ -34,10 +34,9 @@ pub struct CheckReport {
 
 /// A problem on the path to one peer.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[expect(missing_docs, reason = "the names explain the other fields")]
 pub struct Finding {
-    /// The peer at the other end.
     pub peer: PeerName,
-    /// The kind of problem.
     pub problem: PathProblem,
     /// Details for the operator, such as an error or the method in use.
     pub reason: String,

@@ -39,14 +39,13 @@ pub enum DirectoryMessage {
 
 /// The entries of one peer, with its signature.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[expect(missing_docs, reason = "the names explain the other fields")]
 pub struct Listing {
-    /// The peer.
     pub owner: PeerName,
     /// The number of the peer's start.
     pub uid: PeerUid,
     /// Counts the peer's listings since that start.
     pub version: GossipVersion,
-    /// The entries.
     pub entries: Entries,
     /// Signs [`listing_text`](crate::codec::listing_text).
     pub signature: Signature,
@@ -93,7 +92,7 @@ pub fn is_valid_name(name: &str) -> bool {
 
 impl Listing {
     /// Returns the owner and the version.
-    pub const fn digest(&self) -> VersionStamp {
+    pub const fn stamp(&self) -> VersionStamp {
         VersionStamp { name: self.owner, uid: self.uid, version: self.version }
     }
 }

@@ -57,28 +57,15 @@ pub enum IpamPhase {
 
 /// A request for addresses, or its reply. Peers reply at once, so requests cannot wait for each other.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[expect(missing_docs, reason = "the comment on each variant explains its fields")]
 pub enum SpaceMessage {
-    /// Requests some of the receiver's free addresses.
-    SpaceRequest {
-        /// A random number that the reply repeats.
-        token: u64,
-        /// The sender's universe.
-        universe: UniverseId,
-        /// How much the sender needs.
-        want: SpaceNeed,
-    },
-    /// The reply with a donation. For [`SpaceNeed::Address`], also the reply of a peer that does not own the address.
-    SpaceGranted {
-        /// The token of the request.
-        token: u64,
-        /// The giver's state, which contains the donation.
-        state: Box<IpamState>,
-    },
+    /// Requests some of the receiver's free addresses. `token` is a random number that the reply repeats.
+    SpaceRequest { token: u64, universe: UniverseId, want: SpaceNeed },
+    /// The reply with a donation, which is in the giver's `state`. For [`SpaceNeed::Address`], also the reply of a peer that does
+    /// not own the address.
+    SpaceGranted { token: u64, state: Box<IpamState> },
     /// The reply without a donation.
-    SpaceDenied {
-        /// The token of the request.
-        token: u64,
-    },
+    SpaceDenied { token: u64 },
 }
 
 /// How many addresses a peer needs, and why.

@@ -26,6 +26,7 @@ pub mod tunnel;
 
 use serde::{Deserialize, Serialize};
 
+use crate::codes::numbered_codes;
 pub use crate::name::UniverseId;
 use crate::{Cidr, Ipv6Range, Nickname, PeerName, PeerUid};
 pub use directory::DirectoryMessage;
@@ -90,75 +91,33 @@ pub struct Refusal {
     pub text: String,
 }
 
-/// The codes of refusals. They are also QUIC application error codes.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-#[serde(from = "u32", into = "u32")]
-pub enum RefusalCode {
-    /// The agent stops, or its operator has removed the target. This is not an error.
-    Goodbye,
-    /// The two peers have another connection, which is kept.
-    Duplicate,
-    /// The peer has connected to itself.
-    SelfConnection,
-    /// The peers support no common wire version.
-    Version,
-    /// Two keys have the same short name, or two machines hold the same key.
-    NameCollision,
-    /// The ranges differ.
-    Range,
-    /// The peers have different first splits.
-    Universe,
-    /// The expected numbers of founders differ.
-    FounderCount,
-    /// The connection limit is reached.
-    Limit,
-    /// A message was invalid.
-    Malformed,
-    /// The peer was removed for good.
-    Removed,
-    /// The cluster secret of the connection is no longer valid.
-    SecretWithdrawn,
-    /// A code of a later version.
-    Other(u32),
-}
-
-impl From<u32> for RefusalCode {
-    fn from(code: u32) -> Self {
-        match code {
-            0 => Self::Goodbye,
-            1 => Self::Duplicate,
-            2 => Self::SelfConnection,
-            3 => Self::Version,
-            4 => Self::NameCollision,
-            5 => Self::Range,
-            6 => Self::Universe,
-            7 => Self::FounderCount,
-            8 => Self::Limit,
-            9 => Self::Malformed,
-            10 => Self::Removed,
-            11 => Self::SecretWithdrawn,
-            other => Self::Other(other),
-        }
-    }
-}
-
-impl From<RefusalCode> for u32 {
-    fn from(code: RefusalCode) -> Self {
-        match code {
-            RefusalCode::Goodbye => 0,
-            RefusalCode::Duplicate => 1,
-            RefusalCode::SelfConnection => 2,
-            RefusalCode::Version => 3,
-            RefusalCode::NameCollision => 4,
-            RefusalCode::Range => 5,
-            RefusalCode::Universe => 6,
-            RefusalCode::FounderCount => 7,
-            RefusalCode::Limit => 8,
-            RefusalCode::Malformed => 9,
-            RefusalCode::Removed => 10,
-            RefusalCode::SecretWithdrawn => 11,
-            RefusalCode::Other(other) => other,
-        }
+numbered_codes! {
+    /// The codes of refusals. They are also QUIC application error codes. `Other` is a code of a later version.
+    pub enum RefusalCode {
+        /// The agent stops, or its operator has removed the target. This is not an error.
+        Goodbye = 0,
+        /// The two peers have another connection, which is kept.
+        Duplicate = 1,
+        /// The peer has connected to itself.
+        SelfConnection = 2,
+        /// The peers support no common wire version.
+        Version = 3,
+        /// Two keys have the same short name, or two machines hold the same key.
+        NameCollision = 4,
+        /// The ranges differ.
+        Range = 5,
+        /// The peers have different first splits.
+        Universe = 6,
+        /// The expected numbers of founders differ.
+        FounderCount = 7,
+        /// The connection limit is reached.
+        Limit = 8,
+        /// A message was invalid.
+        Malformed = 9,
+        /// The peer was removed for good.
+        Removed = 10,
+        /// The cluster secret of the connection is no longer valid.
+        SecretWithdrawn = 11,
     }
 }
 
@@ -226,14 +185,12 @@ pub struct Digest {
 
 /// A message for one peer, forwarded along the shortest path. Other peers do not read its body.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[expect(missing_docs, reason = "the names explain the other fields")]
 pub struct Unicast<Body> {
-    /// The sender.
     pub src: PeerName,
-    /// The receiver.
     pub dst: PeerName,
     /// How many more peers may forward it. This ends loops while routes change.
     pub hops_left: u8,
-    /// The content.
     pub body: Body,
 }
 

@@ -48,16 +48,14 @@ pub struct Signature {
 
 /// The transfer of addresses to another peer. Only the owner can sign it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[expect(missing_docs, reason = "the names explain the other fields")]
 pub struct Donation {
     /// Donations take effect in this order. The number exceeds those of the donations that gave these addresses to the giver.
     pub number: u64,
     /// The previous owner.
     pub giver: PeerName,
-    /// The addresses.
     pub block: Cidr,
-    /// The new owner.
     pub taker: PeerName,
-    /// The giver's signature.
     pub signature: Signature,
 }
 

@@ -78,10 +78,9 @@ pub enum TraceAnswer {
 
 /// What a node's firewalls did with a [`TracePacket`] and with the reply to it.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[expect(missing_docs, reason = "the names explain the other fields")]
 pub struct FirewallReport {
-    /// What happened to the packet.
     pub packet: PacketOutcome,
-    /// What happened to the reply.
     pub reply: PacketOutcome,
     /// The packet's destination after all translations. Pings have port 0. `None` if the packet was not seen.
     pub destination: Option<SocketAddr>,
@@ -104,12 +103,11 @@ pub enum PacketOutcome {
 
 /// A rule of nftables or iptables-nft, or the policy of a chain.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[expect(missing_docs, reason = "the names explain the other fields")]
 pub struct FirewallRule {
     /// The table family, such as `inet`.
     pub family: String,
-    /// The table's name.
     pub table: String,
-    /// The chain's name.
     pub chain: String,
     /// The number that `nft --handle list` shows. `None` for the chain's policy.
     pub handle: Option<u64>,

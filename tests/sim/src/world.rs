@@ -175,7 +175,7 @@ impl Machine {
             ipam: weave_ipam::Config {
                 me,
                 signer: Arc::new(Named(me)),
-                universe: range,
+                range,
                 mode: self.mode.clone(),
                 alone: targets.is_empty(),
             },

@@ -33,9 +33,9 @@ pub(crate) struct Allocations {
 }
 
 impl Allocations {
-    pub(crate) const fn new(universe: Cidr) -> Self {
+    pub(crate) const fn new(range: Cidr) -> Self {
         Self {
-            space: Space::new(universe),
+            space: Space::new(range),
             by_key: BTreeMap::new(),
             lost: BTreeMap::new(),
             generation: 0,
@@ -44,10 +44,7 @@ impl Allocations {
     }
 
     /// Restores what the store held, for a peer that owns `own`. The quarantine of freed addresses starts again, because it
-    /// is unknown when they were freed.
-    ///
-    /// # Errors
-    /// Returns an error if an address or a key occurs twice, or if this peer does not own an address.
+    /// is unknown when they were freed. Fails if an address or a key occurs twice, or if this peer does not own an address.
     pub(crate) fn restore(
         &mut self,
         own: Vec<AddressRange>,
@@ -61,10 +58,10 @@ impl Allocations {
         self.space.set_own(own);
         for allocation in allocations {
             let (key, address) = (allocation.key.clone(), allocation.address);
-            if self.space.available(address).is_err() || self.by_key.insert(key.clone(), allocation).is_some()
-            {
+            if self.space.available(address).is_err() || self.by_key.contains_key(&key) {
                 return Err(RestoreError::Allocation { address, key });
             }
+            self.by_key.insert(key, allocation);
             self.space.take(address);
         }
         freed.sort_by_key(|freed| freed.order);
@@ -75,7 +72,7 @@ impl Allocations {
         }
         // The freed addresses came from the store, so they need not be written again.
         self.space.changes.clear();
-        self.keep_found();
+        self.allocate_found();
         Ok(())
     }
 
@@ -104,10 +101,8 @@ impl Allocations {
     /// Frees the allocations for which `selects` returns true. Their quarantine begins.
     pub(crate) fn free(&mut self, selects: impl Fn(&Allocation) -> bool, now: Instant) -> Vec<Allocation> {
         self.forget_lost(&selects);
-        let freed: Vec<Allocation> =
-            self.by_key.values().filter(|allocation| selects(allocation)).cloned().collect();
+        let freed: Vec<_> = self.by_key.extract_if(.., |_, it| selects(it)).map(|(_, it)| it).collect();
         for allocation in &freed {
-            self.by_key.remove(&allocation.key);
             self.changes.push(StoreOp::DeleteAllocation(allocation.key.clone()));
             let order = self.next_generation();
             self.space.release(allocation.address, order, now);
@@ -126,13 +121,13 @@ impl Allocations {
             self.lost.insert(allocation.key.clone(), allocation.clone());
             self.changes.push(StoreOp::PutLost(allocation.clone()));
         }
-        self.keep_found();
+        self.allocate_found();
         gone
     }
 
     /// Gives containers that were found without an allocation the address that they use, if it is available. This is safe: no
     /// other peer can have given it to a container, because this peer owns it.
-    fn keep_found(&mut self) {
+    fn allocate_found(&mut self) {
         let found: Vec<Allocation> =
             self.lost.values().filter(|lost| lost.generation == FOUND).cloned().collect();
         for Allocation { key, address, port, .. } in found {
@@ -143,10 +138,8 @@ impl Allocations {
     }
 
     fn forget_lost(&mut self, selects: impl Fn(&Allocation) -> bool) {
-        self.changes.extend(
-            self.lost.values().filter(|it| selects(it)).map(|it| StoreOp::DeleteLost(it.key.clone())),
-        );
-        self.lost.retain(|_, lost| !selects(lost));
+        let forgotten = self.lost.extract_if(.., |_, lost| selects(lost));
+        self.changes.extend(forgotten.map(|(key, _)| StoreOp::DeleteLost(key)));
     }
 
     /// Returns the changes for the store since the last call.
@@ -154,10 +147,7 @@ impl Allocations {
         self.changes.drain(..).chain(self.space.changes.drain(..)).collect()
     }
 
-    /// Checks that all fields agree. For tests.
-    ///
-    /// # Panics
-    /// Panics if they do not.
+    /// Panics unless all fields agree. For tests.
     pub(crate) fn check_invariants(&self) {
         assert_eq!(self.space.taken(), self.by_key.len() as u128, "every taken address has one holder");
         for allocation in self.by_key.values() {

@@ -1,7 +1,6 @@
 //! Requests to the allocator, its outputs, and the types that both use.
 //!
-//! The *heir* of a peer takes over its addresses when that peer is removed or leaves. A field `universe` of the type `Cidr` is
-//! the range of addresses, not the ID of the first split.
+//! The *heir* of a peer takes over its addresses when that peer is removed or leaves.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -43,7 +42,7 @@ pub struct Config {
     /// Signs for this peer.
     pub signer: Arc<dyn Signer>,
     /// The range that the peers share.
-    pub universe: Cidr,
+    pub range: Cidr,
     /// How this peer gets the first split, if it has none yet.
     pub mode: Mode,
     /// The peer was launched without any other peer to connect to.
@@ -257,7 +256,6 @@ pub enum Output {
     GossipTo {
         peer: PeerName,
         state: Box<IpamState>,
-        digest: u64,
     },
     /// Send a message to one peer, over any number of hops.
     Directed {
@@ -282,7 +280,6 @@ pub enum Output {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[expect(missing_docs, reason = "the names explain the fields")]
 pub enum StoreOp {
-    /// Replaces the state.
     PutState(Box<IpamState>),
     /// Replaces the key's allocation.
     PutAllocation(Allocation),
@@ -290,9 +287,7 @@ pub enum StoreOp {
     /// The key's container still uses an address of another peer.
     PutLost(Allocation),
     DeleteLost(AttachmentKey),
-    /// Adds an address to the list of freed ones.
     PutFreed(FreedAddress),
-    /// Removes an address from the list of freed ones.
     DeleteFreed(IpAddr),
     /// Replaces the last generation or order that was used.
     PutGeneration(u64),
@@ -307,14 +302,13 @@ pub enum StoreOp {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[expect(missing_docs, reason = "the text of each notice explains its fields")]
 pub enum Notice {
-    #[error("the range {universe} is divided among {} (universe {:016x})", CommaSeparated(.founders), .id.0)]
-    Founded { universe: Cidr, id: UniverseId, founders: BTreeSet<PeerName> },
+    #[error("the range {range} is divided among {} (universe {:016x})", CommaSeparated(.founders), .id.0)]
+    Founded { range: Cidr, id: UniverseId, founders: BTreeSet<PeerName> },
     /// This peer has committed itself to voting on the first split with these peers.
     #[error("this peer votes on the first split with {}", CommaSeparated(.0))]
     Locked(BTreeSet<PeerName>),
     #[error("gave {block} to {to}")]
     Donated { block: Cidr, to: PeerName },
-    /// The ranges of this peer have changed.
     #[error("this peer owns {}", describe_ranges(.0))]
     OwnRanges(Vec<AddressRange>),
     #[error("{0} is used again before its quarantine ends, because no other address is free")]

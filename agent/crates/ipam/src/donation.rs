@@ -144,7 +144,7 @@ pub(crate) struct DonorView<'a> {
 
 impl DonorView<'_> {
     /// Returns when a request times out that is sent now.
-    fn answer_by(&self, now: Instant) -> Instant {
+    fn request_deadline(&self, now: Instant) -> Instant {
         now + if is_large_mesh(self.peers) { LARGE_MESH_DONOR_TIMEOUT } else { DONOR_TIMEOUT }
     }
 }
@@ -162,7 +162,7 @@ pub(crate) struct OpenRequest {
 impl OpenRequest {
     /// Returns the request to send to `donor` now, and stores it in `last`. `None` if `last` is the same request and has not
     /// timed out. A repetition keeps the token, so that a slow denial counts.
-    pub(crate) fn repeat(
+    pub(crate) fn repeat_if_due(
         last: &mut Option<Self>,
         donor: PeerName,
         want: SpaceNeed,
@@ -222,7 +222,7 @@ impl SpaceRequester {
     /// Returns what to do now.
     pub(crate) fn next(&mut self, view: &DonorView<'_>, rng: &mut impl Rng, now: Instant) -> RequestAction {
         if let Some(overdue) = self.open.take_if(|open| open.until <= now) {
-            self.pass_over(overdue, now);
+            self.note_failure(overdue, now);
         }
         if view.needs_address {
             self.next_for_container(view, rng, now)
@@ -234,7 +234,7 @@ impl SpaceRequester {
     /// Handles a denial. It counts only if it answers the open request.
     pub(crate) fn on_denied(&mut self, from: PeerName, token: u64, now: Instant) {
         if let Some(denied) = self.open.take_if(|open| open.is_answered_by(from, token)) {
-            self.pass_over(denied, now);
+            self.note_failure(denied, now);
         }
     }
 
@@ -269,7 +269,7 @@ impl SpaceRequester {
         }
         if !self.round.wants_leftovers {
             if let Some(donor) = donor_for_share(view, &self.round.tried, rng) {
-                return self.ask(donor, SpaceNeed::Share, rng, view.answer_by(now));
+                return self.ask(donor, SpaceNeed::Share, rng, view.request_deadline(now));
             }
             if let Some(address) = view.quarantined {
                 return RequestAction::CutQuarantine(address);
@@ -277,7 +277,7 @@ impl SpaceRequester {
             self.round = Round { wants_leftovers: true, ..Round::default() };
         }
         if let Some(&donor) = view.donors.keys().find(|peer| !self.round.tried.contains(peer)) {
-            return self.ask(donor, SpaceNeed::Leftover, rng, view.answer_by(now));
+            return self.ask(donor, SpaceNeed::Leftover, rng, view.request_deadline(now));
         }
         self.round = Round { starts_at: Some(now + ROUND_DELAY), ..Round::default() };
         RequestAction::Wait
@@ -292,6 +292,7 @@ impl SpaceRequester {
             return RequestAction::Wait;
         }
         self.balance_denied.retain(|_, until| *until > now);
+        // Only a donor that owns much more is asked. If all such donors have denied, wait until the first may be asked again.
         let sizes = view.donors.iter().map(|(&peer, donor)| (peer, donor.owned));
         let larger = sizes.filter(|&(_, owned)| owned > view.owned.saturating_mul(BALANCED_RATIO));
         let (denied, willing): (Vec<_>, Vec<_>) =
@@ -302,14 +303,15 @@ impl SpaceRequester {
         }
         let can_wait = is_large_mesh(view.peers) && view.owned >= ENOUGH_FOR_PODS;
         let delay = if can_wait { LARGE_MESH_BALANCE_DELAY } else { BALANCE_DELAY };
-        let due = now + delay.mul_f64(1.0 + rng.random::<f64>());
-        if now < *self.balance_at.get_or_insert(due) {
+        let after_delay = now + delay.mul_f64(1.0 + rng.random::<f64>());
+        let ask_at = *self.balance_at.get_or_insert(after_delay);
+        if now < ask_at {
             return RequestAction::Wait;
         }
         self.balance_at = None;
         let Some(donor) = among_largest(&willing, rng) else { return RequestAction::Wait };
         let want = SpaceNeed::Balance { owned: u64::try_from(view.owned).unwrap_or(u64::MAX) };
-        self.ask(donor, want, rng, view.answer_by(now))
+        self.ask(donor, want, rng, view.request_deadline(now))
     }
 
     /// Opens a request that the donor must answer before `until`.
@@ -320,7 +322,7 @@ impl SpaceRequester {
     }
 
     /// Notes that the donor of a failed request is not asked again soon.
-    fn pass_over(&mut self, failed: OpenRequest, now: Instant) {
+    fn note_failure(&mut self, failed: OpenRequest, now: Instant) {
         if failed.is_for_balance() {
             self.balance_denied.insert(failed.donor, now + BALANCE_RETRY);
         } else {

@@ -17,10 +17,16 @@ pub(crate) struct Effects {
     pub(crate) ring_changed: bool,
     /// The sender lacks a part of this peer's state.
     pub(crate) peer_is_behind: bool,
-    /// The peers that were removed, each with the peer that takes over its addresses, and the number of these addresses.
-    pub(crate) removed: BTreeMap<PeerName, (PeerName, u128)>,
+    pub(crate) removed: BTreeMap<PeerName, Inheritance>,
     /// The outputs that must wait until all changes are stored.
     pub(crate) outputs: Vec<Output>,
+}
+
+/// The peer that takes over the addresses of a removed one, and their number.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct Inheritance {
+    pub(crate) heir: PeerName,
+    pub(crate) addresses: u128,
 }
 
 impl Effects {

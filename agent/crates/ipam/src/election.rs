@@ -82,7 +82,7 @@ pub(crate) enum VoterRole {
 impl Election {
     /// Restores the election from the store. `candidacies` is empty at the first start.
     pub(crate) fn new(me: PeerName, role: VoterRole, candidacies: BTreeMap<PeerName, Candidacy>) -> Self {
-        let (effects, proposer) = Default::default();
+        let (effects, proposer) = (Effects::default(), Proposer::default());
         Self { me, role, candidacies, effects, proposer, moved_at: None, missed_since: None }
     }
 
@@ -106,23 +106,24 @@ impl Election {
     /// Returns the number of founders if all other candidates expect the same.
     fn unanimous(&self) -> Option<u16> {
         let others = self.candidacies.iter().filter(|(peer, _)| **peer != self.me);
-        let mut numbers = others.map(|(_, candidacy)| candidacy.founders);
-        numbers.next().filter(|first| numbers.all(|other| other == *first))
+        let numbers: BTreeSet<u16> = others.map(|(_, candidacy)| candidacy.founders).collect();
+        if numbers.len() == 1 { numbers.first().copied() } else { None }
     }
 
     /// Merges the candidacies that another peer knows. Keeps the latest version of each.
     ///
-    /// # Errors
     /// Returns an error if a candidate expects another number of founders, if this peer's store is an old copy, or if there are
     /// too many candidates. The candidacies are merged all the same, up to `MAX_VOTERS`.
     pub(crate) fn merge(&mut self, theirs: BTreeMap<PeerName, Candidacy>) -> Result<(), Rejection> {
         let version = |candidacy: Option<&Candidacy>| candidacy.map_or(0, |it| it.version);
         self.effects.peer_is_behind |=
             self.candidacies.iter().any(|(peer, it)| version(theirs.get(peer)) < it.version);
-        let mut rejection = self.expected().and_then(|ours| {
-            let (peer, other) = theirs.iter().find(|(_, other)| other.founders != ours)?;
-            Some(Rejection::Founders { peer: *peer, theirs: other.founders, ours })
-        });
+        let mut rejection = None;
+        if let Some(ours) = self.expected()
+            && let Some((&peer, other)) = theirs.iter().find(|(_, other)| other.founders != ours)
+        {
+            rejection = Some(Rejection::Founders { peer, theirs: other.founders, ours });
+        }
         for (peer, candidacy) in theirs {
             let known = version(self.candidacies.get(&peer));
             if known >= candidacy.version {
@@ -186,11 +187,11 @@ impl Election {
             expected,
             candidacies: &self.candidacies,
             candidates: &candidates,
-            given_up: self.missed_since.is_some_and(|since| since + RELOCK_AFTER <= now),
+            has_lost_member: self.missed_since.is_some_and(|since| since + RELOCK_AFTER <= now),
         };
         let has_just_moved = self.moved_at.is_some_and(|moved_at| now < moved_at + RELOCK_DELAY);
-        match view.next_action() {
-            _ if has_just_moved => {}
+        let action = if has_just_moved { LockAction::Stay } else { view.next_action() };
+        match action {
             LockAction::Stay => {}
             LockAction::Lock(lock) => {
                 self.effects.notify(Notice::Locked(lock.members.clone()));
@@ -241,10 +242,10 @@ impl Election {
         let founders: BTreeSet<_> =
             lock.members.iter().copied().filter(|it| *it == me || reachable.contains(it)).collect();
         // The proposer with the highest ballot opens no other, because gossip repeats lost answers.
-        if founders.len() >= quorum
-            && mine.promised.is_none_or(|ballot| ballot.proposer != me)
-            && self.proposer.is_due(lock.members.range(..me).count(), Duration::ZERO, now)
-        {
+        let has_highest_ballot = mine.promised.is_some_and(|ballot| ballot.proposer == me);
+        let may_propose = founders.len() >= quorum && !has_highest_ballot;
+        let rank = lock.members.range(..me).count();
+        if may_propose && self.proposer.schedule_turn(rank, Duration::ZERO, now) <= now {
             paxos::open_ballot(&mut mine, me);
         }
         paxos::propose(&mut mine, me, &votes, |promises| {
@@ -269,13 +270,12 @@ impl Election {
 
     /// Returns when to call [`step`](Self::step) again if nothing happens before.
     pub(crate) fn deadline(&self, now: Instant) -> Option<Instant> {
-        let given_up = self.missed_since.map(|since| since + RELOCK_AFTER);
+        let relock = self.missed_since.map(|since| since + RELOCK_AFTER);
         let pause = self.moved_at.map(|moved_at| moved_at + RELOCK_DELAY);
-        let ballot = self.complete_lock().and(self.proposer.turn);
-        [given_up, pause, ballot].into_iter().flatten().filter(|deadline| *deadline > now).min()
+        let ballot = if self.complete_lock().is_some() { self.proposer.turn } else { None };
+        [relock, pause, ballot].into_iter().flatten().filter(|deadline| *deadline > now).min()
     }
 
-    /// Returns what the election waits for.
     pub(crate) fn waiting_for(&self, reachable: &BTreeSet<PeerName>) -> WaitingFor {
         if self.role == VoterRole::Observer {
             return WaitingFor::Ring;

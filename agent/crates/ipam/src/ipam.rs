@@ -24,7 +24,7 @@ use weave_proto::{AddressRange, PeerName};
 use crate::allocations::Allocations;
 use crate::api::{Allocation, Config, Mode, Notice, Output, Restored, StoreOp};
 use crate::donation::{Donor, MeshCounts, SpaceRequester};
-use crate::effects::Effects;
+use crate::effects::{Effects, Inheritance};
 use crate::election::{Election, VoterRole};
 use crate::hash;
 use crate::rejection::{RejectionCounts, RestoreError};
@@ -65,15 +65,15 @@ pub struct Ipam {
     pending: Vec<requests::Pending>,
     space_requester: SpaceRequester,
     /// The token of each peer's last request that got addresses. If the request arrives again, it gets no more.
-    granted: BTreeMap<PeerName, u64>,
+    granted_tokens: BTreeMap<PeerName, u64>,
     peers: BTreeMap<PeerName, ReachablePeer>,
     /// The number of peers that the mesh will have, or 0.
     expected_peers: usize,
     /// The reachable owners.
     donors: BTreeMap<PeerName, Donor>,
-    /// The peers or the ring have changed since `observe` last passed the peers to the universe. Without such a change, an event
-    /// skips the loops over all owners.
-    is_unobserved: bool,
+    /// Whether the peers or the ring have changed since `update_presence` last ran. Without such a change, an event skips the
+    /// loops over all owners.
+    is_presence_stale: bool,
     /// The peer that has taken over this peer's addresses. Set only if this peer was removed.
     heir: Option<PeerName>,
     /// Set once this peer has given all its addresses away to leave.
@@ -84,9 +84,9 @@ pub struct Ipam {
     routes_until: Option<Instant>,
     rejections: RejectionCounts,
     outputs: VecDeque<Output>,
-    /// The last [`Output::FreeHint`].
-    hint: Option<u64>,
+    last_free_hint: Option<u64>,
     digest: u64,
+    /// The result of [`Self::poll_timeout`].
     deadline: Option<(Instant, &'static str)>,
     rng: StdRng,
 }
@@ -109,16 +109,16 @@ impl Ipam {
         seed: u64,
         now: Instant,
     ) -> Result<Self, RestoreError> {
-        let range = config.universe;
+        let range = config.range;
         if range.len() < MIN_ADDRESSES || range.len() > MAX_ADDRESSES {
             return Err(RestoreError::Size(range));
         }
-        let given = match &config.mode {
+        let configured_split = match &config.mode {
             Mode::Seed(founders) => Some(Founding { founders: founders.clone(), nonce: 0 }),
             Mode::Decided(founding) => Some(founding.clone()),
             Mode::Consensus { .. } | Mode::Observer | Mode::Join(_) => None,
         };
-        if given.as_ref().is_some_and(|founding| founding.founders.is_empty()) {
+        if configured_split.as_ref().is_some_and(|founding| founding.founders.is_empty()) {
             return Err(RestoreError::NoSeeds);
         }
         let mut ipam = Self {
@@ -130,14 +130,14 @@ impl Ipam {
             allocations: Allocations::new(range),
             pending: Vec::new(),
             space_requester: SpaceRequester::default(),
-            granted: BTreeMap::new(),
+            granted_tokens: BTreeMap::new(),
             peers: BTreeMap::new(),
             expected_peers: 0,
             donors: BTreeMap::new(),
-            is_unobserved: true,
+            is_presence_stale: true,
             rejections: RejectionCounts::default(),
             outputs: VecDeque::new(),
-            hint: None,
+            last_free_hint: None,
             digest: 0,
             deadline: None,
             rng: StdRng::seed_from_u64(seed),
@@ -147,7 +147,7 @@ impl Ipam {
         let has_others = ipam.ranges().keys().any(|owner| *owner != ipam.config.me);
         ipam.catch_up_until = has_others.then_some(now + CATCH_UP_TIMEOUT);
         ipam.allocations.restore(ipam.own_ranges(), restored, now)?;
-        if let (Some(founding), Phase::Electing(_)) = (given, &ipam.phase) {
+        if let (Some(founding), Phase::Electing(_)) = (configured_split, &ipam.phase) {
             ipam.create_universe(founding, now)?;
         }
         ipam.process(None, now);
@@ -158,9 +158,9 @@ impl Ipam {
     pub fn handle_peers(&mut self, peers: BTreeMap<PeerName, ReachablePeer>, now: Instant) {
         self.peers = peers;
         self.peers.remove(&self.config.me);
-        self.is_unobserved = true;
+        self.is_presence_stale = true;
         // The request of a peer out of reach has timed out there.
-        self.granted.retain(|peer, _| self.peers.contains_key(peer));
+        self.granted_tokens.retain(|peer, _| self.peers.contains_key(peer));
         self.process(None, now);
     }
 
@@ -171,7 +171,8 @@ impl Ipam {
 
     /// Handles the hash of a neighbour's state.
     pub fn handle_digest(&mut self, digest: u64, now: Instant) {
-        if digest == self.digest && self.catch_up_until.take().is_some() {
+        if digest == self.digest && self.catch_up_until.is_some() {
+            self.catch_up_until = None;
             self.process(None, now);
         }
     }
@@ -197,7 +198,7 @@ impl Ipam {
             Phase::Electing(election) => IpamPhase::Electing(election.candidacies.clone()),
             Phase::Founded(founded) => founded.phase(),
         };
-        IpamState { universe: self.config.universe, phase }
+        IpamState { universe: self.config.range, phase }
     }
 
     /// Returns a hash of the state. It is equal on peers with the same state.
@@ -248,10 +249,7 @@ impl Ipam {
         self.founded().map(|founded| founded.removed().into_keys().collect()).unwrap_or_default()
     }
 
-    /// Checks that all fields agree. For tests.
-    ///
-    /// # Panics
-    /// Panics if they do not.
+    /// Panics unless all fields agree. For tests.
     pub fn check_invariants(&self) {
         self.allocations.check_invariants();
         assert_eq!(self.digest, hash::digest(&self.state()), "the digest is up to date");
@@ -283,15 +281,11 @@ impl Ipam {
 
     /// Advances removals and checkpoints, and updates what follows from the ring: the donors, the heir and the own ranges.
     fn step_universe(&mut self, now: Instant) {
-        let has_observed = self.observe(now);
+        let had_changes = self.update_presence(now);
         let Phase::Founded(founded) = &mut self.phase else { return };
-        // The step may adopt a checkpoint. `observe` has seen all earlier changes of the ring, so the flag is cleared to detect a
-        // new one.
-        let changed_before = std::mem::take(&mut founded.effects.ring_changed);
-        founded.step(&mut self.rng);
-        self.is_unobserved = founded.effects.ring_changed;
-        founded.effects.ring_changed |= changed_before;
-        if has_observed || self.is_unobserved {
+        let has_new_checkpoint = founded.step(&mut self.rng);
+        self.is_presence_stale = has_new_checkpoint;
+        if had_changes || has_new_checkpoint {
             self.donors.clear();
             for (peer, owned) in founded.ring.sizes() {
                 if let Some(reachable) = self.peers.get(&peer) {
@@ -299,20 +293,23 @@ impl Ipam {
                 }
             }
         }
-        if let Some(&(heir, _)) = founded.effects.removed.get(&self.config.me) {
-            self.heir = Some(heir);
+        if let Some(inheritance) = founded.effects.removed.get(&self.config.me) {
+            self.heir = Some(inheritance.heir);
         }
         if founded.effects.ring_changed {
             self.update_own_ranges(now);
         }
     }
 
-    /// Passes the time to the universe, and the peers if they or the ring have changed. Returns true if it passed them.
-    fn observe(&mut self, now: Instant) -> bool {
+    /// Tells the universe the time, and which peers are in reach. Returns true if the peers or the ring have changed.
+    fn update_presence(&mut self, now: Instant) -> bool {
         let Phase::Founded(founded) = &mut self.phase else { return false };
-        let has_changed = self.is_unobserved || founded.effects.ring_changed;
-        founded.observe(has_changed.then(|| self.peers.keys().copied().collect()), now);
-        has_changed
+        let has_changes = self.is_presence_stale || founded.effects.ring_changed;
+        founded.presence.set_time(now);
+        if has_changes {
+            founded.presence.update(&founded.ring.members(), self.peers.keys().copied().collect());
+        }
+        has_changes
     }
 
     /// Turns the effects of an event into outputs, in a safe order.
@@ -322,7 +319,7 @@ impl Ipam {
     fn flush(&mut self, from: Option<PeerName>) {
         let effects = std::mem::take(self.effects_mut());
         let mut changes = self.allocations.take_changes();
-        if let Some(&(heir, _)) = effects.removed.get(&self.config.me) {
+        if let Some(&Inheritance { heir, .. }) = effects.removed.get(&self.config.me) {
             changes.push(StoreOp::PutRemoved { peer: self.config.me, heir });
         }
         let new_state = (effects.changed || effects.learned).then(|| Box::new(self.state()));
@@ -330,20 +327,25 @@ impl Ipam {
             self.digest = hash::digest(state);
             changes.push(StoreOp::PutState(state.clone()));
         }
-        self.outputs.extend((!changes.is_empty()).then_some(Output::Persist(changes)));
-        self.outputs.extend(effects.ring_changed.then_some(Output::RangesChanged));
-        for (peer, (heir, _)) in effects.removed {
+        if !changes.is_empty() {
+            self.outputs.push_back(Output::Persist(changes));
+        }
+        if effects.ring_changed {
+            self.outputs.push_back(Output::RangesChanged);
+        }
+        for (peer, Inheritance { heir, .. }) in effects.removed {
             self.outputs.push_back(Output::Notify(Notice::Removed { peer, heir }));
         }
         self.outputs.extend(effects.outputs);
         // A change of this peer goes to all neighbours, so the sender needs no answer of its own.
         let received_from = if effects.changed { None } else { from };
-        let digest = self.digest;
-        self.outputs.extend(new_state.map(|state| Output::Gossip { state, digest, received_from }));
+        if let Some(state) = new_state {
+            self.outputs.push_back(Output::Gossip { state, digest: self.digest, received_from });
+        }
         if effects.peer_is_behind
             && let Some(peer) = received_from
         {
-            self.outputs.push_back(Output::GossipTo { peer, state: Box::new(self.state()), digest });
+            self.outputs.push_back(Output::GossipTo { peer, state: Box::new(self.state()) });
         }
     }
 
@@ -364,7 +366,7 @@ impl Ipam {
     fn join_universe(&mut self, mut founded: Universe) {
         let (id, founders) = (founded.notary.universe, founded.founding.founders.clone());
         founded.effects = Effects { ring_changed: true, ..std::mem::take(self.effects_mut()) };
-        founded.effects.notify(Notice::Founded { universe: self.config.universe, id, founders });
+        founded.effects.notify(Notice::Founded { range: self.config.range, id, founders });
         self.phase = Phase::Founded(Box::new(founded));
     }
 
@@ -388,12 +390,12 @@ impl Ipam {
     fn publish_free_hint(&mut self) {
         let free = saturate(self.allocations.space.free());
         // Other peers cut the reported number down to what this one owns, so a donation rarely needs a new report.
-        let believed = self.hint.unwrap_or(0).min(saturate(self.allocations.space.owned()));
+        let believed = self.last_free_hint.unwrap_or(0).min(saturate(self.allocations.space.owned()));
         let crosses = |limit: u128| (u128::from(free) <= limit) != (u128::from(believed) <= limit);
         let is_outdated =
             free.abs_diff(believed) > believed / 8 || crosses(0) || crosses(self.mesh_counts().reserve());
-        if is_outdated || self.hint.is_none() {
-            self.hint = Some(free);
+        if is_outdated || self.last_free_hint.is_none() {
+            self.last_free_hint = Some(free);
             self.effects_mut().outputs.push(Output::FreeHint(free));
         }
     }
@@ -428,7 +430,7 @@ impl Ipam {
 
     /// Returns true while this peer may own less than it knows. Then it gives no address to a container or to another peer.
     fn is_in_doubt(&self) -> bool {
-        self.catch_up_until.is_some() || self.founded().is_none_or(Universe::is_questioned)
+        self.catch_up_until.is_some() || self.founded().is_none_or(Universe::may_have_lost_addresses)
     }
 
     /// Counts the owners in reach and out of reach.
@@ -436,7 +438,7 @@ impl Ipam {
         let owners = self.founded().map(|founded| founded.ring.owners());
         let present = self.donors.len() + usize::from(owners.is_some_and(|it| it.contains(&self.config.me)));
         MeshCounts {
-            addresses: self.config.universe.len(),
+            addresses: self.config.range.len(),
             present: present as u128,
             absent: owners.map_or(0, BTreeSet::len).saturating_sub(present) as u128,
             peers: self.expected_peers.max(self.peers.len() + 1) as u128,
@@ -457,12 +459,11 @@ impl Ipam {
 }
 
 impl Phase {
-    /// Restores the phase from the store.
     fn restore(config: &Config, state: Option<IpamState>, now: Instant) -> Result<Self, RestoreError> {
         if let Some(state) = &state
-            && state.universe != config.universe
+            && state.universe != config.range
         {
-            return Err(RestoreError::Range { stored: state.universe, given: config.universe });
+            return Err(RestoreError::Range { stored: state.universe, given: config.range });
         }
         let role = match config.mode {
             Mode::Consensus { founders: Some(founders) } => VoterRole::Informed(founders),
@@ -476,7 +477,7 @@ impl Phase {
         let stored = match state.map(|state| state.phase) {
             None => return Ok(election(BTreeMap::new())),
             Some(IpamPhase::Electing(candidacies)) => return Ok(election(candidacies)),
-            Some(IpamPhase::Founded(founded)) => universe::on_first_split(*founded),
+            Some(IpamPhase::Founded(founded)) => universe::expand_short_form(*founded),
             Some(IpamPhase::Checkpointed(stored)) => *stored,
         };
         Ok(Self::Founded(Box::new(Universe::restore(config, stored, now)?)))

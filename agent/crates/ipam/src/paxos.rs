@@ -35,21 +35,22 @@ pub(crate) struct Proposer {
     /// When this peer may open a ballot.
     pub(crate) turn: Option<Instant>,
     /// The number of ballots that it has waited for.
-    yielded: u32,
+    ballots_awaited: u32,
 }
 
 impl Proposer {
     /// Postpones this peer's next ballot, so that the ballot that was just opened can finish.
     pub(crate) fn yield_to_others(&mut self, rng: &mut impl Rng, now: Instant) {
-        let pause = BALLOT_TIMEOUT.saturating_mul(2_u32.saturating_pow(self.yielded)).min(MAX_BALLOT_TIMEOUT);
-        self.yielded = self.yielded.saturating_add(1);
+        let pause =
+            BALLOT_TIMEOUT.saturating_mul(2_u32.saturating_pow(self.ballots_awaited)).min(MAX_BALLOT_TIMEOUT);
+        self.ballots_awaited = self.ballots_awaited.saturating_add(1);
         self.turn = Some(now + pause.mul_f64(1.0 + rng.random::<f64>()));
     }
 
-    /// Returns true if this peer may open a ballot now. The first time, it waits for `delay` and for the `rank` voters before it.
-    pub(crate) fn is_due(&mut self, rank: usize, delay: Duration, now: Instant) -> bool {
+    /// Returns this peer's turn. If it has none yet, sets it after `delay` and after the turns of the `rank` voters before it.
+    pub(crate) fn schedule_turn(&mut self, rank: usize, delay: Duration, now: Instant) -> Instant {
         let wait = delay + STAGGER.saturating_mul(u32::try_from(rank).unwrap_or(u32::MAX));
-        *self.turn.get_or_insert(now + wait) <= now
+        *self.turn.get_or_insert(now + wait)
     }
 }
 
@@ -94,8 +95,11 @@ pub(crate) fn propose<V>(
     others: &Votes<'_, V>,
     value: impl FnOnce(&Votes<'_, V>) -> Option<V>,
 ) {
-    let is_unused = |ballot: &Ballot| mine.accepted.as_ref().is_none_or(|it| it.ballot != *ballot);
-    let Some(ballot) = mine.promised.filter(|it| it.proposer == me && is_unused(it)) else { return };
+    let Some(ballot) = mine.promised else { return };
+    let has_proposed = mine.accepted.as_ref().is_some_and(|accepted| accepted.ballot == ballot);
+    if ballot.proposer != me || has_proposed {
+        return;
+    }
     let mut promises = others.clone();
     promises.retain(|_, vote| vote.promised == Some(ballot));
     promises.insert(me, mine);

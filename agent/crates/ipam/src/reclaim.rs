@@ -68,7 +68,9 @@ pub enum ReclaimStep {
     Idle,
     /// Peers are gone, but the agent must first reach the peers of these Nodes.
     WaitForNodes(BTreeSet<String>),
-    /// The agent requests the removal of these peers. The list is empty while no removal is due.
+    /// Peers are gone, but this agent's time to request their removal has not come, or another agent has requested it.
+    NotDue,
+    /// The agent requests the removal of these peers.
     Remove(Vec<PeerName>),
 }
 
@@ -81,14 +83,14 @@ pub struct Reclaimer {
     /// How long a peer must be gone before it is removed.
     grace_period: Duration,
     gone_since: BTreeMap<PeerName, Instant>,
-    /// Since when the agent has waited for no Node. `None` while it waits for one.
-    unblocked_since: Option<Instant>,
+    /// Since when peers have been gone and all awaited Nodes in reach, without a break.
+    ready_since: Option<Instant>,
 }
 
 impl Reclaimer {
     /// Creates the state of the peer `me`. It removes its `former` peer without the grace period, and so becomes its heir.
     pub const fn new(me: PeerName, former: Option<PeerName>, grace_period: Duration) -> Self {
-        Self { me, former, grace_period, gone_since: BTreeMap::new(), unblocked_since: None }
+        Self { me, former, grace_period, gone_since: BTreeMap::new(), ready_since: None }
     }
 
     /// Returns what to do now. `nodes` is `None` if the API server does not answer. Call it after each change of the Nodes or of
@@ -99,34 +101,33 @@ impl Reclaimer {
         nodes: Option<&RegisteredNodes>,
         now: Instant,
     ) -> ReclaimStep {
+        // Each early return is a break, so only the last step sets this time again.
+        let ready_since = self.ready_since.take().unwrap_or(now);
         let is_gone = |peer: &PeerName| {
-            ring.owners.contains(peer)
-                && !ring.reachable.contains(peer)
-                && nodes.is_none_or(|nodes| !nodes.contains_key(peer))
+            let is_registered = nodes.is_some_and(|nodes| nodes.contains_key(peer));
+            ring.owners.contains(peer) && !ring.reachable.contains(peer) && !is_registered
         };
         self.gone_since.retain(|peer, _| is_gone(peer));
+        let Some(nodes) = nodes else { return ReclaimStep::Idle };
         // A list without this peer may also lack the peers that have registered before it.
-        let Some(nodes) = nodes.filter(|nodes| nodes.contains_key(&self.me)) else {
-            self.unblocked_since = None;
+        if !nodes.contains_key(&self.me) {
             return ReclaimStep::Idle;
-        };
+        }
         for peer in ring.owners.iter().copied().filter(is_gone) {
             self.gone_since.entry(peer).or_insert(now);
         }
         if self.gone_since.is_empty() {
-            self.unblocked_since = None;
             return ReclaimStep::Idle;
         }
         let awaited = awaited_nodes(ring, nodes);
         if !awaited.is_empty() {
-            self.unblocked_since = None;
             return ReclaimStep::WaitForNodes(awaited);
         }
-        let unblocked_since = *self.unblocked_since.get_or_insert(now);
-        let is_due = |peer: &PeerName| {
-            !ring.requested.contains(peer) && self.due_at(*peer, ring, nodes, unblocked_since) <= now
-        };
-        ReclaimStep::Remove(self.gone_since.keys().copied().filter(is_due).collect())
+        self.ready_since = Some(ready_since);
+        let unrequested = self.gone_since.keys().copied().filter(|peer| !ring.requested.contains(peer));
+        let due: Vec<_> =
+            unrequested.filter(|&peer| self.due_at(peer, ring, nodes, ready_since) <= now).collect();
+        if due.is_empty() { ReclaimStep::NotDue } else { ReclaimStep::Remove(due) }
     }
 
     /// Returns when this agent requests the removal of a gone peer.
@@ -135,15 +136,16 @@ impl Reclaimer {
         peer: PeerName,
         ring: &RingSnapshot,
         nodes: &RegisteredNodes,
-        unblocked_since: Instant,
+        ready_since: Instant,
     ) -> Instant {
         let gone_since = self.gone_since[&peer];
-        let earliest = gone_since.max(unblocked_since) + CATCH_UP_DELAY;
-        let present: BTreeSet<PeerName> = ring.owners.intersection(&ring.reachable).copied().collect();
+        let earliest = gone_since.max(ready_since) + CATCH_UP_DELAY;
+        let owners_in_reach: BTreeSet<PeerName> =
+            ring.owners.intersection(&ring.reachable).copied().collect();
         if self.former == Some(peer) {
             // Pods of this node still use addresses of that peer, so this agent must be the first to request the removal.
             earliest
-        } else if present.is_empty() {
+        } else if owners_in_reach.is_empty() {
             // No owner is in reach to vote, so all Nodes take turns, and no two may share one.
             earliest + FORMER_PEERS_DELAY + self.turn_delay(nodes.keys())
         } else if !ring.can_allocate {
@@ -151,7 +153,7 @@ impl Reclaimer {
             earliest + FORMER_PEERS_DELAY
         } else {
             // The owner whose name follows that of the gone peer has the first turn. So removed peers have different heirs.
-            let in_turn = present.range(peer..).chain(present.range(..peer));
+            let in_turn = owners_in_reach.range(peer..).chain(owners_in_reach.range(..peer));
             earliest.max(gone_since + self.grace_period) + self.turn_delay(in_turn).min(MAX_TURN_WAIT)
         }
     }

@@ -37,8 +37,7 @@ use weave_proto::{AddressRange, Cidr, PeerName};
 
 pub use base::MalformedRing;
 pub(crate) use base::merge_imported;
-pub(crate) use merge::Added;
-pub use merge::{Merged, Refused};
+pub use merge::{Added, Merged, Refused};
 
 use crate::signature::Notary;
 
@@ -48,19 +47,20 @@ const NUMBERS_PER_CHECKPOINT: u64 = 1 << 16;
 /// The owners of all addresses of one range. Never empty.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Ring {
-    universe: Cidr,
+    range: Cidr,
     /// The ring before the donations. The first split has the checkpoint number 0.
     base: Checkpoint,
     /// The last donation of each owner that the base contains.
     settled: BTreeMap<PeerName, u64>,
     /// The donations since the base, by giver and block.
     donations: BTreeMap<(PeerName, Cidr), Donation>,
+    /// The heir of each peer that a store from before 0.1.0 has removed.
     heirs: BTreeMap<PeerName, PeerName>,
     /// The ring itself, by token. [`Self::compute`] derives this field and the next two from those above.
     entries: BTreeMap<IpAddr, Entry>,
     owners: BTreeSet<PeerName>,
     /// The removed peers that would own addresses if they were not removed.
-    replaced: BTreeSet<PeerName>,
+    removed_members: BTreeSet<PeerName>,
 }
 
 /// The donations and removals that lead to the present owners.
@@ -103,7 +103,7 @@ impl Ring {
 
     /// Returns the owner of `address`, or `None` if it is not in the range.
     pub fn owner_of(&self, address: IpAddr) -> Option<PeerName> {
-        if !self.universe.contains(address) {
+        if !self.range.contains(address) {
             return None;
         }
         self.entries.range(..=address).next_back().map(|(_, entry)| entry.owner)
@@ -111,7 +111,7 @@ impl Ring {
 
     /// Returns every entry with its addresses, in ascending order.
     pub fn spans(&self) -> impl Iterator<Item = (AddressRange, &Entry)> {
-        let ends = self.entries.keys().skip(1).map(|next| before(*next)).chain([self.universe.last()]);
+        let ends = self.entries.keys().skip(1).map(|next| before(*next)).chain([self.range.last()]);
         self.entries
             .iter()
             .zip(ends)
@@ -120,12 +120,13 @@ impl Ring {
 
     /// Returns the ranges of each owner. Adjacent ranges are joined.
     pub(crate) fn ranges(&self) -> BTreeMap<PeerName, Vec<AddressRange>> {
-        join(self.spans())
+        ranges_by_owner(self.spans())
     }
 
     /// Returns the ranges of `peer`. Adjacent ranges are joined.
     pub(crate) fn ranges_of(&self, peer: PeerName) -> Vec<AddressRange> {
-        join(self.spans().filter(|(_, entry)| entry.owner == peer)).remove(&peer).unwrap_or_default()
+        let owned = self.spans().filter(|(_, entry)| entry.owner == peer);
+        ranges_by_owner(owned).remove(&peer).unwrap_or_default()
     }
 
     /// Returns the number of addresses of each owner.
@@ -139,7 +140,7 @@ impl Ring {
 
     /// Returns every peer that owns addresses, and every removed peer that would own some if it were not removed.
     pub(crate) fn members(&self) -> BTreeSet<PeerName> {
-        &self.owners | &self.replaced
+        &self.owners | &self.removed_members
     }
 
     /// Returns every peer that owns addresses.
@@ -159,19 +160,19 @@ impl Ring {
         notary: &Notary,
     ) -> Result<Donation, GrantError> {
         let giver = notary.me;
-        let inside = self.universe.contains(block.first()) && self.universe.contains(block.last());
-        if !inside || self.within(block).any(|entry| entry.owner != giver) {
+        let inside = self.range.contains(block.first()) && self.range.contains(block.last());
+        if !inside || self.entries_in(block).any(|entry| entry.owner != giver) {
             return Err(GrantError::NotOwned);
         }
-        let first = self.base.number * NUMBERS_PER_CHECKPOINT;
-        let earlier =
-            self.donations().filter(|it| it.giver == giver || self.is_usual(it.number)).map(|it| it.number);
-        let last = self.within(block).map(|entry| entry.number).chain(earlier).fold(first, u64::max);
-        if last - first >= NUMBERS_PER_CHECKPOINT - 1 {
+        let base_number = self.base.number * NUMBERS_PER_CHECKPOINT;
+        let of_block = self.entries_in(block).map(|entry| entry.number);
+        let counted = self.donations().filter(|it| it.giver == giver || self.is_usual_number(it.number));
+        let highest = of_block.chain(counted.map(|it| it.number)).fold(base_number, u64::max);
+        if highest - base_number >= NUMBERS_PER_CHECKPOINT - 1 {
             return Err(GrantError::NumbersUsedUp);
         }
-        let donation = notary.donate(last + 1, block, taker);
-        let granted = self.with(&[donation]);
+        let donation = notary.donate(highest + 1, block, taker);
+        let granted = self.with_donations(&[donation]);
         if granted.is_full() {
             return Err(GrantError::Full);
         }
@@ -180,7 +181,7 @@ impl Ring {
     }
 
     /// Returns the entries that overlap with `block`.
-    fn within(&self, block: Cidr) -> impl Iterator<Item = &Entry> {
+    fn entries_in(&self, block: Cidr) -> impl Iterator<Item = &Entry> {
         let containing = self.entries.range(..=block.first()).next_back();
         let first = containing.map_or_else(|| block.first(), |(token, _)| *token);
         self.entries.range(first..=block.last()).map(|(_, entry)| entry)
@@ -203,51 +204,54 @@ impl Ring {
 
     /// Computes the entries, and forgets donations without an effect.
     fn compute(&mut self) {
-        let given = self.given();
+        let given = self.last_donations_by_giver();
         let mut tokens: BTreeSet<IpAddr> = self.base.entries.iter().map(|(token, _)| *token).collect();
         tokens.extend(given.values().flat_map(BTreeMap::keys));
+        // The owner can change only at these tokens. Neighbouring ones with the same result become one entry.
         let mut used = Used::default();
         let mut entries: Vec<_> = tokens
             .into_iter()
-            .filter_map(|token| Some((token, self.follow(token, &given, &mut used)?)))
+            .filter_map(|token| Some((token, self.trace_owner(token, &given, &mut used)?)))
             .collect();
         entries.dedup_by_key(|(_, entry)| *entry);
         self.owners = entries.iter().map(|(_, entry)| entry.owner).collect();
         self.entries = entries.into_iter().collect();
         self.donations.retain(|key, _| used.donations.contains(key));
-        self.replaced = used.removed;
+        self.removed_members = used.removed;
     }
 
     /// Returns each peer's last donation of each address that it ever gave away.
-    fn given(&self) -> BTreeMap<PeerName, Given> {
+    fn last_donations_by_giver(&self) -> BTreeMap<PeerName, Given> {
         let mut donations: Vec<Donation> = self.donations.values().copied().collect();
-        donations.retain(|donation| self.universe.contains(donation.block.first()));
+        donations.retain(|donation| self.range.contains(donation.block.first()));
         // In the order of their numbers, each donation overwrites the earlier ones of its giver.
         donations.sort_unstable();
         let mut by_giver = BTreeMap::<PeerName, Given>::new();
         for donation in donations {
             let (block, given) = (donation.block, by_giver.entry(donation.giver).or_default());
-            if block.last() < self.universe.last() {
+            if block.last() < self.range.last() {
                 // The addresses behind the block keep their last donation.
                 let behind = after(block.last());
                 given.insert(behind, last_donation(given, behind));
             }
-            let within: Vec<IpAddr> =
-                given.range(block.first()..=block.last()).map(|(token, _)| *token).collect();
-            for token in within {
-                given.remove(&token);
-            }
+            given.extract_if(block.first()..=block.last(), |_, _| true).for_each(drop);
             given.insert(block.first(), Some(donation));
         }
         by_giver
     }
 
     /// Returns who owns `address`. Adds the donations and removals that lead there to `used`.
-    fn follow(&self, address: IpAddr, given: &BTreeMap<PeerName, Given>, used: &mut Used) -> Option<Entry> {
+    fn trace_owner(
+        &self,
+        address: IpAddr,
+        given: &BTreeMap<PeerName, Given>,
+        used: &mut Used,
+    ) -> Option<Entry> {
         let index = self.base.entries.partition_point(|(token, _)| *token <= address).checked_sub(1)?;
-        let &(_, first) = self.base.entries.get(index)?;
-        let mut entry = Entry { holder: first, owner: first, number: *self.settled.get(&first)? };
-        let mut heirs = heirs_of(&self.heirs, first);
+        let &(_, base_owner) = self.base.entries.get(index)?;
+        let mut entry =
+            Entry { holder: base_owner, owner: base_owner, number: *self.settled.get(&base_owner)? };
+        let mut heirs = heirs_of(&self.heirs, base_owner);
         loop {
             let last = given.get(&entry.owner).and_then(|given| last_donation(given, address));
             // A donation counts only if the owner made it after it received the address.
@@ -266,23 +270,13 @@ impl Ring {
         }
     }
 
-    /// Checks that the ring covers the range exactly. For tests.
-    ///
-    /// # Panics
-    /// Panics if it does not.
+    /// Panics unless the ring covers the range exactly. For tests.
     pub(crate) fn check_invariants(&self) {
-        assert_eq!(
-            self.entries.keys().next(),
-            Some(&self.universe.first()),
-            "the ring begins with the first address of the range"
-        );
-        assert!(
-            self.entries.keys().all(|token| self.universe.contains(*token)),
-            "every token is in the range"
-        );
+        assert_eq!(self.entries.keys().next(), Some(&self.range.first()), "the ring begins with the range");
+        assert!(self.entries.keys().all(|token| self.range.contains(*token)), "every token is in the range");
         assert!(self.donations.len() <= MAX_DONATIONS, "the ring fits into a message");
         let covered: u128 = self.spans().map(|(span, _)| span.len()).sum();
-        assert_eq!(covered, self.universe.len(), "the ring covers the range exactly");
+        assert_eq!(covered, self.range.len(), "the ring covers the range exactly");
     }
 }
 
@@ -291,7 +285,9 @@ fn last_donation(given: &Given, address: IpAddr) -> Option<Donation> {
 }
 
 /// Sorts ascending spans by their owners, and joins adjacent ones.
-fn join<'a>(spans: impl Iterator<Item = (AddressRange, &'a Entry)>) -> BTreeMap<PeerName, Vec<AddressRange>> {
+fn ranges_by_owner<'a>(
+    spans: impl Iterator<Item = (AddressRange, &'a Entry)>,
+) -> BTreeMap<PeerName, Vec<AddressRange>> {
     let mut ranges = BTreeMap::<PeerName, Vec<AddressRange>>::new();
     for (span, entry) in spans {
         let owned = ranges.entry(entry.owner).or_default();

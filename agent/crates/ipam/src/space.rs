@@ -32,7 +32,7 @@ pub(crate) const MIN_FREED_HISTORY: usize = 1024;
 /// The addresses that this peer owns.
 #[derive(Debug, Clone)]
 pub(crate) struct Space {
-    universe: Cidr,
+    range: Cidr,
     /// In ascending order.
     pub(crate) own: Vec<AddressRange>,
     taken: BTreeSet<IpAddr>,
@@ -63,9 +63,9 @@ pub(crate) enum Unavailable {
 }
 
 impl Space {
-    pub(crate) const fn new(universe: Cidr) -> Self {
+    pub(crate) const fn new(range: Cidr) -> Self {
         Self {
-            universe,
+            range,
             own: Vec::new(),
             taken: BTreeSet::new(),
             freed: BTreeMap::new(),
@@ -82,7 +82,6 @@ impl Space {
         lost.iter().for_each(|address| self.forget(*address));
     }
 
-    /// Returns true if this peer owns `address`.
     pub(crate) fn owns(&self, address: IpAddr) -> bool {
         self.own.iter().any(|span| span.contains(address))
     }
@@ -115,7 +114,7 @@ impl Space {
 
     /// Returns the next address to allocate that is not in quarantine.
     pub(crate) fn next_free(&self, now: Instant) -> Option<IpAddr> {
-        let never_used = self.free_runs(|_| true).next().map(AddressRange::first);
+        let never_used = self.free_runs(|_freed| true).next().map(AddressRange::first);
         never_used.or_else(|| self.oldest().filter(|address| self.freed[address].until <= now))
     }
 
@@ -125,9 +124,6 @@ impl Space {
     }
 
     /// Checks that `address` can be allocated on request. Its quarantine does not matter.
-    ///
-    /// # Errors
-    /// Returns the reason if it cannot.
     pub(crate) fn available(&self, address: IpAddr) -> Result<(), Unavailable> {
         if self.taken.contains(&address) {
             Err(Unavailable::Taken)
@@ -184,7 +180,7 @@ impl Space {
 
     /// Returns the addresses that are never allocated.
     fn reserved(&self) -> impl Iterator<Item = IpAddr> + use<> {
-        let (first, last) = (self.universe.first(), self.universe.last());
+        let (first, last) = (self.range.first(), self.range.last());
         [first].into_iter().chain(last.is_ipv4().then_some(last))
     }
 

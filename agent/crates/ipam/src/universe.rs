@@ -54,14 +54,16 @@ pub(crate) struct Universe {
     decisions: BTreeMap<PeerName, Decision>,
     /// The peers whose removal this peer requests, with itself as the heir.
     requests: BTreeSet<PeerName>,
+    /// A later checkpoint that this peer has not adopted.
     offer: Option<Offer>,
-    presence: Presence,
+    /// Who is in reach, and the time. The caller updates it before `merge` and `step`.
+    pub(crate) presence: Presence,
     proposer: Proposer,
     pub(crate) effects: Effects,
 }
 
 /// Expands the short form of a state, which has neither a checkpoint nor a vote.
-pub(crate) const fn on_first_split(universe: UniverseState) -> CheckpointState {
+pub(crate) const fn expand_short_form(universe: UniverseState) -> CheckpointState {
     CheckpointState { universe, base: Base::FirstSplit, opinions: BTreeMap::new() }
 }
 
@@ -73,28 +75,27 @@ impl Universe {
         base: Base,
         now: Instant,
     ) -> Result<Self, MalformedRing> {
-        let Config { me, universe: range, signer, .. } = config;
+        let Config { me, range, .. } = *config;
         Ok(Self {
             notary: Notary {
-                me: *me,
-                universe: hash::universe_id(*range, &founding),
-                signer: signer.clone(),
+                me,
+                universe: hash::universe_id(range, &founding),
+                signer: config.signer.clone(),
             },
-            ring: ring_of(*range, &founding, &base)?,
-            range: *range,
+            ring: ring_of(range, &founding, &base)?,
+            range,
             founding,
             base,
             opinions: BTreeMap::new(),
             decisions: BTreeMap::new(),
             requests: BTreeSet::new(),
             offer: None,
-            presence: Presence::new(*me, now),
+            presence: Presence::new(me, now),
             proposer: Proposer::default(),
             effects: Effects::default(),
         })
     }
 
-    /// Restores the universe from the store.
     pub(crate) fn restore(
         config: &Config,
         stored: CheckpointState,
@@ -133,20 +134,13 @@ impl Universe {
         }
     }
 
-    /// Sets the time, and after a change the reachable peers. Call it before [`merge`](Self::merge) and [`step`](Self::step).
-    pub(crate) fn observe(&mut self, reachable: Option<BTreeSet<PeerName>>, now: Instant) {
-        self.presence.set_time(now);
-        if let Some(reachable) = reachable {
-            self.presence.update(&self.ring.members(), reachable);
-        }
-    }
-
     /// Merges the state of another peer of this universe.
     pub(crate) fn merge(&mut self, theirs: CheckpointState) -> Result<(), Rejection> {
         let CheckpointState { universe: UniverseState { donations, removals, .. }, base, opinions } = theirs;
         let is_same_base = match base {
             Base::Checkpoint(signed) if signed.checkpoint >= *self.ring.base() => {
-                if !self.merge_checkpoint(signed, &donations)? {
+                let is_adopted = self.merge_checkpoint(signed, &donations)?;
+                if !is_adopted {
                     // The other peer has a later checkpoint, which this one has not adopted. Sending it this state again would
                     // change nothing.
                     self.merge_donations(&donations);
@@ -158,11 +152,11 @@ impl Universe {
             Base::Checkpoint(_) | Base::FirstSplit | Base::Imported(_) => self.merge_earlier_base(base)?,
         };
         let mut refused = self.merge_donations(&donations);
-        let mut unproven = None;
+        let mut unproven_removal = None;
         if is_same_base {
             // Repeat until nothing changes: a removal counts only for an owner, and an heir's donations count only after the
             // removal.
-            while self.checkpoint_number() == 0 && self.merge_decisions(&removals, &mut unproven) {
+            while self.checkpoint_number() == 0 && self.merge_decisions(&removals, &mut unproven_removal) {
                 refused = self.merge_donations(&donations);
             }
             self.merge_opinions(opinions)?;
@@ -171,7 +165,10 @@ impl Universe {
         if !is_same_base || removals.keys().any(|peer| !self.ring.heirs().contains_key(peer)) {
             refused.take_if(|refused| matches!(refused, Refused::NotOwned { .. }));
         }
-        refused.map(Rejection::from).or(unproven).map_or(Ok(()), Err)
+        match refused.map(Rejection::Donation).or(unproven_removal) {
+            Some(rejection) => Err(rejection),
+            None => Ok(()),
+        }
     }
 
     /// Merges a base that is no later checkpoint. Returns true if the two peers' rings have the same base now.
@@ -182,7 +179,7 @@ impl Universe {
                 self.effects.peer_is_behind |= merged != theirs;
                 Base::Imported(merged)
             }
-            (theirs @ Base::Imported(_), Base::FirstSplit) if self.is_new() => theirs,
+            (theirs @ Base::Imported(_), Base::FirstSplit) if self.owns_nothing() => theirs,
             (theirs, ours) => {
                 self.effects.peer_is_behind |= theirs != *ours;
                 return Ok(theirs == *ours);
@@ -223,17 +220,15 @@ impl Universe {
         merged.refused
     }
 
-    /// Advances the removals and the next checkpoint as far as possible.
-    pub(crate) fn step(&mut self, rng: &mut impl Rng) {
-        self.requests.retain(|peer| {
-            let is_seen = self.presence.reaches(*peer);
-            if is_seen {
-                self.effects.notify(Notice::RemovalWithdrawn(*peer));
-            }
-            self.ring.owners().contains(peer) && !is_seen
-        });
-        self.review_offer();
-        self.vote(rng);
+    /// Advances the removals and the next checkpoint as far as possible. Returns true if it has adopted a checkpoint.
+    pub(crate) fn step(&mut self, rng: &mut impl Rng) -> bool {
+        for peer in self.requests.extract_if(.., |peer| self.presence.reaches(*peer)) {
+            self.effects.notify(Notice::RemovalWithdrawn(peer));
+        }
+        self.requests.retain(|peer| self.ring.owners().contains(peer));
+        let has_adopted_offer = self.review_offer();
+        let has_adopted_vote = self.vote(rng);
+        has_adopted_offer || has_adopted_vote
     }
 
     /// Returns when to call [`step`](Self::step) again if nothing happens before.
@@ -248,7 +243,7 @@ impl Universe {
     }
 
     /// Returns the owners whose removal a peer in reach requests, with their heirs.
-    pub(crate) fn requested(&self) -> BTreeMap<PeerName, PeerName> {
+    pub(crate) fn requested_removals(&self) -> BTreeMap<PeerName, PeerName> {
         let mut heirs = BTreeMap::new();
         for (&by, opinion) in &self.opinions {
             if by != self.notary.me && self.presence.reaches(by) {
@@ -262,17 +257,14 @@ impl Universe {
 
     /// Returns the peers that are known to be removed, with their heirs. A checkpoint lists only the last ones.
     pub(crate) fn removed(&self) -> BTreeMap<PeerName, PeerName> {
-        let listed = self.ring.base().removed.iter().copied();
+        let listed = self.ring.base().removed.iter().copied().chain(self.ring.heirs().clone());
         // A donation that the voters did not know can make a removed peer an owner again.
-        listed
-            .chain(self.ring.heirs().clone())
-            .filter(|(peer, _)| !self.ring.owners().contains(peer))
-            .collect()
+        listed.filter(|(peer, _)| !self.ring.owners().contains(peer)).collect()
     }
 
     /// Returns what the requested removals wait for.
     pub(crate) fn waiting_for(&self) -> WaitingFor {
-        let requested = self.requested();
+        let requested = self.requested_removals();
         let owners = self.ring.owners().iter().copied().filter(|owner| !requested.contains_key(owner));
         let (present, unreachable): (Vec<_>, Vec<_>) = owners.partition(|it| self.presence.reaches(*it));
         let missing = majority(present.len() + unreachable.len()).saturating_sub(present.len()).max(1);
@@ -283,7 +275,7 @@ impl Universe {
     }
 
     /// Returns the voters, the oldest first.
-    pub(crate) fn present_voters(&self) -> Vec<PeerName> {
+    pub(crate) fn current_voters(&self) -> Vec<PeerName> {
         self.ring.by_age().into_iter().take(VOTERS).collect()
     }
 
@@ -293,7 +285,7 @@ impl Universe {
 
     /// Returns true if this peer owns no addresses. It has nothing to lose, and may know only the first split, from Kubernetes
     /// or from its options. So it trusts the ring of others.
-    fn is_new(&self) -> bool {
+    fn owns_nothing(&self) -> bool {
         !self.ring.owners().contains(&self.notary.me)
     }
 }

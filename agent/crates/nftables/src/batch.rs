@@ -1,6 +1,6 @@
 //! Builds transactions: messages of which the kernel applies all or none. [`crate::message`] shows their header.
 
-use crate::message::Message;
+use crate::message::{FLAGS, KIND, Message, SUBSYSTEM_HEADER};
 use crate::object::{CHAIN_NAME, OBJECT_NAME, Object, RULE_CHAIN, TABLE_NAME, kind};
 use crate::set::{ELEMENT_LIST, Element};
 use crate::table::{SetId, Table, TableFamily};
@@ -10,6 +10,8 @@ const REQUEST: u16 = 0x1;
 const ACKNOWLEDGE: u16 = 0x4;
 const CREATE: u16 = 0x400;
 const APPEND: u16 = 0x800;
+/// Without `APPEND`, a rule becomes the first of its chain.
+const PREPEND: u16 = 0;
 /// Types of messages (`NFNL_MSG_BATCH_…` and `NFT_MSG_DEL…`).
 const BEGIN: u16 = 16;
 const END: u16 = 17;
@@ -22,6 +24,7 @@ const DELETE_ELEMENTS: u16 = kind::SUBSYSTEM | 14;
 const SET_ID: u16 = 10;
 /// `NFT_TABLE_F_OWNER`.
 const TABLE_OWNER: u32 = 2;
+/// `NFTA_RULE_HANDLE`.
 const RULE_HANDLE: u16 = 3;
 /// Most elements in one message. The length of a list is a 16-bit number, and an element has at most 120 bytes.
 const ELEMENTS_PER_MESSAGE: usize = 512;
@@ -43,17 +46,13 @@ impl Batch {
 
     /// Deletes a table with its contents. The transaction fails if the table does not exist.
     pub fn delete_table(&mut self, table_family: TableFamily, name: &str) {
-        let mut message = Message::new(DELETE_TABLE, REQUEST, table_family.number());
-        message.text(TABLE_NAME, name);
-        self.0.push(message.finish());
+        self.push(DELETE_TABLE, table_family, name, |_| {});
     }
 
     /// Deletes a table with its contents if it exists.
     pub fn clear_table(&mut self, table_family: TableFamily, name: &str) {
         // Creating the table first makes the deletion succeed.
-        let mut message = Message::new(kind::TABLE, REQUEST | CREATE, table_family.number());
-        message.text(TABLE_NAME, name);
-        self.0.push(message.finish());
+        self.push(kind::TABLE, table_family, name, |_| {});
         self.delete_table(table_family, name);
     }
 
@@ -73,33 +72,28 @@ impl Batch {
     {
         let (rules, others): (Vec<_>, Vec<_>) =
             table.objects().into_iter().partition(|object| object.kind == kind::RULE);
-        others.iter().for_each(|object| self.create(object));
+        others.iter().for_each(|object| self.create(object, APPEND));
         for set in &table.sets {
-            self.add_elements(
-                SetId { table_family: table.table_family, table: table.name, set: &set.name },
-                elements(&set.name),
-            );
+            let id = SetId { table_family: table.table_family, table: table.name, set: &set.name };
+            self.add_elements(id, elements(&set.name));
         }
-        rules.iter().for_each(|object| self.create(object));
+        rules.iter().for_each(|object| self.create(object, APPEND));
     }
 
     /// Creates a table that belongs to the sending socket (Linux 5.12). The kernel deletes it when the socket is closed, also
     /// after a crash. Its sets are empty.
     pub fn create_owned_table(&mut self, table: &Table) {
-        let mut message = Message::new(kind::TABLE, REQUEST | CREATE, table.table_family.number());
-        message.text(TABLE_NAME, table.name);
-        message.number(2, TABLE_OWNER); // NFTA_TABLE_FLAGS
-        self.0.push(message.finish());
-        table
-            .objects()
-            .iter()
-            .filter(|object| object.kind != kind::TABLE)
-            .for_each(|object| self.create(object));
+        self.push(kind::TABLE, table.table_family, table.name, |message| {
+            message.number(2, TABLE_OWNER); // NFTA_TABLE_FLAGS
+        });
+        for object in table.objects().iter().filter(|object| object.kind != kind::TABLE) {
+            self.create(object, APPEND);
+        }
     }
 
     /// Inserts a rule at the start of a chain.
     pub fn insert_rule(&mut self, rule: &Object) {
-        self.create_with(rule, REQUEST | CREATE);
+        self.create(rule, PREPEND);
     }
 
     /// Deletes a rule that the kernel has listed.
@@ -116,28 +110,28 @@ impl Batch {
         // The chains can refer to each other. So all rules must be deleted before the first chain.
         for (kind, name_attribute) in [(DELETE_RULE, RULE_CHAIN), (DELETE_CHAIN, CHAIN_NAME)] {
             for chain in chains {
-                let mut message = Message::new(kind, REQUEST, table_family.number());
-                message.text(TABLE_NAME, table);
-                message.text(name_attribute, chain);
-                self.0.push(message.finish());
+                self.push(kind, table_family, table, |message| message.text(name_attribute, chain));
             }
         }
     }
 
     /// Deletes a set with its elements. The transaction fails if rules still refer to it.
     pub fn delete_set(&mut self, SetId { table_family, table, set }: SetId<'_>) {
-        let mut message = Message::new(DELETE_SET, REQUEST, table_family.number());
+        self.push(DELETE_SET, table_family, table, |message| message.text(OBJECT_NAME, set));
+    }
+
+    /// Appends a message about a table, or about an object in it. `attributes` appends what follows the table's name.
+    fn push(&mut self, kind: u16, family: TableFamily, table: &str, attributes: impl FnOnce(&mut Message)) {
+        let flags = if matches!(kind, kind::TABLE | kind::ELEMENTS) { REQUEST | CREATE } else { REQUEST };
+        let mut message = Message::new(kind, flags, family.number());
         message.text(TABLE_NAME, table);
-        message.text(OBJECT_NAME, set);
+        attributes(&mut message);
         self.0.push(message.finish());
     }
 
-    fn create(&mut self, object: &Object) {
-        self.create_with(object, REQUEST | CREATE | APPEND);
-    }
-
-    fn create_with(&mut self, object: &Object, flags: u16) {
-        let mut message = Message::new(object.kind, flags, object.table_family);
+    /// Creates an object. `position` is `APPEND` or `PREPEND`.
+    fn create(&mut self, object: &Object, position: u16) {
+        let mut message = Message::new(object.kind, REQUEST | CREATE | position, object.table_family);
         message.raw(&object.attributes);
         if object.kind == kind::SET {
             message.number(SET_ID, u32::try_from(self.0.len()).unwrap_or(u32::MAX));
@@ -150,52 +144,49 @@ impl Batch {
 
     /// Adds elements to a set.
     pub fn add_elements<'a>(&mut self, set: SetId<'_>, elements: impl IntoIterator<Item = &'a Element>) {
-        self.elements(kind::ELEMENTS, REQUEST | CREATE, set, elements);
+        self.elements(kind::ELEMENTS, set, elements);
     }
 
     /// Removes elements from a set. The transaction fails if the set lacks one of them.
     pub fn remove_elements<'a>(&mut self, set: SetId<'_>, elements: impl IntoIterator<Item = &'a Element>) {
-        self.elements(DELETE_ELEMENTS, REQUEST, set, elements);
+        self.elements(DELETE_ELEMENTS, set, elements);
     }
 
     fn elements<'a>(
         &mut self,
         kind: u16,
-        flags: u16,
         SetId { table_family, table, set }: SetId<'_>,
         elements: impl IntoIterator<Item = &'a Element>,
     ) {
         let mut elements = elements.into_iter().peekable();
         while elements.peek().is_some() {
-            let mut message = Message::new(kind, flags, table_family.number());
-            message.text(TABLE_NAME, table);
-            message.text(OBJECT_NAME, set);
-            message.nest(ELEMENT_LIST, |list| {
-                elements.by_ref().take(ELEMENTS_PER_MESSAGE).for_each(|element| element.encode(list));
+            let portion = elements.by_ref().take(ELEMENTS_PER_MESSAGE);
+            self.push(kind, table_family, table, |message| {
+                message.text(OBJECT_NAME, set);
+                message.nest(ELEMENT_LIST, |list| portion.for_each(|element| element.encode(list)));
             });
-            self.0.push(message.finish());
         }
     }
 
     /// Returns the messages of the whole transaction. Only the last change asks for an acknowledgement. The kernel
     /// reports errors of all of them.
     pub fn finish(mut self) -> Vec<Vec<u8>> {
-        if let Some(flags) = self.0.last_mut().and_then(|last| last.get_mut(6..8)) {
+        if let Some(flags) = self.0.last_mut().and_then(|last| last.get_mut(FLAGS)) {
             let with_ack = u16::from_ne_bytes([flags[0], flags[1]]) | ACKNOWLEDGE;
             flags.copy_from_slice(&with_ack.to_ne_bytes());
         }
         // The subsystem of the transaction, in network byte order.
         let [high, low] = (kind::SUBSYSTEM >> 8).to_be_bytes();
-        let edge = |kind| Message::with_header(kind, REQUEST, [0, 0, high, low]).finish();
-        self.0.insert(0, edge(BEGIN));
-        self.0.push(edge(END));
+        let delimiter = |kind| Message::with_header(kind, REQUEST, [0, 0, high, low]).finish();
+        self.0.insert(0, delimiter(BEGIN));
+        self.0.push(delimiter(END));
         self.0
     }
 }
 
 /// Returns the object that a message of a transaction is about.
 pub fn describe(message: &[u8]) -> Object {
-    let kind = message.get(4..6).map_or(0, |kind| u16::from_ne_bytes([kind[0], kind[1]]));
+    let kind = message.get(KIND).map_or(0, |kind| u16::from_ne_bytes([kind[0], kind[1]]));
     let kind = match kind {
         DELETE_TABLE => kind::TABLE,
         DELETE_CHAIN => kind::CHAIN,
@@ -204,6 +195,7 @@ pub fn describe(message: &[u8]) -> Object {
         DELETE_ELEMENTS => kind::ELEMENTS,
         other => other,
     };
-    let table_family = message.get(16).copied().unwrap_or_default();
-    Object { table_family, kind, attributes: message.get(20..).unwrap_or_default().to_vec() }
+    let table_family = message.get(SUBSYSTEM_HEADER.start).copied().unwrap_or_default();
+    let attributes = message.get(SUBSYSTEM_HEADER.end..).unwrap_or_default().to_vec();
+    Object { table_family, kind, attributes }
 }

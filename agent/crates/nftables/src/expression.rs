@@ -6,7 +6,7 @@
 use std::cmp::Ordering;
 use std::net::IpAddr;
 
-use crate::message::Message;
+use crate::message::{Message, each_attribute};
 
 mod encode;
 
@@ -21,6 +21,8 @@ pub(crate) const COUNTER: u32 = 1;
 const CT_LABELS: u32 = 13;
 const NFPROTO_IPV4: u8 = 2;
 const NFPROTO_IPV6: u8 = 10;
+const ETH_P_IP: u16 = 0x0800;
+const ETH_P_IPV6: u16 = 0x86dd;
 const IPPROTO_ICMP: u8 = 1;
 const IPPROTO_TCP: u8 = 6;
 const IPPROTO_UDP: u8 = 17;
@@ -115,7 +117,6 @@ enum Source {
     DestinationType,
     /// A property of the packet's connection (`NFT_CT_…`).
     Connection(u32),
-    /// Zeros.
     Zero,
 }
 
@@ -130,6 +131,7 @@ pub enum Layer {
     Transport = 2,
 }
 
+#[expect(missing_docs, reason = "the names explain the other fields")]
 impl Field {
     /// The packet's mark (host byte order).
     pub const MARK: Self = Self::meta(3, 4);
@@ -139,19 +141,14 @@ impl Field {
     pub const OUTPUT_NAME: Self = Self::meta(7, 16);
     /// The hardware type of the input device (host byte order).
     pub const INPUT_TYPE: Self = Self::meta(8, 2);
-    /// The source address of an IPv4 packet.
     pub const IPV4_SOURCE: Self = Self::payload(Layer::Network, 12, 4);
-    /// The destination address of an IPv4 packet.
     pub const IPV4_DESTINATION: Self = Self::payload(Layer::Network, 16, 4);
-    /// The source address of an IPv6 packet.
     pub const IPV6_SOURCE: Self = Self::payload(Layer::Network, 8, 16);
-    /// The destination address of an IPv6 packet.
     pub const IPV6_DESTINATION: Self = Self::payload(Layer::Network, 24, 16);
     /// The destination port of TCP, UDP and SCTP.
     pub const DESTINATION_PORT: Self = Self::payload(Layer::Transport, 2, 2);
     /// The protocol family (IPv4 or IPv6).
     pub const FAMILY: Self = Self::meta(15, 1);
-    /// The transport protocol.
     pub const PROTOCOL: Self = Self::meta(16, 1);
     /// The type of the frame's destination (`PACKET_…`). 0 is a unicast frame to this host.
     pub const PACKET_TYPE: Self = Self::meta(19, 1);
@@ -267,11 +264,15 @@ impl Verdict {
     /// Reads a verdict. `None` for the other kinds of verdicts.
     pub(crate) fn decode(list: &[u8]) -> Option<Self> {
         let (mut code, mut chain) = (None, None);
-        crate::attributes(list, |kind, value| match kind {
-            VERDICT_CODE => code = value.try_into().ok().map(i32::from_be_bytes),
-            VERDICT_CHAIN => chain = Some(String::from_utf8_lossy(value).trim_end_matches('\0').to_owned()),
-            _ => {}
-        });
+        for (kind, value) in each_attribute(list) {
+            match kind {
+                VERDICT_CODE => code = value.try_into().ok().map(i32::from_be_bytes),
+                VERDICT_CHAIN => {
+                    chain = Some(String::from_utf8_lossy(value).trim_end_matches('\0').to_owned())
+                }
+                _ => {}
+            }
+        }
         match code? {
             Self::ACCEPT => Some(Self::Accept),
             Self::DROP => Some(Self::Drop),
@@ -335,6 +336,7 @@ pub enum Expression {
 #[must_use]
 pub struct Rule(Vec<Expression>);
 
+#[expect(missing_docs, reason = "the others are named after what they append")]
 impl Rule {
     /// Starts a rule that matches all packets.
     pub const fn new() -> Self {
@@ -386,27 +388,22 @@ impl Rule {
         self.equals(Field::FAMILY, [family.number()])
     }
 
-    /// Matches IPv4 packets.
     pub fn ipv4(self) -> Self {
         self.ip(IpFamily::V4)
     }
 
-    /// Matches IPv6 packets.
     pub fn ipv6(self) -> Self {
         self.ip(IpFamily::V6)
     }
 
-    /// Matches TCP packets.
     pub fn tcp(self) -> Self {
         self.equals(Field::PROTOCOL, [IPPROTO_TCP])
     }
 
-    /// Matches UDP packets.
     pub fn udp(self) -> Self {
         self.equals(Field::PROTOCOL, [IPPROTO_UDP])
     }
 
-    /// Matches ICMP packets.
     pub fn icmp(self) -> Self {
         self.equals(Field::PROTOCOL, [IPPROTO_ICMP])
     }
@@ -417,7 +414,6 @@ impl Rule {
             .equals(Field::payload(Layer::Transport, 0, 1), [kind as u8])
     }
 
-    /// Adds the fields to a set with a lifetime, and counts the packet there. Ends the rule if the set is full.
     pub fn add_to_set(self, fields: impl IntoIterator<Item = Field>, set: &str) -> Self {
         self.load(fields).with(Expression::AddToSet(set.to_owned()))
     }
@@ -427,33 +423,31 @@ impl Rule {
         self.load([field]).with(Expression::RateAbove(set.to_owned(), per_second))
     }
 
-    /// Replaces the destination of the frame.
     pub fn set_frame_destination(self, mac: [u8; 6]) -> Self {
         self.with(Expression::SetFrameDestination(mac))
     }
 
     /// Returns the rule for the table family `bridge`. There, the EtherType of the frame shows the version of IP.
     pub fn for_frames(mut self) -> Self {
-        let ether_type = Field::payload(Layer::Link, 12, 2);
-        let mut has_loaded_family = false;
+        const ETHER_TYPE: Field = Field::payload(Layer::Link, 12, 2);
+        let mut follows_family = false;
         for expression in &mut self.0 {
-            if has_loaded_family && let Expression::Equals(value) | Expression::Differs(value) = expression {
-                *value = if *value == [NFPROTO_IPV4] { vec![0x08, 0x00] } else { vec![0x86, 0xdd] };
+            if follows_family && let Expression::Equals(value) | Expression::Differs(value) = expression {
+                let ether_type = if *value == [NFPROTO_IPV4] { ETH_P_IP } else { ETH_P_IPV6 };
+                *value = ether_type.to_be_bytes().to_vec();
             }
-            has_loaded_family = *expression == Expression::Load(Field::FAMILY, Register::FIRST);
-            if has_loaded_family {
-                *expression = Expression::Load(ether_type.clone(), Register::FIRST);
+            follows_family = *expression == Expression::Load(Field::FAMILY, Register::FIRST);
+            if follows_family {
+                *expression = Expression::Load(ETHER_TYPE, Register::FIRST);
             }
         }
         self
     }
 
-    /// Replaces the labels of the packet's connection.
     pub fn set_labels(self, labels: [u8; 16]) -> Self {
         self.with(Expression::SetLabels(labels))
     }
 
-    /// Counts the packet.
     pub fn count(self, counter: &str) -> Self {
         self.with(Expression::Count(counter.to_owned()))
     }
@@ -463,7 +457,6 @@ impl Rule {
         self.with(Expression::Comment(comment.to_owned())).with(Expression::CountHere).accept()
     }
 
-    /// Exempts the packet from connection tracking.
     pub fn untrack(self) -> Self {
         self.with(Expression::Untrack)
     }
@@ -478,7 +471,6 @@ impl Rule {
         self.load([field]).with(Expression::Map(map.to_owned()))
     }
 
-    /// Translates the source address.
     pub fn source_nat(self, address: IpAddr) -> Self {
         self.with(Expression::SourceNat(address))
     }
@@ -488,22 +480,18 @@ impl Rule {
         self.load([Field::IPV4_SOURCE]).with(Expression::SourceNatToRegister)
     }
 
-    /// Translates the source address to that of the output device.
     pub fn masquerade(self) -> Self {
         self.with(Expression::Masquerade)
     }
 
-    /// Masquerades with a source port from `first` to `last`.
     pub fn masquerade_to_ports(self, first: u16, last: u16) -> Self {
         self.with(Expression::MasqueradeToPorts(first, last))
     }
 
-    /// Accepts the packet.
     pub fn accept(self) -> Self {
         self.verdict(Verdict::Accept)
     }
 
-    /// Drops the packet.
     pub fn drop(self) -> Self {
         self.verdict(Verdict::Drop)
     }
@@ -513,7 +501,6 @@ impl Rule {
         self.verdict(Verdict::Goto(chain.to_owned()))
     }
 
-    /// Ends the rule with a verdict.
     pub fn verdict(self, verdict: Verdict) -> Self {
         self.with(Expression::Verdict(verdict))
     }

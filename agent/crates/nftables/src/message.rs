@@ -3,6 +3,12 @@
 //! A message begins with 20 bytes: its length (0..4), type (4..6), flags (6..8), sequence number and port (8..16), and the
 //! header of its subsystem (16..20). An attribute has its length and its type in two bytes each, and is padded to four bytes.
 
+use std::ops::Range;
+
+/// Positions in a message.
+pub(crate) const KIND: Range<usize> = 4..6;
+pub(crate) const FLAGS: Range<usize> = 6..8;
+pub(crate) const SUBSYSTEM_HEADER: Range<usize> = 16..20;
 /// The flag of an attribute that contains attributes (NLA_F_NESTED).
 pub(crate) const NESTED: u16 = 0x8000;
 /// The bits of an attribute's type that are not flags (NLA_TYPE_MASK).
@@ -22,10 +28,10 @@ impl Message {
 
     /// Starts a message with the four bytes that follow the header in netfilter netlink and generic netlink.
     pub fn with_header(kind: u16, flags: u16, header: [u8; 4]) -> Self {
-        let mut bytes = vec![0; 20];
-        bytes[4..6].copy_from_slice(&kind.to_ne_bytes());
-        bytes[6..8].copy_from_slice(&flags.to_ne_bytes());
-        bytes[16..].copy_from_slice(&header);
+        let mut bytes = vec![0; SUBSYSTEM_HEADER.end];
+        bytes[KIND].copy_from_slice(&kind.to_ne_bytes());
+        bytes[FLAGS].copy_from_slice(&flags.to_ne_bytes());
+        bytes[SUBSYSTEM_HEADER].copy_from_slice(&header);
         Self(bytes)
     }
 
@@ -100,15 +106,21 @@ impl Message {
 /// Calls `attribute` with the type (without flags) and the value of each attribute of a list. Ignores the rest after a
 /// malformed attribute.
 pub fn attributes<'a>(list: &'a [u8], mut attribute: impl FnMut(u16, &'a [u8])) {
-    flagged_attributes(list, |kind, value| attribute(kind & TYPE, value));
+    each_attribute(list).for_each(|(kind, value)| attribute(kind, value));
 }
 
-/// Like [`attributes`], but the type includes the flags.
-pub(crate) fn flagged_attributes<'a>(mut list: &'a [u8], mut attribute: impl FnMut(u16, &'a [u8])) {
-    while let Some(&[l0, l1, k0, k1]) = list.first_chunk() {
+/// Returns what [`attributes`] passes to its function.
+pub(crate) fn each_attribute(list: &[u8]) -> impl Iterator<Item = (u16, &[u8])> {
+    flagged_attributes(list).map(|(kind, value)| (kind & TYPE, value))
+}
+
+/// Like [`each_attribute`], but the type includes the flags.
+pub(crate) fn flagged_attributes(mut list: &[u8]) -> impl Iterator<Item = (u16, &[u8])> {
+    std::iter::from_fn(move || {
+        let &[l0, l1, k0, k1] = list.first_chunk()?;
         let length = usize::from(u16::from_ne_bytes([l0, l1]));
-        let Some(value) = list.get(4..length) else { return };
-        attribute(u16::from_ne_bytes([k0, k1]), value);
+        let value = list.get(4..length)?;
         list = list.get(length.next_multiple_of(4)..).unwrap_or_default();
-    }
+        Some((u16::from_ne_bytes([k0, k1]), value))
+    })
 }

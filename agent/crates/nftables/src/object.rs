@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use crate::message::{NESTED, attributes, flagged_attributes};
+use crate::message::{NESTED, each_attribute, flagged_attributes};
 
 /// Types of the attributes that hold names. Every object has its table's name in attribute 1. A set or a counter has its own name
 /// in attribute 2, and a chain in attribute 3.
@@ -13,18 +13,15 @@ pub(crate) const CHAIN_NAME: u16 = 3;
 pub(crate) const RULE_CHAIN: u16 = 2;
 
 /// Types of messages that create or list an object (`NFT_MSG_NEW…`).
+#[expect(missing_docs, reason = "the names are those of nftables")]
 pub mod kind {
     /// The netfilter subsystem nf_tables.
     pub const SUBSYSTEM: u16 = 10 << 8;
-    /// A table.
     pub const TABLE: u16 = SUBSYSTEM;
-    /// A chain.
     pub const CHAIN: u16 = SUBSYSTEM | 3;
-    /// A rule.
     pub const RULE: u16 = SUBSYSTEM | 6;
     /// A set or map.
     pub const SET: u16 = SUBSYSTEM | 9;
-    /// Elements of a set.
     pub const ELEMENTS: u16 = SUBSYSTEM | 12;
     /// A counter (or another object with a name).
     pub const COUNTER: u16 = SUBSYSTEM | 18;
@@ -44,13 +41,7 @@ pub struct Object {
 impl Object {
     /// Returns the value of an attribute.
     pub fn value(&self, wanted: u16) -> Option<&[u8]> {
-        let mut found = None;
-        attributes(&self.attributes, |kind, value| {
-            if kind == wanted {
-                found = Some(value);
-            }
-        });
-        found
+        each_attribute(&self.attributes).filter(|(kind, _)| *kind == wanted).last().map(|(_, value)| value)
     }
 
     /// Returns the text of an attribute. Empty if it is missing.
@@ -69,7 +60,6 @@ impl Object {
         })
     }
 
-    /// Returns nft's name for the table family.
     pub(crate) const fn table_family_name(&self) -> &'static str {
         match self.table_family {
             1 => "inet",
@@ -131,19 +121,24 @@ fn grouped(objects: &[Object]) -> BTreeMap<(u8, u16, &str), Vec<&Object>> {
 /// Returns whether `found` has each attribute of `desired` with the same value. It may have more, because later kernels
 /// report more. A repeated attribute is a list, whose length must be equal. A missing attribute equals zero.
 fn is_covered(desired: &[u8], found: &[u8]) -> bool {
-    let (mut lists, mut covered) = (BTreeMap::<u16, Vec<&[u8]>>::new(), true);
-    attributes(found, |kind, value| lists.entry(kind).or_default().push(value));
+    let mut found_values = BTreeMap::<u16, Vec<&[u8]>>::new();
+    for (kind, value) in each_attribute(found) {
+        found_values.entry(kind).or_default().push(value);
+    }
+    // The n-th desired attribute of a type is compared with the n-th found one.
     let mut counts = BTreeMap::<u16, usize>::new();
-    flagged_attributes(desired, |flagged, value| {
-        let kind = flagged & !NESTED;
-        let position = counts.entry(kind).or_default();
-        let other = lists.get(&kind).and_then(|values| values.get(*position)).copied();
-        *position += 1;
-        covered &= match other {
-            Some(other) if flagged & NESTED != 0 => is_covered(value, other),
-            Some(other) => value == other,
+    for (flagged_kind, value) in flagged_attributes(desired) {
+        let (kind, is_nested) = (flagged_kind & !NESTED, flagged_kind & NESTED != 0);
+        let count = counts.entry(kind).or_default();
+        let is_same = match found_values.get(&kind).and_then(|values| values.get(*count)) {
+            Some(other) if is_nested => is_covered(value, other),
+            Some(other) => value == *other,
             None => value.iter().all(|&byte| byte == 0),
         };
-    });
-    covered && counts.iter().all(|(kind, &count)| lists.get(kind).map_or(0, Vec::len) <= count)
+        if !is_same {
+            return false;
+        }
+        *count += 1;
+    }
+    counts.iter().all(|(kind, &count)| found_values.get(kind).map_or(0, Vec::len) <= count)
 }

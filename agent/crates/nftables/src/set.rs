@@ -6,7 +6,7 @@ use std::borrow::Cow;
 use std::time::Duration;
 
 use crate::expression::{DATA_VALUE, DATA_VERDICT, IpFamily, Layer, Verdict};
-use crate::message::{LIST_ELEM, Message, attributes};
+use crate::message::{LIST_ELEM, Message, each_attribute};
 
 /// Flags of a set (`NFT_SET_…`): its elements are ranges, its elements have verdicts, its elements expire, rules add
 /// elements, its key has several fields with ranges.
@@ -29,18 +29,14 @@ const KEY_END: u16 = 10;
 
 /// One field of a set's key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[expect(missing_docs, reason = "the names explain the other variants")]
 pub enum KeyField {
-    /// An IPv4 address.
     Ipv4,
-    /// An IPv6 address.
     Ipv6,
-    /// A MAC address.
     Mac,
-    /// A transport protocol.
     Protocol,
     /// A UDP or TCP port.
     Port,
-    /// A device's name.
     Device,
     /// Bytes of the packet: layer, offset and length.
     Raw(Layer, u32, u32),
@@ -101,14 +97,12 @@ impl KeyField {
 
 /// A set, or a map from keys to verdicts.
 #[derive(Debug, Clone, PartialEq, Eq)]
+#[expect(missing_docs, reason = "the names explain the other fields")]
 pub struct Set {
-    /// The set's name.
     pub name: Cow<'static, str>,
-    /// The fields of its key.
     pub key: Vec<KeyField>,
     /// Most elements. With a limit the kernel uses a hash table of fixed size, which is faster.
     pub size: Option<u32>,
-    /// Whether its elements are ranges.
     pub has_ranges: bool,
     /// Whether its elements have verdicts.
     pub has_verdicts: bool,
@@ -265,28 +259,24 @@ impl Element {
 
     /// Calls `found` with each element in a reply to a request for a set's elements.
     pub fn decode_all(reply: &[u8], mut found: impl FnMut(Self)) {
-        attributes(reply, |kind, list| {
-            if kind == ELEMENT_LIST {
-                attributes(list, |_, element| {
-                    if let Some(element) = Self::decode(element) {
-                        found(element);
-                    }
-                });
-            }
-        });
+        for (_, list) in each_attribute(reply).filter(|(kind, _)| *kind == ELEMENT_LIST) {
+            each_attribute(list).filter_map(|(_, element)| Self::decode(element)).for_each(&mut found);
+        }
     }
 
     fn decode(element: &[u8]) -> Option<Self> {
         let (mut key, mut end, mut verdict, mut count) = (None, None, None, None);
-        attributes(element, |field, data| {
-            attributes(data, |kind, value| match (field, kind) {
-                (KEY, DATA_VALUE) => key = Some(value.to_vec()),
-                (KEY_END, DATA_VALUE) => end = Some(value.to_vec()),
-                (DATA, DATA_VERDICT) => verdict = Verdict::decode(value),
-                (EXPRESSION, 2) => count = Some(Count::decode(value)), // NFTA_EXPR_DATA
-                _ => {}
-            });
-        });
+        for (field, data) in each_attribute(element) {
+            for (kind, value) in each_attribute(data) {
+                match (field, kind) {
+                    (KEY, DATA_VALUE) => key = Some(value.to_vec()),
+                    (KEY_END, DATA_VALUE) => end = Some(value.to_vec()),
+                    (DATA, DATA_VERDICT) => verdict = Verdict::decode(value),
+                    (EXPRESSION, 2) => count = Some(Count::decode(value)), // NFTA_EXPR_DATA
+                    _ => {}
+                }
+            }
+        }
         let key = key?;
         Some(Self { end: end.unwrap_or_else(|| key.clone()), key, verdict, count })
     }
@@ -296,14 +286,14 @@ impl Count {
     /// Reads the attributes of a counter.
     pub fn decode(data: &[u8]) -> Self {
         let mut count = Self::default();
-        attributes(data, |kind, value| {
+        for (kind, value) in each_attribute(data) {
             let number = value.try_into().map_or(0, u64::from_be_bytes);
             match kind {
                 1 => count.bytes = number,   // NFTA_COUNTER_BYTES
                 2 => count.packets = number, // NFTA_COUNTER_PACKETS
                 _ => {}
             }
-        });
+        }
         count
     }
 }

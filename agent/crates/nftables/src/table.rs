@@ -53,27 +53,21 @@ impl TableFamily {
 
 /// A table with its contents, except the elements of its sets.
 #[derive(Debug, Clone, PartialEq, Eq)]
+#[expect(missing_docs, reason = "the names explain the other fields")]
 pub struct Table {
-    /// The table family.
     pub table_family: TableFamily,
-    /// The table's name.
     pub name: &'static str,
-    /// The names of its counters.
     pub counters: Vec<&'static str>,
-    /// Its sets and maps.
     pub sets: Vec<Set>,
-    /// Its chains.
     pub chains: Vec<Chain>,
 }
 
 /// Identifies a set in the kernel.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[expect(missing_docs, reason = "the names explain the fields")]
 pub struct SetId<'a> {
-    /// The table family.
     pub table_family: TableFamily,
-    /// The table's name.
     pub table: &'a str,
-    /// The set's name.
     pub set: &'a str,
 }
 
@@ -90,10 +84,9 @@ pub struct Chain {
 
 /// Where packets enter a base chain.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[expect(missing_docs, reason = "the names explain the other fields")]
 pub struct BaseHook {
-    /// The chain's type.
     pub hook_type: HookType,
-    /// The hook.
     pub hook: Hook,
     /// Chains with a lower priority come first.
     pub priority: i32,
@@ -138,32 +131,30 @@ pub enum Hook {
 impl Table {
     /// Returns the table and its contents. Each object refers only to earlier ones.
     pub fn objects(&self) -> Vec<Object> {
-        let mut objects = vec![self.object(kind::TABLE, |table| table.number(2, 0))]; // NFTA_TABLE_FLAGS
-        objects.extend(self.counters.iter().map(|counter| {
-            self.object(kind::COUNTER, |object| {
+        let (mut objects, table_family) = (Vec::new(), self.table_family);
+        let mut add = |kind, describe: &dyn Fn(&mut Message)| {
+            objects.push(object(table_family, self.name, kind, describe))
+        };
+        add(kind::TABLE, &|table| table.number(2, 0)); // NFTA_TABLE_FLAGS
+        for counter in &self.counters {
+            add(kind::COUNTER, &|object| {
                 object.text(OBJECT_NAME, counter);
                 object.number(3, COUNTER); // NFTA_OBJ_TYPE
-            })
-        }));
-        objects.extend(self.sets.iter().map(|set| {
-            self.object(kind::SET, |object| {
+            });
+        }
+        for set in &self.sets {
+            add(kind::SET, &|object| {
                 object.text(OBJECT_NAME, &set.name);
                 set.describe(object);
-            })
-        }));
-        objects.extend(
-            self.chains.iter().map(|chain| self.object(kind::CHAIN, |object| chain.describe(object))),
-        );
+            });
+        }
         for chain in &self.chains {
-            objects.extend(
-                chain.rules.iter().map(|rule| rule.object(self.table_family, self.name, &chain.name)),
-            );
+            add(kind::CHAIN, &|object| chain.describe(object));
+        }
+        for chain in &self.chains {
+            objects.extend(chain.rules.iter().map(|rule| rule.object(table_family, self.name, &chain.name)));
         }
         objects
-    }
-
-    fn object(&self, kind: u16, describe: impl FnOnce(&mut Message)) -> Object {
-        object(self.table_family, self.name, kind, describe)
     }
 }
 

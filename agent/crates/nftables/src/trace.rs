@@ -52,6 +52,7 @@ impl TraceEvent {
         let policy = event.value(POLICY);
         // An event with a policy comes from the end of a chain.
         let handle = if policy.is_some() { None } else { event.value(RULE_HANDLE) };
+        let headers = [NETWORK_HEADER, TRANSPORT_HEADER].map(|part| event.value(part).unwrap_or_default());
         Some(Self {
             id: u32::from_be_bytes(event.value(ID)?.try_into().ok()?),
             table_family: event.table_family_name(),
@@ -60,9 +61,7 @@ impl TraceEvent {
             rule: handle.and_then(|handle| handle.try_into().ok()).map(u64::from_be_bytes),
             is_dropped: policy == Some(&DROP)
                 || event.value(VERDICT).and_then(Verdict::decode) == Some(Verdict::Drop),
-            headers: [NETWORK_HEADER, TRANSPORT_HEADER]
-                .map(|part| event.value(part).unwrap_or_default())
-                .concat(),
+            headers: headers.concat(),
         })
     }
 }

@@ -22,7 +22,7 @@ mod table;
 
 pub use path::{Method, Path, PathChange, Probe, ProbeReply, Transport, TransportEvent, Via};
 pub use reason::NoPath;
-pub use select::{Config, Output, Overlay, PathReport, RejectedPath};
+pub use select::{Config, Output, Overlay, PathReport};
 pub use table::{
     EncryptionPolicy, ForwardingTable, PeerInfo, PeerRoute, QuicRequest, RelayRoute, SavedPath, Vtep,
 };

@@ -119,21 +119,18 @@ impl fmt::Display for Transport {
 
 /// The new state of a transport. The data plane reports each change.
 #[derive(Debug, Clone, PartialEq, Eq)]
+#[expect(missing_docs, reason = "the names explain the other fields")]
 pub enum TransportEvent {
     /// The transport can send probes.
     Up {
-        /// The peer at the other end.
         peer: PeerName,
-        /// The transport.
         transport: Transport,
         /// The largest pod packet that this node's device can send: the upper bound of the path MTU search.
         max_packet: u32,
     },
     /// The transport cannot be used.
     Down {
-        /// The peer at the other end.
         peer: PeerName,
-        /// The transport.
         transport: Transport,
         /// The cause and what helps, for the operator.
         reason: String,
@@ -142,10 +139,9 @@ pub enum TransportEvent {
 
 /// A probe request. The peer's data plane replies at once on the same path.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[expect(missing_docs, reason = "the names explain the other fields")]
 pub struct Probe {
-    /// The peer to probe.
     pub peer: PeerName,
-    /// The path to probe.
     pub path: Path,
     /// Identifies the reply.
     pub nonce: u64,
@@ -171,10 +167,9 @@ pub struct ProbeReply {
 
 /// Another path was selected for a peer's packets.
 #[derive(Debug, Clone, PartialEq, Eq)]
+#[expect(missing_docs, reason = "the names explain the other fields")]
 pub struct PathChange {
-    /// The peer.
     pub peer: PeerName,
-    /// The path until now.
     pub from: Path,
     /// The new path. `None` if the peer's pods can no longer be reached.
     pub to: Option<Path>,

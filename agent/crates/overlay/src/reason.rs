@@ -24,28 +24,24 @@ pub enum NoPath {
 impl NoPath {
     /// Returns the reason and what helps. `names` has the ports that the advice names.
     pub(crate) fn explain(self, names: &Names) -> String {
-        String::from(match self {
-            Self::OwnsNothing => "owns no addresses yet",
-            Self::NoOverlayAddress => "has not announced its bridge address yet",
+        let Names { control_port, vxlan_port, .. } = names;
+        let (first, last) = names.udp_ports().into_inner();
+        match self {
+            Self::OwnsNothing => "owns no addresses yet".to_owned(),
+            Self::NoOverlayAddress => "has not announced its bridge address yet".to_owned(),
             Self::NoDirectLink => {
-                let Names { control_port, vxlan_port, .. } = names;
-                return format!(
-                    "no direct link yet: open UDP {control_port} and {vxlan_port} between the two nodes"
-                );
+                format!("no direct link yet: open UDP {control_port} and {vxlan_port} between the two nodes")
             }
-            Self::NoCommonMethod => "no common method: one of the two kernels has no VXLAN",
-            Self::NoEncryptedMethod => {
+            Self::NoCommonMethod => "no common method: one of the two kernels has no VXLAN".to_owned(),
+            Self::NoEncryptedMethod => String::from(
                 "encryption is required, and the two nodes have no encrypted method in common: allow \
-                sleeve or quic on both (--methods), and make /dev/net/tun available"
-            }
-            Self::NotReady => "no method is ready yet",
+                sleeve or quic on both (--methods), and make /dev/net/tun available",
+            ),
+            Self::NotReady => "no method is ready yet".to_owned(),
             Self::NoReply => {
-                let (first, last) = names.udp_ports().into_inner();
-                return format!(
-                    "no reply on any method yet: open UDP {first} to {last} between the two nodes"
-                );
+                format!("no reply on any method yet: open UDP {first} to {last} between the two nodes")
             }
-        })
+        }
     }
 }
 

@@ -38,7 +38,7 @@ mod survey;
 mod traffic;
 mod update;
 
-pub use report::{PathReport, RejectedPath};
+pub use report::PathReport;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::IpAddr;
@@ -161,16 +161,17 @@ impl Overlay {
     /// Handles the peers that may have changed. Those without information are forgotten.
     pub fn handle_changed_peers(&mut self, peers: BTreeMap<PeerName, Option<PeerInfo>>, now: Instant) {
         let mut updated = Vec::new();
-        let mut candidates: BTreeSet<PeerName> = BTreeSet::new();
+        let mut possible_relays: BTreeSet<PeerName> = BTreeSet::new();
         for (name, info) in peers {
-            if self.peers.get(&name).map(|state| &state.info) == info.as_ref() {
+            let is_unchanged = self.peers.get(&name).map(|state| &state.info) == info.as_ref();
+            if is_unchanged {
                 continue;
             }
             let Some(info) = info else {
                 self.remove_peer(name);
                 continue;
             };
-            candidates.extend(&info.relays);
+            possible_relays.extend(&info.relays);
             let state = self.peers.entry(name).or_default();
             self.relays.replace_candidates(&state.info, &info);
             self.is_table_stale |= state.set_info(info);
@@ -182,7 +183,7 @@ impl Overlay {
             self.update_peer(name, now);
         }
         // A peer without pods needs a QUIC connection only as a relay, which it may have become.
-        for name in candidates {
+        for name in possible_relays {
             if self.peers.get(&name).is_some_and(|state| state.info.ranges.is_empty()) {
                 self.update_peer(name, now);
             }
@@ -292,7 +293,8 @@ impl Overlay {
             self.early_state(peer).allows_plaintext = Some(terms.allows_plaintext);
             return;
         };
-        if state.allows_plaintext.replace(terms.allows_plaintext) != Some(terms.allows_plaintext) {
+        if state.allows_plaintext != Some(terms.allows_plaintext) {
+            state.allows_plaintext = Some(terms.allows_plaintext);
             self.is_table_stale = true;
             self.update_peer(peer, now);
         }
@@ -304,7 +306,8 @@ impl Overlay {
             self.early_state(peer).vxlan_source = Some(addr);
             return;
         };
-        if state.vxlan_source.replace(addr) != Some(addr) {
+        if state.vxlan_source != Some(addr) {
+            state.vxlan_source = Some(addr);
             self.is_table_stale = true;
             self.update_peer(peer, now);
         }
@@ -337,7 +340,9 @@ impl Overlay {
     /// Handles the list of peers to which this node has forwarded packets of other peers since the last call.
     pub fn handle_relay_traffic(&mut self, peers: &[PeerName], now: Instant) {
         for &peer in peers {
-            if self.peers.get_mut(&peer).is_some_and(|state| state.traffic.on_relayed(now)) {
+            let Some(state) = self.peers.get_mut(&peer) else { continue };
+            let has_begun = state.traffic.on_relayed(now);
+            if has_begun {
                 self.update_peer(peer, now);
             }
         }

@@ -64,6 +64,7 @@ pub fn connectivity_of(cluster: &ClusterState, pod: &Pod) -> [Vec<Reachable>; 2]
     [reachable(cluster, incoming), reachable(cluster, outgoing)]
 }
 
+/// Evaluates pairs of a source and a destination, and joins the results of ends with the same names.
 fn reachable<'a>(
     cluster: &ClusterState,
     pairs: impl Iterator<Item = (&'a End<'a>, &'a End<'a>)>,
@@ -71,8 +72,8 @@ fn reachable<'a>(
     let mut found: BTreeMap<_, Ports> = BTreeMap::new();
     let is_possible = |(source, destination): &(&End<'_>, &End<'_>)| {
         let addresses = source.endpoint.address.zip(destination.endpoint.address);
-        source.name != destination.name
-            && addresses.is_none_or(|(one, other)| one.is_ipv4() == other.is_ipv4())
+        let mixes_families = addresses.is_some_and(|(one, other)| one.is_ipv4() != other.is_ipv4());
+        source.name != destination.name && !mixes_families
     };
     for (source, destination) in pairs.filter(is_possible) {
         let ports = allowed_ports(cluster, source, destination);
@@ -88,19 +89,8 @@ fn reachable<'a>(
     reachable.collect()
 }
 
-impl<'a> End<'a> {
-    /// Returns an end for each address of a pod, or one without an address.
-    fn of_pod(pod: &'a Pod, egress: Vec<&'a Policy>, ingress: Vec<&'a Policy>) -> impl Iterator<Item = Self> {
-        (0..pod.addresses.len().max(1)).map(move |at| Self {
-            name: pod.to_string(),
-            endpoint: Endpoint { address: pod.addresses.get(at).copied(), ..pod.into() },
-            egress: egress.clone(),
-            ingress: ingress.clone(),
-        })
-    }
-}
-
-/// Returns the ends of pods, with their policies. An index finds these faster than [`ClusterState::policies_of`] for each pod.
+/// Returns an end for each address of each pod, with its policies. An index finds these faster than
+/// [`ClusterState::policies_of`] for each pod.
 fn pod_ends<'a>(cluster: &'a ClusterState, pods: &[&'a Pod]) -> Vec<End<'a>> {
     let index = EndIndex::new(cluster, pods.iter().map(|&pod| pod.into()).collect());
     let mut applying = vec![Vec::new(); pods.len()];
@@ -110,11 +100,19 @@ fn pod_ends<'a>(cluster: &'a ClusterState, pods: &[&'a Pod]) -> Vec<End<'a>> {
         let subject = Peer::Pods(policy.subject.clone());
         index.matching(Some(&subject), &[]).into_iter().for_each(|at| applying[at].push(policy));
     }
-    let ends = pods.iter().zip(applying).flat_map(|(pod, policies)| {
-        let of = |direction| policies.iter().copied().filter(|it| it.rules(direction).is_some()).collect();
-        End::of_pod(pod, of(Direction::Egress), of(Direction::Ingress))
-    });
-    ends.collect()
+    let mut ends = Vec::new();
+    for (&pod, policies) in pods.iter().zip(applying) {
+        let with_rules =
+            |direction| policies.iter().copied().filter(|it| it.rules(direction).is_some()).collect();
+        // A pod without an address has one end, too.
+        ends.extend((0..pod.addresses.len().max(1)).map(|at| End {
+            name: pod.to_string(),
+            endpoint: Endpoint { address: pod.addresses.get(at).copied(), ..pod.into() },
+            egress: with_rules(Direction::Egress),
+            ingress: with_rules(Direction::Ingress),
+        }));
+    }
+    ends
 }
 
 /// Returns one pod of each group that no policy can tell apart, without `except`.

@@ -47,7 +47,7 @@ const MAX_REASONS_PER_PEER: usize = 8;
 pub struct Router {
     me: PeerName,
     /// The range that the peers share.
-    universe: Cidr,
+    range: Cidr,
     /// The configured list of founders, or empty.
     seeds: BTreeSet<PeerName>,
     topology: Topology,
@@ -69,7 +69,7 @@ pub struct Router {
     ipam_gossip: IpamGossip,
     /// The information about this peer that the topology last received.
     local_info: LocalInfo,
-    /// The number of free addresses to advertise. It waits for `publish_local_info`, so that a new peer's first donation
+    /// The number of free addresses to advertise. It waits for `update_local_info`, so that a new peer's first donation
     /// changes this number and the node's own address in one advertisement.
     free_hint: u64,
     /// The reachable peers that the allocator last received.
@@ -88,6 +88,7 @@ pub struct Router {
     terminations: u64,
 }
 
+#[expect(missing_docs, reason = "the names explain the other methods")]
 impl Router {
     /// Creates a router from its configuration and stored state.
     ///
@@ -102,7 +103,7 @@ impl Router {
             encryption: config.encryption,
             saved_paths: config.paths,
         };
-        let universe = config.ipam.universe;
+        let range = config.ipam.range;
         let seeds = match &config.ipam.mode {
             Mode::Seed(seeds) => seeds.clone(),
             Mode::Consensus { .. } | Mode::Decided(_) | Mode::Observer | Mode::Join(_) => BTreeSet::new(),
@@ -111,7 +112,7 @@ impl Router {
         let mut router = Self {
             directory: DirectoryState::new(config.topology.signer.clone(), now),
             me,
-            universe,
+            range,
             seeds,
             topology: Topology::new(config.topology, seed, now),
             ipam,
@@ -148,7 +149,6 @@ impl Router {
         self.run_until_idle(now);
     }
 
-    /// Handles the end of a link.
     pub fn handle_link_down(&mut self, link: LinkId, reason: Reason, now: Instant) {
         if let Some(peer) = self.topology.peer_of(link) {
             self.terminations += 1;
@@ -170,7 +170,7 @@ impl Router {
 
     /// Handles an inbound connection that was refused.
     pub fn handle_inbound_refused(&mut self, addr: SocketAddr, reason: Reason, now: Instant) {
-        self.topology.handle_caller_refused(addr, reason, now);
+        self.topology.handle_inbound_refused(addr, reason, now);
         self.run_until_idle(now);
     }
 
@@ -180,7 +180,6 @@ impl Router {
         self.run_until_idle(now);
     }
 
-    /// Handles a message from a neighbour.
     pub fn handle_message(&mut self, link: LinkId, message: Message, now: Instant) {
         match (message, self.topology.peer_of(link)) {
             (Message::Ipam(state), Some(from)) => self.on_ipam_state(from, *state, now),
@@ -205,7 +204,6 @@ impl Router {
         self.overlay_for_event(now).handle_transport(event, now);
     }
 
-    /// Handles the reply to a probe.
     pub fn handle_probe_reply(&mut self, reply: ProbeReply, now: Instant) {
         self.overlay_for_event(now).handle_reply(reply, now);
     }
@@ -259,11 +257,11 @@ impl Router {
         self.run_until_idle(now);
     }
 
-    /// Handles a request to the allocator.
     pub fn handle_request(&mut self, id: RequestId, request: Request, now: Instant) {
         if matches!(request, Request::Allocate { .. } | Request::Claim { .. } | Request::Leave) {
             self.address_requests.insert(id);
-            if self.refuse_address_requests(now) {
+            if self.topology.duplicate_identity(now).is_some() {
+                self.refuse_address_requests(now);
                 return self.run_until_idle(now);
             }
         }
@@ -289,7 +287,6 @@ impl Router {
         self.topology.insist(targets);
     }
 
-    /// Removes targets.
     pub fn forget(&mut self, targets: &[Target], now: Instant) {
         self.topology.forget(targets, now);
         self.run_until_idle(now);
@@ -299,7 +296,8 @@ impl Router {
     pub fn handle_timeout(&mut self, now: Instant) {
         // Probes are sent many times per second, and do not concern the other modules.
         self.overlay_for_event(now).handle_timeout(now);
-        if self.poll_slow_timeout().is_none_or(|(at, _)| at > now) {
+        let is_other_timer_due = self.next_timeout_besides_probes().is_some_and(|(at, _)| at <= now);
+        if !is_other_timer_due {
             return;
         }
         if matches!(self.expose, ExposeState::RetryAt(at) if at <= now) {
@@ -316,9 +314,10 @@ impl Router {
     /// because that takes time for each peer.
     pub fn poll_output(&mut self) -> Option<Output> {
         loop {
-            if let Some(output) = self.unstored.next(&mut self.outputs, self.me) {
+            if let Some(output) = self.unstored.next_output(&mut self.outputs, self.me) {
                 return Some(output);
             }
+            // The queue is empty. If an event has happened, the next steps turn its changes into further outputs.
             let Some(now) = self.unpublished.last_event else {
                 return self.unstored.take_due(self.topology.is_large(), self.published_at);
             };
@@ -337,11 +336,14 @@ impl Router {
         let probes = self.overlay.poll_timeout().map(|at| (at, "probe the paths to a peer"));
         let peers = self.next_publication().map(|at| (at, "publish changes of other peers"));
         let store = self.unstored.deadline().map(|at| (at, "store changes of other peers"));
-        [probes, peers, store, self.poll_slow_timeout()].into_iter().flatten().min_by_key(|&(at, _)| at)
+        [probes, peers, store, self.next_timeout_besides_probes()]
+            .into_iter()
+            .flatten()
+            .min_by_key(|&(at, _)| at)
     }
 
     /// Returns the next timer of all modules except the overlay.
-    fn poll_slow_timeout(&self) -> Option<(Instant, &'static str)> {
+    fn next_timeout_besides_probes(&self) -> Option<(Instant, &'static str)> {
         let expose = match self.expose {
             ExposeState::RetryAt(at) => Some((at, "request the node's own address")),
             ExposeState::Requested | ExposeState::Assigned(_) => None,
@@ -374,15 +376,13 @@ impl Router {
     }
 
     /// Refuses all open requests that give addresses away if another agent has this identity, because it owns the same ranges.
-    /// Returns whether there is such an agent.
-    fn refuse_address_requests(&mut self, now: Instant) -> bool {
-        let Some(other) = self.topology.duplicate_identity(now) else { return false };
+    fn refuse_address_requests(&mut self, now: Instant) {
+        let Some(other) = self.topology.duplicate_identity(now) else { return };
         for request in std::mem::take(&mut self.address_requests) {
             self.ipam.handle_cancel(request, now);
             let result = Err(RequestError::DuplicateIdentity(other.to_owned()));
             self.outputs.push_back(Output::Reply { request, result });
         }
-        true
     }
 
     /// Counts a rejected message by its reason. The link stays up.
@@ -425,11 +425,13 @@ impl Router {
     /// Informs the topology of changes in the allocator. Returns whether there were any.
     fn sync_modules(&mut self, now: Instant) -> bool {
         self.topology.set_ipam_digest(self.ipam.digest());
-        self.apply_removals(now) | self.publish_local_info(now)
+        let has_forgotten_peers = self.apply_removals(now);
+        let has_new_info = self.update_local_info(now);
+        has_forgotten_peers || has_new_info
     }
 
     /// Passes what the allocator knows about this peer to the topology. Returns whether it has changed.
-    fn publish_local_info(&mut self, now: Instant) -> bool {
+    fn update_local_info(&mut self, now: Instant) -> bool {
         let info = LocalInfo {
             overlay: self.expose.address(),
             free: self.free_hint,
@@ -439,7 +441,7 @@ impl Router {
         let changed = info != self.local_info;
         if changed {
             self.local_info = info.clone();
-            self.topology.set_own(info, now);
+            self.topology.set_local_info(info, now);
         }
         changed
     }

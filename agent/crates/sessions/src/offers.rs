@@ -43,20 +43,19 @@ struct LinkOffer {
     peer: PeerName,
     dialled: bool,
     addr: SocketAddr,
-    own: Option<LocalIndex>,
-    /// The peer's last offer.
+    own: Option<OwnIndex>,
     peer_offer: Option<SessionOffer>,
     /// The own and the peer's index of the open session. A second session with both would have the same keys.
-    negotiated: Option<(u32, u32)>,
+    open_indices: Option<(u32, u32)>,
     /// Why no session could be derived from the last offer.
     last_error: Option<String>,
     /// The source address of VXLAN packets that was last sent to the peer.
-    source: Option<IpAddr>,
+    vxlan_source: Option<IpAddr>,
 }
 
 /// The index that this peer offers for the records it receives.
 #[derive(Debug, Clone, Copy)]
-struct LocalIndex {
+struct OwnIndex {
     index: u32,
     /// When the index was offered or the peer's offer changed. The time between repetitions grows from then.
     since: Instant,
@@ -101,6 +100,7 @@ pub struct SessionInputs<E> {
 /// The settings of a session to open, and the secret that its keys are derived from.
 pub type NegotiatedSession = (SessionSettings, Zeroizing<[u8; 32]>);
 
+#[expect(missing_docs, reason = "the names explain the other methods")]
 impl LinkOffers {
     /// Adds a link. Its offer is sent after [`Self::assign_index`].
     pub fn up(&mut self, link: LinkId, peer: PeerName, dialled: bool, addr: SocketAddr) {
@@ -110,19 +110,17 @@ impl LinkOffers {
             addr,
             own: None,
             peer_offer: None,
-            negotiated: None,
+            open_indices: None,
             last_error: None,
-            source: None,
+            vxlan_source: None,
         };
         self.all.insert(link, new);
     }
 
-    /// Removes a link.
     pub fn down(&mut self, link: LinkId) {
         self.all.remove(&link);
     }
 
-    /// Returns all links.
     pub fn ids(&self) -> Vec<LinkId> {
         self.all.keys().copied().collect()
     }
@@ -132,7 +130,6 @@ impl LinkOffers {
         self.all.is_empty()
     }
 
-    /// Returns the peers with a link.
     pub fn peers(&self) -> BTreeSet<PeerName> {
         self.all.values().map(|link| link.peer).collect()
     }
@@ -153,8 +150,9 @@ impl LinkOffers {
         let mut changed = Vec::new();
         for (&id, link) in &mut self.all {
             if let Some(addr) = source(link.addr.ip())
-                && link.source.replace(addr) != Some(addr)
+                && link.vxlan_source != Some(addr)
             {
+                link.vxlan_source = Some(addr);
                 changed.push((id, addr));
             }
         }
@@ -179,7 +177,7 @@ impl LinkOffers {
                 break index;
             }
         };
-        link.own = Some(LocalIndex { index, since: now, last_sent: None });
+        link.own = Some(OwnIndex { index, since: now, last_sent: None });
     }
 
     /// Returns the offers to send now: new ones, and those to repeat because their session is not confirmed.
@@ -204,9 +202,10 @@ impl LinkOffers {
     /// Stores a peer's offer. Returns the own index of its session if that is already open.
     pub fn on_peer_offer(&mut self, link: LinkId, peer: PeerName, offer: SessionOffer) -> Option<u32> {
         let link = self.all.get_mut(&link).filter(|link| link.peer == peer)?;
-        let theirs = link.peer_offer.insert(offer).index;
+        let theirs = offer.index;
+        link.peer_offer = Some(offer);
         let own = link.own?.index;
-        (link.negotiated == Some((own, theirs))).then_some(own)
+        (link.open_indices == Some((own, theirs))).then_some(own)
     }
 
     /// Derives the session from both offers of a link. Returns `None` if it is already open or an offer is missing.
@@ -218,18 +217,15 @@ impl LinkOffers {
     ) -> Option<NegotiatedSession> {
         let link = self.all.get_mut(&link)?;
         let (own, offer) = (link.own?.index, link.peer_offer.clone()?);
-        if link.negotiated == Some((own, offer.index)) {
+        if link.open_indices == Some((own, offer.index)) {
             return None;
         }
-        let ends = SessionEnds {
-            peer: link.peer,
-            remote: SocketAddr::new(link.addr.ip(), offer.port),
-            dialled: link.dialled,
-            own,
-        };
-        // TLS exports no secret if the link has just gone down.
+        let remote = SocketAddr::new(link.addr.ip(), offer.port);
+        let ends = SessionEnds { peer: link.peer, remote, dialled: link.dialled, own };
         let negotiated = match ends.session(&offer, inputs) {
-            Ok(negotiated) => negotiated?,
+            Ok(Some(negotiated)) => negotiated,
+            // TLS exports no secret if the link has just gone down.
+            Ok(None) => return None,
             Err(reason) => {
                 if link.last_error.as_deref() != Some(reason) {
                     tracing::warn!(peer = %link.peer, reason, "cannot agree on a session");
@@ -238,7 +234,7 @@ impl LinkOffers {
                 return None;
             }
         };
-        link.negotiated = Some((own, offer.index));
+        link.open_indices = Some((own, offer.index));
         link.last_error = None;
         // The peer may have restarted its data plane and lost this peer's offer. So repeat the offer at short intervals again.
         if let Some(own) = &mut link.own {

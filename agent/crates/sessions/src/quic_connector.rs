@@ -88,14 +88,15 @@ struct Wanted {
 struct PeerConnections<C> {
     links: BTreeMap<LinkId, ControlLink>,
     unlinked_since: Option<Instant>,
+    /// Set while the overlay requests a connection. Otherwise `unwanted_since` is, after the first list of requests.
     wanted: Option<Wanted>,
     unwanted_since: Option<Instant>,
     dialling: bool,
     backoff: Backoff,
-    not_before: Option<Instant>,
+    retry_at: Option<Instant>,
     last_error: Option<String>,
     /// The newest last.
-    up: Vec<OpenConnection<C>>,
+    open: Vec<OpenConnection<C>>,
 }
 
 impl<C> Default for PeerConnections<C> {
@@ -107,9 +108,9 @@ impl<C> Default for PeerConnections<C> {
             unwanted_since: None,
             dialling: false,
             backoff: RETRY_DELAYS,
-            not_before: None,
+            retry_at: None,
             last_error: None,
-            up: Vec::new(),
+            open: Vec::new(),
         }
     }
 }
@@ -135,19 +136,19 @@ impl<C> Default for QuicConnector<C> {
     }
 }
 
+#[expect(missing_docs, reason = "the names explain the other methods")]
 impl<C> QuicConnector<C> {
-    /// Handles a new link.
     pub fn link_up(&mut self, id: LinkId, peer: PeerName, link: ControlLink) {
         let state = self.peers.entry(peer).or_default();
         // The peer may have opened the connection before this peer knew the link.
-        for up in state.up.iter_mut().filter(|up| up.links.is_empty()) {
-            up.links.insert(id);
+        for open in state.open.iter_mut().filter(|open| open.links.is_empty()) {
+            open.links.insert(id);
         }
         state.links.insert(id, link);
         state.unlinked_since = None;
         // With a new link, a connection may succeed at once.
         state.backoff.reset();
-        state.not_before = None;
+        state.retry_at = None;
     }
 
     /// Handles the loss of a link. `withdrawn` is true if the secret that admitted the peer is no longer valid.
@@ -159,9 +160,9 @@ impl<C> QuicConnector<C> {
             if state.links.is_empty() {
                 state.unlinked_since = Some(now);
             }
-            for up in &mut state.up {
-                if up.links.remove(&id) && (withdrawn || up.links.is_empty()) {
-                    up.retire(now);
+            for open in &mut state.open {
+                if open.links.remove(&id) && (withdrawn || open.links.is_empty()) {
+                    open.retire(now);
                 }
             }
         }
@@ -180,35 +181,34 @@ impl<C> QuicConnector<C> {
         }
     }
 
-    /// Handles a new connection.
     pub fn opened(&mut self, peer: PeerName, dialled: bool, connection: C, now: Instant) {
         let state = self.peers.entry(peer).or_default();
         if state.links.is_empty() {
-            state.unlinked_since = state.unlinked_since.or(Some(now));
+            state.unlinked_since.get_or_insert(now);
         }
         if dialled {
             (state.dialling, state.last_error) = (false, None);
         }
-        state.up.iter_mut().filter(|up| up.dialled == dialled).for_each(|up| up.retire(now));
+        state.open.iter_mut().filter(|open| open.dialled == dialled).for_each(|open| open.retire(now));
         let links = state.links.keys().copied().collect();
-        state.up.push(OpenConnection { connection, dialled, since: now, links, close_at: None });
-        let excess = state.up.len().saturating_sub(MAX_PER_PEER);
-        state.up.iter_mut().take(excess).for_each(|up| up.close_at = Some(now));
+        state.open.push(OpenConnection { connection, dialled, since: now, links, close_at: None });
+        let excess = state.open.len().saturating_sub(MAX_PER_PEER);
+        state.open.iter_mut().take(excess).for_each(|open| open.close_at = Some(now));
     }
 
-    /// Handles a failed attempt.
     pub fn failed(&mut self, peer: PeerName, reason: String, now: Instant) {
         let Some(state) = self.peers.get_mut(&peer) else { return };
         state.dialling = false;
         state.fail(reason, now);
     }
 
-    /// Handles the loss of the connection for which `is_it` returns true.
-    pub fn lost(&mut self, is_it: impl Fn(&C) -> bool, reason: &str, now: Instant) {
+    /// Handles the loss of the connection for which `is_lost` returns true.
+    pub fn lost(&mut self, is_lost: impl Fn(&C) -> bool, reason: &str, now: Instant) {
         for state in self.peers.values_mut() {
-            let Some(at) = state.up.iter().position(|up| is_it(&up.connection)) else { continue };
-            let lost = state.up.remove(at);
-            if lost.close_at.is_some() || !lost.dialled {
+            let Some(at) = state.open.iter().position(|open| is_lost(&open.connection)) else { continue };
+            let lost = state.open.remove(at);
+            // Only the loss of a connection that this peer would dial again counts as a failure.
+            if lost.is_retired() || !lost.dialled {
                 continue;
             }
             if now >= lost.since + STABLE_AFTER {
@@ -218,9 +218,8 @@ impl<C> QuicConnector<C> {
         }
     }
 
-    /// Forgets all connections.
     pub fn clear(&mut self) {
-        self.peers.values_mut().for_each(|state| state.up.clear());
+        self.peers.values_mut().for_each(|state| state.open.clear());
     }
 
     /// Returns the connections to dial and to close now.
@@ -230,34 +229,34 @@ impl<C> QuicConnector<C> {
         for state in self.peers.values_mut() {
             let is_unlinked = state.unlinked_since.is_some_and(|since| now >= since + UNLINKED_GRACE);
             let unwanted = state.unwanted_since.is_some_and(|since| now >= since + UNUSED_LIFETIME);
-            for up in std::mem::take(&mut state.up) {
+            for open in std::mem::take(&mut state.open) {
                 if is_unlinked {
-                    actions.push(QuicAction::Close(up.connection, "the link is down"));
-                } else if up.close_at.is_some_and(|at| now >= at) {
-                    actions.push(QuicAction::Close(up.connection, "the connection was replaced"));
-                } else if up.dialled && unwanted {
-                    actions.push(QuicAction::Close(up.connection, "a better path is alive"));
+                    actions.push(QuicAction::Close(open.connection, "the link is down"));
+                } else if open.close_at.is_some_and(|at| now >= at) {
+                    actions.push(QuicAction::Close(open.connection, "the connection was replaced"));
+                } else if open.dialled && unwanted {
+                    actions.push(QuicAction::Close(open.connection, "a better path is alive"));
                 } else {
-                    state.up.push(up);
+                    state.open.push(open);
                 }
             }
             if dialling < MAX_DIALS
-                && let Some(link) = state.to_dial(now)
+                && let Some(link) = state.link_to_dial(now)
             {
                 state.dialling = true;
                 dialling += 1;
                 actions.push(QuicAction::Dial(link.addr, link.key));
             }
         }
-        self.peers.retain(|_, state| !state.is_idle());
+        self.peers.retain(|_, state| !state.is_obsolete());
         actions
     }
 
     /// Returns the connection to send to a peer on.
     pub fn connection_to(&self, peer: PeerName) -> Option<&C> {
-        let up = &self.peers.get(&peer)?.up;
-        let best = up.iter().rev().find(|up| up.close_at.is_none()).or_else(|| up.last());
-        best.map(|up| &up.connection)
+        let open = &self.peers.get(&peer)?.open;
+        let best = open.iter().rev().find(|open| !open.is_retired()).or_else(|| open.last());
+        best.map(|open| &open.connection)
     }
 
     /// Returns why there is no connection with a peer.
@@ -279,17 +278,21 @@ impl<C> QuicConnector<C> {
 }
 
 impl<C> OpenConnection<C> {
+    const fn is_retired(&self) -> bool {
+        self.close_at.is_some()
+    }
+
     fn retire(&mut self, now: Instant) {
-        self.close_at = self.close_at.or(Some(now + RETIRED_LIFETIME));
+        self.close_at.get_or_insert(now + RETIRED_LIFETIME);
     }
 }
 
 impl<C> PeerConnections<C> {
     /// Returns the link whose peer must be dialled now.
-    fn to_dial(&self, now: Instant) -> Option<ControlLink> {
+    fn link_to_dial(&self, now: Instant) -> Option<ControlLink> {
         let Wanted { since, immediate } = self.wanted?;
-        let is_up = self.up.iter().any(|up| up.close_at.is_none());
-        if is_up || self.dialling || self.not_before.is_some_and(|at| now < at) {
+        let is_up = self.open.iter().any(|open| !open.is_retired());
+        if is_up || self.dialling || self.retry_at.is_some_and(|at| now < at) {
             return None;
         }
         let link = self.links.values().rev().find(|link| link.dialled)?;
@@ -297,12 +300,12 @@ impl<C> PeerConnections<C> {
     }
 
     fn fail(&mut self, reason: String, now: Instant) {
-        self.not_before = Some(now + self.backoff.next_delay());
+        self.retry_at = Some(now + self.backoff.next_delay());
         self.last_error = Some(reason);
     }
 
-    fn is_idle(&self) -> bool {
-        self.links.is_empty() && self.up.is_empty() && self.wanted.is_none() && !self.dialling
+    fn is_obsolete(&self) -> bool {
+        self.links.is_empty() && self.open.is_empty() && self.wanted.is_none() && !self.dialling
     }
 }
 

@@ -113,10 +113,23 @@ impl Session {
         self.last_received.is_some_and(|received| now < received + SILENCE_TIMEOUT)
     }
 
+    const fn is_confirmed(&self) -> bool {
+        self.last_received.is_some()
+    }
+
+    /// Returns whether the session is unlinked, and has been replaced, withdrawn or silent for long enough.
+    fn is_over(&self, now: Instant) -> bool {
+        let Some(unlinked_since) = self.unlinked_since else { return false };
+        let retired_since = if self.withdrawn { Some(unlinked_since) } else { self.replaced_since };
+        let silent_since = self.last_received.unwrap_or(unlinked_since).max(unlinked_since);
+        retired_since.is_some_and(|since| now >= since + RETIRED_LIFETIME)
+            || now >= silent_since + IDLE_TIMEOUT
+    }
+
     /// Returns the five criteria of the module's documentation. The session with the highest rank is selected.
     fn rank(&self) -> impl Ord + use<> {
-        let is_confirmed = self.last_received.is_some();
-        (is_confirmed, self.link.is_some(), self.unlinked_since.is_none(), self.unlinked_since, self.number)
+        let Self { link, unlinked_since, number, .. } = *self;
+        (self.is_confirmed(), link.is_some(), unlinked_since.is_none(), unlinked_since, number)
     }
 }
 
@@ -126,19 +139,20 @@ pub struct Sessions {
     all: BTreeMap<u32, Session>,
     /// The keys of `all`, sorted by peer.
     by_peer: BTreeSet<(PeerName, u32)>,
-    opened: u64,
+    /// The `number` of the newest session.
+    last_number: u64,
 }
 
 impl Sessions {
     /// Adds a session with the keys of `link`. Without a link, they were negotiated through the mesh.
     pub fn open(&mut self, settings: SessionSettings, link: Option<LinkId>, now: Instant) {
         let SessionSettings { index, peer, remote, .. } = settings;
-        self.opened += 1;
+        self.last_number += 1;
         let session = Session {
             peer,
             link,
             remote,
-            number: self.opened,
+            number: self.last_number,
             opened: now,
             last_confirmation: None,
             received: 0,
@@ -209,13 +223,18 @@ impl Sessions {
         }
     }
 
-    /// Marks a session as unlinked. `withdrawn` is true if the secret that admitted the peer is no longer valid.
-    pub fn unlink(&mut self, index: u32, withdrawn: bool, now: Instant) {
+    /// Marks a session as unlinked.
+    pub fn unlink(&mut self, index: u32, now: Instant) {
         if let Some(session) = self.all.get_mut(&index) {
             session.link = None;
             session.unlinked_since.get_or_insert(now);
-            session.withdrawn |= withdrawn;
         }
+    }
+
+    /// Marks a session as unlinked, and the secret that admitted its peer as no longer valid.
+    pub fn withdraw(&mut self, index: u32, now: Instant) {
+        self.unlink(index, now);
+        self.all.entry(index).and_modify(|session| session.withdrawn = true);
     }
 
     /// Returns the own indices of a peer's sessions without a link.
@@ -244,34 +263,34 @@ impl Sessions {
                 session.last_received = Some(now);
             }
         }
-        let unlinked = self.all.iter().filter(|(_, session)| session.unlinked_since.is_some());
-        let selected: BTreeSet<u32> = unlinked
-            .filter_map(|(_, session)| self.session_for(session.peer))
-            .map(|(index, _)| index)
-            .collect();
-        let mut over = Vec::new();
-        for (&index, session) in &mut self.all {
-            let Some(unlinked_since) = session.unlinked_since else { continue };
-            session.replaced_since =
-                if selected.contains(&index) { None } else { session.replaced_since.or(Some(now)) };
-            let retired_since = if session.withdrawn { Some(unlinked_since) } else { session.replaced_since };
-            let is_retired = retired_since.is_some_and(|since| now >= since + RETIRED_LIFETIME);
-            let silent_since = session.last_received.unwrap_or(unlinked_since).max(unlinked_since);
-            if is_retired || now >= silent_since + IDLE_TIMEOUT {
-                over.push(index);
-            }
-        }
+        self.note_replaced(now);
+        let over: Vec<u32> =
+            self.all.iter().filter(|(_, it)| it.is_over(now)).map(|(&index, _)| index).collect();
         for &index in &over {
             self.remove(index);
         }
         over
     }
 
+    /// Notes for each unlinked session since when another one is selected for its peer.
+    fn note_replaced(&mut self, now: Instant) {
+        let unlinked = self.all.values().filter(|session| session.unlinked_since.is_some());
+        let selected: BTreeSet<u32> =
+            unlinked.filter_map(|session| self.session_for(session.peer)).map(|(index, _)| index).collect();
+        for (index, session) in &mut self.all {
+            if selected.contains(index) {
+                session.replaced_since = None;
+            } else if session.unlinked_since.is_some() {
+                session.replaced_since.get_or_insert(now);
+            }
+        }
+    }
+
     /// Returns the own indices of the sessions in which a key confirmation must be sent now.
     pub fn due_confirmations(&mut self, now: Instant) -> Vec<u32> {
         const INTERVAL: RetryInterval = RetryInterval { min: CONFIRM_INTERVAL, max: MAX_CONFIRM_INTERVAL };
         let mut due = Vec::new();
-        for (&index, session) in self.all.iter_mut().filter(|(_, session)| session.last_received.is_none()) {
+        for (&index, session) in self.all.iter_mut().filter(|(_, session)| !session.is_confirmed()) {
             if INTERVAL.is_due(session.opened, session.last_confirmation, now) {
                 session.last_confirmation = Some(now);
                 due.push(index);
@@ -282,12 +301,12 @@ impl Sessions {
 
     /// Returns true if a session is not confirmed yet.
     pub fn has_unconfirmed(&self) -> bool {
-        self.all.values().any(|session| session.last_received.is_none())
+        self.all.values().any(|session| !session.is_confirmed())
     }
 
     /// Returns true if an authentic record was received in a session.
     pub fn is_confirmed(&self, index: u32) -> bool {
-        self.all.get(&index).is_some_and(|session| session.last_received.is_some())
+        self.all.get(&index).is_some_and(Session::is_confirmed)
     }
 }
 

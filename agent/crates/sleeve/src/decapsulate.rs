@@ -128,10 +128,11 @@ struct HeldPacket {
     end: usize,
     /// Payload bytes of each segment. The last one may have fewer.
     segment_len: usize,
-    /// Number of joined segments, or 0 if the sender has computed lengths and checksums.
     segments: usize,
+    /// Whether the sender has left the lengths and checksums to this node.
+    is_partial: bool,
     /// Whether no segment may be appended.
-    is_complete: bool,
+    is_closed: bool,
     last_tcp_flags: u8,
 }
 
@@ -166,11 +167,8 @@ impl Decapsulator {
         device: &mut impl PacketSink,
     ) -> Result<Opened<'_>, AuthenticationFailed> {
         let Record { header, bytes, outer } = *record;
-        let (Some(header_bytes), Some(len)) =
-            (bytes.first_chunk::<HEADER_LEN>(), bytes.len().checked_sub(OVERHEAD))
-        else {
-            return Err(AuthenticationFailed);
-        };
+        let header_bytes = bytes.first_chunk::<HEADER_LEN>().ok_or(AuthenticationFailed)?;
+        let len = bytes.len().checked_sub(OVERHEAD).ok_or(AuthenticationFailed)?;
         let Header { receiver, queue, epoch, counter, flags, .. } = header;
         let origin = RecordOrigin { receiver, queue, epoch, outer };
         let open =
@@ -213,7 +211,7 @@ impl Decapsulator {
         let Some(held) = self.held.take() else { return };
         let frame = &mut self.buffer[START - VNET_LEN..held.end];
         let (vnet, packet) = frame.split_at_mut(VNET_LEN);
-        vnet.copy_from_slice(&held.complete(packet).to_bytes());
+        vnet.copy_from_slice(&held.finish_headers(packet).to_bytes());
         device.deliver(frame);
     }
 
@@ -230,6 +228,7 @@ impl Decapsulator {
             let chunk_header = u16::from_be_bytes([high, low]);
             let len = usize::from(chunk_header & CHUNK_LEN_MASK);
             let start = at + CHUNK_HEADER_LEN;
+            // The rest of the bundle is padding.
             if len == 0 {
                 return;
             }
@@ -307,8 +306,9 @@ impl Decapsulator {
             inner,
             end: START + len,
             segment_len: len - inner.header_len,
-            segments: if partial { 1 } else { 0 },
-            is_complete: !partial || !coalesces || len == inner.header_len,
+            segments: 1,
+            is_partial: partial,
+            is_closed: !partial || !coalesces || len == inner.header_len,
             last_tcp_flags,
         });
         if !partial || !coalesces {
@@ -324,17 +324,15 @@ impl HeldPacket {
         flags.contains(Flags::CONTINUES | Flags::PARTIAL)
             && counter == self.next_counter
             && origin == self.origin
-            && !self.is_complete
+            && !self.is_closed
             && payload_len > 0
             && payload_len <= self.segment_len
             && self.end - START + payload_len <= MAX_PACKET_LEN
             && (self.inner.transport == Transport::Tcp || self.segments < MAX_UDP_SEGMENTS)
     }
 
-    /// Appends the payload of a segment. `write` writes the segment with its headers, `len` bytes in all.
-    ///
-    /// # Errors
-    /// Returns the error of `write`. The held packet is not changed then.
+    /// Appends the payload of a segment. `write` writes the segment with its headers, `len` bytes in all. If it
+    /// fails, the held packet is not changed.
     #[inline]
     fn append<E>(
         &mut self,
@@ -343,6 +341,7 @@ impl HeldPacket {
         write: impl FnOnce(&mut [u8]) -> Result<(), E>,
     ) -> Result<(), E> {
         let header_len = self.inner.header_len;
+        // The segment's headers overwrite the end of the held payload, which is restored afterwards.
         let at = self.end - header_len;
         let mut saved = [0; MAX_HEADERS_LEN];
         saved[..header_len].copy_from_slice(&buffer[at..self.end]);
@@ -352,29 +351,27 @@ impl HeldPacket {
                 self.last_tcp_flags = buffer[at + self.inner.ip_len + TCP_FLAGS];
             }
             self.segments += 1;
-            self.is_complete = len - header_len < self.segment_len;
-        }
-        buffer[at..self.end].copy_from_slice(&saved[..header_len]);
-        if written.is_ok() {
+            self.is_closed = len - header_len < self.segment_len;
             self.end = at + len;
         }
+        buffer[at..at + header_len].copy_from_slice(&saved[..header_len]);
         written
     }
 
     /// Writes the fields that the sender left to the receiver. Returns the virtio header.
-    fn complete(&self, packet: &mut [u8]) -> VnetHeader {
-        let Some(offset) = self.inner.transport.checksum_offset().filter(|_| self.segments > 0) else {
+    fn finish_headers(&self, packet: &mut [u8]) -> VnetHeader {
+        let Some(offset) = self.inner.transport.checksum_offset().filter(|_| self.is_partial) else {
             return VnetHeader::default();
         };
         if self.inner.transport == Transport::Tcp {
             packet[self.inner.ip_len + TCP_FLAGS] |= self.last_tcp_flags & (TCP_FIN | TCP_PSH);
         }
         self.inner.fill_in_headers(packet);
-        let gso = match (self.segments, self.inner.transport, self.inner.v4) {
-            (0 | 1, ..) | (_, Transport::Other, _) => Gso::None,
-            (_, Transport::Tcp, true) => Gso::TcpV4,
-            (_, Transport::Tcp, false) => Gso::TcpV6,
-            (_, Transport::Udp, _) => Gso::Udp,
+        let gso = match self.inner.transport {
+            Transport::Tcp if self.segments > 1 && self.inner.v4 => Gso::TcpV4,
+            Transport::Tcp if self.segments > 1 => Gso::TcpV6,
+            Transport::Udp if self.segments > 1 => Gso::Udp,
+            Transport::Tcp | Transport::Udp | Transport::Other => Gso::None,
         };
         let size = |bytes: usize| u16::try_from(bytes).unwrap_or(u16::MAX);
         VnetHeader {

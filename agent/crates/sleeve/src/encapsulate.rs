@@ -110,10 +110,10 @@ impl SendParams<'_> {
 pub struct Encapsulator {
     /// The complete batches, then the current one, without gaps.
     datagrams: Box<[u8]>,
-    /// The first `complete` elements are in use.
+    /// The first `complete_batches` elements are in use.
     batches: [CompleteBatch; MAX_BATCHES],
-    complete: usize,
-    /// Where the current batch starts in `datagrams`. The next five fields describe this batch.
+    complete_batches: usize,
+    /// Where the current batch starts in `datagrams`. The next four fields describe this batch.
     start: usize,
     len: usize,
     segment: usize,
@@ -133,6 +133,7 @@ struct CompleteBatch {
 }
 
 /// Small packets that will share a record.
+#[derive(Default)]
 struct Bundle {
     bytes: Box<[u8]>,
     len: usize,
@@ -141,6 +142,13 @@ struct Bundle {
     /// Where the last packet's chunk header starts.
     last_start: usize,
     last_flags: Flags,
+}
+
+/// How long a bundle's record is made. A full one does not end the batch.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Padding {
+    None,
+    ToFullRecord,
 }
 
 /// The plaintext of a record that contains one packet.
@@ -171,11 +179,11 @@ impl Encapsulator {
     /// Creates an encapsulator without packets.
     pub fn new() -> Self {
         let zeros = |len| vec![0; len].into_boxed_slice();
-        let bundle = Bundle { bytes: zeros(usize::from(CHUNK_LEN_MASK)), ..Bundle::empty() };
+        let bundle = Bundle { bytes: zeros(usize::from(CHUNK_LEN_MASK)), ..Bundle::default() };
         Self {
             datagrams: zeros(MAX_BATCHES * MAX_BATCH_LEN + RELAYED_OVERHEAD),
             batches: [CompleteBatch { len: 0, segment: 0, traffic_class: 0 }; MAX_BATCHES],
-            complete: 0,
+            complete_batches: 0,
             start: 0,
             len: 0,
             segment: 0,
@@ -189,7 +197,7 @@ impl Encapsulator {
 
     /// Returns true if no packet waits to be sent.
     pub const fn is_empty(&self) -> bool {
-        self.complete == 0 && self.records == 0 && self.bundle.packets == 0
+        self.complete_batches == 0 && self.records == 0 && self.bundle.packets == 0
     }
 
     /// Adds a packet of the device. Sends the batches if [`MAX_BATCHES`] are complete.
@@ -207,7 +215,7 @@ impl Encapsulator {
         let inner = packet.inner;
         let traffic_class = inner.traffic_class(packet.bytes);
         if traffic_class != self.traffic_class {
-            self.close_bundle(false, params, out)?;
+            self.seal_bundle(Padding::None, params, out)?;
             self.end_batch(out);
             self.udp_run = None;
             self.traffic_class = traffic_class;
@@ -218,7 +226,7 @@ impl Encapsulator {
                 segmenter => segmenter?,
             };
         if segmenter.segments() > 1 {
-            self.close_bundle(false, params, out)?;
+            self.seal_bundle(Padding::None, params, out)?;
             self.udp_run = None;
             return self.push_segments(&mut segmenter, params, out);
         }
@@ -227,7 +235,7 @@ impl Encapsulator {
         if plaintext.len() <= MAX_BUNDLED_LEN && plaintext.len() + 2 * CHUNK_HEADER_LEN <= params.capacity() {
             return self.push_small(&packet, params, out);
         }
-        self.close_bundle(false, params, out)?;
+        self.seal_bundle(Padding::None, params, out)?;
         let counter = params.key.reserve(1)?;
         let flags = flags | self.continue_udp_run(&packet, Some(counter));
         self.seal(params.fields(counter, RecordKind::Packet, flags), plaintext, params, out);
@@ -246,8 +254,9 @@ impl Encapsulator {
         let inner = packet.inner;
         let mut segmenter = Segmenter::new(packet, fragment::MAX_LEN)?;
         while let Some((flags, segment)) = segmenter.next_segment() {
-            if let Some(checksum) =
-                inner.transport.checksum_offset().filter(|_| flags.contains(Flags::PARTIAL))
+            // The receiver does not join fragments, so it cannot compute lengths and checksums.
+            if flags.contains(Flags::PARTIAL)
+                && let Some(checksum) = inner.transport.checksum_offset()
             {
                 inner.fill_in_headers(segment);
                 finish_checksum(segment, inner.ip_len, checksum).map_err(SegmentError::from)?;
@@ -303,7 +312,7 @@ impl Encapsulator {
         params: &SendParams<'_>,
         out: &mut impl Transmit,
     ) -> Result<(), EncapsulateError> {
-        let closed = self.close_bundle(false, params, out);
+        let closed = self.seal_bundle(Padding::None, params, out);
         self.end_batch(out);
         self.transmit_batches(out);
         self.udp_run = None;
@@ -332,10 +341,9 @@ impl Encapsulator {
     ) -> Result<(), EncapsulateError> {
         self.bundle.drop_superseded_ack(packet);
         let needed = packet.plaintext.len() + CHUNK_HEADER_LEN;
-        if self.bundle.packets > 0
-            && self.bundle.len + needed + CHUNK_HEADER_LEN > self.bundle.max_len(params)
-        {
-            self.close_bundle(true, params, out)?;
+        let fits = self.bundle.len + needed + CHUNK_HEADER_LEN <= self.bundle.max_len(params);
+        if self.bundle.packets > 0 && !fits {
+            self.seal_bundle(Padding::ToFullRecord, params, out)?;
         }
         // The bundle gets its counter later. It is the key's next one, because an open bundle is always sealed first.
         let counter = (self.bundle.packets == 0).then(|| params.key.used());
@@ -371,20 +379,21 @@ impl Encapsulator {
         Flags::CONTINUES
     }
 
-    /// Encrypts the open bundle as one record, if there is one. A `full` bundle is padded.
-    fn close_bundle(
+    /// Encrypts the open bundle as one record, if there is one.
+    fn seal_bundle(
         &mut self,
-        full: bool,
+        padding: Padding,
         params: &SendParams<'_>,
         out: &mut impl Transmit,
     ) -> Result<(), EncapsulateError> {
         if self.bundle.packets == 0 {
             return Ok(());
         }
-        let bundle = std::mem::replace(&mut self.bundle, Bundle::empty());
+        // The bundle is moved out, so that `seal` can change `self` while it reads the bundle's bytes.
+        let bundle = std::mem::take(&mut self.bundle);
         let reserved = params.key.reserve(1);
         if let Ok(counter) = reserved {
-            let (fields, plaintext) = bundle.to_record(counter, full, params);
+            let (fields, plaintext) = bundle.to_record(counter, padding, params);
             self.seal(fields, plaintext, params, out);
             if let Some(run) = &mut self.udp_run {
                 run.next_counter = Some(counter + 1);
@@ -437,12 +446,12 @@ impl Encapsulator {
             return;
         }
         let Self { len, segment, traffic_class, .. } = *self;
-        self.batches[self.complete] = CompleteBatch { len, segment, traffic_class };
-        self.complete += 1;
+        self.batches[self.complete_batches] = CompleteBatch { len, segment, traffic_class };
+        self.complete_batches += 1;
         self.start += len;
         self.len = 0;
         self.records = 0;
-        if self.complete == MAX_BATCHES {
+        if self.complete_batches == MAX_BATCHES {
             self.transmit_batches(out);
         }
     }
@@ -455,38 +464,23 @@ impl Encapsulator {
             rest = following;
             Batch { datagrams, segment, traffic_class }
         });
-        if self.complete > 0 {
-            out.transmit(&batches[..self.complete]);
+        if self.complete_batches > 0 {
+            out.transmit(&batches[..self.complete_batches]);
         }
-        self.complete = 0;
+        self.complete_batches = 0;
         self.start = 0;
     }
 }
 
 impl Bundle {
-    /// Creates a bundle without a buffer. It replaces the real one while that is sealed.
-    fn empty() -> Self {
-        Self {
-            bytes: Box::default(),
-            len: 0,
-            packets: 0,
-            first_flags: Flags::empty(),
-            last_start: 0,
-            last_flags: Flags::empty(),
-        }
-    }
-
     /// Removes the last packet if it is a TCP ACK that `next` supersedes.
     #[inline]
     fn drop_superseded_ack(&mut self, next: &SinglePacket<'_>) {
-        if self.packets > 0
-            && self.last_flags == next.flags
-            && supersedes(
-                &next.inner,
-                next.plaintext,
-                &self.bytes[self.last_start + CHUNK_HEADER_LEN..self.len],
-            )
-        {
+        if self.packets == 0 || self.last_flags != next.flags {
+            return;
+        }
+        let last = &self.bytes[self.last_start + CHUNK_HEADER_LEN..self.len];
+        if supersedes(&next.inner, next.plaintext, last) {
             self.len = self.last_start;
             self.packets -= 1;
         }
@@ -516,13 +510,13 @@ impl Bundle {
         self.packets += 1;
     }
 
-    /// Returns the record's fields and plaintext. A single packet needs no chunk header. A full bundle is padded.
-    fn to_record(&self, counter: u64, full: bool, params: &SendParams<'_>) -> (RecordFields, &[u8]) {
+    /// Returns the record's fields and plaintext. A single packet needs no chunk header.
+    fn to_record(&self, counter: u64, padding: Padding, params: &SendParams<'_>) -> (RecordFields, &[u8]) {
         if self.packets == 1 {
             let fields = params.fields(counter, RecordKind::Packet, self.first_flags);
             return (fields, &self.bytes[CHUNK_HEADER_LEN..self.len]);
         }
-        let len = if full { self.max_len(params) } else { self.len };
+        let len = if padding == Padding::ToFullRecord { self.max_len(params) } else { self.len };
         (params.fields(counter, RecordKind::Bundle, Flags::empty()), &self.bytes[..len])
     }
 }

@@ -15,10 +15,7 @@ const OFFSET_UNIT: usize = 8;
 const HEADERS_LEN: usize = Ipv6Header::LEN + Ipv6FragmentHeader::LEN;
 
 /// Calls `send` with each fragment of an IPv6 packet of at most [`MAX_LEN`] bytes. No fragment is longer than `capacity`.
-/// `serial` counts the packets that the caller's queue has split.
-///
-/// # Errors
-/// Returns an error if the packet cannot be split, or the first error of `send`.
+/// `serial` counts the packets that the caller's queue has split. The first error of `send` ends the work.
 pub(crate) fn split<E: From<SegmentError>>(
     packet: &[u8],
     serial: u32,

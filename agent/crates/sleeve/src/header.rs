@@ -32,7 +32,7 @@ pub enum RecordKind {
 
 bitflags::bitflags! {
     /// Flags of a [`RecordKind::Packet`].
-    #[derive(Debug, Clone, Copy, PartialEq, Eq)]
+    #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
     pub struct Flags: u8 {
         /// The receiver can join this packet with the one in the previous record.
         const CONTINUES = 1;

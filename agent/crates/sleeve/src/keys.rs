@@ -172,8 +172,7 @@ struct OutputLen(usize);
 
 impl KeyType for OutputLen {
     fn len(&self) -> usize {
-        let Self(len) = self;
-        *len
+        self.0
     }
 }
 

@@ -60,20 +60,17 @@ impl RelayHeader {
     /// Returns an error if the frame is too short, has an unknown version, or contains no record.
     #[inline]
     pub fn parse(frame: &[u8]) -> Result<Self, HeaderError> {
-        let Some((header, record)) = frame.split_first_chunk::<RELAY_LEN>() else {
-            return Err(HeaderError::Short);
-        };
+        let (header, record) = frame.split_first_chunk::<RELAY_LEN>().ok_or(HeaderError::Short)?;
         let [first, hops_left, queue, reserved, r0, r1, r2, r3, to @ .., f0, f1, f2, f3, f4, f5] = *header;
         if first != FIRST {
             return Err(HeaderError::Version);
         }
-        let (to_name, from_name) = (PeerName::from_bits(to), PeerName::from_bits([f0, f1, f2, f3, f4, f5]));
-        let names_are_valid = to_name.mac() == to && from_name.mac() == [f0, f1, f2, f3, f4, f5];
-        if reserved != 0 || !names_are_valid || Header::parse(record)?.queue != queue {
+        let to = PeerName::from_mac(to).ok_or(HeaderError::Unknown)?;
+        let from = PeerName::from_mac([f0, f1, f2, f3, f4, f5]).ok_or(HeaderError::Unknown)?;
+        if reserved != 0 || Header::parse(record)?.queue != queue {
             return Err(HeaderError::Unknown);
         }
-        let receiver = u32::from_be_bytes([r0, r1, r2, r3]);
-        Ok(Self { hops_left, queue, receiver, to: to_name, from: from_name })
+        Ok(Self { hops_left, queue, receiver: u32::from_be_bytes([r0, r1, r2, r3]), to, from })
     }
 
     /// Encodes the header.

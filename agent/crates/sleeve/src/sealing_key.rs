@@ -54,16 +54,8 @@ impl SealingKey {
     #[inline]
     pub fn seal(&self, fields: RecordFields, plaintext: &[u8], record: &mut [u8]) {
         let RecordFields { counter, kind, flags, confirmed } = fields;
-        let header = Header {
-            kind,
-            flags,
-            queue: self.queue,
-            epoch: self.epoch,
-            receiver: self.receiver,
-            confirmed,
-            counter,
-        };
-        let bytes = header.to_bytes();
+        let Self { receiver, queue, epoch, .. } = *self;
+        let bytes = Header { kind, flags, queue, epoch, receiver, confirmed, counter }.to_bytes();
         record[..HEADER_LEN].copy_from_slice(&bytes);
         self.key.seal(counter, &bytes, plaintext, &mut record[HEADER_LEN..plaintext.len() + OVERHEAD]);
     }

@@ -189,9 +189,9 @@ impl<'p> Segmenter<'p> {
             #[expect(clippy::cast_possible_truncation, reason = "a packet has at most 64 KiB")]
             let sequence = sequence.wrapping_add((index * self.segment_len) as u32);
             tcp[TCP_SEQUENCE..TCP_SEQUENCE + 4].copy_from_slice(&sequence.to_be_bytes());
-            let only_in_first = if index > 0 { TCP_CWR } else { 0 };
-            let only_in_last = if is_last { 0 } else { TCP_FIN | TCP_PSH };
-            tcp[TCP_FLAGS] &= !(only_in_first | only_in_last);
+            let cleared_unless_first = if index > 0 { TCP_CWR } else { 0 };
+            let cleared_unless_last = if is_last { 0 } else { TCP_FIN | TCP_PSH };
+            tcp[TCP_FLAGS] &= !(cleared_unless_first | cleared_unless_last);
         }
     }
 }

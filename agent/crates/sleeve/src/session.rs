@@ -108,9 +108,9 @@ impl Session {
             previous: None,
             outputs: VecDeque::new(),
         };
-        session.outputs.push_back(session.open_epoch(&receiving));
-        session.outputs.push_back(session.open_epoch(&session.expected));
-        session.push_seal();
+        session.outputs.push_back(session.opening_keys(&receiving));
+        session.outputs.push_back(session.opening_keys(&session.expected));
+        session.output_sealing_keys();
         session
     }
 
@@ -123,7 +123,7 @@ impl Session {
         self.forget_previous();
         self.previous = newest.checked_sub(1).map(|previous| (previous, now + OLD_EPOCH_LIFETIME));
         self.expected = self.expected.next_epoch();
-        self.outputs.push_back(self.open_epoch(&self.expected));
+        self.outputs.push_back(self.opening_keys(&self.expected));
     }
 
     /// Handles the field `confirmed` of an authentic record.
@@ -134,7 +134,7 @@ impl Session {
     /// Handles the number of records that were encrypted in the current epoch, in the queue that has the most.
     pub fn handle_sealed(&mut self, records: u64, now: Instant) {
         if records >= self.config.suite.record_limit(self.config.record_len) {
-            self.advance(now);
+            self.start_next_epoch(now);
         }
     }
 
@@ -144,7 +144,7 @@ impl Session {
             self.forget_previous();
         }
         if now >= self.sending_since + REKEY_AFTER {
-            self.advance(now);
+            self.start_next_epoch(now);
         }
     }
 
@@ -164,14 +164,14 @@ impl Session {
     }
 
     /// Starts the next sending epoch, if the other peer has confirmed the current one.
-    fn advance(&mut self, now: Instant) {
+    fn start_next_epoch(&mut self, now: Instant) {
         if !self.confirmed {
             return;
         }
         self.sending = self.sending.next_epoch();
         self.sending_since = now;
         self.confirmed = false;
-        self.push_seal();
+        self.output_sealing_keys();
     }
 
     fn forget_previous(&mut self) {
@@ -180,7 +180,7 @@ impl Session {
         }
     }
 
-    fn push_seal(&mut self) {
+    fn output_sealing_keys(&mut self) {
         let epoch = self.sending.epoch();
         let SessionConfig { suite, send_queues, remote_index, record_len, .. } = self.config;
         // The hard limit is twice the number of records after which the key should be replaced.
@@ -191,7 +191,7 @@ impl Session {
         self.outputs.push_back(Output::Seal(SealEpoch { epoch, keys }));
     }
 
-    fn open_epoch(&self, chain: &ChainKey) -> Output {
+    fn opening_keys(&self, chain: &ChainKey) -> Output {
         let keys = (0..self.config.receive_queues.get()).map(|queue| chain.queue_key(queue)).collect();
         Output::Open(OpenEpoch { epoch: chain.epoch(), keys })
     }

@@ -14,13 +14,12 @@ const GSO_UDP_L4: u8 = 5;
 
 /// The kind of a GSO packet.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+#[expect(missing_docs, reason = "the names explain the other variants")]
 pub enum Gso {
     /// A single packet.
     #[default]
     None,
-    /// TCP over IPv4.
     TcpV4,
-    /// TCP over IPv6.
     TcpV6,
     /// UDP over IPv4 or IPv6.
     Udp,

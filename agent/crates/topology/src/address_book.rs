@@ -1,11 +1,11 @@
 //! The addresses that may be dialled, and the result of the last attempt at each.
 //!
-//! `connector.rs` decides which addresses these are, and starts the attempts. This module says when each address is due. The
-//! *connection limit* is the most links that a peer wants. A peer that has reached it is *full*.
+//! `connector.rs` decides which addresses these are and how urgent each is (its *intent*), and starts the attempts. This module
+//! says when each address is due. The *connection limit* is the most links that a peer wants. A peer that has reached it is *full*.
 //!
 //! ```text
 //!               due                       link up
-//!   Waiting ----------> Dialing --------------------> Waiting (with priority Linked while the link is up)
+//!   Waiting ----------> Dialing --------------------> Waiting (with priority Unneeded while the link is up)
 //!      ^                   |
 //!      +---- failed -------+---- reached this peer itself ----> OwnAddress
 //! ```
@@ -36,16 +36,6 @@ pub(crate) const STABLE_AFTER: Duration = Duration::from_secs(20);
 pub(crate) const DIAL_TIMEOUT: Duration = Duration::from_secs(30);
 /// The delay after a peer has refused a link because of its connection limit.
 pub(crate) const FULL_PEER_BACKOFF: Duration = Duration::from_secs(300);
-/// The maximum number of attempts at the same time. A handshake takes a millisecond of CPU time, so this many finish long
-/// before the first one times out.
-pub(crate) const MAX_DIALING: usize = 32;
-/// The maximum number of attempts that have no result and are younger than [`UNANSWERED_PERIOD`]. Further attempts wait.
-///
-/// If many peers start together and each dialled all others at once, nearly every pair would get two links. With the limit,
-/// one peer of a pair is usually first, and the other no longer needs to dial.
-pub(crate) const MAX_UNANSWERED_DIALS: usize = 4;
-/// The time after which an attempt no longer delays others. So missing peers hardly delay the search for present ones.
-pub(crate) const UNANSWERED_PERIOD: Duration = Duration::from_millis(250);
 
 /// Whether to dial an address. The first variant is the most urgent. `Search` and `Spare` occur only in a large mesh.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -59,7 +49,7 @@ pub(crate) enum DialPriority {
     /// Dial only if this peer has too few links.
     Spare,
     /// Do not dial. There is a link with the peer, or the address is no longer wanted and only awaits an attempt's result.
-    Linked,
+    Unneeded,
 }
 
 impl DialPriority {
@@ -84,20 +74,25 @@ pub(crate) struct DialIntent {
 impl DialIntent {
     /// Returns the intent for the address of a neighbour.
     pub(crate) const fn linked(peer: PeerName) -> Self {
-        Self { priority: DialPriority::Linked, is_target: false, peer: Some(peer), delay: Duration::ZERO }
+        Self { priority: DialPriority::Unneeded, is_target: false, peer: Some(peer), delay: Duration::ZERO }
     }
 }
 
 /// The state of an address.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Phase {
-    /// The next attempt is due at `limited_at` for a priority to which the connection limit applies, and otherwise at
-    /// `unlimited_at`. The two differ only if the other peer is full.
-    Waiting { limited_at: Instant, unlimited_at: Instant },
+    /// The next attempt is due at `until`. If the other peer was full, a link that the mesh does not need waits for `full_until`.
+    Waiting { until: Instant, full_until: Option<Instant> },
     /// An attempt has no result yet.
     Dialing { dial: DialId, started: Instant },
     /// This peer has reached itself there.
     OwnAddress,
+}
+
+impl Phase {
+    const fn waiting(until: Instant) -> Self {
+        Self::Waiting { until, full_until: None }
+    }
 }
 
 #[derive(Debug)]
@@ -112,18 +107,17 @@ pub(crate) struct AddressEntry {
 
 impl AddressEntry {
     fn new(intent: DialIntent, now: Instant) -> Self {
-        let first = now + intent.delay;
-        let phase = Phase::Waiting { limited_at: first, unlimited_at: first };
+        let phase = Phase::waiting(now + intent.delay);
         Self { phase, intent, backoff: Backoff::default(), peer: intent.peer, last_error: None }
     }
 
     /// Returns when to dial. `None` during an attempt, while there is a link, and for this peer's own address.
-    pub(crate) const fn due(&self) -> Option<Instant> {
-        let Phase::Waiting { limited_at, unlimited_at } = self.phase else { return None };
+    pub(crate) fn due(&self) -> Option<Instant> {
+        let Phase::Waiting { until, full_until } = self.phase else { return None };
         match self.intent.priority {
-            DialPriority::Required | DialPriority::Search => Some(unlimited_at),
-            DialPriority::Optional | DialPriority::Spare => Some(limited_at),
-            DialPriority::Linked => None,
+            DialPriority::Required | DialPriority::Search => Some(until),
+            DialPriority::Optional | DialPriority::Spare => Some(full_until.unwrap_or(until)),
+            DialPriority::Unneeded => None,
         }
     }
 
@@ -136,49 +130,34 @@ impl AddressEntry {
         // `Spare` to `Optional` means that this peer now needs the link. So it skips the long delay after that refusal.
         let is_needed_now =
             self.intent.priority == DialPriority::Spare && intent.priority == DialPriority::Optional;
-        if is_needed_now && self.is_full() && matches!(self.phase, Phase::Waiting { .. }) {
-            self.wait_until(now + intent.delay);
+        if is_needed_now && self.is_peer_full() && matches!(self.phase, Phase::Waiting { .. }) {
+            self.phase = Phase::waiting(now + intent.delay);
         }
         self.intent = intent;
     }
 
     /// Returns whether the peer refused the last attempt because of its connection limit.
-    pub(crate) fn is_full(&self) -> bool {
+    pub(crate) fn is_peer_full(&self) -> bool {
         self.last_error.as_ref().is_some_and(|error| error.refused == Some(RefusalCode::Limit))
-    }
-
-    fn wait_until(&mut self, at: Instant) {
-        self.phase = Phase::Waiting { limited_at: at, unlimited_at: at };
     }
 
     /// Sets the time of the next attempt by the reason of a failure. The module's documentation lists the delays.
     fn fail(&mut self, reason: Reason, rng: &mut impl Rng, now: Instant) {
         use RefusalCode as Code;
-        match reason.refused {
-            Some(Code::SelfConnection) => self.phase = Phase::OwnAddress,
-            Some(Code::Limit) => {
-                let unlimited_at = now + self.backoff.next_max(rng);
-                self.phase = Phase::Waiting { limited_at: now + FULL_PEER_BACKOFF, unlimited_at };
+        self.phase = match reason.refused {
+            Some(Code::SelfConnection) => Phase::OwnAddress,
+            Some(Code::Limit) => Phase::Waiting {
+                until: now + self.backoff.next_max(rng),
+                full_until: Some(now + FULL_PEER_BACKOFF),
+            },
+            Some(Code::Version | Code::NameCollision | Code::Removed)
+            | Some(Code::Range | Code::Universe | Code::FounderCount) => {
+                Phase::waiting(now + self.backoff.next_max(rng))
             }
-            Some(
-                Code::Version
-                | Code::NameCollision
-                | Code::Range
-                | Code::Universe
-                | Code::FounderCount
-                | Code::Removed,
-            ) => {
-                let delay = self.backoff.next_max(rng);
-                self.wait_until(now + delay);
-            }
-            Some(
-                Code::Goodbye | Code::SecretWithdrawn | Code::Duplicate | Code::Malformed | Code::Other(_),
-            )
-            | None => {
-                let delay = self.backoff.next(rng);
-                self.wait_until(now + delay);
-            }
-        }
+            Some(Code::Goodbye | Code::SecretWithdrawn | Code::Duplicate | Code::Malformed)
+            | Some(Code::Other(_))
+            | None => Phase::waiting(now + self.backoff.next(rng)),
+        };
         self.last_error = Some(reason);
     }
 }
@@ -229,15 +208,12 @@ impl AddressBook {
     pub(crate) fn set_intents(&mut self, intents: &BTreeMap<SocketAddr, DialIntent>, now: Instant) {
         self.entries.retain(|addr, entry| intents.contains_key(addr) || entry.is_dialing());
         for (_, unwanted) in self.entries.iter_mut().filter(|(addr, _)| !intents.contains_key(addr)) {
-            // Only its attempt keeps this address. Like the address of a neighbour, it is neither dialled again nor shown.
-            unwanted.intent.priority = DialPriority::Linked;
+            unwanted.intent.priority = DialPriority::Unneeded;
             unwanted.intent.is_target = false;
         }
         for (&addr, &intent) in intents {
-            self.entries
-                .entry(addr)
-                .or_insert_with(|| AddressEntry::new(intent, now))
-                .set_intent(intent, now);
+            let entry = self.entries.entry(addr).or_insert_with(|| AddressEntry::new(intent, now));
+            entry.set_intent(intent, now);
         }
     }
 
@@ -247,7 +223,7 @@ impl AddressBook {
             entry.backoff.reset();
             entry.last_error = None;
             if !entry.is_dialing() {
-                entry.wait_until(now);
+                entry.phase = Phase::waiting(now);
             }
         }
     }
@@ -277,7 +253,7 @@ impl AddressBook {
         let awaits_result =
             matches!(entry.phase, Phase::Dialing { dial, .. } if self.dials.contains_key(&dial));
         if !awaits_result {
-            entry.wait_until(now);
+            entry.phase = Phase::waiting(now);
         }
     }
 

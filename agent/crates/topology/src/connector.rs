@@ -24,7 +24,7 @@ use weave_proto::PeerName;
 use weave_proto::peer::RefusalCode;
 use weave_proto::peer::topology::MAX_ADVERTISED_LINKS;
 
-use crate::address_book::{AddressBook, AddressEntry, DialIntent, DialPriority, MAX_DIALING};
+use crate::address_book::{AddressBook, AddressEntry, DialIntent, DialPriority};
 use crate::backoff::Backoff;
 use crate::links::Link;
 use crate::mesh_snapshot::MeshView;
@@ -32,6 +32,9 @@ use crate::sparse::{self, Sparse};
 use crate::target_resolver::TargetResolver;
 use crate::{Config, DialId, Notice, Output, Reason, SavedPeer, Target, link_limit};
 
+/// The maximum number of attempts at the same time. A handshake takes a millisecond of CPU time, so this many finish long
+/// before the first one times out.
+const MAX_DIALING: usize = 32;
 /// How long the peer with the larger name waits for the other one to dial. A connection takes milliseconds if the network
 /// allows it.
 pub(crate) const SECOND_DIALER_DELAY: Duration = Duration::from_secs(2);
@@ -55,12 +58,11 @@ pub(crate) struct Connector {
     /// Makes the order of dials differ between peers.
     salt: u64,
     /// When the next address is due. Addresses that wait until an attempt or a link ends are not counted.
-    due: Option<Instant>,
+    next_dial: Option<Instant>,
     /// Delays optional dials after a peer was full.
     optional_backoff: Backoff,
     optional_after: Instant,
-    /// The intents must be computed again.
-    outdated: bool,
+    are_intents_stale: bool,
     /// Addresses that have failed for a new reason. They are reported when it is known whether the mesh needs the link,
     /// because the time of the next attempt depends on that.
     unreported: Vec<SocketAddr>,
@@ -91,17 +93,17 @@ impl Connector {
             limit: config.conn_limit,
             sparse: Sparse::new(config.name, config.features, salt, now),
             salt,
-            due: None,
+            next_dial: None,
             optional_backoff: Backoff::default(),
             optional_after: now,
-            outdated: true,
+            are_intents_stale: true,
             unreported: Vec::new(),
         }
     }
 
     /// Makes the next [`Self::plan`] compute again which addresses to dial.
     pub(crate) const fn invalidate(&mut self) {
-        self.outdated = true;
+        self.are_intents_stale = true;
     }
 
     /// Adds targets, or replaces all. They are dialled at once, whatever failed before.
@@ -175,13 +177,14 @@ impl Connector {
 
     /// Notes that the peer at this address accepts no link, or does not answer. The next [`Self::plan`] reports it.
     pub(crate) fn on_failure(&mut self, addr: SocketAddr, reason: Reason, rng: &mut impl Rng, now: Instant) {
-        if self.on_refused(addr, reason, rng, now) {
+        let is_new_reason = self.delay_next_attempt(addr, reason, rng, now);
+        if is_new_reason {
             self.unreported.push(addr);
         }
     }
 
     /// Delays the next attempt at an address after a refusal of either peer, or another failure. Returns whether the reason is new.
-    pub(crate) fn on_refused(
+    pub(crate) fn delay_next_attempt(
         &mut self,
         addr: SocketAddr,
         reason: Reason,
@@ -197,6 +200,7 @@ impl Connector {
 
     /// Returns the addresses to dial and the names to resolve now.
     pub(crate) fn plan(&mut self, view: MeshView<'_>, rng: &mut impl Rng, now: Instant) -> Vec<Output> {
+        // A lost peer may have moved, so the name that led to it is resolved sooner. Without any link, all names are.
         let is_alone = view.links.count() == 0;
         let is_lost = |addr: &SocketAddr| {
             let peer = self.addresses.peer_at(*addr);
@@ -207,15 +211,15 @@ impl Connector {
         for dial in self.addresses.overdue(now) {
             self.on_dial_failed(dial, Reason::from("the attempt has timed out"), rng, now);
         }
-        let outdated = std::mem::take(&mut self.outdated);
-        if outdated {
+        let are_intents_stale = std::mem::take(&mut self.are_intents_stale);
+        if are_intents_stale {
             self.sparse.update(view, self.resolver.addresses().count(), &self.addresses.failed_peers(), now);
             self.addresses.set_intents(&self.dial_intents(view), now);
         }
         for addr in std::mem::take(&mut self.unreported) {
             outputs.extend(self.failure_notice(addr, now));
         }
-        if outdated || self.due.is_some_and(|due| due <= now) {
+        if are_intents_stale || self.next_dial.is_some_and(|due| due <= now) {
             outputs.extend(self.dial_due(view.links.count(), now));
         }
         outputs
@@ -223,24 +227,26 @@ impl Connector {
 
     /// Returns when to call [`Self::plan`] if no event comes first.
     pub(crate) fn next_timeout(&self) -> Option<Instant> {
-        [self.due, self.resolver.next_timeout(), self.addresses.next_overdue()].into_iter().flatten().min()
+        [self.next_dial, self.resolver.next_timeout(), self.addresses.next_overdue()]
+            .into_iter()
+            .flatten()
+            .min()
     }
 
     /// Describes the failure at an address. `None` if it is no target, or if no further link with its peer is needed.
     fn failure_notice(&self, addr: SocketAddr, now: Instant) -> Option<Output> {
         let entry = self.addresses.entry(addr)?;
-        if !entry.intent.is_target
-            || matches!(entry.intent.priority, DialPriority::Spare | DialPriority::Linked)
-        {
+        let is_needed = !matches!(entry.intent.priority, DialPriority::Spare | DialPriority::Unneeded);
+        if !entry.intent.is_target || !is_needed {
             return None;
         }
         let text = entry.last_error.as_ref()?.text.clone();
-        let retry = self.due(entry).map(|due| due.saturating_duration_since(now));
+        let retry = self.dial_time(entry).map(|due| due.saturating_duration_since(now));
         Some(Output::Notify(Notice::DialFailed { addr, text, retry }))
     }
 
     /// Returns when an address may be dialled. `None` if it will not be.
-    fn due(&self, entry: &AddressEntry) -> Option<Instant> {
+    fn dial_time(&self, entry: &AddressEntry) -> Option<Instant> {
         let due = entry.due()?;
         Some(if entry.intent.priority.is_limited() { due.max(self.optional_after) } else { due })
     }
@@ -249,19 +255,13 @@ impl Connector {
     fn candidates(&self) -> Vec<Candidate> {
         let mut candidates = Vec::new();
         for (addr, entry) in self.addresses.entries() {
-            let Some(due) = self.due(entry) else { continue };
+            let Some(due) = self.dial_time(entry) else { continue };
             let tie_breaker = match entry.peer {
                 Some(peer) => link_limit::tie_breaker(self.salt, peer),
                 None => link_limit::address_tie_breaker(self.salt, addr),
             };
-            let has_known_peer = entry.peer.is_some();
-            candidates.push(Candidate {
-                priority: entry.intent.priority,
-                has_known_peer,
-                tie_breaker,
-                addr,
-                due,
-            });
+            let (priority, has_known_peer) = (entry.intent.priority, entry.peer.is_some());
+            candidates.push(Candidate { priority, has_known_peer, tie_breaker, addr, due });
         }
         candidates.sort_unstable();
         candidates
@@ -273,6 +273,7 @@ impl Connector {
         let mut outputs = Vec::new();
         let mut free_links = link_limit::allowance(self.limit, links + self.addresses.dialing());
         let period = self.sparse.unanswered_period();
+        // For each young attempt without a result, the time at which it stops delaying others.
         let mut unanswered = self.addresses.unanswered_until(period, now);
         let mut timers = Vec::new();
         for Candidate { priority, addr, due, .. } in self.candidates() {
@@ -294,7 +295,7 @@ impl Connector {
                 outputs.push(Output::Dial { dial, addr });
             }
         }
-        self.due = timers.into_iter().min();
+        self.next_dial = timers.into_iter().min();
         outputs
     }
 
@@ -304,14 +305,14 @@ impl Connector {
         let priority_of = |addr: SocketAddr, expected: Option<PeerName>| {
             let peer = self.addresses.peer_at(addr).or(expected);
             if linked.contains_key(&addr) || peer.is_some_and(|peer| view.links.has(peer)) {
-                DialPriority::Linked
+                DialPriority::Unneeded
             } else {
                 self.sparse.priority(peer, view)
             }
         };
         let mut intents: BTreeMap<_, _> =
             linked.iter().map(|(&addr, &peer)| (addr, DialIntent::linked(peer))).collect();
-        let sampled = self.resolver.addresses().filter(|&addr| self.sparse.considers_target(addr));
+        let sampled = self.resolver.addresses().filter(|&addr| self.sparse.may_dial_target(addr));
         let exempt = self.exempt.iter().flat_map(|target| self.resolver.addresses_of(target));
         for (addr, peer) in self.sparse.peers_at(sampled.chain(exempt), view) {
             let priority = priority_of(addr, peer);
@@ -337,7 +338,7 @@ impl Connector {
         let is_wanted = |peer: &&SavedPeer| {
             peer.name != self.me
                 && !view.links.has(peer.name)
-                && self.sparse.considers(peer.name, peer.features)
+                && self.sparse.may_dial(peer.name, peer.features)
         };
         let own = view.snapshot.addresses_of(self.me, view.peers);
         for &SavedPeer { name, .. } in view.peers.saved.expected().filter(is_wanted) {

@@ -97,6 +97,7 @@ struct Request {
 /// The advertisements and digests that wait to be sent.
 #[derive(Debug)]
 pub(crate) struct Gossip {
+    /// This field and the next four hold what to send on each link. `wanted` are the advertisements to request there.
     advertisements: BTreeMap<LinkId, BTreeSet<PeerName>>,
     news: BTreeMap<LinkId, BTreeSet<PeerName>>,
     wanted: BTreeMap<LinkId, Vec<PeerName>>,
@@ -148,9 +149,11 @@ impl Gossip {
     }
 
     /// Ends the request for an advertisement that has arrived. Returns the links whose neighbours have announced it.
-    pub(crate) fn on_advertisement(&mut self, version: VersionStamp) -> Vec<LinkId> {
-        let request = self.requests.remove(&version.name).filter(|request| request.version == version);
-        request.map(|request| request.announcers).unwrap_or_default()
+    pub(crate) fn end_request(&mut self, version: VersionStamp) -> Vec<LinkId> {
+        match self.requests.remove(&version.name) {
+            Some(request) if request.version == version => request.announcers,
+            Some(_) | None => Vec::new(),
+        }
     }
 
     pub(crate) fn queue_advertisement(&mut self, link: LinkId, about: PeerName) {
@@ -168,13 +171,13 @@ impl Gossip {
         self.digests.remove(&link);
         self.summaries.remove(&link);
         for name in self.requests.keys().copied().collect::<Vec<_>>() {
-            self.ask_next(name, link);
+            self.ask_next_announcer(name, link);
         }
     }
 
     /// Notes that the advertisement of `name` will not arrive on `link`. If it was requested there, requests it from the next
     /// neighbour that has announced it.
-    pub(crate) fn ask_next(&mut self, name: PeerName, link: LinkId) {
+    pub(crate) fn ask_next_announcer(&mut self, name: PeerName, link: LinkId) {
         let Some(Request { announcers, .. }) = self.requests.get_mut(&name) else { return };
         let was_asked = announcers.first() == Some(&link);
         announcers.retain(|other| *other != link);

@@ -10,8 +10,8 @@
 use std::fmt;
 use std::net::SocketAddr;
 
-use weave_proto::PeerKey;
 use weave_proto::peer::{Features, Hello, Refusal, RefusalCode, WireVersion};
+use weave_proto::{PeerKey, codec};
 
 /// What the operator does about two running agents with the same identity.
 pub(crate) const CLONE_REMEDY: &str =
@@ -24,10 +24,8 @@ pub(crate) struct HelloSide<'a> {
     pub(crate) key: PeerKey,
 }
 
-/// Returns the highest common wire version. `known` is the key that this peer knows the other's name with, if any.
-///
-/// # Errors
-/// Returns the refusal to close the connection with, if the peers may not have a link.
+/// Returns the highest common wire version. `known` is the key that this peer knows the other's name with, if any. If the
+/// peers may not have a link, returns the refusal to close the connection with.
 pub(crate) fn check_hellos(
     mine: HelloSide<'_>,
     theirs: HelloSide<'_>,
@@ -47,7 +45,7 @@ pub(crate) fn check_hellos(
 /// Returns the refusal for two running agents with the same identity.
 pub(crate) fn duplicate_identity_refusal(one: HelloSide<'_>, other: HelloSide<'_>) -> Refusal {
     let (one, other) = in_order(one, other);
-    let (key, both) = (one.key, format!("{} and {}", running(one), running(other)));
+    let (key, both) = (one.key, format!("{} and {}", describe_agent(one), describe_agent(other)));
     let text = format!("two running agents hold one identity: {both}, both with key {key}; {CLONE_REMEDY}");
     Refusal { code: RefusalCode::NameCollision, text }
 }
@@ -80,15 +78,13 @@ fn check_identity(mine: HelloSide<'_>, theirs: HelloSide<'_>, known: Option<Peer
 }
 
 fn common_version(one: HelloSide<'_>, other: HelloSide<'_>) -> Result<WireVersion, Refusal> {
-    let lowest = one.hello.lowest.max(other.hello.lowest);
-    let highest = one.hello.highest.min(other.hello.highest);
-    if lowest <= highest {
-        return Ok(highest);
+    if let Some(version) = codec::negotiate(one.hello.version_range(), other.hello.version_range()) {
+        return Ok(version);
     }
     let text = format!(
         "no common wire version: {one} speaks {}, {other} speaks {}; upgrade the older one, one release at a time",
-        versions(one),
-        versions(other)
+        describe_versions(one),
+        describe_versions(other)
     );
     Err(Refusal { code: RefusalCode::Version, text })
 }
@@ -156,11 +152,11 @@ impl fmt::Display for HelloSide<'_> {
 }
 
 /// Describes a running agent, so that two agents of one peer differ.
-fn running(side: HelloSide<'_>) -> String {
+fn describe_agent(side: HelloSide<'_>) -> String {
     format!("{side} (start {}, instance {:016x})", side.hello.uid, side.hello.instance)
 }
 
-fn versions(side: HelloSide<'_>) -> String {
+fn describe_versions(side: HelloSide<'_>) -> String {
     let (lowest, highest) = (side.hello.lowest.0, side.hello.highest.0);
     if lowest == highest { lowest.to_string() } else { format!("{lowest} to {highest}") }
 }

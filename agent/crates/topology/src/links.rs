@@ -51,7 +51,7 @@ pub(crate) struct Link {
     /// The other end has accepted the link too.
     confirmed: bool,
     /// When to close a duplicate.
-    closing: Option<Instant>,
+    close_at: Option<Instant>,
 }
 
 impl Link {
@@ -69,7 +69,7 @@ impl Link {
             since: now,
             rank,
             confirmed: false,
-            closing: None,
+            close_at: None,
         }
     }
 
@@ -90,7 +90,7 @@ impl Link {
 #[derive(Debug, Default)]
 pub(crate) struct Links {
     by_peer: BTreeMap<PeerName, Vec<Link>>,
-    peers: BTreeMap<LinkId, PeerName>,
+    peer_by_link: BTreeMap<LinkId, PeerName>,
 }
 
 impl Links {
@@ -107,7 +107,7 @@ impl Links {
 
     /// Adds a pending link.
     pub(crate) fn add(&mut self, link: Link, now: Instant) {
-        self.peers.insert(link.id, link.peer());
+        self.peer_by_link.insert(link.id, link.peer());
         let links = self.by_peer.entry(link.peer()).or_default();
         links.push(link);
         choose_primary(links, now);
@@ -115,18 +115,16 @@ impl Links {
 
     /// Notes that a message has arrived on a link. Returns whether it is the first one. Then the link may replace others.
     pub(crate) fn confirm(&mut self, id: LinkId, now: Instant) -> bool {
-        let links = self.peers.get(&id).and_then(|peer| self.by_peer.get_mut(peer));
+        let links = self.peer_by_link.get(&id).and_then(|peer| self.by_peer.get_mut(peer));
         let Some(links) = links else { return false };
-        match links.iter_mut().find(|link| link.id == id) {
-            Some(link) if !link.confirmed => link.confirmed = true,
-            Some(_) | None => return false,
-        }
+        let Some(link) = links.iter_mut().find(|link| link.id == id && !link.confirmed) else { return false };
+        link.confirmed = true;
         choose_primary(links, now);
         true
     }
 
     pub(crate) fn remove(&mut self, id: LinkId, now: Instant) -> Option<Link> {
-        let peer = self.peers.remove(&id)?;
+        let peer = self.peer_by_link.remove(&id)?;
         let links = self.by_peer.get_mut(&peer)?;
         let at = links.iter().position(|link| link.id == id)?;
         let link = links.remove(at);
@@ -141,7 +139,7 @@ impl Links {
     pub(crate) fn remove_all(&mut self, peer: PeerName) -> Vec<Link> {
         let links = self.by_peer.remove(&peer).unwrap_or_default();
         for link in &links {
-            self.peers.remove(&link.id);
+            self.peer_by_link.remove(&link.id);
         }
         links
     }
@@ -151,7 +149,8 @@ impl Links {
         if self.next_expiry().is_none_or(|at| at > now) {
             return Vec::new();
         }
-        let expired = self.by_peer.values().flatten().filter(|link| link.closing.is_some_and(|at| at <= now));
+        let expired =
+            self.by_peer.values().flatten().filter(|link| link.close_at.is_some_and(|at| at <= now));
         let ids: Vec<LinkId> = expired.map(|link| link.id).collect();
         ids.into_iter().filter_map(|id| self.remove(id, now)).collect()
     }
@@ -159,15 +158,15 @@ impl Links {
     /// Returns when to close the next duplicate.
     pub(crate) fn next_expiry(&self) -> Option<Instant> {
         // A shortcut, because this runs after each event: with one link per peer, there is no duplicate.
-        if self.peers.len() == self.by_peer.len() {
+        if self.peer_by_link.len() == self.by_peer.len() {
             return None;
         }
-        self.by_peer.values().flatten().filter_map(|link| link.closing).min()
+        self.by_peer.values().flatten().filter_map(|link| link.close_at).min()
     }
 
     /// Returns a link in any state.
     pub(crate) fn by_id(&self, id: LinkId) -> Option<&Link> {
-        self.by_peer.get(self.peers.get(&id)?)?.iter().find(|link| link.id == id)
+        self.by_peer.get(self.peer_by_link.get(&id)?)?.iter().find(|link| link.id == id)
     }
 
     /// Returns the link in use with a peer.
@@ -221,7 +220,7 @@ fn choose_primary(links: &mut [Link], now: Instant) {
     links.sort_by_key(|link| (!link.confirmed, link.rank, link.id));
     for (at, link) in links.iter_mut().enumerate() {
         let is_duplicate = at > 0 && link.confirmed;
-        link.closing = is_duplicate.then(|| link.closing.unwrap_or(now + DUPLICATE_LIFETIME));
+        link.close_at = is_duplicate.then(|| link.close_at.unwrap_or(now + DUPLICATE_LIFETIME));
     }
 }
 

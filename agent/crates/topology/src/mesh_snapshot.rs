@@ -10,6 +10,7 @@ use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
 use weave_proto::PeerName;
+use weave_proto::peer::AdvertisedLink;
 
 use crate::links::Links;
 use crate::name_circle::NameCircle;
@@ -38,7 +39,7 @@ pub(crate) struct MeshSnapshot {
     pub(crate) addresses: BTreeMap<PeerName, Vec<SocketAddr>>,
     pub(crate) is_mesh_large: bool,
     /// The earliest time of the next update. `None` before the first one.
-    next: Option<Instant>,
+    next_update: Option<Instant>,
     outdated: bool,
     update: Option<Update>,
 }
@@ -52,7 +53,7 @@ struct Update {
     /// The peers whose links, route, relays or addresses may have changed.
     changed: BTreeSet<PeerName>,
     /// The peers that a neighbour may see at another address.
-    witnessed: BTreeSet<PeerName>,
+    readdressed: BTreeSet<PeerName>,
 }
 
 /// The present state of the mesh. Links are always up to date, the snapshot may be older.
@@ -73,12 +74,12 @@ impl MeshSnapshot {
     pub(crate) fn due(&self) -> Option<Instant> {
         match &self.update {
             Some(update) => Some(update.begun),
-            None => self.next.filter(|_| self.outdated),
+            None => self.next_update.filter(|_| self.outdated),
         }
     }
 
     pub(crate) fn is_due(&self, now: Instant) -> bool {
-        self.update.is_some() || self.outdated && self.next.is_none_or(|next| next <= now)
+        self.update.is_some() || (self.outdated && self.next_update.is_none_or(|next| next <= now))
     }
 
     /// Does the next step of an update. After the last one, returns the peers whose links, route, relays or addresses may have
@@ -113,22 +114,22 @@ impl MeshSnapshot {
             // `other` has become a possible relay to its neighbours, or is none any more.
             changed.extend(self.graph.neighbours(other).chain([other]));
         }
-        Update { begun: now, unread: peers.take_relinked(), changed, witnessed: BTreeSet::new() }
+        Update { begun: now, unread: peers.take_relinked(), changed, readdressed: BTreeSet::new() }
     }
 
     /// Computes the routes and addresses that follow from the new graph. Returns the peers that may have changed.
     fn finish(&mut self, me: PeerName, peers: &Peers, update: Update) -> BTreeSet<PeerName> {
-        let Update { mut changed, mut witnessed, .. } = update;
+        let Update { mut changed, mut readdressed, .. } = update;
         if !changed.is_empty() {
             let RouteChanges { reachability, rerouted } = self.graph.update_routes(me);
             if !reachability.is_empty() {
                 self.circle = NameCircle::new(self.graph.reachable_peers(), me);
             }
-            witnessed.extend(reachability.iter().flat_map(|&peer| self.graph.neighbours(peer)));
-            witnessed.extend(&changed);
+            readdressed.extend(reachability.iter().flat_map(|&peer| self.graph.neighbours(peer)));
+            readdressed.extend(&changed);
             changed.extend(reachability.into_iter().chain(rerouted));
         }
-        for peer in witnessed.into_iter().filter(|&peer| peer != me) {
+        for peer in readdressed.into_iter().filter(|&peer| peer != me) {
             let addresses = self.addresses_of(peer, peers);
             let old = self.addresses.remove(&peer).unwrap_or_default();
             if old != addresses {
@@ -155,7 +156,7 @@ impl MeshSnapshot {
         let relinked = self.graph.set_links(peer, &reported, confirms);
         let read = 1 + reported.len() + relinked.len();
         update.changed.extend(relinked.into_iter().chain([peer]));
-        update.witnessed.extend(self.graph.neighbours(peer));
+        update.readdressed.extend(self.graph.neighbours(peer));
         read
     }
 
@@ -164,7 +165,7 @@ impl MeshSnapshot {
         let links: usize = peers.all().map(|advertisement| advertisement.links.len()).sum();
         let reported = u32::try_from(links).unwrap_or(u32::MAX);
         let least = if self.is_mesh_large { LARGE_MIN_INTERVAL } else { MIN_INTERVAL };
-        self.next = Some(now + least.max(INTERVAL_PER_LINK.saturating_mul(reported)));
+        self.next_update = Some(now + least.max(INTERVAL_PER_LINK.saturating_mul(reported)));
     }
 
     /// Returns the addresses at which reachable neighbours of `peer` see it. Addresses that a neighbour has dialled come
@@ -173,10 +174,10 @@ impl MeshSnapshot {
         let witnesses = self.graph.neighbours(peer).filter(|&witness| self.graph.is_reachable(witness));
         let links =
             witnesses.take(MAX_WITNESSES).filter_map(|witness| link_to(peers.advertisement(witness)?, peer));
-        let mut seen: Vec<(bool, SocketAddr)> = links.map(|link| (!link.outbound, link.addr)).collect();
-        seen.sort_unstable();
+        let mut seen: Vec<&AdvertisedLink> = links.collect();
+        seen.sort_unstable_by_key(|link| (!link.outbound, link.addr));
         let mut addresses: Vec<SocketAddr> = Vec::new();
-        for (_, addr) in seen {
+        for &AdvertisedLink { addr, .. } in seen {
             if addresses.len() < MAX_ADDRESSES && !addresses.contains(&addr) {
                 addresses.push(addr);
             }

@@ -71,6 +71,7 @@ pub(crate) struct OwnAdvertisement {
     pub(crate) has_new_peer: bool,
     published: Option<Instant>,
     due: Option<Instant>,
+    /// When this peer has answered conflicting advertisements, the oldest first.
     conflicts: VecDeque<Instant>,
     /// The text about another agent with this peer's identity, and when it expires.
     duplicate: Option<(String, Instant)>,
@@ -124,8 +125,10 @@ impl OwnAdvertisement {
         links.truncate(MAX_ADVERTISED_LINKS);
         self.due = None;
         let Some(interval) = self.interval(info, &links) else { return false };
-        self.due = self.published.map(|published| published + interval).filter(|&due| due > now);
-        if self.due.is_some() {
+        if let Some(published) = self.published
+            && now < published + interval
+        {
+            self.due = Some(published + interval);
             return false;
         }
         self.advertisement.overlay = info.overlay;
@@ -145,18 +148,13 @@ impl OwnAdvertisement {
         if info.overlay != old.overlay || (info.free == 0) != (old.free == 0) {
             Some(shortest)
         } else if links != old.links {
-            Some(self.large_mesh_interval(links).unwrap_or(shortest))
+            let only_adds =
+                !old.links.is_empty() && old.links.iter().all(|it| links.binary_search(it).is_ok());
+            let longer = if self.has_new_peer { NEW_LINKS_INTERVAL } else { SPARE_LINKS_INTERVAL };
+            Some(if self.is_mesh_large && only_adds { longer } else { shortest })
         } else {
             (info.free != old.free).then_some(FREE_COUNT_INTERVAL)
         }
-    }
-
-    /// Returns the longer interval of a large mesh for these `links`. It applies only if they add to published ones.
-    fn large_mesh_interval(&self, links: &[AdvertisedLink]) -> Option<Duration> {
-        let old = &self.advertisement.links;
-        let applies =
-            self.is_mesh_large && !old.is_empty() && old.iter().all(|link| links.binary_search(link).is_ok());
-        applies.then_some(if self.has_new_peer { NEW_LINKS_INTERVAL } else { SPARE_LINKS_INTERVAL })
     }
 
     /// Handles an advertisement with this peer's key that another peer has sent. If it is newer than the own advertisement,

@@ -96,8 +96,8 @@ pub(crate) fn is_invented(reported: &Advertisement, own: &Advertisement) -> bool
     reported.uid > own.uid || (reported.uid == own.uid && reported.version.0 > max_version)
 }
 
-/// Returns what is wrong with an advertisement. `None` if it is valid.
-pub(crate) fn validate(advertisement: &Advertisement) -> Option<&'static str> {
+/// Returns what is wrong with the links of an advertisement. `None` if they are valid.
+pub(crate) fn defect_of_links(advertisement: &Advertisement) -> Option<&'static str> {
     if advertisement.links.len() > MAX_ADVERTISED_LINKS {
         Some("lists too many links")
     } else if !advertisement.links.is_sorted_by(|one, next| one.peer < next.peer) {
@@ -114,7 +114,7 @@ const fn weight(advertisement: &Advertisement) -> usize {
     1 + advertisement.links.len() / (MAX_ADVERTISED_LINKS / 5)
 }
 
-/// Returns the advertisement's link with `peer`. Its links must be sorted: see [`validate`].
+/// Returns the advertisement's link with `peer`. Its links must be sorted: see [`defect_of_links`].
 pub(crate) fn link_to(advertisement: &Advertisement, peer: PeerName) -> Option<&AdvertisedLink> {
     let at = advertisement.links.binary_search_by_key(&peer, |link| link.peer).ok()?;
     advertisement.links.get(at)
@@ -132,7 +132,7 @@ enum Reachability {
 struct Entry {
     advertisement: Advertisement,
     /// The neighbour that has reported the peer first, or the peer itself if it has sent its advertisement.
-    from: PeerName,
+    reporter: PeerName,
     reachability: Reachability,
     /// The number of its last accepted announcement of pods.
     last_announcement: (PeerUid, u64),
@@ -176,9 +176,9 @@ impl Entry {
 pub(crate) struct Peers {
     entries: BTreeMap<PeerName, Box<Entry>>,
     pub(crate) saved: SavedPeers,
-    /// The number of peers that each neighbour has reported. `None` if it must be counted again.
-    reported: Option<BTreeMap<PeerName, usize>>,
-    /// The peers whose advertisement has other links, is new or is gone, since the last [`Self::take_relinked`].
+    /// The summed [`weight`] of the peers that each neighbour has reported. `None` if it must be counted again.
+    reported_weights: Option<BTreeMap<PeerName, usize>>,
+    /// The *relinked* peers: those whose advertisement has other links, is new or is gone, since the last [`Self::take_relinked`].
     relinked: BTreeSet<PeerName>,
     /// Lost peers that are no longer dialled, or were dropped to make room.
     given_up: Vec<PeerName>,
@@ -196,7 +196,6 @@ impl Peers {
     /// advertisement replaces inventions of others.
     pub(crate) fn merge(&mut self, received: Advertisement, from: PeerName, now: Instant) -> MergeOutcome {
         let name = received.name;
-        let is_first_hand = from == name;
         let known = self.advertisement(name);
         let outcome = compare(known, &received, from);
         if outcome != MergeOutcome::Newer {
@@ -205,21 +204,28 @@ impl Peers {
         let has_other_links = known.is_none_or(|known| known.links != received.links);
         let (old_weight, new_weight) = (known.map_or(0, weight), weight(&received));
         // A peer that has ever sent its advertisement itself is no invention, so it counts against no limit.
-        let reporter = self.entries.get(&name).map_or(from, |entry| entry.from);
-        let needs_room = !is_first_hand && reporter != name && new_weight > old_weight;
+        let reporter = self.entries.get(&name).map_or(from, |entry| entry.reporter);
+        let needs_room = from != name && reporter != name && new_weight > old_weight;
         if needs_room && !self.make_room(reporter, new_weight - old_weight) {
             return MergeOutcome::Crowded;
         }
         if old_weight != 0 && old_weight != new_weight {
-            self.reported = None;
+            self.reported_weights = None;
         }
         if has_other_links {
             self.relinked.insert(name);
         }
+        self.store(received, from, now);
+        MergeOutcome::Newer
+    }
+
+    /// Stores a newer advertisement that has passed the limits.
+    fn store(&mut self, received: Advertisement, from: PeerName, now: Instant) {
+        let (name, is_first_hand) = (received.name, from == received.name);
         let entry = match self.entries.entry(name) {
             btree_map::Entry::Vacant(vacant) => vacant.insert(Box::new(Entry {
                 advertisement: received,
-                from,
+                reporter: from,
                 reachability: Reachability::Unseen { since: now },
                 last_announcement: (PeerUid(0), 0),
             })),
@@ -230,25 +236,24 @@ impl Peers {
             }
         };
         self.next_expiry = self.next_expiry.into_iter().chain(entry.expires_at()).min();
-        if is_first_hand && entry.from != name {
-            entry.from = name;
-            self.reported = None;
+        if is_first_hand && entry.reporter != name {
+            entry.reporter = name;
+            self.reported_weights = None;
         }
         if is_first_hand || entry.reachability == Reachability::Reachable {
             self.saved.update(&entry.advertisement, now);
         }
-        MergeOutcome::Newer
     }
 
     /// Adds the weight `more` to what the neighbour `from` has reported. Returns false if that exceeds a limit. If all neighbours
     /// together report too many, first drops the peers that have been unreachable for the longest time.
     fn make_room(&mut self, from: PeerName, more: usize) -> bool {
         let entries = &self.entries;
-        let reported = || entries.iter().filter(|(name, entry)| entry.from != **name);
-        let counts = self.reported.get_or_insert_with(|| {
+        let reported = || entries.iter().filter(|(name, entry)| entry.reporter != **name);
+        let counts = self.reported_weights.get_or_insert_with(|| {
             let mut counts = BTreeMap::new();
             for (_, entry) in reported() {
-                *counts.entry(entry.from).or_default() += weight(&entry.advertisement);
+                *counts.entry(entry.reporter).or_default() += weight(&entry.advertisement);
             }
             counts
         });
@@ -259,12 +264,12 @@ impl Peers {
             *counts.entry(from).or_default() += more;
             return true;
         }
-        let lost = reported().filter_map(|(&name, entry)| Some((entry.unreachable_since()?, name))).min();
-        let Some((_, name)) = lost else { return false };
+        let unreachable = reported().filter_map(|(&name, entry)| Some((entry.unreachable_since()?, name)));
+        let Some((_, name)) = unreachable.min() else { return false };
         self.entries.remove(&name);
         self.relinked.insert(name);
         self.given_up.push(name);
-        self.reported = None;
+        self.reported_weights = None;
         self.make_room(from, more)
     }
 
@@ -313,7 +318,6 @@ impl Peers {
         matches!(reachability, Some(Reachability::Unreachable { .. }))
     }
 
-    /// Sets whether a peer is reachable.
     pub(crate) fn set_reachable(&mut self, name: PeerName, is_reachable: bool, now: Instant) {
         let Some(entry) = self.entries.get_mut(&name) else { return };
         if is_reachable == (entry.reachability == Reachability::Reachable) {
@@ -350,7 +354,7 @@ impl Peers {
             false
         });
         if self.entries.len() < before {
-            self.reported = None;
+            self.reported_weights = None;
         }
         let entries = self.entries.values().filter_map(|entry| entry.expires_at());
         self.next_expiry = entries.chain(self.saved.next_expiry()).min();
@@ -385,7 +389,7 @@ impl Peers {
     pub(crate) fn forget(&mut self, name: PeerName) {
         self.entries.remove(&name);
         self.relinked.insert(name);
-        self.reported = None;
+        self.reported_weights = None;
         self.saved.forget(name);
     }
 }

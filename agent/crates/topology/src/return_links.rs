@@ -13,9 +13,17 @@ use crate::LinkId;
 /// The maximum number of unanswered requests that are remembered. The answers to older ones follow the normal routes.
 const MAX_REQUESTS: usize = 256;
 
-/// The sender, the token and the link of each request, the oldest first. The token is a number that the answer repeats.
+/// The unanswered requests, the oldest first.
 #[derive(Debug, Default)]
-pub(crate) struct ReturnLinks(VecDeque<(PeerName, u64, LinkId)>);
+pub(crate) struct ReturnLinks(VecDeque<Request>);
+
+#[derive(Debug)]
+struct Request {
+    sender: PeerName,
+    /// A number that the answer repeats.
+    token: u64,
+    link: LinkId,
+}
 
 impl ReturnLinks {
     pub(crate) fn on_received(&mut self, link: LinkId, unicast: &IpamUnicast) {
@@ -23,7 +31,7 @@ impl ReturnLinks {
         if self.0.len() == MAX_REQUESTS {
             self.0.pop_front();
         }
-        self.0.push_back((unicast.src, token, link));
+        self.0.push_back(Request { sender: unicast.src, token, link });
     }
 
     /// Forgets the request that a message answers, and returns its link.
@@ -32,7 +40,7 @@ impl ReturnLinks {
         let (SpaceMessage::SpaceGranted { token, .. } | SpaceMessage::SpaceDenied { token }) = body else {
             return None;
         };
-        let at = self.0.iter().position(|(src, asked, _)| (src, asked) == (dst, token))?;
-        self.0.remove(at).map(|(_, _, link)| link)
+        let at = self.0.iter().position(|request| request.sender == *dst && request.token == *token)?;
+        self.0.remove(at).map(|request| request.link)
     }
 }

@@ -79,7 +79,7 @@ impl Graph {
         let mut mine = SortedNames::new(self.neighbours(me));
         let rank = |relay| (fnv1a([me, relay, peer].into_iter().flat_map(|name| name.mac())), relay);
         let mut relays: Vec<_> =
-            self.neighbours(peer).filter(|&relay| mine.advance_to(relay)).map(rank).collect();
+            self.neighbours(peer).filter(|&relay| mine.contains(relay)).map(rank).collect();
         relays.sort_unstable();
         relays.iter().take(MAX_RELAYS).map(|&(_, relay)| relay).collect()
     }
@@ -93,12 +93,9 @@ impl Graph {
         reported: &[PeerName],
         confirms: impl Fn(&PeerName) -> bool,
     ) -> Vec<PeerName> {
-        let mut old = SortedNames::new(self.neighbours(peer));
         let mut changed: Vec<PeerName> =
-            reported.iter().copied().filter(|other| !old.advance_to(*other) && confirms(other)).collect();
-        drop(old);
-        let mut new = SortedNames::new(reported.iter().copied());
-        changed.extend(self.neighbours(peer).filter(|&other| !new.advance_to(other)));
+            difference(reported.iter().copied(), self.neighbours(peer)).filter(confirms).collect();
+        changed.extend(difference(self.neighbours(peer), reported.iter().copied()));
         for &other in &changed {
             let (here, there) = (self.position(peer), self.position(other));
             self.toggle_link(here, there);
@@ -127,8 +124,8 @@ impl Graph {
         }
     }
 
-    /// Computes the routes of `me`, and forgets the peers without links.
-    pub(crate) fn update_routes(&mut self, me: PeerName) -> RouteChanges {
+    /// Returns the route from `me` to each node, by its position.
+    fn breadth_first(&self, me: PeerName) -> Vec<Option<NextHop>> {
         let own = self.positions.get(&me).copied();
         let mut hops: Vec<Option<NextHop>> = vec![None; self.nodes.len()];
         let mut queue: VecDeque<usize> = own.into_iter().collect();
@@ -143,7 +140,12 @@ impl Graph {
                 }
             }
         }
-        let mut changes = RouteChanges::default();
+        hops
+    }
+
+    /// Computes the routes of `me`, and forgets the peers without links.
+    pub(crate) fn update_routes(&mut self, me: PeerName) -> RouteChanges {
+        let (hops, mut changes) = (self.breadth_first(me), RouteChanges::default());
         for (at, (node, hop)) in self.nodes.iter_mut().zip(hops).enumerate() {
             match (std::mem::replace(&mut node.hop, hop), hop) {
                 (Some(old), Some(new)) if old.via != new.via => changes.rerouted.push(node.name),
@@ -173,6 +175,15 @@ impl Graph {
     }
 }
 
+/// Returns the `names` that are not among the `others`. Both are sorted.
+fn difference(
+    names: impl Iterator<Item = PeerName>,
+    others: impl Iterator<Item = PeerName>,
+) -> impl Iterator<Item = PeerName> {
+    let mut others = SortedNames::new(others);
+    names.filter(move |&name| !others.contains(name))
+}
+
 /// Searches a sorted list for names in ascending order. All searches together take one pass.
 pub(crate) struct SortedNames<I: Iterator>(Peekable<I>);
 
@@ -182,7 +193,7 @@ impl<I: Iterator<Item = PeerName>> SortedNames<I> {
     }
 
     /// Returns whether the list contains `name`. Consumes the list up to `name`, so the next call must ask for a larger one.
-    pub(crate) fn advance_to(&mut self, name: PeerName) -> bool {
+    pub(crate) fn contains(&mut self, name: PeerName) -> bool {
         while self.0.next_if(|&next| next < name).is_some() {}
         self.0.next_if_eq(&name).is_some()
     }

@@ -97,7 +97,7 @@ impl SavedPeers {
     }
 
     /// Sets a peer's underlay address to the first at which others have `seen` it. Keeps the present one if it is among those.
-    pub(crate) fn update_address(&mut self, name: PeerName, seen: &[SocketAddr]) {
+    pub(crate) fn choose_address(&mut self, name: PeerName, seen: &[SocketAddr]) {
         let present = self.get(name).and_then(|peer| peer.underlay);
         let is_confirmed = present.is_some_and(|present| seen.contains(&present));
         if !is_confirmed && let Some(&best) = seen.first() {
@@ -149,7 +149,6 @@ impl SavedPeers {
         self.path_unsaved
     }
 
-    /// Returns the peers to store.
     pub(crate) fn take_unsaved(&mut self) -> Vec<SavedPeer> {
         self.path_unsaved = false;
         let names = std::mem::take(&mut self.unsaved);

@@ -1,4 +1,4 @@
-//! Gives each peer of a large mesh only a few links. In a small mesh, the rules of this module change nothing.
+//! Gives each peer of a large mesh only a few links. In a small mesh, this module only limits the unanswered dials.
 //!
 //! Peers with [`Features::SPARSE`] need no link with each other: VXLAN carries their pods' packets, and other peers forward their
 //! messages. Such a peer counts the others with that feature, including lost ones that are not given up. It also counts its
@@ -21,11 +21,18 @@ use std::time::{Duration, Instant};
 use weave_proto::PeerName;
 use weave_proto::peer::{Features, MAX_OTHERS_IN_SMALL_MESH, is_large_mesh};
 
-use crate::address_book::{DialPriority, MAX_UNANSWERED_DIALS, UNANSWERED_PERIOD};
+use crate::address_book::DialPriority;
 use crate::link_limit::{self, address_tie_breaker, tie_breaker};
 use crate::mesh_snapshot::MeshView;
 use crate::routes::MAX_RELAYS;
 
+/// The maximum number of attempts that have no result and are younger than [`UNANSWERED_PERIOD`]. Further attempts wait.
+///
+/// If many peers start together and each dialled all others at once, nearly every pair would get two links. With the limit,
+/// one peer of a pair is usually first, and the other no longer needs to dial.
+pub(crate) const MAX_UNANSWERED_DIALS: usize = 4;
+/// The time after which an attempt no longer delays others. So missing peers hardly delay the search for present ones.
+pub(crate) const UNANSWERED_PERIOD: Duration = Duration::from_millis(250);
 /// The average size of a sample. A peer dials as many others as in the largest small mesh.
 pub(crate) const SAMPLE_SIZE: usize = MAX_OTHERS_IN_SMALL_MESH;
 /// A peer with fewer links dials random peers. On average, a peer is dialled as often as it dials.
@@ -56,7 +63,7 @@ pub(crate) struct Sparse {
     /// Whether this peer has [`Features::SPARSE`].
     is_enabled: bool,
     /// The number of peers with the feature that are reachable or still searched for.
-    peers: usize,
+    sparse_peers: usize,
     /// The number of addresses of the targets.
     pub(crate) targets: usize,
     /// Selects the sample.
@@ -69,7 +76,7 @@ pub(crate) struct Sparse {
     /// This peer's neighbours in the circle of names.
     circle: Vec<PeerName>,
     /// The number of reachable peers when the last [`GROWTH_PAUSE`] began, or the lowest since.
-    reached: usize,
+    reached_at_pause: usize,
     growth_pause_end: Instant,
     last_search: Instant,
     next_search: Instant,
@@ -80,14 +87,14 @@ impl Sparse {
         Self {
             me,
             is_enabled: features.has(Features::SPARSE),
-            peers: 0,
+            sparse_peers: 0,
             targets: 0,
             salt,
             sampled_at: now,
             needed: BTreeSet::new(),
             relays: BTreeSet::new(),
             circle: Vec::new(),
-            reached: 0,
+            reached_at_pause: 0,
             growth_pause_end: now,
             last_search: now,
             next_search: now,
@@ -102,27 +109,38 @@ impl Sparse {
         failed: &BTreeSet<PeerName>,
         now: Instant,
     ) {
-        let MeshView { links, peers, snapshot } = view;
-        self.peers = peers.saved.expected().filter(|peer| peer.features.has(Features::SPARSE)).count();
+        let MeshView { peers, snapshot, .. } = view;
+        self.sparse_peers = peers.saved.expected().filter(|peer| peer.features.has(Features::SPARSE)).count();
         self.targets = targets;
         self.relays.clear();
         if !self.is_large() {
             return;
         }
         let reached = snapshot.circle.len();
-        if 2 * reached < self.peers.max(targets) && self.sampled_at + SAMPLE_LIFETIME <= now {
+        let reaches_half = 2 * reached >= self.sparse_peers.max(targets);
+        if !reaches_half && self.sampled_at + SAMPLE_LIFETIME <= now {
             self.salt = tie_breaker(self.salt, self.me);
             self.sampled_at = now;
         }
         self.circle = snapshot.circle.neighbours(self.me);
+        self.pause_after_growth(reached, now);
+        self.choose_relays(view, failed);
+    }
+
+    /// Begins a [`GROWTH_PAUSE`] if the number of `reached` peers has grown by an eighth.
+    fn pause_after_growth(&mut self, reached: usize, now: Instant) {
         // Peers that come and go all the time must not make a pause endless.
         if self.growth_pause_end + GROWTH_PAUSE <= now {
-            self.reached = self.reached.min(reached);
+            self.reached_at_pause = self.reached_at_pause.min(reached);
         }
-        if reached > self.reached + self.reached / 8 {
-            self.reached = reached;
+        if reached > self.reached_at_pause + self.reached_at_pause / 8 {
+            self.reached_at_pause = reached;
             self.growth_pause_end = now + GROWTH_PAUSE;
         }
+    }
+
+    /// Chooses relays to the needed peers whose last attempt has `failed`.
+    fn choose_relays(&mut self, MeshView { links, snapshot, .. }: MeshView<'_>, failed: &BTreeSet<PeerName>) {
         for &peer in self.needed.intersection(failed) {
             if snapshot.graph.is_reachable(peer) && !links.has(peer) {
                 let mut relays: Vec<_> =
@@ -160,7 +178,7 @@ impl Sparse {
             DialPriority::Search if links < ENTRY_LINKS => due,
             DialPriority::Search => due.max(self.next_search).max(self.growth_pause_end),
             DialPriority::Required | DialPriority::Spare => due.max(self.growth_pause_end),
-            DialPriority::Optional | DialPriority::Linked => due,
+            DialPriority::Optional | DialPriority::Unneeded => due,
         }
     }
 
@@ -169,7 +187,7 @@ impl Sparse {
         match priority {
             _ if !self.is_large() => wait,
             DialPriority::Search => wait,
-            DialPriority::Required | DialPriority::Linked => wait + DIAL_DELAY,
+            DialPriority::Required | DialPriority::Unneeded => wait + DIAL_DELAY,
             // The other peer may not want this link, so it may never dial.
             DialPriority::Optional | DialPriority::Spare => DIAL_DELAY,
         }
@@ -182,29 +200,29 @@ impl Sparse {
     }
 
     pub(crate) const fn is_large(&self) -> bool {
-        self.is_enabled && (is_large_mesh(self.peers) || is_large_mesh(self.targets))
+        self.is_enabled && (is_large_mesh(self.sparse_peers) || is_large_mesh(self.targets))
     }
 
     /// Returns whether these rules apply to a peer with these features.
-    pub(crate) const fn includes(&self, features: Features) -> bool {
+    pub(crate) const fn applies_to(&self, features: Features) -> bool {
         self.is_large() && features.has(Features::SPARSE)
     }
 
     /// Returns whether the link with a peer is neither needed nor in the circle.
     fn is_spare(&self, peer: PeerName, features: Features) -> bool {
-        self.includes(features)
+        self.applies_to(features)
             && !self.needed.contains(&peer)
             && !self.relays.contains(&peer)
             && !self.circle.contains(&peer)
     }
 
     /// Returns whether a peer may be dialled.
-    pub(crate) fn considers(&self, peer: PeerName, features: Features) -> bool {
-        !self.is_spare(peer, features) || is_sampled(tie_breaker(self.salt, peer), self.peers)
+    pub(crate) fn may_dial(&self, peer: PeerName, features: Features) -> bool {
+        !self.is_spare(peer, features) || is_sampled(tie_breaker(self.salt, peer), self.sparse_peers)
     }
 
     /// Returns whether the address of a target may be dialled.
-    pub(crate) fn considers_target(&self, addr: SocketAddr) -> bool {
+    pub(crate) fn may_dial_target(&self, addr: SocketAddr) -> bool {
         !self.is_large() || is_sampled(address_tie_breaker(self.salt, addr), self.targets)
     }
 
@@ -268,7 +286,7 @@ pub(crate) const fn max_unanswered(priority: DialPriority, links: usize) -> usiz
     match priority {
         DialPriority::Spare => MIN_LINKS.saturating_sub(links),
         DialPriority::Search if links < ENTRY_LINKS => ENTRY_LINKS - links,
-        DialPriority::Required | DialPriority::Search | DialPriority::Optional | DialPriority::Linked => {
+        DialPriority::Required | DialPriority::Search | DialPriority::Optional | DialPriority::Unneeded => {
             MAX_UNANSWERED_DIALS
         }
     }

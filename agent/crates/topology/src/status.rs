@@ -61,7 +61,7 @@ impl Topology {
     }
 
     /// Returns the number of peers with a link, including links that the other end has not accepted yet.
-    pub fn neighbours(&self) -> usize {
+    pub fn linked_peers(&self) -> usize {
         self.links.count()
     }
 
@@ -97,7 +97,7 @@ impl Topology {
     /// Returns whether a peer is *distant*: the mesh is large, and the peer has no link with this one, because it needs none
     /// while VXLAN works.
     pub fn is_distant(&self, peer: &SavedPeer) -> bool {
-        self.connector.sparse.includes(peer.features) && self.links.to(peer.name).is_none()
+        self.connector.sparse.applies_to(peer.features) && self.links.to(peer.name).is_none()
     }
 
     /// Returns the peers of the last [`Self::set_needed_links`].
@@ -183,7 +183,7 @@ impl Topology {
             nickname: None,
             address: link.addr,
             outbound: link.outbound,
-            established: established.advance_to(link.peer),
+            established: established.contains(link.peer),
         };
         self.peer(peer).into_iter().flat_map(|view| &view.advertisement.links).map(status).collect()
     }
@@ -194,20 +194,21 @@ impl Topology {
         let priority = entry.intent.priority;
         // These failures are no problem: a spare link only shortens routes, and a peer at its limit is reached through others.
         let is_dispensable =
-            priority == DialPriority::Spare || (priority == DialPriority::Optional && entry.is_full());
+            priority == DialPriority::Spare || (priority == DialPriority::Optional && entry.is_peer_full());
         let state = match entry.phase {
             Phase::OwnAddress => ConnectionState::Failed,
-            Phase::Dialing { .. } | Phase::Waiting { .. } if priority == DialPriority::Linked => return None,
+            Phase::Dialing { .. } | Phase::Waiting { .. } if priority == DialPriority::Unneeded => {
+                return None;
+            }
             Phase::Dialing { .. } => ConnectionState::Connecting,
             Phase::Waiting { .. } if is_dispensable => return None,
             Phase::Waiting { .. } if error.is_none() && !entry.intent.is_target => return None,
             Phase::Waiting { .. } => ConnectionState::Retrying,
         };
-        let retry_in_seconds = entry.due().map(|due| seconds_until(due, now));
         Some(ConnectionStatus {
             peer: entry.peer,
             nickname: entry.peer.and_then(|peer| Some(self.advertisement(peer)?.nickname.clone())),
-            retry_in_seconds,
+            retry_in_seconds: entry.due().map(|due| seconds_until(due, now)),
             other_secret: entry.last_error.as_ref().is_some_and(|error| error.other_secret),
             ..connection(addr, state, error.unwrap_or_default())
         })

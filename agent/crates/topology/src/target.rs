@@ -25,17 +25,14 @@ enum Host {
 
 /// Why a text is no valid target.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[expect(missing_docs, reason = "the text of each error explains it")]
 pub enum TargetError {
-    /// The text is empty.
     #[error("the peer is empty: write host, host:port or [IPv6]:port")]
     Empty,
-    /// The part after the last colon is not a port.
     #[error("{0:?}: the port must be a number from 1 to 65535")]
     Port(String),
-    /// The host is neither an IP address nor a DNS name.
     #[error("{0:?} is neither an IP address nor a host name: write host, host:port or [IPv6]:port")]
     Host(String),
-    /// No peer can have this address.
     #[error("{0:?}: a peer cannot have an unspecified or multicast address")]
     Nowhere(String),
 }
@@ -72,38 +69,38 @@ impl FromStr for Target {
             return Err(TargetError::Empty);
         }
         if let Ok(ip) = text.parse::<Ipv6Addr>() {
-            return at(text, IpAddr::V6(ip), None);
+            return ip_target(text, IpAddr::V6(ip), None);
         }
         if let Some(bracketed) = text.strip_prefix('[') {
             let (ip, rest) = bracketed.split_once(']').ok_or_else(|| TargetError::Host(text.to_owned()))?;
             let ip: Ipv6Addr = ip.parse().map_err(|_| TargetError::Host(text.to_owned()))?;
             let port = match rest.strip_prefix(':') {
-                Some(port) => Some(port_of(text, port)?),
+                Some(port) => Some(parse_port(text, port)?),
                 None if rest.is_empty() => None,
                 None => return Err(TargetError::Port(text.to_owned())),
             };
-            return at(text, IpAddr::V6(ip), port);
+            return ip_target(text, IpAddr::V6(ip), port);
         }
         let (host, port) = match text.rsplit_once(':') {
-            Some((host, port)) => (host, Some(port_of(text, port)?)),
+            Some((host, port)) => (host, Some(parse_port(text, port)?)),
             None => (text, None),
         };
         match host.parse::<IpAddr>() {
-            Ok(ip) => at(text, ip, port),
+            Ok(ip) => ip_target(text, ip, port),
             Err(_) if is_name(host) => Ok(Self { host: Host::Name(host.to_ascii_lowercase()), port }),
             Err(_) => Err(TargetError::Host(text.to_owned())),
         }
     }
 }
 
-fn at(text: &str, ip: IpAddr, port: Option<u16>) -> Result<Target, TargetError> {
+fn ip_target(text: &str, ip: IpAddr, port: Option<u16>) -> Result<Target, TargetError> {
     if ip.is_unspecified() || ip.is_multicast() {
         return Err(TargetError::Nowhere(text.to_owned()));
     }
     Ok(Target { host: Host::Ip(ip), port })
 }
 
-fn port_of(text: &str, port: &str) -> Result<u16, TargetError> {
+fn parse_port(text: &str, port: &str) -> Result<u16, TargetError> {
     port.parse().ok().filter(|&port| port != 0).ok_or_else(|| TargetError::Port(text.to_owned()))
 }
 

@@ -40,7 +40,8 @@ struct Lookup {
 
 #[derive(Debug)]
 pub(crate) struct TargetResolver {
-    targets: BTreeMap<Target, Lookup>,
+    /// The targets that are names.
+    names: BTreeMap<Target, Lookup>,
     /// The targets that are addresses. In Kubernetes there is one per Node. They are kept apart, so that timers skip them.
     literals: BTreeMap<Target, SocketAddr>,
     /// The port of targets without one.
@@ -49,7 +50,7 @@ pub(crate) struct TargetResolver {
 
 impl TargetResolver {
     pub(crate) const fn new(port: u16) -> Self {
-        Self { targets: BTreeMap::new(), literals: BTreeMap::new(), port }
+        Self { names: BTreeMap::new(), literals: BTreeMap::new(), port }
     }
 
     /// Adds a target. If it is a name, it is resolved now, even if it was added before.
@@ -58,7 +59,7 @@ impl TargetResolver {
             self.literals.insert(target, addr);
             return;
         }
-        let lookup = self.targets.entry(target).or_insert_with(|| Lookup {
+        let lookup = self.names.entry(target).or_insert_with(|| Lookup {
             addresses: Vec::new(),
             phase: Phase::Waiting(now),
             last_result: None,
@@ -70,30 +71,29 @@ impl TargetResolver {
     }
 
     pub(crate) fn retain(&mut self, keep: impl Fn(&Target) -> bool) {
-        self.targets.retain(|target, _| keep(target));
+        self.names.retain(|target, _| keep(target));
         self.literals.retain(|target, _| keep(target));
     }
 
     pub(crate) fn targets(&self) -> Vec<Target> {
-        let mut targets: Vec<Target> = self.literals.keys().chain(self.targets.keys()).cloned().collect();
+        let mut targets: Vec<Target> = self.literals.keys().chain(self.names.keys()).cloned().collect();
         targets.sort();
         targets
     }
 
-    /// Returns the addresses of all targets.
     pub(crate) fn addresses(&self) -> impl Iterator<Item = SocketAddr> {
-        self.targets.values().flat_map(|lookup| &lookup.addresses).chain(self.literals.values()).copied()
+        self.names.values().flat_map(|lookup| &lookup.addresses).chain(self.literals.values()).copied()
     }
 
     pub(crate) fn addresses_of(&self, target: &Target) -> Vec<SocketAddr> {
-        let resolved = self.targets.get(target).into_iter().flat_map(|lookup| &lookup.addresses);
+        let resolved = self.names.get(target).into_iter().flat_map(|lookup| &lookup.addresses);
         resolved.chain(self.literals.get(target)).copied().collect()
     }
 
     /// Returns the targets whose last lookup failed, with the error. The time is that of the next lookup, or `None` while
     /// a lookup is running.
     pub(crate) fn errors(&self) -> impl Iterator<Item = (&Target, &str, Option<Instant>)> {
-        self.targets.iter().filter_map(|(target, lookup)| {
+        self.names.iter().filter_map(|(target, lookup)| {
             let next = match lookup.phase {
                 Phase::Waiting(at) => Some(at),
                 Phase::Resolving(_) => None,
@@ -110,29 +110,26 @@ impl TargetResolver {
         rng: &mut impl Rng,
         now: Instant,
     ) -> Option<Output> {
-        let lookup = self.targets.get_mut(target)?;
+        let lookup = self.names.get_mut(target)?;
         lookup.last_result = Some(now);
-        let found = found.and_then(|mut addresses| {
-            addresses.sort_unstable();
-            addresses.dedup();
-            addresses.truncate(MAX_ADDRESSES);
-            if addresses.is_empty() { Err("the name has no address".to_owned()) } else { Ok(addresses) }
-        });
-        match found {
-            Ok(addresses) => {
-                lookup.addresses = addresses;
-                lookup.phase = Phase::Waiting(now + with_jitter(REFRESH_INTERVAL, rng));
-                lookup.backoff.reset();
-                lookup.last_error = None;
-                None
-            }
-            Err(error) => lookup.fail(target, error, rng, now),
-        }
+        let mut addresses = match found {
+            Ok(addresses) if !addresses.is_empty() => addresses,
+            Ok(_) => return lookup.fail(target, "the name has no address".to_owned(), rng, now),
+            Err(error) => return lookup.fail(target, error, rng, now),
+        };
+        addresses.sort_unstable();
+        addresses.dedup();
+        addresses.truncate(MAX_ADDRESSES);
+        lookup.addresses = addresses;
+        lookup.phase = Phase::Waiting(now + with_jitter(REFRESH_INTERVAL, rng));
+        lookup.backoff.reset();
+        lookup.last_error = None;
+        None
     }
 
     /// Brings forward the next lookup of each name for whose addresses `is_lost` returns true.
     pub(crate) fn refresh_lost(&mut self, is_lost: impl Fn(&[SocketAddr]) -> bool) {
-        for lookup in self.targets.values_mut() {
+        for lookup in self.names.values_mut() {
             if let (Phase::Waiting(at), Some(last)) = (&mut lookup.phase, lookup.last_result)
                 && is_lost(&lookup.addresses)
             {
@@ -144,7 +141,7 @@ impl TargetResolver {
     /// Starts the lookups that are due, and ends those that have timed out.
     pub(crate) fn on_timeout(&mut self, rng: &mut impl Rng, now: Instant) -> Vec<Output> {
         let mut outputs = Vec::new();
-        for (target, lookup) in &mut self.targets {
+        for (target, lookup) in &mut self.names {
             match lookup.phase {
                 Phase::Waiting(at) if at <= now => {
                     lookup.phase = Phase::Resolving(now + LOOKUP_TIMEOUT);
@@ -161,7 +158,7 @@ impl TargetResolver {
 
     /// Returns when to call [`Self::on_timeout`].
     pub(crate) fn next_timeout(&self) -> Option<Instant> {
-        let times = self.targets.values().map(|lookup| match lookup.phase {
+        let times = self.names.values().map(|lookup| match lookup.phase {
             Phase::Waiting(at) | Phase::Resolving(at) => at,
         });
         times.min()

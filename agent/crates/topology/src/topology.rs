@@ -63,14 +63,15 @@ pub struct Topology {
     announcements: u64,
     /// Collisions of names that were reported.
     collisions: BTreeSet<(PeerName, PeerKey)>,
-    deferred: PendingWork,
+    deferred: Deferred,
     rng: StdRng,
     outputs: VecDeque<Output>,
 }
 
 /// What to do at the end of the call, or later.
 #[derive(Debug, Default)]
-struct PendingWork {
+struct Deferred {
+    /// Whether this peer's advertisement may need a new version.
     own_changed: bool,
     /// The peers to report as changed at the end of the call.
     changed: BTreeSet<PeerName>,
@@ -116,7 +117,7 @@ impl Topology {
             announcement_limit: pods::AnnouncementLimit::new(),
             announcements: 0,
             collisions: BTreeSet::new(),
-            deferred: PendingWork::default(),
+            deferred: Deferred::default(),
             rng,
             outputs: VecDeque::from([Output::Hello(hello.clone())]),
             hello,
@@ -195,7 +196,7 @@ impl Topology {
     pub fn handle_link_down(&mut self, link: LinkId, reason: Reason, now: Instant) {
         self.gossip.drop_link(link);
         if let Some(link) = self.links.remove(link, now) {
-            self.check_refusal(&reason, now);
+            self.note_identity_refusal(&reason, now);
             self.on_link_ended(&link, &reason, now);
         } else {
             self.on_contender_ended(link, reason, now);
@@ -205,13 +206,13 @@ impl Topology {
 
     /// Handles the failure of an attempt to connect.
     pub fn handle_dial_failed(&mut self, dial: DialId, reason: Reason, now: Instant) {
-        self.check_refusal(&reason, now);
+        self.note_identity_refusal(&reason, now);
         self.connector.on_dial_failed(dial, reason, &mut self.rng, now);
         self.finish_update(now);
     }
 
     /// Notes an inbound connection that failed before the hellos, for example because of a wrong secret.
-    pub fn handle_caller_refused(&mut self, addr: SocketAddr, reason: Reason, now: Instant) {
+    pub fn handle_inbound_refused(&mut self, addr: SocketAddr, reason: Reason, now: Instant) {
         self.rejections.note(addr, None, reason, now);
         self.finish_update(now);
     }
@@ -244,9 +245,10 @@ impl Topology {
 
     fn on_message(&mut self, link: LinkId, message: Message, now: Instant) -> Result<(), RejectedGossip> {
         let from = self.links.by_id(link).map(Link::peer).ok_or(RejectedGossip::NoSuchLink)?;
-        let is_first = self.links.to(from).is_none();
-        if self.links.confirm(link, now) {
-            self.on_link_confirmed(link, is_first);
+        let is_first_link = self.links.to(from).is_none();
+        let is_first_message = self.links.confirm(link, now);
+        if is_first_message {
+            self.on_link_confirmed(link, is_first_link);
         }
         let unexpected = |what| Err(RejectedGossip::Unexpected { from, what });
         match message {
@@ -289,7 +291,7 @@ impl Topology {
     }
 
     /// Sets what this peer publishes about itself.
-    pub fn set_own(&mut self, info: LocalInfo, now: Instant) {
+    pub fn set_local_info(&mut self, info: LocalInfo, now: Instant) {
         if (info.universe, info.founders) != (self.hello.universe, self.hello.founders) {
             self.hello.universe = info.universe;
             self.hello.founders = info.founders;
@@ -359,6 +361,7 @@ impl Topology {
         wrap: fn(Unicast<Body>) -> Message,
     ) -> Result<(), Unroutable> {
         let (dst, message) = (unicast.dst, wrap(unicast));
+        // The answer to a request for addresses returns to the neighbour from which the request came.
         let neighbour = self.return_links.take(&message).and_then(|link| self.peer_of(link));
         let link = self.link_towards(neighbour.unwrap_or(dst)).ok_or(Unroutable(dst))?.id;
         self.outputs.push_back(Output::Send { link, message });
@@ -398,14 +401,22 @@ impl Topology {
             // The size of the mesh decides which peers need a link, so the caller must look at each again.
             self.deferred.changed.extend(self.peers.saved.iter().map(|peer| peer.name));
         }
+        self.schedule_close_surplus(now);
+        self.send_gossip(now);
+        self.persist_peers(now);
+        self.report_changes();
+    }
+
+    fn schedule_close_surplus(&mut self, now: Instant) {
         if !self.connector.is_above_limit(self.links.count()) {
             self.deferred.close_surplus_at = None;
         } else if self.deferred.close_surplus_at.is_none() {
             self.deferred.close_surplus_at =
                 Some(now + with_jitter(link_limit::SHED_INTERVAL, &mut self.rng));
         }
-        self.send_gossip(now);
-        self.persist_peers(now);
+    }
+
+    fn report_changes(&mut self) {
         let given_up = self.peers.take_given_up();
         if !given_up.is_empty() {
             self.outputs.push_back(Output::PeersGivenUp(given_up));
@@ -451,7 +462,7 @@ impl Topology {
             if let Some(link) = self.links.to(peer) {
                 self.peers.saved.set_address(peer, link.addr);
             } else if let Some(addresses) = self.snapshot.addresses.get(&peer) {
-                self.peers.saved.update_address(peer, addresses);
+                self.peers.saved.choose_address(peer, addresses);
             }
         }
         self.deferred.changed.append(&mut changed);

@@ -168,7 +168,7 @@ fn stores_with_the_unsigned_ring_open_and_their_peers_work_together() {
     // A new node in Kubernetes starts from the first split.
     let (state, identity) = (other.state(), Identity::generate(PeerUid(1)).unwrap());
     let (me, mode) = (identity.name(), Mode::Decided(state.founded().unwrap().founding.clone()));
-    let config = Config { me, signer: Arc::new(identity), universe: state.universe, mode, alone: false };
+    let config = Config { me, signer: Arc::new(identity), range: state.universe, mode, alone: false };
     let mut new = Ipam::new(config, weave_ipam::Restored::default(), 1, now).unwrap();
     new.handle_gossip(*name, state, now).unwrap();
     assert_eq!(new.ranges(), other.ranges());
@@ -176,6 +176,6 @@ fn stores_with_the_unsigned_ring_open_and_their_peers_work_together() {
 
 fn allocator(loaded: Loaded, before: &IpamStatus, now: Instant) -> Ipam {
     let (me, signer) = (loaded.identity.name(), Arc::new(loaded.identity));
-    let config = Config { me, signer, universe: before.range, mode: Mode::Observer, alone: false };
+    let config = Config { me, signer, range: before.range, mode: Mode::Observer, alone: false };
     Ipam::new(config, loaded.ipam, 1, now).unwrap()
 }

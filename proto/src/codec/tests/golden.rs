@@ -54,7 +54,7 @@ fn signed_texts_never_change() {
 }
 
 fn signed_listing() -> Vec<u8> {
-    listing_text(listing().digest(), &listing().entries)
+    listing_text(listing().stamp(), &listing().entries)
 }
 
 #[test]

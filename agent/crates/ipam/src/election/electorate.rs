@@ -2,7 +2,7 @@
 //!
 //! An *electorate* is a list of the peers that vote on the first split, with an *attempt* number. A candidate *locks* on one
 //! electorate at a time, and votes only there. A lock is *complete* when all members of its electorate have it: see [the
-//! election](super).
+//! election](super). An electorate is *dead* when too few of its members are left to decide.
 //!
 //! Candidates that see the same peers select the same electorate: the lowest names. Candidates that see different peers
 //! prefer the lock with the highest attempt, then the one with the lowest names. No candidate starts a new attempt while it
@@ -29,7 +29,7 @@ pub(crate) struct ElectionView<'a> {
     /// The reachable candidates that could be members, with this one.
     pub(crate) candidates: &'a BTreeSet<PeerName>,
     /// A member of this candidate's electorate has been out of reach for too long.
-    pub(crate) given_up: bool,
+    pub(crate) has_lost_member: bool,
 }
 
 /// What the candidate does next.
@@ -50,19 +50,16 @@ impl ElectionView<'_> {
         let Some(mine) = self.candidacies.get(&self.me) else {
             return LockAction::Stay;
         };
-        let leaves = match &mine.lock {
-            None => true,
-            Some(lock) => self.may_leave(mine, lock) && self.should_leave(lock),
-        };
-        if !leaves || mine.leaving.len() >= MAX_LEAVING {
+        let keeps_lock = |lock: &Electorate| !self.may_leave(mine, lock) || !self.should_leave(lock);
+        if mine.lock.as_ref().is_some_and(keeps_lock) || mine.leaving.len() >= MAX_LEAVING {
             return LockAction::Stay;
         }
-        match self.destination() {
+        match self.next_electorate() {
             Some(lock) if Some(&lock) == mine.lock.as_ref() => LockAction::Stay,
             Some(lock) if lock.members.contains(&self.me) => LockAction::Lock(lock),
             // A candidate without a lock also moves to the later attempt. Other candidates may be waiting to learn that it will
             // join no earlier electorate.
-            Some(lock) if mine.lock.is_some() || self.is_held(&lock) => {
+            Some(lock) if mine.lock.is_some() || self.is_later_preferred_lock(&lock) => {
                 LockAction::Leave { attempt: lock.attempt }
             }
             Some(_) | None => LockAction::Stay,
@@ -70,9 +67,9 @@ impl ElectionView<'_> {
     }
 
     /// Returns true if `lock` is the preferred one of the existing locks, and has a later attempt than this candidate.
-    fn is_held(&self, lock: &Electorate) -> bool {
+    fn is_later_preferred_lock(&self, lock: &Electorate) -> bool {
         let mine = self.candidacies.get(&self.me).map_or(0, |mine| mine.attempt);
-        lock.attempt > mine && self.viable().as_ref() == Some(lock)
+        lock.attempt > mine && self.preferred_lock().as_ref() == Some(lock)
     }
 
     /// Returns true if the candidate may leave its electorate safely: it has accepted no proposal, or the electorate is dead.
@@ -88,20 +85,22 @@ impl ElectionView<'_> {
             let present =
                 lock.members.intersection(self.candidates).filter(|peer| !has_moved_on(peer)).count();
             let hopeless = present < majority(lock.members.len());
-            return is_dead(lock, self.candidacies) || (self.given_up && hopeless);
+            return is_dead(lock, self.candidacies) || (self.has_lost_member && hopeless);
         }
-        let prefers_another = self.viable().is_some_and(|other| preference(&other) > preference(lock));
-        self.given_up || prefers_another || !self.could_complete(lock)
+        let prefers_another =
+            self.preferred_lock().is_some_and(|other| preference(&other) > preference(lock));
+        self.has_lost_member || prefers_another || !self.could_complete(lock)
     }
 
     /// Returns the electorate to lock on: the preferred lock of the others, or a new one. `None` if there are too few
     /// candidates.
-    fn destination(&self) -> Option<Electorate> {
+    fn next_electorate(&self) -> Option<Electorate> {
         let mine = self.candidacies.get(&self.me)?;
         let highest = self.candidacies.values().map(|candidacy| candidacy.attempt).max().unwrap_or(0);
         let next = highest.saturating_add(1);
-        match self.viable() {
+        match self.preferred_lock() {
             Some(lock) if lock.attempt > mine.attempt || Some(&lock) == mine.lock.as_ref() => Some(lock),
+            // A candidate moves only to a later attempt, so it repeats the preferred electorate in a new one.
             Some(lock) => Some(Electorate { attempt: next, members: lock.members }),
             None => {
                 let wanted = usize::from(self.expected);
@@ -116,7 +115,7 @@ impl ElectionView<'_> {
     }
 
     /// Returns the preferred electorate of those that a reachable member has locked on and that can be completed.
-    fn viable(&self) -> Option<Electorate> {
+    fn preferred_lock(&self) -> Option<Electorate> {
         let locks = self.candidates.iter().filter_map(|peer| {
             let lock = self.candidacies.get(peer)?.lock.as_ref()?;
             lock.members.contains(peer).then_some(lock)

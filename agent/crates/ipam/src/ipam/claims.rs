@@ -44,30 +44,32 @@ impl Ipam {
             return Some(Ok(Answer::Allocated { allocation, fresh: true }));
         }
         let owner = self.owner_of(address).filter(|owner| self.peers.contains_key(owner))?;
-        let request =
-            OpenRequest::repeat(&mut waiting.asked, owner, SpaceNeed::Address(address), &mut self.rng, now)?;
-        self.send_request(request);
+        let want = SpaceNeed::Address(address);
+        if let Some(request) = OpenRequest::repeat_if_due(&mut waiting.asked, owner, want, &mut self.rng, now)
+        {
+            self.send_request(request);
+        }
         None
     }
 
     /// Returns why `key` cannot have the address. `None` if it is free, or if its owner must decide.
     fn claim_conflict(&self, key: &AttachmentKey, address: IpAddr) -> Option<ClaimConflict> {
-        let range = self.config.universe;
+        let range = self.config.range;
         if let Some(found) = self.allocations.by_key.get(key) {
             return Some(ClaimConflict::HasAnother(found.address));
         }
         if !range.contains(address) {
             return Some(ClaimConflict::Outside(range));
         }
-        match self.allocations.space.available(address).err()? {
-            Unavailable::Reserved => Some(ClaimConflict::Reserved(range)),
-            Unavailable::Taken => self
-                .allocations()
-                .find(|it| it.address == address)
-                .map(|it| ClaimConflict::Held(it.key.clone())),
-            Unavailable::Foreign => {
-                (!self.may_move(address)).then_some(ClaimConflict::TooManyMoved(MAX_MOVED_ADDRESSES))
+        match self.allocations.space.available(address) {
+            Ok(()) => None,
+            Err(Unavailable::Reserved) => Some(ClaimConflict::Reserved(range)),
+            Err(Unavailable::Taken) => {
+                let holder = self.allocations().find(|it| it.address == address)?;
+                Some(ClaimConflict::Held(holder.key.clone()))
             }
+            Err(Unavailable::Foreign) if self.may_move(address) => None,
+            Err(Unavailable::Foreign) => Some(ClaimConflict::TooManyMoved(MAX_MOVED_ADDRESSES)),
         }
     }
 

@@ -7,7 +7,7 @@ use std::net::Ipv4Addr;
 use std::time::Instant;
 
 use weave_proto::peer::SpaceMessage;
-use weave_proto::peer::checkpoint::{Base, CheckpointState};
+use weave_proto::peer::checkpoint::{Base, Checkpoint, CheckpointState};
 use weave_proto::peer::ipam::{Donation, SpaceNeed};
 use weave_proto::{AddressRange, PeerName};
 
@@ -42,12 +42,15 @@ impl Ipam {
         }
         let Some(founded) = self.founded() else { return Some(Err(RequestError::OwnsNothing(peer))) };
         if let Some(&heir) = founded.removed().get(&peer) {
-            let inherited = founded.effects.removed.get(&peer).filter(|(heir, _)| *heir == self.config.me);
-            Some(Ok(Answer::Removed { heir, addresses: inherited.map_or(0, |(_, size)| saturate(*size)) }))
+            // Addresses are reported only if this peer has inherited them just now.
+            let inherited = founded.effects.removed.get(&peer).filter(|it| it.heir == self.config.me);
+            Some(Ok(Answer::Removed { heir, addresses: inherited.map_or(0, |it| saturate(it.addresses)) }))
         } else if self.reaches(peer) {
             Some(Err(RequestError::StillAlive(peer)))
+        } else if !founded.ring.owners().contains(&peer) {
+            Some(Err(RequestError::OwnsNothing(peer)))
         } else {
-            (!founded.ring.owners().contains(&peer)).then_some(Err(RequestError::OwnsNothing(peer)))
+            None
         }
     }
 
@@ -66,7 +69,7 @@ impl Ipam {
         // Send the heir this peer's state, which has the donations. Then request 0.0.0.0 to get a confirmation: a peer that does
         // not own a requested address replies with its state.
         let want = SpaceNeed::Address(Ipv4Addr::UNSPECIFIED.into());
-        let request = OpenRequest::repeat(&mut waiting.asked, heir, want, &mut self.rng, now)?;
+        let request = OpenRequest::repeat_if_due(&mut waiting.asked, heir, want, &mut self.rng, now)?;
         self.send(heir, SpaceMessage::SpaceGranted { token: 0, state: Box::new(self.state()) });
         self.send_request(request);
         None
@@ -96,13 +99,13 @@ impl Ipam {
     /// nothing.
     pub(super) fn confirm_departure(&mut self, theirs: &CheckpointState) {
         let (me, donations) = (self.config.me, &theirs.universe.donations);
-        let is_settled = if let Base::Checkpoint(signed) = &theirs.base {
-            signed.checkpoint.number > self.checkpoint_number()
-                && signed.checkpoint.owners.iter().all(|owner| owner.name != me)
+        let is_later_without_me = |checkpoint: &Checkpoint| {
+            checkpoint.number > self.checkpoint_number()
+                && checkpoint.owners.iter().all(|owner| owner.name != me)
                 && donations.iter().all(|donation| donation.taker != me)
-        } else {
-            false
         };
+        let is_settled =
+            matches!(&theirs.base, Base::Checkpoint(signed) if is_later_without_me(&signed.checkpoint));
         if let Some(departure) = &mut self.departure {
             departure.unconfirmed.take_if(|last| is_settled || donations.contains(last));
         }

@@ -32,8 +32,7 @@ impl Ipam {
         result.map_err(|reason| self.reject(from, reason))
     }
 
-    /// Adds the donations that `from` has sent in place of its state. Returns false if they depend on something that this peer
-    /// lacks, or are outdated. Then the two must exchange their states.
+    /// Adds the donations that `from` has sent in place of its state.
     ///
     /// # Errors
     /// As [`handle_gossip`](Self::handle_gossip).
@@ -42,18 +41,14 @@ impl Ipam {
         from: PeerName,
         donations: &[Donation],
         now: Instant,
-    ) -> Result<bool, RejectedUpdate> {
-        let Phase::Founded(founded) = &mut self.phase else { return Ok(false) };
-        match founded.ring.add(donations, &founded.notary) {
-            Ok(Added::New) => {
-                founded.effects.note_learned_ring();
-                self.process(Some(from), now);
-                Ok(true)
-            }
-            Ok(Added::Known) => Ok(true),
-            Ok(Added::Unusable) => Ok(false),
-            Err(refused) => Err(self.reject(from, refused.into())),
+    ) -> Result<Added, RejectedUpdate> {
+        let Phase::Founded(founded) = &mut self.phase else { return Ok(Added::Unusable) };
+        let result = founded.ring.add(donations, &founded.notary);
+        if result == Ok(Added::New) {
+            founded.effects.note_learned_ring();
+            self.process(Some(from), now);
         }
+        result.map_err(|refused| self.reject(from, refused.into()))
     }
 
     /// Returns what a peer with the `earlier` state lacks, for its [`handle_donations`](Self::handle_donations). `None` if it
@@ -110,16 +105,17 @@ impl Ipam {
     }
 
     fn merge_state(&mut self, state: IpamState, now: Instant) -> Result<(), Rejection> {
-        if state.universe != self.config.universe {
-            return Err(Rejection::Range { theirs: state.universe, ours: self.config.universe });
+        if state.universe != self.config.range {
+            return Err(Rejection::Range { theirs: state.universe, ours: self.config.range });
         }
         let theirs = match state.phase {
             IpamPhase::Electing(candidacies) => return self.merge_candidacies(candidacies),
-            IpamPhase::Founded(founded) => universe::on_first_split(*founded),
+            IpamPhase::Founded(founded) => universe::expand_short_form(*founded),
             IpamPhase::Checkpointed(theirs) => *theirs,
         };
-        let id = hash::universe_id(self.config.universe, &theirs.universe.founding);
+        let id = hash::universe_id(self.config.range, &theirs.universe.founding);
         self.check_universe(id)?;
+        // A peer without a first split joins the sender's universe.
         if self.founded().is_none() {
             let founded =
                 Universe::new(&self.config, theirs.universe.founding.clone(), theirs.base.clone(), now)?;
@@ -134,7 +130,7 @@ impl Ipam {
         }
         self.confirm_departure(&theirs);
         self.catch_up_until = None;
-        self.observe(now);
+        self.update_presence(now);
         let Phase::Founded(ours) = &mut self.phase else { return Ok(()) };
         ours.merge(theirs)
     }
@@ -165,9 +161,9 @@ impl Ipam {
             return !self.allocations.space.owns(address)
                 || (self.may_move(address) && self.grant_space(from, want, now));
         }
-        let is_granted = self.granted.get(&from) == Some(&token) || self.grant_space(from, want, now);
+        let is_granted = self.granted_tokens.get(&from) == Some(&token) || self.grant_space(from, want, now);
         if is_granted {
-            self.granted.insert(from, token);
+            self.granted_tokens.insert(from, token);
         }
         is_granted
     }
@@ -188,7 +184,7 @@ impl Ipam {
         let donation = founded.ring.grant(block, to, &founded.notary).ok()?;
         founded.effects.changed = true;
         founded.effects.ring_changed = true;
-        self.is_unobserved = true;
+        self.is_presence_stale = true;
         founded.effects.notify(Notice::Donated { block, to });
         Some(donation)
     }

@@ -116,7 +116,8 @@ impl Ipam {
             (None, Operation::Remove(peer)) => ipam.removal_reply(*peer),
             (None, Operation::Leave) => ipam.leave(waiting, now),
         });
-        if self.is_in_doubt() || self.departure.is_some() || self.heir.is_some() || self.lacks_room() {
+        let has_left = self.departure.is_some() || self.heir.is_some();
+        if has_left || self.is_in_doubt() || self.lacks_room() {
             // This peer asks nobody, and waits for no answer.
             self.space_requester = SpaceRequester::default();
         } else {
@@ -131,7 +132,7 @@ impl Ipam {
             self.request_space(now);
         }
         self.answer_pending(|ipam, waiting| {
-            (waiting.until <= now).then(|| Err(ipam.expiry(&waiting.operation)))
+            (waiting.until <= now).then(|| Err(ipam.timeout_error(&waiting.operation)))
         });
     }
 
@@ -154,19 +155,21 @@ impl Ipam {
 
     /// Gives the free `address` to the request that has waited longest, and to later requests of the same key.
     fn allocate_first(&mut self, address: IpAddr) {
-        let mut free = Some(address);
+        let mut is_free = true;
         self.answer_pending(|ipam, waiting| {
-            if let Operation::Address { key, claimed: None, port } = &waiting.operation
+            if is_free
+                && let Operation::Address { key, claimed: None, port } = &waiting.operation
                 && !ipam.allocations.by_key.contains_key(key)
             {
-                let allocation = ipam.allocations.allocate(key.clone(), free.take()?, port.clone());
+                is_free = false;
+                let allocation = ipam.allocations.allocate(key.clone(), address, port.clone());
                 return Some(Ok(Answer::Allocated { allocation, fresh: true }));
             }
             ipam.renew(&waiting.operation)
         });
     }
 
-    /// Asks other peers for addresses if this peer needs some.
+    /// Asks other peers for addresses if this peer needs some, unless it is new and still waits for routes to the owners.
     fn request_space(&mut self, now: Instant) {
         while self.routes_until.is_none() {
             let view = DonorView {
@@ -198,8 +201,7 @@ impl Ipam {
         self.send(donor, SpaceMessage::SpaceRequest { token, universe, want });
     }
 
-    /// Returns the error for a request that has timed out.
-    fn expiry(&self, operation: &Operation) -> RequestError {
+    fn timeout_error(&self, operation: &Operation) -> RequestError {
         let waiting_for = self.waiting_for(operation);
         let object = match operation {
             Operation::Address { key, .. } if self.founded().is_none() => {

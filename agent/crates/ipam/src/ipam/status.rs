@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Instant;
 
+use weave_proto::local::cni::mac_to_text;
 use weave_proto::local::status::{
     AllocationStatus, CLAIM, IpamStatus, RemovalState, RemovedStatus, RingEntryStatus, ShareStatus,
 };
@@ -24,7 +25,7 @@ impl Ipam {
         IpamStatus {
             ready: not_ready.is_none(),
             state: not_ready.unwrap_or_else(|| "ready".to_owned()),
-            range: self.config.universe,
+            range: self.config.range,
             universe: self.universe_id(),
             shares,
             entries: spans
@@ -38,7 +39,7 @@ impl Ipam {
             refused: self.rejections.lines(),
             removed: self.removed_statuses(),
             checkpoint_number: self.checkpoint_number(),
-            voters: self.founded().map(Universe::present_voters).unwrap_or_default(),
+            voters: self.founded().map(Universe::current_voters).unwrap_or_default(),
         }
     }
 
@@ -47,9 +48,9 @@ impl Ipam {
         let Some(founded) = self.founded() else { return RingSnapshot::default() };
         RingSnapshot {
             owners: founded.ring.owners().clone(),
-            voters: founded.present_voters(),
+            voters: founded.current_voters(),
             reachable: self.peers.keys().copied().chain([self.config.me]).collect(),
-            requested: founded.requested().into_keys().collect(),
+            requested: founded.requested_removals().into_keys().collect(),
             can_allocate: self.not_ready_reason().is_none(),
         }
     }
@@ -106,7 +107,7 @@ impl Ipam {
     fn removed_statuses(&self) -> Vec<RemovedStatus> {
         let Some(founded) = self.founded() else { return Vec::new() };
         let mut statuses = BTreeMap::new();
-        for (peer, heir) in founded.requested() {
+        for (peer, heir) in founded.requested_removals() {
             let state = RemovalState::Waiting(founded.waiting_for().to_string());
             statuses.insert(peer, RemovedStatus { peer, heir, state });
         }
@@ -125,7 +126,7 @@ fn allocation_status(allocation: &Allocation) -> AllocationStatus {
         interface: allocation.key.interface.clone(),
         address: allocation.address,
         host_interface: port.map(|port| port.host_interface.clone()),
-        mac: port.map(|port| port.mac.map(|byte| format!("{byte:02x}")).join(":")),
+        mac: port.map(|port| mac_to_text(port.mac)),
         pod: port.and_then(|port| port.pod.clone()),
         // The agent adds them from its DNS names.
         runtime_id: None,

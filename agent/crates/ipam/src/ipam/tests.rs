@@ -128,7 +128,7 @@ fn node_beyond_the_largest_mesh_asks_nobody_and_says_why() {
             |number: usize| PeerName::from_bits([2, 1, 0, 0, (number / 256) as u8, (number % 256) as u8]);
         let founders: BTreeSet<_> = (0..owners).map(founder).collect();
         let config =
-            Config { universe: "10.32.0.0/12".parse().unwrap(), ..config(1, Mode::Seed(founders.clone())) };
+            Config { range: "10.32.0.0/12".parse().unwrap(), ..config(1, Mode::Seed(founders.clone())) };
         let mut ipam = Ipam::new(config, Restored::default(), 0, now).unwrap();
         ipam.handle_peers(founders.iter().map(|&peer| (peer, ReachablePeer { free: 9 })).collect(), now);
         ipam.handle_request(RequestId(1), add("pod"), now);
@@ -303,7 +303,7 @@ fn restart_restores_allocations_from_the_store() {
 fn store_of_another_range_is_refused() {
     let now = start();
     let restored = Restored { state: Some(alone(1, now).state()), ..Restored::default() };
-    let config = Config { universe: "10.48.0.0/16".parse().unwrap(), ..config(1, Mode::Observer) };
+    let config = Config { range: "10.48.0.0/16".parse().unwrap(), ..config(1, Mode::Observer) };
 
     let error = Ipam::new(config, restored, 0, now).unwrap_err().to_string();
 
@@ -314,7 +314,7 @@ fn store_of_another_range_is_refused() {
 fn too_small_and_too_large_ranges_are_refused() {
     let now = start();
     for range in ["10.0.0.0/31", "10.0.0.1/32", "fd00::/63", "::/0"] {
-        let config = Config { universe: range.parse().unwrap(), ..config(1, Mode::Observer) };
+        let config = Config { range: range.parse().unwrap(), ..config(1, Mode::Observer) };
         let refused = Ipam::new(config, Restored::default(), 0, now).unwrap_err();
         assert!(matches!(refused, RestoreError::Size(_)), "{range}");
     }
@@ -326,7 +326,7 @@ fn too_small_and_too_large_ranges_are_refused() {
 fn states_of_another_range_or_universe_are_rejected_on_both_sides() {
     let now = start();
     let (mut one, mut other) = (alone(1, now), alone(2, now));
-    let elsewhere = Config { universe: "10.64.0.0/20".parse().unwrap(), ..config(3, Mode::Observer) };
+    let elsewhere = Config { range: "10.64.0.0/20".parse().unwrap(), ..config(3, Mode::Observer) };
     let third = Ipam::new(elsewhere, Restored::default(), 0, now).unwrap();
     let before = one.state();
 
@@ -553,7 +553,7 @@ fn peer(index: u8, mode: Mode, now: Instant) -> Ipam {
 
 fn config(index: u8, mode: Mode) -> Config {
     let signer = Arc::new(Named(name(index)));
-    Config { me: name(index), signer, universe: range(), mode, alone: false }
+    Config { me: name(index), signer, range: range(), mode, alone: false }
 }
 
 fn allocate(ipam: &mut Ipam, container: &str, now: Instant) -> Result<IpAddr, RequestError> {

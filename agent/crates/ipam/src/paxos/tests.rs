@@ -83,11 +83,11 @@ fn new_ballot_is_above_those_of_all_proposers() {
 fn first_voter_opens_a_ballot_first() {
     let now = start();
 
-    assert!(Proposer::default().is_due(0, Duration::ZERO, now));
+    assert!(Proposer::default().schedule_turn(0, Duration::ZERO, now) <= now);
     let mut second = Proposer::default();
-    assert!(!second.is_due(1, Duration::ZERO, now));
+    assert!(second.schedule_turn(1, Duration::ZERO, now) > now);
     assert_eq!(second.turn, Some(now + STAGGER));
-    assert!(second.is_due(1, Duration::ZERO, now + STAGGER));
+    assert!(second.schedule_turn(1, Duration::ZERO, now + STAGGER) <= now + STAGGER);
 }
 
 #[test]
@@ -95,8 +95,8 @@ fn proposer_waits_for_the_ballot_of_another_peer() {
     let mut proposer = Proposer::default();
     proposer.yield_to_others(&mut StdRng::seed_from_u64(1), start());
 
-    assert!(!proposer.is_due(0, Duration::ZERO, start() + BALLOT_TIMEOUT - Duration::from_millis(1)));
-    assert!(proposer.is_due(0, Duration::ZERO, start() + 2 * BALLOT_TIMEOUT));
+    let turn = proposer.schedule_turn(0, Duration::ZERO, start());
+    assert!((start() + BALLOT_TIMEOUT..=start() + 2 * BALLOT_TIMEOUT).contains(&turn));
 }
 
 #[test]

@@ -45,8 +45,8 @@ impl Situation {
     /// Returns the second of an hour from `start` in which the first removals are requested, and their peers.
     fn run(&self, reclaimer: &mut Reclaimer, start: Instant) -> Option<(u64, Vec<PeerName>)> {
         (0..3600).find_map(|second| match self.step(reclaimer, start + Duration::from_secs(second)) {
-            ReclaimStep::Remove(due) if !due.is_empty() => Some((second, due)),
-            ReclaimStep::Remove(_) | ReclaimStep::Idle | ReclaimStep::WaitForNodes(_) => None,
+            ReclaimStep::Remove(due) => Some((second, due)),
+            ReclaimStep::NotDue | ReclaimStep::Idle | ReclaimStep::WaitForNodes(_) => None,
         })
     }
 

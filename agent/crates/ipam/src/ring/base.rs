@@ -1,7 +1,8 @@
 //! Makes a ring from its base, and the next base from a ring.
 //!
 //! The *base* is the ring before the donations: the first split or the last checkpoint. A *token* is the first address of an
-//! entry. A checkpoint *settles* an owner's donations up to a number: these have no effect on it afterwards.
+//! entry. A checkpoint *settles* an owner's donations up to a number: these have no effect on it afterwards. Each
+//! checkpoint has its own interval of donation numbers, which begins at its number times `NUMBERS_PER_CHECKPOINT`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -28,11 +29,11 @@ impl Ring {
     ///
     /// # Errors
     /// Returns an error if the checkpoint is no ring of this range.
-    pub fn new(universe: Cidr, base: Checkpoint) -> Result<Self, MalformedRing> {
+    pub fn new(range: Cidr, base: Checkpoint) -> Result<Self, MalformedRing> {
         let tokens = || base.entries.iter().map(|(token, _)| *token);
-        if tokens().next() != Some(universe.first())
+        if tokens().next() != Some(range.first())
             || !tokens().is_sorted_by(|a, b| a < b)
-            || !tokens().all(|token| universe.contains(token))
+            || !tokens().all(|token| range.contains(token))
         {
             return Err(MalformedRing::Entries);
         }
@@ -41,13 +42,13 @@ impl Ring {
         if settled.len() != base.owners.len() || !settled.keys().eq(named) {
             return Err(MalformedRing::Owners);
         }
-        let first = base.number.checked_mul(NUMBERS_PER_CHECKPOINT).ok_or(MalformedRing::Numbers)?;
-        if settled.values().any(|number| *number > first) {
+        let base_number = base.number.checked_mul(NUMBERS_PER_CHECKPOINT).ok_or(MalformedRing::Numbers)?;
+        if settled.values().any(|number| *number > base_number) {
             return Err(MalformedRing::Numbers);
         }
         let (donations, heirs) = (BTreeMap::new(), BTreeMap::new());
-        let (entries, owners, replaced) = (BTreeMap::new(), BTreeSet::new(), BTreeSet::new());
-        let mut ring = Self { universe, base, settled, donations, heirs, entries, owners, replaced };
+        let (entries, owners, removed_members) = (BTreeMap::new(), BTreeSet::new(), BTreeSet::new());
+        let mut ring = Self { range, base, settled, donations, heirs, entries, owners, removed_members };
         ring.compute();
         Ok(ring)
     }
@@ -57,7 +58,7 @@ impl Ring {
     /// # Errors
     /// Returns an error if the shares do not cover the range.
     pub fn of_shares(
-        universe: Cidr,
+        range: Cidr,
         entries: Vec<(IpAddr, PeerName)>,
         founders: &BTreeSet<PeerName>,
     ) -> Result<Self, MalformedRing> {
@@ -65,7 +66,7 @@ impl Ring {
         names.sort_by_key(|name| (!founders.contains(name), *name));
         names.dedup();
         let owners = names.into_iter().map(|name| Owner { name, settled: 0 }).collect();
-        Self::new(universe, Checkpoint { number: 0, owners, entries, removed: Vec::new() })
+        Self::new(range, Checkpoint { number: 0, owners, entries, removed: Vec::new() })
     }
 
     /// Returns the ring before the donations.
@@ -78,7 +79,7 @@ impl Ring {
     /// # Errors
     /// As [`new`](Self::new).
     pub fn rebased(&self, base: Checkpoint) -> Result<Self, MalformedRing> {
-        let mut ring = Self::new(self.universe, base)?;
+        let mut ring = Self::new(self.range, base)?;
         if ring.base.number == 0 {
             ring.heirs = self.heirs.clone();
         }
@@ -94,11 +95,12 @@ impl Ring {
             let first = first_numbers.entry(entry.owner).or_insert(entry.number);
             *first = entry.number.min(*first);
         }
-        let mut owners: Vec<_> = self.base.owners.iter().map(|owner| owner.name).collect();
-        owners.retain(|name| first_numbers.remove(name).is_some());
-        let newer: BTreeSet<_> = first_numbers.into_iter().map(|(name, first)| (first, name)).collect();
-        owners.extend(newer.into_iter().map(|(_, name)| name));
-        owners
+        let in_base =
+            self.base.owners.iter().map(|owner| owner.name).filter(|name| self.owners.contains(name));
+        let mut newer: Vec<_> =
+            first_numbers.into_iter().filter(|(name, _)| !self.settled.contains_key(name)).collect();
+        newer.sort_by_key(|&(name, first_number)| (first_number, name));
+        in_base.chain(newer.into_iter().map(|(name, _)| name)).collect()
     }
 
     /// Returns this ring as a checkpoint with a higher `number`, without the removed peers. `heirs` maps each of these to the
@@ -111,7 +113,7 @@ impl Ring {
         // The checkpoint settles all donations that an owner has given. It also settles those that the owner has received: the ring
         // forgets donations that later ones have replaced, and they must not take effect again when another peer brings them back.
         let given = self.donations().map(|donation| (donation.giver, donation.number));
-        let received = self.entries.values().filter(|entry| self.is_usual(entry.number));
+        let received = self.entries.values().filter(|entry| self.is_usual_number(entry.number));
         let mut last_numbers = self.settled.clone();
         for (name, donation) in given.chain(received.map(|entry| (next_owner(entry), entry.number))) {
             let last = last_numbers.entry(name).or_default();
@@ -130,13 +132,13 @@ impl Ring {
 
     /// Returns true if a donation's number is at most in the middle of the numbers for this base. Honest owners count up by one,
     /// so they exceed the middle only after a malicious owner has.
-    pub(super) const fn is_usual(&self, number: u64) -> bool {
+    pub(super) const fn is_usual_number(&self, number: u64) -> bool {
         number <= self.base.number * NUMBERS_PER_CHECKPOINT + NUMBERS_PER_CHECKPOINT / 2
     }
 
     /// Returns true if an owner has used a number so high that others may find no higher one before the next checkpoint.
     pub(crate) fn lacks_numbers(&self) -> bool {
-        self.donations().any(|donation| !self.is_usual(donation.number))
+        self.donations().any(|donation| !self.is_usual_number(donation.number))
     }
 
     /// Returns true if the `checkpoint` is later than this ring's base, and `owner` has received all its addresses after it.
@@ -148,10 +150,9 @@ impl Ring {
 
     /// Returns the peers that own an address in this ring, and do not own it in the `next`.
     pub(crate) fn losers(&self, next: &Self) -> BTreeSet<PeerName> {
-        let tokens = self.entries.keys().chain(next.entries.keys());
-        tokens
-            .filter_map(|token| self.owner_of(*token).filter(|it| next.owner_of(*token) != Some(*it)))
-            .collect()
+        let tokens = self.entries.keys().chain(next.entries.keys()).copied();
+        let moved = tokens.filter(|&token| self.owner_of(token) != next.owner_of(token));
+        moved.filter_map(|token| self.owner_of(token)).collect()
     }
 }
 

@@ -31,12 +31,14 @@ pub struct Merged {
     pub refused: Option<Refused>,
 }
 
-/// The result of [`Ring::add`].
+/// What has become of donations that a peer sent in place of its state.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Added {
+pub enum Added {
+    /// They have changed the ring.
     New,
+    /// The ring had all of them.
     Known,
-    /// A donation is outdated, or depends on something that this ring lacks.
+    /// A donation is outdated, or depends on something that this ring lacks. The two peers must exchange their states.
     Unusable,
 }
 
@@ -66,13 +68,13 @@ impl Ring {
         let mut refused = None;
         let mut changed_here = false;
         if !new.is_empty() {
-            let merged = self.with(&new);
-            refused = merged.refusal(&new, notary);
+            let merged = self.with_donations(&new);
+            refused = merged.verify(&new, notary).err();
             if refused.is_none() {
                 changed_here = merged.donations != self.donations;
                 *self = merged;
-                let stolen = new.iter().find(|donation| self.is_stolen(donation));
-                refused = stolen.map(|donation| Refused::stolen(donation, notary));
+                let not_owned = new.iter().find(|donation| self.is_from_non_owner(donation));
+                refused = not_owned.map(|donation| Refused::not_owned(donation, notary));
             }
         }
         // Two peers whose donations do not fit into one ring must not send them to each other again and again.
@@ -90,12 +92,12 @@ impl Ring {
         if new.is_empty() {
             return Ok(Added::Known);
         }
-        let merged = self.with(&new);
+        let merged = self.with_donations(&new);
         let is_replaced = |donation| self.donations.get(&key(donation)).is_some_and(|known| known > donation);
         if new.iter().any(|donation| is_replaced(donation) || !merged.has(donation)) {
             return Ok(Added::Unusable);
         }
-        merged.refusal(&new, notary).map_or(Ok(()), Err)?;
+        merged.verify(&new, notary)?;
         *self = merged;
         Ok(Added::New)
     }
@@ -123,20 +125,22 @@ impl Ring {
     }
 
     /// Returns a copy of this ring with more donations. The copy drops all donations that have no effect.
-    pub(super) fn with(&self, new: &[Donation]) -> Self {
+    pub(super) fn with_donations(&self, new: &[Donation]) -> Self {
         let mut merged = self.clone();
         merged.donations.extend(new.iter().map(|donation| (key(donation), *donation)));
         merged.compute();
         merged
     }
 
-    /// Returns why this ring cannot be accepted with its `new` donations.
-    fn refusal(&self, new: &[Donation], notary: &Notary) -> Option<Refused> {
+    /// Checks the size of this ring, and the signatures of those `new` donations that it has kept.
+    fn verify(&self, new: &[Donation], notary: &Notary) -> Result<(), Refused> {
         if self.donations.len() > MAX_DONATIONS {
-            return Some(Refused::Large);
+            return Err(Refused::Large);
         }
-        let forged = new.iter().find(|donation| self.has(donation) && !notary.has_donated(donation));
-        forged.map(Refused::forged)
+        match new.iter().find(|donation| self.has(donation) && !notary.has_donated(donation)) {
+            Some(forged) => Err(Refused::forged(forged)),
+            None => Ok(()),
+        }
     }
 
     /// Returns true if honest owners make no more donations.
@@ -146,13 +150,13 @@ impl Ring {
 
     /// Returns true if the donation has no effect although it is later than all others of its block: the giver did not own
     /// the block. If an owner of the block was removed, or the giver, other peers may rightly compute another owner.
-    fn is_stolen(&self, donation: &Donation) -> bool {
+    fn is_from_non_owner(&self, donation: &Donation) -> bool {
         let Donation { number, giver, block, .. } = *donation;
         let was_dropped = !self.donations.contains_key(&(giver, block));
         let is_giver_removed = self.heirs.contains_key(&giver);
         // `holder` differs from `owner` if the peer that received the addresses was removed, and its heir has them now.
         let is_latest_and_no_owner_removed =
-            self.within(block).all(|entry| entry.number < number && entry.holder == entry.owner);
+            self.entries_in(block).all(|entry| entry.number < number && entry.holder == entry.owner);
         was_dropped && !is_giver_removed && is_latest_and_no_owner_removed
     }
 }
@@ -164,7 +168,7 @@ impl Refused {
     }
 
     /// Blames the giver only if it has signed the donation.
-    fn stolen(donation: &Donation, notary: &Notary) -> Self {
+    fn not_owned(donation: &Donation, notary: &Notary) -> Self {
         let Donation { giver, block, taker, .. } = *donation;
         if notary.has_donated(donation) {
             Self::NotOwned { giver, block, taker }

@@ -20,6 +20,7 @@ use weave_proto::peer::ipam::{Donation, Signature};
 use super::presence::{MIN_ABSENCE, RETURN_PERIOD};
 use super::vote::FORCED_SKIP;
 use super::{Universe, VOTERS};
+use crate::effects::Inheritance;
 use crate::paxos::{Proposer, majority};
 use crate::rejection::Rejection;
 use crate::ring::Ring;
@@ -72,7 +73,7 @@ impl Universe {
             ours.signatures = theirs.signatures;
             return Ok(true);
         }
-        self.consider(theirs, donations)
+        self.adopt_or_keep(theirs, donations)
     }
 
     /// Returns the signatures of the checkpoint that this peer has already, in its base or its offer.
@@ -85,13 +86,13 @@ impl Universe {
     }
 
     /// Adopts a later checkpoint, or keeps it as an offer. Returns true if it is adopted.
-    fn consider(&mut self, signed: SignedCheckpoint, donations: &[Donation]) -> Result<bool, Rejection> {
+    fn adopt_or_keep(&mut self, signed: SignedCheckpoint, donations: &[Donation]) -> Result<bool, Rejection> {
         let now = self.presence.now;
         let mut ring = self.ring.rebased(signed.checkpoint.clone())?;
         ring.merge(donations, &self.notary);
         self.merge_donations(&signed.evidence);
         let since = self.offer.as_ref().map_or(now, |offer| offer.since);
-        if self.objectors(&signed, &ring).is_some() {
+        if !self.objectors(&signed, &ring).is_empty() {
             self.offer = Some(Offer { signed, ring, since, received: now });
             return self.conflict().map_or(Ok(false), Err);
         }
@@ -103,24 +104,30 @@ impl Universe {
     /// Returns why this peer refuses the checkpoint of others. For some seconds that is normal: it may not have missed a removed
     /// peer for as long as the voters have.
     pub(crate) fn conflict(&self) -> Option<Rejection> {
-        let offer = self.offer.as_ref().filter(|offer| offer.since + 2 * MIN_ABSENCE <= offer.received)?;
-        let objectors = self.objectors(&offer.signed, &offer.ring)?;
-        Some(Rejection::Checkpoint { number: offer.signed.checkpoint.number, objectors })
+        let Offer { signed, ring, since, received } = self.offer.as_ref()?;
+        if *received < *since + 2 * MIN_ABSENCE {
+            return None;
+        }
+        let objectors = self.objectors(signed, ring);
+        (!objectors.is_empty())
+            .then_some(Rejection::Checkpoint { number: signed.checkpoint.number, objectors })
     }
 
-    /// Applies the rules to the offer again, because peers come and go. Forgets an offer that no neighbour repeats.
-    pub(super) fn review_offer(&mut self) {
-        let now = self.presence.now;
-        let Some(mut offer) = self.offer.take().filter(|offer| now < offer.received + RETURN_PERIOD) else {
-            return;
-        };
-        offer.ring.merge(&self.ring.donations().copied().collect::<Vec<_>>(), &self.notary);
-        if self.objectors(&offer.signed, &offer.ring).is_none() {
-            self.adopt(offer.signed, offer.ring);
-            self.effects.changed = true;
-        } else {
-            self.offer = Some(offer);
+    /// Applies the rules to the offer again, because peers come and go. Forgets an offer that no neighbour repeats. Returns true
+    /// if it has adopted the offer.
+    pub(super) fn review_offer(&mut self) -> bool {
+        let Some(mut offer) = self.offer.take() else { return false };
+        if offer.received + RETURN_PERIOD <= self.presence.now {
+            return false;
         }
+        offer.ring.merge(&self.ring.donations().copied().collect::<Vec<_>>(), &self.notary);
+        if !self.objectors(&offer.signed, &offer.ring).is_empty() {
+            self.offer = Some(offer);
+            return false;
+        }
+        self.adopt(offer.signed, offer.ring);
+        self.effects.changed = true;
+        true
     }
 
     /// Returns true if this peer has just returned and has seen a later checkpoint.
@@ -143,23 +150,24 @@ impl Universe {
         !is_known && present.is_disjoint(next.owners()) && present.len() > next.owners().len()
     }
 
+    /// Returns the owners that are not away.
     fn present_owners(&self) -> BTreeSet<PeerName> {
         self.ring.owners().iter().copied().filter(|owner| !self.presence.is_away(*owner)).collect()
     }
 
     /// Returns true if this peer yields to a checkpoint that takes addresses from it, and has not adopted it yet.
-    pub(crate) fn is_questioned(&self) -> bool {
+    pub(crate) fn may_have_lost_addresses(&self) -> bool {
         let loses = |offer: &Offer| self.ring.losers(&offer.ring).contains(&self.notary.me);
         self.yields() && self.offer.as_ref().is_some_and(loses)
     }
 
-    /// Returns the peers whose consent the checkpoint lacks, or `None` if this peer can adopt it. `next` is its ring.
-    fn objectors(&self, signed: &SignedCheckpoint, next: &Ring) -> Option<BTreeSet<PeerName>> {
-        if self.is_new() {
-            return None;
+    /// Returns the peers whose consent the checkpoint lacks. If there are none, this peer can adopt it. `next` is its ring.
+    fn objectors(&self, signed: &SignedCheckpoint, next: &Ring) -> BTreeSet<PeerName> {
+        if self.owns_nothing() {
+            return BTreeSet::new();
         }
         if self.outnumbers(next) {
-            return Some(self.present_owners());
+            return self.present_owners();
         }
         let staying: BTreeSet<PeerName> = signed.checkpoint.owners.iter().map(|owner| owner.name).collect();
         let has_signed = |peer: &PeerName| signed.signatures.contains_key(peer);
@@ -169,19 +177,19 @@ impl Universe {
         };
         let missing =
             self.missing_voters(|peer| has_signed(peer) || is_later(peer), |peer| !staying.contains(peer));
-        if missing.is_some() {
+        if !missing.is_empty() {
             return missing;
         }
         if !self.presence.is_steady() || has_signed(&self.notary.me) {
-            return None;
+            return BTreeSet::new();
         }
         // Most voters have signed. But this peer was not away, so it knows who else was present and must consent to its loss.
         let mut losers = self.ring.losers(next);
         losers.retain(|peer| !self.presence.was_away(*peer) && !has_signed(peer) && !self.has_yielded(*peer));
-        (!losers.is_empty()).then_some(losers)
+        losers
     }
 
-    /// Returns the voters that have not signed, or `None` if most have. `is_dropped` selects the owners that are to be removed.
+    /// Returns the voters that have not signed, or nobody if most have. `is_dropped` selects the owners that are to be removed.
     ///
     /// A peer that was away cannot know who the voters are now. But the oldest owners that it knows are voters, unless they were
     /// removed.
@@ -189,12 +197,14 @@ impl Universe {
         &self,
         has_signed: impl Fn(&PeerName) -> bool,
         is_dropped: impl Fn(&PeerName) -> bool,
-    ) -> Option<BTreeSet<PeerName>> {
+    ) -> BTreeSet<PeerName> {
         let mut owners = self.ring.by_age();
         let is_gone = |peer: &PeerName| is_dropped(peer) && self.presence.is_away(*peer);
         // With fewer known voters left, others that this peer does not know may have completed the majority.
         let knows_all = owners.iter().take(VOTERS).filter(|peer| !is_gone(peer)).count() == VOTERS;
         owners.retain(|peer| !is_gone(peer));
+        // A voter that abstains counts neither for nor against. That is an owner that consents to its own removal, or this peer
+        // if it has just returned and cannot know whether it is still a voter.
         let abstains = |peer: &PeerName| {
             if is_dropped(peer) {
                 has_signed(peer) || self.has_yielded(*peer)
@@ -203,10 +213,10 @@ impl Universe {
             }
         };
         // If all of the oldest owners abstain, the next oldest decide.
-        let group = owners.chunks(VOTERS).find(|group| !group.iter().all(abstains))?;
-        let voters = group.iter().copied().filter(|peer| !abstains(peer));
+        let deciding = owners.chunks(VOTERS).find(|group| !group.iter().all(abstains)).unwrap_or_default();
+        let voters = deciding.iter().copied().filter(|peer| !abstains(peer));
         let (signers, missing): (BTreeSet<_>, BTreeSet<_>) = voters.partition(&has_signed);
-        (signers.len() < majority(signers.len() + missing.len())).then_some(missing)
+        if signers.len() >= majority(signers.len() + missing.len()) { BTreeSet::new() } else { missing }
     }
 
     fn has_yielded(&self, peer: PeerName) -> bool {
@@ -244,11 +254,11 @@ impl Universe {
             heirs.entry(me).or_insert(successor);
         }
         for (peer, heir) in heirs.into_iter().filter(|(peer, _)| !next.owners().contains(peer)) {
-            if let Some(&size) = sizes.get(&peer) {
-                self.effects.removed.insert(peer, (heir, size));
+            if let Some(&addresses) = sizes.get(&peer) {
+                self.effects.removed.insert(peer, Inheritance { heir, addresses });
             } else if peer == me {
                 // Later donations of a former owner have taken all addresses from this peer before the checkpoint has.
-                self.effects.removed.entry(me).or_insert((heir, 0));
+                self.effects.removed.entry(me).or_insert(Inheritance { heir, addresses: 0 });
             }
         }
     }

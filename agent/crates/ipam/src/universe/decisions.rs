@@ -10,6 +10,7 @@ use weave_proto::PeerName;
 use weave_proto::peer::ipam::{Decision, Removal};
 
 use super::Universe;
+use crate::effects::Inheritance;
 use crate::rejection::Rejection;
 use crate::ring::heirs_of;
 
@@ -18,16 +19,14 @@ impl Universe {
     pub(super) fn restore_decisions(&mut self, stored: BTreeMap<PeerName, Removal>) {
         let me = self.notary.me;
         for (peer, removal) in stored {
-            let is_requested = match removal {
-                Removal::Decided(decision) if decision.in_force => {
-                    self.decisions.insert(peer, decision);
-                    false
-                }
-                Removal::Decided(decision) => decision.heir == me,
+            let is_requested = match &removal {
+                Removal::Decided(decision) => !decision.in_force && decision.heir == me,
                 Removal::Pending(opinions) => opinions.get(&me).is_some_and(|mine| mine.asks),
             };
             if is_requested {
                 self.requests.insert(peer);
+            } else if let Removal::Decided(decision @ Decision { in_force: true, .. }) = removal {
+                self.decisions.insert(peer, decision);
             }
         }
         self.ring.set_heirs(self.heirs());
@@ -58,13 +57,13 @@ impl Universe {
 
     fn merge_decision(&mut self, peer: PeerName, theirs: &Decision) -> Result<(), Rejection> {
         if let Some(ours) = self.decisions.get(&peer)
-            && (ours.heir == theirs.heir || self.weight(ours) > self.weight(theirs))
+            && (ours.heir == theirs.heir || self.rank(ours) > self.rank(theirs))
         {
             return Ok(());
         }
         self.check_signatures(peer, theirs)?;
         // A peer that has just gone may only be restarting. A neighbour sends the decision again later.
-        if self.presence.reaches(peer) || self.presence.is_away(peer) || self.is_new() {
+        if self.presence.reaches(peer) || self.presence.is_away(peer) || self.owns_nothing() {
             self.decisions.insert(peer, theirs.clone());
             self.effects.learned = true;
         }
@@ -81,7 +80,7 @@ impl Universe {
         }
         let may_have_been_away = !self.presence.is_steady() || self.presence.was_away(peer);
         let missing_voters = self.missing_voters(|by| acknowledged.contains_key(by), |owner| *owner == peer);
-        let is_proven = !self.presence.reaches(peer) || (may_have_been_away && missing_voters.is_none());
+        let is_proven = !self.presence.reaches(peer) || (may_have_been_away && missing_voters.is_empty());
         if is_proven && !acknowledged.is_empty() && heir != peer {
             return Ok(());
         }
@@ -94,12 +93,11 @@ impl Universe {
         if heirs == *self.ring.heirs() {
             return false;
         }
-        let removed = self
-            .ring
-            .sizes()
-            .into_iter()
-            .filter_map(|(peer, size)| Some((peer, (heirs_of(&heirs, peer).last()?, size))));
-        self.effects.removed.extend(removed);
+        for (peer, addresses) in self.ring.sizes() {
+            if let Some(heir) = heirs_of(&heirs, peer).last() {
+                self.effects.removed.insert(peer, Inheritance { heir, addresses });
+            }
+        }
         self.effects.ring_changed = true;
         self.ring.set_heirs(heirs)
     }
@@ -109,7 +107,7 @@ impl Universe {
     }
 
     /// Returns the rank of a decision among those about one peer. All peers keep the one with the highest.
-    fn weight(&self, decision: &Decision) -> (usize, usize, PeerName) {
+    fn rank(&self, decision: &Decision) -> (usize, usize, PeerName) {
         let signers: BTreeSet<PeerName> = decision.acknowledged.keys().copied().collect();
         (signers.intersection(&self.founding.founders).count(), signers.len(), decision.heir)
     }

@@ -19,7 +19,7 @@ pub(crate) const RETURN_PERIOD: Duration = Duration::from_secs(30);
 
 /// What this peer has seen of the owners.
 #[derive(Debug, Clone)]
-pub(super) struct Presence {
+pub(crate) struct Presence {
     me: PeerName,
     pub(super) now: Instant,
     reachable: BTreeSet<PeerName>,
@@ -37,12 +37,12 @@ impl Presence {
         Self { me, now, reachable, absent_since, returned_at, steady_from: None }
     }
 
-    pub(super) fn set_time(&mut self, now: Instant) {
+    pub(crate) fn set_time(&mut self, now: Instant) {
         self.now = now;
         self.returned_at.retain(|_, at| now < *at + RETURN_PERIOD);
     }
 
-    pub(super) fn update(&mut self, owners: &BTreeSet<PeerName>, reachable: BTreeSet<PeerName>) {
+    pub(crate) fn update(&mut self, owners: &BTreeSet<PeerName>, reachable: BTreeSet<PeerName>) {
         let now = self.now;
         self.reachable = reachable;
         self.absent_since.retain(|peer, since| {

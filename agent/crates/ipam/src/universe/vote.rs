@@ -54,7 +54,7 @@ impl Universe {
         let order = |opinion: &Opinion| (opinion.version, opinion.signature);
         self.effects.peer_is_behind |=
             self.opinions.iter().any(|(peer, ours)| theirs.get(peer).map(order) < Some(order(ours)));
-        let mut total: usize = self.opinions.values().map(size).sum();
+        let mut total: usize = self.opinions.values().map(opinion_size).sum();
         for (peer, opinion) in theirs {
             let is_known = |ours: &Opinion| {
                 order(ours) >= order(&opinion) || (peer == self.notary.me && ours.version == opinion.version)
@@ -62,8 +62,8 @@ impl Universe {
             if self.opinions.get(&peer).is_some_and(is_known) {
                 continue;
             }
-            total += size(&opinion);
-            if total > MAX_OPINIONS_SIZE && !self.voters(&self.due_removals()).contains(&peer) {
+            total += opinion_size(&opinion);
+            if total > MAX_OPINIONS_SIZE && !self.voters_after(&self.due_removals()).contains(&peer) {
                 continue;
             }
             if !self.notary.has_opinion(peer, self.checkpoint_number(), &opinion) {
@@ -75,40 +75,38 @@ impl Universe {
         Ok(())
     }
 
-    /// Updates this peer's opinion. Adopts the checkpoint that it has accepted, if that is chosen.
-    pub(super) fn vote(&mut self, rng: &mut impl Rng) {
+    /// Updates this peer's opinion. Adopts the checkpoint that it has accepted, if that is chosen, and then returns true.
+    pub(super) fn vote(&mut self, rng: &mut impl Rng) -> bool {
         let me = self.notary.me;
-        let (version, before) =
-            self.opinions.get(&me).map(|it| (it.version, it.stance.clone())).unwrap_or_default();
+        let last_version = self.opinions.get(&me).map_or(0, |opinion| opinion.version);
+        let before = self.opinions.get(&me).map(|opinion| opinion.stance.clone()).unwrap_or_default();
         let mut mine = Stance { removes: self.requests.clone(), yields: self.yields(), ..before.clone() };
         self.take_part(&mut mine.vote, rng);
         if mine != before {
-            self.opinions.insert(
-                me,
-                self.notary.sign_opinion(self.checkpoint_number(), version.saturating_add(1), mine),
-            );
+            let opinion =
+                self.notary.sign_opinion(self.checkpoint_number(), last_version.saturating_add(1), mine);
+            self.opinions.insert(me, opinion);
             self.effects.changed = true;
         }
-        if let Some(signed) = self.chosen()
-            && let Ok(ring) = self.ring.rebased(signed.checkpoint.clone())
-        {
-            self.adopt(signed, ring);
-            self.effects.changed = true;
-            // Other requests of this peer go on after the new checkpoint.
-            self.step(rng);
-        }
+        let Some(signed) = self.chosen() else { return false };
+        let Ok(ring) = self.ring.rebased(signed.checkpoint.clone()) else { return false };
+        self.adopt(signed, ring);
+        self.effects.changed = true;
+        // Other requests of this peer go on after the new checkpoint.
+        self.step(rng);
+        true
     }
 
     /// Promises, accepts and proposes, if this peer is a voter.
     fn take_part(&mut self, mine: &mut Vote<Checkpoint>, rng: &mut impl Rng) {
         let (me, now, heirs) = (self.notary.me, self.presence.now, self.due_removals());
-        let is_due = self.is_due(&heirs);
+        let is_due = self.needs_checkpoint(&heirs);
         if !is_due && self.opinions.is_empty() {
             return;
         }
-        let voters = self.voters(&heirs);
+        let voters = self.voters_after(&heirs);
         let Some(rank) = voters.iter().position(|voter| *voter == me) else { return };
-        if paxos::follow(mine, &self.votes(&voters, mine), |it| self.may_accept(it)) {
+        if paxos::follow(mine, &self.other_votes(&voters, mine), |it| self.may_accept(it)) {
             self.proposer.yield_to_others(rng, now);
         }
         if !is_due || !self.is_quorum(&voters, |voter| self.presence.reaches(*voter)) {
@@ -116,18 +114,18 @@ impl Universe {
             return;
         }
         // A proposal may become outdated, so a proposer also repeats its own ballot.
-        if self.proposer.is_due(rank, PROPOSAL_DELAY, now) {
+        if self.proposer.schedule_turn(rank, PROPOSAL_DELAY, now) <= now {
             paxos::open_ballot(mine, me);
             self.proposer.yield_to_others(rng, now);
         }
-        paxos::propose(mine, me, &self.votes(&voters, mine), |promises| {
+        paxos::propose(mine, me, &self.other_votes(&voters, mine), |promises| {
             self.proposal(&voters, promises, &heirs)
         });
     }
 
     /// Returns the requested removals of peers that are away. Returns none unless most of the remaining owners are in reach.
     fn due_removals(&self) -> Heirs {
-        let mut heirs = self.requested();
+        let mut heirs = self.requested_removals();
         if heirs.is_empty() {
             return heirs;
         }
@@ -140,8 +138,7 @@ impl Universe {
         heirs
     }
 
-    /// Returns true if the ring needs a checkpoint.
-    fn is_due(&self, heirs: &Heirs) -> bool {
+    fn needs_checkpoint(&self, heirs: &Heirs) -> bool {
         !heirs.is_empty()
             || self.must_overtake()
             || self.can_replace_old_format()
@@ -169,7 +166,7 @@ impl Universe {
     }
 
     /// Returns the voters of a checkpoint with these removals.
-    fn voters(&self, heirs: &Heirs) -> Vec<PeerName> {
+    fn voters_after(&self, heirs: &Heirs) -> Vec<PeerName> {
         let mut seen = BTreeSet::new();
         let owners = self.ring.by_age().into_iter().filter(|owner| !heirs.contains_key(owner));
         owners.chain(heirs.values().copied()).filter(|owner| seen.insert(*owner)).take(VOTERS).collect()
@@ -177,12 +174,12 @@ impl Universe {
 
     /// Returns true if most of the `voters` agree, and most of those among them that are voters already.
     fn is_quorum(&self, voters: &[PeerName], agrees: impl Fn(&PeerName) -> bool) -> bool {
-        let former: Vec<_> = self.present_voters().into_iter().filter(|it| voters.contains(it)).collect();
+        let former: Vec<_> = self.current_voters().into_iter().filter(|it| voters.contains(it)).collect();
         is_majority(voters, &agrees) && is_majority(&former, &agrees)
     }
 
     /// Returns the votes of the other voters. A single voter that is far ahead of all others is ignored.
-    fn votes(&self, voters: &[PeerName], mine: &Vote<Checkpoint>) -> Votes<'_, Checkpoint> {
+    fn other_votes(&self, voters: &[PeerName], mine: &Vote<Checkpoint>) -> Votes<'_, Checkpoint> {
         let others = voters.iter().filter(|voter| **voter != self.notary.me);
         let mut votes: BTreeMap<_, _> =
             others.filter_map(|it| Some((*it, &self.opinions.get(it)?.stance.vote))).collect();
@@ -202,7 +199,7 @@ impl Universe {
         }
         let Ok(next) = self.ring.rebased(checkpoint.clone()) else { return false };
         let staying: BTreeSet<PeerName> = checkpoint.owners.iter().map(|owner| owner.name).collect();
-        let requested = self.requested();
+        let requested = self.requested_removals();
         let oldest = self.ring.by_age().into_iter().filter(|owner| staying.contains(owner));
         let keeps_voters = oldest.zip(voters_of(checkpoint)).all(|(oldest, voter)| oldest == voter);
         let may_lose = |peer: &PeerName| self.presence.is_away(*peer) && requested.contains_key(peer);
@@ -247,8 +244,9 @@ impl Universe {
     }
 
     fn next_checkpoint(&self, heirs: &Heirs) -> Checkpoint {
+        // Another mesh, or the absent voters, may have made checkpoints that this peer does not know.
         let is_forced = self.must_overtake()
-            || !is_majority(&self.present_voters(), |voter| self.presence.reaches(*voter));
+            || !is_majority(&self.current_voters(), |voter| self.presence.reaches(*voter));
         let step = if is_forced { FORCED_SKIP } else { 1 };
         let mut checkpoint = self.ring.checkpoint(self.checkpoint_number() + step, heirs);
         let earlier = self.ring.base().removed.iter().copied().chain(self.ring.heirs().clone());
@@ -298,7 +296,7 @@ fn round(vote: &Vote<Checkpoint>) -> u64 {
     vote.promised.max(accepted).map_or(0, |ballot| ballot.round)
 }
 
-fn size(opinion: &Opinion) -> usize {
+fn opinion_size(opinion: &Opinion) -> usize {
     let accepted = opinion.stance.vote.accepted.as_ref().map(|accepted| &accepted.value);
     let checkpoint = accepted.map_or(0, |it| it.owners.len() + it.entries.len() + it.removed.len());
     OPINION_SIZE + opinion.stance.removes.len() + checkpoint

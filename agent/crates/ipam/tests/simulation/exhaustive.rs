@@ -91,7 +91,7 @@ impl Mesh {
     fn start(&self, place: usize, me: PeerName) -> Arc<Peer> {
         let (mode, mut now) = (Mode::Seed((0..self.founders).map(name).collect()), start_time());
         let universe = "10.32.0.0/24".parse().unwrap();
-        let config = Config { me, signer: Arc::new(Named(me)), universe, mode, alone: false };
+        let config = Config { me, signer: Arc::new(Named(me)), range: universe, mode, alone: false };
         let mut ipam = Ipam::new(config, Restored::default(), 0, now).unwrap();
         ipam.handle_peers(self.running().map(|peer| (peer, ReachablePeer::default())).collect(), now);
         now += LONG_WAIT;

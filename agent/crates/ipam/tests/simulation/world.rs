@@ -121,7 +121,7 @@ impl World {
             return;
         }
         let (me, signer) = (machine.name, Arc::new(Named(machine.name)));
-        let config = Config { me, signer, universe: self.universe, mode: machine.mode.clone(), alone: false };
+        let config = Config { me, signer, range: self.universe, mode: machine.mode.clone(), alone: false };
         let ipam = Ipam::new(config, machine.disk.restore(), seed, self.network.now())
             .expect("a disk can be read again");
         let held: BTreeMap<_, _> = ipam.allocations().map(|a| (a.key.clone(), a.address)).collect();

@@ -38,18 +38,17 @@ impl Overlay {
     pub fn table(&self) -> ForwardingTable {
         let (routes, vteps) = (Vec::with_capacity(self.peers.len()), Vec::with_capacity(self.peers.len()));
         let mut table = ForwardingTable { routes, vteps, ..ForwardingTable::default() };
-        let (mut sources, mut encrypting) = (Vec::new(), BTreeSet::new());
+        let (mut sources, mut must_encrypt) = (Vec::new(), BTreeSet::new());
         for (&peer, state) in &self.peers {
             table.routes.extend(self.route_to(peer, state).ok());
             table.relay_routes.extend(relay_path(state).map(|path| RelayRoute { peer, path }));
             if state.quic_need != QuicNeed::None {
-                table
-                    .quic_requests
-                    .push(QuicRequest { peer, immediate: state.quic_need == QuicNeed::Immediate });
+                let immediate = state.quic_need == QuicNeed::Immediate;
+                table.quic_requests.push(QuicRequest { peer, immediate });
             }
             table.is_large |= state.info.is_sparse;
             if self.requires_encryption(state) {
-                encrypting.extend(state.info.underlay);
+                must_encrypt.extend(state.info.underlay);
             } else if let Some(vtep) = self.vtep(peer, state) {
                 table.vteps.push(vtep);
                 sources.extend([vtep.underlay].into_iter().chain(state.vxlan_source));
@@ -58,16 +57,13 @@ impl Overlay {
         // If this node requires encryption, it accepts VXLAN only from trusted networks. It never accepts VXLAN from the address
         // of a peer that must encrypt, even if another peer has the same address: both may be behind one router.
         let is_trusted = |addr: &IpAddr| !self.encryption.required || self.encryption.trusts(*addr);
-        let is_accepted = |addr: &IpAddr| is_trusted(addr) && !encrypting.contains(addr);
+        let is_accepted = |addr: &IpAddr| is_trusted(addr) && !must_encrypt.contains(addr);
         table.vxlan_from = sources.into_iter().filter(is_accepted).collect();
         table.vteps.iter_mut().for_each(|vtep| vtep.is_accepted = is_accepted(&vtep.underlay));
         table
     }
 
-    /// Returns the route to a peer's pods.
-    ///
-    /// # Errors
-    /// Returns why they cannot be reached.
+    /// Returns the route to a peer's pods, or why they cannot be reached.
     pub(super) fn route_to(&self, peer: PeerName, state: &PeerState) -> Result<PeerRoute, NoPath> {
         if state.info.ranges.is_empty() {
             return Err(NoPath::OwnsNothing);
@@ -84,6 +80,7 @@ impl Overlay {
         Ok(PeerRoute { peer, path, underlay, overlay, ranges, mtu, is_on_demand })
     }
 
+    /// Returns the peer's end of the VXLAN tunnel, if both nodes have one.
     fn vtep(&self, peer: PeerName, state: &PeerState) -> Option<Vtep> {
         let is_supported =
             self.own_features.has(Features::FASTDP) && state.info.features.has(Features::FASTDP);

@@ -32,27 +32,28 @@ pub(crate) struct SuspectPolicy {
 
 #[derive(Debug, Clone)]
 pub(crate) struct Health {
-    /// When the path became usable.
-    since: Instant,
+    pub(super) usable_since: Instant,
     /// When each small probe without a reply was sent, by nonce.
     unanswered: BTreeMap<u64, Instant>,
     /// The time and the nonce of the last small probe.
     last_sent: Option<(Instant, u64)>,
-    last_reply: Option<Instant>,
-    last_answered_probe: Option<Instant>,
+    pub(super) last_reply: Option<Instant>,
+    /// When the newest probe with a reply was sent. The peer's agent was running after that time.
+    pub(super) last_answered_probe: Option<Instant>,
     /// When the path first replied since it was last down.
-    alive_since: Option<Instant>,
-    is_down: bool,
+    pub(super) alive_since: Option<Instant>,
+    /// The result of the last [`Self::update_state`].
+    pub(super) is_down: bool,
     /// Smoothed over eight replies.
-    round_trip: Option<Duration>,
+    pub(super) round_trip: Option<Duration>,
     /// Twice the usual reply time, and at least [`REPLY_TIMEOUT`].
-    reply_timeout: Duration,
+    pub(super) reply_timeout: Duration,
 }
 
 impl Health {
     pub(crate) const fn new(now: Instant) -> Self {
         Self {
-            since: now,
+            usable_since: now,
             unanswered: BTreeMap::new(),
             last_sent: None,
             last_reply: None,
@@ -90,10 +91,10 @@ impl Health {
         self.alive_since.get_or_insert(now);
     }
 
-    /// Checks whether the path is down now.
+    /// Marks the path as down if it has been silent for long enough, and has lost enough probes.
     pub(crate) fn update_state(&mut self, now: Instant) {
-        self.is_down |= now >= self.last_reply_or_start() + DOWN_AFTER
-            && self.overdue_since(self.since, now) >= MIN_LOST_PROBES;
+        let is_silent = now >= self.last_reply_or_start() + DOWN_AFTER;
+        self.is_down |= is_silent && self.overdue_since(self.usable_since, now) >= MIN_LOST_PROBES;
         if self.is_down {
             self.alive_since = None;
             self.round_trip = None;
@@ -106,18 +107,9 @@ impl Health {
         self.alive_since = None;
     }
 
-    /// Returns whether the path was down at the last [`Self::update_state`].
-    pub(crate) const fn is_down(&self) -> bool {
-        self.is_down
-    }
-
     /// Returns whether the path has replied and is not down. A suspect path is still alive.
     pub(crate) const fn is_alive(&self) -> bool {
         self.alive_since.is_some()
-    }
-
-    pub(crate) const fn alive_since(&self) -> Option<Instant> {
-        self.alive_since
     }
 
     /// Returns whether a reply is missing for longer than this path's reply timeout, or than `max_reply_wait` if that is shorter.
@@ -150,33 +142,12 @@ impl Health {
 
     /// Returns when the last reply came, or when the path became usable if none came.
     pub(crate) fn last_reply_or_start(&self) -> Instant {
-        self.last_reply.unwrap_or(self.since)
-    }
-
-    pub(crate) const fn since(&self) -> Instant {
-        self.since
-    }
-
-    pub(crate) const fn last_reply(&self) -> Option<Instant> {
-        self.last_reply
-    }
-
-    /// Returns when the newest probe with a reply was sent. The peer's agent was running after that time.
-    pub(crate) const fn last_answered_probe(&self) -> Option<Instant> {
-        self.last_answered_probe
-    }
-
-    pub(crate) const fn reply_timeout(&self) -> Duration {
-        self.reply_timeout
-    }
-
-    pub(crate) const fn round_trip(&self) -> Option<Duration> {
-        self.round_trip
+        self.last_reply.unwrap_or(self.usable_since)
     }
 
     /// Returns when the next small probe is due, if the regular interval is `interval`.
     pub(crate) fn next_probe_at(&self, interval: Duration, suspect: SuspectPolicy) -> Instant {
-        let Some((last, nonce)) = self.last_sent else { return self.since };
+        let Some((last, nonce)) = self.last_sent else { return self.usable_since };
         let regular = last + jittered(interval, nonce);
         let Some(&oldest) = self.unanswered.values().min() else { return regular };
         if !self.is_alive() {

@@ -111,6 +111,13 @@ pub(crate) struct SelectionContext<'a> {
     pub(super) relays: &'a Relays,
 }
 
+impl SelectionContext<'_> {
+    /// Returns the best path that the rules for encryption allow.
+    pub(super) const fn best_path(&self) -> PathId {
+        if self.encryption_required { PathId::SLEEVE } else { PathId::FASTDP }
+    }
+}
+
 /// Whether there should be a QUIC connection for packets with a peer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub(super) enum QuicNeed {
@@ -190,10 +197,7 @@ impl PeerState {
         Method::ALL.into_iter().map(PathId::Direct).chain(relays)
     }
 
-    /// Returns a path and its largest packet.
-    ///
-    /// # Errors
-    /// Returns why the path cannot be probed.
+    /// Returns a path and its largest packet, or why it cannot be probed.
     pub(crate) fn usable(&self, id: PathId, context: &SelectionContext<'_>) -> Result<(Path, u32), Unusable> {
         let path = self.permitted(id, context)?;
         // The session of a new link may be ready before the peer's address is published. Its reply would replace `fastdp`.
@@ -207,10 +211,7 @@ impl PeerState {
         }
     }
 
-    /// Returns a path, whatever the state of its transport.
-    ///
-    /// # Errors
-    /// Returns why the path must not or cannot be used.
+    /// Returns a path whatever the state of its transport, or why it must not or cannot be used.
     pub(super) fn permitted(&self, id: PathId, context: &SelectionContext<'_>) -> Result<Path, Unusable> {
         let require = |feature| match (context.own_features.has(feature), self.info.features.has(feature)) {
             (false, _) => Err(Unusable::UnsupportedHere),
@@ -244,11 +245,8 @@ impl PeerState {
         for (id, (path, max_packet)) in usable {
             let saved_mtu = self.saved_mtu.filter(|(saved, _)| *saved == id).map(|(_, mtu)| mtu);
             let state = self.paths.entry(id).or_insert_with(|| {
-                Box::new(PathState {
-                    path,
-                    health: Health::new(now),
-                    pmtu: Pmtu::new(max_packet, saved_mtu, now),
-                })
+                let pmtu = Pmtu::new(max_packet, saved_mtu, now);
+                Box::new(PathState { path, health: Health::new(now), pmtu })
             });
             state.path = path;
             state.pmtu.set_max_packet(max_packet, now);

@@ -33,7 +33,7 @@ const SEARCH_PRECISION: u32 = 4;
 
 /// A size under test.
 #[derive(Debug, Clone)]
-struct SizeProbe {
+struct SizeTest {
     size: u32,
     /// When each probe of this size was sent, by nonce.
     sent: BTreeMap<u64, Instant>,
@@ -51,7 +51,7 @@ pub(crate) struct Pmtu {
     confirmed: Option<u32>,
     /// The smallest size that was lost.
     too_large: Option<u32>,
-    test: Option<SizeProbe>,
+    test: Option<SizeTest>,
     next_probe_at: Instant,
     /// When to forget `too_large` and try `max_packet` again.
     raise_at: Option<Instant>,
@@ -134,20 +134,17 @@ impl Pmtu {
             self.conclude_loss(health, in_use, nonce, now);
             return None;
         }
-        if self.test.is_none() && self.raise_at.is_some_and(|at| at <= now) {
+        let is_raise_due = self.raise_at.is_some_and(|at| at <= now);
+        if is_raise_due && self.test.is_none() {
             (self.too_large, self.raise_at) = (None, None);
         }
         let size = self.test.as_ref().map_or_else(|| self.next_size(), |test| test.size);
-        let test = self.test.get_or_insert_with(|| SizeProbe { size, sent: BTreeMap::new() });
+        let test = self.test.get_or_insert_with(|| SizeTest { size, sent: BTreeMap::new() });
         test.sent.insert(nonce, now);
-        let is_last = test.sent.len() >= MIN_LOST_PROBES;
-        // The next probe is needed only if this one is lost. Without traffic, wait until that is certain.
-        self.next_probe_at = now
-            + if in_use && !is_last {
-                SIZE_PROBE_INTERVAL.max(health.round_trip().unwrap_or_default())
-            } else {
-                health.reply_timeout()
-            };
+        // The next probe is needed only if this one is lost. Without traffic, and after the last one, wait until that is certain.
+        let waits_for_loss = !in_use || test.sent.len() >= MIN_LOST_PROBES;
+        let round_trip = SIZE_PROBE_INTERVAL.max(health.round_trip.unwrap_or_default());
+        self.next_probe_at = now + if waits_for_loss { health.reply_timeout } else { round_trip };
         Some(size)
     }
 
@@ -169,11 +166,11 @@ impl Pmtu {
     fn conclude_loss(&mut self, health: &Health, in_use: bool, nonce: u64, now: Instant) {
         let Some(test) = self.test.take() else { return };
         let first_sent = test.sent.values().min().copied().unwrap_or(now);
-        let was_small_probe_answered = health.last_answered_probe().is_some_and(|sent| sent >= first_sent);
+        let was_small_probe_answered = health.last_answered_probe.is_some_and(|sent| sent >= first_sent);
         if !was_small_probe_answered {
             // The whole path may be down, so the test is repeated. An idle path sends small probes rarely. It repeats
             // without a pause, so that the next small probe falls within a test.
-            self.next_probe_at = if in_use { now + health.reply_timeout() } else { now };
+            self.next_probe_at = if in_use { now + health.reply_timeout } else { now };
             return;
         }
         self.too_large = Some(self.too_large.map_or(test.size, |old| old.min(test.size)));
@@ -208,14 +205,12 @@ impl Pmtu {
 
     /// Returns the next size to test: a likely one between the bounds, or their middle.
     fn next_size(&self) -> u32 {
-        let low = self.confirmed.unwrap_or(0);
-        match self.too_large {
-            None => self.max_packet,
-            Some(_) if !self.is_searching() => self.current,
-            Some(high) => [BASE, COMMON_PLPMTU, MIN_PLPMTU]
-                .into_iter()
-                .find(|&size| low < size && size < high && (size != MIN_PLPMTU || high <= BASE))
-                .unwrap_or_else(|| u32::midpoint(low, high)),
+        let Some(high) = self.too_large else { return self.max_packet };
+        if !self.is_searching() {
+            return self.current;
         }
+        let low = self.confirmed.unwrap_or(0);
+        let likely: &[u32] = if high > BASE { &[BASE, COMMON_PLPMTU] } else { &[MIN_PLPMTU] };
+        likely.iter().copied().find(|&size| low < size && size < high).unwrap_or_else(|| low.midpoint(high))
     }
 }

@@ -21,7 +21,7 @@ use crate::{Path, Probe};
 /// When a peer's next probe is due.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct ProbeTimer {
-    /// When the probe is due. In the past if the budget was used up.
+    /// When the probe is due. In the past if the budget was used up. It orders the peers that wait for the budget.
     pub(super) at: Instant,
     /// When to try to send it.
     pub(super) wake: Instant,
@@ -83,6 +83,18 @@ impl Overlay {
             self.budget.remove_paths(std::mem::take(&mut state.probed_paths));
             return self.timers.set(peer, None);
         }
+        let mut timers = self.probe_paths(peer, state, now);
+        let is_unprobed = state.paths.get(&PathId::FASTDP).is_some_and(|path| !path.health.was_probed());
+        if is_unprobed && !state.traffic.has_any(now) {
+            // If the budget has refused the probe of the survey, the peer keeps its turn.
+            state.awaits_survey_since = state.awaits_survey_since.or(waiting_since);
+        }
+        timers.extend(state.session_until.map(ProbeTimer::on_time));
+        self.timers.set(peer, timers.into_iter().reduce(ProbeTimer::earliest));
+    }
+
+    /// Sends the small and the large probes that are due on each path to a peer. Returns the timers of the next ones.
+    fn probe_paths(&mut self, peer: PeerName, state: &mut PeerState, now: Instant) -> Vec<ProbeTimer> {
         let rates = state.probe_rates(now);
         let has_traffic = state.traffic.has_any(now);
         let max_reply_wait = state.traffic.max_reply_wait(now);
@@ -105,21 +117,18 @@ impl Overlay {
                 timers.push(self.probe_size(peer, path_state, in_use, now));
             }
         }
-        let is_unprobed = state.paths.get(&PathId::FASTDP).is_some_and(|path| !path.health.was_probed());
-        if is_unprobed && !has_traffic {
-            // If the budget has refused the probe of the survey, the peer keeps its turn.
-            state.awaits_survey_since = state.awaits_survey_since.or(waiting_since);
-        }
-        timers.extend(state.session_until.map(ProbeTimer::on_time));
-        self.timers.set(peer, timers.into_iter().reduce(ProbeTimer::earliest));
+        timers
     }
 
     /// Lets an idle peer of a large mesh wait in the survey for its first probe of `fastdp`, until its turn or traffic comes.
     fn update_survey(&mut self, peer: PeerName, state: &mut PeerState, now: Instant) {
         let is_idle = is_idle_in_large_mesh(state, now);
         let waiting_since = state.awaits_survey_since.take();
-        // The survey removes a peer itself when it gives that peer the turn.
-        let has_turn = waiting_since.is_some_and(|since| !self.survey.remove(peer, since));
+        // A peer that waited and is no longer in the queue has its turn: the survey has removed it.
+        let mut has_turn = false;
+        if let Some(since) = waiting_since {
+            has_turn = !self.survey.remove(peer, since);
+        }
         let Some(fastdp) = state.paths.get_mut(&PathId::FASTDP) else { return };
         if fastdp.health.was_probed() {
             return;
@@ -190,7 +199,7 @@ impl Overlay {
 
 /// Returns whether a peer of a large mesh has no traffic, and nothing shows that `fastdp` to it fails.
 fn is_idle_in_large_mesh(state: &PeerState, now: Instant) -> bool {
-    state.info.is_sparse && !state.traffic.has_any(now) && !state.needs_link(false, now)
+    state.info.is_sparse && !state.traffic.has_any(now) && !state.is_failing(PathId::FASTDP, now)
 }
 
 /// Returns whether a peer gets no probes at all. An idle distant peer is probed only in its turn of the survey, so that its first
@@ -211,7 +220,7 @@ fn may_lose_packets(path_state: &PathState, rate: ProbeRate, max_reply_wait: Dur
         ProbeRate::Active => is_suspect,
         ProbeRate::Preferred
         | ProbeRate::SuspectIdle
-        | ProbeRate::ActiveIdle
+        | ProbeRate::SelectedIdle
         | ProbeRate::Standby
         | ProbeRate::StandbyIdle => false,
     }

@@ -24,7 +24,7 @@ impl PeerState {
             return ProbeRate::Active;
         }
         let is_alive = path.health.is_alive();
-        if !is_alive && now < path.health.since() + NEW_PATH_PERIOD {
+        if !is_alive && now < path.health.usable_since + NEW_PATH_PERIOD {
             return ProbeRate::Active;
         }
         let is_dead = !is_alive && now >= path.health.last_reply_or_start() + DEAD_PATH_AFTER;
@@ -37,7 +37,7 @@ impl PeerState {
         if id == selected.id {
             return self.selected_probe_rate(path, now);
         }
-        if !self.is_suspect(selected.id, now) {
+        if !self.may_not_work(selected.id, now) {
             return if id.is_direct() && id < selected.id { ProbeRate::Preferred } else { standby };
         }
         // This path may have to replace the selected one.
@@ -52,8 +52,7 @@ impl PeerState {
         }
     }
 
-    /// Returns whether the selected path may not work.
-    fn is_suspect(&self, selected: PathId, now: Instant) -> bool {
+    fn may_not_work(&self, selected: PathId, now: Instant) -> bool {
         match self.paths.get(&selected) {
             Some(path) if !self.awaits_survey() => {
                 !path.health.is_alive()
@@ -70,7 +69,7 @@ impl PeerState {
     fn has_better_replacement(&self, id: PathId, selected: SelectedPath) -> bool {
         let last_reply = self.paths.get(&selected.id).map(|path| path.health.last_reply_or_start());
         self.paths.range(..id).any(|(&other, path)| {
-            other != selected.id && path.health.is_alive() && path.health.last_answered_probe() > last_reply
+            other != selected.id && path.health.is_alive() && path.health.last_answered_probe > last_reply
         })
     }
 
@@ -78,9 +77,9 @@ impl PeerState {
         let is_alive = path.health.is_alive();
         let Some(traffic_start) = self.traffic.own_since(now) else {
             let is_sound = is_alive && !path.health.is_suspect(self.traffic.max_reply_wait(now), now);
-            return if is_sound { ProbeRate::ActiveIdle } else { ProbeRate::SuspectIdle };
+            return if is_sound { ProbeRate::SelectedIdle } else { ProbeRate::SuspectIdle };
         };
-        let is_unconfirmed = path.health.last_reply().is_some_and(|reply| reply < traffic_start);
+        let is_unconfirmed = path.health.last_reply.is_some_and(|reply| reply < traffic_start);
         if is_alive && is_unconfirmed { ProbeRate::Revalidate } else { ProbeRate::Active }
     }
 }

@@ -2,6 +2,7 @@
 
 use std::time::{Duration, Instant};
 
+use weave_proto::local::status::RejectedMethod;
 use weave_proto::{Names, PeerName};
 
 use super::Overlay;
@@ -26,18 +27,7 @@ pub struct PathReport {
     /// Whether packets must be encrypted.
     pub encryption_required: bool,
     /// The other paths, best first.
-    pub rejected: Vec<RejectedPath>,
-}
-
-/// A path that is not selected.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct RejectedPath {
-    /// The method, or the relay.
-    pub name: String,
-    /// Why it is not selected.
-    pub reason: String,
-    /// Whether its probes get no reply.
-    pub is_silent: bool,
+    pub rejected: Vec<RejectedMethod>,
 }
 
 impl Overlay {
@@ -52,16 +42,23 @@ impl Overlay {
         let context = self.context(state);
         let no_path = self.route_to(peer, state).err();
         let selected = state.selected.filter(|_| no_path.is_none());
-        let reason = no_path.map_or_else(
-            || selected.map_or_else(String::new, |path| selection_reason(state, path, &context, now)),
-            |reason| reason.explain(self.names),
-        );
+        let reason = match (no_path, selected) {
+            (Some(no_path), _) => no_path.explain(self.names),
+            (None, Some(selected)) => selection_reason(state, selected, &context, now),
+            (None, None) => String::new(),
+        };
         let others = state.path_ids().filter(|id| selected.is_none_or(|selected| selected.id != *id));
         let is_blocked = |&method: &Method| {
             let id = PathId::Direct(method);
             selected.is_some_and(|selected| id < selected.id)
                 && state.permitted(id, &context).is_ok()
-                && state.paths.get(&id).is_some_and(|path| path.health.is_down())
+                && state.paths.get(&id).is_some_and(|path| path.health.is_down)
+        };
+        let rejected = |id| RejectedMethod {
+            name: path_name(id),
+            reason: rejection_reason(state, id, &context, now),
+            is_silent: state.usable(id, &context).is_ok()
+                && state.paths.get(&id).is_some_and(|path| !path.health.is_alive()),
         };
         Some(PathReport {
             path: selected.map(|selected| selected.path),
@@ -69,15 +66,14 @@ impl Overlay {
             encrypted: selected.is_some_and(|selected| selected.path.is_encrypted()),
             mtu: selected.and_then(|selected| selected.mtu),
             blocked: Method::ALL.into_iter().filter(is_blocked).collect(),
-            round_trip: selected.and_then(|selected| state.paths.get(&selected.id)?.health.round_trip()),
+            round_trip: selected.and_then(|selected| state.paths.get(&selected.id)?.health.round_trip),
             encryption_required: context.encryption_required,
-            rejected: others.map(|id| rejected_path(state, id, &context, now)).collect(),
+            rejected: others.map(rejected).collect(),
         })
     }
 }
 
 impl PeerState {
-    /// Returns why no path is selected.
     pub(super) fn no_path_reason(&self, context: &SelectionContext<'_>) -> NoPath {
         if self.info.underlay.is_none() && self.info.relays.is_empty() {
             return NoPath::NoDirectLink;
@@ -123,14 +119,14 @@ fn selection_reason(
     now: Instant,
 ) -> String {
     let health = state.paths.get(&selected.id).map(|path| &path.health);
-    if let Some(health) = health.filter(|health| health.is_down()) {
+    if let Some(health) = health.filter(|health| health.is_down) {
         let silence = now.saturating_duration_since(health.last_reply_or_start()).as_secs();
         return format!("no reply for {silence} s, used because no other path replies");
     }
     if selected.basis == SelectionBasis::Restored {
         return "selected before the agent restarted, not confirmed yet".to_owned();
     }
-    let against = |better: Method| {
+    let why_not = |better: Method| {
         format!("{better}: {}", rejection_reason(state, PathId::Direct(better), context, now))
     };
     match (selected.id, context.encryption_required) {
@@ -140,20 +136,9 @@ fn selection_reason(
             "encryption required, the first packet opens a session".to_owned()
         }
         (PathId::Direct(Method::Sleeve), true) => "encryption required".to_owned(),
-        (PathId::Direct(Method::Sleeve), false) => against(Method::FastDp),
-        (PathId::Direct(Method::Quic), _) => against(Method::Sleeve),
+        (PathId::Direct(Method::Sleeve), false) => why_not(Method::FastDp),
+        (PathId::Direct(Method::Quic), _) => why_not(Method::Sleeve),
     }
-}
-
-fn rejected_path(
-    state: &PeerState,
-    id: PathId,
-    context: &SelectionContext<'_>,
-    now: Instant,
-) -> RejectedPath {
-    let is_silent =
-        state.usable(id, context).is_ok() && state.paths.get(&id).is_some_and(|path| !path.health.is_alive());
-    RejectedPath { name: path_name(id), reason: rejection_reason(state, id, context, now), is_silent }
 }
 
 /// Explains why a path is not selected.
@@ -164,7 +149,7 @@ fn rejection_reason(state: &PeerState, id: PathId, context: &SelectionContext<'_
     let Some(path) = state.paths.get(&id) else { return "not probed yet".to_owned() };
     if !path.health.is_alive() {
         let silence = now.saturating_duration_since(path.health.last_reply_or_start()).as_secs();
-        return match path.health.last_reply() {
+        return match path.health.last_reply {
             Some(_) => format!("no reply for {silence} s"),
             None => format!("no reply yet, probed for {silence} s"),
         };

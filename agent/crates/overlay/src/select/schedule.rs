@@ -17,7 +17,7 @@ use std::time::Duration;
 
 use weave_proto::RateLimit;
 
-/// How often a path is probed. The variant says why.
+/// How often a path is probed. The variant says why. The path *in use* is the selected one, to which the route points.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum ProbeRate {
     /// In use, traffic has begun, and no reply has come since. Also the rate of a suspect path that packets depend on.
@@ -30,8 +30,8 @@ pub(crate) enum ProbeRate {
     Preferred,
     /// This path or the one in use is suspect, without traffic.
     SuspectIdle,
-    /// In use, without traffic: the route points to this path, but pods send nothing.
-    ActiveIdle,
+    /// In use, but pods send nothing.
+    SelectedIdle,
     /// Not needed at present, to a peer with traffic.
     Standby,
     /// Not needed at present, to a peer without traffic.
@@ -50,19 +50,24 @@ pub(crate) enum ProbeBudget {
 }
 
 impl ProbeRate {
-    /// Returns the interval between two probes, and the budget that pays for them.
-    pub(crate) const fn schedule(self) -> (Duration, ProbeBudget) {
-        let (millis, budget) = match self {
-            Self::Revalidate => (150, ProbeBudget::Active),
-            Self::Failover => (250, ProbeBudget::Active),
-            Self::Active => (500, ProbeBudget::Active),
-            Self::Preferred => (1_000, ProbeBudget::Idle),
-            Self::SuspectIdle => (500, ProbeBudget::Suspect),
-            Self::ActiveIdle => (5_000, ProbeBudget::Idle),
-            Self::Standby => (5_000, ProbeBudget::Idle),
-            Self::StandbyIdle => (15_000, ProbeBudget::Idle),
-        };
-        (Duration::from_millis(millis), budget)
+    /// Returns the interval between two probes, unless too many paths share the budget.
+    pub(crate) const fn interval(self) -> Duration {
+        Duration::from_millis(match self {
+            Self::Revalidate => 150,
+            Self::Failover => 250,
+            Self::Active | Self::SuspectIdle => 500,
+            Self::Preferred => 1_000,
+            Self::SelectedIdle | Self::Standby => 5_000,
+            Self::StandbyIdle => 15_000,
+        })
+    }
+
+    pub(crate) const fn budget(self) -> ProbeBudget {
+        match self {
+            Self::Revalidate | Self::Failover | Self::Active => ProbeBudget::Active,
+            Self::Preferred | Self::SelectedIdle | Self::Standby | Self::StandbyIdle => ProbeBudget::Idle,
+            Self::SuspectIdle => ProbeBudget::Suspect,
+        }
     }
 
     /// Returns whether the interval grows with the number of paths. The two fastest rates last only briefly, and use the budget's
@@ -77,12 +82,11 @@ impl ProbeBudget {
 
     /// Returns the number of small probes that a node may send to all peers together.
     pub(crate) const fn limit(self) -> RateLimit {
-        let (per_second, burst) = match self {
-            Self::Active => (300, 900),
-            Self::Idle => (100, 100),
-            Self::Suspect => (12, 24),
-        };
-        RateLimit { per_second, burst }
+        match self {
+            Self::Active => RateLimit { per_second: 300, burst: 900 },
+            Self::Idle => RateLimit { per_second: 100, burst: 100 },
+            Self::Suspect => RateLimit { per_second: 12, burst: 24 },
+        }
     }
 }
 

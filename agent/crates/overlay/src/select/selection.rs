@@ -39,11 +39,10 @@ use crate::reason::Unusable;
 use crate::{Method, Path};
 
 impl PeerState {
-    /// Selects a path again.
     pub(crate) fn select_path(&mut self, context: &SelectionContext<'_>, now: Instant) {
         for (id, state) in &mut self.paths {
             state.health.update_state(now);
-            if state.health.alive_since().is_some_and(|since| now >= since + MAX_HOLD) {
+            if state.health.alive_since.is_some_and(|since| now >= since + MAX_HOLD) {
                 self.failures.remove(id);
             }
         }
@@ -70,12 +69,14 @@ impl PeerState {
     /// Returns whether a path must not be used any more, even if there is no other.
     fn must_give_up(&self, selected: SelectedPath, context: &SelectionContext<'_>) -> bool {
         let id = selected.id;
-        (context.encryption_required && !id.is_encrypted())
-            || (!context.encryption_required && selected.is_assumed_sleeve())
-            || matches!(
-                self.permitted(id, context),
-                Err(Unusable::UnsupportedHere | Unusable::UnsupportedByPeer)
-            )
+        let lacks_encryption = context.encryption_required && !id.is_encrypted();
+        // `sleeve` is assumed to work only because encryption is required.
+        let is_assumed_in_vain = !context.encryption_required && selected.is_assumed_sleeve();
+        let is_unsupported = matches!(
+            self.permitted(id, context),
+            Err(Unusable::UnsupportedHere | Unusable::UnsupportedByPeer)
+        );
+        lacks_encryption || is_assumed_in_vain || is_unsupported
     }
 
     /// Selects the best path that is alive, or else the best method if nothing shows that it fails.
@@ -97,7 +98,7 @@ impl PeerState {
     }
 
     /// Updates whether the peer needs a session, and forgets the paths of an idle one.
-    pub(super) fn update_demand(&mut self, context: &SelectionContext<'_>, now: Instant) {
+    pub(super) fn update_session_need(&mut self, context: &SelectionContext<'_>, now: Instant) {
         if !self.has_session_on_demand(context) {
             self.session_until = None;
             // If the peer has just got a link, its packets wait for the session of that link.
@@ -107,7 +108,7 @@ impl PeerState {
         self.is_on_demand = true;
         let idle_at = self.traffic.last_own().map(|last| last + SESSION_IDLE_TIMEOUT);
         self.session_until = idle_at.filter(|&idle_at| now < idle_at);
-        if self.session_until.is_none() && !self.needs_link(context.encryption_required, now) {
+        if self.session_until.is_none() && !self.is_failing(context.best_path(), now) {
             self.paths.clear();
             if let Some(selected) = &mut self.selected {
                 selected.basis = SelectionBasis::Assumed;
@@ -126,7 +127,7 @@ impl PeerState {
     /// Returns whether the selected path needs the peer's agent, and the agent replies on no path.
     fn has_lost_agent(&self, selected: SelectedPath) -> bool {
         let is_down = match self.paths.get(&selected.id) {
-            Some(state) => state.health.is_down(),
+            Some(state) => state.health.is_down,
             // After a restart of this agent, the path may still become ready.
             None => selected.basis == SelectionBasis::Alive && self.is_transport_down(selected.id),
         };
@@ -159,7 +160,7 @@ impl PeerState {
     /// agent still replies for a moment.
     fn reply_time_left(&self, id: PathId, hold: Duration) -> Option<Duration> {
         let health = &self.paths.get(&id)?.health;
-        let left = (health.alive_since()? + hold).saturating_duration_since(health.last_answered_probe()?);
+        let left = (health.alive_since? + hold).saturating_duration_since(health.last_answered_probe?);
         (!left.is_zero()).then_some(left)
     }
 
@@ -175,7 +176,7 @@ impl PeerState {
         let earliest_proof = in_use.health.last_reply_or_start() + FAILOVER_PROBE_DELAY;
         for (&id, state) in self.paths.iter().filter(|(_, state)| state.health.is_alive()) {
             // The agent ran when the probe arrived, so count from when the probe was sent.
-            if let Some(proof) = state.health.last_answered_probe()
+            if let Some(proof) = state.health.last_answered_probe
                 && proof >= earliest_proof
             {
                 self.agent_proven_since.insert(id, before.get(&id).copied().unwrap_or(proof));
@@ -201,24 +202,27 @@ impl PeerState {
                 || self.permitted(selected.id, context).is_err();
             return if is_down { others.next() } else { None };
         };
-        if !failed.health.is_down() {
+        if !failed.health.is_down {
             return None;
         }
         if selected.id.is_encrypted() {
             return others.find(|id| self.agent_proven_since.contains_key(id));
         }
-        // The kernel forwards by fastdp while the peer's agent restarts, and a restarted agent needs time to reply on all paths.
+        others.find(|&id| self.proves_fastdp_down(id, failed, now))
+    }
+
+    /// Returns whether the path `other` has replied for so long that the silence of `fastdp` is no restart of the peer's agent. The
+    /// kernel forwards by `fastdp` during a restart, and a restarted agent needs time to reply on all paths.
+    fn proves_fastdp_down(&self, other: PathId, fastdp: &PathState, now: Instant) -> bool {
+        let Some(alive_since) = self.paths.get(&other).and_then(|path| path.health.alive_since) else {
+            return false;
+        };
+        let Some(&proven_since) = self.agent_proven_since.get(&other) else { return false };
         let confirm_time =
             if self.traffic.has_own(now) { FAILOVER_CONFIRM_TIME } else { 2 * FAILOVER_CONFIRM_TIME };
-        others.find(|id| {
-            let Some(alive) = self.paths.get(id).and_then(|state| state.health.alive_since()) else {
-                return false;
-            };
-            let Some(&proven) = self.agent_proven_since.get(id) else { return false };
-            now >= alive + DOWN_AFTER
-                && now >= proven + confirm_time
-                && failed.health.overdue_since(alive.max(proven), now) >= FAILOVER_LOST_PROBES
-        })
+        now >= alive_since + DOWN_AFTER
+            && now >= proven_since + confirm_time
+            && fastdp.health.overdue_since(alive_since.max(proven_since), now) >= FAILOVER_LOST_PROBES
     }
 
     fn select_alive(&mut self, id: PathId) {
@@ -238,16 +242,15 @@ impl PeerState {
         }
     }
 
-    /// Returns whether the best permitted method is not selected, cannot be probed, or gets no reply.
-    pub(super) fn needs_link(&self, encryption_required: bool, now: Instant) -> bool {
-        let best = if encryption_required { PathId::SLEEVE } else { PathId::FASTDP };
+    /// Returns whether `best`, the best permitted path, is not selected, cannot be probed, or gets no reply.
+    pub(super) fn is_failing(&self, best: PathId, now: Instant) -> bool {
         if self.selected.is_none_or(|selected| selected.id != best) {
             return true;
         }
         match self.paths.get(&best) {
-            Some(path) => path.health.is_down() || (path.health.is_alive() && self.loses_probes(path, now)),
+            Some(path) => path.health.is_down || (path.health.is_alive() && self.loses_probes(path, now)),
             // A missing session is a fault only if packets have waited for it.
-            None if encryption_required => self.traffic.own_duration(now) >= DOWN_AFTER,
+            None if best.is_encrypted() => self.traffic.own_duration(now) >= DOWN_AFTER,
             None => self.is_transport_down(best),
         }
     }
@@ -268,7 +271,7 @@ impl PeerState {
         let is_in_use = self.selected.is_some_and(|selected| selected.id == PathId::QUIC);
         let is_needed = is_in_use || (has_use && !better.iter().any(|&id| self.is_sound(id, now)));
         // A path that has replied before has failed. One that has never replied may still become ready.
-        let has_replied = |id| self.paths.get(id).is_some_and(|path| path.health.last_reply().is_some());
+        let has_replied = |id| self.paths.get(id).is_some_and(|path| path.health.last_reply.is_some());
         self.quic_need = if !is_needed || self.permitted(PathId::QUIC, context).is_err() {
             QuicNeed::None
         } else if is_in_use || better.is_empty() || better.iter().any(has_replied) {
@@ -284,7 +287,7 @@ impl PeerState {
         if self.info.is_sparse && !self.traffic.has_any(now) {
             // While the peer waits for its first probe of `fastdp`, only `sleeve` shows whether UDP passes.
             let probed = if self.awaits_survey() { PathId::SLEEVE } else { id };
-            let is_down = self.paths.get(&probed).is_some_and(|path| path.health.is_down());
+            let is_down = self.paths.get(&probed).is_some_and(|path| path.health.is_down);
             return !is_down && !self.is_transport_down(id);
         }
         self.paths.get(&id).is_some_and(|path| path.health.is_alive() && !self.loses_probes(path, now))

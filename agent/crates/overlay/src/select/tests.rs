@@ -11,6 +11,7 @@ mod urgent_probes;
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
+use weave_proto::local::status::RejectedMethod;
 use weave_proto::peer::{EncryptionTerms, Features};
 use weave_proto::{Cidr, PeerName};
 
@@ -271,7 +272,7 @@ fn transport_failure_is_remembered_until_the_mesh_knows_the_peer() {
     sim.down(OTHER, Transport::Direct(Method::Quic));
     sim.add_peer(peer_info(OTHER), OTHER);
     let report = sim.overlay.report(OTHER, sim.now).unwrap();
-    let quic = RejectedPath { name: "quic".to_owned(), reason: "no device".to_owned(), is_silent: false };
+    let quic = RejectedMethod { name: "quic".to_owned(), reason: "no device".to_owned(), is_silent: false };
     assert!(report.rejected.contains(&quic), "{report:?}");
 }
 

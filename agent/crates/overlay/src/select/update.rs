@@ -59,11 +59,11 @@ impl Overlay {
         let context = self.context(state);
         state.refresh_paths(&context, now);
         state.select_path(&context, now);
-        state.update_demand(&context, now);
+        state.update_session_need(&context, now);
         state.update_quic_need(has_use_for_quic, &context, now);
         let change = before.path.and_then(|from| report::path_change(name, from, state, &context, now));
 
-        if state.needs_link(context.encryption_required, now) {
+        if state.is_failing(context.best_path(), now) {
             self.needed_links.insert(name);
         } else {
             self.needed_links.remove(&name);
@@ -97,7 +97,8 @@ impl Overlay {
         };
         let empty =
             SavedPath { peer: name, path: None, mtu: None, allows_plaintext: false, vxlan_source: None };
-        if self.saved.insert(name, saved).unwrap_or(empty) != saved {
+        let before = self.saved.insert(name, saved).unwrap_or(empty);
+        if before != saved {
             self.outputs.push_back(Output::Persist(saved));
         }
     }

@@ -14,16 +14,21 @@ use super::index::EndIndex;
 use crate::model::{Action, ClusterState, Direction, Peer, PortMatch, Tier};
 use crate::ports::Protocol;
 
-/// Protocol, first and last port of ranges. `None` for any port.
-type PortRanges = Option<Vec<(Protocol, u16, u16)>>;
+/// The ports that a grant allows at most.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
+enum GrantedPorts {
+    Any,
+    /// The protocol, the first and the last port of each range.
+    Ranges(Vec<(Protocol, u16, u16)>),
+}
 
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 struct Grant<'a> {
-    /// `None` for any end.
-    peer: Option<&'a Peer>,
-    /// The peers of earlier rules that deny all ports.
+    /// An entry of the rule's `from` or `to`. `None` if the rule has no such list, and so allows any end.
+    allowed: Option<&'a Peer>,
+    /// The entries of earlier rules that deny all ports.
     denied: Vec<&'a Peer>,
-    ports: PortRanges,
+    ports: GrantedPorts,
 }
 
 /// A grant that several ends may have. Both lists are sorted positions in a list of ends.
@@ -32,7 +37,7 @@ struct SharedGrant {
     holders: Vec<usize>,
     /// The other ends that the grant may allow.
     matched: Vec<usize>,
-    ports: PortRanges,
+    ports: GrantedPorts,
 }
 
 /// Returns pairs of a source and a destination. All pairs that may connect are among them.
@@ -43,43 +48,53 @@ pub(super) fn candidates<'a>(
 ) -> impl Iterator<Item = (&'a End<'a>, &'a End<'a>)> {
     let index = |ends: &[End<'a>]| EndIndex::new(cluster, ends.iter().map(|end| end.endpoint).collect());
     let destination_index = index(destinations);
-    let egress = shared_grants(sources, Direction::Egress, &destination_index);
-    let ingress = shared_grants(destinations, Direction::Ingress, &index(sources));
-    // For each source, the numbers of the egress grants that it holds, and of the ingress grants that match it.
-    let (mut held, mut matching) = (vec![Vec::new(); sources.len()], vec![Vec::new(); sources.len()]);
-    for (number, grant) in egress.iter().enumerate() {
-        grant.holders.iter().for_each(|&source| held[source].push(number));
-    }
-    for (number, grant) in ingress.iter().enumerate() {
-        grant.matched.iter().for_each(|&source| matching[source].push(number));
-    }
-    sources.iter().zip(held).zip(matching).flat_map(move |((source, held), matching)| {
+    let egress_grants = shared_grants(sources, Direction::Egress, &destination_index);
+    let ingress_grants = shared_grants(destinations, Direction::Ingress, &index(sources));
+    let held_by = grants_by_source(&egress_grants, |grant| &grant.holders, sources.len());
+    let matching = grants_by_source(&ingress_grants, |grant| &grant.matched, sources.len());
+    sources.iter().enumerate().flat_map(move |(position, source)| {
         // A NetworkPolicy does not separate an address from itself.
-        let mut found: BTreeSet<_> =
+        let mut found: BTreeSet<usize> =
             destination_index.with_address(source.endpoint.address).iter().copied().collect();
-        for egress in held.iter().map(|&number| &egress[number]) {
-            let ingress = matching.iter().map(|&number| &ingress[number]);
-            for ingress in ingress.filter(|ingress| share_port(&egress.ports, &ingress.ports)) {
-                // The destinations in both lists are candidates.
-                let mut lists = [&egress.matched, &ingress.holders];
-                lists.sort_by_key(|list| list.len());
-                let [short, long] = lists;
-                found.extend(short.iter().filter(|at| long.binary_search(at).is_ok()));
+        for egress in held_by[position].iter().map(|&grant| &egress_grants[grant]) {
+            for ingress in matching[position].iter().map(|&grant| &ingress_grants[grant]) {
+                if share_port(&egress.ports, &ingress.ports) {
+                    found.extend(intersection(&egress.matched, &ingress.holders));
+                }
             }
         }
-        found.into_iter().map(move |at| (source, &destinations[at]))
+        found.into_iter().map(move |destination| (source, &destinations[destination]))
     })
 }
 
-/// Returns the distinct grants of some ends.
+/// Returns, for each of `count` sources, the positions of the grants whose list `sources_of` contains it.
+fn grants_by_source(
+    grants: &[SharedGrant],
+    sources_of: fn(&SharedGrant) -> &[usize],
+    count: usize,
+) -> Vec<Vec<usize>> {
+    let mut by_source = vec![Vec::new(); count];
+    for (position, grant) in grants.iter().enumerate() {
+        sources_of(grant).iter().for_each(|&source| by_source[source].push(position));
+    }
+    by_source
+}
+
+/// Returns the numbers that are in both sorted lists.
+fn intersection<'a>(one: &'a [usize], other: &'a [usize]) -> impl Iterator<Item = usize> {
+    let (short, long) = if one.len() <= other.len() { (one, other) } else { (other, one) };
+    short.iter().copied().filter(|number| long.binary_search(number).is_ok())
+}
+
+/// Returns the distinct grants of some ends. `others` are the ends that the grants may allow.
 fn shared_grants(ends: &[End<'_>], direction: Direction, others: &EndIndex<'_>) -> Vec<SharedGrant> {
     let mut holders: BTreeMap<_, Vec<_>> = BTreeMap::new();
-    for (at, end) in ends.iter().enumerate() {
-        grants(end, direction).into_iter().for_each(|grant| holders.entry(grant).or_default().push(at));
+    for (position, end) in ends.iter().enumerate() {
+        grants(end, direction).into_iter().for_each(|grant| holders.entry(grant).or_default().push(position));
     }
-    let shared = holders.into_iter().map(|(Grant { peer, denied, ports }, holders)| SharedGrant {
+    let shared = holders.into_iter().map(|(Grant { allowed, denied, ports }, holders)| SharedGrant {
         holders,
-        matched: others.matching(peer, &denied),
+        matched: others.matching(allowed, &denied),
         ports,
     });
     shared.collect()
@@ -87,33 +102,39 @@ fn shared_grants(ends: &[End<'_>], direction: Direction, others: &EndIndex<'_>) 
 
 fn grants<'a>(end: &End<'a>, direction: Direction) -> Vec<Grant<'a>> {
     let policies = if direction == Direction::Egress { &end.egress } else { &end.ingress };
+    // A NetworkPolicy denies all that it does not allow, so no connection of an isolated end reaches a later tier.
     let is_isolated = policies.iter().any(|policy| policy.tier == Tier::NetworkPolicy);
     let deciding = policies.iter().filter(|policy| !is_isolated || policy.tier <= Tier::NetworkPolicy);
     let (mut grants, mut denied) = (Vec::new(), Vec::new());
     for rule in deciding.flat_map(|&policy| policy.rules(direction).unwrap_or_default()) {
-        let peers = rule.peers.iter().flatten();
-        if rule.action != Action::Deny {
-            let ports = rule.ports.as_deref().and_then(|ports| port_ranges(ports, end, direction));
-            let peers = peers.map(Some).chain(rule.peers.is_none().then_some(None));
-            grants.extend(peers.map(|peer| Grant { peer, denied: denied.clone(), ports: ports.clone() }));
-        } else if rule.ports.is_none() {
-            denied.extend(peers);
+        if rule.action == Action::Deny {
+            if rule.ports.is_none() {
+                denied.extend(rule.peers.iter().flatten());
+            }
+            continue;
+        }
+        let ports =
+            rule.ports.as_deref().map_or(GrantedPorts::Any, |ports| granted_ports(ports, end, direction));
+        let grant = |allowed| Grant { allowed, denied: denied.clone(), ports: ports.clone() };
+        match &rule.peers {
+            Some(peers) => grants.extend(peers.iter().map(Some).map(grant)),
+            None => grants.push(grant(None)),
         }
     }
     // Without a NetworkPolicy, a connection that no rule matches is allowed.
     if !is_isolated {
-        grants.push(Grant { peer: None, denied, ports: None });
+        grants.push(Grant { allowed: None, denied, ports: GrantedPorts::Any });
     }
     grants
 }
 
-fn port_ranges(ports: &[PortMatch], end: &End<'_>, direction: Direction) -> PortRanges {
+fn granted_ports(ports: &[PortMatch], end: &End<'_>, direction: Direction) -> GrantedPorts {
     let mut ranges = Vec::new();
     for port in ports {
         match port {
             PortMatch::Numbers { protocol, first, last } => ranges.push((*protocol, *first, *last)),
             // Each destination has its own number for the name.
-            PortMatch::Name { .. } if direction == Direction::Egress => return None,
+            PortMatch::Name { .. } if direction == Direction::Egress => return GrantedPorts::Any,
             PortMatch::Name { name, .. } => {
                 let named =
                     end.endpoint.pod.iter().flat_map(|pod| pod.ports.iter()).filter(|it| it.name == *name);
@@ -121,14 +142,12 @@ fn port_ranges(ports: &[PortMatch], end: &End<'_>, direction: Direction) -> Port
             }
         }
     }
-    Some(ranges)
+    GrantedPorts::Ranges(ranges)
 }
 
-fn share_port(one: &PortRanges, other: &PortRanges) -> bool {
-    let (Some(one), Some(other)) = (one, other) else { return true };
+fn share_port(one: &GrantedPorts, other: &GrantedPorts) -> bool {
+    let (GrantedPorts::Ranges(one), GrantedPorts::Ranges(other)) = (one, other) else { return true };
     one.iter().any(|&(protocol, first, last)| {
-        other
-            .iter()
-            .any(|&(its_protocol, start, end)| protocol == its_protocol && first <= end && start <= last)
+        other.iter().any(|&(its_protocol, from, to)| protocol == its_protocol && first <= to && from <= last)
     })
 }

@@ -44,7 +44,7 @@ impl<'a> EndIndex<'a> {
 
     /// Returns the sorted positions of the ends that match `peer` and no peer in `except`. `None` matches all ends.
     pub(super) fn matching(&self, peer: Option<&Peer>, except: &[&Peer]) -> Vec<usize> {
-        let mut found = match peer.and_then(|peer| self.narrow(peer)) {
+        let mut found = match peer.and_then(|peer| self.shortlist(peer)) {
             Some(lists) => lists.concat(),
             None => (0..self.ends.len()).collect(),
         };
@@ -58,10 +58,10 @@ impl<'a> EndIndex<'a> {
     }
 
     /// Returns lists that together contain every end that `peer` matches, and possibly others. `None` if any end may match.
-    fn narrow<'b>(&'b self, peer: &'b Peer) -> Option<Vec<&'b [usize]>> {
+    fn shortlist<'b>(&'b self, peer: &'b Peer) -> Option<Vec<&'b [usize]>> {
         match peer {
-            Peer::Pods(selector) => required(&self.by_pod_label, &selector.pods)
-                .chain(required(&self.by_namespace_label, &selector.namespaces))
+            Peer::Pods(selector) => shortlists_by_label(&self.by_pod_label, &selector.pods)
+                .chain(shortlists_by_label(&self.by_namespace_label, &selector.namespaces))
                 .min_by_key(|lists| lists.iter().map(|list| list.len()).sum::<usize>()),
             // The block of all addresses also has ends without an address.
             Peer::Block(block) if block.cidr.prefix() > 0 => {
@@ -74,7 +74,10 @@ impl<'a> EndIndex<'a> {
 }
 
 /// Returns, for each requirement that lists values, the ends with each of these.
-fn required<'a>(by_label: &'a ByLabel<'a>, selector: &'a Selector) -> impl Iterator<Item = Vec<&'a [usize]>> {
+fn shortlists_by_label<'a>(
+    by_label: &'a ByLabel<'a>,
+    selector: &'a Selector,
+) -> impl Iterator<Item = Vec<&'a [usize]>> {
     selector.0.iter().filter_map(|requirement| {
         let Operator::In(values) = &requirement.operator else { return None };
         let ends =

@@ -18,11 +18,12 @@ fn evaluate_all_pairs(cluster: &ClusterState) -> Vec<Reachable> {
     let pods: Vec<_> = distinct_pods(cluster, None)
         .into_iter()
         .flat_map(|pod| {
-            End::of_pod(
-                pod,
-                cluster.policies_of(pod, Direction::Egress),
-                cluster.policies_of(pod, Direction::Ingress),
-            )
+            (0..pod.addresses.len().max(1)).map(move |at| End {
+                name: pod.to_string(),
+                endpoint: Endpoint { address: pod.addresses.get(at).copied(), ..pod.into() },
+                egress: cluster.policies_of(pod, Direction::Egress),
+                ingress: cluster.policies_of(pod, Direction::Ingress),
+            })
         })
         .collect();
     let sources = external_ranges(cluster, Direction::Ingress);

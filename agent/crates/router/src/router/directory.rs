@@ -39,15 +39,16 @@ const MAX_WANTED: usize = 2 * MAX_PEERS;
 #[derive(Debug)]
 pub(crate) struct DirectoryState {
     signer: Arc<dyn Signer>,
-    peers: Directory,
+    /// The newest listing of each peer, with that of this one.
+    listings: Directory,
     /// The number of names and groups of other peers.
-    entries: usize,
+    others_entries: usize,
     /// What this peer lists. `None` until the agent knows it.
-    own: Option<Entries>,
+    own_entries: Option<Entries>,
     /// Whether other peers have a listing of an earlier run. Then an empty one must replace it.
     has_earlier_listing: bool,
     /// Whether the neighbours lack the newest own listing.
-    is_unsent: bool,
+    is_own_unsent: bool,
     next_send: Instant,
     next_summary: Instant,
     /// The versions to announce on each link.
@@ -59,18 +60,24 @@ pub(crate) struct DirectoryState {
     /// The links that have not got all versions yet.
     new_links: BTreeSet<LinkId>,
     /// The versions that neighbours have announced. Each is requested once its owner is known.
-    wanted: BTreeMap<PeerName, (VersionStamp, LinkId)>,
+    wanted: BTreeMap<PeerName, Wanted>,
+}
+
+#[derive(Debug)]
+struct Wanted {
+    version: VersionStamp,
+    announced_on: LinkId,
 }
 
 impl DirectoryState {
     pub(crate) fn new(signer: Arc<dyn Signer>, now: Instant) -> Self {
         Self {
             signer,
-            peers: Directory::new(),
-            entries: 0,
-            own: None,
+            listings: Directory::new(),
+            others_entries: 0,
+            own_entries: None,
             has_earlier_listing: false,
-            is_unsent: false,
+            is_own_unsent: false,
             next_send: now,
             next_summary: now + SUMMARY_INTERVAL,
             news: BTreeMap::new(),
@@ -89,7 +96,7 @@ impl DirectoryState {
     /// Forgets a closed link. If requests on it are open, the next summary is sent at once.
     pub(crate) fn drop_link(&mut self, link: LinkId, now: Instant) {
         self.new_links.remove(&link);
-        if self.wanted.values().any(|&(_, asked)| asked == link) {
+        if self.wanted.values().any(|wanted| wanted.announced_on == link) {
             self.next_summary = now;
         }
     }
@@ -98,7 +105,7 @@ impl DirectoryState {
     pub(crate) fn poll_timeout(&self) -> Option<Instant> {
         let summary = self.is_used().then_some(self.next_summary);
         let news = (!self.news.is_empty()).then_some(self.next_news);
-        [summary, news, self.is_unsent.then_some(self.next_send)].into_iter().flatten().min()
+        [summary, news, self.is_own_unsent.then_some(self.next_send)].into_iter().flatten().min()
     }
 
     fn is_used(&self) -> bool {
@@ -107,7 +114,10 @@ impl DirectoryState {
 
     /// Returns the versions of reachable peers. Neighbours may not know the others.
     fn versions(&self) -> impl Iterator<Item = VersionStamp> {
-        self.peers.values().filter(|peer| peer.unreachable_since.is_none()).map(|peer| peer.listing.digest())
+        self.listings
+            .values()
+            .filter(|peer| peer.unreachable_since.is_none())
+            .map(|peer| peer.listing.stamp())
     }
 
     fn summary(&self) -> u64 {
@@ -115,14 +125,14 @@ impl DirectoryState {
     }
 
     fn lacks(&self, version: VersionStamp) -> bool {
-        self.peers.get(&version.name).is_none_or(|peer| version > peer.listing.digest())
+        self.listings.get(&version.name).is_none_or(|peer| version > peer.listing.stamp())
     }
 }
 
 impl Router {
     /// Sets the names and groups of this node. They must be [valid](Entries::is_valid).
     pub fn set_entries(&mut self, entries: Entries, now: Instant) {
-        self.directory.own = Some(entries);
+        self.directory.own_entries = Some(entries);
         self.sign_listing();
         self.run_until_idle(now);
     }
@@ -130,8 +140,8 @@ impl Router {
     /// Makes a new own listing if the entries or this peer's UID have changed.
     fn sign_listing(&mut self) {
         let (state, uid) = (&mut self.directory, self.topology.own_advertisement().uid);
-        let Some(entries) = &state.own else { return };
-        let last = state.peers.get(&self.me).map(|peer| &peer.listing);
+        let Some(entries) = &state.own_entries else { return };
+        let last = state.listings.get(&self.me).map(|peer| &peer.listing);
         let is_current = match last {
             Some(last) => (last.uid, &last.entries) == (uid, entries),
             None => *entries == Entries::default() && !state.has_earlier_listing,
@@ -143,7 +153,7 @@ impl Router {
         let signature =
             state.signer.sign(&listing_text(VersionStamp { name: self.me, uid, version }, entries));
         let listing = Arc::new(Listing { owner: self.me, uid, version, entries: entries.clone(), signature });
-        state.is_unsent = true;
+        state.is_own_unsent = true;
         self.set_listed(self.me, Some(ListedPeer { listing, unreachable_since: None }));
     }
 
@@ -161,8 +171,8 @@ impl Router {
             self.send_summary();
             self.directory.next_summary = now + SUMMARY_INTERVAL;
         }
-        if self.directory.is_unsent && self.directory.next_send <= now {
-            self.directory.is_unsent = false;
+        if self.directory.is_own_unsent && self.directory.next_send <= now {
+            self.directory.is_own_unsent = false;
             self.directory.next_send = now + PUBLISH_INTERVAL;
             self.all_links().into_iter().for_each(|link| self.send_listing(link, self.me));
         }
@@ -199,12 +209,12 @@ impl Router {
         now: Instant,
     ) {
         match message {
-            DirectoryMessage::Listing(listing) if self.is_listable(listing.owner) => {
+            DirectoryMessage::Listing(listing) if self.is_known_other(listing.owner) => {
                 let result = self.on_listing(from, *listing, now);
                 self.count_rejected(from, result);
             }
             // The owner is not known yet. Its listing is requested again when it is.
-            DirectoryMessage::Listing(listing) => self.on_news(link, &[listing.digest()]),
+            DirectoryMessage::Listing(listing) => self.on_news(link, &[listing.stamp()]),
             DirectoryMessage::News(versions) => self.on_news(link, &versions),
             DirectoryMessage::Request(owners) => {
                 BTreeSet::from_iter(owners).into_iter().for_each(|owner| self.send_listing(link, owner));
@@ -219,6 +229,7 @@ impl Router {
         }
     }
 
+    /// Notes the announced versions that this peer lacks, and requests those whose owners it knows.
     fn on_news(&mut self, link: LinkId, versions: &[VersionStamp]) {
         let mut requests = Vec::new();
         for &version in versions {
@@ -228,12 +239,14 @@ impl Router {
                 continue;
             }
             let is_new = match state.wanted.get(&version.name) {
-                Some(&(wanted, _)) => version > wanted,
+                Some(wanted) => version > wanted.version,
                 None => state.wanted.len() < MAX_WANTED,
             };
             if is_new && state.lacks(version) {
-                state.wanted.insert(version.name, (version, link));
-                requests.extend(self.is_listable(version.name).then_some(version.name));
+                state.wanted.insert(version.name, Wanted { version, announced_on: link });
+                if self.is_known_other(version.name) {
+                    requests.push(version.name);
+                }
             }
         }
         if !requests.is_empty() {
@@ -243,19 +256,19 @@ impl Router {
     }
 
     fn on_listing(&mut self, from: PeerName, listing: Listing, now: Instant) -> Result<(), &'static str> {
-        let (state, owner, version) = (&mut self.directory, listing.owner, listing.digest());
+        let (state, owner, version) = (&mut self.directory, listing.owner, listing.stamp());
         if !state.lacks(version) {
             return Ok(());
         }
         if !state.signer.verify(owner, &listing_text(version, &listing.entries), &listing.signature) {
             return Err("a listing of names and groups has a wrong signature");
         }
-        let replaced = state.peers.get(&owner).map_or(0, |known| known.listing.entries.count());
-        if state.entries - replaced + listing.entries.count() > MAX_ENTRIES {
+        let replaced = state.listings.get(&owner).map_or(0, |known| known.listing.entries.count());
+        if state.others_entries - replaced + listing.entries.count() > MAX_ENTRIES {
             return Err("the mesh has too many names and multicast groups");
         }
         let unreachable_since = self.unreachable_since(owner, now);
-        if self.directory.wanted.get(&owner).is_some_and(|&(wanted, _)| wanted <= version) {
+        if self.directory.wanted.get(&owner).is_some_and(|wanted| wanted.version <= version) {
             self.directory.wanted.remove(&owner);
         }
         self.set_listed(owner, Some(ListedPeer { listing: Arc::new(listing), unreachable_since }));
@@ -272,36 +285,37 @@ impl Router {
 
     /// Updates the directory for a peer that may have become known, reachable, unreachable or forgotten.
     pub(super) fn update_listed_peer(&mut self, peer: PeerName, now: Instant) {
-        let is_listable = self.is_listable(peer);
-        if is_listable && let Some(&(_, link)) = self.directory.wanted.get(&peer) {
-            self.send_directory(link, DirectoryMessage::Request(vec![peer]));
+        let is_known = self.is_known_other(peer);
+        if is_known && let Some(wanted) = self.directory.wanted.get(&peer) {
+            self.send_directory(wanted.announced_on, DirectoryMessage::Request(vec![peer]));
         }
-        let Some(listed) = self.directory.peers.get(&peer).filter(|_| peer != self.me) else { return };
+        let Some(listed) = self.directory.listings.get(&peer).filter(|_| peer != self.me) else { return };
         let unreachable_since = self.unreachable_since(peer, now);
-        if !is_listable || unreachable_since != listed.unreachable_since {
+        if !is_known {
+            self.set_listed(peer, None);
+        } else if unreachable_since != listed.unreachable_since {
             let listing = Arc::clone(&listed.listing);
-            self.set_listed(peer, is_listable.then_some(ListedPeer { listing, unreachable_since }));
+            self.set_listed(peer, Some(ListedPeer { listing, unreachable_since }));
         }
     }
 
     fn unreachable_since(&self, peer: PeerName, now: Instant) -> Option<Instant> {
-        let known = self.directory.peers.get(&peer).and_then(|listed| listed.unreachable_since);
+        let known = self.directory.listings.get(&peer).and_then(|listed| listed.unreachable_since);
         (!self.topology.is_reachable(peer)).then(|| known.unwrap_or(now))
     }
 
-    /// Returns whether the name belongs to another peer that is known.
-    fn is_listable(&self, peer: PeerName) -> bool {
+    fn is_known_other(&self, peer: PeerName) -> bool {
         peer != self.me && self.topology.known_peer(peer).is_some()
     }
 
     fn set_listed(&mut self, peer: PeerName, listed: Option<ListedPeer>) {
         let state = &mut self.directory;
         let count = |listed: Option<&ListedPeer>| listed.map_or(0, |it| it.listing.entries.count());
-        let old = state.peers.remove(&peer);
+        let old = state.listings.remove(&peer);
         if peer != self.me {
-            state.entries = state.entries + count(listed.as_ref()) - count(old.as_ref());
+            state.others_entries = state.others_entries + count(listed.as_ref()) - count(old.as_ref());
         }
-        state.peers.extend(listed.clone().map(|listed| (peer, listed)));
+        state.listings.extend(listed.clone().map(|listed| (peer, listed)));
         self.outputs.push_back(Output::Listed(peer, listed));
     }
 
@@ -313,7 +327,7 @@ impl Router {
     }
 
     fn send_listing(&mut self, link: LinkId, owner: PeerName) {
-        if let Some(listed) = self.directory.peers.get(&owner) {
+        if let Some(listed) = self.directory.listings.get(&owner) {
             self.send_directory(link, DirectoryMessage::Listing(Box::new(Listing::clone(&listed.listing))));
         }
     }

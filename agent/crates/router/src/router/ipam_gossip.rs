@@ -10,6 +10,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
+use weave_ipam::ring::Added;
 use weave_proto::PeerName;
 use weave_proto::peer::ipam::{Donation, MAX_DONATIONS};
 use weave_proto::peer::{IpamState, Message};
@@ -28,6 +29,13 @@ const INTERVAL_PER_OWNER: Duration = Duration::from_micros(50);
 /// The minimum interval after a message with donations in a large mesh. A new donation makes each peer compute its whole ring.
 const LARGE_DONATIONS_INTERVAL: Duration = Duration::from_millis(500);
 
+/// What a neighbour lacks of this peer's state.
+#[derive(Clone)]
+enum Lacking {
+    Donations(Vec<Donation>),
+    WholeState,
+}
+
 /// The changes to send, and the states that were sent.
 #[derive(Debug, Default)]
 pub(crate) struct IpamGossip {
@@ -38,15 +46,15 @@ pub(crate) struct IpamGossip {
     /// The neighbours that lack a part of this state, with their state if it is known.
     behind: BTreeMap<PeerName, Option<IpamState>>,
     /// The sender of the state that is being merged, and that state.
-    received: Option<(PeerName, IpamState)>,
+    being_merged: Option<(PeerName, IpamState)>,
     /// The donations that each neighbour has sent since the last changes were sent.
-    known_to: BTreeMap<PeerName, BTreeSet<Donation>>,
+    received_from: BTreeMap<PeerName, BTreeSet<Donation>>,
     /// When changes were last sent, and the state then.
-    last: Option<(Instant, IpamState)>,
+    last_round: Option<(Instant, IpamState)>,
     /// Whether the changes that were last sent were only donations.
     were_donations: bool,
     /// The digest of the last state that was sent on each link.
-    last_sent: BTreeMap<LinkId, u64>,
+    digest_sent_on: BTreeMap<LinkId, u64>,
 }
 
 impl IpamGossip {
@@ -60,13 +68,13 @@ impl IpamGossip {
 
     /// Notes that a neighbour lacks a part of the state. If its link breaks first, the next one begins with a comparison.
     pub(crate) fn mark_behind(&mut self, peer: PeerName) {
-        let state = self.received.take().filter(|(sender, _)| *sender == peer).map(|(_, state)| state);
+        let state = self.being_merged.take().filter(|(sender, _)| *sender == peer).map(|(_, state)| state);
         self.behind.insert(peer, state);
     }
 
     /// Forgets what was sent on a closed link, because it may not have arrived.
     pub(crate) fn drop_link(&mut self, link: LinkId) {
-        self.last_sent.remove(&link);
+        self.digest_sent_on.remove(&link);
     }
 
     fn has_changes(&self) -> bool {
@@ -78,23 +86,22 @@ impl Router {
     pub(crate) fn on_ipam_state(&mut self, from: PeerName, state: IpamState, now: Instant) {
         let result = self.ipam.handle_gossip(from, state.clone(), now);
         self.count_rejected(from, result);
-        self.ipam_gossip.received = Some((from, state));
+        self.ipam_gossip.being_merged = Some((from, state));
         self.run_until_idle(now);
-        self.ipam_gossip.received = None;
+        self.ipam_gossip.being_merged = None;
     }
 
     pub(crate) fn on_donations(&mut self, from: PeerName, donations: &[Donation], now: Instant) {
-        let digest = self.ipam.digest();
         let result = self.ipam.handle_donations(from, donations, now);
         match result {
+            Ok(Added::Known) if !self.ipam_gossip.has_changes() => {}
             // The next message leaves out what this neighbour has sent itself.
-            Ok(true) if self.ipam_gossip.has_changes() || self.ipam.digest() != digest => {
-                let known_to = self.ipam_gossip.known_to.entry(from).or_default();
-                known_to.extend(donations.iter().take(MAX_DONATIONS - known_to.len()));
+            Ok(Added::New | Added::Known) => {
+                let received = self.ipam_gossip.received_from.entry(from).or_default();
+                received.extend(donations.iter().take(MAX_DONATIONS - received.len()));
             }
-            // The donations do not fit this peer's state, so the two exchange their states.
-            Ok(false) => self.ipam_gossip.mark_behind(from),
-            Ok(true) | Err(_) => {}
+            Ok(Added::Unusable) => self.ipam_gossip.mark_behind(from),
+            Err(_) => {}
         }
         self.count_rejected(from, result.map(drop));
     }
@@ -104,14 +111,14 @@ impl Router {
         if !self.ipam_gossip.has_changes() {
             return None;
         }
-        let (last_sent, _) = self.ipam_gossip.last.as_ref()?;
-        let links = u32::try_from(self.topology.neighbours()).unwrap_or(u32::MAX);
+        let (last_round_at, _) = self.ipam_gossip.last_round.as_ref()?;
+        let links = u32::try_from(self.topology.linked_peers()).unwrap_or(u32::MAX);
         let owners = u32::try_from(self.published.ranges.len()).unwrap_or(u32::MAX);
         let mut interval = MIN_INTERVAL + INTERVAL_PER_LINK * links + INTERVAL_PER_OWNER * owners;
         if self.ipam_gossip.were_donations && self.topology.is_large() {
             interval = interval.max(LARGE_DONATIONS_INTERVAL);
         }
-        Some(*last_sent + interval)
+        Some(*last_round_at + interval)
     }
 
     /// Sends the changes if the interval has passed. Call this after all outputs of the modules are queued, because the
@@ -121,10 +128,10 @@ impl Router {
         if !self.ipam_gossip.has_changes() || next.is_some_and(|next| next > now) {
             return;
         }
-        let last = self.ipam_gossip.last.replace((now, self.ipam.state()));
-        // Here and below, `None` means that more than donations differ, so the whole state is sent.
-        let new = last.and_then(|(_, state)| self.ipam.donations_since(&state));
-        self.ipam_gossip.were_donations = new.as_ref().is_some_and(|new| !new.is_empty());
+        let last_round = self.ipam_gossip.last_round.replace((now, self.ipam.state()));
+        let since_last_round = self.lacking_in(last_round.map(|(_, state)| state));
+        self.ipam_gossip.were_donations =
+            matches!(&since_last_round, Lacking::Donations(new) if !new.is_empty());
         let learned_from = std::mem::take(&mut self.ipam_gossip.learned_from);
         let links: BTreeSet<LinkId> = if std::mem::take(&mut self.ipam_gossip.changed_here) {
             self.all_links().into_iter().collect()
@@ -132,37 +139,41 @@ impl Router {
             learned_from.iter().flat_map(|&peer| self.topology.uninformed_links(&[peer])).collect()
         };
         let mut behind = std::mem::take(&mut self.ipam_gossip.behind);
-        let mut known_to = std::mem::take(&mut self.ipam_gossip.known_to);
+        let mut received_from = std::mem::take(&mut self.ipam_gossip.received_from);
         for (peer, link) in self.topology.links().collect::<Vec<_>>() {
             let lacking = match behind.remove(&peer) {
-                Some(state) => state.and_then(|state| self.ipam.donations_since(&state)),
-                None if links.contains(&link) => new.clone(),
+                Some(their_state) => self.lacking_in(their_state),
+                None if links.contains(&link) => since_last_round.clone(),
                 None => continue,
             };
-            self.send_lacking(link, lacking, &known_to.remove(&peer).unwrap_or_default());
+            self.send_lacking(link, lacking, &received_from.remove(&peer).unwrap_or_default());
         }
     }
 
-    /// Sends the `lacking` donations, or the whole state for `None`. `sent` are the donations that came from this neighbour.
-    /// A giver's donations are left out only if all of them are in `sent`.
-    fn send_lacking(&mut self, link: LinkId, lacking: Option<Vec<Donation>>, sent: &BTreeSet<Donation>) {
-        if self.ipam_gossip.last_sent.get(&link) == Some(&self.ipam.digest()) {
+    /// Returns what a peer with this `state` lacks. If its state is unknown, it needs the whole one.
+    fn lacking_in(&self, state: Option<IpamState>) -> Lacking {
+        match state.and_then(|state| self.ipam.donations_since(&state)) {
+            Some(donations) => Lacking::Donations(donations),
+            None => Lacking::WholeState,
+        }
+    }
+
+    /// Sends a neighbour what it lacks. A giver's donations are left out only if all of them were `received` from this neighbour.
+    fn send_lacking(&mut self, link: LinkId, lacking: Lacking, received: &BTreeSet<Donation>) {
+        if self.ipam_gossip.digest_sent_on.get(&link) == Some(&self.ipam.digest()) {
             return;
         }
-        let Some(mut donations) = lacking else {
-            return self.send_ipam_state(link);
-        };
+        let Lacking::Donations(mut donations) = lacking else { return self.send_ipam_state(link) };
         let givers: BTreeSet<_> =
-            donations.iter().filter(|it| !sent.contains(it)).map(|it| it.giver).collect();
+            donations.iter().filter(|it| !received.contains(it)).map(|it| it.giver).collect();
         donations.retain(|donation| givers.contains(&donation.giver));
         if !donations.is_empty() {
             self.outputs.push_back(Output::Send { link, message: Message::Donations(donations) });
         }
     }
 
-    /// Sends the allocator's state on a link.
     pub(crate) fn send_ipam_state(&mut self, link: LinkId) {
-        self.ipam_gossip.last_sent.insert(link, self.ipam.digest());
+        self.ipam_gossip.digest_sent_on.insert(link, self.ipam.digest());
         self.outputs.push_back(Output::Send { link, message: Message::Ipam(Box::new(self.ipam.state())) });
     }
 }

@@ -32,7 +32,7 @@ impl Router {
     }
 
     pub(super) fn ipv6_range(&self) -> Option<Ipv6Range> {
-        self.ipv6.prefix?.range(self.universe, self.ipam.universe_id())
+        self.ipv6.prefix?.range(self.range, self.ipam.universe_id())
     }
 
     /// Sends the range on each new link, and forgets former neighbours.
@@ -55,10 +55,8 @@ impl Router {
             let has_prefix = peer.features.has(Features::IPV6);
             let range = self.ipv6.last_received.get(&peer.name).filter(|_| has_prefix);
             let has_other_range = own.zip(range).is_some_and(|(own, &other)| own != other);
-            if reachable
-                && peer.name != self.me
-                && (has_prefix != self.ipv6.prefix.is_some() || has_other_range)
-            {
+            let differs = has_prefix != self.ipv6.prefix.is_some() || has_other_range;
+            if differs && reachable && peer.name != self.me {
                 differing.push(format!("{} has {}", peer.nickname, describe(has_prefix, range)));
             }
         }

@@ -69,17 +69,17 @@ impl Router {
 
     /// Publishes what has changed since the last call. Changes of paths and of this peer's addresses never wait.
     pub(super) fn publish(&mut self, now: Instant) {
-        let mut changed = take(&mut self.unpublished.other);
-        let mut peers = BTreeSet::new();
-        if take(&mut self.unpublished.own_ranges) || self.next_publication().is_none_or(|at| at <= now) {
-            if take(&mut self.unpublished.ranges) {
-                self.update_ranges();
-                changed = true;
-            }
-            peers = take(&mut self.unpublished.peers);
+        // Changes of other peers may have to wait, unless this peer's own ranges have changed, too.
+        let has_own_ranges = take(&mut self.unpublished.own_ranges);
+        let are_peers_due = has_own_ranges || self.next_publication().is_none_or(|at| at <= now);
+        let has_ranges = are_peers_due && self.unpublished.ranges;
+        if has_ranges {
+            self.unpublished.ranges = false;
+            self.update_ranges();
         }
+        let mut peers = if are_peers_due { take(&mut self.unpublished.peers) } else { BTreeSet::new() };
         let has_peers = !peers.is_empty();
-        changed |= has_peers;
+        let changed = take(&mut self.unpublished.other) || has_ranges || has_peers;
         if changed {
             self.update_overlay(&peers, now);
             self.send_terms();
@@ -162,10 +162,10 @@ impl Router {
     fn send_terms(&mut self) {
         self.published.terms.retain(|_, (link, _)| self.topology.peer_of(*link).is_some());
         for (peer, link) in self.topology.links() {
-            if self.topology.known_peer(peer).is_some()
-                && let Some(terms) = self.overlay.terms(peer)
-                && self.published.terms.insert(peer, (link, terms)) != Some((link, terms))
-            {
+            let Some(terms) = self.overlay.terms(peer) else { continue };
+            let is_sent = self.published.terms.get(&peer) == Some(&(link, terms));
+            if !is_sent && self.topology.known_peer(peer).is_some() {
+                self.published.terms.insert(peer, (link, terms));
                 self.outputs.push_back(Output::Send { link, message: Message::Terms(terms) });
             }
         }
@@ -220,6 +220,7 @@ impl Router {
         })
     }
 
+    /// Outputs a snapshot, unless it equals the last one.
     fn publish_snapshot(&mut self, table_changed: bool) {
         let reserved = self.ipam.allocations().filter(|allocation| allocation.key.is_reserved());
         let extra = reserved.filter(|allocation| allocation.key == AttachmentKey::extra(allocation.address));
@@ -238,7 +239,7 @@ impl Router {
             return;
         }
         let new = NodeSnapshot {
-            universe: self.universe,
+            universe: self.range,
             ipv6,
             address,
             extra_addresses,

@@ -83,7 +83,7 @@ pub(crate) enum QueryOutput {
 struct Asked {
     peer: PeerName,
     /// The message that is repeated.
-    last: QueryStep,
+    last_step: QueryStep,
     repeat_at: Instant,
     deadline: Instant,
     answer: Vec<u8>,
@@ -106,14 +106,14 @@ struct Received {
     begun: Instant,
     expires_at: Instant,
     /// Until then, the query keeps its slot, even if it has ended.
-    counts_until: Instant,
+    slot_until: Instant,
     state: ReceivedState,
 }
 
 #[derive(Debug)]
 enum ReceivedState {
     Working,
-    Answered(Parts),
+    Answered(OutgoingAnswer),
     Failed(Failure),
     /// The asking agent needs nothing more. The query keeps its slot until it expires.
     Ended,
@@ -121,7 +121,7 @@ enum ReceivedState {
 
 /// An answer that is sent in parts.
 #[derive(Debug)]
-struct Parts {
+struct OutgoingAnswer {
     answer: Vec<u8>,
     /// The position of the part that was requested last.
     position: usize,
@@ -129,10 +129,10 @@ struct Parts {
     sends: u32,
 }
 
-impl Parts {
+impl OutgoingAnswer {
     /// Returns the part at byte `at`, and counts it as sent. `None` if it was sent too often, or is neither the part that was
     /// requested last nor the one after that.
-    fn get(&mut self, at: usize) -> Option<Vec<u8>> {
+    fn send_part(&mut self, at: usize) -> Option<Vec<u8>> {
         if at == self.position + MAX_PART && at < self.answer.len() {
             (self.position, self.sends) = (at, 0);
         }
@@ -170,31 +170,23 @@ impl Queries {
         }
         for (&id, asked) in self.asked.iter_mut().filter(|(_, asked)| asked.repeat_at <= now) {
             asked.repeat_at = now + REPEAT_INTERVAL;
-            let message = QueryMessage { id: id.0, step: asked.last.clone() };
+            let message = QueryMessage { id: id.0, step: asked.last_step.clone() };
             self.outputs.push_back(QueryOutput::Send { to: asked.peer, message });
         }
-        let outputs = &mut self.outputs;
-        self.received.retain(|&(from, id), received| {
-            if received.expires_at > now {
-                return true;
-            }
-            if matches!(received.state, ReceivedState::Working) {
-                outputs.push_back(QueryOutput::Ended { from, id });
-            }
-            received.state = ReceivedState::Ended;
-            received.expires_at = received.counts_until;
-            received.counts_until > now
-        });
+        let expired = self.received.iter().filter(|(_, received)| received.expires_at <= now);
+        for (from, id) in expired.map(|(&key, _)| key).collect::<Vec<_>>() {
+            self.on_end(from, id, now);
+        }
+        self.received.retain(|_, received| received.expires_at > now);
     }
 
-    /// Starts a query.
     pub(crate) fn ask(&mut self, question: Question, now: Instant) {
         let Question { id, peer, text, timeout, max_answer } = question;
         let last = QueryStep::Ask(text);
         let problem = format!("its agent did not answer within {} s: see its log", timeout.as_secs());
         let asked = Asked {
             peer,
-            last: last.clone(),
+            last_step: last.clone(),
             repeat_at: now + REPEAT_INTERVAL,
             deadline: now + timeout,
             answer: Vec::new(),
@@ -229,7 +221,7 @@ impl Queries {
             QueryStep::Accepted => {
                 // A late message must not restart the transfer.
                 if let Some(asked) = self.asked_of(from, id).filter(|asked| asked.answer.is_empty()) {
-                    asked.last = QueryStep::Fetch(0);
+                    asked.last_step = QueryStep::Fetch(0);
                 }
             }
             QueryStep::Part { from: at, total, bytes } => {
@@ -257,7 +249,7 @@ impl Queries {
         }
         received.state = match result {
             Ok(text) if text.len() <= MAX_ANSWER => {
-                ReceivedState::Answered(Parts { answer: text.into_bytes(), position: 0, sends: 0 })
+                ReceivedState::Answered(OutgoingAnswer { answer: text.into_bytes(), position: 0, sends: 0 })
             }
             Ok(text) => {
                 let message =
@@ -299,7 +291,7 @@ impl Queries {
         asked.answer.extend(bytes);
         if received < total {
             let next = QueryStep::Fetch(u32::try_from(asked.answer.len()).unwrap_or(u32::MAX));
-            (asked.last, asked.repeat_at) = (next.clone(), now + REPEAT_INTERVAL);
+            (asked.last_step, asked.repeat_at) = (next.clone(), now + REPEAT_INTERVAL);
             self.send(from, id, next);
         } else {
             let text = String::from_utf8(std::mem::take(&mut asked.answer));
@@ -320,7 +312,7 @@ impl Queries {
         let received = Received {
             begun: now,
             expires_at: now + SILENCE_TIMEOUT,
-            counts_until: now + MIN_SLOT_TIME,
+            slot_until: now + MIN_SLOT_TIME,
             state: ReceivedState::Working,
         };
         self.received.insert((from, id), received);
@@ -337,8 +329,8 @@ impl Queries {
         let step = match &mut received.state {
             ReceivedState::Working => QueryStep::Accepted,
             ReceivedState::Answered(parts) => {
-                let Some(bytes) = parts.get(to_len(at)) else { return };
-                received.counts_until += SLOT_TIME_PER_PART;
+                let Some(bytes) = parts.send_part(to_len(at)) else { return };
+                received.slot_until += SLOT_TIME_PER_PART;
                 let total = u32::try_from(parts.answer.len()).unwrap_or(u32::MAX);
                 QueryStep::Part { from: at, total, bytes }
             }
@@ -349,13 +341,14 @@ impl Queries {
         self.send(from, id, step);
     }
 
+    /// Ends a query of another agent. It stays listed while it keeps its slot.
     fn on_end(&mut self, from: PeerName, id: QueryId, now: Instant) {
         let Some(received) = self.received.get_mut(&(from, id)) else { return };
         if matches!(received.state, ReceivedState::Working) {
             self.outputs.push_back(QueryOutput::Ended { from, id });
         }
         received.state = ReceivedState::Ended;
-        received.expires_at = now.max(received.counts_until);
+        received.expires_at = now.max(received.slot_until);
     }
 }
 

@@ -4,15 +4,16 @@ use std::collections::BTreeMap;
 use std::time::Instant;
 
 use weave_ipam::{Ipam, RequestError};
-use weave_overlay::{PathReport, RejectedPath, Via};
+use weave_overlay::{Path, PathReport, Via};
 use weave_proto::local::status::{
-    ConnectionState, ConnectionStatus, IpamStatus, MethodStatus, PeerStatus, RejectedMethod, TargetStatus,
+    ConnectionState, ConnectionStatus, IpamStatus, MethodStatus, PeerStatus, TargetStatus,
 };
 use weave_proto::{Names, Nickname, PeerName};
 use weave_topology::{Target, Topology};
 
 use super::Router;
 
+#[expect(missing_docs, reason = "the names explain the other methods")]
 impl Router {
     /// Sets the port numbers that appear in the status's advice. Without this call, they are the usual ones.
     #[must_use]
@@ -56,12 +57,10 @@ impl Router {
         targets.iter().map(status).collect()
     }
 
-    /// Returns the allocator.
     pub const fn ipam(&self) -> &Ipam {
         &self.ipam
     }
 
-    /// Returns the topology.
     pub const fn topology(&self) -> &Topology {
         &self.topology
     }
@@ -117,7 +116,6 @@ impl Router {
         warnings
     }
 
-    /// Returns the allocator's state.
     pub fn ipam_status(&self, now: Instant) -> IpamStatus {
         let mut status = self.ipam.status(now);
         for share in &mut status.shares {
@@ -132,30 +130,28 @@ impl Router {
 }
 
 fn method(report: PathReport, mtu: Option<u32>) -> MethodStatus {
-    let first_hop = report.path.map(|path| path.method.to_string());
-    let relay = report.path.and_then(|path| match path.via {
-        Via::Direct => None,
-        Via::Relay(relay) => Some(relay),
-    });
-    let (name, by) = if relay.is_some() { (Some("relay".to_owned()), first_hop) } else { (first_hop, None) };
+    // For a relay, `by` is the method of the first hop.
+    let (name, via, by) = match report.path {
+        None => ("none".to_owned(), None, None),
+        Some(Path { method, via: Via::Direct }) => (method.to_string(), None, None),
+        Some(Path { method, via: Via::Relay(relay) }) => {
+            ("relay".to_owned(), Some(relay), Some(method.to_string()))
+        }
+    };
     MethodStatus {
-        name: name.unwrap_or_else(|| "none".to_owned()),
+        name,
         reason: report.reason,
         mtu: report.path.and_then(|_| [report.mtu, mtu].into_iter().flatten().min()),
         encrypted: report.encrypted,
         encryption_required: report.encryption_required,
-        via: relay,
+        via,
         by,
         blocked: report.blocked.iter().map(ToString::to_string).collect(),
         round_trip_us: report.round_trip.map(|trip| u64::try_from(trip.as_micros()).unwrap_or(u64::MAX)),
-        rejected: report.rejected.into_iter().map(rejected).collect(),
+        rejected: report.rejected,
         // The agent adds it from the data plane.
         session: None,
     }
-}
-
-fn rejected(RejectedPath { name, reason, is_silent }: RejectedPath) -> RejectedMethod {
-    RejectedMethod { name, reason, is_silent }
 }
 
 #[cfg(test)]

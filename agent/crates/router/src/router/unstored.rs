@@ -23,23 +23,23 @@ pub(super) struct Unstored {
 
 impl Unstored {
     /// Returns the next of the `outputs` of the peer `me`, or the changes that must be stored before it.
-    pub(super) fn next(&mut self, outputs: &mut VecDeque<Output>, me: PeerName) -> Option<Output> {
+    pub(super) fn next_output(&mut self, outputs: &mut VecDeque<Output>, me: PeerName) -> Option<Output> {
         while let Some(output) = outputs.pop_front() {
             let must_store = depends_on_store(&output, me);
-            let Output::Persist(ops) = output else {
-                if must_store && !self.ops.is_empty() {
-                    outputs.push_front(output);
-                    return self.take();
+            if let Output::Persist(ops) = output {
+                // A state of the allocator replaces the one before.
+                if ops.iter().any(StoreOp::is_ipam_state) {
+                    self.ops.retain(|op| !op.is_ipam_state());
                 }
+                self.ops.extend(ops);
+                if must_store {
+                    return self.take_all();
+                }
+            } else if must_store && !self.ops.is_empty() {
+                outputs.push_front(output);
+                return self.take_all();
+            } else {
                 return Some(output);
-            };
-            // A state of the allocator replaces the one before.
-            if ops.iter().any(StoreOp::is_ipam_state) {
-                self.ops.retain(|op| !op.is_ipam_state());
-            }
-            self.ops.extend(ops);
-            if must_store {
-                return self.take();
             }
         }
         None
@@ -48,17 +48,17 @@ impl Unstored {
     /// Returns the changes if they have waited long enough. Call this when no output is left.
     pub(super) fn take_due(&mut self, is_large: bool, now: Instant) -> Option<Output> {
         if !is_large || self.ops.is_empty() {
-            return self.take();
+            return self.take_all();
         }
         let deadline = *self.deadline.get_or_insert(now + MAX_DELAY);
-        if now < deadline { None } else { self.take() }
+        if now < deadline { None } else { self.take_all() }
     }
 
     pub(super) const fn deadline(&self) -> Option<Instant> {
         self.deadline
     }
 
-    fn take(&mut self) -> Option<Output> {
+    fn take_all(&mut self) -> Option<Output> {
         let Self { ops, .. } = std::mem::take(self);
         (!ops.is_empty()).then_some(Output::Persist(ops))
     }

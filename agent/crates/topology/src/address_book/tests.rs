@@ -32,7 +32,7 @@ fn required_peer_that_is_full_is_dialled_sooner() {
     let start = now();
     addresses.on_failure(addr(1), reason(Some(RefusalCode::Limit)), &mut rng(), start);
     let entry = addresses.entry(addr(1)).unwrap();
-    assert!(entry.is_full());
+    assert!(entry.is_peer_full());
     assert!(entry.due().unwrap() < start + FULL_PEER_BACKOFF / 2);
 }
 

@@ -119,5 +119,5 @@ fn announced_advertisement_is_requested_once_unless_its_link_ends_or_withholds_i
     assert_eq!(flush(&mut gossip), request(2));
     gossip.on_news(LinkId(4), version, start + REQUEST_TIMEOUT);
     assert_eq!(flush(&mut gossip), request(4));
-    assert_eq!(gossip.on_advertisement(version), [LinkId(4)]);
+    assert_eq!(gossip.end_request(version), [LinkId(4)]);
 }

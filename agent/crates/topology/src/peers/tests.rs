@@ -69,12 +69,12 @@ fn name_stays_with_the_first_key() {
 
 #[test]
 fn invalid_advertisements_are_found() {
-    assert_eq!(validate(&advertisement(1, 1, 1, &[2, 3])), None);
-    assert!(validate(&advertisement(1, 1, 1, &[1, 2])).is_some(), "a link with itself");
-    assert!(validate(&advertisement(1, 1, 1, &[2, 2])).is_some(), "a peer twice");
+    assert_eq!(defect_of_links(&advertisement(1, 1, 1, &[2, 3])), None);
+    assert!(defect_of_links(&advertisement(1, 1, 1, &[1, 2])).is_some(), "a link with itself");
+    assert!(defect_of_links(&advertisement(1, 1, 1, &[2, 2])).is_some(), "a peer twice");
     let mut unordered = advertisement(1, 1, 1, &[2, 3]);
     unordered.links.reverse();
-    assert!(validate(&unordered).is_some());
+    assert!(defect_of_links(&unordered).is_some());
     let mut long = advertisement(1, 1, 1, &[]);
     let link = advertisement(1, 1, 1, &[2]).links[0].clone();
     long.links = (0..=u32::try_from(MAX_ADVERTISED_LINKS).unwrap())
@@ -83,7 +83,7 @@ fn invalid_advertisements_are_found() {
             AdvertisedLink { peer: PeerName::from_bits([2, 0, 1, a, b, c]), ..link.clone() }
         })
         .collect();
-    assert_eq!(validate(&long), Some("lists too many links"));
+    assert_eq!(defect_of_links(&long), Some("lists too many links"));
 }
 
 #[test]

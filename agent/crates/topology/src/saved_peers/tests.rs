@@ -17,9 +17,9 @@ fn changes_are_saved_once_and_a_restart_keeps_the_overlay_address() {
     assert!(!saved.has_unsaved(), "the restarted peer does not know its address yet");
     saved.set_address(name(1), addr(1));
     assert!(!saved.has_unsaved());
-    saved.update_address(name(1), &[addr(2), addr(1)]);
+    saved.choose_address(name(1), &[addr(2), addr(1)]);
     assert!(!saved.has_unsaved(), "another peer still sees it at the old address");
-    saved.update_address(name(1), &[addr(2)]);
+    saved.choose_address(name(1), &[addr(2)]);
     assert_eq!(saved.take_unsaved()[0].underlay, Some(addr(2)));
 }
 

@@ -16,7 +16,7 @@
 use std::collections::BTreeSet;
 use std::time::Instant;
 
-use weave_proto::peer::Message;
+use weave_proto::peer::{Hello, Message};
 
 use super::Topology;
 use crate::hello::{HelloSide, duplicate_identity_refusal, with_original};
@@ -62,13 +62,10 @@ impl Topology {
     /// Handles the reply to a probe: refuses the contenders for this link's identity.
     pub(super) fn refuse_contenders(&mut self, link: LinkId, now: Instant) {
         let Some(original) = self.links.by_id(link).cloned() else { return };
-        let is_clone = |Contender { up, .. }: &Contender| {
-            up.hello.name == original.peer() && up.hello.instance != original.hello.instance
-        };
-        let (clones, others): (Vec<_>, _) =
-            std::mem::take(&mut self.contenders).into_values().partition(is_clone);
-        self.contenders.extend(others.into_iter().map(|other| (other.up.link, other)));
-        for Contender { up, .. } in clones {
+        let is_clone =
+            |hello: &Hello| hello.name == original.peer() && hello.instance != original.hello.instance;
+        let clones: Vec<_> = self.contenders.extract_if(.., |_, it| is_clone(&it.up.hello)).collect();
+        for (_, Contender { up, .. }) in clones {
             let refusal =
                 duplicate_identity_refusal(original.side(), HelloSide { hello: &up.hello, key: up.key });
             self.refuse_link(&up, with_original(refusal, original.addr), now);

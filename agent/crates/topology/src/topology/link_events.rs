@@ -56,15 +56,15 @@ impl Topology {
         self.links.add(link, now);
     }
 
-    /// Handles the first message on a link, which shows that the other peer accepts it. `is_first` is false if another link
+    /// Handles the first message on a link, which shows that the other peer accepts it. `is_first_link` is false if another link
     /// with this peer was in use.
-    pub(super) fn on_link_confirmed(&mut self, link: LinkId, is_first: bool) {
+    pub(super) fn on_link_confirmed(&mut self, link: LinkId, is_first_link: bool) {
         let Some(link) = self.links.by_id(link) else { return };
         self.connector.on_link_confirmed();
         self.own.has_new_peer |= !self.snapshot.graph.is_reachable(link.peer());
         self.rejections.clear(link.addr);
         self.peers.saved.set_address(link.peer(), link.addr);
-        if is_first {
+        if is_first_link {
             let (peer, nickname, addr) = (link.peer(), link.hello.nickname.clone(), link.addr);
             self.outputs.push_back(Output::Notify(Notice::LinkUp { peer, nickname, addr }));
         }
@@ -82,8 +82,9 @@ impl Topology {
             self.connector.on_dial_failed(dial, reason, &mut self.rng, now);
         } else {
             // Dialling the refused peer would fail too.
-            self.connector.on_refused(up.addr, reason.clone(), &mut self.rng, now);
+            self.connector.delay_next_attempt(up.addr, reason.clone(), &mut self.rng, now);
             let caller = Some((up.hello.name, up.hello.nickname.clone()));
+            // A connection with itself shows as a failed dial already. A full peer is normal, so it is listed but not logged.
             let is_new = refusal.code != RefusalCode::SelfConnection
                 && self.rejections.note(up.addr, caller, reason, now);
             if is_new && refusal.code != RefusalCode::Limit {
@@ -99,7 +100,6 @@ impl Topology {
         self.outputs.push_back(Output::Close { link: link.id, refusal });
     }
 
-    /// Closes all links with a peer.
     pub(super) fn close_all(&mut self, peer: PeerName, refusal: &Refusal, now: Instant) {
         for link in self.links.remove_all(peer) {
             self.close(&link, refusal.clone());

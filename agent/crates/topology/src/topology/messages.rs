@@ -13,7 +13,7 @@ use super::Topology;
 use crate::hello::CLONE_REMEDY;
 use crate::links::Link;
 use crate::own_advertisement::ConflictAction;
-use crate::peers::{MAX_REPORTED, MergeOutcome, is_invented, validate};
+use crate::peers::{MAX_REPORTED, MergeOutcome, defect_of_links, is_invented};
 use crate::routes::SortedNames;
 use crate::{LinkId, Notice, Output, Reason, RejectedGossip, gossip};
 
@@ -31,16 +31,17 @@ impl Topology {
         let mut result = Ok(());
         for received in advertisements {
             let about = received.name;
-            if self.is_replaced(&received, from) {
-                // A later version is known. If a request is open, another neighbour must answer it.
-                self.gossip.ask_next(about, link);
+            if self.is_outdated_copy(&received, from) {
+                // If a request is open, another neighbour must answer it.
+                self.gossip.ask_next_announcer(about, link);
             } else if let Some(what) = self.defect(&received) {
                 result = Err(RejectedGossip::Malformed { from, about, what });
             } else if received.signature.is_none() && about != from {
                 // Nothing proves who has made this advertisement.
-                self.gossip.ask_next(about, link);
+                self.gossip.ask_next_announcer(about, link);
             } else if about == self.me() {
-                // This is also the reply to a probe: the neighbour is alive, so other connections with its identity are clones.
+                // A neighbour is asked for this advertisement to test that it is alive. So other connections that wait with its
+                // identity come from clones.
                 self.refuse_contenders(link, now);
                 self.on_own_advertisement(&received, now);
             } else if let Err(crowded) = self.on_advertisement(link, from, received, now) {
@@ -52,7 +53,7 @@ impl Topology {
 
     /// Returns what is wrong with an advertisement. `None` if it is valid.
     fn defect(&self, received: &Advertisement) -> Option<&'static str> {
-        if let Some(defect) = validate(received) {
+        if let Some(defect) = defect_of_links(received) {
             Some(defect)
         } else if (self.name_of)(&received.key) != received.name {
             Some("has a name that does not follow from its key")
@@ -77,8 +78,8 @@ impl Topology {
         {
             // This is far ahead of what the neighbour `name` has sent itself, so it may be invented. Send it to that neighbour,
             // which answers with a larger UID. That replaces the invention everywhere.
-            self.outputs
-                .push_back(Output::Send { link: direct.id, message: Message::Topology(vec![received]) });
+            let message = Message::Topology(vec![received]);
+            self.outputs.push_back(Output::Send { link: direct.id, message });
             return Ok(());
         }
         let is_new_neighbour = known.is_none() && name == from;
@@ -100,7 +101,7 @@ impl Topology {
         if let Some(direct) = self.links.to(name) {
             self.peers.saved.set_address(name, direct.addr);
         }
-        let announcers = self.gossip.on_advertisement(stamp);
+        let announcers = self.gossip.end_request(stamp);
         for other in self.uninformed_links(&[name, from]) {
             if other != link && !announcers.contains(&other) {
                 self.gossip.queue_news(other, name);
@@ -116,9 +117,9 @@ impl Topology {
         let mut links: Vec<&Link> =
             self.links.in_use().filter(|link| !senders.contains(&link.peer())).collect();
         for advertisement in senders.iter().filter_map(|&sender| self.peers.advertisement(sender)) {
-            // Both lists are sorted by name, so `advance_to` can test in one pass whether the sender has a link with each peer.
+            // Both lists are sorted by name, so they are compared in one pass.
             let mut informed = SortedNames::new(advertisement.links.iter().map(|link| link.peer));
-            links.retain(|link| !informed.advance_to(link.peer()));
+            links.retain(|link| !informed.contains(link.peer()));
         }
         links.into_iter().map(|link| link.id).collect()
     }
@@ -155,7 +156,7 @@ impl Topology {
     }
 
     /// Learns from a refusal that another agent runs with this peer's identity.
-    pub(super) fn check_refusal(&mut self, reason: &Reason, now: Instant) {
+    pub(super) fn note_identity_refusal(&mut self, reason: &Reason, now: Instant) {
         if reason.refused == Some(RefusalCode::NameCollision) {
             self.report_duplicate_identity(reason.text.clone(), now);
         }

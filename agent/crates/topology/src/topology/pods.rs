@@ -60,14 +60,9 @@ impl Topology {
         for pods in pods.chunks(MAX_PODS) {
             let signature = self.sign_pods(pods);
             for dst in peers.chunks(MAX_RECEIVERS) {
-                let (src, dst, pods) = (self.me(), dst.to_vec(), pods.to_vec());
-                self.send_announcement(&PodAnnouncement {
-                    src,
-                    dst,
-                    hops_left: TunnelUnicast::MAX_HOPS,
-                    pods,
-                    signature,
-                });
+                let (src, hops_left) = (self.me(), TunnelUnicast::MAX_HOPS);
+                let (dst, pods) = (dst.to_vec(), pods.to_vec());
+                self.send_announcement(&PodAnnouncement { src, dst, hops_left, pods, signature });
             }
         }
     }
@@ -90,7 +85,12 @@ impl Topology {
         }
         let me = self.me();
         if announcement.dst.contains(&me) {
-            if self.check_pod_signature(&announcement, from)? || src == from {
+            if self.is_forged_announcement(&announcement) {
+                return Err(RejectedGossip::ForgedPods { from, about: src });
+            }
+            // A forwarded announcement may be a replay. It counts only if its peer is known, and no later one was accepted.
+            let is_new = self.peers.note_announcement(src, announcement.signature.number);
+            if is_new || src == from {
                 self.outputs.push_back(Output::PodAddresses { src, pods: announcement.pods.clone() });
             }
             announcement.dst.retain(|&peer| peer != me);

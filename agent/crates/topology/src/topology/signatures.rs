@@ -5,12 +5,11 @@ use weave_proto::codec::{advertisement_text, pods_text};
 use weave_proto::peer::{Advertisement, AnnouncementSignature, PodAddress, PodAnnouncement};
 
 use super::Topology;
-use crate::RejectedGossip;
 
 impl Topology {
     /// Returns whether `from` forwards another peer's advertisement of which a later, signed version is known. The received one
     /// has no effect, so its signature needs no check.
-    pub(super) fn is_replaced(&self, received: &Advertisement, from: PeerName) -> bool {
+    pub(super) fn is_outdated_copy(&self, received: &Advertisement, from: PeerName) -> bool {
         let Some(known) = self.peers.advertisement(received.name) else { return false };
         let is_proven = known.signature.is_some() && known.key == received.key;
         received.name != from && is_proven && known.stamp() > received.stamp()
@@ -34,19 +33,12 @@ impl Topology {
         AnnouncementSignature { number, value: self.own.signer.sign(&pods_text(pods, number)).into() }
     }
 
-    /// Verifies an announcement that `from` has sent. Returns whether it is proven to be new: its peer is known, and no later
-    /// one was accepted.
-    pub(super) fn check_pod_signature(
-        &mut self,
-        announcement: &PodAnnouncement,
-        from: PeerName,
-    ) -> Result<bool, RejectedGossip> {
-        let PodAnnouncement { src, signature, .. } = *announcement;
-        let Some(advertisement) = self.peers.advertisement(src) else { return Ok(false) };
-        let whole = signature.value.with_key(advertisement.key);
-        if !self.own.signer.verify(src, &pods_text(&announcement.pods, signature.number), &whole) {
-            return Err(RejectedGossip::ForgedPods { from, about: src });
-        }
-        Ok(self.peers.note_announcement(src, signature.number))
+    /// Returns whether an announcement has a signature that its peer has not made. Without the peer's advertisement, which has
+    /// its key, this cannot be known.
+    pub(super) fn is_forged_announcement(&self, announcement: &PodAnnouncement) -> bool {
+        let PodAnnouncement { src, signature, pods, .. } = announcement;
+        let Some(advertisement) = self.peers.advertisement(*src) else { return false };
+        let text = pods_text(pods, signature.number);
+        !self.own.signer.verify(*src, &text, &signature.value.with_key(advertisement.key))
     }
 }

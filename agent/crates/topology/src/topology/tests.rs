@@ -11,7 +11,7 @@ use weave_proto::peer::{
 use weave_proto::{Nickname, PeerUid};
 
 use super::*;
-use crate::address_book::{MAX_UNANSWERED_DIALS, UNANSWERED_PERIOD};
+use crate::sparse::{MAX_UNANSWERED_DIALS, UNANSWERED_PERIOD};
 use crate::testing::{Named, addr, advertisement, key, link_up, name, now, signed};
 use crate::{Direction, connector};
 
@@ -352,11 +352,11 @@ fn hello_contains_the_first_split() {
     let mut topology = Topology::new(config(), 1, start);
     drain(&mut topology);
     let info = LocalInfo { universe: Some(UniverseId(5)), ..LocalInfo::default() };
-    topology.set_own(info.clone(), start);
+    topology.set_local_info(info.clone(), start);
     let has_split =
         |output: &Output| matches!(output, Output::Hello(hello) if hello.universe == Some(UniverseId(5)));
     assert!(drain(&mut topology).iter().any(has_split));
-    topology.set_own(info, start);
+    topology.set_local_info(info, start);
     assert!(drain(&mut topology).is_empty(), "nothing has changed");
 }
 
@@ -525,7 +525,7 @@ fn apply(topology: &mut Topology, event: Event, now: &mut Instant) {
         Event::Forget { target: to } => topology.forget(&[target(to)], *now),
         Event::Own { free, universe } => {
             let universe = universe.then_some(UniverseId(1));
-            topology.set_own(LocalInfo { free, universe, ..LocalInfo::default() }, *now);
+            topology.set_local_info(LocalInfo { free, universe, ..LocalInfo::default() }, *now);
         }
         Event::Remove { peer } => topology.remove_peer(name(peer), "removed", *now),
         Event::Later { millis } => *now += Duration::from_millis(millis),

@@ -69,7 +69,7 @@ fn clone_that_reaches_no_neighbour_of_the_original_stops_first() {
         // Advertisements with the same UID and version look alike, so the agents notice each other only after a change.
         world.run_for(SECOND);
         world.with(ORIGINAL, |topology, now| {
-            topology.set_own(LocalInfo { free: 9, ..LocalInfo::default() }, now)
+            topology.set_local_info(LocalInfo { free: 9, ..LocalInfo::default() }, now)
         });
         world.run_until(30 * SECOND, |world| is_stopped(world, clone));
         assert_only_clone_stops(&mut world, clone);

@@ -32,8 +32,7 @@ impl Driver {
     }
 
     fn retire_session(&mut self, index: u32, now: Instant) {
-        let is_withdrawn = false;
-        self.sessions.unlink(index, is_withdrawn, now);
+        self.sessions.unlink(index, now);
     }
 
     /// Handles packets that wait for a session. Reports the traffic, so that the router adds the peer to the unlinked peers.
@@ -48,8 +47,7 @@ impl Driver {
         // The certificates of retired sessions are no longer known. Those that packets could keep in use count as withdrawn.
         self.sessions.withdraw_unlinked(|session| self.table.is_on_demand(session.peer), now);
         for index in self.mesh_handshakes.drop_untrusted(now) {
-            let is_withdrawn = true;
-            self.sessions.unlink(index, is_withdrawn, now);
+            self.sessions.withdraw(index, now);
         }
         self.start_handshakes(now);
         self.mark_dirty();

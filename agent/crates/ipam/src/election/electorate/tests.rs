@@ -56,7 +56,7 @@ fn incomplete_lock_is_left_when_a_member_is_away() {
     mesh.candidates.remove(&name(3));
     assert_eq!(mesh.next_move(1), LockAction::Stay);
 
-    mesh.given_up = true;
+    mesh.has_lost_member = true;
 
     assert_eq!(mesh.next_move(1), LockAction::Lock(electorate(2, [1, 2, 4])));
 }
@@ -69,7 +69,7 @@ fn candidate_that_has_accepted_a_proposal_stays() {
     mesh.candidates.remove(&name(2));
     mesh.candidates.remove(&name(3));
     mesh.stand(5);
-    mesh.given_up = true;
+    mesh.has_lost_member = true;
 
     assert_eq!(mesh.next_move(1), LockAction::Stay);
 }
@@ -85,7 +85,7 @@ fn dead_electorate_can_be_left() {
     mesh.candidates.remove(&name(3));
     mesh.stand(5);
     mesh.stand(6);
-    mesh.given_up = true;
+    mesh.has_lost_member = true;
 
     assert!(is_dead(&electorate(1, [1, 2, 3]), &mesh.candidacies));
     assert_eq!(mesh.next_move(1), LockAction::Lock(electorate(3, [1, 4, 5])));
@@ -140,13 +140,17 @@ struct Mesh {
     expected: u16,
     candidacies: BTreeMap<PeerName, Candidacy>,
     candidates: BTreeSet<PeerName>,
-    given_up: bool,
+    has_lost_member: bool,
 }
 
 impl Mesh {
     fn standing<const N: usize>(expected: u16, peers: [u8; N]) -> Self {
-        let mut mesh =
-            Self { expected, candidacies: BTreeMap::new(), candidates: BTreeSet::new(), given_up: false };
+        let mut mesh = Self {
+            expected,
+            candidacies: BTreeMap::new(),
+            candidates: BTreeSet::new(),
+            has_lost_member: false,
+        };
         peers.into_iter().for_each(|peer| mesh.stand(peer));
         mesh
     }
@@ -186,9 +190,15 @@ impl Mesh {
     }
 
     fn next_move(&self, peer: u8) -> LockAction {
-        let Self { expected, candidacies, candidates, given_up } = self;
-        ElectionView { me: name(peer), expected: *expected, candidacies, candidates, given_up: *given_up }
-            .next_action()
+        let Self { expected, candidacies, candidates, has_lost_member } = self;
+        ElectionView {
+            me: name(peer),
+            expected: *expected,
+            candidacies,
+            candidates,
+            has_lost_member: *has_lost_member,
+        }
+        .next_action()
     }
 }
 

@@ -67,7 +67,7 @@ fn probe_that_the_budget_refuses_delays_no_other() {
         add_distant(&mut sim, number, true);
     }
     sim.run(secs(29));
-    for rate in [ProbeRate::Active, ProbeRate::ActiveIdle] {
+    for rate in [ProbeRate::Active, ProbeRate::SelectedIdle] {
         while sim.overlay.budget.take_probe(rate, sim.now + secs(2)).is_ok() {}
     }
     sim.run(secs(4));

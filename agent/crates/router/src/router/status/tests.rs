@@ -56,7 +56,7 @@ fn seeded(seeds: &[u8], known: &[u8]) -> Router {
     };
     let mode = Mode::Seed(seeds.iter().map(|&number| name(number)).collect());
     let signer = std::sync::Arc::new(Named(name(1)));
-    let ipam = weave_ipam::Config { me: name(1), signer, universe, mode, alone: true };
+    let ipam = weave_ipam::Config { me: name(1), signer, range: universe, mode, alone: true };
     let config = Config {
         topology,
         ipam,

@@ -24,5 +24,5 @@ fn small_mesh_stores_changes_at_once() {
 
 fn add_change(unstored: &mut Unstored) {
     let mut outputs = VecDeque::from([Output::Persist(vec![StoreOp::Peers(Vec::new())])]);
-    assert!(unstored.next(&mut outputs, PeerName::from_bits([2; 6])).is_none());
+    assert!(unstored.next_output(&mut outputs, PeerName::from_bits([2; 6])).is_none());
 }
