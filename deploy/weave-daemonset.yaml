@@ -243,6 +243,9 @@ spec:
             # Carries multicast and broadcast between pods. See docs/multicast.md.
             # - name: WEAVE_MULTICAST
             #   value: "true"
+            # Switches off the log of who connects to whom. See docs/flow-log.md.
+            # - name: WEAVE_FLOW_LOG
+            #   value: "false"
             # Where /proc/sys of the host is mounted. The container's own is read-only.
             - name: WEAVE_PROC_SYS
               value: /host/proc/sys

@@ -231,6 +231,11 @@ pub struct NodeSettings {
     /// Whether packets of busy connections between pods may skip the firewall
     #[arg(long, value_name = "WHEN", env = "WEAVE_ACCELERATE", default_value = "auto")]
     pub accelerate: Accelerate,
+
+    /// Keep a log of who connects to whom, for `weave flows`. Switching it off deletes this node's log
+    #[arg(long, value_name = "SWITCH", env = "WEAVE_FLOW_LOG", num_args = 0..=1, require_equals = true, action = ArgAction::Set,
+          default_value = "true", default_missing_value = "true", value_parser = parse_switch)]
+    pub flow_log: bool,
 }
 
 /// Whether to use the flow cache.

@@ -8,6 +8,7 @@ pub mod cli;
 mod config;
 mod diagnose;
 mod event_loop;
+mod flow_log;
 mod http_client;
 mod kube;
 pub mod launch;

@@ -10,6 +10,9 @@ ipv6Prefix: ""
 # Carries multicast and broadcast between pods. See docs/multicast.md.
 multicast: false
 
+# Keeps a log of who connects to whom, for `weave flows`. See docs/flow-log.md.
+flowLog: true
+
 # The network that the cluster leaves: weave-net or flannel, and =RANGE unless it has its usual range. See
 # docs/migrating-from-weave-net.md.
 migrateFrom: ""

@@ -14,8 +14,8 @@ use super::policy::PolicyAction;
 use super::service_settings::{self, ServiceSettings};
 use super::terminal::JsonArgs;
 use super::{
-    attach, check, cni_files, dns, examine, expose, migrate, peers, prime, ps, report, reset, status, stop,
-    trace, ui, values, weave_net,
+    attach, check, cni_files, dns, examine, expose, flows, migrate, peers, prime, ps, report, reset, status,
+    stop, trace, ui, values, weave_net,
 };
 use crate::config::values::parse_switch;
 use crate::config::{DEFAULT_RUN_DIR, Settings};
@@ -73,6 +73,10 @@ pub(super) enum Action {
     /// Follow a packet, and say where it is lost and why
     #[command(long_about = trace::LONG_ABOUT, after_long_help = trace::EXAMPLES)]
     Trace(trace::TraceArgs),
+
+    /// Show who has connected to whom, and what network policies have denied
+    #[command(long_about = flows::LONG_ABOUT, after_long_help = flows::EXAMPLES)]
+    Flows(flows::FlowsArgs),
 
     /// Find out why this node has no network, and what helps
     #[command(long_about = examine::LONG_ABOUT, after_long_help = examine::EXAMPLES)]

@@ -18,6 +18,7 @@ mod docker;
 mod error;
 mod examine;
 mod expose;
+mod flows;
 mod migrate;
 mod netavark;
 mod peers;
@@ -184,6 +185,7 @@ fn perform(
         Action::Report(args) => report::run(&agent, &args, terminal),
         Action::Check(args) => check::check(&agent, &args, names, terminal),
         Action::Trace(args) => trace::run(&agent, &args, terminal),
+        Action::Flows(args) => flows::run(&agent, &args, terminal),
         Action::Ps(args) => ps::run(&agent, &args, terminal),
         Action::Attach(args) => attach::attach(&agent, &args, &run_dir, terminal),
         Action::Detach(args) => attach::detach(&agent, &args, &run_dir, terminal),

@@ -11,6 +11,7 @@ use weave_proto::peer::ipam::Founding;
 
 use crate::config::Target;
 use crate::event_loop::EventLoopHandle;
+use crate::flow_log::OwnPods;
 use crate::status::StatusReceiver;
 
 pub(crate) struct AgentContext {
@@ -33,6 +34,8 @@ pub(crate) struct AgentContext {
     pub policy_changes: Option<mpsc::Sender<Change>>,
     /// Reads the state of the task that enforces network policies.
     pub policies: PolicyHandle,
+    /// Receives the workloads of this node's pods. `None` if the flow log is off.
+    pub own_pods: Option<watch::Sender<OwnPods>>,
 }
 
 /// Whether this peer may give out addresses.

@@ -20,7 +20,7 @@
 //! |---|---|---|
 //! | nodes | list, watch | targets and registered peers: [`nodes`], [`peer_removal`]; network policies: [`policies`] |
 //! | nodes/status | patch | annotations and two conditions of the own Node |
-//! | pods, namespaces | list, watch | what network policies select: [`policies`]; pods that need a missing plugin: [`plugins`] |
+//! | pods, namespaces | list, watch | what network policies select: [`policies`]; pods that need a missing plugin: [`plugins`]; the flow log: [`own_pods`] |
 //! | networkpolicies (networking.k8s.io) | list, watch | [`policies`] |
 //! | clusternetworkpolicies (policy.networking.k8s.io) | list, watch | [`policies`], if the cluster has these objects |
 //! | adminnetworkpolicies, baselineadminnetworkpolicies (the same group) | list | warn that they are not enforced |
@@ -39,6 +39,7 @@ mod membership;
 mod migration;
 mod nodes;
 mod object_sync;
+mod own_pods;
 mod peer_removal;
 mod plugins;
 mod policies;

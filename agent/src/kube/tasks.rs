@@ -47,6 +47,7 @@ impl Cluster {
                 self.reclaim_gone_peers(&context),
                 self.report(&context),
                 self.watch_policies(&context),
+                self.watch_own_pods(&context),
                 self.report_missing_plugins(&context),
             );
             // The tasks return only when the agent stops, which also ends this future.

@@ -127,6 +127,7 @@ pub(super) fn host_options(settings: &Settings) -> HostOptions {
         unreachable_ipv6: None,
         multicast_rate: settings.multicast.rate(),
         old_network: settings.migration.migrate_from,
+        has_flow_log: settings.node.flow_log,
     }
 }
 

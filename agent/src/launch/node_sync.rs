@@ -31,6 +31,7 @@ use weave_router::NodeSnapshot;
 
 use super::ipv6::Ipv6Gate;
 use crate::event_loop::Input;
+use crate::flow_log::FlowLogHandle;
 use crate::status::problems::BAD_CHECKSUM;
 use crate::store::Presence;
 
@@ -49,6 +50,7 @@ pub(super) struct NodeSync {
     pub(super) node: NodeNetwork,
     /// Packets that the flow cache forwards bypass the firewall's counters, so its own counts are added to those.
     pub(super) flow_cache: FlowCache,
+    pub(super) flow_log: FlowLogHandle,
     pub(super) policies: PolicyHandle,
     /// The directory with the attachments of pods that have addresses from other IPAM plugins.
     pub(super) data_dir: PathBuf,
@@ -254,6 +256,7 @@ impl NodeSync {
             repairs: BTreeMap::from([("kernel state".to_owned(), health.repairs)]),
             policies: self.policies.status(),
             flow_cache: Some(self.flow_cache.status()),
+            flow_log: self.flow_log.status(),
             drops: drops.chain([(BAD_CHECKSUM.to_owned(), counters.damaged)]).collect(),
             dropped_pods: dropped_pods
                 .iter()

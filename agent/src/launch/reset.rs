@@ -8,10 +8,10 @@ use weave_proto::Names;
 
 use crate::cli::{ResetItem, ResetOutcome, ResetPaths};
 use crate::diagnose::legacy::{self, LegacyPaths};
-use crate::{kube, store};
+use crate::{flow_log, kube, store};
 
-/// The only directory that the agent has in the data directory.
-const CNI_DIR: &str = "cni";
+/// The agent's directories in the data directory.
+const DIRECTORIES: [&str; 2] = ["cni", flow_log::DIRECTORY];
 
 /// The agent's files in the data directory, except the store.
 const FILES: [&str; 5] =
@@ -27,8 +27,10 @@ pub(super) fn reset(paths: &ResetPaths) -> Vec<ResetItem> {
         let path = paths.data_dir.join(name);
         items.push(ResetItem::of_file(format!("file {}", path.display()), fs::remove_file(&path)));
     }
-    let path = paths.data_dir.join(CNI_DIR);
-    items.push(ResetItem::of_file(format!("directory {}", path.display()), fs::remove_dir_all(&path)));
+    for name in DIRECTORIES {
+        let path = paths.data_dir.join(name);
+        items.push(ResetItem::of_file(format!("directory {}", path.display()), fs::remove_dir_all(&path)));
+    }
     items
 }
 

@@ -2,6 +2,7 @@
 //!
 //! This file hands out the settings. Its submodules, and the parts themselves, get only those that they use.
 
+mod flow_log;
 mod kubernetes;
 mod mesh;
 mod services;
@@ -54,6 +55,7 @@ use crate::diagnose::legacy;
 use crate::diagnose::trace::Tracer;
 use crate::event_loop::status_publisher::{StaticStatus, StatusPublisher};
 use crate::event_loop::{Effect, EventLoop, EventLoopHandle, Executor, Inbox, Input, run_executor};
+use crate::flow_log::FlowLogHandle;
 use crate::kube::Membership;
 use crate::status::StatusReceiver;
 use crate::store::{Loaded, Presence, Store};
@@ -124,6 +126,7 @@ pub(super) async fn start(settings: &Settings, prepared: Prepared) -> Result<Age
         let multicast_range = settings.multicast.rate().map(|_| settings.ipam.range);
         wiring.spawn_policies(settings.kubernetes.expect_npc, multicast_range, channels.pods)?;
     }
+    wiring.spawn_flow_log(settings.node.flow_log);
     let node_parts =
         NodeParts { name, has_tun, steering, presence: store.presence(), status: channels.node_status };
     wiring.spawn_event_loop(store, peers, settings.mesh.port.get(), channels.core);
@@ -170,6 +173,7 @@ struct Wiring {
     policies: PolicyHandle,
     /// `None` unless the agent enforces network policies.
     policy_changes: Option<mpsc::Sender<Change>>,
+    flow_log: FlowLogHandle,
     membership: watch::Sender<Membership>,
 }
 
@@ -255,6 +259,7 @@ impl Wiring {
             dns_names,
             policies: PolicyHandle::default(),
             policy_changes: None,
+            flow_log: FlowLogHandle::default(),
             membership: watch::Sender::new(Membership::Confirmed),
         };
         let channels = Channels {
@@ -294,7 +299,14 @@ impl Wiring {
         let (status, event_loop) = (self.status.clone(), self.event_loop.clone());
         let checker = Arc::new(Checker::new(self.paths.names, status.clone(), event_loop.clone()));
         let tracer = Tracer::new(status.clone(), self.node.clone());
-        let responder = Responder { status, event_loop, checker, tracer, traced: watch::Sender::default() };
+        let responder = Responder {
+            status,
+            event_loop,
+            checker,
+            tracer,
+            flow_log: self.flow_log.clone(),
+            traced: watch::Sender::default(),
+        };
         self.spawn_endless("the answers to other peers", "the executor has ended", responder.run(asked));
         let executor = Executor {
             store: Arc::new(store),
@@ -332,6 +344,7 @@ impl Wiring {
             bridge_mac: own::bridge_mac(settings.names)?,
             node: self.node.clone(),
             flow_cache,
+            flow_log: self.flow_log.clone(),
             policies: self.policies.clone(),
             data_dir: settings.paths.data_dir.clone(),
             presence: parts.presence,

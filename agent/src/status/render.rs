@@ -336,6 +336,9 @@ fn node_summary(node: &NodeStatus, out: &mut Summary) {
         let reason = reason.as_ref().map(|reason| format!(": {reason}")).unwrap_or_default();
         out.line("FlowCache", &format!("{state}{reason}"));
     }
+    if let Some(log) = &node.flow_log {
+        out.line("FlowLog", &format!("{} flows ({} connections did not fit)", log.flows, log.unlisted));
+    }
     out.counters("Repairs", &node.repairs);
     out.counters("Drops", &node.drops);
 }

@@ -246,6 +246,14 @@ spec:
             # - name: WEAVE_MULTICAST
             #   value: "true"
             {{- end }}
+            # Switches off the log of who connects to whom. See docs/flow-log.md.
+            {{- if eq (toString .Values.flowLog) "false" }}
+            - name: WEAVE_FLOW_LOG
+              value: "false"
+            {{- else }}
+            # - name: WEAVE_FLOW_LOG
+            #   value: "false"
+            {{- end }}
             # Where /proc/sys of the host is mounted. The container's own is read-only.
             - name: WEAVE_PROC_SYS
               value: /host/proc/sys

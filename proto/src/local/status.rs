@@ -4,6 +4,7 @@
 //! Later versions only add fields, and readers ignore unknown ones.
 
 mod counters;
+mod flow_log;
 mod problem;
 #[cfg(test)]
 mod tests;
@@ -18,6 +19,7 @@ use serde::{Deserialize, Serialize};
 use crate::peer::{SUPPORTED_VERSIONS, UniverseId, WireVersion};
 use crate::{AddressRange, Cidr, Ipv6Range, Nickname, PeerName, PeerUid};
 pub use counters::{PeerTraffic, ReceivedTraffic, SessionStatus, TunnelStatus};
+pub use flow_log::{FlowLogStatus, NamespaceConnections};
 pub use problem::{Problem, ProblemKind, Severity};
 
 /// The status of an agent at one moment.
@@ -216,6 +218,9 @@ pub struct NodeStatus {
     /// The cache that lets packets of busy flows skip the firewall. `None` if the agent has none.
     #[serde(default)]
     pub flow_cache: Option<FlowCacheStatus>,
+    /// The log of connections. `None` if it is off.
+    #[serde(default)]
+    pub flow_log: Option<FlowLogStatus>,
 }
 
 impl NodeStatus {

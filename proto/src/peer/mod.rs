@@ -15,6 +15,7 @@
 pub mod check;
 pub mod checkpoint;
 pub mod directory;
+pub mod flows;
 pub mod ipam;
 mod ownership;
 pub mod pods;

@@ -17,11 +17,12 @@
 //! answer queries.
 
 use std::collections::BTreeSet;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 
 use serde::{Deserialize, Serialize};
 
 use super::Unicast;
+use super::flows::FlowFilter;
 use super::trace::{PacketContent, TracePacket};
 use crate::PeerName;
 use crate::failure::{Failure, FailureCode};
@@ -121,6 +122,13 @@ pub enum Query {
         /// The packet's content.
         content: PacketContent,
     },
+    /// Requests the flows that the peer has counted (`NodeFlows` of the crate `weave-flow-log`).
+    Flows(FlowFilter),
+    /// Requests who has addresses of the peer, and who had them in the last minutes (`HoldersAnswer` of the same crate).
+    Holders {
+        /// At most [`MAX_ADDRESSES`](super::flows::MAX_ADDRESSES). An IPv6 address is named by its IPv4 address.
+        addresses: Vec<IpAddr>,
+    },
     /// A query of a later version.
     #[serde(other)]
     Unknown,
@@ -133,6 +141,10 @@ impl Query {
             Self::Status {} | Self::Unknown => 4 * 1024 * 1024,
             // The agent keeps 256 KiB. JSON needs up to two bytes for one.
             Self::Log {} => 1024 * 1024,
+            // A log takes at most 5 MiB of memory, and less as JSON.
+            Self::Flows(_) => 6 * 1024 * 1024,
+            // The labels of a holder take up to 4 KiB.
+            Self::Holders { .. } => 1024 * 1024,
             Self::Clock {} => 1024,
             // A finding takes up to 230 bytes.
             Self::Check { .. } => 256 * 1024,

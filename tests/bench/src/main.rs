@@ -8,6 +8,7 @@
 
 mod attachment;
 mod dataplane;
+mod flow_log;
 mod idle;
 mod multicast;
 mod policies;
@@ -49,6 +50,8 @@ enum Part {
     Tables,
     /// Network policies against budgets, and against no policies.
     Policies,
+    /// The flow log against agents without one.
+    FlowLog,
     /// Multicast against a VXLAN that floods.
     Multicast,
     /// Tunnels in user space against fastdp and other VPNs.
@@ -68,6 +71,7 @@ parts: handmade   the hand-made network against the underlay (needs no agent; no
        multicast  packets to a group against a hand-made VXLAN that floods
        tables     changes to nftables against their budgets
        policies   1,000 network policies for 10,000 pods against budgets, and against no policies
+       flows      new connections, a stream and packets with the flow log, against agents without one
        rest       memory and processor time of an idle agent against budgets";
 
 fn main() -> ExitCode {
@@ -97,6 +101,7 @@ fn run() -> Result<()> {
             Part::Idle => idle::measure(&settings, plan.rounds),
             Part::Tables => tables::measure(&settings, plan.rounds),
             Part::Policies => policies::measure(&settings, plan.rounds),
+            Part::FlowLog => flow_log::measure(&settings, plan.rounds),
             Part::Tunnels(groups) => tunnels::measure(&settings, plan.rounds, groups),
         };
         rows.extend(measured.with_context(|| format!("measuring {part:?}"))?);
@@ -124,6 +129,7 @@ fn plan(mut arguments: impl Iterator<Item = String>) -> Result<Plan> {
             "rest" => plan.parts.push(Part::Idle),
             "tables" => plan.parts.push(Part::Tables),
             "policies" => plan.parts.push(Part::Policies),
+            "flows" => plan.parts.push(Part::FlowLog),
             "tunnels" => plan.parts.push(Part::Tunnels(Group::ALL.to_vec())),
             other => {
                 plan.parts.push(subset(other).with_context(|| format!("unknown part {other:?}\n{HELP}"))?)
@@ -139,6 +145,7 @@ fn plan(mut arguments: impl Iterator<Item = String>) -> Result<Plan> {
             Part::Attachment,
             Part::Tables,
             Part::Policies,
+            Part::FlowLog,
             Part::Idle,
         ];
     }

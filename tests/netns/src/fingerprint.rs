@@ -39,6 +39,10 @@ impl Host {
                 if ["table ", "chain ", "set ", "map "].iter().any(|start| line.trim().starts_with(start)) {
                     section = line.trim().to_owned();
                 }
+                // The counters of the flow log come and go with the traffic.
+                if section.starts_with("set flow_") && line.trim() != section {
+                    continue;
+                }
                 if let Some(line) = normalize(line) {
                     lines.insert(format!("{command}: {section} | {line}"));
                 }

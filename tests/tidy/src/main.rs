@@ -13,6 +13,7 @@ const PURE_CRATES: &[(&str, &[&str])] = &[
     ("weave-topology", &["rand", "serde", "thiserror", "tracing", "weave-proto"]),
     ("weave-ipam", &["aws-lc-rs", "rand", "serde", "thiserror", "tracing", "weave-proto"]),
     ("weave-nftables", &[]),
+    ("weave-flow-log", &["serde", "weave-nftables", "weave-policy", "weave-proto"]),
     ("weave-overlay", &["serde", "weave-proto"]),
     (
         "weave-policy",

@@ -301,8 +301,9 @@ pub enum Expression {
     Map(String),
     /// Adds the value to a set with a lifetime, and counts the packet there. Ends the rule if the set is full.
     AddToSet(String),
-    /// Matches if the value has had more than this number of packets per second. A set with a lifetime counts them.
-    RateAbove(String, u32),
+    /// Matches if the value has had more than the first number of packets per second, after a burst of the second number. A set
+    /// with a lifetime counts them.
+    RateAbove(String, u32, u32),
     /// Replaces the first bytes of the frame: its destination.
     SetFrameDestination([u8; 6]),
     /// Replaces the labels of the packet's connection.
@@ -418,9 +419,9 @@ impl Rule {
         self.load(fields).with(Expression::AddToSet(set.to_owned()))
     }
 
-    /// Matches packets whose field has had more than `per_second` packets per second, after a burst of as many.
-    pub fn rate_above(self, field: Field, set: &str, per_second: u32) -> Self {
-        self.load([field]).with(Expression::RateAbove(set.to_owned(), per_second))
+    /// Matches packets whose field has had more than `per_second` packets per second, after `burst` packets at once.
+    pub fn rate_above(self, field: Field, set: &str, per_second: u32, burst: u32) -> Self {
+        self.load([field]).with(Expression::RateAbove(set.to_owned(), per_second, burst))
     }
 
     pub fn set_frame_destination(self, mac: [u8; 6]) -> Self {

@@ -25,6 +25,7 @@
 
 mod batch;
 mod expression;
+pub mod flow_counters;
 mod message;
 mod object;
 mod set;

@@ -27,7 +27,8 @@ impl Labels {
         *self = self.iter().chain([(key, value)]).collect();
     }
 
-    pub(crate) fn iter(&self) -> impl Iterator<Item = (&str, &str)> {
+    /// Returns the keys and their values.
+    pub fn iter(&self) -> impl Iterator<Item = (&str, &str)> {
         let mut parts = self.0.split_terminator(END);
         std::iter::from_fn(move || parts.next().zip(parts.next()))
     }

@@ -19,6 +19,7 @@
 
 use std::time::Duration;
 
+use weave_nftables::flow_counters::{self, Packets};
 use weave_nftables::{
     BaseHook, Chain, Element, Field, Hook, Icmpv6, IpFamily, KeyField, Rule, Set, SetId, Table, TableFamily,
     Verdict, octets,
@@ -120,6 +121,7 @@ pub fn table(ruleset: &Ruleset, table_family: TableFamily) -> Table {
         sets.extend(multicast::fixed_sets(families(ruleset)));
         multicast::fixed_chains(ruleset)
     } else {
+        sets.extend(flow_counters::sets(families(ruleset), Packets::Dropped));
         fixed_chains(ruleset)
     };
     sets.extend(ruleset.sets.iter().flat_map(|(name, set)| kernel_sets(name, set, families(ruleset))));
@@ -208,19 +210,26 @@ fn fixed_chains(ruleset: &Ruleset) -> Vec<Chain> {
         forward.push(jump_to_sender(family));
         forward.push(Rule::new().ip(family).map(family.destination(), &set_name(INGRESS, family)));
     }
-    vec![
+    let count_and_deny = |direction| {
+        let mut chain = list_and_drop(direction, families(ruleset));
+        chain.rules.insert(0, Rule::new().verdict(Verdict::Jump(flow_counters::CHAIN.to_owned())));
+        chain
+    };
+    let mut chains = vec![
         Chain {
             name: "forward".into(),
             hook: Some(BaseHook::filter(Hook::Forward, PRIORITY)),
             rules: forward,
         },
         Chain { name: "input".into(), hook: Some(BaseHook::filter(Hook::Input, PRIORITY)), rules: input },
-        list_and_drop(Direction::Egress, families(ruleset)),
-        list_and_drop(Direction::Ingress, families(ruleset)),
+        count_and_deny(Direction::Egress),
+        count_and_deny(Direction::Ingress),
         drop_uncovered_ipv6(ruleset),
         // No packet comes here. The kernel reserves room for labels only while a rule sets them.
         Chain { name: "reserve_labels".into(), hook: None, rules: vec![Rule::new().set_labels(FORBIDDEN)] },
-    ]
+    ];
+    chains.extend(flow_counters::chains(families(ruleset), Packets::Dropped));
+    chains
 }
 
 /// Returns the rule that sends a packet to the chain of its sender's policies.

@@ -9,6 +9,13 @@ pub fn unix_time() -> u64 {
     SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_secs())
 }
 
+/// Returns the milliseconds since 1970.
+pub fn unix_time_ms() -> u64 {
+    SystemTime::now()
+        .duration_since(UNIX_EPOCH)
+        .map_or(0, |since| since.as_millis().try_into().unwrap_or(u64::MAX))
+}
+
 /// Returns seconds since 1970 as date and time in UTC, as in Weave Net's log: `2026/11/21 08:32:28`. Later times than the
 /// year 9999, which another peer can report, are shown as its end.
 pub fn timestamp(unix_time: u64) -> String {

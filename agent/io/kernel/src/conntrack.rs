@@ -24,10 +24,12 @@ use self::entry::{
     ADDRESSES, CHANGE, DELETE, GET, GET_STATISTICS, IPV4_SOURCE, LABELS, TUPLE_ORIGINAL, TUPLE_REPLY, UDP,
     change, for_each_entry, ignore_expired, list_all, request_for, tuples,
 };
+pub use self::open::{OpenConnection, for_each_open};
 use crate::{Netlink, attribute, errno};
 
 mod connection;
 mod entry;
+mod open;
 
 const AF_INET: u8 = IpFamily::V4.number();
 // Attributes of requests (`CTA_…` in linux/netfilter/nfnetlink_conntrack.h), and the two that are in `FILTER`.

@@ -7,6 +7,7 @@ use netlink_packet_core::{NLM_F_DUMP, NLM_F_REQUEST};
 use rustix::io::Errno;
 use weave_nftables::{Count, Element, Message, Object, SetId, TableFamily, kind};
 
+use crate::netlink::FAMILY_HEADER;
 use crate::{KernelError, Netlink, Reply, attribute, errno};
 
 /// Added to the type of the message that creates an object, this is the type of the request for such objects.
@@ -59,6 +60,24 @@ pub fn unsorted_elements(netfilter: &Netlink, id: SetId<'_>) -> Result<Vec<Eleme
     Ok(elements)
 }
 
+/// Calls `on_list` with the attributes of each reply that lists elements of a set. So a large set needs little memory. A set that
+/// does not exist has none.
+pub fn for_each_element_list(
+    netfilter: &Netlink,
+    id: SetId<'_>,
+    mut on_list: impl FnMut(&[u8]),
+) -> Result<(), KernelError> {
+    let request = dump_request(kind::ELEMENTS, id.table_family, &[id.table, id.set]);
+    match netfilter
+        .for_each_reply(&request, |_, payload| on_list(payload.get(FAMILY_HEADER..).unwrap_or_default()))
+    {
+        Err(error) if errno(&error) != Some(Errno::NOENT) => {
+            Err(KernelError::Observe { what: "an nftables set", error })
+        }
+        Ok(_) | Err(_) => Ok(()),
+    }
+}
+
 /// Lists the objects of one kind. `within` is empty for all of the table family, or names a table, or a table and the chain of
 /// rules. The result is empty if that does not exist.
 pub fn list(
@@ -83,11 +102,15 @@ fn dump(
     table_family: TableFamily,
     within: &[&str],
 ) -> Result<Vec<Reply>, KernelError> {
-    let mut message = Message::new(kind + GET, NLM_F_REQUEST | NLM_F_DUMP, table_family.number());
-    // In each kind of object, the attribute 1 names the table, and the attribute 2 the chain or the set.
-    (1..).zip(within).for_each(|(at, name)| message.text(at, name));
-    match netfilter.dump(&message.finish()) {
+    match netfilter.dump(&dump_request(kind, table_family, within)) {
         Err(error) if errno(&error) == Some(Errno::NOENT) => Ok(Vec::new()),
         other => other.map_err(|error| KernelError::Observe { what: "nftables objects", error }),
     }
+}
+
+fn dump_request(kind: u16, table_family: TableFamily, within: &[&str]) -> Vec<u8> {
+    let mut message = Message::new(kind + GET, NLM_F_REQUEST | NLM_F_DUMP, table_family.number());
+    // In each kind of object, the attribute 1 names the table, and the attribute 2 the chain or the set.
+    (1..).zip(within).for_each(|(at, name)| message.text(at, name));
+    message.finish()
 }

@@ -88,6 +88,8 @@ pub struct HostOptions {
     pub multicast_rate: Option<NonZeroU32>,
     /// The network from which the cluster migrates.
     pub old_network: Option<OldNetwork>,
+    /// Whether the firewall counts connections for the flow log.
+    pub has_flow_log: bool,
 }
 
 /// What to do when another firewall drops forwarded packets.
@@ -113,6 +115,7 @@ impl Default for HostOptions {
             unreachable_ipv6: None,
             multicast_rate: None,
             old_network: None,
+            has_flow_log: false,
         }
     }
 }

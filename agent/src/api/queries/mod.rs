@@ -32,6 +32,7 @@ use weave_router::{QueryId, QueryResult};
 use crate::diagnose::check::Checker;
 use crate::diagnose::trace::Tracer;
 use crate::event_loop::{EventLoopHandle, QueryEvent};
+use crate::flow_log::FlowLogHandle;
 use crate::logging;
 use crate::status::{StatusReceiver, complete_status, render, selection};
 
@@ -41,6 +42,7 @@ pub(crate) struct Responder {
     pub event_loop: EventLoopHandle,
     pub checker: Arc<Checker>,
     pub tracer: Tracer,
+    pub flow_log: FlowLogHandle,
     /// The destination of the last test packet. In a large mesh, the answer to `Query::Status` lists only some peers.
     /// It includes the peer of this address, because `weave trace` reads the path to that peer next.
     pub traced: watch::Sender<Option<IpAddr>>,
@@ -88,6 +90,8 @@ impl Responder {
                 to_json(&self.tracer.send(from, packet).await?)
             }
             Query::Watch { source, content } => to_json(&self.tracer.watch(source, content).await?),
+            Query::Flows(filter) => to_json(&self.flow_log.flows(filter).await?),
+            Query::Holders { addresses } => to_json(&self.flow_log.holders(&addresses)?),
             Query::Unknown => Err(Failure::new(
                 FailureCode::Unsupported,
                 format!(

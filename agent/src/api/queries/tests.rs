@@ -17,8 +17,14 @@ async fn status_has_the_own_links_only_and_unknown_queries_are_refused() {
     let (events, received) = mpsc::unbounded_channel();
     let checker = Arc::new(Checker::new(&USUAL, receiver.clone(), event_loop.clone()));
     let tracer = Tracer::new(receiver.clone(), NodeNetwork::start(NodeSettings::default()).unwrap());
-    let responder =
-        Responder { status: receiver, event_loop, checker, tracer, traced: watch::Sender::default() };
+    let responder = Responder {
+        status: receiver,
+        event_loop,
+        checker,
+        tracer,
+        flow_log: FlowLogHandle::default(),
+        traced: watch::Sender::default(),
+    };
     let _running = task::spawn("responder", responder.run(received));
 
     let mut ask = async |text: &str| {

@@ -98,6 +98,7 @@ impl Wiring {
             membership: self.membership.clone(),
             policy_changes: self.policy_changes.clone(),
             policies: self.policies.clone(),
+            own_pods: self.flow_log.own_pods(),
         };
         self.spawn("the Kubernetes client", async move { Err(cluster.run(context).await.into()) });
     }

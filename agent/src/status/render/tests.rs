@@ -3,8 +3,8 @@
 pub(crate) mod schema;
 
 use weave_proto::local::status::{
-    ConnectionStatus, EncryptionStatus, MethodStatus, RemovalState, RemovedStatus, RingEntryStatus,
-    TargetStatus, WireStatus,
+    ConnectionStatus, EncryptionStatus, FlowLogStatus, MethodStatus, NamespaceConnections, RemovalState,
+    RemovedStatus, RingEntryStatus, TargetStatus, WireStatus,
 };
 use weave_proto::peer::{UniverseId, WireVersion};
 use weave_proto::{AddressRange, PeerUid};
@@ -131,6 +131,12 @@ fn ipam_status() -> IpamStatus {
     }
 }
 
+fn flow_log() -> FlowLogStatus {
+    let (source, destination) = ("shop".to_owned(), "(outside)".to_owned());
+    let connections = vec![NamespaceConnections { source, destination, allowed: 40, denied: 2 }];
+    FlowLogStatus { flows: 12, unlisted: 0, connections }
+}
+
 /// Returns the status of a node with three peers, one of them unreachable, and two pods.
 pub(crate) fn sample() -> Status {
     let mut retrying = connection(9, ConnectionState::Retrying, "connection refused");
@@ -187,6 +193,7 @@ pub(crate) fn sample() -> Status {
             denied: vec![denied("NetworkPolicy shop/db", 5432)],
         }),
         flow_cache: Some(FlowCacheStatus { state: CacheState::On, reason: None, flows: 4, packets: 9000 }),
+        flow_log: Some(flow_log()),
         ..NodeStatus::default()
     };
     with_problems(status)
@@ -249,6 +256,7 @@ fn summary_of_a_working_node() {
            Pods: 2
        Policies: 3, for 1 pods of this node (7 packets denied)
       FlowCache: 4 flows (9000 packets forwarded)
+        FlowLog: 12 flows (0 connections did not fit)
         Repairs: 3 (1 firewall, 2 route)
           Drops: 12 (12 pod_ipv6)
 "

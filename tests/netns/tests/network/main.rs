@@ -12,6 +12,7 @@ mod encryption;
 mod express_queue;
 mod firewalls;
 mod flow_cache;
+mod flow_log;
 mod guard;
 mod hosts;
 mod idle;

@@ -121,6 +121,8 @@ fn mixed_mesh_splits_donates_checks_and_removes() {
         for host in &mesh.hosts[..2] {
             eventually(TIMEOUT, "the check passes", || host.weave(&["check"]))?;
         }
+        let warnings = mesh.hosts[1].try_weave(&["flows"])?.stderr;
+        ensure!(warnings.contains("no flow log on node0, node2: its agent has version"), "{warnings}");
         // Each version requests a removal, which needs the votes of both.
         for (lost, requester) in [(3, 1), (2, 0)] {
             mesh.pods.pop();

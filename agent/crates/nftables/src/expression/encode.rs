@@ -34,9 +34,9 @@ impl Expression {
                 data.number(5, matches!(self, Self::Outside(_)).into()); // NFTA_LOOKUP_FLAGS: invert
             }),
             Self::AddToSet(set) => update_set(list, set, "counter", |_| {}),
-            Self::RateAbove(set, per_second) => update_set(list, set, "limit", |data| {
+            Self::RateAbove(set, per_second, burst) => update_set(list, set, "limit", |data| {
                 rate(data, (*per_second).into());
-                data.number(3, *per_second); // NFTA_LIMIT_BURST
+                data.number(3, *burst); // NFTA_LIMIT_BURST
                 data.number(5, 1); // NFTA_LIMIT_FLAGS: invert
             }),
             Self::SetFrameDestination(mac) => set_frame_destination(list, *mac),

@@ -89,6 +89,14 @@ pub enum Topic {
     TooManyNames,
     /// Docker does not report its containers' names.
     DockerNames,
+    /// The kernel does not list the connections for the flow log.
+    FlowCounters,
+    /// The agent may not read the pods of its node.
+    OwnPods,
+    /// The saved flow log cannot be read.
+    UnreadFlowLog,
+    /// The flow log cannot be saved.
+    UnsavedFlowLog,
 }
 
 /// What a warning means for the node.
@@ -143,6 +151,9 @@ impl Topic {
             | Self::InvalidName
             | Self::TooManyNames
             | Self::DockerNames => Severity::Warning(Reason::Names),
+            Self::FlowCounters | Self::OwnPods | Self::UnreadFlowLog | Self::UnsavedFlowLog => {
+                Severity::Warning(Reason::FlowLog)
+            }
         }
     }
 }
@@ -191,6 +202,8 @@ pub enum Reason {
     Multicast,
     /// The names of containers or of other hosts may not resolve.
     Names,
+    /// The flow log misses connections or their names.
+    FlowLog,
     /// The agent has not joined the cluster yet.
     NotInCluster,
 }
@@ -219,6 +232,7 @@ impl Reason {
             Self::SharedLimit => "WeaveSharedLimit",
             Self::Multicast => "WeaveMulticast",
             Self::Names => "WeaveNames",
+            Self::FlowLog => "WeaveFlowLog",
             Self::NotInCluster => "WeaveNotInCluster",
         }
     }

@@ -18,7 +18,7 @@ use crate::{Netlink, attribute, errno};
 // Attributes of an entry.
 const PROTOCOL_STATE: u16 = 4;
 const HELPER: u16 = 5;
-const TIMEOUT: u16 = 7;
+pub(super) const TIMEOUT: u16 = 7;
 const MARK: u16 = 8;
 /// The offsets of sequence numbers in each direction, which a helper or SYNPROXY causes.
 const SEQUENCE_OFFSETS: [u16; 2] = [15, 16];
@@ -27,14 +27,14 @@ const TCP: u16 = 1;
 const TCP_STATE: u16 = 1;
 const TCP_FLAGS: [u16; 2] = [4, 5];
 // The states of TCP (`TCP_CONNTRACK_…`).
-const ESTABLISHED: u8 = 3;
+pub(super) const ESTABLISHED: u8 = 3;
 const FIN_WAIT: u8 = 4;
 const CLOSE_WAIT: u8 = 5;
 const CLOSE: u8 = 8;
 /// The flag that accepts segments outside the window (`IP_CT_TCP_FLAG_BE_LIBERAL`).
-const LIBERAL: u8 = 0x08;
+pub(super) const LIBERAL: u8 = 0x08;
 /// The flag that shortens the timeout to five minutes, until the last data is acknowledged.
-const UNACKNOWLEDGED: u8 = 0x10;
+pub(super) const UNACKNOWLEDGED: u8 = 0x10;
 /// The flag that makes a reset invalid if its sequence number is before the last acknowledgement that the kernel has seen. The
 /// numbers wrap around, so after a long gap that can hit a valid reset.
 const CHECKS_RESETS: u8 = 0x20;
@@ -46,17 +46,17 @@ const RESET_TIMEOUT: u32 = 10;
 
 /// What the kernel knows about a TCP connection.
 #[derive(Debug, Clone, Copy)]
-struct Tcp {
-    state: u8,
+pub(super) struct Tcp {
+    pub(super) state: u8,
     /// The flags of both directions.
-    flags: u8,
+    pub(super) flags: u8,
     /// The seconds until the kernel forgets the connection.
     timeout: u32,
 }
 
 impl Tcp {
     /// Returns `None` for the entry of another protocol.
-    fn read(entry: &[u8]) -> Option<Self> {
+    pub(super) fn read(entry: &[u8]) -> Option<Self> {
         let list = attribute(attribute(entry, PROTOCOL_STATE)?, TCP)?;
         let first_byte = |kind| attribute(list, kind)?.first().copied();
         let [of_original, of_replies] = TCP_FLAGS.map(|kind| first_byte(kind).unwrap_or(0));

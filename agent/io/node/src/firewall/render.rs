@@ -4,9 +4,11 @@
 //! and compares the result in the kernel with the rules of this module. So change a rule in both places.
 //!
 //! [`routed`] has the rules of the table `inet weave`, and [`guard`] those of `bridge weave`. With `--multicast`,
-//! [`multicast`] adds rules to both tables, and with `--migrate-from`, [`old_network`] adds some to the first.
+//! [`multicast`] adds rules to both tables, and with `--migrate-from`, [`old_network`] adds some to the first. So does
+//! [`flow_log`], unless the log is off.
 
 mod common;
+mod flow_log;
 mod guard;
 mod icmp;
 mod inputs;
@@ -15,7 +17,7 @@ mod multicast;
 mod old_network;
 mod routed;
 
-use weave_nftables::{Table, TableFamily};
+use weave_nftables::{IpFamily, Table, TableFamily};
 
 pub(crate) use self::inputs::SkeletonInputs;
 use super::drop_reason::DropReason;
@@ -37,6 +39,9 @@ impl SkeletonInputs {
         let mut guard = table(TableFamily::Bridge, guard::chains(self.names, self.mac, has_ipv6));
         guard.sets.extend(DynamicSet::ALL.map(DynamicSet::description));
         let mut routed = table(TableFamily::Inet, self.routed_chains());
+        if self.has_flow_log {
+            flow_log::extend(&mut routed, self.names, IpFamily::enabled(has_ipv6));
+        }
         if let Some(range) = self.ipv6 {
             icmp::note_narrow_paths(&mut routed, range);
         }

@@ -33,6 +33,7 @@ fn applied(sources: &[Element]) -> (Ruleset, ObservedRuleset) {
         http_ports: BTreeSet::new(),
         multicast_rate: None,
         old_network: None,
+        has_flow_log: false,
     };
     let sets: BTreeMap<Set, BTreeSet<Element>> = [(Set::Sources, sources.iter().cloned().collect())].into();
     let observed = ObservedRuleset {

@@ -18,7 +18,10 @@ pub fn addresses(names: &Names) -> Result<Vec<IpAddr>, KernelError> {
 }
 
 /// Returns the node's IPv4 addresses on all devices, and with `has_ipv6` also its IPv6 addresses.
-pub(crate) fn all_addresses(has_ipv6: bool) -> Result<Vec<IpAddr>, KernelError> {
+///
+/// # Errors
+/// Returns an error if the kernel's state cannot be read.
+pub fn all_addresses(has_ipv6: bool) -> Result<Vec<IpAddr>, KernelError> {
     local_routes(|_| true, IpFamily::enabled(has_ipv6))
 }
 

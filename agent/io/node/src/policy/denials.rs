@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
-use weave_policy::{Compiler, Connection, Decision, Direction, Protocol, evaluate};
+use weave_policy::{Compiler, Connection, Decision, Direction, Packet, Protocol, evaluate};
 use weave_proto::local::status::DeniedPackets;
 
 use super::table::Denial;
@@ -80,6 +80,25 @@ impl DenialCounter {
         });
         counts.collect()
     }
+}
+
+/// Returns the policies or the rule that denied a packet, in whichever direction.
+pub fn denied_by(compiler: &Compiler, packet: &Packet) -> String {
+    let Packet { source, destination, protocol, port } = *packet;
+    let connection = Connection {
+        source: compiler.endpoint(source),
+        destination: compiler.endpoint(destination),
+        protocol,
+        port,
+    };
+    let verdict = evaluate(compiler.cluster(), &connection);
+    let is_receiver_unknown =
+        connection.destination.pod.is_none() && compiler.pod_name(destination).is_some();
+    let is_sender_no_pod = compiler.pod_name(source).is_none();
+    let blames_receiver = !verdict.ingress.is_allowed() || is_receiver_unknown || is_sender_no_pod;
+    let direction =
+        if verdict.egress.is_allowed() && blames_receiver { Direction::Ingress } else { Direction::Egress };
+    reason(compiler, &Denial { direction, source, destination, protocol, port, packets: 1 })
 }
 
 /// Returns the policies or the rule that denied the connection.

@@ -9,6 +9,7 @@ mod saved;
 pub mod table;
 mod warnings;
 
+pub use denials::denied_by;
 pub use engine::{Inputs, PolicyEngine, PolicyHandle};
 pub use gate::AttachGate;
 pub use saved::{FILE as SAVED_FILE, read as read_saved};

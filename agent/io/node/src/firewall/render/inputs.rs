@@ -38,6 +38,8 @@ pub(crate) struct SkeletonInputs {
     pub multicast_rate: Option<NonZeroU32>,
     /// The network from which the cluster migrates.
     pub old_network: Option<OldNetwork>,
+    /// Whether the firewall counts connections for the flow log.
+    pub has_flow_log: bool,
 }
 
 /// What the rules need to know about one family of the pods' addresses.
@@ -83,6 +85,7 @@ impl SkeletonInputs {
             http_ports: spec.options.http_ports.clone(),
             multicast_rate: spec.options.multicast_rate,
             old_network: spec.options.old_network,
+            has_flow_log: spec.options.has_flow_log,
         }
     }
 

@@ -145,7 +145,9 @@ fn pod_group_rules() -> Vec<Rule> {
 
 fn rate_rules(rate: NonZeroU32) -> Vec<Rule> {
     vec![
-        rule().rate_above(Field::INPUT_NAME, DynamicSet::MulticastRates.name(), rate.get()).goto("too_fast"),
+        rule()
+            .rate_above(Field::INPUT_NAME, DynamicSet::MulticastRates.name(), rate.get(), rate.get())
+            .goto("too_fast"),
         rule().accept(),
     ]
 }

@@ -37,7 +37,11 @@ pub(crate) fn spec() -> NodeSpec {
             netns: String::new(),
             pod: None,
         }],
-        options: HostOptions { http_ports: [6782, 6784].into(), ..HostOptions::default() },
+        options: HostOptions {
+            http_ports: [6782, 6784].into(),
+            has_flow_log: true,
+            ..HostOptions::default()
+        },
         ..lab::spec(1)
     }
 }

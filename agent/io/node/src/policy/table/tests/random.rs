@@ -145,7 +145,10 @@ fn normalized(host: &Host) -> Vec<serde_json::Value> {
     for object in &mut objects {
         for (_, fields) in object.as_object_mut().unwrap() {
             fields.as_object_mut().unwrap().remove("handle");
-            if fields["name"].as_str().is_some_and(|name| name.starts_with("denied")) {
+            if fields["name"]
+                .as_str()
+                .is_some_and(|name| name.starts_with("denied") || name.starts_with("flow_"))
+            {
                 fields.as_object_mut().unwrap().remove("elem");
             }
             if let Some(elements) = fields.get_mut("elem").and_then(serde_json::Value::as_array_mut) {

@@ -1,0 +1,212 @@
+//! The ends of flows: what had an address at the time of a connection.
+
+use std::collections::BTreeSet;
+use std::fmt;
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use serde::{Deserialize, Serialize};
+use weave_policy::{Labels, NamedPort, Pod};
+
+/// Labels whose values change with each rollout or run. With them, each run of a workload would be another end.
+const VOLATILE_LABELS: [&str; 6] = [
+    TEMPLATE_HASH,
+    "controller-revision-hash",
+    "pod-template-generation",
+    "controller-uid",
+    "batch.kubernetes.io/controller-uid",
+    "batch.kubernetes.io/job-completion-index",
+];
+/// The label with the suffix that a Deployment appends to the names of its ReplicaSets.
+const TEMPLATE_HASH: &str = "pod-template-hash";
+/// The labels with the name of a Job, which changes with each run of a CronJob.
+const JOB_NAME_LABELS: [&str; 2] = ["job-name", "batch.kubernetes.io/job-name"];
+/// A CronJob appends the minutes since 1970 to the names of its Jobs.
+const CRON_SUFFIX_DIGITS: usize = 8;
+/// Limits the labels and named ports of a workload, in bytes. Kubernetes allows more than a megabyte.
+const MAX_DETAIL_BYTES: usize = 4096;
+/// The memory of an end without its texts: the value, the headers of its allocations, and its place in a set.
+const END_BYTES: usize = 256;
+
+/// One end of a flow.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(tag = "type", rename_all = "lowercase")]
+pub enum End {
+    /// Pods of Kubernetes.
+    Workload(Workload),
+    /// A container outside Kubernetes.
+    Container {
+        /// Its name, or else its DNS names with commas between them, or else the beginning of its ID.
+        name: String,
+    },
+    /// A node, or a pod in its network.
+    Node {
+        /// Its host name.
+        name: String,
+        /// The address that the connections used. `None` without details.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        address: Option<IpAddr>,
+    },
+    /// A host outside the mesh.
+    Outside {
+        /// Its address.
+        address: IpAddr,
+        /// The name that the source has resolved to this address, if it is known.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        domain: Option<String>,
+    },
+    /// An address in the range of pods. No pod had it, or the agent of its node did not name it.
+    Unnamed {
+        /// The address.
+        address: IpAddr,
+    },
+    /// The unknown ends of a remainder.
+    Many,
+}
+
+/// The pods of one controller that have the same labels, apart from those that change with each rollout.
+#[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct Workload {
+    /// The namespace.
+    pub namespace: String,
+    /// The name of the controller, or of a pod without one.
+    pub name: String,
+    /// The kind of the controller, such as `Deployment` or `CronJob`, or `Pod`.
+    pub kind: String,
+    /// Empty without details.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub labels: Labels,
+    /// Empty without details.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub ports: Vec<NamedPort>,
+    /// Whether labels and ports are missing, because the API server did not report the pod or they are too long.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub is_partial: bool,
+}
+
+fn is_default<T: Default + PartialEq>(value: &T) -> bool {
+    *value == T::default()
+}
+
+impl From<&Pod> for Workload {
+    fn from(pod: &Pod) -> Self {
+        let (name, kind) = controller(pod);
+        let is_volatile = |key: &str| {
+            VOLATILE_LABELS.contains(&key) || (kind == "CronJob" && JOB_NAME_LABELS.contains(&key))
+        };
+        let workload = Self {
+            namespace: pod.namespace.to_string(),
+            name: name.to_owned(),
+            kind: kind.to_owned(),
+            labels: pod.labels.iter().filter(|(key, _)| !is_volatile(key)).collect(),
+            ports: pod.ports.to_vec(),
+            is_partial: false,
+        };
+        if workload.detail_bytes() > MAX_DETAIL_BYTES {
+            return Self { is_partial: true, ..workload.without_details() };
+        }
+        workload
+    }
+}
+
+/// Returns the name and kind of the object that the operator has created. A pod names only its direct owner, so a Deployment
+/// and a CronJob are recognised by the names that they give to their ReplicaSets and Jobs.
+fn controller(pod: &Pod) -> (&str, &str) {
+    let (owner, kind) = pod.workload.trim_end_matches(']').rsplit_once('[').unwrap_or((&pod.name, "Pod"));
+    let (stem, suffix) = owner.rsplit_once('-').unwrap_or((owner, ""));
+    let is_minutes = suffix.len() == CRON_SUFFIX_DIGITS && suffix.bytes().all(|byte| byte.is_ascii_digit());
+    match kind {
+        "ReplicaSet" if pod.labels.get(TEMPLATE_HASH) == Some(suffix) => (stem, "Deployment"),
+        "Job" if is_minutes => (stem, "CronJob"),
+        // The owner of a static pod is its Node.
+        "Node" => (&pod.name, "Pod"),
+        _ => (owner, kind),
+    }
+}
+
+impl Workload {
+    /// Returns a pod of the workload, for the evaluation of policies. It has no address and no node.
+    pub fn to_pod(&self) -> Pod {
+        Pod {
+            namespace: self.namespace.as_str().into(),
+            name: self.name.as_str().into(),
+            workload: format!("{}[{}]", self.name, self.kind).into(),
+            labels: self.labels.clone(),
+            ports: Arc::new(self.ports.clone()),
+            ..Pod::default()
+        }
+    }
+
+    fn without_details(&self) -> Self {
+        let Self { namespace, name, kind, .. } = self;
+        Self { namespace: namespace.clone(), name: name.clone(), kind: kind.clone(), ..Self::default() }
+    }
+
+    fn detail_bytes(&self) -> usize {
+        let labels = self.labels.iter().map(|(key, value)| key.len() + value.len() + "=,".len());
+        labels.chain(self.ports.iter().map(|port| size_of::<NamedPort>() + port.name.len())).sum()
+    }
+}
+
+impl End {
+    /// Returns the namespace of a workload.
+    pub fn namespace(&self) -> Option<&str> {
+        if let Self::Workload(workload) = self { Some(&workload.namespace) } else { None }
+    }
+
+    /// Returns the end without what only policies need. A workload is then one end, whatever labels its pods have.
+    pub(crate) fn without_details(&self) -> Self {
+        match self {
+            Self::Workload(workload) => Self::Workload(workload.without_details()),
+            Self::Node { name, .. } => Self::Node { name: name.clone(), address: None },
+            Self::Container { .. } | Self::Outside { .. } | Self::Unnamed { .. } | Self::Many => self.clone(),
+        }
+    }
+
+    /// Returns about how much memory the end takes.
+    pub(crate) fn bytes(&self) -> usize {
+        let texts = match self {
+            Self::Workload(it) => it.namespace.len() + it.name.len() + it.kind.len() + it.detail_bytes(),
+            Self::Container { name } | Self::Node { name, .. } => name.len(),
+            Self::Outside { domain, .. } => domain.as_ref().map_or(0, String::len),
+            Self::Unnamed { .. } | Self::Many => 0,
+        };
+        END_BYTES + texts
+    }
+}
+
+impl fmt::Display for End {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Workload(Workload { namespace, name, .. }) => write!(f, "{namespace}/{name}"),
+            Self::Container { name } => f.write_str(name),
+            Self::Node { name, .. } => write!(f, "node {name}"),
+            Self::Outside { address, domain: Some(domain) } => write!(f, "{domain} ({address})"),
+            Self::Outside { address, domain: None } | Self::Unnamed { address } => write!(f, "{address}"),
+            Self::Many => f.write_str("(many)"),
+        }
+    }
+}
+
+/// Lets equal ends share one allocation, and knows how much memory they take.
+#[derive(Debug, Default)]
+pub(crate) struct EndPool {
+    ends: BTreeSet<Arc<End>>,
+    bytes: usize,
+}
+
+impl EndPool {
+    /// Returns the pool's copy of an end. Adds the end if it is new.
+    pub(crate) fn share(&mut self, end: &Arc<End>) -> Arc<End> {
+        if let Some(known) = self.ends.get(end) {
+            return Arc::clone(known);
+        }
+        self.bytes += end.bytes();
+        self.ends.insert(Arc::clone(end));
+        Arc::clone(end)
+    }
+
+    pub(crate) const fn bytes(&self) -> usize {
+        self.bytes
+    }
+}

@@ -1,0 +1,107 @@
+//! Flows as the operator sees them.
+
+use std::collections::BTreeSet;
+use std::fmt;
+use std::sync::Arc;
+
+use serde::{Deserialize, Serialize};
+
+use crate::end::End;
+
+/// The protocol of a flow.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "UPPERCASE")]
+pub enum Protocol {
+    /// TCP.
+    Tcp,
+    /// UDP.
+    Udp,
+    /// SCTP.
+    Sctp,
+    /// ICMP of either family.
+    Icmp,
+    /// Another protocol without ports.
+    Other,
+    /// The unknown protocols of a remainder.
+    Any,
+}
+
+impl Protocol {
+    /// Returns the protocol with this number in the IP header.
+    pub const fn from_number(number: u8) -> Self {
+        match number {
+            6 => Self::Tcp,
+            17 => Self::Udp,
+            132 => Self::Sctp,
+            1 | 58 => Self::Icmp,
+            _ => Self::Other,
+        }
+    }
+
+    /// Returns the protocol as network policies know it.
+    pub const fn for_policies(self) -> weave_policy::Protocol {
+        match self {
+            Self::Tcp => weave_policy::Protocol::Tcp,
+            Self::Udp => weave_policy::Protocol::Udp,
+            Self::Sctp => weave_policy::Protocol::Sctp,
+            Self::Icmp | Self::Other | Self::Any => weave_policy::Protocol::Other,
+        }
+    }
+}
+
+impl fmt::Display for Protocol {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::Tcp => "TCP",
+            Self::Udp => "UDP",
+            Self::Sctp => "SCTP",
+            Self::Icmp => "ICMP",
+            Self::Other => "other",
+            Self::Any => "any",
+        })
+    }
+}
+
+/// What all connections of a flow have in common.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize)]
+pub struct FlowKey {
+    /// The end that opens the connections.
+    pub source: Arc<End>,
+    /// The end that accepts them. For a Service, this is the pod behind it.
+    pub destination: Arc<End>,
+    /// The protocol.
+    pub protocol: Protocol,
+    /// The destination port. 0 for a protocol without ports, and in a remainder.
+    pub port: u16,
+    /// The policies or the rule that denied the connections. `None` if they were allowed.
+    pub denied_by: Option<String>,
+}
+
+impl FlowKey {
+    /// Returns a key without a protocol, a port and the name of a policy. If an end is [`End::Many`], it is that of a remainder.
+    pub fn between(source: Arc<End>, destination: Arc<End>, is_denied: bool) -> Self {
+        let denied_by = is_denied.then(|| "network policies".to_owned());
+        Self { source, destination, protocol: Protocol::Any, port: 0, denied_by }
+    }
+
+    /// Returns whether the flow is the sum of connections that did not fit into the log.
+    pub fn is_remainder(&self) -> bool {
+        *self.source == End::Many || *self.destination == End::Many
+    }
+}
+
+/// The connections of a flow in a period.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize)]
+pub struct Flow {
+    /// What they have in common.
+    #[serde(flatten)]
+    pub key: FlowKey,
+    /// Number of connections that began in the period. 0 if only older ones were in use.
+    pub connections: u64,
+    /// When the flow entered the log. This can be before the period.
+    pub first: u64,
+    /// When a connection last began or was in use.
+    pub last: u64,
+    /// The nodes that have counted the connections, or eight of them.
+    pub nodes: BTreeSet<String>,
+}

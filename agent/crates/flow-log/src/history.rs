@@ -1,0 +1,98 @@
+//! The numbers of a flow's connections over time: by minute for an hour, by hour for a day, and by day after that.
+
+use serde::{Deserialize, Serialize};
+
+const MINUTE: u64 = 60;
+const HOUR: u64 = 60 * MINUTE;
+pub(crate) const DAY: u64 = 24 * HOUR;
+
+/// When the connections of a flow began.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct History {
+    /// When the flow entered the log.
+    pub(crate) first: u64,
+    /// The oldest first. There are fewer than a hundred.
+    buckets: Vec<Bucket>,
+}
+
+/// The connections of one minute, hour or day.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(from = "(u32, u32)", into = "(u32, u32)")]
+struct Bucket {
+    /// The time of the latest one. Buckets take most of the log's memory, so both numbers are short.
+    last: u32,
+    connections: u32,
+}
+
+impl History {
+    pub(crate) const fn new(first: u64) -> Self {
+        Self { first, buckets: Vec::new() }
+    }
+
+    /// Adds connections that began at `time`. With 0 connections, it only notes that the flow was in use.
+    pub(crate) fn add(&mut self, connections: u64, time: u64, now: u64) {
+        let shorten = |number| u32::try_from(number).unwrap_or(u32::MAX);
+        self.buckets.reserve_exact(1);
+        self.buckets.push(Bucket { last: shorten(time), connections: shorten(connections) });
+        self.join_buckets(now);
+    }
+
+    /// Adds all connections of another history.
+    pub(crate) fn absorb(&mut self, other: Self, now: u64) {
+        self.first = self.first.min(other.first);
+        self.buckets.extend(other.buckets);
+        self.join_buckets(now);
+        self.buckets.shrink_to_fit();
+    }
+
+    /// Joins the buckets that have come to lie in the same minute, hour or day.
+    fn join_buckets(&mut self, now: u64) {
+        self.buckets.sort_unstable();
+        self.buckets.dedup_by(|later, earlier| {
+            let length = bucket_length(now.abs_diff(later.last.into()));
+            let is_joined = u64::from(later.last) / length == u64::from(earlier.last) / length;
+            if is_joined {
+                earlier.last = later.last;
+                earlier.connections = earlier.connections.saturating_add(later.connections);
+            }
+            is_joined
+        });
+    }
+
+    /// Forgets the buckets whose latest connection is before `time`.
+    pub(crate) fn forget_before(&mut self, time: u64) {
+        self.buckets.retain(|bucket| u64::from(bucket.last) >= time);
+    }
+
+    /// Returns the time of the latest connection. 0 if all are forgotten.
+    pub(crate) fn last(&self) -> u64 {
+        self.buckets.last().map_or(0, |bucket| bucket.last.into())
+    }
+
+    /// Returns the number of connections since `time`. The bucket into which that time falls counts as a whole.
+    pub(crate) fn connections_since(&self, time: u64) -> u64 {
+        let recent = self.buckets.iter().filter(|bucket| u64::from(bucket.last) >= time);
+        recent.map(|bucket| u64::from(bucket.connections)).sum()
+    }
+}
+
+/// Returns how many seconds a bucket of this age covers.
+const fn bucket_length(age: u64) -> u64 {
+    match age {
+        0..HOUR => MINUTE,
+        HOUR..DAY => HOUR,
+        DAY.. => DAY,
+    }
+}
+
+impl From<(u32, u32)> for Bucket {
+    fn from((last, connections): (u32, u32)) -> Self {
+        Self { last, connections }
+    }
+}
+
+impl From<Bucket> for (u32, u32) {
+    fn from(bucket: Bucket) -> Self {
+        (bucket.last, bucket.connections)
+    }
+}

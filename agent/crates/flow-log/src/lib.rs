@@ -1,0 +1,35 @@
+//! The flow log: who has connected to whom in the last seven days.
+//!
+//! A *flow* is all connections with the same two [`End`]s, protocol, destination port and verdict. An end is a workload, a
+//! container, a node or an address. Only one node counts a connection, so the logs of all nodes are merged by adding them.
+//!
+//! ```text
+//!   the kernel's counters ── Baseline ──▶ Sighting: addresses, and how many connections are new
+//!                                            │ Holders, RemoteHolders: who had each address at that time
+//!                                         FlowLog ── select ──▶ NodeFlows ── ReportBuilder ──▶ FlowReport
+//! ```
+//!
+//! The log's memory is bounded. Connections that do not fit are added to a *remainder*: a flow of which only one end is known.
+//!
+//! Times of flows are seconds since 1970. Times of sightings and holders are milliseconds, and their names end in `_ms`.
+
+mod end;
+mod filter;
+mod flow;
+mod history;
+mod holders;
+mod log;
+mod report;
+mod sighting;
+mod table;
+#[cfg(test)]
+mod tests;
+mod totals;
+
+pub use end::{End, Workload};
+pub use flow::{Flow, FlowKey, Protocol};
+pub use holders::{Holder, Holders, HoldersAnswer, Naming, Occupant, RemoteHolders};
+pub use log::{FlowLog, RETENTION, SavedLog};
+pub use report::{FlowReport, Gap, GapKind, NodeFlows, ReportBuilder};
+pub use sighting::{Baseline, Observation, OpenConnections, Sighting, SightingKey};
+pub use totals::NamespaceTotals;

@@ -1,0 +1,200 @@
+//! Merges the flows of all nodes into one report, which also names what is missing.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
+
+use serde::{Deserialize, Serialize};
+use weave_proto::local::control::{Failure, FailureCode};
+
+use crate::end::EndPool;
+use crate::flow::{Flow, FlowKey};
+use crate::table::FlowTable;
+
+/// Limits the nodes that are named for one flow or in one warning.
+const MAX_NAMED_NODES: usize = 8;
+/// The memory of a flow in a report with all its nodes, without its ends and texts.
+const FLOW_BYTES: usize = 800;
+
+/// The answer of one node to a query for flows.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct NodeFlows {
+    /// The time to which its log reaches back.
+    pub(crate) started: u64,
+    pub(crate) flows: FlowTable<Sum>,
+    /// Number of connections that are in no flow yet, because they wait for the name of an end.
+    pub pending: u64,
+}
+
+/// The number of a flow's connections in the period, and its first and last time.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Sum(pub(crate) u64, pub(crate) u64, pub(crate) u64);
+
+/// The flows of the mesh.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
+pub struct FlowReport {
+    /// The flows, in the order of their keys.
+    pub flows: Vec<Flow>,
+    /// Number of nodes that have sent their flows.
+    pub answered: usize,
+    /// What is missing, apart from the details of remainders.
+    pub gaps: Vec<Gap>,
+    /// The time to which the longest log reaches back. `None` if no node has answered.
+    pub oldest_start: Option<u64>,
+    /// The time since which all nodes that have answered keep a log.
+    pub newest_start: Option<u64>,
+}
+
+/// Something that a report lacks.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize)]
+pub struct Gap {
+    /// The node whose flows are affected. `None` if it is no single node.
+    pub node: Option<String>,
+    /// How they are affected.
+    pub kind: GapKind,
+    /// The reason.
+    pub message: String,
+}
+
+/// The kinds of gaps.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize)]
+#[serde(rename_all = "snake_case")]
+pub enum GapKind {
+    /// The node did not answer.
+    NoAnswer,
+    /// The node's agent is too old for a flow log, or the log is off.
+    NoLog,
+    /// Some connections are missing.
+    Incomplete,
+}
+
+impl fmt::Display for Gap {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self { node, kind, message } = self;
+        match (node, kind) {
+            (None, _) => f.write_str(message),
+            (Some(node), GapKind::NoAnswer) => write!(f, "no answer from {node}: {message}"),
+            (Some(node), GapKind::NoLog) => write!(f, "no flow log on {node}: {message}"),
+            (Some(node), GapKind::Incomplete) => write!(f, "incomplete flows from {node}: {message}"),
+        }
+    }
+}
+
+impl FlowReport {
+    /// Returns a sentence for each reason why the report is incomplete. Nodes with the same reason share one.
+    pub fn warnings(&self) -> Vec<String> {
+        let mut groups = BTreeMap::<_, Vec<&str>>::new();
+        for Gap { node, kind, message } in &self.gaps {
+            groups.entry((*kind, message)).or_default().extend(node.as_deref());
+        }
+        let gaps = groups.into_iter().map(|((kind, message), nodes)| {
+            let node = (!nodes.is_empty()).then(|| list(&nodes));
+            Gap { node, kind, message: message.clone() }.to_string()
+        });
+        let remainders = self.flows.iter().filter(|flow| flow.key.is_remainder());
+        let unlisted = remainders.fold(0_u64, |sum, flow| sum.saturating_add(flow.connections));
+        let remainder = (unlisted > 0).then(|| {
+            format!("{unlisted} connections did not fit into the log, and are summed in the flows with the end (many)")
+        });
+        gaps.chain(remainder).collect()
+    }
+}
+
+fn list(nodes: &[&str]) -> String {
+    match nodes.split_at_checked(MAX_NAMED_NODES) {
+        Some((named, others)) if !others.is_empty() => {
+            format!("{} and {} more", named.join(", "), others.len())
+        }
+        Some(_) | None => nodes.join(", "),
+    }
+}
+
+/// Collects the answers of nodes, in bounded memory.
+#[derive(Debug)]
+pub struct ReportBuilder {
+    /// The report without its flows.
+    report: FlowReport,
+    flows: BTreeMap<FlowKey, MergedFlow>,
+    ends: EndPool,
+    flow_bytes: usize,
+    max_bytes: usize,
+    /// Number of the nodes' flows for which there was no room.
+    left_out: usize,
+}
+
+#[derive(Debug)]
+struct MergedFlow {
+    sum: Sum,
+    nodes: Vec<String>,
+}
+
+impl ReportBuilder {
+    /// Begins a report that takes at most about `max_bytes` of memory.
+    pub fn new(max_bytes: usize) -> Self {
+        let (report, ends) = (FlowReport::default(), EndPool::default());
+        Self { report, flows: BTreeMap::new(), ends, flow_bytes: 0, max_bytes, left_out: 0 }
+    }
+
+    /// Adds the answer of a node, or the reason why there is none.
+    pub fn add(&mut self, node: &str, answer: Result<NodeFlows, Failure>) {
+        let NodeFlows { started, flows, pending } = match answer {
+            Ok(answer) => answer,
+            Err(Failure { code: FailureCode::Unsupported, message }) => {
+                return self.add_gap(node, GapKind::NoLog, message);
+            }
+            Err(failure) => return self.add_gap(node, GapKind::NoAnswer, failure.message),
+        };
+        let Some(flows) = flows.into_flows() else {
+            return self.add_gap(node, GapKind::NoAnswer, "its answer is invalid".to_owned());
+        };
+        let report = &mut self.report;
+        report.answered += 1;
+        report.oldest_start = Some(report.oldest_start.map_or(started, |oldest| oldest.min(started)));
+        report.newest_start = report.newest_start.max(Some(started));
+        if pending > 0 {
+            let message = "recent connections still wait for the name of an end, for up to a minute";
+            self.add_gap(node, GapKind::Incomplete, message.to_owned());
+        }
+        for (key, sum) in flows {
+            self.add_flow(node, key, sum);
+        }
+    }
+
+    fn add_gap(&mut self, node: &str, kind: GapKind, message: String) {
+        self.report.gaps.push(Gap { node: Some(node.to_owned()), kind, message });
+    }
+
+    fn add_flow(&mut self, node: &str, key: FlowKey, sum: Sum) {
+        if let Some(flow) = self.flows.get_mut(&key) {
+            let (Sum(connections, first, last), Sum(added, other_first, other_last)) = (flow.sum, sum);
+            flow.sum = Sum(connections.saturating_add(added), first.min(other_first), last.max(other_last));
+            if flow.nodes.len() < MAX_NAMED_NODES && !flow.nodes.iter().any(|named| named == node) {
+                flow.nodes.push(node.to_owned());
+            }
+        } else if self.flow_bytes + self.ends.bytes() < self.max_bytes {
+            self.flow_bytes += FLOW_BYTES + key.denied_by.as_ref().map_or(0, String::len);
+            let (source, destination) = (self.ends.share(&key.source), self.ends.share(&key.destination));
+            self.flows.insert(
+                FlowKey { source, destination, ..key },
+                MergedFlow { sum, nodes: vec![node.to_owned()] },
+            );
+        } else {
+            self.left_out += 1;
+        }
+    }
+
+    /// Returns the report.
+    pub fn finish(self) -> FlowReport {
+        let mut report = self.report;
+        report.gaps.sort();
+        if self.left_out > 0 {
+            let message =
+                format!("up to {} further flows are left out: select fewer with a filter", self.left_out);
+            report.gaps.push(Gap { node: None, kind: GapKind::Incomplete, message });
+        }
+        let flows =
+            self.flows.into_iter().map(|(key, MergedFlow { sum: Sum(connections, first, last), nodes })| {
+                Flow { key, connections, first, last, nodes: BTreeSet::from_iter(nodes) }
+            });
+        FlowReport { flows: flows.collect(), ..report }
+    }
+}

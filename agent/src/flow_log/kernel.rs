@@ -1,0 +1,72 @@
+//! Reads new connections from the kernel's counters, and open ones from connection tracking.
+
+use std::io;
+use std::net::IpAddr;
+use std::time::Duration;
+
+use weave_base::time::unix_time_ms;
+use weave_flow_log::{Baseline, OpenConnections, Protocol, Sighting, SightingKey};
+use weave_kernel::conntrack::{self, OpenConnection};
+use weave_kernel::nftables::for_each_element_list;
+use weave_kernel::{KernelError, Netlink};
+use weave_nftables::flow_counters::CounterSet;
+use weave_nftables::{IpFamily, SetId, TableFamily};
+use weave_node::firewall::elements::{POLICY_TABLE, TABLE};
+use weave_proto::ipv6::to_ipv4;
+use weave_router::NodeSnapshot;
+
+/// Calls `found` with the connections that the counters have gained since the last call.
+pub(super) fn new_connections(
+    baseline: &mut Baseline,
+    families: &[IpFamily],
+    mut found: impl FnMut(Sighting),
+) -> Result<(), KernelError> {
+    let netfilter = Netlink::open_netfilter()?;
+    let now_ms = unix_time_ms();
+    for (table, is_denied) in [(TABLE, false), (POLICY_TABLE, true)] {
+        for set in CounterSet::ALL {
+            for &family in families {
+                let id = SetId { table_family: TableFamily::Inet, table, set: &set.name(family) };
+                for_each_element_list(&netfilter, id, |list| {
+                    set.decode_all(list, |counter| {
+                        baseline.update(&counter, is_denied, now_ms).into_iter().for_each(&mut found);
+                    });
+                })?;
+            }
+        }
+    }
+    baseline.end_reading();
+    Ok(())
+}
+
+/// Returns the open connections that this node counts, and that had a packet within `max_idle`. `is_local` returns whether a pod
+/// of this node or its bridge has an IPv4 address.
+pub(super) fn open_connections(
+    snapshot: &NodeSnapshot,
+    is_local: impl Fn(IpAddr) -> bool,
+    max_idle: Duration,
+) -> io::Result<OpenConnections> {
+    let netfilter = Netlink::open_netfilter().map_err(io::Error::other)?;
+    let (mut open, now_ms) = (OpenConnections::default(), unix_time_ms());
+    let is_local = |address| is_local(to_ipv4(snapshot.ipv6, address));
+    let add = |OpenConnection { original, replies, idle, is_assured }| {
+        // Replies come from the translated destination, and go to the translated source.
+        let (source, destination) = (original.source, replies.source);
+        let is_masqueraded = replies.destination != source;
+        let stays_in_overlay = snapshot.universe.contains(to_ipv4(snapshot.ipv6, destination));
+        let is_counted_here =
+            is_local(destination) || (is_local(source) && (is_masqueraded || !stays_in_overlay));
+        if is_counted_here && idle <= max_idle {
+            let key = SightingKey {
+                source: Some(source),
+                destination: Some(destination),
+                protocol: Protocol::from_number(original.protocol),
+                port: replies.source_port,
+                is_denied: false,
+            };
+            open.add(key, now_ms.saturating_sub(idle.as_secs() * 1000), is_assured);
+        }
+    };
+    conntrack::for_each_open(&netfilter, weave_policy::nftables::FORBIDDEN, add)?;
+    Ok(open)
+}

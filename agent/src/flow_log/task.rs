@@ -1,0 +1,227 @@
+//! The task that owns the flow log. In each *round* it reads the kernel, adds what it can name, and answers the waiting queries.
+
+use std::path::Path;
+use std::time::Duration;
+
+use tokio::sync::{mpsc, oneshot, watch};
+use tokio::task::block_in_place;
+use tokio::time::{Instant, sleep_until};
+use weave_base::notes::{Notes, Topic};
+use weave_base::time::unix_time;
+use weave_flow_log::{Baseline, FlowLog, NamespaceTotals, NodeFlows, Sighting};
+use weave_nftables::IpFamily;
+use weave_node::net::own;
+use weave_proto::local::status::FlowLogStatus;
+use weave_proto::peer::flows::FlowFilter;
+use weave_router::NodeSnapshot;
+
+use super::file::{LogFile, State};
+use super::kernel;
+use super::naming::Namer;
+
+/// Time between two rounds. A query starts one earlier, but not before [`MIN_ROUND_INTERVAL`].
+const ROUND_INTERVAL: Duration = Duration::from_secs(5);
+const MIN_ROUND_INTERVAL: Duration = Duration::from_millis(400);
+/// Minimum time between two readings of the open connections.
+const OPEN_INTERVAL: Duration = Duration::from_secs(60);
+/// The pause after such a reading is at least this many times as long as the reading, because a node can have a million.
+const OPEN_COST_FACTOR: u32 = 200;
+/// Time between two writes, per started mebibyte of the file. The kernel's counters live longer, so a crash loses nothing.
+const SAVE_INTERVAL: Duration = Duration::from_secs(60);
+/// How long the status reports that the saved log could not be read.
+const UNREAD_WARNING_LIFETIME: Duration = Duration::from_secs(3600);
+/// Capacity of the queue of queries. Further ones wait.
+const MAX_QUERIES: usize = 16;
+
+/// A query for this node's flows.
+pub(super) type Query = (FlowFilter, oneshot::Sender<NodeFlows>);
+
+/// Keeps the flow log.
+#[derive(Debug)]
+pub(crate) struct FlowLogger {
+    log: FlowLog,
+    baseline: Baseline,
+    namer: Namer,
+    totals: NamespaceTotals,
+    file: LogFile,
+    snapshots: watch::Receiver<Option<NodeSnapshot>>,
+    notes: Notes,
+    queries: mpsc::Receiver<Query>,
+    query_sender: mpsc::Sender<Query>,
+    status: watch::Sender<FlowLogStatus>,
+    started: Instant,
+    /// When the open connections were last read. `None` before the first time.
+    last_open: Option<Instant>,
+    open_due: Instant,
+    /// Why that reading has failed.
+    open_error: Option<String>,
+    is_saved: bool,
+    save_due: Instant,
+}
+
+impl FlowLogger {
+    /// Creates the task. It loads the log from `data_dir` when it runs, so that pods do not wait for that.
+    pub(crate) fn new(
+        data_dir: &Path,
+        namer: Namer,
+        snapshots: watch::Receiver<Option<NodeSnapshot>>,
+        notes: Notes,
+    ) -> Self {
+        let (query_sender, queries) = mpsc::channel(MAX_QUERIES);
+        let now = Instant::now();
+        Self {
+            log: FlowLog::new(unix_time()),
+            baseline: Baseline::default(),
+            namer,
+            totals: NamespaceTotals::default(),
+            file: LogFile::open(data_dir),
+            snapshots,
+            notes,
+            queries,
+            query_sender,
+            status: watch::Sender::default(),
+            started: now,
+            last_open: None,
+            open_due: now,
+            open_error: None,
+            is_saved: false,
+            save_due: now + SAVE_INTERVAL,
+        }
+    }
+
+    pub(super) fn queries(&self) -> mpsc::Sender<Query> {
+        self.query_sender.clone()
+    }
+
+    pub(super) fn status(&self) -> watch::Receiver<FlowLogStatus> {
+        self.status.subscribe()
+    }
+
+    /// Runs until `shutdown` is true, and then saves the log. The kernel counts on.
+    pub(crate) async fn run(mut self, mut shutdown: watch::Receiver<bool>) {
+        block_in_place(|| self.load());
+        let mut last_round = Instant::now();
+        loop {
+            let (snapshot, queries) = tokio::select! {
+                begun = self.begin_round(&mut last_round) => begun,
+                () = async { drop(shutdown.wait_for(|stops| *stops).await) } => return block_in_place(|| self.save()),
+            };
+            if let Some(snapshot) = snapshot {
+                self.add_named(&snapshot).await;
+            }
+            block_in_place(|| self.end_round(queries));
+        }
+    }
+
+    fn load(&mut self) {
+        match self.file.load(unix_time()) {
+            Ok(Some(State { log, baseline, pending })) => {
+                (self.log, self.baseline, self.is_saved) = (log, baseline, true);
+                pending.into_iter().for_each(|sighting| self.namer.push(sighting));
+            }
+            Ok(None) => {}
+            Err(warning) => self.notes.set(Topic::UnreadFlowLog, Some(warning)),
+        }
+        self.publish();
+    }
+
+    /// Waits until a round is due, reads the kernel, and asks other nodes for names. Returns the node's state if it is known, and
+    /// the queries that wait for this round. May be cancelled.
+    async fn begin_round(&mut self, last_round: &mut Instant) -> (Option<NodeSnapshot>, Vec<Query>) {
+        let mut queries = Vec::new();
+        tokio::select! {
+            () = sleep_until(*last_round + ROUND_INTERVAL) => {}
+            Some(query) = self.queries.recv() => queries.push(query),
+        }
+        sleep_until(*last_round + MIN_ROUND_INTERVAL).await;
+        queries.extend(std::iter::from_fn(|| self.queries.try_recv().ok()));
+        *last_round = Instant::now();
+        let snapshot = self.snapshots.borrow().clone();
+        if let Some(snapshot) = &snapshot {
+            block_in_place(|| self.read_kernel(snapshot));
+            self.namer.ask_other_nodes(snapshot).await;
+        }
+        (snapshot, queries)
+    }
+
+    /// Passes the kernel's new and open connections to the namer.
+    fn read_kernel(&mut self, snapshot: &NodeSnapshot) {
+        self.namer.local.update_with_external();
+        self.is_saved &= self.baseline.is_empty();
+        // An open connection counts only if its flow is new to the log. So its counter must be read later, and be added earlier.
+        let open = if self.open_due <= Instant::now() { self.read_open(snapshot) } else { Vec::new() };
+        let families = IpFamily::enabled(snapshot.ipv6.is_some());
+        let counted =
+            kernel::new_connections(&mut self.baseline, families, |sighting| self.namer.push(sighting));
+        open.into_iter().for_each(|sighting| self.namer.push(sighting));
+        self.is_saved &= self.namer.pending().next().is_none();
+        let error = counted.err().map(|error| error.to_string()).or_else(|| self.open_error.clone());
+        self.notes
+            .set(Topic::FlowCounters, error.map(|error| format!("the flow log misses connections: {error}")));
+    }
+
+    /// Returns the connections that were in use since the last call. Also does the other work that is needed once a minute.
+    fn read_open(&mut self, snapshot: &NodeSnapshot) -> Vec<Sighting> {
+        let begun = Instant::now();
+        self.log.expire(unix_time());
+        let read =
+            own::all_addresses(snapshot.ipv6.is_some()).map_err(std::io::Error::other).and_then(|own| {
+                self.namer.own_addresses = own;
+                let max_idle = self.last_open.map_or(Duration::MAX, |last| last.elapsed() + ROUND_INTERVAL);
+                let local = self.namer.local.addresses();
+                kernel::open_connections(snapshot, |address| local.contains(&address), max_idle)
+            });
+        self.open_due = begun + OPEN_INTERVAL.max(begun.elapsed() * OPEN_COST_FACTOR);
+        self.open_error = read.as_ref().err().map(|error| format!("cannot list the open ones: {error}"));
+        let Ok(open) = read else { return Vec::new() };
+        self.last_open = Some(begun);
+        open.into_sightings().collect()
+    }
+
+    async fn add_named(&mut self, snapshot: &NodeSnapshot) {
+        let (log, totals, now) = (&mut self.log, &mut self.totals, unix_time());
+        let naming = self.namer.name_pending(snapshot, |key, observation| {
+            log.add(key, observation, now);
+            if observation.is_new {
+                totals.add(key, observation.connections);
+            }
+        });
+        naming.await;
+    }
+
+    fn end_round(&mut self, queries: Vec<Query>) {
+        let pending = self.namer.pending().map(|sighting| sighting.observation.connections).sum();
+        for (filter, reply) in queries {
+            let mut flows = self.log.select(&filter, unix_time());
+            flows.pending = pending;
+            // The operator may no longer wait.
+            let _ = reply.send(flows);
+        }
+        self.publish();
+        if self.save_due <= Instant::now() {
+            self.save();
+        }
+        if self.started.elapsed() > UNREAD_WARNING_LIFETIME {
+            self.notes.set(Topic::UnreadFlowLog, None);
+        }
+    }
+
+    fn publish(&self) {
+        let (flows, unlisted) = (self.log.flow_count(), self.log.unlisted());
+        self.status.send_replace(FlowLogStatus { flows, unlisted, connections: self.totals.list() });
+    }
+
+    /// Writes the file if it is outdated. After a failure, each round tries again.
+    fn save(&mut self) {
+        if self.is_saved {
+            return;
+        }
+        let pending: Vec<_> = self.namer.pending().collect();
+        let saved = self.file.save(&self.log, &self.baseline, &pending);
+        if let Ok(length) = saved {
+            let mebibytes = u32::try_from(length.div_ceil(1 << 20)).unwrap_or(u32::MAX);
+            (self.is_saved, self.save_due) = (true, Instant::now() + SAVE_INTERVAL * mebibytes);
+        }
+        self.notes.set(Topic::UnsavedFlowLog, saved.err());
+    }
+}

@@ -1,0 +1,34 @@
+//! Starts the tasks of the flow log.
+
+use weave_base::notes::Topic;
+
+use super::Wiring;
+use crate::flow_log::{self, FlowLogHandle, FlowLogger, LocalEnds, Namer};
+
+/// The name of the task that saves the log when the agent ends.
+const FLOW_LOG: &str = "the flow log";
+
+impl Wiring {
+    /// Starts the flow log if it is on. The task for network policies must have started, because it explains denied connections.
+    pub(super) fn spawn_flow_log(&mut self, is_on: bool) {
+        if !is_on {
+            return self.remove_flow_log();
+        }
+        let data_dir = self.paths.data_dir.clone();
+        let local = LocalEnds::new(self.status.clone(), self.dns_names.clone(), data_dir.clone());
+        let namer =
+            Namer::new(local.clone(), self.event_loop.clone(), self.status.clone(), self.policies.clone());
+        let logger = FlowLogger::new(&data_dir, namer, self.snapshots.clone(), self.notes.clone());
+        self.flow_log = FlowLogHandle::new(&logger, local.clone());
+        self.spawn_endless("the holders of addresses", "the event loop has ended", local.follow());
+        self.spawn_endless(FLOW_LOG, "it has ended", logger.run(self.shutdown.clone()));
+        self.agent.closing.insert(FLOW_LOG);
+    }
+
+    /// Removes the flow log of an earlier run. If it stayed, a later run would claim to know the time in between.
+    fn remove_flow_log(&self) {
+        let error = flow_log::remove_files(&self.paths.data_dir).err();
+        let warning = error.map(|error| format!("cannot remove the flow log of an earlier run: {error}"));
+        self.notes.set(Topic::UnsavedFlowLog, warning);
+    }
+}
