@@ -171,6 +171,16 @@ mod tests {
     }
 
     #[test]
+    fn write_that_would_fill_the_disk_leaves_the_old_file() {
+        let dir = tempfile::tempdir().unwrap();
+        let file = file_with(dir.path(), SAMPLE);
+        let content =
+            Content { log: FlowLog::new(NOW).to_saved(), baseline: Cow::default(), pending: Cow::default() };
+        assert_eq!(file.write(&content, u64::MAX / 2).unwrap_err().kind(), ErrorKind::StorageFull);
+        assert_eq!(fs::read_to_string(file.directory.join(FILE)).unwrap(), SAMPLE);
+    }
+
+    #[test]
     fn unreadable_file_is_reported_and_kept() {
         let dir = tempfile::tempdir().unwrap();
         let (later, dangling) = (SAMPLE.replace("format 1", "format 2"), SAMPLE.replace("[[0,1,", "[[0,7,"));

@@ -154,6 +154,8 @@ impl Namer {
             }
             self.explain_denials(&mut named).await;
             named.iter().for_each(|(sighting, key)| add(key, sighting.observation));
+            // A scan brings thousands of sightings at once, and other tasks share this thread.
+            tokio::task::yield_now().await;
         }
     }
 

@@ -101,7 +101,7 @@ fn soft_ticks() -> Result<f64> {
 }
 
 /// Returns the amount in the line of /proc/PID/status that starts with `label`.
-fn memory_mib(pid: u32, label: &str) -> Result<f64> {
+pub(crate) fn memory_mib(pid: u32, label: &str) -> Result<f64> {
     let status = fs::read_to_string(format!("/proc/{pid}/status")).context("reading the agent's status")?;
     let line =
         status.lines().find_map(|line| line.strip_prefix(label)).with_context(|| format!("no {label}"))?;

@@ -71,7 +71,7 @@ parts: handmade   the hand-made network against the underlay (needs no agent; no
        multicast  packets to a group against a hand-made VXLAN that floods
        tables     changes to nftables against their budgets
        policies   1,000 network policies for 10,000 pods against budgets, and against no policies
-       flows      new connections, a stream and packets with the flow log, against agents without one
+       flows      the flow log against agents without one; its memory and disk against budgets
        rest       memory and processor time of an idle agent against budgets";
 
 fn main() -> ExitCode {

@@ -72,12 +72,11 @@ fn gap_warnings(report: &FlowReport) -> BTreeSet<String> {
 
 /// The last time of each flow that was seen recently.
 #[derive(Debug, Default)]
-struct KnownFlows(BTreeMap<FlowKey, u64>);
+pub(super) struct KnownFlows(BTreeMap<FlowKey, u64>);
 
 impl KnownFlows {
     /// Notes the flows. Returns those that are new or have resumed.
-    fn update<'a>(&mut self, flows: &'a [Flow]) -> Vec<&'a Flow> {
-        // A flow outside the period cannot return without a pause, so it need not be known any more.
+    pub(super) fn update<'a>(&mut self, flows: &'a [Flow]) -> Vec<&'a Flow> {
         let newest = flows.iter().map(|flow| flow.last).max().unwrap_or(0);
         let mut new = Vec::new();
         for flow in flows {
@@ -86,6 +85,7 @@ impl KnownFlows {
                 new.push(flow);
             }
         }
+        // A flow that has left the period can return only after a pause, so it need not be known any more.
         let is_listed = |key: &FlowKey| flows.binary_search_by(|flow| flow.key.cmp(key)).is_ok();
         self.0.retain(|key, last| newest.saturating_sub(*last) <= PERIOD || is_listed(key));
         new

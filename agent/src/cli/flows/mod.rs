@@ -2,6 +2,8 @@
 
 mod follow;
 mod gather;
+#[cfg(test)]
+mod tests;
 mod text;
 
 use std::num::NonZeroU16;

@@ -87,6 +87,7 @@ fn timed_large_mesh_has_few_links_and_finds_other_paths_where_vxlan_fails() {
         let row = json!({ "name": "agents_start", "what": what, "value": value, "unit": "s", "goal": 30 });
         println!("{}", json!({ "peers": nodes, "rows": [row] }));
         check_idle_load(&hosts)?;
+        check_flows(&hosts[0], 3 * nodes)?;
         let unused = (u32::from(pods[1].address()) + 1).into();
         ensure!(probe::ping_by_socket(pods[0].ns(), unused).is_err(), "{unused} has replied");
         eventually(TIMEOUT, "most pairs have no link, and that is no problem", || {
@@ -102,6 +103,17 @@ fn timed_large_mesh_has_few_links_and_finds_other_paths_where_vxlan_fails() {
         check_fallback(lab, &hosts, &pods, "udp dport 6784", "sleeve")?;
         check_fallback(lab, &hosts, &pods, "meta l4proto udp", "relay")
     });
+}
+
+/// Checks that the flow logs of all nodes together have each ping once. All pods have the same name, so these are one flow.
+fn check_flows(host: &Host, pings: usize) -> Result<()> {
+    eventually(TIMEOUT, "the flow logs have all pings", || {
+        let start = Instant::now();
+        let flow: Value = serde_json::from_str(&host.weave(&["flows", "--json", "--from=pod"])?)?;
+        println!("`weave flows` has the answers of all nodes after {:.1?}", start.elapsed());
+        ensure!(flow["connections"] == pings, "{flow}");
+        Ok(())
+    })
 }
 
 /// Does the `work` of all nodes. As in a cluster, no node waits for another.
