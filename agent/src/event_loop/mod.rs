@@ -29,7 +29,7 @@ use std::time::{Duration, Instant};
 use tokio::sync::{mpsc, oneshot, watch};
 use weave_base::recorder::recorder;
 use weave_dataplane::driver::DriverEvent;
-use weave_ipam::{Answer, Request, RequestId};
+use weave_ipam::{Allocation, Answer, Request, RequestId};
 use weave_peer::PeerEvent;
 use weave_proto::PeerName;
 use weave_proto::peer::PodAddress;
@@ -84,7 +84,7 @@ pub(crate) enum Input {
         result: QueryResult,
     },
     /// Requests all allocations of this node.
-    List(oneshot::Sender<Vec<weave_ipam::Allocation>>),
+    List(oneshot::Sender<Vec<Allocation>>),
     /// Requests the owners of addresses and the peers in reach.
     Ring(oneshot::Sender<weave_ipam::reclaim::RingSnapshot>),
     /// The names and multicast groups of this node.
@@ -113,6 +113,7 @@ pub(crate) struct EventLoop {
     effects: mpsc::Sender<Vec<Effect>>,
     pods: mpsc::Sender<PodAddress>,
     directory: watch::Sender<Directory>,
+    allocations: watch::Sender<Vec<Allocation>>,
     /// The callers that wait for answers of the allocator, by the number of their request.
     callers: BTreeMap<u64, ReplySender>,
     next_request: u64,
@@ -137,6 +138,7 @@ impl EventLoop {
             effects,
             pods,
             directory: watch::Sender::default(),
+            allocations: watch::Sender::default(),
             callers: BTreeMap::new(),
             next_request: 1,
             asking: BTreeMap::new(),
@@ -147,6 +149,21 @@ impl EventLoop {
     /// Subscribes to the names and multicast groups of all nodes.
     pub(crate) fn directory(&self) -> watch::Receiver<Directory> {
         self.directory.subscribe()
+    }
+
+    /// Subscribes to this node's allocations. A change is published before its request is answered. The status of a large mesh
+    /// shows it only seconds later.
+    pub(crate) fn watch_allocations(&self) -> watch::Receiver<Vec<Allocation>> {
+        self.publish_allocations();
+        self.allocations.subscribe()
+    }
+
+    fn publish_allocations(&self) {
+        let current = || self.router.ipam().allocations();
+        let is_changed = current().ne(self.allocations.borrow().iter());
+        if is_changed {
+            self.allocations.send_replace(current().cloned().collect());
+        }
     }
 
     /// Runs until all senders of inputs are gone or the executor has ended. It can be cancelled at any time, because no caller
@@ -302,6 +319,9 @@ impl EventLoop {
             effects.extend(self.effect(output));
         }
         effects.extend(changes.into_iter().map(Effect::Ack));
+        if effects.iter().any(|effect| matches!(effect, Effect::Output(Output::Persist(_)))) {
+            self.publish_allocations();
+        }
         self.update_status(&effects);
         if effects.is_empty() {
             return Ok(());

@@ -5,15 +5,16 @@ use std::net::IpAddr;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
+use futures_util::future::OptionFuture;
 use tokio::sync::watch;
 use weave_base::time::unix_time_ms;
 use weave_cni_server::attachments::AttachmentFiles;
 use weave_dns::NameRegistry;
 use weave_flow_log::{End, Holders, HoldersAnswer, Naming, Occupant, Workload};
+use weave_ipam::Allocation;
 use weave_proto::local::cni::AttachmentKey;
 use weave_proto::local::status::AllocationStatus;
 
-use crate::status::StatusReceiver;
 use crate::status::containers::{is_endpoint, label, short_id};
 
 /// The workload of each pod that Kubernetes has put on this node, by `namespace/name`.
@@ -22,7 +23,8 @@ pub(crate) type OwnPods = BTreeMap<String, Arc<End>>;
 /// The holders of this node's addresses. Cheap to clone.
 #[derive(Debug, Clone)]
 pub(crate) struct LocalEnds {
-    status: StatusReceiver,
+    node_name: String,
+    allocations: watch::Receiver<Vec<Allocation>>,
     /// `None` in Kubernetes.
     dns_names: Option<NameRegistry>,
     own_pods: watch::Sender<OwnPods>,
@@ -33,24 +35,38 @@ pub(crate) struct LocalEnds {
 #[derive(Debug, Default)]
 struct Known {
     holders: Holders,
-    /// The pods whose addresses are from another IPAM plugin. The status does not list them.
+    /// The pods whose addresses are from another IPAM plugin. The allocator does not know them.
     external: Vec<AllocationStatus>,
 }
 
 impl LocalEnds {
-    /// Creates the holders of the node with this status. `dns_names` is `None` in Kubernetes.
-    pub(crate) fn new(status: StatusReceiver, dns_names: Option<NameRegistry>, data_dir: PathBuf) -> Self {
-        Self { status, dns_names, own_pods: watch::Sender::default(), data_dir, known: Arc::default() }
+    /// Creates the holders of a node. `dns_names` is `None` in Kubernetes.
+    pub(crate) fn new(
+        node_name: String,
+        allocations: watch::Receiver<Vec<Allocation>>,
+        dns_names: Option<NameRegistry>,
+        data_dir: PathBuf,
+    ) -> Self {
+        Self {
+            node_name,
+            allocations,
+            dns_names,
+            own_pods: watch::Sender::default(),
+            data_dir,
+            known: Arc::default(),
+        }
     }
 
     /// Notes each change of a holder at once, because a pod may be gone before its connections are read. Ends with the event loop.
     pub(crate) async fn follow(self) {
-        let (mut status, mut own_pods) = (self.status.clone(), self.own_pods.subscribe());
+        let (mut allocations, mut own_pods) = (self.allocations.clone(), self.own_pods.subscribe());
+        let mut names = self.dns_names.as_ref().map(NameRegistry::subscribe);
         loop {
             self.update();
             tokio::select! {
-                changed = status.changed() => if changed.is_err() { return },
+                changed = allocations.changed() => if changed.is_err() { return },
                 _ = own_pods.changed() => {}
+                Some(_) = OptionFuture::from(names.as_mut().map(watch::Receiver::changed)) => {}
             }
         }
     }
@@ -64,16 +80,7 @@ impl LocalEnds {
         let attachments = AttachmentFiles::new(&self.data_dir).list().into_iter();
         let external = attachments.filter_map(|attachment| {
             let port = attachment.port?;
-            Some(AllocationStatus {
-                container: attachment.key.container,
-                interface: attachment.key.interface,
-                address: port.address,
-                host_interface: None,
-                mac: None,
-                pod: port.pod,
-                runtime_id: None,
-                names: Vec::new(),
-            })
+            Some(to_status(&attachment.key, port.address, port.pod))
         });
         self.known().external = external.collect();
         self.update();
@@ -101,31 +108,34 @@ impl LocalEnds {
     fn update(&self) {
         // The lock comes first, so that no update overwrites a newer one.
         let mut known = self.known();
-        let status = self.status.borrow().clone();
-        let Some(ipam) = &status.ipam else { return };
-        let mut allocations: Vec<_> = known.external.iter().chain(&ipam.allocations).cloned().collect();
+        let mut allocations = known.external.clone();
+        for Allocation { key, address, port, .. } in self.allocations.borrow().iter() {
+            allocations.push(to_status(key, *address, port.as_ref().and_then(|port| port.pod.clone())));
+        }
         if let Some(names) = &self.dns_names {
             names.describe(&mut allocations);
         }
-        let mut occupants: BTreeMap<_, _> =
-            allocations.iter().map(|it| (it.address, self.occupant(it))).collect();
-        for &address in status.node.address.iter().chain(&status.node.extra_addresses) {
-            let end = Arc::new(End::Node { name: status.nickname.to_string(), address: Some(address) });
-            // Until the bridge has the address, only its allocation is known. So that ID must stay.
-            let id = occupants.remove(&address).map(|occupant| occupant.id).unwrap_or_default();
-            occupants.insert(address, Occupant { id, end, is_provisional: false });
-        }
+        let held: BTreeSet<_> = known.holders.addresses().collect();
+        let occupants = allocations
+            .iter()
+            .map(|it| (it.address, self.occupant(it, held.contains(&it.address))))
+            .collect();
         known.holders.update(occupants, unix_time_ms());
     }
 
-    fn occupant(&self, allocation: &AllocationStatus) -> Occupant {
+    /// Returns what has an address. `was_held` is true if the address had a holder at the last update.
+    fn occupant(&self, allocation: &AllocationStatus, was_held: bool) -> Occupant {
         let id = allocation.container.clone();
+        if id == AttachmentKey::expose().container {
+            let end = Arc::new(End::Node { name: self.node_name.clone(), address: Some(allocation.address) });
+            return Occupant { id, end, is_provisional: false };
+        }
         let is_in_kubernetes = self.dns_names.is_none();
         let Some(pod) = allocation.pod.as_ref().filter(|_| is_in_kubernetes) else {
             let end = Arc::new(End::Container { name: container_name(allocation) });
-            // Docker reports a name only after the start. The agent's own addresses are the node's once the bridge has them.
-            let is_provisional = (is_endpoint(allocation) && allocation.pod.is_none())
-                || id == AttachmentKey::expose().container;
+            // Docker reports a name only after the start. And a container that is being detached has lost its DNS names, which
+            // must not be replaced by its ID.
+            let is_provisional = label(allocation).is_none() && (is_endpoint(allocation) || was_held);
             return Occupant { id, end, is_provisional };
         };
         if let Some(workload) = self.own_pods.borrow().get(pod) {
@@ -135,6 +145,21 @@ impl LocalEnds {
         let (namespace, name, kind) = (namespace.to_owned(), name.to_owned(), "Pod".to_owned());
         let unreported = Workload { namespace, name, kind, is_partial: true, ..Workload::default() };
         Occupant { id, end: Arc::new(End::Workload(unreported)), is_provisional: true }
+    }
+}
+
+/// Returns an address in the form for which the status finds names.
+fn to_status(key: &AttachmentKey, address: IpAddr, pod: Option<String>) -> AllocationStatus {
+    let AttachmentKey { container, interface } = key.clone();
+    AllocationStatus {
+        container,
+        interface,
+        address,
+        host_interface: None,
+        mac: None,
+        pod,
+        runtime_id: None,
+        names: Vec::new(),
     }
 }
 

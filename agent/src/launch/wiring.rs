@@ -126,7 +126,7 @@ pub(super) async fn start(settings: &Settings, prepared: Prepared) -> Result<Age
         let multicast_range = settings.multicast.rate().map(|_| settings.ipam.range);
         wiring.spawn_policies(settings.kubernetes.expect_npc, multicast_range, channels.pods)?;
     }
-    wiring.spawn_flow_log(settings.node.flow_log);
+    wiring.spawn_flow_log(settings.node.flow_log, channels.core.event_loop.watch_allocations());
     let node_parts =
         NodeParts { name, has_tun, steering, presence: store.presence(), status: channels.node_status };
     wiring.spawn_event_loop(store, peers, settings.mesh.port.get(), channels.core);

@@ -1,6 +1,8 @@
 //! Starts the tasks of the flow log.
 
+use tokio::sync::watch;
 use weave_base::notes::Topic;
+use weave_ipam::Allocation;
 
 use super::Wiring;
 use crate::flow_log::{self, FlowLogHandle, FlowLogger, LocalEnds, Namer};
@@ -10,12 +12,13 @@ const FLOW_LOG: &str = "the flow log";
 
 impl Wiring {
     /// Starts the flow log if it is on. The task for network policies must have started, because it explains denied connections.
-    pub(super) fn spawn_flow_log(&mut self, is_on: bool) {
+    pub(super) fn spawn_flow_log(&mut self, is_on: bool, allocations: watch::Receiver<Vec<Allocation>>) {
         if !is_on {
             return self.remove_flow_log();
         }
         let data_dir = self.paths.data_dir.clone();
-        let local = LocalEnds::new(self.status.clone(), self.dns_names.clone(), data_dir.clone());
+        let node_name = self.status.borrow().nickname.to_string();
+        let local = LocalEnds::new(node_name, allocations, self.dns_names.clone(), data_dir.clone());
         let namer =
             Namer::new(local.clone(), self.event_loop.clone(), self.status.clone(), self.policies.clone());
         let logger = FlowLogger::new(&data_dir, namer, self.snapshots.clone(), self.notes.clone());

@@ -109,8 +109,9 @@ fn timed_large_mesh_has_few_links_and_finds_other_paths_where_vxlan_fails() {
 fn check_flows(host: &Host, pings: usize) -> Result<()> {
     eventually(TIMEOUT, "the flow logs have all pings", || {
         let start = Instant::now();
-        let flow: Value = serde_json::from_str(&host.weave(&["flows", "--json", "--from=pod"])?)?;
+        let lines = host.weave(&["flows", "--json", "--from=pod"])?;
         println!("`weave flows` has the answers of all nodes after {:.1?}", start.elapsed());
+        let flow: Value = serde_json::from_str(&lines).with_context(|| format!("not one flow:\n{lines}"))?;
         ensure!(flow["connections"] == pings, "{flow}");
         Ok(())
     })
