@@ -103,7 +103,11 @@ fn use_containers(hosts: &[Arc<Host>], podmans: &[Podman]) -> Result<()> {
         wait_addresses(host, &[])?;
     }
     ensure!(one.links()? == links, "links are left: {:?}", one.links()?);
-    Ok(())
+    eventually(TIMEOUT, "the flow log names the removed containers", || {
+        let flows = one.weave(&["flows", "--from=right", "--to=left"])?;
+        ensure!(flows.contains(&format!("TCP {}", probe::PORT)), "{}", one.weave(&["flows"])?);
+        Ok(())
+    })
 }
 
 /// Waits until exactly these containers have addresses, as podman reports them.
