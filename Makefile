@@ -179,7 +179,7 @@ image: build ## build the container image offline: target/weave-image.tar
 	@cp target/release/weave target/$(IMAGE_TARGET)/release/weave-net target/image/
 	@deploy/image/build.sh target/image $(IMAGE)
 
-SCRIPTS = .ci/run $(filter-out deploy/release/sbom.sh tests/netns/debian.sh,$(shell git ls-files '*.sh'))
+SCRIPTS = .ci/run deploy/kubectl-weave $(filter-out deploy/release/sbom.sh tests/netns/debian.sh,$(shell git ls-files '*.sh'))
 
 lint: bpf-tools ## check formatting, clippy, scripts, BPF objects, documentation and dependencies; warnings are errors
 	agent/io/flows/bpf/compile.sh --check
@@ -227,7 +227,7 @@ bench-tools: ## install boringtun and wireguard-go, with which `make bench` comp
 # The Debian packages for the image are kept outside the clone.
 RELEASE_PACKAGES ?= $(HOME)/.cache/weave-release
 ARM64 := aarch64-unknown-linux-gnu
-PURE_CRATES := proto ipam nftables overlay policy router sessions sleeve topology
+PURE_CRATES := proto ipam nftables overlay policy replay router sessions sleeve topology
 
 release: ## build the files of a release for amd64 and arm64 in target/dist: docs/releasing.md
 	deploy/release/build.sh target/dist $(RELEASE_PACKAGES)

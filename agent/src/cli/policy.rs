@@ -1,7 +1,8 @@
 //! `weave policy`: prints which connections network policies allow, and why.
 //!
 //! The command line evaluates the policies itself. `check` reads the cluster's objects from manifests, and `live` gets them from
-//! the agent. Both answer a `question` about one connection, whose `ends` the operator names.
+//! the agent. Both answer a `question` about one connection, whose `ends` the operator names. `observed` tries manifests on the
+//! flow log, and `suggest` writes policies from it.
 //!
 //! A *workload* is the object that controls pods, such as a Deployment. It is written as `NAME[KIND]`.
 
@@ -9,8 +10,11 @@ mod args;
 mod check;
 mod ends;
 mod live;
+mod observed;
 mod question;
+mod suggest;
 
 pub(super) use args::{PolicyAction, PortArg};
 pub(super) use check::check;
 pub(super) use live::{status, why};
+pub(super) use suggest::suggest;

@@ -6,6 +6,7 @@ use clap::Args;
 use serde::Serialize;
 
 use super::error::CommandResult;
+use crate::status::render::clean_lines;
 
 /// The output format.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Args)]
@@ -28,6 +29,14 @@ pub(super) struct Terminal<'a> {
 impl Terminal<'_> {
     pub(super) fn print_json(&mut self, value: &impl Serialize) -> CommandResult {
         Ok(writeln!(self.out, "{}", serde_json::to_string_pretty(value)?)?)
+    }
+
+    /// Prints each text as a note on standard error.
+    pub(super) fn print_notes(&mut self, notes: impl IntoIterator<Item = impl AsRef<str>>) {
+        for note in notes {
+            // A closed standard error must not change the exit status.
+            let _ = writeln!(self.err, "note: {}", clean_lines(note.as_ref()));
+        }
     }
 
     /// Replaces the last line of the terminal. An empty text deletes it.

@@ -22,6 +22,7 @@ mod examine;
 mod large_mesh;
 mod live_policy;
 mod names;
+mod observed;
 mod policy;
 mod policy_input;
 mod traces;

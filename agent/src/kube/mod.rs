@@ -20,7 +20,7 @@
 //! |---|---|---|
 //! | nodes | list, watch | targets and registered peers: [`nodes`], [`peer_removal`]; network policies: [`policies`] |
 //! | nodes/status | patch | annotations and two conditions of the own Node |
-//! | pods, namespaces | list, watch | what network policies select: [`policies`]; pods that need a missing plugin: [`plugins`]; the flow log: [`own_pods`] |
+//! | pods, namespaces | list, watch | what network policies select: [`policies`], [`workloads`]; pods that need a missing plugin: [`plugins`]; the flow log: [`own_pods`] |
 //! | networkpolicies (networking.k8s.io) | list, watch | [`policies`] |
 //! | clusternetworkpolicies (policy.networking.k8s.io) | list, watch | [`policies`], if the cluster has these objects |
 //! | adminnetworkpolicies, baselineadminnetworkpolicies (the same group) | list | warn that they are not enforced |
@@ -51,6 +51,7 @@ mod service_range;
 mod tasks;
 mod universe;
 mod watcher;
+mod workloads;
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -80,6 +81,7 @@ pub(crate) use secret::FILE as SECRET_COPY;
 pub(crate) use secret::{random as random_secret, write as write_secret};
 pub(crate) use service_lookup::find_service;
 pub(crate) use tasks::RemovedForGood;
+pub(crate) use workloads::list_workloads;
 
 /// Minimum delay between two changes of the Node. The watch needs a moment to report the first one.
 const PATCH_INTERVAL: Duration = Duration::from_secs(2);

@@ -116,6 +116,10 @@ impl Control for ControlAdapter {
         })
     }
 
+    async fn workloads(&self, namespaces: &[String]) -> Result<ClusterState, Failure> {
+        kube::list_workloads(&self.kubernetes, namespaces).await
+    }
+
     async fn dns(&self, request: DnsRequest) -> Result<DnsStatus, Failure> {
         self.directory.dns(request, &self.addresses).await
     }

@@ -138,6 +138,10 @@ impl Control for NotJoined {
         Err(Self::failure())
     }
 
+    async fn workloads(&self, _: &[String]) -> Result<ClusterState, Failure> {
+        Err(Self::failure())
+    }
+
     async fn dns(&self, _: DnsRequest) -> Result<DnsStatus, Failure> {
         Err(Self::failure())
     }

@@ -1,6 +1,7 @@
 //! Finds the files with manifests, and parses them within fixed limits.
 
 use std::collections::BTreeSet;
+use std::ffi::OsStr;
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
@@ -10,7 +11,7 @@ use weave_base::text::{self, BOM, MAX_SETTINGS_MIB, trim};
 use super::mistakes::{self, Mistake};
 
 /// Maximum size of a file in MiB. `kubectl get -o yaml` prints about 10 KiB per pod.
-const MAX_FILE_MIB: usize = 128;
+pub(super) const MAX_FILE_MIB: usize = 128;
 /// Maximum number of keys, values and collections in a file. Real manifests have about one per 15 bytes.
 const MAX_VALUES: usize = 10_000_000;
 /// Maximum nesting. The deepest real objects are CustomResourceDefinitions, with about 40 levels.
@@ -34,31 +35,46 @@ pub(super) enum FoundFile {
 /// because links can form a cycle.
 pub(super) fn walk(path: &Path, folders: &mut BTreeSet<PathBuf>, visit: &mut impl FnMut(&Path, FoundFile)) {
     if !path.is_dir() {
-        return visit(path, read_file(path));
+        return visit(path, from_text(text::read_file(path, MAX_FILE_MIB)));
     }
     let entries = match new_entries(path, folders) {
         Ok(entries) => entries,
         Err(error) => return visit(path, FoundFile::Unreadable(error.to_string())),
     };
     for path in entries.iter().filter(|path| !path.ends_with(".git")) {
-        let is = |text: Option<&std::ffi::OsStr>, known: &[&str]| {
-            text.is_some_and(|text| known.iter().any(|known| text.eq_ignore_ascii_case(known)))
-        };
-        if path.is_file()
-            && is(path.file_name(), &["kustomization", "kustomization.yaml", "kustomization.yml"])
-        {
-            visit(path, FoundFile::Skipped(KUSTOMIZATION));
-        } else if path.is_dir() || is(path.extension(), &["yaml", "yml", "json"]) {
+        if path.is_dir() {
             walk(path, folders, visit);
-        } else if path.is_file() && mentions_policy(path) {
-            visit(
-                path,
-                FoundFile::Skipped(
-                    "a file with a policy, because its name does not end in .yaml, .yml or .json",
-                ),
-            );
+        } else if has_manifest_extension(path) || path.is_file() {
+            let read = |max_mib| text::read_file(path, max_mib);
+            found_in_folder(path, read).into_iter().for_each(|found| visit(path, found));
         }
     }
+}
+
+/// Returns what a file in a folder counts as. `None` if it is ignored. `read` returns its text, up to a size in MiB.
+pub(super) fn found_in_folder(
+    path: &Path,
+    read: impl FnOnce(usize) -> io::Result<String>,
+) -> Option<FoundFile> {
+    if is_among(path.file_name(), &["kustomization", "kustomization.yaml", "kustomization.yml"]) {
+        Some(FoundFile::Skipped(KUSTOMIZATION))
+    } else if has_manifest_extension(path) {
+        Some(from_text(read(MAX_FILE_MIB)))
+    } else if read(MAX_SETTINGS_MIB).is_ok_and(|text| mentions_policy(&text)) {
+        Some(FoundFile::Skipped(
+            "a file with a policy, because its name does not end in .yaml, .yml or .json",
+        ))
+    } else {
+        None
+    }
+}
+
+fn has_manifest_extension(path: &Path) -> bool {
+    is_among(path.extension(), &["yaml", "yml", "json"])
+}
+
+fn is_among(text: Option<&OsStr>, known: &[&str]) -> bool {
+    text.is_some_and(|text| known.iter().any(|known| text.eq_ignore_ascii_case(known)))
 }
 
 /// The reason why a kustomization is skipped.
@@ -72,16 +88,17 @@ fn new_entries(folder: &Path, visited: &mut BTreeSet<PathBuf>) -> io::Result<BTr
     fs::read_dir(folder)?.map(|entry| Ok(entry?.path())).collect()
 }
 
-/// Returns whether a small text file has a line such as `kind: NetworkPolicy`.
-fn mentions_policy(path: &Path) -> bool {
+/// Returns whether a text has a line such as `kind: NetworkPolicy`.
+fn mentions_policy(text: &str) -> bool {
     let is_kind = |line: &str| {
         line.contains("kind") && trim(line).trim_end_matches([',', '"']).ends_with("NetworkPolicy")
     };
-    text::read_file(path, MAX_SETTINGS_MIB).is_ok_and(|text| text.lines().any(is_kind))
+    text.lines().any(is_kind)
 }
 
-fn read_file(path: &Path) -> FoundFile {
-    let text = match text::read_file(path, MAX_FILE_MIB) {
+/// Parses the result of reading a file.
+pub(super) fn from_text(read: io::Result<String>) -> FoundFile {
+    let text = match read {
         Ok(text) => text,
         Err(error) => return FoundFile::Unreadable(error.to_string()),
     };

@@ -7,6 +7,7 @@ mod fields;
 mod files;
 mod kinds;
 mod mistakes;
+mod packed;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -55,28 +56,48 @@ enum Object {
 
 impl Manifests {
     /// Reads files, and all manifests below folders.
-    pub(crate) fn read(paths: &[PathBuf]) -> Self {
+    pub(crate) fn read_objects(paths: &[PathBuf]) -> Self {
         let (mut manifests, mut folders) = (Self::default(), BTreeSet::new());
         for path in paths {
-            files::walk(path, &mut folders, &mut |file, found| match found {
-                FoundFile::Text(documents, mistake) => manifests.add_file(file, documents, mistake),
-                FoundFile::Skipped(reason) => manifests.note(format!("{}: skipped {reason}", file.display())),
-                FoundFile::Unreadable(error) => manifests.errors.push(format!("{}: {error}", file.display())),
-            });
+            files::walk(path, &mut folders, &mut |file, found| manifests.add_found(file, found));
         }
         manifests.build_cluster();
-        if !manifests.errors.is_empty() {
-            return manifests;
-        }
-        let pods = &manifests.cluster.pods;
-        if pods.is_empty() {
-            manifests.notes.push("the manifests have no pods or workloads".to_owned());
-        } else if pods.values().any(|pod| &*pod.namespace != "default") {
-            let note =
-                |policy| format!("{policy} names no namespace, so it applies only to the namespace default");
-            manifests.notes.extend(manifests.policies_without_namespace.iter().map(note));
-        }
         manifests
+    }
+
+    /// Reads the files in streams from `kubectl weave`.
+    pub(crate) fn unpack(streams: &[PathBuf]) -> Self {
+        let mut manifests = Self::default();
+        for stream in streams {
+            if let Err(error) = packed::unpack(stream, &mut |file, found| manifests.add_found(file, found)) {
+                manifests.add_found(stream, FoundFile::Unreadable(error.to_string()));
+            }
+        }
+        manifests.build_cluster();
+        manifests
+    }
+
+    /// Reads a text as if it were the file `name`.
+    pub(crate) fn parse(name: &str, text: String) -> Self {
+        let mut manifests = Self::default();
+        manifests.add_found(Path::new(name), files::from_text(Ok(text)));
+        manifests.build_cluster();
+        manifests
+    }
+
+    /// Returns a note for each NetworkPolicy that names no namespace.
+    pub(crate) fn namespace_notes(&self) -> Vec<String> {
+        let note =
+            |policy| format!("{policy} names no namespace, so it applies only to the namespace default");
+        self.policies_without_namespace.iter().map(note).collect()
+    }
+
+    fn add_found(&mut self, file: &Path, found: FoundFile) {
+        match found {
+            FoundFile::Text(documents, mistake) => self.add_file(file, documents, mistake),
+            FoundFile::Skipped(reason) => self.note(format!("{}: skipped {reason}", file.display())),
+            FoundFile::Unreadable(error) => self.errors.push(format!("{}: {error}", file.display())),
+        }
     }
 
     fn note(&mut self, note: String) {

@@ -113,6 +113,9 @@ pub enum PodSelection {
     Named(Vec<String>),
     /// The pod with this name. The answer also has the field `connectivity`: who may connect to the pod, and to whom it may connect.
     Connectivity(String),
+    /// One pod of each workload and set of labels in these namespaces, or in all if the list is empty. The answer also has all
+    /// nodes. If the agent does not watch these objects, it lists them now.
+    Workloads(Vec<String>),
 }
 
 /// A query to several peers.

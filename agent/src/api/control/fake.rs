@@ -25,6 +25,8 @@ pub(crate) struct FakeAgent {
     requests: Arc<Mutex<Vec<String>>>,
     hangs: bool,
     policies: Option<ClusterState>,
+    /// What each reachable peer answers to a query for flows.
+    flows: Option<serde_json::Value>,
     end: Arc<Mutex<Option<oneshot::Sender<()>>>>,
 }
 
@@ -36,6 +38,7 @@ impl FakeAgent {
             requests: Arc::default(),
             hangs: false,
             policies: None,
+            flows: None,
             end: Arc::default(),
         }
     }
@@ -48,6 +51,11 @@ impl FakeAgent {
     /// Creates an agent that knows these objects.
     pub(crate) fn with_policies(status: Status, cluster: &ClusterState) -> Self {
         Self { policies: Some(cluster.clone()), ..Self::new(status) }
+    }
+
+    /// Returns the same agent in a mesh whose nodes all have this flow log.
+    pub(crate) fn with_flows(self, flows: serde_json::Value) -> Self {
+        Self { flows: Some(flows), ..self }
     }
 
     pub(crate) fn status(&self) -> StatusReceiver {
@@ -132,6 +140,11 @@ impl Control for FakeAgent {
         self.policies.clone().ok_or_else(|| Failure::new(FailureCode::NotReady, "no policies"))
     }
 
+    async fn workloads(&self, namespaces: &[String]) -> Result<ClusterState, Failure> {
+        self.record(format!("workloads {namespaces:?}")).await;
+        self.policies().await
+    }
+
     async fn dns(&self, request: DnsRequest) -> Result<DnsStatus, Failure> {
         self.record(format!("dns {}", serde_json::to_string(&request).unwrap())).await;
         let status = self.status.borrow();
@@ -194,6 +207,9 @@ impl Control for FakeAgent {
                     if only.is_empty() || only.contains(&peer) { peers.len() - 1 } else { only.len() };
                 let report = CheckReport { tested, ..CheckReport::default() };
                 return Ok(serde_json::to_value(report).unwrap());
+            }
+            if let (Query::Flows(_), Some(flows)) = (query, &self.flows) {
+                return Ok(flows.clone());
             }
             Ok(serde_json::json!({ "name": peer }))
         } else {

@@ -59,6 +59,9 @@ pub(crate) trait Control {
     /// Returns the objects on which network policies depend.
     async fn policies(&self) -> Result<ClusterState, Failure>;
 
+    /// Asks the API server of Kubernetes for all namespaces and nodes, and for the workloads of these namespaces.
+    async fn workloads(&self, namespaces: &[String]) -> Result<ClusterState, Failure>;
+
     /// Reads or changes DNS names.
     async fn dns(&self, request: DnsRequest) -> Result<DnsStatus, Failure>;
 

@@ -7,6 +7,7 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 use serde::{Deserialize, Serialize};
+use weave_flow_log::Workload;
 use weave_policy::{ClusterState, ObjectName, Pod, connectivity_of};
 use weave_proto::local::control::PodSelection;
 use weave_proto::local::status::Status;
@@ -32,6 +33,7 @@ impl PolicyObjects {
                 let allocations = status.ipam.iter().flat_map(|ipam| &ipam.allocations);
                 (allocations.filter_map(|allocation| allocation.pod.clone()).collect(), None)
             }
+            PodSelection::Workloads(namespaces) => return Self::select_workloads(cluster, namespaces),
             PodSelection::Named(names) => (names.clone(), None),
             PodSelection::Connectivity(name) => {
                 let pod = cluster.pods.get(&ObjectName::from(name.clone()));
@@ -51,6 +53,16 @@ impl PolicyObjects {
         addresses.extend(cluster.pods.values().flat_map(|pod| &pod.addresses));
         cluster.nodes.retain(|_, node| node.addresses.iter().any(|address| addresses.contains(address)));
         Self { cluster, connectivity }
+    }
+
+    /// Keeps one pod of each workload and set of labels in these namespaces, or in all if the list is empty.
+    fn select_workloads(mut cluster: ClusterState, namespaces: &[String]) -> Self {
+        let mut seen = BTreeSet::new();
+        cluster.pods.retain(|_, pod| {
+            let is_selected = namespaces.is_empty() || namespaces.iter().any(|name| *name == *pod.namespace);
+            is_selected && !pod.finished && seen.insert(Workload::from(&**pod))
+        });
+        Self { cluster, connectivity: None }
     }
 }
 

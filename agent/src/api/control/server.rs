@@ -244,7 +244,13 @@ async fn policies<C: Control>(
     pods: Option<PodSelection>,
     status: Arc<Status>,
 ) -> Result<Answer, Failure> {
-    let cluster = control.policies().await?;
+    let mut cluster = control.policies().await?;
+    // Without policies, the agent watches no objects.
+    if let Some(PodSelection::Workloads(namespaces)) = &pods
+        && cluster.policies.is_empty()
+    {
+        cluster = control.workloads(namespaces).await?;
+    }
     // In a large cluster, this can take seconds.
     let encode = tokio::task::spawn_blocking(move || match pods {
         Some(pods) => serde_json::to_value(PolicyObjects::select(cluster, &pods, &status)),

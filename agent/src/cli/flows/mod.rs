@@ -15,6 +15,7 @@ use weave_proto::Cidr;
 use weave_proto::peer::flows::FlowFilter;
 
 pub(super) use self::gather::gather;
+pub(super) use self::text::{coverage, period};
 use super::client::AgentClient;
 use super::error::{CommandError, CommandResult, Exit};
 use super::terminal::Terminal;

@@ -9,6 +9,9 @@ use crate::status::render::{Table, clean_lines};
 /// The units of periods and their seconds, the largest first.
 pub(super) const UNITS: [(char, u64); 4] = [('d', 86_400), ('h', 3600), ('m', 60), ('s', 1)];
 
+/// Logs that began within this many seconds count as equally long. The agents of a new cluster do not start together.
+const MAX_START_SPREAD: u64 = 60;
+
 /// Returns the table of a report's flows, and a sentence on how far the log reaches back.
 pub(super) fn table(report: &FlowReport, now: u64) -> String {
     let ago = |time: u64| format!("{} ago", period(now.saturating_sub(time)));
@@ -28,18 +31,27 @@ pub(super) fn table(report: &FlowReport, now: u64) -> String {
         ]);
     }
     let flows = if report.flows.is_empty() { "No flows.".to_owned() } else { table.to_string() };
-    let [longest, shortest] = [report.oldest_start, report.newest_start]
-        .map(|start| period(now.saturating_sub(start.unwrap_or(now))));
-    let length = if shortest == longest { longest } else { format!("between {shortest} and {longest}") };
-    let logs = match report.answered {
-        1 => "The log of 1 node reaches".to_owned(),
-        nodes => format!("The logs of {nodes} nodes reach"),
-    };
-    format!("{flows}\n{logs} back {length}.\n")
+    format!("{flows}\n{}\n", coverage(report, now))
+}
+
+/// Returns a sentence on how far the logs reach back.
+pub(in crate::cli) fn coverage(report: &FlowReport, now: u64) -> String {
+    let [longest, shortest] =
+        [report.oldest_start, report.newest_start].map(|start| now.saturating_sub(start.unwrap_or(now)));
+    let length =
+        if longest.saturating_sub(shortest) <= MAX_START_SPREAD || period(shortest) == period(longest) {
+            period(shortest)
+        } else {
+            format!("between {} and {}", period(shortest), period(longest))
+        };
+    match report.answered {
+        1 => format!("The log of 1 node reaches back {length}."),
+        nodes => format!("The logs of {nodes} nodes reach back {length}."),
+    }
 }
 
 /// Returns seconds in the largest unit of which there are at least two, such as `90s` or `5h`.
-fn period(seconds: u64) -> String {
+pub(in crate::cli) fn period(seconds: u64) -> String {
     let (unit, length) = UNITS.into_iter().find(|(_, length)| seconds >= 2 * length).unwrap_or(('s', 1));
     format!("{}{unit}", seconds / length)
 }

@@ -15,9 +15,29 @@ pub(crate) enum PolicyAction {
     #[command(long_about = POLICY_CHECK, after_long_help = POLICY_CHECK_EXAMPLES)]
     Check(CheckArgs),
 
+    /// Print NetworkPolicies that allow the flows of a namespace, and nothing else
+    #[command(long_about = POLICY_SUGGEST, after_long_help = POLICY_SUGGEST_EXAMPLES)]
+    Suggest(SuggestArgs),
+
     /// Explain why a connection in the cluster is allowed or denied
     #[command(long_about = POLICY_WHY, after_long_help = POLICY_WHY_EXAMPLES)]
     Why(WhyArgs),
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Args)]
+pub(crate) struct SuggestArgs {
+    /// The namespace whose workloads get policies
+    #[arg(value_name = "NAMESPACE", value_parser = parse_namespace)]
+    pub namespace: String,
+}
+
+fn parse_namespace(text: &str) -> Result<String, &'static str> {
+    let name = trim(text);
+    let is_allowed = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || byte == b'-';
+    if name.is_empty() || !name.bytes().all(is_allowed) {
+        return Err("the name of a namespace has only small letters, digits and hyphens");
+    }
+    Ok(name.to_owned())
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Args)]
@@ -43,6 +63,14 @@ pub(crate) struct CheckArgs {
     /// Manifests in YAML or JSON, or folders of them
     #[arg(value_name = "PATH", required = true)]
     pub paths: Vec<PathBuf>,
+
+    /// List the flows of the flow log that these manifests would newly deny in the cluster
+    #[arg(long, conflicts_with = "from")]
+    pub observed: bool,
+
+    /// Each PATH is a stream of files from `kubectl weave`
+    #[arg(long, hide = true)]
+    pub packed: bool,
 
     /// Ask only about connections from this workload (NAMESPACE/NAME) or address
     #[arg(long, value_name = "SOURCE", requires_all = ["to", "port"])]
@@ -89,14 +117,31 @@ The command reads pods, workloads, Namespaces, Nodes, Services, NetworkPolicies 
 other objects, with a note if they look like a policy or are no manifests. Misspelt kinds and fields are errors. It prints a line for each pair that may connect. A pair without a line may not.
 
 With --from, --to and --port, it answers one question and gives the reason. The exit status is 0 if the connection is allowed \
-and 1 if it is denied. It is 2 if a manifest has an error, or the workload is missing.";
+and 1 if it is denied. It is 2 if a manifest has an error, or the workload is missing.
+
+With --observed, it asks the agent for the cluster's objects and for the flow log of all nodes. It lists each flow that is \
+allowed today, and would be denied after `kubectl apply` of the manifests. The exit status is 1 if there is one. Otherwise it is \
+4 if a part of the log is missing, and 0 if the answer is complete.";
 
 const POLICY_CHECK_EXAMPLES: &str = "\
 Examples:
   weave policy check manifests/
   kubectl get pods,ns,nodes,netpol -A -o yaml | weave policy check /dev/stdin
   weave policy check manifests/ --from shop/web --to shop/db --port 5432
-  weave policy check manifests/ --from 203.0.113.7 --to shop/dns --port 53/UDP";
+  weave policy check manifests/ --from 203.0.113.7 --to shop/dns --port 53/UDP
+  weave policy check --observed new-policy.yaml";
+
+const POLICY_SUGGEST: &str = "\
+Print NetworkPolicies that allow the flows of a namespace in the flow log, and nothing else. Each workload gets one policy, which \
+selects it by labels that survive a rollout. A workload that opens connections may also use DNS. Nothing is applied.
+
+The command then tries its policies on the flow log, as `weave policy check --observed` does, and prints the result to standard \
+error. The exit status is 1 if they would deny a flow, such as a ping, which only a rule for all ports could allow. Otherwise it \
+is 4 if a part of the log is missing.";
+
+const POLICY_SUGGEST_EXAMPLES: &str = "\
+Examples:
+  weave policy suggest shop > shop-policies.yaml";
 
 const POLICY_WHY: &str = "\
 Explain why a connection in the cluster is allowed or denied. The answer names the policy and the rule that decided. If no rule \

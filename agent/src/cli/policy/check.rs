@@ -5,21 +5,35 @@ use weave_policy::{ClusterState, connectivity};
 
 use super::args::CheckArgs;
 use super::ends::Objects;
+use super::observed;
 use super::question::{Question, answer};
+use crate::cli::client::AgentClient;
 use crate::cli::error::{CommandError, CommandResult};
 use crate::cli::terminal::Terminal;
 use crate::manifests::Manifests;
 use crate::status::render;
 
-/// Prints all pairs that may connect, or answers one question.
-pub(in crate::cli) fn check(args: &CheckArgs, terminal: &mut Terminal<'_>) -> CommandResult {
-    let manifests = Manifests::read(&args.paths);
-    for note in &manifests.notes {
-        // A closed standard error must not change the exit status.
-        let _ = writeln!(terminal.err, "note: {}", render::clean_lines(note));
-    }
+/// Prints all pairs that may connect, answers one question, or tries the manifests on the flow log.
+pub(in crate::cli) fn check(
+    agent: &AgentClient,
+    args: &CheckArgs,
+    terminal: &mut Terminal<'_>,
+) -> CommandResult {
+    let manifests =
+        if args.packed { Manifests::unpack(&args.paths) } else { Manifests::read_objects(&args.paths) };
+    terminal.print_notes(&manifests.notes);
     if !manifests.errors.is_empty() {
         return Err(CommandError::usage(manifests.errors.join("\n")));
+    }
+    if args.observed {
+        terminal.print_notes(manifests.namespace_notes());
+        return observed::check(agent, &manifests.cluster, args.output.json, terminal);
+    }
+    let pods = &manifests.cluster.pods;
+    if pods.is_empty() {
+        terminal.print_notes(["the manifests have no pods or workloads"]);
+    } else if pods.values().any(|pod| &*pod.namespace != "default") {
+        terminal.print_notes(manifests.namespace_notes());
     }
     if let (Some(from), Some(to), Some(port)) = (&args.from, &args.to, args.port) {
         let objects = Objects { cluster: &manifests.cluster, services: Some(&manifests.services) };

@@ -211,6 +211,8 @@ fn commands_in(line: &str) -> impl Iterator<Item = Vec<&str>> {
 fn arguments_of_weave<'a>(words: &'a [&'a str]) -> Option<&'a [&'a str]> {
     let start = match words {
         ["ssh", _, rest @ ..] | ["sudo", rest @ ..] => rest,
+        // The plugin takes `--on` out of the arguments.
+        ["kubectl", "weave", ..] => words[1..].split(|word| *word == "--on").next()?,
         _ => words.iter().position(|word| *word == "--").map_or(words, |end| &words[end + 1..]),
     };
     let (program, arguments) = start.split_first()?;

@@ -1,0 +1,96 @@
+//! Finds the flows of the log that a change of the cluster would newly deny.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use weave_flow_log::{Flow, Protocol};
+use weave_policy::{Decision, Verdict};
+
+use crate::cluster::{Cluster, is_from_own_node};
+
+/// A flow as the operator reads it. The flows of a workload's variants have the same name.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub struct FlowName {
+    /// The end that opens the connections, such as `shop/web`.
+    pub source: String,
+    /// The end that accepts them.
+    pub destination: String,
+    /// Their protocol.
+    pub protocol: Protocol,
+    /// Their destination port. 0 if there is none.
+    pub port: u16,
+}
+
+impl FlowName {
+    /// Returns protocol and port, such as `TCP 80` or `ICMP`.
+    pub fn port_text(&self) -> String {
+        if self.port == 0 { self.protocol.to_string() } else { format!("{} {}", self.protocol, self.port) }
+    }
+}
+
+impl From<&Flow> for FlowName {
+    fn from(Flow { key, .. }: &Flow) -> Self {
+        Self {
+            source: key.source.to_string(),
+            destination: key.destination.to_string(),
+            protocol: key.protocol,
+            port: key.port,
+        }
+    }
+}
+
+/// The connections of a flow that would be denied.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Denial {
+    /// How many the log has.
+    pub connections: u64,
+    /// When the flow was last seen, in seconds since 1970.
+    pub last: u64,
+    /// The policies or rules that would deny them, such as `NetworkPolicy shop/db (ingress)`.
+    pub denied_by: BTreeSet<String>,
+}
+
+/// What a change would do to the flows that were allowed.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Replay {
+    /// The number of flows in the log that were allowed.
+    pub flows: usize,
+    /// The flows that are allowed today, and would be denied.
+    pub denied: BTreeMap<FlowName, Denial>,
+    /// The flows with an unknown end that a changed policy would deny, unless it selects that end.
+    pub uncertain: BTreeMap<FlowName, Denial>,
+}
+
+/// Compares the decisions about each flow before and after a change. Flows that the log has as denied are left out.
+pub fn replay(flows: &[Flow], before: &Cluster, after: &Cluster) -> Replay {
+    let allowed: Vec<_> = flows.iter().filter(|flow| flow.key.denied_by.is_none()).collect();
+    let names: BTreeSet<_> = allowed.iter().map(|&flow| FlowName::from(flow)).collect();
+    let mut replay = Replay { flows: names.len(), ..Replay::default() };
+    for flow in allowed.into_iter().filter(|flow| !is_from_own_node(flow)) {
+        let (old, new) = (before.decide(flow), after.decide(flow));
+        if new.is_allowed() || new == old {
+            continue;
+        }
+        let is_known = before.knows(&flow.key.source) && before.knows(&flow.key.destination);
+        if !is_known {
+            add_denial(&mut replay.uncertain, flow, &new);
+        } else if old.is_allowed() {
+            add_denial(&mut replay.denied, flow, &new);
+        }
+    }
+    replay
+}
+
+fn add_denial(denials: &mut BTreeMap<FlowName, Denial>, flow: &Flow, verdict: &Verdict<'_>) {
+    let denial = denials.entry(flow.into()).or_default();
+    denial.connections = denial.connections.saturating_add(flow.connections);
+    denial.last = denial.last.max(flow.last);
+    for (direction, decision) in [("egress", &verdict.egress), ("ingress", &verdict.ingress)] {
+        match decision {
+            Decision::Denied(rule) => denial.denied_by.extend([rule.to_string()]),
+            Decision::Isolated(policies) => {
+                denial.denied_by.extend(policies.iter().map(|policy| format!("{policy} ({direction})")));
+            }
+            Decision::Unrestricted | Decision::OwnNode | Decision::Itself | Decision::Accepted(_) => {}
+        }
+    }
+}

@@ -1,0 +1,122 @@
+//! Collects the peers and ports that each workload of a namespace needs. These workloads are the *subjects* of the policies.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+
+use weave_flow_log::{End, Flow};
+use weave_policy::Protocol;
+
+use crate::cluster::{Cluster, WorkloadName, is_from_own_node};
+
+/// A resolver repeats a question by TCP if the answer is large. That is rare, so the log may have only UDP.
+const DNS_PORTS: [Port; 2] =
+    [Port { protocol: Protocol::Tcp, number: 53 }, Port { protocol: Protocol::Udp, number: 53 }];
+/// The namespace of the cluster's DNS server.
+pub(super) const DNS_NAMESPACE: &str = "kube-system";
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Port {
+    pub(super) protocol: Protocol,
+    pub(super) number: u16,
+}
+
+/// The other end of a subject's connections.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Peer {
+    Workload(WorkloadName),
+    /// The pods that serve DNS in most clusters. This stands in if the log names no DNS server.
+    UsualDnsServer,
+    Node {
+        address: IpAddr,
+        name: String,
+    },
+    Outside(IpAddr),
+}
+
+/// The destination ports that are used with each peer.
+pub(super) type PortsByPeer = BTreeMap<Peer, BTreeSet<Port>>;
+
+/// The connections that a subject accepts and opens.
+#[derive(Debug, Default)]
+pub(super) struct Traffic {
+    pub(super) ingress: PortsByPeer,
+    pub(super) egress: PortsByPeer,
+}
+
+type TrafficBySubject = BTreeMap<WorkloadName, Traffic>;
+
+/// Returns the traffic of each subject: its flows, and DNS if it opens any connection.
+pub(super) fn collect<'a>(
+    subjects: impl Iterator<Item = &'a WorkloadName>,
+    flows: &[&Flow],
+    cluster: &Cluster,
+) -> TrafficBySubject {
+    let mut traffic = subjects.map(|name| (name.clone(), Traffic::default())).collect();
+    for flow in flows.iter().filter(|flow| !is_from_own_node(flow)) {
+        let port = Port { protocol: flow.key.protocol.for_policies(), number: flow.key.port };
+        // Only a rule without ports would match such a flow, and that would open all ports.
+        if port.protocol == Protocol::Other || port.number == 0 {
+            continue;
+        }
+        let Some(source) = peer_of(&flow.key.source, cluster) else { continue };
+        let Some(destination) = peer_of(&flow.key.destination, cluster) else { continue };
+        let ports = if DNS_PORTS.contains(&port) { &DNS_PORTS[..] } else { &[port] };
+        allow(&mut traffic, &source, &destination, ports);
+    }
+    allow_missing_dns(&mut traffic);
+    traffic
+}
+
+/// Returns `None` if no policy can name the end.
+fn peer_of(end: &End, cluster: &Cluster) -> Option<Peer> {
+    match end {
+        End::Workload(workload) => cluster.knows(end).then(|| Peer::Workload(workload.into())),
+        End::Node { name, address } => address.map(|address| Peer::Node { address, name: name.clone() }),
+        End::Outside { address, .. } => Some(Peer::Outside(*address)),
+        End::Container { .. } | End::Unnamed { .. } | End::Many => None,
+    }
+}
+
+/// Adds connections to the traffic of those of their ends that are subjects.
+fn allow(traffic: &mut TrafficBySubject, source: &Peer, destination: &Peer, ports: &[Port]) {
+    if let Peer::Workload(name) = source
+        && let Some(subject) = traffic.get_mut(name)
+    {
+        subject.egress.entry(destination.clone()).or_default().extend(ports);
+    }
+    if let Peer::Workload(name) = destination
+        && let Some(subject) = traffic.get_mut(name)
+    {
+        subject.ingress.entry(source.clone()).or_default().extend(ports);
+    }
+}
+
+/// Allows the cluster's DNS for each subject that opens connections, but has asked no resolver. It may have looked up its
+/// names before the log began, and will do so again in its next pod.
+fn allow_missing_dns(traffic: &mut TrafficBySubject) {
+    let is_in_dns_namespace =
+        |peer: &&Peer| matches!(peer, Peer::Workload(name) if name.namespace == DNS_NAMESPACE);
+    let mut servers: BTreeSet<_> =
+        traffic.values().flat_map(Traffic::resolvers).filter(is_in_dns_namespace).cloned().collect();
+    if servers.is_empty() {
+        servers.insert(Peer::UsualDnsServer);
+    }
+    let clients: Vec<_> = traffic
+        .iter()
+        .filter(|(_, subject)| !subject.egress.is_empty() && subject.resolvers().next().is_none())
+        .map(|(name, _)| Peer::Workload(name.clone()))
+        .collect();
+    for client in &clients {
+        for server in &servers {
+            allow(traffic, client, server, &DNS_PORTS);
+        }
+    }
+}
+
+impl Traffic {
+    /// Returns the peers to which the subject sends DNS queries.
+    fn resolvers(&self) -> impl Iterator<Item = &Peer> {
+        let has_dns = |ports: &BTreeSet<Port>| DNS_PORTS.iter().all(|port| ports.contains(port));
+        self.egress.iter().filter(move |(_, ports)| has_dns(ports)).map(|(peer, _)| peer)
+    }
+}

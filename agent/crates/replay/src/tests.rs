@@ -1,0 +1,70 @@
+//! Tests the replay and the suggestions. The suggested YAML is read back, and `weave_policy::evaluate` judges it.
+
+mod properties;
+mod replay;
+mod suggest;
+
+use std::sync::Arc;
+
+use weave_flow_log::{End, Flow, FlowKey, Protocol, Workload};
+use weave_policy::{ClusterState, Pod, Policy};
+
+use crate::{Cluster, FlowName, Replay, Suggestion};
+
+/// Returns a Deployment's pod. `name` is `NAMESPACE/NAME`, and `labels` is `KEY=VALUE,…`.
+fn pod(name: &str, labels: &str) -> Pod {
+    let (namespace, name) = name.split_once('/').unwrap();
+    Pod {
+        namespace: namespace.into(),
+        name: format!("{name}-{labels}").into(),
+        workload: format!("{name}[Deployment]").into(),
+        labels: labels.split_terminator(',').map(|label| label.split_once('=').unwrap()).collect(),
+        ..Pod::default()
+    }
+}
+
+fn end(pod: &Pod) -> End {
+    End::Workload(Workload::from(pod))
+}
+
+fn outside(address: &str) -> End {
+    End::Outside { address: address.parse().unwrap(), domain: None }
+}
+
+/// Returns an allowed flow with one connection, which `node1` has counted.
+fn flow(source: End, destination: End, protocol: Protocol, port: u16) -> Flow {
+    let (source, destination) = (Arc::new(source), Arc::new(destination));
+    let key = FlowKey { source, destination, protocol, port, denied_by: None };
+    Flow { key, connections: 1, first: 10, last: 20, nodes: ["node1".to_owned()].into() }
+}
+
+fn tcp(source: &Pod, destination: &Pod, port: u16) -> Flow {
+    flow(end(source), end(destination), Protocol::Tcp, port)
+}
+
+/// Returns these pods, and the NetworkPolicies in these documents.
+fn state(pods: &[&Pod], policies: &[impl AsRef<str>]) -> ClusterState {
+    let mut state = ClusterState::default();
+    state.pods.extend(pods.iter().map(|&pod| (pod.object_name(), Arc::new(pod.clone()))));
+    for text in policies.iter().map(AsRef::as_ref) {
+        let object = serde_saphyr::from_str(text).unwrap_or_else(|error| panic!("{text}: {error}"));
+        let (policy, problems) = Policy::from_network_policy(&object);
+        assert_eq!(problems, [], "{text}");
+        state.policies.insert(policy.object_name(), policy);
+    }
+    state
+}
+
+fn cluster(pods: &[&Pod], policies: &[&str]) -> Cluster {
+    Cluster::new(state(pods, policies), "10.32.0.0/12".parse().ok(), None)
+}
+
+/// Returns what the suggested policies would do to these flows.
+fn replay_suggestion(suggestion: &Suggestion, flows: &[Flow], cluster: &Cluster) -> Replay {
+    crate::replay(flows, cluster, &cluster.with_manifests(&state(&[], &suggestion.policies)))
+}
+
+/// Returns each flow as `SOURCE DESTINATION PORT`.
+fn lines<'a>(names: impl Iterator<Item = &'a FlowName>) -> Vec<String> {
+    names.map(|name| format!("{} {} {}", name.source, name.destination, name.port)).collect()
+}

@@ -1,0 +1,116 @@
+//! Tests the text of suggested policies, and the cases in which they cannot be exact.
+
+use super::*;
+use crate::suggest;
+
+/// Returns the line that selects the subject of each policy, without its comment.
+fn subjects(suggestion: &Suggestion) -> Vec<&str> {
+    let lines = suggestion.policies.iter().flat_map(|policy| policy.lines());
+    lines.filter_map(|line| line.strip_prefix("  podSelector: ")?.split("  #").next()).collect()
+}
+
+#[test]
+fn peers_with_the_same_ports_share_a_rule() {
+    let [api, web, job] =
+        ["api", "web", "job"].map(|name| pod(&format!("shop/{name}"), &format!("app={name}")));
+    let node = End::Node { name: "node2".to_owned(), address: "172.30.0.3".parse().ok() };
+    let mut flows =
+        vec![tcp(&web, &api, 80), tcp(&job, &api, 80), flow(end(&api), node, Protocol::Tcp, 6443)];
+    flows.extend([7, 8, 9].map(|port| flow(end(&api), outside("2001:db8::1"), Protocol::Udp, port)));
+    let suggestion = suggest("shop", &flows, &cluster(&[&api, &web], &[]));
+    let expected = r#"apiVersion: networking.k8s.io/v1
+kind: NetworkPolicy
+metadata: {name: api-observed, namespace: shop}
+spec:
+  podSelector: {matchLabels: {app: api}}  # shop/api[Deployment]
+  policyTypes: [Ingress, Egress]
+  ingress:
+  - from:
+    - podSelector: {matchLabels: {app: job}}  # shop/job[Deployment], which has no pod now
+    - podSelector: {matchLabels: {app: web}}  # shop/web[Deployment]
+    ports: [{protocol: TCP, port: 80}]
+  egress:
+  - to:
+    - namespaceSelector: {matchLabels: {kubernetes.io/metadata.name: kube-system}}
+      podSelector: {matchLabels: {k8s-app: kube-dns}}  # DNS
+    ports: [{protocol: TCP, port: 53}, {protocol: UDP, port: 53}]
+  - to:
+    - ipBlock: {cidr: "172.30.0.3/32"}  # node node2
+    ports: [{protocol: TCP, port: 6443}]
+  - to:
+    - ipBlock: {cidr: "2001:db8::1/128"}
+    ports: [{protocol: UDP, port: 7, endPort: 9}]
+"#;
+    assert_eq!(suggestion.policies[0], expected);
+    assert_eq!((suggestion.policies.len(), suggestion.notes.len()), (3, 0));
+}
+
+#[test]
+fn selectors_have_few_labels_and_a_version_only_if_needed() {
+    let pods = [
+        pod("shop/a-web", "app=shop,build=7,team=red"),
+        pod("shop/b-worker", "app=shop,build=7,component=worker,team=red"),
+        pod("shop/c-v1", "app=reviews,version=v1"),
+        pod("shop/d-v2", "app=reviews,version=v2"),
+        pod("shop/mail", "a=b,service=mail"),
+    ];
+    let deleted = pod("shop/e-gone", "a=b,service=mail,version=v0");
+    let running = cluster(&pods.each_ref(), &[]);
+    let suggestion = suggest("shop", &[tcp(&deleted, &pods[0], 80)], &running);
+    assert_eq!(
+        subjects(&suggestion),
+        [
+            "{matchLabels: {app: shop}, matchExpressions: [{key: component, operator: DoesNotExist}]}",
+            "{matchLabels: {app: shop, component: worker}}",
+            "{matchLabels: {app: reviews, version: v1}}",
+            "{matchLabels: {app: reviews, version: v2}}",
+            "{matchLabels: {a: b}}",
+            "{matchLabels: {service: mail}}",
+        ]
+    );
+    let count = |text| suggestion.notes.iter().filter(|note| note.contains(text)).count();
+    assert_eq!((count("needs the label version"), count("no lasting label")), (2, 2));
+}
+
+#[test]
+fn many_outside_clients_become_one_block_without_the_pods() {
+    let web = pod("shop/web", "app=web");
+    let client = |number| flow(outside(&format!("{number}.1.2.3")), end(&web), Protocol::Tcp, 443);
+    let mut flows: Vec<_> = (1..=200).map(client).collect();
+    let running = cluster(&[&web], &[]);
+    let suggestion = suggest("shop", &flows, &running);
+    assert!(suggestion.policies[0].lines().count() < 15, "{}", suggestion.policies[0]);
+    assert!(suggestion.notes.first().unwrap().ends_with("allows all of 0.0.0.0/0"));
+    flows.push(tcp(&pod("other/pod", "a=b"), &web, 443));
+    assert_eq!(
+        lines(replay_suggestion(&suggestion, &flows, &running).denied.keys()),
+        ["other/pod shop/web 443"]
+    );
+}
+
+#[test]
+fn ping_opens_no_port_and_the_replay_reports_it() {
+    let (web, db) = (pod("shop/web", "app=web"), pod("shop/db", "app=db"));
+    let flows = [flow(end(&web), end(&db), Protocol::Icmp, 0), tcp(&web, &db, 22)];
+    let running = cluster(&[&web, &db], &[]);
+    let suggestion = suggest("shop", &flows[..1], &running);
+    assert_eq!(replay_suggestion(&suggestion, &flows, &running).denied.len(), 2);
+}
+
+#[test]
+fn node_in_the_pods_range_gets_a_block_for_each_family() {
+    let web = pod("shop/web", "app=web");
+    let node = End::Node { name: "node2".to_owned(), address: "10.40.0.1".parse().ok() };
+    let flows = [flow(node, end(&web), Protocol::Tcp, 80)];
+    let ipv6_range = "fd00::a20:0/108".parse::<weave_proto::Cidr>().unwrap().try_into().ok();
+    for (ipv4_range, blocks) in [("10.32.0.0/12".parse().ok(), 2), (None, 1)] {
+        let cluster = Cluster::new(ClusterState::default(), ipv4_range, ipv6_range);
+        let suggestion = suggest("shop", &flows, &cluster);
+        let policy = &suggestion.policies[0];
+        assert!(
+            policy.contains("fd00::a28:1/128") && policy.matches("ipBlock").count() == blocks,
+            "{policy}"
+        );
+        assert!(replay_suggestion(&suggestion, &flows, &cluster).denied.is_empty());
+    }
+}

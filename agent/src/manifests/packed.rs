@@ -1,0 +1,48 @@
+//! Reads the stream in which `kubectl weave` sends the operator's files. The agent's image has no shell and no tar.
+//!
+//! ```text
+//! given SIZE NAME      a file that the operator has named. Its SIZE bytes follow this line
+//! found SIZE NAME      the same for a file in a folder
+//! end
+//! ```
+
+use std::fs::File;
+use std::io::{self, BufRead, BufReader, Read};
+use std::path::Path;
+
+use weave_base::text;
+
+use super::files::{FoundFile, MAX_FILE_MIB, found_in_folder, from_text};
+
+/// Maximum length of the line before a file. Linux allows 4,096 bytes for a path.
+const MAX_HEADER_BYTES: u64 = 8192;
+
+/// Calls `visit` for each file of the stream at `path`.
+pub(super) fn unpack(path: &Path, visit: &mut impl FnMut(&Path, FoundFile)) -> io::Result<()> {
+    let mut stream = BufReader::new(File::open(path)?);
+    loop {
+        let mut line = Vec::new();
+        (&mut stream).take(MAX_HEADER_BYTES).read_until(b'\n', &mut line)?;
+        let header = String::from_utf8_lossy(line.strip_suffix(b"\n").ok_or_else(damaged)?);
+        let words: Vec<_> = header.splitn(3, ' ').collect();
+        let (origin, size, name) = match words[..] {
+            ["end"] => return Ok(()),
+            [origin @ ("given" | "found"), size, name] => (origin, size, Path::new(name)),
+            _ => return Err(damaged()),
+        };
+        let mut content = (&mut stream).take(size.parse().map_err(|_| damaged())?);
+        let mut read = |max_mib| text::decode(text::read_bytes(&mut content, max_mib)?);
+        let found =
+            if origin == "given" { Some(from_text(read(MAX_FILE_MIB))) } else { found_in_folder(name, read) };
+        found.into_iter().for_each(|found| visit(name, found));
+        // A file that is skipped or too large is not read to its end.
+        io::copy(&mut content, &mut io::sink())?;
+    }
+}
+
+fn damaged() -> io::Error {
+    io::Error::new(
+        io::ErrorKind::InvalidData,
+        "the files from `kubectl weave` are incomplete or damaged: try again",
+    )
+}
