@@ -28,6 +28,7 @@ completion zsh | file usr/share/zsh/vendor-completions/_weave
 completion fish | file usr/share/fish/vendor_completions.d/weave.fish
 
 sed 's#=\(.*\)/usr/local/bin/#=\1/usr/bin/#' "$here/../weave.service" | file usr/lib/systemd/system/weave.service
+file usr/bin/kubectl-weave 755 < "$here/../kubectl-weave"
 file usr/share/weave/weave.env < "$here/weave.env"
 gzip -9n < "$here/../../CHANGELOG.md" | file usr/share/doc/weave/changelog.gz
 file usr/share/doc/weave/copyright < "$here/copyright"

@@ -81,12 +81,12 @@ for machine in aarch64 x86_64; do
     CNI_COMMAND=VERSION run usr/bin/weave-net < /dev/null
     for variant in nft legacy; do run "usr/sbin/iptables-$variant-restore" --version; done
 
-    cp LICENSE deploy/weave.service "$binaries/"
+    cp LICENSE deploy/weave.service deploy/kubectl-weave "$binaries/"
     pack "weave-$version-linux-$architecture.tar.gz" -C "$work/$machine" "weave-$version"
 done
 deploy/image/archive.sh "$new/weave-net-$version-image.tar" "weave-net:$version" "$work"/{x86_64,aarch64}/image -- /usr/bin/weave
 
-cp deploy/weave-daemonset.yaml "$new/"
+cp deploy/weave-daemonset.yaml deploy/kubectl-weave "$new/"
 pack "weave-net-$version-chart.tgz" --transform=s,^,weave-net/, -C deploy/chart Chart.yaml values.yaml values.schema.json templates
 deploy/release/sbom.sh "$version" "$debian" > "$new/weave-$version.spdx.json"
 sed '/./,$!d' <<< "$notes" > "$new/release-notes.md"
