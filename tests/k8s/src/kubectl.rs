@@ -1,6 +1,6 @@
 //! Runs `kubectl`.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::Arc;
 
@@ -8,6 +8,8 @@ use anyhow::{Context as _, Result};
 use serde_json::Value;
 use weave_netns::command::{self, Finished};
 use weave_netns::ns::Netns;
+
+use crate::programs::in_repository;
 
 /// `kubectl` with a kubeconfig, on a host of the lab.
 #[derive(Debug, Clone)]
@@ -20,14 +22,23 @@ pub struct Kubectl {
 impl Kubectl {
     /// Returns the command with these arguments. It must run inside of [`Self::netns`].
     pub fn command(&self, arguments: &[&str]) -> Command {
+        self.with_environment(command::words(&self.program, arguments))
+    }
+
+    /// Returns a command that runs a script in a folder, as in the operator's shell. It must run inside of [`Self::netns`].
+    pub fn script(&self, folder: &Path, script: &str) -> Command {
+        let mut command = self.with_environment(command::words("bash", ["-c", script]));
+        command.current_dir(folder);
+        command
+    }
+
+    /// Gives a command the kubeconfig, and a PATH with `kubectl` and `kubectl weave`.
+    fn with_environment(&self, mut command: Command) -> Command {
         // kubectl caches the API server's resources in its home directory. Another lab may have another server.
         let home = self.kubeconfig.parent().unwrap_or(&self.kubeconfig);
-        let mut command = command::words(&self.program, arguments);
-        command
-            .env_clear()
-            .env("PATH", "/usr/bin:/bin")
-            .env("KUBECONFIG", &self.kubeconfig)
-            .env("HOME", home);
+        let programs = self.program.parent().unwrap_or(&self.program);
+        let path = format!("{}:{}:/usr/bin:/bin", programs.display(), in_repository("deploy").display());
+        command.env_clear().env("PATH", path).env("KUBECONFIG", &self.kubeconfig).env("HOME", home);
         command
     }
 

@@ -1,5 +1,7 @@
 //! Services with a real kube-proxy: for DNS, for an ingress controller, and for clients outside of the cluster. Starting a
-//! cluster takes a minute, so one test checks everything.
+//! cluster takes a minute, so one test checks everything, and then uses the cluster for the flow log ([`shop`]).
+
+mod shop;
 
 use anyhow::{Context as _, Result, ensure};
 use serde_json::{Value, json};
@@ -46,7 +48,7 @@ fn services_work_for_pods_nodes_and_external_clients() {
         check_ingress_proxy(&cluster)?;
         check_bandwidth_annotations(&cluster)?;
         ensure!(cluster.pod_address("server")? == server, "the server's pod was replaced");
-        Ok(())
+        shop::check_policies_from_traffic(lab, &cluster)
     });
 }
 

@@ -61,6 +61,7 @@ pub mod rng;
 pub mod rules;
 pub mod settings;
 pub mod system;
+pub mod tutorial;
 pub mod userland;
 pub mod vm;
 

@@ -1,8 +1,7 @@
 //! Follows docs/tutorial.md in the shell that docs/tutorial.sh opens.
 //!
-//! Each block `bash` of the page is a step. A block `text` after it is the step's output, in which `…` stands for a part
-//! of a word that differs from run to run. A step with output is repeated until it matches, so it must be safe to
-//! repeat. A step without output runs once, and must print nothing.
+//! A step with output is repeated until it matches, so it must be safe to repeat. A step without output runs once, and must
+//! print nothing.
 
 use std::io::{BufRead as _, BufReader, Write as _};
 use std::os::fd::OwnedFd;
@@ -11,43 +10,14 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail, ensure};
 use weave_netns::command::{self, ChildGuard};
+use weave_netns::tutorial::{self, Step, is_same_output};
 use weave_netns::{Lab, eventually, run_in_lab};
 
-const PAGE: &str = include_str!("../../../../docs/tutorial.md");
 const SCRIPT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/tutorial.sh");
 /// How long one step may take on a busy machine.
 const TIMEOUT: Duration = Duration::from_secs(60);
 /// The line that the shell prints after each step.
 const END_OF_STEP: &str = "end of the step";
-
-#[derive(Debug)]
-struct Step {
-    commands: &'static str,
-    output: &'static str,
-}
-
-fn steps() -> Result<Vec<Step>> {
-    let mut steps: Vec<Step> = Vec::new();
-    for block in PAGE.split("```").skip(1).step_by(2) {
-        match (block.split_once('\n'), steps.last_mut()) {
-            (Some(("bash", commands)), _) => steps.push(Step { commands, output: "" }),
-            (Some(("text", output)), Some(step)) if step.output.is_empty() => step.output = output,
-            _ => bail!("this block is neither a step nor its output: {block}"),
-        }
-    }
-    Ok(steps)
-}
-
-/// Returns whether a program has printed what the page shows. The widths of columns may differ.
-fn is_same_output(shown: &str, printed: &str) -> bool {
-    let shown: Vec<_> = shown.split_whitespace().collect();
-    let printed: Vec<_> = printed.split_whitespace().collect();
-    let is_same_word = |(shown, printed): (&&str, &&str)| match shown.split_once('…') {
-        Some((start, end)) => printed.strip_prefix(start).is_some_and(|rest| rest.ends_with(end)),
-        None => shown == printed,
-    };
-    shown.len() == printed.len() && shown.iter().zip(&printed).all(is_same_word)
-}
 
 /// The tutorial's shell. Its nodes and agents end with it.
 struct Shell {
@@ -80,20 +50,15 @@ impl Shell {
         bail!("the shell has ended after:\n{printed}")
     }
 
-    fn check(&mut self, Step { commands, output }: &Step) -> Result<()> {
-        let printed = self.run(commands)?;
-        ensure!(
-            is_same_output(output, &printed),
-            "{commands}prints:\n{printed}but the page shows:\n{output}"
-        );
-        Ok(())
+    fn check(&mut self, step: &Step) -> Result<()> {
+        step.check(&self.run(step.commands)?)
     }
 }
 
 #[test]
 fn commands_of_the_tutorial_print_what_it_shows() {
     run_in_lab(|lab| {
-        let steps = steps()?;
+        let steps = tutorial::steps_on_one_machine()?;
         let [first, steps @ .., last] = &steps[..] else { bail!("the page has no steps") };
         ensure!(first.commands == "sudo docs/tutorial.sh\n", "the first step is {first:?}");
         let own_network =
@@ -101,7 +66,7 @@ fn commands_of_the_tutorial_print_what_it_shows() {
         let before = own_network()?;
 
         let mut shell = Shell::open(lab)?;
-        shell.check(&Step { commands: "", output: first.output })?;
+        shell.check(&Step { commands: "", output: first.output, excerpt: "" })?;
         for step in steps {
             if step.output.is_empty() {
                 shell.check(step)?;
