@@ -33,7 +33,7 @@ const PROBE_TIMEOUT: Duration = Duration::from_millis(2000);
 /// round trips. 200 links whose peers do not read use at most 100 MB.
 const WINDOW: u32 = 256 * 1024;
 
-/// Maximum number of bytes that are stored for an attempt until it is accepted. A client first sends one or two packets.
+/// Maximum number of bytes that are stored for an attempt until it is accepted. A client first sends two packets.
 const INCOMING_BUFFER: u64 = 16 * 1024;
 /// Maximum number of bytes that are stored for all attempts together.
 const INCOMING_BUFFER_TOTAL: u64 = 1024 * 1024;

@@ -54,6 +54,16 @@ async fn messages_arrive_in_both_directions() {
 }
 
 #[tokio::test]
+async fn handshake_fits_through_the_narrowest_path() {
+    let (mut a, mut b) = (Peer::start("secret").await, Peer::start("secret").await);
+    let relay = Relay::start(b.addr()).await;
+
+    a.net.dial(DialId(1), relay.addr());
+
+    assert_eq!((a.link_up().await.key, b.link_up().await.key), (b.identity.key(), a.identity.key()));
+}
+
+#[tokio::test]
 async fn different_secrets_are_reported_by_both_peers() {
     let (mut a, mut b) = (Peer::start("secret one").await, Peer::start("secret two").await);
 

@@ -10,6 +10,8 @@
 //! * **Sessions are not resumed.** TLS does not verify the certificate of a resumed session, so the session would stay
 //!   valid after its secret is replaced. A full handshake costs a millisecond, and links last for months.
 //!
+//! The key exchange is post-quantum: see [`provider`].
+//!
 //! All certificates have the server name `weave`. The Ed25519 key in the verified certificate identifies the peer (see
 //! [`peer_certificate`]).
 
@@ -23,6 +25,7 @@ use rcgen::{
 use rustls::client::WebPkiServerVerifier;
 use rustls::client::danger::ServerCertVerifier;
 use rustls::crypto::CryptoProvider;
+use rustls::crypto::aws_lc_rs::{default_provider, kx_group};
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, PrivatePkcs8KeyDer, ServerName, UnixTime};
 use rustls::server::{NoServerSessionStorage, ParsedCertificate, WebPkiClientVerifier};
 use rustls::{CipherSuite, RootCertStore};
@@ -95,7 +98,7 @@ impl Trust {
         certificate: CertificateDer<'static>,
         identity: &Identity,
     ) -> Result<Self, TrustError> {
-        let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
+        let provider = Arc::new(provider());
         let roots = Arc::new(roots);
         let verifier = WebPkiServerVerifier::builder_with_provider(Arc::clone(&roots), Arc::clone(&provider))
             .build()
@@ -167,10 +170,18 @@ impl Credentials<'_> {
     }
 }
 
+/// Returns the crypto provider of all connections.
+///
+/// Its first key exchange is X25519MLKEM768, so that a quantum computer cannot decrypt recorded traffic later. The dialer's
+/// order decides. Agents of 0.1.0 accept this group, but choose X25519 when they dial.
+fn provider() -> CryptoProvider {
+    CryptoProvider { kx_groups: vec![kx_group::X25519MLKEM768, kx_group::X25519], ..default_provider() }
+}
+
 /// Returns a crypto provider that prefers AES-128, which costs a tenth less than AES-256. The data plane has already
 /// encrypted what it sends on these connections.
 fn prefer_fast_ciphers() -> CryptoProvider {
-    let mut provider = rustls::crypto::aws_lc_rs::default_provider();
+    let mut provider = provider();
     provider.cipher_suites.sort_by_key(|suite| suite.suite() != CipherSuite::TLS13_AES_128_GCM_SHA256);
     provider
 }

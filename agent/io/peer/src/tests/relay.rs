@@ -1,4 +1,4 @@
-//! A UDP relay between two peers that a test can block.
+//! A UDP relay between two peers that a test can block. It is the narrowest path that QUIC allows.
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
@@ -6,6 +6,9 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use tokio::net::UdpSocket;
 use weave_base::task::{self, Task};
+
+/// The longest datagram that the relay forwards (RFC 9000, section 14).
+const MAX_DATAGRAM: usize = 1200;
 
 pub(super) struct Relay {
     addr: SocketAddr,
@@ -45,16 +48,17 @@ async fn forward(
 ) {
     let (mut up, mut down) = ([0; 65_536], [0; 65_536]);
     let mut client = None;
+    let passes = |len| len <= MAX_DATAGRAM && !blocked.load(Ordering::SeqCst);
     loop {
         tokio::select! {
             Ok((len, from)) = client_side.recv_from(&mut up) => {
                 client = Some(from);
-                if !blocked.load(Ordering::SeqCst) {
+                if passes(len) {
                     target_side.send_to(&up[..len], target).await.unwrap();
                 }
             }
             Ok((len, _)) = target_side.recv_from(&mut down) => {
-                if let Some(client) = client.filter(|_| !blocked.load(Ordering::SeqCst)) {
+                if let Some(client) = client.filter(|_| passes(len)) {
                     client_side.send_to(&down[..len], client).await.unwrap();
                 }
             }

@@ -1,8 +1,123 @@
 use std::time::Duration;
 
+use rustls::NamedGroup;
+use rustls::crypto::{ActiveKeyExchange, SupportedKxGroup};
 use weave_proto::PeerUid;
 
 use super::*;
+use crate::endpoint;
+
+/// A peer of the mesh whose secret gives the seed of ones.
+struct Member {
+    identity: Identity,
+    roots: RootCertStore,
+    certificate: CertificateDer<'static>,
+    trust: Trust,
+}
+
+impl Member {
+    fn new() -> Self {
+        let identity = Identity::generate(PeerUid(1)).unwrap();
+        let authority = ClusterCa::from_seed(&[1; 32]).unwrap();
+        let certificate = authority.certify(&identity).unwrap();
+        let mut roots = RootCertStore::empty();
+        roots.add(authority.certificate().unwrap()).unwrap();
+        let trust = Trust::from_certificates(roots.clone(), certificate.clone(), &identity).unwrap();
+        Self { identity, roots, certificate, trust }
+    }
+
+    /// Returns the settings of both ends, as if the agent had these key exchanges.
+    fn with_groups(
+        &self,
+        kx_groups: &[&'static dyn SupportedKxGroup],
+        alpn: &[u8],
+    ) -> (rustls::ClientConfig, rustls::ServerConfig) {
+        let credentials = Credentials {
+            roots: Arc::new(self.roots.clone()),
+            verifier: Arc::clone(&self.trust.verifier),
+            certificate: self.certificate.clone(),
+            identity: &self.identity,
+        };
+        let provider = CryptoProvider { kx_groups: kx_groups.to_vec(), ..default_provider() };
+        credentials.configs(&Arc::new(provider), alpn).unwrap()
+    }
+}
+
+/// Makes a QUIC connection on the loopback device. Returns whether both ends have completed the handshake.
+async fn connects(client: Arc<QuicClientConfig>, server: Arc<QuicServerConfig>) -> bool {
+    let endpoint =
+        quinn::Endpoint::server(endpoint::server_config(server), ([127, 0, 0, 1], 0).into()).unwrap();
+    let addr = endpoint.local_addr().unwrap();
+    let dial = endpoint::connect(&endpoint, endpoint::client_config(client), addr).unwrap();
+    let (dialled, accepted) = tokio::join!(dial, async { endpoint.accept().await.unwrap().await });
+    dialled.is_ok() && accepted.is_ok()
+}
+
+/// Does a handshake in memory, as through the mesh. Returns its key exchange.
+#[expect(clippy::unwrap_in_result, reason = "only errors of TLS are results")]
+fn negotiate(
+    client: Arc<rustls::ClientConfig>,
+    server: Arc<rustls::ServerConfig>,
+) -> Result<NamedGroup, rustls::Error> {
+    let name = ServerName::try_from(SERVER_NAME).unwrap();
+    let mut sender = rustls::Connection::from(rustls::ClientConnection::new(client, name)?);
+    let mut receiver = rustls::Connection::from(rustls::ServerConnection::new(server)?);
+    // A handshake has three flights, unless the listener has to ask for another key share.
+    for _ in 0..3 {
+        let mut flight = Vec::new();
+        while sender.wants_write() {
+            sender.write_tls(&mut flight).unwrap();
+        }
+        receiver.read_tls(&mut flight.as_slice()).unwrap();
+        receiver.process_new_packets()?;
+        std::mem::swap(&mut sender, &mut receiver);
+    }
+    assert!(!sender.is_handshaking() && !receiver.is_handshaking());
+    Ok(sender.negotiated_key_exchange_group().unwrap().name())
+}
+
+/// The key exchanges of 0.1.0, in its order.
+static RELEASED_GROUPS: [&dyn SupportedKxGroup; 4] =
+    [kx_group::X25519, kx_group::SECP256R1, kx_group::SECP384R1, kx_group::X25519MLKEM768];
+
+/// Fails a handshake that selects X25519. quinn does not report the key exchange of a connection.
+#[derive(Debug)]
+struct FailingX25519;
+
+impl SupportedKxGroup for FailingX25519 {
+    fn start(&self) -> Result<Box<dyn ActiveKeyExchange>, rustls::Error> {
+        Err(rustls::Error::General("X25519 was selected".to_owned()))
+    }
+
+    fn name(&self) -> NamedGroup {
+        NamedGroup::X25519
+    }
+}
+
+#[test]
+fn handshake_through_the_mesh_is_post_quantum_unless_the_last_release_dials() {
+    let (one, other) = (Member::new(), Member::new());
+    let (released_client, released_server) = other.with_groups(&RELEASED_GROUPS, MESH_ALPN);
+    let Trust { mesh_client, mesh_server, .. } = one.trust;
+
+    assert_eq!(negotiate(Arc::clone(&mesh_client), other.trust.mesh_server), Ok(NamedGroup::X25519MLKEM768));
+    assert_eq!(negotiate(mesh_client, Arc::new(released_server)), Ok(NamedGroup::X25519MLKEM768));
+    assert_eq!(negotiate(Arc::new(released_client), mesh_server), Ok(NamedGroup::X25519));
+}
+
+#[tokio::test]
+async fn links_and_data_connections_are_post_quantum() {
+    let (dialer, listener) = (Member::new(), Member::new());
+    for (client, alpn) in [(&dialer.trust.client, LINK_ALPN), (&dialer.trust.data_client, DATA_ALPN)] {
+        let (_, server) = listener.with_groups(&[&FailingX25519, kx_group::X25519MLKEM768], alpn);
+        let server = Arc::new(QuicServerConfig::try_from(server).unwrap());
+        assert!(connects(Arc::clone(client), Arc::clone(&server)).await);
+
+        let (released, _) = dialer.with_groups(&RELEASED_GROUPS, alpn);
+        let released = Arc::new(QuicClientConfig::try_from(released).unwrap());
+        assert!(!connects(released, server).await, "the listener notices X25519");
+    }
+}
 
 #[test]
 fn same_seed_gives_the_same_authority() {
@@ -25,12 +140,7 @@ fn certificate_contains_the_peers_key() {
 
 #[test]
 fn certificates_are_valid_at_any_date() {
-    let identity = Identity::generate(PeerUid(1)).unwrap();
-    let authority = ClusterCa::from_seed(&[1; 32]).unwrap();
-    let certificate = authority.certify(&identity).unwrap();
-    let mut roots = RootCertStore::empty();
-    roots.add(authority.certificate().unwrap()).unwrap();
-    let trust = Trust::from_certificates(roots, certificate.clone(), &identity).unwrap();
+    let Member { certificate, trust, .. } = Member::new();
 
     let year = 31_556_952;
     for seconds in [0, year, 56 * year, 68 * year, 136 * year, 2000 * year] {
@@ -68,8 +178,7 @@ fn aes_128_comes_first_and_all_ciphers_stay() {
     let suites = |provider: &CryptoProvider| -> Vec<_> {
         provider.cipher_suites.iter().map(rustls::SupportedCipherSuite::suite).collect()
     };
-    let (fast, all) =
-        (suites(&prefer_fast_ciphers()), suites(&rustls::crypto::aws_lc_rs::default_provider()));
+    let (fast, all) = (suites(&prefer_fast_ciphers()), suites(&default_provider()));
     assert_eq!(fast.first(), Some(&CipherSuite::TLS13_AES_128_GCM_SHA256));
     assert!(fast.len() == all.len() && all.iter().all(|suite| fast.contains(suite)));
 }
