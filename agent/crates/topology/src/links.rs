@@ -47,6 +47,8 @@ pub(crate) struct Link {
     pub(crate) direction: Direction,
     pub(crate) addr: SocketAddr,
     pub(crate) since: Instant,
+    /// The peer has restarted, and this link has replaced those with its earlier agent.
+    pub(crate) is_replacement: bool,
     rank: Rank,
     /// The other end has accepted the link too.
     confirmed: bool,
@@ -67,6 +69,7 @@ impl Link {
             direction: up.direction,
             addr: up.addr,
             since: now,
+            is_replacement: false,
             rank,
             confirmed: false,
             close_at: None,

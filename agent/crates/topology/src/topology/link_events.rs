@@ -18,7 +18,9 @@ impl Topology {
             return self.refuse_link(&up, refusal, now);
         }
         // Two agents cannot share an address and a port, so the earlier one has ended.
-        if self.links.of_other_instance(&up.hello).any(|link| link.addr == up.addr) {
+        let has_restarted = self.links.of_other_instance(&up.hello).any(|link| link.addr == up.addr);
+        if has_restarted {
+            // The advertisement keeps the link meanwhile, so that the mesh does not lose the peer for one round trip.
             for old in self.links.remove_all(up.hello.name) {
                 let text = format!("peer {} has started again", old.peer());
                 self.close(&old, Refusal { code: RefusalCode::Duplicate, text });
@@ -28,7 +30,7 @@ impl Topology {
         if self.links.of_other_instance(&up.hello).next().is_some() {
             self.add_contender(up);
         } else {
-            self.accept_link(up, now);
+            self.accept_link(up, has_restarted, now);
         }
     }
 
@@ -44,12 +46,13 @@ impl Topology {
     }
 
     /// Adds a pending link, and sends the first messages on it.
-    fn accept_link(&mut self, up: LinkUp, now: Instant) {
+    fn accept_link(&mut self, up: LinkUp, is_replacement: bool, now: Instant) {
         let dial = up.dial;
         if up.direction == Direction::Outbound {
             self.own.local = up.local;
         }
-        let link = Link::new(self.me(), up, now);
+        let mut link = Link::new(self.me(), up, now);
+        link.is_replacement = is_replacement;
         self.connector.on_link(dial, &link, now);
         self.gossip.queue_advertisement(link.id, self.me());
         self.gossip.queue_digest(link.id);
@@ -111,6 +114,10 @@ impl Topology {
     pub(super) fn on_link_ended(&mut self, link: &Link, reason: &Reason, now: Instant) {
         if !link.is_confirmed() {
             self.connector.on_failure(link.addr, reason.clone(), &mut self.rng, now);
+            if link.is_replacement {
+                // The advertisement and the routes still have the link that this one was to replace.
+                self.on_links_changed(link.peer());
+            }
             return;
         }
         if self.links.to(link.peer()).is_none() {

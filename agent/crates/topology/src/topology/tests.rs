@@ -210,6 +210,21 @@ fn link_that_the_other_end_refuses_is_never_published() {
 }
 
 #[test]
+fn link_is_withdrawn_if_the_restarted_peer_refuses_its_replacement() {
+    let mut now = now();
+    let mut topology = Topology::new(config(), 1, now);
+    let mut advertised_after = |events: [Event; 2]| {
+        for event in events.into_iter().chain([Event::Later { millis: 1000 }, Event::Timeout]) {
+            apply(&mut topology, event, &mut now);
+        }
+        topology.own.advertisement().links.len()
+    };
+    let up = |link, uid| Event::Up { link, other: 2, inbound: false, uid };
+    assert_eq!(advertised_after([up(1, 1), Event::Want { link: 1, about: 1 }]), 1);
+    assert_eq!(advertised_after([up(2, 2), Event::Down { link: 2, code: None }]), 0);
+}
+
+#[test]
 fn notice_about_a_full_target_names_the_time_of_the_next_dial() {
     let start = now();
     let mut topology = Topology::new(Config { targets: vec![target(2)], ..config() }, 1, start);
