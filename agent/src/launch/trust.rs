@@ -1,13 +1,18 @@
 //! Finds or creates the cluster secret if the operator gives none.
 //!
-//! | `--token` | saved secret | state of this node | action |
+//! The first row that fits applies. *Peers* are given on the command line, or saved in the store.
+//!
+//! | `--token` | saved secret | peers | action |
 //! |---|---|---|---|
-//! | given | no | new | save the token's secret and addresses, and join |
-//! | given | any | in the token's mesh | continue as before |
-//! | given | any | in another mesh | refuse |
-//! | – | yes | any | continue as before |
-//! | – | no | in a mesh, or started with addresses of peers | refuse, because no peer would accept this node |
-//! | – | no | new | create a secret and found a mesh |
+//! | of another mesh than this node's | any | any | refuse |
+//! | given | any | any | save the token's addresses and, if needed, its secret, and join |
+//! | – | no | none | create a secret and found a mesh |
+//! | – | no | some | refuse, because no peer would accept this node |
+//! | – | yes | given | connect to them |
+//! | – | yes | not given | continue as before; refuse if the store is new, because the secret is then from a copied disk |
+//!
+//! The third row also fits the only node of a mesh that has lost its secret. It keeps its ring, and no peer needs the old
+//! secret: the store never forgets a peer that owns addresses.
 //!
 //! Only the node that creates the secret founds a mesh. All other nodes wait until they get addresses from it. Two
 //! nodes with the same secret therefore never found two meshes, in whatever order they start.
@@ -79,7 +84,7 @@ pub(super) fn complete(
     let founds = matches!(action, Action::Found);
     match action {
         Action::Join(token) => {
-            // Save the addresses first. With only a secret, a restarted node would consider itself the founder.
+            // Save the addresses first. After a crash in between, a node with only the secret could not find its mesh.
             store.commit(vec![StoreOp::Targets(token.peers.clone())])?;
             if universe(loaded).is_none() || !path.exists() {
                 write(&path, &token.secrets.to_lines())?;
@@ -93,6 +98,7 @@ pub(super) fn complete(
             settings.ipam.joins = Some(token.universe);
         }
         Action::Found => {
+            // A stored list of targets, even an empty one, tells the next start that the secret belongs to this store.
             store.commit(vec![StoreOp::Targets(Vec::new())])?;
             write(&path, &random_secret())?;
         }
@@ -124,13 +130,15 @@ fn decide(
     if universe.is_none() {
         check_init(&settings.ipam.init, founds)?;
     }
+    // Both joining and founding store a list of targets.
+    let is_store_new = universe.is_none() && loaded.targets.is_none();
     Ok(match token {
         Some(token) if universe.is_some_and(|own| own != token.universe) => bail!(OTHER_MESH),
         Some(token) => Action::Join(token),
         None if founds => Action::Found,
         None if !has_saved_secret => bail!(NO_SECRET),
         None if has_given_peers => Action::ConnectToGiven,
-        None if universe.is_none() && loaded.targets.is_none() => bail!(NO_ADDRESS),
+        None if is_store_new => bail!(NO_ADDRESS),
         None => Action::Resume,
     })
 }

@@ -3,10 +3,13 @@
 //! [`super::ipam`] has the messages that carry them, and exports them.
 //!
 //! The *election* chooses the founders in two steps. First the peers, called *candidates*, agree on who votes: the *electorate*.
-//! A candidate *locks* on the electorate that it supports. When all members have locked on it, they vote by Paxos. The module
-//! `election` of the crate `weave-ipam` has the rules.
+//! A candidate *locks* on the electorate that it supports. When all members have locked on it, they choose the founders by Paxos.
+//! If a member fails before that, the others begin a new *attempt* with another electorate. The module `election` of the crate
+//! `weave-ipam` has the rules.
 //!
-//! The *heir* of a removed peer is the peer that gets its addresses.
+//! [`Removal`] and the types after it are the format from before 0.1.0. Then all other owners voted by Paxos on the *heir* of a
+//! removed peer: the peer that gets its addresses. Today a checkpoint removes a peer, and no agent creates these values. Agents
+//! only read them from old stores, and pass on the decisions that are in force until the first checkpoint.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -92,7 +95,7 @@ pub struct Accepted<V> {
     pub value: V,
 }
 
-/// The voters of an election. A majority of them decides the first split.
+/// The peers that elect the founders. A majority of them decides the first split.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Electorate {
     /// The number of the attempt to agree on an electorate. A later one replaces an earlier one.
@@ -108,26 +111,28 @@ pub struct Candidacy {
     pub version: u64,
     /// The number of founders that the candidate expects.
     pub founders: u16,
-    /// The candidate's last attempt. It does not vote in earlier ones.
+    /// The highest [`Electorate::attempt`] that the candidate has reached. It no longer votes in electorates with a lower one.
     pub attempt: u32,
-    /// The electorate on which the candidate has locked in that attempt, if any.
+    /// The electorate of that attempt that the candidate supports. `None` while it reaches too few candidates for one.
     pub lock: Option<Electorate>,
-    /// Electorates that the candidate has left, but that may still reach a decision. `lock` counts only once this set is empty.
+    /// Its former electorates whose other members may still reach a decision. `lock` counts only once this set is empty, so that
+    /// two electorates never both choose founders.
     pub leaving: BTreeSet<Electorate>,
-    /// The vote in the locked electorate.
+    /// The candidate's Paxos state in the electorate `lock`.
     pub vote: Vote<Founding>,
 }
 
 /// The removal of a peer, as stores from before 0.1.0 contain it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Removal {
-    /// An operator has requested it. No agent sends this, but a store may contain it.
+    /// An operator has requested it, and the owners had not agreed on the heir yet. No agent sends this. An agent that finds its
+    /// own request in its store requests a checkpoint without the peer instead.
     Pending(BTreeMap<PeerName, RemovalOpinion>),
     /// The heir is chosen.
     Decided(Decision),
 }
 
-/// The result of the vote, with the proof.
+/// The heir on which the owners have agreed, with the proof that the removed peer was gone.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Decision {
     /// The peer that gets the addresses.
@@ -142,16 +147,16 @@ pub struct Decision {
 /// The most acknowledgements of a decision. With this number, a hundred removals take 160 KiB.
 pub const MAX_ACKNOWLEDGEMENTS: usize = 16;
 
-/// The state of a voter in the removal of another peer.
+/// The state of one owner in a pending removal. Only `asks` is still used; the other fields keep the format readable.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RemovalOpinion {
-    /// Increases with each change. Only the voter changes it.
+    /// Increases with each change. Only this owner changes it.
     pub version: u64,
-    /// Whether the voter's operator requests the removal. The voter withdraws it if it sees the peer before the decision.
+    /// Whether this owner's operator has requested the removal.
     pub asks: bool,
-    /// The vote.
+    /// The owner's Paxos state in the choice of the heir.
     pub vote: Vote<HeirProposal>,
-    /// The voter's signature.
+    /// The owner's signature.
     pub signature: Signature,
 }
 
@@ -160,6 +165,6 @@ pub struct RemovalOpinion {
 pub struct HeirProposal {
     /// The peer that gets the addresses.
     pub heir: PeerName,
-    /// The voters: the owners of addresses, except removed ones.
+    /// The peers that vote on the proposal: the owners of addresses, except removed ones.
     pub electors: BTreeSet<PeerName>,
 }

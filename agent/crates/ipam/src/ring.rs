@@ -1,16 +1,16 @@
 //! The ring: which peer owns which addresses.
 //!
 //! ```text
-//!   first split     |a ················|b ················|c ··············|
-//!   #1 b gives c      …                 |····|c ···|b ······|
-//!   #2 c gives a                             |a |c|
-//!   the ring        |a ················|b ···|a |c|b ······|c ··············|
+//!                                        the owner of each address, from the first to the last
+//!   after the first split                aaaaaaaa bbbbbbbb cccccccc
+//!   after donation 1, of four from b     aaaaaaaa bbccccbb cccccccc
+//!   after donation 2, of two from c      aaaaaaaa bbaaccbb cccccccc
 //! ```
 //!
 //! Each peer computes the ring from a base and the donations since. The base is the first split, or the last [`Checkpoint`].
 //!
-//! * For each address, begin with its owner in the base. If that peer has given the address away, continue with the peer that
-//!   received it last, in the order of the donations' numbers.
+//! * For each address, begin with its owner in the base. If that peer has given the address away since it got it, continue with
+//!   the taker, and so on. If it has given the address away several times, its donation with the highest number counts.
 //! * A [`Donation`] is signed by its giver. So only the owner can give an address away, and peers with the same base and
 //!   donations have the same ring. Every ring covers the range exactly: each entry reaches from its first address, the *token*, to
 //!   the next.
@@ -70,7 +70,7 @@ struct Used {
     removed: BTreeSet<PeerName>,
 }
 
-/// The owner of the addresses from one token to the next.
+/// The owner of the addresses from one token to the next. `holder` and `owner` differ only with a store from before 0.1.0.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Entry {
     /// The peer that last received the addresses.
@@ -150,9 +150,10 @@ impl Ring {
 
     /// Gives `block` from this peer to `taker`. After an error, the ring is unchanged.
     ///
-    /// The donation's number is one above the highest that this peer knows. Another giver's unusually high number counts only if
-    /// it concerns `block`. So a malicious owner that uses up the numbers blocks only addresses that it owned itself, until the
-    /// next checkpoint.
+    /// To take effect, the donation's number must exceed those by which this peer got `block`, and those of its own earlier
+    /// donations. It also exceeds the other known numbers, except *unusual* ones: those in the upper half of the numbers for this
+    /// checkpoint, which counting by one does not reach. So a malicious owner that jumps to the last number blocks only addresses
+    /// that it owned itself, until the next checkpoint.
     pub(crate) fn grant(
         &mut self,
         block: Cidr,
@@ -225,7 +226,7 @@ impl Ring {
         let mut donations: Vec<Donation> = self.donations.values().copied().collect();
         donations.retain(|donation| self.range.contains(donation.block.first()));
         // In the order of their numbers, each donation overwrites the earlier ones of its giver.
-        donations.sort_unstable();
+        donations.sort_unstable_by_key(|donation| (donation.number, *donation));
         let mut by_giver = BTreeMap::<PeerName, Given>::new();
         for donation in donations {
             let (block, given) = (donation.block, by_giver.entry(donation.giver).or_default());
@@ -240,7 +241,10 @@ impl Ring {
         by_giver
     }
 
-    /// Returns who owns `address`. Adds the donations and removals that lead there to `used`.
+    /// Follows `address` from its owner in the base to its present one. Adds the steps on the way to `used`.
+    ///
+    /// In each step, the owner so far has either given the address away, or was removed and has left it to its heir. If neither
+    /// is the case, it still owns the address.
     fn trace_owner(
         &self,
         address: IpAddr,

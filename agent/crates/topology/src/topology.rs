@@ -72,12 +72,13 @@ pub struct Topology {
 #[derive(Debug, Default)]
 struct Deferred {
     /// Whether this peer's advertisement may need a new version.
-    own_changed: bool,
+    update_advertisement: bool,
     /// The peers to report as changed at the end of the call.
-    changed: BTreeSet<PeerName>,
-    /// The peers to report with the next snapshot.
-    new_advertisements: BTreeSet<PeerName>,
-    links_changed: bool,
+    report_now: BTreeSet<PeerName>,
+    /// The peers to report as changed when the routes have been computed again.
+    report_after_snapshot: BTreeSet<PeerName>,
+    /// Whether to report that the links in use have changed.
+    report_links: bool,
     close_surplus_at: Option<Instant>,
     last_persisted: Option<Instant>,
 }
@@ -175,7 +176,7 @@ impl Topology {
         }
         for Advertisement { name: peer, nickname, .. } in self.peers.expire(now) {
             self.outputs.push_back(Output::Notify(Notice::PeerDeparted { peer, nickname }));
-            self.deferred.changed.insert(peer);
+            self.deferred.report_now.insert(peer);
         }
         self.rejections.expire(now);
         if self.own.expire_duplicate(now) {
@@ -297,7 +298,7 @@ impl Topology {
             self.hello.founders = info.founders;
             self.outputs.push_back(Output::Hello(self.hello.clone()));
         }
-        self.deferred.own_changed |= info != self.local_info;
+        self.deferred.update_advertisement |= info != self.local_info;
         self.local_info = info;
         self.finish_update(now);
     }
@@ -311,7 +312,7 @@ impl Topology {
     pub fn set_needed_links(&mut self, peers: BTreeSet<PeerName>, now: Instant) {
         let old = std::mem::replace(&mut self.connector.sparse.needed, peers);
         if self.is_large() {
-            self.deferred.changed.extend(old.symmetric_difference(&self.connector.sparse.needed));
+            self.deferred.report_now.extend(old.symmetric_difference(&self.connector.sparse.needed));
             self.connector.invalidate();
             self.finish_update(now);
         }
@@ -347,7 +348,7 @@ impl Topology {
     pub fn remove_peer(&mut self, peer: PeerName, text: &str, now: Instant) {
         self.close_all(peer, &Refusal { code: RefusalCode::Removed, text: text.to_owned() }, now);
         self.peers.forget(peer);
-        self.deferred.changed.insert(peer);
+        self.deferred.report_now.insert(peer);
         self.finish_update(now);
     }
 
@@ -399,7 +400,7 @@ impl Topology {
         self.outputs.extend(self.connector.plan(view, &mut self.rng, now));
         if self.is_large() != was_large {
             // The size of the mesh decides which peers need a link, so the caller must look at each again.
-            self.deferred.changed.extend(self.peers.saved.iter().map(|peer| peer.name));
+            self.deferred.report_now.extend(self.peers.saved.iter().map(|peer| peer.name));
         }
         self.schedule_close_surplus(now);
         self.send_gossip(now);
@@ -421,16 +422,16 @@ impl Topology {
         if !given_up.is_empty() {
             self.outputs.push_back(Output::PeersGivenUp(given_up));
         }
-        if std::mem::take(&mut self.deferred.links_changed) {
+        if std::mem::take(&mut self.deferred.report_links) {
             self.outputs.push_back(Output::LinksChanged);
         }
-        if !self.deferred.changed.is_empty() {
-            self.outputs.push_back(Output::PeersChanged(std::mem::take(&mut self.deferred.changed)));
+        if !self.deferred.report_now.is_empty() {
+            self.outputs.push_back(Output::PeersChanged(std::mem::take(&mut self.deferred.report_now)));
         }
     }
 
     fn update_own_advertisement(&mut self, now: Instant) {
-        let has_changed = std::mem::take(&mut self.deferred.own_changed);
+        let has_changed = std::mem::take(&mut self.deferred.update_advertisement);
         let is_due = self.own.due().is_some_and(|at| at <= now);
         if (has_changed || is_due) && self.own.update(&self.local_info, self.links.advertised(), now) {
             self.publish_own_advertisement();
@@ -451,12 +452,12 @@ impl Topology {
             return;
         };
         // New advertisements are reported only now. So a member that sends them all the time does not keep the receiver busy.
-        changed.append(&mut self.deferred.new_advertisements);
+        changed.append(&mut self.deferred.report_after_snapshot);
         for &peer in &changed {
             self.peers.set_reachable(peer, self.snapshot.graph.is_reachable(peer), now);
             if self.depends_on_unpublished_link(peer) {
                 self.own.has_new_peer = true;
-                self.deferred.own_changed = true;
+                self.deferred.update_advertisement = true;
             }
             // When the link came up, the peer may have had no saved entry that could take the address.
             if let Some(link) = self.links.to(peer) {
@@ -465,7 +466,7 @@ impl Topology {
                 self.peers.saved.choose_address(peer, addresses);
             }
         }
-        self.deferred.changed.append(&mut changed);
+        self.deferred.report_now.append(&mut changed);
         self.connector.invalidate();
         self.update_own_advertisement(now);
         if self.snapshot.circle.len() > reached {

@@ -1,5 +1,9 @@
 // The programs of the flow cache. ../src/lib.rs explains the design, and ../src/layout.rs reads and writes the maps.
 //
+// The *ordinary way* is a packet's way through the kernel without the cache. `weave_repeat` reports busy flows, and the agent
+// creates an entry for each. `weave_witness` notes in the entry what the ordinary way has done to one packet. For the time of
+// a *lease*, `weave_repeat` does the same to the following packets, and sends them directly to their output device.
+//
 // Without CAP_PERFMON, the kernel puts a speculation barrier behind the first write to each slot of the stack. So the
 // headers are copied into a map, not onto the stack.
 
@@ -50,7 +54,13 @@ struct flow {
     struct ends ends;
 };
 
-// What the packets of a TCP flow have shown since its entry was created. `State` in ../src/layout.rs explains the values.
+// What the packets of a TCP flow have shown since its entry was created:
+//   NEW     There was no packet yet, or the flow is UDP.
+//   OPEN    `next_sequence` is known.
+//   STRAY   A FIN or a reset had another sequence number. Its receiver ignores it, so the connection goes on.
+//   CLOSED  A packet has closed the connection, or opened another one with these ends.
+//   RESET   The connection is closed, and the last packet was a reset.
+// The order matters: packets of flows in the states above OPEN take the ordinary way.
 enum { NEW = 0, OPEN = 1, STRAY = 2, CLOSED = 3, RESET = 4 };
 
 struct entry {
@@ -59,7 +69,8 @@ struct entry {
     struct ends translated;
     // The sequence number that follows all data of a TCP flow.
     __u32 next_sequence;
-    // The agent sets this to the port that the packets may skip, or to 0.
+    // The index of the receiving pod's port, if packets may bypass that device and go directly to its other end in the pod.
+    // The agent sets 0 if the port has something that must see them, such as a rate limit.
     __u32 skipped_port;
     // The rest describes a packet that has passed the ordinary way.
     // What the translation of its addresses adds to a checksum.
@@ -268,7 +279,7 @@ INLINE long translate(struct __sk_buff *skb, const struct flow *flow, const stru
 // Changes a packet as the ordinary way does. Fails only if the kernel has no memory.
 INLINE long rewrite(struct __sk_buff *skb, struct packet *packet, const struct entry *entry) {
     const struct addresses *to = &entry->translated.addresses;
-    // In the other direction, the kernel removes the Ethernet header.
+    // A packet from `weave-tun` needs an Ethernet header. From a packet to `weave-tun`, the kernel removes it by itself.
     if (!packet->link_len && prepend(skb, ETHERNET_LEN, 0))
         return 1;
     if (entry->is_translated && translate(skb, &packet->flow, entry))
@@ -307,7 +318,7 @@ SECTION("classifier") int weave_repeat(struct __sk_buff *skb) {
         follow(entry, packet);
     if (packet->flags & FIN_SYN_RST)
         return NEXT;
-    // The next connection with these ends has its own verdict and translation.
+    // The entry of an ended connection is not used, because the next one with these ends has its own verdict and translation.
     if (!entry || entry->state > OPEN) {
         count(&packet->flow);
         return NEXT;
@@ -326,7 +337,8 @@ SECTION("classifier") int weave_repeat(struct __sk_buff *skb) {
     __sync_fetch_and_add(&entry->bytes, len);
     if ((bytes ^ (bytes + len)) >> RENEWAL_BITS)
         report(&weave_reports, &packet->flow, sizeof(packet->flow), 0);
-    // The witnessed packet waits in the processor's backlog. Until the clock's next tick, the others follow it there.
+    // A packet that bypasses the port could overtake the witnessed one, which may still wait in the processor's backlog. So the
+    // bypass begins only when the coarse clock has advanced beyond the lease's start, which is `lease_end - LEASE`.
     if (entry->device == entry->skipped_port && now + LEASE > entry->lease_end) {
         // Before Linux 6.15, the packet keeps the type that it had at the sender's port.
         if (skb->pkt_type != PACKET_HOST)

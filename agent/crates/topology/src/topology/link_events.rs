@@ -1,4 +1,7 @@
 //! Handles connections that become links, and links that end.
+//!
+//! A new link is *pending* until the first message on it *confirms* that the other peer accepts it too. Only confirmed links are
+//! used and advertised. The handlers note in `self.deferred` what must follow, and `finish_update` does it once per event.
 
 use std::time::Instant;
 
@@ -24,7 +27,7 @@ impl Topology {
             for old in self.links.remove_all(up.hello.name) {
                 let text = format!("peer {} has started again", old.peer());
                 self.close(&old, Refusal { code: RefusalCode::Duplicate, text });
-                self.deferred.changed.insert(old.peer());
+                self.deferred.report_now.insert(old.peer());
             }
         }
         if self.links.of_other_instance(&up.hello).next().is_some() {
@@ -49,6 +52,7 @@ impl Topology {
     fn accept_link(&mut self, up: LinkUp, is_replacement: bool, now: Instant) {
         let dial = up.dial;
         if up.direction == Direction::Outbound {
+            // The next advertisement tells other peers from which address this one dials, before any NAT.
             self.own.local = up.local;
         }
         let mut link = Link::new(self.me(), up, now);
@@ -64,6 +68,7 @@ impl Topology {
     pub(super) fn on_link_confirmed(&mut self, link: LinkId, is_first_link: bool) {
         let Some(link) = self.links.by_id(link) else { return };
         self.connector.on_link_confirmed();
+        // If the mesh can reach the peer only by this link, the advertisement with the link is published sooner.
         self.own.has_new_peer |= !self.snapshot.graph.is_reachable(link.peer());
         self.rejections.clear(link.addr);
         self.peers.saved.set_address(link.peer(), link.addr);
@@ -75,7 +80,8 @@ impl Topology {
     }
 
     pub(super) fn refuse_link(&mut self, up: &LinkUp, refusal: Refusal, now: Instant) {
-        // If two agents with one key meet, the one that dials and has no link counts as the copy of the other.
+        // Two agents have one key if a node's disk was cloned, and one of them must stop giving out addresses. The clone came
+        // later, so it is taken to be the one that dials and has no link yet. Its report names the other's address.
         let has_own_key = up.key == self.key && refusal.code == RefusalCode::NameCollision;
         if has_own_key && up.direction == Direction::Outbound && self.links.in_use().next().is_none() {
             self.report_duplicate_identity(with_original(refusal.clone(), up.addr).text, now);
@@ -129,11 +135,13 @@ impl Topology {
         self.on_links_changed(link.peer());
     }
 
+    /// Schedules what follows when the link with `peer` has come or gone: a new advertisement, new routes, and reports to the
+    /// router. The peer is reported twice: now because of its link, and with the new routes, which say whether it is reachable.
     fn on_links_changed(&mut self, peer: PeerName) {
-        self.deferred.own_changed = true;
-        self.deferred.links_changed = true;
-        self.deferred.changed.insert(peer);
-        self.deferred.new_advertisements.insert(peer);
+        self.deferred.update_advertisement = true;
+        self.deferred.report_links = true;
+        self.deferred.report_now.insert(peer);
+        self.deferred.report_after_snapshot.insert(peer);
         self.snapshot.invalidate();
     }
 

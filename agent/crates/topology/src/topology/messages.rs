@@ -3,6 +3,9 @@
 //! A received advertisement is checked, stored if it is newer, and announced to the neighbours that may lack it. Its *stamp*
 //! says which is newer: first the UID, which grows with each start of an agent, then the version. *News*, *digests* and
 //! *summaries* carry only stamps or their hash, so that a neighbour can find out what it lacks (`gossip.rs`).
+//!
+//! An *announcer* is a neighbour that has sent news of an advertisement. This peer requests the advertisement from the first
+//! announcer. If that one sends nothing usable, it asks the next.
 
 use std::time::Instant;
 
@@ -32,7 +35,7 @@ impl Topology {
         for received in advertisements {
             let about = received.name;
             if self.is_outdated_copy(&received, from) {
-                // If a request is open, another neighbour must answer it.
+                // A later version is known already. If this was the answer to a request, the wanted version is still missing.
                 self.gossip.ask_next_announcer(about, link);
             } else if let Some(what) = self.defect(&received) {
                 result = Err(RejectedGossip::Malformed { from, about, what });
@@ -40,8 +43,8 @@ impl Topology {
                 // Nothing proves who has made this advertisement.
                 self.gossip.ask_next_announcer(about, link);
             } else if about == self.me() {
-                // A neighbour is asked for this advertisement to test that it is alive. So other connections that wait with its
-                // identity come from clones.
+                // If a second connection claims a neighbour's identity, this peer tests the neighbour by asking it for this
+                // advertisement (`contenders.rs`). The answer shows that the first agent still runs, so the second is a clone.
                 self.refuse_contenders(link, now);
                 self.on_own_advertisement(&received, now);
             } else if let Err(crowded) = self.on_advertisement(link, from, received, now) {
@@ -76,8 +79,9 @@ impl Topology {
             && let Some(direct) = self.links.to(name)
             && known.is_some_and(|known| is_invented(&received, known))
         {
-            // This is far ahead of what the neighbour `name` has sent itself, so it may be invented. Send it to that neighbour,
-            // which answers with a larger UID. That replaces the invention everywhere.
+            // This is far ahead of what the neighbour `name` has sent itself. Peers that store it would ignore the real
+            // advertisements as older. So it goes to `name`, which then publishes its own with a still larger UID. All peers
+            // take that one as the newest.
             let message = Message::Topology(vec![received]);
             self.outputs.push_back(Output::Send { link: direct.id, message });
             return Ok(());
@@ -95,9 +99,9 @@ impl Topology {
         }
         // Other peers are reported with the next snapshot, but a new neighbour should not wait for it.
         if is_new_neighbour {
-            self.deferred.changed.insert(name);
+            self.deferred.report_now.insert(name);
         }
-        self.deferred.new_advertisements.insert(name);
+        self.deferred.report_after_snapshot.insert(name);
         if let Some(direct) = self.links.to(name) {
             self.peers.saved.set_address(name, direct.addr);
         }

@@ -55,11 +55,12 @@ impl Driver {
             Kind::Reply => self.on_probe_reply(peer, packet, ReplyVia::Session),
             Kind::KeyConfirmation => {}
         }
-        // This record confirms the session. The tick notices that, so run it now.
+        // This is the session's first record. `on_tick` finds it in the engine's counters, and marks the session as confirmed.
+        // Running it now saves the wait for the next tick.
         if !self.sessions.is_confirmed(session) {
             self.on_tick();
-            // A peer that gets its session only on demand holds packets back until a record arrives. It
-            // may have missed the first confirmation.
+            // In a large mesh, peers without a link open a session only *on demand*: when their pods have packets for each
+            // other. The peer holds these back until it gets a record, and it may have missed the first confirmation.
             if self.table.is_on_demand(peer) {
                 self.send_key_confirmation(session);
             }

@@ -5,6 +5,12 @@
 //!
 //! A *complete* pass also reads the objects of all peers, which other passes skip. The *generation* is the number of the last
 //! nftables transaction. A *MAC check* reads the new MAC addresses that the guard has seen pods use.
+//!
+//! The reconciler sleeps until `next_check` or `next_mac_check`. If both are due, it calls, in this order:
+//!
+//! 1. `on_check`;
+//! 2. if it runs a pass: `on_complete_pass` if that was complete, and then `on_pass`;
+//! 3. `on_mac_check`.
 
 use std::time::Duration;
 
@@ -74,7 +80,8 @@ impl Schedule {
         self.next_mac_check = self.next_mac_check.min(now + MAC_INTERVAL);
     }
 
-    /// Notes that a MAC check starts now, and schedules the next.
+    /// Notes that a MAC check starts now, and schedules the next. Without a new pod, that shares the wake-up of the next check,
+    /// whose time `on_check` has set before.
     pub(super) fn on_mac_check(&mut self, now: Instant) {
         let has_new_pod = now < self.new_pod_until;
         self.next_mac_check = if has_new_pod { now + MAC_INTERVAL } else { self.next_generation_check };
@@ -112,7 +119,8 @@ impl Schedule {
         self.next_complete_pass = now + PASS_INTERVAL * intervals;
     }
 
-    /// Notes the end of a pass.
+    /// Notes the end of any pass, and schedules the next. After a complete pass, `on_complete_pass` must come first. Otherwise
+    /// `next_complete_pass` is still in the past, and the next pass would be due at once.
     pub(super) fn on_pass(&mut self, now: Instant, is_applied: bool) {
         if is_applied {
             self.backoff.reset();
