@@ -58,7 +58,7 @@ pub struct ImportedEntry {
     pub version: u32,
 }
 
-/// Who owns which addresses. A later checkpoint is the greater one.
+/// Who owns which addresses. Checkpoints are compared by `number` first, so a later one is greater.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Checkpoint {
     /// Increases with each checkpoint. The first split counts as the checkpoint 0.
@@ -88,7 +88,8 @@ pub struct SignedCheckpoint {
     pub checkpoint: Checkpoint,
     /// The signatures of its voters, and of removed peers that have accepted it.
     pub signatures: BTreeMap<PeerName, Signature>,
-    /// The last donations that the checkpoint contains. A peer that missed one can verify that the giver gave the addresses away.
+    /// The last donations that the checkpoint contains. With them, a peer that missed one can verify that the giver gave the
+    /// addresses away, and that the voters did not take them.
     pub evidence: Vec<Donation>,
 }
 

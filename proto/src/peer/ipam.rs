@@ -1,10 +1,10 @@
-//! Ownership of addresses: the first split, the ring and the removals.
+//! The allocator's messages: its whole state, and requests for addresses.
 //!
 //! A peer sends its whole state ([`IpamState`]), or only the donations of some peers. Merging is commutative, associative and
 //! idempotent, so states may be lost, repeated, reordered and forwarded.
 //!
-//! Other peers pass on each [`Donation`], [`RemovalOpinion`] and acknowledgement of a removal, so its author signs it. The author
-//! stores it before sending it.
+//! Other peers pass on each [`Donation`] and each opinion on a checkpoint, so its author signs it. The author stores it before
+//! sending it.
 //!
 //! *Space* means free addresses. A peer that needs some asks another one with a `SpaceMessage`.
 
