@@ -484,7 +484,7 @@ impl Phase {
     }
 }
 
-/// Converts a number of addresses for messages and the status. Only a whole /64 has one too many.
+/// Converts a number of addresses for messages and the status. Only the size of a whole /64 does not fit, by one.
 fn saturate(addresses: u128) -> u64 {
     u64::try_from(addresses).unwrap_or(u64::MAX)
 }

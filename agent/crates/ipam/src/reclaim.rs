@@ -101,7 +101,7 @@ impl Reclaimer {
         nodes: Option<&RegisteredNodes>,
         now: Instant,
     ) -> ReclaimStep {
-        // Each early return is a break, so only the last step sets this time again.
+        // The wait must be uninterrupted. So the time is taken out here, and put back only if no step below returns early.
         let ready_since = self.ready_since.take().unwrap_or(now);
         let is_gone = |peer: &PeerName| {
             let is_registered = nodes.is_some_and(|nodes| nodes.contains_key(peer));

@@ -51,6 +51,7 @@ pub(crate) struct Universe {
     base: Base,
     /// What each peer says about the next checkpoint: its requests for removals, and its vote.
     opinions: BTreeMap<PeerName, Opinion>,
+    /// The removals from a store from before 0.1.0, by removed peer.
     decisions: BTreeMap<PeerName, Decision>,
     /// The peers whose removal this peer requests, with itself as the heir.
     requests: BTreeSet<PeerName>,
@@ -161,7 +162,8 @@ impl Universe {
             }
             self.merge_opinions(opinions)?;
         }
-        // With another base, or an heir that is not proven here, a giver may rightly own other addresses than this ring says.
+        // The sender computes its ring from another base, or with a removal that is not accepted here. Then a donation that has
+        // no effect here may be valid there, so it is not reported as a fault.
         if !is_same_base || removals.keys().any(|peer| !self.ring.heirs().contains_key(peer)) {
             refused.take_if(|refused| matches!(refused, Refused::NotOwned { .. }));
         }

@@ -79,6 +79,8 @@ impl ElectionView<'_> {
 
     /// Returns true if the electorate will not decide unless other peers return.
     fn should_leave(&self, lock: &Electorate) -> bool {
+        // Once the lock is complete, the vote has begun and needs only a majority. So a lost member matters only if no majority
+        // is left.
         if missing_locks(lock, self.candidacies).is_empty() {
             let has_moved_on =
                 |peer: &PeerName| self.candidacies.get(peer).is_some_and(|it| it.attempt > lock.attempt);
@@ -87,6 +89,7 @@ impl ElectionView<'_> {
             let hopeless = present < majority(lock.members.len());
             return is_dead(lock, self.candidacies) || (self.has_lost_member && hopeless);
         }
+        // An incomplete lock needs every member, so one lost member is a reason to leave.
         let prefers_another =
             self.preferred_lock().is_some_and(|other| preference(&other) > preference(lock));
         self.has_lost_member || prefers_another || !self.could_complete(lock)
@@ -103,6 +106,8 @@ impl ElectionView<'_> {
             // A candidate moves only to a later attempt, so it repeats the preferred electorate in a new one.
             Some(lock) => Some(Electorate { attempt: next, members: lock.members }),
             None => {
+                // No existing lock can be completed, so propose the lowest names. A candidate that has accepted a proposal must
+                // stay in its electorate, and is left out.
                 let wanted = usize::from(self.expected);
                 let has_accepted =
                     |peer: &PeerName| self.candidacies.get(peer).is_some_and(|it| it.vote.accepted.is_some());

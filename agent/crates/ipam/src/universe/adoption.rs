@@ -143,7 +143,8 @@ impl Universe {
             && self.conflict().is_some()
     }
 
-    /// Returns true if `next` is the ring of a smaller mesh that has never known the owners of this one.
+    /// Returns true if `next` is the ring of a smaller mesh that was cut off from this one: it has fewer owners, and lists none
+    /// of the present ones, neither as an owner nor as removed.
     fn outnumbers(&self, next: &Ring) -> bool {
         let present = self.present_owners();
         let is_known = next.base().removed.iter().any(|(peer, _)| present.contains(peer));
@@ -163,6 +164,7 @@ impl Universe {
 
     /// Returns the peers whose consent the checkpoint lacks. If there are none, this peer can adopt it. `next` is its ring.
     fn objectors(&self, signed: &SignedCheckpoint, next: &Ring) -> BTreeSet<PeerName> {
+        // A peer without addresses has nothing to lose, and may know too little of the ring to judge.
         if self.owns_nothing() {
             return BTreeSet::new();
         }
@@ -200,7 +202,7 @@ impl Universe {
     ) -> BTreeSet<PeerName> {
         let mut owners = self.ring.by_age();
         let is_gone = |peer: &PeerName| is_dropped(peer) && self.presence.is_away(*peer);
-        // With fewer known voters left, others that this peer does not know may have completed the majority.
+        // If one of the three oldest owners is gone, its place may have gone to an owner that this peer does not know.
         let knows_all = owners.iter().take(VOTERS).filter(|peer| !is_gone(peer)).count() == VOTERS;
         owners.retain(|peer| !is_gone(peer));
         // A voter that abstains counts neither for nor against. That is an owner that consents to its own removal, or this peer
@@ -263,8 +265,8 @@ impl Universe {
         }
     }
 
-    /// Keeps the signatures that others need: those of the voters and of removed peers. Adds this peer's signature, if it is such
-    /// a peer and has adopted the checkpoint.
+    /// Drops all signatures except those that others need: of the voters, and of the removed peers, who consent by signing. If
+    /// this peer is one of these and has adopted the checkpoint, adds its own.
     fn countersign(&self, signed: &mut SignedCheckpoint) {
         let SignedCheckpoint { checkpoint, signatures, .. } = signed;
         let voters = checkpoint.owners.iter().take(VOTERS).map(|owner| owner.name);

@@ -78,6 +78,8 @@ impl Universe {
                 return Err(Rejection::Forged { by, what: "a removal" });
             }
         }
+        // If this peer has been connected and has reached the removed one all the time, no signatures can prove that it was
+        // gone.
         let may_have_been_away = !self.presence.is_steady() || self.presence.was_away(peer);
         let missing_voters = self.missing_voters(|by| acknowledged.contains_key(by), |owner| *owner == peer);
         let is_proven = !self.presence.reaches(peer) || (may_have_been_away && missing_voters.is_empty());

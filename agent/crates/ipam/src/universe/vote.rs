@@ -63,6 +63,8 @@ impl Universe {
                 continue;
             }
             total += opinion_size(&opinion);
+            // Any member can send opinions, so their size is limited. Those of the voters are always kept, or no vote could
+            // end.
             if total > MAX_OPINIONS_SIZE && !self.voters_after(&self.due_removals()).contains(&peer) {
                 continue;
             }
@@ -123,7 +125,8 @@ impl Universe {
         });
     }
 
-    /// Returns the requested removals of peers that are away. Returns none unless most of the remaining owners are in reach.
+    /// Returns the requested removals of peers that are away. Returns none unless most of the remaining owners are in reach,
+    /// because otherwise this peer may be the one that is cut off.
     fn due_removals(&self) -> Heirs {
         let mut heirs = self.requested_removals();
         if heirs.is_empty() {
@@ -138,6 +141,8 @@ impl Universe {
         heirs
     }
 
+    /// Returns whether a vote is due: to remove peers, to replace the later checkpoint of a smaller mesh that was cut off (to
+    /// *overtake* it), to convert an old store, or to shorten the ring.
     fn needs_checkpoint(&self, heirs: &Heirs) -> bool {
         !heirs.is_empty()
             || self.must_overtake()
@@ -172,18 +177,21 @@ impl Universe {
         owners.chain(heirs.values().copied()).filter(|owner| seen.insert(*owner)).take(VOTERS).collect()
     }
 
-    /// Returns true if most of the `voters` agree, and most of those among them that are voters already.
+    /// Returns true if both majorities of the joint consensus agree: most of the new `voters`, and most of the present voters
+    /// that stay among them.
     fn is_quorum(&self, voters: &[PeerName], agrees: impl Fn(&PeerName) -> bool) -> bool {
         let former: Vec<_> = self.current_voters().into_iter().filter(|it| voters.contains(it)).collect();
         is_majority(voters, &agrees) && is_majority(&former, &agrees)
     }
 
-    /// Returns the votes of the other voters. A single voter that is far ahead of all others is ignored.
+    /// Returns the votes of the other voters. Leaves out a vote whose round is more than [`MAX_ROUND_LEAD`] ahead of the rest,
+    /// because following it could use up all rounds.
     fn other_votes(&self, voters: &[PeerName], mine: &Vote<Checkpoint>) -> Votes<'_, Checkpoint> {
         let others = voters.iter().filter(|voter| **voter != self.notary.me);
         let mut votes: BTreeMap<_, _> =
             others.filter_map(|it| Some((*it, &self.opinions.get(it)?.stance.vote))).collect();
-        // One voter alone proves nothing, so only a round that two others have reached raises the limit.
+        // One voter may be malicious. So the limit rises only with the own round, or with one that both other voters have
+        // reached.
         let shared = if votes.len() > 1 { votes.values().map(|vote| round(vote)).min() } else { None };
         let highest = shared.unwrap_or(0).max(round(mine)).saturating_add(MAX_ROUND_LEAD);
         votes.retain(|_, vote| round(vote) <= highest);
@@ -249,6 +257,7 @@ impl Universe {
             || !is_majority(&self.current_voters(), |voter| self.presence.reaches(*voter));
         let step = if is_forced { FORCED_SKIP } else { 1 };
         let mut checkpoint = self.ring.checkpoint(self.checkpoint_number() + step, heirs);
+        // The checkpoint also lists some earlier removals, so that such a peer learns its heir if it returns.
         let earlier = self.ring.base().removed.iter().copied().chain(self.ring.heirs().clone());
         let earlier = earlier.filter(|(peer, _)| !heirs.contains_key(peer));
         checkpoint.removed.extend(earlier.take(REMEMBERED.saturating_sub(heirs.len())));
