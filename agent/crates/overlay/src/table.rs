@@ -119,7 +119,8 @@ pub struct PeerRoute {
     pub ranges: Arc<[Cidr]>,
     /// The largest pod packet that fits the path. `None` if only the devices limit it.
     pub mtu: Option<u32>,
-    /// The peer may have no session. Packets must then wait for one, and be reported as traffic.
+    /// Whether the peer gets a session only while it has traffic, as distant peers do. Packets that find no session wait for
+    /// one, and are reported as traffic.
     pub is_on_demand: bool,
 }
 

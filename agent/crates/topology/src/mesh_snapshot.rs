@@ -125,6 +125,7 @@ impl MeshSnapshot {
             if !reachability.is_empty() {
                 self.circle = NameCircle::new(self.graph.reachable_peers(), me);
             }
+            // Only reachable peers count as witnesses. So the addresses of their neighbours may change with their reachability.
             readdressed.extend(reachability.iter().flat_map(|&peer| self.graph.neighbours(peer)));
             readdressed.extend(&changed);
             changed.extend(reachability.into_iter().chain(rerouted));

@@ -145,6 +145,7 @@ impl OwnAdvertisement {
     fn interval(&self, info: &LocalInfo, links: &[AdvertisedLink]) -> Option<Duration> {
         let old = &self.advertisement;
         let shortest = MIN_INTERVAL + INTERVAL_PER_LINK * u32::try_from(links.len()).unwrap_or(u32::MAX);
+        // Other peers need the node's address for their routes, and must soon know whether this peer can donate at all.
         if info.overlay != old.overlay || (info.free == 0) != (old.free == 0) {
             Some(shortest)
         } else if links != old.links {

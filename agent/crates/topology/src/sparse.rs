@@ -117,6 +117,8 @@ impl Sparse {
             return;
         }
         let reached = snapshot.circle.len();
+        // All peers of the sample may be down or cut off. So a peer that reaches little of the mesh takes another sample from
+        // time to time.
         let reaches_half = 2 * reached >= self.sparse_peers.max(targets);
         if !reaches_half && self.sampled_at + SAMPLE_LIFETIME <= now {
             self.salt = tie_breaker(self.salt, self.me);
@@ -129,7 +131,8 @@ impl Sparse {
 
     /// Begins a [`GROWTH_PAUSE`] if the number of `reached` peers has grown by an eighth.
     fn pause_after_growth(&mut self, reached: usize, now: Instant) {
-        // Peers that come and go all the time must not make a pause endless.
+        // Growth is measured from the lowest number only some time after a pause. Otherwise peers that come and go would begin
+        // one pause after the other.
         if self.growth_pause_end + GROWTH_PAUSE <= now {
             self.reached_at_pause = self.reached_at_pause.min(reached);
         }

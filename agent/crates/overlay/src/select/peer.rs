@@ -97,7 +97,8 @@ pub(crate) struct SelectedPath {
 }
 
 impl SelectedPath {
-    /// Returns whether this is `sleeve`, and no probe has got a reply since the peer last had no session.
+    /// Returns whether this is `sleeve`, selected without a reply. That is the path to a distant peer until its first packets
+    /// have opened a session.
     pub(super) fn is_assumed_sleeve(self) -> bool {
         self.id == PathId::SLEEVE && self.basis == SelectionBasis::Assumed
     }

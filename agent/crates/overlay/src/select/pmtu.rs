@@ -22,7 +22,7 @@ use super::schedule::{
 /// Fits through each method over a path of 1280 bytes, the minimum of IPv6 and QUIC.
 const BASE: u32 = 1100;
 
-/// The smallest size of the search: every IPv4 host accepts it.
+/// The smallest size of the search: every IPv4 host accepts it. *PLPMTU* is the name in RFC 8899 for the size that is searched.
 const MIN_PLPMTU: u32 = 552;
 
 /// Fits over Ethernet by each method. It is tried early, because it is the most likely result.
@@ -45,7 +45,7 @@ pub(crate) struct Pmtu {
     max_packet: u32,
     /// The size in use.
     current: u32,
-    /// The size that was in use before the present search, or `current` if none is running.
+    /// The result of the last finished search. Unlike `current`, it does not fall to [`BASE`] while a search is running.
     last_result: u32,
     /// The largest size that has arrived since the path last shrank.
     confirmed: Option<u32>,

@@ -52,6 +52,7 @@ impl PeerState {
         }
     }
 
+    /// Returns whether the selected path is in doubt: it is not alive, is suspect, or has not replied since its traffic began.
     fn may_not_work(&self, selected: PathId, now: Instant) -> bool {
         match self.paths.get(&selected) {
             Some(path) if !self.awaits_survey() => {
@@ -73,6 +74,8 @@ impl PeerState {
         })
     }
 
+    /// Returns the rate of the selected path. When traffic begins, its last reply may be seconds old, so it is probed fast
+    /// until the next one.
     fn selected_probe_rate(&self, path: &PathState, now: Instant) -> ProbeRate {
         let is_alive = path.health.is_alive();
         let Some(traffic_start) = self.traffic.own_since(now) else {

@@ -108,6 +108,8 @@ impl PeerState {
         self.is_on_demand = true;
         let idle_at = self.traffic.last_own().map(|last| last + SESSION_IDLE_TIMEOUT);
         self.session_until = idle_at.filter(|&idle_at| now < idle_at);
+        // The session of an idle peer ends, so its paths cannot be probed any more. The next packets assume again that the path
+        // works.
         if self.session_until.is_none() && !self.is_failing(context.best_path(), now) {
             self.paths.clear();
             if let Some(selected) = &mut self.selected {
@@ -192,6 +194,7 @@ impl PeerState {
         now: Instant,
     ) -> Option<PathId> {
         let mut others = self.alive_paths().filter(|id| *id != selected.id);
+        // `fastdp` was selected only because no path replied, so any path that replies steadily is better.
         if selected.basis == SelectionBasis::LastResort {
             return others.find(|id| self.reply_time_left(*id, MIN_HOLD).is_none());
         }

@@ -1,7 +1,8 @@
 //! Sends changes of the allocator's state to the neighbours.
 //!
 //! If only donations are new, only these are sent. A receiver that cannot use them sends its state, and gets what it lacks. Any
-//! other change is sent as the whole state, of which a link carries only the difference from the last.
+//! other change is sent as the whole state. That is cheap too, because the encoder of a link transmits only its difference from
+//! the last state on that link.
 //!
 //! The first split among two dozen peers changes the state a hundred times within seconds. So the first change is sent at once,
 //! and later ones together after an interval that grows with the number of neighbours. A neighbour gets nothing that it already
@@ -45,7 +46,8 @@ pub(crate) struct IpamGossip {
     learned_from: BTreeSet<PeerName>,
     /// The neighbours that lack a part of this state, with their state if it is known.
     behind: BTreeMap<PeerName, Option<IpamState>>,
-    /// The sender of the state that is being merged, and that state.
+    /// The sender of the state that is being merged, and that state. If the allocator finds that sender behind, `mark_behind`
+    /// takes the state, so that the answer has only what it lacks.
     being_merged: Option<(PeerName, IpamState)>,
     /// The donations that each neighbour has sent since the last changes were sent.
     received_from: BTreeMap<PeerName, BTreeSet<Donation>>,
@@ -158,7 +160,8 @@ impl Router {
         }
     }
 
-    /// Sends a neighbour what it lacks. A giver's donations are left out only if all of them were `received` from this neighbour.
+    /// Sends a neighbour what it lacks. A giver's donations are left out only if all of them were `received` from this
+    /// neighbour, because a ring must never get a later one without the earlier ones.
     fn send_lacking(&mut self, link: LinkId, lacking: Lacking, received: &BTreeSet<Donation>) {
         if self.ipam_gossip.digest_sent_on.get(&link) == Some(&self.ipam.digest()) {
             return;

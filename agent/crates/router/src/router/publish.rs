@@ -34,7 +34,8 @@ pub(super) struct Published {
     snapshot: Option<NodeSnapshot>,
     /// The terms that each neighbour got, and on which link.
     terms: BTreeMap<PeerName, (LinkId, EncryptionTerms)>,
-    /// When a whole burst of snapshots is allowed again. Each snapshot moves this time by [`SNAPSHOT_INTERVAL`].
+    /// When a whole burst of snapshots is allowed again. Each snapshot moves this time by [`SNAPSHOT_INTERVAL`]. The next
+    /// snapshot must wait while it is more than [`SNAPSHOT_BURST`] intervals ahead.
     burst_until: Option<Instant>,
 }
 

@@ -64,7 +64,8 @@ impl Unstored {
     }
 }
 
-/// Returns whether all changes up to this output must be stored.
+/// Returns whether all changes up to this output must be stored. That is the case if the output commits this peer to something
+/// that no other peer could tell it again after a crash.
 fn depends_on_store(output: &Output, me: PeerName) -> bool {
     match output {
         Output::Persist(ops) => {
