@@ -84,7 +84,9 @@ impl Cluster {
 
 struct Joiner<'a> {
     cluster: &'a Cluster,
+    /// When this agent first found the Secret empty. It gives other agents some time to fill it.
     secret_empty_since: Option<Instant>,
+    /// When this agent first found the ConfigMap empty. It gives other agents some time to register as founders.
     universe_empty_since: Option<Instant>,
     waiting_since: Option<Instant>,
     /// The reason that the Node shows.

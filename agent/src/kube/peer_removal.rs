@@ -27,7 +27,7 @@ impl Cluster {
     pub(super) async fn reclaim_gone_peers(&self, context: &AgentContext) {
         let (mut cache, mut status) = (self.nodes.clone(), context.status.clone());
         let mut reclaimer = Reclaimer::new(self.name, context.former_peer, self.reclaim_after);
-        // The agent has waited for other Nodes since then, if it waits now.
+        // The end of the last round that did not wait for other Nodes.
         let mut waiting_since = Instant::now();
         loop {
             let last_owners = owners(&status.borrow_and_update());
@@ -46,7 +46,8 @@ impl Cluster {
             }
             context.notes.set(Topic::UnreachableNodes, None);
             if let ReclaimStep::Remove(peers) = step {
-                // The removal of one peer may need that of the others.
+                // All are requested together, because a removal needs most of the remaining owners in reach. A gone peer counts
+                // among these until its own removal is requested.
                 join_all(peers.into_iter().map(|peer| Self::remove(context, peer))).await;
                 sleep(RECLAIM_INTERVAL).await;
             } else if step == ReclaimStep::NotDue {

@@ -123,6 +123,7 @@ impl Cluster {
 
     /// Clears the condition NetworkUnavailable while pods can be attached. A cloud provider may set it after the agent's start.
     async fn clear_network_unavailable(&self, mut status: StatusReceiver) {
+        // The reason and the message are Weave Net's.
         let message = "Weave pod has set this".to_owned();
         let condition = Condition { is_true: false, reason: "WeaveIsUp", message };
         let (mut cache, mut backoff) = (self.nodes.clone(), ApiBackoff::default());

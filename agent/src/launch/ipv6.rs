@@ -118,6 +118,7 @@ impl Ipv6Gate {
         kernel_obstacle
     }
 
+    /// Returns whether the kernel has IPv6 enabled, whatever the pods' MTU is. Then it can hold an IPv6 route.
     fn accepts_routes(&self) -> bool {
         ipv6::obstacle(&self.sysctl_root, IPV6_MIN_MTU).is_none()
     }

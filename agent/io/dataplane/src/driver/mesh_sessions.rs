@@ -44,7 +44,8 @@ impl Driver {
     /// Handles a change of the cluster secrets: retires the sessions that a withdrawn one has admitted, and starts new handshakes.
     pub(super) fn on_secrets(&mut self) {
         let now = Instant::now();
-        // The certificates of retired sessions are no longer known. Those that packets could keep in use count as withdrawn.
+        // A retired session cannot be checked against the new secrets, because its certificate is no longer known. With an
+        // on-demand peer, traffic could keep it open for ever. So it counts as withdrawn.
         self.sessions.withdraw_unlinked(|session| self.table.is_on_demand(session.peer), now);
         for index in self.mesh_handshakes.drop_untrusted(now) {
             self.sessions.withdraw(index, now);

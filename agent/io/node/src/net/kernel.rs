@@ -30,7 +30,7 @@ pub(super) struct Kernel {
     pub(super) netfilter: Netlink,
     sysctls: Sysctls,
     indices: Indices,
-    /// The values of the counters when their tables were last replaced.
+    /// The values of the counters when their tables were last replaced. A new table counts from zero, so these are added.
     earlier_counters: Counters,
     received: VxlanTraffic,
     /// The settings of the newest spec. Nothing is changed before the first spec.

@@ -34,7 +34,8 @@ pub(super) fn send(
     let names = kernel.options.names;
     let name = names.probe_port;
     let mut elements = firewall::guard_elements(&[stand_in_pod(names, pod)], gateway, kernel.options.ipv6);
-    // The element of `OwnQuotes` names no port. It belongs to the real pod, and must outlast the temporary port.
+    // The element of the set `OwnQuotes` names no port, so the real pod has the same one. Removing it below would take it from
+    // that pod.
     elements.retain(|(set, _)| *set != Set::OwnQuotes);
     let change = |add, remove| Step::Firewall(Change::Elements { add, remove });
     let mut connect_and_send = || {

@@ -247,6 +247,7 @@ impl Reconciler {
         let latest = generation(&self.kernel.netfilter).ok();
         let has_new_transaction = self.generation != latest;
         self.generation = latest;
+        // After a report about the agent's tables, compare only these first. That is much cheaper than a complete pass.
         if has_new_transaction && !self.are_elements_known && !self.schedule.is_pass_due(now) {
             self.are_elements_known = self.firewall_matches();
         }
@@ -257,6 +258,7 @@ impl Reconciler {
             && (has_new_transaction || self.foreign_firewall.has_legacy_firewall_changed(&self.kernel))
             && let Some(spec) = self.spec_without_peers()
         {
+            // The agent's tables are right, but another program's firewall may now drop the packets of pods.
             self.foreign_firewall.update(&mut self.kernel, &spec);
             self.publish_health();
         }

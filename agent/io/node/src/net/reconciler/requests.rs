@@ -39,6 +39,7 @@ impl Reconciler {
             if !matches!(request, Request::Detach(_)) {
                 self.detach(std::mem::take(&mut detach));
             }
+            // The pass for the new pods of a spec is only scheduled. These two requests ask for its result, so it runs now.
             if self.has_new_pods && matches!(request, Request::Check { .. } | Request::WaitApplied { .. }) {
                 self.reconcile();
             }
