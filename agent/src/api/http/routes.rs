@@ -192,7 +192,7 @@ async fn ui() -> Response {
     let policy =
         "default-src 'none'; script-src 'unsafe-inline'; style-src 'unsafe-inline'; connect-src 'self'";
     let headers = [(CONTENT_SECURITY_POLICY, HeaderValue::from_static(policy))];
-    (headers, reply(StatusCode::OK, "text/html; charset=utf-8", include_str!("page.html").to_owned()))
+    (headers, reply(StatusCode::OK, "text/html; charset=utf-8", include_str!("page/status.html").to_owned()))
         .into_response()
 }
 
