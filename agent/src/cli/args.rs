@@ -67,7 +67,7 @@ pub(super) enum Action {
     #[command(long_about = check::LONG_ABOUT, after_long_help = check::EXAMPLES)]
     Check(check::CheckArgs),
 
-    /// Show where the agent serves its web page: peers, paths, addresses and dropped packets
+    /// Show where the agent serves its web pages: peers, paths and addresses, and a map of workloads
     Ui(ui::UiArgs),
 
     /// Follow a packet, and say where it is lost and why

@@ -205,7 +205,7 @@ fn perform(
         Action::Policy(PolicyAction::Why(args)) => policy::why(&agent, &args, terminal),
         Action::Prime(args) => prime::run(&agent, args),
         Action::Doctor(args) => examine::run(&agent, args, names, backend, terminal),
-        Action::Ui(args) => ui::run(&args, names, terminal),
+        Action::Ui(args) => ui::run(&args, names, &run_dir, terminal),
         Action::Stop => stop::run(&agent, terminal),
         Action::Reset(args) => {
             let paths = ResetPaths { data_dir: args.data_dir.clone(), run_dir, names };

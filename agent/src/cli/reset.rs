@@ -18,6 +18,7 @@ use super::error::{CommandError, CommandResult, Exit};
 use super::netavark::NetavarkArgs;
 use super::stop;
 use super::terminal::Terminal;
+use crate::api::http::AccessKeyFile;
 use crate::config::DEFAULT_DATA_DIR;
 use crate::diagnose::legacy::{self, LegacyPaths};
 use crate::status::render;
@@ -89,6 +90,8 @@ pub(super) fn reset(
     for socket in [SOCKET, "cni.sock", crate::api::docker::SOCKET].map(|socket| run_dir.join(socket)) {
         items.push(ResetItem::of_file(socket.display().to_string(), fs::remove_file(&socket)));
     }
+    let key_file = AccessKeyFile::at(run_dir);
+    items.push(ResetItem::of_file(key_file.path().display().to_string(), fs::remove_file(key_file.path())));
     for dir in [run_dir, &args.data_dir] {
         items.extend(remove_empty(dir));
     }

@@ -1,6 +1,7 @@
-//! `weave ui`: prints where the agent serves its web page.
+//! `weave ui`: prints where the agent serves its web pages, and the access key for the map of workloads.
 
 use std::net::{Ipv4Addr, SocketAddr, TcpStream};
+use std::path::Path;
 use std::time::Duration;
 
 use clap::Args;
@@ -8,6 +9,7 @@ use weave_proto::Names;
 
 use super::error::{CommandError, CommandResult, Exit};
 use super::terminal::Terminal;
+use crate::api::http::AccessKeyFile;
 use crate::config::{DEFAULT_HTTP_ADDR, ListenAddress};
 
 /// Time limit for a connection on this machine.
@@ -20,7 +22,12 @@ pub(super) struct UiArgs {
     pub http_addr: ListenAddress,
 }
 
-pub(super) fn run(args: &UiArgs, names: &Names, terminal: &mut Terminal<'_>) -> CommandResult {
+pub(super) fn run(
+    args: &UiArgs,
+    names: &Names,
+    run_dir: &Path,
+    terminal: &mut Terminal<'_>,
+) -> CommandResult {
     // The TCP port of the page has the same number as the UDP port of VXLAN, as in Weave Net.
     let remedy = format!("start the agent with --http-addr 127.0.0.1:{}", names.vxlan_port);
     let address = match &args.http_addr {
@@ -40,9 +47,18 @@ pub(super) fn run(args: &UiArgs, names: &Names, terminal: &mut Terminal<'_>) -> 
         CommandError::Message(Exit::NotRunning, message)
     })?;
     let port = address.port();
+    let key_file = AccessKeyFile::at(run_dir);
+    let map = match key_file.read_or_create() {
+        Ok(key) => format!("The map of workloads is at http://{address}/ui/map#key={key}"),
+        Err(error) => format!(
+            "The map of workloads needs the key in {} ({error}): run this command as root.",
+            key_file.path().display()
+        ),
+    };
     writeln!(
         terminal.out,
-        "Open http://{address}/ui in a browser on this machine.\n\n\
+        "Open http://{address}/ui in a browser on this machine.\n\
+         {map}\n\n\
          From another machine, forward the port first:\n  \
          ssh -L {port}:{address} HOST\n  \
          kubectl -n kube-system port-forward POD {port}"

@@ -30,7 +30,6 @@ pub(crate) struct MeshFlows {
     status: StatusReceiver,
 }
 
-#[expect(dead_code, reason = "no HTTP route uses it yet")]
 impl MeshFlows {
     pub(crate) const fn new(event_loop: EventLoopHandle, status: StatusReceiver) -> Self {
         Self { event_loop, status }

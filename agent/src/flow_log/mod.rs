@@ -23,7 +23,6 @@ use weave_proto::peer::flows::{FlowFilter, MAX_ADDRESSES};
 
 pub(crate) use file::{DIRECTORY, remove_files};
 pub(crate) use local::{LocalEnds, OwnPods};
-#[expect(unused_imports, reason = "no HTTP route uses it yet")]
 pub(crate) use mesh::MeshFlows;
 pub(crate) use mesh::parse_answer;
 pub(crate) use naming::Namer;

@@ -18,7 +18,7 @@ use weave_topology::Target;
 
 use super::derived::first_status;
 use crate::api::control::{Control, ControlSocket};
-use crate::api::http::HttpServer;
+use crate::api::http::{HttpServer, MapSource};
 use crate::config::Settings;
 use crate::kube::{Cluster, JoinResult, RemovedForGood, SECRET_COPY, has_pods};
 use crate::status::StatusSnapshot;
@@ -45,6 +45,7 @@ pub(super) async fn join(
     settings: &mut Settings,
     loaded: &Loaded,
     control: &ControlSocket,
+    map_source: &MapSource,
 ) -> Result<ClusterMembership> {
     let has_own_secret = settings.identity.secret_file.is_some();
     let secret_copy = (!has_own_secret).then(|| settings.paths.data_dir.join(SECRET_COPY));
@@ -53,7 +54,7 @@ pub(super) async fn join(
         watch::channel(StatusSnapshot::from(first_status(settings, &loaded.identity)));
     let mut servers = task::TaskGroup::new("servers");
     for server in HttpServer::bind_all(&settings.watch)? {
-        servers.spawn(server.serve(status.clone()));
+        servers.spawn(server.serve(status.clone(), map_source.clone()));
     }
     let names = settings.names;
     let show_waiting = |reason: String| {

@@ -35,7 +35,7 @@ use weave_base::identity::Machine;
 use weave_node::net::{NodeNetwork, NodeSettings, overlap};
 
 use crate::api::control::ControlSocket;
-use crate::api::http::HttpServer;
+use crate::api::http::{HttpServer, MapSource};
 use crate::cli::{self, ResetItem, ResetPaths};
 use crate::config::Settings;
 use crate::diagnose::doctor;
@@ -134,9 +134,10 @@ async fn start(mut settings: Settings) -> Result<Agent> {
         }
     }
     let control = ControlSocket::bind(&settings.paths.run_dir)?;
+    let map_source = MapSource::new(&settings.paths.run_dir);
     let mut cluster = None;
     if settings.kubernetes.kubernetes {
-        cluster = Some(join_cluster::join(&mut settings, &loaded, &control).await?);
+        cluster = Some(join_cluster::join(&mut settings, &loaded, &control, &map_source).await?);
     }
     let was_other_peer = lost_pods::other_peer(&loaded)?.is_some();
     let founds_mesh = trust::complete(&mut settings, &store, &loaded, was_other_peer)?;
@@ -146,5 +147,5 @@ async fn start(mut settings: Settings) -> Result<Agent> {
     let former_peer = lost_pods::find(&settings.paths.data_dir, settings.ipam.range, &store, &mut loaded)?;
     let prepared =
         Prepared { store, loaded, secrets, control, http_servers, node, cluster, former_peer, founds_mesh };
-    wiring::start(&settings, prepared).await
+    wiring::start(&settings, prepared, map_source).await
 }

@@ -47,7 +47,7 @@ use super::shared_limits::LimitWatch;
 use super::{derived, lost_pods, old_network, weave_net_pods};
 use crate::api::control::ControlSocket;
 use crate::api::docker::DockerPlugin;
-use crate::api::http::HttpServer;
+use crate::api::http::{HttpServer, MapSource};
 use crate::api::queries::Responder;
 use crate::config::{Accelerate, PathSettings, Settings};
 use crate::diagnose::check::Checker;
@@ -55,7 +55,7 @@ use crate::diagnose::legacy;
 use crate::diagnose::trace::Tracer;
 use crate::event_loop::status_publisher::{StaticStatus, StatusPublisher};
 use crate::event_loop::{Effect, EventLoop, EventLoopHandle, Executor, Inbox, Input, run_executor};
-use crate::flow_log::FlowLogHandle;
+use crate::flow_log::{FlowLogHandle, MeshFlows};
 use crate::kube::Membership;
 use crate::status::StatusReceiver;
 use crate::store::{Loaded, Presence, Store};
@@ -95,7 +95,7 @@ pub(super) struct Prepared {
 }
 
 /// Starts all tasks.
-pub(super) async fn start(settings: &Settings, prepared: Prepared) -> Result<Agent> {
+pub(super) async fn start(settings: &Settings, prepared: Prepared, map_source: MapSource) -> Result<Agent> {
     let Prepared { store, loaded, secrets, control, http_servers, node, cluster, former_peer, founds_mesh } =
         prepared;
     let identity = loaded.identity.clone();
@@ -135,9 +135,7 @@ pub(super) async fn start(settings: &Settings, prepared: Prepared) -> Result<Age
 
     wiring.watch_networks(settings.kubernetes.cni_conf_dir.clone());
     wiring.watch_old_network(settings.migration.migrate_from, settings.paths.proc_sys.clone());
-    for server in http_servers {
-        wiring.spawn_endless("an HTTP server", "it has ended", server.serve(wiring.status.clone()));
-    }
+    wiring.spawn_http(http_servers, &map_source);
     if let Some(cluster) = cluster {
         // In Kubernetes, a new peer starts with the first split as its ring, which may be outdated. So the cluster's tasks
         // decide when the former peer can be removed.
@@ -378,6 +376,15 @@ impl Wiring {
             secrets,
             secret_file: settings.identity.secret_file.clone(),
             status: self.status.clone(),
+        }
+    }
+
+    /// Gives the map of workloads its flows, and starts the HTTP servers that do not run yet.
+    fn spawn_http(&mut self, servers: Vec<HttpServer>, map_source: &MapSource) {
+        map_source.connect(MeshFlows::new(self.event_loop.clone(), self.status.clone()));
+        for server in servers {
+            let serving = server.serve(self.status.clone(), map_source.clone());
+            self.spawn_endless("an HTTP server", "it has ended", serving);
         }
     }
 

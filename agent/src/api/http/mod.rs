@@ -1,22 +1,29 @@
-//! Serves the agent's status over HTTP: status and report on one address, metrics for Prometheus on another.
+//! Serves the agent's status over HTTP: status, report and web pages on one address, metrics for Prometheus on another.
 //!
-//! The servers receive only the status document, so they cannot change anything. Changes go through the control socket,
-//! which only root can open. A web page in a browser on this machine must not read the document either (DNS rebinding),
-//! so a request must name its host by an address or as `localhost`.
+//! The servers receive only the status document and the flow log, so they cannot change anything. Changes go through the
+//! control socket, which only root can open. A foreign web page in a browser on this machine must not read the document
+//! (DNS rebinding), so a request must name its host by an address or as `localhost`. The flow log also needs the
+//! [access key](access_key).
 //!
 //! Each server is one future that accepts connections until it is dropped. axum runs one task per connection. There are at
 //! most [`listener::MAX_CONNECTIONS`], and [`listener::REQUEST_TIMEOUT`] and [`listener::IDLE_TIMEOUT`] close slow ones, so
 //! clients cannot use up the agent's memory or file descriptors. The tasks may be cancelled at any moment.
 
+mod access_key;
 mod listener;
+mod map;
 pub(crate) mod metrics;
+mod page;
+mod response;
 mod routes;
 #[cfg(test)]
 mod tests;
 
 use std::io;
 
+pub(crate) use access_key::AccessKeyFile;
 use listener::BoundedListener;
+pub(crate) use map::MapSource;
 
 use crate::config::{HttpSettings, ListenAddress};
 use crate::status::StatusReceiver;
@@ -71,7 +78,7 @@ impl HttpServer {
     }
 
     /// Serves requests until it is dropped.
-    pub(crate) async fn serve(self, status: StatusReceiver) {
+    pub(crate) async fn serve(self, status: StatusReceiver, map_source: MapSource) {
         let address = self.listener.address();
         let routes = match self.content {
             Content::Status => {
@@ -81,7 +88,7 @@ impl HttpServer {
                         "every host that can reach {address} can read the status, with all peers and addresses"
                     );
                 }
-                routes::status(status)
+                routes::status(status, map_source)
             }
             Content::Metrics => {
                 tracing::info!("Listening for metrics requests on {address}");

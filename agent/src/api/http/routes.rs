@@ -5,9 +5,7 @@ use std::time::Duration;
 
 use axum::Router;
 use axum::extract::{Path, Query, Request, State};
-use axum::http::header::{
-    ACCEPT, ALLOW, CACHE_CONTROL, CONTENT_SECURITY_POLICY, CONTENT_TYPE, HOST, HeaderValue, RETRY_AFTER,
-};
+use axum::http::header::{ACCEPT, ALLOW, CONTENT_TYPE, HOST, HeaderValue, RETRY_AFTER};
 use axum::http::{HeaderMap, Method, StatusCode};
 use axum::middleware::{self, Next};
 use axum::response::{IntoResponse, Response};
@@ -16,7 +14,9 @@ use serde::Deserialize;
 use serde_json::json;
 use weave_proto::local::status::Status;
 
-use super::metrics;
+use super::map::{self, MapSource};
+use super::response::{json_response, plain};
+use super::{metrics, page};
 use crate::status::containers::is_called;
 use crate::status::render::{self, View};
 use crate::status::{StatusReceiver, StatusSnapshot, complete_status, selection};
@@ -28,7 +28,7 @@ const PATHS: &str = "\
 /status, /status/connections, /status/peers, /status/ipam, /status/targets: the output of `weave status`, or JSON \
 with the header Accept: application/json
 /report: all of it as JSON; /report?format=/ipam/range: one value
-/ui: a page for browsers
+/ui, /ui/map: pages for browsers
 /ip: the allocated addresses of this node; /ip/CONTAINER: those of one container
 /ring: answers when the peers have split the range
 /healthz, /readyz: whether the agent runs, and whether it can attach pods
@@ -36,16 +36,17 @@ with the header Accept: application/json
 ";
 
 /// Returns the routes of the server at `--http-addr`.
-pub(super) fn status(receiver: StatusReceiver) -> Router {
+pub(super) fn status(receiver: StatusReceiver, map_source: MapSource) -> Router {
     Router::new()
-        .route("/status", page(View::Summary))
-        .route("/status/connections", page(View::Connections))
-        .route("/status/peers", page(View::Peers))
-        .route("/status/ipam", page(View::Ipam))
-        .route("/status/targets", page(View::Targets))
+        .route("/status", status_view(View::Summary))
+        .route("/status/connections", status_view(View::Connections))
+        .route("/status/peers", status_view(View::Peers))
+        .route("/status/ipam", status_view(View::Ipam))
+        .route("/status/targets", status_view(View::Targets))
         .route("/report", get(report))
-        .route("/ui", get(ui))
+        .merge(page::routes())
         .route("/ui/report", get(ui_report))
+        .route("/ui/flows", get(map::flows).with_state(map_source))
         .route("/ip", get(addresses))
         .route("/ip/{container}", get(addresses_of))
         .route("/ring", get(ring))
@@ -115,7 +116,7 @@ fn unknown(request: &Request, paths: &'static str) -> Response {
     )
 }
 
-fn page(view: View) -> MethodRouter<StatusReceiver> {
+fn status_view(view: View) -> MethodRouter<StatusReceiver> {
     get(move |State(receiver): State<StatusReceiver>, headers: HeaderMap| async move {
         render_view(view, &*complete_status(&receiver).await, &headers)
     })
@@ -187,15 +188,6 @@ async fn addresses_of(State(receiver): State<StatusReceiver>, Path(container): P
     }
 }
 
-/// Returns the page that shows the report in a browser. It loads nothing from other hosts.
-async fn ui() -> Response {
-    let policy =
-        "default-src 'none'; script-src 'unsafe-inline'; style-src 'unsafe-inline'; connect-src 'self'";
-    let headers = [(CONTENT_SECURITY_POLICY, HeaderValue::from_static(policy))];
-    (headers, reply(StatusCode::OK, "text/html; charset=utf-8", include_str!("page/status.html").to_owned()))
-        .into_response()
-}
-
 #[derive(Debug, Deserialize)]
 struct PageQuery {
     /// The peer whose details are open.
@@ -258,26 +250,4 @@ async fn metrics(State(receiver): State<StatusReceiver>, headers: HeaderMap) -> 
             plain(StatusCode::INTERNAL_SERVER_ERROR, "cannot encode the metrics\n".to_owned())
         }
     }
-}
-
-fn plain(code: StatusCode, text: String) -> Response {
-    reply(code, "text/plain; charset=utf-8", text)
-}
-
-fn json_response(code: StatusCode, text: serde_json::Result<String>) -> Response {
-    match text {
-        Ok(text) => reply(code, "application/json", text),
-        Err(error) => {
-            tracing::error!(%error, "cannot encode an answer as JSON");
-            plain(StatusCode::INTERNAL_SERVER_ERROR, "cannot encode the answer as JSON\n".to_owned())
-        }
-    }
-}
-
-fn reply(code: StatusCode, kind: &'static str, text: String) -> Response {
-    let headers = [
-        (CONTENT_TYPE, HeaderValue::from_static(kind)),
-        (CACHE_CONTROL, HeaderValue::from_static("no-store")),
-    ];
-    (code, headers, text).into_response()
 }

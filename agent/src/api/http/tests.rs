@@ -1,6 +1,8 @@
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpStream};
+use std::os::unix::fs::PermissionsExt;
 use std::os::unix::net::UnixStream;
+use std::path::Path;
 use std::time::Duration;
 
 use serde_json::Value;
@@ -14,6 +16,7 @@ use crate::status::render::{self, View};
 struct TestServer {
     agent: FakeAgent,
     address: SocketAddr,
+    run_dir: tempfile::TempDir,
     _runtime: tokio::runtime::Runtime,
 }
 
@@ -33,9 +36,10 @@ fn start(agent: FakeAgent) -> TestServer {
     let _entered = runtime.enter();
     let server = HttpServer::bind(Content::Status, &"127.0.0.1:0".parse().unwrap()).unwrap().unwrap();
     let address = port(server.listener.address());
-    runtime.spawn(server.serve(agent.status()));
+    let run_dir = tempfile::tempdir().unwrap();
+    runtime.spawn(server.serve(agent.status(), MapSource::new(run_dir.path())));
     drop(_entered);
-    TestServer { agent, address, _runtime: runtime }
+    TestServer { agent, address, run_dir, _runtime: runtime }
 }
 
 struct Answer {
@@ -164,6 +168,32 @@ fn report_for_the_page_has_the_details_of_one_peer() {
 }
 
 #[test]
+fn flow_log_needs_the_key_in_the_file() {
+    let server = start(FakeAgent::new(sample()));
+    let code_for = |key: &str| {
+        request(server.address, "GET", "/ui/flows", &format!("Authorization: Bearer {key}\r\n")).code
+    };
+    let file = AccessKeyFile::at(server.run_dir.path());
+    let key = file.read_or_create().unwrap();
+    assert_eq!(file.read_or_create().unwrap(), key);
+    assert_eq!(std::fs::metadata(file.path()).unwrap().permissions().mode() & 0o777, 0o600);
+    // The key is accepted, but this server has no flow log.
+    assert_eq!(code_for(&key), 503);
+
+    let refused = get(&server, "/ui/flows");
+    assert!(refused.code == 401 && refused.body.contains("`weave ui`"), "{}", refused.body);
+    for wrong in ["", &key[..31], &format!("{key}0"), &format!("{}x", &key[..31])] {
+        assert_eq!(code_for(wrong), 401, "{wrong}");
+    }
+
+    std::fs::write(file.path(), "").unwrap();
+    assert_eq!((code_for(""), code_for(&key)), (401, 401));
+    std::fs::remove_file(file.path()).unwrap();
+    assert_eq!(code_for(&key), 401);
+    assert_ne!(file.read_or_create().unwrap(), key);
+}
+
+#[test]
 fn ring_waits_until_the_range_is_split() {
     let server = start(FakeAgent::new(sample()));
     assert_eq!(get(&server, "/ring").code, 200);
@@ -249,13 +279,13 @@ fn metrics_server_serves_only_metrics() {
     let agent = FakeAgent::new(sample());
     let server = HttpServer::bind(Content::Metrics, &"127.0.0.1:0".parse().unwrap()).unwrap().unwrap();
     let address = port(server.listener.address());
-    runtime.spawn(server.serve(agent.status()));
+    runtime.spawn(server.serve(agent.status(), MapSource::new(Path::new("/nonexistent"))));
     // Scrapers in the cluster may use any host name.
     let answer = request(address, "GET", "/metrics", "Host: node1.example:6782\r\n");
     assert_eq!(answer.code, 200);
     assert!(answer.head.contains("text/plain; version=0.0.4"), "{}", answer.head);
     assert!(answer.body.contains("\nweave_max_ips 1048576.0\n"), "{}", answer.body);
-    for path in ["/status", "/report", "/ip", "/"] {
+    for path in ["/status", "/report", "/ip", "/ui/flows", "/"] {
         assert_eq!(request(address, "GET", path, "").code, 404, "{path}");
     }
     assert_eq!(request(address, "POST", "/metrics", "Content-Length: 0\r\n").code, 405);
@@ -270,7 +300,7 @@ fn unused_unix_socket_is_replaced() {
     let _entered = runtime.enter();
     let agent = FakeAgent::new(sample());
     let server = HttpServer::bind(Content::Metrics, &ListenAddress::Unix(path.clone())).unwrap().unwrap();
-    runtime.spawn(server.serve(agent.status()));
+    runtime.spawn(server.serve(agent.status(), MapSource::new(Path::new("/nonexistent"))));
     let stream = UnixStream::connect(&path).unwrap();
     let answer = exchange(stream, "GET /metrics HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n");
     assert_eq!(answer.code, 200);

@@ -1,4 +1,6 @@
-//! The agent's web page in a real browser. With `WEAVE_UPDATE_DOCS=1`, the tests write the screenshots in docs/.
+//! The agent's web pages in a real browser. With `WEAVE_UPDATE_DOCS=1`, the tests write the screenshots in docs/.
+
+mod map;
 
 use std::path::Path;
 use std::sync::Arc;
@@ -92,7 +94,7 @@ fn report_enlarged_to_300_peers_stays_readable() {
         page.wait_text("#legend", &["291 direct", "4 fallback", "2 relayed", "2 unreachable"])?;
         check_layout(&mut page, "dark", "ui-300.png")?;
 
-        page.press(&["Tab", "Tab", "c", "-", "2", "3", "8", "Tab", "Enter"])?;
+        page.press(&["Tab", "Tab", "Tab", "Tab", "c", "-", "2", "3", "8", "Tab", "Enter"])?;
         page.wait_true("document.querySelectorAll('#peers tr').length === 1")?;
         page.wait_text("#detail", &["nyc-238", "via nyc-250"])?;
         check_drops(&mut page)
@@ -108,7 +110,7 @@ fn page_of_5000_peers_draws_those_in_trouble_and_finds_the_others() {
         page.wait_text("#peers tr", &["ams-77", "unreachable"])?;
         page.wait_text("#legend", &["991 direct", "4 fallback", "2 relayed", "2 unreachable"])?;
         page.wait_true(IS_READABLE)?;
-        page.press(&["Tab", "Tab", "c", "-", "4", "9", "9", "9", "Tab", "Enter"])?;
+        page.press(&["Tab", "Tab", "Tab", "Tab", "c", "-", "4", "9", "9", "9", "Tab", "Enter"])?;
         page.wait_text("#detail", &["nyc-4999"])
     });
 }
@@ -134,7 +136,7 @@ fn open(host: &Host) -> Result<Browser> {
 
 /// Opens and closes the details of node3, and leaves the focus on its row.
 fn check_keyboard(page: &mut Browser) -> Result<()> {
-    page.press(&["Tab", "Tab", "Tab"])?;
+    page.press(&["Tab", "Tab", "Tab", "Tab", "Tab"])?;
     page.wait_text("#peers :focus", &["node2"])?;
     page.press(&["ArrowDown", "Enter"])?;
     page.wait_text("#detail:focus h2", &["node3"])?;
@@ -173,7 +175,9 @@ fn check_layout(page: &mut Browser, scheme: &str, screenshot: &str) -> Result<()
     let is_dark = page.evaluate("getComputedStyle(document.body).backgroundColor.match(/\\d+/)[0] < 128")?;
     ensure!(is_dark == (scheme == "dark"), "the background is not {scheme}");
     if Settings::read()?.update_docs {
-        let height = serde_json::from_value(page.evaluate("document.body.scrollHeight")?)?;
+        // The picture of the map ends above the table of flows.
+        let end = "document.querySelector('section:has(#flows)')?.offsetTop ?? document.body.scrollHeight";
+        let height = serde_json::from_value(page.evaluate(end)?)?;
         page.emulate(1360, height, scheme)?;
         page.save_screenshot(&Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs").join(screenshot))?;
     }

@@ -7,8 +7,8 @@ use prometheus_client::metrics::counter::ConstCounter;
 use weave_base::recorder::Recorder;
 use weave_proto::PeerName;
 use weave_proto::local::status::{
-    CLAIM, CacheState, ConnectionState, DataEncryption, IpamStatus, MethodStatus, NodeStatus, PeerStatus,
-    PeerTraffic, PolicyStatus, ProblemKind, RouterStatus, ShareStatus, Status, TunnelStatus,
+    CLAIM, CacheState, ConnectionState, DataEncryption, FlowLogStatus, IpamStatus, MethodStatus, NodeStatus,
+    PeerStatus, PeerTraffic, PolicyStatus, ProblemKind, RouterStatus, ShareStatus, Status, TunnelStatus,
 };
 
 use super::process::Process;
@@ -166,7 +166,19 @@ impl Writer<'_> {
             self.gauge(&table::CACHED_FLOWS, float(cache.flows))?;
             self.counter(&table::CACHED_PACKETS, cache.packets)?;
         }
-        node.policies.iter().try_for_each(|policies| self.policies(policies))
+        node.policies.iter().try_for_each(|policies| self.policies(policies))?;
+        node.flow_log.iter().try_for_each(|flow_log| self.flow_log(flow_log))
+    }
+
+    /// Writes two series for each pair of namespaces. The status has a limited number of pairs.
+    fn flow_log(&mut self, status: &FlowLogStatus) -> fmt::Result {
+        let connections = status.connections.iter().flat_map(|pair| {
+            let labels = |verdict| [pair.source.as_str(), pair.destination.as_str(), verdict];
+            [(labels("allowed"), pair.allowed), (labels("denied"), pair.denied)]
+        });
+        self.counters(&table::LOGGED_CONNECTIONS, connections)?;
+        self.gauge(&table::LOGGED_FLOWS, float(status.flows))?;
+        self.counter(&table::UNLISTED_CONNECTIONS, status.unlisted)
     }
 
     fn policies(&mut self, status: &PolicyStatus) -> fmt::Result {

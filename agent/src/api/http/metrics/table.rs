@@ -126,6 +126,12 @@ metrics! {
     DENIED = Weave Counter "weave_policy_denied_packets" ["policy", "direction", "protocol", "port"]
         "Number of packets that network policies denied.";
 
+    LOGGED_CONNECTIONS = Weave Counter "weave_flow_log_connections" ["source_namespace", "destination_namespace", "verdict"]
+        "Number of connections that this node counted. No other node counts the same connection.";
+    LOGGED_FLOWS = Weave Gauge "weave_flow_log_flows" [] "Number of flows in this node's flow log.";
+    UNLISTED_CONNECTIONS = Weave Counter "weave_flow_log_unlisted_connections" []
+        "Number of connections that did not fit into the flow log as flows of their own.";
+
     TUNNEL_SENT = Weave Counter "weave_tunnel_sent_bytes" []
         "Bytes of datagrams sent by the tunnels in user space, including probes.";
     TUNNEL_RECEIVED = Weave Counter "weave_tunnel_received_bytes" []

@@ -124,6 +124,10 @@ weave_policy_pods 1.0
 weavenpc_policy_enforcement_errors 0.0
 weavenpc_blocked_connections_total{protocol="tcp",dport="5432"} 7
 weave_policy_denied_packets_total{policy="NetworkPolicy shop/db",direction="ingress",protocol="TCP",port="5432"} 7
+weave_flow_log_connections_total{source_namespace="shop",destination_namespace="(outside)",verdict="allowed"} 40
+weave_flow_log_connections_total{source_namespace="shop",destination_namespace="(outside)",verdict="denied"} 2
+weave_flow_log_flows 12.0
+weave_flow_log_unlisted_connections_total 0
 weave_tunnel_sent_bytes_total 1
 weave_tunnel_received_bytes_total 2
 weave_tunnel_opened_records_total 3
