@@ -4,6 +4,7 @@
 //! Variables have the names that Weave Net gave them. An empty variable counts as not set, because manifests often pass on
 //! empty ones. Parsers ignore the blanks around a value, and the letter case of keywords.
 
+mod domains;
 mod ipalloc_init;
 mod kubernetes;
 mod listen;
@@ -28,6 +29,7 @@ use weave_proto::peer::UniverseId;
 use weave_proto::ports::{DEFAULT_PORT, SLEEVE_PORT};
 use weave_proto::{Cidr, Ipv6Prefix, Names, Nickname};
 
+pub(crate) use domains::DomainSettings;
 pub(crate) use ipalloc_init::IpallocInit;
 pub(crate) use kubernetes::KubernetesSettings;
 pub(crate) use listen::ListenAddress;
@@ -68,6 +70,8 @@ pub struct Settings {
     pub migration: MigrationSettings,
     #[command(flatten)]
     pub kubernetes: KubernetesSettings,
+    #[command(flatten)]
+    pub domains: DomainSettings,
     #[command(flatten)]
     pub watch: HttpSettings,
     #[command(flatten)]

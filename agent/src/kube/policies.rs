@@ -17,6 +17,7 @@ use k8s_openapi::api::core::v1::{Namespace, Pod};
 use k8s_openapi::api::networking::v1::NetworkPolicy;
 use kube::runtime::watcher::Config;
 use kube::{Api, Client, Resource, ResourceExt};
+use resolvers::{RESOLVERS_INTERVAL, find_resolvers};
 use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 use weave_base::notes::{Notes, Topic};
@@ -32,11 +33,14 @@ use super::tasks::OUTAGE_GRACE;
 use super::watcher::{ObjectCache, ObjectSink, run_delayed_watcher, run_watcher};
 
 mod cluster_policy;
+mod resolvers;
 
 /// Each agent checks after a time between this and twice this which kinds of policies the cluster has.
 const DISCOVERY_INTERVAL: Duration = Duration::from_secs(15);
 /// The key of these checks in [`PolicyFeed::errors`].
 const DISCOVERY_KEY: &str = "discovery";
+/// The key of the search for the DNS servers in [`PolicyFeed::errors`].
+const RESOLVERS_KEY: &str = "resolvers";
 /// How long pods are watched after the last policy was deleted. A list of all pods is expensive, and a policy may be replaced.
 const UNUSED_PODS_TTL: Duration = Duration::from_secs(300);
 /// The kinds of policies.
@@ -73,6 +77,8 @@ struct PolicyFeed<'a> {
     notes: &'a Notes,
     /// The kinds of policies that exist.
     policies: watch::Sender<BTreeSet<&'static str>>,
+    /// Whether a policy has had domain names since the agent started.
+    has_seen_domains: watch::Sender<bool>,
     /// Those of `SELECTED_KINDS` whose first list was sent.
     listed: watch::Sender<BTreeSet<&'static str>>,
     /// The last error of each watcher that fails.
@@ -101,6 +107,7 @@ impl<'a> PolicyFeed<'a> {
             engine,
             notes,
             policies: watch::Sender::default(),
+            has_seen_domains: watch::Sender::default(),
             listed: watch::Sender::default(),
             errors: watch::Sender::default(),
             outage_grace: OUTAGE_GRACE,
@@ -125,6 +132,7 @@ impl<'a> PolicyFeed<'a> {
             run_watcher(self.api(), Config::default(), policies),
             self.watch_cluster_policies(),
             self.watch_selected_objects(),
+            self.send_resolvers(),
             self.report_errors()
         );
     }
@@ -201,6 +209,27 @@ impl<'a> PolicyFeed<'a> {
         let has_any =
             |compiler: &Compiler| compiler.cluster().policies.keys().any(|name| name.namespace.is_empty());
         is_listed || self.engine.read(has_any).await == Some(true)
+    }
+
+    /// Sends the addresses of the cluster's DNS servers, from the first policy with domain names on.
+    async fn send_resolvers(&self) {
+        let _ = self.has_seen_domains.subscribe().wait_for(|has_seen| *has_seen).await;
+        let mut backoff = ApiBackoff::default();
+        loop {
+            let found = find_resolvers(&self.client).await;
+            self.set_error(RESOLVERS_KEY, found.as_ref().err());
+            match found {
+                Ok(resolvers) => {
+                    // A new cluster may get its DNS server at any moment.
+                    let interval =
+                        if resolvers.is_empty() { self.discovery_interval } else { RESOLVERS_INTERVAL };
+                    self.send(Change::Resolvers(resolvers)).await;
+                    backoff.reset();
+                    sleep(interval + random_delay(interval)).await;
+                }
+                Err(error) => sleep(error.retry_delay(&mut backoff)).await,
+            }
+        }
     }
 
     /// Watches the objects that policies select while there are policies.
@@ -383,6 +412,9 @@ impl<K> ObjectSink<K> for PolicySink<'_, K> {
 
     fn trim(&mut self, object: K) -> (ObjectName, Self::Object) {
         let (policy, problems) = (self.trim)(object);
+        if policy.domains().next().is_some() {
+            self.feed.has_seen_domains.send_replace(true);
+        }
         (policy.object_name(), (policy, problems))
     }
 

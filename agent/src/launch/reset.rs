@@ -14,8 +14,14 @@ use crate::{flow_log, kube, store};
 const DIRECTORIES: [&str; 2] = ["cni", flow_log::DIRECTORY];
 
 /// The agent's files in the data directory, except the store.
-const FILES: [&str; 5] =
-    [kube::SECRET_COPY, policy::SAVED_FILE, super::hidden::FILE, weave_dns::FILE, weave_dns::DAMAGED_FILE];
+const FILES: [&str; 6] = [
+    kube::SECRET_COPY,
+    policy::SAVED_FILE,
+    policy::RESOLUTIONS_FILE,
+    super::hidden::FILE,
+    weave_dns::FILE,
+    weave_dns::DAMAGED_FILE,
+];
 
 /// Removes everything, also after failures. Returns the outcome for each object.
 pub(super) fn reset(paths: &ResetPaths) -> Vec<ResetItem> {

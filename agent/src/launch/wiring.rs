@@ -124,7 +124,12 @@ pub(super) async fn start(settings: &Settings, prepared: Prepared, map_source: M
     }
     if cluster.is_some() {
         let multicast_range = settings.multicast.rate().map(|_| settings.ipam.range);
-        wiring.spawn_policies(settings.kubernetes.expect_npc, multicast_range, channels.pods)?;
+        wiring.spawn_policies(
+            settings.kubernetes.expect_npc,
+            multicast_range,
+            settings.domains.options(),
+            channels.pods,
+        )?;
     }
     wiring.spawn_flow_log(settings.node.flow_log, channels.core.event_loop.watch_allocations());
     let node_parts =

@@ -145,6 +145,8 @@ impl Field {
     pub const IPV4_DESTINATION: Self = Self::payload(Layer::Network, 16, 4);
     pub const IPV6_SOURCE: Self = Self::payload(Layer::Network, 8, 16);
     pub const IPV6_DESTINATION: Self = Self::payload(Layer::Network, 24, 16);
+    /// The source port of TCP, UDP and SCTP.
+    pub const SOURCE_PORT: Self = Self::payload(Layer::Transport, 0, 2);
     /// The destination port of TCP, UDP and SCTP.
     pub const DESTINATION_PORT: Self = Self::payload(Layer::Transport, 2, 2);
     /// The protocol family (IPv4 or IPv6).
@@ -160,6 +162,8 @@ impl Field {
     pub const DESTINATION_TYPE: Self = Self { source: Source::DestinationType, length: 4, mask: None };
     /// Flags for the state of the packet's connection (host byte order).
     pub const CONNECTION_STATE: Self = Self { source: Source::Connection(0), length: 4, mask: None };
+    /// 0 for a packet of the connection's client, 1 for a reply. The rule ends if the packet is not tracked.
+    pub const CONNECTION_DIRECTION: Self = Self { source: Source::Connection(1), length: 1, mask: None };
     /// The labels of the packet's connection, one bit each (host byte order).
     pub const CONNECTION_LABELS: Self =
         Self { source: Source::Connection(CT_LABELS), length: 16, mask: None };
@@ -320,6 +324,8 @@ pub enum Expression {
     Limit(u64),
     /// Makes the kernel report the packet's way through all later chains ([`crate::TraceEvent`]).
     Trace,
+    /// Passes the packet to the program that reads this queue. Accepts it if there is none.
+    Queue(u16),
     /// Translates the source address of the connection.
     SourceNat(IpAddr),
     /// Translates the source to the IPv4 address in the first register, and keeps the port if it can.
@@ -465,6 +471,11 @@ impl Rule {
     /// Makes the kernel report the way of at most `per_second` packets per second.
     pub fn trace(self, per_second: u64) -> Self {
         self.with(Expression::Limit(per_second)).with(Expression::Trace)
+    }
+
+    /// Passes the packet to the program that reads this queue. Accepts it if there is none.
+    pub fn queue(self, number: u16) -> Self {
+        self.with(Expression::Queue(number))
     }
 
     /// Applies the map's verdict for the field, if there is one.

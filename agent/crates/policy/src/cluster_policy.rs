@@ -12,6 +12,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::{LabelSelector, ObjectMeta};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
+use crate::domain::InvalidDomain;
 use crate::model::{Action, Direction, IpBlock, Peer, PodSelector, Policy, PortMatch, Rule, Tier};
 use crate::objects::{network, numbers, select};
 use crate::ports::Protocol;
@@ -56,6 +57,8 @@ struct PeerObject {
     pods: Option<NamespacedPod>,
     nodes: Option<LabelSelector>,
     networks: Option<Vec<String>>,
+    #[serde(rename = "domainNames")]
+    domain_names: Option<Vec<String>>,
     #[serde(flatten)]
     unknown: Unknown,
 }
@@ -195,6 +198,11 @@ impl RuleObject {
             if direction == Direction::Ingress && !matches!(found[..], [Peer::Pods(_)]) {
                 return Err(FieldError::new("must select pods")).in_item(field, index);
             }
+            if object.domain_names.is_some() && action != Action::Accept {
+                return Err(FieldError::new("is supported only in Accept rules"))
+                    .in_field("domainNames")
+                    .in_item(field, index);
+            }
             peers.extend(found);
         }
         if peers.is_empty() || other.is_some() {
@@ -224,10 +232,18 @@ impl RuleObject {
 impl PeerObject {
     fn to_peers(&self) -> Result<Vec<Peer>, FieldError> {
         refuse(&self.unknown)?;
-        let Self { namespaces, pods, nodes, networks, unknown: _ } = self;
-        let is_set = [namespaces.is_some(), pods.is_some(), nodes.is_some(), networks.is_some()];
+        let Self { namespaces, pods, nodes, networks, domain_names, unknown: _ } = self;
+        let is_set = [
+            namespaces.is_some(),
+            pods.is_some(),
+            nodes.is_some(),
+            networks.is_some(),
+            domain_names.is_some(),
+        ];
         if is_set.into_iter().filter(|&is_set| is_set).count() != 1 {
-            return Err(FieldError::new("needs exactly one of namespaces, pods, nodes and networks"));
+            return Err(FieldError::new(
+                "needs exactly one of namespaces, pods, nodes, networks and domainNames",
+            ));
         }
         if let Some(pods) = pods {
             refuse(&pods.unknown).in_field("pods")?;
@@ -240,6 +256,13 @@ impl PeerObject {
         }
         if let Some(nodes) = select(nodes, "nodes")? {
             return Ok(vec![Peer::Nodes(nodes)]);
+        }
+        if let Some(names) = domain_names {
+            let patterns = names.iter().enumerate().map(|(index, text)| {
+                let pattern = text.parse().map_err(|error: InvalidDomain| FieldError::new(error.to_string()));
+                pattern.map(Peer::Domain).in_item("domainNames", index)
+            });
+            return patterns.collect();
         }
         let blocks = networks.iter().flatten().enumerate().map(|(index, text)| {
             let cidr = network(text).in_item("networks", index)?;

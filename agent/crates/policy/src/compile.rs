@@ -123,7 +123,7 @@ impl Compiler {
         let listed = self.ruleset.listed_as(address);
         let is_same = |other: &IpAddr| *other == address || Some(*other) == listed.map(IpAddr::V4);
         let node = self.cluster.nodes.values().find(|node| node.addresses.iter().any(is_same));
-        Endpoint { pod: listed.and_then(|it| self.pod_at(it)), node, address: Some(address) }
+        Endpoint { pod: listed.and_then(|it| self.pod_at(it)), node, address: Some(address), names: &[] }
     }
 
     /// Sets the IPv6 addresses of pods. With `None`, the rules apply only to IPv4.
@@ -204,6 +204,9 @@ impl Compiler {
                 is_changed
             }
             Change::UnreadableClusterNetworkPolicies => false,
+            Change::Resolvers(new) => {
+                return std::mem::replace(&mut cluster.resolvers, new) != cluster.resolvers;
+            }
             Change::Namespaces(update) => update.apply_to(&mut cluster.namespaces),
             Change::Nodes(update) => return self.set_nodes(update),
         };
@@ -318,6 +321,7 @@ impl Compiler {
         self.ruleset.ipv6_sets.retain(|name, _| self.keys.contains_key(name));
         chains.sets.retain(|name, _| used_sets.contains(name) && !self.keys.contains_key(name));
         self.add_sets(chains.sets);
+        self.ruleset.update_domain_sets();
     }
 
     fn add_sets(&mut self, new: BTreeMap<String, SetKey>) {

@@ -16,6 +16,7 @@ use weave_proto::addr::{address_at, position};
 
 use self::candidates::candidates;
 use self::index::EndIndex;
+use crate::domain::{DomainName, DomainPattern};
 use crate::evaluate::{Connection, decide};
 use crate::model::{ClusterState, Direction, Endpoint, Peer, Pod, Policy, PortMatch};
 use crate::ports::{Ports, Protocol};
@@ -25,7 +26,7 @@ use crate::ports::{Ports, Protocol};
 pub struct Reachable {
     /// Where connections come from: `namespace/name[Kind]`, or `first-last[External]` for addresses outside the cluster.
     pub source: String,
-    /// Where they go to, in the same form.
+    /// Where they go to, in the same form, or `name[Domain]` for a domain name in a policy of the source.
     pub destination: String,
     /// The ports that are allowed.
     pub ports: Ports,
@@ -48,7 +49,10 @@ pub fn connectivity(cluster: &ClusterState) -> Vec<Reachable> {
     let sources = external_ranges(cluster, Direction::Ingress);
     let destinations = external_ranges(cluster, Direction::Egress);
     let lists = [(&pods, &pods), (&pods, &destinations), (&sources, &pods)];
-    reachable(cluster, lists.into_iter().flat_map(|(from, to)| candidates(cluster, from, to)))
+    let names = domain_names(cluster);
+    let domains = domain_ends(&names);
+    let pairs = lists.into_iter().flat_map(|(from, to)| candidates(cluster, from, to));
+    reachable(cluster, pairs.chain(pairs_with_domains(&pods, &domains)))
 }
 
 /// Returns who may connect to a pod, and then to whom it may connect. See [`connectivity`].
@@ -61,7 +65,33 @@ pub fn connectivity_of(cluster: &ClusterState, pod: &Pod) -> [Vec<Reachable>; 2]
     let incoming = others.iter().chain(&sources).flat_map(|other| own.iter().map(move |own| (other, own)));
     let outgoing =
         others.iter().chain(&destinations).flat_map(|other| own.iter().map(move |own| (own, other)));
-    [reachable(cluster, incoming), reachable(cluster, outgoing)]
+    let names = domain_names(cluster);
+    let domains = domain_ends(&names);
+    [reachable(cluster, incoming), reachable(cluster, outgoing.chain(pairs_with_domains(&own, &domains)))]
+}
+
+/// Returns one name for each domain name or wildcard in the policies.
+fn domain_names(cluster: &ClusterState) -> BTreeSet<DomainName> {
+    cluster.policies.values().flat_map(Policy::domains).map(DomainPattern::representative).collect()
+}
+
+fn domain_ends(names: &BTreeSet<DomainName>) -> BTreeMap<&DomainName, End<'_>> {
+    let ends = names.iter().map(|name| {
+        let endpoint = Endpoint { names: std::slice::from_ref(name), ..Endpoint::default() };
+        (name, End { name: format!("{name}[Domain]"), endpoint, egress: Vec::new(), ingress: Vec::new() })
+    });
+    ends.collect()
+}
+
+/// Pairs each pod with the domain names in its own policies. For other pods, a name is just an external address.
+fn pairs_with_domains<'a>(
+    pods: &'a [End<'a>],
+    domains: &'a BTreeMap<&DomainName, End<'a>>,
+) -> impl Iterator<Item = (&'a End<'a>, &'a End<'a>)> {
+    pods.iter().flat_map(move |pod| {
+        let patterns = pod.egress.iter().flat_map(|policy| policy.domains());
+        patterns.filter_map(move |pattern| Some((pod, domains.get(&pattern.representative())?)))
+    })
 }
 
 /// Evaluates pairs of a source and a destination, and joins the results of ends with the same names.

@@ -6,6 +6,7 @@
 
 use std::fmt;
 
+use crate::annotation::DOMAINS_ANNOTATION;
 use crate::model::{Action, ClusterState, Direction, Endpoint, Peer, Policy, PortMatch, Rule, Tier};
 use crate::ports::Protocol;
 
@@ -94,8 +95,13 @@ pub struct RuleId<'a> {
 
 impl fmt::Display for RuleId<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let rule = self.policy.rules(self.direction).and_then(|rules| rules.get(self.index));
+        let has_domains = rule.is_some_and(|rule| rule.domains().next().is_some());
+        if has_domains && self.policy.tier == Tier::NetworkPolicy {
+            return write!(f, "{}, annotation {DOMAINS_ANNOTATION}", self.policy);
+        }
         write!(f, "{}, spec.{}[{}]", self.policy, self.direction, self.index)?;
-        match self.policy.rules(self.direction).and_then(|rules| rules.get(self.index)) {
+        match rule {
             Some(rule) if !rule.name.is_empty() => write!(f, " ({})", rule.name),
             Some(_) | None => Ok(()),
         }
@@ -162,9 +168,10 @@ impl Rule {
         let Some(peers) = &self.peers else { return has_port(true) };
         peers.iter().any(|peer| match direction {
             Direction::Ingress => peer.matches(cluster, connection.source) && has_port(true),
-            // A node has no named ports.
+            // Nodes and domain names have no named ports.
             Direction::Egress => {
-                peer.matches(cluster, connection.destination) && has_port(!matches!(peer, Peer::Nodes(_)))
+                peer.matches(cluster, connection.destination)
+                    && has_port(matches!(peer, Peer::Pods(_) | Peer::Block(_)))
             }
         })
     }
@@ -175,6 +182,7 @@ impl Peer {
         match self {
             Self::Pods(selector) => end.pod.is_some_and(|pod| cluster.selects(selector, pod)),
             Self::Block(block) => block.contains(end.address),
+            Self::Domain(pattern) => end.names.iter().any(|name| pattern.matches(name)),
             Self::Nodes(selector) => {
                 end.node.is_some_and(|node| selector.matches(|key| node.labels.get(key)))
             }

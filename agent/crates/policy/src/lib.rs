@@ -4,6 +4,7 @@
 //!   policy is reported as a [`Problem`], and allows nothing that it might forbid.
 //! - [`evaluate()`] decides on one connection. It is the specification for the enforcement of policies.
 //! - [`Compiler`] makes a [`Ruleset`] for the kernel of one node, and keeps it up to date.
+//! - [`Resolutions`] has the addresses that the pods of one node have got for domain names.
 //! - [`PodPool`] lets pods share their equal parts.
 //! - [`connectivity()`] lists the ports that each pair of workloads may use.
 //!
@@ -16,9 +17,11 @@
 //! The sender's egress and the receiver's ingress are decided separately, and both must allow a connection. Its addresses are
 //! those after the translation of Service addresses. Replies always pass.
 
+mod annotation;
 mod cluster_policy;
 mod compile;
 mod connectivity;
+mod domain;
 mod evaluate;
 mod labels;
 mod model;
@@ -26,14 +29,17 @@ pub mod nftables;
 mod objects;
 mod ports;
 mod problem;
+mod resolutions;
 mod ruleset;
 mod selector;
 #[cfg(test)]
 mod tests;
 
+pub use annotation::DOMAINS_ANNOTATION;
 pub use cluster_policy::ClusterNetworkPolicy;
 pub use compile::{Compiler, ipv4};
 pub use connectivity::{Reachable, connectivity, connectivity_of};
+pub use domain::{DomainName, DomainPattern, InvalidDomain};
 pub use evaluate::{Connection, Decision, RuleId, Verdict, evaluate};
 pub use labels::Labels;
 pub use model::{
@@ -43,5 +49,9 @@ pub use model::{
 pub use objects::OVERLAY_ANNOTATION;
 pub use ports::{Ports, Protocol};
 pub use problem::Problem;
-pub use ruleset::{Chain, ChainRule, ChainVerdict, Condition, Elements, Ipv6Ranges, Packet, Ruleset};
+pub use resolutions::{DnsAnswer, MAX_RESOLUTIONS, Resolution, Resolutions};
+pub use ruleset::{
+    Chain, ChainRule, ChainVerdict, Condition, DomainPatterns, DomainSets, Elements, Ipv6Ranges, Opening,
+    Packet, Ruleset,
+};
 pub use selector::{Operator, Requirement, Selector};

@@ -1,6 +1,6 @@
 //! The objects on which decisions depend: pods, namespaces, nodes and policies.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
@@ -10,6 +10,7 @@ use ipnetwork::IpNetwork;
 use serde::{Deserialize, Serialize};
 use smallvec::SmallVec;
 
+use crate::domain::{DomainName, DomainPattern};
 use crate::labels::Labels;
 use crate::ports::Protocol;
 use crate::selector::Selector;
@@ -56,6 +57,9 @@ pub struct ClusterState {
     /// The UIDs of this node's pods by address, as the container runtime passed them. They tell pods of the same name apart.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub sandbox_uids: BTreeMap<Ipv4Addr, String>,
+    /// The DNS servers whose answers count for policies with domain names, by the addresses that pods ask.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub resolvers: BTreeSet<IpAddr>,
 }
 
 /// A change that the API server reports.
@@ -73,6 +77,8 @@ pub enum Change {
     ClusterNetworkPolicies(Update<ObjectName, Policy>),
     /// The cluster has ClusterNetworkPolicies only in an unknown version. The last known ones stay.
     UnreadableClusterNetworkPolicies,
+    /// All of [`ClusterState::resolvers`].
+    Resolvers(BTreeSet<IpAddr>),
 }
 
 /// A change of the objects of one kind.
@@ -202,6 +208,8 @@ pub enum Peer {
     Block(IpBlock),
     /// Nodes with these labels.
     Nodes(Selector),
+    /// The addresses that the source of the connection has got for these names. Only egress rules that accept have it.
+    Domain(DomainPattern),
 }
 
 /// Selects pods by the labels of their namespaces and their own.
@@ -316,12 +324,27 @@ impl Policy {
         ObjectName::new(&self.namespace, &self.name)
     }
 
+    /// Returns the domain names in the policy's rules.
+    pub fn domains(&self) -> impl Iterator<Item = &DomainPattern> {
+        self.egress.iter().flatten().flat_map(Rule::domains)
+    }
+
     /// Returns the rules for a direction. `None` if the policy does not apply to it.
     pub fn rules(&self, direction: Direction) -> Option<&[Rule]> {
         match direction {
             Direction::Ingress => self.ingress.as_deref(),
             Direction::Egress => self.egress.as_deref(),
         }
+    }
+}
+
+impl Rule {
+    /// Returns the domain names among the rule's peers.
+    pub fn domains(&self) -> impl Iterator<Item = &DomainPattern> {
+        self.peers.iter().flatten().filter_map(|peer| match peer {
+            Peer::Domain(pattern) => Some(pattern),
+            Peer::Pods(_) | Peer::Block(_) | Peer::Nodes(_) => None,
+        })
     }
 }
 
@@ -391,7 +414,7 @@ impl ClusterState {
         let pods = self.pods.values().filter(|pod| pod.is_selectable() && pod.addresses.contains(&address));
         let pod = pods.max_by_key(|pod| pod.rank()).map(Arc::as_ref);
         let node = self.nodes.values().find(|node| node.addresses.contains(&address));
-        Endpoint { pod, node, address: Some(address) }
+        Endpoint { pod, node, address: Some(address), names: &[] }
     }
 }
 
@@ -404,11 +427,17 @@ pub struct Endpoint<'a> {
     pub node: Option<&'a Node>,
     /// The address. `None` for a pod that has none yet.
     pub address: Option<IpAddr>,
+    /// For a destination, the domain names for which the source has got the address.
+    pub names: &'a [DomainName],
 }
 
 impl<'a> From<&'a Pod> for Endpoint<'a> {
     fn from(pod: &'a Pod) -> Self {
-        Self { pod: pod.is_selectable().then_some(pod), node: None, address: pod.addresses.first().copied() }
+        Self {
+            pod: pod.is_selectable().then_some(pod),
+            address: pod.addresses.first().copied(),
+            ..Self::default()
+        }
     }
 }
 

@@ -12,11 +12,13 @@
 //! ```
 //! - An accept of one direction is never final, because the other end's policies must also allow the connection. So
 //!   chains return instead of accepting.
-//! - `input` sees packets of pods to their own node. There is no chain in `output`: a node can always reach its pods.
+//! - `input` sees packets of pods to their own node. No chain in `output` judges packets: a node can always reach its pods.
 //! - Packets without connection tracking are judged one by one, in both directions.
+//! - Policies with domain names add chains that show DNS packets to the agent (`domains.rs`).
 //! - With IPv6, each set and map with addresses has a *twin* for IPv6 addresses ([`set_name`]), and each rule with addresses
 //!   exists for both families.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use weave_nftables::flow_counters::{self, Packets};
@@ -29,10 +31,12 @@ use weave_proto::Ipv6Range;
 use crate::{ChainRule, ChainVerdict, Condition, Direction, Elements, Protocol, Ruleset};
 
 mod changes;
+mod domains;
 mod elements;
 mod multicast;
 
 pub use changes::{difference, drop_all_ipv6, drop_all_multicast, replacement};
+pub use domains::{DNS_PORT, DNS_QUEUE, HEARTBEAT_ADDRESS, HEARTBEAT_LIFETIME, opening, queue_probe};
 pub use elements::range_element;
 
 /// The name of both tables.
@@ -124,6 +128,10 @@ pub fn table(ruleset: &Ruleset, table_family: TableFamily) -> Table {
         sets.extend(flow_counters::sets(families(ruleset), Packets::Dropped));
         fixed_chains(ruleset)
     };
+    if table_family == TableFamily::Inet && ruleset.watches_dns() {
+        sets.extend(domains::fixed_sets(ruleset));
+        chains.extend(domains::fixed_chains(ruleset));
+    }
     sets.extend(ruleset.sets.iter().flat_map(|(name, set)| kernel_sets(name, set, families(ruleset))));
     chains
         .extend(ruleset.chains.iter().map(|(name, chain)| kernel_chain(name, chain, ruleset, table_family)));
@@ -136,7 +144,9 @@ pub fn all_elements(
     ruleset: &Ruleset,
     table_family: TableFamily,
 ) -> impl Iterator<Item = (String, Vec<Element>)> {
-    let compiled = ruleset.sets.iter().flat_map(move |(name, set)| {
+    let (of_domains, others): (Vec<_>, Vec<_>) =
+        ruleset.sets.iter().partition(|(_, set)| matches!(set, Elements::Domains(_)));
+    let compiled = others.into_iter().flat_map(move |(name, set)| {
         let ipv4 = elements::of_compiled_set(set);
         let mut twin = None;
         if let Some(range) = ruleset.ipv6
@@ -147,7 +157,19 @@ pub fn all_elements(
         }
         [(name.clone(), multicast::for_table(table_family, ruleset, ipv4))].into_iter().chain(twin)
     });
-    fixed_elements(ruleset, table_family).into_iter().chain(compiled)
+    let mut opened = BTreeMap::new();
+    for (name, _) in of_domains {
+        opened.extend(families(ruleset).iter().map(|&family| (set_name(name, family), Vec::new())));
+    }
+    // Multicast has no openings.
+    if table_family == TableFamily::Inet {
+        for (set, element) in
+            ruleset.openings.iter().filter_map(|it| domains::opening_element(it, ruleset.ipv6))
+        {
+            opened.entry(set).and_modify(|elements| elements.push(element));
+        }
+    }
+    fixed_elements(ruleset, table_family).into_iter().chain(compiled).chain(opened)
 }
 
 /// Returns the names and elements of the fixed sets that the agent fills. Rules fill the others.
@@ -155,6 +177,8 @@ fn fixed_elements(ruleset: &Ruleset, table_family: TableFamily) -> Vec<(String, 
     let mut sets = elements::of_fixed_sets(ruleset);
     if table_family == TableFamily::Bridge {
         sets.push((multicast::RECEIVERS.to_owned(), multicast::receivers(ruleset)));
+    } else if ruleset.watches_dns() {
+        sets.extend(families(ruleset).iter().map(|&family| domains::lookups(ruleset, family)));
     }
     sets
 }
@@ -296,6 +320,7 @@ fn kernel_sets(name: &str, set: &Elements, families: &[IpFamily]) -> Vec<Set> {
             Elements::Ports(_) => (vec![Protocol, Port], true),
             Elements::PodPorts(_) => (vec![address, Protocol, Port], false),
             Elements::Blocks(_) => (vec![address, Protocol, Port], true),
+            Elements::Domains(_) => (vec![address, address], false),
         };
         Set { has_ranges, ..Set::new(set_name(name, family), key) }
     };
@@ -347,6 +372,7 @@ fn matching(conditions: &[Condition], direction: Direction, family: IpFamily) ->
             }
             Condition::Peer(set) => (vec![peer.clone()], set.as_str()),
             Condition::PeerAndPort(set) => (vec![peer.clone(), Field::PROTOCOL, PORT], set.as_str()),
+            Condition::Domain(set) => (vec![family.source(), family.destination()], set.as_str()),
             Condition::Itself => (vec![family.source(), family.destination()], ITSELF),
         };
         // The place of an address in the packet depends on the family. So the rule checks that before its first address.

@@ -13,6 +13,7 @@ use k8s_openapi::api::networking::v1::{
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector;
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 
+use crate::annotation::{DOMAINS_ANNOTATION, annotation_error, egress_rules};
 use crate::model::{
     Action, IpBlock, NAMESPACE_NAME, NamedPort, Node, Peer, Pod, PodSelector, Policy, PortMatch, Rule, Tier,
 };
@@ -126,6 +127,9 @@ impl Policy {
             ingress: has_ingress.then_some(ingress),
             egress: has_egress.then_some(egress),
         };
+        if let Some(annotation) = metadata.annotations.as_ref().and_then(|all| all.get(DOMAINS_ANNOTATION)) {
+            errors.extend(policy.allow_domains(annotation));
+        }
         match select(&spec.pod_selector, "spec.podSelector") {
             Ok(pods) => policy.subject.pods = pods.unwrap_or_default(),
             Err(error) => {
@@ -135,6 +139,17 @@ impl Policy {
         }
         let problems = errors.into_iter().map(|error| error.into_problem(&policy)).collect();
         (policy, problems)
+    }
+
+    /// Appends the egress rules of the annotation with domain names, and returns its errors. The policy isolates egress even if
+    /// its types do not say so, because a list of allowed names is meant to forbid the others.
+    fn allow_domains(&mut self, annotation: &str) -> Vec<FieldError> {
+        let (rules, mut errors) = egress_rules(annotation);
+        if self.egress.is_none() {
+            errors.push(annotation_error("needs Egress in spec.policyTypes".to_owned()));
+        }
+        self.egress.get_or_insert_default().extend(rules);
+        errors
     }
 }
 

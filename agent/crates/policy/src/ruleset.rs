@@ -7,9 +7,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::sync::Arc;
 
+use arcstr::ArcStr;
 use serde::Serialize;
 use weave_proto::{Cidr, Ipv6Range, Names};
 
+use crate::domain::{DomainName, DomainPattern};
 use crate::model::Direction;
 use crate::ports::Protocol;
 
@@ -37,6 +39,29 @@ pub struct Ruleset {
     pub ports: BTreeMap<Ipv4Addr, String>,
     /// The names of the bridge and its ports.
     pub names: &'static Names,
+    /// The sets of [`Elements::Domains`] in the egress chains of each pod. Pods without such a set are missing.
+    pub domain_sets: DomainSets,
+    /// The elements of these sets. They follow from [`crate::Resolutions`], so the compiler leaves them empty.
+    pub openings: Arc<BTreeSet<Opening>>,
+    /// The DNS servers whose answers to the pods in `domain_sets` the agent reads. The compiler leaves them empty, too.
+    pub resolvers: BTreeSet<IpAddr>,
+}
+
+/// The domain names of one rule.
+pub type DomainPatterns = Arc<BTreeSet<DomainPattern>>;
+
+/// For each pod, the names and the patterns of some sets.
+pub type DomainSets = BTreeMap<Ipv4Addr, BTreeMap<ArcStr, DomainPatterns>>;
+
+/// An element of a set of [`Elements::Domains`]: a pod has got an address for a name that the set's patterns match.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Opening {
+    /// The set's name.
+    pub set: ArcStr,
+    /// The pod's address.
+    pub pod: Ipv4Addr,
+    /// The address to which the pod may connect.
+    pub address: IpAddr,
 }
 
 /// Ranges of addresses: first and last address. They do not overlap.
@@ -70,6 +95,8 @@ pub enum Condition {
     /// The peer's address, the protocol and the destination port are in this set of [`Elements::PodPorts`] or
     /// [`Elements::Blocks`].
     PeerAndPort(String),
+    /// The source has got the destination's address for a name in this set of [`Elements::Domains`].
+    Domain(String),
     /// Source and destination are the same pod.
     Itself,
 }
@@ -96,6 +123,8 @@ pub enum Elements {
     PodPorts(Arc<BTreeSet<(Ipv4Addr, Protocol, u16)>>),
     /// Ranges of addresses, with all their ports: first and last address. They do not overlap.
     Blocks(Arc<BTreeSet<(Ipv4Addr, Ipv4Addr)>>),
+    /// Domain names. The kernel's set has their [`Ruleset::openings`].
+    Domains(DomainPatterns),
 }
 
 /// A packet that opens a connection, or one without connection tracking. Its addresses are those after the translation of
@@ -115,9 +144,50 @@ pub struct Packet {
 impl Ruleset {
     /// Returns whether the chains of both ends allow the connection that this packet opens.
     pub fn allows(&self, packet: &Packet) -> bool {
+        self.allows_by_names(packet, &[])
+    }
+
+    /// Like [`Self::allows`], if the source has got the destination's address for these domain names.
+    pub fn allows_by_names(&self, packet: &Packet, names: &[DomainName]) -> bool {
         let ends = [(&self.egress, packet.source), (&self.ingress, packet.destination)];
         let mut chains = ends.into_iter().filter_map(|(map, end)| map.get(&self.listed_as(end)?));
-        chains.all(|chain| self.chain_allows(chain, packet))
+        chains.all(|chain| self.chain_allows(chain, packet, names))
+    }
+
+    /// Returns whether the agent reads the DNS packets of some pods.
+    pub fn watches_dns(&self) -> bool {
+        !self.domain_sets.is_empty() && !self.resolvers.is_empty()
+    }
+
+    /// Computes [`Self::domain_sets`] from the chains.
+    pub(crate) fn update_domain_sets(&mut self) {
+        let of_pods = self.egress.iter().map(|(pod, chain)| (*pod, self.domain_sets_of(chain)));
+        self.domain_sets = of_pods.filter(|(_, sets)| !sets.is_empty()).collect();
+    }
+
+    /// Returns the sets of domain names in a chain, and in those that it leads to.
+    fn domain_sets_of(&self, chain: &str) -> BTreeMap<ArcStr, DomainPatterns> {
+        let mut sets = BTreeMap::new();
+        let mut next_chains = BTreeSet::new();
+        for rule in self.chains.get(chain).into_iter().flat_map(|chain| &chain.rules) {
+            for condition in &rule.conditions {
+                if let Condition::Domain(name) = condition
+                    && let Some(Elements::Domains(patterns)) = self.sets.get(name)
+                {
+                    sets.insert(name.into(), Arc::clone(patterns));
+                }
+            }
+            if let ChainVerdict::Goto(next) = &rule.verdict {
+                next_chains.insert(next);
+            }
+        }
+        sets.extend(next_chains.into_iter().flat_map(|next| self.domain_sets_of(next)));
+        sets
+    }
+
+    fn set_matches(&self, set: &str, names: &[DomainName]) -> bool {
+        let Some(Elements::Domains(patterns)) = self.sets.get(set) else { return false };
+        names.iter().any(|name| patterns.iter().any(|pattern| pattern.matches(name)))
     }
 
     /// Returns the IPv4 address under which maps and sets list an address. `None` for IPv6 outside the range of pods.
@@ -177,7 +247,7 @@ impl Ruleset {
         sets
     }
 
-    fn chain_allows(&self, name: &str, packet: &Packet) -> bool {
+    fn chain_allows(&self, name: &str, packet: &Packet, names: &[DomainName]) -> bool {
         // A chain that does not exist is a bug. Then the packet is denied.
         let Some(chain) = self.chains.get(name) else { return false };
         let peer = match chain.direction {
@@ -186,6 +256,7 @@ impl Ruleset {
         };
         let meets = |condition: &Condition| match condition {
             Condition::Itself => packet.source == packet.destination,
+            Condition::Domain(set) => self.set_matches(set, names),
             Condition::Peer(set) | Condition::Port(set) | Condition::PeerAndPort(set) => {
                 self.set_contains(set, peer, packet)
             }
@@ -194,7 +265,7 @@ impl Ruleset {
         match first_match.map(|rule| &rule.verdict) {
             None | Some(ChainVerdict::Allow) => true,
             Some(ChainVerdict::Deny) => false,
-            Some(ChainVerdict::Goto(next)) => self.chain_allows(next, packet),
+            Some(ChainVerdict::Goto(next)) => self.chain_allows(next, packet, names),
         }
     }
 }
@@ -203,7 +274,7 @@ impl Condition {
     /// Returns the name of the set to which the condition refers.
     pub(crate) const fn set(&self) -> Option<&String> {
         match self {
-            Self::Peer(set) | Self::Port(set) | Self::PeerAndPort(set) => Some(set),
+            Self::Peer(set) | Self::Port(set) | Self::PeerAndPort(set) | Self::Domain(set) => Some(set),
             Self::Itself => None,
         }
     }
@@ -221,6 +292,7 @@ impl Elements {
     fn contains(&self, address: Ipv4Addr, protocol: Protocol, port: u16) -> bool {
         match self {
             Self::Addresses(addresses) => addresses.contains(&address),
+            Self::Domains(_) => false,
             // The ranges do not overlap, so only the last one that begins before the value can have it.
             Self::Ports(ports) => {
                 let before = ports.range(..=(protocol, port, u16::MAX)).next_back();

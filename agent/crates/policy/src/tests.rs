@@ -4,6 +4,7 @@ mod cluster;
 mod cluster_policy;
 mod compile;
 mod connectivity;
+mod domains;
 mod identity;
 mod network_policy;
 mod pitfalls;

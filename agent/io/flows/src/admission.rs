@@ -14,6 +14,7 @@
 //! - That device has no qdisc for arriving packets.
 //! - The flow leaves to a pod, or to a peer.
 //! - No other program has marked or labelled the connection, or translates its content.
+//! - The connection is not DNS, whose answers the agent must see for policies with domain names.
 //!
 //! Connection tracking misses the cached packets, and so sees *gaps* in TCP's sequence numbers. Its checks are relaxed when a
 //! permit starts ([`Connection::tolerate_gaps`]), and its state is corrected at the end ([`Connection::end_gaps`]). With relaxed
@@ -51,6 +52,7 @@ const IDLE_TICK: Duration = Duration::from_secs(5);
 const MAX_REPORTS_PER_DEVICE: usize = 250;
 /// The most reports of all devices per tick, so that pods cannot keep the agent busy. Further ones wait, or are lost.
 const MAX_REPORTS: usize = 4000;
+const DNS_PORT: u16 = 53;
 const TOO_MANY: &str = "there are too many busy flows, and some take the ordinary way";
 
 struct Permit {
@@ -251,7 +253,10 @@ impl<'a> Admission<'a> {
 
     /// Returns `None` if the flow must not be cached, because of its connection or its destination.
     fn find_passage(&self, flow: Flow) -> Result<Option<Passage>> {
-        let Some(connection) = self.connection_of(flow)?.filter(|it| it.is_plain) else { return Ok(None) };
+        let Some(connection) = self.connection_of(flow)? else { return Ok(None) };
+        if !connection.is_plain || connection.original.destination_port == DNS_PORT {
+            return Ok(None);
+        }
         let translated = connection.translate(flow.tuple());
         let output = self.devices.towards(translated.destination);
         Ok(output.map(|output| Passage { connection, translated, output }))

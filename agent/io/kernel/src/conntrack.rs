@@ -132,7 +132,7 @@ pub fn set_label(
     netfilter: &Netlink,
     family: IpFamily,
     label: [u8; 16],
-    is_labelled: impl Fn(Tuple, Tuple) -> bool,
+    mut is_labelled: impl FnMut(Tuple, Tuple) -> bool,
 ) -> io::Result<(usize, usize)> {
     // `deletions` has one request for each in `set`, for the case that it fails.
     let (mut set, mut deletions, mut clear) = (Vec::new(), Vec::new(), Vec::new());

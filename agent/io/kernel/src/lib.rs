@@ -7,6 +7,7 @@ mod error;
 pub mod names;
 pub mod netlink;
 pub mod nftables;
+pub mod queue;
 pub mod sys;
 pub mod tun;
 

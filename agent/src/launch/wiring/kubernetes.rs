@@ -38,6 +38,7 @@ impl Wiring {
         &mut self,
         enforces: bool,
         multicast_range: Option<Cidr>,
+        domains: policy::DomainOptions,
         pods: PodChannels,
     ) -> Result<()> {
         let failed = "cannot access the kernel's rules for network policies";
@@ -50,6 +51,7 @@ impl Wiring {
         let inputs = policy::Inputs { changes, announced, new_pods, notes: self.notes.clone() };
         let (mut engine, handle) =
             PolicyEngine::new(&self.paths.data_dir, self.paths.names, inputs).context(failed)?;
+        engine.configure_domains(domains);
         if let Some(range) = multicast_range {
             engine.cover_multicast(range).context(failed)?;
         }

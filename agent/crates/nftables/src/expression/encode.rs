@@ -56,6 +56,7 @@ impl Expression {
             Self::Untrack => list.nest(LIST_ELEM, |item| item.text(1, "notrack")), // NFTA_EXPR_NAME
             Self::Limit(per_second) => append(list, "limit", |data| rate(data, *per_second)),
             Self::Trace => trace(list),
+            Self::Queue(number) => queue(list, *number),
             Self::SourceNat(address) => {
                 load_constant(list, Register::FIRST, &octets(*address));
                 source_nat(list, IpFamily::of(*address), PROTO_RANDOM_FULLY | MAP_IPS);
@@ -168,6 +169,18 @@ fn trace(list: &mut Message) {
     append(list, "meta", |data| {
         data.number(2, 12); // NFTA_META_KEY: nftrace
         data.number(3, FIRST_REGISTER); // NFTA_META_SREG
+    });
+}
+
+/// Appends the target NFQUEUE of iptables. Some kernels have it although they lack the expression `queue`.
+fn queue(list: &mut Message, number: u16) {
+    const BYPASS: u16 = 1;
+    // This is `struct xt_NFQ_info_v3`: the first queue, the number of queues, flags, and padding.
+    let options = [number, 1, BYPASS, 0].map(u16::to_ne_bytes).concat();
+    append(list, "target", |data| {
+        data.text(1, "NFQUEUE"); // NFTA_TARGET_NAME
+        data.number(2, 3); // NFTA_TARGET_REV
+        data.bytes(3, &options); // NFTA_TARGET_INFO
     });
 }
 

@@ -116,6 +116,7 @@ impl Chains {
                     blocks.insert(block.clone());
                     continue;
                 }
+                Peer::Domain(_) => continue,
             };
             let Some(ports) = &ports else {
                 found.push(vec![Condition::Peer(self.add_set(set))]);
@@ -131,6 +132,7 @@ impl Chains {
                 found.push(vec![named]);
             }
         }
+        found.extend(self.domain_conditions(rule, ports.as_ref()));
         // All blocks of a rule share one set.
         if !blocks.is_empty() {
             let block = Condition::PeerAndPort(self.add_set(SetKey::Blocks(blocks)));
@@ -144,6 +146,19 @@ impl Chains {
             }
         }
         found
+    }
+
+    /// Returns the conditions for the domain names of a rule, which share one set. `None` if they can match nothing.
+    fn domain_conditions(&mut self, rule: &Rule, ports: Option<&RulePorts>) -> Option<Vec<Condition>> {
+        let patterns: BTreeSet<_> = rule.domains().cloned().collect();
+        if patterns.is_empty() {
+            return None;
+        }
+        let mut conditions = vec![Condition::Domain(self.add_set(SetKey::Domains(Arc::new(patterns))))];
+        if let Some(ports) = ports {
+            conditions.push(self.port_condition(&ports.numbers)?);
+        }
+        Some(conditions)
     }
 
     fn port_condition(&mut self, numbers: &PortRanges) -> Option<Condition> {

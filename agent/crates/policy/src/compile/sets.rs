@@ -15,7 +15,7 @@ use weave_proto::addr::position;
 
 use crate::model::{ClusterState, IpBlock, NamedPort, Pod, PodSelector};
 use crate::ports::Protocol;
-use crate::ruleset::{Elements, Ipv6Ranges};
+use crate::ruleset::{DomainPatterns, Elements, Ipv6Ranges};
 use crate::selector::Selector;
 
 /// The number of bytes of the hash in a name.
@@ -40,6 +40,8 @@ pub(super) enum SetKey {
     NamedPorts(Option<PodSelector>, BTreeSet<(Option<Protocol>, String)>),
     /// These ranges of addresses.
     Blocks(BTreeSet<IpBlock>),
+    /// The addresses that pods have got for these names.
+    Domains(DomainPatterns),
 }
 
 impl SetKey {
@@ -51,6 +53,7 @@ impl SetKey {
             Self::Ports(_) => "ports",
             Self::NamedPorts(..) => "named_ports",
             Self::Blocks(_) => "blocks",
+            Self::Domains(_) => "domains",
         };
         hashed_name(kind, self)
     }
@@ -70,6 +73,7 @@ impl SetKey {
             Self::Nodes(selector) => {
                 Elements::Addresses(Arc::new(node_addresses(cluster, selector).filter_map(ipv4).collect()))
             }
+            Self::Domains(patterns) => Elements::Domains(Arc::clone(patterns)),
             Self::Ports(ports) => Elements::Ports(Arc::new(ports.clone())),
             Self::Blocks(blocks) => {
                 let address = |position| u32::try_from(position).ok().map(Ipv4Addr::from);
@@ -90,7 +94,7 @@ impl SetKey {
                 others.map(|address| (position(address), position(address))).collect()
             }
             Self::Blocks(blocks) => ranges(blocks, IpNetwork::is_ipv6),
-            Self::Pods(_) | Self::Ports(_) | Self::NamedPorts(..) => return None,
+            Self::Pods(_) | Self::Ports(_) | Self::NamedPorts(..) | Self::Domains(_) => return None,
         };
         Some(ranges.into_iter().map(|(first, last)| (first.into(), last.into())).collect())
     }

@@ -69,6 +69,8 @@ impl<'a> EndIndex<'a> {
                 Some(lists.map(|(_, list)| list.as_slice()).collect())
             }
             Peer::Block(_) | Peer::Nodes(_) => None,
+            // No end of an index has domain names.
+            Peer::Domain(_) => Some(Vec::new()),
         }
     }
 }

@@ -1,6 +1,7 @@
 //! A copy of the cluster's state that is cheap to hold while it is written to the disk.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
 
 use serde::{Serialize, Serializer};
@@ -18,7 +19,9 @@ pub struct Snapshot {
     nodes: BTreeMap<String, Node>,
     policies: BTreeMap<ObjectName, Policy>,
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
-    sandbox_uids: BTreeMap<std::net::Ipv4Addr, String>,
+    sandbox_uids: BTreeMap<Ipv4Addr, String>,
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    resolvers: BTreeSet<IpAddr>,
 }
 
 fn by_name<S: Serializer>(pods: &[Arc<Pod>], serializer: S) -> Result<S::Ok, S::Error> {
@@ -26,20 +29,23 @@ fn by_name<S: Serializer>(pods: &[Arc<Pod>], serializer: S) -> Result<S::Ok, S::
 }
 
 impl From<&ClusterState> for Snapshot {
-    fn from(ClusterState { pods, namespaces, nodes, policies, sandbox_uids }: &ClusterState) -> Self {
+    fn from(
+        ClusterState { pods, namespaces, nodes, policies, sandbox_uids, resolvers }: &ClusterState,
+    ) -> Self {
         Self {
             pods: pods.values().cloned().collect(),
             namespaces: namespaces.clone(),
             nodes: nodes.clone(),
             policies: policies.clone(),
             sandbox_uids: sandbox_uids.clone(),
+            resolvers: resolvers.clone(),
         }
     }
 }
 
 impl From<Snapshot> for ClusterState {
-    fn from(Snapshot { pods, namespaces, nodes, policies, sandbox_uids }: Snapshot) -> Self {
+    fn from(Snapshot { pods, namespaces, nodes, policies, sandbox_uids, resolvers }: Snapshot) -> Self {
         let pods = pods.into_iter().map(|pod| (pod.object_name(), pod)).collect();
-        Self { pods, namespaces, nodes, policies, sandbox_uids }
+        Self { pods, namespaces, nodes, policies, sandbox_uids, resolvers }
     }
 }

@@ -11,7 +11,7 @@ use weave_nftables::{BaseHook, Batch, Chain, Element, Field, Hook, IpFamily, Rul
 use weave_proto::{Ipv6Range, Names};
 
 use super::{
-    PRIORITY, TABLE, all_elements, elements, families, fixed_elements, ipv6_prefix, kernel_chain,
+    PRIORITY, TABLE, all_elements, domains, elements, families, fixed_elements, ipv6_prefix, kernel_chain,
     kernel_sets, multicast, new_table, set_id, set_name, table, table_families,
 };
 use crate::{Elements, Ipv6Ranges, Ruleset};
@@ -56,12 +56,14 @@ pub fn drop_all_ipv6(range: Ipv6Range) -> Vec<Vec<u8>> {
 
 /// Returns the transaction that changes the tables from one ruleset to another. `None` if they must be replaced.
 pub fn difference(old: &Ruleset, new: &Ruleset) -> Option<Vec<Vec<u8>>> {
-    // The fixed chains depend on both ranges, and the kernel cannot change the type of a set's key.
+    // The kernel cannot change the type of a set's key.
     let changes_type = |(name, set): (&String, &Elements)| {
         old.sets.get(name).is_some_and(|old_set| discriminant(old_set) != discriminant(set))
     };
-    if old.ipv6 != new.ipv6 || old.multicast_range != new.multicast_range || new.sets.iter().any(changes_type)
-    {
+    let has_same_fixed_chains = old.ipv6 == new.ipv6
+        && old.multicast_range == new.multicast_range
+        && old.watches_dns() == new.watches_dns();
+    if !has_same_fixed_chains || new.sets.iter().any(changes_type) {
         return None;
     }
     let mut batch = Batch::new();
@@ -71,6 +73,7 @@ pub fn difference(old: &Ruleset, new: &Ruleset) -> Option<Vec<Vec<u8>>> {
         change.create_sets_and_chains(&mut batch);
         change.update_compiled_sets(&mut batch);
         change.update_fixed_sets(&mut batch);
+        change.update_openings(&mut batch);
         change.delete_sets_and_chains(&mut batch);
     }
     Some(batch.finish())
@@ -124,6 +127,20 @@ impl TableChange<'_> {
             let after = BTreeSet::from_iter(new_elements);
             batch.remove_elements(set_id(table_family, &name), before.difference(&after));
             batch.add_elements(set_id(table_family, &name), after.difference(&before));
+        }
+    }
+
+    fn update_openings(&self, batch: &mut Batch) {
+        let &Self { table_family, old, new } = self;
+        if table_family != TableFamily::Inet || Arc::ptr_eq(&old.openings, &new.openings) {
+            return;
+        }
+        let element = |opening| domains::opening_element(opening, new.ipv6);
+        for (set, element) in old.openings.difference(&new.openings).filter_map(element) {
+            batch.remove_elements(set_id(table_family, &set), [&element]);
+        }
+        for (set, element) in new.openings.difference(&old.openings).filter_map(element) {
+            batch.add_elements(set_id(table_family, &set), [&element]);
         }
     }
 

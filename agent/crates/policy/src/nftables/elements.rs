@@ -46,6 +46,8 @@ pub(super) fn of_compiled_set(set: &Elements) -> Vec<Element> {
         Elements::Ports(list) => list.iter().filter_map(ports).collect(),
         Elements::PodPorts(list) => list.iter().filter_map(pod_port).collect(),
         Elements::Blocks(list) => list.iter().map(block).collect(),
+        // The elements of such a set are the ruleset's openings.
+        Elements::Domains(_) => Vec::new(),
     }
 }
 
@@ -66,7 +68,7 @@ pub(super) fn of_twin<'a>(
             ipv4.iter().filter_map(translate).chain(ipv6.map(|(node, _)| address(node))).collect()
         }
         Elements::Blocks(_) => ipv6.map(block).collect(),
-        Elements::Ports(_) => Vec::new(),
+        Elements::Ports(_) | Elements::Domains(_) => Vec::new(),
     }
 }
 

@@ -114,7 +114,7 @@ pub(super) fn rules_for_groups(rule: &ChainRule, ruleset: &Ruleset) -> Vec<Rule>
     };
     let set_of_peers = |condition: &Condition| match condition {
         Condition::Peer(set) | Condition::PeerAndPort(set) => ruleset.sets.get_key_value(set),
-        Condition::Port(_) | Condition::Itself => None,
+        Condition::Port(_) | Condition::Domain(_) | Condition::Itself => None,
     };
     let Some((name, peers)) = rule.conditions.iter().find_map(set_of_peers) else { return Vec::new() };
     let on_same_ports = |mut added: Rule| {

@@ -35,6 +35,8 @@ pub enum Topic {
     UnsupportedPolicies,
     /// The settings of this node let some packets bypass network policies.
     PolicyEnforcement,
+    /// Pods may not reach the domain names that their network policies allow.
+    DomainNames,
     /// The API server has no object for some pods of this node.
     UnknownPods,
     /// The API server does not answer.
@@ -127,9 +129,11 @@ impl Topic {
             Self::ClusterSecret | Self::FirstSplit | Self::PolicyAccess => {
                 Severity::Warning(Reason::ClusterObjects)
             }
-            Self::StalePolicies | Self::UnsupportedPolicies | Self::PolicyEnforcement | Self::UnknownPods => {
-                Severity::Warning(Reason::Policies)
-            }
+            Self::StalePolicies
+            | Self::UnsupportedPolicies
+            | Self::PolicyEnforcement
+            | Self::DomainNames
+            | Self::UnknownPods => Severity::Warning(Reason::Policies),
             Self::ApiServer | Self::NetworkPolicies | Self::ClusterNetworkPolicies => Severity::Cluster,
             Self::Migration | Self::WeaveNetPods | Self::OldNetworkFilter => {
                 Severity::Warning(Reason::Migration)

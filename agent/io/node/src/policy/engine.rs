@@ -13,7 +13,9 @@
 
 use std::collections::BTreeSet;
 use std::io;
+use std::net::IpAddr;
 use std::path::Path;
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use rustix::time::{ClockId, clock_gettime};
@@ -21,14 +23,18 @@ use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::block_in_place;
 use tokio::time::{Instant, sleep_until, timeout_at};
 use weave_base::notes::{Notes, Topic};
-use weave_policy::{Change, Compiler, ObjectName, Update, ipv4};
+use weave_kernel::Netlink;
+use weave_policy::{Change, Compiler, DomainName, ObjectName, Packet, Resolutions, Update, ipv4, nftables};
 use weave_proto::local::cni::PodPort;
 use weave_proto::local::status::PolicyStatus;
 use weave_proto::peer::PodAddress;
 use weave_proto::{Cidr, Ipv6Range, Names};
 
+use super::cut::{CutResult, cut_forbidden};
 use super::denials::DenialCounter;
+use super::domains::{DomainOptions, Domains};
 use super::gate::AttachGate;
+use super::lock::lock;
 use super::saved::SavedState;
 use super::table::PolicyTable;
 use super::warnings::{Enforcement, IPVS_DEVICE, UnknownPods};
@@ -66,6 +72,7 @@ pub struct PolicyHandle {
 struct Connection {
     requests: mpsc::Sender<Request>,
     status: watch::Receiver<PolicyStatus>,
+    resolutions: Arc<Mutex<Resolutions>>,
 }
 
 enum Request {
@@ -157,6 +164,11 @@ impl PolicyHandle {
         answer.await.ok()
     }
 
+    /// Returns the domain names for which a pod of this node has got an address. The latest to expire comes first.
+    pub fn domain_names(&self, pod: IpAddr, address: IpAddr) -> Vec<DomainName> {
+        self.connection.as_ref().map(|it| lock(&it.resolutions).names(pod, address)).unwrap_or_default()
+    }
+
     /// Returns the status. `None` if policies are not enforced.
     pub fn status(&self) -> Option<PolicyStatus> {
         Some(self.connection.as_ref()?.status.borrow().clone())
@@ -182,7 +194,11 @@ pub struct PolicyEngine {
     requests: mpsc::Receiver<Request>,
     inputs: Inputs,
     compiler: Compiler,
-    table: PolicyTable,
+    /// Shared with the thread that reads DNS packets.
+    table: Arc<Mutex<PolicyTable>>,
+    domains: Domains,
+    /// Lists the tracked connections. That can take long, so it must not need the table's lock.
+    tracking: Netlink,
     table_watch: FirewallWatch,
     saved: SavedState,
     pods: Pods,
@@ -228,6 +244,8 @@ impl PolicyEngine {
         let (saved, cluster) = SavedState::open(data_dir);
         let now = Instant::now();
         let table = PolicyTable::open()?;
+        let (table_watch, has_earlier_rules) = (table.watch()?, table.exists()?);
+        let table = Arc::new(Mutex::new(table));
         let engine = Self {
             requests,
             inputs,
@@ -236,8 +254,10 @@ impl PolicyEngine {
             has_saved: cluster.is_some(),
             lists_due: None,
             compiler: Compiler::new(cluster.unwrap_or_default()).with_names(names),
-            table_watch: table.watch()?,
-            has_earlier_rules: table.exists()?,
+            table_watch,
+            has_earlier_rules,
+            domains: Domains::new(data_dir, Arc::clone(&table)),
+            tracking: Netlink::open_netfilter().map_err(io::Error::other)?,
             table,
             saved,
             pods: Pods::default(),
@@ -257,7 +277,8 @@ impl PolicyEngine {
             unknown_pods: UnknownPods::default(),
             status: watch::Sender::default(),
         };
-        let connection = Connection { requests: sender, status: engine.status.subscribe() };
+        let resolutions = Arc::clone(engine.domains.resolutions());
+        let connection = Connection { requests: sender, status: engine.status.subscribe(), resolutions };
         Ok((engine, PolicyHandle { connection: Some(connection), gate: AttachGate::default() }))
     }
 
@@ -268,7 +289,12 @@ impl PolicyEngine {
     pub fn cover_multicast(&mut self, range: Cidr) -> io::Result<()> {
         self.multicast_range = Some(range);
         self.update_attached();
-        self.table.prepare_multicast(self.compiler.ruleset().names)
+        lock(&self.table).prepare_multicast(self.compiler.ruleset().names)
+    }
+
+    /// Sets the options for policies with domain names.
+    pub fn configure_domains(&mut self, options: DomainOptions) {
+        self.domains.options = options;
     }
 
     /// Runs until the agent ends or `shutdown` is true. The kernel's rules stay.
@@ -355,7 +381,7 @@ impl PolicyEngine {
             }
             Request::Ipv6(range, reply) => {
                 self.compiler.set_ipv6(range);
-                drop(reply.send(self.table.prepare_ipv6(range)));
+                drop(reply.send(lock(&self.table).prepare_ipv6(range)));
             }
             Request::Read(read) => read(&self.compiler),
         }
@@ -370,6 +396,9 @@ impl PolicyEngine {
 
     fn update_attached(&mut self) {
         let pods = self.pods.current();
+        if self.has_pods {
+            self.domains.set_pods(&pods);
+        }
         self.compiler
             .set_attached(pods.iter().filter_map(|pod| Some((ipv4(pod.address)?, name_of(pod)?))).collect());
         if let Some(range) = self.multicast_range {
@@ -443,6 +472,13 @@ impl PolicyEngine {
         if self.verify_due <= now {
             self.verify(now);
         }
+        if self.domains.expire(now) {
+            // The search also finds the expired resolutions that no connection needs.
+            self.cut_due = Some(self.next_cut.max(now));
+        }
+        if self.has_pods {
+            self.domains.follow(self.compiler.ruleset());
+        }
         if self.is_enforcing() {
             self.apply(now);
             if self.cut_due.is_some_and(|due| due <= now) {
@@ -451,7 +487,8 @@ impl PolicyEngine {
         }
         if self.denials_due <= now {
             self.denials_due = now + DENIALS_INTERVAL;
-            match self.table.denials() {
+            let denials = lock(&self.table).denials();
+            match denials {
                 Ok(denials) => self.denials.update(denials, &self.compiler),
                 Err(error) => tracing::debug!(%error, "cannot read the denied connections"),
             }
@@ -472,15 +509,18 @@ impl PolicyEngine {
         self.enforcement.has_ipvs =
             !self.compiler.cluster().policies.is_empty() && own::has_device(IPVS_DEVICE);
         self.enforcement.save_error = self.saved.last_error();
+        notes.set(Topic::DomainNames, self.domains.warning(&self.compiler));
         notes.set(Topic::PolicyEnforcement, self.enforcement.warning(now));
     }
 
     /// Restores the rules if another program has changed them. After an error, [`Self::apply`] tries again and reports it.
     fn verify(&mut self, now: Instant) {
         let start = processor_time();
-        match self.table.verify() {
+        let was_restored = lock(&self.table).verify();
+        match was_restored {
             Ok(false) => {}
             Ok(true) => {
+                self.domains.send_heartbeat();
                 tracing::warn!("restored the rules for network policies, which had been changed");
                 if !self.compiler.cluster().policies.is_empty() {
                     self.enforcement.restored = Some(now);
@@ -496,7 +536,7 @@ impl PolicyEngine {
 
     /// Brings the rules into the kernel, and answers the ADDs that wait for them.
     fn apply(&mut self, now: Instant) {
-        let result = self.table.apply(self.compiler.ruleset());
+        let result = self.domains.apply(&mut self.compiler);
         let error = result.as_ref().err().map(|error| format!("cannot enforce network policies: {error}"));
         self.errors += u64::from(error.is_some());
         if !matches!(result, Ok(false)) {
@@ -524,10 +564,7 @@ impl PolicyEngine {
     fn cut(&mut self) {
         let start = processor_time();
         self.cut_due = None;
-        let ruleset = self.compiler.ruleset();
-        let result = own::all_addresses(ruleset.ipv6.is_some())
-            .map_err(io::Error::other)
-            .and_then(|own| self.table.cut_forbidden(ruleset, |address| own.contains(&address)));
+        let result = self.search_connections();
         // With many connections, a search takes long. It may use a tenth of a processor.
         self.next_cut = Instant::now() + ((processor_time() - start) * 9).max(CUT_INTERVAL);
         self.enforcement.cut_error = result.as_ref().err().map(ToString::to_string);
@@ -541,6 +578,24 @@ impl PolicyEngine {
                 self.cut_due = Some(self.next_cut);
             }
         }
+    }
+
+    /// Judges each tracked connection. Then forgets the expired resolutions that none of them needs.
+    fn search_connections(&mut self) -> io::Result<CutResult> {
+        let (ruleset, resolutions) = (self.compiler.ruleset(), self.domains.resolutions());
+        let own_addresses = own::all_addresses(ruleset.ipv6.is_some()).map_err(io::Error::other)?;
+        let mut resolved_ends = BTreeSet::new();
+        let result = cut_forbidden(&self.tracking, nftables::families(ruleset), |packet: &Packet| {
+            // Pods resolve names during the search, so each connection needs the current ones.
+            let names = lock(resolutions).names(packet.source, packet.destination);
+            if !names.is_empty() {
+                resolved_ends.insert((packet.source, packet.destination));
+            }
+            // A node can always reach its pods.
+            own_addresses.contains(&packet.source) || ruleset.allows_by_names(packet, &names)
+        })?;
+        lock(resolutions).remove_unused(&resolved_ends);
+        Ok(result)
     }
 }
 

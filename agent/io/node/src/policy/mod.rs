@@ -1,15 +1,20 @@
 //! Enforces network policies on this node.
 //!
-//! [`weave_policy`] compiles the policies, [`engine`] decides when, and [`table`] keeps the result in the kernel.
+//! [`weave_policy`] compiles the policies, [`engine`] decides when, and [`table`] keeps the result in the kernel. [`domains`] adds the
+//! addresses that pods get for the domain names in their policies.
 
+mod cut;
 mod denials;
+mod domains;
 mod engine;
 mod gate;
+mod lock;
 mod saved;
 pub mod table;
 mod warnings;
 
 pub use denials::denied_by;
+pub use domains::{DomainOptions, FILE as RESOLUTIONS_FILE};
 pub use engine::{Inputs, PolicyEngine, PolicyHandle};
 pub use gate::AttachGate;
 pub use saved::{FILE as SAVED_FILE, read as read_saved};

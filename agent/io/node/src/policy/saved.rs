@@ -4,11 +4,13 @@ use std::fs::File;
 use std::io::{self, BufReader, BufWriter, Seek};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use tokio::time::Instant;
 use weave_policy::{ClusterState, Snapshot};
+
+use super::lock::lock;
 
 /// How long a change of a policy may wait, so that many changes cause one write.
 const POLICY_DELAY: Duration = Duration::from_secs(1);
@@ -136,11 +138,6 @@ impl SavedFile {
         }
         *lock(&self.last_error) = written.err().map(|error| format!("{}: {error}", self.path.display()));
     }
-}
-
-/// Locks a mutex, also if a thread panicked while it held the lock: no change under these locks takes two steps.
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// Reads the file.

@@ -3,18 +3,18 @@
 //! [`nftables`] describes the table. A change of the policies becomes one transaction with only the differences. So
 //! packets meet either the old policies or the new ones.
 //!
-//! A change applies to new connections. [`PolicyTable::cut_forbidden`] stops the existing ones that it forbids.
+//! A change applies to new connections. The module `cut` stops the existing ones that it forbids.
 
 use std::collections::BTreeSet;
 use std::io;
 use std::net::IpAddr;
+use std::sync::Arc;
 
 use netlink_sys::protocols::NETLINK_NETFILTER;
 use weave_kernel::Netlink;
-use weave_kernel::conntrack::{self, Tuple};
 use weave_kernel::nftables::{elements, list};
 use weave_nftables::{Batch, Element, IpFamily, Object, TableFamily, address_from, kind};
-use weave_policy::{Direction, Packet, Protocol, Ruleset, nftables};
+use weave_policy::{Direction, Opening, Protocol, Ruleset, nftables};
 use weave_proto::{Ipv6Range, Names};
 
 use crate::firewall::elements::POLICY_TABLE;
@@ -22,15 +22,6 @@ use crate::net::FirewallWatch;
 
 #[cfg(test)]
 mod tests;
-
-/// How many connections [`PolicyTable::cut_forbidden`] stopped and resumed.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct CutResult {
-    /// Connections that were stopped.
-    pub stopped: usize,
-    /// Connections that may continue.
-    pub resumed: usize,
-}
 
 /// The table in the kernel.
 #[derive(Debug)]
@@ -85,6 +76,27 @@ impl PolicyTable {
             None => self.replace(desired)?,
         }
         Ok(true)
+    }
+
+    /// Returns the table's content. `None` if it is unknown.
+    pub(super) const fn applied(&self) -> Option<&Ruleset> {
+        self.applied.as_ref()
+    }
+
+    /// Adds openings to the table, whose pods have this IPv6 range. That is much cheaper than [`Self::apply`].
+    ///
+    /// If the kernel refuses, they count as the table's content anyway, so that [`Self::verify`] adds them.
+    pub(super) fn open_addresses(
+        &mut self,
+        mut openings: BTreeSet<Opening>,
+        ipv6: Option<Ipv6Range>,
+    ) -> io::Result<()> {
+        if let Some(applied) = &mut self.applied {
+            openings.retain(|opening| !applied.openings.contains(opening));
+            Arc::make_mut(&mut applied.openings).extend(openings.iter().cloned());
+        }
+        nftables::opening(&openings, ipv6)
+            .map_or(Ok(()), |transaction| self.netfilter.transaction(&transaction))
     }
 
     /// Restores the table if another program has changed it. Returns true if it was restored.
@@ -180,41 +192,6 @@ impl PolicyTable {
             }
         }
         Ok(denials)
-    }
-
-    /// Stops the existing connections that the ruleset forbids, and lets those continue that it allows again.
-    /// `is_local` returns whether an address is the node's own: a node can always reach its pods.
-    ///
-    /// Forbidden connections get a label, and the table drops their packets in both directions. Deleting their tracking
-    /// entries would not stop them: the next packet from the server creates the entry again with the roles reversed, and
-    /// the policies may allow a connection from the server to the client. Only connections from before the table existed
-    /// have no room for a label, so their entries are deleted.
-    ///
-    /// # Errors
-    /// Returns an error if the connections cannot be listed or changed.
-    pub fn cut_forbidden(
-        &self,
-        ruleset: &Ruleset,
-        is_local: impl Fn(IpAddr) -> bool,
-    ) -> io::Result<CutResult> {
-        let is_forbidden = |original: Tuple, replies: Tuple| {
-            // The table sees the translated destination, from which replies come, and the original source.
-            let packet = Packet {
-                source: original.source,
-                destination: replies.source,
-                protocol: nftables::protocol(original.protocol),
-                port: replies.source_port,
-            };
-            !is_local(packet.source) && !ruleset.allows(&packet)
-        };
-        let mut result = CutResult::default();
-        for &family in nftables::families(ruleset) {
-            let (stopped, resumed) =
-                conntrack::set_label(&self.netfilter, family, nftables::FORBIDDEN, is_forbidden)?;
-            result.stopped += stopped;
-            result.resumed += resumed;
-        }
-        Ok(result)
     }
 
     /// Sends the transaction that leads to `desired`. Replaces the tables if the kernel refuses it.

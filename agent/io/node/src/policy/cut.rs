@@ -1,0 +1,48 @@
+//! *Cuts* (stops) the existing connections that the policies forbid. The table itself judges only the first packet of each.
+
+use std::io;
+
+use weave_kernel::Netlink;
+use weave_kernel::conntrack::{self, Tuple};
+use weave_nftables::IpFamily;
+use weave_policy::{Packet, nftables};
+
+/// How many connections [`cut_forbidden`] stopped and resumed.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(super) struct CutResult {
+    pub(super) stopped: usize,
+    pub(super) resumed: usize,
+}
+
+/// Stops the existing connections whose first packet `is_allowed` refuses, and lets the others continue.
+///
+/// Forbidden connections get a label, and the table drops their packets in both directions. Deleting their tracking
+/// entries would not stop them: the next packet from the server creates the entry again with the roles reversed, and
+/// the policies may allow a connection from the server to the client. Only connections from before the table existed
+/// have no room for a label, so their entries are deleted.
+///
+/// # Errors
+/// Returns an error if the connections cannot be listed or changed.
+pub(super) fn cut_forbidden(
+    netfilter: &Netlink,
+    families: &[IpFamily],
+    mut is_allowed: impl FnMut(&Packet) -> bool,
+) -> io::Result<CutResult> {
+    let mut is_forbidden = |original: Tuple, replies: Tuple| {
+        // The table sees the translated destination, from which replies come, and the original source.
+        !is_allowed(&Packet {
+            source: original.source,
+            destination: replies.source,
+            protocol: nftables::protocol(original.protocol),
+            port: replies.source_port,
+        })
+    };
+    let mut result = CutResult::default();
+    for &family in families {
+        let (stopped, resumed) =
+            conntrack::set_label(netfilter, family, nftables::FORBIDDEN, &mut is_forbidden)?;
+        result.stopped += stopped;
+        result.resumed += resumed;
+    }
+    Ok(result)
+}

@@ -1,0 +1,164 @@
+//! Enforces policies with domain names: opens the addresses that a pod gets from a trusted resolver, for that pod.
+//!
+//! ```text
+//!   kernel ── held DNS packets ──▶ reader ── lookups ── answer ──▶ Resolutions ──▶ journal on the disk
+//!     ▲                              │                                  │
+//!     └──── releases the packet ◀────┘       PolicyTable ◀── openings ──┘
+//! ```
+//! A *resolution* is an address that a pod has got for a name. An *opening* is the element of a set in the kernel that lets the
+//! pod connect to it. The [`reader`] is a thread, so that no DNS packet waits for the engine's other work. It adds openings. The
+//! engine removes them, so they stay while no agent runs.
+
+mod journal;
+mod lookups;
+mod reader;
+mod shared;
+
+use std::collections::BTreeSet;
+use std::io;
+use std::net::IpAddr;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use tokio::time::Instant;
+use weave_base::time::unix_time;
+use weave_policy::{Compiler, MAX_RESOLUTIONS, Resolutions, Ruleset, ipv4};
+use weave_proto::local::cni::PodPort;
+
+pub use self::journal::FILE;
+use self::reader::Reader;
+use self::shared::Shared;
+use super::lock::lock;
+use super::table::PolicyTable;
+
+/// The longest time between two searches for expired resolutions. One that finds any makes the engine list all connections.
+const MAX_EXPIRY_INTERVAL: Duration = Duration::from_secs(30);
+/// How many seconds the status reports an error of the reader, or a pod that has reached its limit.
+const WARNING_SECONDS: u64 = 120;
+
+/// The operator's settings for policies with domain names.
+#[derive(Debug, Clone, Default)]
+pub struct DomainOptions {
+    /// The trusted resolvers. If there are none, the source of the policies names them.
+    pub resolvers: BTreeSet<IpAddr>,
+    /// An answer with a shorter TTL counts for this many seconds.
+    pub min_ttl: u32,
+}
+
+/// The engine's part of the work.
+pub(super) struct Domains {
+    pub(super) options: DomainOptions,
+    shared: Shared,
+    journal_path: PathBuf,
+    /// Runs while a policy with domain names applies to a pod of this node.
+    reader: Option<Reader>,
+    /// Why the reader is needed but does not run.
+    start_error: Option<String>,
+    next_expiry: Instant,
+}
+
+impl Domains {
+    /// Starts with the resolutions that the last run has left in `data_dir`.
+    pub(super) fn new(data_dir: &Path, table: Arc<Mutex<PolicyTable>>) -> Self {
+        let journal_path = data_dir.join(FILE);
+        let resolutions = Resolutions::restore(journal::read(&journal_path), unix_time());
+        let shared =
+            Shared { table, resolutions: Arc::new(Mutex::new(resolutions)), last_error: Arc::default() };
+        let options = DomainOptions::default();
+        Self { options, shared, journal_path, reader: None, start_error: None, next_expiry: Instant::now() }
+    }
+
+    pub(super) fn resolutions(&self) -> &Arc<Mutex<Resolutions>> {
+        &self.shared.resolutions
+    }
+
+    /// Sets all pods of this node.
+    pub(super) fn set_pods(&self, pods: &[PodPort]) {
+        let devices = pods.iter().filter_map(|pod| Some((ipv4(pod.address)?, pod.host_interface.clone())));
+        lock(&self.shared.resolutions).set_pods(&devices.collect());
+    }
+
+    /// Lets resolutions expire if that is due. Returns true if any have.
+    pub(super) fn expire(&mut self, now: Instant) -> bool {
+        if now < self.next_expiry {
+            return false;
+        }
+        self.next_expiry = now + Duration::from_secs(self.options.min_ttl.into()).min(MAX_EXPIRY_INTERVAL);
+        // A reader that could not start gets another attempt at the same pace.
+        self.start_error = None;
+        lock(&self.shared.resolutions).expire(unix_time())
+    }
+
+    /// Reads the answers that these rules need, or stops reading.
+    ///
+    /// After a start, the engine calls this with the saved policies. So the rules that the last run has left in the kernel get
+    /// new openings before the API server has answered.
+    pub(super) fn follow(&mut self, ruleset: &Ruleset) {
+        self.shared.assume(ruleset);
+        if ruleset.domain_sets.is_empty() {
+            (self.reader, self.start_error) = (None, None);
+        } else if self.reader.is_none() && self.start_error.is_none() {
+            match Reader::start(self.shared.clone(), &self.journal_path, self.options.min_ttl) {
+                Ok(reader) => self.reader = Some(reader),
+                Err(error) => self.start_error = Some(error.to_string()),
+            }
+        }
+    }
+
+    /// Makes the kernel enforce the compiler's rules, with their openings. Returns whether anything has changed.
+    pub(super) fn apply(&self, compiler: &mut Compiler) -> io::Result<bool> {
+        if compiler.ruleset().domain_sets.is_empty() {
+            // Most nodes have no such policy, and need no copy of the ruleset.
+            lock(&self.shared.resolutions).set_rules(compiler.ruleset());
+            return lock(&self.shared.table).apply(compiler.ruleset());
+        }
+        let mut ruleset = compiler.ruleset().clone();
+        // Without a reader, the table gets no rule with a queue. The kernel may refuse one, and with it all policies.
+        if self.reader.is_some() {
+            ruleset.resolvers.clone_from(self.resolvers(compiler));
+        }
+        let has_changed = self.shared.apply(&mut lock(&self.shared.table), ruleset)?;
+        if has_changed {
+            self.send_heartbeat();
+        }
+        Ok(has_changed)
+    }
+
+    /// Makes a new or restored table use the queue at once.
+    pub(super) fn send_heartbeat(&self) {
+        self.reader.iter().for_each(Reader::send_heartbeat);
+    }
+
+    fn resolvers<'a>(&'a self, compiler: &'a Compiler) -> &'a BTreeSet<IpAddr> {
+        if self.options.resolvers.is_empty() { &compiler.cluster().resolvers } else { &self.options.resolvers }
+    }
+
+    /// Returns the reasons for which pods may not reach the names that their policies allow.
+    pub(super) fn warning(&self, compiler: &Compiler) -> Option<String> {
+        let mut found = Vec::new();
+        if let Some(error) = &self.start_error {
+            found.push(format!("domain names in network policies match nothing: {error}"));
+        }
+        if self.reader.is_some() && self.resolvers(compiler).is_empty() {
+            let text = "domain names in network policies match nothing, because no DNS server is known as trusted: \
+                        set WEAVE_POLICY_RESOLVERS to the addresses that pods ask";
+            found.push(text.to_owned());
+        }
+        let since = unix_time().saturating_sub(WARNING_SECONDS);
+        if let Some((time, error)) = &*lock(&self.shared.last_error)
+            && *time >= since
+        {
+            found.push(format!("network policies may deny connections to allowed domain names: {error}"));
+        }
+        let name = |pod| compiler.pod_name(pod).map_or_else(|| format!("{pod}"), ToString::to_string);
+        let full: Vec<_> = lock(&self.shared.resolutions).full_pods(since).map(name).collect();
+        if !full.is_empty() {
+            found.push(format!(
+                "pods have resolved more than {MAX_RESOLUTIONS} addresses, so network policies forget their oldest ones early: {}",
+                full.join(", ")
+            ));
+        }
+        (!found.is_empty()).then(|| found.join("; "))
+    }
+}

@@ -1,0 +1,95 @@
+//! Keeps the addresses that pods have got for names on the disk, as one line of JSON per [`Resolution`].
+//!
+//! A restarted agent needs them to tell which running connections the policies allow. A line is written before the pod gets its
+//! answer, so a killed agent loses none. The file need not survive a power cut, because no pod does.
+
+use std::fs::{File, OpenOptions};
+use std::io::{self, BufRead as _, BufReader, Write as _};
+use std::os::unix::fs::OpenOptionsExt as _;
+use std::path::{Path, PathBuf};
+
+use weave_policy::Resolution;
+
+/// The file's name in the data directory.
+pub const FILE: &str = "domain-addresses.jsonl";
+
+/// Only root may see which names pods have resolved.
+const MODE: u32 = 0o600;
+/// The file is not rewritten for fewer obsolete lines than this.
+const MIN_OBSOLETE_LINES: usize = 10_000;
+
+/// Returns the resolutions in a file. Skips damaged lines, such as one that a full disk has cut short.
+pub(super) fn read(path: &Path) -> impl Iterator<Item = Resolution> + use<> {
+    lines(path).filter_map(|line| serde_json::from_slice(&line).ok())
+}
+
+fn lines(path: &Path) -> impl Iterator<Item = Vec<u8>> + use<> {
+    let file = File::open(path).into_iter();
+    file.flat_map(|file| BufReader::new(file).split(b'\n').map_while(Result::ok))
+}
+
+/// Writes the file.
+#[derive(Debug)]
+pub(super) struct Journal {
+    path: PathBuf,
+    lines: usize,
+}
+
+impl Journal {
+    pub(super) fn new(path: &Path) -> Self {
+        Self { path: path.to_owned(), lines: lines(path).count() }
+    }
+
+    pub(super) fn append(&mut self, resolutions: &[Resolution]) -> io::Result<()> {
+        self.lines += resolutions.len();
+        let mut file = OpenOptions::new().create(true).append(true).mode(MODE).open(&self.path)?;
+        file.write_all(&encode(resolutions)?)
+    }
+
+    /// Returns whether most lines are obsolete, if this number of resolutions exists.
+    pub(super) const fn needs_rewrite(&self, resolutions: usize) -> bool {
+        self.lines > 2 * resolutions + MIN_OBSOLETE_LINES
+    }
+
+    pub(super) fn rewrite(&mut self, resolutions: &[Resolution]) -> io::Result<()> {
+        // After a failure, the next attempt waits until the file has grown again.
+        self.lines = resolutions.len();
+        weave_files::replace(&self.path, &encode(resolutions)?, MODE)
+    }
+}
+
+/// Puts the line break before each line, so that a damaged line cannot damage the next one.
+fn encode(resolutions: &[Resolution]) -> io::Result<Vec<u8>> {
+    let mut bytes = Vec::new();
+    for resolution in resolutions {
+        bytes.push(b'\n');
+        serde_json::to_writer(&mut bytes, resolution)?;
+    }
+    Ok(bytes)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn damaged_line_costs_no_other() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join(FILE);
+        let resolution = |expires| Resolution {
+            pod: [10, 32, 0, 2].into(),
+            device: "veth".into(),
+            name: "example.com".parse().unwrap(),
+            address: [192, 0, 2, 1].into(),
+            expires,
+        };
+        let mut journal = Journal::new(&path);
+        journal.append(&[resolution(1), resolution(2)]).unwrap();
+        let written = std::fs::read(&path).unwrap();
+        std::fs::write(&path, &written[..written.len() - 5]).unwrap();
+        journal.append(&[resolution(3)]).unwrap();
+        assert_eq!(read(&path).collect::<Vec<_>>(), [resolution(1), resolution(3)]);
+        journal.rewrite(&[resolution(4)]).unwrap();
+        assert_eq!(read(&path).collect::<Vec<_>>(), [resolution(4)]);
+    }
+}

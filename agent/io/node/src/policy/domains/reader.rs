@@ -1,0 +1,147 @@
+//! The thread that reads the DNS packets which the kernel holds for it. It releases an answer when its addresses are open.
+//!
+//! The kernel holds packets only while *heartbeats* arrive. The thread sends them itself, between two packets. So whatever makes
+//! it stand still also makes DNS bypass it.
+
+use std::io;
+use std::net::{Ipv4Addr, UdpSocket};
+use std::path::Path;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::thread::JoinHandle;
+use std::time::{Duration, Instant};
+
+use weave_base::time::unix_time;
+use weave_kernel::Netlink;
+use weave_kernel::queue::{HeldPacket, PacketQueue};
+use weave_nftables::Hook;
+use weave_policy::DnsAnswer;
+use weave_policy::nftables::{DNS_QUEUE, HEARTBEAT_ADDRESS, HEARTBEAT_LIFETIME, queue_probe};
+
+use super::journal::Journal;
+use super::lookups::Lookups;
+use super::shared::Shared;
+use crate::policy::lock::lock;
+
+/// The thread may wait this long for a packet just before a heartbeat is due, so the longest gap is twice this time.
+const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(500);
+const _: () = assert!(2 * HEARTBEAT_INTERVAL.as_millis() < HEARTBEAT_LIFETIME.as_millis());
+
+/// The running thread. Dropping it releases the held packets, and ends the thread.
+pub(super) struct Reader {
+    sockets: Arc<Sockets>,
+    thread: Option<JoinHandle<()>>,
+}
+
+struct Sockets {
+    queue: PacketQueue,
+    heartbeats: UdpSocket,
+    is_closed: AtomicBool,
+}
+
+impl Reader {
+    /// # Errors
+    /// Returns an error if the kernel cannot queue packets, or another program reads the queue.
+    pub(super) fn start(shared: Shared, journal_path: &Path, min_ttl: u32) -> io::Result<Self> {
+        let sockets = Arc::new(Sockets::open()?);
+        let journal = Journal::new(journal_path);
+        let worker =
+            Worker { sockets: Arc::clone(&sockets), shared, journal, lookups: Lookups::default(), min_ttl };
+        let thread = std::thread::Builder::new().name("dns-reader".to_owned()).spawn(|| worker.run())?;
+        Ok(Self { sockets, thread: Some(thread) })
+    }
+
+    /// Sends an extra heartbeat, because a new table knows none of the earlier ones.
+    pub(super) fn send_heartbeat(&self) {
+        self.sockets.send_heartbeat();
+    }
+}
+
+impl Drop for Reader {
+    fn drop(&mut self) {
+        self.sockets.is_closed.store(true, Ordering::Release);
+        // If this fails, the thread ends at its next timeout.
+        let _ = self.sockets.queue.close();
+        drop(self.thread.take().map(JoinHandle::join));
+    }
+}
+
+impl Sockets {
+    fn open() -> io::Result<Self> {
+        let failed = |what: String| move |error: io::Error| io::Error::other(format!("{what}: {error}"));
+        Netlink::open_netfilter()
+            .map_err(io::Error::other)?
+            .transaction(&queue_probe())
+            .map_err(failed("the kernel needs the modules nft_compat and xt_NFQUEUE".to_owned()))?;
+        let queue = PacketQueue::bind(DNS_QUEUE, HEARTBEAT_INTERVAL).map_err(failed(format!(
+            "the kernel lacks the module nfnetlink_queue, or another program reads the queue {DNS_QUEUE}"
+        )))?;
+        let heartbeats =
+            UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).map_err(failed("cannot use 127.0.0.1".to_owned()))?;
+        Ok(Self { queue, heartbeats, is_closed: AtomicBool::new(false) })
+    }
+
+    fn send_heartbeat(&self) {
+        // The table drops the packet, and that counts as an error.
+        let _ = self.heartbeats.send_to(&[], HEARTBEAT_ADDRESS);
+    }
+}
+
+/// The thread's state.
+struct Worker {
+    sockets: Arc<Sockets>,
+    shared: Shared,
+    journal: Journal,
+    lookups: Lookups,
+    min_ttl: u32,
+}
+
+impl Worker {
+    fn run(mut self) {
+        let mut buffer = vec![0; PacketQueue::BUFFER_LEN];
+        let mut next_heartbeat = Instant::now();
+        loop {
+            if next_heartbeat <= Instant::now() {
+                next_heartbeat = Instant::now() + HEARTBEAT_INTERVAL;
+                self.sockets.send_heartbeat();
+                self.clean_up();
+            }
+            match self.sockets.queue.receive(&mut buffer) {
+                Ok(Some(packet)) => self.handle(&packet),
+                Ok(None) if self.sockets.is_closed.load(Ordering::Acquire) => return,
+                Ok(None) => {}
+                Err(error) => self.shared.report("the agent has missed DNS packets", Err(error)),
+            }
+        }
+    }
+
+    fn handle(&mut self, packet: &HeldPacket) {
+        if packet.hook == Hook::Prerouting as u8 {
+            self.lookups.handle_from_pod(&packet.bytes);
+        } else {
+            for answer in self.lookups.handle_to_pod(&packet.bytes) {
+                self.learn(&answer);
+            }
+        }
+        self.shared.report("cannot release a DNS packet", self.sockets.queue.release(packet.id));
+    }
+
+    fn learn(&mut self, answer: &DnsAnswer) {
+        let learned = lock(&self.shared.resolutions).learn(answer, self.min_ttl, unix_time());
+        if !learned.is_empty() {
+            self.shared.report("cannot save resolved addresses", self.journal.append(&learned));
+            self.shared.report("cannot open resolved addresses", self.shared.open(learned));
+        }
+    }
+
+    /// Forgets the lookups of pods that are gone, and shortens the journal.
+    fn clean_up(&mut self) {
+        let resolutions = lock(&self.shared.resolutions);
+        self.lookups.retain_pods(|pod| resolutions.has_rules_for(pod));
+        if self.journal.needs_rewrite(resolutions.count()) {
+            let all: Vec<_> = resolutions.all().collect();
+            drop(resolutions);
+            self.shared.report("cannot save resolved addresses", self.journal.rewrite(&all));
+        }
+    }
+}

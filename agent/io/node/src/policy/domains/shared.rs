@@ -1,0 +1,66 @@
+//! The state that the engine shares with the thread that reads DNS packets.
+//!
+//! Both turn *resolutions* (the addresses that pods have got for names) into *openings* (elements of the table's sets). Each
+//! holds the table's lock from reading the resolutions until the kernel has the result, so neither undoes the other's change.
+//! The lock of the resolutions is always taken second, and never held during I/O.
+
+use std::io;
+use std::sync::{Arc, Mutex};
+
+use weave_base::time::unix_time;
+use weave_policy::{Resolution, Resolutions, Ruleset};
+
+use crate::policy::lock::lock;
+use crate::policy::table::PolicyTable;
+
+#[derive(Debug, Clone)]
+pub(super) struct Shared {
+    pub(super) table: Arc<Mutex<PolicyTable>>,
+    pub(super) resolutions: Arc<Mutex<Resolutions>>,
+    /// The thread's last error, and its time in seconds since 1970.
+    pub(super) last_error: Arc<Mutex<Option<(u64, String)>>>,
+}
+
+impl Shared {
+    /// Brings the ruleset into the kernel, with the current openings. Returns whether anything has changed.
+    pub(super) fn apply(&self, table: &mut PolicyTable, mut ruleset: Ruleset) -> io::Result<bool> {
+        let mut resolutions = lock(&self.resolutions);
+        resolutions.set_rules(&ruleset);
+        ruleset.openings = match table.applied() {
+            Some(applied) if !resolutions.has_outdated_openings() => Arc::clone(&applied.openings),
+            Some(_) | None => Arc::new(resolutions.renew_openings()),
+        };
+        drop(resolutions);
+        table.apply(&ruleset)
+    }
+
+    /// Takes the sets of `ruleset` for those in the kernel, as long as the table's content is unknown.
+    pub(super) fn assume(&self, ruleset: &Ruleset) {
+        let table = lock(&self.table);
+        if table.applied().is_none() {
+            lock(&self.resolutions).set_rules(ruleset);
+        }
+    }
+
+    /// Adds the openings of new resolutions to the kernel.
+    pub(super) fn open(&self, learned: Vec<Resolution>) -> io::Result<()> {
+        let mut table = lock(&self.table);
+        let resolutions = lock(&self.resolutions);
+        let (openings, ipv6) = (resolutions.openings(learned), resolutions.ipv6());
+        let is_outdated = resolutions.has_outdated_openings();
+        drop(resolutions);
+        table.open_addresses(openings, ipv6)?;
+        // A pod at its limit has lost older resolutions. The sets must not grow until the engine notices that.
+        if is_outdated && let Some(applied) = table.applied().cloned() {
+            self.apply(&mut table, applied)?;
+        }
+        Ok(())
+    }
+
+    /// Notes an error for the status.
+    pub(super) fn report(&self, what_failed: &str, result: io::Result<()>) {
+        if let Err(error) = result {
+            *lock(&self.last_error) = Some((unix_time(), format!("{what_failed}: {error}")));
+        }
+    }
+}

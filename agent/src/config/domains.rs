@@ -1,0 +1,41 @@
+//! The settings of network policies with domain names.
+
+use std::net::IpAddr;
+
+use clap::Args;
+use weave_node::policy::DomainOptions;
+
+use super::values::parse_trimmed;
+
+/// Network policies with domain names.
+#[derive(Debug, Clone, PartialEq, Eq, Args)]
+#[command(next_help_heading = "Domain names in network policies")]
+pub struct DomainSettings {
+    /// The DNS servers whose answers allow connections, by the addresses that pods ask, separated by commas
+    ///
+    /// In Kubernetes, the default is the Service kube-system/kube-dns, and node-local DNS at 169.254.20.10.
+    #[arg(long, value_name = "ADDRESSES", env = "WEAVE_POLICY_RESOLVERS", value_delimiter = ',',
+          value_parser = parse_trimmed::<IpAddr>)]
+    policy_resolvers: Vec<IpAddr>,
+
+    /// How long a pod may connect to a resolved address if the answer's TTL is shorter
+    #[arg(long, value_name = "SECONDS", env = "WEAVE_POLICY_MIN_TTL", default_value = "300", value_parser = parse_min_ttl)]
+    policy_min_ttl: u32,
+}
+
+impl DomainSettings {
+    /// Returns the settings as the policy engine takes them.
+    pub fn options(&self) -> DomainOptions {
+        DomainOptions {
+            resolvers: self.policy_resolvers.iter().copied().collect(),
+            min_ttl: self.policy_min_ttl,
+        }
+    }
+}
+
+fn parse_min_ttl(text: &str) -> Result<u32, &'static str> {
+    match parse_trimmed(text) {
+        Ok(seconds @ 1..=86_400) => Ok(seconds),
+        Ok(_) | Err(_) => Err("write a number of seconds from 1 to 86400"),
+    }
+}
