@@ -9,6 +9,7 @@
 mod attachment;
 mod dataplane;
 mod flow_log;
+mod domains;
 mod idle;
 mod multicast;
 mod policies;
@@ -52,6 +53,8 @@ enum Part {
     Policies,
     /// The flow log against agents without one.
     FlowLog,
+    /// Lookups of pods whose policies have domain names, against budgets.
+    Domains,
     /// Multicast against a VXLAN that floods.
     Multicast,
     /// Tunnels in user space against fastdp and other VPNs.
@@ -72,6 +75,7 @@ parts: handmade   the hand-made network against the underlay (needs no agent; no
        tables     changes to nftables against their budgets
        policies   1,000 network policies for 10,000 pods against budgets, and against no policies
        flows      the flow log against agents without one; its memory and disk against budgets
+       domains    DNS lookups under a policy with domain names against budgets
        rest       memory and processor time of an idle agent against budgets";
 
 fn main() -> ExitCode {
@@ -102,6 +106,7 @@ fn run() -> Result<()> {
             Part::Tables => tables::measure(&settings, plan.rounds),
             Part::Policies => policies::measure(&settings, plan.rounds),
             Part::FlowLog => flow_log::measure(&settings, plan.rounds),
+            Part::Domains => domains::measure(&settings, plan.rounds),
             Part::Tunnels(groups) => tunnels::measure(&settings, plan.rounds, groups),
         };
         rows.extend(measured.with_context(|| format!("measuring {part:?}"))?);
@@ -130,6 +135,7 @@ fn plan(mut arguments: impl Iterator<Item = String>) -> Result<Plan> {
             "tables" => plan.parts.push(Part::Tables),
             "policies" => plan.parts.push(Part::Policies),
             "flows" => plan.parts.push(Part::FlowLog),
+            "domains" => plan.parts.push(Part::Domains),
             "tunnels" => plan.parts.push(Part::Tunnels(Group::ALL.to_vec())),
             other => {
                 plan.parts.push(subset(other).with_context(|| format!("unknown part {other:?}\n{HELP}"))?)
@@ -146,6 +152,7 @@ fn plan(mut arguments: impl Iterator<Item = String>) -> Result<Plan> {
             Part::Tables,
             Part::Policies,
             Part::FlowLog,
+            Part::Domains,
             Part::Idle,
         ];
     }

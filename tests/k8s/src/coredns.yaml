@@ -1,4 +1,5 @@
-# CoreDNS for the names of Services. It forwards no query. The program comes from the node, because an image would be large.
+# CoreDNS for the names of Services, and of three hosts outside the cluster. It forwards no query.
+# The program comes from the node, because an image would be large.
 apiVersion: v1
 kind: ServiceAccount
 metadata: {name: coredns, namespace: kube-system}
@@ -19,7 +20,20 @@ spec:
     - name: coredns
       image: weave.test/tools:1
       imagePullPolicy: Never
-      command: [sh, -c, "printf '. {\\nerrors\\nkubernetes cluster.local\\n}\\n' > Corefile && exec /programs/coredns"]
+      command:
+        - sh
+        - -c
+        - |
+          echo '. {
+            errors
+            kubernetes cluster.local
+            hosts {
+              198.18.0.1 api.example.test
+              198.18.0.2 www.example.test
+              198.18.0.3 other.test
+              fallthrough
+            }
+          }' > Corefile && exec /programs/coredns
       readinessProbe: {tcpSocket: {port: 53}, periodSeconds: 1}
       volumeMounts: [{name: programs, mountPath: /programs, readOnly: true}]
   volumes: [{name: programs, hostPath: {path: /run/programs}}]

@@ -10,7 +10,9 @@ use weave_k8s::http_client::{HTTP_PORT, http_get_from_host};
 use weave_k8s::node::ProxyMode;
 use weave_k8s::wait::eventually;
 use weave_k8s::{Cluster, image};
-use weave_netns::run_in_lab;
+use weave_netns::dns::IPV4_HOSTS;
+use weave_netns::probe::{PORT, Server};
+use weave_netns::{Lab, run_in_lab};
 
 const NODES: [&str; 2] = ["node1", "node2"];
 /// Node ports of Services with the traffic policies Cluster and Local, and of an ingress proxy.
@@ -47,6 +49,7 @@ fn services_work_for_pods_nodes_and_external_clients() {
         check_dns_service(&cluster)?;
         check_ingress_proxy(&cluster)?;
         check_bandwidth_annotations(&cluster)?;
+        check_policy_with_domain_names(lab, &cluster)?;
         ensure!(cluster.pod_address("server")? == server, "the server's pod was replaced");
         shop::check_policies_from_traffic(lab, &cluster)
     });
@@ -136,6 +139,66 @@ fn check_dns_service(cluster: &Cluster) -> Result<()> {
         })?;
     }
     Ok(())
+}
+
+/// Confines the pods `client` and `by-tcp` to some names. Checks them before, while and after their agent is stopped.
+fn check_policy_with_domain_names(lab: &Lab, cluster: &Cluster) -> Result<()> {
+    lab.underlay().ip(&format!("route add local {IPV4_HOSTS} dev lo"))?;
+    let _outside = Server::start(lab.underlay(), "outside", PORT)?;
+    let annotations = json!({"weave-net/egress-domains": format!("*.example.test:{PORT}")});
+    let policy = json!({
+        "apiVersion": "networking.k8s.io/v1",
+        "kind": "NetworkPolicy",
+        "metadata": {"name": "confine", "annotations": annotations},
+        "spec": {
+            "podSelector": {"matchExpressions": [{"key": "app", "operator": "In", "values": ["client", "by-tcp"]}]},
+            "policyTypes": ["Egress"],
+            "egress": [{"ports": [{"port": 53, "protocol": "UDP"}, {"port": 53}]}],
+        },
+    });
+    cluster.kubectl().apply(&policy.to_string())?;
+    // The C library first tries each name with the search domains.
+    let expect = |pod: &str, reached: &[&str], denied: &[&str]| {
+        let hosts = [reached, denied].concat().join(" ");
+        let script = format!(
+            "for host in {hosts}; do echo $host $(nc -w 2 $host {PORT} </dev/null 2>&1) & done; wait"
+        );
+        let output = cluster.shell(pod, &script)?;
+        let shows =
+            |host: &str, text| output.lines().any(|line| line.starts_with(host) && line.contains(text));
+        let is_expected = reached.iter().all(|host| shows(host, "outside"))
+            && denied.iter().all(|host| shows(host, "timed out"));
+        ensure!(is_expected, "{pod} should reach only {reached:?}:\n{output}");
+        Ok(())
+    };
+    eventually(CLUSTER_TIMEOUT, "the policy is in force", || {
+        expect("client", &["api.example.test"], &["other.test"])
+    })?;
+    expect("by-tcp", &["www.example.test"], &["198.18.0.1"])?;
+
+    let select_nodes = |label: Value| {
+        let patch =
+            json!({"spec": {"template": {"spec": {"nodeSelector": {"kubernetes.io/hostname": label}}}}});
+        cluster.kubectl().run(&[
+            "-n",
+            "kube-system",
+            "patch",
+            "daemonset",
+            "weave-net",
+            "-p",
+            &patch.to_string(),
+        ])
+    };
+    select_nodes("none".into())?;
+    eventually(CLUSTER_TIMEOUT, "the agents have ended", || {
+        ensure!(cluster.kubectl().list(&["pods", "-n", "kube-system", "-l", "name=weave-net"])?.is_empty());
+        Ok(())
+    })?;
+    expect("client", &["api.example.test"], &["www.example.test", "other.test"])?;
+    select_nodes(Value::Null)?;
+    eventually(CLUSTER_TIMEOUT, "the new agent opens new addresses", || {
+        expect("client", &["198.18.0.1", "www.example.test"], &["other.test"])
+    })
 }
 
 /// Reaches a Service through a proxy with a host port and a node port, as with an ingress controller.

@@ -18,6 +18,8 @@ use serde_json::{Value, json};
 use crate::command;
 use crate::host::Host;
 use crate::lab::{GATEWAY, Lab};
+use crate::pod::Pod;
+use crate::probe;
 use crate::wait::pause;
 
 const PORT: u16 = 6443;
@@ -70,6 +72,22 @@ impl ApiServer {
     pub fn put_node(&self, name: &str, address: IpAddr) {
         let addresses = json!([{ "type": "InternalIP", "address": address }]);
         self.put("nodes", json!({ "metadata": { "name": name }, "status": { "addresses": addresses } }));
+    }
+
+    /// Starts a pod in the namespace `lab`, with its name as the label `app`, and the named port `web`.
+    pub fn start_pod(&self, host: &Host, name: &str) -> Result<Pod> {
+        let containers =
+            json!([{ "name": "main", "ports": [{ "name": "web", "containerPort": probe::PORT }] }]);
+        let mut object = json!({
+            "metadata": { "namespace": "lab", "name": name, "labels": { "app": name } },
+            "spec": { "nodeName": host.name(), "containers": containers },
+        });
+        self.put("pods", object.clone());
+        let pod = host.pod(name)?;
+        let addresses: Vec<_> = pod.addresses().iter().map(|ip| json!({ "ip": ip })).collect();
+        object["status"] = json!({ "podIPs": addresses });
+        self.put("pods", object);
+        Ok(pod)
     }
 
     /// Returns the address of the server in any lab.

@@ -37,6 +37,7 @@ pub mod chaos;
 pub mod cni;
 pub mod containerd;
 pub mod disk;
+pub mod dns;
 pub mod docker;
 pub mod family;
 pub mod faulty_card;

@@ -5,6 +5,7 @@ mod blocked_udp;
 mod chaos;
 mod clones;
 mod datagram_sizes;
+mod domains;
 mod drift;
 mod dscp;
 mod ecn;

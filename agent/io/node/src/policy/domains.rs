@@ -131,7 +131,11 @@ impl Domains {
     }
 
     fn resolvers<'a>(&'a self, compiler: &'a Compiler) -> &'a BTreeSet<IpAddr> {
-        if self.options.resolvers.is_empty() { &compiler.cluster().resolvers } else { &self.options.resolvers }
+        if self.options.resolvers.is_empty() {
+            &compiler.cluster().resolvers
+        } else {
+            &self.options.resolvers
+        }
     }
 
     /// Returns the reasons for which pods may not reach the names that their policies allow.

@@ -23,21 +23,6 @@ fn options(api: &ApiServer, host: &Host) -> Result<AgentOptions> {
     })
 }
 
-/// Starts a pod with the label `app` and the named port `web`.
-fn start_pod(api: &ApiServer, host: &Host, name: &str) -> Result<Pod> {
-    let containers = json!([{ "name": "main", "ports": [{ "name": "web", "containerPort": PORT }] }]);
-    let mut object = json!({
-        "metadata": { "namespace": "lab", "name": name, "labels": { "app": name } },
-        "spec": { "nodeName": host.name(), "containers": containers },
-    });
-    api.put("pods", object.clone());
-    let pod = host.pod(name)?;
-    let addresses: Vec<_> = pod.addresses().iter().map(|ip| json!({ "ip": ip })).collect();
-    object["status"] = json!({ "podIPs": addresses });
-    api.put("pods", object);
-    Ok(pod)
-}
-
 /// Replaces the only policy. It applies to one pod in one direction.
 fn restrict(api: &ApiServer, pod: &str, direction: &str, rules: Value) {
     let mut spec = json!({ "podSelector": { "matchLabels": { "app": pod } }, "policyTypes": [direction] });
@@ -86,7 +71,7 @@ fn selectors_hold_for_both_families_and_blocks_for_their_own() {
             host.wait_ready()?;
         }
         let (server, near, far) =
-            (start_pod(&api, &a, "server")?, start_pod(&api, &a, "near")?, start_pod(&api, &b, "far")?);
+            (api.start_pod(&a, "server")?, api.start_pod(&a, "near")?, api.start_pod(&b, "far")?);
         let _servers = [server.serve()?, server.serve_ipv6()?];
         let (both, none) = ([true; 2], [false; 2]);
         wait_verdicts(&server, &[(&near, both), (&far, both)])?;
@@ -108,7 +93,7 @@ fn selectors_hold_for_both_families_and_blocks_for_their_own() {
             Ok(())
         })?;
         ensure!(!has_echo(&mut existing)?, "the forbidden connection continues");
-        let late = start_pod(&api, &b, "late")?;
+        let late = api.start_pod(&b, "late")?;
         let relabelled = json!({ "namespace": "lab", "name": "late", "labels": { "app": "far" } });
         api.put("pods", json!({ "metadata": relabelled, "status": { "podIP": late.address() } }));
         wait_verdicts(&server, &[(&late, both)])?;
@@ -149,7 +134,7 @@ fn ipv6_stays_closed_until_the_policies_cover_it() {
         host.launch(&options)?;
         host.wait_ready()?;
         let [server, friend, stranger] =
-            ["server", "friend", "stranger"].map(|name| start_pod(&api, &host, name));
+            ["server", "friend", "stranger"].map(|name| api.start_pod(&host, name));
         let (server, friend, stranger) = (server?, friend?, stranger?);
         restrict(
             &api,
@@ -214,7 +199,7 @@ fn earlier_prefix_is_closed_if_the_kernel_keeps_the_guard() {
         let (options, node) = (options(&api, &host)?, host.ns()?);
         host.launch(&options.clone().flag(PREFIX))?;
         host.wait_ready()?;
-        let pod = start_pod(&api, &host, "pod")?;
+        let pod = api.start_pod(&host, "pod")?;
         let own: Ipv6Addr = "2001:db8::a".parse()?;
         node.ip(&format!("addr add {own}/64 dev {UPLINK} nodad"))?;
         let server = node.enter(|| UdpSocket::bind((own, PORT)))??;

@@ -1,0 +1,92 @@
+//! Policies with domain names: how much longer a lookup takes than on a node without such a policy.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use anyhow::{Result, ensure};
+use weave_netns::api_server::ApiServer;
+use weave_netns::dns::{Client, Resolver, confine};
+use weave_netns::lab::OUTSIDE;
+use weave_netns::settings::Settings;
+use weave_netns::wait::pause;
+use weave_netns::{AgentOptions, Host, Lab, Pod, eventually};
+
+use crate::rows::{Goal, Row};
+
+/// The lookups of each pod in a round, and the time between two.
+const LOOKUPS: usize = 1000;
+const INTERVAL: Duration = Duration::from_millis(1);
+/// What is reported: the row's name, the position among the sorted lookups, and the budget for the added milliseconds.
+const QUANTILES: [(&str, usize, f64); 2] = [("p50", LOOKUPS / 2, 0.3), ("p99", LOOKUPS * 99 / 100, 2.0)];
+/// The part of a lookup's time that the policy may cost other pods.
+const COST_FOR_OTHERS: f64 = 0.03;
+
+pub(crate) fn measure(settings: &Settings, rounds: usize) -> Result<Vec<Row>> {
+    let lab = Lab::new(settings)?;
+    let api = ApiServer::start(&lab)?;
+    confine(&api, "*.example.test:443");
+    let _resolver = Resolver::start(lab.underlay(), OUTSIDE.parse()?)?;
+    let (with, without) = (launch(&lab, &api, "with")?, launch(&lab, &api, "without")?);
+    with.wait_ready().and_then(|()| without.wait_ready())?;
+    let confined = api.start_pod(&with, "confined")?;
+    let (other, reference) = (api.start_pod(&with, "other")?, api.start_pod(&without, "reference")?);
+    eventually(Duration::from_secs(20), "the agent reads the answers", || {
+        Client::new(confined.ns(), OUTSIDE.parse()?)?.resolve("0.example.test")?;
+        ensure!(with.ns()?.run("nft list table inet weave_policy")?.contains("198.18.0.0"));
+        Ok(())
+    })?;
+    let (mut of_new, mut of_known, mut of_other, mut of_reference) =
+        (Vec::new(), Vec::new(), Vec::new(), Vec::new());
+    for round in 0..rounds {
+        // Each answer of the first series has a new address, as those of an object store. The second series repeats them.
+        let first_number = 1 + round * LOOKUPS;
+        of_new.push(time_lookups(&confined, first_number)?);
+        of_known.push(time_lookups(&confined, first_number)?);
+        of_other.push(time_lookups(&other, first_number)?);
+        of_reference.push(time_lookups(&reference, first_number)?);
+    }
+    let quantile = |series: &[Vec<f64>], position: usize| {
+        series.iter().map(|sorted| sorted[position]).collect::<Vec<_>>()
+    };
+    let mut rows = Vec::new();
+    for (kind, series) in [("new", &of_new), ("known", &of_known)] {
+        for (name, position, budget) in QUANTILES {
+            let pairs = quantile(series, position).into_iter().zip(quantile(&of_reference, position));
+            let added: Vec<_> = pairs.map(|(ours, reference)| ours - reference).collect();
+            rows.push(Row::budget(&format!("lookup_{kind}_added_{name}_ms"), "ms", &added, budget));
+        }
+    }
+    let [ours, reference] = [&of_other, &of_reference].map(|series| quantile(series, LOOKUPS / 2));
+    rows.push(Row::paired(
+        "lookup_other_pod_p50_ms",
+        "ms",
+        Goal::AtMost(1.0 + COST_FOR_OTHERS),
+        &ours,
+        &reference,
+    ));
+    Ok(rows)
+}
+
+fn launch(lab: &Lab, api: &ApiServer, name: &str) -> Result<Arc<Host>> {
+    let host = lab.host(name)?;
+    let options = AgentOptions { flags: api.add_node(&host)?, ..AgentOptions::default() };
+    host.launch(
+        &options.secret("Vn3pQe8sXk1dWz6tRb9mYf2hLc7gJa4u").flag(&format!("--policy-resolvers={OUTSIDE}")),
+    )?;
+    Ok(host)
+}
+
+/// Returns the sorted durations of lookups of successive names, in milliseconds.
+fn time_lookups(pod: &Pod, first_number: usize) -> Result<Vec<f64>> {
+    let mut client = Client::new(pod.ns(), OUTSIDE.parse()?)?;
+    let (mut durations, mut due) = (Vec::new(), Instant::now());
+    for number in first_number..first_number + LOOKUPS {
+        due += INTERVAL;
+        pause(due.saturating_duration_since(Instant::now()));
+        let (name, start) = (format!("{number}.example.test"), Instant::now());
+        client.resolve(&name)?;
+        durations.push(start.elapsed().as_secs_f64() * 1e3);
+    }
+    durations.sort_by(f64::total_cmp);
+    Ok(durations)
+}
