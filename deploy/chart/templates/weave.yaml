@@ -47,6 +47,7 @@ rules:
     resources: [nodes/status]
     verbs: [patch]
   # To find Services by name for `weave trace`, and to check that the API server's address is not in the range of pods.
+  # Policies with domain names need the address of the cluster's DNS server.
   - apiGroups: [""]
     resources: [services]
     verbs: [get]
