@@ -8,6 +8,7 @@
 
 mod args;
 mod check;
+mod domains;
 mod ends;
 mod live;
 mod observed;
@@ -16,5 +17,6 @@ mod suggest;
 
 pub(super) use args::{PolicyAction, PortArg};
 pub(super) use check::check;
+pub(super) use domains::{Judgement, judge};
 pub(super) use live::{status, why};
 pub(super) use suggest::suggest;

@@ -23,6 +23,7 @@ use super::directory::DirectoryAdapter;
 use super::hidden::HiddenSetting;
 use super::invitation::Inviter;
 use crate::api::control::Control;
+use crate::api::control::policies::Resolved;
 use crate::config::KubernetesSettings;
 use crate::event_loop::{EventLoopError, EventLoopHandle, internal};
 use crate::kube;
@@ -118,6 +119,10 @@ impl Control for ControlAdapter {
 
     async fn workloads(&self, namespaces: &[String]) -> Result<ClusterState, Failure> {
         kube::list_workloads(&self.kubernetes, namespaces).await
+    }
+
+    async fn resolved(&self) -> Resolved {
+        self.policies.resolutions().await
     }
 
     async fn dns(&self, request: DnsRequest) -> Result<DnsStatus, Failure> {

@@ -8,8 +8,8 @@
 
 mod attachment;
 mod dataplane;
-mod flow_log;
 mod domains;
+mod flow_log;
 mod idle;
 mod multicast;
 mod policies;

@@ -4,9 +4,11 @@
 //! tier Admin comes first. If it has no match or passes, the pod's NetworkPolicies decide, and deny what they do not accept. Only
 //! a pod without NetworkPolicies gets to the tier Baseline, which allows what it does not deny.
 
+use std::collections::BTreeSet;
 use std::fmt;
 
 use crate::annotation::DOMAINS_ANNOTATION;
+use crate::domain::DomainPattern;
 use crate::model::{Action, ClusterState, Direction, Endpoint, Peer, Policy, PortMatch, Rule, Tier};
 use crate::ports::Protocol;
 
@@ -118,6 +120,19 @@ pub fn evaluate<'a>(cluster: &'a ClusterState, connection: &Connection<'_>) -> V
         egress: decision(Direction::Egress, connection.source),
         ingress: decision(Direction::Ingress, connection.destination),
     }
+}
+
+/// Returns the domain names that would allow the connection, if its source had got the destination's address for one of them.
+pub fn allowing_domains<'a>(
+    cluster: &'a ClusterState,
+    connection: &Connection<'_>,
+) -> BTreeSet<&'a DomainPattern> {
+    let Some(pod) = connection.source.pod else { return BTreeSet::new() };
+    let allows = |pattern: &&DomainPattern| {
+        let destination = Endpoint { names: &[pattern.representative()], ..connection.destination };
+        evaluate(cluster, &Connection { destination, ..*connection }).is_allowed()
+    };
+    cluster.policies_of(pod, Direction::Egress).into_iter().flat_map(Policy::domains).filter(allows).collect()
 }
 
 /// Decides on a connection by the policies that apply to one of its ends, as [`ClusterState::policies_of`] returns them.

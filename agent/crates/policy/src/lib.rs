@@ -40,7 +40,7 @@ pub use cluster_policy::ClusterNetworkPolicy;
 pub use compile::{Compiler, ipv4};
 pub use connectivity::{Reachable, connectivity, connectivity_of};
 pub use domain::{DomainName, DomainPattern, InvalidDomain};
-pub use evaluate::{Connection, Decision, RuleId, Verdict, evaluate};
+pub use evaluate::{Connection, Decision, RuleId, Verdict, allowing_domains, evaluate};
 pub use labels::Labels;
 pub use model::{
     Action, Change, ClusterState, Direction, Endpoint, IpBlock, NamedPort, Node, ObjectName, Peer, Pod,

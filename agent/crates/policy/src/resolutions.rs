@@ -206,6 +206,15 @@ impl Resolutions {
         })
     }
 
+    /// Returns the resolutions that have not expired, for each pod whose policies have domain names.
+    pub fn valid_by_pod(&self) -> BTreeMap<Ipv4Addr, Vec<Resolution>> {
+        let mut by_pod: BTreeMap<_, _> = self.sets.keys().map(|&pod| (pod, Vec::new())).collect();
+        for resolution in self.all().filter(|it| it.expires > self.expired_until) {
+            by_pod.entry(resolution.pod).and_modify(|list| list.push(resolution));
+        }
+        by_pod
+    }
+
     /// Returns the number of all resolutions.
     pub fn count(&self) -> usize {
         self.pods.values().map(|known| known.expiries.len()).sum()

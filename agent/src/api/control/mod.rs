@@ -62,6 +62,11 @@ pub(crate) trait Control {
     /// Asks the API server of Kubernetes for all namespaces and nodes, and for the workloads of these namespaces.
     async fn workloads(&self, namespaces: &[String]) -> Result<ClusterState, Failure>;
 
+    /// Returns the addresses that this node's pods have got for domain names.
+    async fn resolved(&self) -> policies::Resolved {
+        policies::Resolved::new()
+    }
+
     /// Reads or changes DNS names.
     async fn dns(&self, request: DnsRequest) -> Result<DnsStatus, Failure>;
 

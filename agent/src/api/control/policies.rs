@@ -3,17 +3,20 @@
 //! The command line evaluates the policies itself. A cluster can have many pods, so the answer has only those that the request
 //! selects.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use serde::{Deserialize, Serialize};
 use weave_flow_log::Workload;
-use weave_policy::{ClusterState, ObjectName, Pod, connectivity_of};
+use weave_policy::{ClusterState, ObjectName, Pod, Resolution, connectivity_of};
 use weave_proto::local::control::PodSelection;
 use weave_proto::local::status::Status;
 
 /// Two lists of (name, ports): the sources that may connect to a pod, and the destinations to which it may connect.
 pub(crate) type Connectivity = [Vec<(String, String)>; 2];
+
+/// The addresses that pods have got for domain names. It has only the pods of one node whose policies have such names.
+pub(crate) type Resolved = BTreeMap<ObjectName, Vec<Resolution>>;
 
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct PolicyObjects {
@@ -22,12 +25,19 @@ pub(crate) struct PolicyObjects {
     /// `None` unless it was requested and the pod exists.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) connectivity: Option<Connectivity>,
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub(crate) resolved: Resolved,
 }
 
 impl PolicyObjects {
     /// Removes the pods that are not selected. Keeps a node only if it has a selected address, or that of a selected pod.
     /// All other objects stay.
-    pub(super) fn select(mut cluster: ClusterState, selection: &PodSelection, status: &Status) -> Self {
+    pub(super) fn select(
+        mut cluster: ClusterState,
+        mut resolved: Resolved,
+        selection: &PodSelection,
+        status: &Status,
+    ) -> Self {
         let (names, connectivity) = match selection {
             PodSelection::Local => {
                 let allocations = status.ipam.iter().flat_map(|ipam| &ipam.allocations);
@@ -52,7 +62,9 @@ impl PolicyObjects {
         });
         addresses.extend(cluster.pods.values().flat_map(|pod| &pod.addresses));
         cluster.nodes.retain(|_, node| node.addresses.iter().any(|address| addresses.contains(address)));
-        Self { cluster, connectivity }
+        // The overview of all local pods shows no resolutions.
+        resolved.retain(|pod, _| *selection != PodSelection::Local && cluster.pods.contains_key(pod));
+        Self { cluster, connectivity, resolved }
     }
 
     /// Keeps one pod of each workload and set of labels in these namespaces, or in all if the list is empty.
@@ -62,7 +74,7 @@ impl PolicyObjects {
             let is_selected = namespaces.is_empty() || namespaces.iter().any(|name| *name == *pod.namespace);
             is_selected && !pod.finished && seen.insert(Workload::from(&**pod))
         });
-        Self { cluster, connectivity: None }
+        Self { cluster, connectivity: None, resolved: Resolved::new() }
     }
 }
 

@@ -251,9 +251,10 @@ async fn policies<C: Control>(
     {
         cluster = control.workloads(namespaces).await?;
     }
+    let resolved = control.resolved().await;
     // In a large cluster, this can take seconds.
     let encode = tokio::task::spawn_blocking(move || match pods {
-        Some(pods) => serde_json::to_value(PolicyObjects::select(cluster, &pods, &status)),
+        Some(pods) => serde_json::to_value(PolicyObjects::select(cluster, resolved, &pods, &status)),
         None => serde_json::to_value(cluster),
     });
     let internal = |error: String| Failure::new(FailureCode::Internal, error);

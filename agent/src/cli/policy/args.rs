@@ -46,7 +46,7 @@ pub(crate) struct WhyArgs {
     #[arg(value_name = "FROM")]
     pub from: String,
 
-    /// The pod, workload or address to which it goes
+    /// The pod, workload, address or domain name to which it goes
     #[arg(value_name = "TO")]
     pub to: String,
 
@@ -76,7 +76,7 @@ pub(crate) struct CheckArgs {
     #[arg(long, value_name = "SOURCE", requires_all = ["to", "port"])]
     pub from: Option<String>,
 
-    /// The workload, Service or address to which they go
+    /// The workload, Service, address or domain name to which they go
     #[arg(long, value_name = "DESTINATION", requires = "from")]
     pub to: Option<String>,
 
@@ -156,4 +156,5 @@ const POLICY_WHY_EXAMPLES: &str = "\
 Examples:
   weave policy why shop/web shop/db 5432
   weave policy why shop/web 10.32.0.7 53/UDP
+  weave policy why shop/web api.example.com 443
   weave policy why 203.0.113.7 shop/web 443";

@@ -7,6 +7,7 @@ use super::args::CheckArgs;
 use super::ends::Objects;
 use super::observed;
 use super::question::{Question, answer};
+use crate::api::control::policies::Resolved;
 use crate::cli::client::AgentClient;
 use crate::cli::error::{CommandError, CommandResult};
 use crate::cli::terminal::Terminal;
@@ -36,7 +37,11 @@ pub(in crate::cli) fn check(
         terminal.print_notes(manifests.namespace_notes());
     }
     if let (Some(from), Some(to), Some(port)) = (&args.from, &args.to, args.port) {
-        let objects = Objects { cluster: &manifests.cluster, services: Some(&manifests.services) };
+        let objects = Objects {
+            cluster: &manifests.cluster,
+            services: Some(&manifests.services),
+            resolved: &Resolved::new(),
+        };
         return answer(&objects, &Question { from, to, port }, args.output.json, terminal);
     }
     print_pairs(&manifests.cluster, args.output.json, terminal)

@@ -1,13 +1,14 @@
-//! Finds the ends of a connection by what the operator has written: an address, a pod, a workload or a Service.
+//! Finds the ends of a connection by what the operator has written: an address, a pod, a workload, a Service or a domain name.
 
 use std::net::IpAddr;
 use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::{Service, ServicePort};
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
-use weave_policy::{ClusterState, Endpoint, Pod, Protocol};
+use weave_policy::{ClusterState, DomainName, Endpoint, Pod, Protocol};
 
 use super::args::PortArg;
+use crate::api::control::policies::Resolved;
 use crate::cli::error::{CommandError, CommandResult};
 
 /// The objects from which a question is answered: those in manifests, or those of the agent.
@@ -15,6 +16,8 @@ pub(super) struct Objects<'a> {
     pub(super) cluster: &'a ClusterState,
     /// The Services in manifests. `None` if the agent answers, which knows no Services.
     pub(super) services: Option<&'a [Service]>,
+    /// Empty for manifests.
+    pub(super) resolved: &'a Resolved,
 }
 
 impl<'a> Objects<'a> {
@@ -24,10 +27,24 @@ impl<'a> Objects<'a> {
         if found.is_empty() { Err(self.no_source(name)) } else { Ok(found) }
     }
 
-    /// Returns the ends that the destination of a question names. Unlike the source, it may be a Service.
-    pub(super) fn destinations(&self, name: &str, port: PortArg) -> Vec<End<'a>> {
-        let found = ends(self.cluster, name, port);
-        if found.is_empty() { pods_of_service(self, name, port) } else { found }
+    /// Returns the ends that the destination of a question names. Unlike the source, it may be a Service, or else `domain`.
+    pub(super) fn destinations(
+        &self,
+        name: &str,
+        domain: Option<&'a DomainName>,
+        port: PortArg,
+    ) -> Vec<End<'a>> {
+        let mut found = ends(self.cluster, name, port);
+        if found.is_empty() {
+            found = pods_of_service(self, name, port);
+        }
+        if found.is_empty()
+            && let Some(domain) = domain
+        {
+            let endpoint = Endpoint { names: std::slice::from_ref(domain), ..Endpoint::default() };
+            found.push(End { name: domain.to_string(), endpoint, port: port.number });
+        }
+        found
     }
 
     /// Returns the error for the source of a connection that does not exist.

@@ -5,11 +5,12 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use serde_json::{Value, json};
-use weave_policy::{ClusterState, Direction, ObjectName, Pod};
+use weave_policy::{ClusterState, Direction, ObjectName, Pod, Resolution};
 use weave_proto::local::control::PodSelection;
 use weave_proto::local::status::{PolicyStatus, Status};
 
 use super::args::WhyArgs;
+use super::domains::resolutions_text;
 use super::ends::{Objects, split_name};
 use super::question::{Question, answer};
 use crate::api::control::policies::{Connectivity, PolicyObjects, connectivity};
@@ -27,8 +28,8 @@ pub(in crate::cli) fn why(agent: &AgentClient, args: &WhyArgs, terminal: &mut Te
         let (namespace, short_name) = split_name(name);
         if name.parse::<IpAddr>().is_ok() { name.clone() } else { format!("{namespace}/{short_name}") }
     };
-    let cluster =
-        agent.policies(PodSelection::Named([&args.from, &args.to].map(with_namespace).into()))?.cluster;
+    let PolicyObjects { cluster, resolved, .. } =
+        agent.policies(PodSelection::Named([&args.from, &args.to].map(with_namespace).into()))?;
     if cluster.policies.is_empty() {
         // The agent knows no pods then, so it cannot look up the names.
         let reason = "allowed, no policy decides";
@@ -39,7 +40,7 @@ pub(in crate::cli) fn why(agent: &AgentClient, args: &WhyArgs, terminal: &mut Te
         let text = if args.output.json { answer.to_string() } else { NO_POLICIES.to_owned() };
         return Ok(writeln!(terminal.out, "{text}")?);
     }
-    let objects = Objects { cluster: &cluster, services: None };
+    let objects = Objects { cluster: &cluster, services: None, resolved: &resolved };
     let question = Question { from: &args.from, to: &args.to, port: args.port };
     answer(&objects, &question, args.output.json, terminal)
 }
@@ -54,12 +55,13 @@ pub(in crate::cli) fn status(
     let name = pod.map(split_name).map(|(namespace, name)| ObjectName::new(namespace, name));
     let selection =
         name.as_ref().map_or(PodSelection::Local, |name| PodSelection::Connectivity(name.to_string()));
-    let PolicyObjects { mut cluster, connectivity: from_agent } = agent.policies(selection)?;
+    let PolicyObjects { mut cluster, connectivity: from_agent, resolved } = agent.policies(selection)?;
     let status = agent.status()?;
     let has_policies = !cluster.policies.is_empty();
     if !has_policies {
         add_attached_pods(agent, &status, name.as_ref(), &mut cluster)?;
     }
+    let resolutions = name.as_ref().and_then(|name| resolved.get(name));
     let mut selected = None;
     if let Some(name) = name {
         let Some(pod) = cluster.pods.get(&name) else {
@@ -76,13 +78,21 @@ pub(in crate::cli) fn status(
         if !has_policies {
             shown["allowed"] = true.into();
         }
+        if let Some(resolutions) = resolutions {
+            let entry =
+                |it: &Resolution| json!({"name": it.name, "address": it.address, "expires": it.expires});
+            shown["resolved"] = resolutions.iter().map(entry).collect();
+        }
         return terminal.print_json(&shown);
     }
-    let text = match selected {
+    let mut text = match selected {
         _ if !has_policies => format!("{NO_POLICIES}\n"),
         None => overview(&cluster, &status),
         Some((pod, connectivity)) => one_pod(&cluster, pod, connectivity),
     };
+    if let Some(resolutions) = resolutions {
+        text += &resolutions_text(resolutions);
+    }
     Ok(terminal.out.write_all(text.as_bytes())?)
 }
 

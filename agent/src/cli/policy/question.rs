@@ -3,9 +3,10 @@
 use std::net::IpAddr;
 
 use serde_json::{Value, json};
-use weave_policy::{Connection, Verdict, evaluate};
+use weave_policy::{Connection, DomainName, Verdict};
 
 use super::args::PortArg;
+use super::domains::{Judgement, judge};
 use super::ends::{End, Objects};
 use crate::cli::error::{CommandError, CommandResult, Exit};
 use crate::cli::terminal::Terminal;
@@ -27,7 +28,10 @@ pub(super) fn answer(
 ) -> CommandResult {
     let &Question { from, to, port } = question;
     let sources = objects.sources(from, port)?;
-    let destinations = objects.destinations(to, port);
+    // The name of a Service, NAME.NAMESPACE.svc, leads to pods. Policies do not see it as a domain name.
+    let is_service = to.split('.').nth(2) == Some("svc");
+    let domain: Option<DomainName> = if is_service { None } else { to.parse().ok() };
+    let destinations = objects.destinations(to, domain.as_ref(), port);
     let answers = sources.iter().flat_map(|source| {
         destinations.iter().map(move |destination| answer_for_pair(objects, question, source, destination))
     });
@@ -49,25 +53,26 @@ fn answer_for_pair<'a>(
     destination: &'a End<'a>,
 ) -> Answer<'a> {
     let (protocol, port) = (question.port.protocol, destination.port);
-    let decide =
-        |source, destination| evaluate(objects.cluster, &Connection { source, destination, protocol, port });
+    let decide = |source, destination| {
+        judge(objects.cluster, objects.resolved, &Connection { source, destination, protocol, port })
+    };
     let named_addresses: Vec<IpAddr> =
         [question.from, question.to].iter().filter_map(|name| name.parse().ok()).collect();
     let is_ipv6 = named_addresses.iter().any(IpAddr::is_ipv6);
     let in_asked_family = |end: &End<'a>| end.in_family(is_ipv6).unwrap_or(end.endpoint);
-    let verdict = decide(in_asked_family(source), in_asked_family(destination));
+    let Judgement { verdict, hint, .. } = decide(in_asked_family(source), in_asked_family(destination));
     let mut other_by_ipv6 = None;
     if named_addresses.is_empty()
         && let Some(ipv6_source) = source.in_family(true)
         && let Some(ipv6_destination) = destination.in_family(true)
     {
-        let by_ipv6 = decide(ipv6_source, ipv6_destination);
+        let by_ipv6 = decide(ipv6_source, ipv6_destination).verdict;
         if by_ipv6.is_allowed() != verdict.is_allowed() {
             other_by_ipv6 = Some(by_ipv6);
         }
     }
     let port = format!("{protocol} {port}");
-    Answer { source: &source.name, destination: &destination.name, port, verdict, other_by_ipv6 }
+    Answer { source: &source.name, destination: &destination.name, port, verdict, other_by_ipv6, hint }
 }
 
 /// The answer to a [`Question`].
@@ -78,17 +83,22 @@ struct Answer<'a> {
     verdict: Verdict<'a>,
     /// The verdict for IPv6, if it is the opposite.
     other_by_ipv6: Option<Verdict<'a>>,
+    /// The lookup on which the connection depends.
+    hint: Option<String>,
 }
 
 impl Answer<'_> {
     fn to_json(&self) -> Value {
-        let Self { source, destination, port, verdict, other_by_ipv6 } = self;
+        let Self { source, destination, port, verdict, other_by_ipv6, hint } = self;
         let mut answer = json!({
             "src": source, "dst": destination, "conn": port,
             "allowed": verdict.is_allowed(), "egress": verdict.egress.to_string(), "ingress": verdict.ingress.to_string(),
         });
         if let Some(ipv6) = other_by_ipv6 {
             answer["ipv6"] = json!({ "allowed": ipv6.is_allowed(), "egress": ipv6.egress.to_string(), "ingress": ipv6.ingress.to_string() });
+        }
+        if let Some(hint) = hint {
+            answer["hint"] = json!(hint);
         }
         answer
     }
@@ -102,6 +112,9 @@ impl Answer<'_> {
             format!("{} => {} : {} is {}", self.source, self.destination, self.port, explain(&self.verdict));
         if let Some(ipv6) = &self.other_by_ipv6 {
             text += &format!("\nBy IPv6 it is {}", explain(ipv6));
+        }
+        if let Some(hint) = &self.hint {
+            text += &format!("\n{hint}");
         }
         render::clean_lines(&text)
     }

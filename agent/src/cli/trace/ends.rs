@@ -1,10 +1,13 @@
 //! Resolves the two *ends* of `weave trace`, its source and its destination, to an address and a node.
 //!
-//! The operator names each end as a pod, a container, a node or an address. The destination can also be a Service.
+//! The operator names each end as a pod, a container, a node or an address. The destination can also be a Service, or a
+//! domain name that the source has resolved.
 
 use std::net::{IpAddr, Ipv4Addr};
 
+use weave_policy::DomainName;
 use weave_proto::PeerName;
+use weave_proto::local::control::PodSelection;
 use weave_proto::local::status::Status;
 use weave_proto::peer::trace::PacketContent;
 
@@ -47,7 +50,10 @@ pub(super) fn find_both(
     // Where pods have only IPv6, that is the default, unless the operator has written an IPv4 address.
     let has_ipv4_argument = [&args.from, &args.to.name].iter().any(|name| name.parse::<Ipv4Addr>().is_ok());
     let wants_ipv6 = args.ipv6 || from.address.is_ipv6() || (status.node.ipv6_only && !has_ipv4_argument);
-    let (to, content) = find_destination(agent, status, &args.to, wants_ipv6)?;
+    let (to, content) = match resolved_address(agent, &from, &args.to.name, wants_ipv6) {
+        Some(address) => (with_address(status, address), args.to.content()),
+        None => find_destination(agent, status, &args.to, wants_ipv6)?,
+    };
     let uses_ipv6 = wants_ipv6 || to.address.is_ipv6();
     let mut ends = [from, to];
     for end in ends.iter_mut().filter(|end| uses_ipv6 && end.address.is_ipv4()) {
@@ -59,6 +65,27 @@ pub(super) fn find_both(
     Ok((ends, content))
 }
 
+/// Returns an address that a pod of this node has got for a domain name, if possible in the wanted family.
+fn resolved_address(agent: &AgentClient, pod: &TraceEnd, name: &str, wants_ipv6: bool) -> Option<IpAddr> {
+    let domain: DomainName = name.parse().ok()?;
+    if service_name(name).is_some() {
+        return None;
+    }
+    let objects =
+        agent.policies(PodSelection::Named(vec![pod.name.clone(), pod.address.to_string()])).ok()?;
+    let resolutions = objects.resolved.into_values().flatten().filter(|it| it.name == domain);
+    resolutions.max_by_key(|it| (it.address.is_ipv6() == wants_ipv6, it.expires)).map(|it| it.address)
+}
+
+/// Returns the name and the namespace in NAME.NAMESPACE.svc. The cluster's domain may follow.
+fn service_name(text: &str) -> Option<(&str, &str)> {
+    let is_label = |text: &&str| {
+        !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'-')
+    };
+    let labels: Vec<_> = text.split('.').take_while(is_label).collect();
+    if let [name, namespace, "svc", ..] = labels[..] { Some((name, namespace)) } else { None }
+}
+
 /// Finds the destination, and returns it with the packet to send there.
 fn find_destination(
     agent: &AgentClient,
@@ -66,12 +93,7 @@ fn find_destination(
     to: &Destination,
     wants_ipv6: bool,
 ) -> CommandResult<(TraceEnd, PacketContent)> {
-    let is_label = |text: &&str| {
-        !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'-')
-    };
-    // A Service is written NAME.NAMESPACE.svc, and the cluster's domain may follow.
-    let labels: Vec<_> = to.name.split('.').take_while(is_label).collect();
-    let [name, namespace, "svc", ..] = labels[..] else {
+    let Some((name, namespace)) = service_name(&to.name) else {
         return Ok((find(agent, status, &to.name)?, to.content()));
     };
     let service = agent.service(namespace, name)?;
@@ -117,9 +139,11 @@ fn find_container(agent: &AgentClient, status: &Status, name: &str) -> CommandRe
         found = container::own_allocations(status, id);
     }
     let Some((peer, allocation)) = found.pop() else {
+        let domain_help = ". A domain name works on the node of a pod that has resolved it, if the pod's policies have such names";
+        let domain_help = if name.parse::<DomainName>().is_ok() { domain_help } else { "" };
         return Err(CommandError::usage(format!(
             "there is no pod, container or node {name:?}: `weave ps` on its node lists the containers. In Kubernetes, write a \
-             pod as NAMESPACE/NAME; for a pod with hostNetwork, write its node, and for a Service NAME.NAMESPACE.svc"
+             pod as NAMESPACE/NAME; for a pod with hostNetwork, write its node, and for a Service NAME.NAMESPACE.svc{domain_help}"
         )));
     };
     let address = allocation.address;

@@ -46,6 +46,10 @@ pub(super) struct Policies {
     pub(super) is_allowed: bool,
     pub(super) egress: String,
     pub(super) ingress: String,
+    /// The lookup that would allow the connection.
+    pub(super) hint: Option<String>,
+    /// The pod may have made that lookup.
+    pub(super) is_uncertain: bool,
 }
 
 impl Evidence {
@@ -115,10 +119,16 @@ fn describe_end(end: &TraceEnd) -> String {
     }
 }
 
-fn policy_step(Policies { is_allowed, egress, ingress }: &Policies) -> TraceStep {
-    let text = format!("egress: {egress}; ingress: {ingress}");
+fn policy_step(Policies { is_allowed, egress, ingress, hint, is_uncertain }: &Policies) -> TraceStep {
+    let mut text = format!("egress: {egress}; ingress: {ingress}");
+    if let Some(hint) = hint {
+        text += &format!(". {hint}");
+    }
     if *is_allowed {
         return fact("policy", text);
+    }
+    if *is_uncertain {
+        return TraceStep { result: StepResult::Unclear, ..fact("policy", text) };
     }
     let next = "change the policy that the text names, or add one that allows the connection".to_owned();
     TraceStep { result: StepResult::Failed, next: Some(next), ..fact("policy", text) }

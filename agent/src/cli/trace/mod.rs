@@ -16,7 +16,7 @@ use std::str::FromStr;
 
 use serde::de::DeserializeOwned;
 use weave_base::random::random_bytes;
-use weave_policy::{Connection, Endpoint, Protocol, evaluate};
+use weave_policy::{Connection, Endpoint, Protocol};
 use weave_proto::PeerName;
 use weave_proto::local::control::{Failure, FailureCode, PeerQuery, PodSelection};
 use weave_proto::local::status::{MethodStatus, Status};
@@ -27,8 +27,9 @@ use self::ends::{EndKind, TraceEnd};
 use self::evidence::{Evidence, Policies};
 use super::client::{AgentClient, ClientError};
 use super::error::{CommandError, CommandResult, Exit};
-use super::policy::PortArg;
+use super::policy::{Judgement, PortArg, judge};
 use super::terminal::{JsonArgs, Terminal};
+use crate::api::control::policies::PolicyObjects;
 
 pub(super) const LONG_ABOUT: &str = "\
 Follow a packet, and say where it is lost and why.
@@ -54,7 +55,7 @@ pub(super) struct TraceArgs {
     #[arg(value_name = "FROM")]
     pub from: String,
 
-    /// Its destination: the same, a Service (NAME.NAMESPACE.svc), or any address. The port is PORT or PORT/UDP. An IPv6 address with a port needs brackets
+    /// Its destination: the same, a Service (NAME.NAMESPACE.svc), a domain name in its policies, or any address. The port is PORT or PORT/UDP. An IPv6 address with a port needs brackets
     #[arg(value_name = "TO[:PORT]")]
     pub to: Destination,
 
@@ -210,7 +211,7 @@ fn verdict(
     let addresses = [from.address, to.address].into_iter().flat_map(|it| [it, status.node.to_ipv4(it)]);
     let pods = PodSelection::Named(addresses.map(|it| it.to_string()).collect());
     // The request fails without Kubernetes, where there are no policies.
-    let cluster = &agent.policies(pods).ok()?.cluster;
+    let PolicyObjects { cluster, resolved, .. } = &agent.policies(pods).ok()?;
     if cluster.policies.is_empty() {
         return None;
     }
@@ -230,11 +231,13 @@ fn verdict(
         },
         port: port_of(content),
     };
-    let verdict = evaluate(cluster, &connection);
+    let Judgement { verdict, hint, is_uncertain } = judge(cluster, resolved, &connection);
     Some(Policies {
         is_allowed: verdict.is_allowed(),
         egress: verdict.egress.to_string(),
         ingress: verdict.ingress.to_string(),
+        hint,
+        is_uncertain,
     })
 }
 

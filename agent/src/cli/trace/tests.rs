@@ -68,6 +68,8 @@ fn first_failed_step_is_the_place_of_the_loss() {
     lost.between = Some(Ok(report(TraceAnswer::Missing)));
     assert!(printed(&lost).contains("at the step \"path\""), "{}", printed(&lost));
     lost.policies = Some(Policies {
+        hint: None,
+        is_uncertain: false,
         is_allowed: false,
         egress: "allowed, no policy decides".to_owned(),
         ingress: "denied, no rule allows it in NetworkPolicy shop/db".to_owned(),

@@ -30,6 +30,7 @@ fn confined_pod_reaches_only_what_it_has_resolved_also_across_restarts() {
         let node = Node::start(lab)?;
         node.check_kinds_of_answers()?;
         node.check_answers_that_open_nothing()?;
+        node.check_commands()?;
         node.check_running_connection()?;
         node.check_first_packets(lab)
     });
@@ -130,6 +131,21 @@ impl Node {
             (&self.pod, self.resolve(OUTSIDE.parse()?, "13.example.test")?),
             (&self.pod, dns::address(14, true)),
         ])
+    }
+
+    fn check_commands(&self) -> Result<()> {
+        for (command, expected) in [
+            ("policy why lab/confined new.example.test 7000", "is allowed"),
+            ("policy why lab/confined 198.18.0.2 7000", "annotation weave-net/egress-domains"),
+            ("policy why lab/confined2 198.18.0.2 7000", "names: *.example.test. It has not"),
+            ("status policy lab/confined", "*.example.test[Domain]"),
+            ("status policy lab/confined", "198.18.0.103 and"),
+            ("trace lab/confined 2.example.test:7000", "annotation weave-net/egress-domains"),
+        ] {
+            let output = self.host.try_weave(&Vec::from_iter(command.split(' ')))?.output();
+            ensure!(output.contains(expected) && !output.contains("FAILED"), "weave {command}:\n{output}");
+        }
+        Ok(())
     }
 
     /// A connection outlasts its TTL, a changed policy, lost rules and a killed agent. It ends with its name in the policy.

@@ -11,7 +11,7 @@
 //! After a start, the kernel keeps the rules of the last run until the API server has listed the policies. The policies that
 //! the last run saved on the disk are used in two cases: the kernel has lost its rules, or an ADD has waited `LISTS_TIMEOUT`.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::IpAddr;
 use std::path::Path;
@@ -24,7 +24,9 @@ use tokio::task::block_in_place;
 use tokio::time::{Instant, sleep_until, timeout_at};
 use weave_base::notes::{Notes, Topic};
 use weave_kernel::Netlink;
-use weave_policy::{Change, Compiler, DomainName, ObjectName, Packet, Resolutions, Update, ipv4, nftables};
+use weave_policy::{
+    Change, Compiler, DomainName, ObjectName, Packet, Resolution, Resolutions, Update, ipv4, nftables,
+};
 use weave_proto::local::cni::PodPort;
 use weave_proto::local::status::PolicyStatus;
 use weave_proto::peer::PodAddress;
@@ -167,6 +169,19 @@ impl PolicyHandle {
     /// Returns the domain names for which a pod of this node has got an address. The latest to expire comes first.
     pub fn domain_names(&self, pod: IpAddr, address: IpAddr) -> Vec<DomainName> {
         self.connection.as_ref().map(|it| lock(&it.resolutions).names(pod, address)).unwrap_or_default()
+    }
+
+    /// Returns the valid resolutions of each pod of this node whose policies have domain names.
+    pub async fn resolutions(&self) -> BTreeMap<ObjectName, Vec<Resolution>> {
+        let Some(connection) = &self.connection else { return BTreeMap::new() };
+        let by_address = lock(&connection.resolutions).valid_by_pod();
+        let name_pods = |compiler: &Compiler| {
+            let named = by_address
+                .into_iter()
+                .filter_map(|(pod, list)| Some((compiler.pod_name(pod)?.clone(), list)));
+            named.collect()
+        };
+        self.read(name_pods).await.unwrap_or_default()
     }
 
     /// Returns the status. `None` if policies are not enforced.
