@@ -181,7 +181,19 @@ impl Namer {
                 Naming::Pending | Naming::Nobody => Some(Arc::new(End::Unnamed { address })),
             }
         };
-        Some(FlowKey { protocol, port, ..FlowKey::between(end(source)?, end(destination)?, is_denied) })
+        let destination_end = self.with_domain(end(destination)?, source);
+        Some(FlowKey { protocol, port, ..FlowKey::between(end(source)?, destination_end, is_denied) })
+    }
+
+    /// Gives an outside destination the name for which the source has got its address. That is known only for pods whose
+    /// policies have domain names.
+    fn with_domain(&self, destination: Arc<End>, source: Option<IpAddr>) -> Arc<End> {
+        if let (&End::Outside { address, .. }, Some(pod)) = (&*destination, source)
+            && let Some(name) = self.policies.domain_names(pod, address).first()
+        {
+            return Arc::new(End::Outside { address, domain: Some(name.to_string()) });
+        }
+        destination
     }
 
     /// Returns who had an address at `time_ms`. An address of the overlay must be that of IPv4.

@@ -7,6 +7,7 @@
 //!
 //! Times are seconds since 1970, so that they stay valid when the agent restarts.
 
+use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr};
 
@@ -123,8 +124,7 @@ impl Resolutions {
     pub fn learn(&mut self, answer: &DnsAnswer, min_ttl: u32, now: u64) -> Vec<Resolution> {
         let Some(pod) = self.ipv4_of(answer.pod) else { return Vec::new() };
         let mut names = vec![&answer.name];
-        names
-            .extend(answer.aliases.iter().filter(|alias| sets_with(&self.sets, pod, alias).next().is_some()));
+        names.extend(answer.aliases.iter().filter(|alias| is_allowed(&self.sets, pod, alias)));
         // If the clock was set back, a new resolution must not count as expired.
         let now = now.max(self.expired_until);
         let mut learned = Vec::new();
@@ -153,9 +153,8 @@ impl Resolutions {
         }
         let mut entries = Vec::from_iter(std::mem::take(&mut known.expiries));
         entries.sort_by_cached_key(|((_, name), expires)| {
-            let is_allowed = sets_with(&self.sets, pod, name).next().is_some();
             let has_connection = *expires <= self.expired_until;
-            (is_allowed, has_connection, *expires)
+            (is_allowed(&self.sets, pod, name), has_connection, *expires)
         });
         let evicted = entries.len() - MAX_RESOLUTIONS + EVICTED_AT_ONCE;
         known.expiries = entries.into_iter().skip(evicted).collect();
@@ -184,12 +183,16 @@ impl Resolutions {
         }
     }
 
-    /// Returns the names for which the pod has got this address, also those that have expired. The latest to expire comes first.
+    /// Returns the names for which the pod has got this address, also those that have expired. Those that its policies
+    /// allow come first, and among these the latest to expire.
     pub fn names(&self, pod: IpAddr, address: IpAddr) -> Vec<DomainName> {
-        let Some(known) = self.ipv4_of(pod).and_then(|pod| self.pods.get(&pod)) else { return Vec::new() };
+        let Some(pod) = self.ipv4_of(pod) else { return Vec::new() };
+        let Some(known) = self.pods.get(&pod) else { return Vec::new() };
         let from_address = known.expiries.range((address, DomainName::default())..);
         let mut found: Vec<_> = from_address.take_while(|((other, _), _)| *other == address).collect();
-        found.sort_by_key(|(_, expires)| std::cmp::Reverse(**expires));
+        found.sort_by_cached_key(|((_, name), expires)| {
+            Reverse((is_allowed(&self.sets, pod, name), **expires))
+        });
         found.into_iter().map(|((_, name), _)| name.clone()).collect()
     }
 
@@ -259,6 +262,10 @@ impl Resolutions {
             IpAddr::V6(_) => self.ipv6?.ipv4(pod),
         }
     }
+}
+
+fn is_allowed(sets: &DomainSets, pod: Ipv4Addr, name: &DomainName) -> bool {
+    sets_with(sets, pod, name).next().is_some()
 }
 
 /// Returns those of a pod's sets that have a pattern for the name.

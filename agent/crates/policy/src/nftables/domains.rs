@@ -167,6 +167,9 @@ fn skip_unwatched(port: &Field) -> Vec<Rule> {
 fn skip_other_pods(family: IpFamily, pod: Field, resolver: Field) -> [Rule; 2] {
     [
         Rule::new().ip(family).outside([pod.clone(), resolver], &set_name(LOOKUPS, family)).accept(),
-        Rule::new().ip(family).rate_above(pod, &set_name(DNS_RATES, family), MAX_DNS_RATE).accept(),
+        Rule::new()
+            .ip(family)
+            .rate_above(pod, &set_name(DNS_RATES, family), MAX_DNS_RATE, MAX_DNS_RATE)
+            .accept(),
     ]
 }

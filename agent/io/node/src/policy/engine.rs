@@ -166,7 +166,7 @@ impl PolicyHandle {
         answer.await.ok()
     }
 
-    /// Returns the domain names for which a pod of this node has got an address. The latest to expire comes first.
+    /// Returns the domain names for which a pod of this node has got an address. Those that its policies allow come first.
     pub fn domain_names(&self, pod: IpAddr, address: IpAddr) -> Vec<DomainName> {
         self.connection.as_ref().map(|it| lock(&it.resolutions).names(pod, address)).unwrap_or_default()
     }
