@@ -15,7 +15,7 @@ use crate::problem::FieldError;
 pub const DOMAINS_ANNOTATION: &str = "weave-net/egress-domains";
 
 /// The most destinations in one annotation. The agent compares each with every new answer to the policy's pods.
-const MAX_DESTINATIONS: usize = 256;
+pub const MAX_DESTINATIONS: usize = 256;
 
 /// Returns one rule for each distinct port, and the errors of the destinations that are left out.
 pub(crate) fn egress_rules(annotation: &str) -> (Vec<Rule>, Vec<FieldError>) {

@@ -35,7 +35,7 @@ mod selector;
 #[cfg(test)]
 mod tests;
 
-pub use annotation::DOMAINS_ANNOTATION;
+pub use annotation::{DOMAINS_ANNOTATION, MAX_DESTINATIONS};
 pub use cluster_policy::ClusterNetworkPolicy;
 pub use compile::{Compiler, ipv4};
 pub use connectivity::{Reachable, connectivity, connectivity_of};

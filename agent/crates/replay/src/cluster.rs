@@ -8,7 +8,10 @@ use std::fmt;
 use std::net::IpAddr;
 
 use weave_flow_log::{End, Flow, Workload};
-use weave_policy::{ClusterState, Connection, Endpoint, Node, Peer, Pod, Policy, Verdict, evaluate};
+use weave_policy::{
+    ClusterState, Connection, DomainName, Endpoint, Node, Peer, Pod, Policy, Verdict, allowing_domains,
+    evaluate,
+};
 use weave_proto::Cidr;
 use weave_proto::ipv6::Ipv6Range;
 
@@ -130,6 +133,18 @@ impl Cluster {
 
     /// Decides on the next connection of a flow. An end that is not known matches no selector.
     pub(crate) fn decide(&self, flow: &Flow) -> Verdict<'_> {
+        self.with_connection(flow, |connection| evaluate(&self.state, connection))
+    }
+
+    /// Returns whether a domain name in the policies may allow a flow to an outside host whose name the log lacks.
+    pub(crate) fn may_allow_by_name(&self, flow: &Flow) -> bool {
+        matches!(*flow.key.destination, End::Outside { domain: None, .. })
+            && self.with_connection(flow, |connection| !allowing_domains(&self.state, connection).is_empty())
+    }
+
+    /// Calls `judge` with the next connection of a flow.
+    fn with_connection<T>(&self, flow: &Flow, judge: impl FnOnce(&Connection<'_>) -> T) -> T {
+        let domain = domain_of(&flow.key.destination);
         // The log has no addresses of pods, so the two ends of their range stand for them. A workload may have several pods,
         // so a flow to itself counts as one between two of them.
         let range = self.pod_ranges().next();
@@ -137,11 +152,14 @@ impl Cluster {
         let destination_pod = self.pod_of(&flow.key.destination, range.map(Cidr::last));
         let connection = Connection {
             source: self.endpoint(&flow.key.source, source_pod.as_ref()),
-            destination: self.endpoint(&flow.key.destination, destination_pod.as_ref()),
+            destination: Endpoint {
+                names: domain.as_slice(),
+                ..self.endpoint(&flow.key.destination, destination_pod.as_ref())
+            },
             protocol: flow.key.protocol.for_policies(),
             port: flow.key.port,
         };
-        evaluate(&self.state, &connection)
+        judge(&connection)
     }
 
     /// Returns today's pod for an end. `None` unless the end is a workload.
@@ -183,6 +201,12 @@ impl Cluster {
     fn node_at(&self, address: IpAddr) -> Option<&Node> {
         self.state.nodes.values().find(|node| node.addresses.contains(&address))
     }
+}
+
+/// Returns the name of an outside host. Other agents have sent it, so it is checked again.
+pub(crate) fn domain_of(end: &End) -> Option<DomainName> {
+    let End::Outside { domain: Some(domain), .. } = end else { return None };
+    domain.parse().ok()
 }
 
 /// Returns whether a flow goes only from a node to its own pods, as the kubelet's probes do. No policy denies those.

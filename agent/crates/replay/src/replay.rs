@@ -71,7 +71,7 @@ pub fn replay(flows: &[Flow], before: &Cluster, after: &Cluster) -> Replay {
             continue;
         }
         let is_known = before.knows(&flow.key.source) && before.knows(&flow.key.destination);
-        if !is_known {
+        if !is_known || after.may_allow_by_name(flow) {
             add_denial(&mut replay.uncertain, flow, &new);
         } else if old.is_allowed() {
             add_denial(&mut replay.denied, flow, &new);

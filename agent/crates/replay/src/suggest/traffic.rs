@@ -4,9 +4,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use weave_flow_log::{End, Flow};
-use weave_policy::Protocol;
+use weave_policy::{DomainName, Protocol};
 
-use crate::cluster::{Cluster, WorkloadName, is_from_own_node};
+use crate::cluster::{Cluster, WorkloadName, domain_of, is_from_own_node};
 
 /// A resolver repeats a question by TCP if the answer is large. That is rare, so the log may have only UDP.
 const DNS_PORTS: [Port; 2] =
@@ -41,6 +41,8 @@ pub(super) type PortsByPeer = BTreeMap<Peer, BTreeSet<Port>>;
 pub(super) struct Traffic {
     pub(super) ingress: PortsByPeer,
     pub(super) egress: PortsByPeer,
+    /// The outside hosts that it has found by name. These are not in `egress`.
+    pub(super) domains: BTreeSet<(DomainName, Port)>,
 }
 
 type TrafficBySubject = BTreeMap<WorkloadName, Traffic>;
@@ -51,7 +53,7 @@ pub(super) fn collect<'a>(
     flows: &[&Flow],
     cluster: &Cluster,
 ) -> TrafficBySubject {
-    let mut traffic = subjects.map(|name| (name.clone(), Traffic::default())).collect();
+    let mut traffic: TrafficBySubject = subjects.map(|name| (name.clone(), Traffic::default())).collect();
     for flow in flows.iter().filter(|flow| !is_from_own_node(flow)) {
         let port = Port { protocol: flow.key.protocol.for_policies(), number: flow.key.port };
         // Only a rule without ports would match such a flow, and that would open all ports.
@@ -59,6 +61,12 @@ pub(super) fn collect<'a>(
             continue;
         }
         let Some(source) = peer_of(&flow.key.source, cluster) else { continue };
+        if let Some(domain) = domain_of(&flow.key.destination) {
+            if let Some(subject) = subject_of(&mut traffic, &source) {
+                subject.domains.insert((domain, port));
+            }
+            continue;
+        }
         let Some(destination) = peer_of(&flow.key.destination, cluster) else { continue };
         let ports = if DNS_PORTS.contains(&port) { &DNS_PORTS[..] } else { &[port] };
         allow(&mut traffic, &source, &destination, ports);
@@ -79,16 +87,17 @@ fn peer_of(end: &End, cluster: &Cluster) -> Option<Peer> {
 
 /// Adds connections to the traffic of those of their ends that are subjects.
 fn allow(traffic: &mut TrafficBySubject, source: &Peer, destination: &Peer, ports: &[Port]) {
-    if let Peer::Workload(name) = source
-        && let Some(subject) = traffic.get_mut(name)
-    {
+    if let Some(subject) = subject_of(traffic, source) {
         subject.egress.entry(destination.clone()).or_default().extend(ports);
     }
-    if let Peer::Workload(name) = destination
-        && let Some(subject) = traffic.get_mut(name)
-    {
+    if let Some(subject) = subject_of(traffic, destination) {
         subject.ingress.entry(source.clone()).or_default().extend(ports);
     }
+}
+
+fn subject_of<'a>(traffic: &'a mut TrafficBySubject, peer: &Peer) -> Option<&'a mut Traffic> {
+    let Peer::Workload(name) = peer else { return None };
+    traffic.get_mut(name)
 }
 
 /// Allows the cluster's DNS for each subject that opens connections, but has asked no resolver. It may have looked up its
@@ -103,7 +112,7 @@ fn allow_missing_dns(traffic: &mut TrafficBySubject) {
     }
     let clients: Vec<_> = traffic
         .iter()
-        .filter(|(_, subject)| !subject.egress.is_empty() && subject.resolvers().next().is_none())
+        .filter(|(_, subject)| subject.opens_connections() && subject.resolvers().next().is_none())
         .map(|(name, _)| Peer::Workload(name.clone()))
         .collect();
     for client in &clients {
@@ -114,6 +123,10 @@ fn allow_missing_dns(traffic: &mut TrafficBySubject) {
 }
 
 impl Traffic {
+    fn opens_connections(&self) -> bool {
+        !self.egress.is_empty() || !self.domains.is_empty()
+    }
+
     /// Returns the peers to which the subject sends DNS queries.
     fn resolvers(&self) -> impl Iterator<Item = &Peer> {
         let has_dns = |ports: &BTreeSet<Port>| DNS_PORTS.iter().all(|port| ports.contains(port));

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
+use weave_policy::{DOMAINS_ANNOTATION, MAX_DESTINATIONS};
 use weave_proto::Cidr;
 use weave_proto::addr::family_bits;
 
@@ -32,11 +33,10 @@ impl<'a> PolicyWriter<'a> {
 
     /// Returns the document of the policy that allows this traffic of the workload `subject`.
     pub(super) fn policy(&mut self, subject: &WorkloadName, traffic: &Traffic) -> String {
-        let (name, namespace) = (scalar(&self.policy_name(subject)), scalar(&subject.namespace));
         let mut lines = vec![
             "apiVersion: networking.k8s.io/v1".to_owned(),
             "kind: NetworkPolicy".to_owned(),
-            format!("metadata: {{name: {name}, namespace: {namespace}}}"),
+            self.metadata(subject, traffic),
             "spec:".to_owned(),
             format!("  {}", self.pod_selector(subject)),
             "  policyTypes: [Ingress, Egress]".to_owned(),
@@ -56,6 +56,26 @@ impl<'a> PolicyWriter<'a> {
             }
         }
         lines.join("\n") + "\n"
+    }
+
+    /// Returns the field `metadata`. Its annotation allows the domain names, one per line.
+    fn metadata(&mut self, subject: &WorkloadName, traffic: &Traffic) -> String {
+        let (name, namespace) = (scalar(&self.policy_name(subject)), scalar(&subject.namespace));
+        if traffic.domains.is_empty() {
+            return format!("metadata: {{name: {name}, namespace: {namespace}}}");
+        }
+        if traffic.domains.len() > MAX_DESTINATIONS {
+            self.notes.insert(format!(
+                "the policy of {subject} has only the first {MAX_DESTINATIONS} domain names: replace them by wildcards"
+            ));
+        }
+        let mut text = format!(
+            "metadata:\n  name: {name}\n  namespace: {namespace}\n  annotations:\n    {DOMAINS_ANNOTATION}: |"
+        );
+        for (domain, Port { protocol, number }) in traffic.domains.iter().take(MAX_DESTINATIONS) {
+            text += &format!("\n      {domain}:{number}/{protocol}");
+        }
+        text
     }
 
     /// Returns a name that a policy written by hand is unlikely to have, because `kubectl apply` would replace that one.

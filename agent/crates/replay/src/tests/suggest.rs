@@ -114,3 +114,28 @@ fn node_in_the_pods_range_gets_a_block_for_each_family() {
         assert!(replay_suggestion(&suggestion, &flows, &cluster).denied.is_empty());
     }
 }
+
+#[test]
+fn resolved_host_is_allowed_by_its_name_and_not_its_address() {
+    let web = pod("shop/web", "app=web");
+    let to = |address: &str, domain: Option<&str>| {
+        let host = End::Outside { address: address.parse().unwrap(), domain: domain.map(str::to_owned) };
+        flow(end(&web), host, Protocol::Tcp, 443)
+    };
+    let flows = [
+        to("203.0.113.1", Some("api.example.com")),
+        to("203.0.113.2", Some("api.example.com")),
+        to("203.0.113.1", Some("other.example.com")),
+        to("203.0.113.3", None),
+    ];
+    let running = cluster(&[&web], &[]);
+    let suggestion = suggest("shop", &flows[..1], &running);
+    let policy = &suggestion.policies[0];
+    assert!(
+        policy.contains("|\n      api.example.com:443/TCP\nspec:") && policy.contains("kube-dns"),
+        "{policy}"
+    );
+    let replay = replay_suggestion(&suggestion, &flows, &running);
+    assert_eq!(lines(replay.denied.keys()), ["shop/web other.example.com (203.0.113.1) 443"]);
+    assert_eq!(lines(replay.uncertain.keys()), ["shop/web 203.0.113.3 443"]);
+}
