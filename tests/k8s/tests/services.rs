@@ -49,9 +49,9 @@ fn services_work_for_pods_nodes_and_external_clients() {
         check_dns_service(&cluster)?;
         check_ingress_proxy(&cluster)?;
         check_bandwidth_annotations(&cluster)?;
-        check_policy_with_domain_names(lab, &cluster)?;
         ensure!(cluster.pod_address("server")? == server, "the server's pod was replaced");
-        shop::check_policies_from_traffic(lab, &cluster)
+        shop::check_policies_from_traffic(lab, &cluster)?;
+        check_policy_with_domain_names(lab, &cluster)
     });
 }
 
