@@ -160,6 +160,7 @@ impl Executor {
             Output::Probe(probe) => command(DriverCommand::Probe(probe)),
             Output::Offer { link, peer, offer } => command(DriverCommand::Offer { link, peer, offer }),
             Output::UnlinkedPeers(peers) => command(DriverCommand::UnlinkedPeers(peers)),
+            Output::CloseSessions(peer) => command(DriverCommand::CloseSessions(peer)),
             Output::TunnelMessage { from, body } => command(DriverCommand::TunnelMessage { from, body }),
             Output::Query { from, id, text } => {
                 drop(self.queries.send(QueryEvent::Received { from, id, text }));

@@ -1,14 +1,15 @@
 //! Sends requests to the event loop.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use tokio::sync::{mpsc, oneshot};
 use weave_base::random::random_bytes;
 use weave_ipam::reclaim::RingSnapshot;
 use weave_ipam::{Answer, Request, RequestError};
-use weave_proto::PeerName;
 use weave_proto::local::control::{Failure, FailureCode};
 use weave_proto::peer::Query;
+use weave_proto::{PeerKey, PeerName};
 use weave_router::{QueryId, QueryResult, Question};
 use weave_topology::Target;
 
@@ -78,6 +79,12 @@ impl EventLoopHandle {
     /// Removes peers to connect to. Returns when the change is on the disk.
     pub(crate) async fn forget(&self, targets: Vec<Target>) -> Result<(), Failure> {
         self.change_targets(|done| Input::Forget { targets, done }).await
+    }
+
+    /// Replaces the keys that the Nodes of the cluster list.
+    pub(crate) async fn set_node_keys(&self, keys: BTreeSet<PeerKey>) {
+        // Fails only if the agent is stopping.
+        let _ = self.inputs.send(Input::NodeKeys(keys)).await;
     }
 
     /// Asks a peer, possibly this one. `timeout` limits the time until the whole answer is here. Returns the answer in JSON.

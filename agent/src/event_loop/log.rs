@@ -13,7 +13,10 @@ pub(super) fn notice(notice: &Notice) {
             tracing::info!(target: "weave_overlay", "to {}{nickname}, {moved}", moved.peer);
         }
         Notice::Topology(
-            mesh @ (Mesh::NameCollision { .. } | Mesh::DuplicateIdentity(_) | Mesh::Refused { .. }),
+            mesh @ (Mesh::NameCollision { .. }
+            | Mesh::NodeKey { .. }
+            | Mesh::DuplicateIdentity(_)
+            | Mesh::Refused { .. }),
         ) => tracing::warn!(target: "weave_topology", "{mesh}"),
         Notice::Topology(
             mesh @ (Mesh::LinkUp { .. }

@@ -23,7 +23,7 @@ mod log;
 pub(crate) mod lookup;
 pub(crate) mod status_publisher;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use tokio::sync::{mpsc, oneshot, watch};
@@ -31,9 +31,9 @@ use weave_base::recorder::recorder;
 use weave_dataplane::driver::DriverEvent;
 use weave_ipam::{Allocation, Answer, Request, RequestId};
 use weave_peer::PeerEvent;
-use weave_proto::PeerName;
 use weave_proto::peer::PodAddress;
 use weave_proto::peer::directory::{Directory, Entries};
+use weave_proto::{PeerKey, PeerName};
 use weave_router::{Output, QueryId, QueryResult, Question, Router};
 use weave_topology::Target;
 
@@ -74,6 +74,8 @@ pub(crate) enum Input {
     },
     /// The operator removes peers to connect to.
     Forget { targets: Vec<Target>, done: Done },
+    /// The keys that the Kubernetes Nodes list.
+    NodeKeys(BTreeSet<PeerKey>),
     /// Sends a query to a peer.
     Ask(Question, QuerySender),
     /// The answer to a query of another peer.
@@ -259,6 +261,7 @@ impl EventLoop {
                 self.router.forget(&targets, now);
                 changes.push(done);
             }
+            Input::NodeKeys(keys) => self.router.set_node_keys(&keys, now),
             Input::Ask(question, caller) => {
                 self.asking.insert(question.id, caller);
                 self.router.ask(question, now);
@@ -396,6 +399,7 @@ impl EventLoop {
             | Output::Probe(_)
             | Output::Offer { .. }
             | Output::UnlinkedPeers(_)
+            | Output::CloseSessions(_)
             | Output::TunnelMessage { .. }
             | Output::Query { .. }
             | Output::QueryEnded { .. }

@@ -192,11 +192,11 @@ impl Joiner<'_> {
     }
 
     async fn register(&self, nodes: &Nodes) -> Result<(), JoinError> {
-        let Cluster { node: own, name, has_ring, .. } = self.cluster;
+        let Cluster { node: own, name, key, has_ring, .. } = self.cluster;
         let found = nodes.get(own).cloned().unwrap_or_default();
         // The annotation of the universe may be from a former peer of this Node. Without a ring, this peer removes it.
         let universe = found.universe.as_deref().filter(|_| *has_ring);
-        let Some(patch) = nodes::registration_patch(&found, *name, universe, None) else { return Ok(()) };
+        let Some(patch) = nodes::registration_patch(&found, *key, universe, None) else { return Ok(()) };
         self.cluster.patch_node(&patch).await?;
         tracing::info!(node = own, peer = %name, "registered this peer at its Node");
         Ok(())

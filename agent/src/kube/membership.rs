@@ -43,7 +43,7 @@ fn set_membership(context: &AgentContext, membership: Membership) {
 }
 
 impl Cluster {
-    /// Keeps the annotations of this Node correct: the peer, its universe if it is a member, and its address in the pod network.
+    /// Keeps the annotations of this Node correct: the peer, its key, its universe if it is a member, and its address in the pod network.
     pub(super) async fn sync_registration(&self, context: &AgentContext) {
         // This comes before any write. Otherwise the check would find the agent's own annotations, and always pass.
         self.check_first_list(context).await;
@@ -56,7 +56,7 @@ impl Cluster {
             let universe = if is_member { universe.as_deref() } else { None };
             let patch = self
                 .own_node(&cache.borrow_and_update())
-                .and_then(|node| nodes::registration_patch(node, self.name, universe, *address));
+                .and_then(|node| nodes::registration_patch(node, self.key, universe, *address));
             if let Some(patch) = patch {
                 if let Err(error) = self.patch_node(&patch).await {
                     tracing::debug!(%error, "cannot register this peer at its Node");

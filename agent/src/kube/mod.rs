@@ -4,7 +4,7 @@
 //! objects (the *conflist* is the CNI configuration for the container runtime):
 //!
 //! ```text
-//!   Nodes ─────────> targets of the mesh, registered peers, peers that are gone for good
+//!   Nodes ─────────> targets of the mesh, registered peers and their keys, peers that are gone for good
 //!   Secret ────────> the cluster secret: filled by the first agent, copied to each node
 //!   ConfigMap ─────> the first split of the range: filled by the first agent
 //!   agent status ──> the conflist, conditions of the Node, Events
@@ -67,7 +67,7 @@ use serde_json::Value;
 use tokio::sync::{Notify, watch};
 use watcher::ObjectCache;
 use weave_base::task::{self, Task};
-use weave_proto::{Cidr, Ipv6Prefix, PeerName};
+use weave_proto::{Cidr, Ipv6Prefix, PeerKey, PeerName};
 
 use crate::config::{IpallocInit, IpamSettings, KubernetesSettings};
 use crate::store::Loaded;
@@ -95,6 +95,7 @@ pub(crate) struct Cluster {
     node: String,
     /// Name of this peer.
     name: PeerName,
+    key: PeerKey,
     range: Cidr,
     ipv6_prefix: Option<Ipv6Prefix>,
     init: IpallocInit,
@@ -149,6 +150,7 @@ impl Cluster {
             namespace: api::namespace(&config.service_account)?,
             node,
             name: loaded.identity.name(),
+            key: loaded.identity.key(),
             range: ipam.range,
             ipv6_prefix: ipam.ipv6_prefix,
             init: ipam.init.clone(),

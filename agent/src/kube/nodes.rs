@@ -1,8 +1,8 @@
-//! Reads addresses and names of peers from the Nodes.
+//! Reads addresses, names and keys of peers from the Nodes.
 //!
 //! Each agent writes the name of its peer into an annotation of its own Node before the peer can own addresses. The Node then
 //! *names* the peer, and the peer is *registered*. Once the peer is a confirmed member ([`super::membership`]), the agent also
-//! writes its universe.
+//! writes its universe. Together with the name, the agent writes the whole public key, of which the name is a short hash.
 //!
 //! If a Node is deleted, its peer is no longer registered. If a Node's disk is wiped, the Node names a new peer. There is no
 //! separate list that could differ from the Nodes, and no object that all agents write to.
@@ -12,16 +12,19 @@ use std::net::IpAddr;
 
 use k8s_openapi::api::core::v1;
 use serde_json::{Value, json};
+use weave_base::identity::name_of;
 use weave_ipam::reclaim::{RegisteredNode, RegisteredNodes};
 use weave_policy::OVERLAY_ANNOTATION as OVERLAY;
-use weave_proto::PeerName;
 use weave_proto::peer::UniverseId;
+use weave_proto::{PeerKey, PeerName};
 use weave_topology::Target;
 
 use super::condition::{NETWORK_UNAVAILABLE, WEAVE_READY};
 
 /// Annotation with the name of a Node's peer.
 pub(super) const PEER: &str = "weave-net/peer";
+/// Annotation with the public key of a Node's peer, in hexadecimal. Agents of 0.1.0 do not write it.
+const KEY: &str = "weave-net/key";
 /// Annotation with the universe of a Node's peer.
 pub(super) const UNIVERSE: &str = "weave-net/universe";
 
@@ -31,6 +34,7 @@ pub(super) struct Node {
     /// The first IPv4 InternalIP, otherwise the first IPv4 ExternalIP. A Node without IPv4 has the first of IPv6, in that order.
     pub(super) address: Option<IpAddr>,
     pub(super) peer: Option<PeerName>,
+    pub(super) key: Option<PeerKey>,
     pub(super) universe: Option<String>,
     /// The Node's address in the pod network.
     pub(super) overlay: Option<IpAddr>,
@@ -67,6 +71,7 @@ impl From<v1::Node> for Node {
         Self {
             address: of_kind("InternalIP").chain(of_kind("ExternalIP")).min_by_key(IpAddr::is_ipv6),
             peer: annotations.get(PEER).and_then(|name| name.parse().ok()),
+            key: annotations.get(KEY).and_then(|text| parse_key(text)),
             universe: annotations.remove(UNIVERSE),
             overlay: annotations.get(OVERLAY).and_then(|address| address.parse().ok()),
             is_running: condition("Ready").is_some_and(|it| it.status != "Unknown"),
@@ -76,6 +81,16 @@ impl From<v1::Node> for Node {
             selectable,
         }
     }
+}
+
+fn key_text(key: PeerKey) -> String {
+    key.0.iter().map(|byte| format!("{byte:02x}")).collect()
+}
+
+fn parse_key(text: &str) -> Option<PeerKey> {
+    let byte_at = |at| u8::from_str_radix(text.get(at..at + 2)?, 16).ok();
+    let bytes: Vec<u8> = (0..text.len()).step_by(2).map(byte_at).collect::<Option<_>>()?;
+    Some(PeerKey(bytes.try_into().ok()?))
 }
 
 fn others<'a>(nodes: &'a Nodes, own: &str) -> impl Iterator<Item = (&'a String, &'a Node)> {
@@ -93,6 +108,11 @@ pub(super) fn targets(nodes: &Nodes, own: &str) -> BTreeSet<Target> {
 /// Returns the peers that the Nodes name.
 pub(super) fn registered(nodes: &Nodes) -> BTreeSet<PeerName> {
     nodes.values().filter_map(|node| node.peer).collect()
+}
+
+/// Returns the keys that the Nodes list.
+pub(super) fn keys(nodes: &Nodes) -> BTreeSet<PeerKey> {
+    nodes.values().filter_map(|node| node.key).collect()
 }
 
 /// Returns the Nodes that name a peer, except those whose peers are in another universe.
@@ -124,14 +144,17 @@ pub(super) fn unregistered(nodes: &Nodes, own: &str) -> BTreeSet<String> {
 /// the Node has stays.
 pub(super) fn registration_patch(
     node: &Node,
-    name: PeerName,
+    key: PeerKey,
     universe: Option<&str>,
     overlay: Option<IpAddr>,
 ) -> Option<Value> {
-    let overlay = overlay.or(node.overlay);
-    let is_correct =
-        node.peer == Some(name) && node.universe.as_deref() == universe && node.overlay == overlay;
-    let annotations = json!({ PEER: name.to_string(), UNIVERSE: universe, OVERLAY: overlay });
+    let (name, overlay) = (name_of(&key), overlay.or(node.overlay));
+    let is_correct = node.peer == Some(name)
+        && node.key == Some(key)
+        && node.universe.as_deref() == universe
+        && node.overlay == overlay;
+    let annotations =
+        json!({ PEER: name.to_string(), KEY: key_text(key), UNIVERSE: universe, OVERLAY: overlay });
     (!is_correct).then(|| json!({ "metadata": { "annotations": annotations } }))
 }
 
@@ -203,22 +226,39 @@ mod tests {
     }
 
     #[test]
+    fn only_whole_keys_are_read_from_nodes() {
+        let listed = |text: String| {
+            let document = json!({ "metadata": { "annotations": { KEY: text } } });
+            let node = serde_json::from_value::<v1::Node>(document).unwrap().into();
+            keys(&BTreeMap::from([("a".to_owned(), node)]))
+        };
+        let key = PeerKey(std::array::from_fn(|at| at as u8 * 8));
+        assert_eq!(listed(key_text(key)), BTreeSet::from([key]));
+        for text in [String::new(), "0".repeat(63), "0".repeat(66), "g".repeat(64), "€".repeat(22)] {
+            assert_eq!(listed(text), BTreeSet::new());
+        }
+    }
+
+    #[test]
     fn registration_is_written_until_correct_and_removes_a_former_universe() {
-        let name: PeerName = "7a:3f:00:00:00:01".parse().unwrap();
+        let key = PeerKey([0x0a; 32]);
         let mut found = Node::default();
-        let patch = registration_patch(&found, name, None, None).unwrap();
-        assert_eq!(patch["metadata"]["annotations"][PEER], "7a:3f:00:00:00:01");
+        let patch = registration_patch(&found, key, None, None).unwrap();
+        assert_eq!(patch["metadata"]["annotations"][PEER], name_of(&key).to_string());
+        assert_eq!(patch["metadata"]["annotations"][KEY], "0a".repeat(32));
         assert!(patch["metadata"]["annotations"][UNIVERSE].is_null());
-        found.peer = Some(name);
-        assert_eq!(registration_patch(&found, name, None, None), None);
+        found.peer = Some(name_of(&key));
+        assert!(registration_patch(&found, key, None, None).is_some(), "an agent of 0.1.0 wrote no key");
+        found.key = Some(key);
+        assert_eq!(registration_patch(&found, key, None, None), None);
         let overlay = "10.32.0.1".parse().ok();
-        let patch = registration_patch(&found, name, None, overlay).unwrap();
+        let patch = registration_patch(&found, key, None, overlay).unwrap();
         assert_eq!(patch["metadata"]["annotations"][OVERLAY], "10.32.0.1");
         found.overlay = overlay;
-        assert_eq!(registration_patch(&found, name, None, None), None);
-        assert!(registration_patch(&found, name, Some("00ff"), None).is_some());
+        assert_eq!(registration_patch(&found, key, None, None), None);
+        assert!(registration_patch(&found, key, Some("00ff"), None).is_some());
         found.universe = Some("00ff".to_owned());
-        assert_eq!(registration_patch(&found, name, Some("00ff"), None), None);
-        assert!(registration_patch(&found, name, None, None).is_some());
+        assert_eq!(registration_patch(&found, key, Some("00ff"), None), None);
+        assert!(registration_patch(&found, key, None, None).is_some());
     }
 }

@@ -37,6 +37,7 @@ impl Cluster {
             tokio::join!(
                 self.end_list_delay_for_new_pod(&context),
                 self.sync_targets(&context),
+                self.sync_keys(&context),
                 self.sync_registration(&context),
                 self.sync_conflist(&context),
                 self.clear_network_unavailable(context.status.clone()),
@@ -84,6 +85,24 @@ impl Cluster {
                     Ok(()) => last_sent = Some(desired),
                     Err(failure) => tracing::debug!(%failure.message, "cannot update the targets"),
                 }
+            }
+            if cache.changed().await.is_err() {
+                return;
+            }
+        }
+    }
+
+    /// Passes the keys that the Nodes list to the mesh, which refuses other keys with the same names.
+    async fn sync_keys(&self, context: &AgentContext) {
+        let mut cache = self.nodes.clone();
+        let mut last_sent = None;
+        loop {
+            let listed = cache.borrow_and_update().objects.as_ref().map(nodes::keys);
+            if let Some(keys) = listed
+                && last_sent.as_ref() != Some(&keys)
+            {
+                context.event_loop.set_node_keys(keys.clone()).await;
+                last_sent = Some(keys);
             }
             if cache.changed().await.is_err() {
                 return;

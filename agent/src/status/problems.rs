@@ -255,6 +255,8 @@ struct OtherPeer<'a> {
     /// The host name, or the name if that is unknown.
     label: String,
     is_reachable: bool,
+    /// Whether this agent has ever received an advertisement that the peer has signed.
+    has_proved_key: bool,
     owns_addresses: bool,
     method: Option<&'a MethodStatus>,
 }
@@ -302,7 +304,15 @@ fn other_peers(status: &Status) -> OtherPeers<'_> {
     // An unreachable peer is listed for a minute only, but it keeps its addresses.
     for share in status.ipam.iter().flat_map(|ipam| &ipam.shares).filter(|share| share.peer != status.name) {
         let label = share.nickname.as_ref().map_or_else(|| share.peer.to_string(), ToString::to_string);
-        let owner = OtherPeer { label, is_reachable: share.reachable, owns_addresses: true, method: None };
+        // The host name comes from the advertisement.
+        let has_proved_key = share.nickname.is_some();
+        let owner = OtherPeer {
+            label,
+            is_reachable: share.reachable,
+            has_proved_key,
+            owns_addresses: true,
+            method: None,
+        };
         peers.insert(share.peer, owner);
     }
     // A brief status lists no peers, but its connections show some of the methods.
@@ -317,8 +327,11 @@ fn other_peers(status: &Status) -> OtherPeers<'_> {
         if peer.name != status.name && !has_left(status, peer) {
             let (label, method) = (peer.nickname.to_string(), peer.method.as_ref());
             let owns_addresses = peers.contains_key(&peer.name);
-            peers
-                .insert(peer.name, OtherPeer { label, is_reachable: peer.reachable, owns_addresses, method });
+            let is_reachable = peer.reachable;
+            peers.insert(
+                peer.name,
+                OtherPeer { label, is_reachable, has_proved_key: true, owns_addresses, method },
+            );
         }
     }
     peers
@@ -403,7 +416,11 @@ fn unreachable_peers(names: &Names, status: &Status, peers: &OtherPeers<'_>) -> 
     let mut affected = Vec::new();
     for (&name, peer) in peers.iter().filter(|(_, peer)| !peer.is_reachable) {
         let failed = status.router.connections.iter().find(|it| it.peer == Some(name) && !it.info.is_empty());
-        let reason = failed.map(|connection| format!("last error: {}", connection.info)).unwrap_or_default();
+        let reason = match failed {
+            Some(connection) => format!("last error: {}", connection.info),
+            None if peer.has_proved_key => String::new(),
+            None => "has never proved its key to this agent".to_owned(),
+        };
         affected.push(Affected { object: peer.label.clone(), reason });
     }
     let summary = format!("{} of {} peers unreachable", affected.len(), peers.len());

@@ -35,6 +35,8 @@ fn agents_that_start_together_get_equal_shares_and_nodes_become_ready() {
                 ensure!(ready.0 == "True", "{ready:?}");
                 let peer = cluster.annotation(host.name(), "weave-net/peer")?;
                 ensure!(peer == Some(peer_name(host)?), "{peer:?} is registered");
+                let key = cluster.annotation(host.name(), "weave-net/key")?;
+                ensure!(key.as_ref().is_some_and(|key| key.len() == 64), "{key:?} is no whole key");
                 Ok(())
             })?;
         }

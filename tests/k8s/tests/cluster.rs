@@ -153,7 +153,7 @@ fn check_removal(cluster: &Cluster, initial: &[BTreeSet<String>]) -> Result<()> 
         eventually(CLUSTER_TIMEOUT, "the pods are detached", || check_no_address_is_left(cluster, node))?;
     }
     cluster.uninstall()?;
-    let annotations = ["weave-net/peer-", "weave-net/universe-", "weave-net/address-"];
+    let annotations = ["weave-net/peer-", "weave-net/key-", "weave-net/universe-", "weave-net/address-"];
     kubectl.run(&[&["annotate", "node", "--all"], &annotations[..]].concat())?;
     for (node, initial) in cluster.nodes().iter().zip(initial) {
         let output = node.reset(image::WEAVE)?;

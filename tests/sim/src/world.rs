@@ -341,6 +341,15 @@ impl World {
         self.machines[node].disk = disk;
     }
 
+    /// Switches a machine off, and gives it an empty disk and a second key with the name of the `victim`.
+    pub fn give_rival_key(&mut self, node: NodeIndex, victim: NodeIndex) {
+        self.wipe(node);
+        let PeerKey(mut bytes) = self.machines[victim].key;
+        // The name does not depend on the last byte.
+        bytes[31] = 1;
+        self.machines[node].key = PeerKey(bytes);
+    }
+
     /// Returns the range that the peers share.
     pub const fn range(&self) -> Cidr {
         self.range

@@ -244,3 +244,30 @@ fn an_observer_gets_a_share_without_voting() {
     world.step(Step::Wait(SETTLE_TIME));
     assert!(allocated(&world).iter().any(|(at, _)| *at == observer), "{:?}", world.answers);
 }
+
+#[test]
+fn member_with_the_name_of_an_absent_peer_is_refused_after_restarts() {
+    let mut world = started(3, 3, 1);
+    let (victim, name) = (2, world.name_of(2));
+    for node in 0..3 {
+        world.step(Step::CrashAfter(node, 0));
+    }
+    let member = world.add(Mode::Observer, vec![weave_sim::world::target(0), weave_sim::world::target(1)]);
+    world.give_rival_key(member, victim);
+    for node in [0, 1, member] {
+        world.step(Step::Start(node));
+    }
+    // The advertisement of an absent peer is dropped after an hour.
+    world.step(Step::Wait(Duration::from_secs(4000)));
+
+    assert_eq!(world.links(member), 0);
+    for node in [0, 1] {
+        let router = world.router(node).expect("the agent runs");
+        let stored = router.topology().known_peer(name).expect("an owner stays known");
+        assert_eq!(stored.underlay, Some(world.machine(victim).addr));
+        assert!(router.warnings().iter().any(|it| it.contains("second key") && it.contains("node2")));
+    }
+    world.step(Step::Start(victim));
+    world.step(Step::Wait(SETTLE_TIME));
+    assert_eq!((world.links(victim), world.links(member)), (2, 0));
+}

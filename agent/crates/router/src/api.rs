@@ -74,6 +74,8 @@ pub enum Output {
     Offer { link: LinkId, peer: PeerName, offer: SessionOffer },
     /// Inform the data plane of all peers without a link. It can negotiate keys with them through the mesh.
     UnlinkedPeers(Vec<UnlinkedPeer>),
+    /// Make the data plane close its sessions with this peer at once.
+    CloseSessions(PeerName),
     /// Pass a message from another peer's data plane to this peer's.
     TunnelMessage { from: PeerName, body: Vec<u8> },
     /// Other nodes have these new pods. The API server may not know their addresses yet.

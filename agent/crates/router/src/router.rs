@@ -7,6 +7,7 @@
 mod directory;
 mod ipam_gossip;
 mod ipv6;
+mod keys;
 mod publish;
 mod queries;
 mod status;
@@ -80,6 +81,8 @@ pub struct Router {
     removed: BTreeSet<PeerName>,
     /// The hash of the allocator's state when `removed` was last updated. `None` if peers have changed since.
     removed_at_digest: Option<u64>,
+    /// The hash of the allocator's state when the topology last received the keys in it.
+    ring_keys_at_digest: Option<u64>,
     /// Whether [`Output::Rejoin`] was sent.
     is_rejoining: bool,
     /// Number of rejected messages, by neighbour and reason.
@@ -133,6 +136,7 @@ impl Router {
             changed_peers: known,
             removed: BTreeSet::new(),
             removed_at_digest: None,
+            ring_keys_at_digest: None,
             is_rejoining: false,
             refused: BTreeMap::new(),
             terminations: 0,
@@ -425,6 +429,7 @@ impl Router {
     /// Informs the topology of changes in the allocator. Returns whether there were any.
     fn sync_modules(&mut self, now: Instant) -> bool {
         self.topology.set_ipam_digest(self.ipam.digest());
+        self.update_ring_keys();
         let has_forgotten_peers = self.apply_removals(now);
         let has_new_info = self.update_local_info(now);
         has_forgotten_peers || has_new_info
@@ -510,15 +515,13 @@ impl Router {
                 self.changed_peers.extend(peers);
                 self.removed_at_digest = None;
             }
+            Event::KeyForgotten(peer) => self.on_key_forgotten(peer),
             Event::LinksChanged => self.unpublished.other = true,
             Event::IpamDiffers { link } => self.send_ipam_state(link),
             // Another agent with this identity may give away the same addresses. The sender asks another peer.
             Event::Directed(IpamUnicast { body: SpaceMessage::SpaceRequest { .. }, .. })
                 if self.topology.duplicate_identity(now).is_some() => {}
-            Event::Directed(message) => {
-                let result = self.ipam.handle_directed(message.src, message.body, now);
-                self.count_rejected(message.src, result);
-            }
+            Event::Directed(message) => self.on_space_message(message.src, message.body, now),
             Event::Routed(message) => self.on_tunnel_message(message.src, message.body, now),
             Event::Query(message) => self.queries.handle_message(message.src, message.body, now),
             Event::Offer { link, from, offer } => {
@@ -547,6 +550,16 @@ impl Router {
                 self.outputs.push_back(Output::Notify(Notice::Topology(notice)));
             }
         }
+    }
+
+    fn on_space_message(&mut self, from: PeerName, message: SpaceMessage, now: Instant) {
+        if let SpaceMessage::SpaceGranted { state, .. } = &message
+            && let refused @ Err(_) = self.check_signers(&keys::signers(state))
+        {
+            return self.count_rejected(from, refused);
+        }
+        let result = self.ipam.handle_directed(from, message, now);
+        self.count_rejected(from, result);
     }
 
     /// Forgets peers that have been unreachable for so long that the topology no longer dials them.

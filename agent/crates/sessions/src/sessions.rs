@@ -203,6 +203,13 @@ impl Sessions {
         self.by_peer.clear();
     }
 
+    /// Forgets the sessions with a peer, and returns their own indices.
+    pub fn remove_peer(&mut self, peer: PeerName) -> Vec<u32> {
+        let indices: Vec<u32> = self.of(peer).map(|(index, _)| index).collect();
+        indices.iter().for_each(|&index| self.remove(index));
+        indices
+    }
+
     /// Returns the session to send with to a peer, and its own index.
     pub fn session_for(&self, peer: PeerName) -> Option<(u32, &Session)> {
         self.of(peer).max_by_key(|(_, session)| session.rank())
@@ -407,6 +414,14 @@ mod tests {
         assert!(sessions.expire(|_| Some(6), now + IDLE_TIMEOUT + RETIRED_LIFETIME).is_empty());
         assert_eq!(sessions.expire(|_| Some(6), now + IDLE_TIMEOUT * 2), [22]);
         assert!(sessions.is_empty());
+    }
+
+    #[test]
+    fn removed_peer_has_no_session_left() {
+        let (mut sessions, _) = two();
+        assert!(sessions.remove_peer(PeerName::from_bits([2; 6])).is_empty());
+        assert_eq!(sessions.remove_peer(PEER), [11, 22]);
+        assert!(sessions.is_empty() && sent_with(&sessions).is_none());
     }
 
     #[test]

@@ -183,6 +183,8 @@ pub enum Output {
     PeersGivenUp(Vec<PeerName>),
     /// The advertisement, link, address, relays or reachability of these peers may have changed.
     PeersChanged(BTreeSet<PeerName>),
+    /// Another key may get this peer's name from now on. End all sessions with the peer.
+    KeyForgotten(PeerName),
     /// A link was added or removed.
     LinksChanged,
     /// The neighbour on this link has a different state of the address allocator (`ipam`): send it this peer's state.
@@ -231,6 +233,10 @@ pub enum Notice {
          the two, remove its data directory and start it again"
     )]
     NameCollision { name: PeerName, known: PeerKey, claimed: PeerKey, nickname: Nickname },
+    #[error(
+        "peer {name} has proved the key {proved}, but a Node lists {listed} for its name; {refused} is refused"
+    )]
+    NodeKey { name: PeerName, proved: PeerKey, listed: PeerKey, refused: PeerKey },
     /// The text contains the other agent's address, and what to do.
     #[error("this peer gives out no addresses while another agent has its identity: {0}")]
     DuplicateIdentity(String),

@@ -197,6 +197,11 @@ impl Links {
         self.by_peer.contains_key(&peer)
     }
 
+    /// Returns the key that a peer has proved on its links, in any state.
+    pub(crate) fn key_of(&self, peer: PeerName) -> Option<PeerKey> {
+        Some(self.by_peer.get(&peer)?.first()?.key)
+    }
+
     /// Returns the addresses of the linked peers.
     pub(crate) fn addresses(&self) -> BTreeMap<SocketAddr, PeerName> {
         self.by_peer.values().flatten().map(|link| (link.addr, link.peer())).collect()

@@ -4,6 +4,7 @@
 //! updates the routes, dials, gossips and stores peers.
 
 mod contenders;
+mod keys;
 mod link_events;
 mod messages;
 mod pods;
@@ -61,8 +62,7 @@ pub struct Topology {
     announcement_limit: pods::AnnouncementLimit,
     /// The number of this peer's announcements of pods.
     announcements: u64,
-    /// Collisions of names that were reported.
-    collisions: BTreeSet<(PeerName, PeerKey)>,
+    keys: keys::Keys,
     deferred: Deferred,
     rng: StdRng,
     outputs: VecDeque<Output>,
@@ -107,6 +107,7 @@ impl Topology {
             local_info: LocalInfo { founders: config.founders, ..LocalInfo::default() },
             own: OwnAdvertisement::new(&config),
             connector: Connector::new(&config, rng.random(), now),
+            keys: keys::Keys::new(&config.known),
             peers: Peers::new(config.known, now),
             links: Links::default(),
             contenders: BTreeMap::new(),
@@ -117,7 +118,6 @@ impl Topology {
             ipam_digest: 0,
             announcement_limit: pods::AnnouncementLimit::new(),
             announcements: 0,
-            collisions: BTreeSet::new(),
             deferred: Deferred::default(),
             rng,
             outputs: VecDeque::from([Output::Hello(hello.clone())]),

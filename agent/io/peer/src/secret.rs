@@ -20,7 +20,8 @@
 //! can then guess secrets offline and check them against the signature. With Argon2id each guess costs about 50 ms and
 //! 19 MiB. That is enough for a random secret, but not for a word, so weak secrets cause a warning.
 //!
-//! **Attacks from inside.** A host that has the secret can join under any peer's name.
+//! **Attacks from inside.** A host that has the secret can sign a certificate for any key. But TLS makes it prove that it
+//! holds the private key, so it cannot use the certificate of another peer.
 
 use std::collections::BTreeSet;
 use std::fmt;

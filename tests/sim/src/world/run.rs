@@ -179,7 +179,11 @@ impl World {
                 self.crash(at);
                 self.start(at);
             }
-            Output::QueryEnded { .. } | Output::Resolve(_) | Output::Offer { .. } | Output::Notify(_) => {}
+            Output::QueryEnded { .. }
+            | Output::CloseSessions(_)
+            | Output::Resolve(_)
+            | Output::Offer { .. }
+            | Output::Notify(_) => {}
         }
     }
 

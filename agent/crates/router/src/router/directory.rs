@@ -263,6 +263,9 @@ impl Router {
         if !state.signer.verify(owner, &listing_text(version, &listing.entries), &listing.signature) {
             return Err("a listing of names and groups has a wrong signature");
         }
+        if self.topology.is_rival(owner, listing.signature.key) {
+            return Err("a listing of names and groups is signed with another key than its peer's");
+        }
         let replaced = state.listings.get(&owner).map_or(0, |known| known.listing.entries.count());
         if state.others_entries - replaced + listing.entries.count() > MAX_ENTRIES {
             return Err("the mesh has too many names and multicast groups");

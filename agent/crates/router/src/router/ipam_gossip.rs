@@ -18,6 +18,7 @@ use weave_proto::peer::{IpamState, Message};
 use weave_topology::LinkId;
 
 use super::Router;
+use super::keys::{givers, signers};
 use crate::Output;
 
 /// Interval between two messages of a peer without neighbours.
@@ -86,6 +87,9 @@ impl IpamGossip {
 
 impl Router {
     pub(crate) fn on_ipam_state(&mut self, from: PeerName, state: IpamState, now: Instant) {
+        if let refused @ Err(_) = self.check_signers(&signers(&state)) {
+            return self.count_rejected(from, refused);
+        }
         let result = self.ipam.handle_gossip(from, state.clone(), now);
         self.count_rejected(from, result);
         self.ipam_gossip.being_merged = Some((from, state));
@@ -94,6 +98,9 @@ impl Router {
     }
 
     pub(crate) fn on_donations(&mut self, from: PeerName, donations: &[Donation], now: Instant) {
+        if let refused @ Err(_) = self.check_signers(&givers(donations)) {
+            return self.count_rejected(from, refused);
+        }
         let result = self.ipam.handle_donations(from, donations, now);
         match result {
             Ok(Added::Known) if !self.ipam_gossip.has_changes() => {}

@@ -188,7 +188,7 @@ impl Router {
     }
 
     /// Updates the `changed` peers in the list of those that need keys through the mesh. Publishes the list if it now differs.
-    fn publish_unlinked_peers(&mut self, changed: &BTreeSet<PeerName>) {
+    pub(super) fn publish_unlinked_peers(&mut self, changed: &BTreeSet<PeerName>) {
         let mut has_changed = false;
         for &name in changed {
             let unlinked = self.unlinked_peer(name);

@@ -89,6 +89,7 @@ fn depends_on_store(output: &Output, me: PeerName) -> bool {
         | Output::Probe(_)
         | Output::Offer { .. }
         | Output::UnlinkedPeers(_)
+        | Output::CloseSessions(_)
         | Output::TunnelMessage { .. }
         | Output::PodAddresses(_)
         | Output::Listed(..)

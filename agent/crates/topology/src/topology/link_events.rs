@@ -18,6 +18,9 @@ impl Topology {
     /// agent with the same identity has a link.
     pub(super) fn on_connection(&mut self, up: LinkUp, now: Instant) {
         if let Err(refusal) = self.check_link(&up) {
+            if self.is_rival(up.hello.name, up.key) {
+                self.keys.note_rival(up.hello.name, up.key);
+            }
             return self.refuse_link(&up, refusal, now);
         }
         // Two agents cannot share an address and a port, so the earlier one has ended.
@@ -40,7 +43,7 @@ impl Topology {
     /// Returns the reason to refuse a new link, if there is one.
     fn check_link(&self, up: &LinkUp) -> Result<(), Refusal> {
         let theirs = HelloSide { hello: &up.hello, key: up.key };
-        let known = self.peers.advertisement(up.hello.name).map(|advertisement| advertisement.key);
+        let known = self.other_key(up.hello.name, up.key);
         check_hellos(HelloSide { hello: &self.hello, key: self.key }, theirs, known)?;
         if up.direction == Direction::Inbound && self.connector.is_full_for(up.hello.name, self.view()) {
             return Err(link_limit::refusal(self.me(), &self.hello.nickname, self.links.count()));
@@ -118,6 +121,9 @@ impl Topology {
 
     /// Handles a link that was removed from the table. One that the other end never accepted counts as a failed attempt.
     pub(super) fn on_link_ended(&mut self, link: &Link, reason: &Reason, now: Instant) {
+        if !self.links.has(link.peer()) && self.peers.saved.get(link.peer()).is_none() {
+            self.outputs.push_back(Output::KeyForgotten(link.peer()));
+        }
         if !link.is_confirmed() {
             self.connector.on_failure(link.addr, reason.clone(), &mut self.rng, now);
             if link.is_replacement {

@@ -9,8 +9,8 @@
 
 use std::time::Instant;
 
+use weave_proto::PeerName;
 use weave_proto::peer::{Advertisement, Digest, Message, RefusalCode, Summary, Unicast, VersionStamp};
-use weave_proto::{Nickname, PeerKey, PeerName};
 
 use super::Topology;
 use crate::hello::CLONE_REMEDY;
@@ -19,9 +19,6 @@ use crate::own_advertisement::ConflictAction;
 use crate::peers::{MAX_REPORTED, MergeOutcome, defect_of_links, is_invented};
 use crate::routes::SortedNames;
 use crate::{LinkId, Notice, Output, Reason, RejectedGossip, gossip};
-
-/// The maximum number of name collisions that are reported. Each is reported once.
-const MAX_COLLISIONS: usize = 64;
 
 impl Topology {
     pub(super) fn on_advertisements(
@@ -73,8 +70,12 @@ impl Topology {
         received: Advertisement,
         now: Instant,
     ) -> Result<(), RejectedGossip> {
-        let (name, key, nickname) = (received.name, received.key, received.nickname.clone());
-        let known = self.peers.advertisement(name).filter(|known| known.key == key);
+        let (name, key) = (received.name, received.key);
+        if let Some(known_key) = self.other_key(name, key) {
+            self.report_rival(name, known_key, key, received.nickname);
+            return Ok(());
+        }
+        let known = self.peers.advertisement(name);
         if name != from
             && let Some(direct) = self.links.to(name)
             && known.is_some_and(|known| is_invented(&received, known))
@@ -90,11 +91,7 @@ impl Topology {
         let stamp = received.stamp();
         match self.peers.merge(received, from, now) {
             MergeOutcome::Newer => {}
-            MergeOutcome::Same | MergeOutcome::Stale => return Ok(()),
-            MergeOutcome::Collision(known_key) => {
-                self.report_collision(name, known_key, key, nickname);
-                return Ok(());
-            }
+            MergeOutcome::Same | MergeOutcome::Stale | MergeOutcome::Collision(_) => return Ok(()),
             MergeOutcome::Crowded => return Err(RejectedGossip::Crowded { from }),
         }
         // Other peers are reported with the next snapshot, but a new neighbour should not wait for it.
@@ -131,7 +128,7 @@ impl Topology {
     /// Handles an advertisement with this peer's name that another peer has sent.
     fn on_own_advertisement(&mut self, received: &Advertisement, now: Instant) {
         if received.key != self.key {
-            return self.report_collision(self.me(), self.key, received.key, received.nickname.clone());
+            return self.report_rival(self.me(), self.key, received.key, received.nickname.clone());
         }
         match self.own.on_conflicting_advertisement(received, self.links.is_settled(now), now) {
             ConflictAction::Ignore => {}
@@ -163,12 +160,6 @@ impl Topology {
     pub(super) fn note_identity_refusal(&mut self, reason: &Reason, now: Instant) {
         if reason.refused == Some(RefusalCode::NameCollision) {
             self.report_duplicate_identity(reason.text.clone(), now);
-        }
-    }
-
-    fn report_collision(&mut self, name: PeerName, known: PeerKey, claimed: PeerKey, nickname: Nickname) {
-        if self.collisions.len() < MAX_COLLISIONS && self.collisions.insert((name, claimed)) {
-            self.outputs.push_back(Output::Notify(Notice::NameCollision { name, known, claimed, nickname }));
         }
     }
 

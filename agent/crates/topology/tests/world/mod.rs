@@ -330,6 +330,7 @@ impl World {
                 }
                 Output::PersistTargets(_)
                 | Output::PeersChanged(_)
+                | Output::KeyForgotten(_)
                 | Output::LinksChanged
                 | Output::IpamDiffers { .. }
                 | Output::Routed(_)

@@ -136,6 +136,8 @@ pub enum DriverCommand {
     },
     /// Replaces the list of peers without a link. Keys with them are negotiated through the mesh.
     UnlinkedPeers(Vec<UnlinkedPeer>),
+    /// Closes the sessions with a peer at once, because another key may get its name.
+    CloseSessions(PeerName),
     /// The data plane of a peer has sent a message through the mesh.
     TunnelMessage {
         /// The sender. Not authenticated.
@@ -353,6 +355,7 @@ impl Driver {
                 None => self.open_negotiated_session(link),
             },
             DriverCommand::UnlinkedPeers(unlinked) => self.on_unlinked_peers(unlinked),
+            DriverCommand::CloseSessions(peer) => self.close_sessions(peer),
             DriverCommand::TunnelMessage { from, body } => self.on_tunnel_message(from, &body),
             DriverCommand::Probe(probe) => self.send_probe(probe),
             DriverCommand::Table(table) => {
@@ -361,6 +364,14 @@ impl Driver {
                 self.mark_dirty();
             }
         }
+    }
+
+    fn close_sessions(&mut self, peer: PeerName) {
+        let Ok(tunnel) = &self.tunnel else { return };
+        for index in self.sessions.remove_peer(peer) {
+            tunnel.engine.close_session(index);
+        }
+        self.mark_dirty();
     }
 
     fn send_offers(&mut self, now: Instant) {

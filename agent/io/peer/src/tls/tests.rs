@@ -2,6 +2,7 @@ use std::time::Duration;
 
 use rustls::NamedGroup;
 use rustls::crypto::{ActiveKeyExchange, SupportedKxGroup};
+use rustls::sign::{CertifiedKey, SingleCertAndKey};
 use weave_proto::PeerUid;
 
 use super::*;
@@ -116,6 +117,37 @@ async fn links_and_data_connections_are_post_quantum() {
         let (released, _) = dialer.with_groups(&RELEASED_GROUPS, alpn);
         let released = Arc::new(QuicClientConfig::try_from(released).unwrap());
         assert!(!connects(released, server).await, "the listener notices X25519");
+    }
+}
+
+/// The secret lets a member make the certificate of any peer. The handshake also needs that peer's private key.
+#[tokio::test]
+async fn member_cannot_use_the_certificate_of_another_peer() {
+    let (honest, victim, member) = (Member::new(), Member::new(), Member::new());
+    for (signer, is_accepted) in [(&victim, true), (&member, false)] {
+        let key = PrivateKeyDer::Pkcs8(pkcs8(signer.identity.seed()));
+        let key = provider().key_provider.load_private_key(key).unwrap();
+        let shown =
+            Arc::new(SingleCertAndKey::from(CertifiedKey::new(vec![victim.certificate.clone()], key)));
+        let configs = |alpn| {
+            let (mut client, mut server) = member.with_groups(&provider().kx_groups, alpn);
+            client.client_auth_cert_resolver = shown.clone();
+            server.cert_resolver = shown.clone();
+            (client, server)
+        };
+        let trust = honest.trust.clone();
+
+        let (client, server) = configs(MESH_ALPN);
+        assert_eq!(negotiate(Arc::new(client), trust.mesh_server).is_ok(), is_accepted);
+        assert_eq!(negotiate(trust.mesh_client, Arc::new(server)).is_ok(), is_accepted);
+
+        for (alpn, dialer, listener) in
+            [(LINK_ALPN, trust.client, trust.server), (DATA_ALPN, trust.data_client, trust.data_server)]
+        {
+            let (client, server) = configs(alpn);
+            assert_eq!(connects(Arc::new(client.try_into().unwrap()), listener).await, is_accepted);
+            assert_eq!(connects(dialer, Arc::new(server.try_into().unwrap())).await, is_accepted);
+        }
     }
 }
 

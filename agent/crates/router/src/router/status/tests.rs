@@ -27,7 +27,7 @@ fn wrong_lists_of_founders_cause_a_warning() {
     assert!(warnings[0].contains(&name(1).to_string()) && warnings[0].contains("observer"), "{warnings:?}");
 }
 
-fn seeded(seeds: &[u8], known: &[u8]) -> Router {
+pub(crate) fn seeded(seeds: &[u8], known: &[u8]) -> Router {
     let universe: Cidr = "10.32.0.0/16".parse().unwrap();
     let saved = |&number: &u8| SavedPeer {
         name: name(number),
@@ -67,6 +67,6 @@ fn seeded(seeds: &[u8], known: &[u8]) -> Router {
     Router::new(config, 1, Instant::now()).unwrap()
 }
 
-fn name(number: u8) -> PeerName {
+pub(crate) fn name(number: u8) -> PeerName {
     PeerName::from_bits([2, 0, 0, 0, 0, number])
 }

@@ -1,0 +1,187 @@
+//! The router is the peer 1. The member 3 has found a second key with the name of the peer 2.
+#![expect(clippy::disallowed_methods, reason = "the virtual clock needs a start")]
+
+use std::sync::Arc;
+
+use weave_ipam::Notary;
+use weave_proto::codec::advertisement_text;
+use weave_proto::peer::checkpoint::{CheckpointState, Stance};
+use weave_proto::peer::{
+    Advertisement, AdvertisementSignature, Hello, IpamUnicast, Message, Signer as _, SpaceMessage,
+};
+use weave_simnet::Named;
+use weave_topology::{Direction, LinkId, LinkUp};
+
+use super::*;
+use crate::router::status::tests::{name, seeded};
+
+const GENUINE: PeerKey = PeerKey([2; 32]);
+const RIVAL: PeerKey = {
+    let mut bytes = [0; 32];
+    bytes[0] = 2;
+    PeerKey(bytes)
+};
+const MEMBER: PeerKey = PeerKey([3; 32]);
+const MEMBER_LINK: LinkId = LinkId(3);
+
+/// Returns a router that shares the range with the peer 2, and has a link with the member.
+fn router(stored: &[u8]) -> Router {
+    let mut router = seeded(&[1, 2], stored);
+    assert!(connect(&mut router, MEMBER_LINK, MEMBER));
+    outputs(&mut router);
+    router
+}
+
+fn outputs(router: &mut Router) -> Vec<Output> {
+    std::iter::from_fn(|| router.poll_output()).collect()
+}
+
+/// Connects with a key. Returns whether the router accepts the link.
+fn connect(router: &mut Router, link: LinkId, key: PeerKey) -> bool {
+    let hello = Hello { name: name(key.0[0]), ..router.topology.hello().clone() };
+    let (direction, addr) = (Direction::Inbound, ([192, 0, 2, key.0[0]], 6783).into());
+    let up = LinkUp { link, dial: None, direction, addr, local: None, key, nonce: link.0, hello };
+    router.handle_link_up(up, Instant::now());
+    router.topology.peer_of(link).is_some()
+}
+
+/// Sends an advertisement of the peer 2. Returns the key in the advertisement that the router has afterwards.
+fn advertise(router: &mut Router, link: LinkId, key: PeerKey) -> Option<PeerKey> {
+    let mut sent = Advertisement { name: name(2), key, ..router.topology.own_advertisement().clone() };
+    let value = Named(name(2)).sign(&advertisement_text(&sent, None)).into();
+    sent.signature = Some(AdvertisementSignature { local: None, value });
+    router.handle_message(link, Message::Topology(vec![sent]), Instant::now());
+    router.topology.peer(name(2)).map(|peer| peer.advertisement.key)
+}
+
+fn notary(router: &Router) -> Notary {
+    Notary { me: name(2), universe: router.ipam.universe_id().unwrap(), signer: Arc::new(Named(name(2))) }
+}
+
+/// Returns a donation of the peer 2 to the member.
+fn donation(router: &Router, key: PeerKey) -> Donation {
+    let mut donation = notary(router).donate(1, "10.32.200.0/24".parse().unwrap(), name(3));
+    donation.signature.key = key;
+    donation
+}
+
+fn has_donated(router: &Router) -> bool {
+    router.ipam.ranges().contains_key(&name(3))
+}
+
+fn is_warned(router: &Router) -> bool {
+    router.warnings().iter().any(|it| it.contains("second key") && it.contains(&name(2).to_string()))
+}
+
+fn closes_sessions(outputs: &[Output]) -> bool {
+    outputs.iter().any(|output| matches!(output, Output::CloseSessions(peer) if *peer == name(2)))
+}
+
+#[test]
+fn store_ring_and_node_each_keep_a_rival_out() {
+    let (stored, mut by_ring, mut by_node) = (router(&[2]), router(&[]), router(&[]));
+    let signed = Message::Donations(vec![donation(&by_ring, GENUINE)]);
+    by_ring.handle_message(MEMBER_LINK, signed, Instant::now());
+    by_node.set_node_keys(&BTreeSet::from([GENUINE]), Instant::now());
+
+    for (source, mut router) in [("store", stored), ("ring", by_ring), ("Node", by_node)] {
+        assert!(!is_warned(&router), "{source}");
+        assert!(!connect(&mut router, LinkId(10), RIVAL), "{source}");
+        assert!(is_warned(&router), "{source}");
+        assert_eq!(advertise(&mut router, MEMBER_LINK, RIVAL), None, "{source}");
+        assert!(connect(&mut router, LinkId(11), GENUINE), "{source}");
+        assert_eq!(advertise(&mut router, LinkId(11), GENUINE), Some(GENUINE), "{source}");
+    }
+}
+
+#[test]
+fn rival_cannot_donate_in_any_kind_of_message() {
+    for kind in ["donations", "state", "grant"] {
+        for key in [RIVAL, GENUINE] {
+            let mut router = router(&[2]);
+            let (donation, mut state) = (donation(&router, key), Box::new(router.ipam.state()));
+            let IpamPhase::Founded(founded) = &mut state.phase else { panic!("the range is not split") };
+            founded.donations.push(donation);
+            let message = match kind {
+                "donations" => Message::Donations(vec![donation]),
+                "state" => Message::Ipam(state),
+                _ => {
+                    let body = SpaceMessage::SpaceGranted { token: 1, state };
+                    Message::Directed(IpamUnicast { src: name(3), dst: name(1), hops_left: 1, body })
+                }
+            };
+            router.handle_message(MEMBER_LINK, message, Instant::now());
+
+            assert_eq!(has_donated(&router), key == GENUINE, "{kind}");
+            assert_eq!(router.refused().keys().any(|it| it.contains("another key")), key == RIVAL, "{kind}");
+        }
+    }
+}
+
+#[test]
+fn rival_cannot_vote() {
+    for key in [RIVAL, GENUINE] {
+        let mut router = router(&[2]);
+        let mut opinion = notary(&router).sign_opinion(0, 1, Stance { yields: true, ..Stance::default() });
+        opinion.signature.key = key;
+        let before = router.ipam.state();
+        let (universe, opinions) = (before.founded().unwrap().clone(), [(name(2), opinion)].into());
+        let phase =
+            IpamPhase::Checkpointed(Box::new(CheckpointState { universe, base: Base::FirstSplit, opinions }));
+        let state = IpamState { universe: before.universe, phase };
+        router.handle_message(MEMBER_LINK, Message::Ipam(Box::new(state)), Instant::now());
+
+        assert_eq!(router.ipam.state() != before, key == GENUINE);
+    }
+}
+
+#[test]
+fn first_list_of_nodes_replaces_a_rival_that_came_earlier() {
+    let mut router = router(&[]);
+    assert!(connect(&mut router, LinkId(10), RIVAL));
+    assert_eq!(advertise(&mut router, LinkId(10), RIVAL), Some(RIVAL));
+    assert!(!closes_sessions(&outputs(&mut router)));
+
+    router.set_node_keys(&BTreeSet::from([GENUINE]), Instant::now());
+
+    let outputs = outputs(&mut router);
+    let forget = StoreOp::ForgetPeers(vec![name(2)]);
+    assert!(outputs.iter().any(|output| matches!(output, Output::Persist(ops) if ops.contains(&forget))));
+    assert!(closes_sessions(&outputs) && is_warned(&router));
+    assert_eq!(router.topology.peer_of(LinkId(10)), None);
+    assert!(connect(&mut router, LinkId(11), GENUINE));
+}
+
+#[test]
+fn stolen_node_replaces_no_key_that_is_stored_or_proved_later() {
+    let (stored, mut proved) = (router(&[2]), router(&[]));
+    proved.set_node_keys(&BTreeSet::new(), Instant::now());
+    assert!(connect(&mut proved, LinkId(2), GENUINE));
+
+    for mut router in [stored, proved] {
+        router.set_node_keys(&BTreeSet::from([RIVAL]), Instant::now());
+        assert!(is_warned(&router) && !closes_sessions(&outputs(&mut router)));
+        assert!(!connect(&mut router, LinkId(10), RIVAL));
+        assert!(connect(&mut router, LinkId(11), GENUINE));
+    }
+}
+
+#[test]
+fn name_that_nodes_list_with_two_keys_is_refused() {
+    let mut router = router(&[]);
+    router.set_node_keys(&BTreeSet::from([GENUINE, RIVAL]), Instant::now());
+    assert!(!connect(&mut router, LinkId(10), RIVAL) && !connect(&mut router, LinkId(11), GENUINE));
+}
+
+#[test]
+fn rival_without_an_advertisement_inherits_no_packets() {
+    let mut router = router(&[]);
+    assert!(connect(&mut router, LinkId(10), RIVAL));
+    // Otherwise the routes of this advertisement would lead into the session of the rival's link.
+    assert_eq!(advertise(&mut router, MEMBER_LINK, GENUINE), None);
+
+    router.handle_link_down(LinkId(10), "closed".into(), Instant::now());
+
+    assert!(closes_sessions(&outputs(&mut router)));
+    assert_eq!(advertise(&mut router, MEMBER_LINK, GENUINE), Some(GENUINE));
+}

@@ -1,0 +1,131 @@
+//! Binds each name to one whole key.
+//!
+//! A name has only 46 bits of its key's hash, so a member can search for a second key with the name of another peer. Such a key
+//! is a *rival*. This peer refuses the links and advertisements of rivals. The first of these sources that knows the name decides:
+//!
+//! 1. The key that the peer has *proved* to this one, on a link or by signing its advertisement. It is stored with the peer.
+//! 2. The key that a Kubernetes Node lists. If Nodes list two keys with one name, both are refused.
+//! 3. The key with which the peer has signed a part of the ring.
+//!
+//! If no source knows the name, the first key that is proved keeps it.
+//!
+//! A stolen Node can list a rival, so a Node does not replace a proved key. The exception is the first list of Nodes after the
+//! start: it replaces keys that were proved only while the agent waited for it.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Instant;
+
+use weave_proto::peer::{Refusal, RefusalCode};
+use weave_proto::{Nickname, PeerKey, PeerName};
+
+use super::Topology;
+use crate::{Notice, Output, SavedPeer};
+
+/// The maximum number of rivals that are reported. Each is reported once.
+const MAX_RIVALS: usize = 64;
+
+type KeysByName = BTreeMap<PeerName, BTreeSet<PeerKey>>;
+
+/// The keys that the Nodes and the ring list, and the rivals that have appeared.
+#[derive(Debug, Default)]
+pub(super) struct Keys {
+    of_nodes: KeysByName,
+    of_ring: KeysByName,
+    /// The peers that the store had at the start. `None` after the first list of Nodes.
+    stored: Option<BTreeSet<PeerName>>,
+    rivals: BTreeSet<(PeerName, PeerKey)>,
+}
+
+impl Keys {
+    pub(super) fn new(stored: &[SavedPeer]) -> Self {
+        Self { stored: Some(stored.iter().map(|peer| peer.name).collect()), ..Self::default() }
+    }
+
+    /// Notes a rival. Returns whether it must be reported.
+    pub(super) fn note_rival(&mut self, name: PeerName, key: PeerKey) -> bool {
+        self.rivals.len() < MAX_RIVALS && self.rivals.insert((name, key))
+    }
+}
+
+impl Topology {
+    /// Sets the keys that the Kubernetes Nodes list. Returns the peers that are forgotten, because they have proved a rival.
+    pub fn set_node_keys(&mut self, keys: &BTreeSet<PeerKey>, now: Instant) -> Vec<PeerName> {
+        self.keys.of_nodes = self.by_name(keys);
+        let stored = self.keys.stored.take();
+        let mut forgotten = Vec::new();
+        for &listed in keys {
+            let name = (self.name_of)(&listed);
+            let Some(proved) = self.proved_key(name).filter(|proved| *proved != listed) else { continue };
+            let is_replaced = name != self.me() && stored.as_ref().is_some_and(|it| !it.contains(&name));
+            let refused = if is_replaced { proved } else { listed };
+            if self.keys.note_rival(name, refused) {
+                self.outputs.push_back(Output::Notify(Notice::NodeKey { name, proved, listed, refused }));
+            }
+            if is_replaced {
+                let text = format!("a Node lists the key {listed} for the name {name}, not {proved}");
+                self.close_all(name, &Refusal { code: RefusalCode::NameCollision, text }, now);
+                self.peers.forget(name);
+                self.deferred.changed.insert(name);
+                self.outputs.push_back(Output::KeyForgotten(name));
+                forgotten.push(name);
+            }
+        }
+        self.finish_update(now);
+        forgotten
+    }
+
+    /// Sets the keys of the signatures in this peer's ring.
+    pub fn set_ring_keys(&mut self, keys: &BTreeSet<PeerKey>) {
+        self.keys.of_ring = self.by_name(keys);
+    }
+
+    /// Returns whether this peer's ring has a signature of this peer and key.
+    pub fn is_in_ring(&self, name: PeerName, key: PeerKey) -> bool {
+        self.keys.of_ring.get(&name).is_some_and(|keys| keys.contains(&key))
+    }
+
+    /// Returns whether the key gives this name, although the name is bound to another key.
+    pub fn is_rival(&self, name: PeerName, key: PeerKey) -> bool {
+        self.other_key(name, key).is_some() && (self.name_of)(&key) == name
+    }
+
+    /// Returns the names for which a rival has appeared since the start.
+    pub fn contested_names(&self) -> BTreeSet<PeerName> {
+        self.keys.rivals.iter().map(|&(name, _)| name).collect()
+    }
+
+    /// Returns the key to which the name is bound, if that is not `claimed`.
+    pub(super) fn other_key(&self, name: PeerName, claimed: PeerKey) -> Option<PeerKey> {
+        if let Some(proved) = self.proved_key(name) {
+            return (proved != claimed).then_some(proved);
+        }
+        let listed = self.keys.of_nodes.get(&name).or_else(|| self.keys.of_ring.get(&name))?;
+        listed.iter().copied().find(|key| *key != claimed)
+    }
+
+    pub(super) fn report_rival(
+        &mut self,
+        name: PeerName,
+        known: PeerKey,
+        claimed: PeerKey,
+        nickname: Nickname,
+    ) {
+        if self.keys.note_rival(name, claimed) {
+            self.outputs.push_back(Output::Notify(Notice::NameCollision { name, known, claimed, nickname }));
+        }
+    }
+
+    /// Returns the key that a peer has proved. Its advertisement, its stored entry and its links never have different keys.
+    fn proved_key(&self, name: PeerName) -> Option<PeerKey> {
+        let advertised = self.advertisement(name).map(|advertisement| advertisement.key);
+        advertised.or_else(|| Some(self.peers.saved.get(name)?.key)).or_else(|| self.links.key_of(name))
+    }
+
+    fn by_name(&self, keys: &BTreeSet<PeerKey>) -> KeysByName {
+        let mut by_name = KeysByName::new();
+        for key in keys {
+            by_name.entry((self.name_of)(key)).or_default().insert(*key);
+        }
+        by_name
+    }
+}
