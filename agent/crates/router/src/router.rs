@@ -554,7 +554,7 @@ impl Router {
 
     fn on_space_message(&mut self, from: PeerName, message: SpaceMessage, now: Instant) {
         if let SpaceMessage::SpaceGranted { state, .. } = &message
-            && let refused @ Err(_) = self.check_signers(&keys::signers(state))
+            && let refused @ Err(_) = self.check_signers(&keys::signers(state), now)
         {
             return self.count_rejected(from, refused);
         }

@@ -107,7 +107,7 @@ impl Topology {
             local_info: LocalInfo { founders: config.founders, ..LocalInfo::default() },
             own: OwnAdvertisement::new(&config),
             connector: Connector::new(&config, rng.random(), now),
-            keys: keys::Keys::new(&config.known),
+            keys: keys::Keys::new(&config.known, now),
             peers: Peers::new(config.known, now),
             links: Links::default(),
             contenders: BTreeMap::new(),

@@ -87,7 +87,7 @@ impl IpamGossip {
 
 impl Router {
     pub(crate) fn on_ipam_state(&mut self, from: PeerName, state: IpamState, now: Instant) {
-        if let refused @ Err(_) = self.check_signers(&signers(&state)) {
+        if let refused @ Err(_) = self.check_signers(&signers(&state), now) {
             return self.count_rejected(from, refused);
         }
         let result = self.ipam.handle_gossip(from, state.clone(), now);
@@ -98,7 +98,7 @@ impl Router {
     }
 
     pub(crate) fn on_donations(&mut self, from: PeerName, donations: &[Donation], now: Instant) {
-        if let refused @ Err(_) = self.check_signers(&givers(donations)) {
+        if let refused @ Err(_) = self.check_signers(&givers(donations), now) {
             return self.count_rejected(from, refused);
         }
         let result = self.ipam.handle_donations(from, donations, now);

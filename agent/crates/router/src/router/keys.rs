@@ -47,11 +47,18 @@ impl Router {
         }
     }
 
-    /// Returns an error if a rival is among the signers. A key that is already in this peer's ring passes, because otherwise
-    /// peers with the same ring would ignore each other for good.
-    pub(super) fn check_signers(&self, signers: &[SignedBy]) -> Result<(), RivalSignature> {
+    /// Returns an error if a rival is among the signers. Two exceptions keep honest peers from ignoring each other for good:
+    ///
+    /// * The key is already in this peer's ring.
+    /// * The signer is long absent. A member may have two keys with one name, and show each to other peers. Their rings must
+    ///   merge once it is shut out. Any member can have an absent peer removed, so a rival gains no more than that.
+    pub(super) fn check_signers(&self, signers: &[SignedBy], now: Instant) -> Result<(), RivalSignature> {
         for &(name, key) in signers {
-            if !self.topology.is_in_ring(name, key) && self.topology.is_rival(name, key) {
+            let topology = &self.topology;
+            if !topology.is_in_ring(name, key)
+                && topology.is_rival(name, key)
+                && !topology.is_long_absent(name, now)
+            {
                 return Err(RivalSignature(name));
             }
         }

@@ -19,6 +19,7 @@ use weave_proto::peer::{Refusal, RefusalCode};
 use weave_proto::{Nickname, PeerKey, PeerName};
 
 use super::Topology;
+use crate::peers::UNREACHABLE_GRACE;
 use crate::{Notice, Output, SavedPeer};
 
 /// The maximum number of rivals that are reported. Each is reported once.
@@ -27,8 +28,9 @@ const MAX_RIVALS: usize = 64;
 type KeysByName = BTreeMap<PeerName, BTreeSet<PeerKey>>;
 
 /// The keys that the Nodes and the ring list, and the rivals that have appeared.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(super) struct Keys {
+    started: Instant,
     of_nodes: KeysByName,
     of_ring: KeysByName,
     /// The peers that the store had at the start. `None` after the first list of Nodes.
@@ -37,8 +39,14 @@ pub(super) struct Keys {
 }
 
 impl Keys {
-    pub(super) fn new(stored: &[SavedPeer]) -> Self {
-        Self { stored: Some(stored.iter().map(|peer| peer.name).collect()), ..Self::default() }
+    pub(super) fn new(stored: &[SavedPeer], now: Instant) -> Self {
+        Self {
+            started: now,
+            of_nodes: KeysByName::new(),
+            of_ring: KeysByName::new(),
+            stored: Some(stored.iter().map(|peer| peer.name).collect()),
+            rivals: BTreeSet::new(),
+        }
     }
 
     /// Notes a rival. Returns whether it must be reported.
@@ -65,7 +73,7 @@ impl Topology {
                 let text = format!("a Node lists the key {listed} for the name {name}, not {proved}");
                 self.close_all(name, &Refusal { code: RefusalCode::NameCollision, text }, now);
                 self.peers.forget(name);
-                self.deferred.changed.insert(name);
+                self.deferred.report_now.insert(name);
                 self.outputs.push_back(Output::KeyForgotten(name));
                 forgotten.push(name);
             }
@@ -87,6 +95,11 @@ impl Topology {
     /// Returns whether the key gives this name, although the name is bound to another key.
     pub fn is_rival(&self, name: PeerName, key: PeerKey) -> bool {
         self.other_key(name, key).is_some() && (self.name_of)(&key) == name
+    }
+
+    /// Returns whether this agent has missed a peer for at least a minute.
+    pub fn is_long_absent(&self, name: PeerName, now: Instant) -> bool {
+        self.peer(name).is_none() && now >= self.keys.started + UNREACHABLE_GRACE
     }
 
     /// Returns the names for which a rival has appeared since the start.

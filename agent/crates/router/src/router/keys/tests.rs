@@ -2,6 +2,7 @@
 #![expect(clippy::disallowed_methods, reason = "the virtual clock needs a start")]
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use weave_ipam::Notary;
 use weave_proto::codec::advertisement_text;
@@ -115,6 +116,20 @@ fn rival_cannot_donate_in_any_kind_of_message() {
             assert_eq!(has_donated(&router), key == GENUINE, "{kind}");
             assert_eq!(router.refused().keys().any(|it| it.contains("another key")), key == RIVAL, "{kind}");
         }
+    }
+}
+
+#[test]
+fn rings_merge_once_the_signer_with_two_keys_is_gone() {
+    for is_present in [true, false] {
+        let mut router = router(&[2]);
+        if is_present {
+            assert!(connect(&mut router, LinkId(2), GENUINE));
+            advertise(&mut router, LinkId(2), GENUINE);
+        }
+        let message = Message::Donations(vec![donation(&router, RIVAL)]);
+        router.handle_message(MEMBER_LINK, message, Instant::now() + Duration::from_secs(60));
+        assert_eq!(has_donated(&router), !is_present);
     }
 }
 
