@@ -7,7 +7,6 @@ use std::collections::BTreeMap;
 
 use crate::domain::DomainPattern;
 use crate::model::{Action, Peer, PortMatch, Rule};
-use crate::objects::numbers;
 use crate::ports::Protocol;
 use crate::problem::FieldError;
 
@@ -56,5 +55,7 @@ fn destination(text: &str) -> Result<(DomainPattern, Option<PortMatch>), String>
 fn port_match(text: &str) -> Option<PortMatch> {
     let (range, protocol) = text.split_once('/').unwrap_or((text, "TCP"));
     let (first, last) = range.split_once('-').unwrap_or((range, range));
-    numbers(Protocol::from_name(&protocol.to_uppercase())?, first.parse().ok()?, last.parse().ok()?).ok()
+    let protocol = Protocol::from_name(&protocol.to_uppercase())?;
+    let (first, last): (u16, u16) = (first.parse().ok()?, last.parse().ok()?);
+    (0 < first && first <= last).then_some(PortMatch::Numbers { protocol, first, last })
 }
