@@ -34,7 +34,7 @@ pub(crate) use ipalloc_init::IpallocInit;
 pub(crate) use kubernetes::KubernetesSettings;
 pub(crate) use listen::ListenAddress;
 pub(crate) use migration::MigrationSettings;
-pub(crate) use services::{DnsSettings, MulticastSettings};
+pub(crate) use services::{DnsSettings, MulticastSettings, PolicySettings};
 use tunnels::Password;
 pub(crate) use tunnels::TunnelSettings;
 use values::{parse_lenient_switch, parse_switch, parse_trimmed};
@@ -66,6 +66,8 @@ pub struct Settings {
     pub multicast: MulticastSettings,
     #[command(flatten)]
     pub dns: DnsSettings,
+    #[command(flatten)]
+    pub policies: PolicySettings,
     #[command(flatten)]
     pub migration: MigrationSettings,
     #[command(flatten)]
@@ -388,6 +390,11 @@ impl Settings {
             && (flag.starts_with("--token") || self.identity.open_to_anyone)
         {
             return Some(format!("remove {flag}: with --kubernetes, peers and secret come from the cluster"));
+        }
+        if self.kubernetes.kubernetes && self.policies.policy_dir.is_some() {
+            return Some(
+                "remove --policy-dir: with --kubernetes, the policies come from the cluster".to_owned(),
+            );
         }
         if self.ipam.ipv6_only && self.ipam.ipv6_prefix.is_none() {
             return Some(

@@ -1,15 +1,25 @@
 //! Sends one HTTP request to another program on this node, such as Docker or kube-proxy.
 
 use std::io;
+use std::path::Path;
+use std::time::Duration;
 
+use anyhow::{Context as _, bail};
 use axum::body::{Body, Bytes};
 use futures_util::stream::BoxStream;
 use futures_util::{FutureExt as _, StreamExt as _, TryStreamExt as _};
 use http::{Request, StatusCode, header};
 use hyper_util::rt::TokioIo;
-use tokio::io::{AsyncRead, AsyncWrite};
+use serde_json::Value;
+use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite};
+use tokio::net::UnixStream;
 use tokio_util::io::StreamReader;
 use weave_base::task;
+
+/// How long Docker or podman may take for one answer.
+pub(crate) const API_TIMEOUT: Duration = Duration::from_secs(10);
+/// Their longest answer in bytes. The list of a thousand containers has a tenth of it.
+const MAX_ANSWER: u64 = 32 << 20;
 
 /// Reads the body of a response while it arrives. Dropping it closes the connection.
 pub(crate) type BodyReader = StreamReader<BoxStream<'static, io::Result<Bytes>>, Bytes>;
@@ -33,9 +43,24 @@ pub(crate) async fn get(
     Ok((head.status, StreamReader::new(chunks.boxed())))
 }
 
+/// Returns the JSON at a path of the API of Docker or podman. `Null` if the object is gone.
+pub(crate) async fn get_json(socket: &Path, path: &str) -> anyhow::Result<Value> {
+    let mut answer = Vec::new();
+    let exchange = async {
+        let (status, body) = get(UnixStream::connect(socket).await?, path).await?;
+        body.take(MAX_ANSWER).read_to_end(&mut answer).await?;
+        anyhow::Ok(status)
+    };
+    match tokio::time::timeout(API_TIMEOUT, exchange).await?? {
+        StatusCode::OK => serde_json::from_slice(&answer).context("the answer is invalid"),
+        StatusCode::NOT_FOUND => Ok(Value::Null),
+        other => bail!("the answer has the status {}", other.as_u16()),
+    }
+}
+
 #[cfg(test)]
 mod tests {
-    use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt};
+    use tokio::io::{AsyncBufReadExt, AsyncWriteExt};
 
     use super::*;
 

@@ -14,5 +14,6 @@ mod kube;
 pub mod launch;
 mod logging;
 mod manifests;
+mod policy_dir;
 mod status;
 mod store;

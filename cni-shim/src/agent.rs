@@ -60,7 +60,7 @@ pub fn request(
     let (timeout, code) = match call {
         Call::Add(_) | Call::Allocate(_) => (ADD_TIMEOUT, ErrorCode::TryAgain),
         Call::Del(_) | Call::Release(_) => (DEL_TIMEOUT, ErrorCode::TryAgain),
-        Call::Check(_) | Call::Verify(_) | Call::Gc(_) | Call::Prune(_) => {
+        Call::Check(_) | Call::Verify(_) | Call::Gc(_) | Call::Prune(_) | Call::Describe(_) => {
             (CHECK_TIMEOUT, ErrorCode::TryAgain)
         }
         Call::Status => (STATUS_TIMEOUT, ErrorCode::NotAvailable),

@@ -4,6 +4,7 @@ use std::ffi::OsString;
 use std::path::PathBuf;
 
 use weave_proto::local::cni::{AttachmentKey, CniError, ErrorCode};
+use weave_proto::peer::labels::{ContainerLabels, parse_label};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Verb {
@@ -31,6 +32,9 @@ pub(crate) struct Environment {
 
 /// The key in CNI_ARGS of a container's DNS names, with commas between them.
 pub(crate) const DNS_NAMES: &str = "DNS_NAMES";
+
+/// The key in CNI_ARGS of a container's labels: `KEY=VALUE`, with commas between them.
+const LABELS: &str = "WEAVE_LABELS";
 
 /// Longest interface name in bytes: IFNAMSIZ without the final zero.
 const MAX_INTERFACE_NAME: usize = 15;
@@ -102,6 +106,17 @@ impl Environment {
     pub(crate) fn names(&self) -> Vec<String> {
         let names = self.arg(DNS_NAMES).or_else(|| self.arg("K8S_POD_NAME"));
         names.into_iter().flat_map(|names| names.split(',')).map(str::to_owned).collect()
+    }
+
+    /// Returns the container's labels, or an error if one is invalid.
+    pub(crate) fn labels(&self) -> Result<ContainerLabels, CniError> {
+        let parse = |label| {
+            parse_label(label).map_err(|remedy| {
+                environment_error(format!("invalid label {label:?} in {LABELS} of CNI_ARGS"))
+                    .with_details(remedy)
+            })
+        };
+        self.arg(LABELS).into_iter().flat_map(|labels| labels.split(',')).map(parse).collect()
     }
 }
 

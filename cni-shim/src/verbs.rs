@@ -116,6 +116,7 @@ fn add_call(
         pod: environment.pod(),
         pod_uid: environment.arg("K8S_POD_UID").map(str::to_owned),
         names: environment.names(),
+        labels: environment.labels()?,
         settings,
         given: lease.map(|lease| lease.given.clone()),
     })

@@ -14,8 +14,9 @@ use clap::builder::NonEmptyStringValueParser;
 use weave_cni::agent::{now, perform, request_or_refuse};
 use weave_cni::netns::PodNetns;
 use weave_cni_server::{ATTACHED_INTERFACE, is_attached_interface};
-use weave_proto::local::cni::{Add, AttachmentKey, Call, Del, Settings};
+use weave_proto::local::cni::{Add, AttachmentKey, Call, ContainerDescription, Del, Describe, Settings};
 use weave_proto::local::status::AllocationStatus;
+use weave_proto::peer::labels::{ContainerLabels, parse_label};
 
 use super::address::{self, AddressArg, AddressChoice};
 use super::client::AgentClient;
@@ -51,6 +52,13 @@ pub(super) struct AttachArgs {
     /// Give the container no DNS name
     #[arg(long)]
     pub without_dns: bool,
+
+    /// Give the container a label for network policies, next to those that Docker or podman has for it. Can be repeated
+    ///
+    /// The label works.weave.namespace chooses the namespace. If the container is attached already, these labels replace those
+    /// of an earlier command.
+    #[arg(long = "label", value_name = "KEY=VALUE", value_parser = parse_label)]
+    pub labels: Vec<(String, String)>,
 }
 
 pub(super) const ATTACH: &str = "\
@@ -67,6 +75,7 @@ pub(super) const ATTACH_EXAMPLES: &str = "\
 Examples:
   weave attach web                      a container of podman or Docker
   weave attach 10.47.250.9 web          with any free address of the range
+  weave attach --label app=web web      with a label for network policies
   ip netns add blue && weave attach blue
   weave attach 4711                     the network namespace of a process";
 
@@ -76,7 +85,7 @@ keeps its other addresses.";
 
 pub(super) fn attach(
     agent: &AgentClient,
-    AttachArgs { target: args, without_dns }: &AttachArgs,
+    AttachArgs { target: args, without_dns, labels }: &AttachArgs,
     run_dir: &Path,
     terminal: &mut Terminal<'_>,
 ) -> CommandResult {
@@ -89,6 +98,9 @@ pub(super) fn attach(
         attachments.container.names.clear();
     }
     attachments.stale.iter().try_for_each(|stale| attachments.del(stale))?;
+    if !labels.is_empty() {
+        attachments.relabel(labels.iter().cloned().collect())?;
+    }
     let count_before = attachments.present.len();
     let mut attached = Vec::new();
     for &choice in &wanted {
@@ -202,6 +214,18 @@ impl<'a> Attachments<'a> {
         })
     }
 
+    /// Adds labels to those of the container's runtime, and gives the result to the interfaces that exist.
+    fn relabel(&mut self, labels: ContainerLabels) -> CommandResult {
+        self.container.labels.extend(labels);
+        let Container { names, labels, .. } = &self.container;
+        for AllocationStatus { container, interface, .. } in self.present.iter().cloned() {
+            let description = ContainerDescription { name: names.first().cloned(), labels: labels.clone() };
+            let describe = Describe { key: AttachmentKey { container, interface }, description };
+            perform(self.run_dir, Call::Describe(describe), &[])?;
+        }
+        Ok(())
+    }
+
     fn add(&mut self, agent: &AgentClient, choice: AddressChoice) -> CommandResult<AllocationStatus> {
         // Network policies would not apply to a further address of a pod.
         if let Some(other) = self.present.iter().find(|one| !is_attached_interface(&one.interface)) {
@@ -219,6 +243,7 @@ impl<'a> Attachments<'a> {
         let add = Add {
             pod_uid: None,
             names: self.container.names.clone(),
+            labels: self.container.labels.clone(),
             key: AttachmentKey { container: self.container.id.clone(), interface: interface.clone() },
             network: NETWORK.to_owned(),
             netns: self.container.netns.to_string_lossy().into_owned(),

@@ -21,6 +21,7 @@ use weave_proto::local::cni::{CniError, mac_to_text};
 use weave_proto::local::control::PeerQuery;
 use weave_proto::local::status::{AllocationStatus, Status};
 use weave_proto::peer::Query;
+use weave_proto::peer::labels::ContainerLabels;
 
 use super::client::AgentClient;
 use super::error::{CommandError, CommandResult};
@@ -32,8 +33,9 @@ const NAMED_NAMESPACES: &str = "/run/netns";
 /// The container runtimes, which have the same command `container inspect`. Unit tests do not ask those of their machine.
 const RUNTIMES: &[&str] = if cfg!(test) { &[] } else { &["podman", "docker"] };
 
-/// The values that a runtime must print about a container.
-const INSPECT_FORMAT: &str = "{{.Id}} {{.State.Pid}} {{.Name}} {{.Config.Hostname}}";
+/// The values that a runtime must print about a container. The labels have a line of their own.
+const INSPECT_FORMAT: &str =
+    "{{.Id}} {{.State.Pid}} {{.Name}} {{.Config.Hostname}}{{println}}{{json .Config.Labels}}";
 
 /// Time limit for the answer of a runtime. Docker's client waits without end for a daemon that hangs.
 const INSPECT_TIMEOUT: Duration = Duration::from_secs(15);
@@ -53,6 +55,8 @@ pub(super) struct Container {
     pub(super) netns: PathBuf,
     /// Its DNS names: see [`weave_proto::local::cni::Add::names`].
     pub(super) names: Vec<String>,
+    /// The labels that its runtime has for it.
+    pub(super) labels: ContainerLabels,
 }
 
 /// Returns the IDs under which the status lists a container. Empty if the container has no address.
@@ -173,7 +177,12 @@ fn find_on_node(name: &str) -> CommandResult<Container> {
 /// Returns a network namespace as a container. Its ID is the number of its inode, as `lsns` shows it, because a name or a path
 /// can belong to another namespace later.
 fn bare_namespace(netns: PathBuf) -> io::Result<Container> {
-    Ok(Container { id: netns.metadata()?.ino().to_string(), netns, names: Vec::new() })
+    Ok(Container {
+        id: netns.metadata()?.ino().to_string(),
+        netns,
+        names: Vec::new(),
+        labels: ContainerLabels::new(),
+    })
 }
 
 fn namespace_of_process(process_id: &str) -> PathBuf {
@@ -193,7 +202,9 @@ fn inspect(name: &str, runtimes: &[&str]) -> CommandResult<Container> {
             }
         };
         let answer = String::from_utf8_lossy(&output.stdout);
-        let words = if output.status.success() { answer.split_whitespace().collect() } else { Vec::new() };
+        let (first_line, labels) = answer.split_once('\n').unwrap_or((&answer, ""));
+        let words =
+            if output.status.success() { first_line.split_whitespace().collect() } else { Vec::new() };
         // The words are those of `INSPECT_FORMAT`. A container that is not running has the process ID 0.
         match words[..] {
             [_, "0", ..] => {
@@ -204,7 +215,14 @@ fn inspect(name: &str, runtimes: &[&str]) -> CommandResult<Container> {
             [id, process_id, container_name, ref host @ ..] => {
                 let absolute_host_name = format!("{}.", host.concat().trim_end_matches('.'));
                 let names = vec![container_name.trim_start_matches('/').to_owned(), absolute_host_name];
-                return Ok(Container { id: id.to_owned(), netns: namespace_of_process(process_id), names });
+                // A container without labels has `null`.
+                let labels = serde_json::from_str(labels).unwrap_or_default();
+                return Ok(Container {
+                    id: id.to_owned(),
+                    netns: namespace_of_process(process_id),
+                    names,
+                    labels,
+                });
             }
             _ => {
                 let error = String::from_utf8_lossy(&output.stderr);

@@ -14,6 +14,7 @@ pub struct DomainSettings {
     /// The DNS servers whose answers allow connections, by the addresses that pods ask, separated by commas
     ///
     /// In Kubernetes, the default is the Service kube-system/kube-dns, and node-local DNS at 169.254.20.10.
+    /// With --policy-dir, it is the agent's DNS server and those of --resolv-conf.
     #[arg(long, value_name = "ADDRESSES", env = "WEAVE_POLICY_RESOLVERS", value_delimiter = ',',
           value_parser = parse_trimmed::<IpAddr>)]
     policy_resolvers: Vec<IpAddr>,

@@ -1,4 +1,4 @@
-//! The settings of DNS, of the drivers for Docker, and of multicast.
+//! The settings of DNS, of the drivers for Docker, of policies without Kubernetes, and of multicast.
 
 use std::num::NonZeroU32;
 use std::path::PathBuf;
@@ -30,12 +30,28 @@ pub struct DnsSettings {
     #[arg(long, value_name = "FILE", default_value = "/etc/resolv.conf")]
     pub resolv_conf: PathBuf,
 
-    /// The socket of Docker's API, from which the agent gets the names of containers
+    /// The socket of Docker's API, from which the agent gets the names and labels of containers
     #[arg(long, value_name = "SOCKET", env = "WEAVE_DOCKER_API", default_value = "unix:///var/run/docker.sock", value_parser = parse_docker_api)]
     pub docker_api: DockerApi,
 }
 
-/// The path of Docker's socket. `None` if the agent must not use Docker's API.
+/// Network policies without Kubernetes.
+#[derive(Debug, Clone, PartialEq, Eq, Args)]
+#[command(next_help_heading = "Network policies, without Kubernetes")]
+pub struct PolicySettings {
+    /// Enforce the network policies in this folder on the node's containers. Give all nodes the same files
+    ///
+    /// The folder has the manifests that `weave policy check` reads. A changed file applies within a second. While a file has
+    /// an error, the last good policies stay in force.
+    #[arg(long, value_name = "DIR", env = "WEAVE_POLICY_DIR")]
+    pub policy_dir: Option<PathBuf>,
+
+    /// The socket of podman's API, from which an agent with --policy-dir gets the labels of containers
+    #[arg(long, value_name = "SOCKET", env = "WEAVE_PODMAN_API", default_value = "unix:///run/podman/podman.sock", value_parser = parse_docker_api)]
+    pub podman_api: DockerApi,
+}
+
+/// The path of a socket with Docker's API. `None` if the agent must not use it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DockerApi(pub Option<PathBuf>);
 

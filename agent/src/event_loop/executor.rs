@@ -174,6 +174,7 @@ impl Executor {
             | Output::QueryAnswered { .. }
             | Output::PodAddresses(_)
             | Output::Listed(..)
+            | Output::LabelsChanged
             | Output::Lost(_)
             | Output::Notify(_) => {}
         }

@@ -9,8 +9,9 @@ use weave_ipam::reclaim::RingSnapshot;
 use weave_ipam::{Answer, Request, RequestError};
 use weave_proto::local::control::{Failure, FailureCode};
 use weave_proto::peer::Query;
+use weave_proto::peer::labels::NodeLabels;
 use weave_proto::{PeerKey, PeerName};
-use weave_router::{QueryId, QueryResult, Question};
+use weave_router::{QueryId, QueryResult, Question, Router};
 use weave_topology::Target;
 
 use super::{Done, Input};
@@ -63,6 +64,16 @@ impl EventLoopHandle {
     /// Returns the owners of addresses and the peers in reach. In a large mesh, the status is too old and too brief for that.
     pub(crate) async fn ring_snapshot(&self) -> Result<RingSnapshot, EventLoopError> {
         self.call(Input::Ring).await
+    }
+
+    /// Returns what the function returns for the router. The event loop waits meanwhile.
+    pub(crate) async fn read<T: Send + 'static>(&self, read: fn(&Router) -> T) -> Result<T, EventLoopError> {
+        self.call(|caller| Input::Read(Box::new(move |router| drop(caller.send(read(router)))))).await
+    }
+
+    /// Publishes the labels of this node's containers.
+    pub(crate) async fn set_labels(&self, labels: NodeLabels) -> Result<(), EventLoopError> {
+        self.inputs.send(Input::Labels(labels)).await.map_err(|_| EventLoopError::Stopping)
     }
 
     /// Adds peers to connect to. With `replace`, removes all others. Returns when the change is on the disk.

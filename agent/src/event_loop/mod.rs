@@ -33,6 +33,7 @@ use weave_ipam::{Allocation, Answer, Request, RequestId};
 use weave_peer::PeerEvent;
 use weave_proto::peer::PodAddress;
 use weave_proto::peer::directory::{Directory, Entries};
+use weave_proto::peer::labels::NodeLabels;
 use weave_proto::{PeerKey, PeerName};
 use weave_router::{Output, QueryId, QueryResult, Question, Router};
 use weave_topology::Target;
@@ -91,6 +92,10 @@ pub(crate) enum Input {
     Ring(oneshot::Sender<weave_ipam::reclaim::RingSnapshot>),
     /// The names and multicast groups of this node.
     Entries(Entries),
+    /// The labels of this node's containers.
+    Labels(NodeLabels),
+    /// Calls the function with the router.
+    Read(Box<dyn FnOnce(&Router) + Send>),
     /// Another module has changed something that the status shows.
     Refresh,
 }
@@ -116,6 +121,7 @@ pub(crate) struct EventLoop {
     pods: mpsc::Sender<PodAddress>,
     directory: watch::Sender<Directory>,
     allocations: watch::Sender<Vec<Allocation>>,
+    label_changes: watch::Sender<()>,
     /// The callers that wait for answers of the allocator, by the number of their request.
     callers: BTreeMap<u64, ReplySender>,
     next_request: u64,
@@ -141,6 +147,7 @@ impl EventLoop {
             pods,
             directory: watch::Sender::default(),
             allocations: watch::Sender::default(),
+            label_changes: watch::Sender::default(),
             callers: BTreeMap::new(),
             next_request: 1,
             asking: BTreeMap::new(),
@@ -151,6 +158,11 @@ impl EventLoop {
     /// Subscribes to the names and multicast groups of all nodes.
     pub(crate) fn directory(&self) -> watch::Receiver<Directory> {
         self.directory.subscribe()
+    }
+
+    /// Subscribes to changes of the labels of other nodes' containers.
+    pub(crate) fn label_changes(&self) -> watch::Receiver<()> {
+        self.label_changes.subscribe()
     }
 
     /// Subscribes to this node's allocations. A change is published before its request is answered. The status of a large mesh
@@ -271,6 +283,8 @@ impl EventLoop {
             Input::List(caller) => drop(caller.send(self.router.ipam().allocations().cloned().collect())),
             Input::Ring(caller) => drop(caller.send(self.router.ipam().ring_snapshot())),
             Input::Entries(entries) => self.router.set_entries(entries, now),
+            Input::Labels(labels) => self.router.set_labels(labels, now),
+            Input::Read(read) => read(&self.router),
             Input::Refresh => self.status.mark_changed(),
         }
     }
@@ -372,6 +386,10 @@ impl EventLoop {
                     directory.remove(&peer);
                     directory.extend(listed.map(|listed| (peer, listed)));
                 });
+                None
+            }
+            Output::LabelsChanged => {
+                self.label_changes.send_replace(());
                 None
             }
             Output::QueryAnswered { id, result } => {

@@ -17,7 +17,8 @@ use weave_proto::local::status::AllocationStatus;
 
 use crate::status::containers::{is_endpoint, label, short_id};
 
-/// The workload of each pod that Kubernetes has put on this node, by `namespace/name`.
+/// The workload of each pod that Kubernetes has put on this node, by `namespace/name`. With `--policy-dir`, that of each
+/// container, by its [`AttachmentKey`].
 pub(crate) type OwnPods = BTreeMap<String, Arc<End>>;
 
 /// The holders of this node's addresses. Cheap to clone.
@@ -132,6 +133,10 @@ impl LocalEnds {
         }
         let is_in_kubernetes = self.dns_names.is_none();
         let Some(pod) = allocation.pod.as_ref().filter(|_| is_in_kubernetes) else {
+            let key = AttachmentKey { container: id.clone(), interface: allocation.interface.clone() };
+            if let Some(workload) = self.own_pods.borrow().get(&key.to_string()) {
+                return Occupant { id, end: Arc::clone(workload), is_provisional: false };
+            }
             let end = Arc::new(End::Container { name: container_name(allocation) });
             // Docker reports a name only after the start. And a container that is being detached has lost its DNS names, which
             // must not be replaced by its ID.

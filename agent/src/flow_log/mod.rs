@@ -62,7 +62,7 @@ impl FlowLogHandle {
         Ok(self.connection()?.local.answer(addresses))
     }
 
-    /// Returns where the client of Kubernetes reports this node's pods. `None` if the log is off.
+    /// Returns where the client of Kubernetes, or the task of `--policy-dir`, reports this node's pods. `None` if the log is off.
     pub(crate) fn own_pods(&self) -> Option<watch::Sender<OwnPods>> {
         Some(self.0.as_ref()?.local.own_pods())
     }

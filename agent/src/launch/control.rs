@@ -112,13 +112,18 @@ impl Control for ControlAdapter {
 
     async fn policies(&self) -> Result<ClusterState, Failure> {
         self.policies.read(Compiler::snapshot).await.ok_or_else(|| {
-            let message = "this agent enforces no network policies: it runs outside of Kubernetes, or they are disabled";
+            let message = "this agent enforces no network policies: it has no --policy-dir, or they are disabled in Kubernetes";
             Failure::new(FailureCode::NotReady, message)
         })
     }
 
     async fn workloads(&self, namespaces: &[String]) -> Result<ClusterState, Failure> {
-        kube::list_workloads(&self.kubernetes, namespaces).await
+        if self.kubernetes.kubernetes {
+            kube::list_workloads(&self.kubernetes, namespaces).await
+        } else {
+            // With `--policy-dir`, the engine knows all containers, even while the folder has no policies.
+            self.policies().await
+        }
     }
 
     async fn resolved(&self) -> Resolved {

@@ -42,8 +42,8 @@ pub(super) fn find(
 ) -> Result<Option<PeerName>> {
     let files = AttachmentFiles::new(data_dir);
     let stored = loaded.ipam.allocations.iter().chain(&loaded.ipam.lost).map(|allocation| &allocation.key);
-    let known: BTreeSet<_> =
-        stored.cloned().chain(files.list().into_iter().map(|attachment| attachment.key)).collect();
+    let in_files = files.list().into_iter().filter(|attachment| !attachment.is_only_description());
+    let known: BTreeSet<_> = stored.cloned().chain(in_files.map(|attachment| attachment.key)).collect();
     let mut found = running_pods().context("cannot look for running pods")?;
     found.retain(|attachment| !known.contains(&attachment.key));
     let mut lost = Vec::new();

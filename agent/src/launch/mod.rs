@@ -42,6 +42,7 @@ use crate::diagnose::doctor;
 use crate::diagnose::legacy::LegacyPaths;
 use crate::event_loop::lookup::MAX_LOOKUPS;
 use crate::kube::RemovedForGood;
+use crate::policy_dir::Folder;
 use crate::store::Store;
 use agent::{Agent, SHUTDOWN_TIMEOUT, Signals};
 #[cfg(test)]
@@ -120,6 +121,8 @@ async fn run(settings: Settings) -> Result<()> {
 /// Opens what the agent needs, and starts its tasks. If it fails, the kernel's state is unchanged.
 async fn start(mut settings: Settings) -> Result<Agent> {
     old_network::check_names(settings.names, &settings.paths.data_dir)?;
+    let policy_dir = settings.policies.policy_dir.as_deref();
+    let folder = policy_dir.map(|path| Folder::open(path, &settings.paths.data_dir)).transpose()?;
     let machine = match &settings.identity.machine_id {
         Some(id) => Machine::named(id),
         None => Machine::this(),
@@ -145,7 +148,17 @@ async fn start(mut settings: Settings) -> Result<Agent> {
     let http_servers = if cluster.is_some() { Vec::new() } else { HttpServer::bind_all(&settings.watch)? };
     let node = NodeNetwork::start(NodeSettings { sysctl_root: settings.paths.proc_sys.clone() })?;
     let former_peer = lost_pods::find(&settings.paths.data_dir, settings.ipam.range, &store, &mut loaded)?;
-    let prepared =
-        Prepared { store, loaded, secrets, control, http_servers, node, cluster, former_peer, founds_mesh };
+    let prepared = Prepared {
+        store,
+        loaded,
+        secrets,
+        control,
+        http_servers,
+        node,
+        cluster,
+        former_peer,
+        founds_mesh,
+        folder,
+    };
     wiring::start(&settings, prepared, map_source).await
 }

@@ -8,16 +8,18 @@ use weave_proto::Names;
 
 use crate::cli::{ResetItem, ResetOutcome, ResetPaths};
 use crate::diagnose::legacy::{self, LegacyPaths};
-use crate::{flow_log, kube, store};
+use crate::{flow_log, kube, policy_dir, store};
 
 /// The agent's directories in the data directory.
 const DIRECTORIES: [&str; 2] = ["cni", flow_log::DIRECTORY];
 
 /// The agent's files in the data directory, except the store.
-const FILES: [&str; 6] = [
+const FILES: [&str; 8] = [
     kube::SECRET_COPY,
     policy::SAVED_FILE,
     policy::RESOLUTIONS_FILE,
+    policy_dir::POLICIES_FILE,
+    policy_dir::LABELS_FILE,
     super::hidden::FILE,
     weave_dns::FILE,
     weave_dns::DAMAGED_FILE,

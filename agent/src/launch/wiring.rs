@@ -5,6 +5,7 @@
 mod flow_log;
 mod kubernetes;
 mod mesh;
+mod policy_dir;
 mod services;
 
 use std::path::PathBuf;
@@ -57,6 +58,7 @@ use crate::event_loop::status_publisher::{StaticStatus, StatusPublisher};
 use crate::event_loop::{Effect, EventLoop, EventLoopHandle, Executor, Inbox, Input, run_executor};
 use crate::flow_log::{FlowLogHandle, MeshFlows};
 use crate::kube::Membership;
+use crate::policy_dir::{ContainerUpdates, Folder};
 use crate::status::StatusReceiver;
 use crate::store::{Loaded, Presence, Store};
 
@@ -92,12 +94,13 @@ pub(super) struct Prepared {
     /// The peer that this node was before it lost its state, if pods still have addresses of that peer.
     pub(super) former_peer: Option<PeerName>,
     pub(super) founds_mesh: bool,
+    /// `None` without `--policy-dir`.
+    pub(super) folder: Option<Folder>,
 }
 
 /// Starts all tasks.
 pub(super) async fn start(settings: &Settings, prepared: Prepared, map_source: MapSource) -> Result<Agent> {
-    let Prepared { store, loaded, secrets, control, http_servers, node, cluster, former_peer, founds_mesh } =
-        prepared;
+    let Prepared { store, loaded, secrets, cluster, former_peer, folder, .. } = prepared;
     let identity = loaded.identity.clone();
     let name = identity.name();
     tracing::info!(%name, nickname = %settings.nickname(), uid = %identity.uid(), "starting this peer");
@@ -106,10 +109,11 @@ pub(super) async fn start(settings: &Settings, prepared: Prepared, map_source: M
     let has_tun = tunnels.opened.is_ok();
     let steering = tunnels.opened.as_mut().ok().and_then(|tunnel| tunnel.steering.take());
     let founding = cluster.as_ref().and_then(|cluster| cluster.founding.clone());
-    let router = derived::router(settings, loaded, founding, has_tun)?;
+    let mut router = derived::router(settings, loaded, founding, has_tun)?;
+    policy_dir::prepare_router(&mut router, folder.is_some(), &settings.paths.data_dir);
     router.warnings().into_iter().for_each(|warning| tracing::warn!("{warning}"));
     let static_status = derived::static_status(settings, &secrets, tunnels.opened.as_ref().err());
-    let (mut wiring, channels) = Wiring::new(settings, router, &identity, static_status, node);
+    let (mut wiring, channels) = Wiring::new(settings, router, &identity, static_status, prepared.node);
     if cluster.as_ref().is_some_and(|cluster| cluster.is_unregistered) {
         wiring.membership.send_replace(Membership::Unregistered);
     }
@@ -122,25 +126,17 @@ pub(super) async fn start(settings: &Settings, prepared: Prepared, map_source: M
     {
         tracing::info!("removed the bridge of Weave Net");
     }
-    if cluster.is_some() {
-        let multicast_range = settings.multicast.rate().map(|_| settings.ipam.range);
-        wiring.spawn_policies(
-            settings.kubernetes.expect_npc,
-            multicast_range,
-            settings.domains.options(),
-            channels.pods,
-        )?;
-    }
+    wiring.spawn_policy_engine(settings, channels.pods)?;
     wiring.spawn_flow_log(settings.node.flow_log, channels.core.event_loop.watch_allocations());
     let node_parts =
         NodeParts { name, has_tun, steering, presence: store.presence(), status: channels.node_status };
     wiring.spawn_event_loop(store, peers, settings.mesh.port.get(), channels.core);
     wiring.spawn_node_sync(settings, node_parts)?;
-    wiring.spawn_sockets(settings, control, inviter.clone())?;
+    wiring.spawn_sockets(settings, prepared.control, inviter.clone(), folder)?;
 
     wiring.watch_networks(settings.kubernetes.cni_conf_dir.clone());
     wiring.watch_old_network(settings.migration.migrate_from, settings.paths.proc_sys.clone());
-    wiring.spawn_http(http_servers, &map_source);
+    wiring.spawn_http(prepared.http_servers, &map_source);
     if let Some(cluster) = cluster {
         // In Kubernetes, a new peer starts with the first split as its ring, which may be outdated. So the cluster's tasks
         // decide when the former peer can be removed.
@@ -151,7 +147,7 @@ pub(super) async fn start(settings: &Settings, prepared: Prepared, map_source: M
             lost_pods::take_over_addresses(former_peer, wiring.event_loop.clone(), wiring.status.clone());
         wiring.spawn_once("the removal of the former peer", takeover);
     }
-    if founds_mesh {
+    if prepared.founds_mesh {
         inviter.announce().await?;
     }
     Ok(wiring.agent)
@@ -169,6 +165,7 @@ struct Wiring {
     /// The receiver is created together with the sender, so that it misses no snapshot.
     snapshots: watch::Receiver<Option<NodeSnapshot>>,
     directory: watch::Receiver<Directory>,
+    label_changes: watch::Receiver<()>,
     shutdown: watch::Receiver<bool>,
     hidden: HiddenSetting,
     /// `None` in Kubernetes, which has its own DNS.
@@ -259,6 +256,7 @@ impl Wiring {
             status,
             snapshots: snapshot_reader,
             directory: event_loop.directory(),
+            label_changes: event_loop.label_changes(),
             dns_names,
             policies: PolicyHandle::default(),
             policy_changes: None,
@@ -292,6 +290,21 @@ impl Wiring {
     /// Starts a task that may end while the agent runs on.
     fn spawn_once(&mut self, task: &'static str, work: impl Future<Output = ()> + Send + 'static) {
         self.spawn(task, work.then(|()| std::future::pending()));
+    }
+
+    /// Starts the task that enforces the policies of a cluster or of a folder. Without either, removes those of an earlier run.
+    fn spawn_policy_engine(&mut self, settings: &Settings, pods: PodChannels) -> Result<()> {
+        let multicast_range = settings.multicast.rate().map(|_| settings.ipam.range);
+        let domains = settings.domains.options();
+        if settings.kubernetes.kubernetes {
+            self.spawn_policies(settings.kubernetes.expect_npc, multicast_range, domains, pods)
+        } else if settings.policies.policy_dir.is_some() {
+            // The directory of labels has all containers, so the engine neither sends nor receives announcements of pods.
+            let unused = PodChannels { announced: mpsc::channel(1).1, new_pods: mpsc::channel(1).0 };
+            self.spawn_policies(true, multicast_range, domains, unused)
+        } else {
+            policy_dir::remove_earlier_policies(&self.paths.data_dir)
+        }
     }
 
     /// Starts the event loop, the executor, and the task that answers the queries of other peers.
@@ -394,7 +407,13 @@ impl Wiring {
     }
 
     /// Starts DNS and multicast, and the sockets for the command line, for Docker and for the CNI plugin.
-    fn spawn_sockets(&mut self, settings: &Settings, control: ControlSocket, inviter: Inviter) -> Result<()> {
+    fn spawn_sockets(
+        &mut self,
+        settings: &Settings,
+        control: ControlSocket,
+        inviter: Inviter,
+        folder: Option<Folder>,
+    ) -> Result<()> {
         let has_multicast = settings.multicast.rate().is_some();
         let addresses = AllocatorAdapter {
             event_loop: self.event_loop.clone(),
@@ -418,13 +437,25 @@ impl Wiring {
             control.serve(status, adapter).await
         });
 
+        self.spawn_runtime_sockets(settings, addresses, folder)
+    }
+
+    /// Starts the sockets for Docker and for the CNI plugin, and the task that gives policies the containers of both.
+    fn spawn_runtime_sockets(
+        &mut self,
+        settings: &Settings,
+        addresses: AllocatorAdapter,
+        folder: Option<Folder>,
+    ) -> Result<()> {
+        let (container_updates, update_requests) = ContainerUpdates::new();
         let ports = NodeAdapter {
+            container_updates: folder.is_some().then_some(container_updates),
             names: settings.names,
             node: self.node.clone(),
             policies: self.policies.clone(),
             range: settings.ipam.range,
             is_ipv6_only: settings.ipam.ipv6_only,
-            has_multicast,
+            has_multicast: settings.multicast.rate().is_some(),
             notes: self.notes.clone(),
         };
         let cni = Cni::new(addresses, ports, self.paths.clone());
@@ -434,6 +465,9 @@ impl Wiring {
             let plugin = DockerPlugin::bind(Arc::clone(&cni), run_dir, engine, self.notes.clone())
                 .with_context(|| format!("cannot create Docker's socket in {}", run_dir.display()))?;
             self.spawn_endless("the drivers for Docker", "they have ended", plugin);
+        }
+        if let Some(folder) = folder {
+            self.spawn_policy_dir(settings, folder, Arc::clone(&cni), update_requests);
         }
         self.spawn_cni(cni)
     }

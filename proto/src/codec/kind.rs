@@ -82,6 +82,8 @@ kinds! {
     Ipv6Range = 25, "ipv6_range", 64;
     // The most names take 632 KiB if all are as long as possible.
     Directory = 26, "directory", MIB;
+    // The most containers take 2.4 MiB if all have the most labels.
+    Labels = 27, "labels", 4 * MIB;
 }
 
 impl Kind {

@@ -2,6 +2,7 @@
 
 use super::{DecodeError, Kind};
 use crate::peer::checkpoint::{Base, Checkpoint, CheckpointState, MAX_ENTRIES, MAX_EVIDENCE, MAX_SIGNATURES};
+use crate::peer::directory::Content;
 use crate::peer::ipam::{IpamPhase, MAX_ACKNOWLEDGEMENTS, MAX_DONATIONS, MAX_VOTERS, Removal, UniverseState};
 use crate::peer::pods::{MAX_PODS, MAX_RECEIVERS};
 use crate::peer::query::{MAX_ANSWER, MAX_PART, MAX_QUERY};
@@ -30,12 +31,9 @@ pub(super) fn check_counts(message: &Message) -> Result<(), DecodeError> {
         }
         Message::PodAddresses(announcement) => check_pods(announcement),
         Message::Query(query) => check_query(&query.body.step),
-        Message::Directory(DirectoryMessage::Listing(listing)) if !listing.entries.is_valid() => {
-            let reason = "a listing has invalid or too many entries".to_owned();
-            Err(DecodeError::Malformed { kind: Kind::Directory, reason })
-        }
+        Message::Directory(message) => check_listing(Kind::Directory, message),
+        Message::Labels(message) => check_listing(Kind::Labels, message),
         Message::Handshake(_)
-        | Message::Directory(_)
         | Message::Terms(_)
         | Message::VxlanSource(_)
         | Message::Ipv6Range(_)
@@ -53,6 +51,18 @@ fn check_advertisements(advertisements: &[Advertisement]) -> Result<(), DecodeEr
     at_most(Kind::Topology, "advertisements", advertisements.len(), MAX_ADVERTISEMENTS)?;
     let links = advertisements.iter().map(|advertisement| advertisement.links.len()).max().unwrap_or(0);
     at_most(Kind::Topology, "links of one peer", links, MAX_ADVERTISED_LINKS)
+}
+
+fn check_listing(kind: Kind, message: &DirectoryMessage<impl Content>) -> Result<(), DecodeError> {
+    if let DirectoryMessage::Listing(listing) = message
+        && !listing.entries.is_valid()
+    {
+        return Err(DecodeError::Malformed {
+            kind,
+            reason: "a listing has invalid or too many entries".to_owned(),
+        });
+    }
+    Ok(())
 }
 
 fn check_pods(announcement: &PodAnnouncement) -> Result<(), DecodeError> {

@@ -8,7 +8,7 @@ use serde::Serialize;
 
 use super::config;
 use crate::PeerUid;
-use crate::peer::directory::Entries;
+use crate::peer::directory::Content;
 use crate::peer::{Advertisement, PodAddress, VersionStamp};
 
 /// Returns the text that is signed for an advertisement. `local` is the address from which the peer connects, before any NAT.
@@ -24,8 +24,8 @@ pub fn pods_text(pods: &[PodAddress], number: (PeerUid, u64)) -> Vec<u8> {
 }
 
 /// Returns the text that is signed for a listing.
-pub fn listing_text(version: VersionStamp, entries: &Entries) -> Vec<u8> {
-    text("weave listing", &(version, entries))
+pub fn listing_text<C: Content>(version: VersionStamp, entries: &C) -> Vec<u8> {
+    text(C::PURPOSE, &(version, entries))
 }
 
 fn text(purpose: &str, content: &impl Serialize) -> Vec<u8> {

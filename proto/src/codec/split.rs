@@ -63,6 +63,7 @@ pub(super) fn halves(message: &Message) -> Option<(Message, Message)> {
         | Message::VxlanSource(_)
         | Message::Ipv6Range(_)
         | Message::Directory(_)
+        | Message::Labels(_)
         | Message::PodAddresses(_)
         | Message::Query(_) => None,
     }

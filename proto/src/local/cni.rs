@@ -14,6 +14,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::codes::numbered_codes;
 pub use crate::name::{mac_from_text, mac_to_text};
+use crate::peer::labels::ContainerLabels;
 use crate::{Cidr, Names};
 
 /// The version of this protocol. It is increased when an old agent could misread a new request.
@@ -153,7 +154,7 @@ pub struct Request {
     pub call: Call,
 }
 
-/// The calls of the plugin `weave-net` (the first five) and of `weave-ipam` (the others).
+/// The calls of the plugin `weave-net` (the first five), of `weave-ipam` (the next four), and of `weave attach`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "verb", rename_all = "snake_case")]
 pub enum Call {
@@ -175,6 +176,26 @@ pub enum Call {
     Verify(Verify),
     /// Frees such addresses that no container uses. No descriptors.
     Prune(Gc),
+    /// Replaces the name and the labels of an attached container. No descriptors.
+    Describe(Describe),
+}
+
+/// Replaces the name and the labels of an attached container.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Describe {
+    /// The container's interface.
+    pub key: AttachmentKey,
+    /// The new name and labels.
+    pub description: ContainerDescription,
+}
+
+/// The name and the labels by which network policies know a container without Kubernetes.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ContainerDescription {
+    /// `None` if the container has only an ID.
+    pub name: Option<String>,
+    /// The labels as the runtime has them. They may exceed the limits of a listing.
+    pub labels: ContainerLabels,
 }
 
 /// Attaches a pod.
@@ -196,6 +217,9 @@ pub struct Add {
     /// The container's DNS names. One that ends with a dot counts only if it is in the agent's domain.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub names: Vec<String>,
+    /// The container's labels, for network policies without Kubernetes.
+    #[serde(default, skip_serializing_if = "ContainerLabels::is_empty")]
+    pub labels: ContainerLabels,
     /// The settings in the configuration.
     pub settings: Settings,
     /// The address from a delegated IPAM plugin.

@@ -1,6 +1,7 @@
 //! The directory: the DNS names and the multicast groups of all nodes.
 //!
 //! Each peer signs one [`Listing`] with its own entries. The other peers keep the newest one, and pass it on unchanged.
+//! The [labels of containers](super::labels) are a second directory, whose listings have another [`Content`].
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -24,11 +25,23 @@ const MAX_LABEL_LEN: usize = 63;
 /// How many bytes of a container's ID an entry has.
 pub const CONTAINER_LEN: usize = 12;
 
-/// A message about the directory.
+/// What the listings of a directory contain.
+pub trait Content: Default + Clone + PartialEq + Serialize {
+    /// The beginning of the signed text. With it, the signature of a listing is not valid in another directory.
+    const PURPOSE: &str;
+
+    /// Returns the number of entries, by which peers limit the memory of a directory.
+    fn count(&self) -> usize;
+
+    /// Returns whether the entries are valid, and within the limits.
+    fn is_valid(&self) -> bool;
+}
+
+/// A message about a directory.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub enum DirectoryMessage {
+pub enum DirectoryMessage<C = Entries> {
     /// The listing of one peer.
-    Listing(Box<Listing>),
+    Listing(Box<Listing<C>>),
     /// The sender has these listings. The receiver requests those that it lacks.
     News(Vec<VersionStamp>),
     /// Requests the listings of these peers.
@@ -40,13 +53,13 @@ pub enum DirectoryMessage {
 /// The entries of one peer, with its signature.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[expect(missing_docs, reason = "the names explain the other fields")]
-pub struct Listing {
+pub struct Listing<C = Entries> {
     pub owner: PeerName,
     /// The number of the peer's start.
     pub uid: PeerUid,
     /// Counts the peer's listings since that start.
     pub version: GossipVersion,
-    pub entries: Entries,
+    pub entries: C,
     /// Signs [`listing_text`](crate::codec::listing_text).
     pub signature: Signature,
 }
@@ -72,13 +85,13 @@ pub struct NameEntry {
 }
 
 /// The listings that a peer knows, including its own.
-pub type Directory = BTreeMap<PeerName, ListedPeer>;
+pub type Directory<C = Entries> = BTreeMap<PeerName, ListedPeer<C>>;
 
 /// A peer of the [`Directory`].
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct ListedPeer {
+pub struct ListedPeer<C = Entries> {
     /// Its newest listing.
-    pub listing: Arc<Listing>,
+    pub listing: Arc<Listing<C>>,
     /// `None` while links lead to the peer.
     pub unreachable_since: Option<Instant>,
 }
@@ -90,7 +103,7 @@ pub fn is_valid_name(name: &str) -> bool {
     name.len() <= MAX_NAME_LEN && name.split('.').all(is_label)
 }
 
-impl Listing {
+impl<C> Listing<C> {
     /// Returns the owner and the version.
     pub const fn stamp(&self) -> VersionStamp {
         VersionStamp { name: self.owner, uid: self.uid, version: self.version }
@@ -98,19 +111,21 @@ impl Listing {
 }
 
 impl Entries {
-    /// Returns the number of names and groups.
-    pub fn count(&self) -> usize {
-        self.names.len() + self.groups.as_ref().map_or(0, BTreeSet::len)
-    }
-
     /// Returns the entries with this name.
     pub fn named<'a>(&'a self, name: &'a str) -> impl Iterator<Item = &'a NameEntry> {
         let first = self.names.partition_point(|entry| entry.name.as_str() < name);
         self.names.iter().skip(first).take_while(move |entry| entry.name == name)
     }
+}
 
-    /// Returns whether the entries are valid, in order, and within the limits.
-    pub fn is_valid(&self) -> bool {
+impl Content for Entries {
+    const PURPOSE: &str = "weave listing";
+
+    fn count(&self) -> usize {
+        self.names.len() + self.groups.as_ref().map_or(0, BTreeSet::len)
+    }
+
+    fn is_valid(&self) -> bool {
         let is_valid =
             |entry: &NameEntry| is_valid_name(&entry.name) && entry.container.len() <= CONTAINER_LEN;
         let are_groups =

@@ -17,6 +17,7 @@ pub mod checkpoint;
 pub mod directory;
 pub mod flows;
 pub mod ipam;
+pub mod labels;
 mod ownership;
 pub mod pods;
 pub mod query;
@@ -164,6 +165,8 @@ pub enum Message {
     Donations(Vec<ipam::Donation>),
     /// The names and multicast groups of peers.
     Directory(DirectoryMessage),
+    /// The labels of the peers' containers.
+    Labels(DirectoryMessage<labels::NodeLabels>),
 }
 
 /// The hashes of what a peer knows. Its size does not depend on the mesh.

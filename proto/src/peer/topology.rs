@@ -50,6 +50,8 @@ impl Features {
     pub const DIRECTORY: Self = Self(512);
     /// Has an IPv6 prefix for pods.
     pub const IPV6: Self = Self(2048);
+    /// Keeps the directory of [`labels`](super::labels), and passes it on.
+    pub const LABELS: Self = Self(4096);
 
     /// What every agent since 0.1.0 has. An agent without these features is refused.
     pub const REQUIRED: Self = Self::CHECKPOINTS.with(Self::NEWS).with(Self::DIRECTORY);

@@ -62,6 +62,7 @@ payloads! {
     terms: Terms,
     ipv6_range: Ipv6Range,
     directory: Directory,
+    labels: Labels,
     vxlan_source: VxlanSource,
     pod_addresses: PodAddresses,
     offer: Offer,

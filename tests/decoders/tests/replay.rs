@@ -11,7 +11,7 @@ const MUTATIONS: u32 = 3000;
 
 type Target = (&'static str, fn(&[u8]));
 
-const TARGETS: [Target; 22] = [
+const TARGETS: [Target; 23] = [
     ("frames", targets::frames),
     ("hello", targets::hello),
     ("refusal", targets::refusal),
@@ -29,6 +29,7 @@ const TARGETS: [Target; 22] = [
     ("vxlan_source", targets::vxlan_source),
     ("pod_addresses", targets::pod_addresses),
     ("directory", targets::directory),
+    ("labels", targets::labels),
     ("routed", targets::routed),
     ("query", targets::query),
     ("handshake", targets::handshake),

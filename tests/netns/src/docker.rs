@@ -7,6 +7,7 @@ use anyhow::{Context as _, Result};
 
 use crate::command::{self, ChildGuard, Finished};
 use crate::containerd::image;
+use crate::ns::Netns;
 use crate::userland::Userland;
 use crate::{Host, Lab, eventually};
 
@@ -70,6 +71,13 @@ impl Docker {
     /// Runs a command line beside the daemon, and returns its output.
     pub fn run(&self, line: &str) -> Result<String> {
         self.userland.run("env", &line.split_whitespace().collect::<Vec<_>>())
+    }
+
+    /// Returns the network namespace of a running container.
+    pub fn ns(&self, name: &str) -> Result<Netns> {
+        let path =
+            self.run(&format!("docker inspect --format {{{{.NetworkSettings.SandboxKey}}}} {name}"))?;
+        Netns::at(&self.userland.machine_path(path.trim())?, name)
     }
 
     /// As [`Self::run`], but succeeds whatever the exit code.

@@ -2,11 +2,12 @@
 
 use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
+use std::process::Command;
 
 use anyhow::{Context as _, Result};
 
 use crate::cni::NETWORK;
-use crate::command;
+use crate::command::{self, ChildGuard};
 use crate::containerd::IMAGE;
 use crate::host::Host;
 use crate::ns::Netns;
@@ -70,13 +71,23 @@ impl Podman {
         self.run_program(&program, &[&[run_dir.as_str()][..], arguments].concat())
     }
 
+    /// Serves podman's API on a socket, as `podman.socket` of systemd does.
+    pub fn serve_api(&self, socket: &Path) -> Result<ChildGuard> {
+        let address = format!("unix://{}", socket.display());
+        Ok(ChildGuard(self.command("podman", &["system", "service", "--time=0", &address])?.spawn()?))
+    }
+
     fn run_program(&self, program: &str, arguments: &[&str]) -> Result<String> {
+        Ok(command::succeed(self.command(program, arguments)?, "")?.trim().to_owned())
+    }
+
+    fn command(&self, program: &str, arguments: &[&str]) -> Result<Command> {
         let mut command = self.userland.command(program)?;
         command
             .args(arguments)
             .env("CONTAINERS_CONF", &self.config)
             .env("CONTAINERS_STORAGE_CONF", &self.storage);
-        Ok(command::succeed(command, "")?.trim().to_owned())
+        Ok(command)
     }
 
     /// Starts a container on a network, and returns its id. The container may use `ping`.

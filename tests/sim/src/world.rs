@@ -16,7 +16,8 @@ use weave_ipam::{Answer, Mode, Request, RequestError, RequestId};
 use weave_overlay::{EncryptionPolicy, Method, ProbeReply, Transport};
 use weave_proto::codec::{Encoder, Framer};
 use weave_proto::local::cni::AttachmentKey;
-use weave_proto::peer::directory::{Directory, Entries, ListedPeer};
+use weave_proto::peer::directory::{Directory, Entries, ListedPeer, Listing};
+use weave_proto::peer::labels::NodeLabels;
 use weave_proto::peer::query::MAX_ANSWER;
 use weave_proto::peer::{Features, Hello, Message, PodAddress, SUPPORTED_VERSIONS};
 use weave_proto::{Cidr, Nickname, PeerKey, PeerName, PeerUid};
@@ -368,6 +369,16 @@ impl World {
     /// Returns the pods that an agent has learned from announcements of other nodes.
     pub fn announced_pods(&self, node: NodeIndex) -> &[PodAddress] {
         self.machines[node].agent.as_ref().map_or(&[], |agent| &agent.pods)
+    }
+
+    /// Sets the labels of an agent's containers.
+    pub fn set_labels(&mut self, node: NodeIndex, labels: NodeLabels) {
+        self.drive(node, |router, now| router.set_labels(labels, now));
+    }
+
+    /// Gives an agent the listings of labels that its last run has saved.
+    pub fn restore_labels(&mut self, node: NodeIndex, listings: Vec<Listing<NodeLabels>>) {
+        self.drive(node, |router, now| router.restore_labels(listings, now));
     }
 
     /// Sets the names and groups of an agent.

@@ -1,10 +1,12 @@
-//! Simulates announcements of new pods.
+//! Simulates announcements of new pods, and the labels of containers.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr};
 use std::time::Duration;
 
 use weave_ipam::Answer;
+use weave_proto::peer::directory::Listing;
+use weave_proto::peer::labels::{LabelledContainer, NodeLabels};
 use weave_proto::peer::{Message, PodAddress};
 use weave_sim::world::NodeIndex;
 use weave_sim::{Step, World};
@@ -43,6 +45,58 @@ fn member_cannot_claim_addresses_of_other_nodes() {
     }
     world.step(Step::Wait(Duration::from_secs(1)));
     assert_eq!(world.announced_pods(2), [own]);
+}
+
+#[test]
+fn member_can_label_only_its_own_addresses() {
+    let mut world = World::with_founders(3, 3, 3);
+    start(&mut world);
+    let (stolen, own) = (allocate(&mut world, 0), allocate(&mut world, 1));
+    world.set_labels(1, labels(&[stolen, own]));
+    world.set_labels(2, labels(&[]));
+    world.step(Step::Wait(Duration::from_secs(1)));
+    assert_eq!(labelled_addresses(&world, 2), [own]);
+    // Only the first node has no policies.
+    assert_eq!(world.router(2).expect("an agent").peers_with_other_policies().len(), 1);
+}
+
+#[test]
+fn saved_labels_count_until_the_next_run_of_their_owner_replaces_them() {
+    let mut world = World::with_founders(2, 2, 4);
+    start(&mut world);
+    let address = allocate(&mut world, 1);
+    world.set_labels(1, labels(&[address]));
+    world.step(Step::Wait(Duration::from_secs(1)));
+    let saved = world.router(0).expect("an agent").label_listings();
+    for step in
+        [Step::CrashAfter(1, 0), Step::CrashAfter(0, 0), Step::Wait(Duration::from_secs(30)), Step::Start(0)]
+    {
+        world.step(step);
+    }
+    assert!(labelled_addresses(&world, 0).is_empty());
+    world.restore_labels(0, saved.iter().map(|listing| Listing::clone(listing)).collect());
+    world.step(Step::Wait(Duration::from_secs(60)));
+    assert_eq!(labelled_addresses(&world, 0), [address]);
+
+    world.step(Step::Start(1));
+    world.set_labels(1, NodeLabels::default());
+    world.step(Step::Wait(Duration::from_secs(30)));
+    assert!(labelled_addresses(&world, 0).is_empty());
+}
+
+fn labels(addresses: &[Ipv4Addr]) -> NodeLabels {
+    let container = |&address| LabelledContainer {
+        address,
+        namespace: "shop".to_owned(),
+        name: "web".to_owned(),
+        labels: [("role".to_owned(), "trusted".to_owned())].into(),
+    };
+    NodeLabels { policies: Some(7), containers: addresses.iter().map(container).collect() }
+}
+
+fn labelled_addresses(world: &World, at: NodeIndex) -> Vec<Ipv4Addr> {
+    let containers = world.router(at).into_iter().flat_map(|router| router.remote_containers());
+    containers.map(|(_, container)| container.address).collect()
 }
 
 fn start(world: &mut World) {

@@ -352,7 +352,13 @@ impl Compiler {
         let name = self.addresses.attached_pod(address)?;
         // The pod is unknown, or the sandbox may belong to an unknown successor. Without labels, any policy might apply to it.
         let Some(pod) = self.pod_at(address) else {
-            return self.cluster.has_policies_for(&name.namespace).then(|| chains.add_isolation(direction));
+            let may_be_selected = if name.namespace.is_empty() {
+                // Not even the namespace is known, as for a new container of Docker.
+                self.cluster.policies.values().any(|policy| policy.rules(direction).is_some())
+            } else {
+                self.cluster.has_policies_for(&name.namespace)
+            };
+            return may_be_selected.then(|| chains.add_isolation(direction));
         };
         let policies = self.cluster.policies_of(pod, direction);
         if policies.is_empty() {

@@ -251,6 +251,22 @@ pub enum PortMatch {
     },
 }
 
+impl Change {
+    /// Returns the changes that replace all objects by those of `cluster`.
+    pub fn to_reach(cluster: ClusterState) -> [Self; 6] {
+        let (cluster_wide, namespaced) =
+            cluster.policies.into_iter().partition(|(name, _)| name.namespace.is_empty());
+        [
+            Self::Pods(Update::All(cluster.pods)),
+            Self::Namespaces(Update::All(cluster.namespaces)),
+            Self::Nodes(Update::All(cluster.nodes)),
+            Self::Resolvers(cluster.resolvers),
+            Self::NetworkPolicies(Update::All(namespaced)),
+            Self::ClusterNetworkPolicies(Update::All(cluster_wide)),
+        ]
+    }
+}
+
 impl<K: Ord, V: PartialEq> Update<K, V> {
     /// Applies the change to the known objects. Returns whether anything has changed.
     pub fn apply_to(self, objects: &mut BTreeMap<K, V>) -> bool {

@@ -82,6 +82,8 @@ pub enum Output {
     PodAddresses(Vec<PodAddress>),
     /// Replace a peer's names and groups in the [`Directory`](weave_proto::peer::directory::Directory). `None` removes them.
     Listed(PeerName, Option<ListedPeer>),
+    /// The result of [`Router::remote_containers`](crate::Router::remote_containers) may have changed.
+    LabelsChanged,
     /// Work on a query of another agent, and pass the result to [`Router::answer`](crate::Router::answer). The text is a
     /// [`Query`](weave_proto::peer::Query) in JSON.
     Query { from: PeerName, id: QueryId, text: String },

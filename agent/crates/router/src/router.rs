@@ -8,6 +8,7 @@ mod directory;
 mod ipam_gossip;
 mod ipv6;
 mod keys;
+mod labels;
 mod publish;
 mod queries;
 mod status;
@@ -20,13 +21,15 @@ use std::time::Instant;
 use weave_ipam::{Answer, Ipam, Mode, ReachablePeer, Request, RequestError, RequestId};
 use weave_overlay::{Overlay, ProbeReply, TransportEvent};
 use weave_proto::local::cni::AttachmentKey;
+use weave_proto::peer::directory::Entries;
+use weave_proto::peer::labels::NodeLabels;
 use weave_proto::peer::{
     Digest, Features, IpamUnicast, Message, PodAddress, RefusalCode, SpaceMessage, Summary, TunnelUnicast,
 };
 use weave_proto::{Cidr, PeerName};
 use weave_topology::{DialId, LinkId, LinkUp, LocalInfo, Reason, Target, Topology};
 
-use self::directory::DirectoryState;
+use self::directory::{DirectoryState, Mesh};
 use self::ipam_gossip::IpamGossip;
 use self::publish::{Published, Unpublished};
 use self::queries::Queries;
@@ -58,7 +61,8 @@ pub struct Router {
     /// The node's own address, which `weave expose` shows, or the request for it.
     expose: ExposeState,
     ipv6: ipv6::Ipv6State,
-    directory: DirectoryState,
+    directory: DirectoryState<Entries>,
+    labels: DirectoryState<NodeLabels>,
     /// The unanswered requests that give addresses away.
     address_requests: BTreeSet<RequestId>,
     published: Published,
@@ -113,7 +117,8 @@ impl Router {
         };
         let ipam = Ipam::new(config.ipam, config.restored, seed, now)?;
         let mut router = Self {
-            directory: DirectoryState::new(config.topology.signer.clone(), now),
+            directory: DirectoryState::new(me, config.topology.signer.clone(), now),
+            labels: DirectoryState::new(me, config.topology.signer.clone(), now),
             me,
             range,
             seeds,
@@ -149,6 +154,7 @@ impl Router {
     /// Handles a new link. Both ends have sent their hello.
     pub fn handle_link_up(&mut self, up: LinkUp, now: Instant) {
         self.directory.add_link(up.link);
+        self.labels.add_link(up.link);
         self.topology.handle_link_up(up, now);
         self.run_until_idle(now);
     }
@@ -163,6 +169,7 @@ impl Router {
         self.topology.handle_link_down(link, reason, now);
         self.ipam_gossip.drop_link(link);
         self.directory.drop_link(link, now);
+        self.labels.drop_link(link, now);
         self.run_until_idle(now);
     }
 
@@ -188,9 +195,19 @@ impl Router {
         match (message, self.topology.peer_of(link)) {
             (Message::Ipam(state), Some(from)) => self.on_ipam_state(from, *state, now),
             (Message::Donations(donations), Some(from)) => self.on_donations(from, &donations, now),
-            (Message::Directory(message), Some(from)) => self.on_directory(link, from, message, now),
+            (Message::Directory(message), Some(from)) => {
+                let mesh = &mut Mesh::new(&self.topology, &mut self.outputs);
+                let result = self.directory.handle_message(mesh, link, message, now);
+                self.count_rejected(from, result);
+            }
+            (Message::Labels(message), Some(from)) => {
+                let mesh = &mut Mesh::new(&self.topology, &mut self.outputs);
+                let result = self.labels.handle_message(mesh, link, message, now);
+                self.count_rejected(from, result);
+            }
             // The link has ended, or is not accepted yet.
-            (Message::Ipam(_) | Message::Donations(_) | Message::Directory(_), None) => {}
+            (Message::Ipam(_) | Message::Donations(_) | Message::Directory(_) | Message::Labels(_), None) => {
+            }
             (message, from) => {
                 if let Message::Digest(Digest { ipam, .. }) | Message::Summary(Summary { ipam, .. }) = message
                 {
@@ -258,6 +275,12 @@ impl Router {
     pub fn announce_pods(&mut self, mut pods: Vec<PodAddress>, now: Instant) {
         pods.retain(|pod| pod.has_valid_names() && self.is_owner(self.me, pod));
         self.topology.announce_pods(&pods);
+        self.run_until_idle(now);
+    }
+
+    /// Sets the names and groups of this node. They must be valid.
+    pub fn set_entries(&mut self, entries: Entries, now: Instant) {
+        self.directory.set_own(&mut Mesh::new(&self.topology, &mut self.outputs), entries);
         self.run_until_idle(now);
     }
 
@@ -355,8 +378,16 @@ impl Router {
         let gossip = self.next_ipam_send().map(|at| (at, "send the allocator's state"));
         let queries = self.queries.poll_timeout().map(|at| (at, "repeat or expire a query"));
         let directory = self.directory.poll_timeout().map(|at| (at, "send or compare names and groups"));
-        let timers =
-            [self.topology.poll_timeout(), self.ipam.poll_timeout(), expose, gossip, queries, directory];
+        let labels = self.labels.poll_timeout().map(|at| (at, "send or compare labels"));
+        let timers = [
+            self.topology.poll_timeout(),
+            self.ipam.poll_timeout(),
+            expose,
+            gossip,
+            queries,
+            directory,
+            labels,
+        ];
         timers.into_iter().flatten().min_by_key(|&(at, _)| at)
     }
 
@@ -418,7 +449,9 @@ impl Router {
             }
         }
         self.send_ipam_changes(now);
-        self.sync_directory(now);
+        let mesh = &mut Mesh::new(&self.topology, &mut self.outputs);
+        self.directory.sync(mesh, now);
+        self.labels.sync(mesh, now);
         self.unpublished.last_event = Some(now);
         if self.ipam.removed().is_some() && !self.is_rejoining {
             self.is_rejoining = true;
@@ -460,7 +493,9 @@ impl Router {
             has_changed |= self.reachable.remove(&name) != reachable;
             self.reachable.extend(reachable.map(|peer| (name, peer)));
             self.unpublished.peers.insert(name);
-            self.update_listed_peer(name, now);
+            let mesh = &mut Mesh::new(&self.topology, &mut self.outputs);
+            self.directory.update_peer(mesh, name, now);
+            self.labels.update_peer(mesh, name, now);
         }
         if has_changed {
             self.ipam.set_expected_peers(self.topology.expected_peers());
@@ -502,6 +537,7 @@ impl Router {
             Event::Close { link, refusal } => {
                 self.ipam_gossip.drop_link(link);
                 self.directory.drop_link(link, now);
+                self.labels.drop_link(link, now);
                 self.outputs.push_back(Output::Close { link, refusal });
             }
             Event::PersistTargets(targets) => self.persist(StoreOp::Targets(targets)),
@@ -599,7 +635,13 @@ impl Router {
                 self.unpublished.other |= result.as_ref().is_ok_and(changes_node_addresses);
                 self.outputs.push_back(Output::Reply { request, result });
             }
-            Event::RangesChanged => self.unpublished.ranges = true,
+            Event::RangesChanged => {
+                self.unpublished.ranges = true;
+                // Labels count only for the addresses of the peer that lists them.
+                if !self.labels.listings().is_empty() {
+                    self.outputs.push_back(Output::LabelsChanged);
+                }
+            }
             Event::Lost(allocations) => {
                 if allocations.iter().any(|lost| lost.key == AttachmentKey::expose()) {
                     self.expose = ExposeState::RetryAt(now);
@@ -621,7 +663,7 @@ impl Router {
 
 /// Returns the features of the data plane, and those that follow from the configuration.
 fn features(config: &Config) -> Features {
-    let mut features = config.topology.features.with(Features::REQUIRED);
+    let mut features = config.topology.features.with(Features::REQUIRED).with(Features::LABELS);
     let works_without_link = if config.encryption.required {
         features = features.with(Features::ENCRYPT);
         // With trusted subnets, two peers must agree whether to encrypt. Only a link carries that message.

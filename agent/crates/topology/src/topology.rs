@@ -285,7 +285,7 @@ impl Topology {
             Message::Ipam(_) | Message::Donations(_) => {
                 return unexpected("the allocator's state to the topology");
             }
-            Message::Directory(_) => return unexpected("the directory to the topology"),
+            Message::Directory(_) | Message::Labels(_) => return unexpected("the directory to the topology"),
             Message::Handshake(_) => return unexpected("a handshake for unlinked peers"),
         }
         Ok(())

@@ -126,6 +126,10 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
         created: &mut CreatedObjects,
         shim: ShimConnection<'_>,
     ) -> Result<AddResult, CniError> {
+        if let Some(description) = self.description_of(plan.add) {
+            created.has_file = true;
+            self.store_description(&plan.add.key, description).await?;
+        }
         let port = self.create_veth_and_address(plan, pod, created).await?;
         created.port = Some(port.clone());
         self.ports.attach(port.clone(), plan.add.pod_uid.clone()).await.map_err(|reason| {
@@ -248,7 +252,9 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
         let port = port.at(given.address);
         let (network, begun) = (plan.add.network.clone(), plan.add.begun.clone());
         created.has_file = true;
-        self.write_attachment(Attachment::new(key.clone(), network, begun, Some(port.clone()))).await?;
+        let description = self.files.get(key).and_then(|attachment| attachment.description);
+        let attachment = Attachment::new(key.clone(), network, begun, Some(port.clone()));
+        self.write_attachment(Attachment { description, ..attachment }).await?;
         Ok(port)
     }
 
@@ -289,6 +295,7 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
                 }
             }
         }
+        failures.extend(self.ports.update_containers().await.err());
         tracing::warn!(container = %key, %error, undone = failures.is_empty(), "cannot attach the pod");
         if failures.is_empty() {
             return error;

@@ -1,7 +1,7 @@
 //! Stores the attachments that the allocator does not know completely, one file each.
 //!
 //! These are pods whose address another IPAM plugin assigned, addresses that `weave-ipam` assigned for interfaces
-//! of other plugins, and Docker's endpoints. All other pods are in the store, and need no file.
+//! of other plugins, Docker's endpoints, and containers with labels. All other pods are in the store, and need no file.
 
 use std::fs::DirBuilder;
 use std::io::{self, ErrorKind};
@@ -9,7 +9,9 @@ use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
-use weave_proto::local::cni::{AttachmentKey, BootTime, CniError, ErrorCode, PendingDel, PodPort};
+use weave_proto::local::cni::{
+    AttachmentKey, BootTime, CniError, ContainerDescription, ErrorCode, PendingDel, PodPort,
+};
 
 /// The place of the files in the data directory. Released versions have written there, so the name must stay.
 const DIRECTORY: &str = "cni/records";
@@ -22,11 +24,14 @@ pub struct Attachment {
     pub(crate) network: String,
     /// When the ADD started.
     pub(crate) begun: BootTime,
-    /// `None` if the interface belongs to another plugin.
+    /// `None` if the interface belongs to another plugin, or if the allocator has the port.
     pub port: Option<PodPort>,
     /// Whether Docker has requested an IPv6 address. Its `Join` does not repeat the addresses.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(crate) has_ipv6: bool,
+    /// The container's name and labels. `None` if its runtime has not reported any.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) description: Option<ContainerDescription>,
 }
 
 impl Attachment {
@@ -36,7 +41,13 @@ impl Attachment {
         begun: BootTime,
         port: Option<PodPort>,
     ) -> Self {
-        Self { key, network, begun, port, has_ipv6: false }
+        Self { key, network, begun, port, has_ipv6: false, description: None }
+    }
+
+    /// Returns whether the file exists only for the container's name and labels. It then names no network, so that no GC of
+    /// `weave-ipam` takes it for its own.
+    pub const fn is_only_description(&self) -> bool {
+        self.network.is_empty() && self.port.is_none()
     }
 }
 

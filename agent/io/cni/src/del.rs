@@ -105,6 +105,8 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
             // The allocator may still list the container with an address that this node has lost.
             None => self.addresses.free(key.clone(), None).await?,
         }
+        // The container is gone even if the kernel refuses the new rules. The status reports that.
+        let _ = self.ports.update_containers().await;
         Ok(())
     }
 }

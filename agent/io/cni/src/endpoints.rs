@@ -9,7 +9,9 @@ use std::net::IpAddr;
 
 use weave_ipam::{Allocation, PortPlan};
 use weave_proto::Names;
-use weave_proto::local::cni::{AttachmentKey, CniError, ErrorCode, PodPort, mac_to_text};
+use weave_proto::local::cni::{
+    AttachmentKey, CniError, ContainerDescription, ErrorCode, PodPort, mac_to_text,
+};
 
 use super::attachments::Attachment;
 use super::device::{MAX_NAME_ATTEMPTS, find_device};
@@ -184,17 +186,43 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
         self.remove_endpoint_if(|allocation| has_id(allocation, id)).await
     }
 
-    /// Returns the name of each endpoint's container, by the endpoint's ID. `None` if it is not known yet.
+    /// Returns the name of each endpoint's container, by the endpoint's ID. `None` if the name or the labels are not known yet.
     ///
     /// # Errors
     /// Returns an error if the agent is stopping.
     pub async fn endpoint_names(&self) -> Result<BTreeMap<String, Option<String>>, CniError> {
-        let endpoints =
-            self.addresses.list().await?.into_iter().filter(|allocation| is_endpoint(&allocation.key));
-        Ok(endpoints
-            .filter_map(|allocation| allocation.port)
-            .map(|port| (port.netns.clone(), container_name(&port).map(ToOwned::to_owned)))
-            .collect())
+        let mut names = BTreeMap::new();
+        for Allocation { key, port, .. } in self.addresses.list().await? {
+            if let Some(port) = port
+                && is_endpoint(&key)
+            {
+                let is_described = self.files.get(&key).is_some_and(|it| it.description.is_some());
+                let name = if is_described { container_name(&port) } else { None };
+                names.insert(port.netns.clone(), name.map(ToOwned::to_owned));
+            }
+        }
+        Ok(names)
+    }
+
+    /// Sets the name and the labels by which network policies know an endpoint's container.
+    ///
+    /// # Errors
+    /// Returns an error if they cannot be stored or enforced.
+    pub async fn describe_endpoint(
+        &self,
+        id: &str,
+        description: ContainerDescription,
+    ) -> Result<(), CniError> {
+        let Some(Allocation { key, .. }) = self.find_endpoint(|allocation| has_id(allocation, id)).await?
+        else {
+            return Ok(());
+        };
+        let _lock = self.locks.lock(&key).await;
+        // Another container with the same MAC address may have got the key before this request had the lock.
+        if self.addresses.lookup(key.clone()).await?.is_some_and(|allocation| has_id(&allocation, id)) {
+            self.store_description(&key, description).await?;
+        }
+        self.ports.update_containers().await.map_err(failed)
     }
 
     /// Sets the DNS names of an endpoint's `addresses`. `container` is Docker's ID. `weave ps` shows the first name.

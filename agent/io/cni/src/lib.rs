@@ -45,6 +45,7 @@ pub mod attachments;
 mod check;
 pub mod conflist;
 mod del;
+pub mod descriptions;
 mod device;
 pub mod endpoints;
 mod forwarding;
@@ -128,6 +129,16 @@ pub trait PortManager: Send + Sync + 'static {
 
     /// Returns an error that says what is missing, if the port's state is incomplete.
     fn check(&self, port: PodPort) -> impl Future<Output = Result<(), String>> + Send;
+
+    /// Returns whether the agent enforces the network policies of a folder, which need [`Cni::containers`].
+    fn has_policy_dir(&self) -> bool {
+        false
+    }
+
+    /// Returns when these policies use the present result of [`Cni::containers`].
+    fn update_containers(&self) -> impl Future<Output = Result<(), String>> + Send {
+        std::future::ready(Ok(()))
+    }
 }
 
 /// Why the allocator did not perform a request.

@@ -162,6 +162,7 @@ const fn verb(call: &Call) -> &'static str {
         Call::Release(_) => "ipam-del",
         Call::Verify(_) => "ipam-check",
         Call::Prune(_) => "ipam-gc",
+        Call::Describe(_) => "describe",
     }
 }
 
@@ -190,6 +191,7 @@ async fn perform<A: AddressAllocator, P: PortManager>(
         Call::Release(release) => cni.release(release, shim).await?,
         Call::Verify(verify) => cni.verify(verify).await?,
         Call::Prune(gc) => cni.prune(gc).await?,
+        Call::Describe(describe) => cni.describe(&describe.key, describe.description.clone()).await?,
     }
     Ok(Answer::Done)
 }

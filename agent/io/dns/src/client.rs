@@ -27,7 +27,7 @@ pub(crate) enum Transport {
 }
 
 /// Returns the resolvers in a file like `/etc/resolv.conf`. Without any, the C library asks the host itself.
-pub(crate) fn resolvers(path: &Path) -> io::Result<Vec<SocketAddr>> {
+pub fn resolvers(path: &Path) -> io::Result<Vec<SocketAddr>> {
     let text = std::fs::read(path)?;
     let without_bom = text.strip_prefix("\u{feff}".as_bytes()).unwrap_or(&text);
     let (config, _skipped_lines) = resolv_conf::Config::parse_with_errors(without_bom);

@@ -17,7 +17,7 @@ mod server;
 mod shares;
 mod zone;
 
-pub use client::lookup;
+pub use client::{lookup, resolvers};
 pub use domain::{Domain, NameError};
 pub use registry::{DAMAGED_FILE, FILE, NameRegistry};
 pub use server::{Network, Server};

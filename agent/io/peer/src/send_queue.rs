@@ -15,10 +15,10 @@
 //! | `AdvertisementRequest` | each name once | [`MAX_PEERS`] |
 //! | `News` | the last version of each peer | [`MAX_PEERS`] |
 //! | `Digest`, `Summary` | the newest of each | one of each |
-//! | `Directory` | the newest listing and version of each peer, each request once, the newest summary | [`MAX_PEERS`] |
+//! | `Directory`, `Labels` | the newest listing and version of each peer, each request once, the newest summary | [`MAX_PEERS`] |
 //! | `Query` | all, in order; a full queue drops the oldest | [`MAX_QUERY_BYTES`] |
 //!
-//! They are sent in this order: first requests that a pod may wait for, then the ring, new pods, the topology, the directory, and
+//! They are sent in this order: first requests that a pod may wait for, then the ring, new pods, the topology, the directories, and
 //! queries of the operator. `Directed` messages cannot block the others for long, because each is a reply or is repeated only after seconds.
 //!
 //! A *listing* is one peer's part of the directory. Donations, and the version numbers of advertisements and listings, are
@@ -27,8 +27,9 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::mem::take;
 
-use weave_proto::peer::directory::{DirectoryMessage, Listing};
+use weave_proto::peer::directory::{DirectoryMessage, Entries, Listing};
 use weave_proto::peer::ipam::{Donation, MAX_DONATIONS};
+use weave_proto::peer::labels::NodeLabels;
 use weave_proto::peer::topology::MAX_ADVERTISEMENTS;
 use weave_proto::peer::{
     Advertisement, Digest, EncryptionTerms, IpamState, IpamUnicast, Message, PodAnnouncement, QueryStep,
@@ -74,7 +75,8 @@ pub struct SendQueue {
     versions: VersionQueue,
     digest: Option<Digest>,
     summary: Option<Summary>,
-    directory: DirectoryQueue,
+    directory: DirectoryQueue<Entries>,
+    labels: DirectoryQueue<NodeLabels>,
     queries: VecDeque<QueryUnicast>,
     /// Memory that `queries` take, in bytes.
     query_bytes: usize,
@@ -107,16 +109,16 @@ impl VersionQueue {
     }
 }
 
-/// The waiting messages about the directory.
+/// The waiting messages about a directory.
 #[derive(Debug, Default)]
-struct DirectoryQueue {
-    listings: BTreeMap<PeerName, Box<Listing>>,
+struct DirectoryQueue<C> {
+    listings: BTreeMap<PeerName, Box<Listing<C>>>,
     versions: VersionQueue,
     summary: Option<u64>,
 }
 
-impl DirectoryQueue {
-    fn push(&mut self, message: DirectoryMessage) {
+impl<C> DirectoryQueue<C> {
+    fn push(&mut self, message: DirectoryMessage<C>) {
         match message {
             DirectoryMessage::Listing(listing) if self.listings.len() < MAX_PEERS => {
                 self.listings.insert(listing.owner, listing);
@@ -128,7 +130,7 @@ impl DirectoryQueue {
         }
     }
 
-    fn pop(&mut self, with_news: bool) -> Option<DirectoryMessage> {
+    fn pop(&mut self, with_news: bool) -> Option<DirectoryMessage<C>> {
         let request = self.versions.pop_request().map(DirectoryMessage::Request);
         request
             .or_else(|| self.listings.pop_first().map(|(_, listing)| DirectoryMessage::Listing(listing)))
@@ -152,6 +154,7 @@ impl SendQueue {
                 self.dropped += push_limited(&mut self.announcements, pods, MAX_ANNOUNCEMENTS);
             }
             Message::Directory(message) => self.directory.push(message),
+            Message::Labels(message) => self.labels.push(message),
             Message::Query(query) => self.push_query(query),
             Message::Terms(terms) => self.terms = Some(terms),
             Message::VxlanSource(source) => self.vxlan_source = Some(source),
@@ -180,6 +183,7 @@ impl SendQueue {
         !self.donations.is_empty()
             || !self.versions.news.is_empty()
             || !self.directory.versions.news.is_empty()
+            || !self.labels.versions.news.is_empty()
     }
 
     /// Removes and returns the next message. News stay in the queue unless `with_news` is true.
@@ -199,6 +203,7 @@ impl SendQueue {
             .or_else(|| self.versions.pop_news(with_news).map(Message::News))
             .or_else(|| self.digest.take().map(Message::Digest))
             .or_else(|| self.summary.take().map(Message::Summary))
+            .or_else(|| self.labels.pop(with_news).map(Message::Labels))
             .or_else(|| self.directory.pop(with_news).map(Message::Directory))
             .or_else(|| self.pop_query().map(Message::Query))
     }

@@ -41,7 +41,10 @@ impl PolicyObjects {
         let (names, connectivity) = match selection {
             PodSelection::Local => {
                 let allocations = status.ipam.iter().flat_map(|ipam| &ipam.allocations);
-                (allocations.filter_map(|allocation| allocation.pod.clone()).collect(), None)
+                // Without Kubernetes, only the address says to which pod an allocation belongs.
+                let names =
+                    allocations.flat_map(|it| it.pod.clone().into_iter().chain([it.address.to_string()]));
+                (names.collect(), None)
             }
             PodSelection::Workloads(namespaces) => return Self::select_workloads(cluster, namespaces),
             PodSelection::Named(names) => (names.clone(), None),

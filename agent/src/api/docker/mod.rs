@@ -28,7 +28,7 @@ use tokio::sync::{Mutex, Notify};
 use weave_base::notes::Notes;
 use weave_cni_server::{AddressAllocator, BridgeInfo, Cni, IPV4_GROUPS, PortManager};
 use weave_proto::Cidr;
-use weave_proto::local::cni::{CniError, mac_from_text};
+use weave_proto::local::cni::{CniError, ContainerDescription, mac_from_text};
 
 /// File name of the socket in the run directory.
 pub(crate) const SOCKET: &str = "docker.sock";
@@ -196,6 +196,15 @@ impl<A: AddressAllocator, P: PortManager> DockerPlugin<A, P> {
             _ => return Ok(None),
         }
         Ok(Some(json!({})))
+    }
+}
+
+/// Returns the name and the labels of a container that Docker's API describes. podman has the same API.
+pub(crate) fn description(container: &Value) -> ContainerDescription {
+    let labels = container["Config"]["Labels"].as_object().into_iter().flatten();
+    ContainerDescription {
+        name: container["Name"].as_str().map(|name| name.trim_start_matches('/').to_owned()),
+        labels: labels.filter_map(|(key, value)| Some((key.clone(), value.as_str()?.to_owned()))).collect(),
     }
 }
 

@@ -1,4 +1,4 @@
-//! Asks Docker's API for the names of new containers, for DNS. Docker's calls to a network driver do not contain them.
+//! Asks Docker's API for the names and labels of new containers, for DNS and network policies. Docker's calls to a network driver do not contain them.
 //!
 //! An *endpoint* is a container's interface in a network, and `Join` is the driver call that connects it. Docker describes a
 //! container only after its start, and the start waits for `Join`. So the agent asks afterwards, until each endpoint has a name.
@@ -9,34 +9,30 @@ use std::net::IpAddr;
 use std::path::Path;
 use std::time::Duration;
 
-use anyhow::{Context as _, Result, bail};
+use anyhow::{Context as _, Result};
 use http::StatusCode;
 use serde_json::Value;
-use tokio::io::{AsyncBufReadExt, AsyncReadExt, Lines};
+use tokio::io::{AsyncBufReadExt, Lines};
 use tokio::net::UnixStream;
 use tokio::sync::Notify;
 use tokio::time::timeout;
 use weave_base::notes::{Notes, Topic};
 use weave_cni_server::{AddressAllocator, Cni, PortManager};
 
-use super::refusal;
-use crate::http_client::{self, BodyReader};
+use super::{description, refusal};
+use crate::http_client::{self, API_TIMEOUT, BodyReader};
 
 /// The shortest and the longest time between two attempts. It grows slowly, because most containers start within a second.
 const MIN_INTERVAL: Duration = Duration::from_millis(50);
 const MAX_INTERVAL: Duration = Duration::from_secs(2);
-/// How long Docker may take for one answer.
-const API_TIMEOUT: Duration = Duration::from_secs(10);
-/// The longest answer in bytes. The list of a thousand containers has a tenth of it.
-const MAX_ANSWER: u64 = 32 << 20;
-/// The path of the events `rename` and `disconnect`.
-const EVENTS: &str = "/events?filters=%7B%22event%22:%5B%22rename%22,%22disconnect%22%5D%7D";
+/// The path of the events `start`, `rename` and `disconnect`.
+const EVENTS: &str = "/events?filters=%7B%22event%22:%5B%22start%22,%22rename%22,%22disconnect%22%5D%7D";
 
 /// Docker's answer for [`EVENTS`], with one event per line.
 type Events = Lines<BodyReader>;
 
-/// Updates the names of the endpoints: now, whenever `joined` is notified, and after a container was renamed. Never returns.
-/// `engine` is the socket of Docker's API.
+/// Updates the names of the endpoints: now, whenever `joined` is notified, and after a container has started or was
+/// renamed. Never returns. `engine` is the socket of Docker's API.
 pub(super) async fn watch<A: AddressAllocator, P: PortManager>(
     cni: &Cni<A, P>,
     joined: &Notify,
@@ -51,13 +47,16 @@ pub(super) async fn watch<A: AddressAllocator, P: PortManager>(
             format!("containers of Docker get no DNS names: {error:#}; if Docker has another socket than {}, set --docker-api", engine.display())
         });
         notes.set(Topic::DockerNames, warning);
-        if matches!(named, Ok(true)) {
+        let change = async {
             tokio::select! {
                 () = joined.notified() => {}
-                () = wait_for_rename(cni, &mut events) => {}
+                () = wait_for_event(cni, &mut events) => {}
             }
+        };
+        if matches!(named, Ok(true)) {
+            change.await;
             interval = MIN_INTERVAL;
-        } else if timeout(interval, joined.notified()).await.is_ok() {
+        } else if timeout(interval, change).await.is_ok() {
             interval = MIN_INTERVAL;
         } else {
             interval = (interval + interval / 8).min(MAX_INTERVAL);
@@ -65,17 +64,18 @@ pub(super) async fn watch<A: AddressAllocator, P: PortManager>(
     }
 }
 
-/// Returns when a container was renamed. Closes the event stream when the last endpoint is gone, because an open stream
+/// Returns when a container has started or was renamed. Closes the event stream when the last endpoint is gone, because an open stream
 /// delays Docker's shutdown by 5 s.
 ///
 /// Only the next `Join` opens the stream again. If Docker was stopped, a connection to its socket would make systemd start it.
-async fn wait_for_rename<A: AddressAllocator, P: PortManager>(cni: &Cni<A, P>, events: &mut Option<Events>) {
+async fn wait_for_event<A: AddressAllocator, P: PortManager>(cni: &Cni<A, P>, events: &mut Option<Events>) {
     while let Some(lines) = events {
         let Ok(Some(line)) = lines.next_line().await else {
             *events = None;
             break;
         };
-        if serde_json::from_str::<Value>(&line).is_ok_and(|event| event["Action"] == "rename") {
+        let event: Value = serde_json::from_str(&line).unwrap_or_default();
+        if event["Action"] == "start" || event["Action"] == "rename" {
             return;
         }
         if cni.endpoint_names().await.unwrap_or_default().is_empty() {
@@ -123,7 +123,10 @@ async fn name_endpoints<A: AddressAllocator, P: PortManager>(
                 let addresses: Vec<_> =
                     ["IPAddress", "GlobalIPv6Address"].into_iter().filter_map(address).collect();
                 let names = names(&container, endpoint);
-                cni.name_endpoint(endpoint_id, id, &addresses, &names).await.map_err(refusal)?;
+                // The labels come first, because network policies isolate the container until then.
+                let described = cni.describe_endpoint(endpoint_id, description(&container)).await;
+                let named = cni.name_endpoint(endpoint_id, id, &addresses, &names).await;
+                described.and(named).map_err(refusal)?;
             }
         }
     }
@@ -167,18 +170,7 @@ async fn open_events(engine: &Path) -> Option<Events> {
 
 /// Returns the JSON at a path of the API. `Null` if the object is gone.
 async fn get(engine: &Path, path: &str) -> Result<Value> {
-    let mut answer = Vec::new();
-    let exchange = async {
-        let (status, body) = http_client::get(UnixStream::connect(engine).await?, path).await?;
-        body.take(MAX_ANSWER).read_to_end(&mut answer).await?;
-        anyhow::Ok(status)
-    };
-    let status = timeout(API_TIMEOUT, exchange).await.unwrap_or_else(|elapsed| Err(elapsed.into()));
-    match status.context("cannot ask Docker for them")? {
-        StatusCode::OK => serde_json::from_slice(&answer).context("the answer of Docker is invalid"),
-        StatusCode::NOT_FOUND => Ok(Value::Null),
-        other => bail!("Docker answers with the status {}", other.as_u16()),
-    }
+    http_client::get_json(engine, path).await.context("cannot ask Docker for them")
 }
 
 #[cfg(test)]

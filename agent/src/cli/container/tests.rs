@@ -19,13 +19,14 @@ fn second_runtime_is_asked_if_the_first_does_not_know_the_container() {
         dir.path(),
         "docker",
         &format!(
-            "[ \"$*\" = 'container inspect --format {INSPECT_FORMAT} -- web' ] && echo 4f2a 4711 /web shop.weave.local"
+            "[ \"$*\" = 'container inspect --format {INSPECT_FORMAT} -- web' ] && echo 4f2a 4711 /web shop.weave.local && echo '{{\"app\": \"a b\"}}'"
         ),
     );
     let stopped = runtime(dir.path(), "stopped", "echo 4f2a 0");
     let found = inspect("web", &["/nowhere/podman", &podman, &docker]).unwrap();
     assert_eq!((found.id.as_str(), found.netns.to_str().unwrap()), ("4f2a", "/proc/4711/ns/net"));
     assert_eq!(found.names, ["web", "shop.weave.local."]);
+    assert_eq!(found.labels["app"], "a b");
     let error = |runtimes: &[&str]| inspect("web", runtimes).err().unwrap().to_string();
     assert_eq!(
         error(&[&podman]),

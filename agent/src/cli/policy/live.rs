@@ -1,5 +1,6 @@
 //! `weave policy why` and `weave status policy`: explain the policies that the agent enforces.
 
+use std::collections::BTreeSet;
 use std::fmt::Write as _;
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -109,6 +110,7 @@ fn add_attached_pods(
         let found = find_in_mesh(agent, status, &name.to_string())?;
         allocations = found.into_iter().map(|(_, allocation)| allocation).collect();
     }
+    allocations.retain(|allocation| cluster.endpoint(allocation.address).pod.is_none());
     for full_name in allocations.into_iter().filter_map(|allocation| allocation.pod) {
         let (namespace, name) = split_name(&full_name);
         let workload = format!("{name}[Pod]").into();
@@ -127,18 +129,22 @@ fn document(cluster: &ClusterState, status: &Status, pod: Option<(&Pod, Connecti
         });
     };
     let mut shown = described(cluster, pod);
+    shown["labels"] = json!(pod.labels);
     shown["from"] = sources.iter().map(|(source, ports)| json!({"src": source, "conn": ports})).collect();
     shown["to"] =
         destinations.iter().map(|(destination, ports)| json!({"dst": destination, "conn": ports})).collect();
     shown
 }
 
-/// Returns the Kubernetes pods to which this node's agent has given an address.
+/// Returns the pods to which this node's agent has given an address. Without Kubernetes, only the address identifies them.
 fn local_pods<'a>(cluster: &'a ClusterState, status: &Status) -> impl Iterator<Item = &'a Pod> {
     let allocations = status.ipam.iter().flat_map(|ipam| &ipam.allocations);
-    let names: std::collections::BTreeSet<_> =
-        allocations.filter_map(|allocation| allocation.pod.clone()).collect();
-    cluster.pods.values().map(Arc::as_ref).filter(move |pod| names.contains(&pod.object_name().to_string()))
+    let names: BTreeSet<_> = allocations.clone().filter_map(|allocation| allocation.pod.clone()).collect();
+    let addresses: BTreeSet<_> = allocations.map(|allocation| allocation.address).collect();
+    cluster.pods.values().map(Arc::as_ref).filter(move |pod| {
+        let has_address = !pod.finished && pod.addresses.iter().any(|address| addresses.contains(address));
+        has_address || names.contains(&pod.object_name().to_string())
+    })
 }
 
 /// Returns the names of the policies that apply to one direction of a pod's connections.

@@ -5,7 +5,7 @@
 
 use std::path::{Path, PathBuf};
 
-use super::samples::{listing, pinned};
+use super::samples::{labels, listing, pinned};
 use super::*;
 
 #[test]
@@ -51,6 +51,7 @@ fn messages_from_before_the_last_release_are_skipped() {
 fn signed_texts_never_change() {
     assert_eq!(hex(&signed_texts()), hex(&std::fs::read(golden("signed_texts")).unwrap()));
     assert_eq!(hex(&signed_listing()), hex(&std::fs::read(golden("signed_listing")).unwrap()));
+    assert!(listing_text(labels().stamp(), &labels().entries).starts_with(b"weave labels"));
 }
 
 fn signed_listing() -> Vec<u8> {
@@ -72,6 +73,25 @@ fn listing_with_invalid_entries_is_refused() {
         let frame = encode(&Message::Directory(crate::peer::DirectoryMessage::Listing(listing)), V1).unwrap();
         assert!(matches!(decode_frame(V1, &frame), Err(DecodeError::Malformed { .. })));
     }
+}
+
+#[test]
+fn labels_are_accepted_up_to_their_limits() {
+    use crate::peer::labels::{MAX_CONTAINERS, MAX_LABEL_BYTES, MAX_LABELS};
+    let is_accepted = |containers: usize, count: usize, name: &str| {
+        let mut listing = Box::new(labels());
+        let mut container = listing.entries.containers[0].clone();
+        let width = MAX_LABEL_BYTES / MAX_LABELS;
+        container.labels = (0..count).map(|number| (format!("{number:width$}"), String::new())).collect();
+        (container.namespace, container.name) = ("n".repeat(63), name.to_owned());
+        listing.entries.containers = vec![container; containers];
+        let frame = encode(&Message::Labels(crate::peer::DirectoryMessage::Listing(listing)), V1).unwrap();
+        decode_frame(V1, &frame).is_ok()
+    };
+    assert!(is_accepted(MAX_CONTAINERS, MAX_LABELS, &"n".repeat(127)));
+    assert!(!is_accepted(MAX_CONTAINERS + 1, 1, "web"));
+    assert!(!is_accepted(1, MAX_LABELS + 1, "web"));
+    assert!(!is_accepted(1, 1, "shop/web"));
 }
 
 fn signed_texts() -> Vec<u8> {

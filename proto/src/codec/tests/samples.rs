@@ -16,6 +16,7 @@ use crate::peer::ipam::{
     Accepted, Ballot, Candidacy, Decision, Donation, Electorate, Founding, HeirProposal, IpamPhase, Removal,
     RemovalOpinion, Signature, SpaceNeed, UniverseState, Vote,
 };
+use crate::peer::labels::{LabelledContainer, NodeLabels};
 use crate::peer::query::MAX_ANSWER;
 use crate::peer::topology::GossipVersion;
 use crate::peer::{
@@ -60,6 +61,7 @@ pub(super) fn pinned() -> Vec<(&'static str, Message)> {
         ("directory_news", Message::Directory(DirectoryMessage::News(digest().advertisements))),
         ("directory_request", Message::Directory(DirectoryMessage::Request(vec![name(1)]))),
         ("directory_summary", Message::Directory(DirectoryMessage::Summary(7))),
+        ("labels", Message::Labels(DirectoryMessage::Listing(Box::new(labels())))),
         ("routed", Message::Routed(routed())),
         ("pod_addresses_sealed", Message::PodAddresses(pods())),
         ("query", Message::Query(query(QueryStep::Ask("{\"query\":\"status\"}".to_owned())))),
@@ -189,6 +191,17 @@ pub(super) fn directed(body: SpaceMessage) -> IpamUnicast {
 
 pub(super) fn state(phase: IpamPhase) -> IpamState {
     IpamState { universe: "10.32.0.0/12".parse().unwrap(), phase }
+}
+
+pub(super) fn labels() -> Listing<NodeLabels> {
+    let web = LabelledContainer {
+        address: [10, 32, 0, 9].into(),
+        namespace: "shop".to_owned(),
+        name: "web".to_owned(),
+        labels: [("tier".to_owned(), "front".to_owned())].into(),
+    };
+    let entries = NodeLabels { policies: Some(7), containers: vec![web] };
+    Listing { owner: name(1), uid: PeerUid(3), version: GossipVersion(700), entries, signature: signature(1) }
 }
 
 pub(super) fn listing() -> Listing {

@@ -54,7 +54,7 @@ impl<'a> Client<'a> {
     }
 }
 
-fn wait_warning(host: &Host, text: &str, is_expected: bool) -> Result<()> {
+pub(crate) fn wait_warning(host: &Host, text: &str, is_expected: bool) -> Result<()> {
     eventually(TIMEOUT, &format!("the status has {text:?}: {is_expected}"), || {
         let status = host.try_weave(&["status"])?.output();
         ensure!(

@@ -9,3 +9,4 @@ mod docker;
 mod external_ipam;
 mod gvisor;
 mod podman;
+mod policy_dir;

@@ -29,6 +29,7 @@ pub(super) fn variants(message: &Message) -> Vec<Message> {
         Message::PodAddresses(pods) => extremes(pods).into_iter().map(Message::PodAddresses).collect(),
         Message::Query(query) => extremes(query).into_iter().map(Message::Query).collect(),
         Message::Directory(message) => extremes(message).into_iter().map(Message::Directory).collect(),
+        Message::Labels(message) => extremes(message).into_iter().map(Message::Labels).collect(),
         Message::AdvertisementRequest(_)
         | Message::Hello(_)
         | Message::Refusal(_)

@@ -165,6 +165,7 @@ impl World {
             Output::PodAddresses(pods) => agent.pods.extend(pods),
             Output::Listed(peer, Some(listed)) => drop(agent.directory.insert(peer, listed)),
             Output::Listed(peer, None) => drop(agent.directory.remove(&peer)),
+            Output::LabelsChanged => {}
             Output::Query { from, id, text } => {
                 agent.router.answer(from, id, Ok(format!("node{at} answers {text}")), now);
             }

@@ -1,4 +1,5 @@
-//! Replicates the directory: one signed listing per peer, with its DNS names and multicast groups.
+//! Replicates a directory: one signed listing per peer. One directory has the DNS names and multicast groups, and a second one
+//! has the labels of containers.
 //!
 //! * **Publish.** A peer sends its new listing to all neighbours.
 //! * **Announce.** Each of those sends only the listing's version to its other neighbours, as *news*. A peer that lacks this
@@ -7,19 +8,21 @@
 //!   own hash differs, it replies with its versions.
 //!
 //! The *owner* of a listing is the peer that signed it. A listing stays as long as the topology knows its owner, because pods
-//! run on while their agent is down. A mesh without names and groups sends none of these messages.
+//! run on while their agent is down. An empty directory sends none of these messages.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use weave_proto::PeerName;
 use weave_proto::codec::listing_text;
-use weave_proto::peer::directory::{Directory, Entries, ListedPeer, Listing};
-use weave_proto::peer::{DirectoryMessage, GossipVersion, MAX_PEERS, Message, Signer, VersionStamp};
-use weave_topology::LinkId;
+use weave_proto::peer::directory::{Content, Directory, Entries, ListedPeer, Listing};
+use weave_proto::peer::labels::NodeLabels;
+use weave_proto::peer::{
+    DirectoryMessage, Features, GossipVersion, MAX_PEERS, Message, Signer, VersionStamp,
+};
+use weave_topology::{LinkId, Topology};
 
-use super::Router;
 use crate::Output;
 
 /// The minimum interval between two listings that a peer sends. All containers that start in this time share the next one.
@@ -30,21 +33,88 @@ const LARGE_NEWS_INTERVAL: Duration = Duration::from_millis(500);
 const SUMMARY_INTERVAL: Duration = Duration::from_secs(10);
 /// After every so many summaries, the neighbour also gets all versions, because different versions can have the same summary.
 const SUMMARIES_PER_LIST: u32 = 60;
-/// The most names and groups of all other peers: two per pod of the largest Kubernetes cluster.
+/// The most entries of all other peers: two per pod of the largest Kubernetes cluster.
 const MAX_ENTRIES: usize = 300_000;
 /// The most announced listings that are awaited: those of a whole mesh, and as many that a neighbour invents.
 const MAX_WANTED: usize = 2 * MAX_PEERS;
 
+/// How the router replicates the listings with this content.
+pub(super) trait Replicated: Content {
+    /// The feature of agents that have such listings. If a node returns to an older agent, its listing is dropped.
+    const FEATURE: Features;
+    const WRONG_SIGNATURE: &str;
+    const RIVAL_KEY: &str;
+    const TOO_MANY: &str;
+
+    fn message(message: DirectoryMessage<Self>) -> Message;
+
+    /// Returns the output that reports a new or a dropped listing.
+    fn output(peer: PeerName, listed: Option<ListedPeer<Self>>) -> Output;
+}
+
+impl Replicated for Entries {
+    const FEATURE: Features = Features::DIRECTORY;
+    const WRONG_SIGNATURE: &str = "a listing of names and groups has a wrong signature";
+    const RIVAL_KEY: &str = "a listing of names and groups is signed with another key than its peer's";
+    const TOO_MANY: &str = "the mesh has too many names and multicast groups";
+
+    fn message(message: DirectoryMessage) -> Message {
+        Message::Directory(message)
+    }
+
+    fn output(peer: PeerName, listed: Option<ListedPeer>) -> Output {
+        Output::Listed(peer, listed)
+    }
+}
+
+impl Replicated for NodeLabels {
+    const FEATURE: Features = Features::LABELS;
+    const WRONG_SIGNATURE: &str = "a listing of labels has a wrong signature";
+    const RIVAL_KEY: &str = "a listing of labels is signed with another key than its peer's";
+    const TOO_MANY: &str = "the mesh has too many labels of containers";
+
+    fn message(message: DirectoryMessage<Self>) -> Message {
+        Message::Labels(message)
+    }
+
+    fn output(_: PeerName, _: Option<ListedPeer<Self>>) -> Output {
+        Output::LabelsChanged
+    }
+}
+
+/// The parts of the router that a directory uses.
+pub(super) struct Mesh<'a> {
+    topology: &'a Topology,
+    outputs: &'a mut VecDeque<Output>,
+}
+
+impl<'a> Mesh<'a> {
+    pub(super) const fn new(topology: &'a Topology, outputs: &'a mut VecDeque<Output>) -> Self {
+        Self { topology, outputs }
+    }
+
+    fn links(&self) -> Vec<LinkId> {
+        self.topology.links().map(|(_, link)| link).collect()
+    }
+
+    fn send<C: Replicated>(&mut self, link: LinkId, message: DirectoryMessage<C>) {
+        if self.topology.peer_of(link).is_some() {
+            self.outputs.push_back(Output::Send { link, message: C::message(message) });
+        }
+    }
+}
+
 /// The listings, and what to exchange with the neighbours.
 #[derive(Debug)]
-pub(crate) struct DirectoryState {
+pub(super) struct DirectoryState<C> {
+    me: PeerName,
     signer: Arc<dyn Signer>,
     /// The newest listing of each peer, with that of this one.
-    listings: Directory,
-    /// The number of names and groups of other peers.
+    listings: Directory<C>,
+    /// The number of entries of other peers.
     others_entries: usize,
     /// What this peer lists. `None` until the agent knows it.
-    own_entries: Option<Entries>,
+    own_entries: Option<C>,
     /// Whether other peers have a listing of an earlier run. Then an empty one must replace it.
     has_earlier_listing: bool,
     /// Whether the neighbours lack the newest own listing.
@@ -69,9 +139,10 @@ struct Wanted {
     announced_on: LinkId,
 }
 
-impl DirectoryState {
-    pub(crate) fn new(signer: Arc<dyn Signer>, now: Instant) -> Self {
+impl<C: Replicated> DirectoryState<C> {
+    pub(super) fn new(me: PeerName, signer: Arc<dyn Signer>, now: Instant) -> Self {
         Self {
+            me,
             signer,
             listings: Directory::new(),
             others_entries: 0,
@@ -89,20 +160,20 @@ impl DirectoryState {
         }
     }
 
-    pub(crate) fn add_link(&mut self, link: LinkId) {
+    pub(super) fn add_link(&mut self, link: LinkId) {
         self.new_links.insert(link);
     }
 
     /// Forgets a closed link. If requests on it are open, the next summary is sent at once.
-    pub(crate) fn drop_link(&mut self, link: LinkId, now: Instant) {
+    pub(super) fn drop_link(&mut self, link: LinkId, now: Instant) {
         self.new_links.remove(&link);
         if self.wanted.values().any(|wanted| wanted.announced_on == link) {
             self.next_summary = now;
         }
     }
 
-    /// Returns when to call [`Router::sync_directory`].
-    pub(crate) fn poll_timeout(&self) -> Option<Instant> {
+    /// Returns when to call [`Self::sync`].
+    pub(super) fn poll_timeout(&self) -> Option<Instant> {
         let summary = self.is_used().then_some(self.next_summary);
         let news = (!self.news.is_empty()).then_some(self.next_news);
         [summary, news, self.is_own_unsent.then_some(self.next_send)].into_iter().flatten().min()
@@ -127,215 +198,236 @@ impl DirectoryState {
     fn lacks(&self, version: VersionStamp) -> bool {
         self.listings.get(&version.name).is_none_or(|peer| version > peer.listing.stamp())
     }
-}
 
-impl Router {
-    /// Sets the names and groups of this node. They must be [valid](Entries::is_valid).
-    pub fn set_entries(&mut self, entries: Entries, now: Instant) {
-        self.directory.own_entries = Some(entries);
-        self.sign_listing();
-        self.run_until_idle(now);
+    pub(super) const fn listings(&self) -> &Directory<C> {
+        &self.listings
+    }
+
+    /// Sets what this peer lists. It must be valid.
+    pub(super) fn set_own(&mut self, mesh: &mut Mesh<'_>, entries: C) {
+        self.own_entries = Some(entries);
+        self.sign_listing(mesh);
     }
 
     /// Makes a new own listing if the entries or this peer's UID have changed.
-    fn sign_listing(&mut self) {
-        let (state, uid) = (&mut self.directory, self.topology.own_advertisement().uid);
-        let Some(entries) = &state.own_entries else { return };
-        let last = state.listings.get(&self.me).map(|peer| &peer.listing);
+    fn sign_listing(&mut self, mesh: &mut Mesh<'_>) {
+        let uid = mesh.topology.own_advertisement().uid;
+        let Some(entries) = &self.own_entries else { return };
+        let last = self.listings.get(&self.me).map(|peer| &peer.listing);
         let is_current = match last {
             Some(last) => (last.uid, &last.entries) == (uid, entries),
-            None => *entries == Entries::default() && !state.has_earlier_listing,
+            None => *entries == C::default() && !self.has_earlier_listing,
         };
         if is_current {
             return;
         }
         let version = GossipVersion(last.map_or(1, |last| last.version.0 + 1));
         let signature =
-            state.signer.sign(&listing_text(VersionStamp { name: self.me, uid, version }, entries));
+            self.signer.sign(&listing_text(VersionStamp { name: self.me, uid, version }, entries));
         let listing = Arc::new(Listing { owner: self.me, uid, version, entries: entries.clone(), signature });
-        state.is_own_unsent = true;
-        self.set_listed(self.me, Some(ListedPeer { listing, unreachable_since: None }));
+        self.is_own_unsent = true;
+        self.set_listed(mesh, self.me, Some(ListedPeer { listing, unreachable_since: None }));
     }
 
     /// Sends what is due: all versions on new links, the own listing, news, and a summary.
-    pub(super) fn sync_directory(&mut self, now: Instant) {
-        if !self.directory.new_links.is_empty() {
-            for link in self.all_links() {
-                if self.directory.new_links.remove(&link) {
-                    self.send_versions(link);
+    pub(super) fn sync(&mut self, mesh: &mut Mesh<'_>, now: Instant) {
+        if !self.new_links.is_empty() {
+            for link in mesh.links() {
+                if self.new_links.remove(&link) {
+                    self.send_versions(mesh, link);
                 }
             }
         }
-        if self.directory.next_summary <= now {
-            self.sign_listing();
-            self.send_summary();
-            self.directory.next_summary = now + SUMMARY_INTERVAL;
+        if self.next_summary <= now {
+            self.sign_listing(mesh);
+            self.send_summary(mesh);
+            self.next_summary = now + SUMMARY_INTERVAL;
         }
-        if self.directory.is_own_unsent && self.directory.next_send <= now {
-            self.directory.is_own_unsent = false;
-            self.directory.next_send = now + PUBLISH_INTERVAL;
-            self.all_links().into_iter().for_each(|link| self.send_listing(link, self.me));
+        if self.is_own_unsent && self.next_send <= now {
+            self.is_own_unsent = false;
+            self.next_send = now + PUBLISH_INTERVAL;
+            mesh.links().into_iter().for_each(|link| self.send_listing(mesh, link, self.me));
         }
-        if !self.directory.news.is_empty() && self.directory.next_news <= now {
-            self.directory.next_news = if self.topology.is_large() { now + LARGE_NEWS_INTERVAL } else { now };
-            for (link, versions) in std::mem::take(&mut self.directory.news) {
-                self.send_directory(link, DirectoryMessage::News(versions.into_values().collect()));
+        if !self.news.is_empty() && self.next_news <= now {
+            self.next_news = if mesh.topology.is_large() { now + LARGE_NEWS_INTERVAL } else { now };
+            for (link, versions) in std::mem::take(&mut self.news) {
+                mesh.send::<C>(link, DirectoryMessage::News(versions.into_values().collect()));
             }
         }
     }
 
     /// Sends a summary, each time on the next link. Clears `wanted`, because the reply announces missing listings again.
-    fn send_summary(&mut self) {
-        if !self.directory.is_used() {
+    fn send_summary(&mut self, mesh: &mut Mesh<'_>) {
+        if !self.is_used() {
             return;
         }
-        self.directory.wanted.clear();
-        let links = BTreeSet::from_iter(self.all_links());
-        let later = links.iter().find(|&&link| Some(link) > self.directory.last_compared);
-        self.directory.last_compared = later.or_else(|| links.first()).copied();
-        let Some(link) = self.directory.last_compared else { return };
-        self.send_directory(link, DirectoryMessage::Summary(self.directory.summary()));
-        self.directory.sent_summaries += 1;
-        if self.directory.sent_summaries.is_multiple_of(SUMMARIES_PER_LIST) {
-            self.send_versions(link);
+        self.wanted.clear();
+        let links = BTreeSet::from_iter(mesh.links());
+        let later = links.iter().find(|&&link| Some(link) > self.last_compared);
+        self.last_compared = later.or_else(|| links.first()).copied();
+        let Some(link) = self.last_compared else { return };
+        mesh.send::<C>(link, DirectoryMessage::Summary(self.summary()));
+        self.sent_summaries += 1;
+        if self.sent_summaries.is_multiple_of(SUMMARIES_PER_LIST) {
+            self.send_versions(mesh, link);
         }
     }
 
-    pub(super) fn on_directory(
+    /// Handles the message of a neighbour. Returns an error if it has a listing that is rejected.
+    pub(super) fn handle_message(
         &mut self,
+        mesh: &mut Mesh<'_>,
         link: LinkId,
-        from: PeerName,
-        message: DirectoryMessage,
+        message: DirectoryMessage<C>,
         now: Instant,
-    ) {
+    ) -> Result<(), &'static str> {
         match message {
-            DirectoryMessage::Listing(listing) if self.is_known_other(listing.owner) => {
-                let result = self.on_listing(from, *listing, now);
-                self.count_rejected(from, result);
+            DirectoryMessage::Listing(listing) if self.is_listable(mesh, listing.owner) => {
+                return self.on_listing(mesh, link, *listing, now);
             }
             // The owner is not known yet. Its listing is requested again when it is.
-            DirectoryMessage::Listing(listing) => self.on_news(link, &[listing.stamp()]),
-            DirectoryMessage::News(versions) => self.on_news(link, &versions),
+            DirectoryMessage::Listing(listing) => self.on_news(mesh, link, &[listing.stamp()]),
+            DirectoryMessage::News(versions) => self.on_news(mesh, link, &versions),
             DirectoryMessage::Request(owners) => {
-                BTreeSet::from_iter(owners).into_iter().for_each(|owner| self.send_listing(link, owner));
+                BTreeSet::from_iter(owners)
+                    .into_iter()
+                    .for_each(|owner| self.send_listing(mesh, link, owner));
             }
-            DirectoryMessage::Summary(hash) if hash == self.directory.summary() => {}
-            DirectoryMessage::Summary(_) if self.directory.versions().next().is_some() => {
-                self.send_versions(link)
+            DirectoryMessage::Summary(hash) if hash == self.summary() => {}
+            DirectoryMessage::Summary(_) if self.versions().next().is_some() => {
+                self.send_versions(mesh, link)
             }
             // This peer has no versions to reply with, and starts no comparison itself. Its empty summary makes the neighbour
             // send all versions.
-            DirectoryMessage::Summary(_) => self.send_directory(link, DirectoryMessage::Summary(0)),
+            DirectoryMessage::Summary(_) => mesh.send::<C>(link, DirectoryMessage::Summary(0)),
         }
+        Ok(())
     }
 
     /// Notes the announced versions that this peer lacks, and requests those whose owners it knows.
-    fn on_news(&mut self, link: LinkId, versions: &[VersionStamp]) {
+    fn on_news(&mut self, mesh: &mut Mesh<'_>, link: LinkId, versions: &[VersionStamp]) {
         let mut requests = Vec::new();
         for &version in versions {
-            let state = &mut self.directory;
             if version.name == self.me {
-                state.has_earlier_listing = true;
+                self.has_earlier_listing = true;
                 continue;
             }
-            let is_new = match state.wanted.get(&version.name) {
+            let is_new = match self.wanted.get(&version.name) {
                 Some(wanted) => version > wanted.version,
-                None => state.wanted.len() < MAX_WANTED,
+                None => self.wanted.len() < MAX_WANTED,
             };
-            if is_new && state.lacks(version) {
-                state.wanted.insert(version.name, Wanted { version, announced_on: link });
-                if self.is_known_other(version.name) {
+            if is_new && self.lacks(version) {
+                self.wanted.insert(version.name, Wanted { version, announced_on: link });
+                if self.is_listable(mesh, version.name) {
                     requests.push(version.name);
                 }
             }
         }
         if !requests.is_empty() {
-            self.send_directory(link, DirectoryMessage::Request(requests));
+            mesh.send::<C>(link, DirectoryMessage::Request(requests));
         }
-        self.sign_listing();
+        self.sign_listing(mesh);
     }
 
-    fn on_listing(&mut self, from: PeerName, listing: Listing, now: Instant) -> Result<(), &'static str> {
-        let (state, owner, version) = (&mut self.directory, listing.owner, listing.stamp());
-        if !state.lacks(version) {
+    fn on_listing(
+        &mut self,
+        mesh: &mut Mesh<'_>,
+        link: LinkId,
+        listing: Listing<C>,
+        now: Instant,
+    ) -> Result<(), &'static str> {
+        let (owner, version) = (listing.owner, listing.stamp());
+        if !self.lacks(version) {
             return Ok(());
         }
-        if !state.signer.verify(owner, &listing_text(version, &listing.entries), &listing.signature) {
-            return Err("a listing of names and groups has a wrong signature");
+        self.check(mesh, &listing)?;
+        if self.wanted.get(&owner).is_some_and(|wanted| wanted.version <= version) {
+            self.wanted.remove(&owner);
         }
-        if self.topology.is_rival(owner, listing.signature.key) {
-            return Err("a listing of names and groups is signed with another key than its peer's");
-        }
-        let replaced = state.listings.get(&owner).map_or(0, |known| known.listing.entries.count());
-        if state.others_entries - replaced + listing.entries.count() > MAX_ENTRIES {
-            return Err("the mesh has too many names and multicast groups");
-        }
-        let unreachable_since = self.unreachable_since(owner, now);
-        if self.directory.wanted.get(&owner).is_some_and(|wanted| wanted.version <= version) {
-            self.directory.wanted.remove(&owner);
-        }
-        self.set_listed(owner, Some(ListedPeer { listing: Arc::new(listing), unreachable_since }));
-        // Skip the owner's neighbours, which get the listing from the owner. Do not skip those of `from`: it may have left
+        let unreachable_since = self.unreachable_since(mesh, owner, now);
+        self.set_listed(mesh, owner, Some(ListedPeer { listing: Arc::new(listing), unreachable_since }));
+        // Skip the owner's neighbours, which get the listing from the owner. Do not skip those of the sender: it may have left
         // some of them out.
-        let sender = self.topology.link_to(from).map(|(link, _)| link);
-        for link in self.topology.uninformed_links(&[owner]) {
-            if Some(link) != sender {
-                self.directory.news.entry(link).or_default().insert(owner, version);
+        let sender = mesh.topology.peer_of(link);
+        for other in mesh.topology.uninformed_links(&[owner]) {
+            if mesh.topology.peer_of(other) != sender {
+                self.news.entry(other).or_default().insert(owner, version);
             }
         }
         Ok(())
     }
 
-    /// Updates the directory for a peer that may have become known, reachable, unreachable or forgotten.
-    pub(super) fn update_listed_peer(&mut self, peer: PeerName, now: Instant) {
-        let is_known = self.is_known_other(peer);
-        if is_known && let Some(wanted) = self.directory.wanted.get(&peer) {
-            self.send_directory(wanted.announced_on, DirectoryMessage::Request(vec![peer]));
+    /// Returns an error if the owner has not signed a listing, or if the directory has no room for it.
+    fn check(&self, mesh: &Mesh<'_>, listing: &Listing<C>) -> Result<(), &'static str> {
+        let text = listing_text(listing.stamp(), &listing.entries);
+        if !self.signer.verify(listing.owner, &text, &listing.signature) {
+            return Err(C::WRONG_SIGNATURE);
         }
-        let Some(listed) = self.directory.listings.get(&peer).filter(|_| peer != self.me) else { return };
-        let unreachable_since = self.unreachable_since(peer, now);
-        if !is_known {
-            self.set_listed(peer, None);
+        if mesh.topology.is_rival(listing.owner, listing.signature.key) {
+            return Err(C::RIVAL_KEY);
+        }
+        let replaced = self.listings.get(&listing.owner).map_or(0, |known| known.listing.entries.count());
+        if self.others_entries - replaced + listing.entries.count() > MAX_ENTRIES {
+            return Err(C::TOO_MANY);
+        }
+        Ok(())
+    }
+
+    /// Adds a listing that an earlier run has saved. Skips it if it is damaged, or if its owner is no longer known.
+    pub(super) fn restore(&mut self, mesh: &mut Mesh<'_>, listing: Listing<C>, now: Instant) {
+        let owner = listing.owner;
+        if self.is_listable(mesh, owner) && listing.entries.is_valid() && self.check(mesh, &listing).is_ok() {
+            let unreachable_since = self.unreachable_since(mesh, owner, now);
+            self.set_listed(mesh, owner, Some(ListedPeer { listing: Arc::new(listing), unreachable_since }));
+        }
+    }
+
+    /// Updates the directory for a peer that may have become known, reachable, unreachable or forgotten.
+    pub(super) fn update_peer(&mut self, mesh: &mut Mesh<'_>, peer: PeerName, now: Instant) {
+        let is_listable = self.is_listable(mesh, peer);
+        if is_listable && let Some(wanted) = self.wanted.get(&peer) {
+            mesh.send::<C>(wanted.announced_on, DirectoryMessage::Request(vec![peer]));
+        }
+        let Some(listed) = self.listings.get(&peer).filter(|_| peer != self.me) else { return };
+        let unreachable_since = self.unreachable_since(mesh, peer, now);
+        if !is_listable {
+            self.set_listed(mesh, peer, None);
         } else if unreachable_since != listed.unreachable_since {
             let listing = Arc::clone(&listed.listing);
-            self.set_listed(peer, Some(ListedPeer { listing, unreachable_since }));
+            self.set_listed(mesh, peer, Some(ListedPeer { listing, unreachable_since }));
         }
     }
 
-    fn unreachable_since(&self, peer: PeerName, now: Instant) -> Option<Instant> {
-        let known = self.directory.listings.get(&peer).and_then(|listed| listed.unreachable_since);
-        (!self.topology.is_reachable(peer)).then(|| known.unwrap_or(now))
+    fn unreachable_since(&self, mesh: &Mesh<'_>, peer: PeerName, now: Instant) -> Option<Instant> {
+        let known = self.listings.get(&peer).and_then(|listed| listed.unreachable_since);
+        (!mesh.topology.is_reachable(peer)).then(|| known.unwrap_or(now))
     }
 
-    fn is_known_other(&self, peer: PeerName) -> bool {
-        peer != self.me && self.topology.known_peer(peer).is_some()
+    /// Returns whether the name belongs to another peer that is known, and whose agent has this directory.
+    fn is_listable(&self, mesh: &Mesh<'_>, peer: PeerName) -> bool {
+        peer != self.me && mesh.topology.known_peer(peer).is_some_and(|known| known.features.has(C::FEATURE))
     }
 
-    fn set_listed(&mut self, peer: PeerName, listed: Option<ListedPeer>) {
-        let state = &mut self.directory;
-        let count = |listed: Option<&ListedPeer>| listed.map_or(0, |it| it.listing.entries.count());
-        let old = state.listings.remove(&peer);
+    fn set_listed(&mut self, mesh: &mut Mesh<'_>, peer: PeerName, listed: Option<ListedPeer<C>>) {
+        let count = |listed: Option<&ListedPeer<C>>| listed.map_or(0, |it| it.listing.entries.count());
+        let old = self.listings.remove(&peer);
         if peer != self.me {
-            state.others_entries = state.others_entries + count(listed.as_ref()) - count(old.as_ref());
+            self.others_entries = self.others_entries + count(listed.as_ref()) - count(old.as_ref());
         }
-        state.listings.extend(listed.clone().map(|listed| (peer, listed)));
-        self.outputs.push_back(Output::Listed(peer, listed));
+        self.listings.extend(listed.clone().map(|listed| (peer, listed)));
+        mesh.outputs.push_back(C::output(peer, listed));
     }
 
-    fn send_versions(&mut self, link: LinkId) {
-        let versions: Vec<_> = self.directory.versions().collect();
+    fn send_versions(&self, mesh: &mut Mesh<'_>, link: LinkId) {
+        let versions: Vec<_> = self.versions().collect();
         if !versions.is_empty() {
-            self.send_directory(link, DirectoryMessage::News(versions));
+            mesh.send::<C>(link, DirectoryMessage::News(versions));
         }
     }
 
-    fn send_listing(&mut self, link: LinkId, owner: PeerName) {
-        if let Some(listed) = self.directory.listings.get(&owner) {
-            self.send_directory(link, DirectoryMessage::Listing(Box::new(Listing::clone(&listed.listing))));
+    fn send_listing(&self, mesh: &mut Mesh<'_>, link: LinkId, owner: PeerName) {
+        if let Some(listed) = self.listings.get(&owner) {
+            mesh.send(link, DirectoryMessage::Listing(Box::new(Listing::clone(&listed.listing))));
         }
-    }
-
-    fn send_directory(&mut self, link: LinkId, message: DirectoryMessage) {
-        self.send_on_link(link, Message::Directory(message));
     }
 }

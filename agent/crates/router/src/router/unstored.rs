@@ -93,6 +93,7 @@ fn depends_on_store(output: &Output, me: PeerName) -> bool {
         | Output::TunnelMessage { .. }
         | Output::PodAddresses(_)
         | Output::Listed(..)
+        | Output::LabelsChanged
         | Output::Query { .. }
         | Output::QueryEnded { .. }
         | Output::QueryAnswered { .. }

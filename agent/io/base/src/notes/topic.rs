@@ -39,6 +39,18 @@ pub enum Topic {
     DomainNames,
     /// The API server has no object for some pods of this node.
     UnknownPods,
+    /// The folder of policies has an error, or something in it is skipped.
+    PolicyFiles,
+    /// The policies of the folder cannot be saved.
+    UnsavedPolicies,
+    /// The labels of other nodes' containers cannot be saved.
+    UnsavedLabels,
+    /// Other peers enforce other policies.
+    DifferentPolicies,
+    /// The labels of some containers are unknown or unusable.
+    UnlabelledContainers,
+    /// podman does not report its containers' labels.
+    PodmanLabels,
     /// The API server does not answer.
     ApiServer,
     /// A NetworkPolicy has an unusable field.
@@ -133,7 +145,13 @@ impl Topic {
             | Self::UnsupportedPolicies
             | Self::PolicyEnforcement
             | Self::DomainNames
-            | Self::UnknownPods => Severity::Warning(Reason::Policies),
+            | Self::UnknownPods
+            | Self::PolicyFiles
+            | Self::UnsavedPolicies
+            | Self::UnsavedLabels
+            | Self::DifferentPolicies
+            | Self::UnlabelledContainers
+            | Self::PodmanLabels => Severity::Warning(Reason::Policies),
             Self::ApiServer | Self::NetworkPolicies | Self::ClusterNetworkPolicies => Severity::Cluster,
             Self::Migration | Self::WeaveNetPods | Self::OldNetworkFilter => {
                 Severity::Warning(Reason::Migration)

@@ -25,13 +25,15 @@ use tokio::time::{Instant, sleep_until, timeout_at};
 use weave_base::notes::{Notes, Topic};
 use weave_kernel::Netlink;
 use weave_policy::{
-    Change, Compiler, DomainName, ObjectName, Packet, Resolution, Resolutions, Update, ipv4, nftables,
+    Change, ClusterState, Compiler, DomainName, ObjectName, Packet, Resolution, Resolutions, Update, ipv4,
+    nftables,
 };
 use weave_proto::local::cni::PodPort;
 use weave_proto::local::status::PolicyStatus;
 use weave_proto::peer::PodAddress;
 use weave_proto::{Cidr, Ipv6Range, Names};
 
+use super::containers::ContainerNames;
 use super::cut::{CutResult, cut_forbidden};
 use super::denials::DenialCounter;
 use super::domains::{DomainOptions, Domains};
@@ -81,6 +83,8 @@ enum Request {
     /// A new pod and its UID.
     Attach(PodPort, Option<String>, oneshot::Sender<Result<(), String>>),
     Detach(String),
+    /// All objects of an agent without Kubernetes.
+    Containers(Box<ClusterState>, ContainerNames, oneshot::Sender<Result<(), String>>),
     /// All pods of this node, as of some moments ago.
     List(Vec<PodPort>),
     /// The IPv6 addresses of pods.
@@ -108,11 +112,16 @@ impl PolicyHandle {
     /// # Errors
     /// Returns an error if the policies are not known or the kernel refuses them. The pod must not start then.
     pub async fn attach(&self, pod: PodPort, uid: Option<String>) -> Result<(), String> {
-        let Some(Connection { requests, .. }) = &self.connection else { return Ok(()) };
         if pod.pod.is_none() {
-            // Policies apply only to pods of Kubernetes.
+            // The policies of a cluster apply only to its pods.
             return Ok(());
         }
+        self.attach_container(pod, uid).await
+    }
+
+    /// Like [`Self::attach`], but also for a container that is no pod of Kubernetes.
+    pub async fn attach_container(&self, pod: PodPort, uid: Option<String>) -> Result<(), String> {
+        let Some(Connection { requests, .. }) = &self.connection else { return Ok(()) };
         let deadline = Instant::now() + ATTACH_TIMEOUT;
         timeout_at(deadline, self.gate.pass()).await.map_err(|_| NO_PODS.to_owned())?;
         let (reply, committed) = oneshot::channel();
@@ -123,6 +132,17 @@ impl PolicyHandle {
             Ok(result) => result.map_err(|_| stopping())?,
             Err(_) => Err(NO_LISTS.to_owned()),
         }
+    }
+
+    /// Replaces all objects of an agent without Kubernetes in one step. Returns when the kernel has their rules. From then on,
+    /// the rules isolate each container that `names` lacks.
+    ///
+    /// # Errors
+    /// Returns an error if the kernel refuses the rules. The task tries again by itself.
+    pub async fn set_containers(&self, cluster: ClusterState, names: ContainerNames) -> Result<(), String> {
+        let (reply, committed) = oneshot::channel();
+        self.send(Request::Containers(Box::new(cluster), names, reply)).await;
+        committed.await.map_err(|_| "the agent is stopping".to_owned())?
     }
 
     /// Returns the gate at which [`Self::attach`] waits.
@@ -217,6 +237,8 @@ pub struct PolicyEngine {
     table_watch: FirewallWatch,
     saved: SavedState,
     pods: Pods,
+    /// `None` in Kubernetes.
+    container_names: Option<ContainerNames>,
     /// `None` if multicast is off.
     multicast_range: Option<Cidr>,
     /// The lists of policies that the API server has not sent yet.
@@ -276,6 +298,7 @@ impl PolicyEngine {
             table,
             saved,
             pods: Pods::default(),
+            container_names: None,
             multicast_range: None,
             missing_lists: [PolicyKind::Network, PolicyKind::ClusterNetwork].into(),
             waiting: Vec::new(),
@@ -388,6 +411,12 @@ impl PolicyEngine {
                 self.pods.detach(&host_interface, Instant::now());
                 self.update_attached();
             }
+            Request::Containers(cluster, names, reply) => {
+                self.container_names = Some(names);
+                Change::to_reach(*cluster).into_iter().for_each(|change| self.update(change));
+                self.update_attached();
+                self.waiting.push(reply);
+            }
             Request::List(pods) => {
                 self.has_pods = true;
                 self.pods.set_listed(&pods, Instant::now());
@@ -414,8 +443,12 @@ impl PolicyEngine {
         if self.has_pods {
             self.domains.set_pods(&pods);
         }
+        let name = |pod: &PodPort| match &self.container_names {
+            Some(names) => Some(names.get(pod)),
+            None => name_of(pod),
+        };
         self.compiler
-            .set_attached(pods.iter().filter_map(|pod| Some((ipv4(pod.address)?, name_of(pod)?))).collect());
+            .set_attached(pods.iter().filter_map(|pod| Some((ipv4(pod.address)?, name(pod)?))).collect());
         if let Some(range) = self.multicast_range {
             self.compiler.cover_multicast(
                 range,
@@ -520,7 +553,9 @@ impl PolicyEngine {
         let is_overdue = !self.has_policies && !self.has_saved && self.started + ATTACH_TIMEOUT <= now;
         let missing = "no pod can start, because the API server has not listed the network policies yet";
         notes.set(Topic::MissingPolicies, is_overdue.then(|| missing.to_owned()));
-        notes.set(Topic::UnknownPods, self.unknown_pods.update(self.compiler.unknown_pods(), now));
+        if self.container_names.is_none() {
+            notes.set(Topic::UnknownPods, self.unknown_pods.update(self.compiler.unknown_pods(), now));
+        }
         self.enforcement.has_ipvs =
             !self.compiler.cluster().policies.is_empty() && own::has_device(IPVS_DEVICE);
         self.enforcement.save_error = self.saved.last_error();

@@ -3,6 +3,7 @@
 //! [`weave_policy`] compiles the policies, [`engine`] decides when, and [`table`] keeps the result in the kernel. [`domains`] adds the
 //! addresses that pods get for the domain names in their policies.
 
+mod containers;
 mod cut;
 mod denials;
 mod domains;
@@ -13,6 +14,7 @@ mod saved;
 pub mod table;
 mod warnings;
 
+pub use containers::ContainerNames;
 pub use denials::denied_by;
 pub use domains::{DomainOptions, FILE as RESOLUTIONS_FILE};
 pub use engine::{Inputs, PolicyEngine, PolicyHandle};

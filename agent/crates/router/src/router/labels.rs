@@ -1,0 +1,57 @@
+//! Shares the labels of containers, by which network policies select them without Kubernetes.
+
+use std::sync::Arc;
+use std::time::Instant;
+
+use weave_proto::peer::directory::{Directory, Listing};
+use weave_proto::peer::labels::{LabelledContainer, NodeLabels};
+use weave_proto::{Nickname, PeerName};
+
+use super::Router;
+use super::directory::Mesh;
+
+impl Router {
+    /// Sets the labels of this node's containers, and the hash of its policies. They must be valid.
+    pub fn set_labels(&mut self, labels: NodeLabels, now: Instant) {
+        self.labels.set_own(&mut Mesh::new(&self.topology, &mut self.outputs), labels);
+        self.run_until_idle(now);
+    }
+
+    /// Adds the listings that an earlier run has saved. With them, policies know the containers of a peer before a link leads
+    /// to it.
+    pub fn restore_labels(&mut self, listings: Vec<Listing<NodeLabels>>, now: Instant) {
+        let mesh = &mut Mesh::new(&self.topology, &mut self.outputs);
+        listings.into_iter().for_each(|listing| self.labels.restore(mesh, listing, now));
+    }
+
+    /// Returns the listings of the other peers.
+    pub fn label_listings(&self) -> Vec<Arc<Listing<NodeLabels>>> {
+        let others = self.labels.listings().values().filter(|peer| peer.listing.owner != self.me);
+        others.map(|peer| Arc::clone(&peer.listing)).collect()
+    }
+
+    /// Returns the containers of the other peers. Leaves out those whose address the peer does not own, because a member must
+    /// not give labels to the containers of another.
+    pub fn remote_containers(&self) -> Vec<(PeerName, LabelledContainer)> {
+        let mut containers = Vec::new();
+        for listing in self.label_listings() {
+            let is_owned =
+                |it: &&LabelledContainer| self.ipam.owner_of(it.address.into()) == Some(listing.owner);
+            let owned = listing.entries.containers.iter().filter(is_owned);
+            containers.extend(owned.map(|container| (listing.owner, container.clone())));
+        }
+        containers
+    }
+
+    /// Returns the reachable peers that enforce other policies than this one, or none.
+    pub fn peers_with_other_policies(&self) -> Vec<Nickname> {
+        let directory = self.labels.listings();
+        let own = policies_of(directory, self.me);
+        let differing = self.reachable.keys().filter(|&&peer| policies_of(directory, peer) != own);
+        differing.filter_map(|&peer| Some(self.topology.known_peer(peer)?.nickname.clone())).collect()
+    }
+}
+
+fn policies_of(directory: &Directory<NodeLabels>, peer: PeerName) -> Option<u64> {
+    directory.get(&peer)?.listing.entries.policies
+}

@@ -1,0 +1,125 @@
+//! Stores the *description* of each container: its name and its labels, which network policies need without Kubernetes.
+//!
+//! A CNI runtime and `weave attach` pass the description with the ADD. Docker and podman do not, so the agent asks them when the
+//! container has started. A description is in the attachment's file, and ends with it.
+
+use std::collections::BTreeMap;
+
+use weave_proto::local::cni::{Add, AttachmentKey, CniError, ContainerDescription, ErrorCode, PodPort};
+use weave_proto::peer::labels::NAMESPACE_LABEL;
+
+use super::attachments::{Attachment, FileError};
+use super::endpoints::is_endpoint;
+use super::{AddressAllocator, Cni, PortManager, is_attached_interface};
+
+/// The number of hexadecimal digits in the ID of a container of podman.
+const PODMAN_ID_LEN: usize = 64;
+
+/// One interface of a container of this node.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct AttachedContainer {
+    /// The container and its interface.
+    pub key: AttachmentKey,
+    /// Its port on the bridge.
+    pub port: PodPort,
+    /// `None` until Docker or podman has reported it.
+    pub description: Option<ContainerDescription>,
+}
+
+impl AttachedContainer {
+    fn new(key: AttachmentKey, port: PodPort, stored: Option<ContainerDescription>) -> Self {
+        if is_endpoint(&key) || is_of_podman(&key, port.pod.as_deref()) {
+            return Self { key, port, description: stored };
+        }
+        let mut description = stored.unwrap_or_default();
+        if let Some((namespace, name)) = port.pod.as_deref().and_then(|pod| pod.split_once('/')) {
+            description.name = Some(name.to_owned());
+            description.labels.entry(NAMESPACE_LABEL.to_owned()).or_insert_with(|| namespace.to_owned());
+        }
+        Self { key, port, description: Some(description) }
+    }
+
+    /// Returns whether podman must be asked for the description.
+    pub fn awaits_podman(&self) -> bool {
+        self.description.is_none() && !is_endpoint(&self.key)
+    }
+}
+
+/// Returns whether podman has attached a container. It does not name itself. Of the runtimes with such IDs, only podman names
+/// no pod.
+fn is_of_podman(key: &AttachmentKey, pod: Option<&str>) -> bool {
+    key.container.len() == PODMAN_ID_LEN
+        && key.container.bytes().all(|byte| byte.is_ascii_hexdigit())
+        && pod.is_none()
+        && !is_attached_interface(&key.interface)
+}
+
+impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
+    /// Returns the containers that have a port on the bridge.
+    ///
+    /// # Errors
+    /// Returns an error if the agent is stopping.
+    pub async fn containers(&self) -> Result<Vec<AttachedContainer>, CniError> {
+        // An ADD writes the file before it stores the address. So in this order, no container lacks its description.
+        let allocations = self.addresses.list().await?;
+        let mut ports: BTreeMap<_, _> =
+            allocations.into_iter().filter_map(|it| Some((it.key, it.port?))).collect();
+        let mut descriptions = BTreeMap::new();
+        let files = self.files.clone();
+        for Attachment { key, port, description, .. } in self.blocking(move || files.list()).await {
+            ports.extend(port.map(|port| (key.clone(), port)));
+            descriptions.extend(description.map(|description| (key, description)));
+        }
+        let container = |(key, port)| {
+            let stored = descriptions.remove(&key);
+            AttachedContainer::new(key, port, stored)
+        };
+        Ok(ports.into_iter().map(container).collect())
+    }
+
+    /// Replaces the description of a container. Returns when network policies use it.
+    ///
+    /// # Errors
+    /// Returns an error if the container is not attached, or its file cannot be written.
+    pub async fn describe(
+        &self,
+        key: &AttachmentKey,
+        description: ContainerDescription,
+    ) -> Result<(), CniError> {
+        let _lock = self.locks.lock(key).await;
+        if self.stored_port(key).await?.is_none() {
+            return Err(CniError::new(ErrorCode::UnknownContainer, format!("{key} is not attached")));
+        }
+        self.store_description(key, description).await?;
+        self.ports.update_containers().await.map_err(|reason| CniError::new(ErrorCode::Internal, reason))
+    }
+
+    /// Returns the description that an ADD must store. `None` if there is nothing to store.
+    pub(super) fn description_of(&self, add: &Add) -> Option<ContainerDescription> {
+        // A further address of a container has the labels of its others. Without them, it would escape their policies.
+        if is_attached_interface(&add.key.interface) {
+            let mut siblings =
+                self.files.list().into_iter().filter(|it| it.key.container == add.key.container);
+            if let Some(description) = siblings.find_map(|sibling| sibling.description) {
+                return Some(description);
+            }
+        }
+        // A file delays the ADD, so a name alone is stored only if policies use it. Labels are always stored, because the
+        // operator may switch policies on later.
+        let needs_name = self.ports.has_policy_dir() && !is_of_podman(&add.key, add.pod.as_deref());
+        let description =
+            ContainerDescription { name: add.names.first().cloned(), labels: add.labels.clone() };
+        (needs_name || !add.labels.is_empty()).then_some(description)
+    }
+
+    /// Writes a description to the attachment's file. The caller holds the attachment's lock.
+    pub(super) async fn store_description(
+        &self,
+        key: &AttachmentKey,
+        description: ContainerDescription,
+    ) -> Result<(), FileError> {
+        let only_description = || Attachment::new(key.clone(), String::new(), self.now(), None);
+        let attachment = self.files.get(key).unwrap_or_else(only_description);
+        self.write_attachment(Attachment { description: Some(description), ..attachment }).await
+    }
+}

@@ -1,0 +1,27 @@
+//! Names the containers of a node without Kubernetes, whose ports do not say to which pod they belong.
+
+use std::collections::BTreeMap;
+
+use weave_policy::ObjectName;
+use weave_proto::local::cni::PodPort;
+
+/// The pods that stand for this node's containers, by host interface and network namespace. The host interface alone is not
+/// enough, because a later container can have the same.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct ContainerNames(BTreeMap<(String, String), ObjectName>);
+
+impl ContainerNames {
+    /// Sets the pod of a port.
+    pub fn insert(&mut self, port: &PodPort, pod: ObjectName) {
+        self.0.insert(key(port), pod);
+    }
+
+    /// Returns the pod of a port. If there is none yet, returns a name without a namespace, which the rules isolate.
+    pub(super) fn get(&self, port: &PodPort) -> ObjectName {
+        self.0.get(&key(port)).cloned().unwrap_or_else(|| ObjectName::new("", &port.host_interface))
+    }
+}
+
+fn key(port: &PodPort) -> (String, String) {
+    (port.host_interface.clone(), port.netns.clone())
+}

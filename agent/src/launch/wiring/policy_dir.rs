@@ -1,0 +1,67 @@
+//! Starts the tasks for network policies without Kubernetes.
+
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Instant;
+
+use anyhow::{Context as _, Result};
+use weave_cni_server::Cni;
+use weave_node::policy::table::PolicyTable;
+use weave_node::policy::{RESOLUTIONS_FILE, SAVED_FILE};
+use weave_proto::peer::labels::NodeLabels;
+use weave_router::Router;
+
+use super::Wiring;
+use crate::config::Settings;
+use crate::launch::adapters::{AllocatorAdapter, NodeAdapter};
+use crate::policy_dir::{Folder, LABELS_FILE, POLICIES_FILE, PolicyDir, UpdateRequests, read_listings};
+
+/// Gives the router the labels that an agent starts with.
+pub(super) fn prepare_router(router: &mut Router, has_policy_dir: bool, data_dir: &Path) {
+    if has_policy_dir {
+        router.restore_labels(read_listings(data_dir), Instant::now());
+    } else {
+        // This replaces the labels that peers may have from an earlier run with a folder.
+        router.set_labels(NodeLabels::default(), Instant::now());
+    }
+}
+
+/// Removes the rules and the files of an earlier run that had a folder of policies.
+pub(super) fn remove_earlier_policies(data_dir: &Path) -> Result<()> {
+    if data_dir.join(POLICIES_FILE).exists() {
+        tracing::info!("network policies are no longer enforced, because --policy-dir is not set");
+        let failed = "cannot remove the network policies of the last run";
+        PolicyTable::open().and_then(|mut table| table.remove()).context(failed)?;
+        for file in [SAVED_FILE, RESOLUTIONS_FILE, LABELS_FILE, POLICIES_FILE] {
+            weave_files::remove(&data_dir.join(file)).context(failed)?;
+        }
+    }
+    Ok(())
+}
+
+impl Wiring {
+    /// Starts the task that passes the folder's policies and the containers' labels to the engine.
+    pub(super) fn spawn_policy_dir(
+        &mut self,
+        settings: &Settings,
+        folder: Folder,
+        cni: Arc<Cni<AllocatorAdapter, NodeAdapter>>,
+        requests: UpdateRequests,
+    ) {
+        let task = PolicyDir {
+            me: self.status.borrow().name,
+            cni,
+            event_loop: self.event_loop.clone(),
+            engine: self.policies.clone(),
+            requests,
+            logged_pods: self.flow_log.own_pods(),
+            snapshots: self.snapshots.clone(),
+            label_changes: self.label_changes.clone(),
+            data_dir: self.paths.data_dir.clone(),
+            resolv_conf: settings.dns.resolv_conf.clone(),
+            podman_api: settings.policies.podman_api.0.clone(),
+            notes: self.notes.clone(),
+        };
+        self.spawn("the folder of policies", task.run(folder));
+    }
+}

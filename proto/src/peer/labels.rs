@@ -1,0 +1,111 @@
+//! The labels of containers, by which network policies select them without Kubernetes.
+//!
+//! Each peer with a folder of policies lists its containers in a [directory](super::directory). That directory has its own kind
+//! of message, so agents that do not know it skip it.
+
+use std::collections::BTreeMap;
+use std::net::Ipv4Addr;
+
+use serde::{Deserialize, Serialize};
+
+use super::directory::{Content, MAX_NAME_LEN};
+
+/// The label that puts a container into a namespace.
+pub const NAMESPACE_LABEL: &str = "works.weave.namespace";
+
+/// The most containers in a listing. A bridge has fewer ports.
+pub const MAX_CONTAINERS: usize = 1024;
+/// The most labels of a container. Images have up to about 25.
+pub const MAX_LABELS: usize = 64;
+/// The most bytes in all keys and values of a container's labels. With it, the longest listing fits into a frame.
+pub const MAX_LABEL_BYTES: usize = 2048;
+/// The longest key of a label in bytes, as in Kubernetes.
+const MAX_KEY_LEN: usize = 317;
+/// The longest value of a label, and the longest namespace, in bytes, as in Kubernetes.
+const MAX_VALUE_LEN: usize = 63;
+
+/// The labels of a container, by their keys.
+pub type ContainerLabels = BTreeMap<String, String>;
+
+/// What a peer lists for network policies.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct NodeLabels {
+    /// A hash of the policies that the peer enforces. `None` if it has no folder of policies.
+    pub policies: Option<u64>,
+    /// Its containers, at most [`MAX_CONTAINERS`].
+    pub containers: Vec<LabelledContainer>,
+}
+
+/// One address of a container.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct LabelledContainer {
+    /// Other peers ignore the container unless the listing's owner owns this address.
+    pub address: Ipv4Addr,
+    /// See [`is_valid_namespace`].
+    pub namespace: String,
+    /// Up to [`MAX_NAME_LEN`] characters for which [`is_name_character`] holds. Several containers can have one name.
+    pub name: String,
+    /// See [`are_valid_labels`].
+    pub labels: ContainerLabels,
+}
+
+impl Content for NodeLabels {
+    const PURPOSE: &str = "weave labels";
+
+    fn count(&self) -> usize {
+        self.containers.iter().map(|container| 1 + container.labels.len()).sum()
+    }
+
+    fn is_valid(&self) -> bool {
+        self.containers.len() <= MAX_CONTAINERS && self.containers.iter().all(LabelledContainer::is_valid)
+    }
+}
+
+impl LabelledContainer {
+    fn is_valid(&self) -> bool {
+        is_valid_namespace(&self.namespace)
+            && (1..=MAX_NAME_LEN).contains(&self.name.len())
+            && self.name.chars().all(is_name_character)
+            && are_valid_labels(&self.labels)
+    }
+}
+
+/// Returns whether the name of a container may have this character.
+pub const fn is_name_character(character: char) -> bool {
+    character.is_ascii_alphanumeric() || matches!(character, '-' | '_' | '.')
+}
+
+/// Returns whether a namespace consists of 1 to 63 small letters, digits and hyphens.
+pub fn is_valid_namespace(namespace: &str) -> bool {
+    (1..=MAX_VALUE_LEN).contains(&namespace.len())
+        && namespace.bytes().all(|byte| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'-'))
+}
+
+/// Returns whether a label has a key, and is not longer than Kubernetes allows.
+pub fn is_valid_label(key: &str, value: &str) -> bool {
+    (1..=MAX_KEY_LEN).contains(&key.len()) && value.len() <= MAX_VALUE_LEN
+}
+
+/// Returns whether each label is valid, and all together are within [`MAX_LABELS`] and [`MAX_LABEL_BYTES`].
+pub fn are_valid_labels(labels: &ContainerLabels) -> bool {
+    let bytes: usize = labels.iter().map(|(key, value)| key.len() + value.len()).sum();
+    labels.len() <= MAX_LABELS
+        && bytes <= MAX_LABEL_BYTES
+        && labels.iter().all(|(key, value)| is_valid_label(key, value))
+}
+
+/// Parses a label that the operator has written as `KEY=VALUE`.
+///
+/// # Errors
+/// Returns how to write the label, if it is invalid.
+pub fn parse_label(text: &str) -> Result<(String, String), &'static str> {
+    let (key, value) = text.split_once('=').ok_or("write KEY=VALUE")?;
+    let (key, value) = (key.trim(), value.trim());
+    if !is_valid_label(key, value) {
+        return Err("write a key of 1 to 317 bytes, and a value of at most 63 bytes");
+    }
+    if key == NAMESPACE_LABEL && !is_valid_namespace(value) {
+        return Err("write a namespace of small letters, digits and hyphens");
+    }
+    Ok((key.to_owned(), value.to_owned()))
+}

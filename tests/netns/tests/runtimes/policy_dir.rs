@@ -1,0 +1,282 @@
+//! Network policies without Kubernetes (`--policy-dir`).
+
+use std::fs;
+use std::net::{Ipv4Addr, SocketAddr};
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::{Context as _, Result, ensure};
+use weave_netns::cni::NETWORK;
+use weave_netns::containerd::{IMAGE, image};
+use weave_netns::dns::{self, Client, IPV4_HOSTS, Resolver};
+use weave_netns::lab::OUTSIDE;
+use weave_netns::ns::Netns;
+use weave_netns::probe::{Flow, PORT, Server, ask_tcp};
+use weave_netns::program::Version;
+use weave_netns::{AgentOptions, Docker, Host, Lab, Pod, Podman, eventually, run_in_lab};
+
+use crate::dns::wait_warning;
+
+const TIMEOUT: Duration = Duration::from_secs(30);
+/// The address with which the page stands for a DNS server of the host.
+const EXAMPLE_RESOLVER: &str = "192.0.2.53";
+/// The DNS server that Docker runs in each container. It passes questions on.
+const DOCKER_RESOLVER: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 11);
+const HTTPS_PORT: u16 = 443;
+/// The page of the manual. The test with Compose uses its manifests.
+const PAGE: &str = include_str!("../../../../docs/container-policies.md");
+
+/// Only clients may connect to servers, in every namespace.
+const SERVERS: &str = "\
+apiVersion: policy.networking.k8s.io/v1alpha2
+kind: ClusterNetworkPolicy
+metadata: {name: servers}
+spec:
+  tier: Admin
+  priority: 1
+  subject: {pods: {namespaceSelector: {}, podSelector: {matchLabels: {role: server}}}}
+  ingress:
+  - {action: Accept, from: [{pods: {namespaceSelector: {}, podSelector: {matchLabels: {role: client}}}}]}
+  - {action: Deny, from: [{namespaces: {}}]}
+";
+
+/// Returns the manifests of the page that begin with the comment `# FILE`.
+fn manifests_of_page(file: &str) -> Result<&'static str> {
+    let (_, rest) =
+        PAGE.split_once(&format!("# /etc/weave/policies/{file}\n")).context("the page lacks the file")?;
+    Ok(rest.split_once("```").context("the block does not end")?.0)
+}
+
+fn folder(host: &Host) -> PathBuf {
+    host.folder().join("policies")
+}
+
+fn write_policy(host: &Host, file: &str, text: &str) -> Result<()> {
+    fs::create_dir_all(folder(host))?;
+    Ok(fs::write(folder(host).join(file), text)?)
+}
+
+/// Returns the options of an agent that has a folder, and knows only the runtimes of its own node.
+fn options(host: &Host, founders: usize, peers: &[&Host]) -> AgentOptions {
+    AgentOptions::founder(founders, peers)
+        .flag(&format!("--policy-dir={}", folder(host).display()))
+        .flag(&format!("--podman-api={}", host.folder().join("podman.sock").display()))
+        .flag(&format!("--resolv-conf={}", host.folder().join("resolv.conf").display()))
+        .flag(&Docker::agent_flag(host))
+}
+
+/// Starts two nodes whose folders have these files.
+fn two_nodes(lab: &Lab, files: &[(&str, &str)]) -> Result<[Arc<Host>; 2]> {
+    let (a, b) = (lab.host("a")?, lab.host("b")?);
+    for (host, peer) in [(&a, &b), (&b, &a)] {
+        files.iter().try_for_each(|(file, text)| write_policy(host, file, text))?;
+        fs::write(host.folder().join("resolv.conf"), format!("nameserver {OUTSIDE}\n"))?;
+        host.launch(&options(host, 2, &[peer]))?;
+    }
+    for (host, peer) in [(&a, &b), (&b, &a)] {
+        host.wait_ready()?;
+        host.wait_connected(&[peer])?;
+        host.setup_cni()?;
+    }
+    Ok([a, b])
+}
+
+fn wait_allowed(from: &Netns, to: SocketAddr) -> Result<()> {
+    eventually(TIMEOUT, "the connection is allowed", || ask_tcp(from, to)).map(drop)
+}
+
+fn ensure_denied(from: &Netns, to: SocketAddr) -> Result<()> {
+    ensure!(ask_tcp(from, to).is_err(), "{} reaches {to}", from.name());
+    Ok(())
+}
+
+fn wait_denied(from: &Netns, to: SocketAddr) -> Result<()> {
+    eventually(TIMEOUT, "the connection is denied", || ensure_denied(from, to))
+}
+
+/// A container of Compose in which a server listens.
+struct Service {
+    _server: Server,
+    ns: Netns,
+    address: SocketAddr,
+}
+
+/// Starts a project of Compose with one service. `settings` are further keys of the service.
+fn compose_up(host: &Host, docker: &Docker, project: &str, service: &str, settings: &str) -> Result<Service> {
+    let file = host.folder().join(format!("{project}.yaml"));
+    let common = format!("image: {IMAGE}, security_opt: [apparmor=unconfined], stop_grace_period: 0s");
+    let networks = "networks: {default: {driver: weave, ipam: {driver: weave}}}";
+    fs::write(
+        &file,
+        format!("name: {project}\nservices: {{{service}: {{{common}, {settings}}}}}\n{networks}\n"),
+    )?;
+    docker.run(&format!("docker compose --file {} up --detach", file.display()))?;
+    let name = format!("{project}-{service}-1");
+    let template = format!("{{{{.NetworkSettings.Networks.{project}_default.IPAddress}}}}");
+    let address: Ipv4Addr =
+        docker.run(&format!("docker inspect --format {template} {name}"))?.trim().parse()?;
+    let ns = docker.ns(&name)?;
+    Ok(Service { _server: Server::start(&ns, service, PORT)?, ns, address: (address, PORT).into() })
+}
+
+/// Resolves a name as a program in a container of Docker does. Returns the address of its server.
+fn resolve(container: &Netns, name: &str) -> Result<SocketAddr> {
+    let ask = || Client::new(container, DOCKER_RESOLVER.into())?.resolve(name);
+    Ok((eventually(TIMEOUT, "the name resolves", ask)?, HTTPS_PORT).into())
+}
+
+/// Checks that the sandbox reaches a new address of an allowed domain, but no other domain, and no address that it has not
+/// resolved. `number` selects the addresses. Returns the allowed one.
+fn check_confined(sandbox: &Netns, number: u16) -> Result<SocketAddr> {
+    let allowed = eventually(TIMEOUT, "the sandbox reaches an allowed domain", || {
+        let server = resolve(sandbox, &format!("{number}.crates.io"))?;
+        ask_tcp(sandbox, server).map(|_| server)
+    })?;
+    ensure_denied(sandbox, resolve(sandbox, &format!("{}.example.org", number + 1))?)?;
+    ensure_denied(sandbox, (dns::address(number + 2, false), HTTPS_PORT).into())?;
+    Ok(allowed)
+}
+
+/// Checks the answers about `web` of two projects on node `a`, and about `db` on node `b`.
+fn check_commands(a: &Host, b: &Host, db: SocketAddr) -> Result<()> {
+    let allowed = b.weave(&["policy", "why", "shop/web", "shop/db", "80"])?;
+    ensure!(allowed.starts_with("shop/web[Compose] => shop/db[Compose] : TCP 80 is allowed"), "{allowed}");
+    let denied = b.try_weave(&["policy", "why", "blog/blog-web-1", "shop/db", "80"])?;
+    ensure!(denied.stdout.contains("no rule allows it in NetworkPolicy shop/own-containers"), "{denied:?}");
+    let listed = b.weave(&["status", "policy"])?;
+    let is_row = |line: &str| line.starts_with("shop/shop-db-1 ") && line.contains("shop/own-containers");
+    ensure!(listed.lines().any(is_row), "{listed}");
+    let traced = a.try_weave(&["trace", "blog-web-1", &db.to_string()])?;
+    ensure!(traced.stdout.contains("no rule allows it in NetworkPolicy shop/own-containers"), "{traced:?}");
+
+    let flows = a.weave(&["flows", "--from=shop/web", "--to=shop/db"])?;
+    ensure!(flows.contains(&PORT.to_string()), "{flows}");
+    let suggested = a.weave(&["policy", "suggest", "shop"])?;
+    ensure!(suggested.contains("com.docker.compose.service: db"), "{suggested}");
+    let closed = a.folder().join("closed.yaml");
+    fs::write(
+        &closed,
+        manifests_of_page("applications.yaml")?.replace("[{from: [{podSelector: {}}]}]", "[]"),
+    )?;
+    let replayed = a.try_weave(&["policy", "check", "--observed", &closed.display().to_string()])?;
+    ensure!(replayed.code == Some(1) && replayed.stdout.contains("shop/db"), "{replayed:?}");
+    Ok(())
+}
+
+#[test]
+fn projects_of_compose_on_two_nodes_are_isolated_and_confined_as_the_manual_says() {
+    run_in_lab(|lab| {
+        lab.underlay().ip(&format!("route add local {IPV4_HOSTS} dev lo"))?;
+        let _resolver = Resolver::start(lab.underlay(), OUTSIDE.parse()?)?;
+        let _outside = Server::start(lab.underlay(), "outside", HTTPS_PORT)?;
+        let confinement = manifests_of_page("sandbox.yaml")?.replace(EXAMPLE_RESOLVER, OUTSIDE);
+        let [a, b] = two_nodes(
+            lab,
+            &[("apps.yaml", manifests_of_page("applications.yaml")?), ("sandbox.yaml", &confinement)],
+        )?;
+        let (docker_a, docker_b) = (Docker::start(lab, &a)?, Docker::start(lab, &b)?);
+        let web = compose_up(&a, &docker_a, "shop", "web", "")?;
+        let db = compose_up(&b, &docker_b, "shop", "db", "")?;
+        let blog = compose_up(&a, &docker_a, "blog", "web", "")?;
+        let settings = format!("dns: [{OUTSIDE}], labels: {{works.weave.namespace: sandbox}}");
+        let job = compose_up(&b, &docker_b, "build", "job", &settings)?;
+        let known = check_confined(&job.ns, 10)?;
+        wait_allowed(&web.ns, db.address)?;
+        wait_allowed(&db.ns, web.address)?;
+        ensure_denied(&blog.ns, db.address)?;
+        ensure_denied(&web.ns, blog.address)?;
+
+        check_commands(&a, &b, db.address)?;
+
+        // The restarted agent must know the labels of both nodes by itself, because the other agent is down.
+        let flow = Flow::tcp(&web.ns, db.address, Duration::from_millis(50))?;
+        a.stop_agent()?;
+        b.kill_agent()?;
+        wait_allowed(&job.ns, known)?;
+        ensure_denied(&job.ns, resolve(&job.ns, "20.example.org")?)?;
+        b.relaunch()?;
+        b.wait_ready()?;
+        b.weave(&["policy", "why", "shop/web", "shop/db", "80"])?;
+        flow.wait_echoes(3)?;
+        check_confined(&job.ns, 30)?;
+        wait_allowed(&job.ns, known)?;
+        wait_allowed(&web.ns, db.address)?;
+        ensure_denied(&blog.ns, db.address)
+    });
+}
+
+#[test]
+fn folder_applies_when_it_changes_and_its_errors_change_nothing() {
+    run_in_lab(|lab| {
+        let [a, b] = two_nodes(lab, &[("servers.yaml", SERVERS)])?;
+        let old = lab.host("old")?;
+        old.install(Version::Released, Version::Released)?;
+        old.launch(&AgentOptions::with_peers(&[&a]).flag("--docker-api="))?;
+        let server =
+            Pod::attach_with(&a, a.bare_pod("server")?, "server", ";WEAVE_LABELS=role=server,app=db")?;
+        let _server = server.serve()?;
+        let client = b.bare_pod("client")?;
+        b.weave(&["attach", "--label=role=stranger", client.name()])?;
+        wait_denied(&client, server.service())?;
+        b.weave(&["attach", "--label=role=client", client.name()])?;
+        wait_allowed(&client, server.service())?;
+        wait_warning(&a, "other network policies than this one, or none: old;", true)?;
+        old.wait_connected(&[&a, &b])?;
+
+        write_policy(&a, "servers.yaml", &SERVERS.replace("role: client", "role: admin"))?;
+        wait_denied(&client, server.service())?;
+        wait_warning(&b, "or none: a; old;", true)?;
+        write_policy(&a, "servers.yaml", &SERVERS.replace("Deny", "Refuse"))?;
+        let error = "servers.yaml: ClusterNetworkPolicy servers: spec.ingress[1]";
+        wait_warning(&a, error, true)?;
+        a.power_off()?;
+        a.power_on()?;
+        a.relaunch()?;
+        a.wait_ready()?;
+        wait_warning(&a, error, true)?;
+        a.wait_connected(&[&b])?;
+        let server = Pod::attach_with(&a, a.bare_pod("server")?, "server", ";WEAVE_LABELS=role=server")?;
+        let _server = server.serve()?;
+        ensure_denied(&client, server.service())?;
+        b.weave(&["attach", "--label=role=admin", client.name()])?;
+        wait_allowed(&client, server.service())?;
+
+        b.weave(&["attach", "--label=role=stranger", client.name()])?;
+        wait_denied(&client, server.service())?;
+        a.stop_agent()?;
+        a.launch(&AgentOptions::founder(2, &[&b]).flag("--docker-api="))?;
+        wait_allowed(&client, server.service())
+    });
+}
+
+#[test]
+fn container_of_podman_is_isolated_until_its_labels_are_known() {
+    run_in_lab(|lab| {
+        let host = lab.host("a")?;
+        write_policy(&host, "servers.yaml", SERVERS)?;
+        host.launch(&options(&host, 1, &[]))?;
+        host.wait_ready()?;
+        host.setup_cni()?;
+        let podman = Podman::with_netavark(&host, &image(lab)?)?;
+        let (run, data) = (host.run_dir(), host.data_dir());
+        let folders =
+            [format!("--opt=runDir={}", run.display()), format!("--opt=dataDir={}", data.display())];
+        podman.run(&["network", "create", "--driver", "weave", &folders[0], &folders[1], NETWORK])?;
+        let client =
+            Pod::attach_with(&host, host.bare_pod("client")?, "client", ";WEAVE_LABELS=role=client")?;
+        let stranger = host.pod("stranger")?;
+
+        podman.container("db", NETWORK, &["--label=role=server", "--label=works.weave.namespace=shop"])?;
+        let _server = Server::start(&podman.ns("db")?, "db", PORT)?;
+        let address = (podman.address("db")?, PORT).into();
+        ensure_denied(client.ns(), address)?;
+        wait_warning(&host, "podman.socket", true)?;
+
+        let _api = podman.serve_api(&host.folder().join("podman.sock"))?;
+        wait_allowed(client.ns(), address)?;
+        ensure_denied(stranger.ns(), address)?;
+        host.weave(&["policy", "why", "lab/client", "shop/db", "80"])?;
+        wait_warning(&host, "podman.socket", false)
+    });
+}
