@@ -126,8 +126,8 @@ impl<T: AsyncRead + AsyncWrite + Send + Unpin> Stream for T {}
 /// A connection that fails when its client is too slow.
 ///
 /// ```text
-///   Request (REQUEST_TIMEOUT in total) ---- blank line ----> Response (IDLE_TIMEOUT, restarts with each byte)
-///      ^------------------- answer written ----------------------'
+///   Idle -- first line --> Request -- blank line --> Handling -- first write --> Answer -- flush --> Idle
+///   '-- REQUEST_TIMEOUT in total --'                 '------ IDLE_TIMEOUT, restarts with each write ------'
 /// ```
 pub(super) struct TimedStream {
     stream: Box<dyn Stream>,
@@ -138,41 +138,41 @@ pub(super) struct TimedStream {
 }
 
 /// How far the exchange of a request and its answer is.
+#[derive(Clone, Copy, PartialEq, Eq)]
 enum Stage {
-    /// The request is incomplete. `line_ends` counts the line ends in a row at its end.
-    Request { line_ends: u8 },
+    /// No request has begun. Blank lines before a request are ignored (RFC 9112, section 2.2).
+    Idle,
+    /// The request is incomplete.
+    Request { is_line_empty: bool },
     /// The request is complete.
-    Response,
+    Handling,
+    /// A part of the answer is written.
+    Answer,
 }
 
 impl TimedStream {
     fn new(stream: Box<dyn Stream>, slot: OwnedSemaphorePermit) -> Self {
         let timeout = Box::pin(tokio::time::sleep(REQUEST_TIMEOUT));
-        Self { stream, stage: Stage::Request { line_ends: 0 }, timeout, _slot: slot }
+        Self { stream, stage: Stage::Idle, timeout, _slot: slot }
     }
 
     /// Handles bytes from the client. A request ends with the blank line after its header, because no request here has a
     /// body.
     fn on_read(&mut self, bytes: &[u8]) {
         for byte in bytes {
-            match (&mut self.stage, byte) {
-                (Stage::Request { line_ends }, b'\n') => *line_ends += 1,
-                (Stage::Request { .. }, b'\r') | (Stage::Response, _) => {}
-                (Stage::Request { line_ends }, _) => *line_ends = 0,
+            match (self.stage, byte) {
+                (Stage::Handling | Stage::Answer, _) | (_, b'\r') | (Stage::Idle, b'\n') => {}
+                (Stage::Request { is_line_empty: true }, b'\n') => self.enter(Stage::Handling, IDLE_TIMEOUT),
+                (Stage::Idle | Stage::Request { .. }, _) => {
+                    self.stage = Stage::Request { is_line_empty: *byte == b'\n' };
+                }
             }
-            if matches!(self.stage, Stage::Request { line_ends: 2.. }) {
-                self.stage = Stage::Response;
-            }
-        }
-        if matches!(self.stage, Stage::Response) {
-            self.timeout.as_mut().reset(Instant::now() + IDLE_TIMEOUT);
         }
     }
 
-    /// Handles a write of the answer. The next request may follow.
-    fn on_write(&mut self) {
-        self.stage = Stage::Request { line_ends: 0 };
-        self.timeout.as_mut().reset(Instant::now() + REQUEST_TIMEOUT);
+    fn enter(&mut self, stage: Stage, timeout: Duration) {
+        self.stage = stage;
+        self.timeout.as_mut().reset(Instant::now() + timeout);
     }
 
     /// Returns an error if the time has run out.
@@ -206,7 +206,7 @@ impl AsyncWrite for TimedStream {
     ) -> Poll<io::Result<usize>> {
         match Pin::new(&mut self.stream).poll_write(context, bytes) {
             Poll::Ready(result) => {
-                self.on_write();
+                self.enter(Stage::Answer, IDLE_TIMEOUT);
                 Poll::Ready(result)
             }
             Poll::Pending => self.poll_timeout(context),
@@ -214,10 +214,38 @@ impl AsyncWrite for TimedStream {
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        // hyper flushes when it has written all that it has, and also when it has written nothing.
+        if self.stage == Stage::Answer {
+            self.enter(Stage::Idle, REQUEST_TIMEOUT);
+        }
         Pin::new(&mut self.stream).poll_flush(context)
     }
 
     fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         Pin::new(&mut self.stream).poll_shutdown(context)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::io::AsyncWriteExt;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn long_timeout_lasts_from_complete_request_to_complete_answer() {
+        let (server, _client) = tokio::io::duplex(64);
+        let slot = Arc::new(Semaphore::new(1)).try_acquire_owned().unwrap();
+        let mut stream = TimedStream::new(Box::new(server), slot);
+        let is_long = |stream: &TimedStream| stream.timeout.deadline() > Instant::now() + REQUEST_TIMEOUT;
+        stream.on_read(b"\r\n\r\n\nGET / HTTP/1.1\r\nHost: localhost\r\n");
+        assert!(!is_long(&stream));
+        stream.on_read(b"\r\n");
+        stream.flush().await.unwrap();
+        assert!(is_long(&stream));
+        stream.write_all(b"HTTP/1.1 200").await.unwrap();
+        assert!(is_long(&stream));
+        stream.flush().await.unwrap();
+        assert!(!is_long(&stream));
     }
 }
