@@ -67,7 +67,7 @@ pub fn delete_entries(netfilter: &Netlink, addresses: &BTreeSet<IpAddr>) -> io::
 
 /// Deletes the entries of UDP with one of these ports, and returns their number.
 pub fn delete_udp_entries(netfilter: &Netlink, ports: &BTreeSet<u16>) -> io::Result<usize> {
-    delete_matching(netfilter, &[list_all(IpFamily::V4)], |it| {
+    delete_matching(netfilter, &[list_all(IpFamily::V4), list_all(IpFamily::V6)], |it| {
         it.protocol == UDP && (ports.contains(&it.source_port) || ports.contains(&it.destination_port))
     })
 }
