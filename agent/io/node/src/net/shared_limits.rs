@@ -70,15 +70,21 @@ pub fn shortages(sysctl_root: &Path, percent: u64) -> Vec<io::Result<Shortage>> 
         }
     }
 
-    // The neighbours of other network namespaces fill the same table, and cannot be listed here. Half of it is left to them.
-    let max_neighbours = setting("net/ipv4/neigh/default/gc_thresh3").unwrap_or(DEFAULT_MAX_NEIGHBOURS) / 2;
-    if is_nearly_full(connections, max_neighbours) {
-        match unresolved_neighbours() {
-            Ok(unresolved) if is_nearly_full(unresolved.len() as u64, max_neighbours) => {
-                shortages.push(Ok(Shortage::Neighbours(unresolved)));
+    // Each family has its own table of neighbours. Those of other network namespaces fill the same table, and cannot be listed
+    // here. Half of it is left to them.
+    for (family, limit) in [
+        (IpFamily::V4, "net/ipv4/neigh/default/gc_thresh3"),
+        (IpFamily::V6, "net/ipv6/neigh/default/gc_thresh3"),
+    ] {
+        let max_neighbours = setting(limit).unwrap_or(DEFAULT_MAX_NEIGHBOURS) / 2;
+        if is_nearly_full(connections, max_neighbours) {
+            match unresolved_neighbours(family) {
+                Ok(unresolved) if is_nearly_full(unresolved.len() as u64, max_neighbours) => {
+                    shortages.push(Ok(Shortage::Neighbours(unresolved)));
+                }
+                Ok(_) => {}
+                Err(error) => shortages.push(Err(error)),
             }
-            Ok(_) => {}
-            Err(error) => shortages.push(Err(error)),
         }
     }
 
@@ -152,19 +158,15 @@ const fn source(tuple: Tuple) -> SocketAddr {
 
 /// Returns the addresses whose MAC address the kernel is still asking for. When the table of neighbours is full, the kernel can
 /// remove other entries, but not these.
-fn unresolved_neighbours() -> io::Result<BTreeSet<IpAddr>> {
+fn unresolved_neighbours(family: IpFamily) -> io::Result<BTreeSet<IpAddr>> {
     let route = Netlink::open(NETLINK_ROUTE)?;
-    let mut unresolved = BTreeSet::new();
-    for family in [IpFamily::V4, IpFamily::V6] {
-        let listed = route.list_with("neighbours", messages::list_neighbours(family), |_, payload| {
-            if !raw::is_unresolved_neighbour(payload) {
-                return None;
-            }
-            raw::destination(payload)
-        });
-        unresolved.extend(listed.map_err(io::Error::other)?);
-    }
-    Ok(unresolved)
+    let listed = route.list_with("neighbours", messages::list_neighbours(family), |_, payload| {
+        if !raw::is_unresolved_neighbour(payload) {
+            return None;
+        }
+        raw::destination(payload)
+    });
+    Ok(listed.map_err(io::Error::other)?.into_iter().collect())
 }
 
 /// Returns the bytes of waiting IPv4 fragments, from a line such as `FRAG: inuse 2 memory 4608`.
