@@ -105,7 +105,7 @@ impl PacketSink for DeviceWriter<'_> {
 impl DeviceWriter<'_> {
     /// Segments a GSO packet that the kernel does not support, and disables coalescing for its type.
     fn deliver_segments(&mut self, frame: &mut [u8]) {
-        let Ok(packet) = TunPacket::parse(frame) else { return };
+        let Ok(packet) = TunPacket::parse(frame) else { return self.count.device_write_failures.increment() };
         let (vnet, inner) = (packet.vnet, packet.inner);
         match vnet.gso {
             Gso::None => return self.count.device_write_failures.increment(),
@@ -113,7 +113,9 @@ impl DeviceWriter<'_> {
             Gso::Udp => self.coalescing.udp = false,
         }
         let single = VnetHeader { gso: Gso::None, gso_size: 0, ..vnet };
-        let Ok(mut segmenter) = Segmenter::new(packet, usize::MAX) else { return };
+        let Ok(mut segmenter) = Segmenter::new(packet, usize::MAX) else {
+            return self.count.device_write_failures.increment();
+        };
         self.count.device_splits.increment();
         while let Some((_, segment)) = segmenter.next_segment() {
             inner.fill_in_headers(segment);
