@@ -28,24 +28,26 @@ pub struct DataplaneStats {
 /// Decides when to report.
 #[derive(Default)]
 pub(super) struct StatsReporter {
-    last: Option<(Instant, DataplaneStats)>,
+    last_read: Option<Instant>,
+    last_report: Option<(Instant, DataplaneStats)>,
 }
 
 impl StatsReporter {
     /// Returns true if the counters should be read now.
     pub(super) fn is_due(&self, now: Instant) -> bool {
-        self.last.as_ref().is_none_or(|(at, _)| now >= *at + DROPS_REPORT_INTERVAL)
+        self.last_read.is_none_or(|at| now >= at + DROPS_REPORT_INTERVAL)
     }
 
     /// Returns `counted` if it should be reported now.
     pub(super) fn next_report(&mut self, counted: DataplaneStats, now: Instant) -> Option<DataplaneStats> {
-        let is_due = match &self.last {
+        self.last_read = Some(now);
+        let is_due = match &self.last_report {
             None => true,
             Some((_, last)) if last.tunnels.drops != counted.tunnels.drops => true,
             Some((at, last)) => now >= *at + REPORT_INTERVAL && *last != counted,
         };
         is_due.then(|| {
-            self.last = Some((now, counted.clone()));
+            self.last_report = Some((now, counted.clone()));
             counted
         })
     }
@@ -120,6 +122,7 @@ mod tests {
         count.bytes_sent = 7;
         assert!(!reporter.is_due(at(500)) && reporter.is_due(at(1000)));
         assert_eq!(reporter.next_report(counted(&count), at(1000)), None);
+        assert!(!reporter.is_due(at(1500)), "a read without a report counts too");
         count.forged = 1;
         let report = reporter.next_report(counted(&count), at(2000)).unwrap();
         assert_eq!((report.tunnels.drops["forged"], report.tunnels.sent_bytes), (1, 7));
