@@ -21,8 +21,9 @@ pub(super) struct Condition {
 }
 
 impl Condition {
-    /// Returns the patch that sets this condition as `kind`.
-    pub(super) fn patch(&self, kind: &str) -> Value {
+    /// Returns the patch that sets this condition as `kind`. `was_true` is its status on the Node, if known. Unless the status
+    /// changes, the patch leaves out `lastTransitionTime`, so that the Node keeps that time.
+    pub(super) fn patch(&self, kind: &str, was_true: Option<bool>) -> Value {
         let now = Time(Timestamp::now());
         let condition = NodeCondition {
             type_: kind.to_owned(),
@@ -30,7 +31,7 @@ impl Condition {
             reason: Some(self.reason.to_owned()),
             message: Some(truncate(&self.message)),
             last_heartbeat_time: Some(now.clone()),
-            last_transition_time: Some(now),
+            last_transition_time: (was_true != Some(self.is_true)).then_some(now),
         };
         json!({ "status": { "conditions": [condition] } })
     }
@@ -46,9 +47,18 @@ mod tests {
     use super::*;
 
     #[test]
+    fn transition_time_changes_only_with_the_status() {
+        let condition = Condition { is_true: true, reason: "X", message: String::new() };
+        for (was_true, has_time) in [(None, true), (Some(false), true), (Some(true), false)] {
+            let patch = condition.patch("WeaveReady", was_true);
+            assert_eq!(patch["status"]["conditions"][0].get("lastTransitionTime").is_some(), has_time);
+        }
+    }
+
+    #[test]
     fn long_message_is_truncated_between_characters() {
         let condition = Condition { is_true: true, reason: "X", message: "ä".repeat(MAX_MESSAGE) };
-        let patch = condition.patch("WeaveReady");
+        let patch = condition.patch("WeaveReady", None);
         let message = patch["status"]["conditions"][0]["message"].as_str().unwrap();
         assert!(message.len() <= MAX_MESSAGE && message.starts_with('ä'));
     }

@@ -73,7 +73,7 @@ impl Cluster {
         before: &BTreeMap<Reason, String>,
         problems: &BTreeMap<Reason, String>,
     ) -> Result<(), ApiError> {
-        self.patch_node(&condition.patch(WEAVE_READY)).await?;
+        self.set_weave_ready(condition).await?;
         for (problem, message) in problems.iter().filter(|(problem, _)| !before.contains_key(problem)) {
             self.create_event("Warning", problem.as_str(), message).await?;
         }
@@ -83,11 +83,17 @@ impl Cluster {
         Ok(())
     }
 
+    async fn set_weave_ready(&self, condition: &Condition) -> Result<(), ApiError> {
+        let current = self.own_node(&self.nodes.borrow()).and_then(|node| node.weave_ready.clone());
+        let was_true = current.map(|(is_true, _reason)| is_true);
+        self.patch_node(&condition.patch(WEAVE_READY, was_true)).await
+    }
+
     /// Reports what an agent waits for that has not joined the cluster yet.
     pub(super) async fn report_waiting(&self, reason: &str) -> Result<(), ApiError> {
         let problem = Reason::NotInCluster.as_str();
         let condition = Condition { is_true: false, reason: problem, message: reason.to_owned() };
-        self.patch_node(&condition.patch(WEAVE_READY)).await?;
+        self.set_weave_ready(&condition).await?;
         self.create_event("Warning", problem, reason).await
     }
 

@@ -151,7 +151,7 @@ impl Cluster {
         while cache.wait_for(is_unavailable).await.is_ok()
             && status.wait_for(|it| it.is_ready()).await.is_ok()
         {
-            match self.patch_node(&condition.patch(NETWORK_UNAVAILABLE)).await {
+            match self.patch_node(&condition.patch(NETWORK_UNAVAILABLE, None)).await {
                 Ok(()) => sleep(PATCH_INTERVAL).await,
                 Err(error) => {
                     tracing::debug!(%error, "cannot clear the condition NetworkUnavailable");
