@@ -91,8 +91,8 @@ const MIN_FREE_BYTES: u64 = 32 << 20;
 pub(super) fn disk(node: &Node) -> Vec<Finding> {
     const CHECK: &str = "disk";
     let directory = &node.paths.data_dir;
-    // The agent creates missing directories.
-    let existing = directory.ancestors().find(|it| it.exists()).unwrap_or(directory);
+    // The agent creates missing directories. If no part of a relative path exists, it creates them in the working directory.
+    let existing = directory.ancestors().find(|it| it.exists()).unwrap_or_else(|| Path::new("."));
     let state = match rustix::fs::statvfs(existing) {
         Ok(state) => state,
         Err(error) => {
