@@ -72,10 +72,13 @@ impl cli::Backend for LocalBackend {
             .build()
             .context("cannot start the runtime")?;
         let data_dir = settings.paths.data_dir.clone();
+        // After an update has replaced the file, the kernel would append " (deleted)" to this path.
+        let program = std::env::current_exe();
         let ended = runtime.block_on(run(settings));
         if ended.as_ref().is_err_and(anyhow::Error::is::<RemovedForGood>) {
             runtime.shutdown_timeout(SHUTDOWN_TIMEOUT);
-            return restart_as_new_peer(&data_dir);
+            let program = program.context("cannot find this program to start it again")?;
+            return restart_as_new_peer(&program, &data_dir);
         }
         runtime.shutdown_background();
         ended
@@ -95,7 +98,7 @@ impl cli::Backend for LocalBackend {
 }
 
 /// Executes this program again as a new peer, after all tasks have ended and all sockets and locks are closed.
-fn restart_as_new_peer(data_dir: &Path) -> Result<()> {
+fn restart_as_new_peer(program: &Path, data_dir: &Path) -> Result<()> {
     use std::os::unix::process::CommandExt;
     match Store::archive(data_dir)? {
         Some(archive) => {
@@ -103,7 +106,6 @@ fn restart_as_new_peer(data_dir: &Path) -> Result<()> {
         }
         None => tracing::warn!("restarting as a new peer"),
     }
-    let program = std::env::current_exe().context("cannot find this program to start it again")?;
     Err(std::process::Command::new(program).args(std::env::args_os().skip(1)).exec())
         .context("cannot start this program again")
 }
