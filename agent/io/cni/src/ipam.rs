@@ -34,6 +34,7 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
             let msg = format!("{key} is a pod of weave-net, with address {}", port.address);
             return Err(CniError::new(ErrorCode::AlreadyAttached, msg).with_details("DEL must come first"));
         }
+        let earlier_file = self.files.get(key);
         let (network, begun) = (allocate.network.clone(), allocate.begun.clone());
         self.write_attachment(Attachment::new(key.clone(), network, begun, None)).await?;
         let allocation = match self.addresses.allocate(key.clone(), allocate.settings.address, None).await {
@@ -46,8 +47,13 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
                 tracing::info!(container = %key, %address, pod, netns, "ipalloc: assigned an address for another CNI plugin");
                 Ok(Allocated { addresses: with_gateways(address, &bridge) })
             }
-            // The interface keeps the address that an earlier request has assigned.
-            Err(error) if existing.is_some() => Err(error),
+            // The interface keeps the address that an earlier request has assigned, in that request's network.
+            Err(error) if existing.is_some() => {
+                if let Some(attachment) = earlier_file {
+                    self.write_attachment(attachment).await?;
+                }
+                Err(error)
+            }
             Err(error) => match self.release_locked(key).await {
                 Ok(()) => Err(error),
                 Err(release_error) => Err(error.with_details(release_error.to_string())),
