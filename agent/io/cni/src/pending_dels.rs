@@ -29,7 +29,11 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
     /// Performs the attachment's pending DEL, if there is one. The caller holds the attachment's lock.
     pub(super) async fn run_pending_del(&self, key: &AttachmentKey) -> Result<(), CniError> {
         let path = self.pending_dels_dir().join(PendingDel::file_name(key));
-        let Some(pending) = read(&path).filter(|pending| pending.del.key == *key) else { return Ok(()) };
+        // An ADD must not go on after an error: the unread DEL could later remove what the ADD has made.
+        let pending = read(&path).map_err(|error| {
+            CniError::new(ErrorCode::Io, format!("cannot read the pending DEL {}: {error}", path.display()))
+        })?;
+        let Some(pending) = pending.filter(|pending| pending.del.key == *key) else { return Ok(()) };
         if pending.ipam_only {
             self.release_locked(key).await?;
         } else {
@@ -81,19 +85,45 @@ fn pending(dir: &Path) -> Vec<AttachmentKey> {
     let mut paths: Vec<_> = entries.filter_map(Result::ok).map(|entry| entry.path()).collect();
     paths.retain(|path| path.file_name().is_some_and(|name| !name.as_encoded_bytes().starts_with(b".")));
     paths.sort();
-    paths.iter().filter_map(|path| read(path)).map(|pending| pending.del.key).collect()
+    let mut keys = Vec::new();
+    for path in paths {
+        match read(&path) {
+            Ok(pending) => keys.extend(pending.map(|pending| pending.del.key)),
+            Err(error) => tracing::warn!(path = %path.display(), %error, "cannot read a pending DEL"),
+        }
+    }
+    keys
 }
 
-/// Reads a pending DEL. Renames an invalid file, so that it is reported only once.
-fn read(path: &Path) -> Option<PendingDel> {
-    let bytes = std::fs::read(path).ok()?;
+/// Reads a pending DEL. `None` if the file is missing or invalid. Renames an invalid file, so that it is reported only once.
+fn read(path: &Path) -> std::io::Result<Option<PendingDel>> {
+    // With the last two errors, the shim cannot have written such a file either.
+    const MISSING: [ErrorKind; 3] =
+        [ErrorKind::NotFound, ErrorKind::NotADirectory, ErrorKind::InvalidFilename];
+    let bytes = match std::fs::read(path) {
+        Ok(bytes) => bytes,
+        Err(error) if MISSING.contains(&error.kind()) => return Ok(None),
+        Err(error) => return Err(error),
+    };
     match serde_json::from_slice(&bytes) {
-        Ok(pending) => Some(pending),
+        Ok(pending) => Ok(Some(pending)),
         Err(error) => {
             tracing::warn!(path = %path.display(), %error, "ignoring an invalid pending DEL");
             let name = path.file_name().unwrap_or_default().to_string_lossy();
             let _reported_again = std::fs::rename(path, path.with_file_name(format!(".invalid-{name}")));
-            None
+            Ok(None)
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn unreadable_file_is_an_error_and_a_missing_one_is_not() {
+        let dir = tempfile::tempdir().unwrap();
+        assert!(read(&dir.path().join("missing")).unwrap().is_none());
+        assert!(read(dir.path()).is_err());
     }
 }
