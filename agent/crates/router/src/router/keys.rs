@@ -51,7 +51,7 @@ impl Router {
     ///
     /// * The key is already in this peer's ring.
     /// * The signer is long absent. A member may have two keys with one name, and show each to other peers. Their rings must
-    ///   merge once it is shut out. Any member can have an absent peer removed, so a rival gains no more than that.
+    ///   merge once it is shut out. SECURITY.md says what a rival gains by that.
     pub(super) fn check_signers(&self, signers: &[SignedBy], now: Instant) -> Result<(), RivalSignature> {
         for &(name, key) in signers {
             let topology = &self.topology;

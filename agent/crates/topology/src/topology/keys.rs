@@ -112,8 +112,12 @@ impl Topology {
         if let Some(proved) = self.proved_key(name) {
             return (proved != claimed).then_some(proved);
         }
-        let listed = self.keys.of_nodes.get(&name).or_else(|| self.keys.of_ring.get(&name))?;
-        listed.iter().copied().find(|key| *key != claimed)
+        if let Some(listed) = self.keys.of_nodes.get(&name) {
+            return listed.iter().copied().find(|key| *key != claimed);
+        }
+        // A second key may have signed while the peer was absent. Refusing both would lock the genuine peer out for good.
+        let signed = self.keys.of_ring.get(&name)?;
+        if signed.contains(&claimed) { None } else { signed.first().copied() }
     }
 
     pub(super) fn report_rival(

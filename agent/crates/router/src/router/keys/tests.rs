@@ -134,6 +134,13 @@ fn rings_merge_once_the_signer_with_two_keys_is_gone() {
 }
 
 #[test]
+fn second_key_in_the_ring_does_not_lock_the_genuine_peer_out() {
+    let mut router = router(&[]);
+    router.topology.set_ring_keys(&BTreeSet::from([GENUINE, RIVAL]));
+    assert!(!router.topology.is_rival(name(2), GENUINE));
+}
+
+#[test]
 fn rival_cannot_vote() {
     for key in [RIVAL, GENUINE] {
         let mut router = router(&[2]);
