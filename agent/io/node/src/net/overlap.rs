@@ -106,7 +106,7 @@ pub fn overlapping_routes(names: &Names, mesh_range: Cidr) -> Result<Vec<Overlap
     };
     let with_effect = |overlap: Overlap| {
         // Ask the kernel where it sends an address that is in both the route and the mesh's range.
-        let is_inside = mesh_range.contains(overlap.destination.first());
+        let is_inside = overlap.destination.prefix() >= mesh_range.prefix();
         let address = if is_inside { overlap.destination.first() } else { mesh_range.last() };
         let diverts_pods = match leads_to_overlay(address) {
             Some(is_overlay) => !is_overlay,
