@@ -208,6 +208,8 @@ impl RuleObject {
         if peers.is_empty() || other.is_some() {
             return Err(FieldError::new("must be the only list of peers, and not empty")).in_field(field);
         }
+        // A saved rule has its domain names last. With the same order here, a restart finds the rule unchanged.
+        peers.sort_by_key(|peer| matches!(peer, Peer::Domain(_)));
         let ports = self.protocols.iter().flatten().enumerate();
         let ports: Vec<_> = ports
             .map(|(index, object)| object.to_port().in_item("protocols", index))

@@ -352,13 +352,13 @@ impl Compiler {
         let name = self.addresses.attached_pod(address)?;
         // The pod is unknown, or the sandbox may belong to an unknown successor. Without labels, any policy might apply to it.
         let Some(pod) = self.pod_at(address) else {
-            let may_be_selected = if name.namespace.is_empty() {
+            let may_be_restricted = if name.namespace.is_empty() {
                 // Not even the namespace is known, as for a new container of Docker.
-                self.cluster.policies.values().any(|policy| policy.rules(direction).is_some())
+                self.cluster.policies.values().any(|policy| policy.may_restrict_unknown_pod(direction))
             } else {
                 self.cluster.has_policies_for(&name.namespace)
             };
-            return may_be_selected.then(|| chains.add_isolation(direction));
+            return may_be_restricted.then(|| chains.add_isolation(direction));
         };
         let policies = self.cluster.policies_of(pod, direction);
         if policies.is_empty() {

@@ -16,10 +16,12 @@ use crate::ports::Protocol;
 use crate::selector::Selector;
 
 mod pool;
+mod saved_rule;
 mod snapshot;
 mod uid;
 
 pub use pool::PodPool;
+use saved_rule::SavedRule;
 pub use snapshot::Snapshot;
 pub use uid::PodUid;
 
@@ -177,6 +179,7 @@ pub enum Tier {
 
 /// A rule of a policy.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(into = "SavedRule", from = "SavedRule")]
 pub struct Rule {
     /// Its name. Empty if it has none.
     pub name: String,
@@ -352,9 +355,24 @@ impl Policy {
             Direction::Egress => self.egress.as_deref(),
         }
     }
+
+    /// Returns whether the policy may forbid connections in this direction for a pod of which nothing is known.
+    pub(crate) fn may_restrict_unknown_pod(&self, direction: Direction) -> bool {
+        // The policy may also apply to the other end. The pod would escape a Deny or Pass there, because no selector matches it.
+        let rules_of_other_end = match direction {
+            Direction::Ingress => &self.egress,
+            Direction::Egress => &self.ingress,
+        };
+        let restricts_pods = |rule: &Rule| rule.action != Action::Accept && rule.selects_pods();
+        self.rules(direction).is_some() || rules_of_other_end.iter().flatten().any(restricts_pods)
+    }
 }
 
 impl Rule {
+    fn selects_pods(&self) -> bool {
+        self.peers.iter().flatten().any(|peer| matches!(peer, Peer::Pods(_)))
+    }
+
     /// Returns the domain names among the rule's peers.
     pub fn domains(&self) -> impl Iterator<Item = &DomainPattern> {
         self.peers.iter().flatten().filter_map(|peer| match peer {

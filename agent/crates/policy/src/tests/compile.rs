@@ -334,3 +334,26 @@ fn changed_node_changes_only_the_sets_of_nodes() {
     let kinds: Vec<_> = after.sets.keys().map(|name| (&name[..4], is_same(name))).collect();
     assert_eq!(kinds, [("node", false), ("pods", true)]);
 }
+
+#[test]
+fn container_without_labels_escapes_no_rule_of_the_other_end() {
+    let pods = "[{namespaces: {matchLabels: {ns: y}}}]";
+    for (rules, expected) in [
+        (format!("ingress: [{{action: Deny, from: {pods}}}]"), (false, false)),
+        (format!("egress: [{{action: Deny, to: {pods}}}]"), (false, false)),
+        (format!("egress: [{{action: Pass, to: {pods}}}]"), (false, false)),
+        (format!("ingress: [{{action: Accept, from: {pods}}}]"), (true, false)),
+        ("egress: [{action: Deny, to: [{networks: [192.0.2.0/24]}]}]".to_owned(), (false, true)),
+    ] {
+        let mut cluster = nine_pods();
+        assert_eq!(rule(&mut cluster, "Admin", 1, &rules), []);
+        let mut compiler = Compiler::new(cluster);
+        let [container, other] = [Ipv4Addr::new(10, 2, 0, 9), Ipv4Addr::new(10, 1, 0, 1)];
+        compiler.set_attached([(container, ObjectName::new("", "veth"))].into());
+        let mut allows = |source: Ipv4Addr, destination: Ipv4Addr| {
+            let (source, destination) = (source.into(), destination.into());
+            compiler.ruleset().allows(&Packet { source, destination, protocol: Protocol::Tcp, port: 80 })
+        };
+        assert_eq!((allows(container, other), allows(other, container)), expected, "{rules}");
+    }
+}
