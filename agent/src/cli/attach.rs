@@ -16,7 +16,7 @@ use weave_cni::netns::PodNetns;
 use weave_cni_server::{ATTACHED_INTERFACE, is_attached_interface};
 use weave_proto::local::cni::{Add, AttachmentKey, Call, ContainerDescription, Del, Describe, Settings};
 use weave_proto::local::status::AllocationStatus;
-use weave_proto::peer::labels::{ContainerLabels, parse_label};
+use weave_proto::peer::labels::parse_label;
 
 use super::address::{self, AddressArg, AddressChoice};
 use super::client::AgentClient;
@@ -98,25 +98,11 @@ pub(super) fn attach(
         attachments.container.names.clear();
     }
     attachments.stale.iter().try_for_each(|stale| attachments.del(stale))?;
-    if !labels.is_empty() {
-        attachments.relabel(labels.iter().cloned().collect())?;
-    }
     let count_before = attachments.present.len();
-    let mut attached = Vec::new();
-    for &choice in &wanted {
-        if let Some(existing) = attachments.find(choice, &wanted) {
-            attached.push(existing.clone());
-            continue;
-        }
-        match attachments.add(agent, choice) {
-            Ok(new) => attached.push(new),
-            Err(error) => {
-                // Attach all or none. The first error is the one that explains the failure.
-                attachments.present.iter().skip(count_before).for_each(|new| drop(attachments.del(new)));
-                return Err(error);
-            }
-        }
-    }
+    let attached = attachments.attach_all(agent, &wanted, labels).inspect_err(|_| {
+        // Attach all or none. The first error is the one that explains the failure.
+        attachments.present.iter().skip(count_before).for_each(|new| drop(attachments.del(new)));
+    })?;
     address::print(attached.iter().map(|one| (one.address, one)), args.output, terminal)
 }
 
@@ -214,11 +200,33 @@ impl<'a> Attachments<'a> {
         })
     }
 
-    /// Adds labels to those of the container's runtime, and gives the result to the interfaces that exist.
-    fn relabel(&mut self, labels: ContainerLabels) -> CommandResult {
-        self.container.labels.extend(labels);
+    /// Returns an interface for each choice, and adds those that are missing. `labels` join those of the container's runtime.
+    fn attach_all(
+        &mut self,
+        agent: &AgentClient,
+        wanted: &[AddressChoice],
+        labels: &[(String, String)],
+    ) -> CommandResult<Vec<AllocationStatus>> {
+        self.container.labels.extend(labels.iter().cloned());
+        let earlier = self.present.clone();
+        let mut attached = Vec::new();
+        for &choice in wanted {
+            match self.find(choice, wanted) {
+                Some(existing) => attached.push(existing.clone()),
+                None => attached.push(self.add(agent, choice)?),
+            }
+        }
+        // This comes last, so that a refused address leaves the labels as they were.
+        if !labels.is_empty() {
+            self.relabel(earlier)?;
+        }
+        Ok(attached)
+    }
+
+    /// Gives the container's labels to these interfaces.
+    fn relabel(&self, interfaces: Vec<AllocationStatus>) -> CommandResult {
         let Container { names, labels, .. } = &self.container;
-        for AllocationStatus { container, interface, .. } in self.present.iter().cloned() {
+        for AllocationStatus { container, interface, .. } in interfaces {
             let description = ContainerDescription { name: names.first().cloned(), labels: labels.clone() };
             let describe = Describe { key: AttachmentKey { container, interface }, description };
             perform(self.run_dir, Call::Describe(describe), &[])?;

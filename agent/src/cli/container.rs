@@ -9,10 +9,11 @@
 //! The two may know a container by different names. An allocation belongs to a network namespace if an interface in that
 //! namespace has the allocation's MAC address.
 
-use std::io::{self, ErrorKind};
+use std::io::{self, ErrorKind, Read};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output, Stdio};
+use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use weave_cni::netns::PodNetns;
@@ -242,9 +243,11 @@ fn inspect_command(runtime: &str, name: &str) -> Command {
     command
 }
 
-/// Runs a program whose output fits into a pipe. Kills it after `limit`.
+/// Runs a program and returns its output. Kills it after `limit`.
 fn output_within(mut command: Command, limit: Duration) -> io::Result<Output> {
     let mut child = command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn()?;
+    // The labels of a container may not fit into a pipe, and the program cannot end until they are read.
+    let (stdout, stderr) = (read_in_thread(child.stdout.take()), read_in_thread(child.stderr.take()));
     let started = Instant::now();
     while child.try_wait()?.is_none() {
         if started.elapsed() > limit {
@@ -255,7 +258,21 @@ fn output_within(mut command: Command, limit: Duration) -> io::Result<Output> {
         }
         std::thread::sleep(INSPECT_POLL_INTERVAL);
     }
-    child.wait_with_output()
+    let join = |reader: JoinHandle<io::Result<Vec<u8>>>| {
+        reader.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+    };
+    Ok(Output { status: child.wait()?, stdout: join(stdout)?, stderr: join(stderr)? })
+}
+
+/// Starts a thread that reads a pipe to its end.
+fn read_in_thread(pipe: Option<impl Read + Send + 'static>) -> JoinHandle<io::Result<Vec<u8>>> {
+    std::thread::spawn(move || {
+        let mut bytes = Vec::new();
+        if let Some(mut pipe) = pipe {
+            pipe.read_to_end(&mut bytes)?;
+        }
+        Ok(bytes)
+    })
 }
 
 #[cfg(test)]

@@ -41,3 +41,11 @@ fn runtime_that_hangs_is_given_up() {
     command.arg("60");
     assert_eq!(output_within(command, Duration::from_millis(50)).unwrap_err().kind(), ErrorKind::TimedOut);
 }
+
+#[test]
+fn answer_may_be_larger_than_a_pipe() {
+    let mut command = Command::new("sh");
+    command.args(["-c", "head -c 2000000 /dev/zero; head -c 2000000 /dev/zero >&2"]);
+    let output = output_within(command, INSPECT_TIMEOUT).unwrap();
+    assert_eq!((output.stdout.len(), output.stderr.len()), (2_000_000, 2_000_000));
+}

@@ -67,8 +67,8 @@ impl<'a> Objects<'a> {
             None => {
                 let (namespace, short_name) = split_name(name);
                 format!(
-                    "the cluster has no pod or workload {name:?}; write NAMESPACE/NAME or an address. For a Service, \
-                     use the address and port of one of its pods: kubectl -n {namespace} get endpointslices \
+                    "the cluster has no pod or workload {name:?}; write NAMESPACE/NAME or an address. For a Service \
+                     of Kubernetes, use the address and port of one of its pods: kubectl -n {namespace} get endpointslices \
                      -l kubernetes.io/service-name={short_name}"
                 )
             }

@@ -69,8 +69,8 @@ fn why_names_the_rule_or_the_policies_that_isolate_the_pod() {
     assert_eq!(output.exit, Exit::Usage);
     assert_eq!(
         output.err,
-        "weave: the cluster has no pod or workload \"shop/nobody\"; write NAMESPACE/NAME or an address. For a Service, use \
-         the address and port of one of its pods: kubectl -n shop get endpointslices -l \
+        "weave: the cluster has no pod or workload \"shop/nobody\"; write NAMESPACE/NAME or an address. For a Service of \
+         Kubernetes, use the address and port of one of its pods: kubectl -n shop get endpointslices -l \
          kubernetes.io/service-name=nobody\n"
     );
 }
