@@ -9,8 +9,8 @@ use std::net::IpAddr;
 
 use weave_flow_log::{End, Flow, Workload};
 use weave_policy::{
-    ClusterState, Connection, DomainName, Endpoint, Node, Peer, Pod, Policy, Verdict, allowing_domains,
-    evaluate,
+    ClusterState, Connection, Direction, DomainName, Endpoint, Node, Peer, Pod, Policy, Verdict,
+    allowing_domains, evaluate,
 };
 use weave_proto::Cidr;
 use weave_proto::ipv6::Ipv6Range;
@@ -106,6 +106,28 @@ impl Cluster {
     /// Returns the policies of both kinds.
     pub fn policies(&self) -> impl Iterator<Item = &Policy> {
         self.state.policies.values()
+    }
+
+    /// Returns the policies that are new since `before`, or whose effect in this direction may have changed.
+    pub(crate) fn changed_policies(&self, before: &Self, direction: Direction) -> Vec<&Policy> {
+        let is_changed = |new: &&Policy| {
+            let old = before.state.policies.get(&new.object_name());
+            let has_other_rules = old.and_then(|old| old.rules(direction)) != new.rules(direction);
+            let has_other_scope = old.is_some_and(|old| old.subject != new.subject || old.tier != new.tier);
+            has_other_rules || (has_other_scope && new.rules(direction).is_some())
+        };
+        self.policies().filter(is_changed).collect()
+    }
+
+    /// Returns whether the end is not known, and may be a pod to which the policy applies.
+    pub(crate) fn may_hide_subject(&self, end: &End, policy: &Policy) -> bool {
+        match end {
+            End::Unnamed { .. } | End::Many => true,
+            End::Workload(workload) => {
+                !self.knows(end) && (policy.namespace.is_empty() || policy.namespace == workload.namespace)
+            }
+            End::Container { .. } | End::Node { .. } | End::Outside { .. } => false,
+        }
     }
 
     /// Returns whether an `ipBlock` of the policy has some addresses of the pods' range, but not all. The log has no addresses

@@ -2,8 +2,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use weave_flow_log::{Flow, Protocol};
-use weave_policy::{Decision, Verdict};
+use weave_flow_log::{End, Flow, Protocol};
+use weave_policy::{Decision, Direction, Policy, Verdict};
 
 use crate::cluster::{Cluster, is_from_own_node};
 
@@ -56,7 +56,7 @@ pub struct Replay {
     pub flows: usize,
     /// The flows that are allowed today, and would be denied.
     pub denied: BTreeMap<FlowName, Denial>,
-    /// The flows with an unknown end that a changed policy would deny, unless it selects that end.
+    /// The flows with an unknown end that a changed policy may deny, depending on what that end is.
     pub uncertain: BTreeMap<FlowName, Denial>,
 }
 
@@ -65,32 +65,64 @@ pub fn replay(flows: &[Flow], before: &Cluster, after: &Cluster) -> Replay {
     let allowed: Vec<_> = flows.iter().filter(|flow| flow.key.denied_by.is_none()).collect();
     let names: BTreeSet<_> = allowed.iter().map(|&flow| FlowName::from(flow)).collect();
     let mut replay = Replay { flows: names.len(), ..Replay::default() };
+    let changes = [Direction::Egress, Direction::Ingress]
+        .map(|direction| (direction, after.changed_policies(before, direction)));
     for flow in allowed.into_iter().filter(|flow| !is_from_own_node(flow)) {
         let (old, new) = (before.decide(flow), after.decide(flow));
         if new.is_allowed() || new == old {
+            // The verdicts lack the policies of an unknown end itself.
+            let suspects = suspects(flow, &changes, before);
+            if !suspects.is_empty() {
+                add_denial(&mut replay.uncertain, flow, suspects);
+            }
             continue;
         }
         let is_known = before.knows(&flow.key.source) && before.knows(&flow.key.destination);
         if !is_known || after.may_allow_by_name(flow) {
-            add_denial(&mut replay.uncertain, flow, &new);
+            add_denial(&mut replay.uncertain, flow, deniers(&new));
         } else if old.is_allowed() {
-            add_denial(&mut replay.denied, flow, &new);
+            add_denial(&mut replay.denied, flow, deniers(&new));
         }
     }
     replay
 }
 
-fn add_denial(denials: &mut BTreeMap<FlowName, Denial>, flow: &Flow, verdict: &Verdict<'_>) {
+/// Returns the changed policies that may apply to an unknown end of the flow.
+fn suspects(flow: &Flow, changes: &[(Direction, Vec<&Policy>)], cluster: &Cluster) -> Vec<String> {
+    let (source, destination) = (&*flow.key.source, &*flow.key.destination);
+    // The remainder of a destination has only connections from outside the overlay.
+    let is_from_outside = *source == End::Many && *destination != End::Many;
+    let mut suspects = Vec::new();
+    for (direction, policies) in changes {
+        let end = match direction {
+            Direction::Egress if is_from_outside => continue,
+            Direction::Egress => source,
+            Direction::Ingress => destination,
+        };
+        let applying = policies.iter().filter(|policy| cluster.may_hide_subject(end, policy));
+        suspects.extend(applying.map(|policy| format!("{policy} ({direction})")));
+    }
+    suspects
+}
+
+fn add_denial(denials: &mut BTreeMap<FlowName, Denial>, flow: &Flow, denied_by: Vec<String>) {
     let denial = denials.entry(flow.into()).or_default();
     denial.connections = denial.connections.saturating_add(flow.connections);
     denial.last = denial.last.max(flow.last);
+    denial.denied_by.extend(denied_by);
+}
+
+/// Returns the policies or rules that deny a connection.
+fn deniers(verdict: &Verdict<'_>) -> Vec<String> {
+    let mut deniers = Vec::new();
     for (direction, decision) in [("egress", &verdict.egress), ("ingress", &verdict.ingress)] {
         match decision {
-            Decision::Denied(rule) => denial.denied_by.extend([rule.to_string()]),
+            Decision::Denied(rule) => deniers.push(rule.to_string()),
             Decision::Isolated(policies) => {
-                denial.denied_by.extend(policies.iter().map(|policy| format!("{policy} ({direction})")));
+                deniers.extend(policies.iter().map(|policy| format!("{policy} ({direction})")));
             }
             Decision::Unrestricted | Decision::OwnNode | Decision::Itself | Decision::Accepted(_) => {}
         }
     }
+    deniers
 }

@@ -21,6 +21,8 @@ pub struct Suggestion {
     pub policies: Vec<String>,
     /// What the operator should check, one sentence each: where the policies allow more than was seen, or may not last.
     pub notes: BTreeSet<String>,
+    /// Whether a rule has one block in place of many outside addresses, and so allows hosts that were not seen.
+    pub is_widened: bool,
 }
 
 /// Returns the policies for the workloads of a namespace: those that run, and those that the allowed flows name.
@@ -34,7 +36,7 @@ pub fn suggest(namespace: &str, flows: &[Flow], cluster: &Cluster) -> Suggestion
     let traffic = traffic::collect(subjects, &allowed, cluster);
     let mut writer = PolicyWriter::new(cluster, &variants);
     let policies = traffic.iter().map(|(subject, traffic)| writer.policy(subject, traffic)).collect();
-    Suggestion { policies, notes: writer.notes }
+    Suggestion { policies, notes: writer.notes, is_widened: writer.is_widened }
 }
 
 /// Returns the variants of the workloads that the flows name.

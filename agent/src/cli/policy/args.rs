@@ -136,8 +136,8 @@ Print NetworkPolicies that allow the flows of a namespace in the flow log, and n
 selects it by labels that survive a rollout. A workload that opens connections may also use DNS. Nothing is applied.
 
 The command then tries its policies on the flow log, as `weave policy check --observed` does, and prints the result to standard \
-error. The exit status is 1 if they would deny a flow, such as a ping, which only a rule for all ports could allow. Otherwise it \
-is 4 if a part of the log is missing.";
+error. The exit status is 1 if they would deny a flow, such as a ping, which only a rule for all ports could allow. It is also 1 \
+if a rule has one wider block in place of many outside addresses. Otherwise it is 4 if a part of the log is missing.";
 
 const POLICY_SUGGEST_EXAMPLES: &str = "\
 Examples:

@@ -137,7 +137,7 @@ impl Trial<'_> {
         }
         if !uncertain.is_empty() {
             let heading =
-                "An end of these flows is unknown. They would be denied, unless a rule selects that end:";
+                "An end of these flows is unknown. Whether they would be denied depends on that end:";
             text += &format!("{heading}\n{}\n", table(uncertain, now));
         }
         let count = if denied.is_empty() { "none".to_owned() } else { denied.len().to_string() };

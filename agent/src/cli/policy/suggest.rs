@@ -37,6 +37,11 @@ pub(in crate::cli) fn suggest(
     terminal.print_notes(remaining_policies(&observations.cluster, &manifests.cluster, namespace));
     terminal.print_notes(&trial.notes);
     let _ = writeln!(terminal.err, "{}", trial.to_text("These policies", unix_time()));
+    if suggestion.is_widened {
+        return Err(CommandError::failed(
+            "the policies allow addresses that were not seen: review the lines marked WIDENED",
+        ));
+    }
     trial.result()
 }
 

@@ -13,6 +13,8 @@ const DNS_PORTS: [Port; 2] =
     [Port { protocol: Protocol::Tcp, number: 53 }, Port { protocol: Protocol::Udp, number: 53 }];
 /// The namespace of the cluster's DNS server.
 pub(super) const DNS_NAMESPACE: &str = "kube-system";
+/// The kinds of workloads outside Kubernetes.
+const CONTAINER_KINDS: [&str; 2] = ["Compose", "Container"];
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Port {
@@ -101,7 +103,7 @@ fn subject_of<'a>(traffic: &'a mut TrafficBySubject, peer: &Peer) -> Option<&'a 
 }
 
 /// Allows the cluster's DNS for each subject that opens connections, but has asked no resolver. It may have looked up its
-/// names before the log began, and will do so again in its next pod.
+/// names before the log began, and will do so again in its next pod. Outside Kubernetes, there is no usual server.
 fn allow_missing_dns(traffic: &mut TrafficBySubject) {
     let is_in_dns_namespace =
         |peer: &&Peer| matches!(peer, Peer::Workload(name) if name.namespace == DNS_NAMESPACE);
@@ -112,7 +114,7 @@ fn allow_missing_dns(traffic: &mut TrafficBySubject) {
     }
     let clients: Vec<_> = traffic
         .iter()
-        .filter(|(_, subject)| subject.opens_connections() && subject.resolvers().next().is_none())
+        .filter(|(name, subject)| subject.lacks_resolver() && !CONTAINER_KINDS.contains(&name.kind.as_str()))
         .map(|(name, _)| Peer::Workload(name.clone()))
         .collect();
     for client in &clients {
@@ -123,8 +125,10 @@ fn allow_missing_dns(traffic: &mut TrafficBySubject) {
 }
 
 impl Traffic {
-    fn opens_connections(&self) -> bool {
-        !self.egress.is_empty() || !self.domains.is_empty()
+    /// Returns whether the subject opens connections, but may ask no DNS server.
+    pub(super) fn lacks_resolver(&self) -> bool {
+        let opens_connections = !self.egress.is_empty() || !self.domains.is_empty();
+        opens_connections && self.resolvers().next().is_none()
     }
 
     /// Returns the peers to which the subject sends DNS queries.

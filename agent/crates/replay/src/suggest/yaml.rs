@@ -24,15 +24,22 @@ pub(super) struct PolicyWriter<'a> {
     cluster: &'a Cluster,
     variants: &'a Variants,
     pub(super) notes: BTreeSet<String>,
+    /// Whether a rule has got a block around its outside addresses.
+    pub(super) is_widened: bool,
 }
 
 impl<'a> PolicyWriter<'a> {
     pub(super) const fn new(cluster: &'a Cluster, variants: &'a Variants) -> Self {
-        Self { cluster, variants, notes: BTreeSet::new() }
+        Self { cluster, variants, notes: BTreeSet::new(), is_widened: false }
     }
 
     /// Returns the document of the policy that allows this traffic of the workload `subject`.
     pub(super) fn policy(&mut self, subject: &WorkloadName, traffic: &Traffic) -> String {
+        if traffic.lacks_resolver() {
+            self.notes.insert(format!(
+                "the log has no DNS lookup of {subject}: add a rule for its DNS server if it needs one"
+            ));
+        }
         let mut lines = vec![
             "apiVersion: networking.k8s.io/v1".to_owned(),
             "kind: NetworkPolicy".to_owned(),
@@ -145,9 +152,13 @@ impl<'a> PolicyWriter<'a> {
         let (block, count) = (block_around(addresses), addresses.len());
         self.notes
             .insert(format!("{subject} has {count} outside peers, so its policy allows all of {block}"));
+        self.is_widened = true;
         // An `ipBlock` also matches pods.
         let pods = self.cluster.pod_ranges().find(|range| block.contains(range.first()));
-        vec![ip_block(block, pods) + &comment(&format!("{count} addresses were seen"))]
+        vec![
+            ip_block(block, pods)
+                + &comment(&format!("WIDENED: only {count} addresses of this block were seen")),
+        ]
     }
 }
 

@@ -90,3 +90,21 @@ fn block_matches_pods_if_it_has_their_whole_range() {
         assert_eq!(manifests.policies.values().any(|it| before.divides_pod_range(it)), is_divided, "{block}");
     }
 }
+
+#[test]
+fn flow_is_uncertain_if_a_changed_policy_may_apply_to_its_unknown_end() {
+    let (web, unnamed) =
+        (end(&pod("other/web", "app=web")), End::Unnamed { address: "10.32.0.9".parse().unwrap() });
+    let flows = [
+        flow(web.clone(), End::Many, Protocol::Any, 0),
+        flow(End::Many, web.clone(), Protocol::Any, 0),
+        flow(unnamed, web, Protocol::Tcp, 80),
+    ];
+    for (direction, expected) in [("Ingress", "other/web (many) 0"), ("Egress", "10.32.0.9 other/web 80")] {
+        let spec = format!("{{podSelector: {{}}, policyTypes: [{direction}]}}");
+        let closed = format!("{{metadata: {{namespace: shop, name: closed}}, spec: {spec}}}");
+        let manifests = state(&[], &[&closed]);
+        assert_eq!(lines(apply(&flows, &cluster(&[], &[]), &manifests).uncertain.keys()), [expected]);
+        assert!(apply(&flows, &cluster(&[], &[&closed]), &manifests).uncertain.is_empty());
+    }
+}

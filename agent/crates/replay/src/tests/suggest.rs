@@ -81,6 +81,8 @@ fn many_outside_clients_become_one_block_without_the_pods() {
     let suggestion = suggest("shop", &flows, &running);
     assert!(suggestion.policies[0].lines().count() < 15, "{}", suggestion.policies[0]);
     assert!(suggestion.notes.first().unwrap().ends_with("allows all of 0.0.0.0/0"));
+    assert!(suggestion.is_widened && suggestion.policies[0].contains("# WIDENED: only 200 addresses"));
+    assert!(!suggest("shop", &flows[..16], &running).is_widened);
     flows.push(tcp(&pod("other/pod", "a=b"), &web, 443));
     assert_eq!(
         lines(replay_suggestion(&suggestion, &flows, &running).denied.keys()),
@@ -138,4 +140,13 @@ fn resolved_host_is_allowed_by_its_name_and_not_its_address() {
     let replay = replay_suggestion(&suggestion, &flows, &running);
     assert_eq!(lines(replay.denied.keys()), ["shop/web other.example.com (203.0.113.1) 443"]);
     assert_eq!(lines(replay.uncertain.keys()), ["shop/web 203.0.113.3 443"]);
+}
+
+#[test]
+fn container_without_a_lookup_gets_a_note_instead_of_the_dns_of_kubernetes() {
+    let web = Pod { workload: "web[Compose]".into(), ..pod("shop/web", "app=web") };
+    let flows = [flow(end(&web), outside("203.0.113.1"), Protocol::Tcp, 443)];
+    let suggestion = suggest("shop", &flows, &cluster(&[&web], &[]));
+    assert!(!suggestion.policies[0].contains("kube-dns"), "{}", suggestion.policies[0]);
+    assert!(suggestion.notes.first().unwrap().contains("no DNS lookup of shop/web[Compose]"));
 }
