@@ -85,9 +85,10 @@ impl LogFile {
         log: &FlowLog,
         baseline: &Baseline,
         pending: &[Sighting],
+        now: u64,
     ) -> Result<u64, String> {
         let content =
-            Content { log: log.to_saved(), baseline: Cow::Borrowed(baseline), pending: pending.into() };
+            Content { log: log.to_saved(now), baseline: Cow::Borrowed(baseline), pending: pending.into() };
         self.write(&content, log.bytes() as u64).map_err(|error| {
             let directory = self.directory.display();
             format!(
@@ -146,7 +147,8 @@ mod tests {
     /// A file of format 1. Later versions must read it.
     const SAMPLE: &str = concat!(
         "weave flow log, format 1\n",
-        r#"{"log":{"started":1799990000,"flows":{"ends":[{"type":"workload","namespace":"shop","name":"web","#,
+        r#"{"log":{"started":1799990000,"written":1800000000,"#,
+        r#""flows":{"ends":[{"type":"workload","namespace":"shop","name":"web","#,
         r#""kind":"Deployment","labels":{"app":"web"}},{"type":"outside","address":"192.0.2.1"}],"#,
         r#""rows":[[0,1,"TCP",443,null,{"first":1799990000,"buckets":[[1799990000,2],[1799999990,5]]}]]}},"#,
         r#""baseline":[[{"source":"10.32.0.2","destination":"192.0.2.1","protocol":"TCP","port":443,"is_denied":false},"#,
@@ -166,7 +168,7 @@ mod tests {
         let State { log, baseline, pending } = file.load(NOW).unwrap().unwrap();
         let flows = serde_json::to_string(&log.select(&FlowFilter::default(), NOW)).unwrap();
         assert!(flows.contains(r#"[0,1,"TCP",443,null,[7,1799990000,1799999990]]"#), "{flows}");
-        assert_eq!(file.save(&log, &baseline, &pending), Ok(SAMPLE.len() as u64));
+        assert_eq!(file.save(&log, &baseline, &pending, NOW), Ok(SAMPLE.len() as u64));
         assert_eq!(fs::read_to_string(file.directory.join(FILE)).unwrap(), SAMPLE);
     }
 
@@ -174,8 +176,11 @@ mod tests {
     fn write_that_would_fill_the_disk_leaves_the_old_file() {
         let dir = tempfile::tempdir().unwrap();
         let file = file_with(dir.path(), SAMPLE);
-        let content =
-            Content { log: FlowLog::new(NOW).to_saved(), baseline: Cow::default(), pending: Cow::default() };
+        let content = Content {
+            log: FlowLog::new(NOW).to_saved(NOW),
+            baseline: Cow::default(),
+            pending: Cow::default(),
+        };
         assert_eq!(file.write(&content, u64::MAX / 2).unwrap_err().kind(), ErrorKind::StorageFull);
         assert_eq!(fs::read_to_string(file.directory.join(FILE)).unwrap(), SAMPLE);
     }

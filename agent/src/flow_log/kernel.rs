@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use weave_base::time::unix_time_ms;
-use weave_flow_log::{Baseline, OpenConnections, Protocol, Sighting, SightingKey};
+use weave_flow_log::{Baseline, OpenConnections, Origin, Protocol, Sighting, SightingKey};
 use weave_kernel::conntrack::{self, OpenConnection};
 use weave_kernel::nftables::for_each_element_list;
 use weave_kernel::{KernelError, Netlink};
@@ -64,7 +64,10 @@ pub(super) fn open_connections(
                 port: replies.source_port,
                 is_denied: false,
             };
-            open.add(key, now_ms.saturating_sub(idle.as_secs() * 1000), is_assured);
+            let is_from_overlay =
+                is_local(source) || snapshot.universe.contains(to_ipv4(snapshot.ipv6, source));
+            let origin = if is_from_overlay { Origin::Overlay } else { Origin::Outside };
+            open.add(key, origin, now_ms.saturating_sub(idle.as_secs() * 1000), is_assured);
         }
     };
     conntrack::for_each_open(&netfilter, weave_policy::nftables::FORBIDDEN, add)?;

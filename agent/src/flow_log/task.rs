@@ -26,6 +26,9 @@ const MIN_ROUND_INTERVAL: Duration = Duration::from_millis(400);
 const OPEN_INTERVAL: Duration = Duration::from_secs(60);
 /// The pause after such a reading is at least this many times as long as the reading, because a node can have a million.
 const OPEN_COST_FACTOR: u32 = 200;
+/// The first such reading skips connections that were idle for longer, because their addresses may have had other pods then. A
+/// later reading finds them if they are used again.
+const MAX_FIRST_IDLE: Duration = Duration::from_secs(120);
 /// Time between two writes, per started mebibyte of the file. The kernel's counters live longer, so a crash loses nothing.
 const SAVE_INTERVAL: Duration = Duration::from_secs(60);
 /// How long the status reports that the saved log could not be read.
@@ -40,6 +43,7 @@ pub(super) type Query = (FlowFilter, oneshot::Sender<NodeFlows>);
 #[derive(Debug)]
 pub(crate) struct FlowLogger {
     log: FlowLog,
+    /// The kernel's counters at the last reading.
     baseline: Baseline,
     namer: Namer,
     totals: NamespaceTotals,
@@ -55,7 +59,6 @@ pub(crate) struct FlowLogger {
     open_due: Instant,
     /// Why that reading has failed.
     open_error: Option<String>,
-    is_saved: bool,
     save_due: Instant,
 }
 
@@ -84,7 +87,6 @@ impl FlowLogger {
             last_open: None,
             open_due: now,
             open_error: None,
-            is_saved: false,
             save_due: now + SAVE_INTERVAL,
         }
     }
@@ -116,7 +118,7 @@ impl FlowLogger {
     fn load(&mut self) {
         match self.file.load(unix_time()) {
             Ok(Some(State { log, baseline, pending })) => {
-                (self.log, self.baseline, self.is_saved) = (log, baseline, true);
+                (self.log, self.baseline) = (log, baseline);
                 pending.into_iter().for_each(|sighting| self.namer.push(sighting));
             }
             Ok(None) => {}
@@ -147,14 +149,16 @@ impl FlowLogger {
     /// Passes the kernel's new and open connections to the namer.
     fn read_kernel(&mut self, snapshot: &NodeSnapshot) {
         self.namer.local.update_with_external();
-        self.is_saved &= self.baseline.is_empty();
-        // An open connection counts only if its flow is new to the log. So its counter must be read later, and be added earlier.
-        let open = if self.open_due <= Instant::now() { self.read_open(snapshot) } else { Vec::new() };
+        // A connection that has just begun is both open and in a counter, and must count once. The log ignores an open connection
+        // whose flow it has. So the open ones are listed before the counters are read, but are passed on after them.
+        let is_open_due = self.open_due <= Instant::now();
+        let open = if is_open_due { self.read_open(snapshot) } else { Vec::new() };
         let families = IpFamily::enabled(snapshot.ipv6.is_some());
         let counted =
             kernel::new_connections(&mut self.baseline, families, |sighting| self.namer.push(sighting));
-        open.into_iter().for_each(|sighting| self.namer.push(sighting));
-        self.is_saved &= self.namer.pending().next().is_none();
+        for sighting in open {
+            self.namer.push(sighting);
+        }
         let error = counted.err().map(|error| error.to_string()).or_else(|| self.open_error.clone());
         self.notes
             .set(Topic::FlowCounters, error.map(|error| format!("the flow log misses connections: {error}")));
@@ -167,7 +171,7 @@ impl FlowLogger {
         let read =
             own::all_addresses(snapshot.ipv6.is_some()).map_err(std::io::Error::other).and_then(|own| {
                 self.namer.own_addresses = own;
-                let max_idle = self.last_open.map_or(Duration::MAX, |last| last.elapsed() + ROUND_INTERVAL);
+                let max_idle = self.last_open.map_or(MAX_FIRST_IDLE, |last| last.elapsed() + ROUND_INTERVAL);
                 let local = self.namer.local.addresses();
                 kernel::open_connections(snapshot, |address| local.contains(&address), max_idle)
             });
@@ -211,16 +215,14 @@ impl FlowLogger {
         self.status.send_replace(FlowLogStatus { flows, unlisted, connections: self.totals.list() });
     }
 
-    /// Writes the file if it is outdated. After a failure, each round tries again.
+    /// Writes the file, even without new flows, because its time tells the next start how long the agent was stopped. After a
+    /// failure, each round tries again.
     fn save(&mut self) {
-        if self.is_saved {
-            return;
-        }
         let pending: Vec<_> = self.namer.pending().collect();
-        let saved = self.file.save(&self.log, &self.baseline, &pending);
+        let saved = self.file.save(&self.log, &self.baseline, &pending, unix_time());
         if let Ok(length) = saved {
             let mebibytes = u32::try_from(length.div_ceil(1 << 20)).unwrap_or(u32::MAX);
-            (self.is_saved, self.save_due) = (true, Instant::now() + SAVE_INTERVAL * mebibytes);
+            self.save_due = Instant::now() + SAVE_INTERVAL * mebibytes;
         }
         self.notes.set(Topic::UnsavedFlowLog, saved.err());
     }

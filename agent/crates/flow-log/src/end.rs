@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::fmt;
 use std::net::IpAddr;
+use std::ops::Range;
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
@@ -21,8 +22,9 @@ const VOLATILE_LABELS: [&str; 6] = [
 const TEMPLATE_HASH: &str = "pod-template-hash";
 /// The labels with the name of a Job, which changes with each run of a CronJob.
 const JOB_NAME_LABELS: [&str; 2] = ["job-name", "batch.kubernetes.io/job-name"];
-/// A CronJob appends the minutes since 1970 to the names of its Jobs.
-const CRON_SUFFIX_DIGITS: usize = 8;
+/// A CronJob appends the minutes since 1970 to the names of its Jobs. These are the years 2019 to 2046. A date such as
+/// 20261231 is a smaller number.
+const CRON_MINUTES: Range<u32> = 26_000_000..40_000_000;
 /// Limits the labels and named ports of a workload, in bytes. Kubernetes allows more than a megabyte.
 const MAX_DETAIL_BYTES: usize = 4096;
 /// The memory of an end without its texts: the value, the headers of its allocations, and its place in a set.
@@ -114,7 +116,7 @@ impl From<&Pod> for Workload {
 fn controller(pod: &Pod) -> (&str, &str) {
     let (owner, kind) = pod.workload.trim_end_matches(']').rsplit_once('[').unwrap_or((&pod.name, "Pod"));
     let (stem, suffix) = owner.rsplit_once('-').unwrap_or((owner, ""));
-    let is_minutes = suffix.len() == CRON_SUFFIX_DIGITS && suffix.bytes().all(|byte| byte.is_ascii_digit());
+    let is_minutes = suffix.parse::<u32>().is_ok_and(|minutes| CRON_MINUTES.contains(&minutes));
     match kind {
         "ReplicaSet" if pod.labels.get(TEMPLATE_HASH) == Some(suffix) => (stem, "Deployment"),
         "Job" if is_minutes => (stem, "CronJob"),

@@ -31,5 +31,5 @@ pub use flow::{Flow, FlowKey, Protocol};
 pub use holders::{Holder, Holders, HoldersAnswer, Naming, Occupant, RemoteHolders};
 pub use log::{FlowLog, RETENTION, SavedLog};
 pub use report::{FlowReport, Gap, GapKind, NodeFlows, ReportBuilder};
-pub use sighting::{Baseline, Observation, OpenConnections, Sighting, SightingKey};
+pub use sighting::{Baseline, Observation, OpenConnections, Origin, Sighting, SightingKey};
 pub use totals::NamespaceTotals;

@@ -39,11 +39,13 @@ const MAX_UNSUSTAINED_FLOWS: usize = 32;
 const RECENT: u64 = 15 * 60;
 /// For how many seconds a flood lasts after its last folded connection.
 const FLOOD_LIFETIME: u64 = 120;
+/// For how many seconds the agent may be stopped, as for a reboot, before the log no longer claims to cover the time before.
+const MAX_STOP: u64 = 3600;
 
 /// The flows of one node.
 #[derive(Debug)]
 pub struct FlowLog {
-    /// When the node began to log.
+    /// Since when the node has logged without a long stop.
     started: u64,
     shares: BTreeMap<ShareId, Share>,
     ends: EndPool,
@@ -57,6 +59,8 @@ pub struct FlowLog {
 #[derive(Debug, Serialize, Deserialize)]
 pub struct SavedLog {
     started: u64,
+    #[serde(default)]
+    written: u64,
     flows: FlowTable<History>,
 }
 
@@ -130,7 +134,8 @@ impl FlowLog {
 
     /// Loads a saved log. `None` if it is damaged.
     pub fn from_saved(saved: SavedLog, now: u64) -> Option<Self> {
-        let mut log = Self::new(saved.started);
+        let has_gap = now.saturating_sub(saved.written) > MAX_STOP;
+        let mut log = Self::new(if has_gap { now } else { saved.started });
         for (key, history) in saved.flows.into_flows()? {
             log.flow(&key, history.first).history.absorb(history, now);
         }
@@ -140,12 +145,12 @@ impl FlowLog {
     }
 
     /// Returns the log as it is written to the disk.
-    pub fn to_saved(&self) -> SavedLog {
+    pub fn to_saved(&self, now: u64) -> SavedLog {
         let flows = self.flows().map(|flow| (flow.key.clone(), flow.history.clone()));
-        SavedLog { started: self.started, flows: flows.collect() }
+        SavedLog { started: self.started, written: now, flows: flows.collect() }
     }
 
-    /// Adds connections. Open ones count only if their flow is new to the log.
+    /// Adds connections. Open ones count only if the log cannot have counted them before.
     pub fn add(&mut self, key: &FlowKey, observation: Observation, now: u64) {
         let id = ShareId::of(key);
         if key.is_remainder() {
@@ -220,6 +225,11 @@ impl FlowLog {
         self.shares.get(&ShareId::of(key)).is_some_and(|share| share.position(key).is_some())
     }
 
+    /// Returns whether the log has the flow, or a remainder into which it may have been folded.
+    fn may_have_counted(&self, key: &FlowKey) -> bool {
+        self.has(key) || self.has(&ShareId::of(key).remainder(key))
+    }
+
     fn is_flooded(&self, id: &ShareId, now: u64) -> bool {
         self.shares.get(id).is_some_and(|share| now < share.flooded_until)
     }
@@ -244,8 +254,8 @@ impl FlowLog {
     }
 
     fn count(&mut self, key: &FlowKey, observation: Observation, now: u64) {
-        let is_uncounted = observation.is_new || !self.has(key);
-        let connections = if is_uncounted { observation.connections } else { 0 };
+        let connections =
+            if observation.is_new || !self.may_have_counted(key) { observation.connections } else { 0 };
         if key.is_remainder() {
             self.unlisted += connections;
         }

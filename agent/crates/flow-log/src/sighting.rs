@@ -14,9 +14,9 @@ use crate::flow::Protocol;
 /// From this many connections on, a key is no part of a scan. A scanner tries each port once, or twice.
 pub(crate) const MIN_REPEATS: u64 = 3;
 const LIFETIME_MS: u64 = flow_counters::LIFETIME.as_secs() * 1000;
-/// Limits the keys of open connections in one reading, in all and per source.
+/// Limits the keys of open connections in one reading, in all and per share.
 const MAX_OPEN_KEYS: usize = 8192;
-const MAX_OPEN_KEYS_PER_SOURCE: usize = 256;
+const MAX_OPEN_KEYS_PER_SHARE: usize = 256;
 
 /// What the connections of a sighting have in common. For those that did not fit, only one address is known.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -122,17 +122,27 @@ impl<'de> Deserialize<'de> for Baseline {
     }
 }
 
+/// Where a connection comes from. This decides whose limit it uses up.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Origin {
+    /// The connection belongs to the share of its source.
+    Overlay,
+    /// It belongs to the share of its destination, because outside hosts can have any number of addresses.
+    Outside,
+}
+
 /// Sums the open connections of a node, of which there can be a million, in bounded memory.
 #[derive(Debug, Default)]
 pub struct OpenConnections {
     sums: BTreeMap<SightingKey, Observation>,
-    keys_per_source: BTreeMap<Option<IpAddr>, usize>,
+    /// A share is identified by the key of its remainder.
+    keys_per_share: BTreeMap<SightingKey, usize>,
 }
 
 impl OpenConnections {
     /// Adds a connection whose last packet passed at `time_ms`. `is_sustained` is true if both ends use it.
-    pub fn add(&mut self, key: SightingKey, time_ms: u64, is_sustained: bool) {
-        let key = if self.sums.contains_key(&key) { key } else { self.admit(key) };
+    pub fn add(&mut self, key: SightingKey, origin: Origin, time_ms: u64, is_sustained: bool) {
+        let key = if self.sums.contains_key(&key) { key } else { self.admit(key, origin) };
         let empty = Observation { connections: 0, time_ms, is_new: false, is_sustained };
         let sum = self.sums.entry(key).or_insert(empty);
         sum.connections += 1;
@@ -140,15 +150,20 @@ impl OpenConnections {
         sum.is_sustained |= is_sustained;
     }
 
-    /// Counts a new key for its source. Returns the key, or that of a remainder if there is no room.
-    fn admit(&mut self, key: SightingKey) -> SightingKey {
-        let remainder = SightingKey { destination: None, protocol: Protocol::Any, port: 0, ..key };
+    /// Counts a new key for its share. Returns the key, or that of a remainder if there is no room.
+    fn admit(&mut self, key: SightingKey, origin: Origin) -> SightingKey {
+        let unknown =
+            SightingKey { source: None, destination: None, protocol: Protocol::Any, port: 0, ..key };
         if self.sums.len() >= MAX_OPEN_KEYS {
-            return SightingKey { source: None, ..remainder };
+            return unknown;
         }
-        let keys = self.keys_per_source.entry(key.source).or_default();
+        let remainder = match origin {
+            Origin::Overlay => SightingKey { source: key.source, ..unknown },
+            Origin::Outside => SightingKey { destination: key.destination, ..unknown },
+        };
+        let keys = self.keys_per_share.entry(remainder).or_default();
         *keys += 1;
-        if *keys > MAX_OPEN_KEYS_PER_SOURCE { remainder } else { key }
+        if *keys > MAX_OPEN_KEYS_PER_SHARE { remainder } else { key }
     }
 
     /// Returns one sighting per key.

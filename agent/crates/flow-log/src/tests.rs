@@ -71,7 +71,7 @@ proptest! {
             add(&mut logs[node], &key, connections, now);
             all.entry(key).or_default().push((now, connections));
             if step % 50 == 0 {
-                let file = serde_json::to_string(&logs[node].to_saved()).unwrap();
+                let file = serde_json::to_string(&logs[node].to_saved(now)).unwrap();
                 logs[node] = FlowLog::from_saved(serde_json::from_str(&file).unwrap(), now).unwrap();
             }
         }
@@ -249,6 +249,7 @@ fn pods_of_all_rollouts_and_runs_are_one_workload() {
         named("p", "setup-2[Job]", &[("job-name", "setup-2")]),
         r#"Job setup-2 {"job-name": "setup-2"} false"#
     );
+    assert_eq!(named("p", "migrate-20261231[Job]", &[]), "Job migrate-20261231 {} false");
     assert_eq!(named("proxy-a", "a[Node]", &[]), "Pod proxy-a {} false");
     assert_eq!(named("p", "p[Pod]", &[("note", &"x".repeat(5000))]), "Pod p {} true");
 }
@@ -312,4 +313,45 @@ fn totals_of_many_namespaces_are_bounded_and_complete() {
     (0..1000)
         .for_each(|number| totals.add(&tcp(&workload(&format!("n{number}"), "web"), &outside(1), 443), 2));
     assert_eq!((totals.list().len(), totals.list().iter().map(|total| total.allowed).sum()), (201, 2000_u64));
+}
+
+#[test]
+fn open_connections_of_folded_flows_do_not_count_again() {
+    let (crawler, mut log) = (workload("ci", "crawler"), FlowLog::new(START));
+    let keys: Vec<_> = (0..600).map(|number| tcp(&crawler, &outside(number), 443)).collect();
+    keys.iter().for_each(|key| add(&mut log, key, 3, START));
+    let now = START + 60;
+    let open = Observation { connections: 3, time_ms: now * 1000, is_new: false, is_sustained: true };
+    keys.iter().for_each(|key| log.add(key, open, now));
+    let flows = report(&[&log], &FlowFilter::default(), now).flows;
+    assert_eq!(flows.iter().map(|flow| flow.connections).sum::<u64>(), 600 * 3);
+}
+
+#[test]
+fn log_keeps_its_flows_after_a_long_stop_but_reaches_back_only_to_its_end() {
+    let (web, mut log) = (workload("shop", "web"), FlowLog::new(START));
+    add(&mut log, &tcp(&web, &web, 80), 1, START);
+    let stopped = START + 86_400;
+    for (now, start) in [(stopped + 600, START), (stopped + 7200, stopped + 7200)] {
+        let loaded = FlowLog::from_saved(log.to_saved(stopped), now).unwrap();
+        let report = report(&[&loaded], &FlowFilter::default(), now);
+        assert_eq!((report.flows.len(), report.newest_start), (1, Some(start)));
+    }
+}
+
+#[test]
+fn outside_clients_of_one_server_displace_no_other_open_connection() {
+    let key = |source: u32, server: u8| SightingKey {
+        source: Some(IpAddr::from(source.to_be_bytes())),
+        destination: Some(IpAddr::from([10, 32, 0, server])),
+        protocol: Protocol::Tcp,
+        port: 443,
+        is_denied: false,
+    };
+    let mut open = OpenConnections::default();
+    (0..10_000).for_each(|client| open.add(key(client, 1), Origin::Outside, 0, true));
+    open.add(key(1, 2), Origin::Outside, 0, true);
+    let sums: BTreeMap<_, _> = open.into_sightings().map(|it| (it.key, it.observation.connections)).collect();
+    let remainder = SightingKey { source: None, protocol: Protocol::Any, port: 0, ..key(0, 1) };
+    assert_eq!((sums[&key(1, 2)], sums[&remainder]), (1, 10_000 - 256));
 }

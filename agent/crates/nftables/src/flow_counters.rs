@@ -26,7 +26,8 @@ pub const LIFETIME: Duration = Duration::from_secs(120);
 const MAX_KEYS: u32 = 8192;
 /// Limits the elements of each other set.
 const MAX_SHARES: u32 = 2048;
-/// How many keys a share may add at once, and per second after that. So it occupies at most a sixteenth of the set.
+/// How many keys a share may add at once, and per second after that. So a scan occupies at most a sixteenth of the set.
+/// Keys that stay in use do not expire, so a share can collect more of those.
 const KEY_BURST: u32 = 256;
 const KEYS_PER_SECOND: u32 = 2;
 
