@@ -9,13 +9,14 @@ use weave_flow_log::{Baseline, OpenConnections, Origin, Protocol, Sighting, Sigh
 use weave_kernel::conntrack::{self, OpenConnection};
 use weave_kernel::nftables::for_each_element_list;
 use weave_kernel::{KernelError, Netlink};
-use weave_nftables::flow_counters::CounterSet;
-use weave_nftables::{IpFamily, SetId, TableFamily};
+use weave_nftables::flow_counters::{CROWDED_KEYS, CounterSet};
+use weave_nftables::{Batch, IpFamily, SetId, TableFamily};
 use weave_node::firewall::elements::{POLICY_TABLE, TABLE};
 use weave_proto::ipv6::to_ipv4;
 use weave_router::NodeSnapshot;
 
-/// Calls `found` with the connections that the counters have gained since the last call.
+/// Calls `found` with the connections that the counters have gained since the last call. Empties a set of keys that is nearly
+/// full, so that all pods can add keys again. Only the connections between the reading and the emptying are lost.
 pub(super) fn new_connections(
     baseline: &mut Baseline,
     families: &[IpFamily],
@@ -27,16 +28,29 @@ pub(super) fn new_connections(
         for set in CounterSet::ALL {
             for &family in families {
                 let id = SetId { table_family: TableFamily::Inet, table, set: &set.name(family) };
+                let mut counters = 0;
                 for_each_element_list(&netfilter, id, |list| {
                     set.decode_all(list, |counter| {
+                        counters += 1;
                         baseline.update(&counter, is_denied, now_ms).into_iter().for_each(&mut found);
                     });
                 })?;
+                if set == CounterSet::Keys && counters >= CROWDED_KEYS {
+                    clear_set(&netfilter, id)?;
+                    baseline.forget_keys(family, is_denied);
+                }
             }
         }
     }
     baseline.end_reading();
     Ok(())
+}
+
+fn clear_set(netfilter: &Netlink, id: SetId<'_>) -> Result<(), KernelError> {
+    let mut batch = Batch::new();
+    batch.clear_set(id);
+    let cleared = netfilter.transaction(&batch.finish());
+    cleared.map_err(|error| KernelError::Step { step: format!("empty the full set {}", id.set), error })
 }
 
 /// Returns the open connections that this node counts, and that had a packet within `max_idle`. `is_local` returns whether a pod

@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use serde::{Deserialize, Serialize};
+use weave_nftables::IpFamily;
 use weave_nftables::flow_counters::{self, FlowCounter};
 
 use crate::flow::Protocol;
@@ -69,6 +70,15 @@ impl Baseline {
         self.0.retain(|_, reading| {
             reading.missed = reading.missed.saturating_add(1);
             reading.missed <= 2
+        });
+    }
+
+    /// Forgets the counters of a set of keys that was emptied, because their successors begin at 0.
+    pub fn forget_keys(&mut self, family: IpFamily, is_denied: bool) {
+        self.0.retain(|key, _| match (key.source, key.destination) {
+            (Some(source), Some(_)) => IpFamily::of(source) != family || key.is_denied != is_denied,
+            // An excess has only one address, and is in another set.
+            _ => true,
         });
     }
 

@@ -152,6 +152,11 @@ impl Batch {
         self.elements(DELETE_ELEMENTS, set, elements);
     }
 
+    /// Removes all elements of a set.
+    pub fn clear_set(&mut self, SetId { table_family, table, set }: SetId<'_>) {
+        self.push(DELETE_ELEMENTS, table_family, table, |message| message.text(OBJECT_NAME, set));
+    }
+
     fn elements<'a>(
         &mut self,
         kind: u16,

@@ -24,10 +24,12 @@ const EXCESS_CHAIN: &str = "count_excess";
 pub const LIFETIME: Duration = Duration::from_secs(120);
 /// Limits the keys of one family. The agent reads all of them every few seconds.
 const MAX_KEYS: u32 = 8192;
+/// From this many keys on, the agent empties the set. Otherwise one share could collect all keys over time.
+pub const CROWDED_KEYS: u32 = MAX_KEYS / 8 * 7;
 /// Limits the elements of each other set.
 const MAX_SHARES: u32 = 2048;
 /// How many keys a share may add at once, and per second after that. So a scan occupies at most a sixteenth of the set.
-/// Keys that stay in use do not expire, so a share can collect more of those.
+/// Keys that stay in use do not expire, so a share can collect more of those, until the set has [`CROWDED_KEYS`].
 const KEY_BURST: u32 = 256;
 const KEYS_PER_SECOND: u32 = 2;
 

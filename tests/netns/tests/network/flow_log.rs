@@ -164,8 +164,25 @@ fn flows_of_containers_survive_restarts_reused_addresses_and_a_scan() {
         traffic.made.remove("heir db TCP 80");
         traffic.made.entry("heir many ANY 0".to_owned()).and_modify(|connections| *connections += 1);
         traffic.tcp(pods[0].ns(), (pods[1].address(), 8080).into(), "web db")?;
+        wait_flows(&a, &[], &traffic.made)?;
+
+        check_crowded_keys_are_freed(&b)?;
+        traffic.tcp(pods[0].ns(), (pods[1].address(), 8080).into(), "web db")?;
         wait_flows(&a, &[], &traffic.made)
     });
+}
+
+/// Fills the kernel's set with keys, as a pod can do within an hour, and waits until the agent has emptied it.
+fn check_crowded_keys_are_freed(host: &Host) -> Result<()> {
+    let keys: Vec<_> =
+        (1..=7200).map(|port| format!("192.0.2.1 . 192.0.2.2 . tcp . {port} counter")).collect();
+    let node = host.ns()?;
+    node.nft(&format!("add element inet weave flow_keys {{ {} }}", keys.join(", ")))?;
+    eventually(TIMEOUT, "the keys are freed", || {
+        let set = node.run("nft list set inet weave flow_keys")?;
+        ensure!(!set.contains("192.0.2.1 "), "the set has {} lines", set.lines().count());
+        Ok(())
+    })
 }
 
 /// Returns the first line that `weave flows --follow` prints for the pod `heir`, which `connect` lets connect.
