@@ -41,7 +41,7 @@ help: ## show this text
 	@echo "  make k8s-test ONLY=reclaim  run only Kubernetes tests whose names contain 'reclaim'"
 	@echo "  make k8s KEEP=1             keep a cluster with weave running until you press Enter"
 	@echo "  make chaos SEED=7           repeat a schedule of faults; DURATION=60 runs only its first minute"
-	@echo "  make bench PARTS=cni        run only one part: dataplane tunnels cni tables policies flows rest handmade"
+	@echo "  make bench PARTS=cni        run only one part: dataplane tunnels cni tables policies flows domains rest handmade"
 
 demo: ## start three nodes with six pods, kill an agent, switch off a node, and clean up (root)
 	@[ "$$(id -u)" = 0 ] || { echo "the demonstration creates network namespaces: run it as root" >&2; exit 1; }

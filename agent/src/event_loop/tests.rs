@@ -203,7 +203,8 @@ fn published_status_matches_its_schema_and_names_unreachable_owners() {
     publisher.publish(&router(&me, &[other.name()]), Instant::now());
     let status = status.borrow();
     crate::status::render::tests::schema::assert_valid(&status);
-    let is_named = |problem: &Problem| problem.detail.as_ref() == Some(&other.name().to_string());
+    let detail = format!("{} (has never proved its key to this agent)", other.name());
+    let is_named = |problem: &Problem| problem.detail.as_ref() == Some(&detail);
     assert!(status.problems.iter().any(is_named), "{:?}", status.problems);
 }
 
