@@ -208,7 +208,11 @@ fn earlier_prefix_is_closed_if_the_kernel_keeps_the_guard() {
             probe::send_udp(pod.ns(), (own, PORT), b"test")?;
             Ok(server.recv(&mut [0; 8]).is_ok())
         };
-        ensure!(arrives()?, "no packet arrives without a policy");
+        // The kernel adds the route to a new IPv6 address a moment after the address.
+        eventually(TIMEOUT, "a packet arrives without a policy", || {
+            ensure!(arrives()?);
+            Ok(())
+        })?;
         restrict(&api, "pod", "Egress", json!([]));
         eventually(TIMEOUT, "the policy is in force", || {
             ensure!(!arrives()?);
