@@ -141,7 +141,7 @@ fn secret_change_loses_no_packet_with_only_quic() {
         throughout(Duration::from_secs(12), "the pods connect", || probe::ping(one.ns(), other.address()))?;
         wait_for(&hosts[0], "quic", TIMEOUT)?;
         let report = flow.finish()?;
-        ensure!(report.lost == 0 && report.sent > 100, "{report:?}");
+        ensure!(report.lost == 0 && report.sent > 500, "{report:?}");
         let others = others.finish()?;
         ensure!(others.is_empty(), "packets to other ports: {others:?}");
         Ok(())
