@@ -125,9 +125,19 @@ pub fn mac_from_text(text: &str) -> Option<[u8; 6]> {
     let mut mac = [0; 6];
     let mut parts = text.split(':');
     for byte in &mut mac {
-        *byte = u8::from_str_radix(parts.next().filter(|part| part.len() == 2)?, 16).ok()?;
+        [*byte] = bytes_from_hex(parts.next()?)?;
     }
     parts.next().is_none().then_some(mac)
+}
+
+/// Parses `N` bytes of two hexadecimal digits each. Unlike `u8::from_str_radix`, it refuses a sign.
+pub fn bytes_from_hex<const N: usize>(text: &str) -> Option<[u8; N]> {
+    let mut bytes = [0; N];
+    let mut digits = text.chars().map(|digit| digit.to_digit(16));
+    for byte in &mut bytes {
+        *byte = u8::try_from(digits.next()?? * 16 + digits.next()??).ok()?;
+    }
+    digits.next().is_none().then_some(bytes)
 }
 
 /// The number of a peer's start, also called its *incarnation*. An advertisement with a larger UID replaces older ones.

@@ -88,9 +88,7 @@ fn key_text(key: PeerKey) -> String {
 }
 
 fn parse_key(text: &str) -> Option<PeerKey> {
-    let byte_at = |at| u8::from_str_radix(text.get(at..at + 2)?, 16).ok();
-    let bytes: Vec<u8> = (0..text.len()).step_by(2).map(byte_at).collect::<Option<_>>()?;
-    Some(PeerKey(bytes.try_into().ok()?))
+    weave_proto::name::bytes_from_hex(text).map(PeerKey)
 }
 
 fn others<'a>(nodes: &'a Nodes, own: &str) -> impl Iterator<Item = (&'a String, &'a Node)> {

@@ -65,13 +65,7 @@ impl IdentityRow {
     }
 
     fn identity(&self) -> Result<Identity, IdentityError> {
-        let mut seed = [0; 32];
-        if self.seed.len() != 2 * seed.len() || !self.seed.is_ascii() {
-            return Err(IdentityError::Malformed);
-        }
-        for (byte, at) in seed.iter_mut().zip((0..).step_by(2)) {
-            *byte = u8::from_str_radix(&self.seed[at..at + 2], 16).map_err(|_| IdentityError::Malformed)?;
-        }
+        let seed = weave_proto::name::bytes_from_hex(&self.seed).ok_or(IdentityError::Malformed)?;
         Identity::from_seed(seed, PeerUid(self.uid))
     }
 

@@ -231,6 +231,10 @@ pub(crate) fn network(text: &str) -> Result<IpNetwork, FieldError> {
 
 /// Parses a range as Kubernetes does: `010.032.0.0/12` and `::ffff:10.32.0.0/108` both mean `10.32.0.0/12`.
 fn parse_network(address: &str, prefix: &str) -> Option<IpNetwork> {
+    // Rust's parser of numbers accepts a sign.
+    if address.contains('+') || prefix.contains('+') {
+        return None;
+    }
     let octets: Option<Vec<u8>> = address.split('.').map(|octet| octet.parse().ok()).collect();
     let address = match octets.and_then(|octets| <[u8; 4]>::try_from(octets).ok()) {
         Some(octets) => IpAddr::from(octets),

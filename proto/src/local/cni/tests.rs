@@ -80,7 +80,8 @@ fn times_of_different_boots_are_never_later() {
 #[test]
 fn only_six_bytes_are_a_mac_address() {
     assert_eq!(mac_from_text("02:00:00:00:00:0a"), Some([2, 0, 0, 0, 0, 10]));
-    for wrong in ["", "02:00:00:00:00", "02:00:00:00:00:0a:0b", "2:0:0:0:0:a", "zz:00:00:00:00:00"] {
+    let wrong_digits = ["2:0:0:0:0:a", "002:00:00:00:00:0a", "zz:00:00:00:00:00", "+2:00:00:00:00:0a"];
+    for wrong in ["", "02:00:00:00:00", "02:00:00:00:00:0a:0b"].into_iter().chain(wrong_digits) {
         assert_eq!(mac_from_text(wrong), None, "{wrong:?}");
     }
 }

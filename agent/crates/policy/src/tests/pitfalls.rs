@@ -130,6 +130,13 @@ fn egress_rule_of_the_client_does_not_override_the_servers_policy() {
 }
 
 #[test]
+fn range_with_a_sign_is_refused() {
+    for text in ["+10.2.0.0/16", "10.2.0.0/+16"] {
+        assert!(crate::objects::network(text).is_err(), "{text}");
+    }
+}
+
+#[test]
 fn invalid_rule_is_reported_and_does_not_affect_others() {
     let mut cluster = nine_pods();
     let problems = restrict(
