@@ -29,11 +29,11 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
         let bridge = self.ports.wait_for_bridge().await;
         let bridge = bridge.map_err(|reason| CniError::new(ErrorCode::TryAgain, reason))?;
         plan::check_settings(&allocate.settings, &bridge)?;
-        let existing = self.addresses.lookup(key.clone()).await?;
-        if let Some(port) = existing.as_ref().and_then(|allocation| allocation.port.as_ref()) {
+        if let Some(port) = self.stored_port(key).await? {
             let msg = format!("{key} is a pod of weave-net, with address {}", port.address);
             return Err(CniError::new(ErrorCode::AlreadyAttached, msg).with_details("DEL must come first"));
         }
+        let existing = self.addresses.lookup(key.clone()).await?;
         let earlier_file = self.files.get(key);
         let (network, begun) = (allocate.network.clone(), allocate.begun.clone());
         self.write_attachment(Attachment::new(key.clone(), network, begun, None)).await?;
@@ -70,8 +70,7 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
 
     /// Like [`Cni::release`]. The caller holds the attachment's lock.
     pub(super) async fn release_locked(&self, key: &AttachmentKey) -> Result<(), CniError> {
-        let allocation = self.addresses.lookup(key.clone()).await?;
-        if allocation.is_some_and(|allocation| allocation.port.is_some()) {
+        if self.stored_port(key).await?.is_some() {
             return Ok(());
         }
         self.detach_now(key).await

@@ -52,6 +52,20 @@ fn leases(host: &Host) -> PathBuf {
     host.run_dir().join("leases")
 }
 
+/// Calls `weave-ipam` for the pod's interface, as another plugin would. A runtime sends DEL after a refused ADD.
+fn ensure_weave_ipam_leaves_alone(pod: &ExternalPod<'_>) -> Result<()> {
+    let (host, node) = (pod.host, pod.host.ns()?);
+    host.setup_cni()?;
+    let mut conf = cni::weave_conf("1.0.0", host);
+    conf["type"] = json!("bridge");
+    conf["ipam"] = json!({ "type": "weave-ipam", "runDir": host.run_dir(), "dataDir": host.data_dir() });
+    let call = |verb| Call::new(&host.cni_bin_dir().join("weave-ipam"), verb, &pod.namespace, &conf);
+    let refusal = call("ADD").fail(&node)?.to_string();
+    ensure!(refusal.contains(&format!("is a pod of weave-net, with address {}", pod.address)), "{refusal}");
+    call("DEL").succeed(&node)?;
+    pod.call("CHECK").map(drop)
+}
+
 #[test]
 fn external_pod_reaches_its_node_all_pods_and_the_outside() {
     run_in_lab(|lab| {
@@ -86,7 +100,7 @@ fn external_pod_reaches_its_node_all_pods_and_the_outside() {
         }
         let seen = reach(&pod.namespace, outside, "outside")?.client;
         ensure!(seen.ip() == hosts[0].address(), "the outside sees {seen}");
-        pod.call("CHECK")?;
+        ensure_weave_ipam_leaves_alone(&pod)?;
 
         pod.namespace.ip(&format!("addr add 10.22.9.9/32 dev {INTERFACE}"))?;
         let forged = pod.namespace.run(&format!("ping -n -q -c 1 -W 1 -I 10.22.9.9 {}", near.address()));
