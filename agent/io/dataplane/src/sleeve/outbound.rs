@@ -17,6 +17,7 @@ use super::endpoint::EndpointWriter;
 use super::shared::{Event, Shared, Worker};
 use super::socket::Socket;
 use super::table::{PeerSlot, SendRoute, Table};
+use super::waiting::Frame;
 
 /// Length of a virtio header and the longest packet. An IPv6 packet's length field does not count its header.
 const BUFFER_LEN: usize = VNET_LEN + 65_535 + 40;
@@ -83,7 +84,10 @@ impl Outbound {
         let Some(peer) = table.owner(packet.inner.destination(packet.bytes)) else {
             return count.no_route.increment();
         };
-        let Some(route) = &peer.route else { return self.hold_back(peer, frame) };
+        let Some(route) = &peer.route else {
+            let source = packet.inner.source(packet.bytes);
+            return self.hold_back(peer, &Frame { source, bytes: frame });
+        };
         if !self.route.as_ref().is_some_and(|current| Arc::ptr_eq(current, route)) {
             self.flush();
             self.route = Some(Arc::clone(route));
@@ -96,7 +100,7 @@ impl Outbound {
 
     /// Handles a packet without a route. It waits if the peer gets its session on demand, and is dropped otherwise.
     #[cold]
-    fn hold_back(&mut self, peer: &PeerSlot, frame: &[u8]) {
+    fn hold_back(&mut self, peer: &PeerSlot, frame: &Frame<'_>) {
         let Some(name) = peer.on_demand else { return peer.count.no_route.increment() };
         self.flush();
         let (mut waiting, now) = (self.shared.waiting(), Instant::now());

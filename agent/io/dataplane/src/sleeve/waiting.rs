@@ -2,8 +2,11 @@
 //!
 //! Some peers get a session only on *demand*: the engine reports that packets wait, and the driver then negotiates keys.
 //! Only packets without a route get here, so other packets neither take the lock nor allocate memory.
+//!
+//! A source address may hold at most half of the space that the other sources leave. So a flood of one pod leaves room for the others.
 
 use std::collections::{BTreeMap, VecDeque};
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -17,8 +20,8 @@ const PACKET_LIFETIME: Duration = Duration::from_secs(3);
 /// Each packet counts as at least so many bytes. So the limits of bytes also limit the number of packets.
 const MIN_PACKET_BYTES: usize = 2 << 10;
 
-/// Limits the packets to one peer: 64 small ones. Most senders wait for a reply to their first packet.
-const MAX_PEER_BYTES: usize = 128 << 10;
+/// Limits the packets to one peer: 64 small ones of a single source. Most senders wait for a reply to their first packet.
+const MAX_PEER_BYTES: usize = 256 << 10;
 
 /// Limits the packets to all peers: 4,096 small ones.
 const MAX_TOTAL_BYTES: usize = 8 << 20;
@@ -31,11 +34,24 @@ const DEMAND_INTERVAL: Duration = Duration::from_secs(1);
 pub(super) struct WaitingPackets {
     peers: BTreeMap<PeerName, PeerQueue>,
     bytes: usize,
+    bytes_by_source: BTreeMap<IpAddr, usize>,
+}
+
+/// A packet as it was read from the device, and its source address.
+pub(super) struct Frame<'a> {
+    pub(super) source: IpAddr,
+    pub(super) bytes: &'a [u8],
+}
+
+struct WaitingFrame {
+    expires_at: Instant,
+    source: IpAddr,
+    bytes: Box<[u8]>,
 }
 
 struct PeerQueue {
-    /// The frames as they were read from the device, each with the time when it expires. The oldest comes first.
-    frames: VecDeque<(Instant, Box<[u8]>)>,
+    /// The oldest comes first.
+    frames: VecDeque<WaitingFrame>,
     bytes: usize,
     next_report: Instant,
     count: Arc<Counters>,
@@ -43,13 +59,25 @@ struct PeerQueue {
 
 impl WaitingPackets {
     /// Keeps a frame, or counts it as dropped if it exceeds a limit. Returns true if the demand must be reported.
-    pub(super) fn push(&mut self, peer: PeerName, count: &Arc<Counters>, frame: &[u8], now: Instant) -> bool {
+    pub(super) fn push(
+        &mut self,
+        peer: PeerName,
+        count: &Arc<Counters>,
+        frame: &Frame<'_>,
+        now: Instant,
+    ) -> bool {
         let new =
             || PeerQueue { frames: VecDeque::new(), bytes: 0, next_report: now, count: Arc::clone(count) };
         let queue = self.peers.entry(peer).or_insert_with(new);
-        let bytes = counted_bytes(frame);
-        if queue.bytes + bytes <= MAX_PEER_BYTES && self.bytes + bytes <= MAX_TOTAL_BYTES {
-            queue.frames.push_back((now + PACKET_LIFETIME, frame.into()));
+        let (source, bytes) = (frame.source, counted_bytes(frame.bytes));
+        let own_frames = queue.frames.iter().filter(|waiting| waiting.source == source);
+        let own_for_peer = own_frames.map(|waiting| counted_bytes(&waiting.bytes)).sum();
+        let own_in_all = self.bytes_by_source.get(&source).copied().unwrap_or(0);
+        let fits = |own: usize, used: usize, max: usize| own + bytes <= (max - (used - own)) / 2;
+        if fits(own_for_peer, queue.bytes, MAX_PEER_BYTES) && fits(own_in_all, self.bytes, MAX_TOTAL_BYTES) {
+            let expires_at = now + PACKET_LIFETIME;
+            queue.frames.push_back(WaitingFrame { expires_at, source, bytes: frame.bytes.into() });
+            self.bytes_by_source.insert(source, own_in_all + bytes);
             queue.bytes += bytes;
             self.bytes += bytes;
         } else {
@@ -66,17 +94,20 @@ impl WaitingPackets {
     /// false for one. That frame and the following ones wait on.
     pub(super) fn release(&mut self, mut send: impl FnMut(&mut [u8]) -> bool, now: Instant) {
         for queue in self.peers.values_mut() {
-            while let Some((expires_at, frame)) = queue.frames.front_mut() {
+            while let Some(WaitingFrame { expires_at, source, bytes: frame }) = queue.frames.front_mut() {
                 if now >= *expires_at {
                     queue.count.no_route.increment();
                 } else if !send(frame) {
                     break;
                 }
-                queue.bytes -= counted_bytes(frame);
-                self.bytes -= counted_bytes(frame);
+                let bytes = counted_bytes(frame);
+                queue.bytes -= bytes;
+                self.bytes -= bytes;
+                self.bytes_by_source.entry(*source).and_modify(|own| *own -= bytes);
                 queue.frames.pop_front();
             }
         }
+        self.bytes_by_source.retain(|_, own| *own > 0);
         self.peers.retain(|_, queue| !queue.frames.is_empty() || now < queue.next_report);
     }
 }
