@@ -21,19 +21,26 @@ use super::elements::TABLE;
 
 /// The set with the quoted destination and the MTU of each error.
 pub(super) const SET: &str = "narrow_paths";
+/// The set that measures the rate of errors for each pod.
+pub(super) const RATES: &str = "narrow_path_rates";
+/// How many errors to one pod are noted at once, and per second after that. So a pod occupies about a quarter of [`SET`] at most.
+pub(super) const ERRORS_PER_SECOND: u32 = 16;
 /// The type of the ICMPv6 error (RFC 4443).
 pub(super) const PACKET_TOO_BIG: u8 = 2;
 /// How long an error stays in the set. The agent reads it every second.
 const LIFETIME: Duration = Duration::from_secs(3);
 /// Most errors in the set. It limits the agent's work during a flood of them.
 const MAX_ELEMENTS: u32 = 256;
+/// Most elements of [`RATES`]: one per port of the bridge, and room for expired ones that the kernel has not yet removed.
+const MAX_PODS: u32 = 4096;
 /// The destination port of the quoted packet, which is never sent.
 const DISCARD_PORT: u16 = 9;
 
-pub(super) fn description() -> Set {
+pub(super) fn sets() -> [Set; 2] {
+    let set = |name, key, size| Set { size: Some(size), lifetime: Some(LIFETIME), ..Set::new(name, key) };
     // These are the destination of the quoted packet and the MTU, at their offsets in the ICMPv6 message.
     let key = vec![KeyField::Raw(Layer::Transport, 32, 16), KeyField::Raw(Layer::Transport, 4, 4)];
-    Set { size: Some(MAX_ELEMENTS), lifetime: Some(LIFETIME), ..Set::new(SET, key) }
+    [set(SET, key, MAX_ELEMENTS), set(RATES, vec![KeyField::Ipv6], MAX_PODS)]
 }
 
 /// Repeats the errors of the last seconds to the node.

@@ -21,7 +21,7 @@ use super::common::{
 use super::inputs::PodFamily;
 use crate::firewall::drop_reason::DropReason;
 use crate::firewall::elements::Set;
-use crate::firewall::narrow_paths::{self, PACKET_TOO_BIG};
+use crate::firewall::narrow_paths::{self, ERRORS_PER_SECOND, PACKET_TOO_BIG, RATES};
 
 const ICMP: [u8; 1] = [1];
 const ICMPV6: [u8; 1] = [58];
@@ -90,9 +90,11 @@ pub(super) fn note_narrow_paths(table: &mut Table, range: Ipv6Range) {
     prepend(table, "postrouting", [to_pod.verdict(Verdict::Jump("narrow_path".to_owned()))]);
     let from_outside =
         differs_network(rule(), QUOTED_DESTINATION6, range.cidr()).differs(QUOTED_NEXT_HEADER, TCP);
+    let too_fast =
+        from_outside.clone().ipv6().rate_above(DESTINATION6, RATES, ERRORS_PER_SECOND, ERRORS_PER_SECOND);
     let note = from_outside.add_to_set([QUOTED_DESTINATION6, MTU], narrow_paths::SET);
-    table.chains.push(chain("narrow_path", vec![note]));
-    table.sets.push(narrow_paths::description());
+    table.chains.push(chain("narrow_path", vec![too_fast.verdict(Verdict::Return), note]));
+    table.sets.extend(narrow_paths::sets());
 }
 
 /// Matches the errors that lower the MTU of a path.
