@@ -82,7 +82,8 @@ fn violations() -> Result<Vec<String>, Box<dyn Error>> {
     }
     // SECURITY.md names the tests that prove its statements.
     for name in fs::read_to_string(root.join("SECURITY.md"))?.split('`').skip(1).step_by(2) {
-        let is_test = name.matches('_').count() > 2;
+        // A kernel setting can have as many underscores as a test.
+        let is_test = name.matches('_').count() > 2 && !name.starts_with("net.");
         let exists =
             |source: &Source| source.path.ends_with(name) || source.text.contains(&format!("fn {name}("));
         if (is_test || name.ends_with(".rs")) && !sources.iter().any(exists) {
