@@ -12,7 +12,7 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use tokio::sync::{mpsc, watch};
 use weave_base::notes::{Notes, Topic};
@@ -20,6 +20,7 @@ use weave_cni_server::attachments::external_ports;
 use weave_flows::FlowCache;
 use weave_kernel::names::{self, Mac};
 use weave_node::firewall;
+use weave_node::net::send_rates::SendRates;
 use weave_node::net::{NetError, NodeNetwork, damaged_packets, mtu};
 use weave_node::policy::PolicyHandle;
 use weave_node::spec::{HostOptions, NodeSpec, PeerSpec};
@@ -90,6 +91,9 @@ struct Counters {
     damaged: u64,
     drops: Reading<firewall::Counters>,
     dropped_pods: Reading<firewall::DroppedPods>,
+    send_rates: SendRates,
+    /// The bits per second of the pods that send the most, by their label.
+    top_senders: BTreeMap<String, u64>,
 }
 
 /// The last value that could be read. A counter must not fall to zero after an error, because the next value would then look
@@ -147,6 +151,7 @@ impl NodeSync {
                 }
                 _ = interval.tick() => {
                     self.read_traffic(&mut counters).await;
+                    counters.top_senders = self.top_senders(&mut counters.send_rates).await;
                     if self.ipv6.is_outdated() {
                         self.apply().await;
                     }
@@ -169,6 +174,15 @@ impl NodeSync {
             counters.received.update(result);
         }
         counters.damaged = damaged_packets::count(self.options.names.vxlan_port);
+    }
+
+    /// Returns the pods that have sent the most since the last call, each with its bits per second.
+    async fn top_senders(&self, send_rates: &mut SendRates) -> BTreeMap<String, u64> {
+        let rates = send_rates.measure(self.options.names, Instant::now());
+        let pods = if rates.is_empty() { Vec::new() } else { self.node.pods().await.unwrap_or_default() };
+        pods.iter()
+            .filter_map(|pod| rates.get(&pod.host_interface).map(|&rate| (pod_label(pod), rate)))
+            .collect()
     }
 
     /// Passes the spec for the newest snapshot to the network policies and to the reconciler.
@@ -262,6 +276,7 @@ impl NodeSync {
                 .iter()
                 .map(|(reason, pods)| (reason.name().to_owned(), pods.iter().map(dropped_label).collect()))
                 .collect(),
+            top_senders: counters.top_senders.clone(),
             vxlan_peers: counters.received.value.clone(),
         };
         if *self.status.borrow() != status {

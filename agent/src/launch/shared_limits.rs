@@ -2,11 +2,11 @@
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use weave_base::notes::{Notes, Topic};
 use weave_node::net::NodeNetwork;
-use weave_node::net::shared_limits::{Shortage, shortages};
+use weave_node::net::shared_limits::{ReassemblyTimeouts, Shortage, shortages};
 
 use super::node_sync::pod_label;
 
@@ -21,8 +21,13 @@ const RESOLVED_PERCENT: u64 = 80;
 /// A warning names at most this many pods.
 const MAX_NAMED_PODS: usize = 5;
 
-const TOPICS: [Topic; 4] =
-    [Topic::TrackedConnections, Topic::MasqueradePorts, Topic::Neighbours, Topic::Fragments];
+const TOPICS: [Topic; 5] = [
+    Topic::TrackedConnections,
+    Topic::MasqueradePorts,
+    Topic::Neighbours,
+    Topic::Fragments,
+    Topic::Ipv6Fragments,
+];
 
 pub(super) struct LimitWatch {
     /// The directory of the kernel's settings.
@@ -34,10 +39,16 @@ pub(super) struct LimitWatch {
 impl LimitWatch {
     pub(super) async fn run(self) {
         let mut is_warning = false;
+        let mut timeouts = ReassemblyTimeouts::default();
+        // Timeouts before the agent's start do not count.
+        timeouts.check(Instant::now());
         loop {
             tokio::time::sleep(if is_warning { WARNING_INTERVAL } else { CHECK_INTERVAL }).await;
             let percent = if is_warning { RESOLVED_PERCENT } else { WARNING_PERCENT };
             let mut warnings = self.warnings(percent).await;
+            if let Some(shortage) = timeouts.check(Instant::now()) {
+                warnings.extend([warning(&shortage, &self.users(shortage.clone()).await)]);
+            }
             is_warning = !warnings.is_empty();
             for topic in TOPICS {
                 self.notes.set(topic, warnings.remove(&topic));
@@ -66,7 +77,7 @@ impl LimitWatch {
     /// Returns the part of a warning that says which pods use the limit.
     async fn users(&self, shortage: Shortage) -> String {
         let introduction = match shortage {
-            Shortage::Fragments => "these pods send fragments:",
+            Shortage::Fragments | Shortage::Ipv6Fragments => "these pods send fragments:",
             Shortage::Connections { .. } | Shortage::MasqueradePorts(_) | Shortage::Neighbours(_) => {
                 "the pod with the most entries is"
             }
@@ -114,6 +125,13 @@ fn warning(shortage: &Shortage, users: &str) -> (Topic, String) {
             format!(
                 "incomplete packets fill the memory for fragments, so the kernel may drop large datagrams; {users}: \
                  find out why fragments are lost, or raise net.ipv4.ipfrag_high_thresh"
+            ),
+        ),
+        Shortage::Ipv6Fragments => (
+            Topic::Ipv6Fragments,
+            format!(
+                "incomplete packets may fill the memory for IPv6 fragments, and the kernel then drops large datagrams; {users}: \
+                 find out why fragments are lost, or raise net.netfilter.nf_conntrack_frag6_high_thresh"
             ),
         ),
     }

@@ -339,6 +339,12 @@ fn node_summary(node: &NodeStatus, out: &mut Summary) {
     if let Some(log) = &node.flow_log {
         out.line("FlowLog", &format!("{} flows ({} connections did not fit)", log.flows, log.unlisted));
     }
+    if !node.top_senders.is_empty() {
+        let mut senders = Vec::from_iter(&node.top_senders);
+        senders.sort_by_key(|&(_, rate)| std::cmp::Reverse(rate));
+        let texts = senders.iter().map(|&(pod, rate)| format!("{pod} ({} Mbit/s)", rate / 1_000_000));
+        out.line("TopSenders", &Vec::from_iter(texts).join(", "));
+    }
     out.counters("Repairs", &node.repairs);
     out.counters("Drops", &node.drops);
 }

@@ -209,6 +209,10 @@ pub struct NodeStatus {
     /// The pods whose packets were dropped for their source address in the last minute, as `NAME at ADDRESS`, by reason.
     #[serde(default)]
     pub dropped_pods: BTreeMap<String, Vec<String>>,
+    /// The three pods that have sent the most in the last ten seconds, as `NAME at ADDRESS`, with their bits per second. Pods below
+    /// 1 Mbit/s are left out.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub top_senders: BTreeMap<String, u64>,
     /// The packets that arrived by VXLAN, by peer.
     #[serde(default)]
     pub vxlan_peers: BTreeMap<PeerName, PeerTraffic>,

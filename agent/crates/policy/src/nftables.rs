@@ -55,7 +55,7 @@ const ESTABLISHED_OR_RELATED: u32 = 2 | 4;
 /// How long a denied connection stays listed after its last packet.
 const DENIAL_LIFETIME: Duration = Duration::from_secs(300);
 /// Most denied connections that are listed per direction. Further ones are dropped without being listed.
-const MAX_DENIALS: u32 = 4096;
+pub const MAX_DENIALS: u32 = 4096;
 
 /// The chain that drops IPv6 packets of pods whose address is outside the ruleset's range.
 const UNCOVERED_IPV6: &str = "uncovered_ipv6";

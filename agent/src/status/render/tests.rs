@@ -623,6 +623,17 @@ fn value_at_finds_a_value_by_json_pointer() {
 }
 
 #[test]
+fn summary_shows_the_fastest_sender_first() {
+    let mut status = sample();
+    assert!(!text(&status, View::Summary).contains("TopSenders"));
+    status.node.top_senders =
+        [("a/web at 10.32.0.2".to_owned(), 2_400_000), ("b/db at 10.32.0.3".to_owned(), 950_000_000)].into();
+    let shown = text(&status, View::Summary);
+    let line = " TopSenders: b/db at 10.32.0.3 (950 Mbit/s), a/web at 10.32.0.2 (2 Mbit/s)\n";
+    assert!(shown.contains(line), "{shown}");
+}
+
+#[test]
 fn summary_shows_tunnel_drops_unless_there_are_none() {
     let mut status = sample();
     assert!(!text(&status, View::Summary).contains("TunnelDrops"));

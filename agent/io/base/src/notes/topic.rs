@@ -83,6 +83,10 @@ pub enum Topic {
     Neighbours,
     /// Incomplete packets fill the kernel's memory for fragments.
     Fragments,
+    /// Incomplete IPv6 packets may fill the kernel's memory for their fragments.
+    Ipv6Fragments,
+    /// The kernel's list of denied connections is nearly full.
+    DeniedConnections,
     /// The kernel refuses the entries for multicast between nodes.
     MulticastForwarding,
     /// There are too many multicast groups.
@@ -161,9 +165,11 @@ impl Topic {
             }
             Self::UnderlayMtu | Self::VxlanTraffic => Severity::Warning(Reason::Paths),
             Self::TrackedConnections => Severity::Warning(Reason::Conntrack),
-            Self::MasqueradePorts | Self::Neighbours | Self::Fragments => {
-                Severity::Warning(Reason::SharedLimit)
-            }
+            Self::MasqueradePorts
+            | Self::Neighbours
+            | Self::Fragments
+            | Self::Ipv6Fragments
+            | Self::DeniedConnections => Severity::Warning(Reason::SharedLimit),
             Self::MulticastForwarding | Self::MulticastGroups => Severity::Warning(Reason::Multicast),
             Self::DnsSockets
             | Self::Resolvers

@@ -23,6 +23,9 @@ const ANNOUNCEMENT_LIFETIME: Duration = Duration::from_secs(5);
 const DROP_LIFETIME: Duration = Duration::from_secs(60);
 /// How long the status names a pod that has announced another IP address. keepalived announces it only after an election.
 const CLAIM_LIFETIME: Duration = Duration::from_secs(3600);
+/// How long a port stays after its last fragment. The kernel counts an incomplete IPv6 packet after a minute, and the status then
+/// warns for up to a minute and a half.
+const FRAGMENT_LIFETIME: Duration = Duration::from_secs(180);
 /// Most elements of a set: one per port of the bridge, and room for expired ones that the kernel has not yet removed.
 const MAX_ELEMENTS: u32 = 4096;
 /// Length of a device's name in a key.
@@ -48,7 +51,7 @@ pub(super) enum DynamicSet {
     Claims6,
     /// The ports in [`Self::Claims`] and [`Self::Claims6`]. They cannot add a second element there.
     ClaimingPorts,
-    /// The ports that have sent IPv4 fragments.
+    /// The ports that have sent fragments.
     FragmentingPorts,
     /// The ports with drops for [`DropReason::MulticastRate`].
     FastPorts,
@@ -94,7 +97,8 @@ impl DynamicSet {
             Self::Claims6 => (vec![KeyField::Device, KeyField::Ipv6], CLAIM_LIFETIME),
             Self::ClaimingPorts => (vec![KeyField::Device], CLAIM_LIFETIME),
             Self::NewMacPorts | Self::MulticastRates => (vec![KeyField::Device], ANNOUNCEMENT_LIFETIME),
-            Self::ForgedMacPorts | Self::ForgedAddressPorts | Self::FastPorts | Self::FragmentingPorts => {
+            Self::FragmentingPorts => (vec![KeyField::Device], FRAGMENT_LIFETIME),
+            Self::ForgedMacPorts | Self::ForgedAddressPorts | Self::FastPorts => {
                 (vec![KeyField::Device], DROP_LIFETIME)
             }
         };
@@ -121,7 +125,7 @@ pub(crate) fn announced_macs(netfilter: &Netlink) -> Result<BTreeMap<String, Mac
     Ok(elements.filter_map(|(port, rest)| Some((port, Mac(*rest.first_chunk()?)))).collect())
 }
 
-/// Returns the ports that have sent IPv4 fragments in the last minute.
+/// Returns the ports that have sent fragments in the last minutes.
 pub(crate) fn fragmenting_ports(netfilter: &Netlink) -> Result<Vec<String>, KernelError> {
     Ok(DynamicSet::FragmentingPorts.read(netfilter)?.into_keys().collect())
 }

@@ -39,6 +39,7 @@ pub mod observe;
 pub mod overlap;
 pub mod own;
 pub mod reset;
+pub mod send_rates;
 pub mod shared_limits;
 
 mod channels;

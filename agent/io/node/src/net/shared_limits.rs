@@ -3,10 +3,11 @@
 //! All pods of a node share these limits, and the kernel gives no pod a share of its own. Most functions here block: they read
 //! the whole table of tracked connections, which can take seconds.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::path::Path;
+use std::time::{Duration, Instant};
 
 use netlink_sys::protocols::{NETLINK_NETFILTER, NETLINK_ROUTE};
 use weave_kernel::Netlink;
@@ -27,6 +28,10 @@ const DEFAULT_MAX_NEIGHBOURS: u64 = 1024;
 /// Limits the memory for counting destinations. The kernel lists connections in random order, so a destination with tens of
 /// thousands of them is among the first ones.
 const MAX_COUNTED_DESTINATIONS: usize = 4096;
+/// How long the kernel keeps the fragments of an incomplete IPv6 packet, by default.
+const REASSEMBLY_TIMEOUT: Duration = Duration::from_secs(60);
+/// So many incomplete IPv6 packets can fill the kernel's default of 4 MiB. One of 64 KiB occupies about 100 KiB.
+const MIN_INCOMPLETE_PACKETS: u64 = 40;
 
 /// A limit that is nearly used up.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -42,6 +47,36 @@ pub enum Shortage {
     Neighbours(BTreeSet<IpAddr>),
     /// The memory for IPv4 fragments that wait for the rest of their packet.
     Fragments,
+    /// The memory for IPv6 fragments. It may be full: see [`ReassemblyTimeouts`].
+    Ipv6Fragments,
+}
+
+/// Counts the IPv6 packets whose reassembly has timed out recently. The kernel shows neither the memory that connection tracking
+/// uses for IPv6 fragments, nor the fragments that it drops for lack of memory.
+#[derive(Debug, Default)]
+pub struct ReassemblyTimeouts {
+    /// The kernel's counter at each check, the oldest first.
+    readings: VecDeque<(Instant, u64)>,
+}
+
+impl ReassemblyTimeouts {
+    /// Reads the kernel's counter. Returns a shortage if the incomplete packets of the last minute could fill the memory.
+    pub fn check(&mut self, now: Instant) -> Option<Shortage> {
+        // The file is missing if the kernel has no IPv6.
+        let statistics = std::fs::read_to_string("/proc/thread-self/net/snmp6").ok()?;
+        let count = statistics.lines().find_map(|line| line.strip_prefix("Ip6ReasmTimeout"))?;
+        (self.add(count.trim().parse().ok()?, now) >= MIN_INCOMPLETE_PACKETS)
+            .then_some(Shortage::Ipv6Fragments)
+    }
+
+    /// Stores a reading. Returns by how much the counter has risen within [`REASSEMBLY_TIMEOUT`].
+    fn add(&mut self, count: u64, now: Instant) -> u64 {
+        self.readings.push_back((now, count));
+        while self.readings.get(1).is_some_and(|&(at, _)| at + REASSEMBLY_TIMEOUT <= now) {
+            self.readings.pop_front();
+        }
+        self.readings.front().map_or(0, |&(_, earlier)| count.saturating_sub(earlier))
+    }
 }
 
 /// Returns the limits of which at least `percent` per cent are used. `sysctl_root` is the directory of the kernel's settings.
@@ -107,7 +142,7 @@ impl Shortage {
             Self::Connections { .. } => busiest(&|_| true),
             Self::MasqueradePorts(destination) => busiest(&|replies| source(replies) == *destination),
             Self::Neighbours(unresolved) => busiest(&|replies| unresolved.contains(&replies.source)),
-            Self::Fragments => {
+            Self::Fragments | Self::Ipv6Fragments => {
                 let ports = dynamic_sets::fragmenting_ports(&netfilter).map_err(io::Error::other)?;
                 Ok(pods.iter().filter(|pod| ports.contains(&pod.host_interface)).cloned().collect())
             }
@@ -174,4 +209,18 @@ fn fragment_memory() -> Option<u64> {
     let statistics = std::fs::read_to_string("/proc/thread-self/net/sockstat").ok()?;
     let line = statistics.lines().find(|line| line.starts_with("FRAG:"))?;
     line.split(' ').next_back()?.parse().ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn timeouts_count_for_one_minute() {
+        let (mut timeouts, start) = (ReassemblyTimeouts::default(), Instant::now());
+        let readings = [(0, 500), (30, 520), (60, 550), (90, 550), (120, 550)];
+        let recent =
+            readings.map(|(seconds, count)| timeouts.add(count, start + Duration::from_secs(seconds)));
+        assert_eq!(recent, [0, 20, 50, 30, 0]);
+    }
 }

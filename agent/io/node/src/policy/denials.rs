@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
+use weave_policy::nftables::MAX_DENIALS;
 use weave_policy::{Compiler, Connection, Decision, Direction, Packet, Protocol, evaluate};
 use weave_proto::local::status::DeniedPackets;
 
@@ -15,6 +16,9 @@ const MAX_COUNTERS: usize = 1000;
 
 /// Maximum number of policies that are named for a denied connection.
 const MAX_NAMED: usize = 3;
+
+/// A list of the kernel is nearly full from this number of denied connections on.
+const NEARLY_FULL: usize = MAX_DENIALS as usize * 9 / 10;
 
 /// The identity of a denied connection.
 type Key = (Direction, IpAddr, IpAddr, Protocol, u16);
@@ -80,6 +84,25 @@ impl DenialCounter {
         });
         counts.collect()
     }
+}
+
+/// Returns a warning if one of the kernel's lists is nearly full. It names the source with more than a tenth of the entries that
+/// has the most. The kernel has one list per direction and family.
+pub(super) fn full_list_warning(denials: &[Denial], compiler: &Compiler) -> Option<String> {
+    let mut lists: BTreeMap<(Direction, bool), BTreeMap<IpAddr, usize>> = BTreeMap::new();
+    for Denial { direction, source, .. } in denials {
+        *lists.entry((*direction, source.is_ipv4())).or_default().entry(*source).or_default() += 1;
+    }
+    let by_source = lists.into_values().find(|list| list.values().sum::<usize>() >= NEARLY_FULL)?;
+    let busiest = by_source.into_iter().max_by_key(|&(_, entries)| entries);
+    let cause = match busiest.filter(|&(_, entries)| entries > NEARLY_FULL / 10) {
+        Some((source, _)) => format!("the source with the most entries is {}", name(compiler, source)),
+        None => "no single source is the cause".to_owned(),
+    };
+    Some(format!(
+        "the list of denied connections is nearly full, so the log and the metrics may miss further ones, which are still \
+         denied; {cause}: `weave status policy` shows the denied ports"
+    ))
 }
 
 /// Returns the policies or the rule that denied a packet, in whichever direction.
@@ -185,6 +208,24 @@ mod tests {
         let counts = counter.counts();
         let counts: Vec<_> = counts.iter().map(|it| (it.policy.as_str(), it.port, it.packets)).collect();
         assert_eq!(counts, [("NetworkPolicy x/deny", 80, 6), ("NetworkPolicy x/deny", 81, 1)]);
+    }
+
+    #[test]
+    fn nearly_full_list_names_the_source_with_most_entries() {
+        let warning = |denials: &[Denial]| full_list_warning(denials, &compiler());
+        let scan = |direction| {
+            (1..=3000).map(move |port| Denial {
+                direction,
+                source: denial(0, 0).destination,
+                ..denial(port, 1)
+            })
+        };
+        let others = || (1..=1000).map(|port| denial(port, 1));
+        assert_eq!(warning(&Vec::from_iter(scan(Direction::Egress).chain(others()))), None);
+        let text = warning(&Vec::from_iter(scan(Direction::Ingress).chain(others()))).unwrap();
+        assert!(text.contains("the most entries is x/db (10.32.0.3):"), "{text}");
+        let hosts = (0..4000_u32).map(|host| Denial { source: host.to_be_bytes().into(), ..denial(80, 1) });
+        assert!(warning(&Vec::from_iter(hosts)).unwrap().contains("no single source"));
     }
 
     #[test]

@@ -35,7 +35,7 @@ use weave_proto::{Cidr, Ipv6Range, Names};
 
 use super::containers::ContainerNames;
 use super::cut::{CutResult, cut_forbidden};
-use super::denials::DenialCounter;
+use super::denials::{DenialCounter, full_list_warning};
 use super::domains::{DomainOptions, Domains};
 use super::gate::AttachGate;
 use super::lock::lock;
@@ -537,7 +537,12 @@ impl PolicyEngine {
             self.denials_due = now + DENIALS_INTERVAL;
             let denials = lock(&self.table).denials();
             match denials {
-                Ok(denials) => self.denials.update(denials, &self.compiler),
+                Ok(denials) => {
+                    self.inputs
+                        .notes
+                        .set(Topic::DeniedConnections, full_list_warning(&denials, &self.compiler));
+                    self.denials.update(denials, &self.compiler);
+                }
                 Err(error) => tracing::debug!(%error, "cannot read the denied connections"),
             }
             self.publish();

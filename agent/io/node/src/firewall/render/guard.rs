@@ -51,6 +51,9 @@ const FRAME_HEADER: Field = Field::payload(Layer::Link, 0, 14);
 /// The flags and the fragment offset of an IPv4 packet, and the bits of them that are zero unless it is a fragment.
 const FRAGMENT: Field = Field::payload(Layer::Network, 6, 2);
 const FRAGMENT_BITS: [u8; 2] = [0x3f, 0xff];
+/// The type of the header that follows the IPv6 header, and the type of a fragment header.
+const NEXT_HEADER: Field = Field::payload(Layer::Network, 6, 1);
+const FRAGMENT_HEADER: [u8; 1] = [44];
 /// The bit of a MAC address that marks multicast and broadcast.
 pub(super) const GROUP_BIT: [u8; 6] = [1, 0, 0, 0, 0, 0];
 /// The sender of an ARP message.
@@ -68,14 +71,21 @@ const GROUPS6: Ipv6Addr = Ipv6Addr::new(0xff00, 0, 0, 0, 0, 0, 0, 0);
 /// Returns the guard's chains. `gateway` is the bridge's MAC address.
 pub(super) fn chains(names: &Names, gateway: Mac, has_ipv6: bool) -> Vec<Chain> {
     let is_fragment = rule().differs(FRAGMENT.masked(FRAGMENT_BITS), [0, 0]).equals(FRAME_TYPE, IPV4);
-    let prerouting = vec![
-        // If fragments fill the node's memory for them, the status names their senders. Later hooks see only whole packets.
-        is_fragment.equals(PORT, names.port_prefix).add_to_set([PORT], DynamicSet::FragmentingPorts.name()),
+    let is_fragment6 = rule().equals(NEXT_HEADER, FRAGMENT_HEADER).equals(FRAME_TYPE, IPV6);
+    // If fragments fill the node's memory for them, the status names their senders. Later hooks see only whole packets.
+    let note_sender = |rule: Rule| {
+        rule.equals(PORT, names.port_prefix).add_to_set([PORT], DynamicSet::FragmentingPorts.name())
+    };
+    let mut prerouting = vec![
+        note_sender(is_fragment),
         // The whole Ethernet header is one value. This costs half as much as separate comparisons.
         rule().within([PORT, FRAME_HEADER, SOURCE], Set::Frames.name()).accept(),
+    ];
+    prerouting.extend(has_ipv6.then(|| note_sender(is_fragment6)));
+    prerouting.extend([
         rule().equals(PORT, names.port_prefix).goto("pod"),
         count_and_drop(rule().equals(FRAME_TO, gateway.0), DropReason::UnknownPort),
-    ];
+    ]);
     let from_elsewhere =
         rule().equals(Field::OUTPUT_NAME, names.port_prefix).differs(PORT, names.port_prefix);
     let forward = vec![count_and_drop(from_elsewhere, DropReason::UnknownPort)];
@@ -100,9 +110,8 @@ fn pod_rules(gateway: Mac, has_ipv6: bool) -> Vec<Rule> {
     let other_address = of_type(ARP).outside([PORT, ARP_ADDRESS], Set::PortAddresses.name());
     let claim = differs_prefix(other_address.differs(ARP_ADDRESS, [0; 4]), ARP_ADDRESS, [169, 254, 0, 0], 16);
     let mut rules = vec![
-        rule()
+        of_type(ARP)
             .within([FRAME_TO], receivers)
-            .equals(FRAME_TYPE, ARP)
             .within([PORT, FRAME_FROM, ARP_ADDRESS], Set::Pods.name())
             .within([PORT, ARP_MAC, ARP_ADDRESS], Set::Pods.name())
             .accept(),
