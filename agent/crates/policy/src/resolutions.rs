@@ -5,6 +5,8 @@
 //! resolution *expires*. The resolution itself stays while the pod has a connection to the address, because its name decides
 //! whether changed policies still allow that connection.
 //!
+//! If a pod has too many resolutions, its oldest ones expire early. So they also stay for their connections.
+//!
 //! Times are seconds since 1970, so that they stay valid when the agent restarts.
 
 use std::cmp::Reverse;
@@ -15,13 +17,15 @@ use arcstr::ArcStr;
 use serde::{Deserialize, Serialize};
 use weave_proto::Ipv6Range;
 
-use crate::domain::DomainName;
+use crate::domain::{DomainName, DomainPattern};
 use crate::ruleset::{DomainSets, Opening, Ruleset};
 
-/// The most resolutions of one pod. An object store answers with a few thousand addresses in some minutes.
+/// Above this number, the oldest resolutions of a pod expire early. An object store answers with a few thousand addresses in some minutes.
 pub const MAX_RESOLUTIONS: usize = 8192;
-/// How many resolutions a pod at its limit loses at once, so that the next answers need no search.
-const EVICTED_AT_ONCE: usize = MAX_RESOLUTIONS / 10;
+/// How many resolutions of a pod above its limit stay valid. The next answers then have room.
+const KEPT_RESOLUTIONS: usize = MAX_RESOLUTIONS - MAX_RESOLUTIONS / 10;
+/// A pod with this many resolutions gets no more. It leaves room for those of running connections, and for a burst of answers.
+pub(crate) const MAX_STORED_RESOLUTIONS: usize = 4 * MAX_RESOLUTIONS;
 /// The longest TTL that counts, in seconds. Resolvers usually cut TTLs to this day, too.
 const MAX_TTL: u32 = 86_400;
 /// A resolution lasts longer than its TTL by this fraction of it. So most repeated answers change nothing.
@@ -72,7 +76,7 @@ struct PodResolutions {
     device: ArcStr,
     /// When each resolution expires.
     expiries: BTreeMap<(IpAddr, DomainName), u64>,
-    /// When the pod has last reached [`MAX_RESOLUTIONS`].
+    /// When the pod has last exceeded [`MAX_RESOLUTIONS`].
     last_full: Option<u64>,
 }
 
@@ -127,13 +131,16 @@ impl Resolutions {
         names.extend(answer.aliases.iter().filter(|alias| is_allowed(&self.sets, pod, alias)));
         // If the clock was set back, a new resolution must not count as expired.
         let now = now.max(self.expired_until);
+        let Some(known) = self.pods.get_mut(&pod) else { return Vec::new() };
         let mut learned = Vec::new();
         for &(address, ttl) in &answer.addresses {
             let lifetime = u64::from(ttl.min(MAX_TTL).max(min_ttl));
             for &name in &names {
-                self.make_room(pod, (address, name), now);
-                let Some(known) = self.pods.get_mut(&pod) else { return learned };
-                let expires = known.expiries.entry((address, name.clone())).or_default();
+                let key = (address, name.clone());
+                if known.expiries.len() >= MAX_STORED_RESOLUTIONS && !known.expiries.contains_key(&key) {
+                    continue;
+                }
+                let expires = known.expiries.entry(key).or_default();
                 if *expires <= now + lifetime {
                     *expires = now + lifetime + lifetime / SPARE_DIVISOR + 1;
                     let (device, name) = (known.device.clone(), name.clone());
@@ -144,30 +151,25 @@ impl Resolutions {
         learned
     }
 
-    /// Removes some resolutions if a new one would exceed the pod's limit. Those of names that no policy allows go first, and
-    /// those that stay for a running connection last.
-    fn make_room(&mut self, pod: Ipv4Addr, (address, name): (IpAddr, &DomainName), now: u64) {
-        let Some(known) = self.pods.get_mut(&pod) else { return };
-        if known.expiries.len() < MAX_RESOLUTIONS || known.expiries.contains_key(&(address, name.clone())) {
-            return;
-        }
-        let mut entries = Vec::from_iter(std::mem::take(&mut known.expiries));
-        entries.sort_by_cached_key(|((_, name), expires)| {
-            let has_connection = *expires <= self.expired_until;
-            (is_allowed(&self.sets, pod, name), has_connection, *expires)
-        });
-        let evicted = entries.len() - MAX_RESOLUTIONS + EVICTED_AT_ONCE;
-        known.expiries = entries.into_iter().skip(evicted).collect();
-        known.last_full = Some(now);
-        self.has_outdated_openings = true;
+    /// Returns whether a pod has more than [`MAX_RESOLUTIONS`], and [`Self::expire`] has not run in this second.
+    pub fn needs_early_expiry(&self, now: u64) -> bool {
+        now != self.expired_until && self.pods.values().any(PodResolutions::is_full)
     }
 
-    /// Ends the openings of expired resolutions. Returns whether a resolution has expired since the last call.
+    /// Ends the openings of expired resolutions, and the oldest ones of each pod above its limit. Returns whether
+    /// [`Self::remove_unused`] is due.
     pub fn expire(&mut self, now: u64) -> bool {
         let before = std::mem::replace(&mut self.expired_until, now);
-        let mut expiries = self.pods.values().flat_map(|known| known.expiries.values());
-        // If the clock was set back, a resolution can also become valid again.
-        let has_expired = expiries.any(|&expires| (expires <= before) != (expires <= now));
+        let mut has_expired = false;
+        for (pod, known) in &mut self.pods {
+            // If the clock was set back, a resolution can also become valid again.
+            has_expired |= known.expiries.values().any(|&expires| (expires <= before) != (expires <= now));
+            if known.is_full() {
+                let sets = self.sets.get(pod).into_iter().flat_map(BTreeMap::values);
+                known.expire_oldest(&Vec::from_iter(sets.flat_map(|patterns| patterns.iter())), now);
+                has_expired = true;
+            }
+        }
         self.has_outdated_openings |= has_expired;
         has_expired
     }
@@ -246,7 +248,7 @@ impl Resolutions {
         self.openings(self.all())
     }
 
-    /// Returns the pods that have reached [`MAX_RESOLUTIONS`] at or after this time.
+    /// Returns the pods that have exceeded [`MAX_RESOLUTIONS`] at or after this time.
     pub fn full_pods(&self, since: u64) -> impl Iterator<Item = Ipv4Addr> {
         self.pods.iter().filter(move |(_, known)| known.last_full >= Some(since)).map(|(pod, _)| *pod)
     }
@@ -261,6 +263,33 @@ impl Resolutions {
             IpAddr::V4(ipv4) => Some(ipv4),
             IpAddr::V6(_) => self.ipv6?.ipv4(pod),
         }
+    }
+}
+
+impl PodResolutions {
+    fn is_full(&self) -> bool {
+        self.expiries.len() > MAX_RESOLUTIONS
+    }
+
+    /// Lets all but [`KEPT_RESOLUTIONS`] expire: first those that no pattern matches, then the oldest.
+    ///
+    /// Forgets those that no connection can need. That is so if no pattern matches the name, or if the same patterns match
+    /// another name of the address. Otherwise one connection could keep any number of names.
+    fn expire_oldest(&mut self, patterns: &[&DomainPattern], now: u64) {
+        let matching = |name: &DomainName| Vec::from_iter(patterns.iter().filter(|it| it.matches(name)));
+        let entries = std::mem::take(&mut self.expiries).into_iter();
+        let mut entries = Vec::from_iter(entries.map(|(key, expires)| (matching(&key.1), key, expires)));
+        entries.sort_by_key(|(matched, _, expires)| (!matched.is_empty(), *expires));
+        let mut seen = BTreeSet::new();
+        for (rank, (matched, key, expires)) in entries.into_iter().rev().enumerate() {
+            let may_be_needed = !matched.is_empty() && seen.insert((key.0, matched));
+            if rank < KEPT_RESOLUTIONS {
+                self.expiries.insert(key, expires);
+            } else if may_be_needed {
+                self.expiries.insert(key, expires.min(now));
+            }
+        }
+        self.last_full = Some(now);
     }
 }
 

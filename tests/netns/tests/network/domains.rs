@@ -187,8 +187,10 @@ impl Node {
         flow.wait_echoes(1)
     }
 
-    /// Each lookup has a new address, so the pod also reaches its limit.
+    /// Each lookup has a new address, so the pod also exceeds its limit. That closes its oldest address, but stops no connection.
     fn check_first_packets(&self, lab: &Lab) -> Result<()> {
+        let oldest = self.resolve(CLUSTER_DNS, "30.example.test")?;
+        let flow = Flow::tcp(self.pod.ns(), (oldest, PORT).into(), Duration::from_millis(50))?;
         let receiver =
             lab.underlay().enter(|| UdpSocket::bind((Ipv4Addr::UNSPECIFIED, FIRST_PACKETS_PORT)))??;
         receiver.set_read_timeout(Some(TIMEOUT))?;
@@ -199,6 +201,8 @@ impl Node {
             sender.send_to(b"?", (address, FIRST_PACKETS_PORT))?;
             receiver.recv(&mut [0]).with_context(|| format!("the first packet to {address} is lost"))?;
         }
+        eventually(TIMEOUT, "the oldest address closes", || all_denied(&[(&self.pod, oldest)]))?;
+        flow.wait_echoes(20).context("beyond the limit")?;
         eventually(TIMEOUT, "the status names the pod at its limit, and nothing else", || {
             let warnings = self.host.status(&[])?["warnings"].to_string();
             ensure!(

@@ -6,6 +6,7 @@ use std::net::{IpAddr, Ipv4Addr};
 use proptest::prelude::*;
 
 use super::cluster::{nine_pods, rule, yaml};
+use crate::resolutions::MAX_STORED_RESOLUTIONS;
 use crate::{
     ClusterState, Compiler, Connection, DnsAnswer, DomainName, DomainPattern, Endpoint, MAX_RESOLUTIONS,
     ObjectName, Packet, Policy, Problem, Protocol, Resolutions, Ruleset, connectivity, evaluate,
@@ -183,22 +184,47 @@ fn next_pod_with_the_same_address_inherits_nothing() {
     assert_eq!(opened(&mut resolutions), [].into());
 }
 
+fn address(number: u32) -> IpAddr {
+    Ipv4Addr::from_bits(number).into()
+}
+
 #[test]
-fn pod_at_its_limit_loses_old_resolutions_and_is_named() {
+fn pod_above_its_limit_loses_old_openings_but_no_connection() {
     let mut resolutions = resolutions();
     for pod in PODS {
-        resolutions.learn(&answer(pod, "api.example.com", HOST, 0), MIN_TTL, 0);
+        resolutions.learn(&answer(pod, "api.example.com", HOST, 50_000), MIN_TTL, 0);
     }
-    let address = |number| IpAddr::V4(Ipv4Addr::from_bits(number));
     for number in 1..=10_000 {
-        resolutions.learn(&answer(PODS[0], "store.example.com", address(number), 0), MIN_TTL, number.into());
+        let now = number.into();
+        resolutions.learn(&answer(PODS[0], "store.example.com", address(number), 50_000), MIN_TTL, now);
+        if resolutions.needs_early_expiry(now) {
+            assert!(resolutions.expire(now));
+            resolutions.remove_unused(&[(PODS[0].into(), HOST)].into());
+        }
     }
     let opened = opened(&mut resolutions);
-    assert!(opened.len() <= MAX_RESOLUTIONS + 1 && !opened.contains(&(PODS[0], HOST)));
+    assert!(resolutions.count() <= MAX_RESOLUTIONS + 1 && !opened.contains(&(PODS[0], HOST)));
+    assert_eq!(resolutions.names(PODS[0].into(), HOST), [name("api.example.com")]);
     assert!(opened.contains(&(PODS[1], HOST)));
     assert!((3000..=10_000).all(|number| opened.contains(&(PODS[0], address(number)))));
     assert_eq!(resolutions.full_pods(9000).collect::<Vec<_>>(), [PODS[0]]);
     assert_eq!(resolutions.full_pods(10_001).count(), 0);
+}
+
+#[test]
+fn flood_of_answers_is_bounded_and_costs_no_connection() {
+    let mut resolutions = resolutions();
+    resolutions.learn(&answer(PODS[0], "api.example.com", HOST, 0), MIN_TTL, 0);
+    // All these names have one address, to which the pod has a connection, too.
+    for number in 0..40_000 {
+        resolutions.learn(&answer(PODS[0], &format!("{number}.example.com"), address(1), 0), MIN_TTL, 1);
+    }
+    assert_eq!(resolutions.count(), MAX_STORED_RESOLUTIONS);
+    assert!(resolutions.expire(2));
+    resolutions.remove_unused(&[HOST, address(1)].map(|address| (PODS[0].into(), address)).into());
+    assert!(!resolutions.needs_early_expiry(3));
+    assert_eq!(resolutions.names(PODS[0].into(), HOST), [name("api.example.com")]);
+    assert_eq!(resolutions.learn(&answer(PODS[0], "new.example.com", address(2), 0), MIN_TTL, 3).len(), 1);
 }
 
 proptest! {

@@ -79,9 +79,9 @@ impl Domains {
         lock(&self.shared.resolutions).set_pods(&devices.collect());
     }
 
-    /// Lets resolutions expire if that is due. Returns true if any have.
+    /// Lets resolutions expire if that is due, or if a pod has too many. Returns true if any have.
     pub(super) fn expire(&mut self, now: Instant) -> bool {
-        if now < self.next_expiry {
+        if now < self.next_expiry && !lock(&self.shared.resolutions).needs_early_expiry(unix_time()) {
             return false;
         }
         self.next_expiry = now + Duration::from_secs(self.options.min_ttl.into()).min(MAX_EXPIRY_INTERVAL);
@@ -118,7 +118,7 @@ impl Domains {
         if self.reader.is_some() {
             ruleset.resolvers.clone_from(self.resolvers(compiler));
         }
-        let has_changed = self.shared.apply(&mut lock(&self.shared.table), ruleset)?;
+        let has_changed = self.shared.apply(ruleset)?;
         if has_changed {
             self.send_heartbeat();
         }
@@ -159,7 +159,7 @@ impl Domains {
         let full: Vec<_> = lock(&self.shared.resolutions).full_pods(since).map(name).collect();
         if !full.is_empty() {
             found.push(format!(
-                "pods have resolved more than {MAX_RESOLUTIONS} addresses, so network policies forget their oldest ones early: {}",
+                "pods have resolved more than {MAX_RESOLUTIONS} addresses, so network policies close their oldest ones early: {}",
                 full.join(", ")
             ));
         }

@@ -23,7 +23,8 @@ pub(super) struct Shared {
 
 impl Shared {
     /// Brings the ruleset into the kernel, with the current openings. Returns whether anything has changed.
-    pub(super) fn apply(&self, table: &mut PolicyTable, mut ruleset: Ruleset) -> io::Result<bool> {
+    pub(super) fn apply(&self, mut ruleset: Ruleset) -> io::Result<bool> {
+        let mut table = lock(&self.table);
         let mut resolutions = lock(&self.resolutions);
         resolutions.set_rules(&ruleset);
         ruleset.openings = match table.applied() {
@@ -47,14 +48,8 @@ impl Shared {
         let mut table = lock(&self.table);
         let resolutions = lock(&self.resolutions);
         let (openings, ipv6) = (resolutions.openings(learned), resolutions.ipv6());
-        let is_outdated = resolutions.has_outdated_openings();
         drop(resolutions);
-        table.open_addresses(openings, ipv6)?;
-        // A pod at its limit has lost older resolutions. The sets must not grow until the engine notices that.
-        if is_outdated && let Some(applied) = table.applied().cloned() {
-            self.apply(&mut table, applied)?;
-        }
-        Ok(())
+        table.open_addresses(openings, ipv6)
     }
 
     /// Notes an error for the status.
