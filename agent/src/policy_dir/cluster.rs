@@ -1,5 +1,6 @@
 //! Makes the objects of a cluster from containers and peers. It has no I/O.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
 
@@ -95,7 +96,8 @@ impl Objects {
     /// Returns the objects of the folder, and a node for each peer. A node has no labels, and only its addresses in the range.
     pub(super) fn new(folder: FolderPolicies, me: PeerName, snapshot: Option<&NodeSnapshot>) -> Self {
         let FolderPolicies { policies, namespaces } = folder;
-        let cluster = ClusterState { policies, namespaces, ..ClusterState::default() };
+        let container_ranges = Some(BTreeSet::new());
+        let cluster = ClusterState { policies, namespaces, container_ranges, ..ClusterState::default() };
         let mut objects =
             Self { cluster, names: ContainerNames::default(), own_pods: OwnPods::new(), me, ipv6: None };
         if let Some(snapshot) = snapshot {
@@ -110,6 +112,22 @@ impl Objects {
             snapshot.table.routes.iter().for_each(|route| objects.add_node(route.peer, route.overlay));
         }
         objects
+    }
+
+    /// Adds the ranges and the extra addresses of the peers that list their containers. Any other address in these ranges is
+    /// a container whose labels have not arrived.
+    pub(super) fn add_labelling_peers(
+        &mut self,
+        peers: &BTreeMap<PeerName, Vec<IpAddr>>,
+        snapshot: &NodeSnapshot,
+    ) {
+        for route in &snapshot.dual_stack_table().routes {
+            if let Some(extra_addresses) = peers.get(&route.peer) {
+                extra_addresses.iter().for_each(|&address| self.add_node(route.peer, address));
+                let ranges = self.cluster.container_ranges.get_or_insert_default();
+                route.ranges.iter().for_each(|&range| _ = ranges.insert(range.into()));
+            }
+        }
     }
 
     fn add_node(&mut self, peer: PeerName, address: IpAddr) {

@@ -33,8 +33,9 @@ use weave_base::notes::Notes;
 use weave_cni_server::descriptions::AttachedContainer;
 use weave_cni_server::{AddressAllocator, Cni, PortManager};
 use weave_node::policy::PolicyHandle;
+use weave_policy::ipv4;
 use weave_proto::PeerName;
-use weave_proto::peer::labels::{MAX_CONTAINERS, NodeLabels};
+use weave_proto::peer::labels::{MAX_CONTAINERS, MAX_EXTRA_ADDRESSES, NodeLabels};
 use weave_router::{NodeSnapshot, Router};
 
 use self::cluster::{Objects, labelled};
@@ -130,10 +131,15 @@ impl<A: AddressAllocator, P: PortManager> PolicyDir<A, P> {
                 local.send_replace(self.cni.containers().await.map_err(|error| anyhow!("{error}"))?);
             }
             let (folder, attached) = (policies.borrow_and_update().clone(), local.borrow().clone());
-            self.share(&folder, &attached).await?;
+            let snapshot = self.snapshots.borrow().clone();
+            self.share(&folder, &attached, snapshot.as_ref()).await?;
             self.label_changes.mark_unchanged();
-            let remote = self.event_loop.read(Router::remote_containers).await?;
-            let mut objects = Objects::new(folder, self.me, self.snapshots.borrow().as_ref());
+            let read = |router: &Router| (router.labelling_peers(), router.remote_containers());
+            let (peers, remote) = self.event_loop.read(read).await?;
+            let mut objects = Objects::new(folder, self.me, snapshot.as_ref());
+            if let Some(snapshot) = &snapshot {
+                objects.add_labelling_peers(&peers, snapshot);
+            }
             objects.cluster.resolvers.extend(host_resolvers.borrow_and_update().iter());
             attached.iter().for_each(|container| objects.add_local(container));
             remote.iter().for_each(|(peer, container)| drop(objects.add_pod(*peer, container)));
@@ -159,10 +165,13 @@ impl<A: AddressAllocator, P: PortManager> PolicyDir<A, P> {
         }
     }
 
-    /// Publishes the labels of this node's containers, and the hash of its policies.
-    async fn share(&self, folder: &FolderPolicies, attached: &[AttachedContainer]) -> Result<()> {
+    /// Publishes the labels of this node's containers, its extra addresses, and the hash of its policies.
+    async fn share(&self, folder: &FolderPolicies, attached: &[AttachedContainer], snapshot: Option<&NodeSnapshot>) -> Result<()> {
         let containers = attached.iter().filter_map(|container| labelled(container).ok());
         let containers = containers.take(MAX_CONTAINERS).collect();
-        Ok(self.event_loop.set_labels(NodeLabels { policies: Some(folder.hash()), containers }).await?)
+        let extra_addresses = snapshot.into_iter().flat_map(|it| it.extra_addresses.iter().copied());
+        let extra_addresses = extra_addresses.filter_map(ipv4).take(MAX_EXTRA_ADDRESSES).collect();
+        let labels = NodeLabels { policies: Some(folder.hash()), containers, extra_addresses };
+        Ok(self.event_loop.set_labels(labels).await?)
     }
 }

@@ -48,7 +48,7 @@ fn any_container_gives_a_valid_listing_or_is_isolated() {
     let containers = [&*long, ""].map(|name| labelled(&container(1, name, &labels)).unwrap());
     assert_eq!(containers[0].labels.keys().collect::<Vec<_>>(), ["app"]);
     assert_eq!(containers[1].name, "0123456789ab");
-    assert!(NodeLabels { policies: None, containers: containers.into() }.is_valid());
+    assert!(NodeLabels { containers: containers.into(), ..NodeLabels::default() }.is_valid());
 
     let keys: Vec<_> = (0..65).map(|number| number.to_string()).collect();
     let many: Vec<_> = keys.iter().map(|key| (key.as_str(), "")).collect();

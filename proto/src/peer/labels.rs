@@ -15,6 +15,8 @@ pub const NAMESPACE_LABEL: &str = "works.weave.namespace";
 
 /// The most containers in a listing. A bridge has fewer ports.
 pub const MAX_CONTAINERS: usize = 1024;
+/// The most extra addresses in a listing. So many addresses can move between the nodes of a mesh.
+pub const MAX_EXTRA_ADDRESSES: usize = 1024;
 /// The most labels of a container. Images have up to about 25.
 pub const MAX_LABELS: usize = 64;
 /// The most bytes in all keys and values of a container's labels. With it, the longest listing fits into a frame.
@@ -34,6 +36,9 @@ pub struct NodeLabels {
     pub policies: Option<u64>,
     /// Its containers, at most [`MAX_CONTAINERS`].
     pub containers: Vec<LabelledContainer>,
+    /// The addresses that the operator has added to the node, at most [`MAX_EXTRA_ADDRESSES`]. Without this list, other peers
+    /// would take them for containers whose labels are missing.
+    pub extra_addresses: Vec<Ipv4Addr>,
 }
 
 /// One address of a container.
@@ -53,11 +58,14 @@ impl Content for NodeLabels {
     const PURPOSE: &str = "weave labels";
 
     fn count(&self) -> usize {
-        self.containers.iter().map(|container| 1 + container.labels.len()).sum()
+        let of_containers: usize = self.containers.iter().map(|container| 1 + container.labels.len()).sum();
+        of_containers + self.extra_addresses.len()
     }
 
     fn is_valid(&self) -> bool {
-        self.containers.len() <= MAX_CONTAINERS && self.containers.iter().all(LabelledContainer::is_valid)
+        self.containers.len() <= MAX_CONTAINERS
+            && self.extra_addresses.len() <= MAX_EXTRA_ADDRESSES
+            && self.containers.iter().all(LabelledContainer::is_valid)
     }
 }
 

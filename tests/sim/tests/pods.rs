@@ -56,6 +56,8 @@ fn member_can_label_only_its_own_addresses() {
     world.set_labels(2, labels(&[]));
     world.step(Step::Wait(Duration::from_secs(1)));
     assert_eq!(labelled_addresses(&world, 2), [own]);
+    let extra_addresses = world.router(2).expect("an agent").labelling_peers().into_values();
+    assert_eq!(extra_addresses.collect::<Vec<_>>(), [[own]]);
     // Only the first node has no policies.
     assert_eq!(world.router(2).expect("an agent").peers_with_other_policies().len(), 1);
 }
@@ -91,7 +93,11 @@ fn labels(addresses: &[Ipv4Addr]) -> NodeLabels {
         name: "web".to_owned(),
         labels: [("role".to_owned(), "trusted".to_owned())].into(),
     };
-    NodeLabels { policies: Some(7), containers: addresses.iter().map(container).collect() }
+    NodeLabels {
+        policies: Some(7),
+        containers: addresses.iter().map(container).collect(),
+        extra_addresses: addresses.to_vec(),
+    }
 }
 
 fn labelled_addresses(world: &World, at: NodeIndex) -> Vec<Ipv4Addr> {

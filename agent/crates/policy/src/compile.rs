@@ -207,6 +207,9 @@ impl Compiler {
             Change::Resolvers(new) => {
                 return std::mem::replace(&mut cluster.resolvers, new) != cluster.resolvers;
             }
+            Change::ContainerRanges(new) => {
+                std::mem::replace(&mut cluster.container_ranges, new) != cluster.container_ranges
+            }
             Change::Namespaces(update) => update.apply_to(&mut cluster.namespaces),
             Change::Nodes(update) => return self.set_nodes(update),
         };
@@ -366,7 +369,8 @@ impl Compiler {
         }
         let ports = if direction == Direction::Ingress { pod.ports.as_slice() } else { &[] };
         let key = (direction, policies.iter().map(|policy| policy.object_name()).collect(), ports.to_vec());
-        Some(known.entry(key).or_insert_with(|| chains.add_pod(Side { direction, ports }, &policies)).clone())
+        let side = Side { direction, ports, container_ranges: self.cluster.container_ranges.as_ref() };
+        Some(known.entry(key).or_insert_with(|| chains.add_pod(side, &policies)).clone())
     }
 }
 

@@ -54,6 +54,8 @@ pub enum Decision<'a> {
     Accepted(RuleId<'a>),
     /// Denied by a rule.
     Denied(RuleId<'a>),
+    /// Denied, because the other end's labels are not known, and this Deny or Pass rule might select it.
+    Unlabelled(RuleId<'a>),
     /// Denied, because these policies isolate the pod, and none of their rules accepts the connection.
     Isolated(Vec<&'a Policy>),
 }
@@ -63,7 +65,7 @@ impl Decision<'_> {
     pub fn is_allowed(&self) -> bool {
         match self {
             Self::Unrestricted | Self::OwnNode | Self::Itself | Self::Accepted(_) => true,
-            Self::Denied(_) | Self::Isolated(_) => false,
+            Self::Denied(_) | Self::Unlabelled(_) | Self::Isolated(_) => false,
         }
     }
 }
@@ -76,6 +78,9 @@ impl fmt::Display for Decision<'_> {
             Self::Itself => f.write_str("allowed, a pod always reaches itself"),
             Self::Accepted(rule) => write!(f, "allowed by {rule}"),
             Self::Denied(rule) => write!(f, "denied by {rule}"),
+            Self::Unlabelled(rule) => {
+                write!(f, "denied, no labels are known for the other end, so it may match {rule}")
+            }
             Self::Isolated(policies) => {
                 let names: Vec<_> = policies.iter().map(ToString::to_string).collect();
                 write!(f, "denied, no rule allows it in {}", names.join(", "))
@@ -148,14 +153,20 @@ pub(crate) fn decide<'a>(
     {
         return Decision::OwnNode;
     }
+    let is_unlabelled =
+        cluster.is_unlabelled(if direction == Direction::Ingress { *source } else { *destination });
     let first_match = |is_in_tier: fn(Tier) -> bool| {
         let policies = policies.iter().filter(|policy| is_in_tier(policy.tier));
         let mut rules = policies.flat_map(|&policy| {
             let rules = policy.rules(direction).unwrap_or_default().iter().enumerate();
             rules.map(move |(index, rule)| (rule, RuleId { policy, direction, index }))
         });
-        let (rule, id) = rules.find(|(rule, _)| rule.matches(cluster, direction, connection))?;
+        let may_match =
+            |rule: &Rule| is_unlabelled && rule.restricts_pods() && rule.has_port(connection, true);
+        let (rule, id) =
+            rules.find(|(rule, _)| may_match(rule) || rule.matches(cluster, direction, connection))?;
         match rule.action {
+            Action::Deny | Action::Pass if may_match(rule) => Some(Decision::Unlabelled(id)),
             Action::Accept => Some(Decision::Accepted(id)),
             Action::Deny => Some(Decision::Denied(id)),
             Action::Pass => None,
@@ -175,11 +186,13 @@ pub(crate) fn decide<'a>(
 }
 
 impl Rule {
+    fn has_port(&self, connection: &Connection<'_>, accepts_names: bool) -> bool {
+        let matches = |port: &PortMatch| port.matches(connection, accepts_names);
+        self.ports.as_ref().is_none_or(|ports| ports.iter().any(matches))
+    }
+
     fn matches(&self, cluster: &ClusterState, direction: Direction, connection: &Connection<'_>) -> bool {
-        let has_port = |accepts_names| {
-            let matches = |port: &PortMatch| port.matches(connection, accepts_names);
-            self.ports.as_ref().is_none_or(|ports| ports.iter().any(matches))
-        };
+        let has_port = |accepts_names| self.has_port(connection, accepts_names);
         let Some(peers) = &self.peers else { return has_port(true) };
         peers.iter().any(|peer| match direction {
             Direction::Ingress => peer.matches(cluster, connection.source) && has_port(true),

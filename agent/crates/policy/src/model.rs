@@ -62,6 +62,11 @@ pub struct ClusterState {
     /// The DNS servers whose answers count for policies with domain names, by the addresses that pods ask.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub resolvers: BTreeSet<IpAddr>,
+    /// The ranges of the other nodes that report the labels of all their containers. `None` in Kubernetes.
+    ///
+    /// An address in them that no known pod or node has is *unlabelled*: it may be a new container with any labels.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub container_ranges: Option<BTreeSet<IpNetwork>>,
 }
 
 /// A change that the API server reports.
@@ -81,6 +86,8 @@ pub enum Change {
     UnreadableClusterNetworkPolicies,
     /// All of [`ClusterState::resolvers`].
     Resolvers(BTreeSet<IpAddr>),
+    /// All of [`ClusterState::container_ranges`].
+    ContainerRanges(Option<BTreeSet<IpNetwork>>),
 }
 
 /// A change of the objects of one kind.
@@ -256,7 +263,7 @@ pub enum PortMatch {
 
 impl Change {
     /// Returns the changes that replace all objects by those of `cluster`.
-    pub fn to_reach(cluster: ClusterState) -> [Self; 6] {
+    pub fn to_reach(cluster: ClusterState) -> [Self; 7] {
         let (cluster_wide, namespaced) =
             cluster.policies.into_iter().partition(|(name, _)| name.namespace.is_empty());
         [
@@ -264,6 +271,7 @@ impl Change {
             Self::Namespaces(Update::All(cluster.namespaces)),
             Self::Nodes(Update::All(cluster.nodes)),
             Self::Resolvers(cluster.resolvers),
+            Self::ContainerRanges(cluster.container_ranges),
             Self::NetworkPolicies(Update::All(namespaced)),
             Self::ClusterNetworkPolicies(Update::All(cluster_wide)),
         ]
@@ -363,14 +371,14 @@ impl Policy {
             Direction::Ingress => &self.egress,
             Direction::Egress => &self.ingress,
         };
-        let restricts_pods = |rule: &Rule| rule.action != Action::Accept && rule.selects_pods();
-        self.rules(direction).is_some() || rules_of_other_end.iter().flatten().any(restricts_pods)
+        self.rules(direction).is_some() || rules_of_other_end.iter().flatten().any(Rule::restricts_pods)
     }
 }
 
 impl Rule {
-    fn selects_pods(&self) -> bool {
-        self.peers.iter().flatten().any(|peer| matches!(peer, Peer::Pods(_)))
+    /// Returns whether the rule denies or passes pods that it selects. A pod without known labels must not escape it.
+    pub(crate) fn restricts_pods(&self) -> bool {
+        self.action != Action::Accept && self.peers.iter().flatten().any(|peer| matches!(peer, Peer::Pods(_)))
     }
 
     /// Returns the domain names among the rule's peers.
@@ -434,6 +442,12 @@ impl ClusterState {
         let mut cluster_wide = self.in_namespace("");
         self.in_namespace(namespace).next().is_some()
             || cluster_wide.any(|policy| self.selects_namespace(&policy.subject.namespaces, namespace))
+    }
+
+    /// Returns whether an end may be a container whose labels have not arrived: see [`Self::container_ranges`].
+    pub(crate) fn is_unlabelled(&self, end: Endpoint<'_>) -> bool {
+        let has_address = |range: &IpNetwork| end.address.is_some_and(|address| range.contains(address));
+        end.pod.is_none() && end.node.is_none() && self.container_ranges.iter().flatten().any(has_address)
     }
 
     /// Returns the policies with this namespace, by name.

@@ -370,7 +370,7 @@ fn matching(conditions: &[Condition], direction: Direction, family: IpFamily) ->
                 rule = rule.within([Field::PROTOCOL, PORT], set);
                 continue;
             }
-            Condition::Peer(set) => (vec![peer.clone()], set.as_str()),
+            Condition::Peer(set) | Condition::OtherPeer(set) => (vec![peer.clone()], set.as_str()),
             Condition::PeerAndPort(set) => (vec![peer.clone(), Field::PROTOCOL, PORT], set.as_str()),
             Condition::Domain(set) => (vec![family.source(), family.destination()], set.as_str()),
             Condition::Itself => (vec![family.source(), family.destination()], ITSELF),
@@ -380,7 +380,9 @@ fn matching(conditions: &[Condition], direction: Direction, family: IpFamily) ->
             rule = rule.ip(family);
             checks_family = true;
         }
-        rule = rule.within(fields, &set_name(set, family));
+        let set = set_name(set, family);
+        let is_negated = matches!(condition, Condition::OtherPeer(_));
+        rule = if is_negated { rule.outside(fields, &set) } else { rule.within(fields, &set) };
     }
     rule
 }

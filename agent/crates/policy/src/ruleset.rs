@@ -90,6 +90,8 @@ pub struct ChainRule {
 pub enum Condition {
     /// The peer's address is in this set of [`Elements::Addresses`].
     Peer(String),
+    /// The peer's address is not in this set of [`Elements::Addresses`].
+    OtherPeer(String),
     /// The protocol and the destination port are in this set of [`Elements::Ports`].
     Port(String),
     /// The peer's address, the protocol and the destination port are in this set of [`Elements::PodPorts`] or
@@ -256,6 +258,7 @@ impl Ruleset {
         };
         let meets = |condition: &Condition| match condition {
             Condition::Itself => packet.source == packet.destination,
+            Condition::OtherPeer(set) => !self.set_contains(set, peer, packet),
             Condition::Domain(set) => self.set_matches(set, names),
             Condition::Peer(set) | Condition::Port(set) | Condition::PeerAndPort(set) => {
                 self.set_contains(set, peer, packet)
@@ -274,7 +277,11 @@ impl Condition {
     /// Returns the name of the set to which the condition refers.
     pub(crate) const fn set(&self) -> Option<&String> {
         match self {
-            Self::Peer(set) | Self::Port(set) | Self::PeerAndPort(set) | Self::Domain(set) => Some(set),
+            Self::Peer(set)
+            | Self::OtherPeer(set)
+            | Self::Port(set)
+            | Self::PeerAndPort(set)
+            | Self::Domain(set) => Some(set),
             Self::Itself => None,
         }
     }

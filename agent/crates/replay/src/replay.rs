@@ -117,7 +117,7 @@ fn deniers(verdict: &Verdict<'_>) -> Vec<String> {
     let mut deniers = Vec::new();
     for (direction, decision) in [("egress", &verdict.egress), ("ingress", &verdict.ingress)] {
         match decision {
-            Decision::Denied(rule) => deniers.push(rule.to_string()),
+            Decision::Denied(rule) | Decision::Unlabelled(rule) => deniers.push(rule.to_string()),
             Decision::Isolated(policies) => {
                 deniers.extend(policies.iter().map(|policy| format!("{policy} ({direction})")));
             }

@@ -51,6 +51,10 @@ impl<'a> Objects<'a> {
     fn no_source(&self, name: &str) -> CommandError {
         let message = match self.services {
             Some(_) => format!("the manifests have no workload {name:?}"),
+            None if self.cluster.container_ranges.is_some() => format!(
+                "no container or service of Compose is known as {name:?}; write NAMESPACE/NAME or an address. \
+                 `weave status policy` lists the containers of a node"
+            ),
             None => {
                 format!("the cluster has no pod or workload {name:?}; write NAMESPACE/NAME or an address")
             }
@@ -64,6 +68,8 @@ impl<'a> Objects<'a> {
             Some(_) => format!(
                 "the manifests have no workload {name:?}, and no Service of that name with port {number}/{protocol}"
             ),
+            // Without Kubernetes, there are no Services.
+            None if self.cluster.container_ranges.is_some() => return self.no_source(name),
             None => {
                 let (namespace, short_name) = split_name(name);
                 format!(

@@ -200,7 +200,11 @@ pub(super) fn labels() -> Listing<NodeLabels> {
         name: "web".to_owned(),
         labels: [("tier".to_owned(), "front".to_owned())].into(),
     };
-    let entries = NodeLabels { policies: Some(7), containers: vec![web] };
+    let entries = NodeLabels {
+        policies: Some(7),
+        containers: vec![web],
+        extra_addresses: vec![[10, 47, 250, 1].into()],
+    };
     Listing { owner: name(1), uid: PeerUid(3), version: GossipVersion(700), entries, signature: signature(1) }
 }
 

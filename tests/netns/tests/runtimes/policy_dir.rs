@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
+use rustix::process::Signal;
 use weave_netns::cni::NETWORK;
 use weave_netns::containerd::{IMAGE, image};
 use weave_netns::dns::{self, Client, IPV4_HOSTS, Resolver};
@@ -144,6 +145,8 @@ fn check_commands(a: &Host, b: &Host, db: SocketAddr) -> Result<()> {
     ensure!(allowed.starts_with("shop/web[Compose] => shop/db[Compose] : TCP 80 is allowed"), "{allowed}");
     let denied = b.try_weave(&["policy", "why", "blog/blog-web-1", "shop/db", "80"])?;
     ensure!(denied.stdout.contains("no rule allows it in NetworkPolicy shop/own-containers"), "{denied:?}");
+    let unknown = b.try_weave(&["policy", "why", "shop/web", "shop/nobody", "80"])?.output();
+    ensure!(unknown.contains("no container or service") && !unknown.contains("kubectl"), "{unknown}");
     let listed = b.weave(&["status", "policy"])?;
     let is_row = |line: &str| line.starts_with("shop/shop-db-1 ") && line.contains("shop/own-containers");
     ensure!(listed.lines().any(is_row), "{listed}");
@@ -206,6 +209,31 @@ fn projects_of_compose_on_two_nodes_are_isolated_and_confined_as_the_manual_says
     });
 }
 
+/// Checks that the Deny rule on node `a` stops a container of `b` until its labels arrive, but no other address without labels.
+fn check_missing_labels(a: &Host, b: &Host, old: &Host, server: SocketAddr) -> Result<()> {
+    old.setup_cni()?;
+    wait_allowed(old.pod("unlisted")?.ns(), server)?;
+    wait_allowed(&*b.ns()?, server)?;
+    let why = |from: &str| a.weave(&["policy", "why", from, "lab/server", "80"]);
+    let gone = b.pod("gone")?;
+    let address = gone.address().to_string();
+    gone.detach(b)?;
+    eventually(TIMEOUT, "the address has no labels", || {
+        let answer = format!("{:?}", why(&address));
+        ensure!(answer.contains("no labels are known for the other end"), "{answer}");
+        Ok(())
+    })?;
+    b.weave(&["expose", &address])?;
+    eventually(TIMEOUT, "an extra address counts as its node", || why(&address))?;
+
+    a.signal(Signal::STOP)?;
+    let new = Pod::attach_with(b, b.bare_pod("new")?, "new", ";WEAVE_LABELS=role=client")?;
+    ensure_denied(new.ns(), server)?;
+    wait_allowed(&*b.ns()?, server)?;
+    a.signal(Signal::CONT)?;
+    wait_allowed(new.ns(), server)
+}
+
 #[test]
 fn folder_applies_when_it_changes_and_its_errors_change_nothing() {
     run_in_lab(|lab| {
@@ -223,6 +251,7 @@ fn folder_applies_when_it_changes_and_its_errors_change_nothing() {
         wait_allowed(&client, server.service())?;
         wait_warning(&a, "other network policies than this one, or none: old;", true)?;
         old.wait_connected(&[&a, &b])?;
+        check_missing_labels(&a, &b, &old, server.service())?;
 
         write_policy(&a, "servers.yaml", &SERVERS.replace("role: client", "role: admin"))?;
         wait_denied(&client, server.service())?;

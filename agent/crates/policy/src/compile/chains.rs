@@ -6,10 +6,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use ipnetwork::IpNetwork;
+
 use super::sets::{PortRanges, SetKey, hashed_name};
-use crate::model::{Action, Direction, NamedPort, Peer, Policy, PortMatch, Rule, Tier};
+use crate::model::{Action, Direction, IpBlock, NamedPort, Peer, PodSelector, Policy, PortMatch, Rule, Tier};
 use crate::ports::Ports;
 use crate::ruleset::{Chain, ChainRule, ChainVerdict, Condition};
+use crate::selector::Selector;
 
 /// Chains, and the sets to which they refer, by name.
 #[derive(Debug, Default)]
@@ -24,6 +27,8 @@ pub(super) struct Side<'a> {
     pub(super) direction: Direction,
     /// The pod's named ports.
     pub(super) ports: &'a [NamedPort],
+    /// See [`crate::ClusterState::container_ranges`].
+    pub(super) container_ranges: Option<&'a BTreeSet<IpNetwork>>,
 }
 
 /// The destination ports of a rule.
@@ -91,10 +96,28 @@ impl Chains {
                 Action::Deny => &ChainVerdict::Deny,
                 Action::Pass => pass,
             };
+            let unlabelled = self.unlabelled_conditions(side, rule);
+            rules.extend(unlabelled.map(|conditions| ChainRule { conditions, verdict: ChainVerdict::Deny }));
             let alternatives = self.alternatives(side, rule).into_iter();
             rules.extend(alternatives.map(|conditions| ChainRule { conditions, verdict: verdict.clone() }));
         }
         rules
+    }
+
+    /// Returns the conditions for the containers that would escape a Deny or Pass rule, because their labels have not arrived.
+    /// `None` if there can be none.
+    fn unlabelled_conditions(&mut self, side: Side<'_>, rule: &Rule) -> Option<Vec<Condition>> {
+        let ranges = side.container_ranges.filter(|ranges| !ranges.is_empty() && rule.restricts_pods())?;
+        let blocks = ranges.iter().map(|&cidr| IpBlock { cidr, except: Vec::new() }).collect();
+        let mut conditions = vec![
+            Condition::OtherPeer(self.add_set(SetKey::Pods(PodSelector::default()))),
+            Condition::OtherPeer(self.add_set(SetKey::Nodes(Selector::default()))),
+            Condition::PeerAndPort(self.add_set(SetKey::Blocks(blocks))),
+        ];
+        if let Some(ports) = &rule.ports {
+            conditions.push(self.port_condition(&RulePorts::new(side, ports).numbers)?);
+        }
+        Some(conditions)
     }
 
     /// Returns the conditions of a rule. A connection matches if it meets all conditions of one of these lists.
@@ -167,7 +190,7 @@ impl Chains {
 
     fn name_condition(
         &mut self,
-        selector: Option<&crate::PodSelector>,
+        selector: Option<&PodSelector>,
         names: &BTreeSet<(Option<crate::Protocol>, String)>,
     ) -> Option<Condition> {
         let set = SetKey::NamedPorts(selector.cloned(), names.clone());

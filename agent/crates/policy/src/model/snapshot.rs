@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
 
+use ipnetwork::IpNetwork;
 use serde::{Serialize, Serializer};
 
 use super::{ClusterState, Node, ObjectName, Pod, Policy};
@@ -22,6 +23,8 @@ pub struct Snapshot {
     sandbox_uids: BTreeMap<Ipv4Addr, String>,
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     resolvers: BTreeSet<IpAddr>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    container_ranges: Option<BTreeSet<IpNetwork>>,
 }
 
 fn by_name<S: Serializer>(pods: &[Arc<Pod>], serializer: S) -> Result<S::Ok, S::Error> {
@@ -30,7 +33,7 @@ fn by_name<S: Serializer>(pods: &[Arc<Pod>], serializer: S) -> Result<S::Ok, S::
 
 impl From<&ClusterState> for Snapshot {
     fn from(
-        ClusterState { pods, namespaces, nodes, policies, sandbox_uids, resolvers }: &ClusterState,
+        ClusterState { pods, namespaces, nodes, policies, sandbox_uids, resolvers, container_ranges }: &ClusterState,
     ) -> Self {
         Self {
             pods: pods.values().cloned().collect(),
@@ -39,13 +42,16 @@ impl From<&ClusterState> for Snapshot {
             policies: policies.clone(),
             sandbox_uids: sandbox_uids.clone(),
             resolvers: resolvers.clone(),
+            container_ranges: container_ranges.clone(),
         }
     }
 }
 
 impl From<Snapshot> for ClusterState {
-    fn from(Snapshot { pods, namespaces, nodes, policies, sandbox_uids, resolvers }: Snapshot) -> Self {
+    fn from(
+        Snapshot { pods, namespaces, nodes, policies, sandbox_uids, resolvers, container_ranges }: Snapshot,
+    ) -> Self {
         let pods = pods.into_iter().map(|pod| (pod.object_name(), pod)).collect();
-        Self { pods, namespaces, nodes, policies, sandbox_uids, resolvers }
+        Self { pods, namespaces, nodes, policies, sandbox_uids, resolvers, container_ranges }
     }
 }

@@ -112,9 +112,13 @@ pub(super) fn rules_for_groups(rule: &ChainRule, ruleset: &Ruleset) -> Vec<Rule>
         // If that chain allows the packet, the next rules decide for the other receivers.
         ChainVerdict::Goto(chain) => Verdict::Jump(chain.clone()),
     };
+    // A rule for containers without labels precedes one for selected pods, which already applies to every group.
+    if rule.conditions.iter().any(|condition| matches!(condition, Condition::OtherPeer(_))) {
+        return Vec::new();
+    }
     let set_of_peers = |condition: &Condition| match condition {
         Condition::Peer(set) | Condition::PeerAndPort(set) => ruleset.sets.get_key_value(set),
-        Condition::Port(_) | Condition::Domain(_) | Condition::Itself => None,
+        Condition::OtherPeer(_) | Condition::Port(_) | Condition::Domain(_) | Condition::Itself => None,
     };
     let Some((name, peers)) = rule.conditions.iter().find_map(set_of_peers) else { return Vec::new() };
     let on_same_ports = |mut added: Rule| {

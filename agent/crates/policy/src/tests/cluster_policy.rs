@@ -159,3 +159,27 @@ fn rule_with_an_unknown_field_fails_closed() {
         }
     }
 }
+
+#[test]
+fn container_without_labels_escapes_no_deny_or_pass_rule() {
+    for action in ["Deny", "Pass"] {
+        let mut cluster = nine_pods();
+        let selected =
+            "[{namespaces: {matchLabels: {ns: y}}}], protocols: [{tcp: {destinationPort: {number: 80}}}]";
+        let rules = format!(
+            "ingress: [{{action: {action}, from: {selected}}}], egress: [{{action: {action}, to: {selected}}}]"
+        );
+        assert_eq!(rule(&mut cluster, "Admin", 1, &rules), []);
+        assert!(verdict_on(&cluster, "10.3.0.9 x/a TCP 80").is_allowed());
+
+        cluster.container_ranges = Some(["10.3.0.0/16", "192.0.2.0/24"].map(|it| it.parse().unwrap()).into());
+        assert!(matches!(verdict_on(&cluster, "10.3.0.9 x/a TCP 80").ingress, Decision::Unlabelled(_)));
+        assert!(matches!(verdict_on(&cluster, "x/a 10.3.0.9 TCP 80").egress, Decision::Unlabelled(_)));
+        // These are another port, a known container, a node, and a container of a node without policies.
+        for allowed in
+            ["10.3.0.9 x/a TCP 81", "10.3.0.1 x/a TCP 80", "192.0.2.2 x/a TCP 80", "10.4.0.9 x/a TCP 80"]
+        {
+            assert!(verdict_on(&cluster, allowed).is_allowed(), "{allowed}");
+        }
+    }
+}

@@ -107,8 +107,11 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(100))]
 
     #[test]
-    fn compiled_rules_decide_like_the_specification(cluster in clusters(), has_ipv6: bool) {
+    fn compiled_rules_decide_like_the_specification(cluster in clusters(), has_ipv6: bool, has_ranges: bool) {
         let mut compiler = compile(&cluster, |_| true);
+        compiler.ruleset();
+        let ranges = ["10.0.0.0/8", "192.0.2.0/24", "fd00::a00:0/104"].map(|range| range.parse().unwrap());
+        compiler.update(Change::ContainerRanges(has_ranges.then(|| ranges.into())));
         compiler.set_ipv6(ipv6_range().filter(|_| has_ipv6));
         check(&mut compiler)?;
     }

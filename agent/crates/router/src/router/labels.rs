@@ -1,5 +1,7 @@
 //! Shares the labels of containers, by which network policies select them without Kubernetes.
 
+use std::collections::BTreeMap;
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Instant;
 
@@ -41,6 +43,16 @@ impl Router {
             containers.extend(owned.map(|container| (listing.owner, container.clone())));
         }
         containers
+    }
+
+    /// Returns the other peers that list their containers, each with those of its extra addresses that it owns.
+    pub fn labelling_peers(&self) -> BTreeMap<PeerName, Vec<IpAddr>> {
+        let listings = self.label_listings().into_iter().filter(|it| it.entries.policies.is_some());
+        let peers = listings.map(|listing| {
+            let listed = listing.entries.extra_addresses.iter().map(|&address| IpAddr::V4(address));
+            (listing.owner, listed.filter(|&it| self.ipam.owner_of(it) == Some(listing.owner)).collect())
+        });
+        peers.collect()
     }
 
     /// Returns the reachable peers that enforce other policies than this one, or none.

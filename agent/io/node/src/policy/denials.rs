@@ -16,6 +16,8 @@ const MAX_COUNTERS: usize = 1000;
 
 /// Maximum number of policies that are named for a denied connection.
 const MAX_NAMED: usize = 3;
+/// The reason for a denial if the labels of one end are not known.
+const UNKNOWN_LABELS: &str = "unknown labels of a new pod";
 
 /// A list of the kernel is nearly full from this number of denied connections on.
 const NEARLY_FULL: usize = MAX_DENIALS as usize * 9 / 10;
@@ -139,6 +141,7 @@ fn reason(compiler: &Compiler, denial: &Denial) -> String {
     };
     match decision {
         Decision::Denied(rule) => rule.to_string(),
+        Decision::Unlabelled(_) => UNKNOWN_LABELS.to_owned(),
         Decision::Isolated(policies) => {
             let mut names: Vec<_> = policies.iter().take(MAX_NAMED).map(ToString::to_string).collect();
             if policies.len() > MAX_NAMED {
@@ -146,7 +149,7 @@ fn reason(compiler: &Compiler, denial: &Denial) -> String {
             }
             names.join(", ")
         }
-        _ if own.pod.is_none() => "unknown labels of a new pod".to_owned(),
+        _ if own.pod.is_none() => UNKNOWN_LABELS.to_owned(),
         // The current policies allow the connection, so they have changed since the packet was denied.
         Decision::Unrestricted | Decision::OwnNode | Decision::Itself | Decision::Accepted(_) => {
             "earlier policies".to_owned()

@@ -279,6 +279,8 @@ impl PolicyEngine {
     pub fn new(data_dir: &Path, names: &'static Names, inputs: Inputs) -> io::Result<(Self, PolicyHandle)> {
         let (sender, requests) = mpsc::channel(MAX_BATCH);
         let (saved, cluster) = SavedState::open(data_dir);
+        // Kubernetes would never replace the ranges that a run with a folder of policies has saved.
+        let cluster = cluster.map(|saved| ClusterState { container_ranges: None, ..saved });
         let now = Instant::now();
         let table = PolicyTable::open()?;
         let (table_watch, has_earlier_rules) = (table.watch()?, table.exists()?);

@@ -59,7 +59,8 @@ impl Random {
                 let conditions: Vec<Condition> = (0..self.below(3))
                     .map(|_| match self.below(9) {
                         8 => Condition::Itself,
-                        set @ (0 | 1) => Condition::Peer(format!("set{set}")),
+                        0 => Condition::Peer("set0".to_owned()),
+                        1 => Condition::OtherPeer("set1".to_owned()),
                         set @ (2 | 3) => Condition::Port(format!("set{set}")),
                         set => Condition::PeerAndPort(format!("set{set}")),
                     })
