@@ -116,33 +116,26 @@ pub(super) fn fixed_chains(ruleset: &Ruleset) -> [Chain; 3] {
 
 /// Returns the chain that queues questions by UDP. On a TCP connection, every answer belongs to a question of its client.
 fn questions(families: &[IpFamily]) -> Chain {
-    let mut rules = skip_unwatched(&Field::DESTINATION_PORT);
-    rules.push(Rule::new().tcp().accept());
-    for &family in families {
-        rules.extend(skip_other_pods(family, family.source(), family.destination()));
-    }
-    rules.push(Rule::new().queue(DNS_QUEUE));
+    let ends = |family: IpFamily| [family.source(), family.destination()];
     Chain {
         name: "dns_questions".into(),
         hook: Some(BaseHook::filter(Hook::Prerouting, QUESTIONS_PRIORITY)),
-        rules,
+        rules: queue_rules(families, Field::DESTINATION_PORT, ends, vec![Rule::new().tcp().accept()]),
     }
 }
 
 /// Returns the chain that queues the replies on a pod's connections to a resolver. It also queues untracked packets, because
 /// node-local DNS switches the tracking off.
 fn answers(families: &[IpFamily]) -> Chain {
-    let mut rules = skip_unwatched(&Field::SOURCE_PORT);
-    rules.push(Rule::new().equals(Field::CONNECTION_DIRECTION, [ORIGINAL]).accept());
-    rules.push(Rule::new().differs(Field::CONNECTION_STATE.masked(INVALID.to_ne_bytes()), [0; 4]).accept());
-    for &family in families {
-        rules.extend(skip_other_pods(family, family.destination(), family.source()));
-    }
-    rules.push(Rule::new().queue(DNS_QUEUE));
+    let ends = |family: IpFamily| [family.destination(), family.source()];
+    let exceptions = vec![
+        Rule::new().equals(Field::CONNECTION_DIRECTION, [ORIGINAL]).accept(),
+        Rule::new().differs(Field::CONNECTION_STATE.masked(INVALID.to_ne_bytes()), [0; 4]).accept(),
+    ];
     Chain {
         name: "dns_answers".into(),
         hook: Some(BaseHook::filter(Hook::Postrouting, ANSWERS_PRIORITY)),
-        rules,
+        rules: queue_rules(families, Field::SOURCE_PORT, ends, exceptions),
     }
 }
 
@@ -155,21 +148,26 @@ fn heartbeats() -> Chain {
     }
 }
 
-/// Returns the rules that skip all but DNS, and that too if the heartbeats have ended. The first only saves most packets a lookup.
-fn skip_unwatched(port: &Field) -> Vec<Rule> {
-    vec![
-        Rule::new().differs(port.clone(), DNS_PORT.to_be_bytes()).accept(),
-        Rule::new().outside([port.clone()], WATCHED_PORTS).accept(),
-    ]
-}
-
-/// Returns the rules that skip the packets of other pods and resolvers, and those above a pod's rate.
-fn skip_other_pods(family: IpFamily, pod: Field, resolver: Field) -> [Rule; 2] {
-    [
-        Rule::new().ip(family).outside([pod.clone(), resolver], &set_name(LOOKUPS, family)).accept(),
-        Rule::new()
-            .ip(family)
-            .rate_above(pod, &set_name(DNS_RATES, family), MAX_DNS_RATE, MAX_DNS_RATE)
-            .accept(),
-    ]
+/// Returns the rules that queue DNS packets while heartbeats arrive, up to each pod's rate. `port` is that of the resolver, and
+/// `ends` returns the addresses of the pod and the resolver.
+///
+/// Other packets leave as early as possible: most at the first rule, and the DNS of other pods after one lookup.
+fn queue_rules(
+    families: &[IpFamily],
+    port: Field,
+    ends: fn(IpFamily) -> [Field; 2],
+    exceptions: Vec<Rule>,
+) -> Vec<Rule> {
+    let mut rules = vec![Rule::new().differs(port.clone(), DNS_PORT.to_be_bytes()).accept()];
+    for &family in families {
+        rules.push(Rule::new().ip(family).outside(ends(family), &set_name(LOOKUPS, family)).accept());
+    }
+    rules.push(Rule::new().outside([port], WATCHED_PORTS).accept());
+    rules.extend(exceptions);
+    for &family in families {
+        let ([pod, _], rates) = (ends(family), set_name(DNS_RATES, family));
+        rules.push(Rule::new().ip(family).rate_above(pod, &rates, MAX_DNS_RATE, MAX_DNS_RATE).accept());
+    }
+    rules.push(Rule::new().queue(DNS_QUEUE));
+    rules
 }
