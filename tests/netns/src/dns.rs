@@ -34,6 +34,10 @@ const HEADER_LEN: usize = 12;
 const A: u8 = 1;
 const CNAME: u8 = 5;
 const AAAA: u8 = 28;
+/// The DNS record with which a message says that answers by UDP can have 8,192 bytes (EDNS, RFC 6891).
+const OPT: [u8; 11] = [0, 0, 41, 0x20, 0, 0, 0, 0, 0, 0, 0];
+/// The place of the low byte of the number of additional DNS records.
+const ADDITIONAL_COUNT: usize = 11;
 /// How long a client waits, as the C library does.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long the server may take to notice a connection, or that it must end.
@@ -128,8 +132,9 @@ fn answers(question: &[u8]) -> Result<Vec<Vec<u8>>> {
     })
 }
 
-/// Returns an answer with an alias, and then the alias's addresses.
+/// Returns an answer with an alias, and then the alias's addresses. It repeats the question's [`OPT`].
 fn answer(question: &[u8], numbers: std::ops::RangeInclusive<u16>, ttl: u32) -> Vec<u8> {
+    let (question, opt) = split_opt(question);
     let kind = question[question.len() - 3];
     // A name can be a pointer to an earlier one: 0xc0 and its offset.
     let record = |owner: usize, kind: u8, data: &[u8]| {
@@ -147,7 +152,14 @@ fn answer(question: &[u8], numbers: std::ops::RangeInclusive<u16>, ttl: u32) -> 
             IpAddr::V6(address) => record(alias_offset, AAAA, &address.octets()),
         });
     }
+    message.extend(opt);
     message
+}
+
+/// Splits off the [`OPT`] at the end of a message, if it has one.
+fn split_opt(message: &[u8]) -> (&[u8], &[u8]) {
+    let opt_len = if message.get(ADDITIONAL_COUNT) == Some(&1) { OPT.len() } else { 0 };
+    message.split_at(message.len().saturating_sub(opt_len))
 }
 
 fn question(id: u16, name: &str, is_ipv6: bool) -> Vec<u8> {
@@ -174,6 +186,7 @@ fn write_message(stream: &mut TcpStream, message: &[u8]) -> Result<()> {
 
 /// Returns the address in the last DNS record of an answer.
 fn last_address(answer: &[u8], is_ipv6: bool) -> Result<IpAddr> {
+    let (answer, _) = split_opt(answer);
     let address = if is_ipv6 {
         answer.last_chunk::<16>().map(|&it| it.into())
     } else {
@@ -187,6 +200,7 @@ fn last_address(answer: &[u8], is_ipv6: bool) -> Result<IpAddr> {
 pub struct Client {
     socket: UdpSocket,
     last_id: u16,
+    uses_edns: bool,
 }
 
 impl Client {
@@ -197,14 +211,25 @@ impl Client {
         let socket = namespace.enter(|| UdpSocket::bind((any, 0)))??;
         socket.connect((server, PORT))?;
         socket.set_read_timeout(Some(LOOKUP_TIMEOUT))?;
-        Ok(Self { socket, last_id: 0 })
+        Ok(Self { socket, last_id: 0, uses_edns: false })
+    }
+
+    /// Makes the questions announce large answers by EDNS.
+    #[must_use]
+    pub fn with_edns(self) -> Self {
+        Self { uses_edns: true, ..self }
     }
 
     /// Asks once, and returns the last address of the answer.
     pub fn resolve(&mut self, name: &str) -> Result<IpAddr> {
         let is_ipv6 = self.socket.peer_addr()?.is_ipv6();
         self.last_id = self.last_id.wrapping_add(1);
-        self.socket.send(&question(self.last_id, name, is_ipv6))?;
+        let mut question = question(self.last_id, name, is_ipv6);
+        if self.uses_edns {
+            question[ADDITIONAL_COUNT] = 1;
+            question.extend(OPT);
+        }
+        self.socket.send(&question)?;
         let mut buffer = [0; 8192];
         loop {
             let length = self.socket.recv(&mut buffer).with_context(|| format!("resolving {name}"))?;

@@ -111,7 +111,8 @@ impl Node {
         let pod = &self.pod;
         reaches(pod, self.resolve(CLUSTER_DNS, "2.Example.TEST")?)?;
         reaches(pod, self.resolve(NODE_DNS, "3.example.test")?).context("by node-local DNS")?;
-        reaches(pod, self.resolve(CLUSTER_DNS, "300.many.example.test")?).context("by fragments")?;
+        let large = Client::new(pod.ns(), CLUSTER_DNS)?.with_edns().resolve("300.many.example.test")?;
+        reaches(pod, large).context("by EDNS and fragments")?;
         reaches(pod, dns::resolve_by_tcp(pod.ns(), CLUSTER_DNS, "600.many.example.test")?)
             .context("by TCP")?;
         reaches(pod, dns::resolve_by_tcp(pod.ns(), NODE_DNS, "900.many.example.test")?)
