@@ -13,6 +13,7 @@
 
 mod cluster;
 mod folder;
+mod other_networks;
 mod podman;
 mod resolvers;
 mod saved;
@@ -104,7 +105,7 @@ impl<A: AddressAllocator, P: PortManager> PolicyDir<A, P> {
         let (cni, event_loop, notes) = (Arc::clone(&self.cni), self.event_loop.clone(), self.notes.clone());
         let (data_dir, podman_api) = (self.data_dir.clone(), self.podman_api.clone());
         let (label_changes, policies) = (self.label_changes.clone(), folder.subscribe());
-        let resolv_conf = self.resolv_conf.clone();
+        let (resolv_conf, engine) = (self.resolv_conf.clone(), self.engine.clone());
         let host_resolvers = watch::Sender::new(resolvers::read(&resolv_conf));
         let local = watch::Sender::default();
         tokio::select! {
@@ -113,6 +114,7 @@ impl<A: AddressAllocator, P: PortManager> PolicyDir<A, P> {
             result = folder.watch(&notes) => result,
             result = podman::describe_containers(&cni, podman_api.as_deref(), local.subscribe(), &notes) => result,
             result = saved::keep_listings(&data_dir, &event_loop, label_changes, &notes) => result,
+            () = other_networks::watch(&cni, &engine, local.subscribe(), &notes) => Ok(()),
             result = warnings::watch(&event_loop, local.subscribe(), &notes) => result,
         }
     }
@@ -166,7 +168,12 @@ impl<A: AddressAllocator, P: PortManager> PolicyDir<A, P> {
     }
 
     /// Publishes the labels of this node's containers, its extra addresses, and the hash of its policies.
-    async fn share(&self, folder: &FolderPolicies, attached: &[AttachedContainer], snapshot: Option<&NodeSnapshot>) -> Result<()> {
+    async fn share(
+        &self,
+        folder: &FolderPolicies,
+        attached: &[AttachedContainer],
+        snapshot: Option<&NodeSnapshot>,
+    ) -> Result<()> {
         let containers = attached.iter().filter_map(|container| labelled(container).ok());
         let containers = containers.take(MAX_CONTAINERS).collect();
         let extra_addresses = snapshot.into_iter().flat_map(|it| it.extra_addresses.iter().copied());

@@ -98,7 +98,8 @@ pub(super) struct FoundDevice {
     pub(super) bridge: Option<u32>,
     /// The index of the other end.
     pub(super) peer: Option<u32>,
-    pub(super) has_peer_in_other_netns: bool,
+    /// The ID of the network namespace of the other end. `None` if that is the device's own namespace.
+    pub(super) peer_netns: Option<i32>,
     /// `None` if the device has no alias, or one of another program.
     pub(super) alias: Option<DeviceAlias>,
 }
@@ -128,7 +129,7 @@ impl From<&LinkMessage> for FoundDevice {
                 LinkAttribute::Mtu(mtu) => device.mtu = *mtu,
                 LinkAttribute::Controller(bridge) => device.bridge = Some(*bridge),
                 LinkAttribute::Link(peer) => device.peer = Some(*peer),
-                LinkAttribute::LinkNetNsId(_) => device.has_peer_in_other_netns = true,
+                LinkAttribute::LinkNetNsId(id) => device.peer_netns = Some(*id),
                 LinkAttribute::IfAlias(alias) => device.alias = DeviceAlias::parse(alias),
                 LinkAttribute::LinkInfo(info) => {
                     device.is_veth = info.contains(&LinkInfo::Kind(InfoKind::Veth));

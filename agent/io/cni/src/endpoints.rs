@@ -70,7 +70,7 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
         if let Some(earlier) = self.addresses.lookup(key.clone()).await? {
             if let Some(port) = earlier.port {
                 let device = self.with_netlink(move |host| find_device(host, &port.host_interface)).await?;
-                let is_in_container = device.is_some_and(|device| device.has_peer_in_other_netns);
+                let is_in_container = device.is_some_and(|device| device.peer_netns.is_some());
                 if is_in_container {
                     let mac = mac_to_text(mac);
                     return Err(failed(format!("another container of this node has the MAC address {mac}")));

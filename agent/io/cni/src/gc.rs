@@ -126,9 +126,7 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
         for (key, device) in containers {
             match device {
                 None => ended.push(key),
-                Some(device) if is_endpoint(&key) && !device.has_peer_in_other_netns => {
-                    back_on_node.push(key)
-                }
+                Some(device) if is_endpoint(&key) && device.peer_netns.is_none() => back_on_node.push(key),
                 Some(_) => {}
             }
         }

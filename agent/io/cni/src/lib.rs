@@ -52,6 +52,7 @@ mod forwarding;
 mod gc;
 mod ipam;
 mod locks;
+mod other_networks;
 pub mod pending_dels;
 mod plan;
 mod pod;

@@ -49,6 +49,8 @@ pub enum Topic {
     DifferentPolicies,
     /// The labels of some containers are unknown or unusable.
     UnlabelledContainers,
+    /// Containers with policies for egress have another network, in which no policy applies.
+    UnconfinedContainers,
     /// podman does not report its containers' labels.
     PodmanLabels,
     /// The API server does not answer.
@@ -155,6 +157,7 @@ impl Topic {
             | Self::UnsavedLabels
             | Self::DifferentPolicies
             | Self::UnlabelledContainers
+            | Self::UnconfinedContainers
             | Self::PodmanLabels => Severity::Warning(Reason::Policies),
             Self::ApiServer | Self::NetworkPolicies | Self::ClusterNetworkPolicies => Severity::Cluster,
             Self::Migration | Self::WeaveNetPods | Self::OldNetworkFilter => {

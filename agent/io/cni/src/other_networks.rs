@@ -1,0 +1,59 @@
+//! Finds the interfaces that containers have in other networks, such as Docker's `docker_gwbridge`.
+//!
+//! The agent cannot enter a container's network namespace. But the host end of a veth pair has the ID of that namespace, and the
+//! kernel lists the devices for such an ID (`IFLA_TARGET_NETNSID`). This works with every runtime.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use netlink_packet_route::RouteNetlinkMessage;
+use netlink_packet_route::link::{LinkAttribute, LinkMessage};
+use rustix::io::Errno;
+use weave_kernel::{KernelError, Netlink};
+
+use super::device::{FoundDevice, devices_with_alias};
+use super::{AddressAllocator, Cni, PortManager};
+
+impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
+    /// Returns the interfaces that lead out of a container but not to the bridge, for each of these host interfaces.
+    ///
+    /// # Errors
+    /// Returns an error if the kernel does not list the devices.
+    pub async fn other_interfaces(
+        &self,
+        host_interfaces: BTreeSet<String>,
+    ) -> Result<BTreeMap<String, Vec<String>>, KernelError> {
+        self.with_netlink(move |host| {
+            let host_ends = devices_with_alias(host)?;
+            let own_ends: BTreeSet<_> = host_ends.iter().map(|end| (end.peer_netns, end.peer)).collect();
+            let mut found = BTreeMap::new();
+            for end in host_ends.iter().filter(|end| host_interfaces.contains(&end.name)) {
+                let Some(netns) = end.peer_netns else { continue };
+                let mut others = devices_in(host, netns)?;
+                others.retain(|it| leads_out(it) && !own_ends.contains(&(Some(netns), Some(it.index))));
+                found.insert(end.name.clone(), others.into_iter().map(|it| it.name).collect());
+            }
+            Ok(found)
+        })
+        .await
+    }
+}
+
+/// Returns whether a device's packets continue in another namespace, as with veth, macvlan and ipvlan. A port of a bridge in
+/// the container does not count, because it leads to a nested container.
+const fn leads_out(device: &FoundDevice) -> bool {
+    device.is_up && device.peer_netns.is_some() && device.bridge.is_none()
+}
+
+/// Returns the devices in the namespace with this ID, or none if the namespace has ended.
+fn devices_in(host: &Netlink, netns: i32) -> Result<Vec<FoundDevice>, KernelError> {
+    let mut request = LinkMessage::default();
+    request.attributes.push(LinkAttribute::IfNetnsId(netns));
+    let messages = match host.list_objects("devices of a container", RouteNetlinkMessage::GetLink(request)) {
+        Err(error) if error.errno() == Some(Errno::INVAL) => Vec::new(),
+        other => other?,
+    };
+    let device = |message: &RouteNetlinkMessage| {
+        if let RouteNetlinkMessage::NewLink(device) = message { Some(device.into()) } else { None }
+    };
+    Ok(messages.iter().filter_map(device).collect())
+}
