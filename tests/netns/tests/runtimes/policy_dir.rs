@@ -4,7 +4,7 @@ use std::fs;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
 use rustix::process::Signal;
@@ -25,6 +25,8 @@ const EXAMPLE_RESOLVER: &str = "192.0.2.53";
 /// The DNS server that Docker runs in each container. It passes questions on.
 const DOCKER_RESOLVER: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 11);
 const HTTPS_PORT: u16 = 443;
+/// The key of a service of Compose that puts it into the page's sandbox.
+const IN_SANDBOX: &str = "labels: {works.weave.namespace: sandbox}";
 /// The page of the manual. The test with Compose uses its manifests.
 const PAGE: &str = include_str!("../../../../docs/container-policies.md");
 
@@ -40,6 +42,20 @@ spec:
   ingress:
   - {action: Accept, from: [{pods: {namespaceSelector: {}, podSelector: {matchLabels: {role: client}}}}]}
   - {action: Deny, from: [{namespaces: {}}]}
+";
+
+/// The sandbox may reach the names below `example.org`, and no other address of the test's resolver.
+const OTHER_DOMAINS: &str = "\
+apiVersion: policy.networking.k8s.io/v1beta1
+kind: ClusterNetworkPolicy
+metadata: {name: other-domains}
+spec:
+  tier: Admin
+  priority: 1
+  subject: {namespaces: {matchLabels: {kubernetes.io/metadata.name: sandbox}}}
+  egress:
+  - {action: Accept, to: [{domainNames: ['*.example.org']}], protocols: [{tcp: {destinationPort: {number: 443}}}]}
+  - {action: Deny, to: [{networks: [198.18.0.0/16]}]}
 ";
 
 /// Returns the manifests of the page that begin with the comment `# FILE`.
@@ -139,6 +155,35 @@ fn check_confined(sandbox: &Netns, number: u16) -> Result<SocketAddr> {
     Ok(allowed)
 }
 
+/// Adds a ClusterNetworkPolicy with domain names to the node of the sandbox, and prints when the kernel had its rules.
+#[expect(clippy::print_stdout, reason = "a bound on the time would fail on a busy machine")]
+fn check_cluster_policy(host: &Host, sandbox: &Netns, allowed_before: SocketAddr) -> Result<()> {
+    let (node, start) = (host.ns()?, Instant::now());
+    write_policy(host, "other-domains.yaml", OTHER_DOMAINS)?;
+    eventually(TIMEOUT, "the kernel has the rules", || {
+        ensure!(node.run("nft list table inet weave_policy")?.contains(IPV4_HOSTS));
+        Ok(())
+    })?;
+    println!("the changed folder applies after {:.2?}", start.elapsed());
+    ask_tcp(sandbox, resolve(sandbox, "50.example.org")?)?;
+    ensure_denied(sandbox, allowed_before)
+}
+
+/// Starts a sandbox that asks the agent's DNS server first, and the host's second.
+fn start_sandbox_with_names(host: &Host, docker: &Docker) -> Result<Service> {
+    let arguments = host.weave(&["dns-args"])?;
+    let agent = arguments.split([' ', '=']).find_map(|word| word.parse::<Ipv4Addr>().ok());
+    let servers = format!("dns: [{}, {OUTSIDE}]", agent.context("no DNS server")?);
+    let sandbox = compose_up(host, docker, "test", "job", &format!("{servers}, {IN_SANDBOX}"))?;
+    check_confined(&sandbox.ns, 40)?;
+    eventually(TIMEOUT, "the name of a container resolves", || {
+        let found = Client::new(&sandbox.ns, DOCKER_RESOLVER.into())?.resolve("test-job-1.weave.local")?;
+        ensure!(found == sandbox.address.ip(), "{found}");
+        Ok(())
+    })?;
+    Ok(sandbox)
+}
+
 /// Checks the answers about `web` of two projects on node `a`, and about `db` on node `b`.
 fn check_commands(a: &Host, b: &Host, db: SocketAddr) -> Result<()> {
     let allowed = b.weave(&["policy", "why", "shop/web", "shop/db", "80"])?;
@@ -176,21 +221,29 @@ fn projects_of_compose_on_two_nodes_are_isolated_and_confined_as_the_manual_says
         let confinement = manifests_of_page("sandbox.yaml")?.replace(EXAMPLE_RESOLVER, OUTSIDE);
         let [a, b] = two_nodes(
             lab,
-            &[("apps.yaml", manifests_of_page("applications.yaml")?), ("sandbox.yaml", &confinement)],
+            &[
+                ("apps.yaml", manifests_of_page("applications.yaml")?),
+                ("sandbox.yaml", &confinement),
+                ("dns.yaml", manifests_of_page("sandbox-dns.yaml")?),
+            ],
         )?;
         let (docker_a, docker_b) = (Docker::start(lab, &a)?, Docker::start(lab, &b)?);
         let web = compose_up(&a, &docker_a, "shop", "web", "")?;
         let db = compose_up(&b, &docker_b, "shop", "db", "")?;
-        let blog = compose_up(&a, &docker_a, "blog", "web", "")?;
-        let settings = format!("dns: [{OUTSIDE}], labels: {{works.weave.namespace: sandbox}}");
-        let job = compose_up(&b, &docker_b, "build", "job", &settings)?;
+        let blog = compose_up(&a, &docker_a, "blog", "web", "ports: ['8080:80']")?;
+        let _open = compose_up(&a, &docker_a, "open", "job", &format!("ports: ['8081:80'], {IN_SANDBOX}"))?;
+        let job = compose_up(&b, &docker_b, "build", "job", &format!("dns: [{OUTSIDE}], {IN_SANDBOX}"))?;
         let known = check_confined(&job.ns, 10)?;
+        let with_names = start_sandbox_with_names(&b, &docker_b)?;
         wait_allowed(&web.ns, db.address)?;
         wait_allowed(&db.ns, web.address)?;
         ensure_denied(&blog.ns, db.address)?;
         ensure_denied(&web.ns, blog.address)?;
 
         check_commands(&a, &b, db.address)?;
+        // The blog has published a port, too, but has no policy for egress.
+        wait_warning(&a, "another network: sandbox/open-job-1 by eth1; start them", true)?;
+        wait_warning(&b, "bypass", false)?;
 
         // The restarted agent must know the labels of both nodes by itself, because the other agent is down.
         let flow = Flow::tcp(&web.ns, db.address, Duration::from_millis(50))?;
@@ -198,6 +251,7 @@ fn projects_of_compose_on_two_nodes_are_isolated_and_confined_as_the_manual_says
         b.kill_agent()?;
         wait_allowed(&job.ns, known)?;
         ensure_denied(&job.ns, resolve(&job.ns, "20.example.org")?)?;
+        ask_tcp(&with_names.ns, resolve(&with_names.ns, "40.crates.io")?)?;
         b.relaunch()?;
         b.wait_ready()?;
         b.weave(&["policy", "why", "shop/web", "shop/db", "80"])?;
@@ -205,7 +259,8 @@ fn projects_of_compose_on_two_nodes_are_isolated_and_confined_as_the_manual_says
         check_confined(&job.ns, 30)?;
         wait_allowed(&job.ns, known)?;
         wait_allowed(&web.ns, db.address)?;
-        ensure_denied(&blog.ns, db.address)
+        ensure_denied(&blog.ns, db.address)?;
+        check_cluster_policy(&b, &job.ns, known)
     });
 }
 
