@@ -87,6 +87,7 @@ pub struct Router {
     removed_at_digest: Option<u64>,
     /// The hash of the allocator's state when the topology last received the keys in it.
     ring_keys_at_digest: Option<u64>,
+    ring_rivals: keys::RingRivals,
     /// Whether [`Output::Rejoin`] was sent.
     is_rejoining: bool,
     /// Number of rejected messages, by neighbour and reason.
@@ -142,6 +143,7 @@ impl Router {
             removed: BTreeSet::new(),
             removed_at_digest: None,
             ring_keys_at_digest: None,
+            ring_rivals: keys::RingRivals::default(),
             is_rejoining: false,
             refused: BTreeMap::new(),
             terminations: 0,
@@ -212,6 +214,9 @@ impl Router {
                 if let Message::Digest(Digest { ipam, .. }) | Message::Summary(Summary { ipam, .. }) = message
                 {
                     self.ipam.handle_digest(ipam, now);
+                    if let Some(from) = from.filter(|_| ipam == self.ipam.digest()) {
+                        self.ring_rivals.ignored.remove(&from);
+                    }
                 }
                 let result = self.topology.handle_message(link, message, now);
                 self.count_rejected(from.unwrap_or(self.me), result);

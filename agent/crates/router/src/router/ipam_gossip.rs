@@ -18,7 +18,7 @@ use weave_proto::peer::{IpamState, Message};
 use weave_topology::LinkId;
 
 use super::Router;
-use super::keys::{givers, signers};
+use super::keys::givers;
 use crate::Output;
 
 /// Interval between two messages of a peer without neighbours.
@@ -87,7 +87,7 @@ impl IpamGossip {
 
 impl Router {
     pub(crate) fn on_ipam_state(&mut self, from: PeerName, state: IpamState, now: Instant) {
-        if let refused @ Err(_) = self.check_signers(&signers(&state), now) {
+        if let refused @ Err(_) = self.check_ring(from, &state, now) {
             return self.count_rejected(from, refused);
         }
         let result = self.ipam.handle_gossip(from, state.clone(), now);

@@ -4,7 +4,7 @@
 //! calls every other key with that name a *rival*. So the router keeps signatures of rivals from the allocator, and passes the
 //! keys in the ring to the topology.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Instant;
 
 use weave_proto::peer::IpamState;
@@ -17,6 +17,18 @@ use crate::{Output, StoreOp};
 
 /// A peer that is said to have signed, and the key in that signature.
 pub(super) type SignedBy = (PeerName, PeerKey);
+
+/// The most names that a warning lists.
+const MAX_NAMED: usize = 16;
+
+/// The effects of rivals on the rings, for the status.
+#[derive(Debug, Default)]
+pub(super) struct RingRivals {
+    /// The names in which a rival has signed this peer's ring. They stay after a checkpoint has replaced the signatures.
+    accepted: BTreeSet<PeerName>,
+    /// The neighbours whose last ring was ignored, each with the name in which a rival has signed it.
+    pub(super) ignored: BTreeMap<PeerName, PeerName>,
+}
 
 /// Why a message for the allocator is ignored.
 pub(super) struct RivalSignature(PeerName);
@@ -34,6 +46,7 @@ impl Router {
         if !forgotten.is_empty() {
             self.persist(StoreOp::ForgetPeers(forgotten));
         }
+        self.note_rivals_in_ring();
         self.run_until_idle(now);
     }
 
@@ -44,20 +57,40 @@ impl Router {
             self.ring_keys_at_digest = digest;
             let keys = signers(&self.ipam.state()).into_iter().map(|(_, key)| key).collect();
             self.topology.set_ring_keys(&keys);
+            self.note_rivals_in_ring();
         }
+    }
+
+    fn note_rivals_in_ring(&mut self) {
+        let room = MAX_NAMED.saturating_sub(self.ring_rivals.accepted.len());
+        self.ring_rivals.accepted.extend(self.topology.rivals_in_ring().take(room));
+    }
+
+    /// Checks the signers of a neighbour's state, and notes for the status whether the state is ignored.
+    pub(super) fn check_ring(
+        &mut self,
+        from: PeerName,
+        state: &IpamState,
+        now: Instant,
+    ) -> Result<(), RivalSignature> {
+        let result = self.check_signers(&signers(state), now);
+        let ignored = &mut self.ring_rivals.ignored;
+        ignored.retain(|peer, _| *peer != from && self.topology.link_to(*peer).is_some());
+        ignored.extend(result.as_ref().err().map(|RivalSignature(signer)| (from, *signer)));
+        result
     }
 
     /// Returns an error if a rival is among the signers. Two exceptions keep honest peers from ignoring each other for good:
     ///
     /// * The key is already in this peer's ring.
-    /// * The signer is long absent. A member may have two keys with one name, and show each to other peers. Their rings must
-    ///   merge once it is shut out. SECURITY.md says what a rival gains by that.
+    /// * The signer is long absent, and no Node lists its key. A member may have two keys with one name, and show each to other
+    ///   peers. Their rings must merge once it is shut out. SECURITY.md says what a rival gains by that.
     pub(super) fn check_signers(&self, signers: &[SignedBy], now: Instant) -> Result<(), RivalSignature> {
         for &(name, key) in signers {
             let topology = &self.topology;
             if !topology.is_in_ring(name, key)
                 && topology.is_rival(name, key)
-                && !topology.is_long_absent(name, now)
+                && (topology.has_node_key(name) || !topology.is_long_absent(name, now))
             {
                 return Err(RivalSignature(name));
             }
@@ -72,20 +105,47 @@ impl Router {
         self.outputs.push_back(Output::CloseSessions(peer));
     }
 
-    /// Returns a warning if rivals have appeared.
-    pub(super) fn rival_warning(&self) -> Option<String> {
-        let describe = |name: PeerName| match self.nickname(name) {
+    /// Returns the warnings about rivals: those that were refused, those in this peer's ring, and those in its neighbours' rings.
+    pub(super) fn rival_warnings(&self) -> Vec<String> {
+        let mut warnings = Vec::new();
+        if let Some(names) = self.describe(&self.topology.contested_names()) {
+            warnings.push(format!(
+                "a second key has claimed the name of {names}, and is refused: a member may try to pose as another peer"
+            ));
+        }
+        if let Some(names) = self.describe(&self.ring_rivals.accepted) {
+            warnings.push(format!(
+                "this agent's ring has accepted the signature of a second key in the name of {names}: a member may have taken \
+                 that peer's addresses, so reset that peer before it returns"
+            ));
+        }
+        let ignored =
+            self.ring_rivals.ignored.iter().filter(|(peer, _)| self.topology.link_to(**peer).is_some());
+        let (neighbours, signers): (BTreeSet<PeerName>, BTreeSet<PeerName>) =
+            ignored.map(|(a, b)| (*a, *b)).unzip();
+        if let Some((neighbours, signers)) = self.describe(&neighbours).zip(self.describe(&signers)) {
+            warnings.push(format!(
+                "this agent ignores the ring of {neighbours}, because a second key has signed it in the name of {signers}: both \
+                 sides may give out the same addresses"
+            ));
+        }
+        warnings
+            .into_iter()
+            .map(|warning| format!("{warning}; see \"Names and keys\" in SECURITY.md"))
+            .collect()
+    }
+
+    /// Returns the first names with their host names. `None` if there are no names.
+    fn describe(&self, names: &BTreeSet<PeerName>) -> Option<String> {
+        let describe = |&name: &PeerName| match self.nickname(name) {
             Some(nickname) => format!("{name}({nickname})"),
             None => name.to_string(),
         };
-        let names: Vec<String> = self.topology.contested_names().into_iter().map(describe).collect();
-        (!names.is_empty()).then(|| {
-            format!(
-                "a second key has claimed the name of {}, and is refused: a member may try to pose as another peer; see \
-                 \"Names and keys\" in SECURITY.md",
-                names.join(", ")
-            )
-        })
+        let mut texts: Vec<String> = names.iter().take(MAX_NAMED).map(describe).collect();
+        if names.len() > MAX_NAMED {
+            texts.push(format!("{} more", names.len() - MAX_NAMED));
+        }
+        (!texts.is_empty()).then(|| texts.join(", "))
     }
 }
 

@@ -90,7 +90,7 @@ impl Router {
     /// Returns what is wrong with the list of founders, with the ring, and with the keys and IPv6 prefixes of other agents.
     pub fn warnings(&self) -> Vec<String> {
         let mut warnings = Vec::from_iter(self.ipv6_warning());
-        warnings.extend(self.rival_warning());
+        warnings.extend(self.rival_warnings());
         if !self.seeds.is_empty() && !self.seeds.contains(&self.me) {
             warnings.push(format!(
                 "the list --ipalloc-init seed=… does not contain this peer, {}, so it only has the addresses that others \

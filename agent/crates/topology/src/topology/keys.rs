@@ -102,6 +102,19 @@ impl Topology {
         self.peer(name).is_none() && now >= self.keys.started + UNREACHABLE_GRACE
     }
 
+    /// Returns whether a Kubernetes Node lists a key with this name.
+    pub fn has_node_key(&self, name: PeerName) -> bool {
+        self.keys.of_nodes.contains_key(&name)
+    }
+
+    /// Returns the names in which a rival, or two different keys, have signed parts of this peer's ring.
+    pub fn rivals_in_ring(&self) -> impl Iterator<Item = PeerName> {
+        let signed = self.keys.of_ring.iter();
+        signed
+            .filter(|(name, keys)| keys.len() > 1 || keys.iter().any(|key| self.is_rival(**name, *key)))
+            .map(|(name, _)| *name)
+    }
+
     /// Returns the names for which a rival has appeared since the start.
     pub fn contested_names(&self) -> BTreeSet<PeerName> {
         self.keys.rivals.iter().map(|&(name, _)| name).collect()

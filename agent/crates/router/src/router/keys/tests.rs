@@ -8,7 +8,7 @@ use weave_ipam::Notary;
 use weave_proto::codec::advertisement_text;
 use weave_proto::peer::checkpoint::{CheckpointState, Stance};
 use weave_proto::peer::{
-    Advertisement, AdvertisementSignature, Hello, IpamUnicast, Message, Signer as _, SpaceMessage,
+    Advertisement, AdvertisementSignature, Hello, IpamUnicast, Message, Signer as _, SpaceMessage, Summary,
 };
 use weave_simnet::Named;
 use weave_topology::{Direction, LinkId, LinkUp};
@@ -74,6 +74,10 @@ fn is_warned(router: &Router) -> bool {
     router.warnings().iter().any(|it| it.contains("second key") && it.contains(&name(2).to_string()))
 }
 
+fn has_warning(router: &Router, text: &str) -> bool {
+    router.warnings().iter().any(|it| it.contains(text))
+}
+
 fn closes_sessions(outputs: &[Output]) -> bool {
     outputs.iter().any(|output| matches!(output, Output::CloseSessions(peer) if *peer == name(2)))
 }
@@ -130,6 +134,55 @@ fn rings_merge_once_the_signer_with_two_keys_is_gone() {
         let message = Message::Donations(vec![donation(&router, RIVAL)]);
         router.handle_message(MEMBER_LINK, message, Instant::now() + Duration::from_secs(60));
         assert_eq!(has_donated(&router), !is_present);
+        assert_eq!(has_warning(&router, "has accepted the signature of a second key"), !is_present);
+    }
+}
+
+#[test]
+fn rival_signs_for_no_absent_peer_whose_key_a_node_lists() {
+    for stored in [&[2][..], &[]] {
+        let (mut router, later) = (router(stored), Instant::now() + Duration::from_secs(61));
+        router.set_node_keys(&BTreeSet::from([GENUINE]), Instant::now());
+        let message = Message::Donations(vec![donation(&router, RIVAL)]);
+        router.handle_message(MEMBER_LINK, message.clone(), later);
+        assert!(!has_donated(&router));
+
+        // The operator deletes the Node of a member that has two keys.
+        router.set_node_keys(&BTreeSet::new(), later);
+        router.handle_message(MEMBER_LINK, message, later);
+        assert!(has_donated(&router));
+    }
+}
+
+#[test]
+fn node_reveals_a_rival_that_has_signed_earlier() {
+    let mut router = router(&[]);
+    router.handle_message(MEMBER_LINK, Message::Donations(vec![donation(&router, RIVAL)]), Instant::now());
+    assert!(has_donated(&router) && !is_warned(&router));
+    router.set_node_keys(&BTreeSet::from([GENUINE]), Instant::now());
+    assert!(has_warning(&router, "has accepted the signature of a second key"));
+}
+
+#[test]
+fn status_names_an_ignored_ring_while_the_neighbour_has_it() {
+    for end in ["state", "digest", "link"] {
+        let mut router = router(&[2]);
+        // The first message confirms the link.
+        router.handle_message(MEMBER_LINK, Message::Topology(Vec::new()), Instant::now());
+        let (own, mut forged) = (Box::new(router.ipam.state()), Box::new(router.ipam.state()));
+        let IpamPhase::Founded(founded) = &mut forged.phase else { panic!("the range is not split") };
+        founded.donations.push(donation(&router, RIVAL));
+        router.handle_message(MEMBER_LINK, Message::Ipam(forged), Instant::now());
+        let warning = format!("ignores the ring of {}", name(3));
+        assert!(has_warning(&router, &warning) && is_warned(&router), "{:?}", router.warnings());
+
+        let summary = Message::Summary(Summary { advertisements: 0, ipam: router.ipam.digest() });
+        match end {
+            "state" => router.handle_message(MEMBER_LINK, Message::Ipam(own), Instant::now()),
+            "digest" => router.handle_message(MEMBER_LINK, summary, Instant::now()),
+            _ => router.handle_link_down(MEMBER_LINK, "closed".into(), Instant::now()),
+        }
+        assert!(!has_warning(&router, &warning), "{end}");
     }
 }
 
