@@ -413,11 +413,14 @@ fn no_path(peers: &OtherPeers<'_>) -> Option<Finding> {
 }
 
 fn unreachable_peers(names: &Names, status: &Status, peers: &OtherPeers<'_>) -> Option<Finding> {
+    let shares = status.ipam.iter().flat_map(|ipam| &ipam.shares);
+    let outside: BTreeSet<_> = shares.filter(|share| share.outside).map(|share| share.peer).collect();
     let mut affected = Vec::new();
     for (&name, peer) in peers.iter().filter(|(_, peer)| !peer.is_reachable) {
         let failed = status.router.connections.iter().find(|it| it.peer == Some(name) && !it.info.is_empty());
         let reason = match failed {
             Some(connection) => format!("last error: {}", connection.info),
+            None if outside.contains(&name) => "outside the cluster, keeps its addresses".to_owned(),
             None if peer.has_proved_key => String::new(),
             None => "has never proved its key to this agent".to_owned(),
         };

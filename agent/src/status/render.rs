@@ -22,7 +22,7 @@ use weave_proto::local::status::{
 use weave_proto::{Cidr, Ipv6Range, Nickname, PeerName};
 
 use super::containers::{find, label, short_id};
-use super::problems::has_left;
+use super::problems::{abridged, has_left};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum View {
@@ -273,11 +273,19 @@ fn peer_counts(peers: &[PeerStatus]) -> String {
     }
 }
 
+/// Maximum number of machines outside the cluster that the summary names. `weave status ipam` lists all.
+const MAX_OUTSIDE: usize = 5;
+
 fn ipam_summary(ipam: &IpamStatus, out: &mut Summary) {
     out.line("Service", "ipam");
     out.line("Status", &ipam.state);
     out.line("Range", &ipam.range.to_string());
     out.line("DefaultSubnet", &ipam.range.to_string());
+    let outside = ipam.shares.iter().filter(|share| share.outside);
+    let outside: Vec<_> = outside.map(|share| named(share.peer, share.nickname.as_ref())).collect();
+    if !outside.is_empty() {
+        out.line("Outside", &abridged(outside.into_iter(), MAX_OUTSIDE));
+    }
     for pending in ipam.pending.iter().filter_map(|pending| without_repetition(pending, &ipam.state)) {
         out.line("Pending", pending);
     }
@@ -466,7 +474,8 @@ fn share_text(share: &ShareStatus, range: Cidr) -> String {
     let percentage = share.addresses as f64 * 100.0 / range.len() as f64;
     let active = share.active.map(|active| format!(" ({active} active)")).unwrap_or_default();
     let lost = if share.reachable { "" } else { " - unreachable!" };
-    format!("{:>8} IPs ({percentage:>4.1}% of total){active}{lost}", share.addresses)
+    let outside = if share.outside { " - outside the cluster" } else { "" };
+    format!("{:>8} IPs ({percentage:>4.1}% of total){active}{outside}{lost}", share.addresses)
 }
 
 /// Lists the node's address and the containers with theirs. `wanted` selects containers: see [`find`].

@@ -527,6 +527,9 @@ pub struct ShareStatus {
     pub free: Option<u64>,
     /// Whether the mesh has a route to the owner.
     pub reachable: bool,
+    /// Whether the owner is a machine outside the Kubernetes cluster. Only the operator removes it. Left out if false.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub outside: bool,
 }
 
 /// An entry of the ring: addresses with one owner.

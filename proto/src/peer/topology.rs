@@ -52,6 +52,8 @@ impl Features {
     pub const IPV6: Self = Self(2048);
     /// Keeps the directory of [`labels`](super::labels), and passes it on.
     pub const LABELS: Self = Self(4096);
+    /// Is a machine outside the Kubernetes cluster whose mesh it has joined. It never votes on checkpoints.
+    pub const OUTSIDE: Self = Self(8192);
 
     /// What every agent since 0.1.0 has. An agent without these features is refused.
     pub const REQUIRED: Self = Self::CHECKPOINTS.with(Self::NEWS).with(Self::DIRECTORY);

@@ -1,17 +1,20 @@
 //! Simulates a Kubernetes cluster: the objects of its API server, and what each agent does with them.
 //!
 //! The Nodes name the peers and are their targets. The ConfigMap holds the first split. Each agent sees the Nodes with a delay, and
-//! passes them to the [`Reclaimer`] that the real agent uses.
+//! passes them to the [`Reclaimer`] that the real agent uses. Machines outside the cluster have no Node. They find the Nodes by a
+//! DNS name, and a second ConfigMap holds their roster.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
 use weave_ipam::Mode;
 use weave_ipam::reclaim::{ReclaimStep, Reclaimer, RegisteredNode, RegisteredNodes};
+use weave_proto::peer::Features;
 use weave_proto::peer::ipam::Founding;
 use weave_proto::{Cidr, PeerName};
+use weave_router::{Roster, RosterStep};
 
-use crate::world::{NodeIndex, target};
+use crate::world::{NodeIndex, Setup, target};
 use crate::{Step, World};
 
 /// The interval at which the agents act.
@@ -44,9 +47,13 @@ pub struct Cluster {
     pub world: World,
     /// Whether the API server answers.
     pub is_api_up: bool,
+    /// The content of the ConfigMap for outside machines.
+    pub roster: Option<Roster>,
     nodes: Nodes,
-    /// The Nodes at the last ticks, the latest first.
-    history: VecDeque<Nodes>,
+    /// The Nodes and the roster at the last ticks, the latest first.
+    history: VecDeque<(Nodes, Option<Roster>)>,
+    /// The outside machines. One that is switched on has the Nodes to which its DNS name last led.
+    outside: BTreeMap<NodeIndex, Option<Vec<NodeIndex>>>,
     /// The content of the ConfigMap.
     founding: Founding,
     grace_period: Duration,
@@ -62,6 +69,8 @@ impl Cluster {
         let mut cluster = Self {
             world: World::new(range, seed),
             is_api_up: true,
+            roster: None,
+            outside: BTreeMap::new(),
             nodes: Nodes::new(),
             history: VecDeque::new(),
             founding: Founding { founders: names.collect(), nonce: seed },
@@ -82,6 +91,21 @@ impl Cluster {
         node
     }
 
+    /// Adds a machine that joins with a token.
+    pub fn add_outside_machine(&mut self) -> NodeIndex {
+        let universe = weave_ipam::universe_id(self.world.range(), &self.founding);
+        let machine = self.world.add(Mode::Join(universe), Vec::new());
+        let features = Features::FASTDP.with(Features::OUTSIDE);
+        self.world.configure(machine, Setup { features, ..Setup::default() });
+        self.outside.insert(machine, Some(Vec::new()));
+        machine
+    }
+
+    /// Returns the machines outside the cluster.
+    pub fn outside_machines(&self) -> Vec<NodeIndex> {
+        self.outside.keys().copied().collect()
+    }
+
     /// Destroys a machine and deletes its Node.
     pub fn delete_node(&mut self, node: NodeIndex) {
         self.stop_agent(node);
@@ -91,6 +115,7 @@ impl Cluster {
     /// Switches a machine off or on. Its Node stays.
     pub fn set_power(&mut self, node: NodeIndex, is_on: bool) {
         self.nodes.entry(node).and_modify(|it| it.is_running = is_on);
+        self.outside.entry(node).and_modify(|it| *it = is_on.then(Vec::new));
         if !is_on {
             self.stop_agent(node);
         }
@@ -123,14 +148,28 @@ impl Cluster {
     /// Lets this number of seconds pass.
     pub fn run(&mut self, seconds: u64) {
         for _ in 0..seconds {
-            self.history.push_front(self.nodes.clone());
+            self.history.push_front((self.nodes.clone(), self.roster.clone()));
             self.history.truncate(MAX_WATCH_DELAY + 1);
             let running = self.nodes.iter().filter(|(_, node)| node.is_running).map(|(node, _)| *node);
             for node in running.collect::<Vec<_>>() {
                 self.start_agent(node);
                 self.watch_nodes(node);
             }
+            self.run_outside_machines();
             self.world.step(Step::Wait(TICK));
+        }
+    }
+
+    /// Starts the outside machines that are switched on, and gives them the present Nodes as their targets.
+    fn run_outside_machines(&mut self) {
+        let nodes = self.nodes();
+        for (&machine, resolved) in &mut self.outside {
+            let Some(resolved) = resolved else { continue };
+            self.world.start(machine);
+            if *resolved != nodes {
+                self.world.connect_to(machine, nodes.iter().copied().map(target).collect());
+                resolved.clone_from(&nodes);
+            }
         }
     }
 
@@ -153,18 +192,27 @@ impl Cluster {
         }
     }
 
-    /// Passes the Nodes that an agent sees to its router and to its reclaimer.
+    /// Passes the Nodes and the roster that an agent sees to its router and to its reclaimer.
     fn watch_nodes(&mut self, node: NodeIndex) {
+        let seen = self.history.get(node % (MAX_WATCH_DELAY + 1)).filter(|_| self.is_api_up);
+        let mut registered = seen.map(|(nodes, _)| registered(nodes));
+        if let Some(((_, roster), nodes)) = seen.zip(registered.as_ref()) {
+            match self.world.sync_roster(node, roster.as_ref(), nodes.keys().copied().collect()) {
+                // The API server refuses a write that is based on an earlier version.
+                Some(RosterStep::Write(next)) if *roster == self.roster => self.roster = Some(*next),
+                Some(RosterStep::Write(_) | RosterStep::Keep) => {}
+                Some(RosterStep::Behind) | None => registered = None,
+            }
+        }
         let (Some(agent), Some(router)) = (self.agents.get_mut(&node), self.world.router(node)) else {
             return;
         };
-        let seen = self.history.get(node % (MAX_WATCH_DELAY + 1)).filter(|_| self.is_api_up);
-        let (ring, registered) = (router.ipam().ring_snapshot(), seen.map(registered));
+        let ring = router.ipam().ring_snapshot();
         agent.last_step = agent.reclaimer.update(&ring, registered.as_ref(), self.world.now());
         if let ReclaimStep::Remove(peers) = &agent.last_step {
             peers.iter().for_each(|peer| self.world.request_removal(node, *peer));
         }
-        let Some(seen) = seen else { return };
+        let Some((seen, _)) = seen else { return };
         let targets: BTreeSet<_> = seen.keys().copied().filter(|other| *other != node).collect();
         if targets != agent.targets {
             self.world.connect_to(node, targets.iter().copied().map(target).collect());

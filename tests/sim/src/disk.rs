@@ -22,6 +22,11 @@ pub struct Disk {
 }
 
 impl Disk {
+    /// Returns the addresses that the node has given out.
+    pub fn addresses(&self) -> Vec<std::net::IpAddr> {
+        self.ipam.allocations.values().map(|allocation| allocation.address).collect()
+    }
+
     /// Returns the allocator's stored state.
     pub const fn ipam_state(&self) -> Option<&IpamState> {
         self.ipam.state.as_ref()

@@ -21,7 +21,9 @@ use weave_proto::peer::labels::NodeLabels;
 use weave_proto::peer::query::MAX_ANSWER;
 use weave_proto::peer::{Features, Hello, Message, PodAddress, SUPPORTED_VERSIONS};
 use weave_proto::{Cidr, Nickname, PeerKey, PeerName, PeerUid};
-use weave_router::{Config, NodeSnapshot, Output, QueryId, QueryResult, Question, Router, UnlinkedPeer};
+use weave_router::{
+    Config, NodeSnapshot, Output, QueryId, QueryResult, Question, Roster, RosterStep, Router, UnlinkedPeer,
+};
 pub use weave_simnet::NodeIndex;
 use weave_simnet::{Conditions, Named, Network, Stream};
 use weave_topology::{DialId, LinkId, Reason, Target};
@@ -474,6 +476,18 @@ impl World {
     /// Lets an agent request the removal of a peer, whose machine may have another peer by now.
     pub fn request_removal(&mut self, at: NodeIndex, peer: PeerName) {
         self.request(at, format!("rm-{peer}"), |_| Request::RemovePeer { peer });
+    }
+
+    /// Passes the cluster's roster of outside machines to an agent. Returns `None` if the agent does not run.
+    pub fn sync_roster(
+        &mut self,
+        at: NodeIndex,
+        stored: Option<&Roster>,
+        of_nodes: BTreeSet<PeerName>,
+    ) -> Option<RosterStep> {
+        let mut step = None;
+        self.drive(at, |router, now| step = Some(router.sync_roster(stored, of_nodes, now)));
+        step
     }
 
     /// Replaces the targets of a running agent.

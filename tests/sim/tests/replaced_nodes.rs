@@ -1,4 +1,5 @@
-//! Runs meshes in simulated Kubernetes clusters whose nodes are replaced, cut off, and lose their disks.
+//! Runs meshes in simulated Kubernetes clusters whose nodes are replaced, cut off, and lose their disks. Machines outside the
+//! cluster come and go.
 //!
 //! `SEEDS=1000 cargo test -p weave-sim --test replaced_nodes` tries more histories. `FIRST_SEED=7 SEEDS=1` repeats one.
 #![expect(clippy::expect_used, reason = "tests stop at the first error")]
@@ -12,6 +13,7 @@ use rand::seq::IndexedRandom;
 use rand::{Rng, SeedableRng};
 use weave_ipam::Answer;
 use weave_ipam::reclaim::ReclaimStep;
+use weave_router::RosterStep;
 use weave_sim::cluster::Cluster;
 use weave_sim::world::NodeIndex;
 use weave_sim::{Step, invariants};
@@ -24,6 +26,7 @@ const RECOVERY_SECONDS: u64 = 30;
 const SEEDS: u64 = 20;
 const EVENTS_PER_HISTORY: usize = 14;
 const MAX_NODES: usize = 7;
+const MAX_OUTSIDE_MACHINES: usize = 3;
 
 #[expect(clippy::disallowed_methods, reason = "the developer chooses how long the test runs")]
 fn setting(name: &str, default: u64) -> u64 {
@@ -36,9 +39,16 @@ fn started(founders: usize, grace_period: Duration, seed: u64) -> Cluster {
     cluster
 }
 
-/// Requests an address on each node, and returns the nodes that have given one within two seconds.
+/// Returns the Nodes and the outside machines, in ascending order.
+fn machines(cluster: &Cluster) -> Vec<NodeIndex> {
+    let all: BTreeSet<_> = cluster.nodes().into_iter().chain(cluster.outside_machines()).collect();
+    all.into_iter().collect()
+}
+
+/// Requests an address on each machine, and returns the Nodes that have given one within two seconds.
 fn start_pods(cluster: &mut Cluster, name: &str) -> BTreeSet<NodeIndex> {
-    for node in cluster.nodes() {
+    let nodes = cluster.nodes();
+    for node in machines(cluster) {
         cluster.world.step(Step::Allocate(node, name.to_owned()));
     }
     cluster.run(2);
@@ -46,6 +56,7 @@ fn start_pods(cluster: &mut Cluster, name: &str) -> BTreeSet<NodeIndex> {
     answers
         .filter(|(.., result)| matches!(result, Ok(Answer::Allocated { .. })))
         .map(|(node, ..)| node)
+        .filter(|node| nodes.contains(node))
         .collect()
 }
 
@@ -53,9 +64,16 @@ fn check_all_start_pods(cluster: &mut Cluster, name: &str) {
     assert_eq!(Vec::from_iter(start_pods(cluster, name)), cluster.nodes(), "the nodes that start pods");
 }
 
-/// Checks that no two running nodes hold the same address, whether they reach each other or not.
+/// Checks that no two running nodes hold the same address, whether they reach each other or not. The addresses of an outside
+/// machine count also while it is switched off, and it never loses one.
 fn check_unique_addresses(cluster: &Cluster) {
     let mut holders = BTreeMap::new();
+    for machine in cluster.outside_machines() {
+        assert_eq!(cluster.world.machine(machine).lost, 0, "node{machine} has lost addresses");
+        for address in cluster.world.machine(machine).disk.addresses() {
+            assert_eq!(holders.insert(address, machine), None, "node{machine} has {address}, too");
+        }
+    }
     for node in cluster.nodes() {
         for allocation in cluster.world.router(node).into_iter().flat_map(|it| it.ipam().allocations()) {
             let other = holders.insert(allocation.address, node);
@@ -143,6 +161,113 @@ fn node_that_has_taken_the_range_alone_gives_in_to_the_larger_mesh() {
     }
 }
 
+/// Adds an outside machine with a container.
+fn join(cluster: &mut Cluster) -> NodeIndex {
+    let machine = cluster.add_outside_machine();
+    cluster.run(5);
+    start_pods(cluster, &format!("joined-{machine}"));
+    assert!(cluster.world.machine(machine).disk.addresses().len() > 1, "the container has no address");
+    machine
+}
+
+fn replace_all_nodes(cluster: &mut Cluster) {
+    for old in cluster.nodes() {
+        cluster.delete_node(old);
+        cluster.add_node();
+    }
+}
+
+/// Returns the owners in the ring of the first Node.
+fn owners(cluster: &Cluster) -> BTreeSet<NodeIndex> {
+    let ranges = cluster.world.router(cluster.nodes()[0]).expect("the agent runs").ipam().ranges();
+    cluster.world.nodes().filter(|node| ranges.contains_key(&cluster.world.name_of(*node))).collect()
+}
+
+/// The three machines are older than all later Nodes, and the last two never meet the first.
+#[test]
+fn offline_machines_keep_their_addresses_while_all_nodes_are_replaced() {
+    let mut cluster = started(1, GRACE_PERIOD, 3);
+    let first = join(&mut cluster);
+    cluster.set_power(first, false);
+    let [second, third] = [join(&mut cluster), join(&mut cluster)];
+    cluster.add_node();
+    // These two stay connected with each other.
+    block_port(&mut cluster, &[second, third]);
+    for round in 0..3 {
+        cluster.run(GRACE_PERIOD.as_secs() * 2);
+        replace_all_nodes(&mut cluster);
+        cluster.run(15);
+        check_all_start_pods(&mut cluster, &format!("round{round}"));
+        check_unique_addresses(&cluster);
+    }
+    cluster.nodes().into_iter().for_each(|node| cluster.stop_agent(node));
+    cluster.run(GRACE_PERIOD.as_secs() * 2);
+    assert_eq!(Vec::from_iter(owners(&cluster)), machines(&cluster));
+
+    cluster.world.step(Step::Heal);
+    cluster.run(60);
+    invariants::rings_agree(&cluster.world);
+    cluster.set_power(first, true);
+    cluster.run(15);
+    invariants::rings_agree(&cluster.world);
+    check_unique_addresses(&cluster);
+}
+
+#[test]
+fn removed_machine_leaves_the_roster_and_returns_as_a_new_peer() {
+    let mut cluster = started(2, GRACE_PERIOD, 4);
+    let machine = join(&mut cluster);
+    let name = cluster.world.name_of(machine);
+    cluster.set_power(machine, false);
+    cluster.run(10);
+    // The agents write a deleted ConfigMap again.
+    cluster.roster = None;
+    cluster.run(5);
+    assert!(cluster.roster.as_ref().is_some_and(|roster| roster.addresses.contains_key(&name)));
+
+    cluster.world.step(Step::Remove(0, machine));
+    cluster.run(10);
+    assert!(cluster.roster.as_ref().is_some_and(|roster| roster.addresses.is_empty()));
+    replace_all_nodes(&mut cluster);
+    cluster.run(15);
+    cluster.set_power(machine, true);
+    cluster.run(30);
+    assert_ne!(cluster.world.name_of(machine), name);
+    check_all_start_pods(&mut cluster, "new");
+}
+
+/// A thief of an agent's token can write any roster.
+#[test]
+fn roster_takes_neither_the_addresses_nor_the_vote_of_a_node() {
+    let mut cluster = started(2, GRACE_PERIOD, 5);
+    join(&mut cluster);
+    let (name, mut earlier) = (cluster.world.name_of(0), cluster.roster.clone().expect("a roster"));
+    let voters = |cluster: &Cluster| cluster.world.router(0).expect("an agent").ipam().ring_snapshot().voters;
+    earlier.addresses.insert(name, Vec::new());
+    cluster.world.sync_roster(0, Some(&earlier), [name].into());
+    assert!(voters(&cluster).contains(&name));
+
+    block_port(&mut cluster, &[0]);
+    cluster.run(10);
+    cluster.world.step(Step::Remove(1, 0));
+    cluster.run(10);
+    let roster = cluster.roster.clone();
+    assert_eq!(cluster.world.sync_roster(0, roster.as_ref(), [name].into()), Some(RosterStep::Behind));
+    assert!(cluster.world.name_of(0) == name && owners(&cluster).contains(&0));
+}
+
+/// Lets an outside machine join, or switches one off or on.
+fn random_outside_event(cluster: &mut Cluster, rng: &mut StdRng) {
+    let machines = cluster.outside_machines();
+    let (kind, one) = (rng.random_range(0..4), machines.choose(rng).copied());
+    println!("outside event {kind}: one {one:?} of {machines:?}");
+    match (kind, one) {
+        (0, _) if machines.len() < MAX_OUTSIDE_MACHINES => drop(cluster.add_outside_machine()),
+        (1 | 2, Some(one)) => cluster.set_power(one, kind == 1),
+        _ => {}
+    }
+}
+
 /// Lets one thing happen to the cluster. Nodes are created and deleted only while the API server answers.
 fn random_event(cluster: &mut Cluster, rng: &mut StdRng) {
     let nodes = cluster.nodes();
@@ -184,6 +309,9 @@ fn run_history(seed: u64) {
     let mut cluster = started(rng.random_range(1..=4), GRACE_PERIOD, seed);
     for event in 0..EVENTS_PER_HISTORY {
         random_event(&mut cluster, &mut rng);
+        if seed % 2 == 1 {
+            random_outside_event(&mut cluster, &mut rng);
+        }
         cluster.run(*[0, 3, 8, 20, 80, 160].choose(&mut rng).expect("a duration"));
         start_pods(&mut cluster, &format!("pod{event}"));
         check_unique_addresses(&cluster);
@@ -194,7 +322,9 @@ fn run_history(seed: u64) {
     cluster.run(RECOVERY_SECONDS - 2);
     check_all_start_pods(&mut cluster, "last");
     check_unique_addresses(&cluster);
+    cluster.outside_machines().into_iter().for_each(|machine| cluster.set_power(machine, true));
     cluster.run(RECOVERY_SECONDS);
+    check_unique_addresses(&cluster);
     wait_for_donations(&mut cluster);
     invariants::rings_agree(&cluster.world);
 }
@@ -202,13 +332,19 @@ fn run_history(seed: u64) {
 /// Waits up to a second until all nodes have the same ring. New nodes still ask for their share, so a donation can be on its way.
 fn wait_for_donations(cluster: &mut Cluster) {
     for _ in 0..50 {
-        let routers = cluster.nodes().into_iter().filter_map(|node| cluster.world.router(node));
+        let routers = machines(cluster).into_iter().filter_map(|node| cluster.world.router(node));
         let rings: BTreeSet<_> = routers.map(|router| router.ipam().ranges()).collect();
         if rings.len() == 1 {
             return;
         }
         cluster.world.step(Step::Wait(Duration::from_millis(20)));
     }
+}
+
+/// In this history, the only owners that a returning machine knows are young Nodes, which got addresses from another machine.
+#[test]
+fn returning_machine_adopts_a_checkpoint_of_unknown_voters() {
+    run_history(57);
 }
 
 #[test]

@@ -67,6 +67,8 @@ pub struct Ipam {
     /// The token of each peer's last request that got addresses. If the request arrives again, it gets no more.
     granted_tokens: BTreeMap<PeerName, u64>,
     peers: BTreeMap<PeerName, ReachablePeer>,
+    /// The peers outside the Kubernetes cluster, possibly including this one.
+    outside: BTreeSet<PeerName>,
     /// The number of peers that the mesh will have, or 0.
     expected_peers: usize,
     /// The reachable owners.
@@ -132,6 +134,7 @@ impl Ipam {
             space_requester: SpaceRequester::default(),
             granted_tokens: BTreeMap::new(),
             peers: BTreeMap::new(),
+            outside: BTreeSet::new(),
             expected_peers: 0,
             donors: BTreeMap::new(),
             is_presence_stale: true,
@@ -162,6 +165,18 @@ impl Ipam {
         // The request of a peer out of reach has timed out there.
         self.granted_tokens.retain(|peer, _| self.peers.contains_key(peer));
         self.process(None, now);
+    }
+
+    /// Sets the peers that are outside the Kubernetes cluster. They never vote, and ask for addresses only when they need some.
+    /// Returns true if the set has changed.
+    pub fn handle_outside_peers(&mut self, outside: BTreeSet<PeerName>, now: Instant) -> bool {
+        let is_new = self.outside != outside;
+        if is_new {
+            self.outside = outside;
+            self.is_presence_stale = true;
+            self.process(None, now);
+        }
+        is_new
     }
 
     /// Sets the number of peers that the mesh will have. Donations leave a share for each of them.
@@ -307,6 +322,7 @@ impl Ipam {
         let has_changes = self.is_presence_stale || founded.effects.ring_changed;
         founded.presence.set_time(now);
         if has_changes {
+            founded.presence.outside.clone_from(&self.outside);
             founded.presence.update(&founded.ring.members(), self.peers.keys().copied().collect());
         }
         has_changes

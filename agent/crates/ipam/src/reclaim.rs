@@ -3,7 +3,7 @@
 //! A peer is *gone* if it owns addresses, no Node names it, and no path leads to it. All three must hold for the whole grace
 //! period. So a partition, a drained machine, or a Node that is created again removes no peer. A Node with a wiped disk names a
 //! new peer, so the former peer is gone although the Node exists. The grace period keeps running while the API server does not
-//! answer, but no peer is removed during that time.
+//! answer, but no peer is removed during that time. A machine outside the cluster is never gone.
 //!
 //! A removal is safe only if this agent's ring is up to date. A new agent knows only the first split, whose owners may have been
 //! replaced long ago. So the agent waits for the Nodes whose peers it does not reach and that may know more:
@@ -37,7 +37,7 @@ const MAX_TURN_WAIT: Duration = Duration::from_secs(120);
 /// What a peer knows of the ring and the mesh at one moment.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct RingSnapshot {
-    /// The owners of addresses.
+    /// The owners of addresses, except machines outside the cluster.
     pub owners: BTreeSet<PeerName>,
     /// The owners that vote on checkpoints.
     pub voters: Vec<PeerName>,

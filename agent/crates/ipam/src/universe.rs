@@ -1,6 +1,7 @@
 //! A universe after its first split: the ring, and the checkpoints that replace its history and remove peers.
 //!
-//! Everything depends only on the peers that own addresses now. The three oldest of them are the *voters*.
+//! Everything depends only on the peers that own addresses now. The three oldest of them are the *voters*. Machines outside a
+//! Kubernetes cluster may be offline for long, so they never vote, and no majority counts them (docs/adr/0030).
 //!
 //! 1. **Request.** `weave rmpeer` requests a removal, with its own peer as the *heir*, which takes over the addresses. The
 //!    request ends if the peer to remove is in reach again.
@@ -173,6 +174,24 @@ impl Universe {
         }
     }
 
+    /// Merges the copy of a state that a Kubernetes cluster keeps. Returns false and changes nothing if this peer does not adopt
+    /// its checkpoint, or would lose addresses: it learns of a loss only from other peers.
+    pub(crate) fn merge_copy(&mut self, theirs: CheckpointState) -> bool {
+        let checkpoint = match &theirs.base {
+            Base::Checkpoint(signed) => Some(signed.checkpoint.clone()),
+            Base::FirstSplit | Base::Imported(_) => None,
+        };
+        let mut merged = self.clone();
+        // The invalid parts of a copy have no effect.
+        let _ = merged.merge(theirs);
+        let is_adopted = checkpoint.is_none_or(|checkpoint| checkpoint <= *merged.ring.base());
+        if !is_adopted || self.ring.losers(&merged.ring).contains(&self.notary.me) {
+            return false;
+        }
+        *self = merged;
+        true
+    }
+
     /// Merges a base that is no later checkpoint. Returns true if the two peers' rings have the same base now.
     fn merge_earlier_base(&mut self, theirs: Base) -> Result<bool, MalformedRing> {
         let merged = match (theirs, &self.base) {
@@ -267,8 +286,9 @@ impl Universe {
     /// Returns what the requested removals wait for.
     pub(crate) fn waiting_for(&self) -> WaitingFor {
         let requested = self.requested_removals();
-        let owners = self.ring.owners().iter().copied().filter(|owner| !requested.contains_key(owner));
-        let (present, unreachable): (Vec<_>, Vec<_>) = owners.partition(|it| self.presence.reaches(*it));
+        let owners = self.electors().into_iter().filter(|owner| !requested.contains_key(owner));
+        let (present, mut unreachable): (Vec<_>, Vec<_>) = owners.partition(|it| self.presence.reaches(*it));
+        unreachable.sort_unstable();
         let missing = majority(present.len() + unreachable.len()).saturating_sub(present.len()).max(1);
         if unreachable.is_empty() {
             return WaitingFor::Acknowledgements(missing);
@@ -278,7 +298,14 @@ impl Universe {
 
     /// Returns the voters, the oldest first.
     pub(crate) fn current_voters(&self) -> Vec<PeerName> {
-        self.ring.by_age().into_iter().take(VOTERS).collect()
+        self.electors().into_iter().take(VOTERS).collect()
+    }
+
+    /// Returns the owners that are voters or can become one, the oldest first.
+    fn electors(&self) -> Vec<PeerName> {
+        let mut owners = self.ring.by_age();
+        owners.retain(|owner| self.presence.may_vote(*owner));
+        owners
     }
 
     pub(crate) const fn checkpoint_number(&self) -> u64 {

@@ -16,7 +16,8 @@
 //! (`unstored`). `publish` turns the state of all three into a [`NodeSnapshot`] for the kernel and the data plane.
 //!
 //! The router itself only requests the node's own address ([`node`]), limits the gossip of the allocator (`ipam_gossip`),
-//! replicates names and multicast groups (`directory`), and passes on queries of the operator (`queries`).
+//! replicates names and multicast groups (`directory`), passes on queries of the operator (`queries`), and tracks the
+//! machines outside a cluster (`outside`).
 //! All other protocol rules belong to the three crates.
 
 mod api;
@@ -25,4 +26,4 @@ mod router;
 
 pub use api::{Config, Notice, Output, QueryId, QueryResult, StoreOp};
 pub use node::{NodeSnapshot, UnlinkedPeer};
-pub use router::{Question, Router};
+pub use router::{Question, Roster, RosterStep, Router};

@@ -9,6 +9,7 @@ mod ipam_gossip;
 mod ipv6;
 mod keys;
 mod labels;
+mod outside;
 mod publish;
 mod queries;
 mod status;
@@ -31,6 +32,7 @@ use weave_topology::{DialId, LinkId, LinkUp, LocalInfo, Reason, Target, Topology
 
 use self::directory::{DirectoryState, Mesh};
 use self::ipam_gossip::IpamGossip;
+pub use self::outside::{Roster, RosterStep};
 use self::publish::{Published, Unpublished};
 use self::queries::Queries;
 pub use self::queries::Question;
@@ -61,6 +63,7 @@ pub struct Router {
     /// The node's own address, which `weave expose` shows, or the request for it.
     expose: ExposeState,
     ipv6: ipv6::Ipv6State,
+    outside: outside::OutsidePeers,
     directory: DirectoryState<Entries>,
     labels: DirectoryState<NodeLabels>,
     /// The unanswered requests that give addresses away.
@@ -129,6 +132,7 @@ impl Router {
             queries: Queries::default(),
             expose: ExposeState::Requested,
             ipv6: ipv6::Ipv6State::default(),
+            outside: outside::OutsidePeers::default(),
             address_requests: BTreeSet::new(),
             published: Published::default(),
             unpublished: Unpublished { ranges: true, other: true, ..Unpublished::default() },
@@ -148,6 +152,8 @@ impl Router {
             refused: BTreeMap::new(),
             terminations: 0,
         };
+        router.update_outside_peer(me);
+        router.pass_outside_peers(now);
         router.request_own_address(now);
         router.run_until_idle(now);
         Ok(router)
@@ -498,13 +504,17 @@ impl Router {
             has_changed |= self.reachable.remove(&name) != reachable;
             self.reachable.extend(reachable.map(|peer| (name, peer)));
             self.unpublished.peers.insert(name);
+            self.update_outside_peer(name);
             let mesh = &mut Mesh::new(&self.topology, &mut self.outputs);
             self.directory.update_peer(mesh, name, now);
             self.labels.update_peer(mesh, name, now);
         }
+        let has_new_outside = self.pass_outside_peers(now);
         if has_changed {
             self.ipam.set_expected_peers(self.topology.expected_peers());
             self.ipam.handle_peers(self.reachable.clone(), now);
+        }
+        if has_changed || has_new_outside {
             self.run_until_idle(now);
         }
     }

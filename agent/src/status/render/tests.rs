@@ -78,6 +78,7 @@ fn share(number: u8, addresses: u64, active: Option<u64>, reachable: bool) -> Sh
         active,
         free: None,
         reachable,
+        outside: false,
     }
 }
 

@@ -68,6 +68,7 @@ pub(crate) fn mesh(nodes: u16) -> Status {
         active: None,
         free: Some(160),
         reachable: true,
+        outside: false,
     };
     ipam.shares = peers.iter().map(share).collect();
     let entry = |number: u32| {

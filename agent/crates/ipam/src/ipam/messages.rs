@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Instant;
 
+use weave_proto::peer::checkpoint::CheckpointState;
 use weave_proto::peer::ipam::{Candidacy, Donation, IpamPhase, IpamState, SpaceNeed};
 use weave_proto::peer::{SpaceMessage, UniverseId};
 use weave_proto::{Cidr, PeerName};
@@ -30,6 +31,31 @@ impl Ipam {
         let result = self.merge_state(state, now);
         self.process(Some(from), now);
         result.map_err(|reason| self.reject(from, reason))
+    }
+
+    /// Merges the copy of a state that a Kubernetes cluster keeps. Returns false if this peer's ring lacks a part of it afterwards.
+    /// A copy never takes addresses from this peer.
+    pub fn handle_copy(&mut self, state: IpamState, now: Instant) -> bool {
+        if !self.is_same_universe(&state) {
+            return false;
+        }
+        let theirs = match state.phase {
+            IpamPhase::Electing(_) => return false,
+            IpamPhase::Founded(founded) => universe::expand_short_form(*founded),
+            IpamPhase::Checkpointed(theirs) => *theirs,
+        };
+        self.update_presence(now);
+        let Phase::Founded(ours) = &mut self.phase else { return false };
+        // A vote is for the peers that are connected.
+        let is_merged = ours.merge_copy(CheckpointState { opinions: BTreeMap::new(), ..theirs });
+        self.process(None, now);
+        is_merged
+    }
+
+    /// Returns true if the state has the same first split as this peer.
+    pub fn is_same_universe(&self, state: &IpamState) -> bool {
+        let theirs = state.founded().map(|founded| hash::universe_id(state.universe, &founded.founding));
+        theirs.is_some() && theirs == self.universe_id()
     }
 
     /// Adds the donations that `from` has sent in place of its state.

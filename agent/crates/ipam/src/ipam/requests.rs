@@ -171,6 +171,11 @@ impl Ipam {
 
     /// Asks other peers for addresses if this peer needs some, unless it is new and still waits for routes to the owners.
     fn request_space(&mut self, now: Instant) {
+        // A donation to a machine outside the cluster is safe only once the cluster has stored it. So such donations are rare.
+        if self.outside.contains(&self.config.me) && !self.wants_address() {
+            self.space_requester = SpaceRequester::default();
+            return;
+        }
         while self.routes_until.is_none() {
             let view = DonorView {
                 donors: &self.donors,

@@ -47,7 +47,7 @@ impl Ipam {
     pub fn ring_snapshot(&self) -> RingSnapshot {
         let Some(founded) = self.founded() else { return RingSnapshot::default() };
         RingSnapshot {
-            owners: founded.ring.owners().clone(),
+            owners: founded.ring.owners() - &self.outside,
             voters: founded.current_voters(),
             reachable: self.peers.keys().copied().chain([self.config.me]).collect(),
             requested: founded.requested_removals().into_keys().collect(),
@@ -88,6 +88,7 @@ impl Ipam {
                 active: (peer == me).then(|| self.allocations().len() as u64),
                 free: if peer == me { Some(own_free) } else { self.donors.get(&peer).map(|it| it.free) },
                 reachable: self.reaches(peer),
+                outside: self.outside.contains(&peer),
             })
             .collect();
         shares.sort_by_key(|share| (share.peer != me, share.peer));

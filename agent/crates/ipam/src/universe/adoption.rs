@@ -171,6 +171,13 @@ impl Universe {
         if self.outnumbers(next) {
             return self.present_owners();
         }
+        // A machine outside the cluster may have missed generations of Nodes, so it cannot tell who the voters are. After its
+        // return, it trusts a checkpoint that leaves it its addresses.
+        let me = self.notary.me;
+        if !self.presence.may_vote(me) && !self.presence.is_steady() && !self.ring.losers(next).contains(&me)
+        {
+            return BTreeSet::new();
+        }
         let staying: BTreeSet<PeerName> = signed.checkpoint.owners.iter().map(|owner| owner.name).collect();
         let has_signed = |peer: &PeerName| signed.signatures.contains_key(peer);
         // A peer that has become an owner after the checkpoint cannot sign it, so it abstains.
@@ -200,7 +207,7 @@ impl Universe {
         has_signed: impl Fn(&PeerName) -> bool,
         is_dropped: impl Fn(&PeerName) -> bool,
     ) -> BTreeSet<PeerName> {
-        let mut owners = self.ring.by_age();
+        let mut owners = self.electors();
         let is_gone = |peer: &PeerName| is_dropped(peer) && self.presence.is_away(*peer);
         // If one of the three oldest owners is gone, its place may have gone to an owner that this peer does not know.
         let knows_all = owners.iter().take(VOTERS).filter(|peer| !is_gone(peer)).count() == VOTERS;
@@ -210,6 +217,9 @@ impl Universe {
         let abstains = |peer: &PeerName| {
             if is_dropped(peer) {
                 has_signed(peer) || self.has_yielded(*peer)
+            } else if !self.presence.may_vote(self.notary.me) {
+                // A machine outside the cluster cannot tell whether an absent owner is outside, too, and will never sign.
+                !has_signed(peer) && self.presence.is_away(*peer)
             } else {
                 *peer == self.notary.me && !has_signed(peer) && !knows_all && self.has_yielded(*peer)
             }

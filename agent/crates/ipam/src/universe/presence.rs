@@ -2,7 +2,8 @@
 //!
 //! An owner is *away* once it has been out of reach for [`MIN_ABSENCE`]. This peer is *steady* once it has reached another owner
 //! for [`RETURN_PERIOD`] without a break. Until then, it may have been away itself. Voters remove only owners that are away, and
-//! only a steady peer objects to a removal because it saw the owner.
+//! only a steady peer objects to a removal because it saw the owner. An owner outside the cluster makes no peer steady, because it
+//! may have been cut off from the voters, too.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
@@ -23,6 +24,8 @@ pub(crate) struct Presence {
     me: PeerName,
     pub(super) now: Instant,
     reachable: BTreeSet<PeerName>,
+    /// The peers outside the Kubernetes cluster, which never vote.
+    pub(crate) outside: BTreeSet<PeerName>,
     absent_since: BTreeMap<PeerName, Instant>,
     /// When owners came back that had been away.
     returned_at: BTreeMap<PeerName, Instant>,
@@ -33,8 +36,8 @@ pub(crate) struct Presence {
 impl Presence {
     pub(super) fn new(me: PeerName, now: Instant) -> Self {
         let (absent_since, returned_at) = (BTreeMap::new(), BTreeMap::new());
-        let reachable = BTreeSet::new();
-        Self { me, now, reachable, absent_since, returned_at, steady_from: None }
+        let (reachable, outside) = (BTreeSet::new(), BTreeSet::new());
+        Self { me, now, reachable, outside, absent_since, returned_at, steady_from: None }
     }
 
     pub(crate) fn set_time(&mut self, now: Instant) {
@@ -54,7 +57,7 @@ impl Presence {
         for peer in owners.difference(&self.reachable).filter(|peer| **peer != self.me) {
             self.absent_since.entry(*peer).or_insert(now);
         }
-        if owners.is_disjoint(&self.reachable) {
+        if !owners.intersection(&self.reachable).any(|owner| self.may_vote(*owner)) {
             self.steady_from = None;
         } else {
             self.steady_from.get_or_insert(now + RETURN_PERIOD);
@@ -64,6 +67,10 @@ impl Presence {
     /// Returns true if `peer` is in reach, or is this peer.
     pub(super) fn reaches(&self, peer: PeerName) -> bool {
         peer == self.me || self.reachable.contains(&peer)
+    }
+
+    pub(super) fn may_vote(&self, peer: PeerName) -> bool {
+        !self.outside.contains(&peer)
     }
 
     pub(super) fn is_away(&self, owner: PeerName) -> bool {

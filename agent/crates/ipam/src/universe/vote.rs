@@ -132,8 +132,7 @@ impl Universe {
         if heirs.is_empty() {
             return heirs;
         }
-        let staying: Vec<_> =
-            self.ring.owners().iter().copied().filter(|it| !heirs.contains_key(it)).collect();
+        let staying: Vec<_> = self.electors().into_iter().filter(|it| !heirs.contains_key(it)).collect();
         if !is_majority(&staying, |owner| self.presence.reaches(*owner)) {
             return Heirs::new();
         }
@@ -173,8 +172,14 @@ impl Universe {
     /// Returns the voters of a checkpoint with these removals.
     fn voters_after(&self, heirs: &Heirs) -> Vec<PeerName> {
         let mut seen = BTreeSet::new();
-        let owners = self.ring.by_age().into_iter().filter(|owner| !heirs.contains_key(owner));
-        owners.chain(heirs.values().copied()).filter(|owner| seen.insert(*owner)).take(VOTERS).collect()
+        let owners = self.electors().into_iter().filter(|owner| !heirs.contains_key(owner));
+        let voting_heirs = heirs.values().copied().filter(|heir| self.presence.may_vote(*heir));
+        owners.chain(voting_heirs).filter(|owner| seen.insert(*owner)).take(VOTERS).collect()
+    }
+
+    fn voters_of(&self, checkpoint: &Checkpoint) -> Vec<PeerName> {
+        let owners = checkpoint.owners.iter().map(|owner| owner.name);
+        owners.filter(|owner| self.presence.may_vote(*owner)).take(VOTERS).collect()
     }
 
     /// Returns true if both majorities of the joint consensus agree: most of the new `voters`, and most of the present voters
@@ -208,8 +213,8 @@ impl Universe {
         let Ok(next) = self.ring.rebased(checkpoint.clone()) else { return false };
         let staying: BTreeSet<PeerName> = checkpoint.owners.iter().map(|owner| owner.name).collect();
         let requested = self.requested_removals();
-        let oldest = self.ring.by_age().into_iter().filter(|owner| staying.contains(owner));
-        let keeps_voters = oldest.zip(voters_of(checkpoint)).all(|(oldest, voter)| oldest == voter);
+        let oldest = self.electors().into_iter().filter(|owner| staying.contains(owner));
+        let keeps_voters = oldest.zip(self.voters_of(checkpoint)).all(|(oldest, voter)| oldest == voter);
         let may_lose = |peer: &PeerName| self.presence.is_away(*peer) && requested.contains_key(peer);
         let lead = checkpoint.number.saturating_sub(self.checkpoint_number());
         (1..=FORCED_SKIP).contains(&lead) && keeps_voters && self.ring.losers(&next).iter().all(may_lose)
@@ -230,7 +235,7 @@ impl Universe {
         }
         let is_given_up = |voter: &PeerName| heirs.contains_key(voter) || !self.ring.owners().contains(voter);
         for Accepted { value: earlier, .. } in paxos::proposals(promises) {
-            let its_voters = voters_of(earlier);
+            let its_voters = self.voters_of(earlier);
             let may_have_accepted = |voter: &PeerName| match promises.get(voter) {
                 Some(vote) => vote.accepted.as_ref().is_some_and(|accepted| accepted.value == *earlier),
                 None => !is_given_up(voter),
@@ -257,6 +262,8 @@ impl Universe {
             || !is_majority(&self.current_voters(), |voter| self.presence.reaches(*voter));
         let step = if is_forced { FORCED_SKIP } else { 1 };
         let mut checkpoint = self.ring.checkpoint(self.checkpoint_number() + step, heirs);
+        // Peers keep the signatures of the first owners, whether or not they know which owners are outside the cluster.
+        checkpoint.owners.sort_by_key(|owner| !self.presence.may_vote(owner.name));
         // The checkpoint also lists some earlier removals, so that such a peer learns its heir if it returns.
         let earlier = self.ring.base().removed.iter().copied().chain(self.ring.heirs().clone());
         let earlier = earlier.filter(|(peer, _)| !heirs.contains_key(peer));
@@ -270,7 +277,7 @@ impl Universe {
         let agreeing = self.opinions.iter().filter(|(_, it)| it.stance.vote.accepted.as_ref() == Some(mine));
         let signatures: BTreeMap<_, _> =
             agreeing.filter_map(|(by, it)| Some((*by, it.stance.approval?))).collect();
-        let is_chosen = self.is_quorum(&voters_of(&mine.value), |voter| signatures.contains_key(voter));
+        let is_chosen = self.is_quorum(&self.voters_of(&mine.value), |voter| signatures.contains_key(voter));
         is_chosen.then(|| SignedCheckpoint {
             checkpoint: mine.value.clone(),
             signatures,
@@ -288,10 +295,6 @@ impl Universe {
         }
         evidence
     }
-}
-
-fn voters_of(checkpoint: &Checkpoint) -> Vec<PeerName> {
-    checkpoint.owners.iter().take(VOTERS).map(|owner| owner.name).collect()
 }
 
 /// Returns true if most of the `peers` agree, or if there are none.

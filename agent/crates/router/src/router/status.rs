@@ -83,7 +83,10 @@ impl Router {
     pub(crate) fn nickname(&self, peer: PeerName) -> Option<Nickname> {
         match self.topology.peer(peer) {
             Some(view) => Some(view.advertisement.nickname.clone()),
-            None => self.topology.known_peer(peer).map(|saved| saved.nickname.clone()),
+            None => {
+                let saved = self.topology.known_peer(peer).map(|saved| saved.nickname.clone());
+                saved.or_else(|| self.outside.nickname(peer))
+            }
         }
     }
 

@@ -1,0 +1,135 @@
+//! Keeps the addresses of machines outside a Kubernetes cluster, also while they are offline (docs/adr/0030).
+//!
+//! Such a machine advertises [`Features::OUTSIDE`]. But all agents that have seen it may be replaced while it is away, and a new
+//! agent knows only the first split. So the cluster keeps a *roster*: the outside machines, and a copy of the ring. Each agent of
+//! the cluster merges the roster before it removes a peer, and writes it if it knows more.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Instant;
+
+use weave_proto::peer::checkpoint::Base;
+use weave_proto::peer::ipam::IpamPhase;
+use weave_proto::peer::{Features, IpamState};
+use weave_proto::{AddressRange, Nickname, PeerName};
+
+use super::Router;
+use super::keys::signers;
+
+/// What a cluster stores about the machines outside it.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Roster {
+    /// The addresses that each machine owns in `ring`.
+    pub addresses: BTreeMap<PeerName, Vec<AddressRange>>,
+    /// The host names of the machines, if known.
+    pub nicknames: BTreeMap<PeerName, Nickname>,
+    /// The allocator's state of the agent that has written the roster.
+    pub ring: IpamState,
+}
+
+impl Roster {
+    fn checkpoint_number(&self) -> u64 {
+        let IpamPhase::Checkpointed(state) = &self.ring.phase else { return 0 };
+        match &state.base {
+            Base::Checkpoint(signed) => signed.checkpoint.number,
+            Base::FirstSplit | Base::Imported(_) => 0,
+        }
+    }
+}
+
+/// What an agent does about the stored roster.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum RosterStep {
+    /// The roster and this peer's ring agree.
+    Keep,
+    /// The agent writes this roster, unless the stored one has changed meanwhile.
+    Write(Box<Roster>),
+    /// This peer has not adopted the roster's ring. It must remove no peer, and try again in a second.
+    Behind,
+}
+
+/// The sources that say which peers are outside.
+#[derive(Debug, Default)]
+pub(super) struct OutsidePeers {
+    /// The peers whose last advertisement says so.
+    advertised: BTreeSet<PeerName>,
+    /// The peers from rosters, with their host names. An owner stays here if the stored roster is deleted.
+    listed: BTreeMap<PeerName, Option<Nickname>>,
+    /// The peers that Nodes name. They are never outside, so a forged roster cannot take their votes.
+    of_nodes: BTreeSet<PeerName>,
+    /// The hash of the last ring that was merged from a roster.
+    merged: Option<u64>,
+}
+
+impl OutsidePeers {
+    fn all(&self) -> BTreeSet<PeerName> {
+        let all = self.advertised.iter().chain(self.listed.keys());
+        all.copied().filter(|peer| !self.of_nodes.contains(peer)).collect()
+    }
+
+    pub(super) fn nickname(&self, peer: PeerName) -> Option<Nickname> {
+        self.listed.get(&peer)?.clone()
+    }
+}
+
+impl Router {
+    /// Merges the cluster's roster, and returns what to do about it. `of_nodes` are the peers that the Nodes name. Call it after
+    /// each change of these two, of the owners' shares, and of the checkpoint.
+    pub fn sync_roster(
+        &mut self,
+        stored: Option<&Roster>,
+        of_nodes: BTreeSet<PeerName>,
+        now: Instant,
+    ) -> RosterStep {
+        let stored = stored.filter(|roster| self.ipam.is_same_universe(&roster.ring));
+        self.outside.of_nodes = of_nodes;
+        if let Some(Roster { addresses, nicknames, .. }) = stored {
+            self.outside.listed.extend(addresses.keys().map(|peer| (*peer, nicknames.get(peer).cloned())));
+        }
+        self.pass_outside_peers(now);
+        let is_merged = stored.is_none_or(|roster| self.merge_ring(&roster.ring, now));
+        self.run_until_idle(now);
+        if !is_merged {
+            return RosterStep::Behind;
+        }
+        let (outside, mut addresses) = (self.outside.all(), self.ipam.ranges());
+        addresses.retain(|peer, _| outside.contains(peer));
+        self.outside.listed.retain(|peer, _| addresses.contains_key(peer));
+        // A roster without machines still follows the checkpoints. So the ring of a removed machine is never the later one.
+        let is_current = stored.map_or(addresses.is_empty(), |roster| {
+            roster.addresses == addresses && roster.checkpoint_number() == self.ipam.checkpoint_number()
+        });
+        if is_current {
+            return RosterStep::Keep;
+        }
+        let nicknames = addresses.keys().filter_map(|&peer| Some((peer, self.nickname(peer)?))).collect();
+        RosterStep::Write(Box::new(Roster { addresses, nicknames, ring: self.ipam.state() }))
+    }
+
+    /// Returns true if this peer's ring contains the roster's.
+    fn merge_ring(&mut self, ring: &IpamState, now: Instant) -> bool {
+        let digest = Some(weave_ipam::digest(ring));
+        if self.outside.merged != digest
+            && self.check_signers(&signers(ring), now).is_ok()
+            && self.ipam.handle_copy(ring.clone(), now)
+        {
+            self.outside.merged = digest;
+        }
+        self.outside.merged == digest
+    }
+
+    /// Notes whether a peer, or this one, says that it is outside.
+    pub(super) fn update_outside_peer(&mut self, name: PeerName) {
+        let advertised = self.topology.peer(name).map(|peer| peer.advertisement.features);
+        let features = advertised.or_else(|| Some(self.topology.known_peer(name)?.features));
+        if features.is_some_and(|features| features.has(Features::OUTSIDE)) {
+            self.outside.advertised.insert(name);
+        } else {
+            self.outside.advertised.remove(&name);
+        }
+    }
+
+    /// Passes the outside peers to the allocator. Returns true if they have changed.
+    pub(super) fn pass_outside_peers(&mut self, now: Instant) -> bool {
+        self.ipam.handle_outside_peers(self.outside.all(), now)
+    }
+}
