@@ -27,6 +27,13 @@ pub struct KubernetesSettings {
     #[arg(long)]
     pub kubernetes: bool,
 
+    /// Join the mesh of a Kubernetes cluster as a machine that is no Node
+    ///
+    /// The machine keeps its addresses while it is offline, until `weave rmpeer` removes it. In a cluster, `weave token` prints
+    /// this option. Give it at each start.
+    #[arg(long, env = "WEAVE_OUTSIDE_CLUSTER", action = ArgAction::SetTrue, value_parser = parse_lenient_switch)]
+    outside_cluster: bool,
+
     /// The name of this Node
     #[arg(long, value_name = "NAME", env = "NODE_NAME", value_parser = parse_host_name)]
     node_name: Option<String>,
@@ -90,6 +97,11 @@ impl FromStr for TargetList {
 }
 
 impl KubernetesSettings {
+    /// Returns true for a machine outside the cluster. A Node is never one.
+    pub(crate) const fn is_outside(&self) -> bool {
+        self.outside_cluster && !self.kubernetes
+    }
+
     /// Returns the name of this Node, if it is known.
     pub fn node_name(&self) -> Option<&str> {
         self.node_name.as_deref().or(self.hostname.as_deref())

@@ -11,7 +11,7 @@ use weave_proto::local::control::{Failure, FailureCode};
 use weave_proto::peer::Query;
 use weave_proto::peer::labels::NodeLabels;
 use weave_proto::{PeerKey, PeerName};
-use weave_router::{QueryId, QueryResult, Question, Router};
+use weave_router::{QueryId, QueryResult, Question, Roster, RosterStep, Router};
 use weave_topology::Target;
 
 use super::{Done, Input};
@@ -96,6 +96,15 @@ impl EventLoopHandle {
     pub(crate) async fn set_node_keys(&self, keys: BTreeSet<PeerKey>) {
         // Fails only if the agent is stopping.
         let _ = self.inputs.send(Input::NodeKeys(keys)).await;
+    }
+
+    /// Merges the cluster's roster of outside machines, and returns what to do about it. See [`Router::sync_roster`].
+    pub(crate) async fn sync_roster(
+        &self,
+        stored: Option<Roster>,
+        of_nodes: BTreeSet<PeerName>,
+    ) -> Result<RosterStep, EventLoopError> {
+        self.call(|caller| Input::Roster(stored.map(Box::new), of_nodes, caller)).await
     }
 
     /// Asks a peer, possibly this one. `timeout` limits the time until the whole answer is here. Returns the answer in JSON.

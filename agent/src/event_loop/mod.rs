@@ -35,7 +35,7 @@ use weave_proto::peer::PodAddress;
 use weave_proto::peer::directory::{Directory, Entries};
 use weave_proto::peer::labels::NodeLabels;
 use weave_proto::{PeerKey, PeerName};
-use weave_router::{Output, QueryId, QueryResult, Question, Router};
+use weave_router::{Output, QueryId, QueryResult, Question, Roster, RosterStep, Router};
 use weave_topology::Target;
 
 pub(crate) use executor::{Effect, Executor, QueryEvent, run_executor};
@@ -77,6 +77,8 @@ pub(crate) enum Input {
     Forget { targets: Vec<Target>, done: Done },
     /// The keys that the Kubernetes Nodes list.
     NodeKeys(BTreeSet<PeerKey>),
+    /// The cluster's roster of outside machines, and the peers that the Nodes name.
+    Roster(Option<Box<Roster>>, BTreeSet<PeerName>, oneshot::Sender<RosterStep>),
     /// Sends a query to a peer.
     Ask(Question, QuerySender),
     /// The answer to a query of another peer.
@@ -274,6 +276,10 @@ impl EventLoop {
                 changes.push(done);
             }
             Input::NodeKeys(keys) => self.router.set_node_keys(&keys, now),
+            Input::Roster(stored, of_nodes, caller) => {
+                drop(caller.send(self.router.sync_roster(stored.as_deref(), of_nodes, now)));
+                self.status.mark_changed();
+            }
             Input::Ask(question, caller) => {
                 self.asking.insert(question.id, caller);
                 self.router.ask(question, now);

@@ -149,10 +149,14 @@ pub(crate) fn has_pods() -> Result<bool, KernelError> {
     Ok(!running_pods()?.is_empty())
 }
 
-/// Returns true if another owner of addresses is connected, or if there is no other owner.
+/// Returns true if another owner of addresses is connected, or if there is no other owner. Machines outside the cluster do not
+/// count, because they may be offline for long and miss a removal.
 fn reaches_an_owner(status: &Status) -> bool {
     let Some(ipam) = &status.ipam else { return false };
-    let mut others =
-        ipam.shares.iter().filter(|share| share.peer != status.name && share.addresses > 0).peekable();
+    let mut others = ipam
+        .shares
+        .iter()
+        .filter(|share| share.peer != status.name && share.addresses > 0 && !share.outside)
+        .peekable();
     others.peek().is_none() || others.any(|share| share.reachable)
 }

@@ -7,6 +7,7 @@
 //!   Nodes ─────────> targets of the mesh, registered peers and their keys, peers that are gone for good
 //!   Secret ────────> the cluster secret: filled by the first agent, copied to each node
 //!   ConfigMap ─────> the first split of the range: filled by the first agent
+//!   ConfigMap <────> the machines outside the cluster, with a copy of the ring
 //!   agent status ──> the conflist, conditions of the Node, Events
 //!   policies, pods, namespaces, Nodes ──> the task that enforces network policies
 //! ```
@@ -28,6 +29,7 @@
 //! | servicecidrs (networking.k8s.io) | list | [`service_range`] for all Services, if the cluster has these objects |
 //! | secret `weave-net-secret`, own namespace | get, list, watch, patch | [`secret`] |
 //! | configmap `weave-net-universe`, own namespace | get, list, watch, patch | [`universe`] |
+//! | configmap `weave-net-outside`, own namespace | get, list, watch, patch | [`outside`] |
 //! | events in `default` | create | report problems of the Node: [`report`] |
 
 mod api;
@@ -39,6 +41,7 @@ mod membership;
 mod migration;
 mod nodes;
 mod object_sync;
+mod outside;
 mod own_pods;
 mod peer_removal;
 mod plugins;
@@ -77,6 +80,7 @@ pub(crate) use context::{AgentContext, Membership};
 pub(crate) use join::JoinResult;
 pub(crate) use membership::has_pods;
 pub(crate) use migration::{SKIP as SKIP_MIGRATION, status as migration_status};
+pub(crate) use outside::check_outside_support;
 pub(crate) use secret::FILE as SECRET_COPY;
 pub(crate) use secret::{random as random_secret, write as write_secret};
 pub(crate) use service_lookup::find_service;
@@ -108,6 +112,8 @@ pub(crate) struct Cluster {
     /// How long a peer must be gone before it is removed.
     reclaim_after: Duration,
     nodes: watch::Receiver<ObjectCache<nodes::Node>>,
+    /// Whether this agent's ring contains the roster of outside machines. Until then, it removes no peer.
+    has_roster: watch::Sender<bool>,
     /// The number of peers in the store at the start.
     saved_peers: usize,
     /// Ends the delay of the first list of Nodes.
@@ -159,6 +165,7 @@ impl Cluster {
             uses_node_targets: config.kube_peers.0.is_empty(),
             reclaim_after: config.reclaim_after,
             nodes,
+            has_roster: watch::Sender::new(false),
             saved_peers,
             needs_nodes,
             _node_watcher: task::spawn("node watcher", watcher),

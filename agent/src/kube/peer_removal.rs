@@ -1,7 +1,8 @@
 //! Removes the peers that [`weave_ipam::reclaim`] finds gone for good, and detects the removal of this one.
 //!
 //! A peer is *gone* if it owns addresses, no Node has its name in an annotation, and no path leads to it. After a grace
-//! period, the agent requests its removal, so that other peers can use its addresses.
+//! period, the agent requests its removal, so that other peers can use its addresses. Machines [outside](super::outside) the
+//! cluster are never gone.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
@@ -26,16 +27,19 @@ const WARNING_DELAY: Duration = Duration::from_secs(10);
 impl Cluster {
     pub(super) async fn reclaim_gone_peers(&self, context: &AgentContext) {
         let (mut cache, mut status) = (self.nodes.clone(), context.status.clone());
+        let mut has_roster = self.has_roster.subscribe();
         let mut reclaimer = Reclaimer::new(self.name, context.former_peer, self.reclaim_after);
         // The end of the last round that did not wait for other Nodes.
         let mut waiting_since = Instant::now();
         loop {
             let last_owners = owners(&status.borrow_and_update());
+            let is_informed = *has_roster.borrow_and_update();
             let Ok(mut ring) = context.event_loop.ring_snapshot().await else { return };
             ring.can_allocate &= context.membership.borrow().is_confirmed();
             let universe = status.borrow().ipam.as_ref().and_then(|ipam| ipam.universe);
             let port = status.borrow().router.port;
             let registered = cache.borrow_and_update().current().map(|all| nodes::in_mesh(all, universe));
+            let registered = registered.filter(|_| is_informed);
             let step = reclaimer.update(&ring, registered.as_ref(), Instant::now());
             if let ReclaimStep::WaitForNodes(awaited) = &step {
                 if waiting_since.elapsed() >= WARNING_DELAY {
@@ -55,6 +59,7 @@ impl Cluster {
             } else {
                 tokio::select! {
                     changed = cache.changed() => if changed.is_err() { return },
+                    _ = has_roster.changed() => {}
                     changed = status.wait_for(|status| owners(status) != last_owners) => {
                         if changed.is_err() { return }
                     }
@@ -119,8 +124,11 @@ fn is_removed(status: &Status) -> bool {
     removed.any(|removed| removed.peer == status.name && removed.state == RemovalState::Acknowledged)
 }
 
-/// Returns the owners of addresses, and whether each is reachable.
+/// Returns the owners of addresses in the cluster, and whether each is reachable.
 fn owners(status: &Status) -> BTreeMap<PeerName, bool> {
     let shares = status.ipam.iter().flat_map(|ipam| &ipam.shares);
-    shares.filter(|share| share.addresses > 0).map(|share| (share.peer, share.reachable)).collect()
+    shares
+        .filter(|share| share.addresses > 0 && !share.outside)
+        .map(|share| (share.peer, share.reachable))
+        .collect()
 }

@@ -45,6 +45,7 @@ impl Cluster {
                 self.sync_secret(&context),
                 self.sync_universe(&context),
                 self.check_ipv6_range(&context),
+                Box::pin(self.sync_roster(&context)),
                 self.reclaim_gone_peers(&context),
                 self.report(&context),
                 self.watch_policies(&context),

@@ -72,6 +72,9 @@ impl Control for ControlAdapter {
     }
 
     async fn token(&self, addresses: Vec<Target>) -> Result<String, Failure> {
+        if self.kubernetes.kubernetes {
+            kube::check_outside_support(&self.kubernetes).await?;
+        }
         let command = self.inviter.command(addresses);
         command.map_err(|error| Failure::new(FailureCode::NotReady, format!("{error:#}")))
     }

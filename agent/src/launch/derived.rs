@@ -94,12 +94,31 @@ fn features(settings: &Settings, has_tun: bool) -> Features {
         (has_tun && tunnels.allows_user_space(), Features::RELAY),
         (tunnels.wants_encryption(), Features::ENCRYPT),
         (settings.ipam.ipv6_prefix.is_some(), Features::IPV6),
+        (settings.kubernetes.is_outside(), Features::OUTSIDE),
     ] {
         if has {
             features = features.with(feature);
         }
     }
     features
+}
+
+/// Returns the options with which a machine follows this agent's Kubernetes cluster. Empty in other meshes.
+pub(super) fn outside_options(settings: &Settings) -> String {
+    if !settings.kubernetes.kubernetes && !settings.kubernetes.is_outside() {
+        return String::new();
+    }
+    let mut options = " --outside-cluster".to_owned();
+    for (has, option) in [
+        (settings.tunnels.wants_encryption(), " --encrypt"),
+        (settings.multicast.rate().is_some(), " --multicast"),
+        (settings.names.are_second(), " --second-names"),
+    ] {
+        if has {
+            options += option;
+        }
+    }
+    options
 }
 
 pub(super) fn driver_settings(settings: &Settings, name: PeerName) -> DriverSettings {

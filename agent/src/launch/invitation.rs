@@ -25,6 +25,8 @@ pub(super) struct Inviter {
     pub(super) port: u16,
     pub(super) range: Cidr,
     pub(super) ipv6_prefix: Option<Ipv6Prefix>,
+    /// Further options for a machine that joins a Kubernetes cluster, each after a space.
+    pub(super) outside_options: String,
     /// The secrets at the start. If there is a `secret_file`, that has the present ones.
     pub(super) secrets: Secrets,
     pub(super) secret_file: Option<PathBuf>,
@@ -46,7 +48,7 @@ impl Inviter {
                 "no address of this node is known: give one that other nodes can reach, as in `weave token 10.0.0.1`"
             );
         }
-        let mut command = "weave launch".to_owned();
+        let mut command = format!("weave launch{}", self.outside_options);
         if self.range.to_string() != DEFAULT_RANGE {
             command += &format!(" --ipalloc-range {}", self.range);
         }

@@ -391,6 +391,7 @@ impl Wiring {
             port: settings.mesh.port.get(),
             range: settings.ipam.range,
             ipv6_prefix: settings.ipam.ipv6_prefix,
+            outside_options: derived::outside_options(settings),
             secrets,
             secret_file: settings.identity.secret_file.clone(),
             status: self.status.clone(),

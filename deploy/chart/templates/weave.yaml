@@ -30,6 +30,15 @@ metadata:
   labels:
     name: {{ $name }}
 ---
+# The machines outside the cluster and their addresses. The agents write it. See docs/outside-machines.md.
+apiVersion: v1
+kind: ConfigMap
+metadata:
+  name: weave-net-outside
+  namespace: kube-system
+  labels:
+    name: {{ $name }}
+---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRole
 metadata:
@@ -93,14 +102,14 @@ metadata:
   labels:
     name: {{ $name }}
 rules:
-  # The two objects above, by name. There is no `create`, because an account that can create Secrets here can become any node.
+  # The three objects above, by name. There is no `create`, because an account that can create Secrets here can become any node.
   - apiGroups: [""]
     resources: [secrets]
     resourceNames: [weave-net-secret]
     verbs: [get, list, watch, patch]
   - apiGroups: [""]
     resources: [configmaps]
-    resourceNames: [weave-net-universe]
+    resourceNames: [weave-net-universe, weave-net-outside]
     verbs: [get, list, watch, patch]
 ---
 apiVersion: rbac.authorization.k8s.io/v1
@@ -382,7 +391,7 @@ spec:
             type: FileOrCreate
 {{- if semverCompare ">=1.30-0" .Capabilities.KubeVersion.Version }}
 ---
-# Limits the permissions above: an agent can change only its own Node, and can fill the Secret and the ConfigMap only while
+# Limits the permissions above: an agent can change only its own Node, and can fill the Secret and the first split only while
 # they are empty. The policy applies to no other account.
 apiVersion: admissionregistration.k8s.io/v1
 kind: ValidatingAdmissionPolicy
@@ -424,9 +433,11 @@ spec:
         || object.metadata.?annotations == oldObject.metadata.?annotations
       message: an agent of weave may not change the annotations of this object
     - expression: >-
-        request.resource.resource == 'nodes' || !has(oldObject.data)
+        request.resource.resource == 'nodes' || !has(oldObject.data) || request.name == 'weave-net-outside'
         || (object.?data == oldObject.?data && object.?immutable == oldObject.?immutable)
       message: an agent of weave fills this object only while it is empty
+    - expression: request.name != 'weave-net-outside' || !has(object.immutable)
+      message: an agent of weave may not make this object immutable
 ---
 apiVersion: admissionregistration.k8s.io/v1
 kind: ValidatingAdmissionPolicyBinding

@@ -146,6 +146,12 @@ impl Agents {
     }
 }
 
+/// Starts the agent of a machine outside the cluster. `command` is the output of `weave token`.
+pub fn join_from_outside(machine: &Host, command: &str) -> Result<()> {
+    let options = command.trim().strip_prefix("weave launch ").context("no command of `weave token`")?;
+    machine.launch(&AgentOptions::secured().flags(&options.split(' ').collect::<Vec<_>>()))
+}
+
 /// Returns the number of addresses that each owner has, as the agent on `host` reports.
 pub fn shares(host: &Host) -> Result<Vec<u64>> {
     let status = host.status(&[])?;

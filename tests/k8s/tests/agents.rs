@@ -7,13 +7,13 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, ensure};
 use serde_json::{Value, json};
 use weave_k8s::agents::{
-    AGENT_TIMEOUT, Agents, RECLAIM_AFTER, RECOVERY_TIMEOUT, condition, peer_name, shares,
+    AGENT_TIMEOUT, Agents, RECLAIM_AFTER, RECOVERY_TIMEOUT, condition, join_from_outside, peer_name, shares,
 };
 use weave_k8s::cluster::manifest;
 use weave_k8s::control_plane::{API_SERVICE, SERVICE_RANGE};
 use weave_k8s::wait::eventually;
 use weave_netns::wait::{eventually_true, throughout};
-use weave_netns::{Host, Lab, probe, run_in_lab};
+use weave_netns::{Host, Lab, Pod, probe, run_in_lab};
 
 #[test]
 fn agents_that_start_together_get_equal_shares_and_nodes_become_ready() {
@@ -60,9 +60,9 @@ fn agents_that_start_together_get_equal_shares_and_nodes_become_ready() {
 }
 
 #[test]
-fn agents_that_start_in_sequence_share_a_universe() {
+fn agents_in_sequence_and_outside_machines_share_a_universe() {
     run_in_lab(|lab| {
-        let cluster = Agents::start(lab, &["node1", "node2"])?;
+        let cluster = Agents::start(lab, &["node1", "node2", "node3", "vm", "retired"])?;
         cluster.create_node(0)?;
         cluster.launch(0)?;
         cluster.wait_ready(&cluster.hosts[0], 1)?;
@@ -75,6 +75,10 @@ fn agents_that_start_in_sequence_share_a_universe() {
             ensure!(has_target_node2()?, "not yet");
             Ok(())
         })?;
+        // An agent of 0.1.0 writes only this annotation.
+        cluster.plane.kubectl()?.run(&["annotate", "node", "node2", "weave-net/peer=02:00:00:00:00:01"])?;
+        let refusal = cluster.hosts[0].try_weave(&["token"])?;
+        ensure!(!refusal.success() && refusal.stderr.contains("node2 are of weave 0.1.0"), "{refusal:?}");
         cluster.launch(1)?;
         cluster.wait_ready(&cluster.hosts[1], 2)?;
         cluster.hosts[1].stop_agent()?;
@@ -82,8 +86,85 @@ fn agents_that_start_in_sequence_share_a_universe() {
         eventually(AGENT_TIMEOUT, "the deleted Node is no target", || {
             ensure!(!has_target_node2()?, "still");
             Ok(())
-        })
+        })?;
+        check_outside_machines(&cluster)
     });
+}
+
+/// Two machines join, and are offline while `node3` replaces the last Node. One of them returns.
+fn check_outside_machines(cluster: &Agents) -> Result<()> {
+    let [old, new, vm, retired] = [0, 2, 3, 4].map(|index| &*cluster.hosts[index]);
+    let kubectl = cluster.plane.kubectl()?;
+    // The two addresses stand for a DNS name that follows the Nodes.
+    let command = old.weave(&["token", &old.address().to_string(), &new.address().to_string()])?;
+    for machine in [vm, retired] {
+        join_from_outside(machine, &command)?;
+    }
+    for machine in [vm, retired] {
+        machine.wait_ready()?;
+    }
+    retired.pod("last")?;
+    let fixed = Pod::attach_with(vm, vm.bare_pod("fixed")?, "fixed", ";IP=10.47.250.9")?;
+    let other = vm.pod("other")?;
+    let name = peer_name(vm)?;
+    eventually(AGENT_TIMEOUT, "the ConfigMap has the machines and the fixed address", || {
+        let data = &kubectl.get(&["-n", "kube-system", "configmap", "weave-net-outside"])?["data"];
+        let addresses: Value = serde_json::from_str(data["addresses"].as_str().context("empty")?)?;
+        ensure!(addresses[&name].to_string().contains("10.47.250.9"), "{data}");
+        ensure!(data["nicknames"].to_string().contains("retired"), "{data}");
+        Ok(())
+    })?;
+    for host in [vm, retired] {
+        host.kill_agent()?;
+    }
+    old.power_off()?;
+    kubectl.run(&["delete", "node", old.name()])?;
+
+    cluster.create_node(2)?;
+    new.launch(&cluster.options_with_grace(2, "600")?)?;
+    eventually(Duration::from_secs(30), "the new Node takes over all but the machines' addresses", || {
+        let status = new.status(&[])?;
+        ensure!(status["waiting_for"] == json!([]), "waiting for {}", status["waiting_for"]);
+        let shown = new.weave(&["status", "ipam"])?;
+        let offline = shown.lines().filter(|line| line.ends_with("outside the cluster - unreachable!"));
+        ensure!(shown.lines().count() == 3 && offline.count() == 2, "{shown}");
+        Ok(())
+    })?;
+    let summary = new.weave(&["status"])?;
+    ensure!(summary.lines().any(|line| line.contains("Outside:") && line.contains("(vm)")), "{summary}");
+    vm.relaunch()?;
+    new.weave(&["rmpeer", "retired"])?;
+    cluster.wait_ready(vm, 2)?;
+    ensure!(peer_name(vm)? == name, "the machine is a new peer");
+    check_policy_names_container(cluster, &fixed, &other)
+}
+
+/// Checks that a pod of `node3` communicates with both containers, and with only the first after a policy names its address.
+fn check_policy_names_container(cluster: &Agents, named: &Pod, other: &Pod) -> Result<()> {
+    let kubectl = cluster.plane.kubectl()?;
+    kubectl.run(&["create", "namespace", "lab"])?;
+    kubectl.run(&["-n", "lab", "create", "serviceaccount", "default"])?;
+    let metadata = json!({"name": "inside", "namespace": "lab"});
+    let containers = json!([{"name": "main", "image": "none"}]);
+    let spec = json!({"nodeName": "node3", "automountServiceAccountToken": false, "containers": containers});
+    let object = json!({"apiVersion": "v1", "kind": "Pod", "metadata": metadata, "spec": spec});
+    kubectl.post("/api/v1/namespaces/lab/pods", &object)?;
+    let pod = cluster.hosts[2].pod("inside")?;
+    let _servers = [pod.serve()?, named.serve()?, other.serve()?];
+    let both_directions = |container: &Pod| {
+        [probe::ask_tcp(pod.ns(), container.service()), probe::ask_tcp(container.ns(), pod.service())]
+    };
+    eventually(AGENT_TIMEOUT, "the pod and the containers reach each other", || {
+        [named, other].into_iter().flat_map(both_directions).try_for_each(|answer| answer.map(drop))
+    })?;
+    let block = json!([{"ipBlock": {"cidr": format!("{}/32", named.address())}}]);
+    let spec = json!({"podSelector": {}, "ingress": [{"from": block}], "egress": [{"to": block}]});
+    let policy = json!({"apiVersion": "networking.k8s.io/v1", "kind": "NetworkPolicy", "metadata": metadata, "spec": spec});
+    kubectl.apply(&policy.to_string())?;
+    eventually(AGENT_TIMEOUT, "the policy allows only the named container", || {
+        ensure!(both_directions(other).iter().all(Result::is_err), "the other container is allowed");
+        both_directions(named).into_iter().try_for_each(|answer| answer.map(drop))
+    })
 }
 
 #[test]
@@ -119,7 +200,7 @@ fn partitioned_agents_share_a_universe_but_no_address() {
             pods.push(host.pod(&format!("on-{}", host.name()))?);
         }
         ensure!(!universes[0].is_null() && universes.iter().all(|it| *it == universes[0]), "{universes:?}");
-        let addresses: BTreeSet<_> = pods.iter().map(weave_netns::Pod::address).collect();
+        let addresses: BTreeSet<_> = pods.iter().map(Pod::address).collect();
         ensure!(addresses.len() == pods.len(), "two pods have the same address: {addresses:?}");
         lab.heal()?;
         for host in &cluster.hosts {

@@ -166,6 +166,7 @@ fn check_admission_policies(attacker: &Attacker<'_>, has_policies: bool) -> Resu
         ),
         (&own, json!({"stringData": {"secrets": "a secret of the attacker's, 7f3a5c\n"}})),
         (&own, json!({"immutable": true})),
+        (&format!("{CONFIG_MAPS}/weave-net-outside"), json!({"immutable": true})),
     ] {
         let (code, _) = attacker.send("PATCH", object, STRATEGIC, &change)?;
         ensure!((code == 200) != has_policies, "{object} {change}: {code}; policies: {has_policies}");

@@ -55,6 +55,8 @@ pub enum Topic {
     PodmanLabels,
     /// The API server does not answer.
     ApiServer,
+    /// A machine outside the cluster would lose its addresses while it is offline.
+    OutsideMachines,
     /// A NetworkPolicy has an unusable field.
     NetworkPolicies,
     /// A ClusterNetworkPolicy has an unusable field.
@@ -159,7 +161,10 @@ impl Topic {
             | Self::UnlabelledContainers
             | Self::UnconfinedContainers
             | Self::PodmanLabels => Severity::Warning(Reason::Policies),
-            Self::ApiServer | Self::NetworkPolicies | Self::ClusterNetworkPolicies => Severity::Cluster,
+            Self::ApiServer
+            | Self::OutsideMachines
+            | Self::NetworkPolicies
+            | Self::ClusterNetworkPolicies => Severity::Cluster,
             Self::Migration | Self::WeaveNetPods | Self::OldNetworkFilter => {
                 Severity::Warning(Reason::Migration)
             }

@@ -1,0 +1,274 @@
+//! Stores the [`Roster`] of the machines outside the cluster in a ConfigMap, and warns if such a machine is in danger.
+//!
+//! The manifest creates the ConfigMap empty, and it stays so until a machine joins. Each agent that knows more than the ConfigMap
+//! writes it, unless another agent has been faster. An agent removes no peer before it has merged the roster.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::{Duration, Instant};
+
+use k8s_openapi::ByteString;
+use k8s_openapi::api::core::v1::{self, ConfigMap};
+use kube::api::ListParams;
+use kube::runtime::watcher::Config;
+use kube::{Api, ResourceExt as _};
+use serde_json::{Value, json};
+use tokio::sync::watch;
+use tokio::time::{sleep, timeout};
+use weave_base::notes::Topic;
+use weave_base::task;
+use weave_proto::local::control::{Failure, FailureCode};
+use weave_proto::local::status::{ShareStatus, Status};
+use weave_proto::peer::{Message, WireVersion};
+use weave_proto::{PeerName, codec};
+use weave_router::{Roster, RosterStep};
+
+use super::Cluster;
+use super::api::{self, ApiBackoff, ApiErrorKind, random_delay};
+use super::context::AgentContext;
+use super::nodes::{self, Node, Nodes};
+use super::object_sync::missing;
+use super::universe::some_of;
+use super::watcher::{ObjectCache, run_watcher};
+use crate::config::KubernetesSettings;
+
+const NAME: &str = "weave-net-outside";
+/// The keys in the ConfigMap. The ring is binary: a frame of the kind `ipam` in [`RING_VERSION`].
+const ADDRESSES: &str = "addresses";
+const NICKNAMES: &str = "nicknames";
+const RING: &str = "ring";
+const RING_VERSION: WireVersion = WireVersion(1);
+
+/// The agents write at random times within this interval per Node, because one write is enough.
+const WRITE_JITTER_PER_NODE: Duration = Duration::from_millis(50);
+/// How often the agent tries again while something is wrong.
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
+/// A shorter problem causes no warning. The ring, the roster and the Nodes arrive at different times.
+const WARNING_DELAY: Duration = Duration::from_secs(15);
+
+impl Cluster {
+    /// Merges the roster into this agent's ring, and keeps it up to date.
+    pub(super) async fn sync_roster(&self, context: &AgentContext) {
+        let (sender, mut objects) = watch::channel(ObjectCache::default());
+        let selection = Config::default().fields(&format!("metadata.name={NAME}"));
+        let _watcher =
+            task::spawn("roster watcher", run_watcher::<ConfigMap, _>(self.objects(), selection, sender));
+        let (mut nodes, mut status) = (self.nodes.clone(), context.status.clone());
+        let (mut backoff, mut failing_since) = (ApiBackoff::default(), None);
+        loop {
+            let last_ring = ring_summary(&status.borrow_and_update());
+            let problems = self.update_roster(context, &mut objects, &mut nodes, &mut backoff).await;
+            failing_since = (!problems.is_empty()).then(|| failing_since.unwrap_or_else(Instant::now));
+            let is_lasting = failing_since.is_some_and(|since| since.elapsed() >= WARNING_DELAY);
+            context.notes.set(Topic::OutsideMachines, is_lasting.then(|| problems.join("; ")));
+            tokio::select! {
+                () = sleep(RETRY_INTERVAL), if failing_since.is_some() => {}
+                changed = objects.changed() => if changed.is_err() { return },
+                changed = nodes.changed() => if changed.is_err() { return },
+                changed = status.wait_for(|status| ring_summary(status) != last_ring) => {
+                    if changed.is_err() { return }
+                }
+            }
+        }
+    }
+
+    /// Merges the roster, and writes it if necessary. Returns what is wrong.
+    async fn update_roster(
+        &self,
+        context: &AgentContext,
+        objects: &mut watch::Receiver<ObjectCache<ConfigMap>>,
+        nodes: &mut watch::Receiver<ObjectCache<Node>>,
+        backoff: &mut ApiBackoff,
+    ) -> Vec<String> {
+        let found = find_object(&objects.borrow_and_update());
+        let listed = nodes.borrow_and_update().current().map(|all| (nodes::registered(all), outdated(all)));
+        // Another task reports an API server that does not answer.
+        let (Some(found), Some((registered, outdated))) = (found, listed) else {
+            self.has_roster.send_if_modified(std::mem::take);
+            return Vec::new();
+        };
+        let mut problems = endangered(&context.status.borrow(), &registered, &outdated);
+        let jitter = WRITE_JITTER_PER_NODE * u32::try_from(registered.len()).unwrap_or(u32::MAX);
+        let stored = found.as_ref().ok().and_then(read);
+        let Ok(step) = context.event_loop.sync_roster(stored, registered).await else { return problems };
+        let has_roster = step != RosterStep::Behind;
+        self.has_roster.send_if_modified(|had| std::mem::replace(had, has_roster) != has_roster);
+        let unsaved = |reason: &str| {
+            format!("the addresses of outside machines are not saved, so new Nodes may take them: {reason}")
+        };
+        let is_member = context.membership.borrow().is_confirmed();
+        match (step, found) {
+            (RosterStep::Keep, _) => {}
+            (RosterStep::Behind, _) => problems.push(format!(
+                "the ConfigMap {NAME} has a ring that this agent cannot adopt, so it takes over no addresses of deleted Nodes: \
+                 connect it to the other Nodes; if all agents say this, delete the ConfigMap and apply weave-daemonset.yaml again"
+            )),
+            // The ring of this agent may belong to another cluster.
+            (RosterStep::Write(_), _) if !is_member => problems.push(unsaved("this peer is no confirmed member")),
+            (RosterStep::Write(_), Err(reason)) => problems.push(unsaved(&reason)),
+            (RosterStep::Write(roster), Ok(found)) => {
+                // If another agent writes first, the next round compares its roster.
+                if timeout(random_delay(jitter), objects.clone().changed()).await.is_err() {
+                    problems.extend(self.write_roster(&found, &roster, backoff).await.err().map(|it| unsaved(&it)));
+                }
+            }
+        }
+        problems
+    }
+
+    async fn write_roster(
+        &self,
+        found: &ConfigMap,
+        roster: &Roster,
+        backoff: &mut ApiBackoff,
+    ) -> Result<(), String> {
+        let content = content(roster).map_err(|error| error.to_string())?;
+        match api::fill(&self.objects(), found, content).await {
+            Ok(()) => {
+                tracing::info!(name = NAME, machines = roster.addresses.len(), "saved the outside machines")
+            }
+            // The watch reports what the other agent has written.
+            Err(error) if error.kind == ApiErrorKind::Conflict => {}
+            Err(error) => {
+                sleep(error.retry_delay(backoff)).await;
+                return Err(error.to_string());
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Returns the ConfigMap, or why this cluster has none. `None` if that is unknown. The manifest of 0.1.0 has neither the object
+/// nor the permission, and its deleted Nodes must still be removed.
+fn find_object(cache: &ObjectCache<ConfigMap>) -> Option<Result<ConfigMap, String>> {
+    match &cache.last_error {
+        Some(error) => (error.kind == ApiErrorKind::Forbidden).then(|| Err(error.to_string())),
+        None => Some(cache.current()?.get(NAME).cloned().ok_or_else(|| missing(NAME))),
+    }
+}
+
+/// Returns `None` if the object is empty or malformed. The agents then write it again.
+fn read(object: &ConfigMap) -> Option<Roster> {
+    let (data, frame) = (object.data.as_ref()?, object.binary_data.as_ref()?.get(RING)?);
+    let Ok(Some(Message::Ipam(ring))) = codec::decode_frame(RING_VERSION, &frame.0) else { return None };
+    let addresses = serde_json::from_str(data.get(ADDRESSES)?).ok()?;
+    let nicknames = serde_json::from_str(data.get(NICKNAMES)?).ok()?;
+    Some(Roster { addresses, nicknames, ring: *ring })
+}
+
+fn content(roster: &Roster) -> Result<Value, codec::EncodeError> {
+    let frame = codec::encode(&Message::Ipam(Box::new(roster.ring.clone())), RING_VERSION)?;
+    let (addresses, nicknames) = (json!(roster.addresses).to_string(), json!(roster.nicknames).to_string());
+    Ok(
+        json!({ "data": { ADDRESSES: addresses, NICKNAMES: nicknames }, "binaryData": { RING: ByteString(frame) } }),
+    )
+}
+
+/// Returns the parts of the status that the roster and its warnings depend on.
+fn ring_summary(status: &Status) -> (u64, BTreeMap<PeerName, (u64, bool, bool)>) {
+    let Some(ipam) = &status.ipam else { return Default::default() };
+    let shares = ipam.shares.iter().map(|it| (it.peer, (it.addresses, it.reachable, it.outside)));
+    (ipam.checkpoint_number, shares.collect())
+}
+
+/// Returns the names of the Nodes whose agents are of 0.1.0, which lists no key.
+fn outdated(nodes: &Nodes) -> BTreeSet<String> {
+    let outdated = nodes.iter().filter(|(_, node)| node.peer.is_some() && node.key.is_none());
+    outdated.map(|(name, _)| name.clone()).collect()
+}
+
+fn outdated_warning(nodes: &BTreeSet<String>) -> String {
+    format!(
+        "the agents of {} are of weave 0.1.0, which takes the addresses of an outside machine while it is offline: update them, \
+         or delete their Nodes",
+        some_of(nodes)
+    )
+}
+
+/// Returns a warning for each reason why a machine would lose its addresses while it is offline.
+fn endangered(status: &Status, registered: &BTreeSet<PeerName>, outdated: &BTreeSet<String>) -> Vec<String> {
+    let shares = status.ipam.as_ref().map(|ipam| ipam.shares.as_slice()).unwrap_or_default();
+    let mut warnings = Vec::new();
+    if !outdated.is_empty() && shares.iter().any(|share| share.outside) {
+        warnings.push(outdated_warning(outdated));
+    }
+    let is_unmarked = |it: &&ShareStatus| {
+        it.reachable && !it.outside && it.peer != status.name && !registered.contains(&it.peer)
+    };
+    let label =
+        |it: &ShareStatus| it.nickname.as_ref().map_or_else(|| it.peer.to_string(), ToString::to_string);
+    let unmarked: BTreeSet<_> = shares.iter().filter(is_unmarked).map(label).collect();
+    if !unmarked.is_empty() {
+        warnings.push(format!(
+            "no Node names the peer of {}, so it loses its addresses while it is offline: if it is a machine outside the \
+             cluster, start its agent with --outside-cluster",
+            some_of(&unmarked)
+        ));
+    }
+    warnings
+}
+
+/// Returns an error unless the cluster would keep the addresses of an outside machine.
+pub(crate) async fn check_outside_support(settings: &KubernetesSettings) -> Result<(), Failure> {
+    let refused = |reason: String| {
+        Failure::new(FailureCode::NotReady, format!("no machine can join this cluster now: {reason}"))
+    };
+    let server = settings.api_server().ok_or_else(|| refused("the API server is unknown".to_owned()))?;
+    let client = api::connect(&server, &settings.service_account).map_err(|it| refused(it.to_string()))?;
+    let namespace = api::namespace(&settings.service_account).map_err(|it| refused(it.to_string()))?;
+    let objects: Api<ConfigMap> = Api::namespaced(client.clone(), &namespace);
+    let found = api::request("read the ConfigMap", objects.get_opt(NAME)).await;
+    found.map_err(|it| refused(it.to_string()))?.ok_or_else(|| refused(missing(NAME)))?;
+    let nodes: Api<v1::Node> = Api::all(client);
+    let list = api::request("list the Nodes", nodes.list_metadata(&ListParams::default())).await;
+    let items = list.map_err(|it| refused(it.to_string()))?.items.into_iter();
+    let nodes =
+        items.map(|it| (it.name_any(), v1::Node { metadata: it.metadata, ..v1::Node::default() }.into()));
+    let outdated = outdated(&nodes.collect());
+    if outdated.is_empty() { Ok(()) } else { Err(refused(outdated_warning(&outdated))) }
+}
+
+#[cfg(test)]
+mod tests {
+    use weave_proto::peer::ipam::{IpamPhase, IpamState};
+    use weave_proto::{Nickname, PeerUid};
+
+    use super::*;
+
+    fn peer(number: u8) -> PeerName {
+        PeerName::from_bits([2, 0, 0, 0, 0, number])
+    }
+
+    #[test]
+    fn roster_is_read_as_written_unless_it_is_damaged() {
+        let range: weave_proto::Cidr = "10.32.0.0/12".parse().unwrap();
+        let roster = Roster {
+            addresses: [(peer(2), vec![range.into()])].into(),
+            nicknames: [(peer(2), Nickname::lossy("vm"))].into(),
+            ring: IpamState { universe: range, phase: IpamPhase::Electing(BTreeMap::new()) },
+        };
+        let mut object: ConfigMap = serde_json::from_value(content(&roster).unwrap()).unwrap();
+        assert_eq!(read(&object), Some(roster));
+        object.binary_data.as_mut().unwrap().get_mut(RING).unwrap().0.pop();
+        assert_eq!(read(&object), None);
+        assert_eq!(read(&ConfigMap::default()), None);
+    }
+
+    #[test]
+    fn unmarked_machines_and_outdated_agents_cause_warnings() {
+        let warnings = |reachable: bool, outside: bool, outdated: &[&str]| {
+            let mut status = Status::starting(peer(1), Nickname::lossy("n1"), PeerUid(1));
+            let shares = json!([{ "peer": peer(2), "nickname": "vm", "addresses": 1, "reachable": reachable, "outside": outside }]);
+            let ipam = json!({
+                "state": "", "ready": true, "range": "10.32.0.0/12", "shares": shares, "entries": [], "allocations": [],
+                "lost": [], "quarantined": 0, "pending": [], "refused": [], "removed": [], "epoch": 0, "voters": [],
+            });
+            status.ipam = Some(serde_json::from_value(ipam).unwrap());
+            endangered(&status, &[peer(1)].into(), &outdated.iter().map(ToString::to_string).collect())
+                .join("; ")
+        };
+        assert_eq!(warnings(true, true, &[]), "");
+        assert_eq!(warnings(false, false, &["n2"]), "", "a deleted Node");
+        assert!(warnings(true, false, &[]).contains("no Node names the peer of vm"));
+        assert!(warnings(false, true, &["n2"]).contains("the agents of n2 are of weave 0.1.0"));
+    }
+}
