@@ -10,6 +10,7 @@ mod kubernetes;
 mod listen;
 mod migration;
 mod services;
+mod tcp;
 mod tunnels;
 mod unused_variables;
 pub(crate) mod values;
@@ -35,6 +36,7 @@ pub(crate) use kubernetes::KubernetesSettings;
 pub(crate) use listen::ListenAddress;
 pub(crate) use migration::MigrationSettings;
 pub(crate) use services::{DnsSettings, MulticastSettings, PolicySettings};
+pub(crate) use tcp::TcpSettings;
 use tunnels::Password;
 pub(crate) use tunnels::TunnelSettings;
 use values::{parse_lenient_switch, parse_switch, parse_trimmed};
@@ -56,6 +58,8 @@ pub struct Settings {
     pub identity: IdentitySettings,
     #[command(flatten)]
     pub mesh: MeshSettings,
+    #[command(flatten)]
+    pub tcp: TcpSettings,
     #[command(flatten)]
     pub ipam: IpamSettings,
     #[command(flatten)]
@@ -164,7 +168,8 @@ pub struct MeshSettings {
 
     /// Peers to connect to, as HOST or HOST:PORT; an IPv6 address with a port needs brackets
     ///
-    /// One peer is enough, because it reports the others. Without any peer, this one starts a new mesh.
+    /// One peer is enough, because it reports the others. Without any peer, this one starts a new mesh. tcp://HOST:PORT names the
+    /// --tcp-port of a peer, which is dialled if UDP gets no answer.
     #[arg(value_name = "PEER", value_parser = values::parse_peer)]
     pub peers: Vec<Target>,
 }

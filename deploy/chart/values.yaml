@@ -23,6 +23,9 @@ secondNames: false
 # Networks that see the addresses of pods, for example [192.168.0.0/16]. docs/configuration.md explains --no-masquerade.
 noMasquerade: []
 
+# A TCP port on which the agents accept nodes without UDP, such as 443. 0 opens none. See docs/nodes-anywhere.md.
+tcpPort: 0
+
 image:
   repository: weave-net
   # Default: the chart's appVersion.

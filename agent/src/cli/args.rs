@@ -206,7 +206,9 @@ pub(crate) fn given(matches: &ArgMatches) -> String {
         groups.into_iter().any(|group| group.get_id() == id)
     };
     let mut words = Vec::new();
-    for id in matches.ids().filter(|id| !["password", "token"].contains(&id.as_str()) && !is_group(id)) {
+    let is_secret =
+        |id: &Id| ["password", "token", "https_proxy", "lower_https_proxy"].contains(&id.as_str());
+    for id in matches.ids().filter(|id| !is_secret(id) && !is_group(id)) {
         let is_given = matches!(
             matches.value_source(id.as_str()),
             Some(ValueSource::CommandLine | ValueSource::EnvVariable)

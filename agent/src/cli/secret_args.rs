@@ -1,6 +1,6 @@
 //! Keeps secrets out of messages, and out of the agent's command line, which every user of the machine can read.
 //!
-//! `hide` runs first. It executes the program again, with `--token` and `--password` moved into environment variables.
+//! `hide` runs first. It executes the program again, with the options in `SECRETS` moved into environment variables.
 //! `refusal` runs before the parser. It finds misplaced and damaged tokens, which the parser would print in its errors.
 
 use std::ffi::{OsStr, OsString};
@@ -12,15 +12,19 @@ use weave_base::text::trim;
 use weave_peer::{JoinToken, TOKEN_PREFIX, TokenError};
 
 /// Options that hold a secret, and the environment variable for each.
-const SECRETS: [(&str, &str); 2] = [("--token", TOKEN), ("--password", "WEAVE_PASSWORD")];
+const SECRETS: [(&str, &str); 3] =
+    [("--token", TOKEN), ("--password", PASSWORD), ("--https-proxy", "HTTPS_PROXY")];
 const TOKEN: &str = "WEAVE_TOKEN";
+const PASSWORD: &str = "WEAVE_PASSWORD";
 
 /// Returns why the secrets of a command line or of the environment cannot be used. This must precede the parser, whose
 /// errors repeat the words. The text has no part of a secret.
 pub(super) fn refusal(words: &[OsString]) -> Option<String> {
     let (other_words, secrets) = split(words);
-    let invalid_secret = secrets.iter().find_map(|(variable, value)| {
-        if *variable == TOKEN { token_refusal(value, words) } else { password_refusal(value) }
+    let invalid_secret = secrets.iter().find_map(|(variable, value)| match *variable {
+        TOKEN => token_refusal(value, words),
+        PASSWORD => password_refusal(value),
+        _ => None,
     });
     invalid_secret
         .or_else(|| missing_password(words))

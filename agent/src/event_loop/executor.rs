@@ -151,6 +151,8 @@ impl Executor {
             Output::Hello(hello) => drop(self.hello.send_replace(hello)),
             Output::Send { link, message } => self.peers.send(link, message),
             Output::Dial { dial, addr } => self.peers.dial(dial, addr),
+            Output::DialTcp { dial, target } => self.peers.dial_tcp(dial, target),
+            Output::Punch(punch) => self.peers.punch(punch),
             Output::Resolve(target) => lookups.spawn(resolve(target, self.port, self.inputs.clone())),
             Output::Close { link, refusal } => self.peers.close(link, refusal),
             Output::Publish(snapshot) => {

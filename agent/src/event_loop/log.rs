@@ -22,6 +22,7 @@ pub(super) fn notice(notice: &Notice) {
             mesh @ (Mesh::LinkUp { .. }
             | Mesh::LinkDown { .. }
             | Mesh::DialFailed { .. }
+            | Mesh::TcpDialFailed { .. }
             | Mesh::Unresolved { .. }
             | Mesh::DuplicateIdentityGone
             | Mesh::PeerDeparted { .. }),

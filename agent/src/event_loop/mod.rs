@@ -417,6 +417,8 @@ impl EventLoop {
             | Output::Hello(_)
             | Output::Send { .. }
             | Output::Dial { .. }
+            | Output::DialTcp { .. }
+            | Output::Punch(_)
             | Output::Resolve(_)
             | Output::Close { .. }
             | Output::Publish(_)

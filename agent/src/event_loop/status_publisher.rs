@@ -58,6 +58,8 @@ pub(crate) struct StaticStatus {
     pub names: &'static Names,
     /// The UDP port of the control plane.
     pub port: u16,
+    /// The TCP port on which the agent accepts links.
+    pub tcp_port: Option<u16>,
     pub discovery: bool,
     pub conn_limit: Option<u32>,
     /// What is encrypted, and who can join.
@@ -268,6 +270,8 @@ impl StatusPublisher {
         self.add_sessions(connections.iter_mut().filter_map(|it| Some((it.peer?, it.method.as_mut()?))));
         RouterStatus {
             port: self.fixed.port,
+            tcp_port: self.fixed.tcp_port,
+            nat: router.nat(),
             discovery: self.fixed.discovery,
             conn_limit: self.fixed.conn_limit,
             encryption: self.fixed.encryption,

@@ -249,6 +249,7 @@ fn publisher_of(
     node: watch::Receiver<NodeStatus>,
 ) -> (status_publisher::StatusPublisher, StatusReceiver) {
     let fixed = StaticStatus {
+        tcp_port: None,
         names: &weave_proto::names::USUAL,
         port: 6783,
         discovery: true,
@@ -275,6 +276,7 @@ fn link_with(member: &Identity) -> LinkUp {
     };
     let addr = (Ipv4Addr::LOCALHOST, 6783).into();
     LinkUp {
+        is_tcp: false,
         link: LinkId(1),
         dial: None,
         direction: Direction::Inbound,

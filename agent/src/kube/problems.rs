@@ -134,6 +134,7 @@ mod tests {
     fn ready_node_reports_peer_with_another_secret() {
         let mut status = status(true, "ready");
         status.router.connections = vec![ConnectionStatus {
+            tcp: false,
             address: "10.0.0.7:6783".parse().unwrap(),
             outbound: true,
             state: ConnectionState::Retrying,

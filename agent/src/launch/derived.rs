@@ -1,5 +1,6 @@
 //! Derives the settings of the agent's parts from those of the whole agent. No part sees more than its own.
 
+use std::collections::BTreeSet;
 use std::num::{NonZeroU16, NonZeroU32, NonZeroUsize};
 use std::sync::Arc;
 use std::time::Instant;
@@ -140,6 +141,8 @@ pub(super) fn host_options(settings: &Settings) -> HostOptions {
         keep_client_addresses: settings.keeps_client_addresses(),
         forward_accept: settings.node.forward_accept,
         control_port: settings.mesh.port.get(),
+        tcp_port: settings.tcp.tcp_port.map(NonZeroU16::get),
+        tcp_listeners: BTreeSet::new(),
         http_ports: settings.watch.ports(),
         is_hidden: false,
         ipv6: None,
@@ -181,6 +184,7 @@ pub(super) fn static_status(
     StaticStatus {
         names: settings.names,
         port: settings.mesh.port.get(),
+        tcp_port: settings.tcp.tcp_port.map(NonZeroU16::get),
         discovery: !settings.mesh.no_discovery,
         conn_limit: settings.mesh.conn_limit.0.map(NonZeroU32::get),
         encryption: EncryptionStatus { data, control },

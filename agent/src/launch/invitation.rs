@@ -8,7 +8,7 @@ use std::path::PathBuf;
 use anyhow::{Context, Result, bail};
 use weave_node::net::own;
 use weave_peer::{JoinToken, Secrets};
-use weave_proto::local::status::{ConnectionState, Status};
+use weave_proto::local::status::{ConnectionState, ConnectionStatus, Obstacle, Status};
 use weave_proto::{Cidr, Ipv6Prefix, Names};
 use weave_topology::Target;
 
@@ -100,14 +100,29 @@ impl Inviter {
     }
 }
 
-/// Returns this node's addresses and those of connected peers, without duplicates.
+/// Returns this node's addresses and those of connected peers, and then the TCP targets of this node and of those that it knows.
 fn addresses(own: Vec<Target>, status: &Status) -> Vec<Target> {
-    let connections = status.router.connections.iter();
-    let connected = connections.filter(|connection| connection.state == ConnectionState::Established);
+    let router = &status.router;
+    let (named_tcp, own): (Vec<_>, Vec<_>) = own.into_iter().partition(Target::is_tcp);
+    let own_tcp = own.iter().filter_map(|target| Some(target.with_tcp_port(router.tcp_port?)));
+    let known = router.targets.iter().filter_map(|it| it.target.parse().ok());
+    let tcp = first_few(named_tcp.into_iter().chain(own_tcp).chain(known.filter(Target::is_tcp)));
+    let connected = router.connections.iter().filter(|connection| can_be_dialled(connection));
     let others = connected.filter_map(|connection| connection.address.to_string().parse().ok());
+    [first_few(own.into_iter().chain(others)), tcp].concat()
+}
+
+/// Returns whether a new node can dial the address of a connection. A peer that has dialled this one through a NAT does not answer.
+fn can_be_dialled(connection: &ConnectionStatus) -> bool {
+    let obstacle = connection.method.as_ref().and_then(|method| method.obstacle);
+    let is_direct = obstacle.is_none() || (connection.outbound && obstacle == Some(Obstacle::Nat));
+    connection.state == ConnectionState::Established && !connection.tcp && is_direct
+}
+
+/// Returns at most [`MAX_ADDRESSES`] targets, without duplicates.
+fn first_few(targets: impl Iterator<Item = Target>) -> Vec<Target> {
     let mut seen = BTreeSet::new();
-    let all = own.into_iter().chain(others);
-    all.filter(|target| seen.insert(target.to_string())).take(MAX_ADDRESSES).collect()
+    targets.filter(|target| seen.insert(target.clone())).take(MAX_ADDRESSES).collect()
 }
 
 /// Returns the source addresses of the default routes of IPv4 and IPv6.
@@ -123,7 +138,7 @@ fn default_route_sources() -> Vec<IpAddr> {
 
 #[cfg(test)]
 mod tests {
-    use weave_proto::local::status::ConnectionStatus;
+    use weave_proto::local::status::TargetStatus;
     use weave_proto::{Nickname, PeerName, PeerUid};
 
     use super::*;
@@ -133,6 +148,7 @@ mod tests {
         let connection = |number: u8, state| ConnectionStatus {
             address: SocketAddr::from(([10, 0, 0, number], 6783)),
             outbound: true,
+            tcp: number == 9,
             state,
             peer: None,
             nickname: None,
@@ -151,5 +167,13 @@ mod tests {
         let named: Vec<_> = addresses(vec!["10.0.0.3:6783".parse().unwrap()], &status);
         let named: Vec<_> = named.iter().map(ToString::to_string).collect();
         assert_eq!(named, ["10.0.0.3:6783", "10.0.0.4:6783", "10.0.0.5:6783", "10.0.0.6:6783"]);
+
+        status.router.connections = vec![connection(9, ConnectionState::Established)];
+        status.router.tcp_port = Some(443);
+        let target = |text: &str| TargetStatus { target: text.to_owned(), problem: None };
+        status.router.targets = vec![target("other"), target("tcp://other:8443")];
+        let named: Vec<_> =
+            addresses(vec!["hub".parse().unwrap()], &status).iter().map(ToString::to_string).collect();
+        assert_eq!(named, ["hub", "tcp://hub:443", "tcp://other:8443"]);
     }
 }

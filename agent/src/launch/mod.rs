@@ -23,6 +23,7 @@ mod node_sync;
 mod old_network;
 mod reset;
 mod shared_limits;
+mod tcp_port;
 mod trust;
 mod weave_net_pods;
 mod wiring;
@@ -150,7 +151,9 @@ async fn start(mut settings: Settings) -> Result<Agent> {
     let http_servers = if cluster.is_some() { Vec::new() } else { HttpServer::bind_all(&settings.watch)? };
     let node = NodeNetwork::start(NodeSettings { sysctl_root: settings.paths.proc_sys.clone() })?;
     let former_peer = lost_pods::find(&settings.paths.data_dir, settings.ipam.range, &store, &mut loaded)?;
+    let tcp_listener = tcp_port::listen(&mut settings);
     let prepared = Prepared {
+        tcp_listener,
         store,
         loaded,
         secrets,

@@ -234,7 +234,7 @@ impl NodeSync {
             vxlan_from: snapshot.table.vxlan_from.iter().copied().collect(),
             has_tun: self.has_tun,
             pods: snapshot.pods.into_iter().chain(external_ports(&self.data_dir)).collect(),
-            options: self.options.clone(),
+            options: HostOptions { tcp_listeners: snapshot.tcp_listeners, ..self.options.clone() },
         }
     }
 

@@ -88,6 +88,8 @@ pub(super) struct Prepared {
     pub(super) control: ControlSocket,
     /// Empty in Kubernetes, where the servers run since the agent began to wait for its cluster.
     pub(super) http_servers: Vec<HttpServer>,
+    /// `None` without `--tcp-port`.
+    pub(super) tcp_listener: Option<tokio::net::TcpListener>,
     pub(super) node: NodeNetwork,
     /// `None` outside Kubernetes.
     pub(super) cluster: Option<ClusterMembership>,
@@ -121,6 +123,7 @@ pub(super) async fn start(settings: &Settings, prepared: Prepared, map_source: M
     let inviter = wiring.inviter(settings, secrets.clone());
     let credentials = Credentials { identity, secrets, secret_file: settings.identity.secret_file.clone() };
     let peers = wiring.spawn_mesh(settings.mesh.listen(), credentials, tunnels, channels.mesh).await?;
+    peers.use_tcp(prepared.tcp_listener, settings.tcp.proxy());
     if !settings.names.are_second()
         && legacy::remove_bridge().context("cannot remove the bridge of Weave Net")?
     {

@@ -458,11 +458,15 @@ fn has_error(connection: &ConnectionStatus) -> bool {
     !is_up && !is_own_address && !connection.info.is_empty()
 }
 
-/// Returns whether a connection fails because its peer is unreachable, which is another problem, or has left the mesh.
+/// Returns whether a connection fails because its peer is unreachable, which is another problem, or has left the mesh. NAT or a
+/// network without UDP also explains that a dial gets no answer.
 fn is_explained(connection: &ConnectionStatus, status: &Status, peers: &OtherPeers<'_>) -> bool {
     let Some(name) = connection.peer else { return false };
     if let Some(peer) = peers.get(&name) {
-        return !peer.is_reachable;
+        // The method `quic` has the port of links.
+        let cannot_answer = peer.method.is_some_and(|method| method.is_silence_expected("quic"));
+        return !peer.is_reachable
+            || (cannot_answer && connection.outbound && !connection.tcp && !connection.other_secret);
     }
     // After a peer has left, the agent still dials it for an hour. At first the peer is still listed, and `info` is the error
     // of the closed link. Later the dials get no answer.
@@ -475,8 +479,15 @@ fn slow_path(names: &Names, status: &Status, peers: &OtherPeers<'_>) -> Option<F
     for peer in peers.values().filter(|peer| peer.is_reachable) {
         let Some(method) = peer.method else { continue };
         // Without discovery, the operator chooses which peers are connected directly. A relay alone is then no problem.
-        let is_slow = !method.blocked.is_empty() || (method.via.is_some() && status.router.discovery);
-        if !is_slow {
+        let is_relay_unexpected =
+            method.via.is_some() && status.router.discovery && !method.is_silence_expected("quic");
+        let blocked: Vec<&str> = method
+            .blocked
+            .iter()
+            .map(String::as_str)
+            .filter(|name| !method.is_silence_expected(name))
+            .collect();
+        if blocked.is_empty() && !is_relay_unexpected {
             continue;
         }
         let reason = match method.via {
@@ -484,12 +495,12 @@ fn slow_path(names: &Names, status: &Status, peers: &OtherPeers<'_>) -> Option<F
                 let label = peers.get(&relay).map_or_else(|| relay.to_string(), |relay| relay.label.clone());
                 format!("relayed by {label}")
             }
-            None => format!("{}, no reply on {}", method.name, method.blocked.join(" and ")),
+            None => format!("{}, no reply on {}", method.name, blocked.join(" and ")),
         };
         affected.push(Affected { object: peer.label.clone(), reason });
         for (name, port) in methods(names) {
             // A relayed peer may never have been probed directly, so all methods count as blocked for it.
-            if method.via.is_some() || method.blocked.iter().any(|blocked| blocked == name) {
+            if method.via.is_some() || blocked.contains(&name) {
                 blocked_ports.insert(port.to_string());
             }
         }

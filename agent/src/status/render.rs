@@ -16,8 +16,8 @@ use table::clean;
 use weave_base::time::timestamp;
 use weave_proto::local::status::{
     AllocationStatus, CacheState, ConnectionState, ConnectionStatus, ControlTrust, DataEncryption,
-    FlowCacheStatus, IpamStatus, MethodStatus, NodeStatus, PeerLinkStatus, PeerStatus, PolicyStatus, Problem,
-    RemovalState, Severity, ShareStatus, Status, TunnelStatus,
+    FlowCacheStatus, IpamStatus, MethodStatus, NatStatus, NodeStatus, PeerLinkStatus, PeerStatus,
+    PolicyStatus, Problem, RemovalState, Severity, ShareStatus, Status, TunnelStatus,
 };
 use weave_proto::{Cidr, Ipv6Range, Nickname, PeerName};
 
@@ -220,6 +220,12 @@ fn router_summary(status: &Status, out: &mut Summary) {
     out.line("Encryption", encryption(router.encryption.data));
     out.line("ControlTrust", trust(router.encryption.control));
     out.line("PeerDiscovery", if router.discovery { "enabled" } else { "disabled" });
+    if let Some(NatStatus { kind, address }) = router.nat {
+        out.line("NAT", &format!("behind {kind}, seen at {address}"));
+    }
+    if let Some(port) = router.tcp_port {
+        out.line("TCPPort", &format!("{port} (for peers without UDP)"));
+    }
     out.line("Targets", &router.targets.len().to_string());
     out.line("Connections", &connection_counts(&router.connections));
     out.line("Peers", &peer_counts(&router.peers));
@@ -372,8 +378,17 @@ fn connections(status: &Status) -> String {
         let address = connection.address;
         let address =
             if address.ip().is_unspecified() { "no address".to_owned() } else { address.to_string() };
-        let other_end = format!("{} {address}", direction(connection.outbound));
+        let scheme = if connection.tcp && !connection.address.ip().is_unspecified() { "tcp://" } else { "" };
+        let other_end = format!("{} {scheme}{address}", direction(connection.outbound));
         table.row([other_end, connection.state.name().to_owned(), connection_info(status, connection)]);
+    }
+    // A peer that is relayed because of an obstacle may have no address to dial, and so no connection.
+    for peer in &status.router.peers {
+        let method = peer.method.as_ref().filter(|method| method.via.is_some() && method.obstacle.is_some());
+        if method.is_some() && status.router.connections.iter().all(|it| it.peer != Some(peer.name)) {
+            let info = joined([named(peer.name, Some(&peer.nickname)), relayed(status, method)], " ");
+            table.row(["   no address".to_owned(), "relayed".to_owned(), info]);
+        }
     }
     table.to_string()
 }
@@ -448,7 +463,11 @@ fn peers(status: &Status) -> String {
 
 fn link_cells(link: &PeerLinkStatus) -> Vec<String> {
     vec![
-        format!("{} {}", direction(link.outbound), link.address),
+        if link.address.port() == 0 {
+            "by TCP".to_owned()
+        } else {
+            format!("{} {}", direction(link.outbound), link.address)
+        },
         named(link.peer, link.nickname.as_ref()),
         if link.established { "established" } else { "pending" }.to_owned(),
     ]

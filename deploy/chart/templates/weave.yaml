@@ -264,6 +264,10 @@ spec:
             # - name: WEAVE_FLOW_LOG
             #   value: "false"
             {{- end }}
+            {{- if .Values.tcpPort }}
+            - name: WEAVE_TCP_PORT
+              value: {{ .Values.tcpPort | quote }}
+            {{- end }}
             # Where /proc/sys of the host is mounted. The container's own is read-only.
             - name: WEAVE_PROC_SYS
               value: /host/proc/sys
@@ -312,7 +316,7 @@ spec:
               # NET_ADMIN configures the node's network. NET_RAW sends probes between nodes, and through other firewalls.
               # DAC_OVERRIDE writes the network's configuration into a folder of another user.
               # BPF loads the flow cache, without which packets only take longer.
-              add: [NET_ADMIN, NET_RAW, DAC_OVERRIDE, BPF]
+              add: [NET_ADMIN, NET_RAW, DAC_OVERRIDE, BPF{{ if .Values.tcpPort }}, NET_BIND_SERVICE{{ end }}]
           # An agent that waits for others counts as alive. Its log and `weave status` say what it waits for.
           startupProbe:
             httpGet:

@@ -84,6 +84,7 @@ kinds! {
     Directory = 26, "directory", MIB;
     // The most containers take 2.4 MiB if all have the most labels.
     Labels = 27, "labels", 4 * MIB;
+    Introduction = 29, "introduction", 64;
 }
 
 impl Kind {

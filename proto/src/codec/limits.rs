@@ -35,6 +35,7 @@ pub(super) fn check_counts(message: &Message) -> Result<(), DecodeError> {
         Message::Labels(message) => check_listing(Kind::Labels, message),
         Message::Handshake(_)
         | Message::Terms(_)
+        | Message::Introduction(_)
         | Message::VxlanSource(_)
         | Message::Ipv6Range(_)
         | Message::Directed(_)

@@ -60,6 +60,7 @@ pub(super) fn halves(message: &Message) -> Option<(Message, Message)> {
         | Message::Offer(_)
         | Message::Routed(_)
         | Message::Handshake(_)
+        | Message::Introduction(_)
         | Message::VxlanSource(_)
         | Message::Ipv6Range(_)
         | Message::Directory(_)

@@ -5,6 +5,7 @@
 
 mod counters;
 mod flow_log;
+mod obstacle;
 mod problem;
 #[cfg(test)]
 mod tests;
@@ -20,6 +21,7 @@ use crate::peer::{SUPPORTED_VERSIONS, UniverseId, WireVersion};
 use crate::{AddressRange, Cidr, Ipv6Range, Nickname, PeerName, PeerUid};
 pub use counters::{PeerTraffic, ReceivedTraffic, SessionStatus, TunnelStatus};
 pub use flow_log::{FlowLogStatus, NamespaceConnections};
+pub use obstacle::{NatKind, NatStatus, Obstacle};
 pub use problem::{Problem, ProblemKind, Severity};
 
 /// The status of an agent at one moment.
@@ -107,6 +109,12 @@ pub struct WireStatus {
 pub struct RouterStatus {
     /// The UDP port of the control plane.
     pub port: u16,
+    /// The TCP port on which the agent accepts links. Missing if it has none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub tcp_port: Option<u16>,
+    /// The NAT that this node is behind. Missing if all neighbours see the node's own address.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub nat: Option<NatStatus>,
     /// Whether the agent connects to peers that it learned from others.
     pub discovery: bool,
     /// The soft limit of connections. `None` means no limit.
@@ -164,7 +172,7 @@ pub enum ControlTrust {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct TargetStatus {
-    /// The target as it was given: `host` or `host:port`.
+    /// The target as it was given: `host`, `host:port` or `tcp://host:port`.
     pub target: String,
     /// Why it cannot be used now, for example because its name cannot be resolved.
     pub problem: Option<String>,
@@ -305,6 +313,9 @@ pub struct ConnectionStatus {
     pub address: SocketAddr,
     /// Whether this peer opened the connection.
     pub outbound: bool,
+    /// Whether the connection uses TCP. The address may then be that of a proxy.
+    #[serde(default)]
+    pub tcp: bool,
     /// The state of the connection.
     pub state: ConnectionState,
     /// The peer at the other end, once it is known.
@@ -380,6 +391,9 @@ pub struct MethodStatus {
     /// Faster methods that both peers support, but whose probes get no reply.
     #[serde(default)]
     pub blocked: Vec<String>,
+    /// What is between the two nodes and rules out faster methods. Missing if nothing is.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub obstacle: Option<Obstacle>,
     /// The smoothed round trip time of its probes in microseconds. `None` before the first reply.
     #[serde(default)]
     pub round_trip_us: Option<u64>,
@@ -389,6 +403,18 @@ pub struct MethodStatus {
     /// The encrypted session with the peer, if there is one. The method need not use it.
     #[serde(default)]
     pub session: Option<SessionStatus>,
+}
+
+impl MethodStatus {
+    /// Returns whether the obstacle explains that the direct method with this name gets no reply.
+    pub fn is_silence_expected(&self, method: &str) -> bool {
+        match self.obstacle {
+            None => false,
+            // The node behind the NAT can send first, but VXLAN does not reply to the sender's port.
+            Some(Obstacle::Nat) => method == "fastdp",
+            Some(Obstacle::TwoNats | Obstacle::Tcp | Obstacle::NoUdp) => true,
+        }
+    }
 }
 
 /// A method that is not selected.

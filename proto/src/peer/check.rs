@@ -30,6 +30,22 @@ pub struct CheckReport {
     pub ipv6: usize,
     /// The problems, by peer.
     pub findings: Vec<Finding>,
+    /// The paths without a problem that cross a NAT or use TCP.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub limited: Vec<LimitedPath>,
+}
+
+/// A path that works as well as the networks of its two nodes allow.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct LimitedPath {
+    /// The other end.
+    pub peer: PeerName,
+    /// The name of the method, as in the status.
+    pub method: String,
+    /// The relay, if there is one.
+    pub via: Option<PeerName>,
+    /// Why there is no faster path.
+    pub reason: String,
 }
 
 /// A problem on the path to one peer.

@@ -148,6 +148,8 @@ pub enum Message {
     Routed(TunnelUnicast),
     /// Negotiates keys between two peers without a link. It is always sent inside [`Message::Routed`].
     Handshake(MeshHandshake),
+    /// Prepares a link between two peers behind NAT. It is always sent inside [`Message::Routed`].
+    Introduction(Introduction),
     /// The address from which the sender's kernel sends VXLAN packets to the receiver.
     VxlanSource(VxlanSource),
     /// The IPv6 addresses of the mesh, as the sender has them. It is sent on each new link if the sender has any.
@@ -167,6 +169,13 @@ pub enum Message {
     Directory(DirectoryMessage),
     /// The labels of the peers' containers.
     Labels(DirectoryMessage<labels::NodeLabels>),
+}
+
+/// One step of the exchange by which two peers open their NATs for each other (docs/adr/0028).
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Introduction {
+    /// The step that the sender has taken, counted from 0. The receiver takes the next one.
+    pub step: u8,
 }
 
 /// The hashes of what a peer knows. Its size does not depend on the mesh.
@@ -206,5 +215,5 @@ impl<Body> Unicast<Body> {
 /// A message for one peer's allocator.
 pub type IpamUnicast = Unicast<SpaceMessage>;
 
-/// A message for one peer's data plane: a frame with a [`MeshHandshake`], at most [`tunnel::MAX_TUNNEL_BODY`] bytes.
+/// A frame with a [`MeshHandshake`] or an [`Introduction`] for one peer, at most [`tunnel::MAX_TUNNEL_BODY`] bytes.
 pub type TunnelUnicast = Unicast<Vec<u8>>;

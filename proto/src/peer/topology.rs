@@ -54,6 +54,12 @@ impl Features {
     pub const LABELS: Self = Self(4096);
     /// Is a machine outside the Kubernetes cluster whose mesh it has joined. It never votes on checkpoints.
     pub const OUTSIDE: Self = Self(8192);
+    /// Takes part in an [`Introduction`](super::Introduction), and ignores the empty datagrams of other peers.
+    pub const INTRODUCTIONS: Self = Self(16384);
+    /// A neighbour sees the peer at another address than the one that it sends from. Only advertisements have this bit.
+    pub const BEHIND_NAT: Self = Self(32768);
+    /// The peer has dialled one of its links by TCP. Only advertisements have this bit.
+    pub const USES_TCP: Self = Self(65536);
 
     /// What every agent since 0.1.0 has. An agent without these features is refused.
     pub const REQUIRED: Self = Self::CHECKPOINTS.with(Self::NEWS).with(Self::DIRECTORY);
@@ -107,10 +113,18 @@ impl Advertisement {
 pub struct AdvertisedLink {
     /// The peer at the other end.
     pub peer: PeerName,
-    /// The other end's address. Other peers can connect to it, because a peer connects from its listening port.
+    /// The other end's address. Other peers can connect to it, because a peer connects from its listening port. The port
+    /// is 0 if the link uses TCP.
     pub addr: SocketAddr,
     /// Whether this end opened the connection.
     pub outbound: bool,
+}
+
+impl AdvertisedLink {
+    /// Returns the other end's UDP address. `None` if the link uses TCP.
+    pub fn udp_addr(&self) -> Option<SocketAddr> {
+        (self.addr.port() != 0).then_some(self.addr)
+    }
 }
 
 /// Identifies one version of a peer's advertisement, or of its listing in the directory. Of two stamps with one name, the newer

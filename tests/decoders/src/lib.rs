@@ -65,6 +65,7 @@ payloads! {
     labels: Labels,
     vxlan_source: VxlanSource,
     pod_addresses: PodAddresses,
+    introduction: Introduction,
     offer: Offer,
     routed: Routed,
 }

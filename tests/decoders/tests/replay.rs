@@ -11,7 +11,7 @@ const MUTATIONS: u32 = 3000;
 
 type Target = (&'static str, fn(&[u8]));
 
-const TARGETS: [Target; 23] = [
+const TARGETS: [Target; 24] = [
     ("frames", targets::frames),
     ("hello", targets::hello),
     ("refusal", targets::refusal),
@@ -25,6 +25,7 @@ const TARGETS: [Target; 23] = [
     ("directed", targets::directed),
     ("terms", targets::terms),
     ("ipv6_range", targets::ipv6_range),
+    ("introduction", targets::introduction),
     ("offer", targets::offer),
     ("vxlan_source", targets::vxlan_source),
     ("pod_addresses", targets::pod_addresses),

@@ -25,6 +25,7 @@ fn chart_renders_the_plain_manifest_and_every_setting() -> Result<()> {
         ("ipv6Prefix=fd00:6::/64", "- name: WEAVE_IPV6_PREFIX\n              value: \"fd00:6::/64\""),
         ("image.repository=example.org/net", "image: example.org/net:0.2.0"),
         ("multicast=true", "\n            - name: WEAVE_MULTICAST"),
+        ("tcpPort=443", "BPF, NET_BIND_SERVICE]"),
         ("flowLog=false", "\n            - name: WEAVE_FLOW_LOG"),
         ("noMasquerade={10.0.0.0/8,192.168.0.0/16}", "value: \"10.0.0.0/8,192.168.0.0/16\""),
         ("image.pullPolicy=Always", "imagePullPolicy: Always"),

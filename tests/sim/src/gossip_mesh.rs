@@ -95,7 +95,17 @@ impl GossipMesh {
         for (at, to, direction) in [(one, other, Direction::Outbound), (other, one, Direction::Inbound)] {
             let (link, hello) = (LinkId(to as u64), self.peers[to].hello().clone());
             let (addr, key) = (addr(to), key(to, 0));
-            let up = LinkUp { link, dial: None, direction, addr, local: None, key, nonce: 0, hello };
+            let up = LinkUp {
+                link,
+                dial: None,
+                direction,
+                addr,
+                local: None,
+                is_tcp: false,
+                key,
+                nonce: 0,
+                hello,
+            };
             self.peers[at].handle_link_up(up, self.network.now());
             self.perform(at);
         }

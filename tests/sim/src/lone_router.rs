@@ -125,7 +125,7 @@ impl LoneRouter {
         let hello = Hello { name: name_of(node), nickname, ..self.router.topology().hello().clone() };
         let (direction, addr, key) = (Direction::Inbound, addr(node), key(node, 0));
         self.router.handle_link_up(
-            LinkUp { link, dial: None, direction, addr, local: None, key, nonce: 0, hello },
+            LinkUp { link, dial: None, direction, addr, local: None, is_tcp: false, key, nonce: 0, hello },
             self.now,
         );
         self.router.handle_message(link, Message::Topology(vec![self.advertisement(node)]), self.now);

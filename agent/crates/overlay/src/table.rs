@@ -8,6 +8,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
+use weave_proto::local::status::Obstacle;
 use weave_proto::peer::Features;
 use weave_proto::{Cidr, PeerName};
 
@@ -32,9 +33,16 @@ pub struct PeerInfo {
     /// Whether the mesh is large, and the peer has no link with this one. Once `fastdp` has replied, it is probed only with
     /// traffic. If encryption is required, it also has a session only with traffic.
     pub is_distant: bool,
+    /// What is between the two nodes. With any obstacle, `fastdp` is unlikely to work.
+    pub obstacle: Option<Obstacle>,
 }
 
 impl PeerInfo {
+    /// Returns whether the link uses TCP. The method `quic` then does too, and needs no underlay address.
+    pub(crate) fn has_tcp_link(&self) -> bool {
+        self.obstacle == Some(Obstacle::Tcp)
+    }
+
     /// Returns the neighbours that may have to relay to the peer's pods.
     pub(crate) fn relays_to_pods(&self) -> &[PeerName] {
         if self.ranges.is_empty() { &[] } else { &self.relays }

@@ -8,7 +8,7 @@ use weave_proto::local::control::Failure;
 use weave_proto::peer::directory::ListedPeer;
 use weave_proto::peer::{Hello, Message, PodAddress, Refusal, SessionOffer};
 use weave_proto::{Nickname, PeerName};
-use weave_topology::{DialId, LinkId, SavedPeer, Target};
+use weave_topology::{DialId, LinkId, Punch, SavedPeer, Target};
 
 use crate::node::{NodeSnapshot, UnlinkedPeer};
 
@@ -60,6 +60,10 @@ pub enum Output {
     Send { link: LinkId, message: Message },
     /// Connect to an address. The id identifies the attempt in its result.
     Dial { dial: DialId, addr: SocketAddr },
+    /// Connect to a TCP target. The id identifies the attempt in its result.
+    DialTcp { dial: DialId, target: Target },
+    /// Send an empty datagram that opens this node's NAT.
+    Punch(Punch),
     /// Look up a name.
     Resolve(Target),
     /// Send the reason on this link, and close it.

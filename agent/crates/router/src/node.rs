@@ -1,6 +1,7 @@
 //! The state of this node for the kernel and the data plane.
 
-use std::net::IpAddr;
+use std::collections::BTreeSet;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -24,6 +25,8 @@ pub struct NodeSnapshot {
     pub extra_addresses: Vec<IpAddr>,
     /// The ranges that this peer owns, in aligned blocks and ascending order.
     pub own_ranges: Vec<Cidr>,
+    /// The addresses at which other agents accept links by TCP, as far as this one knows them.
+    pub tcp_listeners: BTreeSet<SocketAddr>,
     /// The routes to the other peers.
     pub table: Arc<ForwardingTable>,
     /// The ports of this node's pods that have an address of this peer. A change of only this list is not published.
@@ -52,6 +55,8 @@ pub struct UnlinkedPeer {
     pub key: PeerKey,
     /// Its last known address, where the data plane may reach it directly.
     pub underlay: Option<IpAddr>,
+    /// Whether records must not go to `underlay`. They would disturb the opening of the peer's NAT, which leads to a link.
+    pub awaits_introduction: bool,
     /// The neighbours that can relay to it.
     pub relays: Vec<PeerName>,
     /// The peer's UID, which changes when its agent restarts. `None` unless the peer is *distant*: it needs no link with this

@@ -548,6 +548,8 @@ impl Router {
             Event::Hello(hello) => self.outputs.push_back(Output::Hello(hello)),
             Event::Send { link, message } => self.outputs.push_back(Output::Send { link, message }),
             Event::Dial { dial, addr } => self.outputs.push_back(Output::Dial { dial, addr }),
+            Event::DialTcp { dial, target } => self.outputs.push_back(Output::DialTcp { dial, target }),
+            Event::Punch(punch) => self.outputs.push_back(Output::Punch(punch)),
             Event::Resolve(target) => self.outputs.push_back(Output::Resolve(target)),
             Event::Close { link, refusal } => {
                 self.ipam_gossip.drop_link(link);
@@ -555,7 +557,10 @@ impl Router {
                 self.labels.drop_link(link, now);
                 self.outputs.push_back(Output::Close { link, refusal });
             }
-            Event::PersistTargets(targets) => self.persist(StoreOp::Targets(targets)),
+            Event::PersistTargets(targets) => {
+                self.persist(StoreOp::Targets(targets));
+                self.unpublished.other = true;
+            }
             Event::PersistPeers(mut peers) => {
                 // A neighbour that does not know of a removal yet may still send the removed peer's advertisement.
                 peers.retain(|peer| !self.removed.contains(&peer.name));
@@ -678,7 +683,12 @@ impl Router {
 
 /// Returns the features of the data plane, and those that follow from the configuration.
 fn features(config: &Config) -> Features {
-    let mut features = config.topology.features.with(Features::REQUIRED).with(Features::LABELS);
+    let mut features = config
+        .topology
+        .features
+        .with(Features::REQUIRED)
+        .with(Features::LABELS)
+        .with(Features::INTRODUCTIONS);
     let works_without_link = if config.encryption.required {
         features = features.with(Features::ENCRYPT);
         // With trusted subnets, two peers must agree whether to encrypt. Only a link carries that message.

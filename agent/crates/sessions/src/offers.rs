@@ -102,7 +102,7 @@ pub type NegotiatedSession = (SessionSettings, Zeroizing<[u8; 32]>);
 
 #[expect(missing_docs, reason = "the names explain the other methods")]
 impl LinkOffers {
-    /// Adds a link. Its offer is sent after [`Self::assign_index`].
+    /// Adds a link. Its offer is sent after [`Self::assign_index`]. If the port of `addr` is 0, no record is sent there by UDP.
     pub fn up(&mut self, link: LinkId, peer: PeerName, dialled: bool, addr: SocketAddr) {
         let new = LinkOffer {
             peer,
@@ -220,7 +220,7 @@ impl LinkOffers {
         if link.open_indices == Some((own, offer.index)) {
             return None;
         }
-        let remote = SocketAddr::new(link.addr.ip(), offer.port);
+        let remote = SocketAddr::new(link.addr.ip(), if link.addr.port() == 0 { 0 } else { offer.port });
         let ends = SessionEnds { peer: link.peer, remote, dialled: link.dialled, own };
         let negotiated = match ends.session(&offer, inputs) {
             Ok(Some(negotiated)) => negotiated,

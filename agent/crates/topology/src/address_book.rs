@@ -14,6 +14,7 @@
 //!
 //! * It doubles from 0.5 s to 30 s if the next attempt may succeed.
 //! * It is 30 s if an operator must change something first, for example the address range.
+//! * `rounds.rs` decides it if the address needs an introduction (`topology/introductions.rs`).
 //! * It is 5 minutes if the other peer has reached its connection limit, but 30 s if the mesh needs the link.
 //! * This peer's own address is dialled again only if the operator asks for it.
 
@@ -27,6 +28,7 @@ use weave_proto::peer::RefusalCode;
 
 use crate::backoff::Backoff;
 use crate::links::Link;
+use crate::rounds::QUIET_TIME;
 use crate::{DialId, Reason};
 
 /// A link that was up for this time resets the backoff. So an agent that crashes after each start is dialled less often.
@@ -69,12 +71,19 @@ pub(crate) struct DialIntent {
     pub(crate) peer: Option<PeerName>,
     /// The time to wait before the first attempt.
     pub(crate) delay: Duration,
+    /// Each attempt must follow an introduction of `peer`.
+    pub(crate) needs_introduction: bool,
 }
 
 impl DialIntent {
+    /// Returns the intent for an address that is no target and is dialled at once.
+    pub(crate) const fn new(priority: DialPriority, peer: Option<PeerName>) -> Self {
+        Self { priority, is_target: false, peer, delay: Duration::ZERO, needs_introduction: false }
+    }
+
     /// Returns the intent for the address of a neighbour.
     pub(crate) const fn linked(peer: PeerName) -> Self {
-        Self { priority: DialPriority::Unneeded, is_target: false, peer: Some(peer), delay: Duration::ZERO }
+        Self::new(DialPriority::Unneeded, Some(peer))
     }
 }
 
@@ -103,12 +112,29 @@ pub(crate) struct AddressEntry {
     /// The last peer that this address led to, or the one that is expected there.
     pub(crate) peer: Option<PeerName>,
     pub(crate) last_error: Option<Reason>,
+    /// An introduction has ended, and the attempt that follows it has not begun.
+    is_introduced: bool,
+    /// When an introduction last allowed an attempt. `None` after a link.
+    last_introduced: Option<Instant>,
 }
 
 impl AddressEntry {
     fn new(intent: DialIntent, now: Instant) -> Self {
         let phase = Phase::waiting(now + intent.delay);
-        Self { phase, intent, backoff: Backoff::default(), peer: intent.peer, last_error: None }
+        Self {
+            phase,
+            intent,
+            backoff: Backoff::default(),
+            peer: intent.peer,
+            last_error: None,
+            is_introduced: false,
+            last_introduced: None,
+        }
+    }
+
+    /// Returns the peer that must be introduced before the next attempt.
+    pub(crate) fn awaited_introduction(&self) -> Option<PeerName> {
+        self.intent.peer.filter(|_| self.intent.needs_introduction && !self.is_introduced)
     }
 
     /// Returns when to dial. `None` during an attempt, while there is a link, and for this peer's own address.
@@ -145,6 +171,7 @@ impl AddressEntry {
     fn fail(&mut self, reason: Reason, rng: &mut impl Rng, now: Instant) {
         use RefusalCode as Code;
         self.phase = match reason.refused {
+            None if self.intent.needs_introduction => Phase::waiting(now),
             Some(Code::SelfConnection) => Phase::OwnAddress,
             Some(Code::Limit) => Phase::Waiting {
                 until: now + self.backoff.next_max(rng),
@@ -191,6 +218,23 @@ impl AddressBook {
         failed.filter_map(|entry| entry.intent.peer.or(entry.peer)).collect()
     }
 
+    /// Returns whether the last attempt at an address of `peer` has failed without a refusal.
+    pub(crate) fn is_silent(&self, peer: PeerName) -> bool {
+        let mut entries =
+            self.entries.values().filter(|entry| entry.intent.peer.or(entry.peer) == Some(peer));
+        entries.any(|entry| entry.last_error.as_ref().is_some_and(|error| error.refused.is_none()))
+    }
+
+    /// Makes the addresses of `peer` due that wait after a failure.
+    pub(crate) fn retry_now(&mut self, peer: PeerName, now: Instant) {
+        for entry in self.entries.values_mut().filter(|entry| entry.intent.peer.or(entry.peer) == Some(peer))
+        {
+            if let Phase::Waiting { until, .. } = &mut entry.phase {
+                *until = now;
+            }
+        }
+    }
+
     /// Returns the number of attempts without a result.
     pub(crate) fn dialing(&self) -> usize {
         self.dials.len()
@@ -230,12 +274,39 @@ impl AddressBook {
 
     /// Starts an attempt. Returns `None` if the address is unknown.
     pub(crate) fn dial(&mut self, addr: SocketAddr, now: Instant) -> Option<DialId> {
+        let dial = self.new_dial_id();
         let entry = self.entries.get_mut(&addr)?;
-        self.last_dial += 1;
-        let dial = DialId(self.last_dial);
         entry.phase = Phase::Dialing { dial, started: now };
+        entry.is_introduced = false;
         self.dials.insert(dial, addr);
         Some(dial)
+    }
+
+    pub(crate) const fn new_dial_id(&mut self) -> DialId {
+        self.last_dial += 1;
+        DialId(self.last_dial)
+    }
+
+    /// Notes that an introduction of `peer` has begun or goes on. If it never ends, the next one begins after [`QUIET_TIME`].
+    pub(crate) fn on_introduction_step(&mut self, peer: PeerName, now: Instant) {
+        for entry in self.entries.values_mut().filter(|entry| entry.awaited_introduction() == Some(peer)) {
+            if let Phase::Waiting { until, .. } = entry.phase {
+                entry.phase = Phase::waiting(until.max(now + QUIET_TIME));
+            }
+        }
+    }
+
+    /// Makes the addresses of `peer` due, because its introduction has ended. Any member can claim that, so it allows only one
+    /// attempt per address within [`QUIET_TIME`].
+    pub(crate) fn on_introduced(&mut self, peer: PeerName, now: Instant) {
+        for entry in self.entries.values_mut().filter(|entry| entry.awaited_introduction() == Some(peer)) {
+            if matches!(entry.phase, Phase::Waiting { .. })
+                && entry.last_introduced.is_none_or(|last| last + QUIET_TIME <= now)
+            {
+                entry.phase = Phase::waiting(now);
+                (entry.is_introduced, entry.last_introduced) = (true, Some(now));
+            }
+        }
     }
 
     /// Ends an attempt and returns its address. Returns `None` if it has ended before.
@@ -249,6 +320,7 @@ impl AddressBook {
             self.entries.entry(addr).or_insert_with(|| AddressEntry::new(DialIntent::linked(peer), now));
         entry.peer = Some(peer);
         entry.last_error = None;
+        (entry.is_introduced, entry.last_introduced) = (false, None);
         // If the other peer has dialled at the same time, this peer's attempt still gets its own result.
         let awaits_result =
             matches!(entry.phase, Phase::Dialing { dial, .. } if self.dials.contains_key(&dial));

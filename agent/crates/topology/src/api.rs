@@ -91,6 +91,8 @@ pub struct LinkUp {
     pub addr: SocketAddr,
     /// The address from which this peer sends to the other one, before any NAT.
     pub local: Option<SocketAddr>,
+    /// Whether the connection uses TCP. `addr` is then no address to dial, and may be that of a proxy.
+    pub is_tcp: bool,
     /// The other peer's proven key.
     pub key: PeerKey,
     /// The nonce in the hello that *this* peer sent.
@@ -171,6 +173,10 @@ pub enum Output {
     /// Connect to this address, then call [`Topology::handle_link_up`](crate::Topology::handle_link_up) or
     /// [`Topology::handle_dial_failed`](crate::Topology::handle_dial_failed).
     Dial { dial: DialId, addr: SocketAddr },
+    /// Connect to this TCP target, and report the result as for [`Self::Dial`].
+    DialTcp { dial: DialId, target: Target },
+    /// Send this datagram before any later output.
+    Punch(Punch),
     /// Resolve a name, then call [`Topology::handle_resolved`](crate::Topology::handle_resolved).
     Resolve(Target),
     /// Send the refusal and close the link. No event of this link is expected any more.
@@ -209,6 +215,17 @@ pub enum Output {
     Notify(Notice),
 }
 
+/// An empty UDP datagram that opens this node's NAT.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Punch {
+    /// The source port.
+    pub from_port: u16,
+    /// The address from which the NAT is to accept packets.
+    pub to: SocketAddr,
+    /// The time to live, in hops.
+    pub ttl: u8,
+}
+
 /// An event that concerns the operator, with its text for the log.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[expect(missing_docs, reason = "the text of each variant explains its fields")]
@@ -224,6 +241,9 @@ pub enum Notice {
     /// A target cannot be reached. Reported once for each new reason.
     #[error("cannot reach {addr}: {text}; {}", next_attempt(*.retry))]
     DialFailed { addr: SocketAddr, text: String, retry: Option<Duration> },
+    /// A TCP target cannot be reached. Reported once for each new reason.
+    #[error("cannot reach {target}: {text}")]
+    TcpDialFailed { target: Target, text: String },
     /// A target's name cannot be resolved. Reported once for each new reason.
     #[error("cannot look up {target}: {text}")]
     Unresolved { target: Target, text: String },

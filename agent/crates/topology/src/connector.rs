@@ -7,6 +7,7 @@
 //! * **One link per peer.** An address is not dialled while there is a link with the peer that it led to last. So a second
 //!   address of a neighbour is dialled once, found to be a duplicate, and not dialled again until the neighbour is lost.
 //! * **Two peers behind one NAT** are seen at one IP address. They dial each other's local address first.
+//! * **A peer behind NAT is introduced first** (`topology/introductions.rs`), and TCP is the last resort ([`TcpTargets`]).
 //! * **One side dials first.** Of two peers that learn of each other, the one with the smaller name dials at once. The other
 //!   one dials after [`SECOND_DIALER_DELAY`], in case the first one cannot.
 //! * **Few attempts at once.** Peers that start together dial a few others each, in random order. Most of the others dial
@@ -20,16 +21,18 @@ use std::num::NonZeroUsize;
 use std::time::{Duration, Instant};
 
 use rand::Rng;
-use weave_proto::PeerName;
-use weave_proto::peer::RefusalCode;
 use weave_proto::peer::topology::MAX_ADVERTISED_LINKS;
+use weave_proto::peer::{Features, RefusalCode};
+use weave_proto::{PeerName, RateLimit, TokenBucket};
 
 use crate::address_book::{AddressBook, AddressEntry, DialIntent, DialPriority};
 use crate::backoff::Backoff;
 use crate::links::Link;
 use crate::mesh_snapshot::MeshView;
+use crate::rounds::{QUIET_TIME, Rounds};
 use crate::sparse::{self, Sparse};
 use crate::target_resolver::TargetResolver;
+use crate::tcp_targets::TcpTargets;
 use crate::{Config, DialId, Notice, Output, Reason, SavedPeer, Target, link_limit};
 
 /// The maximum number of attempts at the same time. A handshake takes a millisecond of CPU time, so this many finish long
@@ -43,11 +46,14 @@ const ADDRESS_INTERVAL: Duration = Duration::from_secs(1);
 /// After a peer was found to be full, optional dials wait this many times longer than after another failure: 5 s to
 /// 5 minutes. Otherwise peers below their limit would dial for ever where most others are full.
 const FULL_PEER_FACTOR: u32 = 10;
+/// Limits how many introductions begin, so that the limit on their steps lets all of them end.
+const INTRODUCTION_LIMIT: RateLimit = RateLimit { per_second: 2, burst: 32 };
 
 #[derive(Debug)]
 pub(crate) struct Connector {
     me: PeerName,
     pub(crate) resolver: TargetResolver,
+    pub(crate) tcp: TcpTargets,
     /// The targets that are dialled in a large mesh even if they are not in this peer's *sample*: the random subset to which
     /// `sparse.rs` limits its dials.
     exempt: BTreeSet<Target>,
@@ -66,6 +72,10 @@ pub(crate) struct Connector {
     /// Addresses that have failed for a new reason. They are reported when it is known whether the mesh needs the link,
     /// because the time of the next attempt depends on that.
     unreported: Vec<SocketAddr>,
+    /// The peers whose introduction is to begin.
+    pub(crate) introductions: BTreeSet<PeerName>,
+    introduction_limit: TokenBucket,
+    pub(crate) rounds: Rounds,
 }
 
 /// An address that waits to be dialled. Candidates are dialled in the order of these fields.
@@ -80,13 +90,10 @@ struct Candidate {
 
 impl Connector {
     pub(crate) fn new(config: &Config, salt: u64, now: Instant) -> Self {
-        let mut resolver = TargetResolver::new(config.port);
-        for target in &config.targets {
-            resolver.add(target.clone(), now);
-        }
-        Self {
+        let mut connector = Self {
             me: config.name,
-            resolver,
+            resolver: TargetResolver::new(config.port),
+            tcp: TcpTargets::default(),
             exempt: BTreeSet::new(),
             addresses: AddressBook::default(),
             discovery: config.discovery,
@@ -98,7 +105,16 @@ impl Connector {
             optional_after: now,
             are_intents_stale: true,
             unreported: Vec::new(),
-        }
+            introductions: BTreeSet::new(),
+            introduction_limit: TokenBucket::new(INTRODUCTION_LIMIT),
+            rounds: Rounds::default(),
+        };
+        connector.connect(config.targets.clone(), false, now);
+        connector
+    }
+
+    pub(crate) fn targets(&self) -> Vec<Target> {
+        self.resolver.targets().into_iter().chain(self.tcp.iter().map(|(target, _)| target.clone())).collect()
     }
 
     /// Makes the next [`Self::plan`] compute again which addresses to dial.
@@ -111,10 +127,13 @@ impl Connector {
         self.invalidate();
         let wanted: BTreeSet<Target> = targets.into_iter().collect();
         if replace {
-            self.resolver.retain(|target| wanted.contains(target));
-            self.exempt.retain(|target| wanted.contains(target));
+            self.retain_targets(|target| wanted.contains(target));
         }
         for target in wanted {
+            if target.is_tcp() {
+                self.tcp.add(target);
+                continue;
+            }
             for addr in self.resolver.addresses_of(&target) {
                 self.addresses.reset_backoff(addr, now);
             }
@@ -132,8 +151,13 @@ impl Connector {
     /// Removes targets. Their links stay up.
     pub(crate) fn forget(&mut self, targets: &[Target]) {
         self.invalidate();
-        self.resolver.retain(|target| !targets.contains(target));
-        self.exempt.retain(|target| !targets.contains(target));
+        self.retain_targets(|target| !targets.contains(target));
+    }
+
+    fn retain_targets(&mut self, keep: impl Fn(&Target) -> bool) {
+        self.resolver.retain(&keep);
+        self.tcp.retain(&keep);
+        self.exempt.retain(keep);
     }
 
     pub(crate) fn on_resolved(
@@ -148,9 +172,14 @@ impl Connector {
     }
 
     /// Notes that this peer accepts a link. `dial` is the attempt that led to it, if this peer dialled.
-    pub(crate) fn on_link(&mut self, dial: Option<DialId>, link: &Link, now: Instant) {
+    pub(crate) fn on_link(&mut self, dial: Option<DialId>, link: &Link, rng: &mut impl Rng, now: Instant) {
         self.invalidate();
         self.sparse.on_link(now);
+        if link.is_tcp() {
+            dial.into_iter().for_each(|dial| self.tcp.on_link(dial, link.peer(), rng, now));
+            // UDP may have failed only because the other agent was down.
+            return self.addresses.retry_now(link.peer(), now);
+        }
         let dialled = dial.and_then(|dial| self.addresses.take_dial(dial)).unwrap_or(link.addr);
         self.addresses.on_link(dialled, link.peer(), now);
         self.addresses.on_link(link.addr, link.peer(), now);
@@ -168,11 +197,20 @@ impl Connector {
         self.addresses.on_link_lost(link, reason, rng, now);
     }
 
-    /// Notes that an attempt has failed.
-    pub(crate) fn on_dial_failed(&mut self, dial: DialId, reason: Reason, rng: &mut impl Rng, now: Instant) {
-        if let Some(addr) = self.addresses.take_dial(dial) {
-            self.on_failure(addr, reason, rng, now);
-        }
+    /// Notes that an attempt has failed. Returns a notice for a TCP target. Others come with the next [`Self::plan`].
+    pub(crate) fn on_dial_failed(
+        &mut self,
+        dial: DialId,
+        reason: Reason,
+        rng: &mut impl Rng,
+        now: Instant,
+    ) -> Option<Output> {
+        let Some(addr) = self.addresses.take_dial(dial) else {
+            self.invalidate();
+            return self.tcp.on_dial_failed(dial, reason, rng, now);
+        };
+        self.on_failure(addr, reason, rng, now);
+        None
     }
 
     /// Notes that the peer at this address accepts no link, or does not answer. The next [`Self::plan`] reports it.
@@ -195,6 +233,10 @@ impl Connector {
         if reason.refused == Some(RefusalCode::Limit) {
             self.optional_after = now + self.optional_backoff.next(rng) * FULL_PEER_FACTOR;
         }
+        let intent = self.addresses.entry(addr).map(|entry| entry.intent);
+        if let Some(DialIntent { peer: Some(peer), needs_introduction: true, .. }) = intent {
+            self.rounds.on_failure(peer, now);
+        }
         self.addresses.on_failure(addr, reason, rng, now)
     }
 
@@ -215,7 +257,10 @@ impl Connector {
         if are_intents_stale {
             self.sparse.update(view, self.resolver.addresses().count(), &self.addresses.failed_peers(), now);
             self.addresses.set_intents(&self.dial_intents(view), now);
+            self.rounds.retain(|peer| !view.links.has_udp(peer) && view.peers.saved.get(peer).is_some());
+            self.tcp.update(view, &self.resolver, &self.addresses, now);
         }
+        outputs.extend(self.tcp.dial_due(|| self.addresses.new_dial_id(), now));
         for addr in std::mem::take(&mut self.unreported) {
             outputs.extend(self.failure_notice(addr, now));
         }
@@ -227,7 +272,7 @@ impl Connector {
 
     /// Returns when to call [`Self::plan`] if no event comes first.
     pub(crate) fn next_timeout(&self) -> Option<Instant> {
-        [self.next_dial, self.resolver.next_timeout(), self.addresses.next_overdue()]
+        [self.next_dial, self.resolver.next_timeout(), self.tcp.next_timeout(), self.addresses.next_overdue()]
             .into_iter()
             .flatten()
             .min()
@@ -246,8 +291,10 @@ impl Connector {
     }
 
     /// Returns when an address may be dialled. `None` if it will not be.
-    fn dial_time(&self, entry: &AddressEntry) -> Option<Instant> {
+    pub(crate) fn dial_time(&self, entry: &AddressEntry) -> Option<Instant> {
         let due = entry.due()?;
+        let round = entry.awaited_introduction().and_then(|peer| self.rounds.earliest(peer));
+        let due = round.map_or(due, |round| round.max(due));
         Some(if entry.intent.priority.is_limited() { due.max(self.optional_after) } else { due })
     }
 
@@ -286,6 +333,9 @@ impl Connector {
             }
             if due > now {
                 timers.push(due);
+            } else if let Some(peer) = self.addresses.entry(addr).and_then(AddressEntry::awaited_introduction)
+            {
+                timers.push(now + self.begin_introduction(peer, now));
             } else if unanswered.len() >= max_unanswered {
                 timers.extend(unanswered.first());
             } else if let Some(dial) = self.addresses.dial(addr, now) {
@@ -299,13 +349,31 @@ impl Connector {
         outputs
     }
 
+    /// Begins the introduction of a peer, if the limit allows it. Returns the time until the next try.
+    fn begin_introduction(&mut self, peer: PeerName, now: Instant) -> Duration {
+        if let Err(wait) = self.introduction_limit.take(1, now) {
+            return wait;
+        }
+        self.introductions.insert(peer);
+        self.addresses.on_introduction_step(peer, now);
+        QUIET_TIME
+    }
+
+    /// Returns whether this peer may dial all of so many peers.
+    pub(crate) fn dials_all(&self, peers: usize) -> bool {
+        self.discovery && self.limit.is_none_or(|limit| peers <= limit.get())
+    }
+
     /// Computes which addresses may be dialled, and why.
     fn dial_intents(&self, view: MeshView<'_>) -> BTreeMap<SocketAddr, DialIntent> {
         let linked = view.links.addresses();
         let priority_of = |addr: SocketAddr, expected: Option<PeerName>| {
             let peer = self.addresses.peer_at(addr).or(expected);
-            if linked.contains_key(&addr) || peer.is_some_and(|peer| view.links.has(peer)) {
+            if linked.contains_key(&addr) || peer.is_some_and(|peer| view.links.has_udp(peer)) {
                 DialPriority::Unneeded
+            } else if peer.is_some_and(|peer| view.links.has(peer)) {
+                // A link by UDP would replace the one by TCP, so no limit applies.
+                DialPriority::Required
             } else {
                 self.sparse.priority(peer, view)
             }
@@ -314,22 +382,43 @@ impl Connector {
             linked.iter().map(|(&addr, &peer)| (addr, DialIntent::linked(peer))).collect();
         let sampled = self.resolver.addresses().filter(|&addr| self.sparse.may_dial_target(addr));
         let exempt = self.exempt.iter().flat_map(|target| self.resolver.addresses_of(target));
+        let hidden = self.hidden_peers(view);
         for (addr, peer) in self.sparse.peers_at(sampled.chain(exempt), view) {
-            let priority = priority_of(addr, peer);
-            intents.insert(addr, DialIntent { priority, is_target: true, peer: None, delay: Duration::ZERO });
+            let hidden = hidden.get(&addr).copied();
+            let priority = priority_of(addr, peer.or(hidden));
+            intents.insert(addr, DialIntent { is_target: true, ..DialIntent::new(priority, hidden) });
         }
         for (peer, addr, address_delay) in self.discovered(view) {
             let priority = priority_of(addr, Some(peer));
             let dialer_delay = if self.me > peer { SECOND_DIALER_DELAY } else { Duration::ZERO };
             let delay = address_delay + self.sparse.first_delay(priority, dialer_delay);
             // An address that is also a target keeps that intent, and only gets the peer.
-            let intent = DialIntent { priority, is_target: false, peer: None, delay };
+            let needs_introduction =
+                view.snapshot.graph.is_reachable(peer) && view.needs_introduction(peer, addr);
+            let intent = DialIntent { delay, needs_introduction, ..DialIntent::new(priority, None) };
             intents.entry(addr).or_insert(intent).peer.get_or_insert(peer);
         }
         intents
     }
 
-    /// Returns the possible addresses of peers without a link, and the delay of the first attempt at each.
+    /// Returns the peers whose targets may never answer, by the address of such a target. In Kubernetes, the private address of each
+    /// Node is a target, also behind NAT. The UDP address of a peer that is reached by TCP is another case.
+    fn hidden_peers(&self, view: MeshView<'_>) -> BTreeMap<SocketAddr, PeerName> {
+        let is_hidden = |peer: &&SavedPeer| {
+            (peer.features.has(Features::BEHIND_NAT) || peer.features.has(Features::USES_TCP))
+                && view.snapshot.graph.is_reachable(peer.name)
+        };
+        let private = view.peers.saved.expected().filter(is_hidden);
+        let mut hidden: BTreeMap<_, _> =
+            private.filter_map(|peer| Some((view.peers.local_address(peer.name)?, peer.name))).collect();
+        for (target, state) in self.tcp.iter() {
+            let twins = self.resolver.addresses_at_host_of(target).into_iter();
+            hidden.extend(twins.filter_map(|addr| Some((addr, state.peer?))));
+        }
+        hidden
+    }
+
+    /// Returns the possible addresses of peers without a link by UDP, and the delay of the first attempt at each.
     fn discovered(&self, view: MeshView<'_>) -> Vec<(PeerName, SocketAddr, Duration)> {
         let mut found = Vec::new();
         if !self.discovery {
@@ -337,8 +426,8 @@ impl Connector {
         }
         let is_wanted = |peer: &&SavedPeer| {
             peer.name != self.me
-                && !view.links.has(peer.name)
-                && self.sparse.may_dial(peer.name, peer.features)
+                && !view.links.has_udp(peer.name)
+                && (view.links.has(peer.name) || self.sparse.may_dial(peer.name, peer.features))
         };
         let own = view.snapshot.addresses_of(self.me, view.peers);
         for &SavedPeer { name, .. } in view.peers.saved.expected().filter(is_wanted) {

@@ -13,6 +13,7 @@
 //!   address_book.rs   state and backoff per address   target_resolver.rs    addresses of the targets' names
 //!   link_limit.rs     choice of links under a limit   status.rs             views for `weave status`
 //!   link_lists.rs     all links, for `weave status`   sparse.rs             choice of links in a large mesh
+//!   tcp_targets.rs    when to dial by TCP             rounds.rs             when to try again through NAT
 //! ```
 //!
 //! [`Topology`] joins them. It is a state machine without clock, sockets or threads. Pass each event to a `handle_*` method,
@@ -44,19 +45,21 @@ mod own_advertisement;
 mod peers;
 mod rejections;
 mod return_links;
+mod rounds;
 mod routes;
 mod saved_peers;
 mod sparse;
 mod status;
 mod target;
 mod target_resolver;
+mod tcp_targets;
 #[cfg(test)]
 mod testing;
 mod topology;
 
 pub use api::{
-    Config, DialId, Direction, LinkId, LinkUp, LocalInfo, Notice, Output, PeerView, Reason, RejectedGossip,
-    SavedPeer, Unroutable,
+    Config, DialId, Direction, LinkId, LinkUp, LocalInfo, Notice, Output, PeerView, Punch, Reason,
+    RejectedGossip, SavedPeer, Unroutable,
 };
 pub use link_lists::LinkLists;
 pub use target::{Target, TargetError};

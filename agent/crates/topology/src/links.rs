@@ -1,8 +1,8 @@
 //! The links of this peer, and the choice between several links with the same peer.
 //!
 //! Two peers have several connections if they dial each other at the same time, or if one has two addresses. Both ends keep
-//! the same one without any message: the one with the smallest [`Rank`]. The rank consists of the dialer's name and its
-//! nonce for this connection. Both ends know both, so the order of events does not matter.
+//! the same one without any message: the one with the smallest [`Rank`]. UDP comes before TCP, and then
+//! the dialer's name and its nonce for this connection decide. Both ends know all three, so the order of events does not matter.
 //!
 //! **Duplicates stay open for [`DUPLICATE_LIFETIME`],** because the other end may still send on them. If the better link ends
 //! in this time, the duplicate takes over. Otherwise it is closed. That is no failure, so its address is not dialled again.
@@ -16,7 +16,7 @@
 //! this table until those links have ended. The hello's `instance`, a random number per start, tells the two agents apart.
 
 use std::collections::BTreeMap;
-use std::net::SocketAddr;
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::time::{Duration, Instant};
 
 use weave_proto::peer::{AdvertisedLink, Hello};
@@ -25,6 +25,9 @@ use weave_proto::{PeerKey, PeerName};
 use crate::hello::HelloSide;
 use crate::{Direction, LinkId, LinkUp};
 
+/// What an advertisement has in place of the address of a link over TCP, which may be that of a proxy. Agents of 0.1.0 take it for
+/// a UDP address. It leads to no host, and they prefer any other.
+const TCP_ADDRESS: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::new(255, 255, 255, 254)), 0);
 /// How long a duplicate link stays open. This is longer than any useful round trip time.
 pub(crate) const DUPLICATE_LIFETIME: Duration = Duration::from_secs(1);
 
@@ -35,6 +38,7 @@ const SETTLED_AFTER: Duration = Duration::from_secs(5);
 /// Orders the links of a pair. The smallest one stays.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Rank {
+    is_tcp: bool,
     dialer: PeerName,
     nonce: u64,
 }
@@ -46,6 +50,8 @@ pub(crate) struct Link {
     pub(crate) hello: Hello,
     pub(crate) direction: Direction,
     pub(crate) addr: SocketAddr,
+    /// The address of this end, before any NAT.
+    pub(crate) local: Option<SocketAddr>,
     pub(crate) since: Instant,
     /// The peer has restarted, and this link has replaced those with its earlier agent.
     pub(crate) is_replacement: bool,
@@ -59,8 +65,8 @@ pub(crate) struct Link {
 impl Link {
     pub(crate) fn new(me: PeerName, up: LinkUp, now: Instant) -> Self {
         let rank = match up.direction {
-            Direction::Outbound => Rank { dialer: me, nonce: up.nonce },
-            Direction::Inbound => Rank { dialer: up.hello.name, nonce: up.hello.nonce },
+            Direction::Outbound => Rank { is_tcp: up.is_tcp, dialer: me, nonce: up.nonce },
+            Direction::Inbound => Rank { is_tcp: up.is_tcp, dialer: up.hello.name, nonce: up.hello.nonce },
         };
         Self {
             id: up.link,
@@ -68,6 +74,7 @@ impl Link {
             hello: up.hello,
             direction: up.direction,
             addr: up.addr,
+            local: up.local,
             since: now,
             is_replacement: false,
             rank,
@@ -82,6 +89,15 @@ impl Link {
 
     pub(crate) const fn side(&self) -> HelloSide<'_> {
         HelloSide { hello: &self.hello, key: self.key }
+    }
+
+    pub(crate) const fn is_tcp(&self) -> bool {
+        self.rank.is_tcp
+    }
+
+    /// Returns the address at which the peer can be dialled. `None` if the link uses TCP.
+    pub(crate) fn udp_addr(&self) -> Option<SocketAddr> {
+        (!self.is_tcp()).then_some(self.addr)
     }
 
     pub(crate) const fn is_confirmed(&self) -> bool {
@@ -197,14 +213,19 @@ impl Links {
         self.by_peer.contains_key(&peer)
     }
 
+    /// Returns whether there is a link by UDP with a peer, in any state.
+    pub(crate) fn has_udp(&self, peer: PeerName) -> bool {
+        self.by_peer.get(&peer).into_iter().flatten().any(|link| !link.is_tcp())
+    }
+
     /// Returns the key that a peer has proved on its links, in any state.
     pub(crate) fn key_of(&self, peer: PeerName) -> Option<PeerKey> {
         Some(self.by_peer.get(&peer)?.first()?.key)
     }
 
-    /// Returns the addresses of the linked peers.
+    /// Returns the UDP addresses of the linked peers.
     pub(crate) fn addresses(&self) -> BTreeMap<SocketAddr, PeerName> {
-        self.by_peer.values().flatten().map(|link| (link.addr, link.peer())).collect()
+        self.by_peer.values().flatten().filter_map(|link| Some((link.udp_addr()?, link.peer()))).collect()
     }
 
     /// Returns the number of peers with a link in any state.
@@ -216,8 +237,8 @@ impl Links {
     pub(crate) fn advertised(&self) -> Vec<AdvertisedLink> {
         let advertised = |link: &Link| AdvertisedLink {
             peer: link.peer(),
-            addr: link.addr,
-            outbound: link.direction == Direction::Outbound,
+            addr: link.udp_addr().unwrap_or(TCP_ADDRESS),
+            outbound: link.direction == Direction::Outbound && !link.is_tcp(),
         };
         self.in_use().map(advertised).collect()
     }

@@ -10,8 +10,9 @@ use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
 use weave_proto::PeerName;
-use weave_proto::peer::AdvertisedLink;
+use weave_proto::peer::Features;
 
+use crate::Direction;
 use crate::links::Links;
 use crate::name_circle::NameCircle;
 use crate::peers::{Peers, link_to};
@@ -62,6 +63,19 @@ pub(crate) struct MeshView<'a> {
     pub(crate) links: &'a Links,
     pub(crate) peers: &'a Peers,
     pub(crate) snapshot: &'a MeshSnapshot,
+}
+
+impl MeshView<'_> {
+    /// Returns whether packets to a reachable peer at `addr` must wait for an introduction (`topology/introductions.rs`). That is
+    /// so if the peer sends from another address. An introduction is harmless if the cause is no NAT, but a second address.
+    pub(crate) fn needs_introduction(&self, peer: PeerName, addr: SocketAddr) -> bool {
+        let takes_part =
+            self.peers.advertisement(peer).is_some_and(|it| it.features.has(Features::INTRODUCTIONS));
+        // This peer has reached such a peer by TCP, and has no UDP address yet for which that one could open its NAT.
+        let is_dialled = self.links.to(peer).is_some_and(|link| link.direction == Direction::Outbound);
+        let is_translated = self.peers.local_address(peer).is_some_and(|local| local != addr);
+        takes_part && addr.is_ipv4() && is_translated && !is_dialled
+    }
 }
 
 impl MeshSnapshot {
@@ -173,12 +187,12 @@ impl MeshSnapshot {
     /// first, because they have worked at least once.
     pub(crate) fn addresses_of(&self, peer: PeerName, peers: &Peers) -> Vec<SocketAddr> {
         let witnesses = self.graph.neighbours(peer).filter(|&witness| self.graph.is_reachable(witness));
-        let links =
-            witnesses.take(MAX_WITNESSES).filter_map(|witness| link_to(peers.advertisement(witness)?, peer));
-        let mut seen: Vec<&AdvertisedLink> = links.collect();
-        seen.sort_unstable_by_key(|link| (!link.outbound, link.addr));
+        let links = witnesses.filter_map(|witness| link_to(peers.advertisement(witness)?, peer));
+        let udp = links.filter_map(|link| Some((!link.outbound, link.udp_addr()?)));
+        let mut seen: Vec<(bool, SocketAddr)> = udp.take(MAX_WITNESSES).collect();
+        seen.sort_unstable();
         let mut addresses: Vec<SocketAddr> = Vec::new();
-        for &AdvertisedLink { addr, .. } in seen {
+        for (_, addr) in seen {
             if addresses.len() < MAX_ADDRESSES && !addresses.contains(&addr) {
                 addresses.push(addr);
             }

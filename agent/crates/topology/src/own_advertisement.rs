@@ -27,7 +27,9 @@ use std::time::{Duration, Instant};
 use weave_proto::PeerUid;
 use weave_proto::codec::advertisement_text;
 use weave_proto::peer::topology::MAX_ADVERTISED_LINKS;
-use weave_proto::peer::{AdvertisedLink, Advertisement, AdvertisementSignature, GossipVersion, Signer};
+use weave_proto::peer::{
+    AdvertisedLink, Advertisement, AdvertisementSignature, Features, GossipVersion, Signer,
+};
 
 use crate::{Config, LocalInfo, peers};
 
@@ -66,6 +68,8 @@ pub(crate) struct OwnAdvertisement {
     pub(crate) signer: Arc<dyn Signer>,
     /// The address before any NAT, for the next version.
     pub(crate) local: Option<SocketAddr>,
+    /// The features for the next version.
+    pub(crate) features: Features,
     pub(crate) is_mesh_large: bool,
     /// Whether the advertisement lacks a link with a peer that may be unreachable without it.
     pub(crate) has_new_peer: bool,
@@ -95,6 +99,7 @@ impl OwnAdvertisement {
             advertisement,
             signer: config.signer.clone(),
             local: None,
+            features: config.features,
             is_mesh_large: false,
             has_new_peer: false,
             published: None,
@@ -133,6 +138,7 @@ impl OwnAdvertisement {
         }
         self.advertisement.overlay = info.overlay;
         self.advertisement.free = info.free;
+        self.advertisement.features = self.features;
         self.advertisement.links = links;
         self.advertisement.version.0 += 1;
         self.sign();
@@ -146,7 +152,8 @@ impl OwnAdvertisement {
         let old = &self.advertisement;
         let shortest = MIN_INTERVAL + INTERVAL_PER_LINK * u32::try_from(links.len()).unwrap_or(u32::MAX);
         // Other peers need the node's address for their routes, and must soon know whether this peer can donate at all.
-        if info.overlay != old.overlay || (info.free == 0) != (old.free == 0) {
+        if info.overlay != old.overlay || (info.free == 0) != (old.free == 0) || self.features != old.features
+        {
             Some(shortest)
         } else if links != old.links {
             let only_adds =

@@ -5,14 +5,15 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 use std::time::Instant;
 
-use weave_proto::PeerName;
 use weave_proto::local::status::{ConnectionState, ConnectionStatus, PeerLinkStatus, PeerStatus};
 use weave_proto::peer::{AdvertisedLink, Advertisement, Hello};
+use weave_proto::{Nickname, PeerName};
 
 use crate::address_book::{AddressEntry, DialPriority, Phase};
 use crate::links::Link;
 use crate::rejections::Rejection;
 use crate::routes::SortedNames;
+use crate::tcp_targets::TcpTarget;
 use crate::{Direction, LinkId, PeerView, SavedPeer, Target, Topology};
 
 impl Topology {
@@ -112,7 +113,17 @@ impl Topology {
 
     /// Returns the operator's targets.
     pub fn targets(&self) -> Vec<Target> {
-        self.connector.resolver.targets()
+        self.connector.targets()
+    }
+
+    /// Returns the addresses of the TCP targets. For a name, that is the UDP address of its peer with the target's port.
+    pub fn tcp_listeners(&self) -> BTreeSet<SocketAddr> {
+        let address = |(target, state): (&Target, &TcpTarget)| {
+            let port = target.port()?;
+            let of_peer = || Some(SocketAddr::new(self.known_peer(state.peer?)?.underlay?.ip(), port));
+            target.literal(port).or_else(of_peer)
+        };
+        self.connector.tcp.iter().filter_map(address).collect()
     }
 
     /// Returns a text for the operator if another running agent has this peer's identity. Then this peer must not give out
@@ -137,14 +148,17 @@ impl Topology {
         let entries = self.connector.addresses.entries();
         connections.extend(entries.filter_map(|(addr, entry)| self.attempt(addr, entry, now)));
         connections.extend(self.connector.resolver.errors().map(|(target, error, next)| {
-            let unknown = SocketAddr::new(IpAddr::V4(Ipv4Addr::UNSPECIFIED), target.port().unwrap_or(0));
             let info = format!("cannot look up {target}: {error}");
             let state = if next.is_some() { ConnectionState::Retrying } else { ConnectionState::Connecting };
             ConnectionStatus {
+                peer: self.connector.tcp.peer_at_host_of(target),
                 retry_in_seconds: next.map(|next| seconds_until(next, now)),
-                ..connection(unknown, state, info)
+                ..connection(unresolved(target), state, info)
             }
         }));
+        connections.extend(
+            self.connector.tcp.iter().filter_map(|(target, state)| self.tcp_attempt(target, state, now)),
+        );
         connections.extend(self.rejections.iter().map(refused));
         connections
     }
@@ -205,19 +219,48 @@ impl Topology {
             Phase::Waiting { .. } if error.is_none() && !entry.intent.is_target => return None,
             Phase::Waiting { .. } => ConnectionState::Retrying,
         };
+        let peer = entry.peer.or(entry.intent.peer);
         Some(ConnectionStatus {
-            peer: entry.peer,
-            nickname: entry.peer.and_then(|peer| Some(self.advertisement(peer)?.nickname.clone())),
-            retry_in_seconds: entry.due().map(|due| seconds_until(due, now)),
+            peer,
+            nickname: self.advertised_nickname(peer),
+            retry_in_seconds: self.connector.dial_time(entry).map(|due| seconds_until(due, now)),
             other_secret: entry.last_error.as_ref().is_some_and(|error| error.other_secret),
             ..connection(addr, state, error.unwrap_or_default())
         })
     }
+
+    /// Returns the status of a TCP target. `None` unless it is being dialled, or will be dialled again after a failure.
+    fn tcp_attempt(&self, target: &Target, tcp: &TcpTarget, now: Instant) -> Option<ConnectionStatus> {
+        let state = match (tcp.dial, tcp.due(), &tcp.last_error) {
+            (Some(_), ..) => ConnectionState::Connecting,
+            (None, Some(_), Some(_)) => ConnectionState::Retrying,
+            (None, ..) => return None,
+        };
+        let info = tcp.last_error.as_ref().map(|error| format!("{target}: {error}")).unwrap_or_default();
+        Some(ConnectionStatus {
+            tcp: true,
+            peer: tcp.peer,
+            nickname: self.advertised_nickname(tcp.peer),
+            retry_in_seconds: tcp.due().map(|due| seconds_until(due, now)),
+            other_secret: tcp.last_error.as_ref().is_some_and(|error| error.other_secret),
+            ..connection(target.literal(0).unwrap_or_else(|| unresolved(target)), state, info)
+        })
+    }
+
+    fn advertised_nickname(&self, peer: Option<PeerName>) -> Option<Nickname> {
+        Some(self.advertisement(peer?)?.nickname.clone())
+    }
+}
+
+/// Returns the address that the status has for a target whose name is not resolved.
+fn unresolved(target: &Target) -> SocketAddr {
+    SocketAddr::new(IpAddr::V4(Ipv4Addr::UNSPECIFIED), target.port().unwrap_or(0))
 }
 
 fn established(link: &Link) -> ConnectionStatus {
     ConnectionStatus {
         outbound: link.direction == Direction::Outbound,
+        tcp: link.is_tcp(),
         peer: Some(link.peer()),
         nickname: Some(link.hello.nickname.clone()),
         ..connection(link.addr, ConnectionState::Established, String::new())
@@ -239,6 +282,7 @@ const fn connection(address: SocketAddr, state: ConnectionState, info: String) -
     ConnectionStatus {
         address,
         outbound: true,
+        tcp: false,
         state,
         peer: None,
         nickname: None,

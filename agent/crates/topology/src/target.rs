@@ -9,12 +9,17 @@ use serde::{Deserialize, Serialize};
 /// The longest name that DNS can hold (RFC 1035 section 2.3.4).
 const MAX_NAME: usize = 253;
 
+/// The beginning of a target that is dialled by TCP.
+const TCP_SCHEME: &str = "tcp://";
+
 /// The address or name of a peer, written as `host`, `host:port` or `[IPv6]:port`. Names are resolved again at intervals.
+/// A *TCP target*, written as `tcp://host:port`, is dialled only if UDP does not reach its peer.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct Target {
     host: Host,
     port: Option<u16>,
+    is_tcp: bool,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -35,6 +40,8 @@ pub enum TargetError {
     Host(String),
     #[error("{0:?}: a peer cannot have an unspecified or multicast address")]
     Nowhere(String),
+    #[error("{0:?} lacks the port: write tcp://host:port, with the --tcp-port of that node")]
+    NoTcpPort(String),
 }
 
 impl Target {
@@ -58,13 +65,33 @@ impl Target {
     pub const fn port(&self) -> Option<u16> {
         self.port
     }
-}
 
-impl FromStr for Target {
-    type Err = TargetError;
+    /// Returns whether this is a TCP target. It then has a port.
+    pub const fn is_tcp(&self) -> bool {
+        self.is_tcp
+    }
 
-    fn from_str(text: &str) -> Result<Self, Self::Err> {
-        let text = text.trim();
+    /// Returns the TCP target with the same host.
+    #[must_use]
+    pub fn with_tcp_port(&self, port: u16) -> Self {
+        Self { host: self.host.clone(), port: Some(port), is_tcp: true }
+    }
+
+    /// Returns the host and the port, without `tcp://`.
+    pub fn authority(&self) -> String {
+        match (&self.host, self.port) {
+            (Host::Ip(ip), Some(port)) => SocketAddr::new(*ip, port).to_string(),
+            (Host::Ip(ip), None) => ip.to_string(),
+            (Host::Name(name), Some(port)) => format!("{name}:{port}"),
+            (Host::Name(name), None) => name.clone(),
+        }
+    }
+
+    pub(crate) fn has_host_of(&self, other: &Self) -> bool {
+        self.host == other.host
+    }
+
+    fn from_authority(text: &str) -> Result<Self, TargetError> {
         if text.is_empty() {
             return Err(TargetError::Empty);
         }
@@ -87,8 +114,26 @@ impl FromStr for Target {
         };
         match host.parse::<IpAddr>() {
             Ok(ip) => ip_target(text, ip, port),
-            Err(_) if is_name(host) => Ok(Self { host: Host::Name(host.to_ascii_lowercase()), port }),
+            Err(_) if is_name(host) => {
+                Ok(Self { host: Host::Name(host.to_ascii_lowercase()), port, is_tcp: false })
+            }
             Err(_) => Err(TargetError::Host(text.to_owned())),
+        }
+    }
+}
+
+impl FromStr for Target {
+    type Err = TargetError;
+
+    fn from_str(text: &str) -> Result<Self, Self::Err> {
+        let text = text.trim();
+        match text.split_at_checked(TCP_SCHEME.len()) {
+            Some((scheme, authority)) if scheme.eq_ignore_ascii_case(TCP_SCHEME) => {
+                let target = Self::from_authority(authority.trim_end_matches('/'))?;
+                let port = target.port.ok_or_else(|| TargetError::NoTcpPort(text.to_owned()))?;
+                Ok(target.with_tcp_port(port))
+            }
+            Some(_) | None => Self::from_authority(text),
         }
     }
 }
@@ -97,7 +142,7 @@ fn ip_target(text: &str, ip: IpAddr, port: Option<u16>) -> Result<Target, Target
     if ip.is_unspecified() || ip.is_multicast() {
         return Err(TargetError::Nowhere(text.to_owned()));
     }
-    Ok(Target { host: Host::Ip(ip), port })
+    Ok(Target { host: Host::Ip(ip), port, is_tcp: false })
 }
 
 fn parse_port(text: &str, port: &str) -> Result<u16, TargetError> {
@@ -119,13 +164,7 @@ fn is_name(host: &str) -> bool {
 
 impl fmt::Display for Target {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match (&self.host, self.port) {
-            (Host::Ip(IpAddr::V6(ip)), Some(port)) => write!(f, "[{ip}]:{port}"),
-            (Host::Ip(ip), Some(port)) => write!(f, "{ip}:{port}"),
-            (Host::Ip(ip), None) => write!(f, "{ip}"),
-            (Host::Name(name), Some(port)) => write!(f, "{name}:{port}"),
-            (Host::Name(name), None) => f.write_str(name),
-        }
+        write!(f, "{}{}", if self.is_tcp { TCP_SCHEME } else { "" }, self.authority())
     }
 }
 

@@ -90,6 +90,15 @@ impl TargetResolver {
         resolved.chain(self.literals.get(target)).copied().collect()
     }
 
+    /// Returns the addresses of the targets that have the same host as `other`.
+    pub(crate) fn addresses_at_host_of(&self, other: &Target) -> Vec<SocketAddr> {
+        let targets = self.literals.keys().chain(self.names.keys());
+        targets
+            .filter(|target| target.has_host_of(other))
+            .flat_map(|target| self.addresses_of(target))
+            .collect()
+    }
+
     /// Returns the targets whose last lookup failed, with the error. The time is that of the next lookup, or `None` while
     /// a lookup is running.
     pub(crate) fn errors(&self) -> impl Iterator<Item = (&Target, &str, Option<Instant>)> {

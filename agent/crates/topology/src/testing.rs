@@ -88,6 +88,7 @@ pub(crate) fn link_up(id: u64, direction: Direction, other: u8, nonce: u64, thei
         direction,
         addr: addr(other),
         local: None,
+        is_tcp: false,
         key: key(other),
         nonce,
         hello: hello(other, 1, their_nonce),

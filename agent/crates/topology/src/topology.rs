@@ -4,9 +4,11 @@
 //! updates the routes, dials, gossips and stores peers.
 
 mod contenders;
+mod introductions;
 mod keys;
 mod link_events;
 mod messages;
+mod obstacles;
 mod pods;
 mod signatures;
 
@@ -17,7 +19,7 @@ use std::time::{Duration, Instant};
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 use weave_proto::peer::{Advertisement, Hello, Message, Refusal, RefusalCode, Unicast};
-use weave_proto::{PeerKey, PeerName};
+use weave_proto::{PeerKey, PeerName, TokenBucket};
 
 use crate::backoff::with_jitter;
 use crate::connector::Connector;
@@ -62,6 +64,10 @@ pub struct Topology {
     announcement_limit: pods::AnnouncementLimit,
     /// The number of this peer's announcements of pods.
     announcements: u64,
+    /// Limits the steps of introductions.
+    introduction_limit: TokenBucket,
+    /// The UDP port from which this peer dials.
+    port: u16,
     keys: keys::Keys,
     deferred: Deferred,
     rng: StdRng,
@@ -118,6 +124,8 @@ impl Topology {
             ipam_digest: 0,
             announcement_limit: pods::AnnouncementLimit::new(),
             announcements: 0,
+            introduction_limit: TokenBucket::new(introductions::STEP_LIMIT),
+            port: config.port,
             deferred: Deferred::default(),
             rng,
             outputs: VecDeque::from([Output::Hello(hello.clone())]),
@@ -208,7 +216,7 @@ impl Topology {
     /// Handles the failure of an attempt to connect.
     pub fn handle_dial_failed(&mut self, dial: DialId, reason: Reason, now: Instant) {
         self.note_identity_refusal(&reason, now);
-        self.connector.on_dial_failed(dial, reason, &mut self.rng, now);
+        self.outputs.extend(self.connector.on_dial_failed(dial, reason, &mut self.rng, now));
         self.finish_update(now);
     }
 
@@ -266,8 +274,9 @@ impl Topology {
                 self.outputs.extend(received.map(Output::Directed));
             }
             Message::Routed(unicast) => {
-                let received = self.receive_unicast(unicast, Message::Routed);
-                self.outputs.extend(received.map(Output::Routed));
+                if let Some(received) = self.receive_unicast(unicast, Message::Routed) {
+                    self.on_routed(received, now);
+                }
             }
             Message::Query(unicast) => {
                 let received = self.receive_unicast(unicast, Message::Query);
@@ -286,7 +295,9 @@ impl Topology {
                 return unexpected("the allocator's state to the topology");
             }
             Message::Directory(_) | Message::Labels(_) => return unexpected("the directory to the topology"),
-            Message::Handshake(_) => return unexpected("a handshake for unlinked peers"),
+            Message::Handshake(_) | Message::Introduction(_) => {
+                return unexpected("a message for unlinked peers");
+            }
         }
         Ok(())
     }
@@ -383,7 +394,7 @@ impl Topology {
         if name == self.me() { Some(self.own.advertisement()) } else { self.peers.advertisement(name) }
     }
 
-    fn view(&self) -> MeshView<'_> {
+    pub(crate) fn view(&self) -> MeshView<'_> {
         MeshView { links: &self.links, peers: &self.peers, snapshot: &self.snapshot }
     }
 
@@ -398,6 +409,7 @@ impl Topology {
         self.update_snapshot(now);
         let view = MeshView { links: &self.links, peers: &self.peers, snapshot: &self.snapshot };
         self.outputs.extend(self.connector.plan(view, &mut self.rng, now));
+        self.begin_introductions(now);
         if self.is_large() != was_large {
             // The size of the mesh decides which peers need a link, so the caller must look at each again.
             self.deferred.report_now.extend(self.peers.saved.iter().map(|peer| peer.name));
@@ -460,14 +472,15 @@ impl Topology {
                 self.deferred.update_advertisement = true;
             }
             // When the link came up, the peer may have had no saved entry that could take the address.
-            if let Some(link) = self.links.to(peer) {
-                self.peers.saved.set_address(peer, link.addr);
+            if let Some(addr) = self.links.to(peer).and_then(Link::udp_addr) {
+                self.peers.saved.set_address(peer, addr);
             } else if let Some(addresses) = self.snapshot.addresses.get(&peer) {
                 self.peers.saved.choose_address(peer, addresses);
             }
         }
         self.deferred.report_now.append(&mut changed);
         self.connector.invalidate();
+        self.update_own_obstacles();
         self.update_own_advertisement(now);
         if self.snapshot.circle.len() > reached {
             self.connector.sparse.on_growth(now);

@@ -3,7 +3,7 @@
 //! The agent passes a `NodeSpec`, or *spec*, to `NodeNetwork::set_spec`. The module `net` then makes the kernel match it.
 
 use std::collections::BTreeSet;
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::num::NonZeroU32;
 use std::sync::Arc;
 
@@ -76,6 +76,10 @@ pub struct HostOptions {
     pub forward_accept: ForwardAccept,
     /// The UDP port for links between agents. It is closed to pods.
     pub control_port: u16,
+    /// The TCP port for links, if the agent has one. It is closed to pods.
+    pub tcp_port: Option<u16>,
+    /// The addresses at which other agents accept links by TCP. They are closed to pods.
+    pub tcp_listeners: BTreeSet<SocketAddr>,
     /// The TCP ports for status and metrics. They are closed to pods on loopback addresses.
     pub http_ports: BTreeSet<u16>,
     /// Whether the node's own address in the overlay is closed to pods (`weave hide`).
@@ -109,6 +113,8 @@ impl Default for HostOptions {
             keep_client_addresses: true,
             forward_accept: ForwardAccept::Auto,
             control_port: USUAL.control_port,
+            tcp_port: None,
+            tcp_listeners: BTreeSet::new(),
             http_ports: BTreeSet::new(),
             is_hidden: false,
             ipv6: None,

@@ -1,7 +1,7 @@
 //! QUIC connections for pods' packets.
 //!
 //! The method `quic` uses such a *data connection*. It exists in addition to a link, between the same two UDP sockets and with
-//! the same certificates. This module makes it and hands it to the data plane, which sends datagrams on it. docs/adr/0007
+//! the same certificates. If the link uses TCP, it has a second TCP connection instead. This module makes it and hands it to the data plane, which sends datagrams on it. docs/adr/0007
 //! explains why the packets do not use the link itself.
 //!
 //! The dialer starts the connection id of its first packet with [`CID_PREFIX`]. So the listener can choose the settings
@@ -18,8 +18,8 @@ use weave_base::random::random_bytes;
 use weave_proto::{PeerKey, PeerName};
 use weave_topology::Reason;
 
-use super::endpoint;
-use super::reason::{Stage, explain};
+use super::endpoint::{self, Protocol};
+use super::reason::{Stage, explain, for_protocol};
 use super::tls::{self, Trust};
 
 /// The first bytes of the initial destination connection id. A link's random id begins like this once in 2^64 dials. TLS
@@ -33,7 +33,7 @@ const RANDOM_LEN: usize = 12;
 #[derive(Clone, Debug)]
 pub struct DataConfig {
     /// Changes the transport settings of a link into those of a connection for packets.
-    pub tune: fn(&mut TransportConfig),
+    pub tune: fn(&mut TransportConfig, Protocol),
     /// The longest UDP payload that this peer accepts.
     pub max_udp_payload: u16,
     /// Receives the connections. Only peers can add to this queue, and each has few connections.
@@ -49,6 +49,8 @@ pub enum DataConnectionEvent {
         peer: PeerName,
         /// Whether this peer dialled.
         dialled: bool,
+        /// What carries it.
+        protocol: Protocol,
         /// The connection.
         connection: Connection,
     },
@@ -66,70 +68,77 @@ pub(super) fn is_data_connection(incoming: &Incoming) -> bool {
     incoming.orig_dst_cid().starts_with(&CID_PREFIX)
 }
 
-/// Accepts a connection if its certificate and ALPN are right.
-pub(super) async fn accept(incoming: Incoming, data: DataConfig, trust: Trust) {
-    let mut config = endpoint::server_config(trust.data_server);
-    config.transport_config(transport_config(&data));
-    let addr = endpoint::canonical(incoming.remote_address());
-    let connection = match incoming.accept_with(Arc::new(config)) {
-        Ok(connecting) => connecting.await,
-        Err(error) => Err(error),
-    };
-    match connection {
-        Ok(connection) => {
-            if let Some((_, key)) = tls::peer_certificate(&connection) {
-                let peer = identity::name_of(&key);
-                report(&data, DataConnectionEvent::Up { peer, dialled: false, connection });
+/// Makes one connection for pods' packets, and reports it.
+pub(super) struct DataAttempt {
+    pub(super) config: DataConfig,
+    pub(super) trust: Trust,
+    pub(super) protocol: Protocol,
+}
+
+impl DataAttempt {
+    /// Accepts a connection if its certificate and ALPN are right.
+    pub(super) async fn accept(&self, incoming: Incoming) {
+        let mut config = endpoint::server_config(Arc::clone(&self.trust.data_server), self.protocol);
+        config.transport_config(self.transport_config());
+        let addr = endpoint::canonical(incoming.remote_address());
+        let connection = match incoming.accept_with(Arc::new(config)) {
+            Ok(connecting) => connecting.await,
+            Err(error) => Err(error),
+        };
+        match connection {
+            Ok(connection) => {
+                if let Some((_, key)) = tls::peer_certificate(&connection) {
+                    self.report_up(key, false, connection);
+                }
             }
+            Err(error) => tracing::debug!(%addr, %error, "inbound data connection failed"),
         }
-        Err(error) => tracing::debug!(%addr, %error, "inbound data connection failed"),
     }
-}
 
-/// Dials `addr` and checks that the peer there has this key.
-pub(super) async fn dial(
-    endpoint: quinn::Endpoint,
-    addr: SocketAddr,
-    key: PeerKey,
-    data: DataConfig,
-    trust: Trust,
-) {
-    let peer = identity::name_of(&key);
-    let reason = match connect(&endpoint, addr, &data, trust).await {
-        Ok(connection) if tls::peer_certificate(&connection).is_some_and(|(_, found)| found == key) => {
-            return report(&data, DataConnectionEvent::Up { peer, dialled: true, connection });
+    /// Dials `addr` and checks that the peer there has this key.
+    pub(super) async fn dial(&self, endpoint: &quinn::Endpoint, addr: SocketAddr, key: PeerKey) {
+        match self.connect(endpoint, addr).await {
+            Ok(connection) if tls::peer_certificate(&connection).is_some_and(|(_, found)| found == key) => {
+                self.report_up(key, true, connection);
+            }
+            Ok(connection) => {
+                connection.close(VarInt::from_u32(0), b"another peer was expected at this address");
+                self.report_failure(key, Reason::from(format!("another peer answers at {addr}")));
+            }
+            Err(reason) => self.report_failure(key, reason),
         }
-        Ok(connection) => {
-            connection.close(VarInt::from_u32(0), b"another peer was expected at this address");
-            Reason::from(format!("another peer answers at {addr}"))
-        }
-        Err(reason) => reason,
-    };
-    report(&data, DataConnectionEvent::Failed { peer, reason });
-}
+    }
 
-async fn connect(
-    endpoint: &quinn::Endpoint,
-    addr: SocketAddr,
-    data: &DataConfig,
-    trust: Trust,
-) -> Result<Connection, Reason> {
-    let mut config = endpoint::client_config(trust.data_client);
-    config.transport_config(transport_config(data)).initial_dst_cid_provider(Arc::new(data_connection_id));
-    endpoint::connect(endpoint, config, addr)?.await.map_err(|error| explain(&error, Stage::Connecting))
-}
+    async fn connect(&self, endpoint: &quinn::Endpoint, addr: SocketAddr) -> Result<Connection, Reason> {
+        let mut config = endpoint::client_config(Arc::clone(&self.trust.data_client), self.protocol);
+        config
+            .transport_config(self.transport_config())
+            .initial_dst_cid_provider(Arc::new(data_connection_id));
+        endpoint::connect(endpoint, config, addr)?.await.map_err(|error| explain(&error, Stage::Connecting))
+    }
 
-fn transport_config(data: &DataConfig) -> Arc<TransportConfig> {
-    let mut config = endpoint::transport_config();
-    (data.tune)(&mut config);
-    Arc::new(config)
+    fn transport_config(&self) -> Arc<TransportConfig> {
+        let mut config = endpoint::transport_config(self.protocol);
+        (self.config.tune)(&mut config, self.protocol);
+        Arc::new(config)
+    }
+
+    fn report_up(&self, key: PeerKey, dialled: bool, connection: Connection) {
+        let (peer, protocol) = (identity::name_of(&key), self.protocol);
+        self.report(DataConnectionEvent::Up { peer, dialled, protocol, connection });
+    }
+
+    pub(super) fn report_failure(&self, key: PeerKey, reason: Reason) {
+        let reason = for_protocol(reason, self.protocol);
+        self.report(DataConnectionEvent::Failed { peer: identity::name_of(&key), reason });
+    }
+
+    fn report(&self, event: DataConnectionEvent) {
+        // Fails only if the data plane has ended. The connection is then dropped and closes.
+        let _ = self.config.events.send(event);
+    }
 }
 
 fn data_connection_id() -> ConnectionId {
     ConnectionId::new(&[&CID_PREFIX[..], &random_bytes::<RANDOM_LEN>()].concat())
-}
-
-fn report(data: &DataConfig, event: DataConnectionEvent) {
-    // Fails only if the data plane has ended. The connection is then dropped and closes.
-    let _ = data.events.send(event);
 }

@@ -29,6 +29,10 @@ const KEEP_ALIVE_INTERVAL: Duration = Duration::from_millis(900);
 /// Time without a packet from the peer after which a probed link is closed. See [`KEEP_ALIVE_INTERVAL`].
 const PROBE_TIMEOUT: Duration = Duration::from_millis(2000);
 
+/// Replaces [`PROBE_TIMEOUT`] over TCP, where one lost segment can hold up all later ones for seconds. The end of the other agent
+/// is still noticed at once, because its kernel closes the connection.
+const TCP_PROBE_TIMEOUT: Duration = Duration::from_secs(15);
+
 /// Maximum number of unacknowledged bytes per link and direction. The ring of a thousand peers has 2 MB and takes eight
 /// round trips. 200 links whose peers do not read use at most 100 MB.
 const WINDOW: u32 = 256 * 1024;
@@ -46,6 +50,15 @@ const SOCKET_BUFFER: usize = 16 << 20;
 /// Length of a connection id. Eight random bytes cannot be guessed by a host that does not see the packets.
 const CONNECTION_ID_LEN: usize = 8;
 
+/// What carries the datagrams of a QUIC connection.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Protocol {
+    /// The agent's UDP socket.
+    Udp,
+    /// A TCP connection of its own, possibly through a proxy.
+    Tcp,
+}
+
 /// Makes an endpoint from a [`socket`].
 pub(super) fn open(
     socket: std::net::UdpSocket,
@@ -62,18 +75,18 @@ pub(super) fn open(
     if let Some(max) = max_udp_payload {
         config.max_udp_payload_size(max).map_err(std::io::Error::other)?;
     }
-    let server = server_config(Arc::clone(&trust.server));
+    let server = server_config(Arc::clone(&trust.server), Protocol::Udp);
     quinn::Endpoint::new(config, Some(server), socket, Arc::new(quinn::TokioRuntime))
 }
 
 /// Returns the settings for inbound links with these certificates.
-pub(super) fn server_config(tls: Arc<QuicServerConfig>) -> quinn::ServerConfig {
+pub(super) fn server_config(tls: Arc<QuicServerConfig>, protocol: Protocol) -> quinn::ServerConfig {
     let mut config = quinn::ServerConfig::with_crypto(tls);
     let mut tokens = quinn::ValidationTokenConfig::default();
     // No client gets tokens by which its later connections could skip the proof of their address.
     tokens.sent(0);
     config
-        .transport_config(Arc::new(link_transport_config()))
+        .transport_config(Arc::new(link_transport_config(protocol)))
         .validation_token_config(tokens)
         // The topology publishes a link's address, so it must not change. A link whose address changes fails, and is
         // dialled again.
@@ -85,9 +98,11 @@ pub(super) fn server_config(tls: Arc<QuicServerConfig>) -> quinn::ServerConfig {
 }
 
 /// Returns the settings for outbound links with these certificates.
-pub(super) fn client_config(tls: Arc<QuicClientConfig>) -> quinn::ClientConfig {
+pub(super) fn client_config(tls: Arc<QuicClientConfig>, protocol: Protocol) -> quinn::ClientConfig {
     let mut config = quinn::ClientConfig::new(tls);
-    config.transport_config(Arc::new(link_transport_config())).token_store(Arc::new(quinn::NoneTokenStore));
+    config
+        .transport_config(Arc::new(link_transport_config(protocol)))
+        .token_store(Arc::new(quinn::NoneTokenStore));
     config
 }
 
@@ -144,18 +159,19 @@ pub(super) fn socket(listen: SocketAddr) -> std::io::Result<std::net::UdpSocket>
 
 /// Returns the transport settings of links. Each packet is acknowledged at once. A delayed acknowledgement would save
 /// nothing on a link with few packets, and costs an idle agent one more timer wake-up, 25 ms after each probe.
-fn link_transport_config() -> TransportConfig {
+fn link_transport_config(protocol: Protocol) -> TransportConfig {
     let mut acknowledgements = AckFrequencyConfig::default();
     acknowledgements.ack_eliciting_threshold(VarInt::from_u32(0));
-    let mut config = transport_config();
+    let mut config = transport_config(protocol);
     config.ack_frequency_config(Some(acknowledgements));
     config
 }
 
 /// Returns the transport settings of all connections: probes, timeout and flow control.
-pub(super) fn transport_config() -> TransportConfig {
+pub(super) fn transport_config(protocol: Protocol) -> TransportConfig {
     let mut config = TransportConfig::default();
-    let timeout = u32::try_from(PROBE_TIMEOUT.as_millis()).unwrap_or(u32::MAX);
+    let timeout = if protocol == Protocol::Tcp { TCP_PROBE_TIMEOUT } else { PROBE_TIMEOUT };
+    let timeout = u32::try_from(timeout.as_millis()).unwrap_or(u32::MAX);
     config
         .keep_alive_interval(Some(KEEP_ALIVE_INTERVAL))
         .max_idle_timeout(Some(IdleTimeout::from(VarInt::from_u32(timeout))))

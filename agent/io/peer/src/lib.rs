@@ -10,7 +10,7 @@
 //! ```
 //!
 //! Two more kinds of connections use the same certificates: [`data`] makes QUIC connections for pods' packets, and
-//! [`mesh_tls`] does TLS with peers that have no link with this one.
+//! [`mesh_tls`] does TLS with peers that have no link with this one. Where UDP does not pass, [`tcp`] carries QUIC in TCP.
 //!
 //! **Tasks.** `peer connections` accepts and dials. It owns one task `peer link` per connection. `secret file` reads the
 //! secret file periodically, and belongs to the caller of [`PeerNet::watch_secrets`]. All may be cancelled at any
@@ -23,9 +23,12 @@ mod endpoint;
 mod event;
 mod link;
 mod mesh_tls;
+mod proxy;
+mod punch;
 mod reason;
 mod secret;
 pub mod send_queue;
+mod tcp;
 mod tls;
 mod token;
 
@@ -36,11 +39,13 @@ use std::time::Duration;
 
 use connection_manager::{Command, ConnectionManager, Shared};
 pub use data::{DataConfig, DataConnectionEvent};
+pub use endpoint::Protocol;
 pub use event::PeerEvent;
 use link::lock;
 #[cfg(any(test, feature = "testing"))]
 pub use mesh_tls::MeshSecrets;
 pub use mesh_tls::{HandshakeError, MeshOffer, MeshTls, MeshTrust, PeerCertificate, VerifiedPeer};
+pub use proxy::ProxySettings;
 pub use reason::NO_ANSWER;
 pub use secret::{SecretError, Secrets};
 use tls::Trust;
@@ -51,7 +56,7 @@ use weave_base::identity::Identity;
 use weave_base::task::{self, Task};
 use weave_proto::PeerKey;
 use weave_proto::peer::{Hello, Message, Refusal, RefusalCode};
-use weave_topology::{DialId, LinkId};
+use weave_topology::{DialId, LinkId, Punch, Target};
 
 /// Time between two reads of a watched secret file. Comparing the content detects every kind of change, also the
 /// symbolic links that Kubernetes replaces in a folder further up.
@@ -160,6 +165,7 @@ impl PeerNet {
         let endpoint = endpoint::open(socket, &trust, &identity, max_udp_payload).map_err(socket_error)?;
         let shared = Arc::new(Shared {
             links: Mutex::default(),
+            tcp_links: Mutex::default(),
             hello,
             events,
             data,
@@ -191,6 +197,23 @@ impl PeerNet {
     /// Dials `addr`. One [`PeerEvent`] with the id `dial` reports the result.
     pub fn dial(&self, dial: DialId, addr: SocketAddr) {
         self.handle.command(Command::Dial { dial, addr });
+    }
+
+    /// Accepts connections on `listener`, if there is one, and dials later TCP targets with these settings.
+    pub fn use_tcp(&self, listener: Option<tokio::net::TcpListener>, proxy: ProxySettings) {
+        self.handle.command(Command::UseTcp { listener, proxy });
+    }
+
+    /// Dials a TCP target. One [`PeerEvent`] with the id `dial` reports the result.
+    pub fn dial_tcp(&self, dial: DialId, target: Target) {
+        self.handle.command(Command::DialTcp { dial, target });
+    }
+
+    /// Sends a datagram that opens this node's NAT. If that fails, the dial that follows may fail, and the status shows that.
+    pub fn punch(&self, punch: Punch) {
+        if let Err(error) = punch::send(self.handle.shared.listen.ip(), punch) {
+            tracing::debug!(to = %punch.to, %error, "cannot send a datagram that opens the NAT");
+        }
     }
 
     /// Returns the dialer of connections for pods' packets.
@@ -258,7 +281,8 @@ impl PeerNetHandle {
 
     async fn set_secrets(&self, secrets: Secrets) -> Result<(), BindError> {
         let trust = derive_trust(secrets, self.identity.clone()).await?;
-        self.endpoint.set_server_config(Some(endpoint::server_config(Arc::clone(&trust.server))));
+        self.endpoint
+            .set_server_config(Some(endpoint::server_config(Arc::clone(&trust.server), Protocol::Udp)));
         for link in lock(&self.shared.links).values() {
             if !trust.is_trusted(link.certificate()) {
                 link.close(Refusal { code: RefusalCode::SecretWithdrawn, text: String::new() });

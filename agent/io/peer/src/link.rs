@@ -14,7 +14,7 @@
 //! One task runs all of this, so that the events of a link are sent in order. It may be cancelled at any `await`: the
 //! dropped connection closes.
 
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
@@ -200,6 +200,11 @@ pub(super) async fn exchange_hellos(
 impl EstablishedLink {
     pub(super) fn remote_addr(&self) -> SocketAddr {
         endpoint::canonical(self.handle.connection.remote_address())
+    }
+
+    /// Returns the address at which the other peer has dialled this one. `None` if this peer has dialled.
+    pub(super) fn dialled_ip(&self) -> Option<IpAddr> {
+        self.handle.connection.local_ip().map(|ip| ip.to_canonical())
     }
 
     /// Reads and writes messages until the link ends. Returns the reason.

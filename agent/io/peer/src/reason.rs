@@ -11,6 +11,8 @@ use rustls::AlertDescription;
 use weave_proto::peer::{Refusal, RefusalCode};
 use weave_topology::Reason;
 
+use super::endpoint::Protocol;
+
 /// The other peer's certificate was not signed with one of this peer's secrets.
 pub(super) const UNTRUSTED_CERTIFICATE: &str = "the other side holds another cluster secret: its certificate does not \
      come from one of ours; put the same secret on both nodes";
@@ -44,6 +46,38 @@ pub(super) fn closed_locally(refusal: &Refusal) -> Reason {
 pub const NO_ANSWER: &str =
     "no answer: is an agent running there, and does a firewall let this UDP port through?";
 
+const SILENT: &str = "the other side is silent: no packet received for 3 seconds";
+const LOCALLY_CLOSED: &str = "closed by this agent";
+
+/// Corrects the result of [`explain`] for a connection over TCP.
+pub(super) fn for_protocol(reason: Reason, protocol: Protocol) -> Reason {
+    match (protocol, reason.text.as_str()) {
+        (Protocol::Tcp, SILENT | NO_ANSWER) => {
+            Reason::from("the TCP connection has carried nothing for 15 seconds")
+        }
+        // When a TCP connection ends, this agent closes the QUIC connection in it.
+        (Protocol::Tcp, LOCALLY_CLOSED) => Reason::from("the TCP connection has ended"),
+        (Protocol::Tcp | Protocol::Udp, _) => reason,
+    }
+}
+
+/// Explains why the TLS handshake on a TCP connection has failed.
+pub(super) fn explain_tls(error: &std::io::Error) -> Reason {
+    let tls = error.get_ref().and_then(|inner| inner.downcast_ref::<rustls::Error>());
+    if matches!(tls, Some(rustls::Error::InvalidCertificate(_))) {
+        other_secret(&format!(
+            "{UNTRUSTED_CERTIFICATE}. A web server, or a proxy that decrypts TLS, causes this error too"
+        ))
+    } else if matches!(tls, Some(&rustls::Error::AlertReceived(alert)) if is_certificate_alert(alert)) {
+        other_secret(CERTIFICATE_REJECTED)
+    } else {
+        Reason::from(format!(
+            "TLS has failed ({}): is a weave agent listening there?",
+            printable(&error.to_string())
+        ))
+    }
+}
+
 /// How far a connection has come.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Stage {
@@ -55,9 +89,7 @@ pub(super) enum Stage {
 /// Explains an error of QUIC.
 pub(super) fn explain(error: &ConnectionError, stage: Stage) -> Reason {
     match error {
-        ConnectionError::TimedOut if stage == Stage::Established => {
-            Reason::from("the other side is silent: no packet received for 3 seconds")
-        }
+        ConnectionError::TimedOut if stage == Stage::Established => Reason::from(SILENT),
         ConnectionError::TimedOut => Reason::from(NO_ANSWER),
         ConnectionError::Reset => Reason::from("the other side has restarted"),
         ConnectionError::VersionMismatch => {
@@ -74,7 +106,7 @@ pub(super) fn explain(error: &ConnectionError, stage: Stage) -> Reason {
             let text = String::from_utf8_lossy(&close.reason).into_owned();
             refused(&Refusal { code: RefusalCode::from(code), text })
         }
-        ConnectionError::LocallyClosed => Reason::from("closed by this agent"),
+        ConnectionError::LocallyClosed => Reason::from(LOCALLY_CLOSED),
         ConnectionError::CidsExhausted => Reason::from("too many connections at once"),
     }
 }

@@ -4,6 +4,7 @@ mod data;
 mod idle_traffic;
 mod lab;
 mod relay;
+mod tcp;
 
 use std::net::Ipv4Addr;
 use std::time::Instant;

@@ -42,6 +42,8 @@ const LINK_ALPN: &[u8] = b"weave";
 const DATA_ALPN: &[u8] = b"weave-data";
 /// The ALPN protocol of handshakes between peers without a link, which other peers forward ([`super::mesh_tls`]).
 pub(super) const MESH_ALPN: &[u8] = b"weave-mesh/1";
+/// The ALPN protocol of the TLS around QUIC connections over TCP ([`super::tcp`]).
+pub(super) const TCP_ALPN: &[u8] = b"weave-tcp/1";
 
 /// The bytes before the raw key in the SubjectPublicKeyInfo of an Ed25519 certificate (RFC 8410).
 const ED25519_SPKI_PREFIX: [u8; 12] =
@@ -75,6 +77,9 @@ pub(super) struct Trust {
     /// For handshakes that other peers forward.
     pub(super) mesh_client: Arc<rustls::ClientConfig>,
     pub(super) mesh_server: Arc<rustls::ServerConfig>,
+    /// For the TLS around QUIC connections over TCP.
+    pub(super) tcp_client: Arc<rustls::ClientConfig>,
+    pub(super) tcp_server: Arc<rustls::ServerConfig>,
     verifier: Arc<WebPkiServerVerifier>,
 }
 
@@ -107,6 +112,7 @@ impl Trust {
         let (client, server) = credentials.configs(&provider, LINK_ALPN)?;
         let (data_client, data_server) = credentials.configs(&Arc::new(prefer_fast_ciphers()), DATA_ALPN)?;
         let (mesh_client, mesh_server) = credentials.configs(&provider, MESH_ALPN)?;
+        let (tcp_client, tcp_server) = credentials.configs(&Arc::new(prefer_fast_ciphers()), TCP_ALPN)?;
         Ok(Self {
             client: Arc::new(QuicClientConfig::try_from(client).map_err(tls_error)?),
             server: Arc::new(QuicServerConfig::try_from(server).map_err(tls_error)?),
@@ -114,6 +120,8 @@ impl Trust {
             data_server: Arc::new(QuicServerConfig::try_from(data_server).map_err(tls_error)?),
             mesh_client: Arc::new(mesh_client),
             mesh_server: Arc::new(mesh_server),
+            tcp_client: Arc::new(tcp_client),
+            tcp_server: Arc::new(tcp_server),
             verifier,
         })
     }

@@ -2,9 +2,11 @@
 //!
 //! ```text
 //!   weave-join-  base64url( checksum | text )
-//!   text     = universe, in hexadecimal \n addresses, separated by blanks \n secrets, one per line
+//!   text     = universe, in hexadecimal \n UDP addresses, separated by blanks \n secrets, one per line [ # TCP targets ]
 //!   checksum = the first four bytes of SHA-256(text)
 //! ```
+//!
+//! The line with the TCP targets is a comment among the secrets, so agents of 0.1.0 can use the token, too.
 //!
 //! A node that already belongs to a mesh compares its *universe*, which identifies the first split of the range, with the token's.
 
@@ -21,6 +23,9 @@ use super::secret::Secrets;
 
 /// The first characters of each token.
 pub const PREFIX: &str = "weave-join-";
+
+/// The beginning of the line with the TCP targets.
+const TCP_LINE: &str = "# ";
 
 /// The fewest characters after [`PREFIX`] with which a text counts as a token. A shorter piece of a token has no secret in it,
 /// and a file name such as `weave-join-token.txt` stays below the limit.
@@ -111,10 +116,13 @@ impl FromStr for JoinToken {
 
 fn parse(text: &[u8]) -> Option<JoinToken> {
     let mut lines = std::str::from_utf8(text).ok()?.splitn(3, '\n');
+    let (universe, udp, secrets) = (lines.next()?, lines.next()?, lines.next()?);
+    let tcp = secrets.lines().filter_map(|line| line.strip_prefix(TCP_LINE));
+    let targets = [udp].into_iter().chain(tcp).flat_map(str::split_whitespace);
     Some(JoinToken {
-        universe: UniverseId(u64::from_str_radix(lines.next()?, 16).ok()?),
-        peers: lines.next()?.split(' ').map(str::parse).collect::<Result<_, _>>().ok()?,
-        secrets: Secrets::from_lines(lines.next()?, "the join token").ok()?,
+        universe: UniverseId(u64::from_str_radix(universe, 16).ok()?),
+        peers: targets.map(str::parse).collect::<Result<_, _>>().ok()?,
+        secrets: Secrets::from_lines(secrets, "the join token").ok()?,
     })
 }
 
@@ -125,8 +133,14 @@ fn checksum(text: &[u8]) -> [u8; 4] {
 
 impl fmt::Display for JoinToken {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let peers: Vec<_> = self.peers.iter().map(ToString::to_string).collect();
-        let text = format!("{:x}\n{}\n{}", self.universe.0, peers.join(" "), self.secrets.to_lines());
+        let list = |is_tcp| {
+            let targets = self.peers.iter().filter(|target| target.is_tcp() == is_tcp);
+            targets.map(ToString::to_string).collect::<Vec<_>>().join(" ")
+        };
+        let mut text = format!("{:x}\n{}\n{}", self.universe.0, list(false), self.secrets.to_lines());
+        if self.peers.iter().any(Target::is_tcp) {
+            text += &format!("{TCP_LINE}{}", list(true));
+        }
         let bytes = [&checksum(text.as_bytes())[..], text.as_bytes()].concat();
         write!(f, "{PREFIX}{}", URL_SAFE_NO_PAD.encode(bytes))
     }
@@ -139,7 +153,11 @@ mod tests {
     fn token() -> JoinToken {
         JoinToken {
             universe: UniverseId(0x1f),
-            peers: vec!["10.0.0.1:6783".parse().unwrap(), "[fd00::7]:7000".parse().unwrap()],
+            peers: vec![
+                "10.0.0.1:6783".parse().unwrap(),
+                "[fd00::7]:7000".parse().unwrap(),
+                "tcp://hub:443".parse().unwrap(),
+            ],
             secrets: Secrets::from_lines("the first\nthe second", "a test").unwrap(),
         }
     }

@@ -145,6 +145,7 @@ fn merged(mut report: CheckReport, further: CheckReport, chosen_nodes: usize) ->
     report.encrypted = report.tested.min(report.encrypted + further.encrypted);
     report.ipv6 = report.tested.min(report.ipv6 + further.ipv6);
     report.findings.extend(further.findings);
+    report.limited.extend(further.limited);
     report
 }
 

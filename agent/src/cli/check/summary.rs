@@ -171,6 +171,31 @@ impl Summary {
         Some((node, paths.keys().filter(|ends| ends.contains(&node)).map(other_end).collect()))
     }
 
+    /// Returns the table of the paths that cross a NAT or use TCP, one line per pair. `None` if there are none.
+    fn limited_paths(&self) -> Option<Table> {
+        let mut pairs = BTreeMap::new();
+        for (from, report) in self.reports() {
+            for path in &report.limited {
+                let mut ends = [self.label(from), self.label(path.peer)];
+                ends.sort();
+                pairs.entry(ends.join(" <-> ")).or_insert(path);
+            }
+        }
+        let mut table = Table::default();
+        table.row(["NODES", "BEST POSSIBLE PATH", "REASON"].map(str::to_owned));
+        for (nodes, path) in pairs.iter().take(MAX_LINES) {
+            let way = match path.via {
+                Some(relay) => format!("relay through {}", self.label(relay)),
+                None => format!("direct, {}", path.method),
+            };
+            table.row([nodes.clone(), way, path.reason.clone()]);
+        }
+        if pairs.len() > MAX_LINES {
+            table.row([format!("{} more pairs", pairs.len() - MAX_LINES), "see --json".to_owned()]);
+        }
+        (!pairs.is_empty()).then_some(table)
+    }
+
     /// Says which paths a sample has, and how to test others.
     fn sample_note(&self) -> String {
         let nodes = self.labels.len();
@@ -256,6 +281,9 @@ fn explain(problem: PathProblem, ports: &Names) -> (&'static str, String) {
 
 impl fmt::Display for Summary {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        if let Some(table) = self.limited_paths() {
+            writeln!(f, "{table}")?;
+        }
         let lines = self.lines();
         if !lines.is_empty() {
             let mut table = Table::default();

@@ -138,7 +138,15 @@ impl Checker {
             findings.extend(outcome::evaluate(self.names, target, source.mtu, &outcome));
         }
         let tested = targets.iter().filter(|target| target.address.is_some()).count();
-        Ok(CheckReport { tested, encrypted, ipv6: if source.ipv6.is_some() { tested } else { 0 }, findings })
+        let is_sound = |target: &&Target| findings.iter().all(|finding| finding.peer != target.peer);
+        let limited = targets.iter().filter(is_sound).filter_map(outcome::limited_path).collect();
+        Ok(CheckReport {
+            tested,
+            encrypted,
+            ipv6: if source.ipv6.is_some() { tested } else { 0 },
+            findings,
+            limited,
+        })
     }
 
     /// Tests each path after its delay. Returns the outcomes in order, and the numbers of the tests whose packets were readable.

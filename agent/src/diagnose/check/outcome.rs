@@ -2,7 +2,7 @@
 
 use weave_proto::Names;
 use weave_proto::local::status::MethodStatus;
-use weave_proto::peer::check::{Finding, PathProblem};
+use weave_proto::peer::check::{Finding, LimitedPath, PathProblem};
 
 use super::Target;
 use crate::status::problems::methods;
@@ -121,6 +121,13 @@ fn small_packets(target: &Target, size: u32, expected: u32) -> Option<Finding> {
         .then(|| finding(target, PathProblem::SmallPackets, reason))
 }
 
+/// Describes the path to a peer if NAT or a network without UDP keeps it from the fastest method.
+pub(super) fn limited_path(target: &Target) -> Option<LimitedPath> {
+    let path = target.path.as_ref().filter(|path| path.obstacle.is_some())?;
+    let reason = path.reason.chars().take(MAX_REASON).collect();
+    Some(LimitedPath { peer: target.peer, method: path.name.clone(), via: path.via, reason })
+}
+
 /// Returns what the agent knows about the path.
 fn path_reason(target: &Target) -> String {
     match &target.path {
@@ -144,4 +151,5 @@ fn slow_method(names: &Names, target: &Target) -> Option<Finding> {
 
 fn is_silent(path: &MethodStatus, method: &str) -> bool {
     path.rejected.iter().any(|rejected| rejected.name == method && rejected.is_silent)
+        && !path.is_silence_expected(method)
 }

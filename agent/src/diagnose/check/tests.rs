@@ -30,6 +30,7 @@ fn target_by(method: &str, silent: &[&str]) -> Target {
         via: None,
         by: None,
         blocked: Vec::new(),
+        obstacle: None,
         round_trip_us: None,
         rejected: ["fastdp", "sleeve", "quic"]
             .map(|name| RejectedMethod {

@@ -9,6 +9,7 @@
 //! | `kernel`, `tun` | an old kernel, and missing modules |
 //! | `ports`, `range` | another program's UDP port, and a route that overlaps the range of pods |
 //! | `firewall` | firewalls that keep other nodes away from the agent's ports |
+//! | `nat` | the NAT that the node is behind, and the peers that are relayed because of NAT or a network without UDP |
 //! | `iptables` | rules in both variants of iptables |
 //! | `mtu` | large packets that the network between the nodes loses |
 //! | `kernel settings` | settings of the operator that stop packets of pods, or the agent's start |
@@ -197,6 +198,7 @@ pub(crate) fn examine(node: &Node) -> Vec<Finding> {
         network::ports,
         network::range,
         network::firewall,
+        network::nat,
         network::iptables,
         network::mtu,
         settings::check,

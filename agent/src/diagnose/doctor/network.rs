@@ -9,11 +9,14 @@ use weave_nftables::IpFamily;
 use weave_node::firewall::foreign::{self, ForeignChain};
 use weave_node::net;
 use weave_node::net::overlap::{self, Overlap, OverlappingRoute};
-use weave_proto::local::status::{ProblemKind, Status};
+use weave_proto::local::status::{NatStatus, ProblemKind, Status};
 
 use super::{Finding, Node, matches_pattern, or_ok};
 use crate::diagnose::check::outcome::MTU_TOLERANCE;
 use crate::diagnose::legacy;
+
+/// The most relayed peers that the check `nat` lists. `weave status connections` has all.
+const MAX_RELAYED: usize = 5;
 
 pub(super) fn ports(node: &Node) -> Vec<Finding> {
     const CHECK: &str = "ports";
@@ -141,6 +144,25 @@ fn has_unblocked_path(status: &Status) -> bool {
     let peers = status.router.peers.iter().filter(|peer| peer.reachable && is_linked(peer.name));
     let mut paths = peers.filter_map(|peer| peer.method.as_ref());
     paths.any(|path| path.round_trip_us.is_some() && path.via.is_none() && path.blocked.is_empty())
+}
+
+/// Says which NAT the node is behind, and why peers are relayed. Neither is a fault.
+pub(super) fn nat(node: &Node) -> Vec<Finding> {
+    const CHECK: &str = "nat";
+    let Some(status) = &node.status else {
+        return vec![Finding::skipped(CHECK, "only other nodes can see whether this one is behind NAT")];
+    };
+    let own = match status.router.nat {
+        Some(NatStatus { kind, address }) => {
+            format!("this node is behind {kind}, and others see it at {address}")
+        }
+        None => "no other node sees this one at a translated address".to_owned(),
+    };
+    let relayed = status.router.peers.iter().filter_map(|peer| {
+        let path = peer.method.as_ref().filter(|path| path.via.is_some() && path.obstacle.is_some())?;
+        Some(format!("packets to {} take a relay: {}", peer.nickname, path.reason))
+    });
+    [own].into_iter().chain(relayed.take(MAX_RELAYED)).map(|text| Finding::ok(CHECK, text)).collect()
 }
 
 pub(super) fn iptables(node: &Node) -> Vec<Finding> {

@@ -155,6 +155,7 @@ fn driver_command(event: &PeerEvent) -> Option<DriverCommand> {
             link: up.link,
             dialled: up.direction == Direction::Outbound,
             addr: up.addr,
+            is_tcp: up.is_tcp,
             peer: up.hello.name,
             key: up.key,
         }),

@@ -1,6 +1,6 @@
 //! Breaks a healthy status in one way after the other, and checks the reported problem.
 
-use weave_proto::local::status::{RejectedMethod, Severity, ShareStatus};
+use weave_proto::local::status::{Obstacle, RejectedMethod, Severity, ShareStatus};
 
 use super::*;
 use crate::status::render::tests::{connection, nickname, peer, sample};
@@ -269,4 +269,29 @@ fn problems_of_5000_peers_are_short_and_keep_their_times() {
         [(ProblemKind::NoPath, 0), (ProblemKind::UnreachablePeers, 0), (ProblemKind::SlowPath, 100)]
     );
     assert!(problems.iter().all(|problem| problem.detail.as_ref().unwrap().len() < 500), "{problems:?}");
+}
+
+#[test]
+fn obstacle_explains_only_the_methods_that_it_rules_out() {
+    let kinds = |obstacle, blocked: &[&str], is_relayed: bool| {
+        let problems = problems_after(|status| {
+            let method = status.router.peers[1].method.as_mut().unwrap();
+            method.obstacle = obstacle;
+            method.blocked = blocked.iter().map(ToString::to_string).collect();
+            if is_relayed {
+                method.via = Some(peer(3));
+                let dial = connection(3, ConnectionState::Retrying, NO_ANSWER);
+                status.router.connections = vec![ConnectionStatus { peer: Some(peer(2)), ..dial }];
+            }
+        });
+        problems.iter().filter_map(|it| it.split(':').next()).collect::<Vec<_>>().join(" ")
+    };
+    assert_eq!(kinds(None, &["fastdp"], false), "slow_path");
+    assert_eq!(kinds(Some(Obstacle::Nat), &["fastdp"], false), "");
+    // A node behind NAT reaches a public one by all other methods, unless a firewall drops them.
+    assert_eq!(kinds(Some(Obstacle::Nat), &["fastdp", "sleeve"], false), "slow_path");
+    assert_eq!(kinds(Some(Obstacle::Nat), &["fastdp"], true), "failed_connections slow_path");
+    for obstacle in [Obstacle::TwoNats, Obstacle::NoUdp] {
+        assert_eq!(kinds(Some(obstacle), &["fastdp", "sleeve"], true), "");
+    }
 }

@@ -48,6 +48,7 @@ pub(crate) fn connection(number: u8, state: ConnectionState, info: &str) -> Conn
     ConnectionStatus {
         address: format!("10.0.0.{number}:6783").parse().unwrap(),
         outbound: number % 2 == 1,
+        tcp: false,
         state,
         peer: is_live.then(|| peer(number)),
         nickname: is_live.then(|| nickname(number)),
@@ -63,6 +64,7 @@ pub(crate) fn connection(number: u8, state: ConnectionState, info: &str) -> Conn
             via: None,
             by: None,
             blocked: Vec::new(),
+            obstacle: None,
             round_trip_us: None,
             rejected: Vec::new(),
             session: None,
@@ -149,6 +151,8 @@ pub(crate) fn sample() -> Status {
     status.waiting_for.clear();
     status.router = RouterStatus {
         port: 6783,
+        tcp_port: None,
+        nat: None,
         discovery: true,
         conn_limit: Some(200),
         encryption: EncryptionStatus { data: DataEncryption::Disabled, control: ControlTrust::ClusterSecret },
@@ -420,6 +424,7 @@ fn connection_without_a_path_shows_the_reason() {
         via: None,
         by: None,
         blocked: Vec::new(),
+        obstacle: None,
         round_trip_us: None,
         rejected: Vec::new(),
         session: None,
@@ -444,6 +449,7 @@ fn encrypted_and_relayed_paths_are_marked() {
         via: None,
         by: None,
         blocked: Vec::new(),
+        obstacle: None,
         round_trip_us: Some(250),
         rejected: Vec::new(),
         session: None,

@@ -116,7 +116,7 @@ fn the_protocol_description_shows_the_actual_bytes() {
     let bytes = description.lines().filter_map(|line| line.split("  ").next());
     let shown: String = bytes.flat_map(str::split_whitespace).collect();
 
-    let described = "hello refusal digest want directed terms offer routed handshake vxlan_source pod_addresses_sealed query ipv6_range";
+    let described = "hello refusal digest want directed terms offer routed handshake vxlan_source pod_addresses_sealed query ipv6_range introduction";
     for (name, message) in pinned().iter().filter(|(name, _)| described.split(' ').any(|one| one == *name)) {
         let frame = hex(&encode(message, V1).unwrap());
         assert!(shown.contains(&frame), "docs/wire.md does not show {name}: {frame}");

@@ -21,9 +21,9 @@ use crate::peer::query::MAX_ANSWER;
 use crate::peer::topology::GossipVersion;
 use crate::peer::{
     AdvertisedLink, Advertisement, AdvertisementSignature, AnnouncementSignature, BareSignature, Digest,
-    EncryptionTerms, Features, HandshakeStep, Hello, IpamState, IpamUnicast, MeshHandshake, Message,
-    PodAddress, PodAnnouncement, QueryMessage, QueryStep, QueryUnicast, Refusal, RefusalCode, SessionOffer,
-    SpaceMessage, Summary, TunnelUnicast, UniverseId, VersionStamp, VxlanSource, WireVersion,
+    EncryptionTerms, Features, HandshakeStep, Hello, Introduction, IpamState, IpamUnicast, MeshHandshake,
+    Message, PodAddress, PodAnnouncement, QueryMessage, QueryStep, QueryUnicast, Refusal, RefusalCode,
+    SessionOffer, SpaceMessage, Summary, TunnelUnicast, UniverseId, VersionStamp, VxlanSource, WireVersion,
 };
 use crate::{Cidr, Nickname, PeerKey, PeerName, PeerUid};
 
@@ -54,6 +54,7 @@ pub(super) fn pinned() -> Vec<(&'static str, Message)> {
         ("directed_granted", Message::Directed(directed(granted))),
         ("directed_denied", Message::Directed(directed(SpaceMessage::SpaceDenied { token: 7 }))),
         ("terms", Message::Terms(EncryptionTerms { allows_plaintext: true })),
+        ("introduction", Message::Introduction(Introduction { step: 3 })),
         ("offer", Message::Offer(offer())),
         ("vxlan_source", Message::VxlanSource(VxlanSource { addr: [192, 0, 2, 7].into() })),
         ("ipv6_range", Message::Ipv6Range("fd00::a20:0/108".parse::<Cidr>().unwrap().try_into().unwrap())),
@@ -326,6 +327,7 @@ pub(super) fn any_message() -> impl Strategy<Value = Message> {
             Message::Directed(IpamUnicast { src, dst, hops_left, body })
         }),
         any::<bool>().prop_map(|plain| Message::Terms(EncryptionTerms { allows_plaintext: plain })),
+        any::<u8>().prop_map(|step| Message::Introduction(Introduction { step })),
         any::<IpAddr>().prop_map(|addr| Message::VxlanSource(VxlanSource { addr })),
         (any::<u32>(), vec(any::<u8>(), 0..=16), any::<u8>(), any::<u16>()).prop_map(
             |(index, suites, queues, port)| Message::Offer(SessionOffer { index, suites, queues, port })

@@ -34,6 +34,7 @@ pub(super) fn variants(message: &Message) -> Vec<Message> {
         | Message::Hello(_)
         | Message::Refusal(_)
         | Message::Handshake(_)
+        | Message::Introduction(_)
         | Message::Ipv6Range(_)
         | Message::VxlanSource(_) => Vec::new(),
     }

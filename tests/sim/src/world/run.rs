@@ -81,6 +81,7 @@ impl World {
                 direction,
                 addr: addr(peer),
                 local: Some(addr(me)),
+                is_tcp: false,
                 key: self.machines[peer].key,
                 nonce: nonces[end],
                 hello,
@@ -182,6 +183,8 @@ impl World {
             }
             Output::QueryEnded { .. }
             | Output::CloseSessions(_)
+            | Output::DialTcp { .. }
+            | Output::Punch(_)
             | Output::Resolve(_)
             | Output::Offer { .. }
             | Output::Notify(_) => {}

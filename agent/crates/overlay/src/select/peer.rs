@@ -202,7 +202,8 @@ impl PeerState {
     pub(crate) fn usable(&self, id: PathId, context: &SelectionContext<'_>) -> Result<(Path, u32), Unusable> {
         let path = self.permitted(id, context)?;
         // The session of a new link may be ready before the peer's address is published. Its reply would replace `fastdp`.
-        if id.is_direct() && self.info.underlay.is_none() {
+        let needs_address = id.is_direct() && !(id == PathId::QUIC && self.info.has_tcp_link());
+        if needs_address && self.info.underlay.is_none() {
             return Err(Unusable::NoAddress);
         }
         match self.transports.get(&id.transport()) {

@@ -75,7 +75,7 @@ impl Overlay {
 
 impl PeerState {
     pub(super) fn no_path_reason(&self, context: &SelectionContext<'_>) -> NoPath {
-        if self.info.underlay.is_none() && self.info.relays.is_empty() {
+        if self.info.underlay.is_none() && self.info.relays.is_empty() && !self.info.has_tcp_link() {
             return NoPath::NoDirectLink;
         }
         if !self.paths.is_empty() {
@@ -137,6 +137,7 @@ fn selection_reason(
         }
         (PathId::Direct(Method::Sleeve), true) => "encryption required".to_owned(),
         (PathId::Direct(Method::Sleeve), false) => why_not(Method::FastDp),
+        (PathId::Direct(Method::Quic), _) if state.info.has_tcp_link() => "over TCP".to_owned(),
         (PathId::Direct(Method::Quic), _) => why_not(Method::Sleeve),
     }
 }

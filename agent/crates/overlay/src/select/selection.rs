@@ -15,6 +15,7 @@
 //! * **A path is selected only after it has replied.** The exception is `fastdp`, which needs no agent at the other end. It is
 //!   assumed to work at first, and used if no path replies: the kernel of a peer whose agent is down still forwards packets. If
 //!   encryption is required, `sleeve` to a distant peer is assumed to work, too.
+//! * **Across NAT or without UDP, an assumption counts for little.** The first path that replies replaces an assumed `fastdp`.
 //! * **A stopped agent is not a failed path.** If an agent stops, all its paths stop replying almost together. So a path
 //!   is replaced only if another one replies to probes that were sent [`FAILOVER_PROBE_DELAY`] after the last reply on the
 //!   selected path. To replace `fastdp`, it must do so for [`FAILOVER_CONFIRM_TIME`].
@@ -198,6 +199,13 @@ impl PeerState {
         if selected.basis == SelectionBasis::LastResort {
             return others.find(|id| self.reply_time_left(*id, MIN_HOLD).is_none());
         }
+        if self.info.obstacle.is_some()
+            && selected.id == PathId::FASTDP
+            && selected.basis == SelectionBasis::Assumed
+        {
+            let has_replied = self.alive_paths().any(|id| id == selected.id);
+            return others.next().filter(|_| !has_replied);
+        }
         let Some(failed) = self.paths.get(&selected.id) else {
             // The path cannot be probed. The kernel may still forward by fastdp, unless it is known to fail.
             let is_down = selected.id.is_encrypted()
@@ -277,7 +285,8 @@ impl PeerState {
         let has_replied = |id| self.paths.get(id).is_some_and(|path| path.health.last_reply.is_some());
         self.quic_need = if !is_needed || self.permitted(PathId::QUIC, context).is_err() {
             QuicNeed::None
-        } else if is_in_use || better.is_empty() || better.iter().any(has_replied) {
+        } else if is_in_use || self.info.has_tcp_link() || better.is_empty() || better.iter().any(has_replied)
+        {
             QuicNeed::Immediate
         } else {
             QuicNeed::Later

@@ -43,6 +43,7 @@ fn underlay(peer: PeerName) -> IpAddr {
 
 fn peer_info(peer: PeerName) -> PeerInfo {
     PeerInfo {
+        obstacle: None,
         is_sparse: false,
         is_distant: false,
         features: ALL,

@@ -137,6 +137,7 @@ impl Router {
             relays: self.topology.relays(name),
             is_sparse: self.topology.is_large() && peer.features.has(Features::SPARSE),
             is_distant: self.topology.is_distant(peer),
+            obstacle: self.topology.obstacle(name),
         })
     }
 
@@ -216,6 +217,8 @@ impl Router {
             name,
             key: peer.key,
             underlay: peer.underlay.map(|addr| addr.ip()),
+            // A distant peer gets a link, and so an introduction, only after its direct path has failed.
+            awaits_introduction: !is_distant && self.topology.awaits_introduction(name),
             relays: self.topology.relays(name),
             distant_uid: self.topology.peer(name).filter(|_| is_distant).map(|peer| peer.advertisement.uid),
         })
@@ -228,12 +231,12 @@ impl Router {
         let mut extra_addresses: Vec<_> = extra.map(|allocation| allocation.address).collect();
         extra_addresses.sort_unstable();
         let (address, own_ranges) = (self.expose.address(), self.ranges_of(self.me));
-        let ipv6 = self.ipv6_range();
+        let (ipv6, tcp_listeners) = (self.ipv6_range(), self.topology.tcp_listeners());
         let table = table_changed.then(|| self.overlay.table());
         // Ignore changes of the pods: ADD and DEL configure the kernel themselves.
         let is_same = |old: &NodeSnapshot| {
             (old.address, &old.extra_addresses, &old.own_ranges) == (address, &extra_addresses, &own_ranges)
-                && old.ipv6 == ipv6
+                && (old.ipv6, &old.tcp_listeners) == (ipv6, &tcp_listeners)
                 && table.as_ref().is_none_or(|table| *table == *old.table)
         };
         if self.published.snapshot.as_ref().is_some_and(is_same) {
@@ -245,6 +248,7 @@ impl Router {
             address,
             extra_addresses,
             own_ranges,
+            tcp_listeners,
             table: table.unwrap_or_else(|| self.overlay.table()).into(),
             pods: self.ipam.allocations().filter_map(|allocation| allocation.port.clone()).collect(),
         };

@@ -4,14 +4,19 @@ use std::collections::BTreeMap;
 use std::time::Instant;
 
 use weave_ipam::{Ipam, RequestError};
-use weave_overlay::{Path, PathReport, Via};
+use weave_overlay::{Method, Path, PathReport, Via};
 use weave_proto::local::status::{
-    ConnectionState, ConnectionStatus, IpamStatus, MethodStatus, PeerStatus, TargetStatus,
+    ConnectionState, ConnectionStatus, IpamStatus, MethodStatus, NatStatus, Obstacle, PeerStatus,
+    TargetStatus,
 };
+use weave_proto::peer::Features;
 use weave_proto::{Names, Nickname, PeerName};
 use weave_topology::{Target, Topology};
 
 use super::Router;
+
+/// The name of the method to a peer without a path.
+const NO_METHOD: &str = "none";
 
 #[expect(missing_docs, reason = "the names explain the other methods")]
 impl Router {
@@ -26,9 +31,8 @@ impl Router {
     pub fn connections(&self, mtu: Option<u32>, now: Instant) -> Vec<ConnectionStatus> {
         let mut connections = self.topology.connections(now);
         for connection in &mut connections {
-            let report = connection.peer.and_then(|peer| self.overlay.report(peer, now));
-            let no_path = report.as_ref().is_none_or(|report| report.path.is_none());
-            connection.method = report.map(|report| method(report, mtu));
+            connection.method = connection.peer.and_then(|peer| self.method(peer, mtu, now));
+            let no_path = connection.method.as_ref().is_none_or(|method| method.name == NO_METHOD);
             // The status calls a link established only once the packets of pods have a path, too.
             if connection.state == ConnectionState::Established && no_path {
                 connection.state = ConnectionState::Pending;
@@ -42,9 +46,44 @@ impl Router {
     pub fn peers(&self, mtu: Option<u32>, now: Instant) -> Vec<PeerStatus> {
         let mut peers = self.topology.peers_status();
         for peer in &mut peers {
-            peer.method = self.overlay.report(peer.name, now).map(|report| method(report, mtu));
+            peer.method = self.method(peer.name, mtu, now);
         }
         peers
+    }
+
+    /// Returns the method to a peer. Its reason names the obstacle, if that may keep the packets from `fastdp`.
+    fn method(&self, peer: PeerName, mtu: Option<u32>, now: Instant) -> Option<MethodStatus> {
+        let report = self.overlay.report(peer, now)?;
+        let is_fastest = report.path == Some(Path::direct(Method::FastDp));
+        let mut status = method_status(report, mtu);
+        status.obstacle = self.topology.obstacle(peer).filter(|_| !is_fastest);
+        if let Some(obstacle) = status.obstacle {
+            for sentence in
+                [self.me, peer].into_iter().filter_map(|end| self.describe_obstacle(end, obstacle))
+            {
+                status.reason += &format!("; {sentence}");
+            }
+        }
+        Some(status)
+    }
+
+    /// Says how one end of a path causes its obstacle. `None` if only the other end does.
+    fn describe_obstacle(&self, end: PeerName, obstacle: Obstacle) -> Option<String> {
+        let nickname = self.nickname(end)?;
+        match obstacle {
+            Obstacle::Nat | Obstacle::TwoNats => {
+                Some(format!("{nickname} is behind {}", self.topology.nat(end)?.kind))
+            }
+            Obstacle::Tcp | Obstacle::NoUdp => self
+                .topology
+                .has_feature(end, Features::USES_TCP)
+                .then(|| format!("{nickname} gets no answer by UDP")),
+        }
+    }
+
+    /// Returns the NAT that this node is behind.
+    pub fn nat(&self) -> Option<NatStatus> {
+        self.topology.nat(self.me)
     }
 
     /// Returns the targets of the configuration and the operator.
@@ -133,10 +172,10 @@ impl Router {
     }
 }
 
-fn method(report: PathReport, mtu: Option<u32>) -> MethodStatus {
+fn method_status(report: PathReport, mtu: Option<u32>) -> MethodStatus {
     // For a relay, `by` is the method of the first hop.
     let (name, via, by) = match report.path {
-        None => ("none".to_owned(), None, None),
+        None => (NO_METHOD.to_owned(), None, None),
         Some(Path { method, via: Via::Direct }) => (method.to_string(), None, None),
         Some(Path { method, via: Via::Relay(relay) }) => {
             ("relay".to_owned(), Some(relay), Some(method.to_string()))
@@ -153,6 +192,7 @@ fn method(report: PathReport, mtu: Option<u32>) -> MethodStatus {
         blocked: report.blocked.iter().map(ToString::to_string).collect(),
         round_trip_us: report.round_trip.map(|trip| u64::try_from(trip.as_micros()).unwrap_or(u64::MAX)),
         rejected: report.rejected,
+        obstacle: None,
         // The agent adds it from the data plane.
         session: None,
     }

@@ -84,6 +84,8 @@ fn depends_on_store(output: &Output, me: PeerName) -> bool {
         Output::Send { .. }
         | Output::Hello(_)
         | Output::Dial { .. }
+        | Output::DialTcp { .. }
+        | Output::Punch(_)
         | Output::Resolve(_)
         | Output::Close { .. }
         | Output::Probe(_)

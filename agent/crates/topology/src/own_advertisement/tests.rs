@@ -139,7 +139,7 @@ fn own() -> OwnAdvertisement {
         signer: Arc::new(crate::testing::Named(name(1))),
         uid: PeerUid(5),
         nickname: Nickname::lossy("host1"),
-        features: weave_proto::peer::Features::default(),
+        features: Features::default(),
         wire: weave_proto::peer::SUPPORTED_VERSIONS,
         targets: Vec::new(),
         discovery: true,

@@ -44,3 +44,20 @@ fn invalid_targets_are_refused() {
     }
     assert!("node:x".parse::<Target>().unwrap_err().to_string().contains("node:x"));
 }
+
+#[test]
+fn tcp_target_needs_a_port_and_keeps_its_scheme() {
+    for (text, shown) in [
+        (" TCP://Hub.example:443/", "tcp://hub.example:443"),
+        ("tcp://192.0.2.1:8443", "tcp://192.0.2.1:8443"),
+        ("tcp://[2001:db8::1]:443", "tcp://[2001:db8::1]:443"),
+    ] {
+        let target: Target = text.parse().unwrap();
+        assert!(target.is_tcp());
+        assert_eq!(target.to_string(), shown);
+    }
+    assert!(matches!("tcp://hub".parse::<Target>(), Err(TargetError::NoTcpPort(_))));
+    for text in ["tcp://", "tcp://hub:0", "tcp://a b:443", "tcp://hub\r\nX: y:443", "https://hub:443"] {
+        assert!(text.parse::<Target>().is_err(), "{text}");
+    }
+}

@@ -6,7 +6,7 @@
 use std::time::Instant;
 
 use weave_proto::PeerName;
-use weave_proto::peer::{Refusal, RefusalCode};
+use weave_proto::peer::{Features, Refusal, RefusalCode};
 
 use super::Topology;
 use crate::hello::{HelloSide, check_hellos, with_original};
@@ -60,7 +60,8 @@ impl Topology {
         }
         let mut link = Link::new(self.me(), up, now);
         link.is_replacement = is_replacement;
-        self.connector.on_link(dial, &link, now);
+        self.punch_for_sleeve(&link);
+        self.connector.on_link(dial, &link, &mut self.rng, now);
         self.gossip.queue_advertisement(link.id, self.me());
         self.gossip.queue_digest(link.id);
         self.links.add(link, now);
@@ -74,7 +75,9 @@ impl Topology {
         // If the mesh can reach the peer only by this link, the advertisement with the link is published sooner.
         self.own.has_new_peer |= !self.snapshot.graph.is_reachable(link.peer());
         self.rejections.clear(link.addr);
-        self.peers.saved.set_address(link.peer(), link.addr);
+        if let Some(addr) = link.udp_addr() {
+            self.peers.saved.set_address(link.peer(), addr);
+        }
         if is_first_link {
             let (peer, nickname, addr) = (link.peer(), link.hello.nickname.clone(), link.addr);
             self.outputs.push_back(Output::Notify(Notice::LinkUp { peer, nickname, addr }));
@@ -91,7 +94,7 @@ impl Topology {
         }
         let reason = Reason::from(&refusal);
         if let (Direction::Outbound, Some(dial)) = (up.direction, up.dial) {
-            self.connector.on_dial_failed(dial, reason, &mut self.rng, now);
+            self.outputs.extend(self.connector.on_dial_failed(dial, reason, &mut self.rng, now));
         } else {
             // Dialling the refused peer would fail too.
             self.connector.delay_next_attempt(up.addr, reason.clone(), &mut self.rng, now);
@@ -124,6 +127,8 @@ impl Topology {
         if !self.links.has(link.peer()) && self.peers.saved.get(link.peer()).is_none() {
             self.outputs.push_back(Output::KeyForgotten(link.peer()));
         }
+        self.connector.tcp.on_link_ended(link, reason, now);
+        self.connector.invalidate();
         if !link.is_confirmed() {
             self.connector.on_failure(link.addr, reason.clone(), &mut self.rng, now);
             if link.is_replacement {
@@ -134,6 +139,10 @@ impl Topology {
         }
         if self.links.to(link.peer()).is_none() {
             self.connector.on_link_lost(link, reason, &mut self.rng, now);
+            // After a refusal, the routers have still worked.
+            if reason.refused.is_none() && self.has_feature(link.peer(), Features::BEHIND_NAT) {
+                self.connector.rounds.on_failure(link.peer(), now);
+            }
             let (peer, nickname) = (link.peer(), link.hello.nickname.clone());
             let (addr, text) = (link.addr, reason.text.clone());
             self.outputs.push_back(Output::Notify(Notice::LinkDown { peer, nickname, addr, text }));

@@ -99,8 +99,8 @@ impl Topology {
             self.deferred.report_now.insert(name);
         }
         self.deferred.report_after_snapshot.insert(name);
-        if let Some(direct) = self.links.to(name) {
-            self.peers.saved.set_address(name, direct.addr);
+        if let Some(addr) = self.links.to(name).and_then(Link::udp_addr) {
+            self.peers.saved.set_address(name, addr);
         }
         let announcers = self.gossip.end_request(stamp);
         for other in self.uninformed_links(&[name, from]) {

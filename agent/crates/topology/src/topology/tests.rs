@@ -1,5 +1,7 @@
 mod answers;
+mod introductions;
 mod signatures;
+mod tcp;
 
 use proptest::prelude::*;
 use weave_proto::codec::pods_text;
@@ -573,6 +575,24 @@ fn announcement(src: u8, dst: &[u8], pods: usize) -> PodAnnouncement {
         pods,
         signature,
     }
+}
+
+/// Handles all timeouts until `end`. Returns the outputs with their times. Dials by UDP get no answer.
+fn run_until(topology: &mut Topology, now: &mut Instant, end: Instant) -> Vec<(Instant, Output)> {
+    let mut outputs = Vec::new();
+    loop {
+        while let Some(output) = topology.poll_output() {
+            if let Output::Dial { dial, .. } = output {
+                topology.handle_dial_failed(dial, Reason::from("no answer"), *now);
+            }
+            outputs.push((*now, output));
+        }
+        let Some((at, _)) = topology.poll_timeout().filter(|&(at, _)| at <= end) else { break };
+        *now = at.max(*now);
+        topology.handle_timeout(*now);
+    }
+    *now = end;
+    outputs
 }
 
 fn drain(topology: &mut Topology) -> Vec<Output> {

@@ -336,6 +336,8 @@ impl World {
                 | Output::Routed(_)
                 | Output::Query(_)
                 | Output::Terms { .. }
+                | Output::DialTcp { .. }
+                | Output::Punch(_)
                 | Output::Ipv6Range { .. }
                 | Output::PeersGivenUp(_)
                 | Output::VxlanSource { .. }
@@ -367,6 +369,7 @@ impl World {
             let (me, other) = (nodes[end], nodes[1 - end]);
             let hello = self.nodes[other].hello.clone().unwrap();
             let up = Box::new(LinkUp {
+                is_tcp: false,
                 link: links[end],
                 dial: (end == 0).then_some(dial),
                 direction: if end == 0 { Direction::Outbound } else { Direction::Inbound },

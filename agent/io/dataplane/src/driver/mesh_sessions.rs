@@ -90,8 +90,8 @@ impl Driver {
         let Ok(tunnel) = &self.tunnel else { return };
         let port = verified.offer.records.port;
         let remote = match unlinked.underlay {
-            Some(address) if port != 0 => SocketAddr::new(address, port),
-            // The peer's address is unknown, or it receives nothing over UDP. So only relays can reach it.
+            Some(address) if port != 0 && !unlinked.awaits_introduction => SocketAddr::new(address, port),
+            // The peer's address is unknown or behind NAT, or it receives nothing over UDP. So only relays can reach it.
             Some(_) | None => SocketAddr::from((Ipv4Addr::UNSPECIFIED, 0)),
         };
         let ends = SessionEnds { peer, remote, dialled: *dialled, own: own.records.index };

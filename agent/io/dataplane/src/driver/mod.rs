@@ -113,6 +113,8 @@ pub enum DriverCommand {
         dialled: bool,
         /// The peer's address.
         addr: SocketAddr,
+        /// Whether the link uses TCP. Its address then receives no UDP.
+        is_tcp: bool,
         /// The peer at the other end.
         peer: PeerName,
         /// The peer's authenticated key.
@@ -334,10 +336,10 @@ impl Driver {
     fn handle_command(&mut self, command: DriverCommand) {
         let now = Instant::now();
         match command {
-            DriverCommand::LinkUp { link, dialled, addr, peer, key } => {
+            DriverCommand::LinkUp { link, dialled, addr, is_tcp, peer, key } => {
                 self.quic_connector.link_up(link, peer, ControlLink { addr, key, dialled, since: now });
                 self.underlay.invalidate_one(addr.ip());
-                self.links.up(link, peer, dialled, addr);
+                self.links.up(link, peer, dialled, if is_tcp { SocketAddr::new(addr.ip(), 0) } else { addr });
                 self.links.assign_index(link, &self.sessions, random_index, now);
                 self.send_offers(now);
                 self.mark_dirty();

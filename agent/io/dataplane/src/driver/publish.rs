@@ -188,8 +188,11 @@ impl Driver {
         }
         let max_direct = self.max_direct_packet(peer);
         let max_relayed = self.max_relayed_packet(peer, max_direct);
-        let no_address = || "the address of the peer is unknown, because there is no link with it".to_owned();
-        self.report_transport(peer, Transport::Direct(Method::Sleeve), max_direct.ok_or_else(no_address));
+        let has_port = self.sessions.session_for(peer).is_some_and(|(_, session)| session.remote.port() != 0);
+        let no_address =
+            || "the address of the peer is unknown, because there is no link with it by UDP".to_owned();
+        let max_sleeve = max_direct.filter(|_| has_port).ok_or_else(no_address);
+        self.report_transport(peer, Transport::Direct(Method::Sleeve), max_sleeve);
         self.report_transport(peer, Transport::Relay, Ok(max_relayed));
     }
 

@@ -33,9 +33,9 @@ impl Driver {
     pub(super) fn on_connection_event(&mut self, event: Option<DataConnectionEvent>) {
         let now = Instant::now();
         match event {
-            Some(DataConnectionEvent::Up { peer, dialled, connection }) => {
+            Some(DataConnectionEvent::Up { peer, dialled, protocol, connection }) => {
                 if let Ok(tunnel) = &self.tunnel
-                    && let Some((quic, task)) = tunnel.engine.attach_quic(peer, connection)
+                    && let Some((quic, task)) = tunnel.engine.attach_quic(peer, connection, protocol)
                 {
                     tracing::info!(%peer, dialled, "QUIC connection for packets is up");
                     self.quic_connector.opened(peer, dialled, TunnelConnection { quic, _task: task }, now);

@@ -7,9 +7,12 @@ use std::collections::{BTreeMap, VecDeque};
 use std::ops::Bound::{Excluded, Unbounded};
 
 use bytes::Bytes;
+use weave_peer::Protocol;
 
 /// Maximum number of bytes that wait per queue: a dozen GSO packets. More would only add delay.
 const MAX_BYTES: usize = 1 << 20;
+/// Replaces [`MAX_BYTES`] over TCP, which is for slower networks. This many bytes take 21 ms at 100 Mb/s.
+const MAX_BYTES_OVER_TCP: usize = 256 << 10;
 
 #[derive(Debug, PartialEq)]
 pub(super) struct QueuedBatch {
@@ -19,8 +22,8 @@ pub(super) struct QueuedBatch {
     pub(super) segment: usize,
 }
 
-#[derive(Default)]
 pub(super) struct Backlog {
+    max_bytes: usize,
     queues: BTreeMap<u8, Queue>,
     last_served: u8,
 }
@@ -32,10 +35,18 @@ struct Queue {
 }
 
 impl Backlog {
+    pub(super) const fn new(protocol: Protocol) -> Self {
+        let max_bytes = match protocol {
+            Protocol::Udp => MAX_BYTES,
+            Protocol::Tcp => MAX_BYTES_OVER_TCP,
+        };
+        Self { max_bytes, queues: BTreeMap::new(), last_served: 0 }
+    }
+
     /// Adds a batch. Returns false if its queue is full.
     pub(super) fn push(&mut self, queue: u8, batch: QueuedBatch) -> bool {
         let queue = self.queues.entry(queue).or_default();
-        let fits = queue.bytes + batch.datagrams.len() <= MAX_BYTES;
+        let fits = queue.bytes + batch.datagrams.len() <= self.max_bytes;
         if fits {
             queue.bytes += batch.datagrams.len();
             queue.batches.push_back(batch);
@@ -66,7 +77,7 @@ mod tests {
 
     #[test]
     fn queues_take_turns_and_keep_their_order() {
-        let mut backlog = Backlog::default();
+        let mut backlog = Backlog::new(Protocol::Udp);
         for (queue, number) in [(1, 10), (1, 11), (1, 12), (2, 20), (2, 21)] {
             assert!(backlog.push(queue, batch(number)));
         }
@@ -78,7 +89,7 @@ mod tests {
 
     #[test]
     fn full_queue_refuses_only_its_own_batches() {
-        let mut backlog = Backlog::default();
+        let mut backlog = Backlog::new(Protocol::Udp);
         assert!((0..4).all(|number| backlog.push(1, batch(number))));
         assert!(!backlog.push(1, batch(4)));
         assert!(backlog.push(0, batch(5)));

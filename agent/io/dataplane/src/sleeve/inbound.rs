@@ -100,7 +100,8 @@ impl Inbound {
 
     /// Handles a run of the last receive call, and returns its length.
     fn handle_run(&mut self, at: usize) -> usize {
-        let is_whole = |received: &Received| !received.truncated && received.len > 0;
+        // An empty datagram is no fault: peers open their NAT with it. The receiver finds no record in it.
+        let is_whole = |received: &Received| !received.truncated;
         let Some((received, run)) = self.buffers.run(at).filter(|(received, _)| is_whole(received)) else {
             self.worker.shared.count.unknown_records.increment();
             return 0;

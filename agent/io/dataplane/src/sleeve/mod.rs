@@ -195,9 +195,10 @@ impl Engine {
         &self,
         peer: PeerName,
         connection: quinn::Connection,
+        protocol: weave_peer::Protocol,
     ) -> Option<(QuicConnection, Task)> {
         let receiver = RecordReceiver::new(self.workers.first()?);
-        let quic = QuicConnection::new(peer, connection);
+        let quic = QuicConnection::new(peer, connection, protocol);
         let running = quic::run(quic.clone(), Arc::clone(&self.shared), receiver);
         Some((quic, task::spawn("QUIC transport", running)))
     }

@@ -13,6 +13,7 @@
 //! The receiving task can be cancelled at any `await`. All packets that it has received by then are written.
 
 mod congestion;
+mod delay_control;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -20,6 +21,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::FutureExt as _;
 use quinn::{AckFrequencyConfig, MtuDiscoveryConfig, TransportConfig, VarInt};
+use weave_peer::Protocol;
 
 use super::endpoint::RecordSource;
 use super::quic_connection::QuicConnection;
@@ -57,15 +59,33 @@ const DATAGRAMS_PER_TURN: usize = 256;
 const MTU_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Configures a connection for records. The idle timeout is not changed.
-pub fn configure_transport(config: &mut TransportConfig) {
+pub fn configure_transport(config: &mut TransportConfig, protocol: Protocol) {
+    config
+        .max_concurrent_bidi_streams(VarInt::from_u32(0))
+        .max_concurrent_uni_streams(VarInt::from_u32(0))
+        .datagram_receive_buffer_size(Some(RECEIVE_BUFFER));
+    match protocol {
+        Protocol::Udp => configure_for_udp(config),
+        Protocol::Tcp => configure_for_tcp(config),
+    }
+}
+
+/// TCP carries datagrams of any length and loses none. So there is no MTU to find, and only the delay shows a full path.
+fn configure_for_tcp(config: &mut TransportConfig) {
+    config
+        .datagram_send_buffer_size(SEND_BUFFER / 2)
+        .initial_mtu(MAX_UDP_PAYLOAD)
+        .min_mtu(MAX_UDP_PAYLOAD)
+        .mtu_discovery_config(None)
+        .congestion_controller_factory(Arc::new(delay_control::DelayControllerFactory));
+}
+
+fn configure_for_udp(config: &mut TransportConfig) {
     let mut search = MtuDiscoveryConfig::default();
     search.upper_bound(MAX_UDP_PAYLOAD).interval(MTU_SEARCH_INTERVAL).black_hole_cooldown(MTU_RETRY_INTERVAL);
     let mut acknowledge = AckFrequencyConfig::default();
     acknowledge.ack_eliciting_threshold(VarInt::from_u32(ACKNOWLEDGE_EVERY));
     config
-        .max_concurrent_bidi_streams(VarInt::from_u32(0))
-        .max_concurrent_uni_streams(VarInt::from_u32(0))
-        .datagram_receive_buffer_size(Some(RECEIVE_BUFFER))
         .datagram_send_buffer_size(SEND_BUFFER)
         .mtu_discovery_config(Some(search))
         .ack_frequency_config(Some(acknowledge))

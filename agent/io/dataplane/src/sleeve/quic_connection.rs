@@ -10,6 +10,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use bytes::Bytes;
 use quinn::{Connection, SendDatagramError, VarInt};
 use tokio::sync::Notify;
+use weave_peer::Protocol;
 use weave_proto::PeerName;
 use weave_sleeve::encapsulate::Batch;
 
@@ -29,9 +30,9 @@ struct Inner {
 }
 
 impl QuicConnection {
-    pub(super) fn new(peer: PeerName, connection: Connection) -> Self {
+    pub(super) fn new(peer: PeerName, connection: Connection, protocol: Protocol) -> Self {
         let max_datagram = AtomicUsize::new(connection.max_datagram_size().unwrap_or(0));
-        let (backlog, has_backlog) = (Mutex::default(), Notify::new());
+        let (backlog, has_backlog) = (Mutex::new(Backlog::new(protocol)), Notify::new());
         Self(Arc::new(Inner { connection, peer, max_datagram, backlog, has_backlog }))
     }
 

@@ -366,7 +366,8 @@ fn replayed_and_changed_records_are_dropped_and_counted() {
         let count = b.engine.counters();
         count.forged + count.unknown_records + count.relay_refused
     };
-    eventually("every changed or shortened record is dropped", || dropped() == 2 * len as u64);
+    // The empty datagram is not counted, because peers send those to open their NATs.
+    eventually("every changed or shortened record is dropped", || dropped() == 2 * len as u64 - 1);
     forward(&record[..len]);
     let mut buffer = [0; 100];
     assert_eq!(to.recv(&mut buffer).unwrap(), 9, "the original record is still accepted");

@@ -13,7 +13,7 @@ struct DataPeer {
 impl DataPeer {
     async fn start(text: &str) -> Self {
         let (events, data) = mpsc::unbounded_channel();
-        let tune: fn(&mut quinn::TransportConfig) = |config| {
+        let tune: fn(&mut quinn::TransportConfig, Protocol) = |config, _| {
             config.datagram_receive_buffer_size(Some(100_000));
         };
         let listen = SocketAddr::new(Ipv4Addr::LOCALHOST.into(), 0);
@@ -28,7 +28,7 @@ impl DataPeer {
 
     async fn up(&mut self) -> (PeerName, bool, quinn::Connection) {
         match self.event().await {
-            DataConnectionEvent::Up { peer, dialled, connection } => (peer, dialled, connection),
+            DataConnectionEvent::Up { peer, dialled, connection, .. } => (peer, dialled, connection),
             DataConnectionEvent::Failed { reason, .. } => panic!("{reason}"),
         }
     }
@@ -57,6 +57,26 @@ async fn data_connection_identifies_both_peers_and_carries_datagrams() {
             b"a packet".as_slice()
         );
     }
+}
+
+#[tokio::test]
+async fn data_connection_takes_tcp_if_the_link_does() {
+    let (mut a, mut b) = (DataPeer::start("secret").await, DataPeer::start("secret").await);
+    a.peer.net.dial_tcp(DialId(1), tcp::listen(&b.peer).await);
+    let link = a.peer.link_up().await;
+
+    a.peer.net.data_dialer().open(link.addr, link.key);
+
+    let DataConnectionEvent::Up { protocol, connection, .. } = a.event().await else {
+        panic!("no connection")
+    };
+    assert_eq!(protocol, Protocol::Tcp);
+    connection.send_datagram(Bytes::from_static(b"a packet")).unwrap();
+    let (.., other_end) = b.up().await;
+    assert_eq!(
+        timeout(EVENT_TIMEOUT, other_end.read_datagram()).await.unwrap().unwrap(),
+        b"a packet".as_slice()
+    );
 }
 
 #[tokio::test]

@@ -13,6 +13,7 @@ fn summary(nodes: u8, findings: &[(u8, Finding)], failures: &[(u8, Failure)]) ->
         tested: usize::from(nodes) - 1,
         encrypted: 0,
         ipv6: 0,
+        limited: Vec::new(),
         findings: findings.iter().filter(|(from, _)| *from == number).map(|(_, it)| it.clone()).collect(),
     };
     let answer = |number| {

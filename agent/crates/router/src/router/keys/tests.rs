@@ -41,7 +41,8 @@ fn outputs(router: &mut Router) -> Vec<Output> {
 fn connect(router: &mut Router, link: LinkId, key: PeerKey) -> bool {
     let hello = Hello { name: name(key.0[0]), ..router.topology.hello().clone() };
     let (direction, addr) = (Direction::Inbound, ([192, 0, 2, key.0[0]], 6783).into());
-    let up = LinkUp { link, dial: None, direction, addr, local: None, key, nonce: link.0, hello };
+    let up =
+        LinkUp { link, dial: None, direction, addr, local: None, is_tcp: false, key, nonce: link.0, hello };
     router.handle_link_up(up, Instant::now());
     router.topology.peer_of(link).is_some()
 }

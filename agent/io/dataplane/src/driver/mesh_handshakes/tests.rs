@@ -28,6 +28,7 @@ impl End {
     fn unlinked(&self) -> UnlinkedPeer {
         let underlay = Some(IpAddr::from([192, 0, 2, 1]));
         UnlinkedPeer {
+            awaits_introduction: false,
             name: self.identity.name(),
             key: self.identity.key(),
             underlay,

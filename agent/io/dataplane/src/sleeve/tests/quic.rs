@@ -48,9 +48,9 @@ impl QuicEnd {
     fn attach_next(&mut self, runtime: &Runtime, peer: PeerName) -> (QuicConnection, Task) {
         let in_time = async { tokio::time::timeout(Duration::from_secs(10), self.data.recv()).await };
         match runtime.block_on(in_time).unwrap() {
-            Some(DataConnectionEvent::Up { connection, .. }) => {
+            Some(DataConnectionEvent::Up { connection, protocol, .. }) => {
                 let _inside = runtime.enter();
-                self.end.engine.attach_quic(peer, connection).unwrap()
+                self.end.engine.attach_quic(peer, connection, protocol).unwrap()
             }
             other => panic!("{other:?}"),
         }

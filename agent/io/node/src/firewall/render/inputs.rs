@@ -1,7 +1,7 @@
 //! The settings on which the rules depend. If pods have IPv6, each rule about their addresses exists for both families.
 
 use std::collections::BTreeSet;
-use std::net::{IpAddr, Ipv6Addr};
+use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 use std::num::NonZeroU32;
 
 use weave_kernel::names::Mac;
@@ -32,6 +32,9 @@ pub(crate) struct SkeletonInputs {
     pub keep_client_addresses: bool,
     /// The UDP port for links between agents.
     pub control_port: u16,
+    /// The TCP port for links, and the addresses at which other agents have one.
+    pub tcp_port: Option<u16>,
+    pub tcp_listeners: BTreeSet<SocketAddr>,
     /// The TCP ports on which the agent serves status and metrics.
     pub http_ports: BTreeSet<u16>,
     /// How many multicast packets each pod may send per second. `None` if multicast is off.
@@ -82,6 +85,8 @@ impl SkeletonInputs {
             no_masquerade: spec.options.no_masquerade.clone(),
             keep_client_addresses: spec.options.keep_client_addresses,
             control_port: spec.options.control_port,
+            tcp_port: spec.options.tcp_port,
+            tcp_listeners: spec.options.tcp_listeners.clone(),
             http_ports: spec.options.http_ports.clone(),
             multicast_rate: spec.options.multicast_rate,
             old_network: spec.options.old_network,

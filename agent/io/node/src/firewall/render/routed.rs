@@ -10,7 +10,8 @@
 //!   that leads to an agent can still be reached through another node's port, because that node forwards the packet
 //!   with its own address. `to_other_agents` recognises pods of other nodes by their source address, because the VXLAN
 //!   device's own packets have the same input device. The HTTP ports are closed on loopback addresses only. If the
-//!   operator chooses another address, pods can reach it.
+//!   operator chooses another address, pods can reach it. A TCP port for links is closed only at its agent's addresses,
+//!   because other servers use the same port.
 //! - `input` and `to_other_agents` are nat chains, which see only the first packet of a connection. So VXLAN and established
 //!   connections cost nothing. Connections from before these rules are deleted (`conntrack.rs`). If the administrator
 //!   exempts pods' packets from connection tracking, pods can reach the agents.
@@ -44,7 +45,7 @@
 use std::net::Ipv6Addr;
 
 use weave_kernel::names::{BRIDGE_GROUP, DEVICE_PREFIX, PROBE_ETHERTYPE, TUN, TUNNEL_GROUP};
-use weave_nftables::{BaseHook, Chain, Field, Hook, Icmpv6, Layer, Rule};
+use weave_nftables::{BaseHook, Chain, Field, Hook, Icmpv6, IpFamily, Layer, Rule, octets};
 use weave_proto::{Cidr, Names};
 
 use super::common::{
@@ -143,6 +144,8 @@ impl SkeletonInputs {
     /// Drops packets from pods to the agent of this node, and to a hidden node's address.
     fn to_agent(&self) -> Chain {
         let mut rules = vec![count_and_drop(to_agent_port(rule()), DropReason::PodToAgent)];
+        let to_tcp_port = self.tcp_port.map(|port| rule().tcp().equals(PORT, port.to_be_bytes()));
+        rules.extend(to_tcp_port.map(|rule| count_and_drop(rule, DropReason::PodToAgent)));
         for PodFamily { ip, loopback, hidden, nodes, .. } in self.families() {
             if !self.http_ports.is_empty() {
                 let (first, prefix) = loopback;
@@ -176,10 +179,19 @@ impl SkeletonInputs {
         let from_range = families.iter().map(|family| family.sent_from_range(rule()));
         // Matches external pods.
         let from_bridge = rule().equals(Field::INPUT_NAME, device(self.names.bridge));
-        let mut rules: Vec<_> = from_range
-            .chain([from_bridge])
-            .map(|rule| leaving_overlay(self.names, to_agent_port(rule)))
-            .collect();
+        let from_pods = from_range.chain([from_bridge.clone()]);
+        let mut rules: Vec<_> =
+            from_pods.map(|rule| leaving_overlay(self.names, to_agent_port(rule))).collect();
+        let mut to_listeners = Vec::new();
+        for listener in &self.tcp_listeners {
+            let Some(family) = families.iter().find(|it| it.ip == IpFamily::of(listener.ip())) else {
+                continue;
+            };
+            for from_pod in [family.sent_from_range(rule()), from_bridge.clone().ip(family.ip)] {
+                let to_host = from_pod.equals(family.ip.destination(), octets(listener.ip()));
+                to_listeners.push(to_host.tcp().equals(PORT, listener.port().to_be_bytes()));
+            }
+        }
         for PodFamily { ip, peers, .. } in families {
             for prefix in [DEVICE_PREFIX, self.names.port_prefix] {
                 let from_peer =
@@ -187,8 +199,9 @@ impl SkeletonInputs {
                 rules.push(from_peer.udp().within([SOURCE_PORT], Set::AgentPorts.name()));
             }
         }
-        let drops = rules.into_iter().map(|rule| count_and_drop(rule, DropReason::PodToAgent));
-        let rules = [rule().tcp().accept()].into_iter().chain(drops).collect();
+        let drops =
+            |rules: Vec<Rule>| rules.into_iter().map(|rule| count_and_drop(rule, DropReason::PodToAgent));
+        let rules = drops(to_listeners).chain([rule().tcp().accept()]).chain(drops(rules)).collect();
         base_chain("to_other_agents", BaseHook::nat(Hook::Postrouting, BEFORE_SNAT), rules)
     }
 

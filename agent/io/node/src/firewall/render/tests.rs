@@ -60,13 +60,15 @@ fn rules_depend_on_options_but_not_on_peers_and_pods() {
     fewer.peers.clear();
     fewer.pods.clear();
     assert_eq!(objects(&fewer), base);
-    let changes: [fn(&mut NodeSpec); 7] = [
+    let changes: [fn(&mut NodeSpec); 9] = [
         |spec| spec.address = None,
         |spec| spec.bridge_mac = Mac([0x7a, 0, 0, 0, 0, 1]),
         |spec| spec.mesh_range = "10.32.0.0/11".parse().unwrap(),
         |spec| spec.options.no_masquerade = vec!["0.0.0.0/0".parse().unwrap()],
         |spec| spec.options.keep_client_addresses = false,
         |spec| spec.options.control_port = 7000,
+        |spec| spec.options.tcp_port = Some(443),
+        |spec| spec.options.tcp_listeners = [([192, 0, 2, 1], 443).into()].into(),
         |spec| spec.options.http_ports.clear(),
     ];
     for change in changes {

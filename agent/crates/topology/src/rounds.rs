@@ -1,0 +1,74 @@
+//! Decides when introductions are repeated: all together, in *rounds* with a quiet time between them.
+//!
+//! A Linux router that accepts unasked packets reserves a port for each sender, until that sender has been silent for 30 s. If the
+//! node behind it sends to that sender meanwhile, it gets another port. Its later flows inherit that port, which no peer knows.
+//! That lasts until all these flows have been silent for 30 s at the same time. So two rules apply to a peer behind NAT:
+//!
+//! * After its link has fallen silent, its introduction waits for the next round. The last packets of the link may have
+//!   reserved a port.
+//! * After a failed attempt, it waits for the next round, too. A peer that is asked shortly before its own round begins that
+//!   round at once. So the rounds of all peers come to coincide.
+
+use std::collections::BTreeSet;
+use std::time::{Duration, Instant};
+
+use weave_proto::PeerName;
+
+/// The time after which a router forgets a flow without an answer, plus a margin.
+pub(crate) const QUIET_TIME: Duration = Duration::from_secs(32);
+/// The time from the last failure to the next round. The other peer may notice a fault some seconds later than this one.
+pub(crate) const ROUND_INTERVAL: Duration = Duration::from_secs(40);
+/// The longest time from a failure to the next round, for example while another link fails again and again.
+const MAX_ROUND_INTERVAL: Duration = Duration::from_secs(120);
+
+#[derive(Debug, Default)]
+pub(crate) struct Rounds {
+    /// The peers whose introductions wait for the next round. The first introduction of any other peer begins at once.
+    waiting: BTreeSet<PeerName>,
+    last_failure: Option<Instant>,
+    next_round: Option<Instant>,
+    /// The time beyond which further failures do not postpone the next round.
+    latest_round: Option<Instant>,
+}
+
+impl Rounds {
+    pub(crate) fn on_failure(&mut self, peer: PeerName, now: Instant) {
+        self.waiting.insert(peer);
+        let is_round_ahead = self.next_round.is_some_and(|round| now < round);
+        let latest = self.latest_round.filter(|_| is_round_ahead).unwrap_or(now + MAX_ROUND_INTERVAL);
+        self.last_failure = Some(now);
+        self.next_round = Some(latest.min(now + ROUND_INTERVAL));
+        self.latest_round = Some(latest);
+    }
+
+    /// Handles the first step of another peer's introduction. Returns true if a round begins with it.
+    pub(crate) fn on_asked(&mut self, now: Instant) -> bool {
+        let was_quiet = self.last_failure.is_some_and(|last| last + QUIET_TIME <= now);
+        was_quiet && self.next_round.take().is_some()
+    }
+
+    pub(crate) fn retain(&mut self, keep: impl Fn(PeerName) -> bool) {
+        self.waiting.retain(|&peer| keep(peer));
+    }
+
+    /// Returns the earliest time for the introduction of a peer. `None` if it need not wait.
+    pub(crate) fn earliest(&self, peer: PeerName) -> Option<Instant> {
+        self.next_round.filter(|_| self.waiting.contains(&peer))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::testing::{name, now};
+
+    #[test]
+    fn repeated_failures_postpone_a_round_only_for_a_while() {
+        let (mut rounds, start) = (Rounds::default(), now());
+        rounds.on_failure(name(2), start);
+        for seconds in [30, 60, 90, 119] {
+            rounds.on_failure(name(3), start + Duration::from_secs(seconds));
+        }
+        assert_eq!(rounds.earliest(name(2)), Some(start + MAX_ROUND_INTERVAL));
+    }
+}

@@ -1,0 +1,116 @@
+//! Opens the NATs of two peers for each other before they dial (hole punching, RFC 5128; docs/adr/0028).
+//!
+//! A NAT lets in a packet only after one has left to its sender. A packet that comes too early also does harm: a Linux router
+//! that accepts it reserves the port, and gives the node behind it another one. So the two peers take turns. Each sends empty
+//! datagrams, *punches*, with a time to live (TTL) that grows from turn to turn. They open the sender's own NATs before they reach
+//! those of the other peer. A message through the mesh passes the turn:
+//!
+//! ```text
+//!   A: punch, TTL 2 ── step 0 ──> B: punch, TTL 2
+//!   A: punch, TTL 3 <── step 1 ──┘
+//!        …
+//!   A: dial ───────── step 12 ──> B: dial
+//! ```
+//!
+//! The message has only the number of the step, so neither peer keeps any state of the exchange. Punches go only to the
+//! addresses at which the peer's neighbours see it. `rounds.rs` says when an introduction is repeated.
+
+use std::net::SocketAddr;
+use std::time::Instant;
+
+use weave_proto::peer::{Features, Introduction, Message, TunnelUnicast, WireVersion};
+use weave_proto::ports::SLEEVE_PORT;
+use weave_proto::{PeerName, RateLimit, codec};
+
+use super::Topology;
+use crate::links::Link;
+use crate::{Direction, Output, Punch};
+
+/// A datagram with this TTL passes one router.
+const FIRST_TTL: u8 = 2;
+/// The NAT of an internet provider can be several routers away.
+const LAST_TTL: u8 = 7;
+/// The step in which the first peer dials. The other one dials in the next step, which is the last.
+const DIAL_STEP: u8 = 2 * (LAST_TTL - FIRST_TTL + 1);
+/// Limits the steps of all introductions, whoever has asked for them. The burst is enough if both ends begin for all pairs of a
+/// small mesh at once.
+pub(super) const STEP_LIMIT: RateLimit = RateLimit { per_second: 20, burst: 512 };
+/// The version of the message format.
+const VERSION: WireVersion = WireVersion(1);
+
+impl Topology {
+    /// Takes the first step of the introductions that the connector needs.
+    pub(super) fn begin_introductions(&mut self, now: Instant) {
+        for peer in std::mem::take(&mut self.connector.introductions) {
+            self.take_step(peer, 0, now);
+        }
+    }
+
+    /// Handles a message that the mesh has brought to this peer: an introduction, or one for the data plane.
+    pub(super) fn on_routed(&mut self, message: TunnelUnicast, now: Instant) {
+        if let Ok(Some(Message::Introduction(Introduction { step }))) =
+            codec::decode_frame(VERSION, &message.body)
+        {
+            if step == 0 && self.connector.rounds.on_asked(now) {
+                self.connector.invalidate();
+            }
+            self.take_step(message.src, step.saturating_add(1), now);
+        } else {
+            self.outputs.push_back(Output::Routed(message));
+        }
+    }
+
+    fn take_step(&mut self, peer: PeerName, step: u8, now: Instant) {
+        // Without an address, this peer cannot open its NAT. It begins an introduction itself once it has one.
+        let Some(addresses) = self.snapshot.addresses.get(&peer) else { return };
+        if step > DIAL_STEP + 1 || self.links.has_udp(peer) || self.introduction_limit.take(1, now).is_err() {
+            return;
+        }
+        if step < DIAL_STEP {
+            let ttl = FIRST_TTL + step / 2;
+            // A public peer has nothing to open, and its punches could reach a nested NAT before the other peer's do.
+            let is_behind_nat = self.own.features.has(Features::BEHIND_NAT);
+            for &addr in addresses.iter().filter(|addr| is_behind_nat && addr.is_ipv4()) {
+                let for_link = Punch { from_port: self.port, to: addr, ttl };
+                self.outputs.extend([for_link, sleeve_punch(addr, ttl)].map(Output::Punch));
+            }
+            self.connector.addresses.on_introduction_step(peer, now);
+        } else {
+            self.connector.addresses.on_introduced(peer, now);
+            self.connector.invalidate();
+        }
+        if step <= DIAL_STEP
+            && let Ok(body) = codec::encode(&Message::Introduction(Introduction { step }), VERSION)
+        {
+            let message =
+                TunnelUnicast { src: self.me(), dst: peer, hops_left: TunnelUnicast::MAX_HOPS, body };
+            // If the message is lost, another introduction follows later.
+            let _ = self.send_unicast(message, Message::Routed);
+        }
+    }
+
+    /// Opens this peer's NAT for the records of a peer that it has dialled. The other peer may send the first one, and at the
+    /// first link, this peer does not know yet whether it is behind NAT.
+    pub(super) fn punch_for_sleeve(&mut self, link: &Link) {
+        let takes_part = link.hello.features.has(Features::INTRODUCTIONS.with(Features::SLEEVE));
+        if let Some(addr) = link.udp_addr().filter(SocketAddr::is_ipv4)
+            && takes_part
+            && link.direction == Direction::Outbound
+        {
+            self.outputs.push_back(Output::Punch(sleeve_punch(addr, LAST_TTL)));
+        }
+    }
+
+    /// Returns whether records for a peer without a link must not go to its address, because no introduction has opened its NAT.
+    pub fn awaits_introduction(&self, peer: PeerName) -> bool {
+        let underlay = self.peers.saved.get(peer).and_then(|saved| saved.underlay);
+        // If a link is not wanted, no introduction comes.
+        self.connector.dials_all(self.snapshot.circle.len())
+            && underlay.is_some_and(|addr| self.view().needs_introduction(peer, addr))
+    }
+}
+
+/// Returns the punch for the method `sleeve` to the peer at `addr`. It works only if the peer's NAT keeps ports.
+const fn sleeve_punch(addr: SocketAddr, ttl: u8) -> Punch {
+    Punch { from_port: SLEEVE_PORT, to: SocketAddr::new(addr.ip(), SLEEVE_PORT), ttl }
+}

@@ -1,0 +1,148 @@
+//! The peer 3 is behind NAT, and the neighbour 2 sees it at `addr(3)`.
+
+use weave_proto::codec::{self, advertisement_text};
+use weave_proto::local::status::{NatKind, Obstacle};
+use weave_proto::peer::{AdvertisementSignature, Introduction, TunnelUnicast, WireVersion};
+
+use super::*;
+use crate::rounds::{QUIET_TIME, ROUND_INTERVAL};
+
+const NAT_FEATURES: Features = Features::REQUIRED.with(Features::INTRODUCTIONS).with(Features::BEHIND_NAT);
+
+/// Returns this peer, itself behind NAT, after it has learned of the peer 3, which has these features.
+fn beside_nat(features: Features, now: Instant) -> Topology {
+    sending_from("10.0.0.1:6783".parse().unwrap(), config(), features, now)
+}
+
+fn sending_from(local: SocketAddr, config: Config, features: Features, now: Instant) -> Topology {
+    let mut topology = Topology::new(config, 1, now);
+    let up = LinkUp { local: Some(local), ..link_up(2, Direction::Outbound, 2, 1, 2) };
+    topology.handle_link_up(up, now);
+    let mut hidden = Advertisement { features, ..advertisement(3, 1, 1, &[2]) };
+    let local = Some("10.0.0.3:6783".parse().unwrap());
+    let value = Named(name(3)).sign(&advertisement_text(&hidden, local)).into();
+    hidden.signature = Some(AdvertisementSignature { local, value });
+    let advertisements = Message::Topology(vec![advertisement(2, 1, 1, &[1, 3]), hidden]);
+    topology.handle_message(LinkId(2), advertisements, now).unwrap();
+    topology
+}
+
+fn receive_step(topology: &mut Topology, step: u8, now: Instant) {
+    let body = codec::encode(&Message::Introduction(Introduction { step }), WireVersion(1)).unwrap();
+    let message = Message::Routed(TunnelUnicast { src: name(3), dst: name(1), hops_left: 5, body });
+    topology.handle_message(LinkId(2), message, now).unwrap();
+}
+
+fn dial_times(outputs: &[(Instant, Output)]) -> Vec<Instant> {
+    outputs.iter().filter(|(_, output)| matches!(output, Output::Dial { .. })).map(|&(at, _)| at).collect()
+}
+
+/// Returns the TTL of each punch for the link.
+fn punches(outputs: &[(Instant, Output)]) -> Vec<u8> {
+    let ttl = |(_, output): &(Instant, Output)| {
+        let Output::Punch(punch) = output else { return None };
+        assert_eq!(punch.to.ip(), addr(3).ip());
+        (punch.to == addr(3)).then_some(punch.ttl)
+    };
+    outputs.iter().filter_map(ttl).collect()
+}
+
+#[test]
+fn peer_behind_nat_is_dialled_only_after_punches_with_growing_ttl() {
+    let mut now = now();
+    let mut topology = beside_nat(NAT_FEATURES, now);
+    let end = now + Duration::from_secs(1);
+    let mut outputs = run_until(&mut topology, &mut now, end);
+    assert!(topology.awaits_introduction(name(3)));
+    for step in [1, 3, 5, 7, 9] {
+        receive_step(&mut topology, step, now);
+        outputs.extend(run_until(&mut topology, &mut now, end));
+    }
+    assert_eq!((punches(&outputs), dial_times(&outputs)), (vec![2, 3, 4, 5, 6, 7], vec![]));
+
+    receive_step(&mut topology, 11, now);
+    assert_eq!(dial_times(&run_until(&mut topology, &mut now, end)).len(), 1);
+
+    // The dial has failed, and nothing goes to the peer until its router has forgotten that.
+    assert!(punches(&run_until(&mut topology, &mut now, end + QUIET_TIME)).is_empty());
+    assert_eq!(punches(&run_until(&mut topology, &mut now, end + ROUND_INTERVAL)), [2]);
+}
+
+#[test]
+fn introduction_waits_for_the_next_round_after_a_silent_link_but_not_after_a_goodbye() {
+    for (refused, waits) in [(None, true), (Some(RefusalCode::Goodbye), false)] {
+        let mut now = now();
+        let mut topology = beside_nat(NAT_FEATURES, now);
+        topology.handle_link_up(link_up(3, Direction::Inbound, 3, 1, 2), now);
+        topology.handle_message(LinkId(3), Message::Topology(Vec::new()), now).unwrap();
+        let lost = now + ROUND_INTERVAL;
+        run_until(&mut topology, &mut now, lost);
+
+        topology.handle_link_down(LinkId(3), Reason { refused, ..Reason::from("ended") }, now);
+
+        assert_eq!(punches(&run_until(&mut topology, &mut now, lost + QUIET_TIME)).is_empty(), waits);
+        assert!(!punches(&run_until(&mut topology, &mut now, lost + ROUND_INTERVAL)).is_empty());
+    }
+}
+
+#[test]
+fn peer_of_the_last_release_is_dialled_without_an_introduction() {
+    let mut now = now();
+    let mut topology = beside_nat(Features::REQUIRED, now);
+    let end = now + Duration::from_secs(1);
+    let outputs = run_until(&mut topology, &mut now, end);
+    assert!(punches(&outputs).is_empty() && !dial_times(&outputs).is_empty());
+}
+
+#[test]
+fn without_discovery_records_wait_for_no_introduction() {
+    let mut now = now();
+    let mut topology = sending_from(addr(1), Config { discovery: false, ..config() }, NAT_FEATURES, now);
+    let end = now + Duration::from_secs(1);
+    run_until(&mut topology, &mut now, end);
+    assert!(!topology.awaits_introduction(name(3)));
+}
+
+#[test]
+fn obstacle_and_kind_of_nat_follow_from_the_advertisements() {
+    let mut now = now();
+    let mut topology = sending_from(addr(1), config(), NAT_FEATURES, now);
+    let end = now + Duration::from_secs(1);
+    assert!(punches(&run_until(&mut topology, &mut now, end)).is_empty(), "a public peer sends none");
+    assert_eq!([2, 3].map(|peer| topology.obstacle(name(peer))), [None, Some(Obstacle::Nat)]);
+    assert_eq!(
+        [1, 3].map(|peer| topology.nat(name(peer)).map(|nat| nat.kind)),
+        [None, Some(NatKind::KeepsPorts)]
+    );
+
+    let mut witness = advertisement(2, 1, 2, &[1, 3]);
+    witness.links[0].addr = "198.51.100.1:40000".parse().unwrap();
+    topology.handle_message(LinkId(2), Message::Topology(vec![signed(witness, 2)]), now).unwrap();
+    run_until(&mut topology, &mut now, end + Duration::from_secs(1));
+    assert_eq!(
+        [2, 3].map(|peer| topology.obstacle(name(peer))),
+        [Some(Obstacle::Nat), Some(Obstacle::TwoNats)]
+    );
+    assert_eq!(topology.nat(name(1)).unwrap().kind, NatKind::ChangesPorts);
+    assert!(topology.own_advertisement().features.has(Features::BEHIND_NAT));
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig::with_cases(8))]
+
+    /// A member sends any steps for 100 s, a hundred per second.
+    #[test]
+    fn flood_of_steps_causes_few_packets(steps in prop::collection::vec(0_u8..16, 100)) {
+        let mut now = now();
+        let mut topology = beside_nat(NAT_FEATURES, now);
+        let mut outputs = Vec::new();
+        for &step in steps.iter().chain(&[11, u8::MAX]).cycle().take(10_000) {
+            let next = now + Duration::from_millis(10);
+            outputs.extend(run_until(&mut topology, &mut now, next));
+            receive_step(&mut topology, step, now);
+        }
+        prop_assert!(punches(&outputs).len() <= 512 + 20 * 100);
+        let dials = dial_times(&outputs);
+        prop_assert!(!dials.is_empty() && dials.windows(2).all(|pair| pair[1] >= pair[0] + QUIET_TIME));
+    }
+}

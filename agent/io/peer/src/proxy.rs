@@ -1,0 +1,186 @@
+//! Opens the TCP connection to a target, through an HTTP proxy if the environment names one (CONNECT, RFC 9110, section 9.3.6).
+//!
+//! The proxy's URL may contain a password, so no error repeats it.
+
+use std::fmt;
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use percent_encoding::percent_decode_str;
+use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader};
+use tokio::net::TcpStream;
+use url::Url;
+use weave_proto::Cidr;
+use weave_topology::Target;
+
+/// The longest header of a proxy's response, in bytes.
+const MAX_RESPONSE: u64 = 16 * 1024;
+const MAX_HEADER_FIELDS: usize = 64;
+
+/// The values of `HTTPS_PROXY` and `NO_PROXY`. They are checked only when a TCP target is dialled, because a node may have them for
+/// other programs.
+#[derive(Clone, Default)]
+pub struct ProxySettings {
+    /// The proxy's URL. Empty if there is no proxy.
+    pub url: String,
+    /// The hosts to dial without the proxy, separated by commas: domains, addresses, networks, or `*` for all.
+    pub exceptions: String,
+}
+
+impl fmt::Debug for ProxySettings {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("(not shown)")
+    }
+}
+
+impl ProxySettings {
+    /// Returns a connection that leads to the target, or a text for the operator.
+    pub(super) async fn connect(&self, target: &Target) -> Result<TcpStream, String> {
+        if !self.applies_to(target) {
+            return TcpStream::connect(target.authority()).await.map_err(|error| error.to_string());
+        }
+        let proxy = Proxy::parse(&self.url)?;
+        proxy.tunnel(target).await.map_err(|error| format!("proxy {}: {error}", proxy.authority))
+    }
+
+    fn applies_to(&self, target: &Target) -> bool {
+        let mut exceptions = self.exceptions.split([',', ' ']).filter(|item| !item.is_empty());
+        !self.url.trim().is_empty() && !exceptions.any(|exception| is_exempt(target, exception))
+    }
+}
+
+/// Returns whether an item of `NO_PROXY` names the target. A domain also names its subdomains.
+fn is_exempt(target: &Target, exception: &str) -> bool {
+    if exception == "*" || exception.eq_ignore_ascii_case(&target.authority()) {
+        return true;
+    }
+    if let Some(address) = target.literal(0).map(|addr| addr.ip()) {
+        return exception.parse() == Ok(address)
+            || exception.parse().is_ok_and(|it: Cidr| it.contains(address));
+    }
+    let domain = exception.trim_start_matches('*').trim_matches('.').to_ascii_lowercase();
+    let name = target.name().unwrap_or_default().trim_end_matches('.');
+    name.strip_suffix(&domain).is_some_and(|rest| rest.is_empty() || rest.ends_with('.'))
+}
+
+#[derive(Debug, PartialEq, Eq)]
+struct Proxy {
+    /// The host and the port.
+    authority: String,
+    /// The user and the password, encoded for the scheme Basic (RFC 7617).
+    credentials: Option<String>,
+}
+
+impl Proxy {
+    fn parse(text: &str) -> Result<Self, String> {
+        let invalid = |what: &dyn fmt::Display| {
+            format!(
+                "HTTPS_PROXY is unusable ({what}): write http://USER:PASSWORD@HOST:PORT, and %40 for an @ in the password"
+            )
+        };
+        let text = text.trim();
+        let scheme = if text.contains("://") { "" } else { "http://" };
+        let url = Url::parse(&format!("{scheme}{text}")).map_err(|error| invalid(&error))?;
+        if url.scheme() != "http" {
+            return Err(invalid(&"the agent supports only proxies with http://"));
+        }
+        // A slash or a hash in the password ends the host, which would then be a part of the credentials.
+        if url.path() != "/" || url.query().is_some() || url.fragment().is_some() {
+            return Err(invalid(&"it has more than a host and a port"));
+        }
+        let (host, port) =
+            url.host_str().zip(url.port_or_known_default()).ok_or_else(|| invalid(&"it has no host"))?;
+        let credentials = (!url.username().is_empty()).then(|| {
+            let both = format!("{}:{}", url.username(), url.password().unwrap_or_default());
+            STANDARD.encode(percent_decode_str(&both).collect::<Vec<u8>>())
+        });
+        Ok(Self { authority: format!("{host}:{port}"), credentials })
+    }
+
+    async fn tunnel(&self, target: &Target) -> std::io::Result<TcpStream> {
+        let mut stream = TcpStream::connect(&self.authority).await?;
+        let to = target.authority();
+        let authorization =
+            self.credentials.as_ref().map(|it| format!("Proxy-Authorization: Basic {it}\r\n"));
+        let request =
+            format!("CONNECT {to} HTTP/1.1\r\nHost: {to}\r\n{}\r\n", authorization.unwrap_or_default());
+        stream.write_all(request.as_bytes()).await?;
+        let advice = match read_status(&mut stream).await? {
+            200..300 => return Ok(stream),
+            status @ (401 | 407) => {
+                format!("it refuses with status {status}: check the user and the password in HTTPS_PROXY")
+            }
+            403 => format!("it refuses with status 403: let it allow CONNECT to {to}"),
+            status => format!("it answers with status {status}: check that it reaches {to}"),
+        };
+        Err(std::io::Error::other(advice))
+    }
+}
+
+/// Reads the header of a response, and returns its status. No byte of the tunnel is lost, because in TLS the client sends first.
+async fn read_status(stream: &mut TcpStream) -> std::io::Result<u16> {
+    let (mut reader, mut header) = (BufReader::new(stream.take(MAX_RESPONSE)), Vec::new());
+    while reader.read_until(b'\n', &mut header).await? > 0 {
+        let mut fields = [httparse::EMPTY_HEADER; MAX_HEADER_FIELDS];
+        let mut response = httparse::Response::new(&mut fields);
+        match (response.parse(&header), response.code) {
+            (Ok(httparse::Status::Complete(_)), Some(status)) => return Ok(status),
+            (Ok(_), _) => {}
+            (Err(_), _) => break,
+        }
+    }
+    Err(std::io::Error::other("it sends no HTTP response to CONNECT"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn url_gives_the_address_and_the_decoded_credentials() {
+        let proxy = |authority: &str, credentials: Option<&str>| {
+            Ok(Proxy {
+                authority: authority.to_owned(),
+                credentials: credentials.map(|it| STANDARD.encode(it)),
+            })
+        };
+        assert_eq!(Proxy::parse(" proxy.example:3128 "), proxy("proxy.example:3128", None));
+        assert_eq!(Proxy::parse("HTTP://[fd00::1]/"), proxy("[fd00::1]:80", None));
+        assert_eq!(
+            Proxy::parse("http://ann:p%40ss%2F@10.0.0.1:8080"),
+            proxy("10.0.0.1:8080", Some("ann:p@ss/"))
+        );
+    }
+
+    #[test]
+    fn error_never_repeats_the_password() {
+        for url in [
+            "https://ann:hunter2@proxy",
+            "socks5://ann:hunter2@proxy",
+            "http://ann:hunter2",
+            "ann:12/hunter2@proxy",
+        ] {
+            let error = Proxy::parse(url).unwrap_err();
+            assert!(
+                error.starts_with("HTTPS_PROXY") && !error.contains("hunter2") && !error.contains("ann"),
+                "{error}"
+            );
+        }
+    }
+
+    #[test]
+    fn exceptions_name_domains_addresses_and_networks() {
+        let uses_proxy = |exceptions: &str, target: &str| {
+            let settings = ProxySettings { url: "proxy:3128".to_owned(), exceptions: exceptions.to_owned() };
+            settings.applies_to(&format!("tcp://{target}:443").parse().unwrap())
+        };
+        for exceptions in
+            ["*", "example.com", "localhost, .Example.com", "*.example.com", "hub.example.com:443"]
+        {
+            assert!(!uses_proxy(exceptions, "hub.example.com"), "{exceptions}");
+        }
+        assert!(["", "ample.com", ".", "10.0.0.0/8"].into_iter().all(|it| uses_proxy(it, "hub.example.com")));
+        assert!(!uses_proxy("10.0.0.0/8", "10.1.2.3") && !uses_proxy("a,10.1.2.3", "10.1.2.3"));
+        assert!(uses_proxy("2.3", "10.1.2.3"));
+    }
+}

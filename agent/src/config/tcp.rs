@@ -1,0 +1,52 @@
+//! Settings for networks without UDP: the TCP port for links, and the proxy for dialling.
+
+use std::num::NonZeroU16;
+
+use clap::Args;
+use weave_base::text::trim;
+use weave_peer::ProxySettings;
+
+use super::tunnels::Password;
+
+/// Links over TCP.
+#[derive(Debug, Clone, PartialEq, Eq, Args)]
+#[command(next_help_heading = "Networks without UDP")]
+pub struct TcpSettings {
+    /// Also accept peers on this TCP port, such as 443, for nodes that cannot use UDP
+    ///
+    /// The join token then has the address. A node dials it only while UDP gets no answer.
+    #[arg(long, value_name = "PORT", env = "WEAVE_TCP_PORT", value_parser = parse_tcp_port)]
+    pub tcp_port: Option<NonZeroU16>,
+
+    /// Dial peers with tcp:// through this HTTP proxy: USER:PASSWORD@HOST:PORT
+    ///
+    /// The variable https_proxy counts, too. Other users of the machine cannot see the password.
+    #[arg(long, value_name = "URL", env = "HTTPS_PROXY", hide_env_values = true)]
+    https_proxy: Option<Password>,
+
+    /// Dial these hosts without the proxy: DOMAIN, IP or CIDR, separated by commas
+    #[arg(long, value_name = "HOSTS", env = "NO_PROXY")]
+    no_proxy: Option<String>,
+
+    /// Many programs spell the two variables in lower case.
+    #[arg(long, env = "https_proxy", hide = true, hide_env_values = true)]
+    lower_https_proxy: Option<Password>,
+
+    #[arg(long, env = "no_proxy", hide = true)]
+    lower_no_proxy: Option<String>,
+}
+
+impl TcpSettings {
+    pub fn proxy(&self) -> ProxySettings {
+        let url = self.https_proxy.as_ref().or(self.lower_https_proxy.as_ref());
+        let exceptions = self.no_proxy.as_deref().or(self.lower_no_proxy.as_deref());
+        ProxySettings {
+            url: trim(url.map_or("", Password::text)).to_owned(),
+            exceptions: trim(exceptions.unwrap_or_default()).to_owned(),
+        }
+    }
+}
+
+fn parse_tcp_port(text: &str) -> Result<NonZeroU16, &'static str> {
+    trim(text).parse().map_err(|_| "write a number from 1 to 65535")
+}
