@@ -24,7 +24,7 @@ TOOLS := $(DEMO_TOOLS) make:make iptables-restore:iptables tcpdump:tcpdump \
          containerd:containerd runc:runc podman:podman busybox:busybox-static nsenter:util-linux tc:iproute2 \
          openssl:openssl curl:curl ipset:ipset skopeo:skopeo systemd-analyze:systemd \
          chromium:chromium valgrind:valgrind shellcheck:shellcheck git:git \
-         dig:bind9-dnsutils dnsmasq:dnsmasq-base iperf:iperf
+         dig:bind9-dnsutils dnsmasq:dnsmasq-base iperf:iperf tinyproxy:tinyproxy-bin
 
 # The demonstration and the bench add their package to this command. So cargo selects the same features, and compiles no dependency again.
 BUILD_RELEASE := cargo build $(LOCKED) --release $(addprefix -p ,$(PROGRAMS))
@@ -77,6 +77,7 @@ downloads: tools
 k8s-downloads: tools
 	tests/k8s/fetch-kubernetes.sh
 	tests/k8s/fetch-node.sh
+	tests/netns/fetch-runtimes.sh
 
 last-release: test-programs
 	tests/netns/fetch-release.sh

@@ -35,6 +35,7 @@ const LOG_LINES: usize = 40;
 pub struct HostOptions {
     name: String,
     uplink: bool,
+    address: Option<Ipv4Addr>,
     mtu: u32,
     machine_id: Option<String>,
 }
@@ -42,7 +43,7 @@ pub struct HostOptions {
 impl HostOptions {
     /// A node whose uplink has an MTU of 1500.
     pub fn new(name: &str) -> Self {
-        Self { name: name.to_owned(), uplink: true, mtu: 1500, machine_id: None }
+        Self { name: name.to_owned(), uplink: true, address: None, mtu: 1500, machine_id: None }
     }
 
     /// Omits the uplink. See [`wire`].
@@ -50,6 +51,13 @@ impl HostOptions {
     pub const fn without_uplink(mut self) -> Self {
         self.uplink = false;
         self
+    }
+
+    /// Omits the uplink. The caller connects the node to a router, and gives it this address.
+    #[must_use]
+    pub const fn behind_router(mut self, address: Ipv4Addr) -> Self {
+        self.address = Some(address);
+        self.without_uplink()
     }
 
     /// Sets the machine id. By default it is unique.
@@ -120,9 +128,12 @@ impl Host {
         &self.options.name
     }
 
-    /// Returns the node's address in the underlay.
+    /// Returns the node's address in the underlay, or behind its router.
     pub const fn address(&self) -> Ipv4Addr {
-        Ipv4Addr::new(172, 30, 0, self.index)
+        match self.options.address {
+            Some(address) => address,
+            None => Ipv4Addr::new(172, 30, 0, self.index),
+        }
     }
 
     /// Returns the node's namespace.

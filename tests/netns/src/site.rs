@@ -1,0 +1,108 @@
+//! Homes and shops: a node behind Linux routers that translate addresses, at an internet provider.
+//!
+//! ```text
+//!   node ── [inner router] ── router ── provider ── the lab's underlay ── other providers, and public nodes
+//!   192.168.N.2               198.18.N.2
+//! ```
+//!
+//! N is the last byte of the provider's address in the underlay.
+
+use std::net::Ipv4Addr;
+use std::sync::Arc;
+
+use anyhow::Result;
+
+use crate::host::{Host, HostOptions, UPLINK};
+use crate::lab::Lab;
+use crate::ns::Netns;
+
+/// The routers of a site.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Nat {
+    /// Keeps the node's ports, and drops packets that answer nothing, as most home routers do.
+    Dropping,
+    /// Keeps the ports, but accepts such packets itself. Each then occupies its port for 30 s.
+    Accepting,
+    /// Gives each destination another port.
+    RandomPorts,
+    /// A router like `Dropping` behind one like `Accepting`.
+    TwoInARow,
+}
+
+/// A node and its routers.
+#[derive(Debug)]
+pub struct Site {
+    /// The node.
+    pub node: Arc<Host>,
+    /// The routers that translate addresses, the outermost first.
+    routers: Vec<Arc<Host>>,
+    number: u8,
+}
+
+impl Site {
+    /// Creates a site whose node has no agent yet.
+    pub fn new(lab: &Lab, name: &str, nat: Nat) -> Result<Self> {
+        let provider = lab.host(&format!("{name}-isp"))?;
+        let number = provider.address().octets()[3];
+        let node = lab.host_with(HostOptions::new(name).behind_router(Ipv4Addr::new(192, 168, number, 2)))?;
+        lab.underlay().ip(&format!("route add 198.18.{number}.0/24 via {}", provider.address()))?;
+        // A redirect would let packets skip the underlay's router, so the number of hops would change.
+        for device in ["all", crate::lab::BRIDGE] {
+            lab.underlay().sysctl(&format!("net.ipv4.conf.{device}.send_redirects"), "0")?;
+        }
+        let kinds = if nat == Nat::TwoInARow { vec![Nat::Accepting, Nat::Dropping] } else { vec![nat] };
+        let (mut routers, mut outer) = (Vec::new(), provider);
+        for (kind, network) in kinds.into_iter().zip(["198.18", "100.64"]) {
+            let router =
+                lab.host_with(HostOptions::new(&format!("{name}-r{}", routers.len())).without_uplink())?;
+            connect(&*outer.ns()?, &*router.ns()?, &format!("{network}.{number}"))?;
+            translate(&*router.ns()?, kind)?;
+            routers.push(Arc::clone(&router));
+            outer = router;
+        }
+        connect(&*outer.ns()?, &*node.ns()?, &format!("192.168.{number}"))?;
+        Ok(Self { node, routers, number })
+    }
+
+    /// Makes the routers forget a flow that is silent for this time, although it was answered.
+    pub fn set_idle_timeout(&self, seconds: u32) -> Result<()> {
+        let name = "net.netfilter.nf_conntrack_udp_timeout_stream";
+        self.routers.iter().try_for_each(|router| router.ns()?.sysctl(name, &seconds.to_string()))
+    }
+
+    /// Makes the routers forget all flows, as after a reboot.
+    pub fn forget_flows(&self) -> Result<()> {
+        self.routers.iter().try_for_each(|router| router.ns()?.run("conntrack -F").map(drop))
+    }
+
+    /// Gives the site another public address. Returns it.
+    pub fn change_address(&self) -> Result<Ipv4Addr> {
+        let network = format!("198.18.{}", self.number);
+        self.routers[0].ns()?.ip_batch(&format!(
+            "addr del {network}.2/24 dev {UPLINK}\naddr add {network}.3/24 dev {UPLINK}\nroute add default via {network}.1\n"
+        ))?;
+        self.forget_flows()?;
+        Ok(Ipv4Addr::new(198, 18, self.number, 3))
+    }
+}
+
+/// Connects a host to its router. `network` is the first three bytes of their addresses.
+fn connect(router: &Netns, host: &Netns, network: &str) -> Result<()> {
+    host.ip(&format!("link add {UPLINK} type veth peer name lan netns {}", router.name()))?;
+    router.ip_batch(&format!("addr add {network}.1/24 dev lan\nlink set lan up\n"))?;
+    let commands = format!(
+        "addr add {network}.2/24 dev {UPLINK}\nlink set {UPLINK} up\nroute add default via {network}.1\n"
+    );
+    host.ip_batch(&commands).map(drop)
+}
+
+fn translate(router: &Netns, kind: Nat) -> Result<()> {
+    let random = if kind == Nat::RandomPorts { "fully-random" } else { "" };
+    let unasked = if kind == Nat::Accepting { "accept" } else { "drop" };
+    let rules = format!(
+        "table ip nat {{\n\
+         chain postrouting {{\n type nat hook postrouting priority srcnat;\n oifname {UPLINK} masquerade {random}\n }}\n\
+         chain input {{\n type filter hook input priority 0;\n iifname {UPLINK} ct state new {unasked}\n }}\n}}\n"
+    );
+    router.nft(&rules).map(drop)
+}

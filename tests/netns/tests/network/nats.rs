@@ -1,0 +1,194 @@
+//! Each kind of NAT against each other kind, in one mesh with two public nodes.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context as _, Result, ensure};
+use serde_json::{Value, json};
+use weave_netns::probe::{self, Flow, Server};
+use weave_netns::site::{Nat, Site};
+use weave_netns::wait::throughout;
+use weave_netns::{AgentOptions, Host, Lab, Pod, eventually, run_in_lab};
+
+/// The time within which a pair gets its direct path.
+const DIRECT_TIMEOUT: Duration = Duration::from_secs(10);
+/// The same after a router has changed: two rounds of introductions. The rounds of the nodes may not coincide before the second.
+const RECOVERY_TIMEOUT: Duration = Duration::from_secs(100);
+/// The routers forget a silent flow after this many seconds.
+const IDLE_SECONDS: u32 = 8;
+const INTERVAL: Duration = Duration::from_millis(200);
+
+const NODES: [(&str, Option<Nat>); 8] = [
+    ("hub", None),
+    ("public", None),
+    ("drop1", Some(Nat::Dropping)),
+    ("drop2", Some(Nat::Dropping)),
+    ("accept1", Some(Nat::Accepting)),
+    ("accept2", Some(Nat::Accepting)),
+    ("random", Some(Nat::RandomPorts)),
+    ("double", Some(Nat::TwoInARow)),
+];
+
+struct Node {
+    host: Arc<Host>,
+    nat: Option<Nat>,
+    site: Option<Site>,
+    pod: Pod,
+    _server: Server,
+}
+
+impl Node {
+    /// Starts a node that knows only the hub, and its pod.
+    fn start(lab: &Lab, (name, nat): (&str, Option<Nat>), token: Option<&str>) -> Result<Self> {
+        let site = nat.map(|nat| Site::new(lab, name, nat)).transpose()?;
+        site.iter().try_for_each(|site| site.set_idle_timeout(IDLE_SECONDS))?;
+        let host = site.as_ref().map_or_else(|| lab.host(name), |site| Ok(Arc::clone(&site.node)))?;
+        host.launch(&token.map_or_else(AgentOptions::secured, AgentOptions::joining))?;
+        host.wait_ready()?;
+        let pod = host.pod(name)?;
+        Ok(Self { _server: pod.serve()?, host, nat, site, pod })
+    }
+
+    /// Returns the best method that the NATs allow to another node.
+    fn best_method_to(&self, other: &Self) -> &'static str {
+        match (self.nat, other.nat) {
+            (None, None) => "fastdp",
+            (Some(Nat::RandomPorts), Some(_)) | (Some(_), Some(Nat::RandomPorts)) => "relay",
+            (Some(_), _) | (_, Some(_)) => "sleeve",
+        }
+    }
+
+    /// Checks that `accepts` holds for the best method and the one in use, on the path to each other node.
+    fn ensure_paths(&self, nodes: &[Self], accepts: fn(&str, &str) -> bool) -> Result<()> {
+        let peers = self.host.status(&["peers"])?;
+        for other in nodes.iter().filter(|other| other.host.name() != self.host.name()) {
+            let found = peers.as_array().into_iter().flatten().find(|it| it["nickname"] == other.host.name());
+            let path = found.map_or(&Value::Null, |peer| &peer["method"]);
+            let is_accepted = accepts(self.best_method_to(other), path["name"].as_str().unwrap_or_default());
+            let (from, to) = (self.host.name(), other.host.name());
+            ensure!(is_accepted && !path["round_trip_us"].is_null(), "{from} to {to}: {path}");
+        }
+        Ok(())
+    }
+
+    fn site(&self) -> Result<&Site> {
+        self.site.as_ref().context("the node is public")
+    }
+}
+
+fn is_best(best: &str, used: &str) -> bool {
+    used == best
+}
+
+/// After a router has given a node another port, only the port of the link is known, and with it the method `quic`.
+fn is_direct_if_possible(best: &str, used: &str) -> bool {
+    used == best || (best, used) == ("sleeve", "quic")
+}
+
+fn ensure_all_paths(nodes: &[Node], accepts: fn(&str, &str) -> bool) -> Result<()> {
+    nodes.iter().try_for_each(|node| node.ensure_paths(nodes, accepts))
+}
+
+/// Opens a TCP connection from the pod of one node to those of others.
+fn connect(from: &Node, others: &[Node]) -> Result<Vec<Flow>> {
+    let open = |to: &Node| {
+        eventually(DIRECT_TIMEOUT, "two pods connect", || {
+            Flow::tcp(from.pod.ns(), to.pod.service(), INTERVAL)
+        })
+    };
+    others.iter().map(open).collect()
+}
+
+fn finish(flows: Vec<Flow>) -> Result<()> {
+    for flow in flows {
+        flow.wait_echoes(1)?;
+        let report = flow.finish()?;
+        ensure!(report.lost == 0, "{report:?}");
+    }
+    Ok(())
+}
+
+#[test]
+fn each_pair_gets_and_keeps_the_best_path_that_its_nats_allow() {
+    run_in_lab(|lab| {
+        let mut nodes = vec![Node::start(lab, NODES[0], None)?];
+        let (token, mut flows) = (nodes[0].host.token()?, Vec::new());
+        for description in &NODES[1..] {
+            let node = Node::start(lab, *description, Some(&token))?;
+            let ready = Instant::now();
+            flows.extend(connect(&node, &nodes)?);
+            nodes.push(node);
+            let left = DIRECT_TIMEOUT.saturating_sub(ready.elapsed());
+            eventually(left, "each pair has its best path", || ensure_all_paths(&nodes, is_best))?;
+            println!("{} had its best paths after {:.1?}", description.0, ready.elapsed());
+        }
+        finish(flows)?;
+
+        let idle = Duration::from_secs((2 * IDLE_SECONDS).into());
+        throughout(idle, "idle pairs keep their paths", || {
+            weave_netns::wait::pause(Duration::from_secs(1));
+            ensure_all_paths(&nodes, is_best)
+        })?;
+        ensure_explained(&nodes)?;
+        routers_change(&nodes)
+    });
+}
+
+/// Checks what the status, `weave check` and `weave doctor` say.
+fn ensure_explained(nodes: &[Node]) -> Result<()> {
+    for node in nodes {
+        let status = node.host.status(&[])?;
+        let kind = node.nat.map(|nat| if nat == Nat::RandomPorts { "random_ports" } else { "keeps_ports" });
+        ensure!(
+            status["router"]["nat"]["kind"] == json!(kind),
+            "{}: {}",
+            node.host.name(),
+            status["router"]["nat"]
+        );
+        ensure!(status["problems"] == json!([]), "{}: {}", node.host.name(), status["problems"]);
+    }
+    let host = &nodes[2].host;
+    let cause = "drop1 is behind a NAT that keeps ports; random is behind a NAT with random ports";
+    for command in [&["status", "connections"][..], &["doctor"]] {
+        let output = host.try_weave(command)?.stdout;
+        ensure!(output.lines().any(|line| line.contains("relay") && line.contains(cause)), "{output}");
+    }
+    let checked = host.weave(&["check"])?;
+    let has =
+        |pair: &str, path: &str| checked.lines().any(|line| line.starts_with(pair) && line.contains(path));
+    let is_shown = has("drop1 <-> random", "relay through") && has("accept1 <-> double", "direct, sleeve");
+    ensure!(is_shown && checked.contains("All is well"), "{checked}");
+    Ok(())
+}
+
+/// One router of each kind that keeps ports forgets its flows, and another one changes its address.
+fn routers_change(nodes: &[Node]) -> Result<()> {
+    let flows = [connect(&nodes[2], &nodes[3..])?, connect(&nodes[5], &nodes[..5])?];
+    let mut moved = Vec::new();
+    for (forgets, moves) in [(&nodes[2], &nodes[3]), (&nodes[4], &nodes[5])] {
+        forgets.site()?.forget_flows()?;
+        moved.push((moves, moves.site()?.change_address()?));
+    }
+    eventually(DIRECT_TIMEOUT, "the nodes learn their new addresses", || {
+        moved.iter().try_for_each(|(node, address)| {
+            let nat = &node.host.status(&[])?["router"]["nat"];
+            ensure!(
+                nat["address"].as_str().is_some_and(|it| it.starts_with(&format!("{address}:"))),
+                "{nat}"
+            );
+            Ok(())
+        })
+    })?;
+    let ensure_connected = || {
+        let mut pairs =
+            nodes.iter().enumerate().flat_map(|(at, from)| nodes[..at].iter().map(move |to| (from, to)));
+        pairs.try_for_each(|(from, to)| probe::ask_udp(from.pod.ns(), to.pod.service()).map(drop))
+    };
+    eventually(2 * DIRECT_TIMEOUT, "all pods communicate again", ensure_connected)?;
+    eventually(RECOVERY_TIMEOUT, "each pair finds its direct path again", || {
+        weave_netns::wait::pause(Duration::from_secs(1));
+        ensure_all_paths(nodes, is_direct_if_possible)
+    })?;
+    ensure_connected()?;
+    flows.into_iter().try_for_each(finish)
+}

@@ -1,0 +1,131 @@
+//! Nodes that cannot use UDP join by TCP, directly or through a proxy.
+
+use std::net::{SocketAddr, TcpStream};
+use std::time::Duration;
+
+use anyhow::{Result, ensure};
+use serde_json::json;
+use weave_netns::ns::Netns;
+use weave_netns::probe::{self, Flow};
+use weave_netns::program::Version;
+use weave_netns::proxy::{PROXY_PASSWORD, Proxy, TCP_PORT};
+use weave_netns::wait::throughout;
+use weave_netns::{AgentOptions, Host, Pair, eventually, run_in_lab};
+
+const TIMEOUT: Duration = Duration::from_secs(20);
+/// UDP is dialled again after at most 38 s.
+const RETURN_TIMEOUT: Duration = Duration::from_secs(60);
+const STALL: Duration = Duration::from_secs(10);
+const INTERVAL: Duration = Duration::from_millis(50);
+
+fn can_connect(from: &Netns, to: &Host) -> Result<bool> {
+    let port = SocketAddr::from((to.address(), TCP_PORT));
+    from.enter(|| TcpStream::connect_timeout(&port, Duration::from_secs(1)).is_ok())
+}
+
+#[test]
+fn node_behind_a_proxy_reaches_all_nodes_and_returns_to_udp() {
+    run_in_lab(|lab| {
+        let proxy = Proxy::start(lab)?;
+        let pair = proxy.join_hub(lab, &[])?;
+        let [node, hub] = [&pair.hosts[0], &pair.hosts[1]];
+        let (third, old) = (lab.host("third")?, lab.host("old")?);
+        old.install(Version::Released, Version::Released)?;
+        let mut pods = Vec::new();
+        for host in [&third, &old] {
+            host.launch(&AgentOptions::joining(&hub.token()?))?;
+            host.wait_ready()?;
+            let pod = host.pod(host.name())?;
+            let server = pod.serve()?;
+            eventually(TIMEOUT, "a relay carries the packets", || {
+                probe::reach(pair.one.ns(), pod.service(), host.name())
+            })?;
+            pods.push((pod, server));
+        }
+        pair.transfer(4 << 20)?;
+        probe::transfer(pair.one.ns(), pods[0].0.service(), 1 << 20)?;
+        ensure_explained(node, hub, &third)?;
+        ensure!(can_connect(&*third.ns()?, hub)?, "the port is closed to nodes");
+        ensure!(
+            !can_connect(pair.other.ns(), hub)? && !can_connect(pods[0].0.ns(), hub)?,
+            "a pod reaches the port"
+        );
+
+        let flows = [
+            Flow::tcp(pair.one.ns(), pair.other.service(), INTERVAL)?,
+            Flow::tcp(pods[0].0.ns(), pair.one.service(), INTERVAL)?,
+        ];
+        lab.cut(&[&proxy.host], &[hub])?;
+        throughout(STALL, "the link outlasts a stall", || {
+            ensure!(hub.connection_to(node)?["tcp"] == true, "it has ended");
+            Ok(())
+        })?;
+        lab.heal()?;
+        flows.iter().try_for_each(|flow| flow.wait_echoes(5))?;
+
+        Proxy::release(lab)?;
+        eventually(RETURN_TIMEOUT, "the node returns to UDP", || {
+            let connections = node.status(&["connections"])?;
+            ensure!(
+                connections.as_array().is_some_and(|all| all.iter().all(|it| it["tcp"] == false)),
+                "{connections}"
+            );
+            ensure!(node.method_to(&third)? == "fastdp", "{connections}");
+            pair.ensure_methods(["fastdp"; 2])
+        })?;
+        for flow in flows {
+            flow.wait_echoes(5)?;
+            let report = flow.finish()?;
+            ensure!(report.lost == 0, "{report:?}");
+        }
+        Ok(())
+    });
+}
+
+/// Checks that all paths are encrypted, are explained, and cause no warning. The proxy's password must show nowhere.
+fn ensure_explained(node: &Host, hub: &Host, third: &Host) -> Result<()> {
+    for (from, to, method) in
+        [(node, hub, "quic"), (hub, node, "quic"), (node, third, "relay"), (third, node, "relay")]
+    {
+        eventually(TIMEOUT, "the status explains the path", || {
+            let (path, problems) = (from.path_to(to)?, &from.status(&[])?["problems"]);
+            let is_explained =
+                path["reason"].as_str().is_some_and(|it| it.contains("node gets no answer by UDP"));
+            ensure!(path["name"] == method && path["encrypted"] == true && is_explained, "{path}");
+            ensure!(*problems == json!([]), "{}: {problems}", from.name());
+            Ok(())
+        })?;
+    }
+    let command_line = std::fs::read_to_string(format!("/proc/{}/cmdline", node.pid()?))?;
+    for text in [command_line, node.log(), node.weave(&["report"])?] {
+        ensure!(!text.contains(PROXY_PASSWORD), "{text}");
+    }
+    Ok(())
+}
+
+#[test]
+fn wrong_password_and_taken_port_are_named_and_tcp_needs_no_proxy() {
+    run_in_lab(|lab| {
+        let (proxy, hub, node) = (Proxy::start(lab)?, lab.host("hub")?, lab.host("node")?);
+        lab.add_rules("no-udp", "ip protocol udp drop")?;
+        hub.launch(&AgentOptions::secured().flag(&format!("--tcp-port={TCP_PORT}")).flag("--encrypt"))?;
+        hub.wait_ready()?;
+        let _taken = node.ns()?.enter(|| std::net::TcpListener::bind(("0.0.0.0", 8443)))??;
+        let wrong = format!("--https-proxy={}", proxy.url().replace(PROXY_PASSWORD, "wrong"));
+        let options = AgentOptions::joining(&hub.token()?).flag(&wrong).flag("--tcp-port=8443");
+        node.launch(&options)?;
+        eventually(TIMEOUT, "the status names both faults", || {
+            let problems = node.status(&[])?["problems"].to_string();
+            let expected = ["check the user and the password", "TCP port 8443 cannot be opened"];
+            ensure!(expected.iter().all(|text| problems.contains(text)), "{problems}");
+            Ok(())
+        })?;
+        node.stop_agent()?;
+        node.launch(&options.flag("--no-proxy=172.30.0.0/24"))?;
+        let pair = Pair::from_hosts(vec![node, hub])?;
+        pair.hosts[1].kill_agent()?;
+        pair.hosts[1].relaunch()?;
+        pair.wait_reachable("the pods connect after a restart of the hub")?;
+        pair.ensure_methods(["quic"; 2])
+    });
+}
