@@ -2,11 +2,12 @@
 
 use std::fs;
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, anyhow, bail, ensure};
 use serde_json::{Value, json};
-use weave_netns::Lab;
+use weave_netns::{Host, Lab};
 
 use crate::control_plane::{API_SERVER, ControlPlane, Families};
 use crate::image::{self, TOOLS};
@@ -46,21 +47,37 @@ impl Cluster {
         Self::around(plane, lab, names, vec![image::weave(lab)?])
     }
 
-    fn around(plane: ControlPlane, lab: &Lab, names: &[&str], mut images: Vec<PathBuf>) -> Result<Self> {
+    /// Like [`Self::without_weave`], on hosts that exist already.
+    pub fn on_hosts(lab: &Lab, hosts: &[Arc<Host>]) -> Result<Self> {
+        let names: Vec<_> = hosts.iter().map(|host| host.name()).collect();
+        Self::start_nodes(ControlPlane::start(lab, &names)?, lab, hosts, vec![image::weave(lab)?])
+    }
+
+    fn around(plane: ControlPlane, lab: &Lab, names: &[&str], images: Vec<PathBuf>) -> Result<Self> {
+        let hosts = names.iter().map(|name| lab.host(name)).collect::<Result<Vec<_>>>()?;
+        Self::start_nodes(plane, lab, &hosts, images)
+    }
+
+    fn start_nodes(
+        plane: ControlPlane,
+        lab: &Lab,
+        hosts: &[Arc<Host>],
+        mut images: Vec<PathBuf>,
+    ) -> Result<Self> {
         plane.start_controllers()?;
         let kubectl = plane.kubectl()?;
         images.extend([image::tools(lab)?, weave_netns::containerd::image(lab)?]);
-        let hosts = names.iter().map(|name| lab.host(name)).collect::<Result<Vec<_>>>()?;
         let nodes = std::thread::scope(|scope| {
             let (plane, images) = (&plane, &images);
             let start = |(host, mode)| scope.spawn(move || Node::start(host, plane, images, mode));
-            let threads: Vec<_> = hosts.into_iter().zip(PROXY_MODES.into_iter().cycle()).map(start).collect();
+            let threads: Vec<_> =
+                hosts.iter().cloned().zip(PROXY_MODES.into_iter().cycle()).map(start).collect();
             threads.into_iter().map(join).collect::<Result<_>>()
         })?;
         let cluster = Self { nodes, kubectl, plane };
         eventually(CLUSTER_TIMEOUT, "the kubelets have registered", || {
             let found = cluster.kubectl.list(&["nodes"])?.len();
-            ensure!(found == names.len(), "{found} nodes");
+            ensure!(found == hosts.len(), "{found} nodes");
             // Pods need this account, which a controller creates after the namespace.
             cluster.kubectl.run(&["get", "serviceaccount", "default"]).map(drop)
         })

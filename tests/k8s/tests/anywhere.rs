@@ -1,0 +1,194 @@
+//! The cluster of docs/nodes-anywhere.md: a public node, two behind NAT, one behind a proxy, and a Docker host outside.
+
+use std::net::{Ipv4Addr, SocketAddr};
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::{Context as _, Result, bail, ensure};
+use serde_json::json;
+use tokio::sync::{mpsc, watch};
+use weave_base::identity::Identity;
+use weave_k8s::Cluster;
+use weave_k8s::agents::{AGENT_TIMEOUT, join_from_outside};
+use weave_k8s::cluster::pod;
+use weave_k8s::programs::in_repository;
+use weave_k8s::wait::eventually;
+use weave_netns::capture::Capture;
+use weave_netns::containerd::IMAGE;
+use weave_netns::lab::BRIDGE;
+use weave_netns::ns::Netns;
+use weave_netns::probe::{self, PORT, Server};
+use weave_netns::proxy::{Proxy, TCP_PORT};
+use weave_netns::site::{Nat, Site};
+use weave_netns::{Docker, Host, Lab, run_in_lab};
+use weave_peer::{JoinToken, PeerEvent, PeerNet, Settings};
+use weave_proto::{PeerName, PeerUid};
+use weave_topology::DialId;
+
+const NODES: [&str; 4] = ["hub", "home", "shop", "plant"];
+/// The fixed address of the container on the Docker host.
+const CONTAINER: Ipv4Addr = Ipv4Addr::new(10, 47, 250, 9);
+/// What `weave check` must show for each pair. The other pair, `docker` and `hub`, has nothing in between.
+const BEST_PATHS: [(&str, &str); 9] = [
+    ("docker <-> home", "direct, sleeve"),
+    ("docker <-> plant", "relay through hub"),
+    ("docker <-> shop", "direct, sleeve"),
+    ("home <-> hub", "direct, sleeve"),
+    ("home <-> plant", "relay through hub"),
+    ("home <-> shop", "direct, sleeve"),
+    ("hub <-> plant", "direct, quic"),
+    ("hub <-> shop", "direct, sleeve"),
+    ("plant <-> shop", "relay through hub"),
+];
+
+/// A pod or the container, with a server that answers with the name of its node.
+struct Workload {
+    node: &'static str,
+    ns: Netns,
+    service: SocketAddr,
+    _server: Server,
+}
+
+impl Workload {
+    fn new(node: &'static str, ns: Netns, address: Ipv4Addr) -> Result<Self> {
+        Ok(Self { _server: Server::start(&ns, node, PORT)?, node, ns, service: (address, PORT).into() })
+    }
+
+    fn reach(&self, other: &Self) -> Result<()> {
+        let answer = probe::ask_tcp(&self.ns, other.service);
+        let answer = answer.with_context(|| format!("from {} to {}", self.node, other.node))?;
+        ensure!(answer.server == other.node && answer.client.ip() == self.service.ip(), "{answer:?}");
+        Ok(())
+    }
+}
+
+#[test]
+fn nodes_behind_nats_and_a_proxy_and_a_docker_host_form_one_network() {
+    run_in_lab(|lab| {
+        let (hub, plant, proxy) = (lab.host("hub")?, lab.host("plant")?, Proxy::start(lab)?);
+        let (home, shop) = (Site::new(lab, "home", Nat::Accepting)?, Site::new(lab, "shop", Nat::Dropping)?);
+        Proxy::confine(lab, &plant)?;
+        let cluster = Cluster::on_hosts(lab, &[Arc::clone(&hub), home.node, shop.node, plant])?;
+        let readable = Capture::start(lab.underlay(), BRIDGE, "udp port 6784 or net 10.32.0.0/12")?;
+        install(&cluster, &hub, &proxy)?;
+        NODES.iter().try_for_each(|node| cluster.kubectl().apply(&pod(node, node).to_string()).map(drop))?;
+
+        let command = cluster.weave("hub", &["token"])?;
+        let docker = start_docker_host(lab, &command)?;
+        let mut workloads = vec![Workload::new("docker", docker.ns("outside")?, CONTAINER)?];
+        for node in NODES {
+            let address = cluster.pod_address(node)?;
+            workloads.push(Workload::new(
+                node,
+                cluster.node(node)?.pod_namespace(&address)?,
+                address.parse()?,
+            )?);
+        }
+        for from in &workloads {
+            eventually(AGENT_TIMEOUT, "all workloads communicate", || {
+                workloads.iter().try_for_each(|to| from.reach(to))
+            })?;
+        }
+        check_paths(&cluster)?;
+        check_policy(&cluster, &workloads)?;
+        let seen = readable.finish()?;
+        ensure!(seen.is_empty(), "unencrypted packets: {seen:?}");
+        check_impostor(&cluster, &*lab.host("thief")?, &command)?;
+        workloads[1].reach(&workloads[4])
+    });
+}
+
+/// Installs the chart with the values of the manual.
+fn install(cluster: &Cluster, hub: &Host, proxy: &Proxy) -> Result<()> {
+    let peers = format!("{0} tcp://{0}:{TCP_PORT}", hub.address());
+    let env = json!({"WEAVE_ENCRYPT": "true", "KUBE_PEERS": peers, "HTTPS_PROXY": proxy.url()});
+    let values = hub.folder().join("values.yaml");
+    std::fs::write(&values, json!({"tcpPort": TCP_PORT, "env": env}).to_string())
+        .context("writing the values")?;
+    let (chart, values) = (in_repository("deploy/chart").display().to_string(), values.display().to_string());
+    cluster.plane().helm()?.run(&["install", "weave", &chart, "-n", "kube-system", "-f", &values])?;
+    cluster.wait_ready()
+}
+
+/// Joins a Docker host with the command of `weave token`, and starts the container `outside` there.
+fn start_docker_host(lab: &Lab, command: &str) -> Result<Docker> {
+    let host = lab.host("docker")?;
+    join_from_outside(&host, &format!("{} {}", command.trim(), Docker::agent_flag(&host)))?;
+    host.wait_ready()?;
+    host.setup_cni()?;
+    let docker = Docker::start(lab, &host)?;
+    docker.run("docker network create --driver weave --ipam-driver weave --subnet 10.32.0.0/12 weave")?;
+    let options = "--security-opt apparmor=unconfined --network weave --name outside";
+    docker.run(&format!("docker run -d {options} --ip {CONTAINER} {IMAGE}"))?;
+    Ok(docker)
+}
+
+/// Checks that `weave check` shows the best path for each pair, and that no node has a warning.
+fn check_paths(cluster: &Cluster) -> Result<()> {
+    eventually(AGENT_TIMEOUT, "weave check shows the best paths", || {
+        let shown = cluster.weave("hub", &["check"])?;
+        for (pair, path) in BEST_PATHS {
+            ensure!(
+                shown.lines().any(|line| line.starts_with(pair) && line.contains(path)),
+                "{pair}: {shown}"
+            );
+        }
+        ensure!(shown.contains("20 paths must be encrypted") && shown.contains("All is well"), "{shown}");
+        Ok(())
+    })?;
+    // The API server cannot reach the kubelets behind NAT, so the test reads the status on the nodes.
+    for node in cluster.nodes() {
+        eventually(AGENT_TIMEOUT, "the status has no problem", || {
+            let status = node.host().ns()?.run("curl -sS http://127.0.0.1:6784/status")?;
+            ensure!(status.starts_with("No problems"), "{}: {status}", node.name());
+            Ok(())
+        })?;
+    }
+    Ok(())
+}
+
+/// Lets only the pod behind the proxy and the container connect to the pod at home.
+fn check_policy(cluster: &Cluster, workloads: &[Workload]) -> Result<()> {
+    let [docker, hub, home, shop, plant] = workloads else { bail!("five workloads") };
+    let from = json!([{"podSelector": {"matchLabels": {"app": "plant"}}}, {"ipBlock": {"cidr": format!("{CONTAINER}/32")}}]);
+    let spec = json!({"podSelector": {"matchLabels": {"app": "home"}}, "ingress": [{"from": from}]});
+    let policy = json!({"apiVersion": "networking.k8s.io/v1", "kind": "NetworkPolicy", "metadata": {"name": "home"}, "spec": spec});
+    cluster.kubectl().apply(&policy.to_string())?;
+    eventually(AGENT_TIMEOUT, "the policy is enforced", || {
+        ensure!(shop.reach(home).is_err() && hub.reach(home).is_err(), "a denied pod connects");
+        [docker, plant].iter().try_for_each(|allowed| allowed.reach(home))
+    })
+}
+
+/// A host with the token, and so with the secret, introduces itself to the hub with the name of the peer at home.
+fn check_impostor(cluster: &Cluster, thief: &Host, command: &str) -> Result<()> {
+    let node = cluster.kubectl().get(&["node", "home"])?;
+    let victim: PeerName =
+        node["metadata"]["annotations"]["weave-net/peer"].as_str().context("no peer")?.parse()?;
+    let token: JoinToken =
+        command.split_whitespace().find(|word| JoinToken::is_in(word)).context("no token")?.parse()?;
+    let hub = token.peers[0].literal(0).context("no address")?;
+    let pose = async {
+        let (_hello, hello_reader) = watch::channel(weave_lab::hello(victim, PeerUid(1000)));
+        let (sender, mut events) = mpsc::channel(8);
+        let settings = Settings { listen: (thief.address(), 6783).into(), data: None };
+        let net =
+            PeerNet::bind(settings, Identity::generate(PeerUid(1000))?, token.secrets, hello_reader, sender)
+                .await?;
+        net.dial(DialId(1), hub);
+        loop {
+            match tokio::time::timeout(Duration::from_secs(20), events.recv()).await?.context("no event")? {
+                PeerEvent::LinkDown { reason, .. } | PeerEvent::DialFailed { reason, .. } => {
+                    return anyhow::Ok(reason.text);
+                }
+                PeerEvent::Message { message, .. } => bail!("the hub has sent the impostor {message:?}"),
+                PeerEvent::LinkUp(_) | PeerEvent::Refused { .. } => {}
+            }
+        }
+    };
+    let refusal = thief
+        .ns()?
+        .enter(|| tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(pose))??;
+    ensure!(refusal.contains(&format!("a hello from {victim} with the key of")), "{refusal}");
+    Ok(())
+}
