@@ -70,7 +70,8 @@ parts: handmade   the hand-made network against the underlay (needs no agent; no
        cni        ADD and DEL against Debian's bridge and host-local plugins
        tunnels    sleeve, quic and relay against fastdp, boringtun and wireguard-go; subsets:
                   tunnels:streams, tunnels:floods, tunnels:trips, tunnels:calls,
-                  tunnels:ipv6 (IPv6 against IPv4, by fastdp and sleeve)
+                  tunnels:ipv6 (IPv6 against IPv4, by fastdp and sleeve),
+                  tunnels:over-tcp (quic over TCP against quic)
        multicast  packets to a group against a hand-made VXLAN that floods
        tables     changes to nftables against their budgets
        policies   1,000 network policies for 10,000 pods against budgets, and against no policies

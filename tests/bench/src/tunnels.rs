@@ -4,6 +4,7 @@
 //! All networks have the same pods, NAT tables and links, and are measured in turns. A VPN that is not installed has no row.
 
 mod other_vpns;
+mod over_tcp;
 mod relayed;
 mod syscalls;
 
@@ -87,10 +88,12 @@ pub(crate) enum Group {
     Trips,
     Calls,
     Ipv6,
+    OverTcp,
 }
 
 impl Group {
-    pub(crate) const ALL: [Self; 5] = [Self::Streams, Self::Floods, Self::Trips, Self::Calls, Self::Ipv6];
+    pub(crate) const ALL: [Self; 6] =
+        [Self::Streams, Self::Floods, Self::Trips, Self::Calls, Self::Ipv6, Self::OverTcp];
 
     pub(crate) fn named(name: &str) -> Option<Self> {
         Some(match name {
@@ -99,6 +102,7 @@ impl Group {
             "trips" => Self::Trips,
             "calls" => Self::Calls,
             "ipv6" => Self::Ipv6,
+            "over-tcp" => Self::OverTcp,
             _ => return None,
         })
     }
@@ -185,6 +189,7 @@ pub(crate) fn measure(settings: &Settings, rounds: usize, groups: &[Group]) -> R
             Group::Trips => round_trips(&networks, rounds),
             Group::Calls => system_calls(&networks, rounds),
             Group::Ipv6 => families(settings, rounds),
+            Group::OverTcp => over_tcp::measure(settings, rounds),
         }?);
     }
     Ok(rows)
