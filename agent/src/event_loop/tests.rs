@@ -235,6 +235,7 @@ fn router(me: &Identity, others: &[PeerName]) -> Router {
         ipam: weave_ipam::Config { me: me.name(), signer, range: universe, mode, alone: true },
         restored: weave_ipam::Restored::default(),
         paths: Vec::new(),
+        outside: Default::default(),
         encryption: EncryptionPolicy::default(),
     };
     Router::new(config, 1, Instant::now()).unwrap()

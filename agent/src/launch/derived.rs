@@ -71,6 +71,7 @@ pub(super) fn router(
             trusted: settings.tunnels.trusted_subnets.clone(),
         },
         paths: loaded.paths,
+        outside: loaded.outside,
     };
     let router = Router::new(config, u64::from_ne_bytes(random_bytes()), Instant::now())?;
     Ok(router.with_ipv6(settings.ipam.ipv6_prefix).with_names(settings.names))

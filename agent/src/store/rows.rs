@@ -8,7 +8,7 @@ use weave_overlay::SavedPath;
 use weave_proto::local::cni::AttachmentKey;
 use weave_proto::peer::ipam::{Founding, IpamPhase, IpamState};
 use weave_proto::{PeerName, PeerUid};
-use weave_router::StoreOp;
+use weave_router::{OutsideMachines, StoreOp};
 use weave_topology::{SavedPeer, Target};
 
 use super::table::{Changes, Table};
@@ -19,6 +19,7 @@ const SELF: &str = "self";
 const STATE: &str = "state";
 const GENERATION: &str = "generation";
 const REMOVED: &str = "removed";
+const OUTSIDE: &str = "outside";
 const ALL: &str = "all";
 
 /// The state from the last run, and this peer's identity.
@@ -33,6 +34,8 @@ pub(crate) struct Loaded {
     pub peers: Vec<SavedPeer>,
     /// The last path to each peer, ordered by name.
     pub paths: Vec<SavedPath>,
+    /// The owners that are machines outside the cluster.
+    pub outside: OutsideMachines,
 }
 
 impl Loaded {
@@ -48,6 +51,7 @@ pub(super) struct StoredRows {
     targets: Option<Vec<Target>>,
     peers: Vec<SavedPeer>,
     paths: Vec<SavedPath>,
+    outside: OutsideMachines,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -88,6 +92,7 @@ pub(super) fn load(store: &Store) -> Result<StoredRows, StoreError> {
         targets: read_one(store, Table::Targets, ALL)?,
         peers: read_all(store, Table::Peers)?,
         paths: read_all(store, Table::Paths)?,
+        outside: read_one(store, Table::Ipam, OUTSIDE)?.unwrap_or_default(),
     })
 }
 
@@ -134,8 +139,8 @@ pub(super) fn save_start(
         }
         saved => saved?,
     }
-    let StoredRows { ipam, targets, peers, paths, .. } = found;
-    Ok((store, Loaded { identity, ipam, targets, peers, paths }))
+    let StoredRows { ipam, targets, peers, paths, outside, .. } = found;
+    Ok((store, Loaded { identity, ipam, targets, peers, paths, outside }))
 }
 
 /// Generates the identity of the peer that replaces a removed one on this node. The new peer keeps the old one's ring, so
@@ -155,6 +160,7 @@ pub(super) fn add_changes(changes: &mut Changes, op: StoreOp) -> Result<(), Stor
             peers.iter().try_for_each(|peer| put(changes, Table::Peers, &peer.name.to_string(), peer))
         }
         StoreOp::Path(path) => put(changes, Table::Paths, &path.peer.to_string(), &path),
+        StoreOp::Outside(machines) => put(changes, Table::Ipam, OUTSIDE, &machines),
         StoreOp::ForgetPeers(names) => {
             for name in names {
                 delete(changes, Table::Peers, name.to_string());

@@ -45,6 +45,8 @@ fn later_changes_replace_or_delete_rows() {
     let store = open(&dir).0;
     store.commit(sample_ops()).unwrap();
 
+    let outside =
+        BTreeMap::from([(saved_peer(3).name, Some(Nickname::lossy("vm"))), (saved_peer(4).name, None)]);
     let moved = Allocation { address: address(9), generation: 8, ..allocation("pod-1", 1) };
     store
         .commit(vec![
@@ -55,12 +57,14 @@ fn later_changes_replace_or_delete_rows() {
             StoreOp::Targets(vec![]),
             StoreOp::Peers(vec![SavedPeer { overlay: None, ..saved_peer(2) }]),
             StoreOp::ForgetPeers(vec![saved_peer(1).name]),
+            StoreOp::Outside(outside.clone()),
             StoreOp::Ipam(weave_ipam::StoreOp::DeleteAllocation(key("never-there"))),
         ])
         .unwrap();
     drop(store);
     let loaded = open(&dir).1;
 
+    assert_eq!(loaded.outside, outside);
     assert_eq!(loaded.ipam.allocations, [moved]);
     assert_eq!(loaded.ipam.freed, []);
     assert_eq!(loaded.ipam.generation, 8);

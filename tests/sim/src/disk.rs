@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use weave_overlay::SavedPath;
 use weave_proto::PeerName;
 use weave_proto::peer::IpamState;
-use weave_router::StoreOp;
+use weave_router::{OutsideMachines, StoreOp};
 use weave_simnet::IpamDisk;
 use weave_topology::{SavedPeer, Target};
 
@@ -19,6 +19,7 @@ pub struct Disk {
     pub(crate) ipam: IpamDisk,
     pub(crate) peers: BTreeMap<PeerName, SavedPeer>,
     pub(crate) paths: BTreeMap<PeerName, SavedPath>,
+    pub(crate) outside: OutsideMachines,
 }
 
 impl Disk {
@@ -42,6 +43,7 @@ impl Disk {
                     self.peers.retain(|name, _| !names.contains(name));
                     self.paths.retain(|name, _| !names.contains(name));
                 }
+                StoreOp::Outside(machines) => self.outside = machines,
                 StoreOp::Path(path) => drop(self.paths.insert(path.peer, path)),
                 StoreOp::Peers(peers) => self.peers.extend(peers.into_iter().map(|peer| (peer.name, peer))),
             }

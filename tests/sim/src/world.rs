@@ -185,6 +185,7 @@ impl Machine {
             restored: self.disk.ipam.restore(),
             encryption: self.setup.encryption.clone(),
             paths: self.disk.paths.values().copied().collect(),
+            outside: self.disk.outside.clone(),
         }
     }
 }

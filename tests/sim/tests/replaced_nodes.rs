@@ -213,6 +213,26 @@ fn offline_machines_keep_their_addresses_while_all_nodes_are_replaced() {
     check_unique_addresses(&cluster);
 }
 
+/// The new Nodes have never met the machine, and a new installation empties the ConfigMap.
+#[test]
+fn restarted_agents_refill_the_roster_from_their_stores() {
+    let mut cluster = started(2, GRACE_PERIOD, 6);
+    let machine = join(&mut cluster);
+    let name = cluster.world.name_of(machine);
+    cluster.set_power(machine, false);
+    replace_all_nodes(&mut cluster);
+    cluster.run(15);
+
+    cluster.nodes().into_iter().for_each(|node| cluster.set_power(node, false));
+    cluster.roster = None;
+    cluster.run(5);
+    cluster.nodes().into_iter().for_each(|node| cluster.set_power(node, true));
+    cluster.run(GRACE_PERIOD.as_secs() * 2);
+
+    assert!(owners(&cluster).contains(&machine));
+    assert!(cluster.roster.as_ref().is_some_and(|roster| roster.addresses.contains_key(&name)));
+}
+
 #[test]
 fn removed_machine_leaves_the_roster_and_returns_as_a_new_peer() {
     let mut cluster = started(2, GRACE_PERIOD, 4);

@@ -1,5 +1,6 @@
 //! The configuration of a [`Router`](crate::Router), and its outputs.
 
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
 use weave_ipam::{Answer, RequestError, RequestId};
@@ -24,7 +25,12 @@ pub struct Config {
     pub encryption: EncryptionPolicy,
     /// The stored paths to other peers.
     pub paths: Vec<SavedPath>,
+    /// The stored machines outside the cluster.
+    pub outside: OutsideMachines,
 }
+
+/// Machines outside a Kubernetes cluster, each with its host name if that is known.
+pub type OutsideMachines = BTreeMap<PeerName, Option<Nickname>>;
 
 /// A change of the store. All changes of one [`Output::Persist`] are one transaction.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -39,6 +45,8 @@ pub enum StoreOp {
     Path(SavedPath),
     /// Deletes the addresses and paths of these peers.
     ForgetPeers(Vec<PeerName>),
+    /// Replaces the machines outside the cluster.
+    Outside(OutsideMachines),
 }
 
 impl StoreOp {

@@ -24,6 +24,6 @@ mod api;
 mod node;
 mod router;
 
-pub use api::{Config, Notice, Output, QueryId, QueryResult, StoreOp};
+pub use api::{Config, Notice, Output, OutsideMachines, QueryId, QueryResult, StoreOp};
 pub use node::{NodeSnapshot, UnlinkedPeer};
 pub use router::{Question, Roster, RosterStep, Router};

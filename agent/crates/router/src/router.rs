@@ -132,7 +132,7 @@ impl Router {
             queries: Queries::default(),
             expose: ExposeState::Requested,
             ipv6: ipv6::Ipv6State::default(),
-            outside: outside::OutsidePeers::default(),
+            outside: outside::OutsidePeers::restore(config.outside),
             address_requests: BTreeSet::new(),
             published: Published::default(),
             unpublished: Unpublished { ranges: true, other: true, ..Unpublished::default() },

@@ -14,6 +14,7 @@ use weave_proto::{AddressRange, Nickname, PeerName};
 
 use super::Router;
 use super::keys::signers;
+use crate::{OutsideMachines, StoreOp};
 
 /// What a cluster stores about the machines outside it.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -53,7 +54,9 @@ pub(super) struct OutsidePeers {
     /// The peers whose last advertisement says so.
     advertised: BTreeSet<PeerName>,
     /// The peers from rosters, with their host names. An owner stays here if the stored roster is deleted.
-    listed: BTreeMap<PeerName, Option<Nickname>>,
+    listed: OutsideMachines,
+    /// What the store has of `listed`. The roster may be deleted while no agent runs.
+    saved: OutsideMachines,
     /// The peers that Nodes name. They are never outside, so a forged roster cannot take their votes.
     of_nodes: BTreeSet<PeerName>,
     /// The hash of the last ring that was merged from a roster.
@@ -61,6 +64,10 @@ pub(super) struct OutsidePeers {
 }
 
 impl OutsidePeers {
+    pub(super) fn restore(saved: OutsideMachines) -> Self {
+        Self { listed: saved.clone(), saved, ..Self::default() }
+    }
+
     fn all(&self) -> BTreeSet<PeerName> {
         let all = self.advertised.iter().chain(self.listed.keys());
         all.copied().filter(|peer| !self.of_nodes.contains(peer)).collect()
@@ -94,6 +101,10 @@ impl Router {
         let (outside, mut addresses) = (self.outside.all(), self.ipam.ranges());
         addresses.retain(|peer, _| outside.contains(peer));
         self.outside.listed.retain(|peer, _| addresses.contains_key(peer));
+        if self.outside.saved != self.outside.listed {
+            self.outside.saved.clone_from(&self.outside.listed);
+            self.persist(StoreOp::Outside(self.outside.saved.clone()));
+        }
         // A roster without machines still follows the checkpoints. So the ring of a removed machine is never the later one.
         let is_current = stored.map_or(addresses.is_empty(), |roster| {
             roster.addresses == addresses && roster.checkpoint_number() == self.ipam.checkpoint_number()

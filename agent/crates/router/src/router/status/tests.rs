@@ -62,6 +62,7 @@ pub(crate) fn seeded(seeds: &[u8], known: &[u8]) -> Router {
         ipam,
         restored: weave_ipam::Restored::default(),
         paths: Vec::new(),
+        outside: Default::default(),
         encryption: EncryptionPolicy::default(),
     };
     Router::new(config, 1, Instant::now()).unwrap()
