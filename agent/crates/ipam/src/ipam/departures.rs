@@ -75,7 +75,20 @@ impl Ipam {
         None
     }
 
-    /// Gives all addresses that this peer still owns to the reachable owner with the fewest.
+    /// Returns the reachable owner with the fewest addresses, or else any reachable peer. A machine outside the cluster would
+    /// keep the addresses while it is offline. So it is the last choice, and only for another such machine.
+    pub(super) fn choose_heir(&self) -> Result<PeerName, &'static str> {
+        let rank = |peer: &PeerName| {
+            (self.outside.contains(peer), self.donors.get(peer).map_or(u128::MAX, |donor| donor.owned))
+        };
+        let heir = self.peers.keys().copied().min_by_key(rank).ok_or("no other peer is in reach")?;
+        if self.outside.contains(&heir) && !self.outside.contains(&self.config.me) {
+            return Err("only machines outside the cluster are in reach");
+        }
+        Ok(heir)
+    }
+
+    /// Gives all addresses that this peer still owns to its heir.
     fn hand_over(&mut self, now: Instant) -> Result<Departure, &'static str> {
         let blocks: Vec<_> = self.own_ranges().into_iter().flat_map(AddressRange::cidrs).collect();
         if blocks.is_empty()
@@ -83,9 +96,7 @@ impl Ipam {
         {
             return Ok(departure);
         }
-        let poorest = self.donors.iter().min_by_key(|(_, donor)| donor.owned).map(|(peer, _)| *peer);
-        let heir =
-            poorest.or_else(|| self.peers.keys().next().copied()).ok_or("no other peer is in reach")?;
+        let heir = self.choose_heir()?;
         let addresses = saturate(self.allocations.space.owned());
         let given: Vec<_> = blocks.iter().map_while(|block| self.donate(*block, heir)).collect();
         self.update_own_ranges(now);

@@ -61,6 +61,27 @@ fn three_founders_get_equal_shares() {
     assert!(mesh.peers.iter().all(|peer| peer.digest() == mesh.peers[0].digest()));
 }
 
+/// Returns the first of three founders, which reaches `reachable`.
+fn founder_among_outside_machines(outside: &[u8], reachable: &[u8], now: Instant) -> Ipam {
+    let mode = Mode::Seed([1, 2, 3].map(name).into());
+    let mut ipam = Ipam::new(config(1, mode), Restored::default(), 0, now).unwrap();
+    ipam.handle_outside_peers(outside.iter().copied().map(name).collect(), now);
+    ipam.handle_peers(reachable.iter().map(|&peer| (name(peer), ReachablePeer { free: 9 })).collect(), now);
+    ipam
+}
+
+#[test]
+fn outside_machine_inherits_only_from_another_that_has_no_choice() {
+    let heir = |outside: &[u8], reachable: &[u8]| {
+        founder_among_outside_machines(outside, reachable, start()).choose_heir().ok()
+    };
+    assert_eq!(heir(&[2], &[2, 3]), Some(name(3)));
+    assert_eq!(heir(&[3], &[2, 3]), Some(name(2)));
+    assert_eq!(heir(&[1, 2], &[2, 4]), Some(name(4)), "a Node that owns nothing");
+    assert_eq!(heir(&[2], &[2]), None);
+    assert_eq!(heir(&[1, 2], &[2]), Some(name(2)));
+}
+
 #[test]
 fn peer_with_a_token_joins_only_the_universe_of_the_token() {
     let now = start();
