@@ -167,6 +167,9 @@ fn join(cluster: &mut Cluster) -> NodeIndex {
     cluster.run(5);
     start_pods(cluster, &format!("joined-{machine}"));
     assert!(cluster.world.machine(machine).disk.addresses().len() > 1, "the container has no address");
+    let ranges = cluster.world.router(machine).expect("the agent runs").ipam().ranges();
+    let owned: u128 = ranges[&cluster.world.name_of(machine)].iter().map(|range| range.len()).sum();
+    assert_eq!(owned, 256, "the share of an outside machine");
     machine
 }
 

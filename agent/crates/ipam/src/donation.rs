@@ -65,7 +65,7 @@ pub(crate) struct MeshCounts {
     pub(crate) addresses: u128,
     /// The number of owners in reach, with the donor.
     pub(crate) present: u128,
-    /// The number of owners out of reach.
+    /// The number of owners out of reach, without machines outside the cluster, which may be offline for weeks.
     pub(crate) absent: u128,
     /// The number of peers in reach, with the donor and those that own nothing. At least the expected number.
     pub(crate) peers: u128,
@@ -117,6 +117,12 @@ pub(crate) fn block_to_donate(
             space.spare_block(half_the_difference.min(limit), now)
         }
     }
+}
+
+/// Returns the part of `block` that a machine outside the cluster gets. Nobody can use its addresses while it is offline.
+pub(crate) fn part_for_outside_machine(block: Cidr) -> Option<Cidr> {
+    let excess_bits = u8::try_from(block.len().ilog2().saturating_sub(ENOUGH_FOR_PODS.ilog2())).ok()?;
+    Cidr::containing(block.last(), block.prefix() + excess_bits)
 }
 
 /// A peer that can be asked for addresses.

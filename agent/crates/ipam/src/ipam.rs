@@ -453,10 +453,16 @@ impl Ipam {
     fn mesh_counts(&self) -> MeshCounts {
         let owners = self.founded().map(|founded| founded.ring.owners());
         let present = self.donors.len() + usize::from(owners.is_some_and(|it| it.contains(&self.config.me)));
+        let is_offline_owner = |peer: &&PeerName| {
+            **peer != self.config.me
+                && !self.donors.contains_key(peer)
+                && owners.is_some_and(|it| it.contains(peer))
+        };
+        let offline_machines = self.outside.iter().filter(is_offline_owner).count();
         MeshCounts {
             addresses: self.config.range.len(),
             present: present as u128,
-            absent: owners.map_or(0, BTreeSet::len).saturating_sub(present) as u128,
+            absent: owners.map_or(0, BTreeSet::len).saturating_sub(present + offline_machines) as u128,
             peers: self.expected_peers.max(self.peers.len() + 1) as u128,
         }
     }

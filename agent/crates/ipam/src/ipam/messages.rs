@@ -201,6 +201,11 @@ impl Ipam {
             return false;
         }
         let block = donation::block_to_donate(&self.allocations.space, want, self.mesh_counts(), now);
+        let block = if self.outside.contains(&to) {
+            block.and_then(donation::part_for_outside_machine)
+        } else {
+            block
+        };
         block.and_then(|block| self.donate(block, to)).is_some()
     }
 

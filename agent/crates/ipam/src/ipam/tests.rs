@@ -83,6 +83,16 @@ fn outside_machine_inherits_only_from_another_that_has_no_choice() {
 }
 
 #[test]
+fn offline_outside_machines_do_not_count_as_absent() {
+    let absent = |outside: &[u8], reachable: &[u8]| {
+        founder_among_outside_machines(outside, reachable, start()).mesh_counts().absent
+    };
+    assert_eq!(absent(&[2, 3], &[]), 0);
+    assert_eq!(absent(&[2], &[]), 1);
+    assert_eq!(absent(&[1, 2, 4], &[2]), 1);
+}
+
+#[test]
 fn peer_with_a_token_joins_only_the_universe_of_the_token() {
     let now = start();
     let (right, wrong) = (alone(1, now), alone(2, now));
