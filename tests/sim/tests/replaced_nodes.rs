@@ -13,6 +13,7 @@ use rand::seq::IndexedRandom;
 use rand::{Rng, SeedableRng};
 use weave_ipam::Answer;
 use weave_ipam::reclaim::ReclaimStep;
+use weave_proto::peer::ipam::{IpamPhase, IpamState};
 use weave_router::RosterStep;
 use weave_sim::cluster::Cluster;
 use weave_sim::world::NodeIndex;
@@ -257,6 +258,24 @@ fn removed_machine_leaves_the_roster_and_returns_as_a_new_peer() {
     cluster.run(30);
     assert_ne!(cluster.world.name_of(machine), name);
     check_all_start_pods(&mut cluster, "new");
+}
+
+#[test]
+fn roster_has_no_opinions() {
+    let mut cluster = started(3, GRACE_PERIOD, 7);
+    join(&mut cluster);
+    // The vote has no majority, so it stays open.
+    cluster.set_power(1, false);
+    cluster.set_power(2, false);
+    cluster.run(10);
+    cluster.world.step(Step::Remove(0, 2));
+    let has_opinions =
+        |ring: &IpamState| matches!(&ring.phase, IpamPhase::Checkpointed(it) if !it.opinions.is_empty());
+    assert!(has_opinions(&cluster.world.router(0).expect("an agent").ipam().state()));
+
+    let step = cluster.world.sync_roster(0, None, BTreeSet::new());
+
+    assert!(matches!(step, Some(RosterStep::Write(roster)) if !has_opinions(&roster.ring)));
 }
 
 /// A thief of an agent's token can write any roster.

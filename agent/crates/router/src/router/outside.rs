@@ -23,7 +23,7 @@ pub struct Roster {
     pub addresses: BTreeMap<PeerName, Vec<AddressRange>>,
     /// The host names of the machines, if known.
     pub nicknames: BTreeMap<PeerName, Nickname>,
-    /// The allocator's state of the agent that has written the roster.
+    /// The allocator's state of the agent that has written the roster, without the opinions, which readers discard.
     pub ring: IpamState,
 }
 
@@ -113,7 +113,11 @@ impl Router {
             return RosterStep::Keep;
         }
         let nicknames = addresses.keys().filter_map(|&peer| Some((peer, self.nickname(peer)?))).collect();
-        RosterStep::Write(Box::new(Roster { addresses, nicknames, ring: self.ipam.state() }))
+        let mut ring = self.ipam.state();
+        if let IpamPhase::Checkpointed(state) = &mut ring.phase {
+            state.opinions.clear();
+        }
+        RosterStep::Write(Box::new(Roster { addresses, nicknames, ring }))
     }
 
     /// Returns true if this peer's ring contains the roster's.
