@@ -30,9 +30,9 @@ pub struct KubernetesSettings {
     /// Join the mesh of a Kubernetes cluster as a machine that is no Node
     ///
     /// The machine keeps its addresses while it is offline, until `weave rmpeer` removes it. In a cluster, `weave token` prints
-    /// this option. Give it at each start.
+    /// this option, and its token implies it. The machine remembers it until `weave reset`.
     #[arg(long, env = "WEAVE_OUTSIDE_CLUSTER", action = ArgAction::SetTrue, value_parser = parse_lenient_switch)]
-    outside_cluster: bool,
+    pub outside_cluster: bool,
 
     /// The name of this Node
     #[arg(long, value_name = "NAME", env = "NODE_NAME", value_parser = parse_host_name)]

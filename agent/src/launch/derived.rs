@@ -105,12 +105,12 @@ fn features(settings: &Settings, has_tun: bool) -> Features {
     features
 }
 
-/// Returns the options with which a machine follows this agent's Kubernetes cluster. Empty in other meshes.
-pub(super) fn outside_options(settings: &Settings) -> String {
+/// Returns the options with which a machine follows this agent's Kubernetes cluster. `None` in other meshes.
+pub(super) fn outside_options(settings: &Settings) -> Option<String> {
     if !settings.kubernetes.kubernetes && !settings.kubernetes.is_outside() {
-        return String::new();
+        return None;
     }
-    let mut options = " --outside-cluster".to_owned();
+    let mut options = String::new();
     for (has, option) in [
         (settings.tunnels.wants_encryption(), " --encrypt"),
         (settings.multicast.rate().is_some(), " --multicast"),
@@ -120,7 +120,7 @@ pub(super) fn outside_options(settings: &Settings) -> String {
             options += option;
         }
     }
-    options
+    Some(options)
 }
 
 pub(super) fn driver_settings(settings: &Settings, name: PeerName) -> DriverSettings {

@@ -25,8 +25,8 @@ pub(super) struct Inviter {
     pub(super) port: u16,
     pub(super) range: Cidr,
     pub(super) ipv6_prefix: Option<Ipv6Prefix>,
-    /// Further options for a machine that joins a Kubernetes cluster, each after a space.
-    pub(super) outside_options: String,
+    /// Further options for a machine that joins a Kubernetes cluster, each after a space. `None` in other meshes.
+    pub(super) outside_options: Option<String>,
     /// The secrets at the start. If there is a `secret_file`, that has the present ones.
     pub(super) secrets: Secrets,
     pub(super) secret_file: Option<PathBuf>,
@@ -48,7 +48,10 @@ impl Inviter {
                 "no address of this node is known: give one that other nodes can reach, as in `weave token 10.0.0.1`"
             );
         }
-        let mut command = format!("weave launch{}", self.outside_options);
+        let is_outside = self.outside_options.is_some();
+        let mut command =
+            if is_outside { "weave launch --outside-cluster" } else { "weave launch" }.to_owned();
+        command += self.outside_options.as_deref().unwrap_or_default();
         if self.range.to_string() != DEFAULT_RANGE {
             command += &format!(" --ipalloc-range {}", self.range);
         }
@@ -63,7 +66,7 @@ impl Inviter {
             let peers: Vec<_> = peers.iter().map(ToString::to_string).collect();
             format!("{command} --open-to-anyone {}", peers.join(" "))
         } else {
-            format!("{command} --token {}", JoinToken { universe, peers, secrets })
+            format!("{command} --token {}", JoinToken { universe, peers, secrets, is_outside })
         })
     }
 

@@ -14,13 +14,14 @@ use crate::{flow_log, kube, policy_dir, store};
 const DIRECTORIES: [&str; 2] = ["cni", flow_log::DIRECTORY];
 
 /// The agent's files in the data directory, except the store.
-const FILES: [&str; 8] = [
+const FILES: [&str; 9] = [
     kube::SECRET_COPY,
     policy::SAVED_FILE,
     policy::RESOLUTIONS_FILE,
     policy_dir::POLICIES_FILE,
     policy_dir::LABELS_FILE,
     super::hidden::FILE,
+    super::trust::OUTSIDE_FILE,
     weave_dns::FILE,
     weave_dns::DAMAGED_FILE,
 ];

@@ -33,6 +33,10 @@ use crate::config::{IpallocInit, Settings};
 use crate::kube::{SECRET_COPY, random_secret, write_secret};
 use crate::store::{Loaded, Store, StoreOp};
 
+/// This file exists in the data directory of a machine outside a cluster. It is not in the store, because it must remain when the
+/// agent restarts as a new peer.
+pub(super) const OUTSIDE_FILE: &str = "outside-cluster";
+
 const NO_SECRET: &str = "this node has addresses of other nodes, but not their cluster secret: run `weave token` on one of \
                          them and use the command that it prints, or give every node the same --secret-file; use \
                          --open-to-anyone only if every host may join";
@@ -76,11 +80,14 @@ pub(super) fn complete(
         if has_lost_state && universe(loaded).is_none() && founds_alone(settings) {
             bail!(STATE_LOST);
         }
+        remember_outside(settings)?;
         return Ok(false);
     }
     let path = settings.paths.data_dir.join(SECRET_COPY);
     let token = settings.identity.join.take();
+    settings.kubernetes.outside_cluster |= token.as_ref().is_some_and(|token| token.is_outside);
     let action = decide(token, settings, loaded, path.exists(), has_lost_state)?;
+    remember_outside(settings)?;
     let founds = matches!(action, Action::Found);
     match action {
         Action::Join(token) => {
@@ -111,6 +118,18 @@ pub(super) fn complete(
         settings.ipam.init = IpallocInit::Observer;
     }
     Ok(founds)
+}
+
+/// Saves that this machine is outside a cluster, or adds that to the settings if an earlier start has saved it.
+fn remember_outside(settings: &mut Settings) -> Result<()> {
+    let path = settings.paths.data_dir.join(OUTSIDE_FILE);
+    if path.exists() {
+        settings.kubernetes.outside_cluster = true;
+    } else if settings.kubernetes.is_outside() {
+        weave_files::replace(&path, b"", 0o600)
+            .with_context(|| format!("cannot create {}", path.display()))?;
+    }
+    Ok(())
 }
 
 /// Applies the table above. Changes nothing.

@@ -2,11 +2,11 @@
 //!
 //! ```text
 //!   weave-join-  base64url( checksum | text )
-//!   text     = universe, in hexadecimal \n UDP addresses, separated by blanks \n secrets, one per line [ # TCP targets ]
+//!   text     = universe, in hexadecimal \n UDP addresses, separated by blanks \n secrets, one per line [ #outside \n ] [ # TCP targets ]
 //!   checksum = the first four bytes of SHA-256(text)
 //! ```
 //!
-//! The line with the TCP targets is a comment among the secrets, so agents of 0.1.0 can use the token, too.
+//! The last two lines are comments among the secrets, so agents of 0.1.0 can use the token, too.
 //!
 //! A node that already belongs to a mesh compares its *universe*, which identifies the first split of the range, with the token's.
 
@@ -26,6 +26,8 @@ pub const PREFIX: &str = "weave-join-";
 
 /// The beginning of the line with the TCP targets.
 const TCP_LINE: &str = "# ";
+/// The line of a token for machines outside a cluster.
+const OUTSIDE_LINE: &str = "#outside";
 
 /// The fewest characters after [`PREFIX`] with which a text counts as a token. A shorter piece of a token has no secret in it,
 /// and a file name such as `weave-join-token.txt` stays below the limit.
@@ -40,6 +42,8 @@ pub struct JoinToken {
     pub peers: Vec<Target>,
     /// The cluster secrets.
     pub secrets: Secrets,
+    /// Whether the node joins as a machine outside a Kubernetes cluster.
+    pub is_outside: bool,
 }
 
 /// Why a text is not a [`JoinToken`]. The message does not repeat the text, because it may contain a secret.
@@ -123,6 +127,7 @@ fn parse(text: &[u8]) -> Option<JoinToken> {
         universe: UniverseId(u64::from_str_radix(universe, 16).ok()?),
         peers: targets.map(str::parse).collect::<Result<_, _>>().ok()?,
         secrets: Secrets::from_lines(secrets, "the join token").ok()?,
+        is_outside: secrets.lines().any(|line| line == OUTSIDE_LINE),
     })
 }
 
@@ -138,6 +143,9 @@ impl fmt::Display for JoinToken {
             targets.map(ToString::to_string).collect::<Vec<_>>().join(" ")
         };
         let mut text = format!("{:x}\n{}\n{}", self.universe.0, list(false), self.secrets.to_lines());
+        if self.is_outside {
+            text += &format!("{OUTSIDE_LINE}\n");
+        }
         if self.peers.iter().any(Target::is_tcp) {
             text += &format!("{TCP_LINE}{}", list(true));
         }
@@ -159,6 +167,7 @@ mod tests {
                 "tcp://hub:443".parse().unwrap(),
             ],
             secrets: Secrets::from_lines("the first\nthe second", "a test").unwrap(),
+            is_outside: true,
         }
     }
 
@@ -168,7 +177,7 @@ mod tests {
         let broken = format!("weave launch --token {}\n  {}\r\n", &written[..30], &written[30..]);
         for text in [written, broken] {
             let read: JoinToken = text.parse().unwrap();
-            assert_eq!((read.universe, &read.peers), (token.universe, &token.peers));
+            assert_eq!((read.universe, &read.peers, read.is_outside), (token.universe, &token.peers, true));
             assert_eq!(read.secrets.to_lines(), "the first\nthe second\n");
         }
         assert!(!format!("{token:?}").contains("the first"));

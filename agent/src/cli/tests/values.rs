@@ -90,6 +90,7 @@ fn token() -> weave_peer::JoinToken {
     weave_peer::JoinToken {
         universe: weave_proto::peer::UniverseId(7),
         peers: vec!["node1".parse().unwrap()],
+        is_outside: false,
         secrets: weave_peer::Secrets::from_lines("open sesame, said Ali Baba to the rock", "the join token")
             .unwrap(),
     }

@@ -33,6 +33,7 @@ struct Start {
     secret: String,
     notes: Vec<String>,
     joins: Option<UniverseId>,
+    is_outside: bool,
 }
 
 impl Node {
@@ -71,6 +72,7 @@ impl Node {
             init: settings.ipam.init,
             notes: settings.notes,
             joins: settings.ipam.joins,
+            is_outside: settings.kubernetes.is_outside(),
         })
     }
 }
@@ -82,7 +84,8 @@ fn founding(nonce: u64) -> Founding {
 fn token(nonce: u64, secret: &str) -> String {
     let universe = weave_ipam::universe_id(DEFAULT_RANGE.parse().unwrap(), &founding(nonce));
     let secrets = Secrets::from_lines(secret, "a test").unwrap();
-    JoinToken { universe, peers: vec!["10.0.0.1:6783".parse().unwrap()], secrets }.to_string()
+    JoinToken { universe, peers: vec!["10.0.0.1:6783".parse().unwrap()], secrets, is_outside: false }
+        .to_string()
 }
 
 #[test]
@@ -104,6 +107,21 @@ fn first_start_makes_a_secret_and_later_ones_use_it() {
 fn without_founding(start: &Start) -> Start {
     let (init, peers) = (start.init.clone(), start.peers.clone());
     Start { init, peers, secret: String::new(), notes: Vec::new(), ..*start }
+}
+
+#[test]
+fn machine_stays_outside_after_the_token_or_the_option_has_said_so() {
+    let plain = token(1, "the secret");
+    let outside = JoinToken { is_outside: true, ..plain.parse().unwrap() }.to_string();
+    for (args, is_outside) in [
+        (&["--token", &plain][..], false),
+        (&["--token", &outside], true),
+        (&["--token", &plain, "--outside-cluster"], true),
+    ] {
+        let node = Node::new();
+        assert_eq!(node.start(args, None).unwrap().is_outside, is_outside);
+        assert_eq!(node.start(&[], Some(founding(1))).unwrap().is_outside, is_outside);
+    }
 }
 
 #[test]
