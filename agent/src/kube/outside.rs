@@ -16,7 +16,6 @@ use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 use weave_base::notes::Topic;
 use weave_base::task;
-use weave_proto::local::control::{Failure, FailureCode};
 use weave_proto::local::status::{ShareStatus, Status};
 use weave_proto::peer::{Message, WireVersion};
 use weave_proto::{PeerName, codec};
@@ -44,6 +43,8 @@ const WRITE_JITTER_PER_NODE: Duration = Duration::from_millis(50);
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// A shorter problem causes no warning. The ring, the roster and the Nodes arrive at different times.
 const WARNING_DELAY: Duration = Duration::from_secs(15);
+/// How long `weave token` waits for the API server.
+const CHECK_TIMEOUT: Duration = Duration::from_secs(4);
 
 impl Cluster {
     /// Merges the roster into this agent's ring, and keeps it up to date.
@@ -207,24 +208,30 @@ fn endangered(status: &Status, registered: &BTreeSet<PeerName>, outdated: &BTree
     warnings
 }
 
-/// Returns an error unless the cluster would keep the addresses of an outside machine.
-pub(crate) async fn check_outside_support(settings: &KubernetesSettings) -> Result<(), Failure> {
-    let refused = |reason: String| {
-        Failure::new(FailureCode::NotReady, format!("no machine can join this cluster now: {reason}"))
-    };
-    let server = settings.api_server().ok_or_else(|| refused("the API server is unknown".to_owned()))?;
-    let client = api::connect(&server, &settings.service_account).map_err(|it| refused(it.to_string()))?;
-    let namespace = api::namespace(&settings.service_account).map_err(|it| refused(it.to_string()))?;
+/// Returns the warning of `weave token`, unless the cluster is known to keep the addresses of an outside machine.
+pub(crate) async fn outside_warning(settings: &KubernetesSettings) -> Option<String> {
+    let checked = timeout(CHECK_TIMEOUT, check_support(settings)).await;
+    let reason = checked.unwrap_or_else(|_| Err("the API server does not answer".to_owned())).err()?;
+    Some(format!(
+        "a machine that joins with this command loses its addresses while it is offline. The command lacks --outside-cluster \
+         for this reason: {reason}\nwhen that is solved, run `weave token` again, and start the machine's agent with the new command"
+    ))
+}
+
+async fn check_support(settings: &KubernetesSettings) -> Result<(), String> {
+    let server = settings.api_server().ok_or("the API server is unknown")?;
+    let client = api::connect(&server, &settings.service_account).map_err(|it| it.to_string())?;
+    let namespace = api::namespace(&settings.service_account).map_err(|it| it.to_string())?;
     let objects: Api<ConfigMap> = Api::namespaced(client.clone(), &namespace);
     let found = api::request("read the ConfigMap", objects.get_opt(NAME)).await;
-    found.map_err(|it| refused(it.to_string()))?.ok_or_else(|| refused(missing(NAME)))?;
+    found.map_err(|it| it.to_string())?.ok_or_else(|| missing(NAME))?;
     let nodes: Api<v1::Node> = Api::all(client);
     let list = api::request("list the Nodes", nodes.list_metadata(&ListParams::default())).await;
-    let items = list.map_err(|it| refused(it.to_string()))?.items.into_iter();
+    let items = list.map_err(|it| it.to_string())?.items.into_iter();
     let nodes =
         items.map(|it| (it.name_any(), v1::Node { metadata: it.metadata, ..v1::Node::default() }.into()));
     let outdated = outdated(&nodes.collect());
-    if outdated.is_empty() { Ok(()) } else { Err(refused(outdated_warning(&outdated))) }
+    if outdated.is_empty() { Ok(()) } else { Err(outdated_warning(&outdated)) }
 }
 
 #[cfg(test)]

@@ -72,11 +72,15 @@ impl Control for ControlAdapter {
     }
 
     async fn token(&self, addresses: Vec<Target>) -> Result<String, Failure> {
+        let mut warning = None;
         if self.kubernetes.kubernetes {
-            kube::check_outside_support(&self.kubernetes).await?;
+            warning = kube::outside_warning(&self.kubernetes).await;
         }
-        let command = self.inviter.command(addresses);
-        command.map_err(|error| Failure::new(FailureCode::NotReady, format!("{error:#}")))
+        let command = self.inviter.command(addresses, warning.is_none());
+        let command = command.map_err(|error| Failure::new(FailureCode::NotReady, format!("{error:#}")))?;
+        // `weave token` moves comment lines to standard error.
+        let comments = warning.iter().flat_map(|text| text.lines()).map(|line| format!("# {line}\n"));
+        Ok(comments.chain([command]).collect())
     }
 
     async fn set_hidden(&self, is_hidden: bool) -> Result<(), Failure> {

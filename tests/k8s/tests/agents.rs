@@ -77,8 +77,12 @@ fn agents_in_sequence_and_outside_machines_share_a_universe() {
         })?;
         // An agent of 0.1.0 writes only this annotation.
         cluster.plane.kubectl()?.run(&["annotate", "node", "node2", "weave-net/peer=02:00:00:00:00:01"])?;
-        let refusal = cluster.hosts[0].try_weave(&["token"])?;
-        ensure!(!refusal.success() && refusal.stderr.contains("node2 are of weave 0.1.0"), "{refusal:?}");
+        let printed = cluster.hosts[0].try_weave(&["token"])?;
+        ensure!(printed.success() && printed.stderr.contains("node2 are of weave 0.1.0"), "{printed:?}");
+        ensure!(
+            printed.stdout.starts_with("weave launch ") && !printed.stdout.contains("--outside-cluster"),
+            "{printed:?}"
+        );
         cluster.launch(1)?;
         cluster.wait_ready(&cluster.hosts[1], 2)?;
         cluster.hosts[1].stop_agent()?;
