@@ -107,6 +107,11 @@ impl EventLoopHandle {
         self.call(|caller| Input::Roster(stored.map(Box::new), of_nodes, caller)).await
     }
 
+    /// See [`Router::outdated_peers`]. Returns none while the agent stops.
+    pub(crate) async fn outdated_peers(&self) -> BTreeSet<PeerName> {
+        self.call(Input::OutdatedPeers).await.unwrap_or_default()
+    }
+
     /// Asks a peer, possibly this one. `timeout` limits the time until the whole answer is here. Returns the answer in JSON.
     /// Dropping the future cancels the work.
     pub(crate) async fn ask(&self, peer: PeerName, query: &Query, timeout: Duration) -> QueryResult {

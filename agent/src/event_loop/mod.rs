@@ -92,6 +92,8 @@ pub(crate) enum Input {
     List(oneshot::Sender<Vec<Allocation>>),
     /// Requests the owners of addresses and the peers in reach.
     Ring(oneshot::Sender<weave_ipam::reclaim::RingSnapshot>),
+    /// Requests the peers of Nodes that run 0.1.0.
+    OutdatedPeers(oneshot::Sender<BTreeSet<PeerName>>),
     /// The names and multicast groups of this node.
     Entries(Entries),
     /// The labels of this node's containers.
@@ -287,6 +289,7 @@ impl EventLoop {
             Input::Answer { from, id, result } => self.router.answer(from, id, result, now),
             // Sending fails only if the caller has gone.
             Input::List(caller) => drop(caller.send(self.router.ipam().allocations().cloned().collect())),
+            Input::OutdatedPeers(caller) => drop(caller.send(self.router.outdated_peers())),
             Input::Ring(caller) => drop(caller.send(self.router.ipam().ring_snapshot())),
             Input::Entries(entries) => self.router.set_entries(entries, now),
             Input::Labels(labels) => self.router.set_labels(labels, now),

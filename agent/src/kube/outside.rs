@@ -80,8 +80,12 @@ impl Cluster {
         nodes: &mut watch::Receiver<ObjectCache<Node>>,
         backoff: &mut ApiBackoff,
     ) -> Vec<String> {
+        let old_peers = context.event_loop.outdated_peers().await;
         let found = find_object(&objects.borrow_and_update());
-        let listed = nodes.borrow_and_update().current().map(|all| (nodes::registered(all), outdated(all)));
+        let listed = nodes
+            .borrow_and_update()
+            .current()
+            .map(|all| (nodes::registered(all), outdated(all, &old_peers)));
         // Another task reports an API server that does not answer.
         let (Some(found), Some((registered, outdated))) = (found, listed) else {
             self.has_roster.send_if_modified(std::mem::take);
@@ -171,9 +175,12 @@ fn ring_summary(status: &Status) -> (u64, BTreeMap<PeerName, (u64, bool, bool)>)
     (ipam.checkpoint_number, shares.collect())
 }
 
-/// Returns the names of the Nodes whose agents are of 0.1.0, which lists no key.
-fn outdated(nodes: &Nodes) -> BTreeSet<String> {
-    let outdated = nodes.iter().filter(|(_, node)| node.peer.is_some() && node.key.is_none());
+/// Returns the names of the Nodes whose agents are of 0.1.0, which lists no key. A Node that has gone back to that release
+/// keeps the annotation, but its peer is among `old_peers`.
+fn outdated(nodes: &Nodes, old_peers: &BTreeSet<PeerName>) -> BTreeSet<String> {
+    let outdated = nodes
+        .iter()
+        .filter(|(_, node)| node.peer.is_some_and(|peer| node.key.is_none() || old_peers.contains(&peer)));
     outdated.map(|(name, _)| name.clone()).collect()
 }
 
@@ -209,8 +216,11 @@ fn endangered(status: &Status, registered: &BTreeSet<PeerName>, outdated: &BTree
 }
 
 /// Returns the warning of `weave token`, unless the cluster is known to keep the addresses of an outside machine.
-pub(crate) async fn outside_warning(settings: &KubernetesSettings) -> Option<String> {
-    let checked = timeout(CHECK_TIMEOUT, check_support(settings)).await;
+pub(crate) async fn outside_warning(
+    settings: &KubernetesSettings,
+    old_peers: &BTreeSet<PeerName>,
+) -> Option<String> {
+    let checked = timeout(CHECK_TIMEOUT, check_support(settings, old_peers)).await;
     let reason = checked.unwrap_or_else(|_| Err("the API server does not answer".to_owned())).err()?;
     Some(format!(
         "a machine that joins with this command loses its addresses while it is offline. The command lacks --outside-cluster \
@@ -218,7 +228,7 @@ pub(crate) async fn outside_warning(settings: &KubernetesSettings) -> Option<Str
     ))
 }
 
-async fn check_support(settings: &KubernetesSettings) -> Result<(), String> {
+async fn check_support(settings: &KubernetesSettings, old_peers: &BTreeSet<PeerName>) -> Result<(), String> {
     let server = settings.api_server().ok_or("the API server is unknown")?;
     let client = api::connect(&server, &settings.service_account).map_err(|it| it.to_string())?;
     let namespace = api::namespace(&settings.service_account).map_err(|it| it.to_string())?;
@@ -230,7 +240,7 @@ async fn check_support(settings: &KubernetesSettings) -> Result<(), String> {
     let items = list.map_err(|it| it.to_string())?.items.into_iter();
     let nodes =
         items.map(|it| (it.name_any(), v1::Node { metadata: it.metadata, ..v1::Node::default() }.into()));
-    let outdated = outdated(&nodes.collect());
+    let outdated = outdated(&nodes.collect(), old_peers);
     if outdated.is_empty() { Ok(()) } else { Err(outdated_warning(&outdated)) }
 }
 
@@ -258,6 +268,15 @@ mod tests {
         object.binary_data.as_mut().unwrap().get_mut(RING).unwrap().0.pop();
         assert_eq!(read(&object), None);
         assert_eq!(read(&ConfigMap::default()), None);
+    }
+
+    #[test]
+    fn node_is_outdated_without_a_key_or_with_an_old_peer() {
+        let key = Some(weave_proto::PeerKey([1; 32]));
+        let nodes = [(1, key), (2, key), (3, None)].map(|(number, key)| {
+            (format!("n{number}"), Node { peer: Some(peer(number)), key, ..Node::default() })
+        });
+        assert_eq!(Vec::from_iter(outdated(&nodes.into(), &[peer(2)].into())), ["n2", "n3"]);
     }
 
     #[test]

@@ -74,7 +74,7 @@ impl Control for ControlAdapter {
     async fn token(&self, addresses: Vec<Target>) -> Result<String, Failure> {
         let mut warning = None;
         if self.kubernetes.kubernetes {
-            warning = kube::outside_warning(&self.kubernetes).await;
+            warning = kube::outside_warning(&self.kubernetes, &self.event_loop.outdated_peers().await).await;
         }
         let command = self.inviter.command(addresses, warning.is_none());
         let command = command.map_err(|error| Failure::new(FailureCode::NotReady, format!("{error:#}")))?;

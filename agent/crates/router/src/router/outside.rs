@@ -120,6 +120,16 @@ impl Router {
         RosterStep::Write(Box::new(Roster { addresses, nicknames, ring }))
     }
 
+    /// Returns the peers of Nodes that advertise only the features of 0.1.0, which ignores the roster.
+    pub fn outdated_peers(&self) -> BTreeSet<PeerName> {
+        let is_outdated = |name: &PeerName| {
+            self.topology
+                .peer(*name)
+                .is_some_and(|it| !it.advertisement.features.has(Features::INTRODUCTIONS))
+        };
+        self.outside.of_nodes.iter().copied().filter(is_outdated).collect()
+    }
+
     /// Returns true if this peer's ring contains the roster's.
     fn merge_ring(&mut self, ring: &IpamState, now: Instant) -> bool {
         let digest = Some(weave_ipam::digest(ring));
