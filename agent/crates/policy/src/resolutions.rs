@@ -78,6 +78,8 @@ struct PodResolutions {
     expiries: BTreeMap<(IpAddr, DomainName), u64>,
     /// When the pod has last exceeded [`MAX_RESOLUTIONS`].
     last_full: Option<u64>,
+    /// Whether an answer has found no room since the last expiry. Connections that have ended may make some.
+    lacks_room: bool,
 }
 
 impl Resolutions {
@@ -138,6 +140,7 @@ impl Resolutions {
             for &name in &names {
                 let key = (address, name.clone());
                 if known.expiries.len() >= MAX_STORED_RESOLUTIONS && !known.expiries.contains_key(&key) {
+                    known.lacks_room = true;
                     continue;
                 }
                 let expires = known.expiries.entry(key).or_default();
@@ -151,9 +154,10 @@ impl Resolutions {
         learned
     }
 
-    /// Returns whether a pod has more than [`MAX_RESOLUTIONS`], and [`Self::expire`] has not run in this second.
+    /// Returns whether a pod has more than [`MAX_RESOLUTIONS`] valid ones or no room, and [`Self::expire`] has not run in this
+    /// second.
     pub fn needs_early_expiry(&self, now: u64) -> bool {
-        now != self.expired_until && self.pods.values().any(PodResolutions::is_full)
+        now != self.expired_until && self.pods.values().any(|known| known.is_full(now))
     }
 
     /// Ends the openings of expired resolutions, and the oldest ones of each pod above its limit. Returns whether
@@ -163,12 +167,15 @@ impl Resolutions {
         let mut has_expired = false;
         for (pod, known) in &mut self.pods {
             // If the clock was set back, a resolution can also become valid again.
-            has_expired |= known.expiries.values().any(|&expires| (expires <= before) != (expires <= now));
-            if known.is_full() {
+            let is_due = known.is_full(now)
+                || known.expiries.values().any(|&expires| (expires <= before) != (expires <= now));
+            has_expired |= is_due;
+            // Expired ones count here, or one connection could collect names until there is no room.
+            if is_due && known.expiries.len() > MAX_RESOLUTIONS {
                 let sets = self.sets.get(pod).into_iter().flat_map(BTreeMap::values);
                 known.expire_oldest(&Vec::from_iter(sets.flat_map(|patterns| patterns.iter())), now);
-                has_expired = true;
             }
+            known.lacks_room = false;
         }
         self.has_outdated_openings |= has_expired;
         has_expired
@@ -267,8 +274,9 @@ impl Resolutions {
 }
 
 impl PodResolutions {
-    fn is_full(&self) -> bool {
-        self.expiries.len() > MAX_RESOLUTIONS
+    fn is_full(&self, now: u64) -> bool {
+        let valid = self.expiries.values().filter(|&&expires| expires > now);
+        self.lacks_room || (self.expiries.len() > MAX_RESOLUTIONS && valid.count() > MAX_RESOLUTIONS)
     }
 
     /// Lets all but [`KEPT_RESOLUTIONS`] expire: first those that no pattern matches, then the oldest.

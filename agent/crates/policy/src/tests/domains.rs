@@ -227,6 +227,25 @@ fn flood_of_answers_is_bounded_and_costs_no_connection() {
     assert_eq!(resolutions.learn(&answer(PODS[0], "new.example.com", address(2), 0), MIN_TTL, 3).len(), 1);
 }
 
+#[test]
+fn resolutions_that_only_connections_keep_cause_no_work_until_an_answer_needs_room() {
+    let mut resolutions = resolutions();
+    let addresses: Vec<_> = (1..).map(address).take(MAX_STORED_RESOLUTIONS).collect();
+    for &address in &addresses {
+        resolutions.learn(&answer(PODS[0], "store.example.com", address, 0), MIN_TTL, 0);
+    }
+    assert!(resolutions.expire(100));
+    resolutions.remove_unused(&addresses.iter().map(|&address| (PODS[0].into(), address)).collect());
+    assert_eq!(resolutions.count(), MAX_STORED_RESOLUTIONS);
+    assert!(!resolutions.needs_early_expiry(101) && !resolutions.expire(101));
+
+    let late = answer(PODS[0], "api.example.com", HOST, 0);
+    assert_eq!(resolutions.learn(&late, MIN_TTL, 102), []);
+    assert!(resolutions.needs_early_expiry(102) && resolutions.expire(102));
+    resolutions.remove_unused(&[].into());
+    assert_eq!(resolutions.learn(&late, MIN_TTL, 103).len(), 1);
+}
+
 proptest! {
     /// `kernel` is changed as the agent does it: by the results of `learn`, and as a whole only if it is outdated.
     #[test]
