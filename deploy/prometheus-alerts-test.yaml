@@ -40,7 +40,7 @@ tests:
       # An unreachable peer has no data path either. That is no second alert.
       - {alertname: WeaveNoDataPath, eval_time: 9m, exp_alerts: []}
 
-  - name: sleeve is slow only without encryption, and relays always are
+  - name: sleeve is slow only without encryption, and a relay only if the NATs allow better
     interval: 1m
     input_series:
       - series: weave_encryption_enabled{job="weave", instance="encrypts"}
@@ -55,6 +55,16 @@ tests:
         values: 1x40
       - series: weave_peer_reachable{job="weave", instance="plain", nickname="c", method="fastdp"}
         values: 1x40
+      - series: weave_limited_paths{job="weave", instance="plain"}
+        values: 1x40
+      - series: weave_problems{job="weave", instance="plain", kind="slow_path", severity="warning"}
+        values: 1x40
+      - series: weave_peer_reachable{job="weave", instance="home", nickname="b", method="relay", encryption="yes"}
+        values: 1x40
+      - series: weave_limited_paths{job="weave", instance="home"}
+        values: 1x40
+      - series: weave_problems{job="weave", instance="home", kind="slow_path", severity="warning"}
+        values: 0x40
     promql_expr_test:
       - expr: ALERTS{alertname="WeaveSlowPath", alertstate="firing"}
         eval_time: 35m

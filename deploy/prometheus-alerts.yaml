@@ -53,15 +53,20 @@ groups:
 
       - alert: WeaveSlowPath
         expr: >-
-          sum by (job, instance) (
-            weave_paths{job="weave", method=~"quic|relay"} > 0
-            or weave_paths{job="weave", method="sleeve"} > 0
-              unless on (job, instance) weave_encryption_enabled == 1
+          (
+            sum by (job, instance) (
+              weave_paths{job="weave", method=~"quic|relay"} > 0
+              or weave_paths{job="weave", method="sleeve"} > 0
+                unless on (job, instance) weave_encryption_enabled == 1
+            )
+            or count by (job, instance) (
+              weave_peer_reachable{job="weave", method=~"quic|relay"} == 1
+              or weave_peer_reachable{job="weave", method="sleeve"} == 1
+                unless on (job, instance) weave_encryption_enabled == 1
+            )
           )
-          or count by (job, instance) (
-            weave_peer_reachable{job="weave", method=~"quic|relay"} == 1
-            or weave_peer_reachable{job="weave", method="sleeve"} == 1
-              unless on (job, instance) weave_encryption_enabled == 1
+          unless on (job, instance) (
+            weave_limited_paths{job="weave"} > 0 and on (job, instance) weave_problems{kind="slow_path"} == 0
           )
         for: 30m
         labels:

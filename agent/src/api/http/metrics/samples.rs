@@ -73,6 +73,8 @@ impl Writer<'_> {
             *paths.entry(method_name(peer, owners)).or_default() += 1;
         }
         self.gauges(&table::PATHS, paths.into_iter().map(|(name, count)| ([name], float(count))))?;
+        let methods = status.router.peers.iter().filter_map(|peer| peer.method.as_ref());
+        self.gauge(&table::LIMITED_PATHS, float(methods.filter(|method| method.obstacle.is_some()).count()))?;
         let received = || status.received.iter().map(|(transport, total)| ([transport.as_str()], total));
         self.counters(&table::RECEIVED_BYTES, received().map(|(labels, total)| (labels, total.bytes)))?;
         self.counters(&table::RECEIVED_PACKETS, received().map(|(labels, total)| (labels, total.packets)))

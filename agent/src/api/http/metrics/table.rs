@@ -54,6 +54,8 @@ metrics! {
         "Whether packets of pods are encrypted, except in trusted subnets.";
     PATHS = Weave Gauge "weave_paths" ["method"]
         "Number of reachable peers, by the method of `weave_peer_reachable`. It includes peers without series.";
+    LIMITED_PATHS = Weave Gauge "weave_limited_paths" []
+        "Number of reachable peers to which a NAT or the lack of UDP limits the methods.";
     RECEIVED_BYTES = Weave Counter "weave_received_bytes" ["transport"]
         "Bytes of pods' packets from all peers, without the headers of VXLAN or of the tunnel.";
     RECEIVED_PACKETS = Weave Counter "weave_received_packets" ["transport"] "Number of pods' packets from all peers.";

@@ -82,6 +82,7 @@ weave_paths{method="none"} 0.0
 weave_paths{method="quic"} 0.0
 weave_paths{method="relay"} 0.0
 weave_paths{method="sleeve"} 1.0
+weave_limited_paths 0.0
 weave_received_bytes_total{transport="vxlan"} 5000
 weave_received_packets_total{transport="vxlan"} 50
 weave_omitted_peers 0.0
