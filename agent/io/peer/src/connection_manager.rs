@@ -10,7 +10,7 @@ use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-use quinn::{Connecting, ConnectionError, Incoming};
+use quinn::{Connecting, ConnectionError, Incoming, TransportErrorCode};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{mpsc, watch};
 use weave_base::task::TaskGroup;
@@ -285,6 +285,12 @@ impl ConnectionAttempt {
         let addr = endpoint::canonical(incoming.remote_address());
         let established = match incoming.accept() {
             Ok(connecting) => self.establish(connecting, false).await,
+            // The packet cannot be decrypted. It is garbage, or a late one of a handshake that has timed out here.
+            Err(ConnectionError::TransportError(error))
+                if error.code == TransportErrorCode::PROTOCOL_VIOLATION =>
+            {
+                return tracing::debug!(%addr, %error, "first packet of a handshake is invalid");
+            }
             Err(error) => Err(Failure::Handshake(error)),
         };
         drop(handshake);

@@ -472,3 +472,17 @@ async fn port_in_use_is_an_error_with_a_hint() {
 
     assert!(error.to_string().contains("is another agent running"), "{error}");
 }
+
+#[tokio::test]
+async fn first_packet_that_cannot_be_decrypted_is_not_reported() {
+    let (mut a, mut b) = (Peer::start("secret").await, Peer::start("secret").await);
+    let socket = std::net::UdpSocket::bind("127.0.0.1:0").unwrap();
+    // About one in four passes the check of the header's reserved bits.
+    for number in 0..32 {
+        // The header of an Initial packet: version 1, a connection ID of 8 bytes, no source ID, no token, and 1,200 bytes.
+        let header = [&[0xc0, 0, 0, 0, 1, 8][..], &[number; 8], &[0, 0, 0x44, 0xb0]].concat();
+        socket.send_to(&[header, vec![number; 1200]].concat(), b.addr()).unwrap();
+    }
+    connect(&mut a, &mut b).await;
+    assert!(b.events.try_recv().is_err());
+}
