@@ -10,6 +10,7 @@
 
 use std::io::{self, IoSliceMut};
 use std::net::SocketAddr;
+use std::os::fd::{AsFd as _, OwnedFd};
 use std::pin::{Pin, pin};
 use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll, ready};
@@ -118,6 +119,7 @@ impl Carrier {
     /// first, closes the QUIC connection and still completes `work`.
     pub(super) async fn run_beside(self, work: impl Future<Output = ()>) {
         let Self { endpoint, stream, to_write, received } = self;
+        let socket = stream.get_ref().0.as_fd().try_clone_to_owned().ok();
         let (reader, writer) = tokio::io::split(stream);
         let mut work = pin!(async {
             work.await;
@@ -125,7 +127,7 @@ impl Carrier {
         });
         let ended = tokio::select! {
             () = &mut work => return,
-            ended = read_datagrams(reader, received) => ended,
+            ended = read_datagrams(reader, socket, received) => ended,
             ended = write_datagrams(writer, to_write) => ended,
         };
         tracing::debug!(?ended, "TCP connection has ended");
@@ -134,9 +136,19 @@ impl Carrier {
     }
 }
 
-async fn read_datagrams(stream: impl AsyncRead + Unpin, received: mpsc::Sender<Vec<u8>>) -> io::Result<()> {
+/// Passes on the datagrams of a stream, whose TCP socket is `socket`.
+async fn read_datagrams(
+    stream: impl AsyncRead + Unpin,
+    socket: Option<OwnedFd>,
+    received: mpsc::Sender<Vec<u8>>,
+) -> io::Result<()> {
     let mut stream = BufReader::with_capacity(READ_BUFFER, stream);
     loop {
+        // A proxy with Nagle's algorithm holds data back until it has an acknowledgement, which the kernel may delay for 40 ms.
+        // The kernel forgets this option, so it is set before each wait.
+        if let Some(socket) = socket.as_ref().filter(|_| stream.buffer().is_empty()) {
+            rustix::net::sockopt::set_tcp_quickack(socket, true)?;
+        }
         let len = stream.read_u16().await?;
         if len > MAX_DATAGRAM {
             return Err(io::ErrorKind::InvalidData.into());
