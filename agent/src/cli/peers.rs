@@ -114,15 +114,7 @@ pub(super) fn forget(agent: &AgentClient, args: &ForgetArgs, terminal: &mut Term
 
 pub(super) fn token(agent: &AgentClient, args: &TokenArgs, terminal: &mut Terminal<'_>) -> CommandResult {
     let done = agent.execute(&Request::Token { addresses: texts(&args.addresses) })?;
-    let (notes, command) = split_comments(&done.message);
-    terminal.print_notes(notes);
-    print_done(&Done { message: command }, args.output, terminal)
-}
-
-/// Returns the comment lines of a text, and the rest.
-fn split_comments(text: &str) -> (Vec<&str>, String) {
-    let rest: Vec<_> = text.lines().filter(|line| !line.starts_with("# ")).collect();
-    (text.lines().filter_map(|line| line.strip_prefix("# ")).collect(), rest.join("\n"))
+    print_done(&done, args.output, terminal)
 }
 
 fn texts(targets: &[Target]) -> Vec<String> {
@@ -187,19 +179,4 @@ pub(super) fn rmpeer(agent: &AgentClient, args: &RmpeerArgs, terminal: &mut Term
         terminal.print_json(&outcomes)?;
     }
     if worst == Exit::Done { Ok(()) } else { Err(CommandError::Printed(worst)) }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn warnings_of_the_agent_are_no_part_of_the_command() {
-        let command = "weave launch --token weave-join-abc";
-        assert_eq!(split_comments(command), (vec![], command.to_owned()));
-        assert_eq!(
-            split_comments(&format!("# why\n# help\n{command}")),
-            (vec!["why", "help"], command.to_owned())
-        );
-    }
 }

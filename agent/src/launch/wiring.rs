@@ -112,7 +112,7 @@ pub(super) async fn start(settings: &Settings, prepared: Prepared, map_source: M
     let steering = tunnels.opened.as_mut().ok().and_then(|tunnel| tunnel.steering.take());
     let founding = cluster.as_ref().and_then(|cluster| cluster.founding.clone());
     let mut router = derived::router(settings, loaded, founding, has_tun)?;
-    policy_dir::prepare_router(&mut router, folder.is_some(), &settings.paths.data_dir);
+    policy_dir::prepare_router(&mut router, folder.is_some(), settings);
     router.warnings().into_iter().for_each(|warning| tracing::warn!("{warning}"));
     let static_status = derived::static_status(settings, &secrets, tunnels.opened.as_ref().err());
     let (mut wiring, channels) = Wiring::new(settings, router, &identity, static_status, prepared.node);

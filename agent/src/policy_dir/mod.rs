@@ -84,6 +84,8 @@ impl ContainerUpdates {
 /// The task that keeps the engine's objects up to date.
 pub(crate) struct PolicyDir<A, P> {
     pub(crate) me: PeerName,
+    /// The TCP port for links, which is published together with the labels.
+    pub(crate) tcp_port: Option<u16>,
     pub(crate) cni: Arc<Cni<A, P>>,
     pub(crate) event_loop: EventLoopHandle,
     pub(crate) engine: PolicyHandle,
@@ -178,7 +180,12 @@ impl<A: AddressAllocator, P: PortManager> PolicyDir<A, P> {
         let containers = containers.take(MAX_CONTAINERS).collect();
         let extra_addresses = snapshot.into_iter().flat_map(|it| it.extra_addresses.iter().copied());
         let extra_addresses = extra_addresses.filter_map(ipv4).take(MAX_EXTRA_ADDRESSES).collect();
-        let labels = NodeLabels { policies: Some(folder.hash()), containers, extra_addresses };
+        let labels = NodeLabels {
+            policies: Some(folder.hash()),
+            containers,
+            extra_addresses,
+            tcp_port: self.tcp_port,
+        };
         Ok(self.event_loop.set_labels(labels).await?)
     }
 }

@@ -1,7 +1,7 @@
-//! The labels of containers, by which network policies select them without Kubernetes.
+//! What a peer lists for the firewalls of other nodes: the labels of its containers, and its TCP port.
 //!
-//! Each peer with a folder of policies lists its containers in a [directory](super::directory). That directory has its own kind
-//! of message, so agents that do not know it skip it.
+//! Without Kubernetes, network policies select containers by these labels. The listings form a [directory](super::directory) with
+//! its own kind of message, so agents that do not know it skip it.
 
 use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
@@ -29,7 +29,7 @@ const MAX_VALUE_LEN: usize = 63;
 /// The labels of a container, by their keys.
 pub type ContainerLabels = BTreeMap<String, String>;
 
-/// What a peer lists for network policies.
+/// The listing of a peer. It is empty unless the peer has a folder of policies or a TCP port.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeLabels {
     /// A hash of the policies that the peer enforces. `None` if it has no folder of policies.
@@ -39,6 +39,8 @@ pub struct NodeLabels {
     /// The addresses that the operator has added to the node, at most [`MAX_EXTRA_ADDRESSES`]. Without this list, other peers
     /// would take them for containers whose labels are missing.
     pub extra_addresses: Vec<Ipv4Addr>,
+    /// The port on which the peer accepts links by TCP. Other nodes close it to their pods.
+    pub tcp_port: Option<u16>,
 }
 
 /// One address of a container.

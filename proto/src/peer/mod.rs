@@ -167,7 +167,7 @@ pub enum Message {
     Donations(Vec<ipam::Donation>),
     /// The names and multicast groups of peers.
     Directory(DirectoryMessage),
-    /// The labels of the peers' containers.
+    /// The labels of the peers' containers, and the peers' TCP ports.
     Labels(DirectoryMessage<labels::NodeLabels>),
 }
 

@@ -97,6 +97,7 @@ fn labels(addresses: &[Ipv4Addr]) -> NodeLabels {
         policies: Some(7),
         containers: addresses.iter().map(container).collect(),
         extra_addresses: addresses.to_vec(),
+        tcp_port: None,
     }
 }
 

@@ -211,6 +211,7 @@ impl Router {
             (Message::Labels(message), Some(from)) => {
                 let mesh = &mut Mesh::new(&self.topology, &mut self.outputs);
                 let result = self.labels.handle_message(mesh, link, message, now);
+                self.unpublished.listeners = true;
                 self.count_rejected(from, result);
             }
             // The link has ended, or is not accepted yet.

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use weave_proto::local::status::{ConnectionState, ConnectionStatus, PeerLinkStatus, PeerStatus};
-use weave_proto::peer::{AdvertisedLink, Advertisement, Hello};
+use weave_proto::peer::{AdvertisedLink, Advertisement, Features, Hello};
 use weave_proto::{Nickname, PeerName};
 
 use crate::address_book::{AddressEntry, DialPriority, Phase};
@@ -117,13 +117,23 @@ impl Topology {
     }
 
     /// Returns the addresses of the TCP targets. For a name, that is the UDP address of its peer with the target's port.
-    pub fn tcp_listeners(&self) -> BTreeSet<SocketAddr> {
+    pub fn tcp_targets(&self) -> BTreeSet<SocketAddr> {
         let address = |(target, state): (&Target, &TcpTarget)| {
             let port = target.port()?;
             let of_peer = || Some(SocketAddr::new(self.known_peer(state.peer?)?.underlay?.ip(), port));
             target.literal(port).or_else(of_peer)
         };
         self.connector.tcp.iter().filter_map(address).collect()
+    }
+
+    /// Returns the address at which this node reaches another peer. `None` if it belongs to a NAT, whose other ports can lead to
+    /// other machines.
+    pub fn untranslated_address(&self, peer: PeerName) -> Option<IpAddr> {
+        let saved = self.known_peer(peer)?;
+        let address = saved.underlay?.ip();
+        let local = self.peer(peer).and_then(|peer| peer.advertisement.signature?.local);
+        let is_own = !saved.features.has(Features::BEHIND_NAT) || local.is_some_and(|it| it.ip() == address);
+        is_own.then_some(address)
     }
 
     /// Returns a text for the operator if another running agent has this peer's identity. Then this peer must not give out

@@ -1,5 +1,6 @@
 //! Starts the tasks for network policies without Kubernetes.
 
+use std::num::NonZeroU16;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Instant;
@@ -17,12 +18,13 @@ use crate::launch::adapters::{AllocatorAdapter, NodeAdapter};
 use crate::policy_dir::{Folder, LABELS_FILE, POLICIES_FILE, PolicyDir, UpdateRequests, read_listings};
 
 /// Gives the router the labels that an agent starts with.
-pub(super) fn prepare_router(router: &mut Router, has_policy_dir: bool, data_dir: &Path) {
+pub(super) fn prepare_router(router: &mut Router, has_policy_dir: bool, settings: &Settings) {
     if has_policy_dir {
-        router.restore_labels(read_listings(data_dir), Instant::now());
+        router.restore_labels(read_listings(&settings.paths.data_dir), Instant::now());
     } else {
         // This replaces the labels that peers may have from an earlier run with a folder.
-        router.set_labels(NodeLabels::default(), Instant::now());
+        let tcp_port = settings.tcp.tcp_port.map(NonZeroU16::get);
+        router.set_labels(NodeLabels { tcp_port, ..NodeLabels::default() }, Instant::now());
     }
 }
 
@@ -50,6 +52,7 @@ impl Wiring {
     ) {
         let task = PolicyDir {
             me: self.status.borrow().name,
+            tcp_port: settings.tcp.tcp_port.map(NonZeroU16::get),
             cni,
             event_loop: self.event_loop.clone(),
             engine: self.policies.clone(),

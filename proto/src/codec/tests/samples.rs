@@ -205,6 +205,7 @@ pub(super) fn labels() -> Listing<NodeLabels> {
         policies: Some(7),
         containers: vec![web],
         extra_addresses: vec![[10, 47, 250, 1].into()],
+        tcp_port: Some(443),
     };
     Listing { owner: name(1), uid: PeerUid(3), version: GossipVersion(700), entries, signature: signature(1) }
 }

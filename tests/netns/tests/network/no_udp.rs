@@ -10,7 +10,7 @@ use weave_netns::probe::{self, Flow};
 use weave_netns::program::Version;
 use weave_netns::proxy::{PROXY_PASSWORD, Proxy, TCP_PORT};
 use weave_netns::wait::throughout;
-use weave_netns::{AgentOptions, Host, Pair, eventually, run_in_lab};
+use weave_netns::{AgentOptions, Host, Pair, Pod, eventually, run_in_lab};
 
 const TIMEOUT: Duration = Duration::from_secs(20);
 /// UDP is dialled again after at most 38 s.
@@ -32,8 +32,8 @@ fn node_behind_a_proxy_reaches_all_nodes_and_returns_to_udp() {
         let (third, old) = (lab.host("third")?, lab.host("old")?);
         old.install(Version::Released, Version::Released)?;
         let mut pods = Vec::new();
-        for host in [&third, &old] {
-            host.launch(&AgentOptions::joining(&hub.token()?))?;
+        for (host, flags) in [(&third, &[&*format!("--tcp-port={TCP_PORT}")][..]), (&old, &[])] {
+            host.launch(&AgentOptions::joining(&hub.token()?).flags(flags))?;
             host.wait_ready()?;
             let pod = host.pod(host.name())?;
             let server = pod.serve()?;
@@ -45,11 +45,7 @@ fn node_behind_a_proxy_reaches_all_nodes_and_returns_to_udp() {
         pair.transfer(4 << 20)?;
         probe::transfer(pair.one.ns(), pods[0].0.service(), 1 << 20)?;
         ensure_explained(node, hub, &third)?;
-        ensure!(can_connect(&*third.ns()?, hub)?, "the port is closed to nodes");
-        ensure!(
-            !can_connect(pair.other.ns(), hub)? && !can_connect(pods[0].0.ns(), hub)?,
-            "a pod reaches the port"
-        );
+        ensure_closed_to_pods([(hub, &pair.other), (&third, &pods[0].0)], &old)?;
 
         let flows = [
             Flow::tcp(pair.one.ns(), pair.other.service(), INTERVAL)?,
@@ -82,6 +78,25 @@ fn node_behind_a_proxy_reaches_all_nodes_and_returns_to_udp() {
     });
 }
 
+/// Checks that the TCP ports of two nodes are open to nodes, and closed to their pods. The first node has no TCP target. The agent of
+/// `unrelated` has no such port, so another server can have it there.
+fn ensure_closed_to_pods(listeners: [(&Host, &Pod); 2], unrelated: &Host) -> Result<()> {
+    let _server = unrelated.ns()?.enter(|| TcpListener::bind(("0.0.0.0", TCP_PORT)))??;
+    for (from, pod) in listeners {
+        for (to, _) in listeners {
+            ensure!(can_connect(&*from.ns()?, to)?, "the port of {} is closed to nodes", to.name());
+            ensure!(
+                !can_connect(pod.ns(), to)?,
+                "a pod of {} reaches the port of {}",
+                from.name(),
+                to.name()
+            );
+        }
+        ensure!(can_connect(pod.ns(), unrelated)?, "another server is closed to a pod of {}", from.name());
+    }
+    Ok(())
+}
+
 /// Checks that all paths are encrypted, are explained, and cause no warning. The proxy's password must show nowhere.
 fn ensure_explained(node: &Host, hub: &Host, third: &Host) -> Result<()> {
     for (from, to, method) in
@@ -110,7 +125,7 @@ fn wrong_password_and_taken_port_are_named_and_tcp_needs_no_proxy() {
         lab.add_rules("no-udp", "ip protocol udp drop")?;
         hub.launch(&AgentOptions::secured().flag(&format!("--tcp-port={TCP_PORT}")).flag("--encrypt"))?;
         hub.wait_ready()?;
-        let _taken = node.ns()?.enter(|| std::net::TcpListener::bind(("0.0.0.0", 8443)))??;
+        let _taken = node.ns()?.enter(|| TcpListener::bind(("0.0.0.0", 8443)))??;
         let wrong = format!("--https-proxy={}", proxy.url().replace(PROXY_PASSWORD, "wrong"));
         let options = AgentOptions::joining(&hub.token()?).flag(&wrong).flag("--tcp-port=8443");
         node.launch(&options)?;

@@ -1,7 +1,7 @@
-//! Shares the labels of containers, by which network policies select them without Kubernetes.
+//! Shares the labels of containers, by which network policies select them without Kubernetes, and the peers' TCP ports.
 
-use std::collections::BTreeMap;
-use std::net::IpAddr;
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Instant;
 
@@ -13,7 +13,7 @@ use super::Router;
 use super::directory::Mesh;
 
 impl Router {
-    /// Sets the labels of this node's containers, and the hash of its policies. They must be valid.
+    /// Sets the labels of this node's containers, the hash of its policies, and its TCP port. They must be valid.
     pub fn set_labels(&mut self, labels: NodeLabels, now: Instant) {
         self.labels.set_own(&mut Mesh::new(&self.topology, &mut self.outputs), labels);
         self.run_until_idle(now);
@@ -53,6 +53,15 @@ impl Router {
             (listing.owner, listed.filter(|&it| self.ipam.owner_of(it) == Some(listing.owner)).collect())
         });
         peers.collect()
+    }
+
+    /// Returns the addresses at which other agents accept links by TCP: the TCP targets, and the ports that peers list.
+    pub(super) fn tcp_listeners(&self) -> BTreeSet<SocketAddr> {
+        let listed = self.labels.listings().iter().filter_map(|(&peer, listed)| {
+            let port = listed.listing.entries.tcp_port?;
+            Some(SocketAddr::new(self.topology.untranslated_address(peer)?, port))
+        });
+        listed.chain(self.topology.tcp_targets()).collect()
     }
 
     /// Returns the reachable peers that enforce other policies than this one, or none.

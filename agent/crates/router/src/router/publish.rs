@@ -46,6 +46,8 @@ pub(super) struct Unpublished {
     /// The ranges of any owner.
     pub(super) ranges: bool,
     pub(super) own_ranges: bool,
+    /// The TCP ports that other peers list.
+    pub(super) listeners: bool,
     /// Anything else that the overlay or the kernel depends on.
     pub(super) other: bool,
     /// The time of the last event. `None` if there was none.
@@ -55,7 +57,8 @@ pub(super) struct Unpublished {
 impl Router {
     /// Returns when changes of other peers may be published. `None` if there are none, or they need not wait.
     pub(super) fn next_publication(&self) -> Option<Instant> {
-        let has_changes = self.unpublished.ranges || !self.unpublished.peers.is_empty();
+        let has_changes =
+            self.unpublished.ranges || self.unpublished.listeners || !self.unpublished.peers.is_empty();
         if !has_changes || !self.topology.is_large() {
             return None;
         }
@@ -93,7 +96,8 @@ impl Router {
         if table_changed && has_peers {
             self.count_snapshot(now);
         }
-        if table_changed || changed {
+        let has_listeners = are_peers_due && take(&mut self.unpublished.listeners);
+        if table_changed || changed || has_listeners {
             self.publish_snapshot(table_changed);
         }
         if self.overlay.needed_links() != self.topology.needed_links() {
@@ -231,7 +235,7 @@ impl Router {
         let mut extra_addresses: Vec<_> = extra.map(|allocation| allocation.address).collect();
         extra_addresses.sort_unstable();
         let (address, own_ranges) = (self.expose.address(), self.ranges_of(self.me));
-        let (ipv6, tcp_listeners) = (self.ipv6_range(), self.topology.tcp_listeners());
+        let (ipv6, tcp_listeners) = (self.ipv6_range(), self.tcp_listeners());
         let table = table_changed.then(|| self.overlay.table());
         // Ignore changes of the pods: ADD and DEL configure the kernel themselves.
         let is_same = |old: &NodeSnapshot| {

@@ -30,6 +30,7 @@ pub(crate) fn desired(spec: &NodeSpec) -> Ruleset {
         .chain(peer_elements(spec))
         .chain(spec.vxlan_from.iter().copied().map(Element::peer))
         .chain(hiding_elements(spec))
+        .chain(listener_elements(spec))
         .chain(fixed_elements(&inputs));
     for element in with_ipv6(elements, inputs.ipv6) {
         sets.entry(element.set()).or_default().insert(element);
@@ -55,6 +56,12 @@ fn hiding_elements(spec: &NodeSpec) -> Vec<Element> {
         elements.extend(spec.peers.iter().map(|peer| Element::Node(peer.overlay)));
     }
     elements
+}
+
+/// Returns the elements that close the TCP ports of other agents to pods, in the families that pods have.
+fn listener_elements(spec: &NodeSpec) -> impl Iterator<Item = Element> + '_ {
+    let listeners = spec.options.tcp_listeners.iter().copied();
+    listeners.filter(|addr| addr.is_ipv4() || spec.options.ipv6.is_some()).map(Element::Listener)
 }
 
 /// Returns the elements, and those for the same pods and peers in IPv6 if pods have it.

@@ -4,7 +4,7 @@
 //! pods' range. The *quote* of an ICMP error is the start of the packet that caused the error.
 
 use std::collections::BTreeSet;
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
 use weave_kernel::names::Mac;
 use weave_nftables::{Batch, Element as RawElement, KeyField, Layer, SetId, TableFamily, Verdict, octets};
@@ -60,6 +60,8 @@ pub enum Set {
     AgentPorts,
     /// The agent's TCP ports for status and metrics.
     HttpPorts,
+    /// The IPv4 address and the TCP port of each other agent that accepts links by TCP.
+    Listeners,
     /// The node's own address in the overlay, after `weave hide`.
     Hidden,
     /// The other nodes' addresses in the overlay, which still reach a hidden one. Empty unless the node is hidden.
@@ -74,11 +76,13 @@ pub enum Set {
     Hidden6,
     /// [`Set::Nodes`] for IPv6.
     Nodes6,
+    /// [`Set::Listeners`] for IPv6.
+    Listeners6,
 }
 
 impl Set {
     /// All sets.
-    pub const ALL: [Self; 23] = [
+    pub const ALL: [Self; 25] = [
         Self::Frames,
         Self::Pods,
         Self::PortMacs,
@@ -95,6 +99,7 @@ impl Set {
         Self::Receivers,
         Self::AgentPorts,
         Self::HttpPorts,
+        Self::Listeners,
         Self::Hidden,
         Self::Nodes,
         Self::Pods6,
@@ -102,17 +107,19 @@ impl Set {
         Self::Blocks6,
         Self::Hidden6,
         Self::Nodes6,
+        Self::Listeners6,
     ];
 
     /// The sets that exist only if pods have IPv6.
-    pub const OF_IPV6: [Self; 5] = [Self::Pods6, Self::Blocks6, Self::Sources6, Self::Hidden6, Self::Nodes6];
+    pub const OF_IPV6: [Self; 6] =
+        [Self::Pods6, Self::Blocks6, Self::Sources6, Self::Hidden6, Self::Nodes6, Self::Listeners6];
 
     /// The sets whose elements count the packets from peers. The keys start with the peer's MAC address.
     pub const COUNTED: [Self; 5] =
         [Self::Blocks, Self::Blocks6, Self::Sources, Self::Sources6, Self::Senders];
 
     /// The sets that grow with the number of peers.
-    pub const OF_PEERS: [Self; 9] = [
+    pub const OF_PEERS: [Self; 11] = [
         Self::Blocks6,
         Self::Peers4,
         Self::Peers6,
@@ -122,6 +129,8 @@ impl Set {
         Self::Nodes,
         Self::Sources6,
         Self::Nodes6,
+        Self::Listeners,
+        Self::Listeners6,
     ];
 
     /// Returns the set's name in the kernel.
@@ -150,6 +159,8 @@ impl Set {
             Self::Blocks6 => "blocks6",
             Self::Hidden6 => "hidden6",
             Self::Nodes6 => "nodes6",
+            Self::Listeners => "listeners",
+            Self::Listeners6 => "listeners6",
         }
     }
 
@@ -177,6 +188,8 @@ impl Set {
             Self::Pods6 => (vec![Device, Mac, Ipv6], None),
             Self::Sources | Self::Sources6 => (vec![sender, address, address], None),
             Self::Blocks | Self::Blocks6 => (vec![sender, address], Some(1024)),
+            Self::Listeners => (vec![Ipv4, Port], None),
+            Self::Listeners6 => (vec![Ipv6, Port], None),
             Self::Senders => (vec![Mac], None),
             Self::Origins => (vec![Device], Some(3)),
             Self::Receivers => (vec![Mac], Some(2)),
@@ -215,7 +228,9 @@ impl Set {
             | Self::Sources6
             | Self::Blocks6
             | Self::Hidden6
-            | Self::Nodes6 => TableFamily::Inet,
+            | Self::Nodes6
+            | Self::Listeners
+            | Self::Listeners6 => TableFamily::Inet,
         }
     }
 
@@ -264,6 +279,8 @@ pub(crate) enum Element {
     AgentPort(u16),
     /// A TCP port of the agent for status or metrics.
     HttpPort(u16),
+    /// An address at which another agent accepts links by TCP.
+    Listener(SocketAddr),
     /// The node's own address in the overlay, which is closed to pods.
     Hidden(IpAddr),
     /// Another node's address in the overlay.
@@ -320,6 +337,8 @@ impl Element {
             Self::Receiver(_) => Set::Receivers,
             Self::AgentPort(_) => Set::AgentPorts,
             Self::HttpPort(_) => Set::HttpPorts,
+            Self::Listener(SocketAddr::V4(_)) => Set::Listeners,
+            Self::Listener(SocketAddr::V6(_)) => Set::Listeners6,
             Self::Hidden(_) => Set::Hidden,
             Self::Node(_) => Set::Nodes,
         }
@@ -345,6 +364,7 @@ impl Element {
             Self::Block { mac, first } => [&mac.0[..], &IPV4, &first.octets()].concat(),
             Self::Receiver(mac) | Self::Sender(mac) => mac.0.to_vec(),
             Self::AgentPort(port) | Self::HttpPort(port) => port.to_be_bytes().to_vec(),
+            Self::Listener(addr) => [&octets(addr.ip())[..], &addr.port().to_be_bytes(), &[0, 0]].concat(),
             Self::Source { mac, first, last } => {
                 [&mac.0[..], &IPV4, &first.octets(), &last.octets()].concat()
             }

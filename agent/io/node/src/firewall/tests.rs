@@ -31,7 +31,6 @@ fn applied(sources: &[Element]) -> (Ruleset, ObservedRuleset) {
         keep_client_addresses: true,
         control_port: 6783,
         tcp_port: None,
-        tcp_listeners: [].into(),
         http_ports: BTreeSet::new(),
         multicast_rate: None,
         old_network: None,

@@ -127,6 +127,17 @@ fn obstacle_and_kind_of_nat_follow_from_the_advertisements() {
     assert!(topology.own_advertisement().features.has(Features::BEHIND_NAT));
 }
 
+#[test]
+fn address_of_a_nat_is_not_the_peers_own() {
+    for (features, expected) in [(NAT_FEATURES, None), (Features::REQUIRED, Some(addr(3).ip()))] {
+        let mut now = now();
+        let mut topology = beside_nat(features, now);
+        let end = now + Duration::from_secs(1);
+        run_until(&mut topology, &mut now, end);
+        assert_eq!(topology.untranslated_address(name(3)), expected);
+    }
+}
+
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(8))]
 

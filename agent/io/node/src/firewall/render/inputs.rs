@@ -1,7 +1,7 @@
 //! The settings on which the rules depend. If pods have IPv6, each rule about their addresses exists for both families.
 
 use std::collections::BTreeSet;
-use std::net::{IpAddr, Ipv6Addr, SocketAddr};
+use std::net::{IpAddr, Ipv6Addr};
 use std::num::NonZeroU32;
 
 use weave_kernel::names::Mac;
@@ -32,9 +32,8 @@ pub(crate) struct SkeletonInputs {
     pub keep_client_addresses: bool,
     /// The UDP port for links between agents.
     pub control_port: u16,
-    /// The TCP port for links, and the addresses at which other agents have one.
+    /// The TCP port for links.
     pub tcp_port: Option<u16>,
-    pub tcp_listeners: BTreeSet<SocketAddr>,
     /// The TCP ports on which the agent serves status and metrics.
     pub http_ports: BTreeSet<u16>,
     /// How many multicast packets each pod may send per second. `None` if multicast is off.
@@ -59,6 +58,8 @@ pub(super) struct PodFamily {
     pub(super) peers: Set,
     pub(super) hidden: Set,
     pub(super) nodes: Set,
+    /// The set with the addresses at which other agents accept links by TCP.
+    pub(super) listeners: Set,
 }
 
 impl PodFamily {
@@ -86,7 +87,6 @@ impl SkeletonInputs {
             keep_client_addresses: spec.options.keep_client_addresses,
             control_port: spec.options.control_port,
             tcp_port: spec.options.tcp_port,
-            tcp_listeners: spec.options.tcp_listeners.clone(),
             http_ports: spec.options.http_ports.clone(),
             multicast_rate: spec.options.multicast_rate,
             old_network: spec.options.old_network,
@@ -110,6 +110,7 @@ impl SkeletonInputs {
             peers: Set::Peers4,
             hidden: Set::Hidden,
             nodes: Set::Nodes,
+            listeners: Set::Listeners,
         };
         let ipv6 = self.ipv6.map(|range| PodFamily {
             ip: IpFamily::V6,
@@ -120,6 +121,7 @@ impl SkeletonInputs {
             peers: Set::Peers6,
             hidden: Set::Hidden6,
             nodes: Set::Nodes6,
+            listeners: Set::Listeners6,
         });
         [ipv4].into_iter().chain(ipv6).collect()
     }

@@ -45,7 +45,7 @@
 use std::net::Ipv6Addr;
 
 use weave_kernel::names::{BRIDGE_GROUP, DEVICE_PREFIX, PROBE_ETHERTYPE, TUN, TUNNEL_GROUP};
-use weave_nftables::{BaseHook, Chain, Field, Hook, Icmpv6, IpFamily, Layer, Rule, octets};
+use weave_nftables::{BaseHook, Chain, Field, Hook, Icmpv6, Layer, Rule};
 use weave_proto::{Cidr, Names};
 
 use super::common::{
@@ -183,13 +183,10 @@ impl SkeletonInputs {
         let mut rules: Vec<_> =
             from_pods.map(|rule| leaving_overlay(self.names, to_agent_port(rule))).collect();
         let mut to_listeners = Vec::new();
-        for listener in &self.tcp_listeners {
-            let Some(family) = families.iter().find(|it| it.ip == IpFamily::of(listener.ip())) else {
-                continue;
-            };
+        for family in &families {
             for from_pod in [family.sent_from_range(rule()), from_bridge.clone().ip(family.ip)] {
-                let to_host = from_pod.equals(family.ip.destination(), octets(listener.ip()));
-                to_listeners.push(to_host.tcp().equals(PORT, listener.port().to_be_bytes()));
+                to_listeners
+                    .push(from_pod.tcp().within([family.ip.destination(), PORT], family.listeners.name()));
             }
         }
         for PodFamily { ip, peers, .. } in families {

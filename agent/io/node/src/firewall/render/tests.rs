@@ -39,6 +39,7 @@ pub(crate) fn spec() -> NodeSpec {
         }],
         options: HostOptions {
             http_ports: [6782, 6784].into(),
+            tcp_listeners: [([192, 168, 0, 2], 443).into(), "[fd00::3]:443".parse().unwrap()].into(),
             has_flow_log: true,
             ..HostOptions::default()
         },
@@ -59,8 +60,9 @@ fn rules_depend_on_options_but_not_on_peers_and_pods() {
     let mut fewer = spec();
     fewer.peers.clear();
     fewer.pods.clear();
+    fewer.options.tcp_listeners.clear();
     assert_eq!(objects(&fewer), base);
-    let changes: [fn(&mut NodeSpec); 9] = [
+    let changes: [fn(&mut NodeSpec); 8] = [
         |spec| spec.address = None,
         |spec| spec.bridge_mac = Mac([0x7a, 0, 0, 0, 0, 1]),
         |spec| spec.mesh_range = "10.32.0.0/11".parse().unwrap(),
@@ -68,7 +70,6 @@ fn rules_depend_on_options_but_not_on_peers_and_pods() {
         |spec| spec.options.keep_client_addresses = false,
         |spec| spec.options.control_port = 7000,
         |spec| spec.options.tcp_port = Some(443),
-        |spec| spec.options.tcp_listeners = [([192, 0, 2, 1], 443).into()].into(),
         |spec| spec.options.http_ports.clear(),
     ];
     for change in changes {
