@@ -27,6 +27,8 @@ pub enum Nat {
     RandomPorts,
     /// A router like `Dropping` behind one like `Accepting`.
     TwoInARow,
+    /// Forwards all ports to the node, as a cloud does for the public address of a virtual machine.
+    OneToOne,
 }
 
 /// A node and its routers.
@@ -56,12 +58,36 @@ impl Site {
             let router =
                 lab.host_with(HostOptions::new(&format!("{name}-r{}", routers.len())).without_uplink())?;
             connect(&*outer.ns()?, &*router.ns()?, &format!("{network}.{number}"))?;
-            translate(&*router.ns()?, kind)?;
+            translate(&*router.ns()?, kind, node.address())?;
             routers.push(Arc::clone(&router));
             outer = router;
         }
         connect(&*outer.ns()?, &*node.ns()?, &format!("192.168.{number}"))?;
         Ok(Self { node, routers, number })
+    }
+
+    /// Returns the site's first public address.
+    pub const fn public_address(&self) -> Ipv4Addr {
+        Ipv4Addr::new(198, 18, self.number, 2)
+    }
+
+    /// Makes the outermost router drop all packets to a UDP port.
+    pub fn close_port(&self, port: u16) -> Result<()> {
+        let chain = format!(
+            "chain forward {{
+ type filter hook forward priority 0;
+ udp dport {port} drop
+ }}"
+        );
+        self.routers[0]
+            .ns()?
+            .nft(&format!(
+                "table ip closed {{
+{chain}
+}}
+"
+            ))
+            .map(drop)
     }
 
     /// Makes the routers forget a flow that is silent for this time, although it was answered.
@@ -96,11 +122,14 @@ fn connect(router: &Netns, host: &Netns, network: &str) -> Result<()> {
     host.ip_batch(&commands).map(drop)
 }
 
-fn translate(router: &Netns, kind: Nat) -> Result<()> {
+fn translate(router: &Netns, kind: Nat, node: Ipv4Addr) -> Result<()> {
     let random = if kind == Nat::RandomPorts { "fully-random" } else { "" };
     let unasked = if kind == Nat::Accepting { "accept" } else { "drop" };
+    let forwarded =
+        if kind == Nat::OneToOne { format!("iifname {UPLINK} dnat to {node}") } else { String::new() };
     let rules = format!(
         "table ip nat {{\n\
+         chain prerouting {{\n type nat hook prerouting priority dstnat;\n {forwarded}\n }}\n\
          chain postrouting {{\n type nat hook postrouting priority srcnat;\n oifname {UPLINK} masquerade {random}\n }}\n\
          chain input {{\n type filter hook input priority 0;\n iifname {UPLINK} ct state new {unasked}\n }}\n}}\n"
     );

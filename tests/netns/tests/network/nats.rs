@@ -192,3 +192,29 @@ fn routers_change(nodes: &[Node]) -> Result<()> {
     ensure_connected()?;
     flows.into_iter().try_for_each(finish)
 }
+
+/// The hub is a virtual machine whose network card has only a private address. It is the only node that can introduce.
+#[test]
+fn hub_in_a_cloud_introduces_and_its_closed_port_is_a_warning() {
+    run_in_lab(|lab| {
+        let hub = Node::start(lab, ("hub", Some(Nat::OneToOne)), None)?;
+        let command = hub.host.weave(&["token", &hub.site()?.public_address().to_string()])?;
+        let token = command.split_whitespace().last();
+        let mut nodes = vec![hub];
+        for description in [("home", Some(Nat::Dropping)), ("shop", Some(Nat::Accepting))] {
+            nodes.push(Node::start(lab, description, token)?);
+        }
+        eventually(DIRECT_TIMEOUT, "each pair has its best path", || ensure_all_paths(&nodes, is_best))?;
+        let problems = |node: &Node| Ok::<_, anyhow::Error>(node.host.status(&[])?["problems"].clone());
+        for node in &nodes {
+            ensure!(problems(node)? == json!([]), "{}: {}", node.host.name(), problems(node)?);
+        }
+
+        nodes[0].site()?.close_port(6785)?;
+        eventually(4 * DIRECT_TIMEOUT, "the status names the closed port", || {
+            let shown = problems(&nodes[1])?.to_string();
+            ensure!(shown.contains("hub") && shown.contains("6785"), "{shown}");
+            Ok(())
+        })
+    });
+}

@@ -63,10 +63,18 @@ impl Topology {
         let is_other_end_translated = self.has_feature(peer, Features::BEHIND_NAT)
             && self.peers.saved.get(peer)?.underlay != self.peers.local_address(peer);
         match (is_own_end_translated, is_other_end_translated) {
-            (true, true) => Some(Obstacle::TwoNats),
-            (true, false) | (false, true) => Some(Obstacle::Nat),
+            (true, true) if !self.has_dialled_as_target(peer) => Some(Obstacle::TwoNats),
+            (true, _) | (_, true) => Some(Obstacle::Nat),
             (false, false) => None,
         }
+    }
+
+    /// Returns whether the link with a peer leads to one of the operator's targets. A NAT at that address forwards the agent's
+    /// ports, as that of a virtual machine in a cloud does.
+    fn has_dialled_as_target(&self, peer: PeerName) -> bool {
+        let link = self.links.to(peer).filter(|link| link.direction == Direction::Outbound);
+        link.and_then(|link| self.connector.addresses.entry(link.addr))
+            .is_some_and(|entry| entry.intent.is_target)
     }
 
     /// Returns the NAT that a peer, or this one, is behind.
