@@ -222,7 +222,12 @@ impl Topology {
 
     /// Notes an inbound connection that failed before the hellos, for example because of a wrong secret.
     pub fn handle_inbound_refused(&mut self, addr: SocketAddr, reason: Reason, now: Instant) {
-        self.rejections.note(addr, None, reason, now);
+        // After an outage, an earlier attempt of a neighbour can time out when a later one has succeeded already.
+        let is_same_caller =
+            |link: &Link| link.addr == addr || (link.is_tcp() && link.addr.ip() == addr.ip());
+        if reason.other_secret || !self.links.in_use().any(is_same_caller) {
+            self.rejections.note(addr, None, reason, now);
+        }
         self.finish_update(now);
     }
 

@@ -62,6 +62,24 @@ fn link_falls_back_to_tcp_and_returns_to_udp() {
 }
 
 #[test]
+fn late_failure_of_a_neighbours_attempt_is_not_shown() {
+    for (is_tcp, port, other_secret, is_shown) in [
+        (false, 6783, false, false),
+        (true, 40_000, false, false),
+        (false, 40_000, false, true),
+        (false, 6783, true, true),
+    ] {
+        let now = now();
+        let mut topology = Topology::new(config(), 1, now);
+        topology.handle_link_up(LinkUp { is_tcp, ..link_up(2, Direction::Inbound, 2, 1, 2) }, now);
+        topology.handle_message(LinkId(2), Message::Topology(Vec::new()), now).unwrap();
+        let reason = Reason { other_secret, ..Reason::from("too late") };
+        topology.handle_inbound_refused(SocketAddr::new(addr(2).ip(), port), reason, now);
+        assert_eq!(topology.connections(now).iter().any(|it| it.info.contains("too late")), is_shown);
+    }
+}
+
+#[test]
 fn refused_link_by_tcp_is_dialled_again_with_backoff() {
     let (start, mut now) = (now(), now());
     let mut topology = with_both_targets(start);
