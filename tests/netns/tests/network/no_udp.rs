@@ -1,9 +1,9 @@
 //! Nodes that cannot use UDP join by TCP, directly or through a proxy.
 
-use std::net::{SocketAddr, TcpStream};
+use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::time::Duration;
 
-use anyhow::{Result, ensure};
+use anyhow::{Context as _, Result, ensure};
 use serde_json::json;
 use weave_netns::ns::Netns;
 use weave_netns::probe::{self, Flow};
@@ -142,5 +142,41 @@ fn wrong_password_and_taken_port_are_named_and_tcp_needs_no_proxy() {
         pair.hosts[1].relaunch()?;
         pair.wait_reachable("the pods connect after a restart of the hub")?;
         pair.ensure_methods(["quic"; 2])
+    });
+}
+
+#[test]
+fn two_nodes_without_udp_communicate_through_either_of_two_hubs() {
+    run_in_lab(|lab| {
+        let hubs = [lab.host("hub1")?, lab.host("hub2")?];
+        let nodes = vec![lab.host("plant1")?, lab.host("plant2")?];
+        let port = format!("--tcp-port={TCP_PORT}");
+        let blocked = format!("{{ {}, {} }}", nodes[0].address(), nodes[1].address());
+        lab.add_rules(
+            "no-udp",
+            &format!("ip saddr {blocked} ip protocol udp drop\nip daddr {blocked} ip protocol udp drop"),
+        )?;
+        hubs[0].launch(&AgentOptions::secured().flag(&port))?;
+        hubs[0].wait_ready()?;
+        hubs[1].launch(&AgentOptions::joining(&hubs[0].token()?).flag(&port))?;
+        hubs[1].wait_ready()?;
+        let command =
+            hubs[0].weave(&["token", &hubs[0].address().to_string(), &hubs[1].address().to_string()])?;
+        let options = AgentOptions::joining(command.split_whitespace().last().context("no token")?);
+        nodes.iter().try_for_each(|node| node.launch(&options))?;
+        let pair = Pair::from_hosts(nodes)?;
+        let flow = Flow::tcp(pair.one.ns(), pair.other.service(), INTERVAL)?;
+        let listening = pair.hosts[0].ns()?.run("ss -Hltn")?;
+        ensure!(!listening.contains(&format!(":{TCP_PORT} ")), "a node listens by default: {listening}");
+
+        let path = pair.hosts[0].path_to(&pair.hosts[1])?;
+        ensure!(path["name"] == "relay" && path["encrypted"] == true, "{path}");
+        let is_first = hubs[0].status(&[])?["name"] == path["via"];
+        hubs[usize::from(!is_first)].power_off()?;
+        pair.wait_reachable("the other hub relays")?;
+        flow.wait_echoes(5)?;
+        let report = flow.finish()?;
+        ensure!(report.lost == 0, "{report:?}");
+        Ok(())
     });
 }
