@@ -136,7 +136,7 @@ installed: tools
 test-install: installed test-programs ## install the last commit with `cargo install`, and follow the README with it (root)
 	WEAVE_BIN_DIR="$$PWD/target/installed/bin" cargo test $(LOCKED) --workspace --test operator readme::
 
-k8s-test: k8s-downloads image ## run the tests on a real Kubernetes, which is downloaded once outside the clone (root)
+k8s-test: k8s-downloads image last-release ## run the tests on a real Kubernetes, which is downloaded once outside the clone (root)
 ifdef HAVE_NEXTEST
 	cargo nextest run $(LOCKED) --workspace --profile k8s $(ONLY)
 else

@@ -208,6 +208,11 @@ impl AddressRange {
         addr.is_ipv4() == self.first.is_ipv4() && self.first <= addr && addr <= self.last
     }
 
+    /// Returns whether the range contains all of `other`.
+    pub fn covers(self, other: Self) -> bool {
+        self.contains(other.first) && self.contains(other.last)
+    }
+
     /// Returns the smallest set of aligned blocks that cover the range, in ascending order.
     pub fn cidrs(self) -> Vec<Cidr> {
         let bits = family_bits(self.first);

@@ -35,7 +35,7 @@ use weave_proto::peer::PodAddress;
 use weave_proto::peer::directory::{Directory, Entries};
 use weave_proto::peer::labels::NodeLabels;
 use weave_proto::{PeerKey, PeerName};
-use weave_router::{Output, QueryId, QueryResult, Question, Roster, RosterStep, Router};
+use weave_router::{ClusterPeers, Output, QueryId, QueryResult, Question, Roster, RosterStep, Router};
 use weave_topology::Target;
 
 pub(crate) use executor::{Effect, Executor, QueryEvent, run_executor};
@@ -78,7 +78,7 @@ pub(crate) enum Input {
     /// The keys that the Kubernetes Nodes list.
     NodeKeys(BTreeSet<PeerKey>),
     /// The cluster's roster of outside machines, and the peers that the Nodes name.
-    Roster(Option<Box<Roster>>, BTreeSet<PeerName>, oneshot::Sender<RosterStep>),
+    Roster(Option<Box<Roster>>, ClusterPeers, oneshot::Sender<RosterStep>),
     /// Sends a query to a peer.
     Ask(Question, QuerySender),
     /// The answer to a query of another peer.
@@ -278,8 +278,8 @@ impl EventLoop {
                 changes.push(done);
             }
             Input::NodeKeys(keys) => self.router.set_node_keys(&keys, now),
-            Input::Roster(stored, of_nodes, caller) => {
-                drop(caller.send(self.router.sync_roster(stored.as_deref(), of_nodes, now)));
+            Input::Roster(stored, peers, caller) => {
+                drop(caller.send(self.router.sync_roster(stored.as_deref(), peers, now)));
                 self.status.mark_changed();
             }
             Input::Ask(question, caller) => {

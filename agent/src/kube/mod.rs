@@ -80,7 +80,6 @@ pub(crate) use context::{AgentContext, Membership};
 pub(crate) use join::JoinResult;
 pub(crate) use membership::has_pods;
 pub(crate) use migration::{SKIP as SKIP_MIGRATION, status as migration_status};
-pub(crate) use outside::outside_warning;
 pub(crate) use secret::FILE as SECRET_COPY;
 pub(crate) use secret::{random as random_secret, write as write_secret};
 pub(crate) use service_lookup::find_service;

@@ -7,10 +7,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use k8s_openapi::ByteString;
-use k8s_openapi::api::core::v1::{self, ConfigMap};
-use kube::api::ListParams;
+use k8s_openapi::api::core::v1::ConfigMap;
 use kube::runtime::watcher::Config;
-use kube::{Api, ResourceExt as _};
 use serde_json::{Value, json};
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
@@ -19,7 +17,7 @@ use weave_base::task;
 use weave_proto::local::status::{ShareStatus, Status};
 use weave_proto::peer::{Message, WireVersion};
 use weave_proto::{PeerName, codec};
-use weave_router::{Roster, RosterStep};
+use weave_router::{ClusterPeers, Roster, RosterStep};
 
 use super::Cluster;
 use super::api::{self, ApiBackoff, ApiErrorKind, random_delay};
@@ -28,7 +26,6 @@ use super::nodes::{self, Node, Nodes};
 use super::object_sync::missing;
 use super::universe::some_of;
 use super::watcher::{ObjectCache, run_watcher};
-use crate::config::KubernetesSettings;
 
 const NAME: &str = "weave-net-outside";
 /// The keys in the ConfigMap. The ring is binary: a frame of the kind `ipam` in [`RING_VERSION`].
@@ -43,8 +40,6 @@ const WRITE_JITTER_PER_NODE: Duration = Duration::from_millis(50);
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// A shorter problem causes no warning. The ring, the roster and the Nodes arrive at different times.
 const WARNING_DELAY: Duration = Duration::from_secs(15);
-/// How long `weave token` waits for the API server.
-const CHECK_TIMEOUT: Duration = Duration::from_secs(4);
 
 impl Cluster {
     /// Merges the roster into this agent's ring, and keeps it up to date.
@@ -94,11 +89,14 @@ impl Cluster {
         let mut problems = endangered(&context.status.borrow(), &registered, &outdated);
         let jitter = WRITE_JITTER_PER_NODE * u32::try_from(registered.len()).unwrap_or(u32::MAX);
         let stored = found.as_ref().ok().and_then(read);
-        let Ok(step) = context.event_loop.sync_roster(stored, registered).await else { return problems };
+        let peers = ClusterPeers { of_nodes: registered, has_outdated: !outdated.is_empty() };
+        let Ok(step) = context.event_loop.sync_roster(stored, peers).await else { return problems };
         let has_roster = step != RosterStep::Behind;
         self.has_roster.send_if_modified(|had| std::mem::replace(had, has_roster) != has_roster);
         let unsaved = |reason: &str| {
-            format!("the addresses of outside machines are not saved, so new Nodes may take them: {reason}")
+            format!(
+                "machines outside the cluster get no new addresses, and new Nodes may take their present ones: {reason}"
+            )
         };
         let is_member = context.membership.borrow().is_confirmed();
         match (step, found) {
@@ -184,20 +182,16 @@ fn outdated(nodes: &Nodes, old_peers: &BTreeSet<PeerName>) -> BTreeSet<String> {
     outdated.map(|(name, _)| name.clone()).collect()
 }
 
-fn outdated_warning(nodes: &BTreeSet<String>) -> String {
-    format!(
-        "the agents of {} are of weave 0.1.0, which takes the addresses of an outside machine while it is offline: update them, \
-         or delete their Nodes",
-        some_of(nodes)
-    )
-}
-
 /// Returns a warning for each reason why a machine would lose its addresses while it is offline.
 fn endangered(status: &Status, registered: &BTreeSet<PeerName>, outdated: &BTreeSet<String>) -> Vec<String> {
     let shares = status.ipam.as_ref().map(|ipam| ipam.shares.as_slice()).unwrap_or_default();
     let mut warnings = Vec::new();
     if !outdated.is_empty() && shares.iter().any(|share| share.outside) {
-        warnings.push(outdated_warning(outdated));
+        warnings.push(format!(
+            "machines outside the cluster get no new addresses, because the agents of {} are of weave 0.1.0, which takes the \
+             addresses of an offline machine: update these agents, or delete their Nodes",
+            some_of(outdated)
+        ));
     }
     let is_unmarked = |it: &&ShareStatus| {
         it.reachable && !it.outside && it.peer != status.name && !registered.contains(&it.peer)
@@ -213,35 +207,6 @@ fn endangered(status: &Status, registered: &BTreeSet<PeerName>, outdated: &BTree
         ));
     }
     warnings
-}
-
-/// Returns the warning of `weave token`, unless the cluster is known to keep the addresses of an outside machine.
-pub(crate) async fn outside_warning(
-    settings: &KubernetesSettings,
-    old_peers: &BTreeSet<PeerName>,
-) -> Option<String> {
-    let checked = timeout(CHECK_TIMEOUT, check_support(settings, old_peers)).await;
-    let reason = checked.unwrap_or_else(|_| Err("the API server does not answer".to_owned())).err()?;
-    Some(format!(
-        "a machine that joins with this command loses its addresses while it is offline. The command lacks --outside-cluster \
-         for this reason: {reason}\nwhen that is solved, run `weave token` again, and start the machine's agent with the new command"
-    ))
-}
-
-async fn check_support(settings: &KubernetesSettings, old_peers: &BTreeSet<PeerName>) -> Result<(), String> {
-    let server = settings.api_server().ok_or("the API server is unknown")?;
-    let client = api::connect(&server, &settings.service_account).map_err(|it| it.to_string())?;
-    let namespace = api::namespace(&settings.service_account).map_err(|it| it.to_string())?;
-    let objects: Api<ConfigMap> = Api::namespaced(client.clone(), &namespace);
-    let found = api::request("read the ConfigMap", objects.get_opt(NAME)).await;
-    found.map_err(|it| it.to_string())?.ok_or_else(|| missing(NAME))?;
-    let nodes: Api<v1::Node> = Api::all(client);
-    let list = api::request("list the Nodes", nodes.list_metadata(&ListParams::default())).await;
-    let items = list.map_err(|it| it.to_string())?.items.into_iter();
-    let nodes =
-        items.map(|it| (it.name_any(), v1::Node { metadata: it.metadata, ..v1::Node::default() }.into()));
-    let outdated = outdated(&nodes.collect(), old_peers);
-    if outdated.is_empty() { Ok(()) } else { Err(outdated_warning(&outdated)) }
 }
 
 #[cfg(test)]

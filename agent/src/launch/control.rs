@@ -72,15 +72,9 @@ impl Control for ControlAdapter {
     }
 
     async fn token(&self, addresses: Vec<Target>) -> Result<String, Failure> {
-        let mut warning = None;
-        if self.kubernetes.kubernetes {
-            warning = kube::outside_warning(&self.kubernetes, &self.event_loop.outdated_peers().await).await;
-        }
-        let command = self.inviter.command(addresses, warning.is_none());
-        let command = command.map_err(|error| Failure::new(FailureCode::NotReady, format!("{error:#}")))?;
-        // `weave token` moves comment lines to standard error.
-        let comments = warning.iter().flat_map(|text| text.lines()).map(|line| format!("# {line}\n"));
-        Ok(comments.chain([command]).collect())
+        self.inviter
+            .command(addresses)
+            .map_err(|error| Failure::new(FailureCode::NotReady, format!("{error:#}")))
     }
 
     async fn set_hidden(&self, is_hidden: bool) -> Result<(), Failure> {

@@ -35,8 +35,7 @@ pub(super) struct Inviter {
 
 impl Inviter {
     /// Returns the command. `named` are addresses of this node from the operator. If empty, the routing table decides.
-    /// `keeps_outside` is false for a cluster that may not keep the addresses of outside machines.
-    pub(super) fn command(&self, named: Vec<Target>, keeps_outside: bool) -> Result<String> {
+    pub(super) fn command(&self, named: Vec<Target>) -> Result<String> {
         let status = self.status.borrow().clone();
         let universe = status.ipam.as_ref().and_then(|ipam| ipam.universe);
         let universe = universe.context(
@@ -49,7 +48,7 @@ impl Inviter {
                 "no address of this node is known: give one that other nodes can reach, as in `weave token 10.0.0.1`"
             );
         }
-        let is_outside = keeps_outside && self.outside_options.is_some();
+        let is_outside = self.outside_options.is_some();
         let mut command =
             if is_outside { "weave launch --outside-cluster" } else { "weave launch" }.to_owned();
         command += self.outside_options.as_deref().unwrap_or_default();
@@ -91,7 +90,7 @@ impl Inviter {
             |status: &StatusSnapshot| status.ipam.as_ref().is_some_and(|ipam| ipam.universe.is_some());
         self.status.wait_for(is_founded).await?;
         tracing::info!("Founded a mesh; `weave token` prints the command that adds a node");
-        let text = match self.command(Vec::new(), true) {
+        let text = match self.command(Vec::new()) {
             Ok(command) => format!(
                 "To add a node, run this command there. It contains a secret: keep it like a password.\n\n  \
                  {command}\n\n`weave token` prints it again.\n"

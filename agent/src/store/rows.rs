@@ -20,6 +20,7 @@ const STATE: &str = "state";
 const GENERATION: &str = "generation";
 const REMOVED: &str = "removed";
 const OUTSIDE: &str = "outside";
+const UNSAVED: &str = "unsaved";
 const ALL: &str = "all";
 
 /// The state from the last run, and this peer's identity.
@@ -88,6 +89,7 @@ pub(super) fn load(store: &Store) -> Result<StoredRows, StoreError> {
             freed: read_all(store, Table::Freed)?,
             generation: read_one(store, Table::Ipam, GENERATION)?.unwrap_or(0),
             removed: read_one(store, Table::Ipam, REMOVED)?,
+            unsaved: read_one(store, Table::Ipam, UNSAVED)?.unwrap_or_default(),
         },
         targets: read_one(store, Table::Targets, ALL)?,
         peers: read_all(store, Table::Peers)?,
@@ -181,6 +183,7 @@ fn add_ipam_changes(changes: &mut Changes, op: weave_ipam::StoreOp) -> Result<()
             put(changes, Table::Ipam, STATE, &state)?;
         }
         Op::PutRemoved { peer, heir } => put(changes, Table::Ipam, REMOVED, &(peer, heir))?,
+        Op::PutUnsaved(ranges) => put(changes, Table::Ipam, UNSAVED, &ranges)?,
         Op::PutGeneration(generation) => put(changes, Table::Ipam, GENERATION, &generation)?,
         Op::PutAllocation(allocation) => {
             put(changes, Table::Allocations, &attachment_key(&allocation.key), &allocation)?;

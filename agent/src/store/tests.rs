@@ -47,6 +47,7 @@ fn later_changes_replace_or_delete_rows() {
 
     let outside =
         BTreeMap::from([(saved_peer(3).name, Some(Nickname::lossy("vm"))), (saved_peer(4).name, None)]);
+    let unsaved = vec![weave_proto::AddressRange::new(address(16), address(31)).unwrap()];
     let moved = Allocation { address: address(9), generation: 8, ..allocation("pod-1", 1) };
     store
         .commit(vec![
@@ -58,6 +59,7 @@ fn later_changes_replace_or_delete_rows() {
             StoreOp::Peers(vec![SavedPeer { overlay: None, ..saved_peer(2) }]),
             StoreOp::ForgetPeers(vec![saved_peer(1).name]),
             StoreOp::Outside(outside.clone()),
+            StoreOp::Ipam(weave_ipam::StoreOp::PutUnsaved(unsaved.clone())),
             StoreOp::Ipam(weave_ipam::StoreOp::DeleteAllocation(key("never-there"))),
         ])
         .unwrap();
@@ -65,6 +67,7 @@ fn later_changes_replace_or_delete_rows() {
     let loaded = open(&dir).1;
 
     assert_eq!(loaded.outside, outside);
+    assert_eq!(loaded.ipam.unsaved, unsaved);
     assert_eq!(loaded.ipam.allocations, [moved]);
     assert_eq!(loaded.ipam.freed, []);
     assert_eq!(loaded.ipam.generation, 8);

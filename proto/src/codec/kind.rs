@@ -85,6 +85,7 @@ kinds! {
     // The most containers take 2.4 MiB if all have the most labels.
     Labels = 27, "labels", 4 * MIB;
     Introduction = 29, "introduction", 64;
+    RosterCheck = 30, "roster_check", 64;
 }
 
 impl Kind {

@@ -36,6 +36,7 @@ pub(super) fn check_counts(message: &Message) -> Result<(), DecodeError> {
         Message::Handshake(_)
         | Message::Terms(_)
         | Message::Introduction(_)
+        | Message::RosterCheck(_)
         | Message::VxlanSource(_)
         | Message::Ipv6Range(_)
         | Message::Directed(_)

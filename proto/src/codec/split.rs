@@ -61,6 +61,7 @@ pub(super) fn halves(message: &Message) -> Option<(Message, Message)> {
         | Message::Routed(_)
         | Message::Handshake(_)
         | Message::Introduction(_)
+        | Message::RosterCheck(_)
         | Message::VxlanSource(_)
         | Message::Ipv6Range(_)
         | Message::Directory(_)

@@ -30,7 +30,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::codes::numbered_codes;
 pub use crate::name::UniverseId;
-use crate::{Cidr, Ipv6Range, Nickname, PeerName, PeerUid};
+use crate::{AddressRange, Cidr, Ipv6Range, Nickname, PeerName, PeerUid};
 pub use directory::DirectoryMessage;
 pub use ipam::{IpamState, SpaceMessage};
 pub use pods::{PodAddress, PodAnnouncement};
@@ -150,6 +150,8 @@ pub enum Message {
     Handshake(MeshHandshake),
     /// Prepares a link between two peers behind NAT. It is always sent inside [`Message::Routed`].
     Introduction(Introduction),
+    /// Confirms the new addresses of a machine outside the cluster. It is always sent inside [`Message::Routed`].
+    RosterCheck(RosterCheck),
     /// The address from which the sender's kernel sends VXLAN packets to the receiver.
     VxlanSource(VxlanSource),
     /// The IPv6 addresses of the mesh, as the sender has them. It is sent on each new link if the sender has any.
@@ -176,6 +178,15 @@ pub enum Message {
 pub struct Introduction {
     /// The step that the sender has taken, counted from 0. The receiver takes the next one.
     pub step: u8,
+}
+
+/// The exchange by which a machine outside a Kubernetes cluster learns that it may use new addresses (docs/adr/0030).
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum RosterCheck {
+    /// Asks a Node whether the cluster has saved these addresses as the sender's. The Node replies only if it has.
+    Request(AddressRange),
+    /// The cluster has saved these addresses as the receiver's.
+    Saved(AddressRange),
 }
 
 /// The hashes of what a peer knows. Its size does not depend on the mesh.
@@ -215,5 +226,6 @@ impl<Body> Unicast<Body> {
 /// A message for one peer's allocator.
 pub type IpamUnicast = Unicast<SpaceMessage>;
 
-/// A frame with a [`MeshHandshake`] or an [`Introduction`] for one peer, at most [`tunnel::MAX_TUNNEL_BODY`] bytes.
+/// A frame with a [`MeshHandshake`], an [`Introduction`] or a [`RosterCheck`] for one peer, at most [`tunnel::MAX_TUNNEL_BODY`]
+/// bytes.
 pub type TunnelUnicast = Unicast<Vec<u8>>;

@@ -66,6 +66,7 @@ payloads! {
     vxlan_source: VxlanSource,
     pod_addresses: PodAddresses,
     introduction: Introduction,
+    roster_check: RosterCheck,
     offer: Offer,
     routed: Routed,
 }

@@ -11,7 +11,7 @@ const MUTATIONS: u32 = 3000;
 
 type Target = (&'static str, fn(&[u8]));
 
-const TARGETS: [Target; 24] = [
+const TARGETS: [Target; 25] = [
     ("frames", targets::frames),
     ("hello", targets::hello),
     ("refusal", targets::refusal),
@@ -26,6 +26,7 @@ const TARGETS: [Target; 24] = [
     ("terms", targets::terms),
     ("ipv6_range", targets::ipv6_range),
     ("introduction", targets::introduction),
+    ("roster_check", targets::roster_check),
     ("offer", targets::offer),
     ("vxlan_source", targets::vxlan_source),
     ("pod_addresses", targets::pod_addresses),

@@ -12,6 +12,7 @@ use weave_k8s::agents::{
 use weave_k8s::cluster::manifest;
 use weave_k8s::control_plane::{API_SERVICE, SERVICE_RANGE};
 use weave_k8s::wait::eventually;
+use weave_netns::program::Version;
 use weave_netns::wait::{eventually_true, throughout};
 use weave_netns::{Host, Lab, Pod, probe, run_in_lab};
 
@@ -75,16 +76,12 @@ fn agents_in_sequence_and_outside_machines_share_a_universe() {
             ensure!(has_target_node2()?, "not yet");
             Ok(())
         })?;
-        // An agent of 0.1.0 writes only this annotation.
-        cluster.plane.kubectl()?.run(&["annotate", "node", "node2", "weave-net/peer=02:00:00:00:00:01"])?;
-        let printed = cluster.hosts[0].try_weave(&["token"])?;
-        ensure!(printed.success() && printed.stderr.contains("node2 are of weave 0.1.0"), "{printed:?}");
-        ensure!(
-            printed.stdout.starts_with("weave launch ") && !printed.stdout.contains("--outside-cluster"),
-            "{printed:?}"
-        );
+        cluster.hosts[1].install(Version::Released, Version::Released)?;
         cluster.launch(1)?;
         cluster.wait_ready(&cluster.hosts[1], 2)?;
+        // The two addresses stand for a DNS name that follows the Nodes.
+        let [first, last] = [0, 2].map(|index| cluster.hosts[index].address().to_string());
+        join_after_update(&cluster, &cluster.hosts[0].weave(&["token", &first, &last])?)?;
         cluster.hosts[1].stop_agent()?;
         cluster.plane.kubectl()?.run(&["delete", "node", "node2"])?;
         eventually(AGENT_TIMEOUT, "the deleted Node is no target", || {
@@ -95,18 +92,30 @@ fn agents_in_sequence_and_outside_machines_share_a_universe() {
     });
 }
 
-/// Two machines join, and are offline while `node3` replaces the last Node. One of them returns.
+/// Starts two machines while `node2` has an agent of 0.1.0. They get addresses only after that agent is updated.
+fn join_after_update(cluster: &Agents, command: &str) -> Result<()> {
+    let (node1, node2, machines) = (&cluster.hosts[0], &cluster.hosts[1], &cluster.hosts[3..]);
+    machines.iter().try_for_each(|machine| join_from_outside(machine, command))?;
+    eventually(2 * AGENT_TIMEOUT, "the status of a Node names the old agent", || {
+        let problems = node1.status(&[])?["problems"].to_string();
+        ensure!(problems.contains("the agents of node2 are of weave 0.1.0"), "{problems}");
+        Ok(())
+    })?;
+    for machine in machines {
+        let status = machine.try_weave(&["status"])?.stdout;
+        ensure!(status.contains("waiting until the Kubernetes cluster has saved"), "{status}");
+        ensure!(machine.status(&[])?["ipam"]["allocations"] == json!([]), "{status}");
+    }
+    node2.stop_agent()?;
+    node2.install(Version::Today, Version::Today)?;
+    cluster.launch(1)?;
+    machines.iter().try_for_each(|machine| machine.wait_ready())
+}
+
+/// The two machines are offline while `node3` replaces the last Node. One of them returns.
 fn check_outside_machines(cluster: &Agents) -> Result<()> {
     let [old, new, vm, retired] = [0, 2, 3, 4].map(|index| &*cluster.hosts[index]);
     let kubectl = cluster.plane.kubectl()?;
-    // The two addresses stand for a DNS name that follows the Nodes.
-    let command = old.weave(&["token", &old.address().to_string(), &new.address().to_string()])?;
-    for machine in [vm, retired] {
-        join_from_outside(machine, &command)?;
-    }
-    for machine in [vm, retired] {
-        machine.wait_ready()?;
-    }
     retired.pod("last")?;
     let fixed = Pod::attach_with(vm, vm.bare_pod("fixed")?, "fixed", ";IP=10.47.250.9")?;
     let other = vm.pod("other")?;

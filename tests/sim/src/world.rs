@@ -6,6 +6,7 @@ mod paths;
 mod run;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::net::IpAddr;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::num::{NonZeroU16, NonZeroUsize};
 use std::sync::Arc;
@@ -22,7 +23,8 @@ use weave_proto::peer::query::MAX_ANSWER;
 use weave_proto::peer::{Features, Hello, Message, PodAddress, SUPPORTED_VERSIONS};
 use weave_proto::{Cidr, Nickname, PeerKey, PeerName, PeerUid};
 use weave_router::{
-    Config, NodeSnapshot, Output, QueryId, QueryResult, Question, Roster, RosterStep, Router, UnlinkedPeer,
+    ClusterPeers, Config, NodeSnapshot, Output, QueryId, QueryResult, Question, Roster, RosterStep, Router,
+    UnlinkedPeer,
 };
 pub use weave_simnet::NodeIndex;
 use weave_simnet::{Conditions, Named, Network, Stream};
@@ -479,15 +481,20 @@ impl World {
         self.request(at, format!("rm-{peer}"), |_| Request::RemovePeer { peer });
     }
 
+    /// Lets a container request a fixed address.
+    pub fn claim(&mut self, at: NodeIndex, container: String, address: IpAddr) {
+        self.request(at, container, |key| Request::Claim { key, address, port: None });
+    }
+
     /// Passes the cluster's roster of outside machines to an agent. Returns `None` if the agent does not run.
     pub fn sync_roster(
         &mut self,
         at: NodeIndex,
         stored: Option<&Roster>,
-        of_nodes: BTreeSet<PeerName>,
+        peers: ClusterPeers,
     ) -> Option<RosterStep> {
         let mut step = None;
-        self.drive(at, |router, now| step = Some(router.sync_roster(stored, of_nodes, now)));
+        self.drive(at, |router, now| step = Some(router.sync_roster(stored, peers, now)));
         step
     }
 

@@ -14,7 +14,7 @@ use rand::{Rng, SeedableRng};
 use weave_ipam::Answer;
 use weave_ipam::reclaim::ReclaimStep;
 use weave_proto::peer::ipam::{IpamPhase, IpamState};
-use weave_router::RosterStep;
+use weave_router::{ClusterPeers, RosterStep};
 use weave_sim::cluster::Cluster;
 use weave_sim::world::NodeIndex;
 use weave_sim::{Step, invariants};
@@ -217,6 +217,52 @@ fn offline_machines_keep_their_addresses_while_all_nodes_are_replaced() {
     check_unique_addresses(&cluster);
 }
 
+/// Returns the number of addresses that a machine uses: its own, and those of its containers.
+fn used_addresses(cluster: &Cluster, machine: NodeIndex) -> usize {
+    cluster.world.machine(machine).disk.addresses().len()
+}
+
+/// The two machines are more owners than the cluster has afterwards.
+#[test]
+fn machines_use_no_address_that_only_lost_nodes_knew() {
+    let mut cluster = started(1, GRACE_PERIOD, 8);
+    cluster.is_api_up = false;
+    let machines = [cluster.add_outside_machine(), cluster.add_outside_machine()];
+    cluster.run(15);
+    cluster.stop_agent(machines[0]);
+    cluster.run(5);
+    start_pods(&mut cluster, "early");
+    for machine in machines {
+        let status = cluster.world.router(machine).expect("an agent").ipam().status(cluster.world.now());
+        assert!(status.state.contains("until the Kubernetes cluster has saved"), "{}", status.state);
+        assert!(owners(&cluster).contains(&machine) && used_addresses(&cluster, machine) == 0);
+    }
+
+    block_port(&mut cluster, &machines);
+    cluster.lose_disk(0, false);
+    cluster.is_api_up = true;
+    cluster.run(GRACE_PERIOD.as_secs());
+    cluster.world.step(Step::Heal);
+    cluster.run(90);
+
+    check_all_start_pods(&mut cluster, "late");
+    assert_eq!(machines.map(|machine| used_addresses(&cluster, machine)), [2, 2]);
+    check_unique_addresses(&cluster);
+    invariants::rings_agree(&cluster.world);
+}
+
+#[test]
+fn machine_gets_no_address_until_all_agents_are_updated() {
+    let mut cluster = started(2, GRACE_PERIOD, 9);
+    cluster.has_outdated_node = true;
+    let machine = cluster.add_outside_machine();
+    cluster.run(30);
+    assert_eq!(used_addresses(&cluster, machine), 0);
+    cluster.has_outdated_node = false;
+    cluster.run(5);
+    assert_eq!(used_addresses(&cluster, machine), 1);
+}
+
 /// The new Nodes have never met the machine, and a new installation empties the ConfigMap.
 #[test]
 fn restarted_agents_refill_the_roster_from_their_stores() {
@@ -261,6 +307,17 @@ fn removed_machine_leaves_the_roster_and_returns_as_a_new_peer() {
 }
 
 #[test]
+fn machine_cannot_become_the_heir_of_a_node() {
+    let mut cluster = started(3, GRACE_PERIOD, 10);
+    let machine = join(&mut cluster);
+    cluster.set_power(2, false);
+    cluster.run(10);
+    cluster.world.step(Step::Remove(machine, 2));
+    cluster.run(15);
+    assert!(owners(&cluster).contains(&2));
+}
+
+#[test]
 fn roster_has_no_opinions() {
     let mut cluster = started(3, GRACE_PERIOD, 7);
     join(&mut cluster);
@@ -273,7 +330,7 @@ fn roster_has_no_opinions() {
         |ring: &IpamState| matches!(&ring.phase, IpamPhase::Checkpointed(it) if !it.opinions.is_empty());
     assert!(has_opinions(&cluster.world.router(0).expect("an agent").ipam().state()));
 
-    let step = cluster.world.sync_roster(0, None, BTreeSet::new());
+    let step = cluster.world.sync_roster(0, None, ClusterPeers::default());
 
     assert!(matches!(step, Some(RosterStep::Write(roster)) if !has_opinions(&roster.ring)));
 }
@@ -285,8 +342,9 @@ fn roster_takes_neither_the_addresses_nor_the_vote_of_a_node() {
     join(&mut cluster);
     let (name, mut earlier) = (cluster.world.name_of(0), cluster.roster.clone().expect("a roster"));
     let voters = |cluster: &Cluster| cluster.world.router(0).expect("an agent").ipam().ring_snapshot().voters;
+    let peers = ClusterPeers { of_nodes: [name].into(), has_outdated: false };
     earlier.addresses.insert(name, Vec::new());
-    cluster.world.sync_roster(0, Some(&earlier), [name].into());
+    cluster.world.sync_roster(0, Some(&earlier), peers.clone());
     assert!(voters(&cluster).contains(&name));
 
     block_port(&mut cluster, &[0]);
@@ -294,7 +352,7 @@ fn roster_takes_neither_the_addresses_nor_the_vote_of_a_node() {
     cluster.world.step(Step::Remove(1, 0));
     cluster.run(10);
     let roster = cluster.roster.clone();
-    assert_eq!(cluster.world.sync_roster(0, roster.as_ref(), [name].into()), Some(RosterStep::Behind));
+    assert_eq!(cluster.world.sync_roster(0, roster.as_ref(), peers), Some(RosterStep::Behind));
     assert!(cluster.world.name_of(0) == name && owners(&cluster).contains(&0));
 }
 
@@ -354,6 +412,11 @@ fn run_history(seed: u64) {
         if seed % 2 == 1 {
             random_outside_event(&mut cluster, &mut rng);
         }
+        // Each fixed address is another donation to the machine.
+        for machine in cluster.outside_machines().into_iter().filter(|_| seed % 8 == 7) {
+            let address = [10, rng.random_range(32..48), rng.random(), 9];
+            cluster.world.claim(machine, format!("fixed{event}"), address.into());
+        }
         cluster.run(*[0, 3, 8, 20, 80, 160].choose(&mut rng).expect("a duration"));
         start_pods(&mut cluster, &format!("pod{event}"));
         check_unique_addresses(&cluster);
@@ -387,6 +450,12 @@ fn wait_for_donations(cluster: &mut Cluster) {
 #[test]
 fn returning_machine_adopts_a_checkpoint_of_unknown_voters() {
     run_history(57);
+}
+
+/// In these histories, a machine gets addresses while the API server is down, and then all Nodes lose their disks.
+#[test]
+fn machine_loses_no_address_after_an_outage_of_the_api_server() {
+    [555, 805].into_iter().for_each(run_history);
 }
 
 #[test]

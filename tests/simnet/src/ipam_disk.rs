@@ -4,9 +4,9 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use weave_ipam::{Allocation, FreedAddress, Restored, StoreOp};
-use weave_proto::PeerName;
 use weave_proto::local::cni::AttachmentKey;
 use weave_proto::peer::ipam::IpamState;
+use weave_proto::{AddressRange, PeerName};
 
 /// The rows that an allocator has stored.
 #[derive(Debug, Clone, Default)]
@@ -19,6 +19,7 @@ pub struct IpamDisk {
     freed: BTreeMap<IpAddr, FreedAddress>,
     generation: u64,
     removed: Option<(PeerName, PeerName)>,
+    unsaved: Vec<AddressRange>,
 }
 
 impl IpamDisk {
@@ -31,6 +32,7 @@ impl IpamDisk {
             freed: self.freed.values().copied().collect(),
             generation: self.generation,
             removed: self.removed,
+            unsaved: self.unsaved.clone(),
         }
     }
 
@@ -58,6 +60,7 @@ impl IpamDisk {
             }
             StoreOp::PutGeneration(generation) => self.generation = generation,
             StoreOp::PutRemoved { peer, heir } => self.removed = Some((peer, heir)),
+            StoreOp::PutUnsaved(ranges) => self.unsaved = ranges,
         }
     }
 }

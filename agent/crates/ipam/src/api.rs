@@ -62,6 +62,8 @@ pub struct Restored {
     pub generation: u64,
     /// The last [`StoreOp::PutRemoved`]: a peer that this node was, and its heir.
     pub removed: Option<(PeerName, PeerName)>,
+    /// The last [`StoreOp::PutUnsaved`].
+    pub unsaved: Vec<AddressRange>,
 }
 
 impl Restored {
@@ -198,6 +200,9 @@ pub enum RequestError {
     StillAlive(PeerName),
     #[error("{0} is this peer itself: `weave reset --force` hands its addresses over and leaves the mesh")]
     RemovesItself(PeerName),
+    /// This peer is outside the cluster. As the heir, it would keep the addresses while it is offline.
+    #[error("a machine outside the cluster takes over no addresses: run `kubectl weave rmpeer {0}` instead")]
+    RemovesFromOutside(PeerName),
     /// The peer to remove is not in the ring.
     #[error("{0} owns no addresses, so there is nothing to take over: see `weave status ipam` for who does")]
     OwnsNothing(PeerName),
@@ -296,6 +301,8 @@ pub enum StoreOp {
         peer: PeerName,
         heir: PeerName,
     },
+    /// Replaces the addresses that this machine owns, but that its cluster has not saved yet.
+    PutUnsaved(Vec<AddressRange>),
 }
 
 /// A change that is written to the log, with its text.

@@ -15,6 +15,8 @@ pub(crate) struct Effects {
     pub(crate) learned: bool,
     /// The ranges of any peer have changed.
     pub(crate) ring_changed: bool,
+    /// The addresses that the cluster has not saved yet have changed.
+    pub(crate) unsaved_changed: bool,
     /// The sender lacks a part of this peer's state.
     pub(crate) peer_is_behind: bool,
     pub(crate) removed: BTreeMap<PeerName, Inheritance>,

@@ -9,6 +9,7 @@ mod departures;
 mod messages;
 mod requests;
 mod status;
+mod unsaved;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::IpAddr;
@@ -69,6 +70,8 @@ pub struct Ipam {
     peers: BTreeMap<PeerName, ReachablePeer>,
     /// The peers outside the Kubernetes cluster, possibly including this one.
     outside: BTreeSet<PeerName>,
+    /// The addresses that this peer owns, but that its cluster has not saved yet. Only an outside machine has any.
+    unsaved: Vec<AddressRange>,
     /// The number of peers that the mesh will have, or 0.
     expected_peers: usize,
     /// The reachable owners.
@@ -123,6 +126,7 @@ impl Ipam {
         if configured_split.as_ref().is_some_and(|founding| founding.founders.is_empty()) {
             return Err(RestoreError::NoSeeds);
         }
+        let unsaved = unsaved::restore(&restored);
         let mut ipam = Self {
             heir: restored.heir_of(config.me),
             departure: None,
@@ -134,7 +138,8 @@ impl Ipam {
             space_requester: SpaceRequester::default(),
             granted_tokens: BTreeMap::new(),
             peers: BTreeMap::new(),
-            outside: BTreeSet::new(),
+            outside: if unsaved.is_empty() { BTreeSet::new() } else { [config.me].into() },
+            unsaved,
             expected_peers: 0,
             donors: BTreeMap::new(),
             is_presence_stale: true,
@@ -149,7 +154,7 @@ impl Ipam {
         ipam.digest = hash::digest(&ipam.state());
         let has_others = ipam.ranges().keys().any(|owner| *owner != ipam.config.me);
         ipam.catch_up_until = has_others.then_some(now + CATCH_UP_TIMEOUT);
-        ipam.allocations.restore(ipam.own_ranges(), restored, now)?;
+        ipam.allocations.restore(ipam.usable_ranges(), restored, now)?;
         if let (Some(founding), Phase::Electing(_)) = (configured_split, &ipam.phase) {
             ipam.create_universe(founding, now)?;
         }
@@ -174,6 +179,7 @@ impl Ipam {
         if is_new {
             self.outside = outside;
             self.is_presence_stale = true;
+            self.update_own_ranges(now);
             self.process(None, now);
         }
         is_new
@@ -338,6 +344,9 @@ impl Ipam {
         if let Some(&Inheritance { heir, .. }) = effects.removed.get(&self.config.me) {
             changes.push(StoreOp::PutRemoved { peer: self.config.me, heir });
         }
+        if effects.unsaved_changed {
+            changes.push(StoreOp::PutUnsaved(self.unsaved.clone()));
+        }
         let new_state = (effects.changed || effects.learned).then(|| Box::new(self.state()));
         if let Some(state) = &new_state {
             self.digest = hash::digest(state);
@@ -386,21 +395,6 @@ impl Ipam {
         self.phase = Phase::Founded(Box::new(founded));
     }
 
-    /// Passes the ring's ranges for this peer to the allocations.
-    fn update_own_ranges(&mut self, now: Instant) {
-        let own = self.own_ranges();
-        if own == self.allocations.space.own {
-            return;
-        }
-        if own.iter().map(|span| span.len()).sum::<u128>() > self.allocations.space.owned() {
-            self.space_requester.on_gain();
-        }
-        // This output precedes the `Persist` that deletes the allocations. So a crash between the two cannot hide a lost one.
-        let lost = self.allocations.set_own(own.clone(), now);
-        self.outputs.extend((!lost.is_empty()).then_some(Output::Lost(lost)));
-        self.effects_mut().notify(Notice::OwnRanges(own));
-    }
-
     /// Reports the number of free addresses if it has changed by more than an eighth, or has crossed zero or the reserve. So an
     /// allocation rarely causes a message.
     fn publish_free_hint(&mut self) {
@@ -436,7 +430,7 @@ impl Ipam {
         reasons.into_iter().filter_map(|(deadline, reason)| Some((deadline?, reason))).min()
     }
 
-    /// Returns the ranges that this peer may allocate from: none if it was removed.
+    /// Returns the ranges that this peer owns: none if it was removed.
     fn own_ranges(&self) -> Vec<AddressRange> {
         match self.founded() {
             Some(founded) if self.heir.is_none() => founded.ring.ranges_of(self.config.me),

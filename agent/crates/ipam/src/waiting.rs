@@ -41,6 +41,12 @@ pub enum WaitingFor {
     /// This peer has just returned, and does not know yet what it still owns.
     #[error("waiting for other peers to confirm which addresses this one owns")]
     Neighbours,
+    /// This machine is outside a cluster, and no Node has confirmed its new addresses.
+    #[error(
+        "waiting until the Kubernetes cluster has saved this machine's new addresses: that needs a Node in reach, the API \
+         server, and no agent of weave 0.1.0; run `kubectl weave status` for the reason"
+    )]
+    Roster,
     #[error("waiting for {0} to give free addresses")]
     Donor(PeerName),
     #[error(

@@ -32,7 +32,7 @@ use weave_topology::{DialId, LinkId, LinkUp, LocalInfo, Reason, Target, Topology
 
 use self::directory::{DirectoryState, Mesh};
 use self::ipam_gossip::IpamGossip;
-pub use self::outside::{Roster, RosterStep};
+pub use self::outside::{ClusterPeers, Roster, RosterStep};
 use self::publish::{Published, Unpublished};
 use self::queries::Queries;
 pub use self::queries::Question;
@@ -391,6 +391,8 @@ impl Router {
         let queries = self.queries.poll_timeout().map(|at| (at, "repeat or expire a query"));
         let directory = self.directory.poll_timeout().map(|at| (at, "send or compare names and groups"));
         let labels = self.labels.poll_timeout().map(|at| (at, "send or compare labels"));
+        let roster =
+            self.outside.next_check.map(|at| (at, "ask whether the cluster has saved new addresses"));
         let timers = [
             self.topology.poll_timeout(),
             self.ipam.poll_timeout(),
@@ -399,6 +401,7 @@ impl Router {
             queries,
             directory,
             labels,
+            roster,
         ];
         timers.into_iter().flatten().min_by_key(|&(at, _)| at)
     }
@@ -477,7 +480,8 @@ impl Router {
         self.update_ring_keys();
         let has_forgotten_peers = self.apply_removals(now);
         let has_new_info = self.update_local_info(now);
-        has_forgotten_peers || has_new_info
+        let has_asked = self.check_unsaved_addresses(now);
+        has_forgotten_peers || has_new_info || has_asked
     }
 
     /// Passes what the allocator knows about this peer to the topology. Returns whether it has changed.
@@ -579,7 +583,7 @@ impl Router {
             Event::Directed(IpamUnicast { body: SpaceMessage::SpaceRequest { .. }, .. })
                 if self.topology.duplicate_identity(now).is_some() => {}
             Event::Directed(message) => self.on_space_message(message.src, message.body, now),
-            Event::Routed(message) => self.on_tunnel_message(message.src, message.body, now),
+            Event::Routed(message) => self.on_routed(message, now),
             Event::Query(message) => self.queries.handle_message(message.src, message.body, now),
             Event::Offer { link, from, offer } => {
                 self.outputs.push_back(Output::Offer { link, peer: from, offer });

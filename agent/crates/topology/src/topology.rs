@@ -300,7 +300,7 @@ impl Topology {
                 return unexpected("the allocator's state to the topology");
             }
             Message::Directory(_) | Message::Labels(_) => return unexpected("the directory to the topology"),
-            Message::Handshake(_) | Message::Introduction(_) => {
+            Message::Handshake(_) | Message::Introduction(_) | Message::RosterCheck(_) => {
                 return unexpected("a message for unlinked peers");
             }
         }

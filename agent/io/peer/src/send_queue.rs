@@ -141,7 +141,7 @@ impl<C> DirectoryQueue<C> {
 
 impl SendQueue {
     /// Adds a message and drops those that it replaces. Ignores `Hello` and `Refusal`, which links send directly, and
-    /// `Handshake` and `Introduction`, which are always inside `Routed`.
+    /// the kinds that are always inside `Routed`.
     pub fn push(&mut self, message: Message) {
         match message {
             Message::Directed(directed) => {
@@ -170,7 +170,11 @@ impl SendQueue {
             Message::News(stamps) => self.versions.push_news(stamps),
             Message::Summary(summary) => self.summary = Some(summary),
             Message::Digest(digest) => self.digest = Some(digest),
-            Message::Hello(_) | Message::Refusal(_) | Message::Handshake(_) | Message::Introduction(_) => {}
+            Message::Hello(_)
+            | Message::Refusal(_)
+            | Message::Handshake(_)
+            | Message::Introduction(_)
+            | Message::RosterCheck(_) => {}
         }
     }
 

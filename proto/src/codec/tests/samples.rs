@@ -23,7 +23,8 @@ use crate::peer::{
     AdvertisedLink, Advertisement, AdvertisementSignature, AnnouncementSignature, BareSignature, Digest,
     EncryptionTerms, Features, HandshakeStep, Hello, Introduction, IpamState, IpamUnicast, MeshHandshake,
     Message, PodAddress, PodAnnouncement, QueryMessage, QueryStep, QueryUnicast, Refusal, RefusalCode,
-    SessionOffer, SpaceMessage, Summary, TunnelUnicast, UniverseId, VersionStamp, VxlanSource, WireVersion,
+    RosterCheck, SessionOffer, SpaceMessage, Summary, TunnelUnicast, UniverseId, VersionStamp, VxlanSource,
+    WireVersion,
 };
 use crate::{Cidr, Nickname, PeerKey, PeerName, PeerUid};
 
@@ -55,6 +56,10 @@ pub(super) fn pinned() -> Vec<(&'static str, Message)> {
         ("directed_denied", Message::Directed(directed(SpaceMessage::SpaceDenied { token: 7 }))),
         ("terms", Message::Terms(EncryptionTerms { allows_plaintext: true })),
         ("introduction", Message::Introduction(Introduction { step: 3 })),
+        (
+            "roster_check",
+            Message::RosterCheck(RosterCheck::Saved("10.47.255.0/24".parse::<Cidr>().unwrap().into())),
+        ),
         ("offer", Message::Offer(offer())),
         ("vxlan_source", Message::VxlanSource(VxlanSource { addr: [192, 0, 2, 7].into() })),
         ("ipv6_range", Message::Ipv6Range("fd00::a20:0/108".parse::<Cidr>().unwrap().try_into().unwrap())),
@@ -329,6 +334,7 @@ pub(super) fn any_message() -> impl Strategy<Value = Message> {
         }),
         any::<bool>().prop_map(|plain| Message::Terms(EncryptionTerms { allows_plaintext: plain })),
         any::<u8>().prop_map(|step| Message::Introduction(Introduction { step })),
+        any_cidr().prop_map(|block| Message::RosterCheck(RosterCheck::Request(block.into()))),
         any::<IpAddr>().prop_map(|addr| Message::VxlanSource(VxlanSource { addr })),
         (any::<u32>(), vec(any::<u8>(), 0..=16), any::<u8>(), any::<u16>()).prop_map(
             |(index, suites, queues, port)| Message::Offer(SessionOffer { index, suites, queues, port })

@@ -49,6 +49,8 @@ impl Ipam {
             Some(Err(RequestError::StillAlive(peer)))
         } else if !founded.ring.owners().contains(&peer) {
             Some(Err(RequestError::OwnsNothing(peer)))
+        } else if self.outside.contains(&self.config.me) {
+            Some(Err(RequestError::RemovesFromOutside(peer)))
         } else {
             None
         }

@@ -3,6 +3,7 @@
 //! A request that cannot be answered yet is tried again after every event, in the order of arrival. No request waits longer than
 //! [`REQUEST_TIMEOUT`]. Then the container runtime gets an error with the reason, and can try again.
 
+use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
@@ -171,14 +172,15 @@ impl Ipam {
 
     /// Asks other peers for addresses if this peer needs some, unless it is new and still waits for routes to the owners.
     fn request_space(&mut self, now: Instant) {
-        // A donation to a machine outside the cluster is safe only once the cluster has stored it. So such donations are rare.
+        // Nobody can use the addresses of a machine outside the cluster while it is offline. So it never asks for balance.
         if self.outside.contains(&self.config.me) && !self.wants_address() {
             self.space_requester = SpaceRequester::default();
             return;
         }
         while self.routes_until.is_none() {
             let view = DonorView {
-                donors: &self.donors,
+                // A machine asks for no more addresses while it waits for its last ones.
+                donors: if self.unsaved.is_empty() { &self.donors } else { &BTreeMap::new() },
                 owned: self.allocations.space.owned(),
                 peers: self.peers.len().max(self.expected_peers),
                 needs_address: self.wants_address(),
@@ -233,6 +235,7 @@ impl Ipam {
             Operation::Remove(_) => self.founded().map_or(WaitingFor::Ring, Universe::waiting_for),
             Operation::Leave => WaitingFor::Ring,
             Operation::Address { claimed, .. } => match claimed.and_then(|address| self.owner_of(address)) {
+                Some(owner) if owner == self.config.me => self.waiting_for_address(),
                 Some(owner) if self.reaches(owner) => WaitingFor::Donor(owner),
                 Some(owner) => WaitingFor::Owner(owner),
                 None => self.waiting_for_address(),
@@ -248,6 +251,8 @@ impl Ipam {
         };
         if self.is_in_doubt() {
             WaitingFor::Neighbours
+        } else if !self.unsaved.is_empty() {
+            WaitingFor::Roster
         } else if self.lacks_room() {
             WaitingFor::Room
         } else if let Some(donor) = self.space_requester.pending_donor() {

@@ -71,7 +71,8 @@ impl Ipam {
             return Some(RequestError::Removed { heir }.to_string());
         }
         let reserve = self.mesh_counts().reserve();
-        let has_donor = !self.lacks_room() && self.donors.values().any(|it| u128::from(it.free) > reserve);
+        let may_ask = !self.lacks_room() && self.unsaved.is_empty();
+        let has_donor = may_ask && self.donors.values().any(|it| u128::from(it.free) > reserve);
         let has_free = self.allocations.space.free() > 0 || has_donor;
         (self.founded().is_none() || !has_free).then(|| self.waiting_for_address().to_string())
     }

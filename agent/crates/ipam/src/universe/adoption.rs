@@ -148,7 +148,9 @@ impl Universe {
     fn outnumbers(&self, next: &Ring) -> bool {
         let present = self.present_owners();
         let is_known = next.base().removed.iter().any(|(peer, _)| present.contains(peer));
-        !is_known && present.is_disjoint(next.owners()) && present.len() > next.owners().len()
+        // Machines outside a cluster cannot make the checkpoint that would overtake the other one.
+        let has_voter = present.iter().any(|owner| self.presence.may_vote(*owner));
+        has_voter && !is_known && present.is_disjoint(next.owners()) && present.len() > next.owners().len()
     }
 
     /// Returns the owners that are not away.

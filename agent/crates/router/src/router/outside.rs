@@ -2,19 +2,25 @@
 //!
 //! Such a machine advertises [`Features::OUTSIDE`]. But all agents that have seen it may be replaced while it is away, and a new
 //! agent knows only the first split. So the cluster keeps a *roster*: the outside machines, and a copy of the ring. Each agent of
-//! the cluster merges the roster before it removes a peer, and writes it if it knows more.
+//! the cluster merges the roster before it removes a peer, and writes it if it knows more. A machine uses new addresses only after a
+//! Node has confirmed that the roster has them.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use weave_proto::peer::checkpoint::Base;
 use weave_proto::peer::ipam::IpamPhase;
-use weave_proto::peer::{Features, IpamState};
-use weave_proto::{AddressRange, Nickname, PeerName};
+use weave_proto::peer::{Features, IpamState, Message, RosterCheck, TunnelUnicast, WireVersion};
+use weave_proto::{AddressRange, Nickname, PeerName, codec};
 
 use super::Router;
 use super::keys::signers;
 use crate::{OutsideMachines, StoreOp};
+
+/// Delay before a machine asks the next Node about its unsaved addresses. A container waits meanwhile.
+const CHECK_INTERVAL: Duration = Duration::from_millis(250);
+/// The version of the format of a [`RosterCheck`].
+const CHECK_VERSION: WireVersion = WireVersion(1);
 
 /// What a cluster stores about the machines outside it.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -35,6 +41,15 @@ impl Roster {
             Base::FirstSplit | Base::Imported(_) => 0,
         }
     }
+}
+
+/// What the Nodes say about the agents of a cluster.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct ClusterPeers {
+    /// The peers that the Nodes name.
+    pub of_nodes: BTreeSet<PeerName>,
+    /// Whether a Node has an agent of 0.1.0, which ignores the roster. Outside machines then get no new addresses.
+    pub has_outdated: bool,
 }
 
 /// What an agent does about the stored roster.
@@ -61,6 +76,12 @@ pub(super) struct OutsidePeers {
     of_nodes: BTreeSet<PeerName>,
     /// The hash of the last ring that was merged from a roster.
     merged: Option<u64>,
+    /// On a Node: the addresses that it confirms to each machine.
+    confirmed: BTreeMap<PeerName, Vec<AddressRange>>,
+    /// On an outside machine: the Node that it has asked last about its unsaved addresses.
+    last_asked: Option<PeerName>,
+    /// When the machine asks again. `None` while it awaits no reply.
+    pub(super) next_check: Option<Instant>,
 }
 
 impl OutsidePeers {
@@ -79,16 +100,13 @@ impl OutsidePeers {
 }
 
 impl Router {
-    /// Merges the cluster's roster, and returns what to do about it. `of_nodes` are the peers that the Nodes name. Call it after
-    /// each change of these two, of the owners' shares, and of the checkpoint.
-    pub fn sync_roster(
-        &mut self,
-        stored: Option<&Roster>,
-        of_nodes: BTreeSet<PeerName>,
-        now: Instant,
-    ) -> RosterStep {
+    /// Merges the cluster's roster, and returns what to do about it. Call it after each change of the roster, of the Nodes, of
+    /// the owners' shares, and of the checkpoint.
+    pub fn sync_roster(&mut self, stored: Option<&Roster>, peers: ClusterPeers, now: Instant) -> RosterStep {
         let stored = stored.filter(|roster| self.ipam.is_same_universe(&roster.ring));
-        self.outside.of_nodes = of_nodes;
+        self.outside.of_nodes = peers.of_nodes;
+        let respected = stored.filter(|_| !peers.has_outdated);
+        self.outside.confirmed = respected.map(|roster| roster.addresses.clone()).unwrap_or_default();
         if let Some(Roster { addresses, nicknames, .. }) = stored {
             self.outside.listed.extend(addresses.keys().map(|peer| (*peer, nicknames.get(peer).cloned())));
         }
@@ -123,9 +141,7 @@ impl Router {
     /// Returns the peers of Nodes that advertise only the features of 0.1.0, which ignores the roster.
     pub fn outdated_peers(&self) -> BTreeSet<PeerName> {
         let is_outdated = |name: &PeerName| {
-            self.topology
-                .peer(*name)
-                .is_some_and(|it| !it.advertisement.features.has(Features::INTRODUCTIONS))
+            self.last_features(*name).is_some_and(|features| !features.has(Features::INTRODUCTIONS))
         };
         self.outside.of_nodes.iter().copied().filter(is_outdated).collect()
     }
@@ -142,15 +158,62 @@ impl Router {
         self.outside.merged == digest
     }
 
+    /// Asks the Nodes in turn whether the roster has this machine's unsaved addresses. Returns true if it has sent a request.
+    pub(super) fn check_unsaved_addresses(&mut self, now: Instant) -> bool {
+        self.outside.next_check.take_if(|at| *at <= now);
+        let (Some(&range), None) = (self.ipam.unsaved().first(), self.outside.next_check) else {
+            return false;
+        };
+        let outside = self.outside.all();
+        let nodes = || self.reachable.keys().copied().filter(|peer| !outside.contains(peer));
+        let next = nodes().find(|&node| Some(node) > self.outside.last_asked).or_else(|| nodes().next());
+        let Some(node) = next else { return false };
+        self.outside.last_asked = Some(node);
+        self.outside.next_check = Some(now + CHECK_INTERVAL);
+        self.send_roster_check(node, RosterCheck::Request(range));
+        true
+    }
+
+    /// Handles a message that the mesh has brought to this peer: a check of the roster, or one for the data plane.
+    pub(super) fn on_routed(&mut self, message: TunnelUnicast, now: Instant) {
+        let TunnelUnicast { src: from, body, .. } = message;
+        let Ok(Some(Message::RosterCheck(check))) = codec::decode_frame(CHECK_VERSION, &body) else {
+            return self.on_tunnel_message(from, body, now);
+        };
+        match check {
+            RosterCheck::Request(range) => {
+                if self.outside.confirmed.get(&from).into_iter().flatten().any(|saved| saved.covers(range)) {
+                    self.send_roster_check(from, RosterCheck::Saved(range));
+                }
+            }
+            RosterCheck::Saved(range) if self.ipam.unsaved().contains(&range) => {
+                self.outside.next_check = None;
+                self.ipam.handle_saved(range, now);
+            }
+            RosterCheck::Saved(_) => {}
+        }
+    }
+
+    fn send_roster_check(&mut self, to: PeerName, check: RosterCheck) {
+        let Ok(body) = codec::encode(&Message::RosterCheck(check), CHECK_VERSION) else { return };
+        let message = TunnelUnicast { src: self.me, dst: to, hops_left: TunnelUnicast::MAX_HOPS, body };
+        // If the message is lost, the machine asks again.
+        let _ = self.topology.send_unicast(message, Message::Routed);
+    }
+
     /// Notes whether a peer, or this one, says that it is outside.
     pub(super) fn update_outside_peer(&mut self, name: PeerName) {
-        let advertised = self.topology.peer(name).map(|peer| peer.advertisement.features);
-        let features = advertised.or_else(|| Some(self.topology.known_peer(name)?.features));
-        if features.is_some_and(|features| features.has(Features::OUTSIDE)) {
+        if self.last_features(name).is_some_and(|features| features.has(Features::OUTSIDE)) {
             self.outside.advertised.insert(name);
         } else {
             self.outside.advertised.remove(&name);
         }
+    }
+
+    /// Returns the features that a peer has advertised last, even if it is unreachable now.
+    fn last_features(&self, name: PeerName) -> Option<Features> {
+        let advertised = self.topology.peer(name).map(|peer| peer.advertisement.features);
+        advertised.or_else(|| Some(self.topology.known_peer(name)?.features))
     }
 
     /// Passes the outside peers to the allocator. Returns true if they have changed.

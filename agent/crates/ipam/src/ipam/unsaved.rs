@@ -1,0 +1,114 @@
+//! Holds back the new addresses of a machine outside a Kubernetes cluster, until the cluster has saved them (docs/adr/0030).
+//!
+//! Until then only the agents know of the donation. If all Nodes are lost, their successors give the same addresses to pods. So
+//! the machine owns *unsaved* addresses in the ring, but gives them neither to a container nor to another peer.
+
+use std::time::Instant;
+
+use weave_proto::AddressRange;
+use weave_proto::addr::{address_at, position};
+
+use super::Ipam;
+use crate::api::{Notice, Output, Restored};
+
+impl Ipam {
+    /// Returns the addresses that this peer owns, but must not use yet.
+    pub fn unsaved(&self) -> &[AddressRange] {
+        &self.unsaved
+    }
+
+    /// Handles the confirmation that the cluster has saved these addresses as this peer's.
+    pub fn handle_saved(&mut self, saved: AddressRange, now: Instant) {
+        self.set_own_ranges(without(&self.unsaved, &[saved]), now);
+        self.process(None, now);
+    }
+
+    /// Passes the ring's ranges for this peer to the allocations. What an outside machine has gained is unsaved.
+    pub(super) fn update_own_ranges(&mut self, now: Instant) {
+        let unsaved = if self.outside.contains(&self.config.me) {
+            without(&self.own_ranges(), &self.allocations.space.own)
+        } else {
+            Vec::new()
+        };
+        self.set_own_ranges(unsaved, now);
+    }
+
+    fn set_own_ranges(&mut self, unsaved: Vec<AddressRange>, now: Instant) {
+        if unsaved != self.unsaved {
+            self.effects_mut().unsaved_changed = true;
+            self.unsaved = unsaved;
+        }
+        let own = self.usable_ranges();
+        if own == self.allocations.space.own {
+            return;
+        }
+        if own.iter().map(|span| span.len()).sum::<u128>() > self.allocations.space.owned() {
+            self.space_requester.on_gain();
+        }
+        // This output precedes the `Persist` that deletes the allocations. So a crash between the two cannot hide a lost one.
+        let lost = self.allocations.set_own(own.clone(), now);
+        self.outputs.extend((!lost.is_empty()).then_some(Output::Lost(lost)));
+        self.effects_mut().notify(Notice::OwnRanges(own));
+    }
+
+    /// Returns the ranges that this peer may allocate from.
+    pub(super) fn usable_ranges(&self) -> Vec<AddressRange> {
+        without(&self.own_ranges(), &self.unsaved)
+    }
+}
+
+/// Returns the stored ranges that are still unsaved. An agent of 0.1.0 ignores them, and may have given out their addresses.
+pub(super) fn restore(stored: &Restored) -> Vec<AddressRange> {
+    let is_unused = |range: &AddressRange| !stored.allocations.iter().any(|it| range.contains(it.address));
+    stored.unsaved.iter().copied().filter(is_unused).collect()
+}
+
+/// Returns the parts of `ranges` that are in none of the `holes`.
+fn without(ranges: &[AddressRange], holes: &[AddressRange]) -> Vec<AddressRange> {
+    let mut rest = ranges.to_vec();
+    for &hole in holes {
+        rest = rest.into_iter().flat_map(|range| parts_around(range, hole)).flatten().collect();
+    }
+    rest
+}
+
+/// Returns the parts of `range` before and after `hole`.
+fn parts_around(range: AddressRange, hole: AddressRange) -> [Option<AddressRange>; 2] {
+    let (first, last) = (range.first(), range.last());
+    if hole.last() < first || last < hole.first() {
+        return [Some(range), None];
+    }
+    let before = (first < hole.first()).then(|| address_at(position(hole.first()) - 1, first));
+    let after = (hole.last() < last).then(|| address_at(position(hole.last()) + 1, first));
+    [
+        before.and_then(|end| AddressRange::new(first, end)),
+        after.and_then(|start| AddressRange::new(start, last)),
+    ]
+}
+
+#[cfg(test)]
+mod tests {
+    use std::net::IpAddr;
+
+    use proptest::collection::vec;
+    use proptest::prelude::*;
+
+    use super::*;
+
+    fn range() -> impl Strategy<Value = AddressRange> {
+        let address = |number: u8| IpAddr::from([0, 0, 0, number]);
+        (0..16_u8, 0..8_u8)
+            .prop_map(move |(first, more)| AddressRange::new(address(first), address(first + more)).unwrap())
+    }
+
+    proptest! {
+        #[test]
+        fn difference_has_exactly_the_addresses_outside_the_holes(ranges in vec(range(), 0..3), holes in vec(range(), 0..4)) {
+            let rest = without(&ranges, &holes);
+            for number in 0..24 {
+                let is_in = |list: &[AddressRange]| list.iter().any(|it| it.contains([0, 0, 0, number].into()));
+                prop_assert_eq!(is_in(&rest), is_in(&ranges) && !is_in(&holes));
+            }
+        }
+    }
+}
