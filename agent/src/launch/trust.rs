@@ -86,7 +86,11 @@ pub(super) fn complete(
     let path = settings.paths.data_dir.join(SECRET_COPY);
     let token = settings.identity.join.take();
     settings.kubernetes.outside_cluster |= token.as_ref().is_some_and(|token| token.is_outside);
+    let is_first_join = token.is_some() && universe(loaded).is_none();
     let action = decide(token, settings, loaded, path.exists(), has_lost_state)?;
+    if is_first_join {
+        forget_outside(settings)?;
+    }
     remember_outside(settings)?;
     let founds = matches!(action, Action::Found);
     match action {
@@ -132,6 +136,15 @@ fn remember_outside(settings: &mut Settings) -> Result<()> {
     Ok(())
 }
 
+/// Deletes what [`remember_outside`] has saved. An earlier token may have been that of a cluster which this machine never reached.
+fn forget_outside(settings: &Settings) -> Result<()> {
+    let path = settings.paths.data_dir.join(OUTSIDE_FILE);
+    if path.exists() {
+        std::fs::remove_file(&path).with_context(|| format!("cannot delete {}", path.display()))?;
+    }
+    Ok(())
+}
+
 /// Applies the table above. Changes nothing.
 fn decide(
     token: Option<JoinToken>,
@@ -154,6 +167,11 @@ fn decide(
     Ok(match token {
         Some(token) if universe.is_some_and(|own| own != token.universe) => bail!(OTHER_MESH),
         Some(token) => Action::Join(token),
+        None if founds && settings.kubernetes.is_outside() => {
+            bail!(
+                "--outside-cluster needs the token of a cluster: run `kubectl weave token`, and use the command that it prints"
+            )
+        }
         None if founds => Action::Found,
         None if !has_saved_secret => bail!(NO_SECRET),
         None if has_given_peers => Action::ConnectToGiven,

@@ -125,6 +125,17 @@ fn machine_stays_outside_after_the_token_or_the_option_has_said_so() {
 }
 
 #[test]
+fn machine_is_not_outside_without_a_cluster() {
+    let plain = token(1, "the secret");
+    let outside = JoinToken { is_outside: true, ..token(2, "another secret").parse().unwrap() }.to_string();
+    let node = Node::new();
+    assert!(node.start(&["--outside-cluster"], None).unwrap_err().to_string().contains("needs the token"));
+    assert!(node.start(&["--token", &outside], None).unwrap().is_outside);
+    assert!(!node.start(&["--token", &plain], None).unwrap().is_outside, "it has never reached the cluster");
+    assert!(!node.start(&[], Some(founding(1))).unwrap().is_outside);
+}
+
+#[test]
 fn node_with_a_token_never_founds_and_needs_the_token_once() {
     let node = Node::new();
     let token = token(1, "the secret");
