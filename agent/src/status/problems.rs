@@ -418,11 +418,13 @@ fn unreachable_peers(names: &Names, status: &Status, peers: &OtherPeers<'_>) -> 
     let mut affected = Vec::new();
     for (&name, peer) in peers.iter().filter(|(_, peer)| !peer.is_reachable) {
         let failed = status.router.connections.iter().find(|it| it.peer == Some(name) && !it.info.is_empty());
+        let facts = [
+            outside.contains(&name).then_some("outside the cluster, keeps its addresses"),
+            (!peer.has_proved_key).then_some("has never proved its key to this agent"),
+        ];
         let reason = match failed {
             Some(connection) => format!("last error: {}", connection.info),
-            None if outside.contains(&name) => "outside the cluster, keeps its addresses".to_owned(),
-            None if peer.has_proved_key => String::new(),
-            None => "has never proved its key to this agent".to_owned(),
+            None => Vec::from_iter(facts.into_iter().flatten()).join("; "),
         };
         affected.push(Affected { object: peer.label.clone(), reason });
     }

@@ -84,14 +84,16 @@ fn unreachable_peer_is_named_with_its_last_error_although_it_is_no_longer_listed
 
 #[test]
 fn owner_that_has_never_proved_its_key_is_named() {
-    let found = problems_after(|status| {
-        status.router.peers.truncate(1);
-        status.router.connections.clear();
-        let share = &mut status.ipam.as_mut().unwrap().shares[1];
-        (share.reachable, share.nickname) = (false, None);
-    });
-    let named = format!("{} (has never proved its key to this agent)", peer(2));
-    assert_eq!(found, [format!("unreachable_peers: 1 of 1 peers unreachable: {named}")]);
+    for (outside, also) in [(false, ""), (true, "outside the cluster, keeps its addresses; ")] {
+        let found = problems_after(|status| {
+            status.router.peers.truncate(1);
+            status.router.connections.clear();
+            let share = &mut status.ipam.as_mut().unwrap().shares[1];
+            (share.reachable, share.nickname, share.outside) = (false, None, outside);
+        });
+        let named = format!("{} ({also}has never proved its key to this agent)", peer(2));
+        assert_eq!(found, [format!("unreachable_peers: 1 of 1 peers unreachable: {named}")]);
+    }
 }
 
 #[test]
