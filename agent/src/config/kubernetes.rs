@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use clap::{ArgAction, Args};
 use weave_base::text::trim;
+use weave_peer::ProxySettings;
 use weave_topology::Target;
 
 use super::values::{parse_host_name, parse_lenient_switch, parse_peer, parse_trimmed};
@@ -81,6 +82,10 @@ pub struct KubernetesSettings {
     /// Directory in which the container runtime looks for networks. The agent writes 10-weave.conflist there once it is ready
     #[arg(long, value_name = "DIR", env = "WEAVE_CNI_CONF_DIR", default_value = "/etc/cni/net.d")]
     pub cni_conf_dir: PathBuf,
+
+    /// The proxy for an API server that does not answer directly. The agent copies it from its other settings at its start.
+    #[arg(skip)]
+    pub proxy: ProxySettings,
 }
 
 /// A list of peers in one text.

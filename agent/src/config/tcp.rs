@@ -20,7 +20,7 @@ pub struct TcpSettings {
 
     /// Dial peers with tcp:// through this HTTP proxy: USER:PASSWORD@HOST:PORT
     ///
-    /// The variable https_proxy counts, too. Other users of the machine cannot see the password.
+    /// The agent also uses it for a Kubernetes API server that does not answer directly. The variable https_proxy counts, too. Other users of the machine cannot see the password.
     #[arg(long, value_name = "URL", env = "HTTPS_PROXY", hide_env_values = true)]
     https_proxy: Option<Password>,
 

@@ -1,5 +1,7 @@
 //! Requests to the API server: credentials, time limits, delays after failures, and errors that name a remedy.
 
+mod dialer;
+
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -7,7 +9,6 @@ use http::header::RETRY_AFTER;
 use http::{Request, Response, StatusCode};
 use hyper_timeout::TimeoutConnector;
 use hyper_util::client::legacy::Client as HttpClient;
-use hyper_util::client::legacy::connect::HttpConnector;
 use hyper_util::rt::TokioExecutor;
 use kube::api::{Patch, PatchParams};
 use kube::client::{Body, ConfigExt};
@@ -18,7 +19,10 @@ use serde_json::{Value, json};
 use tokio::time::{Instant, sleep, timeout};
 use tower::{BoxError, ServiceBuilder, service_fn};
 use weave_base::random::random_bytes;
+use weave_peer::ProxySettings;
 use weave_proto::Backoff;
+
+use crate::config::KubernetesSettings;
 
 /// Maximum duration of one request. A slower API server counts as unreachable.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(20);
@@ -26,12 +30,6 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(20);
 pub(super) const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// A connection without data for so long is closed. This is longer than a watch lasts.
 const READ_TIMEOUT: Duration = Duration::from_secs(300);
-/// Time without data after which the kernel probes a connection.
-const KEEPALIVE_IDLE: Duration = Duration::from_secs(10);
-/// Time between two probes that get no reply.
-const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(3);
-/// A connection without any reply for so long is closed. Four probes must be lost in a row.
-const DEAD_CONNECTION_TIMEOUT: Duration = Duration::from_secs(20);
 /// Maximum Retry-After that is accepted, so that a wrong header does not stop the agent.
 const MAX_RETRY_AFTER: Duration = Duration::from_secs(300);
 /// How often a page of a list is requested while the API server is overloaded. client-go has the same limit.
@@ -171,9 +169,10 @@ pub(crate) enum AccessError {
     Tls(String),
 }
 
-/// Creates a client for the API server at the URL `server`. `account` is a folder with `token`, `ca.crt` and
-/// `namespace`. The client reads the token again when it is renewed.
-pub(super) fn connect(server: &str, account: &Path) -> Result<Client, AccessError> {
+/// Creates a client for the API server at the URL `server`, with the service account and the proxy of the settings. The client
+/// reads the token again when it is renewed.
+pub(super) fn connect(server: &str, settings: &KubernetesSettings) -> Result<Client, AccessError> {
+    let account = &settings.service_account;
     let url = server.parse().map_err(|_| AccessError::Server { server: server.to_owned() })?;
     let ca = account.join("ca.crt");
     let unusable = |reason: String| AccessError::Account { path: ca.clone(), reason };
@@ -182,21 +181,16 @@ pub(super) fn connect(server: &str, account: &Path) -> Result<Client, AccessErro
     config.root_cert = Some(certificates(&pem).map_err(unusable)?);
     config.root_cert_file = Some(ca);
     config.auth_info.token_file = Some(account.join("token").display().to_string());
-    client(config).map_err(|error| AccessError::Tls(error.to_string()))
+    client(config, settings.proxy.clone()).map_err(|error| AccessError::Tls(error.to_string()))
 }
 
-/// Creates a client whose connections use TCP keep-alive, which the client of the crate `kube` lacks. A watch sends nothing,
-/// so it would not notice that its server has lost power.
+/// Creates a client whose connections come from [`dialer`].
 ///
 /// The client repeats only requests for later pages of a list. Callers repeat all others, with delays that suit them.
-fn client(config: Config) -> kube::Result<Client> {
+fn client(config: Config, proxy: ProxySettings) -> kube::Result<Client> {
     // Fails only if a provider is installed already.
     let _ = rustls::crypto::aws_lc_rs::default_provider().install_default();
-    let mut tcp = HttpConnector::new();
-    tcp.enforce_http(false);
-    tcp.set_keepalive(Some(KEEPALIVE_IDLE));
-    tcp.set_keepalive_interval(Some(KEEPALIVE_INTERVAL));
-    tcp.set_tcp_user_timeout(Some(DEAD_CONNECTION_TIMEOUT));
+    let tcp = service_fn(move |server| Box::pin(dialer::dial(server, proxy.clone())));
     let mut connector = TimeoutConnector::new(config.rustls_https_connector_with_connector(tcp)?);
     connector.set_connect_timeout(Some(CONNECT_TIMEOUT));
     connector.set_read_timeout(Some(READ_TIMEOUT));

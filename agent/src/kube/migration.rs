@@ -106,7 +106,7 @@ pub(crate) async fn status(
         let message = "no migration is in progress: it needs Kubernetes, and agents with --migrate-from (in the chart migrateFrom)";
         return Err(Failure::new(FailureCode::Refused, message));
     };
-    let client = api::connect(&server, &settings.service_account).map_err(|error| failed(&error))?;
+    let client = api::connect(&server, settings).map_err(|error| failed(&error))?;
     let mut nodes = BTreeMap::new();
     for_each(&client, "list the Nodes", |node: v1::Node| {
         let node = Node::from(node);

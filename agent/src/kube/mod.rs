@@ -146,7 +146,7 @@ impl Cluster {
         let saved_peers = loaded.peers.len();
         let node = config.node_name().ok_or(ClusterError::NoName)?.to_owned();
         let server = config.api_server().ok_or(ClusterError::NoServer)?;
-        let client = api::connect(&server, &config.service_account)?;
+        let client = api::connect(&server, config)?;
         let (cache, nodes) = watch::channel(ObjectCache::default());
         let (needs_nodes, delay) = (Arc::new(Notify::new()), random_delay(MAX_NODE_LIST_DELAY));
         let watcher = watch_nodes(client.clone(), cache, delay, saved_peers, Arc::clone(&needs_nodes));

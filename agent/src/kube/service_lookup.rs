@@ -22,7 +22,7 @@ pub(crate) async fn find_service(
     let failed = |error: &dyn std::error::Error| Failure::new(FailureCode::Internal, error.to_string());
     let server = settings.api_server().filter(|_| settings.kubernetes);
     let server = server.ok_or_else(|| not_found("this agent runs outside of Kubernetes"))?;
-    let client = api::connect(&server, &settings.service_account).map_err(|error| failed(&error))?;
+    let client = api::connect(&server, settings).map_err(|error| failed(&error))?;
     let services: Api<Service> = Api::namespaced(client, namespace);
     let service =
         api::request("read the Service", services.get_opt(name)).await.map_err(|error| failed(&error))?;

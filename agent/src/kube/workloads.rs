@@ -33,7 +33,7 @@ pub(crate) async fn list_workloads(
     let Some(server) = settings.api_server().filter(|_| settings.kubernetes) else {
         return Ok(ClusterState::default());
     };
-    let client = api::connect(&server, &settings.service_account).map_err(|error| failed(&error))?;
+    let client = api::connect(&server, settings).map_err(|error| failed(&error))?;
     list_objects(client, namespaces).await.map_err(|error| failed(&error))
 }
 

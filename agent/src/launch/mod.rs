@@ -123,6 +123,7 @@ async fn run(settings: Settings) -> Result<()> {
 
 /// Opens what the agent needs, and starts its tasks. If it fails, the kernel's state is unchanged.
 async fn start(mut settings: Settings) -> Result<Agent> {
+    settings.kubernetes.proxy = settings.tcp.proxy();
     old_network::check_names(settings.names, &settings.paths.data_dir)?;
     let policy_dir = settings.policies.policy_dir.as_deref();
     let folder = policy_dir.map(|path| Folder::open(path, &settings.paths.data_dir)).transpose()?;

@@ -1,5 +1,6 @@
 //! A complete cluster with weave, installed from its manifest.
 
+use std::collections::BTreeMap;
 use std::fs;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -47,15 +48,21 @@ impl Cluster {
         Self::around(plane, lab, names, vec![image::weave(lab)?])
     }
 
-    /// Like [`Self::without_weave`], on hosts that exist already.
-    pub fn on_hosts(lab: &Lab, hosts: &[Arc<Host>]) -> Result<Self> {
+    /// Like [`Self::without_weave`], on hosts that exist already. `https_proxies` has the URL of a proxy for some of their names.
+    pub fn on_hosts(lab: &Lab, hosts: &[Arc<Host>], https_proxies: &BTreeMap<&str, String>) -> Result<Self> {
         let names: Vec<_> = hosts.iter().map(|host| host.name()).collect();
-        Self::start_nodes(ControlPlane::start(lab, &names)?, lab, hosts, vec![image::weave(lab)?])
+        Self::start_nodes(
+            ControlPlane::start(lab, &names)?,
+            lab,
+            hosts,
+            vec![image::weave(lab)?],
+            https_proxies,
+        )
     }
 
     fn around(plane: ControlPlane, lab: &Lab, names: &[&str], images: Vec<PathBuf>) -> Result<Self> {
         let hosts = names.iter().map(|name| lab.host(name)).collect::<Result<Vec<_>>>()?;
-        Self::start_nodes(plane, lab, &hosts, images)
+        Self::start_nodes(plane, lab, &hosts, images, &BTreeMap::new())
     }
 
     fn start_nodes(
@@ -63,13 +70,17 @@ impl Cluster {
         lab: &Lab,
         hosts: &[Arc<Host>],
         mut images: Vec<PathBuf>,
+        https_proxies: &BTreeMap<&str, String>,
     ) -> Result<Self> {
         plane.start_controllers()?;
         let kubectl = plane.kubectl()?;
         images.extend([image::tools(lab)?, weave_netns::containerd::image(lab)?]);
         let nodes = std::thread::scope(|scope| {
             let (plane, images) = (&plane, &images);
-            let start = |(host, mode)| scope.spawn(move || Node::start(host, plane, images, mode));
+            let start = |(host, mode): (Arc<Host>, _)| {
+                let https_proxy = https_proxies.get(host.name()).map_or("", String::as_str);
+                scope.spawn(move || Node::start(host, plane, images, mode, https_proxy))
+            };
             let threads: Vec<_> =
                 hosts.iter().cloned().zip(PROXY_MODES.into_iter().cycle()).map(start).collect();
             threads.into_iter().map(join).collect::<Result<_>>()

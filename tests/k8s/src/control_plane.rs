@@ -145,7 +145,8 @@ impl ControlPlane {
         self.families
     }
 
-    fn address(&self) -> IpAddr {
+    /// Returns the API server's address.
+    pub fn address(&self) -> IpAddr {
         self.families.addresses(&self.host)[0]
     }
 

@@ -89,6 +89,8 @@ pub struct Node {
     mode: ProxyMode,
     families: Families,
     kubeconfigs: [PathBuf; 2],
+    /// The URL of the proxy through which kubelet and kube-proxy reach the API server, or empty.
+    https_proxy: String,
     running: Mutex<Option<Running>>,
 }
 
@@ -103,8 +105,15 @@ struct Running {
 
 impl Node {
     /// Starts a node on a host. The control plane must have credentials for it.
-    pub fn start(host: Arc<Host>, plane: &ControlPlane, images: &[PathBuf], mode: ProxyMode) -> Result<Self> {
+    pub fn start(
+        host: Arc<Host>,
+        plane: &ControlPlane,
+        images: &[PathBuf],
+        mode: ProxyMode,
+        https_proxy: &str,
+    ) -> Result<Self> {
         let node = Self {
+            https_proxy: https_proxy.to_owned(),
             images: images.to_vec(),
             mode,
             families: plane.families(),
@@ -271,14 +280,15 @@ impl Node {
         });
         fs::write(&config, document.to_string()).context("writing the kubelet's configuration")?;
         let addresses: Vec<_> = self.families.addresses(&self.host).iter().map(ToString::to_string).collect();
-        let arguments = flags(&[
+        let mut arguments = vec![format!("HTTPS_PROXY={}", self.https_proxy), format!("{PROGRAMS}/kubelet")];
+        arguments.extend(flags(&[
             ("config", &path_text(&config)),
             ("kubeconfig", &path_text(&self.kubeconfigs[0])),
             ("hostname-override", self.name()),
             ("node-ip", &addresses.join(",")),
             ("cert-dir", "/var/lib/kubelet/pki"),
-        ]);
-        Daemon::start(userland, self.host.folder(), "kubelet", &format!("{PROGRAMS}/kubelet"), &arguments)
+        ]));
+        Daemon::start(userland, self.host.folder(), "kubelet", "env", &arguments)
     }
 
     fn proxy(&self, userland: &Userland, mode: ProxyMode, options: &[(&str, &str)]) -> Result<Daemon> {
@@ -286,7 +296,11 @@ impl Node {
         if mode == ProxyMode::OldIptables {
             userland.run("bash", &["-c", OLD_IPTABLES, "wrap", &folder])?;
         }
-        let mut arguments = vec![format!("PATH={folder}:{SYSTEM_PATH}"), format!("{PROGRAMS}/kube-proxy")];
+        let mut arguments = vec![
+            format!("PATH={folder}:{SYSTEM_PATH}"),
+            format!("HTTPS_PROXY={}", self.https_proxy),
+            format!("{PROGRAMS}/kube-proxy"),
+        ];
         arguments.extend(flags(&[
             ("kubeconfig", &path_text(&self.kubeconfigs[1])),
             ("proxy-mode", if mode == ProxyMode::Nftables { "nftables" } else { "iptables" }),

@@ -18,7 +18,7 @@ use weave_netns::containerd::IMAGE;
 use weave_netns::lab::BRIDGE;
 use weave_netns::ns::Netns;
 use weave_netns::probe::{self, PORT, Server};
-use weave_netns::proxy::{Proxy, TCP_PORT};
+use weave_netns::proxy::{API_PORT, Proxy, TCP_PORT};
 use weave_netns::site::{Nat, Site};
 use weave_netns::{Docker, Host, Lab, run_in_lab};
 use weave_peer::{JoinToken, PeerEvent, PeerNet, Settings};
@@ -68,7 +68,11 @@ fn nodes_behind_nats_and_a_proxy_and_a_docker_host_form_one_network() {
         let (hub, plant, proxy) = (lab.host("hub")?, lab.host("plant")?, Proxy::start(lab)?);
         let (home, shop) = (Site::new(lab, "home", Nat::Accepting)?, Site::new(lab, "shop", Nat::Dropping)?);
         Proxy::confine(lab, &plant)?;
-        let cluster = Cluster::on_hosts(lab, &[Arc::clone(&hub), home.node, shop.node, plant])?;
+        let cluster = Cluster::on_hosts(
+            lab,
+            &[Arc::clone(&hub), home.node, shop.node, plant],
+            &[("plant", proxy.url())].into(),
+        )?;
         let readable = Capture::start(lab.underlay(), BRIDGE, "udp port 6784 or net 10.32.0.0/12")?;
         install(&cluster, &hub, &proxy)?;
         NODES.iter().try_for_each(|node| cluster.kubectl().apply(&pod(node, node).to_string()).map(drop))?;
@@ -103,7 +107,8 @@ fn install(cluster: &Cluster, hub: &Host, proxy: &Proxy) -> Result<()> {
     let peers = format!("{0} tcp://{0}:{TCP_PORT}", hub.address());
     let env = json!({"WEAVE_ENCRYPT": "true", "KUBE_PEERS": peers, "HTTPS_PROXY": proxy.url()});
     let values = hub.folder().join("values.yaml");
-    std::fs::write(&values, json!({"tcpPort": TCP_PORT, "env": env}).to_string())
+    let api_server = json!({"host": cluster.plane().address(), "port": API_PORT});
+    std::fs::write(&values, json!({"tcpPort": TCP_PORT, "apiServer": api_server, "env": env}).to_string())
         .context("writing the values")?;
     let (chart, values) = (in_repository("deploy/chart").display().to_string(), values.display().to_string());
     cluster.plane().helm()?.run(&["install", "weave", &chart, "-n", "kube-system", "-f", &values])?;

@@ -13,10 +13,12 @@ use crate::lab::Lab;
 use crate::wait::eventually;
 use crate::{AgentOptions, Pair};
 
-/// The only port to which the proxy connects.
+/// The agents' TCP port. The proxy connects only to it and to [`API_PORT`].
 pub const TCP_PORT: u16 = 443;
 /// The password of the proxy's user.
 pub const PROXY_PASSWORD: &str = "open-sesame";
+/// The port of a Kubernetes API server.
+pub const API_PORT: u16 = 6443;
 const PROXY_PORT: u16 = 3128;
 
 /// A host with a running proxy. The proxy ends when this is dropped.
@@ -33,7 +35,7 @@ impl Proxy {
         let host = lab.host("proxy")?;
         let file = host.folder().join("tinyproxy.conf");
         let settings = format!(
-            "Port {PROXY_PORT}\nListen {}\nTimeout 600\nBasicAuth node {PROXY_PASSWORD}\nConnectPort {TCP_PORT}\n",
+            "Port {PROXY_PORT}\nListen {}\nTimeout 600\nBasicAuth node {PROXY_PASSWORD}\nConnectPort {TCP_PORT}\nConnectPort {API_PORT}\n",
             host.address()
         );
         std::fs::write(&file, settings).context("writing the proxy's configuration")?;
@@ -64,11 +66,11 @@ impl Proxy {
         Pair::from_hosts(vec![node, hub])
     }
 
-    /// Blocks all UDP from and to a node, and its own connections to [`TCP_PORT`], until [`Self::release`].
+    /// Blocks all UDP from and to a node, and its own connections to the ports that the proxy allows, until [`Self::release`].
     pub fn confine(lab: &Lab, node: &Host) -> Result<()> {
         let node = node.address();
         let rules = format!(
-            "ip saddr {node} ip protocol udp drop\nip daddr {node} ip protocol udp drop\nip saddr {node} tcp dport {TCP_PORT} drop"
+            "ip saddr {node} ip protocol udp drop\nip daddr {node} ip protocol udp drop\nip saddr {node} tcp dport {{ {TCP_PORT}, {API_PORT} }} drop"
         );
         lab.add_rules("confined", &rules)
     }

@@ -17,9 +17,9 @@ use weave_topology::Target;
 const MAX_RESPONSE: u64 = 16 * 1024;
 const MAX_HEADER_FIELDS: usize = 64;
 
-/// The values of `HTTPS_PROXY` and `NO_PROXY`. They are checked only when a TCP target is dialled, because a node may have them for
-/// other programs.
-#[derive(Clone, Default)]
+/// The values of `HTTPS_PROXY` and `NO_PROXY`. They are checked only when the agent needs the proxy, because a node may have them
+/// for other programs.
+#[derive(Clone, Default, PartialEq, Eq)]
 pub struct ProxySettings {
     /// The proxy's URL. Empty if there is no proxy.
     pub url: String,
@@ -34,8 +34,11 @@ impl fmt::Debug for ProxySettings {
 }
 
 impl ProxySettings {
-    /// Returns a connection that leads to the target, or a text for the operator.
-    pub(super) async fn connect(&self, target: &Target) -> Result<TcpStream, String> {
+    /// Returns a connection that leads to the target, directly unless the proxy applies.
+    ///
+    /// # Errors
+    /// Returns a text for the operator if the target or the proxy does not answer, or if the proxy refuses.
+    pub async fn connect(&self, target: &Target) -> Result<TcpStream, String> {
         if !self.applies_to(target) {
             return TcpStream::connect(target.authority()).await.map_err(|error| error.to_string());
         }
@@ -43,7 +46,8 @@ impl ProxySettings {
         proxy.tunnel(target).await.map_err(|error| format!("proxy {}: {error}", proxy.authority))
     }
 
-    fn applies_to(&self, target: &Target) -> bool {
+    /// Returns whether there is a proxy, and no exception names the target.
+    pub fn applies_to(&self, target: &Target) -> bool {
         let mut exceptions = self.exceptions.split([',', ' ']).filter(|item| !item.is_empty());
         !self.url.trim().is_empty() && !exceptions.any(|exception| is_exempt(target, exception))
     }

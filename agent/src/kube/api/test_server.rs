@@ -9,6 +9,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::time::{sleep, timeout};
 use weave_base::task::{self, Task};
+use weave_peer::ProxySettings;
 
 const TEST_TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -28,7 +29,7 @@ pub(in crate::kube) enum Reply {
 type OpenResponses = Arc<Mutex<Vec<(String, TcpStream)>>>;
 
 pub(in crate::kube) struct TestServer {
-    address: SocketAddr,
+    pub(super) address: SocketAddr,
     requests: Arc<Mutex<Vec<(Instant, String)>>>,
     open: OpenResponses,
     _task: Task,
@@ -55,7 +56,11 @@ impl TestServer {
     }
 
     pub(in crate::kube) fn client(&self) -> Client {
-        super::client(Config::new(format!("http://{}", self.address).parse().unwrap())).unwrap()
+        super::client(
+            Config::new(format!("http://{}", self.address).parse().unwrap()),
+            ProxySettings::default(),
+        )
+        .unwrap()
     }
 
     /// Returns the first lines of all requests, and when they arrived.

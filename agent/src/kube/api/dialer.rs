@@ -1,0 +1,113 @@
+//! Opens TCP connections to the API server: directly, or else through the HTTP proxy.
+//!
+//! All agents of a DaemonSet have the same `HTTPS_PROXY`, but only some nodes need the proxy. So the direct connection comes first.
+//!
+//! The connections use TCP keep-alive, which the client of the crate `kube` lacks. A watch sends nothing, so it would not notice
+//! that its server has lost power.
+
+use std::io;
+use std::time::Duration;
+
+use http::Uri;
+use hyper_util::client::legacy::connect::HttpConnector;
+use hyper_util::rt::TokioIo;
+use rustix::net::sockopt;
+use tokio::net::TcpStream;
+use tokio::time::{sleep, timeout};
+use tower::{BoxError, ServiceExt as _};
+use weave_peer::ProxySettings;
+use weave_topology::Target;
+
+/// How long the agent waits for the direct connection before it also asks the proxy.
+const PROXY_DELAY: Duration = Duration::from_millis(500);
+/// Limits the direct attempt beside a proxy. It is shorter than [`super::CONNECT_TIMEOUT`], so that the proxy's error is reported.
+const DIRECT_TIMEOUT: Duration = Duration::from_secs(4);
+/// Time without data after which the kernel probes a connection.
+const KEEPALIVE_IDLE: Duration = Duration::from_secs(10);
+/// Time between two probes that get no reply.
+const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(3);
+/// A connection without any reply for so long is closed. Four probes must be lost in a row.
+const DEAD_CONNECTION_TIMEOUT: Duration = Duration::from_secs(20);
+
+/// Returns a connection that leads to the server of this URL.
+pub(super) async fn dial(server: Uri, proxy: ProxySettings) -> Result<TokioIo<TcpStream>, BoxError> {
+    let stream = match tcp_target(&server).filter(|target| proxy.applies_to(target)) {
+        Some(target) => dial_both(server, &target, &proxy).await?,
+        None => dial_directly(server).await?,
+    };
+    keep_alive(&stream)?;
+    Ok(TokioIo::new(stream))
+}
+
+fn tcp_target(server: &Uri) -> Option<Target> {
+    format!("tcp://{}:{}", server.host()?, server.port_u16().unwrap_or(443)).parse().ok()
+}
+
+async fn dial_directly(server: Uri) -> Result<TcpStream, BoxError> {
+    let mut connector = HttpConnector::new();
+    connector.enforce_http(false);
+    Ok(connector.oneshot(server).await?.into_inner())
+}
+
+/// Returns the first of two connections that succeeds: the direct one, or the one through the proxy.
+async fn dial_both(server: Uri, target: &Target, proxy: &ProxySettings) -> Result<TcpStream, String> {
+    let direct = async { timeout(DIRECT_TIMEOUT, dial_directly(server)).await? };
+    let proxied = async {
+        sleep(PROXY_DELAY).await;
+        proxy.connect(target).await
+    };
+    tokio::pin!(direct, proxied);
+    let both_failed = |reason| format!("no direct connection; {reason}");
+    tokio::select! {
+        first = &mut direct => match first {
+            Ok(stream) => Ok(stream),
+            Err(_) => proxied.await.map_err(both_failed),
+        },
+        first = &mut proxied => match first {
+            Ok(stream) => Ok(stream),
+            Err(reason) => direct.await.map_err(|_| both_failed(reason)),
+        },
+    }
+}
+
+fn keep_alive(stream: &TcpStream) -> io::Result<()> {
+    sockopt::set_socket_keepalive(stream, true)?;
+    sockopt::set_tcp_keepidle(stream, KEEPALIVE_IDLE)?;
+    sockopt::set_tcp_keepintvl(stream, KEEPALIVE_INTERVAL)?;
+    let millis = u32::try_from(DEAD_CONNECTION_TIMEOUT.as_millis()).unwrap_or(u32::MAX);
+    Ok(sockopt::set_tcp_user_timeout(stream, millis)?)
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::net::TcpSocket;
+
+    use super::super::test_server::{Reply, TestServer};
+    use super::*;
+
+    #[tokio::test]
+    async fn proxy_is_used_only_for_a_server_that_does_not_answer() {
+        let mut replies = [200, 403].into_iter();
+        let proxy = TestServer::start(move |_| Reply::Http(replies.next().unwrap(), String::new())).await;
+        let settings = ProxySettings { url: proxy.address.to_string(), exceptions: String::new() };
+        let socket = TcpSocket::new_v4().unwrap();
+        socket.bind("127.0.0.1:0".parse().unwrap()).unwrap();
+        let server = socket.local_addr().unwrap();
+        let other_end = async |settings: &ProxySettings| {
+            let stream = dial(format!("https://{server}").parse().unwrap(), settings.clone()).await;
+            stream.map(|it| it.inner().peer_addr().unwrap()).map_err(|error| error.to_string())
+        };
+
+        assert_eq!(other_end(&settings).await, Ok(proxy.address));
+        let error = other_end(&settings).await.unwrap_err();
+        assert!(error.contains(&format!("let it allow CONNECT to {server}")), "{error}");
+        assert!(
+            other_end(&ProxySettings { exceptions: "127.0.0.0/8".to_owned(), ..settings.clone() })
+                .await
+                .is_err()
+        );
+        let _listener = socket.listen(1).unwrap();
+        assert_eq!(other_end(&settings).await, Ok(server));
+        assert_eq!(proxy.requests().len(), 2);
+    }
+}
