@@ -28,6 +28,8 @@ use weave_topology::DialId;
 const NODES: [&str; 4] = ["hub", "home", "shop", "plant"];
 /// The fixed address of the container on the Docker host.
 const CONTAINER: Ipv4Addr = Ipv4Addr::new(10, 47, 250, 9);
+/// The keys from these two seeds have the same name. A search through ten million seeds finds such a pair.
+const SEEDS_WITH_ONE_NAME: [u32; 2] = [6_052_308, 10_138_884];
 /// What `weave check` must show for each pair. The other pair, `docker` and `hub`, has nothing in between.
 const BEST_PATHS: [(&str, &str); 9] = [
     ("docker <-> home", "direct, sleeve"),
@@ -165,21 +167,43 @@ fn check_policy(cluster: &Cluster, workloads: &[Workload]) -> Result<()> {
     })
 }
 
-/// A host with the token, and so with the secret, introduces itself to the hub with the name of the peer at home.
+/// A host with the token, and so with the secret, introduces itself to the hub with the names of other peers.
 fn check_impostor(cluster: &Cluster, thief: &Host, command: &str) -> Result<()> {
+    let token: JoinToken =
+        command.split_whitespace().find(|word| JoinToken::is_in(word)).context("no token")?.parse()?;
     let node = cluster.kubectl().get(&["node", "home"])?;
     let victim: PeerName =
         node["metadata"]["annotations"]["weave-net/peer"].as_str().context("no peer")?.parse()?;
-    let token: JoinToken =
-        command.split_whitespace().find(|word| JoinToken::is_in(word)).context("no token")?.parse()?;
+    let refusal = pose(thief, &token, Identity::generate(PeerUid(1000))?, victim)?;
+    ensure!(refusal.contains(&format!("a hello from {victim} with the key of")), "{refusal}");
+
+    // The hub has never met this peer, so it knows the key only from the Node.
+    let (absent, rival) = (identity(SEEDS_WITH_ONE_NAME[0])?, identity(SEEDS_WITH_ONE_NAME[1])?);
+    ensure!(absent.name() == rival.name(), "the two keys have different names");
+    let annotations = json!({"weave-net/peer": absent.name(), "weave-net/key": absent.key().to_string()});
+    let node = json!({"apiVersion": "v1", "kind": "Node", "metadata": {"name": "absent", "annotations": annotations}});
+    cluster.kubectl().post("/api/v1/nodes", &node)?;
+    eventually(AGENT_TIMEOUT, "the hub refuses a second key with the name of a Node's peer", || {
+        let refusal = pose(thief, &token, rival.clone(), absent.name())?;
+        ensure!(refusal.contains(&format!("belongs to a peer with key {}", absent.key())), "{refusal}");
+        Ok(())
+    })
+}
+
+fn identity(number: u32) -> Result<Identity> {
+    let mut seed = [0; 32];
+    seed[..4].copy_from_slice(&number.to_le_bytes());
+    Ok(Identity::from_seed(seed, PeerUid(1000))?)
+}
+
+/// Dials the hub with a key, and claims a name. Returns the hub's refusal, or an error if the hub accepts the link.
+fn pose(thief: &Host, token: &JoinToken, identity: Identity, name: PeerName) -> Result<String> {
     let hub = token.peers[0].literal(0).context("no address")?;
-    let pose = async {
-        let (_hello, hello_reader) = watch::channel(weave_lab::hello(victim, PeerUid(1000)));
+    let dial = async {
+        let (_hello, hello_reader) = watch::channel(weave_lab::hello(name, PeerUid(1000)));
         let (sender, mut events) = mpsc::channel(8);
         let settings = Settings { listen: (thief.address(), 6783).into(), data: None };
-        let net =
-            PeerNet::bind(settings, Identity::generate(PeerUid(1000))?, token.secrets, hello_reader, sender)
-                .await?;
+        let net = PeerNet::bind(settings, identity, token.secrets.clone(), hello_reader, sender).await?;
         net.dial(DialId(1), hub);
         loop {
             match tokio::time::timeout(Duration::from_secs(20), events.recv()).await?.context("no event")? {
@@ -191,9 +215,7 @@ fn check_impostor(cluster: &Cluster, thief: &Host, command: &str) -> Result<()> 
             }
         }
     };
-    let refusal = thief
+    thief
         .ns()?
-        .enter(|| tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(pose))??;
-    ensure!(refusal.contains(&format!("a hello from {victim} with the key of")), "{refusal}");
-    Ok(())
+        .enter(|| tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(dial))?
 }
