@@ -25,7 +25,8 @@ use weave_proto::local::cni::AttachmentKey;
 use weave_proto::peer::directory::Entries;
 use weave_proto::peer::labels::NodeLabels;
 use weave_proto::peer::{
-    Digest, Features, IpamUnicast, Message, PodAddress, RefusalCode, SpaceMessage, Summary, TunnelUnicast,
+    Digest, DirectoryMessage, Features, IpamUnicast, Message, PodAddress, RefusalCode, SpaceMessage, Summary,
+    TunnelUnicast,
 };
 use weave_proto::{Cidr, PeerName};
 use weave_topology::{DialId, LinkId, LinkUp, LocalInfo, Reason, Target, Topology};
@@ -210,8 +211,8 @@ impl Router {
             }
             (Message::Labels(message), Some(from)) => {
                 let mesh = &mut Mesh::new(&self.topology, &mut self.outputs);
+                self.unpublished.listeners |= matches!(message, DirectoryMessage::Listing(_));
                 let result = self.labels.handle_message(mesh, link, message, now);
-                self.unpublished.listeners = true;
                 self.count_rejected(from, result);
             }
             // The link has ended, or is not accepted yet.

@@ -126,14 +126,15 @@ impl Topology {
         self.connector.tcp.iter().filter_map(address).collect()
     }
 
-    /// Returns the address at which this node reaches another peer. `None` if it belongs to a NAT, whose other ports can lead to
-    /// other machines.
+    /// Returns the address at which this node reaches another peer. `None` if it may lead to other machines, too: it belongs to a
+    /// NAT, or is a private address of another site.
     pub fn untranslated_address(&self, peer: PeerName) -> Option<IpAddr> {
         let saved = self.known_peer(peer)?;
-        let address = saved.underlay?.ip();
-        let local = self.peer(peer).and_then(|peer| peer.advertisement.signature?.local);
-        let is_own = !saved.features.has(Features::BEHIND_NAT) || local.is_some_and(|it| it.ip() == address);
-        is_own.then_some(address)
+        if !saved.features.has(Features::BEHIND_NAT) {
+            return Some(saved.underlay?.ip());
+        }
+        let linked = self.links.to(peer)?.udp_addr()?;
+        (Some(linked) == self.peers.local_address(peer)).then(|| linked.ip())
     }
 
     /// Returns a text for the operator if another running agent has this peer's identity. Then this peer must not give out

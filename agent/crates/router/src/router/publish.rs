@@ -93,10 +93,10 @@ impl Router {
         self.publish_unlinked_peers(&peers);
         self.forward_overlay_outputs();
         let table_changed = self.overlay.take_changed();
-        if table_changed && has_peers {
+        let has_listeners = are_peers_due && take(&mut self.unpublished.listeners);
+        if (table_changed && has_peers) || has_listeners {
             self.count_snapshot(now);
         }
-        let has_listeners = are_peers_due && take(&mut self.unpublished.listeners);
         if table_changed || changed || has_listeners {
             self.publish_snapshot(table_changed);
         }

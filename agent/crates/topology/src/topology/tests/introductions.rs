@@ -135,6 +135,11 @@ fn address_of_a_nat_is_not_the_peers_own() {
         let end = now + Duration::from_secs(1);
         run_until(&mut topology, &mut now, end);
         assert_eq!(topology.untranslated_address(name(3)), expected);
+
+        let in_lan: SocketAddr = "10.0.0.3:6783".parse().unwrap();
+        topology.handle_link_up(LinkUp { addr: in_lan, ..link_up(3, Direction::Inbound, 3, 1, 2) }, now);
+        topology.handle_message(LinkId(3), Message::Topology(Vec::new()), now).unwrap();
+        assert_eq!(topology.untranslated_address(name(3)), Some(in_lan.ip()));
     }
 }
 
