@@ -143,9 +143,9 @@ impl ApiError {
 }
 
 /// Returns the text of an error, followed by those of its causes that it does not contain yet.
-fn with_sources(error: &kube::Error) -> String {
+fn with_sources(error: &dyn std::error::Error) -> String {
     let mut text = error.to_string();
-    let mut source = std::error::Error::source(error);
+    let mut source = error.source();
     while let Some(error) = source {
         let cause = error.to_string();
         if !text.contains(&cause) {

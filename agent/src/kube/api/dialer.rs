@@ -13,15 +13,13 @@ use hyper_util::client::legacy::connect::HttpConnector;
 use hyper_util::rt::TokioIo;
 use rustix::net::sockopt;
 use tokio::net::TcpStream;
-use tokio::time::{sleep, timeout};
+use tokio::time::timeout;
 use tower::{BoxError, ServiceExt as _};
 use weave_peer::ProxySettings;
 use weave_topology::Target;
 
-/// How long the agent waits for the direct connection before it also asks the proxy.
-const PROXY_DELAY: Duration = Duration::from_millis(500);
-/// Limits the direct attempt beside a proxy. It is shorter than [`super::CONNECT_TIMEOUT`], so that the proxy's error is reported.
-const DIRECT_TIMEOUT: Duration = Duration::from_secs(4);
+/// Limits the direct attempt if there is a proxy. The rest of [`super::CONNECT_TIMEOUT`] is for the proxy and for TLS.
+const DIRECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// Time without data after which the kernel probes a connection.
 const KEEPALIVE_IDLE: Duration = Duration::from_secs(10);
 /// Time between two probes that get no reply.
@@ -32,7 +30,7 @@ const DEAD_CONNECTION_TIMEOUT: Duration = Duration::from_secs(20);
 /// Returns a connection that leads to the server of this URL.
 pub(super) async fn dial(server: Uri, proxy: ProxySettings) -> Result<TokioIo<TcpStream>, BoxError> {
     let stream = match tcp_target(&server).filter(|target| proxy.applies_to(target)) {
-        Some(target) => dial_both(server, &target, &proxy).await?,
+        Some(target) => dial_directly_or_by_proxy(server, &target, &proxy).await?,
         None => dial_directly(server).await?,
     };
     keep_alive(&stream)?;
@@ -49,25 +47,17 @@ async fn dial_directly(server: Uri) -> Result<TcpStream, BoxError> {
     Ok(connector.oneshot(server).await?.into_inner())
 }
 
-/// Returns the first of two connections that succeeds: the direct one, or the one through the proxy.
-async fn dial_both(server: Uri, target: &Target, proxy: &ProxySettings) -> Result<TcpStream, String> {
-    let direct = async { timeout(DIRECT_TIMEOUT, dial_directly(server)).await? };
-    let proxied = async {
-        sleep(PROXY_DELAY).await;
-        proxy.connect(target).await
+async fn dial_directly_or_by_proxy(
+    server: Uri,
+    target: &Target,
+    proxy: &ProxySettings,
+) -> Result<TcpStream, String> {
+    let direct_error = match timeout(DIRECT_TIMEOUT, dial_directly(server)).await {
+        Ok(Ok(stream)) => return Ok(stream),
+        Ok(Err(error)) => super::with_sources(&*error),
+        Err(_) => "no answer".to_owned(),
     };
-    tokio::pin!(direct, proxied);
-    let both_failed = |reason| format!("no direct connection; {reason}");
-    tokio::select! {
-        first = &mut direct => match first {
-            Ok(stream) => Ok(stream),
-            Err(_) => proxied.await.map_err(both_failed),
-        },
-        first = &mut proxied => match first {
-            Ok(stream) => Ok(stream),
-            Err(reason) => direct.await.map_err(|_| both_failed(reason)),
-        },
-    }
+    proxy.connect(target).await.map_err(|error| format!("direct connection: {direct_error}; {error}"))
 }
 
 fn keep_alive(stream: &TcpStream) -> io::Result<()> {
@@ -100,6 +90,7 @@ mod tests {
 
         assert_eq!(other_end(&settings).await, Ok(proxy.address));
         let error = other_end(&settings).await.unwrap_err();
+        assert!(error.contains("Connection refused"), "{error}");
         assert!(error.contains(&format!("let it allow CONNECT to {server}")), "{error}");
         assert!(
             other_end(&ProxySettings { exceptions: "127.0.0.0/8".to_owned(), ..settings.clone() })
