@@ -37,6 +37,8 @@ use crate::store::{Loaded, Store, StoreOp};
 /// agent restarts as a new peer.
 pub(super) const OUTSIDE_FILE: &str = "outside-cluster";
 
+const NO_CLUSTER: &str =
+    "--outside-cluster needs a cluster to join: run the command that `kubectl weave token` prints";
 const NO_SECRET: &str = "this node has addresses of other nodes, but not their cluster secret: run `weave token` on one of \
                          them and use the command that it prints, or give every node the same --secret-file; use \
                          --open-to-anyone only if every host may join";
@@ -80,15 +82,20 @@ pub(super) fn complete(
         if has_lost_state && universe(loaded).is_none() && founds_alone(settings) {
             bail!(STATE_LOST);
         }
+        if settings.kubernetes.is_outside() && universe(loaded).is_none() && founds_alone(settings) {
+            bail!(NO_CLUSTER);
+        }
         remember_outside(settings)?;
         return Ok(false);
     }
     let path = settings.paths.data_dir.join(SECRET_COPY);
     let token = settings.identity.join.take();
     settings.kubernetes.outside_cluster |= token.as_ref().is_some_and(|token| token.is_outside);
-    let is_first_join = token.is_some() && universe(loaded).is_none();
     let action = decide(token, settings, loaded, path.exists(), has_lost_state)?;
-    if is_first_join {
+    if let Action::Join(token) = &action
+        && universe(loaded).is_none()
+        && !Secrets::from_file(&path).is_ok_and(|saved| saved.overlaps(&token.secrets))
+    {
         forget_outside(settings)?;
     }
     remember_outside(settings)?;
@@ -136,7 +143,7 @@ fn remember_outside(settings: &mut Settings) -> Result<()> {
     Ok(())
 }
 
-/// Deletes what [`remember_outside`] has saved. An earlier token may have been that of a cluster which this machine never reached.
+/// Deletes what [`remember_outside`] has saved. The machine joins another mesh, and has never reached the earlier one.
 fn forget_outside(settings: &Settings) -> Result<()> {
     let path = settings.paths.data_dir.join(OUTSIDE_FILE);
     if path.exists() {
@@ -167,11 +174,7 @@ fn decide(
     Ok(match token {
         Some(token) if universe.is_some_and(|own| own != token.universe) => bail!(OTHER_MESH),
         Some(token) => Action::Join(token),
-        None if founds && settings.kubernetes.is_outside() => {
-            bail!(
-                "--outside-cluster needs the token of a cluster: run `kubectl weave token`, and use the command that it prints"
-            )
-        }
+        None if founds && settings.kubernetes.is_outside() => bail!(NO_CLUSTER),
         None if founds => Action::Found,
         None if !has_saved_secret => bail!(NO_SECRET),
         None if has_given_peers => Action::ConnectToGiven,

@@ -129,10 +129,11 @@ fn machine_is_not_outside_without_a_cluster() {
     let plain = token(1, "the secret");
     let outside = JoinToken { is_outside: true, ..token(2, "another secret").parse().unwrap() }.to_string();
     let node = Node::new();
-    assert!(node.start(&["--outside-cluster"], None).unwrap_err().to_string().contains("needs the token"));
+    assert!(node.start(&["--outside-cluster"], None).unwrap_err().contains("needs a cluster"));
     assert!(node.start(&["--token", &outside], None).unwrap().is_outside);
     assert!(!node.start(&["--token", &plain], None).unwrap().is_outside, "it has never reached the cluster");
-    assert!(!node.start(&[], Some(founding(1))).unwrap().is_outside);
+    assert!(node.start(&["--token", &plain, "--outside-cluster"], None).unwrap().is_outside);
+    assert!(node.start(&["--token", &plain], None).unwrap().is_outside, "a new peer of the same mesh");
 }
 
 #[test]
