@@ -3,7 +3,7 @@
 //! The manifest creates the ConfigMap empty, and it stays so until a machine joins. Each agent that knows more than the ConfigMap
 //! writes it, unless another agent has been faster. An agent removes no peer before it has merged the roster.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use k8s_openapi::ByteString;
@@ -167,10 +167,11 @@ fn content(roster: &Roster) -> Result<Value, codec::EncodeError> {
 }
 
 /// Returns the parts of the status that the roster and its warnings depend on.
-fn ring_summary(status: &Status) -> (u64, BTreeMap<PeerName, (u64, bool, bool)>) {
-    let Some(ipam) = &status.ipam else { return Default::default() };
-    let shares = ipam.shares.iter().map(|it| (it.peer, (it.addresses, it.reachable, it.outside)));
-    (ipam.checkpoint_number, shares.collect())
+fn ring_summary(status: &Status) -> Option<impl PartialEq + use<>> {
+    let ipam = status.ipam.as_ref()?;
+    let owners = Vec::from_iter(ipam.shares.iter().map(|it| (it.peer, it.reachable, it.outside)));
+    let ranges = Vec::from_iter(ipam.entries.iter().map(|it| (it.span, it.owner)));
+    Some((ipam.checkpoint_number, owners, ranges))
 }
 
 /// Returns the names of the Nodes whose agents are of 0.1.0, which lists no key. A Node that has gone back to that release
@@ -211,6 +212,8 @@ fn endangered(status: &Status, registered: &BTreeSet<PeerName>, outdated: &BTree
 
 #[cfg(test)]
 mod tests {
+    use std::collections::BTreeMap;
+
     use weave_proto::peer::ipam::{IpamPhase, IpamState};
     use weave_proto::{Nickname, PeerUid};
 
