@@ -30,7 +30,7 @@ pub struct KubernetesSettings {
 
     /// Join the mesh of a Kubernetes cluster as a machine that is no Node
     ///
-    /// The machine keeps its addresses while it is offline, until `weave rmpeer` removes it. In a cluster, `weave token` prints
+    /// The machine keeps its addresses while it is offline, until `weave rmpeer` on a Node removes it. In a cluster, `weave token` prints
     /// this option, and its token implies it. The machine remembers it until `weave reset`.
     #[arg(long, env = "WEAVE_OUTSIDE_CLUSTER", action = ArgAction::SetTrue, value_parser = parse_lenient_switch)]
     pub outside_cluster: bool,

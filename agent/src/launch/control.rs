@@ -64,6 +64,13 @@ impl Control for ControlAdapter {
     }
 
     async fn remove_peer(&self, peer: PeerName) -> Result<u64, Failure> {
+        // As the heir, the machine would keep these addresses while it is offline.
+        if self.kubernetes.is_outside() {
+            let message = format!(
+                "a machine outside the cluster takes over no addresses: run `kubectl weave rmpeer {peer}`"
+            );
+            return Err(Failure::new(FailureCode::Refused, message));
+        }
         self.remove(Request::RemovePeer { peer }).await.map(|(_, addresses)| addresses)
     }
 

@@ -146,6 +146,8 @@ fn check_outside_machines(cluster: &Agents) -> Result<()> {
     let summary = new.weave(&["status"])?;
     ensure!(summary.lines().any(|line| line.contains("Outside:") && line.contains("(vm)")), "{summary}");
     vm.relaunch()?;
+    let refused = vm.try_weave(&["rmpeer", "retired"])?;
+    ensure!(!refused.success() && refused.stderr.contains("run `kubectl weave rmpeer"), "{refused:?}");
     new.weave(&["rmpeer", "retired"])?;
     cluster.wait_ready(vm, 2)?;
     ensure!(peer_name(vm)? == name, "the machine is a new peer");

@@ -307,14 +307,17 @@ fn removed_machine_leaves_the_roster_and_returns_as_a_new_peer() {
 }
 
 #[test]
-fn machine_cannot_become_the_heir_of_a_node() {
-    let mut cluster = started(3, GRACE_PERIOD, 10);
+fn machine_without_its_store_inherits_from_its_former_peer() {
+    let mut cluster = started(2, GRACE_PERIOD, 10);
     let machine = join(&mut cluster);
-    cluster.set_power(2, false);
+    let former = cluster.world.name_of(machine);
+    let address = cluster.world.machine(machine).disk.addresses().into_iter().max().expect("an address");
+    cluster.lose_disk(machine, true);
     cluster.run(10);
-    cluster.world.step(Step::Remove(machine, 2));
+    cluster.world.request_removal(machine, former);
     cluster.run(15);
-    assert!(owners(&cluster).contains(&2));
+    cluster.world.claim(machine, "again".to_owned(), address);
+    assert!(cluster.world.machine(machine).disk.addresses().contains(&address));
 }
 
 #[test]

@@ -200,9 +200,6 @@ pub enum RequestError {
     StillAlive(PeerName),
     #[error("{0} is this peer itself: `weave reset --force` hands its addresses over and leaves the mesh")]
     RemovesItself(PeerName),
-    /// This peer is outside the cluster. As the heir, it would keep the addresses while it is offline.
-    #[error("a machine outside the cluster takes over no addresses: run `kubectl weave rmpeer {0}` instead")]
-    RemovesFromOutside(PeerName),
     /// The peer to remove is not in the ring.
     #[error("{0} owns no addresses, so there is nothing to take over: see `weave status ipam` for who does")]
     OwnsNothing(PeerName),

@@ -49,8 +49,6 @@ impl Ipam {
             Some(Err(RequestError::StillAlive(peer)))
         } else if !founded.ring.owners().contains(&peer) {
             Some(Err(RequestError::OwnsNothing(peer)))
-        } else if self.outside.contains(&self.config.me) {
-            Some(Err(RequestError::RemovesFromOutside(peer)))
         } else {
             None
         }
@@ -99,7 +97,7 @@ impl Ipam {
             return Ok(departure);
         }
         let heir = self.choose_heir()?;
-        let addresses = saturate(self.allocations.space.owned());
+        let addresses = saturate(blocks.iter().map(|block| block.len()).sum());
         let given: Vec<_> = blocks.iter().map_while(|block| self.donate(*block, heir)).collect();
         self.update_own_ranges(now);
         if given.len() < blocks.len() {
