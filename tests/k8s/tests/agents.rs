@@ -119,6 +119,8 @@ fn check_outside_machines(cluster: &Agents) -> Result<()> {
     retired.pod("last")?;
     let fixed = Pod::attach_with(vm, vm.bare_pod("fixed")?, "fixed", ";IP=10.47.250.9")?;
     let other = vm.pod("other")?;
+    let refused = vm.try_weave(&["rmpeer", "retired"])?;
+    ensure!(!refused.success() && refused.stderr.contains("run `kubectl weave rmpeer"), "{refused:?}");
     let name = peer_name(vm)?;
     eventually(AGENT_TIMEOUT, "the ConfigMap has the machines and the fixed address", || {
         let data = &kubectl.get(&["-n", "kube-system", "configmap", "weave-net-outside"])?["data"];
@@ -146,8 +148,6 @@ fn check_outside_machines(cluster: &Agents) -> Result<()> {
     let summary = new.weave(&["status"])?;
     ensure!(summary.lines().any(|line| line.contains("Outside:") && line.contains("(vm)")), "{summary}");
     vm.relaunch()?;
-    let refused = vm.try_weave(&["rmpeer", "retired"])?;
-    ensure!(!refused.success() && refused.stderr.contains("run `kubectl weave rmpeer"), "{refused:?}");
     new.weave(&["rmpeer", "retired"])?;
     cluster.wait_ready(vm, 2)?;
     ensure!(peer_name(vm)? == name, "the machine is a new peer");

@@ -96,6 +96,7 @@ fn nodes_behind_nats_and_a_proxy_and_a_docker_host_form_one_network() {
             })?;
         }
         check_paths(&cluster)?;
+        create_absent_node(&cluster)?;
         check_policy(&cluster, &workloads)?;
         let seen = readable.finish()?;
         ensure!(seen.is_empty(), "unencrypted packets: {seen:?}");
@@ -177,17 +178,21 @@ fn check_impostor(cluster: &Cluster, thief: &Host, command: &str) -> Result<()> 
     let refusal = pose(thief, &token, Identity::generate(PeerUid(1000))?, victim)?;
     ensure!(refusal.contains(&format!("a hello from {victim} with the key of")), "{refusal}");
 
-    // The hub has never met this peer, so it knows the key only from the Node.
     let (absent, rival) = (identity(SEEDS_WITH_ONE_NAME[0])?, identity(SEEDS_WITH_ONE_NAME[1])?);
     ensure!(absent.name() == rival.name(), "the two keys have different names");
-    let annotations = json!({"weave-net/peer": absent.name(), "weave-net/key": absent.key().to_string()});
-    let node = json!({"apiVersion": "v1", "kind": "Node", "metadata": {"name": "absent", "annotations": annotations}});
-    cluster.kubectl().post("/api/v1/nodes", &node)?;
-    eventually(AGENT_TIMEOUT, "the hub refuses a second key with the name of a Node's peer", || {
-        let refusal = pose(thief, &token, rival.clone(), absent.name())?;
-        ensure!(refusal.contains(&format!("belongs to a peer with key {}", absent.key())), "{refusal}");
-        Ok(())
-    })
+    let refusal = pose(thief, &token, rival, absent.name())?;
+    ensure!(refusal.contains(&format!("belongs to a peer with key {}", absent.key())), "{refusal}");
+    Ok(())
+}
+
+/// Creates a Node whose peer no agent has met. So the agents know its key only from the Node.
+fn create_absent_node(cluster: &Cluster) -> Result<()> {
+    let absent = identity(SEEDS_WITH_ONE_NAME[0])?;
+    let key: String = absent.key().0.iter().map(|byte| format!("{byte:02x}")).collect();
+    let metadata =
+        json!({"name": "absent", "annotations": {"weave-net/peer": absent.name(), "weave-net/key": key}});
+    let node = json!({"apiVersion": "v1", "kind": "Node", "metadata": metadata});
+    cluster.kubectl().post("/api/v1/nodes", &node).map(drop)
 }
 
 fn identity(number: u32) -> Result<Identity> {
