@@ -60,6 +60,8 @@ impl Features {
     pub const BEHIND_NAT: Self = Self(32768);
     /// The peer has dialled one of its links by TCP. Only advertisements have this bit.
     pub const USES_TCP: Self = Self(65536);
+    /// The peer links with all peers that have [`Self::INTRODUCTIONS`], even in a large mesh. Only advertisements have this bit.
+    pub const KEEPS_LINKS: Self = Self(131_072);
 
     /// What every agent since 0.1.0 has. An agent without these features is refused.
     pub const REQUIRED: Self = Self::CHECKPOINTS.with(Self::NEWS).with(Self::DIRECTORY);

@@ -10,6 +10,8 @@
 //! * *spare* ones, which make the routes short. It dials random peers until it has [`MIN_LINKS`], and accepts those that others
 //!   dial. Above [`MAX_SPARE_LINKS`], it closes some.
 //!
+//! These rules do not apply to a pair in which one peer has [`Features::KEEPS_LINKS`] (`topology/obstacles.rs`).
+//!
 //! Each peer dials only its own random *sample* of the peers, and of the targets. So a peer that is lost or starts is dialled by
 //! about [`SAMPLE_SIZE`] others, however many there are. An attempt at an unreachable peer is a *search*.
 
@@ -36,7 +38,7 @@ pub(crate) const UNANSWERED_PERIOD: Duration = Duration::from_millis(250);
 /// The average size of a sample. A peer dials as many others as in the largest small mesh.
 pub(crate) const SAMPLE_SIZE: usize = MAX_OTHERS_IN_SMALL_MESH;
 /// A peer with fewer links dials random peers. On average, a peer is dialled as often as it dials.
-const MIN_LINKS: usize = 4;
+pub(crate) const MIN_LINKS: usize = 4;
 /// The number of links that a peer keeps besides the needed ones.
 const MAX_SPARE_LINKS: NonZeroUsize = NonZeroUsize::new(16).unwrap();
 /// A peer with fewer links searches for unreachable peers at once. Its two links in the circle complete [`MIN_LINKS`].
@@ -62,6 +64,8 @@ pub(crate) struct Sparse {
     me: PeerName,
     /// Whether this peer has [`Features::SPARSE`].
     is_enabled: bool,
+    /// Whether this peer has [`Features::KEEPS_LINKS`].
+    pub(crate) keeps_links: bool,
     /// The number of peers with the feature that are reachable or still searched for.
     sparse_peers: usize,
     /// The number of addresses of the targets.
@@ -87,6 +91,7 @@ impl Sparse {
         Self {
             me,
             is_enabled: features.has(Features::SPARSE),
+            keeps_links: false,
             sparse_peers: 0,
             targets: 0,
             salt,
@@ -208,7 +213,10 @@ impl Sparse {
 
     /// Returns whether these rules apply to a peer with these features.
     pub(crate) const fn applies_to(&self, features: Features) -> bool {
-        self.is_large() && features.has(Features::SPARSE)
+        // An agent of 0.1.0 would close the link again.
+        let keeps_link = features.has(Features::KEEPS_LINKS)
+            || (self.keeps_links && features.has(Features::INTRODUCTIONS));
+        self.is_large() && features.has(Features::SPARSE) && !keeps_link
     }
 
     /// Returns whether the link with a peer is neither needed nor in the circle.
@@ -275,8 +283,12 @@ impl Sparse {
         if !view.links.neighbours().all(|peer| link_limit::has_circle_links(peer, view.snapshot)) {
             return Vec::new();
         }
-        let is_spare =
-            |peer| view.links.to(peer).is_some_and(|link| self.is_spare(peer, link.hello.features));
+        let is_spare = |peer| {
+            let advertised = view.peers.advertisement(peer).map(|known| known.features);
+            view.links
+                .to(peer)
+                .is_some_and(|link| self.is_spare(peer, advertised.unwrap_or(link.hello.features)))
+        };
         let needed = view.links.neighbours().filter(|&peer| !is_spare(peer)).count();
         let Some(limit) = self.limit(needed) else { return Vec::new() };
         let order = |peer| is_spare(peer).then(|| tie_breaker(salt, peer));

@@ -95,10 +95,15 @@ impl Topology {
         if self.is_large() { self.connector.sparse.targets } else { 0 }
     }
 
+    /// Returns whether the mesh is large, and the peer needs no link with this one while VXLAN works.
+    pub fn is_sparse(&self, peer: &SavedPeer) -> bool {
+        self.connector.sparse.applies_to(peer.features)
+    }
+
     /// Returns whether a peer is *distant*: the mesh is large, and the peer has no link with this one, because it needs none
     /// while VXLAN works.
     pub fn is_distant(&self, peer: &SavedPeer) -> bool {
-        self.connector.sparse.applies_to(peer.features) && self.links.to(peer.name).is_none()
+        self.is_sparse(peer) && self.links.to(peer.name).is_none()
     }
 
     /// Returns the peers of the last [`Self::set_needed_links`].

@@ -3,7 +3,7 @@
 //! All agents of a DaemonSet have the same `HTTPS_PROXY`, but only some nodes need the proxy. So the direct connection comes first.
 //!
 //! The connections use TCP keep-alive, which the client of the crate `kube` lacks. A watch sends nothing, so it would not notice
-//! that its server has lost power.
+//! that its server has lost power. Through a proxy, keep-alive tests only the connection to the proxy.
 
 use std::io;
 use std::time::Duration;

@@ -1,7 +1,8 @@
 //! Holds back the new addresses of a machine outside a Kubernetes cluster, until the cluster has saved them (docs/adr/0030).
 //!
-//! Until then only the agents know of the donation. If all Nodes are lost, their successors give the same addresses to pods. So
-//! the machine owns *unsaved* addresses in the ring, but gives them neither to a container nor to another peer.
+//! Until then, only the running agents know that the machine owns them. If all Nodes are lost, their successors give the same
+//! addresses to pods. So the machine owns *unsaved* addresses in the ring, but gives them neither to a container nor to another
+//! peer.
 
 use std::time::Instant;
 
@@ -57,7 +58,7 @@ impl Ipam {
     }
 }
 
-/// Returns the stored ranges that are still unsaved. An agent of 0.1.0 ignores them, and may have given out their addresses.
+/// Returns the stored unsaved ranges that have no allocation. An agent of 0.1.0 may have allocated from the others.
 pub(super) fn restore(stored: &Restored) -> Vec<AddressRange> {
     let is_unused = |range: &AddressRange| !stored.allocations.iter().any(|it| range.contains(it.address));
     stored.unsaved.iter().copied().filter(is_unused).collect()

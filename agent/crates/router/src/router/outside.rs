@@ -101,7 +101,7 @@ impl OutsidePeers {
 
 impl Router {
     /// Merges the cluster's roster, and returns what to do about it. Call it after each change of the roster, of the Nodes, of
-    /// the owners' shares, and of the checkpoint.
+    /// the owners' ranges, and of the checkpoint.
     pub fn sync_roster(&mut self, stored: Option<&Roster>, peers: ClusterPeers, now: Instant) -> RosterStep {
         let stored = stored.filter(|roster| self.ipam.is_same_universe(&roster.ring));
         self.outside.of_nodes = peers.of_nodes;
@@ -123,7 +123,7 @@ impl Router {
             self.outside.saved.clone_from(&self.outside.listed);
             self.persist(StoreOp::Outside(self.outside.saved.clone()));
         }
-        // A roster without machines still follows the checkpoints. So the ring of a removed machine is never the later one.
+        // Update the roster at each checkpoint, even without machines. A removed machine's ring is then never newer than the roster's.
         let is_current = stored.map_or(addresses.is_empty(), |roster| {
             roster.addresses == addresses && roster.checkpoint_number() == self.ipam.checkpoint_number()
         });

@@ -139,7 +139,7 @@ impl Router {
             overlay: peer.overlay.filter(|it| self.ipam.owner_of(*it).is_none_or(|owner| owner == name)),
             ranges: self.ranges_of(name).into(),
             relays: self.topology.relays(name),
-            is_sparse: self.topology.is_large() && peer.features.has(Features::SPARSE),
+            is_sparse: self.topology.is_sparse(peer),
             is_distant: self.topology.is_distant(peer),
             obstacle: self.topology.obstacle(name),
         })

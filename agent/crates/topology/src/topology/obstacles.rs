@@ -3,8 +3,6 @@
 //! A peer is behind NAT if a neighbour sees it at another address than the one that it uses for their link. Only the peer itself
 //! can tell that from a second address of its own. So it publishes the result as a feature in its advertisement.
 
-use std::net::SocketAddr;
-
 use weave_proto::PeerName;
 use weave_proto::local::status::{NatKind, NatStatus, Obstacle};
 use weave_proto::peer::Features;
@@ -13,6 +11,7 @@ use super::Topology;
 use crate::Direction;
 use crate::links::Link;
 use crate::peers::link_to;
+use crate::sparse::MIN_LINKS;
 
 impl Topology {
     /// Updates the features of this peer that follow from its links.
@@ -24,21 +23,39 @@ impl Topology {
         if self.links.in_use().any(|link| link.is_tcp() && link.direction == Direction::Outbound) {
             features = features.with(Features::USES_TCP);
         }
+        if features != self.hello.features && self.should_keep_links() {
+            features = features.with(Features::KEEPS_LINKS);
+        }
         if features != self.own.features {
             self.own.features = features;
+            self.connector.sparse.keeps_links = features.has(Features::KEEPS_LINKS);
+            self.connector.invalidate();
             self.deferred.update_advertisement = true;
             self.deferred.report_now.extend(self.peers.saved.iter().map(|peer| peer.name));
         }
     }
 
-    /// Returns whether the neighbour on a link sees this peer at another address than its own.
+    /// Returns whether this peer, which is behind NAT or uses TCP, should link with all others even in a large mesh. Without a link,
+    /// pods wait until VXLAN has failed, and the probes spoil the introduction.
+    ///
+    /// A peer with several neighbours in its own network does not. Otherwise one machine outside a cloud would make all nodes in
+    /// that cloud link with each other.
+    fn should_keep_links(&self) -> bool {
+        let nearby =
+            self.links.in_use().filter(|link| self.is_seen_at_own_address(link) == Some(true)).count();
+        nearby < MIN_LINKS && self.connector.dials_all(self.peers.saved.expected().count())
+    }
+
     fn is_translated(&self, link: &Link) -> bool {
-        let seen =
-            self.peers.advertisement(link.peer()).and_then(|theirs| link_to(theirs, self.me())?.udp_addr());
+        self.is_seen_at_own_address(link) == Some(false)
+    }
+
+    /// Returns whether the neighbour on a link sees this peer at its own address. `None` if that is unknown, or the link uses TCP.
+    fn is_seen_at_own_address(&self, link: &Link) -> Option<bool> {
+        let seen = link_to(self.peers.advertisement(link.peer())?, self.me())?.udp_addr()?;
+        let local = link.local.filter(|_| !link.is_tcp())?;
         // The scope of an IPv6 address is not on the wire.
-        let differs =
-            |(seen, local): (SocketAddr, SocketAddr)| (seen.ip(), seen.port()) != (local.ip(), local.port());
-        !link.is_tcp() && seen.zip(link.local).is_some_and(differs)
+        Some((seen.ip(), seen.port()) == (local.ip(), local.port()))
     }
 
     /// Returns whether a peer, or this one, has a feature.

@@ -143,6 +143,59 @@ fn address_of_a_nat_is_not_the_peers_own() {
     }
 }
 
+#[test]
+fn pair_is_not_distant_if_both_know_that_one_keeps_its_links() {
+    let (private, public) = ("10.0.0.1:6783".parse().unwrap(), addr(1));
+    for (local, features, limit, is_distant) in [
+        (public, NAT_FEATURES, 200, true),
+        (public, NAT_FEATURES.with(Features::KEEPS_LINKS), 200, false),
+        (private, NAT_FEATURES, 200, false),
+        (private, NAT_FEATURES, 1, true),
+        (private, Features::REQUIRED, 200, true),
+    ] {
+        let mut now = now();
+        // So many targets make the mesh large.
+        let targets = (10..50).map(target).collect();
+        let conn_limit = std::num::NonZeroUsize::new(limit);
+        let config =
+            Config { targets, conn_limit, features: Features::REQUIRED.with(Features::SPARSE), ..config() };
+        let mut topology = sending_from(local, config, features.with(Features::SPARSE), now);
+        let end = now + Duration::from_secs(1);
+        run_until(&mut topology, &mut now, end);
+        assert_eq!(
+            topology.is_distant(topology.known_peer(name(3)).unwrap()),
+            is_distant,
+            "{local}, {features:?}, {limit}"
+        );
+    }
+}
+
+#[test]
+fn peer_with_four_neighbours_in_its_own_network_keeps_few_links() {
+    let mut now = now();
+    let mut topology = beside_nat(NAT_FEATURES, now);
+    for peer in 4..8 {
+        let end = now + Duration::from_secs(1);
+        run_until(&mut topology, &mut now, end);
+        assert!(topology.has_feature(name(1), Features::KEEPS_LINKS));
+        let up = LinkUp { local: Some(addr(1)), ..link_up(peer.into(), Direction::Inbound, peer, 1, 2) };
+        topology.handle_link_up(up, now);
+        topology
+            .handle_message(
+                LinkId(peer.into()),
+                Message::Topology(vec![advertisement(peer, 1, 1, &[1])]),
+                now,
+            )
+            .unwrap();
+    }
+    let end = now + Duration::from_secs(1);
+    run_until(&mut topology, &mut now, end);
+    assert!(
+        topology.has_feature(name(1), Features::BEHIND_NAT)
+            && !topology.has_feature(name(1), Features::KEEPS_LINKS)
+    );
+}
+
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(8))]
 
