@@ -219,6 +219,7 @@ pub struct FlowReport {
 pub struct Flow {
     stop: Arc<AtomicBool>,
     echoes: Arc<AtomicU64>,
+    echo_timeout: Duration,
     thread: Option<JoinHandle<Result<FlowReport>>>,
 }
 
@@ -231,14 +232,26 @@ impl Flow {
     /// Exchanges numbered messages over one TCP connection, with a pause of `interval` after each echo. Returns once the
     /// server has accepted the connection, so the caller may block the path next.
     pub fn tcp(from: &Netns, server: SocketAddr, interval: Duration) -> Result<Self> {
-        let stream = from.enter(|| connect_flow(server))??;
-        Self::start(from, move |stop, echoes| tcp_flow(stream, interval, stop, echoes))
+        Self::tcp_with_timeout(from, server, interval, ECHO_TIMEOUT)
+    }
+
+    /// Like [`Self::tcp`], with another limit on the wait for an echo.
+    pub fn tcp_with_timeout(
+        from: &Netns,
+        server: SocketAddr,
+        interval: Duration,
+        echo_timeout: Duration,
+    ) -> Result<Self> {
+        let stream = from.enter(|| connect_flow(server, echo_timeout))??;
+        let mut flow = Self::start(from, move |stop, echoes| tcp_flow(stream, interval, stop, echoes))?;
+        flow.echo_timeout = echo_timeout;
+        Ok(flow)
     }
 
     /// Waits for `count` more echoes. A TCP flow resumes only at its next retransmission, seconds after an outage.
     pub fn wait_echoes(&self, count: u64) -> Result<()> {
         let expected = self.echoes.load(Ordering::Relaxed) + count;
-        eventually_true(ECHO_TIMEOUT, "a flow receives echoes", || {
+        eventually_true(self.echo_timeout, "a flow receives echoes", || {
             self.echoes.load(Ordering::Relaxed) >= expected
         })
     }
@@ -264,7 +277,12 @@ impl Flow {
     ) -> Result<Self> {
         let (stop, echoes) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicU64::new(0)));
         let (seen, counted) = (Arc::clone(&stop), Arc::clone(&echoes));
-        Ok(Self { stop, echoes, thread: Some(from.spawn(move || work(&seen, &counted))?) })
+        Ok(Self {
+            stop,
+            echoes,
+            echo_timeout: ECHO_TIMEOUT,
+            thread: Some(from.spawn(move || work(&seen, &counted))?),
+        })
     }
 }
 
@@ -315,10 +333,10 @@ fn udp_flow(
     Ok(report)
 }
 
-fn connect_flow(server: SocketAddr) -> Result<TcpStream> {
+fn connect_flow(server: SocketAddr, echo_timeout: Duration) -> Result<TcpStream> {
     let mut stream = TcpStream::connect_timeout(&server, REPLY_TIMEOUT).context("connecting the flow")?;
     stream.set_nodelay(true)?;
-    stream.set_read_timeout(Some(ECHO_TIMEOUT))?;
+    stream.set_read_timeout(Some(echo_timeout))?;
     read_greeting(&mut stream)?;
     Ok(stream)
 }

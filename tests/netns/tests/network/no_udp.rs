@@ -16,6 +16,9 @@ const TIMEOUT: Duration = Duration::from_secs(20);
 /// UDP is dialled again after at most 38 s.
 const RETURN_TIMEOUT: Duration = Duration::from_secs(60);
 const STALL: Duration = Duration::from_secs(10);
+/// TCP doubles its timeout after each loss. So the proxy's connection can resume after twice the stall, and a pod's connection
+/// inside it after twice that time.
+const RESUME_TIMEOUT: Duration = Duration::from_secs(70);
 const INTERVAL: Duration = Duration::from_millis(50);
 
 fn can_connect(from: &Netns, to: &Host) -> Result<bool> {
@@ -48,8 +51,8 @@ fn node_behind_a_proxy_reaches_all_nodes_and_returns_to_udp() {
         ensure_closed_to_pods([(hub, &pair.other), (&third, &pods[0].0)], &old)?;
 
         let flows = [
-            Flow::tcp(pair.one.ns(), pair.other.service(), INTERVAL)?,
-            Flow::tcp(pods[0].0.ns(), pair.one.service(), INTERVAL)?,
+            Flow::tcp_with_timeout(pair.one.ns(), pair.other.service(), INTERVAL, RESUME_TIMEOUT)?,
+            Flow::tcp_with_timeout(pods[0].0.ns(), pair.one.service(), INTERVAL, RESUME_TIMEOUT)?,
         ];
         lab.cut(&[&proxy.host], &[hub])?;
         throughout(STALL, "the link outlasts a stall", || {
