@@ -4,10 +4,12 @@
 //! Variables have the names that Weave Net gave them. An empty variable counts as not set, because manifests often pass on
 //! empty ones. Parsers ignore the blanks around a value, and the letter case of keywords.
 
+pub(crate) mod advice;
 mod domains;
 mod ipalloc_init;
 mod kubernetes;
 mod listen;
+pub(crate) mod mesh_options;
 mod migration;
 mod services;
 mod tcp;
@@ -39,7 +41,7 @@ pub(crate) use services::{DnsSettings, MulticastSettings, PolicySettings};
 pub(crate) use tcp::TcpSettings;
 use tunnels::Password;
 pub(crate) use tunnels::TunnelSettings;
-use values::{parse_lenient_switch, parse_switch, parse_trimmed};
+use values::{OrOff, or_off, parse_lenient_switch, parse_switch, parse_trimmed};
 pub(crate) use weave_topology::Target;
 
 /// The directory of the sockets.
@@ -90,6 +92,9 @@ pub struct Settings {
     /// The names and ports: see [`Self::use_names`].
     #[arg(skip)]
     pub names: &'static Names,
+    /// The options that the operator has set, on the command line or by a variable, by their names without hyphens.
+    #[arg(skip)]
+    pub explicit: BTreeSet<String>,
 }
 
 /// Who this peer is, and whom it trusts.
@@ -98,7 +103,8 @@ pub struct Settings {
 pub struct IdentitySettings {
     /// Join the mesh of this token, which `weave token` prints on any of its nodes
     ///
-    /// The token contains addresses and the cluster secret. This node saves both, so later starts need no token. Other users
+    /// The token contains addresses, the cluster secret, and the settings on which all nodes must agree. This node saves
+    /// them, so later starts need no token. Its own options take precedence. Other users
     /// of the machine cannot see the token, but it stays in the shell's history: see --token-file.
     #[arg(long, value_name = "TOKEN", env = "WEAVE_TOKEN", hide_env_values = true)]
     token: Option<Password>,
@@ -182,15 +188,16 @@ pub struct IpamSettings {
     ///
     /// It must not overlap with a network that the hosts use.
     #[arg(long = "ipalloc-range", value_name = "CIDR", env = "IPALLOC_RANGE", default_value = DEFAULT_RANGE,
-          value_parser = parse_range)]
+          value_parser = parse_range, overrides_with = "range")]
     pub range: Cidr,
 
-    /// Also give each new pod an IPv6 address: a prefix of /96 or shorter, or auto. All peers need the same
+    /// Also give each new pod an IPv6 address: a prefix of /96 or shorter, auto or off. All peers need the same
     ///
     /// The address is the prefix followed by the pod's IPv4 address. auto derives a unique local prefix from the mesh. The
     /// network between the nodes needs no IPv6.
-    #[arg(long, value_name = "PREFIX", env = "WEAVE_IPV6_PREFIX", value_parser = parse_trimmed::<Ipv6Prefix>)]
-    pub ipv6_prefix: Option<Ipv6Prefix>,
+    #[arg(long, value_name = "PREFIX", env = "WEAVE_IPV6_PREFIX", default_value = "off",
+          value_parser = parse_ipv6_prefix, overrides_with = "ipv6_prefix")]
+    pub ipv6_prefix: OrOff<Ipv6Prefix>,
 
     /// Give new Kubernetes pods only their IPv6 address, for a cluster without IPv4. Needs --ipv6-prefix
     #[arg(long, value_name = "SWITCH", env = "WEAVE_IPV6_ONLY", num_args = 0..=1, require_equals = true, action = clap::ArgAction::Set,
@@ -401,6 +408,14 @@ impl Settings {
                 "remove --policy-dir: with --kubernetes, the policies come from the cluster".to_owned(),
             );
         }
+        if self.policies.no_policies && self.policies.policy_dir.is_some() {
+            let both =
+                "give --policy-dir (or WEAVE_POLICY_DIR) or --no-policies (or WEAVE_NO_POLICIES), not both";
+            return Some(both.to_owned());
+        }
+        if self.policies.no_policies && self.kubernetes.kubernetes {
+            return Some("remove --no-policies: with --kubernetes, use --expect-npc=false".to_owned());
+        }
         if self.ipam.ipv6_only && self.ipam.ipv6_prefix.is_none() {
             return Some(
                 "--ipv6-only (or WEAVE_IPV6_ONLY) needs --ipv6-prefix (or WEAVE_IPV6_PREFIX)".to_owned(),
@@ -534,6 +549,10 @@ fn parse_range(text: &str) -> Result<Cidr, String> {
         return Err("hosts do not accept addresses from 240.0.0.0 on: use private ones".to_owned());
     }
     Ok(range)
+}
+
+fn parse_ipv6_prefix(text: &str) -> Result<OrOff<Ipv6Prefix>, String> {
+    or_off(text, parse_trimmed)
 }
 
 pub(crate) fn parse_port(text: &str) -> Result<NonZeroU16, String> {

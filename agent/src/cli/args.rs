@@ -6,7 +6,7 @@ use std::path::PathBuf;
 
 use clap::error::{ContextKind, ContextValue};
 use clap::parser::ValueSource;
-use clap::{Arg, ArgAction, ArgMatches, Command, CommandFactory, Id, Parser, Subcommand};
+use clap::{Arg, ArgMatches, Command, CommandFactory, Id, Parser, Subcommand};
 use clap_complete::Shell;
 use weave_base::text::trim;
 
@@ -36,9 +36,9 @@ pub(super) struct CommandLine {
     /// Use the bridge weave2, the CNI plugin weave-net2 and the ports 6786 to 6788, so that Weave Net can run on the same node
     ///
     /// All agents of a mesh need the same setting, also after Weave Net is gone.
-    #[arg(long, global = true, env = "WEAVE_SECOND_NAMES", action = ArgAction::SetTrue, value_parser = parse_switch,
-          help_heading = "Migration")]
-    pub second_names: bool,
+    #[arg(long, global = true, value_name = "SWITCH", env = "WEAVE_SECOND_NAMES", num_args = 0..=1, require_equals = true,
+          default_missing_value = "true", value_parser = parse_switch, overrides_with = "second_names", help_heading = "Migration")]
+    pub second_names: Option<bool>,
 
     /// Accepted for scripts of Weave Net: all commands run on this node
     #[arg(long, global = true, hide = true)]
@@ -293,7 +293,7 @@ Examples:
   A further node, with the token from a file or from another node:
     weave launch --token-file /root/token
     ssh node1 weave token | weave launch --token-file -
-  Any node after a reboot:
+  A node that has joined, after a reboot:
     weave launch
   Three nodes that start a mesh together with your own secret. Run this on each, with the addresses of the others:
     weave launch --ipalloc-init consensus=3 --secret-file /etc/weave/secret 10.0.0.2 10.0.0.3

@@ -14,6 +14,7 @@ use weave_proto::local::migration::MigrationStatus;
 use weave_proto::local::status::Status;
 
 use crate::api::control::policies::PolicyObjects;
+use crate::config::advice::start_command;
 
 /// Time limit for the agent's answer. A little longer than the agent's own limit.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(35);
@@ -23,7 +24,7 @@ const MAX_PEERS_PER_REQUEST: usize = 2000;
 
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum ClientError {
-    #[error("cannot reach the agent at {}: is it running? Start it with `weave launch`, then wait for it with `weave prime`", .0.display())]
+    #[error("cannot reach the agent at {}: is it running? Start it with `{}`, then wait for it with `weave prime`", .0.display(), start_command())]
     NotRunning(PathBuf),
     #[error("only root can use the agent's socket {}: try sudo, or read http://127.0.0.1:6784/status", .0.display())]
     NotPermitted(PathBuf),

@@ -50,7 +50,7 @@ use serde_json::json;
 use weave_base::VERSION;
 use weave_proto::names;
 
-use crate::config::Settings;
+use crate::config::{Settings, mesh_options};
 use crate::diagnose::legacy;
 use crate::logging;
 use crate::status::render;
@@ -122,6 +122,7 @@ fn review_launch(action: &mut Action, command: &Command, matches: &ArgMatches) -
         return Ok(());
     };
     values::refuse_empty(command, options).map_err(CommandError::usage)?;
+    settings.explicit = values::explicit_options(command, options);
     settings.notes = values::unclear_switches(command, matches);
     let without_effect = weave_net::review(options, &settings.ipam).map_err(CommandError::usage)?;
     settings.notes.extend(without_effect);
@@ -164,15 +165,7 @@ fn perform(
     terminal: &mut Terminal<'_>,
 ) -> CommandResult {
     let CommandLine { run_dir, command, second_names, .. } = line;
-    // `--second-names` selects other names and ports, so that Weave Net can run on the same node. `reset` and `doctor` also run
-    // outside the agent's pod, where its variable is not set. So they look on the node for signs of these names.
-    let finds_second_names = |dirs: &cni_files::CniDirs| {
-        dirs.bin_dir.join(names::SECOND.plugin).exists() || legacy::has_second_bridge()
-    };
-    let has_second_names = second_names
-        || matches!(&command, Action::Reset(args) if finds_second_names(&args.cni))
-        || matches!(command, Action::Doctor(_)) && legacy::has_second_bridge();
-    let names = if has_second_names { &names::SECOND } else { &names::USUAL };
+    let names = if has_second_names(second_names, &command) { &names::SECOND } else { &names::USUAL };
     let agent = AgentClient::at(&run_dir);
     match command {
         Action::Launch(mut settings) => {
@@ -218,6 +211,20 @@ fn perform(
             clap_complete::generate(shell, &mut args::command(), "weave", &mut script);
             Ok(terminal.out.write_all(&script)?)
         }
+    }
+}
+
+/// Returns whether a command uses the names and ports of `--second-names`. The option is missing outside the agent's pod, and
+/// on a node that has it from its join token. So commands also look on the node for signs of these names.
+fn has_second_names(option: Option<bool>, command: &Action) -> bool {
+    if option == Some(true) {
+        true
+    } else if let Action::Reset(args) = command {
+        args.cni.bin_dir.join(names::SECOND.plugin).exists() || legacy::has_second_bridge()
+    } else if let Action::SetupCni(args) = command {
+        option.is_none() && mesh_options::inherits_second_names(&args.data_dir)
+    } else {
+        matches!(command, Action::Doctor(_) | Action::Check(_) | Action::Ui(_)) && legacy::has_second_bridge()
     }
 }
 

@@ -9,8 +9,8 @@ use weave_proto::local::control::{Done, FailureCode, Request};
 use super::client::{AgentClient, ClientError};
 use super::error::{CommandError, CommandResult, Exit};
 use super::terminal::{JsonArgs, Terminal};
-use crate::config::Target;
 use crate::config::values::parse_peer;
+use crate::config::{Target, advice};
 use crate::status::render;
 
 #[derive(Debug, Clone, PartialEq, Eq, Args)]
@@ -65,7 +65,8 @@ pub(super) const TOKEN: &str = "\
 Print the command that adds a node to this mesh. All further nodes can use the same command, in any order. Each waits \
 until it reaches a node of the mesh, and gets its addresses from there.
 
-The token contains the cluster secret. Whoever has it can join: keep it like a password. It is valid until the secret is \
+The token contains the settings on which all nodes must agree, such as encryption, and the cluster secret. \
+Whoever has it can join: keep it like a password. It is valid until the secret is \
 changed.";
 
 pub(super) const TOKEN_EXAMPLES: &str = "\
@@ -114,6 +115,14 @@ pub(super) fn forget(agent: &AgentClient, args: &ForgetArgs, terminal: &mut Term
 
 pub(super) fn token(agent: &AgentClient, args: &TokenArgs, terminal: &mut Terminal<'_>) -> CommandResult {
     let done = agent.execute(&Request::Token { addresses: texts(&args.addresses) })?;
+    if terminal.is_interactive && !args.output.json && advice::has_unit() {
+        let file = advice::SETTINGS_FILE;
+        writeln!(
+            terminal.err,
+            "note: on a node with systemd, set WEAVE_TOKEN in {file} to the last word of this command, and run \
+             `systemctl enable --now weave`"
+        )?;
+    }
     print_done(&done, args.output, terminal)
 }
 

@@ -9,7 +9,7 @@ use super::error::{CommandError, CommandResult};
 use super::terminal::Terminal;
 
 pub(super) const LONG_ABOUT: &str = "\
-Stop the agent of this node, as SIGTERM does. Pods keep their network, but encrypted packets do not pass until the next `weave launch`. \
+Stop the agent of this node, as SIGTERM does. Pods keep their network, but encrypted packets do not pass until the agent runs again. \
 It is no error if no agent runs.
 
 With systemd, use `systemctl stop weave`, because the unit starts the agent again.";

@@ -10,7 +10,7 @@ use weave_proto::Names;
 use super::error::{CommandError, CommandResult, Exit};
 use super::terminal::Terminal;
 use crate::api::http::AccessKeyFile;
-use crate::config::{DEFAULT_HTTP_ADDR, ListenAddress};
+use crate::config::{DEFAULT_HTTP_ADDR, ListenAddress, advice};
 
 /// Time limit for a connection on this machine.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
@@ -42,7 +42,7 @@ pub(super) fn run(
     };
     TcpStream::connect_timeout(&address, CONNECT_TIMEOUT).map_err(|error| {
         let message = format!(
-            "no agent serves its status on {address} ({error}): start it with `weave launch`, or name its address with --http-addr"
+            "no agent serves its status on {address} ({error}): start it with `{}`, or name its address with --http-addr", advice::start_command()
         );
         CommandError::Message(Exit::NotRunning, message)
     })?;

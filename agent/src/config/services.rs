@@ -6,6 +6,7 @@ use std::path::PathBuf;
 use clap::{ArgAction, Args};
 use weave_base::text::trim;
 use weave_dns::Domain;
+use weave_proto::peer::settings::DEFAULT_DOMAIN;
 
 use super::values::{parse_lenient_switch, parse_switch, parse_trimmed};
 
@@ -19,7 +20,8 @@ pub struct DnsSettings {
     pub no_dns: bool,
 
     /// The domain of the containers' names
-    #[arg(long, value_name = "DOMAIN", env = "WEAVE_DNS_DOMAIN", default_value = "weave.local", value_parser = parse_trimmed::<Domain>)]
+    #[arg(long, value_name = "DOMAIN", env = "WEAVE_DNS_DOMAIN", default_value = DEFAULT_DOMAIN,
+          value_parser = parse_trimmed::<Domain>, overrides_with = "dns_domain")]
     pub dns_domain: Domain,
 
     /// How long a client may keep an answer
@@ -46,6 +48,10 @@ pub struct PolicySettings {
     #[arg(long, value_name = "DIR", env = "WEAVE_POLICY_DIR")]
     pub policy_dir: Option<PathBuf>,
 
+    /// Confirm that this node enforces no policies, although an earlier start had --policy-dir
+    #[arg(long, env = "WEAVE_NO_POLICIES", action = ArgAction::SetTrue, value_parser = parse_switch)]
+    pub no_policies: bool,
+
     /// The socket of podman's API, from which an agent with --policy-dir gets the labels of containers
     #[arg(long, value_name = "SOCKET", env = "WEAVE_PODMAN_API", default_value = "unix:///run/podman/podman.sock", value_parser = parse_docker_api)]
     pub podman_api: DockerApi,
@@ -61,8 +67,8 @@ pub struct DockerApi(pub Option<PathBuf>);
 pub struct MulticastSettings {
     /// Carry multicast and broadcast between pods. Only nodes with this option take part
     #[arg(long, value_name = "SWITCH", env = "WEAVE_MULTICAST", num_args = 0..=1, require_equals = true, action = ArgAction::Set,
-          default_value = "false", default_missing_value = "true", value_parser = parse_lenient_switch)]
-    multicast: bool,
+          default_value = "false", default_missing_value = "true", value_parser = parse_lenient_switch, overrides_with = "multicast")]
+    pub(super) multicast: bool,
 
     /// The most multicast and broadcast packets that each pod may send per second
     #[arg(long, value_name = "PACKETS", env = "WEAVE_MULTICAST_RATE", default_value = "10000", value_parser = parse_rate)]

@@ -7,6 +7,7 @@ use weave_base::text::trim;
 use weave_peer::ProxySettings;
 
 use super::tunnels::Password;
+use super::values::{OrOff, or_off, parse_trimmed};
 
 /// Links over TCP.
 #[derive(Debug, Clone, PartialEq, Eq, Args)]
@@ -15,8 +16,8 @@ pub struct TcpSettings {
     /// Also accept peers on this TCP port, such as 443, for nodes that cannot use UDP
     ///
     /// The join token then has the address. A node dials it only while UDP gets no answer.
-    #[arg(long, value_name = "PORT", env = "WEAVE_TCP_PORT", value_parser = parse_tcp_port)]
-    pub tcp_port: Option<NonZeroU16>,
+    #[arg(long, value_name = "PORT", env = "WEAVE_TCP_PORT", default_value = "off", value_parser = parse_tcp_port)]
+    pub tcp_port: OrOff<NonZeroU16>,
 
     /// Dial peers with tcp:// through this HTTP proxy: USER:PASSWORD@HOST:PORT
     ///
@@ -47,6 +48,6 @@ impl TcpSettings {
     }
 }
 
-fn parse_tcp_port(text: &str) -> Result<NonZeroU16, &'static str> {
-    trim(text).parse().map_err(|_| "write a number from 1 to 65535")
+fn parse_tcp_port(text: &str) -> Result<OrOff<NonZeroU16>, &'static str> {
+    or_off(text, parse_trimmed).map_err(|_| "write a number from 1 to 65535, or off")
 }

@@ -25,7 +25,8 @@ pub struct TunnelSettings {
     /// Encrypt packets of pods between nodes
     ///
     /// Packets between two peers are encrypted if at least one of the two has this option.
-    #[arg(long, env = "WEAVE_ENCRYPT", action = ArgAction::SetTrue, value_parser = parse_lenient_switch)]
+    #[arg(long, value_name = "SWITCH", env = "WEAVE_ENCRYPT", num_args = 0..=1, require_equals = true, action = ArgAction::Set,
+          default_value = "false", default_missing_value = "true", value_parser = parse_lenient_switch, overrides_with = "encrypt")]
     pub encrypt: bool,
 
     /// Do not encrypt packets to peers in these networks: CIDR,…

@@ -52,6 +52,14 @@ pub(crate) fn parse_trimmed<T: std::str::FromStr>(text: &str) -> Result<T, T::Er
     trim(text).parse()
 }
 
+/// A value, or `None` for the word `off`. clap would take a plain `Option` for an option that is left out.
+pub(super) type OrOff<T> = Option<T>;
+
+/// Parses the word `off`, or else a value.
+pub(super) fn or_off<T, E>(text: &str, parse: fn(&str) -> Result<T, E>) -> Result<OrOff<T>, E> {
+    if trim(text).eq_ignore_ascii_case("off") { Ok(None) } else { parse(text).map(Some) }
+}
+
 /// Returns the parser of `--forward-accept`.
 pub(super) fn forward_accept() -> impl TypedValueParser<Value = ForwardAccept> {
     let auto = "Add accept rules to the iptables FORWARD chain if a probe shows that they are needed";

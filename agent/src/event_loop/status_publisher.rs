@@ -27,7 +27,7 @@ use weave_topology::LinkLists;
 
 use crate::status::problems::ProblemTracker;
 use crate::status::traffic::TrafficTotal;
-use crate::status::{StatusReceiver, StatusRequest, StatusSnapshot};
+use crate::status::{StatusReceiver, StatusRequest, StatusSnapshot, encryption};
 
 /// Minimum time between two status updates, unless a caller waits for one.
 const STATUS_INTERVAL: Duration = Duration::from_millis(50);
@@ -275,6 +275,7 @@ impl StatusPublisher {
             discovery: self.fixed.discovery,
             conn_limit: self.fixed.conn_limit,
             encryption: self.fixed.encryption,
+            plaintext_peers: router.plaintext_peers(),
             targets: Vec::new(),
             peers: Vec::new(),
             terminations: router.terminations(),
@@ -334,6 +335,7 @@ impl StatusPublisher {
         let mut warnings = self.fixed.warnings.clone();
         warnings.extend(node.warnings.iter().cloned());
         warnings.extend(notes.into_values());
+        warnings.extend(router.plaintext_peers().as_ref().and_then(encryption::warning));
         warnings.extend(router.warnings());
         Status {
             waiting_for,

@@ -17,6 +17,7 @@ use weave_peer::Secrets;
 use weave_proto::PeerName;
 use weave_proto::local::status::{ControlTrust, DataEncryption, EncryptionStatus, Status};
 use weave_proto::peer::ipam::Founding;
+use weave_proto::peer::settings::DEFAULT_DOMAIN;
 use weave_proto::peer::{Features, SUPPORTED_VERSIONS};
 use weave_router::Router;
 
@@ -74,7 +75,10 @@ pub(super) fn router(
         outside: loaded.outside,
     };
     let router = Router::new(config, u64::from_ne_bytes(random_bytes()), Instant::now())?;
-    Ok(router.with_ipv6(settings.ipam.ipv6_prefix).with_names(settings.names))
+    Ok(router
+        .with_ipv6(settings.ipam.ipv6_prefix)
+        .with_dns_domain(dns_domain(settings))
+        .with_names(settings.names))
 }
 
 fn first_split_mode(ipam: &IpamSettings) -> Mode {
@@ -96,6 +100,7 @@ fn features(settings: &Settings, has_tun: bool) -> Features {
         (has_tun && tunnels.allows_user_space(), Features::RELAY),
         (tunnels.wants_encryption(), Features::ENCRYPT),
         (settings.ipam.ipv6_prefix.is_some(), Features::IPV6),
+        (dns_domain(settings).as_deref() == Some(DEFAULT_DOMAIN), Features::DEFAULT_DOMAIN),
         (settings.kubernetes.is_outside(), Features::OUTSIDE),
     ] {
         if has {
@@ -105,22 +110,9 @@ fn features(settings: &Settings, has_tun: bool) -> Features {
     features
 }
 
-/// Returns the options with which a machine follows this agent's Kubernetes cluster. `None` in other meshes.
-pub(super) fn outside_options(settings: &Settings) -> Option<String> {
-    if !settings.kubernetes.kubernetes && !settings.kubernetes.is_outside() {
-        return None;
-    }
-    let mut options = String::new();
-    for (has, option) in [
-        (settings.tunnels.wants_encryption(), " --encrypt"),
-        (settings.multicast.rate().is_some(), " --multicast"),
-        (settings.names.are_second(), " --second-names"),
-    ] {
-        if has {
-            options += option;
-        }
-    }
-    Some(options)
+/// Returns the domain of the agent's DNS server. `None` if it has no server.
+pub(super) fn dns_domain(settings: &Settings) -> Option<String> {
+    settings.serves_dns().then(|| settings.dns.dns_domain.to_string())
 }
 
 pub(super) fn driver_settings(settings: &Settings, name: PeerName) -> DriverSettings {
@@ -147,7 +139,7 @@ pub(super) fn host_options(settings: &Settings) -> HostOptions {
         http_ports: settings.watch.ports(),
         is_hidden: false,
         ipv6: None,
-        unreachable_ipv6: None,
+        unreachable_ipv6: BTreeSet::new(),
         multicast_rate: settings.multicast.rate(),
         old_network: settings.migration.migrate_from,
         has_flow_log: settings.node.flow_log,

@@ -8,11 +8,10 @@ use std::path::PathBuf;
 use anyhow::{Context, Result, bail};
 use weave_node::net::own;
 use weave_peer::{JoinToken, Secrets};
+use weave_proto::Names;
 use weave_proto::local::status::{ConnectionState, ConnectionStatus, Obstacle, Status};
-use weave_proto::{Cidr, Ipv6Prefix, Names};
 use weave_topology::Target;
 
-use crate::config::DEFAULT_RANGE;
 use crate::status::{StatusReceiver, StatusSnapshot};
 
 /// Maximum number of addresses in a token. Some of the nodes may be down when it is used.
@@ -23,10 +22,12 @@ pub(super) struct Inviter {
     pub(super) names: &'static Names,
     pub(super) host: Option<IpAddr>,
     pub(super) port: u16,
-    pub(super) range: Cidr,
-    pub(super) ipv6_prefix: Option<Ipv6Prefix>,
-    /// Further options for a machine that joins a Kubernetes cluster, each after a space. `None` in other meshes.
-    pub(super) outside_options: Option<String>,
+    /// Whether the mesh is that of a Kubernetes cluster.
+    pub(super) is_cluster: bool,
+    /// Whether this node encrypts, or did so until a start without the option.
+    pub(super) encrypts: bool,
+    /// The other options on which the nodes must agree.
+    pub(super) options: Vec<String>,
     /// The secrets at the start. If there is a `secret_file`, that has the present ones.
     pub(super) secrets: Secrets,
     pub(super) secret_file: Option<PathBuf>,
@@ -48,26 +49,33 @@ impl Inviter {
                 "no address of this node is known: give one that other nodes can reach, as in `weave token 10.0.0.1`"
             );
         }
-        let is_outside = self.outside_options.is_some();
-        let mut command =
-            if is_outside { "weave launch --outside-cluster" } else { "weave launch" }.to_owned();
-        command += self.outside_options.as_deref().unwrap_or_default();
-        if self.range.to_string() != DEFAULT_RANGE {
-            command += &format!(" --ipalloc-range {}", self.range);
-        }
-        if let Some(prefix) = self.ipv6_prefix {
-            command += &format!(" --ipv6-prefix {prefix}");
-        }
         let secrets = match &self.secret_file {
             Some(path) => Secrets::from_file(path)?,
             None => self.secrets.clone(),
         };
-        Ok(if secrets.is_public() {
-            let peers: Vec<_> = peers.iter().map(ToString::to_string).collect();
-            format!("{command} --open-to-anyone {}", peers.join(" "))
+        // If other nodes encrypt and this one does not, the new node must, or the two would be an unencrypted pair.
+        let encrypts = !secrets.is_public() && (self.encrypts || status.router.plaintext_peers.is_some());
+        let mut options = Vec::from_iter(encrypts.then(|| "--encrypt".to_owned()));
+        options.extend(self.options.iter().cloned());
+
+        let mut words = vec!["weave launch".to_owned()];
+        words.extend(self.is_cluster.then(|| "--outside-cluster".to_owned()));
+        // The command repeats the token's options, so that the operator sees them, and an agent of 0.2.0 gets them.
+        words.extend(options.iter().cloned());
+        if secrets.is_public() {
+            words.push("--open-to-anyone".to_owned());
+            words.extend(peers.iter().map(ToString::to_string));
         } else {
-            format!("{command} --token {}", JoinToken { universe, peers, secrets, is_outside })
-        })
+            let token = JoinToken {
+                universe,
+                peers,
+                secrets,
+                is_outside: self.is_cluster,
+                options: options.join(" "),
+            };
+            words.push(format!("--token {token}"));
+        }
+        Ok(words.join(" "))
     }
 
     /// Returns the addresses at which others reach this node: the one to listen on, else those of its default routes, else all.
@@ -93,7 +101,8 @@ impl Inviter {
         let text = match self.command(Vec::new()) {
             Ok(command) => format!(
                 "To add a node, run this command there. It contains a secret: keep it like a password.\n\n  \
-                 {command}\n\n`weave token` prints it again.\n"
+                 {command}\n\n`weave token` prints it again.\n\
+                 This is a new mesh. To join another one instead, run `weave reset --force`, and start with its token.\n"
             ),
             Err(error) => format!("To add a node: {error:#}\n"),
         };

@@ -3,14 +3,18 @@
 //! `node_sync` passes each desired state of the node's network (the *spec*) through `Ipv6Gate::admit`. Pods get the IPv6 range if
 //! the kernel and the MTU allow IPv6, no other route overlaps the range, and the rules of network policies apply to it.
 
-use std::path::PathBuf;
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::{Path, PathBuf};
+use std::time::Instant;
 
 use weave_base::notes::{Notes, Topic};
 use weave_node::net::{NodeHealth, ipv6, overlap};
 use weave_node::policy::PolicyHandle;
 use weave_node::spec::NodeSpec;
 use weave_proto::ipv6::IPV6_MIN_MTU;
-use weave_proto::{Ipv6Range, Names};
+use weave_proto::{Cidr, Ipv6Range, Names};
+
+use super::ipv6_history::Ipv6History;
 
 pub(super) struct Ipv6Gate {
     sysctl_root: PathBuf,
@@ -27,6 +31,9 @@ pub(super) struct Ipv6Gate {
     is_refused: bool,
     /// The last run had another range, and the node's network has not been applied completely since.
     has_earlier_range: bool,
+    history: Ipv6History,
+    /// Whether a route of another program overlaps each of the other ranges. Each is checked once.
+    overlaps: BTreeMap<Cidr, bool>,
 }
 
 struct KernelCheck {
@@ -36,7 +43,7 @@ struct KernelCheck {
 }
 
 impl Ipv6Gate {
-    pub(super) const fn new(sysctl_root: PathBuf, notes: Notes) -> Self {
+    pub(super) fn new(sysctl_root: PathBuf, data_dir: &Path, notes: Notes) -> Self {
         Self {
             sysctl_root,
             notes,
@@ -46,6 +53,8 @@ impl Ipv6Gate {
             kernel_check: None,
             is_refused: false,
             has_earlier_range: false,
+            history: Ipv6History::load(data_dir),
+            overlaps: BTreeMap::new(),
         }
     }
 
@@ -67,10 +76,33 @@ impl Ipv6Gate {
         // A refused range gets an `unreachable` route. Otherwise the node's own packets to pods would take its default route,
         // unencrypted. The range must have passed the check for overlaps, or that route would block another network.
         let blocks_range = self.is_refused && self.free_range == wanted && self.accepts_routes();
-        spec.options.unreachable_ipv6 = if blocks_range { wanted } else { None };
+        spec.options.unreachable_ipv6 = wanted.filter(|_| blocks_range).map(Cidr::from).into_iter().collect();
         let warning = refusal.map(|reason| format!("pods of this node have no IPv6, because {reason}"));
         self.notes.set(Topic::NoIpv6, warning);
         self.notes.show(Topic::Ipv6Mtu, narrow_paths(spec));
+    }
+
+    /// Adds unreachable routes for the pods that have another prefix than the `own` one. `of_peers` are the peers' other ranges.
+    pub(super) fn block_other_ranges(
+        &mut self,
+        spec: &mut NodeSpec,
+        own: Option<Ipv6Range>,
+        of_peers: BTreeSet<Cidr>,
+    ) {
+        let own = own.map(Cidr::from);
+        self.history.update(own.into_iter().chain(of_peers.iter().copied()), Instant::now());
+        self.notes.set(Topic::UnsavedIpv6Ranges, self.history.save().err());
+        let mut others = self.history.ranges();
+        // Without a prefix, the guard drops all IPv6 packets of pods. So such a node keeps no route for an earlier range.
+        others.retain(|range| own.map_or_else(|| of_peers.contains(range), |own| own != *range));
+        self.overlaps.retain(|range, _| others.contains(range));
+        for range in others {
+            // A peer's wrong prefix must not block a network of this node.
+            let find_overlap = || matches!(overlap::find(spec.options.names, range), Ok(Some(_)));
+            if self.accepts_routes() && !*self.overlaps.entry(range).or_insert_with(find_overlap) {
+                spec.options.unreachable_ipv6.insert(range);
+            }
+        }
     }
 
     /// Passes the range, or that there is none, to the network policies, unless they have it already.
@@ -101,7 +133,9 @@ impl Ipv6Gate {
     /// Returns whether [`Self::admit`] may decide differently now.
     pub(super) fn is_outdated(&self) -> bool {
         let has_changed = |last: &KernelCheck| ipv6::obstacle(&self.sysctl_root, last.mtu) != last.obstacle;
-        self.is_refused || self.kernel_check.as_ref().is_some_and(has_changed)
+        self.is_refused
+            || self.history.is_outdated(Instant::now())
+            || self.kernel_check.as_ref().is_some_and(has_changed)
     }
 
     /// Returns why pods cannot have this range: a route that overlaps it, or a setting of the kernel. Remembers both checks.

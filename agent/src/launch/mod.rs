@@ -13,10 +13,13 @@ mod adapters;
 mod agent;
 mod control;
 mod derived;
+mod differences;
 mod directory;
+mod forgotten_options;
 mod hidden;
 mod invitation;
 mod ipv6;
+mod ipv6_history;
 mod join_cluster;
 mod lost_pods;
 mod node_sync;
@@ -38,7 +41,7 @@ use weave_node::net::{NodeNetwork, NodeSettings, overlap};
 use crate::api::control::ControlSocket;
 use crate::api::http::{HttpServer, MapSource};
 use crate::cli::{self, ResetItem, ResetPaths};
-use crate::config::Settings;
+use crate::config::{Settings, advice};
 use crate::diagnose::doctor;
 use crate::diagnose::legacy::LegacyPaths;
 use crate::event_loop::lookup::MAX_LOOKUPS;
@@ -123,6 +126,7 @@ async fn run(settings: Settings) -> Result<()> {
 
 /// Opens what the agent needs, and starts its tasks. If it fails, the kernel's state is unchanged.
 async fn start(mut settings: Settings) -> Result<Agent> {
+    settings.inherit()?;
     settings.kubernetes.proxy = settings.tcp.proxy();
     old_network::check_names(settings.names, &settings.paths.data_dir)?;
     let policy_dir = settings.policies.policy_dir.as_deref();
@@ -152,6 +156,10 @@ async fn start(mut settings: Settings) -> Result<Agent> {
     let http_servers = if cluster.is_some() { Vec::new() } else { HttpServer::bind_all(&settings.watch)? };
     let node = NodeNetwork::start(NodeSettings { sysctl_root: settings.paths.proc_sys.clone() })?;
     let former_peer = lost_pods::find(&settings.paths.data_dir, settings.ipam.range, &store, &mut loaded)?;
+    if !settings.kubernetes.kubernetes {
+        advice::manual_start_note().into_iter().for_each(|note| tracing::warn!("{note}"));
+        forgotten_options::warn(&mut settings);
+    }
     let tcp_listener = tcp_port::listen(&mut settings);
     let prepared = Prepared {
         tcp_listener,

@@ -189,9 +189,10 @@ impl NodeSync {
     async fn apply(&mut self) {
         self.options.is_hidden = *self.hidden.borrow_and_update();
         let Some(snapshot) = self.snapshots.borrow_and_update().clone() else { return };
-        let wanted_ipv6 = snapshot.ipv6;
+        let (wanted_ipv6, other_ipv6) = (snapshot.ipv6, snapshot.other_ipv6.clone());
         let mut spec = self.spec(snapshot);
         self.ipv6.admit(&mut spec, wanted_ipv6, &self.policies).await;
+        self.ipv6.block_other_ranges(&mut spec, wanted_ipv6, other_ipv6);
         self.options.clone_from(&spec.options);
         if self.ends_multicast {
             self.ends_multicast = false;

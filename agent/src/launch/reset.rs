@@ -7,6 +7,7 @@ use weave_node::{net, policy};
 use weave_proto::Names;
 
 use crate::cli::{ResetItem, ResetOutcome, ResetPaths};
+use crate::config::mesh_options;
 use crate::diagnose::legacy::{self, LegacyPaths};
 use crate::{flow_log, kube, policy_dir, store};
 
@@ -14,7 +15,10 @@ use crate::{flow_log, kube, policy_dir, store};
 const DIRECTORIES: [&str; 2] = ["cni", flow_log::DIRECTORY];
 
 /// The agent's files in the data directory, except the store.
-const FILES: [&str; 9] = [
+const FILES: [&str; 12] = [
+    mesh_options::FILE,
+    super::forgotten_options::FILE,
+    super::ipv6_history::FILE,
     kube::SECRET_COPY,
     policy::SAVED_FILE,
     policy::RESOLUTIONS_FILE,

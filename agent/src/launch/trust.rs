@@ -5,7 +5,7 @@
 //! | `--token` | saved secret | peers | action |
 //! |---|---|---|---|
 //! | of another mesh than this node's | any | any | refuse |
-//! | given | any | any | save the token's addresses and, if needed, its secret, and join |
+//! | given | any | any | save the token's addresses and options and, if needed, its secret, and join |
 //! | – | no | none | create a secret and found a mesh |
 //! | – | no | some | refuse, because no peer would accept this node |
 //! | – | yes | given | connect to them |
@@ -29,7 +29,7 @@ use anyhow::{Context, Result, bail};
 use weave_peer::{JoinToken, Secrets};
 use weave_proto::peer::UniverseId;
 
-use crate::config::{IpallocInit, Settings};
+use crate::config::{IpallocInit, Settings, mesh_options};
 use crate::kube::{SECRET_COPY, random_secret, write_secret};
 use crate::store::{Loaded, Store, StoreOp};
 
@@ -60,7 +60,7 @@ const FOUNDS_TOGETHER: &str = "needs the same secret on all nodes that start the
 
 /// What a node without a configured secret does.
 enum Action {
-    /// Saves the token's addresses and, if needed, its secret.
+    /// Saves the token's addresses and options and, if needed, its secret.
     Join(JoinToken),
     /// Creates a secret, and founds a mesh.
     Found,
@@ -102,7 +102,9 @@ pub(super) fn complete(
     let founds = matches!(action, Action::Found);
     match action {
         Action::Join(token) => {
-            // Save the addresses first. After a crash in between, a node with only the secret could not find its mesh.
+            // Save the secret last. After a crash in between, a node with only the secret could not find its mesh, or would
+            // not encrypt.
+            mesh_options::save(&settings.paths.data_dir, &token)?;
             store.commit(vec![StoreOp::Targets(token.peers.clone())])?;
             if universe(loaded).is_none() || !path.exists() {
                 write(&path, &token.secrets.to_lines())?;

@@ -45,7 +45,7 @@ use super::ipv6::Ipv6Gate;
 use super::join_cluster::ClusterMembership;
 use super::node_sync::NodeSync;
 use super::shared_limits::LimitWatch;
-use super::{derived, lost_pods, old_network, weave_net_pods};
+use super::{derived, differences, forgotten_options, lost_pods, old_network, weave_net_pods};
 use crate::api::control::ControlSocket;
 use crate::api::docker::DockerPlugin;
 use crate::api::http::{HttpServer, MapSource};
@@ -137,6 +137,7 @@ pub(super) async fn start(settings: &Settings, prepared: Prepared, map_source: M
     wiring.spawn_node_sync(settings, node_parts)?;
     wiring.spawn_sockets(settings, prepared.control, inviter.clone(), folder)?;
 
+    wiring.watch_differences(settings);
     wiring.watch_networks(settings.kubernetes.cni_conf_dir.clone());
     wiring.watch_old_network(settings.migration.migrate_from, settings.paths.proc_sys.clone());
     wiring.spawn_http(prepared.http_servers, &map_source);
@@ -373,7 +374,11 @@ impl Wiring {
             ends_multicast: settings.multicast.rate().is_none()
                 && weave_kernel::sys::device_index(weave_kernel::names::MULTICAST_VXLAN).is_ok(),
             options: derived::host_options(settings),
-            ipv6: Ipv6Gate::new(settings.paths.proc_sys.clone(), self.notes.clone()),
+            ipv6: Ipv6Gate::new(
+                settings.paths.proc_sys.clone(),
+                &settings.paths.data_dir,
+                self.notes.clone(),
+            ),
             is_ipv6_only: settings.ipam.ipv6_only,
             hidden: self.hidden.subscribe(),
             snapshots: self.snapshots.clone(),
@@ -392,9 +397,9 @@ impl Wiring {
             names: settings.names,
             host: settings.mesh.host,
             port: settings.mesh.port.get(),
-            range: settings.ipam.range,
-            ipv6_prefix: settings.ipam.ipv6_prefix,
-            outside_options: derived::outside_options(settings),
+            is_cluster: settings.kubernetes.kubernetes || settings.kubernetes.is_outside(),
+            encrypts: settings.tunnels.wants_encryption() || forgotten_options::expects_encryption(settings),
+            options: settings.mesh_options(),
             secrets,
             secret_file: settings.identity.secret_file.clone(),
             status: self.status.clone(),
@@ -488,6 +493,17 @@ impl Wiring {
             bail!("it has ended")
         });
         Ok(())
+    }
+
+    /// Starts the task that warns of peers with other settings.
+    fn watch_differences(&mut self, settings: &Settings) {
+        let own = differences::OwnSettings {
+            has_multicast: settings.multicast.rate().is_some(),
+            has_policies: settings.policies.policy_dir.is_some(),
+            dns_domain: settings.dns.dns_domain.to_string(),
+        };
+        let task = differences::watch(own, self.event_loop.clone(), self.status.clone(), self.notes.clone());
+        self.spawn("the comparison of settings", task);
     }
 
     /// Starts the tasks for the network from which the cluster migrates, and for pods that Weave Net has left.

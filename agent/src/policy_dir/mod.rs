@@ -117,7 +117,7 @@ impl<A: AddressAllocator, P: PortManager> PolicyDir<A, P> {
             result = podman::describe_containers(&cni, podman_api.as_deref(), local.subscribe(), &notes) => result,
             result = saved::keep_listings(&data_dir, &event_loop, label_changes, &notes) => result,
             () = other_networks::watch(&cni, &engine, local.subscribe(), &notes) => Ok(()),
-            result = warnings::watch(&event_loop, local.subscribe(), &notes) => result,
+            () = warnings::watch(local.subscribe(), &notes) => Ok(()),
         }
     }
 

@@ -1,41 +1,25 @@
-//! Warns of peers with other policies, and of containers that are isolated because their labels are missing.
+//! Warns of containers that are isolated because their labels are missing.
 //!
-//! Both are normal for a moment, while files are copied to the nodes or a container starts. So a warning needs two checks in a row.
+//! That is normal for a moment, while a container starts. So a warning needs two checks in a row.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use anyhow::Result;
 use tokio::sync::watch;
 use weave_base::notes::{Notes, Topic};
 use weave_cni_server::descriptions::AttachedContainer;
-use weave_router::Router;
 
 use super::cluster::{labelled, name};
 use super::summary::first_of;
-use crate::event_loop::EventLoopHandle;
 
 /// The time between two checks.
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 
-/// Keeps both warnings up to date. Runs until the agent stops.
-pub(super) async fn watch(
-    event_loop: &EventLoopHandle,
-    containers: watch::Receiver<Vec<AttachedContainer>>,
-    notes: &Notes,
-) -> Result<()> {
-    let (mut differing, mut unlabelled) = (LastCheck::default(), LastCheck::default());
+/// Keeps the warning up to date. Runs until the agent stops.
+pub(super) async fn watch(containers: watch::Receiver<Vec<AttachedContainer>>, notes: &Notes) {
+    let mut unlabelled = LastCheck::default();
     loop {
         tokio::time::sleep(CHECK_INTERVAL).await;
-        let peers = event_loop.read(Router::peers_with_other_policies).await?;
-        let warning = differing.update(peers.iter().map(ToString::to_string).collect()).map(|peers| {
-            format!(
-                "other peers enforce other network policies than this one, or none: {peers}; give all agents \
-                 --policy-dir with the same files"
-            )
-        });
-        notes.set(Topic::DifferentPolicies, warning);
-
         let reasons = containers.borrow().iter().filter_map(reason_of_isolation).collect();
         let warning =
             unlabelled.update(reasons).map(|them| format!("network policies isolate containers: {them}"));

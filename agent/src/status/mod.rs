@@ -1,6 +1,7 @@
 //! Reads the status document: finds what is wrong in it, and shows it as text.
 
 pub(crate) mod containers;
+pub(crate) mod encryption;
 pub(crate) mod peers;
 pub(crate) mod problems;
 pub(crate) mod render;

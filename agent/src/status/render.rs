@@ -15,9 +15,9 @@ pub(crate) use table::Table;
 use table::clean;
 use weave_base::time::timestamp;
 use weave_proto::local::status::{
-    AllocationStatus, CacheState, ConnectionState, ConnectionStatus, ControlTrust, DataEncryption,
-    FlowCacheStatus, IpamStatus, MethodStatus, NatStatus, NodeStatus, PeerLinkStatus, PeerStatus,
-    PolicyStatus, Problem, RemovalState, Severity, ShareStatus, Status, TunnelStatus,
+    AllocationStatus, CacheState, ConnectionState, ConnectionStatus, ControlTrust, FlowCacheStatus,
+    IpamStatus, MethodStatus, NatStatus, NodeStatus, PeerLinkStatus, PeerStatus, PolicyStatus, Problem,
+    RemovalState, Severity, ShareStatus, Status, TunnelStatus,
 };
 use weave_proto::{Cidr, Ipv6Range, Nickname, PeerName};
 
@@ -217,7 +217,7 @@ fn router_summary(status: &Status, out: &mut Summary) {
     out.line("Service", "router");
     out.line("Protocol", &format!("weave {}..{}", status.wire.lowest.0, status.wire.highest.0));
     out.line("Name", &named(status.name, Some(&status.nickname)));
-    out.line("Encryption", encryption(router.encryption.data));
+    out.line("Encryption", &super::encryption::summary(router));
     out.line("ControlTrust", trust(router.encryption.control));
     out.line("PeerDiscovery", if router.discovery { "enabled" } else { "disabled" });
     if let Some(NatStatus { kind, address }) = router.nat {
@@ -233,13 +233,6 @@ fn router_summary(status: &Status, out: &mut Summary) {
     if refused > 0 {
         let kinds: Vec<_> = router.refused.iter().map(|(why, count)| format!("{count} {why}")).collect();
         out.line("Refused", &format!("{refused} messages ({})", kinds.join(", ")));
-    }
-}
-
-const fn encryption(data: DataEncryption) -> &'static str {
-    match data {
-        DataEncryption::Disabled => "disabled (packets of pods travel unencrypted)",
-        DataEncryption::Enabled => "enabled (packets of pods travel encrypted)",
     }
 }
 

@@ -86,6 +86,8 @@ kinds! {
     Labels = 27, "labels", 4 * MIB;
     Introduction = 29, "introduction", 64;
     RosterCheck = 30, "roster_check", 64;
+    // A listing takes less than 300 bytes. News take up to 24 bytes per peer.
+    Settings = 31, "settings", 256 * KIB;
 }
 
 impl Kind {

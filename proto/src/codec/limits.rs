@@ -33,6 +33,7 @@ pub(super) fn check_counts(message: &Message) -> Result<(), DecodeError> {
         Message::Query(query) => check_query(&query.body.step),
         Message::Directory(message) => check_listing(Kind::Directory, message),
         Message::Labels(message) => check_listing(Kind::Labels, message),
+        Message::Settings(message) => check_listing(Kind::Settings, message),
         Message::Handshake(_)
         | Message::Terms(_)
         | Message::Introduction(_)

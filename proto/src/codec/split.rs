@@ -66,6 +66,7 @@ pub(super) fn halves(message: &Message) -> Option<(Message, Message)> {
         | Message::Ipv6Range(_)
         | Message::Directory(_)
         | Message::Labels(_)
+        | Message::Settings(_)
         | Message::PodAddresses(_)
         | Message::Query(_) => None,
     }

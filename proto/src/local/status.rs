@@ -6,6 +6,7 @@
 mod counters;
 mod flow_log;
 mod obstacle;
+mod plaintext;
 mod problem;
 #[cfg(test)]
 mod tests;
@@ -22,6 +23,7 @@ use crate::{AddressRange, Cidr, Ipv6Range, Nickname, PeerName, PeerUid};
 pub use counters::{PeerTraffic, ReceivedTraffic, SessionStatus, TunnelStatus};
 pub use flow_log::{FlowLogStatus, NamespaceConnections};
 pub use obstacle::{NatKind, NatStatus, Obstacle};
+pub use plaintext::PlaintextPeers;
 pub use problem::{Problem, ProblemKind, Severity};
 
 /// The status of an agent at one moment.
@@ -121,6 +123,9 @@ pub struct RouterStatus {
     pub conn_limit: Option<u32>,
     /// Whether packets are encrypted, and the secret of the cluster.
     pub encryption: EncryptionStatus,
+    /// The reachable peers that allow unencrypted packets. Missing if all require encryption, or if none does.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub plaintext_peers: Option<PlaintextPeers>,
     /// The targets of the configuration and the operator.
     pub targets: Vec<TargetStatus>,
     /// Connections and connection attempts.

@@ -1,7 +1,8 @@
 //! The directory: the DNS names and the multicast groups of all nodes.
 //!
 //! Each peer signs one [`Listing`] with its own entries. The other peers keep the newest one, and pass it on unchanged.
-//! The [labels of containers](super::labels) are a second directory, whose listings have another [`Content`].
+//! The [labels of containers](super::labels) and the [settings](super::settings) are two further directories,
+//! whose listings have another [`Content`].
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;

@@ -21,6 +21,7 @@ pub mod labels;
 mod ownership;
 pub mod pods;
 pub mod query;
+pub mod settings;
 mod signature;
 pub mod topology;
 pub mod trace;
@@ -171,6 +172,8 @@ pub enum Message {
     Directory(DirectoryMessage),
     /// The labels of the peers' containers, and the peers' TCP ports.
     Labels(DirectoryMessage<labels::NodeLabels>),
+    /// The peers' DNS domains and IPv6 ranges.
+    Settings(DirectoryMessage<settings::ListedSettings>),
 }
 
 /// One step of the exchange by which two peers open their NATs for each other (docs/adr/0028).

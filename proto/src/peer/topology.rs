@@ -62,6 +62,8 @@ impl Features {
     pub const USES_TCP: Self = Self(65536);
     /// The peer links with all peers that have [`Self::INTRODUCTIONS`], even in a large mesh. Only advertisements have this bit.
     pub const KEEPS_LINKS: Self = Self(131_072);
+    /// Serves the names of containers in [`DEFAULT_DOMAIN`](super::settings::DEFAULT_DOMAIN).
+    pub const DEFAULT_DOMAIN: Self = Self(262_144);
 
     /// What every agent since 0.1.0 has. An agent without these features is refused.
     pub const REQUIRED: Self = Self::CHECKPOINTS.with(Self::NEWS).with(Self::DIRECTORY);

@@ -63,6 +63,7 @@ payloads! {
     ipv6_range: Ipv6Range,
     directory: Directory,
     labels: Labels,
+    settings: Settings,
     vxlan_source: VxlanSource,
     pod_addresses: PodAddresses,
     introduction: Introduction,

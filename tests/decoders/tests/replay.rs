@@ -11,7 +11,7 @@ const MUTATIONS: u32 = 3000;
 
 type Target = (&'static str, fn(&[u8]));
 
-const TARGETS: [Target; 25] = [
+const TARGETS: [Target; 26] = [
     ("frames", targets::frames),
     ("hello", targets::hello),
     ("refusal", targets::refusal),
@@ -32,6 +32,7 @@ const TARGETS: [Target; 25] = [
     ("pod_addresses", targets::pod_addresses),
     ("directory", targets::directory),
     ("labels", targets::labels),
+    ("settings", targets::settings),
     ("routed", targets::routed),
     ("query", targets::query),
     ("handshake", targets::handshake),

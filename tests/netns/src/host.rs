@@ -425,7 +425,7 @@ impl Host {
     /// Returns the join token that `weave token` prints.
     pub fn token(&self) -> Result<String> {
         let printed = self.weave(&["token"])?;
-        let token = printed.trim().strip_prefix("weave launch --token ");
+        let token = printed.trim().split_once(" --token ").map(|(_, token)| token);
         token.map(str::to_owned).with_context(|| format!("no token in {printed}"))
     }
 

@@ -32,7 +32,8 @@ pub enum Rejection {
     #[error(
         "its mesh (universe {:016x}) and this one (universe {:016x}) were started separately and use the same \
          addresses: keep the side with more pods, and on every peer of the other side run `weave reset --force`, \
-         then `weave launch` with a peer of the side that stays",
+         then `weave launch` with a peer of the side that stays (with systemd, \
+         run `systemctl stop weave` first, and start with a new WEAVE_TOKEN and `systemctl start weave`)",
         theirs.0, ours.0
     )]
     Universe { theirs: UniverseId, ours: UniverseId },

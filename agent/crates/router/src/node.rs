@@ -19,6 +19,8 @@ pub struct NodeSnapshot {
     pub universe: Cidr,
     /// The IPv6 addresses that belong to `universe`. `None` without a prefix.
     pub ipv6: Option<Ipv6Range>,
+    /// The IPv6 addresses of pods on the peers that have another prefix than this one.
+    pub other_ipv6: BTreeSet<Cidr>,
     /// The node's own address, once it has one.
     pub address: Option<IpAddr>,
     /// The addresses that the operator has added to the node, in ascending order.

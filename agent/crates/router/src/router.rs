@@ -12,6 +12,7 @@ mod labels;
 mod outside;
 mod publish;
 mod queries;
+mod settings;
 mod status;
 mod unstored;
 
@@ -24,6 +25,7 @@ use weave_overlay::{Overlay, ProbeReply, TransportEvent};
 use weave_proto::local::cni::AttachmentKey;
 use weave_proto::peer::directory::Entries;
 use weave_proto::peer::labels::NodeLabels;
+use weave_proto::peer::settings::ListedSettings;
 use weave_proto::peer::{
     Digest, DirectoryMessage, Features, IpamUnicast, Message, PodAddress, RefusalCode, SpaceMessage, Summary,
     TunnelUnicast,
@@ -67,6 +69,7 @@ pub struct Router {
     outside: outside::OutsidePeers,
     directory: DirectoryState<Entries>,
     labels: DirectoryState<NodeLabels>,
+    settings: DirectoryState<ListedSettings>,
     /// The unanswered requests that give addresses away.
     address_requests: BTreeSet<RequestId>,
     published: Published,
@@ -124,6 +127,7 @@ impl Router {
         let mut router = Self {
             directory: DirectoryState::new(me, config.topology.signer.clone(), now),
             labels: DirectoryState::new(me, config.topology.signer.clone(), now),
+            settings: DirectoryState::new(me, config.topology.signer.clone(), now),
             me,
             range,
             seeds,
@@ -164,6 +168,7 @@ impl Router {
     pub fn handle_link_up(&mut self, up: LinkUp, now: Instant) {
         self.directory.add_link(up.link);
         self.labels.add_link(up.link);
+        self.settings.add_link(up.link);
         self.topology.handle_link_up(up, now);
         self.run_until_idle(now);
     }
@@ -176,9 +181,7 @@ impl Router {
             }
         }
         self.topology.handle_link_down(link, reason, now);
-        self.ipam_gossip.drop_link(link);
-        self.directory.drop_link(link, now);
-        self.labels.drop_link(link, now);
+        self.forget_link(link, now);
         self.run_until_idle(now);
     }
 
@@ -211,13 +214,25 @@ impl Router {
             }
             (Message::Labels(message), Some(from)) => {
                 let mesh = &mut Mesh::new(&self.topology, &mut self.outputs);
-                self.unpublished.listeners |= matches!(message, DirectoryMessage::Listing(_));
+                self.unpublished.listings |= matches!(message, DirectoryMessage::Listing(_));
                 let result = self.labels.handle_message(mesh, link, message, now);
                 self.count_rejected(from, result);
             }
-            // The link has ended, or is not accepted yet.
-            (Message::Ipam(_) | Message::Donations(_) | Message::Directory(_) | Message::Labels(_), None) => {
+            (Message::Settings(message), Some(from)) => {
+                let mesh = &mut Mesh::new(&self.topology, &mut self.outputs);
+                self.unpublished.listings |= matches!(message, DirectoryMessage::Listing(_));
+                let result = self.settings.handle_message(mesh, link, message, now);
+                self.count_rejected(from, result);
             }
+            // The link has ended, or is not accepted yet.
+            (
+                Message::Ipam(_)
+                | Message::Donations(_)
+                | Message::Directory(_)
+                | Message::Labels(_)
+                | Message::Settings(_),
+                None,
+            ) => {}
             (message, from) => {
                 if let Message::Digest(Digest { ipam, .. }) | Message::Summary(Summary { ipam, .. }) = message
                 {
@@ -392,6 +407,7 @@ impl Router {
         let queries = self.queries.poll_timeout().map(|at| (at, "repeat or expire a query"));
         let directory = self.directory.poll_timeout().map(|at| (at, "send or compare names and groups"));
         let labels = self.labels.poll_timeout().map(|at| (at, "send or compare labels"));
+        let settings = self.settings.poll_timeout().map(|at| (at, "send or compare settings"));
         let roster =
             self.outside.next_check.map(|at| (at, "ask whether the cluster has saved new addresses"));
         let timers = [
@@ -402,9 +418,18 @@ impl Router {
             queries,
             directory,
             labels,
+            settings,
             roster,
         ];
         timers.into_iter().flatten().min_by_key(|&(at, _)| at)
+    }
+
+    /// Forgets what was to be exchanged on a link that has ended.
+    fn forget_link(&mut self, link: LinkId, now: Instant) {
+        self.ipam_gossip.drop_link(link);
+        self.directory.drop_link(link, now);
+        self.labels.drop_link(link, now);
+        self.settings.drop_link(link, now);
     }
 
     /// Returns the links in use with all neighbours.
@@ -465,9 +490,11 @@ impl Router {
             }
         }
         self.send_ipam_changes(now);
+        self.list_ipv6_range();
         let mesh = &mut Mesh::new(&self.topology, &mut self.outputs);
         self.directory.sync(mesh, now);
         self.labels.sync(mesh, now);
+        self.settings.sync(mesh, now);
         self.unpublished.last_event = Some(now);
         if self.ipam.removed().is_some() && !self.is_rejoining {
             self.is_rejoining = true;
@@ -514,6 +541,7 @@ impl Router {
             let mesh = &mut Mesh::new(&self.topology, &mut self.outputs);
             self.directory.update_peer(mesh, name, now);
             self.labels.update_peer(mesh, name, now);
+            self.settings.update_peer(mesh, name, now);
         }
         let has_new_outside = self.pass_outside_peers(now);
         if has_changed {
@@ -558,9 +586,7 @@ impl Router {
             Event::Punch(punch) => self.outputs.push_back(Output::Punch(punch)),
             Event::Resolve(target) => self.outputs.push_back(Output::Resolve(target)),
             Event::Close { link, refusal } => {
-                self.ipam_gossip.drop_link(link);
-                self.directory.drop_link(link, now);
-                self.labels.drop_link(link, now);
+                self.forget_link(link, now);
                 self.outputs.push_back(Output::Close { link, refusal });
             }
             Event::PersistTargets(targets) => {
@@ -597,7 +623,7 @@ impl Router {
                 self.overlay.handle_vxlan_source(from, addr, now);
                 self.unpublished.other = true;
             }
-            Event::Ipv6Range { from, range } => drop(self.ipv6.last_received.insert(from, range)),
+            Event::Ipv6Range { from, range } => self.on_ipv6_range(from, range),
             Event::PodAddresses { src, mut pods } => {
                 // A member must not claim the addresses of other nodes' pods.
                 pods.retain(|pod| self.is_owner(src, pod));

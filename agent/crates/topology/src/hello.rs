@@ -114,7 +114,8 @@ fn check_universe(one: HelloSide<'_>, other: HelloSide<'_>) -> Result<(), Refusa
     let text = format!(
         "the address range was split twice, independently: {one} belongs to split {:016x}, {other} to split {:016x}, \
          so the same addresses are in use on both sides; keep the side with more pods, and on every peer of \
-         the other side run `weave reset --force`, then `weave launch` with a peer of the side that stays",
+         the other side run `weave reset --force`, then `weave launch` with a peer of the side that stays (with systemd, \
+         run `systemctl stop weave` first, and start with a new WEAVE_TOKEN and `systemctl start weave`)",
         first.0, second.0
     );
     Err(Refusal { code: RefusalCode::Universe, text })

@@ -299,7 +299,9 @@ impl Topology {
             Message::Ipam(_) | Message::Donations(_) => {
                 return unexpected("the allocator's state to the topology");
             }
-            Message::Directory(_) | Message::Labels(_) => return unexpected("the directory to the topology"),
+            Message::Directory(_) | Message::Labels(_) | Message::Settings(_) => {
+                return unexpected("the directory to the topology");
+            }
             Message::Handshake(_) | Message::Introduction(_) | Message::RosterCheck(_) => {
                 return unexpected("a message for unlinked peers");
             }

@@ -86,8 +86,9 @@ pub struct HostOptions {
     pub is_hidden: bool,
     /// The IPv6 addresses that belong to the mesh's range. With `None`, the overlay carries only IPv4.
     pub ipv6: Option<Ipv6Range>,
-    /// The IPv6 addresses of other nodes' pods, if the overlay cannot carry IPv6 here. They get an unreachable route.
-    pub unreachable_ipv6: Option<Ipv6Range>,
+    /// The IPv6 addresses of pods that the overlay does not carry here, such as those of another prefix. They get an unreachable
+    /// route.
+    pub unreachable_ipv6: BTreeSet<Cidr>,
     /// How many multicast and broadcast packets each pod may send per second. `None` if multicast is off.
     pub multicast_rate: Option<NonZeroU32>,
     /// The network from which the cluster migrates.
@@ -118,7 +119,7 @@ impl Default for HostOptions {
             http_ports: BTreeSet::new(),
             is_hidden: false,
             ipv6: None,
-            unreachable_ipv6: None,
+            unreachable_ipv6: BTreeSet::new(),
             multicast_rate: None,
             old_network: None,
             has_flow_log: false,

@@ -15,7 +15,7 @@
 //! | `AdvertisementRequest` | each name once | [`MAX_PEERS`] |
 //! | `News` | the last version of each peer | [`MAX_PEERS`] |
 //! | `Digest`, `Summary` | the newest of each | one of each |
-//! | `Directory`, `Labels` | the newest listing and version of each peer, each request once, the newest summary | [`MAX_PEERS`] |
+//! | `Directory`, `Labels`, `Settings` | the newest listing and version of each peer, each request once, the newest summary | [`MAX_PEERS`] |
 //! | `Query` | all, in order; a full queue drops the oldest | [`MAX_QUERY_BYTES`] |
 //!
 //! They are sent in this order: first requests that a pod may wait for, then the ring, new pods, the topology, the directories, and
@@ -30,6 +30,7 @@ use std::mem::take;
 use weave_proto::peer::directory::{DirectoryMessage, Entries, Listing};
 use weave_proto::peer::ipam::{Donation, MAX_DONATIONS};
 use weave_proto::peer::labels::NodeLabels;
+use weave_proto::peer::settings::ListedSettings;
 use weave_proto::peer::topology::MAX_ADVERTISEMENTS;
 use weave_proto::peer::{
     Advertisement, Digest, EncryptionTerms, IpamState, IpamUnicast, Message, PodAnnouncement, QueryStep,
@@ -77,6 +78,7 @@ pub struct SendQueue {
     summary: Option<Summary>,
     directory: DirectoryQueue<Entries>,
     labels: DirectoryQueue<NodeLabels>,
+    settings: DirectoryQueue<ListedSettings>,
     queries: VecDeque<QueryUnicast>,
     /// Memory that `queries` take, in bytes.
     query_bytes: usize,
@@ -155,6 +157,7 @@ impl SendQueue {
             }
             Message::Directory(message) => self.directory.push(message),
             Message::Labels(message) => self.labels.push(message),
+            Message::Settings(message) => self.settings.push(message),
             Message::Query(query) => self.push_query(query),
             Message::Terms(terms) => self.terms = Some(terms),
             Message::VxlanSource(source) => self.vxlan_source = Some(source),
@@ -188,6 +191,7 @@ impl SendQueue {
             || !self.versions.news.is_empty()
             || !self.directory.versions.news.is_empty()
             || !self.labels.versions.news.is_empty()
+            || !self.settings.versions.news.is_empty()
     }
 
     /// Removes and returns the next message. News stay in the queue unless `with_news` is true.
@@ -207,6 +211,7 @@ impl SendQueue {
             .or_else(|| self.versions.pop_news(with_news).map(Message::News))
             .or_else(|| self.digest.take().map(Message::Digest))
             .or_else(|| self.summary.take().map(Message::Summary))
+            .or_else(|| self.settings.pop(with_news).map(Message::Settings))
             .or_else(|| self.labels.pop(with_news).map(Message::Labels))
             .or_else(|| self.directory.pop(with_news).map(Message::Directory))
             .or_else(|| self.pop_query().map(Message::Query))

@@ -2,11 +2,12 @@
 //!
 //! ```text
 //!   weave-join-  base64url( checksum | text )
-//!   text     = universe, in hexadecimal \n UDP addresses, separated by blanks \n secrets, one per line [ #outside \n ] [ # TCP targets ]
+//!   text     = universe, in hexadecimal \n UDP addresses, separated by blanks \n secrets, one per line
+//!              [ #outside \n ] [ #options OPTIONS \n ] [ # TCP targets ]
 //!   checksum = the first four bytes of SHA-256(text)
 //! ```
 //!
-//! The last two lines are comments among the secrets, so agents of 0.1.0 can use the token, too.
+//! The last three lines are comments among the secrets, so an agent skips those that it does not know.
 //!
 //! A node that already belongs to a mesh compares its *universe*, which identifies the first split of the range, with the token's.
 
@@ -28,6 +29,8 @@ pub const PREFIX: &str = "weave-join-";
 const TCP_LINE: &str = "# ";
 /// The line of a token for machines outside a cluster.
 const OUTSIDE_LINE: &str = "#outside";
+/// The beginning of the line with the options of the mesh.
+const OPTIONS_LINE: &str = "#options ";
 
 /// The fewest characters after [`PREFIX`] with which a text counts as a token. A shorter piece of a token has no secret in it,
 /// and a file name such as `weave-join-token.txt` stays below the limit.
@@ -44,6 +47,8 @@ pub struct JoinToken {
     pub secrets: Secrets,
     /// Whether the node joins as a machine outside a Kubernetes cluster.
     pub is_outside: bool,
+    /// The options of `weave launch` on which the nodes must agree, such as `--encrypt --ipv6-prefix auto`.
+    pub options: String,
 }
 
 /// Why a text is not a [`JoinToken`]. The message does not repeat the text, because it may contain a secret.
@@ -99,8 +104,8 @@ const fn is_base64url(letter: char) -> bool {
 impl FromStr for JoinToken {
     type Err = TokenError;
 
-    fn from_str(text: &str) -> Result<Self, Self::Err> {
-        let text: String = text.split_whitespace().collect();
+    fn from_str(command: &str) -> Result<Self, Self::Err> {
+        let text: String = command.split_whitespace().collect();
         if weave_base::text::trim(&text).is_empty() {
             return Err(TokenError::Empty);
         }
@@ -114,8 +119,19 @@ impl FromStr for JoinToken {
         if *expected != checksum(content) {
             return Err(TokenError::Damaged);
         }
-        parse(content).ok_or(TokenError::Damaged)
+        let mut token = parse(content).ok_or(TokenError::Damaged)?;
+        // The tokens of 0.2.0 have no options, but their commands can have some.
+        let words: Vec<_> = token.options.split_whitespace().chain(options_before_token(command)).collect();
+        token.options = words.join(" ");
+        Ok(token)
     }
+}
+
+/// Returns the words between `launch` and `--token`, without quotes and the backslashes of continued lines.
+fn options_before_token(command: &str) -> impl Iterator<Item = &str> {
+    let before = command.rsplit_once("--token").and_then(|(before, _)| before.rsplit_once("weave launch"));
+    let words = before.unwrap_or_default().1.split_whitespace().map(|it| it.trim_matches(['\\', '"', '\'']));
+    words.filter(|word| !word.is_empty()).skip_while(|word| !word.starts_with("--"))
 }
 
 fn parse(text: &[u8]) -> Option<JoinToken> {
@@ -128,6 +144,11 @@ fn parse(text: &[u8]) -> Option<JoinToken> {
         peers: targets.map(str::parse).collect::<Result<_, _>>().ok()?,
         secrets: Secrets::from_lines(secrets, "the join token").ok()?,
         is_outside: secrets.lines().any(|line| line == OUTSIDE_LINE),
+        options: secrets
+            .lines()
+            .find_map(|line| line.strip_prefix(OPTIONS_LINE))
+            .unwrap_or_default()
+            .to_owned(),
     })
 }
 
@@ -145,6 +166,9 @@ impl fmt::Display for JoinToken {
         let mut text = format!("{:x}\n{}\n{}", self.universe.0, list(false), self.secrets.to_lines());
         if self.is_outside {
             text += &format!("{OUTSIDE_LINE}\n");
+        }
+        if !self.options.is_empty() {
+            text += &format!("{OPTIONS_LINE}{}\n", self.options);
         }
         if self.peers.iter().any(Target::is_tcp) {
             text += &format!("{TCP_LINE}{}", list(true));
@@ -168,6 +192,7 @@ mod tests {
             ],
             secrets: Secrets::from_lines("the first\nthe second", "a test").unwrap(),
             is_outside: true,
+            options: "--encrypt".to_owned(),
         }
     }
 
@@ -181,6 +206,12 @@ mod tests {
             assert_eq!(read.secrets.to_lines(), "the first\nthe second\n");
         }
         assert!(!format!("{token:?}").contains("the first"));
+    }
+
+    #[test]
+    fn options_of_the_command_follow_those_in_the_token() {
+        let command = format!("sudo weave launch --ipv6-prefix 'auto' \\\r\n --token={}", token());
+        assert_eq!(command.parse::<JoinToken>().unwrap().options, "--encrypt --ipv6-prefix auto");
     }
 
     #[test]

@@ -76,7 +76,8 @@ pub(super) fn check(
     };
     let answers = ask_groups(agent, &plan, terminal);
     terminal.progress("");
-    let summary = Summary { labels, answers: answers?, plan, ports };
+    let summary =
+        Summary { labels, answers: answers?, plan, plaintext: status.router.plaintext_peers, ports };
     if args.output.json {
         terminal.print_json(&summary.to_json())?;
     } else {

@@ -11,11 +11,13 @@ use std::fmt;
 
 use serde_json::{Value, json};
 use weave_proto::local::control::{Failure, FailureCode};
+use weave_proto::local::status::PlaintextPeers;
 use weave_proto::peer::check::{CheckReport, Finding, PathProblem};
 use weave_proto::ports::SLEEVE_PORT;
 use weave_proto::{Names, PeerName};
 
 use super::plan::{CheckPlan, SAMPLE_GROUP};
+use crate::status::encryption;
 use crate::status::render::Table;
 use crate::status::selection::MAX_ALL_PAIRS;
 
@@ -36,6 +38,8 @@ pub(super) struct Summary {
     pub(super) labels: BTreeMap<PeerName, String>,
     pub(super) answers: Answers,
     pub(super) plan: CheckPlan,
+    /// The nodes without encryption, if other nodes have it.
+    pub(super) plaintext: Option<PlaintextPeers>,
     /// The ports that advice names.
     pub(super) ports: &'static Names,
 }
@@ -108,8 +112,20 @@ impl Summary {
         for (problem, paths) in by_problem {
             lines.extend(self.lines_by_node(problem, paths));
         }
+        lines.extend(self.unencrypted_pairs());
         lines.sort_by_key(|line| line.is_warning);
         lines
+    }
+
+    fn unencrypted_pairs(&self) -> Option<Line> {
+        let peers = self.plaintext.as_ref().filter(|peers| peers.has_pair())?;
+        Some(Line {
+            is_warning: true,
+            nodes: peers.to_string(),
+            problem: "packets between them can travel unencrypted",
+            reason: "only other nodes require encryption".to_owned(),
+            help: encryption::remedy(),
+        })
     }
 
     /// Returns a line per reason why nodes did not take part. If the operator has chosen nodes, it leaves out the others.
@@ -311,6 +327,12 @@ impl fmt::Display for Summary {
             writeln!(f, "{encrypted} paths must be encrypted, and no test packet on them was readable.")?;
         }
         let has_failed = lines.iter().any(|line| !line.is_warning);
+        // This also names the nodes that trust each other's subnets.
+        if !has_failed && (1..tested).contains(&encrypted) {
+            let ends = self.reports().filter(|(_, report)| report.encrypted < report.tested);
+            let ends = self.list(&ends.map(|(peer, _)| peer).collect());
+            writeln!(f, "{} paths do not require encryption. Their ends are {ends}.", tested - encrypted)?;
+        }
         let has_warnings = !lines.is_empty();
         let result = match (self.plan.is_sample, has_warnings) {
             _ if has_failed => "The check has failed.",

@@ -225,7 +225,11 @@ fn agent(node: &Node) -> Vec<Finding> {
     }
     let Some(status) = &node.status else {
         let text = "the agent is not running, so nothing is known about other nodes";
-        return vec![Finding::warning(CHECK, text, "start it with `weave launch`")];
+        return vec![Finding::warning(
+            CHECK,
+            text,
+            format!("start it with `{}`", crate::config::advice::start_command()),
+        )];
     };
     let finding = |problem: &status::Problem| {
         let text = match &problem.detail {

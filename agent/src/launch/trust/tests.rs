@@ -84,8 +84,14 @@ fn founding(nonce: u64) -> Founding {
 fn token(nonce: u64, secret: &str) -> String {
     let universe = weave_ipam::universe_id(DEFAULT_RANGE.parse().unwrap(), &founding(nonce));
     let secrets = Secrets::from_lines(secret, "a test").unwrap();
-    JoinToken { universe, peers: vec!["10.0.0.1:6783".parse().unwrap()], secrets, is_outside: false }
-        .to_string()
+    JoinToken {
+        universe,
+        peers: vec!["10.0.0.1:6783".parse().unwrap()],
+        secrets,
+        is_outside: false,
+        options: String::new(),
+    }
+    .to_string()
 }
 
 #[test]

@@ -3,8 +3,8 @@
 pub(crate) mod schema;
 
 use weave_proto::local::status::{
-    ConnectionStatus, EncryptionStatus, FlowLogStatus, MethodStatus, NamespaceConnections, RemovalState,
-    RemovedStatus, RingEntryStatus, TargetStatus, WireStatus,
+    ConnectionStatus, DataEncryption, EncryptionStatus, FlowLogStatus, MethodStatus, NamespaceConnections,
+    RemovalState, RemovedStatus, RingEntryStatus, TargetStatus, WireStatus,
 };
 use weave_proto::peer::{UniverseId, WireVersion};
 use weave_proto::{AddressRange, PeerUid};
@@ -151,8 +151,6 @@ pub(crate) fn sample() -> Status {
     status.waiting_for.clear();
     status.router = RouterStatus {
         port: 6783,
-        tcp_port: None,
-        nat: None,
         discovery: true,
         conn_limit: Some(200),
         encryption: EncryptionStatus { data: DataEncryption::Disabled, control: ControlTrust::ClusterSecret },
@@ -177,6 +175,7 @@ pub(crate) fn sample() -> Status {
         ],
         terminations: 5,
         refused: [("update for a range I own".to_owned(), 1)].into(),
+        ..RouterStatus::default()
     };
     status.ipam = Some(ipam_status());
     status.node = NodeStatus {

@@ -18,6 +18,7 @@ use crate::peer::ipam::{
 };
 use crate::peer::labels::{LabelledContainer, NodeLabels};
 use crate::peer::query::MAX_ANSWER;
+use crate::peer::settings::ListedSettings;
 use crate::peer::topology::GossipVersion;
 use crate::peer::{
     AdvertisedLink, Advertisement, AdvertisementSignature, AnnouncementSignature, BareSignature, Digest,
@@ -68,6 +69,7 @@ pub(super) fn pinned() -> Vec<(&'static str, Message)> {
         ("directory_request", Message::Directory(DirectoryMessage::Request(vec![name(1)]))),
         ("directory_summary", Message::Directory(DirectoryMessage::Summary(7))),
         ("labels", Message::Labels(DirectoryMessage::Listing(Box::new(labels())))),
+        ("settings", Message::Settings(DirectoryMessage::Listing(Box::new(settings())))),
         ("routed", Message::Routed(routed())),
         ("pod_addresses_sealed", Message::PodAddresses(pods())),
         ("query", Message::Query(query(QueryStep::Ask("{\"query\":\"status\"}".to_owned())))),
@@ -212,6 +214,12 @@ pub(super) fn labels() -> Listing<NodeLabels> {
         extra_addresses: vec![[10, 47, 250, 1].into()],
         tcp_port: Some(443),
     };
+    Listing { owner: name(1), uid: PeerUid(3), version: GossipVersion(700), entries, signature: signature(1) }
+}
+
+fn settings() -> Listing<ListedSettings> {
+    let ipv6_range = "fd00::a20:0/108".parse::<Cidr>().unwrap().try_into().ok();
+    let entries = ListedSettings { dns_domain: Some("shop.internal".to_owned()), ipv6_range };
     Listing { owner: name(1), uid: PeerUid(3), version: GossipVersion(700), entries, signature: signature(1) }
 }
 

@@ -211,7 +211,8 @@ fn prefix_is_added_changed_and_removed_node_by_node() {
         restart(b, &options(a).flag(PREFIX))?;
         hosts.iter().try_for_each(|host| wait_warning(host, &[]))?;
         let state = b.fingerprint()?;
-        ensure!(!state.iter().any(|line| line.contains("fd00:7:")), "the earlier prefix is left: {state:#?}");
+        let is_left = |line: &String| line.contains("fd00:7:") && !line.contains("unreachable");
+        ensure!(!state.iter().any(is_left), "the earlier prefix is left: {state:#?}");
 
         let (new, far) = (a.pod("new")?, b.pod("far")?);
         ensure!(far.ipv6_service()? == SocketAddr::new(IpAddr::V6(twin(far.address())), PORT));
@@ -228,10 +229,69 @@ fn prefix_is_added_changed_and_removed_node_by_node() {
         ensure!(probe::ping(new.ns(), twin(far.address())).is_err(), "IPv6 passes without the option");
         new.detach(a)?;
         probe::reach(far.ns(), old.service(), "old")?;
+        restart(b, &options(a).flag("--ipv6-prefix=off"))?;
+        wait_warning(a, &["this start lacks --ipv6-prefix", "--ipv6-prefix=off"])?;
+        wait_warning(b, &[])?;
         eventually(TIMEOUT, "nothing of IPv6 is left", || {
             let now = objects()?;
             ensure!(now == without, "{now:#?} instead of {without:#?}");
             Ok(())
         })
+    });
+}
+
+#[test]
+fn no_packet_leaves_unencrypted_while_the_prefix_changes() {
+    run_in_lab(|lab| {
+        let options = |prefix| {
+            AgentOptions::secured().secret(&"s3cret ".repeat(6)).flags(&[
+                "--encrypt",
+                "--no-discovery",
+                prefix,
+            ])
+        };
+        let (a, hub, c) = (lab.host("a")?, lab.host("hub")?, lab.host("c")?);
+        node::add_router(lab, &a)?;
+        hub.launch(&options(PREFIX))?;
+        // The two other nodes have no link with each other, as in a large mesh.
+        let spoke = |prefix| options(prefix).flags(&["--ipalloc-init=observer", &hub.address().to_string()]);
+        for host in [&a, &c] {
+            host.launch(&spoke(PREFIX))?;
+            host.wait_ready()?;
+        }
+        let (old, old_far) = (a.pod("old")?, hub.pod("old-far")?);
+        let wire = Capture::start(&*a.ns()?, UPLINK, "ip6 and udp")?;
+        let send = |from: &Pod, to: &Pod| -> Result<()> {
+            probe::send_udp(from.ns(), to.ipv6_service()?, b"secret")?;
+            ensure!(
+                probe::send_udp(&*a.ns()?, to.ipv6_service()?, b"secret").is_err(),
+                "the node has a route"
+            );
+            Ok(())
+        };
+
+        let new_prefix = "--ipv6-prefix=fd00:7::/64";
+        restart(&c, &spoke(new_prefix))?;
+        wait_warning(&a, &["c has fd00:7::a20:0/108"])?;
+        let new_far = c.pod("new-far")?;
+        eventually(TIMEOUT, "a blocks the new range", || {
+            ensure!(a.ns()?.ip("-6 route")?.contains("unreachable fd00:7:"));
+            Ok(())
+        })?;
+        send(&old, &new_far)?;
+
+        // From now on, no peer can report its range.
+        hub.stop_agent()?;
+        restart(&a, &spoke(PREFIX))?;
+        send(&old, &new_far)?;
+        restart(&a, &spoke(new_prefix))?;
+        let new = a.pod("new")?;
+        send(&new, &old_far)?;
+
+        probe::send_udp(new.ns(), node::OUTSIDE, b"public")?;
+        wire.wait(TIMEOUT)?;
+        let seen = wire.finish()?;
+        ensure!(seen.iter().all(|line| line.contains("> 2001:db8:9::1")), "{seen:#?}");
+        Ok(())
     });
 }

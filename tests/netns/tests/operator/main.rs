@@ -4,6 +4,7 @@ mod check;
 mod doctor;
 mod installation;
 mod joining;
+mod mesh_settings;
 mod optimised_build;
 mod platforms;
 mod prometheus;

@@ -39,6 +39,8 @@ fn page_follows_three_real_agents() {
         let mut page = open(&hosts[0])?;
         page.wait_text("#map", &["node2", "node3", "fastdp", "unencrypted"])?;
         page.wait_text("#health", &["No problems"])?;
+        let status = hosts[0].weave(&["status"])?;
+        ensure!(status.contains("except to and from the trusted peers node"), "{status}");
         check_keyboard(&mut page)?;
 
         let owners = [0, 0, 1, 1, 1, 1, 1, 1, 2, 2, 2].into_iter().enumerate();
@@ -125,7 +127,7 @@ fn open_enlarged(hosts: &[Arc<Host>], peers: usize) -> Result<Browser> {
 }
 
 /// Opens the page that `weave ui` names.
-fn open(host: &Host) -> Result<Browser> {
+pub(crate) fn open(host: &Host) -> Result<Browser> {
     let (url, output) = (format!("{ORIGIN}ui"), host.weave(&["ui"])?);
     ensure!(output.starts_with(&format!("Open {url} ")), "{output}");
     let mut page = Browser::open(host, &url)?;

@@ -310,7 +310,7 @@ fn folder_applies_when_it_changes_and_its_errors_change_nothing() {
 
         write_policy(&a, "servers.yaml", &SERVERS.replace("role: client", "role: admin"))?;
         wait_denied(&client, server.service())?;
-        wait_warning(&b, "or none: a; old;", true)?;
+        wait_warning(&b, "or none: a, old;", true)?;
         write_policy(&a, "servers.yaml", &SERVERS.replace("Deny", "Refuse"))?;
         let error = "servers.yaml: ClusterNetworkPolicy servers: spec.ingress[1]";
         wait_warning(&a, error, true)?;

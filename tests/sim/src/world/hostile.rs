@@ -30,6 +30,7 @@ pub(super) fn variants(message: &Message) -> Vec<Message> {
         Message::Query(query) => extremes(query).into_iter().map(Message::Query).collect(),
         Message::Directory(message) => extremes(message).into_iter().map(Message::Directory).collect(),
         Message::Labels(message) => extremes(message).into_iter().map(Message::Labels).collect(),
+        Message::Settings(message) => extremes(message).into_iter().map(Message::Settings).collect(),
         Message::AdvertisementRequest(_)
         | Message::Hello(_)
         | Message::Refusal(_)

@@ -1,5 +1,5 @@
-//! Replicates a directory: one signed listing per peer. One directory has the DNS names and multicast groups, and a second one
-//! has the labels of containers.
+//! Replicates a directory: one signed listing per peer. One directory has the DNS names and multicast groups, a second one
+//! has the labels of containers, and a third one the settings that peers compare.
 //!
 //! * **Publish.** A peer sends its new listing to all neighbours.
 //! * **Announce.** Each of those sends only the listing's version to its other neighbours, as *news*. A peer that lacks this
@@ -18,6 +18,7 @@ use weave_proto::PeerName;
 use weave_proto::codec::listing_text;
 use weave_proto::peer::directory::{Content, Directory, Entries, ListedPeer, Listing};
 use weave_proto::peer::labels::NodeLabels;
+use weave_proto::peer::settings::ListedSettings;
 use weave_proto::peer::{
     DirectoryMessage, Features, GossipVersion, MAX_PEERS, Message, Signer, VersionStamp,
 };
@@ -48,8 +49,8 @@ pub(super) trait Replicated: Content {
 
     fn message(message: DirectoryMessage<Self>) -> Message;
 
-    /// Returns the output that reports a new or a dropped listing.
-    fn output(peer: PeerName, listed: Option<ListedPeer<Self>>) -> Output;
+    /// Returns the output that reports a new or a dropped listing. `None` if only the router reads the directory.
+    fn output(peer: PeerName, listed: Option<ListedPeer<Self>>) -> Option<Output>;
 }
 
 impl Replicated for Entries {
@@ -62,8 +63,8 @@ impl Replicated for Entries {
         Message::Directory(message)
     }
 
-    fn output(peer: PeerName, listed: Option<ListedPeer>) -> Output {
-        Output::Listed(peer, listed)
+    fn output(peer: PeerName, listed: Option<ListedPeer>) -> Option<Output> {
+        Some(Output::Listed(peer, listed))
     }
 }
 
@@ -77,8 +78,23 @@ impl Replicated for NodeLabels {
         Message::Labels(message)
     }
 
-    fn output(_: PeerName, _: Option<ListedPeer<Self>>) -> Output {
-        Output::LabelsChanged
+    fn output(_: PeerName, _: Option<ListedPeer<Self>>) -> Option<Output> {
+        Some(Output::LabelsChanged)
+    }
+}
+
+impl Replicated for ListedSettings {
+    const FEATURE: Features = Features::LABELS;
+    const WRONG_SIGNATURE: &str = "a listing of settings has a wrong signature";
+    const RIVAL_KEY: &str = "a listing of settings is signed with another key than its peer's";
+    const TOO_MANY: &str = "the mesh has too many listings of settings";
+
+    fn message(message: DirectoryMessage<Self>) -> Message {
+        Message::Settings(message)
+    }
+
+    fn output(_: PeerName, _: Option<ListedPeer<Self>>) -> Option<Output> {
+        None
     }
 }
 
@@ -201,6 +217,11 @@ impl<C: Replicated> DirectoryState<C> {
 
     pub(super) const fn listings(&self) -> &Directory<C> {
         &self.listings
+    }
+
+    /// Returns what this peer lists. `None` until [`Self::set_own`].
+    pub(super) const fn own(&self) -> Option<&C> {
+        self.own_entries.as_ref()
     }
 
     /// Sets what this peer lists. It must be valid.
@@ -415,7 +436,7 @@ impl<C: Replicated> DirectoryState<C> {
             self.others_entries = self.others_entries + count(listed.as_ref()) - count(old.as_ref());
         }
         self.listings.extend(listed.clone().map(|listed| (peer, listed)));
-        mesh.outputs.push_back(C::output(peer, listed));
+        mesh.outputs.extend(C::output(peer, listed));
     }
 
     fn send_versions(&self, mesh: &mut Mesh<'_>, link: LinkId) {

@@ -1,14 +1,17 @@
 //! Derives the IPv6 range of pods, and compares it with that of other peers.
 //!
-//! Each advertisement shows by [`Features::IPV6`] whether its peer has a prefix. Neighbours also send each other their range.
+//! Each advertisement shows by [`Features::IPV6`] whether its peer has a prefix. The directory of settings has the ranges.
+//! Neighbours also send each other their range, because agents of 0.2.0 lack that directory.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
+use weave_proto::peer::settings::ListedSettings;
 use weave_proto::peer::{Features, Message};
-use weave_proto::{Ipv6Prefix, Ipv6Range, PeerName};
+use weave_proto::{Cidr, Ipv6Prefix, Ipv6Range, PeerName};
 use weave_topology::{LinkId, PeerView};
 
 use super::Router;
+use super::directory::Mesh;
 use crate::Output;
 
 /// Most peers that a warning names.
@@ -20,7 +23,7 @@ pub(crate) struct Ipv6State {
     prefix: Option<Ipv6Prefix>,
     /// The last link on which each neighbour got the range.
     last_sent: BTreeMap<PeerName, LinkId>,
-    pub(super) last_received: BTreeMap<PeerName, Ipv6Range>,
+    last_received: BTreeMap<PeerName, Ipv6Range>,
 }
 
 impl Router {
@@ -33,6 +36,29 @@ impl Router {
 
     pub(super) fn ipv6_range(&self) -> Option<Ipv6Range> {
         self.ipv6.prefix?.range(self.range, self.ipam.universe_id())
+    }
+
+    pub(super) fn on_ipv6_range(&mut self, from: PeerName, range: Ipv6Range) {
+        self.ipv6.last_received.insert(from, range);
+        self.unpublished.other |= Some(range) != self.ipv6_range();
+    }
+
+    /// Lists the range once it is known. With [`Ipv6Prefix::Auto`], that is after the first split.
+    pub(super) fn list_ipv6_range(&mut self) {
+        let ipv6_range = self.ipv6_range();
+        if self.settings.own().is_none_or(|own| own.ipv6_range != ipv6_range) {
+            let own = ListedSettings { ipv6_range, ..self.settings.own().cloned().unwrap_or_default() };
+            self.settings.set_own(&mut Mesh::new(&self.topology, &mut self.outputs), own);
+        }
+    }
+
+    /// Returns the ranges of the peers with another prefix. Unreachable peers count, because their pods may still run.
+    pub(super) fn other_ipv6_ranges(&self) -> BTreeSet<Cidr> {
+        let own = self.ipv6_range();
+        let listed = self.settings.listings().values().filter_map(|peer| peer.listing.entries.ipv6_range);
+        let all = listed.chain(self.ipv6.last_received.values().copied());
+        // A member must not name any other addresses than the twins of the mesh's range, because the node blocks them.
+        all.filter(|&range| Some(range) != own).filter_map(|range| range.part(self.range)).collect()
     }
 
     /// Sends the range on each new link, and forgets former neighbours.
@@ -53,7 +79,8 @@ impl Router {
         let mut differing = Vec::new();
         for PeerView { advertisement: peer, reachable } in self.topology.peers() {
             let has_prefix = peer.features.has(Features::IPV6);
-            let range = self.ipv6.last_received.get(&peer.name).filter(|_| has_prefix);
+            let listed = || self.listed_settings(peer)?.ipv6_range.as_ref();
+            let range = self.ipv6.last_received.get(&peer.name).or_else(listed).filter(|_| has_prefix);
             let has_other_range = own.zip(range).is_some_and(|(own, &other)| own != other);
             let differs = has_prefix != self.ipv6.prefix.is_some() || has_other_range;
             if differs && reachable && peer.name != self.me {
@@ -76,7 +103,7 @@ impl Router {
     }
 }
 
-/// Describes a peer's setting. Its `range` is known only if it is this peer or a neighbour.
+/// Describes a peer's setting. Its `range` may be unknown.
 fn describe(has_prefix: bool, range: Option<&Ipv6Range>) -> String {
     range.map_or_else(|| if has_prefix { "a prefix" } else { "none" }.to_owned(), ToString::to_string)
 }

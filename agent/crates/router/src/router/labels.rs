@@ -5,9 +5,9 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Instant;
 
-use weave_proto::peer::directory::{Directory, Listing};
+use weave_proto::PeerName;
+use weave_proto::peer::directory::Listing;
 use weave_proto::peer::labels::{LabelledContainer, NodeLabels};
-use weave_proto::{Nickname, PeerName};
 
 use super::Router;
 use super::directory::Mesh;
@@ -63,16 +63,4 @@ impl Router {
         });
         listed.chain(self.topology.tcp_targets()).collect()
     }
-
-    /// Returns the reachable peers that enforce other policies than this one, or none.
-    pub fn peers_with_other_policies(&self) -> Vec<Nickname> {
-        let directory = self.labels.listings();
-        let own = policies_of(directory, self.me);
-        let differing = self.reachable.keys().filter(|&&peer| policies_of(directory, peer) != own);
-        differing.filter_map(|&peer| Some(self.topology.known_peer(peer)?.nickname.clone())).collect()
-    }
-}
-
-fn policies_of(directory: &Directory<NodeLabels>, peer: PeerName) -> Option<u64> {
-    directory.get(&peer)?.listing.entries.policies
 }

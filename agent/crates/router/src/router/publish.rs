@@ -46,8 +46,8 @@ pub(super) struct Unpublished {
     /// The ranges of any owner.
     pub(super) ranges: bool,
     pub(super) own_ranges: bool,
-    /// The TCP ports that other peers list.
-    pub(super) listeners: bool,
+    /// The TCP ports and IPv6 ranges that other peers list.
+    pub(super) listings: bool,
     /// Anything else that the overlay or the kernel depends on.
     pub(super) other: bool,
     /// The time of the last event. `None` if there was none.
@@ -58,7 +58,7 @@ impl Router {
     /// Returns when changes of other peers may be published. `None` if there are none, or they need not wait.
     pub(super) fn next_publication(&self) -> Option<Instant> {
         let has_changes =
-            self.unpublished.ranges || self.unpublished.listeners || !self.unpublished.peers.is_empty();
+            self.unpublished.ranges || self.unpublished.listings || !self.unpublished.peers.is_empty();
         if !has_changes || !self.topology.is_large() {
             return None;
         }
@@ -93,11 +93,11 @@ impl Router {
         self.publish_unlinked_peers(&peers);
         self.forward_overlay_outputs();
         let table_changed = self.overlay.take_changed();
-        let has_listeners = are_peers_due && take(&mut self.unpublished.listeners);
-        if (table_changed && has_peers) || has_listeners {
+        let has_listings = are_peers_due && take(&mut self.unpublished.listings);
+        if (table_changed && has_peers) || has_listings {
             self.count_snapshot(now);
         }
-        if table_changed || changed || has_listeners {
+        if table_changed || changed || has_listings {
             self.publish_snapshot(table_changed);
         }
         if self.overlay.needed_links() != self.topology.needed_links() {
@@ -236,11 +236,12 @@ impl Router {
         extra_addresses.sort_unstable();
         let (address, own_ranges) = (self.expose.address(), self.ranges_of(self.me));
         let (ipv6, tcp_listeners) = (self.ipv6_range(), self.tcp_listeners());
+        let other_ipv6 = self.other_ipv6_ranges();
         let table = table_changed.then(|| self.overlay.table());
         // Ignore changes of the pods: ADD and DEL configure the kernel themselves.
         let is_same = |old: &NodeSnapshot| {
             (old.address, &old.extra_addresses, &old.own_ranges) == (address, &extra_addresses, &own_ranges)
-                && (old.ipv6, &old.tcp_listeners) == (ipv6, &tcp_listeners)
+                && (old.ipv6, &old.other_ipv6, &old.tcp_listeners) == (ipv6, &other_ipv6, &tcp_listeners)
                 && table.as_ref().is_none_or(|table| *table == *old.table)
         };
         if self.published.snapshot.as_ref().is_some_and(is_same) {
@@ -249,6 +250,7 @@ impl Router {
         let new = NodeSnapshot {
             universe: self.range,
             ipv6,
+            other_ipv6,
             address,
             extra_addresses,
             own_ranges,

@@ -73,6 +73,8 @@ pub enum Topic {
     Ipv6Services,
     /// Pods have addresses of an earlier IPv6 prefix.
     EarlierIpv6Prefix,
+    /// The IPv6 ranges that the mesh has had cannot be saved.
+    UnsavedIpv6Ranges,
     /// A path is too narrow for IPv6.
     Ipv6Mtu,
     /// The agent cannot watch the MTU of the node's devices.
@@ -95,6 +97,10 @@ pub enum Topic {
     MulticastForwarding,
     /// There are too many multicast groups.
     MulticastGroups,
+    /// Only some peers have multicast.
+    DifferentMulticast,
+    /// Other peers have another DNS domain.
+    DifferentDomain,
     /// The DNS server cannot listen.
     DnsSockets,
     /// The host's resolvers do not answer.
@@ -134,6 +140,7 @@ pub enum Severity {
 
 impl Topic {
     /// Returns what a warning of this topic means for the node.
+    #[expect(clippy::too_many_lines, reason = "it is a table with one line per topic")]
     pub const fn severity(self) -> Severity {
         match self {
             Self::UnwrittenConflist
@@ -163,14 +170,18 @@ impl Topic {
             | Self::PodmanLabels => Severity::Warning(Reason::Policies),
             Self::ApiServer
             | Self::OutsideMachines
+            | Self::DifferentMulticast
+            | Self::DifferentDomain
             | Self::NetworkPolicies
             | Self::ClusterNetworkPolicies => Severity::Cluster,
             Self::Migration | Self::WeaveNetPods | Self::OldNetworkFilter => {
                 Severity::Warning(Reason::Migration)
             }
-            Self::NoIpv6 | Self::Ipv6Services | Self::EarlierIpv6Prefix | Self::Ipv6Mtu => {
-                Severity::Warning(Reason::Ipv6)
-            }
+            Self::NoIpv6
+            | Self::Ipv6Services
+            | Self::EarlierIpv6Prefix
+            | Self::UnsavedIpv6Ranges
+            | Self::Ipv6Mtu => Severity::Warning(Reason::Ipv6),
             Self::UnderlayMtu | Self::VxlanTraffic => Severity::Warning(Reason::Paths),
             Self::TrackedConnections => Severity::Warning(Reason::Conntrack),
             Self::MasqueradePorts

@@ -165,7 +165,7 @@ fn routes(spec: &NodeSpec) -> BTreeMap<RouteKey, Route> {
     for pod in &spec.pods {
         routes.insert(RouteKey::host(pod.address), Route::on_device(&pod.host_interface, spec.address));
     }
-    for destination in [spec.mesh_range].into_iter().chain(spec.options.unreachable_ipv6.map(Cidr::from)) {
+    for destination in [spec.mesh_range].into_iter().chain(spec.options.unreachable_ipv6.iter().copied()) {
         routes.insert(RouteKey { destination, metric: UNREACHABLE_METRIC }, Route::Unreachable);
     }
     routes

@@ -21,6 +21,7 @@ fn summary(nodes: u8, findings: &[(u8, Finding)], failures: &[(u8, Failure)]) ->
         (peer(number), failure.map_or_else(|| Ok(report(number)), |(_, failure)| Err(failure.clone())))
     };
     Summary {
+        plaintext: None,
         ports: &USUAL,
         labels: (1..=nodes).map(|number| (peer(number), format!("node{number}"))).collect(),
         answers: (1..=nodes).map(answer).collect(),
@@ -141,7 +142,7 @@ fn problem_on_all_paths_of_a_large_sample_has_few_lines() {
     }
     answers.insert(name(7), Err(unreachable(7).1));
     let labels = nodes.iter().map(|&peer| (peer, peer.to_string())).collect();
-    let lines = Summary { labels, answers, plan, ports: &USUAL }.lines();
+    let lines = Summary { labels, answers, plan, plaintext: None, ports: &USUAL }.lines();
     assert_eq!(lines.len(), 1 + MAX_LINES + 1);
     assert_eq!(lines[0].problem, "no answer from node and agent", "only its group has tested the node");
     assert_eq!(lines[MAX_LINES + 1].nodes, "36945 more pairs");

@@ -9,7 +9,8 @@ use weave_netns::raw_link::RawLink;
 use super::*;
 
 /// A host behind the underlay's router.
-const OUTSIDE: SocketAddr = SocketAddr::new(IpAddr::V6(Ipv6Addr::new(0x2001, 0xdb8, 9, 0, 0, 0, 0, 1)), PORT);
+pub(super) const OUTSIDE: SocketAddr =
+    SocketAddr::new(IpAddr::V6(Ipv6Addr::new(0x2001, 0xdb8, 9, 0, 0, 0, 0, 1)), PORT);
 
 /// Returns a frame with a message of neighbour discovery. `macs` are the frame's destination and source.
 pub(super) fn icmpv6_frame(

@@ -1,0 +1,92 @@
+//! Says how to start the agent and how to change its settings on this node: through systemd if the unit is installed.
+//!
+//! `weave launch` does not read the unit's settings. So advice to run it would take encryption and policies from such a node.
+
+use std::path::Path;
+
+/// The unit's `EnvironmentFile`.
+pub(crate) const SETTINGS_FILE: &str = "/etc/weave/weave.env";
+
+/// The folders in which operators and packages install units (systemd.unit(5)).
+const UNIT_FOLDERS: [&str; 4] = [
+    "/etc/systemd/system",
+    "/usr/local/lib/systemd/system",
+    "/usr/lib/systemd/system",
+    "/lib/systemd/system",
+];
+
+/// An option of `weave launch`, and its variable.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct LaunchOption {
+    /// The name without its two hyphens.
+    pub(crate) name: &'static str,
+    variable: &'static str,
+}
+
+pub(crate) const ENCRYPT: LaunchOption = LaunchOption { name: "encrypt", variable: "WEAVE_ENCRYPT" };
+pub(crate) const POLICY_DIR: LaunchOption = LaunchOption { name: "policy-dir", variable: "WEAVE_POLICY_DIR" };
+pub(crate) const NO_POLICIES: LaunchOption =
+    LaunchOption { name: "no-policies", variable: "WEAVE_NO_POLICIES" };
+pub(crate) const IPV6_PREFIX: LaunchOption =
+    LaunchOption { name: "ipv6-prefix", variable: "WEAVE_IPV6_PREFIX" };
+pub(crate) const TCP_PORT: LaunchOption = LaunchOption { name: "tcp-port", variable: "WEAVE_TCP_PORT" };
+pub(crate) const MULTICAST: LaunchOption = LaunchOption { name: "multicast", variable: "WEAVE_MULTICAST" };
+pub(crate) const DNS_DOMAIN: LaunchOption = LaunchOption { name: "dns-domain", variable: "WEAVE_DNS_DOMAIN" };
+
+impl LaunchOption {
+    /// Returns the steps that give the running agent this value.
+    pub(crate) fn how_to_set(self, value: &str) -> String {
+        let setting = self.with_value(value);
+        if has_unit() {
+            format!("set {setting} in {SETTINGS_FILE} and run `{}`", restart_command())
+        } else {
+            format!("restart the agent with {setting}")
+        }
+    }
+
+    /// Returns what the operator writes: a line of the unit's settings, or else an option.
+    pub(crate) fn with_value(self, value: &str) -> String {
+        let Self { name, variable } = self;
+        let value = shlex::try_quote(value).unwrap_or_default();
+        if has_unit() {
+            format!("`{variable}={value}`")
+        } else if value == "true" {
+            format!("`--{name}` (or {variable}=true)")
+        } else {
+            format!("`--{name}={value}` (or {variable})")
+        }
+    }
+}
+
+/// Returns whether the agent's unit is installed, and not masked.
+pub(crate) fn has_unit() -> bool {
+    let mut units = UNIT_FOLDERS.into_iter().map(|folder| Path::new(folder).join("weave.service"));
+    // A masked unit is a link to /dev/null. Unit tests do not depend on the machine on which they run.
+    !cfg!(test) && units.find(|unit| unit.exists()).is_some_and(|unit| unit.is_file())
+}
+
+/// Returns the command that starts the agent.
+pub(crate) fn start_command() -> &'static str {
+    if has_unit() { "systemctl start weave" } else { "weave launch" }
+}
+
+/// Returns the commands that replace the running agent with one of the unit.
+fn restart_command() -> &'static str {
+    if is_unit_active() { "systemctl restart weave" } else { "weave stop; systemctl restart weave" }
+}
+
+/// Returns whether systemd runs the agent. It keeps this link while the unit is active.
+fn is_unit_active() -> bool {
+    Path::new("/run/systemd/units/invocation:weave.service").is_symlink()
+}
+
+/// Returns a note for an agent that the operator starts by hand, although the unit is installed.
+pub(crate) fn manual_start_note() -> Option<String> {
+    let is_service = std::env::var_os("RUNTIME_DIRECTORY").is_some();
+    (has_unit() && !is_service).then(|| {
+        format!(
+            "this agent ignores {SETTINGS_FILE}, and does not start again after a reboot; to let systemd run it, put its \
+             settings into that file, and run `weave stop; systemctl enable --now weave`"
+        )
+    })
+}

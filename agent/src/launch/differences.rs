@@ -1,0 +1,111 @@
+//! Warns of peers that differ from this one in multicast, the DNS domain or network policies.
+//!
+//! A difference is normal for a moment, until the listings of a new peer have arrived or files are copied to all nodes. So a
+//! warning needs two checks in a row.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use anyhow::Result;
+use weave_base::notes::{Notes, Topic};
+use weave_proto::Nickname;
+use weave_router::Router;
+
+use crate::config::advice::{DNS_DOMAIN, MULTICAST, POLICY_DIR};
+use crate::event_loop::EventLoopHandle;
+use crate::status::StatusReceiver;
+use crate::status::problems::abridged;
+
+/// The shortest time between two checks.
+const CHECK_INTERVAL: Duration = Duration::from_secs(2);
+/// The most peers that a warning names.
+const MAX_NAMED: usize = 5;
+
+pub(super) struct OwnSettings {
+    pub(super) has_multicast: bool,
+    pub(super) has_policies: bool,
+    pub(super) dns_domain: String,
+}
+
+/// The peers that differ in each setting, as the warnings name them.
+#[derive(Default, PartialEq)]
+struct Differences {
+    multicast: BTreeSet<String>,
+    domain: BTreeSet<String>,
+    policies: BTreeSet<String>,
+}
+
+impl Differences {
+    fn find(router: &Router) -> Self {
+        let names = |peers: Vec<Nickname>| peers.iter().map(ToString::to_string).collect();
+        let domains = router.peers_with_other_domain().into_iter();
+        Self {
+            multicast: names(router.peers_with_other_multicast()),
+            domain: domains.map(|(peer, domain)| format!("{peer} has {domain}")).collect(),
+            policies: names(router.peers_with_other_policies()),
+        }
+    }
+}
+
+/// Keeps the warnings up to date. Runs until the agent stops.
+pub(super) async fn watch(
+    own: OwnSettings,
+    event_loop: EventLoopHandle,
+    mut status: StatusReceiver,
+    notes: Notes,
+) -> Result<()> {
+    let mut last = Differences::default();
+    loop {
+        tokio::time::sleep(CHECK_INTERVAL).await;
+        let found = event_loop.read(Differences::find).await?;
+        let peers = lasting(&last.multicast, &found.multicast);
+        notes.set(Topic::DifferentMulticast, peers.map(|peers| own.multicast_warning(&peers)));
+        let peers = lasting(&last.domain, &found.domain);
+        notes.set(Topic::DifferentDomain, peers.map(|peers| own.domain_warning(&peers)));
+        let peers = lasting(&last.policies, &found.policies);
+        notes.set(Topic::DifferentPolicies, peers.map(|peers| own.policy_warning(&peers)));
+        // Only policies change while the agents run. All other differences begin with a start, which changes the status.
+        if !own.has_policies && found == Differences::default() {
+            status.changed().await?;
+        }
+        last = found;
+    }
+}
+
+/// Names the peers that both checks have found. `None` if there are none.
+fn lasting(last: &BTreeSet<String>, found: &BTreeSet<String>) -> Option<String> {
+    let both = last & found;
+    (!both.is_empty()).then(|| abridged(both.into_iter(), MAX_NAMED))
+}
+
+impl OwnSettings {
+    fn multicast_warning(&self, peers: &str) -> String {
+        let remedy = MULTICAST.how_to_set("true");
+        if self.has_multicast {
+            format!("multicast does not reach the peers that have it off: {peers}; on each of them, {remedy}")
+        } else {
+            format!("multicast is off on this node, but other peers have it: {peers}; to take part, {remedy}")
+        }
+    }
+
+    fn domain_warning(&self, peers: &str) -> String {
+        let (domain, remedy) = (&self.dns_domain, DNS_DOMAIN.how_to_set(&self.dns_domain));
+        format!(
+            "names in {domain} do not resolve on peers with another DNS domain: {peers}; give all the same, for example on \
+             each of these peers, {remedy}"
+        )
+    }
+
+    fn policy_warning(&self, peers: &str) -> String {
+        if self.has_policies {
+            return format!(
+                "other peers enforce other network policies than this one, or none: {peers}; give all agents --policy-dir \
+                 (or WEAVE_POLICY_DIR) with the same files"
+            );
+        }
+        format!(
+            "this node enforces no network policies, but other peers do: {peers}; copy their files into a folder here, and {}",
+            POLICY_DIR.how_to_set("FOLDER")
+        )
+    }
+}

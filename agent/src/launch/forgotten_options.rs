@@ -1,0 +1,133 @@
+//! Warns if a start lacks an option of an earlier start, and so opens or breaks the network.
+//!
+//! An option that is left out has its default value. But the agent *expects* some options once it has run with them, and saves them
+//! in a file. It warns until a start has the option again, or switches it off explicitly. Kubernetes needs none of this, because
+//! its manifest has the options.
+
+use std::collections::BTreeMap;
+use std::path::Path;
+use std::{fs, io};
+
+use crate::config::Settings;
+use crate::config::advice::{ENCRYPT, IPV6_PREFIX, LaunchOption, NO_POLICIES, POLICY_DIR, TCP_PORT};
+use crate::policy_dir::POLICIES_FILE;
+
+/// The file in the data directory with the expected options.
+pub(super) const FILE: &str = "expected-options.json";
+
+/// The last value of each expected option, by its name.
+type ExpectedOptions = BTreeMap<String, String>;
+
+/// An option that must not be lost in silence, in the present start.
+struct WatchedOption {
+    option: LaunchOption,
+    /// `None` if it is off.
+    value: Option<String>,
+    /// The option and the value that switch it off explicitly.
+    off: (LaunchOption, &'static str),
+    is_off_explicit: bool,
+    /// What happens without it.
+    effect: &'static str,
+}
+
+fn watched_options(settings: &Settings) -> [WatchedOption; 4] {
+    let watched = |option: LaunchOption, value, off, effect| WatchedOption {
+        option,
+        value,
+        off: (option, off),
+        is_off_explicit: settings.explicit.contains(option.name),
+        effect,
+    };
+    let switch = |is_on: bool| is_on.then(|| "true".to_owned());
+    let folder = settings
+        .policies
+        .policy_dir
+        .as_ref()
+        .map(|it| std::path::absolute(it).unwrap_or_else(|_| it.clone()));
+    let prefix = settings.ipam.ipv6_prefix.map(|prefix| prefix.to_string());
+    let tcp_port = settings.tcp.tcp_port.map(|port| port.to_string());
+    [
+        watched(
+            ENCRYPT,
+            switch(settings.tunnels.wants_encryption()),
+            "false",
+            "this node does not require encryption",
+        ),
+        WatchedOption {
+            option: POLICY_DIR,
+            value: folder.map(|folder| folder.display().to_string()),
+            off: (NO_POLICIES, "true"),
+            is_off_explicit: settings.policies.no_policies,
+            effect: "no network policy protects the containers of this node",
+        },
+        watched(IPV6_PREFIX, prefix, "off", "the containers of this node cannot use their IPv6 addresses"),
+        watched(TCP_PORT, tcp_port, "off", "nodes without UDP cannot connect to this one"),
+    ]
+}
+
+/// Logs a warning for each forgotten option, and adds it to those of the status. Saves the options that the next start expects.
+pub(super) fn warn(settings: &mut Settings) {
+    let path = settings.paths.data_dir.join(FILE);
+    let mut warnings = Vec::new();
+    let saved = read(&path).inspect_err(|error| {
+        warnings.push(format!(
+            "cannot compare the options with those of the last start: {}: {error}; check them, and restart the agent",
+            path.display()
+        ));
+    });
+    let saved = saved.ok();
+    let mut expected = saved.clone().unwrap_or_default();
+    if settings.paths.data_dir.join(POLICIES_FILE).exists() {
+        // An agent of 0.2.0 has saved its policies, but not the name of their folder.
+        expected.entry(POLICY_DIR.name.to_owned()).or_insert_with(|| "FOLDER".to_owned());
+    }
+    warnings.extend(watched_options(settings).into_iter().filter_map(|option| option.update(&mut expected)));
+    if saved.as_ref() != Some(&expected)
+        && let Err(error) = write(&path, &expected)
+    {
+        warnings.push(format!(
+            "the next start cannot warn of forgotten options: cannot write {}: {error}; repair the disk, and restart the agent",
+            path.display()
+        ));
+    }
+    warnings.iter().for_each(|warning| tracing::warn!("{warning}"));
+    settings.notes.extend(warnings);
+}
+
+/// Returns whether this node has encrypted, and the operator has not switched that off.
+pub(super) fn expects_encryption(settings: &Settings) -> bool {
+    let expected = read(&settings.paths.data_dir.join(FILE)).unwrap_or_default();
+    !settings.kubernetes.kubernetes && expected.contains_key(ENCRYPT.name)
+}
+
+impl WatchedOption {
+    /// Updates the expected value. Returns a warning if the option is expected, and this start has left it out.
+    fn update(self, expected: &mut ExpectedOptions) -> Option<String> {
+        let name = self.option.name;
+        if let Some(value) = self.value {
+            expected.insert(name.to_owned(), value);
+            return None;
+        }
+        if self.is_off_explicit {
+            expected.remove(name);
+        }
+        let restore = self.option.how_to_set(expected.get(name)?);
+        let (off_option, off_value) = self.off;
+        Some(format!(
+            "{}, because this start lacks --{name}, which an earlier one had: {restore}; if this is intended, use {} instead",
+            self.effect,
+            off_option.with_value(off_value)
+        ))
+    }
+}
+
+fn read(path: &Path) -> io::Result<ExpectedOptions> {
+    match fs::read(path) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(ExpectedOptions::new()),
+        bytes => Ok(serde_json::from_slice(&bytes?)?),
+    }
+}
+
+fn write(path: &Path, expected: &ExpectedOptions) -> io::Result<()> {
+    weave_files::replace(path, &serde_json::to_vec(expected)?, 0o600)
+}

@@ -1,0 +1,32 @@
+//! The settings that a peer lists, so that other peers can compare them with their own.
+//!
+//! The listings form a [directory](super::directory) with its own kind of message, so agents that do not know it skip it.
+
+use serde::{Deserialize, Serialize};
+
+use super::directory::{Content, is_valid_name};
+use crate::Ipv6Range;
+
+/// The domain of the containers' names, unless the operator chooses another.
+pub const DEFAULT_DOMAIN: &str = "weave.local";
+
+/// The listing of a peer. It is empty for a peer with the default settings, so most meshes send none.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ListedSettings {
+    /// `None` if the peer has no DNS server, or has [`Features::DEFAULT_DOMAIN`](super::Features::DEFAULT_DOMAIN).
+    pub dns_domain: Option<String>,
+    /// The IPv6 addresses of pods. `None` without a prefix.
+    pub ipv6_range: Option<Ipv6Range>,
+}
+
+impl Content for ListedSettings {
+    const PURPOSE: &str = "weave settings";
+
+    fn count(&self) -> usize {
+        1
+    }
+
+    fn is_valid(&self) -> bool {
+        self.dns_domain.as_deref().is_none_or(is_valid_name)
+    }
+}

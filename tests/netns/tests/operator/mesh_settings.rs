@@ -1,0 +1,175 @@
+//! The settings on which a mesh must agree: a new node inherits them, and the status names those that are lost or differ.
+
+use std::time::Duration;
+
+use anyhow::{Context as _, Result, ensure};
+use weave_netns::program::Version;
+use weave_netns::{AgentOptions, Host, eventually, probe, run_in_lab};
+
+const TIMEOUT: Duration = Duration::from_secs(30);
+
+/// Starts the agent, or starts it again, with only these flags.
+fn start(host: &Host, flags: &[&str]) -> Result<()> {
+    if host.is_running()? {
+        host.stop_agent()?;
+    }
+    host.launch(&AgentOptions::secured().flags(flags))?;
+    host.wait_ready()
+}
+
+fn warnings(host: &Host) -> Result<Vec<String>> {
+    Ok(serde_json::from_value(host.status(&[])?["warnings"].take())?)
+}
+
+/// Waits for a warning with this text. Returns the options that it advises.
+fn wait_advice(host: &Host, text: &str) -> Result<Vec<String>> {
+    eventually(TIMEOUT, &format!("{} warns of {text:?}", host.name()), || {
+        let all = warnings(host)?;
+        let warning = all.iter().find(|it| it.contains(text)).with_context(|| format!("{all:#?}"))?;
+        Ok(warning.split('`').skip(1).step_by(2).map(str::to_owned).collect())
+    })
+}
+
+fn wait_no_warning(host: &Host) -> Result<()> {
+    eventually(TIMEOUT, &format!("{} has no warning", host.name()), || {
+        let all = warnings(host)?;
+        ensure!(all.is_empty(), "{all:#?}");
+        Ok(())
+    })
+}
+
+/// Returns what a node shows of the settings on which a mesh must agree.
+fn shown_settings(host: &Host) -> Result<String> {
+    let status = host.status(&[])?;
+    let (node, encryption) = (&status["node"], &status["router"]["encryption"]["data"]);
+    let has_multicast = host.try_weave(&["status", "multicast"])?.success();
+    let has_domain = host.weave(&["dns-args"])?.contains("shop.internal");
+    Ok(format!("{encryption} {} {} {has_multicast} {has_domain}", node["bridge"], node["ipv6_range"]))
+}
+
+fn wait_settings(host: &Host, expected: &str) -> Result<()> {
+    eventually(TIMEOUT, &format!("{} has {expected}", host.name()), || {
+        let shown = shown_settings(host)?;
+        ensure!(shown == expected, "it has {shown}");
+        Ok(())
+    })
+}
+
+#[test]
+fn each_way_to_join_inherits_all_settings() {
+    const OPTIONS: &str = "--encrypt --multicast --second-names --ipalloc-range=10.90.0.0/16 --ipv6-prefix=fd00:6::/64 \
+                           --dns-domain=shop.internal";
+    const INHERITED: &str = r#""enabled" "weave2" "fd00:6::a5a:0/112" true true"#;
+    run_in_lab(|lab| {
+        let founder = lab.host("founder")?;
+        start(&founder, &OPTIONS.split(' ').collect::<Vec<_>>())?;
+        let (command, token) = (founder.weave(&["token"])?, founder.token()?);
+        let printed: Vec<_> = command.split_whitespace().skip(2).collect();
+        ensure!(printed.last() == Some(&token.as_str()), "{command}");
+
+        let (pasted, released) = (lab.host("pasted")?, lab.host("released")?);
+        released.install(Version::Released, Version::Released)?;
+        start(&pasted, &printed)?;
+        start(&released, &printed)?;
+        let (by_variable, by_file) = (lab.host("variable")?, lab.host("file")?);
+        let wrapper = vec!["env".to_owned(), format!("WEAVE_TOKEN={token}")];
+        by_variable.launch(&AgentOptions { wrapper, ..AgentOptions::secured() })?;
+        let file = by_file.folder().join("token");
+        std::fs::write(&file, &command)?;
+        start(&by_file, &[&format!("--token-file={}", file.display())])?;
+        lab.hosts().iter().try_for_each(|host| wait_settings(host, INHERITED))?;
+        ensure!(by_file.setup_cni()?.contains("weave-net2"), "the plugin has its usual name");
+
+        for host in [&pasted, &by_variable, &by_file] {
+            start(host, &[])?;
+            wait_settings(host, INHERITED)?;
+        }
+        let (one, other) = (pasted.pod("one")?, by_file.pod("other")?);
+        eventually(TIMEOUT, "pods connect", || probe::ping(one.ns(), other.address()))?;
+        lab.hosts().iter().try_for_each(|host| wait_no_warning(host))?;
+
+        let own = ["--encrypt=false", "--multicast=false", "--ipv6-prefix=off", "--dns-domain=weave.local"];
+        start(&by_variable, &own)?;
+        start(&pasted, &[&printed[..], &own].concat())?;
+        for host in [&by_variable, &pasted] {
+            wait_settings(host, r#""disabled" "weave2" null false false"#)?;
+        }
+
+        by_file.stop_agent()?;
+        std::fs::write(by_file.data_dir().join("mesh-options"), "damaged")?;
+        by_file.relaunch()?;
+        let (status, log) = by_file.wait_ended()?;
+        ensure!(status.code() == Some(1) && log.contains("start with a new token"), "{status}: {log}");
+        start(&by_file, &["--token", &token])?;
+        wait_settings(&by_file, INHERITED)
+    });
+}
+
+#[test]
+fn forgotten_options_are_named_until_restored_or_switched_off() {
+    run_in_lab(|lab| {
+        let host = lab.host("node")?;
+        let folder = host.folder().join("policies");
+        std::fs::create_dir(&folder)?;
+        let folder = format!("--policy-dir={}", folder.display());
+        let options = ["--encrypt", &folder, "--ipv6-prefix=auto", "--tcp-port=8443"];
+        start(&host, &options)?;
+
+        // The first advice restores an option, and the second switches it off.
+        for choice in [0, 1] {
+            start(&host, &[])?;
+            start(&host, &[])?;
+            ensure!(host.weave(&["token"])?.contains("--encrypt"), "a new node would not encrypt");
+            let mut advised = Vec::new();
+            for option in options {
+                let lacks = format!("this start lacks {}", option.split('=').next().unwrap_or_default());
+                ensure!(host.log().contains(&lacks), "the terminal does not show {lacks:?}");
+                advised.push(wait_advice(&host, &lacks)?.swap_remove(choice));
+            }
+            ensure!((advised == options) == (choice == 0), "{advised:?}");
+            start(&host, &advised.iter().map(String::as_str).collect::<Vec<_>>())?;
+            wait_no_warning(&host)?;
+        }
+        start(&host, &[])?;
+        wait_no_warning(&host)
+    });
+}
+
+#[test]
+fn nodes_that_differ_are_named_on_both_sides() {
+    run_in_lab(|lab| {
+        let (a, b, c) = (lab.host("a")?, lab.host("b")?, lab.host("c")?);
+        start(&a, &[])?;
+        for host in [&b, &c] {
+            start(host, &["--token", &a.token()?])?;
+        }
+        let folder = a.folder().join("policies");
+        std::fs::create_dir(&folder)?;
+        let folder = folder.display().to_string();
+        start(&a, &["--encrypt", "--multicast", "--dns-domain=shop.internal", "--policy-dir", &folder])?;
+
+        let pair = "packets between b and c can travel unencrypted";
+        wait_advice(&a, "multicast does not reach the peers that have it off: b, c;")?;
+        wait_advice(&a, "other network policies than this one, or none: b, c;")?;
+        wait_advice(&b, "another DNS domain: a has shop.internal;")?;
+        wait_advice(&b, pair)?;
+        let advised = [
+            wait_advice(&a, pair)?,
+            wait_advice(&a, "another DNS domain: b has weave.local, c has weave.local;")?,
+            wait_advice(&b, "multicast is off on this node, but other peers have it: a;")?,
+            wait_advice(&b, "this node enforces no network policies, but other peers do: a;")?,
+        ];
+        ensure!(a.weave(&["status"])?.contains("travel encrypted, but not between b and c)"));
+        crate::ui::open(&a)?.wait_text("#trouble", &["between b and c can travel unencrypted"])?;
+        let checked = eventually(TIMEOUT, "the check passes", || a.weave(&["check"]))?;
+        ensure!(checked.contains("warning b and c") && !checked.contains("All is well"), "{checked}");
+        ensure!(b.weave(&["token"])?.contains("--encrypt"), "a new node would not encrypt");
+
+        let advised = advised.map(|options| options[0].replace("FOLDER", &folder));
+        for host in [&b, &c] {
+            start(host, &advised.each_ref().map(String::as_str))?;
+        }
+        a.wait_connected(&[&b, &c])?;
+        lab.hosts().iter().try_for_each(|host| wait_no_warning(host))
+    });
+}
