@@ -1,10 +1,14 @@
 //! The Debian package and its systemd unit, on a node whose first process is systemd.
 
+mod encrypted_mesh;
+
 use std::path::{Path, PathBuf};
 use std::process::Child;
+use std::rc::Rc;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
+use weave_netns::disk::Disk;
 use weave_netns::wait::eventually;
 use weave_netns::{Host, Lab, cgroup, command, run_in_lab};
 
@@ -13,21 +17,20 @@ use crate::installation::{self, Shell};
 const TIMEOUT: Duration = Duration::from_secs(30);
 const BUILD: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../deploy/debian/build.sh");
 
-/// Enters the control group $1, and runs the script $2 with the argument $3 in new namespaces.
+/// Enters the control group $1, and runs the script $2 with the arguments $3 and $4 in new namespaces.
 const ENTER: &str = r#"set -eu
 for hierarchy in /sys/fs/cgroup/systemd /sys/fs/cgroup; do
     if [ -e "$hierarchy/cgroup.procs" ]; then mkdir -p "$hierarchy/$1"; echo $$ > "$hierarchy/$1/cgroup.procs"; break; fi
 done
-exec unshare --fork --kill-child --pid --mount --cgroup --uts --propagation private bash -c "$2" boot "$3""#;
+exec unshare --fork --kill-child --pid --mount --cgroup --uts --propagation private bash -c "$2" boot "$3" "$4""#;
 
-/// Starts systemd on a copy of the machine's files, which exists only in memory. The folder $1 appears there as /packages.
+/// Starts systemd on a copy of the machine's files, whose changes are in the folder $2. The folder $1 appears there as /packages.
 /// Empty targets replace the machine's own units.
 const BOOT: &str = r#"set -eu
 mount -t tmpfs tmpfs /run
-mkdir /run/changes /run/work /run/root
-mount -t overlay -o lowerdir=/,upperdir=/run/changes,workdir=/run/work overlay /run/root
+mkdir -p "$2/changes" "$2/work" /run/root
+mount -t overlay -o "lowerdir=/,upperdir=$2/changes,workdir=$2/work" overlay /run/root
 cd /run/root
-cp -r "$1" packages
 mount --rbind /dev dev
 mount --rbind /sys sys
 mount -t proc proc proc
@@ -39,34 +42,52 @@ if [ -e /sys/fs/cgroup/systemd ]; then
 else
     mount -t cgroup2 cgroup2 sys/fs/cgroup
 fi
-rm -rf etc/cni opt/cni var/lib/weave
-for folder in lib/systemd/system etc/systemd; do mount -t tmpfs tmpfs $folder; done
-mkdir etc/systemd/system
-for target in sysinit basic multi-user shutdown umount network-online sockets timers paths slices local-fs; do
-    printf '[Unit]\nDefaultDependencies=no\n' > lib/systemd/system/$target.target
-done
-mkdir lib/systemd/system/weave.service.d
-printf '[Service]\nStandardError=append:/var/log/weave.log\n' > lib/systemd/system/weave.service.d/log.conf
+if [ ! -e packages ]; then
+    rm -rf etc/cni opt/cni var/lib/weave lib/systemd/system etc/systemd
+    mkdir -p packages etc/systemd/system lib/systemd/system/weave.service.d
+    for target in sysinit basic multi-user shutdown umount network-online sockets timers paths slices local-fs; do
+        printf '[Unit]\nDefaultDependencies=no\n' > lib/systemd/system/$target.target
+    done
+    printf '[Service]\nStandardError=append:/var/log/weave.log\n' > lib/systemd/system/weave.service.d/log.conf
+fi
+mount --bind "$1" packages
 pivot_root . mnt
 umount -l /mnt
 export container=lxc
-exec /lib/systemd/systemd --system --unit=basic.target --log-target=console --show-status=0 --default-standard-output=null"#;
+exec /lib/systemd/systemd --system --unit=multi-user.target --log-target=console --show-status=0 --default-standard-output=null"#;
 
 /// A node whose first process is systemd. All its processes end when this is dropped.
 struct SystemdNode {
     unshare: Child,
     group: String,
+    disk: Rc<Disk>,
 }
 
 impl SystemdNode {
     fn start(host: &Host, packages: &Path) -> Result<Self> {
         ensure!(Path::new("/lib/systemd/systemd").is_file(), "systemd is missing: run `make tools`");
+        let disk = Disk::mount(host.folder().join("disk"))?;
+        disk.remount("size=2g")?;
+        Self::boot(host, packages, Rc::new(disk))
+    }
+
+    /// Cuts the power, and starts the node again with only what is on its disk.
+    fn reboot(self, host: &Host, packages: &Path) -> Result<Self> {
+        let disk = Rc::clone(&self.disk);
+        drop(self);
+        host.power_off()?;
+        host.power_on()?;
+        Self::boot(host, packages, disk)
+    }
+
+    fn boot(host: &Host, packages: &Path, disk: Rc<Disk>) -> Result<Self> {
         let group = host.label();
         let packages = packages.display().to_string();
         let mut command = command::words("bash", ["-c", ENTER, "enter", &group, BOOT, &packages]);
+        command.arg(host.folder().join("disk"));
         command.stdout(std::process::Stdio::null()).stderr(std::process::Stdio::null());
-        let node = Self { unshare: host.ns()?.start(command)?, group };
-        eventually(TIMEOUT, "systemd runs", || node.run("systemctl is-active basic.target"))?;
+        let node = Self { unshare: host.ns()?.start(command)?, group, disk };
+        eventually(TIMEOUT, "systemd runs", || node.run("systemctl is-active multi-user.target"))?;
         Ok(node)
     }
 
@@ -101,12 +122,16 @@ fn build_packages(lab: &Lab) -> Result<PathBuf> {
     let folder = lab.scratch().join("packages");
     std::fs::create_dir(&folder)?;
     for version in ["0.0.1", "0.0.2"] {
-        let archive = folder.join(format!("{version}.deb"));
-        let mut build = command::words(BUILD, [&lab.settings().binaries, &archive]);
-        build.arg(version).env("DPKG_DEB_COMPRESSOR_TYPE", "none");
-        command::succeed(build, "")?;
+        build_package(Path::new(BUILD), &lab.settings().binaries, &folder, version)?;
     }
     Ok(folder)
+}
+
+/// Builds `VERSION.deb` in a folder.
+fn build_package(script: &Path, binaries: &Path, folder: &Path, version: &str) -> Result<()> {
+    let mut build = command::words(script, [binaries, &folder.join(format!("{version}.deb"))]);
+    build.arg(version).env("DPKG_DEB_COMPRESSOR_TYPE", "none");
+    command::succeed(build, "").map(drop)
 }
 
 /// Returns the process of the agent, and the index of its bridge.

@@ -1,0 +1,145 @@
+//! An operator types only what the README and the program print. The mesh stays encrypted through an update, a new node and reboots.
+
+use weave_netns::lab::BRIDGE;
+use weave_netns::program::Version;
+use weave_netns::recording::{self, Recording};
+
+use super::*;
+
+const README: &str = include_str!("../../../../../README.md");
+const RELEASED: &str = "0.2.0";
+const TODAY: &str = env!("CARGO_PKG_VERSION");
+/// Pings with the bytes of `PODBYTES`.
+const PING: &str = "ping -n -q -p 504f444259544553";
+
+/// Returns the README's command that begins with these words.
+fn readme(start: &str) -> Result<&'static str> {
+    README.lines().find(|line| line.starts_with(start)).with_context(|| format!("the README lacks {start}"))
+}
+
+/// Builds today's package, and that of the last release with its own scripts and unit. Returns their folder.
+fn build_both_packages(lab: &Lab, host: &Host) -> Result<PathBuf> {
+    const EXTRACT: &str = r#"cd "$1/../.."
+        git -c "safe.directory=$PWD" archive "$(cat "tests/releases/$2/commit.txt")" deploy CHANGELOG.md | tar -x -C "$3""#;
+    let folder = lab.scratch().join("packages");
+    std::fs::create_dir(&folder)?;
+    let mut extract = command::words("sh", ["-ec", EXTRACT, "extract", env!("CARGO_MANIFEST_DIR"), RELEASED]);
+    extract.arg(&folder);
+    command::succeed(extract, "")?;
+    host.install(Version::Released, Version::Released)?;
+    let released = host.agent_program().with_file_name(".");
+    build_package(&folder.join("deploy/debian/build.sh"), &released, &folder, RELEASED)?;
+    build_package(Path::new(BUILD), &lab.settings().binaries, &folder, TODAY)?;
+    Ok(folder)
+}
+
+fn install(node: &SystemdNode, version: &str) -> Result<()> {
+    node.run(&readme("dpkg -i")?.replace("weave_*", &format!("/packages/{version}"))).map(drop)
+}
+
+fn wait_ready(node: &SystemdNode) -> Result<()> {
+    eventually(TIMEOUT, "the agent is ready", || node.ensure_ready())
+}
+
+/// Joins with the output of `weave token`.
+fn join(node: &SystemdNode, printed: &str) -> Result<()> {
+    let token = printed.split_whitespace().last().context("no token")?;
+    node.run(&readme("echo WEAVE_TOKEN")?.replace("weave-join-…", token))?;
+    node.run(readme("systemctl enable --now weave  ")?)?;
+    wait_ready(node)
+}
+
+/// Attaches the node's container, and returns its address.
+fn attach(node: &SystemdNode) -> Result<String> {
+    Ok(node.run(readme("ip netns add blue")?)?.trim().to_owned())
+}
+
+/// Waits until each container reaches all others. Each then goes on sending until its node is switched off.
+fn send_between(nodes: &[SystemdNode], addresses: &[String]) -> Result<()> {
+    for node in nodes {
+        for address in addresses {
+            let ping = format!("ip netns exec blue {PING} {address}");
+            eventually(TIMEOUT, "the containers connect", || node.run(&format!("{ping} -c 1 -W 1")))?;
+            node.run(&format!("{ping} -i 0.05 -w 300 &> /dev/null &"))?;
+        }
+    }
+    Ok(())
+}
+
+/// Returns what `weave status` quotes in its line with this text.
+fn advice(node: &SystemdNode, text: &str) -> Result<Vec<String>> {
+    eventually(TIMEOUT, text, || {
+        let status = node.run("weave status 2>&1 || true")?;
+        let (_, rest) = status.split_once(text).with_context(|| status.clone())?;
+        Ok(rest.lines().take(1).flat_map(|it| it.split('`')).skip(1).step_by(2).map(str::to_owned).collect())
+    })
+}
+
+/// Follows the advice for a stopped agent, and for one that was started by hand and so lacks its encryption.
+fn follow_advice(node: &SystemdNode) -> Result<()> {
+    let is_encrypting = "weave status --strict && weave status | grep 'Encryption: enabled'";
+    node.run("systemctl stop weave")?;
+    node.run(&advice(node, "is it running?")?.join(" && "))?;
+    eventually(TIMEOUT, "the agent encrypts", || node.run(is_encrypting))?;
+
+    node.run("systemctl stop weave; sed -i /^WEAVE_ENCRYPT/d /etc/weave/weave.env; weave launch &> /run/terminal &")?;
+    let steps = advice(node, "this start lacks --encrypt")?;
+    node.run("grep 'lacks --encrypt' /run/terminal && grep 'systemctl enable --now weave' /run/terminal")?;
+    node.run(&format!("echo {} >> /etc/weave/weave.env; {}", steps[0], steps[1]))?;
+    wait_ready(node)?;
+    eventually(TIMEOUT, "the agent encrypts again", || node.run(is_encrypting)).map(drop)
+}
+
+#[test]
+fn packets_stay_encrypted_through_update_and_reboot() {
+    run_in_lab(|lab| {
+        let hosts = [lab.host("first")?, lab.host("second")?, lab.host("third")?];
+        let packages = build_both_packages(lab, &hosts[0])?;
+        let wire = Recording::start(lab.underlay(), BRIDGE, "ip or ip6", &lab.scratch().join("wire.pcap"))?;
+        let mut nodes =
+            hosts.iter().map(|host| SystemdNode::start(host, &packages)).collect::<Result<Vec<_>>>()?;
+        nodes.iter().try_for_each(|node| install(node, RELEASED))?;
+
+        // The token of 0.2.0 has no settings. So the second node encrypts only because the others require it.
+        nodes[0].run(readme("echo WEAVE_ENCRYPT")?)?;
+        join(&nodes[1], &nodes[0].run(readme("systemctl enable --now weave &&")?)?)?;
+        let mut addresses = vec![attach(&nodes[0])?, attach(&nodes[1])?];
+        send_between(&nodes[..2], &addresses)?;
+
+        nodes.iter().try_for_each(|node| install(node, TODAY))?;
+        for node in &nodes[..2] {
+            eventually(TIMEOUT, "the new agents are connected", || {
+                node.run(&format!(
+                    "weave version | grep 'agent {TODAY}' && weave status connections | grep established"
+                ))
+            })?;
+        }
+        join(&nodes[2], &nodes[1].run("weave token")?)?;
+        addresses.push(attach(&nodes[2])?);
+        send_between(&nodes, &addresses)?;
+
+        nodes[2].run("sed -i /^WEAVE_TOKEN/d /etc/weave/weave.env")?;
+        for (index, host) in hosts.iter().enumerate() {
+            let node = nodes.remove(index).reboot(host, &packages)?;
+            wait_ready(&node)?;
+            addresses[index] = attach(&node)?;
+            nodes.insert(index, node);
+        }
+        send_between(&nodes, &addresses)?;
+        eventually(TIMEOUT, "all paths are encrypted", || {
+            let checked = nodes[0].run(readme("weave check")?)?;
+            ensure!(
+                checked.contains("6 paths must be encrypted") && checked.contains("All is well"),
+                "{checked}"
+            );
+            Ok(())
+        })?;
+
+        // These packets of a node show that the capture finds readable bytes. tcpdump writes them within a second.
+        nodes[1].run(&format!("ping -c 3 -p 4e4f444542595445 {}", hosts[2].address()))?;
+        let bytes = wire.finish()?;
+        ensure!(recording::count(&bytes, b"NODEBYTE") > 0, "the capture is incomplete");
+        ensure!(recording::count(&bytes, b"PODBYTES") == 0, "packets of containers were readable");
+        follow_advice(&nodes[0])
+    });
+}
