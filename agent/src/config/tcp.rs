@@ -4,7 +4,7 @@ use std::num::NonZeroU16;
 
 use clap::Args;
 use weave_base::text::trim;
-use weave_peer::ProxySettings;
+use weave_peer::{ProxyLogins, ProxySettings};
 
 use super::tunnels::Password;
 use super::values::{OrOff, or_off, parse_trimmed};
@@ -35,6 +35,10 @@ pub struct TcpSettings {
 
     #[arg(long, env = "no_proxy", hide = true)]
     lower_no_proxy: Option<String>,
+
+    /// The links and the client of Kubernetes share it.
+    #[arg(skip)]
+    logins: ProxyLogins,
 }
 
 impl TcpSettings {
@@ -44,6 +48,7 @@ impl TcpSettings {
         ProxySettings {
             url: trim(url.map_or("", Password::text)).to_owned(),
             exceptions: trim(exceptions.unwrap_or_default()).to_owned(),
+            logins: self.logins.clone(),
         }
     }
 }

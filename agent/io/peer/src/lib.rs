@@ -45,7 +45,7 @@ use link::lock;
 #[cfg(any(test, feature = "testing"))]
 pub use mesh_tls::MeshSecrets;
 pub use mesh_tls::{HandshakeError, MeshOffer, MeshTls, MeshTrust, PeerCertificate, VerifiedPeer};
-pub use proxy::ProxySettings;
+pub use proxy::{ProxyLogins, ProxySettings};
 pub use reason::NO_ANSWER;
 pub use secret::{SecretError, Secrets};
 use tls::Trust;

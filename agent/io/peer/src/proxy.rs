@@ -2,6 +2,8 @@
 //!
 //! The proxy's URL may contain a password, so no error repeats it.
 
+mod logins;
+
 use std::fmt;
 
 use base64::Engine as _;
@@ -12,6 +14,9 @@ use tokio::net::TcpStream;
 use url::Url;
 use weave_proto::Cidr;
 use weave_topology::Target;
+
+pub use self::logins::ProxyLogins;
+use self::logins::is_refusal;
 
 /// The longest header of a proxy's response, in bytes.
 const MAX_RESPONSE: u64 = 16 * 1024;
@@ -25,6 +30,8 @@ pub struct ProxySettings {
     pub url: String,
     /// The hosts to dial without the proxy, separated by commas: domains, addresses, networks, or `*` for all.
     pub exceptions: String,
+    /// All users of the proxy in one agent must share this.
+    pub logins: ProxyLogins,
 }
 
 impl fmt::Debug for ProxySettings {
@@ -43,7 +50,10 @@ impl ProxySettings {
             return TcpStream::connect(target.authority()).await.map_err(|error| error.to_string());
         }
         let proxy = Proxy::parse(&self.url)?;
-        proxy.tunnel(target).await.map_err(|error| format!("proxy {}: {error}", proxy.authority))
+        proxy
+            .tunnel(target, &self.logins)
+            .await
+            .map_err(|error| format!("proxy {}: {error}", proxy.authority))
     }
 
     /// Returns whether there is a proxy, and no exception names the target.
@@ -101,17 +111,25 @@ impl Proxy {
         Ok(Self { authority: format!("{host}:{port}"), credentials })
     }
 
-    async fn tunnel(&self, target: &Target) -> std::io::Result<TcpStream> {
+    /// Sends CONNECT, and returns the status of the response.
+    async fn request(&self, to: &str) -> std::io::Result<(u16, TcpStream)> {
         let mut stream = TcpStream::connect(&self.authority).await?;
-        let to = target.authority();
         let authorization =
             self.credentials.as_ref().map(|it| format!("Proxy-Authorization: Basic {it}\r\n"));
         let request =
             format!("CONNECT {to} HTTP/1.1\r\nHost: {to}\r\n{}\r\n", authorization.unwrap_or_default());
         stream.write_all(request.as_bytes()).await?;
-        let advice = match read_status(&mut stream).await? {
+        Ok((read_status(&mut stream).await?, stream))
+    }
+
+    async fn tunnel(&self, target: &Target, logins: &ProxyLogins) -> std::io::Result<TcpStream> {
+        let to = target.authority();
+        let request = self.request(&to);
+        let (status, stream) =
+            if self.credentials.is_some() { logins.attempt(request).await? } else { request.await? };
+        let advice = match status {
             200..300 => return Ok(stream),
-            status @ (401 | 407) => {
+            _ if is_refusal(status) => {
                 format!("it refuses with status {status}: check the user and the password in HTTPS_PROXY")
             }
             403 => format!("it refuses with status 403: let it allow CONNECT to {to}"),
@@ -175,7 +193,11 @@ mod tests {
     #[test]
     fn exceptions_name_domains_addresses_and_networks() {
         let uses_proxy = |exceptions: &str, target: &str| {
-            let settings = ProxySettings { url: "proxy:3128".to_owned(), exceptions: exceptions.to_owned() };
+            let settings = ProxySettings {
+                url: "proxy:3128".to_owned(),
+                exceptions: exceptions.to_owned(),
+                ..ProxySettings::default()
+            };
             settings.applies_to(&format!("tcp://{target}:443").parse().unwrap())
         };
         for exceptions in

@@ -72,7 +72,7 @@ pub(super) fn explain_tls(error: &std::io::Error) -> Reason {
         other_secret(CERTIFICATE_REJECTED)
     } else {
         Reason::from(format!(
-            "TLS has failed ({}): is a weave agent listening there?",
+            "TLS has failed ({}): is a weave agent listening there, and do proxies and firewalls allow this host?",
             printable(&error.to_string())
         ))
     }

@@ -62,7 +62,10 @@ pub(super) async fn dial(
 ) -> Result<SecuredStream, Reason> {
     let dial = async {
         let stream = proxy.connect(target).await?;
-        let name = ServerName::try_from(SERVER_NAME).map_err(|error| error.to_string())?;
+        // Proxies and firewalls compare the server name with their lists of allowed hosts.
+        let host = target.name().and_then(|host| ServerName::try_from(host.to_owned()).ok());
+        let name =
+            host.map_or_else(|| ServerName::try_from(SERVER_NAME), Ok).map_err(|error| error.to_string())?;
         let secured = TlsConnector::from(Arc::clone(&trust.tcp_client)).connect(name, stream).await;
         secured.and_then(|stream| SecuredStream::new(stream.into())).map_err(|error| explain_tls(&error))
     };

@@ -15,6 +15,8 @@
 //! All certificates have the server name `weave`. The Ed25519 key in the verified certificate identifies the peer (see
 //! [`peer_certificate`]).
 
+mod fixed_name;
+
 use std::sync::Arc;
 
 use quinn::crypto::rustls::{QuicClientConfig, QuicServerConfig};
@@ -32,6 +34,7 @@ use rustls::{CipherSuite, RootCertStore};
 use weave_base::identity::Identity;
 use weave_proto::PeerKey;
 
+use self::fixed_name::FixedNameVerifier;
 use super::secret::Secrets;
 
 /// The server name in each certificate.
@@ -112,7 +115,11 @@ impl Trust {
         let (client, server) = credentials.configs(&provider, LINK_ALPN)?;
         let (data_client, data_server) = credentials.configs(&Arc::new(prefer_fast_ciphers()), DATA_ALPN)?;
         let (mesh_client, mesh_server) = credentials.configs(&provider, MESH_ALPN)?;
-        let (tcp_client, tcp_server) = credentials.configs(&Arc::new(prefer_fast_ciphers()), TCP_ALPN)?;
+        let (mut tcp_client, tcp_server) = credentials.configs(&Arc::new(prefer_fast_ciphers()), TCP_ALPN)?;
+        // Over TCP, the client sends the target's host name, which no certificate has.
+        let name = ServerName::try_from(SERVER_NAME).map_err(tls_error)?;
+        let fixed_name = FixedNameVerifier { standard: Arc::clone(&verifier), name };
+        tcp_client.dangerous().set_certificate_verifier(Arc::new(fixed_name));
         Ok(Self {
             client: Arc::new(QuicClientConfig::try_from(client).map_err(tls_error)?),
             server: Arc::new(QuicServerConfig::try_from(server).map_err(tls_error)?),

@@ -79,7 +79,7 @@ mod tests {
     async fn proxy_is_used_only_for_a_server_that_does_not_answer() {
         let mut replies = [200, 403].into_iter();
         let proxy = TestServer::start(move |_| Reply::Http(replies.next().unwrap(), String::new())).await;
-        let settings = ProxySettings { url: proxy.address.to_string(), exceptions: String::new() };
+        let settings = ProxySettings { url: proxy.address.to_string(), ..ProxySettings::default() };
         let socket = TcpSocket::new_v4().unwrap();
         socket.bind("127.0.0.1:0".parse().unwrap()).unwrap();
         let server = socket.local_addr().unwrap();
@@ -100,5 +100,21 @@ mod tests {
         let _listener = socket.listen(1).unwrap();
         assert_eq!(other_end(&settings).await, Ok(server));
         assert_eq!(proxy.requests().len(), 2);
+    }
+
+    #[tokio::test]
+    async fn watchers_and_links_together_send_a_refused_password_once() {
+        let proxy = TestServer::start(|_| Reply::Http(407, String::new())).await;
+        let settings =
+            ProxySettings { url: format!("ann:old@{}", proxy.address), ..ProxySettings::default() };
+        let closed = TcpSocket::new_v4().unwrap();
+        closed.bind("127.0.0.1:0".parse().unwrap()).unwrap();
+        let server: Uri = format!("https://{}", closed.local_addr().unwrap()).parse().unwrap();
+        for _ in 0..3 {
+            let error = dial(server.clone(), settings.clone()).await.unwrap_err().to_string();
+            assert!(error.contains("check the user and the password"), "{error}");
+        }
+        assert!(settings.connect(&tcp_target(&server).unwrap()).await.is_err());
+        assert_eq!(proxy.requests().len(), 1);
     }
 }

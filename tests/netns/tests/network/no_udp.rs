@@ -139,6 +139,9 @@ fn wrong_password_and_taken_port_are_named_and_tcp_needs_no_proxy() {
             Ok(())
         })?;
         node.stop_agent()?;
+        node.launch(&AgentOptions::joining(&hub.token()?).flag(&format!("--https-proxy={}", proxy.url())))?;
+        node.wait_ready()?;
+        node.stop_agent()?;
         node.launch(&options.flag("--no-proxy=172.30.0.0/24"))?;
         let pair = Pair::from_hosts(vec![node, hub])?;
         pair.hosts[1].kill_agent()?;

@@ -80,13 +80,13 @@ async fn answer_of_a_proxy_is_explained() {
     let mut a = Peer::start("secret").await;
     let proxy = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
     let url = format!("http://ann:hunter2@{}", proxy.local_addr().unwrap());
-    a.net.use_tcp(None, ProxySettings { url, exceptions: String::new() });
+    a.net.use_tcp(None, ProxySettings { url, ..ProxySettings::default() });
     let endless = format!("HTTP/1.1 200 OK\r\nX: {}", "x".repeat(20_000));
     for (answer, expected) in [
-        ("HTTP/1.0 407 No\r\n\r\n", "check the user and the password"),
         ("HTTP/1.1 403 No\r\nServer: x\r\n\r\n", "allow CONNECT to hub.invalid:443"),
         ("SSH-2.0-x\r\n", "no HTTP response"),
         (&endless, "no HTTP response"),
+        ("HTTP/1.0 407 No\r\n\r\n", "check the user and the password"),
     ] {
         a.net.dial_tcp(DialId(1), "tcp://hub.invalid:443".parse().unwrap());
         let (mut stream, _) = proxy.accept().await.unwrap();
@@ -94,5 +94,39 @@ async fn answer_of_a_proxy_is_explained() {
 
         let reason = a.dial_failed().await.text;
         assert!(reason.contains(expected) && !reason.contains("hunter2"), "{reason}");
+    }
+}
+
+#[tokio::test]
+async fn proxy_sees_the_targets_host_as_the_server_name() {
+    let (mut a, b) = (Peer::start("secret").await, Peer::start("secret").await);
+    let mut hub = TcpStream::connect(listen(&b).await.authority()).await.unwrap();
+    let proxy = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
+    a.net.use_tcp(
+        None,
+        ProxySettings { url: proxy.local_addr().unwrap().to_string(), ..ProxySettings::default() },
+    );
+    a.net.dial_tcp(DialId(1), "tcp://hub.invalid:443".parse().unwrap());
+
+    let (mut client, _) = proxy.accept().await.unwrap();
+    let (mut request, mut acceptor) = (Vec::new(), rustls::server::Acceptor::default());
+    while !request.ends_with(b"\r\n\r\n") {
+        request.push(client.read_u8().await.unwrap());
+    }
+    client.write_all(b"HTTP/1.1 200 OK\r\n\r\n").await.unwrap();
+    let hello = loop {
+        let mut bytes = Vec::new();
+        assert!(client.read_buf(&mut bytes).await.unwrap() > 0);
+        hub.write_all(&bytes).await.unwrap();
+        acceptor.read_tls(&mut bytes.as_slice()).unwrap();
+        if let Some(hello) = acceptor.accept().unwrap() {
+            break hello;
+        }
+    };
+
+    assert_eq!(hello.client_hello().server_name(), Some("hub.invalid"));
+    tokio::select! {
+        ended = tokio::io::copy_bidirectional(&mut client, &mut hub) => panic!("{ended:?}"),
+        link = a.link_up() => assert_eq!(link.key, b.identity.key()),
     }
 }

@@ -1,0 +1,149 @@
+//! Limits the logins with a password that the proxy refuses.
+//!
+//! A proxy often checks passwords at a directory, which locks the account after about ten failures. If all nodes share that account,
+//! one node with an old password would cut off all others.
+
+use std::io;
+use std::pin::pin;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use tokio::time::{Instant, timeout};
+
+use crate::link::lock;
+
+/// The delays after refusals in a row. The first is short, because a proxy also refuses while its directory is down. The last one
+/// repeats. It exceeds the half hour after which directories usually forget failures.
+const DELAYS: [Duration; 3] =
+    [Duration::from_secs(30), Duration::from_secs(5 * 60), Duration::from_secs(35 * 60)];
+/// How long a login holds up the next one. A proxy refuses quickly, but can take long to find that a target does not answer.
+const TURN_TIMEOUT: Duration = Duration::from_secs(1);
+/// For this time after an accepted login, others run side by side.
+const ACCEPTANCE_LIFETIME: Duration = Duration::from_secs(10);
+
+/// The results of the logins at the proxy. Clones share them.
+#[derive(Debug, Clone, Default)]
+pub struct ProxyLogins {
+    /// Logins take turns, so that connections that begin together cause only one refusal.
+    turn: Arc<tokio::sync::Mutex<()>>,
+    last: Arc<Mutex<Option<LastLogin>>>,
+}
+
+#[derive(Debug, Clone, Copy)]
+enum LastLogin {
+    Accepted(Instant),
+    /// `step` is the index in [`DELAYS`].
+    Refused {
+        at: Instant,
+        status: u16,
+        step: usize,
+    },
+}
+
+/// The results are no part of the settings that contain them.
+impl PartialEq for ProxyLogins {
+    fn eq(&self, _: &Self) -> bool {
+        true
+    }
+}
+
+impl Eq for ProxyLogins {}
+
+impl ProxyLogins {
+    /// Runs a request that returns the proxy's status. Returns an error if the proxy refuses the password, or has recently.
+    pub(super) async fn attempt<T>(
+        &self,
+        request: impl Future<Output = io::Result<(u16, T)>>,
+    ) -> io::Result<(u16, T)> {
+        let turn = self.turn.lock().await;
+        self.check()?;
+        let is_accepted =
+            matches!(*lock(&self.last), Some(LastLogin::Accepted(at)) if at.elapsed() < ACCEPTANCE_LIFETIME);
+        let mut login = pin!(async {
+            let (status, stream) = request.await?;
+            self.handle_status(status);
+            if is_refusal(status) {
+                self.check()?;
+            }
+            Ok((status, stream))
+        });
+        if !is_accepted && let Ok(result) = timeout(TURN_TIMEOUT, &mut login).await {
+            return result;
+        }
+        drop(turn);
+        login.await
+    }
+
+    fn handle_status(&self, status: u16) {
+        let (mut last, at) = (lock(&self.last), Instant::now());
+        if is_refusal(status) {
+            let step = match *last {
+                // Logins that were on their way together count as one.
+                Some(LastLogin::Refused { at, step, .. }) => step + usize::from(at.elapsed() >= DELAYS[step]),
+                Some(LastLogin::Accepted(_)) | None => 0,
+            };
+            *last = Some(LastLogin::Refused { at, status, step: step.min(DELAYS.len() - 1) });
+        } else if (200..300).contains(&status) {
+            *last = Some(LastLogin::Accepted(at));
+        }
+    }
+
+    /// Returns an error during the delay after a refusal.
+    fn check(&self) -> io::Result<()> {
+        match *lock(&self.last) {
+            Some(LastLogin::Refused { at, status, step }) if at.elapsed() < DELAYS[step] => {
+                Err(io::Error::other(format!(
+                    "it refuses with status {status}: check the user and the password in HTTPS_PROXY, and restart the agent. It \
+                 waits {} s between logins, so that the account is not locked",
+                    DELAYS[step].as_secs()
+                )))
+            }
+            Some(_) | None => Ok(()),
+        }
+    }
+}
+
+/// Returns whether a status asks for a login. tinyproxy answers a wrong password with 401.
+pub(super) const fn is_refusal(status: u16) -> bool {
+    matches!(status, 401 | 407)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::cell::Cell;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn refused_password_is_sent_once_per_growing_delay() {
+        let (logins, sent) = (ProxyLogins::default(), Cell::new(0));
+        let login = async |status| {
+            let request = async {
+                sent.set(sent.get() + 1);
+                tokio::task::yield_now().await;
+                Ok((status, ()))
+            };
+            logins.clone().attempt(request).await.map_err(|error| error.to_string())
+        };
+        for seconds in [30, 300, 2100, 2100] {
+            let (first, second) = tokio::join!(login(407), login(407));
+            assert_eq!((sent.take(), &first), (1, &second));
+            assert!(first.unwrap_err().contains(&format!("waits {seconds} s")));
+            if let Some(LastLogin::Refused { at, .. }) = &mut *lock(&logins.last) {
+                *at -= Duration::from_secs(seconds);
+            }
+        }
+        assert_eq!(login(200).await, Ok((200, ())));
+        assert!(login(401).await.unwrap_err().contains("waits 30 s"));
+    }
+
+    #[tokio::test]
+    async fn silent_target_does_not_block_other_logins() {
+        let logins = ProxyLogins::default();
+        tokio::select! {
+            biased;
+            _ = logins.attempt::<()>(std::future::pending()) => unreachable!(),
+            other = timeout(TURN_TIMEOUT * 30, logins.attempt(async { Ok((200, ())) })) => assert!(other.unwrap().is_ok()),
+        }
+    }
+}
