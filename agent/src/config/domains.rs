@@ -4,6 +4,7 @@ use std::net::IpAddr;
 
 use clap::Args;
 use weave_node::policy::DomainOptions;
+use weave_policy::PodNetwork;
 
 use super::values::parse_trimmed;
 
@@ -13,7 +14,7 @@ use super::values::parse_trimmed;
 pub struct DomainSettings {
     /// The DNS servers whose answers allow connections, by the addresses that pods ask, separated by commas
     ///
-    /// In Kubernetes, the default is the Service kube-system/kube-dns, and node-local DNS at 169.254.20.10.
+    /// In Kubernetes, the default is the Service of the cluster's DNS, and node-local DNS at 169.254.20.10 or 169.254.25.10.
     /// With --policy-dir, it is the agent's DNS server and those of --resolv-conf.
     #[arg(long, value_name = "ADDRESSES", env = "WEAVE_POLICY_RESOLVERS", value_delimiter = ',',
           value_parser = parse_trimmed::<IpAddr>)]
@@ -26,10 +27,11 @@ pub struct DomainSettings {
 
 impl DomainSettings {
     /// Returns the settings as the policy engine takes them.
-    pub fn options(&self) -> DomainOptions {
+    pub fn options(&self, network: PodNetwork) -> DomainOptions {
         DomainOptions {
             resolvers: self.policy_resolvers.iter().copied().collect(),
             min_ttl: self.policy_min_ttl,
+            network: Some(network),
         }
     }
 }

@@ -14,6 +14,7 @@ use weave_ipam::Mode;
 use weave_node::spec::HostOptions;
 use weave_overlay::Method;
 use weave_peer::Secrets;
+use weave_policy::PodNetwork;
 use weave_proto::PeerName;
 use weave_proto::local::status::{ControlTrust, DataEncryption, EncryptionStatus, Status};
 use weave_proto::peer::ipam::Founding;
@@ -183,4 +184,14 @@ pub(super) fn static_status(
         encryption: EncryptionStatus { data, control },
         warnings,
     }
+}
+
+/// Returns the range of the pods, and the domain of their names.
+pub(super) fn pod_network(settings: &Settings) -> PodNetwork {
+    let domain = if settings.kubernetes.kubernetes {
+        "cluster.local".to_owned()
+    } else {
+        settings.dns.dns_domain.to_string()
+    };
+    PodNetwork { range: settings.ipam.range, domain }
 }

@@ -299,7 +299,7 @@ impl Wiring {
     /// Starts the task that enforces the policies of a cluster or of a folder. Without either, removes those of an earlier run.
     fn spawn_policy_engine(&mut self, settings: &Settings, pods: PodChannels) -> Result<()> {
         let multicast_range = settings.multicast.rate().map(|_| settings.ipam.range);
-        let domains = settings.domains.options();
+        let domains = settings.domains.options(derived::pod_network(settings));
         if settings.kubernetes.kubernetes {
             self.spawn_policies(settings.kubernetes.expect_npc, multicast_range, domains, pods)
         } else if settings.policies.policy_dir.is_some() {

@@ -8,6 +8,8 @@
 //! | `short` | has the TTL 0 |
 //! | `many` | also has the 200 addresses before that one, so it needs several packets |
 //! | `twice` | follows one with another ID, which has the next address |
+//! | `bare` | has only an alias: the same number below `target.test` |
+//! | `at` | has the address whose bytes are the third label, in hexadecimal digits ([`name_at`]) |
 
 use std::io::{Read as _, Write as _};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener, TcpStream, UdpSocket};
@@ -28,6 +30,7 @@ pub const IPV4_HOSTS: &str = "198.18.0.0/16";
 /// The IPv6 addresses in the server's answers.
 pub const IPV6_HOSTS: &str = "2001:db8:9::/112";
 
+const ALIAS: &str = "host.cdn.test";
 const PORT: u16 = 53;
 const HEADER_LEN: usize = 12;
 /// The types of DNS records.
@@ -47,6 +50,15 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 pub fn address(number: u16, is_ipv6: bool) -> IpAddr {
     let [high, low] = number.to_be_bytes();
     if is_ipv6 { [0x2001, 0xdb8, 9, 0, 0, 0, 0, number].into() } else { [198, 18, high, low].into() }
+}
+
+/// Returns a name below `domain` that has this address.
+pub fn name_at(address: IpAddr, domain: &str) -> String {
+    let digits = match address {
+        IpAddr::V4(it) => format!("{:x}", it.to_bits()),
+        IpAddr::V6(it) => format!("{:x}", it.to_bits()),
+    };
+    format!("0.at.{digits}.{domain}")
 }
 
 /// Sets the policy that lets the pods `confined` and `confined2` reach only DNS servers, and the names in `domains`.
@@ -116,13 +128,20 @@ fn serve_connection(listener: &TcpListener) -> Result<()> {
 
 /// Returns the messages that the server sends for a question of [`question`].
 fn answers(question: &[u8]) -> Result<Vec<Vec<u8>>> {
-    // The length before each label is a control character.
+    // The length before each label is a control character, or a blank.
     let text = String::from_utf8_lossy(question.get(HEADER_LEN + 1..).context("no question")?);
-    let mut labels = text.split(char::is_control);
+    let mut labels = text.split(|it| it <= ' ');
     let number: u16 = labels.next().context("no name")?.parse()?;
     Ok(match labels.next() {
         Some("short") => vec![answer(question, number..=number, 0)],
         Some("many") => vec![answer(question, number - 200..=number, 300)],
+        Some("bare") => vec![aliased_answer(question, &format!("{number}.target.test"), &[], 300)],
+        Some("at") => {
+            let bits = u128::from_str_radix(labels.next().context("no address")?, 16)?;
+            let address =
+                u32::try_from(bits).map_or_else(|_| bits.to_be_bytes().into(), |it| it.to_be_bytes().into());
+            vec![aliased_answer(question, ALIAS, &[address], 300)]
+        }
         Some("twice") => {
             let mut unasked = answer(question, number + 1..=number + 1, 300);
             unasked[0] ^= 0xff;
@@ -132,22 +151,27 @@ fn answers(question: &[u8]) -> Result<Vec<Vec<u8>>> {
     })
 }
 
-/// Returns an answer with an alias, and then the alias's addresses. It repeats the question's [`OPT`].
+/// Returns an answer with the addresses of these numbers, in the family that the question asks for.
 fn answer(question: &[u8], numbers: std::ops::RangeInclusive<u16>, ttl: u32) -> Vec<u8> {
+    let is_ipv6 = split_opt(question).0.ends_with(&[AAAA, 0, 1]);
+    aliased_answer(question, ALIAS, &Vec::from_iter(numbers.map(|number| address(number, is_ipv6))), ttl)
+}
+
+/// Returns an answer with an alias, and then the alias's addresses. It repeats the question's [`OPT`].
+fn aliased_answer(question: &[u8], alias: &str, addresses: &[IpAddr], ttl: u32) -> Vec<u8> {
     let (question, opt) = split_opt(question);
-    let kind = question[question.len() - 3];
     // A name can be a pointer to an earlier one: 0xc0 and its offset.
     let record = |owner: usize, kind: u8, data: &[u8]| {
         [&[0xc0, owner as u8, 0, kind, 0, 1][..], &ttl.to_be_bytes(), &[0, data.len() as u8], data].concat()
     };
     let mut message = question.to_vec();
     // This sets the flag of responses, and the number of DNS records.
-    (message[2], message[7]) = (0x81, 1 + numbers.len() as u8);
-    let alias = encode_name("host.cdn.test");
+    (message[2], message[7]) = (0x81, 1 + addresses.len() as u8);
+    let alias = encode_name(alias);
     message.extend(record(HEADER_LEN, CNAME, &alias));
     let alias_offset = message.len() - alias.len();
-    for number in numbers {
-        message.extend(match address(number, kind == AAAA) {
+    for address in addresses {
+        message.extend(match address {
             IpAddr::V4(address) => record(alias_offset, A, &address.octets()),
             IpAddr::V6(address) => record(alias_offset, AAAA, &address.octets()),
         });

@@ -41,6 +41,11 @@ impl DomainName {
         let name = name.strip_suffix('.')?;
         (name.len() <= MAX_NAME_LEN).then(|| Self(name.into()))
     }
+
+    /// Returns whether this name is in a domain, which is in lower case.
+    pub(crate) fn is_below(&self, domain: &str) -> bool {
+        self.0.strip_suffix(domain.trim_end_matches('.')).is_some_and(|rest| rest.ends_with('.'))
+    }
 }
 
 /// Parses a name of at least two labels, as policies have them.

@@ -49,7 +49,7 @@ pub use model::{
 pub use objects::OVERLAY_ANNOTATION;
 pub use ports::{Ports, Protocol};
 pub use problem::Problem;
-pub use resolutions::{DnsAnswer, MAX_RESOLUTIONS, Resolution, Resolutions};
+pub use resolutions::{DnsAnswer, MAX_RESOLUTIONS, PodNetwork, Resolution, Resolutions};
 pub use ruleset::{
     Chain, ChainRule, ChainVerdict, Condition, DomainPatterns, DomainSets, Elements, Ipv6Ranges, Opening,
     Packet, Ruleset,

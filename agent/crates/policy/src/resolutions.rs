@@ -9,14 +9,18 @@
 //!
 //! Times are seconds since 1970, so that they stay valid when the agent restarts.
 
+mod aliases;
+
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr};
 
 use arcstr::ArcStr;
 use serde::{Deserialize, Serialize};
-use weave_proto::Ipv6Range;
+use weave_proto::ipv6::to_ipv4;
+use weave_proto::{Cidr, Ipv6Range};
 
+use self::aliases::Aliases;
 use crate::domain::{DomainName, DomainPattern};
 use crate::ruleset::{DomainSets, Opening, Ruleset};
 
@@ -40,8 +44,26 @@ pub struct DnsAnswer {
     pub name: DomainName,
     /// The names to which the answer's CNAME records lead from there.
     pub aliases: Vec<DomainName>,
+    /// The longest TTL of these CNAME records, in seconds.
+    pub alias_ttl: u32,
     /// The addresses, each with its TTL in seconds.
     pub addresses: Vec<(IpAddr, u32)>,
+}
+
+/// The addresses and the names of pods. A stranger chooses the addresses of an outside name, so such a name opens no pod.
+#[derive(Debug, Clone)]
+pub struct PodNetwork {
+    /// The IPv4 addresses of all pods.
+    pub range: Cidr,
+    /// The domain in which the mesh or the cluster names its pods.
+    pub domain: String,
+}
+
+impl PodNetwork {
+    /// Returns whether the name is an outside one, and the address is in the pods' range of either family.
+    fn refuses(&self, name: &DomainName, address: IpAddr, ipv6: Option<Ipv6Range>) -> bool {
+        self.range.contains(to_ipv4(ipv6, address)) && !name.is_below(&self.domain)
+    }
 }
 
 /// An address that a pod has got for a name.
@@ -66,6 +88,9 @@ pub struct Resolutions {
     /// The names that the policies allow.
     sets: DomainSets,
     ipv6: Option<Ipv6Range>,
+    network: Option<PodNetwork>,
+    /// The last allowed outside name that had the address of a pod, and the time of that answer.
+    last_refused: Option<(DomainName, u64)>,
     /// The time of the last call of [`Self::expire`]. Only that function ends openings by time.
     expired_until: u64,
     has_outdated_openings: bool,
@@ -76,6 +101,9 @@ struct PodResolutions {
     device: ArcStr,
     /// When each resolution expires.
     expiries: BTreeMap<(IpAddr, DomainName), u64>,
+    aliases: Aliases,
+    /// Whether a trusted resolver has ever answered the pod.
+    has_answer: bool,
     /// When the pod has last exceeded [`MAX_RESOLUTIONS`].
     last_full: Option<u64>,
     /// Whether an answer has found no room since the last expiry. Connections that have ended may make some.
@@ -87,7 +115,9 @@ impl Resolutions {
     pub fn restore(saved: impl IntoIterator<Item = Resolution>, now: u64) -> Self {
         let mut restored = Self { expired_until: now, ..Self::default() };
         for Resolution { pod, device, name, address, expires } in saved {
-            restored.set_pod(pod, device).expiries.insert((address, name), expires);
+            let known = restored.set_pod(pod, device);
+            known.expiries.insert((address, name), expires);
+            known.has_answer = true;
         }
         restored
     }
@@ -109,9 +139,27 @@ impl Resolutions {
         known
     }
 
+    /// Sets the addresses that no outside name opens.
+    pub fn set_network(&mut self, network: Option<PodNetwork>) {
+        self.network = network;
+        self.remove_refused();
+    }
+
+    /// Forgets the resolutions that [`Self::learn`] would refuse now. An earlier run may have saved some.
+    fn remove_refused(&mut self) {
+        let Some(network) = &self.network else { return };
+        for known in self.pods.values_mut() {
+            known.expiries.retain(|(address, name), _| !network.refuses(name, *address, self.ipv6));
+        }
+        self.has_outdated_openings = true;
+    }
+
     /// Sets the names that the policies allow.
     pub fn set_rules(&mut self, ruleset: &Ruleset) {
-        self.ipv6 = ruleset.ipv6;
+        if self.ipv6 != ruleset.ipv6 {
+            self.ipv6 = ruleset.ipv6;
+            self.remove_refused();
+        }
         if self.sets != ruleset.domain_sets {
             self.sets.clone_from(&ruleset.domain_sets);
             self.has_outdated_openings = true;
@@ -123,21 +171,51 @@ impl Resolutions {
         self.ipv4_of(pod).is_some_and(|pod| self.sets.contains_key(&pod))
     }
 
+    /// Returns whether a policy with domain names applies to the pod, but no trusted resolver has answered it yet.
+    pub fn lacks_answers(&self, pod: IpAddr) -> bool {
+        let known = self.ipv4_of(pod).and_then(|pod| self.pods.get(&pod));
+        self.has_rules_for(pod) && known.is_some_and(|known| !known.has_answer)
+    }
+
+    /// Returns an allowed outside name that has had the address of a pod at or after this time.
+    pub fn refused_name(&self, since: u64) -> Option<&DomainName> {
+        self.last_refused.as_ref().filter(|(_, time)| *time >= since).map(|(name, _)| name)
+    }
+
     /// Notes the addresses of an answer for at least `min_ttl` seconds. Returns the resolutions that are new or last longer now.
     ///
     /// The name in the question is always noted, so that denied connections have a name, too. An alias is noted if a policy
-    /// allows it: the pod would get the same addresses if it asked for the alias.
+    /// allows it: the pod would get the same addresses if it asked for the alias. So is an allowed name whose CNAME
+    /// records have led to the name in the question.
     pub fn learn(&mut self, answer: &DnsAnswer, min_ttl: u32, now: u64) -> Vec<Resolution> {
         let Some(pod) = self.ipv4_of(answer.pod) else { return Vec::new() };
-        let mut names = vec![&answer.name];
-        names.extend(answer.aliases.iter().filter(|alias| is_allowed(&self.sets, pod, alias)));
         // If the clock was set back, a new resolution must not count as expired.
         let now = now.max(self.expired_until);
         let Some(known) = self.pods.get_mut(&pod) else { return Vec::new() };
+        known.has_answer = true;
+        let lifetime = |ttl: u32| u64::from(ttl.min(MAX_TTL).max(min_ttl));
+        let is_allowed = |name: &&DomainName| is_allowed(&self.sets, pod, name);
+        let origins = known.aliases.origins(&answer.name, now);
+        let mut names = Vec::from_iter([&answer.name].into_iter().chain(&origins));
+        for alias in &answer.aliases {
+            for origin in names.iter().copied().filter(is_allowed) {
+                known.aliases.insert(alias, origin, now + lifetime(answer.alias_ttl));
+            }
+            names.extend(Some(alias).filter(is_allowed));
+        }
         let mut learned = Vec::new();
         for &(address, ttl) in &answer.addresses {
-            let lifetime = u64::from(ttl.min(MAX_TTL).max(min_ttl));
+            let lifetime = lifetime(ttl);
+            let is_refused =
+                |name| self.network.as_ref().is_some_and(|it| it.refuses(name, address, self.ipv6));
             for &name in &names {
+                // The owner of any name on the way can choose the address.
+                if [name, &answer.name].into_iter().chain(&answer.aliases).any(is_refused) {
+                    if is_allowed(&name) {
+                        self.last_refused = Some((name.clone(), now));
+                    }
+                    continue;
+                }
                 let key = (address, name.clone());
                 if known.expiries.len() >= MAX_STORED_RESOLUTIONS && !known.expiries.contains_key(&key) {
                     known.lacks_room = true;

@@ -103,7 +103,7 @@ fn missing_optional_features() -> impl Iterator<Item = Finding> {
 
 fn missing(modules: &str, text: String) -> Finding {
     let remedy = format!(
-        "run `modprobe -a {modules}`. If that does not help, install further modules (Ubuntu: linux-modules-extra) or another kernel"
+        "run `modprobe -a {modules}`. If that does not help, install further modules (Ubuntu: linux-modules-extra, RHEL: kernel-modules-extra) or another kernel"
     );
     Finding::problem(CHECK, text, remedy)
 }

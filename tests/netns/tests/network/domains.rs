@@ -42,7 +42,7 @@ struct Node {
     pod: Pod,
     neighbour: Pod,
     _resolvers: [Resolver; 4],
-    _resolver_pod: Pod,
+    resolver_pod: Pod,
     _outside: Server,
 }
 
@@ -86,15 +86,7 @@ impl Node {
         ];
         let outside = Server::start_at(lab.underlay(), "outside", (Ipv6Addr::UNSPECIFIED, PORT).into())?;
         let (pod, neighbour) = (api.start_pod(&host, "confined")?, api.start_pod(&host, "confined2")?);
-        let node = Self {
-            api,
-            host,
-            pod,
-            neighbour,
-            _resolvers: resolvers,
-            _resolver_pod: resolver_pod,
-            _outside: outside,
-        };
+        let node = Self { api, host, pod, neighbour, _resolvers: resolvers, resolver_pod, _outside: outside };
         for pod in [&node.pod, &node.neighbour] {
             eventually(TIMEOUT, "the policy applies", || {
                 reaches(pod, Client::new(pod.ns(), CLUSTER_DNS)?.resolve("1.example.test")?)
@@ -111,6 +103,8 @@ impl Node {
         let pod = &self.pod;
         reaches(pod, self.resolve(CLUSTER_DNS, "2.Example.TEST")?)?;
         reaches(pod, self.resolve(NODE_DNS, "3.example.test")?).context("by node-local DNS")?;
+        self.resolve(CLUSTER_DNS, "4.bare.example.test")?;
+        reaches(pod, self.resolve(CLUSTER_DNS, "4.target.test")?).context("by a second question")?;
         let large = Client::new(pod.ns(), CLUSTER_DNS)?.with_edns().resolve("300.many.example.test")?;
         reaches(pod, large).context("by EDNS and fragments")?;
         reaches(pod, dns::resolve_by_tcp(pod.ns(), CLUSTER_DNS, "600.many.example.test")?)
@@ -125,7 +119,16 @@ impl Node {
     fn check_answers_that_open_nothing(&self) -> Result<()> {
         let asked = self.resolve(CLUSTER_DNS, "10.twice.example.test")?;
         reaches(&self.pod, asked)?;
+        let _server =
+            Server::start_at(self.neighbour.ns(), "neighbour", (Ipv6Addr::UNSPECIFIED, PORT).into())?;
+        let (ipv4, ipv6) = (self.neighbour.ip(), self.neighbour.ipv6_service()?.ip());
+        for (server, address) in [(CLUSTER_DNS, ipv4), (CLUSTER_DNS_IPV6, ipv6)] {
+            ensure!(self.resolve(server, &dns::name_at(address, "example.test"))? == address);
+            eventually(TIMEOUT, "a free pod connects", || reaches(&self.resolver_pod, address))?;
+        }
         all_denied(&[
+            (&self.pod, ipv4),
+            (&self.pod, ipv6),
             (&self.neighbour, asked),
             (&self.pod, dns::address(11, false)),
             (&self.pod, self.resolve(CLUSTER_DNS, "12.other.test")?),

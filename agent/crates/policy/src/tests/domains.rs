@@ -9,7 +9,7 @@ use super::cluster::{nine_pods, rule, yaml};
 use crate::resolutions::MAX_STORED_RESOLUTIONS;
 use crate::{
     ClusterState, Compiler, Connection, DnsAnswer, DomainName, DomainPattern, Endpoint, MAX_RESOLUTIONS,
-    ObjectName, Packet, Policy, Problem, Protocol, Resolutions, Ruleset, connectivity, evaluate,
+    ObjectName, Packet, PodNetwork, Policy, Problem, Protocol, Resolutions, Ruleset, connectivity, evaluate,
 };
 
 /// The pods `x/a` and `x/b`.
@@ -62,7 +62,13 @@ fn resolutions() -> Resolutions {
 }
 
 fn answer(pod: Ipv4Addr, host: &str, address: IpAddr, ttl: u32) -> DnsAnswer {
-    DnsAnswer { pod: pod.into(), name: name(host), aliases: Vec::new(), addresses: vec![(address, ttl)] }
+    DnsAnswer {
+        pod: pod.into(),
+        name: name(host),
+        aliases: Vec::new(),
+        alias_ttl: 0,
+        addresses: vec![(address, ttl)],
+    }
 }
 
 fn opened(resolutions: &mut Resolutions) -> BTreeSet<(Ipv4Addr, IpAddr)> {
@@ -182,6 +188,55 @@ fn next_pod_with_the_same_address_inherits_nothing() {
     resolutions.set_pods(&[(PODS[0], "other".to_owned())].into());
     assert!(resolutions.has_outdated_openings());
     assert_eq!(opened(&mut resolutions), [].into());
+}
+
+fn bare_alias(host: &str, target: &str) -> DnsAnswer {
+    DnsAnswer {
+        aliases: vec![name(target)],
+        alias_ttl: 60,
+        addresses: Vec::new(),
+        ..answer(PODS[0], host, HOST, 0)
+    }
+}
+
+#[test]
+fn target_of_an_alias_counts_for_its_pod_and_ttl() {
+    let mut resolutions = resolutions();
+    for (host, target) in
+        [("api.example.com", "a.cdn.test"), ("a.cdn.test", "b.cdn.test"), ("example.org", "c.cdn.test")]
+    {
+        assert_eq!(resolutions.learn(&bare_alias(host, target), MIN_TTL, 100), []);
+    }
+    assert!(!resolutions.lacks_answers(PODS[0].into()) && resolutions.lacks_answers(PODS[1].into()));
+    resolutions.learn(&answer(PODS[1], "b.cdn.test", address(1), 0), MIN_TTL, 100);
+    resolutions.learn(&answer(PODS[0], "c.cdn.test", address(2), 0), MIN_TTL, 100);
+    resolutions.learn(&answer(PODS[0], "b.cdn.test", HOST, 0), MIN_TTL, 160);
+    resolutions.learn(&answer(PODS[0], "b.cdn.test", address(3), 0), MIN_TTL, 161);
+    assert_eq!(opened(&mut resolutions), [(PODS[0], HOST)].into());
+    assert_eq!(resolutions.names(PODS[0].into(), HOST)[0], name("api.example.com"));
+}
+
+#[test]
+fn only_names_of_the_mesh_open_addresses_of_pods() {
+    let (mut resolutions, db) = (resolutions(), IpAddr::V4(PODS[1]));
+    let (outside, inside) =
+        (answer(PODS[0], "api.example.com", db, 0), answer(PODS[0], "db.mesh.example.com", db, 0));
+    assert_eq!(resolutions.learn(&outside, MIN_TTL, 100).len(), 1);
+    let range = "10.1.0.0/16".parse().unwrap();
+    resolutions.set_network(Some(PodNetwork { range, domain: "mesh.example.com".to_owned() }));
+    for refused in [
+        answer(PODS[0], "not-mesh.example.com", db, 0),
+        DnsAnswer { aliases: vec![inside.name.clone()], ..outside.clone() },
+        DnsAnswer { aliases: vec![name("example.org")], ..inside.clone() },
+        outside.clone(),
+    ] {
+        assert_eq!(resolutions.learn(&refused, MIN_TTL, 100), []);
+    }
+    assert_eq!(opened(&mut resolutions), [].into());
+    assert_eq!([100, 101].map(|since| resolutions.refused_name(since)), [Some(&outside.name), None]);
+    resolutions.learn(&inside, MIN_TTL, 100);
+    assert_eq!(opened(&mut resolutions), [(PODS[0], db)].into());
+    assert_eq!(resolutions.names(PODS[0].into(), db), [inside.name]);
 }
 
 fn address(number: u32) -> IpAddr {

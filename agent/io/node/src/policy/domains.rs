@@ -23,19 +23,24 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 use weave_base::time::unix_time;
-use weave_policy::{Compiler, MAX_RESOLUTIONS, Resolutions, Ruleset, ipv4};
+use weave_policy::{
+    Compiler, Connection, Direction, MAX_RESOLUTIONS, PodNetwork, Resolutions, Ruleset, allowing_domains,
+    ipv4,
+};
 use weave_proto::local::cni::PodPort;
 
 pub use self::journal::FILE;
 use self::reader::Reader;
 use self::shared::Shared;
 use super::lock::lock;
-use super::table::PolicyTable;
+use super::table::{Denial, PolicyTable};
 
 /// The longest time between two searches for expired resolutions. One that finds any makes the engine list all connections.
 const MAX_EXPIRY_INTERVAL: Duration = Duration::from_secs(30);
 /// How many seconds the status reports an error of the reader, or a pod that has reached its limit.
 const WARNING_SECONDS: u64 = 120;
+/// The most denied connections that are compared with the policies' names at a time. A scan of ports causes thousands.
+const MAX_JUDGED_DENIALS: usize = 100;
 
 /// The operator's settings for policies with domain names.
 #[derive(Debug, Clone, Default)]
@@ -44,17 +49,21 @@ pub struct DomainOptions {
     pub resolvers: BTreeSet<IpAddr>,
     /// An answer with a shorter TTL counts for this many seconds.
     pub min_ttl: u32,
+    /// The addresses that no outside name opens.
+    pub network: Option<PodNetwork>,
 }
 
 /// The engine's part of the work.
 pub(super) struct Domains {
-    pub(super) options: DomainOptions,
+    options: DomainOptions,
     shared: Shared,
     journal_path: PathBuf,
     /// Runs while a policy with domain names applies to a pod of this node.
     reader: Option<Reader>,
     /// Why the reader is needed but does not run.
     start_error: Option<String>,
+    /// A pod that was denied a connection which a name could allow, and that no trusted resolver has answered.
+    unanswered_pod: Option<String>,
     next_expiry: Instant,
 }
 
@@ -66,7 +75,20 @@ impl Domains {
         let shared =
             Shared { table, resolutions: Arc::new(Mutex::new(resolutions)), last_error: Arc::default() };
         let options = DomainOptions::default();
-        Self { options, shared, journal_path, reader: None, start_error: None, next_expiry: Instant::now() }
+        Self {
+            options,
+            shared,
+            journal_path,
+            reader: None,
+            start_error: None,
+            unanswered_pod: None,
+            next_expiry: Instant::now(),
+        }
+    }
+
+    pub(super) fn configure(&mut self, options: DomainOptions) {
+        lock(&self.shared.resolutions).set_network(options.network.clone());
+        self.options = options;
     }
 
     pub(super) fn resolutions(&self) -> &Arc<Mutex<Resolutions>> {
@@ -138,6 +160,21 @@ impl Domains {
         }
     }
 
+    /// Searches the denied connections for a pod that gets its addresses where the agent does not see them.
+    pub(super) fn handle_denials(&mut self, denials: &[Denial], compiler: &Compiler) {
+        let unanswered = denials.iter().filter(|denial| {
+            denial.direction == Direction::Egress
+                && lock(&self.shared.resolutions).lacks_answers(denial.source)
+        });
+        self.unanswered_pod = unanswered.take(MAX_JUDGED_DENIALS).find_map(|denial| {
+            let [source, destination] = [denial.source, denial.destination].map(|it| compiler.endpoint(it));
+            let connection = Connection { source, destination, protocol: denial.protocol, port: denial.port };
+            let needs_name =
+                destination.pod.is_none() && !allowing_domains(compiler.cluster(), &connection).is_empty();
+            compiler.pod_name(denial.source).filter(|_| needs_name).map(ToString::to_string)
+        });
+    }
+
     /// Returns the reasons for which pods may not reach the names that their policies allow.
     pub(super) fn warning(&self, compiler: &Compiler) -> Option<String> {
         let mut found = Vec::new();
@@ -148,8 +185,19 @@ impl Domains {
             let text = "domain names in network policies match nothing, because no DNS server is known as trusted: \
                         set WEAVE_POLICY_RESOLVERS to the addresses that pods ask";
             found.push(text.to_owned());
+        } else if let (Some(_), Some(pod)) = (&self.reader, &self.unanswered_pod) {
+            let trusted = Vec::from_iter(self.resolvers(compiler).iter().map(ToString::to_string)).join(",");
+            found.push(format!(
+                "domain names allow nothing for {pod} yet, because no trusted DNS server ({trusted}) has answered it: let \
+                 it ask one of them (Docker: --dns), or list them and its server in WEAVE_POLICY_RESOLVERS"
+            ));
         }
         let since = unix_time().saturating_sub(WARNING_SECONDS);
+        if let Some(name) = lock(&self.shared.resolutions).refused_name(since) {
+            found.push(format!(
+                "{name} has an address in the pods' range, which no outside name opens: to allow a pod, select it by its labels"
+            ));
+        }
         if let Some((time, error)) = &*lock(&self.shared.last_error)
             && *time >= since
         {

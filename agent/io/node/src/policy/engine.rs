@@ -334,7 +334,7 @@ impl PolicyEngine {
 
     /// Sets the options for policies with domain names.
     pub fn configure_domains(&mut self, options: DomainOptions) {
-        self.domains.options = options;
+        self.domains.configure(options);
     }
 
     /// Runs until the agent ends or `shutdown` is true. The kernel's rules stay.
@@ -543,6 +543,7 @@ impl PolicyEngine {
                     self.inputs
                         .notes
                         .set(Topic::DeniedConnections, full_list_warning(&denials, &self.compiler));
+                    self.domains.handle_denials(&denials, &self.compiler);
                     self.denials.update(denials, &self.compiler);
                 }
                 Err(error) => tracing::debug!(%error, "cannot read the denied connections"),

@@ -149,19 +149,21 @@ fn answer(pod: IpAddr, message: &Message) -> Option<DnsAnswer> {
         return None;
     }
     let mut owner = &query.name;
-    let mut aliases = Vec::new();
+    let (mut aliases, mut alias_ttl) = (Vec::new(), 0);
     for _ in 0..MAX_ALIASES {
-        let Some(alias) = alias_of(owner, message) else { break };
+        let Some((alias, ttl)) = alias_of(owner, message) else { break };
         aliases.extend(DomainName::from_labels(alias.iter()));
-        owner = alias;
+        (owner, alias_ttl) = (alias, ttl.max(alias_ttl));
     }
     let of_owner = message.answers.iter().filter(|record| record.name == *owner);
     let addresses = of_owner.filter_map(|record| Some((record.data.ip_addr()?, record.ttl))).collect();
-    Some(DnsAnswer { pod, name: DomainName::from_labels(query.name.iter())?, aliases, addresses })
+    Some(DnsAnswer { pod, name: DomainName::from_labels(query.name.iter())?, aliases, alias_ttl, addresses })
 }
 
-/// Returns the name to which the message's CNAME record for `name` leads.
-fn alias_of<'a>(name: &Name, message: &'a Message) -> Option<&'a Name> {
+/// Returns the name to which the message's CNAME record for `name` leads, and its TTL.
+fn alias_of<'a>(name: &Name, message: &'a Message) -> Option<(&'a Name, u32)> {
     let mut records = message.answers.iter().filter(|record| record.name == *name);
-    records.find_map(|record| if let RData::CNAME(alias) = &record.data { Some(&alias.0) } else { None })
+    records.find_map(
+        |record| if let RData::CNAME(alias) = &record.data { Some((&alias.0, record.ttl)) } else { None },
+    )
 }

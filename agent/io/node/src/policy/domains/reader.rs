@@ -27,6 +27,9 @@ use crate::policy::lock::lock;
 const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(500);
 const _: () = assert!(2 * HEARTBEAT_INTERVAL.as_millis() < HEARTBEAT_LIFETIME.as_millis());
 
+const MISSING_MODULES: &str = "the kernel needs the modules nft_compat and xt_NFQUEUE (on RHEL 10 and its relatives, \
+     install the package kernel-modules-extra of the running kernel)";
+
 /// The running thread. Dropping it releases the held packets, and ends the thread.
 pub(super) struct Reader {
     sockets: Arc<Sockets>,
@@ -72,7 +75,7 @@ impl Sockets {
         Netlink::open_netfilter()
             .map_err(io::Error::other)?
             .transaction(&queue_probe())
-            .map_err(failed("the kernel needs the modules nft_compat and xt_NFQUEUE".to_owned()))?;
+            .map_err(failed(MISSING_MODULES.to_owned()))?;
         let queue = PacketQueue::bind(DNS_QUEUE, HEARTBEAT_INTERVAL).map_err(failed(format!(
             "the kernel lacks the module nfnetlink_queue, or another program reads the queue {DNS_QUEUE}"
         )))?;

@@ -92,6 +92,7 @@ fn only_the_first_answer_to_the_pods_question_counts() {
         pod: POD.into(),
         name: "www.example.com".parse().unwrap(),
         aliases: Vec::new(),
+        alias_ttl: 0,
         addresses,
     };
     assert_eq!(lookups.handle_to_pod(&to_pod(&right)), [expected]);
@@ -124,7 +125,7 @@ proptest! {
         let mut answer = message(7, "www.example.com", records);
         answer.additionals.push(address_record("b.example.net", 4));
         let answers = after_question().handle_to_pod(&to_pod(&answer));
-        prop_assert_eq!(answers[0].aliases.len(), 2);
+        prop_assert_eq!((answers[0].aliases.len(), answers[0].alias_ttl), (2, 30));
         prop_assert_eq!(numbers(answers), [1]);
     }
 
