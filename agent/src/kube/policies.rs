@@ -31,6 +31,7 @@ use super::list_delay::{LARGE_CLUSTER, scale_delay};
 use super::nodes::Node;
 use super::tasks::OUTAGE_GRACE;
 use super::watcher::{ObjectCache, ObjectSink, run_delayed_watcher, run_watcher};
+use crate::manifests::ignored_annotations;
 
 mod cluster_policy;
 mod resolvers;
@@ -406,12 +407,15 @@ impl<K> PolicySink<'_, K> {
     }
 }
 
-impl<K> ObjectSink<K> for PolicySink<'_, K> {
+impl<K: Resource> ObjectSink<K> for PolicySink<'_, K> {
     type Name = ObjectName;
     type Object = (Policy, Vec<Problem>);
 
     fn trim(&mut self, object: K) -> (ObjectName, Self::Object) {
-        let (policy, problems) = (self.trim)(object);
+        let keys = Vec::from_iter(object.annotations().keys().cloned());
+        let (policy, mut problems) = (self.trim)(object);
+        let kind = if self.kind == NETWORK_POLICIES { "NetworkPolicy" } else { "ClusterNetworkPolicy" };
+        problems.extend(ignored_annotations(kind, &policy.to_string(), &keys));
         if policy.domains().next().is_some() {
             self.feed.has_seen_domains.send_replace(true);
         }

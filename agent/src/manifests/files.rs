@@ -20,11 +20,17 @@ const MAX_DEPTH: usize = 64;
 const MAX_ALIAS_MIB: usize = 16;
 /// How many values the aliases of a file may add. Each can take some hundred bytes of memory.
 const MAX_ALIAS_VALUES: usize = 250_000;
+/// The endings that people, editors and package managers give to copies of a file.
+const BACKUP_EXTENSIONS: [&str; 8] = ["backup", "bak", "dpkg-old", "old", "orig", "rpmsave", "save", "tmp"];
 
 /// A file that was given, or found in a folder.
 pub(super) enum FoundFile {
     /// The documents of a file in YAML or JSON, or the parser's error, and the first line that suggests a mistake.
     Text(Result<Vec<Value>, String>, Option<Mistake>),
+    /// A file in which the operator has commented out everything.
+    Comments,
+    /// The text of a backup or a hidden file. It does not count, and its errors do not matter.
+    Spare(String),
     /// The reason why the file is skipped, although the operator may expect it to count.
     Skipped(&'static str),
     /// The reason why the file or folder cannot be read.
@@ -42,13 +48,40 @@ pub(super) fn walk(path: &Path, folders: &mut BTreeSet<PathBuf>, visit: &mut imp
         Err(error) => return visit(path, FoundFile::Unreadable(error.to_string())),
     };
     for path in entries.iter().filter(|path| !path.ends_with(".git")) {
-        if path.is_dir() {
+        if is_hidden(path) {
+            walk_hidden(path, &mut folders.clone(), visit);
+        } else if path.is_dir() {
             walk(path, folders, visit);
-        } else if has_manifest_extension(path) || path.is_file() {
-            let read = |max_mib| text::read_file(path, max_mib);
-            found_in_folder(path, read).into_iter().for_each(|found| visit(path, found));
+        } else if let Some(found) = found_in_folder(path, |max_mib| read_regular(path, max_mib)) {
+            visit(path, found);
+        } else if path.is_symlink() && !path.exists() {
+            visit(path, FoundFile::Skipped("a link whose target is missing"));
         }
     }
+}
+
+/// Calls `visit` for a hidden manifest, or for those below a hidden folder.
+fn walk_hidden(path: &Path, folders: &mut BTreeSet<PathBuf>, visit: &mut impl FnMut(&Path, FoundFile)) {
+    if path.is_dir() {
+        new_entries(path, folders).iter().flatten().for_each(|entry| walk_hidden(entry, folders, visit));
+    } else if has_manifest_extension(path)
+        && let Ok(text) = read_regular(path, MAX_SETTINGS_MIB)
+    {
+        visit(path, FoundFile::Spare(text));
+    }
+}
+
+/// Reads a file, unless that could block, as with a named pipe.
+fn read_regular(path: &Path, max_mib: usize) -> io::Result<String> {
+    if !fs::metadata(path)?.is_file() {
+        return Err(io::Error::other("it is neither a file nor a folder"));
+    }
+    text::read_file(path, max_mib)
+}
+
+/// Returns whether the name begins with a dot, as those of locks, swap files and unfinished copies do.
+pub(crate) fn is_hidden(path: &Path) -> bool {
+    path.file_name().is_some_and(|name| name.as_encoded_bytes().starts_with(b"."))
 }
 
 /// Returns what a file in a folder counts as. `None` if it is ignored. `read` returns its text, up to a size in MiB.
@@ -56,7 +89,12 @@ pub(super) fn found_in_folder(
     path: &Path,
     read: impl FnOnce(usize) -> io::Result<String>,
 ) -> Option<FoundFile> {
-    if is_among(path.file_name(), &["kustomization", "kustomization.yaml", "kustomization.yml"]) {
+    if path.to_string_lossy().ends_with(['~', '#']) {
+        // Editors leave these behind, also after the operator has deleted the original.
+        None
+    } else if is_hidden(path) || is_among(path.extension(), &BACKUP_EXTENSIONS) {
+        read(MAX_SETTINGS_MIB).ok().map(FoundFile::Spare)
+    } else if is_among(path.file_name(), &["kustomization", "kustomization.yaml", "kustomization.yml"]) {
         Some(FoundFile::Skipped(KUSTOMIZATION))
     } else if has_manifest_extension(path) {
         Some(from_text(read(MAX_FILE_MIB)))
@@ -69,7 +107,7 @@ pub(super) fn found_in_folder(
     }
 }
 
-fn has_manifest_extension(path: &Path) -> bool {
+pub(crate) fn has_manifest_extension(path: &Path) -> bool {
     is_among(path.extension(), &["yaml", "yml", "json"])
 }
 
@@ -77,6 +115,8 @@ fn is_among(text: Option<&OsStr>, known: &[&str]) -> bool {
     text.is_some_and(|text| known.iter().any(|known| text.eq_ignore_ascii_case(known)))
 }
 
+/// The reason why a file without documents is skipped.
+pub(super) const EMPTY: &str = "a file that is empty, or has only comments";
 /// The reason why a kustomization is skipped.
 pub(super) const KUSTOMIZATION: &str = "a kustomization, whose namespace, labels and patches do not apply: check the output of `kubectl kustomize` instead";
 
@@ -105,9 +145,8 @@ pub(super) fn from_text(read: io::Result<String>) -> FoundFile {
     // `cat` leaves the byte order mark of each file at the beginning of a line.
     let text = text.trim_start_matches(BOM).replace("\n\u{feff}", "\n");
     match parse(&text) {
-        Ok(documents) if documents.is_empty() => {
-            FoundFile::Skipped("a file that is empty, or has only comments")
-        }
+        Ok(documents) if documents.is_empty() && text.contains('#') => FoundFile::Comments,
+        Ok(documents) if documents.is_empty() => FoundFile::Skipped(EMPTY),
         documents => FoundFile::Text(documents, mistakes::find(&text)),
     }
 }

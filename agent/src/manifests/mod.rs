@@ -3,6 +3,7 @@
 //! Scripts rely on the answer of `weave policy check`. So an input that could change the answer is never skipped silently: it is
 //! read, refused with an error, or named in a note. A *workload* is an object with a template of pods, such as a Deployment.
 
+mod annotations;
 mod fields;
 mod files;
 mod kinds;
@@ -18,8 +19,10 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, OwnerReference}
 use serde_json::{Value, json};
 use weave_policy::{ClusterState, ObjectName, Policy, Problem};
 
+pub(crate) use self::annotations::ignored_annotations;
 use self::fields::{Refuse, refuse_other_fields, typed};
 use self::files::FoundFile;
+pub(crate) use self::files::{has_manifest_extension, is_hidden};
 use self::kinds::Handling;
 use self::mistakes::Mistake;
 
@@ -36,10 +39,25 @@ pub(crate) struct Manifests {
     pub(crate) errors: Vec<String>,
     /// What was skipped or may not mean what the operator expects.
     pub(crate) notes: Vec<String>,
+    /// The file of each policy.
+    pub(crate) policy_files: BTreeMap<ObjectName, PathBuf>,
+    /// The file of each namespace.
+    pub(crate) namespace_files: BTreeMap<String, PathBuf>,
+    /// The policies in backups and hidden files.
+    spare_policies: BTreeMap<ObjectName, PathBuf>,
     /// The objects that were read and their files, by kind and name.
     objects: BTreeMap<(String, ObjectName), (Object, PathBuf)>,
     /// File and title of each NetworkPolicy that names no namespace.
     policies_without_namespace: Vec<String>,
+}
+
+/// Why a file or a folder has given no objects.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) enum Gap {
+    BeingWritten,
+    Unreadable(String),
+    /// It is empty or has another text, such as the error page of a failed download.
+    NoManifest,
 }
 
 /// The parts of an object on which answers depend.
@@ -63,6 +81,31 @@ impl Manifests {
         }
         manifests.build_cluster();
         manifests
+    }
+
+    /// Reads a folder that other programs may be changing. Also returns the paths that have given no objects, which is no error.
+    pub(crate) fn read_with_gaps(
+        folder: &Path,
+        being_written: &BTreeSet<PathBuf>,
+    ) -> (Self, BTreeMap<PathBuf, Gap>) {
+        let (mut manifests, mut gaps) = (Self::default(), BTreeMap::new());
+        files::walk(folder, &mut BTreeSet::new(), &mut |file, found| {
+            let gap = match &found {
+                _ if being_written.contains(file) => Some(Gap::BeingWritten),
+                FoundFile::Unreadable(error) => Some(Gap::Unreadable(error.clone())),
+                FoundFile::Text(Ok(documents), _) if !documents.iter().any(is_manifest) => {
+                    Some(Gap::NoManifest)
+                }
+                FoundFile::Skipped(_) => Some(Gap::NoManifest),
+                FoundFile::Text(..) | FoundFile::Comments | FoundFile::Spare(_) => None,
+            };
+            if matches!(gap, None | Some(Gap::NoManifest)) {
+                manifests.add_found(file, found);
+            }
+            gaps.extend(gap.map(|gap| (file.to_owned(), gap)));
+        });
+        manifests.build_cluster();
+        (manifests, gaps)
     }
 
     /// Reads the files in streams from `kubectl weave`.
@@ -95,6 +138,10 @@ impl Manifests {
     fn add_found(&mut self, file: &Path, found: FoundFile) {
         match found {
             FoundFile::Text(documents, mistake) => self.add_file(file, documents, mistake),
+            FoundFile::Comments => self.add_found(file, FoundFile::Skipped(files::EMPTY)),
+            FoundFile::Spare(text) => {
+                self.spare_policies.extend(Self::parse(&file.to_string_lossy(), text).policy_files)
+            }
             FoundFile::Skipped(reason) => self.note(format!("{}: skipped {reason}", file.display())),
             FoundFile::Unreadable(error) => self.errors.push(format!("{}: {error}", file.display())),
         }
@@ -143,6 +190,8 @@ impl Manifests {
             if handling == Handling::NetworkPolicy && namespace(&object).is_none() {
                 self.policies_without_namespace.push(place.to_owned());
             }
+            let keys = object["metadata"]["annotations"].as_object().into_iter().flat_map(|all| all.keys());
+            self.notes.extend(ignored_annotations(&kind, place, keys).iter().map(ToString::to_string));
             let Some((name, object)) = convert(object, &kind, handling)? else { return Ok(()) };
             self.insert(file, (kind.clone(), name), object)
         });
@@ -182,7 +231,7 @@ impl Manifests {
         let cluster = &mut self.cluster;
         // The controller of each workload that has one, by namespace and workload.
         let mut controllers = BTreeMap::new();
-        for ((kind, ObjectName { namespace, name }), (object, _)) in std::mem::take(&mut self.objects) {
+        for ((kind, ObjectName { namespace, name }), (object, file)) in std::mem::take(&mut self.objects) {
             match object {
                 // Workloads of different kinds may have the same name.
                 Object::Pod(pod) => {
@@ -192,11 +241,25 @@ impl Manifests {
                 Object::Controlled(owner) => {
                     controllers.insert((namespace.to_string(), format!("{name}[{kind}]")), owner);
                 }
-                Object::Namespace(labels) => drop(cluster.namespaces.insert(name.to_string(), labels)),
+                Object::Namespace(labels) => {
+                    self.namespace_files.insert(name.to_string(), file);
+                    cluster.namespaces.insert(name.to_string(), labels);
+                }
                 Object::Node(node) => drop(cluster.nodes.insert(name.to_string(), node)),
                 Object::Service(service) => self.services.push(*service),
-                Object::Policy(policy, _) => drop(cluster.policies.insert(policy.object_name(), policy)),
+                Object::Policy(policy, _) => {
+                    self.policy_files.insert(policy.object_name(), file);
+                    cluster.policies.insert(policy.object_name(), policy);
+                }
             }
+        }
+        for (name, file) in
+            self.spare_policies.iter().filter(|(name, _)| !cluster.policies.contains_key(name))
+        {
+            let (file, name) = (file.display(), &name.name);
+            self.notes.push(format!(
+                "{file}: skipped a backup or hidden file, although only it has the policy {name}"
+            ));
         }
         for pod in cluster.pods.values_mut().map(Arc::make_mut) {
             for _ in 0..MAX_CONTROLLERS {
@@ -206,6 +269,13 @@ impl Manifests {
             }
         }
     }
+}
+
+/// Returns whether a document is an object of Kubernetes, or a list of them.
+fn is_manifest(document: &Value) -> bool {
+    let is_list = document["items"].is_array()
+        || document.as_array().is_some_and(|items| items.iter().any(is_manifest));
+    is_list || kinds::resembles_object(document)
 }
 
 /// Returns an object with its name. `None` if objects of its kind are skipped.

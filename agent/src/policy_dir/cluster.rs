@@ -16,7 +16,7 @@ use weave_proto::peer::labels::{
 use weave_proto::{Ipv6Range, PeerName};
 use weave_router::NodeSnapshot;
 
-use super::folder::FolderPolicies;
+use super::content::FolderPolicies;
 use crate::flow_log::OwnPods;
 
 /// How the keys of Compose's own labels begin.

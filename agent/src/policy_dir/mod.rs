@@ -12,15 +12,18 @@
 //! engine isolates a container until it gets the pod for it.
 
 mod cluster;
+mod content;
 mod folder;
 mod other_networks;
 mod podman;
 mod resolvers;
 mod saved;
+mod stamp;
 mod summary;
 #[cfg(test)]
 mod tests;
 mod warnings;
+mod writers;
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -40,8 +43,8 @@ use weave_proto::peer::labels::{MAX_CONTAINERS, MAX_EXTRA_ADDRESSES, NodeLabels}
 use weave_router::{NodeSnapshot, Router};
 
 use self::cluster::{Objects, labelled};
+use self::content::FolderPolicies;
 pub(crate) use self::folder::Folder;
-use self::folder::FolderPolicies;
 pub(crate) use self::saved::{LABELS_FILE, POLICIES_FILE, read_listings};
 use crate::event_loop::EventLoopHandle;
 use crate::flow_log::OwnPods;

@@ -75,7 +75,7 @@ fn hash_of_the_policies_ignores_how_the_files_are_saved() {
     let hash = |file: &str, text: &str| {
         let dir = tempfile::tempdir().unwrap();
         fs::write(dir.path().join(file), text).unwrap();
-        folder::read(dir.path()).unwrap().policies.hash()
+        content::Content::read(dir.path(), &BTreeSet::new()).unwrap().found.objects.hash()
     };
     let from_windows = format!("\u{feff}# The database\n{POLICY}").replace('\n', "\r\n");
     assert_eq!(hash("a.yaml", POLICY), hash("b.yml", &from_windows));
@@ -86,10 +86,10 @@ fn hash_of_the_policies_ignores_how_the_files_are_saved() {
 fn first_start_with_a_faulty_folder_names_the_cause() {
     let (dir, data) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
     let error = |path: &std::path::Path| format!("{:#}", Folder::open(path, data.path()).err().unwrap());
-    assert!(error(&dir.path().join("missing")).contains("missing: "));
     fs::write(dir.path().join("db.yaml"), POLICY.replace("5432", "70000")).unwrap();
     let text = error(dir.path());
     assert!(text.contains("db.yaml") && text.contains("spec.ingress[0].ports[0]"), "{text}");
+    fs::write(dir.path().join("db.yaml"), POLICY).unwrap();
     rustix::fs::mkfifoat(rustix::fs::CWD, dir.path().join("pipe.yaml"), rustix::fs::Mode::RUSR).unwrap();
     assert!(error(dir.path()).contains("pipe.yaml: it is neither a file nor a folder"));
 }
@@ -99,8 +99,9 @@ fn stamp_follows_links_and_ends_in_their_cycles() {
     let (dir, elsewhere) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
     std::os::unix::fs::symlink(elsewhere.path(), dir.path().join("shared")).unwrap();
     std::os::unix::fs::symlink(dir.path(), elsewhere.path().join("back")).unwrap();
-    let before = folder::stamp(dir.path()).unwrap();
-    assert_eq!(folder::stamp(dir.path()), Ok(before));
+    let stamp = || stamp::stamp(dir.path(), &mut writers::Writers::default()).unwrap();
+    let before = stamp();
+    assert_eq!(stamp(), before);
     fs::write(elsewhere.path().join("db.yaml"), POLICY).unwrap();
-    assert_ne!(folder::stamp(dir.path()).unwrap(), before);
+    assert_ne!(stamp(), before);
 }

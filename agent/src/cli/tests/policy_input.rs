@@ -141,6 +141,26 @@ fn skipped_policy_is_named_in_a_note() {
 }
 
 #[test]
+fn misspelt_or_misplaced_annotation_is_named_in_a_note() {
+    let annotated =
+        |text: &str, key| text.replace("shop}", &format!("shop, annotations: {{{key}: example.com}}}}"));
+    for key in
+        ["weave-net/egress-domain", "weave-net/domains", "weave.works/egress_domains", "egress-domains"]
+    {
+        let message = format!("shop/closed: metadata.annotations[{key}]: it has no effect");
+        assert_answer(&ask("p.yaml", annotated(POLICY, key)), Exit::Failed, &message);
+    }
+    for key in ["flux.weave.works/ignore", "example.com/egress-domains"] {
+        assert_answer(&ask("p.yaml", annotated(POLICY, key)), Exit::Failed, "");
+    }
+    assert_answer(
+        &ask("p.yaml", annotated(WORKLOADS, "weave-net/egress-domains")),
+        Exit::Done,
+        "on a NetworkPolicy",
+    );
+}
+
+#[test]
 fn file_that_is_no_manifest_is_skipped_with_a_note() {
     for (name, text, message) in [
         ("kustomization.yaml", "resources: [app.yaml]", "kustomization.yaml: skipped a kustomization"),

@@ -325,6 +325,46 @@ async fn problems_are_shown_until_the_policy_is_corrected() {
 }
 
 #[tokio::test]
+async fn misspelt_or_misplaced_annotation_causes_a_warning() {
+    let mut misspelt = policy("a", json!({ "podSelector": {} }));
+    misspelt["metadata"]["annotations"] = json!({ "weave-net/egress-domain": "example.com" });
+    let mut misplaced =
+        cluster_policy(json!({ "tier": "Admin", "priority": 1, "subject": { "namespaces": {} } }));
+    misplaced["metadata"]["annotations"] = json!({ "weave-net/egress-domains": "example.com" });
+    let feed = Fixture::start(&[
+        (POLICIES, list(&[misspelt])),
+        (DISCOVERY, discovered()),
+        (CLUSTER_POLICIES, list(&[misplaced])),
+    ])
+    .await;
+    feed.wait_for_note(Topic::NetworkPolicies, "shop/a: metadata.annotations[weave-net/egress-domain]").await;
+    feed.wait_for_note(Topic::ClusterNetworkPolicies, "it has no effect").await;
+}
+
+#[tokio::test]
+async fn resolver_is_found_by_the_name_of_each_distribution() {
+    for path in [
+        "kube-system/services/rke2-coredns-rke2-coredns ",
+        "kube-system/services/coredns ",
+        "openshift-dns/services/dns-default ",
+    ] {
+        let server = TestServer::start(move |line| {
+            if line.replace('?', " ").contains(path) {
+                Reply::Http(200, json!({ "spec": { "clusterIPs": ["10.43.0.10"] } }).to_string())
+            } else {
+                Reply::Http(404, json!({ "kind": "Status", "code": 404, "reason": "NotFound" }).to_string())
+            }
+        })
+        .await;
+        let found = find_resolvers(&server.client()).await.unwrap();
+        assert_eq!(
+            found,
+            ["10.43.0.10", "169.254.20.10", "169.254.25.10"].map(|it| it.parse().unwrap()).into()
+        );
+    }
+}
+
+#[tokio::test]
 async fn missing_permission_causes_a_warning() {
     let forbidden = json!({ "kind": "Status", "code": 403, "message": "pods is forbidden" });
     let feed = Fixture::start(&[

@@ -1,0 +1,77 @@
+//! Finds the files that a program has changed, and has not closed yet.
+//!
+//! Half of a manifest is often valid, and allows more than the whole. So its content does not show that a file is complete.
+
+use std::collections::BTreeSet;
+use std::ffi::{OsStr, OsString};
+use std::fs::Metadata;
+use std::io;
+use std::mem::MaybeUninit;
+use std::os::fd::OwnedFd;
+use std::os::unix::ffi::OsStrExt as _;
+use std::os::unix::fs::MetadataExt as _;
+use std::path::Path;
+
+use rustix::fs::inotify::{self, CreateFlags, ReadFlags, WatchFlags};
+use rustix::io::Errno;
+
+/// Watches folders with inotify.
+#[derive(Default)]
+pub(super) struct Writers {
+    inotify: Option<OwnedFd>,
+    /// The watch of the folder, and the name in it, of each file whose last event is a change.
+    unclosed: BTreeSet<(i32, OsString)>,
+    /// Why a folder could not be watched since the last [`Self::update`].
+    pub(super) error: Option<io::Error>,
+}
+
+impl Writers {
+    /// Reads the events that have arrived.
+    pub(super) fn update(&mut self) {
+        self.error = None;
+        if self.inotify.is_none() {
+            match inotify::init(CreateFlags::NONBLOCK | CreateFlags::CLOEXEC) {
+                Ok(inotify) => self.inotify = Some(inotify),
+                Err(error) => self.error = Some(error.into()),
+            }
+        }
+        let Some(inotify) = &self.inotify else { return };
+        let mut buffer = [MaybeUninit::uninit(); 4096];
+        let mut events = inotify::Reader::new(inotify, &mut buffer);
+        while let Ok(event) = events.next() {
+            if let Some(name) = event.file_name() {
+                let file = (event.wd(), OsStr::from_bytes(name.to_bytes()).to_owned());
+                if event.events().contains(ReadFlags::MODIFY) {
+                    self.unclosed.insert(file);
+                } else {
+                    self.unclosed.remove(&file);
+                }
+            } else if event.events().contains(ReadFlags::QUEUE_OVERFLOW) {
+                // A lost event must not block a file forever.
+                self.unclosed.clear();
+            }
+        }
+    }
+
+    /// Watches a folder until it is deleted. Returns the number of its watch, which is the same at each call.
+    pub(super) fn watch(&mut self, folder: &Path) -> Option<i32> {
+        let events = WatchFlags::MODIFY | WatchFlags::CLOSE_WRITE | WatchFlags::MOVE | WatchFlags::DELETE;
+        let watch = inotify::add_watch(self.inotify.as_ref()?, folder, events | WatchFlags::EXCL_UNLINK);
+        // The reader of manifests reports a missing or unreadable folder.
+        if let Err(error @ (Errno::NOSPC | Errno::NOMEM)) = watch {
+            self.error = Some(error.into());
+        }
+        watch.ok()
+    }
+
+    /// Returns whether a program is writing the file. For a link, it watches the folder of the target from now on.
+    pub(super) fn is_writing(&mut self, path: &Path, file: &Metadata) -> bool {
+        let target = path.is_symlink().then(|| path.canonicalize().ok()).flatten();
+        let path = target.as_deref().unwrap_or(path);
+        let key =
+            path.parent().and_then(|folder| self.watch(folder)).zip(path.file_name().map(OsStr::to_owned));
+        // Setting the time of a file causes the same event as a write, but no close follows. A write makes both times equal.
+        let was_written = (file.mtime(), file.mtime_nsec()) == (file.ctime(), file.ctime_nsec());
+        was_written && key.is_some_and(|key| self.unclosed.contains(&key))
+    }
+}
