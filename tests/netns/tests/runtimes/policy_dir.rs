@@ -1,7 +1,8 @@
 //! Network policies without Kubernetes (`--policy-dir`).
 
 use std::fs;
-use std::net::{Ipv4Addr, SocketAddr};
+use std::io::Write as _;
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -22,6 +23,8 @@ use crate::dns::wait_warning;
 const TIMEOUT: Duration = Duration::from_secs(30);
 /// The address with which the page stands for a DNS server of the host.
 const EXAMPLE_RESOLVER: &str = "192.0.2.53";
+/// An address of the network with which the page stands for the public addresses of nodes.
+const PUBLIC_NODE: &str = "198.51.100.7";
 /// The DNS server that Docker runs in each container. It passes questions on.
 const DOCKER_RESOLVER: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 11);
 const HTTPS_PORT: u16 = 443;
@@ -56,6 +59,18 @@ spec:
   egress:
   - {action: Accept, to: [{domainNames: ['*.example.org']}], protocols: [{tcp: {destinationPort: {number: 443}}}]}
   - {action: Deny, to: [{networks: [198.18.0.0/16]}]}
+";
+
+/// The sandbox may reach the containers of the namespace `lab`.
+const SANDBOX_TO_LAB: &str = "\
+apiVersion: policy.networking.k8s.io/v1alpha2
+kind: ClusterNetworkPolicy
+metadata: {name: sandbox-to-lab}
+spec:
+  tier: Admin
+  priority: 100
+  subject: {namespaces: {matchLabels: {kubernetes.io/metadata.name: sandbox}}}
+  egress: [{action: Accept, to: [{namespaces: {matchLabels: {kubernetes.io/metadata.name: lab}}}]}]
 ";
 
 /// Returns the manifests of the page that begin with the comment `# FILE`.
@@ -331,6 +346,76 @@ fn folder_applies_when_it_changes_and_its_errors_change_nothing() {
         a.stop_agent()?;
         a.launch(&AgentOptions::founder(2, &[&b]).flag("--docker-api="))?;
         wait_allowed(&client, server.service())
+    });
+}
+
+/// Lets an allowed name lead to each address, which `free` reaches. The sandbox must reach none.
+fn check_names_open_nothing(sandbox: &Pod, free: &Pod, addresses: &[IpAddr]) -> Result<()> {
+    let check = |address| {
+        let name = dns::name_at(address, "crates.io");
+        ensure!(Client::new(sandbox.ns(), OUTSIDE.parse()?)?.resolve(&name)? == address);
+        wait_allowed(free.ns(), (address, HTTPS_PORT).into())?;
+        ensure_denied(sandbox.ns(), (address, HTTPS_PORT).into())
+    };
+    std::thread::scope(|scope| {
+        let checks = Vec::from_iter(addresses.iter().map(|&address| scope.spawn(move || check(address))));
+        checks.into_iter().try_for_each(|check| check.join().ok().context("a check has panicked")?)
+    })
+}
+
+#[test]
+fn sandbox_of_the_manual_reaches_no_container_node_or_private_network() {
+    run_in_lab(|lab| {
+        let host = lab.host("a")?;
+        let private = ["10.200.0.1", "100.64.0.1", "169.254.7.7", "172.16.0.1", "192.168.7.1"];
+        for network in private.iter().chain(&[IPV4_HOSTS]) {
+            lab.underlay().ip(&format!("route add local {network} dev lo"))?;
+        }
+        host.ns()?.ip(&format!("addr add {PUBLIC_NODE}/32 dev lo"))?;
+        let _resolver = Resolver::start(lab.underlay(), OUTSIDE.parse()?)?;
+        fs::write(host.folder().join("resolv.conf"), "")?;
+        host.launch(&options(&host, 1, &[]))?;
+        host.wait_ready()?;
+        host.setup_cni()?;
+        let (labels, db) = (";WEAVE_LABELS=works.weave.namespace=sandbox", host.pod("db")?);
+        let (job, free) = (Pod::attach_with(&host, host.bare_pod("job")?, "job", labels)?, host.pod("free")?);
+        let serve = |ns: &Netns| Server::start(ns, "server", HTTPS_PORT);
+        let _servers = [serve(lab.underlay())?, serve(&*host.ns()?)?, serve(db.ns())?];
+        wait_warning(&host, "is missing, so no network policy is in force", true)?;
+        let manifests = manifests_of_page("sandbox.yaml")?.replace(EXAMPLE_RESOLVER, OUTSIDE);
+        write_policy(&host, "sandbox.yaml", &manifests.replace("egress-domains", "egress-domain"))?;
+        wait_warning(&host, "it has no effect: write weave-net/egress-domains", true)?;
+        write_policy(&host, "sandbox.yaml", &manifests)?;
+        wait_warning(&host, "--policy-dir", false)?;
+
+        // The job asks a server that is not the host's.
+        let fetch = || {
+            let address = Client::new(job.ns(), OUTSIDE.parse()?)?.resolve("1.crates.io")?;
+            ask_tcp(job.ns(), (address, HTTPS_PORT).into())
+        };
+        ensure!(fetch().is_err());
+        wait_warning(&host, "domain names allow nothing for sandbox/job yet", true)?;
+        host.stop_agent()?;
+        host.launch(&options(&host, 1, &[]).flag(&format!("--policy-resolvers={OUTSIDE}")))?;
+        host.wait_ready()?;
+        eventually(TIMEOUT, "the sandbox reaches an allowed domain", fetch)?;
+
+        let (first, second) = manifests.split_at(manifests.find("---").context("one document")?);
+        let mut slow = fs::File::create(folder(&host).join("sandbox.yaml"))?;
+        slow.write_all(first.as_bytes())?;
+        wait_warning(&host, "a program is still writing it", true)?;
+        let mut closed = vec![db.ip(), host.address().into(), PUBLIC_NODE.parse()?];
+        for address in private {
+            closed.push(address.parse()?);
+        }
+        check_names_open_nothing(&job, &free, &closed)?;
+        slow.write_all(second.as_bytes())?;
+        drop(slow);
+        wait_warning(&host, "--policy-dir", false)?;
+        wait_warning(&host, "which no outside name opens", true)?;
+        wait_warning(&host, "domain names allow nothing", false)?;
+        write_policy(&host, "db.yaml", SANDBOX_TO_LAB)?;
+        wait_allowed(job.ns(), (db.ip(), HTTPS_PORT).into())
     });
 }
 
