@@ -34,11 +34,20 @@ pinned=$image@$(< "$work/digest")
 sed -e "s|image: $image\$|image: $registry/$pinned|" \
     -e "s|^# \`make manifest\` writes this file .*|# \`make push\` writes this file from deploy/weave-daemonset.yaml.|" \
     "$template" > "$work/manifest"
+# The operator may have written settings into the last manifest, such as the range or the encryption.
+if [ -f "$manifest" ] && ! diff -q -I '^ *image: ' "$manifest" "$work/manifest" > /dev/null; then
+    cp "$manifest" "$manifest.old"
+    echo "push: the last manifest differs in more than the image. Carry over your settings, such as the encryption, \
+before you apply the new one: \`diff $manifest.old $manifest\`" >&2
+fi
 mv "$work/manifest" "$manifest"
 
+release="weave-net deploy/chart --namespace kube-system --set image.repository=$registry/weave-net,image.tag=${pinned#*:}"
 cat << EOF
 Pushed $registry/$pinned
 Install it with the manifest, or with Helm:
   kubectl apply -f $manifest
-  helm install weave-net deploy/chart --namespace kube-system --set image.repository=$registry/weave-net,image.tag=${pinned#*:}
+  helm install $release
+To update with Helm 3.14 or newer, and keep your other values:
+  helm upgrade --reset-then-reuse-values $release
 EOF

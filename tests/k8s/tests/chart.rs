@@ -98,10 +98,36 @@ fn chart_keeps_the_cluster_secret_on_upgrade_and_leaves_nothing() {
         let path = format!("-o=jsonpath={containers}");
         let policy = kubectl.run(&["-n", "kube-system", "get", "daemonset", "weave-net", &path])?;
         ensure!(policy == "Always", "the upgrade did not change the DaemonSet: {policy}");
+        check_dropped_encryption(&plane, &release)?;
         helm.run(&["uninstall", "weave-net", "--namespace", "kube-system"])?;
         let kinds = "serviceaccounts,secrets,configmaps,clusterroles,clusterrolebindings,roles,rolebindings,daemonsets";
         let left = kubectl.run(&["get", kinds, "--all-namespaces", "-l", "name=weave-net", "-o", "name"])?;
         ensure!(left.is_empty(), "helm uninstall left {left}");
         Ok(())
     });
+}
+
+/// Checks that only an upgrade that drops the encryption warns, and that its advice restores the encryption.
+fn check_dropped_encryption(plane: &ControlPlane, release: &[&str]) -> Result<()> {
+    let (helm, kubectl) = (plane.helm()?, plane.kubectl()?);
+    let upgrade = |options: &[&str]| helm.run(&[&["upgrade"], release, options].concat());
+    let upgrade_quietly = |options: &[&str]| {
+        let notes = upgrade(options)?;
+        ensure!(!notes.contains("WARNING"), "{options:?}: {notes}");
+        Ok(())
+    };
+    upgrade_quietly(&["--set=env.WEAVE_ENCRYPT=false"])?;
+    upgrade_quietly(&["--set=image.tag=new"])?;
+    for (setting, variable) in
+        [("encryption.passwordSecret=pass", "WEAVE_PASSWORD"), ("env.WEAVE_ENCRYPT=true", "WEAVE_ENCRYPT")]
+    {
+        upgrade_quietly(&["--set", setting])?;
+        let notes = upgrade(&["--set=image.tag=new"])?;
+        let advice = notes.lines().find_map(|line| line.strip_prefix("  helm ")).context(notes.clone())?;
+        helm.run(&advice.split(' ').collect::<Vec<_>>())?;
+        upgrade_quietly(&["--set=image.tag=new", "--reset-then-reuse-values"])?;
+        let agents = kubectl.get(&["-n", "kube-system", "daemonset", "weave-net"])?["spec"].to_string();
+        ensure!(agents.contains(variable) && agents.contains("weave-net:new"), "{agents}");
+    }
+    Ok(())
 }

@@ -35,7 +35,12 @@ fn nodes_pull_the_pushed_image_by_digest_and_become_ready() {
         ensure!(untrusted.stderr.contains("x509") && !file.exists(), "an unknown certificate: {untrusted:?}");
         let mut push = make_push(&operator, &registry, &file)?;
         push.env("SSL_CERT_FILE", &authority);
+        fs::write(&file, "edited")?;
         let output = command::succeed(push, "")?;
+        ensure!(
+            fs::read_to_string(file.with_extension("yaml.old"))? == "edited",
+            "the edited manifest is lost"
+        );
         let image =
             output.lines().find_map(|line| line.strip_prefix("Pushed ")).context("no image is named")?;
         let (_, digest) = image.split_once('@').context("the image has no digest")?;
@@ -68,6 +73,9 @@ fn check_printed_helm_command(cluster: &Cluster, output: &str, image: &str) -> R
     let settings = output.lines().find_map(|line| line.split_once(" --set ")).context("no settings")?.1;
     let chart = in_repository("deploy/chart").display().to_string();
     let rendered = cluster.plane().helm()?.run(&["template", &chart, "--set", settings])?;
+    let is_update =
+        |line: &str| line.contains("upgrade --reset-then-reuse-values") && line.ends_with(settings);
+    ensure!(output.lines().any(is_update), "no update that keeps the values: {output}");
     ensure!(rendered.matches(&format!("image: {image}\n")).count() == 2, "{rendered}");
     Ok(())
 }
