@@ -61,6 +61,8 @@ pub enum Topic {
     NetworkPolicies,
     /// A ClusterNetworkPolicy has an unusable field.
     ClusterNetworkPolicies,
+    /// Pods bypass a denied IPv4 network by IPv6.
+    Ipv6Gaps,
     /// The migration from another network cannot proceed or return.
     Migration,
     /// Pods of Weave Net have lost their network.
@@ -173,7 +175,8 @@ impl Topic {
             | Self::DifferentMulticast
             | Self::DifferentDomain
             | Self::NetworkPolicies
-            | Self::ClusterNetworkPolicies => Severity::Cluster,
+            | Self::ClusterNetworkPolicies
+            | Self::Ipv6Gaps => Severity::Cluster,
             Self::Migration | Self::WeaveNetPods | Self::OldNetworkFilter => {
                 Severity::Warning(Reason::Migration)
             }

@@ -38,6 +38,7 @@ use super::cut::{CutResult, cut_forbidden};
 use super::denials::{DenialCounter, full_list_warning};
 use super::domains::{DomainOptions, Domains};
 use super::gate::AttachGate;
+use super::ipv6_gaps;
 use super::lock::lock;
 use super::saved::SavedState;
 use super::table::PolicyTable;
@@ -569,6 +570,8 @@ impl PolicyEngine {
         self.enforcement.save_error = self.saved.last_error();
         notes.set(Topic::DomainNames, self.domains.warning(&self.compiler));
         notes.set(Topic::PolicyEnforcement, self.enforcement.warning(now));
+        let ipv6 = self.compiler.ruleset().ipv6;
+        notes.set(Topic::Ipv6Gaps, ipv6.and_then(|range| ipv6_gaps::warning(self.compiler.cluster(), range)));
     }
 
     /// Restores the rules if another program has changed them. After an error, [`Self::apply`] tries again and reports it.

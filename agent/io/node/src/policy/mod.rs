@@ -9,6 +9,7 @@ mod denials;
 mod domains;
 mod engine;
 mod gate;
+mod ipv6_gaps;
 mod lock;
 mod saved;
 pub mod table;

@@ -295,3 +295,36 @@ fn pod_without_ipv4_reaches_other_nodes_and_passes_check() {
         Ok(())
     });
 }
+
+#[test]
+fn status_names_the_network_that_closes_a_denial_for_ipv6() {
+    run_in_lab(|lab| {
+        let host = lab.host("a")?;
+        let folder = host.folder().join("policies");
+        std::fs::create_dir(&folder)?;
+        let deny = |networks: &[&str]| {
+            let egress = json!([{ "action": "Deny", "to": [{ "networks": networks }] }]);
+            let policy = json!({
+                "apiVersion": "policy.networking.k8s.io/v1alpha2", "kind": "ClusterNetworkPolicy",
+                "metadata": { "name": "closed" },
+                "spec": { "tier": "Admin", "priority": 1, "subject": { "namespaces": {} }, "egress": egress },
+            });
+            std::fs::write(folder.join("closed.yaml"), policy.to_string())
+        };
+        deny(&["0.0.0.0/0"])?;
+        let podman = format!("--podman-api={}", host.folder().join("podman.sock").display());
+        let flags = [PREFIX, "--docker-api=", &podman, &format!("--policy-dir={}", folder.display())];
+        host.launch(&AgentOptions::founder(1, &[]).flags(&flags))?;
+        host.wait_ready()?;
+        let (server, client) = (host.pod("server")?, host.pod("client")?);
+        let _servers = [server.serve()?, server.serve_ipv6()?];
+        wait_verdicts(&server, &[(&client, [false, true])])?;
+        wait_warning(&host, &["ClusterNetworkPolicy closed denies 0.0.0.0/0", "::/0"])?;
+        deny(&["0.0.0.0/0", "::/0"])?;
+        wait_verdicts(&server, &[(&client, [false, false])])?;
+        eventually(TIMEOUT, "the warning ends", || {
+            ensure!(!host.weave(&["status"])?.contains("closed denies"));
+            Ok(())
+        })
+    });
+}
