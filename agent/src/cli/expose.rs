@@ -9,6 +9,7 @@ use std::time::Instant;
 use serde_json::json;
 use weave_proto::local::cni::AttachmentKey;
 use weave_proto::local::control::Request;
+use weave_proto::local::directory::DnsRequest;
 use weave_proto::local::status::{NodeStatus, Status};
 
 use super::address::{self, AddressArg, AddressChoice};
@@ -88,6 +89,12 @@ pub(super) fn hide(agent: &AgentClient, args: &ExposeArgs, terminal: &mut Termin
     // After an error, still close the other addresses.
     let results: Vec<_> = present.iter().map(|&address| agent.execute(&request(address))).collect();
     results.into_iter().try_for_each(|result| result.map(drop))?;
+    if present.contains(&own) && agent.dns(DnsRequest::Settings).is_ok_and(|dns| dns.domain.is_some()) {
+        writeln!(
+            terminal.err,
+            "note: containers with the DNS server {own} resolve no names now; `weave expose` opens it again"
+        )?;
+    }
     print(present, args, terminal)
 }
 

@@ -231,6 +231,7 @@ fn containers_reach_the_node_unless_it_is_hidden() {
         ping(outside, near.address()).and_then(|()| ping(outside, far.address()))?;
 
         ensure!(address(a, &["hide"])? == exposed, "another address was hidden");
+        expect_error(a, &["hide"], 0, "resolve no names now; `weave expose`")?;
         for pod in [&near, &far] {
             ensure!(ping(pod.ns(), exposed).is_err(), "{} still reaches the node", pod.name());
             ping(&node, pod.address())?;
