@@ -237,8 +237,7 @@ pub struct NodeSettings {
     /// Keep the addresses of pods in packets to these networks: CIDR,…; 0.0.0.0/0 means all
     ///
     /// At most 64 networks. They need routes to the pods. Nodes accept the addresses of pods only from the overlay, so
-    /// packets to nodes that fastdp may reach are still masqueraded. With encryption or without fastdp, leave out the
-    /// network of the nodes.
+    /// packets to the addresses of peers are still masqueraded.
     #[arg(long, value_name = "CIDRS", env = "WEAVE_NO_MASQUERADE")]
     pub no_masquerade: Option<Networks>,
 

@@ -132,6 +132,7 @@ pub(super) fn host_options(settings: &Settings) -> HostOptions {
     HostOptions {
         names: settings.names,
         no_masquerade: settings.node.no_masquerade.clone().unwrap_or_default().0,
+        masqueraded_peers: BTreeSet::new(),
         keep_client_addresses: settings.keeps_client_addresses(),
         forward_accept: settings.node.forward_accept,
         control_port: settings.mesh.port.get(),

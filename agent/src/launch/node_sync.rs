@@ -223,6 +223,8 @@ impl NodeSync {
         let underlay: Vec<IpAddr> = snapshot.table.routes.iter().filter_map(|route| route.underlay).collect();
         let overhead = if self.encrypts { ENCRYPTION_OVERHEAD } else { 0 };
         let mtu = self.mtu.unwrap_or_else(|| derived_mtu(self.options.names, &underlay) - overhead);
+        let is_listed = |address: &IpAddr| self.options.no_masquerade.iter().any(|it| it.contains(*address));
+        let masqueraded_peers = underlay.iter().map(IpAddr::to_canonical).filter(is_listed).collect();
         NodeSpec {
             name: self.name,
             bridge_mac: self.bridge_mac,
@@ -235,7 +237,11 @@ impl NodeSync {
             vxlan_from: snapshot.table.vxlan_from.iter().copied().collect(),
             has_tun: self.has_tun,
             pods: snapshot.pods.into_iter().chain(external_ports(&self.data_dir)).collect(),
-            options: HostOptions { tcp_listeners: snapshot.tcp_listeners, ..self.options.clone() },
+            options: HostOptions {
+                tcp_listeners: snapshot.tcp_listeners,
+                masqueraded_peers,
+                ..self.options.clone()
+            },
         }
     }
 

@@ -69,6 +69,8 @@ pub struct HostOptions {
     pub names: &'static Names,
     /// The networks that see the addresses of pods, and need routes to them. Others see the node's address.
     pub no_masquerade: Vec<Cidr>,
+    /// The underlay addresses of peers in these networks. They still see the node's address, because they would drop a pod's.
+    pub masqueraded_peers: BTreeSet<IpAddr>,
     /// Whether clients outside the overlay keep their address when they connect to a pod of this node (`NO_MASQ_LOCAL`
     /// of Weave Net). Otherwise they get the node's address.
     pub keep_client_addresses: bool,
@@ -111,6 +113,7 @@ impl Default for HostOptions {
         Self {
             names: &USUAL,
             no_masquerade: Vec::new(),
+            masqueraded_peers: BTreeSet::new(),
             keep_client_addresses: true,
             forward_accept: ForwardAccept::Auto,
             control_port: USUAL.control_port,

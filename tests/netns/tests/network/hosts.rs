@@ -40,6 +40,22 @@ fn only_listed_networks_see_the_address_of_a_pod() {
 }
 
 #[test]
+fn pod_reaches_an_encrypting_node_in_a_network_without_masquerading() {
+    run_in_lab(|lab| {
+        let hosts = lab.mesh_with(&["a", "b"], |options| {
+            options
+                .secret("Vn3pQe8sXk1dWz6tRb9mYf2hLc7gJa4u")
+                .flags(&["--encrypt", "--no-masquerade=0.0.0.0/0"])
+        })?;
+        let (pod, server) = (hosts[0].pod("client")?, SocketAddr::from((hosts[1].address(), PORT)));
+        let _server = Server::start_at(&*hosts[1].ns()?, "node", server)?;
+        let seen = eventually(TIMEOUT, "the node answers", || probe::ask_tcp(pod.ns(), server))?.client;
+        ensure!(seen.ip() == hosts[0].address(), "the node sees {seen}");
+        Ok(())
+    });
+}
+
+#[test]
 fn routing_rules_of_other_programs_do_not_divert_pods() {
     run_in_lab(|lab| {
         let hosts = lab.mesh(&["a"])?;

@@ -29,6 +29,7 @@ pub(crate) fn desired(spec: &NodeSpec) -> Ruleset {
         .chain(external_pods.filter_map(external_pod_element))
         .chain(peer_elements(spec))
         .chain(spec.vxlan_from.iter().copied().map(Element::peer))
+        .chain(spec.options.masqueraded_peers.iter().copied().map(Element::Masqueraded))
         .chain(hiding_elements(spec))
         .chain(listener_elements(spec))
         .chain(fixed_elements(&inputs));

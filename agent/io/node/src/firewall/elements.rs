@@ -42,6 +42,10 @@ pub enum Set {
     Peers4,
     /// IPv6 underlay addresses of peers.
     Peers6,
+    /// IPv4 underlay addresses of peers in the networks of `--no-masquerade`, also of those that may send no VXLAN.
+    Masqueraded4,
+    /// [`Set::Masqueraded4`] for IPv6.
+    Masqueraded6,
     /// MAC address of each peer, and the first and last address of each network (see `sources.rs`) in its ranges,
     /// for the inner source addresses of VXLAN packets.
     Sources,
@@ -82,7 +86,7 @@ pub enum Set {
 
 impl Set {
     /// All sets.
-    pub const ALL: [Self; 25] = [
+    pub const ALL: [Self; 27] = [
         Self::Frames,
         Self::Pods,
         Self::PortMacs,
@@ -91,6 +95,8 @@ impl Set {
         Self::OwnQuotes,
         Self::Peers4,
         Self::Peers6,
+        Self::Masqueraded4,
+        Self::Masqueraded6,
         Self::Sources,
         Self::Blocks,
         Self::Senders,
@@ -114,12 +120,17 @@ impl Set {
     pub const OF_IPV6: [Self; 6] =
         [Self::Pods6, Self::Blocks6, Self::Sources6, Self::Hidden6, Self::Nodes6, Self::Listeners6];
 
+    /// The sets that exist only with `--no-masquerade`.
+    pub const OF_NO_MASQUERADE: [Self; 2] = [Self::Masqueraded4, Self::Masqueraded6];
+
     /// The sets whose elements count the packets from peers. The keys start with the peer's MAC address.
     pub const COUNTED: [Self; 5] =
         [Self::Blocks, Self::Blocks6, Self::Sources, Self::Sources6, Self::Senders];
 
     /// The sets that grow with the number of peers.
-    pub const OF_PEERS: [Self; 11] = [
+    pub const OF_PEERS: [Self; 13] = [
+        Self::Masqueraded4,
+        Self::Masqueraded6,
         Self::Blocks6,
         Self::Peers4,
         Self::Peers6,
@@ -144,6 +155,8 @@ impl Set {
             Self::OwnQuotes => "own_quotes",
             Self::Peers4 => "peers4",
             Self::Peers6 => "peers6",
+            Self::Masqueraded4 => "masqueraded4",
+            Self::Masqueraded6 => "masqueraded6",
             Self::Sources => "sources",
             Self::Blocks => "blocks",
             Self::Senders => "senders",
@@ -183,8 +196,8 @@ impl Set {
             Self::Ports => (vec![Device], None),
             Self::OwnQuotes => (vec![address, quoted_destination], None),
             Self::Peers4 => (vec![Ipv4], Some(8192)),
-            Self::ExternalPods | Self::Hidden | Self::Nodes => (vec![Ipv4], None),
-            Self::Peers6 | Self::Hidden6 | Self::Nodes6 => (vec![Ipv6], None),
+            Self::ExternalPods | Self::Hidden | Self::Nodes | Self::Masqueraded4 => (vec![Ipv4], None),
+            Self::Peers6 | Self::Hidden6 | Self::Nodes6 | Self::Masqueraded6 => (vec![Ipv6], None),
             Self::Pods6 => (vec![Device, Mac, Ipv6], None),
             Self::Sources | Self::Sources6 => (vec![sender, address, address], None),
             Self::Blocks | Self::Blocks6 => (vec![sender, address], Some(1024)),
@@ -216,6 +229,8 @@ impl Set {
             Self::OwnQuotes
             | Self::Peers4
             | Self::Peers6
+            | Self::Masqueraded4
+            | Self::Masqueraded6
             | Self::Sources
             | Self::Blocks
             | Self::Senders
@@ -259,6 +274,8 @@ pub(crate) enum Element {
     Peer4(Ipv4Addr),
     /// A peer's IPv6 underlay address.
     Peer6(Ipv6Addr),
+    /// A peer's underlay address to which packets are masqueraded despite `--no-masquerade`.
+    Masqueraded(IpAddr),
     /// A network of overlay addresses of the peer whose VXLAN device has this MAC address.
     Source { mac: Mac, first: Ipv4Addr, last: Ipv4Addr },
     /// A whole block of overlay addresses of that peer.
@@ -329,6 +346,8 @@ impl Element {
             Self::OwnQuote(_) => Set::OwnQuotes,
             Self::Peer4(_) => Set::Peers4,
             Self::Peer6(_) => Set::Peers6,
+            Self::Masqueraded(IpAddr::V4(_)) => Set::Masqueraded4,
+            Self::Masqueraded(IpAddr::V6(_)) => Set::Masqueraded6,
             Self::Source { .. } => Set::Sources,
             Self::Block { .. } => Set::Blocks,
             Self::Sender(_) => Set::Senders,
@@ -359,7 +378,7 @@ impl Element {
             Self::Port { port } => name(port),
             Self::OwnQuote(address) => address.octets().repeat(2),
             Self::Peer4(address) | Self::ExternalPod(address) => address.octets().to_vec(),
-            Self::Hidden(address) | Self::Node(address) => octets(*address),
+            Self::Hidden(address) | Self::Node(address) | Self::Masqueraded(address) => octets(*address),
             Self::Peer6(address) => address.octets().to_vec(),
             Self::Block { mac, first } => [&mac.0[..], &IPV4, &first.octets()].concat(),
             Self::Receiver(mac) | Self::Sender(mac) => mac.0.to_vec(),

@@ -28,7 +28,11 @@ impl SkeletonInputs {
     /// Returns both tables without the elements of their sets.
     pub(crate) fn tables(&self) -> [Table; 2] {
         let has_ipv6 = self.ipv6.is_some();
-        let sets = || Set::ALL.into_iter().filter(|set| has_ipv6 || !Set::OF_IPV6.contains(set));
+        let is_used = |set: &Set| {
+            (has_ipv6 || !Set::OF_IPV6.contains(set))
+                && !(self.no_masquerade.is_empty() && Set::OF_NO_MASQUERADE.contains(set))
+        };
+        let sets = || Set::ALL.into_iter().filter(is_used);
         // The rules for multicast add their counter themselves.
         let reasons = || DropReason::ALL.into_iter().filter(|&reason| reason != DropReason::MulticastRate);
         let table = |table_family, chains| {

@@ -21,12 +21,14 @@ pub(super) fn out_of_overlay(inputs: &SkeletonInputs) -> Chain {
 
 fn rules(inputs: &SkeletonInputs, family: &PodFamily) -> Vec<Rule> {
     let &PodFamily { ip, multicast: (first_group, group_prefix), peers, .. } = family;
+    let masqueraded = if ip == IpFamily::V4 { Set::Masqueraded4 } else { Set::Masqueraded6 };
     // Accepting a packet here exempts it from masquerading.
     let mut rules = vec![family.sent_to_range(rule()).accept()];
     for &network in inputs.no_masquerade.iter().filter(|network| IpFamily::of(network.first()) == ip) {
         let all = rule().ip(ip);
         let exempt = if network.prefix() == 0 { all } else { equals_network(all, ip.destination(), network) };
         // Packets to peers' underlay addresses are never exempt: nodes drop packets from the underlay with a pod's source address.
+        let exempt = exempt.outside([ip.destination()], masqueraded.name());
         rules.push(exempt.outside([ip.destination()], peers.name()).accept());
     }
     let (first, last) = udp_ports(inputs.names.vxlan_port, inputs.control_port);
