@@ -140,13 +140,12 @@ impl Sysctls {
     }
 
     /// Lets the devices that accept router advertisements now still accept them when the node forwards. With `accept_ra` 1,
-    /// the kernel would delete their default routes.
+    /// the kernel would delete their default routes. `default` counts as a device: an uplink that appears later gets its values.
     fn keep_router_advertisements(&self, names: &Names) -> io::Result<()> {
         for entry in std::fs::read_dir(self.root.join("net/ipv6/conf"))? {
             let device = entry?.file_name().to_string_lossy().into_owned();
             let key = |name| format!("net/ipv6/conf/{device}/{name}");
-            let is_foreign =
-                !["all", "default", "lo"].contains(&device.as_str()) && !is_own_device(names, &device);
+            let is_foreign = !["all", "lo"].contains(&device.as_str()) && !is_own_device(names, &device);
             if is_foreign
                 && self.read(&key("accept_ra"))?.as_deref() == Some("1")
                 && self.read(&key("forwarding"))?.as_deref() == Some("0")
