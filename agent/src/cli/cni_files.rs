@@ -137,6 +137,7 @@ pub(super) fn install(
     if args.no_network {
         return remove_legacy_network(names, conf_dir, terminal);
     }
+    conflist::broken_links(bin_dir).try_for_each(|link| writeln!(terminal.err, "note: {link}"))?;
     let absolute = |dir: &Path| std::path::absolute(dir).map_err(failed_to("find the directory", dir));
     let paths = Paths { run_dir: absolute(run_dir)?, data_dir: absolute(&args.data_dir)?, names };
     install_network(&Conflist { paths, chained }, conf_dir, terminal)

@@ -152,6 +152,18 @@ fn is_installed(bin_dir: &Path, plugin: &str) -> bool {
     bin_dir.join(plugin).symlink_metadata().is_ok_and(|file| !file.is_dir())
 }
 
+/// Describes the standard plugins that are symbolic links without a target. Only a program on the host can see their targets.
+pub fn broken_links(bin_dir: &Path) -> impl Iterator<Item = String> {
+    let names = StandardPlugin::ALL.map(StandardPlugin::name).into_iter().chain([LOOPBACK]);
+    names.map(|name| bin_dir.join(name)).filter(|path| path.is_symlink() && !path.exists()).map(|path| {
+        format!(
+            "the CNI plugin {} is a broken symbolic link, so containers may not start: install its target, or remove the \
+             link and run `weave setup-cni`",
+            path.display()
+        )
+    })
+}
+
 fn installed_plugins(bin_dir: &Path) -> impl Iterator<Item = StandardPlugin> {
     StandardPlugin::ALL.into_iter().filter(|plugin| is_installed(bin_dir, plugin.name()))
 }

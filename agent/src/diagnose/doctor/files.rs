@@ -27,6 +27,15 @@ pub(super) fn cni(node: &Node) -> Vec<Finding> {
     let (bin_dir, conf_dir) = (&node.paths.bin_dir, &node.paths.conf_dir);
     let plugin = bin_dir.join(node.names.plugin);
     if !plugin.is_file() {
+        let has_unit = ["etc", "lib", "usr/lib"]
+            .iter()
+            .any(|dir| node.root.join(dir).join("systemd/system/weave.service").is_file());
+        if has_unit && node.status.is_none() && node.agent_error.is_none() {
+            return vec![Finding::skipped(
+                CHECK,
+                "the unit weave.service installs the plugin when it starts",
+            )];
+        }
         let text = format!("the plugin {} is missing, so containers cannot be attached", plugin.display());
         let remedy =
             "run `weave setup-cni`. If the container runtime looks in another directory, add --bin-dir";
@@ -46,6 +55,9 @@ pub(super) fn cni(node: &Node) -> Vec<Finding> {
     let hidden = conflist::hidden_by(node.names, conf_dir);
     found.extend(hidden.map(|hidden| Finding::problem(CHECK, hidden.to_string(), "")));
     if !has_only_docker(&node.root) {
+        if !node.is_container() {
+            found.extend(conflist::broken_links(bin_dir).map(|link| Finding::problem(CHECK, link, "")));
+        }
         let (_, missing) = conflist::find_standard_plugins(bin_dir);
         found.extend(missing.into_iter().map(|plugin| Finding::warning(CHECK, plugin.to_string(), "")));
     }

@@ -23,9 +23,7 @@ const CONFIGURATION_DIRS: [&str; 3] = ["etc", "run", "usr/lib"];
 
 /// Returns the finding "skipped" if this program runs in a container. `None` on the host.
 fn skip_in_container(check: &'static str, node: &Node) -> Option<Finding> {
-    // The agent's image has no such file, and sees only a few directories of the host.
-    let is_container = !node.root.join("etc/os-release").exists();
-    is_container.then(|| Finding::skipped(check, "a container does not see the host's configuration"))
+    node.is_container().then(|| Finding::skipped(check, "a container does not see the host's configuration"))
 }
 
 pub(super) fn network_managers(node: &Node) -> Vec<Finding> {

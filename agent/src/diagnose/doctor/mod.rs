@@ -69,6 +69,11 @@ pub struct Node {
 }
 
 impl Node {
+    /// Returns whether this program runs in the agent's image, which sees only a few directories of the host.
+    fn is_container(&self) -> bool {
+        !self.root.join("etc/os-release").exists()
+    }
+
     /// Returns the range of pods, and their IPv6 range if the running agent has one.
     fn ranges(&self) -> Vec<Cidr> {
         let ipv6 = self.status.as_ref().and_then(|status| status.node.ipv6_range);

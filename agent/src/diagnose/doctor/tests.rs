@@ -194,6 +194,24 @@ fn only_clocks_outside_of_the_round_trip_differ() {
 }
 
 #[test]
+fn missing_plugin_is_no_problem_before_the_unit_starts() {
+    let (_dir, mut node) = node(&[("usr/lib/systemd/system/weave.service", "")]);
+    assert_eq!(files::cni(&node)[0].severity, Severity::Problem);
+    node.status = None;
+    assert_eq!(files::cni(&node)[0].severity, Severity::Skipped);
+}
+
+#[test]
+fn link_to_a_plugin_is_judged_only_on_the_host() {
+    let (_dir, node) = node(&[("bin/weave-net", ""), ("conf/10-weave.conflist", "{}")]);
+    std::os::unix::fs::symlink("gone", node.paths.bin_dir.join("portmap")).unwrap();
+    let is_named = || files::cni(&node).iter().any(|it| it.text.contains("portmap is a broken"));
+    assert!(is_named());
+    fs::remove_file(node.root.join("etc/os-release")).unwrap();
+    assert!(!is_named());
+}
+
+#[test]
 fn node_with_only_docker_needs_no_standard_plugins() {
     let (_dir, node) = node(&[
         ("bin/weave-net", ""),
