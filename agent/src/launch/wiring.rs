@@ -146,6 +146,7 @@ pub(super) async fn start(settings: &Settings, prepared: Prepared, map_source: M
         // decide when the former peer can be removed.
         let is_migrating = settings.migration.migrate_from.is_some();
         wiring.spawn_cluster(&settings.kubernetes, is_migrating, cluster, former_peer);
+        wiring.watch_kube_proxy(settings.ipam.range);
     } else if let Some(former_peer) = former_peer {
         let takeover =
             lost_pods::take_over_addresses(former_peer, wiring.event_loop.clone(), wiring.status.clone());

@@ -1,4 +1,6 @@
 //! The check of `weave doctor` for settings of kube-proxy that do not suit weave. kube-proxy serves them as JSON (`/configz`).
+//!
+//! While there are network policies, the agent also warns of the settings that break them.
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::time::Duration;
@@ -7,10 +9,11 @@ use anyhow::{Result, ensure};
 use serde_json::Value;
 use tokio::io::AsyncReadExt;
 use tokio::net::TcpStream;
-use weave_node::policy::IPVS_PROBLEM;
+use weave_base::notes::{Notes, Topic};
+use weave_node::policy::{IPVS_PROBLEM, PolicyHandle};
 use weave_proto::Cidr;
 
-use super::{Finding, Node, or_ok};
+use super::{Finding, Node, Severity, or_ok};
 use crate::http_client;
 
 const CHECK: &str = "kube-proxy";
@@ -20,6 +23,8 @@ const PORT: u16 = 10249;
 const TIMEOUT: Duration = Duration::from_secs(2);
 /// The longest answer in bytes: some hundred times the usual length.
 const MAX_ANSWER: u64 = 1 << 20;
+/// How often the agent reads the configuration. kube-proxy restarts with another one without notice.
+const WATCH_INTERVAL: Duration = Duration::from_secs(15);
 
 pub(super) fn check(node: &Node) -> Vec<Finding> {
     let mut ranges = node.ranges();
@@ -35,8 +40,40 @@ pub(super) fn check(node: &Node) -> Vec<Finding> {
     }
 }
 
-/// Requests the configuration from the kube-proxy at this address.
+/// Keeps the warning about settings that break network policies correct. `range` has the IPv4 addresses of pods. Never returns.
+pub(crate) async fn watch(policies: PolicyHandle, range: Cidr, notes: Notes) {
+    loop {
+        tokio::time::sleep(WATCH_INTERVAL).await;
+        let has_policies = policies.status().is_some_and(|status| status.policies > 0);
+        // A cluster may have no kube-proxy.
+        let found = if has_policies { request((Ipv4Addr::LOCALHOST, PORT).into()).await.ok() } else { None };
+        notes.set(Topic::KubeProxy, found.and_then(|configuration| policy_warning(&configuration, range)));
+    }
+}
+
+/// Returns a warning if kube-proxy masquerades connections of pods to Services.
+fn policy_warning(configuration: &Value, range: Cidr) -> Option<String> {
+    let problem = judge(configuration, &[range]).into_iter().find(|it| it.severity == Severity::Problem);
+    // A wider clusterCIDR, as during a migration, or none at all keeps the addresses.
+    let misses_pods =
+        |cidr: Cidr| cidr.first().is_ipv4() && !(cidr.contains(range.first()) && cidr.contains(range.last()));
+    let remedy = problem.and_then(|problem| problem.remedy).or_else(|| {
+        let wrong =
+            cluster_cidrs(configuration).into_iter().find(|text| text.parse().is_ok_and(misses_pods))?;
+        uses_cluster_cidr(configuration).then(|| format!("let its clusterCIDR {wrong} contain {range}"))
+    })?;
+    Some(format!(
+        "network policies deny allowed connections to Services, because kube-proxy hides the addresses of pods: {remedy}"
+    ))
+}
+
+/// Like [`request`], for a caller without a runtime.
 fn configuration(address: SocketAddr) -> Result<Value> {
+    tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(request(address))
+}
+
+/// Requests the configuration from the kube-proxy at this address.
+async fn request(address: SocketAddr) -> Result<Value> {
     let exchange = async {
         let (status, body) = http_client::get(TcpStream::connect(address).await?, "/configz").await?;
         ensure!(status.is_success(), "it answers with the status {status}");
@@ -44,8 +81,7 @@ fn configuration(address: SocketAddr) -> Result<Value> {
         body.take(MAX_ANSWER).read_to_end(&mut answer).await?;
         Ok(serde_json::from_slice(&answer)?)
     };
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-    runtime.block_on(async { tokio::time::timeout(TIMEOUT, exchange).await })?
+    tokio::time::timeout(TIMEOUT, exchange).await?
 }
 
 /// Judges kube-proxy's configuration. The names of its fields and their nesting differ between versions.
@@ -61,24 +97,29 @@ pub(super) fn judge(configuration: &Value, ranges: &[Cidr]) -> Vec<Finding> {
         let text = format!("{IPVS_PROBLEM} of network policies");
         found.push(Finding::warning(CHECK, text, "set its mode to nftables or iptables"));
     }
-    let modes = find(configuration, &["detectlocalmode"]);
-    let mode = modes.first().and_then(|mode| mode.as_str()).unwrap_or_default();
-    if mode == "NodeCIDR" {
+    if detect_local_mode(configuration) == "NodeCIDR" {
         let text = "detectLocalMode is NodeCIDR, but the pods of a node do not have one block of addresses";
         let remedy = format!("set detectLocalMode to ClusterCIDR, and clusterCIDR to {range}");
         found.push(Finding::problem(CHECK, text, remedy));
     }
-    // kube-proxy uses clusterCIDR only in this mode, which is the default.
-    let uses_cluster_cidr = ["", "ClusterCIDR"].contains(&mode);
     let cidrs = cluster_cidrs(configuration);
     let is_listed =
         |range: &Cidr| cidrs.iter().any(|text| text.parse().is_ok_and(|cidr| suits(cidr, *range)));
-    if uses_cluster_cidr && !ranges.iter().all(is_listed) {
+    if uses_cluster_cidr(configuration) && !ranges.iter().all(is_listed) {
         let shown = if cidrs.is_empty() { "not set".to_owned() } else { cidrs.join(",") };
         let text = format!("clusterCIDR is {shown}, but pods have addresses of {range}");
         found.push(Finding::warning(CHECK, text, format!("set clusterCIDR to {range}")));
     }
     or_ok(found, CHECK, "its settings suit the range of pods")
+}
+
+fn detect_local_mode(configuration: &Value) -> &str {
+    find(configuration, &["detectlocalmode"]).first().and_then(|mode| mode.as_str()).unwrap_or_default()
+}
+
+/// Returns whether kube-proxy recognises pods by clusterCIDR, which is the default.
+fn uses_cluster_cidr(configuration: &Value) -> bool {
+    ["", "ClusterCIDR"].contains(&detect_local_mode(configuration))
 }
 
 /// Returns the entries of clusterCIDR. Depending on the version, it is a list or a text with commas.
@@ -111,6 +152,25 @@ mod tests {
     use std::net::TcpListener;
 
     use super::*;
+
+    #[test]
+    fn only_settings_that_hide_pods_cause_a_warning() {
+        for (configuration, remedy) in [
+            (r#"{"iptables": {"masqueradeAll": true}}"#, Some("remove masqueradeAll")),
+            (r#"{"detectLocalMode": "NodeCIDR"}"#, Some("set detectLocalMode")),
+            (r#"{"clusterCIDR": "10.244.0.0/16"}"#, Some("contain 10.32.0.0/12")),
+            (r#"{"clusterCIDR": "10.244.0.0/16", "detectLocalMode": "BridgeInterface"}"#, None),
+            (r#"{"clusterCIDR": "10.32.0.0/11,fd00::/64"}"#, None),
+            ("{}", None),
+        ] {
+            let found = policy_warning(
+                &serde_json::from_str(configuration).unwrap(),
+                "10.32.0.0/12".parse().unwrap(),
+            );
+            assert_eq!(found.is_some(), remedy.is_some(), "{configuration}");
+            assert!(found.unwrap_or_default().contains(remedy.unwrap_or_default()), "{configuration}");
+        }
+    }
 
     #[test]
     fn json_of_an_error_is_no_configuration() {

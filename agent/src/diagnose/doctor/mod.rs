@@ -43,6 +43,7 @@ use weave_proto::{Cidr, Names};
 
 pub(crate) use self::clock::PeerClock;
 pub(crate) use self::files::has_only_docker;
+pub(crate) use self::kube_proxy::watch as watch_kube_proxy;
 use crate::diagnose::legacy::LegacyPaths;
 
 /// The node to examine.

@@ -14,6 +14,7 @@ use weave_proto::{Cidr, PeerName};
 
 use super::Wiring;
 use crate::config::KubernetesSettings;
+use crate::diagnose::doctor;
 use crate::kube::AgentContext;
 use crate::launch::join_cluster::ClusterMembership;
 
@@ -103,6 +104,12 @@ impl Wiring {
             own_pods: self.flow_log.own_pods(),
         };
         self.spawn("the Kubernetes client", async move { Err(cluster.run(context).await.into()) });
+    }
+
+    /// Starts the task that warns of settings of kube-proxy which break network policies.
+    pub(super) fn watch_kube_proxy(&mut self, range: Cidr) {
+        let task = doctor::watch_kube_proxy(self.policies.clone(), range, self.notes.clone());
+        self.spawn_endless("the watch of kube-proxy", "it has ended", task);
     }
 
     /// Starts the task that warns of networks which the container runtime uses instead of ours.

@@ -6,6 +6,7 @@ mod installation;
 mod joining;
 mod mesh_settings;
 mod optimised_build;
+mod other_programs;
 mod platforms;
 mod prometheus;
 mod readme;

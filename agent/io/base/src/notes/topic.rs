@@ -35,6 +35,8 @@ pub enum Topic {
     UnsupportedPolicies,
     /// The settings of this node let some packets bypass network policies.
     PolicyEnforcement,
+    /// kube-proxy hides the addresses of pods from network policies.
+    KubeProxy,
     /// Pods may not reach the domain names that their network policies allow.
     DomainNames,
     /// The API server has no object for some pods of this node.
@@ -161,6 +163,7 @@ impl Topic {
             Self::StalePolicies
             | Self::UnsupportedPolicies
             | Self::PolicyEnforcement
+            | Self::KubeProxy
             | Self::DomainNames
             | Self::UnknownPods
             | Self::PolicyFiles
