@@ -49,6 +49,9 @@ const MAX_NAMES: usize = 5;
 
 pub(super) fn run(agent: &AgentClient, args: &MigrateArgs, terminal: &mut Terminal<'_>) -> CommandResult {
     let status = agent.migration()?;
+    if let Some(warning) = &status.warning {
+        writeln!(terminal.err, "warning: {}", clean_lines(warning).trim_end())?;
+    }
     let text = match &args.step {
         Some(step) => commands(&status, step).map_err(CommandError::failed)?,
         None if args.json => serde_json::to_string_pretty(&status)?,
@@ -87,6 +90,10 @@ fn commands(status: &MigrationStatus, step: &Step) -> Result<String, String> {
     match step {
         Step::Switch { node } => {
             let found = find(node)?;
+            // A Node that has switched is better finished: the obstacle ends with the last old pod.
+            if let Some(obstacle) = status.obstacle.as_ref().filter(|_| !found.is_labelled) {
+                return Err(obstacle.clone());
+            }
             ensure_safe(status)?;
             Ok(if !is_unfinished(found) {
                 format!("{node} has switched.")
@@ -183,6 +190,8 @@ mod tests {
         MigrationStatus {
             from: "weave-net".parse().unwrap(),
             nodes: nodes.iter().enumerate().map(node).collect(),
+            obstacle: None,
+            warning: None,
         }
     }
 

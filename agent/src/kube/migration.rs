@@ -14,7 +14,7 @@ use k8s_openapi::api::core::v1;
 use kube::api::ListParams;
 use kube::{Api, Client, Resource};
 use serde::de::DeserializeOwned;
-use weave_base::notes::Topic;
+use weave_base::notes::{Notes, Topic};
 use weave_cni_server::conflist::{self, EARLY_FILE};
 use weave_proto::Cidr;
 use weave_proto::local::control::{Failure, FailureCode};
@@ -101,6 +101,7 @@ pub(crate) async fn status(
     settings: &KubernetesSettings,
     from: Option<OldNetwork>,
     range: Cidr,
+    notes: &Notes,
 ) -> Result<MigrationStatus, Failure> {
     let (true, Some(server), Some(from)) = (settings.kubernetes, settings.api_server(), from) else {
         let message = "no migration is in progress: it needs Kubernetes, and agents with --migrate-from (in the chart migrateFrom)";
@@ -130,7 +131,9 @@ pub(crate) async fn status(
         }
     })
     .await?;
-    Ok(MigrationStatus { from, nodes: nodes.into_values().collect() })
+    let [obstacle, warning] = [Topic::OldNetworkRoutes, Topic::OldNetworkEncryption]
+        .map(|topic| notes.subscribe().borrow().get(&topic).cloned());
+    Ok(MigrationStatus { from, nodes: nodes.into_values().collect(), obstacle, warning })
 }
 
 /// Returns the Node and the address of a pod, that of IPv4 if it has two. `None` unless it has a network of its own now.

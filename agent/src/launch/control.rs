@@ -6,6 +6,7 @@
 use std::net::IpAddr;
 use std::time::Duration;
 
+use weave_base::notes::Notes;
 use weave_cni_server::{AddressAllocator as _, AddressError};
 use weave_ipam::{Answer, Request, RequestError};
 use weave_node::policy::PolicyHandle;
@@ -37,6 +38,7 @@ pub(super) struct ControlAdapter {
     pub(super) directory: DirectoryAdapter,
     pub(super) old_network: Option<OldNetwork>,
     pub(super) range: Cidr,
+    pub(super) notes: Notes,
     pub(super) inviter: Inviter,
     pub(super) kubernetes: KubernetesSettings,
     pub(super) hidden: HiddenSetting,
@@ -147,7 +149,7 @@ impl Control for ControlAdapter {
     }
 
     async fn migration(&self) -> Result<MigrationStatus, Failure> {
-        kube::migration_status(&self.kubernetes, self.old_network, self.range).await
+        kube::migration_status(&self.kubernetes, self.old_network, self.range, &self.notes).await
     }
 
     async fn service(&self, namespace: &str, name: &str) -> Result<ServiceAddress, Failure> {

@@ -8,7 +8,6 @@ mod mesh;
 mod policy_dir;
 mod services;
 
-use std::path::PathBuf;
 use std::sync::Arc;
 
 use anyhow::{Context, Result, bail};
@@ -28,7 +27,6 @@ use weave_overlay::Method;
 use weave_peer::{PeerNet, Secrets};
 use weave_policy::Change;
 use weave_proto::PeerName;
-use weave_proto::local::migration::OldNetwork;
 use weave_proto::local::status::NodeStatus;
 use weave_proto::peer::Hello;
 use weave_proto::peer::directory::Directory;
@@ -139,7 +137,7 @@ pub(super) async fn start(settings: &Settings, prepared: Prepared, map_source: M
 
     wiring.watch_differences(settings);
     wiring.watch_networks(settings.kubernetes.cni_conf_dir.clone());
-    wiring.watch_old_network(settings.migration.migrate_from, settings.paths.proc_sys.clone());
+    wiring.watch_old_network(settings);
     wiring.spawn_http(prepared.http_servers, &map_source);
     if let Some(cluster) = cluster {
         // In Kubernetes, a new peer starts with the first split as its ring, which may be outdated. So the cluster's tasks
@@ -434,6 +432,7 @@ impl Wiring {
             directory: self.spawn_directory(settings.serves_dns().then_some(&settings.dns), has_multicast)?,
             range: settings.ipam.range,
             old_network: settings.migration.migrate_from,
+            notes: self.notes.clone(),
             addresses: addresses.clone(),
             event_loop: self.event_loop.clone(),
             policies: self.policies.clone(),
@@ -508,8 +507,11 @@ impl Wiring {
     }
 
     /// Starts the tasks for the network from which the cluster migrates, and for pods that Weave Net has left.
-    fn watch_old_network(&mut self, migrate_from: Option<OldNetwork>, proc_sys: PathBuf) {
-        if let Some(old) = migrate_from {
+    fn watch_old_network(&mut self, settings: &Settings) {
+        if let Some(old) = settings.migration.migrate_from {
+            let (proc_sys, encrypts) = (settings.paths.proc_sys.clone(), settings.tunnels.wants_encryption());
+            let task = old_network::watch(old, settings.names, encrypts, self.notes.clone());
+            self.spawn_endless("the watch of the old network", "it has ended", task);
             let task = old_network::keep_reverse_path_loose(old, proc_sys, self.notes.clone());
             self.spawn_endless("the settings of the old network", "it has ended", task);
         }

@@ -76,6 +76,12 @@ pub struct MigrationStatus {
     pub from: OldNetwork,
     /// Its Nodes, by name.
     pub nodes: Vec<MigratingNode>,
+    /// Why old and new pods could not reach each other, as the answering node sees it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub obstacle: Option<String>,
+    /// Which protection the pods lose by the migration.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub warning: Option<String>,
 }
 
 /// The progress of a Node's migration.

@@ -189,7 +189,7 @@ impl Control for FakeAgent {
         };
         let nodes =
             [("node1", true, 0, 9), ("node2", false, 14, 0), ("node3", false, 11, 0)].map(node).into();
-        Ok(MigrationStatus { from: "flannel".parse().unwrap(), nodes })
+        Ok(MigrationStatus { from: "flannel".parse().unwrap(), nodes, obstacle: None, warning: None })
     }
 
     async fn service(&self, _: &str, _: &str) -> Result<ServiceAddress, Failure> {

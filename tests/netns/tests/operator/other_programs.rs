@@ -52,3 +52,44 @@ fn status_names_a_kube_proxy_that_breaks_policies() {
         })
     });
 }
+
+#[test]
+fn migration_waits_while_flannel_routes_without_a_tunnel() {
+    run_in_lab(|lab| {
+        let (api, host, other) = (ApiServer::start(lab)?, lab.host("a")?, lab.host("b")?);
+        let node = host.ns()?;
+        node.ip(&format!("route add 10.244.1.0/24 via {}", other.address()))?;
+        launch(&api, &host, &["--migrate-from=flannel"])?;
+        eventually(TIMEOUT, "the route is named", || {
+            ensure_shown(&host, "status", "Flannel routes 10.244.1.0/24")?;
+            ensure_shown(&host, "migrate", "Wait: Flannel routes 10.244.1.0/24")
+        })?;
+        ensure!(host.try_weave(&["migrate", "switch", "a"])?.code == Some(1), "the switch is not refused");
+        node.ip("link add flannel-wg up type bridge")?;
+        node.ip("route replace 10.244.1.0/24 dev flannel-wg")?;
+        eventually(TIMEOUT, "only the encryption is named", || {
+            ensure_shown(&host, "migrate", "Next, switch a")?;
+            ensure_shown(&host, "migrate", "but weave does not")
+        })
+    });
+}
+
+#[test]
+fn migration_warns_until_weave_encrypts_as_weave_net_does() {
+    run_in_lab(|lab| {
+        let (api, host) = (ApiServer::start(lab)?, lab.host("a")?);
+        let router = listen(&host, 6784)?;
+        let serve = || respond(&router, "/status", "        Service: router\n     Encryption: enabled\n");
+        let flags = ["--migrate-from=weave-net=10.48.0.0/12", "--second-names", "--encrypt"];
+        launch(&api, &host, &flags[..2])?;
+        eventually(TIMEOUT, "the status warns", || {
+            serve().and_then(|()| ensure_shown(&host, "status", "but weave does not"))
+        })?;
+        host.stop_agent()?;
+        launch(&api, &host, &flags)?;
+        serve()?;
+        let shown = host.try_weave(&["migrate"])?;
+        ensure!(shown.success() && shown.stderr.is_empty(), "{shown:?}");
+        Ok(())
+    });
+}

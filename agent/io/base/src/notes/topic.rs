@@ -71,6 +71,10 @@ pub enum Topic {
     WeaveNetPods,
     /// The reverse path filter drops packets of the old network.
     OldNetworkFilter,
+    /// The old network sends packets between nodes without its tunnel.
+    OldNetworkRoutes,
+    /// The old network encrypts, and weave does not.
+    OldNetworkEncryption,
     /// The kernel or its settings refuse IPv6.
     NoIpv6,
     /// The IPv6 range of pods contains Services.
@@ -180,9 +184,11 @@ impl Topic {
             | Self::NetworkPolicies
             | Self::ClusterNetworkPolicies
             | Self::Ipv6Gaps => Severity::Cluster,
-            Self::Migration | Self::WeaveNetPods | Self::OldNetworkFilter => {
-                Severity::Warning(Reason::Migration)
-            }
+            Self::Migration
+            | Self::WeaveNetPods
+            | Self::OldNetworkFilter
+            | Self::OldNetworkRoutes
+            | Self::OldNetworkEncryption => Severity::Warning(Reason::Migration),
             Self::NoIpv6
             | Self::Ipv6Services
             | Self::EarlierIpv6Prefix

@@ -85,7 +85,12 @@ fn table_text(table: u32) -> String {
 
 /// Returns the first route of another program that overlaps the mesh's range.
 pub fn find(names: &Names, mesh_range: Cidr) -> Result<Option<Overlap>, KernelError> {
-    Ok(overlaps(&Netlink::open_route()?, names, mesh_range)?.into_iter().next())
+    Ok(find_all(names, mesh_range)?.into_iter().next())
+}
+
+/// Returns all routes of other programs that overlap a range.
+pub fn find_all(names: &Names, range: Cidr) -> Result<Vec<Overlap>, KernelError> {
+    overlaps(&Netlink::open_route()?, names, range)
 }
 
 /// Like [`find`], but `None` if the node already has a route of the agent for the range. Pods may use it then.
