@@ -145,7 +145,7 @@ pub(crate) fn sample() -> Status {
     let mut retrying = connection(9, ConnectionState::Retrying, "connection refused");
     retrying.retry_in_seconds = Some(4);
     let mut status = Status::starting(peer(1), nickname(1), PeerUid(4));
-    status.version = "0.1.0".to_owned();
+    status.version = "0.2.0".to_owned();
     status.wire = WireStatus { lowest: WireVersion(1), highest: WireVersion(1) };
     status.started_at = 1_795_250_000;
     status.waiting_for.clear();
@@ -234,7 +234,7 @@ fn summary_of_a_working_node() {
          connections` lists all attempts; `weave forget` ends those to a wrong address
         Warning: the disk is full (since 2026/11/21 09:33:20 UTC)
 
-        Version: 0.1.0
+        Version: 0.2.0
           Ready: yes
 
         Service: router
@@ -282,10 +282,10 @@ fn summary_of_a_healthy_node_begins_with_a_line_that_says_so() {
 #[test]
 fn summary_of_a_starting_agent() {
     let mut status = Status::starting(peer(1), nickname(1), PeerUid(1));
-    status.version = "0.1.0".to_owned();
+    status.version = "0.2.0".to_owned();
     assert_eq!(
         text(&status, View::Summary),
-        "        Version: 0.1.0
+        "        Version: 0.2.0
           Ready: no, waiting for the agent to finish starting
 
         Service: router
