@@ -45,21 +45,21 @@ tests:
     input_series:
       - series: weave_encryption_enabled{job="weave", instance="encrypts"}
         values: 1x40
-      - series: weave_peer_reachable{job="weave", instance="encrypts", nickname="a", method="sleeve", encryption="yes"}
+      - series: weave_paths{job="weave", instance="encrypts", method="sleeve"}
         values: 1x40
       - series: weave_encryption_enabled{job="weave", instance="plain"}
         values: 0x40
-      - series: weave_peer_reachable{job="weave", instance="plain", nickname="a", method="sleeve", encryption="yes"}
+      - series: weave_paths{job="weave", instance="plain", method="sleeve"}
         values: 1x40
-      - series: weave_peer_reachable{job="weave", instance="plain", nickname="b", method="relay", encryption="yes"}
+      - series: weave_paths{job="weave", instance="plain", method="relay"}
         values: 1x40
-      - series: weave_peer_reachable{job="weave", instance="plain", nickname="c", method="fastdp"}
+      - series: weave_paths{job="weave", instance="plain", method="fastdp"}
         values: 1x40
       - series: weave_limited_paths{job="weave", instance="plain"}
         values: 1x40
       - series: weave_problems{job="weave", instance="plain", kind="slow_path", severity="warning"}
         values: 1x40
-      - series: weave_peer_reachable{job="weave", instance="home", nickname="b", method="relay", encryption="yes"}
+      - series: weave_paths{job="weave", instance="home", method="relay"}
         values: 1x40
       - series: weave_limited_paths{job="weave", instance="home"}
         values: 1x40
@@ -114,7 +114,7 @@ tests:
     input_series:
       - series: weave_ready{job="weave", instance="node1"}
         values: 0x30
-      - series: weave_peer_reachable{job="weave", instance="node1", nickname="node2", method="none"}
+      - series: weave_paths{job="weave", instance="node1", method="none"}
         values: 1x30
       - series: weave_max_ips{job="weave", instance="node1"}
         values: 1000x30

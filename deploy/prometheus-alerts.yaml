@@ -1,7 +1,7 @@
 # Alerts for Prometheus. docs/metrics.md says how to install them, and has a section for each.
 #
 # The scrape job must be named `weave`. `nickname` and `instance` name nodes.
-# In a large mesh, only `weave_paths` counts all peers. Agents of earlier releases lack it, so `weave_peer_reachable` follows it.
+# In a large mesh, only `weave_paths` counts all peers.
 groups:
   - name: weave
     rules:
@@ -40,9 +40,7 @@ groups:
           runbook: docs/metrics.md#weavepeerunreachable
 
       - alert: WeaveNoDataPath
-        expr: >-
-          sum by (job, instance) (weave_paths{job="weave", method="none"} > 0)
-          or count by (job, instance) (weave_peer_reachable{job="weave", method="none"} == 1)
+        expr: sum by (job, instance) (weave_paths{job="weave", method="none"} > 0)
         for: 5m
         labels:
           severity: critical
@@ -53,17 +51,9 @@ groups:
 
       - alert: WeaveSlowPath
         expr: >-
-          (
-            sum by (job, instance) (
-              weave_paths{job="weave", method=~"quic|relay"} > 0
-              or weave_paths{job="weave", method="sleeve"} > 0
-                unless on (job, instance) weave_encryption_enabled == 1
-            )
-            or count by (job, instance) (
-              weave_peer_reachable{job="weave", method=~"quic|relay"} == 1
-              or weave_peer_reachable{job="weave", method="sleeve"} == 1
-                unless on (job, instance) weave_encryption_enabled == 1
-            )
+          sum by (job, instance) (
+            weave_paths{job="weave", method=~"quic|relay"} > 0
+            or weave_paths{job="weave", method="sleeve"} > 0 unless on (job, instance) weave_encryption_enabled == 1
           )
           unless on (job, instance) (
             weave_limited_paths{job="weave"} > 0 and on (job, instance) weave_problems{kind="slow_path"} == 0

@@ -9,7 +9,7 @@
 set -euo pipefail
 
 # src/program.rs names the same version.
-version=${1:-0.1.0}
+version=${1:-0.2.0}
 clone=$(cd "$(dirname "${BASH_SOURCE[0]}")/../.." && pwd)
 commit=$(cat "$clone/tests/releases/$version/commit.txt")
 cache=${XDG_CACHE_HOME:-${HOME:-/root}/.cache}/weave-releases

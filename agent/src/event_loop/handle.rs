@@ -11,7 +11,7 @@ use weave_proto::local::control::{Failure, FailureCode};
 use weave_proto::peer::Query;
 use weave_proto::peer::labels::NodeLabels;
 use weave_proto::{PeerKey, PeerName};
-use weave_router::{ClusterPeers, QueryId, QueryResult, Question, Roster, RosterStep, Router};
+use weave_router::{QueryId, QueryResult, Question, Roster, RosterStep, Router};
 use weave_topology::Target;
 
 use super::{Done, Input};
@@ -102,14 +102,9 @@ impl EventLoopHandle {
     pub(crate) async fn sync_roster(
         &self,
         stored: Option<Roster>,
-        peers: ClusterPeers,
+        of_nodes: BTreeSet<PeerName>,
     ) -> Result<RosterStep, EventLoopError> {
-        self.call(|caller| Input::Roster(stored.map(Box::new), peers, caller)).await
-    }
-
-    /// See [`Router::outdated_peers`]. Returns none while the agent stops.
-    pub(crate) async fn outdated_peers(&self) -> BTreeSet<PeerName> {
-        self.call(Input::OutdatedPeers).await.unwrap_or_default()
+        self.call(|caller| Input::Roster(stored.map(Box::new), of_nodes, caller)).await
     }
 
     /// Asks a peer, possibly this one. `timeout` limits the time until the whole answer is here. Returns the answer in JSON.

@@ -35,7 +35,7 @@ use weave_proto::peer::PodAddress;
 use weave_proto::peer::directory::{Directory, Entries};
 use weave_proto::peer::labels::NodeLabels;
 use weave_proto::{PeerKey, PeerName};
-use weave_router::{ClusterPeers, Output, QueryId, QueryResult, Question, Roster, RosterStep, Router};
+use weave_router::{Output, QueryId, QueryResult, Question, Roster, RosterStep, Router};
 use weave_topology::Target;
 
 pub(crate) use executor::{Effect, Executor, QueryEvent, run_executor};
@@ -78,7 +78,7 @@ pub(crate) enum Input {
     /// The keys that the Kubernetes Nodes list.
     NodeKeys(BTreeSet<PeerKey>),
     /// The cluster's roster of outside machines, and the peers that the Nodes name.
-    Roster(Option<Box<Roster>>, ClusterPeers, oneshot::Sender<RosterStep>),
+    Roster(Option<Box<Roster>>, BTreeSet<PeerName>, oneshot::Sender<RosterStep>),
     /// Sends a query to a peer.
     Ask(Question, QuerySender),
     /// The answer to a query of another peer.
@@ -92,8 +92,6 @@ pub(crate) enum Input {
     List(oneshot::Sender<Vec<Allocation>>),
     /// Requests the owners of addresses and the peers in reach.
     Ring(oneshot::Sender<weave_ipam::reclaim::RingSnapshot>),
-    /// Requests the peers of Nodes that run 0.1.0.
-    OutdatedPeers(oneshot::Sender<BTreeSet<PeerName>>),
     /// The names and multicast groups of this node.
     Entries(Entries),
     /// The labels of this node's containers.
@@ -289,7 +287,6 @@ impl EventLoop {
             Input::Answer { from, id, result } => self.router.answer(from, id, result, now),
             // Sending fails only if the caller has gone.
             Input::List(caller) => drop(caller.send(self.router.ipam().allocations().cloned().collect())),
-            Input::OutdatedPeers(caller) => drop(caller.send(self.router.outdated_peers())),
             Input::Ring(caller) => drop(caller.send(self.router.ipam().ring_snapshot())),
             Input::Entries(entries) => self.router.set_entries(entries, now),
             Input::Labels(labels) => self.router.set_labels(labels, now),

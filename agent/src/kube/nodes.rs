@@ -23,7 +23,7 @@ use super::condition::{NETWORK_UNAVAILABLE, WEAVE_READY};
 
 /// Annotation with the name of a Node's peer.
 pub(super) const PEER: &str = "weave-net/peer";
-/// Annotation with the public key of a Node's peer, in hexadecimal. Agents of 0.1.0 do not write it.
+/// Annotation with the public key of a Node's peer, in hexadecimal.
 const KEY: &str = "weave-net/key";
 /// Annotation with the universe of a Node's peer.
 pub(super) const UNIVERSE: &str = "weave-net/universe";
@@ -246,7 +246,7 @@ mod tests {
         assert_eq!(patch["metadata"]["annotations"][KEY], "0a".repeat(32));
         assert!(patch["metadata"]["annotations"][UNIVERSE].is_null());
         found.peer = Some(name_of(&key));
-        assert!(registration_patch(&found, key, None, None).is_some(), "an agent of 0.1.0 wrote no key");
+        assert!(registration_patch(&found, key, None, None).is_some(), "the key is missing");
         found.key = Some(key);
         assert_eq!(registration_patch(&found, key, None, None), None);
         let overlay = "10.32.0.1".parse().ok();

@@ -17,12 +17,12 @@ use weave_base::task;
 use weave_proto::local::status::{ShareStatus, Status};
 use weave_proto::peer::{Message, WireVersion};
 use weave_proto::{PeerName, codec};
-use weave_router::{ClusterPeers, Roster, RosterStep};
+use weave_router::{Roster, RosterStep};
 
 use super::Cluster;
 use super::api::{self, ApiBackoff, ApiErrorKind, random_delay};
 use super::context::AgentContext;
-use super::nodes::{self, Node, Nodes};
+use super::nodes::{self, Node};
 use super::object_sync::missing;
 use super::universe::some_of;
 use super::watcher::{ObjectCache, run_watcher};
@@ -75,22 +75,17 @@ impl Cluster {
         nodes: &mut watch::Receiver<ObjectCache<Node>>,
         backoff: &mut ApiBackoff,
     ) -> Vec<String> {
-        let old_peers = context.event_loop.outdated_peers().await;
         let found = find_object(&objects.borrow_and_update());
-        let listed = nodes
-            .borrow_and_update()
-            .current()
-            .map(|all| (nodes::registered(all), outdated(all, &old_peers)));
+        let listed = nodes.borrow_and_update().current().map(nodes::registered);
         // Another task reports an API server that does not answer.
-        let (Some(found), Some((registered, outdated))) = (found, listed) else {
+        let (Some(found), Some(registered)) = (found, listed) else {
             self.has_roster.send_if_modified(std::mem::take);
             return Vec::new();
         };
-        let mut problems = endangered(&context.status.borrow(), &registered, &outdated);
+        let mut problems = Vec::from_iter(endangered(&context.status.borrow(), &registered));
         let jitter = WRITE_JITTER_PER_NODE * u32::try_from(registered.len()).unwrap_or(u32::MAX);
         let stored = found.as_ref().ok().and_then(read);
-        let peers = ClusterPeers { of_nodes: registered, has_outdated: !outdated.is_empty() };
-        let Ok(step) = context.event_loop.sync_roster(stored, peers).await else { return problems };
+        let Ok(step) = context.event_loop.sync_roster(stored, registered).await else { return problems };
         let has_roster = step != RosterStep::Behind;
         self.has_roster.send_if_modified(|had| std::mem::replace(had, has_roster) != has_roster);
         let unsaved = |reason: &str| {
@@ -140,8 +135,8 @@ impl Cluster {
     }
 }
 
-/// Returns the ConfigMap, or why this cluster has none. `None` if that is unknown. The manifest of 0.1.0 has neither the object
-/// nor the permission, and its deleted Nodes must still be removed.
+/// Returns the ConfigMap, or why this cluster has none. `None` if that is unknown. Deleted Nodes must still be removed
+/// if the object or the permission is missing.
 fn find_object(cache: &ObjectCache<ConfigMap>) -> Option<Result<ConfigMap, String>> {
     match &cache.last_error {
         Some(error) => (error.kind == ApiErrorKind::Forbidden).then(|| Err(error.to_string())),
@@ -174,40 +169,22 @@ fn ring_summary(status: &Status) -> Option<impl PartialEq + use<>> {
     Some((ipam.checkpoint_number, owners, ranges))
 }
 
-/// Returns the names of the Nodes whose agents are of 0.1.0, which lists no key. A Node that has gone back to that release
-/// keeps the annotation, but its peer is among `old_peers`.
-fn outdated(nodes: &Nodes, old_peers: &BTreeSet<PeerName>) -> BTreeSet<String> {
-    let outdated = nodes
-        .iter()
-        .filter(|(_, node)| node.peer.is_some_and(|peer| node.key.is_none() || old_peers.contains(&peer)));
-    outdated.map(|(name, _)| name.clone()).collect()
-}
-
-/// Returns a warning for each reason why a machine would lose its addresses while it is offline.
-fn endangered(status: &Status, registered: &BTreeSet<PeerName>, outdated: &BTreeSet<String>) -> Vec<String> {
+/// Returns a warning if a machine would lose its addresses while it is offline.
+fn endangered(status: &Status, registered: &BTreeSet<PeerName>) -> Option<String> {
     let shares = status.ipam.as_ref().map(|ipam| ipam.shares.as_slice()).unwrap_or_default();
-    let mut warnings = Vec::new();
-    if !outdated.is_empty() && shares.iter().any(|share| share.outside) {
-        warnings.push(format!(
-            "machines outside the cluster get no new addresses, because the agents of {} are of weave 0.1.0, which takes the \
-             addresses of an offline machine: update these agents, or delete their Nodes",
-            some_of(outdated)
-        ));
-    }
     let is_unmarked = |it: &&ShareStatus| {
         it.reachable && !it.outside && it.peer != status.name && !registered.contains(&it.peer)
     };
     let label =
         |it: &ShareStatus| it.nickname.as_ref().map_or_else(|| it.peer.to_string(), ToString::to_string);
     let unmarked: BTreeSet<_> = shares.iter().filter(is_unmarked).map(label).collect();
-    if !unmarked.is_empty() {
-        warnings.push(format!(
+    (!unmarked.is_empty()).then(|| {
+format!(
             "no Node names the peer of {}, so it loses its addresses while it is offline: if it is a machine outside the \
              cluster, start its agent with --outside-cluster",
             some_of(&unmarked)
-        ));
-    }
-    warnings
+        )
+})
 }
 
 #[cfg(test)]
@@ -239,17 +216,8 @@ mod tests {
     }
 
     #[test]
-    fn node_is_outdated_without_a_key_or_with_an_old_peer() {
-        let key = Some(weave_proto::PeerKey([1; 32]));
-        let nodes = [(1, key), (2, key), (3, None)].map(|(number, key)| {
-            (format!("n{number}"), Node { peer: Some(peer(number)), key, ..Node::default() })
-        });
-        assert_eq!(Vec::from_iter(outdated(&nodes.into(), &[peer(2)].into())), ["n2", "n3"]);
-    }
-
-    #[test]
-    fn unmarked_machines_and_outdated_agents_cause_warnings() {
-        let warnings = |reachable: bool, outside: bool, outdated: &[&str]| {
+    fn unmarked_machine_causes_a_warning() {
+        let warning = |reachable: bool, outside: bool| {
             let mut status = Status::starting(peer(1), Nickname::lossy("n1"), PeerUid(1));
             let shares = json!([{ "peer": peer(2), "nickname": "vm", "addresses": 1, "reachable": reachable, "outside": outside }]);
             let ipam = json!({
@@ -257,12 +225,10 @@ mod tests {
                 "lost": [], "quarantined": 0, "pending": [], "refused": [], "removed": [], "epoch": 0, "voters": [],
             });
             status.ipam = Some(serde_json::from_value(ipam).unwrap());
-            endangered(&status, &[peer(1)].into(), &outdated.iter().map(ToString::to_string).collect())
-                .join("; ")
+            endangered(&status, &[peer(1)].into())
         };
-        assert_eq!(warnings(true, true, &[]), "");
-        assert_eq!(warnings(false, false, &["n2"]), "", "a deleted Node");
-        assert!(warnings(true, false, &[]).contains("no Node names the peer of vm"));
-        assert!(warnings(false, true, &["n2"]).contains("the agents of n2 are of weave 0.1.0"));
+        assert_eq!(warning(true, true), None);
+        assert_eq!(warning(false, false), None, "a deleted Node");
+        assert!(warning(true, false).unwrap().contains("no Node names the peer of vm"));
     }
 }

@@ -13,8 +13,8 @@
 //! | `meta` | `schema` | number | the layout, see [`migrations`] |
 //! | `identity` | `self` | seed, uid, machine | this peer's key, and how often it has started |
 //! | `ipam` | `state`, `generation`, `removed` | | the ring as this peer knows it, and whether the peer was removed |
-//! | `ipam` | `outside` | host names by peer | the owners that are machines outside the cluster. 0.1.0 ignores this row |
-//! | `ipam` | `unsaved` | list of ranges | the addresses of such a machine that the cluster has not saved yet. 0.1.0 ignores this row |
+//! | `ipam` | `outside` | host names by peer | the owners that are machines outside the cluster |
+//! | `ipam` | `unsaved` | list of ranges | the addresses of such a machine that the cluster has not saved yet |
 //! | `allocations` | container, NUL, interface | | allocated addresses with their ports |
 //! | `lost` | as `allocations` | | addresses that now belong to another peer, but that containers still use |
 //! | `freed` | the address | | addresses in quarantine |

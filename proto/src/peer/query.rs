@@ -13,8 +13,6 @@
 //!
 //! A lost message does no harm: the asking agent repeats its last one. Queries and answers are JSON texts, so that agents of
 //! different versions understand each other: they ignore unknown fields, and an unknown query gets an error.
-//! Agents that do not know this kind of message skip it. [`Features::QUERIES`](super::Features::QUERIES) shows which peers
-//! answer queries.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};

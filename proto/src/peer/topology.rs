@@ -60,13 +60,18 @@ impl Features {
     pub const BEHIND_NAT: Self = Self(32768);
     /// The peer has dialled one of its links by TCP. Only advertisements have this bit.
     pub const USES_TCP: Self = Self(65536);
-    /// The peer links with all peers that have [`Self::INTRODUCTIONS`], even in a large mesh. Only advertisements have this bit.
+    /// The peer links with all peers, even in a large mesh. Only advertisements have this bit.
     pub const KEEPS_LINKS: Self = Self(131_072);
     /// Serves the names of containers in [`DEFAULT_DOMAIN`](super::settings::DEFAULT_DOMAIN).
     pub const DEFAULT_DOMAIN: Self = Self(262_144);
 
-    /// What every agent since 0.1.0 has. An agent without these features is refused.
-    pub const REQUIRED: Self = Self::CHECKPOINTS.with(Self::NEWS).with(Self::DIRECTORY);
+    /// What every agent since 0.2.0 has. An agent without these features is refused.
+    pub const REQUIRED: Self = Self::CHECKPOINTS
+        .with(Self::NEWS)
+        .with(Self::DIRECTORY)
+        .with(Self::QUERIES)
+        .with(Self::LABELS)
+        .with(Self::INTRODUCTIONS);
 
     /// Returns the union of both sets.
     #[must_use]

@@ -81,7 +81,7 @@ fn agents_in_sequence_and_outside_machines_share_a_universe() {
         cluster.wait_ready(&cluster.hosts[1], 2)?;
         // The two addresses stand for a DNS name that follows the Nodes.
         let [first, last] = [0, 2].map(|index| cluster.hosts[index].address().to_string());
-        join_after_update(&cluster, &cluster.hosts[0].weave(&["token", &first, &last])?)?;
+        join_mixed_cluster(&cluster, &cluster.hosts[0].weave(&["token", &first, &last])?)?;
         cluster.hosts[1].stop_agent()?;
         cluster.plane.kubectl()?.run(&["delete", "node", "node2"])?;
         eventually(AGENT_TIMEOUT, "the deleted Node is no target", || {
@@ -92,24 +92,28 @@ fn agents_in_sequence_and_outside_machines_share_a_universe() {
     });
 }
 
-/// Starts two machines while `node2` has an agent of 0.1.0. They get addresses only after that agent is updated.
-fn join_after_update(cluster: &Agents, command: &str) -> Result<()> {
-    let (node1, node2, machines) = (&cluster.hosts[0], &cluster.hosts[1], &cluster.hosts[3..]);
+/// Starts two machines while `node2` runs the last release, and updates that Node. They get no addresses without the API server.
+fn join_mixed_cluster(cluster: &Agents, command: &str) -> Result<()> {
+    let (node2, machines) = (&cluster.hosts[1], &cluster.hosts[3..]);
+    let paused = cluster.plane.pause_api()?;
     machines.iter().try_for_each(|machine| join_from_outside(machine, command))?;
-    eventually(2 * AGENT_TIMEOUT, "the status of a Node names the old agent", || {
-        let problems = node1.status(&[])?["problems"].to_string();
-        ensure!(problems.contains("the agents of node2 are of weave 0.1.0"), "{problems}");
-        Ok(())
-    })?;
     for machine in machines {
-        let status = machine.try_weave(&["status"])?.stdout;
-        ensure!(status.contains("waiting until the Kubernetes cluster has saved"), "{status}");
-        ensure!(machine.status(&[])?["ipam"]["allocations"] == json!([]), "{status}");
+        eventually(AGENT_TIMEOUT, "the machine waits, and VXLAN gets no reply", || {
+            let (status, path) = (machine.try_weave(&["status"])?.stdout, machine.path_to(node2)?);
+            ensure!(status.contains("waiting until the Kubernetes cluster has saved"), "{status}");
+            ensure!(path["blocked"] == json!(["fastdp"]), "{path}");
+            Ok(())
+        })?;
+        let status = machine.status(&[])?;
+        ensure!(status["ipam"]["allocations"] == json!([]), "{status}");
+        ensure!(!status["problems"].to_string().contains("6784"), "{}", status["problems"]);
     }
+    drop(paused);
+    machines.iter().try_for_each(|machine| cluster.wait_ready(machine, 4))?;
     node2.stop_agent()?;
     node2.install(Version::Today, Version::Today)?;
     cluster.launch(1)?;
-    machines.iter().try_for_each(|machine| machine.wait_ready())
+    cluster.wait_ready(node2, 4)
 }
 
 /// The two machines are offline while `node3` replaces the last Node. One of them returns.

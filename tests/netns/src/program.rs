@@ -8,7 +8,7 @@ use anyhow::{Result, ensure};
 use crate::settings::Settings;
 
 /// The last release. `fetch-release.sh` builds it.
-const LAST_RELEASE: &str = "0.1.0";
+const LAST_RELEASE: &str = "0.2.0";
 
 /// A version of weave.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -12,7 +12,7 @@ use weave_ipam::reclaim::{ReclaimStep, Reclaimer, RegisteredNode, RegisteredNode
 use weave_proto::peer::Features;
 use weave_proto::peer::ipam::Founding;
 use weave_proto::{Cidr, PeerName};
-use weave_router::{ClusterPeers, Roster, RosterStep};
+use weave_router::{Roster, RosterStep};
 
 use crate::world::{NodeIndex, Setup, target};
 use crate::{Step, World};
@@ -47,8 +47,6 @@ pub struct Cluster {
     pub world: World,
     /// Whether the API server answers.
     pub is_api_up: bool,
-    /// Whether the Nodes show an agent of 0.1.0.
-    pub has_outdated_node: bool,
     /// The content of the ConfigMap for outside machines.
     pub roster: Option<Roster>,
     nodes: Nodes,
@@ -71,7 +69,6 @@ impl Cluster {
         let mut cluster = Self {
             world: World::new(range, seed),
             is_api_up: true,
-            has_outdated_node: false,
             roster: None,
             outside: BTreeMap::new(),
             nodes: Nodes::new(),
@@ -200,11 +197,7 @@ impl Cluster {
         let seen = self.history.get(node % (MAX_WATCH_DELAY + 1)).filter(|_| self.is_api_up);
         let mut registered = seen.map(|(nodes, _)| registered(nodes));
         if let Some(((_, roster), nodes)) = seen.zip(registered.as_ref()) {
-            let peers = ClusterPeers {
-                of_nodes: nodes.keys().copied().collect(),
-                has_outdated: self.has_outdated_node,
-            };
-            match self.world.sync_roster(node, roster.as_ref(), peers) {
+            match self.world.sync_roster(node, roster.as_ref(), nodes.keys().copied().collect()) {
                 // The API server refuses a write that is based on an earlier version.
                 Some(RosterStep::Write(next)) if *roster == self.roster => self.roster = Some(*next),
                 Some(RosterStep::Write(_) | RosterStep::Keep) => {}

@@ -23,8 +23,7 @@ use weave_proto::peer::query::MAX_ANSWER;
 use weave_proto::peer::{Features, Hello, Message, PodAddress, SUPPORTED_VERSIONS};
 use weave_proto::{Cidr, Nickname, PeerKey, PeerName, PeerUid};
 use weave_router::{
-    ClusterPeers, Config, NodeSnapshot, Output, QueryId, QueryResult, Question, Roster, RosterStep, Router,
-    UnlinkedPeer,
+    Config, NodeSnapshot, Output, QueryId, QueryResult, Question, Roster, RosterStep, Router, UnlinkedPeer,
 };
 pub use weave_simnet::NodeIndex;
 use weave_simnet::{Conditions, Named, Network, Stream};
@@ -491,7 +490,7 @@ impl World {
         &mut self,
         at: NodeIndex,
         stored: Option<&Roster>,
-        peers: ClusterPeers,
+        peers: BTreeSet<PeerName>,
     ) -> Option<RosterStep> {
         let mut step = None;
         self.drive(at, |router, now| step = Some(router.sync_roster(stored, peers, now)));

@@ -4,21 +4,14 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use weave_proto::local::control::FailureCode;
-use weave_proto::peer::Features;
-use weave_sim::world::Setup;
 use weave_sim::{Step, World};
 
 #[test]
-fn queries_cross_the_mesh_and_name_old_and_missing_peers() {
+fn queries_cross_the_mesh_and_name_missing_peers() {
     let mut world = World::with_founders(5, 5, 1);
     for node in 1..5 {
         let before = world.machine(node - 1).addr.to_string().parse().expect("a target");
         world.set_targets(node, vec![before]);
-    }
-    // Node 4 runs an agent that answers no queries.
-    for node in 0..4 {
-        let features = Features::FASTDP.with(Features::QUERIES);
-        world.configure(node, Setup { features, ..Setup::default() });
     }
     world.step(Step::Partition((1..5).map(|node| BTreeSet::from([node - 1, node])).collect()));
     for node in world.nodes() {
@@ -26,7 +19,7 @@ fn queries_cross_the_mesh_and_name_old_and_missing_peers() {
     }
     world.step(Step::Wait(Duration::from_secs(20)));
 
-    for node in 0..4 {
+    for node in 0..5 {
         let answer = world.ask(0, node, "who?").expect("a result");
         assert_eq!(answer, Ok(format!("node{node} answers who?")));
     }
@@ -34,7 +27,6 @@ fn queries_cross_the_mesh_and_name_old_and_missing_peers() {
         let result = world.ask(0, node, "who?").expect("a result");
         result.expect_err("no answer").code
     };
-    assert_eq!(failure(&mut world, 4), FailureCode::Unsupported);
     world.step(Step::CrashAfter(2, 0));
     world.step(Step::Wait(Duration::from_secs(5)));
     assert_eq!(failure(&mut world, 2), FailureCode::Unreachable);

@@ -14,7 +14,7 @@ use rand::{Rng, SeedableRng};
 use weave_ipam::Answer;
 use weave_ipam::reclaim::ReclaimStep;
 use weave_proto::peer::ipam::{IpamPhase, IpamState};
-use weave_router::{ClusterPeers, RosterStep};
+use weave_router::RosterStep;
 use weave_sim::cluster::Cluster;
 use weave_sim::world::NodeIndex;
 use weave_sim::{Step, invariants};
@@ -251,18 +251,6 @@ fn machines_use_no_address_that_only_lost_nodes_knew() {
     invariants::rings_agree(&cluster.world);
 }
 
-#[test]
-fn machine_gets_no_address_until_all_agents_are_updated() {
-    let mut cluster = started(2, GRACE_PERIOD, 9);
-    cluster.has_outdated_node = true;
-    let machine = cluster.add_outside_machine();
-    cluster.run(30);
-    assert_eq!(used_addresses(&cluster, machine), 0);
-    cluster.has_outdated_node = false;
-    cluster.run(5);
-    assert_eq!(used_addresses(&cluster, machine), 1);
-}
-
 /// The new Nodes have never met the machine, and a new installation empties the ConfigMap.
 #[test]
 fn restarted_agents_refill_the_roster_from_their_stores() {
@@ -333,7 +321,7 @@ fn roster_has_no_opinions() {
         |ring: &IpamState| matches!(&ring.phase, IpamPhase::Checkpointed(it) if !it.opinions.is_empty());
     assert!(has_opinions(&cluster.world.router(0).expect("an agent").ipam().state()));
 
-    let step = cluster.world.sync_roster(0, None, ClusterPeers::default());
+    let step = cluster.world.sync_roster(0, None, BTreeSet::new());
 
     assert!(matches!(step, Some(RosterStep::Write(roster)) if !has_opinions(&roster.ring)));
 }
@@ -345,7 +333,7 @@ fn roster_takes_neither_the_addresses_nor_the_vote_of_a_node() {
     join(&mut cluster);
     let (name, mut earlier) = (cluster.world.name_of(0), cluster.roster.clone().expect("a roster"));
     let voters = |cluster: &Cluster| cluster.world.router(0).expect("an agent").ipam().ring_snapshot().voters;
-    let peers = ClusterPeers { of_nodes: [name].into(), has_outdated: false };
+    let peers = BTreeSet::from([name]);
     earlier.addresses.insert(name, Vec::new());
     cluster.world.sync_roster(0, Some(&earlier), peers.clone());
     assert!(voters(&cluster).contains(&name));

@@ -43,8 +43,8 @@ pub enum WaitingFor {
     Neighbours,
     /// This machine is outside a cluster, and no Node has confirmed its new addresses.
     #[error(
-        "waiting until the Kubernetes cluster has saved this machine's new addresses: that needs a Node in reach, the API \
-         server, and no agent of weave 0.1.0; run `kubectl weave status` for the reason"
+        "waiting until the Kubernetes cluster has saved this machine's new addresses: that needs a Node in reach and the API \
+         server; run `kubectl weave status` for the reason"
     )]
     Roster,
     #[error("waiting for {0} to give free addresses")]

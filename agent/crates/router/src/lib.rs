@@ -26,4 +26,4 @@ mod router;
 
 pub use api::{Config, Notice, Output, OutsideMachines, QueryId, QueryResult, StoreOp};
 pub use node::{NodeSnapshot, UnlinkedPeer};
-pub use router::{ClusterPeers, Question, Roster, RosterStep, Router};
+pub use router::{Question, Roster, RosterStep, Router};

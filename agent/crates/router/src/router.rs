@@ -35,7 +35,7 @@ use weave_topology::{DialId, LinkId, LinkUp, LocalInfo, Reason, Target, Topology
 
 use self::directory::{DirectoryState, Mesh};
 use self::ipam_gossip::IpamGossip;
-pub use self::outside::{ClusterPeers, Roster, RosterStep};
+pub use self::outside::{Roster, RosterStep};
 use self::publish::{Published, Unpublished};
 use self::queries::Queries;
 pub use self::queries::Question;
@@ -715,12 +715,7 @@ impl Router {
 
 /// Returns the features of the data plane, and those that follow from the configuration.
 fn features(config: &Config) -> Features {
-    let mut features = config
-        .topology
-        .features
-        .with(Features::REQUIRED)
-        .with(Features::LABELS)
-        .with(Features::INTRODUCTIONS);
+    let mut features = config.topology.features.with(Features::REQUIRED);
     let works_without_link = if config.encryption.required {
         features = features.with(Features::ENCRYPT);
         // With trusted subnets, two peers must agree whether to encrypt. Only a link carries that message.

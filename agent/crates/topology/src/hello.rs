@@ -94,8 +94,8 @@ fn check_release(side: HelloSide<'_>) -> Result<(), Refusal> {
         return Ok(());
     }
     let text = format!(
-        "{side} runs a preview of weave 0.1.0, which cannot be in one mesh with 0.2.0 or later; update all nodes \
-         to the release 0.1.0 first"
+        "{side} runs weave 0.1.0 or a preview of it, which cannot be in one mesh with 0.3.0 or later; update all nodes \
+         to the release 0.2.0 first, and previews to 0.1.0 before that"
     );
     Err(Refusal { code: RefusalCode::Version, text })
 }

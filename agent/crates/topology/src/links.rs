@@ -25,8 +25,7 @@ use weave_proto::{PeerKey, PeerName};
 use crate::hello::HelloSide;
 use crate::{Direction, LinkId, LinkUp};
 
-/// What an advertisement has in place of the address of a link over TCP, which may be that of a proxy. Agents of 0.1.0 take it for
-/// a UDP address. It leads to no host, and they prefer any other.
+/// What an advertisement has in place of the address of a link over TCP, which may be that of a proxy. It leads to no host.
 const TCP_ADDRESS: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::new(255, 255, 255, 254)), 0);
 /// How long a duplicate link stays open. This is longer than any useful round trip time.
 pub(crate) const DUPLICATE_LIFETIME: Duration = Duration::from_secs(1);

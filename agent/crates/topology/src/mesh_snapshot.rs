@@ -10,7 +10,6 @@ use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
 use weave_proto::PeerName;
-use weave_proto::peer::Features;
 
 use crate::Direction;
 use crate::links::Links;
@@ -69,12 +68,10 @@ impl MeshView<'_> {
     /// Returns whether packets to a reachable peer at `addr` must wait for an introduction (`topology/introductions.rs`). That is
     /// so if the peer sends from another address. An introduction is harmless if the cause is no NAT, but a second address.
     pub(crate) fn needs_introduction(&self, peer: PeerName, addr: SocketAddr) -> bool {
-        let takes_part =
-            self.peers.advertisement(peer).is_some_and(|it| it.features.has(Features::INTRODUCTIONS));
         // This peer has reached such a peer by TCP, and has no UDP address yet for which that one could open its NAT.
         let is_dialled = self.links.to(peer).is_some_and(|link| link.direction == Direction::Outbound);
         let is_translated = self.peers.local_address(peer).is_some_and(|local| local != addr);
-        takes_part && addr.is_ipv4() && is_translated && !is_dialled
+        addr.is_ipv4() && is_translated && !is_dialled
     }
 }
 

@@ -213,9 +213,7 @@ impl Sparse {
 
     /// Returns whether these rules apply to a peer with these features.
     pub(crate) const fn applies_to(&self, features: Features) -> bool {
-        // An agent of 0.1.0 would close the link again.
-        let keeps_link = features.has(Features::KEEPS_LINKS)
-            || (self.keeps_links && features.has(Features::INTRODUCTIONS));
+        let keeps_link = self.keeps_links || features.has(Features::KEEPS_LINKS);
         self.is_large() && features.has(Features::SPARSE) && !keeps_link
     }
 

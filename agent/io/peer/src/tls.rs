@@ -188,7 +188,7 @@ impl Credentials<'_> {
 /// Returns the crypto provider of all connections.
 ///
 /// Its first key exchange is X25519MLKEM768, so that a quantum computer cannot decrypt recorded traffic later. The dialer's
-/// order decides. Agents of 0.1.0 accept this group, but choose X25519 when they dial.
+/// order decides. X25519 remains so that agents from before 0.2.0 can receive the reason for their refusal.
 fn provider() -> CryptoProvider {
     CryptoProvider { kx_groups: vec![kx_group::X25519MLKEM768, kx_group::X25519], ..default_provider() }
 }

@@ -120,9 +120,13 @@ fn mixed_mesh_splits_donates_checks_and_removes() {
         // Each version sends its queries to the other.
         for host in &mesh.hosts[..2] {
             eventually(TIMEOUT, "the check passes", || host.weave(&["check"]))?;
+            eventually(TIMEOUT, "all nodes send their flow logs", || {
+                let flows = host.try_weave(&["flows"])?;
+                let has_all = mesh.pods.iter().all(|(pod, _)| flows.stdout.contains(pod.name()));
+                ensure!(has_all && flows.stderr.is_empty(), "{flows:?}");
+                Ok(())
+            })?;
         }
-        let warnings = mesh.hosts[1].try_weave(&["flows"])?.stderr;
-        ensure!(warnings.contains("no flow log on node0, node2: its agent has version"), "{warnings}");
         // Each version requests a removal, which needs the votes of both.
         for (lost, requester) in [(3, 1), (2, 0)] {
             mesh.pods.pop();

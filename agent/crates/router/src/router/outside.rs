@@ -43,15 +43,6 @@ impl Roster {
     }
 }
 
-/// What the Nodes say about the agents of a cluster.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct ClusterPeers {
-    /// The peers that the Nodes name.
-    pub of_nodes: BTreeSet<PeerName>,
-    /// Whether a Node has an agent of 0.1.0, which ignores the roster. Outside machines then get no new addresses.
-    pub has_outdated: bool,
-}
-
 /// What an agent does about the stored roster.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum RosterStep {
@@ -101,12 +92,16 @@ impl OutsidePeers {
 
 impl Router {
     /// Merges the cluster's roster, and returns what to do about it. Call it after each change of the roster, of the Nodes, of
-    /// the owners' ranges, and of the checkpoint.
-    pub fn sync_roster(&mut self, stored: Option<&Roster>, peers: ClusterPeers, now: Instant) -> RosterStep {
+    /// the owners' ranges, and of the checkpoint. `of_nodes` are the peers that the Nodes name.
+    pub fn sync_roster(
+        &mut self,
+        stored: Option<&Roster>,
+        of_nodes: BTreeSet<PeerName>,
+        now: Instant,
+    ) -> RosterStep {
         let stored = stored.filter(|roster| self.ipam.is_same_universe(&roster.ring));
-        self.outside.of_nodes = peers.of_nodes;
-        let respected = stored.filter(|_| !peers.has_outdated);
-        self.outside.confirmed = respected.map(|roster| roster.addresses.clone()).unwrap_or_default();
+        self.outside.of_nodes = of_nodes;
+        self.outside.confirmed = stored.map(|roster| roster.addresses.clone()).unwrap_or_default();
         if let Some(Roster { addresses, nicknames, .. }) = stored {
             self.outside.listed.extend(addresses.keys().map(|peer| (*peer, nicknames.get(peer).cloned())));
         }
@@ -136,14 +131,6 @@ impl Router {
             state.opinions.clear();
         }
         RosterStep::Write(Box::new(Roster { addresses, nicknames, ring }))
-    }
-
-    /// Returns the peers of Nodes that advertise only the features of 0.1.0, which ignores the roster.
-    pub fn outdated_peers(&self) -> BTreeSet<PeerName> {
-        let is_outdated = |name: &PeerName| {
-            self.last_features(*name).is_some_and(|features| !features.has(Features::INTRODUCTIONS))
-        };
-        self.outside.of_nodes.iter().copied().filter(is_outdated).collect()
     }
 
     /// Returns true if this peer's ring contains the roster's.

@@ -22,7 +22,7 @@ use std::time::{Duration, Instant};
 use weave_proto::PeerName;
 use weave_proto::local::control::{Failure, FailureCode};
 use weave_proto::peer::query::{MAX_ANSWER, MAX_PART};
-use weave_proto::peer::{Features, Message, QueryMessage, QueryStep, QueryUnicast};
+use weave_proto::peer::{Message, QueryMessage, QueryStep, QueryUnicast};
 
 use super::Router;
 use crate::api::{Output, QueryId, QueryResult};
@@ -389,10 +389,6 @@ impl Router {
             return self.queries.handle_message(to, message, now);
         }
         let id = QueryId(message.id);
-        if self.topology.peer(to).is_some_and(|peer| !peer.advertisement.features.has(Features::QUERIES)) {
-            let text = "its agent is older than this one and cannot answer: update it";
-            return self.queries.fail(to, id, Failure::new(FailureCode::Unsupported, text));
-        }
         let message =
             QueryUnicast { src: self.me, dst: to, hops_left: QueryUnicast::MAX_HOPS, body: message };
         if let Err(error) = self.topology.send_unicast(message, Message::Query) {

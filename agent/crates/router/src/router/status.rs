@@ -133,6 +133,7 @@ impl Router {
     pub fn warnings(&self) -> Vec<String> {
         let mut warnings = Vec::from_iter(self.ipv6_warning());
         warnings.extend(self.rival_warnings());
+        warnings.extend(self.release_warning());
         if !self.seeds.is_empty() && !self.seeds.contains(&self.me) {
             warnings.push(format!(
                 "the list --ipalloc-init seed=… does not contain this peer, {}, so it only has the addresses that others \
@@ -157,6 +158,16 @@ impl Router {
             )
         }));
         warnings
+    }
+
+    /// Warns of agents that this one refuses as too old. They can stay in the mesh through a neighbour of the last release.
+    fn release_warning(&self) -> Option<String> {
+        let mut peers = self.topology.peers().filter(|peer| peer.reachable).map(|peer| peer.advertisement);
+        let old = peers.find(|peer| !peer.features.has(Features::REQUIRED))?;
+        Some(format!(
+            "{} runs weave 0.1.0, which does not work in one mesh with this version: update all such nodes to 0.2.0",
+            old.nickname
+        ))
     }
 
     pub fn ipam_status(&self, now: Instant) -> IpamStatus {

@@ -30,11 +30,14 @@ fn versions_must_overlap() {
 
 #[test]
 fn agent_from_before_the_last_release_is_told_where_to_update() {
-    let old = Hello { features: Features::FASTDP.with(Features::QUERIES), ..hello(2) };
+    // An agent of 0.1.0 has these features.
+    let features =
+        Features::QUERIES.with(Features::CHECKPOINTS).with(Features::NEWS).with(Features::DIRECTORY);
+    let old = Hello { features, ..hello(2) };
     let refusal = check(&hello(1), &old).unwrap_err();
     assert_eq!(refusal.code, RefusalCode::Version);
     assert!(
-        refusal.text.contains("(host2) runs") && refusal.text.contains("release 0.1.0 first"),
+        refusal.text.contains("(host2) runs") && refusal.text.contains("release 0.2.0 first"),
         "{}",
         refusal.text
     );

@@ -92,9 +92,8 @@ impl Topology {
     /// Opens this peer's NAT for the records of a peer that it has dialled. The other peer may send the first one, and at the
     /// first link, this peer does not know yet whether it is behind NAT.
     pub(super) fn punch_for_sleeve(&mut self, link: &Link) {
-        let takes_part = link.hello.features.has(Features::INTRODUCTIONS.with(Features::SLEEVE));
         if let Some(addr) = link.udp_addr().filter(SocketAddr::is_ipv4)
-            && takes_part
+            && link.hello.features.has(Features::SLEEVE)
             && link.direction == Direction::Outbound
         {
             self.outputs.push_back(Output::Punch(sleeve_punch(addr, LAST_TTL)));

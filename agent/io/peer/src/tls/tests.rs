@@ -100,7 +100,7 @@ impl SupportedKxGroup for FailingX25519 {
 }
 
 #[test]
-fn handshake_through_the_mesh_is_post_quantum_unless_the_last_release_dials() {
+fn handshake_through_the_mesh_is_post_quantum_unless_the_dialer_is_outdated() {
     let (one, other) = (Member::new(), Member::new());
     let (released_client, released_server) = other.with_groups(&RELEASED_GROUPS, MESH_ALPN);
     let Trust { mesh_client, mesh_server, .. } = one.trust;

@@ -2,10 +2,14 @@
 
 use weave_ipam::Mode;
 use weave_overlay::EncryptionPolicy;
-use weave_proto::peer::{Features, SUPPORTED_VERSIONS};
+use weave_proto::codec::advertisement_text;
+use weave_proto::peer::{
+    AdvertisedLink, Advertisement, AdvertisementSignature, Features, Hello, Message, SUPPORTED_VERSIONS,
+    Signer as _,
+};
 use weave_proto::{Cidr, PeerKey, PeerUid};
 use weave_simnet::Named;
-use weave_topology::SavedPeer;
+use weave_topology::{Direction, LinkId, LinkUp, SavedPeer};
 
 use super::*;
 use crate::Config;
@@ -25,6 +29,38 @@ fn wrong_lists_of_founders_cause_a_warning() {
     let warnings = seeded(&[2], &[2]).warnings();
     assert_eq!(warnings.len(), 1);
     assert!(warnings[0].contains(&name(1).to_string()) && warnings[0].contains("observer"), "{warnings:?}");
+}
+
+#[test]
+fn outdated_agent_behind_a_neighbour_causes_a_warning() {
+    for (features, is_warned) in [(Features::REQUIRED, false), (Features::DIRECTORY, true)] {
+        let (mut router, now) = (seeded(&[1], &[]), Instant::now());
+        let (link, key, addr) = (LinkId(2), PeerKey([2; 32]), ([192, 0, 2, 2], 6783).into());
+        let hello = Hello { name: name(2), ..router.topology.hello().clone() };
+        let direction = Direction::Inbound;
+        router.handle_link_up(
+            LinkUp { link, dial: None, direction, addr, local: None, is_tcp: false, key, nonce: 2, hello },
+            now,
+        );
+        let advertisements = [(2, Features::REQUIRED, &[1, 3][..]), (3, features, &[2])].map(
+            |(number, features, neighbours)| {
+                let links = neighbours
+                    .iter()
+                    .map(|&to| AdvertisedLink { peer: name(to), addr, outbound: to < number })
+                    .collect();
+                let own = router.topology.own_advertisement().clone();
+                let mut sent =
+                    Advertisement { name: name(number), key: PeerKey([number; 32]), features, links, ..own };
+                let value = Named(sent.name).sign(&advertisement_text(&sent, None)).into();
+                sent.signature = Some(AdvertisementSignature { local: None, value });
+                sent
+            },
+        );
+        router.handle_message(link, Message::Topology(advertisements.into()), now);
+        (1..4).for_each(|seconds| router.handle_timeout(now + std::time::Duration::from_secs(seconds)));
+        assert!(router.topology.is_reachable(name(3)));
+        assert_eq!(router.warnings().concat().contains("runs weave 0.1.0"), is_warned);
+    }
 }
 
 pub(crate) fn seeded(seeds: &[u8], known: &[u8]) -> Router {

@@ -7,7 +7,7 @@ use weave_proto::peer::{AdvertisementSignature, Introduction, TunnelUnicast, Wir
 use super::*;
 use crate::rounds::{QUIET_TIME, ROUND_INTERVAL};
 
-const NAT_FEATURES: Features = Features::REQUIRED.with(Features::INTRODUCTIONS).with(Features::BEHIND_NAT);
+const NAT_FEATURES: Features = Features::REQUIRED.with(Features::BEHIND_NAT);
 
 /// Returns this peer, itself behind NAT, after it has learned of the peer 3, which has these features.
 fn beside_nat(features: Features, now: Instant) -> Topology {
@@ -86,15 +86,6 @@ fn introduction_waits_for_the_next_round_after_a_silent_link_but_not_after_a_goo
 }
 
 #[test]
-fn peer_of_the_last_release_is_dialled_without_an_introduction() {
-    let mut now = now();
-    let mut topology = beside_nat(Features::REQUIRED, now);
-    let end = now + Duration::from_secs(1);
-    let outputs = run_until(&mut topology, &mut now, end);
-    assert!(punches(&outputs).is_empty() && !dial_times(&outputs).is_empty());
-}
-
-#[test]
 fn without_discovery_records_wait_for_no_introduction() {
     let mut now = now();
     let mut topology = sending_from(addr(1), Config { discovery: false, ..config() }, NAT_FEATURES, now);
@@ -151,7 +142,7 @@ fn pair_is_not_distant_if_both_know_that_one_keeps_its_links() {
         (public, NAT_FEATURES.with(Features::KEEPS_LINKS), 200, false),
         (private, NAT_FEATURES, 200, false),
         (private, NAT_FEATURES, 1, true),
-        (private, Features::REQUIRED, 200, true),
+        (private, Features::REQUIRED, 200, false),
     ] {
         let mut now = now();
         // So many targets make the mesh large.
