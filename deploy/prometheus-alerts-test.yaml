@@ -109,6 +109,23 @@ tests:
                 or 6785.
               runbook: docs/metrics.md#weaveslowpath
 
+  - name: failing pods raise an alert unless others start
+    interval: 1m
+    input_series:
+      - series: weave_cni_request_seconds_count{job="weave", instance="all", verb="add", result="error"}
+        values: 1+4x20
+      - series: weave_cni_request_seconds_count{job="weave", instance="some", verb="add", result="error"}
+        values: 1+4x20
+      - series: weave_cni_request_seconds_count{job="weave", instance="some", verb="add", result="ok"}
+        values: 1+1x20
+      - series: weave_cni_request_seconds_count{job="weave", instance="once", verb="add", result="error"}
+        values: 1 2x19
+    promql_expr_test:
+      - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
+        eval_time: 12m
+        exp_samples:
+          - {labels: '{alertname="WeavePodsRefused", instance="all"}', value: 1}
+
   - name: each other fault has its alert
     interval: 1m
     input_series:

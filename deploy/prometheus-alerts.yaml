@@ -27,6 +27,19 @@ groups:
           description: Run `weave status` on {{ $labels.instance }}. The line "Ready" says what the agent waits for.
           runbook: docs/metrics.md#weavenotready
 
+      - alert: WeavePodsRefused
+        expr: >-
+          sum by (job, instance) (increase(weave_cni_request_seconds_count{job="weave", verb="add", result="error"}[5m])) > 0
+          unless on (job, instance) increase(weave_cni_request_seconds_count{job="weave", verb="add", result="ok"}[5m]) > 0
+          unless on (job, instance) weave_ready{job="weave"} == 0
+        for: 10m
+        labels:
+          severity: warning
+        annotations:
+          summary: Every attempt to start a pod on {{ $labels.instance }} fails.
+          description: The container runtime has the error. On Kubernetes, run `kubectl describe pod` for a pod that waits there.
+          runbook: docs/metrics.md#weavepodsrefused
+
       - alert: WeavePeerUnreachable
         expr: count by (job, peer, nickname) (weave_peer_reachable{job="weave"} == 0)
         for: 5m

@@ -85,6 +85,8 @@ pub(crate) async fn run_executor(
     let mut lookups = task::TaskGroup::new("resolve");
     let mut batches = Vec::new();
     let mut blocked: Option<Blocked> = None;
+    // The write at the agent's start may have failed. The first commit repeats it, and so reports that before a pod arrives.
+    let mut is_first = true;
     loop {
         tokio::select! {
             taken = effects.recv_many(&mut batches, MAX_BATCHES) => if taken == 0 { break },
@@ -94,7 +96,7 @@ pub(crate) async fn run_executor(
             () = tokio::time::sleep(RETRY_INTERVAL), if blocked.is_some() => {}
         }
         let (ops, rest) = split_off_store_ops(batches.drain(..).flatten());
-        if !ops.is_empty() || blocked.is_some() {
+        if std::mem::take(&mut is_first) || !ops.is_empty() || blocked.is_some() {
             let store = Arc::clone(&executor.store);
             match commit(store, ops).await {
                 Ok(()) => executor.unblock(blocked.take()),

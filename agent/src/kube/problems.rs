@@ -158,10 +158,19 @@ mod tests {
     }
 
     #[test]
+    fn unwritable_store_is_the_reason_before_a_firewall() {
+        let mut status = status(true, "ready");
+        status.waiting_for = vec!["the disk is full".to_owned()];
+        status.node.warnings = vec!["a firewall".to_owned()];
+        let problems = find_problems(&status, &[(Topic::Store, status.waiting_for[0].clone())].into());
+        let Condition { is_true, reason, .. } = ready_condition(&status, &problems);
+        assert_eq!((is_true, reason), (false, "WeaveStore"));
+    }
+
+    #[test]
     fn warning_has_the_reason_of_its_topic() {
         let status = status(true, "ready");
         for (topic, reason) in [
-            (Topic::Store, "WeaveStore"),
             (Topic::Ipv6Mtu, "WeaveIpv6"),
             (Topic::MulticastGroups, "WeaveMulticast"),
             (Topic::FirstSplit, "WeaveClusterObjects"),

@@ -252,6 +252,10 @@ impl NodeSync {
         let health = self.node.health();
         self.ipv6.report(&health);
         self.notes.set(Topic::FullBridge, health.is_bridge_full.then(|| names::BRIDGE_FULL.to_owned()));
+        let lacks_ipv6 = self.notes.has(Topic::NoIpv6) || self.notes.has(Topic::Ipv6Services);
+        let refusal =
+            "pods can have no IPv6 address, and --ipv6-only is set: the warning about IPv6 has the reason";
+        self.notes.set(Topic::Ipv6Only, (self.is_ipv6_only && lacks_ipv6).then(|| refusal.to_owned()));
         let bridge = self.node.bridge();
         let mut warnings = Vec::from_iter(health.foreign_firewall);
         warnings.extend(health.foreign_routes);

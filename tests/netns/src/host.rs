@@ -265,6 +265,17 @@ impl Host {
         })
     }
 
+    /// Waits until `weave status` reports that no pod can be attached, for a reason that contains this text.
+    pub fn wait_not_ready(&self, reason: &str) -> Result<()> {
+        eventually(READY_TIMEOUT, &format!("{} is not ready", self.name()), || {
+            let status = self.try_weave(&["status"])?;
+            let is_named =
+                status.stdout.lines().any(|line| line.contains("Ready: no") && line.contains(reason));
+            ensure!(is_named && !status.success(), "{}", status.output());
+            Ok(())
+        })
+    }
+
     /// Waits until this agent has an established connection to each of `peers`. Then their pods can communicate.
     pub fn wait_connected(&self, peers: &[&Self]) -> Result<()> {
         peers.iter().try_for_each(|peer| self.wait_state(peer, &["established"]))

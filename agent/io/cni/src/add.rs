@@ -68,8 +68,12 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
         let mut created = CreatedObjects::default();
         let attached = match self.attach(&plan, pod, &mut created, shim).await {
             Ok(attached) => attached,
-            Err(error) => return Err(self.undo(&add.key, pod, created, error).await),
+            Err(error) => {
+                self.note_failure(add.pod.as_ref().unwrap_or(&add.key.container), &error);
+                return Err(self.undo(&add.key, pod, created, error).await);
+            }
         };
+        self.forget_failures();
         // A pod with the address of another IPAM plugin gets no DNS names, because other nodes cannot reach it.
         if add.given.is_none()
             && let Some(names) = &self.names

@@ -79,7 +79,8 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
             self.detach_now(&key).await?;
         }
         // With the file, the address is freed after a reboot, also if no interface follows.
-        self.write_attachment(self.endpoint_attachment(&key)).await?;
+        let written = self.write_attachment(self.endpoint_attachment(&key)).await.map_err(CniError::from);
+        written.inspect_err(|error| self.note_failure(&key.container, error))?;
         match self.addresses.allocate(key.clone(), wanted, None).await {
             Ok(allocation) => Ok(allocation.address),
             Err(error) => {
@@ -130,8 +131,12 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
             Some(port) if port.netns == id => self.ports.attach(port, None).await.map_err(failed),
             Some(_) => Err(failed(format!("another container has {address}"))),
             None => match self.create_port(&key, id, mac, &bridge).await {
-                Ok(()) => Ok(()),
+                Ok(()) => {
+                    self.forget_failures();
+                    Ok(())
+                }
                 Err(error) => {
+                    self.note_failure(&key.container, &error);
                     self.detach_now(&key).await?;
                     Err(error)
                 }
@@ -166,7 +171,8 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
             let port = PortPlan { host_interface, mac, netns: id.to_owned(), pod: None };
             let allocation = self.addresses.allocate(key.clone(), None, Some(port.clone())).await?;
             tracing::info!(container = %key, address = %allocation.address, "attached a container of Docker");
-            return self.ports.attach(port.at(allocation.address), None).await.map_err(failed);
+            let attached = self.ports.attach(port.at(allocation.address), None).await;
+            return attached.map_err(|reason| CniError::new(ErrorCode::Kernel, reason));
         }
         Err(failed(format!("all {MAX_NAME_ATTEMPTS} names for the device of {key} are taken")))
     }

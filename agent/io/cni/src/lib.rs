@@ -22,6 +22,7 @@
 //!   agent was down ([`pending_dels`]).
 //! * DEL succeeds whatever a container has changed in its own namespace.
 
+pub use failures::FAILING_PODS;
 pub use routes::IPV4_GROUPS;
 
 use std::net::IpAddr;
@@ -38,6 +39,7 @@ use weave_proto::names::USUAL;
 use weave_proto::{Cidr, Ipv6Range, Names};
 
 use self::attachments::{Attachment, AttachmentFiles, FileError};
+use self::failures::FailureSeries;
 use self::locks::KeyLocks;
 
 mod add;
@@ -48,6 +50,7 @@ mod del;
 pub mod descriptions;
 mod device;
 pub mod endpoints;
+mod failures;
 mod forwarding;
 mod gc;
 mod ipam;
@@ -221,6 +224,7 @@ pub struct Cni<A, P> {
     /// `None` in Kubernetes, which has its own DNS.
     names: Option<NameRegistry>,
     notes: Notes,
+    failures: watch::Sender<FailureSeries>,
     /// Notified after `weave attach`.
     attached: Notify,
     /// True when the stale addresses of the last run are freed.
@@ -240,6 +244,7 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
             kernel_threads: Arc::new(Semaphore::new(KERNEL_THREADS)),
             names: None,
             notes: Notes::default(),
+            failures: watch::Sender::default(),
             attached: Notify::new(),
             has_started: watch::Sender::new(false),
             paths,
@@ -252,7 +257,7 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
         Self { names, ..self }
     }
 
-    /// Reports failures of the regular clean-up to `notes`.
+    /// Reports failures of pods and of the regular clean-up to `notes`.
     #[must_use]
     pub fn with_notes(self, notes: Notes) -> Self {
         Self { notes, ..self }

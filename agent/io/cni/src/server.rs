@@ -80,12 +80,14 @@ impl<A: AddressAllocator, P: PortManager> Server<A, P> {
         self.cni.has_started.send_replace(true);
         let mut requests = JoinSet::new();
         let cleanup = self.cni.watch_ended_containers();
-        tokio::pin!(stop, cleanup);
+        let expiry = self.cni.expire_failures();
+        tokio::pin!(stop, cleanup, expiry);
         loop {
             tokio::select! {
                 () = &mut stop => break,
                 Some(finished) = requests.join_next() => log_panic(finished),
                 () = &mut cleanup => break,
+                () = &mut expiry => break,
                 accepted = self.listener.accept(), if requests.len() < MAX_REQUESTS => match accepted {
                     Ok((stream, _)) => {
                         let cni = Arc::clone(&self.cni);

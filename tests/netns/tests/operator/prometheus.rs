@@ -10,7 +10,7 @@ use anyhow::{Context as _, Result, ensure};
 use serde_json::Value;
 use weave_netns::command::{self, ChildGuard};
 use weave_netns::ns::Netns;
-use weave_netns::{Host, Lab, eventually, probe, run_in_lab};
+use weave_netns::{Host, Lab, Pod, cni, eventually, probe, run_in_lab};
 
 /// The agents read their counters every 10 seconds.
 const TIMEOUT: Duration = Duration::from_secs(30);
@@ -144,6 +144,26 @@ fn packets_and_drops_are_counted_for_their_peer() {
     });
 }
 
+/// Lets all new pods fail for a reason that the agent does not look for: a file is in the place of the folder for their labels.
+fn check_failing_pods(host: &Host, running: &Pod, prometheus: &Prometheus<'_>) -> Result<()> {
+    let obstacle = host.data_dir().join("cni/records");
+    fs::write(&obstacle, "")?;
+    let start = |name: &str| Pod::attach_with(host, host.bare_pod(name)?, name, ";WEAVE_LABELS=app=web");
+    let mut number = 0;
+    eventually(TIMEOUT, "the alert fires", || {
+        number += 1;
+        ensure!(start(&format!("refused{number}")).is_err(), "a pod has started");
+        prometheus.expect_series("ALERTS{alertstate='firing', alertname='WeaveNotReady', instance='a'}")
+    })?;
+    host.wait_not_ready("all recent pods have failed")?;
+    let conf = cni::weave_conf("1.1.0", host);
+    let status = cni::Call::new(host.shim_program(), "STATUS", running.ns(), &conf).succeed(&*host.ns()?);
+    status.context("the runtime would try no further pod")?;
+    fs::remove_file(obstacle)?;
+    let _pod = start("accepted")?;
+    host.wait_ready()
+}
+
 #[test]
 fn dashboard_and_alerts_work_with_a_real_prometheus() {
     run_in_lab(|lab| {
@@ -187,6 +207,8 @@ fn dashboard_and_alerts_work_with_a_real_prometheus() {
             ensure!(pending.is_empty(), "{pending:?}");
             Ok(())
         })?;
+
+        check_failing_pods(&hosts[0], &one, &prometheus)?;
 
         hosts[1].kill_agent()?;
         for alert in [

@@ -70,13 +70,14 @@ fn full_disk_prevents_only_new_pods() {
         let error = (0..20).find_map(|number| one.pod(&format!("refused{number}")).err());
         let error = format!("{:#}", error.context("20 pods started on a full disk")?);
         ensure!(error.contains("No space left"), "{error}");
-        wait_status(&one, "No space left")?;
+        one.wait_not_ready("No space left")?;
         check()?;
         one.stop_agent()?;
         one.relaunch()?;
-        one.wait_ready().context("after a restart on the full disk")?;
+        one.wait_connected(&[&other]).context("after a restart on the full disk")?;
         check()?;
         disk.free()?;
+        one.wait_ready()?;
         eventually(TIMEOUT, "a new pod starts", || one.pod("new").map(drop))
     });
 }
@@ -97,12 +98,12 @@ fn agent_starts_on_a_read_only_disk_with_its_state() {
         one.stop_agent()?;
         disk.fail()?;
         one.relaunch()?;
-        one.wait_ready().context("after a restart on the read-only disk")?;
+        one.wait_not_ready("Read-only file system").context("after a restart on the read-only disk")?;
         check()?;
-        wait_status(&one, "Read-only file system")?;
         let error = one.pod("refused").err().context("a pod has an address that is not on the disk")?;
         ensure!(format!("{error:#}").contains("Read-only file system"), "{error:#}");
         disk.remount("rw")?;
+        one.wait_ready()?;
         eventually(TIMEOUT, "a new pod starts", || one.pod("new").map(drop))?;
         one.stop_agent()?;
         one.relaunch()?;

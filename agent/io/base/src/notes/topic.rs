@@ -13,6 +13,10 @@ pub enum Topic {
     Membership,
     /// The bridge has no room for another pod.
     FullBridge,
+    /// Pods must have only IPv6, and cannot get it.
+    Ipv6Only,
+    /// All recent pods have failed, and no other topic explains that.
+    FailingPods,
     /// The removal of gone peers waits for the agents of other Nodes.
     UnreachableNodes,
     /// The store cannot be written.
@@ -155,9 +159,11 @@ impl Topic {
             | Self::RefusedRules
             | Self::MissingPolicies
             | Self::Membership
+            | Self::Ipv6Only
+            | Self::FailingPods
             | Self::FullBridge => Severity::Blocking(Reason::NodeNotReady),
             Self::UnreachableNodes => Severity::Warning(Reason::UnreachableNodes),
-            Self::Store => Severity::Warning(Reason::Store),
+            Self::Store => Severity::Blocking(Reason::Store),
             Self::EndedContainers => Severity::Warning(Reason::Addresses),
             Self::OtherNetwork => Severity::Warning(Reason::OtherNetwork),
             Self::MissingPlugin => Severity::Warning(Reason::MissingPlugin),
@@ -220,6 +226,8 @@ impl Topic {
 /// The kind of a node's problem, the most important first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Reason {
+    /// The agent cannot write its store.
+    Store,
     /// The agents of other Nodes are out of reach, so the addresses of deleted Nodes cannot be taken over.
     UnreachableNodes,
     /// No address can be given out, because other peers are unreachable: a majority of the founders, or all owners of
@@ -241,8 +249,6 @@ pub enum Reason {
     Policies,
     /// A firewall or a route of another program blocks packets of pods, or may do so.
     NodeWarning,
-    /// The agent cannot write its store.
-    Store,
     /// The node lacks a standard CNI plugin.
     MissingPlugin,
     /// Addresses that are no longer used stay allocated.

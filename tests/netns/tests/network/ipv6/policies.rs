@@ -289,7 +289,9 @@ fn pod_without_ipv4_reaches_other_nodes_and_passes_check() {
         pod.ip("-6 route del default")?;
         ensure!(call("CHECK", &conf).is_err(), "CHECK misses the lost route");
 
-        restart(&b, &options(&api, &b)?.flags(&[PREFIX, "--ipv6-only", "--mtu=1200"]))?;
+        b.stop_agent()?;
+        b.launch(&options(&api, &b)?.flags(&[PREFIX, "--ipv6-only", "--mtu=1200"]))?;
+        b.wait_not_ready("--ipv6-only is set")?;
         let refused = b.pod("late").err().context("a pod has started with only IPv4")?;
         ensure!(format!("{refused:#}").contains("--ipv6-only is set"), "{refused:#}");
         Ok(())
