@@ -15,6 +15,11 @@ tests:
         values: _x3 0x9
       - series: weave_peer_reachable{job="weave", instance="node2", peer="7a:00:00:00:00:03", nickname="node3", method="none"}
         values: _x3 0x9
+      # A machine outside the cluster may be offline.
+      - series: weave_peer_reachable{job="weave", instance="node1", peer="7a:00:00:00:00:04", nickname="vm", method="none"}
+        values: 0x12
+      - series: weave_peer_outside{job="weave", instance="node1", peer="7a:00:00:00:00:04"}
+        values: 1x12
     alert_rule_test:
       - {alertname: WeavePeerUnreachable, eval_time: 7m, exp_alerts: []}
       - alertname: WeavePeerUnreachable

@@ -41,7 +41,7 @@ groups:
           runbook: docs/metrics.md#weavepodsrefused
 
       - alert: WeavePeerUnreachable
-        expr: count by (job, peer, nickname) (weave_peer_reachable{job="weave"} == 0)
+        expr: count by (job, peer, nickname) (weave_peer_reachable{job="weave"} == 0) unless on (job, peer) weave_peer_outside
         for: 5m
         labels:
           severity: critical

@@ -15,8 +15,8 @@ use weave_netns::{Host, Lab, Pod, cni, eventually, probe, run_in_lab};
 /// The agents read their counters every 10 seconds.
 const TIMEOUT: Duration = Duration::from_secs(30);
 const DEPLOY: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../deploy");
-/// Metrics that have no samples here, because only Kubernetes has network policies.
-const OF_POLICIES: [&str; 2] = ["weave_policy_", "weavenpc_"];
+/// Metrics that have no samples here, because the mesh has no network policies and no outside machines.
+const WITHOUT_SAMPLES: [&str; 3] = ["weave_policy_", "weavenpc_", "weave_peer_outside"];
 
 /// A Prometheus server in the namespace of the underlay.
 struct Prometheus<'a> {
@@ -69,7 +69,7 @@ impl<'a> Prometheus<'a> {
     }
 
     fn expect_series(&self, expression: &str) -> Result<()> {
-        if OF_POLICIES.iter().any(|start| expression.contains(start)) {
+        if WITHOUT_SAMPLES.iter().any(|start| expression.contains(start)) {
             return self.query(expression).map(drop);
         }
         ensure!(!self.query(expression)?.is_empty(), "no series: {expression}");

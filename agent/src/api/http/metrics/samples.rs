@@ -106,6 +106,9 @@ impl Writer<'_> {
             .collect();
         let lost = lost_owners.iter().map(|(name, nickname)| ([name.as_str(), *nickname, "none", ""], 0.0));
         self.gauges(&table::PEER_REACHABLE, reachable.chain(lost))?;
+        let outside = shares().filter(|share| share.outside && has_series(share.peer));
+        let outside: Vec<_> = outside.map(|share| share.peer.to_string()).collect();
+        self.gauges(&table::PEER_OUTSIDE, outside.iter().map(|name| ([name.as_str()], 1.0)))?;
         let round_trips = peers()
             .filter_map(|(peer, labels)| Some((labels, float(peer.method.as_ref()?.round_trip_us?) / 1e6)));
         self.gauges(&table::PEER_ROUND_TRIP, round_trips)?;

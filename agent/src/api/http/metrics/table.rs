@@ -65,6 +65,8 @@ metrics! {
     PEER_REACHABLE = Weave Gauge "weave_peer_reachable" ["peer", "nickname", "method", "encryption"]
         "Whether the mesh has a route to the peer. The method says how pods' packets get there: `none` if they cannot, \
          `unused` if the peer has no addresses for pods.";
+    PEER_OUTSIDE = Weave Gauge "weave_peer_outside" ["peer"]
+        "1 for each peer in `weave_peer_reachable` that is a machine outside the Kubernetes cluster.";
     PEER_ROUND_TRIP = Weave Gauge "weave_peer_round_trip_seconds" ["peer", "nickname"]
         "Smoothed round trip time of the probes on the path that carries the packets.";
     PEER_BYTES = Weave Counter "weave_peer_received_bytes" ["peer", "nickname", "transport"]

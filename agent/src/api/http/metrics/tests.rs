@@ -209,6 +209,15 @@ fn pending_claims_and_allocations_are_counted_separately() {
 }
 
 #[test]
+fn offline_outside_machine_is_marked() {
+    let mut status = sample();
+    status.ipam.as_mut().unwrap().shares[2].outside = true;
+    let samples = samples(status);
+    let marked: Vec<_> = samples.lines().filter(|line| line.starts_with("weave_peer_outside")).collect();
+    assert_eq!(marked, [format!("weave_peer_outside{{peer=\"{}\"}} 1.0", peer(3))]);
+}
+
+#[test]
 fn starting_agent_has_metrics() {
     let status = Status::starting(peer(1), nickname(1), weave_proto::PeerUid(1));
     let samples = samples(status);
