@@ -22,6 +22,7 @@ use crate::api::http::AccessKeyFile;
 use crate::config::DEFAULT_DATA_DIR;
 use crate::diagnose::legacy::{self, LegacyPaths};
 use crate::status::render;
+use crate::store::Store;
 
 #[derive(Debug, Clone, PartialEq, Eq, Args)]
 pub(super) struct ResetArgs {
@@ -83,7 +84,8 @@ pub(super) fn reset(
     if !names.are_second() {
         legacy::ensure_stopped(&args.data_dir)?;
     }
-    let handover = end_agent(agent, args.force)?;
+    let handover =
+        end_agent(agent, args.force)?.or_else(|| Store::mesh_member(&args.data_dir).map(removal_advice));
     let mut items = cni_files::remove(names, &args.cni, &args.netavark);
     items.extend(args.docker.remove(run_dir));
     items.extend(backend.reset(paths));
@@ -121,7 +123,9 @@ fn end_agent(agent: &AgentClient, force: bool) -> CommandResult<Option<String>> 
         return Ok(None);
     }
     if !force {
-        return Err(CommandError::failed("the agent is running: stop it first, or use --force"));
+        return Err(CommandError::failed(
+            "the agent is running: use --force, so that it hands its addresses to another peer and stops",
+        ));
     }
     let handover = agent.status().ok().map(|status| leave_mesh(agent, status.name));
     match stop::end(agent) {
@@ -138,11 +142,16 @@ fn end_agent(agent: &AgentClient, force: bool) -> CommandResult<Option<String>> 
 fn leave_mesh(agent: &AgentClient, name: PeerName) -> String {
     match agent.execute(&Request::Leave {}) {
         Ok(done) => format!("This peer was {name}; {}.", done.message),
-        Err(error) => format!(
-            "{error}\nThis peer was {name}; the other peers still count its addresses as taken: run `weave rmpeer {name}` on \
-             one of them."
-        ),
+        Err(error) => format!("{error}\n{}", removal_advice(name)),
     }
+}
+
+/// Says how to free the addresses of a peer that has not handed them over.
+fn removal_advice(name: PeerName) -> String {
+    format!(
+        "This peer was {name}; the other peers still count its addresses as taken: run `weave rmpeer {name}` on one of them, \
+         or in Kubernetes `kubectl weave rmpeer {name}`."
+    )
 }
 
 /// Removes a directory, unless it contains files of others.

@@ -115,6 +115,17 @@ impl Store {
         file::archive(data_dir, &suffix).map(Some)
     }
 
+    /// Returns the stored peer if it shares a range with other peers. `None` also if the store is missing or unreadable.
+    pub(crate) fn mesh_member(data_dir: &Path) -> Option<weave_proto::PeerName> {
+        if !data_dir.join(FILE_NAME).is_file() {
+            return None;
+        }
+        let found = rows::load(&Self::open_or_create(data_dir, file::lock(data_dir).ok()?).ok()?).ok()?;
+        let name = found.identity?.name().ok()?;
+        let has_ring = found.ipam.state.as_ref()?.founded().is_some();
+        (has_ring && !found.peers.is_empty() && found.ipam.heir_of(name).is_none()).then_some(name)
+    }
+
     fn open_or_create(data_dir: &Path, lock: File) -> Result<Self, StoreError> {
         let path = data_dir.join(FILE_NAME);
         let copy = file::read_or_create(&path)?;

@@ -50,7 +50,7 @@ pub(super) struct StoredRows {
     pub(super) identity: Option<IdentityRow>,
     pub(super) ipam: Restored,
     targets: Option<Vec<Target>>,
-    peers: Vec<SavedPeer>,
+    pub(super) peers: Vec<SavedPeer>,
     paths: Vec<SavedPath>,
     outside: OutsideMachines,
 }

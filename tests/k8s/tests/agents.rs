@@ -155,7 +155,10 @@ fn check_outside_machines(cluster: &Agents) -> Result<()> {
     new.weave(&["rmpeer", "retired"])?;
     cluster.wait_ready(vm, 2)?;
     ensure!(peer_name(vm)? == name, "the machine is a new peer");
-    check_policy_names_container(cluster, &fixed, &other)
+    check_policy_names_container(cluster, &fixed, &other)?;
+    let output = vm.reset()?;
+    ensure!(output.contains("handed over"), "{output}");
+    cluster.wait_ready(new, 1)
 }
 
 /// Checks that a pod of `node3` communicates with both containers, and with only the first after a policy names its address.

@@ -113,6 +113,23 @@ fn agent_starts_on_a_read_only_disk_with_its_state() {
 }
 
 #[test]
+fn reset_of_a_stopped_node_says_how_to_free_its_addresses() {
+    run_in_lab(|lab| {
+        let hosts = lab.mesh(&["stays", "leaves"])?;
+        hosts[1].stop_agent()?;
+        let output = hosts[1].reset()?;
+        let advice =
+            output.split('`').find_map(|part| part.strip_prefix("weave ")).context(output.clone())?;
+        eventually(3 * TIMEOUT, "the advice works", || hosts[0].weave(&Vec::from_iter(advice.split(' '))))?;
+        eventually(TIMEOUT, "one peer owns all addresses", || {
+            let owners = hosts[0].weave(&["status", "ipam"])?;
+            ensure!(owners.contains("100.0%"), "{owners}");
+            Ok(())
+        })
+    });
+}
+
+#[test]
 fn route_that_overlaps_the_range_is_reported_while_it_exists() {
     run_in_lab(|lab| {
         let one = lab.host("one")?;
