@@ -12,6 +12,7 @@ mod labels;
 mod outside;
 mod publish;
 mod queries;
+mod rejections;
 mod settings;
 mod status;
 mod unstored;
@@ -39,17 +40,13 @@ pub use self::outside::{Roster, RosterStep};
 use self::publish::{Published, Unpublished};
 use self::queries::Queries;
 pub use self::queries::Question;
+use self::rejections::RejectionCounters;
 use self::unstored::Unstored;
 use crate::api::{Config, Notice, Output, StoreOp};
 use crate::node::{EXPOSE_RETRY, ExposeState};
 
 /// The id of the router's own request for the node's address. Callers use ids from 1.
 const EXPOSE_REQUEST: RequestId = RequestId(0);
-
-/// The most reasons for rejected messages that are counted separately.
-const MAX_REASONS: usize = 64;
-/// The most of these reasons per neighbour, so that one cannot use up all.
-const MAX_REASONS_PER_PEER: usize = 8;
 
 /// Topology, allocator and overlay joined. After every call with a time, take outputs from [`Self::poll_output`] until there
 /// are none. Call [`Self::handle_timeout`] at the time that [`Self::poll_timeout`] returns.
@@ -97,8 +94,7 @@ pub struct Router {
     ring_rivals: keys::RingRivals,
     /// Whether [`Output::Rejoin`] was sent.
     is_rejoining: bool,
-    /// Number of rejected messages, by neighbour and reason.
-    refused: BTreeMap<(PeerName, String), u64>,
+    refused: RejectionCounters,
     /// Number of established links that have ended.
     terminations: u64,
 }
@@ -154,7 +150,7 @@ impl Router {
             ring_keys_at_digest: None,
             ring_rivals: keys::RingRivals::default(),
             is_rejoining: false,
-            refused: BTreeMap::new(),
+            refused: RejectionCounters::default(),
             terminations: 0,
         };
         router.update_outside_peer(me);
@@ -466,12 +462,7 @@ impl Router {
         let Err(error) = result else { return };
         let reason = error.to_string();
         tracing::debug!(peer = %from, reason, "message rejected");
-        let key = (from, reason);
-        let of_peer = self.refused.keys().filter(|(peer, _)| *peer == from).count();
-        let has_room = self.refused.len() < MAX_REASONS && of_peer < MAX_REASONS_PER_PEER;
-        if has_room || self.refused.contains_key(&key) {
-            *self.refused.entry(key).or_default() += 1;
-        }
+        self.refused.count(from, reason);
     }
 
     /// Handles the outputs of all modules, which may be events for other modules, until there are none.

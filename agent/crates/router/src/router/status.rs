@@ -111,11 +111,7 @@ impl Router {
 
     /// Returns the number of rejected messages by reason.
     pub fn refused(&self) -> BTreeMap<String, u64> {
-        let mut reasons = BTreeMap::new();
-        for ((_, reason), count) in &self.refused {
-            *reasons.entry(reason.clone()).or_default() += count;
-        }
-        reasons
+        self.refused.by_reason()
     }
 
     /// Returns the host name of a known peer.
