@@ -13,7 +13,9 @@ use rand::seq::IndexedRandom;
 use rand::{Rng, SeedableRng};
 use weave_ipam::Answer;
 use weave_ipam::reclaim::ReclaimStep;
+use weave_proto::codec;
 use weave_proto::peer::ipam::{IpamPhase, IpamState};
+use weave_proto::peer::{Message, RosterCheck, WireVersion};
 use weave_router::RosterStep;
 use weave_sim::cluster::Cluster;
 use weave_sim::world::NodeIndex;
@@ -249,6 +251,23 @@ fn machines_use_no_address_that_only_lost_nodes_knew() {
     assert_eq!(machines.map(|machine| used_addresses(&cluster, machine)), [2, 2]);
     check_unique_addresses(&cluster);
     invariants::rings_agree(&cluster.world);
+}
+
+#[test]
+fn only_a_node_confirms_the_addresses_of_a_machine() {
+    let mut cluster = started(2, GRACE_PERIOD, 9);
+    let other = join(&mut cluster);
+    cluster.is_api_up = false;
+    let machine = cluster.add_outside_machine();
+    cluster.run(30);
+    let range = cluster.world.router(machine).expect("an agent").ipam().unsaved()[0];
+    let saved =
+        codec::encode(&Message::RosterCheck(RosterCheck::Saved(range)), WireVersion(1)).expect("a frame");
+    for (sender, used) in [(other, 0), (0, 1)] {
+        cluster.world.send_message(sender, machine, &saved);
+        cluster.run(5);
+        assert_eq!(used_addresses(&cluster, machine), used);
+    }
 }
 
 /// The new Nodes have never met the machine, and a new installation empties the ConfigMap.

@@ -173,7 +173,9 @@ impl Router {
                     self.send_roster_check(from, RosterCheck::Saved(range));
                 }
             }
-            RosterCheck::Saved(range) if self.ipam.unsaved().contains(&range) => {
+            RosterCheck::Saved(range)
+                if self.ipam.unsaved().contains(&range) && !self.outside.all().contains(&from) =>
+            {
                 self.outside.next_check = None;
                 self.ipam.handle_saved(range, now);
             }
