@@ -34,6 +34,9 @@ pub(super) const ICMP_TYPE: Field = Field::payload(Layer::Transport, 0, 1);
 pub(super) const SOURCE_PORT: Field = Field::payload(Layer::Transport, 0, 2);
 pub(super) const PORT: Field = Field::DESTINATION_PORT;
 
+/// The chain that gives packets the node's address when they enter the overlay.
+pub(super) const INTO_OVERLAY: &str = "into_overlay";
+
 /// An address of this host (RTN_LOCAL).
 pub(super) const LOCAL: u32 = 2;
 /// "Use another router" (RFC 792).
@@ -50,8 +53,11 @@ pub(super) const fn chain(name: &'static str, rules: Vec<Rule>) -> Chain {
     Chain { name: Cow::Borrowed(name), hook: None, rules }
 }
 
+/// Inserts rules at the start of a chain, which must exist.
 pub(super) fn prepend(table: &mut Table, chain: &str, rules: impl IntoIterator<Item = Rule>) {
-    if let Some(chain) = table.chains.iter_mut().find(|it| it.name == chain) {
+    let found = table.chains.iter_mut().find(|it| it.name == chain);
+    debug_assert!(found.is_some(), "the table has no chain {chain}");
+    if let Some(chain) = found {
         chain.rules.splice(..0, rules);
     }
 }

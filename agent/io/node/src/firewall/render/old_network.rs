@@ -14,8 +14,8 @@ use weave_proto::local::migration::OldNetwork;
 use weave_proto::{Cidr, Names};
 
 use super::common::{
-    DESTINATION, MASQUERADE_MARK, SOURCE, TUNNEL_PREFIX, count_and_drop, differs_network, equals_network,
-    leaving_overlay, prepend, rule, to_agent_port,
+    DESTINATION, INTO_OVERLAY, MASQUERADE_MARK, SOURCE, TUNNEL_PREFIX, count_and_drop, differs_network,
+    equals_network, leaving_overlay, prepend, rule, to_agent_port,
 };
 use crate::firewall::drop_reason::DropReason;
 use crate::firewall::elements::device;
@@ -32,13 +32,17 @@ pub(super) fn extend(table: &mut Table, names: &Names, old: OldNetwork, mesh_ran
     let to_agents = leaving_overlay(names, differs_network(from_old_pods, DESTINATION, old.range));
     prepend(table, "to_other_agents", [count_and_drop(to_agents, DropReason::PodToAgent)]);
 
+    // A node without an address lacks this chain.
+    if table.chains.iter().all(|chain| chain.name != INTO_OVERLAY) {
+        return;
+    }
     // Both networks would masquerade these connections. Only the first source NAT applies, so add one that keeps the source.
     let from_tunnels = rule().equals(Field::INPUT_NAME, TUNNEL_PREFIX);
     let to_new_pods =
         from_old_devices().chain([from_tunnels]).map(|rule| between(rule, old.range, mesh_range));
     let unmarked = |rule: Rule| rule.equals(Field::MARK.masked(MASQUERADE_MARK.to_ne_bytes()), [0; 4]);
     let both_ways = to_new_pods.chain([between(rule(), mesh_range, old.range)]);
-    prepend(table, "into_overlay", both_ways.map(|rule| unmarked(rule).keep_ipv4_source()));
+    prepend(table, INTO_OVERLAY, both_ways.map(|rule| unmarked(rule).keep_ipv4_source()));
 }
 
 fn between(rule: Rule, from: Cidr, to: Cidr) -> Rule {

@@ -49,8 +49,8 @@ use weave_nftables::{BaseHook, Chain, Field, Hook, Icmpv6, Layer, Rule};
 use weave_proto::{Cidr, Names};
 
 use super::common::{
-    DESTINATION, DESTINATION6, EMBEDDED_SOURCE, FRAME_FROM, ICMP_TYPE, LOCAL, MASQUERADE_MARK, PORT,
-    REDIRECT, SOURCE, SOURCE_PORT, SOURCE6, SRCNAT, TO_HOST, TUNNEL_PREFIX, base_chain, chain,
+    DESTINATION, DESTINATION6, EMBEDDED_SOURCE, FRAME_FROM, ICMP_TYPE, INTO_OVERLAY, LOCAL, MASQUERADE_MARK,
+    PORT, REDIRECT, SOURCE, SOURCE_PORT, SOURCE6, SRCNAT, TO_HOST, TUNNEL_PREFIX, base_chain, chain,
     count_and_drop, differs_network, equals_network, equals_prefix, except_devices, leaving_overlay, rule,
     to_agent_port, to_vxlan,
 };
@@ -224,7 +224,7 @@ impl SkeletonInputs {
                 rules.push(entering.equals(Field::MARK.masked(mark), mark).source_nat(address));
             }
         }
-        Some(base_chain("into_overlay", BaseHook::nat(Hook::Postrouting, SRCNAT - 10), rules))
+        Some(base_chain(INTO_OVERLAY, BaseHook::nat(Hook::Postrouting, SRCNAT - 10), rules))
     }
 }
 
