@@ -67,7 +67,7 @@ fn faulty_drops(names: &Names) -> [(&'static str, &'static str, String); 8] {
         ),
         (
             DropReason::UnknownPort.name(),
-            "frames are dropped, because their port of the bridge `weave` belongs to no pod",
+            "frames are dropped, because their port of the pods' bridge belongs to no pod",
             "`bridge link` lists the ports; remove those that another program has added",
         ),
         (
@@ -366,7 +366,11 @@ fn not_ready(names: &Names, status: &Status) -> Option<Finding> {
 
 /// Returns the cause and the remedy if the node waits for addresses while its dials get no answer.
 fn unanswered_dials(names: &Names, status: &Status) -> Option<(String, String)> {
-    if status.ipam.as_ref()?.ready {
+    let ipam = status.ipam.as_ref()?;
+    // An outside machine with a share needs only one Node. Its token may name others that no longer exist.
+    let is_outside = ipam.shares.iter().any(|share| share.peer == status.name && share.outside);
+    let reaches_node = ipam.shares.iter().any(|share| share.reachable && !share.outside);
+    if ipam.ready || (is_outside && reaches_node) {
         return None;
     }
     let silent = status.router.connections.iter().filter(|it| it.outbound && it.info.contains(NO_ANSWER));
@@ -477,6 +481,8 @@ fn is_explained(connection: &ConnectionStatus, status: &Status, peers: &OtherPee
 }
 
 fn slow_path(names: &Names, status: &Status, peers: &OtherPeers<'_>) -> Option<Finding> {
+    // VXLAN gets no reply until this node has an address, even if its port is open.
+    status.node.address?;
     let (mut affected, mut blocked_ports) = (Vec::new(), BTreeSet::new());
     for peer in peers.values().filter(|peer| peer.is_reachable) {
         let Some(method) = peer.method else { continue };

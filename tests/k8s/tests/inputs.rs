@@ -100,7 +100,7 @@ fn agent_is_not_ready_while_its_bridge_is_full() {
         let ports = (1..MAX_PORTS).map(|port| format!("link add port{port} master weave type veth"));
         node.ip_batch(&ports.collect::<Vec<_>>().join("\n"))?;
         let last = pod(&agents, "last")?;
-        wait_reported(&agents, "the bridge weave has 1023 ports")?;
+        wait_reported(&agents, "bridge has 1023 ports")?;
         let found = condition(&agents.plane.kubectl()?.get(&["node", "node1"])?, "WeaveReady");
         ensure!(found.as_ref().is_some_and(|(status, _)| status == "False"), "{found:?}");
         let answer = node.run("curl -s -w %{http_code} http://127.0.0.1:6784/readyz")?;

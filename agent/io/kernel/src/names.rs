@@ -31,7 +31,7 @@ pub fn is_own_device(names: &Names, device: &str) -> bool {
 pub const MAX_PORTS: usize = 1023;
 /// Why a bridge with [`MAX_PORTS`] refuses a pod, and what helps.
 pub const BRIDGE_FULL: &str =
-    "the bridge weave has 1023 ports, the most that Linux allows: start further pods on other nodes";
+    "the pods' bridge has 1023 ports, the most that Linux allows: start further pods on other nodes";
 
 /// The MAC address of a new bridge, which is the pods' gateway. It is the same on every node. So pods still reach their
 /// gateway when the agent's state was deleted and the agent starts as a new peer. No two bridges share an Ethernet
