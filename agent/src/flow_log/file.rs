@@ -139,6 +139,7 @@ pub(crate) fn remove_files(data_dir: &Path) -> io::Result<()> {
 
 #[cfg(test)]
 mod tests {
+    use weave_lab::releases::{assert_contains, stored_texts};
     use weave_proto::peer::flows::FlowFilter;
 
     use super::*;
@@ -194,6 +195,18 @@ mod tests {
             assert!(file.load(NOW).unwrap_err().contains("flows.unreadable cannot be read"));
             assert_eq!(fs::read_to_string(file.directory.join(UNREADABLE_FILE)).unwrap(), content);
             assert!(file.load(NOW).unwrap().is_none());
+        }
+    }
+
+    #[test]
+    fn released_logs_are_read_whole() {
+        let content = |text: &str| text.split_once('\n').unwrap().1.parse::<serde_json::Value>().unwrap();
+        for text in stored_texts(&format!("{DIRECTORY}/{FILE}")) {
+            let (dir, stored) = (tempfile::tempdir().unwrap(), content(&text));
+            let (file, now) = (file_with(dir.path(), &text), stored["log"]["written"].as_u64().unwrap());
+            let State { log, baseline, pending } = file.load(now).unwrap().unwrap();
+            file.save(&log, &baseline, &pending, now).unwrap();
+            assert_contains(&content(&fs::read_to_string(file.directory.join(FILE)).unwrap()), &stored);
         }
     }
 }

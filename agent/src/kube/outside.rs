@@ -231,4 +231,13 @@ mod tests {
         assert_eq!(warning(false, false), None, "a deleted Node");
         assert!(warning(true, false).unwrap().contains("no Node names the peer of vm"));
     }
+
+    #[test]
+    fn released_rosters_are_read_whole() {
+        for text in weave_lab::releases::stored_texts("roster.json") {
+            let stored: ConfigMap = serde_json::from_str(&text).unwrap();
+            let again: ConfigMap = serde_json::from_value(content(&read(&stored).unwrap()).unwrap()).unwrap();
+            assert_eq!((again.data, again.binary_data), (stored.data, stored.binary_data));
+        }
+    }
 }

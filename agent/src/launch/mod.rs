@@ -51,6 +51,8 @@ use crate::store::Store;
 use agent::{Agent, SHUTDOWN_TIMEOUT, Signals};
 #[cfg(test)]
 pub(crate) use hidden::FILE as HIDDEN_FILE;
+#[cfg(test)]
+pub(crate) use trust::OUTSIDE_FILE;
 use wiring::Prepared;
 
 /// Limit of threads for blocking calls. Pods and lookups have their own limits, so that the store never waits for them.

@@ -35,7 +35,7 @@ use crate::store::{Loaded, Store, StoreOp};
 
 /// This file exists in the data directory of a machine outside a cluster. It is not in the store, because it must remain when the
 /// agent restarts as a new peer.
-pub(super) const OUTSIDE_FILE: &str = "outside-cluster";
+pub(crate) const OUTSIDE_FILE: &str = "outside-cluster";
 
 const NO_CLUSTER: &str =
     "--outside-cluster needs a cluster to join: run the command that `kubectl weave token` prints";

@@ -1,3 +1,5 @@
+mod releases;
+
 use std::fs;
 
 use weave_proto::local::cni::{AttachmentKey, ContainerDescription, PodPort};

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::fs;
 use std::io::Write;
 use std::path::{Path, PathBuf};
+use std::process::Command;
 
 use serde_json::Value;
 
@@ -45,4 +46,29 @@ pub fn fields(document: &Value) -> BTreeSet<String> {
         below(step.clone(), value).chain([step])
     });
     items.chain(members).collect()
+}
+
+/// Returns the text of each file with this path in the data directories of the releases. Fails if there is none.
+pub fn stored_texts(path: &str) -> Vec<String> {
+    let files = folders().into_iter().flat_map(|folder| fs::read_dir(folder).unwrap());
+    let archives = files.map(|file| file.unwrap().path()).filter(|file| file.extension().unwrap() == "gz");
+    let outputs =
+        archives.map(|archive| Command::new("tar").arg("-xzOf").arg(archive).arg(path).output().unwrap());
+    let found = outputs.filter(|output| output.status.success());
+    let texts: Vec<_> = found.map(|output| String::from_utf8(output.stdout).unwrap()).collect();
+    assert!(!texts.is_empty(), "no release has stored {path}");
+    texts
+}
+
+/// Fails unless `found` has every value of `stored`. It may have more fields.
+pub fn assert_contains(found: &Value, stored: &Value) {
+    match (found, stored) {
+        (Value::Object(_), Value::Object(fields)) => {
+            fields.iter().for_each(|(name, field)| assert_contains(&found[name], field));
+        }
+        (Value::Array(found), Value::Array(stored)) if found.len() == stored.len() => {
+            found.iter().zip(stored).for_each(|(found, stored)| assert_contains(found, stored));
+        }
+        _ => assert_eq!(found, stored),
+    }
 }

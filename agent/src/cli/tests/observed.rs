@@ -1,6 +1,7 @@
 //! Tests `weave policy check --observed` and `weave policy suggest` against an agent with a flow log.
 
 use weave_base::time::unix_time;
+use weave_lab::releases::{assert_kept, fields};
 use weave_policy::ClusterState;
 
 use super::*;
@@ -54,6 +55,14 @@ fn newly_denied_flow_is_listed_with_the_length_of_the_log() {
     let json: serde_json::Value =
         serde_json::from_str(&check_observed(&node, CLOSED_DB, &["--json"]).out).unwrap();
     assert!(json["denied"][0]["conn"] == "TCP 5432" && json["complete"] == true, "{json}");
+}
+
+#[test]
+fn released_fields_of_flows_exist() {
+    let node = node_with_flow(alone(), "TCP", 5432);
+    let names = |output: Output| fields(&output.out.parse().unwrap());
+    assert_kept("json flows", names(node.weave(&["flows", "--json"])));
+    assert_kept("json policy check --observed", names(check_observed(&node, CLOSED_DB, &["--json"])));
 }
 
 #[test]

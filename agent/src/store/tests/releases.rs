@@ -9,14 +9,14 @@ use weave_base::notes::Notes;
 use weave_cni_server::attachments::AttachmentFiles;
 use weave_dns::NameRegistry;
 use weave_ipam::{Config, Ipam, Mode};
-use weave_lab::releases;
+use weave_lab::releases::{self, assert_contains};
 use weave_node::policy;
-use weave_peer::Secrets;
+use weave_peer::{JoinToken, Secrets};
 use weave_proto::local::cni::{PENDING_DELS, PendingDel};
 use weave_proto::local::status::IpamStatus;
 
 use super::*;
-use crate::{kube, launch};
+use crate::{flow_log, kube, launch, policy_dir};
 
 /// The release whose stores have the unsigned ring.
 const UNSIGNED_RING: &str = "43ffc2c";
@@ -52,19 +52,6 @@ fn read_json(path: &Path) -> Value {
     serde_json::from_slice(&std::fs::read(path).unwrap()).unwrap()
 }
 
-/// Fails unless `found` has every value of `stored`. It may have more fields.
-fn assert_contains(found: &Value, stored: &Value) {
-    match (found, stored) {
-        (Value::Object(_), Value::Object(fields)) => {
-            fields.iter().for_each(|(name, field)| assert_contains(&found[name], field));
-        }
-        (Value::Array(found), Value::Array(stored)) if found.len() == stored.len() => {
-            found.iter().zip(stored).for_each(|(found, stored)| assert_contains(found, stored));
-        }
-        _ => assert_eq!(found, stored),
-    }
-}
-
 /// Fails if a row of the table, or a field of one, is missing in `loaded`.
 fn assert_rows(store: &Store, table: Table, loaded: &impl Serialize) {
     let rows = store.read(table).unwrap();
@@ -78,7 +65,13 @@ fn released_stores_open_with_identity_ring_and_pods() {
         let (store, loaded) = Store::open(dir.path(), &Machine::named("golden")).unwrap();
 
         assert_eq!(json!(loaded.identity.name()), report["name"]);
-        assert_rows(&store, Table::Ipam, &(loaded.ipam.generation, &loaded.ipam.state));
+        let ipam = json!({
+            "generation": loaded.ipam.generation, "state": loaded.ipam.state,
+            "unsaved": loaded.ipam.unsaved, "outside": loaded.outside,
+        });
+        for (key, value) in store.read(Table::Ipam).unwrap() {
+            assert_contains(&ipam[key], &serde_json::from_slice(&value).unwrap());
+        }
         assert_rows(&store, Table::Allocations, &loaded.ipam.allocations);
         assert_rows(&store, Table::Lost, &loaded.ipam.lost);
         assert_rows(&store, Table::Freed, &loaded.ipam.freed);
@@ -87,7 +80,11 @@ fn released_stores_open_with_identity_ring_and_pods() {
         assert_rows(&store, Table::Paths, &loaded.paths);
 
         // The allocator checks the signatures, and must compute the ring that the release reported.
-        let before: IpamStatus = serde_json::from_value(report["ipam"].clone()).unwrap();
+        let mut before: IpamStatus = serde_json::from_value(report["ipam"].clone()).unwrap();
+        // The report has these two fields from the files next to the store.
+        for allocation in &mut before.allocations {
+            (allocation.runtime_id, allocation.names) = Default::default();
+        }
         let now = Instant::now();
         let after = allocator(loaded, &before, now).status(now);
         assert_eq!(
@@ -105,7 +102,13 @@ async fn released_files_next_to_the_store_are_read_whole() {
             AttachmentFiles::new(dir.path()).list().iter().map(|attachment| json!(attachment)).collect();
         for path in files_below(dir.path()) {
             let read = match path.strip_prefix(&dir).unwrap().to_str().unwrap() {
-                FILE_NAME | "report.json" | launch::HIDDEN_FILE => continue,
+                FILE_NAME | "report.json" | launch::HIDDEN_FILE | launch::OUTSIDE_FILE => continue,
+                // The modules that read these files test them.
+                policy::RESOLUTIONS_FILE
+                | policy_dir::POLICIES_FILE
+                | policy_dir::LABELS_FILE
+                | "roster.json" => continue,
+                name if name.starts_with(flow_log::DIRECTORY) => continue,
                 kube::SECRET_COPY => {
                     Secrets::from_file(&path).unwrap();
                     continue;
@@ -129,6 +132,23 @@ async fn released_files_next_to_the_store_are_read_whole() {
                 }
             };
             assert_contains(&read, &read_json(&path));
+        }
+    }
+}
+
+#[test]
+fn released_tokens_are_read_whole() {
+    let files = releases::folders().into_iter().map(|folder| folder.join("tokens.json"));
+    let lists: Vec<_> = files.filter(|file| file.exists()).map(|file| read_json(&file)).collect();
+    assert!(!lists.is_empty());
+    for released in lists.iter().flat_map(|list| list.as_array().unwrap()) {
+        let command = released["command"].as_str().unwrap();
+        for text in [command, command.rsplit(' ').next().unwrap()] {
+            let token: JoinToken = text.parse().unwrap();
+            assert_eq!(released["universe"], format!("{:x}", token.universe.0));
+            assert_eq!(released["peers"], Value::from_iter(token.peers.iter().map(ToString::to_string)));
+            assert_eq!(released["secrets"], Value::from_iter(token.secrets.to_lines().lines()));
+            assert_eq!(released["outside"], token.is_outside);
         }
     }
 }

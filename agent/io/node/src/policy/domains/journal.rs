@@ -70,6 +70,8 @@ fn encode(resolutions: &[Resolution]) -> io::Result<Vec<u8>> {
 
 #[cfg(test)]
 mod tests {
+    use weave_lab::releases::{assert_contains, stored_texts};
+
     use super::*;
 
     #[test]
@@ -91,5 +93,15 @@ mod tests {
         assert_eq!(read(&path).collect::<Vec<_>>(), [resolution(1), resolution(3)]);
         journal.rewrite(&[resolution(4)]).unwrap();
         assert_eq!(read(&path).collect::<Vec<_>>(), [resolution(4)]);
+    }
+
+    #[test]
+    fn released_journals_are_read_whole() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        for text in stored_texts(FILE) {
+            std::fs::write(&file, &text).unwrap();
+            let stored = text.trim().lines().map(|line| line.parse::<serde_json::Value>().unwrap());
+            assert_contains(&serde_json::json!(Vec::from_iter(read(file.path()))), &stored.collect());
+        }
     }
 }
