@@ -19,9 +19,7 @@ use weave_proto::codec::listing_text;
 use weave_proto::peer::directory::{Content, Directory, Entries, ListedPeer, Listing};
 use weave_proto::peer::labels::NodeLabels;
 use weave_proto::peer::settings::ListedSettings;
-use weave_proto::peer::{
-    DirectoryMessage, Features, GossipVersion, MAX_PEERS, Message, Signer, VersionStamp,
-};
+use weave_proto::peer::{DirectoryMessage, GossipVersion, MAX_PEERS, Message, Signer, VersionStamp};
 use weave_topology::{LinkId, Topology};
 
 use crate::Output;
@@ -41,8 +39,6 @@ const MAX_WANTED: usize = 2 * MAX_PEERS;
 
 /// How the router replicates the listings with this content.
 pub(super) trait Replicated: Content {
-    /// The feature of agents that have such listings. If a node returns to an older agent, its listing is dropped.
-    const FEATURE: Features;
     const WRONG_SIGNATURE: &str;
     const RIVAL_KEY: &str;
     const TOO_MANY: &str;
@@ -54,7 +50,6 @@ pub(super) trait Replicated: Content {
 }
 
 impl Replicated for Entries {
-    const FEATURE: Features = Features::DIRECTORY;
     const WRONG_SIGNATURE: &str = "a listing of names and groups has a wrong signature";
     const RIVAL_KEY: &str = "a listing of names and groups is signed with another key than its peer's";
     const TOO_MANY: &str = "the mesh has too many names and multicast groups";
@@ -69,7 +64,6 @@ impl Replicated for Entries {
 }
 
 impl Replicated for NodeLabels {
-    const FEATURE: Features = Features::LABELS;
     const WRONG_SIGNATURE: &str = "a listing of labels has a wrong signature";
     const RIVAL_KEY: &str = "a listing of labels is signed with another key than its peer's";
     const TOO_MANY: &str = "the mesh has too many labels of containers";
@@ -84,7 +78,6 @@ impl Replicated for NodeLabels {
 }
 
 impl Replicated for ListedSettings {
-    const FEATURE: Features = Features::LABELS;
     const WRONG_SIGNATURE: &str = "a listing of settings has a wrong signature";
     const RIVAL_KEY: &str = "a listing of settings is signed with another key than its peer's";
     const TOO_MANY: &str = "the mesh has too many listings of settings";
@@ -424,9 +417,9 @@ impl<C: Replicated> DirectoryState<C> {
         (!mesh.topology.is_reachable(peer)).then(|| known.unwrap_or(now))
     }
 
-    /// Returns whether the name belongs to another peer that is known, and whose agent has this directory.
+    /// Returns whether the name belongs to another peer that is known.
     fn is_listable(&self, mesh: &Mesh<'_>, peer: PeerName) -> bool {
-        peer != self.me && mesh.topology.known_peer(peer).is_some_and(|known| known.features.has(C::FEATURE))
+        peer != self.me && mesh.topology.known_peer(peer).is_some()
     }
 
     fn set_listed(&mut self, mesh: &mut Mesh<'_>, peer: PeerName, listed: Option<ListedPeer<C>>) {
