@@ -242,7 +242,7 @@ pub struct NodeSettings {
     pub no_masquerade: Option<Networks>,
 
     /// What to do when another firewall drops forwarded packets
-    #[arg(long, value_name = "WHEN", default_value = "auto", value_parser = values::forward_accept())]
+    #[arg(long, value_name = "WHEN", env = "WEAVE_FORWARD_ACCEPT", default_value = "auto", value_parser = values::forward_accept())]
     pub forward_accept: ForwardAccept,
 
     /// Whether packets of busy connections between pods may skip the firewall

@@ -63,7 +63,7 @@ pub(super) fn or_off<T, E>(text: &str, parse: fn(&str) -> Result<T, E>) -> Resul
 /// Returns the parser of `--forward-accept`.
 pub(super) fn forward_accept() -> impl TypedValueParser<Value = ForwardAccept> {
     let auto = "Add accept rules to the iptables FORWARD chain if a probe shows that they are needed";
-    let names = [("auto", auto), ("never", "Change nothing and warn")];
+    let names = [("auto", auto), ("never", "Only warn, and remove such rules of an earlier start")];
     PossibleValuesParser::new(names.map(|(name, help)| PossibleValue::new(name).help(help))).map(|name| {
         if name.eq_ignore_ascii_case("auto") { ForwardAccept::Auto } else { ForwardAccept::Never }
     })

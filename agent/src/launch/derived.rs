@@ -135,6 +135,7 @@ pub(super) fn host_options(settings: &Settings) -> HostOptions {
         masqueraded_peers: BTreeSet::new(),
         keep_client_addresses: settings.keeps_client_addresses(),
         forward_accept: settings.node.forward_accept,
+        serves_dns: settings.serves_dns(),
         control_port: settings.mesh.port.get(),
         tcp_port: settings.tcp.tcp_port.map(NonZeroU16::get),
         tcp_listeners: BTreeSet::new(),

@@ -257,7 +257,7 @@ impl NodeSync {
             "pods can have no IPv6 address, and --ipv6-only is set: the warning about IPv6 has the reason";
         self.notes.set(Topic::Ipv6Only, (self.is_ipv6_only && lacks_ipv6).then(|| refusal.to_owned()));
         let bridge = self.node.bridge();
-        let mut warnings = Vec::from_iter(health.foreign_firewall);
+        let mut warnings = health.foreign_firewall;
         warnings.extend(health.foreign_routes);
         warnings.extend(self.flow_cache.warning());
         warnings.extend(self.presence.check().err().map(|store_is_gone| store_is_gone.to_string()));

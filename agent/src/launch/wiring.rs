@@ -316,7 +316,8 @@ impl Wiring {
         // The router limits the number of queries.
         let (queries, asked) = mpsc::unbounded_channel();
         let (status, event_loop) = (self.status.clone(), self.event_loop.clone());
-        let checker = Arc::new(Checker::new(self.paths.names, status.clone(), event_loop.clone()));
+        let checker =
+            Arc::new(Checker::new(self.paths.names, status.clone(), event_loop.clone(), self.node.clone()));
         let tracer = Tracer::new(status.clone(), self.node.clone());
         let responder = Responder {
             status,

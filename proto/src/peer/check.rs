@@ -33,6 +33,29 @@ pub struct CheckReport {
     /// The paths without a problem that cross a NAT or use TCP.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub limited: Vec<LimitedPath>,
+    /// `None` if the agent has not tested the firewalls of its node.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub firewall: Option<FirewallCheck>,
+}
+
+/// What the firewalls of other programs on a node do to test packets.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+pub struct FirewallCheck {
+    /// Whether they close all ports of the node that no rule opens, and so the [`ProbePort`].
+    pub closes_node: bool,
+    /// The packets of pods that they drop.
+    pub drops: Vec<FirewallDrop>,
+}
+
+/// A kind of packets of pods that a node's firewall drops.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct FirewallDrop {
+    /// Whether these are packets between pods.
+    pub separates_pods: bool,
+    /// The packets and the chains, for the operator.
+    pub reason: String,
+    /// What helps on that node. Commands are in backticks.
+    pub help: String,
 }
 
 /// A path that works as well as the networks of its two nodes allow.

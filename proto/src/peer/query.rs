@@ -15,7 +15,7 @@
 //! different versions understand each other: they ignore unknown fields, and an unknown query gets an error.
 
 use std::collections::BTreeSet;
-use std::net::{IpAddr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
 use serde::{Deserialize, Serialize};
 
@@ -103,7 +103,11 @@ pub enum Query {
         only: BTreeSet<PeerName>,
     },
     /// Requests a port for a test connection ([`ProbePort`](super::check::ProbePort)).
-    Probe {},
+    Probe {
+        /// An unused address of the asking peer. The answering peer sends a test packet to it, as if to a pod.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        send_to: Option<Ipv4Addr>,
+    },
     /// Requests the addresses of a container of the answering peer ([`AllocationStatus`](crate::local::status::AllocationStatus)),
     /// as a list. It is empty if the peer has no such container.
     Find {
@@ -147,7 +151,7 @@ impl Query {
             // A finding takes up to 230 bytes.
             Self::Check { .. } => 256 * 1024,
             Self::Find { .. } | Self::Watch { .. } => 16 * 1024,
-            Self::Probe {} | Self::Send(_) => 1024,
+            Self::Probe { .. } | Self::Send(_) => 1024,
         }
     }
 }

@@ -76,6 +76,8 @@ pub struct HostOptions {
     pub keep_client_addresses: bool,
     /// What to do if another program's firewall drops forwarded packets.
     pub forward_accept: ForwardAccept,
+    /// Whether pods send DNS queries to the node's address.
+    pub serves_dns: bool,
     /// The UDP port for links between agents. It is closed to pods.
     pub control_port: u16,
     /// The TCP port for links, if the agent has one. It is closed to pods.
@@ -104,7 +106,7 @@ pub struct HostOptions {
 pub enum ForwardAccept {
     /// Add accept rules to the iptables FORWARD chain if a probe shows that they are needed.
     Auto,
-    /// Change nothing and warn.
+    /// Only warn, and remove such rules of an earlier start.
     Never,
 }
 
@@ -116,6 +118,7 @@ impl Default for HostOptions {
             masqueraded_peers: BTreeSet::new(),
             keep_client_addresses: true,
             forward_accept: ForwardAccept::Auto,
+            serves_dns: false,
             control_port: USUAL.control_port,
             tcp_port: None,
             tcp_listeners: BTreeSet::new(),

@@ -12,7 +12,7 @@ use weave_proto::local::directory::{DnsRequest, DnsStatus, GroupStatus, MemberNo
 use weave_proto::local::migration::{MigratingNode, MigrationStatus};
 use weave_proto::local::status::{Status, TargetStatus};
 use weave_proto::peer::Query;
-use weave_proto::peer::check::CheckReport;
+use weave_proto::peer::check::{CheckReport, FirewallCheck};
 
 use super::Control;
 use crate::config::Target;
@@ -205,7 +205,11 @@ impl Control for FakeAgent {
             if let Query::Check { peers, only } = query {
                 let tested =
                     if only.is_empty() || only.contains(&peer) { peers.len() - 1 } else { only.len() };
-                let report = CheckReport { tested, ..CheckReport::default() };
+                let report = CheckReport {
+                    tested,
+                    firewall: Some(FirewallCheck::default()),
+                    ..CheckReport::default()
+                };
                 return Ok(serde_json::to_value(report).unwrap());
             }
             if let (Query::Flows(_), Some(flows)) = (query, &self.flows) {

@@ -80,7 +80,7 @@ impl Responder {
             Query::Log {} => to_json(&logging::recent_lines()),
             Query::Clock {} => to_json(&unix_time()),
             Query::Check { peers, only } => to_json(&self.checker.check(peers, &only).await?),
-            Query::Probe {} => to_json(&self.checker.open_port(from).await?),
+            Query::Probe { send_to } => to_json(&self.checker.answer_probe(from, send_to).await?),
             Query::Find { container } => {
                 let status = complete_status(&self.status).await;
                 to_json(&render::allocations(&status, &[container]))

@@ -15,8 +15,9 @@ async fn status_has_the_own_links_only_and_unknown_queries_are_refused() {
     let (_status, receiver) = watch::channel(sample().into());
     let event_loop = EventLoopHandle::new(inputs, mpsc::channel(1).0);
     let (events, received) = mpsc::unbounded_channel();
-    let checker = Arc::new(Checker::new(&USUAL, receiver.clone(), event_loop.clone()));
-    let tracer = Tracer::new(receiver.clone(), NodeNetwork::start(NodeSettings::default()).unwrap());
+    let node = NodeNetwork::start(NodeSettings::default()).unwrap();
+    let checker = Arc::new(Checker::new(&USUAL, receiver.clone(), event_loop.clone(), node.clone()));
+    let tracer = Tracer::new(receiver.clone(), node);
     let responder = Responder {
         status: receiver,
         event_loop,

@@ -26,7 +26,8 @@ use crate::status::peers::{host_names, resolve_peer};
 pub(super) const LONG_ABOUT: &str = "\
 Test the paths between all nodes. Each agent sends packets from its node to all others, on the way that packets of pods take: \
 small ones, packets of the largest size, and a TCP connection with data. Where packets must be encrypted, it also looks for \
-readable ones on the node's network devices. If pods have IPv6, it sends the packets in both families.
+readable ones on the node's network devices. If pods have IPv6, it sends the packets in both families. Each node \
+also tests whether its firewall forwards packets from and to pods.
 
 The table names each problem with the nodes, the reason and what helps. The exit status is 1 if packets are lost or readable, or if an \
 agent did not answer. Warnings do not change it. A node sends at most 20 tests per second.
@@ -147,6 +148,9 @@ fn merged(mut report: CheckReport, further: CheckReport, chosen_nodes: usize) ->
     report.ipv6 = report.tested.min(report.ipv6 + further.ipv6);
     report.findings.extend(further.findings);
     report.limited.extend(further.limited);
+    if let Some(further) = further.firewall {
+        report.firewall.get_or_insert_with(|| further.clone()).drops.extend(further.drops);
+    }
     report
 }
 

@@ -12,7 +12,7 @@ use std::fmt;
 use serde_json::{Value, json};
 use weave_proto::local::control::{Failure, FailureCode};
 use weave_proto::local::status::PlaintextPeers;
-use weave_proto::peer::check::{CheckReport, Finding, PathProblem};
+use weave_proto::peer::check::{CheckReport, Finding, FirewallDrop, PathProblem};
 use weave_proto::ports::SLEEVE_PORT;
 use weave_proto::{Names, PeerName};
 
@@ -98,9 +98,14 @@ impl Summary {
 
     fn lines(&self) -> Vec<Line> {
         let mut lines = self.missing_nodes();
+        lines.extend(self.dropping_firewalls());
+        let closed = self.closed_nodes();
         let mut by_problem: BTreeMap<PathProblem, FaultyPaths<'_>> = BTreeMap::new();
         for (from, report) in self.reports() {
             for Finding { peer, problem, reason } in &report.findings {
+                if *problem == PathProblem::NodeFirewall && closed.contains(peer) {
+                    continue;
+                }
                 // A missing node has its own line, which explains the problems on its paths. Readable packets still count.
                 let is_missing = matches!(self.answers.get(peer), Some(Err(_)));
                 if !is_missing || *problem == PathProblem::Readable {
@@ -126,6 +131,54 @@ impl Summary {
             reason: "only other nodes require encryption".to_owned(),
             help: encryption::remedy(),
         })
+    }
+
+    /// Returns a line per kind of pods' packets that firewalls drop, with the nodes that do so.
+    fn dropping_firewalls(&self) -> Vec<Line> {
+        let mut nodes: BTreeMap<&FirewallDrop, BTreeSet<PeerName>> = BTreeMap::new();
+        for (peer, report) in self.reports() {
+            for dropped in report.firewall.iter().flat_map(|firewall| &firewall.drops) {
+                nodes.entry(dropped).or_default().insert(peer);
+            }
+        }
+        let line = |(dropped, peers): (&FirewallDrop, _)| Line {
+            is_warning: !dropped.separates_pods,
+            nodes: self.list(&peers),
+            problem: "its firewall drops packets",
+            reason: dropped.reason.clone(),
+            help: dropped.help.clone(),
+        };
+        nodes.into_iter().map(line).collect()
+    }
+
+    /// Returns the nodes that kept the test connection out because they close all other ports, too. That is no fault.
+    fn closed_nodes(&self) -> BTreeSet<PeerName> {
+        let findings = self.reports().flat_map(|(_, report)| &report.findings);
+        let refusing: BTreeSet<_> =
+            findings.filter(|it| it.problem == PathProblem::NodeFirewall).map(|it| it.peer).collect();
+        let closed =
+            self.reports().filter(|(_, report)| report.firewall.as_ref().is_some_and(|it| it.closes_node));
+        closed.map(|(peer, _)| peer).filter(|peer| refusing.contains(peer)).collect()
+    }
+
+    /// Says which tests concerning firewalls were left out.
+    fn write_firewall_notes(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let closed = self.list(&self.closed_nodes());
+        if !closed.is_empty() {
+            writeln!(
+                f,
+                "Paths to {closed} were tested without TCP, because a firewall there closes the node's own ports."
+            )?;
+        }
+        let untested = self.reports().filter(|(_, report)| report.firewall.is_none());
+        let untested = self.list(&untested.map(|(peer, _)| peer).collect());
+        if !untested.is_empty() {
+            writeln!(
+                f,
+                "The agents of {untested} could not test whether a firewall drops packets of pods: see `weave status` there."
+            )?;
+        }
+        Ok(())
     }
 
     /// Returns a line per reason why nodes did not take part. If the operator has chosen nodes, it leaves out the others.
@@ -319,6 +372,7 @@ impl fmt::Display for Summary {
         if ipv6 > 0 {
             writeln!(f, "{ipv6} paths were also tested with IPv6.")?;
         }
+        self.write_firewall_notes(f)?;
         if self.plan.is_sample {
             writeln!(f, "{}", self.sample_note())?;
         }

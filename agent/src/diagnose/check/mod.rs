@@ -1,6 +1,6 @@
 //! Tests the paths from this node to others, for `weave check`.
 //!
-//! The packets go from this node's overlay address to the other node's, so they take the same way as those of pods:
+//! The packets go from this node's overlay address to the other node's, so they take the same tunnels as those of pods:
 //!
 //! ```text
 //!   weave check ── Query::Check ──> this module, for each peer:
@@ -10,11 +10,12 @@
 //!                                     wire <────────────── looks for readable test packets on the node's network devices
 //! ```
 //!
-//! If pods of this node have IPv6, the pings are sent in both families.
+//! If pods of this node have IPv6, the pings are sent in both families. [`firewall`] tests the rest of the way of pods' packets.
 //!
 //! [`schedule`] spreads the tests over time. [`outcome`] says what their results mean. An agent runs one check at a time, opens at
 //! most [`listener::MAX_PORTS`] ports, and leaves nothing behind: sockets close when the query ends.
 
+mod firewall;
 mod listener;
 pub(crate) mod outcome;
 pub(crate) mod ping;
@@ -28,8 +29,11 @@ use std::net::{IpAddr, Ipv4Addr};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use futures_util::future::OptionFuture;
 use futures_util::stream::{FuturesOrdered, StreamExt};
 use tokio::time::Instant;
+use weave_node::firewall::arrival_probe;
+use weave_node::net::NodeNetwork;
 use weave_proto::ipv6::IPV6_MIN_MTU;
 use weave_proto::local::control::{Failure, FailureCode};
 use weave_proto::local::status::{MethodStatus, Status};
@@ -37,6 +41,7 @@ use weave_proto::peer::Query;
 use weave_proto::peer::check::{CheckReport, PathProblem, ProbePort};
 use weave_proto::{Ipv6Range, Names, PeerName};
 
+use self::firewall::FirewallTest;
 use self::listener::ProbePorts;
 use self::outcome::{Connection, Outcome, Pings};
 use self::ping::{Pinger, TestPacket};
@@ -50,6 +55,7 @@ pub(crate) struct Checker {
     names: &'static Names,
     status: StatusReceiver,
     event_loop: EventLoopHandle,
+    node: NodeNetwork,
     ports: ProbePorts,
     /// Locked while a check runs.
     running: tokio::sync::Mutex<()>,
@@ -72,18 +78,29 @@ impl Target {
 }
 
 impl Checker {
-    pub(crate) fn new(names: &'static Names, status: StatusReceiver, event_loop: EventLoopHandle) -> Self {
+    pub(crate) fn new(
+        names: &'static Names,
+        status: StatusReceiver,
+        event_loop: EventLoopHandle,
+        node: NodeNetwork,
+    ) -> Self {
         Self {
             names,
             status,
             event_loop,
+            node,
             ports: ProbePorts::default(),
             running: tokio::sync::Mutex::default(),
             next_test: Mutex::new(Instant::now()),
         }
     }
 
-    pub(crate) async fn open_port(&self, peer: PeerName) -> Result<ProbePort, Failure> {
+    /// Opens a port for a peer's test connection. Sends test packets to `send_to`, if the peer owns that address.
+    pub(crate) async fn answer_probe(
+        &self,
+        peer: PeerName,
+        send_to: Option<Ipv4Addr>,
+    ) -> Result<ProbePort, Failure> {
         let status = complete_status(&self.status).await;
         let address = own_address(&status)?;
         let unknown =
@@ -91,6 +108,12 @@ impl Checker {
         let client =
             peer_address(&status, peer).ok_or_else(|| Failure::new(FailureCode::NotReady, unknown))?;
         let (port, token) = self.ports.open(address, client)?;
+        if let Some(to) = send_to.and_then(|to| owned_by(&status, peer, to.into()))
+            && let Err(error) = arrival_probe::send(address, to, ipv6_range(&status))
+        {
+            // The peer's pings show a missing path.
+            tracing::debug!(%error, %to, "cannot send a test packet");
+        }
         Ok(ProbePort { port, token, mtu: status.node.mtu })
     }
 
@@ -112,11 +135,13 @@ impl Checker {
         let tests = schedule::tests(status.name, &peers, only);
         let (targets, delays): (Vec<_>, Vec<_>) =
             tests.map(|(peer, delay)| (target(&status, peer), delay)).unzip();
+        let firewall = FirewallTest::start(&self.node, ipv6_range(&status)).await;
         let source = Source {
             address: own_address(&status)?,
             mtu: status.node.mtu.unwrap_or(ping::SMALL),
             packet: TestPacket::random(),
-            ipv6: status.node.ipv6_range.and_then(|range| range.try_into().ok()),
+            ipv6: ipv6_range(&status),
+            unused_address: firewall.as_ref().and_then(FirewallTest::address),
         };
         // The status of a large mesh takes much memory, and the tests take long.
         drop(status);
@@ -146,6 +171,7 @@ impl Checker {
             ipv6: if source.ipv6.is_some() { tested } else { 0 },
             findings,
             limited,
+            firewall: OptionFuture::from(firewall.map(FirewallTest::finish)).await.flatten(),
         })
     }
 
@@ -199,7 +225,8 @@ impl Checker {
 
     /// Tests a TCP connection with data.
     async fn connect(&self, from: &Source, peer: PeerName, address: Ipv4Addr) -> Connection {
-        let answer = self.event_loop.ask(peer, &Query::Probe {}, schedule::PROBE_TIMEOUT).await;
+        let query = Query::Probe { send_to: from.unused_address };
+        let answer = self.event_loop.ask(peer, &query, schedule::PROBE_TIMEOUT).await;
         let parsed = answer.and_then(|text| {
             serde_json::from_str::<ProbePort>(&text)
                 .map_err(|error| Failure::new(FailureCode::Internal, error.to_string()))
@@ -225,6 +252,8 @@ struct Source {
     mtu: u32,
     packet: TestPacket,
     ipv6: Option<Ipv6Range>,
+    /// Where peers send the packets that test this node's firewall.
+    unused_address: Option<Ipv4Addr>,
 }
 
 impl Source {
@@ -258,6 +287,10 @@ pub(crate) fn own_address(status: &Status) -> Result<Ipv4Addr, Failure> {
     Err(Failure::new(FailureCode::NotReady, message))
 }
 
+fn ipv6_range(status: &Status) -> Option<Ipv6Range> {
+    status.node.ipv6_range?.try_into().ok()
+}
+
 fn target(status: &Status, peer: PeerName) -> Target {
     let known = status.router.peers.iter().find(|known| known.name == peer);
     Target { peer, address: peer_address(status, peer), path: known.and_then(|known| known.method.clone()) }
@@ -269,7 +302,11 @@ fn target(status: &Status, peer: PeerName) -> Target {
 /// the ring says that the peer owns it.
 fn peer_address(status: &Status, peer: PeerName) -> Option<Ipv4Addr> {
     let known = status.router.peers.iter().find(|known| known.name == peer)?;
-    let address = known.overlay?;
+    owned_by(status, peer, known.overlay?)
+}
+
+/// Returns the address if it belongs to that other peer.
+fn owned_by(status: &Status, peer: PeerName, address: IpAddr) -> Option<Ipv4Addr> {
     let ipam = status.ipam.as_ref()?;
     let belongs_to_peer = ipam.range.contains(address)
         && ipam.entries.iter().any(|entry| entry.owner == peer && entry.span.contains(address));

@@ -1,4 +1,5 @@
 use tokio::sync::{mpsc, watch};
+use weave_node::net::NodeSettings;
 use weave_proto::AddressRange;
 use weave_proto::local::status::{RejectedMethod, RingEntryStatus};
 use weave_proto::names::USUAL;
@@ -146,7 +147,8 @@ fn token_is_a_fixed_number_of_hexadecimal_digits() {
 async fn tests_keep_their_interval_although_they_belong_to_different_checks() {
     let (_status, receiver) = watch::channel(status_with_peer_at("10.40.0.1").into());
     let (inputs, mut questions) = mpsc::channel(8);
-    let checker = Checker::new(&USUAL, receiver, EventLoopHandle::new(inputs, mpsc::channel(1).0));
+    let node = NodeNetwork::start(NodeSettings::default()).unwrap();
+    let checker = Checker::new(&USUAL, receiver, EventLoopHandle::new(inputs, mpsc::channel(1).0), node);
     let (all, begun) = (BTreeSet::new(), Instant::now());
     for _ in 0..5 {
         tokio::select! {
@@ -162,7 +164,8 @@ async fn second_check_is_refused_while_one_runs() {
     let (_status, receiver) = watch::channel(status_with_peer_at("10.40.0.1").into());
     // Nobody answers the query for a port, so the first check does not end.
     let (inputs, _inputs) = mpsc::channel(8);
-    let checker = Checker::new(&USUAL, receiver, EventLoopHandle::new(inputs, mpsc::channel(1).0));
+    let node = NodeNetwork::start(NodeSettings::default()).unwrap();
+    let checker = Checker::new(&USUAL, receiver, EventLoopHandle::new(inputs, mpsc::channel(1).0), node);
     let (peers, all) = (BTreeSet::from([peer(1), peer(2)]), BTreeSet::new());
     tokio::select! {
         biased;

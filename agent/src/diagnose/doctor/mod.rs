@@ -24,6 +24,7 @@
 
 mod clock;
 mod files;
+mod firewall;
 mod kernel;
 mod kube_proxy;
 mod managers;
@@ -203,7 +204,7 @@ pub(crate) fn examine(node: &Node) -> Vec<Finding> {
         files::tun,
         network::ports,
         network::range,
-        network::firewall,
+        firewall::check,
         network::nat,
         network::iptables,
         network::mtu,

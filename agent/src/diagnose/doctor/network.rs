@@ -1,15 +1,14 @@
-//! The checks of `weave doctor` for the node's network: ports, routes, firewalls, the MTU, and what other networks have left.
+//! The checks of `weave doctor` for the node's network: ports, routes, iptables, the MTU, and what other networks have left.
 
 use std::io::ErrorKind;
 use std::net::{Ipv4Addr, UdpSocket};
 
-use netlink_sys::protocols::NETLINK_NETFILTER;
-use weave_kernel::{KernelError, Netlink, names};
+use weave_kernel::{Netlink, names};
 use weave_nftables::IpFamily;
 use weave_node::firewall::foreign::{self, ForeignChain};
 use weave_node::net;
 use weave_node::net::overlap::{self, Overlap, OverlappingRoute};
-use weave_proto::local::status::{NatStatus, ProblemKind, Status};
+use weave_proto::local::status::NatStatus;
 
 use super::{Finding, Node, matches_pattern, or_ok};
 use crate::diagnose::check::outcome::MTU_TOLERANCE;
@@ -73,79 +72,6 @@ pub(super) fn range(node: &Node) -> Vec<Finding> {
     node.ranges().into_iter().flat_map(examine).collect()
 }
 
-fn open_netfilter() -> Result<Netlink, KernelError> {
-    Netlink::open(NETLINK_NETFILTER).map_err(|error| KernelError::Socket { what: "netfilter netlink", error })
-}
-
-/// The problems of a running agent that a firewall can cause.
-const BLOCKED: [ProblemKind; 4] = [
-    ProblemKind::NoPath,
-    ProblemKind::UnreachablePeers,
-    ProblemKind::FailedConnections,
-    ProblemKind::SlowPath,
-];
-
-/// Looks for firewalls that drop what other nodes send to the agent's ports. The rules alone do not show it, so this is a
-/// problem only if the running agent misses packets, too.
-pub(super) fn firewall(node: &Node) -> Vec<Finding> {
-    const CHECK: &str = "firewall";
-    let chains = match open_netfilter().and_then(|it| foreign::input_chains(&it)) {
-        Ok(chains) => chains,
-        Err(error) => return vec![Finding::from_error(CHECK, error.to_string())],
-    };
-    let dropping: Vec<_> = chains.iter().filter(|chain| chain.drops_by_default()).collect();
-    let (names, commands, ports) =
-        (chain_names(&dropping), accept_commands(&dropping, node), node.port_list());
-    let Some(status) = &node.status else {
-        if dropping.is_empty() {
-            return vec![Finding::ok(CHECK, "none drops packets to this node by default")];
-        }
-        let text = format!("this node's firewall drops packets that no rule accepts: {names}");
-        let remedy = format!("if no rule accepts UDP {ports} from other nodes, add one: {commands}");
-        return vec![Finding::warning(CHECK, text, remedy)];
-    };
-    let misses_packets = status.problems.iter().any(|problem| BLOCKED.contains(&problem.kind));
-    if !misses_packets {
-        return vec![Finding::ok(CHECK, "the agent misses no packets of other nodes")];
-    }
-    let mut text = "packets between this node and others are lost".to_owned();
-    if dropping.is_empty() {
-        let suspects: Vec<_> = chains.iter().filter(|chain| chain.can_drop()).collect();
-        if !suspects.is_empty() {
-            text += &format!(". If this node drops them, a rule does so in: {}", chain_names(&suspects));
-        }
-        let remedy =
-            format!("let UDP {ports} pass between the nodes, and run `weave doctor` on the other nodes");
-        return vec![Finding::warning(CHECK, text, remedy)];
-    }
-    text += &format!(", and this node's firewall may drop them: {names}");
-    let remedy = format!("accept the agent's ports, and save the rule for the next boot: {commands}");
-    // If the ports are open to one node, the other nodes may only be switched off.
-    if has_unblocked_path(status) {
-        return vec![Finding::warning(CHECK, text, format!("if all nodes run, {remedy}"))];
-    }
-    vec![Finding::problem(CHECK, text, remedy)]
-}
-
-fn chain_names(chains: &[&ForeignChain]) -> String {
-    chains.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ")
-}
-
-/// Lists the commands that open the agent's ports in these chains.
-fn accept_commands(chains: &[&ForeignChain], node: &Node) -> String {
-    let commands =
-        chains.iter().flat_map(|chain| node.ports().into_iter().map(|ports| chain.accept_command(&ports)));
-    commands.map(|command| format!("`{command}`")).collect::<Vec<_>>().join(", ")
-}
-
-/// Returns whether the fastest method works with any neighbour. The last probe of another peer may be old.
-fn has_unblocked_path(status: &Status) -> bool {
-    let is_linked = |name| status.router.connections.iter().any(|it| it.peer == Some(name));
-    let peers = status.router.peers.iter().filter(|peer| peer.reachable && is_linked(peer.name));
-    let mut paths = peers.filter_map(|peer| peer.method.as_ref());
-    paths.any(|path| path.round_trip_us.is_some() && path.via.is_none() && path.blocked.is_empty())
-}
-
 /// Says which NAT the node is behind, and why peers are relayed. Neither is a fault.
 pub(super) fn nat(node: &Node) -> Vec<Finding> {
     const CHECK: &str = "nat";
@@ -171,7 +97,7 @@ pub(super) fn iptables(node: &Node) -> Vec<Finding> {
 
 fn iptables_variants(family: IpFamily) -> Finding {
     const CHECK: &str = "iptables";
-    let chains = match open_netfilter().and_then(|it| foreign::forward_chains(&it, family)) {
+    let chains = match Netlink::open_netfilter().and_then(|it| foreign::forward_chains(&it, family)) {
         Ok(chains) => chains,
         Err(error) => return Finding::from_error(CHECK, error.to_string()),
     };

@@ -5,7 +5,6 @@ use std::time::Duration;
 use anyhow::{Result, ensure};
 use weave_netns::host::UPLINK;
 use weave_netns::pair::PASSWORD;
-use weave_netns::rules::firewalld;
 use weave_netns::{Host, Pair, PathKind, eventually, run_in_lab};
 
 const TIMEOUT: Duration = Duration::from_secs(15);
@@ -47,7 +46,7 @@ fn check_names_each_fault_between_nodes_and_what_helps() {
         })?;
 
         // This firewall rejects connections to the node, but not those of pods.
-        firewalld(&*b.ns()?, &[UPLINK])?;
+        b.ns()?.run("iptables -A INPUT -p tcp --syn -j REJECT")?;
         let (code, output) = check(a, &["b"])?;
         ensure!(code == Some(0), "{output}");
         ensure_row(
@@ -83,6 +82,29 @@ fn check_names_each_fault_between_nodes_and_what_helps() {
         let (code, output) = check(a, &["c"])?;
         ensure!(code == Some(1) && !output.contains("a <-> b"), "{output}");
         ensure_row(&output, &["FAILED", "c", "no answer from"])
+    });
+}
+
+#[test]
+fn check_names_the_node_that_forwards_in_one_direction_only() {
+    run_in_lab(|lab| {
+        let pair = Pair::with_flags(lab, PathKind::Fastdp, 1500, &["--ipv6-prefix=auto"])?;
+        let (a, b) = (&pair.hosts[0], pair.hosts[1].ns()?);
+        for (program, packets) in [("iptables", "forwarded packets"), ("ip6tables", "IPv6 packets")] {
+            for device in ["-i weave-vx", "-o weave-vx"] {
+                b.run(&format!("{program} -A FORWARD {device} -j DROP"))?;
+                let (code, output) = check(a, &[])?;
+                ensure!(
+                    code == Some(1) && output.matches("FAILED").count() == 1,
+                    "{program} {device}: {output}"
+                );
+                ensure_row(&output, &["FAILED b ", "its firewall drops", packets, "filter FORWARD"])?;
+                b.run(&format!("{program} -F FORWARD"))?;
+            }
+        }
+        let tables = b.run("nft list tables")?;
+        ensure!(!tables.contains("weave_check"), "{tables}");
+        Ok(())
     });
 }
 

@@ -7,18 +7,18 @@
 //!
 //! For iptables, the agent can add three rules at the start of FORWARD. They accept packets from the bridge, to the
 //! bridge and to pods' ports. The agent adds them only if a probe was dropped, marks them with a comment, and removes
-//! them in `weave reset`. For other firewalls it only warns. The same holds for ip6tables, if pods have IPv6.
+//! them in `weave reset` and with `--forward-accept never`. For other firewalls it only warns ([`super::advice`]).
+//! The same holds for ip6tables, if pods have IPv6.
 
-use std::ops::RangeInclusive;
 use std::process::{Command, Output, Stdio};
 use std::{fmt, io};
 
 use weave_kernel::{KernelError, Netlink, attribute, nftables};
 use weave_nftables::{Batch, Field, IpFamily, Object, Rule, TableFamily, kind};
+use weave_proto::Names;
 use weave_proto::names::USUAL;
-use weave_proto::{Cidr, Names};
 
-use super::elements::{POLICY_TABLE, TABLE};
+use super::elements::TABLE;
 use super::legacy;
 
 /// The comment of the agent's rules, by which it finds them again. `iptables -S` does not quote a single word.
@@ -54,26 +54,46 @@ pub const fn nft_program(family: IpFamily) -> &'static str {
     }
 }
 
+/// Returns a chain that exists only while ufw is enabled.
+const fn ufw_chain(family: IpFamily) -> &'static str {
+    match family {
+        IpFamily::V4 => "ufw-user-input",
+        IpFamily::V6 => "ufw6-user-input",
+    }
+}
+
 /// A chain of another program that packets pass.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct ForeignChain {
     /// The family of the packets for which it was listed. A chain of the table family `inet` is listed for each.
     pub(crate) family: IpFamily,
     /// The table family in nftables, or the name of the legacy program.
-    table_family: &'static str,
-    table: String,
-    chain: String,
+    pub(super) table_family: &'static str,
+    pub(super) table: String,
+    pub(super) chain: String,
+    /// Whether it sees packets to this node. Otherwise it sees forwarded ones.
+    pub(crate) is_input: bool,
+    manager: Option<Manager>,
     drops_by_policy: bool,
     /// The number of its rules (their bytes with `iptables-legacy`), which shows a change. `None` if unknown.
     size: Option<u32>,
+    /// The same for its table, which shows a change of the chains that it jumps to.
+    table_size: usize,
+}
+
+/// A firewall that keeps its rules in its own files.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+#[expect(missing_docs, reason = "the names are those of the programs")]
+pub enum Manager {
+    Firewalld,
+    Ufw,
 }
 
 impl ForeignChain {
     /// Returns the chain of `iptables-legacy` for forwarded packets, if the kernel has its filter table.
     pub(crate) fn find_legacy(family: IpFamily) -> Option<Self> {
-        legacy::has_filter_table(family).then(|| match legacy::chain(family, FORWARD as usize) {
-            Ok(chain) => Self::new_legacy(family, chain.drops_by_policy, Some(chain.size)),
-            Err(_) => Self::new_legacy(family, false, None),
+        legacy::has_filter_table(family).then(|| {
+            Self::read_legacy(family, FORWARD).unwrap_or_else(|| Self::new_legacy(family, false, None))
         })
     }
 
@@ -82,14 +102,35 @@ impl ForeignChain {
         if !legacy::has_filter_table(IpFamily::V4) {
             return None;
         }
-        let found = legacy::chain(IpFamily::V4, INPUT as usize).ok()?;
-        let like_forward = Self::new_legacy(IpFamily::V4, found.drops_by_policy, Some(found.size));
-        Some(Self { chain: IPTABLES_INPUT.to_owned(), ..like_forward })
+        Some(Self {
+            chain: IPTABLES_INPUT.to_owned(),
+            is_input: true,
+            ..Self::read_legacy(IpFamily::V4, INPUT)?
+        })
+    }
+
+    fn read_legacy(family: IpFamily, hook: u32) -> Option<Self> {
+        let found = legacy::chain(family, hook as usize).ok()?;
+        let name = ufw_chain(family).as_bytes();
+        // The kernel aligns the names of chains to eight bytes.
+        let manager = found.table.windows(name.len()).step_by(8).any(|it| it == name).then_some(Manager::Ufw);
+        let chain = Self::new_legacy(family, found.drops_by_policy, Some(found.size));
+        Some(Self { manager, table_size: found.table.len(), ..chain })
     }
 
     pub(crate) fn new_legacy(family: IpFamily, drops_by_policy: bool, size: Option<u32>) -> Self {
         let (table, chain) = (IPTABLES_TABLE.to_owned(), IPTABLES_FORWARD.to_owned());
-        Self { family, table_family: legacy_program(family), table, chain, drops_by_policy, size }
+        Self {
+            family,
+            table_family: legacy_program(family),
+            table,
+            chain,
+            is_input: false,
+            manager: None,
+            drops_by_policy,
+            size,
+            table_size: 0,
+        }
     }
 
     /// Returns whether the chain belongs to `iptables-legacy`.
@@ -114,20 +155,21 @@ impl ForeignChain {
         self.drops_by_policy || self.size != Some(0)
     }
 
-    /// Returns the command that makes the chain accept UDP packets to these ports.
-    pub fn accept_command(&self, ports: &RangeInclusive<u16>) -> String {
-        let Self { table_family, table, chain, .. } = self;
-        let (first, last) = (ports.start(), ports.end());
-        let ports = if first == last { first.to_string() } else { format!("{first}-{last}") };
-        if self.is_iptables() {
-            let program =
-                if self.is_legacy() { legacy_program(self.family) } else { nft_program(self.family) };
-            format!("{program} -I {chain} -p udp --dport {} -j ACCEPT", ports.replace('-', ":"))
-        } else if table == FIREWALLD {
-            format!("firewall-cmd --add-port={ports}/udp && firewall-cmd --permanent --add-port={ports}/udp")
-        } else {
-            format!("nft insert rule {table_family} {table} {chain} udp dport {ports} accept")
-        }
+    /// Returns the firewall that writes the chain, if it is a known one.
+    pub const fn manager(&self) -> Option<Manager> {
+        self.manager
+    }
+
+    /// Returns the variant of iptables for a chain of iptables.
+    pub(super) fn program(&self) -> &'static str {
+        if self.is_legacy() { legacy_program(self.family) } else { nft_program(self.family) }
+    }
+
+    /// Returns the output of `iptables -S`, if the chain may have the agent's accept rules.
+    pub(crate) fn list_if_opened(&self, netfilter: &Netlink) -> io::Result<Option<String>> {
+        let may_be_opened =
+            self.is_iptables() && (self.is_legacy() || !our_rules(netfilter, self.family)?.is_empty());
+        may_be_opened.then(|| run(self.program(), "-S", "")).transpose()
     }
 
     /// Returns whether a later listing can reveal a change of the chain. It cannot if the chain's size is unknown.
@@ -166,20 +208,22 @@ fn nftables_chains(
 ) -> Result<Vec<ForeignChain>, KernelError> {
     let mut chains = Vec::new();
     for table_family in [family.into(), TableFamily::Inet] {
-        for chain in nftables::list(netfilter, kind::CHAIN, table_family, &[])? {
-            let at_hook = chain_of_hook(hook, family, table_family.name(), &chain.attributes);
-            chains.extend(at_hook.filter(|chain| ![TABLE, POLICY_TABLE].contains(&chain.table.as_str())));
-        }
+        let all = nftables::list(netfilter, kind::CHAIN, table_family, &[])?;
+        chains.extend(
+            all.iter()
+                .filter_map(|it| chain_of_hook(hook, family, table_family.name(), &it.attributes, &all)),
+        );
     }
     Ok(chains)
 }
 
-/// Reads a chain from its attributes. `None` unless it is attached to the `wanted` hook.
+/// Reads a chain from its attributes. `None` unless another program has attached it to the `wanted` hook.
 fn chain_of_hook(
     wanted: u32,
     family: IpFamily,
     table_family: &'static str,
     list: &[u8],
+    all_chains: &[Object],
 ) -> Option<ForeignChain> {
     // The attributes of a chain (`NFTA_CHAIN_…`), and the first one in `HOOK` (`NFTA_HOOK_HOOKNUM`).
     const TABLE_NAME: u16 = 1;
@@ -190,27 +234,36 @@ fn chain_of_hook(
     const HOOK_NUMBER: u16 = 1;
     let number = |list, kind| Some(u32::from_be_bytes(attribute(list, kind)?.try_into().ok()?));
     let text = |kind| Some(String::from_utf8_lossy(attribute(list, kind)?).trim_end_matches('\0').to_owned());
-    if number(attribute(list, HOOK)?, HOOK_NUMBER)? != wanted {
+    let table = text(TABLE_NAME)?;
+    // The agent's other tables have names such as `weave_policy`.
+    if number(attribute(list, HOOK)?, HOOK_NUMBER)? != wanted || table.split('_').next() == Some(TABLE) {
         return None;
     }
+    let of_table = || all_chains.iter().filter(|chain| chain.text(TABLE_NAME) == table);
+    let ufw = of_table().any(|chain| chain.name() == ufw_chain(family)).then_some(Manager::Ufw);
+    // Generated chains change with each container or Service, which must not cause a probe.
+    let stable = of_table().filter(|chain| !is_generated(&table) && !is_generated(chain.name()));
+    let table_size = stable.filter_map(|chain| number(&chain.attributes, USE)).sum::<u32>() as usize;
     Some(ForeignChain {
         family,
         table_family,
-        table: text(TABLE_NAME)?,
+        is_input: wanted == INPUT,
+        manager: if table == FIREWALLD { Some(Manager::Firewalld) } else { ufw },
+        table,
+        table_size,
         chain: text(NAME)?,
         drops_by_policy: number(list, POLICY) == Some(DROP),
         size: number(list, USE),
     })
 }
 
-/// Returns the warning for the operator when forwarded packets are dropped.
-pub fn drop_warning(mesh_range: Cidr, chains: &[ForeignChain]) -> String {
-    let suspects: Vec<String> = chains.iter().map(ToString::to_string).collect();
-    format!(
-        "another firewall drops forwarded packets of pods, in one of the chains {}: accept forwarding from and to {mesh_range} \
-         there (with firewalld: firewall-cmd --permanent --zone=trusted --add-source={mesh_range}, then --reload)",
-        suspects.join(", ")
-    )
+/// Returns whether a container runtime or a network program writes this chain or table for itself.
+pub(super) fn is_generated(name: &str) -> bool {
+    const PREFIXES: [&str; 11] = [
+        "DOCKER", "KUBE-", "kube-", "CNI-", "NETAVARK", "WEAVE", "FLANNEL", "cali-", "CILIUM", "LIBVIRT",
+        "ts-",
+    ];
+    name != "DOCKER-USER" && PREFIXES.iter().any(|prefix| name.starts_with(prefix))
 }
 
 /// Adds the accept rules to FORWARD of `iptables-nft` and `iptables-legacy`, if they have this chain. Returns the added
@@ -324,7 +377,7 @@ pub fn legacy_accepts_all(family: IpFamily) -> bool {
 }
 
 /// Returns whether a line of `iptables -S` is a rule of the agent.
-fn has_our_comment(line: &str) -> bool {
+pub(super) fn has_our_comment(line: &str) -> bool {
     line.split_whitespace().any(|word| word == COMMENT)
 }
 

@@ -43,6 +43,8 @@ pub(super) struct LegacyChain {
     pub(super) drops_by_policy: bool,
     /// Length of its rules in bytes.
     pub(super) size: u32,
+    /// All rules of its table, with the names of the chains.
+    pub(super) table: Vec<u8>,
 }
 
 /// Returns whether there is a filter table. The kernel creates it when a program first uses it.
@@ -77,7 +79,7 @@ pub(super) fn chain(family: IpFamily, hook: usize) -> io::Result<LegacyChain> {
     table[REQUESTED_SIZE..][..4].copy_from_slice(&len.to_ne_bytes());
     read(IPT_SO_GET_ENTRIES, &mut table)?;
     let verdict = word(&table, RULES + policy as usize + verdict_at)?.cast_signed();
-    Ok(LegacyChain { drops_by_policy: verdict == DROP, size: policy.saturating_sub(first) })
+    Ok(LegacyChain { drops_by_policy: verdict == DROP, size: policy.saturating_sub(first), table })
 }
 
 /// Reads a number in host byte order.

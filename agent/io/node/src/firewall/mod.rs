@@ -1,7 +1,7 @@
 //! The agent's nftables tables: `inet weave` for routed packets, and `bridge weave`, the guard at the pods' ports.
 //!
-//! This module reads and writes only these two tables, with the exception in [`foreign`]. Network policies have their own
-//! table ([`crate::policy::table`]).
+//! This module reads and writes only these two tables, with the exceptions in [`foreign`] and `hook_counters`. Network policies
+//! have their own table ([`crate::policy::table`]).
 //!
 //! # Skeleton and elements
 //!
@@ -21,22 +21,29 @@
 //! objects with the desired ones, attribute by attribute ([`observe`]). A restarted agent does the same, and changes
 //! nothing if they are equal.
 
+pub mod advice;
+pub mod arrival_probe;
 pub(crate) mod dynamic_sets;
 pub mod elements;
 pub mod foreign;
+pub(crate) mod hook_counters;
 pub(crate) mod narrow_paths;
 pub(crate) mod observe;
+pub(crate) mod overridden;
 pub(crate) mod render;
 
 mod desired;
 mod drop_reason;
 mod legacy;
+mod port_probe;
 mod received;
 mod ruleset;
 mod sources;
 
 pub(crate) use desired::{desired, external_pod_element, guard_elements};
 pub use drop_reason::{Counters, DropReason, DroppedPods};
+pub use hook_counters::Verdict;
+pub use port_probe::probe_ports;
 pub(crate) use received::VxlanTraffic;
 pub(crate) use ruleset::{
     Change, ObservedRuleset, Ruleset, element_additions, element_removals, removals_unless_replaced,

@@ -16,6 +16,7 @@ use weave_proto::local::status::PeerTraffic;
 use weave_proto::{Cidr, Ipv6Range, PeerName};
 
 use super::error::NetError;
+use super::forwarding::FirewallSnapshot;
 use crate::firewall::{Counters, DroppedPods};
 use crate::spec::NodeSpec;
 
@@ -44,6 +45,7 @@ pub(super) enum Request {
     DroppedPods { reply: oneshot::Sender<Result<DroppedPods, NetError>> },
     VxlanTraffic { reply: oneshot::Sender<Result<BTreeMap<PeerName, PeerTraffic>, NetError>> },
     SendAsPod { pod: IpAddr, packet: Vec<u8>, reply: oneshot::Sender<Result<Instant, NetError>> },
+    ProbeFirewalls { reply: oneshot::Sender<Option<FirewallSnapshot>> },
     WaitApplied { reply: ReplySender },
 }
 
@@ -91,8 +93,8 @@ pub struct NodeHealth {
     pub repairs: u64,
     /// How often all objects were read and compared, including those of peers.
     pub complete_passes: u64,
-    /// A warning that another program's firewall drops forwarded packets of pods, with the remedy.
-    pub foreign_firewall: Option<String>,
+    /// Warnings about other programs' firewalls, each with its remedy.
+    pub foreign_firewall: Vec<String>,
     /// Warnings about other programs' routes that overlap the range.
     pub foreign_routes: Vec<String>,
     /// Whether the bridge has no room for another pod.

@@ -1,23 +1,51 @@
-//! Detects when another program's firewall drops forwarded packets of pods, and adds rules that accept them.
+//! Detects when another program's firewall drops packets of pods, and adds rules that accept them.
 //!
-//! The reconciler calls `ProbeResult::update` after it has configured the node, and when a firewall has changed. A test packet
-//! (`forward_probe`) shows whether packets are dropped. It is sent again only if the other programs' chains may have changed.
+//! The reconciler calls `ProbeResult::update` after it has configured the node, and when a firewall has changed. Test packets
+//! (`forward_probe`) show whether packets are dropped. They are sent again only if the other programs' chains may have changed.
 
+use std::net::Ipv4Addr;
 use std::time::Duration;
 
 use tokio::time::Instant;
 use weave_kernel::KernelError;
+use weave_kernel::nftables::generation;
 use weave_nftables::IpFamily;
 use weave_proto::Cidr;
 
-use super::forward_probe::{self, Verdict};
+use super::error::NetError;
+use super::forward_probe;
 use super::kernel::Kernel;
+use crate::firewall::Verdict;
+use crate::firewall::advice::{self, Blockage, Traffic};
 use crate::firewall::foreign::{self, ForeignChain};
+use crate::firewall::overridden::overridden_rule;
 use crate::spec::{ForwardAccept, NodeSpec};
 
+/// Least time between two probes that look for the cure of a warning. Each new pod causes a transaction, too.
+const MIN_PROBE_INTERVAL: Duration = Duration::from_secs(2);
 /// Time after which a probe is repeated if its result can become wrong unnoticed. It equals the longest time between two passes
 /// of the reconciler. Probing in every pass would never end, because the probe's own devices trigger the next pass.
 const RESULT_LIFETIME: Duration = Duration::from_secs(30);
+
+/// What the firewalls of other programs do to packets of pods.
+#[derive(Debug)]
+pub struct FirewallSnapshot {
+    /// The packets that they drop.
+    pub blockages: Vec<Blockage>,
+    /// Whether one of them drops the packets to this node that no rule accepts.
+    pub closes_node: bool,
+    /// An unused address, for test packets of peers. `None` if no firewall can drop forwarded packets.
+    pub test_address: Option<Ipv4Addr>,
+    /// The blockages that such packets can still reveal.
+    untested: Vec<Blockage>,
+}
+
+impl FirewallSnapshot {
+    /// Notes that a test packet of a peer was dropped.
+    pub fn add_dropped_arrival(&mut self, family: IpFamily) {
+        self.blockages.extend(self.untested.extract_if(.., |it| IpFamily::of(it.range.first()) == family));
+    }
+}
 
 /// The result of the last probe.
 #[derive(Debug, Default)]
@@ -25,7 +53,10 @@ pub(super) struct ProbeResult {
     /// The chains of other programs at that time.
     chains: Vec<ForeignChain>,
     /// What these chains do to pods' packets, and how to change that.
-    pub(super) warning: Option<String>,
+    pub(super) warnings: Vec<String>,
+    blockages: Vec<Blockage>,
+    /// The number of the last nftables transaction after the probe.
+    generation: Option<u32>,
     /// Whether a test packet was lost or could not be sent. Then it is unknown what the chains do.
     is_inconclusive: bool,
     probed_at: Option<Instant>,
@@ -39,65 +70,147 @@ impl ProbeResult {
 
     /// Returns whether the result may be outdated although the list of chains is the same.
     fn can_become_wrong_unnoticed(&self) -> bool {
-        // After a warning, the operator may correct a chain that the listed ones only jump to.
-        let awaits_correction = self.warning.is_some();
+        // After a warning, the operator may replace a rule by another of the same size.
+        let awaits_correction = !self.warnings.is_empty();
         // The agent does not read long tables of `iptables-legacy`.
         let has_unread_chain = !self.chains.iter().all(ForeignChain::shows_changes);
         self.is_inconclusive || awaits_correction || has_unread_chain
     }
 
-    /// Returns whether the chain of `iptables-legacy` has changed since the last probe. The kernel reports no such
+    /// Returns whether a transaction since the last probe may have removed the cause of a warning.
+    pub(super) fn may_be_cured(&self, kernel: &Kernel) -> bool {
+        !self.warnings.is_empty()
+            && self.probed_at.is_some_and(|time| time.elapsed() >= MIN_PROBE_INTERVAL)
+            && self.generation != generation(&kernel.netfilter).ok()
+    }
+
+    /// Returns whether the table of `iptables-legacy` has changed since the last probe. The kernel reports no such
     /// change.
     pub(super) fn has_legacy_firewall_changed(&self, kernel: &Kernel) -> bool {
-        let before = self.chains.iter().filter(|chain| chain.is_legacy()).cloned();
+        let before = self.chains.iter().filter(|chain| chain.is_legacy() && !chain.is_input).cloned();
         let families = IpFamily::enabled(kernel.options.ipv6.is_some()).iter().copied();
         families.filter_map(ForeignChain::find_legacy).ne(before)
     }
 
-    /// Probes whether forwarded packets are dropped, if that may have changed. Accepts them if the operator allows it.
+    /// Probes whether packets are dropped, if that may have changed. Accepts them if the operator allows it.
     pub(super) fn update(&mut self, kernel: &mut Kernel, spec: &NodeSpec) {
-        let Ok(mut chains) = forward_chains(kernel) else { return };
-        if spec.address.is_none() || !self.needs_new_probe(&chains, Instant::now()) {
-            return;
-        }
-        let mut warnings = Vec::new();
-        let mut is_inconclusive = false;
-        for range in [spec.mesh_range].into_iter().chain(spec.options.ipv6.map(Cidr::from)) {
-            let family = IpFamily::of(range.first());
-            let suspects: Vec<_> = chains.iter().filter(|chain| chain.family == family).cloned().collect();
-            if suspects.is_empty() {
-                continue;
-            }
-            let mut verdict = probe(kernel, spec, family);
-            let may_add_rules = spec.options.forward_accept == ForwardAccept::Auto;
-            if verdict == Verdict::Dropped && may_add_rules && add_accept_rules(kernel, family, &suspects) {
-                // The new rules have changed the chains. That must not trigger another update.
-                chains = forward_chains(kernel).unwrap_or(chains);
-                verdict = probe(kernel, spec, family);
-            }
-            match verdict {
-                Verdict::Forwarded => {}
-                Verdict::Dropped => warnings.push(foreign::drop_warning(range, &suspects)),
-                Verdict::Lost => is_inconclusive = true,
-            }
-        }
-        let warning = (!warnings.is_empty()).then(|| warnings.join("; "));
-        if warning != self.warning
-            && let Some(reason) = &warning
+        let Ok(chains) = passed_chains(kernel) else { return };
+        if spec.address.is_some()
+            && (self.needs_new_probe(&chains, Instant::now()) || self.may_be_cured(kernel))
         {
-            tracing::warn!(%reason, "pods cannot be reached");
+            self.probe(kernel, spec, chains);
         }
-        *self = Self { chains, warning, is_inconclusive, probed_at: Some(Instant::now()) };
+    }
+
+    /// Probes in any case. `None` if the result is inconclusive.
+    pub(super) fn snapshot(&mut self, kernel: &mut Kernel, spec: &NodeSpec) -> Option<FirewallSnapshot> {
+        let chains = passed_chains(kernel).ok()?;
+        self.probe(kernel, spec, chains);
+        let is_known = |range| self.blockages.iter().any(|it| it.range == range && it.separates_pods());
+        let open_ranges = ranges(spec).filter(|&range| !is_known(range));
+        let untested: Vec<_> =
+            open_ranges.filter_map(|it| self.blockage(spec, it, Traffic::BetweenPods)).collect();
+        let snapshot = FirewallSnapshot {
+            blockages: self.blockages.clone(),
+            closes_node: foreign::input_chains(&kernel.netfilter)
+                .ok()?
+                .iter()
+                .any(ForeignChain::drops_by_default),
+            test_address: forward_probe::unused_address(spec).filter(|_| !untested.is_empty()),
+            untested,
+        };
+        (!self.is_inconclusive || self.blockages.iter().any(Blockage::separates_pods)).then_some(snapshot)
+    }
+
+    fn probe(&mut self, kernel: &mut Kernel, spec: &NodeSpec, chains: Vec<ForeignChain>) {
+        let earlier = std::mem::replace(self, Self { chains, ..Self::default() });
+        if spec.options.forward_accept == ForwardAccept::Never
+            && let Err(error) = foreign::remove_accepts(&kernel.netfilter)
+        {
+            self.warnings.push(format!("cannot remove the rules weave-forward-accept from FORWARD: {error}"));
+        }
+        for range in ranges(spec) {
+            if let Err(error) = self.probe_range(kernel, spec, range) {
+                tracing::debug!(%error, "cannot probe whether packets are forwarded");
+                self.is_inconclusive = true;
+            }
+        }
+        let prevented: Vec<_> =
+            ranges(spec).filter_map(|it| self.blockage(spec, it, Traffic::Forwarded)).collect();
+        let overridden = prevented.iter().find_map(|blockage| find_overridden_rule(kernel, blockage));
+        self.warnings.extend(overridden.map(|rule| advice::override_warning(&rule, &prevented)));
+        self.warnings.extend(self.blockages.iter().map(ToString::to_string));
+        for reason in self.warnings.iter().filter(|warning| !earlier.warnings.contains(warning)) {
+            tracing::warn!(%reason, "found a conflict with another firewall");
+        }
+        (self.generation, self.probed_at) = (generation(&kernel.netfilter).ok(), Some(Instant::now()));
+    }
+
+    fn probe_range(&mut self, kernel: &mut Kernel, spec: &NodeSpec, range: Cidr) -> Result<(), NetError> {
+        let family = IpFamily::of(range.first());
+        if !self.chains.iter().any(|chain| chain.family == family && chain.can_drop()) {
+            return Ok(());
+        }
+        let mut verdicts = forward_probe::probe(kernel, spec, family)?;
+        let may_add_rules = spec.options.forward_accept == ForwardAccept::Auto;
+        // A firewall that drops only packets between pods does so by an explicit rule, which must hold.
+        if verdicts.to_outside == Verdict::Dropped
+            && may_add_rules
+            && add_accept_rules(kernel, family, &self.chains)
+        {
+            // The new rules have changed the chains. That must not trigger another update.
+            self.chains = passed_chains(kernel)?;
+            verdicts = forward_probe::probe(kernel, spec, family)?;
+        }
+        self.is_inconclusive |= [verdicts.between_pods, verdicts.to_outside].contains(&Verdict::Lost);
+        let forwarded = match (verdicts.between_pods, verdicts.to_outside) {
+            (Verdict::Dropped, Verdict::Dropped) => Some(Traffic::Forwarded),
+            (Verdict::Dropped, _) => Some(Traffic::BetweenPods),
+            (_, Verdict::Dropped) => Some(Traffic::ToOutside),
+            _ => None,
+        };
+        for traffic in forwarded.into_iter().chain((verdicts.dns == Verdict::Dropped).then_some(Traffic::Dns))
+        {
+            self.blockages.extend(self.blockage(spec, range, traffic));
+        }
+        Ok(())
+    }
+
+    /// Describes the loss of these packets. `None` if none of the chains can drop them.
+    fn blockage(&self, spec: &NodeSpec, range: Cidr, traffic: Traffic) -> Option<Blockage> {
+        let place = (IpFamily::of(range.first()), traffic == Traffic::Dns);
+        let passed = self.chains.iter().filter(|chain| (chain.family, chain.is_input) == place);
+        let suspects: Vec<_> = passed.filter(|chain| chain.can_drop()).cloned().collect();
+        (!suspects.is_empty()).then_some(Blockage { traffic, range, names: spec.options.names, suspects })
     }
 }
 
-/// Returns the chains of other programs that forwarded packets pass.
-fn forward_chains(kernel: &Kernel) -> Result<Vec<ForeignChain>, KernelError> {
+/// Returns the addresses of pods in each family.
+fn ranges(spec: &NodeSpec) -> impl Iterator<Item = Cidr> {
+    [spec.mesh_range].into_iter().chain(spec.options.ipv6.map(Cidr::from))
+}
+
+/// Returns the chains of other programs that forwarded packets and queries to the agent's DNS server pass.
+fn passed_chains(kernel: &Kernel) -> Result<Vec<ForeignChain>, KernelError> {
     let mut chains = Vec::new();
     for &family in IpFamily::enabled(kernel.options.ipv6.is_some()) {
         chains.extend(foreign::forward_chains(&kernel.netfilter, family)?);
     }
+    if kernel.options.serves_dns && !kernel.options.is_hidden {
+        chains.extend(foreign::input_chains(&kernel.netfilter)?);
+    }
     Ok(chains)
+}
+
+/// Returns a rule of the operator that is overridden by the accept rules which prevent the `blockage`.
+fn find_overridden_rule(kernel: &Kernel, blockage: &Blockage) -> Option<String> {
+    blockage.suspects.iter().find_map(|chain| {
+        let listed = chain.list_if_opened(&kernel.netfilter);
+        let listing = listed
+            .inspect_err(|error| tracing::debug!(%error, "cannot list the rules of iptables"))
+            .ok()??;
+        overridden_rule(&listing, blockage.names, blockage.range).map(str::to_owned)
+    })
 }
 
 /// Adds the missing accept rules to those of `chains` that belong to iptables. Returns whether it has added any.
@@ -111,15 +224,6 @@ fn add_accept_rules(kernel: &Kernel, family: IpFamily, chains: &[ForeignChain]) 
         tracing::info!(%rule, "accepted forwarded packets of pods, which another firewall dropped");
     }
     !rules.is_empty()
-}
-
-/// Sends the test packet. One that cannot be sent counts as lost.
-fn probe(kernel: &mut Kernel, spec: &NodeSpec, family: IpFamily) -> Verdict {
-    let used = spec.pods.iter().map(|pod| pod.address).chain(spec.address).collect();
-    forward_probe::probe_forwarding(kernel, family, &spec.own_ranges, &used).unwrap_or_else(|error| {
-        tracing::debug!(%error, "cannot probe whether packets are forwarded");
-        Verdict::Lost
-    })
 }
 
 #[cfg(test)]
@@ -141,7 +245,7 @@ mod tests {
             result
         });
         let probed_at = result.probed_at.unwrap();
-        assert_eq!((result.chains.len(), &result.warning), (1, &None));
+        assert_eq!((result.chains.len(), result.warnings.len()), (1, 0));
         assert!(!result.needs_new_probe(&result.chains, probed_at));
         assert!(result.needs_new_probe(&result.chains, probed_at + RESULT_LIFETIME));
     }
@@ -150,9 +254,13 @@ mod tests {
     fn a_result_expires_if_chains_do_not_show_changes() {
         let now = Instant::now();
         let is_valid_later = |chains: &[ForeignChain], warning: Option<&str>| {
-            let (chains, warning) = (chains.to_vec(), warning.map(ToOwned::to_owned));
-            let result =
-                ProbeResult { chains: chains.clone(), warning, is_inconclusive: false, probed_at: Some(now) };
+            let (chains, warnings) = (chains.to_vec(), Vec::from_iter(warning.map(ToOwned::to_owned)));
+            let result = ProbeResult {
+                chains: chains.clone(),
+                warnings,
+                probed_at: Some(now),
+                ..ProbeResult::default()
+            };
             assert!(!result.needs_new_probe(&chains, now));
             !result.needs_new_probe(&chains, now + RESULT_LIFETIME)
         };

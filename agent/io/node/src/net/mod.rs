@@ -68,6 +68,7 @@ mod watch;
 pub use channels::{BridgeState, NodeHealth};
 pub use devices::{device_names, missing_devices};
 pub use error::{NetError, Problem};
+pub use forwarding::FirewallSnapshot;
 pub use node::{NodeNetwork, NodeSettings};
 pub(crate) use pods::Pods;
 pub use vxlan_usage::VxlanUsage;

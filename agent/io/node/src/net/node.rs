@@ -18,6 +18,7 @@ use super::channels::{
     AttachRequest, BridgeState, DetachRequest, NodeHealth, ReconcilerChannels, Request, SharedSpec, publish,
 };
 use super::error::NetError;
+use super::forwarding::FirewallSnapshot;
 use super::reconciler;
 use super::sysctl::{self, Sysctls};
 use crate::firewall::{Counters, DroppedPods};
@@ -135,6 +136,11 @@ impl NodeNetwork {
     /// Returns an error if the kernel refuses a step. Nothing stays behind.
     pub async fn send_as_pod(&self, pod: IpAddr, packet: Vec<u8>) -> Result<Instant, NetError> {
         self.request(|reply| Request::SendAsPod { pod, packet, reply }).await?
+    }
+
+    /// Sends test packets through the firewalls of other programs. `None` if they cannot be sent, or are lost on their way there.
+    pub async fn probe_firewalls(&self) -> Option<FirewallSnapshot> {
+        self.request(|reply| Request::ProbeFirewalls { reply }).await.ok()?
     }
 
     /// Returns the bridge's state. `None` until the bridge exists.

@@ -255,8 +255,10 @@ impl Reconciler {
         if self.schedule.is_pass_due(now) || firewall_differs {
             self.reconcile();
         } else if self.is_applied
-            && (has_new_transaction || self.foreign_firewall.has_legacy_firewall_changed(&self.kernel))
-            && let Some(spec) = self.spec_without_peers()
+            && (has_new_transaction
+                || self.foreign_firewall.may_be_cured(&self.kernel)
+                || self.foreign_firewall.has_legacy_firewall_changed(&self.kernel))
+            && let Some(spec) = self.spec_for_probes()
         {
             // The agent's tables are right, but another program's firewall may now drop the packets of pods.
             self.foreign_firewall.update(&mut self.kernel, &spec);
@@ -316,6 +318,14 @@ impl Reconciler {
         Some(excerpt::without_peers(self.spec.as_deref()?, self.current_pods()))
     }
 
+    /// Returns the spec with one peer behind VXLAN and one behind the TUN device, to which test packets are addressed.
+    fn spec_for_probes(&self) -> Option<NodeSpec> {
+        let spec = self.spec.as_deref()?;
+        let peers =
+            [false, true].into_iter().filter_map(|tun| spec.peers.iter().find(|it| it.uses_tun == tun));
+        Some(NodeSpec { peers: peers.cloned().collect(), ..self.spec_without_peers()? })
+    }
+
     /// Runs a pass after the desired state has changed. Its steps do not count as a repair.
     fn apply_own_change(&mut self) {
         self.is_applied = false;
@@ -347,7 +357,9 @@ impl Reconciler {
             Ok(desired) => self.apply(&desired, scope)?,
             Err(error) => vec![Problem::of_node(&error)],
         };
-        if problems.is_empty() {
+        if problems.is_empty()
+            && let Some(spec) = self.spec_for_probes()
+        {
             self.foreign_firewall.update(&mut self.kernel, &spec);
         }
         if scope == Scope::Complete {
@@ -486,7 +498,7 @@ impl Reconciler {
             repairs: self.repairs,
             complete_passes: self.complete_passes,
             is_bridge_full: self.is_bridge_full,
-            foreign_firewall: self.foreign_firewall.warning.clone(),
+            foreign_firewall: self.foreign_firewall.warnings.clone(),
             foreign_routes: self.overlapping_routes.iter().map(ToString::to_string).collect(),
         };
         publish(&self.channels.health, health);

@@ -19,6 +19,7 @@ use super::step::Step;
 use super::sysctl::{self, Sysctls};
 use crate::firewall;
 use crate::firewall::elements::{POLICY_TABLE, TABLE, TABLE_FAMILIES};
+use crate::firewall::hook_counters::{CHECK_TABLE, DOCTOR_TABLE, PROBE_TABLE};
 
 /// The result of a reset.
 #[derive(Debug, Default)]
@@ -103,7 +104,8 @@ fn removed_object(names: &Names, step: &Step) -> String {
 }
 
 fn remove_tables(netfilter: &Netlink, report: &mut ResetReport) {
-    let tables = [TABLE, POLICY_TABLE].map(|name| TABLE_FAMILIES.map(|table_family| (table_family, name)));
+    let tables = [TABLE, POLICY_TABLE, PROBE_TABLE, CHECK_TABLE, DOCTOR_TABLE]
+        .map(|name| TABLE_FAMILIES.map(|table_family| (table_family, name)));
     for (table_family, name) in tables.into_iter().flatten() {
         let mut batch = Batch::new();
         batch.delete_table(table_family, name);

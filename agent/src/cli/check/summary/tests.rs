@@ -1,7 +1,9 @@
+use weave_proto::names::USUAL;
+use weave_proto::peer::check::FirewallCheck;
+
 use super::*;
 use crate::status::render::tests::peer;
 use crate::status::selection::tests::name;
-use weave_proto::names::USUAL;
 
 fn finding(number: u8, problem: PathProblem, reason: &str) -> Finding {
     Finding { peer: peer(number), problem, reason: reason.to_owned() }
@@ -14,6 +16,7 @@ fn summary(nodes: u8, findings: &[(u8, Finding)], failures: &[(u8, Failure)]) ->
         encrypted: 0,
         ipv6: 0,
         limited: Vec::new(),
+        firewall: Some(FirewallCheck::default()),
         findings: findings.iter().filter(|(from, _)| *from == number).map(|(_, it)| it.clone()).collect(),
     };
     let answer = |number| {
@@ -27,6 +30,16 @@ fn summary(nodes: u8, findings: &[(u8, Finding)], failures: &[(u8, Failure)]) ->
         answers: (1..=nodes).map(answer).collect(),
         plan: CheckPlan { groups: vec![(1..=nodes).map(peer).collect()], ..CheckPlan::default() },
     }
+}
+
+#[test]
+fn node_that_has_not_tested_its_firewall_is_named() {
+    let mut summary = summary(2, &[], &[]);
+    summary.answers.insert(peer(2), Ok(CheckReport::default()));
+    assert!(
+        summary.is_ok() && summary.to_string().contains("The agents of node2 could not test"),
+        "{summary}"
+    );
 }
 
 fn unreachable(number: u8) -> (u8, Failure) {

@@ -14,6 +14,7 @@ use super::Reconciler;
 use crate::firewall::{DroppedPods, dynamic_sets};
 use crate::net::channels::{AttachRequest, DetachRequest, Request};
 use crate::net::error::{NetError, Problem};
+use crate::net::forwarding::FirewallSnapshot;
 use crate::net::observe::Scope;
 use crate::net::plan::{plan, steps_for_pod};
 use crate::net::{desired, pod_packet};
@@ -54,6 +55,7 @@ impl Reconciler {
                     send(reply, self.kernel.vxlan_traffic().map_err(Into::into))
                 }
                 Request::SendAsPod { pod, packet, reply } => send(reply, self.send_as_pod(pod, &packet)),
+                Request::ProbeFirewalls { reply } => send(reply, self.probe_firewalls()),
                 Request::WaitApplied { reply } => send(reply, self.last_pass_result()),
             }
         }
@@ -66,6 +68,13 @@ impl Reconciler {
             return Err(NetError::NotReady);
         }
         self.problems.first().map_or(Ok(()), |problem| Err(NetError::NotApplied(problem.text.clone())))
+    }
+
+    fn probe_firewalls(&mut self) -> Option<FirewallSnapshot> {
+        let spec = self.spec_for_probes()?;
+        let snapshot = self.foreign_firewall.snapshot(&mut self.kernel, &spec);
+        self.publish_health();
+        snapshot
     }
 
     fn dropped_pods(&self) -> Result<DroppedPods, NetError> {

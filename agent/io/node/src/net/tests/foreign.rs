@@ -34,7 +34,7 @@ fn without_other_firewalls_nothing_is_probed_or_touched() {
     let _lab = lab();
     let (host, node, one, _two) = host_with_two_pods(|_| {}, spec(1));
     assert!(one.ping("10.33.0.3"));
-    assert_eq!(node.health().foreign_firewall, None);
+    assert_eq!(node.health().foreign_firewall.concat(), "");
     assert_eq!(host.run("nft list tables"), "table inet weave\ntable bridge weave\n");
 }
 
@@ -47,7 +47,7 @@ fn accept_rules_are_added_to_a_dropping_forward_chain_and_removed_by_reset() {
         assert!(one.ping("10.33.0.3"), "{iptables}: {:?}", node.health());
         let rules = host.run(&format!("{iptables} -S FORWARD"));
         assert_eq!(rules.matches("weave-forward-accept").count(), 3, "{rules}");
-        assert_eq!(node.health().foreign_firewall, None);
+        assert_eq!(node.health().foreign_firewall.concat(), "");
         // The probe has removed its objects.
         assert!(!host.run("ip link show").contains("probe"));
         assert!(!host.run("nft list ruleset").contains("probe"));
@@ -106,7 +106,7 @@ fn with_forward_accept_never_the_agent_only_warns() {
     desired.options.forward_accept = ForwardAccept::Never;
     let (host, node, one, _two) =
         host_with_two_pods(|host| drop(host.run("iptables-nft -P FORWARD DROP")), desired);
-    let warning = node.health().foreign_firewall.unwrap();
+    let warning = node.health().foreign_firewall.concat();
     assert!(warning.contains("ip filter FORWARD (policy drop)"), "{warning}");
     assert!(!one.ping("10.33.0.3"));
     assert_eq!(host.run("iptables-nft -S FORWARD").trim(), "-P FORWARD DROP");
@@ -117,18 +117,35 @@ fn the_warning_about_firewalld_has_the_remedy() {
     let _lab = lab();
     let (host, node, one, _two) =
         host_with_two_pods(|host| drop(host.shell(&format!("nft -f - <<'end'\n{FIREWALLD}\nend"))), spec(1));
-    let warning = node.health().foreign_firewall.unwrap();
+    let warning = node.health().foreign_firewall.concat();
     assert!(warning.contains("inet firewalld filter_FORWARD"), "{warning}");
-    assert!(
-        warning.contains("firewall-cmd --permanent --zone=trusted --add-source=10.32.0.0/12"),
-        "{warning}"
-    );
+    assert!(warning.contains("rule family=ipv4 source address=10.32.0.0/12 accept"), "{warning}");
     assert!(!one.ping("10.33.0.3"));
     // The remedy works, and the warning disappears.
     host.run("nft insert rule inet firewalld filter_FORWARD ip saddr 10.32.0.0/12 accept");
     apply(&node, NodeSpec { mtu: 1400, ..spec(1) });
-    assert_eq!(node.health().foreign_firewall, None);
+    assert_eq!(node.health().foreign_firewall.concat(), "");
     assert!(one.ping("10.33.0.3"));
+}
+
+#[test]
+fn overridden_rule_is_named_in_both_variants_of_iptables() {
+    let _lab = lab();
+    for iptables in ["iptables-nft", "iptables-legacy"] {
+        let prepare = |host: &Host| {
+            for change in ["-P FORWARD DROP", "-N ufw-user-input", "-N office", "-A FORWARD -j office"] {
+                host.run(&format!("{iptables} {change}"));
+            }
+        };
+        let (host, node, _one, _two) = host_with_two_pods(prepare, spec(1));
+        let warning = || node.health().foreign_firewall.concat();
+        assert_eq!(warning(), "");
+        host.run(&format!("{iptables} -A office -d 203.0.113.2 -j DROP"));
+        eventually("the rule is named", || warning().contains("-A office -d 203.0.113.2/32 -j DROP"));
+        assert!(warning().contains("`ufw route allow from 10.32.0.0/12`"), "{}", warning());
+        host.run(&format!("{iptables} -F office"));
+        eventually("the warning ends", || warning().is_empty());
+    }
 }
 
 fn threads() -> String {

@@ -1,0 +1,157 @@
+//! Says what another firewall drops, and with which command the operator lets it pass.
+//!
+//! firewalld and ufw get their own commands, because they forget other rules at a reload or a boot. The commands match pods by
+//! their source address. That is safe, because the agent's table drops packets from other networks with such a source.
+
+use std::collections::BTreeSet;
+use std::fmt;
+use std::ops::RangeInclusive;
+
+use weave_proto::{Cidr, Names};
+
+use super::foreign::{ForeignChain, Manager};
+
+/// A kind of packets that pods send.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Traffic {
+    /// Packets to other pods, and to other networks.
+    Forwarded,
+    /// Packets to other pods.
+    BetweenPods,
+    /// Packets to other networks.
+    ToOutside,
+    /// Queries to the agent's DNS server.
+    Dns,
+}
+
+/// Packets of pods that another firewall drops.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Blockage {
+    /// The kind of packets.
+    pub traffic: Traffic,
+    /// The addresses of pods in the affected family.
+    pub range: Cidr,
+    /// The names of the agent's devices.
+    pub names: &'static Names,
+    /// The chains of which one drops the packets.
+    pub suspects: Vec<ForeignChain>,
+}
+
+impl Blockage {
+    /// Returns whether pods cannot reach each other.
+    pub const fn separates_pods(&self) -> bool {
+        matches!(self.traffic, Traffic::Forwarded | Traffic::BetweenPods)
+    }
+
+    /// Names the packets and the chains.
+    pub fn reason(&self) -> String {
+        let family = if self.range.first().is_ipv4() { "" } else { "IPv6 " };
+        let packets = match self.traffic {
+            Traffic::Forwarded => format!("forwarded {family}packets of pods"),
+            Traffic::BetweenPods => format!("forwarded {family}packets between pods"),
+            Traffic::ToOutside => format!("forwarded {family}packets from pods to other networks"),
+            Traffic::Dns => "DNS queries of pods to the agent".to_owned(),
+        };
+        let suspects: Vec<_> = self.suspects.iter().map(ToString::to_string).collect();
+        format!("{packets}, in the chain {}", suspects.join(" or "))
+    }
+
+    /// Says what helps. Commands are in backticks.
+    pub fn remedy(&self) -> String {
+        let range = self.range;
+        let mut text = match self.traffic {
+            Traffic::Forwarded | Traffic::ToOutside => format!("accept connections from {range} there"),
+            Traffic::BetweenPods => format!("accept connections within {range} there"),
+            Traffic::Dns => format!("accept UDP and TCP from {range} to port 53 there"),
+        };
+        for manager in self.suspects.iter().filter_map(ForeignChain::manager).collect::<BTreeSet<_>>() {
+            text += &match manager {
+                Manager::Firewalld => format!(". With firewalld, run `{}`", self.firewalld_command()),
+                Manager::Ufw => format!(". With ufw, run `{}`", self.ufw_command()),
+            };
+        }
+        text
+    }
+
+    fn ufw_command(&self) -> String {
+        let range = self.range;
+        match self.traffic {
+            Traffic::Forwarded | Traffic::ToOutside => format!("ufw route allow from {range}"),
+            Traffic::BetweenPods => format!("ufw route allow from {range} to {range}"),
+            Traffic::Dns => format!("ufw allow in on {} to {range} port 53", self.names.bridge),
+        }
+    }
+
+    /// Leaves pods in their zone, so they reach the same ports of the node as before. A policy from ANY to ANY excludes the node.
+    fn firewalld_command(&self) -> String {
+        let range = self.range;
+        let family = if range.first().is_ipv4() { "ipv4" } else { "ipv6" };
+        let destination = match self.traffic {
+            Traffic::Forwarded | Traffic::ToOutside => String::new(),
+            Traffic::BetweenPods => format!(" destination address={range}"),
+            Traffic::Dns => format!(" destination address={range} service name=dns"),
+        };
+        let rule =
+            format!("--add-rich-rule='rule family={family} source address={range}{destination} accept'");
+        if self.traffic == Traffic::Dns {
+            return firewall_cmd(&[format!("{} {rule}", zone_of(self.names.bridge))]);
+        }
+        firewall_cmd(&[
+            format!("--new-policy=weave-{family}"),
+            format!("--policy=weave-{family} --add-ingress-zone=ANY"),
+            format!("--policy=weave-{family} --add-egress-zone=ANY"),
+            format!("--policy=weave-{family} {rule}"),
+        ])
+    }
+}
+
+impl fmt::Display for Blockage {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "another firewall drops {}: {}", self.reason(), self.remedy())
+    }
+}
+
+/// Returns the commands that save and apply changes. They go on after an error, because a policy may exist already.
+fn firewall_cmd(changes: &[String]) -> String {
+    let commands = changes.iter().map(|change| format!("firewall-cmd --permanent {change}"));
+    commands.chain(["firewall-cmd --reload".to_owned()]).collect::<Vec<_>>().join("; ")
+}
+
+/// Returns the option for a device's zone. If the device has none, the value is empty, which means the default zone.
+fn zone_of(device: &str) -> String {
+    format!("--zone=$(firewall-cmd --get-zone-of-interface={device} 2>/dev/null)")
+}
+
+/// Returns the command that makes a chain accept packets to these ports. Other nodes are behind the device `uplink`.
+pub fn open_ports(
+    chain: &ForeignChain,
+    uplink: Option<&str>,
+    protocol: &str,
+    ports: &RangeInclusive<u16>,
+) -> String {
+    let (first, last) = (ports.start(), ports.end());
+    let ports = if first == last { first.to_string() } else { format!("{first}-{last}") };
+    let with_colon = ports.replace('-', ":");
+    let ForeignChain { table_family, table, chain: name, .. } = chain;
+    match chain.manager() {
+        Some(Manager::Firewalld) => {
+            let zone = uplink.map(|device| zone_of(device) + " ").unwrap_or_default();
+            firewall_cmd(&[format!("{zone}--add-port={ports}/{protocol}")])
+        }
+        Some(Manager::Ufw) => format!("ufw allow {with_colon}/{protocol}"),
+        None if chain.is_iptables() => {
+            format!("{} -I {name} -p {protocol} --dport {with_colon} -j ACCEPT", chain.program())
+        }
+        None => format!("nft insert rule {table_family} {table} {name} {protocol} dport {ports} accept"),
+    }
+}
+
+/// Returns the warning that the agent's accept rules precede `rule`. Without them, the firewall would cause the `blockages`.
+pub(crate) fn override_warning(rule: &str, blockages: &[Blockage]) -> String {
+    format!(
+        "the agent's rules weave-forward-accept let packets of pods pass before the firewall's rule \"{rule}\" can deny them. To \
+         let it hold, keep it first, and {}. Accept published ports, too. Then restart the agent with \
+         `WEAVE_FORWARD_ACCEPT=never` (with systemd: add that line to /etc/weave/weave.env, and run systemctl restart weave)",
+        blockages.iter().map(Blockage::remedy).collect::<Vec<_>>().join(". Also ")
+    )
+}

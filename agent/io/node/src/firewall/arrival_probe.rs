@@ -1,0 +1,59 @@
+//! Probes whether this node's firewalls forward packets from other nodes to its pods, for `weave check`.
+//!
+//! Only another node can make a packet arrive by a tunnel device. So peers send test packets to an unused address of this node.
+
+use std::io;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::num::NonZeroU32;
+
+use rustix::net::{AddressFamily, Protocol, SendFlags, SocketType};
+use weave_nftables::{Field, IpFamily};
+use weave_proto::Ipv6Range;
+
+use super::hook_counters::{CHECK_TABLE, HookCounters, HookTest, PAYLOAD, PROTOCOL, Verdict, packets_to};
+
+/// The start of the names of all tunnel devices.
+const TUNNEL_PREFIX: &str = "weave-";
+
+/// Counts the test packets of peers until it is dropped.
+pub struct ArrivalProbe(HookCounters<2>);
+
+impl ArrivalProbe {
+    /// Starts to count the packets to `address` and to its IPv6 twin.
+    ///
+    /// # Errors
+    /// Returns an error if the kernel refuses the table.
+    pub fn start(address: Ipv4Addr, ipv6: Option<Ipv6Range>) -> io::Result<Self> {
+        let twin = ipv6.and_then(|range| range.address(address)).unwrap_or(Ipv6Addr::UNSPECIFIED);
+        let tests = [address.into(), twin.into()]
+            .map(|to| HookTest::Forward(packets_to(to, PROTOCOL).equals(Field::INPUT_NAME, TUNNEL_PREFIX)));
+        HookCounters::new(CHECK_TABLE, tests).map(Self)
+    }
+
+    /// Returns the families in which a packet was dropped.
+    ///
+    /// # Errors
+    /// Returns an error if the counters cannot be read.
+    pub fn finish(self) -> io::Result<Vec<IpFamily>> {
+        let verdicts = [IpFamily::V4, IpFamily::V6].into_iter().zip(self.0.verdicts()?);
+        Ok(verdicts.filter(|(_, verdict)| *verdict == Verdict::Dropped).map(|(family, _)| family).collect())
+    }
+}
+
+/// Sends a test packet from this node's overlay address to an address of a peer, and another one between their IPv6 twins.
+///
+/// # Errors
+/// Returns an error if CAP_NET_RAW or a route is missing.
+pub fn send(from: Ipv4Addr, to: Ipv4Addr, ipv6: Option<Ipv6Range>) -> io::Result<()> {
+    send_packet(AddressFamily::INET, from.into(), to.into())?;
+    let twins = ipv6.and_then(|range| range.address(from).zip(range.address(to)));
+    twins.map_or(Ok(()), |(from, to)| send_packet(AddressFamily::INET6, from.into(), to.into()))
+}
+
+fn send_packet(domain: AddressFamily, from: IpAddr, to: IpAddr) -> io::Result<()> {
+    let protocol = NonZeroU32::new(PROTOCOL.into()).map(Protocol::from_raw);
+    let socket = rustix::net::socket(domain, SocketType::RAW, protocol)?;
+    rustix::net::bind(&socket, &SocketAddr::new(from, 0))?;
+    rustix::net::sendto(&socket, PAYLOAD, SendFlags::DONTWAIT, &SocketAddr::new(to, 0))?;
+    Ok(())
+}

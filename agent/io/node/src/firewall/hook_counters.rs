@@ -1,0 +1,138 @@
+//! Counts test packets before and after the chains of other programs, in a temporary table.
+//!
+//! ```text
+//!   test packet ──> early ──> the chains of other programs ──> late ──> dropped
+//! ```
+//! If only `early` counts a packet, another program has dropped it. No test packet reaches a pod or a socket.
+
+use std::io;
+use std::net::IpAddr;
+use std::time::{Duration, Instant};
+
+use weave_kernel::Netlink;
+use weave_kernel::nftables::count_of;
+use weave_nftables::{
+    BaseHook, Batch, Chain, Element, Field, Hook, IpFamily, Rule, Table, TableFamily, octets,
+};
+
+/// The tables of the reconciler, of `weave check` and of `weave doctor`, which may test at the same time.
+pub(crate) const PROBE_TABLE: &str = "weave_probe";
+pub(crate) const CHECK_TABLE: &str = "weave_check";
+pub(crate) const DOCTOR_TABLE: &str = "weave_doctor";
+/// The protocol of forwarded test packets: a number for experiments (RFC 3692).
+pub(crate) const PROTOCOL: u8 = 253;
+/// The content of all test packets.
+pub(crate) const PAYLOAD: &[u8; 12] = b"weave probe.";
+/// The counters of each test.
+const COUNTERS: [[&str; 2]; 3] = [["early0", "late0"], ["early1", "late1"], ["early2", "late2"]];
+/// A priority before the chains of other programs.
+const FIRST: i32 = -500;
+/// A priority after their filters. It precedes address translation, where the flow log would count the packet.
+const AFTER_FILTERS: i32 = 99;
+/// Longest time to wait for a packet that does not leave the machine.
+const TIMEOUT: Duration = Duration::from_millis(500);
+/// Time between two reads of the counters.
+const POLL_INTERVAL: Duration = Duration::from_millis(5);
+
+/// What has happened to the packets of a test.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Verdict {
+    /// All have passed the hook.
+    Passed,
+    /// At least one was dropped in the hook.
+    Dropped,
+    /// None has reached the hook, so the test says nothing.
+    Lost,
+}
+
+/// The hook that a test examines, with the matches for its packets.
+pub(crate) enum HookTest {
+    Forward(Rule),
+    Input(Rule),
+}
+
+/// Matches the packets of a protocol to an address.
+pub(crate) fn packets_to(destination: IpAddr, protocol: u8) -> Rule {
+    let family = IpFamily::of(destination);
+    Rule::new()
+        .ip(family)
+        .equals(Field::PROTOCOL, [protocol])
+        .equals(family.destination(), octets(destination))
+}
+
+/// The table, which is removed when this is dropped.
+pub(crate) struct HookCounters<const TESTS: usize> {
+    netfilter: Netlink,
+    name: &'static str,
+}
+
+impl<const TESTS: usize> HookCounters<TESTS> {
+    /// Creates the table. Replaces one that a killed process has left.
+    pub(crate) fn new(name: &'static str, tests: [HookTest; TESTS]) -> io::Result<Self> {
+        const { assert!(TESTS <= COUNTERS.len()) };
+        let mut chains = Vec::new();
+        for (test, [early, late]) in tests.into_iter().zip(COUNTERS) {
+            let (packets, hook, after) = match test {
+                HookTest::Forward(rule) => (rule, Hook::Forward, BaseHook::filter(Hook::Postrouting, FIRST)),
+                HookTest::Input(rule) => (rule, Hook::Input, BaseHook::filter(Hook::Input, AFTER_FILTERS)),
+            };
+            let before = BaseHook::filter(hook, FIRST);
+            chains.push(Chain {
+                name: early.into(),
+                hook: Some(before),
+                rules: vec![packets.clone().count(early)],
+            });
+            chains.push(Chain {
+                name: late.into(),
+                hook: Some(after),
+                rules: vec![packets.count(late).drop()],
+            });
+        }
+        let counters = COUNTERS[..TESTS].concat();
+        let table = Table { table_family: TableFamily::Inet, name, counters, sets: Vec::new(), chains };
+        let mut batch = Batch::new();
+        batch.replace_table(&table, |_| std::iter::empty::<&Element>());
+        let netfilter = Netlink::open_netfilter().map_err(io::Error::other)?;
+        netfilter.transaction(&batch.finish())?;
+        Ok(Self { netfilter, name })
+    }
+
+    fn count(&self, counter: &str) -> io::Result<u64> {
+        count_of(&self.netfilter, self.name, counter).map_err(io::Error::other)
+    }
+
+    /// Waits for a packet of the last test, and returns [`Self::verdicts`].
+    pub(crate) fn wait_for_verdicts(&self) -> io::Result<[Verdict; TESTS]> {
+        let ([early, _], deadline) = (COUNTERS[TESTS - 1], Instant::now() + TIMEOUT);
+        while self.count(early)? == 0 && Instant::now() < deadline {
+            std::thread::sleep(POLL_INTERVAL);
+        }
+        self.verdicts()
+    }
+
+    /// Returns the verdict of each test on the packets that have arrived.
+    pub(crate) fn verdicts(&self) -> io::Result<[Verdict; TESTS]> {
+        let mut verdicts = [Verdict::Lost; TESTS];
+        for (verdict, [early, late]) in verdicts.iter_mut().zip(COUNTERS) {
+            let arrived = self.count(early)?;
+            if self.count(late)? < arrived {
+                // A packet may be between the two counters.
+                std::thread::sleep(POLL_INTERVAL);
+            }
+            if arrived > 0 {
+                *verdict = if self.count(late)? < arrived { Verdict::Dropped } else { Verdict::Passed };
+            }
+        }
+        Ok(verdicts)
+    }
+}
+
+impl<const TESTS: usize> Drop for HookCounters<TESTS> {
+    fn drop(&mut self) {
+        let mut removal = Batch::new();
+        removal.clear_table(TableFamily::Inet, self.name);
+        if let Err(error) = self.netfilter.transaction(&removal.finish()) {
+            tracing::debug!(%error, table = self.name, "cannot remove a temporary table");
+        }
+    }
+}

@@ -1,0 +1,111 @@
+//! Finds a rule of the operator that would deny packets of pods, if the agent's accept rules did not precede it.
+//!
+//! The input is the output of `iptables -S`. The search starts behind the agent's rules in FORWARD, and follows jumps. It skips
+//! the chains that other programs write for themselves, and rules that deny everything: the agent's rules exist to override these.
+
+use std::collections::BTreeSet;
+
+use weave_kernel::names::routed_devices;
+use weave_proto::names::USUAL;
+use weave_proto::{Cidr, Names};
+
+use super::foreign::{has_our_comment, is_generated};
+
+/// The options that select certain packets.
+const SELECTORS: [&str; 6] = ["-s", "-d", "-i", "-o", "-p", "--match-set"];
+
+/// Returns such a rule. `range` has the addresses of pods.
+pub(crate) fn overridden_rule<'a>(listing: &'a str, names: &Names, range: Cidr) -> Option<&'a str> {
+    let rules_of = |chain| listing.lines().filter(move |rule| value(rule, "-A") == Some(chain));
+    // Each rule comes with whether a jump to its chain has selected certain packets.
+    let mut pending: Vec<_> =
+        rules_of("FORWARD").skip_while(|rule| !has_our_comment(rule)).map(|rule| (rule, false)).collect();
+    let mut visited = BTreeSet::new();
+    while let Some((rule, is_selected)) = pending.pop() {
+        let is_selected = is_selected || SELECTORS.iter().any(|option| value(rule, option).is_some());
+        let target = value(rule, "-j").or_else(|| value(rule, "-g"));
+        let chain = match target.filter(|_| can_match_pods(rule, names, range)) {
+            Some("DROP" | "REJECT") if is_selected => return Some(rule),
+            // Of ufw's chains, only this one has the rules of `ufw route`.
+            Some("ufw-before-forward") => "ufw-user-forward",
+            Some("ufw6-before-forward") => "ufw6-user-forward",
+            Some(chain) if !chain.starts_with("ufw") && !is_generated(chain) => chain,
+            _ => continue,
+        };
+        if visited.insert((chain, is_selected)) {
+            pending.extend(rules_of(chain).map(|rule| (rule, is_selected)));
+        }
+    }
+    None
+}
+
+/// Returns the word after an option. Skips comments, which are in quotes.
+fn value<'a>(rule: &'a str, option: &str) -> Option<&'a str> {
+    rule.split('"').step_by(2).flat_map(str::split_whitespace).skip_while(|word| *word != option).nth(1)
+}
+
+/// Returns whether a pod can be the sender or the receiver of a packet that the rule matches.
+fn can_match_pods(rule: &str, names: &Names, range: Cidr) -> bool {
+    let is_negated = |option| rule.contains(&format!("! {option} "));
+    let fits_address = |option| match value(rule, option).and_then(|text| text.parse::<Cidr>().ok()) {
+        Some(network) if is_negated(option) => {
+            !(network.contains(range.first()) && network.contains(range.last()))
+        }
+        Some(network) => network.overlaps(range),
+        None => true,
+    };
+    let is_ours = |pattern: &str| {
+        let matches =
+            |device: &str| pattern.strip_suffix('+').map_or(device == pattern, |it| device.starts_with(it));
+        names.is_port(pattern) || matches(names.port_prefix) || routed_devices(names).into_iter().any(matches)
+    };
+    let fits_device =
+        |option| value(rule, option).is_none_or(|pattern| is_ours(pattern) != is_negated(option));
+    // With second names, the agent's rules leave out the bridge of Weave Net.
+    let is_for_weave_net =
+        names.are_second() && ["-i", "-o"].iter().any(|it| value(rule, it) == Some(USUAL.bridge));
+    !is_for_weave_net
+        && ((fits_address("-s") && fits_device("-i")) || (fits_address("-d") && fits_device("-o")))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const OURS: &str = "-A FORWARD -i weave -m comment --comment weave-forward-accept -j ACCEPT";
+
+    fn find(listing: &str) -> Option<&str> {
+        overridden_rule(listing, &USUAL, "10.32.0.0/12".parse().unwrap())
+    }
+
+    #[test]
+    fn denials_for_pods_are_found_only_behind_the_accept_rules() {
+        for rules in [
+            "-A FORWARD -d 203.0.113.2/32 -j DROP",
+            "-A FORWARD -i eth0 -o veth+ -j REJECT --reject-with icmp-port-unreachable",
+            "-A FORWARD -j DOCKER-USER\n-A DOCKER-USER -p tcp -m comment --comment \"no -j ACCEPT\" -j DROP",
+            "-A FORWARD -s 10.0.0.0/8 -g office\n-A office -j DROP",
+            "-A FORWARD -j ufw-before-forward\n-A ufw-user-forward -s 10.32.0.5/32 -o eth0 -j DROP",
+        ] {
+            assert_eq!(find(&format!("{OURS}\n{rules}")), rules.lines().last());
+            assert_eq!(find(&format!("{rules}\n{OURS}")), None);
+            assert_eq!(find(rules), None);
+        }
+    }
+
+    #[test]
+    fn defaults_and_denials_for_other_packets_are_ignored() {
+        for rules in [
+            "-A FORWARD -j REJECT --reject-with icmp-host-prohibited",
+            "-A FORWARD -m conntrack --ctstate INVALID -j DROP",
+            "-A FORWARD -i docker0 -o docker0 -j DROP",
+            "-A FORWARD -s 192.168.0.0/16 -o eth0 -j DROP",
+            "-A FORWARD ! -s 10.0.0.0/8 -d 203.0.113.2/32 -j DROP",
+            "-A FORWARD -j DOCKER\n-A DOCKER ! -i docker0 -o docker0 -j DROP",
+            "-A FORWARD -j KUBE-SERVICES\n-A KUBE-SERVICES -d 10.96.0.9/32 -j REJECT",
+            "-A FORWARD -j ufw-before-forward\n-A ufw-user-input -p tcp -j DROP",
+        ] {
+            assert_eq!(find(&format!("{OURS}\n{rules}")), None);
+        }
+    }
+}

@@ -1,0 +1,54 @@
+//! Tests whether firewalls of other programs on this node let packets of pods pass.
+//!
+//! The tests of paths cannot show that: their packets begin and end at nodes, and only those of pods are forwarded. So the node
+//! sends test packets as a pod would, and the tested peers send some as if to a pod.
+
+use std::net::Ipv4Addr;
+
+use tokio::task::spawn_blocking;
+use weave_node::firewall::advice::Blockage;
+use weave_node::firewall::arrival_probe::ArrivalProbe;
+use weave_node::net::{FirewallSnapshot, NodeNetwork};
+use weave_proto::Ipv6Range;
+use weave_proto::peer::check::{FirewallCheck, FirewallDrop};
+
+pub(super) struct FirewallTest {
+    snapshot: FirewallSnapshot,
+    /// `None` if no firewall can drop forwarded packets.
+    arrivals: Option<ArrivalProbe>,
+}
+
+impl FirewallTest {
+    /// Tests the packets of this node's pods, and starts to count those of peers. `None` if the node cannot test.
+    pub(super) async fn start(node: &NodeNetwork, ipv6: Option<Ipv6Range>) -> Option<Self> {
+        let snapshot = node.probe_firewalls().await?;
+        let arrivals = match snapshot.test_address {
+            Some(address) => {
+                Some(spawn_blocking(move || ArrivalProbe::start(address, ipv6)).await.ok()?.ok()?)
+            }
+            None => None,
+        };
+        Some(Self { snapshot, arrivals })
+    }
+
+    /// Returns the address to which peers are to send.
+    pub(super) const fn address(&self) -> Option<Ipv4Addr> {
+        self.snapshot.test_address
+    }
+
+    /// Returns the result. `None` if the kernel's counters cannot be read.
+    pub(super) async fn finish(mut self) -> Option<FirewallCheck> {
+        if let Some(arrivals) = self.arrivals {
+            for family in spawn_blocking(|| arrivals.finish()).await.ok()?.ok()? {
+                self.snapshot.add_dropped_arrival(family);
+            }
+        }
+        let describe = |it: &Blockage| FirewallDrop {
+            separates_pods: it.separates_pods(),
+            reason: it.reason(),
+            help: it.remedy(),
+        };
+        let drops = self.snapshot.blockages.iter().map(describe).collect();
+        Some(FirewallCheck { closes_node: self.snapshot.closes_node, drops })
+    }
+}
