@@ -70,6 +70,7 @@ test-programs: tools
 # The programs of others that the namespace tests need. They are kept outside the clone.
 downloads: tools
 	tests/netns/fetch-nft.sh
+	tests/netns/fetch-firewalls.sh
 	tests/netns/fetch-runtimes.sh
 	tests/netns/fetch-prometheus.sh
 	tests/netns/fetch-system.sh

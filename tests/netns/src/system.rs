@@ -34,8 +34,19 @@ pub struct System {
 impl System {
     /// Creates the system in the node's network namespace.
     pub fn start(host: Arc<Host>) -> Result<Self> {
+        Self::with_programs(host, "system")
+    }
+
+    /// Creates a system with firewalld and ufw, which `fetch-firewalls.sh` provides.
+    pub fn with_firewalls(host: Arc<Host>) -> Result<Self> {
+        let system = Self::with_programs(host, "firewalls")?;
+        system.run("cp -a /usr/etc/* /etc; mount -t tmpfs tmpfs /var/log; dbus-daemon --system --fork")?;
+        Ok(system)
+    }
+
+    fn with_programs(host: Arc<Host>, programs: &str) -> Result<Self> {
         let system = Self { userland: Userland::start(&host)?, host };
-        system.userland.replace_usr("system")?;
+        system.userland.replace_usr(programs)?;
         system.run(INSTALL)?;
         Ok(system)
     }

@@ -2,6 +2,7 @@
 
 mod check;
 mod doctor;
+mod firewalls;
 mod installation;
 mod joining;
 mod mesh_settings;

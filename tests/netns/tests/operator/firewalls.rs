@@ -1,0 +1,183 @@
+//! weave works next to the real firewalld and ufw, after the commands that it prints, or those of docs/install.md.
+
+use std::net::{IpAddr, SocketAddr};
+use std::time::Duration;
+
+use anyhow::{Context as _, Result, ensure};
+use serde_json::Value;
+use weave_netns::lab::{GATEWAY, OUTSIDE};
+use weave_netns::probe::{self, PORT, Server};
+use weave_netns::system::System;
+use weave_netns::{AgentOptions, Host, Lab, Pod, dns, eventually, run_in_lab};
+
+const TIMEOUT: Duration = Duration::from_secs(60);
+/// Shorter than the 30 s after which the agent probes without a reason.
+const CURE_TIMEOUT: Duration = Duration::from_secs(15);
+const IPV6: &str = "--ipv6-prefix=auto";
+const MANUAL: &str = include_str!("../../../../docs/install.md");
+
+/// Returns the parts of a text that are in backticks.
+fn commands(text: &str) -> Vec<&str> {
+    text.split('`').skip(1).step_by(2).collect()
+}
+
+fn follow(node: &System, advice: &str) -> Result<()> {
+    ensure!(!commands(advice).is_empty(), "there is no command in: {advice}");
+    commands(advice).iter().try_for_each(|command| node.run(command).map(drop))
+}
+
+/// Returns the severity and the remedy of the doctor's check `firewall`.
+fn doctor(node: &System) -> Result<[String; 2]> {
+    let found: Vec<Value> = serde_json::from_str(&node.try_run("weave doctor --json")?.stdout)?;
+    let finding = found.iter().find(|it| it["check"] == "firewall").context("no check of the firewall")?;
+    Ok(["severity", "remedy"].map(|field| finding[field].as_str().unwrap_or_default().to_owned()))
+}
+
+/// Waits until the status has one warning for each of the `words`, and no others. Returns the warnings.
+fn wait_warnings(host: &Host, words: &[&str]) -> Result<String> {
+    eventually(CURE_TIMEOUT, &format!("{} warns of {words:?}", host.name()), || {
+        let warnings: Vec<String> = serde_json::from_value(host.status(&[])?["node"]["warnings"].take())?;
+        let text = warnings.join("\n");
+        ensure!(warnings.len() == words.len() && words.iter().all(|word| text.contains(word)), "{text}");
+        Ok(text)
+    })
+}
+
+/// Two nodes with a firewall. The operator of `a` follows the program, and that of `b` has followed the manual.
+struct Mesh {
+    pods: [Pod; 2],
+    a: System,
+    b: System,
+}
+
+impl Mesh {
+    /// `program` is the firewall's command.
+    fn new(lab: &Lab, program: &str, flags: &[&str], start: impl Fn(&System) -> Result<()>) -> Result<Self> {
+        let (a, b) = (System::with_firewalls(lab.host("a")?)?, System::with_firewalls(lab.host("b")?)?);
+        [&a, &b].into_iter().try_for_each(start)?;
+        b.run(&MANUAL.lines().filter(|line| line.starts_with(program)).collect::<Vec<_>>().join("\n"))?;
+        a.host.launch(&AgentOptions::default().flags(flags))?;
+        a.host.wait_ready()?;
+        b.host.launch(&AgentOptions::with_peers(&[&a.host]).flags(flags))?;
+        eventually(TIMEOUT, "the node with open ports points to the other", || {
+            let [_, remedy] = doctor(&b)?;
+            ensure!(commands(&remedy) == ["weave doctor"], "{remedy}");
+            Ok(())
+        })?;
+        follow(&a, &doctor(&a)?[1])?;
+        eventually(TIMEOUT, "the second node joins", || b.host.wait_ready())?;
+        eventually(TIMEOUT, "the doctor is content", || {
+            let found = [doctor(&a)?, doctor(&b)?];
+            ensure!(found.iter().all(|[severity, _]| severity == "ok"), "{found:?}");
+            Ok(())
+        })?;
+        Ok(Self { pods: [a.host.pod("one")?, b.host.pod("other")?], a, b })
+    }
+
+    /// Checks that nothing warns, that pods have all that they need, and that the nodes' other ports are closed to them.
+    fn ensure_healthy(&self, lab: &Lab) -> Result<()> {
+        let _outside = Server::start(lab.underlay(), "outside", PORT)?;
+        let [one, other] = &self.pods;
+        for (host, pod, far) in [(&self.a.host, one, other), (&self.b.host, other, one)] {
+            wait_warnings(host, &[])?;
+            let _servers = (far.serve()?, far.serve_ipv6()?, Server::start(&*host.ns()?, "node", PORT)?);
+            for server in [far.service(), far.ipv6_service()?, SocketAddr::new(OUTSIDE.parse()?, PORT)] {
+                eventually(CURE_TIMEOUT, "the pod connects", || probe::ask_tcp(pod.ns(), server))?;
+            }
+            let node: IpAddr = serde_json::from_value(host.status(&[])?["node"]["address"].take())?;
+            let name = format!("on-{}.weave.local", host.name());
+            host.weave(&["dns-add", pod.container(), "-h", &name])?;
+            eventually(CURE_TIMEOUT, "the name resolves", || {
+                dns::Client::new(pod.ns(), node)?.resolve(&name)
+            })?;
+            ensure!(dns::resolve_by_tcp(pod.ns(), node, &name)? == pod.address());
+            ensure!(
+                probe::ask_tcp(pod.ns(), SocketAddr::new(node, PORT)).is_err(),
+                "the node is open to pods"
+            );
+        }
+        eventually(TIMEOUT, "the check passes", || {
+            let output = self.b.host.weave(&["check"])?;
+            ensure!(output.contains("All is well") && !output.contains("could not test"), "{output}");
+            Ok(())
+        })
+    }
+}
+
+/// Runs `weave check`, which must fail only for the firewall of `node`. Returns what helps.
+fn failed_check(host: &Host, node: &str) -> Result<String> {
+    let finished = host.try_weave(&["check"])?;
+    let rows: Vec<_> = finished.stdout.lines().filter(|row| row.starts_with("FAILED")).collect();
+    let names_node = |row: &&str| row.split_whitespace().skip(1).take(3).eq([node, "its", "firewall"]);
+    ensure!(finished.code == Some(1) && rows.iter().all(names_node), "{}", finished.output());
+    Ok(rows.concat())
+}
+
+#[test]
+fn firewalld_passes_what_pods_need_after_the_printed_commands() {
+    run_in_lab(|lab| {
+        let mesh = Mesh::new(lab, "firewall-cmd ", &[IPV6, weave_netns::pair::PASSWORD], |node| {
+            // The uplink is not in the default zone.
+            node.run("echo '<zone><interface name=\"eth0\"/></zone>' > /etc/firewalld/zones/office.xml")?;
+            node.spawn("firewalld --nofork")?;
+            eventually(TIMEOUT, "firewalld runs", || node.run("firewall-cmd --state").map(drop))
+        })?;
+        let (a, b) = (&mesh.a, &mesh.b);
+        ensure!(a.host.try_weave(&["check"])?.code == Some(1));
+        follow(a, &wait_warnings(&a.host, &["forwarded packets", "forwarded IPv6 packets", "DNS"])?)?;
+        wait_warnings(&a.host, &[])?;
+        // The manual's commands are for IPv4.
+        follow(b, &eventually(TIMEOUT, "only b fails", || failed_check(&a.host, "b"))?)?;
+        // The last command was a reload, after which firewalld has only its saved rules.
+        mesh.ensure_healthy(lab)?;
+
+        // With the bridge in the zone trusted, only packets from other nodes are rejected.
+        b.run(
+            "firewall-cmd --permanent --delete-policy=weave-ipv4
+            firewall-cmd --permanent --zone=trusted --add-interface=weave
+            firewall-cmd --reload",
+        )?;
+        let (_server, [one, other]) = (mesh.pods[1].serve()?, &mesh.pods);
+        ensure!(probe::ask_tcp(one.ns(), other.service()).is_err());
+        follow(b, &eventually(TIMEOUT, "only b fails", || failed_check(&a.host, "b"))?)?;
+        eventually(TIMEOUT, "the pod connects", || probe::ask_tcp(one.ns(), other.service()).map(drop))
+    });
+}
+
+#[test]
+fn ufw_keeps_the_printed_rules_and_its_denials_can_hold() {
+    run_in_lab(|lab| {
+        let mesh = Mesh::new(lab, "ufw ", &[IPV6], |node| node.run("ufw --force enable").map(drop))?;
+        let (a, [one, other]) = (&mesh.a, &mesh.pods);
+        follow(a, &wait_warnings(&a.host, &["DNS"])?)?;
+        wait_warnings(&a.host, &[])?;
+        // As at a boot, ufw starts with empty tables.
+        a.run("/usr/lib/ufw/ufw-init flush-all; /usr/lib/ufw/ufw-init start")?;
+        mesh.ensure_healthy(lab)?;
+
+        let _servers = (Server::start(lab.underlay(), "outside", PORT)?, one.serve()?, one.serve_ipv6()?);
+        let ask = |address: &str| probe::ask_tcp(one.ns(), SocketAddr::new(address.parse()?, PORT));
+        a.run(&format!("ufw route deny from 10.32.0.0/12 to {OUTSIDE}"))?;
+        let warning = wait_warnings(&a.host, &[OUTSIDE])?;
+        ask(OUTSIDE)?;
+        let mut steps = commands(&warning);
+        let setting = steps.pop().context("the warning names no setting")?;
+        a.run(&steps.join("\n"))?;
+        a.host.stop_agent()?;
+        let wrapper = vec!["env".to_owned(), setting.to_owned()];
+        a.host.launch(&AgentOptions { wrapper, ..AgentOptions::default().flag(IPV6) })?;
+        a.host.wait_ready()?;
+        eventually(TIMEOUT, "the check passes", || a.host.weave(&["check"]))?;
+        wait_warnings(&a.host, &[])?;
+        ensure!(ask(OUTSIDE).is_err(), "the rule does not hold");
+        ask(GATEWAY)?;
+        for server in [one.service(), one.ipv6_service()?] {
+            eventually(TIMEOUT, "the pod connects", || probe::ask_tcp(other.ns(), server))?;
+        }
+
+        // This rule leaves out the packets from other nodes.
+        a.run("ufw route delete allow from 10.32.0.0/12; ufw route allow in on weave")?;
+        follow(a, &eventually(TIMEOUT, "only a fails", || failed_check(&mesh.b.host, "a"))?)?;
+        probe::ask_tcp(other.ns(), one.service()).map(drop)
+    });
+}
