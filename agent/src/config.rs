@@ -227,6 +227,13 @@ pub struct NodeSettings {
     #[arg(long, value_name = "BYTES", env = "WEAVE_MTU", default_value = "0", value_parser = parse_mtu)]
     pub mtu: Mtu,
 
+    /// Drop packets that other hosts route to the pods' range through this node
+    ///
+    /// Use it if strangers share the node's network. Published ports and Services keep working.
+    #[arg(long, value_name = "SWITCH", env = "WEAVE_NO_GATEWAY", num_args = 0..=1, require_equals = true, action = ArgAction::Set,
+          default_value = "false", default_missing_value = "true", value_parser = parse_lenient_switch)]
+    pub no_gateway: bool,
+
     /// Keep the client's address of connections from outside to pods of this node
     ///
     /// Services with externalTrafficPolicy: Local need it. With --kubernetes it is on by default.

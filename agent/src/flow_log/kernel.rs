@@ -54,10 +54,11 @@ fn clear_set(netfilter: &Netlink, id: SetId<'_>) -> Result<(), KernelError> {
 }
 
 /// Returns the open connections that this node counts, and that had a packet within `max_idle`. `is_local` returns whether a pod
-/// of this node or its bridge has an IPv4 address.
+/// of this node or its bridge has an IPv4 address. `own_addresses` are those of all the node's devices.
 pub(super) fn open_connections(
     snapshot: &NodeSnapshot,
     is_local: impl Fn(IpAddr) -> bool,
+    own_addresses: &[IpAddr],
     max_idle: Duration,
 ) -> io::Result<OpenConnections> {
     let netfilter = Netlink::open_netfilter().map_err(io::Error::other)?;
@@ -68,8 +69,13 @@ pub(super) fn open_connections(
         let (source, destination) = (original.source, replies.source);
         let is_masqueraded = replies.destination != source;
         let stays_in_overlay = snapshot.universe.contains(to_ipv4(snapshot.ipv6, destination));
-        let is_counted_here =
-            is_local(destination) || (is_local(source) && (is_masqueraded || !stays_in_overlay));
+        let is_gateway = stays_in_overlay
+            && is_masqueraded
+            && original.destination == destination
+            && !own_addresses.contains(&source);
+        let is_counted_here = is_gateway
+            || is_local(destination)
+            || (is_local(source) && (is_masqueraded || !stays_in_overlay));
         if is_counted_here && idle <= max_idle {
             let key = SightingKey {
                 source: Some(source),

@@ -182,7 +182,26 @@ impl Namer {
             }
         };
         let destination_end = self.with_domain(end(destination)?, source);
-        Some(FlowKey { protocol, port, ..FlowKey::between(end(source)?, destination_end, is_denied) })
+        let source_end = self.with_gateway(end(source)?, destination, network.snapshot);
+        Some(FlowKey { protocol, port, ..FlowKey::between(source_end, destination_end, is_denied) })
+    }
+
+    /// Names this node as the gateway of an outside source, if the destination is on another node.
+    fn with_gateway(
+        &self,
+        source: Arc<End>,
+        destination: Option<IpAddr>,
+        snapshot: &NodeSnapshot,
+    ) -> Arc<End> {
+        if let End::Outside { address, .. } = *source
+            && let Some(pod) = destination.map(|it| to_ipv4(snapshot.ipv6, it))
+            && snapshot.universe.contains(pod)
+            && !snapshot.own_ranges.iter().any(|range| range.contains(pod))
+        {
+            let gateway = Some(self.status.borrow().nickname.to_string());
+            return Arc::new(End::Outside { address, domain: None, gateway });
+        }
+        source
     }
 
     /// Gives an outside destination the name for which the source has got its address. That is known only for pods whose
@@ -191,7 +210,7 @@ impl Namer {
         if let (&End::Outside { address, .. }, Some(pod)) = (&*destination, source)
             && let Some(name) = self.policies.domain_names(pod, address).first()
         {
-            return Arc::new(End::Outside { address, domain: Some(name.to_string()) });
+            return Arc::new(End::Outside { address, domain: Some(name.to_string()), gateway: None });
         }
         destination
     }
@@ -208,7 +227,7 @@ impl Namer {
         }
         Naming::Known(Arc::new(match nodes.get(&address) {
             Some(name) => End::Node { name: name.clone(), address: Some(address) },
-            None => End::Outside { address, domain: None },
+            None => End::Outside { address, domain: None, gateway: None },
         }))
     }
 

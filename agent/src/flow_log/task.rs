@@ -173,7 +173,12 @@ impl FlowLogger {
                 self.namer.own_addresses = own;
                 let max_idle = self.last_open.map_or(MAX_FIRST_IDLE, |last| last.elapsed() + ROUND_INTERVAL);
                 let local = self.namer.local.addresses();
-                kernel::open_connections(snapshot, |address| local.contains(&address), max_idle)
+                kernel::open_connections(
+                    snapshot,
+                    |address| local.contains(&address),
+                    &self.namer.own_addresses,
+                    max_idle,
+                )
             });
         self.open_due = begun + OPEN_INTERVAL.max(begun.elapsed() * OPEN_COST_FACTOR);
         self.open_error = read.as_ref().err().map(|error| format!("cannot list the open ones: {error}"));

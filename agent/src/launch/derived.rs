@@ -134,6 +134,7 @@ pub(super) fn host_options(settings: &Settings) -> HostOptions {
         no_masquerade: settings.node.no_masquerade.clone().unwrap_or_default().0,
         masqueraded_peers: BTreeSet::new(),
         keep_client_addresses: settings.keeps_client_addresses(),
+        is_gateway: !settings.node.no_gateway,
         forward_accept: settings.node.forward_accept,
         serves_dns: settings.serves_dns(),
         control_port: settings.mesh.port.get(),

@@ -56,6 +56,9 @@ pub enum End {
         /// The name that the source has resolved to this address, if it is known.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         domain: Option<String>,
+        /// The node through which this source has reached a pod of another node. Policies see that node as the source.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        gateway: Option<String>,
     },
     /// An address in the range of pods. No pod had it, or the agent of its node did not name it.
     Unnamed {
@@ -170,7 +173,7 @@ impl End {
         let texts = match self {
             Self::Workload(it) => it.namespace.len() + it.name.len() + it.kind.len() + it.detail_bytes(),
             Self::Container { name } | Self::Node { name, .. } => name.len(),
-            Self::Outside { domain, .. } => domain.as_ref().map_or(0, String::len),
+            Self::Outside { domain, gateway, .. } => domain.iter().chain(gateway).map(String::len).sum(),
             Self::Unnamed { .. } | Self::Many => 0,
         };
         END_BYTES + texts
@@ -183,8 +186,9 @@ impl fmt::Display for End {
             Self::Workload(Workload { namespace, name, .. }) => write!(f, "{namespace}/{name}"),
             Self::Container { name } => f.write_str(name),
             Self::Node { name, .. } => write!(f, "node {name}"),
-            Self::Outside { address, domain: Some(domain) } => write!(f, "{domain} ({address})"),
-            Self::Outside { address, domain: None } | Self::Unnamed { address } => write!(f, "{address}"),
+            Self::Outside { address, gateway: Some(node), .. } => write!(f, "{address} via {node}"),
+            Self::Outside { address, domain: Some(domain), .. } => write!(f, "{domain} ({address})"),
+            Self::Outside { address, .. } | Self::Unnamed { address } => write!(f, "{address}"),
             Self::Many => f.write_str("(many)"),
         }
     }

@@ -33,7 +33,7 @@ fn is_called(end: &End, text: &str) -> bool {
         End::Node { name, address } => {
             text.trim_start_matches("node ") == name || address.is_some_and(|address| covers(text, address))
         }
-        End::Outside { address, domain } => covers(text, *address) || domain.as_deref() == Some(text),
+        End::Outside { address, domain, .. } => covers(text, *address) || domain.as_deref() == Some(text),
         End::Unnamed { address } => covers(text, *address),
         End::Many => true,
     }

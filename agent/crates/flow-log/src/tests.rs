@@ -23,7 +23,11 @@ fn workload(namespace: &str, name: &str) -> Arc<End> {
 }
 
 fn outside(number: u32) -> Arc<End> {
-    Arc::new(End::Outside { address: IpAddr::from((0xc600_0000 + number).to_be_bytes()), domain: None })
+    Arc::new(End::Outside {
+        address: IpAddr::from((0xc600_0000 + number).to_be_bytes()),
+        domain: None,
+        gateway: None,
+    })
 }
 
 fn tcp(source: &Arc<End>, destination: &Arc<End>, port: u16) -> FlowKey {

@@ -164,6 +164,8 @@ impl Field {
     pub const CONNECTION_STATE: Self = Self { source: Source::Connection(0), length: 4, mask: None };
     /// 0 for a packet of the connection's client, 1 for a reply. The rule ends if the packet is not tracked.
     pub const CONNECTION_DIRECTION: Self = Self { source: Source::Connection(1), length: 1, mask: None };
+    /// Flags for what has happened to the connection (`IPS_…`, host byte order). The rule ends if the packet is not tracked.
+    pub const CONNECTION_STATUS: Self = Self { source: Source::Connection(2), length: 4, mask: None };
     /// The labels of the packet's connection, one bit each (host byte order).
     pub const CONNECTION_LABELS: Self =
         Self { source: Source::Connection(CT_LABELS), length: 16, mask: None };

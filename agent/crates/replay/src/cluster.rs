@@ -231,8 +231,13 @@ pub(crate) fn domain_of(end: &End) -> Option<DomainName> {
     domain.parse().ok()
 }
 
+/// Returns whether policies decide on a flow. For a host behind a gateway, they decide on the gateway's own flow instead.
+pub(crate) fn is_subject_to_policies(flow: &Flow) -> bool {
+    !is_from_own_node(flow) && !matches!(*flow.key.source, End::Outside { gateway: Some(_), .. })
+}
+
 /// Returns whether a flow goes only from a node to its own pods, as the kubelet's probes do. No policy denies those.
-pub(crate) fn is_from_own_node(flow: &Flow) -> bool {
+fn is_from_own_node(flow: &Flow) -> bool {
     // The node of the destination counts a connection.
     let End::Node { name, .. } = &*flow.key.source else { return false };
     flow.nodes.len() == 1 && flow.nodes.contains(name)

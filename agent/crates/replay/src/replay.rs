@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use weave_flow_log::{End, Flow, Protocol};
 use weave_policy::{Decision, Direction, Policy, Verdict};
 
-use crate::cluster::{Cluster, is_from_own_node};
+use crate::cluster::{Cluster, is_subject_to_policies};
 
 /// A flow as the operator reads it. The flows of a workload's variants have the same name.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -67,7 +67,7 @@ pub fn replay(flows: &[Flow], before: &Cluster, after: &Cluster) -> Replay {
     let mut replay = Replay { flows: names.len(), ..Replay::default() };
     let changes = [Direction::Egress, Direction::Ingress]
         .map(|direction| (direction, after.changed_policies(before, direction)));
-    for flow in allowed.into_iter().filter(|flow| !is_from_own_node(flow)) {
+    for flow in allowed.into_iter().filter(|flow| is_subject_to_policies(flow)) {
         let (old, new) = (before.decide(flow), after.decide(flow));
         if new.is_allowed() || new == old {
             // The verdicts lack the policies of an unknown end itself.

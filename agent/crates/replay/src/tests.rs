@@ -28,7 +28,7 @@ fn end(pod: &Pod) -> End {
 }
 
 fn outside(address: &str) -> End {
-    End::Outside { address: address.parse().unwrap(), domain: None }
+    End::Outside { address: address.parse().unwrap(), domain: None, gateway: None }
 }
 
 /// Returns an allowed flow with one connection, which `node1` has counted.
@@ -67,4 +67,15 @@ fn replay_suggestion(suggestion: &Suggestion, flows: &[Flow], cluster: &Cluster)
 /// Returns each flow as `SOURCE DESTINATION PORT`.
 fn lines<'a>(names: impl Iterator<Item = &'a FlowName>) -> Vec<String> {
     names.map(|name| format!("{} {} {}", name.source, name.destination, name.port)).collect()
+}
+
+#[test]
+fn host_behind_a_gateway_is_not_judged_by_its_address() {
+    let db = pod("shop/db", "app=db");
+    let routed =
+        End::Outside { address: [192, 0, 2, 1].into(), domain: None, gateway: Some("node1".to_owned()) };
+    let flows = [routed, outside("192.0.2.2")].map(|source| flow(source, end(&db), Protocol::Tcp, 5432));
+    let closed = "{metadata: {name: closed, namespace: shop}, spec: {podSelector: {}}}";
+    let replay = crate::replay(&flows, &cluster(&[&db], &[]), &cluster(&[&db], &[closed]));
+    assert_eq!(lines(replay.denied.keys()), ["192.0.2.2 shop/db 5432"]);
 }

@@ -74,6 +74,8 @@ pub struct HostOptions {
     /// Whether clients outside the overlay keep their address when they connect to a pod of this node (`NO_MASQ_LOCAL`
     /// of Weave Net). Otherwise they get the node's address.
     pub keep_client_addresses: bool,
+    /// Whether other hosts may route packets into the mesh's range through this node.
+    pub is_gateway: bool,
     /// What to do if another program's firewall drops forwarded packets.
     pub forward_accept: ForwardAccept,
     /// Whether pods send DNS queries to the node's address.
@@ -117,6 +119,7 @@ impl Default for HostOptions {
             no_masquerade: Vec::new(),
             masqueraded_peers: BTreeSet::new(),
             keep_client_addresses: true,
+            is_gateway: true,
             forward_accept: ForwardAccept::Auto,
             serves_dns: false,
             control_port: USUAL.control_port,

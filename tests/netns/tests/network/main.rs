@@ -14,6 +14,7 @@ mod express_queue;
 mod firewalls;
 mod flow_cache;
 mod flow_log;
+mod gateway;
 mod guard;
 mod hosts;
 mod idle;

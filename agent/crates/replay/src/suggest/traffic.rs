@@ -6,7 +6,7 @@ use std::net::IpAddr;
 use weave_flow_log::{End, Flow};
 use weave_policy::{DomainName, Protocol};
 
-use crate::cluster::{Cluster, WorkloadName, domain_of, is_from_own_node};
+use crate::cluster::{Cluster, WorkloadName, domain_of, is_subject_to_policies};
 
 /// A resolver repeats a question by TCP if the answer is large. That is rare, so the log may have only UDP.
 const DNS_PORTS: [Port; 2] =
@@ -56,7 +56,7 @@ pub(super) fn collect<'a>(
     cluster: &Cluster,
 ) -> TrafficBySubject {
     let mut traffic: TrafficBySubject = subjects.map(|name| (name.clone(), Traffic::default())).collect();
-    for flow in flows.iter().filter(|flow| !is_from_own_node(flow)) {
+    for flow in flows.iter().filter(|flow| is_subject_to_policies(flow)) {
         let port = Port { protocol: flow.key.protocol.for_policies(), number: flow.key.port };
         // Only a rule without ports would match such a flow, and that would open all ports.
         if port.protocol == Protocol::Other || port.number == 0 {

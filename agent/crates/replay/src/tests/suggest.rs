@@ -121,7 +121,11 @@ fn node_in_the_pods_range_gets_a_block_for_each_family() {
 fn resolved_host_is_allowed_by_its_name_and_not_its_address() {
     let web = pod("shop/web", "app=web");
     let to = |address: &str, domain: Option<&str>| {
-        let host = End::Outside { address: address.parse().unwrap(), domain: domain.map(str::to_owned) };
+        let host = End::Outside {
+            address: address.parse().unwrap(),
+            domain: domain.map(str::to_owned),
+            gateway: None,
+        };
         flow(end(&web), host, Protocol::Tcp, 443)
     };
     let flows = [

@@ -50,11 +50,13 @@ pub enum DropReason {
     ToHiddenNode,
     /// A pod sent an ICMP error about a packet that was not sent to it, or about the MTU between two nodes.
     ForgedIcmp,
+    /// Another host sent to the pods' range through this node, which has `--no-gateway`.
+    NoGateway,
 }
 
 impl DropReason {
     /// All reasons, those of the guard first.
-    pub const ALL: [Self; 17] = [
+    pub const ALL: [Self; 18] = [
         Self::ForgedAddress,
         Self::ForgedMac,
         Self::ForgedArp,
@@ -72,6 +74,7 @@ impl DropReason {
         Self::PodToAgent,
         Self::ToHiddenNode,
         Self::ForgedIcmp,
+        Self::NoGateway,
     ];
 
     /// Returns the counter's name.
@@ -94,6 +97,7 @@ impl DropReason {
             Self::PodToAgent => "pod_to_agent",
             Self::ToHiddenNode => "to_hidden_node",
             Self::ForgedIcmp => "forged_icmp",
+            Self::NoGateway => "no_gateway",
         }
     }
 
@@ -109,6 +113,7 @@ impl DropReason {
                 | Self::PodToAgent
                 | Self::ToHiddenNode
                 | Self::ForgedIcmp
+                | Self::NoGateway
         );
         if is_routed { TableFamily::Inet } else { TableFamily::Bridge }
     }

@@ -5,7 +5,7 @@
 //!
 //! [`routed`] has the rules of the table `inet weave`, and [`guard`] those of `bridge weave`. With `--multicast`,
 //! [`multicast`] adds rules to both tables, and with `--migrate-from`, [`old_network`] adds some to the first. So does
-//! [`flow_log`], unless the log is off.
+//! [`flow_log`], unless the log is off, and [`no_gateway`] with the option of that name.
 
 mod common;
 mod flow_log;
@@ -14,6 +14,7 @@ mod icmp;
 mod inputs;
 mod masquerade;
 mod multicast;
+mod no_gateway;
 mod old_network;
 mod routed;
 
@@ -33,8 +34,9 @@ impl SkeletonInputs {
                 && !(self.no_masquerade.is_empty() && Set::OF_NO_MASQUERADE.contains(set))
         };
         let sets = || Set::ALL.into_iter().filter(is_used);
-        // The rules for multicast add their counter themselves.
-        let reasons = || DropReason::ALL.into_iter().filter(|&reason| reason != DropReason::MulticastRate);
+        // The rules of these options add their counters themselves.
+        let optional = [DropReason::MulticastRate, DropReason::NoGateway];
+        let reasons = || DropReason::ALL.into_iter().filter(|reason| !optional.contains(reason));
         let table = |table_family, chains| {
             let counters = reasons().filter(|it| it.table_family() == table_family).map(DropReason::name);
             let sets = sets().filter(|set| set.table_family() == table_family).map(Set::description);
@@ -45,6 +47,9 @@ impl SkeletonInputs {
         let mut routed = table(TableFamily::Inet, self.routed_chains());
         if self.has_flow_log {
             flow_log::extend(&mut routed, self.names, IpFamily::enabled(has_ipv6));
+        }
+        if !self.is_gateway {
+            no_gateway::extend(&mut routed, self);
         }
         if let Some(range) = self.ipv6 {
             icmp::note_narrow_paths(&mut routed, range);

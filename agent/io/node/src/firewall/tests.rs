@@ -29,6 +29,7 @@ fn applied(sources: &[Element]) -> (Ruleset, ObservedRuleset) {
         ipv6: None,
         no_masquerade: Vec::new(),
         keep_client_addresses: true,
+        is_gateway: true,
         control_port: 6783,
         tcp_port: None,
         http_ports: BTreeSet::new(),

@@ -17,6 +17,8 @@ pub(super) const MASQUERADE_MARK: u32 = 0x4000;
 /// The prefix of the names of the VXLAN and TUN devices.
 pub(super) const TUNNEL_PREFIX: &str = "weave-";
 
+/// The priority `dstnat`, at which other programs translate destination addresses.
+pub(super) const DSTNAT: i32 = -100;
 /// The priority `srcnat`, at which other programs translate source addresses.
 pub(super) const SRCNAT: i32 = 100;
 
@@ -75,6 +77,12 @@ pub(super) fn count_and_drop(rule: Rule, reason: DropReason) -> Rule {
 pub(super) fn leaving_overlay(names: &Names, rule: Rule) -> Rule {
     except_devices(rule, Field::OUTPUT_NAME, &["lo", names.bridge, VXLAN, VXLAN6, TUN])
         .differs(Field::OUTPUT_NAME, names.port_prefix)
+}
+
+/// Returns a field that is zero unless the connection's destination is translated, as for a published port or a Service.
+pub(super) fn dnat_flag() -> Field {
+    const IPS_DST_NAT: u32 = 1 << 5;
+    Field::CONNECTION_STATUS.masked(IPS_DST_NAT.to_ne_bytes())
 }
 
 /// Matches UDP packets to an agent's port.

@@ -30,6 +30,8 @@ pub(crate) struct SkeletonInputs {
     pub no_masquerade: Vec<Cidr>,
     /// Whether clients outside the overlay keep their address towards local pods.
     pub keep_client_addresses: bool,
+    /// Whether other hosts may route packets into the mesh's range through this node.
+    pub is_gateway: bool,
     /// The UDP port for links between agents.
     pub control_port: u16,
     /// The TCP port for links.
@@ -85,6 +87,7 @@ impl SkeletonInputs {
             ipv6: spec.options.ipv6,
             no_masquerade: spec.options.no_masquerade.clone(),
             keep_client_addresses: spec.options.keep_client_addresses,
+            is_gateway: spec.options.is_gateway,
             control_port: spec.options.control_port,
             tcp_port: spec.options.tcp_port,
             http_ports: spec.options.http_ports.clone(),

@@ -17,6 +17,7 @@ use super::common::{
     DESTINATION, INTO_OVERLAY, MASQUERADE_MARK, SOURCE, TUNNEL_PREFIX, count_and_drop, differs_network,
     equals_network, leaving_overlay, prepend, rule, to_agent_port,
 };
+use super::flow_log::COUNT_LEAVING;
 use crate::firewall::drop_reason::DropReason;
 use crate::firewall::elements::device;
 
@@ -31,6 +32,12 @@ pub(super) fn extend(table: &mut Table, names: &Names, old: OldNetwork, mesh_ran
     let from_old_pods = to_agent_port(equals_network(rule().ipv4(), SOURCE, old.range));
     let to_agents = leaving_overlay(names, differs_network(from_old_pods, DESTINATION, old.range));
     prepend(table, "to_other_agents", [count_and_drop(to_agents, DropReason::PodToAgent)]);
+
+    // Old pods keep their address, so the node of the destination counts their connections.
+    let to_other_node = between(rule().equals(Field::OUTPUT_NAME, TUNNEL_PREFIX), old.range, mesh_range);
+    if table.chains.iter().any(|chain| chain.name == COUNT_LEAVING) {
+        prepend(table, COUNT_LEAVING, [to_other_node.accept()]);
+    }
 
     // A node without an address lacks this chain.
     if table.chains.iter().all(|chain| chain.name != INTO_OVERLAY) {

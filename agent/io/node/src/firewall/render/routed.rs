@@ -49,10 +49,10 @@ use weave_nftables::{BaseHook, Chain, Field, Hook, Icmpv6, Layer, Rule};
 use weave_proto::{Cidr, Names};
 
 use super::common::{
-    DESTINATION, DESTINATION6, EMBEDDED_SOURCE, FRAME_FROM, ICMP_TYPE, INTO_OVERLAY, LOCAL, MASQUERADE_MARK,
-    PORT, REDIRECT, SOURCE, SOURCE_PORT, SOURCE6, SRCNAT, TO_HOST, TUNNEL_PREFIX, base_chain, chain,
-    count_and_drop, differs_network, equals_network, equals_prefix, except_devices, leaving_overlay, rule,
-    to_agent_port, to_vxlan,
+    DESTINATION, DESTINATION6, DSTNAT, EMBEDDED_SOURCE, FRAME_FROM, ICMP_TYPE, INTO_OVERLAY, LOCAL,
+    MASQUERADE_MARK, PORT, REDIRECT, SOURCE, SOURCE_PORT, SOURCE6, SRCNAT, TO_HOST, TUNNEL_PREFIX,
+    base_chain, chain, count_and_drop, differs_network, equals_network, equals_prefix, except_devices,
+    leaving_overlay, rule, to_agent_port, to_vxlan,
 };
 use super::inputs::{PodFamily, SkeletonInputs};
 use super::{icmp, masquerade};
@@ -66,8 +66,6 @@ const GROUPS_MASK: u32 = !3;
 const RAW: i32 = -300;
 /// Before all translations of source addresses, including the agent's.
 const BEFORE_SNAT: i32 = SRCNAT - 20;
-/// The priority `dstnat`, at which other programs translate destination addresses.
-const DSTNAT: i32 = -100;
 /// A frame's source and type as one value.
 const FRAME_SENDER: Field = Field::payload(Layer::Link, 6, 8);
 /// The type of the frame in a VXLAN packet, after the headers of UDP and VXLAN and two MAC addresses.
