@@ -167,11 +167,14 @@ pub(super) fn rmpeer(agent: &AgentClient, args: &RmpeerArgs, terminal: &mut Term
         writeln!(terminal.err, "note: {note}")?;
     }
     let mut outcomes = Vec::new();
-    let mut worst = Exit::Done;
+    let (mut worst, mut has_removed) = (Exit::Done, false);
     for (peer, result) in args.peers.iter().zip(request_removals(agent, &args.peers)) {
         match result {
             Ok(done) if args.output.json => outcomes.push(json!({ "peer": peer, "done": done })),
-            Ok(done) => print_done(&done, args.output, terminal)?,
+            Ok(done) => {
+                print_done(&done, args.output, terminal)?;
+                has_removed = true;
+            }
             Err(ClientError::Refused(failure)) => {
                 worst = worst.max(CommandError::Client(ClientError::Refused(failure.clone())).exit());
                 if args.output.json {
@@ -186,6 +189,18 @@ pub(super) fn rmpeer(agent: &AgentClient, args: &RmpeerArgs, terminal: &mut Term
     }
     if args.output.json {
         terminal.print_json(&outcomes)?;
+    } else if has_removed {
+        writeln!(terminal.err, "note: {CAN_RETURN}")?;
     }
     if worst == Exit::Done { Ok(()) } else { Err(CommandError::Printed(worst)) }
 }
+
+/// The note after a removal.
+const CAN_RETURN: &str = "\
+a removed node joins again when it is switched on. Only a new cluster secret keeps it out.
+Create one with `head -c 32 /dev/urandom | base64`. Then edit /var/lib/weave/cluster-secret, or your --secret-file.
+After each step, wait until the agents of all nodes have logged \"cluster secret changed\":
+  1. Add the new secret as the second line.
+  2. Swap the two lines.
+  3. Delete the second line, on all nodes within an hour.
+In Kubernetes, or without such a file, follow \"Change the cluster secret\" in docs/operate.md.";

@@ -75,6 +75,8 @@ pub(crate) enum Input {
     },
     /// The operator removes peers to connect to.
     Forget { targets: Vec<Target>, done: Done },
+    /// The fingerprints of the accepted cluster secrets.
+    Secrets(BTreeSet<u64>),
     /// The keys that the Kubernetes Nodes list.
     NodeKeys(BTreeSet<PeerKey>),
     /// The cluster's roster of outside machines, and the peers that the Nodes name.
@@ -275,6 +277,7 @@ impl EventLoop {
                 self.router.forget(&targets, now);
                 changes.push(done);
             }
+            Input::Secrets(secrets) => self.router.handle_secrets(secrets, now),
             Input::NodeKeys(keys) => self.router.set_node_keys(&keys, now),
             Input::Roster(stored, peers, caller) => {
                 drop(caller.send(self.router.sync_roster(stored.as_deref(), peers, now)));

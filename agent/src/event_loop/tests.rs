@@ -236,6 +236,7 @@ fn router(me: &Identity, others: &[PeerName]) -> Router {
         restored: weave_ipam::Restored::default(),
         paths: Vec::new(),
         outside: Default::default(),
+        trust: Default::default(),
         encryption: EncryptionPolicy::default(),
     };
     Router::new(config, 1, Instant::now()).unwrap()

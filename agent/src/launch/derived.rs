@@ -74,6 +74,7 @@ pub(super) fn router(
         },
         paths: loaded.paths,
         outside: loaded.outside,
+        trust: loaded.trust,
     };
     let router = Router::new(config, u64::from_ne_bytes(random_bytes()), Instant::now())?;
     Ok(router

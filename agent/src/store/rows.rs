@@ -8,7 +8,7 @@ use weave_overlay::SavedPath;
 use weave_proto::local::cni::AttachmentKey;
 use weave_proto::peer::ipam::{Founding, IpamPhase, IpamState};
 use weave_proto::{PeerName, PeerUid};
-use weave_router::{OutsideMachines, StoreOp};
+use weave_router::{OutsideMachines, SavedTrust, StoreOp};
 use weave_topology::{SavedPeer, Target};
 
 use super::table::{Changes, Table};
@@ -16,6 +16,7 @@ use super::{Store, StoreError, migrations};
 
 // The keys of single rows. The parent module's header lists the tables.
 const SELF: &str = "self";
+const TRUST: &str = "trust";
 const STATE: &str = "state";
 const GENERATION: &str = "generation";
 const REMOVED: &str = "removed";
@@ -37,6 +38,7 @@ pub(crate) struct Loaded {
     pub paths: Vec<SavedPath>,
     /// The owners that are machines outside the cluster.
     pub outside: OutsideMachines,
+    pub trust: SavedTrust,
 }
 
 impl Loaded {
@@ -53,6 +55,7 @@ pub(super) struct StoredRows {
     pub(super) peers: Vec<SavedPeer>,
     paths: Vec<SavedPath>,
     outside: OutsideMachines,
+    trust: SavedTrust,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -95,6 +98,7 @@ pub(super) fn load(store: &Store) -> Result<StoredRows, StoreError> {
         peers: read_all(store, Table::Peers)?,
         paths: read_all(store, Table::Paths)?,
         outside: read_one(store, Table::Ipam, OUTSIDE)?.unwrap_or_default(),
+        trust: read_one(store, Table::Identity, TRUST)?.unwrap_or_default(),
     })
 }
 
@@ -141,8 +145,8 @@ pub(super) fn save_start(
         }
         saved => saved?,
     }
-    let StoredRows { ipam, targets, peers, paths, outside, .. } = found;
-    Ok((store, Loaded { identity, ipam, targets, peers, paths, outside }))
+    let StoredRows { ipam, targets, peers, paths, outside, trust, .. } = found;
+    Ok((store, Loaded { identity, ipam, targets, peers, paths, outside, trust }))
 }
 
 /// Generates the identity of the peer that replaces a removed one on this node. The new peer keeps the old one's ring, so
@@ -163,6 +167,7 @@ pub(super) fn add_changes(changes: &mut Changes, op: StoreOp) -> Result<(), Stor
         }
         StoreOp::Path(path) => put(changes, Table::Paths, &path.peer.to_string(), &path),
         StoreOp::Outside(machines) => put(changes, Table::Ipam, OUTSIDE, &machines),
+        StoreOp::Trust(trust) => put(changes, Table::Identity, TRUST, &trust),
         StoreOp::ForgetPeers(names) => {
             for name in names {
                 delete(changes, Table::Peers, name.to_string());

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use weave_overlay::SavedPath;
 use weave_proto::PeerName;
 use weave_proto::peer::IpamState;
-use weave_router::{OutsideMachines, StoreOp};
+use weave_router::{OutsideMachines, SavedTrust, StoreOp};
 use weave_simnet::IpamDisk;
 use weave_topology::{SavedPeer, Target};
 
@@ -20,6 +20,7 @@ pub struct Disk {
     pub(crate) peers: BTreeMap<PeerName, SavedPeer>,
     pub(crate) paths: BTreeMap<PeerName, SavedPath>,
     pub(crate) outside: OutsideMachines,
+    pub(crate) trust: SavedTrust,
 }
 
 impl Disk {
@@ -44,6 +45,7 @@ impl Disk {
                     self.paths.retain(|name, _| !names.contains(name));
                 }
                 StoreOp::Outside(machines) => self.outside = machines,
+                StoreOp::Trust(trust) => self.trust = trust,
                 StoreOp::Path(path) => drop(self.paths.insert(path.peer, path)),
                 StoreOp::Peers(peers) => self.peers.extend(peers.into_iter().map(|peer| (peer.name, peer))),
             }

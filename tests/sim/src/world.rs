@@ -187,6 +187,7 @@ impl Machine {
             encryption: self.setup.encryption.clone(),
             paths: self.disk.paths.values().copied().collect(),
             outside: self.disk.outside.clone(),
+            trust: self.disk.trust.clone(),
         }
     }
 }

@@ -1,8 +1,9 @@
 //! The configuration of a [`Router`](crate::Router), and its outputs.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 
+use serde::{Deserialize, Serialize};
 use weave_ipam::{Answer, RequestError, RequestId};
 use weave_overlay::{EncryptionPolicy, Probe, SavedPath};
 use weave_proto::local::control::Failure;
@@ -27,6 +28,17 @@ pub struct Config {
     pub paths: Vec<SavedPath>,
     /// The stored machines outside the cluster.
     pub outside: OutsideMachines,
+    /// The stored effects of withdrawn cluster secrets.
+    pub trust: SavedTrust,
+}
+
+/// The accepted cluster secrets, and the peers that may have none of them.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SavedTrust {
+    /// The fingerprints of the secrets.
+    pub(crate) secrets: BTreeSet<u64>,
+    pub(crate) unconfirmed: BTreeSet<PeerName>,
+    pub(crate) locked_out: BTreeSet<PeerName>,
 }
 
 /// Machines outside a Kubernetes cluster, each with its host name if that is known.
@@ -47,6 +59,8 @@ pub enum StoreOp {
     ForgetPeers(Vec<PeerName>),
     /// Replaces the machines outside the cluster.
     Outside(OutsideMachines),
+    /// Replaces the effects of withdrawn cluster secrets.
+    Trust(SavedTrust),
 }
 
 impl StoreOp {

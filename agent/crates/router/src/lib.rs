@@ -17,13 +17,13 @@
 //!
 //! The router itself only requests the node's own address ([`node`]), limits the gossip of the allocator (`ipam_gossip`),
 //! replicates names and multicast groups (`directory`), passes on queries of the operator (`queries`), and tracks the
-//! machines outside a cluster (`outside`).
+//! machines outside a cluster (`outside`) and the peers with a withdrawn secret (`lockout`).
 //! All other protocol rules belong to the three crates.
 
 mod api;
 mod node;
 mod router;
 
-pub use api::{Config, Notice, Output, OutsideMachines, QueryId, QueryResult, StoreOp};
+pub use api::{Config, Notice, Output, OutsideMachines, QueryId, QueryResult, SavedTrust, StoreOp};
 pub use node::{NodeSnapshot, UnlinkedPeer};
 pub use router::{Question, Roster, RosterStep, Router};

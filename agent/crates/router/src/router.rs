@@ -9,6 +9,7 @@ mod ipam_gossip;
 mod ipv6;
 mod keys;
 mod labels;
+mod lockout;
 mod outside;
 mod publish;
 mod queries;
@@ -64,6 +65,7 @@ pub struct Router {
     expose: ExposeState,
     ipv6: ipv6::Ipv6State,
     outside: outside::OutsidePeers,
+    lockout: lockout::Lockout,
     directory: DirectoryState<Entries>,
     labels: DirectoryState<NodeLabels>,
     settings: DirectoryState<ListedSettings>,
@@ -134,6 +136,7 @@ impl Router {
             expose: ExposeState::Requested,
             ipv6: ipv6::Ipv6State::default(),
             outside: outside::OutsidePeers::restore(config.outside),
+            lockout: lockout::Lockout::restore(config.trust, now),
             address_requests: BTreeSet::new(),
             published: Published::default(),
             unpublished: Unpublished { ranges: true, other: true, ..Unpublished::default() },
@@ -358,6 +361,7 @@ impl Router {
         self.topology.handle_timeout(now);
         self.ipam.handle_timeout(now);
         self.queries.handle_timeout(now);
+        self.check_unconfirmed_peers(now);
         self.run_until_idle(now);
     }
 
@@ -416,6 +420,7 @@ impl Router {
             labels,
             settings,
             roster,
+            self.lockout.next_check().map(|at| (at, "look for peers with a withdrawn secret")),
         ];
         timers.into_iter().flatten().min_by_key(|&(at, _)| at)
     }
@@ -529,6 +534,7 @@ impl Router {
             self.reachable.extend(reachable.map(|peer| (name, peer)));
             self.unpublished.peers.insert(name);
             self.update_outside_peer(name);
+            self.review_lockout(name);
             let mesh = &mut Mesh::new(&self.topology, &mut self.outputs);
             self.directory.update_peer(mesh, name, now);
             self.labels.update_peer(mesh, name, now);

@@ -18,6 +18,7 @@
 //! An *offer* tells the other end how to send records and from which address VXLAN packets come. Both ends derive the keys of
 //! their session from the handshake (`VerifiedPeer::export`).
 
+use std::collections::BTreeSet;
 use std::io::{Read as _, Write as _};
 use std::net::IpAddr;
 
@@ -117,6 +118,11 @@ impl MeshTrust {
     pub fn accept(&self, own: MeshOffer) -> Result<MeshTls, HandshakeError> {
         let config = self.trust.borrow().mesh_server.clone();
         Ok(MeshTls::new(Connection::Server(ServerConnection::new(config)?), own))
+    }
+
+    /// Returns numbers that identify the current secrets, also after a restart.
+    pub fn fingerprints(&self) -> BTreeSet<u64> {
+        self.trust.borrow().fingerprints.clone()
     }
 
     /// Returns true if one of the current secrets has signed the certificate.

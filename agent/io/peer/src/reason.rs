@@ -15,10 +15,10 @@ use super::endpoint::Protocol;
 
 /// The other peer's certificate was not signed with one of this peer's secrets.
 pub(super) const UNTRUSTED_CERTIFICATE: &str = "the other side holds another cluster secret: its certificate does not \
-     come from one of ours; put the same secret on both nodes";
+     come from one of ours; put the same secret on both nodes, unless that node must stay out";
 /// This peer's certificate was not signed with one of the other peer's secrets.
 pub(super) const CERTIFICATE_REJECTED: &str = "the other side holds another cluster secret: it does not accept our \
-     certificate; put the same secret on both nodes";
+     certificate; put the same secret on both nodes, unless that node must stay out";
 
 /// Returns true if the other peer has ended an attempt without any error.
 pub(super) fn is_abandoned(reason: &Reason) -> bool {

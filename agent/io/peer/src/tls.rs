@@ -17,6 +17,7 @@
 
 mod fixed_name;
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use quinn::crypto::rustls::{QuicClientConfig, QuicServerConfig};
@@ -33,6 +34,7 @@ use rustls::server::{NoServerSessionStorage, ParsedCertificate, WebPkiClientVeri
 use rustls::{CipherSuite, RootCertStore};
 use weave_base::identity::Identity;
 use weave_proto::PeerKey;
+use weave_proto::hash::fnv1a;
 
 use self::fixed_name::FixedNameVerifier;
 use super::secret::Secrets;
@@ -83,6 +85,8 @@ pub(super) struct Trust {
     /// For the TLS around QUIC connections over TCP.
     pub(super) tcp_client: Arc<rustls::ClientConfig>,
     pub(super) tcp_server: Arc<rustls::ServerConfig>,
+    /// A hash of each authority's public key. It reveals no more about a secret than a certificate does.
+    pub(super) fingerprints: BTreeSet<u64>,
     verifier: Arc<WebPkiServerVerifier>,
 }
 
@@ -107,6 +111,8 @@ impl Trust {
         identity: &Identity,
     ) -> Result<Self, TrustError> {
         let provider = Arc::new(provider());
+        let fingerprints =
+            roots.roots.iter().map(|root| fnv1a(root.subject_public_key_info.iter().copied())).collect();
         let roots = Arc::new(roots);
         let verifier = WebPkiServerVerifier::builder_with_provider(Arc::clone(&roots), Arc::clone(&provider))
             .build()
@@ -129,6 +135,7 @@ impl Trust {
             mesh_server: Arc::new(mesh_server),
             tcp_client: Arc::new(tcp_client),
             tcp_server: Arc::new(tcp_server),
+            fingerprints,
             verifier,
         })
     }

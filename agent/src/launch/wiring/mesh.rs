@@ -11,7 +11,7 @@ use weave_dataplane::driver::{
 };
 use weave_dataplane::sleeve;
 use weave_overlay::Method;
-use weave_peer::{DataConfig, PeerEvent, PeerNet, Secrets};
+use weave_peer::{DataConfig, MeshTrust, PeerEvent, PeerNet, Secrets};
 use weave_proto::peer::{Hello, RefusalCode};
 use weave_topology::Direction;
 
@@ -87,6 +87,8 @@ impl Wiring {
             let watch = peers.watch_secrets(path, credentials.secrets);
             self.spawn_endless("the watch of the secret file", "it has ended", watch.finished());
         }
+        let report = report_secrets(peers.mesh_trust(), self.inputs.clone());
+        self.spawn_endless("the reports of secrets", "the event loop has ended", report);
 
         let quic =
             tunnels.uses_quic.then(|| QuicDialer { dialer: peers.data_dialer(), events: quic_event_queue });
@@ -118,6 +120,13 @@ async fn bind(
         }
     }
     Err(last_error)
+}
+
+/// Reports the accepted secrets to the event loop, at once and after each change.
+async fn report_secrets(mut trust: MeshTrust, inputs: mpsc::Sender<Input>) {
+    while inputs.send(Input::Secrets(trust.fingerprints())).await.is_ok() {
+        trust.changed().await;
+    }
 }
 
 /// Passes the events of links to the event loop. Also notifies the tunnel driver when a link comes up or goes down.

@@ -5,6 +5,7 @@ mod doctor;
 mod firewalls;
 mod installation;
 mod joining;
+mod lost_node;
 mod mesh_settings;
 mod optimised_build;
 mod other_programs;

@@ -136,7 +136,7 @@ impl Router {
     }
 
     /// Returns the first names with their host names. `None` if there are no names.
-    fn describe(&self, names: &BTreeSet<PeerName>) -> Option<String> {
+    pub(super) fn describe(&self, names: &BTreeSet<PeerName>) -> Option<String> {
         let describe = |&name: &PeerName| match self.nickname(name) {
             Some(nickname) => format!("{name}({nickname})"),
             None => name.to_string(),

@@ -129,9 +129,10 @@ impl Router {
         }
     }
 
-    /// Returns what is known about another peer.
+    /// Returns what is known about another peer. `None` if it must have no path.
     fn peer_info(&self, name: PeerName) -> Option<PeerInfo> {
-        let peer = self.topology.known_peer(name).filter(|_| name != self.me)?;
+        let peer =
+            self.topology.known_peer(name).filter(|_| name != self.me && !self.lockout.contains(name))?;
         Some(PeerInfo {
             features: peer.features,
             underlay: peer.underlay.map(|addr| addr.ip()),

@@ -130,6 +130,7 @@ impl Router {
         let mut warnings = Vec::from_iter(self.ipv6_warning());
         warnings.extend(self.rival_warnings());
         warnings.extend(self.release_warning());
+        warnings.extend(self.lockout_warning());
         if !self.seeds.is_empty() && !self.seeds.contains(&self.me) {
             warnings.push(format!(
                 "the list --ipalloc-init seed=… does not contain this peer, {}, so it only has the addresses that others \

@@ -99,6 +99,7 @@ pub(crate) fn seeded(seeds: &[u8], known: &[u8]) -> Router {
         restored: weave_ipam::Restored::default(),
         paths: Vec::new(),
         outside: Default::default(),
+        trust: Default::default(),
         encryption: EncryptionPolicy::default(),
     };
     Router::new(config, 1, Instant::now()).unwrap()
