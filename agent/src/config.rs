@@ -14,7 +14,7 @@ mod migration;
 mod services;
 mod tcp;
 mod tunnels;
-mod unused_variables;
+pub(crate) mod unused_variables;
 pub(crate) mod values;
 
 use std::collections::BTreeSet;

@@ -126,6 +126,10 @@ fn review_launch(action: &mut Action, command: &Command, matches: &ArgMatches) -
     settings.notes = values::unclear_switches(command, matches);
     let without_effect = weave_net::review(options, &settings.ipam).map_err(CommandError::usage)?;
     settings.notes.extend(without_effect);
+    if let Some(launch) = command.find_subcommand("launch") {
+        let is_in_kubernetes = settings.kubernetes.kubernetes;
+        settings.notes.extend(ServiceSettings::read().notes(launch, &args::variables(), is_in_kubernetes));
+    }
     Ok(())
 }
 

@@ -25,6 +25,7 @@ mod names;
 mod observed;
 mod policy;
 mod policy_input;
+mod service_settings;
 mod traces;
 mod values;
 mod weave_net;

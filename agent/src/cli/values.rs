@@ -48,7 +48,7 @@ fn is_empty(name: &OsStr) -> bool {
     }
 }
 
-fn has_type<T: 'static>(arg: &Arg) -> bool {
+pub(super) fn has_type<T: 'static>(arg: &Arg) -> bool {
     arg.get_value_parser().type_id() == TypeId::of::<T>()
 }
 

@@ -60,13 +60,23 @@ fn note(name: &str, value: &str, known: &BTreeSet<String>) -> Option<String> {
     if let Some((_, reason)) = WITHOUT_EFFECT.iter().find(|(names, _)| names.contains(&name)) {
         return Some(format!("{name} has no effect: {reason}"));
     }
-    let has_own_prefix = |name: &str| OWN_PREFIXES.iter().any(|prefix| name.starts_with(prefix));
     // The operator may have meant another name, such as `WEAVE_MTU` for `weave_mtu`.
     let meant = trim(name).to_ascii_uppercase();
     if known.contains(&meant) && has_own_prefix(&meant) {
         return Some(format!("{name:?} has no effect: write {meant}"));
     }
     has_own_prefix(name).then(|| format!("{name} is unknown: is it misspelt? See `weave launch --help`"))
+}
+
+fn has_own_prefix(name: &str) -> bool {
+    OWN_PREFIXES.iter().any(|prefix| name.starts_with(prefix))
+}
+
+/// Returns whether [`notes`] decides on a variable. It ignores all others, because they may be for other programs.
+pub(crate) fn is_judged(name: &str) -> bool {
+    has_own_prefix(name)
+        || HARMLESS.contains(&name)
+        || WITHOUT_EFFECT.iter().any(|(names, _)| names.contains(&name))
 }
 
 /// Returns whether the kubelet set the variable. It sets some for every Service of the namespace, and a Service's name can
