@@ -236,7 +236,11 @@ pub(super) fn remove(names: &Names, dirs: &CniDirs, netavark: &NetavarkArgs) -> 
     if conflist::uses_shim(names, &network) || !network.exists() {
         items.push(ResetItem::of_file(network.display().to_string(), fs::remove_file(&network)));
     }
-    for path in programs(names, &dirs.bin_dir).into_iter().rev() {
+    // Another network may rely on our `loopback`, which needs no agent. Cilium installs its own only where there is none.
+    let has_other_network =
+        conflist::networks(&dirs.conf_dir).iter().any(|it| !conflist::uses_shim(names, it));
+    let kept = conflist::own_loopback(names, &dirs.bin_dir).filter(|_| has_other_network);
+    for path in programs(names, &dirs.bin_dir).into_iter().rev().filter(|path| Some(path) != kept.as_ref()) {
         items.push(ResetItem::of_file(path.display().to_string(), fs::remove_file(&path)));
     }
     items

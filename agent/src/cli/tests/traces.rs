@@ -235,6 +235,11 @@ fn reset_removes_only_its_own_cni_files() {
     for emptied in ["bin", "conf", "drivers"] {
         assert_eq!(fs::read_dir(dir.path().join(emptied)).unwrap().count(), 0, "{emptied}");
     }
+    setup(&dir, &dirs);
+    fs::write(dir.path().join("conf/05-cilium.conflist"), "{\"type\":\"cilium-cni\"}").unwrap();
+    weave(&FakeBackend::default(), &args);
+    assert_eq!(fs::read(dir.path().join("bin/loopback")).unwrap(), b"the plugin");
+    assert_eq!(fs::read_dir(dir.path().join("bin")).unwrap().count(), 1);
     fs::write(dir.path().join("conf/10-weave.conflist"), "{\"type\":\"other\"}").unwrap();
     fs::write(dir.path().join("bin/loopback"), "the standard plugin").unwrap();
     setup(&dir, &dirs);
