@@ -19,6 +19,7 @@ use crate::status::render::tests::sample;
 
 mod documentation;
 mod examine;
+mod kubectl;
 mod large_mesh;
 mod live_policy;
 mod names;

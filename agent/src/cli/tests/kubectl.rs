@@ -1,0 +1,44 @@
+//! What the plugin `kubectl weave` passes to kubectl. `tests/k8s` runs it with a real cluster.
+
+use super::*;
+
+/// Lists one pod. For other commands, prints its arguments and its input.
+const KUBECTL: &str = r#"#!/bin/sh
+case $* in *'get pods'*) echo agent ;; *) printf '%s|' "$@"; cat ;; esac"#;
+
+/// Runs a line of a shell, and returns its output and its errors.
+fn shell(line: &str) -> String {
+    let dir = tempfile::tempdir().unwrap();
+    let path = format!("{}:{}/deploy:/usr/bin:/bin", dir.path().display(), documentation::root().display());
+    let script = format!("printf %s \"$0\" > kubectl; chmod +x kubectl; {line} 2>&1");
+    let mut shell = std::process::Command::new("sh");
+    shell.args(["-c", &script, KUBECTL]).env_clear().env("PATH", path).current_dir(&dir);
+    String::from_utf8(shell.output().unwrap().stdout).unwrap()
+}
+
+#[test]
+fn options_of_kubectl_and_the_namespace_reach_kubectl() {
+    assert_eq!(
+        shell(
+            "KUBECTL_WEAVE_NAMESPACE=net kubectl-weave --as 'A B' ps --as-group=a --as-group '*' --request-timeout 5s"
+        ),
+        "--as=A B|--as-group=a|--as-group=*|--request-timeout=5s|--namespace=net|exec|--stdin=false|agent|--container=weave|--|weave|ps|"
+    );
+}
+
+#[test]
+fn spellings_of_kubectl_become_those_of_weave() {
+    for (typed, ending) in [
+        ("flows -A -f -o json", "|weave|flows|-f|--json|"),
+        ("flows -n shop", "|weave|flows|-n|shop|"),
+        ("policy suggest -n shop", "|weave|policy|suggest|shop|"),
+        ("policy suggest --namespace=shop", "|weave|policy|suggest|shop|"),
+        ("status -o yaml", "the only format for -o is json\n"),
+        ("status --as", "--as needs a value\n"),
+    ] {
+        let output = shell(&format!("kubectl-weave {typed}"));
+        assert!(output.ends_with(ending), "{typed}: {output}");
+    }
+    let output = shell("echo text | kubectl-weave policy check -f -");
+    assert!(output.ends_with("|check|--packed|/dev/stdin|given 5 -\ntext\nend\n"), "{output}");
+}
