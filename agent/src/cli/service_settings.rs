@@ -15,10 +15,8 @@ use clap::{Arg, Command};
 use weave_base::text::{self, MAX_SETTINGS_MIB, trim};
 
 use super::values::has_type;
+pub(super) use crate::config::advice::SETTINGS_FILE as FILE;
 use crate::config::unused_variables;
-
-/// The unit's `EnvironmentFile`.
-pub(super) const FILE: &str = "/etc/weave/weave.env";
 
 /// The commands that take their defaults from the file. None may have an option for a secret, because `--help` shows defaults.
 const COMMANDS: [&str; 3] = ["doctor", "setup-cni", "reset"];

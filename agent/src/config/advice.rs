@@ -29,6 +29,7 @@ pub(crate) const NO_POLICIES: LaunchOption =
     LaunchOption { name: "no-policies", variable: "WEAVE_NO_POLICIES" };
 pub(crate) const IPV6_PREFIX: LaunchOption =
     LaunchOption { name: "ipv6-prefix", variable: "WEAVE_IPV6_PREFIX" };
+pub(crate) const NO_GATEWAY: LaunchOption = LaunchOption { name: "no-gateway", variable: "WEAVE_NO_GATEWAY" };
 pub(crate) const TCP_PORT: LaunchOption = LaunchOption { name: "tcp-port", variable: "WEAVE_TCP_PORT" };
 pub(crate) const MULTICAST: LaunchOption = LaunchOption { name: "multicast", variable: "WEAVE_MULTICAST" };
 pub(crate) const DNS_DOMAIN: LaunchOption = LaunchOption { name: "dns-domain", variable: "WEAVE_DNS_DOMAIN" };

@@ -9,7 +9,9 @@ use std::path::Path;
 use std::{fs, io};
 
 use crate::config::Settings;
-use crate::config::advice::{ENCRYPT, IPV6_PREFIX, LaunchOption, NO_POLICIES, POLICY_DIR, TCP_PORT};
+use crate::config::advice::{
+    ENCRYPT, IPV6_PREFIX, LaunchOption, NO_GATEWAY, NO_POLICIES, POLICY_DIR, TCP_PORT,
+};
 use crate::policy_dir::POLICIES_FILE;
 
 /// The file in the data directory with the expected options.
@@ -30,7 +32,7 @@ struct WatchedOption {
     effect: &'static str,
 }
 
-fn watched_options(settings: &Settings) -> [WatchedOption; 4] {
+fn watched_options(settings: &Settings) -> [WatchedOption; 5] {
     let watched = |option: LaunchOption, value, off, effect| WatchedOption {
         option,
         value,
@@ -60,6 +62,18 @@ fn watched_options(settings: &Settings) -> [WatchedOption; 4] {
             is_off_explicit: settings.policies.no_policies,
             effect: "no network policy protects the containers of this node",
         },
+        watched(
+            NO_GATEWAY,
+            switch(settings.node.no_gateway),
+            "false",
+            "other hosts can reach all containers through this node",
+        ),
+        watched(
+            NO_GATEWAY,
+            switch(settings.node.no_gateway),
+            "false",
+            "other hosts can route into the mesh through this node",
+        ),
         watched(IPV6_PREFIX, prefix, "off", "the containers of this node cannot use their IPv6 addresses"),
         watched(TCP_PORT, tcp_port, "off", "nodes without UDP cannot connect to this one"),
     ]

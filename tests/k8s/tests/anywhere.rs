@@ -108,7 +108,9 @@ fn nodes_behind_nats_and_a_proxy_and_a_docker_host_form_one_network() {
 /// Installs the chart with the values of the manual.
 fn install(cluster: &Cluster, hub: &Host, proxy: &Proxy) -> Result<()> {
     let peers = format!("{0} tcp://{0}:{TCP_PORT}", hub.address());
-    let env = json!({"WEAVE_ENCRYPT": "true", "KUBE_PEERS": peers, "HTTPS_PROXY": proxy.url()});
+    let env = json!({
+        "WEAVE_ENCRYPT": "true", "WEAVE_NO_GATEWAY": "true", "KUBE_PEERS": peers, "HTTPS_PROXY": proxy.url(),
+    });
     let values = hub.folder().join("values.yaml");
     let api_server = json!({"host": cluster.plane().address(), "port": API_PORT});
     std::fs::write(&values, json!({"tcpPort": TCP_PORT, "apiServer": api_server, "env": env}).to_string())

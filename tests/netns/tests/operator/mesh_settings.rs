@@ -112,7 +112,7 @@ fn forgotten_options_are_named_until_restored_or_switched_off() {
         let folder = host.folder().join("policies");
         std::fs::create_dir(&folder)?;
         let folder = format!("--policy-dir={}", folder.display());
-        let options = ["--encrypt", &folder, "--ipv6-prefix=auto", "--tcp-port=8443"];
+        let options = ["--encrypt", &folder, "--no-gateway", "--ipv6-prefix=auto", "--tcp-port=8443"];
         start(&host, &options)?;
 
         // The first advice restores an option, and the second switches it off.
