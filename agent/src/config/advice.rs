@@ -61,9 +61,15 @@ impl LaunchOption {
 
 /// Returns whether the agent's unit is installed, and not masked.
 pub(crate) fn has_unit() -> bool {
-    let mut units = UNIT_FOLDERS.into_iter().map(|folder| Path::new(folder).join("weave.service"));
-    // A masked unit is a link to /dev/null. Unit tests do not depend on the machine on which they run.
-    !cfg!(test) && units.find(|unit| unit.exists()).is_some_and(|unit| unit.is_file())
+    // Unit tests do not depend on the machine on which they run.
+    !cfg!(test) && has_unit_below(Path::new("/"))
+}
+
+/// Like [`has_unit`], for the files below `root`.
+pub(crate) fn has_unit_below(root: &Path) -> bool {
+    let mut units = UNIT_FOLDERS.into_iter().map(|folder| root.join(format!(".{folder}/weave.service")));
+    // A masked unit is a link to /dev/null.
+    units.find(|unit| unit.exists()).is_some_and(|unit| unit.is_file())
 }
 
 /// Returns the command that starts the agent.

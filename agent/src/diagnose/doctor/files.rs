@@ -7,6 +7,7 @@ use rustix::fs::StatVfsMountFlags;
 use weave_cni_server::conflist;
 
 use super::{Finding, Fix, Node, or_ok};
+use crate::config::advice;
 
 pub(super) fn tun(node: &Node) -> Vec<Finding> {
     const CHECK: &str = "tun";
@@ -27,10 +28,7 @@ pub(super) fn cni(node: &Node) -> Vec<Finding> {
     let (bin_dir, conf_dir) = (&node.paths.bin_dir, &node.paths.conf_dir);
     let plugin = bin_dir.join(node.names.plugin);
     if !plugin.is_file() {
-        let has_unit = ["etc", "lib", "usr/lib"]
-            .iter()
-            .any(|dir| node.root.join(dir).join("systemd/system/weave.service").is_file());
-        if has_unit && node.status.is_none() && node.agent_error.is_none() {
+        if advice::has_unit_below(&node.root) && node.status.is_none() && node.agent_error.is_none() {
             return vec![Finding::skipped(
                 CHECK,
                 "the unit weave.service installs the plugin when it starts",
