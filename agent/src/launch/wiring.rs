@@ -105,9 +105,9 @@ pub(super) async fn start(settings: &Settings, prepared: Prepared, map_source: M
     let name = identity.name();
     tracing::info!(%name, nickname = %settings.nickname(), uid = %identity.uid(), "starting this peer");
 
-    let mut tunnels = Tunnels::open(&settings.tunnels, derived::driver_settings(settings, name));
+    let tunnels = Tunnels::open(&settings.tunnels, derived::driver_settings(settings, name));
     let has_tun = tunnels.opened.is_ok();
-    let steering = tunnels.opened.as_mut().ok().and_then(|tunnel| tunnel.steering.take());
+    let steering = tunnels.opened.as_ref().ok().and_then(|tunnel| tunnel.steering.clone());
     let founding = cluster.as_ref().and_then(|cluster| cluster.founding.clone());
     let mut router = derived::router(settings, loaded, founding, has_tun)?;
     policy_dir::prepare_router(&mut router, folder.is_some(), settings);

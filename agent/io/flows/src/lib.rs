@@ -167,7 +167,7 @@ fn load(steering: Option<Steering>, published: &watch::Sender<Published>) -> Res
     let mut loader = EbpfLoader::new();
     loader.btf(None);
     if let Some(steering) = steering
-        && let Err(error) = steering::attach(&mut loader, steering)
+        && let Err(error) = steering::attach(&mut loader, &steering)
     {
         let warning = format!(
             "requests in encrypted tunnels wait behind streams, because the kernel refuses a BPF program: {error:#}"

@@ -17,7 +17,7 @@ use aya::{EbpfLoader, include_bytes_aligned};
 use weave_kernel::tun::Steering;
 
 /// Loads the program, and gives it to the device. It stays there until the next agent opens the device.
-pub(crate) fn attach(loader: &mut EbpfLoader<'_>, steering: Steering) -> Result<()> {
+pub(crate) fn attach(loader: &mut EbpfLoader<'_>, steering: &Steering) -> Result<()> {
     let mut object = loader.load(include_bytes_aligned!("../bpf/steering.o"))?;
     let mut express: Array<_, [u32; 3]> =
         object.map_mut("weave_express").context("the map is missing")?.try_into()?;

@@ -13,6 +13,7 @@ use std::fs::OpenOptions;
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::os::unix::fs::OpenOptionsExt;
+use std::sync::{Arc, Mutex, PoisonError};
 
 use super::sys;
 
@@ -77,17 +78,42 @@ pub struct Queue {
 }
 
 /// A handle by which another thread gives the device a program that chooses the queue for each packet.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub struct Steering {
-    queue: OwnedFd,
-    /// The number of queues.
+    state: Arc<Mutex<SteeringState>>,
+    /// The number of the device's queues, at least 2.
     pub queues: u8,
 }
 
+#[derive(Debug)]
+enum SteeringState {
+    /// A queue of the device, which has no program yet.
+    Waiting(OwnedFd),
+    /// The device's program. A device that replaces this one needs it, too.
+    Attached(OwnedFd),
+}
+
 impl Steering {
-    /// Gives the device a socket filter that returns the number of a queue.
-    pub fn attach(self, program: BorrowedFd<'_>) -> io::Result<()> {
-        sys::tun_set_steering(self.queue.as_fd(), Some(program))
+    /// Gives the device a socket filter that returns the queue of each packet. Does nothing if it has one.
+    pub fn attach(&self, program: BorrowedFd<'_>) -> io::Result<()> {
+        let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
+        if let SteeringState::Waiting(queue) = &*state {
+            sys::tun_set_steering(queue.as_fd(), Some(program))?;
+            *state = SteeringState::Attached(program.try_clone_to_owned()?);
+        }
+        Ok(())
+    }
+
+    /// Moves this handle, its clones and its program to the device that replaces a deleted one.
+    pub fn move_to(&self, tun: &Tun) -> io::Result<()> {
+        let new = tun.queues.first().ok_or(io::ErrorKind::NotFound)?;
+        match &mut *self.state.lock().unwrap_or_else(PoisonError::into_inner) {
+            SteeringState::Waiting(queue) => *queue = new.file.try_clone()?,
+            SteeringState::Attached(program) => {
+                sys::tun_set_steering(new.as_fd(), Some(OwnedFd::as_fd(program)))?
+            }
+        }
+        Ok(())
     }
 }
 
@@ -95,7 +121,8 @@ impl Tun {
     /// Returns the handle for a program that chooses the queues. `None` if there is only one, or no file descriptor is free.
     pub fn steering(&self) -> Option<Steering> {
         let queues = u8::try_from(self.queues.len()).ok()?;
-        Some(Steering { queue: self.queues.get(1)?.file.try_clone().ok()?, queues })
+        let state = SteeringState::Waiting(self.queues.get(1)?.file.try_clone().ok()?);
+        Some(Steering { state: Arc::new(Mutex::new(state)), queues })
     }
 
     /// Creates the device, or attaches to it if it exists.

@@ -4,6 +4,7 @@
 //! compared with itself after a reboot. Whatever the agent does not create again from its store has leaked.
 
 use std::collections::BTreeSet;
+use std::path::PathBuf;
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
@@ -29,7 +30,7 @@ const MAX_MEMORY_GROWTH_KIB: u64 = 12 << 10;
 /// What an idle node uses.
 pub(super) struct Usage {
     kernel: BTreeSet<String>,
-    descriptors: usize,
+    descriptors: Vec<PathBuf>,
     /// What `ss` lists. It explains a difference in descriptors.
     sockets: String,
     memory_kib: u64,
@@ -48,9 +49,12 @@ impl Usage {
     /// Checks that the new agent needs as many descriptors.
     pub(super) fn check_descriptors(&self, rebooted: &Host) -> Result<()> {
         eventually(STATE_TIMEOUT, "the new agent has as many descriptors", || {
-            let (old, new) = (self.descriptors, descriptors(rebooted)?);
+            let (old, new) = (&self.descriptors, descriptors(rebooted)?);
             let (before, now) = (&self.sockets, sockets(rebooted)?);
-            ensure!(old <= new, "the old agent had {old}:\n{before}\nthe new one has {new}:\n{now}");
+            ensure!(
+                old.len() <= new.len(),
+                "the old agent had {old:?}:\n{before}\nthe new one has {new:?}:\n{now}"
+            );
             Ok(())
         })
     }
@@ -98,7 +102,9 @@ impl Cluster<'_> {
         for (old, new) in before.iter().zip(&mut after) {
             ensure!(old.kernel == new.kernel, "{}", difference(&old.kernel, &new.kernel));
             // A request that is in progress has a descriptor for a moment. A leaked one is in both counts.
-            new.descriptors = new.descriptors.min(old.descriptors);
+            if old.descriptors.len() < new.descriptors.len() {
+                new.descriptors.clone_from(&old.descriptors);
+            }
         }
         Ok(after)
     }
@@ -136,8 +142,12 @@ fn without_path_mtu(line: String) -> String {
     route.map(|(route, _)| route.to_owned()).unwrap_or(line)
 }
 
-fn descriptors(host: &Host) -> Result<usize> {
-    Ok(std::fs::read_dir(format!("/proc/{}/fd", host.pid()?))?.count())
+/// Returns what the agent's descriptors refer to, sorted.
+fn descriptors(host: &Host) -> Result<Vec<PathBuf>> {
+    let entries = std::fs::read_dir(format!("/proc/{}/fd", host.pid()?))?.flatten();
+    let mut targets: Vec<_> = entries.filter_map(|entry| entry.path().read_link().ok()).collect();
+    targets.sort();
+    Ok(targets)
 }
 
 /// Checks whether an agent holds a BPF object whose description has this field.

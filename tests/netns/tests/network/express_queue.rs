@@ -51,9 +51,16 @@ fn flow_leaves_the_express_queue_with_a_large_packet_until_it_pauses(family: Fam
                 Ok(())
             })
         };
+        // A new device gets the program, whether that is loaded before or after it.
+        let replace_device = || {
+            pair.hosts[0].ns()?.ip("link del weave-tun")?;
+            pair.wait_reachable("the new device carries packets")
+        };
+        replace_device()?;
         // The agents load their programs when a pod has traffic.
         (0..100).try_for_each(|_| send(1))?;
         wait_use(true, &|| send(SMALL))?;
+        replace_device()?;
         wait_use(false, &|| {
             send(LARGE)?;
             // The two packets must not form one batch.

@@ -477,9 +477,10 @@ impl Driver {
         self.quic_connector.clear();
         self.engine_peers.clear();
         self.mesh_handshakes.reset(Instant::now());
+        let steering = self.tunnel.as_mut().ok().and_then(|tunnel| tunnel.steering.take());
         // Drop the old engine first, because it uses the UDP port.
         self.tunnel = Err("the device weave-tun was removed".to_owned());
-        self.tunnel = Tunnel::start(&self.settings);
+        self.tunnel = Tunnel::start_with(&self.settings, steering);
         if let Err(reason) = &self.tunnel {
             tracing::error!(reason, "encrypted tunnels are disabled");
         }

@@ -33,9 +33,17 @@ impl Tunnel {
     /// # Errors
     /// Returns an error if the device cannot be opened or UDP 6785 is in use.
     pub fn start(settings: &DriverSettings) -> Result<Self, String> {
+        Self::start_with(settings, None)
+    }
+
+    /// Like [`Self::start`]. `steering` is that of a deleted device, whose program the new one takes over.
+    pub(super) fn start_with(settings: &DriverSettings, steering: Option<Steering>) -> Result<Self, String> {
         let tun = Tun::open(names::TUN, stream_queues() + u8::from(settings.has_express_queue))
             .map_err(|error| error.to_string())?;
-        let steering = tun.steering().filter(|_| settings.has_express_queue);
+        if let Some(Err(error)) = steering.as_ref().map(|steering| steering.move_to(&tun)) {
+            tracing::warn!(%error, "requests in encrypted tunnels wait behind streams");
+        }
+        let steering = steering.or_else(|| tun.steering()).filter(|_| settings.has_express_queue);
         let queues = u8::try_from(tun.queues.len()).unwrap_or(1);
         let (to_probes, probes) = mpsc::channel(MAX_QUEUED_PROBES);
         let (to_changes, changes) = mpsc::unbounded_channel();
