@@ -134,6 +134,7 @@ fn firewalld_passes_what_pods_need_after_the_printed_commands() {
         // With the bridge in the zone trusted, only packets from other nodes are rejected.
         b.run(
             "firewall-cmd --permanent --delete-policy=weave-ipv4
+            firewall-cmd --permanent --remove-source=10.32.0.0/12
             firewall-cmd --permanent --zone=trusted --add-interface=weave
             firewall-cmd --reload",
         )?;

@@ -82,7 +82,7 @@ impl Blockage {
         }
     }
 
-    /// Leaves pods in their zone, so they reach the same ports of the node as before. A policy from ANY to ANY excludes the node.
+    /// Leaves pods in the bridge's zone, which decides on the node's ports. A policy from ANY to ANY excludes the node.
     fn firewalld_command(&self) -> String {
         let range = self.range;
         let family = if range.first().is_ipv4() { "ipv4" } else { "ipv6" };
@@ -97,6 +97,8 @@ impl Blockage {
             return firewall_cmd(&[format!("{} {rule}", zone_of(self.names.bridge))]);
         }
         firewall_cmd(&[
+            // firewalld 2.3 applies no policy between two devices that are bound to no zone.
+            format!("{} --add-source={range}", zone_of(self.names.bridge)),
             format!("--new-policy=weave-{family}"),
             format!("--policy=weave-{family} --add-ingress-zone=ANY"),
             format!("--policy=weave-{family} --add-egress-zone=ANY"),
