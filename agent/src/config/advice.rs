@@ -20,7 +20,7 @@ const UNIT_FOLDERS: [&str; 4] = [
 pub(crate) struct LaunchOption {
     /// The name without its two hyphens.
     pub(crate) name: &'static str,
-    variable: &'static str,
+    pub(crate) variable: &'static str,
 }
 
 pub(crate) const ENCRYPT: LaunchOption = LaunchOption { name: "encrypt", variable: "WEAVE_ENCRYPT" };
@@ -54,7 +54,7 @@ impl LaunchOption {
         } else if value == "true" {
             format!("`--{name}` (or {variable}=true)")
         } else {
-            format!("`--{name}={value}` (or {variable})")
+            format!("`--{name}={value}` (or {variable}={value})")
         }
     }
 }
@@ -87,10 +87,14 @@ fn is_unit_active() -> bool {
     Path::new("/run/systemd/units/invocation:weave.service").is_symlink()
 }
 
+/// Returns whether the unit has started this process. systemd sets the variable for its `RuntimeDirectory`.
+pub(crate) fn is_service() -> bool {
+    std::env::var_os("RUNTIME_DIRECTORY").is_some()
+}
+
 /// Returns a note for an agent that the operator starts by hand, although the unit is installed.
 pub(crate) fn manual_start_note() -> Option<String> {
-    let is_service = std::env::var_os("RUNTIME_DIRECTORY").is_some();
-    (has_unit() && !is_service).then(|| {
+    (has_unit() && !is_service()).then(|| {
         format!(
             "this agent ignores {SETTINGS_FILE}, and does not start again after a reboot; to let systemd run it, put its \
              settings into that file, and run `weave stop; systemctl enable --now weave`"

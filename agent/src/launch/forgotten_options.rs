@@ -4,18 +4,25 @@
 //! in a file. It warns until a start has the option again, or switches it off explicitly. Kubernetes needs none of this, because
 //! its manifest has the options.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::{fs, io};
 
+use weave_overlay::{Method, Path as PeerPath};
+use weave_proto::peer::Features;
+
 use crate::config::Settings;
 use crate::config::advice::{
-    ENCRYPT, IPV6_PREFIX, LaunchOption, NO_GATEWAY, NO_POLICIES, POLICY_DIR, TCP_PORT,
+    self, ENCRYPT, IPV6_PREFIX, LaunchOption, NO_GATEWAY, NO_POLICIES, POLICY_DIR, TCP_PORT,
 };
 use crate::policy_dir::POLICIES_FILE;
+use crate::store::Loaded;
 
 /// The file in the data directory with the expected options.
 pub(super) const FILE: &str = "expected-options.json";
+
+/// The value of `encrypt` if only the store of 0.2.0 suggests the option.
+const GUESSED: &str = "guessed";
 
 /// The last value of each expected option, by its name.
 type ExpectedOptions = BTreeMap<String, String>;
@@ -80,7 +87,7 @@ fn watched_options(settings: &Settings) -> [WatchedOption; 5] {
 }
 
 /// Logs a warning for each forgotten option, and adds it to those of the status. Saves the options that the next start expects.
-pub(super) fn warn(settings: &mut Settings) {
+pub(super) fn warn(settings: &mut Settings, loaded: &Loaded) {
     let path = settings.paths.data_dir.join(FILE);
     let mut warnings = Vec::new();
     let saved = read(&path).inspect_err(|error| {
@@ -89,8 +96,23 @@ pub(super) fn warn(settings: &mut Settings) {
             path.display()
         ));
     });
-    let saved = saved.ok();
+    let saved = saved.ok().flatten();
     let mut expected = saved.clone().unwrap_or_default();
+    // An update cannot lose an option of the unit, because its file has them.
+    if saved.is_none()
+        && !advice::is_service()
+        && settings.tunnels.allows(Method::FastDp)
+        && was_encrypted(loaded)
+    {
+        expected.insert(ENCRYPT.name.to_owned(), GUESSED.to_owned());
+    }
+    if let Some((last, prefix)) = expected.get(IPV6_PREFIX.name).zip(settings.ipam.ipv6_prefix)
+        && *last != prefix.to_string()
+    {
+        tracing::warn!(
+            "the IPv6 prefix was {last}: recreate this node's containers, whose IPv6 addresses no longer work"
+        );
+    }
     if settings.paths.data_dir.join(POLICIES_FILE).exists() {
         // An agent of 0.2.0 has saved its policies, but not the name of their folder.
         expected.entry(POLICY_DIR.name.to_owned()).or_insert_with(|| "FOLDER".to_owned());
@@ -108,9 +130,20 @@ pub(super) fn warn(settings: &mut Settings) {
     settings.notes.extend(warnings);
 }
 
+/// Returns whether the last run encrypted its packets to all peers that have VXLAN. An agent of 0.2.0 saves no options, so this is the
+/// only sign of its `--encrypt`.
+fn was_encrypted(loaded: &Loaded) -> bool {
+    let has_vxlan = |features: Features| features.has(Features::FASTDP);
+    let peers: BTreeSet<_> =
+        loaded.peers.iter().filter(|it| has_vxlan(it.features)).map(|it| it.name).collect();
+    let mut paths =
+        loaded.paths.iter().filter(|it| peers.contains(&it.peer)).filter_map(|it| it.path).peekable();
+    paths.peek().is_some() && paths.all(PeerPath::is_encrypted)
+}
+
 /// Returns whether this node has encrypted, and the operator has not switched that off.
 pub(super) fn expects_encryption(settings: &Settings) -> bool {
-    let expected = read(&settings.paths.data_dir.join(FILE)).unwrap_or_default();
+    let expected = read(&settings.paths.data_dir.join(FILE)).ok().flatten().unwrap_or_default();
     !settings.kubernetes.kubernetes && expected.contains_key(ENCRYPT.name)
 }
 
@@ -125,19 +158,23 @@ impl WatchedOption {
         if self.is_off_explicit {
             expected.remove(name);
         }
-        let restore = self.option.how_to_set(expected.get(name)?);
+        let (value, history) = match expected.get(name)?.as_str() {
+            GUESSED => ("true", "although all its paths were encrypted before the update"),
+            value => (value, "which an earlier one had"),
+        };
+        let restore = self.option.how_to_set(value);
         let (off_option, off_value) = self.off;
         Some(format!(
-            "{}, because this start lacks --{name}, which an earlier one had: {restore}; if this is intended, use {} instead",
+            "{}, because this start lacks --{name}, {history}: {restore}; if this is intended, use {} instead",
             self.effect,
             off_option.with_value(off_value)
         ))
     }
 }
 
-fn read(path: &Path) -> io::Result<ExpectedOptions> {
+fn read(path: &Path) -> io::Result<Option<ExpectedOptions>> {
     match fs::read(path) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(ExpectedOptions::new()),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
         bytes => Ok(serde_json::from_slice(&bytes?)?),
     }
 }

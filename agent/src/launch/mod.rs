@@ -160,7 +160,7 @@ async fn start(mut settings: Settings) -> Result<Agent> {
     let former_peer = lost_pods::find(&settings.paths.data_dir, settings.ipam.range, &store, &mut loaded)?;
     if !settings.kubernetes.kubernetes {
         advice::manual_start_note().into_iter().for_each(|note| tracing::warn!("{note}"));
-        forgotten_options::warn(&mut settings);
+        forgotten_options::warn(&mut settings, &loaded);
     }
     let tcp_listener = tcp_port::listen(&mut settings);
     let prepared = Prepared {

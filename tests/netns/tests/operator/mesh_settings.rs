@@ -136,6 +136,24 @@ fn forgotten_options_are_named_until_restored_or_switched_off() {
 }
 
 #[test]
+fn encryption_that_an_update_forgets_is_named() {
+    run_in_lab(|lab| {
+        let (a, b) = (lab.host("a")?, lab.host("b")?);
+        lab.hosts().iter().try_for_each(|host| host.install(Version::Released, Version::Released))?;
+        start(&a, &["--encrypt"])?;
+        start(&b, &["--token", &a.token()?])?;
+        a.wait_connected(&[&b])?;
+        // The agent saves its paths at the latest together with a pod.
+        let _pod = a.pod("pod")?;
+        a.install(Version::Today, Version::Today)?;
+        start(&a, &[])?;
+        start(&a, &[&wait_advice(&a, "encrypted before the update")?[0]])?;
+        ensure!(a.weave(&["status"])?.contains("Encryption: enabled"));
+        wait_no_warning(&a)
+    });
+}
+
+#[test]
 fn nodes_that_differ_are_named_on_both_sides() {
     run_in_lab(|lab| {
         let (a, b, c) = (lab.host("a")?, lab.host("b")?, lab.host("c")?);
