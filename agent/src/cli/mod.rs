@@ -128,7 +128,9 @@ fn review_launch(action: &mut Action, command: &Command, matches: &ArgMatches) -
     settings.notes.extend(without_effect);
     if let Some(launch) = command.find_subcommand("launch") {
         let is_in_kubernetes = settings.kubernetes.kubernetes;
-        settings.notes.extend(ServiceSettings::read().notes(launch, &args::variables(), is_in_kubernetes));
+        let file = ServiceSettings::read();
+        settings.notes.extend(file.notes(launch, &args::variables(), is_in_kubernetes));
+        settings.notes.extend(file.unapplied_protections(&settings.explicit));
     }
     Ok(())
 }

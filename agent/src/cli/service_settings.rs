@@ -16,7 +16,9 @@ use weave_base::text::{self, MAX_SETTINGS_MIB, trim};
 
 use super::values::has_type;
 pub(super) use crate::config::advice::SETTINGS_FILE as FILE;
+use crate::config::advice::{ENCRYPT, LaunchOption, NO_GATEWAY, POLICY_DIR};
 use crate::config::unused_variables;
+use crate::config::values::parse_switch;
 
 /// The commands that take their defaults from the file. None may have an option for a secret, because `--help` shows defaults.
 const COMMANDS: [&str; 3] = ["doctor", "setup-cni", "reset"];
@@ -72,7 +74,7 @@ impl ServiceSettings {
         let is_intended = |name: &str| intended_value(&text, name).is_some();
         let name = missing.into_iter().find(|name| is_intended(name) && !self.is_read_by_systemd(name))?;
         Some(format!(
-            "systemd does not pass on {name} from {FILE}: write {name}=VALUE without `export`, and save the file as UTF-8 \
+            "systemd does not pass on {name} from {FILE}: write {name}=VALUE in capitals and without `export`, and save the file as UTF-8 \
              without a byte order mark"
         ))
     }
@@ -102,6 +104,21 @@ impl ServiceSettings {
             Some(format!("line {number} of {FILE} has no effect: {reason}"))
         };
         statements(&self.text()).filter_map(note).collect()
+    }
+
+    /// Returns a warning for each protection that the file asks for, but that is not among the `explicit` options of this start.
+    pub(super) fn unapplied_protections(&self, explicit: &BTreeSet<String>) -> Vec<String> {
+        let text = self.text();
+        let warning = |LaunchOption { name, variable }| {
+            let is_on = parse_switch(&intended_value(&text, variable)?) != Ok(false);
+            (is_on && !explicit.contains(name)).then(|| {
+                format!(
+                    "{variable} in {FILE} has no effect, because systemd has not started this agent: run `weave stop; systemctl \
+                     restart weave`, or give the agent --{name}"
+                )
+            })
+        };
+        [ENCRYPT, POLICY_DIR, NO_GATEWAY].into_iter().filter_map(warning).collect()
     }
 
     fn text(&self) -> String {
@@ -183,6 +200,13 @@ mod tests {
         let text = "DIR=/first\nDIR=\"/my plugins\"\n#DIR=/comment\nDIRECTORY=/other\nEMPTY=\n";
         assert_eq!(intended_value(text, "DIR").as_deref(), Some("/my plugins"));
         assert_eq!(intended_value(text, "EMPTY"), None);
+    }
+
+    #[test]
+    fn protection_that_a_manual_start_lacks_is_named() {
+        let file = ServiceSettings("WEAVE_ENCRYPT=1\nWEAVE_POLICY_DIR=/p\nWEAVE_NO_GATEWAY=false\n".into());
+        let warnings = file.unapplied_protections(&["policy-dir".to_owned()].into());
+        assert!(matches!(&warnings[..], [only] if only.starts_with("WEAVE_ENCRYPT in")), "{warnings:?}");
     }
 
     #[test]
