@@ -9,6 +9,7 @@ use std::time::Duration;
 use anyhow::Result;
 use weave_base::notes::{Notes, Topic};
 use weave_proto::Nickname;
+use weave_proto::peer::settings::DEFAULT_DOMAIN;
 use weave_router::Router;
 
 use crate::config::advice::{DNS_DOMAIN, MULTICAST, POLICY_DIR};
@@ -89,11 +90,14 @@ impl OwnSettings {
     }
 
     fn domain_warning(&self, peers: &str) -> String {
-        let (domain, remedy) = (&self.dns_domain, DNS_DOMAIN.how_to_set(&self.dns_domain));
-        format!(
-            "names in {domain} do not resolve on peers with another DNS domain: {peers}; give all the same, for example on \
-             each of these peers, {remedy}"
-        )
+        let domain = &self.dns_domain;
+        // The default is more often forgotten than chosen.
+        let remedy = if domain == DEFAULT_DOMAIN {
+            format!("to use theirs here, {}", DNS_DOMAIN.how_to_set("DOMAIN"))
+        } else {
+            format!("to use this one there, {}", DNS_DOMAIN.how_to_set(domain))
+        };
+        format!("names in {domain} do not resolve on peers with another DNS domain: {peers}; {remedy}")
     }
 
     fn policy_warning(&self, peers: &str) -> String {

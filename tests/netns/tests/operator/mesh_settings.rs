@@ -169,7 +169,7 @@ fn nodes_that_differ_are_named_on_both_sides() {
         let pair = "packets between b and c can travel unencrypted";
         wait_advice(&a, "multicast does not reach the peers that have it off: b, c;")?;
         wait_advice(&a, "other network policies than this one, or none: b, c;")?;
-        wait_advice(&b, "another DNS domain: a has shop.internal;")?;
+        ensure!(wait_advice(&b, "another DNS domain: a has shop.internal;")? == ["--dns-domain=DOMAIN"]);
         wait_advice(&b, pair)?;
         let advised = [
             wait_advice(&a, pair)?,
