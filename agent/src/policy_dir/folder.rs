@@ -4,8 +4,9 @@
 //! holds after a restart.
 
 use std::io::ErrorKind;
+use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
-use std::time::{Duration, Instant};
+use std::time::{Duration, Instant, SystemTime};
 
 use anyhow::{Result, ensure};
 use tokio::sync::watch;
@@ -25,6 +26,9 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// the new one, or write it in several steps.
 const REMOVAL_DELAY: Duration = Duration::from_secs(5);
 
+/// The device, the inode and the time of creation. A new folder can get the inode of a deleted one.
+type FolderId = (u64, u64, Option<SystemTime>);
+
 /// The folder, and its last good policies.
 pub(crate) struct Folder {
     path: PathBuf,
@@ -37,6 +41,10 @@ pub(crate) struct Folder {
     /// When the objects that `content` lacks are removed. `None` if that is done.
     removal_due: Option<Instant>,
     in_force: FiledPolicies,
+    /// The last folder at `path` in which this run has seen a file.
+    last_filled: Option<FolderId>,
+    /// Whether the folder is empty and another one than `last_filled`, such as a mount point. Its files are still to come.
+    awaits_files: bool,
     is_saved: bool,
     policies: watch::Sender<FolderPolicies>,
 }
@@ -66,7 +74,7 @@ impl Folder {
             Ok(content) => content.merge(&saved, true),
             Err(_) => saved,
         };
-        Ok(Self {
+        let mut folder = Self {
             path: path.to_owned(),
             saved_file,
             writers,
@@ -76,8 +84,21 @@ impl Folder {
             removal_due: Some(Instant::now() + REMOVAL_DELAY),
             policies: watch::Sender::new(in_force.objects.clone()),
             in_force,
+            last_filled: None,
+            awaits_files: false,
             is_saved: false,
-        })
+        };
+        folder.check_for_files();
+        Ok(folder)
+    }
+
+    fn check_for_files(&mut self) {
+        let id = self.path.metadata().ok().map(|it| (it.dev(), it.ino(), it.created().ok()));
+        let is_empty = self.path.read_dir().is_ok_and(|mut entries| entries.next().is_none());
+        self.awaits_files = is_empty && id != self.last_filled;
+        if !is_empty {
+            self.last_filled = id;
+        }
     }
 
     pub(super) fn subscribe(&self) -> watch::Receiver<FolderPolicies> {
@@ -127,8 +148,9 @@ impl Folder {
         } else if self.removal_due.take_if(|due| *due <= now).is_none() {
             return;
         }
+        self.check_for_files();
         if let Ok(content) = &self.content {
-            let merged = content.merge(&self.in_force, self.removal_due.is_some());
+            let merged = content.merge(&self.in_force, self.removal_due.is_some() || self.awaits_files);
             self.is_saved &= merged == self.in_force;
             self.in_force = merged;
         }
@@ -145,6 +167,11 @@ impl Folder {
 
     fn warning(&self) -> Option<String> {
         let of_content = match &self.content {
+            Ok(_) if self.awaits_files && !self.in_force.objects.policies.is_empty() => Some(format!(
+                "the folder {} of --policy-dir is empty, so the last good network policies stay in force: copy your policies \
+                 into it, or replace that option with --no-policies",
+                self.path.display()
+            )),
             Ok(content) => content.warning(&self.in_force),
             Err(errors) => first_of(errors).map(|errors| {
                 format!(

@@ -156,3 +156,18 @@ fn missing_folder_keeps_policies_that_were_saved_without_files() {
     lab.write("c.yaml", &policy("c"));
     assert_eq!((&*lab.after(6), lab.folder.warning()), ("c", None));
 }
+
+#[test]
+fn new_empty_folder_keeps_policies_until_it_has_files() {
+    let mut lab = Lab::new();
+    fs::rename(&lab.folder.path, lab.data.path().join("moved")).unwrap();
+    fs::create_dir(&lab.folder.path).unwrap();
+    assert_eq!(lab.after(60), "ab");
+    lab.restart(&lab.folder.in_force.clone());
+    assert_eq!(lab.after(60), "ab");
+    lab.assert_warning("is empty, so the last good network policies stay in force");
+    lab.write("all.yaml", &policy("c"));
+    assert_eq!((&*lab.after(6), lab.folder.warning()), ("c", None));
+    fs::remove_file(&lab.file).unwrap();
+    assert_eq!((&*lab.after(6), lab.folder.warning()), ("", None));
+}
