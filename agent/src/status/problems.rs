@@ -475,9 +475,11 @@ fn is_explained(connection: &ConnectionStatus, status: &Status, peers: &OtherPee
             || (cannot_answer && connection.outbound && !connection.tcp && !connection.other_secret);
     }
     // After a peer has left, the agent still dials it for an hour. At first the peer is still listed, and `info` is the error
-    // of the closed link. Later the dials get no answer.
+    // of the closed link. Later the dials get no answer, or reach the node in its next mesh.
     let is_listed = status.router.peers.iter().any(|peer| peer.name == name);
-    connection.outbound && owns_nothing(status, name) && (is_listed || connection.info.contains(NO_ANSWER))
+    connection.outbound
+        && owns_nothing(status, name)
+        && (is_listed || connection.other_secret || connection.info.contains(NO_ANSWER))
 }
 
 fn slow_path(names: &Names, status: &Status, peers: &OtherPeers<'_>) -> Option<Finding> {
