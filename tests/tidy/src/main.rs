@@ -40,6 +40,8 @@ const PURE_CRATES: &[(&str, &[&str])] = &[
 /// The crates that nothing below `agent/src` may depend on.
 const ONLY_FOR_THE_PROGRAM: [&str; 2] = ["clap", "kube"];
 
+const THREAT_MODEL: &str = "docs/threat-model.md";
+
 /// A Rust file.
 struct Source {
     /// The path relative to the root of the repository.
@@ -75,19 +77,19 @@ fn violations() -> Result<Vec<String>, Box<dyn Error>> {
         found.extend(imports::check_order(source, &rows(&architecture, "src/")));
     }
     found.extend(imports::cycles(&sources));
-    for page in ["ARCHITECTURE.md", "CONTRIBUTING.md", "SECURITY.md"] {
+    for page in ["ARCHITECTURE.md", "CONTRIBUTING.md", THREAT_MODEL] {
         let text = fs::read_to_string(root.join(page))?;
         let missing = text.split('`').filter(|path| path.starts_with("agent/") && !root.join(path).exists());
         found.extend(missing.map(|path| format!("{page} names {path}, which does not exist")));
     }
-    // SECURITY.md names the tests that prove its statements.
-    for name in fs::read_to_string(root.join("SECURITY.md"))?.split('`').skip(1).step_by(2) {
+    // The threat model names the tests that prove its statements.
+    for name in fs::read_to_string(root.join(THREAT_MODEL))?.split('`').skip(1).step_by(2) {
         // A kernel setting can have as many underscores as a test.
         let is_test = name.matches('_').count() > 2 && !name.starts_with("net.");
         let exists =
             |source: &Source| source.path.ends_with(name) || source.text.contains(&format!("fn {name}("));
         if (is_test || name.ends_with(".rs")) && !sources.iter().any(exists) {
-            found.push(format!("SECURITY.md names {name}, which does not exist"));
+            found.push(format!("{THREAT_MODEL} names {name}, which does not exist"));
         }
     }
     Ok(found)
