@@ -40,7 +40,7 @@ fn documented_examples_match_the_output() {
 #[test]
 fn only_pages_that_a_test_follows_have_shell_blocks() {
     for (page, text) in pages() {
-        let is_followed = page.ends_with("README.md") || page.ends_with("docs/install.md");
+        let is_followed = page.ends_with("../README.md") || page.ends_with("docs/install.md");
         assert!(!text.contains("```sh") || is_followed, "no test runs the blocks of {page}");
     }
 }
@@ -168,9 +168,18 @@ fn row(arg: &Arg) -> String {
     format!("`{form}` | {variable} | {default} | {meaning} |")
 }
 
+/// Returns the files in a folder and below it, except the decisions.
+fn manual_files(folder: &Path) -> Vec<PathBuf> {
+    let paths = fs::read_dir(folder).unwrap().map(|entry| entry.unwrap().path());
+    paths
+        .filter(|path| !path.ends_with("adr"))
+        .flat_map(|path| if path.is_dir() { manual_files(&path) } else { vec![path] })
+        .collect()
+}
+
 /// Returns the pages for operators with their names. Those about the protocol have none of its commands.
 fn pages() -> Vec<(String, String)> {
-    let docs = fs::read_dir(root().join("docs")).unwrap().map(|entry| entry.unwrap().path());
+    let docs = manual_files(&root().join("docs")).into_iter();
     let is_for_operators = |path: &PathBuf| {
         let name = path.file_name().unwrap().to_string_lossy();
         name.ends_with(".md") && !name.starts_with("wire")
