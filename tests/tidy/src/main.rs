@@ -1,6 +1,7 @@
 //! Checks rules of ARCHITECTURE.md and CONTRIBUTING.md that clippy cannot check, and prints all violations.
 
 mod imports;
+mod links;
 
 use std::error::Error;
 use std::fs;
@@ -77,6 +78,7 @@ fn violations() -> Result<Vec<String>, Box<dyn Error>> {
         found.extend(imports::check_order(source, &rows(&architecture, "src/")));
     }
     found.extend(imports::cycles(&sources));
+    found.extend(links::check(&root)?);
     for page in ["ARCHITECTURE.md", "CONTRIBUTING.md", THREAT_MODEL] {
         let text = fs::read_to_string(root.join(page))?;
         let missing = text.split('`').filter(|path| path.starts_with("agent/") && !root.join(path).exists());

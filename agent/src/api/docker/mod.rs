@@ -5,7 +5,7 @@
 //!   docker run ───────────── RequestAddress, CreateEndpoint, Join ──> weave_cni_server::endpoints
 //!                       <─── which container has this endpoint? ───── names
 //! ```
-//! The calls are those of libnetwork's `docs/remote.md` and `docs/ipam.md`. The drivers have local scope, so they need no swarm.
+//! The calls are those of libnetwork's `remote.md` and `ipam.md`. The drivers have local scope, so they need no swarm.
 //!
 //! Docker calls a container's interface in one network an *endpoint*, and the container's network namespace a *sandbox*.
 //! A *pool* is the subnet from which a network gets its addresses.
