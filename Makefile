@@ -183,13 +183,14 @@ image: build ## build the container image offline: target/weave-image.tar
 
 SCRIPTS = .ci/run deploy/kubectl-weave $(filter-out deploy/release/sbom.sh tests/netns/debian.sh,$(shell git ls-files '*.sh'))
 
-lint: bpf-tools ## check formatting, clippy, scripts, BPF objects, documentation and dependencies; warnings are errors
+lint: bpf-tools ## check formatting, clippy, scripts, workflows, BPF objects, documentation and dependencies; warnings are errors
 	agent/io/flows/bpf/compile.sh --check
 	cargo fmt --all --check
 	shellcheck --external-sources --source-path=SCRIPTDIR $(SCRIPTS)
 	cargo clippy $(LOCKED) --workspace --all-targets -- -D warnings
 	RUSTDOCFLAGS="-D warnings -A rustdoc::private-intra-doc-links" cargo doc $(LOCKED) --workspace --no-deps --document-private-items
 	tests/check-dependencies.sh
+	tests/check-workflows.sh
 
 churn: ## simulate a mesh whose nodes are replaced: NODES=50 REPLACEMENTS=10000 AT_ONCE=10, for about an hour
 	NODES=$${NODES:-50} REPLACEMENTS=$${REPLACEMENTS:-10000} AT_ONCE=$${AT_ONCE:-10} DELAY_MS=$${DELAY_MS:-1} \

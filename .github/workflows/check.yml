@@ -1,0 +1,50 @@
+# Runs lint and the tests for each change. The Makefile has all steps, so that they also run without GitHub.
+name: Check
+
+on:
+  push:
+    branches: [main]
+  pull_request:
+  workflow_call:
+
+permissions:
+  contents: read
+
+concurrency:
+  group: check-${{ github.ref }}
+  cancel-in-progress: ${{ github.event_name == 'pull_request' }}
+
+env:
+  CARGO_INCREMENTAL: "0"
+  CARGO_PROFILE_DEV_DEBUG: "0"
+
+jobs:
+  make:
+    name: make ${{ matrix.target }}
+    strategy:
+      fail-fast: false
+      matrix:
+        target: [lint, test-unit, test-netns, test-install, k8s-test]
+    runs-on: ubuntu-24.04
+    timeout-minutes: 180
+    # The tests unpack packages of Debian, create namespaces and load kernel modules.
+    container:
+      image: rust:1.95-bookworm
+      options: --privileged --init
+      volumes:
+        - /lib/modules:/lib/modules:ro
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          # The tests build the last release from the history.
+          fetch-depth: 0
+          persist-credentials: false
+      - uses: mamba-org/setup-micromamba@v2
+        with:
+          init-shell: none
+      - name: Prepare the container
+        run: |
+          git config --global --add safe.directory "$PWD"
+          rustup component add clippy rustfmt
+          make tools TOOLS="modprobe:kmod sysctl:procps"
+      - run: make ${{ matrix.target }}

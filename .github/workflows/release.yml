@@ -1,0 +1,53 @@
+# Builds the files of a tag, and attaches them to a draft. A maintainer compares, signs and publishes them: docs/releasing.md.
+name: Release
+
+on:
+  push:
+    tags: ["v[0-9]*"]
+
+permissions:
+  contents: read
+
+jobs:
+  check:
+    uses: ./.github/workflows/check.yml
+
+  build:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 180
+    container: rust:1.95-bookworm
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          persist-credentials: false
+      - name: Compare the tag with the version
+        run: |
+          grep -qxF "version = \"${GITHUB_REF_NAME#v}\"" Cargo.toml ||
+            { echo "the tag $GITHUB_REF_NAME does not name the version in Cargo.toml" >&2; exit 1; }
+      - name: Prepare the container
+        run: |
+          git config --global --add safe.directory "$PWD"
+          apt-get update
+          make tools release-tools
+      - run: make release
+      - uses: actions/upload-artifact@v4
+        with:
+          name: dist
+          path: target/dist
+          if-no-files-found: error
+
+  # Only this job may write to the repository, and it runs no code of the build.
+  draft:
+    needs: [check, build]
+    runs-on: ubuntu-24.04
+    timeout-minutes: 15
+    permissions:
+      contents: write
+    steps:
+      - uses: actions/download-artifact@v4
+        with:
+          name: dist
+      - run: gh release create "$GITHUB_REF_NAME" --draft --verify-tag --title "weave ${GITHUB_REF_NAME#v}" --notes-file release-notes.md ./*
+        env:
+          GH_TOKEN: ${{ github.token }}
+          GH_REPO: ${{ github.repository }}
