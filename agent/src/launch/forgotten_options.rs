@@ -75,12 +75,6 @@ fn watched_options(settings: &Settings) -> [WatchedOption; 5] {
             "false",
             "other hosts can reach all containers through this node",
         ),
-        watched(
-            NO_GATEWAY,
-            switch(settings.node.no_gateway),
-            "false",
-            "other hosts can route into the mesh through this node",
-        ),
         watched(IPV6_PREFIX, prefix, "off", "the containers of this node cannot use their IPv6 addresses"),
         watched(TCP_PORT, tcp_port, "off", "nodes without UDP cannot connect to this one"),
     ]
