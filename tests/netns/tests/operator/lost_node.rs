@@ -25,7 +25,7 @@ fn follow(note: &str, hosts: &[&Host]) -> Result<()> {
             match step {
                 "1. Add the new secret as the second line." => lines.insert(1, secret.trim()),
                 "2. Swap the two lines." => lines.swap(0, 1),
-                "3. Delete the second line." => lines.truncate(1),
+                "3. Delete the second line, on all nodes within an hour." => lines.truncate(1),
                 _ => bail!("unknown step: {step}"),
             }
             std::fs::write(&file, lines.join("\n"))?;
