@@ -232,7 +232,7 @@ RELEASE_PACKAGES ?= $(HOME)/.cache/weave-release
 ARM64 := aarch64-unknown-linux-gnu
 PURE_CRATES := proto ipam nftables overlay policy replay router sessions sleeve topology
 
-release: ## build the files of a release for amd64 and arm64 in target/dist: docs/releasing.md
+release: ## build the files of a release for amd64 and arm64 in target/dist: docs/development/releasing.md
 	deploy/release/build.sh target/dist $(RELEASE_PACKAGES)
 
 release-tools: ## install cross compilers and the Debian packages for the image, which `make release` needs (root)

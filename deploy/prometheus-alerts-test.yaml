@@ -31,7 +31,7 @@ tests:
               description: >-
                 Run `weave status` on node3. If the node is gone for good, run `weave rmpeer 7a:00:00:00:00:03` on one of the
                 others.
-              runbook: docs/metrics.md#weavepeerunreachable
+              runbook: docs/reference/metrics.md#weavepeerunreachable
       - alertname: WeaveAgentAbsent
         eval_time: 9m
         exp_alerts:
@@ -41,7 +41,7 @@ tests:
               description: >-
                 Running pods keep their network, but no pod can start there. On that node run `journalctl -u weave -n 50`, or
                 `kubectl -n kube-system get pods -l name=weave-net -o wide`.
-              runbook: docs/metrics.md#weaveagentabsent
+              runbook: docs/reference/metrics.md#weaveagentabsent
       # An unreachable peer has no data path either. That is no second alert.
       - {alertname: WeaveNoDataPath, eval_time: 9m, exp_alerts: []}
 
@@ -102,7 +102,7 @@ tests:
             exp_annotations:
               summary: Pods on node1 cannot reach those on 70 other nodes.
               description: Run `weave status connections` on node1. It says why each method fails.
-              runbook: docs/metrics.md#weavenodatapath
+              runbook: docs/reference/metrics.md#weavenodatapath
       - alertname: WeaveSlowPath
         eval_time: 35m
         exp_alerts:
@@ -112,7 +112,7 @@ tests:
               description: >-
                 Run `weave status connections` on node1. It says why the faster methods fail. A firewall may block UDP 6784
                 or 6785.
-              runbook: docs/metrics.md#weaveslowpath
+              runbook: docs/reference/metrics.md#weaveslowpath
 
   - name: failing pods raise an alert unless others start
     interval: 1m

@@ -1,4 +1,4 @@
-# Alerts for Prometheus. docs/metrics.md says how to install them, and has a section for each.
+# Alerts for Prometheus. docs/reference/metrics.md says how to install them, and has a section for each.
 #
 # The scrape job must be named `weave`. `nickname` and `instance` name nodes.
 # In a large mesh, only `weave_paths` counts all peers.
@@ -15,7 +15,7 @@ groups:
           description: >-
             Running pods keep their network, but no pod can start there. On that node run `journalctl -u weave -n 50`, or
             `kubectl -n kube-system get pods -l name=weave-net -o wide`.
-          runbook: docs/metrics.md#weaveagentabsent
+          runbook: docs/reference/metrics.md#weaveagentabsent
 
       - alert: WeaveNotReady
         expr: weave_ready{job="weave"} == 0
@@ -25,7 +25,7 @@ groups:
         annotations:
           summary: No pod can start on {{ $labels.instance }}.
           description: Run `weave status` on {{ $labels.instance }}. The line "Ready" says what the agent waits for.
-          runbook: docs/metrics.md#weavenotready
+          runbook: docs/reference/metrics.md#weavenotready
 
       - alert: WeavePodsRefused
         expr: >-
@@ -38,7 +38,7 @@ groups:
         annotations:
           summary: Every attempt to start a pod on {{ $labels.instance }} fails.
           description: The container runtime has the error. On Kubernetes, run `kubectl describe pod` for a pod that waits there.
-          runbook: docs/metrics.md#weavepodsrefused
+          runbook: docs/reference/metrics.md#weavepodsrefused
 
       - alert: WeavePeerUnreachable
         expr: count by (job, peer, nickname) (weave_peer_reachable{job="weave"} == 0) unless on (job, peer) weave_peer_outside
@@ -50,7 +50,7 @@ groups:
           description: >-
             Run `weave status` on {{ $labels.nickname }}. If the node is gone for good, run
             `weave rmpeer {{ $labels.peer }}` on one of the others.
-          runbook: docs/metrics.md#weavepeerunreachable
+          runbook: docs/reference/metrics.md#weavepeerunreachable
 
       - alert: WeaveNoDataPath
         expr: sum by (job, instance) (weave_paths{job="weave", method="none"} > 0)
@@ -60,7 +60,7 @@ groups:
         annotations:
           summary: Pods on {{ $labels.instance }} cannot reach those on {{ $value }} other nodes.
           description: Run `weave status connections` on {{ $labels.instance }}. It says why each method fails.
-          runbook: docs/metrics.md#weavenodatapath
+          runbook: docs/reference/metrics.md#weavenodatapath
 
       - alert: WeaveSlowPath
         expr: >-
@@ -79,7 +79,7 @@ groups:
           description: >-
             Run `weave status connections` on {{ $labels.instance }}. It says why the faster methods fail. A firewall may
             block UDP 6784 or 6785.
-          runbook: docs/metrics.md#weaveslowpath
+          runbook: docs/reference/metrics.md#weaveslowpath
 
       - alert: WeaveAddressesRunOut
         expr: sum by (job) (weave_ipam_free_ips{job="weave"}) / max by (job) (weave_max_ips{job="weave"}) < 0.1
@@ -89,7 +89,7 @@ groups:
         annotations:
           summary: Only {{ $value | humanizePercentage }} of the addresses for pods are free.
           description: Run `weave status ipam` on any node. It lists each peer's share, and peers that are gone.
-          runbook: docs/metrics.md#weaveaddressesrunout
+          runbook: docs/reference/metrics.md#weaveaddressesrunout
 
       - alert: WeavePolicyErrors
         expr: increase(weavenpc_policy_enforcement_errors{job="weave"}[15m]) > 0
@@ -101,7 +101,7 @@ groups:
           description: >-
             The kernel refuses the rules. The last ones stay in force, and pods that need new ones cannot start. Run
             `weave status` on {{ $labels.instance }}. A warning has the kernel's error.
-          runbook: docs/metrics.md#weavepolicyerrors
+          runbook: docs/reference/metrics.md#weavepolicyerrors
 
       - alert: WeaveSecretsDiffer
         expr: weave_other_secret_connections{job="weave"} > 0
@@ -111,4 +111,4 @@ groups:
         annotations:
           summary: '{{ $labels.instance }} and {{ $value }} other nodes have different cluster secrets.'
           description: Run `weave status connections` on {{ $labels.instance }}. It names these nodes.
-          runbook: docs/metrics.md#weavesecretsdiffer
+          runbook: docs/reference/metrics.md#weavesecretsdiffer

@@ -1,5 +1,5 @@
 # weave: a network for the pods of a cluster. `kubectl apply -f` installs it, and `kubectl delete -f` removes it from the
-# cluster. docs/kubernetes.md has the requirements, explains the permissions, and says what stays on the nodes.
+# cluster. docs/start/kubernetes.md has the requirements, explains the permissions, and says what stays on the nodes.
 #
 # `make manifest` writes this file from the Helm chart in deploy/chart.
 #
@@ -32,7 +32,7 @@ metadata:
   labels:
     name: weave-net
 ---
-# The machines outside the cluster and their addresses. The agents write it. See docs/outside-machines.md.
+# The machines outside the cluster and their addresses. The agents write it. See docs/tasks/outside-machines.md.
 apiVersion: v1
 kind: ConfigMap
 metadata:
@@ -247,13 +247,13 @@ spec:
             # The range of pods. It must not overlap the range of Services or any network that the nodes use.
             - name: IPALLOC_RANGE
               value: 10.32.0.0/12
-            # Gives new pods an IPv6 address, too: auto, or a prefix such as fd12:3456:789a::/64. See docs/ipv6.md.
+            # Gives new pods an IPv6 address, too: auto, or a prefix such as fd12:3456:789a::/64. See docs/tasks/ipv6.md.
             # - name: WEAVE_IPV6_PREFIX
             #   value: auto
-            # Carries multicast and broadcast between pods. See docs/multicast.md.
+            # Carries multicast and broadcast between pods. See docs/tasks/multicast.md.
             # - name: WEAVE_MULTICAST
             #   value: "true"
-            # Switches off the log of who connects to whom. See docs/flow-log.md.
+            # Switches off the log of who connects to whom. See docs/tasks/flow-log.md.
             # - name: WEAVE_FLOW_LOG
             #   value: "false"
             # Where /proc/sys of the host is mounted. The container's own is read-only.

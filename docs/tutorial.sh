@@ -1,5 +1,5 @@
 #!/bin/bash
-# Opens a shell with the three empty nodes of docs/tutorial.md: `sudo docs/tutorial.sh [FOLDER WITH THE PROGRAM weave]`.
+# Opens a shell with the three empty nodes of docs/start/tutorial.md: `sudo docs/tutorial.sh [FOLDER WITH THE PROGRAM weave]`.
 #
 # The shell has its own network, processes, /run and /etc. When it ends, the kernel removes all of them.
 set -euo pipefail

@@ -1,4 +1,4 @@
-# Builds the files of a tag, and attaches them to a draft. A maintainer compares, signs and publishes them: docs/releasing.md.
+# Builds the files of a tag, and attaches them to a draft. A maintainer compares, signs and publishes them: docs/development/releasing.md.
 name: Release
 
 on:

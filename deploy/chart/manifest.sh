@@ -7,7 +7,7 @@ command -v "$helm" > /dev/null || { echo "helm is missing: install it, or name t
 
 cat << 'EOF'
 # weave: a network for the pods of a cluster. `kubectl apply -f` installs it, and `kubectl delete -f` removes it from the
-# cluster. docs/kubernetes.md has the requirements, explains the permissions, and says what stays on the nodes.
+# cluster. docs/start/kubernetes.md has the requirements, explains the permissions, and says what stays on the nodes.
 #
 # `make manifest` writes this file from the Helm chart in deploy/chart.
 #

@@ -4,26 +4,26 @@
 # later.
 ipallocRange: 10.32.0.0/12
 
-# Gives new pods an IPv6 address, too: auto, or a prefix such as fd12:3456:789a::/64. See docs/ipv6.md.
+# Gives new pods an IPv6 address, too: auto, or a prefix such as fd12:3456:789a::/64. See docs/tasks/ipv6.md.
 ipv6Prefix: ""
 
-# Carries multicast and broadcast between pods. See docs/multicast.md.
+# Carries multicast and broadcast between pods. See docs/tasks/multicast.md.
 multicast: false
 
-# Keeps a log of who connects to whom, for `weave flows`. See docs/flow-log.md.
+# Keeps a log of who connects to whom, for `weave flows`. See docs/tasks/flow-log.md.
 flowLog: true
 
 # The network that the cluster leaves: weave-net or flannel, and =RANGE unless it has its usual range. See
-# docs/migrating-from-weave-net.md.
+# docs/start/migrating-from-weave-net.md.
 migrateFrom: ""
 
 # Keeps the names and ports with which weave has run next to Weave Net. Set it when you remove `migrateFrom: weave-net`.
 secondNames: false
 
-# Networks that see the addresses of pods, for example [192.168.0.0/16]. docs/configuration.md explains --no-masquerade.
+# Networks that see the addresses of pods, for example [192.168.0.0/16]. docs/reference/configuration.md explains --no-masquerade.
 noMasquerade: []
 
-# A TCP port on which the agents accept nodes without UDP, such as 443. 0 opens none. See docs/nodes-anywhere.md.
+# A TCP port on which the agents accept nodes without UDP, such as 443. 0 opens none. See docs/tasks/nodes-anywhere.md.
 tcpPort: 0
 
 image:
@@ -44,7 +44,7 @@ apiServer:
   host: ""
   port: 6443
 
-# More settings of the agent by their variables, for example {WEAVE_MTU: "1400"}. docs/configuration.md lists them.
+# More settings of the agent by their variables, for example {WEAVE_MTU: "1400"}. docs/reference/configuration.md lists them.
 env: {}
 
 # The container runtime's folders on the nodes.

@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Builds all files of a release for amd64 and arm64: docs/releasing.md lists them. The same commit, compilers and Debian packages
+# Builds all files of a release for amd64 and arm64: docs/development/releasing.md lists them. The same commit, compilers and Debian packages
 # give the same bytes in every clone. The folder appears only when it is complete.
 # usage: build.sh FOLDER FOLDER-OF-DEBIAN-PACKAGES
 set -euo pipefail

@@ -14,7 +14,7 @@
 //! * a sequence or string starts with its length, an enum with the index of its variant, both as varints;
 //! * an `Option` starts with one byte, 0 or 1; arrays and fields follow each other without separators.
 //!
-//! `docs/wire.md` describes every message. The **kind** and the **wire version** determine the layout of a payload. Both
+//! `docs/development/wire.md` describes every message. The **kind** and the **wire version** determine the layout of a payload. Both
 //! peers agree on the version in their [`Hello`]s. Frames of unknown kinds are skipped and counted, so a later version can
 //! add kinds. [`Hello`] and [`Refusal`] have the same layout in all versions, because they are read before the agreement.
 //!

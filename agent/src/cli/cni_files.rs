@@ -154,7 +154,7 @@ fn ensure_no_weave_net() -> CommandResult {
     }
     Err(CommandError::failed(
         "this node has the bridge of Weave Net, and weave is no update of it: all pods would lose their network. \
-         Apply Weave Net's manifest again now, and follow docs/migrating-from-weave-net.md. To replace it with an outage, run \
+         Apply Weave Net's manifest again now, and follow docs/start/migrating-from-weave-net.md. To replace it with an outage, run \
          `kubectl -n kube-system set env daemonset/weave-net -c weave-init WEAVE_REPLACE_WEAVE_NET=true`",
     ))
 }

@@ -203,4 +203,4 @@ After each step, wait until the agents of all nodes have logged \"cluster secret
   1. Add the new secret as the second line.
   2. Swap the two lines.
   3. Delete the second line, on all nodes within an hour.
-In Kubernetes, or without such a file, follow \"Change the cluster secret\" in docs/operate.md.";
+In Kubernetes, or without such a file, follow \"Change the cluster secret\" in docs/tasks/operate.md.";

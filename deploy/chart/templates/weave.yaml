@@ -30,7 +30,7 @@ metadata:
   labels:
     name: {{ $name }}
 ---
-# The machines outside the cluster and their addresses. The agents write it. See docs/outside-machines.md.
+# The machines outside the cluster and their addresses. The agents write it. See docs/tasks/outside-machines.md.
 apiVersion: v1
 kind: ConfigMap
 metadata:
@@ -240,7 +240,7 @@ spec:
             # The range of pods. It must not overlap the range of Services or any network that the nodes use.
             - name: IPALLOC_RANGE
               value: {{ .Values.ipallocRange }}
-            # Gives new pods an IPv6 address, too: auto, or a prefix such as fd12:3456:789a::/64. See docs/ipv6.md.
+            # Gives new pods an IPv6 address, too: auto, or a prefix such as fd12:3456:789a::/64. See docs/tasks/ipv6.md.
             {{- if .Values.ipv6Prefix }}
             - name: WEAVE_IPV6_PREFIX
               value: {{ .Values.ipv6Prefix | quote }}
@@ -248,7 +248,7 @@ spec:
             # - name: WEAVE_IPV6_PREFIX
             #   value: auto
             {{- end }}
-            # Carries multicast and broadcast between pods. See docs/multicast.md.
+            # Carries multicast and broadcast between pods. See docs/tasks/multicast.md.
             {{- if .Values.multicast }}
             - name: WEAVE_MULTICAST
               value: "true"
@@ -256,7 +256,7 @@ spec:
             # - name: WEAVE_MULTICAST
             #   value: "true"
             {{- end }}
-            # Switches off the log of who connects to whom. See docs/flow-log.md.
+            # Switches off the log of who connects to whom. See docs/tasks/flow-log.md.
             {{- if eq (toString .Values.flowLog) "false" }}
             - name: WEAVE_FLOW_LOG
               value: "false"

@@ -58,7 +58,7 @@ for hierarchy in /sys/fs/cgroup/*/; do
     done
 done"#;
 
-/// Runs `weave reset` from the image $1, as in docs/kubernetes.md and docs/migrating-from-weave-net.md.
+/// Runs `weave reset` from the image $1, as in docs/start/kubernetes.md and docs/start/migrating-from-weave-net.md.
 const RESET: &str = r#"set -eu
 mkdir -p /run/image
 ctr -n k8s.io images mount "$1" /run/image > /dev/null

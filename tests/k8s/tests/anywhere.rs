@@ -1,4 +1,4 @@
-//! The cluster of docs/nodes-anywhere.md: a public node, two behind NAT, one behind a proxy, and a Docker host outside.
+//! The cluster of docs/tasks/nodes-anywhere.md: a public node, two behind NAT, one behind a proxy, and a Docker host outside.
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;

@@ -144,7 +144,7 @@ fn object_contents(cluster: &Cluster) -> Result<[serde_json::Value; 2]> {
     Ok([data("secret", "weave-net-secret")?, data("configmap", "weave-net-universe")?])
 }
 
-/// Removes weave as in docs/kubernetes.md, and checks that nothing is left in the cluster or on a node.
+/// Removes weave as in docs/start/kubernetes.md, and checks that nothing is left in the cluster or on a node.
 fn check_removal(cluster: &Cluster, initial: &[BTreeSet<String>]) -> Result<()> {
     let kubectl = cluster.kubectl();
     kubectl.run(&["delete", "pods", "--all", "--wait"])?;

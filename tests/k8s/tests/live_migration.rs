@@ -1,4 +1,4 @@
-//! The procedure of docs/migrating-from-weave-net.md, under traffic.
+//! The procedure of docs/start/migrating-from-weave-net.md, under traffic.
 //!
 //! The images of the old networks are not available offline. The reference plugin `bridge` and a VXLAN device replace them, with their
 //! names, ports, routes and rules for masquerading. The nodes filter reverse paths strictly.

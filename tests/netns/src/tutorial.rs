@@ -1,11 +1,11 @@
-//! Reads the steps of docs/tutorial.md, for the tests that follow it.
+//! Reads the steps of docs/start/tutorial.md, for the tests that follow it.
 //!
 //! Each block `bash` of the page is a step. A block `text` after it is the step's output, in which `…` stands for a part of a
 //! word that differs from run to run. A block `yaml` is a part of a file that the step writes.
 
 use anyhow::{Context as _, Result, bail, ensure};
 
-const PAGE: &str = include_str!("../../../docs/tutorial.md");
+const PAGE: &str = include_str!("../../../docs/start/tutorial.md");
 /// The steps below this heading need a cluster.
 const KUBERNETES_HEADING: &str = "\n## On Kubernetes";
 

@@ -41,7 +41,7 @@ const PURE_CRATES: &[(&str, &[&str])] = &[
 /// The crates that nothing below `agent/src` may depend on.
 const ONLY_FOR_THE_PROGRAM: [&str; 2] = ["clap", "kube"];
 
-const THREAT_MODEL: &str = "docs/threat-model.md";
+const THREAT_MODEL: &str = "docs/reference/threat-model.md";
 
 /// A Rust file.
 struct Source {

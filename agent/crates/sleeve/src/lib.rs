@@ -1,7 +1,7 @@
 //! Packet format and encryption of *sleeve*, the tunnel in user space.
 //!
 //! Turns packets of a TUN device into encrypted **records**, and records into packets. A record is a header of 16
-//! bytes, an encrypted part and an authentication tag. [`header`] parses it, and `docs/wire-sleeve.md` describes the
+//! bytes, an encrypted part and an authentication tag. [`header`] parses it, and `docs/development/wire-sleeve.md` describes the
 //! format. This crate has no socket, device or thread, and does not read the clock.
 //!
 //! ```text

@@ -2,7 +2,7 @@
 //!
 //! If two nodes cannot reach each other, they send their records to a node that reaches both. The record stays
 //! encrypted, and the relay does not have its key. A header of 20 unencrypted bytes before the record says where it
-//! goes ([`RelayHeader`], `docs/wire-sleeve.md`).
+//! goes ([`RelayHeader`], `docs/development/wire-sleeve.md`).
 //!
 //! * **A relay changes five bytes**: the hop limit and the receiver index. So it can forward a whole batch from the
 //!   kernel's buffer with one system call.

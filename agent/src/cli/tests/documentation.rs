@@ -3,8 +3,8 @@
 //! | code on a page | check |
 //! |---|---|
 //! | block `console` | the command runs against a fake agent, and the page has its output |
-//! | block `sh` in README.md and docs/install.md | `tests/netns/tests/operator/readme.rs` runs it on real nodes |
-//! | block `bash` in docs/tutorial.md | `tests/netns/tests/operator/tutorial.rs` runs it, and compares its output |
+//! | block `sh` in README.md and docs/start/install.md | `tests/netns/tests/operator/readme.rs` runs it on real nodes |
+//! | block `bash` in docs/start/tutorial.md | `tests/netns/tests/operator/tutorial.rs` runs it, and compares its output |
 //! | other blocks, code in a sentence | illustrations. Each `weave` command and each target of `make` must exist |
 
 use std::collections::BTreeSet;
@@ -40,7 +40,7 @@ fn documented_examples_match_the_output() {
 #[test]
 fn only_pages_that_a_test_follows_have_shell_blocks() {
     for (page, text) in pages() {
-        let is_followed = page.ends_with("../README.md") || page.ends_with("docs/install.md");
+        let is_followed = page.ends_with("../README.md") || page.ends_with("docs/start/install.md");
         assert!(!text.contains("```sh") || is_followed, "no test runs the blocks of {page}");
     }
 }
@@ -80,7 +80,7 @@ fn documented(page: &str) -> String {
 #[test]
 fn documentation_lists_all_options_and_variables() {
     const FIRST: &str = "## Options of `weave launch`\n";
-    assert_current(&root().join("docs/configuration.md"), |page| {
+    assert_current(&root().join("docs/reference/configuration.md"), |page| {
         let (head, _) = page.split_once(FIRST).unwrap();
         let command = command();
         let launch = command.find_subcommand("launch").unwrap();

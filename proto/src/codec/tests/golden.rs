@@ -111,7 +111,7 @@ fn every_kind_has_a_golden_file() {
 
 #[test]
 fn the_protocol_description_shows_the_actual_bytes() {
-    let description = std::fs::read_to_string(root().join("../docs/wire.md")).unwrap();
+    let description = std::fs::read_to_string(root().join("../docs/development/wire.md")).unwrap();
     // Two blanks separate the bytes on the left from their meaning.
     let bytes = description.lines().filter_map(|line| line.split("  ").next());
     let shown: String = bytes.flat_map(str::split_whitespace).collect();
@@ -119,7 +119,7 @@ fn the_protocol_description_shows_the_actual_bytes() {
     let described = "hello refusal digest want directed terms offer routed handshake vxlan_source pod_addresses_sealed query ipv6_range introduction";
     for (name, message) in pinned().iter().filter(|(name, _)| described.split(' ').any(|one| one == *name)) {
         let frame = hex(&encode(message, V1).unwrap());
-        assert!(shown.contains(&frame), "docs/wire.md does not show {name}: {frame}");
+        assert!(shown.contains(&frame), "docs/development/wire.md does not show {name}: {frame}");
     }
 }
 

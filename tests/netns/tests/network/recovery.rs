@@ -1,4 +1,4 @@
-//! The steps of docs/recover.md work as written.
+//! The steps of docs/tasks/recover.md work as written.
 
 use std::time::Duration;
 

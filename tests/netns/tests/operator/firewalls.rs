@@ -1,4 +1,4 @@
-//! weave works next to the real firewalld and ufw, after the commands that it prints, or those of docs/install.md.
+//! weave works next to the real firewalld and ufw, after the commands that it prints, or those of docs/start/install.md.
 
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
@@ -14,7 +14,7 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 /// Shorter than the 30 s after which the agent probes without a reason.
 const CURE_TIMEOUT: Duration = Duration::from_secs(15);
 const IPV6: &str = "--ipv6-prefix=auto";
-const MANUAL: &str = include_str!("../../../../docs/install.md");
+const MANUAL: &str = include_str!("../../../../docs/start/install.md");
 
 /// Returns the parts of a text that are in backticks.
 fn commands(text: &str) -> Vec<&str> {

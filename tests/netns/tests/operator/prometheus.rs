@@ -191,8 +191,10 @@ fn dashboard_and_alerts_work_with_a_real_prometheus() {
         let mut expressions = expressions(&serde_json::from_slice(&dashboard)?);
         ensure!(expressions.len() > 20, "the dashboard has only these expressions: {expressions:?}");
         let alerts = fs::read_to_string(Path::new(DEPLOY).join("prometheus-alerts.yaml"))?;
-        let page = fs::read_to_string(Path::new(DEPLOY).join("../docs/metrics.md"))?.to_lowercase();
-        for section in alerts.lines().filter_map(|line| line.split_once("runbook: docs/metrics.md#")) {
+        let page = fs::read_to_string(Path::new(DEPLOY).join("../docs/reference/metrics.md"))?.to_lowercase();
+        for section in
+            alerts.lines().filter_map(|line| line.split_once("runbook: docs/reference/metrics.md#"))
+        {
             ensure!(page.contains(&format!("\n### {}\n", section.1)), "no section {}", section.1);
         }
         let metrics = metrics_of_alerts(&alerts);

@@ -1,4 +1,4 @@
-//! Runs the blocks `sh` of README.md and docs/install.md on two new nodes. They install, start, check, update and remove weave.
+//! Runs the blocks `sh` of README.md and docs/start/install.md on two new nodes. They install, start, check, update and remove weave.
 //!
 //! `make test-install` runs this test again, with the programs of `cargo install`.
 
@@ -129,6 +129,6 @@ fn follow(lab: &Lab, page: &str) -> Result<()> {
 #[test]
 fn commands_of_the_readme_install_update_and_remove_weave() {
     const PAGES: &str =
-        concat!(include_str!("../../../../README.md"), include_str!("../../../../docs/install.md"));
+        concat!(include_str!("../../../../README.md"), include_str!("../../../../docs/start/install.md"));
     run_in_lab(|lab| follow(lab, PAGES));
 }

@@ -1,4 +1,4 @@
-//! Follows docs/tutorial.md in the shell that docs/tutorial.sh opens.
+//! Follows docs/start/tutorial.md in the shell that docs/tutorial.sh opens.
 //!
 //! A step with output is repeated until it matches, so it must be safe to repeat. A step without output runs once, and must
 //! print nothing.

@@ -1,4 +1,4 @@
-//! The agent's web pages in a real browser. With `WEAVE_UPDATE_DOCS=1`, the tests write the screenshots in docs/.
+//! The agent's web pages in a real browser. With `WEAVE_UPDATE_DOCS=1`, the tests write the screenshots in docs/images.
 
 mod map;
 
@@ -181,7 +181,9 @@ fn check_layout(page: &mut Browser, scheme: &str, screenshot: &str) -> Result<()
         let end = "document.querySelector('section:has(#flows)')?.offsetTop ?? document.body.scrollHeight";
         let height = serde_json::from_value(page.evaluate(end)?)?;
         page.emulate(1360, height, scheme)?;
-        page.save_screenshot(&Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs").join(screenshot))?;
+        page.save_screenshot(
+            &Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs/images").join(screenshot),
+        )?;
     }
     Ok(())
 }

@@ -31,7 +31,7 @@ const HTTPS_PORT: u16 = 443;
 /// The key of a service of Compose that puts it into the page's sandbox.
 const IN_SANDBOX: &str = "labels: {works.weave.namespace: sandbox}";
 /// The page of the manual. The test with Compose uses its manifests.
-const PAGE: &str = include_str!("../../../../docs/container-policies.md");
+const PAGE: &str = include_str!("../../../../docs/tasks/container-policies.md");
 
 /// Only clients may connect to servers, in every namespace.
 const SERVERS: &str = "\

@@ -150,7 +150,7 @@ impl Router {
         warnings.extend(self.ipam.conflict().map(|conflict| {
             format!(
                 "{conflict}: if `weave rmpeer` has removed peers that were only cut off, stop all their agents and start them \
-                 again, and they join as new peers; otherwise see docs/recover.md, because a new node has taken the range alone or a \
+                 again, and they join as new peers; otherwise see docs/tasks/recover.md, because a new node has taken the range alone or a \
                  member is malicious (SECURITY.md)"
             )
         }));

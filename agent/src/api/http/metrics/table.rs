@@ -1,4 +1,4 @@
-//! The names, types, labels and meanings of all metrics. docs/metrics.md has them as a table.
+//! The names, types, labels and meanings of all metrics. docs/reference/metrics.md has them as a table.
 
 use prometheus_client::metrics::MetricType;
 
@@ -8,7 +8,7 @@ pub(super) struct Metric {
     pub(super) kind: MetricType,
     pub(super) labels: &'static [&'static str],
     pub(super) help: &'static str,
-    #[cfg_attr(not(test), expect(dead_code, reason = "a test writes it into docs/metrics.md"))]
+    #[cfg_attr(not(test), expect(dead_code, reason = "a test writes it into docs/reference/metrics.md"))]
     pub(super) origin: Origin,
 }
 

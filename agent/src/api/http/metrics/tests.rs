@@ -281,7 +281,7 @@ fn documented_table() -> String {
 
 #[test]
 fn documentation_has_the_table_of_metrics() {
-    let page = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/metrics.md");
+    let page = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/reference/metrics.md");
     let before = std::fs::read_to_string(&page).unwrap();
     let table = documented_table();
     let (head, rest) = before.split_once(table.lines().next().unwrap()).unwrap();
