@@ -74,6 +74,20 @@ impl Mesh {
         Ok(Self { pods: [a.host.pod("one")?, b.host.pod("other")?], a, b })
     }
 
+    /// Checks that a neighbour of `b` cannot route to its pod, but reaches a published port.
+    fn ensure_only_published_ports_are_open(&self, lab: &Lab) -> Result<()> {
+        let (host, pod) = (&self.b.host, &self.pods[1]);
+        let (_server, service) = (pod.serve()?, pod.service());
+        lab.underlay().ip(&format!("route add 10.32.0.0/12 via {}", host.address()))?;
+        ensure!(probe::ask_tcp(lab.underlay(), service).is_err(), "the commands have opened the mesh");
+        host.ns()?.nft(&format!(
+            "table ip ports {{ chain published {{ type nat hook prerouting priority dstnat; tcp dport 30080 dnat to {service}; }}; }}"
+        ))?;
+        eventually(TIMEOUT, "the port answers", || {
+            probe::ask_tcp(lab.underlay(), (host.address(), 30080).into()).map(drop)
+        })
+    }
+
     /// Checks that nothing warns, that pods have all that they need, and that the nodes' other ports are closed to them.
     fn ensure_healthy(&self, lab: &Lab) -> Result<()> {
         let _outside = Server::start(lab.underlay(), "outside", PORT)?;
@@ -117,8 +131,11 @@ fn failed_check(host: &Host, node: &str) -> Result<String> {
 fn firewalld_passes_what_pods_need_after_the_printed_commands() {
     run_in_lab(|lab| {
         let mesh = Mesh::new(lab, "firewall-cmd ", &[IPV6, weave_netns::pair::PASSWORD], |node| {
-            // The uplink is not in the default zone.
-            node.run("echo '<zone><interface name=\"eth0\"/></zone>' > /etc/firewalld/zones/office.xml")?;
+            // Only the uplink of `b` is in the default zone, which forwards between its members.
+            let zone = if node.host.name() == "a" { "office" } else { "public" };
+            node.run(&format!(
+                "echo '<zone><interface name=\"eth0\"/><forward/></zone>' > /etc/firewalld/zones/{zone}.xml"
+            ))?;
             node.spawn("firewalld --nofork")?;
             eventually(TIMEOUT, "firewalld runs", || node.run("firewall-cmd --state").map(drop))
         })?;
@@ -130,6 +147,7 @@ fn firewalld_passes_what_pods_need_after_the_printed_commands() {
         follow(b, &eventually(TIMEOUT, "only b fails", || failed_check(&a.host, "b"))?)?;
         // The last command was a reload, after which firewalld has only its saved rules.
         mesh.ensure_healthy(lab)?;
+        mesh.ensure_only_published_ports_are_open(lab)?;
 
         // With the bridge in the zone trusted, only packets from other nodes are rejected.
         b.run(

@@ -60,7 +60,9 @@ impl Blockage {
     pub fn remedy(&self) -> String {
         let range = self.range;
         let mut text = match self.traffic {
-            Traffic::Forwarded | Traffic::ToOutside => format!("accept connections from {range} there"),
+            Traffic::Forwarded | Traffic::ToOutside => {
+                format!("accept connections from {range} there, and the replies to them")
+            }
             Traffic::BetweenPods => format!("accept connections within {range} there"),
             Traffic::Dns => format!("accept UDP and TCP from {range} to port 53 there"),
         };
@@ -96,6 +98,7 @@ impl Blockage {
         if self.traffic == Traffic::Dns {
             return firewall_cmd(&[format!("{} {rule}", zone_of(self.names.bridge))]);
         }
+        let from_outside = format!("source not address={range} destination address={range}");
         firewall_cmd(&[
             // firewalld 2.3 applies no policy between two devices that are bound to no zone.
             format!("{} --add-source={range}", zone_of(self.names.bridge)),
@@ -103,6 +106,9 @@ impl Blockage {
             format!("--policy=weave-{family} --add-ingress-zone=ANY"),
             format!("--policy=weave-{family} --add-egress-zone=ANY"),
             format!("--policy=weave-{family} {rule}"),
+            // A zone forwards from its devices to its sources, which would let other hosts in. firewalld accepts replies and
+            // published ports before any policy.
+            format!("--policy=weave-{family} --add-rich-rule='rule family={family} {from_outside} reject'"),
         ])
     }
 }
