@@ -32,8 +32,9 @@ pub(super) fn check(node: &Node) -> Vec<Finding> {
 fn examine(node: &Node, chains: &[ForeignChain]) -> Finding {
     let links = || node.status.iter().flat_map(|status| &status.router.connections);
     let misses_packets = node.status.iter().flat_map(|it| &it.problems).any(|it| BLOCKED.contains(&it.kind));
-    // An agent that no other node has dialled cannot know whether it misses any.
-    if !misses_packets && links().any(|link| !link.outbound && link.peer.is_some()) {
+    // An agent that no other node has dialled cannot know whether it misses any. Behind NAT or a proxy, it expects none.
+    let only_dials = node.status.iter().any(|it| it.router.nat.is_some()) || links().any(|link| link.tcp);
+    if !misses_packets && links().any(|link| (only_dials || !link.outbound) && link.peer.is_some()) {
         return Finding::ok(CHECK, "the agent misses no packets of other nodes");
     }
     let peers: Vec<_> = links().map(|link| link.address.ip()).collect();
