@@ -115,7 +115,8 @@ impl ForeignChain {
         // The kernel aligns the names of chains to eight bytes.
         let manager = found.table.windows(name.len()).step_by(8).any(|it| it == name).then_some(Manager::Ufw);
         let chain = Self::new_legacy(family, found.drops_by_policy, Some(found.size));
-        Some(Self { manager, table_size: found.table.len(), ..chain })
+        // Without ufw, the table changes mostly for containers and Services, which must not cause a probe.
+        Some(Self { manager, table_size: manager.map_or(0, |_| found.table.len()), ..chain })
     }
 
     pub(crate) fn new_legacy(family: IpFamily, drops_by_policy: bool, size: Option<u32>) -> Self {

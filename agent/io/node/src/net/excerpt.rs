@@ -10,7 +10,7 @@ use weave_proto::local::cni::PodPort;
 use weave_proto::{Cidr, PeerName};
 
 use super::desired::{is_valid_underlay, peer_problem};
-use crate::spec::{NodeSpec, PeerSpec};
+use crate::spec::{HostOptions, NodeSpec, PeerSpec};
 
 /// The keys of the kernel objects that may change. Several peers can claim the same key, such as a range while it moves. An
 /// excerpt has all peers that claim a key: if one of them leaves, the object must lead to another.
@@ -32,6 +32,9 @@ impl ChangedKeys {
         }
         keys.addresses
             .extend(changed(&before.vxlan_from, &after.vxlan_from).into_iter().map(IpAddr::to_canonical));
+        let masqueraded =
+            before.options.masqueraded_peers.symmetric_difference(&after.options.masqueraded_peers);
+        keys.addresses.extend(masqueraded.map(IpAddr::to_canonical));
         keys.ranges.extend(changed(&before.own_ranges, &after.own_ranges));
         keys
     }
@@ -45,10 +48,13 @@ impl ChangedKeys {
     /// Returns the spec with the peers and the addresses that have one of the keys.
     fn excerpt(&self, spec: &NodeSpec, pods: &[PodPort]) -> NodeSpec {
         let is_changed = |address: &IpAddr| self.addresses.contains(&address.to_canonical());
+        let mut rest = without_peers(spec, pods.to_vec());
+        rest.options.masqueraded_peers =
+            spec.options.masqueraded_peers.iter().copied().filter(is_changed).collect();
         NodeSpec {
             peers: select_peers(spec, |peer| self.concerns(peer)),
             vxlan_from: spec.vxlan_from.iter().copied().filter(is_changed).collect(),
-            ..without_peers(spec, pods.to_vec())
+            ..rest
         }
     }
 }
@@ -96,7 +102,7 @@ fn settings(spec: &NodeSpec) -> NodeSpec {
         own_ranges: Vec::new(),
         pods: Vec::new(),
         extra_addresses: spec.extra_addresses.clone(),
-        options: spec.options.clone(),
+        options: HostOptions { masqueraded_peers: BTreeSet::new(), ..spec.options.clone() },
         ..*spec
     }
 }
