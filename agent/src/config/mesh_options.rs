@@ -28,7 +28,8 @@ impl Settings {
             self.names.are_second().then(|| "--second-names".to_owned()),
             (range != DEFAULT_RANGE).then(|| format!("--ipalloc-range {range}")),
             self.ipam.ipv6_prefix.map(|prefix| format!("--ipv6-prefix {prefix}")),
-            (domain != DEFAULT_DOMAIN).then(|| format!("--dns-domain={domain}")),
+            (domain != DEFAULT_DOMAIN && !self.kubernetes.kubernetes)
+                .then(|| format!("--dns-domain={domain}")),
         ];
         options.into_iter().flatten().collect()
     }

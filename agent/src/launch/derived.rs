@@ -192,10 +192,5 @@ pub(super) fn static_status(
 
 /// Returns the range of the pods, and the domain of their names.
 pub(super) fn pod_network(settings: &Settings) -> PodNetwork {
-    let domain = if settings.kubernetes.kubernetes {
-        "cluster.local".to_owned()
-    } else {
-        settings.dns.dns_domain.to_string()
-    };
-    PodNetwork { range: settings.ipam.range, domain }
+    PodNetwork { range: settings.ipam.range, domain: settings.dns.dns_domain.to_string() }
 }

@@ -55,14 +55,16 @@ pub struct DnsAnswer {
 pub struct PodNetwork {
     /// The IPv4 addresses of all pods.
     pub range: Cidr,
-    /// The domain in which the mesh or the cluster names its pods.
+    /// The domain in which the mesh names its pods. The usual domain of Kubernetes always counts, too.
     pub domain: String,
 }
 
 impl PodNetwork {
     /// Returns whether the name is an outside one, and the address is in the pods' range of either family.
     fn refuses(&self, name: &DomainName, address: IpAddr, ipv6: Option<Ipv6Range>) -> bool {
-        self.range.contains(to_ipv4(ipv6, address)) && !name.is_below(&self.domain)
+        self.range.contains(to_ipv4(ipv6, address))
+            && !name.is_below(&self.domain)
+            && !name.is_below("cluster.local")
     }
 }
 
