@@ -94,7 +94,12 @@ impl Folder {
 
     fn check_for_files(&mut self) {
         let id = self.path.metadata().ok().map(|it| (it.dev(), it.ino(), it.created().ok()));
-        let is_empty = self.path.read_dir().is_ok_and(|mut entries| entries.next().is_none());
+        // A new volume has `lost+found`, and a clone begins with `.git`.
+        let is_ignored = |name: &[u8]| name.starts_with(b".") || name == b"lost+found";
+        let is_empty = self
+            .path
+            .read_dir()
+            .is_ok_and(|all| all.flatten().all(|it| is_ignored(it.file_name().as_encoded_bytes())));
         self.awaits_files = is_empty && id != self.last_filled;
         if !is_empty {
             self.last_filled = id;
@@ -169,7 +174,7 @@ impl Folder {
         let of_content = match &self.content {
             Ok(_) if self.awaits_files && !self.in_force.objects.policies.is_empty() => Some(format!(
                 "the folder {} of --policy-dir is empty, so the last good network policies stay in force: copy your policies \
-                 into it, or replace that option with --no-policies",
+                 into it, or replace that option with --no-policies (or WEAVE_NO_POLICIES=true)",
                 self.path.display()
             )),
             Ok(content) => content.warning(&self.in_force),

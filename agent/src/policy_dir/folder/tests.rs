@@ -161,7 +161,7 @@ fn missing_folder_keeps_policies_that_were_saved_without_files() {
 fn new_empty_folder_keeps_policies_until_it_has_files() {
     let mut lab = Lab::new();
     fs::rename(&lab.folder.path, lab.data.path().join("moved")).unwrap();
-    fs::create_dir(&lab.folder.path).unwrap();
+    fs::create_dir_all(lab.folder.path.join(".git")).unwrap();
     assert_eq!(lab.after(60), "ab");
     lab.restart(&lab.folder.in_force.clone());
     assert_eq!(lab.after(60), "ab");
