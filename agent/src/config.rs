@@ -414,11 +414,6 @@ impl Settings {
                 "remove --policy-dir: with --kubernetes, the policies come from the cluster".to_owned(),
             );
         }
-        if self.policies.no_policies && self.policies.policy_dir.is_some() {
-            let both =
-                "give --policy-dir (or WEAVE_POLICY_DIR) or --no-policies (or WEAVE_NO_POLICIES), not both";
-            return Some(both.to_owned());
-        }
         if self.policies.no_policies && self.kubernetes.kubernetes {
             return Some("remove --no-policies: with --kubernetes, use --expect-npc=false".to_owned());
         }

@@ -16,7 +16,7 @@ use weave_base::text::{self, MAX_SETTINGS_MIB, trim};
 
 use super::values::has_type;
 pub(super) use crate::config::advice::SETTINGS_FILE as FILE;
-use crate::config::advice::{ENCRYPT, LaunchOption, NO_GATEWAY, POLICY_DIR};
+use crate::config::advice::{ENCRYPT, LaunchOption, MOVE_TO_UNIT, NO_GATEWAY, POLICY_DIR};
 use crate::config::unused_variables;
 use crate::config::values::parse_switch;
 
@@ -113,8 +113,8 @@ impl ServiceSettings {
             let is_on = parse_switch(&intended_value(&text, variable)?) != Ok(false);
             (is_on && !explicit.contains(name)).then(|| {
                 format!(
-                    "{variable} in {FILE} has no effect, because systemd has not started this agent: run `weave stop; systemctl \
-                     restart weave`, or give the agent --{name}"
+                    "{variable} in {FILE} has no effect, because systemd has not started this agent: give it --{name}, or \
+                     {MOVE_TO_UNIT}"
                 )
             })
         };

@@ -29,7 +29,11 @@ pub(super) fn run(
     terminal: &mut Terminal<'_>,
 ) -> CommandResult {
     // The TCP port of the page has the same number as the UDP port of VXLAN, as in Weave Net.
-    let remedy = format!("start the agent with --http-addr 127.0.0.1:{}", names.vxlan_port);
+    let remedy = format!(
+        "start the agent with --http-addr 127.0.0.1:{}{}",
+        names.vxlan_port,
+        advice::HTTP_ADDR.unit_hint()
+    );
     let address = match &args.http_addr {
         ListenAddress::Tcp(address) => served_at(*address, names),
         ListenAddress::Off => {

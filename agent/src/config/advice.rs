@@ -7,6 +7,9 @@ use std::path::Path;
 /// The unit's `EnvironmentFile`.
 pub(crate) const SETTINGS_FILE: &str = "/etc/weave/weave.env";
 
+/// The steps that replace an agent that the operator has started with one of the unit.
+pub(crate) const MOVE_TO_UNIT: &str = "write the agent's present options into that file as variables, and run `weave stop; systemctl enable --now weave`";
+
 /// The folders in which operators and packages install units (systemd.unit(5)).
 const UNIT_FOLDERS: [&str; 4] = [
     "/etc/systemd/system",
@@ -33,16 +36,30 @@ pub(crate) const NO_GATEWAY: LaunchOption = LaunchOption { name: "no-gateway", v
 pub(crate) const TCP_PORT: LaunchOption = LaunchOption { name: "tcp-port", variable: "WEAVE_TCP_PORT" };
 pub(crate) const MULTICAST: LaunchOption = LaunchOption { name: "multicast", variable: "WEAVE_MULTICAST" };
 pub(crate) const DNS_DOMAIN: LaunchOption = LaunchOption { name: "dns-domain", variable: "WEAVE_DNS_DOMAIN" };
+pub(crate) const MTU: LaunchOption = LaunchOption { name: "mtu", variable: "WEAVE_MTU" };
+pub(crate) const HTTP_ADDR: LaunchOption = LaunchOption { name: "http-addr", variable: "WEAVE_HTTP_ADDR" };
 
 impl LaunchOption {
     /// Returns the steps that give the running agent this value.
     pub(crate) fn how_to_set(self, value: &str) -> String {
         let setting = self.with_value(value);
-        if has_unit() {
-            format!("set {setting} in {SETTINGS_FILE} and run `{}`", restart_command())
-        } else {
-            format!("restart the agent with {setting}")
+        if !has_unit() {
+            return format!("restart the agent with {setting}");
         }
+        if is_unit_active() {
+            format!("set {setting} in {SETTINGS_FILE} and run `systemctl restart weave`")
+        } else {
+            format!("set {setting} in {SETTINGS_FILE}, {MOVE_TO_UNIT}")
+        }
+    }
+
+    /// Returns what to append to advice that names only the option. It is empty without the unit.
+    pub(crate) fn unit_hint(self) -> String {
+        let hint = format!(
+            " (with systemd: set {} in {SETTINGS_FILE}, and run `systemctl restart weave`)",
+            self.variable
+        );
+        if has_unit() { hint } else { String::new() }
     }
 
     /// Returns what the operator writes: a line of the unit's settings, or else an option.
@@ -77,11 +94,6 @@ pub(crate) fn start_command() -> &'static str {
     if has_unit() { "systemctl start weave" } else { "weave launch" }
 }
 
-/// Returns the commands that replace the running agent with one of the unit.
-fn restart_command() -> &'static str {
-    if is_unit_active() { "systemctl restart weave" } else { "weave stop; systemctl restart weave" }
-}
-
 /// Returns whether systemd runs the agent. It keeps this link while the unit is active.
 fn is_unit_active() -> bool {
     Path::new("/run/systemd/units/invocation:weave.service").is_symlink()
@@ -96,8 +108,7 @@ pub(crate) fn is_service() -> bool {
 pub(crate) fn manual_start_note() -> Option<String> {
     (has_unit() && !is_service()).then(|| {
         format!(
-            "this agent ignores {SETTINGS_FILE}, and does not start again after a reboot; to let systemd run it, put its \
-             settings into that file, and run `weave stop; systemctl enable --now weave`"
+            "this agent ignores {SETTINGS_FILE}, and does not start again after a reboot; to let systemd run it, {MOVE_TO_UNIT}"
         )
     })
 }

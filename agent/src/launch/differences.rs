@@ -104,7 +104,8 @@ impl OwnSettings {
         if self.has_policies {
             return format!(
                 "other peers enforce other network policies than this one, or none: {peers}; give all agents --policy-dir \
-                 (or WEAVE_POLICY_DIR) with the same files"
+                 with the same files{}",
+                POLICY_DIR.unit_hint()
             );
         }
         format!(

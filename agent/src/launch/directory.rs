@@ -20,6 +20,7 @@ use weave_proto::peer::directory::{Directory, Entries, ListedPeer, NameEntry};
 use weave_router::NodeSnapshot;
 
 use super::adapters::AllocatorAdapter;
+use crate::config::advice::MULTICAST;
 use crate::diagnose::check::ping::{Pinger, SMALL, TestPacket};
 use crate::event_loop::Input;
 use crate::status::complete_status;
@@ -92,7 +93,10 @@ impl DirectoryAdapter {
 
     pub(super) async fn groups(&self, addresses: &AllocatorAdapter) -> Result<Vec<GroupStatus>, Failure> {
         let Some(members) = &self.members else {
-            let message = "multicast is off on this node: start the agents with --multicast";
+            let message = format!(
+                "multicast is off on this node: start the agents with --multicast{}",
+                MULTICAST.unit_hint()
+            );
             return Err(Failure::new(FailureCode::Refused, message));
         };
         let status = complete_status(&addresses.status).await;

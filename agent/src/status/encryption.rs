@@ -25,9 +25,9 @@ pub(crate) fn summary(router: &RouterStatus) -> String {
         exceptions += &format!(", except to and from the trusted peers {names}");
     }
     if let Some(peers) = plaintext.filter(|peers| peers.has_pair()) {
-        exceptions += &format!(", but not between {peers}");
+        exceptions += &format!(", but not those between {peers}");
     }
-    format!("enabled (packets of pods travel encrypted{exceptions})")
+    format!("enabled (packets of this node's pods travel encrypted{exceptions})")
 }
 
 /// Returns a warning if some pair of these peers does not encrypt.

@@ -18,6 +18,7 @@ use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use crate::config::advice::{IPV6_PREFIX, MULTICAST};
 use anyhow::{Context as _, Result, bail, ensure};
 use axum::body::Bytes;
 use axum::extract::State;
@@ -43,7 +44,6 @@ const MULTICAST_OPTION: &str = "works.weave.multicast";
 /// The values of `RouteType` in the answer to `Join`.
 const NEXT_HOP: u8 = 0;
 const CONNECTED: u8 = 1;
-const NO_IPV6: &str = "containers of this node have no IPv6: start the agents with --ipv6-prefix";
 
 pub(crate) struct DockerPlugin<A, P> {
     cni: Arc<Cni<A, P>>,
@@ -215,7 +215,7 @@ fn pool(request: &Value, bridge: &BridgeInfo, gateway: IpAddr) -> Result<Value> 
     );
     let is_ipv6 = request["V6"] == true;
     let (id, range, gateway) = if is_ipv6 {
-        (IPV6_POOL, bridge.ipv6.context(NO_IPV6)?.cidr(), ipv6_twin(bridge, gateway)?)
+        (IPV6_POOL, bridge.ipv6.with_context(no_ipv6)?.cidr(), ipv6_twin(bridge, gateway)?)
     } else {
         (NAME, bridge.range, gateway)
     };
@@ -246,7 +246,8 @@ fn check_network(request: &Value, bridge: &BridgeInfo) -> Result<()> {
     let generic = &options["com.docker.network.generic"];
     ensure!(
         bridge.has_multicast || generic.get(MULTICAST_OPTION).is_none_or(|value| value == "false"),
-        "containers of this node have no multicast: start the agents with --multicast"
+        "containers of this node have no multicast: start the agents with --multicast{}",
+        MULTICAST.unit_hint()
     );
     for (name, _) in generic.as_object().into_iter().flatten() {
         ensure!(name == MULTICAST_OPTION, "a network of weave has no option {name:?}");
@@ -282,7 +283,14 @@ fn endpoint_id(request: &Value) -> Result<&str> {
 
 /// Returns the IPv6 address that belongs to an IPv4 address of the range.
 fn ipv6_twin(bridge: &BridgeInfo, address: IpAddr) -> Result<IpAddr> {
-    Ok(bridge.ipv6.and_then(|range| range.address(address)).context(NO_IPV6)?.into())
+    Ok(bridge.ipv6.and_then(|range| range.address(address)).with_context(no_ipv6)?.into())
+}
+
+fn no_ipv6() -> String {
+    format!(
+        "containers of this node have no IPv6: start the agents with --ipv6-prefix{}",
+        IPV6_PREFIX.unit_hint()
+    )
 }
 
 /// Parses an address, with or without a prefix length.

@@ -17,6 +17,7 @@ use weave_proto::ports::SLEEVE_PORT;
 use weave_proto::{Names, PeerName};
 
 use super::plan::{CheckPlan, SAMPLE_GROUP};
+use crate::config::advice::MTU;
 use crate::status::encryption;
 use crate::status::render::Table;
 use crate::status::selection::MAX_ALL_PAIRS;
@@ -315,16 +316,17 @@ fn help_for_missing(code: FailureCode, is_silent: bool, port: u16) -> String {
 fn explain(problem: PathProblem, ports: &Names) -> (&'static str, String) {
     let Names { control_port, vxlan_port, .. } = ports;
     let open_ports = format!("open UDP {control_port}, {vxlan_port} and {SLEEVE_PORT} between the nodes");
+    let lower_mtu = format!(
+        "raise the MTU of the network between the nodes, or start the agents with a smaller --mtu{}",
+        MTU.unit_hint()
+    );
     let (name, help) = match problem {
         PathProblem::Readable => (
             "packets are readable, but must be encrypted",
             "stop the pods that need protection, and report this fault of weave",
         ),
         PathProblem::NoReply => ("no packet arrives", open_ports.as_str()),
-        PathProblem::LargePacketsLost => (
-            "large packets are lost",
-            "raise the MTU of the network between the nodes, or start the agents with a smaller --mtu",
-        ),
+        PathProblem::LargePacketsLost => ("large packets are lost", lower_mtu.as_str()),
         PathProblem::NoData => ("connections carry no data", "see the logs of both agents"),
         PathProblem::Ipv6Lost => (
             "IPv6 packets are lost",

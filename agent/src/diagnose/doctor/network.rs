@@ -11,6 +11,7 @@ use weave_node::net::overlap::{self, Overlap, OverlappingRoute};
 use weave_proto::local::status::NatStatus;
 
 use super::{Finding, Node, matches_pattern, or_ok};
+use crate::config::advice::MTU;
 use crate::diagnose::check::outcome::MTU_TOLERANCE;
 use crate::diagnose::legacy;
 
@@ -141,7 +142,8 @@ pub(super) fn mtu(node: &Node) -> Vec<Finding> {
         "pods send packets of {mtu} bytes, but the network carries only {smallest} to {name}. Connections may stall for seconds"
     );
     let remedy = format!(
-        "raise the MTU of the network between the nodes, or start all agents with `--mtu {smallest}`"
+        "raise the MTU of the network between the nodes, or start all agents with `--mtu {smallest}`{}",
+        MTU.unit_hint()
     );
     vec![Finding::warning(CHECK, text, remedy)]
 }

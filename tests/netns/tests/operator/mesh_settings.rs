@@ -177,7 +177,7 @@ fn nodes_that_differ_are_named_on_both_sides() {
             wait_advice(&b, "multicast is off on this node, but other peers have it: a;")?,
             wait_advice(&b, "this node enforces no network policies, but other peers do: a;")?,
         ];
-        ensure!(a.weave(&["status"])?.contains("travel encrypted, but not between b and c)"));
+        ensure!(a.weave(&["status"])?.contains("travel encrypted, but not those between b and c)"));
         crate::ui::open(&a)?.wait_text("#trouble", &["between b and c can travel unencrypted"])?;
         let checked = eventually(TIMEOUT, "the check passes", || a.weave(&["check"]))?;
         ensure!(checked.contains("warning b and c") && !checked.contains("All is well"), "{checked}");
