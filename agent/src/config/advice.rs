@@ -89,6 +89,12 @@ pub(crate) fn has_unit_below(root: &Path) -> bool {
     units.find(|unit| unit.exists()).is_some_and(|unit| unit.is_file())
 }
 
+/// Returns whether the unit is installed, and cannot read a path because of `ProtectHome` or `PrivateTmp`.
+pub(crate) fn is_hidden_from_unit(path: &str) -> bool {
+    ["/root", "/home", "/tmp", "/var/tmp"].iter().any(|folder| Path::new(path).starts_with(folder))
+        && has_unit()
+}
+
 /// Returns the command that starts the agent.
 pub(crate) fn start_command() -> &'static str {
     if has_unit() { "systemctl start weave" } else { "weave launch" }
@@ -100,7 +106,7 @@ fn is_unit_active() -> bool {
 }
 
 /// Returns whether the unit has started this process. systemd sets the variable for its `RuntimeDirectory`.
-pub(crate) fn is_service() -> bool {
+fn is_service() -> bool {
     std::env::var_os("RUNTIME_DIRECTORY").is_some()
 }
 

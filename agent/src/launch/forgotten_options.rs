@@ -24,6 +24,9 @@ pub(super) const FILE: &str = "expected-options.json";
 /// The value of `encrypt` if only the store of 0.2.0 suggests the option.
 const GUESSED: &str = "guessed";
 
+/// A folder for policies that the unit can read.
+const READABLE_FOLDER: &str = "/etc/weave/policies";
+
 /// The last value of each expected option, by its name.
 type ExpectedOptions = BTreeMap<String, String>;
 
@@ -34,7 +37,8 @@ struct WatchedOption {
     value: Option<String>,
     /// The option and the value that switch it off explicitly.
     off: (LaunchOption, &'static str),
-    is_off_explicit: bool,
+    /// Whether the operator has set the option, or the one that switches it off.
+    is_explicit: bool,
     /// What happens without it.
     effect: &'static str,
 }
@@ -44,7 +48,7 @@ fn watched_options(settings: &Settings) -> [WatchedOption; 5] {
         option,
         value,
         off: (option, off),
-        is_off_explicit: settings.explicit.contains(option.name),
+        is_explicit: settings.explicit.contains(option.name),
         effect,
     };
     let switch = |is_on: bool| is_on.then(|| "true".to_owned());
@@ -66,7 +70,7 @@ fn watched_options(settings: &Settings) -> [WatchedOption; 5] {
             option: POLICY_DIR,
             value: folder.map(|folder| folder.display().to_string()),
             off: (NO_POLICIES, "true"),
-            is_off_explicit: settings.policies.no_policies,
+            is_explicit: settings.policies.no_policies || settings.policies.policy_dir.is_some(),
             effect: "no network policy protects the containers of this node",
         },
         watched(
@@ -92,16 +96,12 @@ pub(super) fn warn(settings: &mut Settings, loaded: &Loaded) {
     });
     let saved = saved.ok().flatten();
     let mut expected = saved.clone().unwrap_or_default();
-    // An update cannot lose an option of the unit, because its file has them.
-    if saved.is_none()
-        && !advice::is_service()
-        && settings.tunnels.allows(Method::FastDp)
-        && was_encrypted(loaded)
-    {
+    if saved.is_none() && settings.tunnels.allows(Method::FastDp) && was_encrypted(loaded) {
         expected.insert(ENCRYPT.name.to_owned(), GUESSED.to_owned());
     }
     if let Some((last, prefix)) = expected.get(IPV6_PREFIX.name).zip(settings.ipam.ipv6_prefix)
         && *last != prefix.to_string()
+        && settings.explicit.contains(IPV6_PREFIX.name)
     {
         tracing::warn!(
             "the IPv6 prefix was {last}: recreate this node's containers, whose IPv6 addresses no longer work"
@@ -127,7 +127,8 @@ pub(super) fn warn(settings: &mut Settings, loaded: &Loaded) {
 /// Returns whether the last run encrypted its packets to all peers that have VXLAN. An agent of 0.2.0 saves no options, so this is the
 /// only sign of its `--encrypt`.
 fn was_encrypted(loaded: &Loaded) -> bool {
-    let has_vxlan = |features: Features| features.has(Features::FASTDP);
+    let has_vxlan =
+        |features: Features| features.has(Features::FASTDP) && !features.has(Features::BEHIND_NAT);
     let peers: BTreeSet<_> =
         loaded.peers.iter().filter(|it| has_vxlan(it.features)).map(|it| it.name).collect();
     let mut paths =
@@ -138,7 +139,7 @@ fn was_encrypted(loaded: &Loaded) -> bool {
 /// Returns whether this node has encrypted, and the operator has not switched that off.
 pub(super) fn expects_encryption(settings: &Settings) -> bool {
     let expected = read(&settings.paths.data_dir.join(FILE)).ok().flatten().unwrap_or_default();
-    !settings.kubernetes.kubernetes && expected.contains_key(ENCRYPT.name)
+    !settings.kubernetes.kubernetes && expected.get(ENCRYPT.name).is_some_and(|value| value != GUESSED)
 }
 
 impl WatchedOption {
@@ -146,17 +147,32 @@ impl WatchedOption {
     fn update(self, expected: &mut ExpectedOptions) -> Option<String> {
         let name = self.option.name;
         if let Some(value) = self.value {
+            let changed = expected
+                .get(name)
+                .filter(|last| !self.is_explicit && ![value.as_str(), GUESSED].contains(&last.as_str()));
+            if let Some(last) = changed {
+                return Some(format!(
+                    "--{name} has the value of the join token, and not that of an earlier start: {}; if this is intended, use {} \
+                     instead",
+                    self.option.how_to_set(last),
+                    self.option.with_value(&value)
+                ));
+            }
             expected.insert(name.to_owned(), value);
             return None;
         }
-        if self.is_off_explicit {
+        if self.is_explicit {
             expected.remove(name);
         }
         let (value, history) = match expected.get(name)?.as_str() {
             GUESSED => ("true", "although all its paths were encrypted before the update"),
             value => (value, "which an earlier one had"),
         };
-        let restore = self.option.how_to_set(value);
+        let restore = if advice::is_hidden_from_unit(value) {
+            format!("copy {value} to {READABLE_FOLDER}, and {}", self.option.how_to_set(READABLE_FOLDER))
+        } else {
+            self.option.how_to_set(value)
+        };
         let (off_option, off_value) = self.off;
         Some(format!(
             "{}, because this start lacks --{name}, {history}: {restore}; if this is intended, use {} instead",

@@ -95,6 +95,10 @@ fn each_way_to_join_inherits_all_settings() {
             wait_settings(host, r#""disabled" "weave2" null false false"#)?;
         }
 
+        start(&pasted, &["--ipv6-prefix=auto"])?;
+        start(&pasted, &[])?;
+        ensure!(wait_advice(&pasted, "has the value of the join token")?[0] == "--ipv6-prefix=auto");
+
         by_file.stop_agent()?;
         std::fs::write(by_file.data_dir().join("mesh-options"), "damaged")?;
         by_file.relaunch()?;
