@@ -18,7 +18,6 @@ use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use crate::config::advice::{IPV6_PREFIX, MULTICAST};
 use anyhow::{Context as _, Result, bail, ensure};
 use axum::body::Bytes;
 use axum::extract::State;
@@ -30,6 +29,8 @@ use weave_base::notes::Notes;
 use weave_cni_server::{AddressAllocator, BridgeInfo, Cni, IPV4_GROUPS, PortManager};
 use weave_proto::Cidr;
 use weave_proto::local::cni::{CniError, ContainerDescription, mac_from_text};
+
+use crate::config::advice::{IPV6_PREFIX, MULTICAST};
 
 /// File name of the socket in the run directory.
 pub(crate) const SOCKET: &str = "docker.sock";

@@ -34,6 +34,8 @@ fn selection(bits: u32) -> NodeSpec {
         pods: vec![port("vethweone", "10.33.0.2")],
         ..spec(1)
     };
+    spec.options.no_masquerade = vec![cidr("192.168.77.0/24")];
+    spec.options.masqueraded_peers.extend(select([ip("192.168.77.2"), ip("192.168.77.98")], bits >> 11));
     spec.options.is_hidden = bits >> 14 & 1 == 1;
     spec
 }
