@@ -14,16 +14,15 @@ use super::policy::PolicyAction;
 use super::service_settings::{self, ServiceSettings};
 use super::terminal::JsonArgs;
 use super::{
-    attach, check, cni_files, dns, examine, expose, flows, migrate, peers, prime, ps, report, reset, status,
-    stop, trace, ui, values, weave_net,
+    attach, check, cni_files, dns, examine, expose, flows, help, migrate, peers, prime, ps, report, reset,
+    status, stop, trace, ui, values, weave_net,
 };
 use crate::config::values::parse_switch;
 use crate::config::{DEFAULT_RUN_DIR, Settings};
 
 /// The whole command line.
 #[derive(Debug, Clone, PartialEq, Eq, Parser)]
-#[command(name = "weave", version, about = ABOUT, long_about = LONG_ABOUT, after_long_help = AFTER_HELP,
-          subcommand_required = true, arg_required_else_help = true, max_term_width = 100)]
+#[command(name = "weave", version, about = ABOUT, subcommand_required = true, arg_required_else_help = true, max_term_width = 100)]
 pub(super) struct CommandLine {
     /// Directory of the agent's sockets
     ///
@@ -67,7 +66,7 @@ pub(super) enum Action {
     #[command(long_about = check::LONG_ABOUT, after_long_help = check::EXAMPLES)]
     Check(check::CheckArgs),
 
-    /// Show where the agent serves its web pages: peers, paths and addresses, and a map of workloads
+    /// Show where the agent serves its web pages: the nodes, and a map of workloads
     Ui(ui::UiArgs),
 
     /// Follow a packet, and say where it is lost and why
@@ -173,7 +172,7 @@ pub(super) enum Action {
 
 /// Returns the parser of the command line. It ignores empty environment variables, because manifests often pass on empty ones.
 pub(super) fn command() -> Command {
-    let command = CommandLine::command();
+    let command = help::with_short_help(CommandLine::command());
     // Help does not depend on the terminal and the machine on which the tests run.
     let command = if cfg!(test) { command.term_width(100) } else { command };
     weave_net::with_options(values::with_common_rules(ServiceSettings::read().as_defaults(command)))
@@ -246,37 +245,6 @@ pub(crate) fn variable_note(error: &clap::Error) -> Option<String> {
 }
 
 const ABOUT: &str = "A network for containers on many hosts";
-
-const LONG_ABOUT: &str = "\
-A network for containers on many hosts.
-
-Each host runs one agent, `weave launch`. The agents (peers) find each other and split a range of addresses without a \
-database. They attach containers to the bridge `weave` through a CNI plugin, and carry packets to the host of the \
-destination.
-
-The other commands send requests to the agent of this host. Only root can do that.";
-
-const AFTER_HELP: &str = "\
-Start here:
-  all hosts# weave setup-cni           installs the CNI plugin and its network
-  host1#     weave launch              starts a mesh and prints the command that adds a host
-  host2#     weave launch --token …    that command, on every other host
-  host1#     weave status              in a second terminal
-
-Exit status:
-  0  success
-  1  failure; the message names the cause and the remedy
-  2  invalid command line
-  3  the agent is not running
-  4  the agent is not ready
-  5  only root can do that
-  6  the agent is ready, but there are problems (only with `weave status --strict`)
-
-Files:
-  /run/weave/weave.sock          the socket of this command
-  /var/lib/weave                 the state that survives a reboot
-  /opt/cni/bin/weave-net         the CNI plugin
-  /etc/cni/net.d/10-weave.conflist   the CNI network";
 
 const LAUNCH: &str = "\
 Run the agent of this node in the foreground until SIGTERM or SIGINT. Needs root, or the capabilities NET_ADMIN and \

@@ -19,6 +19,7 @@ mod error;
 mod examine;
 mod expose;
 mod flows;
+mod help;
 mod migrate;
 mod netavark;
 mod peers;

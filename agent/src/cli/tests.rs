@@ -529,6 +529,23 @@ fn every_command_has_help_that_fits_a_terminal() {
 }
 
 #[test]
+fn first_screen_of_help_has_every_command() {
+    let help = weave(&FakeBackend::default(), &["--help"]).out;
+    assert!(help.starts_with("Start here:") && help.lines().count() <= 50, "{help}");
+    assert!(help.lines().all(|line| line.chars().count() <= 100), "{help}");
+    for listed in command().get_subcommands().filter(|it| !it.is_hide_set()) {
+        assert!(help.contains(&format!("\n  {} ", listed.get_name())), "{}", listed.get_name());
+    }
+}
+
+#[test]
+fn short_help_of_launch_has_only_the_common_options() {
+    let [short, long] = ["-h", "--help"].map(|flag| weave(&FakeBackend::default(), &["launch", flag]).out);
+    assert_eq!(short.lines().filter(|line| line.starts_with("      --")).count(), 12, "{short}");
+    assert!(!short.contains("--machine-id") && long.contains("--machine-id") && long.contains("--run-dir"));
+}
+
+#[test]
 fn completions_name_the_commands() {
     for shell in ["bash", "zsh", "fish"] {
         let output = weave(&FakeBackend::default(), &["completion", shell]);

@@ -1,0 +1,66 @@
+//! Shortens `weave --help` and `weave launch -h` to what a new user needs.
+
+use clap::{Arg, Command};
+
+const START: &str = "\
+Start here:
+  all hosts# weave setup-cni           installs the CNI plugin and its network
+  host1#     weave launch --encrypt    starts a mesh and prints the command that adds a host
+  host2#     weave launch --token …    that command, on every other host
+  host1#     weave status              in a second terminal
+
+Usage: weave COMMAND [OPTIONS]. Most commands ask the agent of this host, and need root.
+
+";
+
+const GROUPS: [(&str, &[&str]); 5] = [
+    ("This node", &["launch", "prime", "stop", "setup-cni", "reset", "version", "completion"]),
+    ("The mesh", &["token", "connect", "forget", "rmpeer", "migrate"]),
+    ("State and faults", &["status", "check", "doctor", "trace", "ui", "report"]),
+    ("Containers and policies", &["ps", "attach", "detach", "expose", "hide", "flows", "policy"]),
+    ("Names", &["dns-args", "dns-lookup", "dns-add", "dns-remove"]),
+];
+
+const END: &str = "
+`weave COMMAND --help` has the options and examples. All accept --run-dir and --second-names.
+Exit status: 0 success, 1 failure, 2 invalid command line, 3 agent not running, 4 agent not ready,
+5 only root can do that, 6 there are problems (only with `weave status --strict`)";
+
+/// The options that `weave launch -h` shows.
+const COMMON_OPTIONS: [&str; 12] = [
+    "token",
+    "token-file",
+    "secret-file",
+    "nickname",
+    "tcp-port",
+    "ipalloc-range",
+    "ipv6-prefix",
+    "encrypt",
+    "no-gateway",
+    "multicast",
+    "policy-dir",
+    "log-level",
+];
+
+/// Lists the commands in groups, and leaves the rarely used options of `launch` to its `--help`.
+pub(super) fn with_short_help(command: Command) -> Command {
+    let mut text = START.to_owned();
+    for (heading, names) in GROUPS {
+        text += &format!("{heading}:\n");
+        for listed in names.iter().filter_map(|name| command.find_subcommand(name)) {
+            text +=
+                &format!("  {:<12}{}\n", listed.get_name(), listed.get_about().cloned().unwrap_or_default());
+        }
+    }
+    let hide_if_rare = |arg: Arg| {
+        let is_rare = arg.get_long().is_some_and(|name| !COMMON_OPTIONS.contains(&name));
+        arg.hide_short_help(is_rare)
+    };
+    command.override_help(text + END).mut_args(hide_if_rare).mut_subcommands(|one| {
+        if one.get_name() == "launch" {
+            one.mut_args(hide_if_rare).after_help("`weave launch --help` has all options, and examples.")
+        } else {
+            one
+        }
+    })
+}
