@@ -34,7 +34,7 @@ const PURE_CRATES: &[(&str, &[&str])] = &[
     ),
     ("weave-sleeve", &["aws-lc-rs", "bitflags", "etherparse", "thiserror", "weave-proto", "zeroize"]),
     ("weave-sessions", &["tracing", "weave-proto", "weave-sleeve", "weave-topology", "zeroize"]),
-    ("weave-router", &["tracing", "weave-ipam", "weave-overlay", "weave-proto", "weave-topology"]),
+    ("weave-router", &["serde", "tracing", "weave-ipam", "weave-overlay", "weave-proto", "weave-topology"]),
     ("weave-cni", &["rustix", "serde", "serde_json", "weave-files", "weave-proto"]),
 ];
 
