@@ -156,7 +156,7 @@ manifest: ## write deploy/weave-daemonset.yaml from the Helm chart
 	@cp target/manifest.yaml deploy/weave-daemonset.yaml
 
 bpf: bpf-tools ## compile the BPF programs that the agent embeds
-	agent/io/flows/bpf/compile.sh
+	agent/io/flow-cache/bpf/compile.sh
 
 # Only these targets need clang. Another version would make other objects.
 bpf-tools: tools
@@ -184,7 +184,7 @@ image: build ## build the container image offline: target/weave-image.tar
 SCRIPTS = .ci/run deploy/kubectl-weave $(filter-out deploy/release/sbom.sh tests/netns/debian.sh,$(shell git ls-files '*.sh'))
 
 lint: bpf-tools ## check formatting, clippy, scripts, workflows, BPF objects, documentation and dependencies; warnings are errors
-	agent/io/flows/bpf/compile.sh --check
+	agent/io/flow-cache/bpf/compile.sh --check
 	cargo fmt --all --check
 	shellcheck --external-sources --source-path=SCRIPTDIR $(SCRIPTS)
 	cargo clippy $(LOCKED) --workspace --all-targets -- -D warnings
@@ -230,7 +230,7 @@ bench-tools: ## install boringtun and wireguard-go, with which `make bench` comp
 # The Debian packages for the image are kept outside the clone.
 RELEASE_PACKAGES ?= $(HOME)/.cache/weave-release
 ARM64 := aarch64-unknown-linux-gnu
-PURE_CRATES := proto ipam nftables overlay policy replay router sessions sleeve topology
+PURE_CRATES := proto ipam nftables overlay policy policy-advice router sessions sleeve topology
 
 release: ## build the files of a release for amd64 and arm64 in target/dist: docs/development/releasing.md
 	deploy/release/build.sh target/dist $(RELEASE_PACKAGES)

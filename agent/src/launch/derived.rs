@@ -124,7 +124,7 @@ pub(super) fn driver_settings(settings: &Settings, name: PeerName) -> DriverSett
         old_range: settings.migration.migrate_from.map(|old| old.range),
         accepts_udp: settings.tunnels.allows(Method::Sleeve),
         vxlan_port: settings.names.vxlan_port,
-        has_express_queue: settings.node.accelerate == Accelerate::Auto && weave_flows::is_permitted(),
+        has_express_queue: settings.node.accelerate == Accelerate::Auto && weave_flow_cache::is_permitted(),
     }
 }
 

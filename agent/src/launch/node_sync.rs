@@ -17,7 +17,7 @@ use std::time::{Duration, Instant};
 use tokio::sync::{mpsc, watch};
 use weave_base::notes::{Notes, Topic};
 use weave_cni_server::attachments::external_ports;
-use weave_flows::FlowCache;
+use weave_flow_cache::FlowCache;
 use weave_kernel::names::{self, Mac};
 use weave_node::firewall;
 use weave_node::net::send_rates::SendRates;

@@ -19,7 +19,7 @@ use weave_cni_server::server::Server;
 use weave_cni_server::{Cni, Paths, pending_dels};
 use weave_dataplane::driver::DriverCommand;
 use weave_dns::NameRegistry;
-use weave_flows::FlowCache;
+use weave_flow_cache::FlowCache;
 use weave_kernel::tun::Steering;
 use weave_node::net::{NodeNetwork, own};
 use weave_node::policy::PolicyHandle;

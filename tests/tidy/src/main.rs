@@ -15,7 +15,7 @@ const PURE_CRATES: &[(&str, &[&str])] = &[
     ("weave-ipam", &["aws-lc-rs", "rand", "serde", "thiserror", "tracing", "weave-proto"]),
     ("weave-nftables", &[]),
     ("weave-flow-log", &["serde", "weave-nftables", "weave-policy", "weave-proto"]),
-    ("weave-replay", &["weave-flow-log", "weave-policy", "weave-proto"]),
+    ("weave-policy-advice", &["weave-flow-log", "weave-policy", "weave-proto"]),
     ("weave-overlay", &["serde", "weave-proto"]),
     (
         "weave-policy",

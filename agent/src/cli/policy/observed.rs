@@ -6,9 +6,9 @@ use serde_json::{Value, json};
 use weave_base::time::unix_time;
 use weave_flow_log::{FlowReport, Gap, GapKind};
 use weave_policy::ClusterState;
+use weave_policy_advice::{Cluster, Denial, FlowName, Replay, replay};
 use weave_proto::local::control::PodSelection;
 use weave_proto::peer::flows::FlowFilter;
-use weave_replay::{Cluster, Denial, FlowName, Replay, replay};
 
 use crate::cli::client::AgentClient;
 use crate::cli::error::{CommandError, CommandResult, Exit};

@@ -2,7 +2,7 @@
 
 use weave_base::time::unix_time;
 use weave_policy::ClusterState;
-use weave_replay::Cluster;
+use weave_policy_advice::Cluster;
 
 use super::args::SuggestArgs;
 use super::observed::Observations;
@@ -19,7 +19,8 @@ pub(in crate::cli) fn suggest(
 ) -> CommandResult {
     let namespace = &args.namespace;
     let observations = Observations::request(agent, Some(namespace), terminal)?;
-    let suggestion = weave_replay::suggest(namespace, &observations.report.flows, &observations.cluster);
+    let suggestion =
+        weave_policy_advice::suggest(namespace, &observations.report.flows, &observations.cluster);
     if suggestion.policies.is_empty() {
         return Err(CommandError::usage(format!(
             "the namespace {namespace} has no pods, and the flow log names none"

@@ -13,7 +13,7 @@
 //! time, because each TCP acknowledgement woke the second one (docs/adr/0019).
 //!
 //! More queues use more processors. The kernel keeps a flow on one queue of the device. The queue byte of a record
-//! selects the thread with the same number on the other node. So no flow is reordered. `weave_flows` may reserve the first
+//! selects the thread with the same number on the other node. So no flow is reordered. `weave_flow_cache` may reserve the first
 //! queue, the *express queue*, for flows with small packets. A thread sleeps in `poll` on the device, the socket,
 //! and an event file that is written to stop the engine.
 //!
