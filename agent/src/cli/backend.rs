@@ -7,7 +7,7 @@ use weave_proto::Names;
 
 use crate::config::Settings;
 use crate::diagnose::doctor;
-use crate::diagnose::legacy::LegacyPaths;
+use crate::diagnose::weave_net::WeaveNetPaths;
 
 /// Runs the agent, and examines and resets its node.
 pub trait Backend {
@@ -24,7 +24,7 @@ pub trait Backend {
     ///
     /// # Errors
     /// Returns an error if the search fails. Then nothing was removed.
-    fn weave_net(&self, paths: &LegacyPaths, remove: bool) -> io::Result<Vec<ResetItem>>;
+    fn weave_net(&self, paths: &WeaveNetPaths, remove: bool) -> io::Result<Vec<ResetItem>>;
 
     /// Examines this node.
     fn examine(&self, node: &doctor::Node) -> Vec<doctor::Finding>;

@@ -22,7 +22,7 @@ use super::netavark::NetavarkArgs;
 use super::terminal::Terminal;
 use crate::config::DEFAULT_DATA_DIR;
 use crate::config::values::parse_switch;
-use crate::diagnose::{doctor, legacy};
+use crate::diagnose::{doctor, weave_net};
 
 /// The name under which the same program is installed as an IPAM plugin for other networks.
 const IPAM_PLUGIN: &str = "weave-ipam";
@@ -92,7 +92,7 @@ pub(super) fn install(
 ) -> CommandResult {
     let replaces_weave_net = !names.are_second();
     if replaces_weave_net {
-        legacy::ensure_stopped(&args.data_dir)?;
+        weave_net::ensure_stopped(&args.data_dir)?;
         if args.no_network && !args.replace_weave_net {
             ensure_no_weave_net()?;
         }
@@ -129,7 +129,7 @@ pub(super) fn install(
         writeln!(terminal.err, "note: hairpin mode stays on, because Services need it")?;
     }
     if replaces_weave_net {
-        for old in legacy::programs(bin_dir) {
+        for old in weave_net::programs(bin_dir) {
             fs::remove_file(&old).map_err(failed_to("remove Weave Net's plugin", &old))?;
             writeln!(terminal.out, "removed {}, Weave Net's plugin", old.display())?;
         }
@@ -149,7 +149,7 @@ pub(super) fn install(
 /// A node without pods is refused too: its new pods would get addresses that Weave Net uses on other nodes.
 fn ensure_no_weave_net() -> CommandResult {
     let failed = |error| CommandError::failed(format!("cannot look for the bridge of Weave Net: {error}"));
-    if legacy::bridge_index().map_err(failed)?.is_none() {
+    if weave_net::bridge_index().map_err(failed)?.is_none() {
         return Ok(());
     }
     Err(CommandError::failed(
@@ -200,7 +200,7 @@ fn install_network(network: &Conflist, conf_dir: &Path, terminal: &mut Terminal<
         Some(found) if found == network.render() => {
             writeln!(terminal.out, "{} is up to date", path.display())?;
         }
-        Some(found) if !network.is_earlier(&found) && !legacy::is_stock_network(&found) => {
+        Some(found) if !network.is_earlier(&found) && !weave_net::is_stock_network(&found) => {
             writeln!(
                 terminal.out,
                 "{} was changed by hand and stays as it is. To replace it, remove it and run this command again",

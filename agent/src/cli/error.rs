@@ -7,7 +7,7 @@ use weave_proto::local::cni::{CniError, ErrorCode};
 use weave_proto::local::control::FailureCode;
 
 use super::client::ClientError;
-use crate::diagnose::legacy;
+use crate::diagnose::weave_net;
 use crate::status::peers::NoSuchPeer;
 
 pub(super) type CommandResult<T = ()> = Result<T, CommandError>;
@@ -39,7 +39,7 @@ pub(super) enum CommandError {
     #[error(transparent)]
     NoSuchPeer(#[from] NoSuchPeer),
     #[error(transparent)]
-    WeaveNetRuns(#[from] legacy::Running),
+    WeaveNetRuns(#[from] weave_net::Running),
     #[error("{1}")]
     Message(Exit, String),
     /// The message is printed already.

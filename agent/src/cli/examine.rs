@@ -17,7 +17,7 @@ use super::error::{CommandError, CommandResult, Exit};
 use super::terminal::{JsonArgs, Terminal};
 use crate::config::{DEFAULT_DATA_DIR, DEFAULT_RANGE, parse_port};
 use crate::diagnose::doctor::{Finding, Node, PeerClock, Severity};
-use crate::diagnose::legacy::LegacyPaths;
+use crate::diagnose::weave_net::WeaveNetPaths;
 use crate::status::render;
 
 /// How many peers are asked for their time. With this node's, that makes five clocks, so three outvote two wrong ones.
@@ -86,7 +86,7 @@ pub(super) fn run(
     let ipam = status.as_ref().and_then(|status| status.ipam.as_ref());
     let range = ipam.map_or(ipalloc_range, |ipam| ipam.range);
     let control_port = status.as_ref().map_or_else(|| names.in_place_of(port), |status| status.router.port);
-    let paths = LegacyPaths { data_dir, bin_dir: cni.bin_dir, conf_dir: cni.conf_dir };
+    let paths = WeaveNetPaths { data_dir, bin_dir: cni.bin_dir, conf_dir: cni.conf_dir };
     let clocks = status.as_ref().map(|status| read_clocks(agent, status)).unwrap_or_default();
     let root = PathBuf::from("/");
     let node = Node { root, proc_sys, paths, range, names, control_port, status, agent_error, clocks };

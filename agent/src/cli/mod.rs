@@ -52,7 +52,7 @@ use weave_base::VERSION;
 use weave_proto::names;
 
 use crate::config::{Settings, mesh_options};
-use crate::diagnose::legacy;
+use crate::diagnose::weave_net::has_second_bridge;
 use crate::logging;
 use crate::status::render;
 
@@ -227,11 +227,11 @@ fn has_second_names(option: Option<bool>, command: &Action) -> bool {
     if option == Some(true) {
         true
     } else if let Action::Reset(args) = command {
-        args.cni.bin_dir.join(names::SECOND.plugin).exists() || legacy::has_second_bridge()
+        args.cni.bin_dir.join(names::SECOND.plugin).exists() || has_second_bridge()
     } else if let Action::SetupCni(args) = command {
         option.is_none() && mesh_options::inherits_second_names(&args.data_dir)
     } else {
-        matches!(command, Action::Doctor(_) | Action::Check(_) | Action::Ui(_)) && legacy::has_second_bridge()
+        matches!(command, Action::Doctor(_) | Action::Check(_) | Action::Ui(_)) && has_second_bridge()
     }
 }
 

@@ -20,7 +20,7 @@ use super::stop;
 use super::terminal::Terminal;
 use crate::api::http::AccessKeyFile;
 use crate::config::DEFAULT_DATA_DIR;
-use crate::diagnose::legacy::{self, LegacyPaths};
+use crate::diagnose::weave_net::{self, WeaveNetPaths};
 use crate::status::render;
 use crate::store::Store;
 
@@ -82,7 +82,7 @@ pub(super) fn reset(
     let (names, run_dir) = (paths.names, paths.run_dir.as_path());
     // With the usual names, the bridge and the plugin may belong to a Weave Net that still runs.
     if !names.are_second() {
-        legacy::ensure_stopped(&args.data_dir)?;
+        weave_net::ensure_stopped(&args.data_dir)?;
     }
     let handover =
         end_agent(agent, args.force)?.or_else(|| Store::mesh_member(&args.data_dir).map(removal_advice));
@@ -107,10 +107,10 @@ pub(super) fn reset(
 /// Removes what Weave Net left, or shows it.
 fn reset_weave_net(args: &ResetArgs, backend: &impl Backend, terminal: &mut Terminal<'_>) -> CommandResult {
     if !args.dry_run {
-        legacy::ensure_stopped(&args.data_dir)?;
+        weave_net::ensure_stopped(&args.data_dir)?;
     }
     let CniDirs { bin_dir, conf_dir } = args.cni.clone();
-    let paths = LegacyPaths { data_dir: args.data_dir.clone(), bin_dir, conf_dir };
+    let paths = WeaveNetPaths { data_dir: args.data_dir.clone(), bin_dir, conf_dir };
     let items = backend.weave_net(&paths, !args.dry_run).map_err(|error| {
         CommandError::failed(format!("cannot find out what Weave Net left on this node: {error}"))
     })?;

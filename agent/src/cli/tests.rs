@@ -13,7 +13,7 @@ use super::*;
 use crate::api::control::ControlSocket;
 use crate::api::control::fake::FakeAgent;
 use crate::diagnose::doctor;
-use crate::diagnose::legacy::LegacyPaths;
+use crate::diagnose::weave_net::WeaveNetPaths;
 use crate::status::render::View;
 use crate::status::render::tests::sample;
 
@@ -59,7 +59,7 @@ impl Backend for FakeBackend {
         vec![ResetItem { what: "bridge weave".to_owned(), outcome }]
     }
 
-    fn weave_net(&self, _: &LegacyPaths, remove: bool) -> io::Result<Vec<ResetItem>> {
+    fn weave_net(&self, _: &WeaveNetPaths, remove: bool) -> io::Result<Vec<ResetItem>> {
         if self.fails {
             return Err(io::Error::other("not permitted"));
         }

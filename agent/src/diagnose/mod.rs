@@ -2,5 +2,5 @@
 
 pub(crate) mod check;
 pub(crate) mod doctor;
-pub(crate) mod legacy;
 pub(crate) mod trace;
+pub(crate) mod weave_net;

@@ -43,7 +43,7 @@ use crate::api::http::{HttpServer, MapSource};
 use crate::cli::{self, ResetItem, ResetPaths};
 use crate::config::{Settings, advice};
 use crate::diagnose::doctor;
-use crate::diagnose::legacy::LegacyPaths;
+use crate::diagnose::weave_net::WeaveNetPaths;
 use crate::event_loop::lookup::MAX_LOOKUPS;
 use crate::kube::RemovedForGood;
 use crate::policy_dir::Folder;
@@ -94,7 +94,7 @@ impl cli::Backend for LocalBackend {
         reset::reset(paths)
     }
 
-    fn weave_net(&self, paths: &LegacyPaths, remove: bool) -> io::Result<Vec<ResetItem>> {
+    fn weave_net(&self, paths: &WeaveNetPaths, remove: bool) -> io::Result<Vec<ResetItem>> {
         reset::weave_net(paths, remove)
     }
 

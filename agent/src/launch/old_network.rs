@@ -13,7 +13,7 @@ use weave_node::net::{overlap, own};
 use weave_proto::local::migration::{OldNetwork, OldNetworkKind};
 use weave_proto::names::{self, Names};
 
-use crate::diagnose::legacy;
+use crate::diagnose::weave_net;
 use crate::http_client;
 
 /// Time between two checks. The old network creates its devices again after a reboot.
@@ -32,11 +32,11 @@ pub(super) fn check_names(chosen: &Names, data_dir: &Path) -> Result<()> {
         return Ok(());
     }
     ensure!(
-        !legacy::has_second_bridge(),
+        !weave_net::has_second_bridge(),
         "the pods of this node are on the bridge {}: add --second-names (or WEAVE_SECOND_NAMES, in the chart secondNames)",
         names::SECOND.bridge
     );
-    Ok(legacy::ensure_stopped(data_dir)?)
+    Ok(weave_net::ensure_stopped(data_dir)?)
 }
 
 /// Warns while the migration would cut pods off or end their encryption. `encrypts` is true if this agent does. Never returns.

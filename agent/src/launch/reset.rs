@@ -8,7 +8,7 @@ use weave_proto::Names;
 
 use crate::cli::{ResetItem, ResetOutcome, ResetPaths};
 use crate::config::mesh_options;
-use crate::diagnose::legacy::{self, LegacyPaths};
+use crate::diagnose::weave_net::{self, WeaveNetPaths};
 use crate::{flow_log, kube, policy_dir, store};
 
 /// The agent's directories in the data directory.
@@ -48,15 +48,18 @@ pub(super) fn reset(paths: &ResetPaths) -> Vec<ResetItem> {
 }
 
 /// Finds what Weave Net left, and removes it if `remove` is set.
-pub(super) fn weave_net(paths: &LegacyPaths, remove: bool) -> io::Result<Vec<ResetItem>> {
-    let found = legacy::find(paths)?;
-    let item = |leftover: legacy::Leftover, outcome| ResetItem { what: leftover.to_string(), outcome };
+pub(super) fn weave_net(paths: &WeaveNetPaths, remove: bool) -> io::Result<Vec<ResetItem>> {
+    let found = weave_net::find(paths)?;
+    let item = |leftover: weave_net::Leftover, outcome| ResetItem { what: leftover.to_string(), outcome };
     if !remove {
         return Ok(found.into_iter().map(|leftover| item(leftover, Ok(ResetOutcome::Kept))).collect());
     }
     let outcome =
         |result: io::Result<()>| result.map(|()| ResetOutcome::Removed).map_err(|error| error.to_string());
-    Ok(legacy::remove(found).into_iter().map(|(leftover, result)| item(leftover, outcome(result))).collect())
+    Ok(weave_net::remove(found)
+        .into_iter()
+        .map(|(leftover, result)| item(leftover, outcome(result)))
+        .collect())
 }
 
 fn kernel(names: &Names) -> Vec<ResetItem> {

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use weave_base::notes::{Notes, Topic};
 
-use crate::diagnose::legacy;
+use crate::diagnose::weave_net;
 
 /// Time between two counts.
 const INTERVAL: Duration = Duration::from_secs(5);
@@ -12,7 +12,7 @@ const INTERVAL: Duration = Duration::from_secs(5);
 /// Shows the warning until these pods are gone. No new ones can appear.
 pub(super) async fn watch(notes: Notes) {
     loop {
-        let counted = tokio::task::spawn_blocking(legacy::detached_ports).await;
+        let counted = tokio::task::spawn_blocking(weave_net::detached_ports).await;
         let warning = match counted.unwrap_or_else(|error| Err(std::io::Error::other(error))) {
             Ok(0) => return notes.set(Topic::WeaveNetPods, None),
             Ok(count) => format!(

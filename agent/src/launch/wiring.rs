@@ -50,8 +50,8 @@ use crate::api::http::{HttpServer, MapSource};
 use crate::api::queries::Responder;
 use crate::config::{Accelerate, PathSettings, Settings};
 use crate::diagnose::check::Checker;
-use crate::diagnose::legacy;
 use crate::diagnose::trace::Tracer;
+use crate::diagnose::weave_net;
 use crate::event_loop::status_publisher::{StaticStatus, StatusPublisher};
 use crate::event_loop::{Effect, EventLoop, EventLoopHandle, Executor, Inbox, Input, run_executor};
 use crate::flow_log::{FlowLogHandle, MeshFlows};
@@ -123,7 +123,7 @@ pub(super) async fn start(settings: &Settings, prepared: Prepared, map_source: M
     let peers = wiring.spawn_mesh(settings.mesh.listen(), credentials, tunnels, channels.mesh).await?;
     peers.use_tcp(prepared.tcp_listener, settings.tcp.proxy());
     if !settings.names.are_second()
-        && legacy::remove_bridge().context("cannot remove the bridge of Weave Net")?
+        && weave_net::remove_bridge().context("cannot remove the bridge of Weave Net")?
     {
         tracing::info!("removed the bridge of Weave Net");
     }

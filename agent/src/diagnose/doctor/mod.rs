@@ -45,7 +45,7 @@ use weave_proto::{Cidr, Names};
 pub(crate) use self::clock::PeerClock;
 pub(crate) use self::files::has_only_docker;
 pub(crate) use self::kube_proxy::watch as watch_kube_proxy;
-use crate::diagnose::legacy::LegacyPaths;
+use crate::diagnose::weave_net::WeaveNetPaths;
 
 /// The node to examine.
 #[derive(Debug)]
@@ -55,7 +55,7 @@ pub struct Node {
     /// The directory of the kernel's network settings, which can be written there.
     pub proc_sys: PathBuf,
     /// The directories of the agent's state, the CNI plugins and the CNI configurations.
-    pub paths: LegacyPaths,
+    pub paths: WeaveNetPaths,
     /// The range of pods.
     pub range: Cidr,
     /// The names of the agent's devices and plugin.

@@ -13,7 +13,7 @@ use weave_proto::local::status::NatStatus;
 use super::{Finding, Node, matches_pattern, or_ok};
 use crate::config::advice::MTU;
 use crate::diagnose::check::outcome::MTU_TOLERANCE;
-use crate::diagnose::legacy;
+use crate::diagnose::weave_net;
 
 /// The most relayed peers that the check `nat` lists. `weave status connections` has all.
 const MAX_RELAYED: usize = 5;
@@ -161,7 +161,7 @@ const OTHER_NETWORKS: [(&str, &[&str]); 6] = [
 pub(super) fn leftovers(node: &Node) -> Vec<Finding> {
     const CHECK: &str = "leftovers";
     let mut found = Vec::new();
-    match legacy::find(&node.paths) {
+    match weave_net::find(&node.paths) {
         Ok(of_weave_net) if of_weave_net.is_empty() => {}
         Ok(of_weave_net) => {
             let names: Vec<_> = of_weave_net.iter().map(ToString::to_string).collect();

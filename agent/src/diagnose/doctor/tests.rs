@@ -19,7 +19,8 @@ fn node(files: &[(&str, &str)]) -> (TempDir, Node) {
         write(&root, path, text);
     }
     let in_root = |path: &str| root.join(path);
-    let paths = LegacyPaths { data_dir: in_root("data"), bin_dir: in_root("bin"), conf_dir: in_root("conf") };
+    let paths =
+        WeaveNetPaths { data_dir: in_root("data"), bin_dir: in_root("bin"), conf_dir: in_root("conf") };
     // As in Kubernetes, where /proc/sys is read-only.
     let proc_sys = in_root("host/proc/sys");
     (

@@ -19,7 +19,7 @@ use weave_proto::Names;
 use weave_proto::names::USUAL;
 
 use super::elements::TABLE;
-use super::legacy;
+use super::iptables_legacy;
 
 /// The comment of the agent's rules, by which it finds them again. `iptables -S` does not quote a single word.
 const COMMENT: &str = "weave-forward-accept";
@@ -92,14 +92,14 @@ pub enum Manager {
 impl ForeignChain {
     /// Returns the chain of `iptables-legacy` for forwarded packets, if the kernel has its filter table.
     pub(crate) fn find_legacy(family: IpFamily) -> Option<Self> {
-        legacy::has_filter_table(family).then(|| {
+        iptables_legacy::has_filter_table(family).then(|| {
             Self::read_legacy(family, FORWARD).unwrap_or_else(|| Self::new_legacy(family, false, None))
         })
     }
 
     /// Returns the chain of `iptables-legacy` for packets to this node, if the kernel has its filter table.
     fn find_legacy_input() -> Option<Self> {
-        if !legacy::has_filter_table(IpFamily::V4) {
+        if !iptables_legacy::has_filter_table(IpFamily::V4) {
             return None;
         }
         Some(Self {
@@ -110,7 +110,7 @@ impl ForeignChain {
     }
 
     fn read_legacy(family: IpFamily, hook: u32) -> Option<Self> {
-        let found = legacy::chain(family, hook as usize).ok()?;
+        let found = iptables_legacy::chain(family, hook as usize).ok()?;
         let name = ufw_chain(family).as_bytes();
         // The kernel aligns the names of chains to eight bytes.
         let manager = found.table.windows(name.len()).step_by(8).any(|it| it == name).then_some(Manager::Ufw);
@@ -398,7 +398,7 @@ fn remove_accepts_of(netfilter: &Netlink, family: IpFamily) -> io::Result<Vec<St
         let count = rules.len();
         changed.push(format!("{count} rules with the comment {COMMENT} in {table_family} filter FORWARD"));
     }
-    if legacy::has_filter_table(family) {
+    if iptables_legacy::has_filter_table(family) {
         // Without this program the agent has added no rules.
         let listed = run(program, "-S", IPTABLES_FORWARD).unwrap_or_default();
         for line in listed.lines().filter(|line| has_our_comment(line)) {

@@ -34,7 +34,7 @@ pub(crate) mod render;
 
 mod desired;
 mod drop_reason;
-mod legacy;
+mod iptables_legacy;
 mod port_probe;
 mod received;
 mod ruleset;

@@ -39,7 +39,7 @@ const SET_ROUNDS: usize = 3;
 
 /// The directories that can contain files of Weave Net.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct LegacyPaths {
+pub struct WeaveNetPaths {
     /// The state. Both programs use the same directory.
     pub data_dir: PathBuf,
     /// The CNI plugins.
@@ -135,7 +135,7 @@ pub(crate) fn is_stock_network(found: &Value) -> bool {
 ///
 /// # Errors
 /// Returns an error if the kernel or a program does not answer, because the list would be incomplete.
-pub(crate) fn find(paths: &LegacyPaths) -> io::Result<Vec<Leftover>> {
+pub(crate) fn find(paths: &WeaveNetPaths) -> io::Result<Vec<Leftover>> {
     let mut found: Vec<Leftover> = kernel::devices()?.into_iter().map(Leftover::Device).collect();
     for &program in iptables_variants() {
         let saved = saved_rules(program)?;
@@ -208,7 +208,7 @@ fn program_error(program: &str, output: &[u8]) -> io::Error {
     io::Error::other(format!("{program}: {}", String::from_utf8_lossy(output).trim_end()))
 }
 
-fn files(paths: &LegacyPaths) -> Vec<PathBuf> {
+fn files(paths: &WeaveNetPaths) -> Vec<PathBuf> {
     let networks = NETWORKS.map(|name| paths.conf_dir.join(name)).into_iter().filter(|it| is_network(it));
     let links =
         PLUGIN_LINKS.map(|name| paths.bin_dir.join(name)).into_iter().filter(|it| is_plugin_symlink(it));
@@ -268,7 +268,7 @@ mod tests {
             path
         };
         let paths =
-            LegacyPaths { data_dir: dir_of("data"), bin_dir: dir_of("bin"), conf_dir: dir_of("conf") };
+            WeaveNetPaths { data_dir: dir_of("data"), bin_dir: dir_of("bin"), conf_dir: dir_of("conf") };
         let write = |path: PathBuf, text: &str| std::fs::write(path, text).unwrap();
         write(paths.data_dir.join("weave.redb"), "");
         write(paths.bin_dir.join("weave-net"), "ours");
