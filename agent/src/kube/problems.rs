@@ -86,6 +86,7 @@ mod tests {
             free: None,
             quarantined: 0,
             pending: Vec::new(),
+            pending_claims: None,
             refused: Vec::new(),
             removed: Vec::new(),
             checkpoint_number: 0,
@@ -142,6 +143,7 @@ mod tests {
             nickname: None,
             info: "the other side holds another cluster secret".to_owned(),
             other_secret: true,
+            unanswered: false,
             retry_in_seconds: None,
             method: None,
         }];

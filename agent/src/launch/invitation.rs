@@ -166,6 +166,7 @@ mod tests {
             nickname: None,
             info: String::new(),
             other_secret: false,
+            unanswered: false,
             retry_in_seconds: None,
             method: None,
         };

@@ -17,9 +17,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use weave_base::time::timestamp;
 use weave_node::firewall::DropReason;
-use weave_peer::NO_ANSWER;
 use weave_proto::local::status::{
-    ConnectionState, ConnectionStatus, MethodStatus, NodeStatus, PeerStatus, Problem, ProblemKind, Status,
+    ConnectionState, ConnectionStatus, MethodName, MethodStatus, NodeStatus, PeerStatus, Problem,
+    ProblemKind, Status,
 };
 use weave_proto::ports::SLEEVE_PORT;
 use weave_proto::{Names, PeerName};
@@ -36,8 +36,12 @@ const MIN_DROPS_TIME: u64 = 30;
 const DROPS_PAUSE: u64 = 60;
 
 /// Returns the methods from the best to the worst, with their UDP ports.
-pub(crate) const fn methods(names: &Names) -> [(&'static str, u16); 3] {
-    [("fastdp", names.vxlan_port), ("sleeve", SLEEVE_PORT), ("quic", names.control_port)]
+pub(crate) const fn methods(names: &Names) -> [(MethodName, u16); 3] {
+    [
+        (MethodName::FastDp, names.vxlan_port),
+        (MethodName::Sleeve, SLEEVE_PORT),
+        (MethodName::Quic, names.control_port),
+    ]
 }
 
 /// The reason for VXLAN packets with a wrong checksum. The kernel drops them before the firewall.
@@ -304,12 +308,10 @@ fn other_peers(status: &Status) -> OtherPeers<'_> {
     // An unreachable peer is listed for a minute only, but it keeps its addresses.
     for share in status.ipam.iter().flat_map(|ipam| &ipam.shares).filter(|share| share.peer != status.name) {
         let label = share.nickname.as_ref().map_or_else(|| share.peer.to_string(), ToString::to_string);
-        // The host name comes from the advertisement.
-        let has_proved_key = share.nickname.is_some();
         let owner = OtherPeer {
             label,
             is_reachable: share.reachable,
-            has_proved_key,
+            has_proved_key: !share.key_unproved,
             owns_addresses: true,
             method: None,
         };
@@ -373,7 +375,7 @@ fn unanswered_dials(names: &Names, status: &Status) -> Option<(String, String)> 
     if ipam.ready || (is_outside && reaches_node) {
         return None;
     }
-    let silent = status.router.connections.iter().filter(|it| it.outbound && it.info.contains(NO_ANSWER));
+    let silent = status.router.connections.iter().filter(|it| it.outbound && it.unanswered);
     let (hosts, ports): (BTreeSet<_>, BTreeSet<_>) =
         silent.map(|it| (it.address.ip(), it.address.port())).unzip();
     if hosts.is_empty() {
@@ -408,7 +410,7 @@ fn no_path(peers: &OtherPeers<'_>) -> Option<Finding> {
     let owners = peers.values().filter(|peer| peer.is_reachable && peer.owns_addresses);
     let affected: Vec<_> = owners
         .filter_map(|peer| {
-            let method = peer.method.filter(|method| method.name == "none")?;
+            let method = peer.method.filter(|method| !method.has_path())?;
             Some(Affected { object: peer.label.clone(), reason: method.reason.clone() })
         })
         .collect();
@@ -470,7 +472,7 @@ fn is_explained(connection: &ConnectionStatus, status: &Status, peers: &OtherPee
     let Some(name) = connection.peer else { return false };
     if let Some(peer) = peers.get(&name) {
         // The method `quic` has the port of links.
-        let cannot_answer = peer.method.is_some_and(|method| method.is_silence_expected("quic"));
+        let cannot_answer = peer.method.is_some_and(|method| method.is_silence_expected(MethodName::Quic));
         return !peer.is_reachable
             || (cannot_answer && connection.outbound && !connection.tcp && !connection.other_secret);
     }
@@ -479,7 +481,7 @@ fn is_explained(connection: &ConnectionStatus, status: &Status, peers: &OtherPee
     let is_listed = status.router.peers.iter().any(|peer| peer.name == name);
     connection.outbound
         && owns_nothing(status, name)
-        && (is_listed || connection.other_secret || connection.info.contains(NO_ANSWER))
+        && (is_listed || connection.other_secret || connection.unanswered)
 }
 
 fn slow_path(names: &Names, status: &Status, peers: &OtherPeers<'_>) -> Option<Finding> {
@@ -490,13 +492,9 @@ fn slow_path(names: &Names, status: &Status, peers: &OtherPeers<'_>) -> Option<F
         let Some(method) = peer.method else { continue };
         // Without discovery, the operator chooses which peers are connected directly. A relay alone is then no problem.
         let is_relay_unexpected =
-            method.via.is_some() && status.router.discovery && !method.is_silence_expected("quic");
-        let blocked: Vec<&str> = method
-            .blocked
-            .iter()
-            .map(String::as_str)
-            .filter(|name| !method.is_silence_expected(name))
-            .collect();
+            method.via.is_some() && status.router.discovery && !method.is_silence_expected(MethodName::Quic);
+        let blocked =
+            Vec::from_iter(method.blocked.iter().copied().filter(|&name| !method.is_silence_expected(name)));
         if blocked.is_empty() && !is_relay_unexpected {
             continue;
         }
@@ -505,7 +503,10 @@ fn slow_path(names: &Names, status: &Status, peers: &OtherPeers<'_>) -> Option<F
                 let label = peers.get(&relay).map_or_else(|| relay.to_string(), |relay| relay.label.clone());
                 format!("relayed by {label}")
             }
-            None => format!("{}, no reply on {}", method.name, blocked.join(" and ")),
+            None => {
+                let silent = Vec::from_iter(blocked.iter().map(|name| name.as_str()));
+                format!("{}, no reply on {}", method.name, silent.join(" and "))
+            }
         };
         affected.push(Affected { object: peer.label.clone(), reason });
         for (name, port) in methods(names) {

@@ -44,7 +44,7 @@ impl PeerSelection {
             lost.chain(others().filter(|peer| !peer.reachable).map(|peer| peer.name)).collect();
         let (mut impaired, mut active) = (Vec::new(), Vec::new());
         for peer in others().filter(|peer| peer.reachable) {
-            let has_path = peer.method.as_ref().is_some_and(|method| method.name != "none");
+            let has_path = peer.method.as_ref().is_some_and(MethodStatus::has_path);
             let (is_linked, bytes) = (linked.contains(&peer.name), received_bytes(status, peer.name));
             // Each list is sorted by a rank, and `false` sorts before `true`.
             let is_cut_off = !has_path && owners.contains(&peer.name);

@@ -5,6 +5,7 @@
 
 mod counters;
 mod flow_log;
+mod method;
 mod obstacle;
 mod plaintext;
 mod problem;
@@ -22,6 +23,7 @@ use crate::peer::{SUPPORTED_VERSIONS, UniverseId, WireVersion};
 use crate::{AddressRange, Cidr, Ipv6Range, Nickname, PeerName, PeerUid};
 pub use counters::{PeerTraffic, ReceivedTraffic, SessionStatus, TunnelStatus};
 pub use flow_log::{FlowLogStatus, NamespaceConnections};
+pub use method::MethodName;
 pub use obstacle::{NatKind, NatStatus, Obstacle};
 pub use plaintext::PlaintextPeers;
 pub use problem::{Problem, ProblemKind, Severity};
@@ -332,6 +334,9 @@ pub struct ConnectionStatus {
     /// Whether the connection failed because the two peers have different cluster secrets.
     #[serde(default)]
     pub other_secret: bool,
+    /// Whether no UDP packet has come back in the last attempt. Left out if false.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub unanswered: bool,
     /// Seconds until the next attempt, if there will be one.
     pub retry_in_seconds: Option<u64>,
     /// The method that carries the packets to this peer.
@@ -377,7 +382,7 @@ impl ConnectionState {
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct MethodStatus {
     /// Its name: `fastdp`, `sleeve`, `quic`, `relay`, or `none`.
-    pub name: String,
+    pub name: MethodName,
     /// Why this method is selected.
     pub reason: String,
     /// The largest packet that a pod can send through it, in bytes.
@@ -395,7 +400,7 @@ pub struct MethodStatus {
     pub by: Option<String>,
     /// Faster methods that both peers support, but whose probes get no reply.
     #[serde(default)]
-    pub blocked: Vec<String>,
+    pub blocked: Vec<MethodName>,
     /// What is between the two nodes and rules out faster methods. Missing if nothing is.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub obstacle: Option<Obstacle>,
@@ -411,12 +416,17 @@ pub struct MethodStatus {
 }
 
 impl MethodStatus {
+    /// Returns whether any method carries the packets.
+    pub fn has_path(&self) -> bool {
+        self.name != MethodName::None
+    }
+
     /// Returns whether the obstacle explains that the direct method with this name gets no reply.
-    pub fn is_silence_expected(&self, method: &str) -> bool {
+    pub fn is_silence_expected(&self, method: MethodName) -> bool {
         match self.obstacle {
             None => false,
             // The node behind the NAT can send first, but VXLAN does not reply to the sender's port.
-            Some(Obstacle::Nat) => method == "fastdp",
+            Some(Obstacle::Nat) => method == MethodName::FastDp,
             Some(Obstacle::TwoNats | Obstacle::Tcp | Obstacle::NoUdp) => true,
         }
     }
@@ -523,8 +533,11 @@ pub struct IpamStatus {
     pub free: Option<u64>,
     /// Number of recently freed addresses that are not used again yet.
     pub quarantined: u64,
-    /// The waiting requests and their reasons. A request for a certain address starts with [`CLAIM`].
+    /// The waiting requests and their reasons. A request for a certain address starts with `claim`.
     pub pending: Vec<String>,
+    /// Number of waiting requests for a certain address. `None` if an older agent sent the document.
+    #[serde(default)]
+    pub pending_claims: Option<usize>,
     /// Rejected updates since the start, by reason.
     pub refused: Vec<String>,
     /// The last peers that were removed for good, and those whose removal is requested.
@@ -536,9 +549,6 @@ pub struct IpamStatus {
     #[serde(default)]
     pub voters: Vec<PeerName>,
 }
-
-/// Prefix of the lines in [`IpamStatus::pending`] for requests for a certain address.
-pub const CLAIM: &str = "claim ";
 
 /// One peer's share of the range.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -561,6 +571,9 @@ pub struct ShareStatus {
     /// Whether the owner is a machine outside the Kubernetes cluster. Only the operator removes it. Left out if false.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub outside: bool,
+    /// Whether this agent knows no advertisement that the owner has signed. Left out if false.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub key_unproved: bool,
 }
 
 /// An entry of the ring: addresses with one owner.

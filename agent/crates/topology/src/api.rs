@@ -112,6 +112,19 @@ pub struct Reason {
     pub other_secret: bool,
     /// Whether the other peer gave up the handshake without an error.
     pub abandoned: bool,
+    /// `None` unless the connection has ended without a message from the other peer.
+    pub loss: Option<ConnectionLoss>,
+}
+
+/// How a connection has ended without a message from the other peer.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum ConnectionLoss {
+    /// No packet has come back to a dial.
+    Unanswered,
+    /// An established connection has received nothing for too long.
+    Silent,
+    /// This peer has closed it without a refusal.
+    ClosedLocally,
 }
 
 impl From<String> for Reason {

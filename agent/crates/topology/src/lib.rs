@@ -58,8 +58,8 @@ mod testing;
 mod topology;
 
 pub use api::{
-    Config, DialId, Direction, LinkId, LinkUp, LocalInfo, Notice, Output, PeerView, Punch, Reason,
-    RejectedGossip, SavedPeer, Unroutable,
+    Config, ConnectionLoss, DialId, Direction, LinkId, LinkUp, LocalInfo, Notice, Output, PeerView, Punch,
+    Reason, RejectedGossip, SavedPeer, Unroutable,
 };
 pub use link_lists::LinkLists;
 pub use target::{Target, TargetError};

@@ -14,7 +14,7 @@ use crate::links::Link;
 use crate::rejections::Rejection;
 use crate::routes::SortedNames;
 use crate::tcp_targets::TcpTarget;
-use crate::{Direction, LinkId, PeerView, SavedPeer, Target, Topology};
+use crate::{ConnectionLoss, Direction, LinkId, PeerView, SavedPeer, Target, Topology};
 
 impl Topology {
     /// Returns all peers of the mesh and this one, sorted by name. Peers that have been unreachable for a minute are left out.
@@ -241,6 +241,10 @@ impl Topology {
             nickname: self.advertised_nickname(peer),
             retry_in_seconds: self.connector.dial_time(entry).map(|due| seconds_until(due, now)),
             other_secret: entry.last_error.as_ref().is_some_and(|error| error.other_secret),
+            unanswered: entry
+                .last_error
+                .as_ref()
+                .is_some_and(|error| error.loss == Some(ConnectionLoss::Unanswered)),
             ..connection(addr, state, error.unwrap_or_default())
         })
     }
@@ -304,6 +308,7 @@ const fn connection(address: SocketAddr, state: ConnectionState, info: String) -
         nickname: None,
         info,
         other_secret: false,
+        unanswered: false,
         retry_in_seconds: None,
         method: None,
     }

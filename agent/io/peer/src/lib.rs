@@ -46,7 +46,6 @@ use link::lock;
 pub use mesh_tls::MeshSecrets;
 pub use mesh_tls::{HandshakeError, MeshOffer, MeshTls, MeshTrust, PeerCertificate, VerifiedPeer};
 pub use proxy::{ProxyLogins, ProxySettings};
-pub use reason::NO_ANSWER;
 pub use secret::{SecretError, Secrets};
 use tls::Trust;
 pub use tls::TrustError;

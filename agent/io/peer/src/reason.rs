@@ -9,7 +9,7 @@
 use quinn::{ConnectionError, TransportErrorCode};
 use rustls::AlertDescription;
 use weave_proto::peer::{Refusal, RefusalCode};
-use weave_topology::Reason;
+use weave_topology::{ConnectionLoss, Reason};
 
 use super::endpoint::Protocol;
 
@@ -42,21 +42,25 @@ pub(super) fn closed_locally(refusal: &Refusal) -> Reason {
     Reason { text: format!("closed by this agent: {text}"), refused, ..Reason::default() }
 }
 
-/// The error of a dial to which no packet has come back.
-pub const NO_ANSWER: &str =
-    "no answer: is an agent running there, and does a firewall let this UDP port through?";
-
-const SILENT: &str = "the other side is silent: no packet received for 3 seconds";
-const LOCALLY_CLOSED: &str = "closed by this agent";
+fn lost(loss: ConnectionLoss) -> Reason {
+    let text = match loss {
+        ConnectionLoss::Unanswered => {
+            "no answer: is an agent running there, and does a firewall let this UDP port through?"
+        }
+        ConnectionLoss::Silent => "the other side is silent: no packet received for 3 seconds",
+        ConnectionLoss::ClosedLocally => "closed by this agent",
+    };
+    Reason { loss: Some(loss), ..Reason::from(text) }
+}
 
 /// Corrects the result of [`explain`] for a connection over TCP.
 pub(super) fn for_protocol(reason: Reason, protocol: Protocol) -> Reason {
-    match (protocol, reason.text.as_str()) {
-        (Protocol::Tcp, SILENT | NO_ANSWER) => {
+    match (protocol, reason.loss) {
+        (Protocol::Tcp, Some(ConnectionLoss::Silent | ConnectionLoss::Unanswered)) => {
             Reason::from("the TCP connection has carried nothing for 15 seconds")
         }
         // When a TCP connection ends, this agent closes the QUIC connection in it.
-        (Protocol::Tcp, LOCALLY_CLOSED) => Reason::from("the TCP connection has ended"),
+        (Protocol::Tcp, Some(ConnectionLoss::ClosedLocally)) => Reason::from("the TCP connection has ended"),
         (Protocol::Tcp | Protocol::Udp, _) => reason,
     }
 }
@@ -89,8 +93,8 @@ pub(super) enum Stage {
 /// Explains an error of QUIC.
 pub(super) fn explain(error: &ConnectionError, stage: Stage) -> Reason {
     match error {
-        ConnectionError::TimedOut if stage == Stage::Established => Reason::from(SILENT),
-        ConnectionError::TimedOut => Reason::from(NO_ANSWER),
+        ConnectionError::TimedOut if stage == Stage::Established => lost(ConnectionLoss::Silent),
+        ConnectionError::TimedOut => lost(ConnectionLoss::Unanswered),
         ConnectionError::Reset => Reason::from("the other side has restarted"),
         ConnectionError::VersionMismatch => {
             Reason::from("the other side supports no QUIC version that weave does: is it a weave agent?")
@@ -106,7 +110,7 @@ pub(super) fn explain(error: &ConnectionError, stage: Stage) -> Reason {
             let text = String::from_utf8_lossy(&close.reason).into_owned();
             refused(&Refusal { code: RefusalCode::from(code), text })
         }
-        ConnectionError::LocallyClosed => Reason::from(LOCALLY_CLOSED),
+        ConnectionError::LocallyClosed => lost(ConnectionLoss::ClosedLocally),
         ConnectionError::CidsExhausted => Reason::from("too many connections at once"),
     }
 }

@@ -7,7 +7,7 @@
 use std::net::{IpAddr, SocketAddr};
 
 use weave_proto::local::control::Failure;
-use weave_proto::local::status::MethodStatus;
+use weave_proto::local::status::{MethodName, MethodStatus};
 use weave_proto::peer::trace::{PacketContent, TraceAnswer, TraceReport};
 
 use super::ends::{EndKind, TraceEnd};
@@ -144,11 +144,11 @@ fn describe_route(evidence: &Evidence) -> String {
 }
 
 fn describe_method(method: &MethodStatus) -> String {
-    let name = match method.name.as_str() {
-        "fastdp" => "fastdp (VXLAN)",
-        "relay" => "a relay",
-        "none" => return format!("no method: {}", method.reason),
-        other => other,
+    let name = match method.name {
+        MethodName::FastDp => "fastdp (VXLAN)",
+        MethodName::Relay => "a relay",
+        MethodName::None => return format!("no method: {}", method.reason),
+        MethodName::Sleeve | MethodName::Quic | MethodName::Other => method.name.as_str(),
     };
     let encryption = if method.encrypted { "encrypted" } else { "unencrypted" };
     let mtu = method.mtu.map(|mtu| format!(", MTU {mtu}")).unwrap_or_default();

@@ -1,7 +1,7 @@
 //! Turns the results of the pings and the TCP connection to one peer into the findings that `weave check` shows.
 
 use weave_proto::Names;
-use weave_proto::local::status::MethodStatus;
+use weave_proto::local::status::{MethodName, MethodStatus};
 use weave_proto::peer::check::{Finding, LimitedPath, PathProblem};
 
 use super::Target;
@@ -114,8 +114,7 @@ pub(super) fn evaluate(names: &Names, target: &Target, mtu: u32, outcome: &Outco
 
 /// Returns a warning if the path carries only `size` bytes, although the devices of both nodes allow the `expected` size.
 fn small_packets(target: &Target, size: u32, expected: u32) -> Option<Finding> {
-    // Only these methods are expected to carry packets of the devices' size.
-    let should_carry_all = ["fastdp", "sleeve"].contains(&target.path.as_ref()?.name.as_str());
+    let should_carry_all = target.path.as_ref()?.name.has_full_mtu();
     let reason = format!("the path carries {size} bytes, the nodes' devices {expected}");
     (should_carry_all && size + MTU_TOLERANCE < expected)
         .then(|| finding(target, PathProblem::SmallPackets, reason))
@@ -125,7 +124,7 @@ fn small_packets(target: &Target, size: u32, expected: u32) -> Option<Finding> {
 pub(super) fn limited_path(target: &Target) -> Option<LimitedPath> {
     let path = target.path.as_ref().filter(|path| path.obstacle.is_some())?;
     let reason = path.reason.chars().take(MAX_REASON).collect();
-    Some(LimitedPath { peer: target.peer, method: path.name.clone(), via: path.via, reason })
+    Some(LimitedPath { peer: target.peer, method: path.name.to_string(), via: path.via, reason })
 }
 
 /// Returns what the agent knows about the path.
@@ -142,14 +141,14 @@ fn slow_method(names: &Names, target: &Target) -> Option<Finding> {
     let path = target.path.as_ref()?;
     let better = methods(names).into_iter().take_while(|(name, _)| *name != path.name);
     let silent: Vec<String> = better
-        .filter(|(name, _)| is_silent(path, name))
+        .filter(|(name, _)| is_silent(path, *name))
         .map(|(name, port)| format!("{name} (UDP {port})"))
         .collect();
     let reason = format!("packets take {}; no reply by {}", path.name, silent.join(" and "));
     (!silent.is_empty()).then(|| finding(target, PathProblem::SlowMethod, reason))
 }
 
-fn is_silent(path: &MethodStatus, method: &str) -> bool {
-    path.rejected.iter().any(|rejected| rejected.name == method && rejected.is_silent)
+fn is_silent(path: &MethodStatus, method: MethodName) -> bool {
+    path.rejected.iter().any(|rejected| rejected.name == method.as_str() && rejected.is_silent)
         && !path.is_silence_expected(method)
 }

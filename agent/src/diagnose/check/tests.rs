@@ -1,7 +1,7 @@
 use tokio::sync::{mpsc, watch};
 use weave_node::net::NodeSettings;
 use weave_proto::AddressRange;
-use weave_proto::local::status::{RejectedMethod, RingEntryStatus};
+use weave_proto::local::status::{MethodName, RejectedMethod, RingEntryStatus};
 use weave_proto::names::USUAL;
 
 use super::*;
@@ -21,9 +21,9 @@ fn check_of_500_nodes_ends_within_35_seconds_and_tests_each_node_once_at_a_time(
     assert!(schedule::longest_check(500) <= Duration::from_secs(35));
 }
 
-fn target_by(method: &str, silent: &[&str]) -> Target {
+fn target_by(name: MethodName, silent: &[&str]) -> Target {
     let path = MethodStatus {
-        name: method.to_owned(),
+        name,
         reason: "no reply for 9 s".to_owned(),
         mtu: Some(1450),
         encrypted: false,
@@ -56,7 +56,7 @@ fn tested(size: u32, mtu: u32, result: Result<(), ConnectionError>) -> Outcome {
 
 #[test]
 fn each_result_has_its_problem() {
-    let target = target_by("fastdp", &[]);
+    let target = target_by(MethodName::FastDp, &[]);
     let problems = |target: &Target, outcome: &Outcome| -> Vec<PathProblem> {
         outcome::evaluate(&USUAL, target, 1450, outcome).into_iter().map(|finding| finding.problem).collect()
     };
@@ -91,12 +91,15 @@ fn method_is_slow_only_if_a_better_one_gets_no_reply() {
         outcome::evaluate(&USUAL, target, 1450, &outcome).into_iter().map(|finding| finding.reason).collect()
     };
     assert_eq!(
-        reasons(&target_by("quic", &["fastdp", "sleeve"])),
+        reasons(&target_by(MethodName::Quic, &["fastdp", "sleeve"])),
         ["packets take quic; no reply by fastdp (UDP 6784) and sleeve (UDP 6785)"]
     );
-    assert_eq!(reasons(&target_by("relay", &["quic"])), ["packets take relay; no reply by quic (UDP 6783)"]);
-    assert_eq!(reasons(&target_by("sleeve", &[])), [""; 0]);
-    assert_eq!(reasons(&target_by("fastdp", &["sleeve", "quic"])), [""; 0]);
+    assert_eq!(
+        reasons(&target_by(MethodName::Relay, &["quic"])),
+        ["packets take relay; no reply by quic (UDP 6783)"]
+    );
+    assert_eq!(reasons(&target_by(MethodName::Sleeve, &[])), [""; 0]);
+    assert_eq!(reasons(&target_by(MethodName::FastDp, &["sleeve", "quic"])), [""; 0]);
 }
 
 /// Returns the status of a node with 10.32.0.0 to 10.39.255.255. Its peer has the rest of 10.32.0.0/12, and this address.

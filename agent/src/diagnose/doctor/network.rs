@@ -132,7 +132,7 @@ pub(super) fn mtu(node: &Node) -> Vec<Finding> {
         return vec![Finding::skipped(CHECK, "no other node has answered a probe")];
     }
     let small = paths()
-        .filter(|(_, path)| ["fastdp", "sleeve"].contains(&path.name.as_str()))
+        .filter(|(_, path)| path.name.has_full_mtu())
         .filter_map(|(name, path)| Some((path.mtu?, name)))
         .filter(|(path_mtu, _)| path_mtu + MTU_TOLERANCE < mtu);
     let Some((smallest, name)) = small.min() else {

@@ -6,6 +6,7 @@ use super::*;
 use crate::status::render::tests::{connection, nickname, peer, sample};
 
 const START: u64 = 1_795_250_000;
+const NO_ANSWER: &str = "no answer";
 
 /// Returns the status of a node that is connected to one other peer.
 fn healthy() -> Status {
@@ -90,6 +91,7 @@ fn owner_that_has_never_proved_its_key_is_named() {
             status.router.connections.clear();
             let share = &mut status.ipam.as_mut().unwrap().shares[1];
             (share.reachable, share.nickname, share.outside) = (false, None, outside);
+            share.key_unproved = true;
         });
         let named = format!("{} ({also}has never proved its key to this agent)", peer(2));
         assert_eq!(found, [format!("unreachable_peers: 1 of 1 peers unreachable: {named}")]);
@@ -104,8 +106,12 @@ fn peer_that_has_left_is_no_problem_unless_its_node_refuses() {
             status.router.peers[1].reachable = false;
             status.router.peers.truncate(1 + usize::from(is_listed));
             let dial = connection(2, ConnectionState::Retrying, error);
-            status.router.connections =
-                vec![ConnectionStatus { peer: Some(peer(2)), outbound: true, ..dial }];
+            status.router.connections = vec![ConnectionStatus {
+                peer: Some(peer(2)),
+                outbound: true,
+                unanswered: error == NO_ANSWER,
+                ..dial
+            }];
         })
     };
     assert_eq!(after_leaving("the other side is stopping", true), [""; 0]);
@@ -137,20 +143,20 @@ fn path_is_a_problem_if_there_is_none_or_a_faster_one_is_blocked() {
         problems_after(|status| change(status.router.peers[1].method.as_mut().unwrap()))
     };
     let found = with_method(|method| {
-        "none".clone_into(&mut method.name);
+        method.name = MethodName::None;
         "no reply".clone_into(&mut method.reason);
     });
     assert_eq!(found, ["no_path: packets do not reach the pods of 1 of 1 peers: node2 (no reply)"]);
     let found = with_method(|method| {
-        "quic".clone_into(&mut method.name);
-        method.blocked = vec!["fastdp".to_owned(), "sleeve".to_owned()];
+        method.name = MethodName::Quic;
+        method.blocked = vec![MethodName::FastDp, MethodName::Sleeve];
     });
     let expected =
         "slow_path: packets to 1 of 1 peers take a slower path: node2 (quic, no reply on fastdp and sleeve)";
     assert_eq!(found, [expected]);
     // Encryption is required, so `sleeve` is the fastest method.
     let found = with_method(|method| {
-        "sleeve".clone_into(&mut method.name);
+        method.name = MethodName::Sleeve;
         method.rejected = vec![RejectedMethod {
             name: "fastdp".to_owned(),
             reason: "unencrypted".to_owned(),
@@ -163,7 +169,7 @@ fn path_is_a_problem_if_there_is_none_or_a_faster_one_is_blocked() {
 #[test]
 fn advice_for_a_slow_path_names_only_the_blocked_port() {
     let mut status = healthy();
-    status.router.peers[1].method.as_mut().unwrap().blocked = vec!["fastdp".to_owned()];
+    status.router.peers[1].method.as_mut().unwrap().blocked = vec![MethodName::FastDp];
     let [problem] = ProblemTracker::default().update(&status, START).try_into().unwrap();
     assert!(problem.remedy.as_ref().unwrap().starts_with("open UDP 6784 in both directions"), "{problem:?}");
 }
@@ -255,7 +261,7 @@ fn the_worst_problem_comes_first_and_a_long_list_is_cut() {
 fn problems_of_5000_peers_are_short_and_keep_their_times() {
     let mut status = crate::status::selection::tests::mesh_with_faults();
     let linked = &mut status.router.peers[1];
-    linked.method.as_mut().unwrap().name = "none".to_owned();
+    linked.method.as_mut().unwrap().name = MethodName::None;
     status.router.connections[0].method = linked.method.clone();
     let mut brief = status.clone();
     brief.router.peers.clear();
@@ -275,11 +281,11 @@ fn problems_of_5000_peers_are_short_and_keep_their_times() {
 
 #[test]
 fn obstacle_explains_only_the_methods_that_it_rules_out() {
-    let kinds = |obstacle, blocked: &[&str], is_relayed: bool| {
+    let kinds = |obstacle, blocked: &[MethodName], is_relayed: bool| {
         let problems = problems_after(|status| {
             let method = status.router.peers[1].method.as_mut().unwrap();
             method.obstacle = obstacle;
-            method.blocked = blocked.iter().map(ToString::to_string).collect();
+            method.blocked = blocked.to_vec();
             if is_relayed {
                 method.via = Some(peer(3));
                 let dial = connection(3, ConnectionState::Retrying, NO_ANSWER);
@@ -288,12 +294,12 @@ fn obstacle_explains_only_the_methods_that_it_rules_out() {
         });
         problems.iter().filter_map(|it| it.split(':').next()).collect::<Vec<_>>().join(" ")
     };
-    assert_eq!(kinds(None, &["fastdp"], false), "slow_path");
-    assert_eq!(kinds(Some(Obstacle::Nat), &["fastdp"], false), "");
+    assert_eq!(kinds(None, &[MethodName::FastDp], false), "slow_path");
+    assert_eq!(kinds(Some(Obstacle::Nat), &[MethodName::FastDp], false), "");
     // A node behind NAT reaches a public one by all other methods, unless a firewall drops them.
-    assert_eq!(kinds(Some(Obstacle::Nat), &["fastdp", "sleeve"], false), "slow_path");
-    assert_eq!(kinds(Some(Obstacle::Nat), &["fastdp"], true), "failed_connections slow_path");
+    assert_eq!(kinds(Some(Obstacle::Nat), &[MethodName::FastDp, MethodName::Sleeve], false), "slow_path");
+    assert_eq!(kinds(Some(Obstacle::Nat), &[MethodName::FastDp], true), "failed_connections slow_path");
     for obstacle in [Obstacle::TwoNats, Obstacle::NoUdp] {
-        assert_eq!(kinds(Some(obstacle), &["fastdp", "sleeve"], true), "");
+        assert_eq!(kinds(Some(obstacle), &[MethodName::FastDp, MethodName::Sleeve], true), "");
     }
 }

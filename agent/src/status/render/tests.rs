@@ -3,8 +3,8 @@
 pub(crate) mod schema;
 
 use weave_proto::local::status::{
-    ConnectionStatus, DataEncryption, EncryptionStatus, FlowLogStatus, MethodStatus, NamespaceConnections,
-    RemovalState, RemovedStatus, RingEntryStatus, TargetStatus, WireStatus,
+    ConnectionStatus, DataEncryption, EncryptionStatus, FlowLogStatus, MethodName, MethodStatus,
+    NamespaceConnections, RemovalState, RemovedStatus, RingEntryStatus, TargetStatus, WireStatus,
 };
 use weave_proto::peer::{UniverseId, WireVersion};
 use weave_proto::{AddressRange, PeerUid};
@@ -54,9 +54,10 @@ pub(crate) fn connection(number: u8, state: ConnectionState, info: &str) -> Conn
         nickname: is_live.then(|| nickname(number)),
         info: info.to_owned(),
         other_secret: false,
+        unanswered: false,
         retry_in_seconds: None,
         method: (state == ConnectionState::Established).then(|| MethodStatus {
-            name: "fastdp".to_owned(),
+            name: MethodName::FastDp,
             reason: String::new(),
             mtu: Some(1450),
             encrypted: false,
@@ -81,6 +82,7 @@ fn share(number: u8, addresses: u64, active: Option<u64>, reachable: bool) -> Sh
         free: None,
         reachable,
         outside: false,
+        key_unproved: false,
     }
 }
 
@@ -127,6 +129,7 @@ fn ipam_status() -> IpamStatus {
         free: Some(1_040_000),
         quarantined: 2,
         pending: vec![],
+        pending_claims: Some(0),
         refused: vec![],
         removed: vec![],
         checkpoint_number: 0,
@@ -415,7 +418,7 @@ fn connection_without_a_path_shows_the_reason() {
     let mut status = sample();
     let mut connection = connection(2, ConnectionState::Established, "");
     connection.method = Some(MethodStatus {
-        name: "none".to_owned(),
+        name: MethodName::None,
         reason: "the peer has no VXLAN".to_owned(),
         mtu: None,
         encrypted: false,
@@ -440,7 +443,7 @@ fn encrypted_and_relayed_paths_are_marked() {
     let mut status = sample();
     let mut direct = connection(2, ConnectionState::Established, "");
     let method = MethodStatus {
-        name: "sleeve".to_owned(),
+        name: MethodName::Sleeve,
         reason: "encryption required".to_owned(),
         mtu: Some(1400),
         encrypted: true,
@@ -458,7 +461,7 @@ fn encrypted_and_relayed_paths_are_marked() {
     let via = Some(direct.peer.unwrap());
     let reason = "no direct path replies".to_owned();
     let by = Some("sleeve".to_owned());
-    relayed.method = Some(MethodStatus { name: "relay".to_owned(), reason, via, by, ..method });
+    relayed.method = Some(MethodStatus { name: MethodName::Relay, reason, via, by, ..method });
     relayed.retry_in_seconds = Some(4);
     let last = status.router.peers.last_mut().unwrap();
     (last.reachable, last.method) = (true, relayed.method.clone());

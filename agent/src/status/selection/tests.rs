@@ -2,7 +2,7 @@ use std::net::Ipv4Addr;
 
 use weave_proto::local::control::MAX_ANSWER;
 use weave_proto::local::status::{
-    ConnectionState, ConnectionStatus, PeerLinkStatus, PeerStatus, PeerTraffic, RejectedMethod,
+    ConnectionState, ConnectionStatus, MethodName, PeerLinkStatus, PeerStatus, PeerTraffic, RejectedMethod,
     RingEntryStatus, ShareStatus, TargetStatus,
 };
 use weave_proto::peer::Query;
@@ -69,6 +69,7 @@ pub(crate) fn mesh(nodes: u16) -> Status {
         free: Some(160),
         reachable: true,
         outside: false,
+        key_unproved: false,
     };
     ipam.shares = peers.iter().map(share).collect();
     let entry = |number: u32| {
@@ -96,11 +97,11 @@ pub(crate) fn mesh_with_faults() -> Status {
         status.ipam.as_mut().unwrap().shares[number].reachable = false;
     }
     for peer in &mut status.router.peers[2000..2020] {
-        peer.method.as_mut().unwrap().name = "none".to_owned();
+        peer.method.as_mut().unwrap().name = MethodName::None;
     }
     for peer in &mut status.router.peers[3000..3500] {
         let method = peer.method.as_mut().unwrap();
-        (method.name, method.blocked) = ("sleeve".to_owned(), vec!["fastdp".to_owned()]);
+        (method.name, method.blocked) = (MethodName::Sleeve, vec![MethodName::FastDp]);
     }
     status
 }

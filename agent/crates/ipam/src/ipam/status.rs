@@ -5,7 +5,7 @@ use std::time::Instant;
 
 use weave_proto::local::cni::mac_to_text;
 use weave_proto::local::status::{
-    AllocationStatus, CLAIM, IpamStatus, RemovalState, RemovedStatus, RingEntryStatus, ShareStatus,
+    AllocationStatus, IpamStatus, RemovalState, RemovedStatus, RingEntryStatus, ShareStatus,
 };
 
 use super::requests::Operation;
@@ -16,12 +16,16 @@ use crate::rejection::Rejection;
 use crate::universe::Universe;
 
 impl Ipam {
-    /// Returns the content of `weave status ipam`, without nicknames, which this crate does not know.
+    /// Returns the content of `weave status ipam`, without nicknames and proofs of keys, which this crate does not know.
     pub fn status(&self, now: Instant) -> IpamStatus {
         let not_ready = self.not_ready_reason();
         let spans = self.founded().into_iter().flat_map(|founded| founded.ring.spans());
         let shares = self.share_statuses();
         let free = shares.iter().filter_map(|share| share.free).fold(0, u64::saturating_add);
+        let claims = self
+            .pending
+            .iter()
+            .filter(|it| matches!(it.operation, Operation::Address { claimed: Some(_), .. }));
         IpamStatus {
             ready: not_ready.is_none(),
             state: not_ready.unwrap_or_else(|| "ready".to_owned()),
@@ -36,6 +40,7 @@ impl Ipam {
             free: self.universe_id().map(|_| free),
             quarantined: self.allocations.space.quarantined(now) as u64,
             pending: self.pending.iter().map(|waiting| self.pending_line(&waiting.operation)).collect(),
+            pending_claims: Some(claims.count()),
             refused: self.rejections.lines(),
             removed: self.removed_statuses(),
             checkpoint_number: self.checkpoint_number(),
@@ -90,6 +95,7 @@ impl Ipam {
                 free: if peer == me { Some(own_free) } else { self.donors.get(&peer).map(|it| it.free) },
                 reachable: self.reaches(peer),
                 outside: self.outside.contains(&peer),
+                key_unproved: false,
             })
             .collect();
         shares.sort_by_key(|share| (share.peer != me, share.peer));
@@ -99,7 +105,7 @@ impl Ipam {
     fn pending_line(&self, operation: &Operation) -> String {
         let object = match operation {
             Operation::Address { key, claimed: None, .. } => format!("address for {key}"),
-            Operation::Address { key, claimed: Some(address), .. } => format!("{CLAIM}{address} for {key}"),
+            Operation::Address { key, claimed: Some(address), .. } => format!("claim {address} for {key}"),
             Operation::Remove(peer) => format!("removal of {peer}"),
             Operation::Leave => "handover of all addresses".to_owned(),
         };

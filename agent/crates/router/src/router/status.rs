@@ -6,7 +6,7 @@ use std::time::Instant;
 use weave_ipam::{Ipam, RequestError};
 use weave_overlay::{Method, Path, PathReport, Via};
 use weave_proto::local::status::{
-    ConnectionState, ConnectionStatus, IpamStatus, MethodStatus, NatStatus, Obstacle, PeerStatus,
+    ConnectionState, ConnectionStatus, IpamStatus, MethodName, MethodStatus, NatStatus, Obstacle, PeerStatus,
     TargetStatus,
 };
 use weave_proto::peer::Features;
@@ -14,9 +14,6 @@ use weave_proto::{Names, Nickname, PeerName};
 use weave_topology::{Target, Topology};
 
 use super::Router;
-
-/// The name of the method to a peer without a path.
-const NO_METHOD: &str = "none";
 
 #[expect(missing_docs, reason = "the names explain the other methods")]
 impl Router {
@@ -32,7 +29,7 @@ impl Router {
         let mut connections = self.topology.connections(now);
         for connection in &mut connections {
             connection.method = connection.peer.and_then(|peer| self.method(peer, mtu, now));
-            let no_path = connection.method.as_ref().is_none_or(|method| method.name == NO_METHOD);
+            let no_path = connection.method.as_ref().is_none_or(|method| !method.has_path());
             // The status calls a link established only once the packets of pods have a path, too.
             if connection.state == ConnectionState::Established && no_path {
                 connection.state = ConnectionState::Pending;
@@ -171,6 +168,8 @@ impl Router {
         let mut status = self.ipam.status(now);
         for share in &mut status.shares {
             share.nickname = self.nickname(share.peer);
+            share.key_unproved =
+                self.topology.peer(share.peer).is_none() && self.topology.known_peer(share.peer).is_none();
         }
         if let Some(other) = self.topology.duplicate_identity(now) {
             status.ready = false;
@@ -180,13 +179,21 @@ impl Router {
     }
 }
 
+const fn method_name(method: Method) -> MethodName {
+    match method {
+        Method::FastDp => MethodName::FastDp,
+        Method::Sleeve => MethodName::Sleeve,
+        Method::Quic => MethodName::Quic,
+    }
+}
+
 fn method_status(report: PathReport, mtu: Option<u32>) -> MethodStatus {
     // For a relay, `by` is the method of the first hop.
     let (name, via, by) = match report.path {
-        None => (NO_METHOD.to_owned(), None, None),
-        Some(Path { method, via: Via::Direct }) => (method.to_string(), None, None),
+        None => (MethodName::None, None, None),
+        Some(Path { method, via: Via::Direct }) => (method_name(method), None, None),
         Some(Path { method, via: Via::Relay(relay) }) => {
-            ("relay".to_owned(), Some(relay), Some(method.to_string()))
+            (MethodName::Relay, Some(relay), Some(method.to_string()))
         }
     };
     MethodStatus {
@@ -197,7 +204,7 @@ fn method_status(report: PathReport, mtu: Option<u32>) -> MethodStatus {
         encryption_required: report.encryption_required,
         via,
         by,
-        blocked: report.blocked.iter().map(ToString::to_string).collect(),
+        blocked: report.blocked.iter().copied().map(method_name).collect(),
         round_trip_us: report.round_trip.map(|trip| u64::try_from(trip.as_micros()).unwrap_or(u64::MAX)),
         rejected: report.rejected,
         obstacle: None,

@@ -7,8 +7,9 @@ use prometheus_client::metrics::counter::ConstCounter;
 use weave_base::recorder::Recorder;
 use weave_proto::PeerName;
 use weave_proto::local::status::{
-    CLAIM, CacheState, ConnectionState, DataEncryption, FlowLogStatus, IpamStatus, MethodStatus, NodeStatus,
-    PeerStatus, PeerTraffic, PolicyStatus, ProblemKind, RouterStatus, ShareStatus, Status, TunnelStatus,
+    CacheState, ConnectionState, DataEncryption, FlowLogStatus, IpamStatus, MethodName, MethodStatus,
+    NodeStatus, PeerStatus, PeerTraffic, PolicyStatus, ProblemKind, RouterStatus, ShareStatus, Status,
+    TunnelStatus,
 };
 
 use super::process::Process;
@@ -147,7 +148,7 @@ impl Writer<'_> {
         self.gauge(&table::IPAM_UNREACHABLE, float(lost().count()))?;
         let lost_addresses: u128 = lost().map(|share| u128::from(share.addresses)).sum();
         self.gauge(&table::IPAM_UNREACHABLE_SHARE, float(lost_addresses) * 100.0 / all)?;
-        let claims = ipam.pending.iter().filter(|pending| pending.starts_with(CLAIM)).count();
+        let claims = ipam.pending_claims.unwrap_or(0);
         self.gauge(&table::PENDING_ALLOCATES, float(ipam.pending.len() - claims))?;
         self.gauge(&table::PENDING_CLAIMS, float(claims))?;
         self.gauge(&table::IPAM_READY, flag(ipam.ready))?;
@@ -247,11 +248,9 @@ impl Writer<'_> {
 
 /// Returns the label for the method that carries the packets to a peer. A peer without a method is `unused` instead of `none`
 /// if it owns no addresses for pods.
-fn method_name<'a>(peer: &'a PeerStatus, owners: &BTreeSet<PeerName>) -> &'a str {
-    match peer.method.as_ref().map_or("none", |method| method.name.as_str()) {
-        "none" if !owners.contains(&peer.name) => "unused",
-        name => name,
-    }
+fn method_name(peer: &PeerStatus, owners: &BTreeSet<PeerName>) -> &'static str {
+    let name = peer.method.as_ref().map_or(MethodName::None, |method| method.name);
+    if name == MethodName::None && !owners.contains(&peer.name) { "unused" } else { name.as_str() }
 }
 
 /// Returns Weave Net's label for the encryption of a path.

@@ -3,7 +3,7 @@ use std::time::Duration;
 
 use weave_proto::codec::Kind as Message;
 use weave_proto::local::status::{
-    ConnectionState, PeerTraffic, ReceivedTraffic, SessionStatus, TunnelStatus,
+    ConnectionState, MethodName, PeerTraffic, ReceivedTraffic, SessionStatus, TunnelStatus,
 };
 
 use super::table::Origin;
@@ -28,7 +28,7 @@ fn samples(status: Status) -> String {
 fn complete() -> Status {
     let mut status = sample();
     let mut method = connection(2, ConnectionState::Established, "").method.unwrap();
-    (method.name, method.encrypted, method.round_trip_us) = ("sleeve".to_owned(), true, Some(1500));
+    (method.name, method.encrypted, method.round_trip_us) = (MethodName::Sleeve, true, Some(1500));
     method.session = Some(SessionStatus { sealed_records: 9, opened_records: 9, rekeys: 2 });
     status.router.peers[1].method = Some(method);
     let traffic = |received_packets, reason: &str| PeerTraffic {
@@ -203,6 +203,7 @@ fn pending_claims_and_allocations_are_counted_separately() {
     let mut status = sample();
     let pending = ["claim 10.32.0.9 for a", "an address for b", "an address for c"];
     status.ipam.as_mut().unwrap().pending = pending.map(str::to_owned).to_vec();
+    status.ipam.as_mut().unwrap().pending_claims = Some(1);
     let samples = samples(status);
     assert!(samples.contains("weave_ipam_pending_claims 1.0\n"), "{samples}");
     assert!(samples.contains("weave_ipam_pending_allocates 2.0\n"), "{samples}");
