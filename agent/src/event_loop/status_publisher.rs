@@ -13,7 +13,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use tokio::sync::{mpsc, watch};
-use weave_base::notes::{Severity, Topic};
+use weave_base::notes::ProblemKind;
 use weave_base::time::unix_time;
 use weave_dataplane::driver::DataplaneStats;
 use weave_dns::NameRegistry;
@@ -25,7 +25,7 @@ use weave_proto::{Names, PeerName};
 use weave_router::Router;
 use weave_topology::LinkLists;
 
-use crate::status::problems::ProblemTracker;
+use crate::status::problems::{Problem, ProblemTracker, Problems};
 use crate::status::traffic::TrafficTotal;
 use crate::status::{StatusReceiver, StatusRequest, StatusSnapshot, encryption};
 
@@ -73,7 +73,7 @@ pub(crate) struct StatusPublisher {
     base: Status,
     fixed: StaticStatus,
     node: watch::Receiver<NodeStatus>,
-    pub(super) notes: watch::Receiver<BTreeMap<Topic, String>>,
+    pub(super) notes: watch::Receiver<BTreeMap<ProblemKind, String>>,
     status: watch::Sender<StatusSnapshot>,
     /// Requests for the complete status. Pass each to [`Self::add_request`].
     pub(super) requests: mpsc::Receiver<StatusRequest>,
@@ -98,14 +98,14 @@ pub(crate) struct StatusPublisher {
 }
 
 impl StatusPublisher {
-    /// Returns a publisher and the receiver of its status. `base` is the first status, and `notes` are warnings by topic.
+    /// Returns a publisher and the receiver of its status. `base` is the first status, and `notes` are the problems that tasks raise.
     pub(crate) fn new(
         base: Status,
         fixed: StaticStatus,
         node: watch::Receiver<NodeStatus>,
-        notes: watch::Receiver<BTreeMap<Topic, String>>,
+        notes: watch::Receiver<BTreeMap<ProblemKind, String>>,
     ) -> (Self, StatusReceiver) {
-        let (status, reader) = watch::channel(base.clone().into());
+        let (status, reader) = watch::channel(StatusSnapshot::starting(base.clone()));
         let problems = ProblemTracker::new(fixed.names);
         let (request_sender, requests) = mpsc::channel(MAX_REQUESTS);
         let publisher = Self {
@@ -228,10 +228,12 @@ impl StatusPublisher {
         let mut document =
             Status { router: self.router_status(router, now), ..self.without_mesh(router, now) };
         let snapshot = if self.is_brief {
-            document.problems = self.problems.update_brief(&document, unix_time());
-            StatusSnapshot::brief(document, self.request_sender.clone())
+            let raised = self.raised(router);
+            let found = self.problems.update_brief(&mut document, raised, unix_time());
+            StatusSnapshot::brief(document, found, self.request_sender.clone())
         } else {
-            self.complete(document, router, now).into()
+            let found = self.complete(&mut document, router, now);
+            StatusSnapshot::complete(document, found)
         };
         // A problem about dropped packets ends only in a later update, so one must follow even without a change.
         self.figures_changed = self.problems.awaits_end_of_drops();
@@ -242,9 +244,10 @@ impl StatusPublisher {
     /// Completes the status that was just published, and sends it to all callers.
     fn answer(&mut self, router: &Router, now: Instant) {
         let begun = Instant::now();
-        let document = Status::clone(&self.status.borrow());
+        let mut document = Status::clone(&self.status.borrow());
         self.links.mark_changed();
-        let document = Arc::new(self.complete(document, router, now));
+        self.complete(&mut document, router, now);
+        let document = Arc::new(document);
         for caller in self.callers.drain(..) {
             // Sending fails only if the caller has gone.
             let _ = caller.send(Arc::clone(&document));
@@ -256,11 +259,13 @@ impl StatusPublisher {
     /// Publishes the current addresses, but keeps the last lists of peers and problems.
     pub(super) fn publish_addresses(&mut self, router: &Router, now: Instant) {
         let mut document = self.without_mesh(router, now);
-        self.status.send_modify(|last| {
-            let last = last.make_mut();
+        let raised = self.raised(router);
+        self.status.send_modify(|snapshot| {
+            let last = snapshot.make_mut();
             document.router = std::mem::take(&mut last.router);
             document.problems = std::mem::take(&mut last.problems);
             *last = document;
+            snapshot.found = self.problems.update_readiness(last, raised);
         });
     }
 
@@ -284,8 +289,8 @@ impl StatusPublisher {
         }
     }
 
-    /// Adds the peers, the targets and the problems.
-    fn complete(&mut self, mut document: Status, router: &Router, now: Instant) -> Status {
+    /// Adds the peers, the targets and the problems, and returns the problems.
+    fn complete(&mut self, document: &mut Status, router: &Router, now: Instant) -> Problems {
         let mut peers = router.peers(document.node.mtu, now);
         self.add_sessions(peers.iter_mut().filter_map(|it| Some((it.name, it.method.as_mut()?))));
         let links_of = |peer| router.topology().links_of(peer);
@@ -296,8 +301,20 @@ impl StatusPublisher {
             self.links.update(&mut peers, links_of);
         }
         (document.router.peers, document.router.targets) = (peers, router.targets());
-        document.problems = self.problems.update(&document, unix_time());
-        document
+        let raised = self.raised(router);
+        self.problems.update(document, raised, unix_time())
+    }
+
+    /// Returns the problems that other modules have found.
+    fn raised(&self, router: &Router) -> Vec<Problem> {
+        let mut raised =
+            Vec::from_iter(self.fixed.warnings.iter().map(|text| Problem::new(ProblemKind::Options, text)));
+        raised.extend(self.notes.borrow().iter().map(|(&kind, note)| Problem::new(kind, note)));
+        let plaintext = router.plaintext_peers().as_ref().and_then(encryption::warning);
+        raised.extend(plaintext.map(|text| Problem::new(ProblemKind::PlaintextPeers, text)));
+        raised
+            .extend(router.warnings().into_iter().map(|text| Problem::new(ProblemKind::MeshConflict, text)));
+        raised
     }
 
     fn add_sessions<'a>(&self, methods: impl Iterator<Item = (PeerName, &'a mut MethodStatus)>) {
@@ -321,26 +338,8 @@ impl StatusPublisher {
         let attached = router.ipam().allocations().filter(|allocation| allocation.port.is_some());
         node.pods =
             attached.map(|allocation| &allocation.key.container).collect::<BTreeSet<_>>().len() as u64;
-        let mut notes = self.notes.borrow().clone();
-        let ipam = router.ipam_status(now);
-        let mut waiting_for = Vec::new();
-        if !ipam.ready {
-            waiting_for.push(ipam.state.clone());
-        } else if node.address.is_none() {
-            waiting_for.push("waiting for the bridge and the node's address".to_owned());
-        }
-        waiting_for.extend(node.problems.iter().cloned());
-        let blocking = notes.extract_if(.., |topic, _| matches!(topic.severity(), Severity::Blocking(_)));
-        waiting_for.extend(blocking.map(|(_, note)| note));
-        let mut warnings = self.fixed.warnings.clone();
-        warnings.extend(node.warnings.iter().cloned());
-        warnings.extend(notes.into_values());
-        warnings.extend(router.plaintext_peers().as_ref().and_then(encryption::warning));
-        warnings.extend(router.warnings());
         Status {
-            waiting_for,
-            warnings,
-            ipam: Some(ipam),
+            ipam: Some(router.ipam_status(now)),
             received: self.received(&node),
             node,
             tunnels: self.stats.as_ref().map(|stats| stats.tunnels.clone()),

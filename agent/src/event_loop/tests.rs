@@ -7,7 +7,7 @@ use weave_ipam::Mode;
 use weave_overlay::EncryptionPolicy;
 use weave_proto::codec::{advertisement_text, pods_text};
 use weave_proto::local::cni::AttachmentKey;
-use weave_proto::local::status::{EncryptionStatus, NodeStatus, Problem, Status};
+use weave_proto::local::status::{EncryptionStatus, NodeStatus, ProblemStatus, Status};
 use weave_proto::peer::{
     AdvertisedLink, Advertisement, AdvertisementSignature, AnnouncementSignature, Features, GossipVersion,
     Hello, Message, PodAnnouncement, SUPPORTED_VERSIONS, Signer as _, VxlanSource,
@@ -204,7 +204,7 @@ fn published_status_matches_its_schema_and_names_unreachable_owners() {
     let status = status.borrow();
     crate::status::render::tests::schema::assert_valid(&status);
     let detail = format!("{} (has never proved its key to this agent)", other.name());
-    let is_named = |problem: &Problem| problem.detail.as_ref() == Some(&detail);
+    let is_named = |problem: &ProblemStatus| problem.detail.as_ref() == Some(&detail);
     assert!(status.problems.iter().any(is_named), "{:?}", status.problems);
 }
 

@@ -2,7 +2,6 @@
 //!
 //! An Event is written when a problem begins, and when the last problem has ended. `kubectl describe node` shows both.
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
 use k8s_openapi::api::core::v1::{Event, EventSource, ObjectReference};
@@ -11,13 +10,13 @@ use k8s_openapi::jiff::Timestamp;
 use kube::Api;
 use kube::api::{ObjectMeta, PostParams};
 use tokio::time::{sleep, timeout};
-use weave_base::notes::Reason;
+use weave_base::notes::ProblemKind;
 
 use super::Cluster;
 use super::api::{self, ApiBackoff, ApiError};
 use super::condition::{Condition, WEAVE_READY, truncate};
 use super::context::AgentContext;
-use super::problems::{find_problems, ready_condition};
+use super::problems::{ReasonMessage, by_reason, ready_condition};
 
 /// Shorter problems are not reported: peers that restart are briefly unreachable.
 const PROBLEM_DEBOUNCE: Duration = Duration::from_secs(3);
@@ -27,15 +26,14 @@ const REMOVAL_REPORT_TIMEOUT: Duration = Duration::from_secs(3);
 impl Cluster {
     /// Keeps the condition `WeaveReady` correct, and writes Events when problems begin and end.
     pub(super) async fn report(&self, context: &AgentContext) {
-        let (mut status, mut notes) = (context.status.clone(), context.notes.subscribe());
+        let mut status = context.status.clone();
         let (mut nodes, mut backoff) = (self.nodes.clone(), ApiBackoff::default());
         let mut last_reported = None;
-        let mut last_problems = BTreeMap::new();
+        let mut last_problems = Vec::new();
         loop {
             let mut current = || {
                 let status = status.borrow_and_update();
-                let problems = find_problems(&status, &notes.borrow_and_update());
-                (ready_condition(&status, &problems), problems)
+                (ready_condition(&status.found), by_reason(&status.found))
             };
             let (condition, problems) = current();
             let mut needs_report = || {
@@ -61,7 +59,6 @@ impl Cluster {
             }
             tokio::select! {
                 changed = status.changed() => if changed.is_err() { return },
-                changed = notes.changed() => if changed.is_err() { return },
                 changed = nodes.changed() => if changed.is_err() { return },
             }
         }
@@ -70,12 +67,14 @@ impl Cluster {
     async fn report_change(
         &self,
         condition: &Condition,
-        before: &BTreeMap<Reason, String>,
-        problems: &BTreeMap<Reason, String>,
+        before: &[ReasonMessage],
+        problems: &[ReasonMessage],
     ) -> Result<(), ApiError> {
         self.set_weave_ready(condition).await?;
-        for (problem, message) in problems.iter().filter(|(problem, _)| !before.contains_key(problem)) {
-            self.create_event("Warning", problem.as_str(), message).await?;
+        for (reason, message) in
+            problems.iter().filter(|(reason, _)| before.iter().all(|(old, _)| old != reason))
+        {
+            self.create_event("Warning", reason, message).await?;
         }
         if problems.is_empty() && !before.is_empty() && condition.is_true {
             self.create_event("Normal", condition.reason, &condition.message).await?;
@@ -91,7 +90,7 @@ impl Cluster {
 
     /// Reports what an agent waits for that has not joined the cluster yet.
     pub(super) async fn report_waiting(&self, reason: &str) -> Result<(), ApiError> {
-        let problem = Reason::NotInCluster.as_str();
+        let problem = ProblemKind::NotInCluster.node_reason().unwrap_or_default();
         let condition = Condition { is_true: false, reason: problem, message: reason.to_owned() };
         self.set_weave_ready(&condition).await?;
         self.create_event("Warning", problem, reason).await
@@ -100,7 +99,8 @@ impl Cluster {
     /// Reports the removal of this peer in the log and, if the API server answers soon, in an Event.
     pub(super) async fn report_removal(&self, message: &str) {
         tracing::warn!("{message}");
-        let event = self.create_event("Warning", Reason::Removed.as_str(), message);
+        let event =
+            self.create_event("Warning", ProblemKind::Removed.node_reason().unwrap_or_default(), message);
         let _ = timeout(REMOVAL_REPORT_TIMEOUT, event).await;
     }
 

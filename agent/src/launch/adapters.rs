@@ -9,7 +9,7 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::timeout;
 use weave_base::notes::{Notes, Topic};
-use weave_cni_server::{AddressError, BridgeInfo, FAILING_PODS};
+use weave_cni_server::{AddressError, BridgeInfo};
 use weave_ipam::{Allocation, Answer, PortPlan, Request, RequestError};
 use weave_node::net::{self, NodeNetwork};
 use weave_node::policy::PolicyHandle;
@@ -106,7 +106,7 @@ impl weave_cni_server::AddressAllocator for AllocatorAdapter {
     fn ready(&self) -> Result<(), String> {
         let status = self.status.borrow();
         // Only a further pod can end that reason, so the runtime must go on trying.
-        let accepts_pods = status.waiting_for.iter().all(|reason| reason.starts_with(FAILING_PODS));
+        let accepts_pods = status.found.blocking().all(|problem| problem.kind == Topic::FailingPods);
         if accepts_pods { Ok(()) } else { Err(status.waiting_for.join("; ")) }
     }
 }

@@ -24,7 +24,6 @@ use weave_router::Router;
 
 use crate::config::{Accelerate, IpallocInit, IpamSettings, Settings};
 use crate::event_loop::status_publisher::StaticStatus;
-use crate::status::problems::ProblemTracker;
 use crate::store::Loaded;
 
 /// The largest packet of a pod that fits into a jumbo frame of 9,000 bytes, together with the headers of VXLAN.
@@ -152,12 +151,11 @@ pub(super) fn host_options(settings: &Settings) -> HostOptions {
 }
 
 pub(super) fn first_status(settings: &Settings, identity: &Identity) -> Status {
-    let status = Status {
+    Status {
         version: weave_base::VERSION.to_owned(),
         started_at: unix_time(),
         ..Status::starting(identity.name(), settings.nickname(), identity.uid())
-    };
-    Status { problems: ProblemTracker::new(settings.names).update(&status, status.started_at), ..status }
+    }
 }
 
 /// Returns the part of the status that never changes. `tunnel_error` says why the node has no tunnels in user space.

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail};
 use tokio::sync::watch;
+use weave_base::notes::ProblemKind;
 use weave_base::task;
 use weave_kernel::KernelError;
 use weave_policy::ClusterState;
@@ -22,7 +23,7 @@ use crate::api::http::{HttpServer, MapSource};
 use crate::config::Settings;
 use crate::kube::{Cluster, JoinResult, RemovedForGood, SECRET_COPY, has_pods};
 use crate::status::StatusSnapshot;
-use crate::status::problems::ProblemTracker;
+use crate::status::problems::Problem;
 use crate::store::Loaded;
 
 /// The cluster that the agent has joined.
@@ -51,21 +52,19 @@ pub(super) async fn join(
     let secret_copy = (!has_own_secret).then(|| settings.paths.data_dir.join(SECRET_COPY));
     let cluster = Cluster::open(&settings.kubernetes, &settings.ipam, secret_copy, loaded)?;
     let (served_status, status) =
-        watch::channel(StatusSnapshot::from(first_status(settings, &loaded.identity)));
+        watch::channel(StatusSnapshot::starting(first_status(settings, &loaded.identity)));
     let mut servers = task::TaskGroup::new("servers");
     for server in HttpServer::bind_all(&settings.watch)? {
         servers.spawn(server.serve(status.clone(), map_source.clone()));
     }
-    let names = settings.names;
     let show_waiting = |reason: String| {
         served_status.send_if_modified(|status| {
             if status.waiting_for == [reason.as_str()] {
                 return false;
             }
             tracing::info!(reason, "waiting to join the cluster");
-            let status = status.make_mut();
-            status.waiting_for = vec![reason];
-            status.problems = ProblemTracker::new(names).update(status, status.started_at);
+            let problem = Problem::new(ProblemKind::NotInCluster, reason);
+            *status = StatusSnapshot::waiting(status.make_mut().clone(), problem);
             true
         });
     };

@@ -1,11 +1,12 @@
 //! Finds what is wrong on the node, and between it and its peers.
 //!
 //! ```text
-//!   Status ── find ──> Finding ── ProblemTracker ──> Problem ──> Status::problems ─┬─> weave status, HTTP
-//!                                 (knows since when)                               ├─> JSON
-//!                                                                                  └─> metrics
+//!   notes of tasks ──┐                 ┌─> Status::problems, with times ─> weave status, doctor, the page, metrics
+//!                    ├─> Problems ─────┼─> Status::waiting_for ──────────> readiness
+//!   facts of Status ─┘                 ├─> Status::warnings
+//!                                      └─> the Node's condition and Events
 //! ```
-//! All readers use this list, so they agree. A new kind of problem needs a function here and a [`ProblemKind`].
+//! All readers use the same [`Problems`], so they agree. The list of [`ProblemKind`] decides where a problem appears.
 //!
 //! A problem affects *objects*, such as peers, pods or connections. The tracker remembers for each since when it is affected. All
 //! times are seconds since 1970.
@@ -13,21 +14,25 @@
 //! The tracker gets two kinds of status. A *complete* one lists all peers. A *brief* one, which the event loop publishes in a
 //! large mesh, lists none.
 
-use std::collections::{BTreeMap, BTreeSet};
+mod model;
 
-use weave_base::time::timestamp;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use weave_base::notes::ProblemKind;
 use weave_node::firewall::DropReason;
 use weave_proto::local::status::{
-    ConnectionState, ConnectionStatus, MethodName, MethodStatus, NodeStatus, PeerStatus, Problem,
-    ProblemKind, Status,
+    ConnectionState, ConnectionStatus, MethodName, MethodStatus, NodeStatus, PeerStatus, ProblemCategory,
+    ProblemStatus, Status,
 };
 use weave_proto::ports::SLEEVE_PORT;
 use weave_proto::{Names, PeerName};
 
+use model::Affected;
+pub(crate) use model::{Problem, Problems};
+
 /// Maximum number of objects that a problem names. The detailed views of `weave status` list all.
 const MAX_NAMED: usize = 5;
-/// A problem shows the time of its first object. An object that follows more than this many seconds later also shows its own.
-const MAX_SAME_TIME: u64 = 60;
 /// Free addresses are few below 1/20 of the range. New pods then soon wait for donations of other peers.
 const FEW_ADDRESSES_RATIO: u128 = 20;
 /// Drops are a problem once they have lasted this many seconds. Shorter ones are normal when an agent starts or a path changes.
@@ -98,16 +103,18 @@ fn faulty_drops(names: &Names) -> [(&'static str, &'static str, String); 8] {
     drops.map(|(reason, summary, remedy)| (reason, summary, remedy.to_owned()))
 }
 
-/// Remembers since when each problem exists.
+/// Finds the problems, and remembers since when each exists.
 #[derive(Debug, Default)]
 pub(crate) struct ProblemTracker {
     /// The ports that remedies name.
     names: &'static Names,
-    /// Since when each object has a problem of a kind.
-    began: BTreeMap<(ProblemKind, String), u64>,
+    /// Since when each object has a problem of a category.
+    began: BTreeMap<(ProblemCategory, String), u64>,
     /// The value of `began` after the last complete status. A brief status lacks some problems, which must keep their times.
-    began_in_complete: BTreeMap<(ProblemKind, String), u64>,
+    began_in_complete: BTreeMap<(ProblemCategory, String), u64>,
     drops: BTreeMap<&'static str, DropCounter>,
+    /// The problems that [`Self::update_readiness`] keeps from the last update.
+    periodic: Arc<[Problem]>,
     has_run: bool,
 }
 
@@ -148,42 +155,60 @@ impl ProblemTracker {
         Self { names, ..Self::default() }
     }
 
-    /// Returns what is wrong in a complete status, the worst first.
-    pub(crate) fn update(&mut self, status: &Status, now: u64) -> Vec<Problem> {
+    /// Returns the problems of a complete status, and writes them into it. `raised` are those that other modules have found.
+    pub(crate) fn update(&mut self, status: &mut Status, raised: Vec<Problem>, now: u64) -> Problems {
         // Restore the times of problems that brief statuses since the last call could not show.
         for (key, began) in std::mem::take(&mut self.began_in_complete) {
             self.began.entry(key).or_insert(began);
         }
-        let problems = self.update_brief(status, now);
+        let problems = self.update_brief(status, raised, now);
         self.began_in_complete = self.began.clone();
         problems
     }
 
-    /// Returns what is wrong in a brief status. It lists no peers, but its shares and connections show most problems with peers.
-    pub(crate) fn update_brief(&mut self, status: &Status, now: u64) -> Vec<Problem> {
+    /// Like [`Self::update`], for a brief status. It lists no peers, but its shares and connections show most problems with peers.
+    pub(crate) fn update_brief(&mut self, status: &mut Status, raised: Vec<Problem>, now: u64) -> Problems {
         // A problem at the first call may be older than the agent. It counts from the agent's start.
         let noticed = if self.has_run { now } else { status.started_at };
         self.has_run = true;
-        let mut findings = find(self.names, status);
-        findings.extend(self.track_drops(&status.node, now));
+        let mut periodic = find_periodic(self.names, status);
+        periodic.extend(self.track_drops(&status.node, now));
+        self.periodic = periodic.into();
+        let problems = self.update_readiness(status, raised);
+        status.problems = self.add_times(problems.lines(), noticed);
+        problems
+    }
+
+    /// Like [`Self::update`], but does not look at the peers again, and leaves `status.problems` as it is.
+    pub(crate) fn update_readiness(&self, status: &mut Status, raised: Vec<Problem>) -> Problems {
+        let found = [no_address(self.names, status), node_not_configured(status)];
+        let warnings = status.node.warnings.iter().map(|text| Problem::new(ProblemKind::OtherPrograms, text));
+        let immediate = found.into_iter().flatten().chain(warnings).chain(raised).collect();
+        let problems = Problems { immediate, periodic: Arc::clone(&self.periodic) };
+        problems.write_sentences(status);
+        problems
+    }
+
+    /// Returns the lines with their times. Newly affected objects get the time `noticed`.
+    fn add_times(&mut self, lines: Vec<Problem>, noticed: u64) -> Vec<ProblemStatus> {
         // Only the objects that are still affected get their times back, so the others are forgotten.
         let earlier = std::mem::take(&mut self.began);
-        let mut problems = Vec::new();
-        for Finding { kind, summary, affected, remedy } in findings {
+        let mut entries = Vec::new();
+        for line in lines {
+            let Problem { kind, summary, affected, .. } = &line;
             let mut keep_time = |object: &str| {
-                let key = (kind, object.to_owned());
+                let key = (kind.category(), object.to_owned());
                 let began = earlier.get(&key).copied().unwrap_or(noticed);
                 self.began.insert(key, began);
                 began
             };
             let times: Vec<u64> = affected.iter().map(|one| keep_time(&one.object)).collect();
-            let since = times.iter().copied().min().unwrap_or_else(|| keep_time(&summary));
+            let since = times.iter().copied().min().unwrap_or_else(|| keep_time(summary));
             let texts = affected.iter().zip(times).map(|(one, began)| one.describe(began, since));
             let detail = (!affected.is_empty()).then(|| abridged(texts, MAX_NAMED));
-            problems.push(Problem { kind, severity: kind.severity(), since, summary, detail, remedy });
+            entries.push(line.into_status(since, detail));
         }
-        problems.sort_by_key(|problem| (problem.severity, problem.kind));
-        problems
+        entries
     }
 
     /// Returns whether packets were dropped recently. Then [`Self::update`] must be called again, even if nothing changes.
@@ -192,8 +217,8 @@ impl ProblemTracker {
     }
 
     /// Updates the drop counters. Returns the reasons for which packets are dropped repeatedly, with the pods that send them.
-    fn track_drops(&mut self, node: &NodeStatus, now: u64) -> Vec<Finding> {
-        let mut findings = Vec::new();
+    fn track_drops(&mut self, node: &NodeStatus, now: u64) -> Vec<Problem> {
+        let mut problems = Vec::new();
         for (reason, summary, remedy) in faulty_drops(self.names) {
             let counter = self.drops.entry(reason).or_default();
             counter.update(node.drops.get(reason).copied().unwrap_or(0), now);
@@ -202,45 +227,12 @@ impl ProblemTracker {
             let pods = node.dropped_pods.get(reason).map(Vec::as_slice).unwrap_or_default();
             // The problem dates from the first drop, not from the moment at which it is first reported.
             for object in pods.iter().chain([&summary]) {
-                self.began.entry((kind, object.clone())).or_insert(first_drop);
+                self.began.entry((kind.category(), object.clone())).or_insert(first_drop);
             }
             let affected = pods.iter().map(Affected::without_reason).collect();
-            findings.push(Finding { kind, summary, affected, remedy: Some(remedy) });
+            problems.push(Problem { kind, summary, affected, remedy: Some(remedy) });
         }
-        findings
-    }
-}
-
-/// A problem without its time.
-struct Finding {
-    kind: ProblemKind,
-    /// What is wrong. If no objects are named, this text identifies the problem.
-    summary: String,
-    affected: Vec<Affected>,
-    remedy: Option<String>,
-}
-
-struct Affected {
-    /// The name of the object. Empty for the node itself.
-    object: String,
-    /// Why it is affected. Empty if unknown.
-    reason: String,
-}
-
-impl Affected {
-    fn without_reason(object: impl Into<String>) -> Self {
-        Self { object: object.into(), reason: String::new() }
-    }
-
-    /// Returns `OBJECT (since TIME, REASON)`, without the parts that say nothing. `began` is when this object was affected.
-    fn describe(&self, began: u64, problem_began: u64) -> String {
-        let time = (began > problem_began + MAX_SAME_TIME).then(|| format!("since {}", timestamp(began)));
-        let reason = (!self.reason.is_empty()).then(|| self.reason.clone());
-        let notes = time.into_iter().chain(reason).collect::<Vec<_>>().join(", ");
-        match (self.object.as_str(), notes.as_str()) {
-            (only, "") | ("", only) => only.to_owned(),
-            (object, notes) => format!("{object} ({notes})"),
-        }
+        problems
     }
 }
 
@@ -267,27 +259,19 @@ struct OtherPeer<'a> {
 
 type OtherPeers<'a> = BTreeMap<PeerName, OtherPeer<'a>>;
 
-fn find(names: &Names, status: &Status) -> Vec<Finding> {
+fn find_periodic(names: &Names, status: &Status) -> Vec<Problem> {
     let peers = other_peers(status);
     let found = [
-        not_ready(names, status),
-        node_not_configured(status),
         lost_containers(status),
         no_path(&peers),
         unreachable_peers(names, status, &peers),
         failed_connections(status, &peers),
+        secret_mismatch(status),
         slow_path(names, status, &peers),
         few_addresses(status),
         claimed_addresses(status),
     ];
-    let warnings: BTreeSet<&String> = status.warnings.iter().collect();
-    let warnings = warnings.into_iter().map(|warning| Finding {
-        kind: ProblemKind::Warning,
-        summary: warning.clone(),
-        affected: Vec::new(),
-        remedy: None,
-    });
-    found.into_iter().flatten().chain(warnings).collect()
+    found.into_iter().flatten().collect()
 }
 
 /// Returns whether a peer is unreachable and owns no addresses, as after `weave reset --force` or `weave rmpeer`. No pod depends
@@ -339,31 +323,35 @@ fn other_peers(status: &Status) -> OtherPeers<'_> {
     peers
 }
 
-/// Returns the finding unless no object is affected.
-fn finding(
+/// Returns the problem unless no object is affected.
+fn if_affected(
     kind: ProblemKind,
     summary: impl Into<String>,
     affected: Vec<Affected>,
     remedy: Option<&str>,
-) -> Option<Finding> {
-    let finding = Finding { kind, summary: summary.into(), affected, remedy: remedy.map(str::to_owned) };
-    (!finding.affected.is_empty()).then_some(finding)
+) -> Option<Problem> {
+    let problem = Problem { kind, summary: summary.into(), affected, remedy: remedy.map(str::to_owned) };
+    (!problem.affected.is_empty()).then_some(problem)
 }
 
-fn not_ready(names: &Names, status: &Status) -> Option<Finding> {
-    // The node's own problems are a finding of their own.
-    let reasons = status.waiting_for.iter().filter(|reason| !status.node.problems.contains(reason));
-    let reason = reasons.map(String::as_str).collect::<Vec<_>>().join("; ");
-    if reason.is_empty() {
-        return None;
+/// Returns why the allocator gives out no address, or that the node still lacks its own.
+fn no_address(names: &Names, status: &Status) -> Option<Problem> {
+    let ipam = status.ipam.as_ref()?;
+    if ipam.ready {
+        let text = "waiting for the bridge and the node's address";
+        return status.node.address.is_none().then(|| Problem::new(ProblemKind::Starting, text));
     }
-    let (reason, remedy) = match unanswered_dials(names, status) {
-        Some((cause, remedy)) => (format!("{cause}; {reason}"), Some(remedy)),
-        None => (reason, None),
+    let lacks_an_owner = ipam.shares.iter().any(|share| share.addresses > 0 && !share.reachable);
+    let kind = if ipam.removed.iter().any(|removed| removed.peer == status.name) {
+        ProblemKind::Removed
+    } else if ipam.entries.is_empty() || lacks_an_owner {
+        ProblemKind::NoQuorum
+    } else {
+        ProblemKind::RangeExhausted
     };
-    // Times are stored by object. With an empty object, the problem keeps its time when the reason changes.
-    let affected = vec![Affected { object: String::new(), reason }];
-    finding(ProblemKind::NotReady, "no pod can be attached", affected, remedy.as_deref())
+    let (cause, remedy) = unanswered_dials(names, status).unzip();
+    let affected = Vec::from_iter(cause.map(|reason| Affected { object: String::new(), reason }));
+    Some(Problem { kind, summary: ipam.state.clone(), affected, remedy })
 }
 
 /// Returns the cause and the remedy if the node waits for addresses while its dials get no answer.
@@ -372,7 +360,7 @@ fn unanswered_dials(names: &Names, status: &Status) -> Option<(String, String)> 
     // An outside machine with a share needs only one Node. Its token may name others that no longer exist.
     let is_outside = ipam.shares.iter().any(|share| share.peer == status.name && share.outside);
     let reaches_node = ipam.shares.iter().any(|share| share.reachable && !share.outside);
-    if ipam.ready || (is_outside && reaches_node) {
+    if is_outside && reaches_node {
         return None;
     }
     let silent = status.router.connections.iter().filter(|it| it.outbound && it.unanswered);
@@ -390,23 +378,23 @@ fn unanswered_dials(names: &Names, status: &Status) -> Option<(String, String)> 
     Some((format!("no answer on UDP {ports} from {named}"), remedy))
 }
 
-fn node_not_configured(status: &Status) -> Option<Finding> {
+fn node_not_configured(status: &Status) -> Option<Problem> {
     let affected = status.node.problems.iter().map(Affected::without_reason).collect();
     let remedy = "the agent tries again; if this stays, look for other programs that change the same objects";
-    finding(ProblemKind::NodeNotConfigured, "the node is not fully configured", affected, Some(remedy))
+    if_affected(ProblemKind::NodeNotConfigured, "the node is not fully configured", affected, Some(remedy))
 }
 
-fn lost_containers(status: &Status) -> Option<Finding> {
+fn lost_containers(status: &Status) -> Option<Problem> {
     let lost = status.ipam.iter().flat_map(|ipam| &ipam.lost);
     let affected = lost.map(|lost| Affected {
         object: lost.pod.clone().unwrap_or_else(|| lost.container.clone()),
         reason: lost.address.to_string(),
     });
     let summary = "containers have no connectivity, because their addresses now belong to another peer";
-    finding(ProblemKind::LostContainers, summary, affected.collect(), Some("restart them"))
+    if_affected(ProblemKind::LostContainers, summary, affected.collect(), Some("restart them"))
 }
 
-fn no_path(peers: &OtherPeers<'_>) -> Option<Finding> {
+fn no_path(peers: &OtherPeers<'_>) -> Option<Problem> {
     let owners = peers.values().filter(|peer| peer.is_reachable && peer.owns_addresses);
     let affected: Vec<_> = owners
         .filter_map(|peer| {
@@ -415,10 +403,10 @@ fn no_path(peers: &OtherPeers<'_>) -> Option<Finding> {
         })
         .collect();
     let summary = format!("packets do not reach the pods of {} of {} peers", affected.len(), peers.len());
-    finding(ProblemKind::NoPath, summary, affected, None)
+    if_affected(ProblemKind::NoPath, summary, affected, None)
 }
 
-fn unreachable_peers(names: &Names, status: &Status, peers: &OtherPeers<'_>) -> Option<Finding> {
+fn unreachable_peers(names: &Names, status: &Status, peers: &OtherPeers<'_>) -> Option<Problem> {
     let shares = status.ipam.iter().flat_map(|ipam| &ipam.shares);
     let outside: BTreeSet<_> = shares.filter(|share| share.outside).map(|share| share.peer).collect();
     let mut affected = Vec::new();
@@ -439,10 +427,10 @@ fn unreachable_peers(names: &Names, status: &Status, peers: &OtherPeers<'_>) -> 
         "check that an agent runs there and that UDP {} is open; remove peers that will never return with `weave rmpeer`",
         names.control_port
     );
-    finding(ProblemKind::UnreachablePeers, summary, affected, Some(&remedy))
+    if_affected(ProblemKind::UnreachablePeers, summary, affected, Some(&remedy))
 }
 
-fn failed_connections(status: &Status, peers: &OtherPeers<'_>) -> Option<Finding> {
+fn failed_connections(status: &Status, peers: &OtherPeers<'_>) -> Option<Problem> {
     let failing =
         status.router.connections.iter().filter(|it| has_error(it) && !is_explained(it, status, peers));
     let affected = failing.map(|ConnectionStatus { address, outbound, info, .. }| {
@@ -455,7 +443,13 @@ fn failed_connections(status: &Status, peers: &OtherPeers<'_>) -> Option<Finding
     });
     let remedy =
         "`weave status connections` lists all attempts; `weave forget` ends those to a wrong address";
-    finding(ProblemKind::FailedConnections, "connections fail", affected.collect(), Some(remedy))
+    if_affected(ProblemKind::FailedConnections, "connections fail", affected.collect(), Some(remedy))
+}
+
+fn secret_mismatch(status: &Status) -> Option<Problem> {
+    let refused = status.router.connections.iter().filter(|connection| connection.other_secret);
+    let texts: Vec<_> = refused.map(|it| format!("{}: {}", it.address.ip(), it.info)).collect();
+    (!texts.is_empty()).then(|| Problem::new(ProblemKind::SecretMismatch, texts.join("; ")))
 }
 
 /// Returns whether a connection is down, and its `info` has an error.
@@ -484,7 +478,7 @@ fn is_explained(connection: &ConnectionStatus, status: &Status, peers: &OtherPee
         && (is_listed || connection.other_secret || connection.unanswered)
 }
 
-fn slow_path(names: &Names, status: &Status, peers: &OtherPeers<'_>) -> Option<Finding> {
+fn slow_path(names: &Names, status: &Status, peers: &OtherPeers<'_>) -> Option<Problem> {
     // VXLAN gets no reply until this node has an address, even if its port is open.
     status.node.address?;
     let (mut affected, mut blocked_ports) = (Vec::new(), BTreeSet::new());
@@ -521,10 +515,10 @@ fn slow_path(names: &Names, status: &Status, peers: &OtherPeers<'_>) -> Option<F
         "open UDP {} in both directions between these nodes and this one; `weave doctor` on each names its firewall",
         Vec::from_iter(blocked_ports).join(", ")
     );
-    finding(ProblemKind::SlowPath, summary, affected, Some(&remedy))
+    if_affected(ProblemKind::SlowPath, summary, affected, Some(&remedy))
 }
 
-fn few_addresses(status: &Status) -> Option<Finding> {
+fn few_addresses(status: &Status) -> Option<Problem> {
     let ipam = status.ipam.as_ref().filter(|ipam| ipam.ready)?;
     let (free, all) = (ipam.free?, ipam.range.len());
     if u128::from(free) * FEW_ADDRESSES_RATIO >= all {
@@ -534,18 +528,18 @@ fn few_addresses(status: &Status) -> Option<Finding> {
     let affected = vec![Affected { object: String::new(), reason }];
     let remedy =
         "delete pods that are not needed, and remove peers that will never return with `weave rmpeer`";
-    finding(ProblemKind::FewAddresses, "few addresses are free", affected, Some(remedy))
+    if_affected(ProblemKind::FewAddresses, "few addresses are free", affected, Some(remedy))
 }
 
 /// Reports the pods that have announced an address other than their own by ARP. Unlike other drops, a single packet counts,
 /// because a pod rarely repeats the announcement.
-fn claimed_addresses(status: &Status) -> Option<Finding> {
+fn claimed_addresses(status: &Status) -> Option<Problem> {
     let pods = status.node.dropped_pods.get(DropReason::ForgedArp.name())?;
     let affected = pods.iter().map(Affected::without_reason);
     let summary =
         "a pod has announced an IP address that is not its own, and other pods do not reach it there";
     let remedy = "a virtual address (VRRP, keepalived) cannot move between pods; use a Service or a DNS name";
-    finding(ProblemKind::DroppedPackets, summary, affected.collect(), Some(remedy))
+    if_affected(ProblemKind::DroppedPackets, summary, affected.collect(), Some(remedy))
 }
 
 #[cfg(test)]

@@ -16,7 +16,7 @@ use table::clean;
 use weave_base::time::timestamp;
 use weave_proto::local::status::{
     AllocationStatus, CacheState, ConnectionState, ConnectionStatus, ControlTrust, FlowCacheStatus,
-    IpamStatus, MethodStatus, NatStatus, NodeStatus, PeerLinkStatus, PeerStatus, PolicyStatus, Problem,
+    IpamStatus, MethodStatus, NatStatus, NodeStatus, PeerLinkStatus, PeerStatus, PolicyStatus, ProblemStatus,
     RemovalState, Severity, ShareStatus, Status, TunnelStatus,
 };
 use weave_proto::{Cidr, Ipv6Range, Nickname, PeerName};
@@ -179,7 +179,7 @@ fn summary(status: &Status) -> String {
 
 /// Adds one line per problem, or a line that says that there is none. An empty line follows.
 fn problems(status: &Status, out: &mut Summary) {
-    for Problem { severity, since, summary, detail, remedy, .. } in &status.problems {
+    for ProblemStatus { severity, since, summary, detail, remedy, .. } in &status.problems {
         let label = match severity {
             Severity::Error => "Error",
             Severity::Warning => "Warning",

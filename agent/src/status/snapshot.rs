@@ -8,9 +8,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::sync::{mpsc, oneshot, watch};
+use weave_base::notes::ProblemKind;
 use weave_base::time::unix_time;
 use weave_dns::NameRegistry;
-use weave_proto::local::status::{Problem, ProblemKind, Status};
+use weave_proto::local::status::Status;
+
+use super::problems::{Problem, ProblemTracker, Problems};
 
 /// The longest wait for a complete status. A stalled disk can stop the event loop, and the operator then needs an answer most.
 const COMPLETE_TIMEOUT: Duration = Duration::from_secs(8);
@@ -24,6 +27,8 @@ pub(crate) type StatusRequest = oneshot::Sender<Arc<Status>>;
 #[derive(Debug, Clone)]
 pub(crate) struct StatusSnapshot {
     status: Arc<Status>,
+    /// The problems that the status shows, with their kinds.
+    pub(crate) found: Problems,
     /// Where to ask for the complete status. `None` if this one is complete.
     requests: Option<mpsc::Sender<StatusRequest>>,
     /// The names of containers. They change outside the event loop, so [`complete_status`] adds them.
@@ -31,8 +36,24 @@ pub(crate) struct StatusSnapshot {
 }
 
 impl StatusSnapshot {
-    pub(crate) fn brief(status: Status, requests: mpsc::Sender<StatusRequest>) -> Self {
-        Self { status: Arc::new(status), requests: Some(requests), names: None }
+    pub(crate) fn complete(status: Status, found: Problems) -> Self {
+        Self { status: Arc::new(status), found, requests: None, names: None }
+    }
+
+    pub(crate) fn brief(status: Status, found: Problems, requests: mpsc::Sender<StatusRequest>) -> Self {
+        Self { requests: Some(requests), ..Self::complete(status, found) }
+    }
+
+    /// Returns the status of an agent whose event loop does not run yet. `problem` says what it waits for.
+    pub(crate) fn waiting(mut status: Status, problem: Problem) -> Self {
+        let since = status.started_at;
+        let found = ProblemTracker::default().update(&mut status, vec![problem], since);
+        Self::complete(status, found)
+    }
+
+    pub(crate) fn starting(status: Status) -> Self {
+        let problem = Problem::new(ProblemKind::Starting, status.waiting_for.concat());
+        Self::waiting(status, problem)
     }
 
     pub(crate) fn with_names(self, names: Option<NameRegistry>) -> Self {
@@ -45,9 +66,10 @@ impl StatusSnapshot {
     }
 }
 
+#[cfg(test)]
 impl From<Status> for StatusSnapshot {
     fn from(status: Status) -> Self {
-        Self { status: Arc::new(status), requests: None, names: None }
+        Self::complete(status, Problems::default())
     }
 }
 
@@ -61,7 +83,7 @@ impl Deref for StatusSnapshot {
 
 /// Returns the current status with all peers, and with the names of containers.
 pub(crate) async fn complete_status(receiver: &StatusReceiver) -> Arc<Status> {
-    let StatusSnapshot { mut status, requests, names } = receiver.borrow().clone();
+    let StatusSnapshot { mut status, requests, names, .. } = receiver.borrow().clone();
     if let Some(requests) = requests {
         status = request_complete(status, requests).await;
     }
@@ -84,10 +106,9 @@ async fn request_complete(mut status: Arc<Status>, requests: mpsc::Sender<Status
     if let Ok(Some(complete)) = tokio::time::timeout(COMPLETE_TIMEOUT, ask).await {
         return complete;
     }
-    let summary = "the agent is overloaded or stopping, so this status is old and lists no peers".to_owned();
-    let (brief, kind) = (Arc::make_mut(&mut status), ProblemKind::Warning);
-    brief.warnings.push(summary.clone());
-    let severity = kind.severity();
-    brief.problems.push(Problem { kind, severity, since: unix_time(), summary, detail: None, remedy: None });
+    let text = "the agent is overloaded or stopping, so this status is old and lists no peers";
+    let (brief, problem) = (Arc::make_mut(&mut status), Problem::new(ProblemKind::OldStatus, text));
+    brief.warnings.extend(problem.sentences());
+    brief.problems.push(problem.into_status(unix_time(), None));
     status
 }

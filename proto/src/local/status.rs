@@ -26,7 +26,7 @@ pub use flow_log::{FlowLogStatus, NamespaceConnections};
 pub use method::MethodName;
 pub use obstacle::{NatKind, NatStatus, Obstacle};
 pub use plaintext::PlaintextPeers;
-pub use problem::{Problem, ProblemKind, Severity};
+pub use problem::{ProblemCategory, ProblemStatus, Severity};
 
 /// The status of an agent at one moment.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -46,7 +46,7 @@ pub struct Status {
     pub uid: PeerUid,
     /// What is wrong now, the worst first.
     #[serde(default)]
-    pub problems: Vec<Problem>,
+    pub problems: Vec<ProblemStatus>,
     /// Why no pod can be attached yet, one sentence per reason. Empty if the agent is ready.
     pub waiting_for: Vec<String>,
     /// Problems that the operator can solve, one sentence each.

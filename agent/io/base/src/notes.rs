@@ -1,46 +1,46 @@
-//! Warnings about the agent's environment, by topic. `weave status` shows them.
+//! Lets any task raise a problem. A *note* is its text: what is wrong, and what helps.
 
 use std::collections::BTreeMap;
 
 use tokio::sync::watch;
 
-mod topic;
+mod kinds;
 
-pub use topic::{Reason, Severity, Topic};
+pub use kinds::{ProblemKind, ProblemKind as Topic};
 
-/// The current warnings by topic. Cheap to clone.
+/// The current notes by kind. Cheap to clone.
 #[derive(Debug, Clone, Default)]
 pub struct Notes {
-    notes: watch::Sender<BTreeMap<Topic, String>>,
+    notes: watch::Sender<BTreeMap<ProblemKind, String>>,
 }
 
 impl Notes {
-    /// Subscribes to all warnings.
-    pub fn subscribe(&self) -> watch::Receiver<BTreeMap<Topic, String>> {
+    /// Subscribes to all notes.
+    pub fn subscribe(&self) -> watch::Receiver<BTreeMap<ProblemKind, String>> {
         self.notes.subscribe()
     }
 
-    /// Returns whether a topic has a warning.
-    pub fn has(&self, topic: Topic) -> bool {
-        self.notes.borrow().contains_key(&topic)
+    /// Returns whether a kind has a note.
+    pub fn has(&self, kind: ProblemKind) -> bool {
+        self.notes.borrow().contains_key(&kind)
     }
 
-    /// Sets the warning of a topic, or removes it with `None`. Logs a change.
-    pub fn set(&self, topic: Topic, note: Option<String>) {
-        if self.show(topic, note.clone()) {
+    /// Sets the note of a kind, or removes it with `None`. Logs a change.
+    pub fn set(&self, kind: ProblemKind, note: Option<String>) {
+        if self.show(kind, note.clone()) {
             if let Some(note) = note {
                 tracing::warn!("{note}");
             } else {
-                tracing::info!(?topic, "a warning is resolved");
+                tracing::info!(topic = ?kind, "a warning is resolved");
             }
         }
     }
 
-    /// Like [`Self::set`], but logs nothing. Returns true if the warning has changed.
-    pub fn show(&self, topic: Topic, note: Option<String>) -> bool {
+    /// Like [`Self::set`], but logs nothing. Returns true if the note has changed.
+    pub fn show(&self, kind: ProblemKind, note: Option<String>) -> bool {
         self.notes.send_if_modified(|notes| match note {
-            Some(note) => notes.insert(topic, note.clone()) != Some(note),
-            None => notes.remove(&topic).is_some(),
+            Some(note) => notes.insert(kind, note.clone()) != Some(note),
+            None => notes.remove(&kind).is_some(),
         })
     }
 }

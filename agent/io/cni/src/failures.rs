@@ -11,9 +11,6 @@ use weave_proto::local::cni::{CniError, ErrorCode};
 
 use super::{AddressAllocator, Cni, PortManager};
 
-/// The beginning of the reason in the status.
-pub const FAILING_PODS: &str = "all recent pods have failed";
-
 /// The fewest different pods that must fail. One pod's own settings must not make its node not ready.
 const MIN_PODS: usize = 3;
 /// The shortest time from the first failure to the last. Pods that are deleted together during their start fail within a moment.
@@ -47,8 +44,9 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
         }
         self.failures.send_modify(|series| {
             if series.add(pod, Instant::now()) {
-                let reason =
-                    format!("{FAILING_PODS}, the last with: {error}; remove the cause, and start a pod");
+                let reason = format!(
+                    "all recent pods have failed, the last with: {error}; remove the cause, and start a pod"
+                );
                 self.notes.set(Topic::FailingPods, Some(reason));
             }
         });

@@ -22,7 +22,6 @@
 //!   agent was down ([`pending_dels`]).
 //! * DEL succeeds whatever a container has changed in its own namespace.
 
-pub use failures::FAILING_PODS;
 pub use routes::IPV4_GROUPS;
 
 use std::net::IpAddr;

@@ -7,7 +7,7 @@ use weave_kernel::Netlink;
 use weave_node::firewall::foreign::{self, ForeignChain};
 use weave_node::firewall::{Verdict, advice, probe_ports};
 use weave_node::net::mtu;
-use weave_proto::local::status::{ProblemKind, Status};
+use weave_proto::local::status::{ProblemCategory, Status};
 
 use super::{Finding, Node};
 
@@ -15,11 +15,11 @@ const CHECK: &str = "firewall";
 const LOST: &str = "packets between this node and others are lost";
 
 /// The problems of a running agent that a firewall can cause.
-const BLOCKED: [ProblemKind; 4] = [
-    ProblemKind::NoPath,
-    ProblemKind::UnreachablePeers,
-    ProblemKind::FailedConnections,
-    ProblemKind::SlowPath,
+const BLOCKED: [ProblemCategory; 4] = [
+    ProblemCategory::NoPath,
+    ProblemCategory::UnreachablePeers,
+    ProblemCategory::FailedConnections,
+    ProblemCategory::SlowPath,
 ];
 
 pub(super) fn check(node: &Node) -> Vec<Finding> {
@@ -31,7 +31,8 @@ pub(super) fn check(node: &Node) -> Vec<Finding> {
 
 fn examine(node: &Node, chains: &[ForeignChain]) -> Finding {
     let links = || node.status.iter().flat_map(|status| &status.router.connections);
-    let misses_packets = node.status.iter().flat_map(|it| &it.problems).any(|it| BLOCKED.contains(&it.kind));
+    let misses_packets =
+        node.status.iter().flat_map(|it| &it.problems).any(|it| BLOCKED.contains(&it.category));
     // An agent that no other node has dialled cannot know whether it misses any. Behind NAT or a proxy, it expects none.
     let only_dials = node.status.iter().any(|it| it.router.nat.is_some()) || links().any(|link| link.tcp);
     if !misses_packets && links().any(|link| (only_dials || !link.outbound) && link.peer.is_some()) {

@@ -238,7 +238,7 @@ fn agent(node: &Node) -> Vec<Finding> {
             format!("start it with `{}`", crate::config::advice::start_command()),
         )];
     };
-    let finding = |problem: &status::Problem| {
+    let finding = |problem: &status::ProblemStatus| {
         let text = match &problem.detail {
             Some(detail) => format!("{}: {detail}", problem.summary),
             None => problem.summary.clone(),

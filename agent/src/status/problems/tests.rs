@@ -19,6 +19,19 @@ fn healthy() -> Status {
     status
 }
 
+impl ProblemTracker {
+    fn lines(&mut self, status: &Status, now: u64) -> Vec<ProblemStatus> {
+        let mut status = status.clone();
+        self.update(&mut status, Vec::new(), now);
+        status.problems
+    }
+}
+
+fn let_allocator_wait(status: &mut Status, state: &str) {
+    let ipam = status.ipam.as_mut().unwrap();
+    (ipam.ready, ipam.state) = (false, state.to_owned());
+}
+
 /// Adds a peer that owns addresses.
 fn add_owner(status: &mut Status, peer: PeerStatus) {
     let shares = &mut status.ipam.as_mut().unwrap().shares;
@@ -30,11 +43,11 @@ fn add_owner(status: &mut Status, peer: PeerStatus) {
 fn problems_after(change: impl FnOnce(&mut Status)) -> Vec<String> {
     let mut status = healthy();
     change(&mut status);
-    let text = |Problem { kind, summary, detail, .. }: Problem| {
+    let text = |ProblemStatus { category, summary, detail, .. }: ProblemStatus| {
         let detail = detail.map(|detail| format!(": {detail}")).unwrap_or_default();
-        format!("{}: {summary}{detail}", kind.name())
+        format!("{}: {summary}{detail}", category.name())
     };
-    ProblemTracker::default().update(&status, START).into_iter().map(text).collect()
+    ProblemTracker::default().lines(&status, START).into_iter().map(text).collect()
 }
 
 #[test]
@@ -46,7 +59,7 @@ fn healthy_status_has_no_problems() {
 fn each_fault_is_reported_once() {
     let found = problems_after(|status| {
         let text = "cannot create weave-vx: no VXLAN".to_owned();
-        status.waiting_for = vec!["waiting for founders".to_owned(), text.clone()];
+        let_allocator_wait(status, "waiting for founders");
         status.node.problems = vec![text];
     });
     let expected = [
@@ -67,7 +80,7 @@ fn each_fault_is_reported_once() {
     ];
     assert_eq!(found, expected);
 
-    let found = problems_after(|status| status.warnings = vec!["the disk is full".to_owned()]);
+    let found = problems_after(|status| status.node.warnings = vec!["the disk is full".to_owned()]);
     assert_eq!(found, ["warning: the disk is full"]);
 }
 
@@ -170,7 +183,7 @@ fn path_is_a_problem_if_there_is_none_or_a_faster_one_is_blocked() {
 fn advice_for_a_slow_path_names_only_the_blocked_port() {
     let mut status = healthy();
     status.router.peers[1].method.as_mut().unwrap().blocked = vec![MethodName::FastDp];
-    let [problem] = ProblemTracker::default().update(&status, START).try_into().unwrap();
+    let [problem] = ProblemTracker::default().lines(&status, START).try_into().unwrap();
     assert!(problem.remedy.as_ref().unwrap().starts_with("open UDP 6784 in both directions"), "{problem:?}");
 }
 
@@ -179,22 +192,22 @@ fn problem_keeps_the_time_when_it_began() {
     let mut tracker = ProblemTracker::default();
     let mut status = healthy();
     let mut since = |status: &Status, now| {
-        let problems = tracker.update(status, START + now);
+        let problems = tracker.lines(status, START + now);
         problems.iter().map(|problem| (problem.since - START, problem.detail.clone())).collect::<Vec<_>>()
     };
-    status.waiting_for = vec!["waiting for founders".to_owned()];
+    let_allocator_wait(&mut status, "waiting for founders");
     assert_eq!(
         since(&status, 5),
         [(0, Some("waiting for founders".to_owned()))],
         "it may be older than the agent"
     );
-    status.waiting_for = vec!["waiting for an address".to_owned()];
+    let_allocator_wait(&mut status, "waiting for an address");
     assert_eq!(
         since(&status, 9),
         [(0, Some("waiting for an address".to_owned()))],
         "only the reason changed"
     );
-    status.waiting_for.clear();
+    status.ipam.as_mut().unwrap().ready = true;
     assert_eq!(since(&status, 10), []);
 
     status.router.peers[1].reachable = false;
@@ -214,7 +227,7 @@ fn dropped_packets_are_a_problem_only_while_they_continue() {
     let mut status = healthy();
     let mut packets = |count: u64, now| {
         status.node.drops.insert(DropReason::AroundOverlay.name().to_owned(), count);
-        tracker.update(&status, START + now).first().map(|problem| problem.since - START)
+        tracker.lines(&status, START + now).first().map(|problem| problem.since - START)
     };
     assert_eq!([packets(10, 0), packets(10, 40)], [None, None], "a single burst");
     assert_eq!([packets(11, 200), packets(12, 210), packets(13, 220)], [None, None, None]);
@@ -232,7 +245,7 @@ fn pods_whose_packets_the_guard_drops_are_named() {
         status.node.dropped_pods.insert(reason.name().to_owned(), vec!["shop/vpn at 10.32.0.7".to_owned()]);
         let mut problems = |count: u64, now| {
             status.node.drops.insert(reason.name().to_owned(), count);
-            tracker.update(&status, START + now)
+            tracker.lines(&status, START + now)
         };
         assert_eq!(problems(1, 100), []);
         let [problem] = problems(2, 130).try_into().unwrap();
@@ -244,14 +257,14 @@ fn pods_whose_packets_the_guard_drops_are_named() {
 #[test]
 fn the_worst_problem_comes_first_and_a_long_list_is_cut() {
     let mut status = healthy();
-    status.warnings = vec!["the disk is full".to_owned()];
-    status.waiting_for = vec!["waiting".to_owned()];
+    status.node.warnings = vec!["the disk is full".to_owned()];
+    let_allocator_wait(&mut status, "waiting");
     for number in 3..10 {
         let mut other = status.router.peers[1].clone();
         (other.name, other.nickname, other.reachable) = (peer(number), nickname(number), false);
         add_owner(&mut status, other);
     }
-    let problems = ProblemTracker::default().update(&status, START);
+    let problems = ProblemTracker::default().lines(&status, START);
     let severities: Vec<_> = problems.iter().map(|problem| problem.severity).collect();
     assert_eq!(severities, [Severity::Error, Severity::Warning, Severity::Warning]);
     assert_eq!(problems[1].detail.as_deref(), Some("node3, node4, node5, node6, node7, 2 more"));
@@ -266,15 +279,19 @@ fn problems_of_5000_peers_are_short_and_keep_their_times() {
     let mut brief = status.clone();
     brief.router.peers.clear();
     let (mut tracker, start) = (ProblemTracker::default(), status.started_at);
-    tracker.update_brief(&brief, start);
-    tracker.update(&status, start + 100);
-    tracker.update_brief(&brief, start + 200);
-    let problems = tracker.update(&status, start + 300);
-    let times: Vec<_> = problems.iter().map(|problem| (problem.kind, problem.since - start)).collect();
+    tracker.update_brief(&mut brief, Vec::new(), start);
+    tracker.lines(&status, start + 100);
+    tracker.update_brief(&mut brief, Vec::new(), start + 200);
+    let problems = tracker.lines(&status, start + 300);
+    let times: Vec<_> = problems.iter().map(|problem| (problem.category, problem.since - start)).collect();
     // Only the complete status shows the slow paths, because their peers have no connection.
     assert_eq!(
         times,
-        [(ProblemKind::NoPath, 0), (ProblemKind::UnreachablePeers, 0), (ProblemKind::SlowPath, 100)]
+        [
+            (ProblemCategory::NoPath, 0),
+            (ProblemCategory::UnreachablePeers, 0),
+            (ProblemCategory::SlowPath, 100)
+        ]
     );
     assert!(problems.iter().all(|problem| problem.detail.as_ref().unwrap().len() < 500), "{problems:?}");
 }
@@ -302,4 +319,21 @@ fn obstacle_explains_only_the_methods_that_it_rules_out() {
     for obstacle in [Obstacle::TwoNats, Obstacle::NoUdp] {
         assert_eq!(kinds(Some(obstacle), &[MethodName::FastDp, MethodName::Sleeve], true), "");
     }
+}
+
+#[test]
+fn unanswered_dial_is_the_cause_whatever_its_text_says() {
+    let mut status = healthy();
+    let_allocator_wait(&mut status, "waiting");
+    status.node.problems = vec!["no VXLAN".to_owned()];
+    let dial = connection(9, ConnectionState::Retrying, "any text");
+    status.router.connections.push(ConnectionStatus { unanswered: true, ..dial });
+    let raised =
+        vec![Problem::new(ProblemKind::Store, "full disk"), Problem::new(ProblemKind::Resolvers, "no DNS")];
+    ProblemTracker::default().update(&mut status, raised, START);
+    assert_eq!(status.waiting_for, ["waiting", "no VXLAN", "full disk"]);
+    assert_eq!(status.warnings, ["no DNS"]);
+    let ProblemStatus { detail, remedy, .. } = status.problems.remove(0);
+    assert_eq!(detail.unwrap(), "no answer on UDP 6783 from 10.0.0.9; waiting; full disk");
+    assert!(remedy.unwrap().starts_with("open UDP 6783"));
 }

@@ -207,10 +207,12 @@ pub(crate) fn sample() -> Status {
 }
 
 /// Adds the problems of a status. They begin an hour after the agent has started.
-fn with_problems(status: Status) -> Status {
+fn with_problems(mut status: Status) -> Status {
     let mut tracker = ProblemTracker::default();
-    tracker.update(&Status::starting(peer(1), nickname(1), PeerUid(4)), status.started_at);
-    Status { problems: tracker.update(&status, status.started_at + 3600), ..status }
+    let start = status.started_at;
+    tracker.update(&mut Status::starting(peer(1), nickname(1), PeerUid(4)), Vec::new(), start);
+    tracker.update(&mut status, Vec::new(), start + 3600);
+    status
 }
 
 use weave_proto::local::status::{DeniedPackets, RouterStatus};
@@ -228,7 +230,7 @@ fn denied(policy: &str, port: u16) -> DeniedPackets {
 #[test]
 fn summary_of_a_working_node() {
     let mut status = sample();
-    status.warnings.push("the disk is full".to_owned());
+    status.node.warnings.push("the disk is full".to_owned());
     assert_eq!(
         text(&with_problems(status), View::Summary),
         "        Warning: 1 of 2 peers unreachable (since 2026/11/21 09:33:20 UTC): node3; next: check that an agent runs \

@@ -4,10 +4,11 @@ use serde::{Deserialize, Serialize};
 
 /// Something that is wrong now.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(schemars::JsonSchema))]
-pub struct Problem {
+#[cfg_attr(test, derive(schemars::JsonSchema), schemars(rename = "Problem"))]
+pub struct ProblemStatus {
     /// The kind, for alerts.
-    pub kind: ProblemKind,
+    #[serde(rename = "kind")]
+    pub category: ProblemCategory,
     /// The severity of this kind.
     pub severity: Severity,
     /// When it began, in seconds since 1970. It may be older if this is the time when the agent started.
@@ -41,11 +42,11 @@ impl Severity {
     }
 }
 
-/// The kinds of problems.
+/// The categories under which the status and the metrics show problems.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[cfg_attr(test, derive(schemars::JsonSchema), schemars(rename = "ProblemKind"))]
 #[serde(rename_all = "snake_case")]
-pub enum ProblemKind {
+pub enum ProblemCategory {
     /// No pod can be attached.
     NotReady,
     /// The agent could not configure devices, routes or firewall rules of the node.
@@ -71,8 +72,8 @@ pub enum ProblemKind {
     Other,
 }
 
-impl ProblemKind {
-    /// Every kind that this version reports.
+impl ProblemCategory {
+    /// Every category that this version reports.
     pub const ALL: [Self; 10] = [
         Self::NotReady,
         Self::NodeNotConfigured,
@@ -86,7 +87,7 @@ impl ProblemKind {
         Self::Warning,
     ];
 
-    /// Returns the kind as in the JSON document.
+    /// Returns the category as in the JSON document.
     pub const fn name(self) -> &'static str {
         match self {
             Self::NotReady => "not_ready",
@@ -103,7 +104,12 @@ impl ProblemKind {
         }
     }
 
-    /// Returns how bad problems of this kind are.
+    /// Returns whether the node is not ready while it has such a problem.
+    pub const fn blocks_pods(self) -> bool {
+        matches!(self, Self::NotReady | Self::NodeNotConfigured)
+    }
+
+    /// Returns how bad problems of this category are.
     pub const fn severity(self) -> Severity {
         match self {
             Self::NotReady | Self::NodeNotConfigured | Self::LostContainers | Self::NoPath => Severity::Error,

@@ -77,9 +77,12 @@ fn schema_of_the_status_document_is_up_to_date() {
 
 #[test]
 fn names_of_problems_are_those_of_the_document() {
-    for kind in ProblemKind::ALL {
-        assert_eq!(serde_json::to_value(kind).unwrap(), kind.name());
-        assert_eq!(serde_json::to_value(kind.severity()).unwrap(), kind.severity().name());
+    for category in ProblemCategory::ALL {
+        assert_eq!(serde_json::to_value(category).unwrap(), category.name());
+        assert_eq!(serde_json::to_value(category.severity()).unwrap(), category.severity().name());
     }
-    assert_eq!(serde_json::from_str::<ProblemKind>(r#""of a later version""#).unwrap(), ProblemKind::Other);
+    assert_eq!(
+        serde_json::from_str::<ProblemCategory>(r#""of a later version""#).unwrap(),
+        ProblemCategory::Other
+    );
 }

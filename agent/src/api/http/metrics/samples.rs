@@ -8,7 +8,7 @@ use weave_base::recorder::Recorder;
 use weave_proto::PeerName;
 use weave_proto::local::status::{
     CacheState, ConnectionState, DataEncryption, FlowLogStatus, IpamStatus, MethodName, MethodStatus,
-    NodeStatus, PeerStatus, PeerTraffic, PolicyStatus, ProblemKind, RouterStatus, ShareStatus, Status,
+    NodeStatus, PeerStatus, PeerTraffic, PolicyStatus, ProblemCategory, RouterStatus, ShareStatus, Status,
     TunnelStatus,
 };
 
@@ -19,9 +19,9 @@ use crate::status::selection::PeerSelection;
 impl Writer<'_> {
     pub(super) fn status(&mut self, status: &Status) -> fmt::Result {
         self.gauge(&table::READY, flag(status.is_ready()))?;
-        let problems = ProblemKind::ALL.map(|kind| {
-            let count = status.problems.iter().filter(|problem| problem.kind == kind).count();
-            ([kind.name(), kind.severity().name()], float(count))
+        let problems = ProblemCategory::ALL.map(|category| {
+            let count = status.problems.iter().filter(|problem| problem.category == category).count();
+            ([category.name(), category.severity().name()], float(count))
         });
         self.gauges(&table::PROBLEM_KINDS, problems)?;
         self.gauge(&table::WARNINGS, float(status.warnings.len()))?;

@@ -1,0 +1,257 @@
+//! The list of all kinds of problems.
+//!
+//! A line has a kind and its [`ProblemCategory`], from which the severity follows. A new kind is `NotReady` if no pod can start
+//! while it lasts, and otherwise `Warning`. The lines are grouped by the reason that a Kubernetes Node shows for them.
+
+use weave_proto::local::status::ProblemCategory;
+
+macro_rules! kinds {
+    ($($reason:expr => { $($(#[$doc:meta])* $kind:ident: $category:ident,)+ })+) => {
+        /// What a problem is about. A Node's condition names the first one in this order.
+        #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+        pub enum ProblemKind {
+            $($($(#[$doc])* $kind,)+)+
+        }
+
+        impl ProblemKind {
+            /// Every kind, in order.
+            pub const ALL: &[Self] = &[$($(Self::$kind,)+)+];
+
+            /// Returns how the status and the metrics show this kind.
+            pub const fn category(self) -> ProblemCategory {
+                match self {
+                    $($(Self::$kind => ProblemCategory::$category,)+)+
+                }
+            }
+
+            /// Returns the reason in the condition and the Events of a Node. `None` if they leave this kind out.
+            pub const fn node_reason(self) -> Option<&'static str> {
+                match self {
+                    $($(Self::$kind)|+ => $reason,)+
+                }
+            }
+        }
+    };
+}
+
+kinds! {
+    Some("WeaveStore") => {
+        /// The store cannot be written.
+        Store: NotReady,
+    }
+    Some("WeaveUnreachableNodes") => {
+        /// The removal of gone peers waits for the agents of other Nodes.
+        UnreachableNodes: Warning,
+    }
+    Some("WeaveNoQuorum") => {
+        /// A majority of the founders, or all owners of free addresses, are unreachable.
+        NoQuorum: NotReady,
+    }
+    Some("WeaveRangeExhausted") => {
+        /// All addresses are in use.
+        RangeExhausted: NotReady,
+    }
+    Some("WeaveSecretMismatch") => {
+        /// A peer has another secret.
+        SecretMismatch: FailedConnections,
+    }
+    Some("WeavePeerRemoved") => {
+        /// The other peers have removed this one.
+        Removed: NotReady,
+    }
+    Some("WeaveOtherNetwork") => {
+        /// The container runtime uses another network.
+        OtherNetwork: Warning,
+    }
+    Some("WeaveNodeNotReady") => {
+        /// The agent has not finished starting, or the node has no address yet.
+        Starting: NotReady,
+        /// The agent could not configure devices, routes or firewall rules.
+        NodeNotConfigured: NodeNotConfigured,
+        /// The container runtime lacks the network configuration, the CNI `.conflist` file.
+        UnwrittenConflist: NotReady,
+        /// The kernel refuses the rules for network policies.
+        RefusedRules: NotReady,
+        /// No network policies are known, not even those of the last run.
+        MissingPolicies: NotReady,
+        /// The other peers may have removed this one.
+        Membership: NotReady,
+        /// The bridge has no room for another pod.
+        FullBridge: NotReady,
+        /// Pods must have only IPv6, and cannot get it.
+        Ipv6Only: NotReady,
+        /// All recent pods have failed, and no other topic explains that.
+        FailingPods: NotReady,
+    }
+    Some("WeaveClusterObjects") => {
+        /// The Secret is missing or unusable.
+        ClusterSecret: Warning,
+        /// The ConfigMap with the first split is missing or unusable.
+        FirstSplit: Warning,
+        /// The agent may not read the objects for network policies.
+        PolicyAccess: Warning,
+    }
+    Some("WeavePolicies") => {
+        /// The objects for network policies cannot be read for another reason.
+        StalePolicies: Warning,
+        /// The cluster has policies of a kind or a version that the agent cannot enforce.
+        UnsupportedPolicies: Warning,
+        /// The settings of this node let some packets bypass network policies.
+        PolicyEnforcement: Warning,
+        /// kube-proxy hides the addresses of pods from network policies.
+        KubeProxy: Warning,
+        /// Pods may not reach the domain names that their network policies allow.
+        DomainNames: Warning,
+        /// The API server has no object for some pods of this node.
+        UnknownPods: Warning,
+        /// The folder of policies has an error, or something in it is skipped.
+        PolicyFiles: Warning,
+        /// The policies of the folder cannot be saved.
+        UnsavedPolicies: Warning,
+        /// The labels of other nodes' containers cannot be saved.
+        UnsavedLabels: Warning,
+        /// Other peers enforce other policies.
+        DifferentPolicies: Warning,
+        /// The labels of some containers are unknown or unusable.
+        UnlabelledContainers: Warning,
+        /// Containers with policies for egress have another network, in which no policy applies.
+        UnconfinedContainers: Warning,
+        /// podman does not report its containers' labels.
+        PodmanLabels: Warning,
+    }
+    Some("WeaveNodeWarning") => {
+        /// Another program blocks packets of pods, or disturbs the agent in another way.
+        OtherPrograms: Warning,
+    }
+    Some("WeaveMissingPlugin") => {
+        /// The node lacks a standard CNI plugin that its pods need.
+        MissingPlugin: Warning,
+    }
+    Some("WeaveAddresses") => {
+        /// The addresses of containers that have ended cannot be freed.
+        EndedContainers: Warning,
+    }
+    Some("WeaveMigration") => {
+        /// The migration from another network cannot proceed or return.
+        Migration: Warning,
+        /// Pods of Weave Net have lost their network.
+        WeaveNetPods: Warning,
+        /// The reverse path filter drops packets of the old network.
+        OldNetworkFilter: Warning,
+        /// The old network sends packets between nodes without its tunnel.
+        OldNetworkRoutes: Warning,
+        /// The old network encrypts, and weave does not.
+        OldNetworkEncryption: Warning,
+    }
+    Some("WeaveIpv6") => {
+        /// The kernel or its settings refuse IPv6.
+        NoIpv6: Warning,
+        /// The IPv6 range of pods contains Services.
+        Ipv6Services: Warning,
+        /// Pods have addresses of an earlier IPv6 prefix.
+        EarlierIpv6Prefix: Warning,
+        /// The IPv6 ranges that the mesh has had cannot be saved.
+        UnsavedIpv6Ranges: Warning,
+        /// A path is too narrow for IPv6.
+        Ipv6Mtu: Warning,
+    }
+    Some("WeavePaths") => {
+        /// The agent cannot watch the MTU of the node's devices.
+        UnderlayMtu: Warning,
+        /// The agent cannot read which VXLAN paths carry packets.
+        VxlanTraffic: Warning,
+    }
+    Some("WeaveConntrack") => {
+        /// The kernel's table of tracked connections is nearly full.
+        TrackedConnections: Warning,
+    }
+    Some("WeaveSharedLimit") => {
+        /// The node has few source ports left for connections of pods to one destination.
+        MasqueradePorts: Warning,
+        /// Addresses that do not answer fill the kernel's table of neighbours.
+        Neighbours: Warning,
+        /// Incomplete packets fill the kernel's memory for fragments.
+        Fragments: Warning,
+        /// Incomplete IPv6 packets may fill the kernel's memory for their fragments.
+        Ipv6Fragments: Warning,
+        /// The kernel's list of denied connections is nearly full.
+        DeniedConnections: Warning,
+    }
+    Some("WeaveMulticast") => {
+        /// The kernel refuses the entries for multicast between nodes.
+        MulticastForwarding: Warning,
+        /// There are too many multicast groups.
+        MulticastGroups: Warning,
+    }
+    Some("WeaveNames") => {
+        /// The DNS server cannot listen.
+        DnsSockets: Warning,
+        /// The host's resolvers do not answer.
+        Resolvers: Warning,
+        /// A container has used up its share of forwarded DNS queries.
+        DnsQueries: Warning,
+        /// The saved DNS names cannot be read.
+        UnreadNames: Warning,
+        /// The DNS names cannot be saved.
+        UnsavedNames: Warning,
+        /// A container's name is no valid DNS name.
+        InvalidName: Warning,
+        /// The node has too many DNS names.
+        TooManyNames: Warning,
+        /// Docker does not report its containers' names.
+        DockerNames: Warning,
+    }
+    Some("WeaveFlowLog") => {
+        /// The kernel does not list the connections for the flow log.
+        FlowCounters: Warning,
+        /// The agent may not read the pods of its node.
+        OwnPods: Warning,
+        /// The saved flow log cannot be read.
+        UnreadFlowLog: Warning,
+        /// The flow log cannot be saved.
+        UnsavedFlowLog: Warning,
+    }
+    Some("WeaveNotInCluster") => {
+        /// The agent has not joined its Kubernetes cluster yet.
+        NotInCluster: NotReady,
+    }
+    // Many nodes have these at the same time. One bad policy or one lost peer must not change every Node.
+    None => {
+        /// Containers have lost their addresses to another peer.
+        LostContainers: LostContainers,
+        /// Peers are connected, but their pods cannot be reached.
+        NoPath: NoPath,
+        /// Known peers cannot be reached, directly or through others.
+        UnreachablePeers: UnreachablePeers,
+        /// Attempts to connect fail, or the agent refuses connections.
+        FailedConnections: FailedConnections,
+        /// Packets take a slow path because a faster one gets no reply.
+        SlowPath: SlowPath,
+        /// Few addresses are free.
+        FewAddresses: FewAddresses,
+        /// Packets are dropped for a reason that points at a fault.
+        DroppedPackets: DroppedPackets,
+        /// An option or the secret is unsafe, or has no effect.
+        Options: Warning,
+        /// Only some peers require encryption.
+        PlaintextPeers: Warning,
+        /// Peers disagree on founders, the ring, keys, secrets, versions or IPv6 prefixes.
+        MeshConflict: Warning,
+        /// The event loop does not answer a request for the status.
+        OldStatus: Warning,
+        /// The API server does not answer.
+        ApiServer: Warning,
+        /// A machine outside the cluster would lose its addresses while it is offline.
+        OutsideMachines: Warning,
+        /// A NetworkPolicy has an unusable field.
+        NetworkPolicies: Warning,
+        /// A ClusterNetworkPolicy has an unusable field.
+        ClusterNetworkPolicies: Warning,
+        /// Pods bypass a denied IPv4 network by IPv6.
+        Ipv6Gaps: Warning,
+        /// Only some peers have multicast.
+        DifferentMulticast: Warning,
+        /// Other peers have another DNS domain.
+        DifferentDomain: Warning,
+    }
+}
