@@ -103,7 +103,7 @@ pub struct Settings {
 pub struct IdentitySettings {
     /// Join the mesh of this token, which `weave token` prints on any of its nodes
     ///
-    /// The token contains addresses, the cluster secret, and the settings on which all nodes must agree. This node saves
+    /// The token contains addresses, the mesh secret, and the settings on which all nodes must agree. This node saves
     /// them, so later starts need no token. Its own options take precedence. Other users
     /// of the machine cannot see the token, but it stays in the shell's history: see --token-file.
     #[arg(long, value_name = "TOKEN", env = "WEAVE_TOKEN", hide_env_values = true)]
@@ -117,7 +117,7 @@ pub struct IdentitySettings {
     #[arg(skip)]
     pub join: Option<JoinToken>,
 
-    /// File with the cluster secret. Only peers with the same secret can join
+    /// File with the mesh secret. Only peers with the same secret can join
     ///
     /// The agent watches the file and uses a new secret without a restart. Without this option, the first node of a mesh
     /// creates a random secret, and the others get it from the token. Each node saves it as `cluster-secret` in --data-dir,

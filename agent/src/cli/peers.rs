@@ -65,7 +65,7 @@ pub(super) const TOKEN: &str = "\
 Print the command that adds a node to this mesh. All further nodes can use the same command, in any order. Each waits \
 until it reaches a node of the mesh, and gets its addresses from there.
 
-The token contains the settings on which all nodes must agree, such as encryption, and the cluster secret. \
+The token contains the settings on which all nodes must agree, such as encryption, and the mesh secret. \
 Whoever has it can join: keep it like a password. It is valid until the secret is \
 changed.";
 
@@ -92,7 +92,7 @@ Remove peers that will never return, and take over their addresses. Run it on on
 
 Most of the other peers that own addresses must be connected. The oldest of them sign the removal when they have not \
 reached the removed peer for five seconds. It is final. A peer that others can reach is not removed. To remove a member \
-that you no longer trust, change the cluster secret first. If a removed peer returns, it gives up its addresses and joins \
+that you no longer trust, change the mesh secret first. If a removed peer returns, it gives up its addresses and joins \
 as a new one.
 
 PEER is the name from `weave status ipam`, or the host name if only one peer has it.";
@@ -197,10 +197,10 @@ pub(super) fn rmpeer(agent: &AgentClient, args: &RmpeerArgs, terminal: &mut Term
 
 /// The note after a removal.
 const CAN_RETURN: &str = "\
-a removed node joins again when it is switched on. Only a new cluster secret keeps it out.
+a removed node joins again when it is switched on. Only a new mesh secret keeps it out.
 Create one with `head -c 32 /dev/urandom | base64`. Then edit /var/lib/weave/cluster-secret, or your --secret-file.
-After each step, wait until the agents of all nodes have logged \"cluster secret changed\":
+After each step, wait until the agents of all nodes have logged \"mesh secret changed\":
   1. Add the new secret as the second line.
   2. Swap the two lines.
   3. Delete the second line, on all nodes within an hour.
-In Kubernetes, or without such a file, follow \"Change the cluster secret\" in docs/tasks/operate.md.";
+In Kubernetes, or without such a file, follow \"Change the mesh secret\" in docs/tasks/operate.md.";

@@ -22,7 +22,7 @@ const SERVICE_ACCOUNT: &str = "/var/run/secrets/kubernetes.io/serviceaccount";
 pub struct KubernetesSettings {
     /// Get the peers, the secret and the first split from the Kubernetes API, and report when pods can be attached
     ///
-    /// The peers are the Nodes. The cluster secret is in the Secret weave-net-secret, which the first agent fills in, unless
+    /// The peers are the Nodes. The mesh secret is in the Secret weave-net-secret, which the first agent fills in, unless
     /// --secret-file is given. The ConfigMap weave-net-universe decides the first split of the range. An agent that has
     /// addresses starts and runs without the API server.
     #[arg(long)]

@@ -15,7 +15,7 @@ use super::values::{parse_lenient_switch, parse_trimmed};
 #[derive(Debug, Clone, PartialEq, Eq, Args)]
 #[command(next_help_heading = "Packets between nodes")]
 pub struct TunnelSettings {
-    /// Encrypt packets of pods, and use this as the cluster secret, as in Weave Net. All peers need the same password
+    /// Encrypt packets of pods, and use this as the mesh secret, as in Weave Net. All peers need the same password
     ///
     /// With --kubernetes, it only turns encryption on. Other users of the machine cannot see the password, but it stays in the
     /// shell's history. Best use --secret-file and --encrypt, because the secret can then be changed without a restart.

@@ -39,11 +39,11 @@ pub(crate) const OUTSIDE_FILE: &str = "outside-cluster";
 
 const NO_CLUSTER: &str =
     "--outside-cluster needs a cluster to join: run the command that `kubectl weave token` prints";
-const NO_SECRET: &str = "this node has addresses of other nodes, but not their cluster secret: run `weave token` on one of \
+const NO_SECRET: &str = "this node has addresses of other nodes, but not their mesh secret: run `weave token` on one of \
                          them and use the command that it prints, or give every node the same --secret-file; use \
                          --open-to-anyone only if every host may join";
 
-const NO_ADDRESS: &str = "this node has a cluster secret, but no address of another node (was its disk copied, or its store \
+const NO_ADDRESS: &str = "this node has a mesh secret, but no address of another node (was its disk copied, or its store \
                           moved away?): run `weave token` on another node and use the command that it prints; if this was \
                           the only node, run `weave reset` here first, which disconnects this node's pods";
 
@@ -219,8 +219,7 @@ fn check_init(init: &IpallocInit, founds: bool) -> Result<()> {
 }
 
 fn write(path: &Path, secrets: &str) -> Result<()> {
-    write_secret(path, secrets)
-        .with_context(|| format!("cannot save the cluster secret in {}", path.display()))
+    write_secret(path, secrets).with_context(|| format!("cannot save the mesh secret in {}", path.display()))
 }
 
 /// Returns the mesh that this node belongs to.

@@ -238,7 +238,7 @@ fn router_summary(status: &Status, out: &mut Summary) {
 
 const fn trust(control: ControlTrust) -> &'static str {
     match control {
-        ControlTrust::ClusterSecret => "cluster secret (only nodes that have it can join)",
+        ControlTrust::ClusterSecret => "mesh secret (only nodes that have it can join)",
         ControlTrust::PublicSecret => "public secret (anybody who reaches the port can join)",
     }
 }

@@ -2,6 +2,7 @@
 
 mod imports;
 mod links;
+mod messages;
 
 use std::error::Error;
 use std::fs;
@@ -75,6 +76,7 @@ fn violations() -> Result<Vec<String>, Box<dyn Error>> {
     let mut found = forbidden_dependencies(&root, &architecture)?;
     for source in &sources {
         check_source(source, &mut found);
+        found.extend(messages::check(source));
         found.extend(imports::check_order(source, &rows(&architecture, "src/")));
     }
     found.extend(imports::cycles(&sources));

@@ -328,7 +328,7 @@ impl ConnectionAttempt {
             link.map_err(Failure::Hello)
         };
         tokio::time::timeout(HELLO_TIMEOUT, establish).await.unwrap_or_else(|_| {
-            let text = "the other side holds the cluster secret, but sent no hello within 10 seconds";
+            let text = "the other side holds the mesh secret, but sent no hello within 10 seconds";
             Err(Failure::Hello(Reason::from(text)))
         })
     }

@@ -297,7 +297,7 @@ impl PeerNetHandle {
         let found = Secrets::from_file(path).map_err(|error| error.to_string())?;
         if found != *in_use {
             self.set_secrets(found.clone()).await.map_err(|error| error.to_string())?;
-            tracing::info!(secrets = ?found, "cluster secret changed");
+            tracing::info!(secrets = ?found, "mesh secret changed");
             *in_use = found;
         }
         Ok(())

@@ -14,10 +14,10 @@ use weave_topology::{ConnectionLoss, Reason};
 use super::endpoint::Protocol;
 
 /// The other peer's certificate was not signed with one of this peer's secrets.
-pub(super) const UNTRUSTED_CERTIFICATE: &str = "the other side holds another cluster secret: its certificate does not \
+pub(super) const UNTRUSTED_CERTIFICATE: &str = "the other side holds another mesh secret: its certificate does not \
      come from one of ours; put the same secret on both nodes, unless that node must stay out";
 /// This peer's certificate was not signed with one of the other peer's secrets.
-pub(super) const CERTIFICATE_REJECTED: &str = "the other side holds another cluster secret: it does not accept our \
+pub(super) const CERTIFICATE_REJECTED: &str = "the other side holds another mesh secret: it does not accept our \
      certificate; put the same secret on both nodes, unless that node must stay out";
 
 /// Returns true if the other peer has ended an attempt without any error.
@@ -185,7 +185,7 @@ const fn title(code: RefusalCode) -> &'static str {
         RefusalCode::Limit => "the connection limit is reached",
         RefusalCode::Malformed => "a message could not be read",
         RefusalCode::Removed => "the peer has been removed",
-        RefusalCode::SecretWithdrawn => "the cluster secret that this link was made with is no longer valid",
+        RefusalCode::SecretWithdrawn => "the mesh secret that this link was made with is no longer valid",
         RefusalCode::Other(_) => "a reason that only later versions know",
     }
 }

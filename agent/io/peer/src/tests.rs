@@ -72,7 +72,7 @@ async fn different_secrets_are_reported_by_both_peers() {
     let (failed, refused) = (a.dial_failed().await, b.refused().await);
 
     for reason in [failed, refused] {
-        assert!(reason.other_secret && reason.text.contains("another cluster secret"), "{reason}");
+        assert!(reason.other_secret && reason.text.contains("another mesh secret"), "{reason}");
     }
 }
 
@@ -85,8 +85,8 @@ async fn certificate_rejected_by_the_listener_only_is_reported_by_both() {
     a.net.dial(DialId(1), b.addr());
     let (failed, refused) = (a.dial_failed().await, b.refused().await);
 
-    assert!(failed.text.contains("another cluster secret: it does not accept our certificate"), "{failed}");
-    assert!(refused.text.contains("another cluster secret: its certificate"), "{refused}");
+    assert!(failed.text.contains("another mesh secret: it does not accept our certificate"), "{failed}");
+    assert!(refused.text.contains("another mesh secret: its certificate"), "{refused}");
 }
 
 #[tokio::test]
@@ -442,7 +442,7 @@ async fn changed_secret_file_is_applied() {
     let _watch = a.net.watch_secrets(path.clone(), Secrets::from_file(&path).unwrap());
 
     b.net.dial(DialId(1), a.addr());
-    assert!(b.dial_failed().await.text.contains("another cluster secret"));
+    assert!(b.dial_failed().await.text.contains("another mesh secret"));
     a.refused().await;
     // An empty file must not change the secrets in use.
     std::fs::write(&path, "").unwrap();

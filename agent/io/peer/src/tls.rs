@@ -61,7 +61,7 @@ const ED25519_PKCS8_PREFIX: [u8; 16] =
 #[derive(Debug, thiserror::Error)]
 pub enum TrustError {
     /// Argon2id failed.
-    #[error("cannot derive a key from the cluster secret: {0}")]
+    #[error("cannot derive a key from the mesh secret: {0}")]
     Stretch(argon2::Error),
     /// A certificate could not be made.
     #[error("cannot make a certificate: {0}")]

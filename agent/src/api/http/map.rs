@@ -73,7 +73,7 @@ pub(super) async fn flows(
         return response;
     }
     let Some(mesh_flows) = source.mesh_flows.get() else {
-        let message = "The agent has not joined its cluster yet. `weave status` says what it waits for.\n";
+        let message = "The agent has not joined its mesh yet. `weave status` says what it waits for.\n";
         return plain(StatusCode::SERVICE_UNAVAILABLE, message.to_owned());
     };
     let MapQuery { since, namespace, denied } = query;

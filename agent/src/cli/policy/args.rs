@@ -19,7 +19,7 @@ pub(crate) enum PolicyAction {
     #[command(long_about = POLICY_SUGGEST, after_long_help = POLICY_SUGGEST_EXAMPLES)]
     Suggest(SuggestArgs),
 
-    /// Explain why a connection in the cluster is allowed or denied
+    /// Explain why a connection is allowed or denied
     #[command(long_about = POLICY_WHY, after_long_help = POLICY_WHY_EXAMPLES)]
     Why(WhyArgs),
 }
@@ -64,7 +64,7 @@ pub(crate) struct CheckArgs {
     #[arg(value_name = "PATH", required = true)]
     pub paths: Vec<PathBuf>,
 
-    /// List the flows of the flow log that these manifests would newly deny in the cluster
+    /// List the flows of the flow log that these manifests would newly deny
     #[arg(long, conflicts_with = "from")]
     pub observed: bool,
 
@@ -111,7 +111,7 @@ impl FromStr for PortArg {
 }
 
 const POLICY_CHECK: &str = "\
-List the connections that the network policies in manifests allow. This needs neither an agent nor a cluster.
+List the connections that the network policies in manifests allow. This needs no agent.
 
 The command reads pods, workloads, Namespaces, Nodes, Services, NetworkPolicies and ClusterNetworkPolicies. It skips \
 other objects, with a note if they look like a policy or are no manifests. Misspelt kinds and fields are errors. It prints a line for each pair that may connect. A pair without a line may not.
@@ -119,7 +119,7 @@ other objects, with a note if they look like a policy or are no manifests. Missp
 With --from, --to and --port, it answers one question and gives the reason. The exit status is 0 if the connection is allowed \
 and 1 if it is denied. It is 2 if a manifest has an error, or the workload is missing.
 
-With --observed, it asks the agent for the cluster's objects and for the flow log of all nodes. It lists each flow that is \
+With --observed, it asks the agent for its pods and policies, and for the flow log of all nodes. It lists each flow that is \
 allowed today, and would be denied after `kubectl apply` of the manifests. The exit status is 1 if there is one. Otherwise it is \
 4 if a part of the log is missing, and 0 if the answer is complete.";
 
@@ -144,7 +144,7 @@ Examples:
   weave policy suggest shop > shop-policies.yaml";
 
 const POLICY_WHY: &str = "\
-Explain why a connection in the cluster is allowed or denied. The answer names the policy and the rule that decided. If no rule \
+Explain why a connection is allowed or denied. The answer names the policy and the rule that decided. If no rule \
 allows the connection, it names the policies that isolate the pod.
 
 The command asks the agent of this node, which knows all pods and policies. Name the pods behind a Service instead of the \

@@ -21,7 +21,7 @@ use crate::cli::error::{CommandError, CommandResult};
 use crate::cli::terminal::Terminal;
 use crate::status::render::{self, Table};
 
-const NO_POLICIES: &str = "The cluster has no network policies, so all connections are allowed.";
+const NO_POLICIES: &str = "There are no network policies, so all connections are allowed.";
 
 /// Explains the decision about one connection.
 pub(in crate::cli) fn why(agent: &AgentClient, args: &WhyArgs, terminal: &mut Terminal<'_>) -> CommandResult {
@@ -163,7 +163,7 @@ fn described(cluster: &ClusterState, pod: &Pod) -> Value {
 fn overview(cluster: &ClusterState, status: &Status) -> String {
     let PolicyStatus { policies: count, pods, denied, .. } = status.node.policies.clone().unwrap_or_default();
     let mut out = format!(
-        "{count} network policies in the cluster. They apply to {pods} of the {} pods of this node.\n",
+        "{count} network policies. They apply to {pods} of the {} pods of this node.\n",
         status.node.pods
     );
     let mut table = Table::default();

@@ -91,7 +91,7 @@ fn without_policies_all_connections_are_allowed() {
     for command in [&["policy", "why", "shop/web", "shop/db", "80"][..], &["status", "policy"]] {
         let output = node.weave(command);
         assert_eq!(output.exit, Exit::Done);
-        assert_eq!(output.out, "The cluster has no network policies, so all connections are allowed.\n");
+        assert_eq!(output.out, "There are no network policies, so all connections are allowed.\n");
     }
 }
 
@@ -131,7 +131,7 @@ fn status_lists_the_policies_of_the_nodes_pods_and_what_they_denied() {
     assert_eq!((output.exit, output.err.as_str()), (Exit::Done, ""));
     assert_eq!(
         output.out,
-        "3 network policies in the cluster. They apply to 1 of the 2 pods of this node.\n\
+        "3 network policies. They apply to 1 of the 2 pods of this node.\n\
          \n\
          POD      CONNECTIONS TO IT CONNECTIONS FROM IT\n\
          shop/web all allowed       all allowed\n\

@@ -129,7 +129,7 @@ fn peer_that_has_left_is_no_problem_unless_its_node_refuses() {
     };
     assert_eq!(after_leaving("the other side is stopping", true), [""; 0]);
     assert_eq!(after_leaving(NO_ANSWER, false), [""; 0]);
-    assert_eq!(after_leaving("another cluster secret", false).len(), 1);
+    assert_eq!(after_leaving("another mesh secret", false).len(), 1);
 }
 
 #[test]
@@ -142,10 +142,10 @@ fn failing_connection_is_reported_between_attempts_but_not_that_to_the_peer_itse
                 ConnectionState::Failed,
                 "cannot connect to ourself",
             ));
-            status.router.connections.push(connection(8, ConnectionState::Failed, "another cluster secret"));
+            status.router.connections.push(connection(8, ConnectionState::Failed, "another mesh secret"));
         });
         let expected = "failed_connections: connections fail: 10.0.0.9:6783 (connection refused), from 10.0.0.8 (another \
-                        cluster secret)";
+                        mesh secret)";
         assert_eq!(found, [expected]);
     }
 }

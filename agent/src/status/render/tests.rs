@@ -246,7 +246,7 @@ fn summary_of_a_working_node() {
        Protocol: weave 1..1
            Name: 7a:3f:00:00:00:01(node1)
      Encryption: disabled (packets of pods travel unencrypted)
-   ControlTrust: cluster secret (only nodes that have it can join)
+   ControlTrust: mesh secret (only nodes that have it can join)
   PeerDiscovery: enabled
         Targets: 2
     Connections: 5 (1 established, 1 pending, 1 retrying, 1 failed, 1 connecting)

@@ -130,7 +130,7 @@ impl Router {
     pub(super) fn lockout_warning(&self) -> Option<String> {
         let names = self.describe(&self.lockout.saved.locked_out)?;
         Some(format!(
-            "this node has locked out {names}, which did not connect after the cluster secret was changed: start the agent \
+            "this node has locked out {names}, which did not connect after the mesh secret was changed: start the agent \
              there with the new secret, or if the node is lost, run `weave rmpeer` with its name"
         ))
     }

@@ -71,7 +71,7 @@ fn handshake_exchanges_keys_offers_and_a_common_secret() {
 fn different_secrets_are_reported_by_both_ends() {
     let (one, other) = (end("common"), end("another"));
     let error = handshake(&one, &other, |_, _| {}).map(drop).unwrap_err();
-    assert!(error.to_string().contains("another cluster secret"), "{error}");
+    assert!(error.to_string().contains("another mesh secret"), "{error}");
 
     let (mut client, mut server) =
         (one.trust.connect(offer(1)).unwrap(), other.trust.accept(offer(2)).unwrap());

@@ -108,7 +108,7 @@ async fn data_connection_with_another_secret_fails() {
     a.peer.net.data_dialer().open(b.peer.addr(), b.peer.identity.key());
 
     let reason = a.failed().await;
-    assert!(reason.text.contains("another cluster secret"), "{reason}");
+    assert!(reason.text.contains("another mesh secret"), "{reason}");
     assert!(b.data.try_recv().is_err());
 }
 

@@ -47,7 +47,7 @@ metrics! {
     TERMINATIONS = WeaveNet Counter "weave_connection_terminations" []
         "Number of peer-to-peer connections terminated.";
     OTHER_SECRETS = Weave Gauge "weave_other_secret_connections" []
-        "Number of connections that fail because the other peer has another cluster secret.";
+        "Number of connections that fail because the other peer has another mesh secret.";
     PEERS = Weave Gauge "weave_peers" ["state"] "Number of known peers, including this one.";
     TARGETS = Weave Gauge "weave_targets" [] "Number of addresses that the agent connects to.";
     ENCRYPTS = Weave Gauge "weave_encryption_enabled" []
@@ -118,7 +118,7 @@ metrics! {
     CACHED_FLOWS = Weave Gauge "weave_flow_cache_flows" [] "Number of flows in the flow cache.";
     CACHED_PACKETS = Weave Counter "weave_flow_cache_packets" [] "Number of packets that the flow cache forwarded.";
 
-    POLICIES = Weave Gauge "weave_policies" [] "Number of network policies in the cluster.";
+    POLICIES = Weave Gauge "weave_policies" [] "Number of network policies that the agent knows.";
     POLICY_PODS = Weave Gauge "weave_policy_pods" []
         "Number of this node's pods to which network policies apply.";
     // In Weave Net, this is a counter without the suffix `_total`. The library adds that to every counter,

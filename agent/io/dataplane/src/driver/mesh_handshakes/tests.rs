@@ -271,7 +271,7 @@ fn different_secrets_fail_the_handshake_with_an_error_on_both_peers() {
     let names = [0, 1].map(|end| world.ends[end].identity.name());
     for end in [0, 1] {
         let last_error = world.ends[end].handshakes.last_error(names[1 - end]).unwrap();
-        assert!(last_error.contains("another cluster secret"), "{last_error}");
+        assert!(last_error.contains("another mesh secret"), "{last_error}");
     }
     assert!(world.sent < 50, "{} messages", world.sent);
 }
