@@ -11,6 +11,9 @@
 //! After a start, the kernel keeps the rules of the last run until the API server has listed the policies. The policies that
 //! the last run saved on the disk are used in two cases: the kernel has lost its rules, or an ADD has waited `LISTS_TIMEOUT`.
 
+mod paced_job;
+mod startup;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::IpAddr;
@@ -33,6 +36,8 @@ use weave_proto::local::status::PolicyStatus;
 use weave_proto::peer::PodAddress;
 use weave_proto::{Cidr, Ipv6Range, Names};
 
+use self::paced_job::{PacedJob, Pause};
+use self::startup::Startup;
 use super::containers::ContainerNames;
 use super::cut::{CutResult, cut_forbidden};
 use super::denials::{DenialCounter, full_list_warning};
@@ -45,18 +50,17 @@ use super::table::PolicyTable;
 use super::warnings::{Enforcement, IPVS_DEVICE, UnknownPods};
 use crate::net::{FirewallWatch, Pods, own};
 
-/// How long the first ADD after a start waits for the API server before the last known policies count.
-const LISTS_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long an ADD waits for the policies.
 const ATTACH_TIMEOUT: Duration = Duration::from_secs(10);
-/// Minimum interval between two searches for existing connections that the policies forbid.
-const CUT_INTERVAL: Duration = Duration::from_millis(500);
+/// The pause between two searches for existing connections that the policies forbid. With many connections, a search takes
+/// long. It may use a tenth of a processor.
+const CUT_PAUSE: Pause = Pause { min: Duration::from_millis(500), cost_factor: 9 };
 /// How often the counters of denied connections are read.
 const DENIALS_INTERVAL: Duration = Duration::from_secs(5);
 /// How often the kernel's rules are compared with the policies if the kernel reports no change.
 const VERIFY_INTERVAL: Duration = Duration::from_secs(60);
-/// Minimum interval between two comparisons, so that a program that keeps deleting the rules cannot occupy a processor.
-const MIN_VERIFY_INTERVAL: Duration = Duration::from_millis(100);
+/// The pause between two comparisons, so that a program that keeps deleting the rules cannot occupy a processor.
+const VERIFY_PAUSE: Pause = Pause { min: Duration::from_millis(100), cost_factor: 1 };
 /// Changes that are compiled together if they have queued up.
 const MAX_BATCH: usize = 1024;
 /// Why an ADD fails while no policies are known.
@@ -218,13 +222,6 @@ impl PolicyHandle {
     }
 }
 
-/// The kinds of policies that the API server lists.
-#[derive(PartialEq, Eq, PartialOrd, Ord)]
-enum PolicyKind {
-    Network,
-    ClusterNetwork,
-}
-
 /// Enforces the policies.
 pub struct PolicyEngine {
     requests: mpsc::Receiver<Request>,
@@ -242,31 +239,16 @@ pub struct PolicyEngine {
     container_names: Option<ContainerNames>,
     /// `None` if multicast is off.
     multicast_range: Option<Cidr>,
-    /// The lists of policies that the API server has not sent yet.
-    missing_lists: BTreeSet<PolicyKind>,
-    /// The policies are known, from the API server or from the last run.
-    has_policies: bool,
-    /// This node's pods are known. Rules that were compiled before that would leave these pods unrestricted.
-    has_pods: bool,
-    /// The policies of the last run are known.
-    has_saved: bool,
-    /// The kernel still has the rules of the last run. They may be newer than the saved policies.
-    has_earlier_rules: bool,
-    /// When an ADD stops waiting for the API server, and the saved policies are used.
-    lists_due: Option<Instant>,
+    startup: Startup,
     /// The ADDs that wait for a change of the kernel's rules.
     waiting: Vec<oneshot::Sender<Result<(), String>>>,
-    /// When to search for existing connections that the policies forbid. `None` if the rules have not changed.
-    cut_due: Option<Instant>,
-    /// When the next search may start.
-    next_cut: Instant,
-    verify_due: Instant,
-    /// When the next comparison may start.
-    next_verify: Instant,
+    /// The search for existing connections that the policies forbid.
+    cut_job: PacedJob,
+    /// The comparison of the kernel's rules with the policies.
+    verify_job: PacedJob,
     errors: u64,
     denials: DenialCounter,
     denials_due: Instant,
-    started: Instant,
     enforcement: Enforcement,
     unknown_pods: UnknownPods,
     status: watch::Sender<PolicyStatus>,
@@ -289,13 +271,9 @@ impl PolicyEngine {
         let engine = Self {
             requests,
             inputs,
-            has_policies: false,
-            has_pods: false,
-            has_saved: cluster.is_some(),
-            lists_due: None,
+            startup: Startup::new(cluster.is_some(), has_earlier_rules, now),
             compiler: Compiler::new(cluster.unwrap_or_default()).with_names(names),
             table_watch,
-            has_earlier_rules,
             domains: Domains::new(data_dir, Arc::clone(&table)),
             tracking: Netlink::open_netfilter().map_err(io::Error::other)?,
             table,
@@ -303,17 +281,13 @@ impl PolicyEngine {
             pods: Pods::default(),
             container_names: None,
             multicast_range: None,
-            missing_lists: [PolicyKind::Network, PolicyKind::ClusterNetwork].into(),
             waiting: Vec::new(),
             // The agent may have ended between a change and the search.
-            cut_due: Some(now),
-            next_cut: now,
-            verify_due: now + VERIFY_INTERVAL,
-            next_verify: now,
+            cut_job: PacedJob::new(CUT_PAUSE, now, now),
+            verify_job: PacedJob::new(VERIFY_PAUSE, now + VERIFY_INTERVAL, now),
             errors: 0,
             denials: DenialCounter::default(),
             denials_due: now + DENIALS_INTERVAL,
-            started: now,
             enforcement: Enforcement::default(),
             unknown_pods: UnknownPods::default(),
             status: watch::Sender::default(),
@@ -350,7 +324,8 @@ impl PolicyEngine {
                 Some(change) = self.inputs.changes.recv() => self.update(change),
                 Some(pod) = self.inputs.announced.recv() => self.on_announced(&pod),
                 () = self.table_watch.changed() => {
-                    (self.has_earlier_rules, self.verify_due) = (false, self.next_verify);
+                    self.startup.on_rules_changed();
+                    self.verify_job.request(Instant::now());
                 }
                 () = sleep_until(due) => {}
                 () = async { drop(shutdown.wait_for(|stops| *stops).await) } => {
@@ -364,15 +339,9 @@ impl PolicyEngine {
 
     /// Returns when [`Self::work`] has something to do.
     fn next_work(&self) -> Instant {
-        let cut_due = if self.is_enforcing() { self.cut_due } else { None };
-        let due = [self.lists_due, cut_due, self.saved.due(), Some(self.verify_due)];
+        let cut_due = self.cut_job.due().filter(|_| self.startup.may_enforce());
+        let due = [self.startup.lists_due(), cut_due, self.saved.due(), self.verify_job.due()];
         due.into_iter().flatten().fold(self.denials_due, Instant::min)
-    }
-
-    /// Returns whether the compiled rules may replace those in the kernel. That needs this node's pods, and the policies. Saved
-    /// policies are enough if the kernel has no rules of the last run, which could be newer.
-    const fn is_enforcing(&self) -> bool {
-        self.has_pods && (self.has_policies || (self.has_saved && !self.has_earlier_rules))
     }
 
     /// Takes what has queued up, so that it is compiled together.
@@ -406,9 +375,7 @@ impl PolicyEngine {
                 }
                 self.announce(std::slice::from_ref(&pod));
                 self.waiting.push(reply);
-                if self.has_saved && !self.has_policies {
-                    self.lists_due.get_or_insert_with(|| Instant::now() + LISTS_TIMEOUT);
-                }
+                self.startup.on_attach(Instant::now());
             }
             Request::Detach(host_interface) => {
                 self.pods.detach(&host_interface, Instant::now());
@@ -421,7 +388,7 @@ impl PolicyEngine {
                 self.waiting.push(reply);
             }
             Request::List(pods) => {
-                self.has_pods = true;
+                self.startup.on_pods_listed();
                 self.pods.set_listed(&pods, Instant::now());
                 self.update_attached();
                 self.compiler.remove_unused_uids();
@@ -436,14 +403,14 @@ impl PolicyEngine {
 
     /// Schedules a write, unless the policies are unknown. The next run would take such a file for a cluster without policies.
     fn schedule_save(&mut self, has_new_policies: bool) {
-        if self.has_policies || self.has_saved {
+        if self.startup.has_policies() {
             self.saved.mark_changed(has_new_policies);
         }
     }
 
     fn update_attached(&mut self) {
         let pods = self.pods.current();
-        if self.has_pods {
+        if self.startup.has_pods() {
             self.domains.set_pods(&pods);
         }
         let name = |pod: &PodPort| match &self.container_names {
@@ -462,17 +429,11 @@ impl PolicyEngine {
 
     fn update(&mut self, change: Change) {
         let is_policy = matches!(change, Change::NetworkPolicies(_) | Change::ClusterNetworkPolicies(_));
-        if matches!(change, Change::NetworkPolicies(Update::All(_))) {
-            self.missing_lists.remove(&PolicyKind::Network);
-        } else if matches!(
-            change,
-            Change::ClusterNetworkPolicies(Update::All(_)) | Change::UnreadableClusterNetworkPolicies
-        ) {
-            self.missing_lists.remove(&PolicyKind::ClusterNetwork);
-        }
+        let had_policies = self.startup.has_policies();
+        self.startup.on_change(&change);
         let is_first = is_policy && self.compiler.cluster().policies.is_empty();
         let is_list_of_pods = matches!(change, Change::Pods(Update::All(_)));
-        if self.compiler.update(change) {
+        if self.compiler.update(change) && had_policies {
             self.schedule_save(is_policy);
         }
         if is_list_of_pods {
@@ -483,12 +444,11 @@ impl PolicyEngine {
             // No pod was announced while the cluster had no policy.
             self.announce(&self.pods.current());
         }
-        if self.missing_lists.is_empty() {
+        if self.startup.has_all_lists() {
             // Empty lists change nothing, but the next run must know that there are no policies.
-            if !self.has_policies && !self.has_saved {
+            if !had_policies {
                 self.saved.mark_changed(true);
             }
-            (self.has_policies, self.lists_due) = (true, None);
             self.inputs.notes.set(Topic::MissingPolicies, None);
         }
     }
@@ -514,25 +474,24 @@ impl PolicyEngine {
 
     /// Does everything that is due.
     fn work(&mut self, now: Instant) {
-        if self.lists_due.is_some_and(|due| due <= now) {
+        if self.startup.fall_back_to_saved(now) {
             tracing::warn!(
                 "the API server has not listed all objects yet, so the last known network policies are in force"
             );
-            (self.has_policies, self.lists_due) = (true, None);
         }
-        if self.verify_due <= now {
+        if self.verify_job.is_due(now) {
             self.verify(now);
         }
         if self.domains.expire(now) {
             // The search also finds the expired resolutions that no connection needs.
-            self.cut_due = Some(self.next_cut.max(now));
+            self.cut_job.request(now);
         }
-        if self.has_pods {
+        if self.startup.has_pods() {
             self.domains.follow(self.compiler.ruleset());
         }
-        if self.is_enforcing() {
+        if self.startup.may_enforce() {
             self.apply(now);
-            if self.cut_due.is_some_and(|due| due <= now) {
+            if self.cut_job.is_due(now) {
                 self.cut();
             }
         }
@@ -559,7 +518,7 @@ impl PolicyEngine {
 
     fn update_warnings(&mut self, now: Instant) {
         let notes = &self.inputs.notes;
-        let is_overdue = !self.has_policies && !self.has_saved && self.started + ATTACH_TIMEOUT <= now;
+        let is_overdue = self.startup.lacks_policies_after(ATTACH_TIMEOUT, now);
         let missing = "no pod can start, because the API server has not listed the network policies yet";
         notes.set(Topic::MissingPolicies, is_overdue.then(|| missing.to_owned()));
         if self.container_names.is_none() {
@@ -587,12 +546,11 @@ impl PolicyEngine {
                     self.enforcement.restored = Some(now);
                 }
                 // Connections that began without the rules would otherwise continue.
-                self.cut_due = Some(self.next_cut.max(now));
+                self.cut_job.request(now);
             }
             Err(error) => tracing::warn!(%error, "cannot check the rules for network policies"),
         }
-        self.verify_due = now + VERIFY_INTERVAL;
-        self.next_verify = Instant::now() + (processor_time() - start).max(MIN_VERIFY_INTERVAL);
+        self.verify_job.finish(processor_time() - start, Some(now + VERIFY_INTERVAL), Instant::now());
     }
 
     /// Brings the rules into the kernel, and answers the ADDs that wait for them.
@@ -601,10 +559,10 @@ impl PolicyEngine {
         let error = result.as_ref().err().map(|error| format!("cannot enforce network policies: {error}"));
         self.errors += u64::from(error.is_some());
         if !matches!(result, Ok(false)) {
-            self.cut_due = Some(self.next_cut.max(now));
+            self.cut_job.request(now);
             self.publish();
         }
-        if self.has_policies {
+        if self.startup.may_start_pods() {
             for reply in self.waiting.drain(..) {
                 // The ADD may have given up.
                 let _ = reply.send(error.clone().map_or(Ok(()), Err));
@@ -624,10 +582,8 @@ impl PolicyEngine {
     /// Stops the existing connections that the policies forbid. A failed attempt is repeated.
     fn cut(&mut self) {
         let start = processor_time();
-        self.cut_due = None;
         let result = self.search_connections();
-        // With many connections, a search takes long. It may use a tenth of a processor.
-        self.next_cut = Instant::now() + ((processor_time() - start) * 9).max(CUT_INTERVAL);
+        self.cut_job.finish(processor_time() - start, None, Instant::now());
         self.enforcement.cut_error = result.as_ref().err().map(ToString::to_string);
         match result {
             Ok(cut) if cut.stopped > 0 => {
@@ -636,7 +592,7 @@ impl PolicyEngine {
             Ok(_) => {}
             Err(error) => {
                 tracing::warn!(%error, "cannot stop existing connections that network policies forbid");
-                self.cut_due = Some(self.next_cut);
+                self.cut_job.request(Instant::now());
             }
         }
     }

@@ -283,10 +283,15 @@ fn pause_during_a_search_does_not_postpone_the_next() {
         let (mut engine, _) =
             PolicyEngine::new(&data_dir, &USUAL, inputs(mpsc::channel(1).1, mpsc::channel(1).1)).unwrap();
         let before_pause = Instant::now() - PAUSE;
-        (engine.has_pods, engine.has_policies) = (true, true);
-        (engine.verify_due, engine.next_cut) = (before_pause, before_pause);
+        engine.startup = Startup::new(true, false, before_pause);
+        engine.startup.on_pods_listed();
+        engine.cut_job = PacedJob::new(CUT_PAUSE, before_pause, before_pause);
+        engine.verify_job = PacedJob::new(VERIFY_PAUSE, before_pause, before_pause);
         engine.work(before_pause);
-        assert!(engine.next_cut > before_pause && engine.verify_due > before_pause, "both have run");
-        assert!(engine.next_cut.max(engine.next_verify) < Instant::now() + PAUSE / 2);
+        for job in [&mut engine.cut_job, &mut engine.verify_job] {
+            job.request(before_pause);
+            assert!(!job.is_due(before_pause), "it has run");
+            assert!(job.is_due(Instant::now() + PAUSE / 2));
+        }
     });
 }
