@@ -32,6 +32,7 @@
 mod difference;
 mod kind;
 mod limits;
+mod routed;
 mod signed_texts;
 mod split;
 
@@ -40,6 +41,7 @@ use serde::de::DeserializeOwned;
 
 pub use self::difference::Encoder;
 pub use self::kind::Kind;
+pub use self::routed::{decode_routed, encode_routed};
 pub use self::signed_texts::{advertisement_text, listing_text, pods_text};
 pub use self::split::encode;
 

@@ -165,7 +165,7 @@ impl Executor {
             Output::Offer { link, peer, offer } => command(DriverCommand::Offer { link, peer, offer }),
             Output::UnlinkedPeers(peers) => command(DriverCommand::UnlinkedPeers(peers)),
             Output::CloseSessions(peer) => command(DriverCommand::CloseSessions(peer)),
-            Output::TunnelMessage { from, body } => command(DriverCommand::TunnelMessage { from, body }),
+            Output::Handshake { from, message } => command(DriverCommand::Handshake { from, message }),
             Output::Query { from, id, text } => {
                 drop(self.queries.send(QueryEvent::Received { from, id, text }));
             }

@@ -31,9 +31,9 @@ use weave_base::recorder::recorder;
 use weave_dataplane::driver::DriverEvent;
 use weave_ipam::{Allocation, Answer, Request, RequestId};
 use weave_peer::PeerEvent;
-use weave_proto::peer::PodAddress;
 use weave_proto::peer::directory::{Directory, Entries};
 use weave_proto::peer::labels::NodeLabels;
+use weave_proto::peer::{PodAddress, RoutedBody};
 use weave_proto::{PeerKey, PeerName};
 use weave_router::{Output, QueryId, QueryResult, Question, Roster, RosterStep, Router};
 use weave_topology::Target;
@@ -314,7 +314,9 @@ impl EventLoop {
             DriverEvent::UrgentProbe(peer) => self.router.handle_urgent_probe(peer, now),
             DriverEvent::Relayed(peers) => self.router.handle_relay_traffic(&peers, now),
             DriverEvent::Stats(stats) => self.status.set_stats(*stats),
-            DriverEvent::TunnelMessage(to, body) => self.router.send_tunnel_message(to, body, now),
+            DriverEvent::Handshake(to, message) => {
+                self.router.send_routed(to, RoutedBody::Handshake(message), now)
+            }
         }
     }
 
@@ -429,7 +431,7 @@ impl EventLoop {
             | Output::Offer { .. }
             | Output::UnlinkedPeers(_)
             | Output::CloseSessions(_)
-            | Output::TunnelMessage { .. }
+            | Output::Handshake { .. }
             | Output::Query { .. }
             | Output::QueryEnded { .. }
             | Output::Rejoin) => Some(Effect::Output(output)),

@@ -5,7 +5,7 @@
 use super::{DecodeError, EncodeError, KIB, MAX_PAYLOAD, MAX_REFUSAL_TEXT, MIB, append, decode_exactly};
 use crate::peer::Message;
 use crate::peer::query::MAX_PART;
-use crate::peer::tunnel::{MAX_FLIGHT, MAX_TUNNEL_BODY};
+use crate::peer::tunnel::{MAX_FLIGHT, MAX_ROUTED_BODY};
 
 /// Defines [`Kind`]. A row has the variant of [`Message`], the number, the name and the longest payload.
 macro_rules! kinds {
@@ -66,7 +66,7 @@ kinds! {
     Directed = 7, "directed", MAX_PAYLOAD;
     Terms = 8, "terms", 64;
     Offer = 10, "offer", 64;
-    Routed = 11, "routed", MAX_TUNNEL_BODY + 32;
+    Routed = 11, "routed", MAX_ROUTED_BODY + 32;
     Handshake = 12, "handshake", MAX_FLIGHT + 32;
     VxlanSource = 13, "vxlan_source", 64;
     Query = 15, "query", MAX_PART + 64;

@@ -7,7 +7,7 @@ use crate::peer::ipam::{IpamPhase, MAX_ACKNOWLEDGEMENTS, MAX_DONATIONS, MAX_VOTE
 use crate::peer::pods::{MAX_PODS, MAX_RECEIVERS};
 use crate::peer::query::{MAX_ANSWER, MAX_PART, MAX_QUERY};
 use crate::peer::topology::{MAX_ADVERTISED_LINKS, MAX_ADVERTISEMENTS};
-use crate::peer::tunnel::{MAX_FLIGHT, MAX_SUITES, MAX_TUNNEL_BODY};
+use crate::peer::tunnel::{MAX_FLIGHT, MAX_ROUTED_BODY, MAX_SUITES};
 use crate::peer::{
     Advertisement, DirectoryMessage, HandshakeStep, IpamState, IpamUnicast, MeshHandshake, Message,
     PodAddress, PodAnnouncement, QueryStep, SpaceMessage,
@@ -25,7 +25,7 @@ pub(super) fn check_counts(message: &Message) -> Result<(), DecodeError> {
             at_most(Kind::Donations, "donations", donations.len(), MAX_DONATIONS)
         }
         Message::Offer(offer) => at_most(Kind::Offer, "suites", offer.suites.len(), MAX_SUITES),
-        Message::Routed(routed) => at_most(Kind::Routed, "bytes of body", routed.body.len(), MAX_TUNNEL_BODY),
+        Message::Routed(routed) => at_most(Kind::Routed, "bytes of body", routed.body.len(), MAX_ROUTED_BODY),
         Message::Handshake(MeshHandshake { step: HandshakeStep::Flight { tls, .. }, .. }) => {
             at_most(Kind::Handshake, "bytes of TLS", tls.len(), MAX_FLIGHT)
         }

@@ -9,7 +9,7 @@
 //!      | <---- Summary, Digest -------> |     sometimes, to find lost messages
 //! ```
 //!
-//! All messages except [`IpamUnicast`], [`TunnelUnicast`], [`PodAnnouncement`] and [`QueryUnicast`] contain *state*, which may be
+//! All messages except [`IpamUnicast`], [`FrameUnicast`], [`PodAnnouncement`] and [`QueryUnicast`] contain *state*, which may be
 //! lost, repeated and reordered.
 
 pub mod check;
@@ -145,8 +145,8 @@ pub enum Message {
     Terms(EncryptionTerms),
     /// How to send encrypted records to the sender with the keys of this connection.
     Offer(SessionOffer),
-    /// Forwarded to one peer's data plane.
-    Routed(TunnelUnicast),
+    /// Forwarded to one peer: a [`RoutedBody`].
+    Routed(FrameUnicast),
     /// Negotiates keys between two peers without a link. It is always sent inside [`Message::Routed`].
     Handshake(MeshHandshake),
     /// Prepares a link between two peers behind NAT. It is always sent inside [`Message::Routed`].
@@ -229,6 +229,16 @@ impl<Body> Unicast<Body> {
 /// A message for one peer's allocator.
 pub type IpamUnicast = Unicast<SpaceMessage>;
 
-/// A frame with a [`MeshHandshake`], an [`Introduction`] or a [`RosterCheck`] for one peer, at most [`tunnel::MAX_TUNNEL_BODY`]
-/// bytes.
-pub type TunnelUnicast = Unicast<Vec<u8>>;
+/// A frame with a [`RoutedBody`] for one peer, at most [`tunnel::MAX_ROUTED_BODY`] bytes. Only that peer decodes it.
+pub type FrameUnicast = Unicast<Vec<u8>>;
+
+/// The messages that travel inside [`Message::Routed`].
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum RoutedBody {
+    /// For the receiver's data plane.
+    Handshake(MeshHandshake),
+    /// For the receiver's topology.
+    Introduction(Introduction),
+    /// For the receiver's router.
+    RosterCheck(RosterCheck),
+}

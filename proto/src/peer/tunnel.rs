@@ -13,8 +13,8 @@ use serde::{Deserialize, Serialize};
 /// The most suites in a [`SessionOffer`]. Three exist.
 pub const MAX_SUITES: usize = 16;
 
-/// The longest body of a [`TunnelUnicast`](super::TunnelUnicast) in bytes. A flight with two certificates takes about 2 KB.
-pub const MAX_TUNNEL_BODY: usize = 16 * 1024;
+/// The longest body of a [`FrameUnicast`](super::FrameUnicast) in bytes. A flight with two certificates takes about 2 KB.
+pub const MAX_ROUTED_BODY: usize = 16 * 1024;
 
 /// The longest flight of a [`MeshHandshake`] in bytes. It leaves ample room for keys of twice the present size.
 pub const MAX_FLIGHT: usize = 8 * 1024;
@@ -50,7 +50,7 @@ pub struct SessionOffer {
     pub port: u16,
 }
 
-/// Negotiates keys between two peers without a link, by TLS inside of [`TunnelUnicast`](super::TunnelUnicast)s. The receiver
+/// Negotiates keys between two peers without a link, by TLS inside of [`FrameUnicast`](super::FrameUnicast)s. The receiver
 /// trusts only what TLS proves.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MeshHandshake {

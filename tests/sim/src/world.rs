@@ -20,7 +20,7 @@ use weave_proto::local::cni::AttachmentKey;
 use weave_proto::peer::directory::{Directory, Entries, ListedPeer, Listing};
 use weave_proto::peer::labels::NodeLabels;
 use weave_proto::peer::query::MAX_ANSWER;
-use weave_proto::peer::{Features, Hello, Message, PodAddress, SUPPORTED_VERSIONS};
+use weave_proto::peer::{Features, Hello, MeshHandshake, Message, PodAddress, SUPPORTED_VERSIONS};
 use weave_proto::{Cidr, Nickname, PeerKey, PeerName, PeerUid};
 use weave_router::{
     Config, NodeSnapshot, Output, QueryId, QueryResult, Question, Roster, RosterStep, Router, UnlinkedPeer,
@@ -208,7 +208,7 @@ struct Agent {
     /// The peers with links and with keys at that time. `None` after a new snapshot.
     reported: Option<(Vec<PeerName>, Vec<PeerName>)>,
     /// Messages from other data planes.
-    messages: Vec<(PeerName, Vec<u8>)>,
+    messages: Vec<(PeerName, MeshHandshake)>,
     /// The announced pods of other nodes.
     pods: Vec<PodAddress>,
     directory: Directory,

@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use weave_overlay::{Method, Path};
-use weave_proto::peer::Features;
+use weave_proto::peer::{Features, HandshakeStep, MeshHandshake, RoutedBody};
 use weave_sim::World;
 use weave_sim::world::{NodeIndex, Setup, Step};
 
@@ -123,18 +123,19 @@ fn unlinked_peers_are_published_and_get_messages_through_the_mesh() {
     for (at, others) in [(0, vec![2, 3]), (1, vec![3]), (2, vec![0]), (3, vec![0, 1])] {
         assert_eq!(sorted(world.unlinked(at)), others, "node{at}");
     }
-    world.send_message(0, 3, b"from one end to the other");
-    world.send_message(3, 0, b"and back");
+    let handshake = |attempt| MeshHandshake { attempt, step: HandshakeStep::Request };
+    world.send_message(0, 3, RoutedBody::Handshake(handshake(1)));
+    world.send_message(3, 0, RoutedBody::Handshake(handshake(2)));
     world.run_with_traffic(1);
-    assert_eq!(world.take_messages(3), [(0, b"from one end to the other".to_vec())]);
-    assert_eq!(world.take_messages(0), [(3, b"and back".to_vec())]);
+    assert_eq!(world.take_messages(3), [(0, handshake(1))]);
+    assert_eq!(world.take_messages(0), [(3, handshake(2))]);
     assert!(world.take_messages(1).is_empty() && world.take_messages(2).is_empty(), "forwarders");
 
     // Without a route nobody is reachable. Both return with node 2.
     world.step(Step::CrashAfter(2, 0));
     world.run_with_traffic(30);
     assert_eq!(sorted(world.unlinked(0)), [] as [NodeIndex; 0]);
-    world.send_message(0, 3, b"lost");
+    world.send_message(0, 3, RoutedBody::Handshake(handshake(3)));
     world.step(Step::Start(2));
     world.run_with_traffic(30);
     assert_eq!(sorted(world.unlinked(0)), [2, 3]);

@@ -13,9 +13,8 @@ use rand::seq::IndexedRandom;
 use rand::{Rng, SeedableRng};
 use weave_ipam::Answer;
 use weave_ipam::reclaim::ReclaimStep;
-use weave_proto::codec;
 use weave_proto::peer::ipam::{IpamPhase, IpamState};
-use weave_proto::peer::{Message, RosterCheck, WireVersion};
+use weave_proto::peer::{RosterCheck, RoutedBody};
 use weave_router::RosterStep;
 use weave_sim::cluster::Cluster;
 use weave_sim::world::NodeIndex;
@@ -261,10 +260,8 @@ fn only_a_node_confirms_the_addresses_of_a_machine() {
     let machine = cluster.add_outside_machine();
     cluster.run(30);
     let range = cluster.world.router(machine).expect("an agent").ipam().unsaved()[0];
-    let saved =
-        codec::encode(&Message::RosterCheck(RosterCheck::Saved(range)), WireVersion(1)).expect("a frame");
     for (sender, used) in [(other, 0), (0, 1)] {
-        cluster.world.send_message(sender, machine, &saved);
+        cluster.world.send_message(sender, machine, RoutedBody::RosterCheck(RosterCheck::Saved(range)));
         cluster.run(5);
         assert_eq!(used_addresses(&cluster, machine), used);
     }

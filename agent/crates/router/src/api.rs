@@ -8,7 +8,7 @@ use weave_ipam::{Answer, RequestError, RequestId};
 use weave_overlay::{EncryptionPolicy, Probe, SavedPath};
 use weave_proto::local::control::Failure;
 use weave_proto::peer::directory::ListedPeer;
-use weave_proto::peer::{Hello, Message, PodAddress, Refusal, SessionOffer};
+use weave_proto::peer::{Hello, MeshHandshake, Message, PodAddress, Refusal, SessionOffer};
 use weave_proto::{Nickname, PeerName};
 use weave_topology::{DialId, LinkId, Punch, SavedPeer, Target};
 
@@ -103,7 +103,7 @@ pub enum Output {
     /// Make the data plane close its sessions with this peer at once.
     CloseSessions(PeerName),
     /// Pass a message from another peer's data plane to this peer's.
-    TunnelMessage { from: PeerName, body: Vec<u8> },
+    Handshake { from: PeerName, message: MeshHandshake },
     /// Other nodes have these new pods. The API server may not know their addresses yet.
     PodAddresses(Vec<PodAddress>),
     /// Replace a peer's names and groups in the [`Directory`](weave_proto::peer::directory::Directory). `None` removes them.

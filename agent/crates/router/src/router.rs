@@ -29,8 +29,8 @@ use weave_proto::peer::directory::Entries;
 use weave_proto::peer::labels::NodeLabels;
 use weave_proto::peer::settings::ListedSettings;
 use weave_proto::peer::{
-    Digest, DirectoryMessage, Features, IpamUnicast, Message, PodAddress, RefusalCode, SpaceMessage, Summary,
-    TunnelUnicast,
+    Digest, DirectoryMessage, Features, IpamUnicast, Message, PodAddress, RefusalCode, RoutedBody,
+    SpaceMessage, Summary,
 };
 use weave_proto::{Cidr, PeerName};
 use weave_topology::{DialId, LinkId, LinkUp, LocalInfo, Reason, Target, Topology};
@@ -290,10 +290,9 @@ impl Router {
         }
     }
 
-    /// Sends a message to another peer's data plane through the mesh. It is lost if there is no route.
-    pub fn send_tunnel_message(&mut self, to: PeerName, body: Vec<u8>, now: Instant) {
-        let message = TunnelUnicast { src: self.me, dst: to, hops_left: TunnelUnicast::MAX_HOPS, body };
-        let _ = self.topology.send_unicast(message, Message::Routed);
+    /// Sends a message to another peer through the mesh. It is lost if there is no route.
+    pub fn send_routed(&mut self, to: PeerName, body: RoutedBody, now: Instant) {
+        self.topology.send_routed(to, body);
         self.run_until_idle(now);
     }
 
@@ -604,10 +603,11 @@ impl Router {
             Event::LinksChanged => self.unpublished.other = true,
             Event::IpamDiffers { link } => self.send_ipam_state(link),
             // Another agent with this identity may give away the same addresses. The sender asks another peer.
-            Event::Directed(IpamUnicast { body: SpaceMessage::SpaceRequest { .. }, .. })
+            Event::Space(IpamUnicast { body: SpaceMessage::SpaceRequest { .. }, .. })
                 if self.topology.duplicate_identity(now).is_some() => {}
-            Event::Directed(message) => self.on_space_message(message.src, message.body, now),
-            Event::Routed(message) => self.on_routed(message, now),
+            Event::Space(message) => self.on_space_message(message.src, message.body, now),
+            Event::Handshake { from, message } => self.on_handshake(from, message, now),
+            Event::RosterCheck { from, check } => self.on_roster_check(from, check, now),
             Event::Query(message) => self.queries.handle_message(message.src, message.body, now),
             Event::Offer { link, from, offer } => {
                 self.outputs.push_back(Output::Offer { link, peer: from, offer });

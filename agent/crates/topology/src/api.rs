@@ -9,8 +9,9 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 use weave_proto::peer::{
-    Advertisement, EncryptionTerms, Features, Hello, IpamUnicast, MAX_PEERS, Message, PodAddress,
-    QueryUnicast, Refusal, RefusalCode, SessionOffer, Signer, TunnelUnicast, UniverseId, WireVersion,
+    Advertisement, EncryptionTerms, Features, Hello, IpamUnicast, MAX_PEERS, MeshHandshake, Message,
+    PodAddress, QueryUnicast, Refusal, RefusalCode, RosterCheck, SessionOffer, Signer, UniverseId,
+    WireVersion,
 };
 use weave_proto::{Cidr, Nickname, PeerKey, PeerName, PeerUid};
 
@@ -209,9 +210,11 @@ pub enum Output {
     /// The neighbour on this link has a different state of the address allocator (`ipam`): send it this peer's state.
     IpamDiffers { link: LinkId },
     /// A message for this peer's allocator has arrived.
-    Directed(IpamUnicast),
-    /// A message for this peer's data plane has arrived.
-    Routed(TunnelUnicast),
+    Space(IpamUnicast),
+    /// A peer without a link has sent a message to this peer's data plane.
+    Handshake { from: PeerName, message: MeshHandshake },
+    /// A peer asks or confirms that the cluster has saved addresses.
+    RosterCheck { from: PeerName, check: RosterCheck },
     /// A message of a query has arrived.
     Query(QueryUnicast),
     /// A neighbour requires this encryption of the packets between the two peers' pods.

@@ -276,11 +276,11 @@ impl Topology {
             Message::Directed(unicast) => {
                 self.return_links.on_received(link, &unicast);
                 let received = self.receive_unicast(unicast, Message::Directed);
-                self.outputs.extend(received.map(Output::Directed));
+                self.outputs.extend(received.map(Output::Space));
             }
             Message::Routed(unicast) => {
                 if let Some(received) = self.receive_unicast(unicast, Message::Routed) {
-                    self.on_routed(received, now);
+                    self.on_routed(received.src, &received.body, now);
                 }
             }
             Message::Query(unicast) => {

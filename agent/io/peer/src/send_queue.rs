@@ -33,8 +33,8 @@ use weave_proto::peer::labels::NodeLabels;
 use weave_proto::peer::settings::ListedSettings;
 use weave_proto::peer::topology::MAX_ADVERTISEMENTS;
 use weave_proto::peer::{
-    Advertisement, Digest, EncryptionTerms, IpamState, IpamUnicast, Message, PodAnnouncement, QueryStep,
-    QueryUnicast, SessionOffer, Summary, TunnelUnicast, VersionStamp, VxlanSource,
+    Advertisement, Digest, EncryptionTerms, FrameUnicast, IpamState, IpamUnicast, Message, PodAnnouncement,
+    QueryStep, QueryUnicast, SessionOffer, Summary, VersionStamp, VxlanSource,
 };
 use weave_proto::{Ipv6Range, PeerKey, PeerName};
 
@@ -66,7 +66,7 @@ pub struct SendQueue {
     vxlan_source: Option<VxlanSource>,
     ipv6_range: Option<Ipv6Range>,
     offer: Option<SessionOffer>,
-    routed: VecDeque<TunnelUnicast>,
+    routed: VecDeque<FrameUnicast>,
     directed: VecDeque<IpamUnicast>,
     ipam: Option<Box<IpamState>>,
     donations: BTreeSet<Donation>,

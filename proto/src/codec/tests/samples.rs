@@ -22,9 +22,9 @@ use crate::peer::settings::ListedSettings;
 use crate::peer::topology::GossipVersion;
 use crate::peer::{
     AdvertisedLink, Advertisement, AdvertisementSignature, AnnouncementSignature, BareSignature, Digest,
-    EncryptionTerms, Features, HandshakeStep, Hello, Introduction, IpamState, IpamUnicast, MeshHandshake,
-    Message, PodAddress, PodAnnouncement, QueryMessage, QueryStep, QueryUnicast, Refusal, RefusalCode,
-    RosterCheck, SessionOffer, SpaceMessage, Summary, TunnelUnicast, UniverseId, VersionStamp, VxlanSource,
+    EncryptionTerms, Features, FrameUnicast, HandshakeStep, Hello, Introduction, IpamState, IpamUnicast,
+    MeshHandshake, Message, PodAddress, PodAnnouncement, QueryMessage, QueryStep, QueryUnicast, Refusal,
+    RefusalCode, RosterCheck, SessionOffer, SpaceMessage, Summary, UniverseId, VersionStamp, VxlanSource,
     WireVersion,
 };
 use crate::{Cidr, Nickname, PeerKey, PeerName, PeerUid};
@@ -103,8 +103,8 @@ fn offer() -> SessionOffer {
     SessionOffer { index: 0x0102_0304, suites: vec![1, 2, 3], queues: 2, port: 6785 }
 }
 
-fn routed() -> TunnelUnicast {
-    TunnelUnicast {
+fn routed() -> FrameUnicast {
+    FrameUnicast {
         src: name(1),
         dst: name(2),
         hops_left: IpamUnicast::MAX_HOPS,
@@ -348,7 +348,7 @@ pub(super) fn any_message() -> impl Strategy<Value = Message> {
             |(index, suites, queues, port)| Message::Offer(SessionOffer { index, suites, queues, port })
         ),
         (any_name(), any_name(), any::<u8>(), vec(any::<u8>(), 0..300)).prop_map(
-            |(src, dst, hops_left, body)| Message::Routed(TunnelUnicast { src, dst, hops_left, body })
+            |(src, dst, hops_left, body)| Message::Routed(FrameUnicast { src, dst, hops_left, body })
         ),
         (any_name(), vec(any_name(), 0..20), any::<u8>(), vec(any_pod(), 0..=32)).prop_map(
             |(src, dst, hops_left, announced)| {

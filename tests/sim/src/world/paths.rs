@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use weave_overlay::{Method, Path, Probe, ProbeReply, Transport, TransportEvent, Via};
 use weave_proto::PeerName;
+use weave_proto::peer::{HandshakeStep, MeshHandshake, RoutedBody};
 
 use super::{Event, Fault, NodeIndex, Step, World};
 
@@ -31,7 +32,8 @@ impl World {
             // Keys through the mesh need a handshake, which only a peer answers that expects one.
             let (with_keys, asked): (Vec<_>, Vec<_>) = (self.unlinked(at).into_iter())
                 .partition(|&to| self.unlinked(to).contains(&at) || self.has_session_on_demand(at, to));
-            asked.into_iter().for_each(|to| self.send_message(at, to, b"handshake"));
+            let request = RoutedBody::Handshake(MeshHandshake { attempt: 0, step: HandshakeStep::Request });
+            asked.into_iter().for_each(|to| self.send_message(at, to, request.clone()));
             let with_keys: Vec<_> = with_keys.into_iter().map(|to| self.name_of(to)).collect();
             let Some(agent) = &mut self.machines[at].agent else { continue };
             let linked: Vec<_> = agent.router.topology().links().map(|(peer, _)| peer).collect();
@@ -120,14 +122,14 @@ impl World {
         names.filter_map(|unlinked| self.node_of(unlinked.name)).collect()
     }
 
-    /// Sends a message from one data plane to another through the mesh.
-    pub fn send_message(&mut self, from: NodeIndex, to: NodeIndex, body: &[u8]) {
+    /// Sends a message from one agent to another through the mesh.
+    pub fn send_message(&mut self, from: NodeIndex, to: NodeIndex, body: RoutedBody) {
         let to = self.name_of(to);
-        self.drive(from, |router, now| router.send_tunnel_message(to, body.to_vec(), now));
+        self.drive(from, |router, now| router.send_routed(to, body, now));
     }
 
     /// Returns the messages that a data plane has received since the last call, with their senders.
-    pub fn take_messages(&mut self, at: NodeIndex) -> Vec<(NodeIndex, Vec<u8>)> {
+    pub fn take_messages(&mut self, at: NodeIndex) -> Vec<(NodeIndex, MeshHandshake)> {
         let agent = self.machines[at].agent.as_mut();
         let messages = agent.map(|agent| std::mem::take(&mut agent.messages)).unwrap_or_default();
         messages.into_iter().filter_map(|(from, body)| Some((self.node_of(from)?, body))).collect()

@@ -162,7 +162,7 @@ impl World {
             }
             Output::Probe(probe) => self.probe(at, probe),
             Output::UnlinkedPeers(unlinked) => agent.unlinked = unlinked,
-            Output::TunnelMessage { from, body } => agent.messages.push((from, body)),
+            Output::Handshake { from, message } => agent.messages.push((from, message)),
             Output::PodAddresses(pods) => agent.pods.extend(pods),
             Output::Listed(peer, Some(listed)) => drop(agent.directory.insert(peer, listed)),
             Output::Listed(peer, None) => drop(agent.directory.remove(&peer)),

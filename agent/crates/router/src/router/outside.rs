@@ -10,8 +10,8 @@ use std::time::{Duration, Instant};
 
 use weave_proto::peer::checkpoint::Base;
 use weave_proto::peer::ipam::IpamPhase;
-use weave_proto::peer::{Features, IpamState, Message, RosterCheck, TunnelUnicast, WireVersion};
-use weave_proto::{AddressRange, Nickname, PeerName, codec};
+use weave_proto::peer::{Features, IpamState, RosterCheck, RoutedBody};
+use weave_proto::{AddressRange, Nickname, PeerName};
 
 use super::Router;
 use super::keys::signers;
@@ -19,8 +19,6 @@ use crate::{OutsideMachines, StoreOp};
 
 /// Delay before a machine asks the next Node about its unsaved addresses. A container waits meanwhile.
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
-/// The version of the format of a [`RosterCheck`].
-const CHECK_VERSION: WireVersion = WireVersion(1);
 
 /// What a cluster stores about the machines outside it.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -157,20 +155,16 @@ impl Router {
         let Some(node) = next else { return false };
         self.outside.last_asked = Some(node);
         self.outside.next_check = Some(now + CHECK_INTERVAL);
-        self.send_roster_check(node, RosterCheck::Request(range));
+        self.topology.send_routed(node, RoutedBody::RosterCheck(RosterCheck::Request(range)));
         true
     }
 
-    /// Handles a message that the mesh has brought to this peer: a check of the roster, or one for the data plane.
-    pub(super) fn on_routed(&mut self, message: TunnelUnicast, now: Instant) {
-        let TunnelUnicast { src: from, body, .. } = message;
-        let Ok(Some(Message::RosterCheck(check))) = codec::decode_frame(CHECK_VERSION, &body) else {
-            return self.on_tunnel_message(from, body, now);
-        };
+    /// Answers a machine's request, or accepts a Node's confirmation. If either is lost, the machine asks again.
+    pub(super) fn on_roster_check(&mut self, from: PeerName, check: RosterCheck, now: Instant) {
         match check {
             RosterCheck::Request(range) => {
                 if self.outside.confirmed.get(&from).into_iter().flatten().any(|saved| saved.covers(range)) {
-                    self.send_roster_check(from, RosterCheck::Saved(range));
+                    self.topology.send_routed(from, RoutedBody::RosterCheck(RosterCheck::Saved(range)));
                 }
             }
             RosterCheck::Saved(range)
@@ -181,13 +175,6 @@ impl Router {
             }
             RosterCheck::Saved(_) => {}
         }
-    }
-
-    fn send_roster_check(&mut self, to: PeerName, check: RosterCheck) {
-        let Ok(body) = codec::encode(&Message::RosterCheck(check), CHECK_VERSION) else { return };
-        let message = TunnelUnicast { src: self.me, dst: to, hops_left: TunnelUnicast::MAX_HOPS, body };
-        // If the message is lost, the machine asks again.
-        let _ = self.topology.send_unicast(message, Message::Routed);
     }
 
     /// Notes whether a peer, or this one, says that it is outside.

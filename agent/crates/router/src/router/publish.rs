@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 
 use weave_overlay::PeerInfo;
 use weave_proto::local::cni::AttachmentKey;
-use weave_proto::peer::{EncryptionTerms, Features, Message};
+use weave_proto::peer::{EncryptionTerms, Features, MeshHandshake, Message};
 use weave_proto::{AddressRange, Cidr, PeerName};
 use weave_topology::LinkId;
 
@@ -179,7 +179,7 @@ impl Router {
     }
 
     /// Passes a message of another peer's data plane to that of this node.
-    pub(crate) fn on_tunnel_message(&mut self, from: PeerName, body: Vec<u8>, now: Instant) {
+    pub(crate) fn on_handshake(&mut self, from: PeerName, message: MeshHandshake, now: Instant) {
         // In a large mesh, a peer without a link asks for keys if it has encrypted traffic, or if VXLAN fails. This node must
         // probe, too.
         if self.topology.known_peer(from).is_some_and(|peer| self.topology.is_distant(peer)) {
@@ -190,7 +190,7 @@ impl Router {
             // The data plane answers only the peers that were published.
             self.publish_unlinked_peers(&BTreeSet::from([from]));
         }
-        self.outputs.push_back(Output::TunnelMessage { from, body });
+        self.outputs.push_back(Output::Handshake { from, message });
     }
 
     /// Updates the `changed` peers in the list of those that need keys through the mesh. Publishes the list if it now differs.

@@ -92,7 +92,7 @@ fn depends_on_store(output: &Output, me: PeerName) -> bool {
         | Output::Offer { .. }
         | Output::UnlinkedPeers(_)
         | Output::CloseSessions(_)
-        | Output::TunnelMessage { .. }
+        | Output::Handshake { .. }
         | Output::PodAddresses(_)
         | Output::Listed(..)
         | Output::LabelsChanged

@@ -18,9 +18,9 @@
 use std::net::SocketAddr;
 use std::time::Instant;
 
-use weave_proto::peer::{Features, Introduction, Message, TunnelUnicast, WireVersion};
+use weave_proto::peer::{Features, Introduction, RoutedBody};
 use weave_proto::ports::SLEEVE_PORT;
-use weave_proto::{PeerName, RateLimit, codec};
+use weave_proto::{PeerName, RateLimit};
 
 use super::Topology;
 use crate::links::Link;
@@ -35,8 +35,6 @@ const DIAL_STEP: u8 = 2 * (LAST_TTL - FIRST_TTL + 1);
 /// Limits the steps of all introductions, whoever has asked for them. The burst is enough if both ends begin for all pairs of a
 /// small mesh at once.
 pub(super) const STEP_LIMIT: RateLimit = RateLimit { per_second: 20, burst: 512 };
-/// The version of the message format.
-const VERSION: WireVersion = WireVersion(1);
 
 impl Topology {
     /// Takes the first step of the introductions that the connector needs.
@@ -46,18 +44,12 @@ impl Topology {
         }
     }
 
-    /// Handles a message that the mesh has brought to this peer: an introduction, or one for the data plane.
-    pub(super) fn on_routed(&mut self, message: TunnelUnicast, now: Instant) {
-        if let Ok(Some(Message::Introduction(Introduction { step }))) =
-            codec::decode_frame(VERSION, &message.body)
-        {
-            if step == 0 && self.connector.rounds.on_asked(now) {
-                self.connector.invalidate();
-            }
-            self.take_step(message.src, step.saturating_add(1), now);
-        } else {
-            self.outputs.push_back(Output::Routed(message));
+    /// Takes the step after the one that a peer has taken.
+    pub(super) fn on_introduction(&mut self, from: PeerName, step: u8, now: Instant) {
+        if step == 0 && self.connector.rounds.on_asked(now) {
+            self.connector.invalidate();
         }
+        self.take_step(from, step.saturating_add(1), now);
     }
 
     fn take_step(&mut self, peer: PeerName, step: u8, now: Instant) {
@@ -79,13 +71,9 @@ impl Topology {
             self.connector.addresses.on_introduced(peer, now);
             self.connector.invalidate();
         }
-        if step <= DIAL_STEP
-            && let Ok(body) = codec::encode(&Message::Introduction(Introduction { step }), VERSION)
-        {
-            let message =
-                TunnelUnicast { src: self.me(), dst: peer, hops_left: TunnelUnicast::MAX_HOPS, body };
+        if step <= DIAL_STEP {
             // If the message is lost, another introduction follows later.
-            let _ = self.send_unicast(message, Message::Routed);
+            self.send_routed(peer, RoutedBody::Introduction(Introduction { step }));
         }
     }
 

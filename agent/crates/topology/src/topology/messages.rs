@@ -9,8 +9,10 @@
 
 use std::time::Instant;
 
-use weave_proto::PeerName;
-use weave_proto::peer::{Advertisement, Digest, Message, RefusalCode, Summary, Unicast, VersionStamp};
+use weave_proto::peer::{
+    Advertisement, Digest, FrameUnicast, Message, RefusalCode, RoutedBody, Summary, Unicast, VersionStamp,
+};
+use weave_proto::{PeerName, codec};
 
 use super::Topology;
 use crate::hello::CLONE_REMEDY;
@@ -218,6 +220,34 @@ impl Topology {
             tracing::debug!(%error, "cannot forward a message");
         }
         None
+    }
+
+    /// Sends a message to another peer through the mesh. It is lost if there is no route.
+    pub fn send_routed(&mut self, to: PeerName, body: RoutedBody) {
+        match codec::encode_routed(body) {
+            Ok(body) => {
+                let message =
+                    FrameUnicast { src: self.me(), dst: to, hops_left: FrameUnicast::MAX_HOPS, body };
+                let _ = self.send_unicast(message, Message::Routed);
+            }
+            Err(error) => tracing::error!(%error, "cannot encode a routed message"),
+        }
+    }
+
+    /// Decodes a frame that the mesh has brought to this peer, and passes it to its module.
+    pub(super) fn on_routed(&mut self, from: PeerName, frame: &[u8], now: Instant) {
+        match codec::decode_routed(frame) {
+            Some(RoutedBody::Introduction(introduction)) => {
+                self.on_introduction(from, introduction.step, now)
+            }
+            Some(RoutedBody::Handshake(message)) => {
+                self.outputs.push_back(Output::Handshake { from, message })
+            }
+            Some(RoutedBody::RosterCheck(check)) => {
+                self.outputs.push_back(Output::RosterCheck { from, check })
+            }
+            None => tracing::debug!(peer = %from, "ignoring an invalid message through the mesh"),
+        }
     }
 
     pub(super) fn publish_own_advertisement(&mut self) {

@@ -14,7 +14,7 @@ use std::collections::BTreeMap;
 use std::time::Instant;
 
 use weave_proto::peer::pods::{MAX_PODS, MAX_RECEIVERS};
-use weave_proto::peer::{Message, PodAddress, PodAnnouncement, TunnelUnicast};
+use weave_proto::peer::{FrameUnicast, Message, PodAddress, PodAnnouncement};
 use weave_proto::{PeerName, RateLimit, TokenBucket};
 
 use super::Topology;
@@ -60,7 +60,7 @@ impl Topology {
         for pods in pods.chunks(MAX_PODS) {
             let signature = self.sign_pods(pods);
             for dst in peers.chunks(MAX_RECEIVERS) {
-                let (src, hops_left) = (self.me(), TunnelUnicast::MAX_HOPS);
+                let (src, hops_left) = (self.me(), FrameUnicast::MAX_HOPS);
                 let (dst, pods) = (dst.to_vec(), pods.to_vec());
                 self.send_announcement(&PodAnnouncement { src, dst, hops_left, pods, signature });
             }

@@ -398,7 +398,7 @@ fn forwarded_message_loses_a_hop_and_is_dropped_without_one() {
     assert!(forward(2, 3, 0).is_empty());
     assert!(forward(1, 3, 5).is_empty(), "the own message has come back");
     assert!(forward(2, 9, 5).is_empty(), "the destination is unreachable");
-    assert!(matches!(&forward(3, 1, 0)[..], [Output::Directed(_)]), "this is the destination");
+    assert!(matches!(&forward(3, 1, 0)[..], [Output::Space(_)]), "this is the destination");
 }
 
 #[test]

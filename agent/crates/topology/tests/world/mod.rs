@@ -319,7 +319,7 @@ impl World {
                     node.known.extend(known.into_iter().map(|peer| (peer.name, peer)))
                 }
                 Output::Notify(notice) => node.notices.push(notice),
-                Output::Directed(message) => node.received.push(message),
+                Output::Space(message) => node.received.push(message),
                 Output::PodAddresses { src, pods } => node.pods.push((src, pods)),
                 Output::Resolve(target) => {
                     let number =
@@ -333,7 +333,8 @@ impl World {
                 | Output::KeyForgotten(_)
                 | Output::LinksChanged
                 | Output::IpamDiffers { .. }
-                | Output::Routed(_)
+                | Output::Handshake { .. }
+                | Output::RosterCheck { .. }
                 | Output::Query(_)
                 | Output::Terms { .. }
                 | Output::DialTcp { .. }

@@ -28,8 +28,8 @@ use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
 use weave_peer::{HandshakeError, MeshOffer, MeshTls, MeshTrust, PeerCertificate, VerifiedPeer};
-use weave_proto::peer::{HandshakeStep, MeshHandshake, Message, WireVersion};
-use weave_proto::{Backoff, PeerName, codec};
+use weave_proto::peer::{HandshakeStep, MeshHandshake};
+use weave_proto::{Backoff, PeerName};
 use weave_router::UnlinkedPeer;
 use weave_sessions::sessions::SILENCE_TIMEOUT;
 
@@ -48,11 +48,8 @@ const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(1);
 /// Maximum number of handshakes that start at once. Each takes a millisecond, and a mesh may have hundreds of peers.
 const MAX_STARTS: usize = 32;
 
-/// The version of the message format.
-const VERSION: WireVersion = WireVersion(1);
-
-/// A message to send through the mesh: the receiver and the encoded body.
-pub(super) type MeshMessage = (PeerName, Vec<u8>);
+/// A message to send through the mesh, and its receiver.
+pub(super) type MeshMessage = (PeerName, MeshHandshake);
 
 pub(super) struct CompletedHandshake {
     pub(super) unlinked: UnlinkedPeer,
@@ -231,14 +228,14 @@ impl MeshHandshakes {
         let mut messages = Vec::new();
         for (&peer, entry) in due.take(MAX_STARTS) {
             entry.next_start = Some(now + entry.backoff.next_delay());
-            let body = if entry.is_initiator {
+            let message = if entry.is_initiator {
                 let attempt = u64::from_ne_bytes(weave_base::random::random_bytes());
                 entry.begin(attempt, self.trust.connect(offer(&entry.unlinked)), now);
                 entry.next_flight()
             } else {
-                frame(MeshHandshake { attempt: 0, step: HandshakeStep::Request })
+                Some(MeshHandshake { attempt: 0, step: HandshakeStep::Request })
             };
-            messages.extend(body.map(|body| (peer, body)));
+            messages.extend(message.map(|message| (peer, message)));
         }
         messages
     }
@@ -247,14 +244,10 @@ impl MeshHandshakes {
     pub(super) fn handle_message(
         &mut self,
         from: PeerName,
-        body: &[u8],
+        message: &MeshHandshake,
         offer: impl FnOnce(&UnlinkedPeer) -> MeshOffer,
         now: Instant,
     ) -> Progress {
-        let Ok(Some(Message::Handshake(message))) = codec::decode_frame(VERSION, body) else {
-            tracing::debug!(peer = %from, "ignoring an invalid message through the mesh");
-            return Progress::default();
-        };
         let Some(entry) = self.peers.get_mut(&from) else {
             tracing::debug!(peer = %from, "ignoring a handshake of an unknown peer");
             return Progress::default();
@@ -264,14 +257,14 @@ impl MeshHandshakes {
                 entry.on_request(now);
                 Progress::default()
             }
-            HandshakeStep::Flight { dialer: is_from_initiator, number, tls }
+            HandshakeStep::Flight { dialer: is_from_initiator, number, ref tls }
                 if is_from_initiator != entry.is_initiator =>
             {
                 let starts_handshake = is_from_initiator && number == 0;
                 if starts_handshake && entry.last_start.is_none_or(|last| now >= last + MIN_ANSWER_INTERVAL) {
                     entry.begin(message.attempt, self.trust.accept(offer(&entry.unlinked)), now);
                 }
-                entry.handle_flight(message.attempt, number, &tls)
+                entry.handle_flight(message.attempt, number, tls)
             }
             // The sender has claimed the wrong role.
             HandshakeStep::Request | HandshakeStep::Flight { .. } => Progress::default(),
@@ -306,8 +299,8 @@ impl PeerHandshake {
         }
     }
 
-    /// Returns the next TLS flight of the running handshake, as the body of a message.
-    fn next_flight(&mut self) -> Option<Vec<u8>> {
+    /// Returns the next TLS flight of the running handshake.
+    fn next_flight(&mut self) -> Option<MeshHandshake> {
         let running = self.running.as_mut()?;
         let tls = running.tls.write_flight();
         if tls.is_empty() {
@@ -315,7 +308,7 @@ impl PeerHandshake {
         }
         let step = HandshakeStep::Flight { dialer: self.is_initiator, number: running.flights_sent, tls };
         running.flights_sent = running.flights_sent.saturating_add(1);
-        frame(MeshHandshake { attempt: running.attempt, step })
+        Some(MeshHandshake { attempt: running.attempt, step })
     }
 
     fn fail(&mut self, error: &HandshakeError) {
@@ -336,7 +329,7 @@ impl PeerHandshake {
         running.flights_received += 1;
         let peer_offer = running.tls.read_flight(flight);
         // If reading failed, the answer is an alert.
-        let answer = self.next_flight().map(|body| (self.unlinked.name, body));
+        let answer = self.next_flight().map(|message| (self.unlinked.name, message));
         let mut completed = None;
         match peer_offer {
             Ok(None) => {}
@@ -362,12 +355,6 @@ impl PeerHandshake {
             verified,
         })
     }
-}
-
-/// Encodes a message. Returns `None` if it is too long, which does not happen with TLS and these certificates.
-fn frame(message: MeshHandshake) -> Option<Vec<u8>> {
-    let frame = codec::encode(&Message::Handshake(message), VERSION);
-    frame.inspect_err(|error| tracing::error!(%error, "cannot encode a handshake message")).ok()
 }
 
 #[cfg(test)]

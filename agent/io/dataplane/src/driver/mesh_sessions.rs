@@ -10,6 +10,7 @@ use std::time::Instant;
 
 use weave_peer::MeshOffer;
 use weave_proto::PeerName;
+use weave_proto::peer::MeshHandshake;
 use weave_router::UnlinkedPeer;
 use weave_sessions::offers::{OfferParams, SessionEnds, SessionInputs};
 use weave_sessions::sessions::Sessions;
@@ -57,19 +58,19 @@ impl Driver {
     pub(super) fn start_handshakes(&mut self, now: Instant) {
         let Ok(tunnel) = &self.tunnel else { return };
         let offer = offer_maker(self.offer_params(tunnel), &self.sessions, &mut self.underlay);
-        for (to, body) in self.mesh_handshakes.poll(offer, now) {
-            self.emit(DriverEvent::TunnelMessage(to, body));
+        for (to, message) in self.mesh_handshakes.poll(offer, now) {
+            self.emit(DriverEvent::Handshake(to, message));
         }
     }
 
     /// Handles a message that a peer's data plane sent through the mesh.
-    pub(super) fn on_tunnel_message(&mut self, from: PeerName, body: &[u8]) {
+    pub(super) fn on_handshake(&mut self, from: PeerName, message: &MeshHandshake) {
         let Ok(tunnel) = &self.tunnel else { return };
         let now = Instant::now();
         let offer = offer_maker(self.offer_params(tunnel), &self.sessions, &mut self.underlay);
-        let Progress { answer, completed } = self.mesh_handshakes.handle_message(from, body, offer, now);
-        if let Some((to, body)) = answer {
-            self.emit(DriverEvent::TunnelMessage(to, body));
+        let Progress { answer, completed } = self.mesh_handshakes.handle_message(from, message, offer, now);
+        if let Some((to, message)) = answer {
+            self.emit(DriverEvent::Handshake(to, message));
         }
         match completed {
             Some(completed) => self.open_mesh_session(&completed, now),

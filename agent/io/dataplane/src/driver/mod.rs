@@ -44,7 +44,7 @@ use weave_node::net::UnderlayWatch;
 use weave_overlay::{ForwardingTable, Probe, ProbeReply, TransportEvent};
 use weave_peer::{DataConnectionEvent, LinkKeys, MeshTrust};
 use weave_proto::local::status::SessionStatus;
-use weave_proto::peer::{Message, SessionOffer};
+use weave_proto::peer::{MeshHandshake, Message, SessionOffer};
 use weave_proto::ports::SLEEVE_PORT;
 use weave_proto::{PeerKey, PeerName};
 use weave_router::UnlinkedPeer;
@@ -141,11 +141,11 @@ pub enum DriverCommand {
     /// Closes the sessions with a peer at once, because another key may get its name.
     CloseSessions(PeerName),
     /// The data plane of a peer has sent a message through the mesh.
-    TunnelMessage {
+    Handshake {
         /// The sender. Not authenticated.
         from: PeerName,
-        /// The encoded message.
-        body: Vec<u8>,
+        /// A step of the handshake.
+        message: MeshHandshake,
     },
     /// Sends a probe.
     Probe(Probe),
@@ -159,7 +159,7 @@ pub enum DriverEvent {
     /// A message to send on a link.
     Link(LinkId, Message),
     /// A message to send to a peer through the mesh.
-    TunnelMessage(PeerName, Vec<u8>),
+    Handshake(PeerName, MeshHandshake),
     /// A peer without a link sends its VXLAN packets from this address.
     VxlanSource(PeerName, IpAddr),
     /// A transport to a peer is up or down. A transport is what carries records or VXLAN packets to the peer.
@@ -358,7 +358,7 @@ impl Driver {
             },
             DriverCommand::UnlinkedPeers(unlinked) => self.on_unlinked_peers(unlinked),
             DriverCommand::CloseSessions(peer) => self.close_sessions(peer),
-            DriverCommand::TunnelMessage { from, body } => self.on_tunnel_message(from, &body),
+            DriverCommand::Handshake { from, message } => self.on_handshake(from, &message),
             DriverCommand::Probe(probe) => self.send_probe(probe),
             DriverCommand::Table(table) => {
                 self.table = table;

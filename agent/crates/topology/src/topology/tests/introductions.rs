@@ -2,7 +2,7 @@
 
 use weave_proto::codec::{self, advertisement_text};
 use weave_proto::local::status::{NatKind, Obstacle};
-use weave_proto::peer::{AdvertisementSignature, Introduction, TunnelUnicast, WireVersion};
+use weave_proto::peer::{AdvertisementSignature, FrameUnicast, Introduction, WireVersion};
 
 use super::*;
 use crate::rounds::{QUIET_TIME, ROUND_INTERVAL};
@@ -29,7 +29,7 @@ fn sending_from(local: SocketAddr, config: Config, features: Features, now: Inst
 
 fn receive_step(topology: &mut Topology, step: u8, now: Instant) {
     let body = codec::encode(&Message::Introduction(Introduction { step }), WireVersion(1)).unwrap();
-    let message = Message::Routed(TunnelUnicast { src: name(3), dst: name(1), hops_left: 5, body });
+    let message = Message::Routed(FrameUnicast { src: name(3), dst: name(1), hops_left: 5, body });
     topology.handle_message(LinkId(2), message, now).unwrap();
 }
 

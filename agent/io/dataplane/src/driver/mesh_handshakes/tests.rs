@@ -46,7 +46,7 @@ struct World {
     /// The peer with the lower name comes first.
     ends: [End; 2],
     now: Instant,
-    in_flight: VecDeque<(usize, Vec<u8>)>,
+    in_flight: VecDeque<(usize, MeshHandshake)>,
     /// How many of the next messages are dropped.
     drop_next: usize,
     sent: usize,
@@ -83,7 +83,7 @@ impl World {
         }
     }
 
-    fn deliver(&mut self, to: usize, body: &[u8]) {
+    fn deliver(&mut self, to: usize, body: &MeshHandshake) {
         let from = self.ends[1 - to].identity.name();
         let (now, end) = (self.now, &mut self.ends[to]);
         end.index += 1;
@@ -313,10 +313,6 @@ fn rate_of_answered_handshakes_is_limited_and_unknown_peers_are_ignored() {
         let body = handshakes.poll(|_| offer(1), now).remove(0).1;
         answered += usize::from(
             world.ends[1].handshakes.handle_message(name, &body, |_| offer(2), now).answer.is_some(),
-        );
-        let malformed = [&body[..7], &[attempt; 40]].concat();
-        assert!(
-            world.ends[1].handshakes.handle_message(name, &malformed, |_| offer(2), now).answer.is_none()
         );
         let stranger = PeerName::from_bits([2, 9, 9, 9, 9, attempt]);
         assert!(world.ends[1].handshakes.handle_message(stranger, &body, |_| offer(2), now).answer.is_none());
