@@ -33,7 +33,7 @@ use crate::rounds::{QUIET_TIME, Rounds};
 use crate::sparse::{self, Sparse};
 use crate::target_resolver::TargetResolver;
 use crate::tcp_targets::TcpTargets;
-use crate::{Config, DialId, Notice, Output, Reason, SavedPeer, Target, link_limit};
+use crate::{Config, DialId, Direction, Notice, Output, Reason, SavedPeer, Target, link_limit};
 
 /// The maximum number of attempts at the same time. A handshake takes a millisecond of CPU time, so this many finish long
 /// before the first one times out.
@@ -394,7 +394,7 @@ impl Connector {
             let delay = address_delay + self.sparse.first_delay(priority, dialer_delay);
             // An address that is also a target keeps that intent, and only gets the peer.
             let needs_introduction =
-                view.snapshot.graph.is_reachable(peer) && view.needs_introduction(peer, addr);
+                view.snapshot.graph().is_reachable(peer) && needs_introduction(view, peer, addr);
             let intent = DialIntent { delay, needs_introduction, ..DialIntent::new(priority, None) };
             intents.entry(addr).or_insert(intent).peer.get_or_insert(peer);
         }
@@ -406,7 +406,7 @@ impl Connector {
     fn hidden_peers(&self, view: MeshView<'_>) -> BTreeMap<SocketAddr, PeerName> {
         let is_hidden = |peer: &&SavedPeer| {
             (peer.features.has(Features::BEHIND_NAT) || peer.features.has(Features::USES_TCP))
-                && view.snapshot.graph.is_reachable(peer.name)
+                && view.snapshot.graph().is_reachable(peer.name)
         };
         let private = view.peers.saved.expected().filter(is_hidden);
         let mut hidden: BTreeMap<_, _> =
@@ -429,9 +429,9 @@ impl Connector {
                 && !view.links.has_udp(peer.name)
                 && (view.links.has(peer.name) || self.sparse.may_dial(peer.name, peer.features))
         };
-        let own = view.snapshot.addresses_of(self.me, view.peers);
+        let own = view.snapshot.read_addresses(self.me, view.peers);
         for &SavedPeer { name, .. } in view.peers.saved.expected().filter(is_wanted) {
-            let seen = view.snapshot.addresses.get(&name).map_or(&[][..], Vec::as_slice);
+            let seen = view.snapshot.addresses(name).unwrap_or_default();
             let is_behind_same_nat = seen.iter().any(|addr| own.iter().any(|own| own.ip() == addr.ip()));
             let local = if is_behind_same_nat { view.peers.local_address(name) } else { None };
             for (&addr, position) in local.iter().chain(seen).zip(0..) {
@@ -470,4 +470,14 @@ impl Connector {
         // Even a needed link is refused if the advertisement has no room for it, because the mesh would not know of it.
         links >= MAX_ADVERTISED_LINKS || (is_at_limit && !link_limit::is_needed(self.me, peer, view.snapshot))
     }
+}
+
+/// Returns whether packets to a reachable peer at `addr` must wait for an introduction (`topology/introductions.rs`). That is
+/// so if the peer sends from another address. An introduction is harmless if the cause is no NAT, but a second address.
+pub(crate) fn needs_introduction(view: MeshView<'_>, peer: PeerName, addr: SocketAddr) -> bool {
+    // An introduction does not help with a peer that this one has dialled. If the link uses UDP, the NAT is open already. If it
+    // uses TCP, that peer knows no UDP address of this one for which it could open its NAT.
+    let is_dialled = view.links.to(peer).is_some_and(|link| link.direction == Direction::Outbound);
+    let is_translated = view.peers.local_address(peer).is_some_and(|local| local != addr);
+    addr.is_ipv4() && is_translated && !is_dialled
 }

@@ -104,7 +104,7 @@ pub(crate) struct Gossip {
     digests: BTreeSet<LinkId>,
     summaries: BTreeSet<LinkId>,
     requests: BTreeMap<PeerName, Request>,
-    pub(crate) is_mesh_large: bool,
+    is_mesh_large: bool,
     next_news: Instant,
     next_round: Instant,
     rounds: u32,
@@ -124,6 +124,10 @@ impl Gossip {
             next_round: now + with_jitter(DIGEST_INTERVAL, rng),
             rounds: 0,
         }
+    }
+
+    pub(crate) const fn set_mesh_large(&mut self, is_large: bool) {
+        self.is_mesh_large = is_large;
     }
 
     /// Informs a neighbour of another peer's new advertisement.

@@ -14,6 +14,7 @@
 //!   link_limit.rs     choice of links under a limit   status.rs             views for `weave status`
 //!   link_lists.rs     all links, for `weave status`   sparse.rs             choice of links in a large mesh
 //!   tcp_targets.rs    when to dial by TCP             rounds.rs             when to try again through NAT
+//!   change_reports.rs what the router must look at    identity_conflicts.rs other agents with this peer's key
 //! ```
 //!
 //! [`Topology`] joins them. It is a state machine without clock, sockets or threads. Pass each event to a `handle_*` method,
@@ -33,9 +34,11 @@
 mod address_book;
 mod api;
 mod backoff;
+mod change_reports;
 mod connector;
 mod gossip;
 mod hello;
+mod identity_conflicts;
 mod link_limit;
 mod link_lists;
 mod links;

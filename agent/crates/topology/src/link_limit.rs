@@ -22,10 +22,12 @@ use std::net::{IpAddr, SocketAddr};
 use std::num::NonZeroUsize;
 use std::time::{Duration, Instant};
 
+use rand::Rng;
 use weave_proto::hash::mix;
 use weave_proto::peer::{Refusal, RefusalCode};
 use weave_proto::{Nickname, PeerName};
 
+use crate::backoff::with_jitter;
 use crate::links::Link;
 use crate::mesh_snapshot::{MeshSnapshot, MeshView};
 
@@ -33,7 +35,30 @@ use crate::mesh_snapshot::{MeshSnapshot, MeshView};
 /// with its neighbours in the circle.
 pub(crate) const MIN_LINK_AGE: Duration = Duration::from_secs(10);
 /// The interval between two rounds of closing links. In this time, all peers learn of the closed links.
-pub(crate) const SHED_INTERVAL: Duration = Duration::from_secs(5);
+const SHED_INTERVAL: Duration = Duration::from_secs(5);
+
+/// Says when to close surplus links. It runs only while this peer is above its limit.
+#[derive(Debug, Default)]
+pub(crate) struct ShedTimer(Option<Instant>);
+
+impl ShedTimer {
+    pub(crate) fn update(&mut self, is_above_limit: bool, rng: &mut impl Rng, now: Instant) {
+        if !is_above_limit {
+            self.0 = None;
+        } else if self.0.is_none() {
+            self.0 = Some(now + with_jitter(SHED_INTERVAL, rng));
+        }
+    }
+
+    pub(crate) const fn due(&self) -> Option<Instant> {
+        self.0
+    }
+
+    /// Stops the timer if it has expired. Returns whether it has.
+    pub(crate) fn take_due(&mut self, now: Instant) -> bool {
+        self.0.take_if(|at| *at <= now).is_some()
+    }
+}
 
 /// Returns how many more links a peer may dial.
 pub(crate) fn allowance(limit: Option<NonZeroUsize>, links: usize) -> usize {
@@ -42,12 +67,12 @@ pub(crate) fn allowance(limit: Option<NonZeroUsize>, links: usize) -> usize {
 
 /// Returns whether a link with `other` is allowed above the limit: rules 1 and 3.
 pub(crate) fn is_needed(me: PeerName, other: PeerName, snapshot: &MeshSnapshot) -> bool {
-    !snapshot.graph.is_reachable(other) || snapshot.circle.are_neighbours(me, other)
+    !snapshot.graph().is_reachable(other) || snapshot.circle().are_neighbours(me, other)
 }
 
 /// Returns whether a peer has both its links in the circle.
 pub(crate) fn has_circle_links(peer: PeerName, snapshot: &MeshSnapshot) -> bool {
-    snapshot.circle.neighbours(peer).into_iter().all(|neighbour| snapshot.graph.has_link(peer, neighbour))
+    snapshot.circle().neighbours(peer).into_iter().all(|neighbour| snapshot.graph().has_link(peer, neighbour))
 }
 
 /// Returns the peers whose links to close now: rule 4. Peers with many links come first. `tie_breaker` orders peers with
@@ -68,10 +93,10 @@ pub(crate) fn links_to_close(
         now >= link.since + MIN_LINK_AGE
             && tie_breaker(link.peer()).is_some()
             && has_circle_links(link.peer())
-            && !snapshot.circle.are_neighbours(me, link.peer())
+            && !snapshot.circle().are_neighbours(me, link.peer())
     };
     let mut candidates: Vec<PeerName> = links.in_use().filter(may_close).map(Link::peer).collect();
-    candidates.sort_by_key(|&peer| (Reverse(snapshot.graph.degree(peer)), tie_breaker(peer)));
+    candidates.sort_by_key(|&peer| (Reverse(snapshot.graph().degree(peer)), tie_breaker(peer)));
     candidates.truncate(surplus.div_ceil(4));
     candidates
 }

@@ -2,16 +2,16 @@
 //!
 //! Every new advertisement changes the graph a little. The snapshot is updated at once after a quiet time, and otherwise at most
 //! every [`MIN_INTERVAL`], or [`LARGE_MIN_INTERVAL`]. Only links that both ends report count, because a peer may invent others.
-//!
-//! A peer's *witnesses* are its reachable neighbours. Their advertisements say at which addresses they see it.
 
-use std::collections::{BTreeMap, BTreeSet};
+mod seen_addresses;
+
+use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
 use weave_proto::PeerName;
 
-use crate::Direction;
+use self::seen_addresses::{SeenAddresses, read_witnesses};
 use crate::links::Links;
 use crate::name_circle::NameCircle;
 use crate::peers::{Peers, link_to};
@@ -25,19 +25,13 @@ const LARGE_MIN_INTERVAL: Duration = Duration::from_millis(500);
 const INTERVAL_PER_LINK: Duration = Duration::from_micros(2);
 /// The number of links that are read in one step, which takes about a millisecond.
 const LINKS_PER_STEP: usize = 5_000;
-/// The maximum number of addresses to try per peer. Nodes have few interfaces, but a broken NAT may report many addresses.
-const MAX_ADDRESSES: usize = 3;
-/// The maximum number of neighbours whose advertisements are searched for a peer's addresses. Most of them report the same ones.
-const MAX_WITNESSES: usize = 16;
 
 #[derive(Debug, Default)]
 pub(crate) struct MeshSnapshot {
-    pub(crate) graph: Graph,
-    /// All reachable peers and this one.
-    pub(crate) circle: NameCircle,
-    /// The addresses at which others see each peer, the best first.
-    pub(crate) addresses: BTreeMap<PeerName, Vec<SocketAddr>>,
-    pub(crate) is_mesh_large: bool,
+    graph: Graph,
+    circle: NameCircle,
+    addresses: SeenAddresses,
+    is_mesh_large: bool,
     /// The earliest time of the next update. `None` before the first one.
     next_update: Option<Instant>,
     outdated: bool,
@@ -52,8 +46,6 @@ struct Update {
     unread: BTreeSet<PeerName>,
     /// The peers whose links, route, relays or addresses may have changed.
     changed: BTreeSet<PeerName>,
-    /// The peers that a neighbour may see at another address.
-    readdressed: BTreeSet<PeerName>,
 }
 
 /// The present state of the mesh. Links are always up to date, the snapshot may be older.
@@ -64,18 +56,30 @@ pub(crate) struct MeshView<'a> {
     pub(crate) snapshot: &'a MeshSnapshot,
 }
 
-impl MeshView<'_> {
-    /// Returns whether packets to a reachable peer at `addr` must wait for an introduction (`topology/introductions.rs`). That is
-    /// so if the peer sends from another address. An introduction is harmless if the cause is no NAT, but a second address.
-    pub(crate) fn needs_introduction(&self, peer: PeerName, addr: SocketAddr) -> bool {
-        // This peer has reached such a peer by TCP, and has no UDP address yet for which that one could open its NAT.
-        let is_dialled = self.links.to(peer).is_some_and(|link| link.direction == Direction::Outbound);
-        let is_translated = self.peers.local_address(peer).is_some_and(|local| local != addr);
-        addr.is_ipv4() && is_translated && !is_dialled
-    }
-}
-
 impl MeshSnapshot {
+    pub(crate) const fn graph(&self) -> &Graph {
+        &self.graph
+    }
+
+    /// Returns all reachable peers and this one.
+    pub(crate) const fn circle(&self) -> &NameCircle {
+        &self.circle
+    }
+
+    /// Returns the addresses at which others saw another peer at the last update, the best first. `None` if there are none.
+    pub(crate) fn addresses(&self, peer: PeerName) -> Option<&[SocketAddr]> {
+        self.addresses.get(peer)
+    }
+
+    /// Like [`Self::addresses`], but reads the newest advertisements, and also works for this peer.
+    pub(crate) fn read_addresses(&self, peer: PeerName, peers: &Peers) -> Vec<SocketAddr> {
+        read_witnesses(peer, &self.graph, peers)
+    }
+
+    pub(crate) const fn set_mesh_large(&mut self, is_large: bool) {
+        self.is_mesh_large = is_large;
+    }
+
     /// Makes an update due.
     pub(crate) const fn invalidate(&mut self) {
         self.outdated = true;
@@ -114,7 +118,7 @@ impl MeshSnapshot {
             return None;
         }
         self.delay_next_update(peers, now);
-        Some(self.finish(me, peers, update))
+        Some(self.finish(me, peers, update.changed))
     }
 
     /// Begins an update with this peer's own links, which need no confirmation.
@@ -125,32 +129,22 @@ impl MeshSnapshot {
             // `other` has become a possible relay to its neighbours, or is none any more.
             changed.extend(self.graph.neighbours(other).chain([other]));
         }
-        Update { begun: now, unread: peers.take_relinked(), changed, readdressed: BTreeSet::new() }
+        Update { begun: now, unread: peers.take_relinked(), changed }
     }
 
     /// Computes the routes and addresses that follow from the new graph. Returns the peers that may have changed.
-    fn finish(&mut self, me: PeerName, peers: &Peers, update: Update) -> BTreeSet<PeerName> {
-        let Update { mut changed, mut readdressed, .. } = update;
+    fn finish(&mut self, me: PeerName, peers: &Peers, mut changed: BTreeSet<PeerName>) -> BTreeSet<PeerName> {
         if !changed.is_empty() {
             let RouteChanges { reachability, rerouted } = self.graph.update_routes(me);
             if !reachability.is_empty() {
                 self.circle = NameCircle::new(self.graph.reachable_peers(), me);
             }
             // Only reachable peers count as witnesses. So the addresses of their neighbours may change with their reachability.
-            readdressed.extend(reachability.iter().flat_map(|&peer| self.graph.neighbours(peer)));
-            readdressed.extend(&changed);
+            self.addresses.invalidate(reachability.iter().flat_map(|&peer| self.graph.neighbours(peer)));
+            self.addresses.invalidate(changed.iter().copied());
             changed.extend(reachability.into_iter().chain(rerouted));
         }
-        for peer in readdressed.into_iter().filter(|&peer| peer != me) {
-            let addresses = self.addresses_of(peer, peers);
-            let old = self.addresses.remove(&peer).unwrap_or_default();
-            if old != addresses {
-                changed.insert(peer);
-            }
-            if !addresses.is_empty() {
-                self.addresses.insert(peer, addresses);
-            }
-        }
+        changed.extend(self.addresses.refresh(me, &self.graph, peers));
         changed.remove(&me);
         changed
     }
@@ -168,7 +162,7 @@ impl MeshSnapshot {
         let relinked = self.graph.set_links(peer, &reported, confirms);
         let read = 1 + reported.len() + relinked.len();
         update.changed.extend(relinked.into_iter().chain([peer]));
-        update.readdressed.extend(self.graph.neighbours(peer));
+        self.addresses.invalidate(self.graph.neighbours(peer));
         read
     }
 
@@ -178,23 +172,6 @@ impl MeshSnapshot {
         let reported = u32::try_from(links).unwrap_or(u32::MAX);
         let least = if self.is_mesh_large { LARGE_MIN_INTERVAL } else { MIN_INTERVAL };
         self.next_update = Some(now + least.max(INTERVAL_PER_LINK.saturating_mul(reported)));
-    }
-
-    /// Returns the addresses at which reachable neighbours of `peer` see it. Addresses that a neighbour has dialled come
-    /// first, because they have worked at least once.
-    pub(crate) fn addresses_of(&self, peer: PeerName, peers: &Peers) -> Vec<SocketAddr> {
-        let witnesses = self.graph.neighbours(peer).filter(|&witness| self.graph.is_reachable(witness));
-        let links = witnesses.filter_map(|witness| link_to(peers.advertisement(witness)?, peer));
-        let udp = links.filter_map(|link| Some((!link.outbound, link.udp_addr()?)));
-        let mut seen: Vec<(bool, SocketAddr)> = udp.take(MAX_WITNESSES).collect();
-        seen.sort_unstable();
-        let mut addresses: Vec<SocketAddr> = Vec::new();
-        for (_, addr) in seen {
-            if addresses.len() < MAX_ADDRESSES && !addresses.contains(&addr) {
-                addresses.push(addr);
-            }
-        }
-        addresses
     }
 }
 

@@ -18,7 +18,7 @@ use weave_proto::hash::fnv1a;
 pub(crate) const MAX_RELAYS: usize = 2;
 
 /// The links that both ends report, and the routes of one peer.
-#[derive(Debug, Default)]
+#[derive(Debug, Clone, Default)]
 pub(crate) struct Graph {
     /// The position in `nodes` of each peer that has links.
     positions: BTreeMap<PeerName, usize>,
@@ -27,7 +27,7 @@ pub(crate) struct Graph {
     vacant: Vec<usize>,
 }
 
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 struct Node {
     name: PeerName,
     /// The positions of its neighbours, sorted by their names.

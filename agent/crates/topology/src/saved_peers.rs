@@ -14,6 +14,10 @@ use crate::SavedPeer;
 /// How long a lost peer is dialled at its last known address.
 pub(crate) const SEARCH_TIMEOUT: Duration = Duration::from_secs(3600);
 
+/// The minimum interval between two writes of the known peers, because a mesh that starts changes them often. A new path to
+/// a peer's pods does not wait for it. If a crash lost a path in use, the next start would interrupt the traffic.
+const PERSIST_INTERVAL: Duration = Duration::from_secs(1);
+
 /// Whether to dial a peer at its last known address.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum SearchState {
@@ -36,6 +40,7 @@ pub(crate) struct SavedPeers {
     unsaved: BTreeSet<PeerName>,
     /// An address that leads to a peer's pods is among the changes.
     path_unsaved: bool,
+    last_write: Option<Instant>,
 }
 
 impl SavedPeers {
@@ -139,17 +144,32 @@ impl SavedPeers {
         self.unsaved.remove(&name);
     }
 
-    pub(crate) fn has_unsaved(&self) -> bool {
+    /// Returns when to call [`Self::take_due`]. `None` if no change waits.
+    pub(crate) fn next_write(&self) -> Option<Instant> {
+        self.last_write.filter(|_| self.has_unsaved()).map(|last| last + PERSIST_INTERVAL)
+    }
+
+    /// Returns the changed peers if it is time to store them.
+    pub(crate) fn take_due(&mut self, now: Instant) -> Option<Vec<SavedPeer>> {
+        let is_due = self.has_unsaved() && self.next_write().is_none_or(|at| at <= now);
+        if !is_due && !self.has_unsaved_path() {
+            return None;
+        }
+        self.last_write = Some(now);
+        Some(self.take_unsaved())
+    }
+
+    fn has_unsaved(&self) -> bool {
         !self.unsaved.is_empty()
     }
 
     /// Returns whether an address that leads to a peer's pods is not stored yet. If the agent died now, the next start would
     /// interrupt the traffic to them.
-    pub(crate) const fn has_unsaved_path(&self) -> bool {
+    const fn has_unsaved_path(&self) -> bool {
         self.path_unsaved
     }
 
-    pub(crate) fn take_unsaved(&mut self) -> Vec<SavedPeer> {
+    fn take_unsaved(&mut self) -> Vec<SavedPeer> {
         self.path_unsaved = false;
         let names = std::mem::take(&mut self.unsaved);
         names.iter().filter_map(|name| Some(self.peers.get(name)?.peer.clone())).collect()

@@ -121,7 +121,7 @@ impl Sparse {
         if !self.is_large() {
             return;
         }
-        let reached = snapshot.circle.len();
+        let reached = snapshot.circle().len();
         // All peers of the sample may be down or cut off. So a peer that reaches little of the mesh takes another sample from
         // time to time.
         let reaches_half = 2 * reached >= self.sparse_peers.max(targets);
@@ -129,7 +129,7 @@ impl Sparse {
             self.salt = tie_breaker(self.salt, self.me);
             self.sampled_at = now;
         }
-        self.circle = snapshot.circle.neighbours(self.me);
+        self.circle = snapshot.circle().neighbours(self.me);
         self.pause_after_growth(reached, now);
         self.choose_relays(view, failed);
     }
@@ -150,9 +150,9 @@ impl Sparse {
     /// Chooses relays to the needed peers whose last attempt has `failed`.
     fn choose_relays(&mut self, MeshView { links, snapshot, .. }: MeshView<'_>, failed: &BTreeSet<PeerName>) {
         for &peer in self.needed.intersection(failed) {
-            if snapshot.graph.is_reachable(peer) && !links.has(peer) {
+            if snapshot.graph().is_reachable(peer) && !links.has(peer) {
                 let mut relays: Vec<_> =
-                    snapshot.graph.neighbours(peer).filter(|&it| it != self.me).collect();
+                    snapshot.graph().neighbours(peer).filter(|&it| it != self.me).collect();
                 // Neighbours of this peer come first, and peers that cannot be dialled last.
                 relays.sort_by_key(|&it| (!links.has(it), failed.contains(&it), tie_breaker(self.salt, it)));
                 self.relays.extend(relays.iter().take(MAX_RELAYS));
@@ -246,7 +246,7 @@ impl Sparse {
         if self.is_large() {
             for peer in view.peers.saved.expected() {
                 if let Some(at_target) = peer.underlay.and_then(|addr| found.get_mut(&addr))
-                    && view.snapshot.graph.is_reachable(peer.name)
+                    && view.snapshot.graph().is_reachable(peer.name)
                 {
                     *at_target = Some(peer.name);
                 }
@@ -258,7 +258,7 @@ impl Sparse {
     /// Returns why to dial a peer without a link. `peer` is `None` for a target whose peer is not known yet.
     pub(crate) fn priority(&self, peer: Option<PeerName>, view: MeshView<'_>) -> DialPriority {
         let MeshView { peers, snapshot, .. } = view;
-        let Some(peer) = peer.filter(|&peer| snapshot.graph.is_reachable(peer)) else {
+        let Some(peer) = peer.filter(|&peer| snapshot.graph().is_reachable(peer)) else {
             return if self.is_large() { DialPriority::Search } else { DialPriority::Required };
         };
         if link_limit::is_needed(self.me, peer, snapshot) || self.relays.contains(&peer) {

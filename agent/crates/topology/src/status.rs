@@ -78,9 +78,9 @@ impl Topology {
 
     /// Returns the neighbours that may relay packets to a peer: those with a link to it, or else the next hop.
     pub fn relays(&self, peer: PeerName) -> Vec<PeerName> {
-        let mut relays = self.snapshot.graph.relays(self.me(), peer);
+        let mut relays = self.snapshot.graph().relays(self.me(), peer);
         if relays.is_empty() {
-            relays.extend(self.snapshot.graph.next_hop(peer).map(|hop| hop.via).filter(|&via| via != peer));
+            relays.extend(self.snapshot.graph().next_hop(peer).map(|hop| hop.via).filter(|&via| via != peer));
         }
         relays
     }
@@ -145,7 +145,7 @@ impl Topology {
     /// Returns a text for the operator if another running agent has this peer's identity. Then this peer must not give out
     /// addresses.
     pub fn duplicate_identity(&self, now: Instant) -> Option<&str> {
-        self.own.duplicate_holder(now)
+        self.conflicts.duplicate_holder(now)
     }
 
     /// Returns the hello for new connections, without the nonce.
@@ -207,7 +207,7 @@ impl Topology {
     /// Returns the links in a peer's advertisement.
     pub fn links_of(&self, peer: PeerName) -> Vec<PeerLinkStatus> {
         // A search for each link would take too long if a member reports a million.
-        let mut established = SortedNames::new(self.snapshot.graph.neighbours(peer));
+        let mut established = SortedNames::new(self.snapshot.graph().neighbours(peer));
         let status = |link: &AdvertisedLink| PeerLinkStatus {
             peer: link.peer,
             nickname: None,

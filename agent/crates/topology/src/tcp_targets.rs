@@ -80,7 +80,8 @@ impl TcpTargets {
         udp: &AddressBook,
         now: Instant,
     ) {
-        let is_reachable = |peer: &PeerName| view.links.has(*peer) || view.snapshot.graph.is_reachable(*peer);
+        let is_reachable =
+            |peer: &PeerName| view.links.has(*peer) || view.snapshot.graph().is_reachable(*peer);
         let peer_at = |addr: &SocketAddr| {
             let saved = || view.peers.saved.expected().find(|peer| peer.underlay == Some(*addr));
             udp.peer_at(*addr).or_else(|| Some(saved()?.name))

@@ -12,18 +12,20 @@ mod obstacles;
 mod pods;
 mod signatures;
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeSet, VecDeque};
 use std::net::SocketAddr;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 use weave_proto::peer::{Advertisement, Hello, Message, Refusal, RefusalCode, Unicast};
-use weave_proto::{PeerKey, PeerName, TokenBucket};
+use weave_proto::{PeerKey, PeerName};
 
-use crate::backoff::with_jitter;
+use crate::change_reports::ChangeReports;
 use crate::connector::Connector;
 use crate::gossip::{self, Gossip};
+use crate::identity_conflicts::IdentityConflicts;
+use crate::link_limit::ShedTimer;
 use crate::links::{Link, Links};
 use crate::mesh_snapshot::{MeshSnapshot, MeshView};
 use crate::own_advertisement::OwnAdvertisement;
@@ -33,12 +35,7 @@ use crate::return_links::ReturnLinks;
 use crate::sparse::ENTRY_LINKS;
 use crate::{
     Config, DialId, LinkId, LinkUp, LocalInfo, Notice, Output, Reason, RejectedGossip, Target, Unroutable,
-    link_limit,
 };
-
-/// The minimum interval between two writes of the known peers, because a mesh that starts changes them often. A new path to
-/// a peer's pods does not wait for it. If a crash lost a path in use, the next start would interrupt the traffic.
-const PERSIST_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The mesh as one peer sees it.
 ///
@@ -46,47 +43,25 @@ const PERSIST_INTERVAL: Duration = Duration::from_secs(1);
 /// [`Self::handle_timeout`] at the time that [`Self::poll_timeout`] returns. Other times do no harm.
 #[derive(Debug)]
 pub struct Topology {
-    pub(crate) key: PeerKey,
-    name_of: fn(&PeerKey) -> PeerName,
     pub(crate) hello: Hello,
-    local_info: LocalInfo,
     pub(crate) own: OwnAdvertisement,
+    pub(crate) conflicts: IdentityConflicts,
     pub(crate) peers: Peers,
     pub(crate) links: Links,
-    /// Connections that wait, because another agent with the same identity has a link.
-    contenders: BTreeMap<LinkId, contenders::Contender>,
+    contenders: contenders::Contenders,
     pub(crate) snapshot: MeshSnapshot,
     pub(crate) connector: Connector,
     pub(crate) rejections: Rejections,
     gossip: Gossip,
     return_links: ReturnLinks,
     ipam_digest: u64,
-    announcement_limit: pods::AnnouncementLimit,
-    /// The number of this peer's announcements of pods.
-    announcements: u64,
-    /// Limits the steps of introductions.
-    introduction_limit: TokenBucket,
-    /// The UDP port from which this peer dials.
-    port: u16,
+    announcements: pods::Announcements,
+    hole_puncher: introductions::HolePuncher,
     keys: keys::Keys,
-    deferred: Deferred,
+    reports: ChangeReports,
+    shed_timer: ShedTimer,
     rng: StdRng,
     outputs: VecDeque<Output>,
-}
-
-/// What to do at the end of the call, or later.
-#[derive(Debug, Default)]
-struct Deferred {
-    /// Whether this peer's advertisement may need a new version.
-    update_advertisement: bool,
-    /// The peers to report as changed at the end of the call.
-    report_now: BTreeSet<PeerName>,
-    /// The peers to report as changed when the routes have been computed again.
-    report_after_snapshot: BTreeSet<PeerName>,
-    /// Whether to report that the links in use have changed.
-    report_links: bool,
-    close_surplus_at: Option<Instant>,
-    last_persisted: Option<Instant>,
 }
 
 impl Topology {
@@ -108,25 +83,22 @@ impl Topology {
             features: config.features,
         };
         let mut topology = Self {
-            key: config.key,
-            name_of: config.name_of,
-            local_info: LocalInfo { founders: config.founders, ..LocalInfo::default() },
             own: OwnAdvertisement::new(&config),
+            conflicts: IdentityConflicts::default(),
             connector: Connector::new(&config, rng.random(), now),
-            keys: keys::Keys::new(&config.known, now),
+            keys: keys::Keys::new(&config.known, config.name_of, now),
             peers: Peers::new(config.known, now),
             links: Links::default(),
-            contenders: BTreeMap::new(),
+            contenders: contenders::Contenders::default(),
             snapshot: MeshSnapshot::default(),
             rejections: Rejections::default(),
             gossip: Gossip::new(&mut rng, now),
             return_links: ReturnLinks::default(),
             ipam_digest: 0,
-            announcement_limit: pods::AnnouncementLimit::new(),
-            announcements: 0,
-            introduction_limit: TokenBucket::new(introductions::STEP_LIMIT),
-            port: config.port,
-            deferred: Deferred::default(),
+            announcements: pods::Announcements::new(),
+            hole_puncher: introductions::HolePuncher::new(config.port),
+            reports: ChangeReports::default(),
+            shed_timer: ShedTimer::default(),
             rng,
             outputs: VecDeque::from([Output::Hello(hello.clone())]),
             hello,
@@ -143,7 +115,6 @@ impl Topology {
 
     /// Returns when to call [`Self::handle_timeout`], and the reason.
     pub fn poll_timeout(&self) -> Option<(Instant, &'static str)> {
-        let last_persisted = self.deferred.last_persisted.filter(|_| self.peers.saved.has_unsaved());
         let timers = [
             (Some(self.gossip.next_round()), "send digests"),
             (self.gossip.news_due(), "announce advertisements"),
@@ -152,10 +123,10 @@ impl Topology {
             (self.connector.next_timeout(), "dial or resolve"),
             (self.links.next_expiry(), "close a duplicate link"),
             (self.peers.next_expiry(), "expire a peer"),
-            (self.deferred.close_surplus_at, "close surplus links"),
+            (self.shed_timer.due(), "close surplus links"),
             (self.rejections.next_expiry(), "forget a refused connection"),
-            (self.own.duplicate_expires_at(), "forget a duplicate identity"),
-            (last_persisted.map(|last| last + PERSIST_INTERVAL), "store peers"),
+            (self.conflicts.duplicate_expires_at(), "forget a duplicate identity"),
+            (self.peers.saved.next_write(), "store peers"),
         ];
         timers.into_iter().filter_map(|(at, reason)| Some((at?, reason))).min_by_key(|&(at, _)| at)
     }
@@ -184,10 +155,10 @@ impl Topology {
         }
         for Advertisement { name: peer, nickname, .. } in self.peers.expire(now) {
             self.outputs.push_back(Output::Notify(Notice::PeerDeparted { peer, nickname }));
-            self.deferred.report_now.insert(peer);
+            self.reports.add_peers([peer]);
         }
         self.rejections.expire(now);
-        if self.own.expire_duplicate(now) {
+        if self.conflicts.expire_duplicate(now) {
             self.outputs.push_back(Output::Notify(Notice::DuplicateIdentityGone));
         }
         self.close_surplus(now);
@@ -248,7 +219,7 @@ impl Topology {
         message: Message,
         now: Instant,
     ) -> Result<(), RejectedGossip> {
-        if let Some(contender) = self.contenders.get_mut(&link) {
+        if let Some(contender) = self.contenders.get_mut(link) {
             contender.keep(message);
             return Ok(());
         }
@@ -316,8 +287,7 @@ impl Topology {
             self.hello.founders = info.founders;
             self.outputs.push_back(Output::Hello(self.hello.clone()));
         }
-        self.deferred.update_advertisement |= info != self.local_info;
-        self.local_info = info;
+        self.own.set_info(info);
         self.finish_update(now);
     }
 
@@ -330,7 +300,7 @@ impl Topology {
     pub fn set_needed_links(&mut self, peers: BTreeSet<PeerName>, now: Instant) {
         let old = std::mem::replace(&mut self.connector.sparse.needed, peers);
         if self.is_large() {
-            self.deferred.report_now.extend(old.symmetric_difference(&self.connector.sparse.needed));
+            self.reports.add_peers(old.symmetric_difference(&self.connector.sparse.needed).copied());
             self.connector.invalidate();
             self.finish_update(now);
         }
@@ -366,7 +336,7 @@ impl Topology {
     pub fn remove_peer(&mut self, peer: PeerName, text: &str, now: Instant) {
         self.close_all(peer, &Refusal { code: RefusalCode::Removed, text: text.to_owned() }, now);
         self.peers.forget(peer);
-        self.deferred.report_now.insert(peer);
+        self.reports.add_peers([peer]);
         self.finish_update(now);
     }
 
@@ -389,11 +359,15 @@ impl Topology {
 
     /// Returns the link with a peer, or else with the next hop to it.
     pub(crate) fn link_towards(&self, peer: PeerName) -> Option<&Link> {
-        self.links.to(peer).or_else(|| self.links.to(self.snapshot.graph.next_hop(peer)?.via))
+        self.links.to(peer).or_else(|| self.links.to(self.snapshot.graph().next_hop(peer)?.via))
     }
 
     pub(crate) const fn me(&self) -> PeerName {
         self.hello.name
+    }
+
+    const fn key(&self) -> PeerKey {
+        self.own.advertisement().key
     }
 
     /// Returns the advertisement of this peer, or of another one even if it has departed.
@@ -409,9 +383,9 @@ impl Topology {
     fn finish_update(&mut self, now: Instant) {
         self.admit_contenders(now);
         let was_large = self.is_large();
-        self.own.is_mesh_large = was_large;
-        self.gossip.is_mesh_large = was_large;
-        self.snapshot.is_mesh_large = was_large;
+        self.own.set_mesh_large(was_large);
+        self.gossip.set_mesh_large(was_large);
+        self.snapshot.set_mesh_large(was_large);
         self.update_own_advertisement(now);
         self.update_snapshot(now);
         let view = MeshView { links: &self.links, peers: &self.peers, snapshot: &self.snapshot };
@@ -419,21 +393,12 @@ impl Topology {
         self.begin_introductions(now);
         if self.is_large() != was_large {
             // The size of the mesh decides which peers need a link, so the caller must look at each again.
-            self.deferred.report_now.extend(self.peers.saved.iter().map(|peer| peer.name));
+            self.reports.add_peers(self.peers.saved.iter().map(|peer| peer.name));
         }
-        self.schedule_close_surplus(now);
+        self.shed_timer.update(self.connector.is_above_limit(self.links.count()), &mut self.rng, now);
         self.send_gossip(now);
-        self.persist_peers(now);
+        self.outputs.extend(self.peers.saved.take_due(now).map(Output::PersistPeers));
         self.report_changes();
-    }
-
-    fn schedule_close_surplus(&mut self, now: Instant) {
-        if !self.connector.is_above_limit(self.links.count()) {
-            self.deferred.close_surplus_at = None;
-        } else if self.deferred.close_surplus_at.is_none() {
-            self.deferred.close_surplus_at =
-                Some(now + with_jitter(link_limit::SHED_INTERVAL, &mut self.rng));
-        }
     }
 
     fn report_changes(&mut self) {
@@ -441,18 +406,11 @@ impl Topology {
         if !given_up.is_empty() {
             self.outputs.push_back(Output::PeersGivenUp(given_up));
         }
-        if std::mem::take(&mut self.deferred.report_links) {
-            self.outputs.push_back(Output::LinksChanged);
-        }
-        if !self.deferred.report_now.is_empty() {
-            self.outputs.push_back(Output::PeersChanged(std::mem::take(&mut self.deferred.report_now)));
-        }
+        self.reports.flush(&mut self.outputs);
     }
 
     fn update_own_advertisement(&mut self, now: Instant) {
-        let has_changed = std::mem::take(&mut self.deferred.update_advertisement);
-        let is_due = self.own.due().is_some_and(|at| at <= now);
-        if (has_changed || is_due) && self.own.update(&self.local_info, self.links.advertised(), now) {
+        if self.own.needs_update(now) && self.own.update(self.links.advertised(), now) {
             self.publish_own_advertisement();
         }
     }
@@ -465,31 +423,29 @@ impl Topology {
         if !self.snapshot.is_due(now) {
             return;
         }
-        let reached = self.snapshot.circle.len();
+        let reached = self.snapshot.circle().len();
         let Some(mut changed) = self.snapshot.advance(self.hello.name, &self.links, &mut self.peers, now)
         else {
             return;
         };
-        // New advertisements are reported only now. So a member that sends them all the time does not keep the receiver busy.
-        changed.append(&mut self.deferred.report_after_snapshot);
+        changed.append(&mut self.reports.take_waiting_for_snapshot());
         for &peer in &changed {
-            self.peers.set_reachable(peer, self.snapshot.graph.is_reachable(peer), now);
+            self.peers.set_reachable(peer, self.snapshot.graph().is_reachable(peer), now);
             if self.depends_on_unpublished_link(peer) {
-                self.own.has_new_peer = true;
-                self.deferred.update_advertisement = true;
+                self.own.on_new_peer();
             }
             // When the link came up, the peer may have had no saved entry that could take the address.
             if let Some(addr) = self.links.to(peer).and_then(Link::udp_addr) {
                 self.peers.saved.set_address(peer, addr);
-            } else if let Some(addresses) = self.snapshot.addresses.get(&peer) {
+            } else if let Some(addresses) = self.snapshot.addresses(peer) {
                 self.peers.saved.choose_address(peer, addresses);
             }
         }
-        self.deferred.report_now.append(&mut changed);
+        self.reports.add_peers(changed);
         self.connector.invalidate();
         self.update_own_obstacles();
         self.update_own_advertisement(now);
-        if self.snapshot.circle.len() > reached {
+        if self.snapshot.circle().len() > reached {
             self.connector.sparse.on_growth(now);
         }
     }
@@ -499,8 +455,7 @@ impl Topology {
     /// still counts as reachable then.
     fn depends_on_unpublished_link(&self, peer: PeerName) -> bool {
         self.links.to(peer).is_some()
-            && !self.own.has_new_peer
-            && self.own.advertisement().links.iter().all(|link| link.peer != peer)
+            && self.own.delays_link_to(peer)
             && self.peers.advertisement(peer).is_some_and(|theirs| theirs.links.len() <= ENTRY_LINKS)
     }
 
@@ -509,15 +464,6 @@ impl Topology {
         let advertisement = |name| if name == own.name { Some(own) } else { peers.advertisement(name) };
         let digest = || gossip::digest(peers.offered(now).chain([own]), ipam);
         self.outputs.extend(self.gossip.flush(advertisement, digest, now));
-    }
-
-    fn persist_peers(&mut self, now: Instant) {
-        let saved = &mut self.peers.saved;
-        let is_due = self.deferred.last_persisted.is_none_or(|last| last + PERSIST_INTERVAL <= now);
-        if saved.has_unsaved_path() || (saved.has_unsaved() && is_due) {
-            self.deferred.last_persisted = Some(now);
-            self.outputs.push_back(Output::PersistPeers(saved.take_unsaved()));
-        }
     }
 }
 

@@ -45,11 +45,11 @@ proptest! {
             if version % 2 == 1 {
                 continue;
             }
-            let before: Vec<_> = (0..PEERS).map(|peer| describe(&snapshot.graph, peer)).collect();
+            let before: Vec<_> = (0..PEERS).map(|peer| describe(snapshot.graph(), peer)).collect();
             let changed = snapshot.advance(name(0), &links_with(0, &neighbours, start), &mut peers, start).unwrap();
             let fresh = graph_of(0, &neighbours, &peers.all().cloned().collect::<Vec<_>>());
             for (peer, before) in (0..PEERS).zip(before).skip(1) {
-                let after = describe(&snapshot.graph, peer);
+                let after = describe(snapshot.graph(), peer);
                 prop_assert_eq!(&after, &describe(&fresh, peer));
                 prop_assert!(after == before || changed.contains(&name(peer)), "peer {peer} has changed unnoticed");
             }
@@ -101,7 +101,7 @@ fn graph_of(me: u8, neighbours: &[u8], advertisements: &[Advertisement]) -> Grap
         peers.merge(advertisement.clone(), advertisement.name, start);
     }
     while snapshot.advance(name(me), &links_with(me, neighbours, start), &mut peers, start).is_none() {}
-    snapshot.graph
+    snapshot.graph().clone()
 }
 
 /// Computes the distance in a simple way, by extending the set of reached peers step by step.

@@ -13,13 +13,14 @@
 //! The probe is a request for this peer's own advertisement. Every release replies to it. Other messages do not count as a reply,
 //! because an agent may have sent them before it ended.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Instant;
 
 use weave_proto::peer::{Hello, Message};
 
 use super::Topology;
 use crate::hello::{HelloSide, duplicate_identity_refusal, with_original};
+use crate::links::{Link, Links};
 use crate::{LinkId, LinkUp, Output, Reason};
 
 /// The maximum number of messages that are kept per contender. An agent sends an advertisement, a digest and possibly a probe
@@ -42,18 +43,53 @@ impl Contender {
     }
 }
 
+/// All connections that wait.
+#[derive(Debug, Default)]
+pub(super) struct Contenders(BTreeMap<LinkId, Contender>);
+
+impl Contenders {
+    pub(super) fn get_mut(&mut self, link: LinkId) -> Option<&mut Contender> {
+        self.0.get_mut(&link)
+    }
+
+    fn add(&mut self, up: LinkUp) {
+        self.0.insert(up.link, Contender { up, received: Vec::new() });
+    }
+
+    fn remove(&mut self, link: LinkId) -> Option<Contender> {
+        self.0.remove(&link)
+    }
+
+    /// Returns the links that contenders wait for.
+    fn contested_links(&self, links: &Links) -> BTreeSet<LinkId> {
+        self.0.values().flat_map(|it| links.of_other_instance(&it.up.hello)).map(|link| link.id).collect()
+    }
+
+    /// Removes the connections of other agents with the identity of the `original`.
+    fn take_clones_of(&mut self, original: &Link) -> Vec<LinkUp> {
+        let is_clone =
+            |hello: &Hello| hello.name == original.peer() && hello.instance != original.hello.instance;
+        self.0.extract_if(.., |_, it| is_clone(&it.up.hello)).map(|(_, clone)| clone.up).collect()
+    }
+
+    /// Removes a contender that no longer waits for a link.
+    fn take_free(&mut self, links: &Links) -> Option<Contender> {
+        let is_free = |it: &&Contender| links.of_other_instance(&it.up.hello).next().is_none();
+        let link = self.0.values().find(is_free)?.up.link;
+        self.remove(link)
+    }
+}
+
 impl Topology {
     /// Makes a connection wait, and probes the links that it would replace.
     pub(super) fn add_contender(&mut self, up: LinkUp) {
-        self.contenders.insert(up.link, Contender { up, received: Vec::new() });
+        self.contenders.add(up);
         self.probe_contested_links();
     }
 
     /// Sends a probe on each link that a contender waits for.
     pub(super) fn probe_contested_links(&mut self) {
-        let hellos = self.contenders.values().map(|contender| &contender.up.hello);
-        let links: BTreeSet<LinkId> =
-            hellos.flat_map(|hello| self.links.of_other_instance(hello)).map(|link| link.id).collect();
+        let links = self.contenders.contested_links(&self.links);
         let probe =
             |link| Output::Send { link, message: Message::AdvertisementRequest(vec![self.hello.name]) };
         self.outputs.extend(links.into_iter().map(probe));
@@ -62,10 +98,7 @@ impl Topology {
     /// Handles the reply to a probe: refuses the contenders for this link's identity.
     pub(super) fn refuse_contenders(&mut self, link: LinkId, now: Instant) {
         let Some(original) = self.links.by_id(link).cloned() else { return };
-        let is_clone =
-            |hello: &Hello| hello.name == original.peer() && hello.instance != original.hello.instance;
-        let clones: Vec<_> = self.contenders.extract_if(.., |_, it| is_clone(&it.up.hello)).collect();
-        for (_, Contender { up, .. }) in clones {
+        for up in self.contenders.take_clones_of(&original) {
             let refusal =
                 duplicate_identity_refusal(original.side(), HelloSide { hello: &up.hello, key: up.key });
             self.refuse_link(&up, with_original(refusal, original.addr), now);
@@ -74,7 +107,7 @@ impl Topology {
 
     /// Handles the contenders whose peer has no link of another instance any more, like new connections.
     pub(super) fn admit_contenders(&mut self, now: Instant) {
-        while let Some(Contender { up, received }) = self.take_free_contender() {
+        while let Some(Contender { up, received }) = self.contenders.take_free(&self.links) {
             let id = up.link;
             self.on_connection(up, now);
             for message in received {
@@ -87,16 +120,9 @@ impl Topology {
         }
     }
 
-    fn take_free_contender(&mut self) -> Option<Contender> {
-        let is_free =
-            |contender: &&Contender| self.links.of_other_instance(&contender.up.hello).next().is_none();
-        let link = self.contenders.values().find(is_free)?.up.link;
-        self.contenders.remove(&link)
-    }
-
     /// Forgets a contender whose connection has ended.
     pub(super) fn on_contender_ended(&mut self, link: LinkId, reason: Reason, now: Instant) {
-        if let Some(dial) = self.contenders.remove(&link).and_then(|contender| contender.up.dial) {
+        if let Some(dial) = self.contenders.remove(link).and_then(|contender| contender.up.dial) {
             self.connector.on_dial_failed(dial, reason, &mut self.rng, now);
         }
     }

@@ -20,9 +20,10 @@ use std::time::Instant;
 
 use weave_proto::peer::{Features, Introduction, RoutedBody};
 use weave_proto::ports::SLEEVE_PORT;
-use weave_proto::{PeerName, RateLimit};
+use weave_proto::{PeerName, RateLimit, TokenBucket};
 
 use super::Topology;
+use crate::connector::needs_introduction;
 use crate::links::Link;
 use crate::{Direction, Output, Punch};
 
@@ -34,7 +35,32 @@ const LAST_TTL: u8 = 7;
 const DIAL_STEP: u8 = 2 * (LAST_TTL - FIRST_TTL + 1);
 /// Limits the steps of all introductions, whoever has asked for them. The burst is enough if both ends begin for all pairs of a
 /// small mesh at once.
-pub(super) const STEP_LIMIT: RateLimit = RateLimit { per_second: 20, burst: 512 };
+const STEP_LIMIT: RateLimit = RateLimit { per_second: 20, burst: 512 };
+
+/// Makes the punches of introductions, at a limited rate.
+#[derive(Debug)]
+pub(super) struct HolePuncher {
+    /// The UDP port from which this peer dials.
+    port: u16,
+    steps: TokenBucket,
+}
+
+impl HolePuncher {
+    pub(super) const fn new(port: u16) -> Self {
+        Self { port, steps: TokenBucket::new(STEP_LIMIT) }
+    }
+
+    /// Counts a step. Returns false if there is no such step, or if it exceeds the limit.
+    fn accept_step(&mut self, step: u8, now: Instant) -> bool {
+        step <= DIAL_STEP + 1 && self.steps.take(1, now).is_ok()
+    }
+
+    /// Returns the punches of a step: for the link, and for the method `sleeve`.
+    const fn punches(&self, step: u8, to: SocketAddr) -> [Punch; 2] {
+        let ttl = FIRST_TTL + step / 2;
+        [Punch { from_port: self.port, to, ttl }, sleeve_punch(to, ttl)]
+    }
+}
 
 impl Topology {
     /// Takes the first step of the introductions that the connector needs.
@@ -54,17 +80,15 @@ impl Topology {
 
     fn take_step(&mut self, peer: PeerName, step: u8, now: Instant) {
         // Without an address, this peer cannot open its NAT. It begins an introduction itself once it has one.
-        let Some(addresses) = self.snapshot.addresses.get(&peer) else { return };
-        if step > DIAL_STEP + 1 || self.links.has_udp(peer) || self.introduction_limit.take(1, now).is_err() {
+        let Some(addresses) = self.snapshot.addresses(peer) else { return };
+        if self.links.has_udp(peer) || !self.hole_puncher.accept_step(step, now) {
             return;
         }
         if step < DIAL_STEP {
-            let ttl = FIRST_TTL + step / 2;
             // A public peer has nothing to open, and its punches could reach a nested NAT before the other peer's do.
-            let is_behind_nat = self.own.features.has(Features::BEHIND_NAT);
+            let is_behind_nat = self.own.features().has(Features::BEHIND_NAT);
             for &addr in addresses.iter().filter(|addr| is_behind_nat && addr.is_ipv4()) {
-                let for_link = Punch { from_port: self.port, to: addr, ttl };
-                self.outputs.extend([for_link, sleeve_punch(addr, ttl)].map(Output::Punch));
+                self.outputs.extend(self.hole_puncher.punches(step, addr).map(Output::Punch));
             }
             self.connector.addresses.on_introduction_step(peer, now);
         } else {
@@ -92,8 +116,8 @@ impl Topology {
     pub fn awaits_introduction(&self, peer: PeerName) -> bool {
         let underlay = self.peers.saved.get(peer).and_then(|saved| saved.underlay);
         // If a link is not wanted, no introduction comes.
-        self.connector.dials_all(self.snapshot.circle.len())
-            && underlay.is_some_and(|addr| self.view().needs_introduction(peer, addr))
+        self.connector.dials_all(self.snapshot.circle().len())
+            && underlay.is_some_and(|addr| needs_introduction(self.view(), peer, addr))
     }
 }
 

@@ -30,6 +30,7 @@ type KeysByName = BTreeMap<PeerName, BTreeSet<PeerKey>>;
 /// The keys that the Nodes and the ring list, and the rivals that have appeared.
 #[derive(Debug)]
 pub(super) struct Keys {
+    name_of: fn(&PeerKey) -> PeerName,
     started: Instant,
     of_nodes: KeysByName,
     of_ring: KeysByName,
@@ -39,14 +40,38 @@ pub(super) struct Keys {
 }
 
 impl Keys {
-    pub(super) fn new(stored: &[SavedPeer], now: Instant) -> Self {
+    pub(super) fn new(stored: &[SavedPeer], name_of: fn(&PeerKey) -> PeerName, now: Instant) -> Self {
         Self {
+            name_of,
             started: now,
             of_nodes: KeysByName::new(),
             of_ring: KeysByName::new(),
             stored: Some(stored.iter().map(|peer| peer.name).collect()),
             rivals: BTreeSet::new(),
         }
+    }
+
+    /// Returns the name that follows from a key.
+    pub(super) fn name_of(&self, key: &PeerKey) -> PeerName {
+        (self.name_of)(key)
+    }
+
+    fn by_name(&self, keys: &BTreeSet<PeerKey>) -> KeysByName {
+        let mut by_name = KeysByName::new();
+        for key in keys {
+            by_name.entry(self.name_of(key)).or_default().insert(*key);
+        }
+        by_name
+    }
+
+    /// Returns the key to which the Nodes or the ring bind the name, if that is not `claimed`.
+    fn other_listed_key(&self, name: PeerName, claimed: PeerKey) -> Option<PeerKey> {
+        if let Some(listed) = self.of_nodes.get(&name) {
+            return listed.iter().copied().find(|key| *key != claimed);
+        }
+        // A second key may have signed while the peer was absent. Refusing both would lock the genuine peer out for good.
+        let signed = self.of_ring.get(&name)?;
+        if signed.contains(&claimed) { None } else { signed.first().copied() }
     }
 
     /// Notes a rival. Returns whether it must be reported.
@@ -58,11 +83,11 @@ impl Keys {
 impl Topology {
     /// Sets the keys that the Kubernetes Nodes list. Returns the peers that are forgotten, because they have proved a rival.
     pub fn set_node_keys(&mut self, keys: &BTreeSet<PeerKey>, now: Instant) -> Vec<PeerName> {
-        self.keys.of_nodes = self.by_name(keys);
+        self.keys.of_nodes = self.keys.by_name(keys);
         let stored = self.keys.stored.take();
         let mut forgotten = Vec::new();
         for &listed in keys {
-            let name = (self.name_of)(&listed);
+            let name = self.keys.name_of(&listed);
             let Some(proved) = self.proved_key(name).filter(|proved| *proved != listed) else { continue };
             let is_replaced = name != self.me() && stored.as_ref().is_some_and(|it| !it.contains(&name));
             let refused = if is_replaced { proved } else { listed };
@@ -73,7 +98,7 @@ impl Topology {
                 let text = format!("a Node lists the key {listed} for the name {name}, not {proved}");
                 self.close_all(name, &Refusal { code: RefusalCode::NameCollision, text }, now);
                 self.peers.forget(name);
-                self.deferred.report_now.insert(name);
+                self.reports.add_peers([name]);
                 self.outputs.push_back(Output::KeyForgotten(name));
                 forgotten.push(name);
             }
@@ -84,7 +109,7 @@ impl Topology {
 
     /// Sets the keys of the signatures in this peer's ring.
     pub fn set_ring_keys(&mut self, keys: &BTreeSet<PeerKey>) {
-        self.keys.of_ring = self.by_name(keys);
+        self.keys.of_ring = self.keys.by_name(keys);
     }
 
     /// Returns whether this peer's ring has a signature of this peer and key.
@@ -94,7 +119,7 @@ impl Topology {
 
     /// Returns whether the key gives this name, although the name is bound to another key.
     pub fn is_rival(&self, name: PeerName, key: PeerKey) -> bool {
-        self.other_key(name, key).is_some() && (self.name_of)(&key) == name
+        self.other_key(name, key).is_some() && self.keys.name_of(&key) == name
     }
 
     /// Returns whether this agent has missed a peer for at least a minute.
@@ -125,12 +150,7 @@ impl Topology {
         if let Some(proved) = self.proved_key(name) {
             return (proved != claimed).then_some(proved);
         }
-        if let Some(listed) = self.keys.of_nodes.get(&name) {
-            return listed.iter().copied().find(|key| *key != claimed);
-        }
-        // A second key may have signed while the peer was absent. Refusing both would lock the genuine peer out for good.
-        let signed = self.keys.of_ring.get(&name)?;
-        if signed.contains(&claimed) { None } else { signed.first().copied() }
+        self.keys.other_listed_key(name, claimed)
     }
 
     pub(super) fn report_rival(
@@ -149,13 +169,5 @@ impl Topology {
     fn proved_key(&self, name: PeerName) -> Option<PeerKey> {
         let advertised = self.advertisement(name).map(|advertisement| advertisement.key);
         advertised.or_else(|| Some(self.peers.saved.get(name)?.key)).or_else(|| self.links.key_of(name))
-    }
-
-    fn by_name(&self, keys: &BTreeSet<PeerKey>) -> KeysByName {
-        let mut by_name = KeysByName::new();
-        for key in keys {
-            by_name.entry((self.name_of)(key)).or_default().insert(*key);
-        }
-        by_name
     }
 }

@@ -1,7 +1,7 @@
 //! Handles connections that become links, and links that end.
 //!
 //! A new link is *pending* until the first message on it *confirms* that the other peer accepts it too. Only confirmed links are
-//! used and advertised. The handlers note in `self.deferred` what must follow, and `finish_update` does it once per event.
+//! used and advertised. The handlers only note what must follow, and `finish_update` does it once per event.
 
 use std::time::Instant;
 
@@ -30,7 +30,7 @@ impl Topology {
             for old in self.links.remove_all(up.hello.name) {
                 let text = format!("peer {} has started again", old.peer());
                 self.close(&old, Refusal { code: RefusalCode::Duplicate, text });
-                self.deferred.report_now.insert(old.peer());
+                self.reports.add_peers([old.peer()]);
             }
         }
         if self.links.of_other_instance(&up.hello).next().is_some() {
@@ -44,7 +44,7 @@ impl Topology {
     fn check_link(&self, up: &LinkUp) -> Result<(), Refusal> {
         let theirs = HelloSide { hello: &up.hello, key: up.key };
         let known = self.other_key(up.hello.name, up.key);
-        check_hellos(HelloSide { hello: &self.hello, key: self.key }, theirs, known)?;
+        check_hellos(HelloSide { hello: &self.hello, key: self.key() }, theirs, known)?;
         if up.direction == Direction::Inbound && self.connector.is_full_for(up.hello.name, self.view()) {
             return Err(link_limit::refusal(self.me(), &self.hello.nickname, self.links.count()));
         }
@@ -55,8 +55,7 @@ impl Topology {
     fn accept_link(&mut self, up: LinkUp, is_replacement: bool, now: Instant) {
         let dial = up.dial;
         if up.direction == Direction::Outbound {
-            // The next advertisement tells other peers from which address this one dials, before any NAT.
-            self.own.local = up.local;
+            self.own.on_dialled_from(up.local);
         }
         let mut link = Link::new(self.me(), up, now);
         link.is_replacement = is_replacement;
@@ -72,8 +71,9 @@ impl Topology {
     pub(super) fn on_link_confirmed(&mut self, link: LinkId, is_first_link: bool) {
         let Some(link) = self.links.by_id(link) else { return };
         self.connector.on_link_confirmed();
-        // If the mesh can reach the peer only by this link, the advertisement with the link is published sooner.
-        self.own.has_new_peer |= !self.snapshot.graph.is_reachable(link.peer());
+        if !self.snapshot.graph().is_reachable(link.peer()) {
+            self.own.on_new_peer();
+        }
         self.rejections.clear(link.addr);
         if let Some(addr) = link.udp_addr() {
             self.peers.saved.set_address(link.peer(), addr);
@@ -88,7 +88,7 @@ impl Topology {
     pub(super) fn refuse_link(&mut self, up: &LinkUp, refusal: Refusal, now: Instant) {
         // Two agents have one key if a node's disk was cloned, and one of them must stop giving out addresses. The clone came
         // later, so it is taken to be the one that dials and has no link yet. Its report names the other's address.
-        let has_own_key = up.key == self.key && refusal.code == RefusalCode::NameCollision;
+        let has_own_key = up.key == self.key() && refusal.code == RefusalCode::NameCollision;
         if has_own_key && up.direction == Direction::Outbound && self.links.in_use().next().is_none() {
             self.report_duplicate_identity(with_original(refusal.clone(), up.addr).text, now);
         }
@@ -151,21 +151,18 @@ impl Topology {
     }
 
     /// Schedules what follows when the link with `peer` has come or gone: a new advertisement, new routes, and reports to the
-    /// router. The peer is reported twice: now because of its link, and with the new routes, which say whether it is reachable.
+    /// router.
     fn on_links_changed(&mut self, peer: PeerName) {
-        self.deferred.update_advertisement = true;
-        self.deferred.report_links = true;
-        self.deferred.report_now.insert(peer);
-        self.deferred.report_after_snapshot.insert(peer);
+        self.own.on_links_changed();
+        self.reports.add_link_change(peer);
         self.snapshot.invalidate();
     }
 
     /// Closes some links if it is time and there are more than the limit allows.
     pub(super) fn close_surplus(&mut self, now: Instant) {
-        if self.deferred.close_surplus_at.is_none_or(|at| at > now) {
+        if !self.shed_timer.take_due(now) {
             return;
         }
-        self.deferred.close_surplus_at = None;
         for peer in self.connector.links_to_close(self.view(), now) {
             let refusal = link_limit::refusal(self.me(), &self.hello.nickname, self.links.count());
             self.close_all(peer, &refusal, now);

@@ -16,8 +16,8 @@ use weave_proto::{PeerName, codec};
 
 use super::Topology;
 use crate::hello::CLONE_REMEDY;
+use crate::identity_conflicts::ConflictAction;
 use crate::links::Link;
-use crate::own_advertisement::ConflictAction;
 use crate::peers::{MAX_REPORTED, MergeOutcome, defect_of_links, is_invented};
 use crate::routes::SortedNames;
 use crate::{LinkId, Notice, Output, Reason, RejectedGossip, gossip};
@@ -57,7 +57,7 @@ impl Topology {
     fn defect(&self, received: &Advertisement) -> Option<&'static str> {
         if let Some(defect) = defect_of_links(received) {
             Some(defect)
-        } else if (self.name_of)(&received.key) != received.name {
+        } else if self.keys.name_of(&received.key) != received.name {
             Some("has a name that does not follow from its key")
         } else {
             self.is_forged(received).then_some("has a wrong signature")
@@ -98,9 +98,9 @@ impl Topology {
         }
         // Other peers are reported with the next snapshot, but a new neighbour should not wait for it.
         if is_new_neighbour {
-            self.deferred.report_now.insert(name);
+            self.reports.add_peers([name]);
         }
-        self.deferred.report_after_snapshot.insert(name);
+        self.reports.add_advertisement(name);
         if let Some(addr) = self.links.to(name).and_then(Link::udp_addr) {
             self.peers.saved.set_address(name, addr);
         }
@@ -129,14 +129,15 @@ impl Topology {
 
     /// Handles an advertisement with this peer's name that another peer has sent.
     fn on_own_advertisement(&mut self, received: &Advertisement, now: Instant) {
-        if received.key != self.key {
-            return self.report_rival(self.me(), self.key, received.key, received.nickname.clone());
+        if received.key != self.key() {
+            return self.report_rival(self.me(), self.key(), received.key, received.nickname.clone());
         }
-        match self.own.on_conflicting_advertisement(received, self.links.is_settled(now), now) {
+        match self.conflicts.judge(received, self.own.advertisement(), self.links.is_settled(now), now) {
             ConflictAction::Ignore => {}
-            ConflictAction::Publish => {
-                if self.hello.uid != self.own.advertisement().uid {
-                    self.hello.uid = self.own.advertisement().uid;
+            ConflictAction::Publish(uid) => {
+                self.own.raise_uid(uid);
+                if self.hello.uid != uid {
+                    self.hello.uid = uid;
                     self.outputs.push_back(Output::Hello(self.hello.clone()));
                 }
                 self.publish_own_advertisement();
@@ -153,7 +154,7 @@ impl Topology {
 
     /// Notes that another agent runs with this peer's identity.
     pub(super) fn report_duplicate_identity(&mut self, text: String, now: Instant) {
-        if self.own.note_duplicate(text.clone(), now) {
+        if self.conflicts.note_duplicate(text.clone(), now) {
             self.outputs.push_back(Output::Notify(Notice::DuplicateIdentity(text)));
         }
     }

@@ -26,12 +26,11 @@ impl Topology {
         if features != self.hello.features && self.should_keep_links() {
             features = features.with(Features::KEEPS_LINKS);
         }
-        if features != self.own.features {
-            self.own.features = features;
+        if features != self.own.features() {
+            self.own.set_features(features);
             self.connector.sparse.keeps_links = features.has(Features::KEEPS_LINKS);
             self.connector.invalidate();
-            self.deferred.update_advertisement = true;
-            self.deferred.report_now.extend(self.peers.saved.iter().map(|peer| peer.name));
+            self.reports.add_peers(self.peers.saved.iter().map(|peer| peer.name));
         }
     }
 
@@ -61,7 +60,7 @@ impl Topology {
     /// Returns whether a peer, or this one, has a feature.
     pub fn has_feature(&self, peer: PeerName, feature: Features) -> bool {
         if peer == self.me() {
-            return self.own.features.has(feature);
+            return self.own.features().has(feature);
         }
         self.peers.saved.get(peer).is_some_and(|saved| saved.features.has(feature))
     }
@@ -74,7 +73,7 @@ impl Topology {
             None if [self.me(), peer].iter().any(|&end| self.has_feature(end, Features::USES_TCP)) => {
                 return Some(Obstacle::NoUdp);
             }
-            None => self.own.features.has(Features::BEHIND_NAT),
+            None => self.own.features().has(Features::BEHIND_NAT),
         };
         // Two peers behind the same NAT use their own addresses.
         let is_other_end_translated = self.has_feature(peer, Features::BEHIND_NAT)
@@ -100,7 +99,7 @@ impl Topology {
             return None;
         }
         let local = self.advertisement(peer)?.signature?.local;
-        let mut seen = self.snapshot.addresses_of(peer, &self.peers);
+        let mut seen = self.snapshot.read_addresses(peer, &self.peers);
         seen.extend(self.links.to(peer).and_then(Link::udp_addr));
         seen.retain(|&addr| Some(addr) != local);
         let address = *seen.first()?;

@@ -27,16 +27,23 @@ pub(super) const NEIGHBOUR_LIMIT: RateLimit = RateLimit { per_second: 256, burst
 /// Limits the pods and messages from all neighbours together.
 pub(super) const TOTAL_LIMIT: RateLimit = RateLimit { per_second: 1024, burst: 1024 };
 
-/// Limits the announcements that neighbours send.
+/// Numbers this peer's announcements, and limits those that neighbours send.
 #[derive(Debug)]
-pub(super) struct AnnouncementLimit {
+pub(super) struct Announcements {
+    sent: u64,
     total: TokenBucket,
     neighbours: BTreeMap<PeerName, TokenBucket>,
 }
 
-impl AnnouncementLimit {
+impl Announcements {
     pub(super) const fn new() -> Self {
-        Self { total: TokenBucket::new(TOTAL_LIMIT), neighbours: BTreeMap::new() }
+        Self { sent: 0, total: TokenBucket::new(TOTAL_LIMIT), neighbours: BTreeMap::new() }
+    }
+
+    /// Returns the number for this peer's next announcement.
+    pub(super) const fn next_number(&mut self) -> u64 {
+        self.sent += 1;
+        self.sent
     }
 
     /// Counts an announcement. Returns false, and counts nothing, if it exceeds a limit.
@@ -56,7 +63,7 @@ impl AnnouncementLimit {
 impl Topology {
     /// Sends the addresses of this node's new pods to all reachable peers. Their names must be valid.
     pub fn announce_pods(&mut self, pods: &[PodAddress]) {
-        let peers: Vec<PeerName> = self.snapshot.graph.reachable_peers().collect();
+        let peers: Vec<PeerName> = self.snapshot.graph().reachable_peers().collect();
         for pods in pods.chunks(MAX_PODS) {
             let signature = self.sign_pods(pods);
             for dst in peers.chunks(MAX_RECEIVERS) {
@@ -75,7 +82,7 @@ impl Topology {
         now: Instant,
     ) -> Result<(), RejectedGossip> {
         let src = announcement.src;
-        if !self.announcement_limit.accept(from, &announcement, now) {
+        if !self.announcements.accept(from, &announcement, now) {
             return Err(RejectedGossip::TooManyPods { from });
         }
         // A neighbour sends its announcements on its own link. While that link is new, a copy may still come from another peer.

@@ -23,14 +23,13 @@ impl Topology {
             return false;
         }
         let text = advertisement_text(received, signature.local);
-        !self.own.signer.verify(received.name, &text, &signature.value.with_key(received.key))
+        !self.own.signer().verify(received.name, &text, &signature.value.with_key(received.key))
     }
 
     /// Returns the signature for the next announcement of this peer.
     pub(super) fn sign_pods(&mut self, pods: &[PodAddress]) -> AnnouncementSignature {
-        self.announcements += 1;
-        let number = (self.own.advertisement().uid, self.announcements);
-        AnnouncementSignature { number, value: self.own.signer.sign(&pods_text(pods, number)).into() }
+        let number = (self.own.advertisement().uid, self.announcements.next_number());
+        AnnouncementSignature { number, value: self.own.signer().sign(&pods_text(pods, number)).into() }
     }
 
     /// Returns whether an announcement has a signature that its peer has not made. Without the peer's advertisement, which has
@@ -39,6 +38,6 @@ impl Topology {
         let PodAnnouncement { src, signature, pods, .. } = announcement;
         let Some(advertisement) = self.peers.advertisement(*src) else { return false };
         let text = pods_text(pods, signature.number);
-        !self.own.signer.verify(*src, &text, &signature.value.with_key(advertisement.key))
+        !self.own.signer().verify(*src, &text, &signature.value.with_key(advertisement.key))
     }
 }

@@ -3,6 +3,9 @@ mod introductions;
 mod signatures;
 mod tcp;
 
+use std::collections::BTreeMap;
+use std::time::Duration;
+
 use proptest::prelude::*;
 use weave_proto::codec::pods_text;
 use weave_proto::local::status::ConnectionState;

@@ -1,0 +1,66 @@
+//! The addresses at which other peers see each peer.
+//!
+//! A peer's *witnesses* are its reachable neighbours. Their advertisements say at which addresses they see it.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::SocketAddr;
+
+use weave_proto::PeerName;
+
+use crate::peers::{Peers, link_to};
+use crate::routes::Graph;
+
+/// The maximum number of addresses to try per peer. Nodes have few interfaces, but a broken NAT may report many addresses.
+const MAX_ADDRESSES: usize = 3;
+/// The maximum number of neighbours whose advertisements are searched for a peer's addresses. Most of them report the same ones.
+const MAX_WITNESSES: usize = 16;
+
+#[derive(Debug, Default)]
+pub(super) struct SeenAddresses {
+    /// No list is empty.
+    by_peer: BTreeMap<PeerName, Vec<SocketAddr>>,
+    outdated: BTreeSet<PeerName>,
+}
+
+impl SeenAddresses {
+    pub(super) fn get(&self, peer: PeerName) -> Option<&[SocketAddr]> {
+        self.by_peer.get(&peer).map(Vec::as_slice)
+    }
+
+    /// Notes that these peers may have other witnesses, or that their witnesses may report other addresses.
+    pub(super) fn invalidate(&mut self, peers: impl Iterator<Item = PeerName>) {
+        self.outdated.extend(peers);
+    }
+
+    /// Reads the outdated addresses of other peers again. Returns the peers whose addresses have changed.
+    pub(super) fn refresh(&mut self, me: PeerName, graph: &Graph, peers: &Peers) -> Vec<PeerName> {
+        let mut changed = Vec::new();
+        for peer in std::mem::take(&mut self.outdated).into_iter().filter(|&peer| peer != me) {
+            let addresses = read_witnesses(peer, graph, peers);
+            if self.by_peer.remove(&peer).unwrap_or_default() != addresses {
+                changed.push(peer);
+            }
+            if !addresses.is_empty() {
+                self.by_peer.insert(peer, addresses);
+            }
+        }
+        changed
+    }
+}
+
+/// Returns the addresses at which reachable neighbours of `peer` see it. Addresses that a neighbour has dialled come
+/// first, because they have worked at least once.
+pub(super) fn read_witnesses(peer: PeerName, graph: &Graph, peers: &Peers) -> Vec<SocketAddr> {
+    let witnesses = graph.neighbours(peer).filter(|&witness| graph.is_reachable(witness));
+    let links = witnesses.filter_map(|witness| link_to(peers.advertisement(witness)?, peer));
+    let udp = links.filter_map(|link| Some((!link.outbound, link.udp_addr()?)));
+    let mut seen: Vec<(bool, SocketAddr)> = udp.take(MAX_WITNESSES).collect();
+    seen.sort_unstable();
+    let mut addresses: Vec<SocketAddr> = Vec::new();
+    for (_, addr) in seen {
+        if addresses.len() < MAX_ADDRESSES && !addresses.contains(&addr) {
+            addresses.push(addr);
+        }
+    }
+    addresses
+}
